@@ -56,8 +56,12 @@ fuzz: ## run every fuzz target for FUZZTIME (10s)
 	done
 
 .PHONY: chaos
-chaos: ## kill real processes under load for ROUNDS (20) rounds
+chaos: ## kill real processes under load for ROUNDS (20) rounds; ROW=n, 3,4,5 or all runs rows of the scorecard, SIZE=full whole
+ifdef ROW
+	$(GO) run ./chaos/scorecard -rows=$(ROW) -size=$(or $(SIZE),short)
+else
 	CHAOS_ROUNDS=$(ROUNDS) $(GO) test -count=1 -timeout 2h -v ./chaos
+endif
 
 .PHONY: bench
 bench: ## run the benchmarks that match BENCH (.), COUNT (1) times

@@ -1,0 +1,15 @@
+package main
+
+// simulationRows run in virtual time.
+var simulationRows = []row{
+	{
+		number:  1,
+		trial:   "whole clusters in virtual time",
+		promise: "2,000 seeds a run; one seed gives one trace; a million faults and a hundred million operations in all, counted by kind",
+	},
+	{
+		number:  2,
+		trial:   "bugs planted for the checkers",
+		promise: "every planted bug and every mechanical mutant of merge, quorum and token is caught; no false alarm in 100 clean runs",
+	},
+}

@@ -1,0 +1,47 @@
+package main
+
+import (
+	"cmp"
+	"fmt"
+	"strconv"
+	"strings"
+)
+
+const (
+	opening = "<!-- scorecard: written by `make chaos ROW=n`, never by hand -->\n"
+	closing = "<!-- end of the scorecard -->\n"
+	heading = "| row | trial | promise | command | figure reached | commit | verdict |\n|---|---|---|---|---|---|---|\n"
+)
+
+// rewrite returns the page with the given lines in its table. Other rows keep
+// their lines; a row without a line gets one which says that it never ran.
+func rewrite(page string, all []row, lines map[int]string) (string, error) {
+	before, rest, opened := strings.Cut(page, opening)
+	table, after, closed := strings.Cut(rest, closing)
+	if !opened || !closed {
+		return "", fmt.Errorf("the table has no markers: add the lines %q and %q", opening, closing)
+	}
+	kept := make(map[int]string)
+	for line := range strings.Lines(table) {
+		first, _, _ := strings.Cut(strings.TrimPrefix(line, "| "), " ")
+		if number, err := strconv.Atoi(first); err == nil {
+			kept[number] = line
+		}
+	}
+	var b strings.Builder
+	for _, r := range all {
+		b.WriteString(cmp.Or(lines[r.number], kept[r.number], tableLine(r, r.short, "", "", "never ran")))
+	}
+	return before + opening + "\n" + heading + b.String() + "\n" + closing + after, nil
+}
+
+func tableLine(r row, command, figure, commit, verdict string) string {
+	if command != "" {
+		command = "`" + command + "`"
+	}
+	cells := []string{strconv.Itoa(r.number), r.trial, r.promise, command, figure, commit, verdict}
+	for i, cell := range cells {
+		cells[i] = strings.ReplaceAll(cell, "|", `\|`)
+	}
+	return "| " + strings.Join(cells, " | ") + " |\n"
+}
