@@ -1,14 +1,12 @@
-// Package chaos kills real processes: its tests run clusters of the built
-// binary on loopback, write to them through the Go client, kill nodes with
-// SIGKILL meanwhile, and check that no acknowledged write is lost and that no
-// write which was reported as not applied is ever seen. Some change the layout of the
-// cluster meanwhile, through the commands of operators. [TestCut] runs its nodes as hosts
-// of their own, and cuts the network between them; it needs Linux, iproute2, and root or
-// user namespaces.
+// Package chaos runs a cluster of real processes under load, injects faults on a seeded schedule,
+// and checks the cluster's promises. It is the command starling chaos; README.md is its manual.
 //
-// Rounds and seed come from the environment: CHAOS_ROUNDS (default 1) and
-// CHAOS_SEED (default: random, printed). CHAOS_PORTS says from which port on free
-// ones are looked for, and CHAOS_LAST_RELEASE names the program of the release before,
-// which [TestUpgrade] upgrades. [TestEnds], for which the standard library is built anew, runs if
-// CHAOS_ROUNDS is set.
+// Package schedule decides on the faults, package rig makes those that need the kernel, and
+// package history judges what the clients saw.
+//
+// The tests of this package also hold scenes that no schedule produces, such as an upgrade, or two
+// sides of a cut that remove each other. They read the environment: CHAOS_ROUNDS (default 1),
+// CHAOS_SEED (default: random, printed), CHAOS_PORTS (the first port to try), and
+// CHAOS_LAST_RELEASE, the program of the previous release for [TestUpgrade]. [TestEnds] builds the
+// standard library anew, and runs only if CHAOS_ROUNDS is set.
 package chaos

@@ -60,7 +60,7 @@ func latencies(least, most float64) axis {
 	for decade := math.Pow(10, math.Floor(math.Log10(least))); decade <= most; decade *= 10 {
 		for _, digit := range digits {
 			if v := digit * decade; v >= least && v <= most {
-				a.ticks = append(a.ticks, tick{v, strconv.FormatFloat(v, 'g', 3, 64)})
+				a.ticks = append(a.ticks, tick{v, humanize.Commaf(math.Round(v*1e6) / 1e6)})
 			}
 		}
 	}

@@ -59,7 +59,7 @@ func (s *svg) curve(x, y *axis, c curve) {
 	}
 	s.WriteString(`<polyline points="`)
 	for _, p := range c.points {
-		s.addf("%.1f,%.1f", left+x.part(p.x)*(right-left), bottom-y.part(p.y)*(bottom-top))
+		s.addf("%.1f,%.1f", x.across(p.x), bottom-y.part(p.y)*(bottom-top))
 	}
 	s.addf(`" fill="none" stroke="%s" stroke-width="%g" stroke-linejoin="round"%s/>`, colorOf(c.color), wide, dashes)
 }

@@ -92,3 +92,11 @@ func TestEmptyRuns(t *testing.T) {
 		t.Error("a report without results was drawn")
 	}
 }
+
+func TestTimeline(t *testing.T) {
+	golden(t, "timeline.svg", Timeline{
+		Seconds: 5,
+		Steps:   []Step{{0.5, 200, 0, 2, 9}, {1.5, 190, 5, 3, 1500}, {2.5, 0, 200, 0, 0}, {3.5, 150, 50, 4, 80}, {4.5, 200, 0, 2, 8}},
+		Faults:  []Fault{{"kill-all", 2, 3, 3.6}},
+	}.Draw())
+}

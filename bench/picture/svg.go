@@ -23,9 +23,10 @@ func colorOf(i int) string { return palette[i%len(palette)] }
 type svg struct{ bytes.Buffer }
 
 // newSVG begins a picture of rows of charts.
-func newSVG(rows, columns int) *svg {
+func newSVG(rows, columns int) *svg { return newSheet(columns*chartWidth, rows*chartHeight) }
+
+func newSheet(width, height int) *svg {
 	s := new(svg)
-	width, height := columns*chartWidth, rows*chartHeight
 	s.addf(`<svg xmlns="http://www.w3.org/2000/svg" width="%d" height="%d" viewBox="0 0 %d %d" `+
 		`font-family="Helvetica, Arial, 'Liberation Sans', sans-serif" font-size="12" fill="%s">`, width, height, width, height, ink)
 	s.rect(0, 0, float64(width), float64(height), "#ffffff")

@@ -234,7 +234,7 @@ func TestHelp(t *testing.T) {
 	if alone := starling(t, "", "set"); alone.code != exitUsage || !strings.Contains(alone.out, "set add ") {
 		t.Errorf("without a command of set: %+v", alone)
 	}
-	const commands = "dev serve put get delete counter set hash zset expire list status repair quarantine import verify bench"
+	const commands = "dev serve put get delete counter set hash zset expire list status repair quarantine import verify bench chaos"
 	for command := range strings.FieldsSeq(commands) {
 		if r := starling(t, "", command, "--help"); r.code != 0 || !strings.Contains(r.out, "Examples:\n\n    starling "+command) {
 			t.Errorf("help of %s: %+v", command, r)

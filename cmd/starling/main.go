@@ -42,6 +42,7 @@ type cli struct {
 	Import     importCmd     `cmd:"" help:"Store the files of a directory."`
 	Verify     verifyCmd     `cmd:"" help:"Compare the files of a directory with what every node returns."`
 	Bench      benchCmd      `cmd:"" help:"Measure the cluster under load, alone or beside others."`
+	Chaos      chaosCmd      `cmd:"" help:"Inject faults into a cluster under load, and check its promises."`
 	Secret     secretCmd     `cmd:"" help:"Show how far the cluster's secret is replaced."`
 	CA         caCmd         `cmd:"" name:"ca" help:"Print what clients trust the nodes by who use HTTPS."`
 	Token      tokenCmd      `cmd:"" help:"Make, list and revoke access tokens."`

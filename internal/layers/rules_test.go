@@ -88,6 +88,8 @@ var neighbours = []struct{ from, to, why string }{
 	{"client/clienttest", "client", "it gives tests a client of its cluster"},
 	{"client", "client/clienttest", "its examples run on that cluster; Go lets nothing but tests import it"},
 	{"cmd", "bench", "its command line: the one binary starts the cluster, the limits and the load"},
+	{"cmd", "chaos", "its command line: the one binary is both the harness and the nodes"},
+	{"chaos", "bench", "its timeline is drawn as the pictures of the benchmark are"},
 	{"node", "doctor", "it says what is wrong with a machine in the same words"},
 	{"node/replica", "node/storage", "the replica is what its engine does with a request: it has no meaning without one"},
 	{"node/peer", "node/transport", "it is the protocol that the transport carries: its requests and replies are the transport's"},

@@ -1,0 +1,87 @@
+package picture
+
+import "math"
+
+// Timeline is a run under faults. Times are in seconds, latencies in milliseconds.
+type Timeline struct {
+	Seconds float64
+	Steps   []Step
+	Faults  []Fault
+}
+
+// Step is a short time of a run.
+type Step struct {
+	At           float64
+	Good, Failed float64 // requests a second
+	Median, P99  float64 // of the good requests; 0 if there were none
+}
+
+// Fault is the time from the injection of a fault to the recovery from it.
+type Fault struct {
+	Name                     string
+	Begun, Healed, Recovered float64
+}
+
+const (
+	faultColor, recoveryColor = "#f3d2cb", "#fbf0d5"
+	labelRoom                 = 110 // pixels above the charts, for the names of faults
+)
+
+// Draw draws throughput and latency over time, behind them the faults.
+func (t Timeline) Draw() []byte {
+	rates := []curve{{name: "succeeded"}, {name: "failed", color: 3}}
+	times := []curve{{name: "p99", color: 4}, {name: "median", color: 2}}
+	most, fastest, slowest := 0.0, math.Inf(1), 0.0
+	for _, s := range t.Steps {
+		rates[0].points, rates[1].points = append(rates[0].points, point{s.At, s.Good}), append(rates[1].points, point{s.At, s.Failed})
+		most = max(most, s.Good, s.Failed)
+		if s.Median > 0 {
+			p99, median := &times[len(times)-2], &times[len(times)-1]
+			p99.points, median.points = append(p99.points, point{s.At, s.P99}), append(median.points, point{s.At, s.Median})
+			fastest, slowest = min(fastest, s.Median), max(slowest, s.P99)
+		} else if len(times[len(times)-1].points) > 0 { // no line crosses an outage
+			times = append(times, curve{color: times[0].color}, curve{color: times[1].color})
+		}
+	}
+	x := linear("time (s)", t.Seconds)
+	s := newSheet(chartWidth, 2*chartHeight+labelRoom)
+	s.title("faults (red) and recovery (yellow)")
+	s.addf(`<g transform="translate(0 %d)">`, labelRoom)
+	s.faultNames(&x, t.Faults)
+	s.place(0, 0, func() {
+		s.faults(&x, t.Faults)
+		s.chart("", x, linear("requests a second", 1.3*most), rates)
+	})
+	s.place(1, 0, func() {
+		s.faults(&x, t.Faults)
+		s.chart("latency of the requests that succeeded", x, latencies(0.8*fastest, 3*slowest), times)
+	})
+	s.addf(`</g>`)
+	return s.end()
+}
+
+func (s *svg) faults(x *axis, faults []Fault) {
+	for _, f := range faults {
+		begun, healed, recovered := x.across(f.Begun), x.across(f.Healed), x.across(f.Recovered)
+		s.rect(healed, top, recovered-healed, bottom-top, recoveryColor)
+		s.rect(begun, top, max(healed-begun, 0.5), bottom-top, faultColor)
+	}
+}
+
+// faultNames writes the names above the first chart, and leaves out those that would overlap.
+func (s *svg) faultNames(x *axis, faults []Fault) {
+	free := 0.0
+	for _, f := range faults {
+		if at := x.across((f.Begun+f.Healed)/2) + 3; at >= free {
+			name := f.Name
+			if len(name) > 22 {
+				name = name[:20] + "…"
+			}
+			s.addf(`<text transform="translate(%.1f %d) rotate(-90)" font-size="10">%s</text>`, at, top-4, escape(name))
+			free = at + 10
+		}
+	}
+}
+
+// across returns the place of a value on the bottom axis of a chart.
+func (a *axis) across(v float64) float64 { return left + a.part(v)*(right-left) }

@@ -1,0 +1,225 @@
+package chaos
+
+import (
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/starling-kv/starling/chaos/schedule"
+)
+
+// Figure is a measured result. One that misses its goal breaks no promise about data, and depends on the machine's speed.
+type Figure struct {
+	Text string `json:"text"`
+	// Missed names the goal if the figure misses it.
+	Missed string `json:"missed,omitempty"`
+}
+
+func figuref(met bool, goal, format string, args ...any) Figure {
+	if met {
+		goal = ""
+	}
+	return Figure{fmt.Sprintf(format, args...), goal}
+}
+
+// measure names values that faults collect.
+type measure struct {
+	text string
+	// limit is the goal for a time, in seconds. Zero says that the values are 1 or 0, and that all should be 1.
+	limit float64
+}
+
+var (
+	rejoinTime     = measure{"all nodes saw all others after the cut", 5}
+	fullWrites     = measure{text: "writes that need the full disk got 507"}
+	fullReads      = measure{text: "reads through the node with the full disk succeeded"}
+	writableTime   = measure{"the node took writes again after space was freed", 5}
+	unsyncedWrites = measure{text: "writes that need the failing disk were not acknowledged"}
+	stopTime       = measure{"the node stopped writing after its syncs began to fail", 1}
+	starvedAlive   = measure{text: "looks at a starved node found it a live member"}
+)
+
+func (t *trial) measure(m measure, value float64) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.measures[m] = append(t.measures[m], value)
+}
+
+func (t *trial) count(m measure, good bool) {
+	value := 0.0
+	if good {
+		value = 1
+	}
+	t.measure(m, value)
+}
+
+func (m measure) figure(values []float64) Figure {
+	good := 0
+	for _, v := range values {
+		if m.limit == 0 && v == 1 || m.limit > 0 && v <= m.limit {
+			good++
+		}
+	}
+	all := good == len(values)
+	if m.limit == 0 {
+		return figuref(all, "all", "%s of %s %s", comma(good), comma(len(values)), m.text)
+	}
+	return figuref(all, "every time", "%s within %v s, %d of %d times, at worst %.1f s", m.text, m.limit, good, len(values), slices.Max(values))
+}
+
+func comma(n int) string { return humanize.Comma(int64(n)) }
+
+// figures returns the figures of the faults that the run has injected.
+func (t *trial) figures(f findings) []Figure {
+	all := []Figure{{Text: t.summary(f)}}
+	all = append(all, availability(t.work.samples, t.episodes)...)
+	all = append(all, t.noiseFigures()...)
+	for _, kind := range []schedule.Kind{schedule.FrozenDisk, schedule.SlowDisk} {
+		all = append(all, diskLatency(t.work.samples, t.episodes, kind)...)
+	}
+	for _, m := range slices.SortedFunc(maps.Keys(t.measures), func(a, b measure) int { return strings.Compare(a.text, b.text) }) {
+		all = append(all, m.figure(t.measures[m]))
+	}
+	return append(all, growth(t.usage)...)
+}
+
+func (t *trial) summary(f findings) string {
+	n, longest := len(t.episodes), time.Duration(0)
+	for _, e := range t.episodes {
+		longest = max(longest, e.healing-e.injected)
+	}
+	text := fmt.Sprintf("%s faults of up to %.0f s in %v", comma(n), longest.Seconds(), f.loadEnded.Round(time.Second))
+	if n > 0 && n < t.Count {
+		text += fmt.Sprintf(" (all %s would take %.0f min)", comma(t.Count), f.loadEnded.Minutes()*float64(t.Count)/float64(n))
+	}
+	if slices.ContainsFunc(t.hosts, func(h *host) bool { return h.disk != nil }) {
+		text += " on " + t.Filesystem
+	}
+	return text + fmt.Sprintf(", %s of %s acknowledged writes lost", comma(f.lost), comma(f.acknowledged))
+}
+
+// between returns the plain requests that began in a time.
+func between(samples []sample, from, to time.Duration) (found []sample) {
+	// The samples are in the order of their ends, nearly.
+	first, _ := slices.BinarySearchFunc(samples, from-time.Second, func(s sample, at time.Duration) int { return int(s.Ended - at) })
+	for _, s := range samples[first:] {
+		if s.Ended > to+time.Minute {
+			break
+		}
+		if s.hash != 0 && s.Begun >= from && s.Begun < to {
+			found = append(found, s)
+		}
+	}
+	return found
+}
+
+// availability counts the requests during partitions whose node reached a quorum of the key's
+// owners. It leaves out requests that the end of the partition could have saved.
+func availability(samples []sample, episodes []*episode) []Figure {
+	const grace, goal = 2 * time.Second, 0.999
+	good, all := 0, 0
+	for _, e := range episodes {
+		if e.links == nil || len(e.mix) > 1 {
+			continue
+		}
+		for _, s := range between(samples, e.injected+grace, e.healing-requestTimeout) {
+			if e.links.Quorate(slices.Index(e.members, s.at), e.owners[partitionOf(s.hash, len(e.owners))]) {
+				if all++; s.ok {
+					good++
+				}
+			}
+		}
+	}
+	if all == 0 {
+		return nil
+	}
+	share := float64(good) / float64(all)
+	return []Figure{figuref(share >= goal, "99.9%", "%s of %s requests with a quorum on their side succeeded (%.2f%%)",
+		comma(good), comma(all), 100*share)}
+}
+
+// percentile returns a latency in milliseconds. A failed request counts as one that took its whole timeout.
+func percentile(samples []sample, p int) float64 {
+	if len(samples) == 0 {
+		return 0
+	}
+	all := make([]time.Duration, len(samples))
+	for i, s := range samples {
+		if all[i] = s.Ended - s.Begun; !s.ok {
+			all[i] = max(all[i], requestTimeout)
+		}
+	}
+	slices.Sort(all)
+	return all[(len(all)*p+99)/100-1].Seconds() * 1000
+}
+
+func (t *trial) noiseFigures() (all []Figure) {
+	var delayed []sample
+	noisy := false
+	for _, e := range t.episodes {
+		noisy = noisy || slices.ContainsFunc(e.mix, schedule.Kind.Noise)
+		if slices.Contains(e.mix, schedule.Delay) && len(e.victims) == 0 && e.links == nil {
+			delayed = append(delayed, between(t.work.samples, e.injected, e.healing)...)
+		}
+	}
+	if !noisy || t.stage == nil {
+		return nil
+	}
+	n := &t.stage.network.Traffic
+	all = append(all, Figure{Text: fmt.Sprintf("the switch lost %d packets, duplicated %d, reordered %d and corrupted %d",
+		n.Lost.Load(), n.Duplicated.Load(), n.Reordered.Load(), n.Corrupted.Load())})
+	if len(delayed) > 0 {
+		p99, trip := percentile(delayed, 99), float64(2*linkDelay.Milliseconds())
+		all = append(all, figuref(p99 <= 5*trip, "5 round trips", "p99 under delay %.0f ms, %.1f round trips", p99, p99/trip))
+	}
+	return all
+}
+
+// diskLatency compares the requests during a disk fault with those in the rest before it. The goal
+// is for requests through the other nodes, since clients turn away from a node that is stuck.
+func diskLatency(samples []sample, episodes []*episode, kind schedule.Kind) []Figure {
+	const grace = 3 * time.Second
+	var before, others, victim []sample
+	for _, e := range episodes {
+		if !slices.Equal(e.mix, schedule.Mix{kind}) {
+			continue
+		}
+		before = append(before, between(samples, (e.quiet+e.begun)/2, e.begun-pollEvery)...)
+		for _, s := range between(samples, e.injected+grace, e.healing) {
+			if s.at == e.victims[0] {
+				victim = append(victim, s)
+			} else {
+				others = append(others, s)
+			}
+		}
+	}
+	if len(before) == 0 || len(others) == 0 {
+		return nil
+	}
+	base, p99 := percentile(before, 99), percentile(others, 99)
+	return []Figure{figuref(p99 <= 2*base, "twice the baseline", "%s: p99 %.1f ms through the other nodes, %.1f times the baseline; "+
+		"%.0f ms through the node itself", kind, p99, p99/base, percentile(victim, 99))}
+}
+
+// growth compares the last third of a long run with the second; caches fill during the first.
+func growth(usage []footprint) []Figure {
+	const fewest, allowed = 30, 1.5
+	if len(usage) < fewest {
+		return nil
+	}
+	peak := func(part []footprint) (most footprint) {
+		for _, u := range part {
+			most = most.max(u)
+		}
+		return most
+	}
+	early, late := peak(usage[len(usage)/3:2*len(usage)/3]), peak(usage[2*len(usage)/3:])
+	flat := late.goroutines <= allowed*early.goroutines && late.files <= allowed*early.files && late.memory <= allowed*early.memory
+	return []Figure{figuref(flat, "growth by half at most",
+		"a node's peak from the second third of the run to the last: %.0f to %.0f goroutines, %.0f to %.0f files, %.0f to %.0f MB",
+		early.goroutines, late.goroutines, early.files, late.files, early.memory/1e6, late.memory/1e6)}
+}

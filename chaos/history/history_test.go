@@ -1,0 +1,147 @@
+package history
+
+import (
+	"maps"
+	"testing"
+	"time"
+)
+
+// at is a request that begins at a second and takes half of one.
+func at(second int) Span {
+	begun := time.Duration(second) * time.Second
+	return Span{begun, begun + time.Second/2}
+}
+
+func put(second int, seen IDs, outcome Outcome) Write {
+	return Write{Span: at(second), Seen: seen, Outcome: outcome}
+}
+
+func del(second int, seen IDs, outcome Outcome) Write {
+	return Write{Span: at(second), Seen: seen, Delete: true, Outcome: outcome}
+}
+
+func read(second int, shown IDs) Read { return Read{Span: at(second), Shown: shown} }
+func final(shown IDs) Read            { return Read{Span: at(100), Shown: shown, Final: true} }
+
+func TestKeys(t *testing.T) {
+	const a, b, c IDs = 1, 2, 4
+	const ok = Acknowledged
+	once, chain := []Write{put(1, 0, ok)}, []Write{put(1, 0, ok), put(2, a, ok), put(3, b, ok)}
+	for _, tc := range []struct {
+		name     string
+		register bool
+		writes   []Write
+		reads    []Read
+		broken   string // the only checker that may object
+	}{
+		{"an acknowledged key stays", false, once, []Read{final(a)}, ""},
+		{"an acknowledged key is lost", false, once, []Read{final(0)}, "set"},
+		{"a key cannot be read", false, once, nil, "set"},
+		{"an unknown write is missing", false, []Write{put(1, 0, Unknown)}, []Read{final(0)}, ""},
+		{"an unknown write shows late", false, []Write{put(1, 0, Unknown)}, []Read{read(9, 0), final(a)}, ""},
+		{"a refused write shows", false, []Write{put(1, 0, Refused)}, []Read{final(a)}, "set"},
+		{"a value is garbled", false, once, []Read{{Span: at(2), Shown: a, Garbled: true}, final(a)}, "set"},
+		{"a value was never written", false, once, []Read{final(a | b)}, "set"},
+		{"a value shows before its write", false, once, []Read{read(0, a), final(a)}, "set"},
+
+		{"each write replaces the last", true, chain, []Read{final(c)}, ""},
+		{"the last write is lost", true, chain, []Read{final(b)}, "causal register"},
+		{"concurrent writes both stay", true, []Write{put(1, 0, ok), put(2, 0, ok)}, []Read{final(a | b)}, ""},
+		{"a write replaces one that it had not seen", true, []Write{put(1, 0, ok), put(2, 0, ok)}, []Read{final(b)}, "causal register"},
+		{"an unknown write replaces a value", true, []Write{put(1, 0, ok), put(2, a, Unknown)}, []Read{final(b)}, ""},
+		{"a missing write excuses nothing", true, []Write{put(1, 0, ok), put(2, a, Unknown)}, []Read{final(0)}, "causal register"},
+		{"an unknown delete excuses a value", true, []Write{put(1, 0, ok), del(2, a, Unknown)}, []Read{final(0)}, ""},
+		{"a refused delete excuses nothing", true, []Write{put(1, 0, ok), del(2, a, Refused)}, []Read{final(0)}, "causal register"},
+		{"a delete takes an unseen value", true, []Write{put(1, 0, ok), put(1, 0, ok), del(2, a, ok)}, []Read{final(0)}, "causal register"},
+
+		{"a read beside the write misses it", true, once, []Read{read(1, 0), final(a)}, ""},
+		{"a read after the write misses it", true, once, []Read{read(2, 0), final(a)}, "session"},
+		{"a later delete excuses no read", true, []Write{put(1, 0, ok), del(5, a, ok)}, []Read{read(2, 0), final(0)}, "session"},
+		{"a plain read goes back", true, []Write{put(1, 0, Unknown)}, []Read{read(2, a), read(3, 0), final(a)}, ""},
+		{
+			"a monotonic read goes back", true, []Write{put(1, 0, Unknown)},
+			[]Read{{Span: at(2), Shown: a, Monotonic: true}, read(3, 0), final(a)}, "session",
+		},
+
+		{"a deleted value returns", true, []Write{put(1, 0, ok), del(2, a, ok)}, []Read{read(3, 0), final(a)}, "no resurrection"},
+		{"its ancestor returns", true, []Write{put(1, 0, ok), put(2, a, ok), del(3, b, ok)}, []Read{final(a)}, "no resurrection"},
+		{"a value outlives an unknown delete", true, []Write{put(1, 0, ok), del(2, a, Unknown)}, []Read{final(a)}, ""},
+	} {
+		t.Run(tc.name, func(t *testing.T) {
+			got := CheckKeys([]*Key{{Name: "k", Register: tc.register, Writes: tc.writes, Reads: tc.reads}})
+			for _, v := range []Verdict{got.Set, got.Register, got.Session, got.Resurrection} {
+				if (v.Broken > 0) != (v.Checker == tc.broken) {
+					t.Errorf("%+v, and only %q should be broken", v, tc.broken)
+				}
+			}
+		})
+	}
+}
+
+func TestKeysAreCounted(t *testing.T) {
+	writes := []Write{put(1, 0, Acknowledged), put(2, 1, Acknowledged), put(3, 0, Acknowledged), put(4, 0, Unknown)}
+	got := CheckKeys([]*Key{{Register: true, Writes: writes, Reads: []Read{read(5, 15), read(6, 6), final(3)}}})
+	if got.Acknowledged != 3 || got.Lost != 1 || got.falseSiblings != 2 || got.regressions != 1 {
+		t.Errorf("%+v", got)
+	}
+}
+
+func TestCounters(t *testing.T) {
+	for shown, broken := range map[int64]int{9: 1, 10: 0, 13: 0, 14: 1} {
+		if v := CheckCounters([]Counter{{Acknowledged: 10, Unknown: 3, Final: shown}}); v.Broken != broken {
+			t.Errorf("10 acknowledged, 3 unknown, %d shown: %+v", shown, v)
+		}
+	}
+}
+
+func TestHomes(t *testing.T) {
+	drew := func(second int, number int64) Draw { return Draw{at(second), Acknowledged, number} }
+	for _, tc := range []struct {
+		name    string
+		draws   []Draw
+		contest Contest
+		broken  int
+	}{
+		{name: "in order", draws: []Draw{drew(1, 2), drew(1, 1), drew(2, 3)}},
+		{name: "a number twice", draws: []Draw{drew(1, 1), drew(1, 1)}, broken: 1},
+		{name: "a lower number later", draws: []Draw{drew(1, 2), drew(2, 1)}, broken: 1},
+		{name: "a gap for an unknown draw", draws: []Draw{drew(1, 1), {Span: at(2)}, drew(3, 3)}},
+		{name: "a gap for a refused draw", draws: []Draw{drew(1, 1), {Span: at(2), Outcome: Refused}, drew(3, 3)}, broken: 1},
+		{name: "one winner", contest: Contest{Won: 1, Lost: 2, Home: true}},
+		{name: "two winners", contest: Contest{Won: 2}, broken: 1},
+		{name: "no winner without a home", contest: Contest{Lost: 3}},
+		{name: "no winner at a home", contest: Contest{Lost: 3, Home: true}, broken: 1},
+		{name: "the winner may not know", contest: Contest{Lost: 2, Unknown: 1, Home: true}},
+	} {
+		if v := CheckHomes(tc.draws, []Contest{tc.contest}); v.Broken != tc.broken {
+			t.Errorf("%s: %+v", tc.name, v)
+		}
+	}
+}
+
+func TestDots(t *testing.T) {
+	var d Dots
+	d.Observe("k", "a:1", "milk")
+	d.Observe("k", "a:1", "milk")
+	d.Observe("other", "a:1", "eggs")
+	if v := d.Verdict(); v.Broken != 0 || v.Checked != 2 {
+		t.Errorf("%+v", v)
+	}
+	if d.Observe("k", "a:1", "eggs"); d.Verdict().Broken != 1 {
+		t.Errorf("one dot names two values: %+v", d.Verdict())
+	}
+}
+
+func TestConvergence(t *testing.T) {
+	equal := map[string]string{"n1": "x", "n2": "x", "n3": "x"}
+	for _, tc := range []struct {
+		node, hash string
+		broken     int
+	}{{"n1", "x", 0}, {"n4", "y", 0}, {"n3", "y", 1}, {"n1", "", 1}} {
+		hashes := maps.Clone(equal)
+		hashes[tc.node] = tc.hash
+		if v := CheckConvergence(1, map[string]Replicas{"k": {[]string{"n1", "n2", "n3"}, hashes}}); v.Broken != tc.broken {
+			t.Errorf("%v: %+v", hashes, v)
+		}
+	}
+}

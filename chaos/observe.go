@@ -1,0 +1,175 @@
+package chaos
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/node/api"
+)
+
+const (
+	// recoveryLimit is generous, so that a slow machine breaks no promise. Figures judge speed.
+	recoveryLimit = 3 * time.Minute
+	askTimeout    = 5 * time.Second
+	pollEvery     = 100 * time.Millisecond
+)
+
+// stuckError says that the cluster did not reach a state in time.
+type stuckError struct{ last error }
+
+func (e *stuckError) Error() string { return fmt.Sprintf("after %v: %v", recoveryLimit, e.last) }
+
+// finalError ends a wait at once.
+type finalError struct{ error }
+
+// retry calls try until it returns nil.
+func retry(ctx context.Context, try func() error) error {
+	for end := time.Now().Add(recoveryLimit); ; {
+		err := try()
+		if _, final := errors.AsType[finalError](err); final || err == nil {
+			return err
+		}
+		if time.Now().After(end) {
+			return &stuckError{err}
+		}
+		if err := deadline.Sleep(ctx, pollEvery); err != nil {
+			return err
+		}
+	}
+}
+
+// ask reads a JSON document from a node.
+func (t *trial) ask(ctx context.Context, url string, into any) error {
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	defer cancel()
+	body, err := t.Ask(ctx, http.MethodGet, url)
+	if err != nil {
+		return err
+	}
+	return errors.Join(json.NewDecoder(body).Decode(into), body.Close())
+}
+
+// view returns the cluster as a node sees it, and the node's own entry.
+func (t *trial) view(ctx context.Context, h *host) (c api.Cluster, self api.Node, err error) {
+	if err := t.ask(ctx, h.url+"/cluster", &c); err != nil {
+		return c, self, err
+	}
+	at := slices.IndexFunc(c.Nodes, func(n api.Node) bool { return n.Version != "" })
+	if at < 0 || c.Layout == nil {
+		return c, self, errors.New("the node is in no cluster yet")
+	}
+	return c, c.Nodes[at], nil
+}
+
+func (t *trial) members() []*host {
+	return slices.DeleteFunc(slices.Clone(t.hosts), func(h *host) bool { return !h.member })
+}
+
+// awaitAll waits until each member has met a condition.
+func (t *trial) awaitAll(ctx context.Context, holds func(context.Context, *host) error) error {
+	waiting := t.members()
+	return retry(ctx, func() error {
+		if err := t.revive(ctx); err != nil {
+			return finalError{err}
+		}
+		for ; len(waiting) > 0; waiting = waiting[1:] {
+			if err := holds(ctx, waiting[0]); err != nil {
+				return fmt.Errorf("%s: %w", waiting[0].name, err)
+			}
+		}
+		return nil
+	})
+}
+
+// settle waits until the cluster can bear the next fault: a second disk that is lost before the
+// first has been refilled would lose writes by right.
+func (t *trial) settle(ctx context.Context) error { return t.awaitAll(ctx, t.whole) }
+
+func (t *trial) seesAll(ctx context.Context, h *host) error {
+	c, _, err := t.view(ctx, h)
+	if err != nil {
+		return err
+	}
+	return allAlive(c)
+}
+
+func allAlive(c api.Cluster) error {
+	if at := slices.IndexFunc(c.Nodes, func(n api.Node) bool { return n.Member && !n.Alive }); at >= 0 {
+		return fmt.Errorf("%s seems down", c.Nodes[at].Name)
+	}
+	return nil
+}
+
+func (t *trial) whole(ctx context.Context, h *host) error {
+	c, self, err := t.view(ctx, h)
+	switch {
+	case err != nil:
+		return err
+	case len(self.Problems) > 0:
+		return fmt.Errorf("not ready: %s", strings.Join(self.Problems, "; "))
+	case c.Change != nil:
+		return fmt.Errorf("a change is under way: %s, %s, waits for %v", c.Change.What, c.Change.Phase, c.Change.Waits)
+	case !self.Member:
+		return errors.New("the node is no member")
+	}
+	if err := allAlive(c); err != nil || h.admin == "" {
+		return err
+	}
+	var repairs struct {
+		Standing api.StandingState `json:"standing"`
+	}
+	if err := t.ask(ctx, h.admin+"/repairs", &repairs); err != nil {
+		return err
+	}
+	if s := repairs.Standing; s.Fallen > 0 {
+		return fmt.Errorf("%d partitions are not counted yet: %s", s.Fallen, s.Cause)
+	}
+	return nil
+}
+
+// footprint is the most that any node holds between two faults.
+type footprint struct{ goroutines, files, memory float64 }
+
+func (f footprint) max(o footprint) footprint {
+	return footprint{max(f.goroutines, o.goroutines), max(f.files, o.files), max(f.memory, o.memory)}
+}
+
+// noteUsage notes the footprint. A node that does not answer is left out.
+func (t *trial) noteUsage(ctx context.Context) {
+	var most footprint
+	for _, h := range t.members() {
+		m := t.metrics(ctx, h)
+		most = most.max(footprint{m["go_goroutines"], m["process_open_fds"], m["go_memstats_sys_bytes"] - m["go_memstats_heap_released_bytes"]})
+	}
+	if most.goroutines > 0 {
+		t.usage = append(t.usage, most)
+	}
+}
+
+func (t *trial) metrics(ctx context.Context, h *host) map[string]float64 {
+	if h.admin == "" {
+		return nil
+	}
+	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	defer cancel()
+	body, err := t.Ask(ctx, http.MethodGet, h.admin+"/metrics")
+	if err != nil {
+		return nil
+	}
+	defer body.Close() //nolint:errcheck // only read
+	all := make(map[string]float64)
+	for lines := bufio.NewScanner(body); lines.Scan(); {
+		name, text, _ := strings.Cut(lines.Text(), " ")
+		all[name], _ = strconv.ParseFloat(text, 64) // comments count as 0
+	}
+	return all
+}

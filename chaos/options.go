@@ -1,0 +1,110 @@
+package chaos
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/schedule"
+	"github.com/starling-kv/starling/internal/devcluster"
+)
+
+// Options are the flags of starling chaos.
+type Options struct {
+	Faults   []string        `placeholder:"KIND" help:"Faults to inject; kill+cut injects two at once. Default: all."`
+	Seed     uint64          `help:"Seed of the schedule. Default: a random one."`
+	Duration time.Duration   `help:"Begin no fault after this time. Default: 1m, or no limit with --count."`
+	Count    int             `help:"Stop after so many faults."`
+	Hold     []time.Duration `placeholder:"TIME" help:"Length of a fault; several take turns. Default: 2s to 8s."`
+	Rest     time.Duration   `default:"2s" help:"Time without a fault before each one."`
+	Rate     int             `default:"200" help:"Client operations a second, of one to three requests each."`
+	Report   string          `default:"chaos-report" placeholder:"DIR" help:"Directory for the report, the timeline and the logs."`
+
+	Nodes      int               `default:"5" help:"Members of the cluster, 3 to 15."`
+	Set        map[string]string `placeholder:"KEY=VALUE" help:"A setting of starling serve, for all nodes."`
+	Filesystem string            `enum:"ext4,xfs" default:"ext4" help:"File system for disk faults: ext4 or xfs."`
+	DiskMB     int64             `name:"disk-mb" default:"4000" help:"Size of each such file system, which is a sparse file."`
+	Source     string            `placeholder:"DIR" help:"Source tree of Starling. Clock faults need a program built from it."`
+	PortBase   int               `default:"18700" help:"Without root, nodes listen up to 320 ports above this one."`
+}
+
+const (
+	fewestNodes, mostNodes = 3, 15
+	spareNodes             = 2 // places for nodes that join
+	leastDiskMB            = 600
+)
+
+// Validate returns an error that names the wrong flag.
+func (o *Options) Validate() error {
+	_, err := o.deck()
+	switch {
+	case err != nil:
+		return err
+	case o.Nodes < fewestNodes || o.Nodes > mostNodes:
+		return fmt.Errorf("--nodes %d: use %d to %d", o.Nodes, fewestNodes, mostNodes)
+	case o.Rate < 1:
+		return fmt.Errorf("--rate %d: use 1 or more", o.Rate)
+	case o.DiskMB < leastDiskMB:
+		return fmt.Errorf("--disk-mb %d: use %d or more", o.DiskMB, leastDiskMB)
+	case o.Count < 0 || slices.Min(append([]time.Duration{o.Duration, o.Rest}, o.Hold...)) < 0:
+		return errors.New("--count, --duration, --hold and --rest take no negative values")
+	}
+	return o.ports().Validate()
+}
+
+func (o *Options) ports() devcluster.Plan {
+	return devcluster.Plan{Nodes: o.Nodes + spareNodes, PortBase: o.PortBase}
+}
+
+// deck returns the faults that were asked for.
+func (o *Options) deck() ([]schedule.Mix, error) {
+	if len(o.Faults) == 0 {
+		return schedule.Everything(), nil
+	}
+	deck := make([]schedule.Mix, len(o.Faults))
+	for i, text := range o.Faults {
+		var err error
+		if deck[i], err = schedule.ParseMix(text); err != nil {
+			return nil, fmt.Errorf("--faults: %w", err)
+		}
+	}
+	return deck, nil
+}
+
+// over reports whether a run may begin no further fault.
+func (o *Options) over(faults int, elapsed time.Duration) bool {
+	limit := o.Duration
+	if limit == 0 && o.Count == 0 {
+		limit = time.Minute
+	}
+	return o.Count > 0 && faults >= o.Count || limit > 0 && faults > 0 && elapsed >= limit
+}
+
+// settings returns the flags of all nodes. Repairs and reaping run often, so that a short run meets them.
+func (o *Options) settings() []string {
+	all := map[string]string{"join": "manual", "exchange-every": "5s", "reap-after": "10s", "reap-every": "2s"}
+	maps.Copy(all, o.Set)
+	flags := make([]string, 0, len(all))
+	for _, name := range slices.Sorted(maps.Keys(all)) {
+		flags = append(flags, "--"+name+"="+all[name])
+	}
+	return flags
+}
+
+var plainWord = regexp.MustCompile(`^[\w=,.:/+@-]+$`)
+
+// commandLine returns the command that repeats a run which was started with args.
+func commandLine(args []string, seed uint64) string {
+	words := []string{"starling"}
+	for _, a := range args {
+		if !plainWord.MatchString(a) {
+			a = "'" + strings.ReplaceAll(a, "'", `'\''`) + "'"
+		}
+		words = append(words, a)
+	}
+	return fmt.Sprintf("%s --seed %d", strings.Join(words, " "), seed) // the last --seed counts
+}

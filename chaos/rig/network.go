@@ -1,0 +1,241 @@
+package rig
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/starling-kv/starling/internal/deadline"
+)
+
+const (
+	tunnelDevice = "/dev/net/tun"
+	queueLength  = 4096 // delayed packets for one host; the switch drops further ones
+	overtaking   = 10 * time.Millisecond
+)
+
+// Harness is the host number of this process in a [Network].
+const Harness = -1
+
+// Noise is what the switch does to packets between two hosts. Packets from and to [Harness] are spared.
+type Noise struct {
+	Delay time.Duration // each way
+	// These are shares of all packets. Later packets overtake a reordered packet.
+	Loss, Duplicate, Reorder, Corrupt float64
+}
+
+// Traffic counts the packets between hosts.
+type Traffic struct {
+	Packets, Blocked, Lost, Duplicated, Reordered, Corrupted atomic.Int64
+}
+
+// Network joins one network namespace for each host, and that of this process, by a switch in
+// this process. The addresses are in 198.18.0.0/24, and no namespace has any other route.
+type Network struct {
+	Traffic Traffic
+
+	ports   []*port // the harness first
+	blocked atomic.Pointer[func(from, to int) bool]
+	noise   atomic.Pointer[Noise]
+	stop    context.CancelFunc
+	workers sync.WaitGroup
+}
+
+type port struct {
+	tunnel, namespace *os.File
+	delayed, late     chan parcel
+}
+
+type parcel struct {
+	due    time.Time
+	packet []byte
+}
+
+// CanNetwork returns the reason why an isolated process cannot make a network, or nil.
+func CanNetwork() error {
+	device, err := os.OpenFile(tunnelDevice, os.O_RDWR, 0)
+	if err != nil {
+		return fmt.Errorf("needs TUN devices: %w", err)
+	}
+	return errors.Join(device.Close(), Installed("nsenter"))
+}
+
+// NewNetwork makes a network of hosts, numbered from 0.
+func NewNetwork(ctx context.Context, hosts int, seed uint64) (*Network, error) {
+	if _, ok := Isolated(); !ok {
+		return nil, errNotIsolated
+	}
+	n := new(Network)
+	ctx, n.stop = context.WithCancel(ctx)
+	n.Block(nil)
+	n.Disturb(Noise{})
+	for host := Harness; host < hosts; host++ {
+		if err := n.plug(host); err != nil {
+			return nil, errors.Join(err, n.Close())
+		}
+	}
+	for i, p := range n.ports {
+		n.workers.Go(func() { n.receive(i-1, rand.New(rand.NewPCG(seed, uint64(i)))) })
+		n.workers.Go(func() { p.release(ctx, p.delayed) })
+		n.workers.Go(func() { p.release(ctx, p.late) })
+	}
+	return n, nil
+}
+
+func (n *Network) plug(host int) (err error) {
+	p := &port{delayed: make(chan parcel, queueLength), late: make(chan parcel, queueLength)}
+	n.ports = append(n.ports, p)
+	open := func() (err error) {
+		p.tunnel, err = openTunnel(addressOf(host))
+		return err
+	}
+	if host == Harness {
+		return open()
+	}
+	p.namespace, err = inNewNamespace(open)
+	return err
+}
+
+func addressOf(host int) net.IP { return net.IP{198, 18, 0, byte(host + 2)} }
+
+// Address returns the IP address of a host.
+func (*Network) Address(host int) string { return addressOf(host).String() }
+
+// Enter returns the words that run a command on a host.
+func (n *Network) Enter(host int) []string {
+	return []string{"nsenter", fmt.Sprintf("--net=/proc/%d/fd/%d", os.Getpid(), n.ports[host+1].namespace.Fd())}
+}
+
+// Block has the switch silently drop the packets for which blocked returns true. Nil heals all cuts.
+func (n *Network) Block(blocked func(from, to int) bool) {
+	if blocked == nil {
+		blocked = func(int, int) bool { return false }
+	}
+	n.blocked.Store(&blocked)
+}
+
+// Noise returns the present noise.
+func (n *Network) Noise() Noise { return *n.noise.Load() }
+
+// Disturb replaces the noise.
+func (n *Network) Disturb(noise Noise) { n.noise.Store(&noise) }
+
+// Close removes the network. A namespace lasts until its last process has ended.
+func (n *Network) Close() (err error) {
+	n.stop()
+	for _, p := range n.ports {
+		for _, f := range []*os.File{p.tunnel, p.namespace} {
+			if f != nil {
+				err = errors.Join(err, f.Close())
+			}
+		}
+	}
+	n.workers.Wait()
+	return err
+}
+
+// receive switches the packets of one host until its tunnel is closed.
+func (n *Network) receive(from int, rng *rand.Rand) {
+	buffer := make([]byte, 1<<16)
+	for {
+		length, err := n.ports[from+1].tunnel.Read(buffer)
+		if err != nil {
+			return
+		}
+		packet := buffer[:length]
+		if length < ipHeader || packet[0]>>4 != 4 {
+			continue
+		}
+		switch to := int(packet[ipHeader-1]) - 2; {
+		case to < Harness || to+1 >= len(n.ports):
+		case (*n.blocked.Load())(from, to):
+			n.Traffic.Blocked.Add(1)
+		case from == Harness || to == Harness:
+			n.ports[to+1].deliver(packet)
+		default:
+			n.forward(n.ports[to+1], packet, rng)
+		}
+	}
+}
+
+func (n *Network) forward(to *port, packet []byte, rng *rand.Rand) {
+	noise := n.Noise()
+	n.Traffic.Packets.Add(1)
+	if rng.Float64() < noise.Loss {
+		n.Traffic.Lost.Add(1)
+		return
+	}
+	if rng.Float64() < noise.Corrupt && corrupt(packet, rng) {
+		n.Traffic.Corrupted.Add(1)
+	}
+	copies, queue := 1, to.delayed
+	if rng.Float64() < noise.Duplicate {
+		n.Traffic.Duplicated.Add(1)
+		copies++
+	}
+	if rng.Float64() < noise.Reorder {
+		n.Traffic.Reordered.Add(1)
+		queue, noise.Delay = to.late, noise.Delay+overtaking
+	}
+	for range copies {
+		if noise.Delay == 0 {
+			to.deliver(packet)
+			continue
+		}
+		select {
+		case queue <- parcel{time.Now().Add(noise.Delay), slices.Clone(packet)}:
+		default:
+			n.Traffic.Lost.Add(1)
+		}
+	}
+}
+
+func (p *port) deliver(packet []byte) { _, _ = p.tunnel.Write(packet) } // a network may lose packets
+
+func (p *port) release(ctx context.Context, queue <-chan parcel) {
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case next := <-queue:
+			if deadline.Sleep(ctx, time.Until(next.due)) == nil {
+				p.deliver(next.packet)
+			}
+		}
+	}
+}
+
+const (
+	ipHeader, udpHeader, tcpHeader = 20, 8, 20
+	protocolTCP, protocolUDP       = 6, 17
+)
+
+// corrupt flips two bits of the payload that cancel out in the checksum of TCP and UDP. The
+// kernel would drop a packet with a single flipped bit, and the node would never see it.
+func corrupt(packet []byte, rng *rand.Rand) bool {
+	start := int(packet[0]&15) * 4
+	switch {
+	case packet[9] == protocolUDP:
+		start += udpHeader
+	case packet[9] == protocolTCP && len(packet) >= start+tcpHeader:
+		start += int(packet[start+12]>>4) * 4
+	default:
+		return false
+	}
+	if len(packet) < start+3 {
+		return false
+	}
+	at := start + rng.IntN(len(packet)-start-2)
+	differ := packet[at] ^ packet[at+2]
+	bit := differ & -differ
+	packet[at] ^= bit
+	packet[at+2] ^= bit
+	return bit != 0
+}

@@ -1,0 +1,41 @@
+package rig
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"strconv"
+	"strings"
+	"syscall"
+)
+
+// FailSyncs has every fsync, fdatasync and msync of a process fail with EIO, from its return until stop is called.
+func FailSyncs(ctx context.Context, pid int) (stop func(), err error) {
+	const calls = "fsync,fdatasync,msync"
+	ctx, cancel := context.WithCancel(ctx)
+	cmd := exec.CommandContext(ctx, "strace", "-f", "-p", strconv.Itoa(pid), "-o", os.DevNull, //nolint:gosec // the pid of a child
+		"-e", "trace="+calls, "-e", "inject="+calls+":error=EIO")
+	Leash(cmd)
+	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
+	said, err := cmd.StderrPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		cancel()
+		return nil, err
+	}
+	stop = func() {
+		cancel()
+		_, _ = io.Copy(io.Discard, said)
+		_ = cmd.Wait() // strace ends by the signal
+	}
+	if line, _ := bufio.NewReader(said).ReadString('\n'); !strings.Contains(line, " attached") {
+		stop()
+		return nil, fmt.Errorf("strace does not attach to the node: %s", strings.TrimSpace(line))
+	}
+	return stop, nil
+}

@@ -1,0 +1,110 @@
+package rig
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"runtime"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+func isolate(cmd *exec.Cmd) error {
+	// With Unshareflags, Go also makes all mounts private.
+	cmd.SysProcAttr = &syscall.SysProcAttr{
+		Unshareflags: syscall.CLONE_NEWNET | syscall.CLONE_NEWNS, Setpgid: true, Pdeathsig: syscall.SIGTERM,
+	}
+	return nil
+}
+
+// Leash has the kernel kill the command when this process ends, and keeps Ctrl-C away from it.
+func Leash(cmd *exec.Cmd) {
+	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
+}
+
+// LimitFiles sets how many files a process may have open, and returns the former limit.
+func LimitFiles(pid int, files uint64) (former uint64, err error) {
+	var limit unix.Rlimit
+	if err := unix.Prlimit(pid, unix.RLIMIT_NOFILE, nil, &limit); err != nil {
+		return 0, os.NewSyscallError("prlimit", err)
+	}
+	former, limit.Cur = limit.Cur, files
+	return former, os.NewSyscallError("prlimit", unix.Prlimit(pid, unix.RLIMIT_NOFILE, &limit, nil))
+}
+
+const threadNamespace = "/proc/thread-self/ns/net"
+
+// inNewNamespace calls furnish in a new network namespace, which lasts as long as the returned file is open.
+func inNewNamespace(furnish func() error) (*os.File, error) {
+	runtime.LockOSThread()
+	home, err := os.Open(threadNamespace)
+	if err == nil {
+		defer home.Close() //nolint:errcheck // only a handle
+		err = os.NewSyscallError("unshare", unix.Unshare(unix.CLONE_NEWNET))
+	}
+	if err != nil {
+		runtime.UnlockOSThread()
+		return nil, err
+	}
+	namespace, err := os.Open(threadNamespace)
+	if err == nil {
+		err = furnish()
+	}
+	if back := unix.Setns(int(home.Fd()), unix.CLONE_NEWNET); back != nil {
+		return namespace, os.NewSyscallError("setns", back) // the thread stays locked, so no other goroutine gets it
+	}
+	runtime.UnlockOSThread()
+	return namespace, err
+}
+
+// openTunnel gives the namespace of this thread an interface, and returns the file that carries its IP packets.
+func openTunnel(address []byte) (*os.File, error) {
+	const name = "chaos"
+	request, err := unix.NewIfreq(name)
+	if err != nil {
+		return nil, err
+	}
+	fd, err := unix.Open(tunnelDevice, unix.O_RDWR|unix.O_CLOEXEC|unix.O_NONBLOCK, 0)
+	if err != nil {
+		return nil, fmt.Errorf("open %s: %w", tunnelDevice, err)
+	}
+	request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
+	if err := errors.Join(unix.IoctlIfreq(fd, unix.TUNSETIFF, request), raise("lo", nil), raise(name, address)); err != nil {
+		return nil, errors.Join(fmt.Errorf("make a network interface: %w", err), unix.Close(fd))
+	}
+	return os.NewFile(uintptr(fd), name), nil
+}
+
+// raise brings an interface up, with an address in a /24 if one is given.
+func raise(name string, address []byte) error {
+	request, err := unix.NewIfreq(name)
+	if err != nil {
+		return err
+	}
+	fd, err := unix.Socket(unix.AF_INET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return os.NewSyscallError("socket", err)
+	}
+	if address != nil {
+		err = errors.Join(request.SetInet4Addr(address), unix.IoctlIfreq(fd, unix.SIOCSIFADDR, request),
+			request.SetInet4Addr([]byte{255, 255, 255, 0}), unix.IoctlIfreq(fd, unix.SIOCSIFNETMASK, request))
+	}
+	request.SetUint16(unix.IFF_UP | unix.IFF_RUNNING)
+	return errors.Join(err, unix.IoctlIfreq(fd, unix.SIOCSIFFLAGS, request), unix.Close(fd))
+}
+
+// control sends an ioctl to the file system of a directory.
+func control(dir *os.File, request uint, argument int) error {
+	return os.NewSyscallError("ioctl", unix.IoctlSetPointerInt(int(dir.Fd()), request, argument))
+}
+
+// deviceOf returns the device that holds a path, as major:minor.
+func deviceOf(path string) (string, error) {
+	var stat unix.Stat_t
+	err := unix.Stat(path, &stat)
+	return fmt.Sprintf("%d:%d", unix.Major(stat.Dev), unix.Minor(stat.Dev)), os.NewSyscallError("stat", err)
+}
+
+func allocate(f *os.File, at, length int64) error { return unix.Fallocate(int(f.Fd()), 0, at, length) }

@@ -1,0 +1,244 @@
+package chaos
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"strconv"
+
+	"github.com/starling-kv/starling/chaos/history"
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/kv/kvjson"
+)
+
+// tracked is a key, or an item of a set, with its history. The workload's lock guards the history.
+type tracked struct {
+	history.Key
+
+	set string // the set of an item; empty for a key
+}
+
+func (w *workload) keyOf(name string) kv.Key { return kv.Key{Bucket: w.bucket, Name: name} }
+
+// nextName returns a new name. The caller holds the lock.
+func (w *workload) nextName(prefix string) string {
+	if w.names++; w.names%2 == 0 {
+		return prefix + strconv.Itoa(w.names) + bareSuffix
+	}
+	return prefix + strconv.Itoa(w.names)
+}
+
+// newKey returns a key that is written once, or such an item of a set.
+func (w *workload) newKey(set string) *tracked {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	k := &tracked{history.Key{Name: w.nextName("k")}, set}
+	w.keys = append(w.keys, k)
+	return k
+}
+
+// register returns a key that many clients replace. A few are hot, so that writes collide; the
+// others live long, so that they meet many faults.
+func (w *workload) register() *tracked {
+	at := rand.IntN(len(w.registers))
+	if rand.IntN(2) == 0 {
+		at %= 4
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if k := w.registers[at]; k == nil || len(k.Writes) == history.MaxWrites {
+		w.registers[at] = &tracked{Key: history.Key{Name: w.nextName("r"), Register: true}}
+		w.keys = append(w.keys, w.registers[at])
+	}
+	return w.registers[at]
+}
+
+// valueOf returns the value of a write. One in 16 is so long that nodes store it beside its record.
+func valueOf(key kv.Key, write int) []byte {
+	unit := fmt.Appendf(nil, "%d %s;", write, key.Name)
+	if (key.Hash()+uint64(write))%16 == 0 {
+		return bytes.Repeat(unit, 1+kv.InlineLimit/len(unit))
+	}
+	return bytes.Repeat(unit, 4)
+}
+
+// identify returns the writes whose values a read shows.
+func identify(key kv.Key, siblings []client.Sibling) (shown history.IDs, garbled bool) {
+	for _, s := range siblings {
+		text, _, _ := bytes.Cut(s.Data, []byte(" "))
+		write, err := strconv.ParseUint(string(text), 10, 8)
+		if err != nil || write >= history.MaxWrites || !bytes.Equal(s.Data, valueOf(key, int(write))) {
+			garbled = true
+			continue
+		}
+		shown |= history.Only(int(write))
+	}
+	return shown, garbled
+}
+
+// seen is the result of a read, on which a write can build.
+type seen struct {
+	ids     history.IDs
+	context string
+}
+
+func (w *workload) hashOf(k *tracked) uint64 {
+	if k.set != "" {
+		return 0
+	}
+	return w.keyOf(k.Name).Hash()
+}
+
+// read reads a key as r says, and adds the answer to its history.
+func (w *workload) read(ctx context.Context, h *host, k *tracked, r history.Read) (s seen, err error) {
+	how := strictRead
+	how.Monotonic = r.Monotonic
+	r.Span, err = w.timed(ctx, h, w.hashOf(k), func(ctx context.Context) error {
+		if k.set != "" {
+			has, err := h.client.Set(w.keyOf(k.set)).Has(ctx, k.Name, how)
+			if has {
+				r.Shown = history.Only(0)
+			}
+			return err
+		}
+		o, err := h.client.Get(ctx, w.keyOf(k.Name), how)
+		if client.IsNotFound(err) {
+			o.Context, err = client.ContextOf(err), nil
+		}
+		s.context = o.Context
+		r.Shown, r.Garbled = identify(w.keyOf(k.Name), o.Siblings)
+		return err
+	})
+	if err != nil {
+		return s, err
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	k.Reads, s.ids = append(k.Reads, r), r.Shown
+	return s, nil
+}
+
+// write replaces or deletes what a read has seen. It does nothing if the key has had all its writes.
+func (w *workload) write(ctx context.Context, h *host, k *tracked, s seen, remove bool, how client.Write) error {
+	w.mu.Lock()
+	id := len(k.Writes)
+	if id == history.MaxWrites {
+		w.mu.Unlock()
+		return nil
+	}
+	k.Writes = append(k.Writes, history.Write{Seen: s.ids, Delete: remove})
+	w.mu.Unlock()
+	how.Context, how.Blind = s.context, s.context == "" && k.set == ""
+	span, err := w.timed(ctx, h, w.hashOf(k), func(ctx context.Context) (err error) {
+		switch key := w.keyOf(k.Name); {
+		case k.set != "" && remove:
+			_, err = h.client.Set(w.keyOf(k.set)).Remove(ctx, []string{k.Name}, how)
+		case k.set != "":
+			_, err = h.client.Set(w.keyOf(k.set)).Add(ctx, []string{k.Name}, how)
+		case remove:
+			_, err = h.client.Delete(ctx, key, how)
+		default:
+			_, err = h.client.Put(ctx, key, client.Value{Data: valueOf(key, id)}, how)
+		}
+		return err
+	})
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	k.Writes[id].Span, k.Writes[id].Outcome = span, outcomeOf(err)
+	return err
+}
+
+// add writes a new key.
+func (w *workload) add(ctx context.Context, h *host, k *tracked, how client.Write) error {
+	if err := w.write(ctx, h, k, seen{}, false, how); err != nil {
+		return err
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.old = append(w.old, k)
+	return nil
+}
+
+// writeAll writes a new key that fits, and asks all its owners to acknowledge.
+func (w *workload) writeAll(ctx context.Context, h *host, fits func(kv.Key) bool) error {
+	k := new(tracked)
+	w.mu.Lock()
+	for k.Name == "" || !fits(w.keyOf(k.Name)) {
+		k.Name = w.nextName("k")
+	}
+	w.keys = append(w.keys, k)
+	w.mu.Unlock()
+	how := strictWrite
+	how.W = "all"
+	return w.add(ctx, h, k, how)
+}
+
+// pickOld returns an acknowledged key, half of the time a recent one, or nil if there is none.
+func (w *workload) pickOld(take bool) *tracked {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	n := len(w.old)
+	if n == 0 {
+		return nil
+	}
+	at := n - 1 - rand.IntN([]int{n, min(n, 500)}[rand.IntN(2)])
+	k := w.old[at]
+	if take {
+		w.old[at], w.old = w.old[n-1], w.old[:n-1]
+	}
+	return k
+}
+
+func (w *workload) readOld(ctx context.Context, h *host) (err error) {
+	if k := w.pickOld(false); k != nil {
+		_, err = w.read(ctx, h, k, history.Read{})
+	}
+	return err
+}
+
+// deleteOld deletes a key for good, so that its tombstone is reaped while old copies may still exist.
+func (w *workload) deleteOld(ctx context.Context, h *host) {
+	if k := w.pickOld(true); k != nil {
+		if s, err := w.read(ctx, h, k, history.Read{}); err == nil && s.ids != 0 {
+			_ = w.write(ctx, h, k, s, true, strictWrite) // the history has the outcome
+		}
+	}
+}
+
+// replace reads a register, and replaces or deletes what it has read.
+func (w *workload) replace(ctx context.Context, h *host) {
+	k := w.register()
+	s, err := w.read(ctx, h, k, history.Read{})
+	if err != nil {
+		return
+	}
+	err = w.write(ctx, h, k, s, s.ids != 0 && rand.IntN(8) == 0, strictWrite)
+	// A dot that is given twice is soon replaced, and would not last until the final check.
+	if err == nil && h.admin != "" {
+		var held struct {
+			Record *kvjson.Record `json:"record"`
+		}
+		if w.t.ask(ctx, h.admin+"/replica/"+w.bucket+"/"+k.Name, &held) == nil && held.Record != nil {
+			w.observeDots(held.Record)
+		}
+	}
+}
+
+func (w *workload) observeDots(r *kvjson.Record) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, s := range r.Siblings {
+		if s.Kind == kvjson.KindName(kv.KindValue) || s.Kind == kvjson.KindName(kv.KindTombstone) {
+			w.dots.Observe(recordName(r), fmt.Sprintf("%s:%d", s.Dot.Actor, s.Dot.Counter), s.Kind+" "+s.Checksum)
+		}
+	}
+}
+
+func recordName(r *kvjson.Record) string {
+	if r.Kind == "" {
+		return r.Bucket + "/" + r.Key
+	}
+	return r.Bucket + "/" + r.Key + " " + r.Kind + " " + r.Item
+}

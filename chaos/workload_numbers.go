@@ -1,0 +1,113 @@
+package chaos
+
+import (
+	"context"
+	"math/rand/v2"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/history"
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/kv"
+)
+
+// incrementPatience is how long an increment is retried, well within the life of its write id.
+const incrementPatience = 30 * time.Second
+
+// increment adds to a counter. It retries at other nodes under one write id until the outcome is
+// known, so that the counter must be exact.
+func (w *workload) increment(ctx context.Context, h *host) {
+	c, by, how := &w.counters[rand.IntN(len(w.counters))], 1+rand.Int64N(9), strictWrite
+	how.WriteID = kv.NewWriteID(time.Now(), rand.Uint64)
+	outcome := history.Refused
+	for end := time.Now().Add(incrementPatience); ; h = w.anyHost() {
+		_, err := w.timed(ctx, h, 0, func(ctx context.Context) error {
+			_, err := h.client.Counter(w.keyOf(c.Name)).Add(ctx, by, how)
+			return err
+		})
+		if now := outcomeOf(err); now != history.Refused {
+			outcome = now
+		}
+		if outcome != history.Unknown || time.Now().After(end) || deadline.Sleep(ctx, time.Second/2) != nil {
+			break
+		}
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	switch c.Increments++; outcome {
+	case history.Acknowledged:
+		c.Acknowledged += by
+	case history.Unknown:
+		c.Unknown += by
+	case history.Refused:
+	}
+}
+
+// draw takes the next number from a home.
+func (w *workload) draw(ctx context.Context, h *host) {
+	var number client.Number
+	span, err := w.timed(ctx, h, 0, func(ctx context.Context) (err error) {
+		number, err = h.client.Counter(kv.Key{Bucket: w.homes, Name: "numbers"}).Add(ctx, 1, strictWrite)
+		return err
+	})
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.draws = append(w.draws, history.Draw{Span: span, Outcome: outcomeOf(err), Number: number.Whole})
+}
+
+// compete has three clients take one thing at the same time: a lock, with or without a home, or a job from a set at its home.
+func (w *workload) compete(ctx context.Context, h *host) {
+	w.mu.Lock()
+	key := w.keyOf(w.nextName("c"))
+	w.mu.Unlock()
+	c, way := history.Contest{Name: key.Name}, rand.IntN(3)
+	if c.Home = way > 0 && w.homes != ""; c.Home {
+		key.Bucket = w.homes
+	}
+	take := func(ctx context.Context, h *host) (bool, error) {
+		how := strictWrite
+		how.Exclusive, how.Blind = true, true
+		_, err := h.client.Put(ctx, key, client.Value{Data: []byte(h.name)}, how)
+		return err == nil, err
+	}
+	if c.Home && way == 2 {
+		jobs, job := kv.Key{Bucket: w.homes, Name: "jobs"}, []string{key.Name}
+		if _, err := w.timed(ctx, h, 0, func(ctx context.Context) error {
+			_, err := h.client.Set(jobs).Add(ctx, job, strictWrite)
+			return err
+		}); err != nil {
+			return
+		}
+		take = func(ctx context.Context, h *host) (bool, error) {
+			removed, err := h.client.Set(jobs).Remove(ctx, job, strictWrite)
+			return removed > 0, err
+		}
+	}
+	var rivals sync.WaitGroup
+	for range 3 {
+		rivals.Go(func() { w.contend(ctx, &c, take) })
+	}
+	rivals.Wait()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.contests = append(w.contests, c)
+}
+
+func (w *workload) contend(ctx context.Context, c *history.Contest, take func(context.Context, *host) (bool, error)) {
+	h, won := w.anyHost(), false
+	_, err := w.timed(ctx, h, 0, func(ctx context.Context) (err error) {
+		won, err = take(ctx, h)
+		return err
+	})
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	switch {
+	case won:
+		c.Won++
+	case outcomeOf(err) == history.Unknown:
+		c.Unknown++
+	case err == nil || client.CodeOf(err) == kv.CodePrecondition:
+		c.Lost++
+	}
+}
