@@ -29,6 +29,23 @@ func (t Text) MarshalJSON() ([]byte, error) {
 	return out.Bytes(), err
 }
 
+// Size returns an upper bound of the length of b as a [Text] in JSON, without encoding it.
+func Size(b []byte) int {
+	if !utf8.Valid(b) {
+		return len(`{"base64":""}`) + base64.StdEncoding.EncodedLen(len(b))
+	}
+	size := len(`""`) + len(b) + 3*(bytes.Count(b, []byte("\u2028"))+bytes.Count(b, []byte("\u2029")))
+	for _, c := range b {
+		switch {
+		case c == '"' || c == '\\' || c == '\n' || c == '\r' || c == '\t':
+			size++
+		case c < ' ':
+			size += len(`u0000`)
+		}
+	}
+	return size
+}
+
 // UnmarshalJSON implements [json.Unmarshaler].
 func (t *Text) UnmarshalJSON(b []byte) error {
 	switch b[0] {

@@ -75,11 +75,11 @@ func (s *Server) batch(x *exchange) error {
 	}
 	answers := make([]batchAnswer, len(body.Requests))
 	var open sync.WaitGroup
-	places := make(chan struct{}, batchAtOnce)
+	places, room := make(chan struct{}, batchAtOnce), &batchRoom{x: x}
 	for i, raw := range body.Requests {
 		places <- struct{}{}
 		open.Go(func() {
-			answers[i] = s.batched(c, raw)
+			answers[i] = s.batched(c, raw, room)
 			<-places
 		})
 	}
@@ -95,11 +95,11 @@ func (s *Server) batch(x *exchange) error {
 		}
 	}
 	x.attempted = true
-	return x.answerItems(map[string]any{"answers": answers})
+	return room.answer(answers)
 }
 
 // batched answers one request of a batch.
-func (s *Server) batched(c call, raw json.RawMessage) batchAnswer {
+func (s *Server) batched(c call, raw json.RawMessage, room *batchRoom) batchAnswer {
 	var r batchRequest
 	if err := decodeJSON(raw, &r); err != nil {
 		return batchAnswer{err: badRequest(wrongJSON(err) + "; " + batchFields), read: r.Get != ""}
@@ -119,11 +119,7 @@ func (s *Server) batched(c call, raw json.RawMessage) batchAnswer {
 	}
 	defer s.leave()
 	if r.Get != "" {
-		got, err := s.kv.Get(s.base, coordinator.Get{Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap})
-		if err != nil {
-			return batchAnswer{err: err, read: true}
-		}
-		return c.batchedValue(got)
+		return s.batchedRead(&c, &batchShare{room: room})
 	}
 	put := coordinator.Put{
 		Key: c.key, Options: c.params.Options, Token: c.token, Overwrite: r.Overwrite, WriteID: c.writeID, Tombstone: r.Delete != "",
@@ -144,6 +140,24 @@ func (s *Server) batched(c call, raw json.RawMessage) batchAnswer {
 	return batchAnswer{
 		Status: http.StatusNoContent, Context: c.seal(done.Token), Count: siblingsAfter(done, put.Tombstone), err: err, attempted: true,
 	}
+}
+
+func (s *Server) batchedRead(c *call, share *batchShare) batchAnswer {
+	got, err := s.kv.Get(s.base, coordinator.Get{
+		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Room: share,
+	})
+	if err == nil {
+		size := 0
+		for _, v := range got.Values {
+			size += jsontext.Size(v.Data)
+		}
+		err = share.Reserve(size)
+	}
+	if err != nil {
+		share.release()
+		return batchAnswer{err: err, read: true}
+	}
+	return c.batchedValue(got)
 }
 
 func (r *batchRequest) needs() access.Role {

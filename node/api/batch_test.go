@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
+	"runtime"
 	"slices"
 	"strconv"
 	"strings"
@@ -121,5 +122,57 @@ func TestBatchRefused(t *testing.T) {
 	}
 	if a := n.do("GET", "/batch", ""); a.status != 405 {
 		t.Errorf("GET: %d", a.status)
+	}
+}
+
+// A short batch can ask for a large value a thousand times. The node must refuse
+// reads as its budget fills, not after it has collected gigabytes.
+func TestBatchReadsAreBounded(t *testing.T) {
+	const size, budget = 1 << 20, 16 << 20
+	for name, data := range map[string]string{"plain": strings.Repeat("x", size), "escaped": strings.Repeat("\x01", size)} {
+		large := got(value(1, data))
+		n := start(t, &scripted{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+			if g.Room == nil {
+				return large, nil
+			}
+			return large, g.Room.Reserve(size)
+		}}, limits(Limits{HeldBytes: budget}))
+		a := n.do("POST", "/batch", `{"requests": [`+strings.Repeat(`{"get": "a/b"},`, 40)+`{"put": "a/b", "value": "v"}]}`)
+		var out struct {
+			Answers []batchAnswer `json:"answers"`
+		}
+		if err := json.Unmarshal([]byte(a.body), &out); err != nil || len(out.Answers) != 41 || len(a.body) > budget+size {
+			t.Fatalf("%s: status %d, %d answers in %d bytes, %v", name, a.status, len(out.Answers), len(a.body), err)
+		}
+		served := 0
+		for _, read := range out.Answers[:40] {
+			if read.Status == 200 && string(*read.Value) == data {
+				served++
+			} else if read.Status != 503 || !strings.Contains(read.Error.Message, "another batch") {
+				t.Errorf("%s: a read was answered %d %v", name, read.Status, read.Error)
+			}
+		}
+		if served == 0 || out.Answers[40].Status != 204 {
+			t.Errorf("%s: %d reads were served, the write was answered %d", name, served, out.Answers[40].Status)
+		}
+	}
+}
+
+// Decoded, a million empty elements take a hundred times the bytes that were sent.
+func TestManyElementsAreNotDecoded(t *testing.T) {
+	n := start(t, new(scripted))
+	many := strings.Repeat(`"",`, 1_000_000) + `""]}`
+	for path, body := range map[string]string{"/batch": `{"requests": [` + many, "/set/b/k": `{"add": [` + many} {
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		a := n.do("POST", path, body)
+		runtime.ReadMemStats(&after)
+		if used := after.TotalAlloc - before.TotalAlloc; a.status != 400 || used > 12*uint64(len(body)) {
+			t.Errorf("%s: %d %.200s, after %d bytes were allocated", path, a.status, a.body, used)
+		}
+	}
+	commas := `{"requests": [{"put": "a/b", "value": "\\\"` + strings.Repeat(",", 100_000) + `"}]}`
+	if a := n.do("POST", "/batch", commas); a.status != 200 {
+		t.Errorf("commas within a text: %d %s", a.status, a.body)
 	}
 }

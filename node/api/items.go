@@ -73,10 +73,36 @@ func (s *Server) readJSON(x *exchange, c *call, into any, example string) error 
 	if !utf8.Valid(body) {
 		return badRequest(`the body is not UTF-8: write other bytes in base64, as {"base64": "/w=="}`)
 	}
+	if hasTooManyElements(body) {
+		return badRequest(fmt.Sprintf("a request has 1 to %d operations, this one has far more: send several requests", coordinator.MaxOps))
+	}
 	if err := decodeJSON(body, into); err != nil {
 		return badRequest(fmt.Sprintf("the body is not as it should be: %s; send JSON such as %s", wrongJSON(err), example))
 	}
 	return nil
+}
+
+// maxElements is above the number of fields in the largest batch.
+const maxElements = 16 * maxBatch
+
+// hasTooManyElements counts the commas outside texts. Decoding must not find that
+// out: an empty element takes three bytes to send, and hundreds in memory.
+func hasTooManyElements(body []byte) bool {
+	if bytes.Count(body, []byte(",")) < maxElements {
+		return false
+	}
+	commas, quoted := 0, false
+	for i := 0; i < len(body) && commas < maxElements; i++ {
+		switch c := body[i]; {
+		case c == '\\':
+			i++
+		case c == '"':
+			quoted = !quoted
+		case c == ',' && !quoted:
+			commas++
+		}
+	}
+	return commas == maxElements
 }
 
 // answerItems answers with a JSON object in which texts stand as they are.

@@ -1,0 +1,26 @@
+package jsontext
+
+import (
+	"bytes"
+	"testing"
+)
+
+func FuzzText(f *testing.F) {
+	for _, seed := range []string{`"a\u00e9\n"`, `{"base64": "/w=="}`, "\x01\"\u2028<", "\xff", "base64:/w=="} {
+		f.Add([]byte(seed))
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		encoded, err := Text(b).MarshalJSON()
+		if encoded = bytes.TrimSuffix(encoded, []byte("\n")); err != nil || len(encoded) > Size(b) {
+			t.Fatalf("%q is encoded as %s (%v), but its size is given as %d", b, encoded, err, Size(b))
+		}
+		var text Text
+		if err := text.UnmarshalJSON(encoded); err != nil || string(text) != string(b) {
+			t.Fatalf("%q returns as the text %q, %v", b, text, err)
+		}
+		var name Name
+		if err := name.UnmarshalText([]byte(Name(b).JSON())); err != nil || string(name) != string(b) {
+			t.Fatalf("%q returns as the name %q, %v", b, name, err)
+		}
+	})
+}
