@@ -2,6 +2,7 @@ package change
 
 import (
 	"encoding/binary"
+	"math"
 	"slices"
 	"time"
 
@@ -133,7 +134,7 @@ func decodeProgress(b []byte) (Progress, error) {
 	}
 	p := Progress{To: ring.Hash(b)}
 	r := wire.NewReader(b[len(p.To):])
-	duration := func() time.Duration { return time.Duration(r.Uvarint()) * time.Millisecond }
+	duration := func() time.Duration { return time.Duration(min(r.Uvarint(), millis(math.MaxInt64))) * time.Millisecond }
 	p.Left, p.Replicas, p.Bytes = r.Uvarint(), r.Uvarint(), r.Uvarint()
 	p.Age, p.Still = duration(), duration()
 	for range r.Count(10, ring.MaxMembers) {

@@ -84,7 +84,7 @@ func (w Word) Append(dst []byte) []byte {
 	dst = append(appendHashes(dst, w.Active), w.Proposed[:]...)
 	dst = wire.AppendBytes(wire.AppendBytes(dst, w.View), w.Prospect)
 	judges := w.Verdict.On != ring.Hash{}
-	dst = appendHashes(append(dst, flagsOf(w.Wants, w.Ready, judges, w.Verdict.Adopted)), w.Lacks)
+	dst = appendHashes(append(dst, flagsOf(w.Wants, w.Ready, judges, judges && w.Verdict.Adopted)), w.Lacks)
 	if !judges {
 		return dst
 	}
