@@ -43,17 +43,9 @@ test: ## run all tests; TRIALS=all makes five times as many random runs
 race: ## run all tests under the race detector (needs a C compiler)
 	$(GO) test -race ./...
 
-# go test fuzzes one target of one package at a time, so they are listed first:
-# names, then the line of their package.
 .PHONY: fuzz
 fuzz: ## run every fuzz target for FUZZTIME (10s)
-	@listed=$$($(GO) test -list '^Fuzz' ./...) || { echo "$$listed"; exit 1; }; \
-	echo "$$listed" | \
-	awk '/^Fuzz/ { names = names " " $$1 } /^ok/ { n = split(names, f, " "); for (i = 1; i <= n; i++) print $$2, f[i]; names = "" }' | \
-	while read -r package target; do \
-		echo "$$package $$target"; \
-		$(GO) test -run='^$$' -fuzz="^$$target\$$" -fuzztime=$(FUZZTIME) "$$package" || exit 1; \
-	done
+	$(GO) run ./chaos/fuzz -each=$(FUZZTIME)
 
 .PHONY: chaos
 chaos: ## kill real processes under load for ROUNDS (20) rounds; ROW=n, 3,4,5 or all runs rows of the scorecard, SIZE=full whole
@@ -62,6 +54,12 @@ ifdef ROW
 else
 	CHAOS_ROUNDS=$(ROUNDS) $(GO) test -count=1 -timeout 2h -v ./chaos
 endif
+
+# The previous release, for the test of upgrades.
+bin/starling-0.2:
+	rm -rf bin/0.2 && mkdir -p bin/0.2 && git archive 6999e0b | tar -x -C bin/0.2
+	cd bin/0.2 && $(GO) build -trimpath -buildvcs=false -o ../starling-0.2 ./cmd/starling
+	rm -rf bin/0.2
 
 .PHONY: bench
 bench: ## run the benchmarks that match BENCH (.), COUNT (1) times

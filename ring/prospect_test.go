@@ -7,11 +7,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-func layoutOf(t *testing.T, ids ...int) *Layout {
-	t.Helper()
+func layoutOf(tb testing.TB, ids ...int) *Layout {
+	tb.Helper()
 	l, err := Compute(ClusterID{1}, 1, membersOf(ids...), 8, nil)
 	if err != nil {
-		t.Fatal(err)
+		tb.Fatal(err)
 	}
 	return l
 }

@@ -55,7 +55,7 @@ func testOnNode(m *testing.M) (code int, err error) {
 	}
 	defer func() { err = errors.Join(err, n.Close()) }()
 	address, operators = n.RedisAddress(), n.AdminURL()
-	if err := awaitReady(); err != nil {
+	if err := awaitReady(address); err != nil {
 		return 1, err
 	}
 	return m.Run(), nil
@@ -72,7 +72,7 @@ func configIn(dir string) node.Config {
 }
 
 // awaitReady asks until the node takes writes.
-func awaitReady() error {
+func awaitReady(address string) error {
 	for begun := time.Now(); ; <-time.After(20 * time.Millisecond) {
 		c, err := dial(address)
 		if err != nil {

@@ -1,0 +1,152 @@
+// Command fuzz runs every fuzz target of the module in turn, which go test
+// cannot do, and reports to the scorecard. It runs in the root of the repository:
+//
+//	go run ./chaos/fuzz -each 10s
+//	go run ./chaos/fuzz -each 100000x -only node/api
+//
+// The corpus grows in Go's build cache from run to run. An input that fails is
+// written to testdata/fuzz of its package: commit it with the fix, and go test
+// repeats it from then on.
+package main
+
+import (
+	"context"
+	"flag"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+)
+
+func main() {
+	c := campaign{out: os.Stdout}
+	flag.StringVar(&c.each, "each", "10s", "time for each target, or a number of inputs such as 100000x")
+	flag.StringVar(&c.only, "only", "", "a regular expression: run only the targets whose package.Name matches")
+	flag.Int64Var(&c.goal, "goal", 0, "inputs for each target; if some got fewer, report the time that the goal would take")
+	flag.Parse()
+	if err := c.run(context.Background()); err != nil {
+		fmt.Fprintln(os.Stderr, "broken:", err)
+		os.Exit(1)
+	}
+}
+
+type campaign struct {
+	each, only string
+	goal       int64
+	out        io.Writer
+
+	inputs []int64 // of each target that passed
+	failed []string
+	hours  float64 // that the goal takes at the rates seen
+}
+
+// suite is a package with its fuzz targets.
+type suite struct {
+	path, dir string
+	targets   []string
+}
+
+func (c *campaign) run(ctx context.Context) error {
+	only, err := regexp.Compile(c.only)
+	if err != nil {
+		return err
+	}
+	all, err := suites(ctx, only)
+	if err != nil {
+		return err
+	}
+	for _, s := range all {
+		if err := c.fuzz(ctx, s); err != nil {
+			return fmt.Errorf("%s: %w", s.path, err)
+		}
+	}
+	switch {
+	case len(c.failed) > 0:
+		return fmt.Errorf("%s failed", strings.Join(c.failed, ", "))
+	case len(c.inputs) == 0:
+		return fmt.Errorf("no fuzz target matches %q", c.only)
+	}
+	if slices.Min(c.inputs) < c.goal {
+		_, _ = fmt.Fprintf(c.out, "missed: at this run's rates, %s inputs for each target would take %.0f h\n", humanize.Comma(c.goal), c.hours)
+	}
+	_, err = fmt.Fprintf(c.out, "figure: %d fuzz targets in %d packages, at least %s inputs each, no failure\n",
+		len(c.inputs), len(all), humanize.Comma(slices.Min(c.inputs)))
+	return err
+}
+
+// suites reads the sources, because go test -list would link every test of the module.
+func suites(ctx context.Context, only *regexp.Regexp) (all []suite, err error) {
+	listed, err := exec.CommandContext(ctx, "go", "list", "-f", "{{.ImportPath}} {{.Dir}}", "./...").Output()
+	if err != nil {
+		return nil, fmt.Errorf("go list: %w", err)
+	}
+	target := regexp.MustCompile(`(?m)^func (Fuzz\w+)\(`)
+	for line := range strings.Lines(string(listed)) {
+		var s suite
+		s.path, s.dir, _ = strings.Cut(strings.TrimSpace(line), " ")
+		files, _ := filepath.Glob(filepath.Join(s.dir, "*_test.go"))
+		for _, file := range files {
+			text, err := os.ReadFile(file)
+			if err != nil {
+				return nil, err
+			}
+			for _, m := range target.FindAllStringSubmatch(string(text), -1) {
+				if only.MatchString(s.path + "." + m[1]) {
+					s.targets = append(s.targets, m[1])
+				}
+			}
+		}
+		if len(s.targets) > 0 {
+			all = append(all, s)
+		}
+	}
+	return all, nil
+}
+
+var executions = regexp.MustCompile(`(?s).*execs: (\d+)`)
+
+// fuzz links the tests of a package once, and runs each of its targets.
+func (c *campaign) fuzz(ctx context.Context, s suite) error {
+	cache, err := exec.CommandContext(ctx, "go", "env", "GOCACHE").Output()
+	if err != nil {
+		return fmt.Errorf("go env: %w", err)
+	}
+	dir, err := os.MkdirTemp("", "starling-fuzz-")
+	if err != nil {
+		return err
+	}
+	defer func() { _ = os.RemoveAll(dir) }()
+	program := filepath.Join(dir, "fuzz.test")
+	//nolint:gosec // the package is one of this module
+	if out, err := exec.CommandContext(ctx, "go", "test", "-c", "-fuzz=.", "-o", program, s.path).CombinedOutput(); err != nil {
+		return fmt.Errorf("%w\n%s", err, out)
+	}
+	for _, name := range s.targets {
+		// By default the fuzzer may spend a minute on shortening one input, and tries nothing new meanwhile.
+		//nolint:gosec // the program was built above
+		cmd := exec.CommandContext(ctx, program, "-test.run=^$", "-test.fuzz=^"+name+"$", "-test.fuzztime="+c.each,
+			"-test.fuzzminimizetime=100x", "-test.fuzzcachedir="+filepath.Join(strings.TrimSpace(string(cache)), "fuzz", s.path))
+		cmd.Dir = s.dir
+		begun := time.Now()
+		out, err := cmd.CombinedOutput()
+		count := executions.FindSubmatch(out)
+		if err != nil || count == nil {
+			c.failed = append(c.failed, filepath.Base(s.path)+"."+name)
+			_, _ = fmt.Fprintf(c.out, "%s %s\n%s", s.path, name, out)
+			continue
+		}
+		n, _ := strconv.ParseInt(string(count[1]), 10, 64)
+		c.inputs = append(c.inputs, n)
+		c.hours += time.Since(begun).Hours() * float64(c.goal) / float64(max(n, 1))
+		_, _ = fmt.Fprintf(c.out, "%s %s: %d inputs\n", s.path, name, n)
+	}
+	return nil
+}

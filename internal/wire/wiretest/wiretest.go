@@ -1,0 +1,75 @@
+// Package wiretest fuzzes decoders of Starling's own formats.
+package wiretest
+
+import (
+	"bytes"
+	"testing"
+)
+
+// Codec is a decoder under test, with encodings from which the fuzzer starts.
+type Codec struct {
+	seeds [][]byte
+	check func(t *testing.T, b []byte) error
+}
+
+// Of pairs a decoder with its encoder. A decoder may skip the fields of later
+// releases, so the input need not return; but a node must be able to pass on
+// every value that it accepts, and the next node must decode the same value.
+func Of[M any](decode func([]byte) (M, error), encode func(M) []byte, samples ...M) Codec {
+	c := Codec{check: func(t *testing.T, b []byte) error {
+		t.Helper()
+		m, err := decode(b)
+		if err != nil {
+			return err
+		}
+		first := encode(m)
+		again, err := decode(first)
+		if err != nil {
+			t.Fatalf("%T: %x is accepted, but its encoding %x is refused: %v", m, b, first, err)
+		}
+		if second := encode(again); !bytes.Equal(first, second) {
+			t.Fatalf("%T: %x is encoded as %x, and the next time as %x", m, b, first, second)
+		}
+		return nil
+	}}
+	for _, m := range samples {
+		c.seeds = append(c.seeds, encode(m))
+	}
+	return c
+}
+
+// Message is the codec of a type that appends its own encoding.
+func Message[M interface{ Append(dst []byte) []byte }](decode func([]byte) (M, error), samples ...M) Codec {
+	return Of(decode, func(m M) []byte { return m.Append(nil) }, samples...)
+}
+
+// Decoder is a codec without an encoder: the decoder must only not panic.
+func Decoder[M any](decode func([]byte) (M, error), seeds ...[]byte) Codec {
+	return Codec{seeds: seeds, check: func(_ *testing.T, b []byte) error {
+		_, err := decode(b)
+		return err
+	}}
+}
+
+// Fuzz gives every input to every codec, so that a saved input keeps its meaning
+// when codecs are added.
+func Fuzz(f *testing.F, codecs ...Codec) {
+	f.Helper()
+	owners := make(map[string][]Codec)
+	for _, c := range codecs {
+		for _, seed := range c.seeds {
+			f.Add(seed)
+			owners[string(seed)] = append(owners[string(seed)], c)
+		}
+	}
+	f.Fuzz(func(t *testing.T, b []byte) {
+		for _, c := range owners[string(b)] {
+			if err := c.check(t, b); err != nil {
+				t.Fatalf("the seed %x is refused, and so leads the fuzzer nowhere: %v", b, err)
+			}
+		}
+		for _, c := range codecs {
+			_ = c.check(t, b)
+		}
+	})
+}

@@ -1,0 +1,45 @@
+package api
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+)
+
+// FuzzRoutes sends any query and any body to the routes that parse them: no
+// answer may be a fault of the node.
+func FuzzRoutes(f *testing.F) {
+	type entrance struct{ method, path string }
+	var all []entrance
+	waiting := []string{"/watch/", "/debug/pprof/", "/node/", "/dev", "/dev/", "/access"} // or reaching other nodes, or closing this one
+	for _, r := range routes {
+		for _, v := range r.verbs {
+			if v.method == "HEAD" || slices.Contains(waiting, r.path) {
+				continue
+			}
+			path, query, _ := strings.Cut(target(r.path, v.method), "?")
+			f.Add(uint8(len(all)), query, body(r.path, v.method))
+			if v.method == "GET" || r.path == "/buckets/" {
+				f.Add(uint8(len(all)), "limit=2&from=1&to=5&after=a&prefix=a&by=score&reverse=true", "")
+				f.Add(uint8(len(all)), "", `{"n": 3, "w": "quorum", "conflicts": "last_write_wins", "ttl": "1h", "home": true}`)
+			}
+			all = append(all, entrance{v.method, path})
+		}
+	}
+	store := new(validating)
+	s := newServer(f, store)
+	f.Fuzz(func(t *testing.T, route uint8, query, body string) {
+		if strings.ContainsAny(query, " \r\n") {
+			return // FuzzConnection covers the framing
+		}
+		store.t, store.held, store.asked = t, nil, nil
+		e := all[int(route)%len(all)]
+		wire := &tape{sent: bytes.NewReader([]byte(request(e.method, e.path+"?"+query, adminField, fmt.Sprintf("Content-Length: %d", len(body))) + body))}
+		c := newConn(s, wire, adminPort)
+		c.guest = s.conns.Enter(c, wire, &s.ports[adminPort], false)
+		c.serve()
+		checkAnswers(t, wire.got.Bytes())
+	})
+}

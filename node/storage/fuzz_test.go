@@ -1,0 +1,34 @@
+package storage
+
+import (
+	"testing"
+
+	"github.com/starling-kv/starling/internal/wire/wiretest"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+)
+
+// FuzzPayloads covers the entries that the store keeps beside its records.
+func FuzzPayloads(f *testing.F) {
+	var tree merkle.Tree
+	tree.Apply(merkle.Added(merkle.ID{}, 7, 0xfeed))
+	record := kv.Record{NMax: 3}
+	wiretest.Fuzz(f,
+		wiretest.Decoder(decodeMissed, make([]byte, 9)),
+		wiretest.Decoder(decodeMark, []byte{1}),
+		wiretest.Decoder(decodeItems),
+		wiretest.Decoder(decodeNews, kv.AppendLocal(nil, record)),
+		wiretest.Decoder(decodeDigested),
+		wiretest.Of(decodeMoment, appendMoment, 300),
+		wiretest.Of(parseReference, func(r reference) []byte { return r.append(nil) }),
+		wiretest.Decoder(func(b []byte) (uint64, error) {
+			upto, _, err := decodePage(b)
+			return upto, err
+		}, merkle.AppendTree([]byte{1}, &tree)),
+		wiretest.Decoder(func(b []byte) (uint64, error) {
+			_, _ = decodeIndexMark(b)
+			_, starts, err := parseStarts(b)
+			return starts, err
+		}),
+	)
+}

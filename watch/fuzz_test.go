@@ -1,0 +1,20 @@
+package watch
+
+import (
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/internal/wire/wiretest"
+	"github.com/starling-kv/starling/kv"
+)
+
+// FuzzMessages leaves cursors to the targets of package vclock: a cursor travels as a sealed token.
+func FuzzMessages(f *testing.F) {
+	some := []kv.News{news("ann", 1, 10), news("bob", 1<<60, 20)}
+	wiretest.Fuzz(f,
+		wiretest.Message(DecodeNewsRequest, NewsRequest{Bucket: "b", Since: 300, Wait: time.Second}),
+		wiretest.Message(DecodeNewsReply, NewsReply{News: some, Until: 5, Floor: 1, Whole: true}),
+		wiretest.Message(DecodeScanRequest, ScanRequest{Bucket: "b", Prefix: "a", Since: 3, Next: 70_000, Keys: []kv.Key{some[0].Key}}),
+		wiretest.Message(DecodeScanReply, ScanReply{News: some, Next: 9, Memory: Memory{Floor: 3, Forgot: map[uint16]kv.Moment{7: 4}}}),
+	)
+}
