@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"net/http"
 	"os"
+	"strconv"
 	"strings"
 	"testing"
 
@@ -66,4 +67,43 @@ func TestUpgrade(t *testing.T) {
 		}
 	}
 	l.check(s.endpoints(), client.Read{R: "2"})
+}
+
+// TestUpgradeAndBack takes a cluster to this release and back to the previous one, node by node
+// and under load, CHAOS_ROUNDS times. The load neither watches nor gives a bucket homes: after
+// either, docs/upgrading.md allows no way back.
+func TestUpgradeAndBack(t *testing.T) {
+	previous := os.Getenv("CHAOS_LAST_RELEASE")
+	cycles, _ := strconv.Atoi(os.Getenv("CHAOS_ROUNDS"))
+	if previous == "" || cycles == 0 {
+		t.Skip("a row of the scorecard: make chaos ROW=22")
+	}
+	s := newSite(t, founders)
+	s.program = previous
+	nodes := make([]*process, founders)
+	for i := range nodes {
+		nodes[i] = s.start(memberName(i), i)
+	}
+	for _, p := range nodes {
+		p.awaitReady()
+	}
+	l := startLoad(t, s.endpoints(), client.Config{})
+	for range cycles {
+		for _, s.program = range []string{binary, previous} {
+			for i, p := range nodes {
+				l.until(l.count() + 100)
+				p.stop()
+				nodes[i] = s.start(p.name, i)
+				nodes[i].awaitReady()
+			}
+		}
+	}
+	l.until(l.count() + 100)
+	l.stop()
+	if l.failed > 0 {
+		t.Errorf("broken: %d of %d writes failed, the first with %v", l.failed, l.failed+len(l.acked), l.failure)
+	}
+	if l.check(s.endpoints(), client.Read{R: "2"}); !t.Failed() {
+		t.Logf("figure: %d cycles to this release and back, %d writes acknowledged, none failed, none lost", cycles, len(l.acked))
+	}
 }

@@ -83,6 +83,7 @@ func TestNoFalseAlarm(t *testing.T) {
 			t.Errorf("seed %d: of 1000 operations without a fault only %d went well", seed, r.Outcomes[OK])
 		}
 	}
+	t.Logf("figure: no false alarm in %d clean runs", runs)
 }
 
 // A node that leaves keeps a record for one that was removed, and an owner does not take it

@@ -47,8 +47,15 @@ func TestSim(t *testing.T) {
 			progress(&sum, begun)
 		}
 	}
+	_, _ = fmt.Fprint(os.Stdout, "figure: ") // for the scorecard
 	progress(&sum, begun)
+	if ops := sum.outcomes[OK] + sum.outcomes[Failed] + sum.outcomes[Unknown]; *forFlag > 0 && ops < promisedOps {
+		t.Logf("missed: a hundred million operations would take %.0f h", time.Since(begun).Hours()*promisedOps/float64(ops))
+	}
 }
+
+// promisedOps is the size of row 1 of the scorecard.
+const promisedOps = 100_000_000
 
 // Who watches knows in the end what there is.
 func TestWatchers(t *testing.T) {

@@ -54,6 +54,7 @@ func TestOneSeedOneTrace(t *testing.T) {
 		run.Env = append(os.Environ(), "GOMAXPROCS="+processors)
 		expectTraces(t, run, want)
 	}
+	t.Logf("figure: %d seeds gave the same trace %d times", strings.Count(want, "\n"), 2+len(others))
 }
 
 // The other build of the tests, with the race detector if this one is without,

@@ -42,3 +42,13 @@ func choose(all []row, list string) ([]row, error) {
 	}
 	return chosen, nil
 }
+
+// goTest returns the command that runs tests of a package. The scorecard bounds its time.
+func goTest(pkg, tests string) string {
+	return fmt.Sprintf("go test %s -v -count=1 -timeout=0 -run '^(%s)$'", pkg, tests)
+}
+
+// scripted returns the command of a test of package promises.
+func scripted(test string, size int) string {
+	return fmt.Sprintf("go test ./chaos/promises -v -count=1 -timeout=0 -run %s -size=%d", test, size)
+}

@@ -6,10 +6,16 @@ var simulationRows = []row{
 		number:  1,
 		trial:   "whole clusters in virtual time",
 		promise: "2,000 seeds a run; one seed gives one trace; a million faults and a hundred million operations in all, counted by kind",
+		short:   goTest("./sim", "TestSim|TestOneSeedOneTrace") + " -sim.seeds=500",
+		full:    goTest("./sim", "TestSim|TestOneSeedOneTrace") + " -sim.for=110m",
+		times:   2000,
 	},
 	{
 		number:  2,
 		trial:   "bugs planted for the checkers",
 		promise: "every planted bug and every mechanical mutant of merge, quorum and token is caught; no false alarm in 100 clean runs",
+		short:   goTest("./sim", "TestNoFalseAlarm") + " && go run ./sim/mutants -only='one answer too few'",
+		full:    goTest("./sim", "TestNoFalseAlarm") + " -sim.clean && go run ./sim/mutants && go run ./sim/mutants -mechanical",
+		times:   300,
 	},
 }

@@ -156,6 +156,7 @@ func TestAccess(t *testing.T) {
 		}
 		fields[who] = "Authorization: Bearer " + text
 	}
+	asked := 0
 	for _, r := range routes {
 		if _, ruled := needs[r.path]; !ruled {
 			t.Errorf("say in the table needs who may use %s", r.path)
@@ -171,6 +172,7 @@ func TestAccess(t *testing.T) {
 					need = needs[r.path][0]
 				}
 				for who, field := range fields {
+					asked++
 					table.shut() // a request may have opened the cluster
 					may := who == "secret" || slices.Contains(strings.Fields(lets[need]), who)
 					a := do(t, map[port]string{dataPort: n.data, adminPort: n.admin}[p], v.method, target(r.path, v.method), body(r.path, v.method), field)
@@ -182,6 +184,8 @@ func TestAccess(t *testing.T) {
 			}
 		}
 	}
+	t.Logf("figure: %d routes, %d kinds of caller, %d requests; %d routes are out of reach on the data port",
+		len(routes), len(fields), asked, len(adminOnly))
 }
 
 // What is refused says what would help.

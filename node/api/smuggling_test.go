@@ -210,6 +210,7 @@ func TestSmuggling(t *testing.T) {
 			}
 		})
 	}
+	t.Logf("figure: %d cases, each with its answers and its effect on the store pinned", len(smugglings))
 }
 
 // exchange sends the pieces, says that no more will come, and returns the

@@ -54,6 +54,7 @@ func main() {
 // runPlanted prints the table of the planted bugs.
 func runPlanted(s settings, out io.Writer) error {
 	var missed []string
+	tried := 0
 	_, _ = fmt.Fprintln(out, "| bug | breaks | caught by | seeds |\n|---|---|---|---|")
 	for _, b := range bugs() {
 		if !strings.Contains(b.name, s.only) {
@@ -63,11 +64,12 @@ func runPlanted(s settings, out io.Writer) error {
 		if err != nil {
 			return fmt.Errorf("%s: %w", b.name, err)
 		}
-		if v.checkers == "" {
+		if tried++; v.checkers == "" {
 			missed = append(missed, b.name)
 		}
 		_, _ = fmt.Fprintf(out, "| %s | %s | %s | %s |\n", b.name, b.breaks, v.checkers, v.seeds)
 	}
+	_, _ = fmt.Fprintf(out, "\nfigure: %d of %d planted bugs caught\n", tried-len(missed), tried)
 	if len(missed) > 0 {
 		return fmt.Errorf("not caught: %s", strings.Join(missed, "; "))
 	}

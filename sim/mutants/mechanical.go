@@ -63,7 +63,10 @@ func runMechanical(s settings, out io.Writer) error {
 			total++
 		}
 	}
-	_, _ = fmt.Fprintf(out, "%d mutants: %d caught by unit tests, %d by the simulation, %d live\n", total, units, sims, live)
+	_, _ = fmt.Fprintf(out, "figure: %d mutants: %d caught by unit tests, %d by the simulation, %d live\n", total, units, sims, live)
+	if live > 0 {
+		_, _ = fmt.Fprintf(out, "missed: %d mechanical mutants live; sim/README.md lists those that change no behaviour\n", live)
+	}
 	return nil
 }
 

@@ -1,0 +1,167 @@
+package promises
+
+import (
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net"
+	"net/http"
+	"net/url"
+	"os"
+	"regexp"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+)
+
+// memory returns a line of the node's /proc/PID/status, in MB.
+func (n *node) memory(name string) float64 {
+	n.t.Helper()
+	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.cmd.Process.Pid))
+	m := regexp.MustCompile(name + `:\s+(\d+) kB`).FindSubmatch(text)
+	if m == nil {
+		n.t.Fatalf("broken: the node has ended, or this is not Linux: %v\n%s", err, n.log())
+	}
+	kib, _ := strconv.Atoi(string(m[1]))
+	return float64(kib<<10) / 1e6
+}
+
+// growth returns by how many MB the node's resident memory rose at its peak during do.
+func (n *node) growth(do func()) float64 {
+	n.t.Helper()
+	const resetPeak = "5"
+	if err := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", n.cmd.Process.Pid), []byte(resetPeak), 0o600); err != nil {
+		n.t.Skip("skipped: the peak of memory needs Linux:", err)
+	}
+	before := n.memory("VmRSS")
+	do()
+	return max(0, n.memory("VmHWM")-before)
+}
+
+func dial(t *testing.T, network, address string) net.Conn {
+	t.Helper()
+	c, err := net.Dial(network, address)
+	if err != nil {
+		t.Fatal("broken: the node takes no connection:", err)
+	}
+	t.Cleanup(func() { c.Close() })
+	_ = c.SetDeadline(time.Now().Add(patience))
+	return c
+}
+
+func (n *node) mustAsk(want int, method, target, body string) string {
+	n.t.Helper()
+	status, text := ask(method, n.listen, target, body)
+	if status != want {
+		n.t.Fatalf("broken: %s %s is answered %d %.200s\n%s", method, target, status, text, n.log())
+	}
+	return text
+}
+
+// p99 has one client read a small value a thousand times a second.
+func (n *node) p99(during time.Duration) time.Duration {
+	var all []time.Duration
+	pace := time.NewTicker(time.Millisecond)
+	defer pace.Stop()
+	for begun := time.Now(); time.Since(begun) < during; <-pace.C {
+		asked := time.Now()
+		n.mustAsk(http.StatusOK, http.MethodGet, "/kv/b/small", "")
+		all = append(all, time.Since(asked))
+	}
+	slices.Sort(all)
+	return all[len(all)*99/100]
+}
+
+// TestSlowClients has -size connections stall in their head, in their body, or before the answer.
+func TestSlowClients(t *testing.T) {
+	const phase = 4 * time.Second // less than the node waits for a head
+	n := startCluster(t, 1)[0]
+	n.mustAsk(http.StatusNoContent, http.MethodPut, "/kv/b/small", "milk")
+	n.mustAsk(http.StatusNoContent, http.MethodPut, "/kv/b/large", strings.Repeat("x", 4<<20))
+	for _, crowd := range []struct{ name, sent string }{
+		{"headers", "GET /kv/b/small HTTP/1.1\r\nHost: a\r\nX: "},
+		{"bodies", "PUT /kv/b/k HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\nx"},
+		{"readers", "GET /kv/b/large HTTP/1.1\r\nHost: a\r\n\r\n"},
+	} {
+		n.stop() // so that this crowd does not reuse the memory of the last
+		restart(n)
+		alone, beside := n.p99(phase), time.Duration(0)
+		conns := make([]net.Conn, *size)
+		grown := n.growth(func() {
+			for i := range conns {
+				conns[i] = dial(t, "tcp", n.listen)
+				if _, err := io.WriteString(conns[i], crowd.sent); err != nil {
+					t.Fatal(err)
+				}
+			}
+			beside = n.p99(phase)
+		})
+		for _, c := range conns {
+			c.Close()
+		}
+		ratio := float64(beside) / float64(alone)
+		t.Logf("figure: %s slow %s: +%.0f MB, p99 of others %.1f times", comma(*size), crowd.name, grown, ratio)
+		goal(t, grown <= 64, "slow %s took %.0f MB", crowd.name, grown)
+		goal(t, ratio <= 2, "slow %s raised p99 from %v to %v", crowd.name, alone.Round(time.Microsecond), beside.Round(time.Microsecond))
+	}
+}
+
+// hostileTargets returns distinct keys as they stand in a path. Their pieces are those that a
+// careless server would normalise, or a careless store would take for the end of a field.
+func hostileTargets(count int) []string {
+	pieces := strings.Fields(`.. . / // %252f %2500 %00 %00%00 %00%01 %00%ff %01 %ff %c0%af %5c %3f %23 & ; %20 + %25 %0d%0a a A ` +
+		`%c3%a4 a%cc%88 { } ~ * livez metrics kv replica`)
+	random, seen := rand.New(rand.NewPCG(26, 0)), make(map[string]bool)
+	all := make([]string, 0, count)
+	for len(all) < count {
+		var name string
+		for range 1 + random.IntN(6) {
+			name += pieces[random.IntN(len(pieces))]
+		}
+		if decoded, _ := url.PathUnescape(name); !seen[decoded] {
+			seen[decoded] = true
+			all = append(all, name)
+		}
+	}
+	return all
+}
+
+// TestHostileKeys writes -size keys blindly, so that two which collide would show as siblings.
+// It reads them after a restart, from the disk, and with slashes and dots encoded.
+func TestHostileKeys(t *testing.T) {
+	n := startCluster(t, 1, "--durability=async")[0]
+	names := hostileTargets(*size)
+	each := func(do func(name, value string) error) {
+		var clients errgroup.Group
+		clients.SetLimit(16)
+		for i, name := range names {
+			clients.Go(func() error { return do(name, strconv.Itoa(i)) })
+		}
+		if err := clients.Wait(); err != nil {
+			t.Fatal("broken:", err)
+		}
+	}
+	each(func(name, value string) error {
+		if status, text := ask(http.MethodPut, n.listen, "/kv/b/"+name, value); status != http.StatusNoContent {
+			return fmt.Errorf("PUT of %s: %d %s", name, status, text)
+		}
+		return nil
+	})
+	n.stop()
+	restart(n)
+	encoded := strings.NewReplacer("/", "%2F", ".", "%2e")
+	each(func(name, value string) error {
+		if status, text := ask(http.MethodGet, n.listen, "/kv/b/"+encoded.Replace(name), ""); status != http.StatusOK || text != value {
+			return fmt.Errorf("GET of %s: %d %q, want %s", name, status, text, value)
+		}
+		return nil
+	})
+	if !alike([]*node{n}, *size) {
+		t.Fatalf("broken: the node does not list %d records", *size)
+	}
+	t.Logf("figure: %s hostile keys written to a node and read after its restart, no collision", comma(*size))
+}

@@ -1,0 +1,152 @@
+package promises
+
+import (
+	"bufio"
+	"bytes"
+	"compress/gzip"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+)
+
+// The memory that a node sets aside for bodies of HTTP and for clients of Redis, in MB.
+const (
+	httpMemory  = 48 << 20 / 1e6
+	redisMemory = 64 << 20 / 1e6
+)
+
+// An oversized request is pinned by the beginning of its answer.
+type oversized struct{ name, sent, answer string }
+
+func message(line, body string, fields ...string) string {
+	return fmt.Sprintf("%s HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n%s\r\n%s", line, len(body), strings.Join(fields, ""), body)
+}
+
+func list(field, element string, n int) string {
+	return `{"` + field + `": [` + strings.Repeat(element+",", n-1) + element + "]}"
+}
+
+// gzipBomb inflates to 256 MiB.
+func gzipBomb() string {
+	var b bytes.Buffer
+	w := gzip.NewWriter(&b)
+	_, _ = w.Write(make([]byte, 1<<20))
+	_ = w.Close()
+	return strings.Repeat(b.String(), 256)
+}
+
+func oversizedHTTP() []oversized {
+	const put, gzipped = "PUT /kv/b/k", "Content-Encoding: gzip\r\n"
+	context := func(n int) string { return "X-Starling-Context: AQ" + strings.Repeat("_", n) + "\r\n" }
+	return []oversized{
+		{"a batch of 1,001", message("POST /batch", list("requests", `{"get":"b/k"}`, 1001)), "HTTP/1.1 400"},
+		{"a batch of a million", message("POST /batch", list("requests", "0", 1_500_000)), "HTTP/1.1 400"},
+		{"a batch of 30 MB", message("POST /batch", list("requests", `{"get":"b/k"}`, 2_000_000)), "HTTP/1.1 413"},
+		{"a batch that reads 4 GB", message("POST /batch", list("requests", `{"get":"b/large"}`, 1000)), "HTTP/1.1 200"},
+		{"a million members", message("POST /set/b/s", list("add", `""`, 1_000_000)), "HTTP/1.1 400"},
+		{"nested JSON", message("POST /batch", `{"requests":`+strings.Repeat("[", 3<<20)), "HTTP/1.1 400"},
+		{"a number of a million digits", message("POST /counter/b/n", `{"add": `+strings.Repeat("9", 1<<20)+"}"), "HTTP/1.1 400"},
+		{"a context of 90 KB", message(put, "v", context(90_000)), "HTTP/1.1 400"},
+		{"a context of 10 MB", message(put, "v", context(10<<20)), "HTTP/1.1 431"},
+		{"4,000 entity tags", message(put, "v", "If-Match: "+strings.Repeat(`"0123456789abcdef",`, 4000)+"\r\n"), "HTTP/1.1 400"},
+		{"a terabyte announced", put + " HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000000000\r\n\r\nv", "HTTP/1.1 413"},
+		{
+			"chunks without end", put + " HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n" +
+				strings.Repeat("10000\r\n"+strings.Repeat("v", 1<<16)+"\r\n", 1000), "HTTP/1.1 413",
+		},
+		{"a compressed batch", message("POST /batch", gzipBomb(), gzipped), "HTTP/1.1 400"},
+		{"a compressed value, which is stored as it is", message(put, gzipBomb(), gzipped), "HTTP/1.1 204"},
+	}
+}
+
+func oversizedRedis() []oversized {
+	return []oversized{
+		{"two billion arguments", "*2147483647\r\n", "-ERR"},
+		{"an argument of 2 GB", "*1\r\n$2147483647\r\n", "-ERR"},
+		{"an MGET of 4 GB", "MGET" + strings.Repeat(" large", 1000) + "\r\n", "-"},
+		{"a SETRANGE at 512 MB", "SETRANGE k 536870000 v\r\n", "-ERR"},
+		{"a SETBIT at 512 MB", "SETBIT k 4294967295 1\r\n", "-ERR"},
+		{"a billion random members", "SRANDMEMBER set -1000000000\r\n", "-ERR"},
+		{"a field of 400 KB, 1,000 times", "HMGET hash" + strings.Repeat(" f", 1000) + "\r\n", "-"},
+		{"random fields of 400 MB", "HRANDFIELD hash -1000 WITHVALUES\r\n", "-"},
+		{"a script that repeats", `EVAL "return string.rep('x', 2e9)" 0` + "\r\n", "-"},
+	}
+}
+
+// exchange sends while it waits for the first line of the answer: a node may refuse before
+// all has come. The time runs from the first byte that is sent.
+func exchange(c net.Conn, sent string) (line string, took time.Duration) {
+	var sending sync.WaitGroup
+	defer sending.Wait()
+	defer c.Close()
+	begun := time.Now()
+	sending.Go(func() { _, _ = io.WriteString(c, sent) })
+	line, err := bufio.NewReader(c).ReadString('\n')
+	if err != nil {
+		line = err.Error()
+	}
+	return strings.TrimSpace(line), time.Since(begun)
+}
+
+func redisCommand(args ...string) string {
+	text := fmt.Sprintf("*%d\r\n", len(args))
+	for _, a := range args {
+		text += fmt.Sprintf("$%d\r\n%s\r\n", len(a), a)
+	}
+	return text
+}
+
+// TestOversized sends each request -size times to a node that has just started.
+func TestOversized(t *testing.T) {
+	n := startCluster(t, 1)[0]
+	large := strings.Repeat("x", 4<<20)
+	n.mustAsk(http.StatusNoContent, http.MethodPut, "/kv/b/large", large)
+	for _, command := range [][]string{{"SET", "large", large}, {"SADD", "set", "a"}, {"HSET", "hash", "f", large[:400_000]}} {
+		if line, _ := exchange(dial(t, "tcp", n.redis), redisCommand(command...)); line != "+OK" && line != ":1" {
+			t.Fatalf("broken: %s: %s", command[0], line)
+		}
+	}
+	for _, port := range []struct {
+		name, address string
+		memory        float64
+		requests      []oversized
+	}{{"HTTP", n.listen, httpMemory, oversizedHTTP()}, {"Redis", n.redis, redisMemory, oversizedRedis()}} {
+		var most float64
+		var slowest time.Duration
+		for _, r := range port.requests {
+			grown, took := n.refuse(port.address, r)
+			t.Logf("%s: +%.0f MB, %v", r.name, grown, took)
+			most = max(most, grown)
+			goal(t, grown <= 2*port.memory, "%s took %.0f MB", r.name, grown)
+			if !strings.HasPrefix(r.answer, "HTTP/1.1 2") {
+				slowest = max(slowest, took)
+				goal(t, took <= 50*time.Millisecond, "%s was refused after %d ms", r.name, took.Milliseconds())
+			}
+		}
+		t.Logf("figure: %d requests of %s: at most +%.0f MB, of %.0f set aside, the slowest refused after %d ms",
+			len(port.requests), port.name, most, port.memory, slowest.Milliseconds())
+	}
+}
+
+// refuse returns the growth of memory in MB, and the median time until the answer.
+func (n *node) refuse(address string, r oversized) (grown float64, took time.Duration) {
+	n.t.Helper()
+	n.stop() // so that this request does not reuse the memory of the last
+	restart(n)
+	times := make([]time.Duration, *size)
+	for i := range times {
+		var line string
+		peak := n.growth(func() { line, times[i] = exchange(dial(n.t, "tcp", address), r.sent) })
+		if grown = max(grown, peak); !strings.HasPrefix(line, r.answer) {
+			n.t.Errorf("broken: %s is answered %.200q, want %s", r.name, line, r.answer)
+		}
+	}
+	slices.Sort(times)
+	return grown, times[len(times)/2]
+}

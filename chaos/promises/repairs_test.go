@@ -1,0 +1,57 @@
+package promises
+
+import (
+	"net/http"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/dustin/go-humanize"
+)
+
+func comma(n int) string { return humanize.Comma(int64(n)) }
+
+func putting(value string) func(int) request {
+	return func(i int) request { return request{Put: key(i), Value: &value} }
+}
+
+// TestConvergence has one node write -size keys while the other two are down, and then the
+// reverse. Every replica then lacks a value of every key.
+func TestConvergence(t *testing.T) {
+	all := startCluster(t, 3)
+	all[0].kill()
+	all[1].kill()
+	all[2].expect(http.StatusNoContent, *size, "w=1", putting("few"))
+	all[2].kill()
+	restart(all[0], all[1])
+	all[0].expect(http.StatusNoContent, *size, "w=1", putting("many"))
+	restart(all[2])
+	took := await(t, "all replicas are equal", func() bool { return alike(all, *size) })
+	for i, a := range all[2].each(*size, "r=1", get) {
+		if slices.Sort(a.Siblings); !slices.Equal(a.Siblings, []string{"few", "many"}) {
+			t.Fatalf("broken: %s has converged without both of its values: %+v", key(i), a)
+		}
+	}
+	t.Logf("figure: %s keys, written on both sides, equal on 3 replicas after %.1f s without reads", comma(*size), took.Seconds())
+	goal(t, took <= 30*time.Second, "convergence took %.0f s", took.Seconds())
+}
+
+// TestAbsentNode deletes -size keys while a node that holds them stays away for five lifetimes of a tombstone.
+func TestAbsentNode(t *testing.T) {
+	const lifetime = 2 * time.Second
+	all := startCluster(t, 3, "--reap-after="+lifetime.String(), "--reap-every=1s")
+	all[0].awaitPeers(t)
+	all[0].expect(http.StatusNoContent, *size, "w=all", putting("deleted"))
+	all[2].kill()
+	all[0].expect(http.StatusNoContent, *size, "w=2", func(i int) request { return request{Delete: key(i), Overwrite: true} })
+	<-time.After(5 * lifetime)
+	restart(all[2])
+	// Reads repair, so most keys are left to the reaper and the background repairs.
+	all[2].expect(http.StatusNotFound, *size/10, "r=2", get)
+	took := await(t, "every tombstone is reaped", func() bool { return alike(all, 0) })
+	for _, n := range all {
+		n.expect(http.StatusNotFound, *size, "r=1", get)
+	}
+	t.Logf("figure: 0 of %s deletes returned after an absence of 5 tombstone lifetimes; all were reaped %.0f s later",
+		comma(*size), took.Seconds())
+}

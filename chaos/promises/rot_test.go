@@ -1,0 +1,174 @@
+package promises
+
+import (
+	"bytes"
+	"fmt"
+	"io/fs"
+	"maps"
+	"math/rand/v2"
+	"net/http"
+	"os"
+	"path/filepath"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+)
+
+// edition is the value of a key in a round. Some are long enough to be stored beside their record.
+func edition(i, round int) string {
+	value := fmt.Sprintf("key %d, edition %d;", i, round)
+	if i%20 == 0 {
+		return strings.Repeat(value, 300)
+	}
+	return value
+}
+
+// dataFiles returns the files of a node that hold anything, by their kind: a name or an extension.
+func (n *node) dataFiles() map[string][]string {
+	n.t.Helper()
+	kinds := make(map[string][]string)
+	err := filepath.WalkDir(n.dir, func(path string, e fs.DirEntry, err error) error {
+		if err != nil || e.IsDir() || e.Name() == "LOCK" || len(used(n.t, path)) == 0 {
+			return err
+		}
+		kind := e.Name()[max(0, strings.LastIndex(e.Name(), ".")):]
+		kinds[kind] = append(kinds[kind], path)
+		return nil
+	})
+	if err != nil {
+		n.t.Fatal(err)
+	}
+	return kinds
+}
+
+// used returns a file without the zeros of the room that it has set aside.
+func used(t *testing.T, path string) []byte {
+	t.Helper()
+	text, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return bytes.TrimRight(text, "\x00")
+}
+
+// overwrite changes a file in place, as a disk does: a node that has mapped the file sees the change.
+func overwrite(t *testing.T, path string, at int, b ...byte) {
+	t.Helper()
+	f, err := os.OpenFile(path, os.O_WRONLY, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer f.Close()
+	if _, err := f.WriteAt(b, int64(at)); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// TestFlippedBits flips -size bits, each in a file of a node that was stopped or killed, and
+// deletes MANIFEST at last. A node may refuse to start; the test then does as its message says.
+func TestFlippedBits(t *testing.T) {
+	const keys, rewritten = 2000, 200
+	all := startCluster(t, 3)
+	victim, random := all[2], rand.New(rand.NewPCG(18, 0))
+	newest, flips := make([]int, keys), make(map[string]int)
+	var refused int
+	var slowest time.Duration
+	for round := range *size + 1 {
+		all[0].awaitPeers(t)
+		all[0].expect(http.StatusNoContent, map[bool]int{true: keys, false: rewritten}[round == 0], "w=all", func(i int) request {
+			newest[i] = round
+			return request{Put: key(i), Value: new(edition(i, round)), Overwrite: true}
+		})
+		victim.end([]os.Signal{os.Interrupt, os.Kill}[round%2])
+		what := "MANIFEST deleted"
+		if round < *size {
+			what = victim.flip(flips, random)
+		} else if err := os.Remove(filepath.Join(victim.dir, "engine", "MANIFEST")); err != nil {
+			t.Fatal(err)
+		}
+		t.Logf("round %d: %s", round, what)
+		begun := time.Now()
+		if victim.start(); !victim.awaitReady() {
+			refused++
+			victim.rejoinEmpty(what)
+		}
+		for i, a := range victim.each(keys, "r=1", get) {
+			if a.Status < http.StatusInternalServerError && (a.Status != http.StatusOK || a.Value != edition(i, newest[i])) {
+				t.Fatalf("broken: %s: %s is answered %d %.40q, after edition %d\n%s", what, key(i), a.Status, a.Value, newest[i], victim.log())
+			}
+		}
+		await(t, "the node is repaired after "+what, func() bool { return alike(all, keys) })
+		slowest = max(slowest, time.Since(begun))
+	}
+	t.Logf("figure: %s flips in %s, and MANIFEST deleted: 0 wrong or falsely absent values; %d starts were refused and the node "+
+		"rejoined empty; the slowest repair took %.0f s",
+		comma(*size), strings.Join(slices.Sorted(maps.Keys(flips)), ", "), refused, slowest.Seconds())
+	goal(t, slowest <= time.Minute, "a repair took %.0f s", slowest.Seconds())
+}
+
+// flip flips a bit in the kind of file that has had the fewest flips, and says where.
+func (n *node) flip(flips map[string]int, random *rand.Rand) string {
+	files := n.dataFiles()
+	kind := slices.MinFunc(slices.Sorted(maps.Keys(files)), func(a, b string) int { return flips[a] - flips[b] })
+	flips[kind]++
+	path := files[kind][random.IntN(len(files[kind]))]
+	text := used(n.t, path)
+	at, bit := random.IntN(len(text)), random.IntN(8)
+	overwrite(n.t, path, at, text[at]^1<<bit)
+	return fmt.Sprintf("bit %d of byte %d of %d in %s", bit, at, len(text), filepath.Base(path))
+}
+
+// rejoinEmpty follows the advice of a node that has refused its directory.
+func (n *node) rejoinEmpty(after string) {
+	n.t.Helper()
+	if log := n.log(); !strings.Contains(log, "--rejoin-empty") {
+		n.t.Errorf("broken: after %s the node ends without naming the remedy: %s", after, log[max(0, len(log)-400):])
+	}
+	if err := os.RemoveAll(n.dir); err != nil {
+		n.t.Fatal(err)
+	}
+	if n.start("--rejoin-empty"); !n.awaitReady() {
+		n.t.Fatalf("broken: after %s the node cannot rejoin\n%s", after, n.log())
+	}
+}
+
+// TestScrub overwrites parts of the tables of a running node with -size keys, which nobody reads.
+func TestScrub(t *testing.T) {
+	const cycle, spots, usualCycle = 20 * time.Second, 8, 24 * time.Hour
+	all := startCluster(t, 3)
+	victim := all[2]
+	all[0].awaitPeers(t)
+	all[0].expect(http.StatusNoContent, *size, "w=all", func(i int) request { return request{Put: key(i), Value: new(edition(i, 0))} })
+	victim.stop() // which moves the records from the log into tables
+	victim.command = append(victim.command, "--scrub-every="+cycle.String())
+	restart(victim)
+
+	// A whole cycle first, so that the check at the start cannot be what finds the rot.
+	const leaves = 1024 * 256
+	before := victim.metric("process_cpu_seconds_total")
+	await(t, "the first cycle ends", func() bool {
+		<-time.After(time.Second) // rendering the metrics must not count as the scrub's work
+		return victim.metric("starling_scrub_leaves_total") >= leaves
+	})
+	cost := victim.metric("process_cpu_seconds_total") - before
+
+	table := slices.MaxFunc(victim.dataFiles()[".sst"], func(a, b string) int { return len(used(t, a)) - len(used(t, b)) })
+	length := len(used(t, table))
+	for i := range spots {
+		overwrite(t, table, length*(i+1)/(spots+2), bytes.Repeat([]byte{0xa5}, 24)...)
+	}
+	found := await(t, "all rot is found", func() bool { return victim.metric("starling_store_lost_blocks_total") >= spots })
+	healed := found + await(t, "the rot is repaired", func() bool { return alike(all, *size) })
+	for i, a := range victim.each(*size, "r=1", get) {
+		if a.Value != edition(i, 0) {
+			t.Fatalf("broken: after the repair %s is answered %d %.40q", key(i), a.Status, a.Value)
+		}
+	}
+	share := 100 * cost / usualCycle.Seconds()
+	t.Logf("figure: %d of %d rotten blocks among %s keys found after %.0f s of a cycle of %v, repaired after %.0f s; a cycle takes %.1f s "+
+		"of processor time, %.3f%% of one core at the default of 24 h", spots, spots, comma(*size), found.Seconds(), cycle, healed.Seconds(),
+		cost, share)
+	goal(t, found <= cycle+2*time.Second, "the rot was found after %.0f s", found.Seconds()) // the scrub wakes once a second
+	goal(t, share <= 5, "the scrub takes %.0f%% of a core", share)
+}

@@ -1,0 +1,73 @@
+package promises
+
+import (
+	"crypto/ed25519"
+	"crypto/rand"
+	"crypto/tls"
+	"crypto/x509"
+	"io"
+	"math/big"
+	mathrand "math/rand/v2"
+	"net"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+)
+
+func foreignCertificate(t *testing.T) tls.Certificate {
+	t.Helper()
+	public, private, err := ed25519.GenerateKey(rand.Reader)
+	if err != nil {
+		t.Fatal(err)
+	}
+	template := &x509.Certificate{SerialNumber: big.NewInt(1), DNSNames: []string{"n2"}, NotAfter: time.Now().Add(time.Hour)}
+	der, err := x509.CreateCertificate(rand.Reader, template, template, public, private)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: private}
+}
+
+// TestStrangers sends -size garbage messages to each port on which nodes talk to each other,
+// while a node with another secret asks to join. Repeated handshakes and frames need a
+// recording of two nodes, which the tests of node/transport make.
+func TestStrangers(t *testing.T) {
+	all := startCluster(t, 3)
+	n := all[0]
+	n.awaitPeers(t)
+	n.expect(http.StatusNoContent, 100, "w=all", putting("before"))
+	stranger := newNode(t, "stranger", "a5", "--seeds="+n.gossip)
+	stranger.start()
+	random := mathrand.NewChaCha8([32]byte{28})
+	foreign := &tls.Config{Certificates: []tls.Certificate{foreignCertificate(t)}, InsecureSkipVerify: true}
+	packets := dial(t, "udp", n.gossip)
+	for i := range *size {
+		garbage := make([]byte, 1+random.Uint64()%1400)
+		_, _ = random.Read(garbage)
+		garbage[0] = byte(i) // each kind of message in turn
+		_, _ = packets.Write(garbage)
+		for _, c := range []net.Conn{dial(t, "tcp", n.gossip), dial(t, "tcp", n.peer), tls.Client(dial(t, "tcp", n.peer), foreign)} {
+			_, _ = c.Write(garbage)
+			if half, ok := c.(interface{ CloseWrite() error }); ok {
+				_ = half.CloseWrite()
+			}
+			if answer, _ := io.ReadAll(c); strings.Contains(string(answer), "key-") {
+				t.Fatalf("broken: garbage %x is answered with data", garbage)
+			}
+			c.Close()
+		}
+	}
+	await(t, "the stranger has tried to join", func() bool { return strings.Contains(stranger.log(), "secret") })
+	for _, member := range all {
+		if text := member.mustAsk(http.StatusOK, http.MethodGet, "/cluster", ""); strings.Contains(text, "stranger") {
+			t.Fatalf("broken: %s knows the node with another secret", member.name)
+		}
+	}
+	n.expect(http.StatusOK, 100, "r=all", get)
+	if status, _ := ask(http.MethodGet, stranger.listen, "/kv/"+key(0), ""); status != http.StatusServiceUnavailable || !alike(all, 100) {
+		t.Fatalf("broken: the stranger answers a read with %d, or the records have changed", status)
+	}
+	t.Logf("figure: a node with another secret stayed out; %s garbage messages to the gossip and peer ports, a quarter of them under a "+
+		"foreign certificate, changed nothing", comma(4**size))
+}
