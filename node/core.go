@@ -261,7 +261,7 @@ func (c *Core) Connect(others Others, dial func(transport.Handler) (transport.Tr
 		Runner: c.opts.Runner, Turn: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.bucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
 	})
-	c.watches = watch.New(watched{c}, c.coordinator)
+	c.watches = watch.New(watched{c}, c.coordinator, c.opts.Turn)
 	c.makeRepairs()
 	c.noteChanges()
 	c.peers = peer.NewServer(peer.Handlers{

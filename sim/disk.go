@@ -35,7 +35,10 @@ func (d *disk) pausing(start int) func() {
 }
 
 // turn has requests whose turn at a key comes at one moment go on one after the other.
-func turn(place uint64) { time.Sleep(time.Duration(place%64+1) * 5 * time.Microsecond) }
+func turn(place uint64) {
+	const step = 5 * time.Microsecond
+	time.Sleep(time.Duration(place%64+1)*step + time.Duration(place>>32)%step)
+}
 
 // heal ends all faults of the disk.
 func (d *disk) heal() {

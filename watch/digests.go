@@ -19,18 +19,18 @@ type origin struct {
 type digests struct {
 	mu      sync.Mutex
 	recent  [2]map[uint64]origin // by digest; the older ones go when there are many
-	reading map[uint64]struct{}
-	done    chan struct{} // closed when a reading ends
+	reading map[string]struct{}  // names of keys
+	done    chan struct{}        // closed when a reading ends
 }
 
 const mostDigests = 16 << 10 // of each age
 
 func newDigests() *digests {
-	return &digests{recent: [2]map[uint64]origin{{}, {}}, reading: make(map[uint64]struct{}), done: make(chan struct{})}
+	return &digests{recent: [2]map[uint64]origin{{}, {}}, reading: make(map[string]struct{}), done: make(chan struct{})}
 }
 
-// claim returns the changes that the caller is to read now, and must release; and those that another
-// one is reading, of whom one is ready when done is closed. Of the others it notes where they were told.
+// claim returns the changes that the caller is to read now, and must release; and those whose keys others
+// are reading, of whom one is ready when done is closed. Of the rest it notes where they were told.
 func (d *digests) claim(changes []*change) (mine, theirs, told []*change, done <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -41,21 +41,17 @@ func (d *digests) claim(changes []*change) (mine, theirs, told []*change, done <
 		case len(origins) > 0:
 			c.told, told = origins, append(told, c)
 		default:
-			for _, digest := range c.digests {
-				d.reading[digest] = struct{}{}
-			}
+			d.reading[c.key.Name] = struct{}{}
 			mine = append(mine, c)
 		}
 	}
 	return mine, theirs, told, d.done
 }
 
-// state returns where all of a change was told, or whether some of it is being read.
+// state returns where all of a change was told, or whether its key is being read.
 func (d *digests) state(c *change) (all []origin, reads bool) {
-	for _, digest := range c.digests {
-		if _, reads := d.reading[digest]; reads {
-			return nil, true
-		}
+	if _, reads := d.reading[c.key.Name]; reads {
+		return nil, true
 	}
 	for _, digest := range c.digests {
 		o, known := d.recent[0][digest]
@@ -78,8 +74,8 @@ func (d *digests) release(node kv.NodeID, changes []*change, told bool) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, c := range changes {
+		delete(d.reading, c.key.Name)
 		for _, digest := range c.digests {
-			delete(d.reading, digest)
 			if told && c.whole() {
 				d.recent[0][digest] = origin{node, c.latest(), c.place}
 			}

@@ -49,6 +49,7 @@ func (w *Watches) tell(ctx context.Context, changes []*change) ([]*Event, error)
 	group.SetLimit(readsAtOnce)
 	for i, c := range changes {
 		group.Go(func() (err error) {
+			w.takeTurn(c.key.Name, 0)
 			events[i], err = w.read(ctx, c)
 			return err
 		})
@@ -77,12 +78,22 @@ func (w *Watches) read(ctx context.Context, c *change) (*Event, error) {
 	if e.Got, err = w.get(ctx, own); err != nil || items == 0 && len(e.Got.Values) > 0 {
 		return e, err
 	}
-	return e, w.look(ctx, c.key, e)
+	return e, w.look(ctx, own, e)
+}
+
+// reading returns how a record is read. One that was written with more copies than the bucket has is always
+// read among all of them: two reads that count among others need not show the same.
+func (w *Watches) reading(n kv.News) coordinator.Options {
+	o := coordinator.Options{R: coordinator.Quorum, Timeout: readTime}
+	if copies := int(n.NMax); copies > len(w.nodes.Owners(n.Key.Bucket, w.nodes.Partition(n.Key))) {
+		o.N = copies
+	}
+	return o
 }
 
 func (w *Watches) get(ctx context.Context, n kv.News) (coordinator.Got, error) {
 	g := coordinator.Get{
-		Key: n.Key, Options: coordinator.Options{R: coordinator.Quorum, Timeout: readTime}, Floor: n.Clock, Monotonic: true, NoValues: true,
+		Key: n.Key, Options: w.reading(n), Floor: n.Clock, Monotonic: true, NoValues: true,
 	}
 	got, err := w.reader.Get(ctx, g)
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeStale && n.NMax > 0 {
@@ -93,10 +104,8 @@ func (w *Watches) get(ctx context.Context, n kv.News) (coordinator.Got, error) {
 }
 
 // look adds what a read of the record alone does not show: numbers that were only added to, and items.
-func (w *Watches) look(ctx context.Context, key kv.Key, e *Event) error {
-	looked, err := w.reader.Look(ctx, coordinator.Look{
-		Key: key, Options: coordinator.Options{R: coordinator.Quorum, Timeout: readTime}, NoValues: true, Kinds: true,
-	})
+func (w *Watches) look(ctx context.Context, own kv.News, e *Event) error {
+	looked, err := w.reader.Look(ctx, coordinator.Look{Key: own.Key, Options: w.reading(own), NoValues: true, Kinds: true})
 	if err != nil {
 		return err
 	}

@@ -112,12 +112,14 @@ func (f *feed) follow(ctx context.Context, id kv.NodeID, m *member, late bool) {
 
 // ask asks a member once, and enters what it says.
 func (f *feed) ask(ctx context.Context, id kv.NodeID, m *member, late bool) error {
+	f.w.takeTurn("ask", uint64(id))
 	f.mu.Lock()
 	since := m.heard
 	f.mu.Unlock()
 	asks, cancel := context.WithTimeout(ctx, newsWait+newsGrace)
 	defer cancel()
 	r, err := f.w.nodes.News(asks, id, NewsRequest{Bucket: f.bucket, Since: since, Wait: newsWait})
+	f.w.takeTurn("hear", uint64(id))
 	if err != nil {
 		return err
 	}
@@ -126,7 +128,7 @@ func (f *feed) ask(ctx context.Context, id kv.NodeID, m *member, late bool) erro
 	case since == 0 && !late:
 		f.restart(m, r.Until)
 		return nil
-	case !r.Whole:
+	case since == 0, !r.Whole:
 		return f.scan(ctx, id, m, since)
 	}
 	return f.tell(ctx, id, gather(r.News, ""), func() {
@@ -143,7 +145,8 @@ func (f *feed) restart(m *member, now kv.Moment) {
 }
 
 // tell enters an event for each change that was not told before, as news of whichever node, and with the
-// last of them calls done. What is being read as news of another node is waited for.
+// last of them calls done. It waits for keys that are being read as news of another node: of two reads at
+// once the one that saw less could be entered last.
 func (f *feed) tell(ctx context.Context, id kv.NodeID, changes []*change, done func()) error {
 	for {
 		mine, theirs, told, ready := f.digests.claim(changes)
@@ -164,6 +167,7 @@ func (f *feed) tell(ctx context.Context, id kv.NodeID, changes []*change, done f
 		changes = theirs
 		select {
 		case <-ready:
+			f.w.takeTurn("claim", uint64(id))
 		case <-ctx.Done():
 			return ctx.Err()
 		}
@@ -179,16 +183,12 @@ func (f *feed) enterAll(id kv.NodeID, changes []*change, events []*Event) {
 
 // scan has a member tell what its memory does not reach back to.
 func (f *feed) scan(ctx context.Context, id kv.NodeID, m *member, since kv.Moment) error {
-	enter := func(events []*Event, c Cursor) error {
-		f.update(func() {
-			for _, e := range events {
-				key := kv.Key{Bucket: f.bucket, Name: e.Key}
-				f.enter(entry{node: id, change: &change{key: key}, event: e, at: max(at(c.Until, id), at(c.Heard, id))})
-			}
-		})
-		return ctx.Err()
+	s := &scan{Watches: f.w, bucket: f.bucket, c: Cursor{Heard: position(id, since)}}
+	s.tell = func(ctx context.Context, changes []*change) ([]*Event, error) {
+		return nil, f.tell(ctx, id, changes, func() {})
 	}
-	c, err := f.w.scan(ctx, f.bucket, "", Cursor{Heard: position(id, since)}, []kv.NodeID{id}, enter)
+	s.take = func([]*Event, Cursor) error { return ctx.Err() } // they are in the log
+	c, err := s.run(ctx, []kv.NodeID{id})
 	if errors.Is(err, errBegins) {
 		r, err := f.w.nodes.News(ctx, id, NewsRequest{Bucket: f.bucket})
 		if err == nil {

@@ -25,8 +25,8 @@ const (
 
 // Follow has take called with events of what the query names, from a cursor on, each time with the
 // cursor from which to go on after the last of them; and without an event once the client has heard all
-// that there is, and now and then. It returns the
-// error of take, that of ctx, or why the bucket cannot be watched at this node.
+// that there is, and now and then. It returns the error of take, that of ctx, or why the bucket cannot
+// be watched at this node.
 func (w *Watches) Follow(ctx context.Context, q Query, c Cursor, take func(events []*Event, c Cursor) error) error {
 	f, err := w.enter(q.Bucket)
 	if err != nil {
@@ -48,6 +48,7 @@ func (w *Watches) Follow(ctx context.Context, q Query, c Cursor, take func(event
 		return err
 	}
 	for ctx.Err() == nil {
+		w.takeTurn("follow", 0)
 		follower.turn(ctx)
 	}
 	return context.Cause(ctx)
@@ -104,8 +105,9 @@ func (r *follower) turn(ctx context.Context) {
 
 // scan has members tell what the log does not have any more.
 func (r *follower) scan(ctx context.Context, lacking []kv.NodeID) {
+	s := &scan{Watches: r.w, bucket: r.q.Bucket, prefix: r.q.Prefix, c: r.c, tell: r.w.tell, take: r.take}
 	var err error
-	r.c, err = r.w.scan(ctx, r.q.Bucket, r.q.Prefix, r.c, lacking, r.take)
+	r.c, err = s.run(ctx, lacking)
 	switch {
 	case err == nil:
 		r.pause = 0

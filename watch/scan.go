@@ -25,35 +25,35 @@ const (
 // scan, which can go on from the last cursor.
 type taker func(events []*Event, c Cursor) error
 
-// scan has nodes look through their records for what a client was not told, or goes on with the scan
-// that the cursor is in. It returns where the client is then.
-func (w *Watches) scan(ctx context.Context, bucket, prefix string, c Cursor, lacking []kv.NodeID, take taker) (Cursor, error) {
-	s := &scan{Watches: w, bucket: bucket, prefix: prefix, c: c, take: take}
-	if len(c.Until) > 0 {
+// scan has nodes look through their records for what a client or a feed was not told.
+type scan struct {
+	*Watches
+
+	bucket, prefix string
+	c              Cursor
+	tell           func(context.Context, []*change) ([]*Event, error) // reads what keys are now
+	take           taker
+}
+
+// run scans what the nodes hold that are lacking, or goes on with the scan that the cursor is in. It returns
+// where the client is then.
+func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
+	if len(s.c.Until) > 0 {
 		lacking = nil
-		for _, d := range c.Until {
+		for _, d := range s.c.Until {
 			lacking = append(lacking, kv.NodeID(d.Actor))
 		}
 	}
 	if err := s.begin(ctx, lacking); err != nil {
 		return s.c, err
 	}
-	for end := Leaf(w.nodes.Partitions() * merkle.Leaves); s.c.Next < end; {
+	for end := Leaf(s.nodes.Partitions() * merkle.Leaves); s.c.Next < end; {
 		if err := s.step(ctx); err != nil {
 			return s.c, err
 		}
 	}
 	s.c = s.c.scanned()
-	return s.c, take(nil, s.c)
-}
-
-// scan is one under way.
-type scan struct {
-	*Watches
-
-	bucket, prefix string
-	c              Cursor
-	take           taker
+	return s.c, s.take(nil, s.c)
 }
 
 // begin asks the nodes how far they remember, and notes what time it is there. Who does not answer
@@ -146,6 +146,7 @@ func (s *scan) ask(ctx context.Context, nodes []kv.NodeID, req ScanRequest) map[
 	replies := make(map[kv.NodeID]ScanReply)
 	for _, id := range nodes {
 		asking.Go(func() {
+			s.takeTurn("scan", uint64(id))
 			own := req
 			own.Since = at(s.c.Heard, id)
 			reply, err := s.nodes.Scan(ctx, id, own)

@@ -6,6 +6,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 )
@@ -34,6 +36,7 @@ type Reader interface {
 type Watches struct {
 	nodes  Nodes
 	reader Reader
+	pause  func(place uint64)
 
 	mu    sync.Mutex
 	feeds map[string]*feed
@@ -43,11 +46,19 @@ type Watches struct {
 	running sync.WaitGroup
 }
 
-// New returns watches. Close them.
-func New(nodes Nodes, reader Reader) *Watches {
-	w := &Watches{nodes: nodes, reader: reader, feeds: make(map[string]*feed)}
+// New returns watches. Close them. turn is nil outside of the simulation: see [coordinator.Config].
+func New(nodes Nodes, reader Reader, turn func(place uint64)) *Watches {
+	w := &Watches{nodes: nodes, reader: reader, pause: turn, feeds: make(map[string]*feed)}
 	w.base, w.end = context.WithCancel(context.Background())
 	return w
+}
+
+// takeTurn lets the simulation order goroutines that one event has woken together. Without it one seed would have
+// several histories. The step and the number together tell the caller from the other goroutines.
+func (w *Watches) takeTurn(step string, number uint64) {
+	if w.pause != nil {
+		w.pause(xxhash.Sum64String(step) + number*0x9e3779b97f4a7c15)
+	}
 }
 
 // Close ends all watching, and waits for it.
