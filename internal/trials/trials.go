@@ -1,11 +1,13 @@
 // Package trials says how many random runs a test makes. By default these are few, so that
-// all tests together pass within minutes; with TRIALS=all, as in CI, they are all.
+// all tests together pass within minutes; with TRIALS=all, as in CI, they are all. A number, as in TRIALS=20,
+// makes so many times all of them, to hunt a rare failure.
 package trials
 
 import (
 	"flag"
 	"os"
 	"strconv"
+	"strings"
 
 	_ "pgregory.net/rapid" // whose flag is set below
 )
@@ -13,10 +15,11 @@ import (
 // share is the part of all runs that are made by default.
 const share = 5
 
-var all = os.Getenv("TRIALS") == "all"
+// times is how often all runs are made; 0: a share of them.
+var times, _ = strconv.ParseUint(strings.Replace(os.Getenv("TRIALS"), "all", "1", 1), 10, 32)
 
 func init() { //nolint:gochecknoinits // the checks of rapid are counted by a flag
-	if _, chosen := os.LookupEnv("RAPID_CHECKS"); !all && !chosen {
+	if _, chosen := os.LookupEnv("RAPID_CHECKS"); times == 0 && !chosen {
 		const checks = 100
 		_ = flag.Set("rapid.checks", strconv.Itoa(checks/share)) // rapid has registered it
 	}
@@ -24,8 +27,8 @@ func init() { //nolint:gochecknoinits // the checks of rapid are counted by a fl
 
 // Of returns how many of so many runs to make, at least one.
 func Of(runs uint64) uint64 {
-	if all {
-		return runs
+	if times > 0 {
+		return runs * times
 	}
 	return max(1, runs/share)
 }

@@ -3,13 +3,11 @@ package trials
 import "testing"
 
 func TestOf(t *testing.T) {
-	defer func(before bool) { all = before }(all)
-	all = true
-	if got := Of(300); got != 300 {
-		t.Errorf("all of 300 runs: %d", got)
-	}
-	all = false
-	if got, least := Of(300), Of(2); got != 300/share || least != 1 {
-		t.Errorf("of 300 runs %d, of 2 runs %d", got, least)
+	defer func(before uint64) { times = before }(times)
+	for _, tt := range []struct{ times, runs, want uint64 }{{1, 300, 300}, {20, 300, 6000}, {0, 300, 300 / share}, {0, 2, 1}} {
+		times = tt.times
+		if got := Of(tt.runs); got != tt.want {
+			t.Errorf("%d times %d runs: %d, want %d", tt.times, tt.runs, got, tt.want)
+		}
 	}
 }
