@@ -27,12 +27,14 @@ type errand[T any] struct {
 	id       kv.WriteID // the same at all owners; zero while this node alone was asked
 	patience func(context.Context) time.Duration
 	home     bool // the owner decides as the home of the key
+	sure     bool // it has an id even at this node: another owner can tell what became of it
 	do       func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, t Trip) (T, error)
 
 	issued bool // the id is of this node
 	owners []kv.NodeID
 	tries  []try[T]
 	calls  *asking[int, T]
+	rounds int   // in which all owners were asked
 	doubt  bool  // an owner may have done it, or may yet
 	last   error // of an owner that did nothing
 }
@@ -79,7 +81,7 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 	patience := e.patience(ctx)
 	timer := e.timer(patience)
 	defer e.recycle(timer)
-	for e.next(ctx, pl); e.open() > 0; {
+	for e.next(ctx, pl); e.open() > 0 || e.again(ctx, pl); {
 		select {
 		case a := <-e.calls.inbox:
 			e.calls.open--
@@ -108,6 +110,31 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 		Code: unreachedCode(ctx), Outcome: kv.NotApplied, RetryAfter: time.Second,
 		Message: "no owner of the key could do it: " + brief(e.last),
 	}
+}
+
+const (
+	// maxRounds is how often all owners are asked: one takes the place of another as the home, which may
+	// come back while they are asked in turn. Between two rounds there is a pause.
+	maxRounds  = 4
+	roundPause = 50 * time.Millisecond
+)
+
+// again begins another round, and reports whether there is one.
+func (e *errand[T]) again(ctx context.Context, pl plan) bool {
+	here := len(slices.DeleteFunc(pl.owners(pl.n), e.Away))
+	if e.rounds++; !e.home || e.id.IsZero() || e.rounds == maxRounds || here < Quorum.Of(pl.n) {
+		return false
+	}
+	pause := e.timer(roundPause << e.rounds)
+	defer e.recycle(pause)
+	select {
+	case <-pause.C:
+	case <-ctx.Done():
+		return false
+	}
+	e.owners = e.runOrder(pl)
+	e.next(ctx, pl)
+	return e.open() > 0
 }
 
 func (e *errand[T]) open() int {
@@ -165,7 +192,7 @@ func (e *errand[T]) next(ctx context.Context, pl plan) {
 	to := e.owners[0]
 	e.owners = e.owners[1:]
 	clients := !e.id.IsZero() && !e.issued // who may have sent it to other nodes before
-	if to != e.Self && e.id.IsZero() {
+	if (to != e.Self || e.sure) && e.id.IsZero() {
 		e.id, e.issued = e.ids.next(e.Now()), true
 	}
 	t := Trip{

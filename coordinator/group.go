@@ -125,20 +125,49 @@ func (t *Turn) At(key kv.Key) (*Turn, error) {
 		return nil, err
 	}
 	if d.judge(own) != nil {
-		t.unsure = append(t.unsure, &d)
+		held, err := d.holds(d.base)
+		if err != nil {
+			return nil, err
+		}
+		t.unsure = append(t.unsure, guess{&d, held})
 	}
 	one := *t
 	one.Key, one.home = key, &d
 	return &one, nil
 }
 
-// sure learns the keys that the program has used and this node did not know, all at once. If it holds
-// more of them then, the program has to run again.
+// guess is a key that a program has used before this node had learnt the key.
+type guess struct {
+	*decision
+
+	held findings // by this node, before the program read the key
+}
+
+// holds returns this node's own record of the key, and the sums of its items.
+func (d *decision) holds(ctx context.Context) (findings, error) {
+	return d.collect(ctx, d.pl, query{key: d.key, own: true, under: &Under{Counts: itemKinds}})
+}
+
+// stale learns the key, and reports whether the program may have read less than there is. A repair may have
+// brought the rest since the program read: then this node agrees with the quorum, and the program is wrong all the same.
+func (g guess) stale(ctx context.Context) (bool, error) {
+	if more, err := g.learnKey(ctx); more || err != nil {
+		return more, err
+	}
+	now, err := g.holds(ctx)
+	if err != nil {
+		return false, beforeWrite(err)
+	}
+	return !g.held.merged.Covers(now.merged) || !slices.Equal(g.held.sums(), now.sums()), nil
+}
+
+// sure learns the keys that the program has used and this node did not know, all at once. If the program
+// has read less than there is, it has to run again.
 func (t *Turn) sure(ctx context.Context) error {
 	var all sync.WaitGroup
 	more, errs := make([]bool, len(t.unsure)), make([]error, len(t.unsure))
-	for i, d := range t.unsure {
-		t.aside(&all, func() { more[i], errs[i] = d.learnKey(ctx) })
+	for i, g := range t.unsure {
+		t.aside(&all, func() { more[i], errs[i] = g.stale(ctx) })
 	}
 	all.Wait()
 	t.unsure = nil

@@ -137,3 +137,50 @@ func TestHomeOfGroupComesBack(t *testing.T) {
 		}
 	})
 }
+
+// A node that was the home, and has not heard that another is, answers its own clients all the same.
+func TestClientOfFormerHomeIsAnswered(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed, w.program = true, onPair
+		owners := w.owners(left)
+		run := func(n *node, body string) string {
+			answer, err := n.Coordinator.Run(context.Background(), Program{Key: jobs, Body: []byte(body)})
+			if err != nil {
+				return err.Error()
+			}
+			return string(answer)
+		}
+		run(owners[0], "1")
+		owners[0].set(trouble{refused: true, suspected: true})
+		run(owners[1], "2")
+		owners[0].set(trouble{})
+		if got := run(owners[0], "3"); got != "2002" {
+			t.Errorf("2002 was stored, then %s answered", got)
+		}
+		if got := run(owners[2], ""); got != "3003" {
+			t.Errorf("3003 was stored, then %s answered", got)
+		}
+	})
+}
+
+// A repair brings a key to a new home after a program has read the key there, and before the home has learnt the key.
+func TestRepairWhileProgramRuns(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		owners := w.owners(left)
+		w.program = func(ctx context.Context, turn *Turn, body []byte) ([]byte, error) {
+			answer, err := onPair(ctx, turn, body)
+			owners[0].heal(owners[1])
+			return answer, err
+		}
+		owners[0].set(trouble{refused: true, suspected: true})
+		if _, err := owners[1].Edit(context.Background(), Edit{Key: right, Ops: []Op{set(Item{}, "3")}}); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait() // for what nobody waited for
+		owners[0].set(trouble{})
+		if got, err := owners[0].Coordinator.Run(context.Background(), Program{Key: jobs}); string(got) != "3" {
+			t.Errorf("3 was stored, then a program answers %q, %v", got, err)
+		}
+	})
+}

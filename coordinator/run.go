@@ -67,7 +67,7 @@ func (c *Coordinator) Run(ctx context.Context, p Program) (answer []byte, err er
 	}
 	ctx, cancel := c.within(ctx, p.Timeout)
 	defer cancel()
-	e := &errand[[]byte]{Coordinator: c, id: p.ID, patience: patienceWithOwner, home: b.Homed}
+	e := &errand[[]byte]{Coordinator: c, id: p.ID, patience: patienceWithOwner, home: b.Homed, sure: b.Homed}
 	if b.Homed {
 		e.patience = patienceWithHome
 	}
@@ -188,7 +188,7 @@ type Turn struct {
 	home     *decision // nil: programs run under leases
 	bucketOf bucket.Entry
 	programs []*queued
-	unsure   []*decision // keys of the group: see [Turn.sure]
+	unsure   []guess // keys of the group: see [Turn.sure]
 
 	lease   *lease
 	id      kv.WriteID // of the program; zero: nobody else is asked to run it

@@ -116,5 +116,12 @@ func homes() []planted {
 			old:  "same = same && other[leaf] == all[0][leaf]",
 			new:  "_ = other",
 		},
+		{
+			name: "a repair passes for what the program read", breaks: "a program runs again if a key has changed under it",
+			pkg: asked, test: "TestRepairWhileProgramRuns",
+			file: "coordinator/group.go",
+			old:  "return !g.held.merged.Covers(now.merged) ||",
+			new:  "return false &&",
+		},
 	}
 }
