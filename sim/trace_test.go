@@ -23,7 +23,7 @@ func traces(t *testing.T, jostled bool) string {
 	t.Helper()
 	var lines strings.Builder
 	for seed := range traced() {
-		p := Draw(seed, Config{Watched: true})
+		p := Draw(seed, Config{Watched: seed%2 == 0})
 		p.Jostled = jostled
 		_, _ = fmt.Fprintf(&lines, "seed %d trace %016x\n", seed, Execute(t, p).Trace)
 	}

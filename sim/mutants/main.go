@@ -31,6 +31,7 @@ type settings struct {
 	mechanical bool
 	only       string
 	scene      string
+	watched    bool
 }
 
 func main() {
@@ -97,7 +98,7 @@ func hunt(s settings, b planted) (verdict, error) {
 	if b.test != "" {
 		return scripted(b, overlay)
 	}
-	s.scene = cmp.Or(s.scene, b.scene)
+	s.scene, s.watched = cmp.Or(s.scene, b.scene), b.watched
 	return simulate(s, dir, overlay)
 }
 
@@ -144,7 +145,7 @@ func simulate(s settings, dir, overlay string) (verdict, error) {
 	if out, err := exec.CommandContext(context.Background(), "go", "test", "-c", "-overlay", overlay, "-o", binary, "./sim").CombinedOutput(); err != nil {
 		return verdict{}, fmt.Errorf("build: %w\n%s", err, out)
 	}
-	cmd := exec.CommandContext(context.Background(), binary, "-test.run=^TestSim$", "-sim.checker", "-sim.watch", "-sim.scene="+s.scene, fmt.Sprintf("-sim.seeds=%d", s.seeds),
+	cmd := exec.CommandContext(context.Background(), binary, "-test.run=^TestSim$", "-sim.checker", fmt.Sprintf("-sim.watch=%v", s.watched), "-sim.scene="+s.scene, fmt.Sprintf("-sim.seeds=%d", s.seeds),
 		fmt.Sprintf("-test.timeout=%v", s.patience))
 	out, err := cmd.CombinedOutput()
 	var exit *exec.ExitError

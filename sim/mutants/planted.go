@@ -18,6 +18,8 @@ type planted struct {
 	new    string
 	and    []edit // that it takes to make the mistake
 	scene  string // that half of the plans play; empty: what the seed draws
+	// watched puts a watcher into each history. Other bugs do without: the watcher's reads repair.
+	watched bool
 
 	// The test of a package that the bug fails, where random runs of the simulation meet it too
 	// seldom.
