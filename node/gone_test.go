@@ -101,9 +101,13 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 	next := former
 	next.Dir = t.TempDir()
 	waitReady(t, startNode(t, next))
-	if why := ending(t, former); !errors.Is(why, transport.ErrGone) {
-		t.Errorf("the former one ended with: %v", why)
-	}
+	until(t, "the former one hears that it is gone", func() bool {
+		why := ending(t, former)
+		if !errors.Is(why, transport.ErrGone) && !strings.Contains(why.Error(), "choose another name") { // gossip may be faster
+			t.Fatalf("the former one ended with: %v", why)
+		}
+		return errors.Is(why, transport.ErrGone)
+	})
 	if why := ending(t, former); !strings.Contains(why.Error(), "choose another name") {
 		t.Errorf("the new one of the same name ended with: %v", why)
 	}
