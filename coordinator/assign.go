@@ -269,7 +269,7 @@ func (in *intent) checkID(base kv.Record, now time.Time) error {
 			Message: fmt.Sprintf("the write id was issued %v in the future: set the clock of the client, then write under a new id",
 				(-age).Round(time.Second)),
 		}
-	case id.Compare(base.IDFloor) <= 0 && !in.fresh:
+	case id.Compare(base.IDFloor) <= 0 && !in.fresh, base.DroppedAnswer(id):
 		// Here no other node may be asked: one that never heard of the earlier
 		// attempt would apply the write again.
 		return &kv.Error{

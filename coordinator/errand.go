@@ -13,7 +13,7 @@ import (
 type Trip struct {
 	Again  bool // another owner may have done it
 	Anyway bool // the owners before this one did not answer
-	// Since is an id: requests of the sender with earlier ones do not come again.
+	// Since is an id: the requests of the sender with earlier ids have ended.
 	Since kv.WriteID
 }
 
@@ -24,10 +24,9 @@ type Trip struct {
 type errand[T any] struct {
 	*Coordinator
 
-	id       kv.WriteID // the same at all owners; zero while this node alone was asked
+	id       kv.WriteID // the same at all owners; without a home, zero while this node alone was asked
 	patience func(context.Context) time.Duration
 	home     bool // the owner decides as the home of the key
-	sure     bool // it has an id even at this node: another owner can tell what became of it
 	do       func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, t Trip) (T, error)
 
 	issued bool // the id is of this node
@@ -122,7 +121,7 @@ const (
 // again begins another round, and reports whether there is one.
 func (e *errand[T]) again(ctx context.Context, pl plan) bool {
 	here := len(slices.DeleteFunc(pl.owners(pl.n), e.Away))
-	if e.rounds++; !e.home || e.id.IsZero() || e.rounds == maxRounds || here < Quorum.Of(pl.n) {
+	if e.rounds++; !e.home || e.rounds == maxRounds || here < Quorum.Of(pl.n) {
 		return false
 	}
 	pause := e.timer(roundPause << e.rounds)
@@ -192,7 +191,7 @@ func (e *errand[T]) next(ctx context.Context, pl plan) {
 	to := e.owners[0]
 	e.owners = e.owners[1:]
 	clients := !e.id.IsZero() && !e.issued // who may have sent it to other nodes before
-	if (to != e.Self || e.sure) && e.id.IsZero() {
+	if (to != e.Self || e.home) && e.id.IsZero() {
 		e.id, e.issued = e.ids.next(e.Now()), true
 	}
 	t := Trip{
@@ -209,17 +208,11 @@ func (e *errand[T]) next(ctx context.Context, pl plan) {
 	e.calls.ask(at, func() (T, error) { return do(ctx, pl, to, id, t) })
 }
 
-// end says when the request cannot come again. An owner that has not answered may yet get to it,
-// and refuses it once its id is old.
+// end lets records drop the answer to the request.
 func (e *errand[T]) end() {
-	if !e.issued {
-		return
+	if e.issued {
+		e.ids.end(e.id)
 	}
-	over := time.Now()
-	if e.doubt || e.open() > 0 {
-		over = over.Add(writeIDMemory)
-	}
-	e.ids.end(e.id, over)
 }
 
 // patienceWithOwner is how long one owner is waited for alone that runs programs under leases.

@@ -110,7 +110,7 @@ func (c *Coordinator) forHome(e *Edit) (to kv.NodeID, req ForwardRequest, ok boo
 	if len(order) == 0 || c.isShunned(pl) {
 		return 0, req, false
 	}
-	if order[0] != c.Self && put.WriteID.IsZero() {
+	if put.WriteID.IsZero() {
 		put.WriteID = c.ids.next(c.Now())
 	}
 	trip := &Trip{Since: c.ids.since()}
@@ -135,16 +135,13 @@ func (c *Coordinator) decideAllAt(ctx context.Context, to kv.NodeID, reqs Forwar
 // concluded returns the answer to an edit. One that may still be done elsewhere is asked for again,
 // by itself and under the same id.
 func (c *Coordinator) concluded(ctx context.Context, req *ForwardRequest, r ForwardReply, e Edit) (Edited, error) {
+	defer c.ids.end(req.Put.WriteID)
 	if r.Err == nil || refuses(r.Err) {
-		c.ids.end(req.Put.WriteID, time.Now())
 		return c.settled(ctx, e, r.Done.edited(), truthful(r.Err, req.Put, 0))
 	}
 	p := req.Put
-	if p.again = consequenceOf(r.Err) != harmless; p.again && p.WriteID.IsZero() {
-		return Edited{}, truthful(r.Err, p, 0)
-	}
+	p.again = consequenceOf(r.Err) != harmless
 	done, err := c.Put(ctx, p)
-	c.ids.end(p.WriteID, time.Now().Add(writeIDMemory))
 	return c.settled(ctx, e, done.edited(), err)
 }
 

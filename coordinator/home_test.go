@@ -489,3 +489,46 @@ func TestFieldsThatChangeTogetherStaySmall(t *testing.T) {
 		}
 	})
 }
+
+// A home that was paused gets to a command long after another home has done it, and has done many others.
+func TestVeryLateAttemptIsNotDone(t *testing.T) {
+	lives(t, 5, func(w *world) {
+		w.homed = true
+		ctx, owners := context.Background(), w.owners(cart)
+		sender, one := owners[4], []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
+		_, late, _ := sender.forHome(&Edit{Key: cart, Premise: PremiseAny, Ops: one})
+		owners[0].set(trouble{silent: true})
+		if _, err := sender.concluded(ctx, &late, ForwardReply{Err: context.DeadlineExceeded}, Edit{Key: cart}); err != nil {
+			t.Fatal(err)
+		}
+		const others = 2 * kv.MaxAnswers
+		for range others {
+			addOne.do(sender)
+		}
+		if kept := len(owners[1].holds(cart).Home.Answers); kept > 2 {
+			t.Errorf("the record keeps %d answers for one client: each write stores them all", kept)
+		}
+		owners[0].set(trouble{})
+		_, _ = owners[0].Forwarded(ctx, late) // nobody waits for the answer
+		if got, _ := addOne.do(owners[0]); got != others+2 {
+			t.Errorf("increment %d answers %d", others+2, got)
+		}
+	})
+}
+
+// A client repeats a command after so many others that the key has dropped its answer.
+func TestForgottenAnswerIsNotDoneAgain(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		n, first := w.nodes[0], kv.NewWriteID(time.Now(), w.draw)
+		addOne.under(first, n)
+		for i := 2; i < 2*kv.MaxAnswers; i += 2 {
+			w.sleep(time.Millisecond)
+			addOne.under(kv.NewWriteID(time.Now(), w.draw), n)
+			if got, _ := addOne.under(first, n); got != 1 && got != unknownAnswer {
+				t.Fatalf("after %d other commands the first one answers %d", i-1, got)
+			}
+			addOne.under(kv.NewWriteID(time.Now(), w.draw), n)
+		}
+	})
+}

@@ -1,8 +1,7 @@
 package coordinator
 
 import (
-	"bytes"
-	"encoding/binary"
+	"slices"
 	"sync"
 	"time"
 
@@ -10,18 +9,13 @@ import (
 )
 
 // ids gives requests their ids, by which an owner knows one that comes again. It also tells which
-// cannot: answers to them need not be kept. It is safe for concurrent use.
+// have ended: answers to them need not be kept. It is safe for concurrent use.
 type ids struct {
 	maker uint64 // ends all ids of this run of the node: random
 
 	mu   sync.Mutex
 	last uint64
-	open []openID // in the order in which they were given
-}
-
-type openID struct {
-	id   kv.WriteID
-	over time.Time // from then on it cannot come again; zero: that is not known
+	open []kv.WriteID // sorted
 }
 
 // idsEach is how many ids a millisecond has, by the form of a UUID.
@@ -33,7 +27,7 @@ func (i *ids) next(now time.Time) kv.WriteID {
 	defer i.mu.Unlock()
 	i.last = max(i.last+1, uint64(max(0, now.UnixMilli()))*idsEach)
 	id := i.make(i.last)
-	i.open = append(i.open, openID{id: id})
+	i.open = append(i.open, id)
 	return id
 }
 
@@ -45,35 +39,25 @@ func (i *ids) make(n uint64) kv.WriteID {
 	})
 }
 
-// end says that the request with an id cannot come again from a time on.
-func (i *ids) end(id kv.WriteID, from time.Time) {
+// end says that nobody waits for the request with an id any more. An attempt may still be on its way: records
+// refuse it by [kv.Home.Dropped].
+func (i *ids) end(id kv.WriteID) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	for at := range i.open {
-		if i.open[at].id == id {
-			i.open[at].over = from
-			return
-		}
+	if at, ok := slices.BinarySearchFunc(i.open, id, kv.WriteID.Compare); ok {
+		i.open = slices.Delete(i.open, at, at+1)
 	}
 }
 
-// since returns an id: requests of this run of the node with earlier ones do not come again.
+// since returns an id: the requests of this run of the node with earlier ids have ended.
 func (i *ids) since() kv.WriteID {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	for now := time.Now(); len(i.open) > 0 && !i.open[0].over.IsZero() && !i.open[0].over.After(now); {
-		i.open = i.open[1:]
-	}
 	if len(i.open) > 0 {
-		return i.open[0].id
+		return i.open[0]
 	}
 	return i.make(i.last + 1)
 }
 
-// isOver reports whether the request with an id cannot come again, as its sender says by since.
-func isOver(id, since kv.WriteID) bool {
-	return bytes.Equal(id[makerAt:], since[makerAt:]) && binary.BigEndian.Uint64(id[:]) < binary.BigEndian.Uint64(since[:])
-}
-
-// makerAt is where the maker stands in an id.
-const makerAt = 8
+// isOver reports whether the request with an id has ended, as its sender says by since.
+func isOver(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }

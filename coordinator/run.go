@@ -67,7 +67,7 @@ func (c *Coordinator) Run(ctx context.Context, p Program) (answer []byte, err er
 	}
 	ctx, cancel := c.within(ctx, p.Timeout)
 	defer cancel()
-	e := &errand[[]byte]{Coordinator: c, id: p.ID, patience: patienceWithOwner, home: b.Homed, sure: b.Homed}
+	e := &errand[[]byte]{Coordinator: c, id: p.ID, patience: patienceWithOwner, home: b.Homed}
 	if b.Homed {
 		e.patience = patienceWithHome
 	}

@@ -129,6 +129,7 @@ func records() *rapid.Generator[Record] {
 			r.Home = &Home{Number: rapid.Uint64Min(1).Draw(t, "home"), Step: rapid.Uint64Min(1).Draw(t, "step")}
 			for i := range rapid.IntRange(0, 3).Draw(t, "answers") {
 				r.Home.Answers = append(r.Home.Answers, Answer{idOf(11 + i), rapid.SliceOfN(rapid.Byte(), 0, 9).Draw(t, "answer")})
+				r.Home.Dropped = append(r.Home.Dropped, idOf(1+i))
 			}
 		}
 		if rapid.Bool().Draw(t, "has mine") {

@@ -18,6 +18,9 @@ type Home struct {
 	Number, Step uint64
 	// Answers are those to requests that may come again, sorted by id.
 	Answers []Answer
+	// Dropped has, for each maker of ids, the latest id whose answer is no longer kept; sorted. A late attempt
+	// at that request, or at an earlier one of the maker, would otherwise be done a second time.
+	Dropped []WriteID
 	// Due are records of the key, or of its group, that are still to be stored, as they are to be.
 	// Only the key's own record has some.
 	Due []Due
@@ -56,6 +59,9 @@ type Answer struct {
 // MaxAnswers bounds what a record remembers; the oldest answers leave first.
 const MaxAnswers = MaxIDs
 
+// maxDropped bounds [Home.Dropped]; the oldest ids go below [Record.IDFloor].
+const maxDropped = MaxAnswers / 4
+
 // MaxAnswerBytes bounds what is kept of each: a longer one is kept as an empty one.
 const MaxAnswerBytes = maxFieldBytes
 
@@ -92,6 +98,11 @@ func (r Record) Answered(id WriteID) (answer []byte, ok bool) {
 	return r.Home.Answers[i].Data, true
 }
 
+// DroppedAnswer reports whether r may have kept an answer to a request, and dropped it.
+func (r Record) DroppedAnswer(id WriteID) bool {
+	return r.Home != nil && slices.ContainsFunc(r.Home.Dropped, func(d WriteID) bool { return d.SameMaker(id) && id.Compare(d) <= 0 })
+}
+
 // By returns r as the home with a number writes it. It goes on from was, what the home held
 // before, and forgets the answers for which over holds.
 func (r Record) By(number uint64, was Record, over func(WriteID) bool, answers ...Answer) Record {
@@ -100,7 +111,12 @@ func (r Record) By(number uint64, was Record, over func(WriteID) bool, answers .
 		if h.Number == number {
 			next.Step = h.Step + 1
 		}
-		next.Answers = without(h.Answers, func(a Answer) bool { return over(a.ID) })
+		next.Answers, next.Dropped = without(h.Answers, func(a Answer) bool { return over(a.ID) }), h.Dropped
+		for _, a := range slices.Backward(h.Answers) {
+			if over(a.ID) {
+				next.drop(a.ID)
+			}
+		}
 	}
 	if len(answers) > 0 {
 		next.Answers = append(slices.Clip(next.Answers), answers...)
@@ -110,10 +126,31 @@ func (r Record) By(number uint64, was Record, over func(WriteID) bool, answers .
 			}
 		}
 		slices.SortFunc(next.Answers, func(a, b Answer) int { return a.ID.Compare(b.ID) })
-		next.Answers = next.Answers[max(0, len(next.Answers)-MaxAnswers):]
+		for ; len(next.Answers) > MaxAnswers; next.Answers = next.Answers[1:] {
+			next.drop(next.Answers[0].ID)
+		}
+	}
+	if extra := len(next.Dropped) - maxDropped; extra > 0 {
+		r.IDs, r.IDFloor = mergeIDs(r, Record{IDFloor: next.Dropped[extra-1]})
+		next.Dropped = next.Dropped[extra:]
 	}
 	r.Home = &next
 	return r
+}
+
+// drop notes that the answer under an id is no longer kept. Other records may share the list, so it is copied.
+func (h *Home) drop(id WriteID) {
+	at := slices.IndexFunc(h.Dropped, id.SameMaker)
+	switch {
+	case at < 0:
+		h.Dropped = append(slices.Clip(h.Dropped), id)
+	case h.Dropped[at].Compare(id) < 0:
+		h.Dropped = slices.Clone(h.Dropped)
+		h.Dropped[at] = id
+	default:
+		return
+	}
+	slices.SortFunc(h.Dropped, WriteID.Compare)
 }
 
 // Owing returns r, a key's own record that a home has just written, with what is due.
@@ -131,7 +168,7 @@ func (r Record) Brought(number uint64, was Record) Record {
 		next.Step = was.Home.Step + 1
 	}
 	if r.Home != nil {
-		next.Answers = r.Home.Answers
+		next.Answers, next.Dropped = r.Home.Answers, r.Home.Dropped
 	}
 	r.Home = &next
 	return r
@@ -140,10 +177,17 @@ func (r Record) Brought(number uint64, was Record) Record {
 // LastAnswered returns when the latest of the requests was issued that r remembers; zero if
 // there is none.
 func (r Record) LastAnswered() time.Time {
-	if r.Home == nil || len(r.Home.Answers) == 0 {
-		return time.Time{}
+	var last time.Time
+	if r.Home == nil {
+		return last
 	}
-	return r.Home.Answers[len(r.Home.Answers)-1].ID.Issued()
+	if n := len(r.Home.Answers); n > 0 {
+		last = r.Home.Answers[n-1].ID.Issued()
+	}
+	if n := len(r.Home.Dropped); n > 0 && r.Home.Dropped[n-1].Issued().After(last) {
+		last = r.Home.Dropped[n-1].Issued()
+	}
+	return last
 }
 
 // outranks is the merge of r with what an earlier home, or none, has written. The clock tells
@@ -169,6 +213,10 @@ func appendHome(dst []byte, h *Home) []byte {
 	for _, a := range h.Answers {
 		dst = wire.AppendBytes(append(dst, a.ID[:]...), a.Data)
 	}
+	dst = binary.AppendUvarint(dst, uint64(len(h.Dropped)))
+	for _, id := range h.Dropped {
+		dst = append(dst, id[:]...)
+	}
 	dst = binary.AppendUvarint(dst, uint64(len(h.Due)))
 	for _, d := range h.Due {
 		dst = wire.AppendString(wire.AppendString(append(dst, byte(d.Item.Kind)), d.Item.Name), d.Name)
@@ -181,7 +229,7 @@ func (h *Home) sizeHint() int {
 	if h == nil {
 		return 0
 	}
-	n := 12
+	n := 13 + len(h.Dropped)*len(WriteID{})
 	for _, a := range h.Answers {
 		n += leastAnswer + 1 + len(a.Data)
 	}
@@ -202,6 +250,12 @@ func readHome(rd *wire.Reader) *Home {
 			rd.Fail(wire.ErrBadValue)
 		}
 		h.Answers = append(h.Answers, a)
+	}
+	for i := range rd.Count(len(WriteID{}), maxDropped) {
+		h.Dropped = append(h.Dropped, readWriteID(rd))
+		if i > 0 && h.Dropped[i-1].Compare(h.Dropped[i]) >= 0 {
+			rd.Fail(wire.ErrBadValue)
+		}
 	}
 	for range rd.Count(leastDue, maxDue) {
 		h.Due = append(h.Due, Due{

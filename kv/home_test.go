@@ -61,6 +61,9 @@ func TestHomeRemembersAnswers(t *testing.T) {
 	if _, ok := r.Answered(idOf(1)); ok {
 		t.Error("an answer is kept whose request cannot come again")
 	}
+	if !r.DroppedAnswer(idOf(1)) || r.DroppedAnswer(idOf(3)) {
+		t.Errorf("the answer under %v was dropped, and the record notes %v", idOf(1), r.Home.Dropped)
+	}
 	if r.Home.Step != 2 {
 		t.Errorf("step %d of the home, want 2", r.Home.Step)
 	}

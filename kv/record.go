@@ -355,7 +355,8 @@ func (r Record) remember(most int) Record {
 func (r Record) forget(t time.Time) Record {
 	if r.Home != nil {
 		answers := without(r.Home.Answers, func(a Answer) bool { return a.ID.Issued().Before(t) })
-		r.Home = &Home{Number: r.Home.Number, Step: r.Home.Step, Answers: answers}
+		dropped := without(r.Home.Dropped, func(id WriteID) bool { return id.Issued().Before(t) })
+		r.Home = &Home{Number: r.Home.Number, Step: r.Home.Step, Answers: answers, Dropped: dropped}
 	}
 	keep := len(r.IDs)
 	for keep > 0 && r.IDs[len(r.IDs)-keep].ID.Issued().Before(t) {

@@ -27,6 +27,9 @@ func NewWriteID(now time.Time, random func() uint64) WriteID {
 	return id
 }
 
+// SameMaker reports whether two ids end alike, as all do that one run of a node gives to its requests.
+func (id WriteID) SameMaker(o WriteID) bool { return [8]byte(id[8:]) == [8]byte(o[8:]) }
+
 // ParseWriteID reads the usual text form of a UUID.
 func ParseWriteID(s string) (WriteID, error) {
 	var id WriteID

@@ -117,6 +117,13 @@ func homes() []planted {
 			new:  "_ = other",
 		},
 		{
+			name: "a dropped answer leaves no trace", breaks: "a late attempt at a command is refused once its answer is dropped",
+			pkg: asked, test: "TestVeryLateAttemptIsNotDone",
+			file: "coordinator/assign.go",
+			old:  ", base.DroppedAnswer(id):",
+			new:  ":",
+		},
+		{
 			name: "a repair passes for what the program read", breaks: "a program runs again if a key has changed under it",
 			pkg: asked, test: "TestRepairWhileProgramRuns",
 			file: "coordinator/group.go",
