@@ -1,8 +1,8 @@
 package main
 
-// watching are bugs in what clients are told who watch.
+// watching are bugs in the events of watchers.
 func watching() []planted {
-	return []planted{
+	all := []planted{
 		{
 			name: "repairs are not told", breaks: "who watches hears of every change, repairs too",
 			file: "node/replica/store.go",
@@ -61,4 +61,8 @@ func watching() []planted {
 			pkg:  "./watch", test: "TestJudge",
 		},
 	}
+	for i := range all {
+		all[i].watched = true
+	}
+	return all
 }
