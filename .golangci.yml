@@ -129,8 +129,6 @@ linters:
       - path: ^cmd/|^internal/devcluster/.*_test
         linters: [forbidigo] # printing is what a command does
         text: fmt\.Print
-      - path: ^chaos/watching/ # a trial for developers, which prints and ends
-        linters: [forbidigo, errcheck, forcetypeassert, musttag, wastedassign, lll]
       - path: ^sim/mutants/ # a tool for developers,
         linters:
           - funlen   # whose table of source edits is long,

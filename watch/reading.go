@@ -102,7 +102,9 @@ func (f *feed) readOne(r *follower, e entry, c *Cursor, events *[]*Event) bool {
 	case len(r.missed) > 0:
 		return false
 	default:
-		if shows := e.event.Got.Token.Floor; len(shows) == 0 || !r.newer[e.event.Key].Dominates(shows) {
+		// Items change under an equal clock of the key's own record, so only a lower clock proves an older event.
+		shows, told := e.event.Got.Token.Floor, r.newer[e.event.Key]
+		if len(shows) == 0 || shows.Equal(told) || !told.Dominates(shows) {
 			*events = append(*events, e.event)
 		}
 	}

@@ -40,6 +40,20 @@ func watching() []planted {
 			new:  "case e.event == nil:",
 		},
 		{
+			name: "an equal clock passes for an old event", breaks: "items change under an equal clock of the key",
+			file: "watch/reading.go",
+			old:  "shows.Equal(told) || ",
+			new:  "",
+			pkg:  "./watch", test: "TestItemChangesWhileWatcherCatchesUp",
+		},
+		{
+			name: "each member's report is read", breaks: "a node reads a change once for all of its watchers",
+			file: "watch/digests.go",
+			old:  "case len(origins) > 0:",
+			new:  "case len(origins) > 0 && false:",
+			pkg:  "./watch", test: "TestOneReadForAllWatchers",
+		},
+		{
 			name: "forgotten deletes do not matter", breaks: "who may have missed a delete begins anew",
 			file: "watch/rules.go",
 			old:  "case since < m.Forgot[p]:",

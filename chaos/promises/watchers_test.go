@@ -1,0 +1,214 @@
+package promises
+
+import (
+	"bufio"
+	"context"
+	"encoding/json"
+	"flag"
+	"math/rand/v2"
+	"net/http"
+	"os/exec"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/client"
+)
+
+var calm = flag.Bool("calm", false, "TestWatchers: no faults, watchers that stay, and 200 changes a second")
+
+const (
+	watcherCount = 20
+	writerCount  = 16
+	// watchedKeys is a fifth of a full run's changes, so that most changes replace a value.
+	watchedKeys = 20_000
+)
+
+// TestWatchers makes -size changes while random nodes of five are killed and a sixth joins. Each watcher
+// moves to another node every few seconds, and must end with the last value of every key.
+func TestWatchers(t *testing.T) {
+	all := startCluster(t, 5)
+	ctx, stop := context.WithCancel(t.Context())
+	var running sync.WaitGroup
+	defer running.Wait()
+	defer stop()
+	w := &writes{acked: make([]atomic.Int64, *size+1), last: make([]atomic.Int64, watchedKeys)}
+	watchers := make([]*watcher, watcherCount)
+	for i := range watchers {
+		watchers[i] = &watcher{writes: w, knows: make([]atomic.Int64, watchedKeys)}
+		running.Go(func() { watchers[i].run(ctx, all) })
+	}
+	await(t, "all watchers have a cursor", func() bool {
+		return !slices.ContainsFunc(watchers, func(v *watcher) bool { return v.cursor.Load() == nil })
+	})
+	kills := w.underFaults(t, all)
+	took := await(t, "every watcher knows every last value", func() bool { return !slices.ContainsFunc(watchers, (*watcher).lacks) })
+	stop()
+	running.Wait()
+	var delays []time.Duration
+	connections := 0
+	for _, v := range watchers {
+		delays, connections = append(delays, v.delays...), connections+v.connections
+	}
+	slices.Sort(delays)
+	at := func(percent int) time.Duration { return delays[(len(delays)-1)*percent/100].Round(100 * time.Microsecond) }
+	t.Logf("figure: %s changes, %d kills: %d watchers over %d connections miss none, %.1f s after the last write",
+		comma(*size), kills, watcherCount, connections, took.Seconds())
+	t.Logf("figure: from acknowledgement to event: median %v, p99 %v", at(50), at(99))
+}
+
+// writes are numbered changes. A key has one writer, so the key's numbers rise.
+type writes struct {
+	next  atomic.Int64
+	acked []atomic.Int64 // by number: the time in nanoseconds
+	last  []atomic.Int64 // by key: the number
+}
+
+// underFaults makes all changes, and returns how many nodes it has killed meanwhile.
+func (w *writes) underFaults(t *testing.T, all []*node) (kills int) {
+	t.Helper()
+	c, err := client.New([]string{all[0].listen, all[1].listen}, client.Config{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer c.Close()
+	ctx, stop := context.WithCancel(t.Context())
+	var writers sync.WaitGroup
+	for i := range writerCount {
+		writers.Go(func() { w.write(ctx, c, i) })
+	}
+	defer writers.Wait()
+	defer stop()
+	const rounds = 10
+	for round := 1; round < rounds && !*calm; round++ {
+		await(t, "the writers go on", func() bool { return int(w.next.Load()) > *size*round/rounds })
+		if round == rounds/2 {
+			join(t, all[0])
+		}
+		victim := all[rand.IntN(len(all))]
+		victim.kill()
+		kills++
+		await(t, "the writers go on", func() bool { return int(w.next.Load()) > *size*(2*round+1)/(2*rounds) })
+		restart(victim)
+	}
+	writers.Wait()
+	return kills
+}
+
+// join adds a sixth member.
+func join(t *testing.T, member *node) {
+	t.Helper()
+	n := newNode(t, "n6", "5a", "--seeds="+member.gossip, "--join=manual")
+	n.start()
+	await(t, "n6 joins", func() bool {
+		return exec.Command(program, "cluster", "join", "n6", "--yes", "--endpoint="+member.listen).Run() == nil
+	})
+}
+
+func (w *writes) write(ctx context.Context, c *client.Client, writer int) {
+	for n := w.next.Add(1); int(n) <= *size; n = w.next.Add(1) {
+		if *calm {
+			<-time.After(rand.N(2 * writerCount * time.Second / 200))
+		}
+		k := rand.IntN(watchedKeys/writerCount)*writerCount + writer
+		key, value := client.Key{Bucket: "watched", Name: strconv.Itoa(k)}, client.Value{Data: strconv.AppendInt(nil, n, 10)}
+		for ctx.Err() == nil {
+			if _, err := c.Put(ctx, key, value, client.Write{Overwrite: true}); err == nil {
+				break
+			}
+		}
+		w.acked[n].Store(time.Now().UnixNano())
+		w.last[k].Store(n)
+	}
+}
+
+// watcher reads server-sent events, as a browser does.
+type watcher struct {
+	*writes
+
+	knows       []atomic.Int64 // by key: the number
+	cursor      atomic.Pointer[string]
+	connections int
+	delays      []time.Duration
+}
+
+func (v *watcher) lacks() bool {
+	for k := range v.last {
+		if v.knows[k].Load() != v.last[k].Load() {
+			return true
+		}
+	}
+	return false
+}
+
+func (v *watcher) run(ctx context.Context, all []*node) {
+	for ctx.Err() == nil {
+		stay := rand.N(4 * time.Second)
+		if *calm {
+			stay = patience
+		}
+		limited, cancel := context.WithTimeout(ctx, stay)
+		v.watch(limited, all[rand.IntN(len(all))].listen)
+		cancel()
+		<-time.After(20 * time.Millisecond)
+	}
+}
+
+func (v *watcher) watch(ctx context.Context, address string) {
+	req, _ := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+address+"/watch/watched", nil)
+	if cursor := v.cursor.Load(); cursor != nil {
+		req.Header.Set("Last-Event-ID", *cursor)
+	}
+	answer, err := web.Do(req)
+	if err != nil {
+		return
+	}
+	defer answer.Body.Close()
+	v.connections++
+	id := ""
+	for lines := bufio.NewScanner(answer.Body); lines.Scan(); {
+		switch field, value, _ := strings.Cut(lines.Text(), ": "); {
+		case field == "id":
+			id = value
+		case field == "data":
+			v.take(value)
+		case field == "" && id != "":
+			v.cursor.Store(new(id))
+		}
+	}
+}
+
+func (v *watcher) take(data string) {
+	var e struct {
+		Key    int  `json:"key,string"`
+		Reset  bool `json:"reset"`
+		Values []struct {
+			Number int64 `json:"data,string"`
+		} `json:"values"`
+	}
+	if json.Unmarshal([]byte(data), &e) != nil { // the connection has ended within the line
+		return
+	}
+	if e.Reset {
+		for k := range v.knows {
+			v.knows[k].Store(0)
+		}
+		return
+	}
+	var n int64
+	for _, value := range e.Values {
+		n = max(n, value.Number)
+	}
+	if v.knows[e.Key].Swap(n) == n {
+		return
+	}
+	delay := time.Duration(0) // the event has overtaken the acknowledgement
+	if at := v.acked[n].Load(); at != 0 {
+		delay = time.Since(time.Unix(0, at))
+	}
+	v.delays = append(v.delays, delay)
+}
