@@ -125,6 +125,9 @@ func (c *Chain) load(at uint64, to End) error {
 		return err
 	}
 	for i, b := range got {
+		if c.dead.find(numbers[i]) >= 0 { // a merged run may include a chunk whose record is not removed yet
+			b = nil
+		}
 		if c.chunks[numbers[i]], err = decodeChunk(b); err != nil {
 			return err
 		}
@@ -142,17 +145,22 @@ func (c *Chain) set(at uint64, elements [][]byte) {
 		c.back = elements
 		return
 	}
-	if at == c.first() {
-		c.skip = 0
-	}
-	if at == c.last() {
-		c.cut = 0
-	}
+	c.untrim(at)
 	c.chunks[at], c.changed[at] = elements, true
 	if len(elements) > 0 {
 		c.runs = c.runs.with(at)
 	} else {
 		c.runs = c.runs.without(at).atMost(mostRuns)
+	}
+}
+
+// untrim forgets how many elements of a chunk were popped, since the chunk is replaced or removed.
+func (c *Chain) untrim(at uint64) {
+	if at == c.first() {
+		c.skip = 0
+	}
+	if at == c.last() {
+		c.cut = 0
 	}
 }
 

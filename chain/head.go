@@ -158,6 +158,7 @@ type Record struct {
 // Changes returns the records that are to be stored in one step. Without elements there are none in the
 // end; but if many chunks are to be removed, some are left to later changes.
 func (c *Chain) Changes() []Record {
+	c.reopenGaps()
 	all := make([]Record, 1, 1+len(c.changed))
 	for at := range c.changed {
 		if elements := c.chunks[at]; len(elements) > 0 {
@@ -184,4 +185,20 @@ func (c *Chain) Changes() []Record {
 		return 1
 	})
 	return all
+}
+
+// reopenGaps takes the chunks that were found empty out of their merged runs, so that later readers do not cross them again.
+func (c *Chain) reopenGaps() {
+	var empty []uint64
+	for at, elements := range c.chunks {
+		if len(elements) == 0 {
+			empty = append(empty, at)
+		}
+	}
+	slices.Sort(empty)
+	for _, at := range empty {
+		c.untrim(at)
+		c.runs = c.runs.without(at)
+	}
+	c.runs = c.runs.atMost(mostRuns)
 }

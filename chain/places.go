@@ -43,77 +43,105 @@ func (c *Chain) EachFrom(p Place, to End, visit func(Place, []byte) bool) error 
 	return nil
 }
 
-// Delete removes the element at a place.
-func (c *Chain) Delete(p Place) error {
+// Splice replaces n elements at a place with others. n is 0 or 1: the next element may be in another chunk.
+func (c *Chain) Splice(p Place, n int, elements ...[]byte) error {
 	all, err := c.part(p.part, Back)
 	if err != nil {
 		return err
 	}
-	c.set(p.part, slices.Delete(slices.Clone(all), p.offset, p.offset+1))
-	c.length--
+	c.set(p.part, slices.Concat(all[:p.offset], elements, all[p.offset+n:]))
+	c.length += len(elements) - n
+	if len(elements) < n {
+		return c.compact(p.part)
+	}
+	return c.relieve(p.part)
+}
+
+// compact moves a nearly empty chunk, and the nearly empty chunks that follow it, towards the front. Otherwise each element
+// that outlives its neighbours would keep a chunk and a run, and readers would cross the empty chunks of merged runs.
+func (c *Chain) compact(at uint64) error {
+	for n := 0; n < mostCompacted && at != frontPart && at != backPart; n++ {
+		c.ahead = 0
+		few, err := c.part(at, Back)
+		if err != nil || len(few) > most/4 {
+			return err
+		}
+		next, _ := c.next(at, Back)
+		if to, _ := c.before(at); to != frontPart && len(few) > 0 {
+			if err := c.moveDown(at, to, few); err != nil {
+				return err
+			}
+		}
+		at = next
+	}
 	return nil
 }
 
-// Search returns the place of the first element that is not before something, of elements in order. It
-// looks at few chunks, and at the last ones first.
-func (c *Chain) Search(before func(element []byte) bool) (Place, error) {
-	low, high := 0, c.runs.count() // those before low are before it, those from high on are not
-	if n := len(c.front); n > 0 && !before(c.front[n-1]) {
-		return within(frontPart, c.front, before), nil
+const mostCompacted = 8
+
+// moveDown appends the elements of a chunk to the chunk before it, or else closes the gap between the two.
+func (c *Chain) moveDown(at, to uint64, few [][]byte) error {
+	c.ahead = 0
+	all, err := c.part(to, Front)
+	if err != nil {
+		return err
 	}
-	if len(c.back) > 0 && before(c.back[0]) {
-		return within(backPart, c.back, before), nil
+	if all = slices.Concat(all, few); len(all) > most || sizeOf(all) > mostBytes {
+		to, all = to+1, few
 	}
-	for step := 1; low < high; step *= 2 {
-		at := max(low, high-step)
-		if high-low < step {
-			at = (low + high) / 2
-		}
-		c.ahead = 0 // those beside it are not wanted
-		all, err := c.part(c.runs.at(at), Back)
-		switch {
-		case err != nil:
-			return Place{}, err
-		case len(all) == 0: // nobody knows: it counts with the one behind it
-			return c.scan(low, high, before)
-		case !before(all[len(all)-1]):
-			high = at
-		default:
-			low = at + 1
-		}
+	if to != at {
+		c.set(to, all)
+		c.set(at, nil)
 	}
-	if low == c.runs.count() {
-		return Place{backPart, 0}, nil
-	}
-	number := c.runs.at(low)
-	all, err := c.part(number, Back)
-	return within(number, all, before), err
+	return nil
 }
 
-// scan is Search where chunks without elements are in the way.
-func (c *Chain) scan(low, high int, before func(element []byte) bool) (found Place, err error) {
-	found = Place{backPart, 0}
-	if high < c.runs.count() {
-		found = Place{c.runs.at(high), 0}
-	}
-	return found, c.EachFrom(Place{c.runs.at(low), 0}, Back, func(p Place, element []byte) bool {
-		if !before(element) {
-			found = p
-			return false
+// Search returns the first element of a sorted chain for which before is false, and its place. If there is no such
+// element, Search returns nil and the end of the chain. It reads the last chunks first, and O(log n) chunks in all.
+func (c *Chain) Search(before func(element []byte) bool) (at Place, found []byte, err error) {
+	from := Begin()
+	switch n := len(c.front); {
+	case len(c.back) > 0 && before(c.back[0]):
+		from.part = backPart
+	case n == 0 || before(c.front[n-1]):
+		if from.part, err = c.searchChunks(before); err != nil {
+			return at, nil, err
 		}
-		return true
-	})
-}
-
-// within returns the place in a part of the first element that is not before something.
-func within(part uint64, all [][]byte, before func(element []byte) bool) Place {
-	at, _ := slices.BinarySearchFunc(all, struct{}{}, func(element []byte, _ struct{}) int {
+	}
+	at = c.Finish()
+	err = c.EachFrom(from, Back, func(p Place, element []byte) bool {
 		if before(element) {
-			return -1
+			return true
 		}
-		return 1
+		at, found = p, element
+		return false
 	})
-	return Place{part, at}
+	return at, found, err
+}
+
+// searchChunks returns the part that follows the last chunk for whose elements before is true.
+func (c *Chain) searchChunks(before func(element []byte) bool) (part uint64, err error) {
+	low, high := 0, c.runs.count()
+	for step := 1; low < high; step *= 2 {
+		at := high - step
+		if step > high-low {
+			at, step = (low+high)/2, high-low
+		}
+		c.ahead = 0 // a probe needs no neighbours
+		var all [][]byte
+		next := at
+		for ; len(all) == 0 && next < high; next++ { // merged runs include empty chunks
+			if all, err = c.part(c.runs.at(next), Back); err != nil {
+				return 0, err
+			}
+		}
+		if len(all) > 0 && before(all[len(all)-1]) {
+			low = next
+		} else {
+			high = at
+		}
+	}
+	return c.runs.at(low), nil
 }
 
 // Shed removes whole chunks from the front as long as may says so of their number of elements and of

@@ -2,6 +2,7 @@ package chain
 
 import (
 	"encoding/binary"
+	"math/rand/v2"
 	"slices"
 	"testing"
 
@@ -42,11 +43,14 @@ func TestSearch(t *testing.T) {
 			s.store(c)
 			c = s.open(t)
 			from := rapid.IntRange(0, last+2).Draw(t, "from")
-			at, err := c.Search(func(e []byte) bool { return numberOf(e) < from })
+			at, found, err := c.Search(func(e []byte) bool { return numberOf(e) < from })
 			if err != nil {
 				t.Fatal(err)
 			}
 			i, _ := slices.BinarySearch(want, from)
+			if (found != nil) != (i < len(want)) || found != nil && numberOf(found) != want[i] {
+				t.Fatalf("the search for %d finds %v", from, found)
+			}
 			before := slices.Clone(want[:i])
 			slices.Reverse(before)
 			if got := c.numbers(t, at, Back); !slices.Equal(got, want[i:]) {
@@ -78,9 +82,9 @@ func deleteSome(t *rapid.T, c *Chain, want []int, last int) []int {
 		if !there {
 			continue
 		}
-		place, err := c.Search(func(e []byte) bool { return numberOf(e) < i })
+		place, _, err := c.Search(func(e []byte) bool { return numberOf(e) < i })
 		if err == nil {
-			err = c.Delete(place)
+			err = c.Splice(place, 1)
 		}
 		if err != nil {
 			t.Fatal(err)
@@ -104,7 +108,7 @@ func TestSearchReadsLittle(t *testing.T) {
 	for _, tt := range []struct{ at, most int }{{all - 1, 0}, {all - 100, 3}, {all / 2, 22}, {0, 22}} {
 		s.reads = 0
 		c = s.open(t)
-		found, err := c.Search(func(e []byte) bool { return numberOf(e) < tt.at })
+		found, _, err := c.Search(func(e []byte) bool { return numberOf(e) < tt.at })
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -120,5 +124,88 @@ func TestSearchReadsLittle(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+	}
+}
+
+// A consumer group deletes its pending entries nearly in order, and a few stay for ever. These must not make later deletes dearer.
+func TestSurvivorsAreCompacted(t *testing.T) {
+	const all, window, every = 20_000, 300, 211
+	s := newShelf()
+	element := func(n int) []byte { return binary.BigEndian.AppendUint64(nil, uint64(n)) }
+	survivors, mostReads := 0, 0
+	for n := range all {
+		c := s.open(t)
+		s.reads = 0
+		err := c.Push(Back, element(n))
+		if old := (n - window) ^ 0b1010101; n < window || old%every == 0 {
+			survivors++
+		} else if at, _, _ := c.Search(func(e []byte) bool { return numberOf(e) < old }); err == nil {
+			err = c.Splice(at, 1)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		mostReads = max(mostReads, s.reads)
+		s.store(c)
+	}
+	c := s.open(t)
+	if c.Len() != survivors || c.Chunks() > 20 || mostReads > 30 {
+		t.Errorf("%d elements of %d take %d chunks, and one delete read %d chunks", c.Len(), survivors, c.Chunks(), mostReads)
+	}
+}
+
+// More chunks are emptied than one change removes, and their runs are merged: the records that are left must not show again.
+func TestDeadChunksStayEmpty(t *testing.T) {
+	s := newShelf()
+	c := s.open(t)
+	const chunks = 2*MostGone + 400
+	for i := range chunks * most {
+		if err := c.Push(Back, []byte{byte(i / most % 2)}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.store(c)
+	c = s.open(t)
+	if _, err := c.Remove(Front, []byte{1}, chunks*most); err != nil {
+		t.Fatal(err)
+	}
+	s.store(c)
+	c = s.open(t)
+	if again, err := c.Remove(Front, []byte{1}, chunks*most); err != nil || again != 0 {
+		t.Errorf("%d removed elements show again, %v", again, err)
+	}
+}
+
+// Deletes in random order merge runs. The empty chunks in these are read once, and not by every later search.
+func TestEmptyChunksAreReadOnce(t *testing.T) {
+	const all = 150 * most
+	s := newShelf()
+	c := s.open(t)
+	for n := range all {
+		if err := c.Push(Back, binary.BigEndian.AppendUint64(nil, uint64(n))); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for _, n := range rand.New(rand.NewPCG(1, 2)).Perm(all) {
+		s.store(c)
+		c = s.open(t)
+		at, found, err := c.Search(func(e []byte) bool { return numberOf(e) < n })
+		if err != nil || found == nil || numberOf(found) != n {
+			t.Fatal(n, found, err)
+		}
+		if err = c.Splice(at, 1); err != nil {
+			t.Fatal(err)
+		}
+	}
+	c.Note = []byte("stays")
+	for range 2 {
+		s.store(c)
+		c, s.reads = s.open(t), 0
+		if _, found, err := c.Search(func([]byte) bool { return true }); found != nil || err != nil {
+			t.Fatal(found, err)
+		}
+	}
+	if s.reads > 0 || len(s.records) != 1 {
+		t.Errorf("an empty chain has %d records, and a search reads %d chunks", len(s.records), s.reads)
 	}
 }

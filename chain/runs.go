@@ -36,9 +36,14 @@ func (rs runs) with(at uint64) runs {
 	return rs
 }
 
+// find returns the index of the run that has a chunk, or -1.
+func (rs runs) find(at uint64) int {
+	return slices.IndexFunc(rs, func(r run) bool { return r.first <= at && at < r.end })
+}
+
 // without returns the runs less a chunk.
 func (rs runs) without(at uint64) runs {
-	i := slices.IndexFunc(rs, func(r run) bool { return r.first <= at && at < r.end })
+	i := rs.find(at)
 	if i < 0 {
 		return rs
 	}

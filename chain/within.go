@@ -69,34 +69,17 @@ func (c *Chain) seek(i int) (at uint64, offset int, err error) {
 }
 
 // Set replaces the i-th element.
-func (c *Chain) Set(i int, element []byte) error {
-	at, offset, err := c.seek(i)
-	if err != nil {
-		return err
-	}
-	all, err := c.part(at, Back)
-	if err != nil {
-		return err
-	}
-	all = slices.Clone(all)
-	all[offset] = element
-	c.set(at, all)
-	return c.relieve(at)
-}
+func (c *Chain) Set(i int, element []byte) error { return c.spliceAt(i, 1, element) }
 
 // Insert puts an element before the i-th one, which must be there.
-func (c *Chain) Insert(i int, element []byte) error {
+func (c *Chain) Insert(i int, element []byte) error { return c.spliceAt(i, 0, element) }
+
+func (c *Chain) spliceAt(i, n int, element []byte) error {
 	at, offset, err := c.seek(i)
 	if err != nil {
 		return err
 	}
-	all, err := c.part(at, Back)
-	if err != nil {
-		return err
-	}
-	c.set(at, slices.Insert(slices.Clone(all), offset, element))
-	c.length++
-	return c.relieve(at)
+	return c.Splice(Place{at, offset}, n, element)
 }
 
 // relieve has a chunk with too many elements pass some on to the next.
