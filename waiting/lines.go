@@ -28,6 +28,7 @@ type Call struct {
 // concurrent use.
 type Lines struct {
 	lines  map[kv.Key]*line
+	under  map[kv.Key][]*line // the lines whose keys name an item, by the key without the item
 	places map[Ticket]*place
 	visits map[kv.NodeID]*visit
 	calls  []Call
@@ -96,11 +97,16 @@ func (l *Lines) Look(t Ticket, at kv.Key, since, now kv.HLC) (before int, ok boo
 func (l *Lines) join(t Ticket, at kv.Key, since, now kv.HLC) *place {
 	if l.places == nil {
 		l.lines, l.places, l.visits = map[kv.Key]*line{}, map[Ticket]*place{}, map[kv.NodeID]*visit{}
+		l.under = map[kv.Key][]*line{}
 	}
 	to := l.lines[at]
 	if to == nil {
 		to = &line{at: at}
 		l.lines[at] = to
+		if at.Item != "" {
+			at.Item = ""
+			l.under[at] = append(l.under[at], to)
+		}
 	}
 	p := &place{Ticket: t, line: to, since: since}
 	i, _ := to.find(p)
@@ -186,13 +192,24 @@ func (l *Lines) remove(p *place) {
 		p.line.called--
 	}
 	if len(p.line.places) == 0 {
-		delete(l.lines, p.line.at)
+		l.close(p.line)
 	}
 	delete(l.places, p.Ticket)
 	if v := l.visits[p.Node]; v.tickets > 1 {
 		v.tickets--
 	} else {
 		delete(l.visits, p.Node)
+	}
+}
+
+func (l *Lines) close(empty *line) {
+	at := empty.at
+	delete(l.lines, at)
+	at.Item = ""
+	if rest := slices.DeleteFunc(l.under[at], func(o *line) bool { return o == empty }); len(rest) > 0 {
+		l.under[at] = rest
+	} else {
+		delete(l.under, at)
 	}
 }
 
@@ -224,8 +241,13 @@ func (l *Lines) Holds(at kv.Key, n int) {
 	}
 }
 
-// Concerns is called when something has changed under a key that all want to see who wait there.
+// Concerns calls every ticket that waits at a stream, and one ticket in the line of each item of its key. Such a line is a
+// consumer group: its members share the entries, so calling all would cost a request each for one entry.
 func (l *Lines) Concerns(at kv.Key) {
+	for _, to := range l.under[at] {
+		to.stored++
+		l.callNext(to)
+	}
 	if to := l.lines[at]; to != nil {
 		to.stored = len(to.places)
 		l.callNext(to)

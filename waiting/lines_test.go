@@ -97,6 +97,28 @@ func (l *lineUnderTest) do(t *testing.T, step string) string {
 	return strings.Trim(fmt.Sprint(called), "[]")
 }
 
+// An entry of a stream calls one consumer of each group, and all plain readers.
+func TestConcernsGroups(t *testing.T) {
+	var l Lines
+	for number, group := range []string{"a", "a", "", "b", "", "b"} {
+		at, who := jobs, Ticket{1, uint64(number)}
+		at.Item = group
+		l.Look(who, at, kv.HLC(number+1), kv.HLC(number+1))
+		l.Rest(who, false)
+	}
+	l.Concerns(jobs)
+	called := make([]uint64, 0, 4)
+	for _, c := range l.Calls() {
+		called = append(called, c.Number)
+	}
+	if !slices.Equal(called, []uint64{0, 3, 2, 4}) {
+		t.Error("called:", called)
+	}
+	if l.Forget(1); len(l.under) > 0 {
+		t.Error("empty lines stay:", l.under)
+	}
+}
+
 // Who comes is told how many have a right to what is there before it.
 func TestLook(t *testing.T) {
 	var l Lines

@@ -184,7 +184,7 @@ var forAnyToken = []string{
 	"client|reply", "client|setinfo", "client|setname", "command", "command|count", "command|docs", "command|getkeys", "command|info",
 	"command|list", "command|help", "config|get", "config|resetstat", "config|set", "config|help", "discard", "echo", "exec",
 	"function|flush", "function|list", "function|help", "info", "memory|help", "module|list", "module|help", "multi", "object|help",
-	"ping", "role", "script|kill", "select", "time", "unwatch", "wait",
+	"ping", "role", "script|kill", "select", "time", "unwatch", "wait", "xgroup|help", "xinfo|help",
 }
 
 // Every command asks for what it does, in the bucket of the connection.

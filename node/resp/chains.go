@@ -25,10 +25,16 @@ type row struct {
 	key   kv.Key
 	kind  kv.ItemKind
 	there bool // in the cluster
+	// prefix begins the names of the records. A stream has one more chain for each consumer group.
+	prefix string
 }
 
-func chunkOf(kind kv.ItemKind, number uint64) coordinator.Item {
-	return coordinator.Item{Kind: kind, Name: string(binary.BigEndian.AppendUint64(nil, number))}
+// item returns the item that stores a chunk, or the head if number is 0.
+func (r *row) item(number uint64) coordinator.Item {
+	if number == 0 {
+		return coordinator.Item{Kind: r.kind, Name: r.prefix + headName}
+	}
+	return coordinator.Item{Kind: r.kind, Name: string(binary.BigEndian.AppendUint64([]byte(r.prefix), number))}
 }
 
 // row opens the chain under a key, which is empty if there is none.
@@ -51,7 +57,7 @@ func (c *call) row(key kv.Key, kind kv.ItemKind) (*row, error) {
 func (r *row) read(numbers []uint64) ([][]byte, error) {
 	items := make([]coordinator.Item, len(numbers))
 	for i, n := range numbers {
-		items[i] = chunkOf(r.kind, n)
+		items[i] = r.item(n)
 	}
 	got, err := r.call.look(coordinator.Look{Key: r.key, Items: items}, r.kind)
 	chunks := make([][]byte, len(got.Items))
@@ -66,10 +72,7 @@ func (r *row) store() error {
 	changes := r.Changes()
 	ops := make([]coordinator.Op, len(changes))
 	for i, change := range changes {
-		ops[i] = coordinator.Op{Verb: coordinator.VerbSet, Item: chunkOf(r.kind, change.Number), Value: change.Data}
-		if change.Number == 0 {
-			ops[i].Item.Name = headName
-		}
+		ops[i] = coordinator.Op{Verb: coordinator.VerbSet, Item: r.item(change.Number), Value: change.Data}
 		if change.Data == nil {
 			ops[i].Verb = coordinator.VerbRemove
 		}
@@ -118,22 +121,57 @@ func (c *call) clearHere(key kv.Key) (removed int, err error) {
 		if errors.Is(err, errWrongType) || err == nil && !r.there {
 			continue
 		}
-		if err == nil && r.Chunks() > chain.MostGone && !c.runner.steps {
-			err = errLong
-		}
 		if err == nil {
-			r.Note = nil
-			err = r.Trim(0, 0)
-		}
-		if err == nil {
-			err = r.store()
+			err = r.clear()
 		}
 		if err != nil {
 			return removed, err
 		}
 		removed++
-		c.runner.rests = c.runner.rests || r.Rests()
 	}
 	others, err := c.kv.Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, kv.ItemSet, kv.ItemHash, kv.ItemZSet)
 	return removed + others, err
+}
+
+// clear removes the chain, or as many of its records as one step takes. The consumer groups of a stream go first:
+// without the head of the stream, no later step would find them.
+func (r *row) clear() (err error) {
+	runner, swept := r.call.runner, 0
+	if r.kind == kv.ItemStream {
+		if swept, err = r.sweep(groupsPrefix); err != nil {
+			return err
+		}
+	}
+	long := swept == chain.MostGone || swept+r.Chunks() > chain.MostGone
+	if long && !runner.steps {
+		return errLong
+	}
+	if long && swept > 0 {
+		runner.rests = true
+		return nil
+	}
+	r.Note = nil
+	if err = r.Trim(0, 0); err == nil {
+		err = r.store()
+	}
+	runner.rests = runner.rests || r.Rests()
+	return err
+}
+
+// sweep removes up to [chain.MostGone] items whose names begin with prefix, and returns their number.
+func (r *row) sweep(prefix string) (int, error) {
+	all := coordinator.Range{Kind: r.kind, From: prefix, To: prefix + "\xff", Limit: chain.MostGone}
+	var ops []coordinator.Op
+	for more := true; more && all.Limit > 0; more = all.From != "" {
+		got, err := r.call.look(coordinator.Look{Key: r.key, Ranges: []coordinator.Range{all}}, r.kind)
+		if err != nil {
+			return 0, err
+		}
+		for _, i := range got.Pages[0].Items {
+			ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: coordinator.Item{Kind: r.kind, Name: i.Name}})
+		}
+		all.From, all.Limit = got.Pages[0].Next, chain.MostGone-len(ops)
+	}
+	_, err := r.call.edit(r.key, ops...)
+	return len(ops), err
 }

@@ -26,7 +26,7 @@ type Lines struct {
 
 // Stored is called with each record of this node that changes.
 func (l *Lines) Stored(key kv.Key, r kv.Record) {
-	if !l.some.Load() || key.Kind == 0 || !r.Shows(0) {
+	if !l.some.Load() || key.Kind == 0 || key.Kind != kv.ItemStream && !r.Shows(0) { // the end of a stream unblocks consumers
 		return
 	}
 	at := key

@@ -207,7 +207,7 @@ func lset(c *call) error {
 		return err
 	}
 	if l.Len() == 0 {
-		return failf("no such key")
+		return errNoKey
 	}
 	i, there, err := l.place(c.args[2])
 	if err != nil {

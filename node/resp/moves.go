@@ -88,7 +88,7 @@ func rename(c *call) error {
 		return err
 	}
 	if !there {
-		return failf("no such key")
+		return errNoKey
 	}
 	_, taken, err := c.standing(to)
 	if err != nil {

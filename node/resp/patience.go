@@ -32,15 +32,8 @@ func (w *waits) place(args [][]byte) (at int, asked bool) {
 	case w.patience > 0:
 		return w.patience, true
 	}
-	for i := 1; i+1 < len(args); i += 2 {
-		switch lower(args[i]) {
-		case "block":
-			return i + 1, true
-		case "streams":
-			return 0, false
-		}
-	}
-	return 0, false
+	at = readOption(args, "block")
+	return at + 1, at > 0
 }
 
 // until reads from a word how long the command waits; zero: for ever. A negative place is counted from
@@ -86,7 +79,7 @@ func (c *call) parts(cmd *command) (all []part, err error) {
 	}
 	at := cmd.keys.in(c.args)
 	before, behind := c.args[:at[0]], c.args[at[len(at)-1]+1:]
-	if cmd.keys.behind != "" { // an ID for each key follows
+	if cmd.keys.streams { // an ID for each key follows
 		for i, key := range at {
 			all = append(all, part{c.key(key), c.key(key), slices.Concat(before, c.args[key:key+1], behind[i:i+1])})
 		}
@@ -155,7 +148,9 @@ func (a *answers) add(answer []byte, kind kv.ItemKind) (enough bool) {
 		*a = append(*a, answer)
 		return false
 	}
-	*a = answers{answer}
+	if len(*a) == 0 { // an error must not replace entries that XREADGROUP has delivered
+		*a = answers{answer}
+	}
 	return true
 }
 

@@ -13,10 +13,6 @@ var refused = []struct{ names, instead string }{
 		"fields do not end by themselves: let the key end",
 	},
 	{
-		"xreadgroup xgroup xack xclaim xautoclaim xpending xinfo|groups xinfo|consumers",
-		"streams have no consumer groups: read them by XREAD, or share work by a list",
-	},
-	{
 		"geoadd geodist geohash geopos geosearch geosearchstore georadius georadius_ro georadiusbymember georadiusbymember_ro",
 		"keep places in a sorted set under names of your own",
 	},

@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"encoding/binary"
+	"errors"
 	"slices"
 	"strconv"
 	"strings"
@@ -71,14 +72,17 @@ func (e *execution) serve(ctx context.Context, p program) (answer []byte, failed
 	p.args = p.args[2:]
 	cmd := e.server.table.find(p.args)
 	at := kv.Key{Bucket: e.bucket, Name: string(p.args[cmd.keys.in(p.args)[0]]), Kind: cmd.wait.kind}
+	look := e.take
+	if at.Kind == kv.ItemStream {
+		look = e.read
+		if group := readOption(p.args, "group"); group > 0 { // each consumer group has its own line
+			look, at.Item = e.consume, groupPrefix(string(p.args[group+1]))
+		}
+	}
 	waited := who.since != 0
 	before, ok := e.lines.enter(&who, at)
 	if !ok {
 		return said(errManyStand), true, nil
-	}
-	look := e.take
-	if at.Kind == kv.ItemStream {
-		look = e.read
 	}
 	got, err := look(ctx, at, p, before, waited)
 	if err == nil && got.rests {
@@ -134,6 +138,27 @@ func (e *execution) read(ctx context.Context, at kv.Key, p program, _ int, waite
 		}
 		o.last = s.last.String()
 	}
+	return o, err
+}
+
+// consume does XREADGROUP.
+func (e *execution) consume(ctx context.Context, at kv.Key, p program, _ int, waited bool) (o outcome, err error) {
+	o.answer, o.failed, err = e.do(ctx, p)
+	if o.rests = isNothing(o.answer); err != nil || o.rests || o.failed && !waited {
+		return o, err
+	}
+	s, err := e.call(ctx, p).stream(at.Own())
+	if errors.Is(err, errWrongType) || err == nil && !s.there() {
+		return outcome{answer: said(failure("UNBLOCKED the stream key no longer exists")), failed: true}, nil
+	}
+	if err != nil {
+		return o, err
+	}
+	g, err := s.consumerGroup(string(p.args[readOption(p.args, "group")+1]))
+	if g == nil {
+		return outcome{answer: said(failure("NOGROUP the consumer group this client was blocked on no longer exists")), failed: true}, err
+	}
+	o.left = g.delivered.compare(s.last) < 0
 	return o, err
 }
 

@@ -63,6 +63,18 @@ func parseStreamID(word []byte, number uint64) (id streamID, err error) {
 	return id, err
 }
 
+// parseStreamIDs reads IDs up to the first word that is not an ID.
+func parseStreamIDs(words [][]byte) (ids []streamID, err error) {
+	for _, word := range words {
+		id, err := parseStreamID(word, 0)
+		if err != nil {
+			return ids, err
+		}
+		ids = append(ids, id)
+	}
+	return ids, nil
+}
+
 // parseNatural reads a part of an ID.
 func parseNatural(word []byte) (uint64, error) {
 	n, err := strconv.ParseUint(string(word), 10, 64)

@@ -6,7 +6,6 @@ import (
 	"strings"
 
 	"github.com/starling-kv/starling/chain"
-	"github.com/starling-kv/starling/kv"
 )
 
 // xrange answers a range of a stream, from one end or from the other.
@@ -65,54 +64,88 @@ func streamRange(from, to []byte) (first, last streamID, err error) {
 	return first, last, err
 }
 
-// reading is what XREAD is asked.
+// readOption returns the position of an option of XREAD or XREADGROUP, 0 if the command lacks it. It skips the values
+// of other options: a consumer may be named "streams".
+func readOption(args [][]byte, name string) int {
+	for i := 1; i+1 < len(args); i++ {
+		switch lower(args[i]) {
+		case name:
+			return i
+		case "streams":
+			return 0
+		case "group":
+			i += 2
+		case "block", "count":
+			i++
+		}
+	}
+	return 0
+}
+
+// reading holds the options of XREAD or XREADGROUP.
 type reading struct {
 	most  int64
-	keys  int // where they begin
-	count int // how many there are: as many IDs follow
+	keys  int // the position of the first key
+	count int // of keys: as many IDs follow them
+	group int // the position of the consumer group, which the consumer follows; 0 in XREAD
+	noAck bool
 }
 
 func (c *call) reading() (r reading, err error) {
-	r.most = math.MaxInt64
-	for i := 1; i < len(c.args); i++ {
-		more := i+1 < len(c.args)
-		switch {
-		case more && c.is(i, "BLOCK"):
-			i++
-			if _, err = c.untilMS(i); err != nil {
-				return r, err
-			}
-		case more && c.is(i, "COUNT"):
-			i++
-			if r.most, err = c.integer(i); err != nil {
-				return r, err
-			}
-			if r.most <= 0 {
-				r.most = math.MaxInt64
-			}
-		case more && c.is(i, "STREAMS"):
-			r.keys, r.count = i+1, (len(c.args)-i-1)/2
-			if (len(c.args)-i-1)%2 == 1 {
-				err = failf("Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
-			}
-			return r, err
-		case more && c.is(i, "GROUP"), c.is(i, "NOACK"):
-			return r, failf("The %s option is only supported by XREADGROUP. You called XREAD instead.", strings.ToUpper(c.word(i)))
-		default:
-			return r, errSyntax
-		}
+	for i := 1; i < len(c.args) && r.keys == 0 && err == nil; i++ {
+		i, err = r.option(c, i)
 	}
-	return r, errSyntax
+	if r.most <= 0 {
+		r.most = math.MaxInt64
+	}
+	switch {
+	case err != nil:
+	case r.keys == 0:
+		err = errSyntax
+	case (len(c.args)-r.keys)%2 == 1:
+		err = failf("Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
+	case r.group == 0 && c.is(0, "XREADGROUP"):
+		err = failf("Missing GROUP option for XREADGROUP")
+	}
+	return r, err
+}
+
+// option reads the option at position i, and returns the position of its last word.
+func (r *reading) option(c *call, i int) (last int, err error) {
+	switch rest := len(c.args) - i - 1; {
+	case rest > 0 && c.is(i, "BLOCK"):
+		_, err = c.untilMS(i + 1)
+		return i + 1, err
+	case rest > 0 && c.is(i, "COUNT"):
+		r.most, err = c.integer(i + 1)
+		return i + 1, err
+	case rest > 0 && c.is(i, "STREAMS"):
+		r.keys, r.count = i+1, rest/2
+		return i, nil
+	case rest > 1 && c.is(i, "GROUP"):
+		r.group, last = i+1, i+2
+	case c.is(i, "NOACK"):
+		r.noAck, last = true, i
+	default:
+		return i, errSyntax
+	}
+	if c.is(0, "XREAD") {
+		err = failf("The %s option is only supported by XREADGROUP. You called XREAD instead.", strings.ToUpper(c.word(i)))
+	}
+	return last, err
 }
 
 // news are the entries of a stream behind an ID.
 type news struct {
 	*stream
 
+	group   *consumerGroup // nil in XREAD
+	history bool           // the consumer rereads its pending entries, and is answered even if there are none
 	after   streamID
 	entries [][]byte
 }
 
+// xread is XREAD and XREADGROUP.
 func xread(c *call) error {
 	asked, err := c.reading()
 	if err != nil {
@@ -120,39 +153,64 @@ func xread(c *call) error {
 	}
 	all := make([]news, asked.count)
 	for i := range all {
-		if all[i], err = c.news(c.key(asked.keys+i), c.args[asked.keys+asked.count+i]); err != nil {
+		if all[i], err = c.news(&asked, asked.keys+i); err != nil {
+			return err
+		}
+		if err = all[i].read(&asked); err != nil {
 			return err
 		}
 	}
-	for i := range all {
-		if err := all[i].read(asked.most); err != nil {
-			return err
-		}
-	}
-	return c.allNews(slices.DeleteFunc(all, func(n news) bool { return len(n.entries) == 0 }))
+	return c.allNews(slices.DeleteFunc(all, func(n news) bool { return len(n.entries) == 0 && !n.history }))
 }
 
-// news opens a stream that is to be read behind the ID that a word means.
-func (c *call) news(key kv.Key, word []byte) (n news, err error) {
-	if n.stream, err = c.stream(key); err != nil {
+// news opens the stream whose key is at position i, and reads the ID that belongs to it.
+func (c *call) news(asked *reading, i int) (n news, err error) {
+	if n.stream, err = c.stream(c.key(i)); err != nil {
 		return n, err
 	}
-	switch string(word) {
-	case "$":
+	if asked.group > 0 {
+		if n.group, err = n.consumerGroup(c.word(asked.group)); err != nil {
+			return n, err
+		}
+		if n.group == nil {
+			return n, noKeyOrGroup(n.key, c.word(asked.group)) + " in XREADGROUP with GROUP option"
+		}
+	}
+	switch word := c.word(i + asked.count); {
+	case word == "$" && n.group == nil:
 		n.after = n.last
-	case ">":
+	case word == "$":
+		err = failf("The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by " +
+			"specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.")
+	case word == ">" && n.group == nil:
 		err = failf("The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.")
+	case word == ">":
+		n.after = n.group.delivered
 	default:
-		n.after, err = parseStreamID(word, 0)
+		n.after, err = parseStreamID([]byte(word), 0)
+		n.history = n.group != nil
 	}
 	return n, err
 }
 
-func (n *news) read(most int64) (err error) {
-	if first, more := n.after.next(); more {
-		n.entries, err = n.between(first, lastID, chain.Back, most)
+func (n *news) read(asked *reading) (err error) {
+	first, more := n.after.next()
+	if !more {
+		return nil
 	}
-	return err
+	if n.group == nil {
+		n.entries, err = n.between(first, lastID, chain.Back, asked.most)
+		return err
+	}
+	name, most := n.call.word(asked.group+1), min(asked.most, mostDelivered)
+	if n.history {
+		n.entries, err = n.group.redeliver(name, first, most)
+		return err
+	}
+	if n.entries, err = n.between(first, lastID, chain.Back, most); err != nil || len(n.entries) == 0 {
+		return err
+	}
+	return n.group.deliver(name, n.entries, asked.noAck)
 }
 
 // allNews answers the entries of several streams.

@@ -2,7 +2,6 @@ package resp
 
 import (
 	"encoding/binary"
-	"fmt"
 	"math"
 
 	"github.com/starling-kv/starling/chain"
@@ -21,11 +20,19 @@ var streamCommands = []command{
 		summary: "Removes entries, and returns how many there were.",
 	},
 	{
-		name: "xinfo", syntax: "subcommand", arity: -2, summary: "Tells of a stream.",
-		subs: []command{{
-			name: "stream", syntax: "key [FULL [COUNT count]]", arity: -3, flags: listReads, keys: keys{first: 2, last: 2, step: 1}, run: xinfo,
-			summary: "Tells of a stream.",
-		}},
+		name: "xinfo", syntax: "subcommand", arity: -2, summary: "Describes a stream.",
+		subs: []command{
+			{
+				name: "consumers", syntax: "key group", arity: 4, flags: listReads, keys: secondKey, run: xinfoConsumers,
+				summary: "Lists the consumers of a consumer group.",
+			},
+			{name: "groups", syntax: "key", arity: 3, flags: listReads, keys: secondKey, run: xinfoGroups, summary: "Lists the consumer groups."},
+			helpSub(),
+			{
+				name: "stream", syntax: "key [FULL [COUNT count]]", arity: -3, flags: listReads, keys: secondKey, run: xinfoStream,
+				summary: "Describes a stream.",
+			},
+		},
 	},
 	{
 		name: "xlen", syntax: "key", arity: 2, flags: listReads | fast, keys: oneKey, run: xlen,
@@ -37,7 +44,7 @@ var streamCommands = []command{
 	},
 	{
 		name: "xread", syntax: "[COUNT count] [BLOCK milliseconds] STREAMS key [key ...] id [id ...]", arity: -4, flags: listReads,
-		keys: keys{behind: "STREAMS"}, run: xread, wait: &waits{kind: kv.ItemStream},
+		keys: streamKeys, run: xread, wait: &waits{kind: kv.ItemStream},
 		summary: "Returns the entries behind an ID. With BLOCK it waits if there are none.", differs: waitsInLine,
 	},
 	{
@@ -63,6 +70,7 @@ type stream struct {
 	last    streamID // that was ever given
 	added   uint64   // entries, so far
 	deleted streamID // the highest that XDEL has removed
+	groups  []string // the names of its consumer groups, sorted
 }
 
 // stream opens the stream under a key. One without entries may be there, or not: see there.
@@ -75,6 +83,9 @@ func (c *call) stream(key kv.Key) (*stream, error) {
 	if s.there() {
 		rd := wire.NewReader(r.Note)
 		s.last, s.added, s.deleted = readStreamID(rd), rd.Uvarint(), readStreamID(rd)
+		for rd.Len() > 0 && rd.Err() == nil {
+			s.groups = append(s.groups, rd.String(longestGroupName))
+		}
 		err = rd.Close()
 	}
 	return s, err
@@ -84,17 +95,37 @@ func (s *stream) there() bool { return len(s.Note) > 0 }
 
 func (s *stream) store() error {
 	s.Note = s.deleted.append(binary.AppendUvarint(s.last.append(nil), s.added))
+	for _, name := range s.groups {
+		s.Note = wire.AppendString(s.Note, name)
+	}
 	return s.row.store()
 }
 
 func idOf(entry []byte) streamID { return readStreamID(wire.NewReader(entry)) }
 
-// from returns the place of the first entry that has an ID, or a later one.
-func (s *stream) from(id streamID) (chain.Place, error) {
+// seek returns the place of an ID in a chain whose elements begin with IDs, and the element if the chain has it.
+func (r *row) seek(id streamID) (at chain.Place, element []byte, err error) {
 	if id == (streamID{}) {
-		return chain.Begin(), nil
+		return chain.Begin(), nil, nil
 	}
-	return s.Search(func(entry []byte) bool { return idOf(entry).compare(id) < 0 })
+	at, element, err = r.Search(func(e []byte) bool { return idOf(e).compare(id) < 0 })
+	if element != nil && idOf(element) != id {
+		element = nil
+	}
+	return at, element, err
+}
+
+// outermost returns the first or last element of a chain, nil if the chain is empty.
+func (r *row) outermost(end chain.End) (element []byte, err error) {
+	from := chain.Begin()
+	if end == chain.Back {
+		from = r.Finish()
+	}
+	err = r.EachFrom(from, !end, func(_ chain.Place, e []byte) bool {
+		element = e
+		return false
+	})
+	return element, err
 }
 
 // between returns entries of a range, both of whose ends belong to it: those next to the end from which
@@ -109,7 +140,7 @@ func (s *stream) between(first, last streamID, to chain.End, most int64) (entrie
 	}
 	at := s.Finish()
 	if to == chain.Back || last != lastID {
-		if at, err = s.from(begin); err != nil {
+		if at, _, err = s.seek(begin); err != nil {
 			return nil, err
 		}
 	}
@@ -138,6 +169,10 @@ func (c *call) entry(entry []byte) error {
 	rd := wire.NewReader(entry)
 	c.array(2)
 	c.text(readStreamID(rd).String())
+	if rd.Len() == 0 { // a pending entry that was deleted from the stream
+		c.nullArray()
+		return rd.Close()
+	}
 	n := rd.Count(1, math.MaxInt32)
 	c.array(n)
 	for range n {
@@ -160,11 +195,9 @@ func xdel(c *call) error {
 		c.int(0)
 		return err
 	}
-	ids := make([]streamID, len(c.args)-2)
-	for i := range ids {
-		if ids[i], err = parseStreamID(c.args[i+2], 0); err != nil {
-			return err
-		}
+	ids, err := parseStreamIDs(c.args[2:])
+	if err != nil {
+		return err
 	}
 	deleted := int64(0)
 	for _, id := range ids {
@@ -185,20 +218,14 @@ func xdel(c *call) error {
 
 // delete removes an entry, and reports whether there was one.
 func (s *stream) delete(id streamID) (there bool, err error) {
-	at, err := s.from(id)
-	if err == nil {
-		err = s.EachFrom(at, chain.Back, func(p chain.Place, entry []byte) bool {
-			at, there = p, idOf(entry) == id
-			return false
-		})
-	}
-	if err != nil || !there {
+	at, entry, err := s.seek(id)
+	if err != nil || entry == nil {
 		return false, err
 	}
 	if id.compare(s.deleted) > 0 {
 		s.deleted = id
 	}
-	return true, s.Delete(at)
+	return true, s.Splice(at, 1)
 }
 
 func xsetid(c *call) error {
@@ -233,15 +260,15 @@ func (c *call) setID(id streamID, added int64, deleted streamID) error {
 		return err
 	}
 	if !s.there() {
-		return failf("no such key")
+		return errNoKey
 	}
-	top, err := s.between(streamID{}, lastID, chain.Front, 1)
+	top, err := s.outermost(chain.Back)
 	switch {
 	case err != nil:
 		return err
-	case len(top) > 0 && id.compare(idOf(top[0])) < 0:
+	case top != nil && id.compare(idOf(top)) < 0:
 		return failf("The ID specified in XSETID is smaller than the target stream top item")
-	case len(top) > 0 && added >= 0 && int64(s.Len()) > added:
+	case top != nil && added >= 0 && int64(s.Len()) > added:
 		return failf("The entries_added specified in XSETID is smaller than the target stream length")
 	}
 	s.last = id
@@ -253,107 +280,4 @@ func (c *call) setID(id streamID, added int64, deleted streamID) error {
 	}
 	c.ok()
 	return s.store()
-}
-
-func xinfo(c *call) error {
-	full, most, err := c.fullInfo()
-	if err != nil {
-		return err
-	}
-	s, err := c.stream(c.key(2))
-	if err != nil {
-		return err
-	}
-	if !s.there() {
-		return failf("no such key")
-	}
-	first, err := s.between(streamID{}, lastID, chain.Back, 1)
-	if err != nil {
-		return err
-	}
-	var firstID streamID
-	if len(first) > 0 {
-		firstID = idOf(first[0])
-	}
-	if full {
-		c.pairs(9)
-	} else {
-		c.pairs(10)
-	}
-	for _, fact := range []struct {
-		name  string
-		value any
-	}{
-		{"length", s.Len()},
-		{"radix-tree-keys", s.Chunks()},
-		{"radix-tree-nodes", s.Chunks() + 1},
-		{"last-generated-id", s.last},
-		{"max-deleted-entry-id", s.deleted},
-		{"entries-added", s.added},
-		{"recorded-first-entry-id", firstID},
-	} {
-		c.text(fact.name)
-		if id, ok := fact.value.(streamID); ok {
-			c.text(id.String())
-		} else {
-			c.line(':', fmt.Sprint(fact.value))
-		}
-	}
-	if full {
-		return c.allEntries(s, most)
-	}
-	return c.outerEntries(s, first)
-}
-
-// fullInfo reads the options of XINFO STREAM.
-func (c *call) fullInfo() (full bool, most int64, err error) {
-	switch n := len(c.args); {
-	case n == 3:
-		return false, 0, nil
-	case !c.is(3, "FULL"), n != 4 && (n != 6 || !c.is(4, "COUNT")):
-		return false, 0, failf("unknown subcommand or wrong number of arguments for '%.128s'. Try XINFO HELP.", c.args[1])
-	case n == 4:
-		return true, 10, nil
-	}
-	if most, err = c.integer(5); most < 0 {
-		most = 10
-	}
-	return true, most, err
-}
-
-// allEntries answers the entries of a stream, and that it has no consumer groups.
-func (c *call) allEntries(s *stream, most int64) error {
-	if most == 0 {
-		most = math.MaxInt64
-	}
-	entries, err := s.between(streamID{}, lastID, chain.Back, most)
-	if err != nil {
-		return err
-	}
-	c.text("entries")
-	if err := c.entries(entries); err != nil {
-		return err
-	}
-	c.text("groups")
-	c.array(0)
-	return nil
-}
-
-// outerEntries answers the first and the last entry of a stream.
-func (c *call) outerEntries(s *stream, first [][]byte) error {
-	last, err := s.between(streamID{}, lastID, chain.Front, 1)
-	if err != nil {
-		return err
-	}
-	c.text("groups")
-	c.int(0)
-	for i, outer := range [][][]byte{first, last} {
-		c.text([]string{"first-entry", "last-entry"}[i])
-		if len(outer) == 0 {
-			c.null()
-		} else if err := c.entry(outer[0]); err != nil {
-			return err
-		}
-	}
-	return nil
 }

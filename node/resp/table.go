@@ -65,13 +65,15 @@ var flagNames = []struct {
 // counts from the end. Or a word says how many keys follow it, behind the first one if there is one.
 type keys struct {
 	first, last, step, counted int
-	behind                     string // a word that half of the rest follows
+	streams                    bool // the keys are the first half of the words after the option STREAMS
 }
 
 var (
 	oneKey      = keys{first: 1, last: 1, step: 1}
 	allKeys     = keys{first: 1, last: -1, step: 1}
 	butLast     = keys{first: 1, last: -2, step: 1} // is a time
+	secondKey   = keys{first: 2, last: 2, step: 1}
+	streamKeys  = keys{streams: true}
 	countedKeys = keys{counted: 1}
 	twoKeys     = keys{first: 1, last: 2, step: 1}
 	// storedKeys are a key and, behind a number, those from which it is made.
@@ -91,9 +93,9 @@ func (k keys) in(args [][]byte) (at []int) {
 		n, _ := strconv.Atoi(string(args[k.counted]))
 		k.first, last, k.step = k.counted+1, k.counted+min(n, len(args)), 1
 	}
-	if k.behind != "" {
-		word := slices.IndexFunc(args, func(a []byte) bool { return strings.EqualFold(string(a), k.behind) })
-		if word < 0 {
+	if k.streams {
+		word := readOption(args, "streams")
+		if word == 0 {
 			return nil
 		}
 		k.first, last, k.step = word+1, word+(len(args)-word-1)/2, 1
@@ -122,6 +124,7 @@ func families() []family {
 		{"sorted-set", "Sorted sets", slices.Concat(zsetCommands, zsetPopCommands)},
 		{"list", "Lists", slices.Concat(listCommands, listMoveCommands, listWaitCommands)},
 		{"stream", "Streams", streamCommands},
+		{"stream", "Consumer groups", consumerCommands},
 		{"generic", "Several keys in one step", moveCommands},
 		{"scripting", "Scripts", scriptCommands},
 		{"transactions", "Transactions", transactionCommands},

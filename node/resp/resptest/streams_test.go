@@ -46,10 +46,6 @@ func TestStreams(t *testing.T) {
 			`{"entries-added":20 "first-entry":["4-0" ["a" "c"]] "groups":0 "last-entry":["4-0" ["a" "c"]] "last-generated-id":"9-0" "length":1 ` +
 				`"max-deleted-entry-id":"3-0" "radix-tree-keys":0 "radix-tree-nodes":1 "recorded-first-entry-id":"4-0"}`,
 		},
-		{
-			"XREADGROUP GROUP a b STREAMS KEY >",
-			"ERR unknown command 'xreadgroup': streams have no consumer groups: read them by XREAD, or share work by a list", "",
-		},
 		{"DEL KEY", "1", ""},
 		{"EXISTS KEY", "0", ""},
 		{"XADD KEY 1 a b", `"1-0"`, ""},
