@@ -101,14 +101,15 @@ func New(source Source, key kv.Key, clock *kv.Clock) *Draft {
 }
 
 // errOtherKey refuses what a program on one key wants of another.
-var errOtherKey = refusal("a script changes and reads the one key that it is given in KEYS: use database 8 or higher, whose keys are " +
-	"one group, or keep what belongs together as fields of one hash")
+var errOtherKey = refusal("a script changes and reads the one key that it is given in KEYS: " + useGroup +
+	", or keep what belongs together as fields of one hash")
+
+const useGroup = "use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8)"
 
 var errNoList = refusal("a script sees the keys that it names, and cannot list others")
 
 func errOtherGroup(key kv.Key) error {
-	return refusal(fmt.Sprintf("%v is in another group than the first key: use database 8 or higher, whose keys are one group, "+
-		"or put the same {tag} into the names", key))
+	return refusal(fmt.Sprintf("%v is in another group than the first key: %s, or put the same {tag} into the names", key, useGroup))
 }
 
 func refusal(why string) error {

@@ -1,12 +1,14 @@
 #!/usr/bin/env python3
 """Run queue programs while random nodes are killed, and print what became of their jobs.
 
-    kills.py [--redis] [--port-base PORT] [options of run.sh] program...
+    kills.py [--redis] [--every SECONDS] [--port-base PORT] [options of run.sh] program...
 
-Five nodes run behind a load balancer. Every 10 to 20 seconds one is killed, and it comes back 2 to 5 seconds later.
+Five nodes run behind a load balancer. About every 15 seconds one is killed, and it comes back 2 to 5 seconds later.
 With --redis a single redis-server takes their place: it lives on, and loses the connections that a node would have had.
-UNANSWERED are the commands whose answers were lost so, by a client that cannot know whether they were done: one that
-pushes again may double a job, and one that pops without a copy may lose one, with any server.
+
+UNANSWERED are the commands whose answers were lost with their connection. A client that pushes again may then double a
+job, and a client that pops without keeping a copy may lose one, with any server. ERRORS are the answers of live nodes
+that a single Redis never gives, such as TIMEOUT: a job that is lost or doubled by them is the cluster's fault.
 """
 
 import argparse
@@ -22,6 +24,7 @@ import tempfile
 HERE = pathlib.Path(__file__).parent
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("--redis", action="store_true", help="a single redis-server in place of nodes")
+parser.add_argument("--every", type=float, default=15, help="mean seconds before the next kill; 0: no kills and no balancer (%(default)s)")
 parser.add_argument("--port-base", type=int, default=28700, help="ports above it are used, up to 400 (%(default)s)")
 options, rest = parser.parse_known_args()
 
@@ -30,6 +33,7 @@ up = set()  # the nodes that take new connections
 links = {}  # the connections to each node
 kills = 0
 unanswered = collections.Counter()
+errors = collections.Counter()
 
 
 async def run(*command, **more):
@@ -70,6 +74,22 @@ async def carry(reader, writer, note):
     writer.close()
 
 
+def commands(sent):
+    return [word.decode().upper() for word in re.findall(rb"\*\d+\r\n\$\d+\r\n(\w+)", b"".join(sent))]
+
+
+def answered(asked, data):
+    for error in re.findall(rb"(?m)^-(TIMEOUT|NOREPLICAS|TRYAGAIN|LOADING|OOM) ", data):
+        errors[f"{error.decode()} of {(commands(asked) or ['a command'])[-1]}"] += 1
+    asked.clear()
+
+
+def listed(counter):
+    text = ", ".join(f"{n} {word}" for word, n in sorted(counter.items()))
+    counter.clear()
+    return text or "none"
+
+
 async def balance(reader, writer):
     """Join a new connection to a random live node."""
     for node in random.sample(sorted(up), len(up)):
@@ -79,19 +99,19 @@ async def balance(reader, writer):
             continue
         links.setdefault(node, set()).add(to_node)
         asked = [b""]
-        ends = [carry(reader, to_node, lambda data: asked.append(data)), carry(from_node, writer, lambda _: asked.clear())]
+        ends = [carry(reader, to_node, lambda data: asked.append(data)), carry(from_node, writer, lambda data: answered(asked, data))]
         await asyncio.gather(*ends)
         links[node].discard(to_node)
         if node not in up:
-            unanswered.update(word.decode().upper() for word in re.findall(rb"\*\d+\r\n\$\d+\r\n(\w+)", b"".join(asked)))
+            unanswered.update(commands(asked))
         return
     writer.close()
 
 
 async def kill(directory):
     global kills
-    while True:
-        await asyncio.sleep(random.uniform(10, 20))
+    while options.every:
+        await asyncio.sleep(options.every * random.uniform(2 / 3, 4 / 3))
         node = random.choice(sorted(up))
         up.discard(node)
         order = [f"{directory}/starling", "dev", "--port-base", options.port_base]
@@ -112,20 +132,19 @@ async def main():
         server = await start(directory)
         try:
             balancer = await asyncio.start_server(balance, "127.0.0.1")
-            url = "redis://127.0.0.1:%d/8" % balancer.sockets[0].getsockname()[1]
+            url = "redis://127.0.0.1:%d/8" % (balancer.sockets[0].getsockname()[1] if options.every else ports["n2"])
             killer = asyncio.create_task(kill(directory))
             programs = await asyncio.create_subprocess_exec(HERE / "run.sh", url, *rest, stdout=asyncio.subprocess.PIPE)
             row = "{:10} {:8} {:>7} {:>7} {:>6} {:>6} {:>6} {:>7}  {}"
-            print(row.format("PROGRAM", "VERSION", "JOBS", "ONCE", "TWICE", "NEVER", "KILLS", "JOBS/S", "UNANSWERED"))
+            print(row.format("PROGRAM", "VERSION", "JOBS", "ONCE", "TWICE", "NEVER", "KILLS", "JOBS/S", "UNANSWERED; ERRORS"))
             await programs.stdout.readline()
             before = 0
             while line := (await programs.stdout.readline()).decode():
                 program, version, jobs, done, twice, lost, seconds, *error = line.split(maxsplit=7)
                 once, rate = int(done) - int(twice.strip("-") or 0), int(done) / max(1, int(seconds.strip("-") or 0))
-                cut = ", ".join(f"{n} {word}" for word, n in sorted(unanswered.items()))
+                cut = f"{listed(unanswered)}; {listed(errors)}"
                 print(row.format(program, version, jobs, once, twice, lost, kills - before, f"{rate:.0f}", cut), *error, flush=True)
                 before = kills
-                unanswered.clear()
             if killer.done():
                 killer.result()
             killer.cancel()

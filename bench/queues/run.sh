@@ -12,7 +12,7 @@ Has each program put jobs in at URL (redis://HOST:PORT/DB) and a worker of its o
 other. Without names: $programs.
 
   --jobs N                 jobs of each program (10)
-  --limit SECONDS          time for each program (150, and one more for every 100 jobs)
+  --limit SECONDS          time for each program (150, and one more for every 20 jobs)
   --patience SECONDS       time without a job done after which the rest counts as lost (100: it takes
                            BullMQ, asynq and dramatiq up to 90 to give the jobs of a dead worker to another)
   --acks-late              Celery acknowledges a job when it is done, not before
@@ -109,7 +109,7 @@ install() {
 # work runs the command in a process group of its own, which it ends with all workers in it.
 work() {
 	set -m
-	timeout --foreground --kill-after=5 "${limit:-$((150 + JOBS / 100))}" "${command[@]}" &
+	timeout --foreground --kill-after=5 "${limit:-$((150 + JOBS / 20))}" "${command[@]}" &
 	group=$!
 	set +m
 	wait "$group"

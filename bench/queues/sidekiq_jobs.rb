@@ -33,24 +33,29 @@ def wait(jobs, patience = PATIENCE)
   size, since = 0, Time.now
   while Time.now - since < patience && (jobs - done.keys).any?
     size, since = File.size(NOTES), Time.now if File.size(NOTES) > size
-    sleep 0.2
+    sleep 0.2 + JOBS / 50_000.0 # counting many jobs takes the processor from the worker
   end
 end
 
 return unless $0 == __FILE__
 
 Work.perform_async(0)
-worker = spawn(Gem.bin_path("sidekiq", "sidekiq"), "-r", File.expand_path(__FILE__), "-q", QUEUE)
+worker = spawn(Gem.bin_path("sidekiq", "sidekiq"), "-r", File.expand_path(__FILE__), "-q", QUEUE, "-c", "20")
 begin
   wait([0], [PATIENCE, 30].min) # the worker waits at an empty queue when the others come
   abort "error: the worker has not done the first job" if done.empty?
   stored = [0]
-  (1...JOBS).each do |job|
-    job == 1 ? Work.perform_in(1, job) : Work.perform_async(job)
-    stored << job
-  rescue => error
-    warn "job #{job} was refused: #{error.message}"
+  producers = (1...JOBS).group_by { |job| job % 5 }.values.map do |jobs| # as many as Sidekiq's client has connections
+    Thread.new do
+      jobs.each do |job|
+        job == 1 ? Work.perform_in(1, job) : Work.perform_async(job)
+        stored << job
+      rescue => error
+        warn "job #{job} was refused: #{error.message}"
+      end
+    end
   end
+  producers.each(&:join)
   wait(stored)
   sleep 2 # for those that are done twice
   times = done

@@ -43,7 +43,7 @@ def wait(jobs, patience=PATIENCE):
     while time.monotonic() - since < patience and not jobs <= done().keys():
         if os.path.getsize(NOTES) > size:
             size, since = os.path.getsize(NOTES), time.monotonic()
-        time.sleep(0.2)
+        time.sleep(0.2 + JOBS / 50000)  # counting many jobs takes the processor from the worker
 
 
 def run(put, worker, check=lambda: None):

@@ -28,7 +28,7 @@ func TestPage(t *testing.T) {
 	if !found || !ended {
 		t.Fatal("the marks of the table are missing")
 	}
-	want := head + tableBegin + "\n" + pageTable() + "\n" + tableEnd + tail
+	want := head + tableBegin + "\n" + pageTable() + skippedTable(t) + "\n" + tableEnd + tail
 	if *update {
 		if err := os.WriteFile(page, []byte(want), 0o600); err != nil {
 			t.Fatal(err)
@@ -42,7 +42,7 @@ func TestPage(t *testing.T) {
 
 func pageTable() string {
 	var out strings.Builder
-	out.WriteString("| | commands | other than with a single Redis |\n|---|---|---|\n")
+	out.WriteString("| | commands | differences from a single Redis |\n|---|---|---|\n")
 	for _, f := range families() {
 		var names, differs []string
 		of := map[string][]string{} // the commands that differ in one way
@@ -59,10 +59,31 @@ func pageTable() string {
 		}
 		fmt.Fprintf(&out, "| %s | %s | %s |\n", f.title, strings.Join(names, " "), strings.Join(differs, "<br>"))
 	}
-	out.WriteString("\nA single Redis has these besides. They are refused, with the same advice:\n\n" +
-		"| commands | in their place |\n|---|---|\n")
+	out.WriteString("\nNodes refuse these commands of Redis, and the error gives the same advice:\n\n" +
+		"| commands | advice |\n|---|---|\n")
 	for _, r := range refused {
 		fmt.Fprintf(&out, "| %s | %s |\n", strings.ReplaceAll(strings.ToUpper(r.names), "|", `\|`), r.instead)
+	}
+	return out.String()
+}
+
+// skippedTable lists the reasons of redis-tests.skip, so that no test of Redis is left out unless the manual says why.
+func skippedTable(t *testing.T) string {
+	t.Helper()
+	b, err := os.ReadFile("../../bench/queues/redis-tests.skip")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var out strings.Builder
+	out.WriteString("\nThe tests of Redis 7.0 for lists and streams [pass](../bench/queues/README.md#redis-own-tests), " +
+		"except those for replicas and for a server that they restart, and these:\n\n| tests | why they do not apply |\n|---|---|\n")
+	for _, block := range strings.Split(strings.TrimSpace(string(b)), "\n\n")[1:] {
+		lines := strings.Split(block, "\n")
+		reason, given := strings.CutPrefix(lines[0], "# ")
+		if !given {
+			t.Errorf("%q is skipped without a reason", lines[0])
+		}
+		fmt.Fprintf(&out, "| %d | %s |\n", len(lines)-1, reason)
 	}
 	return out.String()
 }

@@ -109,8 +109,9 @@ func (e *execution) next(ctx context.Context, p program, first bool) (fits bool,
 		e.kv.Undo()
 		return fits, nil // it will be the first next time, and its error counts
 	}
-	if failed { // nothing may be stored
+	if failed { // nothing may be stored, or announced
 		e.kv.Undo()
+		e.sends = nil
 	}
 	one := done{answer: answer, sends: e.sends}
 	var kept []byte

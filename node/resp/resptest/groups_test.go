@@ -84,3 +84,30 @@ func TestPublishInScript(t *testing.T) {
 		t.Errorf("the listener hears %s", got)
 	}
 }
+
+// A script whose changes are dropped sends no message: it fails, or its transaction finds a watched key changed.
+func TestNoMessageWithoutChanges(t *testing.T) {
+	c, other, listener := open(t), open(t), open(t)
+	listener.ask("SUBSCRIBE dropped")
+	c.expect(t, `EVAL "redis.call('publish', 'dropped', 'failed') error('no')" 1 dropped`, "ERR .*")
+	c.ask("WATCH dropped")
+	other.ask("SET dropped 1")
+	c.ask("MULTI")
+	c.ask(`EVAL "redis.call('publish', 'dropped', 'aborted')" 1 dropped`)
+	c.expect(t, "EXEC", "nil")
+	c.ask("PUBLISH dropped last")
+	if got := listener.read(); got != `["message" "dropped" "last"]` {
+		t.Error("the first message is", got)
+	}
+}
+
+// Each refusal of keys that do not change in one step names the address that works.
+func TestRefusalsNameDatabase8(t *testing.T) {
+	c := open(t)
+	for _, ask := range []string{
+		"RENAME a b", "WATCH a b", `EVAL "return 1" 2 a b`,
+		`EVAL "return redis.call('get', 'b')" 1 a`, `EVAL "return redis.call('get', 'b')" 1 {tag}a`,
+	} {
+		c.expect(t, ask, "ERR .*redis://HOST:PORT/8.*")
+	}
+}
