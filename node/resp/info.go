@@ -30,7 +30,7 @@ var serverCommands = []command{
 	},
 	{
 		name: "command", arity: -1, run: describeAll, summary: "Lists the commands.",
-		differs: "It tells of those that there are, without key specifications.",
+		differs: "The answer has no key specifications.",
 		subs: []command{
 			{name: "count", arity: 2, run: countCommands, summary: "Counts the commands."},
 			{name: "docs", syntax: "[command ...]", arity: -2, run: document, summary: "Returns what commands do."},
@@ -65,7 +65,7 @@ var serverCommands = []command{
 	},
 	{
 		name: "info", syntax: "[section [section ...]]", arity: -1, run: info,
-		summary: "Describes the node.", differs: "Of each database at most 1000 keys are counted.",
+		summary: "Describes the node.", differs: "At most 1000 keys of each database are counted.",
 	},
 	{
 		name: "memory", arity: -2, summary: "Is about memory.",
@@ -106,7 +106,7 @@ var serverCommands = []command{
 	{
 		name: "wait", syntax: "numreplicas timeout", arity: 3, flags: noScript, run: wait,
 		summary: "Returns how many nodes beyond the first have confirmed the last write.",
-		differs: "It does not wait: a write is answered once `redis-w` nodes have it.",
+		differs: "The command does not wait: a write is answered once `redis-w` nodes have it.",
 	},
 }
 

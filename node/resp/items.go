@@ -16,8 +16,8 @@ import (
 
 // What is other than with a single Redis.
 const (
-	inSteps      = "All come in the order of their names. More than 1000 are read in steps, between which others may change them."
-	readsNames   = "It takes longer the more there are."
+	inSteps      = "Items are sorted by name. More than 1000 are read in steps, between which clients may write."
+	readsNames   = "The time grows with the number of items."
 	wholeNumbers = "Whole numbers go to 2^59 either way."
 	fractions    = "Fractions are 64-bit floats: 1.1 and 2.2 make 3.3000000000000003."
 	shortNames   = "Names have 2 KiB at most. More than 1000 are written in steps."

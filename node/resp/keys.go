@@ -9,8 +9,8 @@ import (
 )
 
 const (
-	goesThrough = "It goes through all keys of the database."
-	latestYear  = "Keys end in the year 6429 at the latest."
+	goesThrough = "The command reads all keys of the database."
+	latestYear  = "Keys expire in the year 6429 at the latest."
 )
 
 var keyCommands = []command{
@@ -64,7 +64,7 @@ var keyCommands = []command{
 	},
 	{
 		name: "scan", syntax: "cursor [MATCH pattern] [COUNT count] [TYPE type]", arity: -2, flags: reads | scans, run: scan,
-		summary: "Lists the keys step by step.", differs: "A cursor is good at every node, for an hour.",
+		summary: "Lists the keys step by step.", differs: "A cursor is valid at every node, for an hour.",
 	},
 	{
 		name: "touch", syntax: "key [key ...]", arity: -2, flags: reads | fast, keys: allKeys, run: exists,
@@ -77,7 +77,7 @@ var keyCommands = []command{
 	{
 		name: "type", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey, run: kindOf,
 		summary: "Returns the type of a key.",
-		differs: "A key can hold several: each command sees its own, and TYPE names the first of string, hash, set, zset, list and stream.",
+		differs: "A key can hold several types: each command sees its own, and TYPE names the first of string, hash, set, zset, list and stream.",
 	},
 	{
 		name: "unlink", syntax: "key [key ...]", arity: -2, flags: writes, keys: allKeys, run: del,

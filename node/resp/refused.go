@@ -10,7 +10,7 @@ var refused = []struct{ names, instead string }{
 	{"lcs", "read both values, and compare them"},
 	{
 		"hexpire hexpireat hexpiretime hpexpire hpexpireat hpexpiretime httl hpttl hpersist hsetex hgetex hgetdel",
-		"fields do not end by themselves: let the key end",
+		"fields do not expire: let the key expire",
 	},
 	{
 		"geoadd geodist geohash geopos geosearch geosearchstore georadius georadius_ro georadiusbymember georadiusbymember_ro",
@@ -33,7 +33,7 @@ var refused = []struct{ names, instead string }{
 	{"client|pause client|unpause", "no client waits for another: see starling access for who may write"},
 	{"command|getkeysandflags", "use COMMAND GETKEYS"},
 	{"config|rewrite", "settings are given to starling serve: see its --help"},
-	{"object|idletime object|freq", "reads are not noted: let keys end that are not needed for ever"},
+	{"object|idletime object|freq", "reads are not recorded: let unneeded keys expire"},
 	{
 		"shutdown swapdb monitor debug slowlog latency memory|stats memory|doctor memory|purge memory|malloc-stats",
 		"see starling status, and the metrics of the nodes",

@@ -16,7 +16,7 @@ import (
 const (
 	nameEval, nameEvalRO = "eval", "eval_ro"
 	evalSyntax           = "script numkeys [key [key ...]] [arg [arg ...]]"
-	evalDiffers          = "Its keys are one, or of one group: see [below](#scripts)."
+	evalDiffers          = "The keys must belong to one group: see [below](#scripts)."
 )
 
 var scriptCommands = []command{

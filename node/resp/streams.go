@@ -61,7 +61,7 @@ var streamCommands = []command{
 	},
 }
 
-const inChunks = "With ~, up to 64 entries more than asked for stay."
+const inChunks = "With ~, up to 64 extra entries stay."
 
 // stream is the chain of a stream. Its elements are entries: an ID, fields and values.
 type stream struct {

@@ -65,7 +65,7 @@ var stringCommands = []command{
 	},
 	{
 		name: "mset", syntax: "key value [key value ...]", arity: -3, flags: writes, keys: keys{first: 1, last: -1, step: 2}, run: setMany,
-		summary: "Sets the values of keys.", differs: "Each key is set for itself.",
+		summary: "Sets the values of keys.", differs: "Keys of several groups are set separately.",
 	},
 	{
 		name: "psetex", syntax: "key milliseconds value", arity: 4, flags: writes, keys: oneKey, run: setFor("PX"),

@@ -15,7 +15,7 @@ var transactionCommands = []command{
 	{
 		name: "exec", arity: 1, flags: noScript | noMulti, run: exec,
 		summary: "Does the commands since MULTI.",
-		differs: "Commands on one key, or on keys of one group, are done in one step; others each for itself, with others in between.",
+		differs: "Commands on one key, or on keys of one group, are done in one step; other commands are done separately.",
 	},
 	{
 		name: "multi", arity: 1, flags: fast | noScript | noMulti, run: multi,
@@ -27,7 +27,7 @@ var transactionCommands = []command{
 	},
 	{
 		name: "watch", syntax: "key [key ...]", arity: -2, flags: fast | noScript | noMulti | asReader, keys: allKeys, run: watch,
-		summary: "Has EXEC do nothing if one of the keys has changed until then.", differs: "Several keys are of one group.",
+		summary: "Has EXEC do nothing if one of the keys has changed until then.", differs: "The keys must belong to one group.",
 	},
 }
 

@@ -9,8 +9,8 @@ import (
 
 const (
 	combinedSyntax = "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]"
-	readsCounted   = "It takes longer the more members it counts."
-	readsRanks     = "It takes longer the higher the ranks are, from either end."
+	readsCounted   = "The time grows with the count."
+	readsRanks     = "The time grows with the distance from the nearer end."
 )
 
 var zsetCommands = []command{
@@ -102,7 +102,7 @@ var zsetCommands = []command{
 	{
 		name: "zremrangebyscore", syntax: "key min max", arity: 4, flags: writes, keys: oneKey, run: dropSelected(byScore),
 		summary: "Removes the members in a range of scores.",
-		differs: "Of more than 1000 a score that changes at the same moment may be judged by what it was.",
+		differs: "If more than 1000 members match, a concurrent change of a score may be missed.",
 	},
 	{
 		name: "zrevrange", syntax: "key start stop [WITHSCORES]", arity: -4, flags: reads, keys: oneKey,
