@@ -23,7 +23,7 @@ func FuzzRecords(f *testing.F) {
 			func(c *Chain) { _, _ = c.Pop(Front, 70) },
 			func(c *Chain) { _, _ = c.Pop(Back, 70) },
 			func(c *Chain) { _ = c.Push(Front, make([]byte, mostBytes)) },
-			func(c *Chain) { _, _ = c.Search(func(e []byte) bool { return len(e) < 2 }) },
+			func(c *Chain) { _, _, _ = c.Search(func(e []byte) bool { return len(e) < 2 }) },
 		} {
 			reads := 0
 			c, err := Open(head, func(numbers []uint64) ([][]byte, error) {

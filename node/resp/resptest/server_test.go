@@ -24,7 +24,7 @@ func TestServer(t *testing.T) {
 		{"WAIT 1 100", "0", ""}, // the node of the tests is alone
 		{"OBJECT ENCODING KEY", "nil", ""},
 		{"ACL CAT transaction", `["discard" "exec" "multi" "unwatch" "watch"]`, ""},
-		{"ACL CAT blocking", `["blmove" "blmpop" "blpop" "brpop" "brpoplpush" "bzmpop" "bzpopmax" "bzpopmin" "xread"]`, ""},
+		{"ACL CAT blocking", `["blmove" "blmpop" "blpop" "brpop" "brpoplpush" "bzmpop" "bzpopmax" "bzpopmin" "xread" "xreadgroup"]`, ""},
 		{"ACL CAT nothing", "ERR Unknown category 'nothing'", ""},
 		{"CONFIG REWRITE", "ERR unknown command 'config|rewrite': settings are given to starling serve: see its --help", ""},
 		{"MEMORY USAGE KEY", "nil", ""},
