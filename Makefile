@@ -8,7 +8,6 @@ FUZZTIME ?= 10s
 NODES ?= 5
 SEEDS ?= 5000
 DURATION ?= 1h
-ROUNDS ?= 20
 
 GOLANGCI := $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 
@@ -48,11 +47,11 @@ fuzz: ## run every fuzz target for FUZZTIME (10s)
 	$(GO) run ./chaos/fuzz -each=$(FUZZTIME)
 
 .PHONY: chaos
-chaos: ## kill real processes under load for ROUNDS (20) rounds; ROW=n, 3,4,5 or all runs rows of the scorecard, SIZE=full whole
+chaos: ## inject random faults into real processes for DURATION (1h); ROW=n, 3,4,5 or all runs rows of the scorecard, SIZE=full whole
 ifdef ROW
 	$(GO) run ./chaos/scorecard -rows=$(ROW) -size=$(or $(SIZE),short)
 else
-	CHAOS_ROUNDS=$(ROUNDS) $(GO) test -count=1 -timeout 2h -v ./chaos
+	$(GO) run ./cmd/starling chaos --duration $(DURATION) --source . $(if $(SEED),--seed $(SEED))
 endif
 
 # The previous release, for the test of upgrades.

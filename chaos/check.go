@@ -47,9 +47,7 @@ func (t *trial) check(ctx context.Context) findings {
 	t.findRaces()
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if t.nodes.Checked = len(t.episodes); t.stage != nil {
-		t.nodes.Note = fmt.Sprintf("%d starts, %d crashes", t.stage.starts, t.stage.crashes.Load())
-	}
+	t.nodes.Checked, t.nodes.Note = len(t.episodes), fmt.Sprintf("the load paused for %d recoveries", t.pauses)
 	f.acknowledged, f.lost = on.Acknowledged, on.Lost
 	f.verdicts = append([]history.Verdict{
 		on.Set, on.Register, on.Session, on.Resurrection,

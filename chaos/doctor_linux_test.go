@@ -18,6 +18,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"github.com/starling-kv/starling/chaos/rig"
 )
 
 // TestDoctor has a node of three suffer one fault after the other, and the doctor find each of
@@ -156,7 +158,7 @@ func (c *clinic) slow(t *testing.T) {
 // that.
 func buildWith(t *testing.T, changes map[string][2]string) string {
 	t.Helper()
-	dir, replace := t.TempDir(), make(map[string]string)
+	texts := make(map[string][]byte)
 	for file, change := range changes {
 		text, err := os.ReadFile(file)
 		if err != nil {
@@ -166,12 +168,13 @@ func buildWith(t *testing.T, changes map[string][2]string) string {
 		if err != nil || strings.Count(string(text), change[0]) != 1 {
 			t.Fatalf("%s has changed: adapt this test (%v)", file, err)
 		}
-		replace[path] = filepath.Join(dir, filepath.Base(file))
-		if err := os.WriteFile(replace[path], []byte(strings.Replace(string(text), change[0], change[1], 1)), 0o600); err != nil {
-			t.Fatal(err)
-		}
+		texts[path] = []byte(strings.Replace(string(text), change[0], change[1], 1))
 	}
-	return buildOver(t, dir, replace)
+	program, err := rig.Build(t.Context(), "..", t.TempDir(), texts)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return program
 }
 
 // hidden has the node advertise an address where nobody reaches it, and then one where only its

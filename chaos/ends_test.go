@@ -8,77 +8,28 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/starling-kv/starling/chaos/rig"
 )
 
-// otherClock is added to the package time of a program: each process has another clock, half a
-// second off at most.
-const otherClock = `package time
-
-import "syscall"
-
-var offset = int64(syscall.Getpid()*337%1001-500) * int64(Millisecond)
-
-func shifted(sec int64, nsec int32) (int64, int32) {
-	all := sec*int64(Second) + int64(nsec) + offset
-	return all / int64(Second), int32(all % int64(Second))
-}
-`
-
-// buildApart builds the program with such clocks. The product knows nothing of that.
-func buildApart(t *testing.T) string {
-	t.Helper()
-	run := func(args ...string) string {
-		out, err := exec.CommandContext(t.Context(), "go", args...).CombinedOutput()
-		if err != nil {
-			t.Fatalf("go %v: %v\n%s", args, err, out)
+// skew gives the nodes of a site clocks that are 200 ms apart, one from the next.
+func (s *site) skew() {
+	s.t.Helper()
+	var err error
+	if s.program, err = rig.BuildSkewed(s.t.Context(), "..", s.t.TempDir()); err != nil {
+		s.t.Fatal(err)
+	}
+	s.enter = func(place int) []string {
+		clock := rig.Clock(filepath.Join(s.dir, memberName(place)+".clock"))
+		if err := clock.Set(time.Duration(place-2) * 200 * time.Millisecond); err != nil {
+			s.t.Fatal(err)
 		}
-		return strings.TrimSpace(string(out))
+		return []string{"env", clock.Variable()}
 	}
-	dir, source := t.TempDir(), filepath.Join(run("env", "GOROOT"), "src", "time")
-	now, err := os.ReadFile(filepath.Join(source, "time.go"))
-	if err != nil {
-		t.Fatal(err)
-	}
-	const reads = "func Now() Time {\n\tsec, nsec, mono := runtimeNow()\n"
-	if !bytes.Contains(now, []byte(reads)) {
-		t.Fatal("package time has changed: adapt this test")
-	}
-	files := map[string][]byte{
-		"time.go":  bytes.Replace(now, []byte(reads), []byte(reads+"\tsec, nsec = shifted(sec, nsec)\n"), 1),
-		"apart.go": []byte(otherClock),
-	}
-	replace := make(map[string]string)
-	for name, text := range files {
-		replace[filepath.Join(source, name)] = filepath.Join(dir, name)
-		if err := os.WriteFile(filepath.Join(dir, name), text, 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	return buildOver(t, dir, replace)
-}
-
-// buildOver builds the program with other files in place of some, and puts it into dir.
-func buildOver(t *testing.T, dir string, replace map[string]string) string {
-	t.Helper()
-	overlay, err := json.Marshal(map[string]any{"Replace": replace})
-	if err != nil {
-		t.Fatal(err)
-	}
-	if err := os.WriteFile(filepath.Join(dir, "overlay"), overlay, 0o600); err != nil {
-		t.Fatal(err)
-	}
-	program := filepath.Join(dir, "starling")
-	build := exec.CommandContext(t.Context(), "go", "build", "-overlay", filepath.Join(dir, "overlay"), "-o", program, "../cmd/starling")
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build: %v\n%s", err, out)
-	}
-	return program
 }
 
 // TestEnds has keys end on five nodes whose clocks are up to a second apart, one of which is
@@ -89,7 +40,7 @@ func TestEnds(t *testing.T) {
 		t.Skip("builds the standard library anew: set CHAOS_ROUNDS")
 	}
 	s := newSite(t, 5)
-	s.program = buildApart(t)
+	s.skew()
 	nodes := make([]*process, 5)
 	for i := range nodes {
 		nodes[i] = s.start(memberName(i), i)
@@ -103,9 +54,8 @@ func TestEnds(t *testing.T) {
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	counter := &tallied{typedWorld: w}
-	for i := range 4 {
-		w.clients.Go(func() { counter.run(ctx, i) })
+	for range 4 {
+		w.clients.Go(func() { w.count(ctx) })
 	}
 	const keys = 60
 	for i := range keys {

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"runtime"
+	"runtime/debug"
 	"slices"
 	"strings"
 	"time"
@@ -85,6 +86,8 @@ func (t *trial) lacks(n need) error {
 		return nil
 	case t.Shared != nil:
 		return t.Shared
+	case n == needMemory && raceDetector():
+		return errors.New("needs a program without the race detector, which takes memory of its own")
 	case n == needNetwork:
 		return rig.CanNetwork()
 	case n == needDisk:
@@ -93,6 +96,11 @@ func (t *trial) lacks(n need) error {
 		return rig.Installed("strace")
 	}
 	return map[need]rig.Controller{needMemory: rig.Memory, needProcessor: rig.Processor, needBlockIO: rig.BlockIO}[n].Usable()
+}
+
+func raceDetector() bool {
+	info, ok := debug.ReadBuildInfo()
+	return ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
 }
 
 // possible returns the faults that were asked for and can be made here, and notes the others.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/chaos/rig"
@@ -108,16 +109,13 @@ func (t *trial) storeOf(ctx context.Context, h *host) string {
 
 // prober returns a function that writes, through a node, a new key which that node must acknowledge.
 func (t *trial) prober(e *episode, h *host) func(context.Context) error {
-	members, owners := e.members, e.owners
+	owners, self := e.owners, slices.Index(e.members, h)
+	owns := func(partition []int) bool { return slices.Contains(partition, self) }
 	return func(ctx context.Context) error {
-		return t.work.writeAll(ctx, h, func(key kv.Key) bool {
-			for _, owner := range owners[partitionOf(key.Hash(), len(owners))] {
-				if members[owner] == h {
-					return true
-				}
-			}
-			return false
-		})
+		if !slices.ContainsFunc(owners, owns) { // the node joins or leaves
+			return fmt.Errorf("%s owns no key", h.name)
+		}
+		return t.work.writeAll(ctx, h, func(key kv.Key) bool { return owns(owners[partitionOf(key.Hash(), len(owners))]) })
 	}
 }
 

@@ -8,7 +8,9 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
 
+	"github.com/starling-kv/starling/chaos/history"
 	"github.com/starling-kv/starling/chaos/schedule"
 )
 
@@ -66,16 +68,17 @@ func (m measure) figure(values []float64) Figure {
 	}
 	all := good == len(values)
 	if m.limit == 0 {
-		return figuref(all, "all", "%s of %s %s", comma(good), comma(len(values)), m.text)
+		return figuref(all, "that all "+m.text, "%s of %s %s", comma(good), comma(len(values)), m.text)
 	}
-	return figuref(all, "every time", "%s within %v s, %d of %d times, at worst %.1f s", m.text, m.limit, good, len(values), slices.Max(values))
+	return figuref(all, fmt.Sprintf("%v s every time", m.limit),
+		"%s within %v s, %d of %d times, at worst %.1f s", m.text, m.limit, good, len(values), slices.Max(values))
 }
 
 func comma(n int) string { return humanize.Comma(int64(n)) }
 
 // figures returns the figures of the faults that the run has injected.
 func (t *trial) figures(f findings) []Figure {
-	all := []Figure{{Text: t.summary(f)}}
+	all := []Figure{t.summary(f), checked(f.verdicts)}
 	all = append(all, availability(t.work.samples, t.episodes)...)
 	all = append(all, t.noiseFigures()...)
 	for _, kind := range []schedule.Kind{schedule.FrozenDisk, schedule.SlowDisk} {
@@ -87,19 +90,31 @@ func (t *trial) figures(f findings) []Figure {
 	return append(all, growth(t.usage)...)
 }
 
-func (t *trial) summary(f findings) string {
+func (t *trial) summary(f findings) Figure {
 	n, longest := len(t.episodes), time.Duration(0)
 	for _, e := range t.episodes {
 		longest = max(longest, e.healing-e.injected)
 	}
-	text := fmt.Sprintf("%s faults of up to %.0f s in %v", comma(n), longest.Seconds(), f.loadEnded.Round(time.Second))
-	if n > 0 && n < t.Count {
-		text += fmt.Sprintf(" (all %s would take %.0f min)", comma(t.Count), f.loadEnded.Minutes()*float64(t.Count)/float64(n))
-	}
+	text := fmt.Sprintf("%s of up to %.3g s", english.Plural(n, "fault", ""), longest.Round(pollEvery).Seconds())
 	if slices.ContainsFunc(t.hosts, func(h *host) bool { return h.disk != nil }) {
 		text += " on " + t.Filesystem
 	}
-	return text + fmt.Sprintf(", %s of %s acknowledged writes lost", comma(f.lost), comma(f.acknowledged))
+	if t.stage != nil {
+		text += fmt.Sprintf(", %d crashes in %s starts", t.stage.crashes.Load(), comma(t.stage.starts))
+	}
+	goal := fmt.Sprintf("%s faults, which would take %.0f min", comma(t.Count), f.loadEnded.Minutes()*float64(t.Count)/float64(max(n, 1)))
+	return figuref(n >= t.Count, goal, "%s, %s of %s acknowledged writes lost", text, comma(f.lost), comma(f.acknowledged))
+}
+
+// checked sums the verdicts up in one line.
+func checked(verdicts []history.Verdict) Figure {
+	broken, parts := 0, []string(nil)
+	for _, v := range verdicts {
+		if broken += v.Broken; slices.Contains([]string{"reads", "deletes", "records", "dots"}, v.Unit) {
+			parts = append(parts, comma(v.Checked)+" "+v.Unit)
+		}
+	}
+	return Figure{Text: fmt.Sprintf("%s in %s", english.Plural(broken, "violation", ""), strings.Join(parts, ", "))}
 }
 
 // between returns the plain requests that began in a time.
@@ -138,7 +153,7 @@ func availability(samples []sample, episodes []*episode) []Figure {
 		return nil
 	}
 	share := float64(good) / float64(all)
-	return []Figure{figuref(share >= goal, "99.9%", "%s of %s requests with a quorum on their side succeeded (%.2f%%)",
+	return []Figure{figuref(share >= goal, "99.9% success", "%s of %s requests with a quorum on their side succeeded (%.2f%%)",
 		comma(good), comma(all), 100*share)}
 }
 
@@ -174,7 +189,7 @@ func (t *trial) noiseFigures() (all []Figure) {
 		n.Lost.Load(), n.Duplicated.Load(), n.Reordered.Load(), n.Corrupted.Load())})
 	if len(delayed) > 0 {
 		p99, trip := percentile(delayed, 99), float64(2*linkDelay.Milliseconds())
-		all = append(all, figuref(p99 <= 5*trip, "5 round trips", "p99 under delay %.0f ms, %.1f round trips", p99, p99/trip))
+		all = append(all, figuref(p99 <= 5*trip, "a p99 of 5 round trips", "p99 under delay %.0f ms, %.1f round trips", p99, p99/trip))
 	}
 	return all
 }
@@ -201,8 +216,9 @@ func diskLatency(samples []sample, episodes []*episode, kind schedule.Kind) []Fi
 		return nil
 	}
 	base, p99 := percentile(before, 99), percentile(others, 99)
-	return []Figure{figuref(p99 <= 2*base, "twice the baseline", "%s: p99 %.1f ms through the other nodes, %.1f times the baseline; "+
-		"%.0f ms through the node itself", kind, p99, p99/base, percentile(victim, 99))}
+	return []Figure{figuref(p99 <= 2*base, "twice the baseline with a "+string(kind),
+		"%s: p99 %.1f ms through the other nodes, %.1f times the baseline; %.0f ms through the node itself",
+		kind, p99, p99/base, percentile(victim, 99))}
 }
 
 // growth compares the last third of a long run with the second; caches fill during the first.

@@ -19,8 +19,11 @@ import (
 const (
 	// recoveryLimit is generous, so that a slow machine breaks no promise. Figures judge speed.
 	recoveryLimit = 3 * time.Minute
-	askTimeout    = 5 * time.Second
-	pollEvery     = 100 * time.Millisecond
+	// loadedRecovery is how long the load goes on during a recovery. On a busy machine, repairs
+	// that give way to clients take minutes.
+	loadedRecovery = 20 * time.Second
+	askTimeout     = 5 * time.Second
+	pollEvery      = 100 * time.Millisecond
 )
 
 // stuckError says that the cluster did not reach a state in time.
@@ -76,8 +79,14 @@ func (t *trial) members() []*host {
 
 // awaitAll waits until each member has met a condition.
 func (t *trial) awaitAll(ctx context.Context, holds func(context.Context, *host) error) error {
-	waiting := t.members()
+	waiting, begun, paused := t.members(), time.Now(), false
+	defer t.paused.Store(false)
 	return retry(ctx, func() error {
+		if !paused && t.work != nil && time.Since(begun) > loadedRecovery {
+			paused, t.pauses = true, t.pauses+1
+			t.paused.Store(true)
+			t.sayf("%6.1fs    the load pauses, because repairs give way to clients", t.now().Seconds())
+		}
 		if err := t.revive(ctx); err != nil {
 			return finalError{err}
 		}

@@ -107,7 +107,7 @@ func (r *Report) String() string {
 	linef("requests: %s, of which %s failed, in %s", comma(r.Requests), comma(r.Failed), strings.Join(r.Buckets, " and "))
 	for _, f := range r.Figures {
 		if linef("figure: %s", f.Text); f.Missed != "" {
-			linef("missed: the goal is %s, but %s", f.Missed, f.Text)
+			linef("missed: the goal is %s", f.Missed)
 		}
 	}
 	for _, v := range r.Verdicts {

@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/chaos/history"
@@ -46,6 +47,8 @@ type trial struct {
 	episodes []*episode
 	usage    []footprint
 	leftOut  []string
+	paused   atomic.Bool // the load waits for a recovery
+	pauses   int
 
 	mu       sync.Mutex
 	nodes    history.Verdict // crashes, failed recoveries, and acknowledgements that no disk backs

@@ -9,71 +9,19 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
-	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestTyped has clients add to counters, change sets and take locks through all nodes of
-// five, while some of these are killed, stopped for ten seconds and started again. Every
-// change has a write id, under which it is repeated at other nodes.
-func TestTyped(t *testing.T) {
-	rounds, rng := settings(t)
-	c := startCluster(t)
-	w := &typedWorld{t: t, nodes: c.endpoints(), http: &http.Client{Timeout: 2 * time.Second}}
-	w.must(http.MethodPut, "/buckets/lock", `{"policy": "lww"}`)
-	ctx, cancel := context.WithCancel(t.Context())
-	defer cancel()
-	counter, cart, lock := &tallied{typedWorld: w}, &carted{typedWorld: w}, &locked{typedWorld: w}
-	for i := range 20 {
-		w.clients.Go(func() { counter.run(ctx, i) })
-		w.clients.Go(func() { cart.run(ctx, i) })
-	}
-	for i := range 50 {
-		w.clients.Go(func() { lock.run(ctx, i) })
-	}
-	pause(t, 3*time.Second)
-	t.Logf("in the first three seconds %d acknowledged for the counter, %d locks", counter.acked.Load(), lock.taken.Load())
-	for range rounds {
-		killed, stopped := 1+rng.IntN(5), 1+rng.IntN(5)
-		c.kill(fmt.Sprintf("n%d", killed))
-		pause(t, time.Second)
-		if stopped != killed {
-			c.signal(fmt.Sprintf("n%d", stopped), syscall.SIGSTOP)
-			pause(t, 10*time.Second)
-			c.signal(fmt.Sprintf("n%d", stopped), syscall.SIGCONT)
-		}
-		c.restart(fmt.Sprintf("n%d", killed))
-		pause(t, 2*time.Second)
-	}
-	cancel()
-	w.clients.Wait()
-	counter.check()
-	cart.check()
-	lock.check()
-}
-
 func pause(t *testing.T, d time.Duration) {
 	t.Helper()
 	select {
 	case <-time.After(d):
 	case <-t.Context().Done():
-	}
-}
-
-func (c *cluster) signal(name string, s syscall.Signal) {
-	c.t.Helper()
-	c.mu.Lock()
-	pid := c.pids[name]
-	c.mu.Unlock()
-	if err := syscall.Kill(pid, s); err != nil {
-		c.t.Fatalf("%v to %s: %v", s, name, err)
 	}
 }
 
@@ -180,121 +128,9 @@ func (w *typedWorld) settled(path string) []byte {
 	}
 }
 
-// tallied is a counter to which many add.
-type tallied struct {
-	*typedWorld
-	acked, unknown atomic.Int64
-}
-
-func (l *tallied) run(ctx context.Context, _ int) {
+// count adds to a counter until ctx ends, so that the nodes exchange their clocks all the time.
+func (w *typedWorld) count(ctx context.Context) {
 	for ctx.Err() == nil {
-		n := 1 + rand.Int64N(9)
-		switch r := l.change(ctx, http.MethodPost, "/counter/chaos/visits", fmt.Sprintf(`{"add": %d}`, n)); {
-		case r.ok():
-			l.acked.Add(n)
-		case r.outcome != kv.NotApplied:
-			l.unknown.Add(n)
-		}
-	}
-}
-
-// check: all acknowledged increments count, and some of those of which nobody knows.
-func (l *tallied) check() {
-	l.t.Helper()
-	var got struct {
-		Value int64 `json:"value"`
-	}
-	if err := json.Unmarshal(l.settled("/counter/chaos/visits?"), &got); err != nil {
-		l.t.Fatal(err)
-	}
-	acked, unknown := l.acked.Load(), l.unknown.Load()
-	l.t.Logf("the counter shows %d; %d were acknowledged, of %d nobody knows", got.Value, acked, unknown)
-	if acked == 0 || got.Value < acked || got.Value > acked+unknown {
-		l.t.Errorf("the counter shows %d, want %d to %d", got.Value, acked, acked+unknown)
-	}
-}
-
-// carted is a set in which each client has items of its own, which it adds and removes.
-type carted struct {
-	*typedWorld
-
-	mu     sync.Mutex
-	there  map[string]bool // acknowledged last: true if it was added
-	unsure map[string]bool // a change of the item is in doubt
-}
-
-func (l *carted) run(ctx context.Context, client int) {
-	for i := 0; ctx.Err() == nil; i++ {
-		item := fmt.Sprintf("%d-%d", client, rand.IntN(40))
-		verb := []string{"add", "add", "remove"}[i%3]
-		r := l.change(ctx, http.MethodPost, "/set/chaos/cart", fmt.Sprintf(`{%q: [%q]}`, verb, item))
-		l.mu.Lock()
-		if l.there == nil {
-			l.there, l.unsure = make(map[string]bool), make(map[string]bool)
-		}
-		switch {
-		case r.ok():
-			l.there[item] = verb == "add"
-			delete(l.unsure, item)
-		case r.outcome != kv.NotApplied:
-			l.unsure[item] = true
-		}
-		l.mu.Unlock()
-	}
-}
-
-func (l *carted) check() {
-	l.t.Helper()
-	var got struct {
-		Items []string `json:"items"`
-	}
-	if err := json.Unmarshal(l.settled("/set/chaos/cart?limit=1000&"), &got); err != nil {
-		l.t.Fatal(err)
-	}
-	wrong := 0
-	for item, there := range l.there {
-		if !l.unsure[item] && slices.Contains(got.Items, item) != there {
-			if wrong++; wrong < 5 {
-				l.t.Errorf("%s: last acknowledged as there=%v, and the set has it otherwise", item, there)
-			}
-		}
-	}
-	l.t.Logf("the set has %d items; %d are known, %d in doubt, %d wrong", len(got.Items), len(l.there), len(l.unsure), wrong)
-}
-
-// locked is a lock that many want.
-type locked struct {
-	*typedWorld
-	holders, taken, refused atomic.Int64
-}
-
-const lockTTL = 4 * time.Second
-
-func (l *locked) run(ctx context.Context, client int) {
-	for ctx.Err() == nil {
-		begun := time.Now()
-		// Tried once: whoever does not know whether it has the lock takes that for a no.
-		r := l.once(ctx, l.nodes[rand.IntN(len(l.nodes))], http.MethodPut,
-			fmt.Sprintf("/kv/lock/job?exclusive=true&ttl=%v", lockTTL), strconv.Itoa(client), "")
-		if !r.ok() || time.Since(begun) > lockTTL/2 {
-			l.refused.Add(1)
-			pause(l.t, time.Duration(20+rand.IntN(200))*time.Millisecond)
-			continue
-		}
-		l.taken.Add(1)
-		if n := l.holders.Add(1); n != 1 {
-			l.t.Errorf("%d clients hold the lock", n)
-		}
-		pause(l.t, time.Duration(rand.IntN(20))*time.Millisecond)
-		l.holders.Add(-1)
-		l.change(ctx, http.MethodDelete, "/kv/lock/job", "")
-	}
-}
-
-func (l *locked) check() {
-	l.t.Helper()
-	l.t.Logf("the lock was taken %d times, and refused %d times", l.taken.Load(), l.refused.Load())
-	if l.taken.Load() == 0 {
-		l.t.Error("nobody ever had the lock")
+		w.change(ctx, http.MethodPost, "/counter/chaos/visits", `{"add": 1}`)
 	}
 }

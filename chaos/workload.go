@@ -119,6 +119,9 @@ func (w *workload) start(ctx context.Context) (stop func()) {
 	var running sync.WaitGroup
 	running.Go(func() {
 		for w.pace.Wait(pacing) == nil {
+			if w.t.paused.Load() {
+				continue
+			}
 			h := w.anyHost()
 			select {
 			case h.slots <- struct{}{}:

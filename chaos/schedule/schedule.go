@@ -90,6 +90,8 @@ func ParseMix(text string) (Mix, error) {
 		return nil, fmt.Errorf("%s: %s combine only with %s", text, join(solitary, ", "), join(noises, ", "))
 	case len(slices.DeleteFunc(slices.Clone(m), func(k Kind) bool { return !k.Partition() })) > 1:
 		return nil, fmt.Errorf("%s: name one of %s at a time", text, join(partitions, ", "))
+	case slices.Contains(m, Layout) && slices.Contains(m, FailingDisk):
+		return nil, fmt.Errorf("%s: a write proves a sync only while the owners of its key stay the same", text)
 	case len(loud) > 3:
 		return nil, fmt.Errorf("%s: combine three faults at most, beside %s", text, join(noises, ", "))
 	}

@@ -14,41 +14,6 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestKillOne kills one node after another under load. With w=2 of n=3 every
-// write must succeed, and be read with r=2 through every live node.
-func TestKillOne(t *testing.T) {
-	rounds, rng := settings(t)
-	c := startCluster(t)
-	l := startLoad(t, c.endpoints(), client.Config{Attempts: 20})
-	for range rounds {
-		victim := fmt.Sprintf("n%d", 1+rng.IntN(5))
-		l.until(l.count() + 200)
-		c.kill(victim)
-		l.until(l.count() + 200)
-		c.restart(victim)
-	}
-	l.stop()
-	if l.failed > 0 {
-		t.Errorf("%d of %d writes failed, the first with %v", l.failed, l.failed+len(l.acked), l.failure)
-	}
-	l.check(c.endpoints(), client.Read{R: "2"})
-}
-
-// TestKillAll kills all nodes at once under load, and starts them again. What
-// was acknowledged was synced by w nodes, so it is all there.
-func TestKillAll(t *testing.T) {
-	rounds, _ := settings(t)
-	c := startCluster(t)
-	for range rounds {
-		l := startLoad(t, c.endpoints(), client.Config{Attempts: 1})
-		l.until(400)
-		c.kill(c.names()...)
-		l.stop()
-		c.restart(c.names()...)
-		l.check(c.endpoints(), client.Read{R: "2"})
-	}
-}
-
 // settings reads rounds and seed from the environment.
 func settings(t *testing.T) (rounds int, rng *rand.Rand) {
 	t.Helper()

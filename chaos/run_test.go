@@ -1,0 +1,150 @@
+package chaos
+
+import (
+	"bufio"
+	"encoding/json"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/chaos/history"
+	"github.com/starling-kv/starling/chaos/rig"
+)
+
+// harness returns the command starling chaos, with its temporary files in dir.
+func harness(t *testing.T, dir string, flags ...string) *exec.Cmd {
+	t.Helper()
+	args := []string{"chaos", "-o=json", "--seed=1", "--rest=1s", "--rate=100", "--report=" + t.ArtifactDir()}
+	cmd := exec.CommandContext(t.Context(), binary, append(args, flags...)...)
+	cmd.Env = append(os.Environ(), "TMPDIR="+dir)
+	return cmd
+}
+
+// ownCluster returns the flags for a small cluster.
+func ownCluster(t *testing.T) []string {
+	t.Helper()
+	return []string{"--nodes=3", "--set=partitions=64", "--port-base=" + strconv.Itoa(freePorts(t, 3+spareNodes))}
+}
+
+func reportOf(t *testing.T, cmd *exec.Cmd, code int) (r Report, verdicts map[string]history.Verdict) {
+	t.Helper()
+	cmd.Stderr = t.Output()
+	out, _ := cmd.Output()
+	if err := json.Unmarshal(out, &r); err != nil || cmd.ProcessState.ExitCode() != code {
+		t.Fatalf("%v, want the exit code %d: %v\n%s", cmd.ProcessState, code, err, out)
+	}
+	verdicts = make(map[string]history.Verdict)
+	for _, v := range r.Verdicts {
+		verdicts[v.Checker] = v
+	}
+	return r, verdicts
+}
+
+// TestRun kills and pauses nodes under the whole workload. No promise may break.
+func TestRun(t *testing.T) {
+	dir := t.TempDir()
+	r, verdicts := reportOf(t, harness(t, dir, append(ownCluster(t), "--faults=kill,kill-all,pause,clock", "--count=3", "--hold=1s")...), 0)
+	t.Log(r.String())
+	for _, checker := range []string{"set", "causal register", "session", "convergence", "dot uniqueness", "nodes recover"} {
+		if verdicts[checker].Checked == 0 {
+			t.Errorf("%s has checked nothing", checker)
+		}
+	}
+	if len(r.Faults) != 3 || !slices.Equal(r.LeftOut, []string{"clock: needs --source"}) || !strings.HasSuffix(r.Command, "--seed 1") {
+		t.Errorf("%+v", r)
+	}
+	if _, err := os.Stat(filepath.Join(r.Dir, "timeline.svg")); err != nil {
+		t.Error(err)
+	}
+	if left, _ := os.ReadDir(dir); len(left) > 0 {
+		t.Errorf("the run has left %v", left)
+	}
+}
+
+// TestStaging points the harness at a running cluster, through a proxy that sends writes of some
+// keys to another bucket. The harness must find them lost, and do only what its flags allow.
+func TestStaging(t *testing.T) {
+	s := newSite(t, founders)
+	nodes := make([]*process, founders)
+	for i := range nodes {
+		nodes[i] = s.start(memberName(i), i, "--partitions=64")
+	}
+	for _, p := range nodes {
+		p.awaitReady()
+	}
+	target, _ := url.Parse(nodes[0].url)
+	liar := httptest.NewServer(&httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) {
+		if r.SetURL(target); r.In.Method == http.MethodPut && strings.HasSuffix(r.In.URL.Path, bareSuffix) {
+			r.Out.URL.Path, r.Out.URL.RawPath, r.Out.URL.Opaque = strings.Replace(r.In.URL.Path, "/chaos-", "/other-", 1), "", ""
+		}
+	}})
+	defer liar.Close()
+	script := filepath.Join(t.TempDir(), "script")
+	if err := os.WriteFile(script, []byte("#!/bin/sh\necho \"$@\" >> \"$0.calls\"\n"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	r, verdicts := reportOf(t, harness(t, t.TempDir(), "--cluster="+liar.URL, "--script="+script, "--faults=cut", "--count=1", "--hold=1s"), 1)
+	if verdicts["set"].Broken == 0 || len(r.LeftOut) != 2 || len(r.Buckets) != 1 {
+		t.Error(r.String())
+	}
+	if calls, _ := os.ReadFile(script + ".calls"); string(calls) != "inject cut n1\nheal cut n1\n" {
+		t.Errorf("the script was called so: %q", calls)
+	}
+}
+
+// TestInterruption interrupts a run while a disk is frozen and a node is in a control group. Nothing of the run may remain.
+func TestInterruption(t *testing.T) {
+	if rig.CanIsolate(t.Context()) != nil || rig.CanMount("ext4") != nil || rig.CanNetwork() != nil || rig.Processor.Usable() != nil {
+		t.Skip("needs root, loop and TUN devices, mkfs.ext4 and cgroup v1")
+	}
+	dir := t.TempDir()
+	cmd := harness(t, dir, append(ownCluster(t), "--faults=frozen-disk+processor+loss", "--hold=1h", "--rest=0s")...)
+	progress, err := cmd.StderrPipe()
+	if err == nil {
+		err = cmd.Start()
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	said, line := bufio.NewReader(progress), ""
+	for !strings.Contains(line, " frozen,") {
+		last := line
+		if line, err = said.ReadString('\n'); err != nil {
+			_ = cmd.Wait()
+			t.Skipf("this machine does not allow the faults: %s", last)
+		}
+	}
+	held := traces(dir)
+	_ = cmd.Process.Signal(os.Interrupt)
+	rest, _ := io.ReadAll(said)
+	if _ = cmd.Wait(); cmd.ProcessState.ExitCode() != 1 || string(rest) != "starling: interrupted: nothing was checked\n" {
+		t.Errorf("%v: %s", cmd.ProcessState, rest)
+	}
+	if len(held) < 3+5+1 {
+		t.Errorf("the run held only %v, and no processes, loop devices and files", held)
+	}
+	awaitThat(t, "nothing of the run remains", func() bool { return len(traces(dir)) == 0 })
+}
+
+// traces returns the files in dir, and the processes and loop devices that use dir.
+func traces(dir string) []string {
+	found, _ := filepath.Glob(dir + "/*")
+	for _, pattern := range []string{"/proc/*/cmdline", "/sys/block/loop*/loop/backing_file"} {
+		files, _ := filepath.Glob(pattern)
+		for _, file := range files {
+			if text, _ := os.ReadFile(file); strings.Contains(string(text), dir+"/starling-chaos-") {
+				found = append(found, file)
+			}
+		}
+	}
+	return found
+}
