@@ -23,7 +23,7 @@ import (
 // harness returns the command starling chaos, with its temporary files in dir.
 func harness(t *testing.T, dir string, flags ...string) *exec.Cmd {
 	t.Helper()
-	args := []string{"chaos", "-o=json", "--seed=1", "--rest=1s", "--rate=100", "--report=" + t.ArtifactDir()}
+	args := []string{"chaos", "--output=json", "--seed=1", "--rest=1s", "--rate=100", "--report=" + t.ArtifactDir()}
 	cmd := exec.CommandContext(t.Context(), binary, append(args, flags...)...)
 	cmd.Env = append(os.Environ(), "TMPDIR="+dir)
 	return cmd
