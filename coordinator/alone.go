@@ -105,8 +105,15 @@ func (in *intent) isAlone(m Made) bool {
 	return false
 }
 
-// takeBack removes exclusive values that do not stand alone.
+// takeBack removes exclusive values that do not stand alone. It leaves those of an earlier
+// attempt, which may have given the client the lock.
 func (s *replication) takeBack(ctx context.Context, pl plan) error {
+	if s.borrowed {
+		return &kv.Error{
+			Code: kv.CodePrecondition, Outcome: kv.Unknown, N: s.in.n,
+			Message: errNotAlone.Error() + ", and exclusive=true asks for none; the value of an earlier attempt may stay",
+		}
+	}
 	in := intent{Put: s.in.Put, n: s.in.n, fresh: true}
 	in.WriteID, in.Ops, in.seen, in.withdrawn = kv.WriteID{}, nil, nil, s.alone
 	for i := range s.in.Ops {

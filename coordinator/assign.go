@@ -78,6 +78,8 @@ type assignment struct {
 	ops   []OpDone
 	ends  int64        // when the key ends after it
 	alone []vclock.Dot // of exclusive values
+	// borrowed says that an earlier attempt wrote the exclusive values.
+	borrowed bool
 }
 
 // checkStanding refuses what is decided by what is there, where this node may

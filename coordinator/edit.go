@@ -6,6 +6,7 @@ import (
 
 	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // editor has operations change the records under a key, at the replica that gives the dots:
@@ -19,7 +20,8 @@ type editor struct {
 // edited is one record as an edit leaves it.
 type edited struct {
 	record   kv.Record
-	repeated bool // an earlier attempt had already done this
+	repeated bool       // an earlier attempt had already done this
+	earlier  vclock.Dot // that attempt's exclusive value, which may not stand alone yet
 }
 
 // edit makes what the operations ask of the records named by [intent.records], all of
@@ -67,6 +69,9 @@ func (e *editor) do(op *Op, at *edited) (done OpDone, err error) {
 	lives := e.by.Lives(op.Item, was)
 	if repeated, err := e.repeats(op, was, lives); repeated || err != nil {
 		at.repeated = true
+		if err == nil && op.Exclusive && e.home == nil {
+			at.earlier, err = e.earlierValue(lives)
+		}
 		return OpDone{Was: lives.Shows(0)}, err
 	}
 	switch op.Verb {
@@ -80,6 +85,20 @@ func (e *editor) do(op *Op, at *edited) (done OpDone, err error) {
 		err = checkObject(op.Item.Of(e.Key), was, at.record, cmp.Or(e.siblings, SiblingsMax))
 	}
 	return done, err
+}
+
+// earlierValue returns the dot of the exclusive value that an earlier attempt has written. A stored
+// value is no lock yet: that attempt may have met a rival, or may have taken the value back.
+func (e *editor) earlierValue(lives kv.Record) (vclock.Dot, error) {
+	for _, v := range lives.Live {
+		if v.Value.WriteID == e.WriteID {
+			return v.Dot, nil
+		}
+	}
+	return vclock.Dot{}, &kv.Error{
+		Code: kv.CodePrecondition, Outcome: kv.Unknown,
+		Message: "an earlier attempt wrote the exclusive value, and the value is gone: try again under a new write id",
+	}
 }
 
 // repeats reports whether an earlier attempt has done the operation to r, of which lives has not

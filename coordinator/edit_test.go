@@ -241,6 +241,60 @@ func TestExclusiveWritesHaveOneHolder(t *testing.T) {
 	}
 }
 
+// A second attempt under one write id, as a node sends it when an owner is slow, gives no second client the lock.
+func TestRepeatedExclusiveWritesHaveOneHolder(t *testing.T) {
+	for seed := range uint64(300) {
+		livesOn(t, 3, seed, func(w *world) {
+			for _, n := range w.nodes {
+				n.set(trouble{slow: spreadOf(w.draw()), disk: spreadOf(w.draw())})
+			}
+			const clients, attempts = 3, 2
+			results := make(chan int, clients*attempts)
+			for client := range clients {
+				op := Op{Verb: VerbSet, Value: []byte(strconv.Itoa(client)), Exclusive: true}
+				e := Edit{Key: cart, Ops: []Op{op}, WriteID: kv.NewWriteID(w.now(), w.draw)}
+				for attempt := range attempts {
+					delay := spreadOf(w.draw())
+					w.flight.Go(func() {
+						w.sleep(delay)
+						if _, err := w.nodes[(client+attempt)%3].Edit(context.Background(), e); err != nil {
+							results <- 0
+							return
+						}
+						results <- 1 << client
+					})
+				}
+			}
+			holders := 0
+			for range clients * attempts {
+				holders |= <-results
+			}
+			if holders&(holders-1) != 0 {
+				t.Errorf("seed %d: the clients %03b hold the lock", seed, holders)
+			}
+		})
+	}
+}
+
+// A retry gets the lock that its first attempt has taken, but none that is gone.
+func TestExclusiveWriteIsRetried(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		lock := Op{Verb: VerbSet, Value: []byte("ann"), Exclusive: true}
+		ann := Edit{Key: cart, Ops: []Op{lock}, WriteID: kv.NewWriteID(w.now(), w.draw)}
+		for _, n := range w.nodes {
+			if _, err := n.Edit(context.Background(), ann); err != nil {
+				t.Errorf("at %s: %v", n.name(), err)
+			}
+		}
+		mustEdit(t, w.nodes[0], Op{Verb: VerbRemove})
+		mustEdit(t, w.nodes[1], Op{Verb: VerbSet, Value: []byte("bob"), Exclusive: true})
+		_, err := w.nodes[2].Edit(context.Background(), ann)
+		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.Unknown {
+			t.Errorf("a retry after the lock went to another client: %v", err)
+		}
+	})
+}
+
 // Who is alone gets the lock again and again, also from a node whose disk is the slowest.
 func TestExclusiveWriteAheadOfItsCommit(t *testing.T) {
 	lives(t, 3, func(w *world) {

@@ -16,7 +16,7 @@ type Made struct {
 	Record  kv.Record
 	Encoded []byte // canonical encoding of Record
 	Blobs   []kv.Blob
-	dot     vclock.Dot // that the write was given here, if any
+	dot     vclock.Dot // that the write was given here, if any; of an exclusive value, also by an earlier attempt
 }
 
 // Stored is a record that is stored in one step with the one that a request names
@@ -105,6 +105,7 @@ func (s *replication) makeEdit(at Held) error {
 		return nil
 	}
 	s.record, s.alone = made[0].Record, s.in.alone(made)
+	s.borrowed = slices.ContainsFunc(next, func(n edited) bool { return !n.earlier.IsZero() })
 	if s.in.Ops[0].Exclusive && made[0].Slot.Key.Kind == 0 {
 		s.token, s.dot = s.in.tokenAlone(made[0], at.Reap), made[0].dot
 	}
@@ -176,7 +177,7 @@ func (s *replication) made(held, base []kv.Record, next []edited) ([]Made, error
 		if !n.repeated && base[i].Covers(n.record) {
 			continue
 		}
-		m := Made{Slot: s.slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record)}
+		m := Made{Slot: s.slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record), dot: n.earlier}
 		for _, v := range n.record.Live {
 			if !base[i].Clock.Covers(v.Dot) {
 				m.dot = v.Dot

@@ -35,7 +35,7 @@ func (r Record) Shows(since HLC) bool {
 }
 
 // Alone reports whether the value under d is there, and nothing else is shown of since or
-// later. If something is, first says whether the value is the oldest.
+// later, other attempts at its write apart. If something is, first says whether the value is the oldest.
 func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {
 	at, ok := findDot(r.Live, d)
 	if !ok {
@@ -45,7 +45,7 @@ func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {
 	for i := range r.Live {
 		v := &r.Live[i]
 		counts := v.Value.Kind == KindValue || v.Value.Kind == KindTotal && r.net(v).count > 0
-		if i == at || !counts || r.over(&v.Value, since) {
+		if i == at || !counts || sameWrite(*v, r.Live[at]) || r.over(&v.Value, since) {
 			continue
 		}
 		alone = false
