@@ -2,6 +2,7 @@ package chaos
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"fmt"
 	"slices"
@@ -44,7 +45,7 @@ func (t *trial) fillDisk(ctx context.Context, in injection) (effect, error) {
 	if err := errors.Join(t.noteOwners(ctx, in.episode), h.disk.Fill()); err != nil {
 		return effect{}, err
 	}
-	probe := t.prober(in.episode, h)
+	probe := func(ctx context.Context) error { return t.probe(ctx, in.episode, h, h, 1) }
 	return effect{
 		during: func(ctx context.Context) {
 			// Until the node notices, it may rightly write to space that its files already have.
@@ -79,11 +80,12 @@ func (t *trial) failDisk(ctx context.Context, in injection) (effect, error) {
 	if err != nil {
 		return effect{}, err
 	}
-	probe, failing := t.prober(in.episode, h), time.Now()
+	failing := time.Now()
 	return effect{
 		during: func(ctx context.Context) {
-			for stopped := false; ctx.Err() == nil; _ = deadline.Sleep(ctx, pollEvery/2) {
-				acknowledged := probe(ctx) == nil
+			for turn, stopped := 0, false; ctx.Err() == nil; turn++ {
+				// The node must refuse as a coordinator, and as a replica of another one.
+				acknowledged := t.probe(ctx, in.episode, h, in.members[turn%len(in.members)], []int{replicas, 1}[turn%2]) == nil
 				if t.count(unsyncedWrites, !acknowledged); acknowledged {
 					t.breakf("%s acknowledged a write although its syncs fail", h.name)
 				}
@@ -91,6 +93,7 @@ func (t *trial) failDisk(ctx context.Context, in injection) (effect, error) {
 					stopped = true
 					t.measure(stopTime, time.Since(failing).Seconds())
 				}
+				_ = deadline.Sleep(ctx, pollEvery/2)
 			}
 		},
 		heal: func(ctx context.Context) error {
@@ -107,16 +110,24 @@ func (t *trial) storeOf(ctx context.Context, h *host) string {
 	return self.Store
 }
 
-// prober returns a function that writes, through a node, a new key which that node must acknowledge.
-func (t *trial) prober(e *episode, h *host) func(context.Context) error {
-	owners, self := e.owners, slices.Index(e.members, h)
-	owns := func(partition []int) bool { return slices.Contains(partition, self) }
-	return func(ctx context.Context) error {
-		if !slices.ContainsFunc(owners, owns) { // the node joins or leaves
-			return fmt.Errorf("%s owns no key", h.name)
-		}
-		return t.work.writeAll(ctx, h, func(key kv.Key) bool { return owns(owners[partitionOf(key.Hash(), len(owners))]) })
+// probe writes a new key whose first owner is h, through the node via, and asks all of n owners to
+// acknowledge. The workload's writes prove nothing about one disk, since two other owners suffice.
+func (t *trial) probe(ctx context.Context, e *episode, h, via *host, n int) error {
+	self := slices.Index(e.members, h)
+	if !slices.ContainsFunc(e.owners, func(owners []int) bool { return owners[0] == self }) { // the node joins or leaves
+		return fmt.Errorf("%s owns no key", h.name)
 	}
+	key := kv.Key{Bucket: t.work.bucket + "-probes"}
+	for key.Name == "" || e.owners[partitionOf(key.Hash(), len(e.owners))][0] != self {
+		key.Name = rand.Text()
+	}
+	how := strictWrite
+	how.N, how.W, how.Blind = n, "all", true
+	_, err := t.work.timed(ctx, via, 0, func(ctx context.Context) error {
+		_, err := via.client.Put(ctx, key, client.Value{Data: []byte("probe")}, how)
+		return err
+	})
+	return err
 }
 
 // cutPower drops all that no node has synced, and boots the nodes anew.

@@ -37,7 +37,7 @@ type measure struct {
 
 var (
 	rejoinTime     = measure{"all nodes saw all others after the cut", 5}
-	fullWrites     = measure{text: "writes that need the full disk got 507"}
+	fullWrites     = measure{text: "writes that only the full disk could take got 507"}
 	fullReads      = measure{text: "reads through the node with the full disk succeeded"}
 	writableTime   = measure{"the node took writes again after space was freed", 5}
 	unsyncedWrites = measure{text: "writes that need the failing disk were not acknowledged"}

@@ -182,9 +182,9 @@ func partitionOf(hash uint64, partitions int) int {
 func (w *workload) operate(ctx context.Context, h *host) {
 	switch n := rand.IntN(100); {
 	case n < 30:
-		_ = w.add(ctx, h, w.newKey(""), strictWrite)
+		w.add(ctx, h, w.newKey(""))
 	case n < 35:
-		_ = w.add(ctx, h, w.newKey(fmt.Sprintf("set-%d", w.t.now()/time.Minute)), strictWrite)
+		w.add(ctx, h, w.newKey(fmt.Sprintf("set-%d", w.t.now()/time.Minute)))
 	case n < 45:
 		_ = w.readOld(ctx, h)
 	case n < 53:

@@ -121,7 +121,7 @@ func (w *workload) read(ctx context.Context, h *host, k *tracked, r history.Read
 }
 
 // write replaces or deletes what a read has seen. It does nothing if the key has had all its writes.
-func (w *workload) write(ctx context.Context, h *host, k *tracked, s seen, remove bool, how client.Write) error {
+func (w *workload) write(ctx context.Context, h *host, k *tracked, s seen, remove bool) error {
 	w.mu.Lock()
 	id := len(k.Writes)
 	if id == history.MaxWrites {
@@ -130,6 +130,7 @@ func (w *workload) write(ctx context.Context, h *host, k *tracked, s seen, remov
 	}
 	k.Writes = append(k.Writes, history.Write{Seen: s.ids, Delete: remove})
 	w.mu.Unlock()
+	how := strictWrite
 	how.Context, how.Blind = s.context, s.context == "" && k.set == ""
 	span, err := w.timed(ctx, h, w.hashOf(k), func(ctx context.Context) (err error) {
 		switch key := w.keyOf(k.Name); {
@@ -151,28 +152,13 @@ func (w *workload) write(ctx context.Context, h *host, k *tracked, s seen, remov
 }
 
 // add writes a new key.
-func (w *workload) add(ctx context.Context, h *host, k *tracked, how client.Write) error {
-	if err := w.write(ctx, h, k, seen{}, false, how); err != nil {
-		return err
+func (w *workload) add(ctx context.Context, h *host, k *tracked) {
+	if w.write(ctx, h, k, seen{}, false) != nil {
+		return
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.old = append(w.old, k)
-	return nil
-}
-
-// writeAll writes a new key that fits, and asks all its owners to acknowledge.
-func (w *workload) writeAll(ctx context.Context, h *host, fits func(kv.Key) bool) error {
-	k := new(tracked)
-	w.mu.Lock()
-	for k.Name == "" || !fits(w.keyOf(k.Name)) {
-		k.Name = w.nextName("k")
-	}
-	w.keys = append(w.keys, k)
-	w.mu.Unlock()
-	how := strictWrite
-	how.W = "all"
-	return w.add(ctx, h, k, how)
 }
 
 // pickOld returns an acknowledged key, half of the time a recent one, or nil if there is none.
@@ -202,7 +188,7 @@ func (w *workload) readOld(ctx context.Context, h *host) (err error) {
 func (w *workload) deleteOld(ctx context.Context, h *host) {
 	if k := w.pickOld(true); k != nil {
 		if s, err := w.read(ctx, h, k, history.Read{}); err == nil && s.ids != 0 {
-			_ = w.write(ctx, h, k, s, true, strictWrite) // the history has the outcome
+			_ = w.write(ctx, h, k, s, true) // the history has the outcome
 		}
 	}
 }
@@ -214,7 +200,7 @@ func (w *workload) replace(ctx context.Context, h *host) {
 	if err != nil {
 		return
 	}
-	err = w.write(ctx, h, k, s, s.ids != 0 && rand.IntN(8) == 0, strictWrite)
+	err = w.write(ctx, h, k, s, s.ids != 0 && rand.IntN(8) == 0)
 	// A dot that is given twice is soon replaced, and would not last until the final check.
 	if err == nil && h.admin != "" {
 		var held struct {

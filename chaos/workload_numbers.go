@@ -2,7 +2,9 @@ package chaos
 
 import (
 	"context"
+	"fmt"
 	"math/rand/v2"
+	"strings"
 	"sync"
 	"time"
 
@@ -61,10 +63,11 @@ func (w *workload) compete(ctx context.Context, h *host) {
 	w.mu.Lock()
 	key := w.keyOf(w.nextName("c"))
 	w.mu.Unlock()
-	c, way := history.Contest{Name: key.Name}, rand.IntN(3)
+	c, way := history.Contest{}, rand.IntN(3)
 	if c.Home = way > 0 && w.homes != ""; c.Home {
 		key.Bucket = w.homes
 	}
+	c.Name = fmt.Sprintf("the lock %v at %v", key, w.t.now().Round(time.Millisecond))
 	take := func(ctx context.Context, h *host) (bool, error) {
 		how := strictWrite
 		how.Exclusive, how.Blind = true, true
@@ -72,6 +75,7 @@ func (w *workload) compete(ctx context.Context, h *host) {
 		return err == nil, err
 	}
 	if c.Home && way == 2 {
+		c.Name = strings.Replace(c.Name, "lock", "job", 1)
 		jobs, job := kv.Key{Bucket: w.homes, Name: "jobs"}, []string{key.Name}
 		if _, err := w.timed(ctx, h, 0, func(ctx context.Context) error {
 			_, err := h.client.Set(jobs).Add(ctx, job, strictWrite)
