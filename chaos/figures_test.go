@@ -40,7 +40,9 @@ func TestDiskLatencyCountsFailuresAsSlow(t *testing.T) {
 	frozen := []*episode{{
 		mix: schedule.Mix{schedule.FrozenDisk}, victims: []*host{ill}, begun: 4 * time.Second, injected: 4 * time.Second, healing: time.Minute,
 	}}
-	samples := []sample{sampleAt(well, 3, 10*ms, true), sampleAt(well, 5, 900*ms, true), sampleAt(ill, 8, ms, false), sampleAt(well, 9, 15*ms, true)}
+	samples := []sample{
+		sampleAt(well, 3, 10*ms, true), sampleAt(well, 5, 900*ms, true), sampleAt(ill, 8, ms, false), sampleAt(well, 9, 15*ms, true),
+	}
 	wantFigure(t, diskLatency(samples, frozen, schedule.FrozenDisk), "1.5 times the baseline; 2000 ms", false)
 	wantFigure(t, diskLatency(append(samples, sampleAt(well, 10, ms, false)), frozen, schedule.FrozenDisk), "200.0 times", true)
 }

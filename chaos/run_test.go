@@ -70,8 +70,8 @@ func TestRun(t *testing.T) {
 	}
 }
 
-// TestStaging points the harness at a running cluster, through a proxy that sends writes of some
-// keys to another bucket. The harness must find them lost, and do only what its flags allow.
+// TestStaging points the harness at a running cluster, through a proxy that acknowledges some
+// writes and drops them. The harness must find them lost, and do only what its flags allow.
 func TestStaging(t *testing.T) {
 	s := newSite(t, founders)
 	nodes := make([]*process, founders)
@@ -82,11 +82,14 @@ func TestStaging(t *testing.T) {
 		p.awaitReady()
 	}
 	target, _ := url.Parse(nodes[0].url)
-	liar := httptest.NewServer(&httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) {
-		if r.SetURL(target); r.In.Method == http.MethodPut && strings.HasSuffix(r.In.URL.Path, bareSuffix) {
-			r.Out.URL.Path, r.Out.URL.RawPath, r.Out.URL.Opaque = strings.Replace(r.In.URL.Path, "/chaos-", "/other-", 1), "", ""
+	proxy := &httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) { r.SetURL(target) }}
+	liar := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.Method == http.MethodPut && strings.HasSuffix(r.URL.Path, bareSuffix) {
+			w.WriteHeader(http.StatusNoContent)
+			return
 		}
-	}})
+		proxy.ServeHTTP(w, r)
+	}))
 	defer liar.Close()
 	script := filepath.Join(t.TempDir(), "script")
 	if err := os.WriteFile(script, []byte("#!/bin/sh\necho \"$@\" >> \"$0.calls\"\n"), 0o700); err != nil {

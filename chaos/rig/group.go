@@ -28,7 +28,8 @@ type Group struct{ dir, parent string }
 func (c Controller) own() (string, error) {
 	groups, _ := os.ReadFile("/proc/self/cgroup") // without the file there is no controller
 	for line := range strings.Lines(string(groups)) {
-		if fields := strings.SplitN(strings.TrimSpace(line), ":", 3); len(fields) == 3 && slices.Contains(strings.Split(fields[1], ","), string(c)) {
+		fields := strings.SplitN(strings.TrimSpace(line), ":", 3)
+		if len(fields) == 3 && slices.Contains(strings.Split(fields[1], ","), string(c)) {
 			return filepath.Join("/sys/fs/cgroup", string(c), fields[2]), nil
 		}
 	}
