@@ -22,6 +22,7 @@ type cluster struct {
 	last    map[string]kv.News
 	changed chan struct{}
 	reads   int
+	scanned func(kv.NodeID, ScanRequest, *ScanReply) error // may change the answer of a scan
 }
 
 // start is the moment before the first change.
@@ -84,9 +85,12 @@ func (c *cluster) News(ctx context.Context, member kv.NodeID, req NewsRequest) (
 	}
 }
 
-func (c *cluster) Scan(_ context.Context, _ kv.NodeID, req ScanRequest) (ScanReply, error) {
-	news, until, _ := c.after(req.Since)
-	return ScanReply{News: news, Until: until, Next: merkle.Leaves}, nil
+func (c *cluster) Scan(_ context.Context, member kv.NodeID, req ScanRequest) (r ScanReply, err error) {
+	r.Next = merkle.Leaves
+	if r.News, r.Until, _ = c.after(req.Since); c.scanned != nil {
+		err = c.scanned(member, req, &r)
+	}
+	return r, err
 }
 
 // Get returns the moment of the key's last change as its value.
@@ -190,5 +194,27 @@ func TestItemChangesWhileWatcherCatchesUp(t *testing.T) {
 		time.Sleep(time.Second)
 		delete(c.last, "other") // the cursor is behind it
 		second.expect(t, c)
+	})
+}
+
+// The one member that holds a key fails in the middle of a client's first scan.
+func TestMemberThatFailsKeepsItsPosition(t *testing.T) {
+	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+		c.write("cart")
+		failed := false
+		c.scanned = func(member kv.NodeID, req ScanRequest, r *ScanReply) error {
+			switch {
+			case member != 3:
+				r.News = nil
+			case !req.Begins && !failed:
+				failed = true
+				return errAway
+			}
+			return nil
+		}
+		var v client
+		go v.watch(ctx, w, Cursor{}, nil)
+		time.Sleep(time.Minute)
+		v.expect(t, c)
 	})
 }

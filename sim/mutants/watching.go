@@ -14,6 +14,7 @@ func watching() []planted {
 			file: "watch/scan.go",
 			old:  "			s.c.Until = without(s.c.Until, id)\n",
 			new:  "",
+			pkg:  "./watch", test: "TestMemberThatFailsKeepsItsPosition",
 		},
 		{
 			name: "a position ahead of what can be read", breaks: "all up to a position was read",
