@@ -86,9 +86,8 @@ type Ledger interface {
 	// partition when a merge began. starts is the number of the source's start then,
 	// and epoch the number of the fall that Sources had returned before.
 	Merged(partition uint16, source kv.NodeID, starts, epoch uint64) error
-	// Heed has this node heed the homes of keys that a source of a merge heeds, in these
-	// partitions. Who was emptied has forgotten them, and a new owner never heard of them: both
-	// would store for a former home.
+	// Heed has this node heed the homes of keys that a source of a merge heeds, in these partitions. An emptied owner
+	// has forgotten them, and a new owner never heard of them: both would store for a former home.
 	Heed(ctx context.Context, source kv.NodeID, partitions []uint16) error
 }
 

@@ -35,8 +35,8 @@ type Entry struct {
 	Last    Stamp // of the last change
 	Deleted bool  // by the last change
 
-	// Homed says that one owner decides about each key, its home. That stays so for good, whatever
-	// becomes of the bucket: records name their homes.
+	// Homed says that one owner decides about each key, its home. The property stays for good, whatever becomes of the
+	// bucket: records name their homes.
 	Homed bool
 
 	// Uses are the n that writes have gone by which choose none, and the last change that

@@ -84,8 +84,8 @@ func (c *Chain) before(at uint64) (uint64, bool) {
 	return frontPart, true
 }
 
-// part returns the elements of a part. Those who go through the chain say where to, so that the
-// chunks that follow are read, too: more each time.
+// part returns the elements of a part. A caller that walks the chain names its direction, so that the chunks that
+// follow are read, too: more each time.
 func (c *Chain) part(at uint64, to End) ([][]byte, error) {
 	switch at {
 	case frontPart:

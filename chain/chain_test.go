@@ -213,7 +213,7 @@ func TestQueueStaysSmall(t *testing.T) {
 	}
 }
 
-// What is removed at once is gone for who looks, and its records go with later changes.
+// Elements that are removed at once are gone for readers, and their records go with later changes.
 func TestManyGoInSteps(t *testing.T) {
 	s := newShelf()
 	c := s.open(t)

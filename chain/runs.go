@@ -52,8 +52,8 @@ func (rs runs) without(at uint64) runs {
 	return slices.Replace(rs, i, i+1, left...)
 }
 
-// atMost makes one run of the two nearest until there are few enough. What is between them then counts
-// as chunks without elements.
+// atMost makes one run of the two nearest until there are few enough. The gap between them then counts as chunks
+// without elements.
 func (rs runs) atMost(most int) runs {
 	for len(rs) > most {
 		nearest := 1

@@ -13,8 +13,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Watch says what of a bucket is watched. What is zero asks for all keys, and begins with those that
-// there are.
+// Watch says what of a bucket is watched. The zero Watch asks for all keys, and begins with the keys that exist.
 type Watch struct {
 	Prefix string // of the names of the keys
 	// Cursor is that of the last event that the program has dealt with, of an earlier watch of the

@@ -73,8 +73,8 @@ func TestGroupsChangeInOneStep(t *testing.T) {
 	}
 }
 
-// A change of two keys that no quorum has had comes back with the disk that alone had it. What was
-// answered since must stay, and no part of the change may show.
+// A change of two keys that no quorum has had comes back with the disk that alone had it. Later answers must stay
+// true, and no part of the change may show.
 func TestLateChangeOfGroup(t *testing.T) {
 	for _, written := range []kv.Key{left, right} {
 		lives(t, 3, func(w *world) {

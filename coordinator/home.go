@@ -143,8 +143,8 @@ func refuses(err error) bool {
 	return ours && e.Outcome == kv.NotApplied && !blamesNode(e.Code)
 }
 
-// ask reads what a quorum holds of the key, or of what stands under it. Those who answer refuse
-// earlier homes from then on.
+// ask reads what a quorum holds of the key, or of what stands under it. The owners that answer refuse earlier
+// homes from then on.
 func (d *decision) ask(ctx context.Context, under *Under) (findings, error) {
 	found, err := d.collect(ctx, d.pl, d.query(under))
 	if err != nil {

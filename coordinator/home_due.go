@@ -76,8 +76,8 @@ func (d *decision) follow(ctx context.Context, due []kv.Due, mine []kv.Mine) err
 	return err
 }
 
-// isLate reports whether a later home than the one with a number has changed items of the key. That home
-// had not heard of what was due by then, so no quorum had it, and nobody was answered: it comes too late.
+// isLate reports whether a later home than the one with a number has changed items of the key. The later home had
+// not heard of the due records, so no quorum had them and no client was answered: they come too late.
 func (d *decision) isLate(ctx context.Context, number uint64) (bool, error) {
 	for _, kind := range itemKinds {
 		for r := (Range{Kind: kind, Limit: MaxRange}); ; {

@@ -226,8 +226,8 @@ func (s *replication) beforeEdit(at Held, base []kv.Record) (over bool, err erro
 	return false, s.in.home.permits(&s.in, base[0])
 }
 
-// answeredBefore answers an edit that comes again as it was answered first. What it had changed
-// is stored again: a quorum may not have it yet.
+// answeredBefore answers an edit that comes again as it was answered first. The changed records are stored again:
+// a quorum may not have them yet.
 func (s *replication) answeredBefore(at Held, base []kv.Record) (again bool, err error) {
 	for _, r := range base {
 		kept, ok := r.Answered(s.in.again)

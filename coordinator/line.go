@@ -10,9 +10,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Programs on one key come one after the other, and each changes it for good once a quorum has stored
-// that. Those that come meanwhile wait in a line, and the next takes all of them along: they run one
-// after the other on what those before have left, and are stored in one step.
+// Programs on one key come one after the other, and each changes it for good once a quorum has stored the change.
+// Programs that come meanwhile wait in a line, and the first of them takes the others along: they run one after
+// the other, each on the changes before it, and are stored in one step.
 
 // maxTogether bounds how many programs are stored in one step: their answers are kept with it.
 const maxTogether = kv.MaxAnswers / 4

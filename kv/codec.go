@@ -102,8 +102,7 @@ func AppendMine(dst []byte, m Mine) []byte {
 	return dst
 }
 
-// What the first byte of a kept record says that follows. Versions before [SchemaTimes] know the
-// first alone.
+// The first byte of a kept record says which fields follow. Versions before [SchemaTimes] know the first alone.
 const (
 	mineHasActor = 1 << 0
 	mineHasAt    = 1 << 1

@@ -94,7 +94,7 @@ func TestWaitInLine(t *testing.T) {
 	}
 }
 
-// Who has gone takes nothing along.
+// A client that has gone takes no element along.
 func TestGoneClient(t *testing.T) {
 	nodes := startRedis(t, 3)
 	redis(t, nodes[0], "RPUSH first x")

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/watch"
 )
 
-// watched reaches the nodes for who watches buckets at this one. It implements [watch.Nodes].
+// watched reaches the nodes for the watchers at this node. It implements [watch.Nodes].
 type watched struct{ *Core }
 
 // Members implements [watch.Nodes].

@@ -114,7 +114,7 @@ func TestAnswers(t *testing.T) {
 	}
 }
 
-// What the libraries of Redis 7.0.15 have besides those of the language.
+// Scripts have the functions that Redis 7.0.15 adds to the language.
 func TestLibraries(t *testing.T) {
 	for source, want := range map[string]string{
 		`return cjson.decode('["a\255\254b"]')[1]`:                                             "a\xff\xfeb",

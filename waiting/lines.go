@@ -22,10 +22,9 @@ type Call struct {
 	Turn uint32 // which call of the ticket this is
 }
 
-// Lines are the clients that wait at one node for what it stores, in lines by the keys of which they
-// wait for items, each in the order in which they came. Whoever looks for itself is in its line
-// meanwhile, so that nothing is stored unseen. The zero Lines is ready. It is not safe for
-// concurrent use.
+// Lines are the clients that wait at one node for what it stores, in lines by the keys of which they wait for
+// items, each in the order in which they came. A client that looks for itself stays in its line meanwhile, so that
+// nothing is stored unseen. The zero Lines is ready. It is not safe for concurrent use.
 type Lines struct {
 	lines  map[kv.Key]*line
 	under  map[kv.Key][]*line // the lines whose keys name an item, by the key without the item
@@ -147,7 +146,8 @@ func (l *Lines) Serve(t Ticket, left bool) {
 	}
 }
 
-// Leave takes a ticket out of its line that has got nothing. What it was called for is for the next.
+// Leave takes a ticket out of its line that has got nothing. The item that it was called for goes to the next
+// ticket.
 func (l *Lines) Leave(t Ticket) {
 	if p := l.places[t]; p != nil {
 		l.drop(p)

@@ -119,7 +119,7 @@ func TestConcernsGroups(t *testing.T) {
 	}
 }
 
-// Who comes is told how many have a right to what is there before it.
+// A new ticket learns how many earlier tickets have a right to the items.
 func TestLook(t *testing.T) {
 	var l Lines
 	look := func(number uint64) int {

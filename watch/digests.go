@@ -6,8 +6,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// origin is where a record was first reported. Who has heard as much of that node was told all that the
-// record held.
+// origin is where a record was first reported. A client that has heard the node up to this moment was told all
+// that the record held.
 type origin struct {
 	node  kv.NodeID
 	at    kv.Moment

@@ -14,7 +14,7 @@ import (
 // Event says what a key is now.
 type Event struct {
 	Key string
-	// Got has its values and their context. Those of more than [kv.InlineLimit] are not read.
+	// Got has its values and their context. Values of more than [kv.InlineLimit] are not read.
 	Got coordinator.Got
 	// Kinds of items stand under the key.
 	Kinds []kv.ItemKind

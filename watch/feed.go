@@ -29,9 +29,8 @@ type feed struct {
 	digests *digests
 }
 
-// entry is a change that a node has reported, with the event that came of it, unless it was told as
-// another node's; or, without a change, a step: who has heard all of the node until from has heard all
-// until at then.
+// entry is a change that a node has reported, with the event that came of it, unless it was told as another
+// node's; or, without a change, a step: a client that has heard the node until from has then heard it until at.
 type entry struct {
 	node     kv.NodeID
 	change   *change
@@ -139,7 +138,7 @@ func (f *feed) ask(ctx context.Context, id kv.NodeID, m *member, late bool) erro
 	})
 }
 
-// restart has the log begin anew for a member: who has heard less of it must scan.
+// restart has the log begin anew for a member: a client that has heard less of the member must scan.
 func (f *feed) restart(m *member, now kv.Moment) {
 	f.update(func() { m.tried, m.present, m.began, m.logged, m.heard = true, true, now, now, now })
 }

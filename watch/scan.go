@@ -56,8 +56,8 @@ func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
 	return s.c, s.take(nil, s.c)
 }
 
-// begin asks the nodes how far they remember, and notes what time it is there. Who does not answer
-// keeps its position.
+// begin asks the nodes how far they remember, and notes what time it is there. A node that does not answer keeps
+// its position.
 func (s *scan) begin(ctx context.Context, lacking []kv.NodeID) error {
 	end := Leaf(s.nodes.Partitions() * merkle.Leaves)
 	replies := s.ask(ctx, lacking, ScanRequest{Bucket: s.bucket, Next: end, Begins: true})
@@ -137,7 +137,7 @@ func (s *scan) tellAll(ctx context.Context, changes []*change, after Cursor) err
 	return err
 }
 
-// ask has nodes answer at once, each from its own position. Those that fail are left out.
+// ask has nodes answer at once, each from its own position. Nodes that fail are left out.
 func (s *scan) ask(ctx context.Context, nodes []kv.NodeID, req ScanRequest) map[kv.NodeID]ScanReply {
 	ctx, cancel := context.WithTimeout(ctx, scanTime)
 	defer cancel()

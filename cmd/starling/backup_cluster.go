@@ -38,8 +38,8 @@ type savedCluster struct {
 const (
 	wantsAtOnce = 64 // partitions named by one request
 	lookAtMost  = 3 * time.Minute
-	// pardons is how often partitions are looked at again at an owner that has failed and answers
-	// again, before another owner is asked. That one may lack something.
+	// pardons is how often partitions are looked at again at an owner that has failed and answers again, before
+	// another owner is asked. The other owner may lack records.
 	pardons = 4
 )
 

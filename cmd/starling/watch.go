@@ -113,7 +113,7 @@ func changeOf(e client.Event) string {
 	return preview(e.Siblings[0].Data)
 }
 
-// run runs the command of the user. That it fails is said, and ends nothing.
+// run runs the command of the user. A failure is printed, and the watch goes on.
 func (c *watchCmd) run(ctx context.Context, w *world, e client.Event) error {
 	change, value := "set", []byte(nil)
 	switch {

@@ -46,7 +46,7 @@ func TestCopiedPages(t *testing.T) {
 	}
 }
 
-// Who copies may read one bucket, and write the other.
+// A copy needs a token that may read one bucket and write the other.
 func TestCopying(t *testing.T) {
 	table := new(accessTable)
 	store := &scripted{list: func(context.Context, coordinator.List) (coordinator.Listed, error) { return listed("a b", "b"), nil }}

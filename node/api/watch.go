@@ -189,7 +189,7 @@ func (v *viewer) stream(out io.Writer, from watch.Cursor, begins bool) error {
 	return err
 }
 
-// watchedJSON is the one answer to who waits.
+// watchedJSON is the one answer to a request with wait.
 type watchedJSON struct {
 	Events []rawJSON `json:"events"`
 	Cursor string    `json:"cursor"`

@@ -156,8 +156,8 @@ func decodeNothing(b []byte) (nothing, error) {
 	return nothing{}, closeMessage(rd, "request without a body")
 }
 
-// lateness is the answer of a node on how late its timers are, a varint of nanoseconds.
-// What a later version adds comes behind it, where this one does not look.
+// lateness is the answer of a node on how late its timers are, a varint of nanoseconds. Later versions add their
+// fields at the end, where this one does not look.
 type lateness time.Duration
 
 // Append appends the encoding of l.

@@ -60,7 +60,7 @@ func (r *Replica) promised(slot kv.Slot, number uint64) bool {
 	return number == 0 || r.homes.stored(slot.Partition) >= number && (r.homed == nil || r.homed.Homed(slot.Key.Bucket))
 }
 
-// promise has the node heed a home from now on. Whoever reads for a home rests on that.
+// promise has the node heed a home from now on. A read for a home relies on the promise.
 func (r *Replica) promise(slot kv.Slot, number uint64) error {
 	if r.promised(slot, number) {
 		return nil

@@ -33,7 +33,7 @@ func (r *Replica) News(ctx context.Context, req watch.NewsRequest) (reply watch.
 	return reply, told(err)
 }
 
-// watched refuses who asks before the node takes part, and has the store note when records change.
+// watched refuses requests before the node takes part, and has the store note when records change.
 func (r *Replica) watched() error {
 	if !r.standing.Registered() {
 		return errNotRegistered()

@@ -59,8 +59,8 @@ type raise struct {
 	number    uint64
 }
 
-// Put replaces what a slot holds by less of it, so that no values are needed. Who watches is told if a
-// value goes, which has ended: of deletes they were told before.
+// Put replaces what a slot holds by less of it, so that no values are needed. Watchers get an event if an expired
+// value goes: they had the events of deletes before.
 func (s *step) Put(slot kv.Slot, rec kv.Record) {
 	old, err := s.Get(slot)
 	ends := err != nil || slices.ContainsFunc(old.Live, func(v kv.Version) bool {

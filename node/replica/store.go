@@ -149,8 +149,8 @@ func (s *storeCall) findBeside(tx *storage.Tx) error {
 	return nil
 }
 
-// mergeIn merges one record within a step. Who merges the receipt of an increment has
-// the record that it is for honour it in the same step.
+// mergeIn merges one record within a step. The receipt of an increment also marks, in the same step, which attempt
+// counts in its counter.
 func (r *Replica) mergeIn(tx *storage.Tx, p part, blobs []kv.Blob) error {
 	old, err := tx.Get(p.slot)
 	if err != nil {

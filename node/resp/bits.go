@@ -50,7 +50,7 @@ func (c *call) valueOf(i int) ([]byte, error) {
 	return got.Own.Data, err
 }
 
-// bitsOf reads width bits from an offset on. Those behind the end are 0.
+// bitsOf reads width bits from an offset on. Bits behind the end are 0.
 func bitsOf(value []byte, offset int64, width int) (n uint64) {
 	for i := offset; i < offset+int64(width); i++ {
 		n <<= 1

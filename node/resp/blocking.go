@@ -137,8 +137,8 @@ func (c *call) lookAtOne(p *place) error {
 	return nil
 }
 
-// pause waits until the client is due somewhere, or until a time; zero: for ever. What it sends
-// meanwhile is kept for later. The error says that it waits no more.
+// pause waits until the client is due somewhere, or until a time; zero: for ever. Commands that the client sends
+// meanwhile are kept for later. The error says that it waits no more.
 func (c *client) pause(one *waiter, until time.Time) error {
 	if c.flush() != nil {
 		return errLeft

@@ -227,7 +227,8 @@ func (c *client) fill() error {
 	return c.read()
 }
 
-// grow makes room in the buffer if there is none. What is in it stays where it was, for who refers to it.
+// grow makes room in the buffer if there is none. The old bytes stay where they are: the words of commands still
+// point to them.
 func (c *client) grow() error {
 	if len(c.buf) < cap(c.buf) {
 		return nil

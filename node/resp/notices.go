@@ -41,8 +41,8 @@ type notices struct {
 	running sync.WaitGroup
 }
 
-// concerns reports whether a channel or pattern may be one of the notices of a database. Who listens to
-// all channels is sent none.
+// concerns reports whether a channel or pattern may be one of the notices of a database. A subscriber to all
+// channels is sent no notices.
 func concerns(name string, pattern bool, db int) bool {
 	if !strings.HasPrefix(name, noticeMark) {
 		return false

@@ -154,7 +154,8 @@ func (a *answers) add(answer []byte, kind kv.ItemKind) (enough bool) {
 	return true
 }
 
-// combine answers what the parts have found. Those of several streams each begin with a header for one.
+// combine answers what the parts have found. The answers of several streams each begin with a header for one
+// stream.
 func (c *call) combine(all answers) {
 	if len(all) == 1 {
 		c.b = append(c.b, all[0]...)

@@ -65,8 +65,8 @@ func (t *turns) leave(key kv.Key, at *turn, inside bool) {
 	}
 }
 
-// patiently has a client look for something under a key once few others do. Those who wait for that
-// are no requests, and take no turns from others.
+// patiently has a client look for something under a key once few others do. Clients that wait for such a turn are
+// no requests, and take no turns from others.
 func (t *turns) patiently(ctx context.Context, key kv.Key, look func() error) error {
 	at := t.join(key, false, math.MaxInt)
 	defer t.leave(key, at, false)

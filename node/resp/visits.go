@@ -20,7 +20,7 @@ func (w *Waits) lost(home kv.NodeID, visit kv.HLC) {
 }
 
 const (
-	// followEvery is how often the node looks whether the homes may be others. That asks nobody.
+	// followEvery is how often the node looks whether the homes may be others. The check sends no message.
 	followEvery = 250 * time.Millisecond
 	// visitEvery is how often a home is asked whether it knows those who wait there, and visitTime
 	// bounds the question.

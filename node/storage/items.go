@@ -38,8 +38,8 @@ func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
 	return decodeItems(payload)
 }
 
-// KindsOf returns those of the kinds of which the node may have items under the key in a slot: of most
-// keys none. That takes no look at the disk. While the index is not complete, the error is an [IndexError].
+// KindsOf returns those of the kinds of which the node may have items under the key in a slot: of most keys none.
+// KindsOf reads no disk. While the index is not complete, the error is an [IndexError].
 func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (some []kv.ItemKind, err error) {
 	if err := s.index.err(); err != nil {
 		return nil, err

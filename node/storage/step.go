@@ -115,9 +115,8 @@ func (tx *Tx) Session() uint64 { return tx.round.s.Session() }
 // are those of [Store.Get].
 func (tx *Tx) Get(slot kv.Slot) (kv.Record, error) { return tx.get(slot, false) }
 
-// GetMended is like Get, but a damaged record counts as absent, so that it can be
-// replaced by what other replicas hold. What it held on this disk alone is lost. The
-// trees of its leaf are made anew in the same commit.
+// GetMended is like Get, but a damaged record counts as absent, so that it can be replaced by what other replicas
+// hold. Values that only this disk held are lost. The trees of its leaf are made anew in the same commit.
 func (tx *Tx) GetMended(slot kv.Slot) (kv.Record, error) { return tx.get(slot, true) }
 
 func (tx *Tx) get(slot kv.Slot, mend bool) (kv.Record, error) {
@@ -308,8 +307,8 @@ func (tx *Tx) plan() (changes bool, err error) {
 	return changes, nil
 }
 
-// planSlot joins the change of one slot. What was read before a leaf was found to have lost
-// records is read again.
+// planSlot joins the change of one slot. A record is read again if its leaf has since been found to have lost
+// records.
 func (tx *Tx) planSlot(x *stagedSlot) (err error) {
 	r := tx.round
 	if !x.damaged && (!x.read || tx.losses != r.losses) {

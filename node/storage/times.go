@@ -13,11 +13,11 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// times say when records changed on this disk, for who watches them. Nothing is noted before
-// [Store.Watched] is called first.
+// times say when records changed on this disk, for watchers. Nothing is noted before [Store.Watched] is called
+// first.
 //
-// A moment is given as a change is planned, and known to readers once all changes up to it are
-// committed: who has read up to a known moment has missed nothing before it.
+// A moment is given as a change is planned, and known to readers once all changes up to it are committed: a reader
+// that has come to a known moment has missed nothing before it.
 type times struct {
 	given kv.Moment     // of the committing goroutine
 	known atomic.Uint64 // a [kv.Moment]
@@ -243,8 +243,8 @@ func (t *times) newestOf(partition uint16, leaf uint8) kv.Moment {
 	return t.newest[partition][leaf]
 }
 
-// ScanNews calls fn with the records of a leaf that have changed after a moment, of keys of a bucket
-// with a prefix. Those of which that was not noted count as changed at the floor.
+// ScanNews calls fn with the records of a leaf that have changed after a moment, of keys of a bucket with a
+// prefix. Records without a moment count as changed at the floor.
 func (s *Store) ScanNews(partition uint16, leaf uint8, bucket, prefix string, since kv.Moment, fn func(kv.News) error) error {
 	t := &s.times
 	t.mu.RLock()

@@ -80,7 +80,7 @@ func TestForgotten(t *testing.T) {
 	}
 }
 
-// Who asks again with what it was told misses nothing, and waits for what comes.
+// A caller that asks again from the returned moment misses nothing, and waits for the next change.
 func TestNews(t *testing.T) {
 	s := open(t, memory.New(), options(1))
 	if err := s.Watched(); err != nil {

@@ -4,13 +4,13 @@ package main
 func watching() []planted {
 	all := []planted{
 		{
-			name: "repairs are not told", breaks: "who watches hears of every change, repairs too",
+			name: "repairs are not told", breaks: "a watcher hears of every change, repairs too",
 			file: "node/replica/store.go",
 			old:  "	tx.Put(p.slot, c)",
 			new:  "	c.Quiet = true\n	tx.Put(p.slot, c)",
 		},
 		{
-			name: "who is away is passed over", breaks: "who is away keeps its position, and is asked from there",
+			name: "who is away is passed over", breaks: "a member that is away keeps its position, and is asked from there",
 			file: "watch/scan.go",
 			old:  "			s.c.Until = without(s.c.Until, id)\n",
 			new:  "",
@@ -55,7 +55,7 @@ func watching() []planted {
 			pkg:  "./watch", test: "TestOneReadForAllWatchers",
 		},
 		{
-			name: "forgotten deletes do not matter", breaks: "who may have missed a delete begins anew",
+			name: "forgotten deletes do not matter", breaks: "a watcher that may have missed a delete begins anew",
 			file: "watch/rules.go",
 			old:  "case since < m.Forgot[p]:",
 			new:  "case since < m.Forgot[p] && false:",
@@ -69,7 +69,7 @@ func watching() []planted {
 			pkg:  "./watch", test: "TestJudge",
 		},
 		{
-			name: "the first list outlives what is forgotten", breaks: "who was cut off during its first list may begin anew, too",
+			name: "the first list outlives what is forgotten", breaks: "a watcher that was cut off during its first list may begin anew, too",
 			file: "watch/cursor.go",
 			old:  "first && c.Next > begins",
 			new:  "first && c.Next > ends",

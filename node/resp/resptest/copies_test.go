@@ -100,7 +100,7 @@ func TestCopiedBuckets(t *testing.T) {
 	}
 	check("", "0 11 0")
 
-	// What differs is replaced, and other keys stay unless they are to go.
+	// Keys that differ are replaced, and other keys stay unless they are to go.
 	for _, ask := range []string{
 		"LPOP list", "SREM large member-7",
 		"DEL text", "PERSIST list", "RPUSH long end", "HDEL hash b", "SET set x",

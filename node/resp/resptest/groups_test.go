@@ -73,7 +73,7 @@ func TestTransactionOnSeveralKeys(t *testing.T) {
 	})
 }
 
-// What a script publishes is sent once its changes are stored.
+// The messages of a script are sent once its changes are stored.
 func TestPublishInScript(t *testing.T) {
 	listener, c := open(t), open(t)
 	listener.ask("SUBSCRIBE news")

@@ -105,7 +105,7 @@ func TestMovesInLists(t *testing.T) {
 	})
 }
 
-// What is too much for one step is added and removed in several.
+// Elements that are too many for one step are added and removed in several.
 func TestLongLists(t *testing.T) {
 	c := open(t)
 	check := func(want string, args ...string) {

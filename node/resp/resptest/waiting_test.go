@@ -272,7 +272,7 @@ func TestMemoryOfWaiting(t *testing.T) {
 	}
 }
 
-// What a client sends while it waits is done behind that, and what it sent before is answered at once.
+// Commands behind a waiting command are done after it, and the commands before it are answered at once.
 func TestCommandsBesideWaiting(t *testing.T) {
 	c, other := open(t), open(t)
 	id := c.ask("CLIENT ID")

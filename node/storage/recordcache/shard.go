@@ -23,9 +23,8 @@ const (
 	// An entry that was forgotten has no key.
 	headSize = 8
 
-	// From manyGaps bytes of forgotten entries on, entries in use are moved to reach
-	// the gaps: 16 for each that is freed, if they are spread evenly. That costs less
-	// than to look for one record in the engine.
+	// From manyGaps bytes of forgotten entries on, entries in use are moved to reach the gaps: 16 for each that is
+	// freed, if they are spread evenly. The moves cost less than to look for one record in the engine.
 	manyGaps  = (shardSize - ringStart) / 16
 	mostMoves = 32 // for one new entry
 
