@@ -2,6 +2,9 @@ package main
 
 import "fmt"
 
+// light shrinks the cluster and the load of a short run whose figure depends on neither.
+const light = " --nodes 3 --rate 50 --set partitions=64"
+
 func command(row int) string {
 	return fmt.Sprintf("go run ./cmd/starling chaos --report chaos-report/%d", row)
 }
@@ -12,8 +15,8 @@ func harness(row, count int, faults string) string {
 }
 
 // powerCuts returns the commands for so many cuts on each file system.
-func powerCuts(count int) string {
-	cuts := harness(5, count, "power-cut --nodes 3 --hold 100ms --rest 5s --rate 2000")
+func powerCuts(count int, load string) string {
+	cuts := harness(5, count, "power-cut --hold 100ms --rest 5s") + load
 	return cuts + " && " + cuts + " --filesystem xfs"
 }
 
@@ -23,15 +26,15 @@ var faultRows = []row{
 		number:  3,
 		trial:   "kill -9 of any node",
 		promise: "1,000 kills: no acknowledged write lost, every restart opens",
-		short:   harness(3, 20, "kill --hold 500ms --rest 500ms"),
+		short:   harness(3, 10, "kill --hold 500ms --rest 500ms") + light,
 		full:    harness(3, 1000, "kill --hold 500ms --rest 500ms"),
-		times:   50,
+		times:   100,
 	},
 	{
 		number:  4,
 		trial:   "kill -9 of all nodes at once",
 		promise: "100 rounds, no acknowledged write lost",
-		short:   harness(4, 10, "kill-all --hold 100ms"),
+		short:   harness(4, 10, "kill-all --hold 100ms") + light,
 		full:    harness(4, 100, "kill-all --hold 100ms"),
 		times:   10,
 	},
@@ -39,8 +42,8 @@ var faultRows = []row{
 		number:  5,
 		trial:   "power cut of all nodes",
 		promise: "200 cuts on ext4 and xfs, none of a million acknowledged writes lost",
-		short:   powerCuts(2),
-		full:    powerCuts(100),
+		short:   powerCuts(2, light),
+		full:    powerCuts(100, " --nodes 3 --rate 2000"),
 		times:   50,
 	},
 	{
@@ -79,7 +82,7 @@ var faultRows = []row{
 		number:  11,
 		trial:   "clocks off by ten years either way, backward steps",
 		promise: "nothing lost, no false dominance",
-		short:   harness(11, 5, "clock --source . --hold 5s"),
+		short:   harness(11, 5, "clock --source . --hold 5s") + light,
 		full:    harness(11, 100, "clock --source . --hold 5s"),
 		times:   20,
 	},
@@ -87,7 +90,7 @@ var faultRows = []row{
 		number:  12,
 		trial:   "restart with an empty disk under the same name",
 		promise: "no duplicate dot; fully replicated again, and not counted for r until then",
-		short:   harness(12, 2, "restart-empty --hold 1s"),
+		short:   harness(12, 2, "restart-empty --hold 1s") + light,
 		full:    harness(12, 50, "restart-empty --hold 1s"),
 		times:   25,
 	},
@@ -95,7 +98,7 @@ var faultRows = []row{
 		number:  13,
 		trial:   "an old backup restored under one node",
 		promise: "nothing lost and nothing resurrected in 50 runs",
-		short:   harness(13, 2, "restart-old --hold 25s,12s"),
+		short:   harness(13, 2, "restart-old --hold 25s,12s") + light,
 		full:    harness(13, 50, "restart-old --hold 25s,12s"),
 		times:   25,
 	},
@@ -103,7 +106,7 @@ var faultRows = []row{
 		number:  15,
 		trial:   "disk full on one node",
 		promise: "no crash; reads go on; writes get 507; writable within 5 s of free space",
-		short:   harness(15, 4, "full-disk --disk-mb 600 --hold 5s"),
+		short:   harness(15, 4, "full-disk --disk-mb 600 --hold 5s") + light,
 		full:    harness(15, 50, "full-disk --disk-mb 600 --hold 5s"),
 		times:   12.5,
 	},
@@ -111,7 +114,7 @@ var faultRows = []row{
 		number:  16,
 		trial:   "fsync and msync errors",
 		promise: "no acknowledgement rests on a failed sync; the node stops writing within 1 s",
-		short:   harness(16, 5, "failing-disk --hold 3s"),
+		short:   harness(16, 5, "failing-disk --hold 3s") + light,
 		full:    harness(16, 100, "failing-disk --hold 3s"),
 		times:   20,
 	},
@@ -127,7 +130,7 @@ var faultRows = []row{
 		number:  20,
 		trial:   "memory limit, no file descriptors left, 3% of a processor",
 		promise: "not out of memory under twice the load; no false removal in 10 min",
-		short:   harness(20, 3, "memory,descriptors,processor --hold 15s"),
+		short:   harness(20, 3, "memory,descriptors,processor --hold 15s") + light,
 		full:    harness(20, 3, "memory,descriptors,processor --hold 10m"),
 		times:   30,
 	},
@@ -135,7 +138,7 @@ var faultRows = []row{
 		number:  21,
 		trial:   "join, leave and replace under partitions and kills",
 		promise: "500 changes, nothing lost, quorums overlap throughout",
-		short:   harness(21, 4, "layout+kill,layout+cut --hold 3s --rest 500ms"),
+		short:   harness(21, 4, "layout+kill,layout+cut --hold 3s --rest 500ms") + light,
 		full:    harness(21, 500, "layout+kill,layout+cut --hold 3s --rest 500ms --duration 110m"),
 		times:   125,
 	},
@@ -143,7 +146,7 @@ var faultRows = []row{
 		number:  30,
 		trial:   "an hour of random faults",
 		promise: "no leak, flat memory; clean under the race detector, staticcheck, gosec and govulncheck",
-		short:   command(30) + " --duration 1m",
+		short:   command(30) + " --duration 1m" + light,
 		full: "GOFLAGS=-race " + command(30) + " --duration 1h --source . --rate 50 && make check" +
 			" && echo 'figure: no finding of staticcheck or gosec' && echo 'skipped: govulncheck, which needs the internet'",
 		times: 60,
