@@ -57,7 +57,7 @@ endif
 # The previous release, for the test of upgrades.
 bin/starling-0.2:
 	rm -rf bin/0.2 && mkdir -p bin/0.2 && git archive 6999e0b | tar -x -C bin/0.2
-	cd bin/0.2 && $(GO) build -trimpath -buildvcs=false -o ../starling-0.2 ./cmd/starling
+	cd bin/0.2 && $(GO) build -buildvcs=false -o ../starling-0.2 ./cmd/starling
 	rm -rf bin/0.2
 
 .PHONY: bench

@@ -25,8 +25,7 @@ func (echoless) Allows([][]byte) (known, allowed bool) { return true, true }
 
 // FuzzLibraries gives any text to each library function that parses text.
 func FuzzLibraries(f *testing.F) {
-	var scripts []*Script
-	for _, source := range []string{
+	sources := []string{
 		`return cjson.encode(cjson.decode(ARGV[1]))`,
 		`return cmsgpack.pack(cmsgpack.unpack(ARGV[1]))`,
 		`return {cmsgpack.unpack_limit(ARGV[1], 2, tonumber(ARGV[2]) or 0)}`,
@@ -35,7 +34,9 @@ func FuzzLibraries(f *testing.F) {
 		`return string.format(ARGV[1], ARGV[2], 1, -1.5)`,
 		`return {string.find(ARGV[2], ARGV[1]), string.gsub(ARGV[2], ARGV[1], ARGV[2])}`,
 		`return {tonumber(ARGV[1]), tonumber(ARGV[1], tonumber(ARGV[2]))}`,
-	} {
+	}
+	scripts := make([]*Script, 0, len(sources))
+	for _, source := range sources {
 		s, err := Compile(source)
 		if err != nil {
 			f.Fatal(err)
@@ -59,7 +60,7 @@ func FuzzLibraries(f *testing.F) {
 func FuzzSource(f *testing.F) {
 	for _, source := range []string{
 		"#!lua flags=no-writes\nlocal t = {1, x = 2, [3] = 'c'} t.a, t[1] = #t .. 'x', nil return t",
-		`for i = 1, 3 do while i < 9 do i = i * 2 end end for k, v in pairs(ARGV) do return redis.call('get', v) end`,
+		`for i = 1, 3 do while i < 9 do i = i * 2 end; end for k, v in pairs(ARGV) do return redis.call('get', v) end`,
 		`local function f(...) return select(-1, ...) end return pcall(f, unpack({1, 2}, 1, 3))`,
 		`local t = {3, 1} table.sort(t) table.insert(t, 1, 5) table.remove(t, 2) return table.concat(t, ',', 1, 2)`,
 		`return {('abc'):sub(-2, 5), ('a'):rep(3), ('abc'):byte(1, -1), string.char(65), math.random(1, 5), bit.tohex(7, -2)}`,

@@ -105,8 +105,8 @@ func TestSlowClients(t *testing.T) {
 		}
 		ratio := float64(beside) / float64(alone)
 		t.Logf("figure: %s slow %s: +%.0f MB, p99 of others %.1f times", comma(*size), crowd.name, grown, ratio)
-		goal(t, grown <= 64, "slow %s took %.0f MB", crowd.name, grown)
-		goal(t, ratio <= 2, "slow %s raised p99 from %v to %v", crowd.name, alone.Round(time.Microsecond), beside.Round(time.Microsecond))
+		goalf(t, grown <= 64, "slow %s took %.0f MB", crowd.name, grown)
+		goalf(t, ratio <= 2, "slow %s raised p99 from %v to %v", crowd.name, alone.Round(time.Microsecond), beside.Round(time.Microsecond))
 	}
 }
 
@@ -118,10 +118,11 @@ func hostileTargets(count int) []string {
 	random, seen := rand.New(rand.NewPCG(26, 0)), make(map[string]bool)
 	all := make([]string, 0, count)
 	for len(all) < count {
-		var name string
-		for range 1 + random.IntN(6) {
-			name += pieces[random.IntN(len(pieces))]
+		chosen := make([]string, 1+random.IntN(6))
+		for i := range chosen {
+			chosen[i] = pieces[random.IntN(len(pieces))]
 		}
+		name := strings.Join(chosen, "")
 		if decoded, _ := url.PathUnescape(name); !seen[decoded] {
 			seen[decoded] = true
 			all = append(all, name)

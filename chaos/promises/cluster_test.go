@@ -225,8 +225,8 @@ func ask(method, address, target, body string) (status int, text string) {
 	return answer.StatusCode, b.String()
 }
 
-// goal reports a goal that was missed.
-func goal(t *testing.T, met bool, format string, args ...any) {
+// goalf reports a goal that was missed.
+func goalf(t *testing.T, met bool, format string, args ...any) {
 	t.Helper()
 	if !met {
 		t.Logf("missed: "+format, args...)

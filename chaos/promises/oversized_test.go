@@ -95,11 +95,11 @@ func exchange(c net.Conn, sent string) (line string, took time.Duration) {
 }
 
 func redisCommand(args ...string) string {
-	text := fmt.Sprintf("*%d\r\n", len(args))
+	text := fmt.Appendf(nil, "*%d\r\n", len(args))
 	for _, a := range args {
-		text += fmt.Sprintf("$%d\r\n%s\r\n", len(a), a)
+		text = fmt.Appendf(text, "$%d\r\n%s\r\n", len(a), a)
 	}
-	return text
+	return string(text)
 }
 
 // TestOversized sends each request -size times to a node that has just started.
@@ -123,10 +123,10 @@ func TestOversized(t *testing.T) {
 			grown, took := n.refuse(port.address, r)
 			t.Logf("%s: +%.0f MB, %v", r.name, grown, took)
 			most = max(most, grown)
-			goal(t, grown <= 2*port.memory, "%s took %.0f MB", r.name, grown)
+			goalf(t, grown <= 2*port.memory, "%s took %.0f MB", r.name, grown)
 			if !strings.HasPrefix(r.answer, "HTTP/1.1 2") {
 				slowest = max(slowest, took)
-				goal(t, took <= 50*time.Millisecond, "%s was refused after %d ms", r.name, took.Milliseconds())
+				goalf(t, took <= 50*time.Millisecond, "%s was refused after %d ms", r.name, took.Milliseconds())
 			}
 		}
 		t.Logf("figure: %d requests of %s: at most +%.0f MB, of %.0f set aside, the slowest refused after %d ms",

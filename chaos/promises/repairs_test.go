@@ -33,7 +33,7 @@ func TestConvergence(t *testing.T) {
 		}
 	}
 	t.Logf("figure: %s keys, written on both sides, equal on 3 replicas after %.1f s without reads", comma(*size), took.Seconds())
-	goal(t, took <= 30*time.Second, "convergence took %.0f s", took.Seconds())
+	goalf(t, took <= 30*time.Second, "convergence took %.0f s", took.Seconds())
 }
 
 // TestAbsentNode deletes -size keys while a node that holds them stays away for five lifetimes of a tombstone.

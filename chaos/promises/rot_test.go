@@ -104,7 +104,7 @@ func TestFlippedBits(t *testing.T) {
 	t.Logf("figure: %s flips in %s, and MANIFEST deleted: 0 wrong or falsely absent values; %d starts were refused and the node "+
 		"rejoined empty; the slowest repair took %.0f s",
 		comma(*size), strings.Join(slices.Sorted(maps.Keys(flips)), ", "), refused, slowest.Seconds())
-	goal(t, slowest <= time.Minute, "a repair took %.0f s", slowest.Seconds())
+	goalf(t, slowest <= time.Minute, "a repair took %.0f s", slowest.Seconds())
 }
 
 // flip flips a bit in the kind of file that has had the fewest flips, and says where.
@@ -169,6 +169,6 @@ func TestScrub(t *testing.T) {
 	t.Logf("figure: %d of %d rotten blocks among %s keys found after %.0f s of a cycle of %v, repaired after %.0f s; a cycle takes %.1f s "+
 		"of processor time, %.3f%% of one core at the default of 24 h", spots, spots, comma(*size), found.Seconds(), cycle, healed.Seconds(),
 		cost, share)
-	goal(t, found <= cycle+2*time.Second, "the rot was found after %.0f s", found.Seconds()) // the scrub wakes once a second
-	goal(t, share <= 5, "the scrub takes %.0f%% of a core", share)
+	goalf(t, found <= cycle+2*time.Second, "the rot was found after %.0f s", found.Seconds()) // the scrub wakes once a second
+	goalf(t, share <= 5, "the scrub takes %.0f%% of a core", share)
 }

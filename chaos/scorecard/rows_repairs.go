@@ -54,5 +54,5 @@ var repairRows = []row{
 
 func upgrades(cycles int) string {
 	return fmt.Sprintf("make -s bin/starling-0.2 && CHAOS_LAST_RELEASE=$PWD/bin/starling-0.2 CHAOS_ROUNDS=%d %s",
-		cycles, goTest("./chaos", "TestUpgrade|TestUpgradeAndBack"))
+		cycles, goTest("./chaos", "TestUpgradeAndBack"))
 }

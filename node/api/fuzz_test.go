@@ -36,7 +36,8 @@ func FuzzRoutes(f *testing.F) {
 		}
 		store.t, store.held, store.asked = t, nil, nil
 		e := all[int(route)%len(all)]
-		wire := &tape{sent: bytes.NewReader([]byte(request(e.method, e.path+"?"+query, adminField, fmt.Sprintf("Content-Length: %d", len(body))) + body))}
+		head := request(e.method, e.path+"?"+query, adminField, fmt.Sprintf("Content-Length: %d", len(body)))
+		wire := &tape{sent: bytes.NewReader([]byte(head + body))}
 		c := newConn(s, wire, adminPort)
 		c.guest = s.conns.Enter(c, wire, &s.ports[adminPort], false)
 		c.serve()
