@@ -20,6 +20,11 @@ const maxAtOnce = 128
 // answer does what was asked.
 func (c *client) answer() {
 	for batch := c.batch; len(batch) > 0 && c.goesOn(); {
+		if n, group := c.series(batch); n > 1 {
+			c.answerSeries(batch[:n], group)
+			batch = batch[n:]
+			continue
+		}
 		calls, lanes := c.apart(batch[:min(len(batch), maxAtOnce)])
 		if len(calls) == 0 {
 			c.answerOne(batch[0])
@@ -54,9 +59,14 @@ func (c *client) answerOne(a asked) {
 	}
 }
 
+// pipelines reports whether the state of the connection allows several commands to be under way.
+func (c *client) pipelines(batch []asked) bool {
+	return len(batch) > 1 && c.transaction == nil && c.watched == nil && c.silent == heard && c.known && c.listening() == 0
+}
+
 // apart returns those of the next commands that can be done at once, parted by their keys.
 func (c *client) apart(batch []asked) (calls []call, lanes map[string]lane) {
-	if len(batch) < 2 || c.transaction != nil || c.watched != nil || c.silent != heard || !c.known || c.listening() > 0 {
+	if !c.pipelines(batch) {
 		return nil, nil
 	}
 	calls, lanes = make([]call, 0, len(batch)), make(map[string]lane, len(batch))

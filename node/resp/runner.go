@@ -96,16 +96,15 @@ func (r *Runner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) 
 // next does a program after others, and reports whether it could be done with them. The first always
 // can.
 func (e *execution) next(ctx context.Context, p program, first bool) (fits bool, err error) {
-	if !first && e.compares(p) {
+	if !first && (e.compares(p) || string(p.args[0]) == programSeries) { // Undo cannot take a whole series back
 		return false, nil
 	}
-	e.sends = nil
+	e.sends, e.changed = nil, false
 	answer, failed, err := e.carryOut(ctx, p)
 	if first && err != nil {
 		return false, err
 	}
-	ops, size := e.kv.Pending()
-	if fits = err == nil && (first || failed || ops <= mostTogether && size <= coordinator.MaxEditBytes/2); !fits {
+	if fits = err == nil && (first || failed || e.hasRoom()); !fits {
 		e.kv.Undo()
 		return fits, nil // it will be the first next time, and its error counts
 	}
@@ -115,7 +114,7 @@ func (e *execution) next(ctx context.Context, p program, first bool) (fits bool,
 	}
 	one := done{answer: answer, sends: e.sends}
 	var kept []byte
-	if e.kv.Keep() {
+	if e.kv.Keep() || e.changed {
 		kept = one.closed(0)
 	}
 	e.done, e.turn.Answers = append(e.done, one), append(e.turn.Answers, kept)
@@ -124,6 +123,12 @@ func (e *execution) next(ctx context.Context, p program, first bool) (fits bool,
 
 // mostTogether is after how many changes no other program is taken along.
 const mostTogether = coordinator.MaxOps / 4
+
+// hasRoom reports whether the changes so far are few enough to be stored with those of other programs.
+func (e *execution) hasRoom() bool {
+	ops, size := e.kv.Pending()
+	return ops <= mostTogether && size <= coordinator.MaxEditBytes/2
+}
 
 // compares reports whether a program must see what is stored, and others have changed something.
 func (e *execution) compares(p program) bool {
@@ -154,13 +159,14 @@ func draftOf(t *coordinator.Turn) changes {
 type execution struct {
 	*Runner
 
-	turn   *coordinator.Turn
-	bucket string
-	kv     changes
-	done   []done
-	sends  [][]byte // of the present program: see [done]
-	steps  bool     // it may remove a long list in several
-	rests  bool     // and something is left of it
+	turn    *coordinator.Turn
+	bucket  string
+	kv      changes
+	done    []done
+	sends   [][]byte // of the present program: see [done]
+	changed bool     // it is a series, and has kept changes
+	steps   bool     // it may remove a long list in several
+	rests   bool     // and something is left of it
 }
 
 // done is what a program has come to.
@@ -212,6 +218,9 @@ func (e *execution) carryOut(ctx context.Context, p program) (answer []byte, fai
 		return answer, false, err
 	case programExec:
 		return e.exec(ctx, p.args[1:])
+	case programSeries:
+		answer, err = e.series(ctx, p.args[1:])
+		return answer, err != nil, err
 	case programWait:
 		return e.serve(ctx, p)
 	case programClear:

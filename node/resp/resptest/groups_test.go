@@ -1,6 +1,11 @@
 package resptest
 
-import "testing"
+import (
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+)
 
 const apart = "ERR these keys are not in one group, and so do not change in one step: use a database from 8 on, " +
 	"whose keys are all one group (redis://HOST:PORT/8), or give the keys one {tag} in their names"
@@ -110,4 +115,47 @@ func TestRefusalsNameDatabase8(t *testing.T) {
 	} {
 		c.expect(t, ask, "ERR .*redis://HOST:PORT/8.*")
 	}
+}
+
+// Pipelined scripts are stored together, and yet each is answered as if it had come alone.
+func TestPipelinedScripts(t *testing.T) {
+	const count = "return redis.call('incr', KEYS[1])"
+	fill := func(items int) string {
+		return "for i = 1, " + strconv.Itoa(items) + " do redis.call('sadd', KEYS[1] .. ARGV[1], i) end " + count
+	}
+	c, listener := open(t), open(t)
+	listener.ask("SUBSCRIBE series")
+	c.ask("SELECT 13")
+	c.ask("DEL series")
+	steps := slices.Repeat([]step{
+		{count, "", ""},
+		{"redis.call('incr', KEYS[1]) redis.call('publish', 'series', 'failed') error('no')", "ERR ", ""},
+		{fill(200), "", ""},
+		{fill(200), "", ""}, // does not fit into the same step
+		{fill(2000), "ERR ", ""},
+		{"not Lua", "ERR Error compiling", ""},
+		{"redis.call('publish', 'series', 'stored') " + count, "", ""},
+		{"redis.call('incr', KEYS[1]) return string.rep('x', 100000)", `"xxx`, ""},
+		{count, "", ""},
+	}, 3)
+	var pipeline []byte
+	for i, s := range steps {
+		pipeline = append(pipeline, encode("EVAL", s.ask, "1", "series", strconv.Itoa(i))...)
+	}
+	if _, err := c.Write(pipeline); err != nil {
+		t.Fatal(err)
+	}
+	stored := 0
+	for i, s := range steps {
+		if !strings.HasPrefix(s.want, "ERR") {
+			stored++
+		}
+		if got := c.read(); s.want == "" && got != strconv.Itoa(stored) || !strings.HasPrefix(got, s.want) {
+			t.Errorf("script %d: %.100s, want %q or %d", i, got, s.want, stored)
+		}
+		if strings.Contains(s.ask, "'stored'") && listener.read() != `["message" "series" "stored"]` {
+			t.Errorf("script %d: another message was sent first", i)
+		}
+	}
+	c.expect(t, "FLUSHDB", "OK")
 }
