@@ -44,9 +44,11 @@ async function flow() {
 
 async function main() {
   await queue.add('paint', { n: 0 })
-  const worker = new Worker(name, perform, { connection: connect(), concurrency: 20 })
-  worker.on('error', error => console.error(error.message))
-  worker.on('failed', (job, error) => console.error(`job ${job?.data.n} failed: ${error.message}`))
+  for (let i = 0; i < 10; i++) { // a worker whose jobs take no time has one script under way, whatever its concurrency
+    const worker = new Worker(name, perform, { connection: connect(), concurrency: 2 })
+    worker.on('error', error => console.error(error.message))
+    worker.on('failed', (job, error) => console.error(`job ${job?.data.n} failed: ${error.message}`))
+  }
   await wait([0], Math.min(patience, 30000)) // the worker waits at an empty queue when the others come
   if (!times.size) throw new Error('the worker has not done the first job')
   const stored = [0]

@@ -18,6 +18,7 @@ import json
 import pathlib
 import random
 import re
+import signal
 import sys
 import tempfile
 
@@ -128,6 +129,7 @@ async def kill(directory):
 
 
 async def main():
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, asyncio.current_task().cancel)  # so that the servers end too
     with tempfile.TemporaryDirectory() as directory:
         server = await start(directory)
         try:

@@ -125,7 +125,7 @@ func TestPipelinedScripts(t *testing.T) {
 	}
 	c, listener := open(t), open(t)
 	listener.ask("SUBSCRIBE series")
-	c.ask("SELECT 13")
+	c.ask("SELECT 8")
 	c.ask("DEL series")
 	steps := slices.Repeat([]step{
 		{count, "", ""},
@@ -157,5 +157,4 @@ func TestPipelinedScripts(t *testing.T) {
 			t.Errorf("script %d: another message was sent first", i)
 		}
 	}
-	c.expect(t, "FLUSHDB", "OK")
 }
