@@ -245,8 +245,9 @@ func (l *Lines) Holds(at kv.Key, n int) {
 // consumer group: its members share the entries, so calling all would cost a request each for one entry.
 func (l *Lines) Concerns(at kv.Key) {
 	for _, to := range l.under[at] {
-		to.stored++
-		l.callNext(to)
+		if to.stored = 1; to.called == 0 { // two calls at a time could be served out of order
+			l.callNext(to)
+		}
 	}
 	if to := l.lines[at]; to != nil {
 		to.stored = len(to.places)

@@ -107,6 +107,7 @@ func TestConcernsGroups(t *testing.T) {
 		l.Rest(who, false)
 	}
 	l.Concerns(jobs)
+	l.Concerns(jobs) // the next consumer waits until the first has looked
 	called := make([]uint64, 0, 4)
 	for _, c := range l.Calls() {
 		called = append(called, c.Number)

@@ -30,7 +30,10 @@ proc change_client {} {
                 return OK
             }
         }
-        ::redis::send $id $method {*}$args
+        set answer [::redis::send $id $method {*}$args]
+        # Some tests delete the key without waiting until the consumer is blocked, which a single thread lets them do.
+        if {[string tolower $method] eq "xreadgroup" && $::redis::deferred($id)} {after 200}
+        return $answer
     }
 
     rename ::redis::redis_read_reply ::redis::read_reply
