@@ -10,6 +10,7 @@ import (
 
 func TestConsumerGroups(t *testing.T) {
 	const a, b, c = `["1-0" ["f" "a"]]`, `["2-0" ["f" "b"]]`, `["3-0" ["f" "c"]]`
+	const none = "[0 nil nil nil]" //nolint:dupword // no first ID, no last ID, no consumers
 	read := func(ask, entries string) step {
 		return step{"XREADGROUP GROUP g " + ask, `[["KEY" [` + entries + `]]]`, `{"KEY":[` + entries + `]}`}
 	}
@@ -24,7 +25,7 @@ func TestConsumerGroups(t *testing.T) {
 		{"XGROUP DESTROY KEY " + strings.Repeat("g", 1000), "1", ""},
 		{"XREADGROUP GROUP h ann STREAMS KEY >", "NOGROUP No such key 'KEY' or consumer group 'h' in XREADGROUP with GROUP option", ""},
 		{"XREADGROUP GROUP g ann STREAMS KEY >", "nil", ""},
-		{"XPENDING KEY g", "[0 nil nil nil]", ""},
+		{"XPENDING KEY g", none, ""},
 		{"XADD KEY 1 f a", `"1-0"`, ""},
 		{"XADD KEY 2 f b", `"2-0"`, ""},
 		{"XADD KEY 3 f c", `"3-0"`, ""},
@@ -59,7 +60,7 @@ func TestConsumerGroups(t *testing.T) {
 		{"XGROUP DESTROY KEY g", "1", ""},
 		{"XINFO CONSUMERS KEY g", "NOGROUP No such consumer group 'g' for key name 'KEY'", ""},
 		{"XGROUP CREATE KEY g 0", "OK", ""},
-		{"XPENDING KEY g", "[0 nil nil nil]", ""},
+		{"XPENDING KEY g", none, ""},
 		{"DEL KEY", "1", ""},
 		{"EXISTS KEY", "0", ""},
 	})

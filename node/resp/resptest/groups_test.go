@@ -138,7 +138,7 @@ func TestPipelinedScripts(t *testing.T) {
 		{"redis.call('incr', KEYS[1]) return string.rep('x', 100000)", `"xxx`, ""},
 		{count, "", ""},
 	}, 3)
-	var pipeline []byte
+	pipeline := make([]byte, 0, 4096)
 	for i, s := range steps {
 		pipeline = append(pipeline, encode("EVAL", s.ask, "1", "series", strconv.Itoa(i))...)
 	}
