@@ -27,6 +27,7 @@ type Answer struct {
 	Found    bool   // of a read
 	Siblings int    // values beside one another, of which a write must see all
 	Token    []byte // of the connection, valid until its next call; nil: none
+	Value    []byte // of a read by HTTP, valid as long as the token
 }
 
 // StatusError is an answer other than yes. The connection can go on.

@@ -194,7 +194,7 @@ func (c *httpConn) extend() error {
 }
 
 func (c *httpConn) told(found bool) Answer {
-	a := Answer{Found: found, Siblings: 1, Token: c.answer.Header.Peek(headerContext)}
+	a := Answer{Found: found, Siblings: 1, Token: c.answer.Header.Peek(headerContext), Value: c.answer.Body()}
 	if s := c.answer.Header.Peek(headerSiblings); len(s) > 0 {
 		a.Siblings, _ = strconv.Atoi(string(s)) // of our own server
 	}

@@ -102,7 +102,7 @@ func benchmark(b *testing.B, run func(ctx context.Context, c *Coordinator)) {
 
 func BenchmarkGet(b *testing.B) {
 	benchmark(b, func(ctx context.Context, c *Coordinator) {
-		if _, err := c.Get(ctx, Get{Key: key}); err != nil {
+		if _, err := (ForClients{c}).Get(ctx, Get{Key: key}); err != nil {
 			b.Fatal(err)
 		}
 	})

@@ -18,6 +18,7 @@ import (
 func (c *Coordinator) coordinate(ctx context.Context, pl plan, req ForwardRequest) (PutDone, error) {
 	if !req.Put.Sloppy {
 		if err := c.reachable(ctx, pl, req.Put); err != nil {
+			c.stopwatch(pl, req.Put.Key, req.Put.W).refused(pl)
 			return PutDone{}, err
 		}
 	}

@@ -68,6 +68,7 @@ type Coordinator struct {
 	zones     atomic.Pointer[zones] // as of the view of the last request
 	hedges    *budget
 	stats     counters
+	dry       dryRun
 	leases    leases
 	homes     homes
 	ids       ids

@@ -19,6 +19,7 @@ type sendResult struct {
 type inbox struct {
 	wake   chan struct{} // holds a token while there may be something to decide
 	enough int           // successes
+	timed  *stopwatch
 
 	mu     sync.Mutex
 	came   []sendResult // and not yet taken, in order
@@ -42,6 +43,7 @@ func (b *inbox) lower() {
 }
 
 func (b *inbox) put(r sendResult) {
+	b.timed.note(r)
 	b.mu.Lock()
 	b.came = append(b.came, r)
 	if r.err == nil {

@@ -80,6 +80,7 @@ func (m *toldOwners) add(owner kv.NodeID) bool {
 func (s *replication) replicate() {
 	deadline, _ := s.ctx.Deadline()
 	s.life.begin(s.base, deadline) // what the answer no longer needs, the owners still do
+	s.inbox.timed.sent(s.pl, s.in.standInFor)
 	s.sendAll()
 }
 

@@ -4,12 +4,14 @@ import (
 	"math"
 	"runtime"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/whatif"
 )
 
 // registerMetrics shows what the parts of the node count.
@@ -38,6 +40,7 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 	show.gauge("clock_off_seconds", "How far the clock of the machine is ahead of those of most members.", c.clocks.ahead().Seconds())
 	c.accessMetrics(show)
 	c.coordinatorMetrics(show)
+	c.whatIfMetrics(show)
 	c.storeMetrics(show)
 	c.peerMetrics(show)
 	c.memberMetrics(show)
@@ -100,6 +103,35 @@ func (n *Node) coordinatorMetrics(show sheet) {
 				p98.Seconds(), "peer", m.Name)
 		}
 	}
+}
+
+// whatIfMetrics show the estimate for all buckets of this node, of the last hour.
+func (n *Node) whatIfMetrics(show sheet) {
+	report := whatif.Estimate(n.coordinator.WhatIf(whatif.LastHour))
+	show.gauge("whatif_surveyed_reads", "Reads of the last hour beside which all owners were asked.", float64(report.Surveyed))
+	show.gauge("whatif_timed_writes", "Writes of the last hour whose acknowledgements were timed.", float64(report.Timed))
+	for _, o := range report.ByR {
+		labels := show.whatIfOption("whatif_", "r", o)
+		if o.Missed != nil {
+			show.gauge("whatif_missed_ratio", "Share of reads that would have missed an acknowledged write.", o.Missed.Ratio, labels...)
+			show.gauge("whatif_missed_high_ratio", "Upper bound of that share, with a confidence of 95%.", o.Missed.High, labels...)
+		}
+	}
+	for _, o := range report.ByW {
+		show.whatIfOption("whatif_write_", "w", o)
+	}
+}
+
+// whatIfOption shows the metrics that reads and writes have in common, and returns their labels.
+func (s sheet) whatIfOption(prefix, count string, o whatif.Option) (labels []string) {
+	labels = []string{"n", strconv.Itoa(o.N), count, strconv.Itoa(o.Count)}
+	s.gauge(prefix+"failed_ratio", "Share of requests that would have failed.", o.Failed.Ratio, labels...)
+	if o.P99 > 0 {
+		const help = "Time until so many owners had answered."
+		s.gauge(prefix+"p50_seconds", help+" The median.", o.P50, labels...)
+		s.gauge(prefix+"p99_seconds", help+" The 99th percentile.", o.P99, labels...)
+	}
+	return labels
 }
 
 func (n *Node) storeMetrics(show sheet) {

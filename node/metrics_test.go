@@ -22,6 +22,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/reap"
+	"github.com/starling-kv/starling/whatif"
 )
 
 var update = flag.Bool("update", false, "write the golden files")
@@ -33,7 +34,12 @@ func TestMetricNames(t *testing.T) {
 	if err := nodes[0].Backups().Made(api.BackupMade{Time: time.Now()}); err != nil {
 		t.Fatal(err)
 	}
-	request(t, http.MethodGet, nodes[0].ClientURL()+"/kv/b/k", nil, nil) // a reading of how fast another is
+	for range whatif.Every { // a reading of how fast another is, a survey and a timed write
+		request(t, http.MethodGet, nodes[0].ClientURL()+"/kv/b/k", nil, nil)
+		request(t, http.MethodDelete, nodes[0].ClientURL()+"/kv/b/k?overwrite=true&sync=false", nil, nil)
+	}
+	scrape(t, nodes[0], "starling_whatif_missed_ratio{")
+	scrape(t, nodes[0], "starling_whatif_write_p99_seconds{")
 	scrape(t, nodes[0], "starling_coordinator_peer_p98_seconds{peer=\"n")
 	res := scrape(t, nodes[0], "starling_antientropy_oldest_clean_seconds ")
 	names := make(map[string]bool)

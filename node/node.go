@@ -23,6 +23,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/access"
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/audit"
 	"github.com/starling-kv/starling/internal/tlsport"
 	"github.com/starling-kv/starling/kv"
@@ -355,7 +356,8 @@ func (n *Node) serve() (err error) {
 	n.registerMetrics()
 	past := new(history)
 	n.api, err = api.New(api.Options{
-		KV: n.coordinator, Watch: watches{n}, Clock: n.world.Clock, Inspector: inspector{n}, Repairs: &repairAPI{Node: n}, Orders: orders{n},
+		KV: coordinator.ForClients{Coordinator: n.coordinator}, Watch: watches{n}, Clock: n.world.Clock,
+		Inspector: inspector{n}, Repairs: &repairAPI{Node: n}, Orders: orders{n},
 		Backups: backups{n.Core}, Overview: overview{n, past}, DevSocket: n.cfg.DevSocket,
 		Copy:    resp.Copier{Programs: n.coordinator}.Copy,
 		Buckets: newBuckets(n.Core), Access: newTokens(n.Core), Gate: n.gate, Audit: n.audit,

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/doctor"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/whatif"
 )
 
 // overview is what the page for operators shows beside the state of the node. It implements
@@ -67,6 +68,9 @@ func (o overview) Ask(ctx context.Context, target string) map[string]api.Told {
 func (overview) Examine(known api.Cluster, repairs map[string]api.RepairState, silent map[string]string) any {
 	return doctor.Examine(doctor.State{Cluster: known, Repairs: repairs, Silent: silent}, time.Now())
 }
+
+// WhatIf implements [api.Overview].
+func (o overview) WhatIf(p whatif.Period) whatif.Buckets { return o.coordinator.WhatIf(p) }
 
 // Several implements [api.Overview].
 func (o overview) Several() []api.Several { return o.several.list(o.Core) }

@@ -84,7 +84,13 @@ func (l *Load) Preload(link bench.HTTP, tokens *bench.Tokens) bench.Preload {
 type Setup struct {
 	Load
 
-	Duration time.Duration     `default:"15s" help:"Load that counts, of each part."`
+	Duration time.Duration `default:"15s" help:"Load that counts, of each part."`
+
+	Site
+}
+
+// Site is the flags that say where and how the nodes of a measurement run.
+type Site struct {
 	Set      map[string]string `placeholder:"KEY=VALUE" help:"A key of starling serve for every node, such as durability=async."`
 	PortBase int               `default:"18700" placeholder:"PORT" help:"Port before that of the first node."`
 	Dir      string            `type:"path" placeholder:"DIR" help:"Where the nodes keep their data, which goes at the end."`
@@ -336,4 +342,4 @@ func judged(met bool) string {
 
 func digits(v float64) string { return strconv.FormatFloat(v, 'f', 2, 64) }
 
-func comma[N int | int64 | float64](n N) string { return humanize.Comma(int64(n)) }
+func comma[N int | int64 | uint64 | float64](n N) string { return humanize.Comma(int64(n)) }

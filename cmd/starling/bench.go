@@ -23,6 +23,7 @@ type benchCmd struct {
 	Growth   labCmd[lab.Growth, *lab.Growth]     `cmd:"" help:"Measure the processor time of a request as keys or nodes grow many."`
 	TLS      labCmd[lab.TLS, *lab.TLS]           `cmd:"" name:"tls" help:"Measure what TLS costs, against a cluster without."`
 	Types    labCmd[lab.Types, *lab.Types]       `cmd:"" help:"Measure requests on counters, sets and hashes beside those on plain values."`
+	Whatif   labCmd[lab.WhatIf, *lab.WhatIf]     `cmd:"" help:"Compare the estimate of starling whatif with the stale reads that clients see."`
 
 	Skeleton benchSkeletonCmd `cmd:"" hidden:"" help:"Run one node of the quorum skeleton."`
 	Echo     benchEchoCmd     `cmd:"" hidden:"" help:"Run the echo server."`

@@ -34,6 +34,7 @@ type cli struct {
 	Watch      watchCmd      `cmd:"" help:"Print keys as they change, or run a command for each."`
 	Status     statusCmd     `cmd:"" help:"Show the cluster, or where a key lives."`
 	Doctor     doctorCmd     `cmd:"" help:"Say what is wrong with the cluster, and what to do about it."`
+	Whatif     whatifCmd     `cmd:"" help:"Show how stale reads are, and would be with another r or w."`
 	Console    consoleCmd    `cmd:"" help:"Show the cluster in a browser."`
 	Cluster    clusterCmd    `cmd:"" help:"Change the cluster while it serves: join, leave, remove, replace."`
 	Repair     repairCmd     `cmd:"" help:"Compare replicas now, and make them equal."`

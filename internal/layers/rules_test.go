@@ -40,6 +40,7 @@ var rooms = []room{
 	{path: "bucket", rank: 3, pure: true},
 	{path: "access", rank: 3, pure: true},
 	{path: "waiting", rank: 3, pure: true},
+	{path: "whatif", rank: 3, pure: true},
 
 	{path: "internal/audit", rank: 4},
 	{path: "hints", rank: 4},

@@ -124,6 +124,7 @@ var needs = map[string][2]string{
 	"/copy/":       {"", "write/"}, "/watch/": {"read/", ""},
 	"/nodes": {"any", ""}, "/history": {"metrics", ""}, "/siblings": {"any", ""}, "/dev": {"admin", ""}, "/dev/": {"", "admin"},
 	"/": {"none", ""}, "/console/": {"none", ""},
+	"/whatif/": {"read/", ""}, "/whatif": {"metrics", ""}, "/samples": {"admin", ""},
 }
 
 // lets says whom a need lets in: the roles of the whole cluster, and those of one bucket.

@@ -251,7 +251,7 @@ func (s *Server) profile(x *exchange) error {
 		return nil
 	}
 	if runtimepprof.Lookup(name) == nil {
-		return &httpError{status: fasthttp.StatusNotFound, code: codeNoRoute, message: "there is no such profile: see /debug/pprof/"}
+		return &httpError{status: fasthttp.StatusNotFound, code: CodeNoRoute, message: "there is no such profile: see /debug/pprof/"}
 	}
 	x.answerBy(pprof.Handler(name))
 	return nil

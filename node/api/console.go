@@ -22,7 +22,7 @@ func (*Server) console(x *exchange) error {
 	path, _, _ := splitTarget(x.target()) // it was split before
 	file, found := console.Find(string(path))
 	if !found {
-		return &httpError{status: fasthttp.StatusNotFound, code: codeNoRoute, message: "the page has no such file: it is at /"}
+		return &httpError{status: fasthttp.StatusNotFound, code: CodeNoRoute, message: "the page has no such file: it is at /"}
 	}
 	x.addHeader(headerPolicy, console.Policy)
 	x.addHeader(headerSniffing, "nosniff")
@@ -48,7 +48,7 @@ func (x *exchange) confine(route string) {
 
 // errNoDev says that there is nothing that could start and end nodes.
 var errNoDev = &httpError{
-	status: fasthttp.StatusNotFound, code: codeNoRoute, message: "starling dev did not start this node: its own tools start and end it",
+	status: fasthttp.StatusNotFound, code: CodeNoRoute, message: "starling dev did not start this node: its own tools start and end it",
 }
 
 // devStatus answers with the processes of the dev cluster.

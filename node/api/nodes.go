@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/whatif"
 )
 
 // Overview is what this node has seen of late, and a way to ask all other nodes the same.
@@ -22,6 +24,8 @@ type Overview interface {
 	Examine(known Cluster, repairs map[string]RepairState, silent map[string]string) any
 	// Several returns the keys of this node that have had several values since its start, and have them still.
 	Several() []Several
+	// WhatIf returns a copy of the counts of this node's samples.
+	WhatIf(p whatif.Period) whatif.Buckets
 }
 
 // Told is the answer of another node, or why there is none.
@@ -36,8 +40,10 @@ type selfParams struct {
 	after int64
 }
 
+const paramSelf = "self"
+
 var knownSelfParams = []param[selfParams]{
-	{"self", func(p *selfParams, v string) (err error) { p.self, err = parseBool(v); return err }},
+	{paramSelf, func(p *selfParams, v string) (err error) { p.self, err = parseBool(v); return err }},
 }
 
 // NodeState is how a node is, as it says itself; of one that does not answer, what the others know.

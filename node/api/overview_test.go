@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/access"
+	"github.com/starling-kv/starling/whatif"
 )
 
 // overview is an Overview with fixed answers.
@@ -21,6 +22,7 @@ type overview struct {
 	told    map[string]Told
 	several []Several
 	history History
+	ledger  whatif.Ledger
 }
 
 func (o *overview) Ask(context.Context, string) map[string]Told { return o.told }
@@ -32,6 +34,8 @@ func (*overview) Examine(_ Cluster, repairs map[string]RepairState, silent map[s
 }
 
 func (o *overview) Several() []Several { return slices.Clone(o.several) }
+
+func (o *overview) WhatIf(p whatif.Period) whatif.Buckets { return o.ledger.Buckets(p, epoch) }
 
 // withDev has the node belong to a dev cluster that refuses to end n1.
 func withDev(t *testing.T) func(*Options) {

@@ -131,6 +131,9 @@ var routes = []route{
 	{"/debug/pprof/", adminPort, everything, get(access.Admin, (*Server).profile)},
 	{"/nodes", adminPort, everything, get(access.Any, (*Server).nodes)},
 	{"/history", adminPort, everything, get(access.Metrics, (*Server).history)},
+	{"/whatif/", adminPort, oneBucket, get(access.Read, (*Server).whatIf)},
+	{"/whatif", adminPort, everything, get(access.Metrics, (*Server).whatIfAll)},
+	{"/samples", adminPort, everything, get(access.Admin, (*Server).samples)},
 	// It leaves out the buckets that may not be read.
 	{"/siblings", adminPort, later, get(access.Any, (*Server).several)},
 	{"/dev", adminPort, everything, get(access.Admin, (*Server).devStatus)},
@@ -194,6 +197,9 @@ func (s *Server) dispatch(x *exchange) {
 // statusHangup is how metrics count requests whose client hung up.
 const statusHangup = 499
 
+// noRouteMessage begins the answer to a path without a route, in previous releases too.
+const noRouteMessage = "nothing is served under this path"
+
 // route finds who answers and lets them.
 func (s *Server) route(x *exchange) (*route, error) {
 	path, query, err := splitTarget(x.target())
@@ -207,8 +213,8 @@ func (s *Server) route(x *exchange) (*route, error) {
 		}
 	}
 	return nil, &httpError{
-		status: fasthttp.StatusNotFound, code: codeNoRoute,
-		message: "nothing is served under this path: keys are under /kv/{bucket}/{key}, data types under /counter/, /set/, /hash/ and /zset/",
+		status: fasthttp.StatusNotFound, code: CodeNoRoute,
+		message: noRouteMessage + ": keys are under /kv/{bucket}/{key}, data types under /counter/, /set/, /hash/ and /zset/",
 	}
 }
 

@@ -19,7 +19,7 @@ var methods = []string{"GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS
 var adminOnly = []string{
 	"/metrics", "/replica", "/replica/", "/explain/", "/quarantine", "/quarantine/restore/", "/quarantine/discard/",
 	"/repairs", "/repair", "/change", "/node/", "/debug/pprof/", "/backup/look", "/backup/records", "/backup/made", "/secrets", "/copy/",
-	"/nodes", "/history", "/siblings", "/dev", "/dev/", "/", "/console/",
+	"/nodes", "/history", "/siblings", "/dev", "/dev/", "/", "/console/", "/whatif", "/whatif/", "/samples",
 }
 
 // TestEveryRouteOnEveryPort tries each method on each route on both ports.
@@ -54,7 +54,7 @@ func checkRoute(t *testing.T, n *node, r route, p port, method string) {
 	allowed := slices.ContainsFunc(r.verbs, func(v verb) bool { return v.method == method })
 	switch {
 	case r.ports&p == 0:
-		if a.status != 404 || method != "HEAD" && a.error(t).Code != codeNoRoute {
+		if a.status != 404 || method != "HEAD" && a.error(t).Code != CodeNoRoute {
 			t.Errorf("out of reach, and answered %d %s", a.status, a.body)
 		}
 	case !allowed:
@@ -79,8 +79,8 @@ func target(path, method string) string {
 		return "/buckets/more"
 	case path == "/buckets/" && method == "DELETE":
 		return "/buckets/more?keep_keys=true"
-	case path == "/buckets/":
-		return "/buckets/b"
+	case path == "/buckets/", path == "/whatif/":
+		return path + "b"
 	case path == "/kv/", path == "/replica/", path == "/explain/",
 		path == "/counter/", path == "/set/", path == "/hash/", path == "/zset/", path == "/expire/":
 		return path + "b/k"
@@ -132,7 +132,7 @@ func TestNoOtherPath(t *testing.T) {
 			if path == "/" && addr == n.admin {
 				continue // the page for operators
 			}
-			if a := do(t, addr, "GET", path, ""); a.status != 404 || a.error(t).Code != codeNoRoute {
+			if a := do(t, addr, "GET", path, ""); a.status != 404 || a.error(t).Code != CodeNoRoute {
 				t.Errorf("%s: %d %s", path, a.status, a.body)
 			}
 		}

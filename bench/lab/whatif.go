@@ -1,0 +1,203 @@
+package lab
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"sync/atomic"
+	"time"
+
+	"github.com/starling-kv/starling/bench"
+	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/whatif"
+)
+
+// WhatIf compares the estimate of stale reads with what clients see.
+type WhatIf struct {
+	Keys        int           `default:"20" help:"Keys; each has a writer of its own."`
+	Connections int           `default:"16" help:"Connections that read."`
+	Pause       time.Duration `default:"10ms" help:"Of a writer between two writes."`
+	WarmUp      time.Duration `default:"1s" help:"Load on another bucket that goes before and does not count."`
+	Duration    time.Duration `default:"20s" help:"Load of each row."`
+
+	Site
+}
+
+// Help is the detail below the flags.
+func (*WhatIf) Help() string {
+	return `Three nodes serve reads and writes of a few busy keys, with w=1 r=1, w=2 r=1 and w=2 r=2.
+Each writer counts upwards, so a reader knows when it has missed an acknowledged write. The
+table sets that beside the estimate of starling whatif.
+
+Examples:
+  starling bench whatif --set durability=async`
+}
+
+// WhatIfRow is one choice of w and r.
+type WhatIfRow struct {
+	W      int    `json:"w"`
+	R      int    `json:"r"`
+	Reads  uint64 `json:"reads"`
+	Writes uint64 `json:"writes"`
+	// Missed counts the reads that lacked a write which was acknowledged before the read was sent, and
+	// MissedByAnswer before its answer came. The node served the read between the two moments, so the
+	// estimate for a client beside the node belongs between the two counts.
+	Missed         uint64 `json:"missed"`
+	MissedByAnswer uint64 `json:"missed_by_answer"`
+
+	Estimate whatif.Option `json:"estimate"`
+	Met      bool          `json:"met"`
+}
+
+// WhatIfReport is the JSON of [WhatIf].
+type WhatIfReport struct {
+	bench.Machine
+
+	Rows []WhatIfRow `json:"rows"`
+}
+
+// Measure carries the measurement out.
+func (c *WhatIf) Measure(ctx context.Context, p *Program) (Outcome, error) {
+	if c.Keys < 1 || c.Connections < 1 || c.Pause < 0 || c.Duration <= 0 {
+		return Outcome{}, usage("--keys, --connections and --duration must be more than 0, and --pause not less")
+	}
+	r := &WhatIfReport{Machine: thisMachine(), Rows: []WhatIfRow{{W: 1, R: 1}, {W: 2, R: 1}, {W: 2, R: 2}}}
+	load := Load{Workload: "mix", Connections: c.Connections, Keys: int64(c.Keys), KeySize: 16}
+	s := Setup{Load: load, Duration: c.Duration, Site: c.Site}
+	return s.on(ctx, p, 3, nil, r, func(t *trial) ([]step, func() Table) {
+		steps := append(make([]step, 0, 1+len(r.Rows)), func(ctx context.Context) error {
+			_, err := c.load(ctx, t.link, c.WarmUp)
+			return err
+		})
+		for i := range r.Rows {
+			steps = append(steps, func(ctx context.Context) error { return c.measure(ctx, t, &r.Rows[i]) })
+		}
+		return steps, func() Table { return c.table(r) }
+	})
+}
+
+// load runs all writers and readers for a time.
+func (c *WhatIf) load(ctx context.Context, link bench.HTTP, length time.Duration) (*countingLoad, error) {
+	l := &countingLoad{link: link, acked: make([]atomic.Uint64, c.Keys), pause: c.Pause, end: time.Now().Add(length)}
+	clients := make([]step, 0, c.Keys+c.Connections)
+	for i := range c.Keys {
+		clients = append(clients, l.client(i, l.write))
+	}
+	for i := range c.Connections {
+		clients = append(clients, l.client(i, l.read))
+	}
+	return l, atOnce(clients...)(ctx)
+}
+
+// measure puts a bucket of the row's own under load, and then asks for its estimate.
+func (c *WhatIf) measure(ctx context.Context, t *trial, row *WhatIfRow) error {
+	link := t.link
+	link.Bucket = fmt.Sprintf("w%d-r%d", row.W, row.R)
+	link.Query = url.Values{"w": {strconv.Itoa(row.W)}, "r": {strconv.Itoa(row.R)}}
+	l, err := c.load(ctx, link, c.Duration)
+	if err != nil {
+		return err
+	}
+	row.Reads, row.Writes, row.Missed, row.MissedByAnswer = l.reads.Load(), l.writes.Load(), l.missed.Load(), l.missedByAnswer.Load()
+	var got api.WhatIf
+	if err := t.Ask(ctx, http.MethodGet, t.watch[0]+"/whatif/"+l.link.Bucket, &got); err != nil {
+		return err
+	}
+	if i := slices.IndexFunc(got.ByR, func(o whatif.Option) bool { return o.Now && o.Missed != nil }); i >= 0 {
+		row.Estimate = got.ByR[i]
+		row.Met = row.Estimate.Missed.High >= row.share(row.Missed) && row.Estimate.Missed.Low <= row.share(row.MissedByAnswer)
+	}
+	t.Sayf("w=%d r=%d: %s reads, %s writes", row.W, row.R, comma(row.Reads), comma(row.Writes))
+	return nil
+}
+
+func (r *WhatIfRow) share(reads uint64) float64 { return float64(reads) / float64(max(1, r.Reads)) }
+
+// countingLoad writes rising numbers to each key, and counts the reads that return an outdated one.
+type countingLoad struct {
+	link  bench.HTTP
+	acked []atomic.Uint64 // by key: the last number that was acknowledged
+	pause time.Duration
+	end   time.Time
+
+	reads, writes, missed, missedByAnswer atomic.Uint64
+}
+
+func (l *countingLoad) client(i int, run func(ctx context.Context, conn bench.Conn, i int) error) step {
+	return func(ctx context.Context) error {
+		conn, err := l.link.Dial(ctx, i)
+		if err != nil {
+			return err
+		}
+		return errors.Join(run(ctx, conn, i), conn.Close())
+	}
+}
+
+func (l *countingLoad) write(ctx context.Context, conn bench.Conn, key int) error {
+	var token []byte
+	for n := uint64(1); time.Now().Before(l.end); n++ {
+		got, err := conn.Put([]byte(strconv.Itoa(key)), strconv.AppendUint(nil, n, 10), token)
+		if err != nil {
+			return fmt.Errorf("write: %w", err)
+		}
+		l.acked[key].Store(n)
+		l.writes.Add(1)
+		token = append(token[:0], got.Token...)
+		if err := rest(l.pause)(ctx); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+func (l *countingLoad) read(ctx context.Context, conn bench.Conn, i int) error {
+	random := rand.New(rand.NewPCG(1, uint64(i)))
+	for time.Now().Before(l.end) && ctx.Err() == nil {
+		key := random.IntN(len(l.acked))
+		before := l.acked[key].Load()
+		got, err := conn.Get([]byte(strconv.Itoa(key)))
+		after := l.acked[key].Load()
+		var n uint64
+		if err == nil && got.Found {
+			n, err = strconv.ParseUint(string(got.Value), 10, 64)
+		}
+		if err != nil {
+			return fmt.Errorf("read: %w", err)
+		}
+		l.reads.Add(1)
+		if n < before {
+			l.missed.Add(1)
+		}
+		if n < after {
+			l.missedByAnswer.Add(1)
+		}
+	}
+	return ctx.Err()
+}
+
+func (c *WhatIf) table(r *WhatIfReport) (all Table) {
+	all.linef("3 nodes and the load generator on %d cores, version %s; %d keys, each written again %v after its last write, "+
+		"%d connections that read, %v a row", r.Cores, r.Version, c.Keys, c.Pause, c.Connections, c.Duration)
+	all.linef("reads that missed a write which was acknowledged before the read was SENT, or before it was ANSWERED; the estimate " +
+		"belongs between")
+	all.row("", "READS", "WRITES", "CLIENTS: SENT", "ANSWERED", "SURVEYED", "WHATIF", "ITS RANGE", "10 MS AWAY", "GOAL")
+	percent := func(share float64) string { return digits(100*share) + "%" }
+	for _, row := range r.Rows {
+		estimate := []any{0, "-", "-", "-"}
+		if e := row.Estimate; e.Missed != nil {
+			estimate = []any{
+				comma(e.Samples), percent(e.Missed.Ratio), digits(100*e.Missed.Low) + " to " + percent(e.Missed.High), percent(e.MissedAway.Ratio),
+			}
+		}
+		all.row(slices.Concat([]any{
+			fmt.Sprintf("w=%d r=%d", row.W, row.R), comma(row.Reads), comma(row.Writes),
+			percent(row.share(row.Missed)), percent(row.share(row.MissedByAnswer)),
+		}, estimate, []any{judged(row.Met)})...)
+	}
+	return all
+}

@@ -1,0 +1,172 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/whatif"
+)
+
+// dryRun samples requests, to tell what they would have got with another n, r or w.
+type dryRun struct {
+	reads, writes whatif.Sampler
+	ledger        whatif.Ledger
+}
+
+// WhatIf returns the counts of this node's samples, by bucket.
+func (c *Coordinator) WhatIf(p whatif.Period) whatif.Buckets { return c.dry.ledger.Buckets(p, c.Now()) }
+
+// ForClients is a coordinator that surveys all owners beside one read in [whatif.Every]. The node's
+// own reads, such as those for watchers and programs, go around it: they would distort the estimate.
+type ForClients struct{ *Coordinator }
+
+// Get is [Coordinator.Get].
+func (c ForClients) Get(ctx context.Context, g Get) (Got, error) {
+	if !g.Exact && c.dry.reads.Due() {
+		c.survey(g.Key, g.Options, nil) //nolint:contextcheck // no request waits for a survey
+	}
+	return c.Coordinator.Get(ctx, g)
+}
+
+// Look is [Coordinator.Look].
+func (c ForClients) Look(ctx context.Context, l Look) (Looked, error) {
+	if c.dry.reads.Due() {
+		c.surveyLook(ctx, l)
+	}
+	return c.Coordinator.Look(ctx, l)
+}
+
+// LookAll is [Coordinator.LookAll].
+func (c ForClients) LookAll(ctx context.Context, looks []Look) ([]Looked, []error) {
+	for i := range looks {
+		if c.dry.reads.Due() {
+			c.surveyLook(ctx, looks[i])
+		}
+	}
+	return c.Coordinator.LookAll(ctx, looks)
+}
+
+func (c *Coordinator) surveyLook(ctx context.Context, l Look) {
+	asked := l.Options
+	if _, err := c.prepare(ctx, &l); err != nil {
+		return
+	}
+	// Where each owner chooses the beginning of a range, the pages cannot be compared.
+	ranges := slices.DeleteFunc(l.query(leastPage).under.Ranges, func(r Range) bool { return r.Any != 0 })
+	var under *Under
+	if len(l.Items)+len(ranges) > 0 {
+		under = &Under{Items: slices.Clone(l.Items), Ranges: ranges}
+	}
+	c.survey(l.Key, asked, under) //nolint:contextcheck // no request waits for a survey
+}
+
+// survey asks all owners of a key at once, and counts their answers. It leaves the hedging budget,
+// the owners' latencies and read repair alone: to measure must not change what reads do.
+func (c *Coordinator) survey(key kv.Key, o Options, under *Under) {
+	p, o, ok := c.surveyPlan(key, o)
+	if !ok {
+		return
+	}
+	s := &whatif.Survey{At: c.Clock.Time(), R: p.answers(o.R), W: p.answers(o.W)}
+	asked := c.readOrder(p, c.here(p.view))
+	c.fetchAside(asked, FetchRequest{Fence: p.fence(), Key: key, Under: under}, o.Timeout, func(replies []reply) {
+		if slices.ContainsFunc(replies, func(r reply) bool { return refusedForView(r.err) }) {
+			return
+		}
+		c.spawn(func() { // long pages take a while to compare
+			s.Answers = surveyAnswers(p.groups[0], replies, under)
+			c.dry.ledger.Add(key.Bucket, c.Now(), s.Counts())
+		})
+	})
+}
+
+// surveyPlan returns the plan and the options of a read, unless the read is refused or cannot be sampled.
+func (c *Coordinator) surveyPlan(key kv.Key, asked Options) (p plan, o Options, ok bool) {
+	b, err := c.bucket(key)
+	if err == nil {
+		o, err = c.resolve(key, asked)
+	}
+	if err == nil {
+		p, err = newPlan(c.Cluster.View(), key, o.N)
+	}
+	if err != nil || p.check("r", o.R) != nil {
+		return p, o, false
+	}
+	if asked.N == 0 {
+		p = p.across(b.Widths)
+	}
+	return p, o, p.samples()
+}
+
+// samples reports whether requests under the plan can be sampled. While the layout or the bucket's n
+// changes, they count among several sets of owners, and r or w is not their number of answers.
+func (p plan) samples() bool { return len(p.groups) == 1 }
+
+// refusedForView reports whether an owner knows other layouts. The request then starts again, and does not fail.
+func refusedForView(err error) bool {
+	_, stale := errors.AsType[*StaleViewError](err)
+	return stale
+}
+
+// surveyAnswers returns the answers of all owners, in the order of the replies. Owners that were not
+// asked come last, as failed.
+func surveyAnswers(owners []kv.NodeID, replies []reply, under *Under) []whatif.Answer {
+	answers := make([]whatif.Answer, 0, len(owners))
+	good := slices.DeleteFunc(replies, func(r reply) bool { return r.err != nil || !r.Standing || !under.answeredBy(r.Under) })
+	records := alignedRecords(good, under)
+	for i, r := range good {
+		answers = append(answers, whatif.Answer{Place: slices.Index(owners, r.from), Took: r.took, Records: records[i]})
+	}
+	for place, id := range owners {
+		if !slices.ContainsFunc(good, func(r reply) bool { return r.from == id }) {
+			answers = append(answers, whatif.Answer{Place: place, Failed: true})
+		}
+	}
+	return answers
+}
+
+// answeredBy reports whether found has all that u asks for.
+func (u *Under) answeredBy(found *Found) bool {
+	return u == nil || found != nil && len(found.Items) == len(u.Items) && len(found.Pages) == len(u.Ranges)
+}
+
+// alignedRecords lists the records of each reply, so that an index means the same key in all lists.
+func alignedRecords(replies []reply, under *Under) [][]kv.Record {
+	all := make([][]kv.Record, len(replies))
+	for i, r := range replies {
+		all[i] = []kv.Record{r.Record}
+		if under != nil {
+			all[i] = append(all[i], r.Under.Items...)
+		}
+	}
+	for page := 0; under != nil && page < len(under.Ranges); page++ {
+		names := comparableNames(replies, page)
+		for i, r := range replies {
+			for _, name := range names {
+				var record kv.Record
+				if at, ok := slices.BinarySearch(r.Under.Pages[page].Names, name); ok {
+					record = r.Under.Pages[page].Records[at]
+				}
+				all[i] = append(all[i], record)
+			}
+		}
+	}
+	return all
+}
+
+// comparableNames lists the items of a page up to where the first owner's page was cut off. That
+// owner may well hold the items beyond.
+func comparableNames(replies []reply, page int) (names []string) {
+	for _, r := range replies {
+		names = append(names, r.Under.Pages[page].Names...)
+	}
+	for _, r := range replies {
+		if p := r.Under.Pages[page]; p.More {
+			names = slices.DeleteFunc(names, func(name string) bool { return len(p.Names) == 0 || name > p.Names[len(p.Names)-1] })
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}

@@ -1,0 +1,123 @@
+package api
+
+import (
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/whatif"
+)
+
+// WhatIf is the estimate of what requests would have got with another n, r or w.
+type WhatIf struct {
+	Period whatif.Period `json:"period"`
+
+	whatif.Report
+
+	// Busiest are buckets that the client may read. A report on one bucket has none.
+	Busiest []whatif.Traffic  `json:"busiest,omitempty"`
+	Nodes   []string          `json:"nodes"`            // whose samples count
+	Silent  map[string]string `json:"silent,omitempty"` // why those of other nodes do not
+}
+
+type whatIfParams struct {
+	period whatif.Period
+	self   bool
+}
+
+var knownWhatIfParams = []param[whatIfParams]{
+	{paramSelf, func(p *whatIfParams, v string) (err error) { p.self, err = parseBool(v); return err }},
+	{"period", func(p *whatIfParams, v string) error {
+		if p.period = whatif.Period(v); p.period != whatif.LastHour && p.period != whatif.Today {
+			return fmt.Errorf("%q: use %s or %s", v, whatif.LastHour, whatif.Today)
+		}
+		return nil
+	}},
+}
+
+func parseWhatIf(x *exchange) (whatIfParams, error) {
+	p, err := parseQuery(x.query, knownWhatIfParams)
+	p.period = cmp.Or(p.period, whatif.LastHour)
+	return p, err
+}
+
+// samples answers with this node's counts, for the node that adds up those of all.
+func (s *Server) samples(x *exchange) error {
+	p, err := parseWhatIf(x)
+	if err == nil {
+		x.answerJSON(fasthttp.StatusOK, s.overview.WhatIf(p.period))
+	}
+	return err
+}
+
+// whatIfAll answers with the estimate for all buckets together.
+func (s *Server) whatIfAll(x *exchange) error {
+	out, buckets, err := s.gatherSamples(x)
+	if err != nil {
+		return err
+	}
+	out.Report = whatif.Estimate(buckets)
+	maps.DeleteFunc(buckets, func(name string, _ *whatif.Counts) bool { return !x.conn.visitor.Sees(name) })
+	out.Busiest = buckets.Busiest()
+	x.answerJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+// whatIf answers with the estimate for one bucket.
+func (s *Server) whatIf(x *exchange) error {
+	name, err := unescape(string(x.path))
+	if err != nil {
+		return err
+	}
+	if err := (kv.Key{Bucket: name, Name: "-"}).Validate(); err != nil { // any name will do
+		return badRequest(err.Error())
+	}
+	out, buckets, err := s.gatherSamples(x)
+	if err != nil {
+		return err
+	}
+	maps.DeleteFunc(buckets, func(other string, _ *whatif.Counts) bool { return other != name })
+	out.Report = whatif.Estimate(buckets)
+	out.Bucket = name
+	x.answerJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+// gatherSamples adds up the counts of all nodes that answer, or returns this node's if the request asks for them alone.
+func (s *Server) gatherSamples(x *exchange) (out WhatIf, all whatif.Buckets, err error) {
+	p, err := parseWhatIf(x)
+	if err != nil {
+		return out, nil, err
+	}
+	out = WhatIf{Period: p.period, Nodes: []string{s.inspector.Cluster().Node}, Silent: make(map[string]string)}
+	if all = s.overview.WhatIf(p.period); p.self {
+		return out, all, nil
+	}
+	ctx, cancel := x.context(inspectTimeout)
+	defer cancel()
+	told := s.overview.Ask(ctx, "/samples?period="+string(p.period))
+	for _, node := range slices.Sorted(maps.Keys(told)) {
+		var more whatif.Buckets
+		switch t := told[node]; {
+		case strings.HasPrefix(t.Silent, noRouteMessage):
+			out.Silent[node] = "it runs a previous release, which takes no samples"
+		case t.Silent != "":
+			out.Silent[node] = t.Silent
+		case json.Unmarshal(t.Answer, &more) != nil:
+			out.Silent[node] = "its answer is not understood"
+		default:
+			out.Nodes = append(out.Nodes, node)
+			for name, counts := range more {
+				all.Add(name, counts)
+			}
+		}
+	}
+	slices.Sort(out.Nodes)
+	return out, all, nil
+}

@@ -1,0 +1,157 @@
+package whatif
+
+import (
+	"cmp"
+	"slices"
+	"time"
+)
+
+// Counts are the samples of one bucket, added up. Their size depends on n, not on the number of
+// samples. Nodes send them to one another as JSON.
+type Counts struct {
+	Since  time.Time `json:"since,omitzero"` // of the first sample
+	W      int       `json:"w,omitempty"`    // the bucket's default, as the latest survey gave it
+	Reads  []Row     `json:"reads,omitempty"`
+	Writes []Row     `json:"writes,omitempty"`
+	Misses []Misses  `json:"misses,omitempty"`
+}
+
+// Row counts what samples would have got with N owners, of which Count answer: r or w.
+type Row struct {
+	N       int    `json:"n"`
+	Count   int    `json:"count"`
+	Samples uint32 `json:"samples"`
+	Chosen  uint32 `json:"chosen,omitempty"` // samples that were made with this N and Count
+	Failed  uint32 `json:"failed,omitempty"`
+	Took    Times  `json:"took,omitempty"`
+	Acked   Times  `json:"acked,omitempty"` // of writes: Took, but from the stamp
+}
+
+// Misses counts the surveys in which R of N owners lacked a write that W others had, by the age of
+// the oldest such write.
+type Misses struct {
+	N      int           `json:"n"`
+	R      int           `json:"r"`
+	W      int           `json:"w"`
+	Ages   Times         `json:"ages"`
+	Oldest time.Duration `json:"oldest_ns"`
+}
+
+// find returns the row for n and count, or nil.
+func find(rows []Row, n, count int) *Row {
+	if i := slices.IndexFunc(rows, func(r Row) bool { return r.N == n && r.Count == count }); i >= 0 {
+		return &rows[i]
+	}
+	return nil
+}
+
+// row returns the row for n and count, and adds it if there is none.
+func row(rows *[]Row, n, count int) *Row {
+	if r := find(*rows, n, count); r != nil {
+		return r
+	}
+	*rows = append(*rows, Row{N: n, Count: count})
+	return &(*rows)[len(*rows)-1]
+}
+
+func (c *Counts) findMisses(n, r, w int) *Misses {
+	if i := slices.IndexFunc(c.Misses, func(m Misses) bool { return m.N == n && m.R == r && m.W == w }); i >= 0 {
+		return &c.Misses[i]
+	}
+	return nil
+}
+
+// Merge adds o to c. It shares no memory with o afterwards.
+func (c *Counts) Merge(o *Counts) {
+	if c.Since.IsZero() || !o.Since.IsZero() && o.Since.Before(c.Since) {
+		c.Since = o.Since
+	}
+	c.W = cmp.Or(o.W, c.W)
+	mergeRows(&c.Reads, o.Reads)
+	mergeRows(&c.Writes, o.Writes)
+	for _, m := range o.Misses {
+		to := c.findMisses(m.N, m.R, m.W)
+		if to == nil {
+			c.Misses = append(c.Misses, Misses{N: m.N, R: m.R, W: m.W})
+			to = &c.Misses[len(c.Misses)-1]
+		}
+		to.Ages.merge(m.Ages)
+		to.Oldest = max(to.Oldest, m.Oldest)
+	}
+}
+
+func mergeRows(rows *[]Row, more []Row) {
+	for _, r := range more {
+		to := row(rows, r.N, r.Count)
+		to.Samples, to.Chosen, to.Failed = to.Samples+r.Samples, to.Chosen+r.Chosen, to.Failed+r.Failed
+		to.Took.merge(r.Took)
+		to.Acked.merge(r.Acked)
+	}
+}
+
+// Counts returns what follows from the survey, for its own n and each smaller one.
+func (s *Survey) Counts() *Counts {
+	c := &Counts{W: s.W}
+	for n := 1; n <= len(s.Answers); n++ {
+		answers := s.among(n)
+		var took time.Duration
+		for r := 1; r <= n; r++ {
+			to := row(&c.Reads, n, r)
+			to.Samples++
+			if r > len(answers) {
+				to.Failed++
+				continue
+			}
+			took = max(took, answers[r-1].Took)
+			to.Took.add(took)
+			c.addMisses(n, r, lacks(answers, r, s.At))
+		}
+	}
+	row(&c.Reads, len(s.Answers), s.R).Chosen++
+	return c
+}
+
+// addMisses counts a survey once for each w with which one of the writes may have been acknowledged.
+func (c *Counts) addMisses(n, r int, lacking []lack) {
+	for w := 1; w <= n; w++ {
+		m := Misses{N: n, R: r, W: w}
+		for _, l := range lacking {
+			if l.holders >= w {
+				m.Oldest = max(m.Oldest, l.age)
+			}
+		}
+		if m.Oldest > 0 {
+			m.Ages.add(m.Oldest)
+			c.Misses = append(c.Misses, m)
+		}
+	}
+}
+
+// Counts returns what follows from the write, for its own n and each smaller one.
+func (w *Write) Counts() *Counts {
+	c := new(Counts)
+	for n := 1; n <= len(w.Acks); n++ {
+		after := w.among(n)
+		for count := 1; count <= n; count++ {
+			to := row(&c.Writes, n, count)
+			to.Samples++
+			switch {
+			case count > len(after):
+				to.Failed++
+			case !w.Refused:
+				to.Took.add(w.Queued + after[count-1])
+				to.Acked.add(after[count-1])
+			}
+		}
+	}
+	row(&c.Writes, len(w.Acks), w.W).Chosen++
+	return c
+}
+
+// samples returns how many requests the rows were counted from.
+func samples(rows []Row) (n uint64) {
+	for _, r := range rows {
+		n += uint64(r.Chosen)
+	}
+	return n
+}

@@ -1,0 +1,208 @@
+package whatif
+
+import (
+	"cmp"
+	"maps"
+	"math"
+	"slices"
+	"time"
+)
+
+// Away is how long the requests and answers of a distant client travel, together. Writes reach the
+// owners meanwhile, so such a client misses fewer of those that it knows to be acknowledged.
+const Away = 10 * time.Millisecond
+
+// Report is the estimate for one bucket, or for several together.
+type Report struct {
+	Since time.Time `json:"since,omitzero"` // of the first sample
+
+	Traffic
+
+	// ByR and ByW are ordered by n, the largest first, and then by r or w.
+	ByR []Option `json:"by_r"`
+	ByW []Option `json:"by_w"`
+}
+
+// Traffic is the number of requests, as the samples give it.
+type Traffic struct {
+	Bucket   string `json:"bucket,omitempty"`
+	Reads    uint64 `json:"reads"`
+	Writes   uint64 `json:"writes"`
+	Surveyed uint64 `json:"surveyed"` // of the reads
+	Timed    uint64 `json:"timed"`    // of the writes
+}
+
+// Option is what requests would have got with N owners, of which Count answer.
+type Option struct {
+	N       int    `json:"n"`
+	Count   int    `json:"count"` // r or w
+	Now     bool   `json:"now"`   // most requests chose it
+	Samples uint64 `json:"samples"`
+	// Missed is the share of reads that lack an acknowledged write, for a client beside the node;
+	// MissedAway for a client [Away] from it. An option for reads leaves w as it was, and one for
+	// writes r. Both are nil if no read was surveyed.
+	Missed     *Share  `json:"missed,omitempty"`
+	MissedAway *Share  `json:"missed_10ms_away,omitempty"`
+	Oldest     float64 `json:"oldest_seconds,omitempty"` // the age of the oldest missed write
+	P50        float64 `json:"p50_seconds,omitempty"`
+	P99        float64 `json:"p99_seconds,omitempty"`
+	Failed     Share   `json:"failed"`
+}
+
+// Share is a ratio from 0 to 1. The true one is above Low, and below High, each with a confidence of 95%.
+type Share struct {
+	Ratio float64 `json:"ratio"`
+	Low   float64 `json:"low"`
+	High  float64 `json:"high"`
+}
+
+// shareOf returns the score interval of a Poisson count with z² = 3. For no event in n samples, it
+// ends at 3/n.
+func shareOf(events, n float64) Share {
+	const zz = 3
+	middle, spread := events+zz/2.0, math.Sqrt(zz*(events+zz/4.0))
+	return Share{Ratio: events / n, Low: max(0, middle-spread) / n, High: min(1, (middle+spread)/n)}
+}
+
+// Estimate returns the report for all the buckets together. It weighs each bucket's misses by that
+// bucket's own writes.
+func Estimate(all Buckets) Report {
+	var sum Counts
+	ordered := make([]*Counts, 0, len(all))
+	for _, name := range slices.Sorted(maps.Keys(all)) {
+		sum.Merge(all[name])
+		ordered = append(ordered, all[name])
+	}
+	return Report{
+		Since: sum.Since, Traffic: sum.traffic(""),
+		ByR: options(sum.Reads, ordered, (*Counts).missedWithR),
+		ByW: options(sum.Writes, ordered, (*Counts).missedWithW),
+	}
+}
+
+func (c *Counts) traffic(bucket string) Traffic {
+	reads, writes := samples(c.Reads), samples(c.Writes)
+	return Traffic{Bucket: bucket, Reads: reads * Every, Writes: writes * Every, Surveyed: reads, Timed: writes}
+}
+
+// Busiest lists the [Busiest] buckets, the busiest first.
+func (b Buckets) Busiest() (all []Traffic) {
+	for name, c := range b {
+		if name != Others {
+			all = append(all, c.traffic(name))
+		}
+	}
+	slices.SortFunc(all, func(a, b Traffic) int {
+		return cmp.Or(cmp.Compare(b.Reads+b.Writes, a.Reads+a.Writes), cmp.Compare(a.Bucket, b.Bucket))
+	})
+	return all[:min(len(all), Busiest)]
+}
+
+func options(rows []Row, buckets []*Counts, missedWith func(c *Counts, n, count int) missed) []Option {
+	rows = slices.DeleteFunc(rows, func(r Row) bool { return r.Samples == 0 })
+	slices.SortFunc(rows, func(a, b Row) int { return cmp.Or(cmp.Compare(b.N, a.N), cmp.Compare(a.Count, b.Count)) })
+	all, now := make([]Option, len(rows)), 0
+	for i, r := range rows {
+		all[i] = Option{
+			N: r.N, Count: r.Count, Samples: uint64(r.Samples), Failed: shareOf(float64(r.Failed), float64(r.Samples)),
+			P50: r.Took.quantile(0.5).Seconds(), P99: r.Took.quantile(0.99).Seconds(),
+		}
+		var m missed
+		for _, c := range buckets {
+			m.add(missedWith(c, r.N, r.Count), 1)
+		}
+		if m.surveys > 0 {
+			all[i].Missed, all[i].MissedAway = new(shareOf(m.near, m.surveys)), new(shareOf(m.away, m.surveys))
+			all[i].Oldest = m.oldest.Seconds()
+		}
+		if r.Chosen > rows[now].Chosen {
+			now = i
+		}
+	}
+	if len(all) > 0 {
+		all[now].Now = true
+	}
+	return all
+}
+
+// missed is the expected number of surveys that missed an acknowledged write.
+type missed struct {
+	surveys    float64 // that had enough answers
+	near, away float64
+	oldest     time.Duration
+}
+
+func (m *missed) add(o missed, weight float64) {
+	m.surveys, m.near, m.away = m.surveys+weight*o.surveys, m.near+weight*o.near, m.away+weight*o.away
+	if weight*o.near > 0 {
+		m.oldest = max(m.oldest, o.oldest)
+	}
+}
+
+// missedWithR mixes the misses for each w that writes chose, or takes the bucket's default.
+func (c *Counts) missedWithR(n, r int) (m missed) {
+	timed := samples(c.Writes)
+	if timed == 0 {
+		return c.missed(n, r, min(c.W, n))
+	}
+	for _, w := range c.Writes {
+		if w.Chosen > 0 {
+			m.add(c.missed(n, r, min(w.Count, n)), float64(w.Chosen)/float64(timed))
+		}
+	}
+	return m
+}
+
+// missedWithW mixes the misses for each r that reads chose.
+func (c *Counts) missedWithW(n, w int) (m missed) {
+	surveyed := samples(c.Reads)
+	for _, r := range c.Reads {
+		if r.Chosen > 0 {
+			m.add(c.missed(n, min(r.Count, n), w), float64(r.Chosen)/float64(surveyed))
+		}
+	}
+	return m
+}
+
+// missed weighs each miss by the chance that the write had been acknowledged at its age. Owners
+// differ while a write is under way, which is no fault.
+func (c *Counts) missed(n, r, w int) (m missed) {
+	if reads := find(c.Reads, n, r); reads != nil {
+		m.surveys = float64(reads.Samples - reads.Failed)
+	}
+	misses := c.findMisses(n, r, w)
+	if misses == nil {
+		return m
+	}
+	var acked Times
+	if writes := find(c.Writes, n, w); writes != nil {
+		acked = writes.Acked
+	}
+	for bin, count := range misses.Ages {
+		if count > 0 {
+			age := inside(bin, 0.5)
+			m.near += float64(count) * acknowledged(acked, age)
+			m.away += float64(count) * acknowledged(acked, age-Away)
+		}
+	}
+	m.oldest = misses.Oldest
+	return m
+}
+
+// acknowledged returns the share of writes that are acknowledged at an age. Without timed writes it
+// takes them to be acknowledged at once, which errs towards more misses.
+//
+// Stamps are rounded down to the millisecond, so a write is up to that much younger than it seems.
+func acknowledged(acked Times, age time.Duration) (share float64) {
+	const steps = 4
+	for i := range time.Duration(steps) {
+		switch younger := age - (2*i+1)*time.Millisecond/(2*steps); {
+		case younger <= 0:
+		case acked.total() == 0:
+			share++
+		default:
+			share += acked.within(younger)
+		}
+	}
+	return share / steps
+}

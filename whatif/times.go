@@ -1,0 +1,87 @@
+package whatif
+
+import (
+	"math"
+	"time"
+)
+
+// Times is a histogram of durations. The first bin ends at 16 µs, and each further bin a fifth
+// later than the one before it. Empty bins at the end are left out.
+type Times []uint32
+
+const (
+	firstEdge     = 16 * time.Microsecond
+	binsPerOctave = 4
+	lastBin       = 22 * binsPerOctave // beyond a minute, the longest timeout
+)
+
+// edge returns where a bin begins.
+func edge(bin int) time.Duration {
+	if bin == 0 {
+		return 0
+	}
+	return time.Duration(float64(firstEdge) * math.Exp2(float64(bin-1)/binsPerOctave))
+}
+
+// inside returns the duration at a fraction of a bin's width.
+func inside(bin int, fraction float64) time.Duration {
+	return edge(bin) + time.Duration(fraction*float64(edge(bin+1)-edge(bin)))
+}
+
+func binOf(d time.Duration) int {
+	if d < firstEdge {
+		return 0
+	}
+	return min(1+int(binsPerOctave*math.Log2(float64(d)/float64(firstEdge))), lastBin)
+}
+
+func (t *Times) grow(bins int) {
+	if more := bins - len(*t); more > 0 {
+		*t = append(*t, make(Times, more)...)
+	}
+}
+
+func (t *Times) add(d time.Duration) {
+	bin := binOf(d)
+	t.grow(bin + 1)
+	(*t)[bin]++
+}
+
+func (t *Times) merge(o Times) {
+	t.grow(len(o))
+	for bin, count := range o {
+		(*t)[bin] += count
+	}
+}
+
+func (t *Times) total() (sum float64) {
+	for _, count := range *t {
+		sum += float64(count)
+	}
+	return sum
+}
+
+// quantile returns the duration below which the share q lies, or 0 for an empty histogram.
+func (t *Times) quantile(q float64) time.Duration {
+	left := q * t.total()
+	for bin, count := range *t {
+		if count > 0 && left <= float64(count) {
+			return inside(bin, left/float64(count))
+		}
+		left -= float64(count)
+	}
+	return 0
+}
+
+// within returns the share of durations up to d. The histogram must not be empty.
+func (t *Times) within(d time.Duration) float64 {
+	var below float64
+	for bin, count := range *t {
+		from, to := edge(bin), edge(bin+1)
+		if d <= from {
+			break
+		}
+		below += float64(count) * min(1, float64(d-from)/float64(to-from))
+	}
+	return below / t.total()
+}
