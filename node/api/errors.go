@@ -105,6 +105,9 @@ var statuses = map[kv.Code]int{
 func (s *Server) fail(x *exchange, err error) {
 	status, e := s.explain(x, err)
 	x.resetAnswer()
+	if x.retriesStream(status, &e) {
+		return
+	}
 	if h := (*httpError)(nil); errors.As(err, &h) && h.allow != "" {
 		x.addHeader(fasthttp.HeaderAllow, h.allow)
 	}

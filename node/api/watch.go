@@ -1,6 +1,7 @@
 package api
 
 import (
+	"bytes"
 	"cmp"
 	"context"
 	"errors"
@@ -59,6 +60,7 @@ var watchParameters = []param[watching]{
 const (
 	typeEvents        = "text/event-stream"
 	headerLastEventID = "Last-Event-ID"
+	retryField        = "retry: 1000\n\n" // milliseconds until a browser connects again
 )
 
 // watch answers GET of what changes in a bucket: a stream, or what there is within a time.
@@ -91,6 +93,18 @@ func (s *Server) watch(x *exchange) error {
 	}
 	x.answerWith(fasthttp.StatusOK, typeEvents, chunkedLength, func(out io.Writer) error { return v.stream(out, from, begins) })
 	return nil
+}
+
+// retriesStream answers a browser's EventSource with an empty stream in place of a failure that passes,
+// and reports whether it did. After any status but 200, such as that of a node that has just started,
+// the browser would never connect again.
+func (x *exchange) retriesStream(status int, e *kv.Error) bool {
+	passes := status >= fasthttp.StatusInternalServerError || status == fasthttp.StatusTooManyRequests
+	if !passes || string(x.request.Peek(fasthttp.HeaderAccept)) != typeEvents || !bytes.HasPrefix(x.target(), []byte("/watch/")) {
+		return false
+	}
+	x.answerBytes(fasthttp.StatusOK, typeEvents, fmt.Appendf(nil, ": %s %q\n%s", e.Code, e.Message, retryField))
+	return true
 }
 
 // viewer is a client that watches.
@@ -165,7 +179,7 @@ func (v *viewer) follow(
 
 // stream sends events as they come, until the client or the node ends.
 func (v *viewer) stream(out io.Writer, from watch.Cursor, begins bool) error {
-	if _, err := io.WriteString(out, "retry: 1000\n\n"); err != nil {
+	if _, err := io.WriteString(out, retryField); err != nil {
 		return err
 	}
 	if err := v.exchange.flush(); err != nil {
@@ -202,17 +216,20 @@ func (r rawJSON) MarshalJSON() ([]byte, error) { return r, nil }
 
 var errEnough = errors.New("the client has its answer")
 
-// answer waits for the first events, and answers with them.
+// answer waits for the first events, and answers with them. A client that begins with from=now gets
+// its first cursor at once: if this node failed during the wait, "now" would be later at the next one,
+// and the changes between would be lost.
 func (v *viewer) answer(from watch.Cursor, begins bool) error {
 	ctx, cancel := v.exchange.context(v.wait)
 	defer cancel()
 	out := watchedJSON{Events: []rawJSON{}, Cursor: v.seal(from)}
+	first := v.Now && len(from.Heard)+len(from.Until) == 0
 	err := v.follow(ctx, from, begins, func(event []byte, cursor string, more bool) error {
 		out.Cursor = cursor
 		if len(event) > 0 {
 			out.Events = append(out.Events, event)
 		}
-		if len(out.Events) > 0 && !more {
+		if (first || len(out.Events) > 0) && !more {
 			return errEnough
 		}
 		return nil

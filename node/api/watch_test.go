@@ -109,3 +109,45 @@ func TestWatchOnce(t *testing.T) {
 		}
 	}
 }
+
+// idleBucket is a bucket in which nothing changes.
+type idleBucket struct{ unable error }
+
+func (i idleBucket) CanWatch(context.Context) error { return i.unable }
+
+func (idleBucket) Watch(_ context.Context, _ watch.Query, _ watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
+	if err := take(nil, watch.Cursor{Heard: watch.Positions{{Actor: 1, Counter: 1}}}); err != nil {
+		return err
+	}
+	return &kv.Error{Code: kv.CodeNotReady, Message: "the node failed while the client waited"}
+}
+
+func TestWatchFromNowGetsItsCursorAtOnce(t *testing.T) {
+	s := start(t, new(scripted), func(o *Options) { o.Watch = idleBucket{} })
+	a := do(t, s.data, "GET", "/watch/b?from=now&wait=1m", "")
+	var got struct {
+		Cursor string `json:"cursor"`
+	}
+	if err := json.Unmarshal([]byte(a.body), &got); err != nil || a.status != http.StatusOK {
+		t.Fatalf("%d %s", a.status, a.body)
+	}
+	if a = do(t, s.data, "GET", "/watch/b?from=now&wait=1m&since="+got.Cursor, ""); !strings.Contains(a.body, "while the client waited") {
+		t.Errorf("a client with a cursor did not wait: %d %s", a.status, a.body)
+	}
+}
+
+// An EventSource gives up for good at any status but 200.
+func TestBrowserRetriesANodeThatIsNotReady(t *testing.T) {
+	s := start(t, new(scripted), func(o *Options) { o.Watch = idleBucket{notReady("just\nstarted")} })
+	const accept = "Accept: " + typeEvents
+	a := do(t, s.data, "GET", "/watch/b", "", accept)
+	if a.status != http.StatusOK || a.Header.Get("Content-Type") != typeEvents || a.body != `: not_ready "just\nstarted"`+"\n"+retryField {
+		t.Errorf("a browser: %d %q", a.status, a.body)
+	}
+	if a := do(t, s.data, "GET", "/watch/b", ""); a.status != http.StatusServiceUnavailable {
+		t.Errorf("a program: %d %s", a.status, a.body)
+	}
+	if a := do(t, s.data, "GET", "/watch/b?since=x", "", accept); a.status != http.StatusBadRequest {
+		t.Errorf("a request that stays wrong: %d %s", a.status, a.body)
+	}
+}
