@@ -14,10 +14,9 @@ const Away = 10 * time.Millisecond
 
 // Report is the estimate for one bucket, or for several together.
 type Report struct {
-	Since time.Time `json:"since,omitzero"` // of the first sample
-
 	Traffic
 
+	Since time.Time `json:"since,omitzero"` // of the first sample
 	// ByR and ByW are ordered by n, the largest first, and then by r or w.
 	ByR []Option `json:"by_r"`
 	ByW []Option `json:"by_w"`
@@ -195,8 +194,8 @@ func (c *Counts) missed(n, r, w int) (m missed) {
 // Stamps are rounded down to the millisecond, so a write is up to that much younger than it seems.
 func acknowledged(acked Times, age time.Duration) (share float64) {
 	const steps = 4
-	for i := range time.Duration(steps) {
-		switch younger := age - (2*i+1)*time.Millisecond/(2*steps); {
+	for i := range steps {
+		switch younger := age - time.Duration(2*i+1)*time.Millisecond/(2*steps); {
 		case younger <= 0:
 		case acked.total() == 0:
 			share++

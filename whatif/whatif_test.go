@@ -111,7 +111,9 @@ func TestWriteCountsIfWOwnersHoldIt(t *testing.T) {
 }
 
 func TestMissIsWeighedByAge(t *testing.T) {
-	writes := []sample{write(1, 5*ms, 99*ms, 99*ms), write(1, 20*ms, 99*ms, 99*ms), write(1, 40*ms, 99*ms, 99*ms), write(1, 80*ms, 99*ms, 99*ms)}
+	writes := []sample{
+		write(1, 5*ms, 99*ms, 99*ms), write(1, 20*ms, 99*ms, 99*ms), write(1, 40*ms, 99*ms, 99*ms), write(1, 80*ms, 99*ms, 99*ms),
+	}
 	for age, want := range map[time.Duration][2]float64{2 * ms: {0, 0}, 10 * ms: {0.25, 0}, 26 * ms: {0.5, 0.25}, time.Second: {1, 1}} {
 		o := option(t, estimate(append(writes, survey(1, old, fresh(age), old))...).ByR, 3, 1)
 		about(t, fmt.Sprint(age), o.Missed.Ratio, want[0], 0.02)
@@ -242,8 +244,8 @@ func TestSamplerHasNoRhythm(t *testing.T) {
 
 func TestTimes(t *testing.T) {
 	var times Times
-	for i := range time.Duration(1000) {
-		times.add((i + 1) * ms)
+	for i := range 1000 {
+		times.add(time.Duration(i+1) * ms)
 	}
 	about(t, "p50", times.quantile(0.5).Seconds(), 0.5, 0.01)
 	about(t, "p99", times.quantile(0.99).Seconds(), 0.99, 0.06)

@@ -83,10 +83,9 @@ func (l *Load) Preload(link bench.HTTP, tokens *bench.Tokens) bench.Preload {
 // Setup is the flags of the measurements that start clusters of nodes.
 type Setup struct {
 	Load
+	Site
 
 	Duration time.Duration `default:"15s" help:"Load that counts, of each part."`
-
-	Site
 }
 
 // Site is the flags that say where and how the nodes of a measurement run.

@@ -19,13 +19,13 @@ import (
 
 // WhatIf compares the estimate of stale reads with what clients see.
 type WhatIf struct {
+	Site
+
 	Keys        int           `default:"20" help:"Keys; each has a writer of its own."`
 	Connections int           `default:"16" help:"Connections that read."`
 	Pause       time.Duration `default:"10ms" help:"Of a writer between two writes."`
 	WarmUp      time.Duration `default:"1s" help:"Load on another bucket that goes before and does not count."`
 	Duration    time.Duration `default:"20s" help:"Load of each row."`
-
-	Site
 }
 
 // Help is the detail below the flags.

@@ -16,10 +16,9 @@ import (
 
 // WhatIf is the estimate of what requests would have got with another n, r or w.
 type WhatIf struct {
-	Period whatif.Period `json:"period"`
-
 	whatif.Report
 
+	Period whatif.Period `json:"period"`
 	// Busiest are buckets that the client may read. A report on one bucket has none.
 	Busiest []whatif.Traffic  `json:"busiest,omitempty"`
 	Nodes   []string          `json:"nodes"`            // whose samples count
