@@ -122,14 +122,6 @@ func (c *cluster) await(nodes int) {
 	}
 }
 
-func (c *cluster) endpoints() []string {
-	urls := make([]string, len(c.names()))
-	for i := range urls {
-		urls[i] = fmt.Sprintf("http://127.0.0.1:%d", c.base+i+1)
-	}
-	return urls
-}
-
 func (c *cluster) names() []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()

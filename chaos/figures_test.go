@@ -29,9 +29,9 @@ func TestAvailabilityCountsTheSideWithAQuorum(t *testing.T) {
 		mix: schedule.Mix{schedule.Cut}, members: []*host{lone, a, {}}, owners: [][]int{{0, 1, 2}}, healing: 10 * time.Second,
 		links: &schedule.Links{Minority: []int{0}, Majority: []int{1, 2}, Deaf: true, Mute: true},
 	}}
-	samples := []sample{sampleAt(a, 1, 0, false), sampleAt(lone, 3, 0, false), sampleAt(a, 4, 0, true)}
-	wantFigure(t, availability(samples, cut), "1 of 1 ", false)
-	wantFigure(t, availability(append(samples, sampleAt(a, 5, 0, false)), cut), "1 of 2 ", true)
+	samples := []sample{sampleAt(a, 1, 0, false), sampleAt(lone, 3, 0, false), sampleAt(a, 4, 0, true), sampleAt(a, 5, 0, false)}
+	wantFigure(t, availability(samples[:3], cut), "1 of 1 ", false)
+	wantFigure(t, availability(samples, cut), "1 of 2 ", true)
 }
 
 func TestDiskLatencyCountsFailuresAsSlow(t *testing.T) {
@@ -42,9 +42,10 @@ func TestDiskLatencyCountsFailuresAsSlow(t *testing.T) {
 	}}
 	samples := []sample{
 		sampleAt(well, 3, 10*ms, true), sampleAt(well, 5, 900*ms, true), sampleAt(ill, 8, ms, false), sampleAt(well, 9, 15*ms, true),
+		sampleAt(well, 10, ms, false),
 	}
-	wantFigure(t, diskLatency(samples, frozen, schedule.FrozenDisk), "1.5 times the baseline; 2000 ms", false)
-	wantFigure(t, diskLatency(append(samples, sampleAt(well, 10, ms, false)), frozen, schedule.FrozenDisk), "200.0 times", true)
+	wantFigure(t, diskLatency(samples[:4], frozen, schedule.FrozenDisk), "1.5 times the baseline; 2000 ms", false)
+	wantFigure(t, diskLatency(samples, frozen, schedule.FrozenDisk), "200.0 times", true)
 }
 
 func TestGoals(t *testing.T) {

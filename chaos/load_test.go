@@ -47,9 +47,9 @@ type load struct {
 
 const writers = 8
 
-func startLoad(t *testing.T, endpoints []string, cfg client.Config) *load {
+func startLoad(t *testing.T, endpoints []string) *load {
 	t.Helper()
-	cl, err := client.New(endpoints, cfg)
+	cl, err := client.New(endpoints, client.Config{})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -19,7 +19,7 @@ func TestMoveAll(t *testing.T) {
 	for _, p := range old {
 		p.awaitReady()
 	}
-	l := startLoad(t, s.endpoints()[:members], client.Config{})
+	l := startLoad(t, s.endpoints()[:members])
 	for i, p := range old {
 		l.until(l.count() + 200)
 		p.stop()

@@ -99,12 +99,12 @@ var plainWord = regexp.MustCompile(`^[\w=,.:/+@-]+$`)
 
 // commandLine returns the command that repeats a run which was started with args.
 func commandLine(args []string, seed uint64) string {
-	words := []string{"starling"}
+	words := make([]string, 0, len(args))
 	for _, a := range args {
 		if !plainWord.MatchString(a) {
 			a = "'" + strings.ReplaceAll(a, "'", `'\''`) + "'"
 		}
 		words = append(words, a)
 	}
-	return fmt.Sprintf("%s --seed %d", strings.Join(words, " "), seed) // the last --seed counts
+	return fmt.Sprintf("starling %s --seed %d", strings.Join(words, " "), seed) // the last --seed counts
 }

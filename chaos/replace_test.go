@@ -19,7 +19,7 @@ func TestReplaceAll(t *testing.T) {
 	for _, p := range nodes {
 		p.awaitReady()
 	}
-	l := startLoad(t, s.endpoints()[:members], client.Config{})
+	l := startLoad(t, s.endpoints()[:members])
 	for i, old := range nodes {
 		l.until(l.count() + 100)
 		newcomer := s.start(memberName(members+i), members+i, byOrder)

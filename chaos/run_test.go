@@ -24,7 +24,7 @@ import (
 func harness(t *testing.T, dir string, flags ...string) *exec.Cmd {
 	t.Helper()
 	args := []string{"chaos", "--output=json", "--seed=1", "--rest=1s", "--rate=100", "--report=" + t.ArtifactDir()}
-	cmd := exec.CommandContext(t.Context(), binary, append(args, flags...)...)
+	cmd := exec.CommandContext(t.Context(), binary, slices.Concat(args, flags)...)
 	cmd.Env = append(os.Environ(), "TMPDIR="+dir)
 	return cmd
 }

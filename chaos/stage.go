@@ -12,6 +12,7 @@ import (
 	"slices"
 	"strconv"
 	"sync/atomic"
+	"time"
 
 	"github.com/starling-kv/starling/chaos/rig"
 	"github.com/starling-kv/starling/chaos/schedule"
@@ -28,11 +29,12 @@ type host struct {
 	serving   atomic.Bool   // the node gets load
 	slots     chan struct{} // operations in flight
 
-	member  bool
-	leaving bool // the node ends by itself once it has left
-	place   int
-	disk    *rig.Disk
-	life    *life // nil while no process runs
+	member bool
+	mayEnd bool          // the node joins or leaves, and its end is no crash
+	freed  time.Duration // when the last node left this place
+	place  int
+	disk   *rig.Disk
+	life   *life // nil while no process runs
 }
 
 // life is one process of a node.
@@ -143,7 +145,7 @@ func (t *trial) start(ctx context.Context, h *host, prefix []string, flags ...st
 	}
 	if err == nil {
 		h.life = l
-		l.doomed.Store(h.leaving)
+		l.doomed.Store(h.mayEnd)
 		t.stage.starts++
 		h.serving.Store(true)
 		go t.await(h, l) // kill waits for it
@@ -202,21 +204,29 @@ func kill(hosts ...*host) {
 // revive restarts members that have crashed, as a service manager would, so that their data are still checked.
 func (t *trial) revive(ctx context.Context) error {
 	for _, h := range t.members() {
-		if h.life == nil {
+		if h.life == nil || h.runs() {
 			continue
 		}
-		select {
-		case <-h.life.ended:
-			if t.stage.crashes.Load() >= maxCrashes {
-				return fmt.Errorf("%s does not stay up: %s", h.name, t.lastWords(h))
-			}
-			if err := t.start(ctx, h, nil); err != nil {
-				return err
-			}
-		default:
+		if t.stage.crashes.Load() >= maxCrashes {
+			return fmt.Errorf("%s does not stay up: %s", h.name, t.lastWords(h))
+		}
+		if err := t.start(ctx, h, nil); err != nil {
+			return err
 		}
 	}
 	return nil
+}
+
+func (h *host) runs() bool {
+	if h.life == nil {
+		return false
+	}
+	select {
+	case <-h.life.ended:
+		return false
+	default:
+		return true
+	}
 }
 
 func (t *trial) closeStage(ctx context.Context) (err error) {

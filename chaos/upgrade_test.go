@@ -29,7 +29,7 @@ func TestUpgrade(t *testing.T) {
 	for _, p := range nodes {
 		p.awaitReady()
 	}
-	l := startLoad(t, s.endpoints()[:members], client.Config{})
+	l := startLoad(t, s.endpoints()[:members])
 	typed := &typedWorld{t: t, nodes: s.endpoints()[:members], http: http.DefaultClient}
 	added := 0
 	addEverywhere := func() {
@@ -87,7 +87,7 @@ func TestUpgradeAndBack(t *testing.T) {
 	for _, p := range nodes {
 		p.awaitReady()
 	}
-	l := startLoad(t, s.endpoints(), client.Config{})
+	l := startLoad(t, s.endpoints())
 	for range cycles {
 		for _, s.program = range []string{binary, previous} {
 			for i, p := range nodes {

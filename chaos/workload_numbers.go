@@ -49,8 +49,9 @@ func (w *workload) increment(ctx context.Context, h *host) {
 // draw takes the next number from a home.
 func (w *workload) draw(ctx context.Context, h *host) {
 	var number client.Number
+	key := kv.Key{Bucket: w.homes, Name: "numbers"}
 	span, err := w.timed(ctx, h, 0, func(ctx context.Context) (err error) {
-		number, err = h.client.Counter(kv.Key{Bucket: w.homes, Name: "numbers"}).Add(ctx, 1, strictWrite)
+		number, err = h.client.Counter(key).Add(ctx, 1, strictWrite)
 		return err
 	})
 	w.mu.Lock()

@@ -59,8 +59,8 @@ func TestKeys(t *testing.T) {
 		{"a later delete excuses no read", true, []Write{put(1, 0, ok), del(5, a, ok)}, []Read{read(2, 0), final(0)}, "session"},
 		{"a plain read goes back", true, []Write{put(1, 0, Unknown)}, []Read{read(2, a), read(3, 0), final(a)}, ""},
 		{
-			"a monotonic read goes back", true, []Write{put(1, 0, Unknown)},
-			[]Read{{Span: at(2), Shown: a, Monotonic: true}, read(3, 0), final(a)}, "session",
+			name: "a monotonic read goes back", register: true, writes: []Write{put(1, 0, Unknown)},
+			reads: []Read{{Span: at(2), Shown: a, Monotonic: true}, read(3, 0), final(a)}, broken: "session",
 		},
 
 		{"a deleted value returns", true, []Write{put(1, 0, ok), del(2, a, ok)}, []Read{read(3, 0), final(a)}, "no resurrection"},
