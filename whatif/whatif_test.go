@@ -115,7 +115,7 @@ func TestMissIsWeighedByAge(t *testing.T) {
 		write(1, 5*ms, 99*ms, 99*ms), write(1, 20*ms, 99*ms, 99*ms), write(1, 40*ms, 99*ms, 99*ms), write(1, 80*ms, 99*ms, 99*ms),
 	}
 	for age, want := range map[time.Duration][2]float64{2 * ms: {0, 0}, 10 * ms: {0.25, 0}, 26 * ms: {0.5, 0.25}, time.Second: {1, 1}} {
-		o := option(t, estimate(append(writes, survey(1, old, fresh(age), old))...).ByR, 3, 1)
+		o := option(t, estimate(slices.Concat(writes, []sample{survey(1, old, fresh(age), old)})...).ByR, 3, 1)
 		about(t, fmt.Sprint(age), o.Missed.Ratio, want[0], 0.02)
 		about(t, fmt.Sprint(age, ", away"), o.MissedAway.Ratio, want[1], 0.02)
 	}
