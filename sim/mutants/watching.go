@@ -72,7 +72,7 @@ func watching() []planted {
 			name: "the first list outlives what is forgotten", breaks: "a watcher that was cut off during its first list may begin anew, too",
 			file: "watch/cursor.go",
 			old:  "first && c.Next > begins",
-			new:  "first && c.Next > ends",
+			new:  "first && c.Next > max(begins, ends)",
 			pkg:  "./watch", test: "TestJudge",
 		},
 	}
