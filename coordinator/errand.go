@@ -113,18 +113,19 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 
 const (
 	// maxRounds is how often all owners are asked: one takes the place of another as the home, which may
-	// come back while they are asked in turn. Between two rounds there is a pause.
+	// come back while they are asked in turn. Between two rounds there is a pause. An errand in doubt goes on
+	// until its deadline: a queue that is answered "unknown" loses a job or does it twice.
 	maxRounds  = 4
 	roundPause = 50 * time.Millisecond
 )
 
 // again begins another round, and reports whether there is one.
 func (e *errand[T]) again(ctx context.Context, pl plan) bool {
-	here := len(slices.DeleteFunc(pl.owners(pl.n), e.Away))
-	if e.rounds++; !e.home || e.rounds == maxRounds || here < Quorum.Of(pl.n) {
+	here := len(slices.DeleteFunc(pl.owners(pl.n), e.outOfReach))
+	if e.rounds++; !e.home || e.rounds >= maxRounds && !e.doubt || here < Quorum.Of(pl.n) {
 		return false
 	}
-	pause := e.timer(roundPause << e.rounds)
+	pause := e.timer(roundPause << min(e.rounds, maxRounds-1))
 	defer e.recycle(pause)
 	select {
 	case <-pause.C:
@@ -164,7 +165,7 @@ func (e *errand[T]) take(a called[int, T]) {
 		if told && ours.Code == kv.CodeOverloaded {
 			e.shun(t.owner)
 		}
-	case e.id.IsZero():
+	case e.id.IsZero(), e.home && told && ours.Code == kv.CodeWriteIDExpired: // no other owner can tell more
 		t.state = tryAnswered
 	default:
 		t.state, e.doubt, e.last = tryDoubtful, true, a.err
@@ -307,8 +308,10 @@ func (c *Coordinator) runOrder(pl plan) []kv.NodeID {
 }
 
 // Away reports whether a node does not seem to be there, so that other owners are asked before it.
-func (c *Coordinator) Away(id kv.NodeID) bool {
-	return id != c.Self && (!c.Cluster.Alive(id) || !c.Replicas.Connected(id)) || c.shuns(id)
+func (c *Coordinator) Away(id kv.NodeID) bool { return c.outOfReach(id) || c.shuns(id) }
+
+func (c *Coordinator) outOfReach(id kv.NodeID) bool {
+	return id != c.Self && (!c.Cluster.Alive(id) || !c.Replicas.Connected(id))
 }
 
 // HomeOf returns the owner that is asked first about a key that has a home; 0: there is none.

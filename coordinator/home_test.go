@@ -532,3 +532,25 @@ func TestForgottenAnswerIsNotDoneAgain(t *testing.T) {
 		}
 	})
 }
+
+// No owner can tell for two seconds what became of a command, as while two homes depose each other.
+func TestCommandInDoubtGoesOnUntilItsDeadline(t *testing.T) {
+	lives(t, 5, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		addOne.do(owners[4])
+		synctest.Wait() // for what nobody waited for
+		set := func(f trouble) {
+			for _, n := range owners[:3] {
+				n.set(f)
+			}
+		}
+		set(trouble{loseReply: true})
+		defer time.AfterFunc(2*time.Second, func() { set(trouble{}) }).Stop()
+		one := []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
+		done, err := owners[4].Edit(context.Background(), Edit{Options: Options{Timeout: 5 * time.Second}, Key: cart, Ops: one})
+		if err != nil || done.Ops[0].Number.Whole != 2 {
+			t.Errorf("the second increment answers %+v, %v", done.Ops, err)
+		}
+	})
+}
