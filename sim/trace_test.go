@@ -43,7 +43,12 @@ func TestTraces(t *testing.T) {
 func TestOneSeedOneTrace(t *testing.T) {
 	want := traces(t, false)
 	if got := traces(t, true); got != want {
-		t.Fatalf("a second time in one process:\n%s\nwant\n%s", got, want)
+		for line := range strings.Lines(got) {
+			if !strings.Contains(want, line) {
+				t.Errorf("broken: a second run in one process gives another trace: %s", line)
+			}
+		}
+		t.FailNow()
 	}
 	others := []string{"8", "1"}
 	if testing.Short() {

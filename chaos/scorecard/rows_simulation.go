@@ -8,7 +8,7 @@ var simulationRows = []row{
 		promise: "2,000 seeds a run; one seed gives one trace; a million faults and a hundred million operations in all, counted by kind",
 		short:   goTest("./sim", "TestSim|TestOneSeedOneTrace") + " -sim.seeds=500",
 		full:    goTest("./sim", "TestSim|TestOneSeedOneTrace") + " -sim.for=110m",
-		times:   2000,
+		times:   4800,
 	},
 	{
 		number:  2,
