@@ -6,11 +6,13 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"syscall"
 	"time"
 
 	"github.com/starling-kv/starling/chaos/rig"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/node/api"
 )
 
 func (t *trial) killOne(_ context.Context, in injection) (effect, error) {
@@ -98,16 +100,18 @@ func (t *trial) skewClock(ctx context.Context, in injection) (effect, error) {
 		err = t.start(ctx, h, nil)
 	}
 	if err == nil {
-		err = retry(ctx, func() error { return t.noticesClock(ctx, h) })
+		witness := in.members[in.Order(len(in.members))[len(in.members)-1]]
+		err = retry(ctx, func() error { return t.noticesClock(ctx, witness, h) })
 	}
 	return effect{heal: func(context.Context) error { return t.clockOf(h).Set(0) }}, err
 }
 
-// noticesClock proves that the fault has reached the node.
-func (t *trial) noticesClock(ctx context.Context, h *host) error {
-	_, self, err := t.view(ctx, h)
-	if err == nil && self.ClockOff == 0 {
-		return fmt.Errorf("%s does not notice its wrong clock", h.name)
+// noticesClock proves that the fault has reached the node. Another member is asked: a node
+// measures its own clock by the monotonic one, and misses a step.
+func (t *trial) noticesClock(ctx context.Context, witness, h *host) error {
+	c, _, err := t.view(ctx, witness)
+	if err == nil && !slices.ContainsFunc(c.Nodes, func(n api.Node) bool { return n.Name == h.name && n.ClockOff != 0 }) {
+		return fmt.Errorf("%s does not notice the wrong clock of %s", witness.name, h.name)
 	}
 	return err
 }
