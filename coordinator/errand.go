@@ -91,9 +91,14 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 			if i := answered(e.tries, e.home); i >= 0 {
 				return e.tries[i].got, e.tries[i].err
 			}
-			if e.open() == 0 {
-				e.next(ctx, pl)
+			if e.open() > 0 {
+				continue
 			}
+			if e.next(ctx, pl); e.open() == 0 && !e.again(ctx, pl) {
+				return none, e.failure(ctx)
+			}
+			// The timer may have expired during the last try or the pause; the new try would be late at once.
+			timer.Reset(patience)
 		case <-timer.C:
 			if last := e.tries[len(e.tries)-1]; e.isLate(ctx, pl, &last) {
 				e.shun(last.owner)
@@ -102,10 +107,15 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 			timer.Reset(patience)
 		}
 	}
+	return none, e.failure(ctx)
+}
+
+// failure is the error of an errand that no owner has answered.
+func (e *errand[T]) failure(ctx context.Context) error {
 	if ours, ok := errors.AsType[*kv.Error](e.last); ok {
-		return none, ours
+		return ours
 	}
-	return none, &kv.Error{
+	return &kv.Error{
 		Code: unreachedCode(ctx), Outcome: kv.NotApplied, RetryAfter: time.Second,
 		Message: "no owner of the key could do it: " + brief(e.last),
 	}
