@@ -62,7 +62,7 @@ type clocks struct {
 func (c *clocks) machine() (ahead time.Duration) {
 	for closest, tries := time.Duration(math.MaxInt64), 0; tries < 5 && closest > 0; tries++ {
 		before := c.core.world.Clock.Own()
-		shows := c.core.world.Now()
+		shows := c.core.world.Now().Round(0) // a difference of two monotonic readings shows no step of the clock
 		if apart := c.core.world.Clock.Own().Sub(before); apart < closest {
 			closest, ahead = apart, shows.Sub(before)-apart/2
 		}
