@@ -73,6 +73,26 @@ func TestDiskFull(t *testing.T) {
 	readAll()
 }
 
+// Another program takes all free space at once. Writes go on in the log until the store notices.
+func TestDiskFillsAtOnce(t *testing.T) {
+	path := mountTmpfs(t, 64<<20)
+	d := &disk{path: filepath.Join(path, "data")}
+	e := d.Open(t)
+	defer e.Close()
+	other := filepath.Join(path, "other")
+	if err := os.WriteFile(other, make([]byte, 64<<20), 0o600); !errors.Is(err, unix.ENOSPC) {
+		t.Fatalf("fill the disk: %v", err)
+	}
+	defer os.Remove(other) //nolint:errcheck // the engine needs room to close
+	for i := range 100 {
+		var b storage.Batch
+		b.Set([]byte{byte(i + 1)}, make([]byte, 8<<10))
+		if err := e.Commit(&b, true); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
 // fillUntilFull writes until the store refuses, large values mostly, and
 // returns the writes that it took.
 func fillUntilFull(t *testing.T, s *storage.Store, size uint64) (written []uint64) {

@@ -63,7 +63,7 @@ func open(path string, o Options) (*engine, error) {
 		return nil, err
 	}
 	pace.db.Store(db)
-	logs, err := openLogs(path)
+	logs, err := openLogs(path, o.memTable()+o.maxTxn())
 	if err != nil {
 		return nil, errors.Join(err, db.Close())
 	}

@@ -34,6 +34,7 @@ const logSuffix = ".mem"
 type logs struct {
 	dir     string
 	folder  *os.File // open all the time: a sync must not need another descriptor
+	size    int64    // of a full log
 	number  int      // of the newest log
 	newest  *os.File
 	older   []*os.File // not known to be durable, oldest first
@@ -50,7 +51,7 @@ const writeBytes = 1 << 20
 
 // openLogs finds the newest log of a database that was just opened. All others
 // were synced before that, by prepare.
-func openLogs(dir string) (*logs, error) {
+func openLogs(dir string, size int64) (*logs, error) {
 	numbers, err := logNumbers(dir)
 	if err != nil {
 		return nil, err
@@ -58,13 +59,14 @@ func openLogs(dir string) (*logs, error) {
 	if len(numbers) == 0 {
 		return nil, errors.New("badger made no write-ahead log")
 	}
-	l := &logs{dir: dir, number: numbers[len(numbers)-1], created: true}
+	l := &logs{dir: dir, size: size, number: numbers[len(numbers)-1], created: true}
 	if l.newest, err = os.OpenFile(l.name(l.number), os.O_RDWR, 0); err != nil {
 		return nil, err
 	}
 	if l.folder, err = os.Open(dir); err != nil {
 		return nil, errors.Join(err, l.newest.Close())
 	}
+	allocate(l.newest, size)
 	return l, nil
 }
 
@@ -101,6 +103,7 @@ func (l *logs) follow() error {
 	if err != nil {
 		return fmt.Errorf("new write-ahead log: %w", err)
 	}
+	allocate(f, l.size)
 	l.older = append(l.older, l.newest)
 	l.number, l.newest, l.created = l.number+1, f, true
 	return l.forget()

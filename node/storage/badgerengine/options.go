@@ -57,11 +57,9 @@ const (
 	levelGrowth = 10
 )
 
-// Reserve returns how many bytes of a disk of so many the engine may need beyond
-// what it holds, all at once: the logs of the memtables, which are allocated page
-// by page as they fill, the tables that these are flushed to, and the output of
-// compactions before their input is deleted. A low watermark under it lets the
-// disk run full, which kills the process.
+// Reserve returns how many bytes of a disk of so many the engine may need beyond what it holds, all at once: the
+// logs of the memtables, the tables that these are flushed to, and the output of compactions before their input is
+// deleted. A low watermark under it lets the disk run full, which kills the process.
 func (o Options) Reserve(disk uint64) uint64 {
 	table := uint64(o.memTable()) * (100 + txnFraction) / 100
 	logs := (memTables + 1) * table
