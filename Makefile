@@ -15,7 +15,7 @@ GOLANGCI := $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.
 
 .PHONY: help
 help: ## list these targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: build
 build: ## build bin/starling: static, and the same bytes from the same commit and release of Go
@@ -53,6 +53,13 @@ ifdef ROW
 else
 	$(GO) run ./cmd/starling chaos --duration $(DURATION) --source . $(if $(SEED),--seed $(SEED))
 endif
+
+# The slice leaves out the faults that may end a node by design, and clocks, whose program takes minutes to build.
+.PHONY: chaos-slice
+chaos-slice: ## inject the faults of one seed for three minutes, as CI does
+	$(GO) run ./cmd/starling chaos --seed 1 --duration 150s --hold 2s --rest 1s --rate 50 --set partitions=64 \
+		--faults kill,kill-all,pause,restart-empty,restart-old,layout+kill,layout+cut,cut,one-way,bridge,flap \
+		--faults delay+loss+duplicate+corrupt,frozen-disk,slow-disk,failing-disk,power-cut,descriptors,processor
 
 # The previous release, for the test of upgrades.
 bin/starling-0.2:
