@@ -51,7 +51,7 @@ func (w *workload) draw(ctx context.Context, h *host) {
 	var number client.Number
 	key := kv.Key{Bucket: w.homes, Name: "numbers"}
 	span, err := w.timed(ctx, h, 0, func(ctx context.Context) (err error) {
-		number, err = h.client.Counter(key).Add(ctx, 1, strictWrite)
+		number, err = h.client.Counter(key).Add(ctx, 1, strictWrite) //nolint:promlinter // no metric
 		return err
 	})
 	w.mu.Lock()

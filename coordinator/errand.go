@@ -80,7 +80,7 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 	patience := e.patience(ctx)
 	timer := e.timer(patience)
 	defer e.recycle(timer)
-	for e.next(ctx, pl); e.open() > 0 || e.again(ctx, pl); {
+	for e.next(ctx, pl); e.open() > 0 || e.goOn(ctx, pl, timer, patience); {
 		select {
 		case a := <-e.calls.inbox:
 			e.calls.open--
@@ -91,14 +91,6 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 			if i := answered(e.tries, e.home); i >= 0 {
 				return e.tries[i].got, e.tries[i].err
 			}
-			if e.open() > 0 {
-				continue
-			}
-			if e.next(ctx, pl); e.open() == 0 && !e.again(ctx, pl) {
-				return none, e.failure(ctx)
-			}
-			// The timer may have expired during the last try or the pause; the new try would be late at once.
-			timer.Reset(patience)
 		case <-timer.C:
 			if last := e.tries[len(e.tries)-1]; e.isLate(ctx, pl, &last) {
 				e.shun(last.owner)
@@ -108,6 +100,15 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 		}
 	}
 	return none, e.failure(ctx)
+}
+
+// goOn asks the next owner, in this round or another, and reports whether there is one.
+func (e *errand[T]) goOn(ctx context.Context, pl plan, timer *time.Timer, patience time.Duration) bool {
+	if e.next(ctx, pl); e.open() == 0 && !e.again(ctx, pl) {
+		return false
+	}
+	timer.Reset(patience) // it may have expired during the last try or the pause: the new try would be late at once
+	return true
 }
 
 // failure is the error of an errand that no owner has answered.

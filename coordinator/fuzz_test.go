@@ -35,7 +35,9 @@ func FuzzItemsAndHomes(f *testing.F) {
 		wiretest.Message(DecodeListRequest, ListRequest{Bucket: "b", Prefix: "p", After: "q", N: 3, Limit: 9}),
 		wiretest.Message(DecodeListReply, ListReply{More: true, Behind: []uint16{7}, Names: []NameState{{Name: "a"}, {Name: "b"}}}),
 		wiretest.Message(DecodeLeaseRequest, LeaseRequest{Key: key, ID: 1, Holder: 2}),
-		wiretest.Message(DecodeRunRequest, RunRequest{Program: Program{Key: key, Options: forward.Put.Options, Body: []byte("body"), ID: done.WriteID}, Trip: trip}),
+		wiretest.Message(DecodeRunRequest, RunRequest{
+			Program: Program{Key: key, Options: forward.Put.Options, Body: []byte("body"), ID: done.WriteID}, Trip: trip,
+		}),
 		wiretest.Of(DecodeOps, func(ops []Op) []byte { return AppendOps(nil, ops) }, ops),
 	)
 }

@@ -14,7 +14,7 @@ func (c *Coordinator) fetchAside(nodes []kv.NodeID, req FetchRequest, timeout ti
 	if len(nodes) == 0 || !c.begin() {
 		return
 	}
-	ctx, cancel := context.WithTimeout(c.base, timeout)
+	ctx, cancel := context.WithTimeout(c.base, timeout) //nolint:govet // the last answer cancels it
 	replies := make([]reply, len(nodes))
 	var open atomic.Int64
 	open.Store(int64(len(nodes)))
@@ -29,7 +29,7 @@ func (c *Coordinator) fetchAside(nodes []kv.NodeID, req FetchRequest, timeout ti
 			}
 		})
 	}
-}
+} //nolint:govet // as above
 
 // probe asks a node that reads avoid because it is slow, so that it is seen when
 // it has recovered. No request waits for it: only how long it takes counts.

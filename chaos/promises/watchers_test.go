@@ -55,7 +55,9 @@ func TestWatchers(t *testing.T) {
 		delays, connections = append(delays, v.delays...), connections+v.connections
 	}
 	slices.Sort(delays)
-	at := func(percent int) time.Duration { return delays[(len(delays)-1)*percent/100].Round(100 * time.Microsecond) }
+	at := func(percent int) time.Duration {
+		return delays[(len(delays)-1)*percent/100].Round(100 * time.Microsecond)
+	}
 	t.Logf("figure: %s changes, %d kills: %d watchers over %d connections miss none, %.1f s after the last write",
 		comma(*size), kills, watcherCount, connections, took.Seconds())
 	t.Logf("figure: from acknowledgement to event: median %v, p99 %v", at(50), at(99))
