@@ -154,7 +154,8 @@ func (h *homes) term(ctx context.Context, d *decision) (uint64, error) {
 	if number := h.present(p, c.Local.HomeNumber(uint16(p))); number != 0 {
 		return number, nil
 	}
-	taken := h.taking.DoChan(fmt.Sprint(p), func() (any, error) { return h.begin(d.base, *d) })
+	mine := *d // the request may go on, and change d, before the goroutine has begun
+	taken := h.taking.DoChan(fmt.Sprint(p), func() (any, error) { return h.begin(mine.base, mine) })
 	select {
 	case got := <-taken:
 		number, _ := got.Val.(uint64) // begin returns nothing else
