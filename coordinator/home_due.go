@@ -101,10 +101,14 @@ func (d *decision) isLate(ctx context.Context, number uint64) (bool, error) {
 // brought returns the records that were due, in the place of base.
 func (in *intent) brought(base []kv.Record) ([]edited, error) {
 	next := make([]edited, len(base))
+	places := make(map[kv.Key]int, len(in.due))
+	for at, d := range slices.Backward(in.due) {
+		places[d.Of(in.Key)] = at
+	}
 	for i, key := range in.records() {
 		next[i].record = base[i]
-		at := slices.IndexFunc(in.due, func(d kv.Due) bool { return d.Of(in.Key) == key })
-		if at < 0 {
+		at, due := places[key]
+		if !due {
 			continue
 		}
 		r, err := kv.DecodeRecord(in.due[at].Record)

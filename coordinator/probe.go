@@ -14,22 +14,25 @@ func (c *Coordinator) fetchAside(nodes []kv.NodeID, req FetchRequest, timeout ti
 	if len(nodes) == 0 || !c.begin() {
 		return
 	}
-	ctx, cancel := context.WithTimeout(c.base, timeout) //nolint:govet // the last answer cancels it
+	ctx, cancel := context.WithTimeout(c.base, timeout)
 	replies := make([]reply, len(nodes))
 	var open atomic.Int64
 	open.Store(int64(len(nodes)))
 	begun := time.Now()
+	finish := func() {
+		done(replies)
+		cancel()
+		c.running.Done()
+	}
 	for i, id := range nodes {
 		c.Replicas.Fetch(ctx, id, req, func(got FetchReply, err error) {
 			replies[i] = reply{FetchReply: got, from: id, owner: id, took: time.Since(begun), err: err}
 			if open.Add(-1) == 0 {
-				done(replies)
-				cancel()
-				c.running.Done()
+				finish()
 			}
 		})
 	}
-} //nolint:govet // as above
+}
 
 // probe asks a node that reads avoid because it is slow, so that it is seen when
 // it has recovered. No request waits for it: only how long it takes counts.
