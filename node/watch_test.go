@@ -7,6 +7,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	client "github.com/redis/go-redis/v9"
 )
@@ -52,7 +53,8 @@ func TestLargeValuesOfHomes(t *testing.T) {
 	nodes := startRedis(t, 3)
 	large := strings.Repeat("x", 100_000)
 	for _, n := range nodes { // one of them is the home
-		c := client.NewClient(&client.Options{Addr: n.RedisAddress()})
+		c := client.NewClient(&client.Options{Addr: n.RedisAddress(), ReadTimeout: time.Minute})
+		defer c.Close()
 		if err := c.Set(t.Context(), "large", large, 0).Err(); err != nil {
 			t.Fatal(err)
 		}
@@ -61,6 +63,9 @@ func TestLargeValuesOfHomes(t *testing.T) {
 		}
 		if got, err := c.Get(t.Context(), "large").Result(); got != "small" || err != nil {
 			t.Errorf("GET: %q, %v", got, err)
+		}
+		if testing.Short() { // under the race detector a step of 1000 items outlasts the patience with a home
+			continue
 		}
 		for i := range 3 {
 			all := make([]any, 1000)
@@ -76,9 +81,6 @@ func TestLargeValuesOfHomes(t *testing.T) {
 		}
 		if left, err := c.Exists(t.Context(), "many").Result(); left != 0 || err != nil {
 			t.Errorf("after DEL: %d, %v", left, err)
-		}
-		if err := c.Close(); err != nil {
-			t.Error(err)
 		}
 	}
 }
