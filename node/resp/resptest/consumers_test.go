@@ -128,6 +128,7 @@ func TestConsumersWait(t *testing.T) {
 
 // A group with more records than one step removes goes with its key.
 func TestManyPending(t *testing.T) {
+	bulky(t)
 	const each, rounds = 10_000, 6
 	c := open(t)
 	for round := range each / 1000 {

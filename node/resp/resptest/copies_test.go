@@ -67,6 +67,7 @@ func many(command string, n int, word string) string {
 }
 
 func TestCopiedBuckets(t *testing.T) {
+	bulky(t)
 	const from, to = "redis-5~tag", "redis-13~one"
 	a, b := open(t), open(t)
 	a.ask("SELECT 5")

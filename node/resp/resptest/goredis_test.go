@@ -55,7 +55,7 @@ func TestGoRedis(t *testing.T) {
 // ask returns each command with its answer, as the client understands it.
 func ask(t *testing.T, address string, protocol int, together func(redis.Cmdable) redis.Pipeliner) (said []string) {
 	t.Helper()
-	client := redis.NewClient(&redis.Options{Addr: address, Protocol: protocol, DB: database, MaxRetries: -1})
+	client := redis.NewClient(&redis.Options{Addr: address, Protocol: protocol, DB: database, MaxRetries: -1, ReadTimeout: time.Minute})
 	defer client.Close()
 	if err := client.FlushDB(t.Context()).Err(); err != nil {
 		t.Fatal(err)

@@ -43,6 +43,15 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
+// bulky skips a test with steps of 1000 items in short runs. These are made under the race detector, where such a
+// step takes so long that the node refuses commands as overloaded.
+func bulky(t *testing.T) {
+	t.Helper()
+	if testing.Short() {
+		t.Skip("steps of 1000 items are left to runs without -short")
+	}
+}
+
 func testOnNode(m *testing.M) (code int, err error) {
 	dir, err := os.MkdirTemp("", "starling-resp-")
 	if err != nil {

@@ -86,6 +86,7 @@ func TestHashesWrongType(t *testing.T) {
 
 // What is more than one step writes or reads comes whole, and a scan shows each field.
 func TestLargeHash(t *testing.T) {
+	bulky(t)
 	const fields = 2500
 	c := open(t)
 	args := make([]string, 0, 2+2*fields)

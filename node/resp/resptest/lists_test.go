@@ -107,6 +107,7 @@ func TestMovesInLists(t *testing.T) {
 
 // Elements that are too many for one step are added and removed in several.
 func TestLongLists(t *testing.T) {
+	bulky(t)
 	c := open(t)
 	check := func(want string, args ...string) {
 		t.Helper()

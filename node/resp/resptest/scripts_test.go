@@ -120,6 +120,7 @@ func TestScriptNamesItsKeyOften(t *testing.T) {
 }
 
 func TestScriptScans(t *testing.T) {
+	bulky(t)
 	c := open(t)
 	fill := append(make([]string, 0, 3002), "HSET", t.Name())
 	for i := range 1500 {

@@ -160,6 +160,7 @@ func TestWatchNoticesChanges(t *testing.T) {
 // A transaction that is too much for one step is done command by command, unless it rests on what
 // was watched.
 func TestLongTransaction(t *testing.T) {
+	bulky(t)
 	c := open(t)
 	fill := func() string {
 		c.do("MULTI")

@@ -157,6 +157,7 @@ func TestSeveralSortedSets(t *testing.T) {
 
 // Ranks, and members at random, of what is more than one page.
 func TestLargeCollections(t *testing.T) {
+	bulky(t)
 	const members = 1500
 	c := open(t)
 	zadd, sadd := make([]string, 0, 2+2*members), make([]string, 0, 2+members)
@@ -205,6 +206,7 @@ func TestSortedSetsWrongType(t *testing.T) {
 
 // A home removes a range in one step; one that is too large for a step is removed all the same.
 func TestLargeRangesAreRemoved(t *testing.T) {
+	bulky(t)
 	c := open(t)
 	add := append(make([]string, 0, 5002), "ZADD", t.Name())
 	for i := range 2500 {
