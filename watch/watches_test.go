@@ -56,6 +56,7 @@ func (c *cluster) change(by uint64, names []string) {
 	c.changed = make(chan struct{})
 	c.mu.Unlock()
 	time.Sleep(time.Second)
+	synctest.Wait()
 }
 
 func (*cluster) Members() []kv.NodeID                { return []kv.NodeID{1, 2, 3} }
@@ -127,6 +128,7 @@ func (v *client) watch(ctx context.Context, w *Watches, from Cursor, before func
 
 func (v *client) expect(t *testing.T, c *cluster) {
 	t.Helper()
+	synctest.Wait() // orders the watcher's writes before these reads
 	for name, n := range c.last {
 		if want := strconv.FormatUint(uint64(n.At), 10); v.knows[name] != want {
 			t.Fatalf("the watcher takes %s for %q, and it is %q", name, v.knows[name], want)
