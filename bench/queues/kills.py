@@ -14,6 +14,7 @@ that a single Redis never gives, such as TIMEOUT: a job that is lost or doubled 
 import argparse
 import asyncio
 import collections
+import contextlib
 import json
 import pathlib
 import random
