@@ -157,4 +157,6 @@ async def main():
     return await programs.wait()
 
 
-sys.exit(asyncio.run(main()))
+with contextlib.suppress(asyncio.CancelledError):  # by a signal
+    sys.exit(asyncio.run(main()))
+sys.exit(1)
