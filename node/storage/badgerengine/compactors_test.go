@@ -3,10 +3,13 @@ package badgerengine
 import (
 	"bytes"
 	"encoding/binary"
+	"errors"
 	"runtime"
+	"slices"
 	"testing"
 	"time"
 
+	"github.com/dgraph-io/badger/v4"
 	"go.uber.org/zap"
 )
 
@@ -35,7 +38,7 @@ func TestCompactorsRest(t *testing.T) {
 		}
 	}
 	eventually(t, "compactors rest again", func() bool { return !compactorsWork() })
-	if !s.idle() {
+	if slices.ContainsFunc(db.Levels(), func(l badger.LevelInfo) bool { return l.Score >= 1 }) {
 		t.Error("compactors rest although a level is too large")
 	}
 	close(s.ending)
@@ -80,6 +83,33 @@ func TestWritesWakeCompactors(t *testing.T) {
 	close(s.ending)
 	<-s.ended
 	if err := db.Close(); err != nil {
+		t.Error(err)
+	}
+}
+
+// A store at rest gives back the room of what was replaced.
+func TestStoreAtRestIsTidied(t *testing.T) {
+	alarm, pace := newAlarm(), newPace()
+	db, err := openBadger(small.badger(t.TempDir(), newLogger(zap.NewNop(), alarm, pace)))
+	if err != nil {
+		t.Fatal(err)
+	}
+	value, version := make([]byte, 64<<10), uint64(1)
+	for ; db.Levels()[0].NumTables < 4; version++ {
+		txn := db.NewTransactionAt(version, true)
+		if err := errors.Join(txn.Set([]byte("head"), value), txn.CommitAt(version+1, nil)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	db.SetDiscardTs(version)
+	s := startShift(db, pace, alarm.flushing, 100*time.Millisecond)
+	eventually(t, "the flushed tables are compacted", func() bool { return db.Levels()[0].NumTables <= 1 })
+	close(s.ending)
+	<-s.ended
+	if size := db.Levels()[levels].Size; size == 0 || size > minMemTable/4 {
+		t.Errorf("one value takes %d bytes", size)
+	}
+	if err := errors.Join(alarm.err(), db.Close()); err != nil {
 		t.Error(err)
 	}
 }
