@@ -3,6 +3,7 @@ package main
 import (
 	"runtime"
 	"runtime/debug"
+	"sync"
 
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/dustin/go-humanize"
@@ -132,25 +133,40 @@ func reportMachine(log *zap.Logger, m memory) {
 	}
 }
 
-// shareProcessors lets twice as many goroutines run at once as there are
-// processors, unless GOMAXPROCS says how many. Flushes and compactions are
-// goroutines that compute for long; between them and those of requests the
-// kernel changes within a fraction of a millisecond, Go only after ten. Where a
-// quota allows less than all processors, more threads would use it up early in
-// each period, and then all stand still.
-func shareProcessors(getenv func(string) string) {
+// shareProcessors has one thread for each processor run goroutines, and twice as many during a compaction, unless
+// GOMAXPROCS says how many. The parts of a compaction compute for long: the kernel takes a processor from them within a
+// fraction of a millisecond, Go only after ten. At other times the spare threads are woken for each message, and a write
+// costs an eighth more.
+func shareProcessors(getenv func(string) string) (compacting func() (ended func())) {
 	if getenv("GOMAXPROCS") != "" {
-		return
+		return nil
 	}
 	runtime.SetDefaultGOMAXPROCS() // which knows the quota of a container
-	runtime.GOMAXPROCS(threads(runtime.GOMAXPROCS(0), runtime.NumCPU()))
+	usual, most := threads(runtime.GOMAXPROCS(0), runtime.NumCPU())
+	runtime.GOMAXPROCS(usual)
+	var mu sync.Mutex
+	open := 0
+	count := func(by int) {
+		mu.Lock()
+		defer mu.Unlock()
+		if open += by; open > 0 {
+			runtime.GOMAXPROCS(most)
+		} else {
+			runtime.GOMAXPROCS(usual)
+		}
+	}
+	return func() func() {
+		count(1)
+		return func() { count(-1) }
+	}
 }
 
-// threads returns how many there should be, by what Go proposes on a machine with
-// so many processors.
-func threads(proposed, processors int) int {
+// threads returns how many there should be, by what Go proposes on a machine with so many processors. Where a quota allows
+// less than all processors, more threads would use it up early in each period, and then all stand still. A flush takes
+// one thread for itself, so there are two at least.
+func threads(proposed, processors int) (usual, compacting int) {
 	if proposed < processors {
-		return proposed
+		return proposed, proposed
 	}
-	return 2 * proposed
+	return max(proposed, 2), 2 * proposed
 }

@@ -46,9 +46,9 @@ func TestMemory(t *testing.T) {
 }
 
 func TestThreads(t *testing.T) {
-	for _, tt := range []struct{ proposed, processors, want int }{{2, 2, 4}, {16, 16, 32}, {2, 16, 2}} {
-		if got := threads(tt.proposed, tt.processors); got != tt.want {
-			t.Errorf("%d of %d: %d, want %d", tt.proposed, tt.processors, got, tt.want)
+	for _, tt := range []struct{ proposed, processors, usual, most int }{{1, 1, 2, 2}, {2, 2, 2, 4}, {16, 16, 16, 32}, {2, 16, 2, 2}} {
+		if usual, most := threads(tt.proposed, tt.processors); usual != tt.usual || most != tt.most {
+			t.Errorf("%+v: %d and %d", tt, usual, most)
 		}
 	}
 }

@@ -153,7 +153,7 @@ func (c *serveCmd) Run(ctx context.Context, w *world) error {
 		return err
 	}
 	cfg.RecordCache = int(memory.cache)
-	shareProcessors(w.getenv)
+	cfg.Compacting = shareProcessors(w.getenv)
 	memory.use(w.getenv)
 	reportMachine(log, memory)
 	if c.ExitWithStdin {

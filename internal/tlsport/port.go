@@ -43,7 +43,7 @@ const maxHandshakes = 256
 // processors at most.
 var slots = make(chan struct{}, half(runtime.GOMAXPROCS(0), runtime.NumCPU()))
 
-// half returns how many may compute at once. A process has more threads than processors,
+// half returns how many may compute at once. A process may have more threads than processors,
 // unless it has a quota.
 func half(threads, processors int) int { return max(1, min(threads, processors)/2) }
 

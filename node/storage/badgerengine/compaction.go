@@ -69,15 +69,26 @@ type compactionTracer struct{ noop.Tracer }
 
 func (t compactionTracer) Start(ctx context.Context, name string, o ...trace.SpanStartOption) (context.Context, trace.Span) {
 	if name == compactionSpan {
-		return ctx, compactionTrace{}
+		return ctx, new(compactionTrace)
 	}
 	return t.Tracer.Start(ctx, name, o...)
 }
 
-type compactionTrace struct{ noop.Span }
+type compactionTrace struct {
+	noop.Span
+
+	ends []func() // see [Options.Compacting]
+}
+
+// End is called after a compaction, whatever became of it.
+func (t *compactionTrace) End(...trace.SpanEndOption) {
+	for _, end := range t.ends {
+		end()
+	}
+}
 
 // SetAttributes is called before a compaction reads, and after it.
-func (compactionTrace) SetAttributes(attributes ...attribute.KeyValue) {
+func (t *compactionTrace) SetAttributes(attributes ...attribute.KeyValue) {
 	for _, a := range attributes {
 		if a.Key != compactionAttribute {
 			continue
@@ -89,6 +100,9 @@ func (compactionTrace) SetAttributes(attributes ...attribute.KeyValue) {
 		}
 		traced.mu.Unlock()
 		for _, e := range open {
+			if e.compacting != nil {
+				t.ends = append(t.ends, e.compacting())
+			}
 			err := e.beforeCompaction(a.Value.AsString())
 			if err == nil {
 				continue

@@ -72,6 +72,7 @@ func open(path string, o Options) (*engine, error) {
 		path: path, db: db, alarm: alarm, pace: pace, shortages: logger.shortages,
 		shift:    startShift(db, pace, alarm.flushing, restAfter),
 		maxBatch: int(o.maxTxn()) - 1, readers: newReaders(version), inspector: in, version: version, logs: logs,
+		compacting: o.Compacting,
 	}
 	e.trace()
 	return e, nil
@@ -110,6 +111,8 @@ type engine struct {
 	maxBatch  int
 	readers   *readers
 	inspector *inspector
+
+	compacting func() (ended func())
 
 	// Of the committing goroutine, and of Close after it:
 	version uint64 // of the last commit, done or not

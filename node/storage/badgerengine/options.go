@@ -17,6 +17,8 @@ type Options struct {
 	MemTableSize int64
 	// Logger takes what badger has to say; nil: nobody.
 	Logger *zap.Logger
+	// Compacting is called when a compaction begins, and what it returns when that has ended. Nil: nothing is.
+	Compacting func() (ended func())
 
 	stored uint64 // bytes of the tables that are there
 }

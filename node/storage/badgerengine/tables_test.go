@@ -89,7 +89,7 @@ type (
 		overheard
 	}
 	overheardTrace struct {
-		compactionTrace
+		*compactionTrace
 
 		said *[]string
 	}
@@ -100,7 +100,7 @@ func (o overheard) Tracer(string, ...trace.TracerOption) trace.Tracer {
 }
 
 func (o overheardTracer) Start(ctx context.Context, _ string, _ ...trace.SpanStartOption) (context.Context, trace.Span) {
-	return ctx, overheardTrace{said: o.said}
+	return ctx, overheardTrace{compactionTrace: new(compactionTrace), said: o.said}
 }
 
 func (o overheardTrace) SetAttributes(attributes ...attribute.KeyValue) {
@@ -156,7 +156,7 @@ func TestUnreadableTableIsNotCompacted(t *testing.T) {
 	ended := make(chan struct{})
 	go func() { // as a compactor of badger's does, before it reads
 		defer close(ended)
-		compactionTrace{}.SetAttributes(attribute.String(compactionAttribute, "all tables"))
+		new(compactionTrace).SetAttributes(attribute.String(compactionAttribute, "all tables"))
 		t.Error("the compaction goes on")
 	}()
 	<-ended
