@@ -25,7 +25,7 @@ func (c *Coordinator) offer(p plan, key kv.Key, ranges []Range) (offered bool) {
 
 // asked is what a node is asked for: itself, a node is offered nothing.
 func (u *Under) asked(self bool) *Under {
-	if u == nil || !self {
+	if u == nil || !self || len(u.Ranges) == 0 {
 		return u
 	}
 	own := *u

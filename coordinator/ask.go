@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"sync"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
@@ -14,8 +15,7 @@ type called[From, T any] struct {
 	err  error
 }
 
-// asking are calls that wait for their nodes, each in a goroutine of its own. Calls that
-// are many or short use callbacks in place of goroutines: see [collector].
+// asking are calls under way, whose answers come to one inbox.
 type asking[From, T any] struct {
 	*Coordinator
 
@@ -28,15 +28,38 @@ func askAside[From, T any](c *Coordinator, most int) *asking[From, T] {
 	return &asking[From, T]{Coordinator: c, inbox: make(chan called[From, T], most)}
 }
 
-// ask begins a call. Its answer comes to the inbox, whatever becomes of it.
-func (a *asking[From, T]) ask(from From, call func() (T, error)) {
+// expect returns the callback of a call that needs no goroutine.
+func (a *asking[From, T]) expect(from From) func(T, error) {
 	a.open++
-	ok := a.spawn(func() {
-		got, err := call()
-		a.inbox <- called[From, T]{from, got, err}
-	})
-	if !ok {
-		a.inbox <- called[From, T]{from: from, err: MarkNotRun(errClosed)}
+	return func(got T, err error) { a.inbox <- called[From, T]{from, got, err} }
+}
+
+// ask begins a call that waits, in a goroutine of its own.
+func (a *asking[From, T]) ask(from From, call func() (T, error)) {
+	done := a.expect(from)
+	if !a.spawn(func() { done(call()) }) {
+		var none T
+		done(none, MarkNotRun(errClosed))
+	}
+}
+
+// awaited begins a call, and waits for its answer.
+func awaited[T any](call func(done func(T, error))) (T, error) {
+	answer := make(chan called[struct{}, T], 1)
+	call(func(got T, err error) { answer <- called[struct{}, T]{got: got, err: err} })
+	a := <-answer
+	return a.got, a.err
+}
+
+// aside does something beside what follows, or at once if this node is closing.
+func (c *Coordinator) aside(all *sync.WaitGroup, do func()) {
+	all.Add(1)
+	counted := func() {
+		defer all.Done()
+		do()
+	}
+	if !c.spawn(counted) {
+		counted()
 	}
 }
 

@@ -34,23 +34,21 @@ func (b *bare) Fetch(_ context.Context, _ kv.NodeID, _ FetchRequest, done func(F
 	done(FetchReply{Record: b.record, Standing: true}, nil)
 }
 
-func (b *bare) FetchAll(_ context.Context, _ kv.NodeID, reqs []FetchRequest, done func([]FetchReply, error)) {
+func (b *bare) FetchAll(_ context.Context, _ kv.NodeID, reqs FetchRequests, done func([]FetchReply, error)) {
 	done(make([]FetchReply, len(reqs)), nil)
 }
 
 func (b *bare) Value(context.Context, kv.NodeID, ValueRequest) ([]byte, error) { return nil, nil }
 
-func (b *bare) Forward(context.Context, kv.NodeID, ForwardRequest) (PutDone, error) {
-	return PutDone{}, nil
+func (b *bare) Forward(_ context.Context, _ kv.NodeID, _ ForwardRequest, done func(PutDone, error)) {
+	done(PutDone{}, nil)
 }
 
-func (b *bare) Exact(context.Context, kv.NodeID, ExactRequest) (FetchReply, error) {
-	return FetchReply{}, nil
+func (b *bare) Exact(_ context.Context, _ kv.NodeID, _ ExactRequest, done func(FetchReply, error)) {
+	done(FetchReply{}, nil)
 }
 
-func (b *bare) ForwardAll(context.Context, kv.NodeID, ForwardRequests) (ForwardReplies, error) {
-	return nil, nil
-}
+func (b *bare) Item(kv.Slot) (kv.Record, bool) { return kv.Record{}, false }
 
 func (b *bare) Sum(kv.Slot, kv.ItemKind) uint64 { return 0 }
 
@@ -60,7 +58,7 @@ func (b *bare) Names(context.Context, kv.NodeID, ListRequest) (ListReply, error)
 
 func (b *bare) Lease(context.Context, kv.NodeID, LeaseRequest) error { return nil }
 
-func (b *bare) Run(context.Context, kv.NodeID, RunRequest) ([]byte, error) { return nil, nil }
+func (b *bare) Run(_ context.Context, _ kv.NodeID, _ RunRequest, done func([]byte, error)) { done(nil, nil) }
 
 func (b *bare) Assign(req AssignRequest) error {
 	b.mu.Lock()

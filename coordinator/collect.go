@@ -68,10 +68,12 @@ func (c *Coordinator) collect(ctx context.Context, p plan, q query) (findings, e
 		q.under.Clock = c.Clock.Now()
 	}
 	here := c.here(p.view)
-	owners := c.readOrder(p, here)
+	var owners []kv.NodeID
 	if q.own {
 		p, q.need, q.hedge, q.floor = p.only(c.Self), One, HedgeOff, nil
 		owners = []kv.NodeID{c.Self}
+	} else {
+		owners = c.readOrder(p, here)
 	}
 	g := c.collector(ctx)
 	asked := g.start(p, q, owners)
@@ -187,10 +189,17 @@ func (g *collector) request(a ask, f Fence) FetchRequest {
 	req := FetchRequest{
 		Fence: f, Key: g.key, StandIn: g.kept || a.node != a.owner, Reap: g.reap, Under: g.under.asked(a.node == g.Self), Home: g.home,
 	}
-	if !req.StandIn && req.Under == nil && g.known.Load() {
-		req.Known = g.own.Digest
+	if g.known.Load() {
+		req.knowing(&g.own)
 	}
 	return req
+}
+
+// knowing tells the replica the digest of what this node holds, where the replica can answer without its record.
+func (r *FetchRequest) knowing(own *FetchReply) {
+	if !r.StandIn && (r.Under == nil || own.Record.Shows(0)) {
+		r.Known = own.Digest
+	}
 }
 
 func (g *collector) answer(a ask, begun time.Time, got FetchReply, err error) {

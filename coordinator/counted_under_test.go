@@ -30,7 +30,7 @@ func TestCountedIfNone(t *testing.T) {
 		{"a range", Under{IfNone: true, Ranges: ranges}, kv.Record{}, Found{Pages: []Page{{Records: []kv.Record{gone, value}}}}, false},
 		{"a range that is alike", Under{IfNone: true, Ranges: ranges}, kv.Record{}, Found{Pages: []Page{{Alike: true}}}, false},
 	} {
-		if got := tt.asked.Counted(tt.own, &tt.found); got != tt.want {
+		if got := tt.asked.Counted(tt.own.Shows(0), &tt.found); got != tt.want {
 			t.Errorf("%s: counted is %v", tt.name, got)
 		}
 	}

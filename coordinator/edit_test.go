@@ -101,7 +101,7 @@ func TestChangingNothing(t *testing.T) {
 			}
 			begun = time.Now()
 			both := []Edit{e, {Key: numbered(2), Ops: e.Ops, Premise: PremiseKind}}
-			if _, errs := w.nodes[1].EditAll(context.Background(), both); errors.Join(errs...) != nil {
+			if _, errs := editAll(w.nodes[1], both...); errors.Join(errs...) != nil {
 				t.Errorf("%+v among others: %v", e, errs)
 			}
 			if took := time.Since(begun); took > disk {

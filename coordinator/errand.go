@@ -27,9 +27,14 @@ type errand[T any] struct {
 	id       kv.WriteID // the same at all owners; without a home, zero while this node alone was asked
 	patience func(context.Context) time.Duration
 	home     bool // the owner decides as the home of the key
-	do       func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, t Trip) (T, error)
+	// do asks an owner. It waits only if the owner is this node.
+	do func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, t Trip, done func(T, error))
+	// now is do at this node if that need not wait, and reports whether it has begun. Nil: it always may wait.
+	now func(ctx context.Context, pl plan, id kv.WriteID, t Trip, done func(T, error)) bool
 
-	issued bool // the id is of this node
+	ahead  bool   // begin has asked the first owner, and nobody waits yet
+	view   uint64 // the digest of the view under which owners are asked
+	issued bool   // the id is of this node
 	owners []kv.NodeID
 	tries  []try[T]
 	calls  *asking[int, T]
@@ -70,17 +75,26 @@ func answered[T any](tries []try[T], home bool) int {
 	return -1
 }
 
+// begin asks the first owner.
+func (e *errand[T]) begin(ctx context.Context, pl plan) {
+	e.doubt = e.doubt || e.open() > 0 // under an older view
+	e.owners, e.tries, e.last, e.view = e.runOrder(pl), nil, errTakenDown, pl.view.Digest()
+	e.calls = askAside[int, T](e.Coordinator, len(e.owners))
+	e.next(ctx, pl)
+}
+
 // run has owners do the request, one after the other, until there is an answer.
 func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
-	ctx, cancel := context.WithCancel(ctx)
-	defer cancel()
-	e.doubt = e.doubt || e.open() > 0 // under an older view
-	e.owners, e.tries, e.last = e.runOrder(pl), nil, errTakenDown
-	e.calls = askAside[int, T](e.Coordinator, len(e.owners))
-	patience := e.patience(ctx)
-	timer := e.timer(patience)
+	patience, waited := e.patience(ctx), time.Duration(0)
+	begun := e.ahead && e.view == pl.view.Digest() && len(e.tries) > 0
+	if e.ahead = false; begun {
+		waited = time.Since(e.tries[0].begun)
+	} else {
+		e.begin(ctx, pl)
+	}
+	timer := e.timer(patience - waited)
 	defer e.recycle(timer)
-	for e.next(ctx, pl); e.open() > 0 || e.goOn(ctx, pl, timer, patience); {
+	for e.open() > 0 || e.goOn(ctx, pl, timer, patience) {
 		select {
 		case a := <-e.calls.inbox:
 			e.calls.open--
@@ -211,13 +225,16 @@ func (e *errand[T]) next(ctx context.Context, pl plan) {
 	}
 	id, do, at := e.id, e.do, len(e.tries)
 	e.tries = append(e.tries, try[T]{owner: to, begun: time.Now()})
-	if e.home && to == e.Self && e.open() == 0 { // a home has patience with itself
-		got, err := do(ctx, pl, to, id, t)
-		e.calls.open++
-		e.calls.inbox <- called[int, T]{at, got, err}
-		return
+	waits := e.home && e.open() == 0 && !e.ahead // a home has patience with itself
+	done := e.calls.expect(at)
+	switch {
+	case to != e.Self || waits:
+		do(ctx, pl, to, id, t, done)
+	case e.ahead && e.now != nil && e.now(ctx, pl, id, t, done):
+	case !e.spawn(func() { do(ctx, pl, to, id, t, done) }):
+		var none T
+		done(none, MarkNotRun(errClosed))
 	}
-	e.calls.ask(at, func() (T, error) { return do(ctx, pl, to, id, t) })
 }
 
 // end lets records drop the answer to the request.

@@ -161,12 +161,9 @@ func (n *node) Lease(ctx context.Context, to kv.NodeID, req LeaseRequest) error 
 	return err
 }
 
-func (n *node) Run(ctx context.Context, to kv.NodeID, req RunRequest) ([]byte, error) {
+func (n *node) Run(ctx context.Context, to kv.NodeID, req RunRequest, done func([]byte, error)) {
 	req = recode(n.world.t, req, DecodeRunRequest)
-	return transfer(ctx, n, to, "run", func(ctx context.Context, peer *node) ([]byte, error) {
-		if err := peer.taught(req.Fence); err != nil {
-			return nil, err
-		}
+	hand(ctx, n, to, "run", req.Fence, func(ctx context.Context, peer *node) ([]byte, error) {
 		return peer.Ran(ctx, req)
-	})
+	}, done)
 }

@@ -591,13 +591,13 @@ func (n *node) Fetch(ctx context.Context, to kv.NodeID, req FetchRequest, done f
 	})
 }
 
-func (n *node) FetchAll(ctx context.Context, to kv.NodeID, reqs []FetchRequest, done func([]FetchReply, error)) {
-	reqs = recode(n.world.t, FetchRequests(reqs), DecodeFetchRequests)
+func (n *node) FetchAll(ctx context.Context, to kv.NodeID, reqs FetchRequests, done func([]FetchReply, error)) {
+	reqs = recode(n.world.t, reqs, DecodeFetchRequests)
 	n.beside(to, func() {
 		done(transfer(ctx, n, to, "fetch", func(_ context.Context, peer *node) (got FetchReplies, err error) {
 			got = make(FetchReplies, len(reqs))
 			for i, req := range reqs {
-				if got[i], err = peer.fetch(req); err != nil {
+				if got[i], err = peer.fetch(req.FetchRequest); err != nil {
 					return nil, err
 				}
 			}
@@ -630,36 +630,45 @@ func (n *node) Value(ctx context.Context, to kv.NodeID, req ValueRequest) ([]byt
 	return transfer(ctx, n, to, "value", func(_ context.Context, peer *node) ([]byte, error) { return peer.value(req) })
 }
 
-func (n *node) Forward(ctx context.Context, to kv.NodeID, req ForwardRequest) (PutDone, error) {
+// hand has another node carry a request out.
+func hand[R any](ctx context.Context, n *node, to kv.NodeID, kind string, f Fence, do func(context.Context, *node) (R, error), done func(R, error)) {
+	n.world.flight.Go(func() {
+		done(transfer(ctx, n, to, kind, func(ctx context.Context, peer *node) (none R, err error) {
+			if err := peer.taught(f); err != nil {
+				return none, err
+			}
+			return do(ctx, peer)
+		}))
+	})
+}
+
+func (n *node) Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutDone, error)) {
 	req = recode(n.world.t, req, DecodeForwardRequest)
-	return transfer(ctx, n, to, "forward", func(ctx context.Context, peer *node) (PutDone, error) {
-		if err := peer.taught(req.Fence); err != nil {
-			return PutDone{}, err
-		}
-		done, err := peer.Forwarded(ctx, req)
+	hand(ctx, n, to, "forward", req.Fence, func(ctx context.Context, peer *node) (PutDone, error) {
+		got, err := awaited(func(done func(PutDone, error)) {
+			if !peer.ForwardedNow(ctx, req, done) {
+				done(peer.Forwarded(ctx, req))
+			}
+		})
 		if err != nil {
 			return PutDone{}, err
 		}
-		return recode(n.world.t, done, DecodePutDone), nil
-	})
+		return recode(n.world.t, got, DecodePutDone), nil
+	}, done)
 }
 
-func (n *node) Exact(ctx context.Context, to kv.NodeID, req ExactRequest) (FetchReply, error) {
+func (n *node) Exact(ctx context.Context, to kv.NodeID, req ExactRequest, done func(FetchReply, error)) {
 	req = recode(n.world.t, req, DecodeExactRequest)
-	return transfer(ctx, n, to, "exact", func(ctx context.Context, peer *node) (FetchReply, error) {
-		if err := peer.taught(req.Fence); err != nil {
-			return FetchReply{}, err
-		}
+	hand(ctx, n, to, "exact", req.Fence, func(ctx context.Context, peer *node) (FetchReply, error) {
 		got, err := peer.Exactly(ctx, req)
 		return recode(n.world.t, got, DecodeFetchReply), err
-	})
+	}, done)
 }
 
-func (n *node) ForwardAll(ctx context.Context, to kv.NodeID, reqs ForwardRequests) (ForwardReplies, error) {
-	reqs = recode(n.world.t, reqs, DecodeForwardRequests)
-	return transfer(ctx, n, to, "forward", func(ctx context.Context, peer *node) (ForwardReplies, error) {
-		return recode(n.world.t, peer.ForwardedAll(ctx, reqs), DecodeForwardReplies), nil
-	})
+func (n *node) Item(slot kv.Slot) (kv.Record, bool) {
+	r, _, err := n.Read(slot)
+	r.Mine = kv.Mine{}
+	return r, err == nil
 }
 
 // recode sends a message through its encoding.

@@ -87,12 +87,18 @@ func (r FetchReply) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, r.Reap)
 	if r.Same {
 		dst[first] += replySame
-		return dst
 	}
-	if r.Under == nil {
+	if r.Under != nil {
+		dst[first] += replyUnder
+	}
+	switch {
+	case r.Same && r.Under == nil:
+		return dst
+	case r.Same:
+		return appendFound(dst, r.Under)
+	case r.Under == nil:
 		return kv.AppendRecord(dst, r.Record)
 	}
-	dst[first] += replyUnder
 	return appendFound(appendSized(dst, r.Record), r.Under)
 }
 
@@ -102,17 +108,20 @@ func DecodeFetchReply(b []byte) (FetchReply, error) {
 	rd := wire.NewReader(b)
 	first := rd.Byte()
 	r := FetchReply{Standing: first&1 != 0, Reap: rd.Uvarint()}
-	if first > replySame+1 {
+	if first > replySame+replyUnder+1 {
 		rd.Fail(wire.ErrBadValue)
 	}
-	if r.Same = first >= replySame; r.Same || rd.Err() != nil {
-		return r, closeMessage(rd, "fetch reply")
-	}
-	if first >= replyUnder {
+	r.Same = first&replySame != 0
+	switch under := first&replyUnder != 0; {
+	case rd.Err() != nil:
+	case under && r.Same:
+		r.Under = readFound(rd)
+	case under:
 		r.Record, r.Under = readSized(rd), readFound(rd)
-		return r, closeMessage(rd, "fetch reply")
+	case !r.Same:
+		var err error
+		r.Record, err = kv.DecodeRecord(rd.Rest())
+		return r, err
 	}
-	var err error
-	r.Record, err = kv.DecodeRecord(rd.Rest())
-	return r, err
+	return r, closeMessage(rd, "fetch reply")
 }

@@ -25,13 +25,11 @@ func FuzzItemsAndHomes(f *testing.F) {
 	forward.Put.Ops, forward.Trip = ops, trip
 	done.Ops, done.Kinds = []OpDone{{Was: true}}, []kv.ItemKind{kv.ItemSet}
 	wiretest.Fuzz(f,
-		wiretest.Message(DecodeFetchRequests, FetchRequests{fetch}),
+		wiretest.Message(DecodeFetchRequests, FetchRequests{{fetch}}),
 		wiretest.Message(DecodeFetchReplies, FetchReplies{found}),
 		wiretest.Message(DecodeFetchByHome, FetchByHome{fetch}),
 		wiretest.Message(DecodeStoreByHome, StoreByHome{store}),
 		wiretest.Message(DecodeExactRequest, ExactRequest{FetchRequest: fetch, Trip: *trip}),
-		wiretest.Message(DecodeForwardRequests, ForwardRequests{forward}),
-		wiretest.Decoder(DecodeForwardReplies, ForwardReplies{{Done: done}, {Err: &StaleReapError{Number: 3}}}.Append(nil)),
 		wiretest.Message(DecodeListRequest, ListRequest{Bucket: "b", Prefix: "p", After: "q", N: 3, Limit: 9}),
 		wiretest.Message(DecodeListReply, ListReply{More: true, Behind: []uint16{7}, Names: []NameState{{Name: "a"}, {Name: "b"}}}),
 		wiretest.Message(DecodeLeaseRequest, LeaseRequest{Key: key, ID: 1, Holder: 2}),

@@ -42,6 +42,7 @@ type decision struct {
 	pl     plan
 	key    kv.Key // without an item
 	alone  bool   // no other request is at the key
+	seats  seats
 	place  uint64 // among the requests that came to this home
 	number uint64 // of this node as the home
 	knows  bool   // this node holds all that was ever answered about the key
@@ -52,9 +53,10 @@ type decision struct {
 func (c *Coordinator) atHome(ctx context.Context, pl plan, key kv.Key, alone bool, do func(*decision) error) error {
 	d := &decision{Coordinator: c, pl: pl, key: key.Own(), alone: alone, place: c.homes.came.Add(1)}
 	for terms := 0; ; {
+		shared := !d.alone
 		err := d.once(ctx, do)
 		switch {
-		case errors.Is(err, errTurn) && !d.alone:
+		case errors.Is(err, errTurn) && shared:
 			d.alone = true
 		case errors.Is(err, errGroup):
 			if err := c.learnGroup(ctx, pl, key); err != nil {
@@ -74,12 +76,11 @@ func (c *Coordinator) atHome(ctx context.Context, pl plan, key kv.Key, alone boo
 	}
 }
 
-func (d *decision) once(ctx context.Context, do func(*decision) error) error {
-	leave, err := d.homes.enterBoth(ctx, d.key, d.alone)
-	if err != nil {
+func (d *decision) once(ctx context.Context, do func(*decision) error) (err error) {
+	if d.seats, err = d.homes.enter(ctx, d.key, d.alone); err != nil {
 		return err
 	}
-	defer leave()
+	defer func() { d.homes.exit(d.seats) }()
 	if d.number, err = d.homes.term(ctx, d); err != nil {
 		return beforeWrite(err)
 	}
@@ -96,6 +97,13 @@ func (d *decision) once(ctx context.Context, do func(*decision) error) error {
 		}
 	}
 	return d.heard(do(d))
+}
+
+// isAlone reports whether no other request is at the key, and keeps others off from then on. It spares the first
+// write of a key a second step. A request that has left meanwhile may have ended this node's time as the home.
+func (d *decision) isAlone() bool {
+	d.alone = d.alone || d.seats.own.widen() && d.homes.present(d.pl.partition, d.number) != 0
+	return d.alone
 }
 
 // learn has this node know the key, unless it does.

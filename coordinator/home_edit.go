@@ -36,21 +36,46 @@ func (c *Coordinator) putAtHome(ctx context.Context, p Put, b bucket.Entry) (don
 	}
 	ctx, cancel := c.within(ctx, p.Timeout)
 	defer cancel()
-	e := &errand[PutDone]{Coordinator: c, id: p.WriteID, patience: patienceWithHome, home: true, doubt: p.again}
-	defer e.end()
-	e.do = func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, t Trip) (PutDone, error) {
-		p := p
-		p.WriteID = id
-		return c.decideAt(ctx, pl, to, ForwardRequest{Put: p, Fresh: !t.Again, Widths: pl.widths, Clock: c.Clock.Now(), Trip: &t})
+	return c.newHomeWrite(p, b.Widths).finish(ctx)
+}
+
+// homeWrite is a write on its way to the home of its key.
+type homeWrite struct {
+	errand[PutDone]
+
+	put    Put
+	widths bucket.Widths
+}
+
+func (c *Coordinator) newHomeWrite(p Put, widths bucket.Widths) *homeWrite {
+	w := &homeWrite{errand: errand[PutDone]{Coordinator: c, id: p.WriteID, patience: patienceWithHome, home: true}, put: p, widths: widths}
+	w.do = func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, t Trip, done func(PutDone, error)) {
+		req := w.request(pl, id, t)
+		c.decideAt(ctx, pl, to, &req, done)
 	}
+	return w
+}
+
+func (w *homeWrite) request(pl plan, id kv.WriteID, t Trip) ForwardRequest {
+	req := ForwardRequest{Fence: pl.fence(), Put: w.put, Fresh: !t.Again, Widths: pl.widths, Clock: w.Clock.Now(), Trip: &t}
+	req.Put.WriteID = id
+	return req
+}
+
+// finish returns once a home has answered, or none can.
+func (w *homeWrite) finish(ctx context.Context) (done PutDone, err error) {
+	defer w.end()
 	var need int
-	err = c.restarting(ctx, p.Key, p.N, func(pl plan) error {
-		pl = pl.across(b.Widths)
-		need = pl.answers(p.W)
-		done, err = e.run(ctx, pl)
+	err = w.restarting(ctx, w.put.Key, w.put.N, func(pl plan) error {
+		pl = pl.across(w.widths)
+		need = pl.answers(w.put.W)
+		done, err = w.run(ctx, pl)
 		return err
 	})
-	return done, c.counted(truthful(e.inDoubt(err), p, need))
+	if err != nil {
+		err = w.counted(truthful(w.inDoubt(err), w.put, need))
+	}
+	return done, err
 }
 
 // checkHome refuses counts with which two homes could decide at once.
@@ -64,19 +89,16 @@ func (p Put) checkHome(b *bucket.Entry, n int) error {
 	return nil
 }
 
-func (c *Coordinator) decideAt(ctx context.Context, pl plan, to kv.NodeID, req ForwardRequest) (PutDone, error) {
+func (c *Coordinator) decideAt(ctx context.Context, pl plan, to kv.NodeID, req *ForwardRequest, done func(PutDone, error)) {
 	if to == c.Self {
-		return c.decideHere(ctx, pl, req)
+		done(c.decideHere(ctx, pl, req))
+		return
 	}
-	c.stats.forwards.Add(1)
-	return send(pl, func(f Fence) (PutDone, error) {
-		req.Fence = f
-		return c.Replicas.Forward(ctx, to, req)
-	})
+	c.forward(ctx, pl, to, req, done)
 }
 
 // decideHere decides about a write as the home of its key.
-func (c *Coordinator) decideHere(ctx context.Context, pl plan, req ForwardRequest) (done PutDone, err error) {
+func (c *Coordinator) decideHere(ctx context.Context, pl plan, req *ForwardRequest) (done PutDone, err error) {
 	b, err := c.bucket(req.Put.Key)
 	if err != nil {
 		return done, err
@@ -110,6 +132,11 @@ func (d *decision) write(ctx context.Context, in intent) (done PutDone, err erro
 	if err != nil {
 		return done, err
 	}
+	return d.conclude(ctx, s)
+}
+
+// conclude waits until the answer to a write that has its dot rests on a quorum.
+func (d *decision) conclude(ctx context.Context, s *replication) (done PutDone, err error) {
 	done, err = d.carry(ctx, d.pl, s)
 	if err == nil && len(s.all) == 0 {
 		return done, d.answers(ctx, nil)
@@ -189,7 +216,7 @@ func (d *decision) permits(in *intent, own kv.Record) error {
 	if own.Shows(over) {
 		kinds = append(kinds, 0)
 	}
-	if !d.alone && (len(kinds) == 0 || in.Premise == PremiseSome) {
+	if (len(kinds) == 0 || in.Premise == PremiseSome) && !d.isAlone() {
 		return errTurn // another request may bring another kind, or take the last item away
 	}
 	in.kinds = kinds
@@ -263,7 +290,7 @@ func (in *intent) noteAnswer(base []kv.Record, next []edited, done []OpDone, e *
 	changed, several := firstChange(base, next), changes(base, next) > 1
 	several = several || changed >= 0 && in.parts != nil
 	switch {
-	case (changed < 0 || several) && !in.home.alone:
+	case (changed < 0 || several) && !in.home.isAlone():
 		return errTurn
 	case changed < 0 && in.fresh:
 		return nil

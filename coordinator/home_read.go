@@ -43,9 +43,10 @@ func (c *Coordinator) getExactly(ctx context.Context, g Get, b *bucket.Entry) (g
 	}
 	e := &errand[reply]{Coordinator: c, patience: patienceWithHome, home: true}
 	defer e.end()
-	e.do = func(ctx context.Context, pl plan, to kv.NodeID, _ kv.WriteID, t Trip) (reply, error) {
-		got, err := c.exactAt(ctx, pl, to, ExactRequest{FetchRequest{Key: g.Key}, t})
-		return reply{FetchReply: got, from: to, owner: to}, err
+	e.do = func(ctx context.Context, pl plan, to kv.NodeID, _ kv.WriteID, t Trip, done func(reply, error)) {
+		c.exactAt(ctx, pl, to, ExactRequest{FetchRequest{Key: g.Key}, t}, func(got FetchReply, err error) {
+			done(reply{FetchReply: got, from: to, owner: to}, err)
+		})
 	}
 	g.Floor = nil // the home has all that was ever answered
 	err = c.restarting(ctx, g.Key, g.N, func(pl plan) error {
@@ -61,14 +62,15 @@ func (c *Coordinator) getExactly(ctx context.Context, g Get, b *bucket.Entry) (g
 	return got, err
 }
 
-func (c *Coordinator) exactAt(ctx context.Context, pl plan, to kv.NodeID, req ExactRequest) (FetchReply, error) {
+func (c *Coordinator) exactAt(ctx context.Context, pl plan, to kv.NodeID, req ExactRequest, done func(FetchReply, error)) {
 	if to == c.Self {
-		return c.exactHere(ctx, pl, req.Key)
+		done(c.exactHere(ctx, pl, req.Key))
+		return
 	}
-	return send(pl, func(f Fence) (FetchReply, error) {
+	sendOff(pl, func(f Fence, done func(FetchReply, error)) {
 		req.Fence = f
-		return c.Replicas.Exact(ctx, to, req)
-	})
+		c.Replicas.Exact(ctx, to, req, done)
+	}, done)
 }
 
 // exactHere reads a key as its home. All that was stored before is with a quorum.
@@ -103,5 +105,21 @@ func (c *Coordinator) Exactly(ctx context.Context, req ExactRequest) (got FetchR
 	}
 	ctx, cancel := c.within(ctx, beforeDeadline(ctx))
 	defer cancel()
-	return c.exactAt(ctx, pl.across(b.Widths), c.homeOf(pl, &req.Trip), req)
+	to := c.homeOf(pl, &req.Trip)
+	return awaited(func(done func(FetchReply, error)) { c.exactAt(ctx, pl.across(b.Widths), to, req, done) })
+}
+
+// items returns the records of items straight from the store. ok is false if a look must tell: no home decides, a value
+// is outside of its record, or the disk may have lost a record.
+func (d *decision) items(items []Item) (records []kv.Record, ok bool) {
+	if d == nil {
+		return nil, false
+	}
+	records = make([]kv.Record, len(items))
+	for i, item := range items {
+		if records[i], ok = d.Local.Item(kv.Slot{Partition: uint16(d.pl.partition), Key: item.Of(d.key)}); !ok || records[i].Outside() {
+			return nil, false
+		}
+	}
+	return records, true
 }

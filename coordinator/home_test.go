@@ -119,9 +119,7 @@ func (c command) under(id kv.WriteID, n *node) (answer int, ok bool) {
 		other := cart
 		other.Name += "'"
 		one := []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
-		all, errs := n.EditAll(ctx, []Edit{
-			{Key: cart, Premise: PremiseKind, WriteID: id, Ops: one}, {Key: other, Premise: PremiseKind, Ops: one},
-		})
+		all, errs := editAll(n, Edit{Key: cart, Premise: PremiseKind, WriteID: id, Ops: one}, Edit{Key: other, Premise: PremiseKind, Ops: one})
 		done, err = all[0], errs[0]
 	case getExact:
 		var got Got
@@ -496,9 +494,20 @@ func TestVeryLateAttemptIsNotDone(t *testing.T) {
 		w.homed = true
 		ctx, owners := context.Background(), w.owners(cart)
 		sender, one := owners[4], []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
-		_, late, _ := sender.forHome(&Edit{Key: cart, Premise: PremiseAny, Ops: one})
+		put, _, _ := sender.admit(Edit{Key: cart, Premise: PremiseAny, Ops: one}.put())
+		write := sender.newHomeWrite(put, 0)
+		var late ForwardRequest
+		ask := write.do
+		write.do = func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, trip Trip, done func(PutDone, error)) {
+			if to == owners[0].id {
+				late = write.request(pl, id, trip)
+			}
+			ask(ctx, pl, to, id, trip, done)
+		}
 		owners[0].set(trouble{silent: true})
-		if _, err := sender.concluded(ctx, &late, ForwardReply{Err: context.DeadlineExceeded}, Edit{Key: cart}); err != nil {
+		short, cancel := sender.within(ctx, put.Timeout)
+		defer cancel()
+		if _, err := write.finish(short); err != nil {
 			t.Fatal(err)
 		}
 		const others = 2 * kv.MaxAnswers

@@ -42,81 +42,75 @@ const (
 	maxKnown  = 1 << 15 // of each half
 )
 
-// enter waits for a place at a key. Requests come in turn.
-func (h *homes) enter(ctx context.Context, key kv.Key, alone bool) (leave func(), err error) {
+// seat is the places that a request holds at a key. The zero seat holds none.
+type seat struct {
+	key    kv.Key
+	turn   *keyTurn
+	places int64
+}
+
+// seats are those of a request: at its key, and beside other requests at the key of its group.
+type seats struct{ own, group seat }
+
+// enter takes the places of a request, and waits for them until ctx ends. Requests come in turn.
+func (h *homes) enter(ctx context.Context, key kv.Key, alone bool) (seats, error) {
+	return h.enterBy(key, alone, func(t *keyTurn, places int64) bool {
+		return t.places.TryAcquire(places) || t.places.Acquire(ctx, places) == nil // Acquire has ctx make its timer
+	})
+}
+
+// tryEnter takes a place beside other requests, if that needs no waiting.
+func (h *homes) tryEnter(key kv.Key) (s seats, ok bool) {
+	s, err := h.enterBy(key, false, func(t *keyTurn, places int64) bool { return t.places.TryAcquire(places) })
+	return s, err == nil
+}
+
+func (h *homes) enterBy(key kv.Key, alone bool, acquire func(*keyTurn, int64) bool) (s seats, err error) {
+	if group, ok := key.Group(); ok && group != key {
+		if s.group, err = h.sit(group, 1, acquire); err != nil {
+			return seats{}, err
+		}
+	}
 	places := int64(1)
 	if alone {
 		places = wholeTurn
 	}
+	if s.own, err = h.sit(key, places, acquire); err != nil {
+		h.exit(s)
+		return seats{}, err
+	}
+	return s, nil
+}
+
+func (h *homes) sit(key kv.Key, places int64, acquire func(*keyTurn, int64) bool) (seat, error) {
 	t, crowded := h.join(key)
-	switch {
-	case crowded:
-		err = errCrowded
-	case t.places.Acquire(ctx, places) != nil:
-		err = errNoTurn
-	default:
-		return func() {
-			t.places.Release(places)
-			h.quit(key, t)
-		}, nil
+	if !crowded && acquire(t, places) {
+		return seat{key, t, places}, nil
 	}
 	h.quit(key, t)
-	return nil, err
+	if crowded {
+		return seat{}, errCrowded
+	}
+	return seat{}, errNoTurn
 }
 
-// enterBoth is enter at a key, and before beside others at its group.
-func (h *homes) enterBoth(ctx context.Context, key kv.Key, alone bool) (leave func(), err error) {
-	group, ok := key.Group()
-	if !ok || group == key {
-		return h.enter(ctx, key, alone)
+// widen takes all other places at the key, and reports whether they were free.
+func (s *seat) widen() bool {
+	if !s.turn.places.TryAcquire(wholeTurn - s.places) {
+		return false
 	}
-	leaveGroup, err := h.enter(ctx, group, false)
-	if err != nil {
-		return nil, err
-	}
-	leaveKey, err := h.enter(ctx, key, alone)
-	if err != nil {
-		leaveGroup()
-		return nil, err
-	}
-	return func() {
-		leaveKey()
-		leaveGroup()
-	}, nil
+	s.places = wholeTurn
+	return true
 }
 
-// tryEnter takes a place at a key beside others, and at its group, if that needs no waiting. Else
-// leave is nil.
-func (h *homes) tryEnter(key kv.Key) (leave func()) {
-	group, ok := key.Group()
-	if !ok || group == key {
-		return h.tryKey(key)
-	}
-	leaveGroup := h.tryKey(group)
-	if leaveGroup == nil {
-		return nil
-	}
-	leaveKey := h.tryKey(key)
-	if leaveKey == nil {
-		leaveGroup()
-		return nil
-	}
-	return func() {
-		leaveKey()
-		leaveGroup()
-	}
-}
-
-func (h *homes) tryKey(key kv.Key) (leave func()) {
-	t, crowded := h.join(key)
-	if !crowded && t.places.TryAcquire(1) {
-		return func() {
-			t.places.Release(1)
-			h.quit(key, t)
+// exit gives the places back.
+func (h *homes) exit(s seats) {
+	for _, at := range [...]seat{s.own, s.group} {
+		if at.turn != nil {
+			at.turn.places.Release(at.places)
+			h.quit(at.key, at.turn)
 		}
 	}
-	h.quit(key, t)
-	return nil
 }
 
 // join counts a request at a key.

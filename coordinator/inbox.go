@@ -20,6 +20,7 @@ type inbox struct {
 	wake   chan struct{} // holds a token while there may be something to decide
 	enough int           // successes
 	timed  *stopwatch
+	then   func() // is called whenever the inbox wakes its reader; nil: nothing is
 
 	mu     sync.Mutex
 	came   []sendResult // and not yet taken, in order
@@ -52,8 +53,11 @@ func (b *inbox) put(r sendResult) {
 	b.failed = b.failed || r.err != nil
 	matters := b.failed || b.good >= b.enough
 	b.mu.Unlock()
-	if matters {
-		b.call()
+	if !matters {
+		return
+	}
+	if b.call(); b.then != nil {
+		b.then()
 	}
 }
 
@@ -70,6 +74,17 @@ func (b *inbox) next() (r sendResult, ok bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if len(b.came) == 0 {
+		return r, false
+	}
+	r, b.came = b.came[0], b.came[1:]
+	return r, true
+}
+
+// nextGood takes out the oldest result if that is a success.
+func (b *inbox) nextGood() (r sendResult, ok bool) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	if len(b.came) == 0 || b.came[0].err != nil {
 		return r, false
 	}
 	r, b.came = b.came[0], b.came[1:]

@@ -76,12 +76,17 @@ var errWithdrawn = errors.New("withdrawn before a dot was given")
 // withdrawn, and so has certainly done nothing.
 func (c *Coordinator) assignOnce(ctx context.Context, pl plan, in intent, given []kv.Blob) (*replication, error) {
 	s := &replication{Coordinator: c, ctx: ctx, in: in, given: given}
-	s.first.inbox.timed = c.stopwatch(pl, in.Key, in.W)
-	s.enter(&s.first, pl)
+	s.prepare(pl)
 	if err := s.submit(pl); err != nil {
 		return nil, beforeDot(err)
 	}
 	return s, s.awaitDot()
+}
+
+// prepare makes the first round ready.
+func (s *replication) prepare(pl plan) {
+	s.first.inbox.timed = s.stopwatch(pl, s.in.Key, s.in.W)
+	s.enter(&s.first, pl)
 }
 
 // submit hands the write to the local store.

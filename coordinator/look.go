@@ -103,6 +103,10 @@ func (c *Coordinator) Look(ctx context.Context, l Look) (Looked, error) {
 		found, err := c.lookOnce(ctx, p, l, leastPage)
 		if err == nil {
 			got, err = c.looked(ctx, p, l, found)
+			found.by.free()
+		}
+		if err == nil && l.Kinds && !got.Shows() {
+			got.Kinds, err = c.kinds(ctx, l, got.counts)
 		}
 		return err
 	})
@@ -149,7 +153,9 @@ func (c *Coordinator) looked(ctx context.Context, p plan, l Look, found findings
 	if got.Items, err = s.items(l.Items); err != nil {
 		return Looked{}, err
 	}
-	got.counts, got.sums, got.places = s.counts(l.counts), found.sums(), found.places(l.scores)
+	if !l.Kinds || !got.Own.There || len(l.Items)+len(l.Ranges) > 0 { // else the owners have not counted
+		got.counts, got.sums, got.places = s.counts(l.counts), found.sums(), found.places(l.scores)
+	}
 	got.Pages = make([]Shelf, len(l.Ranges))
 	for i, r := range l.Ranges {
 		s.found = found
@@ -157,10 +163,7 @@ func (c *Coordinator) looked(ctx context.Context, p plan, l Look, found findings
 			return Looked{}, err
 		}
 	}
-	if l.Kinds && !got.Shows() {
-		got.Kinds, err = c.kinds(ctx, l, got.counts)
-	}
-	return got, err
+	return got, nil
 }
 
 // shelf reads on until the i-th range has as much to show as was asked for, or ends. The

@@ -119,3 +119,14 @@ func send[R any](p plan, call func(Fence) (R, error)) (R, error) {
 	}
 	return got, err
 }
+
+// sendOff is send for a call that answers by a callback.
+func sendOff[R any](p plan, call func(Fence, func(R, error)), done func(R, error)) {
+	call(p.fence(), func(got R, err error) {
+		if full, again := p.fuller(err); again {
+			call(full, done)
+			return
+		}
+		done(got, err)
+	})
+}

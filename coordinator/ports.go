@@ -13,35 +13,31 @@ import (
 // carries a deadline. An error for which [NotRun] holds is a promise that the
 // node did nothing; after any other the node may have done what was asked.
 //
-// Fetch and Store do not wait for other nodes, nor for a commit: they call done
+// Methods with a parameter done do not wait for other nodes, nor for a commit: they call done
 // once, before they return or later, on any goroutine, and for other nodes soon
 // after ctx has ended at the latest. done must return at once. What req refers
 // to must not change any more.
 type Replicas interface {
 	Fetch(ctx context.Context, to kv.NodeID, req FetchRequest, done func(FetchReply, error))
-	// FetchAll is Fetch for several keys. Its one error is for all of them, and may say
-	// nothing of those that could be had.
-	FetchAll(ctx context.Context, to kv.NodeID, reqs []FetchRequest, done func([]FetchReply, error))
+	// FetchAll is Fetch for several keys. Its one error is for all of them.
+	FetchAll(ctx context.Context, to kv.NodeID, reqs FetchRequests, done func([]FetchReply, error))
 	Store(ctx context.Context, to kv.NodeID, req StoreRequest, done func(error))
 	Value(ctx context.Context, to kv.NodeID, req ValueRequest) ([]byte, error)
-	Forward(ctx context.Context, to kv.NodeID, req ForwardRequest) (PutDone, error)
-	Homes
+	Owners
 	// Names returns what a node holds of a bucket.
 	Names(ctx context.Context, to kv.NodeID, req ListRequest) (ListReply, error)
 	// Lease returns nil once a node has granted a lease, or taken it back, and else matches
-	// [ErrLeased]. Run has a node run a program. Both fail with [ErrOutdated] at one that
-	// knows of no such request.
+	// [ErrLeased]. It fails with [ErrOutdated] at a node that knows no leases.
 	Lease(ctx context.Context, to kv.NodeID, req LeaseRequest) error
-	Run(ctx context.Context, to kv.NodeID, req RunRequest) ([]byte, error)
 	Reach
 }
 
-// Homes reaches nodes as the homes of keys.
-type Homes interface {
-	// ForwardAll is Forward for several writes, each with an answer of its own.
-	ForwardAll(ctx context.Context, to kv.NodeID, reqs ForwardRequests) (ForwardReplies, error)
-	// Exact has a node read a key.
-	Exact(ctx context.Context, to kv.NodeID, req ExactRequest) (FetchReply, error)
+// Owners hands requests to another node, which carries them out as an owner of the key.
+type Owners interface {
+	Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutDone, error))
+	// Run fails with [ErrOutdated] at a node that knows no programs.
+	Run(ctx context.Context, to kv.NodeID, req RunRequest, done func([]byte, error))
+	Exact(ctx context.Context, to kv.NodeID, req ExactRequest, done func(FetchReply, error))
 }
 
 // Reach tells whether nodes can be reached at all.
@@ -62,6 +58,8 @@ type Local interface {
 	// Read returns what the slot holds, and the reap number of its partition
 	// as it was before.
 	Read(slot kv.Slot) (kv.Record, uint64, error)
+	// Item returns what the slot of an item holds. sure is false if the disk may have lost the record: a fetch finds out.
+	Item(slot kv.Slot) (r kv.Record, sure bool)
 	// Sum returns the XOR of the digests of all items of a kind that this node holds
 	// under the key of a slot; zero if there are none, or many, or it is not known.
 	Sum(own kv.Slot, kind kv.ItemKind) uint64
@@ -151,7 +149,7 @@ type FetchRequest struct {
 	// on. Zero: no home asks.
 	Home uint64
 	// Known is the digest of what the asker holds: a replica that holds the same says
-	// so and sends no record. Zero: the record is wanted in any case.
+	// so and sends no record. Zero: the record is wanted in any case. Beside Under, it is of a record that shows a value.
 	Known uint64
 }
 

@@ -151,7 +151,7 @@ func (c *Coordinator) Forwarded(ctx context.Context, req ForwardRequest) (PutDon
 	case req.Trip == nil: // the sender has not heard yet that the bucket has homes
 		return c.putAtHome(ctx, req.Put, b)
 	default:
-		done, err = c.decideAt(ctx, pl, c.homeOf(pl, req.Trip), req)
+		done, err = awaited(func(done func(PutDone, error)) { c.decideAt(ctx, pl, c.homeOf(pl, req.Trip), &req, done) })
 	}
 	return done, truthful(err, req.Put, pl.answers(req.Put.W))
 }

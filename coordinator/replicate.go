@@ -239,6 +239,18 @@ func (s *replication) countAll() (enough bool, err error) {
 	return true, nil
 }
 
+// countGood counts the successes that have come before any failure, and reports whether they are enough.
+func (s *replication) countGood() bool {
+	for s.tally.progress() != reached {
+		r, ok := s.inbox.nextGood()
+		if !ok {
+			return false
+		}
+		_ = s.count(r) // it fails for failures alone
+	}
+	return true
+}
+
 const tooFewStored = "too few owners stored the write"
 
 // replaceSilent brings in a stand-in for each owner that has not answered.

@@ -199,8 +199,6 @@ type Put struct {
 	Ops     []Op
 	Premise Premise // of the operations
 
-	again bool // an owner may have done it already
-
 	// Of a program, see [Turn.Edit]:
 	seen   *Seen
 	opened []itemSum // as its first look found the items

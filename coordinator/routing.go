@@ -181,20 +181,20 @@ func (r *routing) next(ctx context.Context, pl plan) {
 		req.Clock = r.Clock.Now()
 	}
 	r.tried++
-	r.calls.ask(to, func() (PutDone, error) {
-		if to.node == r.Self {
-			return r.coordinate(ctx, pl, req)
-		}
-		return r.forward(ctx, pl, to.node, req)
-	})
+	if to.node != r.Self {
+		r.forward(ctx, pl, to.node, &req, r.calls.expect(to))
+		return
+	}
+	r.calls.ask(to, func() (PutDone, error) { return r.coordinate(ctx, pl, req) })
 }
 
-func (r *routing) forward(ctx context.Context, pl plan, to kv.NodeID, req ForwardRequest) (PutDone, error) {
-	r.stats.forwards.Add(1)
-	return send(pl, func(f Fence) (PutDone, error) {
+// forward hands a write to another node.
+func (c *Coordinator) forward(ctx context.Context, pl plan, to kv.NodeID, req *ForwardRequest, done func(PutDone, error)) {
+	c.stats.forwards.Add(1)
+	sendOff(pl, func(f Fence, done func(PutDone, error)) {
 		req.Fence = f
-		return r.Replicas.Forward(ctx, to, req)
-	})
+		c.Replicas.Forward(ctx, to, *req, done)
+	}, done)
 }
 
 // judge returns the error that ends the routing, or nil if the next candidate

@@ -72,10 +72,10 @@ func (c *Coordinator) Run(ctx context.Context, p Program) (answer []byte, err er
 		e.patience = patienceWithHome
 	}
 	defer e.end()
-	e.do = func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, t Trip) ([]byte, error) {
+	e.do = func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, t Trip, done func([]byte, error)) {
 		p := p
 		p.ID, p.R, p.W = id, pl.quorumAtLeast(p.R), pl.quorumAtLeast(p.W)
-		return c.runAt(ctx, pl, to, RunRequest{Clock: c.Clock.Now(), Program: p, Trip: &t})
+		c.runAt(ctx, pl, to, RunRequest{Clock: c.Clock.Now(), Program: p, Trip: &t}, done)
 	}
 	err = c.restarting(ctx, p.Key, p.N, func(pl plan) error {
 		answer, err = e.run(ctx, pl.across(b.Widths))
@@ -93,18 +93,20 @@ func (p plan) quorumAtLeast(c Count) Count {
 	return c
 }
 
-func (c *Coordinator) runAt(ctx context.Context, pl plan, to kv.NodeID, req RunRequest) ([]byte, error) {
+func (c *Coordinator) runAt(ctx context.Context, pl plan, to kv.NodeID, req RunRequest, done func([]byte, error)) {
 	if to == c.Self {
-		return c.runHere(ctx, pl, req)
+		done(c.runHere(ctx, pl, req))
+		return
 	}
-	answer, err := send(pl, func(f Fence) ([]byte, error) {
+	sendOff(pl, func(f Fence, done func([]byte, error)) {
 		req.Fence = f
-		return c.Replicas.Run(ctx, to, req)
+		c.Replicas.Run(ctx, to, req, done)
+	}, func(answer []byte, err error) {
+		if errors.Is(err, ErrOutdated) {
+			err = errNoPrograms(pl, to)
+		}
+		done(answer, err)
 	})
-	if errors.Is(err, ErrOutdated) {
-		err = errNoPrograms(pl, to)
-	}
-	return answer, err
 }
 
 func errNoPrograms(pl plan, id kv.NodeID) error {
@@ -141,7 +143,7 @@ func (c *Coordinator) Ran(ctx context.Context, req RunRequest) ([]byte, error) {
 	if b.Homed && req.Trip != nil {
 		to = c.homeOf(pl, req.Trip)
 	}
-	answer, err := c.runAt(ctx, pl, to, req)
+	answer, err := awaited(func(done func([]byte, error)) { c.runAt(ctx, pl, to, req, done) })
 	return answer, truthful(err, Put{Options: req.Program.Options, Key: req.Program.Key}, 0)
 }
 
@@ -290,6 +292,9 @@ func (t *Turn) Look(ctx context.Context, l Look) (Looked, error) {
 
 // Items returns the records of items.
 func (t *Turn) Items(ctx context.Context, items []Item) ([]kv.Record, error) {
+	if records, ok := t.home.items(items); ok {
+		return records, nil
+	}
 	got, err := t.Look(ctx, Look{Items: items, records: true})
 	return recordsOf(got.Items), err
 }

@@ -25,15 +25,14 @@ type Under struct {
 	Leaves uint8
 }
 
-// Counted reports whether the items are to be counted by who holds this own record of the
-// key, and has found that.
-func (u *Under) Counted(own kv.Record, found *Found) bool {
+// Counted reports whether a replica counts the items, given what it has found and whether the key shows a value there.
+func (u *Under) Counted(value bool, found *Found) bool {
 	shows := func(r kv.Record) bool { return r.Shows(0) }
 	switch {
 	case !u.IfNone:
 		return true
 	case len(u.Items)+len(u.Ranges) == 0:
-		return !shows(own)
+		return !value
 	}
 	return !slices.ContainsFunc(found.Items, shows) &&
 		!slices.ContainsFunc(found.Pages, func(p Page) bool { return p.Alike || slices.ContainsFunc(p.Records, shows) })

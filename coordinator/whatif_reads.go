@@ -38,14 +38,14 @@ func (c ForClients) Look(ctx context.Context, l Look) (Looked, error) {
 	return c.Coordinator.Look(ctx, l)
 }
 
-// LookAll is [Coordinator.LookAll].
-func (c ForClients) LookAll(ctx context.Context, looks []Look) ([]Looked, []error) {
-	for i := range looks {
-		if c.dry.reads.Due() {
-			c.surveyLook(ctx, looks[i])
+// Batch is [Coordinator.Batch].
+func (c ForClients) Batch(ctx context.Context, all []*Request) {
+	for _, r := range all {
+		if !r.Changes && c.dry.reads.Due() {
+			c.surveyLook(ctx, r.Look)
 		}
 	}
-	return c.Coordinator.LookAll(ctx, looks)
+	c.Coordinator.Batch(ctx, all)
 }
 
 func (c *Coordinator) surveyLook(ctx context.Context, l Look) {

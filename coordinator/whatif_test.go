@@ -166,7 +166,7 @@ func TestSurveyComparesItems(t *testing.T) {
 			c.look.Key, c.look.R = cart, One
 			for range whatif.Every / 2 {
 				_, err := ForClients{o[2].Coordinator}.Look(w.t.Context(), c.look)
-				_, errs := ForClients{o[2].Coordinator}.LookAll(w.t.Context(), []Look{c.look})
+				_, errs := lookAll(ForClients{o[2].Coordinator}, c.look)
 				if err != nil || errs[0] != nil {
 					t.Fatal(err, errs)
 				}

@@ -90,6 +90,9 @@ func (d *Draft) settle(ctx context.Context) error {
 
 // do does one operation, and makes it part of the one that comes of the item in the end.
 func (d *Draft) do(at *item, op *kv.Op) (kv.OpDone, error) {
+	if op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && d.by.Home && d.by.TTL == 0 && !op.Exclusive && at.stands() {
+		return kv.OpDone{Was: true}, nil // only without a home must an addition outlast a removal that it has not seen
+	}
 	next, done, err := d.by.Apply(d.key, op, at.is)
 	if err != nil {
 		return done, err

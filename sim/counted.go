@@ -67,9 +67,10 @@ func (a *attempt) typedRequest() func(*coordinator.Coordinator) answer {
 		look := lookAt(key)
 		look.Options = r.options()
 		return func(c *coordinator.Coordinator) (ans answer) {
-			if r.joint() {
-				all, errs := c.LookAll(context.Background(), []coordinator.Look{look})
-				ans.looked, ans.err = all[0], errs[0]
+			if r.batched() {
+				one := &coordinator.Request{Look: look}
+				c.Batch(context.Background(), []*coordinator.Request{one})
+				ans.looked, ans.err = one.Looked, one.Err
 				return ans
 			}
 			ans.looked, ans.err = c.Look(context.Background(), look)
@@ -92,10 +93,11 @@ func (a *attempt) typedRequest() func(*coordinator.Coordinator) answer {
 	}[r.Kind]
 	edit := coordinator.Edit{Key: key, Options: r.options(), WriteID: r.writeID, Ops: []coordinator.Op{op}}
 	return func(c *coordinator.Coordinator) (ans answer) {
-		if r.joint() {
+		if r.batched() {
 			edit.Premise = coordinator.PremiseAny
-			all, errs := c.EditAll(context.Background(), []coordinator.Edit{edit})
-			ans.done.Acked, ans.done.Ops, ans.err = all[0].Acked, all[0].Ops, errs[0]
+			one := &coordinator.Request{Changes: true, Edit: edit}
+			c.Batch(context.Background(), []*coordinator.Request{one})
+			ans.done.Acked, ans.done.Ops, ans.err = one.Edited.Acked, one.Edited.Ops, one.Err
 			return ans
 		}
 		done, err := c.Edit(context.Background(), edit)
@@ -104,8 +106,8 @@ func (a *attempt) typedRequest() func(*coordinator.Coordinator) answer {
 	}
 }
 
-// joint reports whether an operation takes the way of several that come together.
-func (r *record) joint() bool { return r.ID%2 == 1 }
+// batched reports whether an operation takes the way of several that come together.
+func (r *record) batched() bool { return r.ID%2 == 1 }
 
 func field(i int) coordinator.Item {
 	return coordinator.Item{Kind: kv.ItemHash, Name: "f" + strconv.Itoa(i)}

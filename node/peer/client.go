@@ -12,7 +12,6 @@ package peer
 
 import (
 	"context"
-	"encoding/binary"
 	"errors"
 	"sync"
 	"sync/atomic"
@@ -23,7 +22,8 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// What a node can be asked.
+// What a node can be asked. The previous release asks for several keys by 21. Nodes of both releases ask for each
+// key if the other refuses that.
 const (
 	methodFetch   transport.Method = 1
 	methodStore   transport.Method = 2
@@ -46,7 +46,6 @@ const (
 	methodSlices   transport.Method = 18
 	methodNames    transport.Method = 19
 	methodAccess   transport.Method = 20
-	methodFetchAll transport.Method = 21
 	methodKept     transport.Method = 22
 	methodUnless   transport.Method = 23
 	methodClocks   transport.Method = 24
@@ -54,7 +53,7 @@ const (
 	methodStoreFor transport.Method = 26
 	methodHomes    transport.Method = 27
 	methodHome     transport.Method = 28
-	methodDecide   transport.Method = 29
+	methodFetchAll transport.Method = 29
 	methodExact    transport.Method = 35
 	methodLease    transport.Method = 30
 	methodRun      transport.Method = 31
@@ -180,13 +179,7 @@ const asOutdated = time.Minute
 func (c *Client) fetchThere(
 	ctx context.Context, to kv.NodeID, req coordinator.FetchRequest, done func(coordinator.FetchReply, error),
 ) {
-	receive := func(b []byte, err error) {
-		if b, err = opened(b, err); err != nil {
-			c.exchanged.refused(err, func(err error) { done(coordinator.FetchReply{}, err) })
-			return
-		}
-		done(coordinator.DecodeFetchReply(b))
-	}
+	receive := decoding(c, coordinator.DecodeFetchReply, done)
 	if req.Home != 0 {
 		send(ctx, c, to, methodFetchFor, coordinator.FetchByHome{FetchRequest: req}, receive)
 		return
@@ -269,18 +262,6 @@ func (c *Client) Value(ctx context.Context, to kv.NodeID, req coordinator.ValueR
 	})
 }
 
-// Forward implements [coordinator.Replicas].
-func (c *Client) Forward(ctx context.Context, to kv.NodeID, req coordinator.ForwardRequest) (coordinator.PutDone, error) {
-	b, err := bringingNow(c, to, req.Fence, func(f coordinator.Fence) ([]byte, error) {
-		req.Fence = f
-		return c.call(ctx, to, methodForward, numberedMessage{req, c.forwards.Add(1)})
-	})
-	if err != nil {
-		return coordinator.PutDone{}, err
-	}
-	return coordinator.DecodePutDone(b)
-}
-
 // Names implements [coordinator.Replicas].
 func (c *Client) Names(ctx context.Context, to kv.NodeID, req coordinator.ListRequest) (coordinator.ListReply, error) {
 	c.noteAsked()
@@ -291,18 +272,6 @@ func (c *Client) Names(ctx context.Context, to kv.NodeID, req coordinator.ListRe
 		req.Fence = f
 		return ask(ctx, c, to, methodNames, req, coordinator.DecodeListReply)
 	})
-}
-
-// numberedMessage is a message by whose number its receiver knows duplicates of the call.
-type numberedMessage struct {
-	message
-
-	number uint64
-}
-
-// Append appends the number and the message.
-func (n numberedMessage) Append(dst []byte) []byte {
-	return n.message.Append(binary.AppendUvarint(dst, n.number))
 }
 
 // Reachable implements [coordinator.Replicas].

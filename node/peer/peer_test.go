@@ -93,8 +93,8 @@ func (s *stub) Exactly(context.Context, coordinator.ExactRequest) (coordinator.F
 	return coordinator.FetchReply{}, s.err
 }
 
-func (s *stub) ForwardedAll(_ context.Context, reqs coordinator.ForwardRequests) coordinator.ForwardReplies {
-	return make(coordinator.ForwardReplies, len(reqs))
+func (s *stub) ForwardedNow(context.Context, coordinator.ForwardRequest, func(coordinator.PutDone, error)) bool {
+	return false
 }
 
 func (s *stub) Ran(_ context.Context, req coordinator.RunRequest) ([]byte, error) {
@@ -211,7 +211,9 @@ func (p *pair) calls(to kv.NodeID, f coordinator.Fence) map[string]error {
 	store := p.store(to, coordinator.StoreRequest{Fence: f, Key: key})
 	errs := map[string]error{"fetch": fetch, "value": value, "store": store}
 	if to != 1 {
-		_, errs["forward"] = p.client.Forward(p.ctx, to, coordinator.ForwardRequest{Fence: f, Put: put})
+		done := make(chan error, 1)
+		p.client.Forward(p.ctx, to, coordinator.ForwardRequest{Fence: f, Put: put}, func(_ coordinator.PutDone, err error) { done <- err })
+		errs["forward"] = <-done
 	}
 	return errs
 }

@@ -25,16 +25,6 @@ func (c *Client) Lease(ctx context.Context, to kv.NodeID, req coordinator.LeaseR
 	return outdated(err)
 }
 
-// Run implements [coordinator.Replicas].
-func (c *Client) Run(ctx context.Context, to kv.NodeID, req coordinator.RunRequest) ([]byte, error) {
-	c.noteAsked()
-	answer, err := bringingNow(c, to, req.Fence, func(f coordinator.Fence) ([]byte, error) {
-		req.Fence = f
-		return c.call(ctx, to, methodRun, numberedMessage{req, c.forwards.Add(1)})
-	})
-	return answer, outdated(err)
-}
-
 // outdated returns the error of a call, told apart if the other node's release does not
 // know of it.
 func outdated(err error) error {

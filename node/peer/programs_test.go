@@ -13,7 +13,13 @@ func TestProgramsAreSent(t *testing.T) {
 	meet(t, func(p *pair) {
 		key := kv.Key{Bucket: "b", Name: "a"}
 		req := coordinator.RunRequest{Program: coordinator.Program{Key: key, Body: []byte("x"), Options: coordinator.Options{N: 3}}}
-		answer, err := p.client.Run(p.ctx, 2, req)
+		var answer []byte
+		done := make(chan error, 1)
+		p.client.Run(p.ctx, 2, req, func(got []byte, err error) {
+			answer = got
+			done <- err
+		})
+		err := <-done
 		if string(answer) != "x" || err != nil {
 			t.Errorf("%q, %v", answer, err)
 		}

@@ -28,8 +28,8 @@ const (
 // Coordinator takes the writes and programs that other nodes hand to this one.
 type Coordinator interface {
 	Forwarded(ctx context.Context, req coordinator.ForwardRequest) (coordinator.PutDone, error)
+	ForwardedNow(ctx context.Context, req coordinator.ForwardRequest, done func(coordinator.PutDone, error)) bool
 	Exactly(ctx context.Context, req coordinator.ExactRequest) (coordinator.FetchReply, error)
-	ForwardedAll(ctx context.Context, reqs coordinator.ForwardRequests) coordinator.ForwardReplies
 	Ran(ctx context.Context, req coordinator.RunRequest) ([]byte, error)
 }
 
@@ -134,10 +134,7 @@ func (s *Server) Handle(ctx context.Context, req *transport.Request) {
 			s.answer(req, b, err)
 		})
 	case methodForward:
-		s.takeOnce(req, func(body []byte) {
-			m, err := coordinator.DecodeForwardRequest(body)
-			s.serve(req, m.Fence, err, true, func() { s.forward(ctx, req, m) })
-		})
+		s.takeOnce(req, func(body []byte) { s.forward(ctx, req, body) })
 	case methodRun:
 		s.takeOnce(req, func(body []byte) { s.run(ctx, req, body) })
 	default:
@@ -153,8 +150,6 @@ func (s *Server) handleRare(ctx context.Context, req *transport.Request) {
 			got, err := s.Coordinator.Exactly(ctx, m)
 			reply(s, req, got, err)
 		})
-	case methodDecide:
-		s.takeOnce(req, func(body []byte) { s.decide(ctx, req, body) })
 	case methodLease:
 		s.lease(req)
 	case methodScript:
@@ -280,11 +275,6 @@ func (s *Server) takeOnce(req *transport.Request, take func(body []byte)) {
 		return
 	}
 	take(body)
-}
-
-func (s *Server) forward(ctx context.Context, req *transport.Request, m coordinator.ForwardRequest) {
-	done, err := s.Coordinator.Forwarded(ctx, m)
-	reply(s, req, done, err)
 }
 
 // replies are buffers for answers, which the transport copies.

@@ -107,11 +107,14 @@ func (x *exchangedViews) comes(to kv.NodeID, digest uint64) (comes bool) {
 	return comes
 }
 
-// bringing makes a call whose fence has a whole view, which it leaves out if another call
-// brings that.
+// bringing makes a call. If its fence has a whole view, the call leaves that out while another call brings it.
 func bringing[R any](
 	c *Client, to kv.NodeID, f coordinator.Fence, call func(coordinator.Fence, func(R, error)), done func(R, error),
 ) {
+	if len(f.Full) == 0 {
+		call(f, done)
+		return
+	}
 	if !c.exchanged.comes(to, f.Digest) {
 		call(f, func(got R, err error) {
 			if err != nil { // it may not have come
@@ -132,9 +135,6 @@ func bringing[R any](
 
 // bringingNow is [bringing] for a call that is waited for.
 func bringingNow[R any](c *Client, to kv.NodeID, f coordinator.Fence, call func(coordinator.Fence) (R, error)) (got R, err error) {
-	if len(f.Full) == 0 {
-		return call(f)
-	}
 	bringing(c, to, f,
 		func(f coordinator.Fence, done func(R, error)) { done(call(f)) },
 		func(r R, e error) { got, err = r, e })

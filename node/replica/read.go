@@ -78,7 +78,7 @@ func (r *Replica) look(v ring.View, own kv.Slot, req coordinator.FetchRequest, a
 		return coordinator.FetchReply{}, told(err)
 	}
 	if req.Under != nil {
-		if reply.Under, err = r.under(v, req.Key, reply.Record, req.Under, atOnce); err != nil {
+		if reply.Under, err = r.under(v, req.Key, reply.Same || reply.Record.Shows(0), req.Under, atOnce); err != nil {
 			return coordinator.FetchReply{}, told(err)
 		}
 	}

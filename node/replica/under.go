@@ -19,9 +19,7 @@ var errReadsMuch = errors.New("more than a look at what is in memory")
 
 // under reads what stands under a key beside its own record; at once only if that takes no
 // scan.
-func (r *Replica) under(
-	v ring.View, key kv.Key, own kv.Record, u *coordinator.Under, atOnce bool,
-) (*coordinator.Found, error) {
+func (r *Replica) under(v ring.View, key kv.Key, value bool, u *coordinator.Under, atOnce bool) (*coordinator.Found, error) {
 	if atOnce && (len(u.Items) > itemsAtOnce || u.Scores != nil) {
 		return nil, errReadsMuch
 	}
@@ -42,7 +40,7 @@ func (r *Replica) under(
 		}
 		found.Pages = append(found.Pages, page)
 	}
-	if len(u.Counts) > 0 && u.Counted(own, found) {
+	if len(u.Counts) > 0 && u.Counted(value, found) {
 		found.Counts = r.counts(slotOf(v, key, 0), u.Counts)
 	}
 	if u.Scores != nil {
@@ -147,6 +145,13 @@ func (r *Replica) places(own kv.Slot, q kv.Scores) (list []kv.Place, more bool, 
 		}
 	}
 	return list, more, err
+}
+
+// Item implements [coordinator.Local].
+func (r *Replica) Item(slot kv.Slot) (rec kv.Record, sure bool) {
+	rec, err := r.get(slot)
+	rec.Mine = kv.Mine{}
+	return rec, err == nil && (!rec.Absent() || !r.store.MayHold(slot)) && !r.standing.Doubted(slot.Partition, slot.Key.Leaf())
 }
 
 // Sum implements [coordinator.Local].

@@ -28,8 +28,7 @@ type KV interface {
 }
 
 // call is one command under way. Its handler answers by the methods of reply, or returns
-// an error: what it has answered before does not count then. It may be begun several times, see
-// [question]: by kv and atOwner alone it does what others can see.
+// an error: what it has answered before does not count then.
 type call struct {
 	*reply
 
@@ -45,6 +44,7 @@ type call struct {
 	queued  bool       // it waited for EXEC, and waits for nothing else
 	failed  error      // why it was not done
 	begun   int64      // see now
+	strand  *strand    // on which it runs; nil: on a goroutine
 	runner  *execution // nil, unless this is an owner of the key, and kv a draft of it
 }
 
@@ -130,7 +130,7 @@ func (c *call) look(l coordinator.Look, kind kv.ItemKind) (coordinator.Looked, e
 	if len(l.Ranges) == 0 { // pages are bounded, and counted by who reads them
 		l.Room = held
 	}
-	got, err := c.kv.Look(c.ctx, l)
+	got, err := c.askLook(&l)
 	if err == nil {
 		err = held.Reserve(valuesOf(&got))
 	}

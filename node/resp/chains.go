@@ -45,7 +45,7 @@ func (c *call) row(key kv.Key, kind kv.ItemKind) (*row, error) {
 	}
 	head := got.Items[0]
 	if !head.There && slices.Contains(got.Kinds, kind) { // chunks are left by who was removing them one by one
-		if _, err := c.kv.Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, kind); err != nil {
+		if _, err := c.data().Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, kind); err != nil {
 			return nil, err
 		}
 	}
@@ -129,7 +129,7 @@ func (c *call) clearHere(key kv.Key) (removed int, err error) {
 		}
 		removed++
 	}
-	others, err := c.kv.Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, kv.ItemSet, kv.ItemHash, kv.ItemZSet)
+	others, err := c.data().Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, kv.ItemSet, kv.ItemHash, kv.ItemZSet)
 	return removed + others, err
 }
 

@@ -18,11 +18,11 @@ const mostRead = 8 << 20
 // gather returns the operations that make another key as this one is, from an item on. Once they have
 // most bytes, next is where the rest begins. A key without any does not exist.
 func (c *call) gather(key kv.Key, from coordinator.Item, most int) (ops []coordinator.Op, next coordinator.Item, err error) {
-	kinds, err := c.kv.Stands(c.ctx, c.options(), key)
+	kinds, err := c.data().Stands(c.ctx, c.options(), key)
 	if err != nil || len(kinds) == 0 {
 		return nil, next, err
 	}
-	own, err := c.kv.Look(c.ctx, coordinator.Look{Options: c.options(), Key: key, NoValues: from.Kind != 0})
+	own, err := c.data().Look(c.ctx, coordinator.Look{Options: c.options(), Key: key, NoValues: from.Kind != 0})
 	if err != nil {
 		return nil, next, err
 	}
@@ -57,7 +57,7 @@ func (c *call) gatherItems(key kv.Key, from coordinator.Item, room *int) (ops []
 			return ops, from, nil
 		}
 		r := coordinator.Range{Kind: from.Kind, From: from.Name, Limit: coordinator.MaxRange}
-		got, err := c.kv.Look(c.ctx, coordinator.Look{Options: c.options(), Key: key, Ranges: []coordinator.Range{r}})
+		got, err := c.data().Look(c.ctx, coordinator.Look{Options: c.options(), Key: key, Ranges: []coordinator.Range{r}})
 		if err != nil {
 			return nil, next, err
 		}

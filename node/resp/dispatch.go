@@ -112,16 +112,17 @@ func (c *call) carryOut(cmd *command) error {
 
 // admitted does what concerns keys, once there is room for a request.
 func (c *call) admitted(do func() error) error {
-	if !c.entered {
-		if err := c.server.enter(); err != nil {
-			return err
-		}
-		defer func() {
-			if !c.outside {
-				c.server.Leave()
-			}
-		}()
+	if c.entered { // with others, whose bucket is ready
+		return do()
 	}
+	if err := c.server.enter(); err != nil {
+		return err
+	}
+	defer func() {
+		if !c.outside {
+			c.server.Leave()
+		}
+	}()
 	if err := c.client.ready(c.ctx); err != nil {
 		return err
 	}

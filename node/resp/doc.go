@@ -20,7 +20,7 @@
 //	},
 //
 // The handler gets a call: its words (key, word, value, integer, float, is), the operations
-// (look, edit, remove, and c.kv for the rest) and the answer (int, bulk, array, pairs and
+// (look, edit, remove, and data for the rest) and the answer (int, bulk, array, pairs and
 // so on, which choose between RESP2 and RESP3). An answer is written in the order in which
 // the client reads it: array(2), then its two values.
 //

@@ -5,8 +5,6 @@ import (
 	"cmp"
 	"slices"
 
-	"golang.org/x/sync/errgroup"
-
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 )
@@ -29,7 +27,7 @@ func (c *call) edit(key kv.Key, ops ...coordinator.Op) (done []coordinator.OpDon
 
 // change is one step of an edit.
 func (c *call) change(key kv.Key, premise coordinator.Premise, ops ...coordinator.Op) (coordinator.Edited, error) {
-	done, err := c.kv.Edit(c.ctx, coordinator.Edit{Options: c.options(), Key: key, Premise: premise, Ops: ops})
+	done, err := c.askEdit(&coordinator.Edit{Options: c.options(), Key: key, Premise: premise, Ops: ops})
 	if len(done.Acked) > 0 {
 		c.client.confirmed.Store(int32(len(done.Acked)))
 	}
@@ -85,7 +83,7 @@ func (c *call) clear(key kv.Key) (removed int, err error) {
 		}
 	}
 	all := []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
-	return c.kv.Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, all...)
+	return c.data().Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, all...)
 }
 
 // isTooMuch reports whether a program was refused because it changes more than one step takes.
@@ -113,13 +111,8 @@ func (c *call) update(key kv.Key, next func(old []byte) ([]byte, error)) ([]byte
 	return value, err
 }
 
-// atOnce bounds how many keys of one command are worked on at a time, where they cannot be
-// worked on together.
-const atOnce = 16
-
-// each calls do with the numbers up to n and with a call for it, which must not answer. What
-// these want of the cluster is asked together. At an owner, whose draft is for one goroutine,
-// they come one after the other.
+// each calls do with the numbers up to n and with a call for it, which must not answer. These go at once, as the
+// commands of a pipeline do. At an owner, whose draft is for one goroutine, they come one after the other.
 func (c *call) each(n int, do func(one *call, i int) error) (err error) {
 	if n == 1 || c.runner != nil {
 		for i := 0; i < n && err == nil; i++ {
@@ -127,34 +120,18 @@ func (c *call) each(n int, do func(one *call, i int) error) (err error) {
 		}
 		return err
 	}
+	c.strand.leave()
 	for from := 0; from < n && err == nil; from += maxAtOnce {
-		err = c.together(min(n-from, maxAtOnce), func(one *call, i int) error { return do(one, from+i) })
+		errs := make([]error, min(n-from, maxAtOnce))
+		c.server.atOnce(len(errs), func(on *strand, i int) {
+			one := *c
+			one.strand = on
+			one.entered = true // or several would count the request out while they wait for their turn
+			errs[i] = one.guarded(func() error { return do(&one, from+i) })
+		})
+		err = cmp.Or(errs...)
 	}
 	return err
-}
-
-func (c *call) together(n int, do func(one *call, i int) error) (err error) {
-	calls, asked := make([]call, n), make([]*question, n)
-	run := func(i int) error { return calls[i].guarded(func() error { return do(&calls[i], i) }) }
-	var all questions
-	for i := range calls {
-		calls[i] = *c
-		if asked[i] = calls[i].foresee(func() error { return run(i) }); asked[i] != nil {
-			all = append(all, asked[i])
-		}
-	}
-	all.ask(c.ctx, c.server)
-	var apart errgroup.Group
-	apart.SetLimit(atOnce)
-	for i := range calls {
-		var failed error
-		if asked[i] != nil && calls[i].answered(asked[i], func() { failed = run(i) }) {
-			err = cmp.Or(err, failed)
-			continue
-		}
-		apart.Go(func() error { return run(i) })
-	}
-	return cmp.Or(apart.Wait(), err)
 }
 
 // eachKey calls do with the keys that the words from the first on name, each once, and

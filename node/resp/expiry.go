@@ -64,8 +64,7 @@ func (c *call) from(u unit, n int64) (int64, bool) {
 	return min(max(n, 1), latestEnd), true // 0 would be no end
 }
 
-// now returns when the command was begun for the first time: it asks for the same however
-// often it is begun.
+// now returns the time, which stands still within a command.
 func (c *call) now() int64 {
 	if c.begun == 0 {
 		c.begun = c.server.Clock.EndAfter(0)

@@ -48,7 +48,7 @@ var hashCommands = []command{
 		summary: "Returns the values of fields.",
 	},
 	{
-		name: "hmset", syntax: "key field value [field value ...]", arity: -4, flags: writes | fast | adds, keys: oneKey, run: hmset,
+		name: "hmset", syntax: "key field value [field value ...]", arity: -4, flags: writes | fast, keys: oneKey, run: hmset,
 		summary: "Sets fields.",
 	},
 	{
@@ -61,7 +61,7 @@ var hashCommands = []command{
 		summary: "Returns some fields, and a cursor for the next.",
 	},
 	{
-		name: "hset", syntax: "key field value [field value ...]", arity: -4, flags: writes | fast | adds, keys: oneKey, run: hset,
+		name: "hset", syntax: "key field value [field value ...]", arity: -4, flags: writes | fast, keys: oneKey, run: hset,
 		summary: "Sets fields, and returns how many are new.",
 		differs: shortNames,
 	},

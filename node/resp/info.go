@@ -281,13 +281,13 @@ func memoryUsage(c *call) error {
 	for _, t := range typeNames[1:] {
 		l.Ranges = append(l.Ranges, coordinator.Range{Kind: t.kind, Limit: leastScan})
 	}
-	got, err := c.kv.Look(c.ctx, l)
+	got, err := c.data().Look(c.ctx, l)
 	if err != nil {
 		return err
 	}
 	size, there := int64(overhead+len(key.Name)), got.Own.There
 	if there {
-		value, err := c.kv.Look(c.ctx, coordinator.Look{Options: c.options(), Key: key})
+		value, err := c.data().Look(c.ctx, coordinator.Look{Options: c.options(), Key: key})
 		if err != nil {
 			return err
 		}
@@ -298,7 +298,7 @@ func memoryUsage(c *call) error {
 			continue
 		}
 		there = true
-		items, err := c.kv.Count(c.ctx, c.options(), key, l.Ranges[i].Kind)
+		items, err := c.data().Count(c.ctx, c.options(), key, l.Ranges[i].Kind)
 		if err != nil {
 			return err
 		}
@@ -317,7 +317,7 @@ func memoryUsage(c *call) error {
 }
 
 func encoding(c *call) error {
-	kinds, err := c.kv.Stands(c.ctx, c.options(), c.key(2))
+	kinds, err := c.data().Stands(c.ctx, c.options(), c.key(2))
 	if err != nil {
 		return err
 	}
@@ -341,7 +341,7 @@ func encoding(c *call) error {
 }
 
 func countReferences(c *call) error {
-	kinds, err := c.kv.Stands(c.ctx, c.options(), c.key(2))
+	kinds, err := c.data().Stands(c.ctx, c.options(), c.key(2))
 	if len(kinds) == 0 {
 		c.null()
 		return err

@@ -48,8 +48,8 @@ func given(name string) string {
 	return name
 }
 
-// renamed returns items by the names that the client gave them. An answer of the cluster may be
-// given twice, and stays as it is.
+// renamed returns items by the names that the client gave them. A draft may give the same items again, so they are
+// copied.
 func renamed(items []coordinator.Shown) []coordinator.Shown {
 	if !slices.ContainsFunc(items, func(i coordinator.Shown) bool { return given(i.Name) != i.Name }) {
 		return items
@@ -88,7 +88,7 @@ func (c *call) lookUp(key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordina
 
 // suits returns an error if other kinds alone stand under a key.
 func (c *call) suits(key kv.Key, kind kv.ItemKind) error {
-	kinds, err := c.kv.Stands(c.ctx, c.options(), key)
+	kinds, err := c.data().Stands(c.ctx, c.options(), key)
 	if err == nil && len(kinds) > 0 && !slices.Contains(kinds, kind) {
 		err = errWrongType
 	}
@@ -97,7 +97,7 @@ func (c *call) suits(key kv.Key, kind kv.ItemKind) error {
 
 // size answers how many items of a kind stand under the key of the call.
 func (c *call) size(kind kv.ItemKind) error {
-	n, err := c.kv.Count(c.ctx, c.options(), c.key(1), kind)
+	n, err := c.data().Count(c.ctx, c.options(), c.key(1), kind)
 	if err == nil && n == 0 {
 		err = c.suits(c.key(1), kind)
 	}
@@ -169,7 +169,7 @@ func (c *call) taken() (n int64, single bool, err error) {
 // drawn chooses items at random: see draw. Few of many are not chosen from the list of all.
 func (c *call) drawn(kind kv.ItemKind, n int64, noValues bool) ([]coordinator.Shown, error) {
 	if n > -maxPicked && n <= maxPicked {
-		size, err := c.kv.Count(c.ctx, c.options(), c.key(1), kind)
+		size, err := c.data().Count(c.ctx, c.options(), c.key(1), kind)
 		if err != nil {
 			return nil, err
 		}

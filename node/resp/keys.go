@@ -125,7 +125,7 @@ func typeOf(has func(kv.ItemKind) bool) string {
 }
 
 func kindOf(c *call) error {
-	kinds, err := c.kv.Stands(c.ctx, c.options(), c.key(1))
+	kinds, err := c.data().Stands(c.ctx, c.options(), c.key(1))
 	c.status(typeOf(func(k kv.ItemKind) bool { return slices.Contains(kinds, k) }))
 	return err
 }

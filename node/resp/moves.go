@@ -77,7 +77,7 @@ func (c *call) become(key kv.Key, ops []coordinator.Op) error {
 	if _, err := c.remove(key); err != nil || len(ops) == 0 {
 		return err
 	}
-	_, err := c.kv.Edit(c.ctx, coordinator.Edit{Options: c.options(), Key: key, Ops: ops})
+	_, err := c.data().Edit(c.ctx, coordinator.Edit{Options: c.options(), Key: key, Ops: ops})
 	return err
 }
 

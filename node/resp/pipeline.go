@@ -5,14 +5,12 @@ import (
 	"errors"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/starling-kv/starling/kv"
 )
 
-// Commands that have come together are done at once, as far as nobody can tell: those that
-// each concern one key. Commands on one key keep their order, and all are answered in the
-// order in which they came.
+// Commands that have come together are done at once: each key, or group of keys, has a lane, in which its commands
+// keep their order. All commands are answered in the order in which they came.
 
 // maxAtOnce bounds how many commands of a connection are under way.
 const maxAtOnce = 128
@@ -20,19 +18,17 @@ const maxAtOnce = 128
 // answer does what was asked.
 func (c *client) answer() {
 	for batch := c.batch; len(batch) > 0 && c.goesOn(); {
-		if n, group := c.series(batch); n > 1 {
-			c.answerSeries(batch[:n], group)
-			batch = batch[n:]
-			continue
+		n := 0
+		if c.pipelines() {
+			n = c.apart(len(batch), func(i int) [][]byte { return batch[i].args })
 		}
-		calls, lanes := c.apart(batch[:min(len(batch), maxAtOnce)])
-		if len(calls) == 0 {
+		if n < 2 {
 			c.answerOne(batch[0])
 			batch = batch[1:]
 			continue
 		}
-		c.answerTogether(calls, lanes)
-		batch = batch[len(calls):]
+		c.answerPipelined(batch[:n])
+		batch = batch[n:]
 	}
 }
 
@@ -60,40 +56,39 @@ func (c *client) answerOne(a asked) {
 }
 
 // pipelines reports whether the state of the connection allows several commands to be under way.
-func (c *client) pipelines(batch []asked) bool {
-	return len(batch) > 1 && c.transaction == nil && c.watched == nil && c.silent == heard && c.known && c.listening() == 0
+func (c *client) pipelines() bool {
+	return c.transaction == nil && c.watched == nil && c.silent == heard && c.known && c.listening() == 0
 }
 
-// apart returns those of the next commands that can be done at once, parted by their keys.
-func (c *client) apart(batch []asked) (calls []call, lanes map[string]lane) {
-	if !c.pipelines(batch) {
-		return nil, nil
+// apart returns how many of the next n commands can be done at once.
+func (c *client) apart(n int, words func(i int) [][]byte) int {
+	if n < 2 {
+		return 0
 	}
-	calls, lanes = make([]call, 0, len(batch)), make(map[string]lane, len(batch))
-	loads := false // a script, which those behind may name
-	for _, a := range batch {
-		if a.err != nil {
-			break
+	if known, err := c.server.suits(c.bucket); !known || err != nil { // the first command may choose another bucket
+		return 0
+	}
+	of, loads := call{client: c}, false // a script, which those behind may name
+	for i := range min(n, maxAtOnce) {
+		args := words(i)
+		if args == nil {
+			return i
 		}
-		cmd, key := c.server.table.onlyKey(a.args)
-		if key == nil || loads && strings.HasPrefix(cmd.name, "evalsha") || c.goesAlone(cmd, a.args) {
-			break
+		cmd, names := c.server.table.onKeys(args)
+		if len(names) == 0 || loads && strings.HasPrefix(cmd.name, "evalsha") {
+			return i
+		}
+		if _, waits := cmd.wait.place(args); waits {
+			return i
+		}
+		if len(names) > 1 {
+			if _, err := of.common(names); err != nil {
+				return i
+			}
 		}
 		loads = loads || cmd.name == nameEval || cmd.name == nameEvalRO
-		one := call{
-			reply: &reply{resp3: c.reply.resp3}, ctx: c.server.base, kv: c.server.KV, args: a.args, server: c.server, client: c,
-		}
-		one.failed = one.may(cmd, c.bucket) // which counts requests, and so is asked once
-		calls = append(calls, one)
-		lanes[string(key)] = append(lanes[string(key)], &calls[len(calls)-1])
 	}
-	return calls, lanes
-}
-
-// goesAlone reports whether a command may wait, or is a script that may use the keys of those behind it.
-func (c *client) goesAlone(cmd *command, args [][]byte) bool {
-	_, waits := cmd.wait.place(args)
-	return waits || kv.Grouped(c.bucket) && strings.HasPrefix(cmd.name, nameEval)
+	return min(n, maxAtOnce)
 }
 
 // onlyKey returns a command that concerns one key and nothing else, with the key; nil for
@@ -125,35 +120,13 @@ func (t *table) onKeys(args [][]byte) (cmd *command, names [][]byte) {
 	return cmd, names
 }
 
-// answerTogether does commands at once. They count as one request: a client that sends
-// many together should not be refused some.
-func (c *client) answerTogether(calls []call, lanes map[string]lane) {
-	err := c.server.enter()
-	if err == nil {
-		defer c.server.Leave()
+// answerPipelined answers commands that can be done at once.
+func (c *client) answerPipelined(batch []asked) {
+	calls := make([]call, len(batch))
+	for i, a := range batch {
+		calls[i] = call{ctx: c.server.base, kv: c.server.KV, args: a.args, server: c.server, client: c}
 	}
-	for i := range calls {
-		calls[i].entered = true
-		calls[i].failed = cmp.Or(calls[i].failed, err)
-	}
-	allowed := func(one call) bool { return one.failed == nil }
-	if len(lanes) > 1 && slices.ContainsFunc(calls, allowed) { // else not even the bucket is made
-		c.askTogether(lanes)
-	}
-	var open sync.WaitGroup
-	for _, l := range lanes {
-		if len(l) == 0 {
-			continue
-		}
-		open.Add(1)
-		c.server.crew.Do(func() {
-			defer open.Done()
-			for len(l) > 0 {
-				l = l.answerNext(c.server)
-			}
-		})
-	}
-	open.Wait()
+	c.answerTogether(calls)
 	for i := range calls {
 		if errors.Is(calls[i].failed, errFull) && c.server.table.find(calls[i].args).flags&writes == 0 {
 			c.answerAgain(calls[i])
@@ -163,11 +136,85 @@ func (c *client) answerTogether(calls []call, lanes map[string]lane) {
 	}
 }
 
+// answerTogether does commands at once, each with a reply of its own. They count as one request: a client that sends
+// many together should not be refused some.
+func (c *client) answerTogether(calls []call) {
+	replies, enters := make([]reply, len(calls)), false
+	for i := range calls {
+		one := &calls[i]
+		one.reply, replies[i].resp3 = &replies[i], c.reply.resp3
+		if !one.entered && one.failed == nil {
+			one.failed = one.may(c.server.table.find(one.args), c.bucket) // which counts requests, and so is asked once
+			enters = enters || one.failed == nil
+		}
+	}
+	var err error
+	if enters {
+		if err = c.server.enter(); err == nil {
+			defer c.server.Leave()
+		}
+	}
+	for i := range calls {
+		calls[i].entered, calls[i].failed = true, cmp.Or(calls[i].failed, err)
+	}
+	lanes := c.lanes(calls)
+	c.server.atOnce(len(lanes), func(on *strand, i int) { lanes[i].answer(on) })
+}
+
+// lane has commands that are done one after the other.
+type lane struct {
+	site  kv.Key // their key, or that of their group
+	calls []*call
+}
+
+// lanes parts commands by their keys. All commands on a group share a lane unless they only read one key each: a worker
+// that finds the id of a job in a list must find the job that was written before.
+func (c *client) lanes(calls []call) []lane {
+	sites := make([]kv.Key, len(calls))
+	var whole []kv.Key // groups
+	for i := range calls {
+		cmd, names := c.server.table.onKeys(calls[i].args)
+		sites[i] = kv.Key{Bucket: c.bucket, Name: string(names[0])}
+		if cmd.flags&writes == 0 && len(names) == 1 && !strings.HasPrefix(cmd.name, nameEval) {
+			continue
+		}
+		if group, ok := sites[i].Group(); ok && !slices.Contains(whole, group) {
+			whole = append(whole, group)
+		}
+	}
+	all, at := make([]lane, 0, len(calls)), make(map[string]int, len(calls))
+	for i, site := range sites {
+		if group, ok := site.Group(); ok && slices.Contains(whole, group) {
+			site = group
+		}
+		if _, ok := at[site.Name]; !ok {
+			at[site.Name], all = len(all), append(all, lane{site: site})
+		}
+		l := &all[at[site.Name]]
+		l.calls = append(l.calls, &calls[i])
+	}
+	return all
+}
+
+func (l lane) answer(on *strand) {
+	for _, c := range l.calls {
+		c.strand = on
+	}
+	for len(l.calls) > 0 {
+		n := l.answerSeries()
+		if n == 0 {
+			l.calls[0].answer()
+			n = 1
+		}
+		l.calls = l.calls[n:]
+	}
+}
+
 // answerAgain does a command for whose answer those beside it have left no room: they are
 // sent first.
 func (c *client) answerAgain(one call) {
 	if c.quits = c.quits || c.flush() != nil; !c.quits {
-		one.reply, one.failed, one.kv = &c.reply, nil, c.server.KV
+		one.reply, one.failed, one.strand = &c.reply, nil, nil
 		one.answer()
 	}
 }

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 	"errors"
 	"slices"
+	"time"
 
 	"go.uber.org/zap"
 
@@ -73,7 +74,7 @@ func decodeProgram(b []byte) (p program, err error) {
 
 // Run implements [coordinator.Runner].
 func (r *Runner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) ([][]byte, error) {
-	e := &execution{Runner: r, turn: t, bucket: t.Key.Bucket, kv: draftOf(t)}
+	e := &execution{Runner: r, turn: t, bucket: t.Key.Bucket, kv: draftOf(t), begun: time.Now()}
 	for i, body := range bodies {
 		p, err := decodeProgram(body)
 		if err != nil {
@@ -96,7 +97,7 @@ func (r *Runner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) 
 // next does a program after others, and reports whether it could be done with them. The first always
 // can.
 func (e *execution) next(ctx context.Context, p program, first bool) (fits bool, err error) {
-	if !first && (e.compares(p) || string(p.args[0]) == programSeries) { // Undo cannot take a whole series back
+	if !first && e.compares(p) {
 		return false, nil
 	}
 	e.sends, e.changed = nil, false
@@ -104,7 +105,7 @@ func (e *execution) next(ctx context.Context, p program, first bool) (fits bool,
 	if first && err != nil {
 		return false, err
 	}
-	if fits = err == nil && (first || failed || e.hasRoom()); !fits {
+	if fits = err == nil && (first || failed || e.changed || e.hasRoom()); !fits {
 		e.kv.Undo()
 		return fits, nil // it will be the first next time, and its error counts
 	}
@@ -160,6 +161,7 @@ type execution struct {
 	*Runner
 
 	turn    *coordinator.Turn
+	begun   time.Time
 	bucket  string
 	kv      changes
 	done    []done

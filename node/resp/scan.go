@@ -38,7 +38,7 @@ func (c *call) cursor(of, behind string) (uint64, error) {
 	if err := c.server.make(c.ctx, cursorBucket); err != nil {
 		return 0, err
 	}
-	_, err := c.kv.Put(c.ctx, coordinator.Put{Key: cursorKey(n), Value: []byte(place), TTL: cursorLife, Overwrite: true})
+	_, err := c.data().Put(c.ctx, coordinator.Put{Key: cursorKey(n), Value: []byte(place), TTL: cursorLife, Overwrite: true})
 	return n, err
 }
 
@@ -59,7 +59,7 @@ func (c *call) behind(i int, of string) (string, error) {
 	if c.runner != nil {
 		return "", failf("invalid cursor: a script is shown all at once, by the cursor 0")
 	}
-	got, err := c.kv.Look(c.ctx, coordinator.Look{Key: cursorKey(n)})
+	got, err := c.data().Look(c.ctx, coordinator.Look{Key: cursorKey(n)})
 	if err != nil {
 		return "", err
 	}
@@ -153,7 +153,7 @@ type names struct {
 // page lists keys of a bucket that match a pattern.
 func (c *call) page(of string, pattern []byte, after string, limit int) (names, error) {
 	begin := literal(pattern)
-	got, err := c.kv.List(c.ctx, coordinator.List{
+	got, err := c.data().List(c.ctx, coordinator.List{
 		Options: coordinator.Options{N: c.server.N, R: c.server.R}, Bucket: of, Prefix: begin, After: after, Limit: limit,
 	})
 	page := names{Next: got.Next}

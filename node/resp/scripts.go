@@ -120,6 +120,7 @@ func (c *call) evaluation() (e evaluation, err error) {
 	case name == nameEval || name == nameEvalRO:
 		e.script, err = c.server.Scripts.Keep(c.word(1))
 	default:
+		c.strand.leave() // other nodes may be asked for it
 		e.script = c.server.Scripts.Find(c.ctx, c.word(1))
 		if e.script == nil {
 			return e, failure("NOSCRIPT No matching script. Please use EVAL.")
@@ -159,9 +160,7 @@ func (c *call) atOwner(key kv.Key) error {
 }
 
 func (c *call) runAtOwner(key kv.Key, args ...[]byte) (answer []byte, err error) {
-	if q, ok := c.kv.(*question); ok && q.later(key) {
-		return nil, errUnnamed
-	}
+	c.strand.leave()
 	p := program{resp3: c.resp3, args: args}
 	err = c.inTurn(key, func() (err error) {
 		answer, err = c.server.Programs.Run(c.ctx, coordinator.Program{Options: c.options(), Key: key, Body: p.encode()})

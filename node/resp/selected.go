@@ -19,7 +19,7 @@ func (c *call) ranked(key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinato
 	return func(yield func(coordinator.Scored, error) bool) {
 		q.Limit = int(max(1, min(about, coordinator.MaxRange)))
 		for {
-			found, more, err := c.kv.ByScore(c.ctx, coordinator.ByScore{Options: c.options(), Key: key, Scores: q})
+			found, more, err := c.data().ByScore(c.ctx, coordinator.ByScore{Options: c.options(), Key: key, Scores: q})
 			if err == nil && len(found) == 0 && q.After == nil {
 				err = c.suits(key, kv.ItemZSet)
 			}
@@ -102,7 +102,7 @@ func (c *call) whole(key kv.Key, q kv.Scores) ([]coordinator.Scored, error) {
 func (c *call) selectedByRank(key kv.Key, s selection) ([]coordinator.Scored, error) {
 	first, last := s.first, s.last
 	if first < 0 != (last < 0) && last != -1 {
-		n, err := c.kv.Count(c.ctx, c.options(), key, kv.ItemZSet)
+		n, err := c.data().Count(c.ctx, c.options(), key, kv.ItemZSet)
 		if err != nil {
 			return nil, err
 		}
@@ -204,7 +204,7 @@ func countSelected(by order) func(*call) error {
 
 // answerCount answers how many members are in a range of scores.
 func (c *call) answerCount(q kv.Scores) error {
-	n, err := c.kv.CountScores(c.ctx, coordinator.ByScore{Options: c.options(), Key: c.key(1), Scores: q})
+	n, err := c.data().CountScores(c.ctx, coordinator.ByScore{Options: c.options(), Key: c.key(1), Scores: q})
 	if err == nil && n == 0 {
 		err = c.suits(c.key(1), kv.ItemZSet)
 	}
@@ -281,7 +281,7 @@ func zrank(reverse bool) func(*call) error {
 		}
 		before := kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: !reverse}
 		before.After = &kv.Place{Score: storedScore(scoreOf(found[0])), Name: kept(found[0].Name)}
-		n, err := c.kv.CountScores(c.ctx, coordinator.ByScore{Options: c.options(), Key: c.key(1), Scores: before})
+		n, err := c.data().CountScores(c.ctx, coordinator.ByScore{Options: c.options(), Key: c.key(1), Scores: before})
 		c.int(int64(n))
 		return err
 	}

@@ -5,112 +5,96 @@ import (
 	"context"
 	"errors"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 )
 
-// Scripts on one group that a client has pipelined go to the home as one program, a series, and are stored in one step.
-// BullMQ sends all its jobs so over one connection. One at a time, each script would wait for the disks of a quorum twice.
+// Commands of one lane go to the home as one program, a series, and are stored in one step. One at a time, each command
+// would wait for the disks of a quorum.
 
 const (
-	// programSeries is followed by each script as a program. It answers those that the home has run, from the first on.
+	// programSeries is followed by each command as a program. It answers those that the home has done, from the first on.
 	programSeries = "\x00series"
-	// longestSeries and mostSeriesBytes bound what is sent again when the home runs only the first scripts.
-	longestSeries   = 16
+	// longestSeries and mostSeriesBytes bound what is sent again when the home does only the first commands.
+	longestSeries   = 32
 	mostSeriesBytes = 1 << 20
 	// seriesTime keeps slow scripts from using up the deadline that each would have had alone.
 	seriesTime = 500 * time.Millisecond
 )
 
-// series returns how many of the next commands are scripts on one group, and the key of that group.
-func (c *client) series(batch []asked) (n int, group kv.Key) {
-	if !c.pipelines(batch) || !kv.Grouped(c.bucket) {
-		return 0, group
+// series returns the first commands of the lane as the home can do them together; none unless several are, and one
+// writes. Reads that may take long are left out: all writes of the key would wait for them.
+func (l lane) series() (all []program) {
+	if len(l.calls) < 2 || !l.calls[0].homed() {
+		return nil
 	}
-	of, size := call{client: c}, 0
-	for _, a := range batch[:min(len(batch), longestSeries)] {
-		if a.err != nil {
+	size, changes := 0, false
+	for _, c := range l.calls[:min(len(l.calls), longestSeries)] {
+		cmd, one := c.server.table.find(c.args), *c
+		if c.failed != nil || cmd.flags&(writes|fast) == 0 || one.guarded(func() error { return one.forOwner(cmd) }) != nil {
 			break
 		}
-		cmd, names := c.server.table.onKeys(a.args)
-		if len(names) == 0 || !strings.HasPrefix(cmd.name, nameEval) {
-			break
-		}
-		for _, word := range a.args {
+		for _, word := range c.args {
 			size += len(word)
 		}
-		site, err := of.common(names)
-		site, grouped := site.Group()
-		if err != nil || !grouped || n > 0 && site != group || size > mostSeriesBytes {
+		if size > mostSeriesBytes {
 			break
 		}
-		n, group = n+1, site
+		all, changes = append(all, program{resp3: c.resp3, args: one.args}), changes || cmd.flags&writes != 0
 	}
-	if n > 1 {
-		if known, _ := c.server.suits(c.bucket); !known { // the first command may choose another bucket
-			return 0, group
-		}
+	if len(all) < 2 || !changes {
+		return nil
 	}
-	return n, group
+	return all
 }
 
-// answerSeries answers scripts on one group, in their order.
-func (c *client) answerSeries(batch []asked, group kv.Key) {
-	var scripts []program
-	for _, a := range batch {
-		one := call{reply: &c.reply, ctx: c.server.base, kv: c.server.KV, args: a.args, server: c.server, client: c}
-		cmd := c.server.table.find(a.args)
-		if one.failed = one.may(cmd, c.bucket); one.failed == nil {
-			one.failed = one.guarded(func() error { return one.forOwner(cmd) })
-		}
-		if one.failed == nil {
-			scripts = append(scripts, program{resp3: c.reply.resp3, args: one.args})
-			continue
-		}
-		c.sendSeries(scripts, group)
-		scripts = nil
-		one.answer()
+// answerSeries answers the first commands of the lane by a series, and returns how many; 0: the first is to go alone.
+func (l lane) answerSeries() (n int) {
+	commands := l.series()
+	if commands == nil {
+		return 0
 	}
-	c.sendSeries(scripts, group)
+	first := l.calls[0]
+	var answers []byte
+	err := first.guarded(func() (err error) {
+		answers, err = first.runAtOwner(l.site, seriesWords(commands)...)
+		return err
+	})
+	if err != nil {
+		n = failedBy(err, len(commands))
+		for _, c := range l.calls[:n] {
+			c.failed = err
+			c.answer()
+		}
+		return n
+	}
+	for rd := wire.NewReader(answers); rd.Len() > 0 && n < len(commands); n++ {
+		l.calls[n].b = rd.Bytes(maxProgramBytes)
+	}
+	first.server.commands.Add(int64(n))
+	return n
 }
 
-// sendSeries sends scripts to the home until all are answered.
-func (c *client) sendSeries(scripts []program, group kv.Key) {
-	c.server.commands.Add(int64(len(scripts)))
-	for len(scripts) > 0 && c.goesOn() {
-		words := seriesWords(scripts)
-		one := call{reply: &c.reply, ctx: c.server.base, kv: c.server.KV, args: words, server: c.server, client: c}
-		var answers []byte
-		err := one.admitted(func() (err error) {
-			answers, err = one.runAtOwner(group, words...)
-			return err
-		})
-		if err == nil {
-			for rd := wire.NewReader(answers); rd.Len() > 0 && len(scripts) > 0; scripts = scripts[1:] {
-				c.reply.b = append(c.reply.b, rd.Bytes(maxProgramBytes)...)
-			}
-			continue
-		}
-		failed := len(scripts)
-		if e, ours := errors.AsType[*kv.Error](err); ours && e.Outcome == kv.NotApplied {
-			failed = 1 // nothing was stored, so the other scripts get their own attempt
-		}
-		for range failed {
-			c.reply.fail(err)
-		}
-		scripts = scripts[failed:]
+// failedBy returns how many commands of a series have its error. If nothing was stored, the other commands get their own
+// attempt. So does the first where a program is refused and a plain command may not be.
+func failedBy(err error, commands int) int {
+	switch e, ours := errors.AsType[*kv.Error](err); {
+	case !ours || e.Outcome != kv.NotApplied:
+		return commands
+	case isTooMuch(err) || e.Code == kv.CodeOverloaded:
+		return 0
 	}
+	return 1
 }
 
-// seriesWords returns the program of a series. A script that repeats the source of the previous script leaves it out: the
-// scripts of BullMQ are far longer than their jobs.
-func seriesWords(scripts []program) [][]byte {
-	words := append(make([][]byte, 0, 1+len(scripts)), []byte(programSeries))
-	for i, p := range scripts {
-		repeats := i > 0 && bytes.Equal(p.args[1], scripts[i-1].args[1])
+// seriesWords returns the program of a series. A command leaves out its second word if the previous command has
+// the same: the scripts of BullMQ are far longer than their jobs.
+func seriesWords(commands []program) [][]byte {
+	words := append(make([][]byte, 0, 1+len(commands)), []byte(programSeries))
+	for i, p := range commands {
+		repeats := i > 0 && bytes.Equal(p.args[1], commands[i-1].args[1])
 		if repeats {
 			p.args = slices.Concat(p.args[:1], [][]byte{nil}, p.args[2:])
 		}
@@ -119,7 +103,7 @@ func seriesWords(scripts []program) [][]byte {
 	return words
 }
 
-func decodeScript(word, previous []byte) (program, error) {
+func decodeInSeries(word, previous []byte) (program, error) {
 	p, err := decodeProgram(word)
 	if err != nil || len(p.args) < 2 {
 		return p, wire.ErrBadValue
@@ -130,34 +114,37 @@ func decodeScript(word, previous []byte) (program, error) {
 	return p, nil
 }
 
-// series runs as many scripts as fit into one step, and at least the first. A script that fails changes nothing.
-func (e *execution) series(ctx context.Context, scripts [][]byte) (answers []byte, err error) {
-	begun := time.Now()
-	var source []byte
-	for i, body := range scripts {
-		p, err := decodeScript(body, source)
+// errNextStep has a series wait for the next step.
+var errNextStep = errors.New("the step has no room for the series")
+
+// series does as many commands as fit into the step. It ends before a command that fails: the client's node does that
+// command alone, in several steps if it is too large for one.
+func (e *execution) series(ctx context.Context, commands [][]byte) (answers []byte, err error) {
+	var second []byte
+	for i, body := range commands {
+		p, err := decodeInSeries(body, second)
 		if err != nil {
 			return nil, err
 		}
-		source = p.args[1]
-		sent := len(e.sends)
+		second = p.args[1]
+		sent, leads := len(e.sends), i == 0 && len(e.done) == 0
 		answer, failed, err := e.do(ctx, p)
+		// A longer answer would not be kept for the next home, nor does the client's node count its memory.
+		long := len(answers)+len(answer) >= kv.MaxAnswerBytes/2
+		failed = failed || long && (i > 0 || e.server.table.find(p.args).flags&writes == 0)
+		if err == nil && !failed && !leads && (!e.hasRoom() || time.Since(e.begun) > seriesTime) {
+			err = errNextStep
+		}
 		if i == 0 && err != nil {
 			return nil, err
 		}
-		// A longer answer would not be kept for the next home.
-		fits := i == 0 || err == nil && e.hasRoom() && len(answers)+len(answer) < kv.MaxAnswerBytes/2
-		if failed || !fits {
+		if failed || err != nil {
 			e.kv.Undo()
 			e.sends = e.sends[:sent]
-		}
-		if !fits {
 			break
 		}
 		e.changed = e.kv.Keep() || e.changed
-		if answers = wire.AppendBytes(answers, answer); time.Since(begun) > seriesTime {
-			break
-		}
+		answers = wire.AppendBytes(answers, answer)
 	}
 	return answers, nil
 }

@@ -25,6 +25,7 @@ type Server struct {
 	started  time.Time
 	making   chan struct{} // holds a token while a bucket is being made
 	turns    turns
+	strands  strands
 	notices  notices
 
 	base  context.Context //nolint:containedctx // the parent of all commands
@@ -78,6 +79,7 @@ func (s *Server) Close(ctx context.Context) error {
 	s.notices.running.Wait()
 	if ended { // nobody asks the crew for anything any more
 		s.crew.Close()
+		s.strands.close()
 	}
 	return err
 }

@@ -12,7 +12,7 @@ const readsSets = "The command reads all members, one set after the other."
 
 var setCommands = []command{
 	{
-		name: "sadd", syntax: "key member [member ...]", arity: -3, flags: writes | fast | adds, keys: oneKey, run: sadd,
+		name: "sadd", syntax: "key member [member ...]", arity: -3, flags: writes | fast, keys: oneKey, run: sadd,
 		summary: "Adds members, and returns how many are new.",
 		differs: shortNames,
 	},

@@ -40,7 +40,6 @@ const (
 	session                      // changes what later commands of the connection mean
 	scans                        // all keys of a database
 	decides                      // by what stands under its key: it runs at an owner, as a script does
-	adds                         // items to its key, and does nothing else
 	asReader                     // needs a token that may read the database, though it concerns no key
 	asWriter                     // or that may write it
 	everywhere                   // and all others
@@ -157,7 +156,17 @@ const longestName = 32
 // find returns the command that a client names, nil if there is none. Where it has
 // subcommands, that is the one that the next word names.
 func (t *table) find(args [][]byte) *command {
-	c := t.byName[lower(args[0])]
+	if len(args[0]) > longestName {
+		return nil
+	}
+	var room [longestName]byte // spares each command an allocation
+	name := append(room[:0], args[0]...)
+	for i, b := range name {
+		if 'A' <= b && b <= 'Z' {
+			name[i] = b - 'A' + 'a'
+		}
+	}
+	c := t.byName[string(name)]
 	if c == nil || len(c.subs) == 0 || len(args) < 2 {
 		return c
 	}

@@ -142,10 +142,20 @@ func (c *call) siteOf(t *transaction) (kv.Key, error) {
 	return c.common(names)
 }
 
-// answerAll does commands one after the other, each for itself.
+// answerAll does the commands of a transaction as those of a pipeline, each for itself.
 func (c *call) answerAll(calls []call) {
 	c.array(len(calls))
-	for i := range calls {
-		calls[i].answer()
+	for len(calls) > 0 {
+		n := c.client.apart(len(calls), func(i int) [][]byte { return calls[i].args })
+		if n < 2 {
+			calls[0].answer()
+			calls = calls[1:]
+			continue
+		}
+		c.client.answerTogether(calls[:n])
+		for i := range calls[:n] {
+			c.b = append(c.b, calls[i].b...)
+		}
+		calls = calls[n:]
 	}
 }

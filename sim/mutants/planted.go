@@ -124,9 +124,9 @@ func requests() []planted {
 		},
 		{
 			name: "one answer for several keys", breaks: "r owners answer for each of several keys",
-			file: "coordinator/joint.go",
-			old:  "		r.settled = r.tally.progress() == reached\n",
-			new:  "		r.settled = len(r.replies) > 0\n",
+			file: "coordinator/batch_looks.go",
+			old:  "b.readOrder(p, here), p.answers(l.R)\n",
+			new:  "b.readOrder(p, here), 1\n",
 		},
 		{
 			name: "refusals counted as answers", breaks: "w owners hold what is acknowledged",

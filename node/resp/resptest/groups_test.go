@@ -158,3 +158,60 @@ func TestPipelinedScripts(t *testing.T) {
 		}
 	}
 }
+
+// A worker that finds the id of a job in the list finds the job, which the same pipeline has written before.
+func TestPipelineKeepsTheOrderOfAGroup(t *testing.T) {
+	producer, worker := open(t), open(t)
+	producer.ask("SELECT 8")
+	worker.ask("SELECT 8")
+	const jobs = 100
+	var pipeline []byte
+	for i := range jobs {
+		id := t.Name() + strconv.Itoa(i)
+		pipeline = slices.Concat(pipeline, encode("HSET", id, "to", "ann", "about", "milk"), encode("RPUSH", t.Name(), id))
+	}
+	go func() { _, _ = producer.Write(pipeline) }()
+	for i := range jobs {
+		id := t.Name() + strconv.Itoa(i)
+		if got := worker.do("BLPOP", t.Name(), "10"); !strings.Contains(got, strconv.Quote(id)) {
+			t.Fatalf("job %d: %s", i, got)
+		}
+		if got := worker.do("HGET", id, "about"); got != `"milk"` {
+			t.Fatalf("job %d is in the list, and is about %s", i, got)
+		}
+	}
+	for range 2 * jobs {
+		if got := producer.read(); strings.HasPrefix(got, "ERR") {
+			t.Error(got)
+		}
+	}
+}
+
+// Commands that are too large for one step, or fail, are answered in a pipeline as they are alone.
+func TestSeriesWithCommandsThatGoAlone(t *testing.T) {
+	bulky(t)
+	many := []string{"SADD", "set"}
+	for i := range 1200 {
+		many = append(many, strconv.Itoa(i))
+	}
+	commands := [][]string{
+		many, {"SADD", "set", "a", "0"}, {"INCR", "set"}, {"SET", "other", strings.Repeat("x", 100_000)}, {"SCARD", "set"},
+		{"GET", "other"}, {"DEL", "set"}, {"INCR", "set"}, {"INCR", "other"}, {"INCR", "set"},
+	}
+	want := []string{"1200", "1", "WRONGTYPE", "OK", "1201", `"xxx`, "1", "1", "ERR", "2"}
+	for _, db := range []string{"0", "8"} {
+		c := open(t)
+		c.ask("SELECT " + db)
+		c.ask("DEL set other")
+		var pipeline []byte
+		for _, words := range commands {
+			pipeline = append(pipeline, encode(words...)...)
+		}
+		go func() { _, _ = c.Write(pipeline) }()
+		for i := range commands {
+			if got := c.read(); !strings.HasPrefix(got, want[i]) {
+				t.Errorf("database %s, %.20v: %.100s, want %s", db, commands[i][:2], got, want[i])
+			}
+		}
+	}
+}

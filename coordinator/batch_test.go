@@ -15,13 +15,42 @@ import (
 
 func numbered(i int) kv.Key { return kv.Key{Bucket: "cart", Name: fmt.Sprint("ann", i)} }
 
+// batcher is a [Coordinator], or [ForClients].
+type batcher interface {
+	Batch(ctx context.Context, all []*Request)
+}
+
+func editAll(n batcher, edits ...Edit) (done []Edited, errs []error) {
+	all := make([]*Request, len(edits))
+	for i, e := range edits {
+		all[i] = &Request{Changes: true, Edit: e}
+	}
+	n.Batch(context.Background(), all)
+	for _, r := range all {
+		done, errs = append(done, r.Edited), append(errs, r.Err)
+	}
+	return done, errs
+}
+
+func lookAll(n batcher, looks ...Look) (got []Looked, errs []error) {
+	all := make([]*Request, len(looks))
+	for i, l := range looks {
+		all[i] = &Request{Look: l}
+	}
+	n.Batch(context.Background(), all)
+	for _, r := range all {
+		got, errs = append(got, r.Looked), append(errs, r.Err)
+	}
+	return got, errs
+}
+
 // addEach adds 1 to the numbers under several keys.
 func addEach(n *node, keys int) ([]Edited, []error) {
 	edits := make([]Edit, keys)
 	for i := range edits {
 		edits[i] = Edit{Key: numbered(i), Premise: PremiseKind, Ops: []Op{add(Item{}, 1)}}
 	}
-	return n.EditAll(context.Background(), edits)
+	return editAll(n, edits...)
 }
 
 func lookEach(n *node, keys int) ([]Looked, []error) {
@@ -29,7 +58,7 @@ func lookEach(n *node, keys int) ([]Looked, []error) {
 	for i := range looks {
 		looks[i] = Look{Key: numbered(i), Kinds: true}
 	}
-	return n.LookAll(context.Background(), looks)
+	return lookAll(n, looks...)
 }
 
 // Several keys cost one question to each node that is asked.
@@ -131,7 +160,7 @@ func TestSeveralKeysLoseTheirEnds(t *testing.T) {
 				edits[i] = Edit{Key: numbered(i), Premise: PremiseAny, Ops: []Op{op}}
 			}
 			begun := time.Now()
-			_, errs := w.nodes[0].EditAll(context.Background(), edits)
+			_, errs := editAll(w.nodes[0], edits...)
 			w.within(200*time.Millisecond, "64 edits", errs, begun)
 		}
 	})
@@ -173,6 +202,7 @@ func TestSeveralEditsInAnyWeather(t *testing.T) {
 			return time.Duration(rapid.IntRange(0, most).Draw(rt, label)) * time.Millisecond
 		}
 		seed := rapid.Uint64().Draw(rt, "seed")
+		homed := rapid.Bool().Draw(rt, "homed")
 		var weather [batches][5]trouble
 		var via [batches]int
 		for b := range batches {
@@ -184,6 +214,7 @@ func TestSeveralEditsInAnyWeather(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t, 5, seed)
 			defer w.close()
+			w.homed = homed
 			var least, most [keys]int64
 			for b := range batches {
 				for i, f := range weather[b] {
@@ -209,7 +240,7 @@ func TestSeveralEditsInAnyWeather(t *testing.T) {
 			for i := range looks {
 				looks[i] = Look{Key: numbered(i), Options: Options{R: All}}
 			}
-			got, errs := w.nodes[0].LookAll(context.Background(), looks)
+			got, errs := lookAll(w.nodes[0], looks...)
 			for i := range got {
 				var n kv.Number
 				err := errs[i]
@@ -221,5 +252,34 @@ func TestSeveralEditsInAnyWeather(t *testing.T) {
 				}
 			}
 		})
+	})
+}
+
+// A silent home costs a batch as much time as it costs one edit.
+func TestSeveralEditsBesideASilentHome(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		addEach(w.nodes[0], 64)
+		w.nodes[1].set(trouble{silent: true})
+		begun := time.Now()
+		done, errs := addEach(w.nodes[0], 64)
+		w.within(time.Second, "64 edits", errs, begun)
+		for i := range done {
+			if errs[i] == nil && done[i].Ops[0].Number.Whole != 2 {
+				t.Errorf("key %d counts %v", i, done[i].Ops[0].Number)
+			}
+		}
+	})
+}
+
+// Where the store of a home is stuck, the next owners take the edits that came from other nodes.
+func TestUnattendedEditsBesideAStuckStore(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		addEach(w.nodes[0], 64)
+		w.nodes[1].set(trouble{queue: time.Minute})
+		begun := time.Now()
+		_, errs := addEach(w.nodes[0], 64)
+		w.within(time.Second, "64 edits", errs, begun)
 	})
 }

@@ -6,11 +6,11 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// MaxJoint bounds how many keys a node is asked for at once.
-const MaxJoint = 1024
+// maxFetches bounds how many keys a node is asked for at once.
+const maxFetches = 1024
 
 // FetchRequests ask a replica for several keys. They bring no views.
-type FetchRequests []FetchRequest
+type FetchRequests []FetchUnless
 
 // FetchReplies answer them, in their order.
 type FetchReplies []FetchReply
@@ -19,7 +19,7 @@ type FetchReplies []FetchReply
 func (all FetchRequests) Append(dst []byte) []byte { return appendEach(dst, all) }
 
 // DecodeFetchRequests reads what [FetchRequests.Append] writes.
-func DecodeFetchRequests(b []byte) (FetchRequests, error) { return readEach(b, DecodeFetchRequest) }
+func DecodeFetchRequests(b []byte) (FetchRequests, error) { return readEach(b, DecodeFetchUnless) }
 
 // Append appends the encoding of all.
 func (all FetchReplies) Append(dst []byte) []byte { return appendEach(dst, all) }
@@ -39,7 +39,7 @@ func appendEach[M interface{ Append(dst []byte) []byte }](dst []byte, all []M) [
 
 func readEach[M any](b []byte, decode func([]byte) (M, error)) ([]M, error) {
 	rd := wire.NewReader(b)
-	all := make([]M, rd.Count(1, MaxJoint))
+	all := make([]M, rd.Count(1, maxFetches))
 	for i := range all {
 		var err error
 		if all[i], err = decode(rd.Bytes(rd.Len())); err != nil {

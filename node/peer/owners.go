@@ -1,0 +1,89 @@
+package peer
+
+import (
+	"context"
+	"encoding/binary"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/transport"
+)
+
+// This file hands requests to the owner that is to carry them out.
+
+// Forward implements [coordinator.Owners].
+func (c *Client) Forward(ctx context.Context, to kv.NodeID, req coordinator.ForwardRequest, done func(coordinator.PutDone, error)) {
+	c.noteAsked()
+	if len(req.Fence.Full) > 0 {
+		c.forwardBringing(ctx, to, req, done)
+		return
+	}
+	send(ctx, c, to, methodForward, number(c, req), decoding(c, coordinator.DecodePutDone, done))
+}
+
+// forwardBringing is apart so that the ordinary request is not copied to the heap.
+func (c *Client) forwardBringing(ctx context.Context, to kv.NodeID, req coordinator.ForwardRequest, done func(coordinator.PutDone, error)) {
+	bringing(c, to, req.Fence, func(f coordinator.Fence, done func(coordinator.PutDone, error)) {
+		req.Fence = f
+		send(ctx, c, to, methodForward, number(c, req), decoding(c, coordinator.DecodePutDone, done))
+	}, done)
+}
+
+// Run implements [coordinator.Owners].
+func (c *Client) Run(ctx context.Context, to kv.NodeID, req coordinator.RunRequest, done func([]byte, error)) {
+	c.noteAsked()
+	bringing(c, to, req.Fence, func(f coordinator.Fence, done func([]byte, error)) {
+		req.Fence = f
+		send(ctx, c, to, methodRun, number(c, req), decoding(c, func(b []byte) ([]byte, error) { return b, nil }, done))
+	}, func(answer []byte, err error) { done(answer, outdated(err)) })
+}
+
+// Exact implements [coordinator.Owners].
+func (c *Client) Exact(ctx context.Context, to kv.NodeID, req coordinator.ExactRequest, done func(coordinator.FetchReply, error)) {
+	bringing(c, to, req.Fence, func(f coordinator.Fence, done func(coordinator.FetchReply, error)) {
+		req.Fence = f
+		send(ctx, c, to, methodExact, req, decoding(c, coordinator.DecodeFetchReply, done))
+	}, done)
+}
+
+// decoding returns the callback that opens a reply for done.
+func decoding[R any](c *Client, decode func([]byte) (R, error), done func(R, error)) func([]byte, error) {
+	return func(b []byte, err error) {
+		if b, err = opened(b, err); err != nil {
+			c.exchanged.refused(err, func(err error) {
+				var none R
+				done(none, err)
+			})
+			return
+		}
+		done(decode(b))
+	}
+}
+
+// numbered is a message by whose number its receiver knows duplicates of the call.
+type numbered[M message] struct {
+	message M
+	number  uint64
+}
+
+func number[M message](c *Client, m M) numbered[M] { return numbered[M]{m, c.forwards.Add(1)} }
+
+// Append appends the number and the message.
+func (n numbered[M]) Append(dst []byte) []byte {
+	return n.message.Append(binary.AppendUvarint(dst, n.number))
+}
+
+func (s *Server) forward(ctx context.Context, req *transport.Request, body []byte) {
+	m, err := coordinator.DecodeForwardRequest(body)
+	answer := func(done coordinator.PutDone, err error) { reply(s, req, done, err) }
+	if !atOnce(m.Fence, err) || !s.Coordinator.ForwardedNow(ctx, m, answer) {
+		s.forwardAside(ctx, req, m, err)
+	}
+}
+
+func (s *Server) forwardAside(ctx context.Context, req *transport.Request, m coordinator.ForwardRequest, err error) {
+	s.serve(req, m.Fence, err, true, func() {
+		done, err := s.Coordinator.Forwarded(ctx, m)
+		reply(s, req, done, err)
+	})
+}
