@@ -12,6 +12,7 @@ Has each program put jobs in at URL (redis://HOST:PORT/DB) and a worker of its o
 other. Without names: $programs.
 
   --jobs N                 jobs of each program (10)
+  --workers N              worker processes of a Python program, and threads that put its jobs in (1)
   --limit SECONDS          time for each program (150, and one more for every 20 jobs)
   --patience SECONDS       time without a job done after which the rest counts as lost (100: it takes
                            BullMQ, asynq and dramatiq up to 90 to give the jobs of a dead worker to another)
@@ -28,16 +29,17 @@ fail() {
 	exit 2
 }
 
-export JOBS=10 PATIENCE=100 QUEUE
+export JOBS=10 WORKERS=1 PATIENCE=100 QUEUE
 url='' names='' limit=''
 while [ $# -gt 0 ]; do
 	case $1 in
 	-h | --help) help 0 ;;
 	--acks-late) export ACKS_LATE=1 ;;
-	--jobs | --limit | --patience | --visibility-timeout)
+	--jobs | --workers | --limit | --patience | --visibility-timeout)
 		[[ ${2:-} =~ ^[1-9][0-9]*$ ]] || fail "$1 needs a whole number"
 		case $1 in
 		--jobs) JOBS=$2 ;;
+		--workers) WORKERS=$2 ;;
 		--limit) limit=$2 ;;
 		--patience) PATIENCE=$2 ;;
 		*) export VISIBILITY_TIMEOUT=$2 ;;

@@ -1,6 +1,7 @@
 """The Python examples share this: the settings of a run, the notes of jobs done, and their count."""
 
 import collections
+import concurrent.futures
 import os
 import subprocess
 import sys
@@ -11,6 +12,7 @@ if len(sys.argv) == 2 and "://" in sys.argv[1]:
     os.environ["REDIS_URL"] = sys.argv[1]
 URL = os.environ.get("REDIS_URL") or sys.exit("say where Redis is: redis://HOST:PORT")
 JOBS = int(os.environ.get("JOBS", 10))
+WORKERS = int(os.environ.get("WORKERS", 1))
 QUEUE = os.environ.get("QUEUE", "first")
 PATIENCE = float(os.environ.get("PATIENCE", 100))  # seconds without a job done after which the rest is lost
 if "NOTES" not in os.environ:
@@ -52,18 +54,24 @@ def run(put, worker, check=lambda: None):
     The first job goes ahead, so that the worker waits at an empty queue when the others come.
     """
     put(0)
-    process = subprocess.Popen([os.path.join(os.path.dirname(sys.executable), worker[0]), *worker[1:]])
-    try:
-        wait({0}, min(PATIENCE, 30))
-        if not done():
-            sys.exit("error: the worker has not done the first job")
-        stored = {0}
-        for job in range(1, JOBS):
+    stored = {0}
+
+    def store(first):
+        for job in range(first, JOBS, WORKERS):
             try:
                 put(job)
                 stored.add(job)
             except Exception as error:  # a queue that was refused this job goes on with the next, as a web server would
                 print(f"job {job} was refused: {error!r}", file=sys.stderr)
+
+    processes = [subprocess.Popen([os.path.join(os.path.dirname(sys.executable), worker[0]), *worker[1:]]) for _ in range(WORKERS)]
+    try:
+        wait({0}, min(PATIENCE, 30))
+        if not done():
+            sys.exit("error: the worker has not done the first job")
+        with concurrent.futures.ThreadPoolExecutor(WORKERS) as others:
+            others.map(store, range(2, WORKERS + 1))
+            store(1)
         wait(stored)
         time.sleep(2)  # for those that are done twice
         times = done()
@@ -72,8 +80,10 @@ def run(put, worker, check=lambda: None):
         print(f"{len(stored | times.keys())} jobs: {once} once, {len(times) - once} more than once, {lost} never", flush=True)
         check()
     finally:
-        process.terminate()
-        try:
-            process.wait(10)
-        except subprocess.TimeoutExpired:
-            process.kill()
+        for process in processes:
+            process.terminate()
+        for process in processes:
+            try:
+                process.wait(10)
+            except subprocess.TimeoutExpired:
+                process.kill()

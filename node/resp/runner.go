@@ -162,6 +162,7 @@ type execution struct {
 
 	turn    *coordinator.Turn
 	begun   time.Time
+	client  *client // of all commands
 	bucket  string
 	kv      changes
 	done    []done
@@ -238,10 +239,11 @@ func (e *execution) carryOut(ctx context.Context, p program) (answer []byte, fai
 }
 
 func (e *execution) call(ctx context.Context, p program) *call {
-	return &call{
-		reply: &reply{resp3: p.resp3}, ctx: ctx, kv: e.kv, args: p.args, server: e.server,
-		client: &client{server: e.server, bucket: e.bucket, known: true}, runner: e,
+	if e.client == nil {
+		e.client = &client{server: e.server, bucket: e.bucket, known: true}
 	}
+	e.client.held.Store(0)
+	return &call{reply: &reply{resp3: p.resp3}, ctx: ctx, kv: e.kv, args: p.args, server: e.server, client: e.client, runner: e}
 }
 
 // do does one command. If it failed, the answer says why; an error is returned
