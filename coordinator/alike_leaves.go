@@ -3,7 +3,6 @@ package coordinator
 import (
 	"context"
 
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 )
 
@@ -49,9 +48,4 @@ func (d *decision) alikeWithQuorum(ctx context.Context, number uint64) (alike le
 		}
 	}
 	return alike
-}
-
-// owes reports whether the key's own record tells of others that an earlier home has not brought.
-func (d *decision) owes(own kv.Record) bool {
-	return own.Home != nil && len(own.Home.Due) > 0 && own.Home.Number != d.number
 }

@@ -52,6 +52,7 @@ type intent struct {
 	kinds   []kv.ItemKind // that stood under the key before
 	several bool          // the key's own record holds the changes of several
 	due     []kv.Due      // records that are to be stored, in place of operations
+	owed    []kv.Due      // stay due in the key's own record, which is stored again
 	mine    []kv.Mine     // of what is due
 	parts   []Change      // of keys of a group, for which Key stands
 	since   kv.WriteID    // see [Trip]

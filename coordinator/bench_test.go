@@ -58,7 +58,9 @@ func (b *bare) Names(context.Context, kv.NodeID, ListRequest) (ListReply, error)
 
 func (b *bare) Lease(context.Context, kv.NodeID, LeaseRequest) error { return nil }
 
-func (b *bare) Run(_ context.Context, _ kv.NodeID, _ RunRequest, done func([]byte, error)) { done(nil, nil) }
+func (b *bare) Run(_ context.Context, _ kv.NodeID, _ RunRequest, done func([]byte, error)) {
+	done(nil, nil)
+}
 
 func (b *bare) Assign(req AssignRequest) error {
 	b.mu.Lock()

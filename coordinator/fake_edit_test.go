@@ -46,6 +46,11 @@ func (n *node) found(own kv.Slot, u *Under) *Found {
 			}
 		}
 		slices.Sort(names)
+		if u.Recent {
+			names = slices.DeleteFunc(names, func(name string) bool {
+				return n.Clock.Time().Sub(at(Item{Kind: r.Kind, Name: name}).LatestStamp().Time()) > 10*time.Second
+			})
+		}
 		names = names[r.Begin(len(names)):]
 		p := Page{More: len(names) > r.Limit}
 		p.Names = names[:min(len(names), r.Limit)]

@@ -3,7 +3,6 @@ package coordinator
 import (
 	"context"
 	"errors"
-	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
@@ -109,11 +108,8 @@ func (d *decision) isAlone() bool {
 // learn has this node know the key, unless it does.
 func (d *decision) learn(ctx context.Context) error {
 	own, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.partition), Key: d.key})
-	switch {
-	case err != nil || !d.knows && own.HomeNumber() != d.number:
-		_, err = d.learnKey(ctx) // before anything that is due here: later homes may have decided since
-	case d.owes(own):
-		_, err = d.bring(ctx)
+	if err != nil || d.judge(own) != nil {
+		_, err = d.learnKey(ctx)
 	}
 	d.knows = true
 	return err
@@ -179,92 +175,6 @@ func (d *decision) answers(ctx context.Context, err error) error {
 	}
 	if failed := d.confirm(ctx); failed != nil {
 		return failed
-	}
-	return err
-}
-
-// learnKey has this node hold all that a quorum holds of the key. It reports whether that may be more
-// than before.
-func (d *decision) learnKey(ctx context.Context) (more bool, err error) {
-	found, err := d.ask(ctx, &Under{Counts: itemKinds})
-	if err != nil {
-		return false, err
-	}
-	unlike := found.unlike()
-	if more = len(unlike) > 0 || len(found.behind()) > 0; more {
-		if err := d.take(ctx, unlike); err != nil {
-			return false, err
-		}
-	}
-	brought, err := d.bring(ctx)
-	if err == nil {
-		d.homes.learn(d.key, d.number)
-	}
-	return more || brought, err
-}
-
-// unlike lists the kinds of whose items the owners do not hold the same.
-func (f *findings) unlike() (kinds []kv.ItemKind) {
-	for i, sum := range f.sums() {
-		if !sum.known {
-			kinds = append(kinds, itemKinds[i])
-		}
-	}
-	return kinds
-}
-
-// take stores again, as this home, what owners hold of the key and its items of some kinds: from
-// then on a quorum has it.
-func (d *decision) take(ctx context.Context, kinds []kv.ItemKind) error {
-	if err := d.restore(ctx, nil); err != nil {
-		return err
-	}
-	for _, kind := range kinds {
-		for from, more := "", true; more; {
-			found, err := d.ask(ctx, &Under{Ranges: []Range{{Kind: kind, From: from, Limit: MaxOps}}})
-			if err != nil {
-				return err
-			}
-			names, end, cut := found.names(0)
-			if at, there := slices.BinarySearch(names, end); cut && there {
-				names = names[:at+1]
-			}
-			for some := range slices.Chunk(names, MaxOps-1) {
-				if err := d.restore(ctx, itemsOf(kind, some)); err != nil {
-					return err
-				}
-			}
-			from, more = end+"\x00", cut
-		}
-	}
-	return nil
-}
-
-func itemsOf(kind kv.ItemKind, names []string) []Item {
-	items := make([]Item, len(names))
-	for i, name := range names {
-		items[i] = Item{Kind: kind, Name: name}
-	}
-	return items
-}
-
-// resending is the write that stores the key's own record again, and those of items.
-func (d *decision) resending(items []Item) intent {
-	ops := append(make([]Op, 0, 1+len(items)), Op{Verb: verbResend})
-	for _, i := range items {
-		ops = append(ops, Op{Verb: verbResend, Item: i})
-	}
-	return intent{Put: Put{Options: Options{N: d.pl.n, W: Quorum}, Key: d.key, Ops: ops}, n: max(d.pl.n, d.pl.wide), fresh: true, home: d}
-}
-
-// restore stores the key's own record again and those of items, merged from a quorum.
-func (d *decision) restore(ctx context.Context, items []Item) error {
-	in := d.resending(items)
-	s, err := d.assignKnowing(ctx, d.pl, in, d.query(in.under()))
-	if err == nil && len(s.all) > 0 {
-		if _, err = s.run(ctx); err == nil {
-			err = d.settle(s)
-		}
 	}
 	return err
 }

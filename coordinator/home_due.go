@@ -1,7 +1,6 @@
 package coordinator
 
 import (
-	"cmp"
 	"context"
 	"slices"
 
@@ -44,18 +43,37 @@ func (in *intent) postpone(base []kv.Record, next []edited) bool {
 	return true
 }
 
-// bring stores what the key's own record holds for others, and reports whether there was anything.
-func (d *decision) bring(ctx context.Context) (some bool, err error) {
-	own, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.partition), Key: d.key})
-	if err != nil || own.Home == nil || len(own.Home.Due) == 0 {
-		return false, err
-	}
-	if own.HomeNumber() != d.number {
-		if late, err := d.isLate(ctx, own.HomeNumber()); err != nil || late {
-			return true, cmp.Or(err, d.restore(ctx, nil))
+// owes reports whether the key's own record tells of others that an earlier home has not brought.
+func (d *decision) owes(own kv.Record) bool {
+	return own.Home != nil && len(own.Home.Due) > 0 && own.Home.Number != d.number
+}
+
+// takeOwn stores the key's own record again, and brings what an earlier home has left due in it. That home may have stored
+// the due records on its own disk: if they were dropped here, they would come back one by one.
+func (d *decision) takeOwn(ctx context.Context, own kv.Record) error {
+	in := d.resending(nil)
+	if d.owes(own) {
+		late, err := d.isLate(ctx, own.Home)
+		if err != nil {
+			return err
+		}
+		if !late {
+			in.owed = own.Home.Due
 		}
 	}
-	return true, d.follow(ctx, own.Home.Due, nil)
+	if err := d.restore(ctx, in); err != nil || in.owed == nil {
+		return err
+	}
+	for _, due := range in.owed { // a record that names this home passes for a key that it has learnt
+		other := *d
+		if other.key = due.Of(d.key).Own(); other.key == d.key || d.homes.learnt(d.pl.partition, other.key, d.number) {
+			continue
+		}
+		if _, err := other.learnKey(ctx); err != nil {
+			return err
+		}
+	}
+	return d.follow(ctx, in.owed, nil)
 }
 
 // follow stores records that are due. mine is what this node has decided just now to be
@@ -76,23 +94,33 @@ func (d *decision) follow(ctx context.Context, due []kv.Due, mine []kv.Mine) err
 	return err
 }
 
-// isLate reports whether a later home than the one with a number has changed items of the key. The later home had
-// not heard of the due records, so no quorum had them and no client was answered: they come too late.
-func (d *decision) isLate(ctx context.Context, number uint64) (bool, error) {
-	for _, kind := range itemKinds {
-		for r := (Range{Kind: kind, Limit: MaxRange}); ; {
-			found, err := d.collect(ctx, d.pl, query{key: d.key, own: true, under: &Under{Ranges: []Range{r}}})
-			if err != nil {
-				return false, beforeWrite(err)
-			}
-			page := found.replies[0].Under.Pages[0]
-			if slices.ContainsFunc(page.Records, func(r kv.Record) bool { return r.HomeNumber() > number }) {
-				return true, nil
-			}
-			if !page.More {
-				break
-			}
-			r.From = page.Names[len(page.Names)-1] + "\x00"
+// isLate reports whether a later home than the one that left records due has changed items of the key. The later
+// home had not heard of the due records, so no quorum had them and no client was answered: they come too late.
+func (d *decision) isLate(ctx context.Context, by *kv.Home) (late bool, err error) {
+	var ofList []Item // each change of a list writes its head, so a long list need not be read
+	for _, due := range by.Due {
+		if due.Name == "" && due.Item.Kind == kv.ItemList {
+			ofList = append(ofList, due.Item)
+		}
+	}
+	kinds := itemKinds
+	if len(ofList) > 0 {
+		found, err := d.ask(ctx, &Under{Items: ofList})
+		for i := range ofList {
+			late = late || found.of(i+1).merged.HomeNumber() > by.Number
+		}
+		if err != nil || late {
+			return late, err
+		}
+		kinds = slices.DeleteFunc(slices.Clone(kinds), func(k kv.ItemKind) bool { return k == kv.ItemList })
+	}
+	for _, kind := range kinds {
+		err := d.eachPage(ctx, kind, func(found *findings, names []string) error {
+			late = late || slices.ContainsFunc(names, func(name string) bool { return found.listed(name).merged.HomeNumber() > by.Number })
+			return nil
+		})
+		if err != nil || late {
+			return late, err
 		}
 	}
 	return false, nil

@@ -470,6 +470,67 @@ func TestLateChangeOfSeveralFields(t *testing.T) {
 	})
 }
 
+// A change of two fields is due at a quorum, and has followed at the home alone. The next home must bring it: else one
+// field comes back later without the other.
+func TestChangeThatWasDueAtAQuorumIsBrought(t *testing.T) {
+	for next := 1; next <= 2; next++ {
+		lives(t, 3, func(w *world) {
+			w.homed = true
+			owners := w.owners(cart)
+			a, b := Item{Kind: kv.ItemHash, Name: "a"}, Item{Kind: kv.ItemHash, Name: "b"}
+			add := func(i Item) Op { return Op{Verb: VerbAdd, Item: i, Amount: kv.Number{Whole: 1}} }
+			mustEdit(t, owners[0], add(a), add(b))
+			synctest.Wait()
+			owners[3-next].set(trouble{silent: true})
+			owners[next].set(trouble{slow: 10 * time.Millisecond})
+			time.AfterFunc(5*time.Millisecond, func() { owners[next].set(trouble{silent: true}) })
+			if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}); err == nil {
+				t.Fatal("no quorum has the fields")
+			}
+			owners[0].set(trouble{refused: true, suspected: true})
+			owners[1].set(trouble{})
+			owners[2].set(trouble{})
+			ofB := mustEdit(t, owners[1], add(b)).Ops[0].Number.Whole
+			owners[0].set(trouble{})
+			for _, n := range owners {
+				n.heal(owners[0])
+				owners[0].heal(n)
+			}
+			if ofA := mustEdit(t, owners[1], add(a)).Ops[0].Number.Whole; ofA != ofB {
+				t.Errorf("due at owner %d: the fields were incremented alike, and are %d and %d", next, ofA, ofB)
+			}
+		})
+	}
+}
+
+// A home that has missed a few changes of a large collection does not read all of it.
+func TestHomeOfALargeCollectionReturns(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		for step := range 8 {
+			ops := make([]Op, MaxOps)
+			for i := range ops {
+				ops[i] = set(item(strconv.Itoa(step*MaxOps+i)), "")
+			}
+			mustEdit(t, owners[0], ops...)
+		}
+		w.sleep(time.Minute)
+		owners[0].set(trouble{refused: true, suspected: true})
+		mustEdit(t, owners[1], set(item("new"), ""))
+		owners[0].set(trouble{})
+		owners[1].set(trouble{slow: 10 * time.Millisecond})
+		owners[2].set(trouble{slow: 10 * time.Millisecond})
+		begun := time.Now()
+		if got := mustEdit(t, owners[0], set(item("new"), "")); !got.Ops[0].Was {
+			t.Error("the home has not learnt the member")
+		}
+		if took := time.Since(begun); took > 120*time.Millisecond {
+			t.Errorf("it took %v: a round for each page of members", took)
+		}
+	})
+}
+
 // However often several fields are changed at once, their records stay small.
 func TestFieldsThatChangeTogetherStaySmall(t *testing.T) {
 	lives(t, 3, func(w *world) {

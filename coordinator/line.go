@@ -164,7 +164,7 @@ func (d *decision) run(ctx context.Context, all []*queued, b bucket.Entry) error
 		}
 	}
 	if len(fresh) < len(all) { // a quorum may not have yet what they were answered first
-		if err := d.restore(ctx, nil); err != nil || len(fresh) == 0 {
+		if err := d.restore(ctx, d.resending(nil)); err != nil || len(fresh) == 0 {
 			return err
 		}
 	}

@@ -23,6 +23,9 @@ type Under struct {
 	// Leaves asks for the leaves of the partition's tree, with the records of at least so many
 	// replicas. 0: for none.
 	Leaves uint8
+	// Recent has the page of each range name the items that the replica has stored last, the latest first, without their
+	// records. It may leave out any.
+	Recent bool
 }
 
 // Counted reports whether a replica counts the items, given what it has found and whether the key shows a value there.

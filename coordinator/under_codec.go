@@ -30,12 +30,17 @@ func appendUnder(dst []byte, u *Under) []byte {
 	dst = appendScores(wire.AppendBool(appendCounts(dst, u.Counts), u.IfNone), u.Scores)
 	if u.Leaves != 0 { // which no node of the previous release is asked
 		dst = append(dst, leavesAsked, u.Leaves)
+	} else if u.Recent { // nor this
+		dst = append(dst, recentAsked)
 	}
 	return dst
 }
 
-// leavesAsked stands before [Under.Leaves], if that is set.
-const leavesAsked = 1
+// A home may ask for one thing more.
+const (
+	leavesAsked = 1 // then [Under.Leaves]
+	recentAsked = 2
+)
 
 const (
 	maxUnder  = 4 * MaxOps // items, receipts too, or records of a page
@@ -60,10 +65,11 @@ func readUnder(rd *wire.Reader) *Under {
 	}
 	u.Counts, u.IfNone, u.Scores = readCounts(rd), rd.Bool(), readScores(rd)
 	if rd.Err() == nil && rd.Len() > 0 {
-		if asked := rd.Byte(); asked != leavesAsked {
-			rd.Fail(wire.ErrBadValue)
+		asked := rd.Byte()
+		if asked == leavesAsked {
+			u.Leaves = rd.Byte()
 		}
-		if u.Leaves = rd.Byte(); u.Leaves == 0 {
+		if u.Recent = asked == recentAsked; !u.Recent && u.Leaves == 0 {
 			rd.Fail(wire.ErrBadValue)
 		}
 	}

@@ -60,7 +60,7 @@ func (s *stage) counted() {
 
 func (a *attempt) typedRequest() func(*coordinator.Coordinator) answer {
 	r, key := a.record, a.put.Key
-	if r.Kind == Take || r.Kind == Copy {
+	if r.Kind == Take || r.Kind == Copy || r.Kind == Shift {
 		return a.run()
 	}
 	if r.Kind == Look {
@@ -131,8 +131,13 @@ func (a *attempt) acceptTyped(ans answer) {
 		a.acceptCopy(ans.program)
 		return
 	}
+	if ans.program == torn {
+		r.outcome = Failed
+		w.violations = append(w.violations, w.history.checkWhole(r)...)
+		return
+	}
 	if r.Kind.takes() {
-		if r.Kind == Take {
+		if r.Kind != Increment {
 			r.sum, _ = strconv.ParseUint(ans.program, 10, 64)
 		} else {
 			r.sum = uint64(ans.done.Ops[0].Number.Whole)
@@ -158,7 +163,12 @@ func (w *world) judgeTyped(k int) {
 		w.requests.Go(func() {
 			l := lookAt(w.key(k))
 			l.R = coordinator.All
-			got, err = m.process.Coordinator().Look(context.Background(), l)
+			if w.lists(k) {
+				l.Items = []coordinator.Item{listItem(0)}
+			}
+			if got, err = m.process.Coordinator().Look(context.Background(), l); err == nil && w.lists(k) {
+				got, err = asNumber(got)
+			}
 			w.gate.post(fmt.Sprintf("final look at k%d", k), func(uint64) { done = true })
 		})
 		w.gate.run(func() bool { return done })

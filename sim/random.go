@@ -45,6 +45,7 @@ const (
 	saltStepped
 	saltHomed
 	saltWatch
+	saltListed
 )
 
 // mix returns 64 bits that depend on all parts (splitmix64, Steele and others

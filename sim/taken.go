@@ -16,7 +16,7 @@ import (
 const Take Kind = "take"
 
 // takes reports whether a number is given to who asks so.
-func (k Kind) takes() bool { return k == Take || k == Increment }
+func (k Kind) takes() bool { return k == Take || k == Increment || k == Shift }
 
 // taken has clients take numbers at the same moments, while the first two owners of the key
 // cannot reach each other: then both run programs, and the third decides whose turn it is.
@@ -59,7 +59,9 @@ type programs struct{}
 // Run implements [coordinator.Runner].
 func (programs) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) ([][]byte, error) {
 	do := next
-	if body := bodies[0]; len(body) > 0 {
+	if body := bodies[0]; string(body) == string(Shift) {
+		do = shift
+	} else if len(body) > 0 {
 		do = func(ctx context.Context, t *coordinator.Turn) ([]byte, error) { return copyField(ctx, t, body[0] == 1) }
 	}
 	answer, err := do(ctx, t)
@@ -84,6 +86,9 @@ func (a *attempt) run() func(*coordinator.Coordinator) answer {
 	p := coordinator.Program{Options: a.record.options(), Key: a.put.Key}
 	if a.record.Kind == Copy {
 		p.Body = wire.AppendBool(nil, a.record.Large)
+	}
+	if a.record.Kind == Shift {
+		p.Body = []byte(Shift)
 	}
 	return func(c *coordinator.Coordinator) (ans answer) {
 		got, err := c.Run(context.Background(), p)

@@ -72,6 +72,7 @@ func (a *assignCall) run(tx *storage.Tx) error {
 		if err != nil {
 			return err
 		}
+		a.recent.note(m.Slot.Key, &m.Record)
 		tx.Put(m.Slot, storage.Change{Record: m.Record, Encoded: m.Encoded, Blobs: m.Blobs, Same: old.Covers(m.Record)})
 	}
 	return err

@@ -38,6 +38,7 @@ type Replica struct {
 	numbers numbers // of reaping
 	homes   numbers
 	homed   Homed
+	recent  recent
 	leases  coordinator.Leases
 	acked   atomic.Uint64
 	reused  atomic.Uint64

@@ -161,6 +161,7 @@ func (r *Replica) mergeIn(tx *storage.Tx, p part, blobs []kv.Blob) error {
 		return err
 	}
 	tx.Put(p.slot, c)
+	r.recent.note(p.slot.Key, &c.Record)
 	of, _, ok := p.slot.Key.Received()
 	if !ok {
 		return nil

@@ -20,7 +20,7 @@ var errReadsMuch = errors.New("more than a look at what is in memory")
 // under reads what stands under a key beside its own record; at once only if that takes no
 // scan.
 func (r *Replica) under(v ring.View, key kv.Key, value bool, u *coordinator.Under, atOnce bool) (*coordinator.Found, error) {
-	if atOnce && (len(u.Items) > itemsAtOnce || u.Scores != nil) {
+	if atOnce && (len(u.Items) > itemsAtOnce || u.Scores != nil || u.Recent) {
 		return nil, errReadsMuch
 	}
 	r.clock.Hear(u.Clock)
@@ -34,6 +34,10 @@ func (r *Replica) under(v ring.View, key kv.Key, value bool, u *coordinator.Unde
 		found.Items[i] = rec
 	}
 	for _, at := range u.Ranges {
+		if u.Recent {
+			found.Pages = append(found.Pages, r.recent.page(key, at))
+			continue
+		}
 		page, err := r.page(slotOf(v, key, 0), at, atOnce)
 		if err != nil {
 			return nil, err

@@ -1,0 +1,56 @@
+package replica
+
+import (
+	"sync"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Bounds of [recent]: 2 MiB, and 8 MiB of names at most. A busy queue fills that in about 20 seconds, more than a node
+// needs to start again.
+const (
+	mostRecent    = 1 << 16
+	longestRecent = 128
+)
+
+// recent names the items that homes have written last. Owners of a large collection nearly always differ in these
+// alone, so a new home need not read all items while clients wait. It is safe for concurrent use.
+type recent struct {
+	mu    sync.Mutex
+	items []recentItem // a ring
+	next  int
+}
+
+type recentItem struct {
+	key  uint64 // the hash
+	item kv.Item
+}
+
+func (r *recent) note(key kv.Key, record *kv.Record) {
+	if key.Kind == 0 || record.Home == nil || len(key.Item) > longestRecent {
+		return
+	}
+	one := recentItem{key.Hash(), kv.Item{Kind: key.Kind, Name: key.Item}}
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.next == len(r.items) {
+		r.items = append(r.items, one)
+	}
+	r.items[r.next], r.next = one, (r.next+1)%mostRecent
+}
+
+// page names the items of a range, the latest first.
+func (r *recent) page(key kv.Key, of coordinator.Range) (page coordinator.Page) {
+	hash, named := key.Hash(), make(map[string]bool)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for back := 1; back <= len(r.items) && len(page.Names) < of.Limit; back++ {
+		one := &r.items[(r.next-back+len(r.items))%len(r.items)]
+		if one.key == hash && one.item.Kind == of.Kind && !named[one.item.Name] {
+			named[one.item.Name], page.Names = true, append(page.Names, one.item.Name)
+		}
+	}
+	page.Records = make([]kv.Record, len(page.Names))
+	return page
+}
