@@ -226,10 +226,17 @@ func (d *decision) permits(in *intent, own kv.Record) error {
 // errUncounted: the items must be read to know which kinds there are.
 var errUncounted = errors.New("the numbers of items are not known")
 
-// isOver reports whether the request with an id cannot come again.
-func (in *intent) isOver(id kv.WriteID) bool {
-	return isOver(id, in.since) || slices.ContainsFunc(in.over, func(since kv.WriteID) bool { return isOver(id, since) })
+// isOver reports whether the request of an answer cannot come again. A node that was killed never says so: its large
+// answers, such as popped jobs, would be written again with each change of the key.
+func (in *intent) isOver(a kv.Answer) bool {
+	if isOver(a.ID, in.since) || slices.ContainsFunc(in.over, func(since kv.WriteID) bool { return isOver(a.ID, since) }) {
+		return true
+	}
+	return in.over != nil && len(a.Data) > largeAnswer && in.home.homes.senders.silentFor(a.ID) > 2*in.Timeout
 }
+
+// largeAnswer is about the size of a record without answers, in bytes.
+const largeAnswer = 128
 
 // byHome is next as the home writes it in the place of was.
 func (in *intent) byHome(next, was kv.Record, answers ...kv.Answer) kv.Record {

@@ -531,6 +531,33 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 	})
 }
 
+// The key drops a large answer to a node that has sent nothing since: it may have been killed.
+func TestLargeAnswerOfASilentSenderIsDropped(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		w.program = func(ctx context.Context, turn *Turn, body []byte) ([]byte, error) {
+			turn.Answers = [][]byte{body}
+			return body, turn.Edit(ctx, []Op{set(Item{}, "v")}, Seen{})
+		}
+		owners := w.owners(cart)
+		kept := func(n *node, body []byte) int {
+			if _, err := n.Coordinator.Run(context.Background(), Program{Key: cart, Body: body}); err != nil {
+				t.Fatal(err)
+			}
+			return len(owners[0].holds(cart).Home.Answers)
+		}
+		kept(owners[1], make([]byte, 1000))
+		w.sleep(w.nodes[0].Defaults.Timeout)
+		if n := kept(owners[2], []byte("small")); n != 2 {
+			t.Errorf("%d answers while the request may come again", n)
+		}
+		w.sleep(2 * w.nodes[0].Defaults.Timeout)
+		if n := kept(owners[2], []byte("small")); n != 1 {
+			t.Errorf("%d answers after the request has ended", n)
+		}
+	})
+}
+
 // However often several fields are changed at once, their records stay small.
 func TestFieldsThatChangeTogetherStaySmall(t *testing.T) {
 	lives(t, 3, func(w *world) {

@@ -28,6 +28,8 @@ type homes struct {
 	taking singleflight.Group // of numbers
 	lines  lines              // of programs
 	came   atomic.Uint64      // requests
+
+	senders senders
 }
 
 // keyTurn is of the requests at one key.

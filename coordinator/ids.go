@@ -61,3 +61,38 @@ func (i *ids) since() kv.WriteID {
 
 // isOver reports whether the request with an id has ended, as its sender says by since.
 func isOver(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }
+
+// senders remembers when this node last had a program of each maker of ids. It goes by no other node's clock. The zero
+// senders is ready, and safe for concurrent use.
+type senders struct {
+	mu    sync.Mutex
+	heard map[uint64]time.Time
+}
+
+// maxSenders is far above the runs of nodes whose answers records keep. To forget them all only delays [senders.silentFor].
+const maxSenders = 1024
+
+func (s *senders) hear(id kv.WriteID) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.note(id)
+}
+
+// note is called with mu held.
+func (s *senders) note(id kv.WriteID) {
+	if s.heard == nil || len(s.heard) >= maxSenders {
+		s.heard = make(map[uint64]time.Time)
+	}
+	s.heard[id.Maker()] = time.Now()
+}
+
+// silentFor returns how long the maker of an id has sent nothing, counted at most from the first call.
+func (s *senders) silentFor(id kv.WriteID) time.Duration {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if at, ok := s.heard[id.Maker()]; ok {
+		return time.Since(at)
+	}
+	s.note(id)
+	return 0
+}

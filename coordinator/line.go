@@ -103,6 +103,7 @@ func (c *Coordinator) runAtHome(ctx context.Context, pl plan, req RunRequest, b 
 	if req.Trip != nil {
 		q.since, q.again = req.Trip.Since, req.Trip.Again
 	}
+	c.homes.senders.hear(q.ID)
 	first, err := c.homes.lines.join(q)
 	if err != nil {
 		return nil, err

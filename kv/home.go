@@ -105,18 +105,20 @@ func (r Record) DroppedAnswer(id WriteID) bool {
 
 // By returns r as the home with a number writes it. It goes on from was, what the home held
 // before, and forgets the answers for which over holds.
-func (r Record) By(number uint64, was Record, over func(WriteID) bool, answers ...Answer) Record {
+func (r Record) By(number uint64, was Record, over func(Answer) bool, answers ...Answer) Record {
 	next := Home{Number: number, Step: 1}
 	if h := was.Home; h != nil { // nothing is due any more
 		if h.Number == number {
 			next.Step = h.Step + 1
 		}
-		next.Answers, next.Dropped = without(h.Answers, func(a Answer) bool { return over(a.ID) }), h.Dropped
-		for _, a := range slices.Backward(h.Answers) {
-			if over(a.ID) {
+		next.Dropped = h.Dropped
+		next.Answers = without(h.Answers, func(a Answer) bool {
+			ended := over(a)
+			if ended {
 				next.drop(a.ID)
 			}
-		}
+			return ended
+		})
 	}
 	if len(answers) > 0 {
 		next.Answers = append(slices.Clip(next.Answers), answers...)

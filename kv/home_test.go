@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-func noneOver(WriteID) bool { return false }
+func noneOver(Answer) bool { return false }
 
 // homed returns r after the home with a number has put a value in place of all that is there.
 func homed(r Record, number uint64, text string, answers ...Answer) Record {
@@ -57,7 +57,7 @@ func TestHomeRemembersAnswers(t *testing.T) {
 	if _, ok := r.Answered(idOf(3)); ok {
 		t.Error("an answer to a request that never was")
 	}
-	r = r.By(5, r, func(id WriteID) bool { return id == idOf(1) })
+	r = r.By(5, r, func(a Answer) bool { return a.ID == idOf(1) })
 	if _, ok := r.Answered(idOf(1)); ok {
 		t.Error("an answer is kept whose request cannot come again")
 	}

@@ -27,8 +27,11 @@ func NewWriteID(now time.Time, random func() uint64) WriteID {
 	return id
 }
 
-// SameMaker reports whether two ids end alike, as all do that one run of a node gives to its requests.
-func (id WriteID) SameMaker(o WriteID) bool { return [8]byte(id[8:]) == [8]byte(o[8:]) }
+// Maker returns the end of an id. All ids that one run of a node gives to its requests have the same.
+func (id WriteID) Maker() uint64 { return binary.BigEndian.Uint64(id[8:]) }
+
+// SameMaker reports whether two ids end alike.
+func (id WriteID) SameMaker(o WriteID) bool { return id.Maker() == o.Maker() }
 
 // ParseWriteID reads the usual text form of a UUID.
 func ParseWriteID(s string) (WriteID, error) {

@@ -73,11 +73,8 @@ func more(seed uint64, begun time.Time) bool {
 }
 
 func seeds() uint64 {
-	switch {
-	case *seedsFlag > 0:
+	if *seedsFlag > 0 {
 		return *seedsFlag
-	case testing.Short():
-		return 60 // under the race detector a seed takes ten times as long, and any shows a race
 	}
 	return trials.Of(300)
 }

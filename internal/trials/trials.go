@@ -1,6 +1,6 @@
-// Package trials says how many random runs a test makes. By default these are few, so that
-// all tests together pass within minutes; with TRIALS=all, as in CI, they are all. A number, as in TRIALS=20,
-// makes so many times all of them, to hunt a rare failure.
+// Package trials says how many random runs a test makes. By default these are few, so that all tests together pass
+// within minutes; with TRIALS=all, as in CI, they are all. A number, as in TRIALS=20, makes so many times all of
+// them, to hunt a rare failure. TRIALS=few is for the race detector, under which a run takes ten times as long.
 package trials
 
 import (
@@ -13,7 +13,14 @@ import (
 )
 
 // share is the part of all runs that are made by default.
-const share = 5
+var share = shareOf(os.Getenv("TRIALS"))
+
+func shareOf(setting string) uint64 {
+	if setting == "few" {
+		return 20
+	}
+	return 5
+}
 
 // times is how often all runs are made; 0: a share of them.
 var times, _ = strconv.ParseUint(strings.Replace(os.Getenv("TRIALS"), "all", "1", 1), 10, 32)
@@ -21,7 +28,7 @@ var times, _ = strconv.ParseUint(strings.Replace(os.Getenv("TRIALS"), "all", "1"
 func init() { //nolint:gochecknoinits // the checks of rapid are counted by a flag
 	if _, chosen := os.LookupEnv("RAPID_CHECKS"); times == 0 && !chosen {
 		const checks = 100
-		_ = flag.Set("rapid.checks", strconv.Itoa(checks/share)) // rapid has registered it
+		_ = flag.Set("rapid.checks", strconv.FormatUint(checks/share, 10)) // rapid has registered it
 	}
 }
 

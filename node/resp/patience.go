@@ -100,7 +100,7 @@ func (c *call) parts(cmd *command) (all []part, err error) {
 // understood returns what is wrong with the words of a command.
 func (c *call) understood(cmd *command) error {
 	one := *c
-	one.reply, one.kv = new(reply), new(unnamed)
+	one.reply, one.kv, one.strand = new(reply), new(unnamed), nil
 	if err := cmd.run(&one); !errors.Is(err, errUnnamed) { // it would ask for a key
 		return err
 	}
