@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
@@ -38,6 +39,7 @@ type errand[T any] struct {
 	owners []kv.NodeID
 	tries  []try[T]
 	calls  *asking[int, T]
+	first  int   // of the tries, since the owners were last asked from the beginning
 	rounds int   // in which all owners were asked
 	doubt  bool  // an owner may have done it, or may yet
 	last   error // of an owner that did nothing
@@ -79,7 +81,7 @@ func answered[T any](tries []try[T], home bool) int {
 func (e *errand[T]) begin(ctx context.Context, pl plan) {
 	e.doubt = e.doubt || e.open() > 0 // under an older view
 	e.owners, e.tries, e.last, e.view = e.runOrder(pl), nil, errTakenDown, pl.view.Digest()
-	e.calls = askAside[int, T](e.Coordinator, len(e.owners))
+	e.calls, e.first = askAside[int, T](e.Coordinator, len(e.owners)), 0
 	e.next(ctx, pl)
 }
 
@@ -102,6 +104,7 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 				return none, stale
 			}
 			e.take(a)
+			e.yield(pl, a.err)
 			if i := answered(e.tries, e.home); i >= 0 {
 				return e.tries[i].got, e.tries[i].err
 			}
@@ -197,6 +200,18 @@ func (e *errand[T]) take(a called[int, T]) {
 	}
 }
 
+// yield has the request begin at the first owner again if its home has met a rival. The next owner would take a new
+// number, and depose the rival in turn: under load that never ends.
+func (e *errand[T]) yield(pl plan, err error) {
+	if told, ok := errors.AsType[*kv.Error](err); !ok || !strings.HasPrefix(told.Message, rivals) {
+		return
+	}
+	e.owners, e.first = nil, len(e.tries)
+	for _, id := range pl.owners(pl.n) {
+		e.shunned.Delete(id)
+	}
+}
+
 // inDoubt returns the error of the errand: its outcome is unknown if an owner may have done it.
 func (e *errand[T]) inDoubt(err error) error {
 	ours, told := errors.AsType[*kv.Error](err)
@@ -221,7 +236,7 @@ func (e *errand[T]) next(ctx context.Context, pl plan) {
 		e.id, e.issued = e.ids.next(e.Now()), true
 	}
 	t := Trip{
-		Again: clients || e.doubt || e.open() > 0, Anyway: len(e.tries) > 0 || e.isShunned(pl), Since: e.ids.since(),
+		Again: clients || e.doubt || e.open() > 0, Anyway: len(e.tries) > e.first || e.isShunned(pl), Since: e.ids.since(),
 	}
 	id, do, at := e.id, e.do, len(e.tries)
 	e.tries = append(e.tries, try[T]{owner: to, begun: time.Now()})

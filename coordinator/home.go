@@ -30,6 +30,9 @@ var (
 	errDeposed = MarkNotRun(errors.New("another node has become the home of the key meanwhile"))
 )
 
+// rivals begins the message of a home that was deposed while it was at a request. Senders go by it.
+const rivals = "several nodes take themselves for the home of the key"
+
 // maxTerms bounds how often one request takes a new number. Two nodes that both take themselves
 // for the home depose each other until one hears that the other can be reached.
 const maxTerms = 5
@@ -45,6 +48,8 @@ type decision struct {
 	place  uint64 // among the requests that came to this home
 	number uint64 // of this node as the home
 	knows  bool   // this node holds all that was ever answered about the key
+
+	deposed bool // an owner has refused a write for a later home
 }
 
 // atHome has this node decide about a key as its home. do may be called again if it has done
@@ -67,7 +72,7 @@ func (c *Coordinator) atHome(ctx context.Context, pl plan, key kv.Key, alone boo
 		case terms == maxTerms || ctx.Err() != nil:
 			return &kv.Error{
 				Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-				Message: "several nodes take themselves for the home of the key: the network between them may be cut in part; try again",
+				Message: rivals + ": the network between them may be cut in part; try again",
 			}
 		default:
 			terms++
@@ -137,6 +142,11 @@ func (d *decision) heard(err error) error {
 	}
 	if consequenceOf(err) != harmless && !refuses(err) {
 		d.homes.leave(d.pl.partition, d.number)
+	}
+	if e, ours := errors.AsType[*kv.Error](err); ours && d.deposed {
+		told := *e
+		told.Message = rivals + ": " + e.Message
+		return &told
 	}
 	return err
 }

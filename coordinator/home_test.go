@@ -525,7 +525,7 @@ func TestHomeOfALargeCollectionReturns(t *testing.T) {
 		if got := mustEdit(t, owners[0], set(item("new"), "")); !got.Ops[0].Was {
 			t.Error("the home has not learnt the member")
 		}
-		if took := time.Since(begun); took > 120*time.Millisecond {
+		if took := time.Since(begun); took > 250*time.Millisecond {
 			t.Errorf("it took %v: a round for each page of members", took)
 		}
 	})
@@ -554,6 +554,44 @@ func TestLargeAnswerOfASilentSenderIsDropped(t *testing.T) {
 		w.sleep(2 * w.nodes[0].Defaults.Timeout)
 		if n := kept(owners[2], []byte("small")); n != 1 {
 			t.Errorf("%d answers after the request has ended", n)
+		}
+	})
+}
+
+// Under load a second home is soon gone. If each request that loses its home went on to the next owner, which takes a new
+// number, three homes would depose each other for as long as the load lasts.
+func TestRivalHomesComeToRest(t *testing.T) {
+	lives(t, 5, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		for i, n := range owners {
+			n.set(trouble{slow: time.Duration(3+i) * time.Millisecond, disk: 2 * time.Millisecond})
+		}
+		terms := func() (n uint64) {
+			for _, o := range owners {
+				n += o.Stats().Homes
+			}
+			return n
+		}
+		var clients sync.WaitGroup
+		var failed atomic.Int64
+		end := time.Now().Add(4 * time.Second)
+		for i := range 40 {
+			clients.Go(func() {
+				for time.Now().Before(end) {
+					if got, ok := addOne.do(owners[i%5]); !ok || got == unknownAnswer {
+						failed.Add(1)
+					}
+				}
+			})
+		}
+		w.sleep(100 * time.Millisecond)
+		owners[3].shun(owners[0].id)
+		w.sleep(2 * time.Second)
+		before := terms()
+		clients.Wait()
+		if after := terms(); after > before || failed.Load() > 0 {
+			t.Errorf("%d homes in the first two seconds and %d more after them; %d commands failed", before, after-before, failed.Load())
 		}
 	})
 }

@@ -298,6 +298,9 @@ func (s *replication) count(r sendResult) error {
 }
 
 func (s *replication) no(owner kv.NodeID, reason error) {
+	if _, later := errors.AsType[*StaleHomeError](reason); later && s.in.home != nil {
+		s.in.home.deposed = true
+	}
 	s.tally.No(owner, reason)
 	s.bringStandIn(owner)
 }

@@ -117,6 +117,13 @@ func homes() []planted {
 			new:  "if err == nil || alike {",
 		},
 		{
+			name: "a deposed home passes to the next owner", breaks: "rival homes come to rest under load",
+			pkg: asked, test: "TestRivalHomesComeToRest",
+			file: "coordinator/errand.go",
+			old:  "			e.yield(pl, a.err)\n",
+			new:  "",
+		},
+		{
 			name: "the chunks of a list are written at once", breaks: "the head of a list and its chunks change together", scene: "listed",
 			file: "coordinator/home_due.go",
 			old:  "	if len(due) < least || size > maxDue {",
