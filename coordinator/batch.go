@@ -50,7 +50,7 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	defer cancel()
 	b := &batch{Coordinator: c, ctx: ctx}
 	for _, r := range all {
-		if r.Changes && !b.beginEdit(r) || !r.Changes && !b.addLook(r, len(all)) {
+		if r.Changes && !b.beginEdit(r) || !r.Changes && !b.addLook(r, len(all)) { //nolint:contextcheck // no request waits for a probe
 			b.alone(r)
 		}
 	}

@@ -76,7 +76,7 @@ func (b *batch) fetchAll() {
 		}
 		for i, r := range f.looks {
 			if len(r.replies) > 0 {
-				f.requests[i].knowing(&r.replies[0].FetchReply)
+				f.requests[i].Known = f.requests[i].known(&r.replies[0].FetchReply)
 			}
 		}
 		patience = max(patience, b.latencies.hedgeDelay(f.to)+f.allowance())
@@ -146,7 +146,7 @@ func (b *batch) take(a called[*fetches, []FetchReply], took time.Duration) {
 }
 
 // hasOutside reports whether the reply names values that are outside of their records, and would have to be fetched.
-func (r *FetchReply) hasOutside() bool {
+func (r FetchReply) hasOutside() bool {
 	return r.Record.Outside() || r.Under != nil && slices.ContainsFunc(r.Under.Items, kv.Record.Outside)
 }
 

@@ -190,16 +190,17 @@ func (g *collector) request(a ask, f Fence) FetchRequest {
 		Fence: f, Key: g.key, StandIn: g.kept || a.node != a.owner, Reap: g.reap, Under: g.under.asked(a.node == g.Self), Home: g.home,
 	}
 	if g.known.Load() {
-		req.knowing(&g.own)
+		req.Known = req.known(&g.own)
 	}
 	return req
 }
 
-// knowing tells the replica the digest of what this node holds, where the replica can answer without its record.
-func (r *FetchRequest) knowing(own *FetchReply) {
-	if !r.StandIn && (r.Under == nil || own.Record.Shows(0)) {
-		r.Known = own.Digest
+// known returns the digest of what this node holds, where the replica can answer without its record; else 0.
+func (r FetchRequest) known(own *FetchReply) uint64 {
+	if r.StandIn || r.Under != nil && !own.Record.Shows(0) {
+		return 0
 	}
+	return own.Digest
 }
 
 func (g *collector) answer(a ask, begun time.Time, got FetchReply, err error) {

@@ -238,10 +238,14 @@ func (e *errand[T]) next(ctx context.Context, pl plan) {
 	t := Trip{
 		Again: clients || e.doubt || e.open() > 0, Anyway: len(e.tries) > e.first || e.isShunned(pl), Since: e.ids.since(),
 	}
-	id, do, at := e.id, e.do, len(e.tries)
 	e.tries = append(e.tries, try[T]{owner: to, begun: time.Now()})
+	e.ask(ctx, pl, to, t)
+}
+
+// ask begins the last try.
+func (e *errand[T]) ask(ctx context.Context, pl plan, to kv.NodeID, t Trip) {
 	waits := e.home && e.open() == 0 && !e.ahead // a home has patience with itself
-	done := e.calls.expect(at)
+	id, do, done := e.id, e.do, e.calls.expect(len(e.tries)-1)
 	switch {
 	case to != e.Self || waits:
 		do(ctx, pl, to, id, t, done)

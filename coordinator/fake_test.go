@@ -631,7 +631,9 @@ func (n *node) Value(ctx context.Context, to kv.NodeID, req ValueRequest) ([]byt
 }
 
 // hand has another node carry a request out.
-func hand[R any](ctx context.Context, n *node, to kv.NodeID, kind string, f Fence, do func(context.Context, *node) (R, error), done func(R, error)) {
+func hand[R any](
+	ctx context.Context, n *node, to kv.NodeID, kind string, f Fence, do func(context.Context, *node) (R, error), done func(R, error),
+) {
 	n.world.flight.Go(func() {
 		done(transfer(ctx, n, to, kind, func(ctx context.Context, peer *node) (none R, err error) {
 			if err := peer.taught(f); err != nil {

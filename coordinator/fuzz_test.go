@@ -26,6 +26,9 @@ func FuzzItemsAndHomes(f *testing.F) {
 	done.Ops, done.Kinds = []OpDone{{Was: true}}, []kv.ItemKind{kv.ItemSet}
 	wiretest.Fuzz(f,
 		wiretest.Message(DecodeFetchRequests, FetchRequests{{fetch}}),
+		wiretest.Message(DecodeFetchReplies, FetchReplies{{Same: true, Under: found.Under}}),
+		wiretest.Message(DecodeForwardRequest, forward),
+		wiretest.Message(DecodePutDone, done),
 		wiretest.Message(DecodeFetchReplies, FetchReplies{found}),
 		wiretest.Message(DecodeFetchByHome, FetchByHome{fetch}),
 		wiretest.Message(DecodeStoreByHome, StoreByHome{store}),

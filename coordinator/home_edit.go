@@ -315,9 +315,7 @@ func (in *intent) noteAnswer(base []kv.Record, next []edited, done []OpDone, e *
 		}
 		next[i].record = in.byHome(next[i].record, base[i], answers...)
 	}
-	if in.owed != nil {
-		next[0].record = next[0].record.Owing(in.owed)
-	}
+	next[0].record = next[0].record.Owing(in.owed)
 	in.several = several && in.postpone(base, next)
 	return nil
 }

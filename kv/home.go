@@ -157,6 +157,9 @@ func (h *Home) drop(id WriteID) {
 
 // Owing returns r, a key's own record that a home has just written, with what is due.
 func (r Record) Owing(due []Due) Record {
+	if len(due) == 0 {
+		return r
+	}
 	next := *r.Home
 	next.Due = due
 	r.Home = &next

@@ -101,7 +101,7 @@ type Config struct {
 	// the Go heap: 32 MiB or more, or 0 for none.
 	RecordCache int
 	// Compacting is called when a compaction begins, and what it returns when that has ended. Nil: nothing is.
-	Compacting func() (ended func())
+	Compacting func() (ended func()) `json:"-"`
 	// MinFree is the free space on the disk of Dir, in bytes, below which writes
 	// are refused. Default: what the storage engine needs to go on; less than that
 	// is raised to it.

@@ -194,7 +194,8 @@ func (n *Node) openStore() (err error) {
 	if n.dir.New() {
 		n.log.Info("the data directory is new: if this node has run before, stop it and mount its disk", zap.String("dir", n.cfg.Dir))
 	}
-	options := badgerengine.Options{MemTableSize: memTableOf(n.dir.Identity().Node), Logger: n.log.Named("badger"), Compacting: n.cfg.Compacting}
+	options := badgerengine.Options{MemTableSize: memTableOf(n.dir.Identity().Node), Logger: n.log.Named("badger")}
+	options.Compacting = n.cfg.Compacting
 	store := storage.Options{Free: n.dir.Free, Warm: n.cfg.RecordCache, Strained: n.strain.high}
 	_, disk, err := n.dir.Space()
 	if err != nil {

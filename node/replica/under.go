@@ -20,7 +20,7 @@ var errReadsMuch = errors.New("more than a look at what is in memory")
 // under reads what stands under a key beside its own record; at once only if that takes no
 // scan.
 func (r *Replica) under(v ring.View, key kv.Key, value bool, u *coordinator.Under, atOnce bool) (*coordinator.Found, error) {
-	if atOnce && (len(u.Items) > itemsAtOnce || u.Scores != nil || u.Recent) {
+	if atOnce && (len(u.Items) > itemsAtOnce || u.Scores != nil) {
 		return nil, errReadsMuch
 	}
 	r.clock.Hear(u.Clock)
@@ -34,11 +34,7 @@ func (r *Replica) under(v ring.View, key kv.Key, value bool, u *coordinator.Unde
 		found.Items[i] = rec
 	}
 	for _, at := range u.Ranges {
-		if u.Recent {
-			found.Pages = append(found.Pages, r.recent.page(key, at))
-			continue
-		}
-		page, err := r.page(slotOf(v, key, 0), at, atOnce)
+		page, err := r.page(slotOf(v, key, 0), at, u.Recent, atOnce)
 		if err != nil {
 			return nil, err
 		}
@@ -79,9 +75,17 @@ func (r *Replica) counts(own kv.Slot, kinds []kv.ItemKind) []coordinator.ItemCou
 	return counts
 }
 
-// page reads the beginning of a range: as many records as are asked for, or about as
+// page answers a range.
+func (r *Replica) page(own kv.Slot, at coordinator.Range, recent, atOnce bool) (coordinator.Page, error) {
+	if recent { // 2 MiB of memory are searched, which the read loop can afford
+		return r.recent.page(own.Key, at), nil
+	}
+	return r.firstPage(own, at, atOnce)
+}
+
+// firstPage reads the beginning of a range: as many records as are asked for, or about as
 // much as fits into an answer.
-func (r *Replica) page(own kv.Slot, at coordinator.Range, atOnce bool) (page coordinator.Page, err error) {
+func (r *Replica) firstPage(own kv.Slot, at coordinator.Range, atOnce bool) (page coordinator.Page, err error) {
 	if at.Alike != 0 && at.Alike == r.Sum(own, at.Kind) {
 		return coordinator.Page{Alike: true}, nil
 	}

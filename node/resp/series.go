@@ -127,18 +127,12 @@ func (e *execution) series(ctx context.Context, commands [][]byte) (answers []by
 			return nil, err
 		}
 		second = p.args[1]
-		sent, leads := len(e.sends), i == 0 && len(e.done) == 0
-		answer, failed, err := e.do(ctx, p)
-		// A longer answer would not be kept for the next home, nor does the client's node count its memory.
-		long := len(answers)+len(answer) >= kv.MaxAnswerBytes/2
-		failed = failed || long && (i > 0 || e.server.table.find(p.args).flags&writes == 0)
-		if err == nil && !failed && !leads && (!e.hasRoom() || time.Since(e.begun) > seriesTime) {
-			err = errNextStep
-		}
+		sent := len(e.sends)
+		answer, failed, err := e.inSeries(ctx, p, len(answers))
 		if i == 0 && err != nil {
 			return nil, err
 		}
-		if failed || err != nil {
+		if failed {
 			e.kv.Undo()
 			e.sends = e.sends[:sent]
 			break
@@ -147,4 +141,19 @@ func (e *execution) series(ctx context.Context, commands [][]byte) (answers []by
 		answers = wire.AppendBytes(answers, answer)
 	}
 	return answers, nil
+}
+
+// inSeries does a command of a series, behind answers of so many bytes.
+func (e *execution) inSeries(ctx context.Context, p program, before int) (answer []byte, failed bool, err error) {
+	if answer, failed, err = e.do(ctx, p); failed || err != nil {
+		return nil, true, err
+	}
+	// A longer answer would not be kept for the next home, nor does the client's node count its memory.
+	if before+len(answer) >= kv.MaxAnswerBytes/2 && (before > 0 || e.server.table.find(p.args).flags&writes == 0) {
+		return nil, true, nil
+	}
+	if leads := before == 0 && len(e.done) == 0; !leads && (!e.hasRoom() || time.Since(e.begun) > seriesTime) {
+		return nil, true, errNextStep
+	}
+	return answer, false, nil
 }

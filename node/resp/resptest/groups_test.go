@@ -190,20 +190,28 @@ func TestPipelineKeepsTheOrderOfAGroup(t *testing.T) {
 // Commands that are too large for one step, or fail, are answered in a pipeline as they are alone.
 func TestSeriesWithCommandsThatGoAlone(t *testing.T) {
 	bulky(t)
-	many := []string{"SADD", "set"}
+	many := append(make([]string, 0, 1202), "SADD", "set")
 	for i := range 1200 {
 		many = append(many, strconv.Itoa(i))
 	}
 	commands := [][]string{
-		many, {"SADD", "set", "a", "0"}, {"INCR", "set"}, {"SET", "other", strings.Repeat("x", 100_000)}, {"SCARD", "set"},
-		{"GET", "other"}, {"DEL", "set"}, {"INCR", "set"}, {"INCR", "other"}, {"INCR", "set"},
+		many,
+		{"SADD", "set", "a", "0"},
+		{"INCR", "set"},
+		{"SET", "other", strings.Repeat("x", 100_000)},
+		{"SCARD", "set"},
+		{"GET", "other"},
+		{"DEL", "set"},
+		{"INCR", "set"},
+		{"INCR", "other"},
+		{"INCR", "set"},
 	}
 	want := []string{"1200", "1", "WRONGTYPE", "OK", "1201", `"xxx`, "1", "1", "ERR", "2"}
 	for _, db := range []string{"0", "8"} {
 		c := open(t)
 		c.ask("SELECT " + db)
 		c.ask("DEL set other")
-		var pipeline []byte
+		pipeline := make([]byte, 0, 128<<10)
 		for _, words := range commands {
 			pipeline = append(pipeline, encode(words...)...)
 		}
