@@ -15,7 +15,7 @@ var transactionCommands = []command{
 	{
 		name: "exec", arity: 1, flags: noScript | noMulti, run: exec,
 		summary: "Does the commands since MULTI.",
-		differs: "Commands on one key, or on keys of one group, are done in one step; other commands are done separately.",
+		differs: "Commands on one key, or on keys of one group, are done in one step; other commands are done as those of a pipeline.",
 	},
 	{
 		name: "multi", arity: 1, flags: fast | noScript | noMulti, run: multi,
