@@ -35,6 +35,7 @@ func started(t *testing.T, args ...string) (*node.Config, result) {
 	t.Helper()
 	var got *node.Config
 	w := &world{startNode: func(_ context.Context, cfg node.Config, _ *zap.Logger) (runningNode, error) {
+		cfg.Compacting = nil // no setting, and functions cannot be compared
 		got = &cfg
 		return nil, errors.New("parsed")
 	}}
