@@ -61,7 +61,7 @@ func (b *batch) addLook(r *Request, size int) bool {
 
 // fetchAll asks the nodes, and takes their answers until one is late.
 func (b *batch) fetchAll() {
-	calls, patience := askAside[*fetches, []FetchReply](b.Coordinator, len(b.fetches)), hedgeFloor
+	calls, patience := askAside[*fetches, FetchReplies](b.Coordinator, len(b.fetches)), hedgeFloor
 	if at := slices.IndexFunc(b.fetches, func(f *fetches) bool { return f.to == b.Self }); at >= 0 {
 		b.Replicas.FetchAll(b.ctx, b.Self, b.fetches[at].requests, calls.expect(b.fetches[at]))
 		if len(calls.inbox) > 0 { // nearly always: the others need not send what this node holds
@@ -87,7 +87,7 @@ func (b *batch) fetchAll() {
 
 // await takes answers. The looks of a node that is late ask all owners, each for itself: a hedge, if the budget
 // has room.
-func (b *batch) await(calls *asking[*fetches, []FetchReply], begun time.Time, patience time.Duration) {
+func (b *batch) await(calls *asking[*fetches, FetchReplies], begun time.Time, patience time.Duration) {
 	timer := b.timer(patience)
 	defer b.recycle(timer)
 	for waited := false; calls.open > 0; {
@@ -128,7 +128,7 @@ func (b *batch) hedge() bool {
 	return true
 }
 
-func (b *batch) take(a called[*fetches, []FetchReply], took time.Duration) {
+func (b *batch) take(a called[*fetches, FetchReplies], took time.Duration) {
 	f := a.from
 	if f.ended = true; a.err != nil || len(a.got) != len(f.looks) {
 		return

@@ -34,7 +34,7 @@ func (b *bare) Fetch(_ context.Context, _ kv.NodeID, _ FetchRequest, done func(F
 	done(FetchReply{Record: b.record, Standing: true}, nil)
 }
 
-func (b *bare) FetchAll(_ context.Context, _ kv.NodeID, reqs FetchRequests, done func([]FetchReply, error)) {
+func (b *bare) FetchAll(_ context.Context, _ kv.NodeID, reqs FetchRequests, done func(FetchReplies, error)) {
 	done(make([]FetchReply, len(reqs)), nil)
 }
 

@@ -591,7 +591,7 @@ func (n *node) Fetch(ctx context.Context, to kv.NodeID, req FetchRequest, done f
 	})
 }
 
-func (n *node) FetchAll(ctx context.Context, to kv.NodeID, reqs FetchRequests, done func([]FetchReply, error)) {
+func (n *node) FetchAll(ctx context.Context, to kv.NodeID, reqs FetchRequests, done func(FetchReplies, error)) {
 	reqs = recode(n.world.t, reqs, DecodeFetchRequests)
 	n.beside(to, func() {
 		done(transfer(ctx, n, to, "fetch", func(_ context.Context, peer *node) (got FetchReplies, err error) {

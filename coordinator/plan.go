@@ -111,16 +111,14 @@ func (p plan) check(what string, c Count) error {
 // fence is that of a call under the plan's view.
 func (p plan) fence() Fence { return Fence{Digest: p.view.Digest()} }
 
-// send makes a call under the plan's view, and waits for it.
+// send is sendOff for a call that waits.
 func send[R any](p plan, call func(Fence) (R, error)) (R, error) {
-	got, err := call(p.fence())
-	if full, again := p.fuller(err); again {
-		got, err = call(full)
-	}
-	return got, err
+	return awaited(func(done func(R, error)) {
+		sendOff(p, func(f Fence, done func(R, error)) { done(call(f)) }, done)
+	})
 }
 
-// sendOff is send for a call that answers by a callback.
+// sendOff makes a call under the plan's view, and again with the whole view if the node lacks some of it.
 func sendOff[R any](p plan, call func(Fence, func(R, error)), done func(R, error)) {
 	call(p.fence(), func(got R, err error) {
 		if full, again := p.fuller(err); again {

@@ -20,7 +20,7 @@ import (
 type Replicas interface {
 	Fetch(ctx context.Context, to kv.NodeID, req FetchRequest, done func(FetchReply, error))
 	// FetchAll is Fetch for several keys. Its one error is for all of them.
-	FetchAll(ctx context.Context, to kv.NodeID, reqs FetchRequests, done func([]FetchReply, error))
+	FetchAll(ctx context.Context, to kv.NodeID, reqs FetchRequests, done func(FetchReplies, error))
 	Store(ctx context.Context, to kv.NodeID, req StoreRequest, done func(error))
 	Value(ctx context.Context, to kv.NodeID, req ValueRequest) ([]byte, error)
 	Owners

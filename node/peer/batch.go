@@ -10,7 +10,7 @@ import (
 
 // FetchAll implements [coordinator.Replicas].
 func (c *Client) FetchAll(
-	ctx context.Context, to kv.NodeID, reqs coordinator.FetchRequests, done func([]coordinator.FetchReply, error),
+	ctx context.Context, to kv.NodeID, reqs coordinator.FetchRequests, done func(coordinator.FetchReplies, error),
 ) {
 	c.noteAsked()
 	if to == c.self {
@@ -21,13 +21,7 @@ func (c *Client) FetchAll(
 		c.running.Go(func() { done(fetchAll(c.local, reqs)) })
 		return
 	}
-	send(ctx, c, to, methodFetchAll, reqs, func(b []byte, err error) {
-		if b, err = opened(b, err); err != nil {
-			done(nil, err)
-			return
-		}
-		done(coordinator.DecodeFetchReplies(b))
-	})
+	send(ctx, c, to, methodFetchAll, reqs, decoding(c, coordinator.DecodeFetchReplies, done))
 }
 
 // fetchAllNow is fetchAll, unless it returns waits: then something is to be waited for.

@@ -22,8 +22,8 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// What a node can be asked. The previous release asks for several keys by 21. Nodes of both releases ask for each
-// key if the other refuses that.
+// Methods name requests on the wire. Number 21 stays unused: the previous release asks for several keys by it, and
+// asks for each key when that is refused.
 const (
 	methodFetch   transport.Method = 1
 	methodStore   transport.Method = 2

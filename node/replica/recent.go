@@ -7,8 +7,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Bounds of [recent]: 2 MiB, and 8 MiB of names at most. A busy queue fills that in about 20 seconds, more than a node
-// needs to start again.
+// Bounds of [recent]: 2 MiB, and 8 MiB of names at most. An owner that has missed more writes than that makes a
+// new home read all items.
 const (
 	mostRecent    = 1 << 16
 	longestRecent = 128

@@ -105,6 +105,7 @@ func (e *execution) next(ctx context.Context, p program, first bool) (fits bool,
 	if first && err != nil {
 		return false, err
 	}
+	// Undo cannot take back what a series has kept; the series has seen to the room itself.
 	if fits = err == nil && (first || failed || e.changed || e.hasRoom()); !fits {
 		e.kv.Undo()
 		return fits, nil // it will be the first next time, and its error counts
