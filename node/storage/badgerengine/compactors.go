@@ -74,11 +74,14 @@ func (s *shift) tidy() {
 	}
 	if levels[0].NumTables > 1 && levels[0].Size > below {
 		controller := reflect.ValueOf(s.db).Elem().FieldByName("lc").UnsafePointer()
-		if err := doCompact(controller, 0, [32]uintptr{}); err != nil {
+		if err := doCompact(controller, 0, [32]uintptr{}); err != nil && err.Error() != nothingToCompact {
 			s.db.Opts().Logger.Warningf("While running doCompact: %v", err) // as a compactor words it: see [fatal]
 		}
 	}
 }
+
+// nothingToCompact is an error that compactors ignore (levels.go, errFillTables). To report it would end all writing.
+const nothingToCompact = "Unable to fill tables"
 
 // Badger itself stops and starts its compactors so, around DropPrefix, and a
 // database whose compactors rest may be closed. It exports neither function. A

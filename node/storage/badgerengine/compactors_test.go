@@ -6,11 +6,14 @@ import (
 	"errors"
 	"runtime"
 	"slices"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/dgraph-io/badger/v4"
 	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/node/storage"
 )
 
 // Compactors rest while there is nothing to compact, work when there is, and rest
@@ -111,6 +114,34 @@ func TestStoreAtRestIsTidied(t *testing.T) {
 	}
 	if err := errors.Join(alarm.err(), db.Close()); err != nil {
 		t.Error(err)
+	}
+}
+
+// Each compaction that is announced is also told to have ended: else a node would keep its spare threads.
+func TestCompactionsAreAnnounced(t *testing.T) {
+	var begun, ended atomic.Int64
+	o := small
+	o.Compacting = func() func() {
+		begun.Add(1)
+		return func() { ended.Add(1) }
+	}
+	e, err := open(t.TempDir(), o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	value := make([]byte, 64<<10)
+	for i := uint64(0); begun.Load() == 0; i++ {
+		if i > 10*levelZero*minMemTable/uint64(len(value)) {
+			t.Fatal("no compaction was announced")
+		}
+		var b storage.Batch
+		b.Set(binary.BigEndian.AppendUint64(nil, i%100), value)
+		if err := e.Commit(&b, false); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := e.Close(); err != nil || begun.Load() != ended.Load() {
+		t.Errorf("%d compactions have begun and %d ended: %v", begun.Load(), ended.Load(), err)
 	}
 }
 
