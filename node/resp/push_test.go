@@ -60,9 +60,14 @@ func TestSlowListeners(t *testing.T) {
 		if n := tell("1", 3); n != 1 {
 			t.Errorf("a client that is far behind takes %d messages more", n)
 		}
+		isCut := func(c *client) bool {
+			c.pushes.mu.Lock()
+			defer c.pushes.mu.Unlock()
+			return c.pushes.over
+		}
 		over := func() (n int) {
 			for _, c := range deaf {
-				if c.pushes.over {
+				if isCut(c) {
 					n++
 				}
 			}
@@ -79,7 +84,7 @@ func TestSlowListeners(t *testing.T) {
 			t.Errorf("one that needs too much: %v, and %d clients were closed for it", err, over()-before)
 		}
 		s.release(2 << 20)
-		if n := tell("good", 50); n != 50 || good.pushes.over {
+		if n := tell("good", 50); n != 50 || isCut(good) {
 			t.Errorf("who reads got %d of 50 messages", n)
 		}
 		for _, c := range s.conns.All() {
