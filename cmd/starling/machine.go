@@ -136,7 +136,7 @@ func reportMachine(log *zap.Logger, m memory) {
 // shareProcessors has one thread for each processor run goroutines, and twice as many during a compaction, unless
 // GOMAXPROCS says how many. The parts of a compaction compute for long: the kernel takes a processor from them within a
 // fraction of a millisecond, Go only after ten. At other times the spare threads are woken for each message, and a write
-// costs an eighth more.
+// costs more.
 func shareProcessors(getenv func(string) string) (compacting func() (ended func())) {
 	if getenv("GOMAXPROCS") != "" {
 		return nil
