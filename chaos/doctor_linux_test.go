@@ -142,7 +142,7 @@ func (c *clinic) slow(t *testing.T) {
 		"../node/storage/badgerengine/datasync_linux.go": {
 			"func datasync(f *os.File) error {\n", "func datasync(f *os.File) error {\n\t_ = unix.Nanosleep(&unix.Timespec{Nsec: 200e6}, nil)\n",
 		},
-		"../node/node.go": {
+		"../node/store.go": {
 			"Now: time.Now, Clock: NewClock(time.Now)",
 			"Now: " + ahead + ", Clock: NewClock(" + ahead + ")",
 		},
