@@ -11,8 +11,8 @@ import (
 // once a quorum has that: whoever is the home then brings them. Written at once, a part of a change
 // that was never answered could come back later with a disk that alone had it.
 
-// maxDue bounds what the key's own record holds for others, in bytes. A larger change, or one with
-// values outside of their records, is written at once.
+// maxDue bounds what the key's own record holds for others, in bytes. A larger change is written at once: a store
+// takes no record of any size.
 const maxDue = 256 << 10
 
 // postpone has the key's own record hold the changes, and reports whether it does.
@@ -26,11 +26,13 @@ func (in *intent) postpone(base []kv.Record, next []edited) bool {
 		if !next[i].changes(&base[i]) {
 			continue
 		}
-		if next[i].record.Outside() {
-			return false
-		}
 		d := kv.DueAt(key, in.Key, next[i].record)
-		due, size = append(due, d), size+len(d.Record)
+		for _, v := range next[i].record.Live {
+			if v.Value.External && !base[i].Holds(v.Dot) {
+				d.Value, _ = in.value(v) // a new value is that of an operation
+			}
+		}
+		due, size = append(due, d), size+len(d.Record)+len(d.Value)
 		in.mine = append(in.mine, next[i].record.Mine)
 	}
 	if len(due) < least || size > maxDue {

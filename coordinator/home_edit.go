@@ -296,6 +296,7 @@ func (s *replication) answeredBefore(at Held, base []kv.Record) (again bool, err
 func (in *intent) noteAnswer(base []kv.Record, next []edited, done []OpDone, e *editor) error {
 	changed, several := firstChange(base, next), changes(base, next) > 1
 	several = several || changed >= 0 && in.parts != nil
+	several = several || changed > 0 && in.answers != nil // the answer of a program is in the key's own record, beside the item
 	switch {
 	case (changed < 0 || several) && !in.home.isAlone():
 		return errTurn

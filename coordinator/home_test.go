@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -314,15 +315,17 @@ func (w *world) failAtRandom(seed uint64, stop <-chan struct{}) {
 	}
 }
 
-// heal has a node merge what another holds, as repairs do.
-func (n *node) heal(from *node) {
+// heal has a node merge what another holds, as repairs do: all records, or only those of some keys.
+func (n *node) heal(from *node, only ...kv.Key) {
 	if n == from {
 		return
 	}
 	from.mu.Lock()
 	theirs := maps.Clone(from.slots)
 	from.mu.Unlock()
-	maps.DeleteFunc(theirs, func(slot kv.Slot, _ kv.Record) bool { return !n.mayHold(slot.Key, n.id, 3) })
+	maps.DeleteFunc(theirs, func(slot kv.Slot, _ kv.Record) bool {
+		return !n.mayHold(slot.Key, n.id, 3) || only != nil && !slices.Contains(only, slot.Key)
+	})
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for slot, r := range theirs {
@@ -500,6 +503,52 @@ func TestChangeThatWasDueAtAQuorumIsBrought(t *testing.T) {
 				t.Errorf("due at owner %d: the fields were incremented alike, and are %d and %d", next, ofA, ofB)
 			}
 		})
+	}
+}
+
+// A program has changed one field at its home alone, and a repair copies one record from there. The program must then be
+// done once: the answer without the field would lose the change, and the field without the answer would double it.
+func TestAnswerAndItemAreNotTorn(t *testing.T) {
+	field := Item{Kind: kv.ItemHash, Name: "a"}
+	for _, c := range []struct {
+		copied kv.Key
+		size   int
+	}{{cart, 1}, {field.Of(cart), 1}, {cart, 2 * kv.InlineLimit}, {field.Of(cart), 2 * kv.InlineLimit}} {
+		lives(t, 3, func(w *world) {
+			w.homed, w.program = true, appendingTo(field)
+			owners, id := w.owners(cart), kv.NewWriteID(time.Now(), w.draw)
+			run := func(n *node, id kv.WriteID, letter string) string {
+				answer, _ := n.Coordinator.Run(context.Background(), Program{ID: id, Key: cart, Body: []byte(letter)})
+				return strings.TrimSpace(string(answer))
+			}
+			run(owners[0], kv.WriteID{}, fmt.Sprintf("%*s", c.size, "a"))
+			synctest.Wait()
+			owners[1].set(trouble{silent: true})
+			owners[2].set(trouble{silent: true})
+			if got := run(owners[0], id, "b"); got != "" {
+				t.Fatalf("answered %q without a quorum", got)
+			}
+			owners[0].set(trouble{refused: true, suspected: true})
+			owners[1].set(trouble{})
+			owners[2].set(trouble{})
+			owners[1].heal(owners[0], c.copied)
+			if again, next := run(owners[1], id, "b"), run(owners[1], kv.WriteID{}, "c"); again != "ab" || next != "abc" {
+				t.Errorf("%d bytes, %v copied: answered %q and %q, want ab and abc", c.size, c.copied, again, next)
+			}
+		})
+	}
+}
+
+// appendingTo returns a program that appends its body to an item, and answers the new value.
+func appendingTo(i Item) func(context.Context, *Turn, []byte) ([]byte, error) {
+	return func(ctx context.Context, t *Turn, body []byte) ([]byte, error) {
+		got, err := t.Look(ctx, Look{Items: []Item{i}})
+		if err != nil {
+			return nil, err
+		}
+		value := slices.Concat(got.Items[0].Data, body)
+		t.Answers = [][]byte{value}
+		return value, t.Edit(ctx, []Op{set(i, string(value))}, Seen{})
 	}
 }
 

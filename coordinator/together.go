@@ -212,9 +212,20 @@ func (s *replication) valueOf(v kv.Version, told bool) ([]byte, bool) {
 		}
 		return s.given[i].Data, true
 	}
-	for i := range s.in.Ops {
-		if op := &s.in.Ops[i]; uint64(len(op.Value)) == v.Value.Length && kv.Checksum(op.Value) == v.Value.Checksum {
-			return op.Value, true
+	return s.in.value(v)
+}
+
+// value returns the bytes of an external value that the write brings.
+func (in *intent) value(v kv.Version) ([]byte, bool) {
+	is := func(b []byte) bool { return uint64(len(b)) == v.Value.Length && kv.Checksum(b) == v.Value.Checksum }
+	for i := range in.Ops {
+		if is(in.Ops[i].Value) {
+			return in.Ops[i].Value, true
+		}
+	}
+	for i := range in.due {
+		if is(in.due[i].Value) {
+			return in.due[i].Value, true
 		}
 	}
 	return nil, false

@@ -31,6 +31,7 @@ type Due struct {
 	Name   string // of another key of the group; empty: of the same
 	Item   Item
 	Record []byte // canonical encoding
+	Value  []byte // the record's new value, if that is external
 }
 
 // Of returns the key of the record, which is due in that of another one.
@@ -207,7 +208,7 @@ const leastAnswer = len(WriteID{}) + 1
 
 // Bounds of what is due, far above what is ever written.
 const (
-	leastDue    = 4
+	leastDue    = 5
 	maxDue      = 1 << 14
 	maxDueBytes = 1 << 20
 )
@@ -225,7 +226,7 @@ func appendHome(dst []byte, h *Home) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(h.Due)))
 	for _, d := range h.Due {
 		dst = wire.AppendString(wire.AppendString(append(dst, byte(d.Item.Kind)), d.Item.Name), d.Name)
-		dst = wire.AppendBytes(dst, d.Record)
+		dst = wire.AppendBytes(wire.AppendBytes(dst, d.Record), d.Value)
 	}
 	return dst
 }
@@ -239,7 +240,7 @@ func (h *Home) sizeHint() int {
 		n += leastAnswer + 1 + len(a.Data)
 	}
 	for _, d := range h.Due {
-		n += 10 + len(d.Item.Name) + len(d.Name) + len(d.Record)
+		n += 13 + len(d.Item.Name) + len(d.Name) + len(d.Record) + len(d.Value)
 	}
 	return n
 }
@@ -265,7 +266,7 @@ func readHome(rd *wire.Reader) *Home {
 	for range rd.Count(leastDue, maxDue) {
 		h.Due = append(h.Due, Due{
 			Item: Item{Kind: ItemKind(rd.Byte()), Name: rd.String(MaxItemBytes + receiptHead + len(WriteID{}))},
-			Name: rd.String(MaxKeyBytes), Record: rd.Bytes(maxDueBytes),
+			Name: rd.String(MaxKeyBytes), Record: rd.Bytes(maxDueBytes), Value: rd.Bytes(maxDueBytes),
 		})
 	}
 	return h

@@ -137,6 +137,13 @@ func homes() []planted {
 			new:  "	several = false\n",
 		},
 		{
+			name: "an item is written beside its answer", breaks: "a program is done once, whichever record a repair copies first",
+			pkg: asked, test: "TestAnswerAndItemAreNotTorn",
+			file: "coordinator/home_edit.go",
+			old:  "changed > 0 && in.answers != nil",
+			new:  "false",
+		},
+		{
 			name: "a new home trusts all that it holds", breaks: "a home knows only what it holds like a quorum",
 			pkg: asked, test: "TestGroupsChangeInOneStep",
 			file: "coordinator/alike_leaves.go",
