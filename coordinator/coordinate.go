@@ -253,7 +253,7 @@ func unreachable(pl plan, w Count, t *Tally, code kv.Code) error {
 		e.Message = fmt.Sprintf("w=%v cannot be reached, nothing was written: %s; w=quorum counts all zones together", w, pl.state(t))
 		return e
 	}
-	e.Message = fmt.Sprintf("w=%d owners cannot be reached, nothing was written: missing %s; lower w, "+
-		"or let other nodes stand in with sloppy=true", e.W, names(e.Failed))
+	e.Message = fmt.Sprintf("w=%d owners cannot be reached, nothing was written: missing %s; start those nodes, or, in a bucket "+
+		"without homes, lower w or let other nodes stand in with sloppy=true", e.W, names(e.Failed))
 	return e
 }

@@ -135,7 +135,7 @@ func (e *errand[T]) failure(ctx context.Context) error {
 	}
 	return &kv.Error{
 		Code: unreachedCode(ctx), Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "no owner of the key could do it: " + brief(e.last),
+		Message: "no owner of the key could do it: " + brief(e.last) + "; `starling status` shows which nodes are down",
 	}
 }
 
