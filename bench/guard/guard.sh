@@ -10,4 +10,4 @@ mkdir "$d/source"
 git archive "$commit" | tar -C "$d/source" -x
 (cd "$d/source" && go build -o "$d/old" ./cmd/starling)
 go build -o "$d/new" ./cmd/starling
-python3 bench/guard/ab.py "$d/old" "$d/new" "$@"
+bench/guard/ab.py "$d/old" "$d/new" "$@"

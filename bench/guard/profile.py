@@ -1,3 +1,4 @@
+#!/usr/bin/env python3
 """Compares where the processor time of a request goes in two builds: profile.py OLD NEW PERCENT-OF-READS [FUNCTIONS]
 
 Both clusters get the same number of requests at the same time. Prints the microseconds per request over the three nodes for the
