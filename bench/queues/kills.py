@@ -1,10 +1,11 @@
 #!/usr/bin/env python3
 """Run queue programs while random nodes are killed, and print what became of their jobs.
 
-    kills.py [--redis] [--every SECONDS] [--port-base PORT] [options of run.sh] program...
+    kills.py [--redis | --spare] [--every SECONDS] [--port-base PORT] [options of run.sh] program...
 
 Five nodes run behind a load balancer. About every 15 seconds one is killed, and it comes back 2 to 5 seconds later.
 With --redis a single redis-server takes their place: it lives on, and loses the connections that a node would have had.
+With --spare all clients use one node, which owns none of the keys and is never killed: no connection breaks.
 
 UNANSWERED are the commands whose answers were lost with their connection. A client that pushes again may then double a
 job, and a client that pops without keeping a copy may lose one, with any server. ERRORS are the answers of live nodes
@@ -22,16 +23,20 @@ import re
 import signal
 import sys
 import tempfile
+import urllib.request
 
 HERE = pathlib.Path(__file__).parent
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-parser.add_argument("--redis", action="store_true", help="a single redis-server in place of nodes")
+mode = parser.add_mutually_exclusive_group()
+mode.add_argument("--redis", action="store_true", help="a single redis-server in place of nodes")
+mode.add_argument("--spare", action="store_true", help="kill any node but the one that the clients use")
 parser.add_argument("--every", type=float, default=15, help="mean seconds before the next kill; 0: no kills and no balancer (%(default)s)")
 parser.add_argument("--port-base", type=int, default=28700, help="ports above it are used, up to 400 (%(default)s)")
 options, rest = parser.parse_known_args()
 
 ports = {}  # of each node
 up = set()  # the nodes that take new connections
+spared = set()  # the node of all clients, with --spare
 links = {}  # the connections to each node
 kills = 0
 unanswered = collections.Counter()
@@ -62,6 +67,9 @@ async def start(directory):
             ports[node["name"]] = int(node["redis"].rpartition(":")[2])
         server.reading = asyncio.create_task(server.stdout.read())  # what it says later must not stop it
     up.update(ports)
+    if options.spare:
+        with urllib.request.urlopen(f"http://127.0.0.1:{options.port_base + 101}/explain/redis-8~one/any") as answer:
+            spared.add(json.load(answer)["preference"][-1]["node"])
     return server
 
 
@@ -94,7 +102,7 @@ def listed(counter):
 
 async def balance(reader, writer):
     """Join a new connection to a random live node."""
-    for node in random.sample(sorted(up), len(up)):
+    for node in spared or random.sample(sorted(up), len(up)):
         try:
             from_node, to_node = await asyncio.open_connection("127.0.0.1", ports[node])
         except OSError:
@@ -114,7 +122,7 @@ async def kill(directory):
     global kills
     while options.every:
         await asyncio.sleep(options.every * random.uniform(2 / 3, 4 / 3))
-        node = random.choice(sorted(up))
+        node = random.choice(sorted(up - spared))
         up.discard(node)
         order = [f"{directory}/starling", "dev", "--port-base", options.port_base]
         if options.redis:
