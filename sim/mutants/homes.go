@@ -43,7 +43,12 @@ func homes() []planted {
 			file: "coordinator/home_edit.go",
 			old:  "		kept, ok := r.Answered(s.in.again)\n		if !ok {",
 			new:  "		kept, ok := r.Answered(s.in.again)\n		if !ok || true {",
-			and:  []edit{{"coordinator/line.go", "	case !ok:\n", "	case !ok || true:\n"}},
+			and: []edit{
+				{"coordinator/line.go", "	case !ok:\n", "	case !ok || true:\n"},
+				// A record with two answers under one id would not decode, and no checker would get to judge.
+				{"kv/home.go", "		for ; len(next.Answers) > MaxAnswers;", "		next.Answers = slices.CompactFunc(next.Answers, " +
+					"func(a, b Answer) bool { return a.ID == b.ID })\n		for ; len(next.Answers) > MaxAnswers;"},
+			},
 		},
 		{
 			name: "only what changes something is remembered", breaks: "who asks again is answered as before, also if nothing changed",

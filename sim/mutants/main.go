@@ -62,8 +62,8 @@ func runPlanted(s settings, out io.Writer) error {
 			continue
 		}
 		v, err := hunt(s, b)
-		if err != nil {
-			return fmt.Errorf("%s: %w", b.name, err)
+		if err != nil { // the table takes an hour: one bug must not end it
+			_, _ = fmt.Fprintf(os.Stderr, "mutants: %s: %v\n", b.name, err)
 		}
 		if tried++; v.checkers == "" {
 			missed = append(missed, b.name)
