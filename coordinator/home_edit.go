@@ -295,8 +295,8 @@ func (s *replication) answeredBefore(at Held, base []kv.Record) (again bool, err
 // first. If it has changed nothing, that is noted only where another attempt may still come.
 func (in *intent) noteAnswer(base []kv.Record, next []edited, done []OpDone, e *editor) error {
 	changed, several := firstChange(base, next), changes(base, next) > 1
-	several = several || changed >= 0 && in.parts != nil
 	several = several || changed > 0 && in.answers != nil // the answer of a program is in the key's own record, beside the item
+	several = several || changed >= 0 && in.parts != nil
 	switch {
 	case (changed < 0 || several) && !in.home.isAlone():
 		return errTurn
