@@ -2,6 +2,7 @@ package sim
 
 import (
 	"math/rand/v2"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -57,6 +58,30 @@ func (p Plan) season(rng *rand.Rand) {
 			o.Kind, o.TTL, o.Large, o.WriteID, o.Condition, o.Context = Delete, 0, false, true, Always, LastContext
 		}
 	}
+}
+
+// skewed reports whether a clock is wrong in the plan, which therefore cannot age.
+func (p Plan) skewed() bool {
+	return slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == ClockJump || f.Kind == ClockDrift })
+}
+
+// revived deletes a value, waits until the delete is reaped, and sets an owner back to a disk that has the value. It
+// begins after all other faults: beside one, nothing is promised of a disk that was set back.
+func (s *stage) revived() {
+	if length := s.Length; !s.Ages {
+		*s.Plan = s.age(s.rng)
+		s.Ages, s.Length = true, length
+	}
+	for _, f := range s.Faults {
+		s.from = max(s.from, f.At+f.For+2*time.Second)
+	}
+	cast := s.owners()
+	s.op(10*time.Millisecond, Write, cast[1], 3)
+	s.op(time.Second, Delete, cast[1], 3).WriteID = true
+	saved, at := s.between(300*time.Millisecond, 900*time.Millisecond), idMemory+s.between(6*time.Second, 12*time.Second)
+	back := at + s.between(time.Millisecond, time.Second)
+	s.fault(at, back, Rollback, cast[0], cast[1]).Size = float64(s.from+saved) / float64(s.from+at)
+	s.op(back+s.between(time.Second, 3*time.Second), Read, cast[0], 2).Context = NoContext
 }
 
 // gone reports whether a write may have left no trace by now: a value that has

@@ -46,6 +46,7 @@ const (
 	saltHomed
 	saltWatch
 	saltListed
+	saltRevived
 )
 
 // mix returns 64 bits that depend on all parts (splitmix64, Steele and others

@@ -38,13 +38,14 @@ const (
 	Recovered Scene = "recovered" // a backup of another cluster is restored, while nodes reap
 	Homed     Scene = "homed"     // clients take numbers of a key that has a home, while its owners fail
 	Listed    Scene = "listed"    // clients push and pop at both ends of a list, while its owners fail
+	Revived   Scene = "revived"   // an old disk comes back with a value whose delete was reaped
 )
 
 // Scenes lists all of them.
 func Scenes() []Scene {
 	return []Scene{
 		Lost, Kept, Folded, Rotten, Replaced, Zoned, Moved, Parted, Guest, Stuck, Surplus, Forked, Counted, Hidden, Resized, Taken, Copied,
-		Saved, Recovered, Stepped, Homed, Listed,
+		Saved, Recovered, Stepped, Homed, Listed, Revived,
 	}
 }
 
@@ -65,7 +66,7 @@ func (p Plan) fits(cfg Config, rots bool) map[Scene]bool {
 		Lost: true, Kept: !rots && p.Nodes > 3, Folded: true, Rotten: rots, Replaced: !rots, Zoned: true, Moved: true,
 		Parted: !rots && !p.ordered(cfg), Guest: true, Stuck: true, Surplus: !rots, Forked: !rots,
 		Counted: true, Hidden: rots, Resized: true, Taken: true, Copied: true, Saved: !rots && p.Nodes > 3,
-		Recovered: true, Stepped: !rots && !p.ordered(cfg), Homed: true, Listed: true,
+		Recovered: true, Stepped: !rots && !p.ordered(cfg), Homed: true, Listed: true, Revived: !rots && !p.skewed(),
 	}
 }
 
@@ -99,7 +100,7 @@ func (p Plan) play(cfg Config, rots bool) Plan {
 		Lost: s.lost, Kept: s.kept, Folded: s.folded, Rotten: s.rotten, Replaced: s.replaced, Zoned: s.zoned, Moved: s.moved,
 		Parted: s.parted, Guest: s.guest, Stuck: s.stuck, Surplus: s.surplus, Forked: s.forked, Counted: s.counted,
 		Hidden: s.hidden, Resized: s.resized, Taken: s.taken, Copied: s.copied, Saved: s.saved, Recovered: s.recovered,
-		Stepped: s.stepped, Homed: s.homed, Listed: s.listed,
+		Stepped: s.stepped, Homed: s.homed, Listed: s.listed, Revived: s.revived,
 	}[may[rng.IntN(len(may))]]()
 	for _, f := range p.Faults {
 		p.Length = max(p.Length, f.At+time.Millisecond)
@@ -134,6 +135,7 @@ func (p Plan) rare(may []Scene, plays bool) ([]Scene, bool) {
 		{Stepped, saltStepped},
 		{Homed, saltHomed},
 		{Listed, saltListed},
+		{Revived, saltRevived},
 	} {
 		i := slices.Index(may, s.Scene)
 		if i < 0 {
