@@ -66,6 +66,7 @@ type history struct {
 	moments int
 	losses  map[string][]loss
 	moves   bool // the layout changes, and records move
+	shrinks bool // a member may go
 	ages    bool // values expire, and deletes are reaped
 	plan    Plan
 	now     func() time.Duration
@@ -91,6 +92,7 @@ func newHistory(p Plan, now func() time.Duration) *history {
 	}
 	h := &history{records: make([]*record, last+1), losses: make(map[string][]loss), ages: p.Ages, plan: p, now: now}
 	h.moves = slices.ContainsFunc(p.Faults, Fault.isOrder)
+	h.shrinks = slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.isOrder() && f.Kind != Join })
 	for _, o := range p.Ops {
 		h.records[o.ID] = &record{Op: o, outcome: Pending}
 	}
@@ -116,14 +118,14 @@ func (h *history) judgeLosses(r *record) {
 	}
 	r.unsound = slices.ContainsFunc(r.acked, func(node string) bool { return hit(node, true) })
 	r.lost = !slices.ContainsFunc(r.acked, func(node string) bool { return !hit(node, false) && !h.passedOn(r, node) })
-	if h.moves && !r.lost { // others may have the copies by now: w of them, if who has left had one more
+	if h.moves && !r.lost { // others may have the copies by now
 		losers := 0
 		for node := range h.losses {
 			if hit(node, false) {
 				losers++
 			}
 		}
-		r.lost = losers >= min(len(r.acked), r.W)
+		r.lost = losers >= len(r.acked) || h.shrinks && losers >= r.W // a member that has gone may have had a copy beyond w
 	}
 }
 
