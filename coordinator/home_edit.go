@@ -294,9 +294,8 @@ func (s *replication) answeredBefore(at Held, base []kv.Record) (again bool, err
 // noteAnswer puts the home into the records that the edit has changed, and its answer into the
 // first. If it has changed nothing, that is noted only where another attempt may still come.
 func (in *intent) noteAnswer(base []kv.Record, next []edited, done []OpDone, e *editor) error {
-	changed, several := firstChange(base, next), changes(base, next) > 1
-	several = several || changed > 0 && in.answers != nil // the answer of a program is in the key's own record, beside the item
-	several = several || changed >= 0 && in.parts != nil
+	changed := firstChange(base, next)
+	several := changes(base, next) > 1 || in.answersApart(changed)
 	switch {
 	case (changed < 0 || several) && !in.home.isAlone():
 		return errTurn
@@ -319,6 +318,12 @@ func (in *intent) noteAnswer(base []kv.Record, next []edited, done []OpDone, e *
 	next[0].record = next[0].record.Owing(in.owed)
 	in.several = several && in.postpone(base, next)
 	return nil
+}
+
+// answersApart reports whether the answer goes into another record than the first change, whose place is changed. The answer
+// of a program goes into the own record of its key or group, where a retry looks for the answer.
+func (in *intent) answersApart(changed int) bool {
+	return changed >= 0 && in.parts != nil || changed > 0 && in.answers != nil
 }
 
 // onItsWay reports whether the i-th record, that of an item, may not have reached a quorum yet.

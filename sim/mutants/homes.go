@@ -138,8 +138,8 @@ func homes() []planted {
 			name: "keys of a group are changed one by one", breaks: "a change of several keys is stored whole or not at all",
 			pkg: asked, test: "TestLateChangeOfGroup",
 			file: "coordinator/home_edit.go",
-			old:  "	several = several || changed >= 0 && in.parts != nil\n",
-			new:  "	several = false\n",
+			old:  "several := changes(base, next) > 1 || in.answersApart(changed)",
+			new:  "several := false",
 		},
 		{
 			name: "an item is written beside its answer", breaks: "a program is done once, whichever record a repair copies first",
