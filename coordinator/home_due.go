@@ -11,8 +11,8 @@ import (
 // once a quorum has that: whoever is the home then brings them. Written at once, a part of a change
 // that was never answered could come back later with a disk that alone had it.
 
-// maxDue bounds what the key's own record holds for others, in bytes. A larger change is written at once: a store
-// takes no record of any size.
+// maxDue bounds what the key's own record holds for others, in bytes. A larger change is written at once: the size
+// of a record must stay bounded.
 const maxDue = 256 << 10
 
 // postpone has the key's own record hold the changes, and reports whether it does.
