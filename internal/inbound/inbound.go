@@ -15,6 +15,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/direct"
 	"github.com/starling-kv/starling/internal/lobby"
 )
 
@@ -80,7 +81,7 @@ func (s *Conns[C]) Serve(ln net.Listener, open func(net.Conn)) error {
 		c, err := s.accept(ln)
 		switch {
 		case err == nil:
-			open(c)
+			open(direct.Conn(c))
 		case s.Closing():
 			return nil
 		default:

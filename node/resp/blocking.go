@@ -2,7 +2,6 @@ package resp
 
 import (
 	"errors"
-	"net"
 	"os"
 	"slices"
 	"syscall"
@@ -172,12 +171,12 @@ func (c *client) interrupt() { _ = c.raw.SetReadDeadline(time.Unix(1, 0)) }
 
 // stands reports whether the client has not closed its connection, which it may have done just now.
 func (c *client) stands() bool {
-	socket, ok := c.raw.(*net.TCPConn)
+	socket, ok := c.raw.(syscall.Conn)
 	if !ok {
 		return true
 	}
 	raw, err := socket.SyscallConn()
-	if err != nil || socket.SetReadDeadline(time.Time{}) != nil {
+	if err != nil || c.raw.SetReadDeadline(time.Time{}) != nil {
 		return false
 	}
 	closed := false

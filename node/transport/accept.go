@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/direct"
 	"github.com/starling-kv/starling/internal/lobby"
 	"github.com/starling-kv/starling/kv"
 )
@@ -39,7 +40,7 @@ func (t *TCP) accept() {
 			t.log.Warn("cannot accept connections", zap.Error(err))
 			_ = deadline.Sleep(t.ctx, acceptPause)
 		default:
-			t.admit(raw)
+			t.admit(direct.Conn(raw))
 		}
 	}
 }
