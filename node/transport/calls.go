@@ -5,39 +5,19 @@ import (
 	"errors"
 	"fmt"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
 )
 
-// call waits for one answer. Whoever takes it out of its table, and nobody
-// else, completes it.
+// call is a request that has no answer yet. The goroutine that takes a call out of its table, and no other, ends the call.
 type call struct {
-	done   chan struct{} // has room for the one signal
-	answer frameKind     // 0: none, the link ended
-	body   []byte
-
-	behind *follower // of a call that nobody waits for, in place of done
-}
-
-var callPool = sync.Pool{New: func() any { return newCall() }}
-
-func newCall() *call { return &call{done: make(chan struct{}, 1)} }
-
-func (k *link) complete(c *call, answer frameKind, body []byte) {
-	c.answer, c.body = answer, body
-	if f := c.behind; f != nil {
-		f.done(k.result(c, f.lane, f.end.Load()))
-		return
-	}
-	c.done <- struct{}{}
-}
-
-// release makes the call free for another use. It must be in no table, and its
-// signal taken.
-func (c *call) release() {
-	c.answer, c.body = 0, nil
-	callPool.Put(c)
+	ctx      context.Context //nolint:containedctx // of the call, looked at by the sweeper
+	deadline time.Time
+	done     func(reply []byte, err error)
+	lane     *lane
+	end      atomic.Uint64 // see outbox.add; 0 while that is not known
 }
 
 // calls are the calls in flight on a link, by request id. Ids are never used
@@ -82,53 +62,50 @@ func (t *calls) end() map[uint64]*call {
 	return lost
 }
 
-// call sends a request to the accepter and waits for its answer. It fails with
-// an error that wraps errEnded if the link was gone before the request was
-// queued.
-func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []byte) ([]byte, error) {
-	to := k.remote.ID
-	c, ok := callPool.Get().(*call)
-	if !ok {
-		c = newCall()
+// send queues a request and returns: done is called once, unless there is an error. The error wraps errEnded if the
+// link was gone before the request was queued.
+func (k *link) send(ctx context.Context, deadline time.Time, m Method, body []byte, done func([]byte, error)) (id uint64, err error) {
+	c := &call{ctx: ctx, deadline: deadline, done: done, lane: k.laneFor(len(body), nil)}
+	if id, err = k.calls.add(c, k.limits.MaxCalls); err != nil {
+		return 0, notRun(k.remote.ID, err)
 	}
-	defer c.release()
-	id, err := k.calls.add(c, k.limits.MaxCalls)
-	if err != nil {
-		return nil, notRun(to, err)
+	end, err := c.lane.out.add(header{kind: kindRequest, method: m, id: id, budget: budgetOf(time.Until(deadline))}, body)
+	switch {
+	case err == nil:
+		c.end.Store(end)
+	case k.calls.take(id) != nil: // otherwise done has been told the end of the link
+		return 0, notRun(k.remote.ID, k.notQueued(err))
 	}
-	l := k.laneFor(len(body), nil)
-	end, err := l.out.add(header{kind: kindRequest, method: m, id: id, budget: budgetOf(time.Until(deadline))}, body)
+	return id, nil
+}
+
+// call sends a request and waits for the answer, or for the end of ctx.
+func (k *link) call(ctx context.Context, deadline time.Time, m Method, body []byte) (reply []byte, err error) {
+	answered := make(chan error, 1)
+	id, err := k.send(ctx, deadline, m, body, func(b []byte, err error) {
+		reply = b
+		answered <- err
+	})
 	if err != nil {
-		k.withdraw(id, c)
-		return nil, notRun(to, k.notQueued(err))
+		return nil, err
 	}
 	select {
-	case <-c.done:
+	case err = <-answered:
 	case <-ctx.Done():
-		if k.withdraw(id, c) {
-			k.cancel(l, id, ctx.Err())
-			return nil, mayHaveRun(to, ctx.Err())
+		if c := k.calls.take(id); c != nil { // otherwise the answer has come meanwhile, and counts
+			k.abandon(id, c, ctx.Err())
 		}
+		err = <-answered
 	}
-	return k.result(c, l, end)
+	return reply, err
 }
 
-// withdraw takes a call back. It returns false if the call was completed
-// meanwhile: then its answer counts, whatever else happened.
-func (k *link) withdraw(id uint64, c *call) bool {
-	if k.calls.take(id) == nil {
-		<-c.done
-		return false
-	}
-	return true
-}
-
-// cancel tells the accepter that the caller has gone. A deadline it sees for
-// itself.
-func (k *link) cancel(l *lane, id uint64, why error) {
+// abandon ends a call whose caller has gone, and tells the accepter. The accepter sees a deadline for itself.
+func (k *link) abandon(id uint64, c *call, why error) {
 	if errors.Is(why, context.Canceled) {
-		_ = l.out.addShort(header{kind: kindCancel, id: id}, nil) // on a closed link there is nothing to cancel
+		_ = c.lane.out.addShort(header{kind: kindCancel, id: id}, nil) // on a closed link there is nothing to cancel
 	}
+	c.done(nil, mayHaveRun(k.remote.ID, why))
 }
 
 // notQueued explains why a request was not queued.
@@ -139,19 +116,11 @@ func (k *link) notQueued(err error) error {
 	return err
 }
 
-// result turns a completed call into what the caller gets. A request of which
-// not even the last byte left cannot have run: its checksum was missing.
-func (k *link) result(c *call, l *lane, end uint64) ([]byte, error) {
-	to := k.remote.ID
-	switch c.answer {
-	case kindReply:
-		return c.body, nil
-	case kindRefuse:
-		return nil, refused(to, c.body)
-	default:
-		lost := fmt.Errorf("%w: %w", ErrLost, context.Cause(k.ctx))
-		return nil, &CallError{Peer: to, MayHaveRun: end <= l.out.sent, Err: lost}
-	}
+// lose ends a call whose link has ended. A request whose last byte did not leave cannot have run: its checksum was
+// missing.
+func (k *link) lose(c *call) {
+	lost := fmt.Errorf("%w: %w", ErrLost, context.Cause(k.ctx))
+	c.done(nil, &CallError{Peer: k.remote.ID, MayHaveRun: c.end.Load() <= c.lane.out.sent, Err: lost})
 }
 
 // onAnswer takes the frames that an accepter sends.
@@ -159,9 +128,14 @@ func onAnswer(l *lane, f frame) error {
 	switch f.kind {
 	case kindPing:
 		return nil
-	case kindReply, kindRefuse:
+	case kindReply:
 		if c := l.link.calls.take(f.id); c != nil {
-			l.link.complete(c, f.kind, f.take())
+			c.done(f.take(), nil)
+		}
+		return nil
+	case kindRefuse:
+		if c := l.link.calls.take(f.id); c != nil {
+			c.done(nil, refused(l.link.remote.ID, f.take()))
 		}
 		return nil
 	default:

@@ -104,7 +104,7 @@ func (k *link) own() error {
 		k.count.connections.Add(-1)
 	}
 	for _, c := range k.calls.end() {
-		k.complete(c, 0, nil)
+		k.lose(c)
 	}
 	if damaged(cause) {
 		k.count.corrupt.Add(1)

@@ -1,6 +1,7 @@
 package transport
 
 import (
+	"bytes"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -40,7 +41,7 @@ type TCP struct {
 	cancel     context.CancelFunc
 	running    sync.WaitGroup
 	lobby      *lobby.Lobby  // of accepted connections that have proven nothing yet
-	followed   chan struct{} // wakes the sweeper
+	unswept    chan struct{} // wakes the sweeper
 	complaints *rate.Limiter // lines for connections that were not accepted: anybody can cause them
 	randomness sync.Mutex
 
@@ -61,7 +62,7 @@ func NewTCP(opts Options) (*TCP, error) {
 	}
 	t := &TCP{
 		opts: opts, log: opts.Log, tls: identity, port: tlsport.New(identity),
-		followed:   make(chan struct{}, 1),
+		unswept:    make(chan struct{}, 1),
 		complaints: rate.NewLimiter(1, 20),
 		links:      make(map[*link]struct{}),
 		accepted:   make(map[linkKey]*link),
@@ -96,6 +97,44 @@ func (t *TCP) Call(ctx context.Context, to kv.NodeID, m Method, body []byte) ([]
 		return nil, err
 	}
 	return t.callPeer(ctx, p, deadline, m, body)
+}
+
+// Go implements [Transport]. While there is no link, the call waits for one in a
+// goroutine, unless nobody answered when one was last tried: calls to a node that
+// is stopped would gather while each attempt runs out of time, and then go on all
+// at once.
+func (t *TCP) Go(ctx context.Context, to kv.NodeID, m Method, body []byte, done func(reply []byte, err error)) {
+	t.count.calls.Add(1)
+	deadline, err := CheckCall(ctx, to, body, t.opts.MaxBody)
+	if err != nil {
+		done(nil, err)
+		return
+	}
+	p, err := t.peer(to)
+	if err != nil {
+		done(nil, err)
+		return
+	}
+	if k := p.standing(); k != nil {
+		_, err := k.send(ctx, deadline, m, body, done)
+		if err == nil {
+			t.wakeSweeper()
+			return
+		}
+		if !errors.Is(err, errEnded) {
+			t.refusedCall(err)
+			done(nil, err)
+			return
+		}
+	}
+	if err := p.silent(); err != nil { //nolint:contextcheck // an attempt outlives the call that starts it
+		done(nil, err)
+		return
+	}
+	body = bytes.Clone(body)
+	if !t.start(func() { done(t.callPeer(ctx, p, deadline, m, body)) }) {
+		done(nil, notRun(to, ErrClosed))
+	}
 }
 
 func (t *TCP) callPeer(ctx context.Context, p *peer, deadline time.Time, m Method, body []byte) (reply []byte, err error) {
