@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"time"
 
 	"github.com/starling-kv/starling/merkle"
 )
@@ -19,6 +20,7 @@ func (s *leafSet) has(leaf uint8) bool { return s[leaf/64]>>(leaf%64)&1 != 0 }
 type term struct {
 	number uint64
 	alike  leafSet // in which it held the same as a quorum at the beginning
+	begun  time.Time
 }
 
 // alikeWithQuorum returns the leaves in which this node holds what a quorum does, as the home with a

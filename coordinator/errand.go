@@ -361,6 +361,16 @@ func (c *Coordinator) outOfReach(id kv.NodeID) bool {
 	return id != c.Self && (!c.Cluster.Alive(id) || !c.Replicas.Connected(id))
 }
 
+// reachesEarlierOwner reports whether an owner before this node in the layout's order can be reached.
+func (c *Coordinator) reachesEarlierOwner(pl plan) bool {
+	for _, id := range pl.owners(pl.n) {
+		if !pl.down(id) && !c.outOfReach(id) {
+			return id != c.Self
+		}
+	}
+	return false
+}
+
 // HomeOf returns the owner that is asked first about a key that has a home; 0: there is none.
 func (c *Coordinator) HomeOf(key kv.Key) kv.NodeID {
 	b, err := c.bucket(key)

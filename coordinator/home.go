@@ -33,6 +33,11 @@ var (
 // rivals begins the message of a home that was deposed while it was at a request. Senders go by it.
 const rivals = "several nodes take themselves for the home of the key"
 
+var errRivals = &kv.Error{
+	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+	Message: rivals + ": the network between them may be cut in part; try again",
+}
+
 // maxTerms bounds how often one request takes a new number. Two nodes that both take themselves
 // for the home depose each other until one hears that the other can be reached.
 const maxTerms = 5
@@ -70,10 +75,7 @@ func (c *Coordinator) atHome(ctx context.Context, pl plan, key kv.Key, alone boo
 		case !errors.Is(err, errDeposed):
 			return err
 		case terms == maxTerms || ctx.Err() != nil:
-			return &kv.Error{
-				Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-				Message: rivals + ": the network between them may be cut in part; try again",
-			}
+			return errRivals
 		default:
 			terms++
 		}

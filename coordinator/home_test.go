@@ -645,6 +645,25 @@ func TestRivalHomesComeToRest(t *testing.T) {
 	})
 }
 
+// A home in place of an earlier owner that is alive gives way once it is deposed. Otherwise the two homes depose each other
+// until a write happens to be caught on its way, and meanwhile other requests give up on the first owner too.
+func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
+	lives(t, 5, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		first, second, sender := owners[0], owners[1], owners[3]
+		sender.shun(first.id)
+		for i, at := range []*node{sender, first, sender, first, sender} {
+			if got, ok := addOne.do(at); !ok || got != i+1 {
+				t.Fatalf("increment %d answers %d, %v", i+1, got, ok)
+			}
+		}
+		if terms := second.Stats().Homes; terms != 1 || sender.shuns(first.id) {
+			t.Errorf("the second owner took %d numbers; the sender still avoids the first: %v", terms, sender.shuns(first.id))
+		}
+	})
+}
+
 // However often several fields are changed at once, their records stay small.
 func TestFieldsThatChangeTogetherStaySmall(t *testing.T) {
 	lives(t, 3, func(w *world) {

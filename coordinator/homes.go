@@ -6,6 +6,7 @@ import (
 	"math"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"golang.org/x/sync/semaphore"
 	"golang.org/x/sync/singleflight"
@@ -147,8 +148,12 @@ func (h *homes) quit(key kv.Key, t *keyTurn) {
 // none, or has heard of a later home.
 func (h *homes) term(ctx context.Context, d *decision) (uint64, error) {
 	c, p := d.Coordinator, d.pl.partition
-	if number := h.present(p, c.Local.HomeNumber(uint16(p))); number != 0 {
+	heard := c.Local.HomeNumber(uint16(p))
+	if number := h.present(p, heard); number != 0 {
 		return number, nil
+	}
+	if h.justDeposed(p, heard) && c.reachesEarlierOwner(d.pl) {
+		return 0, errRivals
 	}
 	mine := *d // the request may go on, and change d, before the goroutine has begun
 	taken := h.taking.DoChan(fmt.Sprint(p), func() (any, error) { return h.begin(mine.base, mine) })
@@ -172,6 +177,19 @@ func (h *homes) present(p ring.Partition, heard uint64) uint64 {
 	return heard
 }
 
+// justDeposed reports whether this node lost its number right after taking it, and forgets the number. The rival is
+// alive then: if both took new numbers they would depose each other, while requests wait at both and give up on them.
+func (h *homes) justDeposed(p ring.Partition, heard uint64) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	t, had := h.terms[p]
+	if !had || t.number >= heard { // another request may have taken a number since heard was read
+		return false
+	}
+	delete(h.terms, p)
+	return time.Since(t.begun) < homePatience
+}
+
 // begin makes this node the home of a partition, under a number that no other node takes: its
 // lower half is random.
 func (h *homes) begin(ctx context.Context, d decision) (uint64, error) {
@@ -186,7 +204,7 @@ func (h *homes) begin(ctx context.Context, d decision) (uint64, error) {
 	if h.terms == nil {
 		h.terms = make(map[ring.Partition]term)
 	}
-	h.terms[p] = term{next, alike}
+	h.terms[p] = term{next, alike, time.Now()}
 	c.stats.homes.Add(1)
 	return next, nil
 }

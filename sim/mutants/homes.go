@@ -129,6 +129,13 @@ func homes() []planted {
 			new:  "",
 		},
 		{
+			name: "a deposed home takes a new number at once", breaks: "a home gives way to an earlier owner that is alive",
+			pkg: asked, test: "TestDeposedHomeGivesWayToEarlierOwner",
+			file: "coordinator/homes.go",
+			old:  "	return time.Since(t.begun) < homePatience",
+			new:  "	return time.Since(t.begun) < 0",
+		},
+		{
 			name: "the chunks of a list are written at once", breaks: "the head of a list and its chunks change together", scene: "listed",
 			file: "coordinator/home_due.go",
 			old:  "	if len(due) < least || size > maxDue {",
