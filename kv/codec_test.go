@@ -130,6 +130,10 @@ func records() *rapid.Generator[Record] {
 			for i := range rapid.IntRange(0, 3).Draw(t, "answers") {
 				r.Home.Answers = append(r.Home.Answers, Answer{idOf(11 + i), rapid.SliceOfN(rapid.Byte(), 0, 9).Draw(t, "answer")})
 				r.Home.Dropped = append(r.Home.Dropped, idOf(1+i))
+				some := rapid.SliceOfN(rapid.Byte(), 1, 9)
+				r.Home.Due = append(r.Home.Due, Due{
+					Name: "other", Item: Item{Kind: ItemHash, Name: "field"}, Record: some.Draw(t, "due"), Value: some.Draw(t, "its value"),
+				})
 			}
 		}
 		if rapid.Bool().Draw(t, "has mine") {
