@@ -92,7 +92,7 @@ entered: ## count the source files that one request enters
 
 .PHONY: table
 table: ## print the placement table of package ring
-	@$(GO) test -count=1 -run=TestTable -v ./ring
+	@TRIALS=all $(GO) test -count=1 -run=TestTable -v ./ring
 
 # With SEED=n alone that seed is run again. The commit goes into the report of
 # a failure, for test binaries do not know theirs.
@@ -109,7 +109,7 @@ sim-soak: ## simulate for DURATION (1h), with a line of progress every ten secon
 
 .PHONY: sim-trace
 sim-trace: ## prove that one seed is one history, under the race detector too
-	STARLING_SIM_RACE=1 $(GO) test -count=1 ./sim -run='^TestOneSeedOneTrace'
+	TRIALS=all STARLING_SIM_RACE=1 $(GO) test -count=1 ./sim -run='^TestOneSeedOneTrace'
 
 .PHONY: sim-mutants
 sim-mutants: ## plant bugs in the production code and see that the simulation catches them

@@ -15,6 +15,7 @@ import (
 // more in each further round, while nodes are killed and started again. No acknowledged write may be lost, no
 // strict read may miss one, and at the end all replicas are equal and where they belong.
 func TestChange(t *testing.T) {
+	t.Parallel()
 	rounds, rng := settings(t)
 	f := newFleet(t, rng)
 	files := f.importFiles()

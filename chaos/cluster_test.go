@@ -16,9 +16,12 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/starling-kv/starling/internal/trials"
 )
 
 // binary is the program under test, built once for all tests.
@@ -30,6 +33,7 @@ const roomProgram = "CHAOS_ROOM"
 func TestMain(m *testing.M) { os.Exit(runTests(m)) }
 
 func runTests(m *testing.M) int {
+	trials.AtOnce(3)
 	if binary = os.Getenv(roomProgram); binary != "" {
 		return m.Run()
 	}
@@ -179,22 +183,21 @@ func (c *cluster) ask(node int, method, key, value string, want int) string {
 // says where to look.
 func freePorts(t *testing.T, nodes int) int {
 	t.Helper()
+	first, step, bases, turn := 20000, 400, 30, os.Getpid()
 	if base, err := strconv.Atoi(os.Getenv("CHAOS_PORTS")); err == nil {
-		for end := base + 500; base < end; base += 20 {
-			if portsFree(base, nodes) {
-				return base
-			}
-		}
-		t.Fatalf("no free ports from CHAOS_PORTS=%s", os.Getenv("CHAOS_PORTS"))
+		first, step, bases, turn = base, 20, 25, -1
 	}
-	for base := 20000 + os.Getpid()%1000*10; base < 40000; base += 1000 {
-		if portsFree(base, nodes) {
+	for range bases {
+		if base := first + (turn+int(portTurns.Add(1)))%bases*step; portsFree(base, nodes) {
 			return base
 		}
 	}
-	t.Fatal("no free ports from 20000 to 40000")
+	t.Fatalf("no free ports from %d on", first)
 	return 0
 }
+
+// portTurns keeps tests that run at once from choosing the same ports.
+var portTurns atomic.Int32
 
 func portsFree(base, nodes int) bool {
 	for i := 1; i <= nodes; i++ {

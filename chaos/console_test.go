@@ -24,6 +24,7 @@ var browsers = []string{"chromium", "chromium-browser", "google-chrome", "google
 // the node misses, starts the node again, and merges a key. With CONSOLE_PICTURES=DIR it leaves pictures
 // of what it saw.
 func TestConsole(t *testing.T) {
+	t.Parallel()
 	if !slices.ContainsFunc(browsers, func(name string) bool { _, err := exec.LookPath(name); return err == nil }) {
 		t.Skip("THE PAGE FOR OPERATORS IS NOT TESTED: no browser is here; Debian has one: apt-get install chromium")
 	}

@@ -14,6 +14,7 @@ import (
 // other; in each further round three times more, in ways that the seed chooses. No
 // acknowledged write may be lost, and no strict read may miss one.
 func TestCut(t *testing.T) {
+	t.Parallel()
 	if testing.Short() {
 		t.Skip("takes more than a minute")
 	}

@@ -24,7 +24,8 @@ import (
 
 // TestDoctor has a node of three suffer one fault after the other, and the doctor find each of
 // them, and nothing else. Between them it finds nothing.
-func TestDoctor(t *testing.T) {
+func TestDoctor(t *testing.T) { //nolint:tparallel // the faults share one cluster
+	t.Parallel()
 	if testing.Short() {
 		t.Skip("takes minutes, most of which it waits")
 	}

@@ -10,7 +10,10 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/time/rate"
+
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -47,6 +50,10 @@ type load struct {
 
 const writers = 8
 
+// newPace bounds the turns of all writers of a load. At full speed the load would take both processors from the tests
+// beside it, and store more keys the longer a change takes.
+func newPace() *rate.Limiter { return rate.NewLimiter(rate.Limit(trials.Of(400)), writers) }
+
 func startLoad(t *testing.T, endpoints []string) *load {
 	t.Helper()
 	cl, err := client.New(endpoints, client.Config{})
@@ -55,10 +62,10 @@ func startLoad(t *testing.T, endpoints []string) *load {
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	l := &load{t: t, client: cl, cancel: cancel, grown: make(chan struct{}, 1), applied: make(map[string]bool)}
-	run := rand.Uint64()
+	run, pace := rand.Uint64(), newPace()
 	for w := range writers {
 		l.writers.Go(func() {
-			for i := 0; ctx.Err() == nil; i++ {
+			for i := 0; pace.Wait(ctx) == nil; i++ {
 				l.write(ctx, fmt.Sprintf("%x-%d-%d", run, w, i))
 			}
 		})

@@ -10,6 +10,7 @@ import (
 // other, under load. The program knows the first addresses alone, and no request
 // may fail.
 func TestMoveAll(t *testing.T) {
+	t.Parallel()
 	const members = founders
 	s := newSite(t, 2*members)
 	old := make([]*process, members)

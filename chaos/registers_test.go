@@ -48,9 +48,10 @@ func startRegisters(t *testing.T, endpoints []string) *registers {
 		t: t, client: cl, cancel: cancel, bucket: fmt.Sprintf("registers-%x", rand.Uint32()),
 		grown: make(chan struct{}, 1), all: make([][]*register, writers),
 	}
+	pace := newPace()
 	for w := range writers {
 		r.clients.Go(func() {
-			for ctx.Err() == nil {
+			for pace.Wait(ctx) == nil {
 				r.turn(ctx, w)
 			}
 		})

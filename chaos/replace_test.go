@@ -10,6 +10,7 @@ import (
 // load. The program knows the addresses of the first members alone, and no request
 // may fail.
 func TestReplaceAll(t *testing.T) {
+	t.Parallel()
 	const members = founders
 	s := newSite(t, 2*members)
 	nodes := make([]*process, members)

@@ -33,6 +33,7 @@ import (
 // that has only the new secret is started again, and one that has only the old one finds no
 // way in.
 func TestRotation(t *testing.T) {
+	t.Parallel()
 	const members = founders
 	s := newSite(t, members)
 	old, next := strings.Repeat("5a", 32), strings.Repeat("c3", 32)

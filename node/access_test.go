@@ -13,6 +13,7 @@ import (
 // A token is known to all nodes once it is made, and one that is revoked while a node is
 // away is unknown to that one before it takes a request.
 func TestTokensSpread(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
 	nodes := startCluster(t, 3)

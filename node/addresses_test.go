@@ -25,6 +25,7 @@ func TestAddressesAreShownHowTheyAreWritten(t *testing.T) {
 }
 
 func TestAdvertisedHost(t *testing.T) {
+	t.Parallel()
 	for _, tt := range []struct{ peer, host, want string }{
 		{"box:8901", "", "box"},
 		{"0.0.0.0:8901", "n1.example.org", "n1.example.org"},
@@ -46,6 +47,7 @@ func TestAdvertisedHost(t *testing.T) {
 }
 
 func TestAdvertisedPorts(t *testing.T) {
+	t.Parallel()
 	cfg := configOf(t, 0, 1, nil)
 	cfg.Listen, cfg.Peer, cfg.Gossip = "127.0.0.1:8701", "127.0.0.1:8901", "localhost:9001"
 	for maps, want := range map[string]string{
@@ -70,6 +72,7 @@ func TestAdvertisedPorts(t *testing.T) {
 
 // Names stand wherever addresses do, and the others are told what they stand for.
 func TestNodeGoesByNames(t *testing.T) {
+	t.Parallel()
 	cfg := configOf(t, 0, 2, nil)
 	cfg.Listen, cfg.Admin, cfg.Peer, cfg.Gossip = "localhost:0", "localhost:0", "localhost:0", "localhost:0"
 	first := startNode(t, cfg)

@@ -26,6 +26,7 @@ func putAt(t *testing.T, n *Node, path, value string) {
 // TestBackupWhileValuesAreReplaced: large values are stored apart from their records, and
 // may be gone when a backup comes to them. It takes what has replaced them.
 func TestBackupWhileValuesAreReplaced(t *testing.T) {
+	t.Parallel()
 	n := startCluster(t, 1)[0]
 	keys := make(map[int][]string) // by partition
 	for i := range 200 {
@@ -75,6 +76,7 @@ func TestBackupWhileValuesAreReplaced(t *testing.T) {
 // TestRewriteReplacesNothing: what may have been deleted comes back beside what was written
 // since; where one value alone is shown, that one stays.
 func TestRewriteReplacesNothing(t *testing.T) {
+	t.Parallel()
 	n := startCluster(t, 1)[0]
 	if _, err := newBuckets(n.Core).Put(t.Context(), "latest", bucket.Change{Policy: bucket.LWW}); err != nil {
 		t.Fatal(err)
@@ -100,6 +102,7 @@ func TestRewriteReplacesNothing(t *testing.T) {
 
 // TestRewriteLeavesOutWhatHadEnded: a value whose key had ended does not come back for ever.
 func TestRewriteLeavesOutWhatHadEnded(t *testing.T) {
+	t.Parallel()
 	n := startCluster(t, 1)[0]
 	value := []byte("old")
 	s := kv.Sibling{Kind: kv.KindValue, N: 1, Stamp: kv.Instant(1000), Length: 3, Checksum: kv.Checksum(value), Inline: value}

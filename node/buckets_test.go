@@ -19,6 +19,7 @@ func bucketAt(n *Node, name string) bucket.Entry {
 
 // Two changes at once end alike on all nodes, and who was away learns them at its start.
 func TestBucketsSpread(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	nodes := startCluster(t, 3)

@@ -48,6 +48,7 @@ func TestCallBackTravels(t *testing.T) {
 // A node that advertises an address at which it does not listen says that it is
 // not ready, and what helps. The others stay ready.
 func TestNodeWithAWrongAddressKnowsIt(t *testing.T) {
+	t.Parallel()
 	if testing.Short() {
 		t.Skip("waits for several rounds of calls")
 	}

@@ -15,6 +15,7 @@ import (
 // A node whose disk damaged the log of a killed process does not count until it has
 // from the others what it had acknowledged; one that was only killed counts at once.
 func TestDamagedLog(t *testing.T) {
+	t.Parallel()
 	nodes, cfgs := startReaping(t, 3)
 	const keys = 200
 	for round, damaged := range []bool{false, true} {

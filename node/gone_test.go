@@ -19,6 +19,7 @@ import (
 // Started again it is a new node, which joins nothing by itself, and what it held is
 // in quarantine.
 func TestRemovedNodeComesBack(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	nodes := startCluster(t, 3)
@@ -59,6 +60,7 @@ func TestRemovedNodeComesBack(t *testing.T) {
 // A node that half of the members or fewer removed comes back at once, though the others
 // have not noticed yet that the former one has ended.
 func TestRemovedNodeComesBackAtOnce(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	nodes := startCluster(t, 3)
@@ -81,6 +83,7 @@ func TestRemovedNodeComesBackAtOnce(t *testing.T) {
 // The name of a node that was removed may go to another one. What the former one held
 // is not lost with it: its directory goes on under any other name.
 func TestRemovedNodeLosesItsName(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	nodes := startCluster(t, 3)

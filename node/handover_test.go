@@ -14,6 +14,7 @@ import (
 // After a change of the layout each record is where it belongs, and nowhere else; it is
 // read through every node, and deletes are reaped.
 func TestHandover(t *testing.T) {
+	t.Parallel()
 	const keys, partitions = 200, 16
 	nodes := make([]*Node, 4)
 	seeds := make([]string, 0, len(nodes))

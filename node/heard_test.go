@@ -84,6 +84,7 @@ func ask(t *testing.T, n *Node, path, token string) (status int, body string) {
 // A node that was away while its cluster was closed lets nobody in on its return, from its
 // first answer on, and takes no token that was revoked meanwhile.
 func TestClosedWhileAway(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 3)
 	text, made, _, err := newTokens(nodes[0].Core).Create(t.Context(), access.Grant{Role: access.Read})
 	if err != nil {
@@ -115,6 +116,7 @@ func TestClosedWhileAway(t *testing.T) {
 
 // A node whose cluster is away serves by what it knew, and says so.
 func TestAloneByWhatItKnew(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 3)
 	text, _, _, err := newTokens(nodes[0].Core).Create(t.Context(), access.Grant{Role: access.Read})
 	if err != nil {

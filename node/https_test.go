@@ -11,6 +11,7 @@ import (
 )
 
 func TestClientsUseHTTPS(t *testing.T) {
+	t.Parallel()
 	n := startCluster(t, 1)[0]
 	roots, err := n.cfg.Secrets.Roots()
 	if err != nil {
@@ -33,6 +34,7 @@ func TestClientsUseHTTPS(t *testing.T) {
 }
 
 func TestCertificateOfAnOperatorMustBeThere(t *testing.T) {
+	t.Parallel()
 	cfg := configOf(t, 0, 1, nil)
 	cfg.TLSCert = "/no/such/cert.pem"
 	if _, err := Start(t.Context(), cfg, nil); err == nil || !strings.Contains(err.Error(), "give both") {
@@ -46,6 +48,7 @@ func TestCertificateOfAnOperatorMustBeThere(t *testing.T) {
 
 // Clients of Redis begin TLS as others do, on the port where some do without.
 func TestClientsOfRedisUseTLS(t *testing.T) {
+	t.Parallel()
 	cfg := configOf(t, 0, 1, nil)
 	cfg.Redis.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)

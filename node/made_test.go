@@ -10,6 +10,7 @@ import (
 // TestLastBackupIsKept: a node knows the last backup after a start, too, and when the one before it
 // was made. One whose clock was ahead does not hide the later ones.
 func TestLastBackupIsKept(t *testing.T) {
+	t.Parallel()
 	cfg := configOf(t, 0, 1, nil)
 	n := startNode(t, cfg)
 	waitReady(t, n)

@@ -11,6 +11,7 @@ import (
 
 // A message that comes to one node reaches the clients of another, and PUBSUB counts them.
 func TestMessagesReachAllNodes(t *testing.T) {
+	t.Parallel()
 	nodes := startRedis(t, 2)
 	open := func(n *Node) *bufio.ReadWriter {
 		c, err := net.Dial("tcp", n.RedisAddress())

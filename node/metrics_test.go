@@ -30,6 +30,7 @@ var update = flag.Bool("update", false, "write the golden files")
 // TestMetricNames: what operators have in their dashboards does not change
 // unseen. Go's own metrics are not ours.
 func TestMetricNames(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 3)
 	if err := nodes[0].Backups().Made(api.BackupMade{Time: time.Now()}); err != nil {
 		t.Fatal(err)

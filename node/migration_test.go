@@ -15,6 +15,7 @@ import (
 // After n of a bucket was raised, all values come to as many owners, items too, and then
 // reads go by the new n alone.
 func TestMigration(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	const keys, size = 100, 4

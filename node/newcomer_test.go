@@ -13,6 +13,7 @@ import (
 // A fresh node beside a cluster takes requests without being a member, and says
 // whether it wants to be one. That one becomes a member after a while.
 func TestNewcomer(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	nodes := startCluster(t, 3)
@@ -43,6 +44,7 @@ func TestNewcomer(t *testing.T) {
 // A node that copied its share, and then does not join, holds nothing any more: what is
 // deleted meanwhile must not come back with it.
 func TestNewcomerIsTurnedAway(t *testing.T) {
+	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	nodes := startCluster(t, 1)

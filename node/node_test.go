@@ -14,10 +14,12 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest"
 
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/secret"
 )
 
 func TestMain(m *testing.M) {
+	trials.AtOnce(4)
 	// The last probe ends by itself.
 	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
@@ -111,6 +113,7 @@ func request(tb testing.TB, method, url string, header map[string]string, body i
 // TestClusterServes is the path of a user over real sockets and disks: write
 // at one node, read at each, collide, resolve, delete; with a node gone too.
 func TestClusterServes(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 4)
 	url := func(i int, key, query string) string { return nodes[i].ClientURL() + "/kv/cart/" + key + query }
 	const context = "X-Starling-Context"
@@ -164,6 +167,7 @@ func TestClusterServes(t *testing.T) {
 
 // TestRestartKeepsAll stops all nodes and starts them again on their directories.
 func TestRestartKeepsAll(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 3)
 	for i := range 20 {
 		url := fmt.Sprintf("%s/kv/b/k%d", nodes[i%3].ClientURL(), i)
@@ -240,6 +244,7 @@ func TestStartRefuses(t *testing.T) {
 // TestTakenName starts a second node under the name of a first, with a
 // directory of its own: it must notice by itself and stop.
 func TestTakenName(t *testing.T) {
+	t.Parallel()
 	first := startCluster(t, 1)[0]
 	cfg := configOf(t, 1, 1, []string{first.gossip.Address()})
 	cfg.Name = first.cfg.Name
@@ -259,6 +264,7 @@ func TestTakenName(t *testing.T) {
 // TestPartitionsAreDumped: a range of partitions is one answer, partition by
 // partition, and holds what the answers for each of them hold.
 func TestPartitionsAreDumped(t *testing.T) {
+	t.Parallel()
 	n := startCluster(t, 1)[0]
 	for i := range 40 {
 		target := fmt.Sprintf("%s/kv/b/k%d?n=1", n.ClientURL(), i)

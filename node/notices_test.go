@@ -10,6 +10,7 @@ import (
 
 // A subscriber at one node gets the keyspace notifications of changes that clients make at the other nodes.
 func TestKeyspaceNotifications(t *testing.T) {
+	t.Parallel()
 	nodes := startRedis(t, 3)
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()

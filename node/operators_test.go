@@ -10,6 +10,7 @@ import (
 
 // Any node answers operators for all others, whose admin ports it cannot reach.
 func TestOperatorsAskThroughAnyNode(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 2)
 	through := nodes[0].AdminURL() + "/node/"
 	for _, tt := range []struct {
@@ -44,6 +45,7 @@ func TestOperatorsAskThroughAnyNode(t *testing.T) {
 
 // What was tried once and never became a member is no part of the picture.
 func TestPassingNodeIsForgotten(t *testing.T) {
+	t.Parallel()
 	first := startNode(t, configOf(t, 0, 1, nil))
 	waitReady(t, first)
 	second := startNode(t, configOf(t, 1, 1, []string{first.gossip.Address()}))

@@ -16,6 +16,7 @@ import (
 
 // A key is listed while it has several values, whichever owner is asked, and no longer.
 func TestKeysWithSeveralValues(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 2)
 	put := func(n *Node, target, body string, header map[string]string) {
 		t.Helper()
@@ -86,6 +87,7 @@ func TestHistoryKeepsAnHour(t *testing.T) {
 
 // Requests of clients are counted by kind, and each node tells for all.
 func TestHistoryCountsRequests(t *testing.T) {
+	t.Parallel()
 	n := startCluster(t, 1)[0]
 	for range 3 {
 		request(t, http.MethodPut, n.ClientURL()+"/kv/b/k", nil, strings.NewReader("v"))

@@ -14,6 +14,7 @@ import (
 // TestQuarantineIsListed: what a disk that was set back held can be seen, page by
 // page and value by value, and is counted.
 func TestQuarantineIsListed(t *testing.T) {
+	t.Parallel()
 	n := startCluster(t, 1)[0]
 	large := strings.Repeat("x", 2*kv.InlineLimit)
 	for i := range 3 {
@@ -73,6 +74,7 @@ func TestQuarantineIsListed(t *testing.T) {
 // TestItemsComeOutOfQuarantine: what a disk that was set back held of collections can be
 // restored and discarded item by item, and replaces nothing.
 func TestItemsComeOutOfQuarantine(t *testing.T) {
+	t.Parallel()
 	n := startCluster(t, 1)[0]
 	ask := func(method, url, body string) string {
 		t.Helper()

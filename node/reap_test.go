@@ -12,6 +12,7 @@ import (
 // A key that has ended leaves nothing on any disk, whatever stood under it, and so does
 // one that was cleared.
 func TestEndedKeysLeaveNothing(t *testing.T) {
+	t.Parallel()
 	const moment = 200 * time.Millisecond
 	nodes, _ := startReapingBy(t, 3, reap.Rules{After: moment, Skew: moment, IDMemory: 5 * moment, FoldQuiet: moment})
 	under := func(name string) coordinator.Edit { return coordinator.Edit{Key: kv.Key{Bucket: "b", Name: name}} }

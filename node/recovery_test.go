@@ -8,6 +8,7 @@ import (
 // TestRestoreOutlastsAStart: a node that starts again while a backup is restored still removes no
 // deletes for good.
 func TestRestoreOutlastsAStart(t *testing.T) {
+	t.Parallel()
 	cfg := configOf(t, 0, 1, nil)
 	for _, over := range []bool{false, true} {
 		n := startNode(t, cfg)

@@ -14,6 +14,7 @@ import (
 // TestSeedsAnswer: before its first start, a node finds out whether the seeds know its secret. They
 // take no notice of it.
 func TestSeedsAnswer(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, configOf(t, 0, 1, nil))
 	waitReady(t, n)
 	cfg := configOf(t, 1, 1, []string{n.gossip.Address()})

@@ -54,6 +54,7 @@ func isMember(n, of *Node) bool {
 // down the others replace it by the new node. Its own directory never serves again as that
 // member.
 func TestRejoinReplacesTheLostMember(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 3)
 	put := request(t, http.MethodPut, nodes[0].ClientURL()+"/kv/b/ann?w=3", nil, strings.NewReader("milk"))
 	if put.status != http.StatusNoContent {
@@ -93,6 +94,7 @@ func TestRejoinReplacesTheLostMember(t *testing.T) {
 // TestOwnAddressIsNoOtherNode: a node that is to replace a member often listens where that one
 // did. To call the member there would be to call itself, and to warn of a copied directory.
 func TestOwnAddressIsNoOtherNode(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 3)
 	lost, at := nodes[2].ID(), nodes[2].peerAddress()
 	if where, known := nodes[0].resolve(lost); !known || where != at {
@@ -134,6 +136,7 @@ func ending(t *testing.T, cfg Config) error {
 // directory whose place was taken, end by themselves and say why; the latter also
 // while the later one is down.
 func TestOneProcessIsTheNode(t *testing.T) {
+	t.Parallel()
 	if testing.Short() {
 		t.Skip("it takes 10 s to be sure that the other process runs")
 	}
@@ -174,6 +177,7 @@ func TestOneProcessIsTheNode(t *testing.T) {
 
 // TestRejoinRefuses: what was not asked for, and what is not empty.
 func TestRejoinRefuses(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 1)
 	taken := &membership.IdentityError{Name: "n1", ID: 1, HeldBy: 2, Source: "the layout"}
 	n := nodes[0]

@@ -83,6 +83,7 @@ func until(t *testing.T, what string, done func() bool) {
 // TestRestoreWhatADiskHeld sets the disk of a node back behind rounds of reaping.
 // What it held then goes into quarantine, and comes back as its restore promises.
 func TestRestoreWhatADiskHeld(t *testing.T) {
+	t.Parallel()
 	nodes, cfgs := startReaping(t, 3)
 	n1 := nodes[0]
 	const held, away = 1, 2 // the node whose disk is set back, and one that is down meanwhile
@@ -247,6 +248,7 @@ func setBack(t *testing.T, n *Node, backup string) {
 // TestDecisionsRefused: nothing is restored or discarded that was not shown, or
 // that the node will judge by itself.
 func TestDecisionsRefused(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 2)
 	n := nodes[0]
 	if res := request(t, http.MethodPut, n.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
@@ -302,6 +304,7 @@ func (d deafRequests) Get(ctx context.Context, req coordinator.Get) (coordinator
 // TestRestoreIsRepeated: a restore of which it is not known whether it wrote can
 // be tried again, and what two nodes have in quarantine is restored once.
 func TestRestoreIsRepeated(t *testing.T) {
+	t.Parallel()
 	first := configOf(t, 0, 2, nil)
 	first.Defaults = coordinator.Defaults{Timeout: time.Second}
 	n1 := startNode(t, first)

@@ -56,6 +56,7 @@ func redis(t *testing.T, n *Node, format string, args ...any) string {
 }
 
 func TestScriptsAreKnownEverywhere(t *testing.T) {
+	t.Parallel()
 	nodes := startRedis(t, 3)
 	sha := redis(t, nodes[0], `SCRIPT LOAD "return redis.call('incr', KEYS[1])"`)
 	if got := redis(t, nodes[1], "EVALSHA %s 1 a", sha); got != ":1" {
@@ -80,6 +81,7 @@ func TestScriptsAreKnownEverywhere(t *testing.T) {
 
 // Scripts that would lose increments if two ran at once go to all nodes.
 func TestScriptsTakeTurns(t *testing.T) {
+	t.Parallel()
 	nodes := startRedis(t, 3)
 	var clients sync.WaitGroup
 	for i := range 6 {

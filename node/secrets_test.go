@@ -12,6 +12,7 @@ import (
 
 // A node alone goes by its file as soon as that makes sense.
 func TestSecretsFollowTheFile(t *testing.T) {
+	t.Parallel()
 	old, next := strings.Repeat("07", 32), strings.Repeat("c3", 32)
 	cfg := configOf(t, 0, 1, nil)
 	cfg.SecretFile = filepath.Join(t.TempDir(), "secret")

@@ -84,6 +84,7 @@ func TestSucceeds(t *testing.T) {
 
 // A cluster of two cannot agree to replace one.
 func TestSucceedsInAClusterOfTwo(t *testing.T) {
+	t.Parallel()
 	k := lostCluster(t, 2, "n2", "n2")
 	if got, why := succeeds(k, 12, k.View.Newest().Members()[1], 0); got != succeedAs || !strings.Contains(why, "1 of 2") {
 		t.Errorf("%d %q", got, why)

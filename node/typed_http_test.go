@@ -11,6 +11,7 @@ import (
 
 // What clients do over HTTP at one node shows at the others.
 func TestItemsOverHTTPOnRealNodes(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 3)
 	ask := func(i int, method, target, body string) string {
 		t.Helper()

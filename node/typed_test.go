@@ -13,6 +13,7 @@ import (
 // Three nodes with their disks and sockets: what clients add at all of them at once is
 // there, and a restart keeps it.
 func TestTypedOperationsOnRealNodes(t *testing.T) {
+	t.Parallel()
 	nodes := startCluster(t, 3)
 	key := kv.Key{Bucket: "cart", Name: "ann"}
 	var clients sync.WaitGroup

@@ -82,6 +82,7 @@ func listAt(t *testing.T, n *Node) string {
 
 // Clients are served in the order in which they came, at whatever node they are.
 func TestWaitInLine(t *testing.T) {
+	t.Parallel()
 	nodes := startRedis(t, 3)
 	redis(t, nodes[0], "RPUSH first x")
 	list := listAt(t, nodes[1])
@@ -96,6 +97,7 @@ func TestWaitInLine(t *testing.T) {
 
 // A client that has gone takes no element along.
 func TestGoneClient(t *testing.T) {
+	t.Parallel()
 	nodes := startRedis(t, 3)
 	redis(t, nodes[0], "RPUSH first x")
 	list := listAt(t, nodes[1])
@@ -110,6 +112,7 @@ func TestGoneClient(t *testing.T) {
 
 // A node that ends does not wait for those who wait there.
 func TestEndWhileClientsWait(t *testing.T) {
+	t.Parallel()
 	nodes := startRedis(t, 3)
 	redis(t, nodes[0], "RPUSH first x")
 	c := waitAt(t, nodes[0], "jobs")
@@ -139,6 +142,7 @@ func waitAtOnce(t *testing.T, n *Node, list string) string {
 
 // When a home ends, clients keep their places at the next one, and at the first when it is back.
 func TestWaitAtTheNextHome(t *testing.T) {
+	t.Parallel()
 	nodes := startRedis(t, 3)
 	redis(t, nodes[0], "RPUSH first x")
 	home := nodes[1]

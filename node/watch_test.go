@@ -14,6 +14,7 @@ import (
 
 // Clients at all nodes add to one number by WATCH. None takes what another has written for its own.
 func TestWatchCounts(t *testing.T) {
+	t.Parallel()
 	nodes := startRedis(t, 3)
 	var clients sync.WaitGroup
 	for i := range 6 {
@@ -50,6 +51,7 @@ func addWatched(ctx context.Context, tx *client.Tx) error {
 
 // The answer of a program is kept with the key, and must not outgrow it.
 func TestLargeValuesOfHomes(t *testing.T) {
+	t.Parallel()
 	nodes := startRedis(t, 3)
 	large := strings.Repeat("x", 100_000)
 	for _, n := range nodes { // one of them is the home

@@ -6,6 +6,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/starling-kv/starling/internal/trials"
 )
 
 // The sizes at which placement is judged: at least 64 partitions a node, n=3.
@@ -20,8 +22,8 @@ func TestTable(t *testing.T) {
 		fmt.Fprintf(&out, "%5s %6s | %5s %5s %5s %5s %6s | %5s %5s %5s %5s | %4s | %7s %7s | %6s %6s\n",
 			"nodes", "parts", "n=1", "n=2", "n=3", "n=5", "share", "join", "leave", "x2", "x1/2", "zone", "first", "join", "lookup", "allocs")
 		for _, nodes := range tableSizes {
-			if (testing.Short() || underRace) && nodes > 30 {
-				t.Logf("SKIPPED under -short or -race: %d nodes", nodes)
+			if (testing.Short() || underRace) && nodes > 30 || uint64(nodes) > trials.Of(1000) {
+				t.Logf("SKIPPED under -short or -race, or without TRIALS=all: %d nodes", nodes)
 				continue
 			}
 			r := measure(t, nodes, shares)

@@ -7,6 +7,8 @@ import (
 	"os/exec"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/trials"
 )
 
 var tracesFlag = flag.Bool("sim.traces", false, "print the traces of a few seeds and nothing else")
@@ -16,7 +18,7 @@ func traced() uint64 {
 	if testing.Short() {
 		return 20
 	}
-	return 100
+	return trials.Of(100)
 }
 
 func traces(t *testing.T, jostled bool) string {
