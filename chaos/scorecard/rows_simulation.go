@@ -6,8 +6,8 @@ var simulationRows = []row{
 		number:  1,
 		trial:   "whole clusters in virtual time",
 		promise: "2,000 seeds a run; one seed gives one trace; a million faults and a hundred million operations in all, counted by kind",
-		short:   goTest("./sim", "TestSim|TestOneSeedOneTrace") + " -sim.seeds=500",
-		full:    goTest("./sim", "TestSim|TestOneSeedOneTrace") + " -sim.for=110m",
+		short:   "TRIALS=all " + goTest("./sim", "TestSim|TestOneSeedOneTrace") + " -sim.seeds=500",
+		full:    "TRIALS=all " + goTest("./sim", "TestSim|TestOneSeedOneTrace") + " -sim.for=110m",
 		times:   4800,
 	},
 	{
