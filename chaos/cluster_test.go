@@ -34,6 +34,9 @@ func TestMain(m *testing.M) { os.Exit(runTests(m)) }
 
 func runTests(m *testing.M) int {
 	trials.AtOnce(3)
+	if trials.All() { // a load at full speed leaves no processor for another test
+		trials.AtOnce(1)
+	}
 	if binary = os.Getenv(roomProgram); binary != "" {
 		return m.Run()
 	}

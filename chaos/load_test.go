@@ -50,9 +50,14 @@ type load struct {
 
 const writers = 8
 
-// newPace bounds the turns of all writers of a load. At full speed the load would take both processors from the tests
-// beside it, and store more keys the longer a change takes.
-func newPace() *rate.Limiter { return rate.NewLimiter(rate.Limit(trials.Of(400)), writers) }
+// newPace bounds the turns of all writers of a load, unless TRIALS=all asks for full speed. At full speed the load takes both
+// processors, and stores more keys the longer a change takes.
+func newPace() *rate.Limiter {
+	if trials.All() {
+		return rate.NewLimiter(rate.Inf, writers)
+	}
+	return rate.NewLimiter(80, writers)
+}
 
 func startLoad(t *testing.T, endpoints []string) *load {
 	t.Helper()

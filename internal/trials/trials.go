@@ -32,9 +32,12 @@ func init() { //nolint:gochecknoinits // the checks of rapid are counted by a fl
 	}
 }
 
+// All reports whether tests run at their full size.
+func All() bool { return times > 0 }
+
 // Of returns how many of so many runs to make, at least one.
 func Of(runs uint64) uint64 {
-	if times > 0 {
+	if All() {
 		return runs * times
 	}
 	return max(1, runs/share)
