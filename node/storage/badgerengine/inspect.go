@@ -54,7 +54,8 @@ func newInspector(dir string, log *zap.Logger) *inspector {
 // indexAlone is a part of a table that holds none of its keys.
 var indexAlone = storage.Range{From: []byte{}, To: []byte{}}
 
-// check repairs the part of a table that may hold keys of a range.
+// check repairs the part of a table that may hold keys of a range. It is not an error
+// if a compaction deletes the table before or during the check.
 func (in *inspector) check(id uint64, part storage.Range) error {
 	path := table.NewFilename(id, in.dir)
 	f, err := checkFile(path, part)
@@ -74,10 +75,20 @@ func (in *inspector) check(id uint64, part storage.Range) error {
 		in.log.Error("the disk has damaged a table; what could not be read is fetched from the other owners: see to the disk",
 			zap.String("table", path), zap.Int("blocks", len(f.lost)))
 	}
-	if err != nil {
+	if err != nil && !in.isDeleted(id) {
 		return fmt.Errorf("table %d: %w", id, err)
 	}
 	return nil
+}
+
+// isDeleted reports whether a compaction has dropped a table from the database.
+//
+// The file cannot answer this. Badger truncates it before it removes it, so for a moment
+// a deleted table looks like a damaged one. The manifest can: badger updates it first.
+func (in *inspector) isDeleted(id uint64) bool {
+	manifest, err := readManifest(in.dir)
+	_, listed := manifest.Tables[id]
+	return err == nil && !listed
 }
 
 // start checks the tables of a database that is to be opened, for some time.
@@ -98,9 +109,6 @@ func (in *inspector) start(manifest badger.Manifest) error {
 		}
 		if err == nil {
 			_, err = in.keysOf(id)
-		}
-		if errors.Is(err, fs.ErrNotExist) {
-			err = fmt.Errorf("%w: %w", storage.ErrIncomplete, err)
 		}
 		if err != nil {
 			return err

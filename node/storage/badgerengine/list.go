@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"errors"
 	"fmt"
-	"io/fs"
 	"maps"
 	"os"
 	"path/filepath"
@@ -58,8 +57,8 @@ func (in *inspector) tables() ([]tableInfo, error) {
 	list = make([]tableInfo, 0, len(manifest.Tables))
 	for id, t := range manifest.Tables {
 		keys, err := in.keysOf(id)
-		if errors.Is(err, fs.ErrNotExist) {
-			continue // compacted since
+		if err != nil && in.isDeleted(id) {
+			continue
 		}
 		if err != nil {
 			in.log.Error("the keys of a table cannot be read", zap.Error(err))

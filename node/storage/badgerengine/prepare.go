@@ -3,6 +3,7 @@ package badgerengine
 import (
 	"errors"
 	"fmt"
+	"io"
 	"io/fs"
 	"os"
 	"path/filepath"
@@ -202,11 +203,37 @@ func readManifest(dir string) (badger.Manifest, error) {
 	if err != nil {
 		return badger.Manifest{}, err
 	}
-	manifest, _, err := badger.ReplayManifestFile(f, 0, badger.Options{})
+	var manifest badger.Manifest
+	err = retryIfGrown(f, func() (err error) {
+		manifest, _, err = badger.ReplayManifestFile(f, 0, badger.Options{})
+		return err
+	})
 	if err := errors.Join(err, f.Close()); err != nil {
 		return badger.Manifest{}, fmt.Errorf("%w: %s: %w", storage.ErrCorrupt, badger.ManifestFilename, err)
 	}
 	return manifest, nil
+}
+
+// retryIfGrown calls read with f at its start, and again if read failed while f grew.
+// Badger's manifest parser notes the file's size first and rejects any longer entry as
+// corrupt, including a valid one that a compaction has appended since.
+func retryIfGrown(f *os.File, read func() error) error {
+	for {
+		before, err := f.Stat()
+		if err != nil {
+			return err
+		}
+		if _, err := f.Seek(0, io.SeekStart); err != nil {
+			return err
+		}
+		readErr := read()
+		if readErr == nil {
+			return nil
+		}
+		if after, err := f.Stat(); err != nil || after.Size() == before.Size() {
+			return errors.Join(readErr, err)
+		}
+	}
 }
 
 // writeClosed records how the manifest is after a close in good order.

@@ -30,24 +30,19 @@ type found struct {
 }
 
 // checkFile checks the blocks of a table that may hold keys of a range, and its
-// index, and repairs them in place. A table that compactions have deleted is in
-// order. The error is [storage.ErrCorrupt] if something cannot be repaired.
+// index, and repairs them in place. The error is [storage.ErrCorrupt] if something
+// cannot be repaired, and [storage.ErrIncomplete] if the file is missing.
 func checkFile(path string, in storage.Range) (f found, err error) {
 	file, err := z.OpenMmapFile(path, os.O_RDONLY, 0)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return found{}, nil
+		return found{}, fmt.Errorf("%w: the file %s is missing", storage.ErrIncomplete, path)
 	case errors.Is(err, unix.EINVAL): // nothing to map
 		return found{}, fmt.Errorf("%w: the file is empty", storage.ErrCorrupt)
 	case err != nil:
 		return found{}, err
 	}
-	defer func() {
-		err = errors.Join(err, file.Close(-1))
-		if _, gone := os.Stat(path); errors.Is(gone, fs.ErrNotExist) {
-			err = nil // it was cut while it was read
-		}
-	}()
+	defer func() { err = errors.Join(err, file.Close(-1)) }()
 	t := tableFile{path: path, data: file.Data}
 	err = t.check(in, &f)
 	return f, err

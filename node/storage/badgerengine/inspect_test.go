@@ -1,0 +1,152 @@
+package badgerengine
+
+import (
+	"errors"
+	"io"
+	"os"
+	"path/filepath"
+	"slices"
+	"sync/atomic"
+	"testing"
+
+	"go.uber.org/zap"
+	"go.uber.org/zap/zapcore"
+	"go.uber.org/zap/zaptest/observer"
+
+	"github.com/starling-kv/starling/node/storage"
+)
+
+// inspections are all the ways in which a running engine reads its table files.
+var inspections = map[string]func(*engine) error{
+	"before a compaction": func(e *engine) error { return e.beforeCompaction("all tables") },
+	"Patrol":              func(e *engine) error { return e.Patrol(0) },
+	"Check":               func(e *engine) error { return e.Check(nil, nil) },
+	"listing new tables": func(e *engine) error {
+		e.inspector.manifest = nil
+		clear(e.inspector.keys)
+		return e.Check(nil, nil)
+	},
+}
+
+// deletionStages are the states through which badger takes the file of a table that it deletes.
+var deletionStages = map[string]func(path string) error{
+	"truncated": func(path string) error { return os.WriteFile(path, nil, 0o600) },
+	"removed":   os.RemoveAll,
+}
+
+// A compaction can delete tables after an inspection has listed them. That is not damage.
+func TestTablesDeletedDuringInspection(t *testing.T) {
+	original := readFiles(t, filled(t).path)
+	for name, inspect := range inspections {
+		for stage, reachStage := range deletionStages {
+			t.Run(name+"/"+stage, func(t *testing.T) {
+				// The engine logs a warning when it repairs a flipped bit. With a flipped bit in every
+				// table, the first warning interrupts the inspection right after its first table.
+				var interrupt atomic.Pointer[func()]
+				core, logs := observer.New(zap.WarnLevel)
+				e, paths := openCopy(t, original, zap.New(core, zap.Hooks(func(zapcore.Entry) error {
+					if f := interrupt.Swap(nil); f != nil {
+						(*f)()
+					}
+					return nil
+				})))
+				for _, path := range paths {
+					flipIndexChecksum(t, path)
+				}
+				interrupt.Store(new(func() {
+					err := e.db.DropPrefix([]byte("sstarts")) // compacts all flushed tables
+					for _, path := range paths {
+						err = errors.Join(err, reachStage(path))
+					}
+					if err != nil {
+						t.Fatal(err)
+					}
+				}))
+
+				if err := inspect(e); err != nil {
+					t.Errorf("the inspection failed: %v", err)
+				}
+				if interrupt.Load() != nil {
+					t.Error("no compaction ran during the inspection")
+				}
+				for _, entry := range logs.FilterLevelExact(zap.ErrorLevel).All() {
+					t.Errorf("logged an error: %s: %v", entry.Message, entry.ContextMap())
+				}
+				if err := e.Close(); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+	}
+}
+
+// The same states of a file are damage if the database still needs the table.
+func TestLiveTableEmptiedOrRemoved(t *testing.T) {
+	original := readFiles(t, filled(t).path)
+	want := map[string]error{"truncated": storage.ErrCorrupt, "removed": storage.ErrIncomplete}
+	for name, inspect := range inspections {
+		for stage, reachStage := range deletionStages {
+			t.Run(name+"/"+stage, func(t *testing.T) {
+				e, paths := openCopy(t, original, zap.NewNop())
+				// Badger keeps the old file mapped, so it can still be closed.
+				if err := errors.Join(os.Remove(paths[0]), reachStage(paths[0])); err != nil {
+					t.Fatal(err)
+				}
+				if err := inspect(e); !errors.Is(err, want[stage]) {
+					t.Errorf("got %v, want %v", err, want[stage])
+				}
+				if err := e.Close(); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+	}
+}
+
+// A read of the manifest that fails is repeated only if badger appended to the file meanwhile.
+func TestManifestGrowsWhileRead(t *testing.T) {
+	f, err := os.Create(filepath.Join(t.TempDir(), "manifest"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer f.Close()
+	errInvalid := errors.New("invalid entry")
+	var seen []string
+	err = retryIfGrown(f, func() error {
+		text, err := io.ReadAll(f)
+		if seen = append(seen, string(text)); err == nil && len(seen) < 3 {
+			_, err = f.WriteString("x")
+		}
+		return errors.Join(errInvalid, err)
+	})
+	if want := []string{"", "x", "xx"}; !errors.Is(err, errInvalid) || !slices.Equal(seen, want) {
+		t.Errorf("read %q and returned %v, want %q and the last read's error", seen, err, want)
+	}
+}
+
+// openCopy opens an engine on a copy of a data directory, and returns the paths of its tables.
+func openCopy(t *testing.T, original files, log *zap.Logger) (e *engine, tables []string) {
+	t.Helper()
+	dir := t.TempDir()
+	original.write(t, dir)
+	o := small
+	o.Logger = log
+	e, err := open(filepath.Join(dir, "engine"), o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if tables, err = glob(e.path, tableSuffix); err != nil || len(tables) < 2 {
+		t.Fatalf("want several tables, got %v, %v", tables, err)
+	}
+	return e, tables
+}
+
+// flipIndexChecksum flips a bit in the checksum of a table's index, which every inspection reads.
+func flipIndexChecksum(t *testing.T, path string) {
+	t.Helper()
+	info, err := os.Stat(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	spoil(t, path, int(info.Size()-5)*8) // the last four bytes hold the checksum's length
+}
