@@ -51,7 +51,5 @@ done
 last=$(alone)
 echo "median pop of one client: $first ms at first, $last ms at last"
 echo "largest node: $empty MiB at first, $(disk) MiB at last; elements left: $(redis-cli -p $((base + 51)) -n 8 llen jobs)"
-sleep 30 # a store compacts once it has rested
-echo "largest node after 30 s at rest: $(disk) MiB"
 scripts=$(rate $((total < 100000 ? total / 10 : 10000)) eval "redis.call('incr', KEYS[1]) redis.call('incr', KEYS[2])" 2 a b)
 echo "scripts that change two keys: $scripts a second"

@@ -27,6 +27,10 @@ import (
 
 const childEnv = "STARLING_TEST_CHILD"
 
+// emulatorEnv names the emulator, such as qemu-aarch64, that runs this test binary if it was
+// built for another processor. Child processes need it too.
+const emulatorEnv = "STARLING_TEST_EMULATOR"
+
 func isChild() bool { return os.Getenv(childEnv) != "" }
 
 // childMain runs what the environment names in the directory that it names.
@@ -62,6 +66,9 @@ func testOptions() storage.Options {
 func startChild(t *testing.T, mode, path string) (*exec.Cmd, *bufio.Scanner) {
 	t.Helper()
 	child := exec.Command(os.Args[0])
+	if emulator := os.Getenv(emulatorEnv); emulator != "" {
+		child = exec.Command(emulator, os.Args[0])
+	}
 	child.Env = append(os.Environ(), childEnv+"="+mode+" "+path)
 	child.Stderr = os.Stderr
 	out, err := child.StdoutPipe()

@@ -1,10 +1,9 @@
 package badgerengine
 
 import (
-	"reflect"
 	"slices"
 	"time"
-	"unsafe"
+	_ "unsafe" // for go:linkname
 
 	"github.com/dgraph-io/badger/v4"
 )
@@ -46,7 +45,6 @@ func (s *shift) run() {
 			}
 		}
 		stopCompactions(s.db)
-		s.tidy()
 		select {
 		case <-s.ending:
 			return
@@ -63,38 +61,14 @@ func (s *shift) idle() bool {
 	return s.pace.quiet() >= s.after && !slices.ContainsFunc(s.db.Levels(), func(l badger.LevelInfo) bool { return l.Score >= 1 })
 }
 
-// tidy compacts the flushed tables of a store at rest, if they are larger than all other tables together. Badger waits for
-// sixteen of them, so a queue whose elements have all been taken would keep 100 MiB of replaced records. The condition
-// bounds the cost: the compaction writes at most twice what was flushed.
-func (s *shift) tidy() {
-	levels := s.db.Levels()
-	var below int64
-	for _, l := range levels[1:] {
-		below += l.Size
-	}
-	if levels[0].NumTables > 1 && levels[0].Size > below {
-		controller := reflect.ValueOf(s.db).Elem().FieldByName("lc").UnsafePointer()
-		if err := doCompact(controller, 0, [32]uintptr{}); err != nil && err.Error() != nothingToCompact {
-			s.db.Opts().Logger.Warningf("While running doCompact: %v", err) // as a compactor words it: see [fatal]
-		}
-	}
-}
-
-// nothingToCompact is an error that compactors ignore (levels.go, errFillTables). To report it would end all writing.
-const nothingToCompact = "Unable to fill tables"
-
-// Badger itself stops and starts its compactors so, around DropPrefix, and a
-// database whose compactors rest may be closed. It exports neither function. A
-// badger without them does not link.
+// Badger has no public way to pause its compactors. It calls these two private methods
+// itself around DropPrefix, and a database can be closed while they are paused.
+//
+// The linker checks only the names, so link to nothing that has parameters or results:
+// TestLinknamesMatchBadger enforces that.
 //
 //go:linkname stopCompactions github.com/dgraph-io/badger/v4.(*DB).stopCompactions
 func stopCompactions(db *badger.DB)
 
 //go:linkname startCompactions github.com/dgraph-io/badger/v4.(*DB).startCompactions
 func startCompactions(db *badger.DB)
-
-// doCompact is one turn of a compactor. Its last parameter is a struct of 13 words on the stack, whose zero asks for the
-// flushed tables. The exported Flatten does not do: it ignores few flushed tables, and never ends while writes go on.
-//
-//go:linkname doCompact github.com/dgraph-io/badger/v4.(*levelsController).doCompact
-func doCompact(controller unsafe.Pointer, compactor int, zero [32]uintptr) error

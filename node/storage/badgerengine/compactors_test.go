@@ -3,9 +3,12 @@ package badgerengine
 import (
 	"bytes"
 	"encoding/binary"
-	"errors"
+	"os"
+	"os/exec"
+	"regexp"
 	"runtime"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -90,31 +93,50 @@ func TestWritesWakeCompactors(t *testing.T) {
 	}
 }
 
-// A store at rest gives back the room of what was replaced.
-func TestStoreAtRestIsTidied(t *testing.T) {
-	alarm, pace := newAlarm(), newPace()
-	db, err := openBadger(small.badger(t.TempDir(), newLogger(zap.NewNop(), alarm, pace)))
+// The linker matches a go:linkname directive by name and checks no types. If the two
+// declarations differ, the callee reads garbage, and only on some processors. So this package
+// may link only to methods of badger.DB that have no parameters and no results.
+func TestLinknamesMatchBadger(t *testing.T) {
+	dir, err := exec.CommandContext(t.Context(), "go", "list", "-f", "{{.Dir}}", "github.com/dgraph-io/badger/v4").Output()
+	if err != nil {
+		t.Fatalf("locate badger's source: %v", err)
+	}
+	ours, theirs := readSource(t, "."), readSource(t, strings.TrimSpace(string(dir)))
+	directives := regexp.MustCompile(`(?m)^//go:linkname (\S+) (\S+)$`).FindAllStringSubmatch(ours, -1)
+	if len(directives) == 0 {
+		t.Fatal("found no go:linkname directive: if none is left, delete this test and linkname.s")
+	}
+	for _, directive := range directives {
+		local, target := directive[1], directive[2]
+		method, ok := strings.CutPrefix(target, "github.com/dgraph-io/badger/v4.(*DB).")
+		if !ok || !strings.Contains(theirs, "\nfunc (db *DB) "+method+"() {\n") {
+			t.Errorf("%s is not a method of badger.DB without parameters and results", target)
+		}
+		if !strings.Contains(ours, "\nfunc "+local+"(db *badger.DB)\n") {
+			t.Errorf("%s must take only the database and return nothing", local)
+		}
+	}
+}
+
+// readSource returns the concatenated Go files of the package in dir, without its tests.
+func readSource(t *testing.T, dir string) string {
+	t.Helper()
+	paths, err := glob(dir, ".go")
 	if err != nil {
 		t.Fatal(err)
 	}
-	value, version := make([]byte, 64<<10), uint64(1)
-	for ; db.Levels()[0].NumTables < 4; version++ {
-		txn := db.NewTransactionAt(version, true)
-		if err := errors.Join(txn.Set([]byte("head"), value), txn.CommitAt(version+1, nil)); err != nil {
+	var source strings.Builder
+	for _, path := range paths {
+		if strings.HasSuffix(path, "_test.go") {
+			continue
+		}
+		text, err := os.ReadFile(path)
+		if err != nil {
 			t.Fatal(err)
 		}
+		source.Write(text)
 	}
-	db.SetDiscardTs(version)
-	s := startShift(db, pace, alarm.flushing, 100*time.Millisecond)
-	eventually(t, "the flushed tables are compacted", func() bool { return db.Levels()[0].NumTables <= 1 })
-	close(s.ending)
-	<-s.ended
-	if size := db.Levels()[levels].Size; size == 0 || size > minMemTable/4 {
-		t.Errorf("one value takes %d bytes", size)
-	}
-	if err := errors.Join(alarm.err(), db.Close()); err != nil {
-		t.Error(err)
-	}
+	return source.String()
 }
 
 // Each compaction that is announced is also told to have ended: else a node would keep its spare threads.

@@ -93,6 +93,30 @@ func TestDiskFillsAtOnce(t *testing.T) {
 	}
 }
 
+// A small disk is full before the usual number of flushed tables has piled up. The engine
+// must compact sooner there, or overwriting one key would fill the disk permanently.
+func TestOverwritesOnASmallDisk(t *testing.T) {
+	const size, key = 288 << 20, 17
+	d := &disk{path: filepath.Join(mountTmpfs(t, size), "data")}
+	e := d.Open(t)
+	o := testOptions()
+	o.Free, o.SpaceBytes, o.LowWater = d.live.dir.Free, 1<<20, storage.Watermark(size, small.Reserve(size))
+	s, err := storage.Open(e, o)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer closeStore(t, s)
+	for n := range 2 * (size - o.LowWater) / uint64(len(edition(key, 0))) {
+		eventually(t, "a compaction frees space", func() bool {
+			err = writeEdition(s, key, n, false)
+			return !errors.Is(err, storage.ErrDiskFull)
+		})
+		if err != nil {
+			t.Fatalf("write %d: %v", n, err)
+		}
+	}
+}
+
 // fillUntilFull writes until the store refuses, large values mostly, and
 // returns the writes that it took.
 func fillUntilFull(t *testing.T, s *storage.Store, size uint64) (written []uint64) {

@@ -48,6 +48,9 @@ func open(path string, o Options) (*engine, error) {
 	if o.stored, err = measure(path, o.Logger); err != nil {
 		return nil, err
 	}
+	if _, o.disk, err = storage.DiskSpace(path); err != nil {
+		return nil, err
+	}
 	in := newInspector(path, o.Logger)
 	if err := prepare(path, o, in); err != nil {
 		return nil, err

@@ -6,6 +6,8 @@ import (
 	"github.com/dgraph-io/badger/v4"
 	"github.com/dgraph-io/badger/v4/options"
 	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/node/storage"
 )
 
 // Options size an engine. The zero Options are the defaults.
@@ -21,6 +23,7 @@ type Options struct {
 	Compacting func() (ended func())
 
 	stored uint64 // bytes of the tables that are there
+	disk   uint64 // size of the file system in bytes, 0 if unknown
 }
 
 const (
@@ -72,6 +75,17 @@ func (o Options) Reserve(disk uint64) uint64 {
 	// may hold leaves as much free.
 	compactions := stallZero*table + firstLevel + deepest(disk, tableFor(disk, heapLimit()))
 	return atOnce + min(compactions, (disk-min(disk, atOnce))/2)
+}
+
+// compactionTrigger returns how many flushed tables start a compaction. They may take at
+// most a quarter of the space available for data. Otherwise a small disk would fill up
+// with overwritten records, and refuse the writes that would start their compaction.
+func (o Options) compactionTrigger() int {
+	if o.disk == 0 {
+		return levelZero
+	}
+	available := o.disk - min(o.disk, storage.Watermark(o.disk, o.Reserve(o.disk)))
+	return int(min(max(available/4/uint64(o.memTable()), 2), levelZero))
 }
 
 // tableFor returns the size of tables of the first level for a store of so many
@@ -140,7 +154,7 @@ func (o Options) badger(path string, log badger.Logger) badger.Options {
 		WithBlockCacheSize(0).
 		WithMemTableSize(o.memTable()).
 		WithNumMemtables(memTables).
-		WithNumLevelZeroTables(levelZero).
+		WithNumLevelZeroTables(o.compactionTrigger()).
 		WithNumLevelZeroTablesStall(stallZero).
 		WithBaseLevelSize(firstLevel).
 		WithBaseTableSize(int64(tableFor(o.stored, heapLimit()))).

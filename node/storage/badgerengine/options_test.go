@@ -25,6 +25,15 @@ func TestReserve(t *testing.T) {
 	}
 }
 
+// Only a small disk compacts sooner than usual, because that costs more writes.
+func TestCompactionTrigger(t *testing.T) {
+	for disk, want := range map[uint64]int{0: 16, 100 << 20: 2, 400 << 20: 2, 640 << 20: 6, 2 << 30: 16, 1 << 40: 16} {
+		if got := (Options{MemTableSize: 8 << 20, disk: disk}).compactionTrigger(); got != want {
+			t.Errorf("a disk of %d MiB: %d tables, want %d", disk>>20, got, want)
+		}
+	}
+}
+
 // Tables are as small as they can be until there are many, and grow with the store
 // as far as the heap allows.
 func TestTableFor(t *testing.T) {
