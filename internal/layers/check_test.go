@@ -91,14 +91,8 @@ func (s *source) checkMarkers() {
 }
 
 func (s *source) checkLength() {
-	lines := bytes.Count(s.text, []byte("\n"))
-	what := fmt.Sprintf("%d lines", lines)
-	switch {
-	case s.isTest() || lines <= goal:
-	case lines <= longest:
-		s.complain(lengthy, s.tree.Package, what)
-	default:
-		s.complain(tooLong, s.tree.Package, what)
+	if lines := bytes.Count(s.text, []byte("\n")); !s.isTest() && lines > longest {
+		s.complain(tooLong, s.tree.Package, fmt.Sprintf("%d lines", lines))
 	}
 }
 

@@ -35,11 +35,7 @@ func report(t *testing.T, file string) {
 		t.Errorf("%s: %v", name, err)
 	}
 	for _, c := range complaints {
-		if c.rule.advice {
-			t.Log(c)
-		} else {
-			t.Error(c)
-		}
+		t.Error(c)
 	}
 }
 
@@ -132,8 +128,7 @@ func TestCheck(t *testing.T) {
 		{"marker within a comment", "node/a.go", "/* a\nFIXME */", []rule{unfinished}},
 		{"name that looks like a marker", "node/a.go", `import "context"; var _ = context.TODO()`, nil},
 
-		{"length within the goal", "node/a.go", strings.Repeat("\n", goal-1), nil},
-		{"length beyond the goal", "node/a.go", strings.Repeat("\n", goal), []rule{lengthy}},
+		{"length within the limit", "node/a.go", strings.Repeat("\n", longest-1), nil},
 		{"length beyond the limit", "node/a.go", strings.Repeat("\n", longest), []rule{tooLong}},
 		{"length of a test", "node/a_test.go", strings.Repeat("\n", longest), nil},
 

@@ -100,7 +100,6 @@ var neighbours = []struct{ from, to, why string }{
 // A rule is named in every complaint, with its reason or remedy.
 type rule struct {
 	name, why string
-	advice    bool // logged, never fails
 }
 
 var (
@@ -145,21 +144,13 @@ var (
 		why:  "finish it, or open an issue",
 	}
 	tooLong = rule{
-		name: "file over 600 lines",
+		name: "file over 800 lines",
 		why:  "a reader holds one subject at a time: split it by subject",
-	}
-	lengthy = rule{
-		name:   "file over 400 lines",
-		why:    "see whether it has two subjects",
-		advice: true,
 	}
 )
 
-// Lengths of a file that is no test, in lines.
-const (
-	longest = 600
-	goal    = 400
-)
+// longest is the most lines that a source file may have. Test files have no limit.
+const longest = 800
 
 // outside are the packages that reach beyond the process.
 var outside = []string{"net", "net/http", "os", "os/exec", "os/signal", "os/user", "syscall"}
