@@ -60,7 +60,7 @@ func (r *Range) Begin(items int) int {
 	if r.Any == 0 || items == 0 {
 		return 0
 	}
-	return int(r.Any) % items
+	return int(uint64(r.Any) % uint64(items))
 }
 
 // Found is what a replica holds of what it was asked for.

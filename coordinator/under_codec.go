@@ -60,7 +60,7 @@ func readUnder(rd *wire.Reader) *Under {
 	for range rd.Count(13, maxRanges) {
 		u.Ranges = append(u.Ranges, Range{
 			Kind: kv.ItemKind(rd.Byte()), From: rd.String(maxItemName), To: rd.String(maxItemName), Limit: rd.Count(0, maxUnder),
-			Any: uint32(rd.Count(0, math.MaxUint32)), Alike: rd.Uint64(),
+			Any: readUvarint32(rd), Alike: rd.Uint64(),
 		})
 	}
 	u.Counts, u.IfNone, u.Scores = readCounts(rd), rd.Bool(), readScores(rd)
@@ -253,4 +253,15 @@ func readOpsDone(rd *wire.Reader, d *PutDone) {
 	for range rd.Count(1, len(itemKinds)+1) {
 		d.Kinds = append(d.Kinds, kv.ItemKind(rd.Byte()))
 	}
+}
+
+// readUvarint32 reads a varint that must fit in 32 bits. [wire.Reader.Count] cannot: its
+// result is an int, which is too small on 32-bit processors.
+func readUvarint32(rd *wire.Reader) uint32 {
+	v := rd.Uvarint()
+	if v > math.MaxUint32 {
+		rd.Fail(wire.ErrTooLarge)
+		return 0
+	}
+	return uint32(v)
 }

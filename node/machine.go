@@ -4,8 +4,7 @@ import (
 	"math"
 	"time"
 
-	"golang.org/x/sys/unix"
-
+	"github.com/starling-kv/starling/internal/fdlimit"
 	"github.com/starling-kv/starling/node/api"
 )
 
@@ -25,11 +24,11 @@ func (n *Node) machine() *api.Machine {
 		ClockAhead: n.clocks.ahead().Seconds(), CertificateFile: n.cfg.TLSCert, Unreached: n.links.unreached(),
 		Deaf: n.gossip.Deaf(), Usurped: n.gossip.Usurped(usurpedFor),
 	}
-	var files unix.Rlimit
-	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &files); err != nil {
-		files.Cur = math.MaxInt32 // the start has logged that nobody knows
+	files, err := fdlimit.Get()
+	if err != nil {
+		files = math.MaxInt32 // the start has logged that nobody knows
 	}
-	m.OpenFiles = min(files.Cur, math.MaxInt32) // a program in JavaScript reads larger numbers wrong
+	m.OpenFiles = min(files, math.MaxInt32) // a program in JavaScript reads larger numbers wrong
 	if shown, err := n.shown.Get(nil); err == nil {
 		m.CertificateEnd = shown.Leaf.NotAfter
 	}

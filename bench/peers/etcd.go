@@ -17,7 +17,7 @@ import (
 )
 
 // etcdQuota has room for a few million revisions.
-const etcdQuota = 8 << 30
+const etcdQuota int64 = 8 << 30
 
 // Etcd is a cluster of three, with linearizable reads and, unless unsafe, every
 // write synced by a majority. Without, it runs with --unsafe-no-fsync if it

@@ -5,6 +5,8 @@ import (
 	"math/rand/v2"
 	"net/http"
 	"net/http/httptest"
+	"os/exec"
+	"strings"
 	"testing"
 	"time"
 
@@ -141,5 +143,18 @@ func TestRefuse(t *testing.T) {
 	c.Refuse(nil)
 	if _, err := c.Client.Put(t.Context(), ann, client.Value{}, client.Write{}); err != nil {
 		t.Error(err)
+	}
+}
+
+// Users' tests import this package, so it must not pull in the disk engine or gossip.
+func TestImportsNeitherBadgerNorMemberlist(t *testing.T) {
+	out, err := exec.CommandContext(t.Context(), "go", "list", "-deps", ".").Output()
+	if err != nil {
+		t.Fatalf("go list: %v", err)
+	}
+	for _, path := range strings.Fields(string(out)) {
+		if strings.HasPrefix(path, "github.com/dgraph-io/") || strings.HasPrefix(path, "github.com/hashicorp/") {
+			t.Errorf("clienttest depends on %s", path)
+		}
 	}
 }

@@ -20,6 +20,7 @@ var rooms = []room{
 	{path: "internal/devcluster", rank: 0},
 	{path: "internal/lobby", rank: 0},
 	{path: "internal/direct", rank: 0},
+	{path: "internal/fdlimit", rank: 0},
 	{path: "internal/signal", rank: 0},
 	{path: "internal/hugepage", rank: 0},
 	{path: "internal/trials", rank: 0},

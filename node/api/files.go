@@ -4,7 +4,7 @@ import (
 	"net"
 	"syscall"
 
-	"golang.org/x/sys/unix"
+	"github.com/starling-kv/starling/internal/fdlimit"
 )
 
 const (
@@ -18,11 +18,11 @@ const (
 // filesForClients returns how many files the process may have open when it lets in
 // a client: three quarters of its limit, for each table of the storage is one.
 func filesForClients() int {
-	var limit unix.Rlimit
-	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &limit); err != nil {
+	limit, err := fdlimit.Get()
+	if err != nil {
 		return 1 << 20
 	}
-	most := int(min(limit.Cur, 1<<30))
+	most := int(min(limit, 1<<30))
 	return most - min(most/2, max(most/4, leastReserve))
 }
 

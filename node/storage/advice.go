@@ -7,8 +7,7 @@ import (
 	"os"
 	"slices"
 	"strings"
-
-	"golang.org/x/sys/unix"
+	"syscall"
 
 	"github.com/starling-kv/starling/kv"
 )
@@ -18,8 +17,8 @@ const MoreFiles = "raise the limit of open files (ulimit -n, LimitNOFILE of syst
 
 // Caused reports whether one of these errors of the operating system is behind err. It
 // knows them by their words, too: badger keeps no other trace of them.
-func Caused(err error, by ...unix.Errno) bool {
-	return err != nil && slices.ContainsFunc(by, func(e unix.Errno) bool {
+func Caused(err error, by ...syscall.Errno) bool {
+	return err != nil && slices.ContainsFunc(by, func(e syscall.Errno) bool {
 		return errors.Is(err, e) || strings.Contains(err.Error(), e.Error())
 	})
 }
@@ -32,17 +31,17 @@ func Advise(dir string, err error) error {
 	switch {
 	case err == nil:
 		return nil
-	case Caused(err, unix.EACCES, unix.EPERM):
+	case Caused(err, syscall.EACCES, syscall.EPERM):
 		advice = giveAccess(dir, os.Getuid(), os.Getgid())
-	case Caused(err, unix.EROFS):
+	case Caused(err, syscall.EROFS):
 		advice = "mount the file system for writing; if it was, see dmesg for an error of the disk"
-	case Caused(err, unix.EIO, unix.ESTALE, unix.ENOTCONN, unix.ENODEV, unix.ENXIO):
+	case Caused(err, syscall.EIO, syscall.ESTALE, syscall.ENOTCONN, syscall.ENODEV, syscall.ENXIO):
 		advice = "the disk or the mount fails, and the data may be whole: see dmesg, and mount it again"
-	case Caused(err, unix.ENOLCK, unix.EOPNOTSUPP):
+	case Caused(err, syscall.ENOLCK, syscall.EOPNOTSUPP):
 		advice = "the file system lacks locks or other things that a node needs: use one on a local disk"
-	case Caused(err, unix.EMFILE, unix.ENFILE, unix.ENOMEM):
+	case Caused(err, syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM):
 		advice = MoreFiles
-	case errors.Is(err, ErrDiskFull), Caused(err, unix.ENOSPC, unix.EDQUOT):
+	case errors.Is(err, ErrDiskFull), Caused(err, syscall.ENOSPC, syscall.EDQUOT):
 		advice = "free some space outside of this directory, or give it a larger disk"
 	case errors.Is(err, ErrIncomplete):
 		advice = "mount all file systems of the directory, and put back files that were moved; if they are lost, " + kv.KeepDirectory

@@ -11,8 +11,6 @@ import (
 	"strings"
 	"sync"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -78,7 +76,7 @@ func CheckDir(path, name string) error {
 		err = m.refuseName(path, name)
 	}
 	if err == nil {
-		err = unix.Access(Nearest(path), unix.R_OK|unix.W_OK|unix.X_OK)
+		err = checkAccess(Nearest(path))
 	}
 	if err != nil {
 		return fmt.Errorf("data directory %s: %w", path, Advise(path, err))
@@ -192,8 +190,8 @@ func lockDir(path string) (*os.File, error) {
 	if err != nil {
 		return nil, err
 	}
-	err = unix.Flock(int(f.Fd()), unix.LOCK_EX|unix.LOCK_NB)
-	if errors.Is(err, unix.EWOULDBLOCK) {
+	err = tryLock(f)
+	if errors.Is(err, ErrInUse) {
 		holder, _ := io.ReadAll(io.LimitReader(f, 32))
 		err = fmt.Errorf("%w: %s is held by process %s: stop it, or choose another directory",
 			ErrInUse, path, strings.TrimSpace(string(holder)))

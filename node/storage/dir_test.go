@@ -6,13 +6,13 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
 	"testing"
 
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/enginetest"
 )
 
 func fixed(id uint64) func() uint64 { return func() uint64 { return id } }
@@ -176,7 +176,7 @@ func TestDirInUse(t *testing.T) {
 // The lock goes with its process, also if that had no chance to release it.
 func TestDirOfAKilledProcess(t *testing.T) {
 	path := t.TempDir()
-	child := exec.Command(os.Args[0], "-test.run=^TestHoldDir$")
+	child := enginetest.SelfCommand("-test.run=^TestHoldDir$")
 	child.Env = append(os.Environ(), "HOLD_DIR="+path)
 	out, err := child.StdoutPipe()
 	if err != nil {

@@ -4,20 +4,7 @@ import (
 	"fmt"
 	"sync"
 	"time"
-
-	"golang.org/x/sys/unix"
 )
-
-// DiskSpace returns the free and the total bytes of the file system that holds
-// path, as the process may use them.
-func DiskSpace(path string) (free, total uint64, err error) {
-	var st unix.Statfs_t
-	if err := unix.Statfs(path, &st); err != nil {
-		return 0, 0, fmt.Errorf("free space of %s: %w", path, err)
-	}
-	size := blockSize(&st)
-	return st.Bavail * size, st.Blocks * size, nil
-}
 
 // use is what an update takes space for.
 type use int

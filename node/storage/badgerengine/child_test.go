@@ -19,6 +19,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/enginetest"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -26,10 +27,6 @@ import (
 // binary again, and hear from it on a pipe which writes were acknowledged.
 
 const childEnv = "STARLING_TEST_CHILD"
-
-// emulatorEnv names the emulator, such as qemu-aarch64, that runs this test binary if it was
-// built for another processor. Child processes need it too.
-const emulatorEnv = "STARLING_TEST_EMULATOR"
 
 func isChild() bool { return os.Getenv(childEnv) != "" }
 
@@ -65,10 +62,7 @@ func testOptions() storage.Options {
 // startChild starts a child and returns the lines that it prints.
 func startChild(t *testing.T, mode, path string) (*exec.Cmd, *bufio.Scanner) {
 	t.Helper()
-	child := exec.Command(os.Args[0])
-	if emulator := os.Getenv(emulatorEnv); emulator != "" {
-		child = exec.Command(emulator, os.Args[0])
-	}
+	child := enginetest.SelfCommand()
 	child.Env = append(os.Environ(), childEnv+"="+mode+" "+path)
 	child.Stderr = os.Stderr
 	out, err := child.StdoutPipe()

@@ -10,6 +10,7 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
 
+	"github.com/starling-kv/starling/internal/fdlimit"
 	"github.com/starling-kv/starling/node/storage"
 )
 
@@ -52,16 +53,16 @@ func measure(dir string, log *zap.Logger) (stored uint64, err error) {
 		}
 		stored += uint64(st.Size())
 	}
-	var limit unix.Rlimit
-	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &limit); err != nil {
-		return 0, os.NewSyscallError("getrlimit", err)
+	limit, err := fdlimit.Get()
+	if err != nil {
+		return 0, err
 	}
 	switch count := uint64(len(tables)); {
-	case count >= limit.Cur:
-		return 0, fmt.Errorf("the store has %d tables, and only %d files may be open: %s", count, limit.Cur, storage.MoreFiles)
-	case count+filesBeside > limit.Cur:
+	case count >= limit:
+		return 0, fmt.Errorf("the store has %d tables, and only %d files may be open: %s", count, limit, storage.MoreFiles)
+	case count+filesBeside > limit:
 		log.Warn("the tables of the store leave few open files for clients, and writes may have to wait: "+storage.MoreFiles,
-			zap.Uint64("tables", count), zap.Uint64("open_files", limit.Cur))
+			zap.Uint64("tables", count), zap.Uint64("open_files", limit))
 	}
 	return stored, nil
 }

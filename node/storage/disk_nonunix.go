@@ -1,0 +1,19 @@
+//go:build !unix
+
+package storage
+
+import (
+	"errors"
+	"fmt"
+	"os"
+)
+
+// On these systems a store works only in memory, which is all that client/clienttest needs.
+var errNeedsUnix = fmt.Errorf("%w: a data directory needs Linux, macOS or FreeBSD", errors.ErrUnsupported)
+
+// DiskSpace always fails, because this system does not support data directories.
+func DiskSpace(string) (free, total uint64, err error) { return 0, 0, errNeedsUnix }
+
+func checkAccess(string) error { return errNeedsUnix }
+
+func tryLock(*os.File) error { return errNeedsUnix }
