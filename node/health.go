@@ -7,10 +7,12 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
+	"github.com/starling-kv/starling/standing"
 )
 
 // Checks implements [api.Inspector].
@@ -18,48 +20,93 @@ func (i inspector) Checks() []api.Check {
 	joined, why := i.gossip.Ready()
 	unreached := i.callers.problem()
 	stats := i.store.Stats()
-	reach := 0
-	view := i.views.Current()
-	var members []ring.Member
-	if newest := view.Newest(); newest != nil {
-		members = newest.Members()
-	}
-	for _, m := range members {
-		if m.ID == i.id || i.gossip.Alive(m.ID) {
-			reach++
-		}
-	}
+	members := i.countMembers()
+	// A rolled-back disk is detected before the node is admitted, so read the ledger second.
+	admitted, ledger := i.admission.Ready(), i.ledger.Stats()
+	unsynced := i.explainUnsynced(ledger, members)
 	certificate, good := i.shown.State()
 	secrets := i.Secrets()
 	access, stale := i.hearing()
 	clocks := tellClocks(i.clocks.Off())
 	return []api.Check{
 		{Name: "layout", OK: joined, Detail: why},
-		{Name: "standing", OK: i.admission.Ready(), Detail: i.standing()},
+		{Name: "standing", OK: admitted, Detail: describeStanding(admitted, ledger)},
 		{
 			Name: "storage", OK: stats.State == storage.StateOK,
 			Detail: fmt.Sprintf("%v, %d bytes free", stats.State, stats.Free),
 		},
-		{
-			Name: "members", OK: len(members) > 0 && reach > len(members)/2,
-			Detail: fmt.Sprintf("%d of %d seem alive", reach, len(members)),
-		},
+		members.check(i.cfg.Defaults),
 		{Name: "reached", OK: unreached == "", Detail: unreached},
 		// Requests go on whatever becomes of it, so it is no reason to send none.
 		{Name: "secret", OK: true, Detail: secrets.Problem, Warning: secrets.Problem != ""},
 		{Name: "certificate", OK: true, Detail: certificate, Warning: !good},
 		{Name: "access", OK: true, Detail: access, Warning: stale},
 		{Name: "clocks", OK: true, Detail: clocks, Warning: clocks != ""}, // the node goes by those of the others
+		{Name: api.CheckSynced, OK: true, Detail: unsynced, Warning: unsynced != ""},
 	}
 }
 
-// standing says in words whether the node takes part.
-func (i inspector) standing() string {
-	st := i.ledger.Stats()
+// memberCount is how many members there are and how many of them seem alive, in the whole cluster
+// and in this node's zone. A node without a zone has no zone members.
+type memberCount struct{ all, alive, zone, zoneAlive int }
+
+func (n *Node) countMembers() (c memberCount) {
+	newest := n.views.Current().Newest()
+	if newest == nil {
+		return c
+	}
+	self, _ := newest.Member(n.id)
+	for _, m := range newest.Members() {
+		alive := 0
+		if m.ID == n.id || n.gossip.Alive(m.ID) {
+			alive = 1
+		}
+		c.all, c.alive = c.all+1, c.alive+alive
+		if self.Zone != "" && m.Zone == self.Zone {
+			c.zone, c.zoneAlive = c.zone+1, c.zoneAlive+alive
+		}
+	}
+	return c
+}
+
+// check passes if a majority of the members is alive. A majority of the node's own zone is enough
+// if requests use local_quorum by default, or if exactly half of the members are alive. In that
+// case no other node has a majority either, so a load balancer would have no better choice.
+func (c memberCount) check(defaults coordinator.Defaults) api.Check {
+	check := api.Check{Name: "members", OK: 2*c.alive > c.all, Detail: fmt.Sprintf("%d of %d seem alive", c.alive, c.all)}
+	local := defaults.R == coordinator.LocalQuorum || defaults.W == coordinator.LocalQuorum
+	if !check.OK && 2*c.zoneAlive > c.zone && (local || 2*c.alive == c.all) {
+		check.OK, check.Warning = true, true
+		check.Detail += fmt.Sprintf(", and %d of %d in this zone: local_quorum works, but other quorums may fail", c.zoneAlive, c.zone)
+	}
+	return check
+}
+
+// explainUnsynced says why this node does not have the data that the cluster relies on it to hold.
+// It returns "" if the node has that data. A node that kept its disk stays in sync when other
+// nodes go down, so an outage never takes the survivors out of a load balancer.
+func (n *Node) explainUnsynced(ledger standing.Stats, members memberCount) string {
+	// The cases are in the order in which a replacement passes through them, so none is missed.
+	if m, shared := n.namesake(); shared && !n.comes() && (!n.opts.JoinManual || !n.gossip.Alive(m.ID)) {
+		return "waiting to replace the member of the same name"
+	}
+	if n.comes() && slices.ContainsFunc(n.views.Current().Roots(), func(l *ring.Layout) bool { _, is := l.Member(n.id); return !is }) {
+		return "copying its share of the data: starling cluster shows the progress"
+	}
+	// After a power cut every node may lack its last unsynced writes, and none can finish catching
+	// up while a member is down. These nodes have nearly all their data, so they do not wait for it.
+	if ledger.Fallen > 0 && (ledger.Cause != standing.CauseUnsynced || members.alive == members.all) {
+		return fmt.Sprintf("catching up in %d of %d partitions", ledger.Fallen, ledger.Partitions)
+	}
+	return ""
+}
+
+// describeStanding says whether the node takes part in requests, and if not, why.
+func describeStanding(admitted bool, st standing.Stats) string {
 	switch {
 	case st.Pending:
 		return "the disk was set back: what it holds is put into quarantine"
-	case !i.admission.Ready():
+	case !admitted:
 		return "waits until enough members know of this start"
 	case st.Fallen > 0:
 		return fmt.Sprintf("%d partitions are not counted yet: %v", st.Fallen, st.Cause)
@@ -75,6 +122,17 @@ func (i inspector) problems() (all []string) {
 		}
 	}
 	return all
+}
+
+// Pending returns what the node is waiting for before it can serve requests and has its own data.
+// The result is empty exactly when /readyz?synced responds with 200.
+func (n *Node) Pending() (reasons []string) {
+	for _, check := range (inspector{n}).Checks() {
+		if !check.OK || check.Name == api.CheckSynced && check.Warning {
+			reasons = append(reasons, check.Name+": "+check.Detail)
+		}
+	}
+	return reasons
 }
 
 // Ready returns a channel that is closed once the node is ready for requests, for the

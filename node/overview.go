@@ -59,7 +59,10 @@ func (o overview) Ask(ctx context.Context, target string) map[string]api.Told {
 		if a.err != nil {
 			t.Silent = a.err.Error()
 		}
-		told[a.from.Name] = t
+		// A lost member and its replacement share a name. The one that responded takes precedence.
+		if _, shared := told[a.from.Name]; !shared || a.err == nil {
+			told[a.from.Name] = t
+		}
 	}
 	return told
 }
@@ -67,6 +70,11 @@ func (o overview) Ask(ctx context.Context, target string) map[string]api.Told {
 // Examine implements [api.Overview].
 func (overview) Examine(known api.Cluster, repairs map[string]api.RepairState, silent map[string]string) any {
 	return doctor.Examine(doctor.State{Cluster: known, Repairs: repairs, Silent: silent}, time.Now())
+}
+
+// CheckStop implements [api.Overview].
+func (overview) CheckStop(known api.Cluster, repairs map[string]api.RepairState, silent map[string]string) api.StopVerdict {
+	return doctor.CheckStop(doctor.State{Cluster: known, Repairs: repairs, Silent: silent}, known.Node)
 }
 
 // WhatIf implements [api.Overview].

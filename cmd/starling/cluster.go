@@ -17,6 +17,8 @@ type clusterCmd struct {
 	Cancel  clusterCancelCmd  `cmd:"" help:"Take back the change under way."`
 	Pause   clusterPauseCmd   `cmd:"" help:"Have the change under way wait."`
 	Resume  clusterResumeCmd  `cmd:"" help:"Have it go on."`
+
+	OKToStop clusterOKToStopCmd `cmd:"" name:"ok-to-stop" help:"Check whether a node can be stopped safely."`
 }
 
 // Help is the detail below the flags.
@@ -30,7 +32,8 @@ Examples:
   starling cluster join n4 n5
   starling cluster leave n1 --wait
   starling cluster remove n5
-  starling cluster cancel`
+  starling cluster cancel
+  starling cluster ok-to-stop n3 --wait 10m`
 }
 
 type clusterJoinCmd struct {

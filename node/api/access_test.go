@@ -115,7 +115,8 @@ var needs = map[string][2]string{
 	"/kv/": {"read/", "write/"}, "/batch": {"", "any"}, "/buckets": {"any", ""}, "/buckets/": {"read/", "admin/"},
 	"/counter/": {"read/", "write/"}, "/set/": {"read/", "write/"}, "/hash/": {"read/", "write/"}, "/zset/": {"read/", "write/"},
 	"/expire/": {"read/", "write/"}, "/livez": {"none", ""}, "/readyz": {"none", ""}, "/cluster": {"any", ""},
-	"/access": {"", "admin"}, "/tokens": {"admin", "admin"}, "/tokens/": {"", "admin"},
+	"/ok-to-stop": {"none", ""},
+	"/access":     {"", "admin"}, "/tokens": {"admin", "admin"}, "/tokens/": {"", "admin"},
 	"/metrics": {"metrics", ""}, "/replica": {"admin", ""}, "/replica/": {"admin/", ""}, "/explain/": {"read/", ""},
 	"/quarantine": {"admin", ""}, "/quarantine/restore/": {"", "admin/"}, "/quarantine/discard/": {"", "admin/"},
 	"/repairs": {"any", ""}, "/repair": {"", "admin"}, "/change": {"admin", "admin"}, "/node/": {"any", "admin"},
@@ -364,6 +365,10 @@ func TestHTTPSWanted(t *testing.T) {
 	}
 	if a := ask(false, "/readyz?verbose", adminField); a.status != 503 || a.body != "not ready\n" {
 		t.Errorf("is it ready? %d %s", a.status, a.body)
+	}
+	shown, hidden := ask(true, "/ok-to-stop", adminField), ask(false, "/ok-to-stop", "")
+	if shown.status != hidden.status || !strings.Contains(shown.body, `"node"`) || strings.Contains(hidden.body, `"node"`) {
+		t.Errorf("/ok-to-stop with a token: %d %s; without: %d %s", shown.status, shown.body, hidden.status, hidden.body)
 	}
 }
 

@@ -19,19 +19,23 @@ func (s *Server) livez(x *exchange) error {
 	return nil
 }
 
-type readyParams struct{ verbose bool }
+type readyParams struct{ verbose, synced bool }
 
 var knownReadyParams = []param[readyParams]{
-	{"verbose", func(p *readyParams, v string) (err error) {
-		if p.verbose = v == ""; !p.verbose {
-			p.verbose, err = parseBool(v)
-		}
-		return err
-	}},
+	{"verbose", func(p *readyParams, v string) (err error) { p.verbose, err = parseSwitch(v); return err }},
+	{CheckSynced, func(p *readyParams, v string) (err error) { p.synced, err = parseSwitch(v); return err }},
 }
 
-// readyz answers 200 if the node should be sent requests, else 503 with what is in the
-// way, if that may be told.
+// parseSwitch parses a boolean parameter that is true if it is given without a value.
+func parseSwitch(v string) (bool, error) {
+	if v == "" {
+		return true, nil
+	}
+	return parseBool(v)
+}
+
+// readyz responds with 200 if the node should be sent requests, and otherwise with 503 and, if the
+// caller may see them, the reasons. With ?synced the node must also have its own data.
 func (s *Server) readyz(x *exchange) error {
 	params, err := parseQuery(x.query, knownReadyParams)
 	if err != nil {
@@ -40,6 +44,9 @@ func (s *Server) readyz(x *exchange) error {
 	var lines []byte
 	ready, tells := true, s.judge(x, access.Any, everything) == nil
 	for _, c := range s.inspector.Checks() {
+		if params.synced && c.Name == CheckSynced && c.Warning {
+			c.OK = false
+		}
 		ready = ready && c.OK
 		if tells && (params.verbose || !c.OK || c.Warning) {
 			lines = appendCheck(lines, c)

@@ -132,6 +132,10 @@ type Check struct {
 	Warning bool
 }
 
+// CheckSynced names the check whose Warning says that the node does not have its own data yet.
+// It fails only /readyz?synced, because the node can serve requests from other replicas meanwhile.
+const CheckSynced = "synced"
+
 // Held is a record that a node holds.
 type Held struct {
 	Key       kv.Key

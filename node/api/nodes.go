@@ -22,6 +22,8 @@ type Overview interface {
 	// Examine returns what is wrong with the cluster and what to do about it, as starling doctor -o json
 	// prints it. The maps go by the names of nodes: what those say that answer, and why the others are silent.
 	Examine(known Cluster, repairs map[string]RepairState, silent map[string]string) any
+	// CheckStop decides whether this node may be stopped now. It takes the same arguments as Examine.
+	CheckStop(known Cluster, repairs map[string]RepairState, silent map[string]string) StopVerdict
 	// Several returns the keys of this node that have had several values since its start, and have them still.
 	Several() []Several
 	// WhatIf returns a copy of the counts of this node's samples.
@@ -78,34 +80,40 @@ func (s *Server) nodes(x *exchange) error {
 		return err
 	}
 	known := s.inspector.Cluster()
-	own := s.ownState(known)
 	if p.self {
-		x.answerJSON(fasthttp.StatusOK, own)
+		x.answerJSON(fasthttp.StatusOK, s.ownState(known))
 		return nil
 	}
 	ctx, cancel := x.context(inspectTimeout)
 	defer cancel()
-	told := s.overview.Ask(ctx, "/nodes?self=true")
 	out := Nodes{
 		Node: known.Node, ID: known.ID, Access: known.Access, Dev: s.devSocket != "", N: s.defaults.N, Change: known.Change,
-		Nodes: make([]NodeState, len(known.Nodes)),
-	}
-	for i, n := range known.Nodes {
-		if n.Name == known.Node && n.ID == own.ID {
-			out.Nodes[i] = own
-			continue
-		}
-		out.Nodes[i] = stateOf(n, told[n.Name])
+		Nodes: s.gatherStates(ctx, known),
 	}
 	if known.Layout != nil {
 		out.Layout, out.Copies = known.Layout.Version, countCopies(known.Layout.Partitions, out.Nodes, s.defaults.N)
 	}
-	out.Findings = s.examine(known, out.Nodes)
+	out.Findings = s.overview.Examine(splitStates(known, out.Nodes))
 	x.answerJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
-func (s *Server) examine(known Cluster, nodes []NodeState) any {
+// gatherStates asks the other nodes for their state, and returns one entry for each of known.Nodes.
+func (s *Server) gatherStates(ctx context.Context, known Cluster) []NodeState {
+	own, told := s.ownState(known), s.overview.Ask(ctx, "/nodes?self=true")
+	states := make([]NodeState, len(known.Nodes))
+	for i, n := range known.Nodes {
+		if n.Name == known.Node && n.ID == own.ID {
+			states[i] = own
+			continue
+		}
+		states[i] = stateOf(n, told[n.Name])
+	}
+	return states
+}
+
+// splitStates converts the states of the nodes to the arguments of [Overview.Examine].
+func splitStates(known Cluster, nodes []NodeState) (Cluster, map[string]RepairState, map[string]string) {
 	repairs, silent := make(map[string]RepairState), make(map[string]string)
 	known.Nodes = make([]Node, len(nodes))
 	for i, n := range nodes {
@@ -116,7 +124,7 @@ func (s *Server) examine(known Cluster, nodes []NodeState) any {
 			silent[n.Name] = n.Silent
 		}
 	}
-	return s.overview.Examine(known, repairs, silent)
+	return known, repairs, silent
 }
 
 func (s *Server) ownState(known Cluster) NodeState {

@@ -33,6 +33,10 @@ func (*overview) Examine(_ Cluster, repairs map[string]RepairState, silent map[s
 	return fmt.Sprintf("%d tell, %d are silent", len(repairs), len(silent))
 }
 
+func (*overview) CheckStop(known Cluster, _ map[string]RepairState, _ map[string]string) StopVerdict {
+	return StopVerdict{Node: known.Node, OK: true}
+}
+
 func (o *overview) Several() []Several { return slices.Clone(o.several) }
 
 func (o *overview) WhatIf(p whatif.Period) whatif.Buckets { return o.ledger.Buckets(p, epoch) }

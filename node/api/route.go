@@ -97,6 +97,7 @@ var routes = []route{
 	{"/watch/", dataPort | adminPort, oneBucket, []verb{{fasthttp.MethodGet, access.Read, (*Server).watch}}},
 	{"/livez", dataPort | adminPort, everything, get(access.None, (*Server).livez)},
 	{"/readyz", dataPort | adminPort, everything, get(access.None, (*Server).readyz)},
+	{"/ok-to-stop", dataPort | adminPort, everything, get(access.None, (*Server).serveOKToStop)},
 	{"/cluster", dataPort | adminPort, everything, get(access.Any, (*Server).cluster)},
 	{"/access", dataPort | adminPort, proven, []verb{{fasthttp.MethodPut, access.Admin, (*Server).setAccess}}},
 	{"/tokens", dataPort | adminPort, proven, append(get(access.Admin, (*Server).listTokens),

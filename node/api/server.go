@@ -9,6 +9,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus/promhttp"
 	"go.uber.org/zap"
+	"golang.org/x/sync/singleflight"
 
 	"github.com/starling-kv/starling/access"
 	"github.com/starling-kv/starling/coordinator"
@@ -50,6 +51,8 @@ type Server struct {
 	requests *limiter // requests on keys under way
 	held     budget   // bytes of bodies and heads
 	faults   atomic.Uint64
+
+	stopChecks singleflight.Group // see checkStop
 
 	base  context.Context // the parent of all requests
 	conns *inbound.Conns[*conn]

@@ -1,0 +1,201 @@
+package node
+
+import (
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api"
+)
+
+// passes reports whether a GET of target on the node's client port returns 200.
+func passes(t *testing.T, n *Node, target string) bool {
+	t.Helper()
+	return request(t, http.MethodGet, n.ClientURL()+target, nil, nil).status == http.StatusOK
+}
+
+// getStopCodes returns the codes of the reasons that /ok-to-stop gives.
+func getStopCodes(t *testing.T, n *Node) (codes []api.StopCode) {
+	t.Helper()
+	res := request(t, http.MethodGet, n.ClientURL()+"/ok-to-stop", nil, nil)
+	var verdict api.StopVerdict
+	if err := json.Unmarshal([]byte(res.body), &verdict); err != nil {
+		t.Fatalf("%v: %s", err, res.body)
+	}
+	if verdict.Node != n.cfg.Name || verdict.OK != (res.status == http.StatusOK) || verdict.OK != (len(verdict.Reasons) == 0) {
+		t.Fatalf("inconsistent response: %d %s", res.status, res.body)
+	}
+	for _, r := range verdict.Reasons {
+		codes = append(codes, r.Code)
+	}
+	return codes
+}
+
+// putKeys writes the keys b/k0, b/k1 and so on to all their replicas.
+func putKeys(t *testing.T, n *Node, count int) {
+	t.Helper()
+	for i := range count {
+		res := request(t, http.MethodPut, fmt.Sprintf("%s/kv/b/k%d?w=all", n.ClientURL(), i), nil, strings.NewReader("v"))
+		if res.status != http.StatusNoContent {
+			t.Fatalf("put: %d %s", res.status, res.body)
+		}
+	}
+}
+
+// countHeld returns how many of the keys of putKeys are on the node's own disk.
+func countHeld(t *testing.T, n *Node, count int) (held int) {
+	t.Helper()
+	for i := range count {
+		r, _, err := n.replica.Holds(kv.Key{Bucket: "b", Name: fmt.Sprint("k", i)})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if !r.Absent() {
+			held++
+		}
+	}
+	return held
+}
+
+func stopNodes(t *testing.T, nodes ...*Node) {
+	t.Helper()
+	for _, n := range nodes {
+		if err := n.Close(); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// configAgain returns the configuration of a stopped node, with the running nodes as its seeds.
+func configAgain(old *Node, running ...*Node) Config {
+	cfg := old.cfg
+	cfg.Bootstrap, cfg.Seeds = false, nil
+	for _, n := range running {
+		cfg.Seeds = append(cfg.Seeds, n.gossip.Address())
+	}
+	return cfg
+}
+
+// takeOverEmpty starts a node with an empty disk under the id of a stopped member, as
+// --rejoin-empty does when the members cannot replace that member.
+func takeOverEmpty(t *testing.T, lost *Node, running ...*Node) *Node {
+	t.Helper()
+	cfg := configAgain(lost, running...)
+	cfg.Dir, cfg.RejoinEmpty = t.TempDir(), true
+	n, failed := endOf(t, cfg)
+	if err := n.Rejoin(errors.Join(failed, &takeOverError{id: lost.ID()})); err != nil {
+		t.Fatal(err)
+	}
+	return startNode(t, cfg)
+}
+
+// While a member with a lost disk is replaced, neither the new node's probe nor the check of the
+// next node passes before the new node has every key.
+func TestNextNodeWaitsForTheReplacement(t *testing.T) {
+	t.Parallel()
+	const keys = 40
+	nodes := startCluster(t, 3)
+	putKeys(t, nodes[0], keys)
+	await(t, "a node of a healthy cluster may be stopped", func() bool { return len(getStopCodes(t, nodes[0])) == 0 })
+
+	stopNodes(t, nodes[2])
+	if got := getStopCodes(t, nodes[0]); !slices.Equal(got, []api.StopCode{api.StopReplicaDown}) {
+		t.Errorf("right after another node stopped: %v", got)
+	}
+	cfg := configAgain(nodes[2], nodes[:2]...)
+	cfg.Dir = t.TempDir()
+	n := rejoin(t, cfg)
+	await(t, "both checks pass", func() bool {
+		synced, stoppable := passes(t, n, "/readyz?synced") || len(n.Pending()) == 0, passes(t, nodes[0], "/ok-to-stop")
+		if held := countHeld(t, n, keys); (synced || stoppable) && held < keys {
+			t.Fatalf("with %d of %d keys: synced %t, the next node may be stopped %t", held, keys, synced, stoppable)
+		}
+		return synced && stoppable
+	})
+}
+
+// A node that took over a lost member's id serves requests, but is not in sync until it has merged
+// from every other replica. That does not make the survivor unready.
+func TestEmptyNodeIsNotSyncedWhileAReplicaIsDown(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 3)
+	stopNodes(t, nodes[2])
+	// n3 must not finish catching up first, so n2 is down from the start.
+	stopNodes(t, nodes[1])
+	nodes[2].cfg.Repairs.Patience = 1
+	n := takeOverEmpty(t, nodes[2], nodes[0])
+	waitReady(t, n)
+	if res := request(t, http.MethodGet, n.ClientURL()+"/readyz?synced", nil, nil); res.status != http.StatusServiceUnavailable ||
+		!strings.Contains(res.body, "[-] synced: catching up in 64 of 64 partitions") {
+		t.Errorf("the empty node: %d %s", res.status, res.body)
+	}
+	await(t, "the survivor is ready", func() bool { return passes(t, nodes[0], "/readyz?synced") })
+	await(t, "the survivor must not be stopped", func() bool {
+		return slices.Equal(getStopCodes(t, nodes[0]), []api.StopCode{api.StopReplicaDown, api.StopReplicaCatchingUp})
+	})
+	waitReady(t, startNode(t, configAgain(nodes[1], nodes[0], n)))
+	await(t, "the node is in sync", func() bool { return passes(t, n, "/readyz?synced") })
+}
+
+// startZones starts a cluster whose first half is in the zone east and whose second half is in
+// west. Every node is a replica of every key, and requests use local_quorum.
+func startZones(t *testing.T, size int) []*Node {
+	t.Helper()
+	nodes := make([]*Node, size)
+	var seeds []string
+	for i := range nodes {
+		cfg := configOf(t, i, size, seeds)
+		cfg.Zone = []string{"east", "west"}[2*i/size]
+		cfg.Defaults = coordinator.Defaults{N: size, R: coordinator.LocalQuorum, W: coordinator.LocalQuorum}
+		nodes[i] = startNode(t, cfg)
+		seeds = append(seeds, nodes[i].gossip.Address())
+	}
+	for _, n := range nodes {
+		waitReady(t, n)
+	}
+	return nodes
+}
+
+func TestSurvivingZoneStaysReady(t *testing.T) {
+	t.Parallel()
+	nodes := startZones(t, 4)
+	stopNodes(t, nodes[2:]...)
+	for _, n := range nodes[:2] {
+		await(t, "the other zone is seen down", func() bool { return n.countMembers().alive == 2 })
+		if res := request(t, http.MethodGet, n.ClientURL()+"/readyz?synced", nil, nil); res.status != http.StatusOK {
+			t.Errorf("%s: %d %s", n.cfg.Name, res.status, res.body)
+		}
+		if passes(t, n, "/ok-to-stop") {
+			t.Errorf("%s may be stopped", n.cfg.Name)
+		}
+	}
+}
+
+func TestMembersCheck(t *testing.T) {
+	local := coordinator.Defaults{R: coordinator.LocalQuorum, W: coordinator.LocalQuorum}
+	for _, c := range []struct {
+		name     string
+		count    memberCount
+		defaults coordinator.Defaults
+		want     bool
+	}{
+		{name: "no layout"},
+		{name: "a majority", count: memberCount{all: 3, alive: 2}, want: true},
+		{name: "half, without zones", count: memberCount{all: 4, alive: 2}},
+		{name: "half, in one zone", count: memberCount{all: 4, alive: 2, zone: 4, zoneAlive: 2}},
+		{name: "one of two equal zones", count: memberCount{all: 6, alive: 3, zone: 3, zoneAlive: 3}, want: true},
+		{name: "one of three zones", count: memberCount{all: 9, alive: 3, zone: 3, zoneAlive: 3}},
+		{name: "one of three zones, local_quorum", count: memberCount{all: 9, alive: 2, zone: 3, zoneAlive: 2}, defaults: local, want: true},
+		{name: "a minority of the zone, local_quorum", count: memberCount{all: 6, alive: 1, zone: 3, zoneAlive: 1}, defaults: local},
+	} {
+		if got := c.count.check(c.defaults); got.OK != c.want {
+			t.Errorf("%s: %+v", c.name, got)
+		}
+	}
+}
