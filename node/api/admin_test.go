@@ -254,6 +254,7 @@ func TestMetrics(t *testing.T) {
 	n := start(t, new(scripted))
 	n.do("PUT", "/kv/b/k", "milk")
 	n.do("GET", "/nowhere", "")
+	n.do("POST", "/nowhere", "")
 	w := n.dial()
 	w.send("BREW / HTTP/9\r\n\r\n")
 	w.read("GET")
@@ -262,6 +263,7 @@ func TestMetrics(t *testing.T) {
 	for _, line := range []string{
 		`starling_http_requests_total{code="204",method="PUT",route="/kv/"} 1`,
 		`starling_http_requests_total{code="404",method="GET",route="none"} 1`,
+		`starling_http_requests_total{code="404",method="POST",route="none"} 1`,
 		`starling_http_requests_total{code="400",method="other",route="none"} 1`,
 		`starling_http_request_seconds_count{method="PUT",route="/kv/"} 1`,
 		`starling_http_received_bytes_total 4`,

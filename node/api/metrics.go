@@ -121,7 +121,7 @@ func (m *metrics) shed(limit string) { m.refused.WithLabelValues(limit).Inc() }
 
 // knownMethod keeps the number of label values small, whatever clients send.
 func knownMethod(method []byte) string {
-	for _, known := range []string{fasthttp.MethodGet, fasthttp.MethodHead, fasthttp.MethodPut, fasthttp.MethodDelete} {
+	for _, known := range []string{fasthttp.MethodGet, fasthttp.MethodHead, fasthttp.MethodPut, fasthttp.MethodDelete, fasthttp.MethodPost} {
 		if string(method) == known {
 			return known
 		}
