@@ -3,6 +3,8 @@ package node
 import (
 	"context"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/node/resp"
 )
@@ -19,12 +21,28 @@ func (n *Node) serveRedis() {
 		Properties: newBuckets(n.Core), Enter: n.api.Enter, Leave: n.api.Leave,
 		MaxValue: n.cfg.MaxValue, Version: Version(), Node: n.cfg.Name, Log: n.log.Named("redis"),
 	})
+	registerRedisMetrics(n.registry, n.redis)
 	n.ending(func() error {
 		ctx, cancel := context.WithTimeout(context.Background(), drainTime)
 		defer cancel()
 		return n.redis.Close(ctx)
 	})
 	n.serving.Go(func() { n.report("redis", n.redis.Serve(n.listeners.redis)) })
+}
+
+// registerRedisMetrics exports the server's counters. They are read only when Prometheus scrapes the node.
+func registerRedisMetrics(registry prometheus.Registerer, s *resp.Server) {
+	registry.MustRegister(
+		prometheus.NewCounterFunc(prometheus.CounterOpts{Name: "starling_redis_commands_total", Help: "Commands from Redis clients."},
+			func() float64 { return float64(s.Commands()) }),
+		prometheus.NewGaugeFunc(prometheus.GaugeOpts{Name: "starling_redis_connections", Help: "Connections of Redis clients."},
+			func() float64 { return float64(s.OpenConnections()) }))
+	for i, code := range resp.FailureCodes {
+		registry.MustRegister(prometheus.NewCounterFunc(prometheus.CounterOpts{
+			Name: "starling_redis_failures_total", Help: "Redis commands that the cluster could not serve, by the first word of the error.",
+			ConstLabels: prometheus.Labels{"code": code},
+		}, func() float64 { return float64(s.Failures(i)) }))
+	}
 }
 
 // RedisAddress returns where clients of Redis reach the node, empty if they do not.

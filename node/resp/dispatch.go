@@ -23,6 +23,7 @@ func (c *call) answer() {
 	if c.failed != nil {
 		c.b = c.b[:min(begun, len(c.b))] // the answers before are sent if the client has waited
 		c.fail(c.failed)
+		c.server.countFailure(c.failed)
 	}
 }
 

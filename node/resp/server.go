@@ -22,6 +22,7 @@ type Server struct {
 	held     atomic.Int64 // bytes, see Settings.HeldBytes
 	ids      atomic.Int64 // of clients
 	commands atomic.Int64 // that were answered
+	failures [len(FailureCodes)]atomic.Uint64
 	started  time.Time
 	making   chan struct{} // holds a token while a bucket is being made
 	turns    turns
