@@ -141,23 +141,35 @@ func shareProcessors(getenv func(string) string) (compacting func() (ended func(
 	if getenv("GOMAXPROCS") != "" {
 		return nil
 	}
-	runtime.SetDefaultGOMAXPROCS() // which knows the quota of a container
-	usual, most := threads(runtime.GOMAXPROCS(0), runtime.NumCPU())
-	runtime.GOMAXPROCS(usual)
+	setThreads(false)
 	var mu sync.Mutex
 	open := 0
 	count := func(by int) {
 		mu.Lock()
 		defer mu.Unlock()
-		if open += by; open > 0 {
-			runtime.GOMAXPROCS(most)
-		} else {
-			runtime.GOMAXPROCS(usual)
+		before := open > 0
+		open += by
+		if now := open > 0; now != before {
+			setThreads(now)
 		}
 	}
 	return func() func() {
 		count(1)
 		return func() { count(-1) }
+	}
+}
+
+// setThreads chooses the number of threads. It keeps the runtime's default whenever that is the right number, because
+// the runtime follows changes of a container's CPU limit only while the program has not set GOMAXPROCS.
+func setThreads(compacting bool) {
+	runtime.SetDefaultGOMAXPROCS()
+	proposed := runtime.GOMAXPROCS(0)
+	want, most := threads(proposed, runtime.NumCPU())
+	if compacting {
+		want = most
+	}
+	if want != proposed {
+		runtime.GOMAXPROCS(want)
 	}
 }
 
