@@ -11,7 +11,8 @@ COPY --from=build --chown=65534:65534 /data /data
 USER 65534:65534
 WORKDIR /data
 VOLUME /data
-ENV PATH=/bin STARLING_LISTEN=0.0.0.0:8701
+# Unlike STARLING_LISTEN, this variable does not override "listen" in a configuration file.
+ENV PATH=/bin STARLING_LISTEN_DEFAULT=0.0.0.0:8701
 EXPOSE 8701 8901 9001 9001/udp
 ENTRYPOINT ["/bin/starling"]
 CMD ["serve"]

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"fmt"
 	"maps"
 	"os"
@@ -20,6 +21,15 @@ const (
 	serveName  = "serve"
 	envPrefix  = "STARLING_"
 )
+
+// listenDefaultVariable replaces the default of --listen. The container image sets it: the image needs a default
+// other than loopback, and STARLING_LISTEN would override the configuration file.
+const listenDefaultVariable = envPrefix + "LISTEN_DEFAULT"
+
+// flagDefaults returns the defaults that depend on the environment.
+func flagDefaults() kong.Vars {
+	return kong.Vars{"listen": cmp.Or(os.Getenv(listenDefaultVariable), "127.0.0.1:8701")}
+}
 
 // serveVariables gives every flag of serve its variable.
 func serveVariables(k *kong.Kong) error {

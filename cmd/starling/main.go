@@ -107,7 +107,7 @@ func run(ctx context.Context, w *world, args []string) (code int) {
 // newParser returns what reads a command line into c.
 func newParser(ctx context.Context, w *world, c *cli) *kong.Kong {
 	k, err := kong.New(c,
-		kong.Name("starling"), kong.Description(description),
+		kong.Name("starling"), kong.Description(description), flagDefaults(),
 		kong.ConfigureHelp(kong.HelpOptions{Compact: true, NoExpandSubcommands: true, WrapUpperBound: 100}),
 		kong.TypeMapper(reflect.TypeFor[time.Duration](), kong.MapperFunc(decodeDuration)),
 		kong.PostBuild(serveVariables), kong.Writers(w.stdout, w.stderr), kong.Exit(func(code int) { panic(leave(code)) }),

@@ -28,7 +28,7 @@ type serveCmd struct {
 	Name string `help:"Name of this node, unique in the cluster and the same at every start."`
 	Dir  string `type:"path" help:"Directory for the data of this node."`
 
-	Listen         string   `default:"127.0.0.1:8701" help:"Address for clients."`
+	Listen         string   `default:"${listen}" help:"Address for clients."`
 	Admin          string   `default:"127.0.0.1:8801" help:"Address for operators: whoever reaches it sees everything."`
 	Peer           string   `default:"127.0.0.1:8901" help:"Address for the other nodes."`
 	Gossip         string   `default:"127.0.0.1:9001" help:"Address for membership, TCP and UDP."`
@@ -81,6 +81,8 @@ type serveCmd struct {
 	MemoryLimit *byteSize `placeholder:"SIZE" help:"Memory to aim at; 0: no limit. GOMEMLIMIT ranks before it. Default: 448MiB at most."`
 
 	RecordCache *byteSize `placeholder:"SIZE" help:"Of that, memory for copies of the records in use; 0: none. Default: half of it."`
+
+	ShutdownDelay time.Duration `default:"0s" help:"Keep serving for this long after SIGTERM, until load balancers stop sending requests."`
 
 	LogLevel  string `enum:"debug,info,warn,error" default:"info" help:"debug, info, warn or error."`
 	LogFormat string `enum:"json,console" default:"json" help:"json or console."`
@@ -164,6 +166,8 @@ func (c *serveCmd) Run(ctx context.Context, w *world) error {
 			"other settings when the node is restarted")
 	})
 	defer release()
+	ctx, stopDelay := delayShutdown(ctx, c.ShutdownDelay, log)
+	defer stopDelay()
 	for {
 		n, err := w.startNode(ctx, cfg, log)
 		if err != nil {

@@ -9,6 +9,7 @@ import (
 	"os"
 	"path/filepath"
 	"reflect"
+	"regexp"
 	"strings"
 	"sync"
 	"testing"
@@ -193,6 +194,28 @@ func TestServePrecedence(t *testing.T) {
 	}
 }
 
+// The container image changes the default address for clients. Every other way to set it must still win.
+func TestServeListenDefault(t *testing.T) {
+	t.Setenv("STARLING_SECRET", testSecret)
+	dockerfile, err := os.ReadFile(filepath.Join("..", "..", "deploy", "Dockerfile"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, variable := range regexp.MustCompile(`(STARLING_\w+)=(\S+)`).FindAllStringSubmatch(string(dockerfile), -1) {
+		t.Setenv(variable[1], variable[2])
+	}
+	for want, arg := range map[string]string{
+		"0.0.0.0:8701": "--weight=1",
+		"10.0.0.7:1":   "--listen=10.0.0.7:1",
+		"10.0.0.7:2":   "--config=" + writeFile(t, "node.toml", `listen = "10.0.0.7:2"`),
+	} {
+		got, r := started(t, "--name=n1", "--dir=/d", arg)
+		if got == nil || got.Listen != want || strings.Contains(r.err, "is no setting") {
+			t.Errorf("%s: want %s, got %+v, %+v", arg, want, got, r)
+		}
+	}
+}
+
 func TestServeRefuses(t *testing.T) {
 	t.Setenv("STARLING_SECRET", testSecret)
 	file := func(text string) string { return "--config=" + writeFile(t, "node.toml", text) }
@@ -343,6 +366,12 @@ func TestServeLife(t *testing.T) {
 	r, n := serveLife(t, nil, func(_ *lifeNode, cancel func()) { cancel() })
 	if r.code != 0 || !strings.Contains(r.err, `"msg":"closing"`) {
 		t.Errorf("ended by a signal: %+v", r)
+	}
+	<-n.closed
+
+	r, n = serveLife(t, nil, func(_ *lifeNode, cancel func()) { cancel() }, "--shutdown-delay=1ms")
+	if r.code != 0 || !strings.Contains(r.err, `"msg":"closing"`) {
+		t.Errorf("ended after the shutdown delay: %+v", r)
 	}
 	<-n.closed
 

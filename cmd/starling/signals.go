@@ -9,7 +9,10 @@ import (
 	"syscall"
 	"time"
 
+	"go.uber.org/zap"
 	"golang.org/x/term"
+
+	"github.com/starling-kv/starling/internal/deadline"
 )
 
 // repeated is for how long a second signal counts as the first one: timeout(1), npm and others
@@ -56,6 +59,28 @@ func outlive(ctx context.Context, again func()) (_ context.Context, release func
 		watch.Wait()
 		signal.Stop(hangups)
 		signal.Reset(syscall.SIGPIPE)
+	}
+}
+
+// delayShutdown returns a context that is canceled a delay after ctx. The caller must call stop when it is done.
+func delayShutdown(ctx context.Context, delay time.Duration, log *zap.Logger) (_ context.Context, stop func()) {
+	if delay <= 0 {
+		return ctx, func() {}
+	}
+	delayed, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	var waiter sync.WaitGroup
+	waiter.Go(func() {
+		select {
+		case <-delayed.Done():
+		case <-ctx.Done():
+			log.Info("still serving during the shutdown delay", zap.Duration("delay", delay))
+			_ = deadline.Sleep(delayed, delay)
+			cancel()
+		}
+	})
+	return delayed, func() {
+		cancel()
+		waiter.Wait()
 	}
 }
 

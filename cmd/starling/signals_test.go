@@ -8,6 +8,8 @@ import (
 	"os/exec"
 	"os/signal"
 	"path/filepath"
+	"slices"
+	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -93,4 +95,58 @@ func TestServeOutlivesSignals(t *testing.T) {
 	}
 	s.signal(syscall.SIGTERM, syscall.SIGTERM, syscall.SIGHUP)
 	s.closed()
+}
+
+// A load balancer needs time to notice that a node stops, so the node serves during the shutdown delay.
+func TestServeDelaysShutdown(t *testing.T) {
+	in, out, err := os.Pipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer in.Close()
+	s := serveAs(t, in, out, nil, "--shutdown-delay=1h")
+	s.signal(syscall.SIGTERM)
+	s.await("shutdown delay")
+	if r := starlingIn(t.Context(), &world{}, "put", "carts/ann", "milk", "--endpoint="+s.Listen); r.code != 0 {
+		t.Errorf("a write during the delay: %+v", r)
+	}
+	s.signal(syscall.SIGKILL)
+	_ = s.Wait()
+}
+
+// systemd must restart a node after a crash, but not after a mistake in its configuration.
+func TestUnitRestartsOnlyAfterCrashes(t *testing.T) {
+	unit, err := os.ReadFile(filepath.Join("..", "..", "deploy", "starling.service"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var noRestart []string
+	for line := range strings.Lines(string(unit)) {
+		switch key, value, _ := strings.Cut(strings.TrimSpace(line), "="); key {
+		case "Environment":
+			name, value, _ := strings.Cut(value, "=")
+			t.Setenv(name, value)
+		case "RestartPreventExitStatus":
+			noRestart = append(noRestart, strings.Fields(value)...)
+		case "LimitCORE":
+			if err := syscall.Setrlimit(syscall.RLIMIT_CORE, &syscall.Rlimit{}); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	if _, r := started(t, "--default-r=most"); !slices.Contains(noRestart, strconv.Itoa(r.code)) {
+		t.Errorf("systemd restarts a node with a bad setting: %+v", r)
+	}
+
+	in, out, err := os.Pipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer in.Close()
+	s := serveAs(t, in, out, nil)
+	s.signal(syscall.SIGBUS) // the runtime ends the process in the same way as after a panic
+	_, _ = io.Copy(io.Discard, in)
+	if err := s.Wait(); err == nil || slices.Contains(noRestart, strconv.Itoa(s.ProcessState.ExitCode())) {
+		t.Errorf("systemd does not restart a node that ends with: %v", err)
+	}
 }

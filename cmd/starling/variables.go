@@ -30,7 +30,7 @@ var serviceLink = regexp.MustCompile(`^STARLING_(\w+_)?(SERVICE_HOST|SERVICE_POR
 
 // strayVariables finds the strays of an environment of NAME=value, by name.
 func strayVariables(app *kong.Application, environment []string) []strayVariable {
-	known := map[string]bool{secretVariable: true, tokenVariable: true}
+	known := map[string]bool{secretVariable: true, tokenVariable: true, listenDefaultVariable: true}
 	_ = kong.Visit(app, func(node kong.Visitable, next kong.Next) error {
 		if f, ok := node.(*kong.Flag); ok {
 			for _, name := range f.Envs {
