@@ -43,7 +43,7 @@ type intent struct {
 	// ids are issued.
 	ahead time.Duration
 
-	withdrawn []vclock.Dot // that verbWithdraw takes back
+	lost *lostAttempt // what verbAbandon and verbWithdraw act on
 
 	// Of a request at the home of its key:
 	home    *decision     // nil: there is none
@@ -79,8 +79,6 @@ type assignment struct {
 	ops   []OpDone
 	ends  int64        // when the key ends after it
 	alone []vclock.Dot // of exclusive values
-	// borrowed says that an earlier attempt wrote the exclusive values.
-	borrowed bool
 }
 
 // checkStanding refuses what is decided by what is there, where this node may

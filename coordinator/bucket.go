@@ -123,7 +123,7 @@ func visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Vers
 	values, deleted = r.Visible(now)
 	if policy == bucket.LWW && (len(r.Live) > 1 || r.Notes != nil) {
 		values = nil
-		if v, ok := r.Latest(r.Over(kv.HLC(0).Next(now))); ok {
+		if v, ok := r.Latest(r.Over(kv.HLC(0).Next(now))); ok && (!v.Value.Expired(now) || r.Overridden(now)) {
 			values = []kv.Version{v}
 		}
 	}

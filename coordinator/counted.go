@@ -26,7 +26,7 @@ func holdsEdits(r *kv.Record) bool {
 // afterEdits returns what is shown of a record that was added to, or told when to end, in
 // place of its values. Siblings stay beside the number that a counter shows.
 func afterEdits(policy bucket.Policy, values []kv.Version, r kv.Record, now time.Time) []kv.Version {
-	if r.Told() != 0 {
+	if r.Overridden(now) {
 		for i := range values {
 			values[i].Value.Expires = r.End()
 		}

@@ -70,14 +70,16 @@ func (e *editor) do(op *Op, at *edited) (done OpDone, err error) {
 	if repeated, err := e.repeats(op, was, lives); repeated || err != nil {
 		at.repeated = true
 		if err == nil && op.Exclusive && e.home == nil {
-			at.earlier, err = e.earlierValue(lives)
+			err = e.claimEarlierValue(op, lives, at)
 		}
 		return OpDone{Was: lives.Shows(0)}, err
 	}
 	switch op.Verb {
 	case verbResend:
+	case verbAbandon:
+		at.record = e.by.Abandon(lives, e.lost.id, e.lost.claims[op.Item])
 	case verbWithdraw:
-		at.record = lives.Replace(func(v kv.Version) bool { return slices.Contains(e.withdrawn, v.Dot) })
+		at.record, err = e.lost.withdraw(op.Item, lives)
 	default:
 		at.record, done, err = e.by.Apply(e.Key, op, was)
 	}
@@ -87,18 +89,22 @@ func (e *editor) do(op *Op, at *edited) (done OpDone, err error) {
 	return done, err
 }
 
-// earlierValue returns the dot of the exclusive value that an earlier attempt has written. A stored
-// value is no lock yet: that attempt may have met a rival, or may have taken the value back.
-func (e *editor) earlierValue(lives kv.Record) (vclock.Dot, error) {
-	for _, v := range lives.Live {
-		if v.Value.WriteID == e.WriteID {
-			return v.Dot, nil
+// claimEarlierValue lets this attempt compete with the exclusive value that an earlier attempt has written. A stored
+// value is not yet a lock: the earlier attempt may have met a rival, and may still withdraw the value.
+func (e *editor) claimEarlierValue(op *Op, lives kv.Record, at *edited) error {
+	i := slices.IndexFunc(lives.Live, func(v kv.Version) bool { return v.Value.WriteID == e.WriteID })
+	switch {
+	case i < 0 && op.Verb == verbResend && op.Item.Kind != kv.ItemReceipt: // the program wrote no value here, or it was replaced
+		return nil
+	case i < 0:
+		return &kv.Error{
+			Code: kv.CodePrecondition, Outcome: kv.Unknown,
+			Message: "an earlier attempt wrote the exclusive value, and the value is gone: try again under a new write id",
 		}
 	}
-	return vclock.Dot{}, &kv.Error{
-		Code: kv.CodePrecondition, Outcome: kv.Unknown,
-		Message: "an earlier attempt wrote the exclusive value, and the value is gone: try again under a new write id",
-	}
+	at.earlier = lives.Live[i].Dot
+	at.record, _ = e.by.Claim(lives, e.WriteID)
+	return withOutcome(checkObject(op.Item.Of(e.Key), lives, at.record, SiblingsMax), kv.Unknown)
 }
 
 // repeats reports whether an earlier attempt has done the operation to r, of which lives has not

@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file serves programs in buckets without homes, and goes with the next release.
+// This file serves programs in buckets without homes.
 
 // Leases is what one owner has granted. It is safe for concurrent use; the zero Leases
 // grants at once.

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// This file serves programs in buckets without homes, and goes with the next release.
+// This file serves programs in buckets without homes.
 //
 // A lease lets one program alone change a key by what it has seen there. An owner grants
 // it to one node at a time, and who has it from a quorum runs the program. Two quorums

@@ -34,6 +34,7 @@ const (
 
 	verbWithdraw Verb = 6 // an exclusive write that was not alone is taken back
 	verbResend   Verb = 7 // the record is stored once more as it is
+	verbAbandon  Verb = 8 // an attempt at an exclusive write gives up its claim
 )
 
 // Edit asks to change what stands under a key, all of it in one step or nothing.

@@ -9,13 +9,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file serves programs in buckets without homes, and goes with the next release.
+// This file serves programs in buckets without homes.
 
 // receiptOf names the item that is stored with the changes of a program.
 func receiptOf(key kv.Key, id kv.WriteID) Item {
 	at := key.Of(kv.ItemReceipt, "program").Receipt(id)
 	return Item{Kind: at.Kind, Name: at.Item}
 }
+
+// exclusiveReceipt is the content type of the receipt of a program that wrote an exclusive value.
+const exclusiveReceipt = "exclusive"
 
 // maxKept bounds what is kept of a program, in bytes.
 const maxKept = 64 << 10
@@ -35,13 +38,17 @@ func (t *Turn) withReceipt(ops []Op) []Op {
 	receipt := Op{Verb: VerbSet, Item: receiptOf(t.Key, t.id), Value: b}
 	// An exclusive change that is taken back takes the receipt along.
 	receipt.Exclusive = slices.ContainsFunc(ops, func(op Op) bool { return op.Exclusive })
+	if receipt.Exclusive {
+		receipt.ContentType = exclusiveReceipt
+	}
 	return append(slices.Clip(ops), receipt)
 }
 
-// repeat answers a program that has run, once enough owners have its changes.
-func (t *Turn) repeat(ctx context.Context, kept []byte) ([]byte, error) {
+// repeat answers a program that has run, once enough owners have its changes. An exclusive value may still have a
+// rival, so this attempt competes with it as a retry of any exclusive write does.
+func (t *Turn) repeat(ctx context.Context, receipt Shown) ([]byte, error) {
 	t.writes = true
-	rd := wire.NewReader(kept)
+	rd := wire.NewReader(receipt.Data)
 	answer := rd.Bytes(maxKept)
 	changed := rd.Count(2, maxUnder)
 	ops := make([]Op, 0, changed+2)
@@ -55,9 +62,18 @@ func (t *Turn) repeat(ctx context.Context, kept []byte) ([]byte, error) {
 			Message: "the program has run, but the owner that ran it is lost, and its answer was too long to be kept: read the key",
 		}
 	}
+	if last, ok := receipt.record.Latest(0); ok && receipt.ContentType == exclusiveReceipt {
+		t.writeID = last.Value.WriteID
+		for i := range ops {
+			ops[i].Exclusive = true
+		}
+	}
 	b, err := t.bucket(t.Key)
 	if err == nil {
 		err = t.store(ctx, b, Put{Options: t.Options, Key: t.Key, Ops: ops})
+	}
+	if t.withdrew(err) {
+		return nil, ErrChanged
 	}
 	if err != nil {
 		return nil, &kv.Error{

@@ -226,7 +226,7 @@ func (t *Turn) run(ctx context.Context, body []byte) (answer []byte, err error) 
 			return nil, err
 		}
 		if kept := got.Items[len(got.Items)-1]; kept.There {
-			return t.repeat(ctx, kept.Data)
+			return t.repeat(ctx, kept)
 		}
 		t.first = &got
 	}
@@ -362,12 +362,7 @@ func (t *Turn) Edit(ctx context.Context, ops []Op, seen Seen) error {
 		return err
 	}
 	err = t.store(ctx, b, p)
-	if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodePrecondition && e.Outcome == kv.NotApplied {
-		// Somebody who is no program has written an exclusive value at the same moment. What was
-		// taken back is remembered under its write id.
-		if !t.writeID.IsZero() {
-			t.writeID = kv.NewWriteID(t.Now(), t.Random)
-		}
+	if t.withdrew(err) {
 		return ErrChanged
 	}
 	if err != nil || t.lease.left(time.Now()) > 0 && t.lease.holds(t.Cluster.View()) {
@@ -377,6 +372,19 @@ func (t *Turn) Edit(ctx context.Context, ops []Op, seen Seen) error {
 		Code: kv.CodeTimeout, Outcome: kv.Unknown,
 		Message: "the owners stored the change later than they keep other programs off the key: read it to see what holds",
 	}
+}
+
+// withdrew reports whether err says that the program's exclusive value met a rival and was withdrawn. Records remember
+// the write id of that value, so the next run needs a new one.
+func (t *Turn) withdrew(err error) bool {
+	e, ok := errors.AsType[*kv.Error](err)
+	if !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.NotApplied {
+		return false
+	}
+	if !t.writeID.IsZero() {
+		t.writeID = kv.NewWriteID(t.Now(), t.Random)
+	}
+	return true
 }
 
 // store has the owners store an edit.

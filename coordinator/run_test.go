@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // opened is what a program is shown of the key's value, and when the key ends.
@@ -217,6 +218,40 @@ func TestExclusivePrograms(t *testing.T) {
 			all.Wait()
 			if len(mine) > 1 || len(mine) == 1 && shownBy(t, w.nodes[0]) != mine[0] {
 				t.Errorf("seed %d: it belongs to %v, and shows %s", seed, mine, shownBy(t, w.nodes[0]))
+			}
+		})
+	}
+}
+
+// A program that wrote an exclusive value is repeated after its reply was lost. The stored reply
+// is valid only if the value has no older rival.
+func TestRepeatedExclusiveProgramChecksForRivals(t *testing.T) {
+	for _, rival := range []bool{false, true} {
+		lives(t, 3, func(w *world) {
+			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
+				got, ends, err := opened(ctx, turn)
+				if err != nil || got.There {
+					return []byte("taken"), err
+				}
+				op := set(Item{}, "ann")
+				op.Exclusive, turn.Answers = true, [][]byte{[]byte("mine")}
+				return []byte("mine"), turn.Edit(ctx, []Op{op}, Seen{Stamps: []kv.HLC{0}, Ends: ends})
+			}
+			program := Program{Key: cart, ID: w.writeID()}
+			if answer, err := w.nodes[0].Coordinator.Run(context.Background(), program); err != nil || string(answer) != "mine" {
+				t.Fatalf("the first attempt: %q, %v", answer, err)
+			}
+			w.sleep(time.Second)
+			if rival { // as if the first attempt had died before it saw this value
+				older, _ := kv.Record{}.Put(kv.Sibling{Kind: kv.KindValue, N: 3, Stamp: 1}, nil, 1, func() vclock.Actor { return 99 }, time.Time{})
+				for _, n := range w.nodes {
+					slot := n.slot(cart, 0)
+					n.slots[slot] = n.slots[slot].Merge(older)
+				}
+			}
+			answer, err := w.nodes[1].Coordinator.Run(context.Background(), program)
+			if granted := err == nil && string(answer) == "mine"; granted == rival {
+				t.Errorf("the second attempt, with a rival: %v: %q, %v", rival, answer, err)
 			}
 		})
 	}

@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file serves programs in buckets without homes, and goes with the next release.
+// This file serves programs in buckets without homes.
 //
 // What a program has read must still be so when its changes are stored. Each item that it has
 // asked for by name is compared in the step that gives the changes their dots. Of the rest,

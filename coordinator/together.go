@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"slices"
 
 	"github.com/starling-kv/starling/kv"
@@ -17,6 +18,7 @@ type Made struct {
 	Encoded []byte // canonical encoding of Record
 	Blobs   []kv.Blob
 	dot     vclock.Dot // that the write was given here, if any; of an exclusive value, also by an earlier attempt
+	claim   vclock.Dot // of this attempt at an exclusive write: see [kv.Author.Claim]
 }
 
 // Stored is a record that is stored in one step with the one that a request names
@@ -105,7 +107,6 @@ func (s *replication) makeEdit(at Held) error {
 		return nil
 	}
 	s.record, s.alone = made[0].Record, s.in.alone(made)
-	s.borrowed = slices.ContainsFunc(next, func(n edited) bool { return !n.earlier.IsZero() })
 	if s.in.Ops[0].Exclusive && made[0].Slot.Key.Kind == 0 {
 		s.token, s.dot = s.in.tokenAlone(made[0], at.Reap), made[0].dot
 	}
@@ -180,7 +181,7 @@ func (s *replication) made(held, base []kv.Record, next []edited) ([]Made, error
 		m := Made{Slot: s.slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record), dot: n.earlier}
 		for _, v := range n.record.Live {
 			if !base[i].Clock.Covers(v.Dot) {
-				m.dot = v.Dot
+				m.dot, m.claim = cmp.Or(n.earlier, v.Dot), v.Dot
 			}
 		}
 		for _, v := range n.record.Live {

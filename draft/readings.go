@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file serves programs in buckets without homes, and goes with the next release.
+// This file serves programs in buckets without homes.
 //
 // A program may rest on more than the items that it names: on a range of them, on their
 // number, or on there being none. Such a reading is kept as the call that made it, which is

@@ -91,13 +91,14 @@ func (r Record) Removes() bool {
 	return gone > kept || !stands
 }
 
-func isEndOrDelete(v Version) bool { return v.Value.Kind == KindEnd || v.Value.Kind == KindTombstone }
+func isEndOrDelete(v Version) bool { return v.Value.Kind == KindEnd || isDelete(&v.Value) }
 
-// End returns when the key ends, in Unix milliseconds; 0: never. Of several that
-// were set at once the last holds, never above all; if none was set, that of the
-// value that is shown.
+// End returns when the key expires, in Unix milliseconds; 0 means never. If several expiries were
+// set concurrently, the latest time wins, and "never" wins over all. If none was set, the key
+// expires with the value that it shows.
 func (r Record) End() int64 {
 	var end int64
+	var set HLC
 	for i := range r.Live {
 		s := &r.Live[i].Value
 		if s.Kind != KindEnd || r.over(s, 0) {
@@ -106,12 +107,41 @@ func (r Record) End() int64 {
 		if s.Expires == 0 {
 			return 0
 		}
-		end = max(end, s.Expires)
+		end, set = max(end, s.Expires), max(set, s.Stamp)
 	}
-	if v, ok := r.leading(); ok && end == 0 {
+	if end != 0 {
+		return r.extendedEnd(end, set)
+	}
+	if v, ok := r.leading(); ok {
 		return v.Value.Expires
 	}
+	return 0
+}
+
+// extendedEnd lengthens an expiry that was set at the given time by the TTLs of values that were
+// written later, but before the key expired. Their writers had not seen the expiry, or they would
+// have replaced it, and each was promised that its value lasts as long as its TTL.
+func (r Record) extendedEnd(end int64, set HLC) int64 {
+	for extended := true; extended; {
+		extended = false
+		for i := range r.Live {
+			s := &r.Live[i].Value
+			if s.Kind == KindValue && s.Expires > end && set < s.Stamp && s.Stamp < Instant(end) {
+				end, extended = s.Expires, true
+			}
+		}
+	}
 	return end
+}
+
+// Overridden reports whether an expiry of the whole key overrides the TTLs of its values at now. Once
+// that expiry has passed, only values that were written afterwards are left, and their own TTLs apply.
+func (r Record) Overridden(now time.Time) bool {
+	if r.Told() == 0 {
+		return false
+	}
+	end := r.End()
+	return end == 0 || end > now.UnixMilli()
 }
 
 // Over returns the time before which all that was stamped under the key is gone
@@ -128,14 +158,13 @@ func (r Record) Over(now HLC) HLC {
 }
 
 // overAt is [Record.Over] for records that may hold values with ends of their own.
-// told says that the key was told when to end: these do not count then.
+// told is the result of [Record.Overridden].
 func (r Record) overAt(now time.Time) (since HLC, told bool) {
 	if plain(&r) {
 		return 0, false
 	}
-	told = slices.ContainsFunc(r.Live, func(v Version) bool { return v.Value.Kind == KindEnd && !r.over(&v.Value, 0) })
-	if told {
-		return r.Over(Instant(now.UnixMilli())), true
+	if r.Told() != 0 {
+		return r.Over(Instant(now.UnixMilli())), r.Overridden(now)
 	}
 	if r.Notes != nil {
 		since = r.Notes.Cut

@@ -234,7 +234,7 @@ func (r Record) Visible(now time.Time) (values []Version, deleted bool) {
 	since, told := r.overAt(now)
 	for _, v := range r.Live {
 		switch {
-		case v.Value.Kind == KindTombstone:
+		case isDelete(&v.Value):
 			deleted = true
 		case v.Value.Kind != KindValue:
 		case r.over(&v.Value, since) || !told && v.Value.Expired(now):

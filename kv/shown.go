@@ -1,10 +1,6 @@
 package kv
 
-import (
-	"cmp"
-
-	"github.com/starling-kv/starling/vclock"
-)
+import "cmp"
 
 // What is shown of a record whose values need no context: the latest value and
 // all that was added to it.
@@ -32,28 +28,6 @@ func (r Record) Shows(since HLC) bool {
 	}
 	_, ok := r.Added(since)
 	return ok
-}
-
-// Alone reports whether the value under d is there, and nothing else is shown of since or
-// later, other attempts at its write apart. If something is, first says whether the value is the oldest.
-func (r Record) Alone(d vclock.Dot, since HLC) (alone, first bool) {
-	at, ok := findDot(r.Live, d)
-	if !ok {
-		return false, false
-	}
-	alone, first = true, true
-	for i := range r.Live {
-		v := &r.Live[i]
-		counts := v.Value.Kind == KindValue || v.Value.Kind == KindTotal && r.net(v).count > 0
-		if i == at || !counts || sameWrite(*v, r.Live[at]) || r.over(&v.Value, since) {
-			continue
-		}
-		alone = false
-		if cmp.Or(cmp.Compare(v.Value.Stamp, r.Live[at].Value.Stamp), v.Dot.Compare(d)) < 0 {
-			first = false
-		}
-	}
-	return alone, first
 }
 
 // Number returns the value plus all that was added and counts. ok is false if

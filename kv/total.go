@@ -80,7 +80,7 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 			next = totalOf(&v.Value)
 			return true
 		}
-		return v.Value.Kind == KindTombstone // the clock tells of what it removed
+		return isDelete(&v.Value) // the clock tells of what it removed
 	})
 	next.count++
 	next.sum = next.sum.Plus(amount)

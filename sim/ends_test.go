@@ -6,7 +6,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 )
 
@@ -101,5 +103,62 @@ func TestEndsWithClocksApart(t *testing.T) {
 				}
 			}
 		})
+	}
+}
+
+// TestValueKeepsItsOwnTTL writes a value with a TTL under a context that has not seen the key's
+// expiry. Whether that expiry is still to come or has passed, the value lasts for its own TTL.
+func TestValueKeepsItsOwnTTL(t *testing.T) {
+	const keyTTL, valueTTL = 3 * time.Second, 20 * time.Second
+	for _, policy := range []bucket.Policy{bucket.Siblings, bucket.LWW} {
+		for _, delay := range []time.Duration{time.Second, 2 * keyTTL} {
+			synctest.Test(t, func(t *testing.T) {
+				w := newWorld(Plan{Seed: 1, Nodes: 3, Keys: 1, Length: time.Second, Repairs: node.RepairOptions{Exchange: 10 * time.Second}})
+				defer w.stop()
+				w.begin()
+				w.wait(5 * time.Second)
+				key := kv.Key{Bucket: "sessions", Name: "ann"}
+				must := func(at int, do func(context.Context, *coordinator.Coordinator) error) {
+					t.Helper()
+					if err := w.ask(w.machines[at], do); err != nil {
+						t.Fatal(err)
+					}
+				}
+				var first coordinator.PutDone
+				must(0, func(ctx context.Context, c *coordinator.Coordinator) (err error) {
+					if _, err = w.machines[0].process.PutBucket(ctx, key.Bucket, bucket.Change{Policy: policy}); err != nil {
+						return err
+					}
+					if first, err = c.Put(ctx, coordinator.Put{Key: key, Value: []byte("one")}); err != nil {
+						return err
+					}
+					_, err = c.Expire(ctx, coordinator.Edit{Key: key}, keyTTL)
+					return err
+				})
+				w.wait(delay)
+				must(1, func(ctx context.Context, c *coordinator.Coordinator) error {
+					_, err := c.Put(ctx, coordinator.Put{Key: key, Value: []byte("two"), Token: first.Token, TTL: valueTTL})
+					return err
+				})
+				for _, step := range []struct {
+					wait   time.Duration
+					values int
+				}{{valueTTL - time.Second, 1}, {2 * time.Second, 0}} {
+					w.wait(step.wait)
+					must(2, func(ctx context.Context, c *coordinator.Coordinator) error {
+						got, err := c.Get(ctx, coordinator.Get{Key: key})
+						if len(got.Values) != step.values {
+							t.Errorf("%v, written %v after the expiry was set: %d values, want %d", policy, delay, len(got.Values), step.values)
+						}
+						for _, v := range got.Values {
+							if left := time.Until(time.UnixMilli(v.Value.Expires)); left <= 0 || left > time.Second {
+								t.Errorf("%v, written %v after the expiry was set: the value reports a TTL of %v", policy, delay, left)
+							}
+						}
+						return err
+					})
+				}
+			})
+		}
 	}
 }

@@ -3,6 +3,9 @@ package sim
 import (
 	"context"
 	"errors"
+	"math/rand/v2"
+	"slices"
+	"strconv"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -65,4 +68,70 @@ func TestLocksWithWrongClocks(t *testing.T) {
 			}
 		})
 	}
+}
+
+// TestRetriedLocksHaveOneHolder lets two clients race for a lock. Each sends its request to
+// several nodes under one write id, as a client does that retries. A client that is granted the
+// lock by any attempt must hold it afterwards, and a client that is refused must leave no value.
+func TestRetriedLocksHaveOneHolder(t *testing.T) {
+	const races = 100
+	for seed := range uint64(4) {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(Plan{Seed: seed, Nodes: 3 + 2*int(seed%2), Keys: 1, Length: time.Second, Repairs: node.RepairOptions{Exchange: time.Minute}})
+			defer w.stop()
+			w.begin()
+			w.wait(5 * time.Second)
+			held := 0
+			for race := range races {
+				key := kv.Key{Bucket: w.key(0).Bucket, Name: "lock" + strconv.Itoa(race)}
+				granted := w.raceForLock(key, generator(seed, uint64(race)))
+				var shown []string
+				err := w.ask(w.machines[0], func(ctx context.Context, c *coordinator.Coordinator) error {
+					got, err := c.Get(ctx, coordinator.Get{Key: key, Options: coordinator.Options{R: coordinator.All}})
+					for _, v := range got.Values {
+						shown = append(shown, string(v.Data))
+					}
+					return err
+				})
+				if err != nil || len(granted) > 1 || !slices.Equal(granted, shown) {
+					t.Fatalf("seed %d, race %d: the lock was granted to %q, and the key shows %q (%v)", seed, race, granted, shown, err)
+				}
+				held += len(granted)
+			}
+			if held < races*8/10 {
+				t.Errorf("seed %d: only %d of %d races had a winner", seed, held, races)
+			}
+		})
+	}
+}
+
+// raceForLock starts three attempts of one client and two of another within a few milliseconds,
+// and returns the clients that were granted the lock.
+func (w *world) raceForLock(key kv.Key, rng *rand.Rand) (granted []string) {
+	running := 0
+	w.net.clear()
+	for range len(w.machines) { // slow links let one attempt win while another is still losing
+		from, to := w.machines[rng.IntN(len(w.machines))], w.machines[rng.IntN(len(w.machines))]
+		w.net.lags = append(w.net.lags, &lag{link{from.id, to.id}, 30 * time.Millisecond})
+	}
+	for i, client := range []string{"ann", "bob"} {
+		lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(client), Exclusive: true}
+		edit := coordinator.Edit{Key: key, Ops: []coordinator.Op{lock}, WriteID: kv.NewWriteID(time.Now(), rng.Uint64)}
+		for attempt := range 3 - i {
+			running++
+			m, name := w.machines[rng.IntN(len(w.machines))], client+strconv.Itoa(attempt)
+			w.gate.schedule(w.gate.now()+time.Duration(rng.Int64N(int64(10*time.Millisecond))), "lock "+name, func() {
+				w.requests.Go(func() {
+					_, err := m.process.Coordinator().Edit(context.Background(), edit)
+					w.gate.post("locked "+name, func(uint64) {
+						if running--; err == nil && !slices.Contains(granted, client) {
+							granted = append(granted, client)
+						}
+					})
+				})
+			})
+		}
+	}
+	w.gate.run(func() bool { return running == 0 })
+	return granted
 }

@@ -230,5 +230,26 @@ func requests() []planted {
 			old:  "	next.Clock = s.Clock.Merge(seen).With(d)",
 			new:  "	next.Clock = s.Clock.With(d)",
 		},
+		{
+			name: "a lost attempt withdraws a lock that another has won", breaks: "an exclusive write has one holder",
+			pkg: "./sim", test: "TestRetriedLocksHaveOneHolder",
+			file: "kv/exclusive.go",
+			old:  "if claim && !r.Abandoned(id, v.Dot) {",
+			new:  "if claim && false {",
+		},
+		{
+			name: "an abandoned lock can still be won", breaks: "an exclusive write has one holder",
+			pkg: "./kv", test: "TestClaimsOfAnExclusiveWrite",
+			file: "kv/exclusive.go",
+			old:  "case marker && m.Name == abandonField && id == own.Value.WriteID:",
+			new:  "case marker && m.Name == abandonField && id == own.Value.WriteID && false:",
+		},
+		{
+			name: "a retry leaves no claim on a lock", breaks: "an exclusive write has one holder",
+			pkg: "./kv", test: "TestClaimsOfAnExclusiveWrite",
+			file: "kv/exclusive.go",
+			old:  "marker && of == id && m.Name == retryField",
+			new:  "marker && of == id && m.Name == retryField && false",
+		},
 	}
 }
