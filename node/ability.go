@@ -17,15 +17,22 @@ import (
 type ability struct {
 	what  string // clients are refused this until then
 	taken func() bool
-	take  func() error
+	// presumed says that the previous release has the ability too. An upgrade skips no release, so a member
+	// that cannot be reached is able, and must not stop requests that a quorum could serve.
+	presumed bool
+	take     func() error
 	// ask asks a member whether it is able, and whether its disk remembers that all are.
 	ask func(ctx context.Context, member kv.NodeID) (able, taken bool, err error)
 }
+
+// previousSchema is the latest schema that the previous release knows.
+const previousSchema = kv.SchemaTimes
 
 // storing is the ability to store what a schema stands for.
 func (c *Core) storing(schema kv.Schema, what string) ability {
 	return ability{
 		what: what, taken: func() bool { return c.store.Takes(schema) }, take: func() error { return c.store.Take(schema) },
+		presumed: schema <= previousSchema,
 		ask: func(ctx context.Context, member kv.NodeID) (able, taken bool, err error) {
 			return c.client.Takes(ctx, member, schema)
 		},
@@ -70,7 +77,7 @@ func (c *Core) allCan(ctx context.Context, a ability) error {
 		switch {
 		case taken:
 			return a.remember()
-		case refusal != nil:
+		case refusal != nil, err != nil && a.presumed:
 		case err != nil:
 			refusal = a.refuse("%s does not say whether it can (%v): start it; or, if its disk is lost: starling cluster remove %s",
 				m.Name, err, m.Name)

@@ -99,3 +99,24 @@ func TestScriptsTakeTurns(t *testing.T) {
 		t.Errorf("60 scripts have counted to %s", got)
 	}
 }
+
+// A new cluster serves its first Redis commands while a member is down, and the databases that
+// these commands create have groups and homes.
+func TestFirstRedisCommandWithMemberDown(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	if err := nodes[2].Close(); err != nil {
+		t.Fatal(err)
+	}
+	for _, step := range []struct{ command, want string }{{"RPUSH {q}a job", ":1"}, {"RENAME {q}a {q}b", "+OK"}, {"LPOP {q}b", "job"}} {
+		if got := redis(t, nodes[0], "%s", step.command); got != step.want {
+			t.Errorf("%s: %s, want %s", step.command, got, step.want)
+		}
+	}
+	if names := nodes[0].Buckets().Names(); len(names) != 1 || names[0] != "redis-0~tag" {
+		t.Errorf("the buckets are %q, want only redis-0~tag", names)
+	}
+	if err := nodes[1].CanWatch(t.Context()); err != nil {
+		t.Errorf("the first watcher is refused: %v", err)
+	}
+}

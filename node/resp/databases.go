@@ -2,7 +2,6 @@ package resp
 
 import (
 	"context"
-	"errors"
 
 	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/kv"
@@ -36,7 +35,7 @@ func (s Settings) databases(t bucket.Table) []string {
 }
 
 // ready makes the bucket of the client's database unless it is there, since reads and writes go by
-// its policy.
+// its policy. A bucket keeps its groups and homes for good, so a passing failure must create no bucket without them.
 func (c *client) ready(ctx context.Context) error {
 	s := c.server
 	if known, err := s.suits(c.bucket); known {
@@ -50,8 +49,8 @@ func (c *client) ready(ctx context.Context) error {
 	}
 	c.bucket = s.database(s.Properties.Table(), c.db)
 	err := s.make(ctx, c.bucket)
-	if _, refused := errors.AsType[*kv.Error](err); refused && kv.Grouped(c.bucket) && s.grouped {
-		c.bucket = s.Buckets[c.db] // members of the previous release know no groups
+	if hasCode(err, kv.CodeBadRequest) && kv.Grouped(c.bucket) && s.grouped {
+		c.bucket = s.Buckets[c.db] // the cluster's default w rules out homes, and groups need them
 		err = s.make(ctx, c.bucket)
 	}
 	return err
@@ -64,7 +63,7 @@ func (s *Server) make(ctx context.Context, name string) error {
 	}
 	made := bucket.Change{Policy: bucket.LWW, Home: kv.Grouped(name) || s.againstHomes(name, bucket.Properties{}) == ""}
 	_, err := s.Properties.Put(ctx, name, made)
-	if _, refused := errors.AsType[*kv.Error](err); refused && made.Home && !kv.Grouped(name) { // by members of the previous release, or w=1
+	if hasCode(err, kv.CodeBadRequest) && made.Home && !kv.Grouped(name) { // the cluster's default w rules out homes
 		made.Home = false
 		_, err = s.Properties.Put(ctx, name, made)
 	}
