@@ -8,9 +8,9 @@ import (
 	"github.com/KimMachineGun/automemlimit/memlimit"
 	"github.com/dustin/go-humanize"
 	"go.uber.org/zap"
-	"golang.org/x/sys/unix"
 
 	"github.com/starling-kv/starling/doctor"
+	"github.com/starling-kv/starling/internal/fdlimit"
 	"github.com/starling-kv/starling/internal/hugepage"
 	"github.com/starling-kv/starling/node"
 )
@@ -111,13 +111,13 @@ func enlargePages(heap byteSize) {
 // reportMachine says what the node may use, and warns where that is too little. Go has raised the
 // number of open files as far as the system lets it.
 func reportMachine(log *zap.Logger, m memory) {
-	var files unix.Rlimit
-	if err := unix.Getrlimit(unix.RLIMIT_NOFILE, &files); err != nil {
+	files, err := fdlimit.Get()
+	if err != nil {
 		log.Warn("the limit of open files is not known", zap.Error(err))
 	}
 	log.Info("what the node may use", zap.String("memory", humanize.IBytes(uint64(m.limit))),
 		zap.String("record_cache", humanize.IBytes(uint64(m.cache))),
-		zap.Int("threads", runtime.GOMAXPROCS(0)), zap.Uint64("open_files", files.Cur))
+		zap.Int("threads", runtime.GOMAXPROCS(0)), zap.Uint64("open_files", files))
 	if m.limit > 0 && m.limit-m.cache < leastHeap {
 		log.Warn("memory is short: the garbage collector will take much of the processors; allow more",
 			zap.String("limit", humanize.IBytes(uint64(m.limit))), zap.String("record_cache", humanize.IBytes(uint64(m.cache))),
@@ -127,9 +127,9 @@ func reportMachine(log *zap.Logger, m memory) {
 		log.Warn("memory-limit is more than the machine has: the kernel will end the node; lower it",
 			zap.String("limit", humanize.IBytes(uint64(m.limit))), zap.String("machine", humanize.IBytes(has)), doctor.Memory.Field())
 	}
-	if files.Cur < node.LeastFiles {
+	if files < node.LeastFiles {
 		log.Warn("few open files are allowed: clients are refused early, and the store cannot grow large; "+
-			"raise the limit (ulimit -n, LimitNOFILE of systemd)", zap.Uint64("open_files", files.Cur), doctor.OpenFiles.Field())
+			"raise the limit (ulimit -n, LimitNOFILE of systemd)", zap.Uint64("open_files", files), doctor.OpenFiles.Field())
 	}
 }
 
