@@ -55,6 +55,9 @@ type item struct {
 	was, is kv.Record
 	listed  bool  // it came with others, which were not named
 	op      kv.Op // makes is of was; without a verb: nothing has become of it
+
+	of    *collection // nil for the key's value
+	noted bool        // the journal has an entry for the item
 }
 
 // former is what an item was before a change.
@@ -90,6 +93,28 @@ type collection struct {
 	asked bool             // whether there are any
 	known map[string]*item // those that were asked for, or changed
 	whole bool             // no others are there
+
+	// Counts of the known items, so that a command of a long transaction need not walk over all of them.
+	standing, added, removed, changed int
+}
+
+// tally adds an item to the counts of its collection (by = 1) or takes it out (by = -1). An item is out while it changes.
+func (i *item) tally(by int) {
+	c := i.of
+	if c == nil {
+		return
+	}
+	switch stood, stands := i.stood(), i.stands(); {
+	case stands && stood:
+		c.standing += by
+	case stands:
+		c.standing, c.added = c.standing+by, c.added+by
+	case stood:
+		c.removed += by
+	}
+	if i.op.Verb != 0 {
+		c.changed += by
+	}
 }
 
 // MaxItems is how many items of a kind a program may remove with their key.
@@ -167,7 +192,7 @@ func (d *Draft) load(ctx context.Context, items []kv.Item) error {
 		}
 		c := &d.kinds[i.Kind]
 		if _, known := c.known[i.Name]; !known && c.whole {
-			c.known[i.Name] = &item{listed: c.stood}
+			c.known[i.Name] = &item{listed: c.stood, of: c}
 		} else if !known {
 			missing = append(missing, i)
 		}
@@ -187,9 +212,11 @@ func (d *Draft) load(ctx context.Context, items []kv.Item) error {
 
 // learn makes an item known as the cluster has it.
 func (d *Draft) learn(at kv.Item, r kv.Record, listed bool) {
-	if known := d.kinds[at.Kind].known; known[at.Name] == nil {
+	if c := &d.kinds[at.Kind]; c.known[at.Name] == nil {
 		r = d.by.Lives(at, r)
-		known[at.Name] = &item{was: r, is: r, listed: listed}
+		i := &item{was: r, is: r, listed: listed, of: c}
+		c.known[at.Name] = i
+		i.tally(1)
 	}
 }
 
@@ -226,34 +253,18 @@ func next(p coordinator.Page) string {
 	return p.Names[len(p.Names)-1] + "\x00"
 }
 
-// changed reports whether items are not as the cluster has them.
-func (c *collection) changed() bool {
-	for _, i := range c.known {
-		if i.op.Verb != 0 {
-			return true
-		}
-	}
-	return false
-}
-
 // stands reports whether there are items of a kind.
 func (d *Draft) stands(ctx context.Context, kind kv.ItemKind) (bool, error) {
 	c := &d.kinds[kind]
-	gone := uint64(0)
-	for _, i := range c.known {
-		if i.stands() {
-			return true, nil
-		}
-		if i.stood() {
-			gone++
-		}
+	if c.standing > 0 {
+		return true, nil
 	}
 	d.restOnStanding(c)
-	if c.whole || !c.stood || gone == 0 {
+	if c.whole || !c.stood || c.removed == 0 {
 		return c.stood && !c.whole, nil
 	}
 	n, err := d.count(ctx, kind)
-	return n > gone, err
+	return n > uint64(c.removed), err
 }
 
 func (d *Draft) standing(ctx context.Context) (kinds []kv.ItemKind, err error) {

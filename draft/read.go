@@ -44,7 +44,7 @@ func (d *Draft) Look(ctx context.Context, l coordinator.Look) (got coordinator.L
 // shelf reads a range: from the cluster, with what the program has changed.
 func (d *Draft) shelf(ctx context.Context, r coordinator.Range) (shelf coordinator.Shelf, err error) {
 	c := &d.kinds[r.Kind]
-	if !c.whole && !c.changed() {
+	if !c.whole && c.changed == 0 {
 		page, err := d.page(ctx, r)
 		for n, name := range page.Names {
 			i := item{is: page.Records[n]}
@@ -116,19 +116,13 @@ func (d *Draft) Count(ctx context.Context, _ coordinator.Options, key kv.Key, ki
 	}
 	c := &d.kinds[kind]
 	d.restOnNone(c)
-	if !c.whole {
-		if n, err = d.count(ctx, kind); err != nil {
-			return 0, err
-		}
+	if c.whole {
+		return uint64(c.standing), nil
 	}
-	for _, i := range c.known {
-		if i.stands() && (c.whole || !i.stood()) {
-			n++
-		} else if !c.whole && !i.stands() && i.stood() {
-			n--
-		}
+	if n, err = d.count(ctx, kind); err != nil {
+		return 0, err
 	}
-	return n, nil
+	return n + uint64(c.added) - uint64(c.removed), nil
 }
 
 // List is refused: a program sees one key.

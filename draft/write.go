@@ -45,6 +45,8 @@ func (d *Draft) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.
 	}
 	d.note(&d.own)
 	d.own.is = d.by.Limit(d.own.is, e.Ops)
+	// Undo needs only the oldest entry of an item. Later ones would keep every intermediate value in memory.
+	d.journal = d.journal[:before+len(slices.DeleteFunc(d.journal[before:], func(f former) bool { return f.was.noted }))]
 	if removes {
 		err = d.settle(ctx)
 	}
@@ -52,12 +54,17 @@ func (d *Draft) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.
 }
 
 // note has the journal know what an item is before a change.
-func (d *Draft) note(at *item) { d.journal = append(d.journal, former{at, *at}) }
+func (d *Draft) note(at *item) {
+	d.journal = append(d.journal, former{at, *at})
+	at.noted = true
+}
 
 // restore takes back the changes since the journal had so many entries.
 func (d *Draft) restore(entries int) {
 	for _, f := range slices.Backward(d.journal[entries:]) {
+		f.at.tally(-1)
 		*f.at = f.was
+		f.at.tally(1)
 	}
 	d.journal = d.journal[:entries]
 }
@@ -66,6 +73,9 @@ func (d *Draft) restore(entries int) {
 // any since the last time.
 func (d *Draft) Keep() (changed bool) {
 	changed = len(d.journal) > 0
+	for _, f := range d.journal {
+		f.at.noted = false
+	}
 	d.journal, d.endsAs = d.journal[:0], d.ends
 	return changed
 }
@@ -98,6 +108,8 @@ func (d *Draft) do(at *item, op *kv.Op) (kv.OpDone, error) {
 		return done, err
 	}
 	d.note(at)
+	at.tally(-1)
+	defer at.tally(1)
 	at.is = next
 	switch sum := &at.op; {
 	case op.Verb >= kv.VerbExpire:
