@@ -128,7 +128,15 @@ func (r *run) protected(ls *lua.LState, args int, handler *lua.LFunction) int {
 	} else {
 		ls.Push(lua.LString(err.Error()))
 	}
+	r.takeMessage(ls)
 	return 2
+}
+
+// takeMessage counts the error message on top of the stack. It is a new string, and may quote a long one of the script.
+func (r *run) takeMessage(ls *lua.LState) {
+	if message, is := ls.Get(-1).(lua.LString); is {
+		r.take(ls, len(message))
+	}
 }
 
 // caught is what a script is told of an error: of one that a command gave, its text.

@@ -51,9 +51,9 @@ type bounds struct {
 	context.Context //nolint:containedctx // it is one
 
 	limits Limits
-	steps  int64 // left
-	bytes  int64 // left
-	until  time.Time
+	steps  int64         // left
+	bytes  int64         // left
+	late   atomic.Bool   // the time is up; checked at every instruction, because one on a long string can take milliseconds
 	over   chan struct{} // nil while the script may go on
 	err    error         // why it may not
 
@@ -61,7 +61,7 @@ type bounds struct {
 	reserved int64 // of it, in bytes
 }
 
-// stepsBetweenLooks is how many steps a run takes between two looks at the clock.
+// stepsBetweenLooks is how many steps a run takes between two checks of its context.
 const stepsBetweenLooks = 1 << 10
 
 var closed = func() chan struct{} {
@@ -71,12 +71,12 @@ var closed = func() chan struct{} {
 }()
 
 func newBounds(ctx context.Context, l Limits) *bounds {
-	return &bounds{Context: ctx, limits: l, steps: l.Instructions, bytes: l.Bytes, until: time.Now().Add(l.Time)}
+	return &bounds{Context: ctx, limits: l, steps: l.Instructions, bytes: l.Bytes}
 }
 
 // Done implements [context.Context].
 func (b *bounds) Done() <-chan struct{} {
-	if b.steps--; b.steps%stepsBetweenLooks == 0 || b.steps < 0 {
+	if b.steps--; b.steps%stepsBetweenLooks == 0 || b.steps < 0 || b.late.Load() {
 		b.look()
 	}
 	return b.over
@@ -92,7 +92,7 @@ func (b *bounds) look() {
 		b.end(&BoundError{fmt.Sprintf("%d instructions", b.limits.Instructions)})
 	case b.Context.Err() != nil:
 		b.end(b.Context.Err())
-	case time.Now().After(b.until):
+	case b.late.Load():
 		b.end(&BoundError{b.limits.Time.String()})
 	}
 }
@@ -107,7 +107,7 @@ func (b *bounds) end(err error) {
 // spend counts what a function of the library does as instructions.
 func (b *bounds) spend(ls *lua.LState, steps int) {
 	before := b.steps / stepsBetweenLooks
-	if b.steps -= int64(steps); b.steps < 0 || b.steps/stepsBetweenLooks != before {
+	if b.steps -= int64(steps); b.steps < 0 || b.steps/stepsBetweenLooks != before || b.late.Load() {
 		b.look()
 	}
 	b.check(ls)

@@ -29,6 +29,14 @@ func coroutineLibrary(r *run) *lua.LTable {
 		switch name {
 		case "create", "wrap":
 			t.RawSetString(name, r.bind(func(r *run, ls *lua.LState) int { return r.begin(ls, fn) }))
+		case "resume":
+			t.RawSetString(name, r.ls.NewFunction(func(ls *lua.LState) int {
+				results := fn(ls)
+				if results == 2 && ls.Get(-2) == lua.LFalse {
+					r.takeMessage(ls)
+				}
+				return results
+			}))
 		case "yield":
 			t.RawSetString(name, r.ls.NewFunction(func(ls *lua.LState) int { return yield(ls, fn) }))
 		default:

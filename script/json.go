@@ -31,13 +31,20 @@ const (
 // maxJSONDepth bounds the depth that a script can choose: each level takes room on the stack.
 const maxJSONDepth = 10_000
 
+// bytesOfJSONLibrary is about what one copy of the library takes.
+const bytesOfJSONLibrary = 3 << 10
+
 // jsonLibrary is what scripts know as cjson.
 func jsonLibrary(r *run) *lua.LTable {
 	j := &jsonSettings{encodeDepth: 1000, decodeDepth: 1000, precision: 14, keepBuffer: true, invalidIn: true, ratio: 2, safe: 10}
 	t := r.functions(map[string]function{
 		"encode": func(r *run, ls *lua.LState) int { return jsonEncode(r, ls, j) },
 		"decode": func(r *run, ls *lua.LState) int { return jsonDecode(r, ls, j) },
-		"new":    func(r *run, ls *lua.LState) int { ls.Push(jsonLibrary(r)); return 1 },
+		"new": func(r *run, ls *lua.LState) int {
+			r.take(ls, bytesOfJSONLibrary)
+			ls.Push(jsonLibrary(r))
+			return 1
+		},
 
 		"encode_max_depth":        depthSetting(&j.encodeDepth),
 		"decode_max_depth":        depthSetting(&j.decodeDepth),
@@ -239,11 +246,13 @@ func (e *jsonWriter) table(t *lua.LTable, level int) {
 			e.b = append(e.b, ',')
 		}
 		first = false
+		before := len(e.b)
 		if n, is := key.(lua.LNumber); is {
 			e.b = append(append(append(e.b, '"'), formatNumber(float64(n), e.precision)...), '"', ':')
 		} else {
 			e.b = append(appendJSONString(e.b, text(key)), ':')
 		}
+		e.take(e.ls, len(e.b)-before)
 		e.value(v, level)
 	})
 	e.b = append(e.b, '}')

@@ -10,7 +10,9 @@ func redisLibrary(r *run) *lua.LTable {
 		"call":  func(r *run, ls *lua.LState) int { return r.command(ls, true) },
 		"pcall": func(r *run, ls *lua.LState) int { return r.command(ls, false) },
 		"error_reply": func(r *run, ls *lua.LState) int {
-			ls.Push((&decoder{run: r}).with("err", lua.LString(withCode(r.str(ls, 1)))))
+			message := withCode(r.str(ls, 1))
+			r.take(ls, len(message))
+			ls.Push((&decoder{run: r}).with("err", lua.LString(message)))
 			return 1
 		},
 		"status_reply": func(r *run, ls *lua.LState) int {
@@ -100,19 +102,18 @@ func (r *run) words(ls *lua.LState) (args [][]byte, wrong string) {
 		return nil, "Please specify at least one argument for this redis lib call"
 	}
 	args = make([][]byte, ls.GetTop())
-	size := 0
 	for i := range args {
 		switch v := ls.Get(i + 1).(type) {
 		case lua.LString:
+			r.take(ls, len(v)) // before the copy: the arguments may be one long string many times
 			args[i] = []byte(v)
 		case lua.LNumber:
 			args[i] = []byte(formatNumber(float64(v), 17))
+			r.take(ls, len(args[i]))
 		default:
 			return nil, "Lua redis lib command arguments must be strings or integers"
 		}
-		size += len(args[i])
 	}
-	r.take(ls, size)
 	return args, ""
 }
 

@@ -131,7 +131,18 @@ func (e *encoder) head(kind byte, n int64) {
 	e.b = append(strconv.AppendInt(append(e.b, kind), n, 10), '\r', '\n')
 }
 
+// fits counts n more bytes of the reply, and reports whether the script is still within its limits.
+func (e *encoder) fits(n int) bool {
+	if e.bytes -= int64(n); e.bytes < 0 {
+		e.passed()
+	}
+	return e.err == nil
+}
+
 func (e *encoder) line(kind byte, s string) {
+	if !e.fits(len(s)) {
+		return
+	}
 	e.b = append(e.b, kind)
 	for i := range len(s) {
 		if s[i] == '\r' || s[i] == '\n' {
@@ -144,6 +155,9 @@ func (e *encoder) line(kind byte, s string) {
 }
 
 func (e *encoder) text(s string) {
+	if !e.fits(len(s)) {
+		return
+	}
 	e.head('$', int64(len(s)))
 	e.b = append(append(e.b, s...), '\r', '\n')
 }
@@ -157,18 +171,14 @@ func (e *encoder) null() {
 }
 
 func (e *encoder) value(v lua.LValue, level int) {
-	if e.bytes -= 8; e.bytes < 0 {
-		e.passed()
+	if e.late.Load() {
+		e.look()
 	}
-	if e.err != nil {
+	if !e.fits(8) {
 		return
 	}
 	switch v := v.(type) {
 	case lua.LString:
-		if e.bytes -= int64(len(v)); e.bytes < 0 {
-			e.passed()
-			return
-		}
 		e.text(string(v))
 	case lua.LNumber:
 		e.head(':', whole(float64(v)))
@@ -262,6 +272,9 @@ func (e *encoder) table(t *lua.LTable, level int) {
 }
 
 func (e *encoder) verbatim(format, s string) {
+	if !e.fits(len(format) + len(s)) {
+		return
+	}
 	e.head('=', int64(len(format)+1+len(s)))
 	e.b = append(append(append(append(e.b, format...), ':'), s...), '\r', '\n')
 }

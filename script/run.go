@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"strings"
+	"time"
 
 	lua "github.com/yuin/gopher-lua"
 )
@@ -52,6 +53,7 @@ func (s *Script) Run(ctx context.Context, in Input) (answer []byte, err error) {
 	r := &run{bounds: newBounds(ctx, in.Limits), in: in, script: s}
 	r.memory = in.Memory
 	defer r.release()
+	defer time.AfterFunc(in.Limits.Time, func() { r.late.Store(true) }).Stop()
 	r.ls = lua.NewState(lua.Options{
 		SkipOpenLibs: true, MinimizeStackMemory: true, CallStackSize: in.Limits.Depth,
 		RegistrySize: 256, RegistryGrowStep: 1024, RegistryMaxSize: maxRegistry,

@@ -7,6 +7,7 @@ import (
 	"runtime"
 	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 )
 
@@ -248,6 +249,65 @@ func TestBounds(t *testing.T) {
 			t.Logf("%v, %d MiB: %v", took, (after.TotalAlloc-before.TotalAlloc)>>20, err)
 		})
 	}
+}
+
+// Every function that copies a string must count the copy, or many references to one string take gigabytes.
+func TestCopiesOfOneStringAreCounted(t *testing.T) {
+	const prelude = `local s, t = ("x"):rep(1e6), {} local function fill(f) for i = 1, 300 do t[i] = f() end return t end `
+	for _, source := range []string{
+		`return redis.call("get", unpack(fill(function() return s end)))`,
+		`return fill(function() return {ok = s} end)`,
+		`return fill(function() return {err = s} end)`,
+		`return fill(function() return {big_number = s} end)`,
+		`return fill(function() return {verbatim_string = {format = "txt", string = s}} end)`,
+		`return #cjson.encode(fill(function() return {[s] = 1} end))`,
+		`fill(function() return redis.error_reply(s) end)`,
+		`fill(function() return select(2, pcall(error, s)) end)`,
+		`fill(function() return select(2, coroutine.resume(coroutine.create(function() error(s) end))) end)`,
+		`for i = 1, 1e5 do t[i] = cjson.new() end`,
+	} {
+		s, err := Compile(prelude + source)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		limits := Limits{Instructions: 5e6, Bytes: 8 << 20, Depth: 100, Time: time.Minute}
+		_, err = s.Run(t.Context(), Input{Commands: store{}, Limits: limits, RESP3: true})
+		runtime.ReadMemStats(&after)
+		_, stopped := errors.AsType[*BoundError](err)
+		if allocated := (after.TotalAlloc - before.TotalAlloc) >> 20; !stopped || allocated > 100 {
+			t.Errorf("%s: allocated %d MiB, error %.80v", source, allocated, err)
+		}
+	}
+}
+
+// slowStore takes 600 ms for every command, and counts them.
+type slowStore struct {
+	store
+
+	calls int
+}
+
+func (s *slowStore) Call([][]byte, bool) ([]byte, error) {
+	s.calls++
+	time.Sleep(600 * time.Millisecond)
+	return []byte("+OK\r\n"), nil
+}
+
+// A script stops at the first instruction after its time is up, however few instructions it has run.
+func TestTimeLimitWithSlowInstructions(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, err := Compile(`while true do redis.call("ping") end`)
+		if err != nil {
+			t.Fatal(err)
+		}
+		slow := new(slowStore)
+		_, err = s.Run(t.Context(), Input{Commands: slow, Limits: DefaultLimits})
+		if _, stopped := errors.AsType[*BoundError](err); !stopped || slow.calls != 2 {
+			t.Errorf("%d commands of 600 ms ran within a limit of 1 s: %v", slow.calls, err)
+		}
+	})
 }
 
 // Scripts that run at once share their memory, and give it back.
