@@ -67,7 +67,9 @@ func (f field) plus(n, by int64, overflow string) (sum int64, ok bool) {
 	case overflow == "sat":
 		return low, true
 	}
-	return field{signed: f.signed, width: f.width}.of(withBits(nil, 0, f.width, uint64(sum))), true
+	var wrapped [8]byte
+	putBits(wrapped[:], 0, f.width, uint64(sum))
+	return field{signed: f.signed, width: f.width}.of(wrapped[:]), true
 }
 
 // fieldOp is one operation of BITFIELD.
@@ -138,6 +140,15 @@ func bitField(c *call) error {
 
 // fields answers the operations, and returns what they make of the value.
 func (c *call) fields(ops []fieldOp, value []byte) []byte {
+	var written int64 // the end of the last field that is written, in bits
+	for _, op := range ops {
+		if op.verb != "get" {
+			written = max(written, op.offset+int64(op.width))
+		}
+	}
+	if written > 0 {
+		value = copyForBits(value, written)
+	}
 	c.array(len(ops))
 	for _, op := range ops {
 		now := op.of(value)
@@ -157,7 +168,7 @@ func (c *call) fields(ops []fieldOp, value []byte) []byte {
 			c.null()
 			next = now
 		}
-		value = withBits(value, op.offset, op.width, uint64(next))
+		putBits(value, op.offset, op.width, uint64(next))
 	}
 	return value
 }

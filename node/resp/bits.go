@@ -1,6 +1,7 @@
 package resp
 
 import (
+	"crypto/subtle"
 	"math/bits"
 	"slices"
 
@@ -61,15 +62,19 @@ func bitsOf(value []byte, offset int64, width int) (n uint64) {
 	return n
 }
 
-// withBits returns the value with other bits, longer if need be.
-func withBits(value []byte, offset int64, width int, n uint64) []byte {
-	next := make([]byte, max(len(value), int(offset+int64(width)+7)/8))
+// copyForBits returns a copy of value that is padded with zeros to hold at least the given number of bits.
+func copyForBits(value []byte, length int64) []byte {
+	next := make([]byte, max(len(value), int((length+7)/8)))
 	copy(next, value)
+	return next
+}
+
+// putBits writes the low width bits of n into value, which must be long enough.
+func putBits(value []byte, offset int64, width int, n uint64) {
 	for i := offset + int64(width) - 1; i >= offset; i-- {
-		next[i/8] = next[i/8]&^(1<<(7-i%8)) | byte(n&1)<<(7-i%8)
+		value[i/8] = value[i/8]&^(1<<(7-i%8)) | byte(n&1)<<(7-i%8)
 		n >>= 1
 	}
-	return next
 }
 
 func (c *call) bitOffset(i int) (int64, error) {
@@ -105,7 +110,9 @@ func setBit(c *call) error {
 	was := uint64(0)
 	_, err = c.update(c.key(1), func(old []byte) ([]byte, error) {
 		was = bitsOf(old, offset, 1)
-		return withBits(old, offset, 1, uint64(bit)), nil
+		next := copyForBits(old, offset+1)
+		putBits(next, offset, 1, uint64(bit))
+		return next, nil
 	})
 	c.int(int64(was))
 	return err
@@ -195,38 +202,52 @@ func bitOp(c *call) error {
 	if op == "not" && len(sources) != 1 {
 		return failf("BITOP NOT must be called with a single source key.")
 	}
-	values, longest := make([][]byte, len(sources)), 0
+	values := make([][]byte, len(sources))
 	for i := range sources {
 		var err error
 		if values[i], err = c.valueOf(i + 3); err != nil {
 			return err
 		}
-		longest = max(longest, len(values[i]))
 	}
-	next := make([]byte, longest)
-	for at := range next {
-		next[at] = byte(bitsOf(values[0], int64(8*at), 8))
-		for _, other := range values[1:] {
-			next[at] = combineBytes(op, next[at], byte(bitsOf(other, int64(8*at), 8)))
-		}
-		if op == "not" {
-			next[at] = ^next[at]
-		}
-	}
+	next := combineBits(op, values)
 	var ops []coordinator.Op
-	if longest > 0 {
+	if len(next) > 0 {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet, Value: next})
 	}
-	c.int(int64(longest))
+	c.int(int64(len(next)))
 	return c.become(c.key(2), ops)
 }
 
-func combineBytes(op string, a, b byte) byte {
+// combineBits computes the result of BITOP, for which shorter values are padded with zeros. It visits only the bytes that
+// the values have, so that many empty sources beside a long one cost nothing.
+func combineBits(op string, values [][]byte) []byte {
+	shortest, longest := len(values[0]), 0
+	for _, value := range values {
+		shortest, longest = min(shortest, len(value)), max(longest, len(value))
+	}
+	result := make([]byte, longest)
+	copy(result, values[0])
+	for _, value := range values[1:] {
+		switch op {
+		case "and":
+			for i, b := range value {
+				result[i] &= b
+			}
+		case "or":
+			for i, b := range value {
+				result[i] |= b
+			}
+		default:
+			subtle.XORBytes(result, result, value)
+		}
+	}
 	switch op {
 	case "and":
-		return a & b
-	case "or":
-		return a | b
+		clear(result[shortest:])
+	case "not":
+		for i := range result {
+			result[i] = ^result[i]
+		}
 	}
-	return a ^ b
+	return result
 }

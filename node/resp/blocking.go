@@ -16,6 +16,10 @@ import (
 // way: its goroutine reads what it sends, as of any other client that is silent, and is interrupted
 // when there may be something.
 
+// maxBlockingKeys limits the keys of one blocking command. Each key costs a request to its home and one of the
+// [waiting.Most] tickets there, which all clients share.
+const maxBlockingKeys = 65_536
+
 // wait does a command that waits if there is nothing for it.
 func (c *call) wait(cmd *command) error {
 	err := c.understood(cmd)
@@ -28,6 +32,10 @@ func (c *call) wait(cmd *command) error {
 	all, err := c.parts(cmd)
 	if err != nil {
 		return err
+	}
+	if len(all) > maxBlockingKeys {
+		return failf("a blocking command can wait for at most %d keys, but this one names %d: spread them over several connections",
+			maxBlockingKeys, len(all))
 	}
 	at, _ := cmd.wait.place(c.args)
 	until, _ := c.until(at) // it is understood

@@ -125,7 +125,11 @@ func (c *call) options() coordinator.Options {
 // look reads what stands under a key. If nothing of what is asked for shows, and the key
 // has other kinds alone, that is an error.
 func (c *call) look(l coordinator.Look, kind kv.ItemKind) (coordinator.Looked, error) {
-	held := &room{client: c.client}
+	return c.lookWithin(l, kind, &room{client: c.client})
+}
+
+// lookWithin is look with the room that counts the memory of the values.
+func (c *call) lookWithin(l coordinator.Look, kind kv.ItemKind, held *room) (coordinator.Looked, error) {
 	l.Options, l.Kinds = c.options(), true
 	if len(l.Ranges) == 0 { // pages are bounded, and counted by who reads them
 		l.Room = held
@@ -148,12 +152,17 @@ func (c *call) look(l coordinator.Look, kind kv.ItemKind) (coordinator.Looked, e
 type room struct {
 	client *client
 	held   int
+	// smallOnly refuses a large value with a [largeValueError].
+	smallOnly bool
 }
 
 // Reserve implements [coordinator.Room].
 func (r *room) Reserve(n int) error {
 	if n <= r.held {
 		return nil
+	}
+	if r.smallOnly && n >= largeValue {
+		return largeValueError(n)
 	}
 	if err := r.client.hold(n - r.held); err != nil {
 		return err

@@ -31,6 +31,8 @@ type client struct {
 	reply  reply
 	held   atomic.Int64 // bytes that answers take until they are sent
 
+	overdraft atomic.Int64 // bytes of unsent replies that are not part of held: see [client.holdReply]
+
 	transaction *transaction // nil: none has begun
 	watched     *watched     // nil: no key is
 	silent      silent
@@ -79,7 +81,7 @@ func newClient(s *Server, conn net.Conn) *client {
 func (c *client) reset() {
 	c.told.Store(new(told))
 	c.endTransaction()
-	c.watched = nil
+	c.stopWatching()
 	c.deaf()
 	c.silent = heard
 	c.speak(false)
@@ -131,6 +133,7 @@ func (c *client) Cut() { _ = c.raw.Close() }
 func (c *client) end() {
 	_ = c.raw.Close()
 	c.endTransaction()
+	c.stopWatching()
 	c.deaf()
 	c.server.release(cap(c.buf) - smallest)
 	c.let()
@@ -139,11 +142,14 @@ func (c *client) end() {
 // heldByProgram bounds what one command of a program holds: it has no connection.
 const heldByProgram = 64 << 20
 
+const errProgramMemory = failure("OOM a command or transaction that runs at the home of its key can read or return at most 64 MiB: " +
+	"read the data in parts")
+
 // hold makes room for so many bytes until the answers are sent.
 func (c *client) hold(n int) error {
 	if c.conn == nil {
 		if c.held.Add(int64(n)) > heldByProgram {
-			return failure("OOM a command at an owner of its key, as those of scripts are, reads at most 64 MiB: read it in parts")
+			return errProgramMemory
 		}
 		return nil
 	}
@@ -154,8 +160,27 @@ func (c *client) hold(n int) error {
 	return err
 }
 
+// holdReply reserves memory for a reply that exists already, and reports whether there was enough. If not, the reply
+// goes on the client's overdraft: an error in its place would hide the outcome of a write.
+func (c *client) holdReply(reply []byte) (reserved bool) {
+	if len(reply) <= smallest || c.hold(len(reply)) == nil {
+		return true
+	}
+	c.overdraft.Add(int64(len(reply)))
+	return false
+}
+
+// checkOverdraft refuses a further command while the client has many unsent replies that redis-memory had no room for.
+func (c *client) checkOverdraft() error {
+	if c.overdraft.Load() > int64(c.server.HeldBytes/8) {
+		return errFull
+	}
+	return nil
+}
+
 func (c *client) let() {
 	c.server.release(int(c.held.Swap(0)))
+	c.overdraft.Store(0)
 }
 
 // receive waits until there is a command, and takes up all that have come.
@@ -277,7 +302,7 @@ func (c *client) shrink() {
 		c.server.release(cap(c.buf) - smallest)
 		c.buf = make([]byte, 0, smallest)
 		c.parser.moved(c.parser.at)
-		c.words, c.batch = nil, nil
+		c.words, c.batch, c.parser.args = nil, nil, nil
 	}
 	if cap(c.reply.b) > smallest {
 		c.reply.b = nil

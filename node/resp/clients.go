@@ -4,7 +4,6 @@ import (
 	"bytes"
 	"fmt"
 	"slices"
-	"strconv"
 	"strings"
 	"time"
 )
@@ -94,9 +93,13 @@ func listClients(c *call) error {
 	switch {
 	case len(c.args) == 2:
 	case c.is(2, "ID") && len(c.args) > 3:
-		wanted = func(other *client) bool {
-			return slices.ContainsFunc(c.args[3:], func(id []byte) bool { return string(id) == strconv.FormatInt(other.id, 10) })
+		ids := map[int64]bool{}
+		for _, word := range c.args[3:] {
+			if id, err := parseInteger(word); err == nil {
+				ids[id] = true
+			}
 		}
+		wanted = func(other *client) bool { return ids[other.id] }
 	case c.is(2, "TYPE") && len(c.args) == 4: // there are no replicas among them
 		wanted = func(*client) bool { return c.is(3, "normal") }
 	default:

@@ -102,30 +102,38 @@ func (c *call) weighed(a *combining) ([]map[string]float64, error) {
 	return sets, nil
 }
 
-func zunion(c *call) error {
-	return c.answerCombined(true, func(into, other map[string]float64, combine func(a, b float64) float64) {
-		for m, score := range other {
-			if was, there := into[m]; there {
-				score = combine(was, score)
-			}
-			into[m] = score
+func zunion(c *call) error { return c.answerCombined(true, uniteScores) }
+func zinter(c *call) error { return c.answerCombined(true, intersectScores) }
+func zdiff(c *call) error  { return c.answerCombined(false, subtractScores) }
+
+// scoreMerger merges a sorted set into the result so far, which it may change. Its cost depends only on the size of other.
+type scoreMerger func(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64
+
+func uniteScores(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64 {
+	for m, score := range other {
+		if was, there := result[m]; there {
+			score = combine(was, score)
 		}
-	})
+		result[m] = score
+	}
+	return result
 }
 
-func zinter(c *call) error {
-	return c.answerCombined(true, func(into, other map[string]float64, combine func(a, b float64) float64) {
-		maps.DeleteFunc(into, func(m string, _ float64) bool { return !has(other, m) })
-		for m, score := range into {
-			into[m] = combine(score, other[m])
+func intersectScores(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64 {
+	both := map[string]float64{}
+	for m, score := range other {
+		if was, there := result[m]; there {
+			both[m] = combine(was, score)
 		}
-	})
+	}
+	return both
 }
 
-func zdiff(c *call) error {
-	return c.answerCombined(false, func(into, other map[string]float64, _ func(a, b float64) float64) {
-		maps.DeleteFunc(into, func(m string, _ float64) bool { return has(other, m) })
-	})
+func subtractScores(result, other map[string]float64, _ func(a, b float64) float64) map[string]float64 {
+	for m := range other {
+		delete(result, m)
+	}
+	return result
 }
 
 func has(set map[string]float64, member string) bool {
@@ -135,7 +143,7 @@ func has(set map[string]float64, member string) bool {
 
 // answerCombined answers the first set, into which all others are taken one after the other. The
 // command may store that in place of a key.
-func (c *call) answerCombined(scores bool, take func(into, other map[string]float64, combine func(a, b float64) float64)) error {
+func (c *call) answerCombined(scores bool, merge scoreMerger) error {
 	a, err := c.combining(scores)
 	if err != nil {
 		return err
@@ -145,7 +153,7 @@ func (c *call) answerCombined(scores bool, take func(into, other map[string]floa
 		return err
 	}
 	for _, other := range sets[1:] {
-		take(sets[0], other, a.combine)
+		sets[0] = merge(sets[0], other, a.combine)
 	}
 	if a.into != nil {
 		return c.storeScores(*a.into, sets[0])

@@ -38,6 +38,9 @@ type consumerGroup struct {
 	delivered streamID    // the last ID that was delivered
 	counted   int64       // entries up to that ID, or unknownCount
 	consumers []*consumer // sorted by name
+
+	byNumber map[uint64]*consumer // index of consumers, built by the second call of owner
+	searched bool                 // owner was called before
 }
 
 type consumer struct {
@@ -75,7 +78,7 @@ func (s *stream) newGroup(name string, head []byte) (g *consumerGroup, err error
 
 // consumerGroup opens a group. It returns nil if the stream has no such group.
 func (s *stream) consumerGroup(name string) (*consumerGroup, error) {
-	if !slices.Contains(s.groups, name) {
+	if _, listed := slices.BinarySearch(s.groups, name); !listed {
 		return nil, nil //nolint:nilnil // each command has its own answer for a missing group
 	}
 	head := coordinator.Item{Kind: s.kind, Name: groupPrefix(name) + headName}
@@ -121,12 +124,49 @@ func (g *consumerGroup) find(name string) (int, *consumer) {
 
 // owner returns the consumer of a pending entry.
 func (g *consumerGroup) owner(p *pending) *consumer {
+	if g.searched && g.byNumber == nil { // most commands concern one entry, and are faster without the index
+		g.byNumber = make(map[uint64]*consumer, len(g.consumers))
+		for _, who := range g.consumers {
+			g.byNumber[who.number] = who
+		}
+	}
+	if who := g.byNumber[p.consumer]; who != nil {
+		return who
+	}
+	g.searched = true
 	for _, who := range g.consumers {
 		if who.number == p.consumer {
 			return who
 		}
 	}
 	return new(consumer) // a damaged record must not keep its entries from being acknowledged
+}
+
+// holdOwnerNames reserves memory for a reply that names the consumer of each entry. One long name may occur very often.
+func (g *consumerGroup) holdOwnerNames(entries []pending) error {
+	size := 0
+	for i := range entries {
+		size += len(g.owner(&entries[i]).name)
+	}
+	return g.call.client.hold(size)
+}
+
+// pendingByConsumer returns the oldest pending entries of each consumer, up to limit each, by consumer number. It walks
+// over the entries once.
+func (g *consumerGroup) pendingByConsumer(limit int64) (map[uint64][]pending, error) {
+	var missing int64
+	for _, who := range g.consumers {
+		missing += min(who.pending, limit)
+	}
+	found := map[uint64][]pending{}
+	err := g.EachFrom(chain.Begin(), chain.Back, func(_ chain.Place, element []byte) bool {
+		if p := decodePending(element); int64(len(found[p.consumer])) < limit {
+			found[p.consumer] = append(found[p.consumer], p)
+			missing--
+		}
+		return missing > 0
+	})
+	return found, err
 }
 
 // meet returns a consumer, which it creates if needed, and notes that the consumer was active.
@@ -140,7 +180,7 @@ func (g *consumerGroup) meet(name string) (*consumer, error) {
 		for _, other := range g.consumers {
 			who.number = max(who.number, other.number+1)
 		}
-		g.consumers = slices.Insert(g.consumers, i, who)
+		g.consumers, g.byNumber = slices.Insert(g.consumers, i, who), nil
 	}
 	who.seen = g.call.now()
 	return who, nil

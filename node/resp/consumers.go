@@ -277,11 +277,17 @@ func xpending(c *call) error {
 		}
 	}
 	all, err := g.selected(asked)
+	if err == nil {
+		err = g.holdOwnerNames(all)
+	}
+	if err != nil {
+		return err
+	}
 	c.array(len(all))
 	for _, p := range all {
 		c.values(p.id, g.owner(&p).name, g.idle(&p), p.deliveries)
 	}
-	return err
+	return nil
 }
 
 // pendingOptions reads the long form of XPENDING. name is the position of the consumer, if the command has one.

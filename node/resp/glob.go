@@ -1,31 +1,101 @@
 package resp
 
-// match reports whether a name has the form of a pattern of Redis: * stands for anything,
-// ? for a byte, [a-c] for one of these, [^a] for any other, and \ before one of them for
-// itself. It takes no longer than both lengths multiplied.
+import "bytes"
+
+// Limits of a pattern. Matching takes time in proportion to the length of the pattern, plus the length of the name times
+// that of the longest inner part with special characters. An inner part lies between two stars.
+const (
+	maxPattern      = 16 << 10
+	maxInnerPattern = 256
+)
+
+// checkPattern returns an error if matching the pattern could take too long.
+func checkPattern(pattern []byte) error {
+	if len(pattern) > maxPattern {
+		return failf("the pattern is too long: use at most %d bytes", maxPattern)
+	}
+	for first, more := true, true; more; first = false {
+		var part globPart
+		if part, pattern, more = cutGlobPart(pattern); more && !first && !part.plain && len(part.text) > maxInnerPattern {
+			return failf(`the pattern is too complex: between two stars, use at most %d bytes if they contain ?, [ or \`, maxInnerPattern)
+		}
+	}
+	return nil
+}
+
+// match reports whether a name matches a glob pattern of Redis: * stands for any bytes, ? for one byte, [a-c] for one of
+// these, [^a] for any other, and \ escapes the next character. See [checkPattern] for the cost.
 func match(pattern, name []byte) bool {
-	star, from := -1, 0 // of the last *: its place, and where the name goes on behind it
-	p, n := 0, 0
-	for n < len(name) {
-		if p < len(pattern) && pattern[p] == '*' {
-			star, from = p, n
-			p++
-			continue
-		}
-		if width, ok := matchOne(pattern[p:], name[n]); ok {
-			p, n = p+width, n+1
-			continue
-		}
-		if star < 0 {
+	for len(pattern) > 0 && pattern[0] != '*' {
+		if len(name) == 0 {
 			return false
 		}
-		from++
-		p, n = star+1, from
+		width, ok := matchOne(pattern, name[0])
+		if !ok {
+			return false
+		}
+		pattern, name = pattern[width:], name[1:]
 	}
-	for p < len(pattern) && pattern[p] == '*' {
-		p++
+	if len(pattern) == 0 {
+		return len(name) == 0
 	}
-	return p == len(pattern)
+	// The earliest match of an inner part leaves the most for the later parts, so there is no need to backtrack.
+	for {
+		part, rest, more := cutGlobPart(pattern)
+		if !more {
+			return len(name) >= part.length && part.matchesStart(name[len(name)-part.length:])
+		}
+		at := part.index(name)
+		if at < 0 {
+			return false
+		}
+		pattern, name = rest, name[at+part.length:]
+	}
+}
+
+// globPart is a part of a pattern that has no star, and so matches a fixed number of bytes.
+type globPart struct {
+	text   []byte
+	length int  // of a match
+	plain  bool // text has no special characters
+}
+
+// cutGlobPart splits a pattern around its first star. If there is none, part is the whole pattern and found is false.
+func cutGlobPart(pattern []byte) (part globPart, rest []byte, found bool) {
+	end := 0
+	for part.plain = true; end < len(pattern) && pattern[end] != '*'; part.length++ {
+		c := pattern[end]
+		width, _ := matchOne(pattern[end:], 0)
+		end, part.plain = end+width, part.plain && c != '?' && c != '[' && c != '\\'
+	}
+	part.text = pattern[:end]
+	return part, pattern[min(end+1, len(pattern)):], end < len(pattern)
+}
+
+// matchesStart reports whether the part matches the first bytes of a name, which must have at least p.length bytes.
+func (p globPart) matchesStart(name []byte) bool {
+	text := p.text
+	for _, b := range name[:p.length] {
+		width, ok := matchOne(text, b)
+		if !ok {
+			return false
+		}
+		text = text[width:]
+	}
+	return true
+}
+
+// index returns the position of the part's first match in a name, or -1.
+func (p globPart) index(name []byte) int {
+	if p.plain {
+		return bytes.Index(name, p.text)
+	}
+	for at := range len(name) - p.length + 1 {
+		if p.matchesStart(name[at:]) {
+			return at
+		}
+	}
+	return -1
 }
 
 // matchOne holds a byte against the beginning of a pattern, of which it returns the width.

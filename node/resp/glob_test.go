@@ -1,9 +1,9 @@
 package resp
 
 import (
+	"math/rand/v2"
 	"strings"
 	"testing"
-	"time"
 )
 
 func TestMatch(t *testing.T) {
@@ -42,9 +42,44 @@ func TestMatch(t *testing.T) {
 	if got := literal([]byte(`user:\*:*`)); got != "user:*:" {
 		t.Errorf("%q", got)
 	}
-	begun := time.Now()
-	match([]byte(strings.Repeat("*a", 500)+"b"), []byte(strings.Repeat("a", 2000)))
-	if took := time.Since(begun); took > 5*time.Second {
-		t.Errorf("a pattern of many stars took %v", took)
+}
+
+// matchByDefinition tries every length for every star.
+func matchByDefinition(pattern, name []byte) bool {
+	switch {
+	case len(pattern) == 0:
+		return len(name) == 0
+	case pattern[0] == '*':
+		return matchByDefinition(pattern[1:], name) || len(name) > 0 && matchByDefinition(pattern, name[1:])
+	case len(name) == 0:
+		return false
+	}
+	width, ok := matchOne(pattern, name[0])
+	return ok && matchByDefinition(pattern[width:], name[1:])
+}
+
+func TestMatchAgreesWithDefinition(t *testing.T) {
+	random := rand.New(rand.NewPCG(1, 2))
+	word := func(alphabet string) []byte {
+		b := make([]byte, random.IntN(8))
+		for i := range b {
+			b[i] = alphabet[random.IntN(len(alphabet))]
+		}
+		return b
+	}
+	for range 200_000 {
+		pattern, name := word(`aaab***?[]^-\`), word("aaab*]")
+		if got := match(pattern, name); got != matchByDefinition(pattern, name) {
+			t.Fatalf("match(%q, %q) = %v", pattern, name, got)
+		}
+	}
+}
+
+func TestCheckPatternAllowsLongPatternsThatAreCheap(t *testing.T) {
+	long := strings.Repeat("[ab]", 1000)
+	for _, pattern := range []string{long, long + "*", "*" + long, "*" + strings.Repeat("a", 4000) + "*"} {
+		if err := checkPattern([]byte(pattern)); err != nil {
+			t.Errorf("%.20s: %v", pattern, err)
+		}
 	}
 }

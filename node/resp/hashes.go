@@ -189,7 +189,7 @@ func hrandfield(c *call) error {
 		})
 	default:
 		c.array(len(fields))
-		c.names(fields)
+		c.drawnNames(fields)
 	}
 	return nil
 }

@@ -167,21 +167,22 @@ func (c *call) taken() (n int64, single bool, err error) {
 }
 
 // drawn chooses items at random: see draw. Few of many are not chosen from the list of all.
-func (c *call) drawn(kind kv.ItemKind, n int64, noValues bool) ([]coordinator.Shown, error) {
+func (c *call) drawn(kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Shown, error) {
 	if n > -maxPicked && n <= maxPicked {
 		size, err := c.data().Count(c.ctx, c.options(), c.key(1), kind)
 		if err != nil {
 			return nil, err
 		}
 		if size > 10*maxPicked {
-			return c.picked(kind, n)
+			items, err := c.picked(kind, n)
+			return pointersTo(items), err
 		}
 	}
 	all, err := c.list(c.key(1), coordinator.Range{Kind: kind}, noValues)
 	if err != nil {
 		return nil, err
 	}
-	items, err := draw(all, n)
+	items, err := draw(pointersTo(all), n)
 	if err == nil && n < 0 { // the answer may have one many times
 		size := 0
 		for i := range items {
@@ -190,6 +191,22 @@ func (c *call) drawn(kind kv.ItemKind, n int64, noValues bool) ([]coordinator.Sh
 		err = c.client.hold(size)
 	}
 	return items, err
+}
+
+// pointersTo returns a pointer to each item. A million random draws take 8 MB as pointers, and over 100 MB as copies.
+func pointersTo(items []coordinator.Shown) []*coordinator.Shown {
+	pointers := make([]*coordinator.Shown, len(items))
+	for i := range items {
+		pointers[i] = &items[i]
+	}
+	return pointers
+}
+
+// drawnNames replies with the names of items that were chosen at random.
+func (c *call) drawnNames(items []*coordinator.Shown) {
+	for _, item := range items {
+		c.text(item.Name)
+	}
 }
 
 // maxPicked is how many items are picked one by one at most.

@@ -39,14 +39,21 @@ func (h *Hub) audience(words [][]byte) audience {
 	found := audience{}
 	switch lower(words[0]) {
 	case "numsub":
+		counted := map[string]bool{}
 		for _, name := range words[1:] {
-			found.add(string(name), h.listeners[0][string(name)])
+			if clients := h.listeners[0][string(name)]; len(clients) > 0 && !counted[string(name)] {
+				counted[string(name)] = true
+				found.add(string(name), clients)
+			}
 		}
 	case "numpat":
 		for pattern, clients := range h.listeners[1] {
 			found.add(pattern, clients)
 		}
 	case "channels":
+		if len(words) > 1 && checkPattern(words[1]) != nil { // release 0.3 forwards any pattern
+			break
+		}
 		for name, clients := range h.listeners[0] {
 			if len(words) == 1 || match(words[1], []byte(name)) {
 				found.add(name, clients)
@@ -56,15 +63,12 @@ func (h *Hub) audience(words [][]byte) audience {
 	return found
 }
 
-// add counts clients that listen to name, once even if name is added again.
+// add counts clients that listen to name.
 func (a audience) add(name string, clients map[*client]struct{}) {
 	for c := range clients {
 		if a[c.listensIn] == nil {
 			a[c.listensIn] = map[string]int64{}
 		}
-		a[c.listensIn][name] = 0
-	}
-	for c := range clients {
 		a[c.listensIn][name]++
 	}
 }
@@ -127,6 +131,11 @@ func (c *call) listeners() (map[string]int64, error) {
 func listChannels(c *call) error {
 	if len(c.args) > 3 {
 		return errSyntax
+	}
+	if len(c.args) == 3 {
+		if err := checkPattern(c.args[2]); err != nil {
+			return err
+		}
 	}
 	all, err := c.listeners()
 	c.texts(slices.Sorted(maps.Keys(all)))

@@ -104,7 +104,7 @@ type form struct {
 
 // to sends the message to a client, and returns 1 if it will get it.
 func (m *mail) to(c *client, f form) int {
-	if !c.hears(m.bucket) {
+	if !c.hears(m.bucket) || c.isCutOff() { // a client with many patterns would cost a copy of the message for each
 		return 0
 	}
 	f.resp3 = c.told.Load().resp3
@@ -201,6 +201,9 @@ func subscribe(patterns bool) func(*call) error {
 		if len(c.client.listens[0])+len(c.client.listens[1])+len(c.args) > maxChannels {
 			return failf("a connection listens to at most %d channels: use PSUBSCRIBE", maxChannels)
 		}
+		if err := c.reserveSubscriptions(patterns); err != nil {
+			return err
+		}
 		c.server.heed(c.ctx, c.args[1:], patterns)
 		// No message comes before the answer.
 		return c.client.together(func() {
@@ -209,12 +212,55 @@ func subscribe(patterns bool) func(*call) error {
 				if c.client.listens[kind] == nil {
 					c.client.listens[kind] = map[string]struct{}{}
 				}
+				if _, again := c.client.listens[kind][name]; again {
+					c.server.release(subscriptionBytes(name))
+				}
 				c.client.listens[kind][name] = struct{}{}
 				c.server.Hub.change(c.client, kind, name, true)
 				c.listening(word, name)
 			}
 		})
 	}
+}
+
+// subscriptionBytes returns how much of redis-memory a subscription takes. Names of ordinary length are free, because
+// maxChannels limits their number.
+func subscriptionBytes[Name string | []byte](name Name) int {
+	const free = 256
+	return max(0, len(name)-free)
+}
+
+// reserveSubscriptions checks the channels or patterns that the command names, and reserves memory for each.
+func (c *call) reserveSubscriptions(patterns bool) error {
+	size := 0
+	for _, name := range c.args[1:] {
+		if size += subscriptionBytes(name); !patterns {
+			continue
+		}
+		if err := checkPattern(name); err != nil {
+			return err
+		}
+	}
+	if size == 0 {
+		return nil
+	}
+	return c.server.reserve(size)
+}
+
+// unsubscribe ends one subscription, if the client has it.
+func (c *client) unsubscribe(kind int, name string) {
+	if _, has := c.listens[kind][name]; has {
+		c.server.release(subscriptionBytes(name))
+	}
+	delete(c.listens[kind], name)
+	c.server.Hub.change(c, kind, name, false)
+}
+
+// isCutOff reports whether the client was disconnected because it fell behind with its messages.
+func (c *client) isCutOff() bool {
+	c.pushes.mu.Lock()
+	defer c.pushes.mu.Unlock()
+	return c.pushes.over
 }
 
 func unsubscribe(patterns bool) func(*call) error {
@@ -228,8 +274,7 @@ func unsubscribe(patterns bool) func(*call) error {
 			names = slices.Sorted(maps.Keys(c.client.listens[kind]))
 		}
 		for _, name := range names {
-			delete(c.client.listens[kind], name)
-			c.server.Hub.change(c.client, kind, name, false)
+			c.client.unsubscribe(kind, name)
 			c.listening(word, name)
 		}
 		if len(names) == 0 {
@@ -256,7 +301,7 @@ func (c *client) listening() int64 { return int64(len(c.listens[0]) + len(c.list
 func (c *client) deaf() {
 	for kind, names := range c.listens {
 		for name := range names {
-			c.server.Hub.change(c, kind, name, false)
+			c.unsubscribe(kind, name)
 		}
 		c.listens[kind] = nil
 	}

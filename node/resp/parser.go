@@ -139,7 +139,7 @@ func (p *parser) argument(b []byte) (bool, error) {
 // refusef has the rest of the command read past, and answered by an error.
 func (p *parser) refusef(format string, args ...any) {
 	if p.excess == nil {
-		p.excess = failf(format, args...)
+		p.excess, p.args = failf(format, args...), p.args[:0] // otherwise moved would adjust them after every read
 	}
 }
 

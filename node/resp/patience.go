@@ -71,30 +71,49 @@ type part struct {
 	args [][]byte
 }
 
-// parts returns a command for each of its keys, once.
+// parts splits a command into one command for each key. A repeated key counts once, except in a read of streams, where
+// each occurrence has its own ID.
 func (c *call) parts(cmd *command) (all []part, err error) {
 	if cmd.wait.moves {
 		site, err := c.common(c.keyNames(cmd))
 		return []part{{c.key(1), site, c.args}}, err
 	}
 	at := cmd.keys.in(c.args)
-	before, behind := c.args[:at[0]], c.args[at[len(at)-1]+1:]
-	if cmd.keys.streams { // an ID for each key follows
-		for i, key := range at {
-			all = append(all, part{c.key(key), c.key(key), slices.Concat(before, c.args[key:key+1], behind[i:i+1])})
-		}
-		return all, nil
-	}
+	before, behind := slices.Clone(c.args[:at[0]]), c.args[at[len(at)-1]+1:]
 	if cmd.keys.counted > 0 {
-		before = slices.Clone(before)
 		before[cmd.keys.counted] = []byte("1")
 	}
-	for _, i := range at {
-		if key := c.key(i); !slices.ContainsFunc(all, func(p part) bool { return p.key == key }) {
-			all = append(all, part{key, key, slices.Concat(before, c.args[i:i+1], behind)})
+	if cmd.keys.streams {
+		options, err := c.reading()
+		if err != nil {
+			return nil, err
 		}
+		before = options.words(c)
 	}
-	return all, nil
+	seen, size := make(map[kv.Key]bool), 0
+	for i, position := range at {
+		key, after := c.key(position), behind
+		if cmd.keys.streams {
+			after = behind[i : i+1]
+		} else if seen[key] {
+			continue
+		}
+		seen[key] = true
+		all = append(all, part{key, key, slices.Concat(before, c.args[position:position+1], after)})
+		size += totalLength(all[len(all)-1].args)
+	}
+	if len(all) == 1 {
+		return all, nil
+	}
+	// Every part is sent with all options, and an option may be long.
+	return all, c.client.hold(size)
+}
+
+func totalLength(words [][]byte) (n int) {
+	for _, word := range words {
+		n += len(word)
+	}
+	return n
 }
 
 // understood returns what is wrong with the words of a command.
@@ -122,10 +141,10 @@ func (c *call) takeNow(cmd *command) error {
 	var got answers
 	for _, p := range all {
 		answer, err := c.runAtOwner(p.site, p.args...)
-		if err != nil {
+		if err != nil && len(got) == 0 {
 			return err
 		}
-		if got.add(answer, cmd.wait.kind) {
+		if err != nil || got.add(answer, cmd.wait.kind) {
 			break
 		}
 	}

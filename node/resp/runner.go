@@ -168,6 +168,7 @@ type execution struct {
 	kv      changes
 	done    []done
 	sends   [][]byte // of the present program: see [done]
+	replied int      // bytes of replies and messages so far in the current transaction; they count towards heldByProgram
 	changed bool     // it is a series, and has kept changes
 	steps   bool     // it may remove a long list in several
 	rests   bool     // and something is left of it
@@ -243,7 +244,7 @@ func (e *execution) call(ctx context.Context, p program) *call {
 	if e.client == nil {
 		e.client = &client{server: e.server, bucket: e.bucket, known: true}
 	}
-	e.client.held.Store(0)
+	e.client.held.Store(int64(e.replied))
 	return &call{reply: &reply{resp3: p.resp3}, ctx: ctx, kv: e.kv, args: p.args, server: e.server, client: e.client, runner: e}
 }
 

@@ -101,7 +101,7 @@ func (c *call) scanning(i int) (s scanning, err error) {
 			return s, errSyntax
 		}
 	}
-	return s, nil
+	return s, checkPattern(s.pattern)
 }
 
 func scan(c *call) error {
@@ -189,6 +189,9 @@ func countKeys(c *call) error {
 }
 
 func listKeys(c *call) error {
+	if err := checkPattern(c.args[1]); err != nil {
+		return err
+	}
 	var names []string
 	size := 0
 	defer func() { c.server.release(size) }()

@@ -93,6 +93,8 @@ func eval(c *call) error {
 	switch {
 	case err != nil:
 		return err
+	case c.runner != nil && c.runner.replied > heldByProgram:
+		return errProgramMemory
 	case c.runner != nil: // this is an owner
 		return c.evaluate(e)
 	case len(e.keys) == 0:
@@ -160,6 +162,9 @@ func (c *call) atOwner(key kv.Key) error {
 }
 
 func (c *call) runAtOwner(key kv.Key, args ...[]byte) (answer []byte, err error) {
+	if err := c.client.checkOverdraft(); err != nil {
+		return nil, err
+	}
 	c.strand.leave()
 	p := program{resp3: c.resp3, args: args}
 	err = c.inTurn(key, func() (err error) {
@@ -170,6 +175,11 @@ func (c *call) runAtOwner(key kv.Key, args ...[]byte) (answer []byte, err error)
 		return nil, err
 	}
 	text, acked, sends, err := opened(answer)
+	if !c.client.holdReply(text) {
+		if cmd := c.server.table.find(args); cmd != nil && cmd.flags&writes == 0 {
+			return nil, errFull
+		}
+	}
 	if acked > 0 {
 		c.client.confirmed.Store(int32(acked))
 	}
@@ -180,10 +190,14 @@ func (c *call) runAtOwner(key kv.Key, args ...[]byte) (answer []byte, err error)
 // evalWithoutKey runs a script that declares no key. If it turns out to use one all the
 // same, it is run there.
 func (c *call) evalWithoutKey(e evaluation) error {
-	used := new(unnamed)
+	if err := c.client.checkOverdraft(); err != nil {
+		return err
+	}
+	used, begun := new(unnamed), len(c.b)
 	c.runner, c.kv = &execution{Runner: &Runner{server: c.server}, bucket: c.client.bucket, kv: used}, used
 	err := c.evaluate(e)
 	if used.key == (kv.Key{}) {
+		c.client.holdReply(c.b[begun:])
 		c.publish(c.runner.sends)
 		return err
 	}

@@ -128,7 +128,7 @@ func srandmember(c *call) error {
 		return err
 	case !single:
 		c.array(len(members))
-		c.names(members)
+		c.drawnNames(members)
 	case len(members) == 0:
 		c.null()
 	default:
@@ -156,7 +156,7 @@ func spop(c *call) error {
 	switch {
 	case !single:
 		c.set(len(names))
-		c.names(members)
+		c.drawnNames(members)
 	case len(names) == 0:
 		c.null()
 	default:
@@ -202,16 +202,23 @@ func union(sets [][]string) []string {
 	return slices.Compact(all)
 }
 
-func intersection(sets [][]string) []string { return selected(sets, true) }
-func difference(sets [][]string) []string   { return selected(sets, false) }
-
-// selected returns what of the first set is in all others, or in none of them.
-func selected(sets [][]string, in bool) []string {
+// intersection returns the members that are in all sets. A member costs one search more than there are sets that have it.
+func intersection(sets [][]string) []string {
 	return slices.DeleteFunc(sets[0], func(name string) bool {
 		return slices.ContainsFunc(sets[1:], func(other []string) bool {
 			_, there := slices.BinarySearch(other, name)
-			return there != in
+			return !there
 		})
+	})
+}
+
+// difference returns the members of the first set that are in no other. It searches one merged set, because a member
+// that stays would otherwise cost a search in every set.
+func difference(sets [][]string) []string {
+	others := union(sets[1:])
+	return slices.DeleteFunc(sets[0], func(name string) bool {
+		_, there := slices.BinarySearch(others, name)
+		return there
 	})
 }
 

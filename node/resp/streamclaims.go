@@ -15,9 +15,10 @@ type takeover struct {
 	force      bool  // claims entries that are not pending
 	justID     bool
 
-	claimed [][]byte
-	deleted []streamID // were pending, and have left the stream
-	changed bool
+	claimant *consumer // nil until an entry is claimed
+	claimed  [][]byte
+	deleted  []streamID // were pending, and have left the stream
+	changed  bool
 }
 
 func (c *call) takeover() (t *takeover, err error) {
@@ -53,16 +54,20 @@ func (t *takeover) claim(id streamID) error {
 	} else if !t.justID {
 		p.deliveries++
 	}
-	who, err := t.meet(t.call.word(3))
-	if err != nil {
-		return err
+	if t.claimant == nil {
+		if t.claimant, err = t.meet(t.call.word(3)); err != nil {
+			return err
+		}
 	}
 	t.claimed, t.changed = append(t.claimed, entry), true
-	return t.assign(who, p)
+	return t.assign(t.claimant, p)
 }
 
 // finish answers the claimed entries, and stores the group if it has changed.
 func (t *takeover) finish() (err error) {
+	if !t.justID && totalLength(t.claimed) > heldByProgram { // XCLAIM may name one large entry many times
+		return errProgramMemory
+	}
 	if t.justID {
 		t.call.array(len(t.claimed))
 		for _, entry := range t.claimed {

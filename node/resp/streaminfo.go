@@ -139,6 +139,13 @@ func (c *call) progress(g *consumerGroup, first streamID) {
 
 func (c *call) fullGroup(g *consumerGroup, first streamID, most int64) error {
 	all, err := g.selected(selector{last: lastID, most: most})
+	if err == nil {
+		err = g.holdOwnerNames(all)
+	}
+	if err != nil {
+		return err
+	}
+	byConsumer, err := g.pendingByConsumer(most)
 	if err != nil {
 		return err
 	}
@@ -153,9 +160,7 @@ func (c *call) fullGroup(g *consumerGroup, first streamID, most int64) error {
 	c.text("consumers")
 	c.array(len(g.consumers))
 	for _, who := range g.consumers {
-		if all, err = g.selected(selector{last: lastID, most: most, of: who}); err != nil {
-			return err
-		}
+		all = byConsumer[who.number]
 		c.pairs(4)
 		c.sequence("name", who.name, "seen-time", who.seen, "pel-count", who.pending, "pending")
 		c.array(len(all))

@@ -3,6 +3,7 @@ package resp
 import (
 	"math"
 	"slices"
+	"strconv"
 	"strings"
 
 	"github.com/starling-kv/starling/chain"
@@ -133,6 +134,22 @@ func (r *reading) option(c *call, i int) (last int, err error) {
 		err = failf("The %s option is only supported by XREADGROUP. You called XREAD instead.", strings.ToUpper(c.word(i)))
 	}
 	return last, err
+}
+
+// words returns the command up to its first key with each option at most once, however often the client has repeated it.
+// It leaves out BLOCK, which concerns only the client's node.
+func (r *reading) words(c *call) [][]byte {
+	words := [][]byte{c.args[0]}
+	if r.group > 0 {
+		words = append(words, c.args[r.group-1:r.group+2]...)
+	}
+	if r.most != math.MaxInt64 {
+		words = append(words, []byte("COUNT"), strconv.AppendInt(nil, r.most, 10))
+	}
+	if r.noAck {
+		words = append(words, []byte("NOACK"))
+	}
+	return append(words, c.args[r.keys-1])
 }
 
 // news are the entries of a stream behind an ID.

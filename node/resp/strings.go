@@ -3,6 +3,7 @@ package resp
 import (
 	"errors"
 	"slices"
+	"strconv"
 
 	"github.com/starling-kv/starling/coordinator"
 )
@@ -254,24 +255,73 @@ func getAndExpire(c *call) error {
 	return nil
 }
 
+// largeValue is the size from which MGET reserves memory for all values before it reads one. That takes a second request
+// for the key, which is cheap compared with such a value.
+const largeValue = 256 << 10
+
+// largeValueError stops the first read of a large value, and has its size.
+type largeValueError int
+
+func (e largeValueError) Error() string { return "the value has " + strconv.Itoa(int(e)) + " bytes" }
+
+// getMany is MGET. It reads large values last, so that a reply that does not fit is refused before they are read.
 func getMany(c *call) error {
-	values := make([]coordinator.Shown, len(c.args)-1)
-	err := c.each(len(values), func(one *call, i int) error {
-		got, err := one.look(coordinator.Look{Key: c.key(i + 1)}, 0)
-		values[i] = got.Own
-		if errors.Is(err, errWrongType) {
+	values := make([]optionalValue, len(c.args)-1)
+	read := func(one *call, i int, held *room) error {
+		got, err := one.lookWithin(coordinator.Look{Key: c.key(i + 1)}, 0, held)
+		values[i] = optionalValue{data: got.Own.Data, there: got.Own.There}
+		if err == nil || errors.Is(err, errWrongType) {
 			return nil
 		}
+		if size, large := errors.AsType[largeValueError](err); large {
+			values[i].reserved = int(size)
+			return c.client.hold(int(size))
+		}
 		return err
-	})
+	}
+	// At the home of a group, values are loaded whole in any case.
+	err := c.each(len(values), func(one *call, i int) error { return read(one, i, &room{client: c.client, smallOnly: c.runner == nil}) })
+	var large []int
+	for i, v := range values {
+		if v.reserved > 0 {
+			large = append(large, i)
+		}
+	}
+	if err == nil && len(large) > 0 {
+		err = c.each(len(large), func(one *call, i int) error {
+			return read(one, large[i], &room{client: c.client, held: values[large[i]].reserved})
+		})
+	}
 	if err != nil {
 		return err
 	}
-	c.array(len(values))
-	for _, v := range values {
-		c.shown(v)
-	}
+	c.optionalValues(values)
 	return nil
+}
+
+// optionalValue is the result of MGET for one key.
+type optionalValue struct {
+	data     []byte
+	there    bool
+	reserved int // bytes, for a large value that is not read yet
+}
+
+// optionalValues replies with an array of values. It grows the buffer once, because the reply may be large.
+func (r *reply) optionalValues(values []optionalValue) {
+	const framing = len("$16777216\r\n\r\n")
+	size := framing
+	for _, v := range values {
+		size += framing + len(v.data)
+	}
+	r.b = slices.Grow(r.b, size)
+	r.array(len(values))
+	for _, v := range values {
+		if v.there {
+			r.bulk(v.data)
+		} else {
+			r.null()
+		}
+	}
 }
 
 func setMany(c *call) error {

@@ -75,7 +75,7 @@ func (c *client) endTransaction() *transaction {
 	t := c.transaction
 	if t != nil {
 		c.server.release(t.size)
-		t.watched, c.transaction, c.watched = c.watched, nil, nil
+		t.watched, c.transaction = c.stopWatching(), nil
 	}
 	return t
 }
@@ -119,7 +119,7 @@ func (c *call) siteOf(t *transaction) (kv.Key, error) {
 		if w.bucket != c.client.bucket {
 			return kv.Key{}, errApart
 		}
-		names = w.names
+		names = slices.Clone(w.names)
 	}
 	runs := false
 	for _, args := range t.commands {
@@ -131,7 +131,7 @@ func (c *call) siteOf(t *transaction) (kv.Key, error) {
 		default:
 			return kv.Key{}, errApart
 		}
-		names, runs = slices.Concat(names, concerned), runs || strings.HasPrefix(cmd.name, nameEval)
+		names, runs = append(names, concerned...), runs || strings.HasPrefix(cmd.name, nameEval)
 	}
 	switch {
 	case len(names) == 0:
@@ -142,10 +142,18 @@ func (c *call) siteOf(t *transaction) (kv.Key, error) {
 	return c.common(names)
 }
 
+const errTransactionReply = failure("OOM command skipped: the replies of this transaction exceed redis-memory, split it")
+
 // answerAll does the commands of a transaction as those of a pipeline, each for itself.
 func (c *call) answerAll(calls []call) {
+	begun := len(c.b)
 	c.array(len(calls))
 	for len(calls) > 0 {
+		if len(c.b)-begun > c.server.HeldBytes {
+			c.fail(errTransactionReply)
+			calls = calls[1:]
+			continue
+		}
 		n := c.client.apart(len(calls), func(i int) [][]byte { return calls[i].args })
 		if n < 2 {
 			calls[0].answer()

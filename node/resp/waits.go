@@ -91,8 +91,9 @@ func (w *Waits) begin(c *client, kind kv.ItemKind, parts []part) *waiter {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	one := &waiter{client: c, kind: kind}
+	kept := w.keptPlaces(c.waiter, kind)
 	for _, of := range parts {
-		p := w.kept(c.waiter, kind, of.key)
+		p := kept[of.key]
 		if p == nil {
 			w.last++
 			p = &place{number: w.last, due: true}
@@ -105,18 +106,18 @@ func (w *Waits) begin(c *client, kind kv.ItemKind, parts []part) *waiter {
 	return one
 }
 
-// kept returns the place of a client that pauses in the line at a key, nil if it has none.
-func (w *Waits) kept(one *waiter, kind kv.ItemKind, key kv.Key) *place {
-	if one == nil || one.kind != kind {
+// keptPlaces returns, by key, the places that a client still has from its previous command. See [Waits.end].
+func (w *Waits) keptPlaces(previous *waiter, kind kv.ItemKind) map[kv.Key]*place {
+	if previous == nil || previous.kind != kind {
 		return nil
 	}
-	i := slices.IndexFunc(one.places, func(p *place) bool {
-		return p.key == key && w.places[p.number] == p && time.Since(p.asked) < keeps
-	})
-	if i < 0 {
-		return nil
+	kept := make(map[kv.Key]*place, len(previous.places))
+	for _, p := range previous.places {
+		if w.places[p.number] == p && time.Since(p.asked) < keeps {
+			kept[p.key] = p
+		}
 	}
-	return one.places[i]
+	return kept
 }
 
 // release gives up the places that a client has kept and not taken again.

@@ -2,10 +2,10 @@ package resp
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"encoding/binary"
 	"errors"
-	"slices"
 	"strings"
 
 	"github.com/starling-kv/starling/internal/wire"
@@ -20,11 +20,33 @@ type watched struct {
 	bucket string
 	names  [][]byte
 	states []byte // that the keys had, 8 bytes each: see [coordinator.Turn.State]
+
+	index    map[string]bool // the same keys as names
+	reserved int             // bytes of redis-memory
 }
 
+// watchOverhead is about how many bytes a watched key takes beside the two copies of its name.
+const watchOverhead = 64
+
 // has reports whether a key is watched.
-func (w *watched) has(name []byte) bool {
-	return w != nil && slices.ContainsFunc(w.names, func(n []byte) bool { return bytes.Equal(n, name) })
+func (w *watched) has(name []byte) bool { return w != nil && w.index[string(name)] }
+
+// add watches more keys, which have the given states.
+func (w *watched) add(names [][]byte, states []byte) {
+	w.names, w.states = append(w.names, names...), append(w.states, states...)
+	for _, name := range names {
+		w.index[string(name)] = true
+	}
+}
+
+// stopWatching forgets the watched keys, and returns them. It returns nil if there were none.
+func (c *client) stopWatching() *watched {
+	w := c.watched
+	if w != nil {
+		c.server.release(w.reserved)
+		c.watched = nil
+	}
+	return w
 }
 
 // The names of programs that are no commands: no client can send them.
@@ -68,29 +90,34 @@ func (c *call) watch(names [][]byte) error {
 	if !c.homed() {
 		return c.homeless("WATCH needs")
 	}
-	next := &watched{bucket: c.client.bucket}
-	if w := c.client.watched; w != nil {
-		*next = *w
-	}
-	next.names = slices.Concat(next.names, names)
-	if _, err := c.common(next.names); err != nil {
-		return err
-	}
 	site, err := c.common(names)
+	w := c.client.watched
+	if w == nil {
+		w = &watched{bucket: c.client.bucket, index: map[string]bool{}}
+	} else if err == nil { // the earlier keys are one group already, so one of them represents all
+		_, err = c.common([][]byte{w.names[0], names[0]})
+	}
 	if err != nil {
 		return err
 	}
-	states, err := c.runAtOwner(site, append([][]byte{[]byte(programWatch)}, names...)...)
-	if err == nil {
-		next.states = slices.Concat(next.states, states)
-		c.client.watched = next
-		c.ok()
+	size := 2*totalLength(names) + watchOverhead*len(names)
+	if err := c.server.reserve(size); err != nil {
+		return err
 	}
-	return err
+	states, err := c.runAtOwner(site, append([][]byte{[]byte(programWatch)}, names...)...)
+	if err != nil {
+		c.server.release(size)
+		return err
+	}
+	w.add(names, states)
+	w.reserved += size
+	c.client.watched = w
+	c.ok()
+	return nil
 }
 
 func unwatch(c *call) error {
-	c.client.watched = nil
+	c.client.stopWatching()
 	c.ok()
 	return nil
 }
@@ -123,7 +150,8 @@ func (c *call) execAt(site kv.Key, calls []call, w *watched) error {
 		if one.failed = one.may(cmd, site.Bucket); one.failed == nil {
 			one.failed = one.forOwner(cmd)
 		}
-		if one.entered = one.failed == nil; one.entered {
+		// Beyond the limit nothing is sent. Encoding on would copy the source of a script for every EVALSHA.
+		if one.entered = one.failed == nil; one.entered && size <= longestValue {
 			words = append(words, program{resp3: c.resp3, args: one.args}.encode())
 			size += len(words[len(words)-1])
 		}
@@ -204,16 +232,19 @@ func (e *execution) states(ctx context.Context, names [][]byte) (all []byte, err
 // be stored then.
 func (e *execution) exec(ctx context.Context, words [][]byte) (answer []byte, changed bool, err error) {
 	answer = wire.AppendBool(nil, true)
+	defer func() { e.replied = 0 }()
 	for _, body := range words[1:] {
 		p, err := decodeProgram(body)
-		if err != nil {
+		if err = cmp.Or(err, ctx.Err()); err != nil {
 			return nil, false, err
 		}
+		sent := len(e.sends)
 		one, _, err := e.do(ctx, p)
 		if err != nil {
 			return nil, false, err
 		}
 		answer = wire.AppendBytes(answer, one)
+		e.replied += len(one) + totalLength(e.sends[sent:])
 	}
 	if len(words[0]) == 0 {
 		return answer, false, nil

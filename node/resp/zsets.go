@@ -352,11 +352,11 @@ func zrandmember(c *call) error {
 	case withScores:
 		c.couples(len(members), func(i int) {
 			c.text(members[i].Name)
-			c.double(scoreOf(members[i]))
+			c.double(scoreOf(*members[i]))
 		})
 	default:
 		c.array(len(members))
-		c.names(members)
+		c.drawnNames(members)
 	}
 	return nil
 }
