@@ -43,6 +43,13 @@ type Engine interface {
 	Close() error
 }
 
+// Viewer is an engine that can read many large values with less garbage than Get and Scan make.
+type Viewer interface {
+	// View calls fn with the values of the keys that begin with prefix, in ascending order, until fn returns false. A
+	// value is valid only during the call. View stops silently at an error: the caller reads the rest with Get.
+	View(prefix []byte, fn func(value []byte) bool)
+}
+
 // Waiter is an engine that waits for the end of shortages of the system, such as
 // of open files, where others would fail.
 type Waiter interface {

@@ -51,7 +51,10 @@ func readPieces(e Engine, first address, length uint64) ([]byte, error) {
 		return nil, fmt.Errorf("%w: a length of %d bytes", ErrCorrupt, length)
 	}
 	data := make([]byte, 0, min(length, 16<<20))
-	for i := range int(count) {
+	if viewer, ok := e.(Viewer); ok && count >= leastViewed {
+		data = viewPieces(viewer, first, length, data)
+	}
+	for i := int(pieceCount(uint64(len(data)))); i < int(count); i++ {
 		want := min(length-uint64(len(data)), chunkBytes)
 		piece, err := readPiece(e, first.piece(i).bytes())
 		if err != nil {
@@ -63,6 +66,25 @@ func readPieces(e Engine, first address, length uint64) ([]byte, error) {
 		data = append(data, piece...)
 	}
 	return data, nil
+}
+
+// leastViewed is the number of pieces from which a [Viewer] pays: its buffers take about as much as one Get of two pieces.
+const leastViewed = 3
+
+// viewPieces appends pieces to the empty data, from the first one up to one that is missing or damaged. Badger's Get
+// copies a piece three times, so that the garbage of a few large reads would exceed the memory set aside for responses.
+func viewPieces(e Viewer, first address, length uint64, data []byte) []byte {
+	prefix := first.piece(0).bytes()
+	prefix = prefix[:len(prefix)-2] // without the number of the piece
+	e.View(prefix, func(envelope []byte) bool {
+		_, piece, err := unseal(first.piece(len(data)/chunkBytes).bytes(), envelope) // fails for the envelope of another key
+		if err != nil || uint64(len(piece)) != min(length-uint64(len(data)), chunkBytes) {
+			return false
+		}
+		data = append(data, piece...)
+		return uint64(len(data)) < length
+	})
+	return data
 }
 
 func readPiece(e Engine, key []byte) ([]byte, error) {

@@ -30,6 +30,29 @@ func (e *engine) ScanBack(from, to []byte, fn func(key, value []byte) error) err
 	})
 }
 
+// View implements [storage.Viewer]. An iterator reuses its buffers from one value to the next.
+func (e *engine) View(prefix []byte, fn func(value []byte) bool) {
+	version, ok := e.readers.enter()
+	if !ok {
+		return
+	}
+	defer e.readers.leave(version)
+	var ignored error // the caller's Get meets the same damage, and reports it
+	defer guard(&ignored)()
+	it := e.db.NewTransactionAt(version, false).NewIterator(badger.IteratorOptions{Prefix: prefix})
+	defer closeIterator(it)
+	visit := func(value []byte) error {
+		if !fn(value) {
+			return errEnd
+		}
+		return nil
+	}
+	it.Seek(prefix)
+	for it.Valid() && it.Item().Value(visit) == nil {
+		it.Next()
+	}
+}
+
 var errEnd = errors.New("end of the range")
 
 // scan calls fn with each key from one on, in either direction, until it returns an error.
