@@ -102,7 +102,7 @@ func (c *Coordinator) answer(ctx context.Context, g Get, found findings) (Got, e
 		val := Value{Version: v, Data: v.Value.Inline}
 		if v.Value.External && !g.NoValues {
 			var err error
-			if val.Data, err = c.external(ctx, g.Key, found, v); err != nil {
+			if val.Data, err = c.sharedExternal(ctx, g, found, v); err != nil {
 				return Got{}, err
 			}
 		}
@@ -114,6 +114,18 @@ func (c *Coordinator) answer(ctx context.Context, g Get, found findings) (Got, e
 	c.stats.behind.Add(uint64(len(got.Behind)))
 	return got, nil
 }
+
+// sharedExternal fetches an external value, unless the request's room has a copy from another request.
+func (c *Coordinator) sharedExternal(ctx context.Context, g Get, found findings, v kv.Version) ([]byte, error) {
+	room, shares := g.Room.(SharingRoom)
+	if !shares || v.Value.Length < leastShared {
+		return c.external(ctx, g.Key, found, v)
+	}
+	return room.Share(ctx, g.Key, v, func() ([]byte, error) { return c.external(ctx, g.Key, found, v) })
+}
+
+// leastShared is the size of the smallest value that is worth sharing.
+const leastShared = 128 << 10
 
 // reserve asks for the memory of the values if some of them are to be fetched.
 func (g Get) reserve(values []kv.Version) error {

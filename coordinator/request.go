@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"context"
 	"fmt"
 	"slices"
 	"strconv"
@@ -170,6 +171,14 @@ type Room interface {
 	// Reserve makes room for so many bytes of values in the one answer, counting
 	// what it was asked for before. Its error ends the read.
 	Reserve(bytes int) error
+}
+
+// SharingRoom is a [Room] that lets concurrent requests use one copy of an external value.
+type SharingRoom interface {
+	Room
+	// Share returns the bytes of a version: those that another request holds, or else the result of fetch. The caller
+	// must not change them.
+	Share(ctx context.Context, key kv.Key, v kv.Version, fetch func() ([]byte, error)) ([]byte, error)
 }
 
 // Put asks to write a value, or to delete where Tombstone is set.

@@ -5,7 +5,6 @@ import (
 	"bytes"
 	"compress/gzip"
 	"fmt"
-	"io"
 	"net"
 	"net/http"
 	"slices"
@@ -85,8 +84,9 @@ func exchange(c net.Conn, sent string) (line string, took time.Duration) {
 	var sending sync.WaitGroup
 	defer sending.Wait()
 	defer c.Close()
+	request := []byte(sent) // up to 65 MB, whose copying is not the node's time
 	begun := time.Now()
-	sending.Go(func() { _, _ = io.WriteString(c, sent) })
+	sending.Go(func() { _, _ = c.Write(request) })
 	line, err := bufio.NewReader(c).ReadString('\n')
 	if err != nil {
 		line = err.Error()

@@ -6,13 +6,17 @@ import (
 )
 
 func FuzzText(f *testing.F) {
-	for _, seed := range []string{`"a\u00e9\n"`, `{"base64": "/w=="}`, "\x01\"\u2028<", "\xff", "base64:/w=="} {
+	for _, seed := range []string{`"a\u00e9\n"`, `{"base64": "/w=="}`, "\x01\"\u2028<", "\xff", "\b\f\n\r\t\\\x7f\u2029€", "", "base64:/w=="} {
 		f.Add([]byte(seed))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
 		encoded, err := Text(b).MarshalJSON()
 		if encoded = bytes.TrimSuffix(encoded, []byte("\n")); err != nil || len(encoded) > Size(b) {
 			t.Fatalf("%q is encoded as %s (%v), but its size is given as %d", b, encoded, err, Size(b))
+		}
+		var written bytes.Buffer
+		if err := Write(&written, b); err != nil || !bytes.Equal(written.Bytes(), encoded) {
+			t.Fatalf("%q is encoded as %s, but written as %s (%v)", b, encoded, &written, err)
 		}
 		var text Text
 		if err := text.UnmarshalJSON(encoded); err != nil || string(text) != string(b) {

@@ -3,9 +3,11 @@ package jsontext
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/base64"
 	"encoding/json"
 	"fmt"
+	"io"
 	"strings"
 	"unicode/utf8"
 )
@@ -44,6 +46,54 @@ func Size(b []byte) int {
 		}
 	}
 	return size
+}
+
+// Write writes b in the JSON form of a [Text] without copying it. It makes many small writes, so w should be buffered.
+func Write(w io.Writer, b []byte) error {
+	if !utf8.Valid(b) {
+		_, opening := io.WriteString(w, `{"base64":"`)
+		encoder := base64.NewEncoder(base64.StdEncoding, w)
+		_, err := encoder.Write(b)
+		err = cmp.Or(opening, err, encoder.Close())
+		_, closing := io.WriteString(w, `"}`)
+		return cmp.Or(err, closing)
+	}
+	_, err := io.WriteString(w, `"`)
+	for len(b) > 0 && err == nil {
+		plain, escape, rest := cutEscape(b)
+		if _, err = w.Write(plain); err == nil {
+			_, err = io.WriteString(w, escape)
+		}
+		b = rest
+	}
+	_, closing := io.WriteString(w, `"`)
+	return cmp.Or(err, closing)
+}
+
+// escapes has the escape sequence of each ASCII character that needs one, as package json writes it.
+var escapes = func() (all [utf8.RuneSelf]string) {
+	for c := range ' ' {
+		all[c] = fmt.Sprintf(`\u%04x`, c)
+	}
+	all['"'], all['\\'], all['\b'], all['\f'], all['\n'], all['\r'], all['\t'] = `\"`, `\\`, `\b`, `\f`, `\n`, `\r`, `\t`
+	return all
+}()
+
+// cutEscape splits valid UTF-8 around the first character that needs an escape sequence, and returns that sequence.
+func cutEscape(b []byte) (plain []byte, escape string, rest []byte) {
+	const lineSeparator, paragraphSeparator = "\u2028", "\u2029"
+	for i, c := range b {
+		switch {
+		case c < utf8.RuneSelf && escapes[c] != "":
+			return b[:i], escapes[c], b[i+1:]
+		case c != lineSeparator[0]:
+		case string(b[i:i+3]) == lineSeparator:
+			return b[:i], `\u2028`, b[i+3:]
+		case string(b[i:i+3]) == paragraphSeparator:
+			return b[:i], `\u2029`, b[i+3:]
+		}
+	}
+	return b, "", nil
 }
 
 // UnmarshalJSON implements [json.Unmarshaler].

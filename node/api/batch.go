@@ -38,14 +38,13 @@ type batchRequest struct {
 
 // batchAnswer is the answer to one of them, with the status that it would have alone.
 type batchAnswer struct {
-	Status      int             `json:"status"`
-	Value       *jsontext.Text  `json:"value,omitempty"`
-	ContentType string          `json:"content_type,omitempty"`
-	Siblings    []jsontext.Text `json:"siblings,omitempty"`      // of a 300
-	Count       int             `json:"sibling_count,omitempty"` // of a write: as the header that counts siblings
-	Context     string          `json:"context,omitempty"`
-	Error       *kv.Error       `json:"error,omitempty"`
+	Status      int       `json:"status"`
+	ContentType string    `json:"content_type,omitempty"`
+	Count       int       `json:"sibling_count,omitempty"` // of a write: as the header that counts siblings
+	Context     string    `json:"context,omitempty"`
+	Error       *kv.Error `json:"error,omitempty"`
 
+	values    []coordinator.Value // written as "value" if there is one, and as "siblings" if there are several
 	err       error
 	read      bool
 	attempted bool // see [exchange]
@@ -195,17 +194,14 @@ func (c *call) take(r *batchRequest) (err error) {
 }
 
 func (c *call) batchedValue(got coordinator.Got) batchAnswer {
-	a := batchAnswer{Status: http.StatusOK, Context: c.seal(got.Token)}
+	a := batchAnswer{Status: http.StatusOK, Context: c.seal(got.Token), values: got.Values}
 	switch len(got.Values) {
 	case 0:
 		return batchAnswer{err: c.absent(got), read: true}
 	case 1:
-		a.Value, a.ContentType = new(jsontext.Text(got.Values[0].Data)), got.Values[0].Value.ContentType
+		a.ContentType = got.Values[0].Value.ContentType
 	default:
 		a.Status = http.StatusMultipleChoices
-		for _, v := range got.Values {
-			a.Siblings = append(a.Siblings, jsontext.Text(v.Data))
-		}
 	}
 	return a
 }

@@ -3,8 +3,14 @@ package api
 import (
 	"bytes"
 	"encoding/json"
+	"io"
 	"net/http"
+	"os"
 	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/jsontext"
 )
 
 // A batchRoom counts the values that a batch reads against the node's budget as
@@ -42,25 +48,108 @@ func (s *batchShare) release() {
 	s.held = 0
 }
 
-// answer encodes the answers one by one, so that only one is held twice. It asks
-// for no more room: a refusal now would hide the outcome of the writes.
+// streamedBatch is the size of the values from which a response is not built in memory first.
+const streamedBatch = 1 << 20
+
+// answer responds with the answers of a batch. It asks for no more room: a refusal now would hide the outcome of the writes.
 func (r *batchRoom) answer(answers []batchAnswer) error {
-	const usualFields = 128 // bytes of an answer without its values
-	out := bytes.NewBuffer(make([]byte, 0, r.held+usualFields*len(answers)))
-	encoder := json.NewEncoder(out)
+	if r.held < streamedBatch {
+		const usualFields = 128 // bytes of an answer without its values
+		out := bytes.NewBuffer(make([]byte, 0, r.held+usualFields*len(answers)))
+		err := writeBatchAnswers(out, answers)
+		r.x.answerBytes(http.StatusOK, typeJSON, out.Bytes())
+		return err
+	}
+	length := &pacedWriter{to: io.Discard}
+	if err := writeBatchAnswers(length, answers); err != nil {
+		return err
+	}
+	r.x.answerWith(http.StatusOK, typeJSON, length.written, func(w io.Writer) error {
+		return writeBatchAnswers(&pacedWriter{to: w, until: time.Now().Add(r.x.server.limits.transfer(length.written))}, answers)
+	})
+	return nil
+}
+
+// pacedWriter counts the bytes of a response, and fails after a deadline for all of them. The connection's own deadline
+// starts again with every write, which would let a slow client keep the values in memory for hours.
+type pacedWriter struct {
+	to      io.Writer
+	until   time.Time // zero: no deadline
+	written int
+	checked int // written at the last look at the clock
+}
+
+// Write implements [io.Writer].
+func (w *pacedWriter) Write(b []byte) (int, error) {
+	if err := w.count(len(b)); err != nil {
+		return 0, err
+	}
+	return w.to.Write(b)
+}
+
+// WriteString implements [io.StringWriter], which spares a copy of every escape sequence.
+func (w *pacedWriter) WriteString(s string) (int, error) {
+	if err := w.count(len(s)); err != nil {
+		return 0, err
+	}
+	return io.WriteString(w.to, s)
+}
+
+func (w *pacedWriter) count(n int) error {
+	if w.written += n; w.until.IsZero() || w.written-w.checked < writeBuffer {
+		return nil
+	}
+	if time.Now().After(w.until) {
+		return os.ErrDeadlineExceeded
+	}
+	w.checked = w.written
+	return nil
+}
+
+// writeBatchAnswers writes the body of the response. Package json encodes all but the values, which it would copy three times.
+func writeBatchAnswers(w io.Writer, answers []batchAnswer) error {
+	var fields bytes.Buffer
+	encoder := json.NewEncoder(&fields)
 	encoder.SetEscapeHTML(false)
-	out.WriteString(`{"answers":[`)
+	separator := `{"answers":[`
 	for i := range answers {
-		if i > 0 {
-			out.WriteByte(',')
-		}
+		fields.Reset()
+		fields.WriteString(separator)
 		if err := encoder.Encode(&answers[i]); err != nil {
 			return err
 		}
-		out.Truncate(out.Len() - len("\n"))
-		answers[i] = batchAnswer{}
+		text := bytes.TrimSuffix(fields.Bytes(), []byte("\n"))
+		afterStatus := len(separator) + len(`{"status":200`)
+		if _, err := w.Write(text[:afterStatus]); err != nil {
+			return err
+		}
+		if err := writeBatchValues(w, answers[i].values); err != nil {
+			return err
+		}
+		if _, err := w.Write(text[afterStatus:]); err != nil {
+			return err
+		}
+		separator = ","
 	}
-	out.WriteString("]}\n")
-	r.x.answerBytes(http.StatusOK, typeJSON, out.Bytes())
-	return nil
+	_, err := io.WriteString(w, "]}\n")
+	return err
+}
+
+// writeBatchValues writes the field "value" or "siblings", preceded by a comma. Without values it writes nothing.
+func writeBatchValues(w io.Writer, values []coordinator.Value) error {
+	separator, closing := `,"value":`, ""
+	if len(values) > 1 {
+		separator, closing = `,"siblings":[`, "]"
+	}
+	for i := range values {
+		if _, err := io.WriteString(w, separator); err != nil {
+			return err
+		}
+		if err := jsontext.Write(w, values[i].Data); err != nil {
+			return err
+		}
+		separator = ","
+	}
+	_, err := io.WriteString(w, closing)
+	return err
 }

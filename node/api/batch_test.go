@@ -139,14 +139,18 @@ func TestBatchReadsAreBounded(t *testing.T) {
 		}}, limits(Limits{HeldBytes: budget}))
 		a := n.do("POST", "/batch", `{"requests": [`+strings.Repeat(`{"get": "a/b"},`, 40)+`{"put": "a/b", "value": "v"}]}`)
 		var out struct {
-			Answers []batchAnswer `json:"answers"`
+			Answers []struct {
+				batchAnswer
+
+				Value *string `json:"value"`
+			} `json:"answers"`
 		}
 		if err := json.Unmarshal([]byte(a.body), &out); err != nil || len(out.Answers) != 41 || len(a.body) > budget+size {
 			t.Fatalf("%s: status %d, %d answers in %d bytes, %v", name, a.status, len(out.Answers), len(a.body), err)
 		}
 		served := 0
 		for _, read := range out.Answers[:40] {
-			if read.Status == 200 && string(*read.Value) == data {
+			if read.Status == 200 && *read.Value == data {
 				served++
 			} else if read.Status != 503 || !strings.Contains(read.Error.Message, "another batch") {
 				t.Errorf("%s: a read was answered %d %v", name, read.Status, read.Error)

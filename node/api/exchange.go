@@ -40,9 +40,10 @@ type exchange struct {
 	attempted bool
 	edits     bool // it is a POST that changes keys
 	writeID   kv.WriteID
-	taken     int    // bytes held, given back at the end
-	reserved  int    // of these, for values of the answer
-	noted     string // what the audit line says beside the target
+	taken     int            // bytes held, given back at the end
+	reserved  int            // of these, for values of the answer
+	shared    []*sharedValue // values of the answer, released at the end
+	noted     string         // what the audit line says beside the target
 
 	code        int    // the status of the answer
 	contentType string // of its body; empty: there is none
@@ -73,6 +74,10 @@ func (s *Server) newExchange(c *conn) *exchange {
 // collector, so that one large request does not make all later ones large.
 func (x *exchange) recycle() {
 	x.server.held.give(int64(max(0, x.taken-freeBytes)))
+	for _, v := range x.shared {
+		x.server.shared.release(v)
+	}
+	x.shared = nil
 	if x.large {
 		return
 	}

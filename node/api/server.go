@@ -50,6 +50,7 @@ type Server struct {
 
 	requests *limiter // requests on keys under way
 	held     budget   // bytes of bodies and heads
+	shared   sharedValues
 	faults   atomic.Uint64
 
 	stopChecks singleflight.Group // see checkStop
