@@ -1,4 +1,4 @@
-// Package deploy holds what the chart makes against the types of Kubernetes.
+// Package deploy has only tests: they check the Helm chart, and run its pods without Kubernetes.
 package deploy
 
 import (
@@ -21,12 +21,15 @@ type objects struct {
 	budget   policy.PodDisruptionBudget
 	settings core.ConfigMap
 	services []core.Service
-	hook     batch.Job
+	hooks    []batch.Job
 }
 
 // render decodes the chart's objects strictly: a misspelt field is an error.
 func render(t *testing.T, args ...string) (o objects) {
 	t.Helper()
+	if _, err := exec.LookPath("helm"); err != nil {
+		t.Skip("helm is missing")
+	}
 	out, err := exec.CommandContext(t.Context(), "helm", append([]string{"template", "shop", "chart"}, args...)...).CombinedOutput()
 	if err != nil {
 		t.Fatalf("helm template: %v: %s", err, out)
@@ -45,7 +48,8 @@ func render(t *testing.T, args ...string) (o objects) {
 		case "ConfigMap":
 			into = &o.settings
 		case "Job":
-			into = &o.hook
+			o.hooks = append(o.hooks, batch.Job{})
+			into = &o.hooks[len(o.hooks)-1]
 		case "Service":
 			o.services = append(o.services, core.Service{})
 			into = &o.services[len(o.services)-1]
@@ -60,9 +64,6 @@ func render(t *testing.T, args ...string) (o objects) {
 }
 
 func TestChart(t *testing.T) {
-	if _, err := exec.LookPath("helm"); err != nil {
-		t.Skip("helm is missing")
-	}
 	o := render(t, "--set=replicas=4", "--set=settings.default-n=5", "--set=settings.max-value=8388608", "--set=settings.redis=0.0.0.0:6379")
 	spec := o.nodes.Spec
 	retained := apps.StatefulSetPersistentVolumeClaimRetentionPolicy{
@@ -72,7 +73,7 @@ func TestChart(t *testing.T) {
 		t.Errorf("%d nodes, volumes %+v, budget %+v", *spec.Replicas, spec.PersistentVolumeClaimRetentionPolicy, o.budget.Spec)
 	}
 	node := spec.Template.Spec.Containers[0]
-	if probe := node.ReadinessProbe.HTTPGet; probe.Path != "/readyz" || probe.Port.StrVal != node.Ports[0].Name {
+	if probe := node.ReadinessProbe.HTTPGet; probe.Path != "/readyz?synced" || probe.Port.StrVal != node.Ports[0].Name {
 		t.Errorf("ready by %+v", probe)
 	}
 	for _, s := range o.services {
@@ -83,7 +84,7 @@ func TestChart(t *testing.T) {
 		}
 	}
 	const only = "--only=shop-starling-0,shop-starling-1,shop-starling-2,shop-starling-3"
-	if args := o.hook.Spec.Template.Spec.Containers[0].Args; !slices.Contains(args, only) {
+	if args := o.hooks[0].Spec.Template.Spec.Containers[0].Args; !slices.Contains(args, only) {
 		t.Errorf("before an upgrade: %q", args)
 	}
 	if len(o.settings.Data) != 4 {
@@ -102,12 +103,68 @@ func TestChart(t *testing.T) {
 	}
 }
 
+// Settings override the chart's defaults, even when they are false, and no variable overrides them in turn.
+func TestSettingsTakeEffect(t *testing.T) {
+	o := render(t, "--set=settings.rejoin-empty=false,settings.zone=east,settings.shutdown-delay=0s",
+		"--set=settings.listen=0.0.0.0:7000,settings.gossip=0.0.0.0:7001,settings.allowed-hosts={kv.example.org}")
+	text := o.settings.Data["shop-starling-1.toml"]
+	for _, want := range []string{
+		"rejoin-empty = false\n", `allowed-hosts = ["kv.example.org","shop-starling",`, `seeds = ["shop-starling-nodes:7001"]`,
+	} {
+		if !strings.Contains(text, want) {
+			t.Errorf("no %q in:\n%s", want, text)
+		}
+	}
+	node := o.nodes.Spec.Template.Spec.Containers[0]
+	for _, variable := range node.Env {
+		if variable.Name == "STARLING_ZONE" || variable.Name == "STARLING_SHUTDOWN_DELAY" {
+			t.Errorf("%s overrides the setting", variable.Name)
+		}
+	}
+	if node.Ports[0].ContainerPort != 7000 || !slices.Contains(node.Lifecycle.PreStop.Exec.Command, "--endpoint=127.0.0.1:7000") {
+		t.Errorf("the ports %v or the preStop hook %q ignore the listen setting", node.Ports, node.Lifecycle.PreStop.Exec.Command)
+	}
+}
+
+// The hooks need the same registry and the same machines as the nodes.
+func TestSchedulingValuesReachEveryPod(t *testing.T) {
+	o := render(t, "--set=imagePullSecrets[0].name=registry,tolerations[0].key=storage,nodeSelector.pool=fast,priorityClassName=high",
+		"--set=podAnnotations.team=shop")
+	specs := []core.PodSpec{o.nodes.Spec.Template.Spec}
+	for _, hook := range o.hooks {
+		specs = append(specs, hook.Spec.Template.Spec)
+	}
+	for _, spec := range specs {
+		if len(spec.ImagePullSecrets) != 1 || len(spec.Tolerations) != 1 || spec.NodeSelector["pool"] != "fast" || spec.PriorityClassName != "high" {
+			t.Errorf("a pod lacks the values: %+v", spec)
+		}
+	}
+	if annotations := o.nodes.Spec.Template.Annotations; annotations["team"] != "shop" {
+		t.Errorf("annotations: %v", annotations)
+	}
+}
+
+// The ok-to-stop hook must not block a rollback, or an upgrade of a cluster that can never spare a node.
+func TestOKToStopHookRunsOnlyWhereItCanPass(t *testing.T) {
+	for set, want := range map[string]string{"replicas=3": "pre-upgrade", "replicas=2": "", "settings.default-n=2": ""} {
+		var events string
+		for _, hook := range render(t, "--set="+set).hooks {
+			if slices.Contains(hook.Spec.Template.Spec.Containers[0].Args, "ok-to-stop") {
+				events = hook.Annotations["helm.sh/hook"]
+			}
+		}
+		if events != want {
+			t.Errorf("%s: the hook runs at %q, want %q", set, events, want)
+		}
+	}
+}
+
 // TestMistakes: values that no node could start with are refused before anything is made.
 func TestMistakes(t *testing.T) {
 	if _, err := exec.LookPath("helm"); err != nil {
 		t.Skip("helm is missing")
 	}
-	for _, set := range []string{"replicas=0", "replica=5", "secretName=", "settings.seeds.a=b"} {
+	for _, set := range []string{"replicas=0", "replica=5", "secretName=", "settings.seeds.a=b", "settings.name=n1", "settings.bootstrap=true"} {
 		if out, err := exec.CommandContext(t.Context(), "helm", "template", "chart", "--set="+set).CombinedOutput(); err == nil {
 			t.Errorf("%s is taken: %s", set, out)
 		}

@@ -31,3 +31,17 @@ fsGroup: 65534
 fsGroupChangePolicy: OnRootMismatch
 seccompProfile: {type: RuntimeDefault}
 {{- end }}
+
+{{/* Where pods may run, and how they pull the image: the same for nodes and hooks. */}}
+{{- define "starling.scheduling" -}}
+{{- range $key := list "imagePullSecrets" "nodeSelector" "tolerations" "priorityClassName" }}
+{{- with get $.Values $key }}
+{{ $key }}: {{ toJson . }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* Values added after chart 0.3 also get their default in a template, because "helm upgrade --reuse-values" ignores values.yaml. */}}
+{{- define "starling.domain" -}}
+{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain | default "cluster.local" }}
+{{- end }}

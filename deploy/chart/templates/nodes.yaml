@@ -1,4 +1,8 @@
 {{- $name := include "starling.name" . }}
+{{- $settings := include "starling.settings" . | fromJson }}
+{{- $port := dict }}
+{{- range list "listen" "admin" "peer" "gossip" }}{{ $_ := set $port . (get $settings . | splitList ":" | last) }}{{ end }}
+{{- $wait := .Values.okToStopWaitSeconds | default 600 | int }}
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -9,7 +13,8 @@ spec:
   serviceName: {{ $name }}-nodes
   # A new cluster is ready once all its nodes are there.
   podManagementPolicy: Parallel
-  # A node at a new address is reached by all others after up to ten seconds.
+  # Other nodes need up to ten seconds to reach a node at a new address. Older Kubernetes releases ignore this field
+  # with the Parallel policy; the preStop hook covers those.
   minReadySeconds: 10
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
   selector:
@@ -18,11 +23,15 @@ spec:
     metadata:
       labels: {{- include "starling.labels" . | nindent 8 }}
       annotations:
-        starling/settings: {{ toJson .Values.settings | sha256sum }}
+        starling/settings: {{ list $settings (include "starling.domain" .) | toJson | sha256sum }}
+        {{- range $key, $value := .Values.podAnnotations }}
+        {{ $key | quote }}: {{ $value | quote }}
+        {{- end }}
     spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
-      terminationGracePeriodSeconds: 60
+      terminationGracePeriodSeconds: {{ add $wait 60 }}
+      {{- with include "starling.scheduling" . | trim }}{{ nindent 6 . }}{{ end }}
       securityContext: {{- include "starling.podSecurity" . | nindent 8 }}
       topologySpreadConstraints:
         {{- range list "kubernetes.io/hostname" "topology.kubernetes.io/zone" }}
@@ -43,15 +52,37 @@ spec:
             - name: STARLING_ADVERTISE_HOST
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: STARLING_SECRET_FILE, value: /run/starling/secret}
+            {{- /* Variables override the file, so these two are set only if the settings lack them. */}}
+            {{- if not (hasKey $settings "zone") }}
+            # Kubernetes 1.35 and later copy this label from the machine to the pod. Elsewhere the zone is empty.
+            - name: STARLING_ZONE
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+            {{- end }}
+            {{- if not (hasKey $settings "shutdown-delay") }}
+            # The Service keeps sending requests for a moment after a pod is deleted.
+            - {name: STARLING_SHUTDOWN_DELAY, value: 5s}
+            {{- end }}
+            {{- if ne $port.listen "8701" }}
+            # For commands that are run by kubectl exec.
+            - {name: STARLING_ENDPOINT, value: "127.0.0.1:{{ $port.listen }}"}
+            {{- end }}
           ports:
-            - {name: client, containerPort: 8701}
-            - {name: admin, containerPort: 8801}
-            - {name: peer, containerPort: 8901}
-            - {name: gossip, containerPort: 9001}
-            - {name: gossip-udp, containerPort: 9001, protocol: UDP}
-          # There is no probe for liveness: a node that cannot go on ends by itself, and one that is slow must not be killed.
+            - {name: client, containerPort: {{ $port.listen }}}
+            - {name: admin, containerPort: {{ $port.admin }}}
+            - {name: peer, containerPort: {{ $port.peer }}}
+            - {name: gossip, containerPort: {{ $port.gossip }}}
+            - {name: gossip-udp, containerPort: {{ $port.gossip }}, protocol: UDP}
+          # A rolling update ignores the disruption budget, and may delete a pod while another one is down.
+          # This hook keeps the deleted pod's node running until the cluster can spare it.
+          lifecycle:
+            preStop:
+              exec:
+                command: [/bin/starling, cluster, ok-to-stop, --self, "--endpoint=127.0.0.1:{{ $port.listen }}", --wait={{ $wait }}s]
+          # A pod is ready when its node can serve requests and has its own data. So a pod with an empty volume holds back
+          # rolling updates and evictions until it has copied its data, and the failure of one pod leaves the others ready.
+          # There is no liveness probe: a node that cannot continue exits by itself, and a slow one must not be killed.
           readinessProbe:
-            httpGet: {path: /readyz, port: client}
+            httpGet: {path: "/readyz?synced", port: client}
             periodSeconds: 5
             timeoutSeconds: 3
           resources: {{- toYaml .Values.resources | nindent 12 }}

@@ -1,8 +1,6 @@
 {{- $name := include "starling.name" . }}
-{{- $usual := dict "dir" "/data/node" "secret-file" "/run/starling/secret" "access" "closed" "rejoin-empty" true
-  "listen" "0.0.0.0:8701" "admin" "0.0.0.0:8801" "peer" "0.0.0.0:8901" "gossip" "0.0.0.0:9001"
-  "seeds" (list (printf "%s-nodes:9001" $name)) }}
-# A file for each node: the first one makes the cluster.
+{{- $suffixes := list "" (print "." .Release.Namespace) (print "." .Release.Namespace ".svc") (print "." (include "starling.domain" .)) }}
+# One configuration file for each node. The first node creates the cluster.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -10,12 +8,20 @@ metadata:
   labels: {{- include "starling.labels" . | nindent 4 }}
 data:
   {{- range $i := until (int .Values.replicas) }}
+  {{- $settings := include "starling.settings" $ | fromJson }}
+  {{- /* A node's certificate is valid for its allowed hosts, so they include every DNS name that leads to the pod. */}}
+  {{- $hosts := get $settings "allowed-hosts" | default list }}
+  {{- if not (kindIs "slice" $hosts) }}{{ $hosts = list $hosts }}{{ end }}
+  {{- range $host := list $name (print $name "-nodes") (printf "%s-%d.%s-nodes" $name $i $name) }}
+  {{- range $suffixes }}{{ $hosts = append $hosts (print $host .) }}{{ end }}
+  {{- end }}
+  {{- $_ := set $settings "allowed-hosts" $hosts }}
   {{ $name }}-{{ $i }}.toml: |
     {{- if eq $i 0 }}
     bootstrap = true
     expect = {{ $.Values.replicas }}
     {{- end }}
-    {{- range $key, $value := merge (deepCopy $.Values.settings) $usual }}
+    {{- range $key, $value := $settings }}
     {{ $key }} = {{ if kindIs "float64" $value }}{{ int64 $value }}{{ else }}{{ toJson $value }}{{ end }}
     {{- end }}
   {{- end }}

@@ -1,0 +1,16 @@
+{{/* The settings that all nodes share, as JSON: the chart's defaults, overridden by .Values.settings. */}}
+{{- define "starling.settings" -}}
+{{- $settings := dict "dir" "/data/node" "secret-file" "/run/starling/secret" "access" "closed" "rejoin-empty" true
+  "listen" "0.0.0.0:8701" "admin" "0.0.0.0:8801" "peer" "0.0.0.0:8901" "gossip" "0.0.0.0:9001" }}
+{{- /* Not "merge", which treats false and 0 as unset. */}}
+{{- range $key, $value := .Values.settings }}
+{{- if has $key (list "name" "advertise-host" "secret-file" "bootstrap" "expect") }}
+{{- fail (printf "settings.%s cannot be set, because the chart chooses it for each pod: remove it" $key) }}
+{{- end }}
+{{- $_ := set $settings $key $value }}
+{{- end }}
+{{- if not (hasKey $settings "seeds") }}
+{{- $_ := set $settings "seeds" (list (printf "%s-nodes:%s" (include "starling.name" .) (splitList ":" $settings.gossip | last))) }}
+{{- end }}
+{{- toJson $settings }}
+{{- end }}

@@ -1,0 +1,241 @@
+package deploy
+
+import (
+	"bufio"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"strings"
+	"syscall"
+	"testing"
+
+	"golang.org/x/sync/errgroup"
+)
+
+// serviceName is the name that the chart's notes give to clients.
+const serviceName = "shop-starling." + namespace
+
+// renderRelease renders the chart for the stand-in cluster. Few partitions keep the tests quick.
+func renderRelease(t *testing.T, args ...string) objects {
+	t.Helper()
+	return render(t, append([]string{"--namespace=" + namespace, "--set=settings.partitions=64"}, args...)...)
+}
+
+// app is a client that follows the chart's notes: it connects to the Service, with the CA certificate and a token.
+type app struct {
+	token     string
+	transport *http.Transport
+}
+
+func newApp(k *kube) app {
+	k.t.Helper()
+	roots := x509.NewCertPool()
+	roots.AppendCertsFromPEM([]byte(k.exec(k.pods[0], "ca")))
+	return app{
+		token: strings.Fields(k.exec(k.pods[0], "token", "create", "--role", "write"))[0],
+		transport: &http.Transport{
+			TLSClientConfig: &tls.Config{RootCAs: roots}, MaxIdleConnsPerHost: parallelRequests,
+			DialContext: func(ctx context.Context, network, address string) (net.Conn, error) {
+				_, port, _ := net.SplitHostPort(address)
+				return new(net.Dialer).DialContext(ctx, network, net.JoinHostPort(serviceIP, port))
+			},
+		},
+	}
+}
+
+func valueOf(key int) string { return strings.Repeat(fmt.Sprintf("%7d,", key), 1024) }
+
+func (a app) put(ctx context.Context, host string, key int) error {
+	_, err := a.request(ctx, http.MethodPut, host, key, valueOf(key))
+	return err
+}
+
+func (a app) verify(ctx context.Context, host string, key int) error {
+	got, err := a.request(ctx, http.MethodGet, host, key, "")
+	if err == nil && got != valueOf(key) {
+		err = fmt.Errorf("key %d has the wrong value %.40q", key, got)
+	}
+	return err
+}
+
+func (a app) request(ctx context.Context, method, host string, key int, body string) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	url := fmt.Sprintf("https://%s/kv/orders/%d?timeout=30s", net.JoinHostPort(host, "8701"), key)
+	req, err := http.NewRequestWithContext(ctx, method, url, strings.NewReader(body))
+	if err != nil {
+		return "", err
+	}
+	req.Header.Set("Authorization", "Bearer "+a.token)
+	res, err := a.transport.RoundTrip(req)
+	if err != nil {
+		return "", err
+	}
+	defer res.Body.Close()
+	text, err := io.ReadAll(res.Body)
+	if err == nil && res.StatusCode/100 != 2 {
+		err = fmt.Errorf("%s %s: %s: %.200s", method, url, res.Status, text)
+	}
+	return string(text), err
+}
+
+const parallelRequests = 16
+
+// forKeys calls a.put or a.verify for the keys below n, through the Service and on new connections.
+func (a app) forKeys(ctx context.Context, n int, do func(ctx context.Context, host string, key int) error) error {
+	a.transport.CloseIdleConnections()
+	group, ctx := errgroup.WithContext(ctx)
+	group.SetLimit(parallelRequests)
+	for key := range n {
+		group.Go(func() error { return do(ctx, serviceName, key) })
+	}
+	return group.Wait()
+}
+
+// member is a row of "starling cluster".
+type member struct {
+	Node  string `json:"node"`
+	Zone  string `json:"zone"`
+	Alive bool   `json:"alive"`
+}
+
+func (k *kube) members(asked *pod) []member {
+	k.t.Helper()
+	var cluster struct {
+		Members []member `json:"members"`
+	}
+	k.must(json.Unmarshal([]byte(k.exec(asked, "cluster", "-o", "json")), &cluster))
+	return cluster.Members
+}
+
+// awaitFailuresNoticed waits until every remaining node knows which pods are down. Only then could it turn unready.
+func (k *kube) awaitFailuresNoticed() {
+	k.t.Helper()
+	for _, p := range k.livePods() {
+		k.await(p.name+" has noticed the failure", func() bool {
+			for i, m := range k.members(p) {
+				if m.Alive && k.pods[i].deleted {
+					return false
+				}
+			}
+			return true
+		})
+	}
+}
+
+func TestPodsServeClientsAndUpgrade(t *testing.T) {
+	if !isolate(t) {
+		return
+	}
+	k := install(t, renderRelease(t, "--set=settings.redis=0.0.0.0:6380"), "a", "b", "c")
+	a := newApp(k)
+	for i, m := range k.members(k.pods[0]) {
+		if m.Zone != k.pods[i].zone {
+			t.Errorf("%s is in zone %q, but its pod is in %q", m.Node, m.Zone, k.pods[i].zone)
+		}
+	}
+	for key, host := range []string{"shop-starling", serviceName, serviceName + ".svc", "shop-starling." + domain} {
+		k.must(a.put(t.Context(), host, key))
+	}
+	checkRedis(k, a)
+
+	if out, err := k.runHooks(k.objects); err != nil {
+		t.Errorf("the upgrade of a healthy cluster is refused: %v: %s", err, out)
+	}
+	if out, err := k.runHooks(renderRelease(t, "--set=replicas=2")); err == nil || !strings.Contains(out, "cluster leave shop-starling-2") {
+		t.Errorf("an upgrade that removes a member is not refused with the remedy: %v: %s", err, out)
+	}
+	checkUpdateWhilePodIsDown(k, a)
+	k.must(a.forKeys(t.Context(), 4, a.verify))
+}
+
+func checkRedis(k *kube, a app) {
+	k.t.Helper()
+	ctx, cancel := context.WithTimeout(k.t.Context(), timeout)
+	defer cancel()
+	dialer := tls.Dialer{Config: &tls.Config{RootCAs: a.transport.TLSClientConfig.RootCAs, ServerName: serviceName}}
+	conn, err := dialer.DialContext(ctx, "tcp", serviceIP+":6379")
+	k.must(err)
+	context.AfterFunc(ctx, func() { _ = conn.Close() })
+	_, err = fmt.Fprintf(conn, "AUTH %s\r\n", a.token)
+	k.must(err)
+	if reply, err := bufio.NewReader(conn).ReadString('\n'); reply != "+OK\r\n" {
+		k.t.Errorf("Redis AUTH through the Service: %q, %v", reply, err)
+	}
+}
+
+// checkUpdateWhilePodIsDown deletes the last pod while the first one is down, as the StatefulSet controller does in a
+// rolling update. The cluster must keep its quorum throughout.
+func checkUpdateWhilePodIsDown(k *kube, a app) {
+	t := k.t
+	t.Helper()
+	k.kill(k.pods[0])
+	last := k.pods[2]
+	preStop := k.start(last.command(t.Context(), last.spec.Containers[0].Lifecycle.PreStop.Exec.Command...))
+	if out, err := k.runHooks(k.objects); err == nil || !strings.Contains(out, "shop-starling-0") {
+		t.Errorf("an upgrade while a member is down is not refused with its name: %v: %s", err, out)
+	}
+	k.awaitFailuresNoticed()
+	k.awaitReady()
+	k.markDeleted(last)
+	if preStop.hasExited() {
+		t.Fatalf("the preStop hook lets a second node stop: %v", preStop.err)
+	}
+	k.must(a.forKeys(t.Context(), 4, a.verify))
+
+	k.startPod(0)
+	k.await("the preStop hook returns", preStop.hasExited)
+	k.must(preStop.err)
+	k.must(last.node.Process.Signal(syscall.SIGTERM))
+	k.await("the node delays its shutdown", func() bool {
+		log, err := os.ReadFile(last.root + ".log")
+		return err == nil && strings.Contains(string(log), "shutdown delay")
+	})
+	k.await("the node exits", last.node.hasExited)
+	k.must(last.node.err)
+	k.kill(last)
+	k.must(a.forKeys(t.Context(), 4, a.verify))
+	k.startPod(2)
+	k.awaitReady()
+}
+
+// Machines with local disks are replaced one by one, each as soon as the disruption budget allows it: when all pods
+// are ready. The preStop hook does not run, so the readiness probe alone must protect the data.
+func TestPodsKeepDataWhenAllDisksAreReplaced(t *testing.T) {
+	if !isolate(t) {
+		return
+	}
+	const keys = 3000
+	k := install(t, renderRelease(t), "")
+	a := newApp(k)
+	k.must(a.forKeys(t.Context(), keys, a.put))
+	// A quorum write may be on two disks only, but even then one copy survives each step.
+	for i := len(k.pods) - 1; i >= 0; i-- {
+		k.kill(k.pods[i])
+		k.must(os.RemoveAll(k.pods[i].root + "/data"))
+		k.startPod(i)
+		k.awaitReady()
+	}
+	k.must(a.forKeys(t.Context(), keys, a.verify))
+}
+
+func TestPodsStayReadyWhenOneOfTwoZonesFails(t *testing.T) {
+	if !isolate(t) {
+		return
+	}
+	k := install(t, renderRelease(t, "--set=replicas=4,settings.default-n=4,settings.default-r=local_quorum,settings.default-w=local_quorum"),
+		"east", "west")
+	a := newApp(k)
+	k.kill(k.pods[1])
+	k.kill(k.pods[3])
+	k.awaitFailuresNoticed()
+	k.awaitReady()
+	k.must(a.forKeys(t.Context(), 20, a.put))
+	k.must(a.forKeys(t.Context(), 20, a.verify))
+}
