@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Has promtool, systemd, helm and buildah check what lies here: the alerts, the unit, the chart, and the image, which
-# is built and run. What a missing tool would check is left out aloud.
+# Checks the alerts, the systemd unit, the chart and the image. It runs the chart's pods in network namespaces, and
+# builds and runs the image. A check is skipped, with a message, if its tool is missing.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 
@@ -21,6 +21,25 @@ unit() {
 	sed "s|^ExecStart=[^ ]*|ExecStart=$(command -v true)|" deploy/starling.service >"$work/starling.service"
 	systemd-analyze verify "$work/starling.service"
 	systemd-analyze security --offline=yes --no-pager --threshold=20 "$work/starling.service" | tail -n 1
+
+	# Booting must not wait for a node that waits for other machines.
+	mkdir "$work/multi-user.target.wants"
+	ln -s ../starling.service "$work/multi-user.target.wants/"
+	SYSTEMD_UNIT_PATH="$work:" SYSTEMD_LOG_LEVEL=debug systemd-analyze verify --man=no multi-user.target >"$work/target" 2>/dev/null || true
+	grep -q 'Wants: starling.service' "$work/target" || { echo "systemd-analyze did not describe multi-user.target"; return 1; }
+	if grep -q 'After: starling.service' "$work/target"; then
+		echo "multi-user.target waits for the node"
+		return 1
+	fi
+}
+
+pods() {
+	if ! unshare --map-root-user --net ip link add name probe type veth; then
+		echo "left out: this machine does not allow user and network namespaces"
+		return
+	fi
+	CGO_ENABLED=0 go build -trimpath -o "$work/starling" ./cmd/starling
+	go test -count=1 -parallel=3 -run '^TestPods' ./deploy -args -starling="$work/starling"
 }
 
 # builder runs buildah with a store of its own.
@@ -39,6 +58,9 @@ image() {
 		ENV PATH=/golang/bin:/usr/bin:/bin GOMODCACHE=/modules GOCACHE=/cache GOPROXY=off
 	END
 	git clone -q --depth=1 "file://$PWD" "$work/source"
+	echo "STARLING_SECRET=example" >"$work/source/deploy/.env"
+	builder bud -q -o "$work/context" -f - "$work/source" <<<$'FROM scratch\nCOPY deploy /' >/dev/null
+	[ -e "$work/context/compose.yml" ] && [ ! -e "$work/context/.env" ] || { echo "the build context contains deploy/.env"; return 1; }
 	builder bud -q -t starling -f deploy/Dockerfile -v /usr:/usr:ro -v "$(go env GOROOT):/golang:ro" \
 		-v "$(go env GOMODCACHE):/modules" -v "$(go env GOCACHE):/cache" "$work/source"
 
@@ -68,5 +90,6 @@ if has systemd-analyze "systemd unit"; then unit; fi
 if has helm chart; then
 	helm lint --quiet deploy/chart
 	go test -count=1 ./deploy
+	if has ip "the chart's pods"; then pods; fi
 fi
 if has buildah image; then image; fi

@@ -6,7 +6,7 @@ name: starling
 
 x-node: &node
   image: starling
-  build: {context: .., dockerfile: deploy/Dockerfile}
+  pull_policy: never
   restart: unless-stopped
   stop_grace_period: 30s
   read_only: true
@@ -23,6 +23,9 @@ x-settings: &settings
 services:
   n1:
     <<: *node
+    # Only one service builds the image: concurrent builds of the same tag can fail.
+    build: {context: .., dockerfile: deploy/Dockerfile}
+    pull_policy: build
     environment: {<<: *settings, STARLING_NAME: n1, STARLING_ADVERTISE_HOST: n1, STARLING_BOOTSTRAP: "true", STARLING_EXPECT: "3"}
     ports: ["127.0.0.1:8701:8701"]
     volumes: ["n1:/data"]
