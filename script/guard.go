@@ -26,6 +26,9 @@ const (
 	maxLevels = 200
 	// maxFunctions bounds the memory of the compiler.
 	maxFunctions = 1000
+	// maxConstantSearch bounds the time of the compiler, which searches a function's list of constants at every use of one.
+	// It is the number of comparisons for 15,000 different constants.
+	maxConstantSearch = 15_000 * 15_000 / 2
 	// pairsAtOnce is how many computed keys one call is given.
 	pairsAtOnce = 32
 )
@@ -33,19 +36,20 @@ const (
 var (
 	errLevels    = errors.New("chunk has too many syntax levels")
 	errFunctions = fmt.Errorf("a script has at most %d functions", maxFunctions)
+	errConstants = errors.New("too many different constants to compile quickly (about 15,000 in one function): pass the data in ARGV")
 )
 
 // guard rewrites a script. A rewritten chunk is called with the functions of guardNames.
 func guard(chunk []ast.Stmt) (out []ast.Stmt, err error) {
 	defer func() {
 		if r := recover(); r != nil {
-			if r != errLevels && r != errFunctions { //nolint:errorlint // they are thrown as they are
+			if r != errLevels && r != errFunctions && r != errConstants { //nolint:errorlint // they are thrown as they are
 				panic(r)
 			}
 			err, _ = r.(error)
 		}
 	}()
-	g := &guarding{}
+	g := &guarding{constants: map[any]int{}}
 	body := g.block(chunk)
 	local := &ast.LocalAssignStmt{Names: guardNames, Exprs: []ast.Expr{&ast.Comma3Expr{}}}
 	return append([]ast.Stmt{local}, body...), nil
@@ -55,6 +59,36 @@ type guarding struct {
 	level     int
 	functions int // around what is looked at
 	all       int // functions so far
+
+	constants   map[any]int // of the current function, each with its position in the compiler's list
+	comparisons int         // that the compiler will make to find constants
+}
+
+// countConstant estimates what the compiler spends on finding the constant of an expression, if it may have one.
+func (g *guarding) countConstant(e ast.Expr) {
+	var constant any
+	switch e := e.(type) {
+	case *ast.NumberExpr:
+		constant = e.Value
+	case *ast.StringExpr:
+		constant = e.Value
+	case *ast.IdentExpr: // may be a global variable
+		constant = e.Value
+	case *ast.FuncCallExpr:
+		constant = e.Method
+	case *ast.ArithmeticOpExpr: // may be folded into a new number
+		constant = e
+	default:
+		return
+	}
+	position, known := g.constants[constant]
+	if !known {
+		position = len(g.constants)
+		g.constants[constant] = position
+	}
+	if g.comparisons += position; g.comparisons > maxConstantSearch {
+		panic(errConstants)
+	}
 }
 
 // enter counts a level until what it returns is called.
@@ -124,12 +158,16 @@ func (g *guarding) function(f *ast.FunctionExpr) {
 		panic(errFunctions)
 	}
 	g.functions++
+	outer := g.constants
+	g.constants = map[any]int{}
 	f.Stmts = g.block(f.Stmts)
+	g.constants = outer
 	g.functions--
 }
 
 func (g *guarding) expr(e ast.Expr) ast.Expr {
 	defer g.enter()()
+	g.countConstant(e)
 	switch e := e.(type) {
 	case *ast.StringConcatOpExpr:
 		return g.concat(e)
@@ -198,6 +236,7 @@ func (g *guarding) table(e *ast.TableExpr) ast.Expr {
 		if _, name := f.Key.(*ast.StringExpr); f.Key == nil || name {
 			if name {
 				named++
+				g.countConstant(f.Key)
 			}
 			rest = append(rest, f)
 			continue

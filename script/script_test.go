@@ -359,6 +359,25 @@ func TestCompileBounds(t *testing.T) {
 	}
 }
 
+// The compiler's time grows with the square of the number of different constants in a function.
+func TestManyConstants(t *testing.T) {
+	table := func(format string, n, different int) string {
+		var out strings.Builder
+		for i := range n {
+			fmt.Fprintf(&out, format+",", i%different)
+		}
+		return "return {" + out.String() + "}"
+	}
+	for _, format := range []string{"%d", "'%d'", "g%d", "f%d=1", "a:m%d()"} {
+		if _, err := Compile(table(format, 20_000, 20_000)); !errors.Is(err, errConstants) {
+			t.Errorf("20,000 different constants of the form %s: %v", format, err)
+		}
+	}
+	if _, err := Compile(table("%d", 20_000, 256)); err != nil {
+		t.Errorf("a long table of few different numbers: %v", err)
+	}
+}
+
 func TestCache(t *testing.T) {
 	c := NewCache()
 	s, err := c.Load("return 1")
