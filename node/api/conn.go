@@ -37,6 +37,7 @@ type conn struct {
 	second  int64  // of date, in Unix time
 	guest   *lobby.Guest
 	belongs bool // it has left the lobby
+	refused bool // the last response was a 503
 	in      *bufio.Reader
 	state   atomic.Int32
 }
@@ -77,16 +78,34 @@ func (c *conn) Write(b []byte) (int, error) {
 }
 
 func (c *conn) serve() {
-	defer c.server.forget(c)
-	defer func() { _ = c.Conn.Close() }()
 	c.in = smallReader(c.Conn)
-	open := c.awaitRequest() && c.greet()
-	for open {
-		open = c.exchange() && c.awaitRequest()
+	if c.awaitRequest() && c.greet() && c.exchange() {
+		go c.serveNext()
+		return
 	}
+	c.end()
+}
+
+// serveNext serves the requests after the first one, or after a refusal for overload. It starts on a new goroutine because
+// a request grows the stack to 32 KiB, and Go shrinks stacks only at a garbage collection. Thousands of clients that send
+// one request and stall would otherwise keep more memory than all bodies may.
+func (c *conn) serveNext() {
+	for c.refused = false; c.awaitRequest() && c.exchange(); {
+		if c.refused {
+			go c.serveNext()
+			return
+		}
+	}
+	c.end()
+}
+
+// end closes the connection, and releases what it holds.
+func (c *conn) end() {
 	c.shrink()
 	c.in.Reset(nil)
 	readers.Put(c.in)
+	_ = c.Conn.Close()
+	c.server.forget(c)
 }
 
 // awaitRequest waits for the first byte of a request.
@@ -157,6 +176,7 @@ func (c *conn) exchange() bool {
 		c.server.fail(x, err)
 		c.server.metrics.answered(noRoute, otherMethod, x, time.Since(x.began))
 	}
+	c.refused = x.status() == fasthttp.StatusServiceUnavailable
 	return !x.gone && c.answer(x)
 }
 

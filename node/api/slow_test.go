@@ -5,6 +5,7 @@ import (
 	"io"
 	"net"
 	"runtime"
+	"runtime/debug"
 	"strings"
 	"testing"
 	"time"
@@ -153,6 +154,46 @@ func TestSlowCrowds(t *testing.T) {
 				t.Errorf("%d bytes a connection, want at most %d", grown, c.most)
 			}
 		})
+	}
+}
+
+// useStack grows the stack of its goroutine by about kib KiB.
+func useStack(kib int) byte {
+	var frame [1 << 10]byte
+	if kib > 0 {
+		frame[kib] = useStack(kib - 1)
+	}
+	return frame[kib/2]
+}
+
+// A client that stalls after its first request, or after a refusal, must not keep the stack that the request has grown.
+func TestStalledClientsKeepSmallStacks(t *testing.T) {
+	const count = 100
+	stacks := func() int64 {
+		var m runtime.MemStats
+		runtime.ReadMemStats(&m)
+		return int64(m.StackInuse)
+	}
+	n := start(t, &scripted{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
+		useStack(200)
+		if g.Key.Name == "refused" {
+			return coordinator.Got{}, errTooMany
+		}
+		return got(value(1, "milk")), nil
+	}})
+	defer debug.SetGCPercent(debug.SetGCPercent(-1)) // a collection would shrink the stacks
+	for _, keys := range [][]string{{"k"}, {"k", "k", "refused"}} {
+		before := stacks()
+		for range count {
+			w := n.dial()
+			for _, key := range keys {
+				w.send(request("GET", "/kv/b/"+key))
+				w.read("GET")
+			}
+		}
+		if each := (stacks() - before) / count; each > 128<<10 {
+			t.Errorf("after GET of %v, each connection keeps a stack of %d KiB", keys, each>>10)
+		}
 	}
 }
 

@@ -3,7 +3,9 @@ package storage
 import (
 	"bytes"
 	"errors"
+	"maps"
 	"math/rand/v2"
+	"slices"
 	"testing"
 
 	"pgregory.net/rapid"
@@ -108,6 +110,43 @@ func TestPiecesOfAllLengths(t *testing.T) {
 		}
 		if e.apply(deletePieces(partAddress(1), uint64(n))...); len(e) != 0 {
 			t.Errorf("%d bytes: %d pieces are left after the deletion", n, len(e))
+		}
+	}
+}
+
+// viewingEngine is a mapEngine with a View that gives up after some values, as at a damaged block.
+type viewingEngine struct {
+	mapEngine
+
+	most int
+}
+
+func (e viewingEngine) View(prefix []byte, fn func(value []byte) bool) {
+	keys := slices.DeleteFunc(slices.Sorted(maps.Keys(e.mapEngine)), func(key string) bool { return !bytes.HasPrefix([]byte(key), prefix) })
+	for _, key := range keys[:min(len(keys), e.most)] {
+		if !fn(e.mapEngine[key]) {
+			return
+		}
+	}
+}
+
+func TestViewedPieces(t *testing.T) {
+	data := randomBytes(1, 4*chunkBytes+5)
+	read := func(e Engine) ([]byte, error) { return readPieces(e, partAddress(1), uint64(len(data))) }
+	for _, most := range []int{0, 2, 5} {
+		e := viewingEngine{mapEngine{}, most}
+		e.apply(setPieces(partAddress(1), data)...)
+		if got, err := read(e); err != nil || !bytes.Equal(got, data) {
+			t.Errorf("View shows %d pieces: read %d bytes, %v", most, len(got), err)
+		}
+		second := string(partAddress(1).piece(1).bytes())
+		e.mapEngine[second][100] ^= 1
+		if _, err := read(e); !errors.Is(err, ErrCorrupt) {
+			t.Errorf("View shows %d pieces, one is damaged: %v, want ErrCorrupt", most, err)
+		}
+		delete(e.mapEngine, second)
+		if _, err := read(e); !errors.Is(err, ErrNotFound) {
+			t.Errorf("View shows %d pieces, one is missing: %v, want ErrNotFound", most, err)
 		}
 	}
 }
