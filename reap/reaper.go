@@ -83,7 +83,7 @@ type Result struct {
 	Missing []kv.NodeID
 }
 
-// Stats are counted since the start, but for the last two.
+// Stats are counted since the start, but for the last three.
 type Stats struct {
 	// Rounds, Confirmed, Reaped and Refused are sums of those of [Result].
 	Rounds, Confirmed, Reaped, Refused uint64
@@ -91,6 +91,9 @@ type Stats struct {
 	// Oldest and Missing are what the last whole cycle found, as in [Result].
 	Oldest  time.Time
 	Missing []kv.NodeID
+	// BlockedSince is when the current series of cycles that left due tombstones behind began. It is
+	// zero if the last cycle left none.
+	BlockedSince time.Time
 }
 
 // Reaper drives the rounds of the partitions whose first owner is this node.
@@ -191,6 +194,12 @@ func (r *Reaper) cycle(ctx context.Context) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.stats.Oldest, r.stats.Missing = all.Oldest, slices.Compact(all.Missing)
+	switch {
+	case all.Oldest.IsZero():
+		r.stats.BlockedSince = time.Time{}
+	case r.stats.BlockedSince.IsZero():
+		r.stats.BlockedSince = r.Now()
+	}
 }
 
 // Reap makes one pass over the partition at once, whoever its first owner is.

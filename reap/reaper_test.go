@@ -325,8 +325,14 @@ func TestRun(t *testing.T) {
 			s.Rounds != 0 || s.Refused != uint64(3*owned) {
 			t.Errorf("one away: %+v", s)
 		}
+		if blocked := time.Since(s.BlockedSince); blocked > 3*time.Minute || blocked < 2*time.Minute {
+			t.Errorf("blocked for %v after an outage of three minutes", blocked)
+		}
 		delete(c.cut, away)
 		s = run(time.Second)
+		if !s.BlockedSince.IsZero() {
+			t.Errorf("still blocked since %v", s.BlockedSince)
+		}
 		if !s.Oldest.IsZero() || len(s.Missing) > 0 || s.Reaped != uint64(owned) || c.left() != 3*(partitions-owned) {
 			t.Errorf("all there: %+v, %d left", s, c.left())
 		}
