@@ -233,6 +233,14 @@ func (l *Ledger) Stats() Stats {
 	}
 }
 
+// LastFall returns how often the disk was found to lack data, and the cause of the last time.
+// Unlike [Ledger.Stats] it takes constant time.
+func (l *Ledger) LastFall() (falls uint64, cause Cause) {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.fall.epoch, l.fall.cause
+}
+
 // FallenIn returns the partitions that [Stats.Fallen] counts, in order.
 func (l *Ledger) FallenIn() []int {
 	if !l.fallen.Load() {

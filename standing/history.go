@@ -78,8 +78,13 @@ func (h History) begin(s Start) History { return h.with(Position{Start: s}) }
 // register returns the history once its last start has registered.
 func (h History) register() History { return History{Sure: h.Tip()} }
 
-// turn returns the history, whose last start has registered, with a new chapter.
+// turn returns the history with a new chapter of its last start.
 func (h History) turn() History {
+	if n := len(h.Since); n > 0 {
+		h.Since = slices.Clone(h.Since)
+		h.Since[n-1].Chapter++
+		return h
+	}
 	h.Sure.Chapter++
 	return h
 }

@@ -196,7 +196,8 @@ func (k *Keeper) review(now time.Time) {
 		k.join(everyone(ahead, k.Ledger.config.Self)) // newcomers know of the starts before they count
 	}
 	start, was := k.Ledger.Start(), k.Ledger.Registered()
-	is := k.registered(view, start, now)
+	sure := k.registered(view, start, now)
+	is := sure || k.isConfirmed(start)
 	if !is && k.outlasted != nil {
 		k.Quit(k.outlasted)
 	}
@@ -207,7 +208,11 @@ func (k *Keeper) review(now time.Time) {
 	}
 	k.Ledger.settled.Store(settled)
 	switch {
-	case is != was:
+	case is && !was && !sure:
+		k.Ledger.registered.Store(true)
+		k.Log.Warn("an operator confirmed this start: the node takes part, although too few members are up to rule out a rollback of its disk",
+			zap.Uint64("starts", start.Number))
+	case is != was || sure && len(k.Ledger.past().Since) > 0:
 		k.report(k.Ledger.register(is))
 		says := "too few members know of this start of the node: it takes no part"
 		if is {
@@ -246,6 +251,18 @@ func (k *Keeper) registered(view ring.View, start Start, now time.Time) bool {
 		k.Log.Warn("the node takes part although members are away that would know if its disk had been set back")
 	}
 	return true
+}
+
+// isConfirmed reports whether the node may take part because an operator confirmed this start. The
+// operator speaks only for the members that cannot be reached: all others must have stored it.
+func (k *Keeper) isConfirmed(start Start) bool {
+	if k.Ledger.confirmed.Load() != start.Number || k.contested() {
+		return false
+	}
+	return k.Ledger.Registered() || !slices.ContainsFunc(k.ids, func(id kv.NodeID) bool {
+		m := k.members[id]
+		return m.stored.Start != start && (m.failures == 0 || k.Connected(id))
+	})
 }
 
 // contested reports whether a member takes another process for this node.

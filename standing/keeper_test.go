@@ -644,3 +644,62 @@ func TestKeepersReplay(t *testing.T) {
 		}
 	}
 }
+
+// TestOperatorConfirmsAStart: with half of the members down, a restarted node takes part only once
+// an operator confirms that start. The members that return find nothing wrong with it.
+func TestOperatorConfirmsAStart(t *testing.T) {
+	bubble(t, 6, func(c *cluster) {
+		c.kill(4, 5, 6)
+		for range 2 {
+			c.kill(1)
+			c.start(1)
+			time.Sleep(time.Minute)
+			c.registered(2, 3)
+			c.nodes[1].up.Load().ConfirmStart()
+			time.Sleep(soon)
+			c.registered(1, 2, 3)
+			c.nodes[1].acked.Add(1)
+			time.Sleep(chapter + soon)
+		}
+		c.start(4, 5, 6)
+		time.Sleep(soon)
+		c.registered(upTo(6)...)
+		c.agreed()
+		if l := c.nodes[1].up.Load(); l.Stats().Falls != 0 || len(l.past().Since) > 0 || l.past().Sure.Chapter != 1 {
+			t.Errorf("%+v, history %+v", l.Stats(), l.past())
+		}
+	})
+}
+
+// TestConfirmationHidesNoRollback: an operator confirms a start although the disk was rolled back.
+// Any member that knows of the lost start still detects that, at once or when it returns.
+func TestConfirmationHidesNoRollback(t *testing.T) {
+	for name, knownNearby := range map[string]bool{"a reachable member knows": true, "only the other zone knows": false} {
+		t.Run(name, func(t *testing.T) {
+			bubble(t, 6, func(c *cluster) {
+				m := c.nodes[1]
+				old := m.disk.clone()
+				c.setCut(!knownNearby, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 3})
+				c.kill(1)
+				c.start(1)
+				time.Sleep(soon)
+				c.kill(1, 4, 5, 6)
+				c.setCut(false, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 3})
+				m.disk = old
+				c.start(1)
+				m.up.Load().ConfirmStart()
+				time.Sleep(soon)
+				if s := m.up.Load().Stats(); s.Registered == knownNearby || (s.Falls == 1) != knownNearby {
+					t.Errorf("after the confirmation: %+v", s)
+				}
+				m.acked.Add(1)
+				time.Sleep(chapter + soon)
+				c.start(4, 5, 6)
+				time.Sleep(2 * soon)
+				if s := m.up.Load().Stats(); s.Falls != 1 || s.Cause != CauseSetBack || !s.Registered {
+					t.Errorf("after the other zone returned: %+v", s)
+				}
+			})
+		})
+	}
+}

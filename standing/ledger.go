@@ -43,6 +43,7 @@ type Ledger struct {
 	config LedgerConfig
 
 	registered atomic.Bool
+	confirmed  atomic.Uint64 // the number of the start that an operator confirmed
 	settled    atomic.Uint64 // digest of the view ahead in which enough know of this start
 	fallen     atomic.Bool   // ever
 	doubted    atomic.Int64  // the size of doubts
@@ -181,9 +182,18 @@ func (l *Ledger) register(enough bool) error {
 	return nil
 }
 
-// turn begins a new chapter of a start that has registered.
+// turn begins a new chapter of the present start.
 func (l *Ledger) turn() error {
-	return l.updateHistory(func(h History) (History, error) { return h.register().turn(), nil })
+	return l.updateHistory(func(h History) (History, error) { return h.turn(), nil })
+}
+
+// ConfirmStart records an operator's statement that the disk was not rolled back, so that the node
+// takes part once every member that it can reach has stored this start. The statement is not
+// durable, and it does not make the history sure: if it was wrong, a member that remembers what the
+// disk lost still detects the rollback when it returns.
+func (l *Ledger) ConfirmStart() {
+	l.confirmed.Store(l.Start().Number)
+	l.Review()
 }
 
 // StartsDigest returns a digest of how often nodes are known to have started, this

@@ -63,6 +63,7 @@ func TestNoSetBackGoesUnnoticed(t *testing.T) {
 			"repeat":         step(m.repeat),
 			"other starts":   step(func() { m.startOther(m.anyone()) }),
 			"turn":           step(m.turn),
+			"confirmed turn": step(m.turnConfirmed),
 			"snapshot":       step(m.snapshot),
 			"set back":       step(m.setBack),
 			"new layout":     step(m.succeed),
@@ -321,6 +322,13 @@ func (m *model) fall(lost Position) {
 func (m *model) resume(lost Position) {
 	m.disk.raiseStarts(max(lost.Start.Number, m.disk.starts()) + 1)
 	m.check(m.ledger.resume(lost, m.disk.starts()))
+	m.been()
+}
+
+// turnConfirmed begins a chapter as a node does that takes part only on an operator's confirmation,
+// be that right or wrong. It must neither hide a rollback nor look like one.
+func (m *model) turnConfirmed() {
+	m.check(m.ledger.turn())
 	m.been()
 }
 
