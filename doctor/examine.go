@@ -41,9 +41,14 @@ func Examine(s State, now time.Time) []Finding {
 	}
 	e := &examination{State: s, now: now}
 	e.secrets()
+	e.checkDataLoss()
 	e.quorums()
 	for _, n := range s.Nodes {
-		if n.Member || n.Alive {
+		switch {
+		case e.isRetiring(n):
+			e.reportRetiring(n)
+		case e.isUnheard(n): // quorums has reported it
+		case n.Member || n.Alive:
 			e.node(n)
 		}
 	}
@@ -98,25 +103,30 @@ func (e *examination) quorums() {
 			continue
 		}
 		away++
-		if !e.strangers[n.Name] {
+		if !e.strangers[n.Name] && !e.isRetiring(n) {
 			down = append(down, n.Name)
 		}
 	}
 	e.alone = 2*away >= members
-	if e.Layout.Copies.Short == 0 {
+	if e.checkUnheard() || e.Layout.Copies.Short == 0 {
 		return
 	}
 	remedy := "see below"
 	if len(down) > 0 {
 		remedy = fmt.Sprintf("start %s; or, if these run, see to the network of %s", strings.Join(down, ", "), e.Node)
 	}
-	e.addf(Fail, RequestsRefused, remedy, "requests are refused in %s of %s partitions: half of the copies or more are away",
-		humanize.Comma(int64(e.Layout.Copies.Short)), humanize.Comma(int64(len(e.Layout.Partitions))))
+	except := ""
+	if zones := e.findServingZones(); len(zones) > 0 {
+		except = " (local_quorum can still be used in " + strings.Join(zones, ", ") + ")"
+	}
+	e.addf(Fail, RequestsRefused, remedy, "requests are refused in %s of %s partitions: half of the copies or more are away%s",
+		humanize.Comma(int64(e.Layout.Copies.Short)), humanize.Comma(int64(len(e.Layout.Partitions))), except)
 }
 
 // node examines one node.
 func (e *examination) node(n api.Node) {
-	reached := e.reached(n)
+	// Nodes track their connections only to members, so a complaint is never about a member's successor.
+	reached := !n.Member || e.reached(n)
 	told, tells := e.Repairs[n.Name]
 	if !tells {
 		if why := e.Silent[n.Name]; reached && why != "" {
@@ -132,6 +142,7 @@ func (e *examination) node(n api.Node) {
 		e.addf(Warn, Clocks, "set it, and have NTP keep it right", "the clock of %s is %s", n.Name, offBy(off))
 	}
 	e.standing(n, told, reached)
+	e.checkStartConfirmed(n, told)
 	e.owed(n.Name, told)
 }
 
@@ -190,7 +201,8 @@ func (e *examination) well() string {
 	if slowest > 0 && slowest <= slowSync {
 		parts = append(parts, "syncs "+millis(slowest))
 	}
-	if l := e.Layout.Copies; l.Wanted > 0 && l.Fewest == l.Wanted {
+	incomplete := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == DataLost || f.Row == CatchingUp })
+	if l := e.Layout.Copies; l.Wanted > 0 && l.Fewest == l.Wanted && !incomplete {
 		parts = append(parts, fmt.Sprintf("%d of %d copies of every partition", l.Fewest, l.Wanted))
 	}
 	if last := e.lastBackup(); last != nil {

@@ -61,7 +61,9 @@ func TestExamine(t *testing.T) {
 		},
 		"FAIL  n3 is down, and deletes wait for it for 3 days: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
 			die(s, 2)
-			change(s, "n1", func(r *api.RepairState) { r.Reap = api.ReapState{Waiting: 3 * 86400, Missing: []string{"n3"}} })
+			change(s, "n1", func(r *api.RepairState) {
+				r.Reap = api.ReapState{Waiting: 5 * 86400, Blocked: 3 * 86400, Missing: []string{"n3"}}
+			})
 		},
 		"FAIL  n2 cannot be reached by n1, n3 at 10.0.0.2:8901: open the port, or set --advertise-host": func(s *State) {
 			unreached(s, 0, api.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: api.UnreachedSilent})

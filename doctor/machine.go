@@ -118,7 +118,7 @@ func (e *examination) owed(name string, told api.RepairState) {
 		e.addf(Warn, ReplicasDiffer, "starling repair",
 			"%s has not found its replicas equal to all others for %s", name, Lasting(seconds(*told.OldestClean)))
 	}
-	if waiting := seconds(told.Reap.Waiting); waiting > lateReap && len(told.Reap.Missing) > 0 {
+	if waiting := seconds(told.Reap.Blocked); waiting > lateReap && len(told.Reap.Missing) > 0 {
 		e.addf(Warn, DeletesWait, "see its log",
 			"deletes on %s wait for %s for %s", name, strings.Join(told.Reap.Missing, ", "), Lasting(waiting))
 	}

@@ -22,8 +22,12 @@ func (e *examination) complaint(name string) (c complaint) {
 		if told.Machine == nil {
 			continue
 		}
+		// Nodes of release 0.3, which report no uptime, keep trying to reach a member that was replaced.
+		if told.Machine.Uptime == 0 && e.Change != nil && strings.HasPrefix(e.Change.What, name+" is replaced") {
+			continue
+		}
 		for _, u := range told.Machine.Unreached {
-			if u.Node == name && u.Why != api.UnreachedSecret {
+			if u.Node == name && u.Why != api.UnreachedSecret && !slices.Contains(c.by, teller.Name) {
 				c.by, c.address = append(c.by, teller.Name), u.Address
 				c.answers, c.calls = c.answers || u.Why != api.UnreachedRefused, c.calls || u.Calls
 			}
@@ -152,11 +156,11 @@ func (e *examination) usurped(name string) bool {
 	return false
 }
 
-// awaited is how long the oldest delete waits for a member to confirm it.
+// awaited returns how long garbage collection of deletes has been blocked by a member.
 func (e *examination) awaited(name string) (longest time.Duration) {
 	for _, told := range e.Repairs {
 		if slices.Contains(told.Reap.Missing, name) {
-			longest = max(longest, seconds(told.Reap.Waiting))
+			longest = max(longest, seconds(told.Reap.Blocked))
 		}
 	}
 	return longest

@@ -13,30 +13,32 @@ func (r Row) Field() zap.Field { return zap.String(RowField, string(r)) }
 
 // The rows, in the order of the runbook: the worst first.
 const (
-	RequestsRefused Row = "requests-refused"
-	NoStart         Row = "no-start"
-	DiskFull        Row = "disk-full"
-	DiskFailed      Row = "disk-failed"
-	Certificate     Row = "certificate"
-	NodeDown        Row = "node-down"
-	DiskLost        Row = "disk-lost"
-	NotReached      Row = "not-reached"
-	OtherSecret     Row = "other-secret"
-	OpenFiles       Row = "open-files"
-	Memory          Row = "memory"
-	DiskSlow        Row = "disk-slow"
-	CatchingUp      Row = "catching-up"
-	Quarantine      Row = "quarantine"
-	Clocks          Row = "clocks"
-	Hints           Row = "hints"
-	ReplicasDiffer  Row = "replicas-differ"
-	DeletesWait     Row = "deletes-wait"
-	Backup          Row = "backup"
-	Siblings        Row = "siblings"
+	DataLost         Row = "data-lost"
+	RequestsRefused  Row = "requests-refused"
+	StartUnconfirmed Row = "start-unconfirmed"
+	NoStart          Row = "no-start"
+	DiskFull         Row = "disk-full"
+	DiskFailed       Row = "disk-failed"
+	Certificate      Row = "certificate"
+	NodeDown         Row = "node-down"
+	DiskLost         Row = "disk-lost"
+	NotReached       Row = "not-reached"
+	OtherSecret      Row = "other-secret"
+	OpenFiles        Row = "open-files"
+	Memory           Row = "memory"
+	DiskSlow         Row = "disk-slow"
+	CatchingUp       Row = "catching-up"
+	Quarantine       Row = "quarantine"
+	Clocks           Row = "clocks"
+	Hints            Row = "hints"
+	ReplicasDiffer   Row = "replicas-differ"
+	DeletesWait      Row = "deletes-wait"
+	Backup           Row = "backup"
+	Siblings         Row = "siblings"
 )
 
 // Rows are all of them, in that order.
 var Rows = []Row{
-	RequestsRefused, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, DiskLost, NotReached, OtherSecret, OpenFiles,
-	Memory, DiskSlow, CatchingUp, Quarantine, Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,
+	DataLost, RequestsRefused, StartUnconfirmed, NoStart, DiskFull, DiskFailed, Certificate, NodeDown, DiskLost, NotReached, OtherSecret,
+	OpenFiles, Memory, DiskSlow, CatchingUp, Quarantine, Clocks, Hints, ReplicasDiffer, DeletesWait, Backup, Siblings,
 }

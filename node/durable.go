@@ -19,6 +19,7 @@ const (
 	factSecrets  = "secrets"
 	factRestore  = "restore"
 	factBackup   = "backup"
+	factCopies   = "copies"
 )
 
 // facts keeps what membership needs durable in the store, in one order with the

@@ -43,7 +43,7 @@ func (i inspector) Cluster() api.Cluster {
 	}
 	prospect, off := i.prospects.Current(), i.clocks.Off()
 	for _, n := range nodes {
-		n.ClockOff = off[n.Name].Seconds()
+		n.ClockOff, n.Gone = off[n.Name].Seconds(), n.Member && prospect.IsGone(n.ID)
 		// Who was tried once, and never became a member, is forgotten, and so is who left.
 		if out.Layout == nil || n.Member || n.Alive && !prospect.IsGone(n.ID) {
 			out.Nodes = append(out.Nodes, *n)

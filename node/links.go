@@ -83,9 +83,10 @@ func (l *links) reach(ctx context.Context, id kv.NodeID) error {
 	return conn.Close()
 }
 
-// members returns the other members of all layouts in force.
+// members returns the other members of all layouts in force, except those that were removed or
+// replaced: nobody is meant to reach them, and a new node may have the same name.
 func (l *links) members() []ring.Member {
-	return slices.DeleteFunc(slices.Clone(l.views.Current().Members()), func(m ring.Member) bool { return m.ID == l.id })
+	return slices.DeleteFunc(slices.Clone(l.prospects.Present().Members()), func(m ring.Member) bool { return m.ID == l.id })
 }
 
 // broken returns why this node did not reach a member at the last attempt, nil if it did, or has

@@ -19,6 +19,7 @@ const usurpedFor = time.Hour
 func (n *Node) machine() *api.Machine {
 	store := n.store.Stats()
 	m := &api.Machine{
+		Uptime:      time.Since(n.started).Seconds(),
 		FilesNeeded: max(LeastFiles, 2*uint64(n.store.Tables())), // the other half is for clients and compactions
 		DiskFree:    store.Free, DiskLeast: n.opts.Storage.LowWater, Sync: store.Sync.Seconds(),
 		ClockAhead: n.clocks.ahead().Seconds(), CertificateFile: n.cfg.TLSCert, Unreached: n.links.unreached(),

@@ -46,12 +46,12 @@ func (s repairSample) age(t time.Time) float64 {
 	return max(0, s.at.Sub(t).Seconds())
 }
 
-// waiting is the age of the oldest delete that could not be reaped, 0 if none waits.
-func (s repairSample) waiting() float64 {
-	if s.reaping.Oldest.IsZero() {
+// ageOrZero returns how long ago t was, in seconds, or 0 if t is zero.
+func (s repairSample) ageOrZero(t time.Time) float64 {
+	if t.IsZero() {
 		return 0
 	}
-	return s.age(s.reaping.Oldest)
+	return s.age(t)
 }
 
 // show shows the numbers that there are once.
@@ -95,7 +95,10 @@ func (s repairSample) showStanding(show sheet) {
 	show.count("reap_confirmed_total", "Records that all members confirmed.", s.reaping.Confirmed)
 	show.count("reap_reaped_total", "Records out of which this node then took what was dead.", s.reaping.Reaped)
 	show.count("reap_refused_total", "Batches of records that wait for a member that refused or is missing.", s.reaping.Refused)
-	show.gauge("reap_waiting_seconds", "Age of the oldest delete that is due and could not be reaped; 0 if none is.", s.waiting())
+	show.gauge("reap_waiting_seconds", "Age of the oldest delete that is due and could not be reaped; 0 if none is.",
+		s.ageOrZero(s.reaping.Oldest))
+	show.gauge("reap_blocked_seconds", "How long garbage collection of deletes has been blocked; 0 if it is not.",
+		s.ageOrZero(s.reaping.BlockedSince))
 	show.gauge("surplus_records", "Records that the node owns no more since the layout changed: it drops them once their owners hold them.",
 		float64(s.surplus.Surplus))
 	show.count("surplus_dropped_total", "Such records that were dropped.", s.surplus.Dropped)
@@ -119,6 +122,8 @@ func (s repairSample) showReads(show sheet) {
 func (n *Node) repairMetrics(show sheet) {
 	s, members := n.repairSample(), n.otherMembers()
 	s.show(show)
+	show.gauge("data_lost_partitions", "Partitions of which every replica lost its disk, until an operator acknowledges the loss.",
+		float64(len(n.loss.report().Lost)))
 	for _, o := range debts(s, members) {
 		show.gauge("hints_owed", "What a member missed: writes, and records kept in its place.", float64(o.count), "target", o.member)
 		show.gauge("hints_owed_bytes", "Bytes of that as stored, about.", float64(o.bytes), "target", o.member)

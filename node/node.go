@@ -39,8 +39,9 @@ const drainTime = 5 * time.Second
 type Node struct {
 	*Core
 
-	cfg Config
-	log *zap.Logger
+	cfg     Config
+	log     *zap.Logger
+	started time.Time // when the node began to look for the other members
 
 	dir      *storage.Dir
 	gossip   *membership.Gossip
@@ -57,6 +58,7 @@ type Node struct {
 	strain   strain
 	callers  *callers
 	links    *links
+	loss     lossDetector
 	gate     *access.Gate
 	admins   atomic.Pointer[adminTokens]
 	heard    atomic.Bool // who has access, from enough members since the start
@@ -91,7 +93,9 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 	n.known.listed = cfg.Secrets
 	n.known.ordered.Store(&cfg.Secrets)
 	n.running, n.halt = context.WithCancel(context.WithoutCancel(ctx))
-	for _, step := range []func() error{n.certify, n.locate, n.listen, n.openStore, n.recallSecrets, n.join, n.connect, n.serve} {
+	for _, step := range []func() error{
+		n.certify, n.locate, n.listen, n.openStore, n.openLossDetector, n.recallSecrets, n.join, n.connect, n.serve,
+	} {
 		if err := step(); err != nil {
 			return nil, errors.Join(err, n.Close())
 		}
@@ -182,6 +186,7 @@ func (n *Node) listen() error {
 
 // join starts the gossip, which brings the layouts and says who is alive.
 func (n *Node) join() error {
+	n.started = time.Now()
 	shared, err := n.sharing()
 	if err != nil {
 		return err
@@ -238,6 +243,7 @@ func (n *Node) connect() error {
 	if err == nil {
 		n.serving.Go(n.callers.run)
 		n.serving.Go(n.links.run)
+		n.serving.Go(n.loss.run)
 		n.serving.Go(n.partWithGone)
 	}
 	return err

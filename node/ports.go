@@ -77,13 +77,17 @@ func (p repairPorts) Merged(partition uint16, source kv.NodeID, starts, epoch ui
 	return nil
 }
 
-// Heed implements [antientropy.Ledger].
+// Heed implements [antientropy.Ledger]. It is the last step of every complete merge, so it also
+// calls onMerged.
 func (p repairPorts) Heed(ctx context.Context, source kv.NodeID, partitions []uint16) error {
 	heeded, err := p.client.Homes(ctx, source, partitions)
 	for i := 0; i < len(heeded) && err == nil; i++ {
 		err = p.replica.RaiseHome(ctx, heeded[i].Partition, heeded[i].Number)
 	}
-	return err
+	if err != nil || p.repairs.onMerged == nil {
+		return err
+	}
+	return p.repairs.onMerged(ctx, source, partitions)
 }
 
 // Number implements [reap.Local].

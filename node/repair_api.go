@@ -37,6 +37,7 @@ func (m *repairAPI) Repairs() api.RepairState {
 		},
 		Hints: m.hints(), Found: ex.KeysDiffer, Healed: ex.KeysHealed, Reads: m.repairs.reader.Stats().Healed,
 		Quarantined: m.repairs.quarantine.Len(), Reap: m.reaping(), Machine: m.machine(), Homeless: m.cfg.Redis.Homeless(m.properties.Current()),
+		Copies: m.loss.report(),
 	}
 	var err error
 	if out.Backup, err = m.lastBackup(); err != nil {
@@ -56,6 +57,18 @@ func (m *repairAPI) Repairs() api.RepairState {
 		out.Run = &run
 	}
 	return out
+}
+
+// AcknowledgeLoss implements [api.Repairs].
+func (m *repairAPI) AcknowledgeLoss() error { return m.loss.acknowledge() }
+
+// ConfirmStart implements [api.Repairs].
+func (m *repairAPI) ConfirmStart() error {
+	if _, member := m.views.Current().Member(m.id); !member {
+		return &kv.Error{Code: kv.CodeNotReady, Message: "this node is not a member of a cluster, so it has no data to serve: see /readyz?verbose"}
+	}
+	m.ledger.ConfirmStart()
+	return nil
 }
 
 // Quarantine implements [api.Repairs].
@@ -96,7 +109,7 @@ func (m *repairAPI) reaping() api.ReapState {
 	s := m.repairs.reaper.Stats()
 	out := api.ReapState{Reaped: s.Reaped}
 	if !s.Oldest.IsZero() {
-		out.Waiting = time.Since(s.Oldest).Seconds()
+		out.Waiting, out.Blocked = time.Since(s.Oldest).Seconds(), max(0, time.Since(s.BlockedSince).Seconds())
 	}
 	for _, id := range s.Missing {
 		out.Missing = append(out.Missing, m.name(id))

@@ -66,6 +66,10 @@ type repairs struct {
 	buckets    buckets
 	tokens     tokens
 	migration  *migration
+
+	// onMerged, if it is set before Connect, is called when whole partitions have been merged from a
+	// source, before that counts toward catching up or rebalancing. If it fails, the merge is repeated.
+	onMerged func(ctx context.Context, source kv.NodeID, partitions []uint16) error
 }
 
 // makeRepairs makes the repairs of a node that can reach the others.

@@ -18,7 +18,9 @@ type clusterCmd struct {
 	Pause   clusterPauseCmd   `cmd:"" help:"Have the change under way wait."`
 	Resume  clusterResumeCmd  `cmd:"" help:"Have it go on."`
 
-	OKToStop clusterOKToStopCmd `cmd:"" name:"ok-to-stop" help:"Check whether a node can be stopped safely."`
+	OKToStop        clusterOKToStopCmd        `cmd:"" name:"ok-to-stop" help:"Check whether a node can be stopped safely."`
+	ConfirmStart    clusterConfirmStartCmd    `cmd:"" help:"Let a restarted node serve while half of the members are down."`
+	AcknowledgeLoss clusterAcknowledgeLossCmd `cmd:"" help:"Stop reporting that partitions lost all their replicas."`
 }
 
 // Help is the detail below the flags.

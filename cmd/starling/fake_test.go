@@ -337,7 +337,7 @@ func startFakeNode(_ context.Context, cfg node.Config, _ *zap.Logger) (runningNo
 	return n, nil
 }
 
-func (*fakeNode) Ready() <-chan struct{} { return nil }
+func (*fakeNode) Pending() []string { return []string{"layout: none"} }
 
 func (n *fakeNode) Rejoin(failed error) error { return failed }
 

@@ -130,9 +130,13 @@ func primaries(l *api.Layout) map[string]int {
 	return n
 }
 
-// named returns the node of that name.
+// named returns the node of that name. If a lost member and its replacement share the name, it
+// prefers the node that sent the list, which is the only one with an admin address.
 func named(nodes []api.Node, name string) (api.Node, bool) {
-	i := slices.IndexFunc(nodes, func(n api.Node) bool { return n.Name == name })
+	i := slices.IndexFunc(nodes, func(n api.Node) bool { return n.Name == name && n.AdminAddr != "" })
+	if i < 0 {
+		i = slices.IndexFunc(nodes, func(n api.Node) bool { return n.Name == name })
+	}
 	if i < 0 {
 		return api.Node{}, false
 	}

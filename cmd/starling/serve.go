@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"runtime"
+	"strings"
 	"time"
 
 	"github.com/alecthomas/kong"
@@ -193,15 +194,29 @@ func (c *serveCmd) Run(ctx context.Context, w *world) error {
 // name this one has is down.
 const rejoinPause = 2 * time.Second
 
-// serveUntil waits until ctx ends or the node fails, and closes it.
+// startupPoll is how often a starting node is asked what it is still waiting for.
+const startupPoll = 100 * time.Millisecond
+
+// serveUntil waits until ctx ends or the node fails, and closes the node. It sends READY=1 only once
+// the node has its own data, because scripts go on to the next machine when systemctl returns.
 func serveUntil(ctx context.Context, n runningNode, log *zap.Logger) error {
 	ended := make(chan error, 1)
 	go func() { ended <- n.Wait() }()
-	for ready := n.Ready(); ctx.Err() == nil; {
+	poll := time.NewTicker(startupPoll)
+	defer poll.Stop()
+	var status string
+	for ctx.Err() == nil {
 		select {
-		case <-ready:
-			ready = nil
-			tellManager(log, daemon.SdNotifyReady)
+		case <-poll.C:
+			pending := strings.Join(n.Pending(), "; ")
+			if pending != status {
+				status = pending
+				tellManager(log, "STATUS="+status)
+			}
+			if pending == "" {
+				poll.Stop()
+				tellManager(log, daemon.SdNotifyReady)
+			}
 		case err := <-ended:
 			return errors.Join(err, n.Close())
 		case <-ctx.Done():

@@ -327,7 +327,14 @@ type lifeNode struct {
 	closed chan struct{}
 }
 
-func (n *lifeNode) Ready() <-chan struct{} { return n.ready }
+func (n *lifeNode) Pending() []string {
+	select {
+	case <-n.ready:
+		return nil
+	default:
+		return []string{"synced: catching up"}
+	}
+}
 
 func (n *lifeNode) Rejoin(failed error) error { return failed }
 
@@ -408,18 +415,19 @@ func TestServeTellsSystemd(t *testing.T) {
 		return string(text[:n])
 	}
 	t.Setenv("NOTIFY_SOCKET", path)
-	var ready string
+	var states []string
 	var asked sync.WaitGroup
 	serveLife(t, nil, func(n *lifeNode, cancel func()) {
-		close(n.ready)
 		asked.Go(func() {
-			ready = heard()
+			states = append(states, heard())
+			close(n.ready)
+			states = append(states, heard(), heard())
 			cancel()
 		})
 	})
 	asked.Wait()
-	if stopping := heard(); ready != "READY=1" || stopping != "STOPPING=1" {
-		t.Errorf("told %q, then %q", ready, stopping)
+	if got, want := strings.Join(append(states, heard()), ", "), "STATUS=synced: catching up, STATUS=, READY=1, STOPPING=1"; got != want {
+		t.Errorf("sent %q, want %q", got, want)
 	}
 }
 

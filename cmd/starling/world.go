@@ -27,8 +27,8 @@ type world struct {
 
 // runningNode is a node that was started.
 type runningNode interface {
-	// Ready returns a channel that is closed once the node is ready for requests.
-	Ready() <-chan struct{}
+	// Pending returns what the node is waiting for before it can serve requests and has its own data.
+	Pending() []string
 	// Wait returns when the node has ended, with what ended it.
 	Wait() error
 	Close() error

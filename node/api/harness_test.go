@@ -388,6 +388,10 @@ type repairs struct {
 	err         error
 }
 
+func (r *repairs) AcknowledgeLoss() error { return r.err }
+
+func (r *repairs) ConfirmStart() error { return r.err }
+
 func (r *repairs) Repairs() RepairState {
 	age := 12.5
 	return RepairState{

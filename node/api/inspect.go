@@ -90,6 +90,8 @@ type Node struct {
 	Alive      bool      `json:"alive"` // as gossip believes
 	Member     bool      `json:"member"`
 	Start      uint64    `json:"incarnation"`
+	// Gone is set for a member that was removed or replaced, while the layout still lists it.
+	Gone bool `json:"gone,omitempty"`
 	// Weight is the load of a member in proportion to that of others.
 	Weight uint32 `json:"weight"`
 	// Partitions is how many partitions of the layout list the node as an owner

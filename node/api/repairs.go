@@ -20,6 +20,11 @@ type Repairs interface {
 	// Repair begins to compare what the selection names with all other owners. It
 	// returns at once; a [kv.Error] says why it was not begun.
 	Repair(s Selection) error
+	// AcknowledgeLoss durably clears this node's report of lost partitions.
+	AcknowledgeLoss() error
+	// ConfirmStart lets this node take part until it stops, although too few members are up to
+	// confirm that its disk was not rolled back.
+	ConfirmStart() error
 	// Quarantine, Restore and Discard are the methods of [quarantine.Quarantine].
 	Quarantine(ctx context.Context, after kv.Slot, limit int) (page []quarantine.Entry, more bool, err error)
 	Restore(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error)
@@ -57,6 +62,8 @@ type RepairState struct {
 	Run *RepairRun `json:"run"`
 	// Machine is how the node's machine is; null from nodes of the previous release.
 	Machine *Machine `json:"machine"`
+	// Copies says whether data was lost. It is absent on nodes of release 0.3.
+	Copies *CopyState `json:"copies,omitempty"`
 	// Backup is the last backup of the cluster that the node was told of; null if it was of none.
 	Backup *BackupMade `json:"backup"`
 	// Homeless are the databases for clients of Redis whose keys have no homes, with what speaks
@@ -66,6 +73,8 @@ type RepairState struct {
 
 // Machine is what a node tells of its machine, and of its way to other members.
 type Machine struct {
+	// Uptime is how long the node has been running. It is absent on nodes of release 0.3.
+	Uptime float64 `json:"uptime_seconds,omitempty"`
 	// OpenFiles is how many files the process may have open, and FilesNeeded how many its data
 	// and some clients take.
 	OpenFiles   uint64 `json:"open_files"`
@@ -141,6 +150,9 @@ type ReapState struct {
 	Reaped  uint64   `json:"reaped"`
 	Waiting float64  `json:"waiting_seconds"` // of the delete that is due the longest
 	Missing []string `json:"missing,omitempty"`
+	// Blocked is how long garbage collection has been blocked. Waiting is the age of a delete, so it
+	// starts at reap-after.
+	Blocked float64 `json:"blocked_seconds,omitempty"`
 }
 
 // RepairRun is one repair that was asked for.

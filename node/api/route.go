@@ -113,6 +113,8 @@ var routes = []route{
 	{"/quarantine/discard/", adminPort, oneBucket, []verb{{fasthttp.MethodPost, access.Admin, (*Server).discard}}},
 	{"/repairs", adminPort, everything, get(access.Any, (*Server).repairState)},
 	{"/repair", adminPort, everything, []verb{{fasthttp.MethodPost, access.Admin, (*Server).repair}}},
+	{"/acknowledge-loss", adminPort, everything, []verb{{fasthttp.MethodPost, access.Admin, (*Server).acknowledgeLoss}}},
+	{"/confirm-start", adminPort, everything, []verb{{fasthttp.MethodPost, access.Admin, (*Server).confirmStart}}},
 	{"/backup/look", adminPort, everything, get(access.Admin, (*Server).backupLook)},
 	{"/backup/records", adminPort, everything, append(get(access.Admin, (*Server).backupRecords),
 		verb{fasthttp.MethodPut, access.Admin, (*Server).restoreRecords})},

@@ -20,6 +20,7 @@ var adminOnly = []string{
 	"/metrics", "/replica", "/replica/", "/explain/", "/quarantine", "/quarantine/restore/", "/quarantine/discard/",
 	"/repairs", "/repair", "/change", "/node/", "/debug/pprof/", "/backup/look", "/backup/records", "/backup/made", "/secrets", "/copy/",
 	"/nodes", "/history", "/siblings", "/dev", "/dev/", "/", "/console/", "/whatif", "/whatif/", "/samples",
+	"/acknowledge-loss", "/confirm-start",
 }
 
 // TestEveryRouteOnEveryPort tries each method on each route on both ports.

@@ -1,0 +1,127 @@
+package doctor
+
+import (
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/node/api"
+)
+
+// settling is how long a node that has just started may need to hear from the other members.
+const settling = 10 * time.Second
+
+// FindLost returns the partitions that any node reports as lost, in ascending order, and when the
+// first of them was found.
+func FindLost(s State) (partitions []int, since time.Time) {
+	for _, report := range s.Repairs {
+		if c := report.Copies; c != nil && len(c.Lost) > 0 {
+			partitions = append(partitions, c.Lost...)
+			if since.IsZero() || c.LostSince.Before(since) {
+				since = c.LostSince
+			}
+		}
+	}
+	slices.Sort(partitions)
+	return slices.Compact(partitions), since
+}
+
+// checkDataLoss reports partitions of which every replica lost its disk.
+func (e *examination) checkDataLoss() {
+	if lost, since := FindLost(e.State); len(lost) > 0 {
+		e.addf(Fail, DataLost, "restore a backup if you have one, then run starling cluster acknowledge-loss",
+			"data was lost in %s of %s partitions, because all their replicas lost their disks (detected %s)",
+			humanize.Comma(int64(len(lost))), humanize.Comma(int64(len(e.Layout.Partitions))), since.UTC().Format(time.RFC3339))
+	}
+}
+
+// hasSuccessor reports whether n is a member and a new node with the same name is running.
+func (e *examination) hasSuccessor(n api.Node) bool {
+	return n.Member && slices.ContainsFunc(e.Nodes, func(o api.Node) bool { return o.Name == n.Name && o.Alive && !o.Member })
+}
+
+// isRetiring reports whether n is a member that must not be started again, because the cluster
+// is replacing or removing it.
+func (e *examination) isRetiring(n api.Node) bool {
+	return n.Gone || e.hasSuccessor(n) && (!n.Alive || len(e.complaint(n.Name).by) > 0)
+}
+
+// reportRetiring explains what is happening to a member for which isRetiring is true.
+func (e *examination) reportRetiring(n api.Node) {
+	const wait = "keep the other nodes running; starling cluster shows the progress"
+	switch {
+	case !e.hasSuccessor(n):
+		e.addf(Warn, CatchingUp, wait, "%s was removed, and other nodes are taking over its partitions", n.Name)
+	case e.Change != nil:
+		e.addf(Warn, CatchingUp, wait, "%s is being replaced by a new node of the same name", n.Name)
+	default:
+		e.addf(Warn, CatchingUp, "wait a few seconds; or, if the new node has --join=manual: starling cluster replace "+n.Name,
+			"%s is down, and a new node of the same name is waiting to replace it", n.Name)
+	}
+}
+
+// isUnheard reports whether a member seems down only because the node that was asked has just
+// started and has not heard from it yet.
+func (e *examination) isUnheard(n api.Node) bool {
+	m := e.Repairs[e.Node].Machine
+	return n.Member && !n.Alive && m != nil && m.Uptime > 0 && seconds(m.Uptime) < settling &&
+		!e.isRetiring(n) && !e.strangers[n.Name] && len(e.complaint(n.Name).by) == 0
+}
+
+// checkUnheard reports the members for which isUnheard is true, and returns whether there are any.
+func (e *examination) checkUnheard() bool {
+	names := e.listNames(e.isUnheard)
+	if len(names) > 0 {
+		e.addf(Warn, NoStart, "run starling doctor again in a few seconds",
+			"%s has just started, and has not heard from %s yet", e.Node, english.WordSeries(names, "and"))
+	}
+	return len(names) > 0
+}
+
+// checkStartConfirmed reports a restarted node that cannot rule out a rollback of its disk, because
+// half of the members or more are down. Nodes of release 0.3, which report no uptime, cannot be
+// confirmed by an operator.
+func (e *examination) checkStartConfirmed(n api.Node, report api.RepairState) {
+	m := report.Machine
+	if !n.Member || report.Standing.Registered || !e.alone || e.strangers[n.Name] || m == nil || seconds(m.Uptime) < settling {
+		return
+	}
+	down := e.listNames(func(o api.Node) bool { return o.Member && !o.Alive })
+	e.addf(Fail, StartUnconfirmed,
+		"start "+strings.Join(down, ", ")+"; or, if its disk was not restored from a snapshot or copy: starling cluster confirm-start "+n.Name,
+		"%s was restarted and does not serve its data, because too few members are up to confirm that its disk was not rolled back", n.Name)
+}
+
+// findServingZones returns the zones in which a majority of the members is alive.
+func (e *examination) findServingZones() (zones []string) {
+	balance := make(map[string]int) // live members minus the others
+	for _, n := range e.Nodes {
+		switch {
+		case !n.Member || n.Zone == "":
+		case n.Alive && e.Repairs[n.Name].Standing.Registered:
+			balance[n.Zone]++
+		default:
+			balance[n.Zone]--
+		}
+	}
+	for zone, b := range balance {
+		if b > 0 {
+			zones = append(zones, zone)
+		}
+	}
+	slices.Sort(zones)
+	return zones
+}
+
+// listNames returns the names of the nodes that match.
+func (e *examination) listNames(match func(api.Node) bool) (names []string) {
+	for _, n := range e.Nodes {
+		if match(n) {
+			names = append(names, n.Name)
+		}
+	}
+	return names
+}

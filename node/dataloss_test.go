@@ -1,0 +1,152 @@
+package node
+
+import (
+	"encoding/json"
+	"fmt"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/ring"
+)
+
+// getCopies returns what the node reports about its copies, which is nothing while it is starting.
+func getCopies(t *testing.T, n *Node) api.CopyState {
+	t.Helper()
+	state := api.RepairState{Copies: new(api.CopyState)}
+	if err := json.Unmarshal([]byte(request(t, http.MethodGet, n.AdminURL()+"/repairs", nil, nil).body), &state); err != nil {
+		t.Fatal(err)
+	}
+	return *state.Copies
+}
+
+// listOwned returns the partitions of which the node is one of the first three replicas.
+func listOwned(n *Node) (partitions []int) {
+	view := n.views.Current()
+	for p := range view.Partitions() {
+		if view.Owns(n.id, ring.Partition(p), DefaultN) {
+			partitions = append(partitions, p)
+		}
+	}
+	return partitions
+}
+
+// awaitSettled waits until each of the node's partitions is either intact or lost, and returns the lost ones.
+func awaitSettled(t *testing.T, n *Node) []int {
+	t.Helper()
+	await(t, n.cfg.Name+" knows the state of its copies", func() bool {
+		c := getCopies(t, n)
+		return passes(t, n, "/readyz?synced") && len(c.Intact.List())+len(c.Lost) >= len(listOwned(n))
+	})
+	return getCopies(t, n).Lost
+}
+
+// Three of four disks are lost together. Exactly the partitions that the survivor does not hold are
+// reported, also after a restart, until the loss is acknowledged.
+func TestLostPartitionsAreReported(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 4)
+	survivor := nodes[0]
+	var want []int
+	for p := range 64 {
+		if !slices.Contains(listOwned(survivor), p) {
+			want = append(want, p)
+		}
+	}
+	stopNodes(t, nodes[1:]...)
+	for i := 1; i < len(nodes); i++ {
+		nodes[i] = takeOverEmpty(t, nodes[i], nodes[:i]...)
+	}
+	for _, n := range nodes[1:] {
+		if got := awaitSettled(t, n); !slices.Equal(got, want) || len(want) == 0 {
+			t.Errorf("%s reports %v as lost, want %v", n.cfg.Name, got, want)
+		}
+	}
+	if res := request(t, http.MethodGet, survivor.AdminURL()+"/nodes", nil, nil); !strings.Contains(res.body,
+		fmt.Sprintf("data was lost in %d of 64 partitions", len(want))) {
+		t.Errorf("the console's findings: %s", res.body)
+	}
+
+	restart := func() {
+		stopNodes(t, nodes[1])
+		nodes[1] = startNode(t, configAgain(nodes[1], survivor))
+		waitReady(t, nodes[1])
+	}
+	acknowledge := func(n *Node) {
+		if res := request(t, http.MethodPost, n.AdminURL()+"/acknowledge-loss", nil, nil); res.status != http.StatusOK {
+			t.Fatalf("acknowledge: %d %s", res.status, res.body)
+		}
+	}
+	acknowledge(nodes[2]) // Now only its own record can tell n2 about the loss.
+	restart()
+	scrape(t, nodes[1], fmt.Sprintf("starling_data_lost_partitions %d\n", len(want)))
+	acknowledge(nodes[1])
+	restart()
+	if got := awaitSettled(t, nodes[1]); len(got) > 0 {
+		t.Errorf("after the acknowledgement: %v", got)
+	}
+}
+
+// Every disk is lost in turn, and all nodes are catching up at the same time. That is not a loss
+// if one of them had copied from the last original disk.
+func TestCopiedDataIsNotReportedLost(t *testing.T) {
+	t.Parallel()
+	const keys = 20
+	nodes := startCluster(t, 3)
+	putKeys(t, nodes[0], keys)
+	stopNodes(t, nodes[1:]...)
+	nodes[2].cfg.Repairs.Patience = 1
+	nodes[2] = takeOverEmpty(t, nodes[2], nodes[0])
+	await(t, "n3 has copied from n1", func() bool { return len(getCopies(t, nodes[2]).Intact.List()) == 64 })
+	stopNodes(t, nodes[0])
+	nodes[0] = takeOverEmpty(t, nodes[0], nodes[2])
+	nodes[1] = takeOverEmpty(t, nodes[1], nodes[0], nodes[2])
+	for _, n := range nodes {
+		if lost, held := awaitSettled(t, n), countHeld(t, n, keys); len(lost) > 0 || held != keys {
+			t.Errorf("%s holds %d of %d keys, and reports %v as lost", n.cfg.Name, held, keys, lost)
+		}
+	}
+}
+
+// With n=1 every move of a partition replaces all its replicas, which is not a loss.
+func TestRebalancingIsNotReportedAsLoss(t *testing.T) {
+	t.Parallel()
+	cfg := configOf(t, 0, 1, nil)
+	cfg.Defaults.N = 1
+	first := startNode(t, cfg)
+	waitReady(t, first)
+	cfg = configOf(t, 1, 1, []string{first.gossip.Address()})
+	cfg.Defaults.N = 1
+	second := startNode(t, cfg)
+	await(t, "the partitions are shared", func() bool {
+		a, b := getCopies(t, first), getCopies(t, second)
+		if len(a.Lost)+len(b.Lost) > 0 {
+			t.Fatalf("reported as lost: %v and %v", a.Lost, b.Lost)
+		}
+		return len(a.Intact.List()) == 32 && len(b.Intact.List()) == 32
+	})
+}
+
+func TestClassifyCopy(t *testing.T) {
+	running := api.StandingState{Registered: true}
+	for _, c := range []struct {
+		name        string
+		report      *api.RepairState
+		established bool
+		want        copyState
+	}{
+		{"no response", nil, true, copyUnknown},
+		{"its disk may be rolled back", &api.RepairState{Copies: &api.CopyState{Intact: api.PartitionSet{0, 2}}}, true, copyUnknown},
+		{"intact", &api.RepairState{Standing: running, Copies: &api.CopyState{Intact: api.PartitionSet{0, 2}}}, false, copyIntact},
+		{"not intact", &api.RepairState{Standing: running, Copies: &api.CopyState{Intact: api.PartitionSet{2}}}, true, copyNotIntact},
+		{"0.3, in sync", &api.RepairState{Standing: running}, true, copyIntact},
+		{"0.3, joining", &api.RepairState{Standing: running}, false, copyUnknown},
+		{"0.3, catching up", &api.RepairState{Standing: api.StandingState{Registered: true, FallenIn: []int{9}}}, true, copyUnknown},
+	} {
+		if got := classifyCopy(c.report, 9, c.established); got != c.want {
+			t.Errorf("%s: got %d, want %d", c.name, got, c.want)
+		}
+	}
+}
