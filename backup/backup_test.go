@@ -57,7 +57,7 @@ func (c cluster) backUp(t *rapid.T, old backup.Index, space backup.Space) (x bac
 	if err != nil {
 		t.Fatal(err)
 	}
-	again, err := backup.DecodeIndex(text)
+	again, err := decodeIndex(text)
 	if err != nil || !reflect.DeepEqual(again, x) && len(x.Entries) > 0 {
 		t.Fatalf("%v\n%s\nread as %+v", err, text, again)
 	}
@@ -177,7 +177,7 @@ func TestThen(t *testing.T) {
 func TestDamagedTextIsRefused(t *testing.T) {
 	const packs = `{"packs":[{}]}` + "\n"
 	for _, text := range []string{"", "x", "{}\n0 0 b/k", packs + "x 0 b/k", packs + "0 0 b", packs + "0 -1 b/k", packs + "0 0 b/k set"} {
-		if _, err := backup.DecodeIndex([]byte(text)); !errors.Is(err, backup.ErrDamaged) {
+		if _, err := decodeIndex([]byte(text)); !errors.Is(err, backup.ErrDamaged) {
 			t.Errorf("%q: %v", text, err)
 		}
 	}

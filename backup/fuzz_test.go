@@ -11,6 +11,10 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
+func decodeIndex(text []byte) (backup.Index, error) {
+	return backup.ReadIndex(bytes.NewReader(text), len(text))
+}
+
 // FuzzFiles covers the files of a backup once they are decompressed. A node reads
 // packs too, in the body of a restore.
 func FuzzFiles(f *testing.F) {
@@ -29,7 +33,7 @@ func FuzzFiles(f *testing.F) {
 	manifest := &backup.Manifest{Parts: make([]backup.Part, 2), Spans: []backup.Span{{First: 0, Last: 1, Index: "i"}}}
 	pack := must(backup.AppendRecord(nil, key, 1, record, [][]byte{value}))
 	wiretest.Fuzz(f,
-		wiretest.Of(backup.DecodeIndex, func(x backup.Index) []byte { return must(x.Encode()) }, index),
+		wiretest.Of(decodeIndex, func(x backup.Index) []byte { return must(x.Encode()) }, index),
 		wiretest.Decoder(backup.DecodeManifest, must(manifest.Encode())),
 		wiretest.Decoder(func(b []byte) (backup.Record, error) {
 			return backup.NewReader(bytes.NewReader(b)).NextSent()

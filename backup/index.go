@@ -7,6 +7,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"math/bits"
 	"net/url"
 	"slices"
@@ -77,13 +78,14 @@ func appendEntry(dst []byte, e Entry) []byte {
 	return append(dst, '\n')
 }
 
-// DecodeIndex reads what [Index.Encode] writes.
-func DecodeIndex(b []byte) (Index, error) {
+// ReadIndex reads what [Index.Encode] writes. fileSize is the size of the compressed file: the
+// memory that ReadIndex takes is at most proportional to it.
+func ReadIndex(text io.Reader, fileSize int) (Index, error) {
 	var x Index
-	lines := bufio.NewScanner(bytes.NewReader(b))
-	lines.Buffer(nil, maxLine)
+	lines := bufio.NewScanner(text)
+	lines.Buffer(nil, maxEntryLine+packListExpansion*fileSize)
 	if !lines.Scan() {
-		return x, damaged(errors.New("an empty index"))
+		return x, indexError(cmp.Or(lines.Err(), errors.New("an empty index")), fileSize)
 	}
 	var head indexHead
 	if err := json.Unmarshal(lines.Bytes(), &head); err != nil {
@@ -91,6 +93,9 @@ func DecodeIndex(b []byte) (Index, error) {
 	}
 	x.Packs = head.Packs
 	for lines.Scan() {
+		if len(x.Entries) >= fileSize/minBytesPerEntry || len(lines.Bytes()) > maxEntryLine {
+			return x, indexError(bufio.ErrTooLong, fileSize)
+		}
 		e, err := parseEntry(lines.Text())
 		if err == nil && e.Pack >= len(x.Packs) {
 			err = fmt.Errorf("pack %d is not listed", e.Pack)
@@ -101,9 +106,16 @@ func DecodeIndex(b []byte) (Index, error) {
 		x.Entries = append(x.Entries, e)
 	}
 	if err := lines.Err(); err != nil {
-		return x, damaged(err)
+		return x, indexError(err, fileSize)
 	}
 	return x, nil
+}
+
+func indexError(err error, fileSize int) error {
+	if errors.Is(err, bufio.ErrTooLong) {
+		err = fmt.Errorf("an index expands beyond the limit for a file of %d bytes", fileSize)
+	}
+	return damaged(err)
 }
 
 func parseEntry(line string) (e Entry, err error) {
@@ -144,13 +156,17 @@ func (x Index) Of(space Space, first, last int) map[int][]Entry {
 	return out
 }
 
-// In returns the entries of one pack by their keys.
-func (x Index) In(pack int) map[kv.Key]Entry {
-	out := make(map[kv.Key]Entry)
+// ByPack returns the entries for which keep returns true, by pack and then by key.
+func (x Index) ByPack(keep func(kv.Key) bool) []map[kv.Key]Entry {
+	out := make([]map[kv.Key]Entry, len(x.Packs))
 	for _, e := range x.Entries {
-		if e.Pack == pack {
-			out[e.Key] = e
+		if !keep(e.Key) {
+			continue
 		}
+		if out[e.Pack] == nil {
+			out[e.Pack] = make(map[kv.Key]Entry)
+		}
+		out[e.Pack][e.Key] = e
 	}
 	return out
 }

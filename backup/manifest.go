@@ -64,6 +64,9 @@ func (m *Manifest) Encode() ([]byte, error) {
 
 // DecodeManifest reads what [Manifest.Encode] writes.
 func DecodeManifest(b []byte) (*Manifest, error) {
+	if err := checkElements(b, maxManifestElements); err != nil {
+		return nil, err
+	}
 	var m Manifest
 	if err := json.Unmarshal(b, &m); err != nil {
 		return nil, damaged(err)
@@ -71,12 +74,12 @@ func DecodeManifest(b []byte) (*Manifest, error) {
 	switch space := len(m.Parts); {
 	case m.Format != formatVersion:
 		return nil, fmt.Errorf("the backup has format %d, this release knows %d: use that which made it, %s", m.Format, formatVersion, m.Release)
-	case space == 0 || space&(space-1) != 0:
+	case space == 0 || space > maxPartitions || space&(space-1) != 0:
 		return nil, damaged(fmt.Errorf("%d partitions", space))
 	}
 	next := 0
 	for _, s := range m.Spans {
-		if s.First != next || s.Last < s.First {
+		if s.First != next || s.Last < s.First || s.Last >= len(m.Parts) {
 			return nil, damaged(errors.New("its spans do not follow one another"))
 		}
 		next = s.Last + 1

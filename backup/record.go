@@ -16,12 +16,6 @@ import (
 // ErrDamaged is matched by the errors of what reads something that no backup holds.
 var ErrDamaged = errors.New("the backup is damaged")
 
-// Bounds of what is read, far above what is ever written, so that damage costs no memory.
-const (
-	maxLine   = 64 << 20
-	maxValues = 4 << 30
-)
-
 // Record is a record in a backup.
 type Record struct {
 	Key       kv.Key
@@ -90,13 +84,16 @@ func (r *Reader) Next() (Record, error) {
 	if err := r.line(); err != nil {
 		return Record{}, err
 	}
+	if err := checkElements(r.raw.Bytes(), maxRecordElements); err != nil {
+		return Record{}, err
+	}
 	var j kvjson.Record
 	if err := json.Unmarshal(r.raw.Bytes(), &j); err != nil {
 		return Record{}, damaged(err)
 	}
 	head, length := r.raw.Len(), j.Bytes()
 	if length > maxValues {
-		return Record{}, damaged(fmt.Errorf("%d bytes of values", length))
+		return Record{}, damaged(fmt.Errorf("a record has %d bytes of values, more than the limit of %d MiB", length, maxValues>>20))
 	}
 	if _, err := io.CopyN(&r.raw, r.in, int64(length)+1); err != nil {
 		return Record{}, r.cut(err)
@@ -131,7 +128,7 @@ func (r *Reader) line() error {
 		case !errors.Is(err, bufio.ErrBufferFull):
 			return r.cut(err)
 		case r.raw.Len() > maxLine:
-			return damaged(errors.New("a line has no end"))
+			return damaged(fmt.Errorf("a line is longer than the limit of %d MiB", maxLine>>20))
 		}
 	}
 }

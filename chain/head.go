@@ -19,6 +19,9 @@ const (
 	version   = 1
 )
 
+// HeadName is the name of the item that stores the head of a chain.
+const HeadName = "head"
+
 // head is what is kept of a chain besides its chunks.
 type head struct {
 	// Note is what the owner of the chain wants to know of it. With one, a chain without elements stays.

@@ -23,6 +23,12 @@ func holdsEdits(r *kv.Record) bool {
 	return false
 }
 
+// VisibleValues returns the values that a read of r shows at now, and whether r holds a tombstone.
+// A counter is the first value, under a dot that r does not hold.
+func VisibleValues(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
+	return visible(policy, r, now)
+}
+
 // afterEdits returns what is shown of a record that was added to, or told when to end, in
 // place of its values. Siblings stay beside the number that a counter shows.
 func afterEdits(policy bucket.Policy, values []kv.Version, r kv.Record, now time.Time) []kv.Version {

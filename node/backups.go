@@ -16,7 +16,6 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/replica"
-	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/reap"
 	"github.com/starling-kv/starling/ring"
 )
@@ -186,10 +185,8 @@ func (b backups) values(ctx context.Context, key kv.Key, r kv.Record) ([][]byte,
 // Restore implements [api.Backups].
 func (b backups) Restore(ctx context.Context, records []api.Late, deleted bool) []api.Fate {
 	fates := b.restore(ctx, records)
-	for i := range fates {
-		if deleted && fates[i].What == api.LateDeleted {
-			fates[i] = b.rewrite(ctx, records[i])
-		}
+	if deleted {
+		b.undelete(ctx, records, fates)
 	}
 	return fates
 }
@@ -224,18 +221,21 @@ func (b backups) judge(l api.Late, then uint64) api.Fate {
 	if e, _ := b.properties.Current().Get(l.Key.Bucket); deletes(e) > l.Deletes {
 		then = now + 1 // its bucket was deleted since, and so was what it held
 	}
-	present, err := b.store.Get(kv.Slot{Partition: partition, Key: l.Key})
-	if err != nil && !errors.Is(err, storage.ErrCorrupt) {
+	present, err := b.readLocal(l.Key)
+	if err != nil {
 		return api.Fate{What: api.LateFailed, Err: err}
 	}
-	switch reap.Judge(l.Key, l.Record, present, then, now) {
-	case reap.Drop:
-		return api.Fate{What: api.LateThere}
-	case reap.Keep:
-		return api.Fate{What: api.LateDeleted}
-	default:
+	// A merge cannot bring back a value that this replica has seen deleted, even if it would add
+	// other details of the record.
+	deleted := l.Record.Shows(0) && !present.Shows(0) && present.Clock.Dominates(l.Record.Clock)
+	if !deleted && reap.Judge(l.Key, l.Record, present, then, now) == reap.Restore {
 		return api.Fate{What: api.LateRestored}
 	}
+	fate, err := b.classify(&l)
+	if err != nil {
+		return api.Fate{What: api.LateFailed, Err: err}
+	}
+	return api.Fate{What: fate}
 }
 
 // merge merges the records at some places as any that come late, and has the other owners

@@ -90,7 +90,7 @@ func TestRewriteReplacesNothing(t *testing.T) {
 	}
 	putAt(t, n, "latest/there?n=1", "new")
 	fates := n.Backups().Restore(t.Context(), []api.Late{old("there"), old("gone")}, true)
-	if fates[0].What != api.LateThere || fates[1].What != api.LateRestored {
+	if fates[0].What != api.LateChanged || fates[1].What != api.LateRestored {
 		t.Errorf("%+v", fates)
 	}
 	for name, want := range map[string]string{"there": "new", "gone": "old"} {
@@ -111,7 +111,7 @@ func TestRewriteLeavesOutWhatHadEnded(t *testing.T) {
 	r, _ = r.Expire(5000, kv.Author{N: 1, Stamp: kv.Instant(2000), Session: 1, Mint: mint})
 	r.Mine = kv.Mine{}
 	late := api.Late{Key: kv.Key{Bucket: "b", Name: "k"}, Record: r, Reap: 99}
-	if fates := n.Backups().Restore(t.Context(), []api.Late{late}, true); fates[0].What != api.LateThere {
+	if fates := n.Backups().Restore(t.Context(), []api.Late{late}, true); fates[0].What != api.LateExpired {
 		t.Errorf("%+v", fates)
 	}
 	if res := request(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=1", nil, nil); res.status != http.StatusNotFound {

@@ -176,13 +176,10 @@ func (v *Vault) interrupted(ctx context.Context) (*backup.Manifest, error) {
 	if err == nil {
 		data, err = v.Key.open(name, data)
 	}
-	if err == nil {
-		data, err = expand(name, data)
-	}
 	if err != nil {
 		return nil, err
 	}
-	return backup.DecodeManifest(data)
+	return expandManifest(name, data)
 }
 
 // span brings the index of some partitions up to date.

@@ -38,6 +38,9 @@ type cluster struct {
 	allowed int
 
 	then *backup.Manifest // that is restored
+
+	batches []backup.KeyBatch
+	failing kv.Key
 }
 
 func newCluster(id string) *cluster {
@@ -138,6 +141,24 @@ func (c *cluster) Restore(_ context.Context, records []backup.Record) (out vault
 			}
 			for _, b := range r.Blobs {
 				c.values[b.Dot] = b.Data
+			}
+		}
+	}
+	return out, nil
+}
+
+// Undelete only records its batches. It fails those that contain the record failing.
+func (c *cluster) Undelete(_ context.Context, batches []backup.KeyBatch) (out vault.Restored, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.batches = append(c.batches, batches...)
+	for _, b := range batches {
+		fails := slices.ContainsFunc(b.Records, func(r backup.Record) bool { return r.Key == c.failing })
+		for _, r := range b.Records {
+			if fails {
+				out.Failed = append(out.Failed, vault.Failure{Key: r.Key, Err: errors.New("no quorum")})
+			} else {
+				out.Restored++
 			}
 		}
 	}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"maps"
 	"slices"
 
 	"github.com/starling-kv/starling/backup"
@@ -24,10 +23,8 @@ func (v *Vault) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]bac
 		return nil, err
 	}
 	var out []backup.Record
-	for i, pack := range x.Packs {
-		wanted := x.In(i)
-		maps.DeleteFunc(wanted, func(k kv.Key, _ backup.Entry) bool { return k.Own() != key })
-		some, err := v.take(ctx, pack, wanted)
+	for i, wanted := range x.ByPack(func(k kv.Key) bool { return k.Own() == key }) {
+		some, err := v.take(ctx, x.Packs[i], wanted)
 		if err != nil {
 			return out, fmt.Errorf("%v: %w", key, err)
 		}
@@ -37,7 +34,7 @@ func (v *Vault) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]bac
 	return out, nil
 }
 
-// take returns the records that are wanted of a pack.
+// take returns the wanted records of a pack, and removes them from wanted.
 func (v *Vault) take(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry) (out []backup.Record, err error) {
 	if len(wanted) == 0 {
 		return nil, nil
@@ -46,9 +43,10 @@ func (v *Vault) take(ctx context.Context, p backup.Pack, wanted map[kv.Key]backu
 		if e, ok := wanted[r.Key]; !ok || e.Digest != r.Digest {
 			return nil
 		}
+		delete(wanted, r.Key)
 		r.Raw = slices.Clone(r.Raw)
 		out = append(out, r)
-		if len(out) == len(wanted) {
+		if len(wanted) == 0 {
 			return errFound
 		}
 		return nil

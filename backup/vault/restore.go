@@ -5,7 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"maps"
+	"slices"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -22,12 +22,17 @@ type Target interface {
 	// Restore has the owners of some records judge and merge them, given the reap numbers
 	// that their partitions had.
 	Restore(ctx context.Context, records []backup.Record) (Restored, error)
+	// Undelete is like Restore, but also writes the records that were deleted since the backup.
+	Undelete(ctx context.Context, batches []backup.KeyBatch) (Restored, error)
 }
 
 // Restored counts what became of records.
 type Restored struct {
 	Restored uint64 `json:"restored"`
 	There    uint64 `json:"there_already"`
+	Expired  uint64 `json:"expired,omitempty"`
+	// Changed are records that were skipped because newer data has taken their place.
+	Changed []kv.Key `json:"-"`
 	// Deleted are records that are not there, and may have been deleted since.
 	Deleted []kv.Key `json:"-"`
 	// Failed are those that were not restored, with the reason.
@@ -43,17 +48,14 @@ type Failure struct {
 func (r *Restored) add(o Restored) {
 	r.Restored += o.Restored
 	r.There += o.There
+	r.Expired += o.Expired
+	r.Changed = append(r.Changed, o.Changed...)
 	r.Deleted = append(r.Deleted, o.Deleted...)
 	r.Failed = append(r.Failed, o.Failed...)
 }
 
-const (
-	// restoredAtOnce is how many spans are restored at once: their owners mostly wait for disks.
-	restoredAtOnce = 8
-	// batchBytes is about how many bytes of records are sent at once.
-	batchBytes   = 4 << 20
-	batchRecords = 1 << 12
-)
+// restoredAtOnce is how many spans are restored at once: their owners mostly wait for disks.
+const restoredAtOnce = 8
 
 // Restoration says what is restored.
 type Restoration struct {
@@ -61,10 +63,10 @@ type Restoration struct {
 
 	Target Target
 	Into   backup.Space // the partitions of the target
-	// Deleted says that the target takes back what may have been deleted since. What had
-	// ended by Now is left out then: as new values it would not end.
+	// Deleted asks to restore data that was deleted since the backup too.
 	Deleted bool
-	Now     time.Time
+	// Now is the time by which collections are judged to have expired.
+	Now time.Time
 	// Done is called whenever partitions are done, perhaps by several goroutines.
 	Done func(partitions int)
 }
@@ -104,23 +106,20 @@ func (v *Vault) restoreSpan(ctx context.Context, m Restoration, s backup.Span) (
 		return out, err
 	}
 	out.There = there
-	var ended map[kv.Key]kv.HLC
 	if m.Deleted {
-		if ended, err = v.ended(ctx, x, m.Now); err != nil {
-			return out, err
-		}
+		got, err := v.undeletePacks(ctx, m, x.Packs, wanted)
+		out.add(got)
+		return out, err
 	}
 	for i, p := range x.Packs {
-		if len(wanted[i]) == 0 {
-			continue
-		}
-		got, err := v.restorePack(ctx, p, wanted[i], ended, m.Target)
+		got, err := v.restorePack(ctx, p, wanted[i], m.Target)
 		out.add(got)
 		if err != nil {
 			return out, err
 		}
 	}
-	return out, nil
+	err = v.recountExpired(ctx, x, m.Now, &out)
+	return out, err
 }
 
 // lacking returns the records of a span that the cluster may lack, by their packs, and how
@@ -175,11 +174,8 @@ func differing(entries []backup.Entry, looks []backup.Look, partition int) (out 
 // Lost reports whether an error says that a part of a backup is gone or damaged.
 func Lost(err error) bool { return errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) }
 
-// restorePack restores the records that are wanted of a pack. What can be read of a damaged
-// one is restored, too: each record is checked by itself.
-func (v *Vault) restorePack(
-	ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, ended map[kv.Key]kv.HLC, t Target,
-) (out Restored, err error) {
+// restorePack restores the records that are wanted of a pack.
+func (v *Vault) restorePack(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, t Target) (out Restored, err error) {
 	var batch []backup.Record
 	size := 0
 	send := func() error {
@@ -191,55 +187,68 @@ func (v *Vault) restorePack(
 		batch, size = batch[:0], 0
 		return err
 	}
+	lost, err := v.readWanted(ctx, p, wanted, func(r backup.Record) error {
+		batch = append(batch, r)
+		if size += len(r.Raw); size < backup.BatchBytes && len(batch) < backup.BatchRecords {
+			return nil
+		}
+		return send()
+	})
+	if err == nil {
+		err = send()
+	}
+	out.Failed = append(out.Failed, lost...)
+	return out, err
+}
+
+// readWanted calls fn with the wanted records of a pack, which fn may keep, and removes them from
+// wanted. It reads a damaged pack as far as possible, and returns the records that are lost.
+func (v *Vault) readWanted(
+	ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, fn func(backup.Record) error,
+) (lost []Failure, err error) {
+	if len(wanted) == 0 {
+		return nil, nil
+	}
 	damage := v.readPack(ctx, p.Name, func(r backup.Record) error {
 		if e, ok := wanted[r.Key]; !ok || e.Digest != r.Digest {
 			return nil
 		}
 		delete(wanted, r.Key)
-		if since := ended[r.Key.Own()]; since != 0 && !r.Record.Shows(since) {
-			out.There++ // there is nothing to bring back
-			return nil
-		}
-		r.Raw = append([]byte(nil), r.Raw...)
-		batch = append(batch, r)
-		if size += len(r.Raw); size < batchBytes && len(batch) < batchRecords {
-			return nil
-		}
-		return send()
+		r.Raw = slices.Clone(r.Raw)
+		return fn(r)
 	})
 	if damage != nil && !Lost(damage) {
-		return out, damage
+		return nil, damage
 	}
-	if err := send(); err != nil {
-		return out, err
-	}
-	out.Failed = append(out.Failed, missing(p, wanted, damage)...)
-	return out, nil
+	return missing(p, wanted, damage), nil
 }
 
-// ended returns since when what stands under keys counts, of those that have ended by now.
-// It reads the own records of keys that have items.
-func (v *Vault) ended(ctx context.Context, x backup.Index, now time.Time) (map[kv.Key]kv.HLC, error) {
-	out, have := make(map[kv.Key]kv.HLC), make(map[kv.Key]bool)
-	for _, e := range x.Entries {
-		if e.Key.Kind != 0 {
-			have[e.Key.Own()] = true
+// recountExpired counts items as expired instead of deleted if their key has expired by now. The
+// target cannot tell, because the expiry is in another record of the backup.
+func (v *Vault) recountExpired(ctx context.Context, x backup.Index, now time.Time, out *Restored) error {
+	collections, expired := make(map[kv.Key]bool), make(map[kv.Key]bool)
+	for _, key := range out.Deleted {
+		if key.Kind != 0 {
+			collections[key.Own()] = true
 		}
 	}
-	for i, p := range x.Packs {
-		own := x.In(i)
-		maps.DeleteFunc(own, func(k kv.Key, _ backup.Entry) bool { return k.Kind != 0 || !have[k] })
-		records, err := v.take(ctx, p, own)
+	if len(collections) == 0 {
+		return nil
+	}
+	for i, own := range x.ByPack(func(k kv.Key) bool { return collections[k] }) {
+		records, err := v.take(ctx, x.Packs[i], own)
 		if err != nil && !Lost(err) {
-			return nil, err
+			return err
 		}
 		for _, r := range records {
-			if since := r.Record.Over(kv.Instant(now.UnixMilli())); since != 0 {
-				out[r.Key] = since
-			}
+			end := r.Record.End()
+			expired[r.Key] = end != 0 && end <= now.UnixMilli()
 		}
 	}
-	return out, nil
+	before := len(out.Deleted)
+	out.Deleted = slices.DeleteFunc(out.Deleted, func(k kv.Key) bool { return k.Kind != 0 && expired[k.Own()] })
+	out.Expired += uint64(before - len(out.Deleted))
+	return nil
 }
 
 // readPack calls fn with the records of a pack. Of a damaged one it goes as far as it can,

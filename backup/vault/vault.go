@@ -103,27 +103,34 @@ func compress(data []byte) []byte {
 	return w.EncodeAll(data, nil)
 }
 
+// maxWindow limits the buffer that a file can make the decompressor allocate. Backups are
+// compressed with a window of 8 MiB.
+const maxWindow = 32 << 20
+
 // decompress returns a reader of what compress made, to be closed.
 func decompress(data []byte) (io.ReadCloser, error) {
-	r, err := zstd.NewReader(bytes.NewReader(data), zstd.WithDecoderConcurrency(1))
+	r, err := zstd.NewReader(bytes.NewReader(data), zstd.WithDecoderConcurrency(1), zstd.WithDecoderMaxWindow(maxWindow))
 	if err != nil {
 		return nil, err
 	}
 	return r.IOReadCloser(), nil
 }
 
-// expand is decompress for what is small.
-func expand(name string, data []byte) ([]byte, error) {
+// expandManifest decompresses and decodes a manifest.
+func expandManifest(name string, data []byte) (*backup.Manifest, error) {
 	r, err := decompress(data)
 	if err != nil {
 		return nil, err
 	}
 	defer r.Close() //nolint:errcheck // read to its end, or given up
-	out, err := io.ReadAll(r)
+	text, err := io.ReadAll(io.LimitReader(r, backup.MaxManifestBytes+1))
+	if len(text) > backup.MaxManifestBytes {
+		err = fmt.Errorf("it expands beyond the limit of %d MiB for a manifest", backup.MaxManifestBytes>>20)
+	}
 	if err != nil {
 		return nil, fmt.Errorf("%w: %s: %w", backup.ErrDamaged, name, err)
 	}
-	return out, nil
+	return backup.DecodeManifest(text)
 }
 
 // index returns the index of a span.
@@ -132,13 +139,19 @@ func (v *Vault) index(ctx context.Context, s backup.Span) (backup.Index, error) 
 		return backup.Index{}, nil
 	}
 	data, err := v.load(ctx, s.Index)
-	if err == nil {
-		data, err = expand(s.Index, data)
-	}
 	if err != nil {
 		return backup.Index{}, err
 	}
-	return backup.DecodeIndex(data)
+	text, err := decompress(data)
+	if err != nil {
+		return backup.Index{}, err
+	}
+	defer text.Close() //nolint:errcheck // it reads from memory
+	x, err := backup.ReadIndex(text, len(data))
+	if err != nil {
+		return backup.Index{}, fmt.Errorf("%s: %w", s.Index, err)
+	}
+	return x, nil
 }
 
 // Saved is a backup in the list of them. Err says why it cannot be read.
@@ -227,13 +240,10 @@ func (v *Vault) last(ctx context.Context) (*backup.Manifest, error) {
 
 func (v *Vault) manifest(ctx context.Context, name string) (*backup.Manifest, error) {
 	data, err := v.load(ctx, name)
-	if err == nil {
-		data, err = expand(name, data)
-	}
 	if err != nil {
 		return nil, err
 	}
-	return backup.DecodeManifest(data)
+	return expandManifest(name, data)
 }
 
 // Unfinished is the id of a backup that was interrupted, for who has no other.

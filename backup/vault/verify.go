@@ -48,8 +48,8 @@ func (v *Vault) verifySpan(ctx context.Context, m *backup.Manifest, s backup.Spa
 			failed = append(failed, Failure{Err: fmt.Errorf("%w: the index of partition %d is not that of the backup", backup.ErrDamaged, p)})
 		}
 	}
-	for i, p := range x.Packs {
-		wanted := x.In(i)
+	for i, wanted := range x.ByPack(func(kv.Key) bool { return true }) {
+		p := x.Packs[i]
 		err := v.readPack(ctx, p.Name, func(r backup.Record) error {
 			if e, ok := wanted[r.Key]; ok && e.Digest == r.Digest {
 				delete(wanted, r.Key)

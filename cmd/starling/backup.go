@@ -175,16 +175,17 @@ type backupRestoreCmd struct {
 	vaultChoice
 	chosen
 
-	Deleted bool `help:"Write again, as new values, what may have been deleted since."`
+	Deleted bool `help:"Also restore the data that was deleted since the backup."`
 }
 
 // Help is the detail below the flags.
 func (*backupRestoreCmd) Help() string {
-	return `What was written or deleted since the backup stays so. What may have been deleted
-is listed, and restored with --deleted alone: beside what is there.
+	return `A restore never replaces data that was written since the backup. Keys that were
+deleted since are listed and skipped. Add --deleted to restore them too.
 
 Examples:
   starling backup restore /backup/shop
+  starling backup restore /backup/shop --deleted
   starling backup restore /backup/shop --at 2026-12-20T0300`
 }
 
@@ -194,6 +195,7 @@ type restoredJSON struct {
 
 	ID      string    `json:"id"`
 	Deleted []string  `json:"maybe_deleted,omitempty"`
+	Changed []string  `json:"changed,omitempty"`
 	Failed  []failure `json:"failures,omitempty"`
 }
 
@@ -233,11 +235,13 @@ func (c *backupRestoreCmd) Run(ctx context.Context, w *world) error {
 	if len(got.Failed) == 0 { // else another restore may follow
 		target.restoring(ctx, api.RestoreHead{Over: true})
 	}
-	out := restoredJSON{Restored: got, ID: m.ID, Failed: failuresOf(got.Failed)}
-	for _, key := range got.Deleted {
-		out.Deleted = append(out.Deleted, key.String())
+	if target.oldNodeCounted.Load() {
+		sayf(w.stderr, "warning: some nodes run release 0.3 or older, which counts deleted keys as \"there already\"\n")
 	}
-	if err := c.print(w.stdout, out, func(p *page) { tableOfBackupRestored(p, out) }); err != nil {
+	out := restoredJSON{
+		Restored: got, ID: m.ID, Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: failuresOf(got.Failed),
+	}
+	if err := c.print(w.stdout, out, func(p *page) { tableOfBackupRestored(p, out, c.Deleted) }); err != nil {
 		return err
 	}
 	if len(got.Failed) == 0 {
@@ -250,20 +254,47 @@ func (c *backupRestoreCmd) Run(ctx context.Context, w *world) error {
 	return fmt.Errorf("%s not restored: %s", english.Plural(len(got.Failed), "record was", "records were"), remedy)
 }
 
-func tableOfBackupRestored(p *page, r restoredJSON) {
+// recordNames sorts keys and returns their names.
+func recordNames(keys []kv.Key) (names []string) {
+	slices.SortFunc(keys, kv.Key.Compare)
+	for _, key := range keys {
+		names = append(names, key.String())
+	}
+	return names
+}
+
+// tableOfBackupRestored prints the outcome of a restore. It lists the changed keys only after
+// --deleted, when the operator is looking for particular keys to come back.
+func tableOfBackupRestored(p *page, r restoredJSON, deleted bool) {
 	line := fmt.Sprintf("restored %s, there already %s", humanize.Comma(int64(r.Restored.Restored)), humanize.Comma(int64(r.There)))
-	if n := len(r.Deleted); n > 0 {
-		line += fmt.Sprintf(", maybe deleted %s (starling backup restore --deleted)", humanize.Comma(int64(n)))
+	for _, skipped := range []struct {
+		label string
+		count int
+	}{{"changed since", len(r.Changed)}, {"expired", int(r.Expired)}, {"maybe deleted", len(r.Deleted)}} {
+		if skipped.count > 0 {
+			line += fmt.Sprintf(", %s %s", skipped.label, humanize.Comma(int64(skipped.count)))
+		}
 	}
 	p.linef("%s", line)
-	for i, key := range r.Deleted {
-		if i == maxShown {
-			p.linef("and %d more: -o json lists all", len(r.Deleted)-maxShown)
-			break
-		}
-		p.linef("maybe deleted: %s", key)
+	if deleted {
+		listSkippedKeys(p, "changed since", r.Restored.Changed)
+	}
+	if n := listSkippedKeys(p, "maybe deleted", r.Restored.Deleted); n > 0 {
+		p.linef("skipped the deleted data of %s: to restore it, run the same command with --deleted", english.Plural(n, "key", ""))
 	}
 	tableOfFailures(p, r.Failed)
+}
+
+// listSkippedKeys prints the first keys that some sorted records belong to, and returns the number of all those keys.
+func listSkippedKeys(p *page, label string, records []kv.Key) int {
+	keys := slices.CompactFunc(slices.Clone(records), func(a, b kv.Key) bool { return a.Own() == b.Own() })
+	for _, key := range keys[:min(len(keys), maxShown)] {
+		p.linef("%s: %v", label, key.Own())
+	}
+	if len(keys) > maxShown {
+		p.linef("and %d more: -o json lists all", len(keys)-maxShown)
+	}
+	return len(keys)
 }
 
 func failuresOf(all []vault.Failure) []failure {

@@ -10,6 +10,7 @@ import (
 	"net/url"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/backup"
@@ -27,6 +28,8 @@ type savedCluster struct {
 
 	manifest *backup.Manifest // that is restored
 	deleted  bool             // with what may have been deleted since
+	// oldNodeCounted is set if a node of release 0.3 replied, which counts deleted records as present.
+	oldNodeCounted atomic.Bool
 
 	mu   sync.Mutex
 	said map[string]uint64
@@ -173,7 +176,7 @@ func (s *savedCluster) buckets(ctx context.Context) ([]json.RawMessage, error) {
 }
 
 // makeBuckets gives buckets the properties that a backup has of them, where the cluster
-// never had any.
+// never had any. With --deleted, it also creates the buckets that were deleted since.
 func (s *savedCluster) makeBuckets(ctx context.Context, saved []json.RawMessage) error {
 	present, err := s.buckets(ctx)
 	if err != nil {
@@ -188,7 +191,7 @@ func (s *savedCluster) makeBuckets(ctx context.Context, saved []json.RawMessage)
 	}
 	for _, b := range saved {
 		is := func(p json.RawMessage) bool { return name(p) == name(b) }
-		if name(b) == "" || slices.ContainsFunc(present, is) || s.Deletes()[name(b)] > 0 {
+		if name(b) == "" || slices.ContainsFunc(present, is) || !s.deleted && s.Deletes()[name(b)] > 0 {
 			continue
 		}
 		var made struct{}

@@ -20,12 +20,9 @@ import (
 	"github.com/starling-kv/starling/node/api"
 )
 
-const (
-	restoredAtOnce = 1 << 12 // records of one request
-	// rewrittenAtOnce is how many records one request has written again: each is a write of
-	// its own, and the time of a request is bounded.
-	rewrittenAtOnce = 128
-)
+// undeletedAtOnce limits the keys in one request of a restore with --deleted. Each key takes
+// several quorum operations, and a node gives a request one minute.
+const undeletedAtOnce = 128
 
 // restoring tells all members that a restore begins, or is over: meanwhile they remove no deletes
 // for good. A member that does not hear of the end goes on after a day.
@@ -56,14 +53,24 @@ func (s *savedCluster) tell(ctx context.Context, path string, what any) int {
 }
 
 // Restore implements [vault.Target].
-func (s *savedCluster) Restore(ctx context.Context, records []backup.Record) (out vault.Restored, err error) {
-	most := restoredAtOnce
-	if s.deleted {
-		most = rewrittenAtOnce
+func (s *savedCluster) Restore(ctx context.Context, records []backup.Record) (vault.Restored, error) {
+	batches := make([]backup.KeyBatch, len(records))
+	for i := range records {
+		batches[i].Records = records[i : i+1]
 	}
+	return s.restoreBatches(ctx, batches, backup.BatchRecords)
+}
+
+// Undelete implements [vault.Target].
+func (s *savedCluster) Undelete(ctx context.Context, batches []backup.KeyBatch) (vault.Restored, error) {
+	return s.restoreBatches(ctx, batches, undeletedAtOnce)
+}
+
+// restoreBatches sends each batch to a replica of its key, with at most perRequest batches in a request.
+func (s *savedCluster) restoreBatches(ctx context.Context, batches []backup.KeyBatch, perRequest int) (out vault.Restored, err error) {
 	var mu sync.Mutex
-	of := func(r backup.Record) int { return s.partition(r.Key) }
-	err = persist(ctx, s.roster, records, of, most, func(ctx context.Context, o operator, some []backup.Record) error {
+	of := func(b backup.KeyBatch) int { return s.partition(b.Records[0].Key) }
+	err = persist(ctx, s.roster, batches, of, perRequest, func(ctx context.Context, o operator, some []backup.KeyBatch) error {
 		got, err := s.restoreAt(ctx, o, some)
 		if err != nil {
 			return err
@@ -75,16 +82,16 @@ func (s *savedCluster) Restore(ctx context.Context, records []backup.Record) (ou
 	return out, err
 }
 
-// countRestored adds what a node has told.
-func countRestored(out *vault.Restored, got api.RestoredJSON) error {
+// countRestored adds the response of a node to the totals.
+func countRestored(out *vault.Restored, got api.RestoredJSON) (err error) {
 	out.Restored += got.Restored
 	out.There += got.There
-	for _, k := range got.Deleted {
-		key, err := parseRestoreKey(k)
-		if err != nil {
-			return err
-		}
-		out.Deleted = append(out.Deleted, key)
+	out.Expired += got.Expired
+	if out.Deleted, err = appendRestoreKeys(out.Deleted, got.Deleted); err != nil {
+		return err
+	}
+	if out.Changed, err = appendRestoreKeys(out.Changed, got.Changed); err != nil {
+		return err
 	}
 	for _, k := range got.Failed {
 		key, err := parseRestoreKey(k)
@@ -96,6 +103,17 @@ func countRestored(out *vault.Restored, got api.RestoredJSON) error {
 	return nil
 }
 
+func appendRestoreKeys(keys []kv.Key, names []api.RestoreKeyJSON) ([]kv.Key, error) {
+	for _, k := range names {
+		key, err := parseRestoreKey(k)
+		if err != nil {
+			return nil, err
+		}
+		keys = append(keys, key)
+	}
+	return keys, nil
+}
+
 func parseRestoreKey(k api.RestoreKeyJSON) (kv.Key, error) {
 	j := kvjson.Record{Bucket: k.Bucket, Key: k.Key, Kind: k.Kind, Item: k.Item}
 	return j.ParseKey()
@@ -103,13 +121,14 @@ func parseRestoreKey(k api.RestoreKeyJSON) (kv.Key, error) {
 
 // restoreAt has one owner restore records. Those for which it has no room at the moment are
 // sent again.
-func (s *savedCluster) restoreAt(ctx context.Context, o operator, records []backup.Record) (out api.RestoredJSON, err error) {
+func (s *savedCluster) restoreAt(ctx context.Context, o operator, batches []backup.KeyBatch) (out api.RestoredJSON, err error) {
 	for last, rest := time.Now(), leastRest; ; rest = min(2*rest, mostRest) {
-		got, err := s.send(ctx, o, records)
+		got, err := s.send(ctx, o, batches)
 		if err != nil {
 			return out, err
 		}
 		out.Restored, out.There, out.Deleted = out.Restored+got.Restored, out.There+got.There, append(out.Deleted, got.Deleted...)
+		out.Expired, out.Changed = out.Expired+got.Expired, append(out.Changed, got.Changed...)
 		again := make(map[kv.Key]bool)
 		for _, k := range got.Failed {
 			key, err := parseRestoreKey(k)
@@ -128,48 +147,73 @@ func (s *savedCluster) restoreAt(ctx context.Context, o operator, records []back
 		if len(again) == 0 {
 			return out, nil
 		}
-		if len(again) < len(records) {
+		sent := len(batches)
+		batches = slices.DeleteFunc(slices.Clone(batches), func(b backup.KeyBatch) bool { return !again[b.Records[0].Key] })
+		if len(batches) < sent {
 			last, rest = time.Now(), leastRest
 		}
-		records = slices.DeleteFunc(slices.Clone(records), func(r backup.Record) bool { return !again[r.Key] })
 		if err := deadline.Sleep(ctx, rest); err != nil {
 			return out, err
 		}
 	}
 }
 
+var errCannotUndelete = errors.New("this node runs release 0.3 or older, which cannot restore deleted keys: " +
+	"upgrade all nodes, then run the same command again")
+
 // send sends records to one owner, which may be busy for a while.
-func (s *savedCluster) send(ctx context.Context, o operator, records []backup.Record) (out api.RestoredJSON, err error) {
-	head := api.RestoreHead{Reap: make(map[int]uint64), Deletes: s.manifest.Deletes, Deleted: s.deleted}
-	if s.manifest.Cluster != s.id() {
-		head.Deletes = nil
-	}
-	var body bytes.Buffer
-	for _, r := range records {
-		if then := s.manifest.Then(s.id(), r.Partition); then > 0 {
-			head.Reap[r.Partition] = then
-		}
-	}
-	first, err := json.Marshal(head)
+func (s *savedCluster) send(ctx context.Context, o operator, batches []backup.KeyBatch) (out api.RestoredJSON, err error) {
+	body, err := s.encodeRestore(batches)
 	if err != nil {
 		return out, err
 	}
-	body.Write(append(first, '\n'))
-	for _, r := range records {
-		body.Write(r.Raw)
-	}
 	for {
-		ctx, cancel := context.WithTimeoutCause(ctx, lookAtMost, silentFor(lookAtMost))
-		err = exchange(ctx, o.url+"/backup/records", body.Bytes(), &out)
+		attempt, cancel := context.WithTimeoutCause(ctx, lookAtMost, silentFor(lookAtMost))
+		err = exchange(attempt, o.url+"/backup/records", body, &out)
 		cancel()
 		wait, busy := busyFor(err)
 		if !busy {
-			return out, err
+			break
 		}
 		if err := deadline.Sleep(ctx, wait); err != nil {
 			return out, err
 		}
 	}
+	if err == nil && out.Changed == nil {
+		if s.deleted {
+			return out, errCannotUndelete
+		}
+		s.oldNodeCounted.Store(true)
+	}
+	return out, err
+}
+
+// encodeRestore returns the body of a restore request.
+func (s *savedCluster) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
+	head := api.RestoreHead{Reap: make(map[int]uint64)}
+	if s.manifest.Cluster == s.id() {
+		head.Deletes = s.manifest.Deletes
+	}
+	if s.deleted {
+		head.Undelete = batches
+	}
+	for _, b := range batches {
+		partition := b.Records[0].Partition
+		if then := s.manifest.Then(s.id(), partition); then > 0 {
+			head.Reap[partition] = then
+		}
+	}
+	body, err := json.Marshal(head)
+	if err != nil {
+		return nil, err
+	}
+	body = append(body, '\n')
+	for _, b := range batches {
+		for i := range b.Records {
+			body = append(body, b.Records[i].Raw...)
+		}
+	}
+	return body, nil
 }
 
 // exchange sends content to a node, and reads the JSON document that it answers with.

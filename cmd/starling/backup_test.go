@@ -60,8 +60,11 @@ func testBackups(t *testing.T, endpoint string) {
 	expect(2, ".*--keep 0: use 1 or more\n", "backup", "prune", place, "--keep", "0")
 
 	expect(0, ".*", "delete", "saved/ann")
-	expect(0, `restored 0, there already \d+\n`, "backup", "restore", place, "--deleted")
+	expect(0, `restored 0, there already \d+, maybe deleted 1\nmaybe deleted: saved/ann\nskipped .* 1 key: .* --deleted\n`,
+		"backup", "restore", place)
 	expect(3, ".*", "get", "saved/ann")
+	expect(0, `restored 1, there already \d+\n`, "backup", "restore", place, "--deleted")
+	expect(0, "eggs", "get", "saved/ann")
 	packs, err := filepath.Glob(filepath.Join(place, "packs", "*"))
 	if err != nil || len(packs) == 0 {
 		t.Fatal(packs, err)
@@ -286,28 +289,22 @@ func TestAwayIsToldAloud(t *testing.T) {
 	}
 }
 
-// TestRewritesFewAtOnce: a node has a minute for each request, and writes one record after
-// the other where what may have been deleted comes back.
-func TestRewritesFewAtOnce(t *testing.T) {
-	var requests atomic.Int64
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		requests.Add(1)
-		body, _ := io.ReadAll(r.Body)
-		_ = json.NewEncoder(w).Encode(api.RestoredJSON{Restored: uint64(bytes.Count(body, []byte("\n")) - 1)})
+// A node of release 0.3 ignores the request to undo deletes, and reports the keys as present. The
+// command must not pass that on as a success.
+func TestUndeleteAtAnOldNode(t *testing.T) {
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, `{"restored":0,"there":1,"deleted":null,"failed":null}`)
 	}))
 	defer server.Close()
 	s := savedBy([]string{"n1"}, server.URL, "n1")
-	records := make([]backup.Record, 1000)
-	for i := range records {
-		records[i].Raw = []byte("{}\n")
+	records := []backup.Record{{Raw: []byte("{}\n")}}
+	s.from(&backup.Manifest{}, true)
+	if got, err := s.Undelete(t.Context(), []backup.KeyBatch{{Records: records, Count: 1}}); !errors.Is(err, errCannotUndelete) {
+		t.Errorf("with --deleted: %+v, %v", got, err)
 	}
-	for _, deleted := range []bool{false, true} {
-		requests.Store(0)
-		s.from(&backup.Manifest{}, deleted)
-		got, err := s.Restore(t.Context(), records)
-		if n := requests.Load(); err != nil || got.Restored != 1000 || deleted != (n > 7) {
-			t.Errorf("deleted %v: %+v, %v, %d requests", deleted, got, err, n)
-		}
+	s.from(&backup.Manifest{}, false)
+	if got, err := s.Restore(t.Context(), records); err != nil || got.There != 1 || !s.oldNodeCounted.Load() {
+		t.Errorf("without --deleted: %+v, %v, warning: %v", got, err, s.oldNodeCounted.Load())
 	}
 }
 

@@ -37,7 +37,7 @@ type Backups interface {
 	// Made takes note of a backup that is complete.
 	Made(made BackupMade) error
 	// Restore merges records of a backup as what comes late, and says what became of each.
-	// With deleted, it writes as new values what may have been deleted since.
+	// If deleted is set, it also writes the data that was deleted since, as new versions.
 	Restore(ctx context.Context, records []Late, deleted bool) []Fate
 }
 
@@ -48,6 +48,9 @@ type Late struct {
 	Blobs   []kv.Blob
 	Reap    uint64 // the reap number of its partition when it was read
 	Deletes uint64 // how often its bucket had been deleted then
+	// Batch describes the key of the record. Consecutive records of one batch share it. It is
+	// nil if the sender gave none.
+	Batch *backup.KeyBatch
 }
 
 // Fate is what became of a record of a backup.
@@ -63,8 +66,10 @@ type LateFate uint8
 const (
 	LateFailed   LateFate = iota
 	LateRestored          // it was merged
-	LateThere             // all of it was there, or had been replaced
+	LateThere             // the cluster has its data, or it holds none
 	LateDeleted           // it is not there, and may have been deleted since
+	LateChanged           // newer data has taken its place
+	LateExpired           // its TTL has run out
 )
 
 // Bounds of what is asked for and sent at once.
@@ -95,7 +100,10 @@ type PartitionLookJSON struct {
 type RestoreHead struct {
 	Reap    map[int]uint64    `json:"reap"`    // by the partition that a record names
 	Deletes map[string]uint64 `json:"deletes"` // by bucket
-	// Deleted asks for what may have been deleted since, too.
+	// Undelete asks to restore deleted data too, and divides the records that follow into batches.
+	// Nodes of release 0.3 ignore it.
+	Undelete []backup.KeyBatch `json:"undelete,omitempty"`
+	// Deleted asks for the same without batches, as release 0.3 does. Lists and streams fail then.
 	Deleted bool `json:"deleted,omitempty"`
 	// Over says that everything is restored. No records follow.
 	Over bool `json:"over,omitempty"`
@@ -107,6 +115,10 @@ type RestoredJSON struct {
 	There    uint64           `json:"there"`
 	Deleted  []RestoreKeyJSON `json:"deleted"`
 	Failed   []RestoreKeyJSON `json:"failed"`
+	Expired  uint64           `json:"expired"`
+	// Changed is never null. Nodes of release 0.3 omit it, and count records that were changed,
+	// expired or deleted under There.
+	Changed []RestoreKeyJSON `json:"changed"`
 }
 
 // RestoreKeyJSON names a record, and says why it was not restored.
@@ -285,8 +297,8 @@ func (s *Server) restoreRecords(x *exchange) error {
 	}
 	ctx, cancel := x.context(restoreTime)
 	defer cancel()
-	out := RestoredJSON{}
-	for i, f := range s.backups.Restore(ctx, late, head.Deleted) {
+	out := RestoredJSON{Changed: []RestoreKeyJSON{}}
+	for i, f := range s.backups.Restore(ctx, late, head.Deleted || len(head.Undelete) > 0) {
 		switch f.What {
 		case LateRestored:
 			out.Restored++
@@ -294,6 +306,10 @@ func (s *Server) restoreRecords(x *exchange) error {
 			out.There++
 		case LateDeleted:
 			out.Deleted = append(out.Deleted, newRestoreKey(late[i].Key, nil))
+		case LateChanged:
+			out.Changed = append(out.Changed, newRestoreKey(late[i].Key, nil))
+		case LateExpired:
+			out.Expired++
 		default:
 			out.Failed = append(out.Failed, newRestoreKey(late[i].Key, f.Err))
 		}
@@ -310,7 +326,7 @@ func parseLate(body []byte) (head RestoreHead, out []Late, err error) {
 	for records := backup.NewReader(bytes.NewReader(rest)); ; {
 		r, err := records.Next()
 		if errors.Is(err, io.EOF) {
-			return head, out, nil
+			return head, out, assignBatches(out, head.Undelete)
 		}
 		if err != nil {
 			return head, nil, err
@@ -319,4 +335,28 @@ func parseLate(body []byte) (head RestoreHead, out []Late, err error) {
 			Key: r.Key, Record: r.Record, Blobs: r.Blobs, Reap: head.Reap[r.Partition], Deletes: head.Deletes[r.Key.Bucket],
 		})
 	}
+}
+
+// assignBatches gives each record its batch, if the request has batches.
+func assignBatches(records []Late, batches []backup.KeyBatch) error {
+	if len(batches) == 0 {
+		return nil
+	}
+	for i := range batches {
+		b := &batches[i]
+		if b.Count < 1 || b.Count > len(records) {
+			return fmt.Errorf("batch %d has a count of %d, but %d records are left", i, b.Count, len(records))
+		}
+		for n := range b.Count {
+			if records[n].Key.Own() != records[0].Key.Own() {
+				return fmt.Errorf("batch %d has records of more than one key", i)
+			}
+			records[n].Batch = b
+		}
+		records = records[b.Count:]
+	}
+	if len(records) > 0 {
+		return fmt.Errorf("%d records belong to no batch", len(records))
+	}
+	return nil
 }

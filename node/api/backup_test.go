@@ -77,7 +77,7 @@ func TestRestoreRecords(t *testing.T) {
 	}
 	a := do(t, n.admin, "PUT", "/backup/records", string(body))
 	want := `{"restored":1,"there":1,"deleted":[{"bucket":"b","key":"deleted","item_kind":"set","item":"i"}],` +
-		`"failed":[{"bucket":"b","key":"failed","item_kind":"set","item":"i","error":"no room"}]}`
+		`"failed":[{"bucket":"b","key":"failed","item_kind":"set","item":"i","error":"no room"}],"expired":0,"changed":[]}`
 	if a.status != 200 || strings.TrimSpace(a.body) != want {
 		t.Errorf("%d %s, want %s", a.status, a.body, want)
 	}
@@ -86,6 +86,12 @@ func TestRestoreRecords(t *testing.T) {
 	}
 	if a := do(t, n.admin, "PUT", "/backup/records", string(body[:len(body)-1])); a.status != 400 {
 		t.Errorf("a body that was cut: %d %s", a.status, a.body)
+	}
+	_, records, _ := strings.Cut(string(body), "\n")
+	for _, batches := range []string{`{"count": 0}`, `{"count": 5}`, `{"count": 1}`, `{"count": 4}`} {
+		if a := do(t, n.admin, "PUT", "/backup/records", `{"undelete": [`+batches+"]}\n"+records); a.status != 400 {
+			t.Errorf("four keys in the batches %s: %d %s", batches, a.status, a.body)
+		}
 	}
 	if a := do(t, n.admin, "PUT", "/backup/records", `{"over": true}`); a.status != 200 || !slices.Equal(b.over, []bool{false, true}) {
 		t.Errorf("%d %s, over: %v", a.status, a.body, b.over)

@@ -49,6 +49,43 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 	}
 }
 
+// UnfinishedCopy is the content type of the value that marks a key as only partly written.
+const UnfinishedCopy = unfinished
+
+// Fill holds items for [Copier.Fill]. The head of a list or a stream must come first.
+type Fill struct {
+	Items   []coordinator.Op
+	Expires int64 // of the key, in Unix milliseconds; 0: never
+	// Begun and Unfinished report that an earlier call, or a later one, writes more items of the key.
+	Begun, Unfinished bool
+}
+
+// Fill writes items to a key that is empty, or that an earlier call left unfinished. It reports
+// false if the key holds something else, which it leaves unchanged.
+func (c Copier) Fill(ctx context.Context, key kv.Key, f Fill) (wrote bool, err error) {
+	when := writeFirst
+	if f.Begun {
+		when = writeNext
+	}
+	for ops := f.Items; len(ops) > 0; when = writeNext {
+		n := min(step(ops), coordinator.MaxOps-2) // leaves room for the mark and the expiry
+		some := slices.Clip(ops[:n])
+		if ops = ops[n:]; len(ops) > 0 || f.Unfinished {
+			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinished})
+		} else {
+			some = append(some, coordinator.Op{Verb: coordinator.VerbRemove})
+			if f.Expires != 0 {
+				some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: f.Expires})
+			}
+		}
+		answer, err := c.run(ctx, key, programWrite, []byte(when), coordinator.AppendOps(nil, some))
+		if err != nil || answer[0] != 1 {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
 // contents are what stands under a key.
 type contents struct {
 	items []coordinator.Op
