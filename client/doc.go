@@ -19,11 +19,11 @@
 // A closed cluster wants an access token: see [Config.Token]. Without one that allows a
 // request, its error has the code [kv.CodeNoAccess] or [kv.CodeLacksRole].
 //
-// Values are never overwritten unseen. A read returns a context, which says what
-// its reader has seen, and a write replaces exactly what its context says;
-// values whose writers had not seen one another stay side by side as siblings.
-// [Client.Put] and [Client.Delete] read the context themselves unless they are
-// given one. [Client.Update] is a whole read, modify, write. [Client.GetOne] is for
+// A read returns a causal context, and a write replaces exactly the values that its
+// context covers. Values that were written concurrently are kept as siblings. Use
+// [Client.Update] to read, modify and write a value without losing concurrent updates.
+// [Client.Put] and [Client.Delete] overwrite: unless they are given a context, they read a
+// fresh one and replace whatever the key holds. [Client.GetOne] is for
 // keys of which a program expects one value. [Client.List] goes over the keys of a bucket,
 // and [Client.PutBucket] gives it defaults and limits of its own.
 //

@@ -11,8 +11,13 @@ import (
 // maxRounds bounds how often [Client.Update] reads again.
 const maxRounds = 16
 
-// Put stores v under key. It replaces what w.Context has seen, or, without one,
-// what a read of the key sees just before.
+// Put stores v under key. Without w.Context it overwrites the key: it reads the key
+// itself and replaces every value that it finds, including values that the caller has
+// never seen. [Client.GetOne] followed by Put therefore loses concurrent updates. To
+// change a value based on its content, use [Client.Update].
+//
+// With the w.Context of an earlier [Client.Get], Put replaces only the values that this
+// read returned. Values written since then stay as siblings.
 func (c *Client) Put(ctx context.Context, key kv.Key, v Value, w Write) (Written, error) {
 	w, err := c.withContext(ctx, "put", key, w)
 	if err != nil && !IsNotFound(err) {
@@ -31,9 +36,9 @@ func (c *Client) put(ctx context.Context, key kv.Key, v Value, w Write) (Written
 	return c.send(ctx, req)
 }
 
-// Delete removes what w.Context has seen of key, or, without one, what a read of
-// the key sees just before. If that read finds no value, it returns an error for
-// which [IsNotFound] holds.
+// Delete removes the values of key that w.Context covers. Without w.Context it reads the
+// key itself and removes every value that it finds, including values that the caller has
+// never seen. If that read finds none, it returns an error for which [IsNotFound] holds.
 func (c *Client) Delete(ctx context.Context, key kv.Key, w Write) (Written, error) {
 	w, err := c.withContext(ctx, "delete", key, w)
 	if err != nil {
@@ -47,6 +52,9 @@ func (c *Client) Delete(ctx context.Context, key kv.Key, w Write) (Written, erro
 // again with what is there then, so that of its results only the last is stored,
 // and once. The condition behind this narrows races, it does not lock: two
 // updates may still leave siblings, which the next call of change gets to merge.
+//
+// The new value has only the content type and metadata that change returns, and the TTL
+// that w sets.
 //
 // An error of change ends the update and is returned as it is.
 func (c *Client) Update(ctx context.Context, key kv.Key, change func(Object) (Value, error), w Write) (Written, error) {
