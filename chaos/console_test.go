@@ -3,6 +3,7 @@ package chaos
 import (
 	"context"
 	"fmt"
+	"io"
 	"net/http"
 	"os"
 	"os/exec"
@@ -25,9 +26,7 @@ var browsers = []string{"chromium", "chromium-browser", "google-chrome", "google
 // of what it saw.
 func TestConsole(t *testing.T) {
 	t.Parallel()
-	if !slices.ContainsFunc(browsers, func(name string) bool { _, err := exec.LookPath(name); return err == nil }) {
-		t.Skip("THE PAGE FOR OPERATORS IS NOT TESTED: no browser is here; Debian has one: apt-get install chromium")
-	}
+	skipWithoutBrowser(t)
 	c := startCluster(t)
 	home := fmt.Sprintf("http://127.0.0.1:%d/", c.base+101)
 	p := openConsole(t, home)
@@ -77,6 +76,60 @@ func TestConsole(t *testing.T) {
 	p.await("the load is drawn", 20*time.Second, `document.querySelectorAll(".chart .line").length === 8`)
 	p.picture("load")
 	p.check(home)
+}
+
+// Resolving siblings in the console must keep the TTL, and the exact bytes of the metadata.
+func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
+	t.Parallel()
+	skipWithoutBrowser(t)
+	c := startCluster(t)
+	p := openConsole(t, fmt.Sprintf("http://127.0.0.1:%d/", c.base+101))
+	stored := http.Header{"X-Starling-Meta-Author": {"Łukasz Zoë"}, "X-Starling-Meta-Latin1": {"Zo\xeb"}, "Content-Type": {"text/x-cart"}}
+	send := func(method, target, body string, header http.Header) (*http.Response, string) {
+		req, err := http.NewRequestWithContext(t.Context(), method, fmt.Sprintf("http://127.0.0.1:%d/kv/%s", c.base+1, target), strings.NewReader(body))
+		if err != nil {
+			t.Fatal(err)
+		}
+		req.Header, req.Close = header, true
+		res, err := http.DefaultClient.Do(req)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer res.Body.Close()
+		text, _ := io.ReadAll(res.Body)
+		return res, string(text)
+	}
+	for key, button := range map[string]string{"carts/kept": ".values article button", "carts/merged": ".merge button"} {
+		written := time.Now()
+		for _, value := range []string{"milk\r\n--", "milk\r\n--2"} {
+			send(http.MethodPut, key+"?ttl=1h", value, stored)
+		}
+		expires := time.Now().Add(time.Hour)
+		p.do(chromedp.Navigate(fmt.Sprintf("http://127.0.0.1:%d/?%s#/siblings/%s", c.base+101, key, key)))
+		p.await("both values are shown", 30*time.Second, `document.querySelectorAll(".values article").length === 2`)
+		p.click(button)
+		p.await("the page asks", 30*time.Second, `document.querySelector("dialog[open]")`)
+		p.click(`dialog .danger`)
+		p.await("the value is stored", 30*time.Second, `document.getElementById("said").textContent.includes("has one value")`)
+
+		res, body := send(http.MethodGet, key, "", nil)
+		got, err := time.Parse(time.RFC3339, res.Header.Get("X-Starling-Expires"))
+		if res.StatusCode != http.StatusOK || !strings.HasPrefix(body, "milk") || err != nil || got.Sub(expires).Abs() > time.Since(written)+2*time.Second {
+			t.Errorf("%s: %s %q, expires %v, want %v", key, res.Status, body, got, expires)
+		}
+		for name := range stored {
+			if res.Header.Get(name) != stored.Get(name) {
+				t.Errorf("%s: %s is %q, want %q", key, name, res.Header.Get(name), stored.Get(name))
+			}
+		}
+	}
+}
+
+func skipWithoutBrowser(t *testing.T) {
+	t.Helper()
+	if !slices.ContainsFunc(browsers, func(name string) bool { _, err := exec.LookPath(name); return err == nil }) {
+		t.Skip("THE CONSOLE IS NOT TESTED: no browser is installed; on Debian: apt-get install chromium")
+	}
 }
 
 // put writes at a node without a context, as clients do that have read nothing.

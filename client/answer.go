@@ -164,7 +164,7 @@ func (a answer) object() (Object, error) {
 	for _, s := range list.Siblings {
 		o.Siblings = append(o.Siblings, Sibling{
 			Value: Value{Data: s.Value, ContentType: s.ContentType, Meta: s.Meta},
-			Dot:   s.Dot, Checksum: s.Checksum, Modified: s.Modified,
+			Dot:   s.Dot, Checksum: s.Checksum, Modified: s.Modified, Expires: s.Expires,
 		})
 	}
 	return o, nil
@@ -178,6 +178,7 @@ type siblingJSON struct {
 	Value       []byte            `json:"value"`
 	Checksum    string            `json:"checksum"`
 	Modified    time.Time         `json:"modified"`
+	Expires     time.Time         `json:"expires"`
 }
 
 // summary reads the answer to a HEAD.

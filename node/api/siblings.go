@@ -82,10 +82,21 @@ func partHead(boundary string, v coordinator.Value, now time.Time) []byte {
 	if !s.WriteID.IsZero() {
 		b = fmt.Appendf(b, "%s: %v\r\n", headerWriteID, s.WriteID)
 	}
+	if s.Expires != 0 {
+		b = fmt.Appendf(b, "%s: %s\r\n", headerExpires, formatExpiry(s))
+	}
 	for _, m := range s.Meta {
 		b = fmt.Appendf(b, "%s: %s\r\n", metaHeader(m.Name), m.Value)
 	}
 	return append(b, crlf...)
+}
+
+// formatExpiry returns when a sibling expires, or "" if it does not.
+func formatExpiry(s kv.Sibling) string {
+	if s.Expires == 0 {
+		return ""
+	}
+	return time.UnixMilli(s.Expires).UTC().Format(timeMillis)
 }
 
 // siblingID names a sibling: the ETag that the key would have if it were the
@@ -98,6 +109,7 @@ type jsonSibling struct {
 	Dot         string            `json:"dot"`
 	WriteID     string            `json:"write_id,omitempty"`
 	Modified    time.Time         `json:"modified"`
+	Expires     string            `json:"expires,omitempty"`
 	ContentType string            `json:"content_type,omitempty"`
 	Encoding    string            `json:"content_encoding,omitempty"`
 	Meta        map[string]string `json:"meta,omitempty"`
@@ -117,7 +129,7 @@ func writeJSONSiblings(w io.Writer, values []coordinator.Value) error {
 		delete(meta, metaEncoding)
 		line := appendJSON([]byte(separator), jsonSibling{
 			Sibling: fmt.Sprintf("%016x", siblingID(v)), Dot: v.Dot.String(), WriteID: kvjson.Optional(s.WriteID),
-			Modified: s.Stamp.Time().UTC(), ContentType: s.ContentType, Encoding: encoding, Meta: meta,
+			Modified: s.Stamp.Time().UTC(), Expires: formatExpiry(s), ContentType: s.ContentType, Encoding: encoding, Meta: meta,
 			Length: s.Length, Checksum: string(appendChecksum(nil, s.Checksum)), Value: v.Data,
 		})
 		if _, err := w.Write(line); err != nil {

@@ -59,6 +59,20 @@ func TestSiblings(t *testing.T) {
 	}
 }
 
+// A client that resolves siblings needs their expiry times to keep a TTL.
+func TestSiblingsShowTheirExpiry(t *testing.T) {
+	expiring := value(1, "milk")
+	expiring.Value.Expires = 4_102_444_800_500
+	for accept, want := range map[string]string{
+		"application/json": `"expires":"2100-01-01T00:00:00.500Z"`, "multipart/mixed": headerExpires + ": 2100-01-01T00:00:00.500Z\r\n",
+	} {
+		a := start(t, answering(got(expiring, value(2, "eggs")))).do("GET", "/kv/b/k", "", "Accept: "+accept)
+		if !strings.Contains(a.body, want) || strings.Count(strings.ToLower(a.body), "expires") != 1 {
+			t.Errorf("%s: %s", accept, a.body)
+		}
+	}
+}
+
 // TestMultipartIsRead: a stock reader finds every sibling, whole.
 func TestMultipartIsRead(t *testing.T) {
 	want := cart(t)

@@ -1,9 +1,12 @@
 import { get, nameOf, request } from './api.js';
 import { ask, attempt, say } from './ask.js';
 import { ago, bytes, h, plural } from './dom.js';
-import { decode, preview, textOf } from './value.js';
+import { parseParts, preview, textOf } from './value.js';
 
 export const title = 'Siblings';
+
+// stored matches the headers that are stored with a value.
+const stored = /^(content-type|content-encoding|x-starling-meta-.+)$/;
 
 let keys = null;
 let open = { path: '', values: [], context: '' };
@@ -19,20 +22,40 @@ async function fetchValues(path) {
     open = { path: '', values: [], context: '' };
     return;
   }
-  const answer = await request('GET', `/kv/${path}`, { headers: { Accept: 'application/json' } });
-  const values = answer.status === 300 ? (await answer.json()).siblings.map((s) => ({ ...s, data: decode(s.value) })) : [];
+  const answer = await request('GET', `/kv/${path}`, { headers: { Accept: 'multipart/mixed' } }); // JSON cannot carry metadata that is not UTF-8
+  const parts = answer.status === 300 ? parseParts(new Uint8Array(await answer.arrayBuffer())) : [];
+  const skew = Date.now() - (Date.parse(answer.headers.get('Date')) || Date.now()); // of this machine's clock
+  const values = parts.map(({ headers, data }) => ({
+    data,
+    modified: headers.get('Last-Modified'),
+    expires: headers.has('X-Starling-Expires') ? Date.parse(headers.get('X-Starling-Expires')) + skew : Infinity,
+    headers: Object.fromEntries([...headers].filter(([name]) => stored.test(name))),
+  }));
   open = { path, values, context: answer.headers.get('X-Starling-Context') };
 }
 
-async function store(state, data, like, what) {
+// ttlQuery returns the query that makes a new value expire at the given time. Nodes accept 1 s to 10 years.
+function ttlQuery(expires) {
+  if (expires === Infinity) return '';
+  return `?ttl=${Math.min(Math.max(expires - Date.now(), 1000), 10 * 365 * 24 * 3600 * 1000)}ms`;
+}
+
+// mergedValue returns a text with the headers that all siblings agree on, and with the latest of their expiry times.
+function mergedValue(text, values) {
+  const shared = Object.entries(values[0].headers).filter(([name, value]) => values.every((v) => v.headers[name] === value));
+  return {
+    data: new TextEncoder().encode(text),
+    headers: { 'content-type': 'text/plain', ...Object.fromEntries(shared) },
+    expires: Math.max(...values.map((v) => v.expires)),
+  };
+}
+
+async function store(state, value, what) {
   const { path, values, context } = open;
   const name = nameOf(path);
   if (!await ask(`Replace ${plural(values.length, 'value')} of ${name}?`, `The key ${name} will hold ${what} alone. The others are gone for good.`, 'Replace')) return;
-  const headers = { 'X-Starling-Context': context };
-  if (like.content_type) headers['Content-Type'] = like.content_type;
-  if (like.content_encoding) headers['Content-Encoding'] = like.content_encoding;
-  for (const [field, value] of Object.entries(like.meta ?? {})) headers[`X-Starling-Meta-${field}`] = value;
-  const answer = await request('PUT', `/kv/${path}`, { body: data, headers });
+  const headers = { ...value.headers, 'X-Starling-Context': context };
+  const answer = await request('PUT', `/kv/${path}${ttlQuery(value.expires)}`, { body: value.data, headers });
   const left = Number(answer.headers.get('X-Starling-Siblings') ?? 1);
   if (left > 1) {
     say(`${name} has ${left} values: somebody wrote meanwhile`, true);
@@ -48,18 +71,17 @@ function merging(state) {
   const { path, values } = open;
   if (values.length === 0) return h('section', { class: 'card' }, h('h2', {}, nameOf(path)), h('p', { class: 'quiet' }, 'It has one value by now.'));
   const texts = values.map((v) => textOf(v.data));
-  const types = new Set(values.map((v) => v.content_type ?? ''));
   const merge = (event) => {
     event.preventDefault();
     const text = new FormData(event.target).get('merged');
-    attempt(event.submitter, () => store(state, new TextEncoder().encode(text), { content_type: types.size === 1 ? [...types][0] : 'text/plain' }, 'the merged value'));
+    attempt(event.submitter, () => store(state, mergedValue(text, values), 'the merged value'));
   };
   return h('section', { class: 'card', 'data-key': path },
     h('h2', {}, nameOf(path)),
     h('div', { class: 'values' }, values.map((v, i) => h('article', {},
       preview(v.data),
-      h('p', { class: 'quiet' }, [bytes(v.length), v.content_type, ago(v.modified)].filter(Boolean).join(', ')),
-      h('button', { onclick: (event) => attempt(event.currentTarget, () => store(state, v.data, v, `value ${i + 1} of ${values.length}`)) }, 'Keep this one')))),
+      h('p', { class: 'quiet' }, [bytes(v.data.length), v.headers['content-type'], ago(v.modified), v.expires !== Infinity && `expires ${new Date(v.expires).toLocaleString()}`].filter(Boolean).join(', ')),
+      h('button', { onclick: (event) => attempt(event.currentTarget, () => store(state, v, `value ${i + 1} of ${values.length}`)) }, 'Keep this one')))),
     texts.every((t) => t !== null) && h('form', { class: 'merge', onsubmit: merge },
       h('div', { 'data-keep': true }, h('label', {}, 'Or store one that has what matters of all', h('textarea', { name: 'merged', rows: 4, spellcheck: 'false' }, [...new Set(texts)].join('\n')))),
       h('div', { class: 'buttons' }, h('button', { class: 'main' }, 'Store'))));

@@ -5,6 +5,31 @@ export function decode(base64) {
   return Uint8Array.from(atob(base64), (c) => c.charCodeAt(0));
 }
 
+// parseParts splits the multipart body of a 300 response into its values. As everywhere in the Fetch API, each character
+// of a header value is one byte, so a request can send the header back unchanged.
+export function parseParts(body) {
+  let at = 0;
+  const readLine = () => {
+    const end = body.indexOf(10, at);
+    if (end < 0) throw new Error('the response with the siblings is incomplete');
+    const line = String.fromCharCode(...body.subarray(at, end - 1));
+    at = end + 1;
+    return line;
+  };
+  const parts = [];
+  while (!readLine().endsWith('--')) { // a boundary, or the closing one
+    const headers = new Headers();
+    for (let line = readLine(); line !== ''; line = readLine()) {
+      const colon = line.indexOf(':');
+      headers.append(line.slice(0, colon), line.slice(colon + 1));
+    }
+    const length = Number(headers.get('Content-Length'));
+    parts.push({ headers, data: body.subarray(at, at + length) });
+    at += length + 2;
+  }
+  return parts;
+}
+
 // textOf returns the text that some bytes are, or null.
 export function textOf(data) {
   try {
