@@ -3,6 +3,7 @@ package main
 import (
 	"cmp"
 	"context"
+	"fmt"
 	"net/http"
 	"strconv"
 	"strings"
@@ -60,8 +61,9 @@ type tokenCreateCmd struct {
 
 // Help is the detail below the flags.
 func (*tokenCreateCmd) Help() string {
-	return `Nobody can print the token again: nodes keep no more than a hash. The first word of the
-output is the token, so that a file with it serves as --token-file.
+	return `The token cannot be printed again, because nodes keep only its hash. Standard output has
+only the token, so you can redirect it to a file for --token-file or for Prometheus. The
+description of the token goes to standard error.
 
 A reader may read keys, a writer change them too, an admin do all that operators do. An
 admin of some buckets may change their properties.
@@ -90,12 +92,18 @@ func (c *tokenCreateCmd) Run(ctx context.Context, w *world) error {
 	if err := c.order(ctx, http.MethodPost, "/tokens", body, &out); err != nil {
 		return err
 	}
-	return c.print(w.stdout, out, func(p *page) {
+	if c.json() {
+		return c.print(w.stdout, out, nil)
+	}
+	if _, err := fmt.Fprintln(w.stdout, out.Token); err != nil {
+		return err
+	}
+	return printPage(w.stderr, func(p *page) {
 		until := "until " + out.until()
 		if out.Until == nil {
 			until = out.until()
 		}
-		p.linef("%s  %s %s, %s, known to %s", out.Token, out.Role, out.buckets(), until, strings.Join(out.Known, " "))
+		p.linef("%s %s, %s, known to %s", out.Role, out.buckets(), until, strings.Join(out.Known, " "))
 		p.unheard(out.Hearing)
 	})
 }
