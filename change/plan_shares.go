@@ -103,7 +103,7 @@ func (p *planner) warnOfLoss() {
 			p.warnf("%s is alive: starling cluster leave %s has it hand over what it holds", name, name)
 		}
 	}
-	alone := 0
+	alone, quorums := 0, 0
 	for part := range p.View.Partitions() {
 		owners := p.View.Owners(ring.Partition(part), p.N)
 		concerned := slices.ContainsFunc(owners, func(id kv.NodeID) bool { return p.plan.Prospect.IsGone(id) })
@@ -111,6 +111,19 @@ func (p *planner) warnOfLoss() {
 		if concerned && !others {
 			alone++
 		}
+		lost := 0
+		for _, id := range owners {
+			if p.plan.Prospect.IsGone(id) {
+				lost++
+			}
+		}
+		if 2*lost > len(owners) {
+			quorums++
+		}
+	}
+	if quorums > 0 {
+		p.warnf("%s of %s partitions lose a majority of their replicas: acknowledged quorum writes may be lost there",
+			humanize.Comma(int64(quorums)), humanize.Comma(int64(p.View.Partitions())))
 	}
 	if alone > 0 {
 		p.warnf("of %s of %s partitions no other owner answers: what nobody else has is lost for good",

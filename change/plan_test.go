@@ -331,6 +331,11 @@ func TestWarnings(t *testing.T) {
 			Order{Kind: OrderRemove, Nodes: []string{"n1", "n2", "n3"}, Minority: true},
 			func(k *Known) { k.of("n1").Status, k.of("n2").Status, k.of("n3").Status = nil, nil, nil }, "lost for good",
 		},
+		{
+			"a quorum is lost",
+			Order{Kind: OrderRemove, Nodes: []string{"n1", "n2"}, Minority: true},
+			func(k *Known) { k.of("n1").Status, k.of("n2").Status = nil, nil }, "512 of 1,024 partitions lose a majority",
+		},
 		{"too few zones", order(OrderLeave, "n4"), inZones("a", "a", "b", "c"), "the cluster has 2 zones for 3 replicas"},
 		{"more than even", order(OrderJoin, "n5"), nil, ""},
 		{"a leaving one is removed", order(OrderRemove, "n1"), func(k *Known) { *k = k.obeyed(t, order(OrderLeave, "n1")) }, "n1 is alive"},

@@ -173,11 +173,22 @@ func pageOfPlan(p *page, plan change.Plan) {
 		p.linef("note: %s", warning)
 	}
 	if len(plan.Lost) > 0 {
-		p.linef("%s as lost. Writes that %s alone acknowledged (w=1) are gone, and %s can never return under %s.",
-			english.WordSeries(plan.Lost, "and")+" "+english.PluralWord(len(plan.Lost), "counts", "count"),
-			english.PluralWord(len(plan.Lost), "it", "they"), english.PluralWord(len(plan.Lost), "it", "they"),
-			english.PluralWord(len(plan.Lost), "its id", "their ids"))
+		describeLoss(p, plan.Lost)
 	}
+}
+
+// describeLoss says which acknowledged writes can be lost with some nodes: those that no more
+// replicas acknowledged than there are lost nodes.
+func describeLoss(p *page, lost []string) {
+	names, k := english.WordSeries(lost, "and"), len(lost)
+	if k == 1 {
+		p.linef("%s counts as lost, and can never return under its id.", names)
+		p.linef("Writes that only %s stored are lost. That can be any write that one replica acknowledged: w=1, or n=1.", names)
+		return
+	}
+	p.linef("%s count as lost, and can never return under their ids.", names)
+	p.linef("Writes that only these nodes stored are lost. That can be any write that %d or fewer replicas acknowledged, "+
+		"including quorum writes with n=%d or less.", k, 2*k-1)
 }
 
 func becomes(before, after string) string {
