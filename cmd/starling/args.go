@@ -6,6 +6,8 @@ import (
 	"reflect"
 	"strings"
 	"time"
+	"unicode"
+	"unicode/utf8"
 
 	"github.com/alecthomas/kong"
 
@@ -83,6 +85,37 @@ func (k *keyArg) Decode(ctx *kong.DecodeContext) error {
 	}
 	*k = keyArg{Bucket: bucket, Name: name}
 	return kv.Key(*k).Validate()
+}
+
+// shellKey returns a key as the last argument of a suggested command, quoted so that a shell
+// passes it on unchanged. Flags must come before it.
+func shellKey(key kv.Key) string {
+	text := key.Bucket + "/" + key.Name
+	if strings.HasPrefix(text, "-") {
+		return "-- " + shellQuote(text)
+	}
+	return shellQuote(text)
+}
+
+// shellQuote quotes a word for a shell, if necessary. Unprintable characters are escaped in the
+// $'...' form of bash, zsh and POSIX 2024, so that they do not reach the terminal.
+func shellQuote(word string) string {
+	const safe = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_-./:@+,"
+	switch {
+	case word != "" && strings.Trim(word, safe) == "":
+		return word
+	case utf8.ValidString(word) && !strings.ContainsFunc(word, func(r rune) bool { return !unicode.IsPrint(r) }):
+		return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+	}
+	quoted := []byte("$'")
+	for _, b := range []byte(word) {
+		if strings.IndexByte(safe, b) >= 0 {
+			quoted = append(quoted, b)
+		} else {
+			quoted = fmt.Appendf(quoted, `\%03o`, b)
+		}
+	}
+	return string(quoted) + "'"
 }
 
 // withNegatives has the parser take numbers below zero for what they are, not for flags:

@@ -43,10 +43,12 @@ func (c *deleteCmd) Run(ctx context.Context, w *world) error {
 	key := kv.Key(c.Key)
 	done, err := cl.Delete(ctx, key, write)
 	if err != nil {
-		return orItems(ctx, cl, key, err, "starling delete "+key.String()+" --items deletes all that stands under the key")
+		return orItems(ctx, cl, key, err, func(string) string {
+			return "starling delete --items " + shellKey(key) + " deletes the key with its collections"
+		})
 	}
 	if done.Siblings > 0 {
-		sayf(w.stderr, "%s still has a value, because somebody else wrote too: starling get %s shows it\n", key, key)
+		sayf(w.stderr, "%s still has a value, because somebody else wrote too: starling get %s shows it\n", key, shellKey(key))
 	}
 	return c.print(w.stdout, newWritten(key, 0, done), func(p *page) { p.linef("deleted %s", key) })
 }

@@ -43,6 +43,7 @@ type object struct {
 type content struct {
 	Dot         string            `json:"dot,omitempty"`
 	Modified    time.Time         `json:"modified"`
+	Expires     time.Time         `json:"expires,omitzero"`
 	ContentType string            `json:"content_type,omitempty"`
 	Meta        map[string]string `json:"meta,omitempty"`
 	Checksum    string            `json:"checksum,omitempty"`
@@ -59,7 +60,7 @@ func (c *getCmd) Run(ctx context.Context, w *world) error {
 	key := kv.Key(c.Key)
 	o, err := cl.Get(ctx, key, c.read())
 	if err != nil {
-		return orItems(ctx, cl, key, err, "starling KIND list "+key.String()+" shows it")
+		return orItems(ctx, cl, key, err, func(kind string) string { return "starling " + kind + " list " + shellKey(key) + " shows it" })
 	}
 	if err := c.show(w, key, o); err != nil {
 		return err
@@ -67,7 +68,7 @@ func (c *getCmd) Run(ctx context.Context, w *world) error {
 	if len(o.Siblings) > 1 {
 		return &exitError{exitSiblings, fmt.Errorf(
 			"%s has %d values, whose writers had not seen one another; starling put %s VALUE replaces all of them with one",
-			key, len(o.Siblings), key)}
+			key, len(o.Siblings), shellKey(key))}
 	}
 	return nil
 }
@@ -87,7 +88,8 @@ func newObject(key kv.Key, o client.Object) object {
 	out := object{Bucket: key.Bucket, Key: client.Escape(key.Name), Context: o.Context, ETag: o.ETag}
 	for _, s := range o.Siblings {
 		out.Values = append(out.Values, content{
-			Dot: s.Dot, Modified: s.Modified, ContentType: s.ContentType, Meta: s.Meta, Checksum: s.Checksum, Value: s.Data,
+			Dot: s.Dot, Modified: s.Modified, Expires: s.Expires,
+			ContentType: s.ContentType, Meta: s.Meta, Checksum: s.Checksum, Value: s.Data,
 		})
 	}
 	return out

@@ -8,7 +8,6 @@ import (
 	"iter"
 	"math"
 	"strconv"
-	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/client"
@@ -47,7 +46,7 @@ func (c *lookCmd) count(ctx context.Context, w *world, of func(*client.Client) (
 
 // orItems adds to the error of a key that has no value the kind of the items under the key, if it
 // has some, and a remedy in which KIND stands for it.
-func orItems(ctx context.Context, cl *client.Client, key kv.Key, failed error, remedy string) error {
+func orItems(ctx context.Context, cl *client.Client, key kv.Key, failed error, remedy func(kind string) string) error {
 	if !client.IsNotFound(failed) {
 		return failed
 	}
@@ -56,7 +55,7 @@ func orItems(ctx context.Context, cl *client.Client, key kv.Key, failed error, r
 		count func(context.Context, client.Read) (int, error)
 	}{{"set", cl.Set(key).Count}, {"hash", cl.Hash(key).Count}, {"zset", cl.ZSet(key).Count}} {
 		if n, err := kind.count(ctx, client.Read{}); err == nil && n > 0 {
-			return fmt.Errorf("%w, but a %s: %s", failed, kind.name, strings.ReplaceAll(remedy, "KIND", kind.name))
+			return fmt.Errorf("%w, but a %s: %s", failed, kind.name, remedy(kind.name))
 		}
 	}
 	return failed

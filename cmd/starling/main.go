@@ -50,6 +50,7 @@ type cli struct {
 	Access     accessCmd     `cmd:"" help:"Close the cluster to who has no access token, or open it."`
 	Completion completionCmd `cmd:"" help:"Have bash, zsh or fish complete commands and flags."`
 	Version    versionCmd    `cmd:"" help:"Say which version this is."`
+	HelpCmd    helpCmd       `cmd:"" name:"help" help:"Show the help for a command."`
 
 	Release versionFlag `name:"version" help:"Say which version this is."`
 }

@@ -34,7 +34,8 @@ type putCmd struct {
 // Help is the detail below the flags.
 func (*putCmd) Help() string {
 	return `Without --context, --blind or --overwrite it reads the key first and
-replaces what it finds, siblings too.
+replaces what it finds, siblings too. The new value has only the metadata and
+the TTL that you give.
 
 Examples:
   starling put carts/ann milk
@@ -116,6 +117,6 @@ func newWritten(key kv.Key, size int, d client.Written) written {
 
 func warnOfSiblings(w io.Writer, key kv.Key, d client.Written) {
 	if d.Siblings > 1 {
-		sayf(w, "%s has %d values now, because somebody else wrote too: starling get %s shows them\n", key, d.Siblings, key)
+		sayf(w, "%s has %d values now, because somebody else wrote too: starling get %s shows them\n", key, d.Siblings, shellKey(key))
 	}
 }
