@@ -1,5 +1,5 @@
-# `make` lists what there is. All of it needs Go and nothing else; variables in
-# capitals can be set on the command line.
+# `make` lists the targets. They need only Go unless their description says otherwise.
+# Variables in capitals can be set on the command line.
 
 GO ?= go
 BENCH ?= .
@@ -8,6 +8,7 @@ FUZZTIME ?= 10s
 NODES ?= 5
 SEEDS ?= 5000
 DURATION ?= 1h
+QEMU ?= qemu-aarch64
 
 GOLANGCI := $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.15.0
 
@@ -15,7 +16,7 @@ GOLANGCI := $(GO) run github.com/golangci/golangci-lint/v2/cmd/golangci-lint@v2.
 
 .PHONY: help
 help: ## list these targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "%-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z0-9-]+:.*## / { printf "%-12s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 .PHONY: build
 build: ## build bin/starling: static, and the same bytes from the same commit and release of Go
@@ -26,17 +27,33 @@ run: build ## run a local cluster of NODES (5); Ctrl-C stops it
 	bin/starling dev --nodes $(NODES)
 
 .PHONY: check
-check: ## format, vet, a build for macOS, layers and linters: what must hold before a commit
+check: cross ## check formatting, vet, other platforms, layers and linters before a commit
 	@unformatted=$$("$$($(GO) env GOROOT)/bin/gofmt" -l .); \
 	if [ -n "$$unformatted" ]; then echo "run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
 	$(GO) vet ./...
-	GOOS=darwin $(GO) build -o /dev/null ./cmd/starling
 	$(GO) test -count=1 ./internal/layers
 	$(GOLANGCI) run
+
+# The results are discarded, so optimizations and debug information are off to save time.
+CROSS_BUILD = CGO_ENABLED=0 $(GO) build -gcflags='all=-N -l -dwarf=false' -ldflags=-w
+
+.PHONY: cross
+cross: ## check that the node builds for macOS, FreeBSD and 32-bit ARM, and the client packages for Windows too
+	GOOS=darwin GOARCH=arm64 $(CROSS_BUILD) ./cmd/starling ./client/...
+	GOOS=freebsd GOARCH=amd64 $(CROSS_BUILD) ./cmd/starling ./client/...
+	GOOS=linux GOARCH=arm $(CROSS_BUILD) ./cmd/starling ./client/...
+	GOOS=windows GOARCH=amd64 $(CROSS_BUILD) ./client/...
 
 .PHONY: test
 test: ## run all tests; TRIALS=all makes five times as many random runs
 	$(GO) test ./...
+
+# The power cut tests need an ext4 ioctl that QEMU does not pass on to the kernel.
+.PHONY: test-arm64
+test-arm64: ## run the storage tests for linux/arm64 in an emulator (needs qemu-user)
+	@command -v $(QEMU) >/dev/null || { echo "$(QEMU) is missing: install qemu-user"; exit 1; }
+	GOOS=linux GOARCH=arm64 CGO_ENABLED=0 TRIALS=few STARLING_TEST_EMULATOR=$(QEMU) \
+		$(GO) test -exec=$(QEMU) -vet=off -short -skip='^TestPowerCut' ./node/storage/...
 
 .PHONY: race
 race: ## run all tests under the race detector (needs a C compiler)
