@@ -273,6 +273,9 @@ func (c *serveCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 	if c.Dir == "" {
 		return node.Config{}, usage("the node needs a directory for its data: --dir /var/lib/starling")
 	}
+	if c.ShutdownDelay < 0 {
+		return node.Config{}, usage("--shutdown-delay cannot be negative: give a duration such as 5s")
+	}
 	if c.ScrubEvery < time.Second {
 		return node.Config{}, usage("--scrub-every %v is too often: 1s at least", c.ScrubEvery)
 	}

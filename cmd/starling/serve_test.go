@@ -243,6 +243,7 @@ func TestServeRefuses(t *testing.T) {
 		{"a count", []string{"--name=n", "--dir=/d", "--default-r=most"}, "--default-r"},
 		{"a quorum of no zone", []string{"--name=n", "--dir=/d", "--default-w=local_quorum"}, "--zone"},
 		{"a count too", []string{"--name=n", "--dir=/d", "--default-w=99"}, "--default-w"},
+		{"a negative delay", []string{"--name=n", "--dir=/d", "--shutdown-delay=-1s"}, "--shutdown-delay"},
 		{"a size", []string{"--max-value=big"}, "write a size as"},
 		{"a durability", []string{"--durability=maybe"}, "sync"},
 		{"two secrets", []string{"--name=n", "--dir=/d", "--secret-file=/s"}, "keep one"},
