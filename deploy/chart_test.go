@@ -130,12 +130,13 @@ func TestSettingsTakeEffect(t *testing.T) {
 func TestSchedulingValuesReachEveryPod(t *testing.T) {
 	o := render(t, "--set=imagePullSecrets[0].name=registry,tolerations[0].key=storage,nodeSelector.pool=fast,priorityClassName=high",
 		"--set=podAnnotations.team=shop")
-	specs := []core.PodSpec{o.nodes.Spec.Template.Spec}
+	specs := append(make([]core.PodSpec, 0, 1+len(o.hooks)), o.nodes.Spec.Template.Spec)
 	for _, hook := range o.hooks {
 		specs = append(specs, hook.Spec.Template.Spec)
 	}
 	for _, spec := range specs {
-		if len(spec.ImagePullSecrets) != 1 || len(spec.Tolerations) != 1 || spec.NodeSelector["pool"] != "fast" || spec.PriorityClassName != "high" {
+		if len(spec.ImagePullSecrets) != 1 || len(spec.Tolerations) != 1 ||
+			spec.NodeSelector["pool"] != "fast" || spec.PriorityClassName != "high" {
 			t.Errorf("a pod lacks the values: %+v", spec)
 		}
 	}
@@ -164,7 +165,9 @@ func TestMistakes(t *testing.T) {
 	if _, err := exec.LookPath("helm"); err != nil {
 		t.Skip("helm is missing")
 	}
-	for _, set := range []string{"replicas=0", "replica=5", "secretName=", "settings.seeds.a=b", "settings.name=n1", "settings.bootstrap=true"} {
+	for _, set := range []string{
+		"replicas=0", "replica=5", "secretName=", "settings.seeds.a=b", "settings.name=n1", "settings.bootstrap=true",
+	} {
 		if out, err := exec.CommandContext(t.Context(), "helm", "template", "chart", "--set="+set).CombinedOutput(); err == nil {
 			t.Errorf("%s is taken: %s", set, out)
 		}

@@ -21,7 +21,7 @@ import (
 	core "k8s.io/api/core/v1"
 )
 
-// This file stands in for the parts of Kubernetes that the chart relies on: the kubelet, cluster DNS and the client
+// This file simulates the parts of Kubernetes that the chart relies on: the kubelet, cluster DNS and the client
 // Service. Each pod has its own network namespace and host name, and a root directory that holds only the binary and
 // the pod's volumes. So the commands, paths and ports are exactly those that "helm template" renders.
 // The tests play the StatefulSet controller themselves.
@@ -100,7 +100,7 @@ type process struct {
 func install(t *testing.T, o objects, zones ...string) *kube {
 	t.Helper()
 	k := &kube{objects: o, t: t, dir: t.TempDir(), zones: zones, pods: make([]*pod, *o.nodes.Spec.Replicas)}
-	k.shell("ip link set lo up && ip link add name cni type bridge && ip addr add %s/24 dev cni && ip link set cni up", serviceIP)
+	k.shellf("ip link set lo up && ip link add name cni type bridge && ip addr add %s/24 dev cni && ip link set cni up", serviceIP)
 	t.Cleanup(k.printLogs)
 	for _, port := range k.service(false).Spec.Ports {
 		k.proxy(port)
@@ -119,7 +119,7 @@ func (k *kube) must(err error) {
 	}
 }
 
-func (k *kube) shell(format string, args ...any) {
+func (k *kube) shellf(format string, args ...any) {
 	k.t.Helper()
 	script := fmt.Sprintf(format, args...)
 	if out, err := exec.CommandContext(k.t.Context(), "sh", "-c", script).CombinedOutput(); err != nil {
@@ -165,7 +165,7 @@ func (k *kube) newPod(name string, spec core.PodSpec) *pod {
 	p.sandbox = exec.CommandContext(k.t.Context(), "sleep", "infinity")
 	p.sandbox.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET | syscall.CLONE_NEWUTS, Pdeathsig: syscall.SIGKILL}
 	k.start(p.sandbox)
-	k.shell(`ip link add name pod%[1]d type veth peer name eth0 netns %[2]d && ip link set pod%[1]d master cni up &&
+	k.shellf(`ip link add name pod%[1]d type veth peer name eth0 netns %[2]d && ip link set pod%[1]d master cni up &&
 		nsenter -t %[2]d -n -u sh -c 'hostname %[3]s && ip link set lo up && ip addr add %[4]s/24 dev eth0 && ip link set eth0 up' &&
 		mkdir -p %[5]s/bin %[5]s/etc && cp -u "%[6]s" %[5]s/bin/starling`,
 		k.created, p.sandbox.Process.Pid, name, p.ip, p.root, *binary)
@@ -224,7 +224,7 @@ func (p *pod) env() []string {
 	fields := map[string]string{
 		"metadata.name": p.name, "status.podIP": p.ip, "metadata.labels['topology.kubernetes.io/zone']": p.zone,
 	}
-	env := []string{}
+	env := make([]string, 0, len(p.spec.Containers[0].Env))
 	for _, v := range p.spec.Containers[0].Env {
 		if v.ValueFrom != nil {
 			v.Value = fields[v.ValueFrom.FieldRef.FieldPath]
@@ -237,7 +237,7 @@ func (p *pod) env() []string {
 // command returns a command that runs in the container. As in kubectl exec and in lifecycle hooks, $(NAME) is not expanded.
 func (p *pod) command(ctx context.Context, argv ...string) *exec.Cmd {
 	enter := []string{"-t", strconv.Itoa(p.sandbox.Process.Pid), "-n", "-u", "--root=" + p.root, "--wd=" + p.root}
-	cmd := exec.CommandContext(ctx, "nsenter", append(enter, argv...)...)
+	cmd := exec.CommandContext(ctx, "nsenter", slices.Concat(enter, argv)...)
 	cmd.Env, cmd.SysProcAttr = p.env(), &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	return cmd
 }

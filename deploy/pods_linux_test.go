@@ -11,6 +11,7 @@ import (
 	"net"
 	"net/http"
 	"os"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
@@ -21,7 +22,7 @@ import (
 // serviceName is the name that the chart's notes give to clients.
 const serviceName = "shop-starling." + namespace
 
-// renderRelease renders the chart for the stand-in cluster. Few partitions keep the tests quick.
+// renderRelease renders the chart for the simulated cluster. Few partitions keep the tests quick.
 func renderRelease(t *testing.T, args ...string) objects {
 	t.Helper()
 	return render(t, append([]string{"--namespace=" + namespace, "--set=settings.partitions=64"}, args...)...)
@@ -216,9 +217,9 @@ func TestPodsKeepDataWhenAllDisksAreReplaced(t *testing.T) {
 	a := newApp(k)
 	k.must(a.forKeys(t.Context(), keys, a.put))
 	// A quorum write may be on two disks only, but even then one copy survives each step.
-	for i := len(k.pods) - 1; i >= 0; i-- {
-		k.kill(k.pods[i])
-		k.must(os.RemoveAll(k.pods[i].root + "/data"))
+	for i, p := range slices.Backward(k.pods) {
+		k.kill(p)
+		k.must(os.RemoveAll(p.root + "/data"))
 		k.startPod(i)
 		k.awaitReady()
 	}
