@@ -2,6 +2,27 @@
 groups:
   - name: starling
     rules:
+      - alert: StarlingDataLost
+        expr: max by (job) (starling_data_lost_partitions) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: every replica of {{ $value }} partitions has lost its disk"
+          description: "Restore a backup, then run: starling cluster acknowledge-loss"
+          runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#data-lost
+
+      # A job counts as a cluster if it had Starling's metrics within the last day. This works even if service discovery
+      # drops the dead targets. The ALERTS term keeps the alert firing after that day, for as long as the job has targets.
+      - alert: StarlingClusterDown
+        expr: >
+          (max by (job) (max_over_time(starling_build_info[1d]))
+          or max by (job) (ALERTS{alertname="StarlingClusterDown"} and on (job) up))
+          unless on (job) starling_build_info
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.job }}: Prometheus cannot scrape any node"
+          runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#node-down
+
       - alert: StarlingQuorumAtRisk
         expr: >
           min by (job) (starling_copies_fewest < starling_copies_wanted
@@ -46,11 +67,11 @@ groups:
             {{ if $labels.target }}hints{{ else }}replicas-differ{{ end }}"
 
       - alert: StarlingDeletesWait
-        expr: max by (job) (starling_reap_waiting_seconds) > 2 * 86400
+        expr: max by (job) (starling_reap_blocked_seconds) > 2 * 86400
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: deletes have waited for {{ humanizeDuration $value }} to be removed"
+          summary: "{{ $labels.job }}: garbage collection of deletes has been blocked for {{ humanizeDuration $value }}"
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#deletes-wait
 
       - alert: StarlingDiskFills

@@ -3,6 +3,68 @@ rule_files: [alerts.yml]
 evaluation_interval: 5m
 
 tests:
+  - name: StarlingDataLost, from the first sample until it is acknowledged
+    interval: 1m
+    input_series:
+      - {series: 'starling_data_lost_partitions{job="kv", instance="n1"}', values: '0+0x9 12+0x20 0+0x20'}
+      - {series: 'starling_data_lost_partitions{job="kv", instance="n2"}', values: '0+0x60'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: StarlingDataLost, exp_alerts: []}
+      - eval_time: 10m
+        alertname: StarlingDataLost
+        exp_alerts:
+          - exp_labels: {job: kv, severity: critical}
+            exp_annotations:
+              summary: 'kv: every replica of 12 partitions has lost its disk'
+              description: 'Restore a backup, then run: starling cluster acknowledge-loss'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#data-lost
+      - {eval_time: 35m, alertname: StarlingDataLost, exp_alerts: []}
+  - name: StarlingClusterDown, one of two clusters dies for two days and returns
+    interval: 5m
+    input_series:
+      - {series: 'up{job="shop", instance="a"}', values: '1+0x2 0+0x576 1+0x10'}
+      - {series: 'starling_build_info{job="shop", instance="a"}', values: '1+0x2 stale _x576 1+0x10'}
+      - {series: 'up{job="staging", instance="b"}', values: '1+0x600'}
+      - {series: 'starling_build_info{job="staging", instance="b"}', values: '1+0x600'}
+    alert_rule_test:
+      - {eval_time: 10m, alertname: StarlingClusterDown, exp_alerts: []}
+      - eval_time: 20m
+        alertname: StarlingClusterDown
+        exp_alerts:
+          - exp_labels: {job: shop, severity: critical}
+            exp_annotations:
+              summary: 'shop: Prometheus cannot scrape any node'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#node-down
+      - eval_time: 47h
+        alertname: StarlingClusterDown
+        exp_alerts:
+          - exp_labels: {job: shop, severity: critical}
+            exp_annotations:
+              summary: 'shop: Prometheus cannot scrape any node'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#node-down
+      - {eval_time: 49h, alertname: StarlingClusterDown, exp_alerts: []}
+  - name: StarlingClusterDown, service discovery drops the targets
+    interval: 5m
+    input_series:
+      - {series: 'up{job="shop", instance="a"}', values: '1+0x2 stale'}
+      - {series: 'starling_build_info{job="shop", instance="a"}', values: '1+0x2 stale'}
+    alert_rule_test:
+      - eval_time: 23h
+        alertname: StarlingClusterDown
+        exp_alerts:
+          - exp_labels: {job: shop, severity: critical}
+            exp_annotations:
+              summary: 'shop: Prometheus cannot scrape any node'
+              runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#node-down
+      - {eval_time: 25h, alertname: StarlingClusterDown, exp_alerts: []}
+  - name: StarlingClusterDown, silent for one dead node and for jobs of other programs
+    interval: 1m
+    input_series:
+      - {series: 'starling_build_info{job="shop", instance="a"}', values: '1+0x10 stale'}
+      - {series: 'starling_build_info{job="shop", instance="b"}', values: '1+0x60'}
+      - {series: 'up{job="postgres", instance="c"}', values: '0+0x60'}
+    alert_rule_test:
+      - {eval_time: 30m, alertname: StarlingClusterDown, exp_alerts: []}
   - name: StarlingQuorumAtRisk, requests-refused
     interval: 1m
     input_series:
@@ -159,19 +221,20 @@ tests:
   - name: StarlingDeletesWait, deletes-wait
     interval: 1m
     input_series:
-      - {series: 'starling_reap_waiting_seconds{job="kv", instance="n1"}', values: '259200+0x60'}
+      - {series: 'starling_reap_blocked_seconds{job="kv", instance="n1"}', values: '259200+0x60'}
     alert_rule_test:
       - eval_time: 20m
         alertname: StarlingDeletesWait
         exp_alerts:
           - exp_labels: {job: kv, severity: warning}
             exp_annotations:
-              summary: 'kv: deletes have waited for 3d 0h 0m 0s to be removed'
+              summary: 'kv: garbage collection of deletes has been blocked for 3d 0h 0m 0s'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#deletes-wait
-  - name: StarlingDeletesWait, silent
+  - name: StarlingDeletesWait, silent during a short outage although the deletes are old
     interval: 1m
     input_series:
-      - {series: 'starling_reap_waiting_seconds{job="kv", instance="n1"}', values: '90000+0x60'}
+      - {series: 'starling_reap_waiting_seconds{job="kv", instance="n1"}', values: '172860+60x60'}
+      - {series: 'starling_reap_blocked_seconds{job="kv", instance="n1"}', values: '60+60x60'}
     alert_rule_test:
       - {eval_time: 20m, alertname: StarlingDeletesWait, exp_alerts: []}
   - name: StarlingDiskFills, disk-full

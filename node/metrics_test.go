@@ -31,7 +31,7 @@ var update = flag.Bool("update", false, "write the golden files")
 // unseen. Go's own metrics are not ours.
 func TestMetricNames(t *testing.T) {
 	t.Parallel()
-	nodes := startCluster(t, 3)
+	nodes := startRedis(t, 3)
 	if err := nodes[0].Backups().Made(api.BackupMade{Time: time.Now()}); err != nil {
 		t.Fatal(err)
 	}
@@ -102,7 +102,7 @@ func TestAlertsLinkToTheRunbook(t *testing.T) {
 			t.Errorf("the runbook has no row %s", link[1])
 		}
 	}
-	if alerts := strings.Count(deployed(t, "alerts.yml"), "- alert:"); alerts == 0 || alerts > 10 || len(linked) < alerts {
+	if alerts := strings.Count(deployed(t, "alerts.yml"), "- alert:"); alerts == 0 || alerts > 12 || len(linked) < alerts {
 		t.Errorf("%d alerts, %d rows", alerts, len(linked))
 	}
 }
