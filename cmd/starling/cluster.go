@@ -3,6 +3,9 @@ package main
 import (
 	"context"
 	"slices"
+	"strings"
+
+	"github.com/alecthomas/kong"
 
 	"github.com/starling-kv/starling/change"
 )
@@ -96,16 +99,37 @@ func (c *clusterSetCmd) Run(ctx context.Context, w *world) error {
 type clusterRemoveCmd struct {
 	orderFlags
 
-	Nodes []string `arg:"" name:"node" help:"The members, such as n5."`
-	Yes   []string `placeholder:"NODE" help:"Do not ask: the names once more, as --yes=n5."`
+	Nodes []string       `arg:"" name:"node" help:"The members, such as n5."`
+	Yes   removalConsent `help:"Do not ask. Put it after the nodes. As --yes=n5, it also checks their names."`
+}
+
+// removalConsent is the flag --yes of cluster remove, whose value is optional.
+type removalConsent struct {
+	given bool
+	nodes []string
+}
+
+// IsBool tells the parser that the flag needs no value.
+func (*removalConsent) IsBool() bool { return true }
+
+// Decode takes the next word as the names unless it is a flag. If "remove n5 --yes n6" took n6 for
+// another node instead, a mistyped confirmation would remove both.
+func (c *removalConsent) Decode(ctx *kong.DecodeContext) error {
+	c.given = true
+	if !ctx.Scan.Peek().IsValue() {
+		return nil
+	}
+	c.nodes = append(c.nodes, strings.Split(ctx.Scan.Pop().String(), ",")...)
+	return nil
 }
 
 // Help is the detail below the flags.
 func (*clusterRemoveCmd) Help() string {
 	return `For nodes that do not come back: nobody waits for them any more, and the others
-make up for what they held. Writes that a lost node alone had acknowledged are
-gone. The node never returns under its id, so stop its process if it runs. A node
-that is alive should leave instead.
+make up for what they held. Writes that only the removed nodes stored are lost. If
+you remove two or more nodes, that can include acknowledged quorum writes. A removed
+node never returns under its id, so stop its process if it runs. A node that is
+alive should leave instead.
 
 Examples:
   starling cluster remove n5
@@ -114,11 +138,11 @@ Examples:
 
 // Run removes nodes.
 func (c *clusterRemoveCmd) Run(ctx context.Context, w *world) error {
-	if len(c.Yes) > 0 && !slices.Equal(slices.Sorted(slices.Values(c.Yes)), slices.Sorted(slices.Values(c.Nodes))) {
+	if len(c.Yes.nodes) > 0 && !slices.Equal(slices.Sorted(slices.Values(c.Yes.nodes)), slices.Sorted(slices.Values(c.Nodes))) {
 		return usage("--yes names other nodes than are to be removed: name the same")
 	}
 	agree := typed
-	if len(c.Yes) > 0 {
+	if c.Yes.given {
 		agree = nil
 	}
 	return c.give(ctx, w, change.Order{Kind: change.OrderRemove, Nodes: c.Nodes}, agree)
