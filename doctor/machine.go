@@ -93,10 +93,19 @@ func (e *examination) standing(n api.Node, told api.RepairState, reached bool) {
 				e.addf(Fail, NotReached, "", "%s is not reached: %s", n.Name, why)
 			}
 		default:
-			if !e.strangers[n.Name] && !e.alone { // else it waits for the others
-				e.addf(Fail, NoStart, "see its log", "%s is not ready: %s", n.Name, why)
-			}
+			e.reportNotReady(n.Name, why)
 		}
+	}
+}
+
+// reportNotReady reports a failed readiness check that has no finding of its own.
+func (e *examination) reportNotReady(name, why string) {
+	switch {
+	case e.strangers[name] || e.alone: // It is waiting for the other members, which have their own findings.
+	case e.hasJustStarted(name):
+		e.addf(Warn, NoStart, retrySoon, "%s is starting: %s", name, why)
+	default:
+		e.addf(Fail, NoStart, "see its log", "%s is not ready: %s", name, why)
 	}
 }
 

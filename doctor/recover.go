@@ -14,6 +14,16 @@ import (
 // settling is how long a node that has just started may need to hear from the other members.
 const settling = 10 * time.Second
 
+// retrySoon is the remedy for findings about a node that has just started.
+const retrySoon = "run starling doctor again in a few seconds"
+
+// hasJustStarted reports whether a node has been running for less than the settling time. Nodes of
+// release 0.3 report no uptime, and never count as just started.
+func (e *examination) hasJustStarted(name string) bool {
+	m := e.Repairs[name].Machine
+	return m != nil && m.Uptime > 0 && seconds(m.Uptime) < settling
+}
+
 // FindLost returns the partitions that any node reports as lost, in ascending order, and when the
 // first of them was found.
 func FindLost(s State) (partitions []int, since time.Time) {
@@ -66,17 +76,14 @@ func (e *examination) reportRetiring(n api.Node) {
 // isUnheard reports whether a member seems down only because the node that was asked has just
 // started and has not heard from it yet.
 func (e *examination) isUnheard(n api.Node) bool {
-	m := e.Repairs[e.Node].Machine
-	return n.Member && !n.Alive && m != nil && m.Uptime > 0 && seconds(m.Uptime) < settling &&
-		!e.isRetiring(n) && !e.strangers[n.Name] && len(e.complaint(n.Name).by) == 0
+	return n.Member && !n.Alive && e.hasJustStarted(e.Node) && !e.isRetiring(n) && !e.strangers[n.Name] && len(e.complaint(n.Name).by) == 0
 }
 
 // checkUnheard reports the members for which isUnheard is true, and returns whether there are any.
 func (e *examination) checkUnheard() bool {
 	names := e.listNames(e.isUnheard)
 	if len(names) > 0 {
-		e.addf(Warn, NoStart, "run starling doctor again in a few seconds",
-			"%s has just started, and has not heard from %s yet", e.Node, english.WordSeries(names, "and"))
+		e.addf(Warn, NoStart, retrySoon, "%s has just started, and has not heard from %s yet", e.Node, english.WordSeries(names, "and"))
 	}
 	return len(names) > 0
 }

@@ -53,6 +53,10 @@ func TestExamineRecovery(t *testing.T) {
 			s.Layout.Copies.Short = 1024
 			setUptime(s, 1)
 		}, []string{"WARN  n1 has just started, and has not heard from n2 and n3 yet"}},
+		{"a node is starting", func(s *State) {
+			s.Nodes[2].Problems = []string{"standing: waits"}
+			setUptime(s, 1)
+		}, []string{"WARN  n3 is starting"}},
 		{"a restart while the others are down", func(s *State) {
 			die(s, 1)
 			die(s, 2)
@@ -89,7 +93,7 @@ func TestExamineRecovery(t *testing.T) {
 		for i := 0; ok && i < len(c.want); i++ {
 			ok = strings.HasPrefix(found[i].String(), c.want[i])
 		}
-		if !ok || len(c.want) > 0 && strings.Contains(found[len(found)-1].Text, "3 of 3 copies") {
+		if !ok || found[0].Level > OK && found[0].Row != NoStart && strings.Contains(found[len(found)-1].Text, "3 of 3 copies") {
 			t.Errorf("%s: got %v, want %q", c.name, found, c.want)
 		}
 	}
