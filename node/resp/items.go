@@ -65,8 +65,9 @@ func renamed(items []coordinator.Shown) []coordinator.Shown {
 func (c *call) lookUp(key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordinator.Shown, error) {
 	found := make([]coordinator.Shown, len(names))
 	items, at := make([]coordinator.Item, 0, len(names)), make([]int, 0, len(names))
+	repeats := findRepeats(names)
 	for i, name := range names {
-		if possible(name) {
+		if _, repeated := repeats[i]; possible(name) && !repeated {
 			items, at = append(items, named(kind, string(name))), append(at, i)
 		}
 	}
@@ -83,7 +84,33 @@ func (c *call) lookUp(key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordina
 		}
 		at = at[len(some):]
 	}
-	return found, nil
+	if len(repeats) == 0 {
+		return found, nil
+	}
+	size := 0
+	for i, first := range repeats {
+		found[i] = found[first]
+		size += len(found[i].Data)
+	}
+	return found, c.client.hold(size)
+}
+
+// findRepeats maps the position of each repeated name to the position of its first occurrence, so that a large item is
+// read once. It does not examine a short list, whose repeats cost little.
+func findRepeats(names [][]byte) map[int]int {
+	const short = 16
+	if len(names) <= short {
+		return nil
+	}
+	repeats, firsts := map[int]int{}, make(map[string]int, len(names))
+	for i, name := range names {
+		if first, seen := firsts[string(name)]; seen {
+			repeats[i] = first
+		} else {
+			firsts[string(name)] = i
+		}
+	}
+	return repeats
 }
 
 // suits returns an error if other kinds alone stand under a key.

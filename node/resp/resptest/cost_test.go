@@ -186,7 +186,8 @@ func uniqueTag() string {
 func TestAmplifyingCommandsAreRefused(t *testing.T) {
 	bulky(t)
 	const fixture = "SETRANGE KEYbits 1000000 x ; XADD KEYstream 1-1 f {long} ; RPUSH KEYlist {long} ; XGROUP CREATE KEYstream g 0 ; " +
-		"XREADGROUP GROUP g c STREAMS KEYstream {>} ; MULTI <; XADD KEYmany 1-# f v> ; EXEC ; XGROUP CREATE KEYmany g 0"
+		"XREADGROUP GROUP g c STREAMS KEYstream {>} ; MULTI <; XADD KEYmany 1-# f v> ; EXEC ; XGROUP CREATE KEYmany g 0 ; " +
+		"HSET KEYhash f {long}"
 	tag := createFixture(t, fixture+" ; XREADGROUP GROUP g "+strings.Repeat("x", 120_000)+" STREAMS KEYmany {>}", 5000)
 	for _, tt := range []struct {
 		example string
@@ -194,6 +195,7 @@ func TestAmplifyingCommandsAreRefused(t *testing.T) {
 		want    string
 	}{
 		{"MGET <KEYbits>", 1000, "-OOM"},
+		{"HMGET KEYhash <f>", 1000, "-OOM"},
 		{"BITOP OR KEYout <KEYbits>", 1000, "-OOM"},
 		{"MULTI <; GET KEYbits> ; EXEC", 500, "-OOM"},
 		{"MULTI ; SELECT 0 <; LRANGE KEYlist 0 0> ; EXEC", 1000, "-OOM"},
@@ -224,6 +226,20 @@ func TestAmplifyingCommandsAreRefused(t *testing.T) {
 		if attempt == 1000 {
 			t.Fatalf("after the refusals: %s", failure)
 		}
+	}
+}
+
+func TestRepeatedFieldsAndLargeValuesKeepTheirOrder(t *testing.T) {
+	c, key := open(t), uniqueTag()
+	c.do("HSET", key, "a", "1", "b", "2")
+	want := "[" + strings.TrimSpace(strings.Repeat(`"1" nil "2" `, 10)) + "]"
+	if got := c.ask("HMGET " + key + strings.Repeat(" a none b", 10)); got != want {
+		t.Errorf("HMGET: %s, want %s", got, want)
+	}
+	large := strings.Repeat("x", 300_000)
+	c.do("MSET", key+"large", large, key+"small", "y")
+	if got := c.do("MGET", key+"large", key, key+"small", key+"large"); got != fmt.Sprintf(`[%q nil "y" %[1]q]`, large) {
+		t.Errorf("MGET: %.100s", got)
 	}
 }
 
