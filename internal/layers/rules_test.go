@@ -83,6 +83,7 @@ var rooms = []room{
 	{path: "node/resp/resptest", rank: 9},
 	{path: "chaos", rank: 9},
 	{path: "deploy", rank: 9, only: []string{}},
+	{path: "internal/typecheck", rank: 9, only: []string{}},
 	{path: "internal/layers", rank: 9, only: []string{}},
 }
 
