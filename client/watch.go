@@ -7,6 +7,7 @@ import (
 	"iter"
 	"net/http"
 	"net/url"
+	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/internal/jsontext"
@@ -33,6 +34,8 @@ type Event struct {
 	Holds []string
 	// Deleted says that nothing stands under the key any more.
 	Deleted bool
+	// Expired is set together with Deleted if the key is gone because its TTL ran out.
+	Expired bool
 	// Reset says that what was told before is void: all that there is follows. There is no key then.
 	Reset bool
 	// Cursor is where another watch goes on behind this event. It may tell the last events again.
@@ -54,7 +57,7 @@ func (c *Client) Watch(ctx context.Context, bucket string, w Watch) iter.Seq2[Ev
 		for {
 			page, err := c.changes(ctx, bucket, w)
 			if err == nil {
-				err = c.complete(ctx, bucket, page)
+				page.Events, err = c.fetchLargeValues(ctx, bucket, page.Events)
 			}
 			if err != nil && ctx.Err() == nil && passes(err) {
 				c.cfg.OnRetry(err)
@@ -92,6 +95,7 @@ type eventJSON struct {
 	Values  []valueJSON   `json:"values"`
 	Holds   []string      `json:"holds"`
 	Deleted bool          `json:"deleted"`
+	Expired bool          `json:"expired"`
 	Context string        `json:"context"`
 	Reset   bool          `json:"reset"`
 
@@ -110,7 +114,7 @@ func (c *Client) changes(ctx context.Context, bucket string, w Watch) (p changes
 	q.set("wait", watchTime.String(), true)
 	q.set("prefix", w.Prefix, w.Prefix != "")
 	q.set("since", w.Cursor, w.Cursor != "")
-	q.set("from", "now", w.Now)
+	q.set("from", "now", w.Now && w.Cursor == "")
 	req := request{
 		op: opWatch, method: http.MethodGet, key: kv.Key{Bucket: bucket}, path: "/watch/" + bucket, query: url.Values(q),
 		deadline: deadline(watchTime),
@@ -125,28 +129,47 @@ func (c *Client) changes(ctx context.Context, bucket string, w Watch) (p changes
 	return p, nil
 }
 
-// complete reads the keys of which events leave out large values.
-func (c *Client) complete(ctx context.Context, bucket string, p changesJSON) error {
-	for i := range p.Events {
-		e := &p.Events[i]
-		for _, v := range e.Values {
-			if v.Data != nil || e.object != nil {
+// fetchLargeValues reads the values that events leave out. Such a read may be newer than the rest of the page, so only the
+// last event of that key is kept. If the value is gone by now, the event is dropped: a later one says what became of the key.
+func (c *Client) fetchLargeValues(ctx context.Context, bucket string, events []eventJSON) ([]eventJSON, error) {
+	last := make(map[jsontext.Text]int, len(events))
+	for i := range events {
+		last[events[i].Key] = i
+	}
+	kept := make([]eventJSON, 0, len(events))
+	for i, e := range events {
+		if slices.ContainsFunc(e.Values, func(v valueJSON) bool { return v.Data == nil }) {
+			if last[e.Key] != i {
 				continue
 			}
-			o, err := c.Get(ctx, kv.Key{Bucket: bucket, Name: string(e.Key)}, Read{Context: e.Context})
-			if err != nil && !IsNotFound(err) {
-				return err
+			o, err := c.getMonotonic(ctx, Key{Bucket: bucket, Name: string(e.Key)}, e.Context)
+			if IsNotFound(err) {
+				continue
 			}
-			e.object, e.Deleted = &o, err != nil
+			if err != nil {
+				return nil, err
+			}
+			e.object = &o
 		}
+		kept = append(kept, e)
 	}
-	return nil
+	return kept, nil
+}
+
+// getMonotonic reads a key so that no later event shows an older value. A key that was written with too few replicas for
+// such a read gets an ordinary one.
+func (c *Client) getMonotonic(ctx context.Context, key Key, seen string) (Object, error) {
+	o, err := c.Get(ctx, key, Read{Context: seen, R: "quorum", Monotonic: true})
+	if e := kvError(err); e != nil && e.Code == kv.CodeStale {
+		return c.Get(ctx, key, Read{Context: seen})
+	}
+	return o, err
 }
 
 // event returns one of the events. All but the last come with the cursor from before them.
 func (p changesJSON) event(bucket, before string, i int) Event {
 	in := p.Events[i]
-	e := Event{Holds: in.Holds, Deleted: in.Deleted, Reset: in.Reset, Cursor: before}
+	e := Event{Holds: in.Holds, Deleted: in.Deleted, Expired: in.Expired, Reset: in.Reset, Cursor: before}
 	if i == len(p.Events)-1 {
 		e.Cursor = p.Cursor
 	}

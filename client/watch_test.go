@@ -2,7 +2,10 @@ package client_test
 
 import (
 	"bytes"
+	"context"
+	"strconv"
 	"testing"
+	"time"
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/client/clienttest"
@@ -43,4 +46,67 @@ func watched(t *testing.T, c *client.Client, w client.Watch, name string, data [
 		return e.Cursor
 	}
 	return ""
+}
+
+// The keys fill many pages, first in the listing and then as changes that the program has missed.
+func TestWatchManyKeys(t *testing.T) {
+	const keys = 1500
+	c, cursor := clienttest.New(t).Client, ""
+	for _, value := range []string{"first", "second"} {
+		for i := range keys {
+			key := client.Key{Bucket: "carts", Name: strconv.Itoa(i)}
+			if _, err := c.Put(t.Context(), key, client.Value{Data: []byte(value)}, client.Write{Overwrite: true}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		seen, events := make(map[string]bool), 0
+		for e, err := range c.Watch(t.Context(), "carts", client.Watch{Cursor: cursor}) {
+			if events++; err != nil || events > 2*keys || string(e.Siblings[0].Data) != value {
+				t.Fatalf("event %d, after %d different keys: %v, %v", events, len(seen), e, err)
+			}
+			if seen[e.Key.Name], cursor = true, e.Cursor; len(seen) == keys {
+				break
+			}
+		}
+	}
+}
+
+// The keys expire while the program is between two requests.
+func TestWatchReportsExpiry(t *testing.T) {
+	cluster := clienttest.New(t)
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	defer cancel()
+	c, cursor := cluster.Client, ""
+	check := func(_ any, err error) {
+		t.Helper()
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	expect := func(name string, expired bool) {
+		t.Helper()
+		for e, err := range c.Watch(ctx, "carts", client.Watch{Cursor: cursor}) {
+			if check(nil, err); e.Expired != e.Deleted || e.Expired && !expired {
+				t.Fatalf("got %+v while waiting for %s", e, name)
+			}
+			if cursor = e.Cursor; e.Key.Name == name && e.Expired == expired {
+				return
+			}
+		}
+	}
+	value, set := client.Key{Bucket: "carts", Name: "value"}, client.Key{Bucket: "carts", Name: "set"}
+	check(c.Put(ctx, value, client.Value{Data: []byte("milk")}, client.Write{TTL: time.Hour}))
+	expect("value", false)
+	cluster.Advance(2 * time.Hour)
+	expect("value", true)
+	check(c.Put(ctx, value, client.Value{Data: []byte("tea")}, client.Write{TTL: time.Hour, Overwrite: true}))
+	expect("value", false)
+	cluster.Advance(2 * time.Hour)
+	expect("value", true)
+
+	check(c.Set(set).Add(ctx, []string{"milk"}, client.Write{}))
+	check(c.Expire(ctx, set, time.Hour, client.Write{}))
+	expect("set", false)
+	cluster.Advance(2 * time.Hour)
+	expect("set", true)
 }

@@ -22,10 +22,30 @@ type Look struct {
 	// Kinds asks which kinds of items stand under the key, in case that nothing is shown of
 	// what is asked for: of the value, where no items are.
 	Kinds bool
+	// Absence, if not nil, is filled in with what the replicas hold when nothing is shown. It requires Kinds.
+	Absence *Absence
 
 	counts  []kv.ItemKind // see [Coordinator.Count]
 	scores  *kv.Scores    // see [Coordinator.ByScore]
 	records bool          // are wanted, too
+}
+
+// Absence is what the replicas hold of a key that shows nothing. It tells a delete from an expiry, and both from a key that
+// never existed.
+type Absence struct {
+	Own   kv.Record   // merged over the replicas
+	Over  kv.HLC      // see [Looked.Over]
+	Items []ItemCount // for each replica and kind
+}
+
+func (f *findings) absence(over kv.HLC) Absence {
+	a := Absence{Own: f.merged, Over: over}
+	for i := range f.replies {
+		if r := &f.replies[i]; r.err == nil && r.Standing && r.Under != nil {
+			a.Items = append(a.Items, r.Under.Counts...)
+		}
+	}
+	return a
 }
 
 // Looked is the answer to a [Look].
@@ -102,7 +122,9 @@ func (c *Coordinator) Look(ctx context.Context, l Look) (Looked, error) {
 		p = p.across(widths)
 		found, err := c.lookOnce(ctx, p, l, leastPage)
 		if err == nil {
-			got, err = c.looked(ctx, p, l, found)
+			if got, err = c.looked(ctx, p, l, found); l.Absence != nil && !got.Shows() {
+				*l.Absence = found.absence(got.Over)
+			}
 			found.by.free()
 		}
 		if err == nil && l.Kinds && !got.Shows() {
@@ -209,7 +231,8 @@ func (l *Look) query(least int) query {
 	for i := range asked {
 		asked[i].Limit = max(least, min(asked[i].Limit, MaxRange)+1)
 	}
-	u := &Under{Items: l.Items, Ranges: asked, Counts: l.counts, IfNone: l.Kinds, Scores: l.scores}
+	// With IfNone, replicas do not count the items beside an expired value.
+	u := &Under{Items: l.Items, Ranges: asked, Counts: l.counts, IfNone: l.Kinds && l.Absence == nil, Scores: l.scores}
 	return query{key: l.Key, need: l.R, hedge: l.Hedge, under: u, own: l.own}
 }
 

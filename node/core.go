@@ -261,7 +261,7 @@ func (c *Core) Connect(others Others, dial func(transport.Handler) (transport.Tr
 		Runner: c.opts.Runner, Turn: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.bucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
 	})
-	c.watches = watch.New(watched{c}, c.coordinator, c.opts.Turn)
+	c.watches = watch.New(watched{c}, c.coordinator, c.replica, c.opts.Turn)
 	c.makeRepairs()
 	c.noteChanges()
 	c.peers = peer.NewServer(peer.Handlers{
@@ -269,7 +269,7 @@ func (c *Core) Connect(others Others, dial func(transport.Handler) (transport.Tr
 		Announcements: c.ledger, Exchanges: c.repairs.answers, ReapRounds: c.repairs.member,
 		Layouts: layouts{c}, Buckets: newBuckets(c).Told, Access: newTokens(c).Told,
 		Late: c.late, Takes: c.store.Takes, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits, Clocks: c.clocks.shown,
-		News: c.replica,
+		News: c.watches,
 	})
 	if err := c.store.Damaged(c.repairs.exchanger.Suspect); err != nil {
 		return err

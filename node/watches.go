@@ -37,7 +37,7 @@ func (w watched) Owners(bucket string, partition uint16) []kv.NodeID {
 // News implements [watch.Nodes].
 func (w watched) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
 	if to == w.id {
-		return w.replica.News(ctx, req)
+		return w.watches.News(ctx, req)
 	}
 	return w.client.News(ctx, to, req)
 }
@@ -45,7 +45,7 @@ func (w watched) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) 
 // Scan implements [watch.Nodes].
 func (w watched) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequest) (watch.ScanReply, error) {
 	if to == w.id {
-		return w.replica.Scan(ctx, req)
+		return w.watches.Scan(ctx, req)
 	}
 	return w.client.Scan(ctx, to, req)
 }

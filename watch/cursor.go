@@ -16,6 +16,17 @@ type Cursor struct {
 	// are their positions once all have: those at which the scan began.
 	Until Positions
 	Next  Leaf
+	// Partial is set if the cursor does not yet cover the events that were delivered with it, and more is about to follow.
+	// A client that resumed here would receive the same events again. Partial is not part of the token.
+	Partial bool
+}
+
+// IsZero reports whether the cursor has no position on any node.
+func (c Cursor) IsZero() bool { return len(c.Heard)+len(c.Until) == 0 }
+
+// Equal reports whether both cursors resume at the same place.
+func (c Cursor) Equal(o Cursor) bool {
+	return c.Next == o.Next && c.Heard.Equal(o.Heard) && c.Until.Equal(o.Until)
 }
 
 // Positions are moments of several nodes, sorted by node. They are never changed, but replaced.
@@ -51,12 +62,41 @@ func (c Cursor) Token() vclock.Token {
 }
 
 // Resumed returns the cursor of a token.
-func Resumed(t vclock.Token) Cursor { return Cursor{Heard: t.Floor, Until: t.Seen, Next: Leaf(t.Reap)} }
+func Resumed(t vclock.Token) Cursor {
+	if len(t.Seen) == 0 {
+		// Release 0.3 issued cursors that kept the leaf of a failed scan. The next scan must not start there.
+		return Cursor{Heard: t.Floor}
+	}
+	return Cursor{Heard: t.Floor, Until: t.Seen, Next: Leaf(t.Reap)}
+}
 
 // hears moves the position with one node on.
 func (c Cursor) hears(node kv.NodeID, until kv.Moment) Cursor {
 	c.Heard = c.Heard.Merge(position(node, until))
 	return c
+}
+
+// scanning lists the nodes that take part in the cursor's scan.
+func (c Cursor) scanning() []kv.NodeID {
+	nodes := make([]kv.NodeID, len(c.Until))
+	for i, d := range c.Until {
+		nodes[i] = kv.NodeID(d.Actor)
+	}
+	return nodes
+}
+
+// abandonScan gives up a scan whose nodes are all unreachable, so that the client is not cut off from the other nodes. The
+// unreachable nodes keep their old positions, and their next scan starts at the first leaf. lacking are the reachable nodes
+// that need a scan. The error is never nil.
+func (c Cursor) abandonScan(lacking []kv.NodeID) (Cursor, error) {
+	switch {
+	case len(c.Heard) > 0 || c.Next == 0:
+		return Cursor{Heard: c.Heard}, errNoReply
+	case slices.ContainsFunc(lacking, func(id kv.NodeID) bool { return at(c.Until, id) == 0 }):
+		// The first listing has no old positions from which to detect garbage-collected deletes.
+		return c, errBegins
+	}
+	return c, errNoReply
 }
 
 // scanned ends a scan.

@@ -12,6 +12,8 @@ type origin struct {
 	node  kv.NodeID
 	at    kv.Moment
 	place int // in the feed's log
+	// expires is when the event stops being true although the record stays the same, in Unix milliseconds; 0 means never.
+	expires int64
 }
 
 // digests know which records were told: another node that comes to hold the same has nothing new. It is
@@ -31,11 +33,11 @@ func newDigests() *digests {
 
 // claim returns the changes that the caller is to read now, and must release; and those whose keys others
 // are reading, of whom one is ready when done is closed. Of the rest it notes where they were told.
-func (d *digests) claim(changes []*change) (mine, theirs, told []*change, done <-chan struct{}) {
+func (d *digests) claim(changes []*change, now int64) (mine, theirs, told []*change, done <-chan struct{}) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, c := range changes {
-		switch origins, reads := d.state(c); {
+		switch origins, reads := d.state(c, now); {
 		case reads:
 			theirs = append(theirs, c)
 		case len(origins) > 0:
@@ -49,7 +51,7 @@ func (d *digests) claim(changes []*change) (mine, theirs, told []*change, done <
 }
 
 // state returns where all of a change was told, or whether its key is being read.
-func (d *digests) state(c *change) (all []origin, reads bool) {
+func (d *digests) state(c *change, now int64) (all []origin, reads bool) {
 	if _, reads := d.reading[c.key.Name]; reads {
 		return nil, true
 	}
@@ -58,7 +60,7 @@ func (d *digests) state(c *change) (all []origin, reads bool) {
 		if !known {
 			o, known = d.recent[1][digest]
 		}
-		if !known {
+		if !known || o.expires != 0 && o.expires <= now {
 			return nil, false
 		}
 		all = append(all, o)
@@ -66,19 +68,21 @@ func (d *digests) state(c *change) (all []origin, reads bool) {
 	return all, false
 }
 
-// release ends the reading of changes that a node has reported.
-func (d *digests) release(node kv.NodeID, changes []*change, told bool) {
+// release ends the reading of changes that a node has reported. events has one element for each change, or is nil if
+// the reads failed. A change without an event is read again when the next node reports it.
+func (d *digests) release(node kv.NodeID, changes []*change, events []*Event) {
 	if len(changes) == 0 {
 		return
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	for _, c := range changes {
+	for i, c := range changes {
 		delete(d.reading, c.key.Name)
+		if events == nil || events[i] == nil {
+			continue
+		}
 		for _, digest := range c.digests {
-			if told && c.whole() {
-				d.recent[0][digest] = origin{node, c.latest(), c.place}
-			}
+			d.recent[0][digest] = origin{node: node, at: c.at, place: c.place, expires: events[i].expires}
 		}
 	}
 	if len(d.recent[0]) > mostDigests {

@@ -3,6 +3,7 @@ package watch
 import (
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -20,6 +21,17 @@ type Event struct {
 	Kinds []kv.ItemKind
 	// Reset says that what was told before is void: all that there is follows. Nothing else is set then.
 	Reset bool
+	// ExpiredAt is set if the key is gone because its TTL ran out. It is in Unix milliseconds of hybrid time.
+	ExpiredAt int64
+
+	expires int64 // the next time at which the key or one of its values expires; 0 means never
+}
+
+// noteExpiry lowers e.expires to at, unless at is 0.
+func (e *Event) noteExpiry(at int64) {
+	if at != 0 && (e.expires == 0 || at < e.expires) {
+		e.expires = at
+	}
 }
 
 // Gone reports whether nothing stands under the key.
@@ -42,7 +54,8 @@ const (
 	mostParts = 16
 )
 
-// tell reads what keys are now, some at a time, in their order.
+// tell reads the current state of the changed keys, several at a time. It returns one element for each change, which is
+// nil if the change is not visible to clients.
 func (w *Watches) tell(ctx context.Context, changes []*change) ([]*Event, error) {
 	events := make([]*Event, len(changes))
 	group, ctx := errgroup.WithContext(ctx)
@@ -54,31 +67,104 @@ func (w *Watches) tell(ctx context.Context, changes []*change) ([]*Event, error)
 			return err
 		})
 	}
-	return events, group.Wait()
+	if err := group.Wait(); err != nil {
+		return nil, err
+	}
+	return events, nil
 }
 
-// read returns what a monotonic read shows of a key, which includes what was reported: no event takes
-// back what an earlier one has said.
+// readEvents is like tell, but leaves out the nil elements.
+func (w *Watches) readEvents(ctx context.Context, changes []*change) ([]*Event, error) {
+	events, err := w.tell(ctx, changes)
+	return slices.DeleteFunc(events, func(e *Event) bool { return e == nil }), err
+}
+
+// read returns what a monotonic read shows of a key, including everything that was reported. So an event is never older
+// than one whose read had ended before. It returns nil if the key does not exist and nobody has removed it.
 func (w *Watches) read(ctx context.Context, c *change) (*Event, error) {
 	e := &Event{Key: c.key.Name}
-	own, items := kv.News{Key: c.key}, len(c.records)
-	for _, r := range c.records {
-		if r.Key.Kind == 0 {
-			own, items = r, items-1
+	own := kv.News{Key: c.key}
+	if i := slices.IndexFunc(c.records, func(n kv.News) bool { return n.Key.Kind == 0 }); i >= 0 {
+		own = c.records[i]
+	}
+	items := slices.ContainsFunc(c.records, func(n kv.News) bool { return n.Key.Kind != 0 })
+	removed, err := w.readItems(ctx, c)
+	if err == nil {
+		e.Got, err = w.get(ctx, own)
+	}
+	if err != nil {
+		return nil, err
+	}
+	for _, v := range e.Got.Values {
+		e.noteExpiry(v.Value.Expires)
+	}
+	if !items && len(e.Got.Values) > 0 {
+		return e, nil
+	}
+	absence, err := w.look(ctx, own, e)
+	if err != nil {
+		return nil, err
+	}
+	if !e.Gone() {
+		return e, nil
+	}
+	e.ExpiredAt = expiredAt(absence, items)
+	collected := len(own.Clock) > 0 && absence.Own.Absent() // the tombstone was garbage-collected since the report
+	// The home is about to store the records that are due, which causes another report.
+	pending := absence.Own.Home != nil && len(absence.Own.Home.Due) > 0
+	if pending || e.ExpiredAt == 0 && !removed && !collected && !showsDelete(absence) {
+		return nil, nil //nolint:nilnil // the change is not visible to clients
+	}
+	return e, nil
+}
+
+// readItems reads the reported items of a change if they are few, so that a quorum holds them before the key is looked at.
+// It reports whether one of them has been removed.
+func (w *Watches) readItems(ctx context.Context, c *change) (removed bool, err error) {
+	for _, n := range c.records {
+		if n.Key.Kind == 0 || c.truncated {
+			continue
 		}
-	}
-	for _, r := range c.records {
-		if r.Key.Kind != 0 && c.whole() {
-			if _, err := w.get(ctx, r); err != nil {
-				return nil, err
-			}
+		got, err := w.get(ctx, n)
+		if err != nil {
+			return false, err
 		}
+		removed = removed || got.Deleted
 	}
-	var err error
-	if e.Got, err = w.get(ctx, own); err != nil || items == 0 && len(e.Got.Values) > 0 {
-		return e, err
+	return removed, nil
+}
+
+// expiredAt returns when a key that shows nothing has expired, or 0 if its absence has another cause. The record of an
+// expiry outlives it, so the key may have been created again and deleted since. itemsChanged says that the change at
+// hand concerns items, which an expiry does not.
+func expiredAt(a *coordinator.Absence, itemsChanged bool) int64 {
+	var hasValue, hasItems, hidesItems bool
+	for _, v := range a.Own.Live {
+		if v.Value.Kind == kv.KindTombstone && v.Value.Stamp >= a.Over {
+			return 0
+		}
+		hasValue = hasValue || v.Value.Kind == kv.KindValue || v.Value.Kind == kv.KindTotal
 	}
-	return e, w.look(ctx, own, e)
+	for _, n := range a.Items {
+		if n.Last >= a.Over {
+			return 0
+		}
+		hasItems, hidesItems = hasItems || n.Records > 0, hidesItems || n.Shown > 0
+	}
+	if a.Over == 0 || hasItems && !hidesItems && (!hasValue || itemsChanged) {
+		return 0
+	}
+	return a.Over.Time().UnixMilli()
+}
+
+// showsDelete reports whether the replicas hold evidence that something was removed from a key that shows nothing. Without
+// such evidence there is no event: homes also write records for their own bookkeeping, and the items of a new collection
+// may still be on their way, in which case their arrival causes the event.
+func showsDelete(a *coordinator.Absence) bool {
+	withdrawn := len(a.Own.Clock) > 0 && len(a.Own.Live) == 0 && a.Over == 0 // an exclusive write that lost
+	return withdrawn ||
+		slices.ContainsFunc(a.Own.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindTombstone }) ||
+		slices.ContainsFunc(a.Items, func(n coordinator.ItemCount) bool { return !n.Known || n.Records > n.Shown })
 }
 
 // reading returns how a record is read. One that was written with more copies than the bucket has is always
@@ -103,12 +189,15 @@ func (w *Watches) get(ctx context.Context, n kv.News) (coordinator.Got, error) {
 	return got, err
 }
 
-// look adds what a read of the record alone does not show: numbers that were only added to, and items.
-func (w *Watches) look(ctx context.Context, own kv.News, e *Event) error {
-	looked, err := w.reader.Look(ctx, coordinator.Look{Key: own.Key, Options: w.reading(own), NoValues: true, Kinds: true})
+// look adds what a read of the record alone does not show: numbers that were only added to, and items. If the key shows
+// nothing, look returns what the replicas hold instead.
+func (w *Watches) look(ctx context.Context, own kv.News, e *Event) (*coordinator.Absence, error) {
+	l := coordinator.Look{Key: own.Key, Options: w.reading(own), NoValues: true, Kinds: true, Absence: new(coordinator.Absence)}
+	looked, err := w.reader.Look(ctx, l)
 	if err != nil {
-		return err
+		return nil, err
 	}
+	e.noteExpiry(looked.Ends)
 	if own := looked.Own; own.There && len(e.Got.Values) == 0 {
 		v := coordinator.Value{Data: own.Data}
 		v.Value = kv.Sibling{
@@ -118,5 +207,5 @@ func (w *Watches) look(ctx context.Context, own kv.News, e *Event) error {
 		e.Got.Values = []coordinator.Value{v}
 	}
 	e.Kinds = looked.Kinds
-	return nil
+	return l.Absence, nil
 }

@@ -27,7 +27,13 @@ type feed struct {
 	members map[kv.NodeID]*member
 	changed chan struct{} // closed with the next entry, and as nodes come or go
 	digests *digests
+	// ticks is a logical clock that orders the start of the feed's reads relative to what clients have received.
+	ticks    tick
+	inFlight map[tick]struct{} // the start of each batch of reads that is not in the log yet
 }
+
+// tick is a reading of a feed's logical clock.
+type tick uint64
 
 // entry is a change that a node has reported, with the event that came of it, unless it was told as another
 // node's; or, without a change, a step: a client that has heard the node until from has then heard it until at.
@@ -36,6 +42,7 @@ type entry struct {
 	change   *change
 	event    *Event
 	from, at kv.Moment
+	began    tick // when the read of the event began
 }
 
 // member is a node that is followed.
@@ -60,7 +67,10 @@ const (
 )
 
 func newFeed(w *Watches, bucket string) *feed {
-	return &feed{w: w, bucket: bucket, members: make(map[kv.NodeID]*member), changed: make(chan struct{}), digests: newDigests()}
+	return &feed{
+		w: w, bucket: bucket, members: make(map[kv.NodeID]*member), changed: make(chan struct{}), digests: newDigests(),
+		inFlight: make(map[tick]struct{}),
+	}
 }
 
 // run follows all members until nobody has watched for a while.
@@ -130,7 +140,18 @@ func (f *feed) ask(ctx context.Context, id kv.NodeID, m *member, late bool) erro
 	case since == 0, !r.Whole:
 		return f.scan(ctx, id, m, since)
 	}
-	return f.tell(ctx, id, gather(r.News, ""), func() {
+	changes := gather(r.News, "")
+	for ; len(changes) > eventsAhead; changes = changes[eventsAhead:] { // cursors advance within a long reply, too
+		until := changes[eventsAhead-1].at
+		err := f.tell(ctx, id, changes[:eventsAhead], func() {
+			f.step(id, m, until)
+			m.tried, m.present, m.heard = true, true, until
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return f.tell(ctx, id, changes, func() {
 		if len(r.News) > 0 {
 			f.step(id, m, r.Until)
 		}
@@ -148,18 +169,20 @@ func (f *feed) restart(m *member, now kv.Moment) {
 // once the one that saw less could be entered last.
 func (f *feed) tell(ctx context.Context, id kv.NodeID, changes []*change, done func()) error {
 	for {
-		mine, theirs, told, ready := f.digests.claim(changes)
+		mine, theirs, told, ready := f.digests.claim(changes, f.w.store.Now().UnixMilli())
+		began := f.beginReads()
 		events, err := f.w.tell(ctx, mine)
-		if err == nil {
-			f.update(func() {
-				f.enterAll(id, mine, events)
-				f.enterAll(id, told, make([]*Event, len(told)))
-				if len(theirs) == 0 {
-					done()
-				}
-			})
-		}
-		f.digests.release(id, mine, err == nil)
+		f.update(func() {
+			if delete(f.inFlight, began); err != nil {
+				return
+			}
+			f.enterAll(id, mine, events, began)
+			f.enterAll(id, told, make([]*Event, len(told)), began)
+			if len(theirs) == 0 {
+				done()
+			}
+		})
+		f.digests.release(id, mine, events)
 		if err != nil || len(theirs) == 0 {
 			return err
 		}
@@ -173,10 +196,26 @@ func (f *feed) tell(ctx context.Context, id kv.NodeID, changes []*change, done f
 	}
 }
 
-func (f *feed) enterAll(id kv.NodeID, changes []*change, events []*Event) {
+// beginReads advances the feed's clock, and registers a batch of reads as in flight.
+func (f *feed) beginReads() tick {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.ticks++
+	f.inFlight[f.ticks] = struct{}{}
+	return f.ticks
+}
+
+// now returns the feed's clock. Every read that begins later has a higher tick.
+func (f *feed) now() tick {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.ticks
+}
+
+func (f *feed) enterAll(id kv.NodeID, changes []*change, events []*Event, began tick) {
 	for i, c := range changes {
 		c.place = f.dropped + len(f.log)
-		f.enter(entry{node: id, change: c, event: events[i], at: c.latest()})
+		f.enter(entry{node: id, change: c, event: events[i], at: c.at, began: began})
 	}
 }
 

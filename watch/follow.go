@@ -13,7 +13,7 @@ import (
 type Query struct {
 	Bucket string
 	Prefix string // of the names of its keys
-	// Now leaves out what is there already, as far as the client has not begun yet.
+	// Now leaves out the keys that already exist. It applies only if the watch starts from the zero cursor.
 	Now bool
 }
 
@@ -39,8 +39,10 @@ func (w *Watches) Follow(ctx context.Context, q Query, c Cursor, take func(event
 	if err := f.ready(ctx); err != nil {
 		return context.Cause(ctx)
 	}
-	follower := &follower{w: w, f: f, q: q, c: c, reading: reading{place: -1}, now: q.Now && len(c.Heard)+len(c.Until) == 0}
+	c.Partial = false
+	follower := &follower{w: w, f: f, q: q, c: c, start: c, reading: reading{place: -1}, now: q.Now && c.IsZero(), owesCursor: true}
 	follower.take = func(events []*Event, c Cursor) error {
+		follower.sentAt, follower.owesCursor = time.Now(), c.Partial
 		err := take(events, c)
 		if err != nil {
 			cancel(err)
@@ -62,57 +64,77 @@ type follower struct {
 	f     *feed
 	q     Query
 	c     Cursor
-	now   bool // the client wants nothing of members that it has not heard of
+	start Cursor // where this connection began
+	now   bool   // skip the existing records of members for which the cursor has no position
 	take  taker
 	pause time.Duration
-	knows bool // the client was sent its cursor since it has heard all that there is
+
+	sentAt     time.Time // of the last call of take
+	owesCursor bool      // the client has not been sent a cursor yet, or the last one was partial
 }
 
 // turn sends what there is, or waits for it.
 func (r *follower) turn(ctx context.Context) {
 	events, c, lacking, changed := r.f.read(r)
+	if len(lacking) > 0 || len(r.c.Until) > 0 {
+		r.reading = reading{place: -1}
+		r.scan(ctx, lacking)
+		return
+	}
 	if len(r.missed) > 0 {
 		var err error
-		if events, err = r.w.tell(ctx, r.missed); err != nil { // all is looked at again, from the old position
+		if events, err = r.w.readEvents(ctx, r.missed); err != nil { // all is looked at again, from the old position
 			r.reading = reading{place: -1}
 			r.rest(ctx)
 			return
 		}
-		r.reads(events)
+		r.noteReread(r.f.now())
 	}
+	r.c = Cursor{Heard: c.Heard}
 	switch {
-	case len(lacking) > 0 || len(r.c.Until) > 0:
-		r.reading = reading{place: -1}
-		r.scan(ctx, lacking)
 	case len(events) > 0:
-		if r.take(events, c) == nil {
-			r.c = c
-		}
-	case !r.knows:
-		r.c, r.knows = c, r.take(nil, c) == nil
-	default:
-		r.c = c
-		idle := time.NewTimer(heartbeat)
-		defer idle.Stop()
+		c.Partial = c.Partial || c.Equal(r.start)
+		_ = r.take(events, c) // an error cancels ctx
+	case changed == nil: // the log has more
+	case r.now && c.IsZero(): // no member has answered yet, so there is no cursor that means "now"
 		select {
 		case <-changed:
-		case <-idle.C:
-			_ = r.take(nil, r.c)
 		case <-ctx.Done():
 		}
+	case r.owesCursor && (r.sentAt.IsZero() || !c.Equal(r.start)):
+		_ = r.take(nil, c)
+	default:
+		r.awaitChange(ctx, changed)
+	}
+}
+
+// awaitChange waits until the feed changes or a heartbeat is due. Changes that do not concern the client do not postpone
+// the heartbeat: proxies close silent connections.
+func (r *follower) awaitChange(ctx context.Context, changed <-chan struct{}) {
+	left := heartbeat - time.Since(r.sentAt)
+	if left <= 0 {
+		_ = r.take(nil, r.c)
+		return
+	}
+	idle := time.NewTimer(left)
+	defer idle.Stop()
+	select {
+	case <-changed:
+	case <-idle.C:
+	case <-ctx.Done():
 	}
 }
 
 // scan has members tell what the log does not have any more.
 func (r *follower) scan(ctx context.Context, lacking []kv.NodeID) {
-	s := &scan{Watches: r.w, bucket: r.q.Bucket, prefix: r.q.Prefix, c: r.c, tell: r.w.tell, take: r.take}
+	s := &scan{Watches: r.w, bucket: r.q.Bucket, prefix: r.q.Prefix, c: r.c, tell: r.w.readEvents, take: r.take}
 	var err error
 	r.c, err = s.run(ctx, lacking)
 	switch {
 	case err == nil:
 		r.pause = 0
 	case errors.Is(err, errBegins):
-		r.c = Cursor{}
+		r.c, r.now = Cursor{}, false // the client drops what it has, so it needs every key
 		_ = r.take([]*Event{{Reset: true}}, r.c)
 	default:
 		r.rest(ctx)
@@ -121,6 +143,9 @@ func (r *follower) scan(ctx context.Context, lacking []kv.NodeID) {
 
 // rest waits longer each time that too few members answer.
 func (r *follower) rest(ctx context.Context) {
+	if !r.sentAt.IsZero() && time.Since(r.sentAt) >= heartbeat {
+		_ = r.take(nil, r.c)
+	}
 	r.pause = min(max(2*r.pause, leastPause), mostPause)
 	_ = deadline.Sleep(ctx, r.pause)
 }

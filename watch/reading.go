@@ -1,35 +1,38 @@
 package watch
 
 import (
+	"maps"
 	"slices"
 	"strings"
 
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/vclock"
 )
 
 // reading is how far a client has read the log of a feed.
+//
+// A cursor does not say which values the client has seen: the client may have received part of the next batch, or an event
+// that was newer than the change that caused it. So an event of the log is sent only if its read began after the client last
+// received that key by another route: an earlier connection, a scan, or a read of its own. Otherwise the key is read again.
 type reading struct {
-	place int // of the next entry; -1: it is to be found
-	from  int // where it began
-	// ahead are positions at which the client was before it began to read, and the feed was not yet at
-	// place: what the feed read until then may be older than what the client was told.
-	ahead map[kv.NodeID]kv.Moment
-	// missed are changes that the client is to be told as they are now, each key once.
+	place int  // of the next entry; -1: it is to be found
+	from  int  // where it began
+	since tick // when it began
+	// missed are the changes that must be read again for this client, each key once.
 	missed []*change
-	// newer is what was read for this client alone: events of the log may be older.
-	newer map[string]vclock.Clock
+	// reread has the time at which each key was last read for this client, while the log may still get an older event.
+	reread map[string]tick
 }
 
 const eventsAhead = 256 // that are taken from the log at once
 
-// reads notes what was read for the client alone.
-func (r *reading) reads(events []*Event) {
-	if r.newer == nil {
-		r.newer = make(map[string]vclock.Clock)
+// noteReread records that the missed changes have been read.
+func (r *reading) noteReread(now tick) {
+	if len(r.reread) > mostEntries {
+		r.since = now
+		clear(r.reread)
 	}
-	for _, e := range events {
-		r.newer[e.Key] = e.Got.Token.Floor
+	for _, c := range r.missed {
+		r.reread[c.key.Name] = now
 	}
 	r.missed = nil
 }
@@ -45,56 +48,40 @@ func (f *feed) read(r *follower) (events []*Event, c Cursor, lacking []kv.NodeID
 		if lacking = f.lacking(&c, r.now, func(m *member) kv.Moment { return m.began }); len(lacking) > 0 {
 			return nil, c, lacking, nil
 		}
-		r.reading = f.begin(c)
+		r.reading = reading{place: f.dropped, from: f.dropped, since: f.ticks, reread: make(map[string]tick)}
 	}
 	end := f.dropped + len(f.log)
-	for ; r.place < end && len(events)+len(r.missed) < eventsAhead; r.place++ {
+	for ; r.place < end; r.place++ {
 		if !f.readOne(r, f.log[r.place-f.dropped], &c, &events) {
+			c.Partial = true
 			return events, c, nil, nil
 		}
 	}
-	if r.place < end || len(events)+len(r.missed) > 0 {
+	if len(events)+len(r.missed) > 0 {
 		return events, c, nil, nil
 	}
-	for id, ahead := range r.ahead {
-		if m := f.members[id]; m == nil || m.heard >= ahead {
-			delete(r.ahead, id)
-		}
+	oldest := f.ticks + 1
+	for began := range f.inFlight {
+		oldest = min(oldest, began)
 	}
-	clear(r.newer)
-	return nil, c, f.lacking(&c, r.now, func(m *member) kv.Moment { return m.logged }), f.changed
+	maps.DeleteFunc(r.reread, func(_ string, at tick) bool { return at < oldest })
+	lacking = f.lacking(&c, r.now, func(m *member) kv.Moment { return m.logged })
+	return nil, c, lacking, f.changed
 }
 
-// begin returns the reading of a client that is at c, from the first entry on.
-func (f *feed) begin(c Cursor) reading {
-	r := reading{place: f.dropped, from: f.dropped, ahead: make(map[kv.NodeID]kv.Moment)}
-	for id, m := range f.members {
-		heard := at(c.Heard, id)
-		if m.heard >= heard { // nothing has changed between logged and heard
-			heard = min(heard, m.logged)
-		}
-		if heard > m.began {
-			r.ahead[id] = heard
-		}
-	}
-	return r
-}
-
-// readOne reads an entry. It returns false if that must wait until what was found so far is sent: events
-// of the log and what is read now do not go together.
+// readOne reads an entry. It returns false if the batch must be sent first: either it is full, or it would mix events of
+// the log with keys that are read again.
 func (f *feed) readOne(r *follower, e entry, c *Cursor, events *[]*Event) bool {
-	heard := at(c.Heard, e.node)
 	switch {
 	case e.change == nil:
-		if e.at >= r.ahead[e.node] {
-			delete(r.ahead, e.node)
-		}
-		if heard >= e.from {
+		if at(c.Heard, e.node) >= e.from {
 			*c = c.hears(e.node, e.at)
 		}
 	case f.told(*c, origin{node: e.node, at: e.at}), !strings.HasPrefix(e.change.key.Name, r.q.Prefix):
 	case e.event == nil && f.toldElsewhere(r, *c, e.change):
-	case e.event == nil || len(r.ahead) > 0:
+	case len(*events)+len(r.missed) >= eventsAhead:
+		return false
+	case e.event == nil || e.began <= max(r.since, r.reread[e.event.Key]):
 		if len(*events) > 0 {
 			return false
 		}
@@ -102,28 +89,23 @@ func (f *feed) readOne(r *follower, e entry, c *Cursor, events *[]*Event) bool {
 	case len(r.missed) > 0:
 		return false
 	default:
-		// Items change under an equal clock of the key's own record, so only a lower clock proves an older event.
-		shows, told := e.event.Got.Token.Floor, r.newer[e.event.Key]
-		if len(shows) == 0 || shows.Equal(told) || !told.Dominates(shows) {
-			*events = append(*events, e.event)
-		}
+		*events = append(*events, e.event)
 	}
 	return true
 }
 
-// miss has the client told of a key.
+// miss schedules a key to be read for this client.
 func (r *reading) miss(c *change) {
-	for i, m := range r.missed {
-		if m.key == c.key {
-			both := &change{key: c.key}
-			for _, n := range append(append([]kv.News(nil), m.records...), c.records...) {
-				both.add(n)
-			}
-			r.missed[i] = both
-			return
-		}
+	i := slices.IndexFunc(r.missed, func(m *change) bool { return m.key.Name == c.key.Name })
+	if i < 0 {
+		r.missed = append(r.missed, c)
+		return
 	}
-	r.missed = append(r.missed, c)
+	both := &change{key: c.key, truncated: c.truncated || r.missed[i].truncated} // the log shares its changes with other clients
+	for _, n := range slices.Concat(r.missed[i].records, c.records) {
+		both.add(n)
+	}
+	r.missed[i] = both
 }
 
 // told reports whether a client has heard so much of a node, on the disk that the node has now.

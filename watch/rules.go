@@ -8,38 +8,46 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// change is what nodes report of one key. An event shows all of it.
+// change is what nodes report about one key. Its size is bounded, however many items of the key have changed.
 type change struct {
-	key     kv.Key
-	records []kv.News // of the key and of items under it, each once, with all that nodes hold of it
-	digests []uint64  // of all that was reported
-	told    []origin  // where all of it was told before; nil: it was not
-	place   int       // of its event in the feed's log
+	key       kv.Key
+	records   []kv.News // the key's own record and up to mostParts items, each merged over all reports
+	digests   []uint64  // of all reported records; nil if truncated
+	truncated bool      // more records changed than are listed
+	at        kv.Moment // of the last report; meaningful if all reports come from one node
+	told      []origin  // where all of it was reported before; nil if it was not
+	place     int       // of its event in the feed's log
 }
 
-// whole reports whether an event of it includes all that was reported.
-func (c *change) whole() bool { return len(c.records) <= mostParts }
-
-// add joins what one more node, or the same one later, holds of a record.
+// add merges one more report into the change.
 func (c *change) add(n kv.News) {
-	if n.Digest != 0 {
+	c.at = max(c.at, n.At)
+	switch i := slices.IndexFunc(c.records, func(r kv.News) bool { return r.Key == n.Key }); {
+	case i >= 0:
+		r := &c.records[i]
+		r.Clock, r.NMax = r.Clock.Merge(n.Clock), max(r.NMax, n.NMax)
+	case n.Key.Kind == 0 || len(c.records) < mostParts:
+		c.records = append(c.records, n)
+	default:
+		c.truncated, c.digests = true, nil
+	}
+	if n.Digest != 0 && !c.truncated {
 		c.digests = append(c.digests, n.Digest)
 	}
-	i := slices.IndexFunc(c.records, func(r kv.News) bool { return r.Key == n.Key })
-	if i < 0 {
-		c.records = append(c.records, n)
-		return
-	}
-	r := &c.records[i]
-	r.Clock, r.NMax, r.At = r.Clock.Merge(n.Clock), max(r.NMax, n.NMax), max(r.At, n.At)
 }
 
-// latest returns when the last of it was reported, by the clock of the one node that did.
-func (c *change) latest() (last kv.Moment) {
-	for _, r := range c.records {
-		last = max(last, r.At)
+// AppendNews adds a record to the reply of a scan, which visits the items of a collection consecutively. An event needs
+// only the first few items, so a collection of any size takes bounded space in the reply.
+func AppendNews(news []kv.News, n kv.News) []kv.News {
+	if n.Key.Kind == kv.ItemReceipt {
+		return news
 	}
-	return last
+	if i := len(news) - mostParts - 1; i >= 0 && news[i].Key.Name == n.Key.Name && news[i].Key.Kind == n.Key.Kind {
+		last := &news[len(news)-1]
+		last.At = max(last.At, n.At)
+		return news
+	}
+	return append(news, n)
 }
 
 // concerns reports whether clients are told of a record. Receipts only say how often something was

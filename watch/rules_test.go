@@ -2,6 +2,7 @@ package watch
 
 import (
 	"slices"
+	"strconv"
 	"testing"
 	"time"
 
@@ -27,8 +28,27 @@ func TestGather(t *testing.T) {
 	if want := []string{"bob", "ann", "x", "set"}; !slices.Equal(names, want) {
 		t.Errorf("%v, want %v: each key once, in the order of its last change", names, want)
 	}
-	if ann := got[1]; len(ann.records) != 1 || ann.latest() != 3 || len(ann.digests) != 2 {
+	if ann := got[1]; len(ann.records) != 1 || ann.at != 3 || len(ann.digests) != 2 {
 		t.Errorf("%+v: it should have all that was reported", ann)
+	}
+}
+
+func TestLargeCollectionTakesBoundedSpace(t *testing.T) {
+	const members = 100_000
+	var all, reply []kv.News
+	for i := range members {
+		n := news("set", kv.Moment(1+i), uint64(1+i))
+		n.Key = n.Key.Of(kv.ItemSet, strconv.Itoa(i))
+		all, reply = append(all, n), AppendNews(reply, n)
+	}
+	if len(reply) > mostParts+1 {
+		t.Errorf("the reply of a scan has %d records", len(reply))
+	}
+	for _, reported := range [][]kv.News{all, reply} {
+		c := gather(reported, "")[0]
+		if len(c.records) > mostParts || len(c.digests) > 0 || !c.truncated || c.at != members {
+			t.Errorf("%d records, %d digests, truncated: %v, last change at %d", len(c.records), len(c.digests), c.truncated, c.at)
+		}
 	}
 }
 

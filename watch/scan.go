@@ -1,6 +1,7 @@
 package watch
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -15,6 +16,9 @@ import (
 
 // errBegins says that deletes were forgotten of which the client may not have heard.
 var errBegins = errors.New("deletes were forgotten since the cursor was given")
+
+// errNoReply says that none of the nodes of a scan has replied.
+var errNoReply = errors.New("no node replied to the scan")
 
 const (
 	scanTime  = 20 * time.Second // for one node to answer
@@ -38,13 +42,14 @@ type scan struct {
 // run scans what the nodes hold that are lacking, or goes on with the scan that the cursor is in. It returns
 // where the client is then.
 func (s *scan) run(ctx context.Context, lacking []kv.NodeID) (Cursor, error) {
+	asked := lacking
 	if len(s.c.Until) > 0 {
-		lacking = nil
-		for _, d := range s.c.Until {
-			lacking = append(lacking, kv.NodeID(d.Actor))
-		}
+		asked = s.c.scanning()
 	}
-	if err := s.begin(ctx, lacking); err != nil {
+	switch err := s.begin(ctx, asked); {
+	case errors.Is(err, errNoReply) && ctx.Err() == nil:
+		return s.c.abandonScan(lacking)
+	case err != nil:
 		return s.c, err
 	}
 	for end := Leaf(s.nodes.Partitions() * merkle.Leaves); s.c.Next < end; {
@@ -71,7 +76,7 @@ func (s *scan) begin(ctx context.Context, lacking []kv.NodeID) error {
 		}
 	}
 	if len(until) == 0 {
-		return errAway
+		return errNoReply
 	}
 	owners := func(p uint16) []kv.NodeID { return s.nodes.Owners(s.bucket, p) }
 	current := func(id kv.NodeID) bool { return !slices.Contains(lacking, id) }
@@ -88,11 +93,11 @@ func (s *scan) begin(ctx context.Context, lacking []kv.NodeID) error {
 
 // step tells what has changed in the next leaves.
 func (s *scan) step(ctx context.Context) error {
-	asked := make([]kv.NodeID, 0, len(s.c.Until))
-	for _, d := range s.c.Until {
-		asked = append(asked, kv.NodeID(d.Actor))
-	}
+	asked := s.c.scanning()
 	replies := s.ask(ctx, asked, ScanRequest{Bucket: s.bucket, Prefix: s.prefix, Next: s.c.Next})
+	if len(replies) == 0 {
+		return errNoReply
+	}
 	next, news := make(map[kv.NodeID]Leaf), []kv.News(nil)
 	for _, id := range asked {
 		r, ok := replies[id]
@@ -102,39 +107,38 @@ func (s *scan) step(ctx context.Context) error {
 		}
 		next[id], news = r.Next, append(news, r.News...)
 	}
-	if len(next) == 0 {
-		return errAway
-	}
 	upto := first(next)
 	if upto <= s.c.Next {
 		return fmt.Errorf("a scan stands still at leaf %d", upto)
 	}
-	news = slices.DeleteFunc(news, func(n kv.News) bool { return LeafOf(s.nodes.Partition(n.Key), n.Key) >= upto })
-	after := s.c
-	after.Next = upto
-	return s.tellAll(ctx, gather(news, s.prefix), after)
+	news = slices.DeleteFunc(news, func(n kv.News) bool { return s.leafOf(n.Key) >= upto })
+	return s.sendPages(ctx, gather(news, s.prefix), upto)
 }
 
-// tellAll sends events of changes. Once all are sent, the client is further.
-func (s *scan) tellAll(ctx context.Context, changes []*change, after Cursor) error {
-	for len(changes) > eventPage {
-		events, err := s.tell(ctx, changes[:eventPage])
+func (s *scan) leafOf(key kv.Key) Leaf { return LeafOf(s.nodes.Partition(key), key) }
+
+// sendPages sends the events of all changes before the leaf upto. They go in the order of their leaves, so that the cursor
+// advances with each page.
+func (s *scan) sendPages(ctx context.Context, changes []*change, upto Leaf) error {
+	slices.SortStableFunc(changes, func(a, b *change) int { return cmp.Compare(s.leafOf(a.key), s.leafOf(b.key)) })
+	for {
+		page, after := changes, s.c
+		after.Next = upto
+		if len(changes) > eventPage {
+			page, changes = changes[:eventPage], changes[eventPage:]
+			after.Next, after.Partial = s.leafOf(changes[0].key), true
+		}
+		events, err := s.tell(ctx, page)
 		if err == nil {
-			err = s.take(events, s.c)
+			err = s.take(events, after)
 		}
 		if err != nil {
 			return err
 		}
-		changes = changes[eventPage:]
+		if s.c.Next = after.Next; !after.Partial {
+			return nil
+		}
 	}
-	events, err := s.tell(ctx, changes)
-	if err == nil {
-		err = s.take(events, after)
-	}
-	if err == nil {
-		s.c = after
-	}
-	return err
 }
 
 // ask has nodes answer at once, each from its own position. Nodes that fail are left out.

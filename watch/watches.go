@@ -32,14 +32,31 @@ type Reader interface {
 	Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error)
 }
 
+// Store is the records of this node. It is safe for concurrent use.
+type Store interface {
+	News(ctx context.Context, req NewsRequest) (NewsReply, error)
+	Scan(ctx context.Context, req ScanRequest) (ScanReply, error)
+	// Now returns the hybrid time, by which keys expire.
+	Now() time.Time
+	// Record returns the record of a key, which is absent if there is none.
+	Record(key kv.Key) (kv.Record, error)
+	// ListRecords calls fn for up to limit keys of a bucket whose names sort after the given one.
+	ListRecords(bucket, after string, limit int, fn func(name string, r kv.Record)) (more bool, err error)
+	// Touch reports the records of the keys as changed, without changing them.
+	Touch(ctx context.Context, keys []kv.Key) error
+}
+
 // Watches has the clients of one node that watch buckets. It is safe for concurrent use.
 type Watches struct {
 	nodes  Nodes
 	reader Reader
+	store  Store
 	pause  func(place uint64)
 
 	mu    sync.Mutex
 	feeds map[string]*feed
+	// requested has the buckets whose expiries this node tracks, and when a feed last requested their news.
+	requested map[string]time.Time
 
 	base    context.Context //nolint:containedctx // ends with Close
 	end     context.CancelFunc
@@ -47,10 +64,27 @@ type Watches struct {
 }
 
 // New returns watches. Close them. turn is nil outside of the simulation: see [coordinator.Config].
-func New(nodes Nodes, reader Reader, turn func(place uint64)) *Watches {
-	w := &Watches{nodes: nodes, reader: reader, pause: turn, feeds: make(map[string]*feed)}
+func New(nodes Nodes, reader Reader, store Store, turn func(place uint64)) *Watches {
+	w := &Watches{
+		nodes: nodes, reader: reader, store: store, pause: turn, feeds: make(map[string]*feed), requested: make(map[string]time.Time),
+	}
 	w.base, w.end = context.WithCancel(context.Background())
 	return w
+}
+
+// News answers the feed of any node with the changes on this node. As long as such requests keep coming, expiries in the
+// bucket count as changes.
+func (w *Watches) News(ctx context.Context, req NewsRequest) (NewsReply, error) {
+	reply, err := w.store.News(ctx, req)
+	if err == nil {
+		w.trackExpiries(req.Bucket)
+	}
+	return reply, err
+}
+
+// Scan answers the scan of any node from the records of this node.
+func (w *Watches) Scan(ctx context.Context, req ScanRequest) (ScanReply, error) {
+	return w.store.Scan(ctx, req)
 }
 
 // takeTurn lets the simulation order goroutines that one event has woken together. Without it one seed would have

@@ -2,6 +2,7 @@ package watch
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"strconv"
 	"sync"
@@ -23,6 +24,8 @@ type cluster struct {
 	changed chan struct{}
 	reads   int
 	scanned func(kv.NodeID, ScanRequest, *ScanReply) error // may change the answer of a scan
+	down    kv.NodeID                                      // this member fails every request
+	delay   time.Duration                                  // of the next read, after it has seen the value
 }
 
 // start is the moment before the first change.
@@ -34,7 +37,7 @@ func watched(t *testing.T, test func(context.Context, *cluster, *Watches)) {
 	synctest.Test(t, func(t *testing.T) {
 		t.Helper()
 		c := &cluster{last: make(map[string]kv.News), changed: make(chan struct{})}
-		w := New(c, c, nil)
+		w := New(c, c, newFakeStore(), nil)
 		defer w.Close()
 		test(t.Context(), c, w)
 	})
@@ -42,6 +45,27 @@ func watched(t *testing.T, test func(context.Context, *cluster, *Watches)) {
 
 // write changes the values of keys, and waits until every watcher has done what it can.
 func (c *cluster) write(names ...string) { c.change(1, names) }
+
+func (c *cluster) setDown(member kv.NodeID) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.down = member
+}
+
+func (c *cluster) isDown(member kv.NodeID) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.down == member
+}
+
+// cursor returns the cursor of a client that has received every change so far.
+func (c *cluster) cursor() (out Cursor) {
+	_, now, _ := c.after(0)
+	for _, id := range c.Members() {
+		out = out.hears(id, now)
+	}
+	return out
+}
 
 // change raises the clocks of the keys' own records by so much: by 0 if only an item changes.
 func (c *cluster) change(by uint64, names []string) {
@@ -76,6 +100,9 @@ func (c *cluster) News(ctx context.Context, member kv.NodeID, req NewsRequest) (
 	defer cancel()
 	for {
 		news, until, changed := c.after(req.Since)
+		if c.isDown(member) {
+			return NewsReply{}, errAway
+		}
 		if len(news) > 0 || req.Since == 0 || ctx.Err() != nil {
 			return NewsReply{News: news, Until: until, Whole: true}, nil
 		}
@@ -87,8 +114,13 @@ func (c *cluster) News(ctx context.Context, member kv.NodeID, req NewsRequest) (
 }
 
 func (c *cluster) Scan(_ context.Context, member kv.NodeID, req ScanRequest) (r ScanReply, err error) {
+	if c.isDown(member) {
+		return r, errAway
+	}
 	r.Next = merkle.Leaves
-	if r.News, r.Until, _ = c.after(req.Since); c.scanned != nil {
+	r.News, r.Until, _ = c.after(req.Since)
+	r.News = slices.DeleteFunc(r.News, func(n kv.News) bool { return LeafOf(0, n.Key) < req.Next })
+	if c.scanned != nil {
 		err = c.scanned(member, req, &r)
 	}
 	return r, err
@@ -97,9 +129,11 @@ func (c *cluster) Scan(_ context.Context, member kv.NodeID, req ScanRequest) (r 
 // Get returns the moment of the key's last change as its value.
 func (c *cluster) Get(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
 	c.mu.Lock()
-	defer c.mu.Unlock()
 	c.reads++
-	n := c.last[g.Key.Name]
+	n, delay := c.last[g.Key.Name], c.delay
+	c.delay = 0
+	c.mu.Unlock()
+	time.Sleep(delay)
 	value := coordinator.Value{Data: strconv.AppendUint(nil, uint64(n.At), 10)}
 	return coordinator.Got{Values: []coordinator.Value{value}, Token: vclock.Token{Floor: n.Clock}}, nil
 }
@@ -110,18 +144,28 @@ func (*cluster) Look(context.Context, coordinator.Look) (coordinator.Looked, err
 
 // client is a watcher, and the last value that it was sent of each key.
 type client struct {
-	knows map[string]string
+	knows   map[string]string
+	history []string // all values, in order
+	query   Query
+	batches int
 }
 
 func (v *client) watch(ctx context.Context, w *Watches, from Cursor, before func()) {
 	v.knows = make(map[string]string)
-	_ = w.Follow(ctx, Query{Bucket: "b"}, from, func(events []*Event, _ Cursor) error {
+	v.query.Bucket = "b"
+	_ = w.Follow(ctx, v.query, from, func(events []*Event, _ Cursor) error {
 		if len(events) > 0 && before != nil {
 			before()
 		}
 		for _, e := range events {
+			if e.Reset {
+				clear(v.knows)
+				continue
+			}
 			v.knows[e.Key] = string(e.Got.Values[0].Data)
+			v.history = append(v.history, v.knows[e.Key])
 		}
+		v.batches++
 		return nil
 	})
 }
@@ -218,5 +262,150 @@ func TestMemberThatFailsKeepsItsPosition(t *testing.T) {
 		go v.watch(ctx, w, Cursor{}, nil)
 		time.Sleep(time.Minute)
 		v.expect(t, c)
+	})
+}
+
+func numberedKeys(n int) []string {
+	names := make([]string, n)
+	for i := range names {
+		names[i] = strconv.Itoa(i)
+	}
+	return names
+}
+
+// A client that was cut off in the middle of a batch resumes from before it, and may already have seen the last value.
+func TestResumedWatcherNeverGoesBack(t *testing.T) {
+	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+		var first, resumed client
+		go first.watch(ctx, w, Cursor{}, nil)
+		time.Sleep(time.Second)
+		from := c.cursor()
+		for range 3 {
+			c.write("k")
+		}
+		go resumed.watch(ctx, w, from, nil)
+		time.Sleep(time.Second)
+		resumed.expect(t, c)
+		if len(resumed.history) != 1 {
+			t.Errorf("the resumed watcher received %v, want only the last value", resumed.history)
+		}
+	})
+}
+
+// The feed's read of a key is still in flight while a client reads a newer value of that key for itself.
+func TestSlowReadOfTheFeedIsNotSent(t *testing.T) {
+	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+		var first, second client
+		go first.watch(ctx, w, Cursor{}, nil)
+		time.Sleep(time.Second)
+		from := c.cursor()
+		c.write(append(numberedKeys(eventsAhead), "k")...) // k is in the second batch of the client
+		released := make(chan struct{})
+		go second.watch(ctx, w, from, func() { <-released })
+		time.Sleep(time.Second)
+		c.mu.Lock()
+		c.delay = 4 * time.Second
+		c.mu.Unlock()
+		c.write("k")
+		c.write("k")
+		close(released)
+		time.Sleep(10 * time.Second)
+		second.expect(t, c)
+		if ofK := second.history[eventsAhead:]; slices.Min(ofK) != second.knows["k"] {
+			t.Errorf("the watcher received %v for one key", ofK)
+		}
+	})
+}
+
+// A client resumes in the middle of a scan of member 3, which is down. Only that member holds the first keys.
+func TestScanOfADeadMemberIsAbandoned(t *testing.T) {
+	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+		c.write(numberedKeys(100)...)
+		from := c.cursor()
+		from.Heard, from.Until, from.Next = without(from.Heard, 3), position(3, at(from.Heard, 3)), merkle.Leaves/2
+		c.setDown(3)
+		var v client
+		go v.watch(ctx, w, from, nil)
+		time.Sleep(5 * time.Second)
+		if c.write("later"); v.knows["later"] == "" {
+			t.Error("the dead member keeps the watcher from hearing of the others")
+		}
+		c.setDown(0)
+		time.Sleep(5 * time.Second)
+		v.expect(t, c)
+	})
+}
+
+// Release 0.3 issued cursors with the leaf of a scan that had failed.
+func TestOldCursorWithALeftoverLeaf(t *testing.T) {
+	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+		token := vclock.Token{Floor: c.cursor().Heard, Reap: merkle.Leaves / 2}
+		c.write(numberedKeys(100)...)
+		var v client
+		go v.watch(ctx, w, Resumed(token), nil)
+		time.Sleep(time.Second)
+		v.expect(t, c)
+	})
+}
+
+// A client that began with Now falls behind the log while deletes are garbage-collected.
+func TestResetListsAllKeysDespiteNow(t *testing.T) {
+	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+		c.write("old")
+		c.scanned = func(_ kv.NodeID, _ ScanRequest, r *ScanReply) error {
+			r.Memory.Forgot = map[uint16]kv.Moment{0: mostEntries}
+			return nil
+		}
+		v, released := client{query: Query{Now: true}}, make(chan struct{})
+		go v.watch(ctx, w, Cursor{}, func() { <-released })
+		time.Sleep(time.Second)
+		c.write("first")
+		c.write(numberedKeys(mostEntries)...)
+		close(released)
+		time.Sleep(time.Second)
+		v.expect(t, c)
+	})
+}
+
+// A long poll stops at the first cursor that is not partial, or earlier if its response is large. Both must make progress,
+// whether the events come from a scan or from the log.
+func TestCursorAdvancesWithinABatch(t *testing.T) {
+	errStop := errors.New("stop")
+	for _, source := range []string{"scan", "log"} {
+		watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+			const keys = 1000
+			from := c.cursor()
+			if source == "log" {
+				go new(client).watch(ctx, w, Cursor{}, nil)
+				time.Sleep(time.Second)
+			}
+			c.write(numberedKeys(keys)...)
+			seen, events := make(map[string]bool), 0
+			for len(seen) < keys && events < 2*keys {
+				_ = w.Follow(ctx, Query{Bucket: "b"}, from, func(batch []*Event, c Cursor) error {
+					for _, e := range batch {
+						seen[e.Key] = true
+					}
+					events, from = events+len(batch), c
+					return errStop
+				})
+			}
+			if len(seen) < keys {
+				t.Errorf("%s: %d events covered only %d of %d keys", source, events, len(seen), keys)
+			}
+		})
+	}
+}
+
+func TestHeartbeatDespiteOtherKeysChanging(t *testing.T) {
+	watched(t, func(ctx context.Context, c *cluster, w *Watches) {
+		v := client{query: Query{Prefix: "quiet"}}
+		go v.watch(ctx, w, Cursor{}, nil)
+		for range 60 {
+			c.write("busy")
+		}
+		if v.batches < 6 {
+			t.Errorf("%d heartbeats in a minute", v.batches)
+		}
 	})
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/watch"
 )
 
@@ -12,7 +11,7 @@ import (
 type watched struct {
 	alone
 
-	own *replica.Replica
+	node *node
 }
 
 func (watched) Members() []kv.NodeID              { return []kv.NodeID{self} }
@@ -21,11 +20,11 @@ func (w watched) Partition(key kv.Key) uint16     { return uint16(w.view.Partiti
 func (watched) Owners(string, uint16) []kv.NodeID { return []kv.NodeID{self} }
 
 func (w watched) News(ctx context.Context, _ kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
-	return w.own.News(ctx, req)
+	return w.node.watches.News(ctx, req)
 }
 
 func (w watched) Scan(ctx context.Context, _ kv.NodeID, req watch.ScanRequest) (watch.ScanReply, error) {
-	return w.own.Scan(ctx, req)
+	return w.node.watches.Scan(ctx, req)
 }
 
 // CanWatch implements [api.Watch].

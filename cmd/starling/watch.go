@@ -9,6 +9,7 @@ import (
 	"io/fs"
 	"os"
 	"os/exec"
+	"strconv"
 	"strings"
 
 	"github.com/starling-kv/starling/client"
@@ -35,8 +36,8 @@ is: the key, a tab and its value; -o json prints all that is known, one
 object in a line. Ctrl-C ends the watch.
 
 The command of --exec gets the value on standard input, the key in
-STARLING_KEY, and set, deleted or reset in STARLING_CHANGE. One runs at a
-time: what changes meanwhile comes once.
+STARLING_KEY, and set, deleted or reset in STARLING_CHANGE. A key that expires
+counts as deleted, with STARLING_EXPIRED=true. One command runs at a time.
 
 Examples:
   starling watch carts
@@ -103,6 +104,8 @@ func changeOf(e client.Event) string {
 	switch {
 	case e.Reset:
 		return "(reset: all that there is follows)"
+	case e.Expired:
+		return "(expired)"
 	case e.Deleted:
 		return "(deleted)"
 	case len(e.Siblings) == 0:
@@ -125,7 +128,8 @@ func (c *watchCmd) run(ctx context.Context, w *world, e client.Event) error {
 		value = e.Siblings[0].Data
 	}
 	command := exec.CommandContext(ctx, "sh", "-c", c.Exec) //nolint:gosec // the user's own
-	command.Env = append(os.Environ(), "STARLING_KEY="+strings.ReplaceAll(e.Key.Name, "\x00", ""), "STARLING_CHANGE="+change)
+	command.Env = append(os.Environ(), "STARLING_KEY="+strings.ReplaceAll(e.Key.Name, "\x00", ""), "STARLING_CHANGE="+change,
+		"STARLING_EXPIRED="+strconv.FormatBool(e.Expired))
 	command.Stdin, command.Stdout, command.Stderr = bytes.NewReader(value), w.stdout, w.stderr
 	if err := command.Run(); err != nil && ctx.Err() == nil {
 		sayf(w.stderr, "starling: %s for %s: %v\n", c.Exec, printable(e.Key.Name), err)
@@ -139,12 +143,13 @@ type changeJSON struct {
 	Values  []jsontext.Text `json:"values,omitempty"`
 	Holds   []string        `json:"holds,omitempty"`
 	Deleted bool            `json:"deleted,omitempty"`
+	Expired bool            `json:"expired,omitempty"`
 	Reset   bool            `json:"reset,omitempty"`
 	Cursor  string          `json:"cursor"`
 }
 
 func newChange(e client.Event) changeJSON {
-	out := changeJSON{Key: jsontext.Text(e.Key.Name), Holds: e.Holds, Deleted: e.Deleted, Reset: e.Reset, Cursor: e.Cursor}
+	out := changeJSON{Key: jsontext.Text(e.Key.Name), Holds: e.Holds, Deleted: e.Deleted, Expired: e.Expired, Reset: e.Reset, Cursor: e.Cursor}
 	for _, s := range e.Siblings {
 		out.Values = append(out.Values, jsontext.Text(s.Data))
 	}

@@ -38,6 +38,8 @@ type watching struct {
 const (
 	longestWatch = 5 * time.Minute // that one answer may take
 	cursorEvery  = time.Second     // without an event
+	// pollBytes is the size from which a long poll ends at the next opportunity, although more events are ready.
+	pollBytes = 1 << 20
 )
 
 var watchParameters = []param[watching]{
@@ -61,6 +63,8 @@ const (
 	typeEvents        = "text/event-stream"
 	headerLastEventID = "Last-Event-ID"
 	retryField        = "retry: 1000\n\n" // milliseconds until a browser connects again
+	// headerProxyBuffering controls whether nginx buffers a response, which it does by default.
+	headerProxyBuffering = "X-Accel-Buffering"
 )
 
 // watch answers GET of what changes in a bucket: a stream, or what there is within a time.
@@ -79,10 +83,13 @@ func (s *Server) watch(x *exchange) error {
 	if v.keyring == nil {
 		return notReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
 	}
-	from, begins, err := v.open(cmp.Or(string(x.request.Peek(headerLastEventID)), w.since))
+	cursor := cmp.Or(string(x.request.Peek(headerLastEventID)), w.since)
+	from, begins, err := v.open(cursor)
 	if err != nil {
 		return err
 	}
+	// Clients repeat from=now with every request. It must not apply to the cursor of a reset, which asks for all keys.
+	v.Now = v.Now && cursor == ""
 	ctx, cancel := x.context(longestWait)
 	defer cancel()
 	if err := s.watches.CanWatch(ctx); err != nil {
@@ -91,6 +98,8 @@ func (s *Server) watch(x *exchange) error {
 	if w.wait > 0 {
 		return v.answer(from, begins)
 	}
+	x.addHeader(headerProxyBuffering, "no")
+	x.addHeader(fasthttp.HeaderCacheControl, "no-cache, no-transform") // a proxy that compresses also buffers
 	x.answerWith(fasthttp.StatusOK, typeEvents, chunkedLength, func(out io.Writer) error { return v.stream(out, from, begins) })
 	return nil
 }
@@ -142,32 +151,13 @@ func (v *viewer) open(text string) (c watch.Cursor, begins bool, err error) {
 	return watch.Resumed(token), false, nil
 }
 
-// follow has take called with events as JSON, each with the cursor from which to go on behind it, or
-// with an empty event and a cursor alone. more says that others follow at once.
-func (v *viewer) follow(
-	ctx context.Context, from watch.Cursor, begins bool, take func(event []byte, cursor string, more bool) error,
-) error {
-	last := from
+// follow calls take with each batch of events and the cursor that follows it. A batch may be empty.
+func (v *viewer) follow(ctx context.Context, from watch.Cursor, begins bool, take func([]*watch.Event, watch.Cursor) error) error {
 	send := func(events []*watch.Event, c watch.Cursor) error {
 		if !v.exchange.conn.visitor.Sees(v.Bucket) {
 			return &access.RefusedError{Why: access.Lacks, Needs: access.Read, Bucket: v.Bucket}
 		}
-		before := v.seal(last)
-		last = c
-		after := v.seal(c)
-		for i, e := range events {
-			more, cursor := i < len(events)-1, before
-			if !more {
-				cursor = after
-			}
-			if err := take(appendJSON(nil, v.event(e)), cursor, more); err != nil {
-				return err
-			}
-		}
-		if len(events) == 0 {
-			return take(nil, after, false)
-		}
-		return nil
+		return take(events, c)
 	}
 	if begins {
 		if err := send([]*watch.Event{{Reset: true}}, from); err != nil {
@@ -185,22 +175,36 @@ func (v *viewer) stream(out io.Writer, from watch.Cursor, begins bool) error {
 	if err := v.exchange.flush(); err != nil {
 		return err
 	}
-	told := time.Time{}
-	err := v.follow(v.server.base, from, begins, func(event []byte, cursor string, more bool) error {
-		text := "id: " + cursor + "\n"
-		if len(event) > 0 {
-			text += "data: " + string(event)
-		} else if time.Since(told) < cursorEvery {
+	id, sentAt := v.seal(from), time.Time{}
+	err := v.follow(v.server.base, from, begins, func(events []*watch.Event, c watch.Cursor) error {
+		before := id
+		if id = v.seal(c); len(events) == 0 && time.Since(sentAt) < cursorEvery {
 			return nil
 		}
-		told = time.Now()
-		if _, err := io.WriteString(out, text+"\n"); err != nil || more {
+		sentAt = time.Now()
+		if _, err := out.Write(v.appendBatch(nil, events, before, id)); err != nil {
 			return err
 		}
 		return v.exchange.flush()
 	})
 	v.exchange.requestHead.last = true
 	return err
+}
+
+// appendBatch appends server-sent events. Only the last one has the id after the batch, so that a client that is cut off
+// in the middle misses nothing. An empty batch is sent as an id without data.
+func (v *viewer) appendBatch(dst []byte, events []*watch.Event, before, after string) []byte {
+	if len(events) == 0 {
+		return fmt.Appendf(dst, "id: %s\n\n", after)
+	}
+	for i, e := range events {
+		id := before
+		if i == len(events)-1 {
+			id = after
+		}
+		dst = fmt.Appendf(dst, "id: %s\ndata: %s\n", id, appendJSON(nil, v.event(e))) // the JSON ends with a line break
+	}
+	return dst
 }
 
 // watchedJSON is the one answer to a request with wait.
@@ -216,24 +220,25 @@ func (r rawJSON) MarshalJSON() ([]byte, error) { return r, nil }
 
 var errEnough = errors.New("the client has its answer")
 
-// answer waits for the first events, and answers with them. A client that begins with from=now gets
-// its first cursor at once: if this node failed during the wait, "now" would be later at the next one,
-// and the changes between would be lost.
+// answer waits for the first events, and responds once the cursor has moved past them. Otherwise the next request would
+// get the same events again. A client that begins with from=now gets its first cursor immediately: if this node failed
+// during the wait, "now" would be later at the next node, and the changes in between would be lost.
 func (v *viewer) answer(from watch.Cursor, begins bool) error {
 	ctx, cancel := v.exchange.context(v.wait)
 	defer cancel()
-	out := watchedJSON{Events: []rawJSON{}, Cursor: v.seal(from)}
-	first := v.Now && len(from.Heard)+len(from.Until) == 0
-	err := v.follow(ctx, from, begins, func(event []byte, cursor string, more bool) error {
-		out.Cursor = cursor
-		if len(event) > 0 {
-			out.Events = append(out.Events, event)
+	out, last, size := watchedJSON{Events: []rawJSON{}}, from, 0
+	err := v.follow(ctx, from, begins, func(events []*watch.Event, c watch.Cursor) error {
+		last = c
+		for _, e := range events {
+			text := appendJSON(nil, v.event(e))
+			out.Events, size = append(out.Events, text), size+len(text)
 		}
-		if (first || len(out.Events) > 0) && !more {
+		if (v.Now || size > 0) && !c.Partial || size >= pollBytes && !c.Equal(from) {
 			return errEnough
 		}
 		return nil
 	})
+	out.Cursor = v.seal(last)
 	if !errors.Is(err, errEnough) && !errors.Is(err, context.DeadlineExceeded) {
 		return err
 	}
@@ -247,6 +252,7 @@ type eventJSON struct {
 	Values  []valueJSON   `json:"values,omitempty"`
 	Holds   []string      `json:"holds,omitempty"`
 	Deleted bool          `json:"deleted,omitempty"`
+	Expired bool          `json:"expired,omitempty"`
 	Context string        `json:"context,omitempty"`
 	Reset   bool          `json:"reset,omitempty"`
 }
@@ -263,7 +269,7 @@ func (v *viewer) event(e *watch.Event) eventJSON {
 	if e.Reset {
 		return eventJSON{Reset: true}
 	}
-	out := eventJSON{Key: jsontext.Text(e.Key), Deleted: e.Gone()}
+	out := eventJSON{Key: jsontext.Text(e.Key), Deleted: e.Gone(), Expired: e.ExpiredAt != 0}
 	c := call{key: kv.Key{Bucket: v.Bucket, Name: e.Key}, keyring: v.keyring}
 	out.Context = c.seal(e.Got.Token)
 	for _, shown := range e.Got.Values {

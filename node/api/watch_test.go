@@ -151,3 +151,39 @@ func TestBrowserRetriesANodeThatIsNotReady(t *testing.T) {
 		t.Errorf("a request that stays wrong: %d %s", a.status, a.body)
 	}
 }
+
+func TestProxiesDoNotBufferTheStream(t *testing.T) {
+	s := start(t, new(scripted), func(o *Options) { o.Watch = someEvents })
+	resp := getWatch(t, s, "", "") //nolint:bodyclose // the test closes it
+	if got := resp.Header.Get("X-Accel-Buffering"); got != "no" {
+		t.Errorf("X-Accel-Buffering is %q", got)
+	}
+}
+
+// resetBucket resets every client that has a position, and lists its one key for a client that starts from the beginning.
+type resetBucket struct{ idleBucket }
+
+func (resetBucket) Watch(_ context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
+	now := watch.Cursor{Heard: watch.Positions{{Actor: 1, Counter: 1}}}
+	switch {
+	case !from.IsZero():
+		return take([]*watch.Event{{Reset: true}}, watch.Cursor{})
+	case q.Now:
+		return take(nil, now)
+	}
+	return take([]*watch.Event{valueEvent("ann", "milk")}, now)
+}
+
+func TestAllKeysFollowAResetDespiteFromNow(t *testing.T) {
+	s := start(t, new(scripted), func(o *Options) { o.Watch = resetBucket{} })
+	var page struct {
+		Events json.RawMessage `json:"events"`
+		Cursor string          `json:"cursor"`
+	}
+	for _, want := range []string{`[]`, `[{"reset":true}]`, `[{"key":"ann","values":[{"data":"milk"}]}]`} {
+		a := do(t, s.data, "GET", "/watch/b?from=now&wait=1m&since="+page.Cursor, "")
+		if err := json.Unmarshal([]byte(a.body), &page); err != nil || string(page.Events) != want {
+			t.Fatalf("got %d %s, want the events %s", a.status, a.body, want)
+		}
+	}
+}

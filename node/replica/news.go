@@ -41,6 +41,59 @@ func (r *Replica) watched() error {
 	return told(r.store.Watched())
 }
 
+// Now implements [watch.Store].
+func (r *Replica) Now() time.Time { return r.clock.Time() }
+
+func (r *Replica) slotOf(key kv.Key) kv.Slot {
+	return kv.Slot{Partition: uint16(r.view().Partition(key.Hash())), Key: key}
+}
+
+// Record implements [watch.Store].
+func (r *Replica) Record(key kv.Key) (kv.Record, error) { return r.store.Get(r.slotOf(key)) }
+
+// ListRecords implements [watch.Store].
+func (r *Replica) ListRecords(bucket, after string, limit int, fn func(name string, r kv.Record)) (more bool, err error) {
+	keys, more, err := r.store.List(bucket, "", after, limit)
+	for i := range keys {
+		fn(keys[i].Slot.Key.Name, keys[i].Record)
+	}
+	return more, err
+}
+
+// Touch implements [watch.Store]. It stores each record again, which gives it a new moment. So a watcher that is not
+// connected finds the record in its next scan. The writes are not synced: after a crash the records are touched again.
+func (r *Replica) Touch(ctx context.Context, keys []kv.Key) error {
+	done := make(chan error, len(keys))
+	for _, key := range keys {
+		slot := r.slotOf(key)
+		err := r.store.SubmitStep(storage.Step{
+			Frees: true, // it takes no more space
+			Run: func(tx *storage.Tx) error {
+				record, err := tx.Get(slot)
+				if err == nil && !record.Absent() {
+					tx.Put(slot, storage.Change{Record: record})
+				}
+				return err
+			},
+			Done: func(err error) { done <- err },
+		})
+		if err != nil {
+			return told(err)
+		}
+	}
+	for range keys {
+		select {
+		case err := <-done:
+			if err != nil && !errors.Is(err, storage.ErrCorrupt) { // the other replicas report a record that is damaged here
+				return told(err)
+			}
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+	return nil
+}
+
 // Scan looks through records for what has changed here.
 func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.ScanReply, err error) {
 	if err := r.watched(); err != nil {
@@ -57,7 +110,7 @@ func (r *Replica) Scan(ctx context.Context, req watch.ScanRequest) (reply watch.
 		}
 	}
 	take := func(n kv.News) error {
-		reply.News = append(reply.News, n)
+		reply.News = watch.AppendNews(reply.News, n)
 		return ctx.Err()
 	}
 	end := watch.Leaf(r.view().Partitions() * merkle.Leaves)

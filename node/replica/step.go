@@ -5,7 +5,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"slices"
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
@@ -59,14 +58,10 @@ type raise struct {
 	number    uint64
 }
 
-// Put replaces what a slot holds by less of it, so that no values are needed. Watchers get an event if an expired
-// value goes: they had the events of deletes before.
+// Put replaces a record with a smaller version of it, so no values are needed. Watchers get no event: clients already
+// could not see what is removed.
 func (s *step) Put(slot kv.Slot, rec kv.Record) {
-	old, err := s.Get(slot)
-	ends := err != nil || slices.ContainsFunc(old.Live, func(v kv.Version) bool {
-		return v.Value.Kind == kv.KindValue && !rec.Holds(v.Dot)
-	})
-	s.Tx.Put(slot, storage.Change{Record: rec, Quiet: !ends})
+	s.Tx.Put(slot, storage.Change{Record: rec, Quiet: true})
 }
 
 // Session returns that in which dots are given at this moment.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
 )
 
@@ -70,6 +71,11 @@ func NewHub() *Hub {
 // Deliver gives a message to the clients of this node who listen and may read the bucket, and
 // returns how many they are.
 func (h *Hub) Deliver(bucket string, channel, message []byte) (receivers int) {
+	return h.deliver(bucket, channel, message, "")
+}
+
+// deliver is [Hub.Deliver] for channels, and for the patterns that begin with patternPrefix.
+func (h *Hub) deliver(bucket string, channel, message []byte, patternPrefix string) (receivers int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	m := &mail{bucket: bucket, channel: channel, message: message, letters: map[form]*letter{}}
@@ -78,7 +84,7 @@ func (h *Hub) Deliver(bucket string, channel, message []byte) (receivers int) {
 		receivers += m.to(c, form{})
 	}
 	for pattern, listeners := range h.listeners[1] {
-		if !match([]byte(pattern), channel) {
+		if !strings.HasPrefix(pattern, patternPrefix) || !match([]byte(pattern), channel) {
 			continue
 		}
 		for c := range listeners {

@@ -8,6 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	watching "github.com/starling-kv/starling/watch"
@@ -36,9 +38,43 @@ func noticeChannels(db int) [2]string {
 
 // notices watch databases. The zero notices are ready.
 type notices struct {
-	mu      sync.Mutex
-	began   map[int]chan struct{} // by database that is watched: closed once that has begun
-	running sync.WaitGroup
+	mu        sync.Mutex
+	notifiers map[int]*notifier // by database
+	running   sync.WaitGroup
+}
+
+// notifier turns the events of one database into keyspace notifications.
+type notifier struct {
+	server *Server
+	db     int
+	began  chan struct{} // closed once the database is watched
+	wanted time.Time     // when a client last subscribed; guarded by notices.mu
+
+	bucket  string
+	expired expiryFilter
+}
+
+// expiryFilter lets each expiry pass once. Watchers may get an event again, for example after a node has restarted, but
+// Redis clients use "expired" as a timer.
+type expiryFilter struct {
+	start  int64                  // expiries before the first subscription do not pass
+	passed [2]map[uint64]struct{} // hashes of key and time; the older generation is dropped when the newer one is full
+}
+
+const expiriesPerGeneration = 64 << 10
+
+// admit reports whether the expiry of a key at the given time is news.
+func (f *expiryFilter) admit(key string, at int64) bool {
+	id := xxhash.Sum64String(key) + uint64(at)
+	_, recent := f.passed[0][id]
+	if _, old := f.passed[1][id]; recent || old || at < f.start {
+		return false
+	}
+	if f.passed[0] == nil || len(f.passed[0]) >= expiriesPerGeneration {
+		f.passed[0], f.passed[1] = make(map[uint64]struct{}), f.passed[0]
+	}
+	f.passed[0][id] = struct{}{}
+	return true
 }
 
 // concerns reports whether a channel or pattern may be one of the notices of a database. A subscriber to all
@@ -76,56 +112,88 @@ func (s *Server) heed(ctx context.Context, names [][]byte, pattern bool) {
 	}
 }
 
+// begin makes sure that a database is watched. The channel is closed once it is.
 func (n *notices) begin(s *Server, db int) <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if began := n.began[db]; began != nil || s.base.Err() != nil {
-		return began
-	}
-	if n.began == nil {
-		n.began = make(map[int]chan struct{})
-	}
-	began := make(chan struct{})
-	n.began[db] = began
-	n.running.Go(func() { n.run(s, db, sync.OnceFunc(func() { close(began) })) })
-	return began
-}
-
-// run watches a database while clients listen.
-func (n *notices) run(s *Server, db int, began func()) {
-	defer began()
-	since := time.Now() // the client that it is for may not listen yet
-	for s.base.Err() == nil {
-		name := s.database(s.Properties.Table(), db)
-		q := watching.Query{Bucket: name, Now: true}
-		_ = s.Watcher.Watch(s.base, q, watching.Cursor{}, func(events []*watching.Event, _ watching.Cursor) error {
-			began()
-			for _, e := range events {
-				s.notice(db, name, e)
-			}
-			if time.Since(since) > 2*noticeTime && !s.Hub.heeds(db) || s.database(s.Properties.Table(), db) != name {
-				return errUnheard
-			}
+	r := n.notifiers[db]
+	if r == nil {
+		if s.base.Err() != nil {
 			return nil
-		}) // whatever ended it, it begins anew while somebody listens
-		if n.ends(s, db, since) {
-			return
 		}
-		_ = deadline.Sleep(s.base, noticePause)
+		if n.notifiers == nil {
+			n.notifiers = make(map[int]*notifier)
+		}
+		r = &notifier{server: s, db: db, began: make(chan struct{}), expired: expiryFilter{start: s.Clock.Time().UnixMilli()}}
+		n.notifiers[db] = r
+		n.running.Go(r.run)
 	}
+	r.wanted = time.Now()
+	return r.began
 }
 
-var errUnheard = errors.New("nobody listens any more")
-
-// ends reports whether nobody listens, and notes that the database is not watched then.
-func (n *notices) ends(s *Server, db int, since time.Time) bool {
+// stopIfUnused unregisters a notifier to which nobody listens, and reports whether it did. A client that has just
+// subscribed may not be in the hub yet.
+func (n *notices) stopIfUnused(r *notifier) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if s.Hub.heeds(db) || time.Since(since) < 2*noticeTime {
+	if time.Since(r.wanted) < 2*noticeTime || r.server.Hub.heeds(r.db) {
 		return false
 	}
-	delete(n.began, db)
+	delete(n.notifiers, r.db)
 	return true
+}
+
+var (
+	errUnheard    = errors.New("nobody listens any more")
+	errWatchAgain = errors.New("the watch must start again")
+)
+
+// run watches the database while clients listen.
+func (r *notifier) run() {
+	s, began := r.server, sync.OnceFunc(func() { close(r.began) })
+	defer began()
+	for s.base.Err() == nil {
+		r.bucket = r.currentBucket()
+		q := watching.Query{Bucket: r.bucket, Now: true}
+		err := s.Watcher.Watch(s.base, q, watching.Cursor{}, func(events []*watching.Event, _ watching.Cursor) error {
+			began()
+			return r.notify(events)
+		})
+		switch {
+		case errors.Is(err, errUnheard), s.notices.stopIfUnused(r):
+			return
+		case !errors.Is(err, errWatchAgain):
+			_ = deadline.Sleep(s.base, noticePause)
+		}
+	}
+}
+
+func (r *notifier) currentBucket() string {
+	return r.server.database(r.server.Properties.Table(), r.db)
+}
+
+// notify sends the two messages of each event.
+func (r *notifier) notify(events []*watching.Event) error {
+	channels := noticeChannels(r.db)
+	for _, e := range events {
+		if e.Reset { // every key would follow, changed or not
+			return errWatchAgain
+		}
+		if e.ExpiredAt != 0 && !r.expired.admit(e.Key, e.ExpiredAt) {
+			continue
+		}
+		what := noticeOf(e)
+		r.server.Hub.deliver(r.bucket, []byte(channels[0]+e.Key), []byte(what), noticeMark)
+		r.server.Hub.deliver(r.bucket, []byte(channels[1]+what), []byte(e.Key), noticeMark)
+	}
+	switch {
+	case r.server.notices.stopIfUnused(r):
+		return errUnheard
+	case r.currentBucket() != r.bucket:
+		return errWatchAgain
+	}
+	return nil
 }
 
 // heeds reports whether a client listens to notices of a database.
@@ -142,17 +210,6 @@ func (h *Hub) heeds(db int) bool {
 	return false
 }
 
-// notice sends the two messages of a change.
-func (s *Server) notice(db int, bucket string, e *watching.Event) {
-	what := noticeOf(e)
-	if what == "" {
-		return
-	}
-	channels := noticeChannels(db)
-	s.Hub.Deliver(bucket, []byte(channels[0]+e.Key), []byte(what))
-	s.Hub.Deliver(bucket, []byte(channels[1]+what), []byte(e.Key))
-}
-
 var noticesOfItems = map[kv.ItemKind]string{
 	kv.ItemSet: "sadd", kv.ItemHash: "hset", kv.ItemZSet: "zadd", kv.ItemList: "rpush", kv.ItemStream: "xadd",
 }
@@ -160,14 +217,12 @@ var noticesOfItems = map[kv.ItemKind]string{
 // noticeOf names a change by what it left, as the command that is used most for that.
 func noticeOf(e *watching.Event) string {
 	switch {
-	case e.Reset:
-		return ""
 	case len(e.Kinds) > 0:
 		return noticesOfItems[e.Kinds[0]]
 	case !e.Gone():
 		return "set"
-	case e.Got.Deleted || len(e.Got.Token.Floor) == 0:
-		return "del"
+	case e.ExpiredAt != 0:
+		return "expired"
 	}
-	return "expired"
+	return "del"
 }

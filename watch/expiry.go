@@ -1,0 +1,290 @@
+package watch
+
+import (
+	"cmp"
+	"container/heap"
+	"context"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/kv"
+)
+
+const (
+	// expiryDelay is how long after an expiry a replica reports it. The node that then reads the key must also consider it
+	// expired, and the hybrid clocks of two nodes differ by about the latency between them.
+	expiryDelay = 250 * time.Millisecond
+	// expiryQueueBytes bounds the memory of one bucket's expiry queue. It holds about 40,000 keys with short names.
+	expiryQueueBytes = 4 << 20
+	expiryBatch      = 128 // keys that are touched or listed at a time
+	// sweepLead is the least time by which a sweep starts ahead of the first expiry that the queue has no room for.
+	sweepLead = 10 * time.Second
+	// trackingTime is how long a tracker outlives the last request of a feed. Feeds ask at least every newsWait.
+	trackingTime = 3 * newsWait
+	never        = math.MaxInt64
+)
+
+// trackExpiries starts a tracker for the bucket, or keeps the running one alive.
+func (w *Watches) trackExpiries(bucket string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if _, runs := w.requested[bucket]; !runs && w.base.Err() == nil {
+		t := &expiryTracker{store: w.store, bucket: bucket, queue: newExpiryQueue(expiryQueueBytes)}
+		w.running.Go(func() { w.runTracker(t) })
+	}
+	w.requested[bucket] = time.Now()
+}
+
+// runTracker drives a tracker until no feed has requested news of its bucket for a while.
+func (w *Watches) runTracker(t *expiryTracker) {
+	t.yield = func() { w.takeTurn("expiry", xxhash.Sum64String(t.bucket)) }
+	for w.base.Err() == nil && w.keepTracking(t.bucket) {
+		t.yield()
+		if t.advance(w.base) != nil {
+			_ = deadline.Sleep(w.base, mostPause)
+		}
+	}
+}
+
+// keepTracking reports whether the bucket is still watched, and unregisters its tracker if not.
+func (w *Watches) keepTracking(bucket string) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if time.Since(w.requested[bucket]) < trackingTime {
+		return true
+	}
+	delete(w.requested, bucket)
+	return false
+}
+
+// expiryTracker touches this node's records of one bucket when they expire.
+//
+// It learns of expiries in two ways. A sweep lists the whole bucket, and finds the TTLs that were set before anybody watched.
+// After that, the tracker follows the node's changes. Only the earliest expiries are kept in memory; another sweep fetches
+// the next ones shortly before they are due.
+//
+// The first sweep also touches records that have already expired, for the sake of watchers that were disconnected. All times
+// are Unix milliseconds of hybrid time.
+type expiryTracker struct {
+	store  Store
+	bucket string
+	queue  *expiryQueue
+	yield  func() // lets the simulation order goroutines
+
+	since kv.Moment // the changes up to here have been processed
+	// settled is a time that had passed by expiryDelay before any change after since. If such a change has an expiry up to
+	// settled, its own event already shows the key as expired. This also keeps a touch from causing another one.
+	settled int64
+	// unknown is the time from which expiries may be missing because the tracker has not seen all changes.
+	unknown int64
+
+	sweep     *sweep        // nil between sweeps
+	sweepTime time.Duration // how long the last sweep took
+}
+
+// sweep is the progress of one pass over the bucket.
+type sweep struct {
+	from  int64  // earlier expiries are already queued or reported
+	after string // the last key that was listed
+	began time.Time
+}
+
+// advance does a bounded amount of work. If there is none, it waits for a change or the next expiry, for up to a second.
+func (t *expiryTracker) advance(ctx context.Context) error {
+	now := t.store.Now()
+	due := now.Add(-expiryDelay).UnixMilli()
+	t.startSweep(now)
+	wait := time.Duration(min(max(t.queue.earliest()-due, 0), lookAround.Milliseconds())) * time.Millisecond
+	if t.sweep != nil {
+		wait = 0
+	}
+	if err := t.followChanges(ctx, wait); err != nil {
+		return err
+	}
+	t.settled = due
+	if t.queue.earliest() <= due { // before the sweep goes on, so that overdue keys cannot overflow the queue
+		return t.touchExpired(ctx, due)
+	}
+	return t.continueSweep()
+}
+
+// followChanges updates the queue with the records that have changed, so an extended or removed TTL causes no event.
+func (t *expiryTracker) followChanges(ctx context.Context, wait time.Duration) error {
+	reply, err := t.store.News(ctx, NewsRequest{Bucket: t.bucket, Since: t.since, Wait: wait})
+	t.yield()
+	if err != nil {
+		return err
+	}
+	if t.since = reply.Until; !reply.Whole {
+		t.unknown = min(t.unknown, t.settled)
+	}
+	for _, n := range reply.News {
+		if n.Key.Kind != 0 {
+			continue
+		}
+		if r, err := t.store.Record(n.Key); err == nil { // the other replicas report a record that is unreadable here
+			t.queue.remove(n.Key.Name)
+			t.queue.add(n.Key.Name, nextExpiry(r, t.settled+1))
+		}
+	}
+	return nil
+}
+
+// touchExpired reports the next batch of keys that expired up to due. They return to the queue if that fails.
+func (t *expiryTracker) touchExpired(ctx context.Context, due int64) error {
+	var keys []kv.Key
+	first := t.queue.earliest()
+	for len(keys) < expiryBatch && t.queue.earliest() <= due {
+		keys = append(keys, kv.Key{Bucket: t.bucket, Name: t.queue.removeEarliest()})
+	}
+	err := t.store.Touch(ctx, keys)
+	if err != nil {
+		for _, key := range keys {
+			t.queue.add(key.Name, first)
+		}
+	}
+	return err
+}
+
+// startSweep starts a sweep if expiries that are missing from the queue are about to become due.
+func (t *expiryTracker) startSweep(now time.Time) {
+	horizon := t.queue.horizon
+	soon := horizon <= now.Add(max(sweepLead, 2*t.sweepTime)).UnixMilli()
+	refill := soon && t.queue.bytes <= t.queue.limit/2 || horizon <= now.Add(-expiryDelay).UnixMilli()
+	if t.sweep == nil && (refill || t.unknown != never) {
+		t.sweep = &sweep{from: min(horizon, t.unknown), began: now}
+		t.queue.horizon, t.unknown = never, never
+	}
+}
+
+// continueSweep lists the next batch of keys, if a sweep is in progress.
+func (t *expiryTracker) continueSweep() error {
+	s := t.sweep
+	if s == nil {
+		return nil
+	}
+	more, err := t.store.ListRecords(t.bucket, s.after, expiryBatch, func(name string, r kv.Record) {
+		s.after = name
+		t.queue.add(name, nextExpiry(r, s.from))
+	})
+	if err == nil && !more {
+		t.sweep, t.sweepTime = nil, t.store.Now().Sub(s.began)
+	}
+	return err
+}
+
+// nextExpiry returns the first time, not before from, at which a key or one of its values expires. r is the key's own record.
+func nextExpiry(r kv.Record, from int64) int64 {
+	next := int64(never)
+	consider := func(at int64) {
+		if at != 0 && at >= from {
+			next = min(next, at)
+		}
+	}
+	consider(r.End())
+	for i := range r.Live { // each sibling has a TTL of its own
+		if s := &r.Live[i].Value; s.Kind == kv.KindValue {
+			consider(s.Expires)
+		}
+	}
+	return next
+}
+
+// expiryQueue holds the earliest expiries of a bucket, at most one for each key, in bounded memory.
+type expiryQueue struct {
+	entries      expiryHeap
+	byName       map[string]*expiry
+	bytes, limit int
+	horizon      int64 // expiries from this time on may have been dropped for lack of room
+}
+
+type expiry struct {
+	name  string
+	at    int64
+	index int // in the heap
+}
+
+// expiryOverhead is roughly the memory that a queued key takes in addition to its name.
+const expiryOverhead = 96
+
+func newExpiryQueue(limit int) *expiryQueue {
+	return &expiryQueue{byName: make(map[string]*expiry), limit: limit, horizon: never}
+}
+
+// earliest returns the time of the first expiry, or never.
+func (q *expiryQueue) earliest() int64 {
+	if len(q.entries) == 0 {
+		return never
+	}
+	return q.entries[0].at
+}
+
+// add queues an expiry, unless it is beyond the horizon or the key has an earlier one.
+func (q *expiryQueue) add(name string, at int64) {
+	if e := q.byName[name]; at >= q.horizon || e != nil && e.at <= at {
+		return
+	}
+	q.remove(name)
+	e := &expiry{name: name, at: at}
+	q.byName[name] = e
+	heap.Push(&q.entries, e)
+	if q.bytes += expiryOverhead + len(name); q.bytes > q.limit {
+		q.dropLatest()
+	}
+}
+
+// dropLatest frees a quarter of the queue, and moves the horizon to the first expiry that it drops.
+func (q *expiryQueue) dropLatest() {
+	for _, e := range slices.SortedFunc(slices.Values(q.entries), func(a, b *expiry) int { return cmp.Compare(b.at, a.at) }) {
+		if q.bytes <= q.limit/4*3 {
+			return
+		}
+		q.horizon = min(q.horizon, e.at)
+		q.remove(e.name)
+	}
+}
+
+func (q *expiryQueue) remove(name string) {
+	if e := q.byName[name]; e != nil {
+		heap.Remove(&q.entries, e.index)
+		delete(q.byName, name)
+		q.bytes -= expiryOverhead + len(name)
+	}
+}
+
+// removeEarliest removes the first expiry and returns the name of its key.
+func (q *expiryQueue) removeEarliest() string {
+	name := q.entries[0].name
+	q.remove(name)
+	return name
+}
+
+// expiryHeap implements [heap.Interface], with the earliest expiry first.
+type expiryHeap []*expiry
+
+func (h *expiryHeap) Len() int           { return len(*h) }
+func (h *expiryHeap) Less(i, j int) bool { return (*h)[i].at < (*h)[j].at }
+
+func (h *expiryHeap) Swap(i, j int) {
+	s := *h
+	s[i], s[j] = s[j], s[i]
+	s[i].index, s[j].index = i, j
+}
+
+func (h *expiryHeap) Push(x any) {
+	e, _ := x.(*expiry)
+	e.index = len(*h)
+	*h = append(*h, e)
+}
+
+func (h *expiryHeap) Pop() any {
+	last := len(*h) - 1
+	e := (*h)[last]
+	(*h)[last] = nil
+	*h = (*h)[:last]
+	return e
+}
