@@ -51,8 +51,15 @@ func watching() []planted {
 		{
 			name: "a failed scan keeps its leaf", breaks: "a new scan starts at the first leaf",
 			file: "watch/cursor.go",
+			old:  "return Cursor{Heard: t.Floor}\n",
+			new:  "return Cursor{Heard: t.Floor, Next: Leaf(t.Reap)}\n",
+			pkg:  "./watch", test: "TestOldCursorWithALeftoverLeaf",
+		},
+		{
+			name: "a scan waits for a dead member", breaks: "a member that is down does not hold back the events of the others",
+			file: "watch/cursor.go",
 			old:  "return Cursor{Heard: c.Heard}, errNoReply",
-			new:  "return Cursor{Heard: c.Heard, Next: c.Next}, errNoReply",
+			new:  "return c, errNoReply",
 			pkg:  "./watch", test: "TestScanOfADeadMemberIsAbandoned",
 		},
 		{
