@@ -62,14 +62,18 @@ func TestExamineRecovery(t *testing.T) {
 			die(s, 2)
 			setUptime(s, 60)
 			editReport(s, "n1", func(r *api.RepairState) { r.Standing.Registered = false })
-		}, []string{"FAIL  n1 was restarted and does not serve its data, because too few members are up to confirm that its disk was not " +
-			"rolled back: start n2, n3; or, if its disk was not restored from a snapshot or copy: starling cluster confirm-start n1",
-			"FAIL  n2 is down", "FAIL  n3 is down"}},
+		}, []string{
+			"FAIL  n1 was restarted and does not serve its data, because too few members are up to confirm that its disk was not " +
+				"rolled back: start n2, n3; or, if its disk was not restored from a snapshot or copy: starling cluster confirm-start n1",
+			"FAIL  n2 is down", "FAIL  n3 is down",
+		}},
 		{"one zone serves", func(s *State) {
 			die(s, 2)
 			s.Nodes[0].Zone, s.Nodes[1].Zone, s.Nodes[2].Zone, s.Layout.Copies.Short = "east", "east", "west", 7
-		}, []string{"FAIL  requests are refused in 7 of 1,024 partitions: half of the copies or more are away " +
-			"(local_quorum can still be used in east)", "FAIL  n3 is down"}},
+		}, []string{
+			"FAIL  requests are refused in 7 of 1,024 partitions: half of the copies or more are away (local_quorum can still be used in east)",
+			"FAIL  n3 is down",
+		}},
 		{"a short outage blocks old deletes", func(s *State) {
 			die(s, 2)
 			editReport(s, "n1", func(r *api.RepairState) {

@@ -137,7 +137,7 @@ func (d *lossDetector) update(edit func(r *copyRecord) (changed bool)) {
 		*r, d.unsaved = copyRecord{Version: copyRecordVersion, Falls: falls}, true
 		for p := range ahead.Partitions() {
 			if d.isEstablished(n.id, p) && (cause == standing.CauseUnsynced || d.hasMergedAll(p)) {
-				r.Intact.Add(p)
+				r.Intact = r.Intact.Add(p)
 			}
 		}
 	case r.Falls != falls:
@@ -221,7 +221,7 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	})
 	// Without a stored record, a node that restarts after catching up would take its copies for intact.
 	if first {
-		if err := d.save(); err != nil {
+		if err := d.save(); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
 			return err
 		}
 	}
@@ -233,7 +233,7 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	d.update(func(r *copyRecord) (changed bool) {
 		for _, p := range wanted {
 			if r.Falls == falls && classifyCopy(report, p, d.isEstablished(source, p)) == copyIntact {
-				r.Intact.Add(p)
+				r.Intact = r.Intact.Add(p)
 				changed = true
 			}
 		}
@@ -319,12 +319,12 @@ func (d *lossDetector) settle(r *copyRecord, ahead ring.View, partitions []int, 
 		case r.Intact.Has(p): // A merge has finished meanwhile.
 		case slices.Contains(states, copyIntact):
 			if d.isEstablished(n.id, p) && d.hasMergedAll(p) {
-				r.Intact.Add(p)
+				r.Intact = r.Intact.Add(p)
 				changed = true
 			}
 		// A replica that is still merging may get an intact copy from a node that is handing it over.
 		case !slices.Contains(states, copyUnknown) && len(ahead.Active()) == 1:
-			r.Lost.Add(p)
+			r.Lost = r.Lost.Add(p)
 			lost++
 		}
 	}
@@ -343,7 +343,7 @@ func (d *lossDetector) acknowledge() error {
 	d.update(func(r *copyRecord) bool {
 		lost := r.Lost.List()
 		for _, p := range lost {
-			r.Intact.Add(p)
+			r.Intact = r.Intact.Add(p)
 		}
 		r.Lost, r.LostSince = nil, time.Time{}
 		d.view = 0 // The next update trims the partitions that have moved away since they were lost.

@@ -148,7 +148,7 @@ func TestEmptyNodeIsNotSyncedWhileAReplicaIsDown(t *testing.T) {
 func startZones(t *testing.T, size int) []*Node {
 	t.Helper()
 	nodes := make([]*Node, size)
-	var seeds []string
+	seeds := make([]string, 0, size)
 	for i := range nodes {
 		cfg := configOf(t, i, size, seeds)
 		cfg.Zone = []string{"east", "west"}[2*i/size]

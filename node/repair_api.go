@@ -65,7 +65,7 @@ func (m *repairAPI) AcknowledgeLoss() error { return m.loss.acknowledge() }
 // ConfirmStart implements [api.Repairs].
 func (m *repairAPI) ConfirmStart() error {
 	if _, member := m.views.Current().Member(m.id); !member {
-		return &kv.Error{Code: kv.CodeNotReady, Message: "this node is not a member of a cluster, so it has no data to serve: see /readyz?verbose"}
+		return &kv.Error{Code: kv.CodeNotReady, Message: "this node is not a member, so it has no data to serve: see /readyz?verbose"}
 	}
 	m.ledger.ConfirmStart()
 	return nil

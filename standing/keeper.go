@@ -207,6 +207,12 @@ func (k *Keeper) review(now time.Time) {
 		settled = k.digest
 	}
 	k.Ledger.settled.Store(settled)
+	k.recordProgress(now, start, was, is, sure)
+}
+
+// recordProgress stores a change of the registration, or else begins a chapter if one is due. was and
+// is say whether the node took part and whether it may now. sure is false if only an operator says so.
+func (k *Keeper) recordProgress(now time.Time, start Start, was, is, sure bool) {
 	switch {
 	case is && !was && !sure:
 		k.Ledger.registered.Store(true)

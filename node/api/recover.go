@@ -23,18 +23,19 @@ type PartitionSet []byte
 // Has reports whether the partition is in the set.
 func (s PartitionSet) Has(p int) bool { return p/8 < len(s) && s[p/8]&(1<<(p%8)) != 0 }
 
-// Add adds a partition to the set.
-func (s *PartitionSet) Add(p int) {
-	for len(*s) <= p/8 {
-		*s = append(*s, 0)
+// Add adds a partition and, like append, returns the updated set.
+func (s PartitionSet) Add(p int) PartitionSet {
+	for len(s) <= p/8 {
+		s = append(s, 0)
 	}
-	(*s)[p/8] |= 1 << (p % 8)
+	s[p/8] |= 1 << (p % 8)
+	return s
 }
 
 // Remove removes a partition from the set.
-func (s *PartitionSet) Remove(p int) {
+func (s PartitionSet) Remove(p int) {
 	if s.Has(p) {
-		(*s)[p/8] &^= 1 << (p % 8)
+		s[p/8] &^= 1 << (p % 8)
 	}
 }
 
