@@ -86,7 +86,8 @@ func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 	p := openConsole(t, fmt.Sprintf("http://127.0.0.1:%d/", c.base+101))
 	stored := http.Header{"X-Starling-Meta-Author": {"Łukasz Zoë"}, "X-Starling-Meta-Latin1": {"Zo\xeb"}, "Content-Type": {"text/x-cart"}}
 	send := func(method, target, body string, header http.Header) (*http.Response, string) {
-		req, err := http.NewRequestWithContext(t.Context(), method, fmt.Sprintf("http://127.0.0.1:%d/kv/%s", c.base+1, target), strings.NewReader(body))
+		url := fmt.Sprintf("http://127.0.0.1:%d/kv/%s", c.base+1, target)
+		req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -114,7 +115,8 @@ func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 
 		res, body := send(http.MethodGet, key, "", nil)
 		got, err := time.Parse(time.RFC3339, res.Header.Get("X-Starling-Expires"))
-		if res.StatusCode != http.StatusOK || !strings.HasPrefix(body, "milk") || err != nil || got.Sub(expires).Abs() > time.Since(written)+2*time.Second {
+		if res.StatusCode != http.StatusOK || !strings.HasPrefix(body, "milk") || err != nil ||
+			got.Sub(expires).Abs() > time.Since(written)+2*time.Second {
 			t.Errorf("%s: %s %q, expires %v, want %v", key, res.Status, body, got, expires)
 		}
 		for name := range stored {

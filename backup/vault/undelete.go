@@ -49,11 +49,11 @@ func (v *Vault) undeletePacks(ctx context.Context, m Restoration, packs []backup
 // add takes a record, and restores its key if this was the last record.
 func (u *undeleter) add(ctx context.Context, r backup.Record) error {
 	key := r.Key.Own()
-	records := append(u.partial[key], r)
+	u.partial[key] = append(u.partial[key], r)
 	if u.unread[key]--; u.unread[key] > 0 {
-		u.partial[key] = records
 		return nil
 	}
+	records := u.partial[key]
 	delete(u.unread, key)
 	delete(u.partial, key)
 	return u.restoreKey(ctx, records)

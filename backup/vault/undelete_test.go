@@ -31,7 +31,9 @@ func TestUndeleteSendsAListInOrder(t *testing.T) {
 		t.Helper()
 		target := newCluster("one")
 		target.failing = failing
-		got, err := v.Restore(t.Context(), vault.Restoration{Manifest: m, Target: target, Into: space, Deleted: true, Now: began, Done: func(int) {}})
+		got, err := v.Restore(t.Context(), vault.Restoration{
+			Manifest: m, Target: target, Into: space, Deleted: true, Now: began, Done: func(int) {},
+		})
 		if err != nil {
 			t.Fatal(err)
 		}

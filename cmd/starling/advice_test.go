@@ -193,17 +193,20 @@ func TestRemoveConfirmation(t *testing.T) {
 	newFakeCluster(t, 1)
 	for args, refusal := range map[string]string{
 		"n2 n3": "no terminal", "n2 --yes=n3": "other nodes", "n2 --yes n3": "other nodes", "n2 --yes=": "other nodes",
-		"n2 n3 --yes": "", "n2 n3 --yes --wait": "", "n2 n3 --yes=n3,n2": "", "n2 n3 --yes n2 --yes n3": "", "--yes n2 n2": "",
+		"n2 n3 --yes": "", "n2 n3 --yes --wait": "", "n2 n3 --yes=n3,n2": "", "n2 n3 --yes n2 --yes n3": "", "--yes n2,n3 n2 n3": "",
 	} {
 		r := starling(t, "", strings.Fields("cluster remove "+args)...)
-		if refused := strings.Contains(r.err, "--yes") || strings.Contains(r.err, "expected"); refused != (refusal != "") || !strings.Contains(r.err, refusal) {
+		refused := strings.Contains(r.err, "--yes") || strings.Contains(r.err, "expected")
+		if refused != (refusal != "") || !strings.Contains(r.err, refusal) {
 			t.Errorf("cluster remove %s: %s", args, r.err)
 		}
 	}
 }
 
 func TestRemovalNamesTheWritesAtRisk(t *testing.T) {
-	for lost, want := range map[string]string{"n2": "w=1", "n2 n3": "quorum writes with n=3 or less", "n2 n3 n4": "quorum writes with n=5 or less"} {
+	for lost, want := range map[string]string{
+		"n2": "w=1", "n2 n3": "quorum writes with n=3 or less", "n2 n3 n4": "quorum writes with n=5 or less",
+	} {
 		var out strings.Builder
 		err := printPage(&out, func(p *page) { pageOfPlan(p, change.Plan{Lost: strings.Fields(lost)}) })
 		if err != nil || !strings.Contains(out.String(), want) {

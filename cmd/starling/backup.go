@@ -266,16 +266,16 @@ func recordNames(keys []kv.Key) (names []string) {
 // tableOfBackupRestored prints the outcome of a restore. It lists the changed keys only after
 // --deleted, when the operator is looking for particular keys to come back.
 func tableOfBackupRestored(p *page, r restoredJSON, deleted bool) {
-	line := fmt.Sprintf("restored %s, there already %s", humanize.Comma(int64(r.Restored.Restored)), humanize.Comma(int64(r.There)))
+	counts := []string{"restored " + humanize.Comma(int64(r.Restored.Restored)), "there already " + humanize.Comma(int64(r.There))}
 	for _, skipped := range []struct {
 		label string
 		count int
 	}{{"changed since", len(r.Changed)}, {"expired", int(r.Expired)}, {"maybe deleted", len(r.Deleted)}} {
 		if skipped.count > 0 {
-			line += fmt.Sprintf(", %s %s", skipped.label, humanize.Comma(int64(skipped.count)))
+			counts = append(counts, skipped.label+" "+humanize.Comma(int64(skipped.count)))
 		}
 	}
-	p.linef("%s", line)
+	p.linef("%s", strings.Join(counts, ", "))
 	if deleted {
 		listSkippedKeys(p, "changed since", r.Restored.Changed)
 	}

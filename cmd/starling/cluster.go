@@ -114,7 +114,7 @@ func (*removalConsent) IsBool() bool { return true }
 
 // Decode takes the next word as the names unless it is a flag. If "remove n5 --yes n6" took n6 for
 // another node instead, a mistyped confirmation would remove both.
-func (c *removalConsent) Decode(ctx *kong.DecodeContext) error {
+func (c *removalConsent) Decode(ctx *kong.DecodeContext) error { //nolint:unparam // implements kong.MapperValue
 	c.given = true
 	if !ctx.Scan.Peek().IsValue() {
 		return nil
