@@ -19,7 +19,7 @@ func TestResponsesShareOneCopyOfAVersion(t *testing.T) {
 			})
 		return string(data), err
 	}
-	var open []*exchange
+	open := make([]*exchange, 0, 5)
 	for i, tt := range []struct {
 		version uint64
 		failure error
