@@ -50,7 +50,7 @@ func TestEveryWayToWatch(t *testing.T) {
 	defer w.redis.Close()
 	w.write(0, watchedKeys)
 
-	var views []*watchView
+	views := make([]*watchView, 0, 4)
 	for name, connect := range map[string]func(context.Context, *cluster, *watchView){
 		"server-sent events": watchStream, "long poll": watchPoll, "Go client": watchClient, "CLI": watchCommand,
 	} {

@@ -126,7 +126,8 @@ func TestExpiredNotifications(t *testing.T) {
 		"SET overwritten v PX 4000", "SET overwritten v", "SADD kept m", "PEXPIRE kept 4000", "PERSIST kept",
 		"SET deleted v PX 4000", "DEL deleted", "SET shortened v EX 600", "PEXPIRE shortened 100", "SET string v PX 100")
 	for key, create := range map[string]string{
-		"counter": "INCR %s", "set": "SADD %s a b", "hash": "HSET %s a 1 b 2", "zset": "ZADD %s 1 a", "list": "RPUSH %s a", "stream": "XADD %s * a 1",
+		"counter": "INCR %s", "set": "SADD %s a b", "hash": "HSET %s a 1 b 2", "zset": "ZADD %s 1 a",
+		"list": "RPUSH %s a", "stream": "XADD %s * a 1",
 	} {
 		run(fmt.Sprintf(create, key), "PEXPIRE "+key+" 100")
 	}
@@ -155,7 +156,7 @@ func TestNoDeleteThatNobodyMade(t *testing.T) {
 	run("SET first v")
 	events := subscribe(t, nodes[0], "__keyevent@8__:*")
 	events.awaitWatched(run)
-	var want []string
+	want := make([]string, 0, 150)
 	for i := range 50 {
 		run(fmt.Sprintf("RPUSH list%d a", i), fmt.Sprintf("HSET hash%d a 1 b 2", i), fmt.Sprintf("MSET a%d 1 b%d 2", i, i))
 		want = append(want, fmt.Sprintf("rpush list%d", i), fmt.Sprintf("hset hash%d", i), fmt.Sprintf("set b%d", i))

@@ -90,6 +90,12 @@ func (r *follower) turn(ctx context.Context) {
 		}
 		r.noteReread(r.f.now())
 	}
+	r.deliver(ctx, events, c, changed)
+}
+
+// deliver moves the client to the cursor c, and sends it the events. Without events it sends the cursor if the client
+// needs one, or waits.
+func (r *follower) deliver(ctx context.Context, events []*Event, c Cursor, changed <-chan struct{}) {
 	r.c = Cursor{Heard: c.Heard}
 	switch {
 	case len(events) > 0:

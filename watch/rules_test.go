@@ -35,7 +35,7 @@ func TestGather(t *testing.T) {
 
 func TestLargeCollectionTakesBoundedSpace(t *testing.T) {
 	const members = 100_000
-	var all, reply []kv.News
+	all, reply := make([]kv.News, 0, members), []kv.News(nil)
 	for i := range members {
 		n := news("set", kv.Moment(1+i), uint64(1+i))
 		n.Key = n.Key.Of(kv.ItemSet, strconv.Itoa(i))
