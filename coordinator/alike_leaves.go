@@ -2,36 +2,56 @@ package coordinator
 
 import (
 	"context"
+	"fmt"
 	"time"
 
 	"github.com/starling-kv/starling/merkle"
 )
 
-// A new home need not learn each key where it holds the same as a quorum. It asks for the leaves of
-// their trees once, before it decides anything.
+// A new home need not catch up with a key whose Merkle leaf is the same on a quorum that includes the home. It compares
+// the leaves once per term and bucket. Each bucket needs its own comparison: the quorum depends on the bucket's n, and
+// replicas accept writes without a home until a home has sent them a request for that bucket.
 
-// leafSet are leaves of the tree of a partition.
+// leafSet is a set of leaves of a partition's Merkle tree.
 type leafSet [merkle.Leaves / 64]uint64
 
 func (s *leafSet) add(leaf uint8)      { s[leaf/64] |= 1 << (leaf % 64) }
 func (s *leafSet) has(leaf uint8) bool { return s[leaf/64]>>(leaf%64)&1 != 0 }
 
-// term is the time of this node as the home of a partition.
-type term struct {
-	number uint64
-	alike  leafSet // in which it held the same as a quorum at the beginning
-	begun  time.Time
+// compareLeaves makes sure that the term has compared the leaves for the request's bucket.
+func (d *decision) compareLeaves(ctx context.Context) error {
+	t, name := d.term, d.key.Bucket
+	if _, compared := t.bucket(name); compared {
+		return nil
+	}
+	d.awaitTurn()
+	mine := *d // the request may go on, and change d, before the goroutine has begun
+	compared := d.homes.taking.DoChan(fmt.Sprint(t.partition, t.number, " ", name), func() (any, error) {
+		equal := mine.findEqualLeaves(mine.base)
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.buckets[name] = bucketInTerm{equal: equal, since: time.Now()}
+		return equal, nil
+	})
+	select {
+	case <-compared:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
 }
 
-// alikeWithQuorum returns the leaves in which this node holds what a quorum does, as the home with a
-// number. If the owners do not answer soon there are none: each key is learnt when it is needed.
-func (d *decision) alikeWithQuorum(ctx context.Context, number uint64) (alike leafSet) {
+// findEqualLeaves returns the leaves in which this node holds the same as a quorum. It returns none if the replicas do
+// not reply soon, or while n or the layout changes: the home then catches up with each key when it is used.
+func (d *decision) findEqualLeaves(ctx context.Context) (equal leafSet) {
+	if len(d.pl.groups) > 1 || d.pl.wide != 0 {
+		return equal
+	}
 	ctx, cancel := d.within(ctx, homePatience)
 	defer cancel()
-	q := query{key: d.key, need: Quorum, home: number, under: &Under{Leaves: uint8(d.pl.n)}}
-	found, err := d.collect(ctx, d.pl, q)
+	found, err := d.collect(ctx, d.pl, d.query(&Under{Leaves: uint8(d.pl.n)}))
 	if err != nil {
-		return alike
+		return equal
 	}
 	var all [][]merkle.Node
 	here := false
@@ -46,8 +66,8 @@ func (d *decision) alikeWithQuorum(ctx context.Context, number uint64) (alike le
 			same = same && other[leaf] == all[0][leaf]
 		}
 		if same {
-			alike.add(uint8(leaf))
+			equal.add(uint8(leaf))
 		}
 	}
-	return alike
+	return equal
 }

@@ -43,20 +43,21 @@ type intent struct {
 	// ids are issued.
 	ahead time.Duration
 
-	lost *lostAttempt // what verbAbandon and verbWithdraw act on
+	externals map[uint64][]byte // the large values of Ops, by checksum: see [intent.value]
+	lost      *lostAttempt      // what verbAbandon and verbWithdraw act on
 
 	// Of a request at the home of its key:
-	home    *decision     // nil: there is none
-	again   kv.WriteID    // the id of an edit or program, under which its answer is kept
-	answers []kv.Answer   // that are kept besides: of programs, or a refusal
-	kinds   []kv.ItemKind // that stood under the key before
-	several bool          // the key's own record holds the changes of several
-	due     []kv.Due      // records that are to be stored, in place of operations
-	owed    []kv.Due      // stay due in the key's own record, which is stored again
-	mine    []kv.Mine     // of what is due
-	parts   []Change      // of keys of a group, for which Key stands
-	since   kv.WriteID    // see [Trip]
-	over    []kv.WriteID  // the same of several senders
+	home            *decision     // nil: there is none
+	again           kv.WriteID    // the id of an edit or program, under which its answer is kept
+	answers         []kv.Answer   // that are kept besides: of programs, or a refusal
+	kinds           []kv.ItemKind // that stood under the key before
+	copies          bool          // the write is no step: it copies records under their versions
+	queued          bool          // the write must go through the group's log, although it changes only the log record
+	receiptsChecked bool          // see [decision.checkReceipts]
+	round           *logRound     // the write is this round of a group's log
+	parts           []Change      // of keys of a group, for which Key stands
+	since           kv.WriteID    // see [Trip]
+	over            []kv.WriteID  // the same of several senders
 
 	// Of the bucket:
 	policy   bucket.Policy

@@ -45,6 +45,7 @@ func (b *batch) addLook(r *Request, size int) bool {
 			b.probe(p, l.Key, suspect)
 		}
 	}
+	r.Look.atomic = l.atomic
 	r.Look.counts, r.plan, r.need, r.replies = l.counts, p, need, r.room[:0]
 	under := &Under{Clock: b.Clock.Now(), Items: l.Items, Counts: l.counts, IfNone: l.Kinds}
 	for _, id := range owners[:need] {
@@ -160,7 +161,9 @@ func (b *batch) answerLook(r *Request) bool {
 		found.replies = r.replies[:i+1]
 		found.merge(r.replies[i])
 	}
-	b.hearAll(found.replies)
+	if b.hearAll(found.replies); r.Look.atomic && !found.isSettled(r.Look.Key) {
+		return false
+	}
 	if r.Looked, r.Err = b.looked(b.ctx, r.plan, r.Look, found); r.Err == nil && r.Look.Kinds && !r.Looked.Shows() {
 		if slices.ContainsFunc(r.Looked.counts, func(n itemCount) bool { return !n.known && !n.some }) {
 			return false

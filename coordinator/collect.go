@@ -46,7 +46,7 @@ func (g *collector) makeRoom() {
 // free has another read use the collector, once nobody looks at the findings any more. One with calls
 // that have not answered is left to these.
 func (g *collector) free() {
-	if len(g.replies) < len(g.begun) {
+	if g == nil || len(g.replies) < len(g.begun) { // a read at the home has no collector
 		return
 	}
 	c := g.Coordinator
@@ -65,7 +65,7 @@ func (c *Coordinator) collect(ctx context.Context, p plan, q query) (findings, e
 		defer cancel()
 	}
 	if q.under != nil {
-		q.under.Clock = c.Clock.Now()
+		q.under.Clock, q.under.ByHome = c.Clock.Now(), q.own
 	}
 	here := c.here(p.view)
 	var owners []kv.NodeID

@@ -724,6 +724,10 @@ func (n *node) fetch(req FetchRequest) (FetchReply, error) {
 	reply := FetchReply{Record: merged, Standing: !n.fault.recovering, Reap: n.reap[partition]}
 	if req.Under != nil {
 		reply.Under = n.found(slots[0], req.Under)
+		if n.world.homed && req.WantsLogSummary() {
+			log := n.slots[n.slotsOf(req.Key.Log(), false)[0]]
+			reply.Under.Items = append(reply.Under.Items, kv.LogSummary(req.Key, log, log))
+		}
 	}
 	if !req.StandIn && !merged.Absent() {
 		reply.Digest = kv.Digest(req.Key, kv.AppendRecord(nil, merged))

@@ -31,6 +31,7 @@ func (c *Coordinator) Get(ctx context.Context, g Get) (Got, error) {
 		got, err := c.getExactly(ctx, g, &b)
 		return got, c.counted(asRead(err))
 	}
+	g.atomic = !g.Monotonic && g.Key.Kind == 0 && g.Key != g.Key.Log() && readsAtomically(&b, g.Options)
 	var got Got
 	err = c.restarting(ctx, g.Key, g.N, func(p plan) error {
 		if err := p.check("r", g.R); err != nil {
@@ -44,6 +45,9 @@ func (c *Coordinator) Get(ctx context.Context, g Get) (Got, error) {
 
 func (c *Coordinator) get(ctx context.Context, p plan, g Get) (Got, error) {
 	q := query{key: g.Key, need: g.needs(), sloppy: g.Sloppy, hedge: g.Hedge, floor: g.Floor}
+	if g.atomic {
+		q.under = new(Under) // for the summary of the log record
+	}
 	differed := false
 	defer func() {
 		if differed {
@@ -56,6 +60,11 @@ func (c *Coordinator) get(ctx context.Context, p plan, g Get) (Got, error) {
 			return Got{}, g.explained(err)
 		}
 		differed = differed || len(found.behind()) > 0
+		if g.atomic {
+			if found, err = c.settleRead(ctx, p, q, found); err != nil {
+				return Got{}, err
+			}
+		}
 		got, err := c.answer(ctx, g, found)
 		if err == nil && !g.Monotonic { // else some may be at work on what was found
 			found.by.free()

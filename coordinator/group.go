@@ -10,8 +10,7 @@ import (
 
 // A program may change several keys if these are one group: see [kv.Key.Group]. It runs at the
 // group's home on the key that stands for the group, while nobody changes any key of it. All that
-// it has changed goes into that key's own record first, as where a home changes several records of
-// one key: see home_due.go.
+// it changes is one step of the group's log.
 
 // Change is what a program has made of one key.
 type Change struct {
@@ -21,16 +20,13 @@ type Change struct {
 }
 
 // ofGroup names the records of a write that concerns several keys: that of the key which stands for
-// them, then for each change the key's own record and those of its items, or what is due.
+// them, then for each change the key's own record and those of its items.
 func (in *intent) ofGroup() []kv.Key {
 	keys := []kv.Key{in.Key}
 	add := func(key kv.Key) {
 		if key != in.Key {
 			keys = append(keys, key)
 		}
-	}
-	for _, d := range in.due {
-		add(d.Of(in.Key))
 	}
 	for _, p := range in.parts {
 		add(p.Key)
@@ -91,27 +87,6 @@ func (e *editor) editPart(p Change, held []kv.Record, next []edited, places []in
 	return err
 }
 
-// learnGroup has this node learn the key that stands for the group of key, and bring what is due. It
-// writes that key's record anew: what an earlier home had due there must not come back later.
-func (c *Coordinator) learnGroup(ctx context.Context, pl plan, key kv.Key) error {
-	group, _ := key.Group()
-	return c.atHome(ctx, pl, group, true, func(d *decision) error {
-		in := d.resending(nil)
-		in.fresh = false
-		s, err := d.assignLocally(ctx, pl, in)
-		if err == nil {
-			_, err = s.run(ctx)
-		}
-		if err == nil {
-			err = d.settle(s)
-		}
-		if err == nil {
-			d.homes.learn(group, d.number)
-		}
-		return err
-	})
-}
-
 // At returns the turn at a key of the group on which t is. If this node does not know the key yet, the
 // program goes by what it holds, until [Turn.sure].
 func (t *Turn) At(key kv.Key) (*Turn, error) {
@@ -119,12 +94,12 @@ func (t *Turn) At(key kv.Key) (*Turn, error) {
 		return t, nil
 	}
 	d := *t.home
-	d.key, d.knows = key, d.homes.learnt(d.pl.partition, key, d.number)
+	d.key, d.knows = key, d.homes.learnt(d.term, key)
 	own, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.partition), Key: key})
 	if err != nil {
 		return nil, err
 	}
-	if d.judge(own) != nil {
+	if d.checkCaughtUp(own) != nil {
 		held, err := d.holds(d.base)
 		if err != nil {
 			return nil, err
@@ -185,7 +160,7 @@ func (t *Turn) EditAll(ctx context.Context, changes []Change) error {
 	t.writes = true
 	var all []Op
 	for _, ch := range changes {
-		if err := (Edit{Options: t.Options, Key: ch.Key, Ops: ch.Ops}).check(); err != nil {
+		if err := (Edit{Options: t.Options, Key: ch.Key, Ops: ch.Ops}).checkOps(); err != nil {
 			return err
 		}
 		all = append(all, ch.Ops...)

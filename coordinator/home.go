@@ -8,24 +8,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// In a bucket with homes one owner decides what becomes of a key: its home, the first owner in
-// the order of the layout that can be reached. So no two clients are given one number, and one
-// alone is told that it has taken a job. No clock and no lease is needed for that:
-//
-//   - A home has a number, higher than all that it has heard of, which its requests carry. An owner
-//     refuses lower ones than it has heard of, from before its answer on.
-//   - The home first learns what a quorum holds of a key, and then decides alone. Records name the
-//     home that wrote them: of two the later one's holds.
-//   - An answer rests on what a quorum has stored. If it changes nothing, a quorum says that it
-//     knows no later home.
-//   - After a request of which it is not known what became of it, the home takes a new number, and
-//     learns everything again.
+// In a bucket with homes, one replica orders the writes of a key: its home, the first replica in layout order that
+// can be reached. DESIGN.md describes the protocol and its invariants.
 
 var (
 	// errTurn asks that a request has the key to itself: its answer rests on more than it stores.
 	errTurn = errors.New("the request must be alone with its key")
-	// errGroup says that changes may be on their way to the key from that of its group.
-	errGroup = errors.New("the home does not know the group of the key")
 	// errDeposed says that a later home was heard of before anything was done.
 	errDeposed = MarkNotRun(errors.New("another node has become the home of the key meanwhile"))
 )
@@ -51,8 +39,11 @@ type decision struct {
 	alone  bool   // no other request is at the key
 	seats  seats
 	place  uint64 // among the requests that came to this home
-	number uint64 // of this node as the home
+	term   *term
+	number uint64 // of the term
 	knows  bool   // this node holds all that was ever answered about the key
+	// seenLog is the log record as it was before the request read the key; nil if the request has read nothing yet.
+	seenLog *kv.Record
 
 	deposed bool // an owner has refused a write for a later home
 }
@@ -67,15 +58,15 @@ func (c *Coordinator) atHome(ctx context.Context, pl plan, key kv.Key, alone boo
 		switch {
 		case errors.Is(err, errTurn) && shared:
 			d.alone = true
-		case errors.Is(err, errGroup):
-			if err := c.learnGroup(ctx, pl, key); err != nil {
-				return err
-			}
-			terms++
-		case !errors.Is(err, errDeposed):
+		case !errors.Is(err, errDeposed) && !errors.Is(err, errTakeOver):
 			return err
 		case terms == maxTerms || ctx.Err() != nil:
 			return errRivals
+		case errors.Is(err, errTakeOver):
+			if err := c.takeOverGroup(ctx, pl, key); err != nil {
+				return err
+			}
+			terms++
 		default:
 			terms++
 		}
@@ -87,44 +78,77 @@ func (d *decision) once(ctx context.Context, do func(*decision) error) (err erro
 		return err
 	}
 	defer func() { d.homes.exit(d.seats) }()
-	if d.number, err = d.homes.term(ctx, d); err != nil {
+	if d.Turn != nil && d.homes.present(d.pl.partition, d.Local.HomeNumber(uint16(d.pl.partition))) == nil {
+		d.awaitTurn() // which request begins the term decides its number
+	}
+	if d.term, err = d.homes.currentTerm(ctx, d.Coordinator, d.pl); err != nil {
 		return beforeWrite(err)
 	}
-	if d.Turn != nil {
-		d.Turn(d.place)
+	d.number, d.seenLog = d.term.number, nil
+	if err := d.compareLeaves(ctx); err != nil {
+		return beforeWrite(err)
 	}
-	if !d.homes.learntGroup(d.key, d.number) {
-		return errGroup
+	d.awaitTurn()
+	if !d.homes.learntGroup(d.term, d.key) {
+		return errTakeOver
 	}
-	d.knows = d.homes.learnt(d.pl.partition, d.key, d.number)
+	d.knows = d.homes.learnt(d.term, d.key)
 	if d.alone { // else the record itself tells, in the step that writes it
-		if err := d.learn(ctx); err != nil {
+		if err := d.prepare(ctx); err != nil {
 			return d.heard(err)
 		}
 	}
 	return d.heard(do(d))
 }
 
+// awaitTurn lets a simulation order the requests that are woken at the same moment.
+func (d *decision) awaitTurn() {
+	if d.Turn != nil {
+		d.Turn(d.place)
+	}
+}
+
 // isAlone reports whether no other request is at the key, and keeps others off from then on. It spares the first
 // write of a key a second step. A request that has left meanwhile may have ended this node's time as the home.
 func (d *decision) isAlone() bool {
-	d.alone = d.alone || d.seats.own.widen() && d.homes.present(d.pl.partition, d.number) != 0
+	d.alone = d.alone || d.seats.own.widen() && d.homes.present(d.pl.partition, d.number) != nil
 	return d.alone
 }
 
-// learn has this node know the key, unless it does.
-func (d *decision) learn(ctx context.Context) error {
-	own, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.partition), Key: d.key})
-	if err != nil || d.judge(own) != nil {
-		_, err = d.learnKey(ctx)
+// prepare makes this node's store the truth about the key, which the request has to itself. It catches up with the key
+// and, if the key's record is a log record with the pending writes of another home, takes it over.
+func (d *decision) prepare(ctx context.Context) error {
+	own, err := d.readLocal(d.key)
+	if err != nil || d.checkCaughtUp(own) != nil {
+		if _, err = d.learnKey(ctx); err == nil {
+			own, err = d.readLocal(d.key)
+		}
 	}
-	d.knows = true
-	return err
+	if err == nil && d.key == d.key.Log() && d.isForeign(own) && len(own.Pending()) > 0 {
+		err = d.takeOver(ctx, own)
+	}
+	if err != nil {
+		return err
+	}
+	if _, grouped := d.key.Group(); grouped && !d.knows {
+		d.homes.learn(d.key, d.number) // requests for other keys of the group do not read this record first
+	}
+	d.knows, d.seenLog = true, &own
+	return nil
 }
 
-// judge returns errTurn if this node must learn the key first, whose own record it holds.
-func (d *decision) judge(own kv.Record) error {
-	if d.owes(own) || !d.knows && own.HomeNumber() != d.number {
+func (d *decision) readLocal(key kv.Key) (kv.Record, error) {
+	r, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.partition), Key: key})
+	if err != nil {
+		return r, beforeWrite(err)
+	}
+	return r, nil
+}
+
+// checkCaughtUp returns errTurn if this node must first catch up with the key, whose own record it holds.
+// A home writes a key's own record only after it has caught up.
+func (d *decision) checkCaughtUp(own kv.Record) error {
+	if !d.knows && own.HomeNumber() != d.number {
 		return errTurn
 	}
 	return nil
@@ -133,7 +157,7 @@ func (d *decision) judge(own kv.Record) error {
 // heard returns the error of a request, after which this node may be the home no more, or not
 // know what a quorum holds.
 func (d *decision) heard(err error) error {
-	if err == nil || errors.Is(err, errTurn) {
+	if err == nil || errors.Is(err, errTurn) || errors.Is(err, errTakeOver) {
 		return err
 	}
 	if later, ok := errors.AsType[*StaleHomeError](err); ok && NotRun(err) {
@@ -145,6 +169,11 @@ func (d *decision) heard(err error) error {
 	if consequenceOf(err) != harmless && !refuses(err) {
 		d.homes.leave(d.pl.partition, d.number)
 	}
+	return d.blameRivals(err)
+}
+
+// blameRivals adds to the error of a write that a replica has refused it for a later home.
+func (d *decision) blameRivals(err error) error {
 	if e, ours := errors.AsType[*kv.Error](err); ours && d.deposed {
 		told := *e
 		told.Message = rivals + ": " + e.Message
@@ -173,9 +202,14 @@ func (d *decision) query(under *Under) query {
 	return query{key: d.key, need: Quorum, home: d.number, under: under}
 }
 
-// confirm returns nil if a quorum knows no later home: what this node answers without a change
-// was so at this moment.
+// confirm returns nil if what the request has read from this node's store was the truth: no repair has brought a
+// foreign log record, and a quorum knows no later home.
 func (d *decision) confirm(ctx context.Context) error {
+	if log, err := d.readLocal(d.key.Log()); err != nil {
+		return err
+	} else if d.isForeign(log) {
+		return errTakeOver
+	}
 	_, err := d.ask(ctx, nil)
 	return err
 }

@@ -14,8 +14,8 @@ import (
 
 // This file has what a home makes of the writes that come to it.
 
-// term is the number of the home that decides, 0 if none does.
-func (d *decision) term() uint64 {
+// epoch is the number of the home that decides, 0 if none does.
+func (d *decision) epoch() uint64 {
 	if d == nil {
 		return 0
 	}
@@ -126,6 +126,12 @@ func (r ForwardRequest) atHome(d *decision, b *bucket.Entry) intent {
 // write carries out one write.
 func (d *decision) write(ctx context.Context, in intent) (done PutDone, err error) {
 	s, err := d.assignIf(ctx, d.pl, in)
+	if errors.Is(err, errReceipts) {
+		if err := d.checkReceipts(ctx, &in); err != nil {
+			return done, err
+		}
+		s, err = d.assignIf(ctx, d.pl, in)
+	}
 	if refuses(err) {
 		return done, d.refuse(ctx, in, err)
 	}
@@ -135,17 +141,62 @@ func (d *decision) write(ctx context.Context, in intent) (done PutDone, err erro
 	return d.conclude(ctx, s)
 }
 
+// errQueue says that a write must go through the group's log, because the log record has pending writes.
+var errQueue = errors.New("the log record has pending writes")
+
+// needsLog reports whether the write goes through the group's log. One that touches only the log record is committed
+// by storing that record, and needs no other round.
+func (in *intent) needsLog() bool {
+	if in.home == nil || in.copies || in.round != nil {
+		return false
+	}
+	item := func(op Op) bool { return op.Item.Kind != 0 }
+	return in.queued || in.parts != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item) || len(in.seen.items()) > 0
+}
+
+// checkDirect returns why a write may not be stored straight into its log record.
+func (s *replication) checkDirect(log kv.Record) error {
+	if s.in.home == nil || s.in.copies || s.in.round != nil {
+		return nil
+	}
+	if err := s.in.home.checkLog(log); err != nil || len(log.Pending()) == 0 {
+		return err
+	}
+	return errQueue
+}
+
+// commitInLog runs the write as a step of its group's log.
+func (s *replication) commitInLog(pl plan) error {
+	size := s.setSlots(pl)
+	st := &logStep{opts: s.in.Options, size: size, frees: s.in.removes(), linger: s.in.over != nil}
+	for _, slot := range s.slots {
+		st.keys = append(st.keys, slot.Key)
+	}
+	st.decide = func(at Held) ([]Made, error) {
+		s.assignment = assignment{}
+		err := s.makeChanges(at)
+		return s.all, err
+	}
+	if err := s.in.home.commit(s.ctx, st); err != nil {
+		if consequenceOf(err) == doubtful { // errors after a step was accepted are of type kv.Error
+			return MarkNotRun(err)
+		}
+		return err
+	}
+	s.logged, s.round = true, st.acks
+	return nil
+}
+
 // conclude waits until the answer to a write that has its dot rests on a quorum.
 func (d *decision) conclude(ctx context.Context, s *replication) (done PutDone, err error) {
-	done, err = d.carry(ctx, d.pl, s)
-	if err == nil && len(s.all) == 0 {
-		return done, d.answers(ctx, nil)
+	if s.logged && len(s.all) > 0 {
+		return s.done(), nil
 	}
-	if err == nil && s.in.several {
-		if err = d.follow(ctx, s.record.Home.Due, s.in.mine); err != nil { // whoever is the home next brings it
-			err = &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "too few owners are known to have the changes: " + brief(err)}
-		}
-		return done, err
+	if !s.logged {
+		done, err = d.carry(ctx, d.pl, s)
+	}
+	if err == nil && len(s.all) == 0 {
+		return s.unchanged(), d.answers(ctx, nil)
 	}
 	if err == nil {
 		_ = d.settle(s) // a quorum has it
@@ -241,29 +292,27 @@ const largeAnswer = 128
 // byHome is next as the home writes it in the place of was.
 func (in *intent) byHome(next, was kv.Record, answers ...kv.Answer) kv.Record {
 	next.NMax = max(next.NMax, uint8(in.n))
-	return next.By(in.home.number, was, in.isOver, answers...)
+	return next.By(in.home.number, in.home.term.nextStep(), was, in.isOver, answers...)
 }
 
 // beforeEdit returns why an edit must not happen at this home, or that it is over without one.
 func (s *replication) beforeEdit(at Held, base []kv.Record) (over bool, err error) {
-	if s.in.Ops[0].Verb != verbResend { // by which the home learns the key
-		if err := s.in.home.judge(at.Records[0]); err != nil {
-			return false, err
-		}
-	}
-	if s.in.due != nil {
-		return true, s.storeDue(at, base)
+	if err := s.in.home.checkCaughtUp(at.Records[0]); err != nil {
+		return false, err
 	}
 	if again, err := s.answeredBefore(at, base); again || err != nil {
 		return again, err
 	}
+	if err := s.in.checkAttemptWithoutHome(base); err != nil {
+		return false, err
+	}
 	return false, s.in.home.permits(&s.in, base[0])
 }
 
-// answeredBefore answers an edit that comes again as it was answered first. The changed records are stored again:
-// a quorum may not have them yet.
+// answeredBefore answers an edit that comes again as it was answered first. The first attempt may not be committed yet, so
+// the record with its answer is written again: committing that step commits all before it.
 func (s *replication) answeredBefore(at Held, base []kv.Record) (again bool, err error) {
-	for _, r := range base {
+	for found, r := range base {
 		kept, ok := r.Answered(s.in.again)
 		if !ok {
 			continue
@@ -273,10 +322,9 @@ func (s *replication) answeredBefore(at Held, base []kv.Record) (again bool, err
 		}
 		next := make([]edited, len(base))
 		for i := range base {
-			if next[i].record = base[i]; !base[i].Absent() {
-				next[i] = edited{record: s.in.byHome(base[i], base[i]), repeated: true}
-			}
+			next[i].record = base[i]
 		}
+		next[found] = edited{record: s.in.byHome(r, r), repeated: true}
 		s.assignment = assignment{reap: at.Reap, record: next[0].record}
 		if s.all, err = s.made(at.Records, base, next); err == nil {
 			s.ops, s.ends, err = readAnswer(kept)
@@ -295,17 +343,16 @@ func (s *replication) answeredBefore(at Held, base []kv.Record) (again bool, err
 // first. If it has changed nothing, that is noted only where another attempt may still come.
 func (in *intent) noteAnswer(base []kv.Record, next []edited, done []OpDone, e *editor) error {
 	changed := firstChange(base, next)
-	several := changes(base, next) > 1 || in.answersApart(changed)
 	switch {
-	case (changed < 0 || several) && !in.home.isAlone():
+	case changed < 0 && !in.home.isAlone():
 		return errTurn
-	case changed < 0 && in.fresh:
+	case changed < 0 && in.fresh && in.answers == nil:
 		return nil
-	case changed < 0 || in.answers != nil:
+	case changed < 0 || in.answers != nil: // a retry of a program looks for its answer in the key's own record
 		next[0].repeated, changed = true, 0
 	}
 	for i := range next {
-		if !in.onItsWay(i, &base[i]) && !next[i].changes(&base[i]) {
+		if !next[i].changes(&base[i]) {
 			continue
 		}
 		next[i].repeated = true
@@ -315,20 +362,7 @@ func (in *intent) noteAnswer(base []kv.Record, next []edited, done []OpDone, e *
 		}
 		next[i].record = in.byHome(next[i].record, base[i], answers...)
 	}
-	next[0].record = next[0].record.Owing(in.owed)
-	in.several = several && in.postpone(base, next)
 	return nil
-}
-
-// answersApart reports whether the answer goes into another record than the first change, whose place is changed. The answer
-// of a program goes into the own record of its key or group, where a retry looks for the answer.
-func (in *intent) answersApart(changed int) bool {
-	return changed >= 0 && in.parts != nil || changed > 0 && in.answers != nil
-}
-
-// onItsWay reports whether the i-th record, that of an item, may not have reached a quorum yet.
-func (in *intent) onItsWay(i int, held *kv.Record) bool {
-	return !in.home.alone && i > 0 && !held.Absent()
 }
 
 // changes reports whether the record is to be stored in the place of was.
@@ -342,27 +376,6 @@ func firstChange(base []kv.Record, next []edited) int {
 		}
 	}
 	return -1
-}
-
-// changes counts the records that an edit changes.
-func changes(base []kv.Record, next []edited) (n int) {
-	for i := range next {
-		if !base[i].Covers(next[i].record) {
-			n++
-		}
-	}
-	return n
-}
-
-// storeDue has the records follow that the key's own one holds for them.
-func (s *replication) storeDue(at Held, base []kv.Record) error {
-	next, err := s.in.brought(base)
-	if err != nil {
-		return err
-	}
-	s.assignment = assignment{reap: at.Reap, record: next[0].record}
-	s.all, err = s.made(at.Records, base, next)
-	return err
 }
 
 // keeps returns the answers that are kept with the changes.

@@ -8,7 +8,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file has a home learn what earlier homes have made of a key.
+// This file has a home catch up: it merges a key's records from a quorum into its own store, and writes back those that differ.
+// The records keep their versions, as they do in any repair.
 
 // learnKey has this node hold all that a quorum holds of the key. It reports whether that may be more
 // than before.
@@ -21,9 +22,8 @@ func (d *decision) learnKey(ctx context.Context) (more bool, err error) {
 	if !found.answered(d.Self) {
 		unlike = itemKinds
 	}
-	if more = len(unlike) > 0 || len(found.behind()) > 0 || d.owes(found.merged); more {
-		if err := d.take(ctx, found.merged, unlike); err != nil {
-			d.homes.leave(d.pl.partition, d.number) // the key's own record may name this home, as if the key were complete
+	if more = len(unlike) > 0 || len(found.behind()) > 0; more {
+		if err := d.take(ctx, unlike); err != nil {
 			return false, err
 		}
 	}
@@ -31,9 +31,9 @@ func (d *decision) learnKey(ctx context.Context) (more bool, err error) {
 	return more, nil
 }
 
-// answered reports whether a node is among those that have told what they hold.
+// answered reports whether a node has said what it holds, in a reply that counts. Other replies take no part in comparisons.
 func (f *findings) answered(id kv.NodeID) bool {
-	return slices.ContainsFunc(f.replies, func(r reply) bool { return r.from == id && r.err == nil })
+	return slices.ContainsFunc(f.replies, func(r reply) bool { return r.from == id && r.err == nil && r.Standing })
 }
 
 // unlike lists the kinds of whose items the owners do not hold the same.
@@ -46,10 +46,9 @@ func (f *findings) unlike() (kinds []kv.ItemKind) {
 	return kinds
 }
 
-// take stores again, as this home, the key's own record and the items of some kinds on which owners differ: from then on
-// a quorum has them.
-func (d *decision) take(ctx context.Context, own kv.Record, kinds []kv.ItemKind) error {
-	if err := d.takeOwn(ctx, own); err != nil {
+// take copies the key's own record, and the items of some kinds on which replicas differ: from then on a quorum has them.
+func (d *decision) take(ctx context.Context, kinds []kv.ItemKind) error {
+	if err := d.copyRecords(ctx, nil); err != nil {
 		return err
 	}
 	for _, kind := range kinds {
@@ -114,14 +113,16 @@ func (f *findings) alikeWith(id kv.NodeID) bool {
 // takeUnlike stores again those of the items on which the owners differ. of returns the findings on each.
 func (d *decision) takeUnlike(ctx context.Context, found *findings, items []Item, of func(i int) findings) error {
 	var unlike []Item
+	size := 0
 	for i, item := range items {
 		if one := of(i); len(one.behind()) > 0 || !found.answered(d.Self) {
-			unlike = append(unlike, item)
+			unlike, size = append(unlike, item), size+4*item.Of(d.key).Size()+kv.SizeHint(one.merged)
 		}
-	}
-	for some := range slices.Chunk(unlike, MaxOps-1) {
-		if err := d.restore(ctx, d.resending(some)); err != nil {
-			return err
+		if len(unlike) > 0 && (i == len(items)-1 || len(unlike) == MaxOps-1 || size > roundBytes) {
+			if err := d.copyRecords(ctx, unlike); err != nil {
+				return err
+			}
+			unlike, size = nil, 0
 		}
 	}
 	return nil
@@ -159,22 +160,20 @@ func itemsOf(kind kv.ItemKind, names []string) []Item {
 	return items
 }
 
-// resending is the write that stores the key's own record again, and those of items.
-func (d *decision) resending(items []Item) intent {
+// copyRecords merges the key's own record and some items from a quorum, and stores them on a quorum that includes this node.
+func (d *decision) copyRecords(ctx context.Context, items []Item) error {
 	ops := append(make([]Op, 0, 1+len(items)), Op{Verb: verbResend})
 	for _, i := range items {
 		ops = append(ops, Op{Verb: verbResend, Item: i})
 	}
-	return intent{Put: Put{Options: Options{N: d.pl.n, W: Quorum}, Key: d.key, Ops: ops}, n: max(d.pl.n, d.pl.wide), fresh: true, home: d}
-}
-
-// restore stores records again, merged from a quorum.
-func (d *decision) restore(ctx context.Context, in intent) error {
+	in := intent{Put: Put{Options: Options{N: d.pl.n, W: Quorum}, Key: d.key, Ops: ops}, n: max(d.pl.n, d.pl.wide), fresh: true}
+	in.home, in.copies = d, true
 	s, err := d.assignKnowing(ctx, d.pl, in, d.query(in.under()))
-	if err == nil && len(s.all) > 0 {
-		if _, err = s.run(ctx); err == nil {
-			err = d.settle(s)
-		}
+	if err != nil || len(s.all) == 0 {
+		return err
 	}
-	return err
+	if _, err = s.run(ctx); err != nil {
+		return beforeWrite(err)
+	}
+	return d.settle(s)
 }

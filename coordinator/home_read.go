@@ -2,6 +2,8 @@ package coordinator
 
 import (
 	"context"
+	"errors"
+	"slices"
 
 	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/internal/wire"
@@ -41,30 +43,123 @@ func (c *Coordinator) getExactly(ctx context.Context, g Get, b *bucket.Entry) (g
 		return got, badRequest("exact=true asks the home of the key, and bucket %s has none: starling bucket set %s --home",
 			g.Key.Bucket, g.Key.Bucket)
 	}
-	e := &errand[reply]{Coordinator: c, patience: patienceWithHome, home: true}
-	defer e.end()
-	e.do = func(ctx context.Context, pl plan, to kv.NodeID, _ kv.WriteID, t Trip, done func(reply, error)) {
-		c.exactAt(ctx, pl, to, ExactRequest{FetchRequest{Key: g.Key}, t}, func(got FetchReply, err error) {
-			done(reply{FetchReply: got, from: to, owner: to}, err)
-		})
-	}
 	g.Floor = nil // the home has all that was ever answered
 	err = c.restarting(ctx, g.Key, g.N, func(pl plan) error {
-		r, err := e.run(ctx, pl.across(b.Widths))
-		if err != nil {
-			return err
+		found, err := c.readAtHome(ctx, pl.across(b.Widths), g.Key, nil)
+		if err == nil {
+			got, err = c.answer(ctx, g, found)
 		}
-		found := findings{plan: pl.only(r.from), replies: []reply{r}}
-		found.merge(r)
-		got, err = c.answer(ctx, g, found)
 		return err
 	})
 	return got, err
 }
 
+// readAtHome asks the home of a key for the key's own record, and for what under names.
+func (c *Coordinator) readAtHome(ctx context.Context, pl plan, key kv.Key, under *Under) (findings, error) {
+	e := &errand[reply]{Coordinator: c, patience: patienceWithHome, home: true}
+	defer e.end()
+	e.do = func(ctx context.Context, pl plan, to kv.NodeID, _ kv.WriteID, t Trip, done func(reply, error)) {
+		c.exactAt(ctx, pl, to, ExactRequest{FetchRequest{Key: key, Under: under}, t}, func(got FetchReply, err error) {
+			done(reply{FetchReply: got, from: to, owner: to}, err)
+		})
+	}
+	r, err := e.run(ctx, pl)
+	if err != nil {
+		return findings{}, err
+	}
+	found := findings{plan: pl.only(r.from), replies: []reply{r}}
+	if found.tally = found.plan.tally(One); under != nil {
+		found.items = under.Items
+	}
+	found.merge(r)
+	c.hearAll(found.replies)
+	return found, nil
+}
+
+// readsAtomically reports whether a read with the count r must show all of a step or nothing of it.
+func readsAtomically(b *bucket.Entry, o Options) bool {
+	return b.Homed && !o.own && !o.Sloppy && !o.R.byZone() && o.R.meets(Quorum, o.N)
+}
+
+// settleRead returns what a quorum read has found if no step was in flight. Otherwise it reads the same at the home.
+func (c *Coordinator) settleRead(ctx context.Context, p plan, q query, found findings) (findings, error) {
+	if found.isSettled(q.key) {
+		return found, nil
+	}
+	atHome, err := c.readAtHome(ctx, p, q.key, q.under.asked(true))
+	e, _ := errors.AsType[*kv.Error](err)
+	// A home of release 0.3 returns no items, and one with a full disk cannot take over. The quorum's
+	// result is not stale even then, because a step is acknowledged only after a quorum has applied it.
+	if err == nil && atHome.replies[0].Under == nil || e != nil && e.Code == kv.CodeDiskFull {
+		return found, nil
+	}
+	return atHome, err
+}
+
+// isSettled reports whether the replies show one committed state of a key: they agree on the log record, the data and
+// the reap number, and the log record lists no write of the key.
+func (f *findings) isSettled(key kv.Key) bool {
+	var first *reply
+	for i := range f.replies {
+		r := &f.replies[i]
+		if r.err != nil || r.Under == nil {
+			continue
+		}
+		log, ok := r.Under.logSummary(len(f.items))
+		if !ok { // only the value in the log record was read, or the replica runs release 0.3
+			return key != key.Log() || !f.merged.HasPendingFor(key) || len(f.items)+len(r.Under.Pages) == 0 && f.merged.Shows(0)
+		}
+		if first == nil {
+			first = r
+		}
+		if len(log.Pending()) > 0 || r != first && !(r.Reap == first.Reap && sameRecord(r.Record, first.Record) && r.Under.sameAs(first.Under)) {
+			return false
+		}
+	}
+	return true
+}
+
+// WantsLogSummary reports whether a replica adds [kv.LogSummary] to the items of its reply, if the bucket has homes.
+// It does unless the request only reads the value in a log record, or comes from the home.
+func (r FetchRequest) WantsLogSummary() bool {
+	u := r.Under
+	if u == nil || r.Home != 0 || u.ByHome {
+		return false
+	}
+	return r.Key != r.Key.Log() || len(u.Items)+len(u.Ranges) > 0 || u.Scores != nil || len(u.Counts) > 0 && !u.IfNone
+}
+
+// logSummary returns the summary that follows the asked items.
+func (f *Found) logSummary(asked int) (summary kv.Record, ok bool) {
+	if len(f.Items) != asked+1 {
+		return summary, false
+	}
+	return f.Items[asked], true
+}
+
+// sameAs reports whether two replicas returned the same data. Where one cut a list short, the rest of the other is ignored.
+func (f *Found) sameAs(o *Found) bool {
+	sameCount := func(a, b ItemCount) bool { return !a.Known || !b.Known || a.Alike(b.Items) }
+	samePage := func(a, b Page) bool {
+		return samePrefix(a.Names, b.Names, a.More, b.More) &&
+			slices.EqualFunc(a.Records[:min(len(a.Records), len(b.Records))], b.Records[:min(len(a.Records), len(b.Records))], sameRecord)
+	}
+	return slices.EqualFunc(f.Items, o.Items, sameRecord) && slices.EqualFunc(f.Pages, o.Pages, samePage) &&
+		slices.EqualFunc(f.Counts, o.Counts, sameCount) && samePrefix(f.Places, o.Places, f.MorePlaces, o.MorePlaces)
+}
+
+func sameRecord(a, b kv.Record) bool { return a.Covers(b) && b.Covers(a) }
+
+func samePrefix[T comparable](a, b []T, moreA, moreB bool) bool {
+	if len(a) > len(b) {
+		a, b, moreA = b, a, moreB
+	}
+	return (len(a) == len(b) || moreA) && slices.Equal(a, b[:len(a)])
+}
+
 func (c *Coordinator) exactAt(ctx context.Context, pl plan, to kv.NodeID, req ExactRequest, done func(FetchReply, error)) {
 	if to == c.Self {
-		done(c.exactHere(ctx, pl, req.Key))
+		done(c.exactHere(ctx, pl, req.Key, req.Under))
 		return
 	}
 	sendOff(pl, func(f Fence, done func(FetchReply, error)) {
@@ -74,9 +169,14 @@ func (c *Coordinator) exactAt(ctx context.Context, pl plan, to kv.NodeID, req Ex
 }
 
 // exactHere reads a key as its home. All that was stored before is with a quorum.
-func (c *Coordinator) exactHere(ctx context.Context, pl plan, key kv.Key) (got FetchReply, err error) {
+func (c *Coordinator) exactHere(ctx context.Context, pl plan, key kv.Key, under *Under) (got FetchReply, err error) {
 	err = c.atHome(ctx, pl, key, true, func(d *decision) error {
-		found, err := d.collect(ctx, pl, query{key: key, own: true})
+		q := query{key: key, own: true}
+		if under != nil {
+			c.Clock.Hear(under.Clock)
+			q.under = new(*under) // collect changes it, and the caller may be sending it to another node
+		}
+		found, err := d.collect(ctx, pl, q)
 		if err != nil {
 			return beforeWrite(err)
 		}

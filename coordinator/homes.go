@@ -19,7 +19,7 @@ import (
 // safe for concurrent use.
 type homes struct {
 	mu    sync.Mutex
-	terms map[ring.Partition]term
+	terms map[ring.Partition]*term
 	turns map[kv.Key]*keyTurn
 	// known are keys that were learnt, by their hashes, with the number under which they were.
 	// Most keys need no entry: their records name the home. If there are too many, the older half
@@ -31,6 +31,34 @@ type homes struct {
 	came   atomic.Uint64      // requests
 
 	senders senders
+}
+
+// term is one period in which this node is the home of a partition.
+type term struct {
+	partition ring.Partition
+	number    uint64 // the epoch
+	begun     time.Time
+	steps     atomic.Uint64 // the last step that a record was given
+
+	mu      sync.Mutex
+	buckets map[string]bucketInTerm
+	logs    map[kv.Key]*groupLog
+}
+
+// nextStep returns the step of a new version. It is called in the store's serial order.
+func (t *term) nextStep() uint64 { return t.steps.Add(1) }
+
+// bucketInTerm is what a term knows of a bucket from its first request for it.
+type bucketInTerm struct {
+	equal leafSet // see [decision.compareLeaves]
+	since time.Time
+}
+
+func (t *term) bucket(name string) (b bucketInTerm, known bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	b, known = t.buckets[name]
+	return b, known
 }
 
 // keyTurn is of the requests at one key.
@@ -144,37 +172,35 @@ func (h *homes) quit(key kv.Key, t *keyTurn) {
 	}
 }
 
-// term returns the number under which this node is the home of a partition: a new one if it has
+// currentTerm returns this node's term as the home of a partition. It begins a new one if the node has
 // none, or has heard of a later home.
-func (h *homes) term(ctx context.Context, d *decision) (uint64, error) {
-	c, p := d.Coordinator, d.pl.partition
+func (h *homes) currentTerm(ctx context.Context, c *Coordinator, pl plan) (*term, error) {
+	p := pl.partition
 	heard := c.Local.HomeNumber(uint16(p))
-	if number := h.present(p, heard); number != 0 {
-		return number, nil
+	if t := h.present(p, heard); t != nil {
+		return t, nil
 	}
-	if h.justDeposed(p, heard) && c.reachesEarlierOwner(d.pl) {
-		return 0, errRivals
+	if h.justDeposed(p, heard) && c.reachesEarlierOwner(pl) {
+		return nil, errRivals
 	}
-	mine := *d // the request may go on, and change d, before the goroutine has begun
-	taken := h.taking.DoChan(fmt.Sprint(p), func() (any, error) { return h.begin(mine.base, mine) })
+	taken := h.taking.DoChan(fmt.Sprint(p), func() (any, error) { return h.begin(c.base, c, p) })
 	select {
 	case got := <-taken:
-		number, _ := got.Val.(uint64) // begin returns nothing else
-		return number, got.Err
+		t, _ := got.Val.(*term) // begin returns nothing else
+		return t, got.Err
 	case <-ctx.Done():
-		return 0, ctx.Err()
+		return nil, ctx.Err()
 	}
 }
 
-// present returns the number of this node as the home of a partition, 0 if it is not, or has heard
-// of a later one.
-func (h *homes) present(p ring.Partition, heard uint64) uint64 {
+// present returns this node's term as the home of a partition, if that has the given number. Otherwise it returns nil.
+func (h *homes) present(p ring.Partition, number uint64) *term {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.terms[p].number != heard {
-		return 0
+	if t := h.terms[p]; t != nil && t.number == number {
+		return t
 	}
-	return heard
+	return nil
 }
 
 // justDeposed reports whether this node lost its number right after taking it, and forgets the number. The rival is
@@ -192,28 +218,30 @@ func (h *homes) justDeposed(p ring.Partition, heard uint64) bool {
 
 // begin makes this node the home of a partition, under a number that no other node takes: its
 // lower half is random.
-func (h *homes) begin(ctx context.Context, d decision) (uint64, error) {
-	c, p := d.Coordinator, d.pl.partition
+func (h *homes) begin(ctx context.Context, c *Coordinator, p ring.Partition) (*term, error) {
+	if t := h.present(p, c.Local.HomeNumber(uint16(p))); t != nil { // another request has just begun one
+		return t, nil
+	}
 	next := (c.Local.HomeNumber(uint16(p))>>32+1)<<32 | c.Random()&math.MaxUint32
 	if err := c.Local.RaiseHome(ctx, uint16(p), next); err != nil {
-		return 0, err
+		return nil, err
 	}
-	alike := d.alikeWithQuorum(ctx, next)
+	t := &term{partition: p, number: next, begun: time.Now(), buckets: make(map[string]bucketInTerm), logs: make(map[kv.Key]*groupLog)}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if h.terms == nil {
-		h.terms = make(map[ring.Partition]term)
+		h.terms = make(map[ring.Partition]*term)
 	}
-	h.terms[p] = term{next, alike, time.Now()}
+	h.terms[p] = t
 	c.stats.homes.Add(1)
-	return next, nil
+	return t, nil
 }
 
 // leave ends this node's time as the home of a partition under a number.
 func (h *homes) leave(p ring.Partition, number uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if h.terms[p].number == number {
+	if t := h.terms[p]; t != nil && t.number == number {
 		delete(h.terms, p)
 	}
 }
@@ -231,28 +259,20 @@ func (h *homes) learn(key kv.Key, number uint64) {
 	h.known[key.Hash()] = number
 }
 
-// learntGroup reports whether learn has noted the key that stands for the group of key, if there is one.
-func (h *homes) learntGroup(key kv.Key, number uint64) bool {
-	group, ok := key.Group()
-	if !ok || group == key {
+// learntGroup reports whether this node has caught up with the log record of key. The log record of a key
+// outside any group is the key's own record, which is covered by [homes.learnt].
+func (h *homes) learntGroup(t *term, key kv.Key) bool {
+	log := key.Log()
+	return log == key || h.learnt(t, log)
+}
+
+// learnt reports whether this node remembers that it has caught up with a key in a term.
+func (h *homes) learnt(t *term, key kv.Key) bool {
+	if b, _ := t.bucket(key.Bucket); b.equal.has(key.Leaf()) {
 		return true
 	}
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	return h.noted(group, number)
-}
-
-// learnt reports whether this node holds under a number all that was answered about a key, as far as it
-// remembers.
-func (h *homes) learnt(p ring.Partition, key kv.Key, number uint64) bool {
-	h.mu.Lock()
-	defer h.mu.Unlock()
-	t := h.terms[p]
-	return t.number == number && t.alike.has(key.Leaf()) || h.noted(key, number)
-}
-
-// noted is called with mu held.
-func (h *homes) noted(key kv.Key, number uint64) bool {
 	hash := key.Hash()
-	return h.known[hash] == number || h.older[hash] == number
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.known[hash] == t.number || h.older[hash] == t.number
 }

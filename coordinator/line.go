@@ -164,8 +164,8 @@ func (d *decision) run(ctx context.Context, all []*queued, b bucket.Entry) error
 			fresh = append(fresh, q)
 		}
 	}
-	if len(fresh) < len(all) { // a quorum may not have yet what they were answered first
-		if err := d.restore(ctx, d.resending(nil)); err != nil || len(fresh) == 0 {
+	if len(fresh) < len(all) { // a repair may have brought an answer that was never committed
+		if err := d.confirm(ctx); err != nil || len(fresh) == 0 {
 			return err
 		}
 	}
@@ -212,20 +212,25 @@ func (d *decision) answered(q *queued, own kv.Record) bool {
 	return true
 }
 
-// confirm makes sure that programs which have changed nothing are answered the truth. If another
-// attempt at one may still come, and find things changed, its answer is kept.
+// IsRetry reports whether an earlier attempt at the i-th program may still arrive. The program's answer must
+// then be stored even if it changes nothing, or that attempt would run on a different state.
+func (t *Turn) IsRetry(i int) bool { return t.home != nil && t.programs[i].again }
+
+// confirm makes sure that programs which together have changed nothing are answered the truth. It stores the answer of
+// a retry, because the first attempt may still arrive. It also stores the answers of programs whose changes cancel out,
+// such as a push and a pop: another client has seen the change, so a retry must not make it again.
 func (t *Turn) confirm(ctx context.Context, answers [][]byte) error {
 	if err := t.sure(ctx); err != nil {
 		return err
 	}
-	t.Answers = make([][]byte, len(answers))
-	again := false
+	kept := make([][]byte, len(answers))
+	copy(kept, t.Answers)
 	for i, a := range answers {
-		if t.programs[i].again {
-			t.Answers[i], again = a, true
+		if t.IsRetry(i) {
+			kept[i] = a
 		}
 	}
-	if !again {
+	if t.Answers = kept; !slices.ContainsFunc(kept, func(a []byte) bool { return a != nil }) {
 		return t.home.confirm(ctx)
 	}
 	return t.storeAtHome(ctx, Put{Ops: []Op{{Verb: verbResend}}}, nil)
@@ -238,7 +243,7 @@ var errAnswerLost = &kv.Error{
 
 // editAtHome stores what programs have changed.
 func (t *Turn) editAtHome(ctx context.Context, ops []Op, ends int64) error {
-	if err := (Edit{Options: t.Options, Key: t.Key, Ops: ops}).check(); err != nil {
+	if err := (Edit{Options: t.Options, Key: t.Key, Ops: ops}).checkOps(); err != nil {
 		return err
 	}
 	return t.storeAtHome(ctx, Put{Ops: ops, seen: &Seen{Ends: ends}}, nil)
@@ -247,6 +252,9 @@ func (t *Turn) editAtHome(ctx context.Context, ops []Op, ends int64) error {
 // storeAtHome stores an edit of the key, or of several keys of its group, with the answers of the
 // programs that may come again.
 func (t *Turn) storeAtHome(ctx context.Context, p Put, parts []Change) error {
+	if len(p.Ops) > kv.MaxPendingWrites { // the round would refuse it too, but only after it has read all records
+		return errStepTooLarge
+	}
 	p.Options, p.Key = t.Options, t.Key
 	p, err := p.in(&t.bucketOf)
 	if err != nil {

@@ -18,6 +18,10 @@ func (c *Coordinator) assignLocally(ctx context.Context, pl plan, in intent) (*r
 	given := newBlobs(&in)
 	for {
 		s, err := c.assignOnce(ctx, pl, in, given)
+		if errors.Is(err, errQueue) {
+			in.queued = true
+			continue
+		}
 		missing, ok := errors.AsType[*MissingBlobsError](err)
 		if !ok {
 			return s, err
@@ -76,6 +80,9 @@ var errWithdrawn = errors.New("withdrawn before a dot was given")
 // withdrawn, and so has certainly done nothing.
 func (c *Coordinator) assignOnce(ctx context.Context, pl plan, in intent, given []kv.Blob) (*replication, error) {
 	s := &replication{Coordinator: c, ctx: ctx, in: in, given: given}
+	if in.needsLog() {
+		return s, s.commitInLog(pl)
+	}
 	s.prepare(pl)
 	if err := s.submit(pl); err != nil {
 		return nil, beforeDot(err)
@@ -85,12 +92,26 @@ func (c *Coordinator) assignOnce(ctx context.Context, pl plan, in intent, given 
 
 // prepare makes the first round ready.
 func (s *replication) prepare(pl plan) {
-	s.first.inbox.timed = s.stopwatch(pl, s.in.Key, s.in.W)
+	if s.in.round == nil || len(s.in.round.steps) > 0 { // applies and trims are not the writes of clients
+		s.first.inbox.timed = s.stopwatch(pl, s.in.Key, s.in.W)
+	}
 	s.enter(&s.first, pl)
 }
 
 // submit hands the write to the local store.
 func (s *replication) submit(pl plan) error {
+	size, removes := s.setSlots(pl), s.in.removes()
+	if s.in.round != nil {
+		size, removes = s.in.round.estimate()
+	}
+	return s.Local.Assign(AssignRequest{
+		Home: s.in.home.epoch(), Slots: s.slots, Fence: pl.view.Digest(), Durability: s.in.Durability, Size: size, Removes: removes,
+		Decide: s.decide, Done: s.commit.end,
+	})
+}
+
+// setSlots names the records that the write may change, and returns about how many bytes it stores.
+func (s *replication) setSlots(pl plan) (size int) {
 	slots := s.slot[:]
 	s.slot[0] = kv.Slot{Target: s.in.standInFor, Partition: uint16(pl.partition), Key: s.in.Key}
 	if len(s.in.Ops) > 0 {
@@ -98,15 +119,12 @@ func (s *replication) submit(pl plan) error {
 			slots = append(slots, kv.Slot{Partition: uint16(pl.partition), Key: key})
 		}
 	}
-	size := s.in.bytes() + 256*len(slots)
+	size = s.in.bytes() + 256*len(slots)
 	for _, b := range s.given {
 		size += len(b.Data)
 	}
 	s.slots = slots
-	return s.Local.Assign(AssignRequest{
-		Home: s.in.home.term(), Slots: slots, Fence: pl.view.Digest(), Durability: s.in.Durability, Size: size, Removes: s.in.removes(),
-		Decide: s.decide, Done: s.commit.end,
-	})
+	return size
 }
 
 // decide is called in the store's serial order.
@@ -114,14 +132,10 @@ func (s *replication) decide(at Held) ([]Made, error) {
 	if s.ctx.Err() != nil || !s.advance(waiting, deciding) {
 		return nil, errWithdrawn
 	}
-	s.in.ahead = s.Clock.Ahead()
-	var err error
-	if len(s.in.Ops) > 0 {
-		err = s.makeEdit(at)
-	} else {
-		err = s.makeWrite(at)
+	if err := s.checkDirect(at.Records[0]); err != nil {
+		return nil, err
 	}
-	if err != nil {
+	if err := s.makeChanges(at); err != nil {
 		return nil, err
 	}
 	if len(s.all) > 0 {
@@ -133,13 +147,27 @@ func (s *replication) decide(at Held) ([]Made, error) {
 	return s.all, nil
 }
 
+// makeChanges decides what the write makes of the records in its slots.
+func (s *replication) makeChanges(at Held) (err error) {
+	s.in.ahead = s.Clock.Ahead()
+	switch {
+	case s.in.round != nil:
+		s.reap = at.Reap
+		s.all, err = s.in.round.decide(s, at)
+		return err
+	case len(s.in.Ops) > 0:
+		return s.makeEdit(at)
+	}
+	return s.makeWrite(at)
+}
+
 // makeWrite makes of the key's own record what the write asks for.
 func (s *replication) makeWrite(at Held) error {
 	if err := s.in.checkStanding(at); err != nil {
 		return err
 	}
 	if s.in.home != nil {
-		if err := s.in.home.judge(at.Records[0]); err != nil {
+		if err := s.in.home.checkCaughtUp(at.Records[0]); err != nil {
 			return err
 		}
 	}
@@ -147,7 +175,7 @@ func (s *replication) makeWrite(at Held) error {
 	if err != nil {
 		return err
 	}
-	if s.in.home != nil && !made.repeated {
+	if s.in.home != nil {
 		made.record = s.in.byHome(made.record, at.Records[0])
 	}
 	blobs, err := made.blobs(at.Records[0], s.given)

@@ -28,6 +28,7 @@ type Look struct {
 	counts  []kv.ItemKind // see [Coordinator.Count]
 	scores  *kv.Scores    // see [Coordinator.ByScore]
 	records bool          // are wanted, too
+	atomic  bool          // see [readsAtomically]
 }
 
 // Absence is what the replicas hold of a key that shows nothing. It tells a delete from an expiry, and both from a key that
@@ -153,6 +154,7 @@ func (c *Coordinator) prepare(ctx context.Context, l *Look) (bucket.Widths, erro
 	if l.Kinds {
 		l.counts = itemKinds
 	}
+	l.atomic = readsAtomically(&b, l.Options)
 	return b.Widths, err
 }
 
@@ -220,10 +222,13 @@ func (c *Coordinator) lookOnce(ctx context.Context, p plan, l Look, least int) (
 		q.under = q.under.asked(true)
 		found, err = c.collect(ctx, p, q)
 	}
-	if err == nil {
-		c.repairUnder(found, l.Key)
+	if err != nil {
+		return found, err
 	}
-	return found, err
+	if c.repairUnder(found, l.Key); l.atomic {
+		return c.settleRead(ctx, p, q, found)
+	}
+	return found, nil
 }
 
 func (l *Look) query(least int) query {

@@ -104,18 +104,37 @@ func (c *Coordinator) typed(ctx context.Context) error {
 	return c.Typed(ctx)
 }
 
+// check refuses an edit that is invalid, or too large to be sent to an owner and stored in one transaction.
 func (e Edit) check() error {
-	if e.Sloppy {
-		return badRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
-	}
 	if len(e.Ops) == 0 || len(e.Ops) > MaxOps {
 		return badRequest("a request has 1 to %d operations, this one has %d: send several requests", MaxOps, len(e.Ops))
+	}
+	if err := e.checkOps(); err != nil {
+		return err
+	}
+	size := 0
+	for i := range e.Ops {
+		size += len(e.Ops[i].Item.Name) + len(e.Ops[i].Value)
+	}
+	if size > MaxEditBytes && (len(e.Ops) > 1 || e.Ops[0].Item.Kind != 0) {
+		return &kv.Error{
+			Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
+			Message: "names and values have more than 512 KiB together: send several requests, or keep large values under keys of their own",
+		}
+	}
+	return nil
+}
+
+// checkOps refuses an edit that is invalid, whatever its size.
+func (e Edit) checkOps() error {
+	if e.Sloppy {
+		return badRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
 	}
 	type name struct {
 		Item
 		ends bool // when the key ends is apart from its value
 	}
-	size, met := 0, make(map[name]bool, len(e.Ops))
+	met := make(map[name]bool, len(e.Ops))
 	for _, op := range e.Ops {
 		if err := checkOp(op, e.Key); err != nil {
 			return err
@@ -125,13 +144,6 @@ func (e Edit) check() error {
 			return badRequest("%v is named twice: name each item once", op.Item.Of(e.Key))
 		}
 		met[at] = true
-		size += len(op.Item.Name) + len(op.Value)
-	}
-	if size > MaxEditBytes && (len(e.Ops) > 1 || e.Ops[0].Item.Kind != 0) {
-		return &kv.Error{
-			Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-			Message: "names and values have more than 512 KiB together: send several requests, or keep large values under keys of their own",
-		}
 	}
 	return nil
 }

@@ -3,6 +3,7 @@ package coordinator
 import (
 	"cmp"
 	"context"
+	"errors"
 	"slices"
 	"time"
 
@@ -36,7 +37,13 @@ func (c *Coordinator) Put(ctx context.Context, p Put) (PutDone, error) {
 		done, err = r.run(ctx, pl)
 		return err
 	})
-	return done, c.counted(truthful(inDoubt(err, r.doubt || r.open() > 0), r.put, need))
+	err = truthful(inDoubt(err, r.doubt || r.open() > 0), r.put, need)
+	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.NotApplied {
+		if b, unknown := c.bucket(p.Key); unknown == nil && b.Homed { // homes were turned on while the write was under way
+			return c.putAtHome(ctx, p, b)
+		}
+	}
+	return done, c.counted(err)
 }
 
 // admit checks a write, and completes it by what its bucket and the cluster say.

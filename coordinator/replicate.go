@@ -33,6 +33,8 @@ type replication struct {
 	impatient bool          // the request's goroutine wants to know of all progress
 	waited    time.Duration // for the dot, of the patience with the replicas
 
+	logged bool // the write was a step of its group's log, and is over
+
 	commit commitment
 	life   lifetime
 	beside atomic.Bool // an owner shows another value beside an exclusive one
@@ -338,7 +340,7 @@ func (s *replication) send(to, owner kv.NodeID) {
 func (s *replication) request(pl plan, to, owner kv.NodeID) StoreRequest {
 	first := &s.all[0]
 	req := StoreRequest{
-		Fence: pl.fence(), Key: first.Slot.Key, Durability: s.in.Durability, Home: s.in.home.term(), Reap: s.reap,
+		Fence: pl.fence(), Key: first.Slot.Key, Durability: s.in.Durability, Home: s.in.home.epoch(), Reap: s.reap,
 		Record: first.Encoded, Blobs: first.Blobs,
 	}
 	if len(s.in.Ops) > 0 {

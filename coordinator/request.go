@@ -164,6 +164,7 @@ type Get struct {
 	Room Room
 
 	policy bucket.Policy
+	atomic bool // the value is in a data record: see [readsAtomically]
 }
 
 // Room bounds the memory of answers.

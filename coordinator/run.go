@@ -184,7 +184,7 @@ type Turn struct {
 	// Acked is how many owners had what [Turn.Edit] has stored when it returned.
 	Acked int
 	// Answers are what the programs answer: set them before [Turn.Edit], which keeps them with the
-	// changes. Nil is kept of one that has changed nothing.
+	// changes. The answer of a program that has changed nothing may be nil, unless [Turn.IsRetry] holds for it.
 	Answers [][]byte
 
 	home     *decision // nil: programs run under leases

@@ -18,7 +18,9 @@ func (t *Turn) State(ctx context.Context) (uint64, error) {
 	if err != nil {
 		return 0, err
 	}
-	b := kv.AppendRecord(binary.BigEndian.AppendUint64(nil, uint64(got.Over)), *got.Own.record)
+	own := got.Own.record.WithoutAttachments()
+	own.Home = nil // a trim or a takeover gives the record a new version, and changes no data
+	b := kv.AppendRecord(binary.BigEndian.AppendUint64(nil, uint64(got.Over)), own)
 	for _, s := range got.sums {
 		if !s.known {
 			return 0, &kv.Error{

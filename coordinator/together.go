@@ -32,7 +32,10 @@ type Stored struct {
 // then the items in the order of their operations, then the receipts of increments, then the
 // items that a program has only read.
 func (in *intent) records() []kv.Key {
-	if in.parts != nil || in.due != nil {
+	if in.round != nil {
+		return in.round.keys
+	}
+	if in.parts != nil {
 		return in.ofGroup()
 	}
 	keys := append(make([]kv.Key, 0, 1+2*len(in.Ops)), in.Key)
@@ -78,7 +81,7 @@ func (s *replication) makeEdit(at Held) error {
 	if err != nil {
 		return err
 	}
-	if s.in.home != nil {
+	if s.in.home != nil && !s.in.copies {
 		if over, err := s.beforeEdit(at, base); over || err != nil {
 			return err
 		}
@@ -93,7 +96,7 @@ func (s *replication) makeEdit(at Held) error {
 		return err
 	}
 	ends := next[0].record.Conclude(e.by.Stamp).End()
-	if s.in.home != nil {
+	if s.in.home != nil && !s.in.copies {
 		if err := s.in.noteAnswer(base, next, done, e); err != nil {
 			return err
 		}
@@ -218,16 +221,16 @@ func (s *replication) valueOf(v kv.Version, told bool) ([]byte, bool) {
 
 // value returns the bytes of an external value that the write brings.
 func (in *intent) value(v kv.Version) ([]byte, bool) {
-	is := func(b []byte) bool { return uint64(len(b)) == v.Value.Length && kv.Checksum(b) == v.Value.Checksum }
-	for i := range in.Ops {
-		if is(in.Ops[i].Value) {
-			return in.Ops[i].Value, true
+	if in.externals == nil { // one pass, since a step may bring thousands of values
+		in.externals = make(map[uint64][]byte)
+		for i := range in.Ops {
+			if value := in.Ops[i].Value; len(value) > kv.InlineLimit {
+				in.externals[kv.Checksum(value)] = value
+			}
 		}
 	}
-	for i := range in.due {
-		if is(in.due[i].Value) {
-			return in.due[i].Value, true
-		}
+	if value := in.externals[v.Value.Checksum]; uint64(len(value)) == v.Value.Length {
+		return value, true
 	}
 	return nil, false
 }

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 )
 
-// Two of three edits come to their home from another node. The ordinary one needs no goroutine there: the read loop of
+// Two of three edits come to their home from another node. One of only a log record needs no goroutine there: the read loop of
 // the connection submits the edit, and the acknowledgement that completes the quorum sends the answer. A goroutine takes
 // over as soon as anything fails, is late, or needs a second round.
 
@@ -29,7 +29,7 @@ type unattended struct {
 // ForwardedNow begins a write that another node has handed to this one, and does not wait: done is called once, on any
 // goroutine. If ForwardedNow returns false, it has done nothing, and the write is for [Coordinator.Forwarded].
 func (c *Coordinator) ForwardedNow(ctx context.Context, req ForwardRequest, done func(PutDone, error)) bool {
-	if req.Trip == nil || len(req.Put.Ops) != 1 {
+	if req.Trip == nil || len(req.Put.Ops) != 1 || req.Put.Ops[0].Item.Kind != 0 || req.Put.Key != req.Put.Key.Log() {
 		return false
 	}
 	v := c.Cluster.View()
@@ -73,12 +73,11 @@ func (u *unattended) enterNow() (ok bool) {
 		return false
 	}
 	p := u.pl.partition
-	u.number = u.homes.present(p, u.Local.HomeNumber(uint16(p)))
-	if u.number == 0 || !u.homes.learntGroup(u.key, u.number) || !u.begin() {
+	if u.term = u.homes.present(p, u.Local.HomeNumber(uint16(p))); u.term == nil || !u.begin() {
 		u.homes.exit(u.seats)
 		return false
 	}
-	u.knows = u.homes.learnt(p, u.key, u.number)
+	u.number, u.knows = u.term.number, u.homes.learnt(u.term, u.key)
 	return true
 }
 
@@ -90,7 +89,7 @@ func (u *unattended) heardOf() {
 		return
 	}
 	u.timer.Stop()
-	if err == nil && len(s.all) > 0 && !s.in.several && s.countGood() {
+	if err == nil && len(s.all) > 0 && s.countGood() {
 		u.end(u.conclude(&u.ctx, s))
 		return
 	}
@@ -116,7 +115,7 @@ func (u *unattended) end(done PutDone, err error) {
 	err = u.heard(err)
 	u.homes.exit(u.seats)
 	u.ctx.End()
-	if errors.Is(err, errTurn) || errors.Is(err, errDeposed) {
+	if errors.Is(err, errTurn) || errors.Is(err, errDeposed) || errors.Is(err, errTakeOver) {
 		u.done(u.Forwarded(u.ctx.Parent, u.req))
 		return
 	}

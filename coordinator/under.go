@@ -26,6 +26,8 @@ type Under struct {
 	// Recent has the page of each range name the items that the replica has stored last, the latest first, without their
 	// records. It may leave out any.
 	Recent bool
+	// ByHome says that the home of the key reads its own store. It is not sent.
+	ByHome bool
 }
 
 // Counted reports whether a replica counts the items, given what it has found and whether the key shows a value there.
@@ -161,13 +163,18 @@ func (s *replication) runAll(ctx context.Context, pl plan) (PutDone, error) {
 		if _, err := s.commit.result(); err != nil {
 			return PutDone{}, beforeDot(err)
 		}
-		return PutDone{WriteID: cmp.Or(s.in.WriteID, s.in.again), Ops: s.ops, Ends: s.ends, Kinds: s.in.kindsBefore()}, nil
+		return s.unchanged(), nil
 	}
 	done, err := s.run(ctx)
 	if errors.Is(err, errNotAlone) {
 		return PutDone{}, s.takeBack(ctx, pl)
 	}
 	return done, err
+}
+
+// unchanged is the reply to an edit that has changed nothing.
+func (s *replication) unchanged() PutDone {
+	return PutDone{WriteID: cmp.Or(s.in.WriteID, s.in.again), Ops: s.ops, Ends: s.ends, Kinds: s.in.kindsBefore()}
 }
 
 // together completes the request of an edit.

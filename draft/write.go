@@ -43,8 +43,10 @@ func (d *Draft) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.
 		done.Ops = append(done.Ops, one)
 		removes = removes || e.Ops[i].Verb == kv.VerbRemove || e.Ops[i].Verb == kv.VerbSettle
 	}
-	d.note(&d.own)
-	d.own.is = d.by.Limit(d.own.is, e.Ops)
+	if d.by.TTL != 0 { // an entry in the journal counts as a change: see [Draft.Keep]
+		d.note(&d.own)
+		d.own.is = d.by.Limit(d.own.is, e.Ops)
+	}
 	// Undo needs only the oldest entry of an item. Later ones would keep every intermediate value in memory.
 	d.journal = d.journal[:before+len(slices.DeleteFunc(d.journal[before:], func(f former) bool { return f.was.noted }))]
 	if removes {

@@ -35,10 +35,10 @@ func markerOf(s *Sibling) (m Meta, id WriteID, ok bool) {
 	return m, id, m.Name == retryField || m.Name == abandonField
 }
 
-// isDelete reports whether s is the tombstone of a delete, as opposed to a marker.
+// isDelete reports whether s is the tombstone of a delete, as opposed to a marker or an attachment.
 func isDelete(s *Sibling) bool {
 	_, _, marker := markerOf(s)
-	return s.Kind == KindTombstone && !marker
+	return s.Kind == KindTombstone && !marker && !s.External
 }
 
 func abandonMarker(id WriteID, claim vclock.Dot) Meta {

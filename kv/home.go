@@ -12,17 +12,16 @@ import (
 // Home is what a record says of the home that wrote it last, the one node that decided about
 // the key at that time. It never changes once written: each write makes a new one.
 type Home struct {
-	// Number is that of the home, and Step counts what the home has made of the record. Of two
-	// records the later one holds, whole: what an earlier home wrote besides was never confirmed
-	// by a quorum, and would come back beside later answers if values merged.
+	// Number and Step are the record's version. Number is the home's epoch, and Step comes from one
+	// counter per partition and epoch, so it does not restart when a record is garbage-collected.
+	// Of two records, the one with the higher version wins as a whole.
 	Number, Step uint64
 	// Answers are those to requests that may come again, sorted by id.
 	Answers []Answer
 	// Dropped has, for each maker of ids, the latest id whose answer is no longer kept; sorted. A late attempt
 	// at that request, or at an earlier one of the maker, would otherwise be done a second time.
 	Dropped []WriteID
-	// Due are records of the key, or of its group, that are still to be stored, as they are to be.
-	// Only the key's own record has some.
+	// Due are the pending writes of a log record: see [Key.Log].
 	Due []Due
 }
 
@@ -40,15 +39,6 @@ func (d Due) Of(key Key) Key {
 		key.Name = d.Name
 	}
 	return d.Item.Of(key)
-}
-
-// DueAt returns what has a record follow that of key.
-func DueAt(of, key Key, r Record) Due {
-	d := Due{Item: Item{Kind: of.Kind, Name: of.Item}, Record: AppendRecord(nil, r)}
-	if of.Name != key.Name {
-		d.Name = of.Name
-	}
-	return d
 }
 
 // Answer is what the request with an id was answered.
@@ -104,14 +94,11 @@ func (r Record) DroppedAnswer(id WriteID) bool {
 	return r.Home != nil && slices.ContainsFunc(r.Home.Dropped, func(d WriteID) bool { return d.SameMaker(id) && id.Compare(d) <= 0 })
 }
 
-// By returns r as the home with a number writes it. It goes on from was, what the home held
-// before, and forgets the answers for which over holds.
-func (r Record) By(number uint64, was Record, over func(Answer) bool, answers ...Answer) Record {
-	next := Home{Number: number, Step: 1}
-	if h := was.Home; h != nil { // nothing is due any more
-		if h.Number == number {
-			next.Step = h.Step + 1
-		}
+// By returns r as a home writes it under the version (number, step), without pending writes. It keeps the answers
+// of was, the record that r replaces, except for those for which over holds.
+func (r Record) By(number, step uint64, was Record, over func(Answer) bool, answers ...Answer) Record {
+	next := Home{Number: number, Step: step}
+	if h := was.Home; h != nil {
 		next.Dropped = h.Dropped
 		next.Answers = without(h.Answers, func(a Answer) bool {
 			ended := over(a)
@@ -154,30 +141,6 @@ func (h *Home) drop(id WriteID) {
 		return
 	}
 	slices.SortFunc(h.Dropped, WriteID.Compare)
-}
-
-// Owing returns r, a key's own record that a home has just written, with what is due.
-func (r Record) Owing(due []Due) Record {
-	if len(due) == 0 {
-		return r
-	}
-	next := *r.Home
-	next.Due = due
-	r.Home = &next
-	return r
-}
-
-// Brought returns r, which was due, as the home with a number stores it in the place of was.
-func (r Record) Brought(number uint64, was Record) Record {
-	next := Home{Number: number, Step: 1}
-	if was.HomeNumber() == number {
-		next.Step = was.Home.Step + 1
-	}
-	if r.Home != nil {
-		next.Answers, next.Dropped = r.Home.Answers, r.Home.Dropped
-	}
-	r.Home = &next
-	return r
 }
 
 // LastAnswered returns when the latest of the requests was issued that r remembers; zero if

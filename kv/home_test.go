@@ -15,7 +15,7 @@ func noneOver(Answer) bool { return false }
 // homed returns r after the home with a number has put a value in place of all that is there.
 func homed(r Record, number uint64, text string, answers ...Answer) Record {
 	next := put(r.Replace(func(Version) bool { return true }), value(text, WriteID{}), nil, vclock.Actor(number))
-	return next.By(number, r, noneOver, answers...)
+	return next.By(number, nextStep(r, number), r, noneOver, answers...)
 }
 
 // A value of an earlier home that no quorum has confirmed does not come back beside a later home's,
@@ -57,7 +57,7 @@ func TestHomeRemembersAnswers(t *testing.T) {
 	if _, ok := r.Answered(idOf(3)); ok {
 		t.Error("an answer to a request that never was")
 	}
-	r = r.By(5, r, func(a Answer) bool { return a.ID == idOf(1) })
+	r = r.By(5, nextStep(r, 5), r, func(a Answer) bool { return a.ID == idOf(1) })
 	if _, ok := r.Answered(idOf(1)); ok {
 		t.Error("an answer is kept whose request cannot come again")
 	}
@@ -71,16 +71,24 @@ func TestHomeRemembersAnswers(t *testing.T) {
 	if got, err := DecodeRecord(encoded); err != nil || !bytes.Equal(AppendRecord(nil, got), encoded) || encoded[0] != recordVersionHome {
 		t.Errorf("version %d decodes to %+v, %v", encoded[0], got, err)
 	}
-	long := r.By(5, r, noneOver, Answer{ID: idOf(9), Data: make([]byte, MaxAnswerBytes+1)})
+	long := r.By(5, nextStep(r, 5), r, noneOver, Answer{ID: idOf(9), Data: make([]byte, MaxAnswerBytes+1)})
 	if got, err := DecodeRecord(AppendRecord(nil, long)); err != nil {
 		t.Errorf("with an answer that is too long: %v", err)
 	} else if kept, ok := got.Answered(idOf(9)); !ok || len(kept) != 0 {
 		t.Errorf("an answer that is too long is kept with %d bytes, %v", len(kept), ok)
 	}
 	for i := range 2 * MaxAnswers {
-		r = r.By(5, r, noneOver, Answer{ID: idOf(10 + i)})
+		r = r.By(5, nextStep(r, 5), r, noneOver, Answer{ID: idOf(10 + i)})
 	}
 	if len(r.Home.Answers) != MaxAnswers {
 		t.Errorf("%d answers are kept, want %d", len(r.Home.Answers), MaxAnswers)
 	}
+}
+
+// nextStep returns the step of a home's next write of r.
+func nextStep(r Record, number uint64) uint64 {
+	if r.HomeNumber() != number {
+		return 1
+	}
+	return r.Home.Step + 1
 }

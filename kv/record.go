@@ -163,9 +163,11 @@ func (r Record) Covers(o Record) bool {
 
 // Reused reports that o, which came from elsewhere, has seen events of the
 // actor that only this replica may continue and that it never made: the actor
-// was used twice, by a copy of this node's disk or by damage.
+// was used twice, by a copy of this node's disk or by damage. Records of homes are
+// exempt, because the next home may apply a write that this replica has only committed.
 func (r Record) Reused(o Record, session uint64) bool {
-	return r.Mine.Actor != 0 && r.Mine.Session == session && o.Clock.Counter(r.Mine.Actor) > r.Clock.Counter(r.Mine.Actor)
+	return o.Home == nil && r.Mine.Actor != 0 && r.Mine.Session == session &&
+		o.Clock.Counter(r.Mine.Actor) > r.Clock.Counter(r.Mine.Actor)
 }
 
 // Put returns r after a write of s whose author had seen the clock seen. The
@@ -356,7 +358,7 @@ func (r Record) forget(t time.Time) Record {
 	if r.Home != nil {
 		answers := without(r.Home.Answers, func(a Answer) bool { return a.ID.Issued().Before(t) })
 		dropped := without(r.Home.Dropped, func(id WriteID) bool { return id.Issued().Before(t) })
-		r.Home = &Home{Number: r.Home.Number, Step: r.Home.Step, Answers: answers, Dropped: dropped}
+		r.Home = &Home{Number: r.Home.Number, Step: r.Home.Step, Answers: answers, Dropped: dropped, Due: r.Home.Due}
 	}
 	keep := len(r.IDs)
 	for keep > 0 && r.IDs[len(r.IDs)-keep].ID.Issued().Before(t) {

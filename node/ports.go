@@ -168,12 +168,19 @@ type reapPeers struct {
 
 	self   kv.NodeID
 	member *reap.Member
+	homes  func(partition uint16) uint64 // returns the latest home number that this node knows
 }
 
 // Confirm implements [reap.Peers].
 func (p reapPeers) Confirm(ctx context.Context, to kv.NodeID, req reap.Request) (reap.Reply, error) {
 	if to == p.self {
 		return p.member.Confirm(ctx, req)
+	}
+	// A deposed home that holds none of the records could start a new log from stale data once they are gone.
+	if number := p.homes(req.Partition); number != 0 {
+		if err := p.RaiseHome(ctx, to, req.Partition, number); err != nil {
+			return reap.Reply{}, err
+		}
 	}
 	return p.Client.Confirm(ctx, to, req)
 }

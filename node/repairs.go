@@ -109,9 +109,9 @@ func (c *Core) makeRepairs() {
 	r.reader = readrepair.New(readrepair.Config{Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair")})
 	r.member = reap.NewMember(c.replica, ports, c.world.Clock.Passed)
 	r.reaper = reap.New(reap.Config{
-		Rules: o.Reap, Self: c.id, Local: ports, Peers: reapPeers{c.client, c.id, r.member}, View: ports.View,
-		Starts: ports.StartsDigest, Latest: ports.latest, Now: c.world.Clock.Passed, Random: stream(c.world.Random), Log: log.Named("reap"),
-		Every: o.ReapEvery,
+		Rules: o.Reap, Self: c.id, Local: ports, Peers: reapPeers{c.client, c.id, r.member, c.replica.HomeNumber},
+		View: ports.View, Starts: ports.StartsDigest, Latest: ports.latest, Now: c.world.Clock.Passed, Random: stream(c.world.Random),
+		Log: log.Named("reap"), Every: o.ReapEvery,
 	})
 	r.handover = handover.New(handover.Config{
 		Self: c.id, View: ports.View, Local: surplus{ports}, Peers: surplus{ports}, Pressure: c.pressed, Late: c.late, Log: log.Named("handover"),

@@ -15,6 +15,11 @@ type examiner struct {
 	continued []vclock.Actor // of totals in the items
 
 	own ownRecord // the last that was looked at: items of one key come in a row
+
+	// The last log record that was read:
+	logKey kv.Key
+	log    kv.Record
+	logErr error
 }
 
 // ownRecord is what is stored of a key's own record.
@@ -30,7 +35,7 @@ type ownRecord struct {
 // nobody knows.
 func (e *examiner) agrees(it Item) bool {
 	held, ok := e.exactly(it.Key, it.Digest)
-	if !ok || it.Own != 0 && !e.agreesOnOwn(it, !held.Absent()) {
+	if !ok || e.hasPending(it.Key) || it.Own != 0 && !e.agreesOnOwn(it, !held.Absent()) {
 		return false
 	}
 	if it.endsKey() && e.hasItems(it.Key) || it.Counted && e.has(it.Key, kv.ItemReceipt, it.Key.Receipts()) {
@@ -40,6 +45,16 @@ func (e *examiner) agrees(it Item) bool {
 		return false
 	}
 	return e.agreesOnTotals(it, held)
+}
+
+// hasPending reports whether the log record of a key lists a write that concerns the key. Such a write may be a committed
+// PERSIST, and a log record with pending writes must stay as it is.
+func (e *examiner) hasPending(key kv.Key) bool {
+	if log := key.Log(); e.logKey != log {
+		e.logKey = log
+		e.log, e.logErr = e.Get(kv.Slot{Partition: e.partition, Key: log})
+	}
+	return e.logErr != nil || e.log.HasPendingFor(key) || key == e.logKey && len(e.log.Pending()) > 0
 }
 
 // exactly returns what is stored under a key. ok is false if any of it is not the

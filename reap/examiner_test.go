@@ -83,6 +83,29 @@ func TestConfirmItems(t *testing.T) {
 	}
 }
 
+// A member confirms nothing of a key while the key's log record lists a write of it.
+func TestPendingWritesBlockReaping(t *testing.T) {
+	for _, pending := range []bool{false, true} {
+		d := newDesk(t)
+		own := d.own.Key
+		key, r := itemOf(deleted)(own)
+		it, _ := Rules{}.withDefaults().judge(subject{key: key, record: r}, noon)
+		it.Digest = digest(key, r)
+		log := kv.Record{Home: &kv.Home{Number: 1, Step: 1}}
+		if pending {
+			log.Home.Due = []kv.Due{{Item: kv.Item{Kind: key.Kind, Name: key.Item}}}
+		}
+		if _, due := (Rules{}).withDefaults().judge(subject{key: own, record: log}, noon); due == pending {
+			t.Errorf("with pending writes: %v, and the log record is due for reaping: %v", pending, due)
+		}
+		holds(r, log)(d, own)
+		d.req.Items = []Item{it}
+		if got, err := d.member.Confirm(t.Context(), d.req); err != nil || !slices.Equal(got.Done, []bool{!pending}) {
+			t.Errorf("with pending writes: %v: %+v, %v", pending, got, err)
+		}
+	}
+}
+
 func itemOf(r kv.Record) func(kv.Key) (kv.Key, kv.Record) {
 	return func(own kv.Key) (kv.Key, kv.Record) { return own.Of(kv.ItemSet, "milk"), r }
 }

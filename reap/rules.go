@@ -53,7 +53,7 @@ type subject struct {
 // agree upon for it, all but the record's digest. ok is false if there is nothing.
 func (u Rules) judge(s subject, now time.Time) (it Item, ok bool) {
 	it = Item{Key: s.key, Counted: counted(s.record)}
-	if s.record.Absent() {
+	if s.record.Absent() || len(s.record.Pending()) > 0 {
 		return it, false
 	}
 	if s.key.Kind == kv.ItemReceipt {

@@ -110,14 +110,11 @@ func (w *Watches) read(ctx context.Context, c *change) (*Event, error) {
 	}
 	e.ExpiredAt = expiredAt(absence, items)
 	collected := len(own.Clock) > 0 && absence.Own.Absent() // the tombstone was garbage-collected since the report
-	if hasPendingRecords(absence.Own) || e.ExpiredAt == 0 && !removed && !collected && !showsDelete(absence) {
+	if e.ExpiredAt == 0 && !removed && !collected && !showsDelete(absence) {
 		return nil, nil //nolint:nilnil // the change is not visible to clients
 	}
 	return e, nil
 }
-
-// hasPendingRecords reports whether the key's home is about to store more records, which will cause another report.
-func hasPendingRecords(own kv.Record) bool { return own.Home != nil && len(own.Home.Due) > 0 }
 
 // readItems reads the reported items of a change if they are few, so that a quorum holds them before the key is looked at.
 // It reports whether one of them has been removed.

@@ -35,6 +35,8 @@ type Source interface {
 	Numbers() map[uint16]uint64
 	// HomeNumber returns the number of the latest home of a partition that the node has heard of.
 	HomeNumber(partition uint16) uint64
+	// HeedHomes raises those numbers, by partition, and returns once all accepted writes are stored.
+	HeedHomes(ctx context.Context, atLeast map[uint16]uint64) error
 	// Parcels returns what the node holds of keys, a page of it, and how many of
 	// the keys it got to; those without a parcel it cannot read.
 	Parcels(fence uint64, keys []kv.Key, standIn bool) (parcels []kv.Parcel, taken int, err error)
@@ -144,6 +146,12 @@ func (c *Client) Homes(ctx context.Context, from kv.NodeID, partitions []uint16)
 		return nil, nil // it never had any
 	}
 	return told, err
+}
+
+// RaiseHome makes a node refuse homes of a partition below a number. A node of release 0.3 ignores it.
+func (c *Client) RaiseHome(ctx context.Context, at kv.NodeID, partition uint16, to uint64) error {
+	_, err := ask(ctx, c, at, methodHome, numbers{{Partition: partition, Number: to}}, decodeNumbers)
+	return err
 }
 
 // Compare asks a node which trees differ.
@@ -339,7 +347,14 @@ func (s *Server) numbers(context.Context, kv.NodeID, nothing) (numbers, error) {
 	return reply, nil
 }
 
-func (s *Server) home(_ context.Context, _ kv.NodeID, of []ReapNumber) (numbers, error) {
+func (s *Server) home(ctx context.Context, _ kv.NodeID, of []ReapNumber) (numbers, error) {
+	atLeast := make(map[uint16]uint64, len(of))
+	for _, n := range of {
+		atLeast[n.Partition] = n.Number
+	}
+	if err := s.Source.HeedHomes(ctx, atLeast); err != nil {
+		return nil, err
+	}
 	reply := numbers(of)
 	for i := range reply {
 		reply[i].Number = s.Source.HomeNumber(reply[i].Partition)

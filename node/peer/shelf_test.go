@@ -50,6 +50,8 @@ func (s *shelf) note(what string) { s.asked = append(s.asked, what) }
 
 func (s *shelf) HomeNumber(uint16) uint64 { return 0 }
 
+func (s *shelf) HeedHomes(context.Context, map[uint16]uint64) error { return nil }
+
 func (s *shelf) Numbers() map[uint16]uint64 {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -63,7 +63,7 @@ func (a *assignCall) run(tx *storage.Tx) error {
 		a.held = append(a.held, record)
 	}
 	made, err := a.req.Decide(coordinator.Held{
-		Records: a.held, Session: a.session(tx.Session()), Reap: number, Standing: a.stands(v, own),
+		Records: a.held, Session: a.session(tx.Session()), Reap: number, Standing: a.stands(v, own) && !a.doubtsOtherKey(),
 	})
 	a.decided = err == nil && len(made) > 0
 	for i := range made {
@@ -73,9 +73,23 @@ func (a *assignCall) run(tx *storage.Tx) error {
 			return err
 		}
 		a.recent.note(m.Slot.Key, &m.Record)
-		tx.Put(m.Slot, storage.Change{Record: m.Record, Encoded: m.Encoded, Blobs: m.Blobs, Same: old.Covers(m.Record)})
+		tx.Put(m.Slot, storage.Change{
+			Record: m.Record, Encoded: m.Encoded, Blobs: m.Blobs, Same: old.Covers(m.Record), Quiet: m.Record.SameDataAs(old),
+		})
 	}
 	return err
+}
+
+// doubtsOtherKey reports whether the disk may have lost a record of a key other than the first. The keys of a group lie
+// in different leaves.
+func (a *assignCall) doubtsOtherKey() bool {
+	slots := a.req.Slots
+	for i := 1; i < len(slots); i++ {
+		if slots[i].Key.Name != slots[i-1].Key.Name && a.standing.Doubted(slots[i].Partition, slots[i].Key.Leaf()) {
+			return true
+		}
+	}
+	return false
 }
 
 // done answers. The records went out while they were being committed, under a reap number

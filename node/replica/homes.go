@@ -3,9 +3,12 @@ package replica
 import (
 	"context"
 	"errors"
+	"maps"
+	"slices"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage"
 )
 
 // An owner heeds the home with the highest number that it has heard of: it refuses all others.
@@ -57,7 +60,51 @@ func (r *Replica) heeds(slot kv.Slot, number uint64) error {
 
 // promised reports whether the node heeds a home, and none before it.
 func (r *Replica) promised(slot kv.Slot, number uint64) bool {
-	return number == 0 || r.homes.stored(slot.Partition) >= number && (r.homed == nil || r.homed.Homed(slot.Key.Bucket))
+	return number == 0 || r.homes.stored(slot.Partition) >= number && r.isFenced(slot.Key.Bucket)
+}
+
+// isFenced reports whether this node refuses writes without a home in a bucket, and has stored all that it accepted before.
+func (r *Replica) isFenced(bucket string) bool {
+	_, fenced := r.fencedBuckets.Load(bucket)
+	return fenced || r.homed == nil
+}
+
+// fenceBucket makes [Replica.isFenced] true. The home of a bucket that was just switched on must see every write
+// that this node acknowledges without a home, including those that are still in the store's queue.
+func (r *Replica) fenceBucket(bucket string) error {
+	if !r.homed.Homed(bucket) {
+		if err := r.homed.NoteHomed(bucket); err != nil {
+			return err
+		}
+	}
+	if err := r.drain(); err != nil {
+		return err
+	}
+	r.fencedBuckets.Store(bucket, true)
+	return nil
+}
+
+// drain returns once reads see every write that the store has accepted so far.
+func (r *Replica) drain() error {
+	done := make(chan error, 1)
+	step := storage.Step{Frees: true, Run: func(*storage.Tx) error { return nil }, Done: func(err error) { done <- err }}
+	if err := r.store.SubmitStep(step); err != nil {
+		return told(err)
+	}
+	return told(<-done)
+}
+
+// HeedHomes raises the home numbers of partitions to at least the given ones.
+//
+// A replica that lost its disk calls it before it copies from this node. That replica may have acknowledged a write which this
+// node, as the home, has sent but not yet stored. HeedHomes waits for such writes, so that the copy includes them.
+func (r *Replica) HeedHomes(ctx context.Context, atLeast map[uint16]uint64) error {
+	for _, partition := range slices.Sorted(maps.Keys(atLeast)) {
+		if err := r.RaiseHome(ctx, partition, atLeast[partition]); err != nil {
+			return err
+		}
+	}
+	return r.drain()
 }
 
 // promise has the node heed a home from now on. A read for a home relies on the promise.
@@ -65,8 +112,8 @@ func (r *Replica) promise(slot kv.Slot, number uint64) error {
 	if r.promised(slot, number) {
 		return nil
 	}
-	if r.homed != nil && !r.homed.Homed(slot.Key.Bucket) {
-		if err := r.homed.NoteHomed(slot.Key.Bucket); err != nil {
+	if !r.isFenced(slot.Key.Bucket) {
+		if err := r.fenceBucket(slot.Key.Bucket); err != nil {
 			return err
 		}
 	}

@@ -128,11 +128,11 @@ func TestFailedCommitEndsTheHome(t *testing.T) {
 func TestRecordsTellOfTheirHome(t *testing.T) {
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	r := newRig(t, storage.Options{})
-	parcel := kv.Parcel{Key: key, Record: kv.AppendRecord(nil, rec.By(7, kv.Record{}, nil))}
+	parcel := kv.Parcel{Key: key, Record: kv.AppendRecord(nil, rec.By(7, 1, kv.Record{}, nil))}
 	if err := r.MergeParcels(t.Context(), r.view.Digest(), []kv.Parcel{parcel}, nil)[0]; err != nil {
 		t.Fatal(err)
 	}
-	for name, visit := range visits(rec.By(6, kv.Record{}, nil)) {
+	for name, visit := range visits(rec.By(6, 1, kv.Record{}, nil)) {
 		if err := visit(r, 6); laterHome(err) != 7 {
 			t.Errorf("a %s for home 6 beside a record of home 7: %v", name, err)
 		}

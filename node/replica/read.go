@@ -67,6 +67,13 @@ func (r *Replica) look(v ring.View, own kv.Slot, req coordinator.FetchRequest, a
 	// merged or lost meanwhile was not there to be read.
 	reply.Reap = r.numbers.stored(own.Partition)
 	stands := r.stands(v, own)
+	var log kv.Record
+	summarize := req.WantsLogSummary() && r.homed != nil && r.homed.Homed(req.Key.Bucket)
+	if summarize {
+		if log, err = r.get(slotOf(v, req.Key.Log(), 0)); err != nil {
+			return coordinator.FetchReply{}, told(err)
+		}
+	}
 	if req.StandIn {
 		reply.Record, err = r.held(v, req.Key, true)
 	} else {
@@ -81,6 +88,15 @@ func (r *Replica) look(v ring.View, own kv.Slot, req coordinator.FetchRequest, a
 		if reply.Under, err = r.under(v, req.Key, reply.Same || reply.Record.Shows(0), req.Under, atOnce); err != nil {
 			return coordinator.FetchReply{}, told(err)
 		}
+	}
+	if summarize {
+		slot := slotOf(v, req.Key.Log(), 0)
+		after, err := r.get(slot)
+		if err != nil {
+			return coordinator.FetchReply{}, told(err)
+		}
+		reply.Under.Items = append(reply.Under.Items, kv.LogSummary(req.Key, log, after))
+		stands = stands && !r.standing.Doubted(slot.Partition, slot.Key.Leaf())
 	}
 	reply.Standing = stands && r.stands(v, own)
 	reply.Record.Mine = kv.Mine{}

@@ -44,6 +44,8 @@ type Replica struct {
 	reused  atomic.Uint64
 	voided  atomic.Uint64
 
+	fencedBuckets sync.Map // by name: see [Replica.isFenced]
+
 	storeCalls sync.Pool // for the next requests: each owner stores every write of its keys
 }
 

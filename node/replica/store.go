@@ -198,6 +198,7 @@ func (r *Replica) merge(
 	} else {
 		c.Record = old.Merge(incoming)
 	}
+	c.Quiet = c.Record.SameDataAs(old)
 	var missing []vclock.Dot
 	for _, v := range c.Record.Live {
 		if v.Value.External && !old.Holds(v.Dot) && !slices.ContainsFunc(blobs, func(b kv.Blob) bool { return b.Dot == v.Dot }) {

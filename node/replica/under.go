@@ -222,7 +222,7 @@ func (r *Replica) lacks(v ring.View, own kv.Slot, req coordinator.FetchRequest, 
 	if reply.Under == nil {
 		return false
 	}
-	for i, rec := range reply.Under.Items {
+	for i, rec := range reply.Under.Items[:len(req.Under.Items)] {
 		if rec.Absent() && r.store.MayHold(slotOf(v, req.Under.Items[i].Of(req.Key), 0)) {
 			return true
 		}

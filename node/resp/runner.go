@@ -116,7 +116,7 @@ func (e *execution) next(ctx context.Context, p program, first bool) (fits bool,
 	}
 	one := done{answer: answer, sends: e.sends}
 	var kept []byte
-	if e.kv.Keep() || e.changed {
+	if e.kv.Keep() || e.changed || e.turn.IsRetry(len(e.done)) {
 		kept = one.closed(0)
 	}
 	e.done, e.turn.Answers = append(e.done, one), append(e.turn.Answers, kept)

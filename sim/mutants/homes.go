@@ -1,5 +1,89 @@
 package main
 
+// groupLog lists bugs that each leave out one rule of coordinator/DESIGN.md.
+func groupLog() []planted {
+	const linearizable, sim, coordinator = "TestLinearizable", "./sim", "./coordinator"
+	return []planted{
+		{
+			name: "data records are written before the commit", breaks: "data records hold only committed changes",
+			pkg: sim, test: linearizable,
+			file: "coordinator/home_edit.go",
+			old:  "	if in.home == nil || in.copies || in.round != nil {\n		return false",
+			new:  "	if in.home == nil || in.copies || in.round != nil || !in.queued {\n		return false",
+		},
+		{
+			name: "the log is trimmed in the round that applies", breaks: "a committed change is on a quorum",
+			pkg: coordinator, test: "TestAppliedWritesStayListed",
+			file: "coordinator/groupround.go",
+			old:  "		return replaced\n",
+			new:  "		return replaced || true\n",
+		},
+		{
+			name: "a takeover drops pending writes", breaks: "the next home finishes a committed change",
+			pkg: sim, test: linearizable,
+			file: "coordinator/home_takeover.go",
+			old:  "return r.HomeNumber() > held[0].HomeNumber() })",
+			new:  "return true })",
+		},
+		{
+			name: "a home replies from a foreign log record", breaks: "a home commits an earlier home's log record before it replies",
+			pkg: sim, test: linearizable,
+			file: "coordinator/home.go",
+			old:  "} else if d.isForeign(log) {",
+			new:  "} else if d.isForeign(log) && false {",
+		},
+		{
+			name: "step numbers restart for each record", breaks: "a later step has a higher version, even after garbage collection",
+			pkg: sim, test: linearizable,
+			file: "kv/home.go",
+			old:  "	if h := was.Home; h != nil {\n",
+			new:  "	next.Step = 1\n	if h := was.Home; h != nil {\n		if h.Number == number {\n			next.Step = h.Step + 1\n		}\n",
+		},
+		{
+			name: "one comparison of leaves serves all buckets", breaks: "leaves are compared for each bucket and its n",
+			pkg: sim, test: linearizable,
+			file: "coordinator/homes.go",
+			old:  "	b, known = t.buckets[name]\n",
+			new:  "	for _, b = range t.buckets {\n		known = true\n	}\n",
+		},
+		{
+			name: "plain reads ignore pending writes", breaks: "a read shows all of a step or nothing of it",
+			pkg: coordinator, test: "TestPlainReadShowsWholeSteps",
+			file: "coordinator/home_read.go",
+			old:  "if len(log.Pending()) > 0 || r != first",
+			new:  "if len(log.Pending()) < 0 || r != first",
+		},
+		{
+			name: "plain reads merge replies that differ", breaks: "a read shows one committed state",
+			pkg: sim, test: linearizable,
+			file: "coordinator/home_read.go",
+			old:  "if len(log.Pending()) > 0 || r != first",
+			new:  "if len(log.Pending()) > 0 || false && r != first",
+		},
+		{
+			name: "a key with a pending write is reaped", breaks: "a committed PERSIST keeps its key",
+			pkg: "./reap", test: "TestPendingWritesBlockReaping",
+			file: "reap/examiner.go",
+			old:  "!ok || e.hasPending(it.Key) ||",
+			new:  "!ok ||",
+		},
+		{
+			name: "changes that cancel out leave no answer", breaks: "a command is done once, even if another undoes it in the same batch",
+			pkg: coordinator, test: "TestProgramsThatCancelOutKeepTheirAnswers",
+			file: "coordinator/line.go",
+			old:  "	copy(kept, t.Answers)\n",
+			new:  "",
+		},
+		{
+			name: "a home ignores attempts without a home", breaks: "an increment counts once while homes are turned on",
+			pkg: coordinator, test: "TestRetryAcrossTurningHomesOn",
+			file: "coordinator/home_switch.go",
+			old:  "	if in.fresh || in.again.IsZero() {",
+			new:  "	if in.fresh || true {",
+		},
+	}
+}
+
 // homes are bugs in how one owner decides about a key: a rule left out each.
 func homes() []planted {
 	const answers, asked = "TestHomesAnswerAsOneServer", "./coordinator"
@@ -27,7 +111,7 @@ func homes() []planted {
 		{
 			name: "a home trusts what it holds", breaks: "a home first learns what a quorum holds", scene: "homed",
 			file: "coordinator/home.go",
-			old:  "	d.knows = d.homes.learnt(d.pl.partition, d.key, d.number)\n",
+			old:  "	d.knows = d.homes.learnt(d.term, d.key)\n",
 			new:  "	d.knows = true\n",
 		},
 		{
@@ -54,9 +138,9 @@ func homes() []planted {
 			name: "only what changes something is remembered", breaks: "who asks again is answered as before, also if nothing changed",
 			pkg: asked, test: "TestLateAttemptKeepsItsAnswer",
 			file: "coordinator/home_edit.go",
-			old:  "	case changed < 0 && in.fresh:",
+			old:  "	case changed < 0 && in.fresh && in.answers == nil:",
 			new:  "	case changed < 0:",
-			and:  []edit{{"coordinator/line.go", "if t.programs[i].again {", "if t.programs[i].again && false {"}},
+			and:  []edit{{"coordinator/line.go", "t.home != nil && t.programs[i].again", "false"}},
 		},
 		{
 			name: "the first answer counts", breaks: "of a command that was sent again the last attempt tells",
@@ -101,20 +185,6 @@ func homes() []planted {
 			new:  "		if false && r.homed != nil && slot.Target == 0 &&",
 		},
 		{
-			name: "what was due comes back", breaks: "a change that no quorum has had ends with the first change by a later home",
-			pkg: asked, test: "TestLateChangeOfSeveralFields",
-			file: "coordinator/home_due.go",
-			old:  "if !late {",
-			new:  "if !late || true {",
-		},
-		{
-			name: "what was due is dropped", breaks: "a change that a quorum has had due is brought by the next home",
-			pkg: asked, test: "TestChangeThatWasDueAtAQuorumIsBrought",
-			file: "coordinator/home_due.go",
-			old:  "if !late {",
-			new:  "if !late && false {",
-		},
-		{
 			name: "a new home reads all items", breaks: "a queue goes on soon, however long it is",
 			pkg: asked, test: "TestHomeOfALargeCollectionReturns",
 			file: "coordinator/home_learn.go",
@@ -134,26 +204,6 @@ func homes() []planted {
 			file: "coordinator/homes.go",
 			old:  "	return time.Since(t.begun) < homePatience",
 			new:  "	return time.Since(t.begun) < 0",
-		},
-		{
-			name: "the chunks of a list are written at once", breaks: "the head of a list and its chunks change together", scene: "listed",
-			file: "coordinator/home_due.go",
-			old:  "	if len(due) < least || size > maxDue {",
-			new:  "	if len(due) < least || size > 0 {",
-		},
-		{
-			name: "keys of a group are changed one by one", breaks: "a change of several keys is stored whole or not at all",
-			pkg: asked, test: "TestLateChangeOfGroup",
-			file: "coordinator/home_edit.go",
-			old:  "several := changes(base, next) > 1 || in.answersApart(changed)",
-			new:  "several := false",
-		},
-		{
-			name: "an item is written beside its answer", breaks: "a program is done once, whichever record a repair copies first",
-			pkg: asked, test: "TestAnswerAndItemAreNotTorn",
-			file: "coordinator/home_edit.go",
-			old:  "changed > 0 && in.answers != nil",
-			new:  "false",
 		},
 		{
 			name: "a new home trusts all that it holds", breaks: "a home knows only what it holds like a quorum",

@@ -1,0 +1,298 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// A groupLog commits the steps of one group and applies them; see DESIGN.md. It exists while the group is busy, and one
+// goroutine runs it. That goroutine has one round in flight at a time. A round commits the steps that have queued up and
+// stores the data records of the round before, so a busy group needs one round per batch of steps.
+type groupLog struct {
+	*Coordinator
+
+	term  *term
+	key   kv.Key        // of the log record
+	woken chan struct{} // holds a token after a step was queued
+	queue []*logStep    // guarded by term.mu
+
+	// Only the log's goroutine uses these:
+	pending   []kv.PendingWrite // committed, and not yet stored on a quorum
+	committed []*logStep        // the steps that wait for the pending writes
+	last      *logStep          // the latest committed step: applies and trims use its options
+	untrimmed bool              // the log record lists writes that a quorum has stored
+	applyNext bool              // the next round takes no steps
+}
+
+// logStep is one atomic change that waits for a round.
+type logStep struct {
+	home   *decision
+	opts   Options
+	keys   []kv.Key // the records that decide is given
+	size   int      // an estimate, in bytes
+	frees  bool     // the step only removes data, so a full disk may take it
+	adopts bool     // the step is a takeover: it is never refused for its size or for the state of the log
+	linger bool     // another step is likely to follow soon
+	// decide returns the records that the step changes. It is called in the store's serial order, and again
+	// in a later round if the changes do not fit.
+	decide func(Held) ([]Made, error)
+
+	mu       sync.Mutex // held during decide
+	accepted bool       // the changes are in the log record
+	dropped  bool       // the request has ended: decide must not be called
+
+	done chan struct{} // closed once the fields below are set
+	acks *round        // of the round that committed the step; nil if it changed nothing
+	err  error
+}
+
+func (s *logStep) finish(err error) {
+	s.err = err
+	close(s.done)
+}
+
+// sharesRoundWith reports whether one round can serve both steps.
+func (s *logStep) sharesRoundWith(o *logStep) bool {
+	a, b := &s.home.pl, &o.home.pl
+	return s.opts.W == o.opts.W && s.opts.Durability == o.opts.Durability &&
+		a.view.Digest() == b.view.Digest() && a.n == b.n && a.widths == b.widths
+}
+
+const (
+	// roundBytes bounds the steps that one round batches, and the pending writes that it applies beside them.
+	roundBytes = 192 << 10
+	// applyBytes bounds the pending writes that one round applies. A replica stores a round in one transaction.
+	applyBytes = 512 << 10
+	// trimDelay is how long the log waits for another step, whose round trims the log record at no cost.
+	trimDelay = 2 * time.Millisecond
+)
+
+// commit queues a step, and returns once a quorum has stored its data records. The caller holds its seats until then,
+// so whoever gets a key to itself finds all earlier changes of that key in this node's store.
+func (d *decision) commit(ctx context.Context, s *logStep) error {
+	s.home, s.done = d, make(chan struct{})
+	if !d.enqueue(s) {
+		return MarkNotRun(errClosed)
+	}
+	select {
+	case <-s.done:
+		return s.err
+	case <-ctx.Done():
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.dropped = true; !s.accepted {
+		return errNoTurn
+	}
+	d.homes.leave(d.pl.partition, d.number) // the seats are released while the step is in flight
+	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
+}
+
+// enqueue adds a step to its group's log, and starts the log if it is idle. It returns false if the node is shutting down.
+func (d *decision) enqueue(s *logStep) bool {
+	key, t := d.key.Log(), d.term
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if l := t.logs[key]; l != nil {
+		l.queue = append(l.queue, s)
+		select {
+		case l.woken <- struct{}{}:
+		default:
+		}
+		return true
+	}
+	l := &groupLog{Coordinator: d.Coordinator, term: t, key: key, woken: make(chan struct{}, 1), queue: []*logStep{s}}
+	if !d.spawn(l.run) {
+		return false
+	}
+	t.logs[key] = l
+	return true
+}
+
+// run runs rounds until nothing is left to do.
+func (l *groupLog) run() {
+	for {
+		steps, idle := l.takeSteps()
+		switch {
+		case idle:
+			return
+		case len(steps) > 0:
+			l.commitSteps(steps)
+		case len(l.pending) > 0:
+			l.applyPending()
+		case !l.awaitStep():
+			l.trim()
+		}
+	}
+}
+
+// takeSteps returns the steps of the next round. If there is no work at all, it removes the log and reports that it is idle.
+func (l *groupLog) takeSteps() (steps []*logStep, idle bool) {
+	l.term.mu.Lock()
+	defer l.term.mu.Unlock()
+	if len(l.queue) == 0 && len(l.pending) == 0 && !l.untrimmed {
+		delete(l.term.logs, l.key)
+		return nil, true
+	}
+	applies := len(l.pending) > 0
+	if len(l.queue) == 0 || applies && (l.applyNext || storedBytes(l.pending) > roundBytes || !l.queue[0].sharesRoundWith(l.last)) {
+		return nil, false
+	}
+	n, size := 1, l.queue[0].size
+	for ; n < len(l.queue) && l.queue[n].sharesRoundWith(l.queue[0]); n++ {
+		if size += l.queue[n].size; size > roundBytes {
+			break
+		}
+	}
+	steps, l.queue = l.queue[:n:n], l.queue[n:]
+	return steps, false
+}
+
+// awaitStep reports whether a step arrives before it is time to trim.
+func (l *groupLog) awaitStep() bool {
+	if !l.last.linger {
+		return false
+	}
+	timer := l.timer(trimDelay)
+	defer l.recycle(timer)
+	select {
+	case <-l.woken:
+		return true
+	case <-timer.C:
+	case <-l.base.Done():
+	}
+	return false
+}
+
+// commitSteps runs a round that commits steps and applies all pending writes.
+func (l *groupLog) commitSteps(steps []*logStep) {
+	ctx, cancel := l.within(l.base, max(l.Defaults.Timeout, steps[0].opts.Timeout))
+	defer cancel()
+	r := newLogRound(l, steps, l.pending)
+	s, err := r.begin(ctx, steps[0].home.pl, steps[0].opts)
+	if err != nil { // nothing was sent, and the log record is unchanged
+		r.refuseOpenSteps(err)
+		l.applyNext = true
+		return
+	}
+	l.requeue(r.deferred)
+	l.committed = append(l.committed, r.accepted...)
+	if err := r.await(ctx, s); err != nil {
+		l.fail(err)
+		return
+	}
+	for _, st := range r.accepted {
+		st.acks, l.last = s.round, st
+	}
+	l.untrimmed = l.untrimmed && len(r.accepted) == 0 || len(r.applies) > 0 || len(r.added) > 0
+	l.pending, l.applyNext = r.added, len(r.deferred) > 0
+	if len(l.pending) == 0 {
+		l.release(s, len(l.committed))
+	} else {
+		l.release(s, len(l.committed)-len(r.accepted))
+	}
+}
+
+// applyPending runs a round that stores as many pending writes as fit into one transaction.
+func (l *groupLog) applyPending() {
+	n, size := 1, storedBytes(l.pending[:1])
+	for ; n < min(len(l.pending), 2*MaxOps); n++ {
+		if size += storedBytes(l.pending[n : n+1]); size > applyBytes {
+			break
+		}
+	}
+	ctx, cancel := l.within(l.base, max(l.Defaults.Timeout, l.last.opts.Timeout))
+	defer cancel()
+	var r *logRound
+	var s *replication
+	err := l.restarting(ctx, l.key, l.last.home.pl.n, func(pl plan) (err error) {
+		r = newLogRound(l, nil, l.pending[:n])
+		s, err = r.begin(ctx, pl.across(l.last.home.pl.widths), l.last.opts)
+		return err
+	})
+	if err == nil {
+		err = r.await(ctx, s)
+	}
+	if err != nil {
+		l.fail(err)
+		return
+	}
+	if l.pending, l.applyNext = l.pending[n:], n < len(l.pending); len(l.pending) == 0 {
+		l.release(s, len(l.committed))
+	} else if err := l.last.home.settle(s); err != nil {
+		l.fail(err)
+	}
+}
+
+// release replies to the first n committed steps, whose data records a quorum has after the round s.
+func (l *groupLog) release(s *replication, n int) {
+	if n == 0 {
+		return
+	}
+	var err error
+	if len(s.all) > 0 {
+		err = s.in.home.settle(s) // later steps read this node's store, and a trim relies on it
+	}
+	for _, st := range l.committed[:n] {
+		st.finish(nil)
+	}
+	if l.committed = slices.Delete(l.committed, 0, n); err != nil {
+		l.fail(err)
+	}
+}
+
+// trim removes the applied writes from the log record. Nothing waits for the replicas: if the
+// trim is lost, the next home applies the writes once more.
+func (l *groupLog) trim() {
+	l.untrimmed = false
+	ctx, cancel := l.within(l.base, l.Defaults.Timeout)
+	defer cancel()
+	r := newLogRound(l, nil, nil)
+	if s, err := r.begin(ctx, l.last.home.pl, l.last.opts); err == nil && len(s.all) > 0 {
+		s.life.leave()
+	}
+}
+
+// fail ends the term, because this node no longer knows what a quorum holds. The next home finishes the committed steps.
+func (l *groupLog) fail(cause error) {
+	l.homes.leave(l.term.partition, l.term.number)
+	e := &kv.Error{Code: kv.CodeTimeout, Message: "too few replicas are known to have the change: " + brief(cause)}
+	if ours, ok := errors.AsType[*kv.Error](cause); ok {
+		*e = *ours
+	}
+	e.Outcome = kv.Unknown
+	for _, st := range l.committed {
+		st.finish(e)
+	}
+	l.pending, l.committed, l.untrimmed = nil, nil, false
+}
+
+// requeue puts steps that did not fit into a round back at the head of the queue.
+func (l *groupLog) requeue(steps []*logStep) {
+	if len(steps) == 0 {
+		return
+	}
+	l.term.mu.Lock()
+	defer l.term.mu.Unlock()
+	l.queue = slices.Concat(steps, l.queue)
+}
+
+// storedBytes estimates how much of a replica's transaction the writes take, index entries included.
+func storedBytes(writes []kv.PendingWrite) (size int) {
+	for i := range writes {
+		size += 128 + 4*writes[i].Key.Size() + len(writes[i].Encoded) + blobBytes(writes[i].Blobs)
+	}
+	return size
+}
+
+func blobBytes(blobs []kv.Blob) (size int) {
+	for _, b := range blobs {
+		size += len(b.Data)
+	}
+	return size
+}

@@ -1,0 +1,218 @@
+package coordinator
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+func field(name string) Item { return Item{Kind: kv.ItemHash, Name: name} }
+
+// commitWithoutApply runs a write whose log record reaches the first two replicas, while its data records
+// reach only the home. The home then dies.
+func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
+	t.Helper()
+	synctest.Wait()
+	owners[2].set(trouble{silent: true})
+	owners[1].set(trouble{slow: 10 * time.Millisecond})
+	time.AfterFunc(5*time.Millisecond, func() { owners[1].set(trouble{silent: true}) })
+	err := write()
+	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown || e.Code == kv.CodeInternal {
+		t.Fatalf("a write whose data records no quorum has: %v", err)
+	}
+	owners[0].set(trouble{refused: true, suspected: true})
+	owners[1].set(trouble{})
+	owners[2].set(trouble{})
+}
+
+// Concurrent writes of one group share their rounds, and leave no pending write behind.
+func TestBusyGroupBatchesSteps(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		const writes = 200
+		w.homed = true
+		owners := w.owners(cart)
+		mustEdit(t, owners[0], set(field("first"), "x"))
+		synctest.Wait()
+		for _, n := range owners {
+			n.set(trouble{slow: time.Millisecond})
+		}
+		before := w.messages("store")
+		var all sync.WaitGroup
+		for i := range writes {
+			all.Go(func() {
+				edit := Edit{Key: cart, Ops: []Op{{Verb: VerbAdd, Item: field(strconv.Itoa(i % 2)), Amount: kv.Number{Whole: 1}}}}
+				if _, err := owners[0].Edit(context.Background(), edit); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+		all.Wait()
+		w.sleep(time.Second)
+		if sent := w.messages("store") - before; sent > writes/5 {
+			t.Errorf("%d writes took %d messages", writes, sent)
+		}
+		if got := shownBy(t, owners[1]); !strings.Contains(got, "0=100") || !strings.Contains(got, "1=100") {
+			t.Errorf("the hash shows %q", got)
+		}
+		for _, n := range owners {
+			if pending := n.holds(cart).Pending(); len(pending) > 0 {
+				t.Errorf("%s still lists %d pending writes", n.name(), len(pending))
+			}
+		}
+	})
+}
+
+// The round that applies a step also commits the next one. Its log record must still list the applied writes, because
+// a repair can copy that record before a quorum has them.
+func TestAppliedWritesStayListed(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		mustEdit(t, owners[0], set(field("a"), "1"))
+		var all sync.WaitGroup
+		commitWithoutApply(t, owners, func() error {
+			all.Go(func() {
+				w.sleep(time.Millisecond)
+				_, _ = owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(field("b"), "2")}}) // it fails like the first
+			})
+			defer all.Wait()
+			_, err := owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(field("a"), "2")}})
+			return err
+		})
+		owners[1].heal(owners[0], cart)
+		if got := shownBy(t, owners[2]); got != "a=2 b=2" {
+			t.Errorf("the hash shows %q", got)
+		}
+	})
+}
+
+// A committed value of any size survives its home, and a plain read does not return the value before it.
+func TestCommittedValueSurvivesItsHome(t *testing.T) {
+	for _, size := range []int{1, kv.InlineLimit + 1, 1 << 20, 1<<20 + 1, ObjectBytes} {
+		lives(t, 3, func(w *world) {
+			w.homed = true
+			owners, value := w.owners(left), bytes.Repeat([]byte("v"), size)
+			put := func(value []byte) error {
+				_, err := owners[0].Put(context.Background(), Put{Key: left, Value: value, Overwrite: true})
+				return err
+			}
+			if err := put([]byte("old")); err != nil {
+				t.Fatal(err)
+			}
+			commitWithoutApply(t, owners, func() error { return put(value) })
+			got, err := owners[2].Get(context.Background(), Get{Key: left})
+			if err != nil || len(got.Values) != 1 || !bytes.Equal(got.Values[0].Data, value) {
+				t.Fatalf("%d bytes: the read returned %d values, and not the committed one: %v", size, len(got.Values), err)
+			}
+			w.sleep(time.Second)
+			if log := owners[2].holds(jobs); len(log.Live)+len(log.Pending()) > 0 {
+				t.Errorf("%d bytes: the log record keeps %d siblings and %d pending writes", size, len(log.Live), len(log.Pending()))
+			}
+		})
+	}
+}
+
+// A plain read does not show one field of a step without the other, even if a quorum agrees on that state.
+func TestPlainReadShowsWholeSteps(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		mustEdit(t, owners[0], set(field("a"), "1"), set(field("b"), "1"))
+		commitWithoutApply(t, owners, func() error {
+			_, err := owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(field("a"), "2"), set(field("b"), "2")}})
+			return err
+		})
+		for _, n := range owners[1:] {
+			n.heal(owners[0], cart, field("a").Of(cart))
+		}
+		if got := shownBy(t, owners[2]); got != "a=2 b=2" {
+			t.Errorf("the hash shows %q", got)
+		}
+	})
+}
+
+// A step may be far larger than one transaction. One that is larger than the limit changes nothing and blocks nothing.
+func TestLargeSteps(t *testing.T) {
+	for _, c := range []struct {
+		items, size int
+		fits        bool
+	}{{kv.MaxPendingWrites - 1, 1, true}, {kv.MaxPendingWrites + 1, 1, false}, {15, 1 << 20, true}, {18, 1 << 20, false}} {
+		lives(t, 3, func(w *world) {
+			w.homed = true
+			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
+				ops := make([]Op, c.items)
+				for i := range ops {
+					ops[i] = set(field(strconv.Itoa(i)), strings.Repeat("v", c.size))
+				}
+				return []byte("done"), turn.Edit(ctx, ops, Seen{})
+			}
+			_, err := w.nodes[0].Coordinator.Run(context.Background(), Program{Key: cart})
+			want := uint64(c.items)
+			if e, _ := errors.AsType[*kv.Error](err); !c.fits && e != nil && e.Code == kv.CodeTooLarge && e.Outcome == kv.NotApplied {
+				want = 0
+			} else if !c.fits || err != nil {
+				t.Fatalf("%d items of %d bytes: %v", c.items, c.size, err)
+			}
+			mustEdit(t, w.nodes[1], set(field("next"), "x"))
+			if n, err := w.nodes[2].Count(context.Background(), Options{}, cart, kv.ItemHash); err != nil || n != want+1 {
+				t.Errorf("%d items of %d bytes: the hash has %d fields, want %d (%v)", c.items, c.size, n, want+1, err)
+			}
+		})
+	}
+}
+
+// Batched programs whose changes cancel out, such as a push and a pop, are not run again when they are retried.
+func TestProgramsThatCancelOutKeepTheirAnswers(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		runs := 0
+		w.homed = true
+		w.program = func(_ context.Context, turn *Turn, _ []byte) ([]byte, error) {
+			runs++
+			turn.Answers = [][]byte{[]byte("pushed")}
+			return []byte("pushed"), nil
+		}
+		home := w.owners(cart)[0]
+		pl, err := newPlan(home.View(), cart, 3)
+		if err != nil {
+			t.Fatal(err)
+		}
+		program := Program{Options: Options{N: 3, Timeout: time.Second}, Key: cart, ID: w.writeID()}
+		for _, again := range []bool{false, true} {
+			answer, err := home.runHere(context.Background(), pl, RunRequest{Program: program, Trip: &Trip{Again: again}})
+			if err != nil || string(answer) != "pushed" {
+				t.Fatalf("%q, %v", answer, err)
+			}
+		}
+		if runs != 1 {
+			t.Errorf("the program ran %d times", runs)
+		}
+	})
+}
+
+// An increment that was applied before the bucket had homes is not applied again when it is retried afterwards.
+func TestRetryAcrossTurningHomesOn(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		increment := Edit{Key: cart, Ops: []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}}, WriteID: w.writeID()}
+		if _, err := w.nodes[0].Edit(context.Background(), increment); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		w.homed = true
+		_, err := w.nodes[1].Edit(context.Background(), increment)
+		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown {
+			t.Errorf("the retry: %v", err)
+		}
+		increment.WriteID = w.writeID()
+		if done, err := w.nodes[2].Edit(context.Background(), increment); err != nil || done.Ops[0].Number.Whole != 2 {
+			t.Errorf("the next increment: %v, %v", done.Ops, err)
+		}
+	})
+}

@@ -1,0 +1,221 @@
+package coordinator
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// MaxStepBytes bounds one step: its names, its values and the bookkeeping of its records. The largest value fits.
+const MaxStepBytes = ObjectBytes + 1<<20
+
+// logRound is one round of a [groupLog]: a single write, which every replica stores atomically. It holds the data
+// records of writes that are committed already, and the log record with the changes of new steps.
+type logRound struct {
+	log     *groupLog
+	steps   []*logStep
+	applies []kv.PendingWrite
+
+	keys  []kv.Key       // the records that the round reads; the log record is the first
+	index map[kv.Key]int // into keys
+
+	// decide sets these:
+	records  []kv.Record       // what the keys hold after the applies and the steps so far
+	blobs    []kv.Blob         // new external values of the log record's own key
+	added    []kv.PendingWrite // the newest write of each data record that the steps change
+	addedAt  map[kv.Key]int    // index into added
+	size     int               // of the accepted steps
+	accepted []*logStep
+	deferred []*logStep // the steps that did not fit
+	decided  int        // how many of steps were refused, accepted or deferred
+}
+
+func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logRound {
+	r := &logRound{log: l, steps: steps, applies: applies, index: make(map[kv.Key]int)}
+	r.addKey(l.key)
+	for i := range applies {
+		r.addKey(applies[i].Key)
+	}
+	for _, s := range steps {
+		for _, key := range s.keys {
+			r.addKey(key)
+		}
+	}
+	return r
+}
+
+func (r *logRound) addKey(key kv.Key) {
+	if _, known := r.index[key]; !known {
+		r.index[key], r.keys = len(r.keys), append(r.keys, key)
+	}
+}
+
+// begin decides the round in the local store, and sends it to the other replicas. After an error nothing was sent.
+func (r *logRound) begin(ctx context.Context, pl plan, o Options) (*replication, error) {
+	l := r.log
+	if !pl.owns(l.Self) {
+		return nil, ErrNotOwner
+	}
+	d := &decision{Coordinator: l.Coordinator, pl: pl, key: l.key, term: l.term, number: l.term.number}
+	put := Put{Options: Options{N: pl.n, W: o.W, Durability: o.Durability}, Key: l.key, Ops: []Op{{Verb: verbResend}}}
+	return l.assignOnce(ctx, pl, intent{Put: put, n: max(pl.n, pl.wide), fresh: true, home: d, round: r}, nil)
+}
+
+// await returns once a quorum has stored the round.
+func (r *logRound) await(ctx context.Context, s *replication) error {
+	_, err := s.runAll(ctx, s.pl)
+	return s.in.home.blameRivals(err)
+}
+
+// refuseOpenSteps fails the steps that still wait after begin has failed.
+func (r *logRound) refuseOpenSteps(err error) {
+	for _, s := range slices.Concat(r.accepted, r.deferred, r.steps[r.decided:]) {
+		s.finish(err)
+	}
+}
+
+// estimate returns about how many bytes the round stores, and whether it only removes data.
+func (r *logRound) estimate() (size int, frees bool) {
+	size, frees = 2*storedBytes(r.applies), true
+	for _, s := range r.steps {
+		size, frees = size+s.size, frees && s.frees
+	}
+	return size, frees
+}
+
+// decide returns the records that the round stores. It is called in the store's serial order.
+func (r *logRound) decide(s *replication, at Held) ([]Made, error) {
+	d := s.in.home
+	// After a failed round the log record may list writes that this log does not know. Applying committed writes is always safe.
+	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && d.homes.present(d.pl.partition, d.number) == nil {
+		return nil, errDeposed
+	}
+	r.records = slices.Clone(at.Records)
+	r.records[0] = r.records[0].WithoutAttachments()
+	made := make([]Made, 1, 1+len(r.applies))
+	for i := range r.applies {
+		made = append(made, r.apply(&r.applies[i], s.slots))
+	}
+	for _, st := range r.steps {
+		r.decideStep(st, at)
+		r.decided++
+	}
+	stored := at.Records[0]
+	trims := len(r.steps)+len(r.applies) == 0 && len(stored.Pending()) > 0 && stored.HomeNumber() == d.number
+	if len(r.accepted) == 0 && !trims {
+		return made[1:], nil
+	}
+	// The writes that this round applies stay listed. A repair may copy the log record before a quorum has them.
+	listed := slices.DeleteFunc(slices.Clone(r.applies), func(w kv.PendingWrite) bool {
+		_, replaced := r.addedAt[w.Key]
+		return replaced
+	})
+	by := kv.Author{N: uint8(s.in.n), Session: at.Session, Mint: s.mint, Stamp: s.Clock.Stamp()}
+	log, attached := s.in.byHome(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), by)
+	made[0] = Made{Slot: s.slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...)}
+	return made, nil
+}
+
+// apply returns the data record that a committed write makes.
+func (r *logRound) apply(w *kv.PendingWrite, slots []kv.Slot) Made {
+	i := r.index[w.Key]
+	m := Made{Slot: slots[i], Record: w.Record, Encoded: w.Encoded, Blobs: w.Blobs}
+	if !w.Record.Covers(r.records[i]) { // a repair has extended the clock, or raised n
+		m.Record = w.Record.Merge(r.records[i])
+		m.Encoded = kv.AppendRecord(nil, m.Record)
+	}
+	r.records[i] = m.Record
+	return m
+}
+
+// decideStep refuses a step, defers it to the next round, or adds its changes to this one.
+func (r *logRound) decideStep(s *logStep, at Held) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.dropped {
+		return
+	}
+	if len(r.deferred) > 0 { // steps keep their order
+		r.deferred = append(r.deferred, s)
+		return
+	}
+	writes, err := r.runStep(s, at)
+	size := storedBytes(writes)
+	switch shared := len(r.accepted)+len(r.applies) > 0; {
+	case err != nil || len(writes) == 0:
+		s.finish(err)
+	case shared && r.size+size > applyBytes:
+		r.deferred = append(r.deferred, s)
+	case !s.adopts && !fitsLog(writes):
+		s.finish(errStepTooLarge)
+	default:
+		for i := range writes {
+			r.addWrite(&writes[i])
+		}
+		s.accepted, r.accepted, r.size = true, append(r.accepted, s), r.size+size
+	}
+}
+
+// runStep returns the writes that a step makes of the records as the earlier steps have left them.
+func (r *logRound) runStep(s *logStep, at Held) ([]kv.PendingWrite, error) {
+	if !s.adopts {
+		if err := s.home.checkLog(r.records[0]); err != nil {
+			return nil, err
+		}
+	}
+	at.Records = make([]kv.Record, len(s.keys))
+	for i, key := range s.keys {
+		at.Records[i] = r.records[r.index[key]]
+	}
+	made, err := s.decide(at)
+	writes := make([]kv.PendingWrite, len(made))
+	for i, m := range made {
+		writes[i] = kv.PendingWrite{Key: m.Slot.Key, Record: m.Record, Encoded: m.Encoded, Blobs: m.Blobs}
+	}
+	return writes, err
+}
+
+var errStepTooLarge = &kv.Error{
+	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
+	Message: fmt.Sprintf("one command or script may change at most %d records and %d MiB, names included: split the change",
+		kv.MaxPendingWrites, ObjectBytes>>20),
+}
+
+func fitsLog(writes []kv.PendingWrite) bool {
+	size := 0
+	for i := range writes {
+		w := &writes[i]
+		if size += w.Key.Size() + len(w.Encoded) + blobBytes(w.Blobs); !w.FitsLog() {
+			return false
+		}
+	}
+	return size <= MaxStepBytes && len(writes) <= kv.MaxPendingWrites
+}
+
+// addWrite makes w the newest write of its record. It inherits the external values that it still refers to from
+// the write that it replaces, which may never reach a quorum.
+func (r *logRound) addWrite(w *kv.PendingWrite) {
+	if r.records[r.index[w.Key]] = w.Record; w.Key == r.log.key {
+		r.blobs = append(r.blobs, w.Blobs...)
+		return
+	}
+	if i, replaces := r.addedAt[w.Key]; replaces {
+		w.Blobs = append(liveBlobs(w.Record, r.added[i].Blobs), w.Blobs...)
+		r.added[i] = *w
+		return
+	}
+	if i := r.index[w.Key] - 1; i < len(r.applies) { // newLogRound lists the applies in order, after the log record
+		w.Blobs = append(liveBlobs(w.Record, r.applies[i].Blobs), w.Blobs...)
+	}
+	if r.addedAt == nil {
+		r.addedAt = make(map[kv.Key]int)
+	}
+	r.addedAt[w.Key], r.added = len(r.added), append(r.added, *w)
+}
+
+// liveBlobs returns the blobs that a record refers to.
+func liveBlobs(r kv.Record, blobs []kv.Blob) []kv.Blob {
+	return slices.DeleteFunc(slices.Clone(blobs), func(b kv.Blob) bool { return !r.Holds(b.Dot) })
+}

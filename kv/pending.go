@@ -1,0 +1,119 @@
+package kv
+
+import "slices"
+
+// In a bucket with homes, every change is first committed in one record, the log record of the
+// key's group, and only then stored in the data records that it concerns. Until a quorum has
+// those, the log record lists them as pending writes in [Home.Due].
+
+// Log returns the key of the log record that commits the changes of k: the key that stands for
+// its group, or the key's own record if it is in no group.
+func (k Key) Log() Key {
+	if group, ok := k.Group(); ok {
+		return group
+	}
+	return k.Own()
+}
+
+// PendingWrite is a new version of a data record.
+type PendingWrite struct {
+	Key     Key
+	Record  Record
+	Encoded []byte // the canonical encoding of Record
+	Blobs   []Blob // the external values of Record that the replicas may not have yet
+}
+
+// Pending returns the pending writes that the log record r lists.
+func (r Record) Pending() []Due {
+	if r.Home == nil {
+		return nil
+	}
+	return r.Home.Due
+}
+
+// HasPendingFor reports whether r, the log record of key, lists a write of the key or of one of its items.
+func (r Record) HasPendingFor(key Key) bool {
+	log := key.Log()
+	return slices.ContainsFunc(r.Pending(), func(d Due) bool { return d.Of(log).Name == key.Name })
+}
+
+// WithPending returns r, the log record under key, with the given pending writes. A home must just have
+// written r. Values that do not fit into the list become attachments: external siblings of the log
+// record, which repairs copy with it. WithPending returns their contents.
+func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Record, attached []Blob) {
+	home := *r.Home
+	home.Due = make([]Due, len(writes))
+	for i := range writes {
+		w := &writes[i]
+		home.Due[i] = Due{Item: Item{Kind: w.Key.Kind, Name: w.Key.Item}, Record: w.Encoded}
+		if w.Key.Name != key.Name {
+			home.Due[i].Name = w.Key.Name
+		}
+		if len(w.Blobs) == 1 && len(w.Blobs[0].Data) <= maxDueBytes {
+			home.Due[i].Value = w.Blobs[0].Data
+			continue
+		}
+		for _, b := range w.Blobs {
+			attachment := ValueOf(b.Data)
+			attachment.Kind = KindTombstone // no release shows the contents of a tombstone
+			r, b.Dot = by.put(r, attachment)
+			attached = append(attached, b)
+		}
+	}
+	r.Home = &home
+	return r, attached
+}
+
+// IsAttachment reports whether a sibling of a log record holds the value of a pending write.
+func IsAttachment(v Version) bool { return v.Value.Kind == KindTombstone && v.Value.External }
+
+// WithoutAttachments returns the log record r without the values of its pending writes.
+func (r Record) WithoutAttachments() Record {
+	if slices.ContainsFunc(r.Live, IsAttachment) {
+		r.Set = r.Without(IsAttachment)
+	}
+	return r
+}
+
+// FitsLog reports whether a log record can list a pending write.
+func (w *PendingWrite) FitsLog() bool { return len(w.Encoded) <= maxDueBytes }
+
+// MaxPendingWrites is the most writes that a log record can list.
+const MaxPendingWrites = maxDue
+
+// LogSummary returns what a reader of key must know of its log record, which a replica has read before and
+// after the key's data. The summary has the log record's version. It lists a pending write if the data
+// may be incomplete: the log record lists a write of the key, or has changed between the two reads.
+func LogSummary(key Key, before, after Record) Record {
+	changed := before.Home.compare(after.Home) != 0
+	if after.Home == nil && !changed {
+		return Record{}
+	}
+	summary := &Home{Number: 1, Step: 1}
+	if after.Home != nil {
+		summary.Number, summary.Step = after.Home.Number, after.Home.Step
+	}
+	if changed || after.HasPendingFor(key) {
+		summary.Due = []Due{{}}
+	}
+	return Record{Home: summary}
+}
+
+// CompareVersions orders two records by the versions that homes gave them. A record that no home wrote comes first.
+func CompareVersions(a, b Record) int { return a.Home.compare(b.Home) }
+
+// Reissued returns r under another version.
+func (r Record) Reissued(number, step uint64) Record {
+	next := Home{Number: number, Step: step}
+	if r.Home != nil {
+		next.Answers, next.Dropped = r.Home.Answers, r.Home.Dropped
+	}
+	r.Home = &next
+	return r
+}
+
+// SameDataAs reports whether r, which a home has written, differs from old only in its version, answers and pending writes.
+func (r Record) SameDataAs(old Record) bool {
+	return r.Home != nil && old.Clock.Dominates(r.Clock) && equalNotes(r.Notes, old.Notes) &&
+		slices.EqualFunc(r.Live, old.Live, func(a, b Version) bool { return a.Dot == b.Dot })
+}
