@@ -18,6 +18,9 @@ type disk struct {
 	seed    uint64
 	slow    atomic.Int64 // what a commit takes, in nanoseconds
 	unclear atomic.Bool  // the next commit is done and reported as failed
+
+	// committed, if set, is called after each write to the disk. Set it before the node starts.
+	committed func()
 }
 
 func newDisk(seed uint64) *disk { return &disk{Disk: memory.New(), seed: seed} }
@@ -107,6 +110,9 @@ func (e *engine) Commit(b *storage.Batch, sync bool) error {
 		time.Sleep(half)
 	}
 	err := e.Engine.Commit(b, sync)
+	if e.disk.committed != nil && err == nil && b.Len() > 0 {
+		e.disk.committed()
+	}
 	if half > 0 {
 		time.Sleep(half)
 	}

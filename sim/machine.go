@@ -62,6 +62,7 @@ type process struct {
 	endpoint *endpoint
 	tokens   *vclock.Keyring
 	attempts map[*attempt]bool // of clients, under way
+	redis    *redisPort        // nil unless the world has Redis clients
 }
 
 // clock is the wall clock of one node. It is set by the gate and read by the
@@ -115,18 +116,23 @@ func (m *machine) start() error {
 		OSBoot: fmt.Sprintf("%s boot %d", m.name, m.reboots), Log: zap.NewNop(),
 		Quit: func(why error) { m.quit(start, why) },
 	}
-	core, err := node.OpenCore(m.id, world, node.Options{
+	options := node.Options{
 		Storage: storage.Options{
 			Free: m.disk.Free, LowWater: lowWater, Gather: pause, Answered: pause, Cache: m.disk.newCache(m.starts),
 		},
 		Defaults: coordinator.Defaults{N: 3, Timeout: 5 * time.Second}, Sync: true,
 		Repairs: m.w.plan.Repairs, Emptied: m.arriving, Runner: programs{}, Turn: turn,
-	})
+	}
+	var redis *redisPort
+	if m.w.databases != nil {
+		redis = newRedisPort(m.id, &world, &options)
+	}
+	core, err := node.OpenCore(m.id, world, options)
 	if err != nil {
 		return err
 	}
 	m.arriving = false
-	p := &process{Core: core, attempts: make(map[*attempt]bool)}
+	p := &process{Core: core, attempts: make(map[*attempt]bool), redis: redis}
 	if err := core.Views().Learn(m.w.view); err != nil {
 		return fmt.Errorf("%w, then %w", err, core.Close())
 	}
@@ -140,6 +146,9 @@ func (m *machine) start() error {
 	}
 	id := m.w.view.Cluster()
 	p.tokens = vclock.NewKeyring(secret, id[:], m.clock.now)
+	if redis != nil {
+		redis.serve(core, m.w.databases, options.Defaults)
+	}
 	m.process = p
 	return nil
 }
@@ -168,7 +177,12 @@ func (m *machine) crash(forgets memory.Loss, reset bool) {
 	m.w.reaped += p.Reaping().Reaped
 	p.endpoint.kill(reset)
 	m.w.abandon(p)
-	m.w.zombies.Go(func() { _ = p.Close() }) // its disk is gone, as it will say
+	m.w.zombies.Go(func() {
+		_ = p.Close() // its disk is gone, as it will say
+		if p.redis != nil {
+			p.redis.close()
+		}
+	})
 }
 
 func loseNothing(int, int) bool { return false }

@@ -28,6 +28,9 @@ type network struct {
 	ended     atomic.Pointer[[]link] // likewise: by nodes to which the caller is gone, see [world.review]
 	held      map[kv.NodeID]time.Duration
 	open      []*exchange // in the order of their admission
+
+	// sent, if set, is called by the gate after a node has sent a request.
+	sent func(from kv.NodeID)
 }
 
 // weather is what faults make of the links at the moment.

@@ -47,6 +47,7 @@ const (
 	saltWatch
 	saltListed
 	saltRevived
+	saltLinear
 )
 
 // mix returns 64 bits that depend on all parts (splitmix64, Steele and others

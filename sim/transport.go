@@ -180,6 +180,9 @@ func (x *exchange) admit(id uint64) {
 		return
 	}
 	x.net.open = append(x.net.open, x)
+	if x.net.sent != nil && !x.reach {
+		defer x.net.sent(x.from.id)
+	}
 	if x.net.lost(id) {
 		return
 	}

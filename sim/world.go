@@ -32,6 +32,8 @@ type world struct {
 	watcher  *watcher
 	history  *history
 
+	databases []string // the buckets behind the nodes' Redis ports; nil if the nodes have no such port
+
 	violations []Violation
 
 	zero     time.Duration  // when the plan begins: once all nodes are in good standing

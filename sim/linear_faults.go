@@ -1,0 +1,222 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// injector holds the faults of a [linearRun]. It knows nothing of the protocol of homes: it aims by counting a
+// node's steps, which are its disk writes and its requests to other nodes, and by comparing the records of replicas.
+type injector struct {
+	timeline []timelineEntry
+	triggers []*stepTrigger
+	// repairOdds makes one in so many disk writes start a repair of a single record. Zero turns that off.
+	repairOdds int
+	writes     int  // to all disks so far
+	repairs    int  // that are in progress
+	wiped      bool // the guarantee covers the loss of only one disk
+	round      int  // faults that were scheduled before the last endFaults are dropped
+}
+
+// timelineEntry is a line of a report.
+type timelineEntry struct {
+	at   time.Duration
+	text string
+}
+
+// stepTrigger calls fire after a machine has taken some more steps.
+type stepTrigger struct {
+	machine *machine
+	left    int
+	fire    func()
+}
+
+func (r *linearRun) notef(format string, args ...any) {
+	text := fmt.Sprintf(format, args...)
+	r.timeline = append(r.timeline, timelineEntry{r.gate.now(), text})
+	r.gate.notef("%s", text)
+}
+
+// watchSteps installs the hooks that count the steps of all nodes.
+func (r *linearRun) watchSteps() {
+	r.net.sent = func(from kv.NodeID) { r.countStep(r.machines[from-1]) }
+	for _, m := range r.machines {
+		m.disk.committed = func() {
+			r.gate.post("disk write at "+m.name, func(uint64) {
+				r.writes++
+				r.countStep(m)
+				if r.repairOdds > 0 && r.oneIn(r.repairOdds) {
+					r.after(r.between(10*time.Microsecond, time.Millisecond), "repair", func() { r.repairOne(m, r.pickOther(m)) })
+				}
+			})
+		}
+	}
+}
+
+func (r *linearRun) countStep(m *machine) {
+	for _, t := range r.triggers {
+		if t.machine != m {
+			continue
+		}
+		if t.left--; t.left == 0 {
+			r.triggers = remove(r.triggers, t)
+			t.fire()
+		}
+	}
+}
+
+// afterSteps calls fire when m has taken so many more steps, before it takes the next.
+func (r *linearRun) afterSteps(m *machine, steps int, fire func()) *stepTrigger {
+	t := &stepTrigger{m, steps, fire}
+	r.triggers = append(r.triggers, t)
+	return t
+}
+
+// pickOther returns another of the first three owners, or now and then any other machine.
+func (r *linearRun) pickOther(m *machine) *machine {
+	candidates := r.owners[:3]
+	if r.oneIn(4) {
+		candidates = r.owners
+	}
+	return pickOne(r.rng, remove(candidates, m)...)
+}
+
+// inject starts a fault at m, or on its link to other. The fault ends after the duration, or when the returned
+// function is called. A pause always lasts for the whole duration.
+func (r *linearRun) inject(kind FaultKind, m, other *machine, duration time.Duration) (end func()) {
+	if r.cfg.NoFaults {
+		return func() {}
+	}
+	if kind == Wipe && r.wiped {
+		kind = Kill
+	}
+	r.wiped = r.wiped || kind == Wipe
+	f := Fault{At: r.gate.now() - r.zero, For: duration, Kind: kind, Node: m.index, Size: r.rng.Float64(), Seed: r.rng.Uint64()}
+	name := string(kind) + " of " + m.name
+	if slices.Contains([]FaultKind{Cut, CutOneWay, Lag}, kind) {
+		f.Other, name = other.index, name+" to "+other.name
+	}
+	r.notef("FAULT %s", name)
+	heal := &faultEnd{heal: r.strike(f)}
+	ending := &faultEnd{heal: func() {
+		r.notef("end of the %s", name)
+		heal.do()
+	}}
+	r.heals = append(r.heals, ending)
+	r.after(duration, "end of a fault", ending.do)
+	return ending.do
+}
+
+// scheduleFaults schedules random faults within a period. Most strike the home, and half wait for one of the victim's next steps.
+func (r *linearRun) scheduleFaults(count int, period time.Duration) {
+	round := r.round
+	for range count {
+		kind := pickOne(r.rng, Kill, Kill, PowerCut, PowerCut, Blackout, Wipe, Pause, Pause, Isolate, Isolate, Cut, CutOneWay, Lag,
+			Loss, Duplication, SlowDisk)
+		m := pickOne(r.rng, r.owners[0], r.owners[0], r.owners[1], pickOne(r.rng, r.owners...))
+		fire := func() { r.inject(kind, m, r.pickOther(m), r.between(10*time.Millisecond, 1500*time.Millisecond)) }
+		r.after(r.between(0, period), "fault", func() {
+			switch {
+			case r.round != round:
+			case r.oneIn(2):
+				fire()
+			default:
+				r.afterSteps(m, 1+r.rng.IntN(12), fire)
+			}
+		})
+	}
+}
+
+// endFaults ends all faults, cancels those that have not begun, and waits until all nodes are in sync.
+func (r *linearRun) endFaults() {
+	r.triggers, r.repairOdds = nil, 0
+	r.round++
+	for _, h := range r.heals {
+		h.do()
+	}
+	r.net.clear()
+	for deadline := r.gate.now() + patience; !r.standing(); r.wait(50 * time.Millisecond) {
+		if r.gate.now() > deadline {
+			r.violatef("availability", "the nodes are not in sync %v after the faults have ended", patience)
+			return
+		}
+	}
+}
+
+// digests returns the digest of each record that a machine has in the run's partition, or nil if it is down.
+func (r *linearRun) digests(m *machine) map[kv.Key]uint64 {
+	if m.process == nil {
+		return nil
+	}
+	found := make(map[kv.Key]uint64)
+	r.must(m.process.Store().ScanLeaves(r.partition, 0, 255, kv.Key{}, func(key kv.Key, _ kv.Record, digest uint64) error {
+		found[key] = digest
+		return nil
+	}))
+	return found
+}
+
+// differences returns the keys of the records that from has, and that to should have but lacks or has in another version.
+func (r *linearRun) differences(from, to *machine) []kv.Key {
+	if r.cfg.NoFaults || from.process == nil || to.process == nil {
+		return nil
+	}
+	source, target := r.digests(from), r.digests(to)
+	maps.DeleteFunc(source, func(key kv.Key, digest uint64) bool {
+		return target[key] == digest || key.Bucket != r.databases[wideDB] && !slices.Contains(r.owners[:3], to)
+	})
+	return slices.SortedFunc(maps.Keys(source), kv.Key.Compare)
+}
+
+// repairOne copies one random record in which two replicas differ.
+func (r *linearRun) repairOne(from, to *machine) {
+	if keys := r.differences(from, to); len(keys) > 0 {
+		r.repairRecord(from, to, pickOne(r.rng, keys...), pickOne(r.rng, 0, 0, r.between(0, 500*time.Millisecond)))
+	}
+}
+
+// repairRecord reads one record at a replica now and merges it into another after a delay, with the calls that anti-entropy
+// and read repair use. It ignores network partitions: a repair may be the only message that gets through.
+func (r *linearRun) repairRecord(from, to *machine, key kv.Key, delay time.Duration) {
+	source, target := from.process.Replica(), to.process.Replica()
+	fence, name := r.view.Digest(), "repair "+strconv.Itoa(r.nextID())
+	delay += r.between(50*time.Microsecond, 100*time.Microsecond)
+	r.repairs++
+	r.notef("repair of %v from %s to %s, which takes %v", key, from.name, to.name, delay.Round(time.Millisecond))
+	r.requests.Go(func() {
+		defer r.gate.post(name, func(uint64) { r.repairs-- })
+		ctx, cancel := context.WithTimeout(context.Background(), settling)
+		defer cancel()
+		parcels, _, err := source.Parcels(fence, []kv.Key{key}, false)
+		if err != nil {
+			return
+		}
+		time.Sleep(delay)
+		// A replica may refuse the record, as it may in a real repair.
+		target.MergeParcels(ctx, fence, parcels, func(_ context.Context, key kv.Key, v kv.Version) ([]byte, error) {
+			return source.ValueOf(key, 0, v)
+		})
+	})
+}
+
+func (r *linearRun) waitForRepairs() { r.gate.run(func() bool { return r.repairs == 0 }) }
+
+// repairAll does the work of anti-entropy, without the cost of waiting for it.
+func (r *linearRun) repairAll() {
+	for _, from := range r.owners {
+		for _, to := range remove(r.owners, from) {
+			for _, key := range r.differences(from, to) {
+				if from.process != nil && to.process != nil {
+					r.repairRecord(from, to, key, 0)
+					r.waitForRepairs()
+				}
+			}
+		}
+	}
+}

@@ -1,0 +1,266 @@
+package sim
+
+import (
+	"maps"
+	"slices"
+	"time"
+)
+
+// linearScene is a family of schedules. Random faults alone rarely produce the ones that break a
+// replication protocol, so most scenes fix the outline of such a schedule and let the seed choose the details.
+type linearScene struct {
+	name  string
+	nodes []int // the cluster sizes to choose from
+	play  func(*linearRun)
+}
+
+func allLinearScenes() []linearScene {
+	return []linearScene{
+		{"random", []int{3, 3, 4, 5}, (*linearRun).playRandom},
+		{"interrupted", []int{3, 3, 4}, (*linearRun).playInterrupted},
+		{"switch", []int{3}, (*linearRun).playSwitch},
+		{"other-n", []int{5}, (*linearRun).playOtherN},
+		{"reaped", []int{3}, (*linearRun).playReaped},
+		{"orphan", []int{3}, (*linearRun).playOrphan},
+	}
+}
+
+// LinearScenes returns the names of the scenes that [RunLinear] takes in turn. The scene "backup" runs only on request.
+func LinearScenes() []string {
+	var names []string
+	for _, s := range allLinearScenes() {
+		names = append(names, s.name)
+	}
+	return names
+}
+
+func chooseLinearScene(seed uint64, name string) (linearScene, bool) {
+	scenes := allLinearScenes()
+	if name == "" {
+		return scenes[seed%uint64(len(scenes))], true
+	}
+	scenes = append(scenes, linearScene{"backup", []int{3}, (*linearRun).playBackup})
+	if i := slices.IndexFunc(scenes, func(s linearScene) bool { return s.name == name }); i >= 0 {
+		return scenes[i], true
+	}
+	return linearScene{}, false
+}
+
+// write runs one of the object's larger writes at a node, and retries it while it is refused.
+func (r *linearRun) write(o *object, m *machine) {
+	r.retry(o, m, func() redisCommand { return o.change(r.rng, r.nextID()) })
+}
+
+// callRandom runs up to most random commands, each at one of the machines.
+func (r *linearRun) callRandom(o *object, most int, machines ...*machine) {
+	for range r.rng.IntN(most + 1) {
+		r.call(o, pickOne(r.rng, machines...), o.random(r.rng, r.nextID()))
+	}
+}
+
+// playRandom runs concurrent clients on several objects, under random faults and repairs.
+func (r *linearRun) playRandom() {
+	databases := []int{ungroupedDB, taggedDB, wholeDB}
+	if r.plan.Nodes == 5 {
+		databases = append(databases, wideDB, wideDB)
+	}
+	for range 1 + r.rng.IntN(3) {
+		r.addRandomObject(databases...)
+	}
+	r.runRandomLoad(15)
+	if r.oneIn(4) { // continue when the deletes and expired values of the first part are being reaped
+		r.endFaults()
+		r.wait(idMemory - r.between(0, 3*time.Second))
+		r.runRandomLoad(10)
+	}
+}
+
+func (r *linearRun) runRandomLoad(commandsPerClient int) {
+	period := r.between(500*time.Millisecond, 4*time.Second)
+	r.repairOdds = pickOne(r.rng, 0, 4, 16)
+	r.scheduleFaults(1+r.rng.IntN(5), period)
+	r.startClients(2+r.rng.IntN(3), commandsPerClient, period, r.objects...)
+	r.waitForClients()
+}
+
+// playInterrupted stops the home in the middle of a write, after any of its steps. Repairs then copy single records of
+// that write to other replicas, and the next home takes over from whatever it finds. It may be stopped as well.
+func (r *linearRun) playInterrupted() {
+	o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
+	home, others := r.owners[0], r.owners[1:]
+	for range 3 {
+		r.write(o, home)
+		r.wait(r.between(time.Millisecond, 100*time.Millisecond))
+		if r.oneIn(3) { // the write can reach only one other replica
+			r.inject(CutOneWay, home, r.owners[1+r.rng.IntN(2)], patience)
+		}
+		if r.oneIn(3) {
+			r.startClients(2, 3, 10*time.Millisecond, o)
+		}
+		r.interruptWrite(o, pickOne(r.rng, r.owners...), 1+r.rng.IntN(9), pickOne(r.rng, Isolate, Isolate, Isolate, Kill, PowerCut))
+		for range r.rng.IntN(4) {
+			r.repairOne(pickOne(r.rng, home, home, r.pickOther(home)), r.owners[1+r.rng.IntN(2)])
+			r.wait(r.between(200*time.Microsecond, time.Millisecond))
+		}
+		if r.oneIn(2) {
+			r.inject(pickOne(r.rng, Kill, Kill, PowerCut, Wipe), home, nil, patience)
+		}
+		if r.oneIn(3) {
+			r.interruptTakeover()
+		}
+		r.callRandom(o, 3, others...)
+		r.call(o, pickOne(r.rng, others...), o.audit())
+		r.endFaults()
+		r.callRandom(o, 2, r.owners...)
+		r.waitForClients()
+	}
+}
+
+// interruptWrite starts a write at a node, and injects a fault at the home after so many of its steps. The fault lasts until endFaults.
+func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind FaultKind) {
+	struck := false
+	strike := func() {
+		struck = true
+		r.inject(kind, r.owners[0], nil, patience)
+	}
+	trigger := r.afterSteps(r.owners[0], steps, strike)
+	r.start(o, at, o.change(r.rng, r.nextID()))
+	if !r.waitUntil(100*time.Millisecond, func() bool { return struck }) { // the write took fewer steps
+		r.triggers = remove(r.triggers, trigger)
+		strike()
+	}
+	r.wait(r.between(100*time.Microsecond, 3*time.Millisecond)) // an isolated home finishes its disk write
+}
+
+// interruptTakeover stops the second home after a few steps, and lets the first one return at that moment.
+func (r *linearRun) interruptTakeover() {
+	earlier := slices.Clone(r.heals)
+	r.afterSteps(r.owners[1], 1+r.rng.IntN(12), func() {
+		r.inject(pickOne(r.rng, Isolate, Kill, PowerCut), r.owners[1], nil, r.between(100*time.Millisecond, 2*time.Second))
+		r.after(r.between(time.Microsecond, time.Millisecond), "return of the first home", func() {
+			for _, fault := range earlier {
+				fault.do()
+			}
+		})
+	})
+}
+
+// playOrphan leaves a write on the disk of a dead home only. The next home begins with a read, perhaps while the third
+// replica is slow, and accepts small writes. Then the old home returns, and its write must not undo them.
+func (r *linearRun) playOrphan() {
+	o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
+	home, second, third := r.owners[0], r.owners[1], r.owners[2]
+	for range 2 {
+		r.write(o, home)
+		r.write(o, home)
+		r.wait(r.between(50*time.Millisecond, 300*time.Millisecond))
+		r.interruptWrite(o, home, 1+r.rng.IntN(2), Isolate)
+		r.inject(Kill, home, nil, patience)
+		if !r.oneIn(4) {
+			r.inject(Pause, third, nil, r.between(200*time.Millisecond, 900*time.Millisecond))
+		}
+		r.retry(o, second, o.audit)
+		for range 1 + r.rng.IntN(3) {
+			r.call(o, pickOne(r.rng, second, third), o.smallChange(r.rng, r.nextID()))
+		}
+		r.endFaults()
+		if r.oneIn(2) {
+			r.repairAll()
+		}
+		r.retry(o, pickOne(r.rng, r.owners...), o.audit)
+	}
+}
+
+// playSwitch turns on homes for a bucket while clients increment its counters. The future home already serves another
+// bucket in the partition, and may miss some of the increments.
+func (r *linearRun) playSwitch() {
+	neighbor := r.addRandomObject(ungroupedDB, taggedDB)
+	counters := []*object{r.addObject(counterObject, switchedDB), r.addObject(counterObject, switchedDB)}
+	if !r.oneIn(4) {
+		r.write(neighbor, r.owners[0])
+	}
+	period := r.between(10*time.Millisecond, 200*time.Millisecond)
+	if r.oneIn(2) {
+		r.inject(pickOne(r.rng, Isolate, Pause, Lag), r.owners[0], r.owners[1], period/2)
+	}
+	if r.oneIn(4) {
+		r.repairOdds = 8
+		r.scheduleFaults(2, period)
+	}
+	r.startClients(4, 10, period, counters...)
+	r.wait(r.between(0, period/2))
+	r.notef("turning on homes")
+	r.putBucket(switchedDB, true)
+	r.notef("homes are on")
+	r.startClients(1, 6, period, r.objects...)
+	r.waitForClients()
+}
+
+// playOtherN lets the home miss writes to one bucket. When it returns, its first command is for a bucket with a different n.
+func (r *linearRun) playOtherN() {
+	missed, first := r.addRandomObject(ungroupedDB, taggedDB), r.addRandomObject(wideDB)
+	if r.oneIn(4) {
+		missed, first = first, missed
+	}
+	home := r.owners[0]
+	r.write(missed, home)
+	for range 2 {
+		end := r.inject(pickOne(r.rng, Kill, Isolate), home, nil, patience)
+		for range 1 + r.rng.IntN(3) {
+			r.write(missed, r.owners[1])
+		}
+		end()
+		r.write(first, home)
+		r.write(missed, home)
+		r.callRandom(missed, 2, r.owners...)
+	}
+}
+
+// playReaped lets a key expire or deletes it, and stops a replica in the middle of the round that reaps it. The key is
+// written again, and then the replica returns with the old record.
+func (r *linearRun) playReaped() {
+	o := r.addObject(registerObject, pickOne(r.rng, ungroupedDB, ungroupedDB, taggedDB, wholeDB))
+	key, home := o.objectWorkload.(registerWorkload).key, r.owners[0] //nolint:forcetypeassert,errcheck // as requested above
+	for range 1 + r.rng.IntN(3) {
+		r.write(o, home)
+	}
+	r.call(o, home, pickOne(r.rng, setCommand(key, 0, r.nextID(), false, shortestTTL), deleteCommand(key, 0)))
+	r.wait(idMemory - time.Second)
+	var behind *machine
+	for range 1 + r.rng.IntN(2) { // reaping a record may take two rounds
+		if m := r.waitForReaping(); m != nil {
+			behind = m
+		}
+	}
+	if behind == nil {
+		behind = r.owners[2]
+	}
+	r.inject(pickOne(r.rng, Kill, Isolate), behind, nil, patience)
+	r.wait(r.between(50*time.Millisecond, 200*time.Millisecond))
+	others := remove(r.owners, behind)
+	r.call(o, pickOne(r.rng, others...), pickOne(r.rng, setCommand(key, 0, r.nextID(), true, 0), o.change(r.rng, r.nextID())))
+	r.callRandom(o, 1, others...)
+	r.endFaults()
+	r.repairAll()
+	r.call(o, pickOne(r.rng, r.owners...), setCommand(key, 0, r.nextID(), true, 0))
+}
+
+// waitForReaping waits until a record changes although no client writes. It returns a replica other than the home
+// that has not made the change yet, or nil.
+func (r *linearRun) waitForReaping() *machine {
+	r.wait(100 * time.Millisecond) // for the end of the previous round
+	before, seen := r.digests(r.owners[0]), r.writes
+	unchanged := func(m *machine) bool { return maps.Equal(r.digests(m), before) }
+	changed := r.waitUntil(6*time.Second, func() bool {
+		if r.writes == seen {
+			return false
+		}
+		seen = r.writes
+		return !unchanged(r.owners[0]) || !unchanged(r.owners[1]) || !unchanged(r.owners[2])
+	})
+	if behind := slices.DeleteFunc(slices.Clone(r.owners[1:]), func(m *machine) bool { return !unchanged(m) }); changed && len(behind) > 0 {
+		r.notef("a replica has reaped a record")
+		return pickOne(r.rng, behind...)
+	}
+	return nil
+}
