@@ -61,7 +61,7 @@ const (
 const (
 	errOthersThanWatched = failure("ERR nothing was done: after WATCH all commands of a transaction concern the watched key, or keys of one " +
 		"group with it. Use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8), or change other keys after EXEC")
-	errTooMuch = failure("ERR nothing was done: after WATCH a transaction changes 1000 items and 512 KiB at most")
+	errTooMuch = failure("ERR nothing was done: after WATCH a transaction may change at most 16,384 items and 16 MiB")
 )
 
 func watch(c *call) error {

@@ -162,18 +162,28 @@ func TestWatchNoticesChanges(t *testing.T) {
 func TestLongTransaction(t *testing.T) {
 	bulky(t)
 	c := open(t)
-	fill := func() string {
+	fill := func(key string, commands int) string {
 		c.do("MULTI")
-		for i := range 1200 {
-			c.do("SADD", t.Name(), strconv.Itoa(i))
+		for i := range commands {
+			words := []string{"SADD", key}
+			for member := range 1000 {
+				words = append(words, strconv.Itoa(1000*i+member))
+			}
+			c.do(words...)
 		}
 		return c.do("EXEC")
 	}
-	c.do("WATCH", t.Name())
-	if got := fill(); !strings.HasPrefix(got, "ERR nothing was done") || c.do("SCARD", t.Name()) != "0" {
+	added := func(commands int) string { return "[" + strings.TrimSuffix(strings.Repeat("1000 ", commands), " ") + "]" }
+	small, large := t.Name()+"small", t.Name()+"large"
+	c.do("WATCH", small)
+	if got := fill(small, 3); got != added(3) || c.do("SCARD", small) != "3000" {
 		t.Error(got)
 	}
-	if got := fill(); got != "["+strings.TrimSuffix(strings.Repeat("1 ", 1200), " ")+"]" || c.do("SCARD", t.Name()) != "1200" {
+	c.do("WATCH", large)
+	if got := fill(large, 17); !strings.HasPrefix(got, "ERR nothing was done") || c.do("SCARD", large) != "0" {
+		t.Error(got)
+	}
+	if got := fill(large, 17); got != added(17) || c.do("SCARD", large) != "17000" {
 		t.Error(got)
 	}
 }
