@@ -386,7 +386,7 @@ func TestEditsThatMakeNoSense(t *testing.T) {
 		for want, e := range map[string]Edit{
 			"1 to 1000 operations": {Ops: many},
 			"named twice":          {Ops: []Op{set(item("a"), ""), remove(item("a"))}},
-			"512 KiB":              {Ops: []Op{set(Item{Kind: kv.ItemHash, Name: "a"}, strings.Repeat("x", MaxEditBytes))}},
+			"512 KiB":              {Ops: []Op{set(field("a"), strings.Repeat("x", MaxEditBytes)), set(field("b"), "x")}},
 			"sloppy":               {Ops: []Op{set(item("a"), "")}, Options: Options{Sloppy: true}},
 			"1 to 2048 bytes":      {Ops: []Op{set(item(""), "")}},
 			"let the key end":      {Ops: []Op{{Verb: VerbExpire, Item: item("a")}}},

@@ -10,7 +10,7 @@ import (
 // Bounds of one edit: each owner stores it in one step.
 const (
 	MaxOps       = 1000
-	MaxEditBytes = 512 << 10 // of names and values
+	MaxEditBytes = 512 << 10 // of names and values, if there are several operations
 )
 
 type (
@@ -116,7 +116,7 @@ func (e Edit) check() error {
 	for i := range e.Ops {
 		size += len(e.Ops[i].Item.Name) + len(e.Ops[i].Value)
 	}
-	if size > MaxEditBytes && (len(e.Ops) > 1 || e.Ops[0].Item.Kind != 0) {
+	if size > MaxEditBytes && len(e.Ops) > 1 {
 		return &kv.Error{
 			Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
 			Message: "names and values have more than 512 KiB together: send several requests, or keep large values under keys of their own",

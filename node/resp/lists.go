@@ -14,7 +14,7 @@ const (
 	listWrites = writes | decides | ordered
 	listAdds   = writes | fast | ordered // the handler sends them to the home
 
-	largeElements = "Elements have 512 KiB at most. A larger push takes several steps."
+	largeElements = "Several elements of more than 384 KiB in all are pushed in several steps."
 )
 
 var listCommands = []command{

@@ -142,3 +142,20 @@ func TestLongLists(t *testing.T) {
 	check("OK", "SET", "long", "text")
 	check("string", "TYPE", "long")
 }
+
+// An element of a list or stream, and the value of a field, may be as large as a string.
+func TestLargeElements(t *testing.T) {
+	bulky(t)
+	c, large := open(t), strings.Repeat("j", 1<<20)
+	c.do("SELECT", "8")
+	for _, s := range []struct{ write, read []string }{
+		{[]string{"RPUSH", t.Name() + "list", large}, []string{"LMOVE", t.Name() + "list", t.Name() + "active", "LEFT", "LEFT"}},
+		{[]string{"HSET", t.Name() + "hash", "job", large}, []string{"HGET", t.Name() + "hash", "job"}},
+		{[]string{"XADD", t.Name() + "stream", "*", "job", large}, []string{"XRANGE", t.Name() + "stream", "-", "+"}},
+	} {
+		written := c.do(s.write...)
+		if got := c.do(s.read...); !strings.Contains(got, large) {
+			t.Errorf("%s: %.100s, then %s: %.100s", s.write[0], written, s.read[0], got)
+		}
+	}
+}
