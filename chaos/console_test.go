@@ -85,7 +85,7 @@ func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 	c := startCluster(t)
 	p := openConsole(t, fmt.Sprintf("http://127.0.0.1:%d/", c.base+101))
 	stored := http.Header{"X-Starling-Meta-Author": {"Łukasz Zoë"}, "X-Starling-Meta-Latin1": {"Zo\xeb"}, "Content-Type": {"text/x-cart"}}
-	send := func(method, target, body string, header http.Header) (*http.Response, string) {
+	send := func(method, target, body string, header http.Header) (status int, got http.Header, text string) {
 		url := fmt.Sprintf("http://127.0.0.1:%d/kv/%s", c.base+1, target)
 		req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
 		if err != nil {
@@ -97,8 +97,8 @@ func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer res.Body.Close()
-		text, _ := io.ReadAll(res.Body)
-		return res, string(text)
+		data, _ := io.ReadAll(res.Body)
+		return res.StatusCode, res.Header, string(data)
 	}
 	for key, button := range map[string]string{"carts/kept": ".values article button", "carts/merged": ".merge button"} {
 		written := time.Now()
@@ -113,15 +113,15 @@ func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 		p.click(`dialog .danger`)
 		p.await("the value is stored", 30*time.Second, `document.getElementById("said").textContent.includes("has one value")`)
 
-		res, body := send(http.MethodGet, key, "", nil)
-		got, err := time.Parse(time.RFC3339, res.Header.Get("X-Starling-Expires"))
-		if res.StatusCode != http.StatusOK || !strings.HasPrefix(body, "milk") || err != nil ||
+		status, header, body := send(http.MethodGet, key, "", nil)
+		got, err := time.Parse(time.RFC3339, header.Get("X-Starling-Expires"))
+		if status != http.StatusOK || !strings.HasPrefix(body, "milk") || err != nil ||
 			got.Sub(expires).Abs() > time.Since(written)+2*time.Second {
-			t.Errorf("%s: %s %q, expires %v, want %v", key, res.Status, body, got, expires)
+			t.Errorf("%s: %s %q, expires %v, want %v", key, status, body, got, expires)
 		}
 		for name := range stored {
-			if res.Header.Get(name) != stored.Get(name) {
-				t.Errorf("%s: %s is %q, want %q", key, name, res.Header.Get(name), stored.Get(name))
+			if header.Get(name) != stored.Get(name) {
+				t.Errorf("%s: %s is %q, want %q", key, name, header.Get(name), stored.Get(name))
 			}
 		}
 	}

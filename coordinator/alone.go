@@ -122,7 +122,9 @@ func (l *lostAttempt) withdraw(item Item, r kv.Record) (kv.Record, error) {
 	}
 	r, ok := r.Withdraw(l.id)
 	if !ok {
-		return r, &kv.Error{Code: kv.CodePrecondition, Outcome: kv.Unknown, Message: "another attempt under the same write id may have been granted the lock"}
+		return r, &kv.Error{
+			Code: kv.CodePrecondition, Outcome: kv.Unknown, Message: "another attempt under the same write id may have been granted the lock",
+		}
 	}
 	return r, nil
 }

@@ -27,6 +27,7 @@ type errand[T any] struct {
 
 	id       kv.WriteID // the same at all owners; without a home, zero while this node alone was asked
 	patience func(context.Context) time.Duration
+	unsent   bool // the client has given the id, and says that this is its first attempt
 	home     bool // the owner decides as the home of the key
 	// do asks an owner. It waits only if the owner is this node.
 	do func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, t Trip, done func(T, error))
@@ -231,7 +232,7 @@ func (e *errand[T]) next(ctx context.Context, pl plan) {
 	}
 	to := e.owners[0]
 	e.owners = e.owners[1:]
-	clients := !e.id.IsZero() && !e.issued // who may have sent it to other nodes before
+	clients := !e.id.IsZero() && !e.issued && !e.unsent // who may have sent it to other nodes before
 	if (to != e.Self || e.home) && e.id.IsZero() {
 		e.id, e.issued = e.ids.next(e.Now()), true
 	}

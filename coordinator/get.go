@@ -60,10 +60,8 @@ func (c *Coordinator) get(ctx context.Context, p plan, g Get) (Got, error) {
 			return Got{}, g.explained(err)
 		}
 		differed = differed || len(found.behind()) > 0
-		if g.atomic {
-			if found, err = c.settleRead(ctx, p, q, found); err != nil {
-				return Got{}, err
-			}
+		if found, err = c.settleRead(ctx, g.atomic, p, q, found); err != nil {
+			return Got{}, err
 		}
 		got, err := c.answer(ctx, g, found)
 		if err == nil && !g.Monotonic { // else some may be at work on what was found

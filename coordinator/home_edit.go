@@ -49,6 +49,7 @@ type homeWrite struct {
 
 func (c *Coordinator) newHomeWrite(p Put, widths bucket.Widths) *homeWrite {
 	w := &homeWrite{errand: errand[PutDone]{Coordinator: c, id: p.WriteID, patience: patienceWithHome, home: true}, put: p, widths: widths}
+	w.unsent = p.First
 	w.do = func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, t Trip, done func(PutDone, error)) {
 		req := w.request(pl, id, t)
 		c.decideAt(ctx, pl, to, &req, done)
@@ -144,10 +145,13 @@ func (d *decision) write(ctx context.Context, in intent) (done PutDone, err erro
 // errQueue says that a write must go through the group's log, because the log record has pending writes.
 var errQueue = errors.New("the log record has pending writes")
 
+// isStep reports whether the write is a change that a home decides, as opposed to a copy or a round of the group's log.
+func (in *intent) isStep() bool { return in.home != nil && !in.copies && in.round == nil }
+
 // needsLog reports whether the write goes through the group's log. One that touches only the log record is committed
 // by storing that record, and needs no other round.
 func (in *intent) needsLog() bool {
-	if in.home == nil || in.copies || in.round != nil {
+	if !in.isStep() {
 		return false
 	}
 	item := func(op Op) bool { return op.Item.Kind != 0 }
@@ -156,7 +160,7 @@ func (in *intent) needsLog() bool {
 
 // checkDirect returns why a write may not be stored straight into its log record.
 func (s *replication) checkDirect(log kv.Record) error {
-	if s.in.home == nil || s.in.copies || s.in.round != nil {
+	if !s.in.isStep() {
 		return nil
 	}
 	if err := s.in.home.checkLog(log); err != nil || len(log.Pending()) == 0 {

@@ -81,9 +81,9 @@ func readsAtomically(b *bucket.Entry, o Options) bool {
 	return b.Homed && !o.own && !o.Sloppy && !o.R.byZone() && o.R.meets(Quorum, o.N)
 }
 
-// settleRead returns what a quorum read has found if no step was in flight. Otherwise it reads the same at the home.
-func (c *Coordinator) settleRead(ctx context.Context, p plan, q query, found findings) (findings, error) {
-	if found.isSettled(q.key) {
+// settleRead returns what a read has found, unless it must be atomic and a step was in flight. Then it reads the same at the home.
+func (c *Coordinator) settleRead(ctx context.Context, atomic bool, p plan, q query, found findings) (findings, error) {
+	if !atomic || found.isSettled(q.key) {
 		return found, nil
 	}
 	atHome, err := c.readAtHome(ctx, p, q.key, q.under.asked(true))
@@ -112,11 +112,15 @@ func (f *findings) isSettled(key kv.Key) bool {
 		if first == nil {
 			first = r
 		}
-		if len(log.Pending()) > 0 || r != first && !(r.Reap == first.Reap && sameRecord(r.Record, first.Record) && r.Under.sameAs(first.Under)) {
+		if len(log.Pending()) > 0 || r != first && !r.showsSameAs(first) {
 			return false
 		}
 	}
 	return true
+}
+
+func (r *reply) showsSameAs(o *reply) bool {
+	return r.Reap == o.Reap && sameRecord(r.Record, o.Record) && r.Under.sameAs(o.Under)
 }
 
 // WantsLogSummary reports whether a replica adds [kv.LogSummary] to the items of its reply, if the bucket has homes.

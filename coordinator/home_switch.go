@@ -14,7 +14,7 @@ import (
 
 var errAttemptedWithoutHome = &kv.Error{
 	Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
-	Message: "an earlier attempt was stored before the bucket had homes: read the key to see whether it was applied",
+	Message: "an earlier attempt may have been stored before the bucket had homes: read the key to see whether it was applied",
 }
 
 // errReceipts says that the home must ask the replicas for the receipts of an increment before it applies the increment.
@@ -52,7 +52,11 @@ func (in *intent) receipts() (items []Item) {
 	return items
 }
 
-// checkReceipts returns an error if any replica that replies soon has a receipt of the edit.
+// switchTime bounds how long a node may go on writing without a home after a bucket's homes were turned on.
+const switchTime = time.Minute
+
+// checkReceipts returns an error if a replica has a receipt of the edit. A replica that does not reply may have one if the
+// edit began before the bucket's last change, or soon after it.
 func (d *decision) checkReceipts(ctx context.Context, in *intent) error {
 	q := d.query(&Under{Items: in.receipts()})
 	q.need, q.each = All, true
@@ -64,6 +68,13 @@ func (d *decision) checkReceipts(ctx context.Context, in *intent) error {
 		if !found.of(i + 1).merged.Absent() {
 			return errAttemptedWithoutHome
 		}
+	}
+	b, err := d.bucket(d.key)
+	if err != nil {
+		return err
+	}
+	if found.tally.progress() != reached && in.again.Issued().Before(b.Last.At.Time().Add(switchTime)) {
+		return errAttemptedWithoutHome
 	}
 	in.receiptsChecked = true
 	return nil

@@ -225,10 +225,8 @@ func (c *Coordinator) lookOnce(ctx context.Context, p plan, l Look, least int) (
 	if err != nil {
 		return found, err
 	}
-	if c.repairUnder(found, l.Key); l.atomic {
-		return c.settleRead(ctx, p, q, found)
-	}
-	return found, nil
+	c.repairUnder(found, l.Key)
+	return c.settleRead(ctx, l.atomic, p, q, found)
 }
 
 func (l *Look) query(least int) query {

@@ -81,7 +81,7 @@ func (s *replication) makeEdit(at Held) error {
 	if err != nil {
 		return err
 	}
-	if s.in.home != nil && !s.in.copies {
+	if s.in.isStep() {
 		if over, err := s.beforeEdit(at, base); over || err != nil {
 			return err
 		}
@@ -96,7 +96,7 @@ func (s *replication) makeEdit(at Held) error {
 		return err
 	}
 	ends := next[0].record.Conclude(e.by.Stamp).End()
-	if s.in.home != nil && !s.in.copies {
+	if s.in.isStep() {
 		if err := s.in.noteAnswer(base, next, done, e); err != nil {
 			return err
 		}

@@ -69,6 +69,7 @@ func RunLinear(t *testing.T, seed uint64, cfg LinearConfig) LinearReport {
 // linearRun is one run of [RunLinear]. Only the gate's goroutine uses it. A scene is ordinary sequential
 // code on that goroutine: the cluster, the background clients and scheduled faults advance whenever the scene waits.
 type linearRun struct {
+	injector
 	*world
 
 	cfg LinearConfig
@@ -82,8 +83,6 @@ type linearRun struct {
 	lastID  int
 	running int // commands and background clients that have not finished
 	backups []*linearBackup
-
-	injector
 }
 
 // object is a key, or a few keys of one group, with a history that is checked on its own.

@@ -130,8 +130,8 @@ func modelSteps(history []*operation, until time.Duration) []modelStep {
 // lastEqualUnknown returns the position of the last step with an unknown outcome and the same command as o, or -1. Such steps
 // are interchangeable, so one order of them is enough. That spares the search from trying every subset.
 func lastEqualUnknown(steps []modelStep, o *operation) int {
-	for i := len(steps) - 1; i >= 0; i-- {
-		if steps[i].end == never && slices.Equal(steps[i].args, o.args) {
+	for i, step := range slices.Backward(steps) {
+		if step.end == never && slices.Equal(step.args, o.args) {
 			return i
 		}
 	}

@@ -27,8 +27,9 @@ func allLinearScenes() []linearScene {
 
 // LinearScenes returns the names of the scenes that [RunLinear] takes in turn. The scene "backup" runs only on request.
 func LinearScenes() []string {
-	var names []string
-	for _, s := range allLinearScenes() {
+	scenes := allLinearScenes()
+	names := make([]string, 0, len(scenes))
+	for _, s := range scenes {
 		names = append(names, s.name)
 	}
 	return names

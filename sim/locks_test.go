@@ -77,7 +77,8 @@ func TestRetriedLocksHaveOneHolder(t *testing.T) {
 	const races = 100
 	for seed := range uint64(4) {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(Plan{Seed: seed, Nodes: 3 + 2*int(seed%2), Keys: 1, Length: time.Second, Repairs: node.RepairOptions{Exchange: time.Minute}})
+			repairs := node.RepairOptions{Exchange: time.Minute}
+			w := newWorld(Plan{Seed: seed, Nodes: 3 + 2*int(seed%2), Keys: 1, Length: time.Second, Repairs: repairs})
 			defer w.stop()
 			w.begin()
 			w.wait(5 * time.Second)

@@ -152,7 +152,7 @@ func TestImportsNeitherBadgerNorMemberlist(t *testing.T) {
 	if err != nil {
 		t.Fatalf("go list: %v", err)
 	}
-	for _, path := range strings.Fields(string(out)) {
+	for path := range strings.FieldsSeq(string(out)) {
 		if strings.HasPrefix(path, "github.com/dgraph-io/") || strings.HasPrefix(path, "github.com/hashicorp/") {
 			t.Errorf("clienttest depends on %s", path)
 		}

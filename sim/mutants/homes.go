@@ -8,8 +8,8 @@ func groupLog() []planted {
 			name: "data records are written before the commit", breaks: "data records hold only committed changes",
 			pkg: sim, test: linearizable,
 			file: "coordinator/home_edit.go",
-			old:  "	if in.home == nil || in.copies || in.round != nil {\n		return false",
-			new:  "	if in.home == nil || in.copies || in.round != nil || !in.queued {\n		return false",
+			old:  "	if !in.isStep() {\n		return false",
+			new:  "	if !in.isStep() || !in.queued {\n		return false",
 		},
 		{
 			name: "the log is trimmed in the round that applies", breaks: "a committed change is on a quorum",

@@ -165,7 +165,7 @@ func TestLongTransaction(t *testing.T) {
 	fill := func(key string, commands int) string {
 		c.do("MULTI")
 		for i := range commands {
-			words := []string{"SADD", key}
+			words := append(make([]string, 0, 1002), "SADD", key)
 			for member := range 1000 {
 				words = append(words, strconv.Itoa(1000*i+member))
 			}
@@ -173,7 +173,9 @@ func TestLongTransaction(t *testing.T) {
 		}
 		return c.do("EXEC")
 	}
-	added := func(commands int) string { return "[" + strings.TrimSuffix(strings.Repeat("1000 ", commands), " ") + "]" }
+	added := func(commands int) string {
+		return "[" + strings.TrimSuffix(strings.Repeat("1000 ", commands), " ") + "]"
+	}
 	small, large := t.Name()+"small", t.Name()+"large"
 	c.do("WATCH", small)
 	if got := fill(small, 3); got != added(3) || c.do("SCARD", small) != "3000" {
