@@ -117,7 +117,7 @@ func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 		got, err := time.Parse(time.RFC3339, header.Get("X-Starling-Expires"))
 		if status != http.StatusOK || !strings.HasPrefix(body, "milk") || err != nil ||
 			got.Sub(expires).Abs() > time.Since(written)+2*time.Second {
-			t.Errorf("%s: %s %q, expires %v, want %v", key, status, body, got, expires)
+			t.Errorf("%s: %d %q, expires %v, want %v", key, status, body, got, expires)
 		}
 		for name := range stored {
 			if header.Get(name) != stored.Get(name) {
