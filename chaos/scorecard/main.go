@@ -19,6 +19,7 @@
 // no data came to harm. A "broken" line explains an exit status other than 0;
 // without one the table quotes the output. A "skipped" line names a part that
 // could not run. A run without a figure proves nothing, and counts as failed.
+// So does a run in which go test -run matches no test.
 //
 // The table has one line for each row, and a run rewrites only the lines of its
 // own rows, so that results from two branches merge.

@@ -3,9 +3,12 @@ package main
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"os/exec"
+	"regexp"
+	"strings"
 	"syscall"
 	"time"
 )
@@ -37,10 +40,32 @@ func run(ctx context.Context, r row, full bool, out io.Writer) result {
 		res.err = fmt.Errorf("not done after %v", longest)
 	}
 	res.output = heard.text.String()
+	if res.err == nil {
+		res.err = checkTestsRan(res.command, res.output)
+	}
 	if !heard.begun.IsZero() {
 		res.took = time.Since(heard.begun)
 	}
 	return res
+}
+
+// testNames matches the names in a command that goTest has built.
+var testNames = regexp.MustCompile(`-run '\^\((.+?)\)\$'`)
+
+// checkTestsRan returns an error if the command names a test that its output does not show.
+// go test succeeds when -run matches nothing, so a renamed test would silently drop out of its row.
+func checkTestsRan(command, output string) error {
+	for _, match := range testNames.FindAllStringSubmatch(command, -1) {
+		for name := range strings.SplitSeq(match[1], "|") {
+			if !strings.Contains(output, "=== RUN   "+name+"\n") {
+				return fmt.Errorf("%s did not run: update the row's command", name)
+			}
+		}
+	}
+	if strings.Contains(output, "no tests to run") {
+		return errors.New("a -run pattern matches no test: update the row's command")
+	}
+	return nil
 }
 
 // A transcript notes when the output began: the silence before is the

@@ -1,20 +1,56 @@
 package main
 
 import (
+	"go/ast"
 	"go/parser"
 	"go/token"
 	"path/filepath"
+	"slices"
+	"strings"
 	"testing"
 )
 
-// Edits that do not apply any more are noticed by the tests, not by whoever
-// next asks for the table.
+// TestEveryEditApplies checks that each planted bug still fits the source, and that the test
+// which should catch it exists. Otherwise only the hour-long run of all bugs would notice a rename.
 func TestEveryEditApplies(t *testing.T) {
+	root := filepath.Join("..", "..")
+	functions := make(map[string][]string) // by package
 	for _, b := range bugs() {
-		if _, err := b.apply(filepath.Join("..", "..")); err != nil {
+		if _, err := b.apply(root); err != nil {
 			t.Errorf("%s: %v", b.name, err)
 		}
+		if b.test == "" {
+			continue
+		}
+		if functions[b.pkg] == nil {
+			functions[b.pkg] = listTestFunctions(t, filepath.Join(root, b.pkg))
+		}
+		if name, _, _ := strings.Cut(b.test, "/"); !slices.Contains(functions[b.pkg], name) {
+			t.Errorf("%s: package %q has no test %s: update the bug's pkg and test", b.name, b.pkg, name)
+		}
 	}
+}
+
+// listTestFunctions returns the names of the functions that the test files in dir declare.
+func listTestFunctions(t *testing.T, dir string) []string {
+	t.Helper()
+	files, err := filepath.Glob(filepath.Join(dir, "*_test.go"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	var names []string
+	for _, file := range files {
+		tree, err := parser.ParseFile(token.NewFileSet(), file, nil, parser.SkipObjectResolution)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, decl := range tree.Decls {
+			if f, ok := decl.(*ast.FuncDecl); ok && f.Recv == nil {
+				names = append(names, f.Name.Name)
+			}
+		}
+	}
+	return names
 }
 
 func TestMutate(t *testing.T) {
