@@ -76,10 +76,10 @@ chaos-slice: ## inject the faults of one seed for three minutes, as CI does
 		--faults delay+loss+duplicate+corrupt,frozen-disk,slow-disk,failing-disk,power-cut,descriptors,processor
 
 # The previous release, for the test of upgrades.
-bin/starling-0.2:
-	rm -rf bin/0.2 && mkdir -p bin/0.2 && git archive 6999e0b | tar -x -C bin/0.2
-	cd bin/0.2 && $(GO) build -buildvcs=false -o ../starling-0.2 ./cmd/starling
-	rm -rf bin/0.2
+bin/starling-0.3:
+	rm -rf bin/0.3 && mkdir -p bin/0.3 && git archive 3ea77b2 | tar -x -C bin/0.3
+	cd bin/0.3 && $(GO) build -buildvcs=false -o ../starling-0.3 ./cmd/starling
+	rm -rf bin/0.3
 
 .PHONY: bench
 bench: ## run the benchmarks that match BENCH (.), COUNT (1) times

@@ -2,62 +2,164 @@ package chaos
 
 import (
 	"context"
+	"errors"
 	"fmt"
-	"os"
+	"net/http"
+	"slices"
 	"strconv"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/redis/go-redis/v9"
+
+	"github.com/starling-kv/starling/client"
 )
 
-// TestUpgradeWithRedisClients upgrades node by node while clients send pipelines and transactions with commands of
-// all kinds, and then gives the database its homes. No command at a node that runs may fail, and each is done
-// once.
+// The Redis databases of the load, one for each way in which writes are ordered.
+const (
+	taggedDB = 0 // every key has a home of its own
+	plainDB  = 1 // has no homes until the first upgrade is complete
+	queueDB  = 8 // all keys are one group
+
+	queueBucket = "redis-8~one"
+)
+
+// TestUpgradeWithRedisClients takes a cluster to this release and back, node by node, CHAOS_ROUNDS times. Meanwhile Redis
+// clients write through every running node and read through all of them, and a watcher follows their keys. No command
+// may fail, be lost or be applied twice, and no read may be stale.
 func TestUpgradeWithRedisClients(t *testing.T) {
-	previous := os.Getenv("CHAOS_LAST_RELEASE")
-	if previous == "" {
-		t.Skip("CHAOS_LAST_RELEASE names no program of the previous release")
-	}
+	previous := previousRelease(t)
+	cycles, _ := settings(t)
 	s := newSite(t, founders)
 	s.program = previous
-	nodes, clients := make([]*process, founders), make([]*mixedClient, founders)
-	start := func(i int) { nodes[i] = s.start(memberName(i), i, "--redis="+s.address(redisPorts, i)) }
+	nodes := make([]*process, founders)
+	start := func(i int) { // the long timeout keeps a busy machine from failing the test
+		nodes[i] = s.start(memberName(i), i, "--redis="+s.address(redisPorts, i), "--timeout=30s", "--partitions=64")
+	}
+	setBucket := func(args ...string) {
+		t.Helper()
+		if out, err := s.tell(nodes[0].url, append([]string{"bucket", "set"}, args...)...); err != nil {
+			t.Fatalf("%v: %s", err, out)
+		}
+	}
 	for i := range nodes {
 		start(i)
 	}
-	for i, p := range nodes {
+	for _, p := range nodes {
 		p.awaitReady()
-		clients[i] = &mixedClient{Client: redis.NewClient(&redis.Options{Addr: s.address(redisPorts, i), MaxRetries: -1}), name: p.name}
-		t.Cleanup(func() { _ = clients[i].Close() })
 	}
-	s.program = binary
-	for i, p := range nodes {
-		during(t, append(clients[:i:i], clients[i+1:]...), func() {
-			p.stop()
-			start(i)
-			nodes[i].awaitReady()
-		})
-		during(t, clients, func() {})
+	setBucket("redis-1", "--policy=lww") // a database uses this bucket if it exists
+	l := startRedisLoad(t, s)
+	l.run("before the upgrade", l.clients, func() {})
+	for range cycles {
+		for _, s.program = range []string{binary, previous} {
+			for i, p := range nodes {
+				restart := fmt.Sprintf("the restart of %s as %s", p.name, s.program)
+				l.run("during "+restart, slices.Delete(slices.Clone(l.clients), i, i+1), func() {
+					p.stop()
+					start(i)
+					nodes[i].awaitReady()
+				})
+				l.run("after "+restart, l.clients, func() {})
+			}
+			// The clients are idle here, because a write that overlaps this change may have an unknown outcome.
+			setBucket("redis-1", "--home")
+		}
 	}
-	// The clients rest: a write that is under way at this moment may end with an unknown outcome.
-	if out, err := s.tell(nodes[0].url, "bucket", "set", "redis-0", "--home"); err != nil {
-		t.Fatalf("%v: %s", err, out)
-	}
-	during(t, clients, func() {})
+	t.Logf("figure: %d rounds of Redis commands, none failed, lost or repeated, no stale read", l.acked.Load())
 }
 
-// during has clients work while something is done, and for twenty rounds each after it.
-func during(t *testing.T, clients []*mixedClient, do func()) {
+// redisLoad has one client per node, and a watcher of the keys in queueDB.
+type redisLoad struct {
+	t       *testing.T
+	clients []*mixedClient
+	// sent and acked count the increments of the one counter that all clients share.
+	sent, acked atomic.Int64
+	events      chan struct{} // signals that the watcher has received an event
+}
+
+// mixedClient sends commands to one node. It has keys of its own, so it knows what each reply must be.
+type mixedClient struct {
+	t         *testing.T
+	name, url string
+	dbs       map[int]*redis.Client
+	rounds    int
+	watched   atomic.Int64 // the latest round that the watcher has received
+}
+
+func (c *mixedClient) key(name string) string { return name + ":" + c.name }
+
+func startRedisLoad(t *testing.T, s *site) *redisLoad {
 	t.Helper()
-	var all sync.WaitGroup
+	l := &redisLoad{t: t, events: make(chan struct{}, 1)}
+	for i, url := range s.endpoints() {
+		c := &mixedClient{t: t, name: memberName(i), url: url, dbs: make(map[int]*redis.Client)}
+		for _, db := range []int{taggedDB, plainDB, queueDB} {
+			// A retry by the client would hide a failure, and could repeat a command.
+			c.dbs[db] = redis.NewClient(&redis.Options{Addr: s.address(redisPorts, i), DB: db, MaxRetries: -1, ReadTimeout: patience})
+			t.Cleanup(func() { _ = c.dbs[db].Close() })
+		}
+		l.clients = append(l.clients, c)
+	}
+	// The first command creates the bucket, with the properties that the watcher and the exclusive writes rely on.
+	if err := l.clients[0].expect(t.Context(), "OK", "SET", "total", 0); err != nil {
+		t.Fatal(err)
+	}
+	cl, err := client.New(s.endpoints(), client.Config{})
+	if err != nil {
+		t.Fatal(err)
+	}
+	var watcher sync.WaitGroup
+	watcher.Go(func() { l.watch(t.Context(), cl) })
+	t.Cleanup(func() {
+		watcher.Wait()
+		cl.Close()
+	})
+	return l
+}
+
+// watch records the rounds that the clients' scripts publish, and checks that they never go back.
+func (l *redisLoad) watch(ctx context.Context, cl *client.Client) {
+	for event, err := range cl.Watch(ctx, queueBucket, client.Watch{Prefix: "round:"}) {
+		if err != nil {
+			if ctx.Err() == nil {
+				l.t.Errorf("broken: the watch failed: %v", err)
+			}
+			return
+		}
+		if event.Reset {
+			continue
+		}
+		i := slices.IndexFunc(l.clients, func(c *mixedClient) bool { return c.key("round") == event.Key.Name })
+		if i < 0 || len(event.Siblings) != 1 {
+			l.t.Errorf("broken: the watcher received an event that no client caused: %+v", event)
+			return
+		}
+		round, _ := strconv.ParseInt(string(event.Siblings[0].Data), 10, 64)
+		if before := l.clients[i].watched.Swap(round); round < before {
+			l.t.Errorf("broken: the watcher received %s = %d after %d", event.Key.Name, round, before)
+		}
+		select {
+		case l.events <- struct{}{}:
+		default:
+		}
+	}
+}
+
+// run keeps the given clients busy while action runs, and for five more rounds each. It then waits until the watcher
+// has caught up. A failure ends the test, because the clients no longer know what their keys hold.
+func (l *redisLoad) run(phase string, clients []*mixedClient, action func()) {
+	l.t.Helper()
+	var workers sync.WaitGroup
 	var done atomic.Bool
 	for _, c := range clients {
-		all.Go(func() {
-			for after := 0; after < 20 && !t.Failed(); {
-				if err := c.round(t.Context()); err != nil {
-					t.Errorf("round %d at %s: %v", c.rounds, c.name, err)
+		workers.Go(func() {
+			for after := 0; after < 5 && !l.t.Failed(); {
+				if err := l.runRound(l.t.Context(), c, clients); err != nil {
+					l.t.Errorf("broken: %s, round %d of %s: %v", phase, c.rounds, c.name, err)
 				}
 				if done.Load() {
 					after++
@@ -65,26 +167,164 @@ func during(t *testing.T, clients []*mixedClient, do func()) {
 			}
 		})
 	}
-	defer all.Wait()
-	defer done.Store(true)
-	do()
+	func() {
+		defer workers.Wait()
+		defer done.Store(true)
+		action()
+	}()
+	if l.t.Failed() {
+		l.t.FailNow()
+	}
+	deadline := time.After(patience)
+	for _, c := range clients {
+		if err := c.expect(l.t.Context(), l.acked.Load(), "GET", "total"); err != nil {
+			l.t.Fatalf("broken: %s: %v", phase, err)
+		}
+		for c.watched.Load() != int64(c.rounds) {
+			select {
+			case <-l.events:
+			case <-deadline:
+				l.t.Fatalf("broken: %s: the watcher received round %d of %s, want %d", phase, c.watched.Load(), c.name, c.rounds)
+			}
+		}
+	}
 }
 
-// mixedClient has keys of its own, so that it knows each answer.
-type mixedClient struct {
-	*redis.Client
-
-	name   string
-	rounds int
-}
-
-// round sends one pipeline, or one transaction.
-func (c *mixedClient) round(ctx context.Context) error {
+// runRound sends every kind of write through c, and reads the results through each of the readers.
+func (l *redisLoad) runRound(ctx context.Context, c *mixedClient, readers []*mixedClient) error {
 	c.rounds++
+	for _, db := range []int{taggedDB, plainDB} {
+		if err := c.sendBatch(ctx, db); err != nil {
+			return fmt.Errorf("database %d: %w", db, err)
+		}
+	}
+	for _, step := range []func(context.Context, []*mixedClient) error{c.processJob, c.setLargeValue, c.raceForLocks} {
+		if err := step(ctx, readers); err != nil {
+			return err
+		}
+	}
+	l.sent.Add(1)
+	if err := c.dbs[queueDB].Incr(ctx, "total").Err(); err != nil {
+		return fmt.Errorf("INCR total: %w", err)
+	}
+	least := l.acked.Add(1)
+	for _, r := range readers {
+		total, err := r.dbs[queueDB].Get(ctx, "total").Int64()
+		if most := l.sent.Load(); err != nil || total < least || total > most {
+			return errors.Join(fmt.Errorf("GET total at %s: %d, want %d to %d", r.name, total, least, most), err)
+		}
+		if n, err := r.dbs[taggedDB].Get(ctx, c.name+"count").Int(); err != nil || n != c.rounds {
+			return errors.Join(fmt.Errorf("the counter in database %d at %s: %d, want %d", taggedDB, r.name, n, c.rounds), err)
+		}
+	}
+	return nil
+}
+
+// expect sends a command to queueDB, and returns an error unless the reply prints like want.
+func (c *mixedClient) expect(ctx context.Context, want any, command ...any) error {
+	got, err := c.dbs[queueDB].Do(ctx, command...).Result()
+	if err != nil {
+		return fmt.Errorf("%.40v at %s: %w", command, c.name, err)
+	}
+	if fmt.Sprint(got) != fmt.Sprint(want) {
+		return fmt.Errorf("%.40v at %s: %.40v, want %.40v", command, c.name, got, want)
+	}
+	return nil
+}
+
+// finishJob takes a job from the list KEYS[1], records it in the hash KEYS[2], and counts it in KEYS[3].
+const finishJob = `local job = redis.call('RPOP', KEYS[1])
+redis.call('HSET', KEYS[2], 'last', job)
+return {job, redis.call('HINCRBY', KEYS[2], 'done', 1), redis.call('INCR', KEYS[3])}`
+
+// processJob moves one job through a queue. After each write, it reads the changed keys through all readers.
+func (c *mixedClient) processJob(ctx context.Context, readers []*mixedClient) error {
+	n, ready, active, stats, round := c.rounds, c.key("ready"), c.key("active"), c.key("stats"), c.key("round")
+	type exchange struct {
+		command []any
+		reply   any
+	}
+	for _, step := range []struct {
+		write exchange
+		reads []exchange
+	}{
+		{exchange{[]any{"LPUSH", ready, n}, 1}, []exchange{
+			{[]any{"LRANGE", ready, 0, -1}, []int{n}},
+		}},
+		{exchange{[]any{"LMOVE", ready, active, "RIGHT", "LEFT"}, n}, []exchange{
+			{[]any{"LLEN", ready}, 0},
+			{[]any{"LRANGE", active, 0, -1}, []int{n}},
+		}},
+		{exchange{[]any{"EVAL", finishJob, 3, active, stats, round}, []int{n, n, n}}, []exchange{
+			{[]any{"GET", round}, n},
+			{[]any{"HMGET", stats, "last", "done"}, []int{n, n}},
+			{[]any{"LLEN", active}, 0},
+		}},
+	} {
+		if err := c.expect(ctx, step.write.reply, step.write.command...); err != nil {
+			return err
+		}
+		for _, r := range readers {
+			for _, read := range step.reads {
+				if err := r.expect(ctx, read.reply, read.command...); err != nil {
+					return err
+				}
+			}
+		}
+	}
+	return nil
+}
+
+// setLargeValue writes 2 MB in every fifth round. Such a value is too large to be stored inside its record.
+func (c *mixedClient) setLargeValue(ctx context.Context, readers []*mixedClient) error {
+	if c.rounds%5 != 0 {
+		return nil
+	}
+	large := strings.Repeat(fmt.Sprintf("%7d,", c.rounds), 250_000)
+	if err := c.expect(ctx, "OK", "SET", c.key("large"), large); err != nil {
+		return err
+	}
+	for _, r := range readers {
+		if err := r.expect(ctx, large, "GET", c.key("large")); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// raceForLocks sends an exclusive write of one new key through all nodes concurrently, in a bucket without homes and
+// in a group. Exactly one write must succeed in each.
+func (c *mixedClient) raceForLocks(ctx context.Context, nodes []*mixedClient) error {
+	web := typedWorld{t: c.t, http: http.DefaultClient}
+	for _, bucket := range []string{"locks", queueBucket} {
+		path := fmt.Sprintf("/kv/%s/lock-%s-%d?exclusive=true", bucket, c.name, c.rounds)
+		replies := make([]reply, len(nodes))
+		var writers sync.WaitGroup
+		for i, node := range nodes {
+			writers.Go(func() { replies[i] = web.once(ctx, node.url, http.MethodPut, path, node.name, "") })
+		}
+		writers.Wait()
+		winners := 0
+		for i, r := range replies {
+			if r.ok() {
+				winners++
+			} else if r.status != http.StatusPreconditionFailed {
+				return fmt.Errorf("PUT %s at %s: %d %s", path, nodes[i].name, r.status, r.body)
+			}
+		}
+		if winners != 1 {
+			return fmt.Errorf("PUT %s succeeded at %d nodes, want 1", path, winners)
+		}
+	}
+	return nil
+}
+
+// sendBatch sends one pipeline, or in every other round one transaction, and checks the replies.
+func (c *mixedClient) sendBatch(ctx context.Context, db int) error {
 	n, key := strconv.Itoa(c.rounds), func(name string) string { return c.name + name }
-	p := c.Pipeline()
+	p := c.dbs[db].Pipeline()
 	if c.rounds%2 == 0 {
-		p = c.TxPipeline()
+		p = c.dbs[db].TxPipeline()
 	}
 	want := map[*redis.Cmd]string{
 		p.Do(ctx, "INCR", key("count")):                                           n,

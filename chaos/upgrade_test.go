@@ -11,14 +11,21 @@ import (
 	"github.com/starling-kv/starling/client"
 )
 
+// previousRelease returns the path of the previous release's binary, and skips the test if there is none.
+func previousRelease(t *testing.T) string {
+	t.Helper()
+	path := os.Getenv("CHAOS_LAST_RELEASE")
+	if path == "" {
+		t.Skip("CHAOS_LAST_RELEASE is not set: run make bin/starling-0.3, and set it to the absolute path of that file")
+	}
+	return path
+}
+
 // TestUpgrade brings a cluster of the previous release to this one, node by node, under load.
 // No request may fail, be it of a type that merges or a change of the layout.
 // CHAOS_LAST_RELEASE names the program of that release.
 func TestUpgrade(t *testing.T) {
-	previous := os.Getenv("CHAOS_LAST_RELEASE")
-	if previous == "" {
-		t.Skip("CHAOS_LAST_RELEASE names no program of the previous release")
-	}
+	previous := previousRelease(t)
 	const members = founders
 	s := newSite(t, members+1)
 	s.program = previous
@@ -70,8 +77,7 @@ func TestUpgrade(t *testing.T) {
 }
 
 // TestUpgradeAndBack takes a cluster to this release and back to the previous one, node by node
-// and under load, CHAOS_ROUNDS times. The load neither watches nor gives a bucket homes: after
-// either, docs/upgrading.md allows no way back.
+// and under load, CHAOS_ROUNDS times.
 func TestUpgradeAndBack(t *testing.T) {
 	previous := os.Getenv("CHAOS_LAST_RELEASE")
 	cycles, _ := strconv.Atoi(os.Getenv("CHAOS_ROUNDS"))

@@ -53,6 +53,6 @@ var repairRows = []row{
 }
 
 func upgrades(cycles int) string {
-	return fmt.Sprintf("make -s bin/starling-0.2 && CHAOS_LAST_RELEASE=$PWD/bin/starling-0.2 CHAOS_ROUNDS=%d %s",
-		cycles, goTest("./chaos", "TestUpgradeAndBack"))
+	return fmt.Sprintf("make -s bin/starling-0.3 && CHAOS_LAST_RELEASE=$PWD/bin/starling-0.3 CHAOS_ROUNDS=%d %s",
+		cycles, goTest("./chaos", "TestUpgradeAndBack|TestUpgradeWithRedisClients"))
 }
