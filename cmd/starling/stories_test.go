@@ -152,7 +152,7 @@ var itemStories = []story{
 		func(k *talk) (any, error) {
 			return k.client.Set(k.key).Add(k.t.Context(), []string{strings.Repeat("x", 3<<10)}, client.Write{})
 		},
-		changeHash(client.HashChange{Set: map[string]string{"f": strings.Repeat("x", 600<<10)}}),
+		changeHash(client.HashChange{Set: map[string]string{"f": strings.Repeat("x", 600<<10), "g": "x"}}),
 		put("milk", client.Write{N: 17}), put("milk", client.Write{N: 2, W: "3"}), get,
 	}},
 	{"an end", []func(*talk) (any, error){
