@@ -17,12 +17,18 @@ type Look struct {
 	// Before names the owners that come first in the partition's list of owners. Writes that
 	// only these owners have are missing in this Look.
 	Before []string
+	// Snapshot is the id of the owner's snapshot that Tree describes, or 0 if there is none.
+	Snapshot uint64
+	// Unsettled says that the snapshot may hold only a part of an atomic change, because the owner
+	// kept receiving writes from another home.
+	Unsettled bool
 }
 
 // Want names leaves of a partition whose records are to be read.
 type Want struct {
 	Partition int
 	Leaves    []uint8
+	Snapshot  uint64 // from [Look]; 0 reads the present records
 }
 
 // Update makes the index of a span follow what a cluster holds: the records of leaves that
@@ -47,7 +53,7 @@ func NewUpdate(old Index, space Space, looks []Look) *Update {
 		tree := TreeOf(entries)
 		leaves := tree.Diff(&l.Tree)
 		if len(leaves) > 0 {
-			u.Wants = append(u.Wants, Want{l.Partition, leaves})
+			u.Wants = append(u.Wants, Want{l.Partition, leaves, l.Snapshot})
 		}
 		for _, e := range entries {
 			if _, read := slices.BinarySearch(leaves, e.Key.Leaf()); read {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"iter"
 	"slices"
 	"sync"
 	"time"
@@ -101,23 +102,14 @@ func (b backups) Read(ctx context.Context, want backup.Want, fn func(record []by
 	if !b.owned([]uint16{uint16(want.Partition)}) {
 		return errNotOwned
 	}
+	scan := b.scanPresent
+	if want.Snapshot != 0 {
+		scan = b.scanSnapshot
+	}
 	var record, sent []byte
 	work := shift{core: b.Core, began: time.Now()}
-	leaves := want.Leaves
-	for len(leaves) > 0 {
-		n := 1
-		for n < len(leaves) && leaves[n] == leaves[n-1]+1 {
-			n++
-		}
-		err := b.store.ScanLeaves(uint16(want.Partition), leaves[0], leaves[n-1], kv.Key{}, func(key kv.Key, r kv.Record, digest uint64) error {
-			values, err := b.values(ctx, key, r)
-			if errors.Is(err, errOverwritten) {
-				r, values, err = b.present(ctx, key)
-				digest = kv.Digest(key, kv.AppendRecord(nil, r))
-			}
-			if err != nil || r.Absent() {
-				return err
-			}
+	for first, last := range leafRuns(want.Leaves) {
+		err := scan(ctx, want, first, last, func(key kv.Key, r kv.Record, digest uint64, values [][]byte) (err error) {
 			if record, err = backup.AppendRecord(record[:0], key, want.Partition, r, values); err != nil {
 				return err
 			}
@@ -131,9 +123,40 @@ func (b backups) Read(ctx context.Context, want backup.Want, fn func(record []by
 		if err != nil {
 			return err
 		}
-		leaves = leaves[n:]
 	}
 	return nil
+}
+
+// leafRuns yields the first and the last leaf of each run of consecutive leaves.
+func leafRuns(leaves []uint8) iter.Seq2[uint8, uint8] {
+	return func(yield func(first, last uint8) bool) {
+		for from, to := 0, 1; from < len(leaves); from, to = to, to+1 {
+			for to < len(leaves) && leaves[to] == leaves[to-1]+1 {
+				to++
+			}
+			if !yield(leaves[from], leaves[to-1]) {
+				return
+			}
+		}
+	}
+}
+
+// recordVisitor receives a record with its digest and the contents of its siblings.
+type recordVisitor = func(key kv.Key, r kv.Record, digest uint64, values [][]byte) error
+
+// scanPresent reads leaves without a snapshot, which is how the command of release 0.3 asks for them.
+func (b backups) scanPresent(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
+	return b.store.ScanLeaves(uint16(want.Partition), first, last, kv.Key{}, func(key kv.Key, r kv.Record, digest uint64) error {
+		values, err := b.values(ctx, key, r)
+		if errors.Is(err, errOverwritten) {
+			r, values, err = b.present(ctx, key)
+			digest = kv.Digest(key, kv.AppendRecord(nil, r))
+		}
+		if err != nil || r.Absent() {
+			return err
+		}
+		return visit(key, r, digest, values)
+	})
 }
 
 // errOverwritten says that a large value was replaced since its record was read.
@@ -193,9 +216,20 @@ func (b backups) Restore(ctx context.Context, records []api.Late, deleted bool) 
 
 func (b backups) restore(ctx context.Context, records []api.Late) []api.Fate {
 	fates := make([]api.Fate, len(records))
+	if err := b.raiseEpochs(ctx, records); err != nil {
+		for i := range fates {
+			fates[i] = api.Fate{What: api.LateFailed, Err: err}
+		}
+		return fates
+	}
 	var merged []int
 	for i := range records {
 		fates[i] = b.judge(records[i], records[i].Reap)
+		if fates[i].What == api.LateRestored {
+			if err := b.dropOutdatedWrites(&records[i]); err != nil {
+				fates[i] = api.Fate{What: api.LateFailed, Err: err}
+			}
+		}
 		if fates[i].What == api.LateRestored {
 			merged = append(merged, i)
 		}
@@ -228,7 +262,7 @@ func (b backups) judge(l api.Late, then uint64) api.Fate {
 	// A merge cannot bring back a value that this replica has seen deleted, even if it would add
 	// other details of the record.
 	deleted := l.Record.Shows(0) && !present.Shows(0) && present.Clock.Dominates(l.Record.Clock)
-	if !deleted && reap.Judge(l.Key, l.Record, present, then, now) == reap.Restore {
+	if !deleted && !mustKeep(present, l.Record) && reap.Judge(l.Key, l.Record, present, then, now) == reap.Restore {
 		return api.Fate{What: api.LateRestored}
 	}
 	fate, err := b.classify(&l)

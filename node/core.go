@@ -120,6 +120,7 @@ type Core struct {
 	watches     *watch.Watches
 	repairs     repairs
 	saving      pacer
+	snapshots   snapshots
 	recovery    recovery
 	others      Others
 	dropping    sync.Mutex // guards told

@@ -23,7 +23,7 @@ import (
 
 // LinearConfig selects what [RunLinear] does. With the zero value, the seed decides everything.
 type LinearConfig struct {
-	// Scene is one of [LinearScenes], or "backup". If it is empty, consecutive seeds take the scenes in turn.
+	// Scene is one of [LinearScenes]. If it is empty, consecutive seeds take the scenes in turn.
 	Scene string
 	// NoFaults runs the scene's commands without faults and without forced repairs.
 	NoFaults bool

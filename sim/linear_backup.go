@@ -44,10 +44,11 @@ func (r *linearRun) takeBackup() {
 		return err
 	}
 	err := r.runRequest("backup", func(ctx context.Context) error {
-		looks, err := source.Look(ctx, []uint16{r.partition})
+		looks, err := source.Snapshot(ctx, []uint16{r.partition})
 		if err != nil {
 			return err
 		}
+		defer source.Release(looks[0].Snapshot)
 		for _, want := range backup.NewUpdate(backup.Index{}, partitions, looks).Wants {
 			if err := source.Read(ctx, want, store); err != nil {
 				return err

@@ -22,10 +22,11 @@ func allLinearScenes() []linearScene {
 		{"other-n", []int{5}, (*linearRun).playOtherN},
 		{"reaped", []int{3}, (*linearRun).playReaped},
 		{"orphan", []int{3}, (*linearRun).playOrphan},
+		{"backup", []int{3}, (*linearRun).playBackup},
 	}
 }
 
-// LinearScenes returns the names of the scenes that [RunLinear] takes in turn. The scene "backup" runs only on request.
+// LinearScenes returns the names of the scenes that [RunLinear] takes in turn.
 func LinearScenes() []string {
 	scenes := allLinearScenes()
 	names := make([]string, 0, len(scenes))
@@ -40,7 +41,6 @@ func chooseLinearScene(seed uint64, name string) (linearScene, bool) {
 	if name == "" {
 		return scenes[seed%uint64(len(scenes))], true
 	}
-	scenes = append(scenes, linearScene{"backup", []int{3}, (*linearRun).playBackup})
 	if i := slices.IndexFunc(scenes, func(s linearScene) bool { return s.name == name }); i >= 0 {
 		return scenes[i], true
 	}

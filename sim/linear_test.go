@@ -14,7 +14,7 @@ import (
 )
 
 var (
-	linearSceneFlag    = flag.String("linear.scene", "", "the scene of TestLinearizable (default: each in turn, except backup)")
+	linearSceneFlag    = flag.String("linear.scene", "", "the scene of TestLinearizable (default: each in turn)")
 	linearNoFaultsFlag = flag.Bool("linear.nofaults", false, "run the scenes without faults")
 	linearListFlag     = flag.Bool("linear.list", false, "print one line for each failing seed, and continue")
 )

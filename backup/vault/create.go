@@ -18,6 +18,9 @@ type Source interface {
 	// Look has an owner of each partition from first to last merge what the others hold,
 	// and returns what it has then.
 	Look(ctx context.Context, first, last int) ([]backup.Look, error)
+	// Snapshot is like Look, but Read then returns the records as they were at that moment,
+	// until release is called.
+	Snapshot(ctx context.Context, first, last int) (looks []backup.Look, release func(), err error)
 	// Read calls fn with all records of the leaves that are wanted, one after the other. After
 	// fn has failed, it calls fn no more and returns that error.
 	Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error
@@ -186,10 +189,7 @@ func (v *Vault) interrupted(ctx context.Context) (*backup.Manifest, error) {
 func (b *creation) span(ctx context.Context, i int) (err error) {
 	s := b.Spans[i]
 	for try := 1; ; try++ {
-		var looks []backup.Look
-		if looks, err = b.source.Look(ctx, s.First, s.Last); err == nil {
-			err = b.update(ctx, i, looks)
-		}
+		err = b.updateFromSnapshot(ctx, i)
 		if !errors.Is(err, ErrAgain) || try == spanTries || ctx.Err() != nil {
 			break
 		}
@@ -208,6 +208,16 @@ func (b *creation) span(ctx context.Context, i int) (err error) {
 		return b.note(ctx)
 	}
 	return nil
+}
+
+// updateFromSnapshot updates a span from one snapshot of each of its partitions.
+func (b *creation) updateFromSnapshot(ctx context.Context, i int) error {
+	looks, release, err := b.source.Snapshot(ctx, b.Spans[i].First, b.Spans[i].Last)
+	if err != nil {
+		return err
+	}
+	defer release()
+	return b.update(ctx, i, looks)
 }
 
 // update reads what changed in a span since the last backup, and writes it.

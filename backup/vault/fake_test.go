@@ -82,6 +82,11 @@ func (c *cluster) Look(_ context.Context, first, last int) ([]backup.Look, error
 	return out, nil
 }
 
+func (c *cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look, func(), error) {
+	looks, err := c.Look(ctx, first, last)
+	return looks, func() {}, err
+}
+
 func (c *cluster) valuesOf(r kv.Record) [][]byte {
 	out := make([][]byte, len(r.Live))
 	for i, v := range r.Live {

@@ -124,6 +124,7 @@ func (c *backupCreateCmd) Run(ctx context.Context, w *world) error {
 		return err
 	}
 	warnOfAway(w.stderr, m)
+	source.warnOfUnsettled(w.stderr)
 	if source.tell(ctx, "/backup/made", api.BackupMade{Time: m.Time, Whole: len(m.Away) == 0}) == 0 {
 		sayf(w.stderr, "warning: no node took note of the backup: starling doctor and alerts go by the one before\n")
 	}

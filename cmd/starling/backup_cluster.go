@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
 	"maps"
 	"net/http"
 	"net/url"
@@ -13,8 +14,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/dustin/go-humanize/english"
+
 	"github.com/starling-kv/starling/backup"
 	"github.com/starling-kv/starling/backup/vault"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
@@ -35,12 +39,16 @@ type savedCluster struct {
 	said map[string]uint64
 	told map[int]string // by partition, who was asked for its looks
 
+	// unsettled has the partitions whose latest snapshot may hold a part of an atomic change.
+	unsettled map[int]bool
+
 	looked map[int]int // by the first partition, how often the cluster was looked at
 }
 
 const (
-	wantsAtOnce = 64 // partitions named by one request
-	lookAtMost  = 3 * time.Minute
+	wantsAtOnce   = 64 // partitions named by one request
+	lookAtMost    = 3 * time.Minute
+	releaseAtMost = 5 * time.Second
 	// pardons is how often partitions are looked at again at an owner that has failed and answers again, before
 	// another owner is asked. The other owner may lack records.
 	pardons = 4
@@ -54,6 +62,7 @@ func (r reach) saved(ctx context.Context, w *world) (*savedCluster, vault.Creati
 	}
 	c := found.cluster
 	s := &savedCluster{roster: found, said: make(map[string]uint64), told: make(map[int]string), looked: make(map[int]int)}
+	s.unsettled = make(map[int]bool)
 	return s, vault.Creation{
 		Manifest: backup.Manifest{Cluster: c.ID, Time: w.now().UTC(), Release: node.Version()}, Space: backup.Space(len(c.Layout.Partitions)),
 	}, nil
@@ -66,6 +75,83 @@ func partitionOf(w backup.Want) int { return w.Partition }
 
 // Look implements [vault.Source].
 func (s *savedCluster) Look(ctx context.Context, first, last int) ([]backup.Look, error) {
+	return s.lookAtAll(ctx, first, last, fetchLooks)
+}
+
+// Snapshot implements [vault.Source].
+func (s *savedCluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look, func(), error) {
+	var taken sync.Map // the URLs that release the snapshots
+	release := func() {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseAtMost)
+		defer cancel()
+		for target := range taken.Range {
+			_ = askFor(ctx, releaseAtMost, http.MethodPost, fmt.Sprint(target), &struct{}{}) // otherwise it expires
+		}
+	}
+	looks, err := s.lookAtAll(ctx, first, last, func(ctx context.Context, o operator, wants []backup.Want) (api.LookJSON, error) {
+		got, err := fetchSnapshot(ctx, o, wants)
+		var held []backup.Want
+		for _, p := range got.Partitions {
+			if p.Snapshot != 0 && !slices.ContainsFunc(held, func(w backup.Want) bool { return w.Snapshot == p.Snapshot }) {
+				held = append(held, backup.Want{Partition: p.Partition, Snapshot: p.Snapshot})
+			}
+		}
+		if len(held) > 0 {
+			taken.Store(o.url+"/backup/release"+wantsQuery(held), true)
+		}
+		return got, err
+	})
+	if err != nil {
+		release()
+		return nil, nil, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for i := range looks {
+		if delete(s.unsettled, looks[i].Partition); looks[i].Unsettled {
+			s.unsettled[looks[i].Partition] = true
+		}
+	}
+	return looks, release, nil
+}
+
+// lookFetcher sends a request to /backup/look.
+type lookFetcher func(ctx context.Context, o operator, wants []backup.Want) (api.LookJSON, error)
+
+func wantsQuery(wants []backup.Want) string {
+	return "?partition=" + url.QueryEscape(api.FormatWants(wants))
+}
+
+func fetchLooks(ctx context.Context, o operator, wants []backup.Want) (got api.LookJSON, err error) {
+	err = askFor(ctx, lookAtMost, http.MethodGet, o.url+"/backup/look"+wantsQuery(wants), &got)
+	return got, err
+}
+
+// fetchSnapshot asks for a snapshot. A node of release 0.3 refuses the parameter, and is read without a snapshot.
+func fetchSnapshot(ctx context.Context, o operator, wants []backup.Want) (got api.LookJSON, err error) {
+	err = askFor(ctx, lookAtMost, http.MethodGet, o.url+"/backup/look"+wantsQuery(wants)+"&snapshot=true", &got)
+	if refusal, ok := errors.AsType[*kv.Error](err); !ok || refusal.Code != kv.CodeBadRequest {
+		return got, err
+	}
+	got, err = fetchLooks(ctx, o, wants)
+	for i := range got.Partitions {
+		got.Partitions[i].Unsettled = true
+	}
+	return got, err
+}
+
+// warnOfUnsettled says whether the backup may hold a part of an atomic change.
+func (s *savedCluster) warnOfUnsettled(to io.Writer) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if n := len(s.unsettled); n > 0 {
+		sayf(to, "warning: %s could not be read at one moment, so buckets with homes may show a part of an atomic change: "+
+			"run the same command again once all members are reachable and run this release\n", english.Plural(n, "partition", ""))
+	}
+}
+
+// lookAtAll has the partitions from first to last merged, each by its first owner that responds.
+func (s *savedCluster) lookAtAll(ctx context.Context, first, last int, fetch lookFetcher) ([]backup.Look, error) {
 	if err := s.pardon(ctx, first); err != nil {
 		return nil, err
 	}
@@ -75,7 +161,7 @@ func (s *savedCluster) Look(ctx context.Context, first, last int) ([]backup.Look
 	}
 	out := make([]backup.Look, len(wants))
 	err := persist(ctx, s.roster, wants, partitionOf, wantsAtOnce, func(ctx context.Context, o operator, some []backup.Want) error {
-		looks, err := s.lookAt(ctx, o, some)
+		looks, err := s.lookAt(ctx, o, some, fetch)
 		for _, l := range looks {
 			out[l.Partition-first] = l
 		}
@@ -98,10 +184,9 @@ func (s *savedCluster) pardon(ctx context.Context, first int) error {
 }
 
 // lookAt has one owner merge some partitions.
-func (s *savedCluster) lookAt(ctx context.Context, o operator, some []backup.Want) ([]backup.Look, error) {
-	var got api.LookJSON
-	target := o.url + "/backup/look?partition=" + url.QueryEscape(api.FormatWants(some))
-	if err := askFor(ctx, lookAtMost, http.MethodGet, target, &got); err != nil {
+func (s *savedCluster) lookAt(ctx context.Context, o operator, some []backup.Want, fetch lookFetcher) ([]backup.Look, error) {
+	got, err := fetch(ctx, o, some)
+	if err != nil {
 		return nil, err
 	}
 	if got.Hashes != merkle.HashVersion || len(got.Partitions) != len(some) {
@@ -134,7 +219,7 @@ func (s *savedCluster) lookAt(ctx context.Context, o operator, some []backup.Wan
 			}
 		}
 		s.told[p.Partition] = o.name
-		out[i] = backup.Look{Partition: p.Partition, Reap: p.Reap, Tree: tree, Away: p.Away}
+		out[i] = backup.Look{Partition: p.Partition, Reap: p.Reap, Tree: tree, Away: p.Away, Snapshot: p.Snapshot, Unsettled: p.Unsettled}
 	}
 	return out, nil
 }

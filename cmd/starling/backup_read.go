@@ -6,14 +6,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"net/url"
 	"slices"
 	"sync"
 
 	"github.com/starling-kv/starling/backup"
 	"github.com/starling-kv/starling/backup/vault"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
 )
 
 // portion is how many bytes of records are read from an owner before fn gets them. fn may store
@@ -74,7 +72,7 @@ func newReading(s *savedCluster, wants []backup.Want) *reading {
 // next reads a portion, and ends the answer of the owner there.
 func (r *reading) next(ctx context.Context, o operator) (out []backup.Record, err error) {
 	// A node rests while it has clients, and says nothing then.
-	body, err := streamWithin(ctx, lookAtMost, o.url+"/backup/records?partition="+url.QueryEscape(api.FormatWants(r.wants)))
+	body, err := streamWithin(ctx, lookAtMost, o.url+"/backup/records"+wantsQuery(r.wants))
 	if err != nil {
 		return nil, err
 	}

@@ -26,6 +26,10 @@ type Backups interface {
 	// Look merges partitions that this node owns from their other owners, and returns what
 	// it has of them then.
 	Look(ctx context.Context, partitions []uint16) ([]backup.Look, error)
+	// Snapshot is like Look, but keeps the records as they are for Read, under [backup.Look.Snapshot].
+	Snapshot(ctx context.Context, partitions []uint16) ([]backup.Look, error)
+	// Release frees a snapshot, for all its partitions. It ignores an unknown id.
+	Release(snapshot uint64)
 	// Deletes returns how often buckets were deleted, without those that never were.
 	Deletes() map[string]uint64
 	// Read calls fn with all records of some leaves, as [backup.AppendSent] writes them. What fn is given
@@ -93,6 +97,9 @@ type PartitionLookJSON struct {
 	Tree      []byte   `json:"tree"` // of hashes, see [merkle.AppendTree]
 	Away      []string `json:"away,omitempty"`
 	Before    []string `json:"before"` // the owners that stand before this one; never null
+	// Snapshot and Unsettled are those of [backup.Look], if the request has snapshot=true.
+	Snapshot  uint64 `json:"snapshot,omitempty,string"`
+	Unsettled bool   `json:"unsettled,omitempty"`
 }
 
 // RestoreHead is the first line of what is sent to /backup/records: what the records were
@@ -147,17 +154,25 @@ func newRestoreKey(key kv.Key, err error) RestoreKeyJSON {
 
 // wantParams are those of /backup/look and /backup/records: partitions, each with its
 // leaves or with all.
-type wantParams struct{ wants []backup.Want }
+type wantParams struct {
+	wants    []backup.Want
+	snapshot bool
+}
 
 var knownWantParams = []param[wantParams]{
 	{paramPartition, func(p *wantParams, v string) (err error) { p.wants, err = ParseWants(v); return err }},
 }
 
+var knownLookParams = append([]param[wantParams]{
+	{"snapshot", func(p *wantParams, v string) (err error) { p.snapshot, err = parseBool(v); return err }},
+}, knownWantParams...)
+
 // ParseWants reads what [FormatWants] writes.
 func ParseWants(v string) ([]backup.Want, error) {
 	var out []backup.Want
 	for part := range strings.SplitSeq(v, ",") {
-		number, leaves, some := strings.Cut(part, ":")
+		selection, id, pinned := strings.Cut(part, "@")
+		number, leaves, some := strings.Cut(selection, ":")
 		partition, err := strconv.ParseUint(number, 10, 16)
 		bits := bytes.Repeat([]byte{0xff}, merkle.Leaves/8)
 		if some && err == nil {
@@ -167,6 +182,11 @@ func ParseWants(v string) ([]backup.Want, error) {
 			return nil, fmt.Errorf("%.100q: use numbers of partitions, as 3,17, each with its leaves or without, as 3:ff00 and so on", part)
 		}
 		w := backup.Want{Partition: int(partition)}
+		if pinned {
+			if w.Snapshot, err = strconv.ParseUint(id, 10, 64); err != nil {
+				return nil, fmt.Errorf("%.100q: @ must be followed by the id of a snapshot from /backup/look", part)
+			}
+		}
 		for leaf := range merkle.Leaves {
 			if bits[leaf/8]>>(leaf%8)&1 != 0 {
 				w.Leaves = append(w.Leaves, uint8(leaf))
@@ -182,61 +202,81 @@ func FormatWants(wants []backup.Want) string {
 	parts := make([]string, len(wants))
 	for i, w := range wants {
 		parts[i] = strconv.Itoa(w.Partition)
-		if len(w.Leaves) == merkle.Leaves {
-			continue
+		if len(w.Leaves) != merkle.Leaves {
+			var bits [merkle.Leaves / 8]byte
+			for _, leaf := range w.Leaves {
+				bits[leaf/8] |= 1 << (leaf % 8)
+			}
+			parts[i] += ":" + hex.EncodeToString(bits[:])
 		}
-		var bits [merkle.Leaves / 8]byte
-		for _, leaf := range w.Leaves {
-			bits[leaf/8] |= 1 << (leaf % 8)
+		if w.Snapshot != 0 {
+			parts[i] += "@" + strconv.FormatUint(w.Snapshot, 10)
 		}
-		parts[i] += ":" + hex.EncodeToString(bits[:])
 	}
 	return strings.Join(parts, ",")
 }
 
-func (s *Server) wants(x *exchange) ([]backup.Want, error) {
-	p, err := parseQuery(x.query, knownWantParams)
+func (s *Server) parseWantParams(x *exchange, known []param[wantParams]) (wantParams, error) {
+	p, err := parseQuery(x.query, known)
 	if err != nil {
-		return nil, err
+		return p, err
 	}
 	layout := s.inspector.Cluster().Layout
 	if layout == nil {
-		return nil, notReady("this node knows no layout yet, and so no partitions")
+		return p, notReady("this node knows no layout yet, and so no partitions")
 	}
 	for _, w := range p.wants {
 		if w.Partition >= len(layout.Partitions) {
-			return nil, badRequest(fmt.Sprintf("there is no partition %d: the last one is %d", w.Partition, len(layout.Partitions)-1))
+			return p, badRequest(fmt.Sprintf("there is no partition %d: the last one is %d", w.Partition, len(layout.Partitions)-1))
 		}
 	}
 	if len(p.wants) == 0 {
-		return nil, badRequest("name partitions, as partition=3,17")
+		return p, badRequest("name partitions, as partition=3,17")
 	}
-	return p.wants, nil
+	return p, nil
 }
 
 // backupLook answers with what this node has of partitions, after merging them.
 func (s *Server) backupLook(x *exchange) error {
-	wants, err := s.wants(x)
+	params, err := s.parseWantParams(x, knownLookParams)
 	if err != nil {
 		return err
 	}
-	partitions := make([]uint16, len(wants))
-	for i, w := range wants {
+	partitions := make([]uint16, len(params.wants))
+	for i, w := range params.wants {
 		partitions[i] = uint16(w.Partition)
 	}
 	ctx, cancel := x.context(lookTime)
 	defer cancel()
 	out := LookJSON{Node: s.inspector.Cluster().Node, Hashes: merkle.HashVersion, Deletes: s.backups.Deletes()}
-	looks, err := s.backups.Look(ctx, partitions)
+	look := s.backups.Look
+	if params.snapshot {
+		look = s.backups.Snapshot
+	}
+	looks, err := look(ctx, partitions)
 	if err != nil {
 		return err
 	}
 	for _, l := range looks {
 		out.Partitions = append(out.Partitions, PartitionLookJSON{
 			Partition: l.Partition, Reap: l.Reap, Tree: merkle.AppendTree(nil, &l.Tree), Away: l.Away, Before: append([]string{}, l.Before...),
+			Snapshot: l.Snapshot, Unsettled: l.Unsettled,
 		})
 	}
 	x.answerJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+// backupRelease frees the snapshots that the partitions name.
+func (s *Server) backupRelease(x *exchange) error {
+	params, err := s.parseWantParams(x, knownWantParams)
+	if err != nil {
+		return err
+	}
+	for _, w := range params.wants {
+		s.backups.Release(w.Snapshot)
+	}
+	x.answerJSON(fasthttp.StatusOK, struct{}{})
 	return nil
 }
 
@@ -245,12 +285,12 @@ const typeRecords = "application/octet-stream"
 
 // backupRecords answers with records, each behind a line that names it.
 func (s *Server) backupRecords(x *exchange) error {
-	wants, err := s.wants(x)
+	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
 		return err
 	}
 	x.answerWith(fasthttp.StatusOK, typeRecords, chunkedLength, func(w io.Writer) error {
-		for _, want := range wants {
+		for _, want := range params.wants {
 			if err := s.backups.Read(s.base, want, func(record []byte) error { _, err := w.Write(record); return err }); err != nil {
 				return err
 			}

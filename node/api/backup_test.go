@@ -23,6 +23,7 @@ func TestWantsComeBack(t *testing.T) {
 		wants := make([]backup.Want, 0, partitions)
 		for range partitions {
 			w := backup.Want{Partition: rapid.IntRange(0, 1<<16-1).Draw(t, "partition")}
+			w.Snapshot = rapid.Uint64().Draw(t, "snapshot")
 			few := rapid.Bool().Draw(t, "few")
 			for leaf := range merkle.Leaves {
 				if !few || rapid.Bool().Draw(t, "leaf") {
@@ -35,7 +36,7 @@ func TestWantsComeBack(t *testing.T) {
 			t.Fatalf("%v, %v, want %v", got, err, wants)
 		}
 	})
-	for _, bad := range []string{"", "x", "1,", "65536", "1:", "1:ff", "-1", "1:" + strings.Repeat("g", 64)} {
+	for _, bad := range []string{"", "x", "1,", "65536", "1:", "1:ff", "1@", "1@x", "-1", "1:" + strings.Repeat("g", 64)} {
 		if got, err := ParseWants(bad); err == nil {
 			t.Errorf("%q: %v", bad, got)
 		}

@@ -440,6 +440,10 @@ type backups struct{ made []BackupMade }
 
 func (*backups) Look(context.Context, []uint16) ([]backup.Look, error) { return nil, nil }
 
+func (*backups) Snapshot(context.Context, []uint16) ([]backup.Look, error) { return nil, nil }
+
+func (*backups) Release(uint64) {}
+
 func (*backups) Deletes() map[string]uint64 { return nil }
 
 func (*backups) Read(context.Context, backup.Want, func([]byte) error) error { return nil }

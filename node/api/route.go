@@ -116,6 +116,7 @@ var routes = []route{
 	{"/acknowledge-loss", adminPort, everything, []verb{{fasthttp.MethodPost, access.Admin, (*Server).acknowledgeLoss}}},
 	{"/confirm-start", adminPort, everything, []verb{{fasthttp.MethodPost, access.Admin, (*Server).confirmStart}}},
 	{"/backup/look", adminPort, everything, get(access.Admin, (*Server).backupLook)},
+	{"/backup/release", adminPort, everything, []verb{{fasthttp.MethodPost, access.Admin, (*Server).backupRelease}}},
 	{"/backup/records", adminPort, everything, append(get(access.Admin, (*Server).backupRecords),
 		verb{fasthttp.MethodPut, access.Admin, (*Server).restoreRecords})},
 	{"/backup/made", adminPort, everything, []verb{{fasthttp.MethodPut, access.Admin, (*Server).backupMade}}},

@@ -19,6 +19,7 @@ var methods = []string{"GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS
 var adminOnly = []string{
 	"/metrics", "/replica", "/replica/", "/explain/", "/quarantine", "/quarantine/restore/", "/quarantine/discard/",
 	"/repairs", "/repair", "/change", "/node/", "/debug/pprof/", "/backup/look", "/backup/records", "/backup/made", "/secrets", "/copy/",
+	"/backup/release",
 	"/nodes", "/history", "/siblings", "/dev", "/dev/", "/", "/console/", "/whatif", "/whatif/", "/samples",
 	"/acknowledge-loss", "/confirm-start",
 }
@@ -97,7 +98,7 @@ func target(path, method string) string {
 		return "/node/n1/repair"
 	case path == "/node/" && method == "PUT":
 		return "/node/n1/backup/records"
-	case path == "/backup/look", path == "/backup/records" && method != "PUT":
+	case path == "/backup/look", path == "/backup/release", path == "/backup/records" && method != "PUT":
 		return path + "?partition=0"
 	case path == "/node/":
 		return "/node/n1/repairs"

@@ -26,6 +26,10 @@ type Engine interface {
 	// ScanBack is Scan in descending order.
 	ScanBack(from, to []byte, fn func(key, value []byte) error) error
 
+	// Snapshot returns the present state, which later commits do not change. It
+	// does not delay commits or Close.
+	Snapshot() (EngineSnapshot, error)
+
 	// Commit applies b at once and, if sync, makes it and all earlier batches
 	// durable; an empty b with sync makes the earlier ones durable. It keeps
 	// the slices of b's operations, not b itself. It is called by one goroutine
@@ -41,6 +45,23 @@ type Engine interface {
 	// Close makes all batches durable and releases the engine, after the reads
 	// under way. It is called once no Commit is under way.
 	Close() error
+}
+
+// Getter reads single keys, like [Engine.Get].
+type Getter interface {
+	Get(key []byte) ([]byte, error)
+}
+
+// EngineSnapshot is the state of an [Engine] at one moment. Its methods may be called
+// concurrently. Reads that begin after Release, or after the engine's Close, return [ErrClosed].
+type EngineSnapshot interface {
+	Getter
+
+	// Scan is like [Engine.Scan].
+	Scan(from, to []byte, fn func(key, value []byte) error) error
+
+	// Release lets the engine reclaim the space of replaced values. It may be called more than once.
+	Release()
 }
 
 // Viewer is an engine that can read many large values with less garbage than Get and Scan make.

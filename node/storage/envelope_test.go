@@ -80,6 +80,7 @@ func (m mapEngine) apply(ops ...Op) {
 
 func (mapEngine) Scan([]byte, []byte, func(_, _ []byte) error) error     { return ErrClosed }
 func (mapEngine) ScanBack([]byte, []byte, func(_, _ []byte) error) error { return ErrClosed }
+func (mapEngine) Snapshot() (EngineSnapshot, error)                      { return nil, ErrClosed }
 func (mapEngine) Commit(*Batch, bool) error                              { return ErrClosed }
 func (mapEngine) MaxBatch() int                                          { return MinMaxBatch }
 func (mapEngine) Close() error                                           { return nil }

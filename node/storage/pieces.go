@@ -45,7 +45,7 @@ func deletePieces(first address, length uint64) []Op {
 
 // readPieces reads length bytes from the pieces from first on. It returns
 // [ErrNotFound] if a piece is missing.
-func readPieces(e Engine, first address, length uint64) ([]byte, error) {
+func readPieces(e Getter, first address, length uint64) ([]byte, error) {
 	count := pieceCount(length)
 	if count > maxPieces {
 		return nil, fmt.Errorf("%w: a length of %d bytes", ErrCorrupt, length)
@@ -87,7 +87,7 @@ func viewPieces(e Viewer, first address, length uint64, data []byte) []byte {
 	return data
 }
 
-func readPiece(e Engine, key []byte) ([]byte, error) {
+func readPiece(e Getter, key []byte) ([]byte, error) {
 	envelope, err := e.Get(key)
 	if err != nil {
 		return nil, err
@@ -135,7 +135,7 @@ func sealEntry(key, envelope []byte, id func() uint64) (parts []Op, entry Op, re
 
 // unsealEntry returns the payload of an entry found under key, reading its
 // parts if it has any. It returns [ErrNotFound] if a part is missing.
-func unsealEntry(e Engine, key, envelope []byte) ([]byte, reference, error) {
+func unsealEntry(e Getter, key, envelope []byte) ([]byte, reference, error) {
 	k, payload, err := unseal(key, envelope)
 	switch {
 	case err != nil:

@@ -123,9 +123,9 @@ func decodeRecord(payload []byte) (kv.Record, error) {
 // bytes are the caller's.
 func (s *Store) Value(slot kv.Slot, dot vclock.Dot, length, checksum uint64) ([]byte, error) {
 	at := valueAddress(slot, dot)
-	data, err := s.value(at, length, checksum)
+	data, err := readValue(s.engine, at, length, checksum)
 	if err != nil && s.mend(err, at.bytes(), behind(at.piece(maxPieces-1).bytes())) {
-		data, err = s.value(at, length, checksum)
+		data, err = readValue(s.engine, at, length, checksum)
 	}
 	if err != nil {
 		return nil, s.report(at, err)
@@ -133,8 +133,8 @@ func (s *Store) Value(slot kv.Slot, dot vclock.Dot, length, checksum uint64) ([]
 	return data, nil
 }
 
-func (s *Store) value(at address, length, checksum uint64) ([]byte, error) {
-	data, err := readPieces(s.engine, at, length)
+func readValue(e Getter, at address, length, checksum uint64) ([]byte, error) {
+	data, err := readPieces(e, at, length)
 	if err == nil && xxhash.Sum64(data) != checksum {
 		err = fmt.Errorf("%w: checksum %016x where the record states %016x", ErrCorrupt, xxhash.Sum64(data), checksum)
 	}

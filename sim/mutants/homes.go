@@ -19,6 +19,13 @@ func groupLog() []planted {
 			new:  "		return replaced || true\n",
 		},
 		{
+			name: "a backup reads outside its snapshot", breaks: "a backup shows each group as it was at one moment",
+			pkg: sim, test: linearizable,
+			file: "node/backups.go",
+			old:  "	if want.Snapshot != 0 {",
+			new:  "	if false {",
+		},
+		{
 			name: "a takeover drops pending writes", breaks: "the next home finishes a committed change",
 			pkg: sim, test: linearizable,
 			file: "coordinator/home_takeover.go",

@@ -149,6 +149,11 @@ func (e *engine) Get(key []byte) ([]byte, error) {
 		return nil, storage.ErrClosed
 	}
 	defer e.readers.leave(version)
+	return e.getAt(version, key)
+}
+
+// getAt reads a key at a version that the caller has entered.
+func (e *engine) getAt(version uint64, key []byte) ([]byte, error) {
 	value, err := get(e.db, version, key)
 	if errors.Is(err, badger.ErrKeyNotFound) {
 		return nil, storage.ErrNotFound

@@ -11,14 +11,15 @@ import "sync"
 // under way, and with it for a stalled disk (txn.go, readTs).
 type readers struct {
 	mu      sync.Mutex
-	visible uint64         // reads see commits up to this one
-	active  map[uint64]int // reads under way, by what they see
+	visible uint64             // reads see commits up to this one
+	active  map[uint64]int     // reads under way, by what they see
+	pinned  map[*snapshot]bool // snapshots that are not released; close does not wait for them
 	closed  bool
 	idle    chan struct{} // made by close, closed when nobody reads
 }
 
 func newReaders(visible uint64) *readers {
-	return &readers{visible: visible, active: map[uint64]int{}}
+	return &readers{visible: visible, active: map[uint64]int{}, pinned: map[*snapshot]bool{}}
 }
 
 // enter returns what a new read sees, or false after close. Each enter that
@@ -31,6 +32,33 @@ func (r *readers) enter() (version uint64, ok bool) {
 	}
 	r.active[r.visible]++
 	return r.visible, true
+}
+
+// pin gives s the visible version, and keeps that version until unpin. It returns false after close.
+func (r *readers) pin(s *snapshot) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if !r.closed {
+		s.version, r.pinned[s] = r.visible, true
+	}
+	return !r.closed
+}
+
+func (r *readers) unpin(s *snapshot) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	delete(r.pinned, s)
+}
+
+// enterPinned is enter for a read of a snapshot. It also returns false after unpin.
+func (r *readers) enterPinned(s *snapshot) bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.closed || !r.pinned[s] {
+		return false
+	}
+	r.active[s.version]++
+	return true
 }
 
 func (r *readers) leave(version uint64) {
@@ -53,6 +81,9 @@ func (r *readers) show(version uint64) (oldest uint64) {
 	oldest = version
 	for v := range r.active {
 		oldest = min(oldest, v)
+	}
+	for s := range r.pinned {
+		oldest = min(oldest, s.version)
 	}
 	return oldest
 }

@@ -10,12 +10,17 @@ import (
 )
 
 func (e *engine) Scan(from, to []byte, fn func(key, value []byte) error) error {
-	return e.scan(false, from, func(key, value []byte) error {
+	return e.scan(false, from, stopAt(to, fn))
+}
+
+// stopAt returns a function that calls fn, but ends an ascending scan at the key to.
+func stopAt(to []byte, fn func(key, value []byte) error) func(key, value []byte) error {
+	return func(key, value []byte) error {
 		if to != nil && bytes.Compare(key, to) >= 0 {
 			return errEnd
 		}
 		return fn(key, value)
-	})
+	}
 }
 
 func (e *engine) ScanBack(from, to []byte, fn func(key, value []byte) error) error {
@@ -62,6 +67,11 @@ func (e *engine) scan(back bool, first []byte, fn func(key, value []byte) error)
 		return storage.ErrClosed
 	}
 	defer e.readers.leave(version)
+	return e.scanAt(version, back, first, fn)
+}
+
+// scanAt is scan at a version that the caller has entered.
+func (e *engine) scanAt(version uint64, back bool, first []byte, fn func(key, value []byte) error) error {
 	it, err := newIterator(e.db, version, back)
 	if err != nil {
 		return e.explain(err)

@@ -125,6 +125,38 @@ func testScanSnapshot(t *testing.T, d Disk) {
 	}
 }
 
+func testSnapshots(t *testing.T, d Disk) {
+	t.Helper()
+	e := d.Open(t)
+	Commit(t, e, false, "a", "0", "b", "1", "c", "1")
+	released, err1 := e.Snapshot()
+	kept, err2 := e.Snapshot()
+	if err := errors.Join(err1, err2); err != nil {
+		t.Fatal(err)
+	}
+	released.Release()
+	Commit(t, e, false, "aa", "2", "b", "2")
+	var got []string
+	err := kept.Scan(nil, []byte("c"), func(key, value []byte) error {
+		got = append(got, string(key)+"="+string(value))
+		return nil
+	})
+	if want := []string{"a=0", "b=1"}; err != nil || !slices.Equal(got, want) {
+		t.Errorf("the scan saw %q, %v, want %q", got, err, want)
+	}
+	if value, err := kept.Get([]byte("b")); err != nil || string(value) != "1" {
+		t.Errorf("Get returned %q, %v, want the old value", value, err)
+	}
+	if _, err := released.Get([]byte("b")); !errors.Is(err, storage.ErrClosed) {
+		t.Errorf("Get after Release: %v", err)
+	}
+	closeEngine(t, e) // must not wait for the snapshot
+	if _, err := kept.Get([]byte("b")); !errors.Is(err, storage.ErrClosed) {
+		t.Errorf("Get after Close: %v", err)
+	}
+	kept.Release()
+}
+
 func testOwnership(t *testing.T, d Disk) {
 	t.Helper()
 	e := d.Open(t)

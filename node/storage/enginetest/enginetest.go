@@ -35,6 +35,7 @@ func Run(t *testing.T, newDisk func(testing.TB) Disk) {
 		{"scan", testScan},
 		{"scan stops", testScanStops},
 		{"scan is a snapshot", testScanSnapshot},
+		{"snapshots", testSnapshots},
 		{"callers own what they get", testOwnership},
 		{"large batches", testLargeBatch},
 		{"oversized batch changes nothing", testOversized},

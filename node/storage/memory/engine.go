@@ -70,6 +70,50 @@ func (e *engine) snapshot(from, to []byte) ([]entry, error) {
 	return e.disk.current.between(from, to), nil
 }
 
+func (e *engine) Snapshot() (storage.EngineSnapshot, error) {
+	entries, err := e.snapshot(nil, nil)
+	if err != nil {
+		return nil, err
+	}
+	return &snapshot{engine: e, table: table{entries: entries}}, nil
+}
+
+// snapshot implements [storage.EngineSnapshot] with a copy of the table.
+type snapshot struct {
+	engine   *engine
+	table    table
+	released atomic.Bool
+}
+
+func (s *snapshot) checkOpen() error {
+	if s.released.Load() || s.engine.closed.Load() {
+		return storage.ErrClosed
+	}
+	s.engine.disk.mu.Lock()
+	defer s.engine.disk.mu.Unlock()
+	return s.engine.disk.alive(s.engine.opening)
+}
+
+func (s *snapshot) Get(key []byte) ([]byte, error) {
+	if err := s.checkOpen(); err != nil {
+		return nil, err
+	}
+	value, ok := s.table.get(key)
+	if !ok {
+		return nil, storage.ErrNotFound
+	}
+	return bytes.Clone(value), nil
+}
+
+func (s *snapshot) Scan(from, to []byte, fn func(key, value []byte) error) error {
+	if err := s.checkOpen(); err != nil {
+		return err
+	}
+	return each(s.table.between(from, to), fn)
+}
+
+func (s *snapshot) Release() { s.released.Store(true) }
+
 func (e *engine) Commit(b *storage.Batch, sync bool) error {
 	if e.closed.Load() {
 		return storage.ErrClosed

@@ -1,0 +1,35 @@
+package badgerengine
+
+import "github.com/starling-kv/starling/node/storage"
+
+// snapshot implements [storage.EngineSnapshot]. It is a version that compaction must keep.
+type snapshot struct {
+	engine  *engine
+	version uint64
+}
+
+func (e *engine) Snapshot() (storage.EngineSnapshot, error) {
+	s := &snapshot{engine: e}
+	if !e.readers.pin(s) {
+		return nil, storage.ErrClosed
+	}
+	return s, nil
+}
+
+func (s *snapshot) Get(key []byte) ([]byte, error) {
+	if !s.engine.readers.enterPinned(s) {
+		return nil, storage.ErrClosed
+	}
+	defer s.engine.readers.leave(s.version)
+	return s.engine.getAt(s.version, key)
+}
+
+func (s *snapshot) Scan(from, to []byte, fn func(key, value []byte) error) error {
+	if !s.engine.readers.enterPinned(s) {
+		return storage.ErrClosed
+	}
+	defer s.engine.readers.leave(s.version)
+	return s.engine.scanAt(s.version, false, from, stopAt(to, fn))
+}
+
+func (s *snapshot) Release() { s.engine.readers.unpin(s) }

@@ -1,0 +1,97 @@
+package storage
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+)
+
+// Snapshot is a store's records and their values at one moment between two transactions. Writes
+// do not wait for it, but the disk keeps replaced data until it is released. It is safe for
+// concurrent use.
+type Snapshot struct {
+	store  *Store
+	engine EngineSnapshot
+}
+
+// Snapshot returns a snapshot, and the Merkle trees that some partitions have in it. It must not
+// be called by the committing goroutine.
+func (s *Store) Snapshot(partitions []uint16) (*Snapshot, []merkle.Tree, error) {
+	snapshot, trees := &Snapshot{store: s}, make([]merkle.Tree, len(partitions))
+	var failed error
+	err := s.wait(task{run: func(*round) (bool, error) { // between two commits, the trees and the engine agree
+		for i, p := range partitions {
+			trees[i] = s.Tree(p, 0)
+		}
+		snapshot.engine, failed = s.engine.Snapshot()
+		return false, nil
+	}})
+	if err = errors.Join(err, failed); err != nil {
+		if snapshot.engine != nil {
+			snapshot.Release()
+		}
+		return nil, nil, err
+	}
+	return snapshot, trees, nil
+}
+
+// Release frees the snapshot. Reads that begin later return [ErrClosed].
+func (s *Snapshot) Release() { s.engine.Release() }
+
+// ScanLeaves calls fn with the records of the leaves from first to last, and with their digests.
+// It stops with [ErrCorrupt] at a damaged record. An error of fn ends the scan and is returned.
+func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, fn eachDigested) error {
+	from, _ := leafRange(partition, first)
+	_, to := leafRange(partition, last)
+	err := s.engine.Scan(from, to, func(key, envelope []byte) error {
+		at, err := parseAddress(key)
+		if err != nil {
+			return s.store.report(at, fmt.Errorf("%w: %w", ErrCorrupt, err))
+		}
+		r, err := s.decode(at, key, envelope)
+		if err != nil {
+			return err
+		}
+		return fn(at.slot.Key, r.record, r.digest(at.slot.Key))
+	})
+	s.store.mend(err, from, to) // for the next snapshot
+	return err
+}
+
+// Digest returns the digest of the record in slot, or 0 if there is none.
+func (s *Snapshot) Digest(slot kv.Slot) (uint64, error) {
+	at := slotAddress(slot)
+	envelope, err := s.engine.Get(at.bytes())
+	if errors.Is(err, ErrNotFound) {
+		return 0, nil
+	}
+	if err != nil {
+		return 0, s.store.report(at, err)
+	}
+	r, err := s.decode(at, at.bytes(), envelope)
+	return r.digest(slot.Key), err
+}
+
+func (s *Snapshot) decode(at address, key, envelope []byte) (r digestedRecord, err error) {
+	payload, _, err := unsealEntry(s.engine, key, envelope)
+	if errors.Is(err, ErrNotFound) {
+		err = fmt.Errorf("%w: a part is missing", ErrCorrupt)
+	}
+	if err == nil {
+		r, err = decodeDigested(payload)
+	}
+	if err != nil {
+		return r, s.store.report(at, err)
+	}
+	return r, nil
+}
+
+// Value returns the contents of v, a version of the record in slot.
+func (s *Snapshot) Value(slot kv.Slot, v kv.Version) ([]byte, error) {
+	if !v.Value.External {
+		return v.Value.Inline, nil
+	}
+	return readValue(s.engine, valueAddress(slot, v.Dot), v.Value.Length, v.Value.Checksum)
+}
