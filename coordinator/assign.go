@@ -51,7 +51,7 @@ type intent struct {
 	again           kv.WriteID    // the id of an edit or program, under which its answer is kept
 	answers         []kv.Answer   // that are kept besides: of programs, or a refusal
 	kinds           []kv.ItemKind // that stood under the key before
-	copies          bool          // the write is no step: it copies records under their versions
+	copies          bool          // the write is not a step: it copies records under their versions
 	queued          bool          // the write must go through the group's log, although it changes only the log record
 	receiptsChecked bool          // see [decision.checkReceipts]
 	round           *logRound     // the write is this round of a group's log

@@ -139,6 +139,65 @@ func TestPlainReadShowsWholeSteps(t *testing.T) {
 	})
 }
 
+// One replica replies before a step is committed. The other has missed the step, and replies after a repair has brought one
+// of its fields. Neither lists a pending write, and their merge would show half of the step.
+func TestPlainReadDoesNotMergeReplies(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		mustEdit(t, owners[0], set(field("a"), "1"), set(field("b"), "1"))
+		w.sleep(time.Second)
+		owners[0].set(trouble{suspected: true})
+		owners[1].set(trouble{slow: time.Millisecond})
+		var reader sync.WaitGroup
+		reader.Go(func() {
+			both := Look{Options: Options{Hedge: HedgeOff}, Key: cart, Items: []Item{field("a"), field("b")}}
+			got, err := owners[2].Look(context.Background(), both)
+			if err != nil || !bytes.Equal(got.Items[0].Data, got.Items[1].Data) {
+				t.Errorf("the read shows %+v, %v", got.Items, err)
+			}
+		})
+		synctest.Wait()
+		owners[1].set(trouble{door: errDisk})
+		mustEdit(t, owners[0], set(field("a"), "2"), set(field("b"), "2"))
+		synctest.Wait()
+		owners[1].heal(owners[0], field("a").Of(cart))
+		owners[1].set(trouble{})
+		reader.Wait()
+	})
+}
+
+// Two homes have each left an uncommitted value on their own disk. Once a third has returned the older
+// of the two, the other must not replace it, although it has the higher version.
+func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		dead, refusing := trouble{refused: true, suspected: true}, trouble{door: errDisk}
+		mustEdit(t, owners[0], set(Item{}, "committed"))
+		for home, value := range []string{"first", "second"} {
+			synctest.Wait()
+			owners[home].set(trouble{})
+			owners[1-home].set(dead)
+			owners[2].set(refusing)
+			if _, err := owners[home].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(Item{}, value)}}); err == nil {
+				t.Fatalf("%s was acknowledged without a quorum", value)
+			}
+		}
+		owners[0].set(trouble{})
+		owners[1].set(dead)
+		owners[2].set(trouble{})
+		for range 2 {
+			got, err := owners[2].Get(context.Background(), Get{Key: cart, Exact: true})
+			if err != nil || len(got.Values) != 1 || string(got.Values[0].Data) != "first" {
+				t.Fatalf("an exact read returned %v, %v; want the first value", got.Values, err)
+			}
+			owners[0].heal(owners[1])
+			owners[2].heal(owners[1])
+		}
+	})
+}
+
 // A step may be far larger than one transaction. One that is larger than the limit changes nothing and blocks nothing.
 func TestLargeSteps(t *testing.T) {
 	for _, c := range []struct {

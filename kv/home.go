@@ -14,7 +14,7 @@ import (
 type Home struct {
 	// Number and Step are the record's version. Number is the home's epoch, and Step comes from one
 	// counter per partition and epoch, so it does not restart when a record is garbage-collected.
-	// Of two records, the one with the higher version wins as a whole.
+	// If two copies differ, the one with the higher version wins as a whole.
 	Number, Step uint64
 	// Answers are those to requests that may come again, sorted by id.
 	Answers []Answer

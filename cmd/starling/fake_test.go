@@ -319,7 +319,8 @@ func TestMain(m *testing.M) {
 	if os.Getenv(roleVar) == "real" {
 		main()
 	}
-	goleak.VerifyTestMain(m)
+	// A probe that memberlist has begun ends by itself, up to a second after the shutdown.
+	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
 }
 
 // fakeNode is a node that is ready and does nothing.

@@ -35,7 +35,7 @@ func (s Settings) databases(t bucket.Table) []string {
 }
 
 // ready makes the bucket of the client's database unless it is there, since reads and writes go by
-// its policy. A bucket keeps its groups and homes for good, so a passing failure must create no bucket without them.
+// its policy. A bucket keeps its groups and homes for good, so a temporary failure must not create one without them.
 func (c *client) ready(ctx context.Context) error {
 	s := c.server
 	if known, err := s.suits(c.bucket); known {

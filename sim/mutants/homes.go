@@ -34,7 +34,7 @@ func groupLog() []planted {
 		},
 		{
 			name: "a home replies from a foreign log record", breaks: "a home commits an earlier home's log record before it replies",
-			pkg: sim, test: linearizable,
+			pkg: coordinator, test: "TestTakeoverOutranksUncommittedWrites",
 			file: "coordinator/home.go",
 			old:  "} else if d.isForeign(log) {",
 			new:  "} else if d.isForeign(log) && false {",
@@ -62,7 +62,7 @@ func groupLog() []planted {
 		},
 		{
 			name: "plain reads merge replies that differ", breaks: "a read shows one committed state",
-			pkg: sim, test: linearizable,
+			pkg: coordinator, test: "TestPlainReadDoesNotMergeReplies",
 			file: "coordinator/home_read.go",
 			old:  "if len(log.Pending()) > 0 || r != first",
 			new:  "if len(log.Pending()) > 0 || false && r != first",
