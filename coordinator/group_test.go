@@ -179,6 +179,10 @@ func TestRepairWhileProgramRuns(t *testing.T) {
 		}
 		synctest.Wait() // for what nobody waited for
 		owners[0].set(trouble{})
+		// Take the group over first. A takeover would run the program again, and hide a stale read.
+		if _, err := owners[0].Get(context.Background(), Get{Key: jobs, Exact: true}); err != nil {
+			t.Fatal(err)
+		}
 		if got, err := owners[0].Coordinator.Run(context.Background(), Program{Key: jobs}); string(got) != "3" {
 			t.Errorf("3 was stored, then a program answers %q, %v", got, err)
 		}

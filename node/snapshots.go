@@ -178,7 +178,7 @@ func (s *snapshots) add(snapshot *storage.Snapshot) (uint64, error) {
 	if s.open == nil {
 		s.open = make(map[uint64]openSnapshot)
 	}
-	id := rand.Uint64() | 1 //nolint:gosec // it is not a secret
+	id := rand.Uint64() | 1
 	s.open[id] = openSnapshot{snapshot, time.AfterFunc(snapshotIdleTime, func() { s.release(id) })}
 	return id, nil
 }

@@ -99,7 +99,7 @@ func TestRestoreKeepsNewerDataOfLowerEpochs(t *testing.T) {
 		t.Errorf("the restore reports %+v, want %d changed keys", got, len(c.redis))
 	}
 	for i, r := range c.redis {
-		if value, err := r.GetSet(t.Context(), "k", "newest").Result(); err != nil || value != "new" {
+		if value, err := r.Do(t.Context(), "GETSET", "k", "newest").Text(); err != nil || value != "new" {
 			t.Errorf("database %d has %q, %v after the restore", i, value, err)
 		}
 	}

@@ -128,7 +128,7 @@ func testScanSnapshot(t *testing.T, d Disk) {
 func testSnapshots(t *testing.T, d Disk) {
 	t.Helper()
 	e := d.Open(t)
-	Commit(t, e, false, "a", "0", "b", "1", "c", "1")
+	Commit(t, e, false, "a", "7", "b", "1", "c", "1")
 	released, err1 := e.Snapshot()
 	kept, err2 := e.Snapshot()
 	if err := errors.Join(err1, err2); err != nil {
@@ -141,7 +141,7 @@ func testSnapshots(t *testing.T, d Disk) {
 		got = append(got, string(key)+"="+string(value))
 		return nil
 	})
-	if want := []string{"a=0", "b=1"}; err != nil || !slices.Equal(got, want) {
+	if want := []string{"a=7", "b=1"}; err != nil || !slices.Equal(got, want) {
 		t.Errorf("the scan saw %q, %v, want %q", got, err, want)
 	}
 	if value, err := kept.Get([]byte("b")); err != nil || string(value) != "1" {
