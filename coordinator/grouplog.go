@@ -224,7 +224,7 @@ func (l *groupLog) applyPending() {
 	}
 	if l.pending, l.applyNext = l.pending[n:], n < len(l.pending); len(l.pending) == 0 {
 		l.release(s, len(l.committed))
-	} else if err := l.last.home.settle(s); err != nil {
+	} else if err := s.in.home.settle(s); err != nil {
 		l.fail(err)
 	}
 }

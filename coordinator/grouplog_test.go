@@ -198,6 +198,37 @@ func TestTakeoverOutranksUncommittedWrites(t *testing.T) {
 	})
 }
 
+// A home has missed a write. It is not in sync when it compares its items with those of the others, and is in sync
+// a moment later. The comparison has said nothing of its own items, so it must still copy them.
+func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		increment := Op{Verb: VerbAdd, Item: field("n"), Amount: kv.Number{Whole: 1}}
+		owners[0].set(trouble{refused: true, suspected: true})
+		mustEdit(t, owners[1], increment)
+		w.sleep(time.Second)
+		owners[0].set(trouble{recovering: true})
+		for _, n := range owners[1:] {
+			n.set(trouble{slow: 10 * time.Millisecond})
+		}
+		if err := owners[0].RaiseHome(context.Background(), owners[0].slot(cart, 0).Partition, 1<<40); err != nil {
+			t.Fatal(err)
+		}
+		time.AfterFunc(15*time.Millisecond, func() { owners[0].set(trouble{}) }) // the leaves are compared first
+		pl, err := newPlan(owners[0].View(), cart, 3)
+		if err != nil {
+			t.Fatal(err)
+		}
+		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+		defer cancel()
+		got, err := owners[0].exactHere(ctx, pl, cart, &Under{Items: []Item{field("n")}})
+		if err != nil || got.Under.Items[0].Absent() {
+			t.Errorf("the home lacks the field: %v", err)
+		}
+	})
+}
+
 // A step may be far larger than one transaction. One that is larger than the limit changes nothing and blocks nothing.
 func TestLargeSteps(t *testing.T) {
 	for _, c := range []struct {

@@ -1,6 +1,7 @@
 package node
 
 import (
+	"context"
 	"testing"
 	"time"
 
@@ -42,5 +43,23 @@ func TestEndedKeysLeaveNothing(t *testing.T) {
 			err := n.store.ScanPartition(0, func(kv.Key, kv.Record) error { left++; return nil })
 			return err == nil && left == 0
 		})
+	}
+}
+
+// A member refuses earlier homes than the reaper knows before it confirms anything. Otherwise it could, as a deposed
+// home, start a new log from stale data once the log record is gone.
+func TestReapingRaisesEpochs(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 2)
+	reaper, member := nodes[0], nodes[1]
+	if err := reaper.replica.RaiseHome(t.Context(), 0, 7); err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+	defer cancel()
+	peers := reapPeers{Client: reaper.client, self: reaper.id, homes: reaper.replica.HomeNumber}
+	_, _ = peers.Confirm(ctx, member.id, reap.Request{}) // the member refuses this empty round
+	if epoch := member.replica.HomeNumber(0); epoch != 7 {
+		t.Errorf("the member knows epoch %d, want 7", epoch)
 	}
 }

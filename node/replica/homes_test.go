@@ -3,6 +3,7 @@ package replica
 import (
 	"errors"
 	"testing"
+	"testing/synctest"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
@@ -83,6 +84,40 @@ func TestWritesBesideAHome(t *testing.T) {
 		if !errors.Is(err, errNoHome) || !coordinator.NotRun(err) {
 			t.Errorf("%s without a number: %v", name, err)
 		}
+	}
+}
+
+// A write that the store has accepted, but not yet committed, must be visible to the first read of a home in that
+// bucket, and to a replica that copies from this node after it lost its disk.
+func TestReadersWaitForAcceptedWrites(t *testing.T) {
+	rec, _ := written(kv.Record{}, 1, "v", 3)
+	for name, prepare := range map[string]func(*testing.T, *rig) error{
+		"a home": func(_ *testing.T, r *rig) error { return visits(rec)["read"](r, 7) },
+		"a copy": func(t *testing.T, r *rig) error { t.Helper(); return r.HeedHomes(t.Context(), nil) },
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			r := newRig(t, storage.Options{})
+			r.homed = &homedTable{}
+			if err := r.RaiseHome(t.Context(), r.partition(), 7); err != nil { // for another bucket of the partition
+				t.Fatal(err)
+			}
+			proceed, errs := make(chan struct{}), make(chan error, 2)
+			go func() {
+				errs <- r.assign(func(heldOne) (kv.Record, []kv.Blob, error) {
+					<-proceed
+					return rec, nil, nil
+				})
+			}()
+			synctest.Wait()
+			go func() { errs <- prepare(t, r) }()
+			if synctest.Wait(); len(errs) > 0 {
+				t.Errorf("%s did not wait for the write", name)
+			}
+			close(proceed)
+			if err := errors.Join(<-errs, <-errs); err != nil {
+				t.Errorf("%s: %v", name, err)
+			}
+		})
 	}
 }
 

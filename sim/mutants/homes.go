@@ -75,6 +75,27 @@ func groupLog() []planted {
 			new:  "!ok ||",
 		},
 		{
+			name: "a reap round leaves epochs as they are", breaks: "a deposed home starts no log after garbage collection",
+			pkg: "./node", test: "TestReapingRaisesEpochs",
+			file: "node/ports.go",
+			old:  "p.homes(req.Partition); number != 0 {",
+			new:  "p.homes(req.Partition); number != 0 && false {",
+		},
+		{
+			name: "readers overtake accepted writes", breaks: "a new home, and a replica that lost its disk, see every accepted write",
+			pkg: "./node/replica", test: "TestReadersWaitForAcceptedWrites",
+			file: "node/replica/homes.go",
+			old:  "	return told(<-done)\n",
+			new:  "	return nil\n",
+		},
+		{
+			name: "a reply that does not count is compared", breaks: "a home that has just restarted catches up with all items",
+			pkg: coordinator, test: "TestHomeCatchesUpAfterItsOwnReplyDidNotCount",
+			file: "coordinator/home_learn.go",
+			old:  "r.from == id && r.err == nil && r.Standing })",
+			new:  "r.from == id && r.err == nil })",
+		},
+		{
 			name: "changes that cancel out leave no answer", breaks: "a command is done once, even if another undoes it in the same batch",
 			pkg: coordinator, test: "TestProgramsThatCancelOutKeepTheirAnswers",
 			file: "coordinator/line.go",
