@@ -20,13 +20,24 @@ import (
 type tape struct {
 	net.Conn
 
-	sent io.Reader
-	got  bytes.Buffer
+	sent   io.Reader
+	got    bytes.Buffer
+	closed chan struct{}
+}
+
+// play sends the bytes to a port of the server, and returns the answers once the server has closed the connection.
+func play(s *Server, p port, sent []byte) []byte {
+	wire := &tape{sent: bytes.NewReader(sent), closed: make(chan struct{})}
+	c := newConn(s, wire, p)
+	c.guest = s.conns.Enter(c, wire, &s.ports[p], false)
+	c.serve()
+	<-wire.closed
+	return wire.got.Bytes()
 }
 
 func (t *tape) Read(b []byte) (int, error)       { return t.sent.Read(b) }
 func (t *tape) Write(b []byte) (int, error)      { return t.got.Write(b) }
-func (t *tape) Close() error                     { return nil }
+func (t *tape) Close() error                     { close(t.closed); return nil }
 func (t *tape) SetDeadline(time.Time) error      { return nil }
 func (t *tape) SetReadDeadline(time.Time) error  { return nil }
 func (t *tape) SetWriteDeadline(time.Time) error { return nil }
@@ -83,14 +94,11 @@ func FuzzConnection(f *testing.F) {
 	s := newServer(f, store)
 	f.Fuzz(func(t *testing.T, sent []byte) {
 		store.t = t
-		wire := &tape{sent: bytes.NewReader(sent)}
-		c := newConn(s, wire, dataPort)
-		c.guest = s.conns.Enter(c, wire, &s.ports[dataPort], false)
-		c.serve()
+		answers := play(s, dataPort, sent)
 		if s.held.used.Load() != 0 || s.requests.underWay() != 0 {
 			t.Error("something was not given back")
 		}
-		checkAnswers(t, wire.got.Bytes())
+		checkAnswers(t, answers)
 	})
 }
 

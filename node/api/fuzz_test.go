@@ -1,7 +1,6 @@
 package api
 
 import (
-	"bytes"
 	"fmt"
 	"slices"
 	"strings"
@@ -37,10 +36,6 @@ func FuzzRoutes(f *testing.F) {
 		store.t, store.held, store.asked = t, nil, nil
 		e := all[int(route)%len(all)]
 		head := request(e.method, e.path+"?"+query, adminField, fmt.Sprintf("Content-Length: %d", len(body)))
-		wire := &tape{sent: bytes.NewReader([]byte(head + body))}
-		c := newConn(s, wire, adminPort)
-		c.guest = s.conns.Enter(c, wire, &s.ports[adminPort], false)
-		c.serve()
-		checkAnswers(t, wire.got.Bytes())
+		checkAnswers(t, play(s, adminPort, []byte(head+body)))
 	})
 }
