@@ -54,6 +54,7 @@ func Examine(s State, now time.Time) []Finding {
 	}
 	e.packets()
 	e.change()
+	e.checkReplacement()
 	e.backup()
 	Sort(e.found)
 	return append(e.found, Finding{Level: OK, Text: e.well()})

@@ -14,6 +14,9 @@ import (
 // settling is how long a node that has just started may need to hear from the other members.
 const settling = 10 * time.Second
 
+// keepRunning is the remedy for findings that the cluster repairs by itself.
+const keepRunning = "keep the other nodes running; starling cluster shows the progress"
+
 // retrySoon is the remedy for findings about a node that has just started.
 const retrySoon = "run starling doctor again in a few seconds"
 
@@ -61,15 +64,23 @@ func (e *examination) isRetiring(n api.Node) bool {
 
 // reportRetiring explains what is happening to a member for which isRetiring is true.
 func (e *examination) reportRetiring(n api.Node) {
-	const wait = "keep the other nodes running; starling cluster shows the progress"
 	switch {
 	case !e.hasSuccessor(n):
-		e.addf(Warn, CatchingUp, wait, "%s was removed, and other nodes are taking over its partitions", n.Name)
+		e.addf(Warn, CatchingUp, keepRunning, "%s was removed, and other nodes are taking over its partitions", n.Name)
 	case e.Change != nil:
-		e.addf(Warn, CatchingUp, wait, "%s is being replaced by a new node of the same name", n.Name)
+		e.addf(Warn, CatchingUp, keepRunning, "%s is being replaced by a new node of the same name", n.Name)
 	default:
 		e.addf(Warn, CatchingUp, "wait a few seconds; or, if the new node has --join=manual: starling cluster replace "+n.Name,
 			"%s is down, and a new node of the same name is waiting to replace it", n.Name)
+	}
+}
+
+// checkReplacement reports a replacement that no other finding covers. The newest layout names the
+// new node from the start, but requests still count on the old one until its partitions are copied.
+func (e *examination) checkReplacement() {
+	reported := slices.ContainsFunc(e.found, func(f Finding) bool { return f.Row == CatchingUp })
+	if e.Change != nil && strings.Contains(e.Change.What, " replaced by ") && !reported {
+		e.addf(Warn, CatchingUp, keepRunning, "a replacement has not finished (%s)", e.Change.What)
 	}
 }
 

@@ -42,7 +42,9 @@ func TestExamineRecovery(t *testing.T) {
 		{"nodes of 0.3 miss the replaced member", func(s *State) {
 			s.Repairs["n1"].Machine.Unreached = []api.Unreached{{Node: "n3", Why: api.UnreachedSilent}}
 			s.Change = replacing
-		}, nil},
+		}, []string{"WARN  a replacement has not finished"}},
+		{"the layout already names the new node", func(s *State) { s.Change = replacing },
+			[]string{"WARN  a replacement has not finished (n3 is replaced by a new node of its name): keep the other nodes running"}},
 		{"a member was removed", func(s *State) {
 			die(s, 2)
 			s.Nodes[2].Gone = true
