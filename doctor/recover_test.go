@@ -43,8 +43,9 @@ func TestExamineRecovery(t *testing.T) {
 			s.Repairs["n1"].Machine.Unreached = []api.Unreached{{Node: "n3", Why: api.UnreachedSilent}}
 			s.Change = replacing
 		}, []string{"WARN  a replacement has not finished"}},
-		{"the layout already names the new node", func(s *State) { s.Change = replacing },
-			[]string{"WARN  a replacement has not finished (n3 is replaced by a new node of its name): keep the other nodes running"}},
+		{"the layout already names the new node", func(s *State) {
+			s.Change = replacing
+		}, []string{"WARN  a replacement has not finished (n3 is replaced by a new node of its name): keep the other nodes running"}},
 		{"a member was removed", func(s *State) {
 			die(s, 2)
 			s.Nodes[2].Gone = true
