@@ -80,7 +80,7 @@ func (r Record) Add(amount Number, by Author) (Record, vclock.Dot, error) {
 			next = totalOf(&v.Value)
 			return true
 		}
-		return isDelete(&v.Value) // the clock tells of what it removed
+		return isDelete(&v.Value) // the version vector records what the delete removed
 	})
 	next.count++
 	next.sum = next.sum.Plus(amount)

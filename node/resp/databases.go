@@ -34,8 +34,8 @@ func (s Settings) databases(t bucket.Table) []string {
 	return names
 }
 
-// ready makes the bucket of the client's database unless it is there, since reads and writes go by
-// its policy. A bucket keeps its groups and homes for good, so a temporary failure must not create one without them.
+// ready creates the bucket of the client's database if it is missing, because reads and writes follow its policy.
+// A bucket's groups and homes are permanent, so a temporary failure must not create one without them.
 func (c *client) ready(ctx context.Context) error {
 	s := c.server
 	if known, err := s.suits(c.bucket); known {
