@@ -13,9 +13,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/anishathalye/porcupine"
-
 	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/reap"
@@ -34,8 +33,8 @@ type LinearConfig struct {
 // LinearReport is the result of [RunLinear].
 type LinearReport struct {
 	Scene    string
-	Trace    uint64          // a hash of all events, which depends only on the seed and the configuration
-	Outcomes map[Outcome]int // the number of commands with each outcome
+	Trace    uint64                 // a hash of all events, which depends only on the seed and the configuration
+	Outcomes map[linear.Outcome]int // the number of commands with each outcome
 	// Failure describes the first violation, with the faults and the object's history. It is empty if there is none.
 	Failure string
 }
@@ -57,10 +56,10 @@ func RunLinear(t *testing.T, seed uint64, cfg LinearConfig) LinearReport {
 		r.stop()
 		r.auditBackups()
 	})
-	report := LinearReport{Scene: scene.name, Trace: r.gate.trace.Sum64(), Outcomes: make(map[Outcome]int), Failure: r.check()}
+	report := LinearReport{Scene: scene.name, Trace: r.gate.trace.Sum64(), Outcomes: make(map[linear.Outcome]int), Failure: r.check()}
 	for _, o := range r.objects {
 		for _, op := range o.history {
-			report.Outcomes[op.outcome]++
+			report.Outcomes[op.Outcome]++
 		}
 	}
 	return report
@@ -87,11 +86,11 @@ type linearRun struct {
 
 // object is a key, or a few keys of one group, with a history that is checked on its own.
 type object struct {
-	objectWorkload
+	linear.Workload
 
 	name     string
 	database int
-	history  []*operation
+	history  []*linear.Operation
 }
 
 // The databases of a run.
@@ -110,7 +109,7 @@ func newLinearRun(seed uint64, cfg LinearConfig, nodes int) *linearRun {
 		Exchange: r.between(time.Second, 20*time.Second), SecondLook: 200 * time.Millisecond, Scrub: time.Hour,
 		Chapter: r.between(200*time.Millisecond, 2*time.Second), ReapEvery: r.between(500*time.Millisecond, 3*time.Second),
 		Reap: reap.Rules{
-			After: r.between(time.Millisecond, 2*time.Second), Skew: 2 * expiryTolerance, IDMemory: idMemory,
+			After: r.between(time.Millisecond, 2*time.Second), Skew: 2 * linear.ExpiryTolerance, IDMemory: idMemory,
 			FoldEntries: 1 + rng.IntN(4), FoldTotals: 1, FoldQuiet: time.Second,
 		},
 	}})
@@ -227,22 +226,22 @@ func (r *linearRun) addObject(kind objectKind, database int) *object {
 	r.objects = append(r.objects, o)
 	switch kind {
 	case counterObject:
-		o.objectWorkload = counterWorkload{key}
+		o.Workload = linear.Counter{Key: key}
 	case registerObject:
-		o.objectWorkload = registerWorkload{counterWorkload{key}}
+		o.Workload = linear.Register{Counter: linear.Counter{Key: key}, MinTTL: shortestTTL}
 	case bankObject:
-		o.objectWorkload = groupBankWorkload{[3]string{key + ":a", key + ":b", key + ":c"}}
+		o.Workload = linear.GroupBank{Keys: [3]string{key + ":a", key + ":b", key + ":c"}}
 	case hashObject:
-		o.objectWorkload = hashBankWorkload{key}
+		o.Workload = linear.HashBank{Key: key}
 	case queueObject:
-		o.objectWorkload = queueWorkload{[]string{key}}
+		o.Workload = linear.Queue{Lists: []string{key}}
 		if kv.Grouped(name) {
-			o.objectWorkload = queueWorkload{[]string{key + ":waiting", key + ":active"}}
+			o.Workload = linear.Queue{Lists: []string{key + ":waiting", key + ":active"}}
 		}
 	case streamObject:
-		stream := &streamWorkload{key: key}
-		o.objectWorkload = stream
-		r.retry(o, r.owners[0], stream.createGroup)
+		stream := &linear.Stream{Key: key}
+		o.Workload = stream
+		r.retry(o, r.owners[0], stream.CreateGroup)
 	}
 	return o
 }
@@ -258,67 +257,56 @@ func (r *linearRun) addRandomObject(databases ...int) *object {
 }
 
 // send starts a command at a node, and calls then when it has ended.
-func (r *linearRun) send(o *object, m *machine, c redisCommand, then func()) *operation {
-	op := &operation{redisCommand: c, node: m.index}
+func (r *linearRun) send(o *object, m *machine, c linear.Command, then func()) *linear.Operation {
+	op := &linear.Operation{Command: c, Node: m.index}
 	name := "command " + strconv.Itoa(r.nextID())
 	r.running++
-	finish := func(outcome Outcome, reply string) {
-		op.end, op.done, op.outcome, op.reply = r.gate.now(), true, outcome, reply
-		r.gate.notef("%s: %s", name, op.describe(r.zero))
+	finish := func(outcome linear.Outcome, reply string) {
+		op.End, op.Done, op.Outcome, op.Reply = r.gate.now(), true, outcome, reply
+		r.gate.notef("%s: %s", name, op.Describe(r.zero))
 		r.running--
 		then()
 	}
 	r.after(r.between(time.Microsecond, 200*time.Microsecond), name, func() {
 		p := m.process
-		op.begin, op.anyReply = r.gate.now(), !r.homed[o.database]
-		op.weak = c.access == plainRead && c.args[0] == "GET" && !kv.Grouped(r.databases[o.database])
+		op.Begin, op.AnyReply = r.gate.now(), !r.homed[o.database]
+		op.Weak = c.Access == linear.PlainRead && c.Args[0] == "GET" && !kv.Grouped(r.databases[o.database])
 		if p == nil {
-			finish(Failed, "connection refused")
+			finish(linear.Failed, "connection refused")
 			return
 		}
 		o.history = append(o.history, op)
 		r.requests.Go(func() {
-			elements, err := p.redis.call(o.database, c.args)
+			elements, err := p.redis.call(o.database, c.Args)
 			r.gate.post(name, func(uint64) {
 				if err != nil || m.process != p { // the goroutines of a killed process go on, but no client hears them
-					finish(Unknown, "connection lost")
+					finish(linear.Unknown, "connection lost")
 					return
 				}
-				finish(c.interpret(elements))
+				finish(c.Interpret(elements))
 			})
 		})
 	})
 	return op
 }
 
-// interpret returns the outcome of a command and its reply, in the form that the model uses.
-func (c redisCommand) interpret(elements []string) (Outcome, string) {
-	switch {
-	case isRedisError(elements):
-		return classifyError(elements[0]), elements[0]
-	case c.normalize != nil:
-		return OK, c.normalize(elements)
-	}
-	return OK, strings.Join(elements, " ")
-}
-
 // start starts a command without waiting for it.
-func (r *linearRun) start(o *object, m *machine, c redisCommand) *operation {
+func (r *linearRun) start(o *object, m *machine, c linear.Command) *linear.Operation {
 	return r.send(o, m, c, func() {})
 }
 
 // call runs a command and waits for its outcome.
-func (r *linearRun) call(o *object, m *machine, c redisCommand) *operation {
+func (r *linearRun) call(o *object, m *machine, c linear.Command) *linear.Operation {
 	op := r.start(o, m, c)
-	r.gate.run(func() bool { return op.done })
+	r.gate.run(func() bool { return op.Done })
 	return op
 }
 
 // retry sends commands until one succeeds, and reports whether one did. It gives up after a few, because they lengthen the history.
-func (r *linearRun) retry(o *object, m *machine, next func() redisCommand) bool {
+func (r *linearRun) retry(o *object, m *machine, next func() linear.Command) bool {
 	for attempt := range 12 {
-		if op := r.call(o, m, next()); op.outcome == OK || op.outcome == Unknown && op.access == writeAccess {
-			return op.outcome == OK
+		if op := r.call(o, m, next()); op.Outcome == linear.OK || op.Outcome == linear.Unknown && op.Access == linear.Write {
+			return op.Outcome == linear.OK
 		}
 		r.wait(5 * time.Millisecond << attempt)
 	}
@@ -343,12 +331,12 @@ func (r *linearRun) startClients(clients, count int, period time.Duration, objec
 		}
 		r.after(pause, "client", func() {
 			o := pickOne(r.rng, objects...)
-			c := o.random(r.rng, r.nextID())
+			c := o.Random(r.rng, r.nextID())
 			switch {
 			case o.countUnknownWrites() >= maxUnknownWrites:
-				c = o.audit()
+				c = o.Audit()
 			case !r.homed[o.database]:
-				c = o.smallChange(r.rng, r.nextID())
+				c = o.SmallChange(r.rng, r.nextID())
 			}
 			r.send(o, pickOne(r.rng, r.machines...), c, func() { next(left - 1) })
 		})
@@ -361,7 +349,7 @@ func (r *linearRun) startClients(clients, count int, period time.Duration, objec
 
 func (o *object) countUnknownWrites() (n int) {
 	for _, op := range o.history {
-		if op.done && op.outcome == Unknown && op.access == writeAccess {
+		if op.Done && op.Outcome == linear.Unknown && op.Access == linear.Write {
 			n++
 		}
 	}
@@ -378,8 +366,8 @@ func (r *linearRun) auditAfterRecovery() {
 	r.endFaults()
 	auditAll := func(m *machine) {
 		for _, o := range r.objects {
-			if !r.retry(o, m, o.audit) {
-				r.violatef("availability", "%s cannot be read after the faults have ended: %s", o.name, o.history[len(o.history)-1].reply)
+			if !r.retry(o, m, o.Audit) {
+				r.violatef("availability", "%s cannot be read after the faults have ended: %s", o.name, o.history[len(o.history)-1].Reply)
 			}
 		}
 	}
@@ -390,15 +378,18 @@ func (r *linearRun) auditAfterRecovery() {
 	auditAll(r.owners[1])
 }
 
+// checkBudget limits the search for one history to about a minute. Histories are kept short, so that a check takes milliseconds.
+const checkBudget = 100_000_000
+
 // check returns a description of the first violation, or an empty string.
 func (r *linearRun) check() string {
 	for _, o := range r.objects {
-		switch checkHistory(o.history, never) {
-		case porcupine.Illegal:
-			return "the history of " + o.name + " is not linearizable\n" + r.describe(o.history, firstViolation(o.history))
-		case porcupine.Unknown:
-			return "the check of " + o.name + " timed out: make the scene's history shorter\n" + r.describe(o.history, nil)
-		case porcupine.Ok:
+		switch linear.Check(o.history, checkBudget) {
+		case linear.Illegal:
+			return "the history of " + o.name + " is not linearizable\n" + r.describe(o.history, linear.FirstViolation(o.history, checkBudget))
+		case linear.Undecided:
+			return "the check of " + o.name + " used up its budget: make the scene's history shorter\n" + r.describe(o.history, nil)
+		case linear.Legal:
 		}
 	}
 	if len(r.violations) > 0 {
@@ -408,10 +399,10 @@ func (r *linearRun) check() string {
 }
 
 // describe lists the faults and the operations in the order in which they began, up to the end of the culprit if there is one.
-func (r *linearRun) describe(history []*operation, culprit *operation) string {
+func (r *linearRun) describe(history []*linear.Operation, culprit *linear.Operation) string {
 	lines := slices.Clone(r.timeline)
 	for _, op := range history {
-		line := timelineEntry{op.begin, op.describe(r.zero)}
+		line := timelineEntry{op.Begin, op.Describe(r.zero)}
 		if op == culprit {
 			line.text += "   <== no order of the commands explains this reply"
 		}
@@ -425,9 +416,11 @@ func (r *linearRun) describe(history []*operation, culprit *operation) string {
 	}
 	b.WriteString("; times in seconds\n")
 	for _, line := range lines {
-		if culprit == nil || line.at <= culprit.end {
+		if culprit == nil || line.at <= culprit.End {
 			fmt.Fprintf(&b, "%9.4f %s\n", (line.at - r.zero).Seconds(), line.text)
 		}
 	}
 	return b.String()
 }
+
+func pickOne[T any](rng *rand.Rand, choices ...T) T { return choices[rng.IntN(len(choices))] }

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/backup"
+	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/node/api"
 )
 
@@ -77,10 +78,10 @@ func (r *linearRun) auditBackups() {
 			r.violatef("backup", "the restore failed: %v", err)
 		}
 		for _, o := range r.objects {
-			audit := fresh.call(&object{database: o.database}, fresh.owners[0], o.audit())
+			audit := fresh.call(&object{database: o.database}, fresh.owners[0], o.Audit())
 			// Any reply counts, so that the model rejects an error. A backup may have a write that is not acknowledged yet.
-			audit.begin, audit.end, audit.outcome, audit.weak = b.begin, b.end, OK, true
-			audit.label = "backup, restored and read by " + audit.label
+			audit.Begin, audit.End, audit.Outcome, audit.Weak = b.begin, b.end, linear.OK, true
+			audit.Label = "backup, restored and read by " + audit.Label
 			o.history = append(o.history, audit)
 		}
 		fresh.stop()

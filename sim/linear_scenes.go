@@ -4,6 +4,8 @@ import (
 	"maps"
 	"slices"
 	"time"
+
+	"github.com/starling-kv/starling/internal/linear"
 )
 
 // linearScene is a family of schedules. Random faults alone rarely produce the ones that break a
@@ -49,13 +51,13 @@ func chooseLinearScene(seed uint64, name string) (linearScene, bool) {
 
 // write runs one of the object's larger writes at a node, and retries it while it is refused.
 func (r *linearRun) write(o *object, m *machine) {
-	r.retry(o, m, func() redisCommand { return o.change(r.rng, r.nextID()) })
+	r.retry(o, m, func() linear.Command { return o.Change(r.rng, r.nextID()) })
 }
 
 // callRandom runs up to most random commands, each at one of the machines.
 func (r *linearRun) callRandom(o *object, most int, machines ...*machine) {
 	for range r.rng.IntN(most + 1) {
-		r.call(o, pickOne(r.rng, machines...), o.random(r.rng, r.nextID()))
+		r.call(o, pickOne(r.rng, machines...), o.Random(r.rng, r.nextID()))
 	}
 }
 
@@ -110,7 +112,7 @@ func (r *linearRun) playInterrupted() {
 			r.interruptTakeover()
 		}
 		r.callRandom(o, 3, others...)
-		r.call(o, pickOne(r.rng, others...), o.audit())
+		r.call(o, pickOne(r.rng, others...), o.Audit())
 		r.endFaults()
 		r.callRandom(o, 2, r.owners...)
 		r.waitForClients()
@@ -125,7 +127,7 @@ func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind Fault
 		r.inject(kind, r.owners[0], nil, patience)
 	}
 	trigger := r.afterSteps(r.owners[0], steps, strike)
-	r.start(o, at, o.change(r.rng, r.nextID()))
+	r.start(o, at, o.Change(r.rng, r.nextID()))
 	if !r.waitUntil(100*time.Millisecond, func() bool { return struck }) { // the write took fewer steps
 		r.triggers = remove(r.triggers, trigger)
 		strike()
@@ -160,15 +162,15 @@ func (r *linearRun) playOrphan() {
 		if !r.oneIn(4) {
 			r.inject(Pause, third, nil, r.between(200*time.Millisecond, 900*time.Millisecond))
 		}
-		r.retry(o, second, o.audit)
+		r.retry(o, second, o.Audit)
 		for range 1 + r.rng.IntN(3) {
-			r.call(o, pickOne(r.rng, second, third), o.smallChange(r.rng, r.nextID()))
+			r.call(o, pickOne(r.rng, second, third), o.SmallChange(r.rng, r.nextID()))
 		}
 		r.endFaults()
 		if r.oneIn(2) {
 			r.repairAll()
 		}
-		r.retry(o, pickOne(r.rng, r.owners...), o.audit)
+		r.retry(o, pickOne(r.rng, r.owners...), o.Audit)
 	}
 }
 
@@ -221,11 +223,11 @@ func (r *linearRun) playOtherN() {
 // written again, and then the replica returns with the old record.
 func (r *linearRun) playReaped() {
 	o := r.addObject(registerObject, pickOne(r.rng, ungroupedDB, ungroupedDB, taggedDB, wholeDB))
-	key, home := o.objectWorkload.(registerWorkload).key, r.owners[0] //nolint:forcetypeassert,errcheck // as requested above
+	register, home := o.Workload.(linear.Register), r.owners[0] //nolint:forcetypeassert,errcheck // as requested above
 	for range 1 + r.rng.IntN(3) {
 		r.write(o, home)
 	}
-	r.call(o, home, pickOne(r.rng, setCommand(key, 0, r.nextID(), false, shortestTTL), deleteCommand(key, 0)))
+	r.call(o, home, pickOne(r.rng, register.Set(r.nextID(), false, shortestTTL), register.Delete()))
 	r.wait(idMemory - time.Second)
 	var behind *machine
 	for range 1 + r.rng.IntN(2) { // reaping a record may take two rounds
@@ -239,11 +241,11 @@ func (r *linearRun) playReaped() {
 	r.inject(pickOne(r.rng, Kill, Isolate), behind, nil, patience)
 	r.wait(r.between(50*time.Millisecond, 200*time.Millisecond))
 	others := remove(r.owners, behind)
-	r.call(o, pickOne(r.rng, others...), pickOne(r.rng, setCommand(key, 0, r.nextID(), true, 0), o.change(r.rng, r.nextID())))
+	r.call(o, pickOne(r.rng, others...), pickOne(r.rng, register.Set(r.nextID(), true, 0), o.Change(r.rng, r.nextID())))
 	r.callRandom(o, 1, others...)
 	r.endFaults()
 	r.repairAll()
-	r.call(o, pickOne(r.rng, r.owners...), setCommand(key, 0, r.nextID(), true, 0))
+	r.call(o, pickOne(r.rng, r.owners...), register.Set(r.nextID(), true, 0))
 }
 
 // waitForReaping waits until a record changes although no client writes. It returns a replica other than the home

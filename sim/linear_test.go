@@ -8,8 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/anishathalye/porcupine"
-
+	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/internal/trials"
 )
 
@@ -31,7 +30,7 @@ func TestLinearizable(t *testing.T) {
 			cfg.Log = os.Stdout
 		}
 	}
-	begun, runs, outcomes := time.Now(), uint64(0), make(map[Outcome]int)
+	begun, runs, outcomes := time.Now(), uint64(0), make(map[linear.Outcome]int)
 	for ; *forFlag == 0 && runs < count || time.Since(begun) < *forFlag; runs++ {
 		seed := first + runs
 		r := RunLinear(t, seed, cfg)
@@ -47,7 +46,7 @@ func TestLinearizable(t *testing.T) {
 		}
 	}
 	t.Logf("%d seeds; commands: %d acknowledged, %d refused, %d with an unknown outcome",
-		runs, outcomes[OK], outcomes[Failed], outcomes[Unknown])
+		runs, outcomes[linear.OK], outcomes[linear.Failed], outcomes[linear.Unknown])
 }
 
 func linearReplayCommand(seed uint64) string {
@@ -74,52 +73,6 @@ func TestLinearSeedRepeatsItsTrace(t *testing.T) {
 			if seen[result.Trace] = true; len(seen) == 5 {
 				t.Fatalf("seed %d, scene %s: five runs have five different traces", seed, result.Scene)
 			}
-		}
-	}
-}
-
-// The model must accept exactly the anomalies that the guarantee allows.
-func TestLinearModel(t *testing.T) {
-	at := func(second int, c redisCommand, outcome Outcome, reply string) *operation {
-		begin := time.Duration(second) * time.Second
-		return &operation{redisCommand: c, begin: begin, end: begin + time.Millisecond, outcome: outcome, reply: reply}
-	}
-	incr := func(second int, outcome Outcome, reply string) *operation {
-		return at(second, incrementCommand("k", 0, 1), outcome, reply)
-	}
-	get := func(second int, reply string) *operation { return at(second, getCommand("k", 0), OK, reply) }
-	weakGet := func(second int, reply string) *operation {
-		o := get(second, reply)
-		o.weak = true
-		return o
-	}
-	set := func(second, id int, outcome Outcome, ttl time.Duration) *operation {
-		return at(second, setCommand("k", 0, id, false, ttl), outcome, "OK")
-	}
-	v1, v2 := uniqueValue(1), uniqueValue(2)
-	for _, c := range []struct {
-		name    string
-		legal   bool
-		history []*operation
-	}{
-		{"a number is given twice", false, []*operation{incr(1, OK, "1"), incr(2, OK, "1")}},
-		{"an unknown write never takes effect", true, []*operation{incr(1, Unknown, ""), incr(2, OK, "1")}},
-		{"an unknown write takes effect later", true, []*operation{incr(1, Unknown, ""), incr(2, OK, "1"), get(3, "2")}},
-		{"an unknown write takes effect twice", false, []*operation{incr(1, Unknown, ""), get(2, "2")}},
-		{"two unknown writes take effect", true, []*operation{incr(1, Unknown, ""), incr(2, Unknown, ""), get(3, "2")}},
-		{"a refused write takes effect", false, []*operation{incr(1, Failed, ""), weakGet(2, "1")}},
-		{"a read shows a write that is lost", false, []*operation{incr(1, Unknown, ""), get(2, "1"), incr(3, OK, "1")}},
-		{"a weak read shows a write that is lost", true, []*operation{incr(1, Unknown, ""), weakGet(2, "1"), incr(3, OK, "1")}},
-		{"a weak read is stale", false, []*operation{set(1, 1, OK, 0), set(2, 2, OK, 0), weakGet(3, v1)}},
-		{"a weak read shows a replaced unknown write", false, []*operation{set(1, 1, Unknown, 0), get(2, v1), set(3, 2, OK, 0), weakGet(4, v1)}},
-		{"a weak read shows a future write", false, []*operation{weakGet(1, v1), set(2, 1, OK, 0)}},
-		{"a key expires on time", true, []*operation{set(1, 1, OK, 2*time.Second), get(2, v1), get(4, redisNil)}},
-		{"a key expires early", false, []*operation{set(1, 1, OK, 2*time.Second), weakGet(2, redisNil)}},
-		{"a key expires late", false, []*operation{set(1, 1, OK, 2*time.Second), weakGet(4, v1)}},
-		{"a new value has no TTL", true, []*operation{set(1, 1, OK, 2*time.Second), set(2, 2, OK, 0), get(4, v2)}},
-	} {
-		if got := checkHistory(c.history, never); (got == porcupine.Ok) != c.legal {
-			t.Errorf("%s: got %v, want legal=%v", c.name, got, c.legal)
 		}
 	}
 }

@@ -1,13 +1,9 @@
 package sim
 
 import (
-	"bufio"
 	"context"
-	"fmt"
-	"io"
 	"net"
 	"strconv"
-	"strings"
 	"sync"
 
 	"go.uber.org/zap"
@@ -16,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/audit"
+	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/resp"
@@ -69,66 +66,18 @@ func (p *redisPort) close() {
 	p.serving.Wait()
 }
 
-// call sends one command on a new connection. It returns the elements of the reply, with nested arrays flattened and
-// "nil" for a null. An error reply is a single element that starts with "-" and a letter.
+// call sends one command on a new connection.
 func (p *redisPort) call(database int, args []string) ([]string, error) {
 	conn, err := p.listener.dial()
 	if err != nil {
 		return nil, err
 	}
 	defer func() { _ = conn.Close() }()
-	in := bufio.NewReader(conn)
-	var elements []string
-	for _, words := range [][]string{{"SELECT", strconv.Itoa(database)}, args} {
-		request := fmt.Appendf(nil, "*%d\r\n", len(words))
-		for _, word := range words {
-			request = fmt.Appendf(request, "$%d\r\n%s\r\n", len(word), word)
-		}
-		if _, err := conn.Write(request); err != nil {
-			return nil, err
-		}
-		if elements, err = readRedisReply(in, nil); err != nil || isRedisError(elements) {
-			break
-		}
+	client := linear.NewConn(conn)
+	if elements, err := client.Call("SELECT", strconv.Itoa(database)); err != nil || linear.IsError(elements) {
+		return elements, err
 	}
-	return elements, err
-}
-
-// readRedisReply reads one RESP2 reply and appends its elements.
-func readRedisReply(in *bufio.Reader, elements []string) ([]string, error) {
-	line, err := in.ReadString('\n')
-	if err != nil {
-		return nil, err
-	}
-	line = strings.TrimSuffix(line, "\r\n")
-	switch line[0] {
-	case '-':
-		return append(elements, line), nil
-	case '+', ':':
-		return append(elements, line[1:]), nil
-	}
-	size, err := strconv.Atoi(line[1:])
-	switch {
-	case err != nil:
-		return nil, err
-	case size < 0:
-		return append(elements, redisNil), nil
-	case line[0] == '$':
-		data := make([]byte, size+len("\r\n"))
-		_, err := io.ReadFull(in, data)
-		return append(elements, string(data[:size])), err
-	}
-	for ; size > 0 && err == nil; size-- {
-		elements, err = readRedisReply(in, elements)
-	}
-	return elements, err
-}
-
-const redisNil = "nil"
-
-// isRedisError tells an error reply from a negative number.
-func isRedisError(elements []string) bool {
-	return len(elements) == 1 && len(elements[0]) > 1 && elements[0][0] == '-' && elements[0][1] > '9'
+	return client.Call(args...)
 }
 
 // coreBuckets implements [resp.Buckets].

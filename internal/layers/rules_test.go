@@ -24,6 +24,7 @@ var rooms = []room{
 	{path: "internal/signal", rank: 0},
 	{path: "internal/hugepage", rank: 0},
 	{path: "internal/trials", rank: 0},
+	{path: "internal/linear", rank: 0},
 	{path: "internal/reread", rank: 0},
 	{path: "internal/tlsport", rank: 1},
 	{path: "internal/inbound", rank: 1},

@@ -1,0 +1,307 @@
+// Package linear checks that the replies to Redis commands are linearizable. The simulation and starling chaos share it.
+//
+// A [Workload] generates commands for one object, which is a key or a few keys of one group. Each [Command] carries its
+// specification: the reply of a single Redis server, and its effect. The caller records an [Operation] for each command
+// that it sends, and [Check] searches for an order of them that explains all replies.
+package linear
+
+import (
+	"cmp"
+	"fmt"
+	"hash/maphash"
+	"math"
+	"slices"
+	"sort"
+	"strings"
+	"time"
+
+	"github.com/anishathalye/porcupine"
+)
+
+// objectState is what a single Redis server would hold for one object: a key, or a few keys of one group.
+// It is comparable, so that porcupine can recognize states that it has already explored.
+type objectState struct {
+	// slots are the object's keys, fields or lists. An empty string means that the slot does not exist.
+	slots [3]string
+	// ttl identifies the command whose TTL the first slot has, or is 0.
+	ttl int
+	// applied has a bit for each operation that has taken effect, by its position in the history.
+	applied [maxOperations / 64]uint64
+}
+
+// maxOperations limits the history of one object, expiries included.
+const maxOperations = 512
+
+func (s *objectState) hasApplied(position int) bool {
+	return s.applied[position/64]>>(position%64)&1 != 0
+}
+
+// Command is a command together with its specification.
+type Command struct {
+	Args []string
+	// Label replaces Args in reports, if it is set.
+	Label string
+	// apply executes the command on the model, and returns the reply of a single server.
+	apply func(s *objectState) string
+	// normalize converts a real reply to the form that apply returns. If it is nil, the elements are joined by spaces.
+	normalize func(elements []string) string
+	Access    Access
+	// ttl is the TTL that the command may set. It then stores ttlID in [objectState.ttl].
+	ttl   time.Duration
+	ttlID int
+}
+
+// Access says whether a command writes, and how it reads.
+type Access int
+
+// The kinds of access.
+const (
+	Write      Access = iota
+	ScriptRead        // a read that the home serves
+	PlainRead         // a read that a quorum may serve
+)
+
+// String returns the command as reports show it.
+func (c Command) String() string {
+	if c.Label != "" {
+		return c.Label
+	}
+	return strings.Join(c.Args, " ")
+}
+
+// Outcome says what a client knows about the effect of a command.
+type Outcome uint8
+
+// The outcomes. A command that is still running counts as Unknown.
+const (
+	Unknown Outcome = iota // the command may take effect once, at any later time
+	OK                     // the command has a reply, which the model must explain
+	Failed                 // the command must never take effect
+)
+
+// Operation is one execution of a command, as its client saw it.
+type Operation struct {
+	Command
+
+	Node       int
+	Begin, End time.Duration
+	Done       bool
+	Outcome    Outcome
+	Reply      string
+	// AnyReply is set for a write that began before its bucket had homes. It must take effect, but its reply is not checked.
+	AnyReply bool
+	// Weak is set for a read that may show unacknowledged writes.
+	Weak bool
+}
+
+// Interpret returns the outcome of a command and its reply, in the form that the model uses.
+func (c Command) Interpret(elements []string) (Outcome, string) {
+	switch {
+	case IsError(elements):
+		return classifyError(elements[0]), elements[0]
+	case c.normalize != nil:
+		return OK, c.normalize(elements)
+	}
+	return OK, strings.Join(elements, " ")
+}
+
+// classifyError returns what an error reply promises. An error that the cluster's state does not explain counts as an
+// ordinary reply, which the model then rejects.
+func classifyError(reply string) Outcome {
+	code, _, _ := strings.Cut(reply, " ")
+	switch {
+	case code == "-TIMEOUT", strings.Contains(reply, "context deadline exceeded"):
+		return Unknown
+	case code == "-NOREPLICAS", code == "-LOADING", code == "-TRYAGAIN", code == "-OOM", strings.HasSuffix(reply, "nothing was written"):
+		return Failed
+	}
+	return OK
+}
+
+// never is the end of an operation with an unknown outcome. Porcupine may place it after all others, where it has no visible effect.
+const never = time.Duration(math.MaxInt64)
+
+// ExpiryTolerance is how far from its exact time a key may expire. Nodes estimate the cluster's time from messages, which take time.
+const ExpiryTolerance = 250 * time.Millisecond
+
+// modelStep is an operation, or the expiry of a key, as porcupine sees it.
+type modelStep struct {
+	Operation
+
+	position int
+	// requires is the position of the step that must come first, or -1.
+	requires int
+}
+
+// modelSteps returns the history as it was at the time until. It leaves out refused commands and reads without a reply.
+// Each TTL becomes a step of its own, which deletes the key at some moment around the expiry time.
+func modelSteps(history []*Operation, until time.Duration) []modelStep {
+	var steps []modelStep
+	for _, o := range slices.SortedStableFunc(slices.Values(history), func(a, b *Operation) int { return cmp.Compare(a.Begin, b.Begin) }) {
+		step := modelStep{Operation: *o, position: len(steps), requires: -1}
+		if o.Outcome != OK || o.End > until {
+			step.End, step.AnyReply = never, true
+		}
+		if o.Begin > until || o.Outcome == Failed || step.End == never && o.Access != Write {
+			continue
+		}
+		if step.End == never {
+			step.requires = lastEqualUnknown(steps, o)
+		}
+		steps = append(steps, step)
+		if o.ttl > 0 {
+			steps = append(steps, expiryStep(step))
+		}
+	}
+	return steps
+}
+
+// lastEqualUnknown returns the position of the last step with an unknown outcome and the same command as o, or -1. Such steps
+// are interchangeable, so one order of them is enough. That spares the search from trying every subset.
+func lastEqualUnknown(steps []modelStep, o *Operation) int {
+	for i, step := range slices.Backward(steps) {
+		if step.End == never && slices.Equal(step.Args, o.Args) {
+			return i
+		}
+	}
+	return -1
+}
+
+func expiryStep(set modelStep) modelStep {
+	expiry := Operation{Begin: set.Begin + set.ttl - ExpiryTolerance, End: never, AnyReply: true}
+	if set.End != never {
+		expiry.End = set.End + set.ttl + ExpiryTolerance
+	}
+	expiry.apply = func(s *objectState) string {
+		if s.ttl == set.ttlID {
+			s.slots[0], s.ttl = "", 0
+		}
+		return ""
+	}
+	return modelStep{Operation: expiry, position: set.position + 1, requires: set.position}
+}
+
+// execute returns the state after the step, and whether the step is possible and explains the reply.
+func (m *modelStep) execute(s objectState) (objectState, bool) {
+	if m.requires >= 0 && !s.hasApplied(m.requires) {
+		return s, false
+	}
+	reply := m.apply(&s)
+	s.applied[m.position/64] |= 1 << (m.position % 64)
+	return s, m.AnyReply || reply == m.Reply
+}
+
+// Result is the result of [Check].
+type Result int
+
+// The results.
+const (
+	Undecided Result = iota // the search used up its budget, so the history may be legal or not
+	Legal
+	Illegal
+)
+
+// Check searches for an order of the operations that explains their replies. The search tries at most budget steps of the
+// model for each limit in weakReadDepths. That bounds its time and memory, and the result does not depend on the machine's load.
+func Check(history []*Operation, budget int) Result { return checkUntil(history, never, budget) }
+
+// weakReadDepths are the limits on the unacknowledged writes that one weak read shows, which are tried in turn. A backup
+// overlaps dozens of writes and rarely shows any that is lost, so a search without a limit would waste its budget.
+var weakReadDepths = []int{0, 1, 2, 3, maxOperations}
+
+// checkUntil checks the part of a history up to the time until.
+func checkUntil(history []*Operation, until time.Duration, budget int) (result Result) {
+	steps := modelSteps(history, until)
+	hasWeakReads := slices.ContainsFunc(steps, func(step modelStep) bool { return step.Weak })
+	for _, depth := range weakReadDepths {
+		s := search{steps: steps, weakReadDepth: depth, budget: budget}
+		if result = s.run(); result == Legal || !hasWeakReads {
+			break
+		}
+	}
+	return result
+}
+
+// search is one run of porcupine over a history.
+type search struct {
+	steps         []modelStep
+	weakReadDepth int
+	budget        int // once it is negative, every step is impossible, which ends the search
+}
+
+func (s *search) run() Result {
+	operations := make([]porcupine.Operation, len(s.steps))
+	for i := range s.steps {
+		operations[i] = porcupine.Operation{Input: &s.steps[i], Call: int64(s.steps[i].Begin), Return: int64(s.steps[i].End)}
+	}
+	seed := maphash.MakeSeed()
+	model := porcupine.Model{
+		Init: func() any { return objectState{} },
+		Hash: func(state any) uint64 { return maphash.Comparable(seed, state) },
+		Step: func(state, input, _ any) (bool, any) {
+			if s.budget--; s.budget < 0 {
+				return false, state
+			}
+			before, step := state.(objectState), input.(*modelStep) //nolint:forcetypeassert,errcheck // as passed to porcupine here
+			after, ok := step.execute(before)
+			return ok || step.Weak && s.explainsWeakRead(step, before, s.weakReadDepth, make(map[objectState]bool)), after
+		},
+	}
+	switch {
+	case porcupine.CheckOperations(model, operations):
+		return Legal
+	case s.budget < 0:
+		return Undecided
+	}
+	return Illegal
+}
+
+// explainsWeakRead reports whether a read's reply results from a state and up to depth writes that have begun but not taken effect.
+// A write that was acknowledged before the read began is part of the state already, so a stale reply has no such explanation.
+func (s *search) explainsWeakRead(read *modelStep, state objectState, depth int, tried map[objectState]bool) bool {
+	if s.budget--; s.budget < 0 || tried[state] {
+		return false
+	}
+	tried[state] = true
+	if _, ok := read.execute(state); ok || depth == 0 {
+		return ok
+	}
+	for i := range s.steps {
+		write := &s.steps[i]
+		if write.Access != Write || write.Begin > read.End || state.hasApplied(i) || write.requires >= 0 && !state.hasApplied(write.requires) {
+			continue
+		}
+		// The write's own reply is irrelevant: the read may have seen an attempt that was lost.
+		if next, _ := write.execute(state); s.explainsWeakRead(read, next, depth-1, tried) {
+			return true
+		}
+	}
+	return false
+}
+
+// FirstViolation returns the earliest reply after which [Check] finds no order. The whole history must not be [Legal].
+func FirstViolation(history []*Operation, budget int) *Operation {
+	replied := slices.DeleteFunc(slices.Clone(history), func(o *Operation) bool { return o.Outcome != OK })
+	if len(replied) == 0 {
+		return nil
+	}
+	slices.SortStableFunc(replied, func(a, b *Operation) int { return cmp.Compare(a.End, b.End) })
+	first := sort.Search(len(replied)-1, func(i int) bool { return checkUntil(history, replied[i].End, budget) != Legal })
+	return replied[first]
+}
+
+// Describe returns the operation's line in a report, with times counted from zero.
+func (o *Operation) Describe(zero time.Duration) string {
+	line := fmt.Sprintf("to %9.4f  n%d  %v -> %.200s", (o.End - zero).Seconds(), o.Node, o.Command, o.Reply)
+	switch {
+	case o.Outcome == Unknown:
+		line += " (unknown outcome)"
+	case o.Outcome == Failed:
+		line += " (not applied)"
+	case o.AnyReply:
+		line += " (before homes: any reply is accepted)"
+	case o.Weak:
+		line += " (may show unacknowledged writes)"
+	}
+	return line
+}
