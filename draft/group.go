@@ -2,6 +2,8 @@ package draft
 
 import (
 	"context"
+	"slices"
+	"strings"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
@@ -149,7 +151,29 @@ func (g *Group) Count(ctx context.Context, o coordinator.Options, key kv.Key, ki
 	return d.Count(ctx, o, key, kind)
 }
 
-// List is refused: a program sees the keys that it names.
-func (g *Group) List(context.Context, coordinator.List) (coordinator.Listed, error) {
-	return coordinator.Listed{}, errNoList
+// List returns a page of the keys of a bucket that is one group, with the program's changes. The page may exceed l.Limit.
+func (g *Group) List(ctx context.Context, l coordinator.List) (coordinator.Listed, error) {
+	page, err := g.turn.List(ctx, l)
+	if err != nil {
+		return page, err
+	}
+	page.Keys = slices.DeleteFunc(page.Keys, func(k coordinator.ListedKey) bool {
+		d := g.drafts[kv.Key{Bucket: l.Bucket, Name: k.Name}]
+		return d != nil && d.opened
+	})
+	for _, d := range g.order {
+		name := d.key.Name
+		if !d.opened || !strings.HasPrefix(name, l.Prefix) || name <= l.After || page.Next != "" && name > page.Next {
+			continue
+		}
+		kinds, err := d.standing(ctx)
+		if err != nil {
+			return coordinator.Listed{}, err
+		}
+		if len(kinds) > 0 {
+			page.Keys = append(page.Keys, coordinator.ListedKey{Presence: coordinator.PresenceOf(kinds), Name: name})
+		}
+	}
+	slices.SortFunc(page.Keys, func(a, b coordinator.ListedKey) int { return strings.Compare(a.Name, b.Name) })
+	return page, nil
 }

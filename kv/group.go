@@ -20,6 +20,9 @@ const groupOfAll = "~"
 // Grouped reports whether keys of the bucket are in groups.
 func Grouped(bucket string) bool { return Ungrouped(bucket) != bucket }
 
+// IsOneGroup reports whether all keys of the bucket are one group.
+func IsOneGroup(bucket string) bool { return groupSuffix(bucket) == GroupAll }
+
 func groupSuffix(bucket string) string {
 	if at := len(bucket) - len(GroupTag); at > 0 && bucket[at] == GroupTag[0] {
 		return bucket[at:]

@@ -12,6 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp"
 )
 
 // waiting is a client that waits for an element of a list.
@@ -172,5 +173,46 @@ func TestWaitAtTheNextHome(t *testing.T) {
 	}
 	if got := second.got(t) + third.got(t); got != "bb" {
 		t.Error("at the first home the clients got", got)
+	}
+}
+
+// unansweredCalls is a home whose calls to waiting clients never arrive, as when their nodes are paused.
+type unansweredCalls struct{ resp.Homes }
+
+func (unansweredCalls) Call(kv.NodeID, uint64, func(error)) {}
+
+// A blocking pop returns an element that is there for its whole wait, even if no call of the home reaches a client.
+func TestBlockingPopWithoutCalls(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	home := nodes[1]
+	home.waits.Connect(unansweredCalls{waits{home.Core}})
+	redis(t, nodes[0], "RPUSH first x")
+	list := listAt(t, home)
+
+	conn, err := net.DialTimeout("tcp", nodes[2].RedisAddress(), 10*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	in := bufio.NewReader(conn)
+	pop := func() string {
+		_, _ = fmt.Fprintf(conn, "BLMOVE %s %[1]s LEFT LEFT 0.01\r\n", list)
+		line, _ := in.ReadString('\n')
+		return strings.TrimSpace(line)
+	}
+	if got := pop(); got != "*-1" {
+		t.Fatal("an empty list gave", got)
+	}
+	redis(t, home, "RPUSH %s job", list)
+	if got := pop(); got != "$3" {
+		t.Error("the client that kept its place in the line got", got)
+	}
+
+	redis(t, home, "DEL %s", list)
+	waitAt(t, nodes[0], list)
+	redis(t, home, "RPUSH %s job", list)
+	if got := redis(t, nodes[2], "BLPOP %s 0.01", list); got != "*2" {
+		t.Error("the client behind one that cannot be called got", got)
 	}
 }

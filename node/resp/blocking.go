@@ -42,9 +42,23 @@ func (c *call) wait(cmd *command) error {
 	if cmd.wait.patience == 0 {
 		until, _ = c.untilMS(at)
 	}
+	if cmd.wait.kind == kv.ItemStream && len(all) > 1 {
+		// In the lines each stream is read separately, which is not atomic and is not undone if another stream fails.
+		if replied, err := c.tryWithoutWaiting(cmd, all[0].site, isNothing); replied || err != nil {
+			return err
+		}
+	}
+	return c.block(cmd, all, until)
+}
+
+// block has the client wait in the lines of its keys until it is served or its time is up.
+func (c *call) block(cmd *command, all []part, until time.Time) error {
 	one := c.server.Waits.begin(c.client, cmd.wait.kind, all)
-	err = c.waitInLine(one, until)
-	c.server.Waits.end(one, errors.Is(err, errTimeIsUp) && one.unblocked == nil)
+	err := c.waitInLine(one, until)
+	if errors.Is(err, errTimeIsUp) && cmd.wait.kind != kv.ItemStream && !c.server.Waits.isUnblocked(one) {
+		err = c.popAtTimeout(cmd, all[0].site)
+	}
+	c.server.Waits.end(one, errors.Is(err, errTimeIsUp) && !c.server.Waits.isUnblocked(one))
 	if errors.Is(err, errTimeIsUp) {
 		c.nullArray()
 		return nil
@@ -54,6 +68,44 @@ func (c *call) wait(cmd *command) error {
 		return nil
 	}
 	return err
+}
+
+// popAtTimeout pops once more, without regard to the line, and returns errTimeIsUp if there is nothing. Silence does not
+// prove that the keys are empty: the home may be paused or deposed, or may keep an element for a client whose node is paused.
+func (c *call) popAtTimeout(cmd *command, site kv.Key) error {
+	if !c.client.stands() {
+		return errLeft
+	}
+	replied, err := c.tryWithoutWaiting(cmd, site, func(answer []byte) bool {
+		return isNothing(answer) || isWrongType(answer) // as in Redis, a key that changes its type wakes nobody
+	})
+	if err == nil && !replied {
+		return errTimeIsUp
+	}
+	return err
+}
+
+// tryWithoutWaiting runs a blocking command as in a transaction, and replies unless isEmpty holds for the reply.
+func (c *call) tryWithoutWaiting(cmd *command, site kv.Key, isEmpty func(answer []byte) bool) (replied bool, err error) {
+	begun := len(c.b)
+	err = c.requestForWaiter(site, func() error { return c.takeNow(cmd) })
+	if replied = err == nil && !isEmpty(c.b[begun:]); !replied {
+		c.b = c.b[:begun]
+	}
+	return replied, err
+}
+
+// requestForWaiter runs a request of a blocked client, once few other blocked clients have one under way for the key.
+func (c *call) requestForWaiter(site kv.Key, request func() error) error {
+	c.outside = false
+	return c.server.Waits.looks.patiently(c.ctx, site, func() error {
+		return c.admitted(func() error {
+			if !c.homed() {
+				return c.homeless("who waits needs")
+			}
+			return request()
+		})
+	})
 }
 
 // Why a client waits no more.
@@ -113,10 +165,7 @@ func passes(err error) bool {
 // stands in line from then on.
 func (c *call) lookAt(places []*place) error {
 	for i, p := range places {
-		c.outside = false
-		err := c.server.Waits.looks.patiently(c.ctx, p.site, func() error {
-			return c.admitted(func() error { return c.lookAtOne(p) })
-		})
+		err := c.requestForWaiter(p.site, func() error { return c.lookAtOne(p) })
 		if err != nil {
 			c.server.Waits.again(places[i:])
 		}
@@ -128,9 +177,6 @@ func (c *call) lookAt(places []*place) error {
 }
 
 func (c *call) lookAtOne(p *place) error {
-	if !c.homed() {
-		return c.homeless("who waits needs")
-	}
 	answer, err := c.runAtOwner(p.site, c.server.Waits.words(p)...)
 	if err != nil {
 		return err

@@ -256,7 +256,7 @@ func (g *consumerGroup) selected(s selector) (all []pending, err error) {
 
 func (g *consumerGroup) idle(p *pending) int64 { return max(0, g.call.now()-p.delivered) }
 
-// deliver gives new entries to a consumer.
+// deliver gives new entries to a consumer. The caller stores the group.
 func (g *consumerGroup) deliver(name string, entries [][]byte, noAck bool) error {
 	who, err := g.meet(name)
 	if err != nil {
@@ -273,13 +273,11 @@ func (g *consumerGroup) deliver(name string, entries [][]byte, noAck bool) error
 			err = g.assign(who, pending{id: g.delivered, delivered: who.seen, deliveries: 1})
 		}
 	}
-	if err != nil {
-		return err
-	}
-	return g.store()
+	return err
 }
 
 // redeliver returns the pending entries of a consumer. An entry that has left the stream is returned as its ID alone.
+// The caller stores the group.
 func (g *consumerGroup) redeliver(name string, first streamID, most int64) (entries [][]byte, err error) {
 	who, err := g.meet(name)
 	if err != nil {
@@ -301,7 +299,7 @@ func (g *consumerGroup) redeliver(name string, first streamID, most int64) (entr
 		}
 		entries = append(entries, entry)
 	}
-	return entries, g.store()
+	return entries, nil
 }
 
 // counts reports whether counted is known, and no delete lies ahead of the group. first is the first ID of the stream.

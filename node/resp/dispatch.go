@@ -5,6 +5,8 @@ import (
 	"strings"
 
 	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/kv"
 )
 
 // do answers one command of a connection.
@@ -101,11 +103,14 @@ func (c *call) carryOut(cmd *command) error {
 			return c.takeNow(cmd)
 		}
 		site, decided, err := c.decided(cmd)
-		if decided && err == nil {
-			return c.atOwner(site)
-		}
 		if err != nil {
 			return err
+		}
+		if decided {
+			// A home with a full disk cannot take over the group, and reads must go on.
+			if err := c.atOwner(site); cmd.flags&(writes|decides) != 0 || !hasCode(err, kv.CodeDiskFull) {
+				return err
+			}
 		}
 		return cmd.run(c)
 	})

@@ -56,31 +56,56 @@ func (c *call) replace(key kv.Key, op coordinator.Op) (bool, error) {
 }
 
 // alone does an operation on the value of a key where no items stand under it. Those that
-// do are removed first, unless the operation is exclusive.
+// do are removed, unless the operation is exclusive.
 func (c *call) alone(key kv.Key, op coordinator.Op) (was bool, err error) {
 	op.Item = coordinator.Item{}
 	done, err := c.change(key, coordinator.PremiseValue, op)
-	if hasCode(err, kv.CodePrecondition) && !op.Exclusive {
-		removed, cleared := c.clear(key)
-		if cleared != nil {
-			return false, cleared
-		}
-		done, err = c.change(key, coordinator.PremiseAny, op)
-		return err == nil && (removed > 0 || done.Ops[0].Was), err
+	if !hasCode(err, kv.CodePrecondition) || op.Exclusive {
+		return err == nil && done.Ops[0].Was, err
 	}
-	return err == nil && done.Ops[0].Was, err
+	if c.runner == nil && c.homed() {
+		if was, err = c.replaceAtHome(key, op); !isTooMuch(err) {
+			return was, err
+		}
+	}
+	if c.runner == nil && op.Verb == coordinator.VerbSet { // the value goes first, so that the key exists at all times
+		if _, err = c.change(key, coordinator.PremiseAny, op); err == nil {
+			_, err = c.clear(key)
+		}
+		return true, err
+	}
+	removed, err := c.clear(key)
+	if err != nil {
+		return false, err
+	}
+	done, err = c.change(key, coordinator.PremiseAny, op)
+	return err == nil && (removed > 0 || done.Ops[0].Was), err
 }
 
-// clear removes the items under a key. If the key has a home, that removes them in one step, with
-// the value, unless they are too many.
+// replaceAtHome has the home of a key remove its items and set or remove its value, atomically.
+func (c *call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error) {
+	if op.Verb != coordinator.VerbSet {
+		removed, err := c.clearAtHome(key)
+		return removed > 0, err
+	}
+	words := c.args // SET, SETEX or PSETEX with an expiry
+	if op.Ends == 0 {
+		words = [][]byte{[]byte("set"), []byte(key.Name), op.Value}
+	}
+	answer, err := c.runAtOwner(key, words...)
+	if err == nil && isError(answer) { // the command is valid, so the collection is too large for one step
+		err = errLong
+	}
+	return true, err
+}
+
+// isError reports whether a reply is an error.
+func isError(answer []byte) bool { return bytes.HasPrefix(answer, []byte("-")) }
+
+// clear removes the items under a key. Away from its home that takes several steps.
 func (c *call) clear(key kv.Key) (removed int, err error) {
 	if c.runner != nil {
 		return c.clearHere(key)
-	}
-	if c.homed() {
-		if removed, err = c.clearAtHome(key); !isTooMuch(err) {
-			return removed, err
-		}
 	}
 	all := []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
 	return c.data().Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, all...)

@@ -40,20 +40,20 @@ func (c *call) wide(names [][]byte) (kv.Key, error) {
 }
 
 // decided returns the key at whose home the command is to be done, if one decides about it. Commands
-// that write several keys are done in one step if these are one group.
+// that read or write several keys are atomic if these are one group.
 func (c *call) decided(cmd *command) (site kv.Key, yes bool, err error) {
 	if cmd.keys == oneKey {
 		return c.key(1), cmd.flags&decides != 0 || c.readsWatched(), nil
 	}
 	names := c.keyNames(cmd)
-	if len(names) == 0 || cmd.flags&(decides|writes) == 0 || cmd.flags&noScript != 0 {
+	if len(names) == 0 || cmd.flags&noScript != 0 {
 		return site, false, nil
 	}
 	site, err = c.common(names)
 	if cmd.flags&decides != 0 {
 		return site, true, err
 	}
-	return site, err == nil && len(names) > 1, nil
+	return site, err == nil && len(names) > 1 && (cmd.flags&writes != 0 || c.homed()), nil
 }
 
 // keyNames returns the words that are keys.

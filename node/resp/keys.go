@@ -33,7 +33,7 @@ var keyCommands = []command{
 		summary: "Returns when a key ends, in Unix seconds.", differs: latestYear,
 	},
 	{
-		name: "flushall", syntax: "[ASYNC | SYNC]", arity: -1, flags: writes | scans, run: flushAll,
+		name: "flushall", syntax: "[ASYNC | SYNC]", arity: -1, flags: writes | scans | noScript, run: flushAll,
 		summary: "Deletes all keys of all databases.", differs: goesThrough,
 	},
 	{
@@ -45,7 +45,7 @@ var keyCommands = []command{
 		summary: "Lists the keys that match a pattern.",
 	},
 	{
-		name: "persist", syntax: "key", arity: 2, flags: writes | fast, keys: oneKey, run: persist,
+		name: "persist", syntax: "key", arity: 2, flags: writes | fast | decides, keys: oneKey, run: persist,
 		summary: "Takes the end of a key away.",
 	},
 	expiring("pexpire", "milliseconds", "PX", "Lets a key end after some time."),

@@ -138,6 +138,9 @@ func (c *call) takeNow(cmd *command) error {
 	if err != nil {
 		return err
 	}
+	if refused, err := c.checkConsumerGroups(all); refused || err != nil {
+		return err
+	}
 	var got answers
 	for _, p := range all {
 		answer, err := c.runAtOwner(p.site, p.args...)
@@ -153,6 +156,30 @@ func (c *call) takeNow(cmd *command) error {
 	}
 	c.combine(got)
 	return nil
+}
+
+// checkConsumerGroups tries each part of an XREADGROUP on streams of several groups with an ID that delivers nothing. If
+// a part fails, it replies with that error, before another part has delivered entries.
+func (c *call) checkConsumerGroups(all []part) (refused bool, err error) {
+	if len(all) < 2 || !c.is(0, "XREADGROUP") {
+		return false, nil
+	}
+	for _, p := range all {
+		words := slices.Clone(p.args)
+		id := &words[len(words)-1]
+		if _, err := parseStreamID(*id, 0); err == nil || string(*id) == ">" {
+			*id = []byte(lastID.String())
+		}
+		answer, err := c.runAtOwner(p.site, words...)
+		if err != nil {
+			return false, err
+		}
+		if isError(answer) {
+			c.b = append(c.b, answer...)
+			return true, nil
+		}
+	}
+	return false, nil
 }
 
 // answers are those of the parts of a command that have found something.

@@ -105,8 +105,7 @@ func (c *call) scanning(i int) (s scanning, err error) {
 }
 
 func scan(c *call) error {
-	of := c.client.bucket
-	after, err := c.behind(1, of)
+	after, err := c.behind(1, c.client.bucket)
 	if err != nil {
 		return err
 	}
@@ -114,24 +113,40 @@ func scan(c *call) error {
 	if err != nil {
 		return err
 	}
-	page, err := c.page(of, s.pattern, after, s.count)
-	if err != nil {
-		return err
-	}
-	next, err := c.cursor(of, page.Next)
-	if err != nil {
-		return err
-	}
 	var names []string
-	for _, k := range page.Keys {
-		if s.kind == "" || typeOf(k.holds) == s.kind {
-			names = append(names, k.Name)
+	collect := func(keys []listed) (err error) {
+		for _, k := range keys {
+			if err == nil && (s.kind == "" || typeOf(k.holds) == s.kind) {
+				names, err = append(names, k.Name), c.client.hold(len(k.Name)+nameOverhead)
+			}
 		}
+		return err
 	}
+	next, err := c.scanKeys(after, s, collect)
 	c.array(2)
 	c.text(strconv.FormatUint(next, 10))
 	c.texts(names)
-	return nil
+	return err
+}
+
+// nameOverhead is about how many bytes a listed name takes beside its text.
+const nameOverhead = 64
+
+// scanKeys calls visit with the next page of a scan, and returns the cursor for the rest. A script gets all
+// pages, because it cannot store a cursor.
+func (c *call) scanKeys(after string, s scanning, visit func([]listed) error) (next uint64, err error) {
+	of := c.client.bucket
+	if c.runner != nil {
+		return 0, c.through(of, s.pattern, visit)
+	}
+	page, err := c.page(of, s.pattern, after, s.count)
+	if err == nil {
+		err = visit(page.Keys)
+	}
+	if err != nil {
+		return 0, err
+	}
+	return c.cursor(of, page.Next)
 }
 
 // listed is a key of a page.
@@ -193,14 +208,11 @@ func listKeys(c *call) error {
 		return err
 	}
 	var names []string
-	size := 0
-	defer func() { c.server.release(size) }()
 	err := c.through(c.client.bucket, c.args[1], func(keys []listed) error {
 		for _, k := range keys {
-			if err := c.server.reserve(len(k.Name) + 64); err != nil {
+			if err := c.client.hold(len(k.Name) + nameOverhead); err != nil {
 				return err
 			}
-			size += len(k.Name) + 64
 			names = append(names, k.Name)
 		}
 		return nil
@@ -213,13 +225,16 @@ func listKeys(c *call) error {
 func randomKey(c *call) error {
 	after := strconv.FormatUint(rand.Uint64(), 36)
 	for _, from := range []string{after, ""} {
-		page, err := c.page(c.client.bucket, nil, from, mostScan)
-		if err != nil {
-			return err
-		}
-		if n := len(page.Keys); n > 0 {
-			c.text(page.Keys[rand.IntN(n)].Name)
-			return nil
+		for more := true; more; more = from != "" { // a page may be empty and not be the last
+			page, err := c.page(c.client.bucket, nil, from, mostScan)
+			if err != nil {
+				return err
+			}
+			if n := len(page.Keys); n > 0 {
+				c.text(page.Keys[rand.IntN(n)].Name)
+				return nil
+			}
+			from = page.Next
 		}
 	}
 	c.null()
@@ -235,6 +250,10 @@ func (c *call) flush(buckets ...string) error {
 	if len(c.args) > 2 || len(c.args) == 2 && !c.is(1, "ASYNC") && !c.is(1, "SYNC") {
 		return errSyntax
 	}
+	if c.runner != nil { // the script may write its database
+		c.ok()
+		return c.removeKeys(c.client.bucket)
+	}
 	for _, of := range buckets { // all, before the first is emptied
 		if err := c.allows(access.Write, of); err != nil {
 			return err
@@ -244,16 +263,20 @@ func (c *call) flush(buckets ...string) error {
 		if e, known := c.server.Properties.Table().Get(of); !known || e.Policy() != bucket.LWW {
 			continue // it was never used
 		}
-		err := c.through(of, nil, func(keys []listed) error {
-			return c.each(len(keys), func(one *call, i int) error {
-				_, err := one.remove(kv.Key{Bucket: of, Name: keys[i].Name})
-				return err
-			})
-		})
-		if err != nil {
+		if err := c.removeKeys(of); err != nil {
 			return err
 		}
 	}
 	c.ok()
 	return nil
+}
+
+// removeKeys deletes all keys of a bucket.
+func (c *call) removeKeys(of string) error {
+	return c.through(of, nil, func(keys []listed) error {
+		return c.each(len(keys), func(one *call, i int) error {
+			_, err := one.remove(kv.Key{Bucket: of, Name: keys[i].Name})
+			return err
+		})
+	})
 }

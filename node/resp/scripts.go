@@ -270,10 +270,12 @@ func (c *commands) Allows(args [][]byte) (known, allowed bool) {
 // refuses says why a script may not call a command, if it may not.
 func (c *commands) refuses(cmd *command) string {
 	switch {
-	case cmd.flags&(noScript|session|scans) != 0 || cmd.flags&(reads|writes) == 0 && !slices.Contains(harmless, cmd.name):
+	case cmd.flags&(noScript|session) != 0 || cmd.flags&(reads|writes) == 0 && !slices.Contains(harmless, cmd.name):
 		return "This Redis command is not allowed from script"
 	case cmd.flags&writes != 0 && c.readsOnly:
 		return "Write commands are not allowed from read-only scripts."
+	case cmd.flags&scans != 0 && !kv.IsOneGroup(c.client.bucket):
+		return "a script can list keys only if they are all one group: use a database from 8 on (redis://HOST:PORT/8)"
 	}
 	return ""
 }

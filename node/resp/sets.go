@@ -8,7 +8,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-const readsSets = "The command reads all members, one set after the other."
+const readsSets = "The command reads all members."
 
 var setCommands = []command{
 	{

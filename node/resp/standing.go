@@ -130,7 +130,7 @@ func (e *execution) take(ctx context.Context, at kv.Key, p program, before int, 
 // read does a command that reads a stream.
 func (e *execution) read(ctx context.Context, at kv.Key, p program, _ int, waited bool) (o outcome, err error) {
 	o.answer, o.failed, err = e.do(ctx, p)
-	o.rests = isNothing(o.answer) || waited && bytes.HasPrefix(o.answer, []byte("-WRONGTYPE"))
+	o.rests = isNothing(o.answer) || waited && isWrongType(o.answer)
 	if err == nil && o.rests && string(p.args[len(p.args)-1]) == "$" {
 		s, err := e.call(ctx, p).stream(at.Own())
 		if err != nil {
@@ -178,6 +178,9 @@ func said(err error) []byte {
 	one.fail(err)
 	return one.b
 }
+
+// isWrongType reports whether a command has failed because its key holds another type.
+func isWrongType(answer []byte) bool { return bytes.HasPrefix(answer, []byte("-WRONGTYPE")) }
 
 // isNothing reports whether a command has answered that there is nothing.
 func isNothing(answer []byte) bool {

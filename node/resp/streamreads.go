@@ -160,38 +160,59 @@ type news struct {
 	history bool           // the consumer rereads its pending entries, and is answered even if there are none
 	after   streamID
 	entries [][]byte
+	changed bool // the group has changes that are not stored yet
 }
 
-// xread is XREAD and XREADGROUP.
+// xread is XREAD and XREADGROUP. It stores the consumer groups last, so that a command that fails changes nothing,
+// also in a transaction or a script that goes on after the error.
 func xread(c *call) error {
 	asked, err := c.reading()
 	if err != nil {
 		return err
 	}
-	all := make([]news, asked.count)
+	all, opened := make([]news, asked.count), map[string]news{}
 	for i := range all {
-		if all[i], err = c.news(&asked, asked.keys+i); err != nil {
+		if all[i], err = c.news(&asked, asked.keys+i, opened); err != nil {
 			return err
 		}
 		if err = all[i].read(&asked); err != nil {
 			return err
 		}
 	}
-	return c.allNews(slices.DeleteFunc(all, func(n news) bool { return len(n.entries) == 0 && !n.history }))
+	var changed []*consumerGroup
+	for _, n := range all {
+		if _, unstored := opened[n.key.Name]; unstored && n.changed {
+			changed = append(changed, n.group)
+			delete(opened, n.key.Name)
+		}
+	}
+	err = c.allNews(slices.DeleteFunc(all, func(n news) bool { return len(n.entries) == 0 && !n.history }))
+	for i := 0; i < len(changed) && err == nil; i++ {
+		err = changed[i].store()
+	}
+	return err
 }
 
-// news opens the stream whose key is at position i, and reads the ID that belongs to it.
-func (c *call) news(asked *reading, i int) (n news, err error) {
-	if n.stream, err = c.stream(c.key(i)); err != nil {
+// openNews opens the stream whose key is at position i, and its consumer group.
+func (c *call) openNews(asked *reading, i int) (n news, err error) {
+	if n.stream, err = c.stream(c.key(i)); err != nil || asked.group == 0 {
 		return n, err
 	}
-	if asked.group > 0 {
-		if n.group, err = n.consumerGroup(c.word(asked.group)); err != nil {
+	if n.group, err = n.consumerGroup(c.word(asked.group)); err == nil && n.group == nil {
+		err = noKeyOrGroup(n.key, c.word(asked.group)) + " in XREADGROUP with GROUP option"
+	}
+	return n, err
+}
+
+// news returns the stream whose key is at position i, with the ID that belongs to it. opened has the streams by name, so
+// that a stream that is named twice sees its earlier deliveries.
+func (c *call) news(asked *reading, i int, opened map[string]news) (n news, err error) {
+	n, again := opened[c.word(i)]
+	if !again {
+		if n, err = c.openNews(asked, i); err != nil {
 			return n, err
 		}
-		if n.group == nil {
-			return n, noKeyOrGroup(n.key, c.word(asked.group)) + " in XREADGROUP with GROUP option"
-		}
+		opened[n.key.Name] = n
 	}
 	switch word := c.word(i + asked.count); {
 	case word == "$" && n.group == nil:
@@ -222,11 +243,13 @@ func (n *news) read(asked *reading) (err error) {
 	name, most := n.call.word(asked.group+1), min(asked.most, mostDelivered)
 	if n.history {
 		n.entries, err = n.group.redeliver(name, first, most)
+		n.changed = true
 		return err
 	}
 	if n.entries, err = n.between(first, lastID, chain.Back, most); err != nil || len(n.entries) == 0 {
 		return err
 	}
+	n.changed = true
 	return n.group.deliver(name, n.entries, asked.noAck)
 }
 

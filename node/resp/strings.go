@@ -242,6 +242,9 @@ func getAndExpire(c *call) error {
 	} else if len(c.args) > 3 {
 		return errSyntax
 	}
+	if len(c.args) > 2 && c.runner == nil {
+		return c.atOwner(c.key(1))
+	}
 	got, err := c.look(coordinator.Look{Key: c.key(1)}, 0)
 	if err != nil {
 		return err

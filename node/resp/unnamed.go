@@ -53,12 +53,12 @@ func (u *unnamed) Count(_ context.Context, _ coordinator.Options, key kv.Key, _ 
 	return 0, u.want(key)
 }
 
+func (u *unnamed) List(_ context.Context, l coordinator.List) (coordinator.Listed, error) {
+	return coordinator.Listed{}, u.want(kv.Key{Bucket: l.Bucket, Name: "-"}) // the bucket is one group, so any name leads to its home
+}
+
 // Keep, Undo, Pending and Commit have nothing to do.
 func (u *unnamed) Keep() bool                   { return false }
 func (u *unnamed) Undo()                        {}
 func (u *unnamed) Pending() (ops, size int)     { return 0, 0 }
 func (u *unnamed) Commit(context.Context) error { return nil }
-
-func (u *unnamed) List(context.Context, coordinator.List) (coordinator.Listed, error) {
-	return coordinator.Listed{}, errors.New("a script cannot list keys")
-}

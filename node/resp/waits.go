@@ -136,7 +136,7 @@ func (w *Waits) release(one *waiter) {
 }
 
 // end has a client wait no more. If its time is up, it keeps its places for a moment: most such clients
-// ask for the same again, and cost the homes nothing then. Else these are told soon, but for one that has
+// ask for the same again, and need not join the lines then. Else these are told soon, but for one that has
 // served it.
 func (w *Waits) end(one *waiter, late bool) {
 	tell(w.over(one, late))
@@ -234,6 +234,13 @@ func (w *Waits) isDue(one *waiter) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return one.unblocked != nil || slices.ContainsFunc(one.places, func(p *place) bool { return p.due })
+}
+
+// isUnblocked reports whether CLIENT UNBLOCK has ended the wait.
+func (w *Waits) isUnblocked(one *waiter) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return one.unblocked != nil
 }
 
 // words are the program by which a client looks at a place.

@@ -243,13 +243,15 @@ func TestRepeatedFieldsAndLargeValuesKeepTheirOrder(t *testing.T) {
 	}
 }
 
-// A blocking read of several streams may return only some of them, and does so when the reply is full.
+// A blocking read of streams of several groups returns only some of them when the reply is full. A read of one group is
+// atomic, so it is refused.
 func TestBlockingReadOfRepeatedStreamIsBounded(t *testing.T) {
 	bulky(t)
 	c, key := open(t), uniqueTag()
 	c.do("XADD", key, "1-1", "f", strings.Repeat("x", 500_000))
 	const n = 500
-	if _, err := c.Write(expand("XREAD BLOCK 1 STREAMS <"+key+"> <0>", "", n)); err != nil {
+	c.expect(t, "XREAD BLOCK 1 STREAMS "+strings.Repeat(key+" ", n)+strings.Repeat("0 ", n), "OOM .*")
+	if _, err := c.Write(expand("XREAD BLOCK 1 STREAMS <"+key+"> elsewhere <0> 0", "", n)); err != nil {
 		t.Fatal(err)
 	}
 	header, err := c.in.ReadString('\n')

@@ -1,0 +1,161 @@
+package resptest
+
+import (
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"testing"
+)
+
+// readWhileWriting repeats the reads while another client repeats the writes, and fails if a read gets a reply other than
+// those that are allowed for it. The first round of writes comes before any read.
+func readWhileWriting(t *testing.T, db string, writes []string, reads map[string][]string) {
+	t.Helper()
+	const rounds = 60
+	writer := open(t)
+	write := func() {
+		for _, line := range writes {
+			if got := writer.ask(line); strings.HasPrefix(got, "ERR") || strings.HasPrefix(got, "WRONGTYPE") {
+				t.Errorf("%.80s: %s", line, got)
+			}
+		}
+	}
+	writer.ask("SELECT " + db)
+	write()
+	written := make(chan struct{})
+	var readers sync.WaitGroup
+	for line, allowed := range reads {
+		reader := open(t)
+		reader.ask("SELECT " + db)
+		readers.Go(func() {
+			for {
+				if got := reader.ask(line); !slices.Contains(allowed, got) {
+					t.Errorf("%.80s: %.200s, want one of %.200q", line, got, allowed)
+					return
+				}
+				select {
+				case <-written:
+					return
+				default:
+				}
+			}
+		})
+	}
+	for range rounds {
+		write()
+	}
+	close(written)
+	readers.Wait()
+}
+
+func TestSetReplacesCollectionAtomically(t *testing.T) {
+	for _, set := range []string{"SET over v", "SET over v EX 1000", "SETEX over 1000 v", "PSETEX over 1000000 v", "MSET over v elsewhere v"} {
+		var writes []string
+		for _, fill := range []string{"'rpush', KEYS[1], 1", "'hset', KEYS[1], 1, 1"} {
+			writes = append(writes, `EVAL "redis.call('del', KEYS[1]) redis.call(`+fill+`)" 1 over`, set)
+		}
+		readWhileWriting(t, "0", writes, map[string][]string{`EVAL_RO "return redis.call('exists', KEYS[1])" 1 over`: {"1"}})
+	}
+	testFamily(t, []step{
+		{"SADD KEY a", "1", ""},
+		{"SETEX KEY 1000 v", "OK", ""},
+		{"TTL KEY", "~1000", ""},
+		{"SCARD KEY", "WRONGTYPE Operation against a key holding the wrong kind of value", ""},
+	})
+}
+
+func TestReadsOfSeveralKeysAreAtomic(t *testing.T) {
+	for db, tag := range map[string]string{"0": "{torn}", "8": "torn:"} {
+		named := strings.NewReplacer("@", tag).Replace
+		swap := `EVAL "for i = 1, #KEYS, 2 do redis.call('rename', KEYS[i], KEYS[i+1]) end" 6 `
+		c := open(t)
+		for _, line := range []string{"SELECT " + db, "SET @a v", "SADD @s m", "ZADD @y 1 m"} {
+			c.ask(named(line))
+		}
+		reads := map[string][]string{}
+		for line, allowed := range map[string][]string{
+			"EXISTS @a @b": {"1"}, "TOUCH @a @b": {"1"}, "MGET @a @b": {`["v" nil]`, `[nil "v"]`},
+			"SINTER @s @t": {"[]"}, "SINTERCARD 2 @s @t": {"0"}, "SUNION @s @t": {`["m"]`}, "SDIFF @s @s @t": {"[]"},
+			"ZINTER 2 @y @z": {"[]"}, "ZINTERCARD 2 @y @z": {"0"}, "ZUNION 2 @y @z WITHSCORES": {`["m" "1"]`}, "ZDIFF 2 @y @y": {"[]"},
+		} {
+			reads[named(line)] = allowed
+		}
+		readWhileWriting(t, db, []string{named(swap + "@a @b @s @t @y @z"), named(swap + "@b @a @t @s @z @y")}, reads)
+	}
+}
+
+// GETEX and PERSIST change the expiry of the value that they have read, and not of one that was written meanwhile.
+func TestExpiryChangesAreAtomic(t *testing.T) {
+	setter, other := open(t), open(t)
+	for range 100 {
+		setter.ask("SET racing old")
+		_ = other.send("GETEX", "racing", "EX", "1000")
+		setter.ask("SET racing new")
+		if got := other.read(); got == `"old"` && setter.ask("TTL racing") != "-1" {
+			t.Fatal("GETEX returned the old value, and gave the new one an expiry")
+		}
+		setter.ask("SET racing v EX 1000")
+		_ = other.send("PERSIST", "racing")
+		if got := setter.ask("PERSIST racing") + other.read(); got != "01" && got != "10" {
+			t.Fatalf("two concurrent PERSISTs returned %s", got)
+		}
+	}
+}
+
+func TestFailedXReadGroupChangesNothing(t *testing.T) {
+	const none = "[0 nil nil nil]"
+	for db, first := range map[string]string{"0": "apart:a", "8": "together:a"} {
+		c := open(t)
+		named := strings.NewReplacer("@", strings.TrimSuffix(first, "a")).Replace
+		for _, line := range []string{
+			"SELECT " + db, "XADD @a 1 f v", "XGROUP CREATE @a g 0", "XGROUP CREATE @b g 0 MKSTREAM", "SET @text v",
+		} {
+			c.ask(named(line))
+		}
+		for streams, want := range map[string]string{
+			"@a @missing > >": "NOGROUP .*", "@a @text > >": "WRONGTYPE .*", "@a @b > nonsense": "ERR Invalid stream ID.*", "@a @b > $": "ERR The .*",
+		} {
+			read := named("XREADGROUP GROUP g ann STREAMS " + streams)
+			c.expect(t, read, want)
+			c.expect(t, strings.Replace(read, "STREAMS", "BLOCK 0 STREAMS", 1), want)
+			c.ask("MULTI")
+			c.ask(read)
+			c.expect(t, "EXEC", "["+want+"]")
+			if db == "8" {
+				c.expect(t, `EVAL "return redis.pcall(unpack(ARGV)).err and 'failed'" 0 `+read, `"failed"`)
+			}
+			c.expect(t, "XPENDING "+first+" g", none)
+			c.expect(t, "XINFO CONSUMERS "+first+" g", "[]")
+		}
+		c.expect(t, named("XREADGROUP GROUP g ann STREAMS @a @a @b > > >"), named(`[["@a" [["1-0" ["f" "v"]]]]]`))
+		c.expect(t, "XPENDING "+first+" g", `[1 "1-0" "1-0" [["ann" "1"]]]`)
+	}
+}
+
+func TestScriptListsKeys(t *testing.T) {
+	const count = 1100 // more than one page
+	c := open(t)
+	c.expect(t, `EVAL "return redis.call('keys', '*')" 0`, "ERR a script can list keys only .*redis://HOST:PORT/8.*")
+	c.ask("SELECT 12")
+	c.expect(t, many("MSET other v", count, "k:%04d v"), "OK")
+	c.ask("DEL k:0500")
+	c.ask("HSET k:hash f v")
+	const change = "redis.call('del', 'k:0000', 'k:1099', 'k:hash') redis.call('rpush', 'k:0999x', 1) redis.call('sadd', 'k:set', 1) " +
+		"redis.call('get', 'k:absent') redis.call('get', 'k:0001') "
+	for script, want := range map[string]string{
+		"return #redis.call('keys', 'k:*')":                                   strconv.Itoa(count),
+		"return redis.call('dbsize')":                                         strconv.Itoa(count + 1),
+		"return redis.call('scan', 0, 'type', 'hash')":                        `["0" ["k:hash"]]`,
+		"return #redis.call('scan', 0, 'match', 'k:[01]*')[2]":                strconv.Itoa(count - 1),
+		change + "error({err = 'SAW ' .. #redis.call('keys', 'k:*')})":        "SAW " + strconv.Itoa(count-1) + ".*",
+		change + "error({err = 'SAW ' .. redis.call('keys', 'k:099?x')[1]})":  "SAW k:0999x.*",
+		change + "error({err = 'SAW ' .. redis.call('keys', 'k:[a-z]*')[1]})": "SAW k:set.*",
+		"return redis.call('flushall')":                                       "ERR This Redis command is not allowed from script.*",
+	} {
+		c.expect(t, "EVAL "+strconv.Quote(script)+" 0", want)
+	}
+	c.expect(t, `EVAL "redis.call('flushdb') redis.call('set', 'last', 1) return redis.call('randomkey')" 0`, `"last"`)
+	c.expect(t, "KEYS *", `["last"]`)
+	c.ask("DEL last")
+}
