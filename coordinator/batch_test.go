@@ -277,7 +277,7 @@ func TestUnattendedEditsBesideAStuckStore(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		w.homed = true
 		addEach(w.nodes[0], 64)
-		w.nodes[1].set(trouble{queue: time.Minute})
+		w.nodes[1].set(trouble{queue: time.Minute, hangs: true})
 		begun := time.Now()
 		_, errs := addEach(w.nodes[0], 64)
 		w.within(time.Second, "64 edits", errs, begun)

@@ -48,6 +48,10 @@ func (b *bare) Exact(_ context.Context, _ kv.NodeID, _ ExactRequest, done func(F
 	done(FetchReply{}, nil)
 }
 
+func (b *bare) Progress(_ context.Context, _ kv.NodeID, done func(uint64, error)) { done(0, nil) }
+
+func (b *bare) Stalled() time.Duration { return 0 }
+
 func (b *bare) Item(kv.Slot) (kv.Record, bool) { return kv.Record{}, false }
 
 func (b *bare) Sum(kv.Slot, kv.ItemKind) uint64 { return 0 }

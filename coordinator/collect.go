@@ -75,6 +75,9 @@ func (c *Coordinator) collect(ctx context.Context, p plan, q query) (findings, e
 	} else {
 		owners = c.readOrder(p, here)
 	}
+	if q.home != 0 {
+		c.deferEarlierOwners(p, owners)
+	}
 	g := c.collector(ctx)
 	asked := g.start(p, q, owners)
 	if suspect := c.latencies.passOver(g.owners, asked, here.class); suspect != 0 && q.hedge == HedgeAuto {
@@ -99,6 +102,22 @@ func (c *Coordinator) readOrder(p plan, here place) []kv.NodeID {
 	owners := slices.DeleteFunc(p.owners(max(p.n, p.wide)), p.down)
 	c.latencies.order(owners, here.class)
 	return owners
+}
+
+// deferEarlierOwners moves the owners that precede this node in the layout to the end of a read order. This node is
+// the home only because they have failed, which its own measurements may not show yet.
+func (c *Coordinator) deferEarlierOwners(p plan, order []kv.NodeID) {
+	layout := p.view.Owners(p.partition, p.n)
+	earlier := layout[:max(slices.Index(layout, c.Self), 0)]
+	rank := func(id kv.NodeID) int {
+		if slices.Contains(earlier, id) || c.outOfReach(id) {
+			return 1
+		}
+		return 0
+	}
+	if len(earlier) > 0 {
+		slices.SortStableFunc(order, func(a, b kv.NodeID) int { return rank(a) - rank(b) })
+	}
 }
 
 func (g *collector) run() error {

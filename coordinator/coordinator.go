@@ -71,6 +71,7 @@ type Coordinator struct {
 	dry       dryRun
 	leases    leases
 	homes     homes
+	monitors  monitors
 	ids       ids
 	shunned   sync.Map // of owners that were silent: when
 	holder    uint64   // random: by which owners know this run of the node

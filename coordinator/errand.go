@@ -40,10 +40,14 @@ type errand[T any] struct {
 	owners []kv.NodeID
 	tries  []try[T]
 	calls  *asking[int, T]
+	latest int   // the try that the request waits for
 	first  int   // of the tries, since the owners were last asked from the beginning
 	rounds int   // in which all owners were asked
 	doubt  bool  // an owner may have done it, or may yet
 	last   error // of an owner that did nothing
+
+	monitor *monitor // of the latest home, while that is late
+	place   uint64   // see [Config.Turn]
 }
 
 // try is what became of the request at one owner.
@@ -97,21 +101,26 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 	}
 	timer := e.timer(patience - waited)
 	defer e.recycle(timer)
-	for e.open() > 0 || e.goOn(ctx, pl, timer, patience) {
+	defer e.stopWatching(false)
+	for e.isWaiting() || e.goOn(ctx, pl, timer, patience) || e.open() > 0 {
 		select {
 		case a := <-e.calls.inbox:
 			e.calls.open--
 			if stale := pl.newer(a.err); stale != nil {
 				return none, stale
 			}
-			e.take(a)
+			e.take(pl, a)
 			e.yield(pl, a.err)
 			if i := answered(e.tries, e.home); i >= 0 {
 				return e.tries[i].got, e.tries[i].err
 			}
 		case <-timer.C:
-			if last := e.tries[len(e.tries)-1]; e.isLate(ctx, pl, &last) {
-				e.shun(last.owner)
+			e.handleDelay(ctx, pl, timer, patience)
+		case <-e.monitor.failure():
+			if e.Turn != nil {
+				e.Turn(e.place)
+			}
+			if e.stopWatching(false); len(e.calls.inbox) == 0 {
 				e.next(ctx, pl)
 			}
 			timer.Reset(patience)
@@ -120,9 +129,36 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 	return none, e.failure(ctx)
 }
 
+// isWaiting reports whether a reply is worth waiting for. Of homes, only the latest is: those before it were given up.
+func (e *errand[T]) isWaiting() bool {
+	return e.open() > 0 && (!e.home || e.tries[e.latest].state == tryOpen)
+}
+
+// handleDelay is called when the latest owner has not replied in time. A home is left to its monitor. Without
+// homes, the next owner is asked too.
+func (e *errand[T]) handleDelay(ctx context.Context, pl plan, timer *time.Timer, patience time.Duration) {
+	latest := &e.tries[e.latest]
+	if e.home {
+		if latest.state == tryOpen && latest.owner != e.Self && e.monitor == nil {
+			e.monitor, e.place = e.watch(ctx, latest.owner), e.homes.came.Add(1)
+		}
+		return
+	}
+	if len(e.calls.inbox) == 0 && !e.id.IsZero() {
+		e.shun(latest.owner)
+		e.next(ctx, pl)
+	}
+	timer.Reset(patience)
+}
+
+func (e *errand[T]) stopWatching(served bool) {
+	e.unwatch(e.monitor, served)
+	e.monitor = nil
+}
+
 // goOn asks the next owner, in this round or another, and reports whether there is one.
 func (e *errand[T]) goOn(ctx context.Context, pl plan, timer *time.Timer, patience time.Duration) bool {
-	if e.next(ctx, pl); e.open() == 0 && !e.again(ctx, pl) {
+	if e.next(ctx, pl); !e.isWaiting() && !e.again(ctx, pl) {
 		return false
 	}
 	timer.Reset(patience) // it may have expired during the last try or the pause: the new try would be late at once
@@ -154,16 +190,14 @@ func (e *errand[T]) again(ctx context.Context, pl plan) bool {
 	if e.rounds++; !e.home || e.rounds >= maxRounds && !e.doubt || here < Quorum.Of(pl.n) {
 		return false
 	}
-	pause := e.timer(roundPause << min(e.rounds, maxRounds-1))
-	defer e.recycle(pause)
-	select {
-	case <-pause.C:
-	case <-ctx.Done():
+	// A request that was caught between two homes hurries at first: a busy key keeps only the last [kv.MaxAnswers] replies.
+	hurries := e.doubt && e.rounds < maxRounds && metRival(e.last)
+	if !hurries && e.sleep(ctx, roundPause<<min(e.rounds, maxRounds-1)) != nil {
 		return false
 	}
 	e.owners = e.runOrder(pl)
 	e.next(ctx, pl)
-	return e.open() > 0
+	return e.isWaiting()
 }
 
 func (e *errand[T]) open() int {
@@ -173,44 +207,57 @@ func (e *errand[T]) open() int {
 	return e.calls.open
 }
 
-// isLate reports whether another owner is to be asked beside the last one.
-func (e *errand[T]) isLate(ctx context.Context, pl plan, last *try[T]) bool {
-	if len(e.calls.inbox) > 0 || e.id.IsZero() {
-		return false
-	}
-	return !e.home || !e.mayWait(ctx, pl, last.owner, last.begun)
-}
-
 // take notes what became of a try.
-func (e *errand[T]) take(a called[int, T]) {
+func (e *errand[T]) take(pl plan, a called[int, T]) {
+	if a.from == e.latest {
+		e.stopWatching(a.err == nil)
+	}
+	if e.home {
+		a.err = asBusy(a.err)
+	}
 	t := &e.tries[a.from]
 	t.got, t.err = a.got, a.err
 	ours, told := errors.AsType[*kv.Error](a.err)
+	busy := e.home && told && isBusyHome(ours)
 	switch {
-	case a.err == nil, refuses(a.err) && (!e.home || ours.Code != kv.CodeTimeout):
+	case a.err == nil, refuses(a.err) && !busy:
 		t.state = tryAnswered
 	case consequenceOf(a.err) == harmless, refuses(a.err):
-		t.state, e.last = tryNothing, a.err
-		if told && ours.Code == kv.CodeOverloaded {
+		t.state, e.last = tryNothing, pl.withName(t.owner, a.err)
+		if told && ours.Code == kv.CodeOverloaded && !busy {
 			e.shun(t.owner)
 		}
 	case e.id.IsZero(), e.home && told && ours.Code == kv.CodeWriteIDExpired: // no other owner can tell more
 		t.state = tryAnswered
 	default:
-		t.state, e.doubt, e.last = tryDoubtful, true, a.err
+		t.state, e.doubt, e.last = tryDoubtful, true, pl.withName(t.owner, a.err)
+	}
+	if busy && a.from == e.latest {
+		e.endRound()
 	}
 }
+
+// endRound has the request begin at the first owner again, after a pause. The next owner would depose the home.
+func (e *errand[T]) endRound() { e.owners, e.first = nil, len(e.tries) }
 
 // yield has the request begin at the first owner again if its home has met a rival. The next owner would take a new
 // number, and depose the rival in turn: under load that never ends.
 func (e *errand[T]) yield(pl plan, err error) {
-	if told, ok := errors.AsType[*kv.Error](err); !ok || !strings.HasPrefix(told.Message, rivals) {
+	if !metRival(err) {
 		return
 	}
-	e.owners, e.first = nil, len(e.tries)
+	e.endRound()
 	for _, id := range pl.owners(pl.n) {
-		e.shunned.Delete(id)
+		if id != e.Self || !e.diskHangs() {
+			e.shunned.Delete(id)
+		}
 	}
+}
+
+// metRival reports whether err comes from a home that was deposed during the request.
+func metRival(err error) bool {
+	e, ours := errors.AsType[*kv.Error](err)
+	return ours && strings.HasPrefix(e.Message, rivals)
 }
 
 // inDoubt returns the error of the errand: its outcome is unknown if an owner may have done it.
@@ -225,13 +272,16 @@ func (e *errand[T]) inDoubt(err error) error {
 	return &unknown
 }
 
-// next asks the next owner, if one is left.
+// next asks the next owner, if one is left. If that owner still has the request from an earlier round, next waits for it again.
 func (e *errand[T]) next(ctx context.Context, pl plan) {
 	if len(e.owners) == 0 || ctx.Err() != nil {
 		return
 	}
 	to := e.owners[0]
 	e.owners = e.owners[1:]
+	if e.latest = slices.IndexFunc(e.tries, func(t try[T]) bool { return t.owner == to && t.state == tryOpen }); e.latest >= 0 {
+		return
+	}
 	clients := !e.id.IsZero() && !e.issued && !e.unsent // who may have sent it to other nodes before
 	if (to != e.Self || e.home) && e.id.IsZero() {
 		e.id, e.issued = e.ids.next(e.Now()), true
@@ -239,7 +289,7 @@ func (e *errand[T]) next(ctx context.Context, pl plan) {
 	t := Trip{
 		Again: clients || e.doubt || e.open() > 0, Anyway: len(e.tries) > e.first || e.isShunned(pl), Since: e.ids.since(),
 	}
-	e.tries = append(e.tries, try[T]{owner: to, begun: time.Now()})
+	e.latest, e.tries = len(e.tries), append(e.tries, try[T]{owner: to, begun: time.Now()})
 	e.ask(ctx, pl, to, t)
 }
 
@@ -275,43 +325,6 @@ func patienceWithOwner(ctx context.Context) time.Duration {
 	return max(time.Until(deadline)/2, time.Millisecond)
 }
 
-const (
-	// homePatience is how long a home is waited for before it is asked whether it is there, and
-	// signPatience how long that answer may take. To depose one that is only slow costs time, never
-	// an answer.
-	homePatience = 250 * time.Millisecond
-	signPatience = 150 * time.Millisecond
-	// shunFor is how long a silent owner comes last.
-	shunFor = 5 * time.Second
-)
-
-// mayWait reports whether a home answers at all, so that the request may wait there for its turn.
-// It does not wait for a third of its time, or there would be none left for another owner.
-func (c *Coordinator) mayWait(ctx context.Context, pl plan, id kv.NodeID, since time.Time) bool {
-	if deadline, ok := ctx.Deadline(); ok && time.Since(since) > time.Until(deadline)/2 {
-		return false
-	}
-	if id == c.Self {
-		return true
-	}
-	ctx, cancel := context.WithTimeout(ctx, signPatience)
-	defer cancel()
-	there := make(chan bool, 1)
-	c.Replicas.Fetch(ctx, id, FetchRequest{Fence: pl.fence(), Key: kv.Key{Bucket: "sign", Name: "sign"}}, func(_ FetchReply, err error) {
-		there <- err == nil || NotRun(err)
-	})
-	select {
-	case is := <-there:
-		return is
-	case <-ctx.Done():
-		return false
-	}
-}
-
-func patienceWithHome(ctx context.Context) time.Duration {
-	return max(min(homePatience, patienceWithOwner(ctx)/2), time.Millisecond)
-}
-
 // homeOf returns who is to do a request that has come to this node as the home of its key: an
 // owner before it that this node reaches, unless the sender has tried that one.
 func (c *Coordinator) homeOf(pl plan, t *Trip) kv.NodeID {
@@ -322,7 +335,7 @@ func (c *Coordinator) homeOf(pl plan, t *Trip) kv.NodeID {
 	return c.Self
 }
 
-// shun has an owner that was silent or too busy come last for a while.
+// shun has an owner that was silent, or whose disk hangs, come last for a while.
 func (c *Coordinator) shun(id kv.NodeID) { c.shunned.Store(id, time.Now()) }
 
 func (c *Coordinator) shuns(id kv.NodeID) bool {
@@ -331,7 +344,7 @@ func (c *Coordinator) shuns(id kv.NodeID) bool {
 		return false
 	}
 	since, _ := at.(time.Time) // nothing else is stored
-	if time.Since(since) < shunFor {
+	if time.Since(since) < shunFor || id == c.Self && c.diskHangs() {
 		return true
 	}
 	c.shunned.Delete(id)

@@ -35,6 +35,9 @@ var ErrNotOwner = errors.New("the node does not own the key")
 // know.
 var ErrOutdated = errors.New("the node runs a release that does not know this")
 
+// ErrOverloaded is matched by the error of a call that did not run because too many calls to the node are under way.
+var ErrOverloaded = errors.New("the node is overloaded")
+
 // StaleViewError is the refusal of a replica whose view differs from the request's:
 // nothing was done. View is the replica's.
 type StaleViewError struct{ View ring.View }
@@ -193,6 +196,9 @@ func truthful(err error, p Put, need int) error {
 		*e = *ours
 	} else {
 		*e = kv.Error{Code: kv.CodeInternal, Message: err.Error()}
+		if errors.Is(err, context.DeadlineExceeded) {
+			e.Code, e.Message = kv.CodeTimeout, "the request was not finished in time"
+		}
 		if NotRun(err) {
 			e.Outcome = kv.NotApplied
 		}

@@ -54,6 +54,7 @@ type node struct {
 	home    map[uint16]uint64 // numbers of homes
 	granted Leases
 	fault   trouble
+	faulty  time.Time      // when fault was set
 	got     map[string]int // messages that arrived, by kind
 	told    []string       // of replicas that are behind
 }
@@ -83,6 +84,7 @@ type trouble struct {
 
 	queue  time.Duration // before the store gets to an update
 	disk   time.Duration // before a commit is done
+	hangs  bool          // the store completes nothing during these delays; otherwise it is busy with other updates
 	commit error         // of every commit
 	door   error         // with which the store refuses updates
 
@@ -256,7 +258,7 @@ func (n *node) received(kind string) int {
 func (n *node) set(f trouble) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.fault = f
+	n.fault, n.faulty = f, time.Now()
 	n.world.witness.turned(n.id, f)
 }
 
@@ -353,6 +355,10 @@ func (n *node) Assign(req AssignRequest) error {
 	}
 	after(f.queue, func() {
 		edit, err := n.decide(req, f)
+		if err != nil && f.hangs { // a real store reports a refusal before it commits
+			req.Done(err)
+			return
+		}
 		after(f.disk, func() {
 			n.commit(edit)
 			req.Done(err)
@@ -442,7 +448,21 @@ func (n *node) HomeNumber(partition uint16) uint64 {
 	return n.home[partition]
 }
 
-func (n *node) RaiseHome(_ context.Context, partition uint16, to uint64) error {
+func (n *node) Stalled() time.Duration {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if !n.fault.hangs {
+		return 0
+	}
+	return time.Since(n.faulty)
+}
+
+func (n *node) RaiseHome(ctx context.Context, partition uint16, to uint64) error {
+	if f := n.faults(); f.hangs {
+		if err := wait(ctx, f.queue+f.disk); err != nil {
+			return err
+		}
+	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.home[partition] = max(n.home[partition], to)
@@ -665,6 +685,12 @@ func (n *node) Exact(ctx context.Context, to kv.NodeID, req ExactRequest, done f
 		got, err := peer.Exactly(ctx, req)
 		return recode(n.world.t, got, DecodeFetchReply), err
 	}, done)
+}
+
+func (n *node) Progress(ctx context.Context, to kv.NodeID, done func(uint64, error)) {
+	n.beside(to, func() {
+		done(transfer(ctx, n, to, "probe", func(_ context.Context, peer *node) (uint64, error) { return peer.Coordinator.Progress(), nil }))
+	})
 }
 
 func (n *node) Item(slot kv.Slot) (kv.Record, bool) {

@@ -59,7 +59,7 @@ func (c *Coordinator) atHome(ctx context.Context, pl plan, key kv.Key, alone boo
 		case errors.Is(err, errTurn) && shared:
 			d.alone = true
 		case !errors.Is(err, errDeposed) && !errors.Is(err, errTakeOver):
-			return err
+			return c.markBusy(err)
 		case terms == maxTerms || ctx.Err() != nil:
 			return errRivals
 		case errors.Is(err, errTakeOver):
@@ -78,6 +78,9 @@ func (d *decision) once(ctx context.Context, do func(*decision) error) (err erro
 		return err
 	}
 	defer func() { d.homes.exit(d.seats) }()
+	if d.diskHangs() {
+		return errSlowDisk
+	}
 	if d.Turn != nil && d.homes.present(d.pl.partition, d.Local.HomeNumber(uint16(d.pl.partition))) == nil {
 		d.awaitTurn() // which request begins the term decides its number
 	}
@@ -193,9 +196,10 @@ func refuses(err error) bool {
 func (d *decision) ask(ctx context.Context, under *Under) (findings, error) {
 	found, err := d.collect(ctx, d.pl, d.query(under))
 	if err != nil {
-		err = beforeWrite(err)
+		return found, beforeWrite(err)
 	}
-	return found, err
+	d.homes.progress.Add(1)
+	return found, nil
 }
 
 func (d *decision) query(under *Under) query {

@@ -237,15 +237,15 @@ func (d *decision) settle(s *replication) error {
 	if over, err := s.commit.result(); over && err == nil {
 		return nil
 	}
-	timer := d.timer(homePatience)
-	defer d.recycle(timer)
-	select {
-	case <-s.commit.wait():
-		if _, err := s.commit.result(); err == nil {
-			return nil
+	for waited := time.Duration(0); waited < homePatience; {
+		took, ok := d.awaitTick(s.commit.wait())
+		if !ok {
+			break
 		}
-	case <-timer.C:
-	case <-d.base.Done():
+		waited += tickCredit(took)
+	}
+	if over, err := s.commit.result(); over && err == nil {
+		return nil
 	}
 	d.shun(d.Self)
 	d.homes.leave(d.pl.partition, d.number)

@@ -56,10 +56,18 @@ func (in *intent) receipts() (items []Item) {
 const switchTime = time.Minute
 
 // checkReceipts returns an error if a replica has a receipt of the edit. A replica that does not reply may have one if the
-// edit began before the bucket's last change, or soon after it.
+// edit began before the bucket's last change, or soon after it. Other edits wait only for a quorum: they are usually
+// retried because a replica has stopped.
 func (d *decision) checkReceipts(ctx context.Context, in *intent) error {
+	b, err := d.bucket(d.key)
+	if err != nil {
+		return err
+	}
 	q := d.query(&Under{Items: in.receipts()})
-	q.need, q.each = All, true
+	nearSwitch := in.again.Issued().Before(b.Last.At.Time().Add(switchTime))
+	if q.each = true; nearSwitch {
+		q.need = All
+	}
 	found, err := d.collect(ctx, d.pl, q.search())
 	if err != nil {
 		return beforeWrite(err)
@@ -69,11 +77,7 @@ func (d *decision) checkReceipts(ctx context.Context, in *intent) error {
 			return errAttemptedWithoutHome
 		}
 	}
-	b, err := d.bucket(d.key)
-	if err != nil {
-		return err
-	}
-	if found.tally.progress() != reached && in.again.Issued().Before(b.Last.At.Time().Add(switchTime)) {
+	if found.tally.progress() != reached && nearSwitch {
 		return errAttemptedWithoutHome
 	}
 	in.receiptsChecked = true

@@ -1,7 +1,9 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"math"
 	"sync"
@@ -30,7 +32,9 @@ type homes struct {
 	lines  lines              // of programs
 	came   atomic.Uint64      // requests
 
-	senders senders
+	senders  senders
+	progress atomic.Uint64 // see [Coordinator.Progress]
+	catchUps catchUps
 }
 
 // term is one period in which this node is the home of a partition.
@@ -184,13 +188,12 @@ func (h *homes) currentTerm(ctx context.Context, c *Coordinator, pl plan) (*term
 		return nil, errRivals
 	}
 	taken := h.taking.DoChan(fmt.Sprint(p), func() (any, error) { return h.begin(c.base, c, p) })
-	select {
-	case got := <-taken:
-		t, _ := got.Val.(*term) // begin returns nothing else
-		return t, got.Err
-	case <-ctx.Done():
-		return nil, ctx.Err()
+	got, err := receiveFrom(ctx, c, c.Self, taken)
+	if errors.Is(err, errUnresponsive) {
+		err = errSlowDisk
 	}
+	t, _ := got.Val.(*term) // begin returns nothing else
+	return t, cmp.Or(err, got.Err)
 }
 
 // present returns this node's term as the home of a partition, if that has the given number. Otherwise it returns nil.

@@ -14,8 +14,9 @@ import (
 // Programs that come meanwhile wait in a line, and the first of them takes the others along: they run one after
 // the other, each on the changes before it, and are stored in one step.
 
-// maxTogether bounds how many programs are stored in one step: their answers are kept with it.
-const maxTogether = kv.MaxAnswers / 4
+// maxTogether bounds how many programs are stored in one step: their answers are kept with it, beside those of the step
+// before, which may still be on their way to the senders.
+const maxTogether = kv.MaxAnswers / 2
 
 // queued is a program at the home of its key.
 type queued struct {
@@ -106,7 +107,7 @@ func (c *Coordinator) runAtHome(ctx context.Context, pl plan, req RunRequest, b 
 	c.homes.senders.hear(q.ID)
 	first, err := c.homes.lines.join(q)
 	if err != nil {
-		return nil, err
+		return nil, c.markBusy(err)
 	}
 	if !first {
 		select {

@@ -204,19 +204,53 @@ func (s *replication) advance(from, to stage) bool {
 
 // awaitDot returns nil once the store has given the write its dot. To wake up only once, it
 // waits on until enough owners have answered or one has failed, for a limited time. If the
-// store has not begun the write by then, awaitDot withdraws it and returns errSlowDisk.
+// store has not begun the write by then, awaitDot withdraws it and returns errSlowDisk. A home
+// does so only if its store hangs.
 func (s *replication) awaitDot() error {
 	patience := late(s.ctx) / 2 // before the routing loses patience with this node
+	if s.in.home != nil {
+		if patience = patienceWithHome(s.ctx); s.diskHangs() && s.withdraw() {
+			return errSlowDisk
+		}
+	}
 	timer := s.timer(patience - s.waited)
 	defer s.recycle(timer)
 	for {
 		select {
 		case <-s.inbox.wake:
 		case <-timer.C:
+			s.waited = max(s.waited, patience)
+			if s.in.home != nil {
+				return s.awaitBusyStore()
+			}
 			if s.withdraw() {
 				return errSlowDisk
 			}
-			s.waited = max(s.waited, patience)
+		}
+		if assigned, err := s.hasDot(); assigned || err != nil {
+			return err
+		}
+	}
+}
+
+// awaitBusyStore is awaitDot for a write that is late at its home. It waits until the deadline, unless the store hangs.
+func (s *replication) awaitBusyStore() error {
+	if assigned, err := s.hasDot(); assigned || err != nil {
+		return err
+	}
+	m := s.watch(s.ctx, s.Self)
+	defer s.unwatch(m, false)
+	for hangs, expired := m.failure(), s.ctx.Done(); ; {
+		var refusal error
+		select {
+		case <-s.inbox.wake:
+		case <-hangs:
+			hangs, refusal = nil, errSlowDisk
+		case <-expired:
+			expired, refusal = nil, errNoTurn
+		}
+		if refusal != nil && s.withdraw() {
+			return refusal
 		}
 		if assigned, err := s.hasDot(); assigned || err != nil {
 			return err

@@ -2,6 +2,7 @@ package coordinator
 
 import (
 	"context"
+	"time"
 
 	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/kv"
@@ -38,6 +39,8 @@ type Owners interface {
 	// Run fails with [ErrOutdated] at a node that knows no programs.
 	Run(ctx context.Context, to kv.NodeID, req RunRequest, done func([]byte, error))
 	Exact(ctx context.Context, to kv.NodeID, req ExactRequest, done func(FetchReply, error))
+	// Progress asks for the node's [Coordinator.Progress]. It fails with [ErrOutdated] at a node of release 0.3.
+	Progress(ctx context.Context, to kv.NodeID, done func(uint64, error))
 }
 
 // Reach tells whether nodes can be reached at all.
@@ -72,6 +75,8 @@ type Local interface {
 	// of, and RaiseHome makes it heed none with a lower one, durably.
 	HomeNumber(partition uint16) uint64
 	RaiseHome(ctx context.Context, partition uint16, to uint64) error
+	// Stalled returns how long the store's current commit or sync is overdue. It is 0 while the store is idle.
+	Stalled() time.Duration
 }
 
 // AssignRequest is what [Local.Assign] is asked.

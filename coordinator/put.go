@@ -158,7 +158,8 @@ func (c *Coordinator) Forwarded(ctx context.Context, req ForwardRequest) (PutDon
 	case req.Trip == nil: // the sender has not heard yet that the bucket has homes
 		return c.putAtHome(ctx, req.Put, b)
 	default:
-		done, err = awaited(func(done func(PutDone, error)) { c.decideAt(ctx, pl, c.homeOf(pl, req.Trip), &req, done) })
+		home := c.homeOf(pl, req.Trip)
+		done, err = callHome(ctx, c, home, func(done func(PutDone, error)) { c.decideAt(ctx, pl, home, &req, done) })
 	}
 	return done, truthful(err, req.Put, pl.answers(req.Put.W))
 }

@@ -98,6 +98,9 @@ func (s *replication) run(ctx context.Context) (PutDone, error) {
 		stale, ok := errors.AsType[*StaleViewError](err)
 		switch {
 		case err == nil:
+			if s.in.home != nil {
+				s.homes.progress.Add(1)
+			}
 			return s.done(), nil
 		case !ok:
 			return PutDone{}, err

@@ -84,6 +84,16 @@ func (c *Coordinator) Run(ctx context.Context, p Program) (answer []byte, err er
 	return answer, c.counted(truthful(e.inDoubt(err), Put{Options: p.Options, Key: p.Key}, 0))
 }
 
+// ProgramsPerKey returns how many programs on one key this node should have in flight. More make the home's batches
+// larger. But the key's record must be able to keep the replies to those of all members, because any of them may be retried.
+func (c *Coordinator) ProgramsPerKey() int {
+	members := max(len(c.Cluster.View().Members()), 1)
+	return min(max(kv.MaxAnswers/members, minProgramsPerKey), maxTogether)
+}
+
+// minProgramsPerKey keeps a queue fast in a large cluster, where few of the members use the same key at one time.
+const minProgramsPerKey = 16
+
 // quorumAtLeast is c, or a quorum if c asks for less: each program must find what the last
 // has stored.
 func (p plan) quorumAtLeast(c Count) Count {
@@ -143,7 +153,7 @@ func (c *Coordinator) Ran(ctx context.Context, req RunRequest) ([]byte, error) {
 	if b.Homed && req.Trip != nil {
 		to = c.homeOf(pl, req.Trip)
 	}
-	answer, err := awaited(func(done func([]byte, error)) { c.runAt(ctx, pl, to, req, done) })
+	answer, err := callHome(ctx, c, to, func(done func([]byte, error)) { c.runAt(ctx, pl, to, req, done) })
 	return answer, truthful(err, Put{Options: req.Program.Options, Key: req.Program.Key}, 0)
 }
 

@@ -47,7 +47,16 @@ func (p plan) failures(t *Tally, owners []kv.NodeID) (failed []kv.Failure) {
 }
 
 func (p plan) failure(id kv.NodeID, reason error) kv.Failure {
-	return kv.Failure{Node: p.name(id), Reason: brief(reason)}
+	return kv.Failure{Node: p.name(id), Reason: brief(p.withName(id, reason))}
+}
+
+// withName returns the error of a call to a node with the node's name in place of its id. The transport knows only ids.
+// The result keeps only the text of such an error.
+func (p plan) withName(id kv.NodeID, err error) error {
+	if _, ours := errors.AsType[*kv.Error](err); ours || errors.Is(err, context.DeadlineExceeded) {
+		return err
+	}
+	return errors.New(strings.ReplaceAll(err.Error(), id.String(), p.name(id)))
 }
 
 // brief is the text of an error without the outcome, which is the answer's.

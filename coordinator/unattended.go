@@ -50,7 +50,7 @@ func (c *Coordinator) ForwardedNow(ctx context.Context, req ForwardRequest, done
 	u.write = replication{Coordinator: c, ctx: &u.ctx, in: req.atHome(&u.decision, &b)}
 	u.write.first.inbox.then = u.heardOf
 	u.write.prepare(pl)
-	u.timer = time.AfterFunc(late(ctx)/2, func() { //nolint:contextcheck // attend uses u.ctx, a child of ctx
+	u.timer = time.AfterFunc(patienceWithHome(ctx), func() { //nolint:contextcheck // attend uses u.ctx, a child of ctx
 		if u.taken.CompareAndSwap(false, true) {
 			u.attend()
 		}

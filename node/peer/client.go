@@ -13,6 +13,8 @@ package peer
 import (
 	"context"
 	"errors"
+	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -67,6 +69,7 @@ const (
 	methodNews       transport.Method = 39
 	methodScan       transport.Method = 40
 	methodTimes      transport.Method = 41
+	methodProgress   transport.Method = 50
 )
 
 // maxPooled is the largest request buffer that is kept for the next request.
@@ -343,6 +346,8 @@ func (c *Client) recycle(buf *[]byte) {
 // opened takes a reply apart: what follows its first byte, or the refusal.
 func opened(b []byte, err error) ([]byte, error) {
 	switch {
+	case err != nil && isOverload(err):
+		return nil, coordinator.MarkNotRun(fmt.Errorf("%w: %w", coordinator.ErrOverloaded, err))
 	case err != nil && transport.NotRun(err):
 		return nil, coordinator.MarkNotRun(err)
 	case err != nil:
@@ -355,4 +360,11 @@ func opened(b []byte, err error) ([]byte, error) {
 		return nil, decodeNamedView(b[1:])
 	}
 	return b[1:], nil
+}
+
+// isOverload reports whether a call did not run because too many are under way. A node declines calls for other reasons
+// too, such as a shutdown, and only the text tells them apart.
+func isOverload(err error) bool {
+	return transport.NotRun(err) &&
+		(errors.Is(err, transport.ErrQueueFull) || errors.Is(err, transport.ErrBusy) && strings.Contains(err.Error(), tooManyRequests))
 }

@@ -5,6 +5,7 @@ import (
 	"encoding/binary"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )
@@ -44,6 +45,17 @@ func (c *Client) Exact(ctx context.Context, to kv.NodeID, req coordinator.ExactR
 		req.Fence = f
 		send(ctx, c, to, methodExact, req, decoding(c, coordinator.DecodeFetchReply, done))
 	}, done)
+}
+
+// Progress implements [coordinator.Owners].
+func (c *Client) Progress(ctx context.Context, to kv.NodeID, done func(uint64, error)) {
+	send(ctx, c, to, methodProgress, nothing{}, decoding(c, decodeProgress, func(n uint64, err error) { done(n, outdated(err)) }))
+}
+
+func decodeProgress(b []byte) (uint64, error) {
+	rd := wire.NewReader(b)
+	n := rd.Uvarint()
+	return n, closeMessage(rd, "progress of a home")
 }
 
 // decoding returns the callback that opens a reply for done.

@@ -93,6 +93,8 @@ func (s *stub) Exactly(context.Context, coordinator.ExactRequest) (coordinator.F
 	return coordinator.FetchReply{}, s.err
 }
 
+func (s *stub) Progress() uint64 { return 7 }
+
 func (s *stub) ForwardedNow(context.Context, coordinator.ForwardRequest, func(coordinator.PutDone, error)) bool {
 	return false
 }

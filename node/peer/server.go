@@ -2,6 +2,7 @@ package peer
 
 import (
 	"context"
+	"encoding/binary"
 	"fmt"
 	"sync"
 	"time"
@@ -31,6 +32,7 @@ type Coordinator interface {
 	ForwardedNow(ctx context.Context, req coordinator.ForwardRequest, done func(coordinator.PutDone, error)) bool
 	Exactly(ctx context.Context, req coordinator.ExactRequest) (coordinator.FetchReply, error)
 	Ran(ctx context.Context, req coordinator.RunRequest) ([]byte, error)
+	Progress() uint64
 }
 
 // Server answers what other nodes ask of this one. Most fetches, and stores, are
@@ -103,6 +105,9 @@ func NewServer(h Handlers) *Server {
 // go by it.
 const unknownMethod = "is not known to this version"
 
+// tooManyRequests begins the refusal of a request for which the server or its transport has no room. Callers go by it.
+const tooManyRequests = "too many requests"
+
 // Wait returns once nothing is served any more; the transport must be closed
 // before, so that nothing new comes.
 func (s *Server) Wait() { s.crew.Close() }
@@ -150,6 +155,8 @@ func (s *Server) handleRare(ctx context.Context, req *transport.Request) {
 			got, err := s.Coordinator.Exactly(ctx, m)
 			reply(s, req, got, err)
 		})
+	case methodProgress:
+		s.answer(req, binary.AppendUvarint(nil, s.Coordinator.Progress()), nil)
 	case methodLease:
 		s.lease(req)
 	case methodScript:
@@ -239,7 +246,7 @@ func (s *Server) among(places chan struct{}, req *transport.Request, do func()) 
 	select {
 	case places <- struct{}{}:
 	default:
-		req.Refuse("too many requests under way")
+		req.Refuse(tooManyRequests + " under way")
 		return
 	}
 	s.crew.Do(func() {

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"maps"
 	"slices"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
@@ -39,6 +40,9 @@ func (r *Replica) RaiseHome(ctx context.Context, partition uint16, to uint64) er
 	}
 	return r.homes.raiseNow(ctx, partition, to)
 }
+
+// Stalled implements [coordinator.Local].
+func (r *Replica) Stalled() time.Duration { return r.store.Stalled() }
 
 // errNoHome refuses what did not go through the home of the key.
 var errNoHome = coordinator.MarkNotRun(errors.New("the bucket has homes, and the request comes from none"))

@@ -44,6 +44,9 @@ func explain(err error) string {
 	if errors.Is(err, context.Canceled) {
 		return "LOADING the node is shutting down: ask another"
 	}
+	if errors.Is(err, context.DeadlineExceeded) {
+		return prefixes(&kv.Error{Outcome: kv.Unknown}) + " the command was not finished in time"
+	}
 	return "ERR " + err.Error()
 }
 

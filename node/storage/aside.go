@@ -59,7 +59,9 @@ func (s *Store) syncAside() {
 	s.queue.expect()
 	go func() {
 		begun := time.Now()
+		s.syncing.start()
 		err := sync()
+		s.syncing.stop()
 		s.syncs.add(time.Since(begun))
 		s.queue.arrive(task{done: ended, run: func(r *round) (bool, error) {
 			r.err = err

@@ -21,11 +21,13 @@ func (s *Store) commitAll() {
 	for s.queue.await() {
 		s.opts.Gather()
 		tasks = s.queue.take(tasks[:0], s.opts.BatchLen, s.opts.BatchBytes)
+		s.committing.start()
 		r.commit(tasks)
 		clear(tasks)
 		r.reset()
 		s.checkpoint()
 		s.syncAside()
+		s.committing.stop()
 	}
 	s.closeErr = errors.Join(s.lastCheckpoint(), s.engine.Close())
 	s.cache.reset()

@@ -142,6 +142,8 @@ type Store struct {
 	closing  sync.Once
 	done     chan struct{} // closed when the committing goroutine has ended
 	closeErr error         // readable then
+
+	committing, syncing stopwatch // of the current round, and of the sync that runs aside
 }
 
 // Open returns a store on engine, which it owns from then on: also if Open

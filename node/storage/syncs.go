@@ -32,3 +32,33 @@ func (s *syncs) median() time.Duration {
 	slices.Sort(took)
 	return took[len(took)/2]
 }
+
+// stopwatch times an operation while it runs. One goroutine starts and stops it, and any may read it.
+type stopwatch struct {
+	mu    sync.Mutex
+	begun time.Time // zero while it is stopped
+}
+
+func (w *stopwatch) start() { w.set(time.Now()) }
+func (w *stopwatch) stop()  { w.set(time.Time{}) }
+
+func (w *stopwatch) set(begun time.Time) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.begun = begun
+}
+
+func (w *stopwatch) elapsed() time.Duration {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.begun.IsZero() {
+		return 0
+	}
+	return time.Since(w.begun)
+}
+
+// Stalled returns how long the current commit or sync has run beyond twice the usual time of a sync. It tells a disk
+// that hangs from one that is always slow, and from a long queue. It is 0 while the store is idle.
+func (s *Store) Stalled() time.Duration {
+	return max(max(s.committing.elapsed(), s.syncing.elapsed())-2*s.syncs.median(), 0)
+}

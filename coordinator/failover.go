@@ -1,0 +1,296 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// This file decides when a home is replaced. A new home must store an epoch and catch up, so replacing a home that is
+// only busy adds work, and on overloaded nodes the next home is late too. A home is therefore replaced only if it serves
+// nobody. Safety does not depend on any of these decisions.
+
+const (
+	// watchDelay is how long a request waits for a home, or a home for its store, before a [monitor] takes over.
+	watchDelay = 100 * time.Millisecond
+	// silenceLimit is how long a monitored node may show no sign of life.
+	silenceLimit = 200 * time.Millisecond
+	// minStuckLimit is the least time for which a home that replies to probes may complete nothing.
+	minStuckLimit = time.Second
+	// tickInterval is how often a monitor looks at its node.
+	tickInterval = 25 * time.Millisecond
+	// homePatience is how far a home's own disk may lag behind a quorum, and how long a new home waits for optional replies.
+	homePatience = 250 * time.Millisecond
+	// shunFor is how long an owner that has failed as a home comes last.
+	shunFor = 5 * time.Second
+)
+
+// tickCredit returns how much of a node's silence a tick counts that took the given time. A late tick shows that this
+// node lacks processor time. The other node probably does too, and its reply may be waiting here unread.
+func tickCredit(took time.Duration) time.Duration {
+	return min(max(2*tickInterval-took, tickInterval/4), tickInterval)
+}
+
+// awaitTick waits for one tick and returns how long that took. It returns false if stop is closed or the node shuts down.
+func (c *Coordinator) awaitTick(stop <-chan struct{}) (took time.Duration, ok bool) {
+	begun, timer := time.Now(), c.timer(tickInterval)
+	defer c.recycle(timer)
+	select {
+	case <-timer.C:
+		return time.Since(begun), true
+	case <-stop:
+	case <-c.base.Done():
+	}
+	return 0, false
+}
+
+// liveness is what a monitor knows of its node. Its durations are sums of [tickCredit].
+type liveness struct {
+	waiting    int           // requests
+	stuckLimit time.Duration // a third of the longest time that a waiting request had left
+	probing    bool          // a probe is in flight
+	progress   uint64        // from the last reply to a probe
+
+	silent time.Duration // since the last sign of life
+	stuck  time.Duration // since the node last completed something
+	idle   time.Duration // since a request last waited
+}
+
+// monitorAction is what a monitor does after a tick.
+type monitorAction uint8
+
+const (
+	keepWatching monitorAction = iota
+	sendProbe
+	reportFailure
+	stopWatching
+)
+
+// tick advances the time and returns what to do. A monitor outlasts its requests for a moment, so that requests with
+// short timeouts add up to one observation.
+func (l *liveness) tick(credit time.Duration) monitorAction {
+	l.silent, l.stuck, l.idle = l.silent+credit, l.stuck+credit, l.idle+credit
+	if l.waiting > 0 {
+		l.idle = 0
+	}
+	switch {
+	case l.silent >= silenceLimit, l.waiting > 0 && l.stuck >= max(l.stuckLimit, minStuckLimit):
+		return reportFailure
+	case l.idle > silenceLimit:
+		return stopWatching
+	case !l.probing && l.silent >= silenceLimit/4:
+		return sendProbe
+	}
+	return keepWatching
+}
+
+// noteProgress records that the node has completed something.
+func (l *liveness) noteProgress() { l.silent, l.stuck = 0, 0 }
+
+// noteProbe records the result of a probe. A node of release 0.3 refuses probes, which shows only that it runs.
+func (l *liveness) noteProbe(progress uint64, err error) {
+	l.probing = false
+	switch {
+	case err == nil && progress != l.progress:
+		l.progress = progress
+		l.noteProgress()
+	case err == nil, errors.Is(err, ErrOutdated):
+		l.silent = 0
+	}
+}
+
+// A monitor watches one node for all requests that have waited for it longer than watchDelay, so that their number adds
+// no probes and no timers. It probes another node. Of this node, it watches the store.
+type monitor struct {
+	node   kv.NodeID
+	failed chan struct{} // closed when the node is given up
+	state  liveness      // guarded by monitors.mu
+}
+
+// monitors holds the running monitors. The zero value is ready, and safe for concurrent use.
+type monitors struct {
+	mu     sync.Mutex
+	byNode map[kv.NodeID]*monitor
+}
+
+// watch registers a waiting request with the monitor of a node, and starts the monitor if necessary.
+// The caller must pass the result to [Coordinator.unwatch].
+func (c *Coordinator) watch(ctx context.Context, id kv.NodeID) *monitor {
+	c.monitors.mu.Lock()
+	defer c.monitors.mu.Unlock()
+	m := c.monitors.byNode[id]
+	if m == nil {
+		m = &monitor{node: id, failed: make(chan struct{})}
+		if c.monitors.byNode == nil {
+			c.monitors.byNode = make(map[kv.NodeID]*monitor)
+		}
+		c.monitors.byNode[id] = m
+		c.spawn(func() { c.runMonitor(m) }) //nolint:contextcheck // it outlives the request, which shutdown ends too
+	}
+	if deadline, ok := ctx.Deadline(); ok {
+		m.state.stuckLimit = max(m.state.stuckLimit, time.Until(deadline)/3)
+	}
+	m.state.waiting++
+	return m
+}
+
+// unwatch ends the wait of a request. served says that the node has carried it out. m may be nil.
+func (c *Coordinator) unwatch(m *monitor, served bool) {
+	if m == nil {
+		return
+	}
+	c.monitors.mu.Lock()
+	defer c.monitors.mu.Unlock()
+	if m.state.waiting--; served {
+		m.state.noteProgress()
+	}
+}
+
+// failure returns a channel that is closed when the node is given up. For a nil monitor it is never ready.
+func (m *monitor) failure() <-chan struct{} {
+	if m == nil {
+		return nil
+	}
+	return m.failed
+}
+
+// runMonitor watches a node until it fails or nobody waits for it.
+func (c *Coordinator) runMonitor(m *monitor) {
+	for action := sendProbe; action == sendProbe || action == keepWatching; {
+		if action == sendProbe && m.node != c.Self {
+			c.probeHome(m)
+		}
+		took, ok := c.awaitTick(nil)
+		if !ok {
+			return
+		}
+		action = c.advanceMonitor(m, took)
+	}
+}
+
+// advanceMonitor counts a tick, and removes the monitor if that was its last.
+func (c *Coordinator) advanceMonitor(m *monitor, took time.Duration) monitorAction {
+	storeWorks := m.node == c.Self && c.Local.Stalled() < took
+	c.monitors.mu.Lock()
+	defer c.monitors.mu.Unlock()
+	if storeWorks {
+		m.state.noteProgress()
+	}
+	action := m.state.tick(tickCredit(took))
+	if action == reportFailure {
+		c.shun(m.node)
+		close(m.failed)
+	}
+	if action == reportFailure || action == stopWatching {
+		delete(c.monitors.byNode, m.node)
+	}
+	return action
+}
+
+// probeHome asks the monitored node for its progress, and does not wait for the reply.
+func (c *Coordinator) probeHome(m *monitor) {
+	c.monitors.mu.Lock()
+	m.state.probing = true
+	c.monitors.mu.Unlock()
+	ctx, cancel := c.within(c.base, c.Defaults.Timeout)
+	c.Replicas.Progress(ctx, m.node, func(progress uint64, err error) {
+		cancel()
+		c.monitors.mu.Lock()
+		defer c.monitors.mu.Unlock()
+		m.state.noteProbe(progress, err)
+	})
+}
+
+// Progress returns how many reads and writes this node has completed on a quorum as a home. Other
+// nodes keep waiting for a slow home while the number grows.
+func (c *Coordinator) Progress() uint64 { return c.homes.progress.Load() }
+
+// errUnresponsive ends the wait for a node that its monitor has given up.
+var errUnresponsive = errors.New("the home of the key does not respond")
+
+// receiveFrom waits for a result that depends on a node. It fails if ctx ends, or with errUnresponsive.
+func receiveFrom[T any](ctx context.Context, c *Coordinator, id kv.NodeID, result <-chan T) (got T, err error) {
+	timer := c.timer(patienceWithHome(ctx))
+	defer c.recycle(timer)
+	select {
+	case got = <-result:
+		return got, nil
+	case <-timer.C:
+	}
+	m := c.watch(ctx, id)
+	defer c.unwatch(m, false)
+	select {
+	case got = <-result:
+		return got, nil
+	case <-m.failed:
+		return got, errUnresponsive
+	case <-ctx.Done():
+		return got, ctx.Err()
+	}
+}
+
+// callHome has the home carry out a request that another node has sent here, and waits for the reply. The
+// home is usually this node. If it is another, this node must watch it, because the sender watches only this one.
+func callHome[T any](ctx context.Context, c *Coordinator, home kv.NodeID, call func(done func(T, error))) (T, error) {
+	if home == c.Self {
+		return awaited(call)
+	}
+	calls := askAside[kv.NodeID, T](c, 1)
+	call(calls.expect(home))
+	reply, err := receiveFrom(ctx, c, home, calls.inbox)
+	if err != nil {
+		return reply.got, err
+	}
+	return reply.got, asBusy(reply.err)
+}
+
+// diskHangs reports whether this node has given up on its store, and the store has not recovered since.
+func (c *Coordinator) diskHangs() bool {
+	_, shunned := c.shunned.Load(c.Self)
+	return shunned && c.Local.Stalled() >= watchDelay
+}
+
+// busyHome begins the message of a home that works, but has no room for a request. Senders go by it. They
+// leave a home that reports any other overload, because that is how a home reports a disk that hangs.
+const busyHome = "the home of the key is busy"
+
+var errBusyHome = &kv.Error{
+	Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
+	Message: busyHome + ", and nothing was done: try again, or send fewer requests concurrently",
+}
+
+// asBusy returns errBusyHome in place of [ErrOverloaded], and any other error as it is.
+func asBusy(err error) error {
+	if errors.Is(err, ErrOverloaded) {
+		return errBusyHome
+	}
+	return err
+}
+
+// markBusy rewrites the error with which this home refuses a request for lack of room, so that the sender keeps the home.
+// A queue that is full because the disk hangs does not count.
+func (c *Coordinator) markBusy(err error) error {
+	e, ours := errors.AsType[*kv.Error](err)
+	if !ours || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || c.shuns(c.Self) {
+		return err
+	}
+	if e != errCrowded && c.Local.Stalled() >= homePatience {
+		return err
+	}
+	busy := *e
+	busy.Message = busyHome + ": " + e.Message
+	return &busy
+}
+
+// isBusyHome reports whether e comes from a home that works, but had no room or no time for a request.
+func isBusyHome(e *kv.Error) bool {
+	return e.Code == kv.CodeTimeout || strings.HasPrefix(e.Message, busyHome)
+}
+
+func patienceWithHome(ctx context.Context) time.Duration {
+	return max(min(watchDelay, patienceWithOwner(ctx)/2), time.Millisecond)
+}

@@ -1,0 +1,272 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// termsBegun returns how often a node has become a home.
+func (w *world) termsBegun() (n uint64) {
+	for _, node := range w.nodes {
+		n += node.Stats().Homes
+	}
+	return n
+}
+
+// incrementField sends an increment of a hash field, which goes through the group's log.
+func incrementField(n *node) error {
+	_, err := n.Edit(context.Background(), Edit{Key: cart, Ops: []Op{{Verb: VerbAdd, Item: Item{Kind: kv.ItemHash, Name: "a"}, Amount: kv.Number{Whole: 1}}}})
+	return err
+}
+
+func incrementKey(n *node) error {
+	_, err := n.Edit(context.Background(), Edit{Key: cart, Ops: []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}}}})
+	return err
+}
+
+func runProgram(n *node) error {
+	_, err := n.Coordinator.Run(context.Background(), Program{Key: cart, Body: []byte{1}})
+	return err
+}
+
+// All nodes are overloaded: messages wait for 100 ms, and updates for 500 ms in the queue of each store.
+func TestBusyHomeIsKept(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		addOne.do(w.nodes[0])
+		for _, n := range w.nodes {
+			n.set(trouble{slow: 100 * time.Millisecond, queue: 500 * time.Millisecond})
+		}
+		var clients sync.WaitGroup
+		var answered, failed atomic.Int64
+		end := time.Now().Add(6 * time.Second)
+		for i := range 90 {
+			clients.Go(func() {
+				for w.sleep(time.Duration(i) * time.Millisecond); time.Now().Before(end); {
+					if incrementKey(w.nodes[i%3]) == nil {
+						answered.Add(1)
+					} else {
+						failed.Add(1)
+						w.sleep(100 * time.Millisecond)
+					}
+				}
+			})
+		}
+		clients.Wait()
+		calls := w.messages("forward") + w.messages("store") + w.messages("fetch") + w.messages("probe")
+		if perAnswer := float64(calls) / float64(answered.Load()); perAnswer > 3.5 || failed.Load() > 0 || w.termsBegun() != 1 {
+			t.Errorf("%.1f calls for each of %d replies, %d failures, %d terms", perAnswer, answered.Load(), failed.Load(), w.termsBegun())
+		}
+	})
+}
+
+// A home that refuses requests for lack of room keeps its place. They succeed if it recovers soon, and otherwise fail as overloaded.
+func TestOverloadedHomeIsKept(t *testing.T) {
+	full := &kv.Error{Code: kv.CodeOverloaded, Outcome: kv.NotApplied, Message: "the queue is full"}
+	for sender := range 3 {
+		lives(t, 3, func(w *world) {
+			w.homed = true
+			owners := w.owners(cart)
+			addOne.do(owners[0])
+			owners[0].set(trouble{door: full})
+			err := incrementKey(owners[sender])
+			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied {
+				t.Errorf("sent to owner %d: %v, want overloaded", sender, err)
+			}
+			defer time.AfterFunc(200*time.Millisecond, func() { owners[0].set(trouble{}) }).Stop()
+			if got, _ := addOne.do(owners[sender]); got != 2 || w.termsBegun() != 1 {
+				t.Errorf("sent to owner %d: the second increment returns %d after %d terms", sender, got, w.termsBegun())
+			}
+		})
+	}
+}
+
+// Clients of every live node get their replies within half a second when the home stops or its disk hangs.
+func TestFailedHomeIsReplacedInHalfASecond(t *testing.T) {
+	faults := map[string]trouble{
+		"stopped":                 {silent: true},
+		"commits hang":            {hangs: true, disk: time.Minute},
+		"the store takes no more": {hangs: true, queue: time.Minute},
+	}
+	commands := map[string]func(*node) error{"increment": incrementKey, "field": incrementField, "program": runProgram}
+	for faultName, fault := range faults {
+		for commandName, send := range commands {
+			for _, warm := range []bool{true, false} {
+				t.Run(fmt.Sprintf("%s, %s, warm %v", faultName, commandName, warm), func(t *testing.T) {
+					lives(t, 5, func(w *world) { checkFailover(w, fault, send, warm) })
+				})
+			}
+		}
+	}
+}
+
+// checkFailover makes the home fail under load, and lets that last for longer than a node is shunned.
+func checkFailover(w *world, fault trouble, send func(*node) error, warm bool) {
+	w.homed, w.programs = true, programsOfTest
+	senders := w.owners(cart)
+	if warm {
+		if err := send(senders[0]); err != nil {
+			w.t.Fatal(err)
+		}
+		synctest.Wait()
+	}
+	if senders[0].set(fault); fault.silent {
+		senders = senders[1:]
+	}
+	var clients sync.WaitGroup
+	end := time.Now().Add(shunFor + time.Second)
+	for i := range 2 * len(senders) {
+		clients.Go(func() {
+			for w.sleep(time.Duration(7*i) * time.Millisecond); time.Now().Before(end); w.sleep(200 * time.Millisecond) {
+				begun := time.Now()
+				if err := send(senders[i/2]); err != nil || time.Since(begun) > 500*time.Millisecond {
+					w.t.Errorf("client %d waited %v: %v", i, time.Since(begun), err)
+					return
+				}
+			}
+		})
+	}
+	clients.Wait()
+}
+
+// Requests that time out before the home is given up still add up to a failover.
+func TestShortTimeoutsReplaceAStoppedHome(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		owners[0].set(trouble{silent: true})
+		edit := Edit{Options: Options{Timeout: 50 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}}
+		for begun := time.Now(); time.Since(begun) < 500*time.Millisecond; {
+			if _, err := owners[1].Edit(context.Background(), edit); err == nil {
+				return
+			}
+		}
+		t.Error("the stopped home was not replaced")
+	})
+}
+
+// A home replies to probes, but a request hangs there. It is kept as long as it serves other requests.
+func TestHomeWithoutProgressIsReplaced(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
+			if turn.Self == owners[0].id {
+				<-ctx.Done()
+			}
+			return []byte(turn.Self.String()), ctx.Err()
+		}
+		neighbor := cart
+		for i := 0; neighbor == cart || w.owners(neighbor)[0] != owners[0]; i++ {
+			neighbor.Name = strconv.Itoa(i)
+		}
+		var other sync.WaitGroup
+		defer other.Wait()
+		begun := time.Now()
+		other.Go(func() {
+			for ; time.Since(begun) < 4*time.Second; w.sleep(500 * time.Millisecond) {
+				_, _ = owners[0].Edit(context.Background(), Edit{Key: neighbor, Ops: []Op{set(Item{}, "v")}})
+			}
+		})
+		owners[0].Defaults.Timeout = 10 * time.Second
+		got, err := owners[1].Coordinator.Run(context.Background(), Program{Options: Options{Timeout: 9 * time.Second}, Key: cart})
+		if took := time.Since(begun); err != nil || string(got) != owners[1].id.String() || took < 4*time.Second {
+			t.Errorf("after %v the program ran at %s: %v", took, got, err)
+		}
+	})
+}
+
+// A node that lacks processor time itself waits longer before it gives up on a silent one.
+func TestStarvedMonitorWaitsLonger(t *testing.T) {
+	for _, c := range []struct{ tick, least, most time.Duration }{
+		{tickInterval, silenceLimit, silenceLimit},
+		{tickInterval + 2*time.Millisecond, silenceLimit, 300 * time.Millisecond},
+		{100 * time.Millisecond, 2 * time.Second, 4 * time.Second}, // a throttled control group
+	} {
+		state, waited := liveness{waiting: 1, probing: true}, c.tick
+		for state.tick(tickCredit(c.tick)) != reportFailure {
+			waited += c.tick
+		}
+		if waited < c.least || waited > c.most {
+			t.Errorf("with ticks of %v the node is given up after %v, want %v to %v", c.tick, waited, c.least, c.most)
+		}
+	}
+}
+
+// A new home needs longer to copy a collection than any request waits.
+func TestCatchUpOutlivesItsRequests(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		owners[0].set(trouble{refused: true, suspected: true})
+		const pages = 6
+		for page := range pages {
+			ops := make([]Op, MaxOps)
+			for i := range ops {
+				ops[i] = set(item(strconv.Itoa(page*MaxOps+i)), "")
+			}
+			mustEdit(t, owners[1], ops...)
+		}
+		w.sleep(time.Minute)
+		owners[0].set(trouble{})
+		owners[1].set(trouble{slow: 100 * time.Millisecond})
+		owners[2].set(trouble{slow: 100 * time.Millisecond})
+		edit := Edit{Options: Options{Timeout: time.Second}, Key: cart, Ops: []Op{set(item("0"), "")}}
+		replaced := func() uint64 { return owners[1].Stats().Homes + owners[2].Stats().Homes }
+		before := replaced()
+		for timeouts := range 20 {
+			got, err := owners[timeouts%3].Edit(context.Background(), edit)
+			if e, ok := errors.AsType[*kv.Error](err); ok && e.Code == kv.CodeTimeout {
+				continue
+			}
+			if err != nil || !got.Ops[0].Was || timeouts == 0 || replaced() > before {
+				t.Errorf("after %d timeouts and %d failovers: %+v, %v", timeouts, replaced()-before, got.Ops, err)
+			}
+			return
+		}
+		t.Error("every request timed out")
+	})
+}
+
+// A request whose time runs out while the home begins its term is told of a timeout, and not of an internal error.
+func TestDeadlineAtTheHomeIsATimeout(t *testing.T) {
+	for sender := range 2 {
+		lives(t, 3, func(w *world) {
+			w.homed = true
+			owners := w.owners(cart)
+			owners[0].set(trouble{hangs: true, disk: time.Minute})
+			_, err := owners[sender].Edit(context.Background(), Edit{Options: Options{Timeout: 80 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}})
+			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeTimeout || e.Outcome != kv.NotApplied {
+				t.Errorf("sent to owner %d: %v", sender, err)
+			}
+		})
+	}
+}
+
+func TestFailuresNameNodes(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		pl, err := newPlan(w.nodes[0].View(), cart, 3)
+		if err != nil {
+			t.Fatal(err)
+		}
+		id := w.nodes[1].id
+		refused := MarkNotRun(fmt.Errorf("call to node %v not run: %w", id, errConnRefused))
+		e := &errand[int]{Coordinator: w.nodes[0].Coordinator, home: true, tries: []try[int]{{owner: id}}}
+		e.take(pl, called[int, int]{err: refused})
+		for _, text := range []string{pl.failure(id, refused).Reason, e.failure(t.Context()).Error()} {
+			if !strings.Contains(text, "call to node n2 not run") {
+				t.Errorf("the error does not name n2: %s", text)
+			}
+		}
+	})
+}
