@@ -80,8 +80,12 @@ func goldenMessages() map[string]message {
 // version byte, and nodes that still speak the old one while a cluster is
 // upgraded.
 func TestGolden(t *testing.T) {
+	cases := goldenCases()
 	for name, m := range goldenMessages() {
-		file := filepath.Join("testdata", name+".v1.hex")
+		cases[name] = goldenCase{m, decoders[name]}
+	}
+	for name, c := range cases {
+		m, file := c.want, filepath.Join("testdata", name+".v1.hex")
 		if *update {
 			if err := os.WriteFile(file, []byte(hex.EncodeToString(m.Append(nil))+"\n"), 0o600); err != nil {
 				t.Fatal(err)
@@ -98,7 +102,7 @@ func TestGolden(t *testing.T) {
 		if got := m.Append(nil); !bytes.Equal(got, want) {
 			t.Errorf("%s encodes to\n%x\nwant\n%x", name, got, want)
 		}
-		if got, err := decoders[name](want); err != nil || !reflect.DeepEqual(got, m) {
+		if got, err := c.decode(want); err != nil || !reflect.DeepEqual(got, m) {
 			t.Errorf("%s decodes to\n%+v, %v\nwant\n%+v", name, got, err, m)
 		}
 	}
