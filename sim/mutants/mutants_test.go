@@ -10,13 +10,18 @@ import (
 	"testing"
 )
 
-// TestEveryEditApplies checks that each planted bug still fits the source, and that the test
+// TestEveryEditApplies checks that each planted bug still fits the source and compiles, and that the test
 // which should catch it exists. Otherwise only the hour-long run of all bugs would notice a rename.
 func TestEveryEditApplies(t *testing.T) {
 	root := filepath.Join("..", "..")
 	functions := make(map[string][]string) // by package
+	checker := newTypeChecker(t, root, bugs())
 	for _, b := range bugs() {
-		if _, err := b.apply(root); err != nil {
+		edited, err := b.apply(root)
+		if err == nil {
+			err = checker.check(edited)
+		}
+		if err != nil {
 			t.Errorf("%s: %v", b.name, err)
 		}
 		if b.test == "" {
