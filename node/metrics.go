@@ -92,6 +92,7 @@ func (n *Node) coordinatorMetrics(show sheet) {
 	show.count("coordinator_probes_total", "Nodes asked to see whether they are still slow.", s.Probes)
 	show.count("coordinator_rescues_total", "Nodes asked because another was long silent.", s.Rescues)
 	show.count("coordinator_forwards_total", "Writes handed to an owner to coordinate.", s.Forwards)
+	show.count("coordinator_home_terms_total", "Times that this node became the home of a partition.", s.Homes)
 	show.count("coordinator_restarts_total", "Requests begun again because layouts differed.", s.Restarts)
 	show.count("coordinator_behind_total", "Answers of replicas that lacked what others held.", s.Behind)
 	show.count("coordinator_unreached_total", "Requests that did not reach their count.", s.Unreached)

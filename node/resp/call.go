@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/script"
 )
 
 // KV carries the operations out that commands are made of. That of a connection is the
@@ -46,6 +47,8 @@ type call struct {
 	begun   int64      // see now
 	strand  *strand    // on which it runs; nil: on a goroutine
 	runner  *execution // nil, unless this is an owner of the key, and kv a draft of it
+
+	scripts []*script.Script // see [call.noteScripts]
 }
 
 // key returns the key that the i-th word names.

@@ -12,6 +12,8 @@ import (
 // outdated is an owner of the previous release, to which programs are unknown commands.
 type outdated struct{}
 
+func (outdated) ProgramsPerKey() int { return 16 }
+
 func (outdated) Run(context.Context, coordinator.Program) ([]byte, error) {
 	return done{answer: said(failf("unknown command"))}.closed(0), nil
 }

@@ -78,6 +78,8 @@ type Scripts interface {
 // Programs has an owner of a key run a program: a [coordinator.Coordinator].
 type Programs interface {
 	Run(ctx context.Context, p coordinator.Program) (answer []byte, err error)
+	// ProgramsPerKey returns how many programs on one key should be in flight.
+	ProgramsPerKey() int
 }
 
 // evaluation is what EVAL and its kin are asked.
@@ -141,6 +143,7 @@ func (c *call) evalAtOwner(e evaluation, names [][]byte) error {
 		return err
 	}
 	c.args = e.words()
+	c.noteScripts(e.script)
 	return c.atOwner(site)
 }
 
@@ -168,7 +171,9 @@ func (c *call) runAtOwner(key kv.Key, args ...[]byte) (answer []byte, err error)
 	c.strand.leave()
 	p := program{resp3: c.resp3, args: args}
 	err = c.inTurn(key, func() (err error) {
-		answer, err = c.server.Programs.Run(c.ctx, coordinator.Program{Options: c.options(), Key: key, Body: p.encode()})
+		answer, err = c.server.sender.send(p.encode(), c.scripts, func(body []byte) ([]byte, error) {
+			return c.server.Programs.Run(c.ctx, coordinator.Program{Options: c.options(), Key: key, Body: body})
+		})
 		return err
 	})
 	if err != nil {

@@ -43,6 +43,7 @@ func (l lane) series() (all []program) {
 			break
 		}
 		all, changes = append(all, program{resp3: c.resp3, args: one.args}), changes || cmd.flags&writes != 0
+		l.calls[0].noteScripts(one.scripts...)
 	}
 	if len(all) < 2 || !changes {
 		return nil

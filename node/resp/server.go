@@ -28,6 +28,7 @@ type Server struct {
 	turns    turns
 	strands  strands
 	notices  notices
+	sender   scriptSender
 
 	base  context.Context //nolint:containedctx // the parent of all commands
 	conns *inbound.Conns[*client]

@@ -13,7 +13,7 @@ import (
 // owner always has the next at hand. The others wait here, and do not count as requests
 // meanwhile: they take no place from those on other keys, neither at this node nor at the owner.
 const (
-	sentAtOnce   = 16
+	looksAtOnce  = 16               // of blocked clients, for one key
 	mostWaiting  = 1000             // for one key
 	mostInside   = 64               // of these, commands that count all the same: others came with them
 	turnPatience = 10 * time.Second // longer than most clients wait
@@ -32,8 +32,8 @@ type turn struct {
 	all, inside int // that wait or are under way; guarded by turns.mu
 }
 
-// join returns nil if so many wait already.
-func (t *turns) join(key kv.Key, inside bool, most int) *turn {
+// join returns nil if so many wait already. The first to join a key sets the number of its places.
+func (t *turns) join(key kv.Key, places int, inside bool, most int) *turn {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	at := t.keys[key]
@@ -41,7 +41,7 @@ func (t *turns) join(key kv.Key, inside bool, most int) *turn {
 		if t.keys == nil {
 			t.keys = make(map[kv.Key]*turn)
 		}
-		at = &turn{places: make(chan struct{}, sentAtOnce)}
+		at = &turn{places: make(chan struct{}, places)}
 		t.keys[key] = at
 	}
 	if at.all >= most || inside && at.inside >= mostInside {
@@ -68,7 +68,7 @@ func (t *turns) leave(key kv.Key, at *turn, inside bool) {
 // patiently has a client look for something under a key once few others do. Clients that wait for such a turn are
 // no requests, and take no turns from others.
 func (t *turns) patiently(ctx context.Context, key kv.Key, look func() error) error {
-	at := t.join(key, false, math.MaxInt)
+	at := t.join(key, looksAtOnce, false, math.MaxInt)
 	defer t.leave(key, at, false)
 	select {
 	case at.places <- struct{}{}:
@@ -82,7 +82,7 @@ func (t *turns) patiently(ctx context.Context, key kv.Key, look func() error) er
 // inTurn sends a program on a key by send, once it may be.
 func (c *call) inTurn(key kv.Key, send func() error) error {
 	turns, inside := &c.server.turns, c.entered
-	at := turns.join(key, inside, mostWaiting)
+	at := turns.join(key, c.server.Programs.ProgramsPerKey(), inside, mostWaiting)
 	if at == nil {
 		return errManyWait("too many scripts and commands wait for their turn at the key")
 	}

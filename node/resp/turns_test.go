@@ -17,6 +17,7 @@ func TestTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var counted atomic.Int32
 		s := &Server{Options: Options{Enter: func() error { counted.Add(1); return nil }, Leave: func() { counted.Add(-1) }}, base: t.Context()}
+		s.Programs = outdated{}
 		end := make(chan struct{})
 		run := func(key string, entered bool, send func() error) error {
 			c := &call{server: s, ctx: t.Context(), entered: entered}
@@ -37,7 +38,7 @@ func TestTurns(t *testing.T) {
 			})
 		}
 		synctest.Wait()
-		if n := counted.Load(); n != sentAtOnce {
+		if n := counted.Load(); int(n) != s.Programs.ProgramsPerKey() {
 			t.Errorf("%d programs on a key count as requests", n)
 		}
 		if e, ok := errors.AsType[*kv.Error](run("busy", false, hang)); !ok || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied {
@@ -57,7 +58,7 @@ func TestTurns(t *testing.T) {
 // Commands that came with others count all the while: few of them may wait.
 func TestTurnsOfManyCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &Server{base: t.Context()}
+		s := &Server{Options: Options{Programs: outdated{}}, base: t.Context()}
 		ctx, stop := context.WithCancel(t.Context())
 		var all sync.WaitGroup
 		var refused atomic.Int32

@@ -154,6 +154,7 @@ func (c *call) execAt(site kv.Key, calls []call, w *watched) error {
 		if one.entered = one.failed == nil; one.entered && size <= longestValue {
 			words = append(words, program{resp3: c.resp3, args: one.args}.encode())
 			size += len(words[len(words)-1])
+			c.noteScripts(one.scripts...)
 		}
 	}
 	if w == nil && len(words) == 2 { // all are refused: not even the bucket is made
@@ -208,6 +209,7 @@ func (c *call) forOwner(cmd *command) error {
 	e, err := c.evaluation()
 	if err == nil {
 		c.args = e.words()
+		c.noteScripts(e.script)
 	}
 	return err
 }
