@@ -28,6 +28,7 @@ type queued struct {
 	over   bool
 	answer []byte
 	err    error
+	finish func(context.Context) // of its [Effect]; nil if it has none
 }
 
 // lines are the programs that wait, by their keys. A key is there as long as a program is under way on
@@ -118,11 +119,13 @@ func (c *Coordinator) runAtHome(ctx context.Context, pl plan, req RunRequest, b 
 			}
 			<-q.next // soon: who takes it along has a deadline, too
 		}
-		if q.over {
-			return q.answer, q.err
-		}
 	}
-	c.runTogether(pl, q, b) //nolint:contextcheck // who sent the first program may not wait any more
+	if !q.over {
+		c.runTogether(pl, q, b) //nolint:contextcheck // who sent the first program may not wait any more
+	}
+	if q.finish != nil {
+		q.finish(ctx)
+	}
 	return q.answer, q.err
 }
 
@@ -183,9 +186,21 @@ func (d *decision) run(ctx context.Context, all []*queued, b bucket.Entry) error
 		fresh[i].over, fresh[i].answer, fresh[i].err = true, answer, nil
 	}
 	if !t.writes {
-		return t.confirm(ctx, answers)
+		if err := t.confirm(ctx, answers); err != nil {
+			return err
+		}
 	}
+	t.startEffects()
 	return nil
+}
+
+// startEffects starts the effects of the programs, in the order in which the programs ran.
+func (t *Turn) startEffects() {
+	for i, effect := range t.Effects {
+		if effect != nil {
+			t.programs[i].finish = effect()
+		}
+	}
 }
 
 func bodies(all []*queued) [][]byte {
@@ -227,7 +242,7 @@ func (t *Turn) confirm(ctx context.Context, answers [][]byte) error {
 	kept := make([][]byte, len(answers))
 	copy(kept, t.Answers)
 	for i, a := range answers {
-		if t.IsRetry(i) {
+		if t.IsRetry(i) && kept[i] == nil {
 			kept[i] = a
 		}
 	}

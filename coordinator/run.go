@@ -186,6 +186,14 @@ func (c *Coordinator) runHere(ctx context.Context, pl plan, req RunRequest) (ans
 	return answer, err
 }
 
+// Effect is what a program does outside the store, such as publishing messages. The home calls it once the program's
+// outcome is final, and before the next program on the key runs, so it must not block. It then calls finish, once and
+// without holding the key, and replies when that returns.
+type Effect func() (finish func(context.Context))
+
+// AtHome reports whether the programs run at the home of their key, and not under a lease.
+func (t *Turn) AtHome() bool { return t.home != nil }
+
 // Turn is the time in which one program alone runs on a key.
 type Turn struct {
 	*Coordinator
@@ -196,6 +204,9 @@ type Turn struct {
 	// Answers are what the programs answer: set them before [Turn.Edit], which keeps them with the
 	// changes. The answer of a program that has changed nothing may be nil, unless [Turn.IsRetry] holds for it.
 	Answers [][]byte
+	// Effects are what the programs do outside the store, in the order of Answers; nil for a program without any. They
+	// are carried out only if [Turn.AtHome] holds.
+	Effects []Effect
 
 	home     *decision // nil: programs run under leases
 	bucketOf bucket.Entry

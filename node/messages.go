@@ -6,6 +6,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/peer"
+	"github.com/starling-kv/starling/node/resp"
 )
 
 // othersTimeout bounds how long a command of a Redis client waits for nodes that seem alive.
@@ -24,6 +25,17 @@ func (m messages) Publish(ctx context.Context, bucket string, channel, message [
 		receivers += a.said
 	}
 	return receivers
+}
+
+// PublishBatches sends the messages of scripts to all other live nodes.
+func (m messages) PublishBatches(ctx context.Context, batches []resp.Batch) {
+	all := make(peer.Batches, len(batches))
+	for i, b := range batches {
+		all[i] = peer.Batch(b)
+	}
+	askOthers(ctx, m.Core, othersTimeout, func(ctx context.Context, id kv.NodeID) (struct{}, error) {
+		return struct{}{}, m.client.PublishBatches(ctx, id, all)
+	})
 }
 
 // Audiences asks all other live nodes which of their clients listen. Nodes of the previous release

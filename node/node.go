@@ -51,6 +51,7 @@ type Node struct {
 	redis    *resp.Server // nil: no port for clients of Redis
 	hub      *resp.Hub    // of its clients who listen to messages
 	waits    *resp.Waits  // has those who wait until something is stored
+	runner   *resp.Runner
 	registry *prometheus.Registry
 	shown    certificates
 	secured  *tlsport.Port // for all but other nodes
@@ -230,6 +231,7 @@ func (n *Node) connect() error {
 	n.asking = n.lines()
 	n.ending(func() error { n.asking.CloseIdleConnections(); return nil })
 	n.waits.Connect(waits{n.Core})
+	n.runner.Connect(n.hub, messages{n.Core})
 	err := n.Connect(neighbours{n.gossip}, func(h transport.Handler) (transport.Transport, error) {
 		t, err := transport.NewTCP(transport.Options{
 			Listener: n.listeners.peer, Handler: n.callers.handler(h), Secrets: n.secrets,

@@ -4,6 +4,8 @@ import (
 	"bufio"
 	"fmt"
 	"net"
+	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -119,4 +121,55 @@ func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	if err := nodes[1].CanWatch(t.Context()); err != nil {
 		t.Errorf("the first watcher is refused: %v", err)
 	}
+}
+
+// Subscribers of every node get the messages of scripts in the order in which the scripts ran, whichever nodes the
+// scripts were sent to.
+func TestScriptMessagesKeepTheirOrder(t *testing.T) {
+	t.Parallel()
+	const writers, each = 6, 25
+	nodes := startRedis(t, 3)
+	redis(t, nodes[0], "SET version 0")
+	var subscribers []*bufio.Reader
+	for _, n := range nodes {
+		conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer conn.Close()
+		_ = conn.SetDeadline(time.Now().Add(time.Minute))
+		_, _ = fmt.Fprint(conn, "SUBSCRIBE versions\r\n")
+		subscribers = append(subscribers, bufio.NewReader(conn))
+		lastOfLines(t, subscribers[len(subscribers)-1], 6)
+	}
+	var all sync.WaitGroup
+	for i := range writers {
+		all.Go(func() {
+			for range each {
+				redis(t, nodes[i%len(nodes)], `EVAL "redis.call('publish', 'versions', redis.call('incr', KEYS[1]))" 1 version`)
+			}
+		})
+	}
+	all.Wait()
+	for i, in := range subscribers {
+		var got, want []string
+		for version := 1; version <= writers*each; version++ {
+			got, want = append(got, lastOfLines(t, in, 7)), append(want, strconv.Itoa(version))
+		}
+		if !slices.Equal(got, want) {
+			t.Errorf("the subscriber of node %d got %v", i, got)
+		}
+	}
+}
+
+// lastOfLines reads n lines and returns the last.
+func lastOfLines(t *testing.T, in *bufio.Reader, n int) (line string) {
+	t.Helper()
+	for range n {
+		var err error
+		if line, err = in.ReadString('\n'); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return strings.TrimSpace(line)
 }

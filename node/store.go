@@ -68,10 +68,11 @@ func (n *Node) openCore(options badgerengine.Options, store storage.Options) err
 	}
 	known := script.NewCache()
 	n.hub, n.waits = resp.NewHub(), resp.NewWaits(identity.Node, world.Clock)
+	n.runner = resp.NewRunner(known, &n.waits.Lines, world.Clock, n.log.Named("redis"))
 	n.Core, err = OpenCore(identity.Node, world, Options{
 		Storage: store, Defaults: n.cfg.Defaults, Sync: !n.cfg.Async, Repairs: n.cfg.Repairs,
 		Emptied: identity.Emptied, Renewed: renewed, Closed: n.cfg.Closed, JoinManual: n.cfg.JoinManual || identity.Former != 0,
-		Runner: resp.NewRunner(known, &n.waits.Lines, world.Clock, n.log.Named("redis")), Scripts: known, Hub: n.hub, Waits: n.waits,
+		Runner: n.runner, Scripts: known, Hub: n.hub, Waits: n.waits,
 	})
 	return storage.Advise(n.cfg.Dir, err)
 }

@@ -70,6 +70,8 @@ const (
 	methodScan       transport.Method = 40
 	methodTimes      transport.Method = 41
 	methodProgress   transport.Method = 50
+
+	methodPublishBatches transport.Method = 60
 )
 
 // maxPooled is the largest request buffer that is kept for the next request.

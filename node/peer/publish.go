@@ -3,6 +3,8 @@ package peer
 import (
 	"context"
 	"encoding/binary"
+	"slices"
+	"strings"
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
@@ -14,6 +16,8 @@ type Hub interface {
 	// Deliver gives a message to the clients that listen to its channel and may read the bucket,
 	// and returns how many they are. It does not wait for them.
 	Deliver(bucket string, channel, message []byte) (receivers int)
+	// DeliverOnce delivers the messages of a [Batch], unless it has done so before.
+	DeliverOnce(id uint64, bucket string, parts [][]byte)
 	// Audience counts clients that listen. Question and answer are the hub's own.
 	Audience(question []byte) (answer []byte)
 }
@@ -54,6 +58,68 @@ func (s *Server) publish(req *transport.Request) {
 		receivers = s.Hub.Deliver(p.Bucket, p.Channel, p.Message)
 	}
 	s.answer(req, binary.AppendUvarint(nil, uint64(receivers)), err)
+}
+
+// Batch is the messages of one script.
+type Batch struct {
+	ID     uint64
+	Bucket string
+	Parts  [][]byte // each channel, followed by its message
+}
+
+// Batches are delivered in order.
+type Batches []Batch
+
+// Append appends the encoding of all.
+func (all Batches) Append(dst []byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(all)))
+	for _, b := range all {
+		dst = wire.AppendString(binary.BigEndian.AppendUint64(dst, b.ID), b.Bucket)
+		dst = binary.AppendUvarint(dst, uint64(len(b.Parts)/2))
+		for _, part := range b.Parts {
+			dst = wire.AppendBytes(dst, part)
+		}
+	}
+	return dst
+}
+
+func decodeBatches(body []byte) (all Batches, err error) {
+	const leastBatch, leastMessage = 10, 2 // bytes
+	rd := wire.NewReader(body)
+	for range rd.Count(leastBatch, len(body)) {
+		b := Batch{ID: rd.Uint64(), Bucket: rd.String(kv.MaxBucketBytes)}
+		for range rd.Count(leastMessage, len(body)) {
+			b.Parts = append(b.Parts, rd.Bytes(len(body)), rd.Bytes(len(body)))
+		}
+		all = append(all, b)
+	}
+	return all, closeMessage(rd, "messages of scripts")
+}
+
+// PublishBatches has a node deliver batches to its clients. A node of release 0.3 is sent the messages one by one.
+func (c *Client) PublishBatches(ctx context.Context, to kv.NodeID, all Batches) error {
+	_, err := c.call(ctx, to, methodPublishBatches, all)
+	if err == nil || !strings.Contains(err.Error(), unknownMethod) {
+		return err
+	}
+	for _, b := range all {
+		for m := range slices.Chunk(b.Parts, 2) {
+			if _, err := c.Publish(ctx, to, Publication{Bucket: b.Bucket, Channel: m[0], Message: m[1]}); err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (s *Server) publishBatches(req *transport.Request) {
+	all, err := decodeBatches(req.Body)
+	if err == nil && s.Hub != nil {
+		for _, b := range all {
+			s.Hub.DeliverOnce(b.ID, b.Bucket, b.Parts)
+		}
+	}
+	s.answer(req, nil, err)
 }
 
 // Audience asks the hub of a node. The error matches [ErrOutdated] if the node's release counts no

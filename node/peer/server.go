@@ -161,6 +161,8 @@ func (s *Server) handleRare(ctx context.Context, req *transport.Request) {
 		s.lease(req)
 	case methodScript:
 		s.script(req)
+	case methodPublishBatches:
+		s.publishBatches(req)
 	case methodPublish:
 		s.publish(req)
 	case methodAudience:

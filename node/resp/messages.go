@@ -52,6 +52,8 @@ type Messages interface {
 	// Publish has the nodes deliver a message, and returns how many clients got it. The message
 	// is of the bucket whose database the sender uses: channels have none.
 	Publish(ctx context.Context, bucket string, channel, message []byte) int
+	// PublishBatches has the nodes deliver the batches in order, and returns when they have replied or timed out.
+	PublishBatches(ctx context.Context, batches []Batch)
 	// Audiences returns what [Hub.Audience] of each node that answers makes of the words.
 	Audiences(ctx context.Context, words []byte) [][]byte
 }
@@ -61,6 +63,8 @@ type Messages interface {
 type Hub struct {
 	mu        sync.Mutex
 	listeners [2]map[string]map[*client]struct{} // of channels, and of patterns
+
+	delivered recentIDs // of batches
 }
 
 // NewHub returns a hub to which nobody listens.

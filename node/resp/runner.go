@@ -21,7 +21,8 @@ import (
 type Runner struct {
 	server  *Server // without a port, and without a cluster: there is the draft
 	scripts *script.Cache
-	lines   *Lines // of who waits for keys of this node
+	lines   *Lines  // of who waits for keys of this node
+	outbox  *outbox // nil: the nodes of the clients send the messages
 }
 
 var _ coordinator.Runner = (*Runner)(nil)
@@ -35,6 +36,11 @@ func NewRunner(scripts *script.Cache, lines *Lines, clock *kv.Clock, log *zap.Lo
 		server:  &Server{table: newTable(), Options: Options{MaxValue: longestValue, Clock: clock, Log: log}},
 		scripts: scripts, lines: lines,
 	}
+}
+
+// Connect has the runner send the messages of scripts itself, in order. It must be called before any program runs.
+func (r *Runner) Connect(hub *Hub, others Messages) {
+	r.outbox = &outbox{hub: hub, messages: others, sending: make(chan struct{}, 1)}
 }
 
 // program is a command that is sent to an owner of its key.
@@ -114,13 +120,26 @@ func (e *execution) next(ctx context.Context, p program, first bool) (fits bool,
 		e.kv.Undo()
 		e.sends = nil
 	}
-	one := done{answer: answer, sends: e.sends}
+	e.record(done{answer: answer, sends: e.sends})
+	return true, nil
+}
+
+// record keeps the changes of a program, and notes its reply and its messages.
+func (e *execution) record(one done) {
+	var effect coordinator.Effect
+	if len(one.sends) > 0 && e.outbox != nil && e.turn.AtHome() {
+		one.batch = max(1, e.turn.Random())
+		effect = e.outbox.effect(Batch{ID: one.batch, Bucket: e.bucket, Parts: one.sends})
+	}
 	var kept []byte
-	if e.kv.Keep() || e.changed || e.turn.IsRetry(len(e.done)) {
+	if e.kv.Keep() || e.changed || effect != nil || e.turn.IsRetry(len(e.done)) {
 		kept = one.closed(0)
 	}
+	if effect != nil {
+		one.sends = nil
+		e.turn.Effects = append(append(e.turn.Effects, make([]coordinator.Effect, len(e.done)-len(e.turn.Effects))...), effect)
+	}
 	e.done, e.turn.Answers = append(e.done, one), append(e.turn.Answers, kept)
-	return true, nil
 }
 
 // mostTogether is after how many changes no other program is taken along.
@@ -178,6 +197,7 @@ type execution struct {
 type done struct {
 	answer []byte
 	sends  [][]byte // channels and messages: the client's node sends them once all is stored
+	batch  uint64   // the [Batch.ID] under which the home has tried to send them; 0 if it has not
 }
 
 // hasMessages is set in the last byte of an answer if messages stand before that, and their length.
@@ -189,7 +209,7 @@ func (d done) closed(acked int) []byte {
 	if len(d.sends) == 0 {
 		return append(answer, byte(acked))
 	}
-	messages := program{args: d.sends}.encode()
+	messages := binary.AppendUvarint(program{args: d.sends}.encode(), d.batch) // release 0.3 ignores the id
 	answer = binary.BigEndian.AppendUint32(append(answer, messages...), uint32(len(messages)))
 	return append(answer, byte(acked)|hasMessages)
 }
