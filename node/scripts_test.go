@@ -2,6 +2,7 @@ package node
 
 import (
 	"bufio"
+	"context"
 	"fmt"
 	"net"
 	"slices"
@@ -11,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp"
 )
 
@@ -132,15 +135,7 @@ func TestScriptMessagesKeepTheirOrder(t *testing.T) {
 	redis(t, nodes[0], "SET version 0")
 	var subscribers []*bufio.Reader
 	for _, n := range nodes {
-		conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
-		if err != nil {
-			t.Fatal(err)
-		}
-		defer conn.Close()
-		_ = conn.SetDeadline(time.Now().Add(time.Minute))
-		_, _ = fmt.Fprint(conn, "SUBSCRIBE versions\r\n")
-		subscribers = append(subscribers, bufio.NewReader(conn))
-		lastOfLines(t, subscribers[len(subscribers)-1], 6)
+		subscribers = append(subscribers, subscribeAt(t, n, "versions"))
 	}
 	var all sync.WaitGroup
 	for i := range writers {
@@ -160,6 +155,54 @@ func TestScriptMessagesKeepTheirOrder(t *testing.T) {
 			t.Errorf("the subscriber of node %d got %v", i, got)
 		}
 	}
+}
+
+// retrying sends each program twice and returns the second reply, as a node does whose first reply was lost.
+type retrying struct{ resp.Programs }
+
+func (r retrying) Run(ctx context.Context, p coordinator.Program) ([]byte, error) {
+	p.ID = kv.NewWriteID(time.Now(), random)
+	if _, err := r.Programs.Run(ctx, p); err != nil {
+		return nil, err
+	}
+	return r.Programs.Run(ctx, p)
+}
+
+// lostBatches is a home that dies before it has sent the messages of its scripts.
+type lostBatches struct{ resp.Messages }
+
+func (lostBatches) PublishBatches(context.Context, []resp.Batch) {}
+
+// The messages of a script that is retried arrive once, whether or not its home has sent them.
+func TestMessagesOfRetriedScript(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	nodes[1].runner.Connect(resp.NewHub(), lostBatches{})
+	nodes[0].redis.Programs = retrying{nodes[0].coordinator}
+	redis(t, nodes[2], "SET first 1")
+	in := subscribeAt(t, nodes[2], "news")
+	for _, home := range nodes[:2] {
+		redis(t, nodes[0], `EVAL "redis.call('publish', 'news', 'script')" 1 %s`, listAt(t, home))
+		redis(t, nodes[0], "PUBLISH news next")
+		if got := lastOfLines(t, in, 7) + " " + lastOfLines(t, in, 7); got != "script next" {
+			t.Fatalf("with the home %s, the subscriber got: %s", home.cfg.Name, got)
+		}
+	}
+}
+
+// subscribeAt subscribes to a channel, and returns the connection on which the messages arrive.
+func subscribeAt(t *testing.T, n *Node, channel string) *bufio.Reader {
+	t.Helper()
+	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	_ = conn.SetDeadline(time.Now().Add(time.Minute))
+	_, _ = fmt.Fprintf(conn, "SUBSCRIBE %s\r\n", channel)
+	in := bufio.NewReader(conn)
+	lastOfLines(t, in, 6)
+	return in
 }
 
 // lastOfLines reads n lines and returns the last.

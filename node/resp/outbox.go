@@ -89,6 +89,16 @@ func (o *outbox) sendNext(ctx context.Context) {
 	}
 }
 
+// publishReturned sends the messages that have come with the reply of a program.
+func (c *call) publishReturned(b Batch) {
+	if b.ID == 0 { // there is no home, or it runs release 0.3
+		c.publish(b.Parts)
+		return
+	}
+	b.Bucket = c.client.bucket
+	publishBatches(c.ctx, c.server.Hub, c.server.Messages, []Batch{b})
+}
+
 func publishBatches(ctx context.Context, hub *Hub, others Messages, batches []Batch) {
 	for _, b := range batches {
 		hub.DeliverOnce(b.ID, b.Bucket, b.Parts)

@@ -66,8 +66,13 @@ const (
 	maxProgramBytes = 1 << 28
 )
 
-func decodeProgram(b []byte) (p program, err error) {
+func decodeProgram(b []byte) (program, error) {
 	rd := wire.NewReader(b)
+	p := readProgram(rd)
+	return p, rd.Err()
+}
+
+func readProgram(rd *wire.Reader) (p program) {
 	p.resp3 = rd.Bool()
 	for range rd.Count(1, maxProgramArgs) {
 		p.args = append(p.args, rd.Bytes(maxProgramBytes))
@@ -75,7 +80,7 @@ func decodeProgram(b []byte) (p program, err error) {
 	if len(p.args) == 0 {
 		rd.Fail(wire.ErrBadValue)
 	}
-	return p, rd.Err()
+	return p
 }
 
 // Run implements [coordinator.Runner].
@@ -214,25 +219,28 @@ func (d done) closed(acked int) []byte {
 	return append(answer, byte(acked)|hasMessages)
 }
 
-// opened is the answer that [done.closed] has closed.
-func opened(answer []byte) (text []byte, acked byte, sends [][]byte, err error) {
+// opened is the answer that [done.closed] has closed. The batch has no bucket, and no ID unless a home has tried to send it.
+func opened(answer []byte) (text []byte, acked byte, sends Batch, err error) {
 	if len(answer) == 0 {
-		return nil, 0, nil, nil
+		return nil, 0, sends, nil
 	}
 	last := len(answer) - 1
 	text, acked = answer[:last], answer[last]&^hasMessages
 	if answer[last]&hasMessages == 0 {
-		return text, acked, nil, nil
+		return text, acked, sends, nil
 	}
 	size := len(text) - 4
 	if size >= 0 {
 		size -= int(binary.BigEndian.Uint32(text[size:]))
 	}
 	if size < 0 {
-		return nil, 0, nil, wire.ErrBadValue
+		return nil, 0, sends, wire.ErrBadValue
 	}
-	p, err := decodeProgram(text[size : len(text)-4])
-	return text[:size], acked, p.args, err
+	rd := wire.NewReader(text[size : len(text)-4])
+	if sends.Parts = readProgram(rd).args; rd.Len() > 0 {
+		sends.ID = rd.Uvarint()
+	}
+	return text[:size], acked, sends, rd.Err()
 }
 
 // carryOut does a program. If it failed, nothing may be stored.

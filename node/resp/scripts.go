@@ -188,7 +188,7 @@ func (c *call) runAtOwner(key kv.Key, args ...[]byte) (answer []byte, err error)
 	if acked > 0 {
 		c.client.confirmed.Store(int32(acked))
 	}
-	c.publish(sends)
+	c.publishReturned(sends)
 	return text, err
 }
 
