@@ -10,6 +10,7 @@ import (
 	"maps"
 	"net/http"
 	"os"
+	"slices"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -44,15 +45,19 @@ func (t *trial) check(ctx context.Context) findings {
 		keys[i] = &k.Key
 	}
 	on := history.CheckKeys(keys)
+	var onRedis []history.Verdict
+	if t.redis != nil {
+		onRedis = t.redis.checkRest(ctx)
+	}
 	t.findRaces()
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.nodes.Checked, t.nodes.Note = len(t.episodes), fmt.Sprintf("the load paused for %d recoveries", t.pauses)
 	f.acknowledged, f.lost = on.Acknowledged, on.Lost
-	f.verdicts = append([]history.Verdict{
+	f.verdicts = slices.Concat([]history.Verdict{
 		on.Set, on.Register, on.Session, on.Resurrection,
 		history.CheckCounters(w.counters[:]), history.CheckHomes(w.draws, w.contests),
-	}, append(onReplicas, t.nodes)...)
+	}, onRedis, onReplicas, []history.Verdict{t.nodes})
 	return f
 }
 
@@ -174,7 +179,7 @@ func (t *trial) eachRecord(ctx context.Context, url string, each func(*kvjson.Re
 			return nil
 		case err != nil:
 			return err
-		case r.Bucket == t.work.bucket || r.Bucket == t.work.homes:
+		case r.Bucket == t.work.bucket || r.Bucket == t.work.homes || t.redis != nil && slices.Contains(redisBuckets, r.Bucket):
 			each(&r)
 		}
 	}

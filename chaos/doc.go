@@ -2,7 +2,8 @@
 // and checks the cluster's promises. It is the command starling chaos; README.md is its manual.
 //
 // Package schedule decides on the faults, package rig makes those that need the kernel, and
-// package history judges what the clients saw.
+// package history judges what the HTTP clients saw. Package internal/linear has the workloads and
+// the models for the Redis port.
 //
 // The tests of this package also hold scenes that no schedule produces, such as an upgrade, or two
 // sides of a cut that remove each other. They read the environment: CHAOS_ROUNDS (default 1),

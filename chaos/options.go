@@ -24,6 +24,7 @@ type Options struct {
 	Rate     int             `default:"200" help:"Client operations a second, of one to three requests each."`
 	Report   string          `default:"chaos-report" placeholder:"DIR" help:"Directory for the report, the timeline and the logs."`
 
+	RedisRate  int               `default:"50" help:"Redis commands a second, in addition to --rate. 0 turns off the Redis and backup checkers."`
 	Nodes      int               `default:"5" help:"Members of the cluster, 3 to 15."`
 	Set        map[string]string `placeholder:"KEY=VALUE" help:"A setting of starling serve, for all nodes."`
 	Filesystem string            `enum:"ext4,xfs" default:"ext4" help:"File system for disk faults: ext4 or xfs."`
@@ -48,6 +49,8 @@ func (o *Options) Validate() error {
 		return fmt.Errorf("--nodes %d: use %d to %d", o.Nodes, fewestNodes, mostNodes)
 	case o.Rate < 1:
 		return fmt.Errorf("--rate %d: use 1 or more", o.Rate)
+	case o.RedisRate < 0:
+		return fmt.Errorf("--redis-rate %d: use 0 or more", o.RedisRate)
 	case o.DiskMB < leastDiskMB:
 		return fmt.Errorf("--disk-mb %d: use %d or more", o.DiskMB, leastDiskMB)
 	case o.Count < 0 || slices.Min(append([]time.Duration{o.Duration, o.Rest}, o.Hold...)) < 0:
@@ -59,6 +62,9 @@ func (o *Options) Validate() error {
 func (o *Options) ports() devcluster.Plan {
 	return devcluster.Plan{Nodes: o.Nodes + spareNodes, PortBase: o.PortBase}
 }
+
+// restorePorts returns the addresses of the node into which backups are restored.
+func (o *Options) restorePorts() devcluster.Node { return o.ports().Node(o.ports().Nodes + 1) }
 
 // deck returns the faults that were asked for.
 func (o *Options) deck() ([]schedule.Mix, error) {
@@ -93,6 +99,14 @@ func (o *Options) settings() []string {
 		flags = append(flags, "--"+name+"="+all[name])
 	}
 	return flags
+}
+
+// redisFlags returns the flags that make a node serve the run's Redis databases.
+func redisFlags(address string) []string {
+	return []string{
+		"--redis=" + address, "--redis-buckets=" + strings.Join(redisBuckets, ","),
+		fmt.Sprintf("--redis-n=%d", replicas), "--redis-r=quorum", "--redis-w=quorum", "--redis-durability=sync",
+	}
 }
 
 var plainWord = regexp.MustCompile(`^[\w=,.:/+@-]+$`)

@@ -44,6 +44,7 @@ type trial struct {
 	hosts    []*host // all places, taken or free
 	stage    *stage  // nil on a staging cluster
 	work     *workload
+	redis    *redisWorkload // nil on a staging cluster, and with --redis-rate 0
 	episodes []*episode
 	usage    []footprint
 	leftOut  []string
@@ -100,7 +101,7 @@ func Run(ctx context.Context, o Options, s Setup) (_ *Report, err error) {
 	if err := t.open(ctx, deck); err != nil {
 		return nil, err
 	}
-	stop := t.work.start(ctx)
+	stop := t.startLoad(ctx)
 	err = t.injectAll(ctx, schedule.Schedule{Seed: o.Seed, Deck: deck, Holds: o.Hold})
 	stop()
 	var verdicts findings
@@ -132,8 +133,28 @@ func (t *trial) open(ctx context.Context, deck []schedule.Mix) (err error) {
 		return fmt.Errorf("before any fault: %w", err)
 	}
 	t.begun = time.Now()
-	t.work, err = t.newWorkload(ctx)
-	return err
+	if t.work, err = t.newWorkload(ctx); err != nil || t.RedisRate == 0 {
+		return err
+	}
+	if t.Staging != nil {
+		t.leftOut = append(t.leftOut, "Redis, restored backups: not run with --cluster")
+		return nil
+	}
+	t.redis = newRedisWorkload(t)
+	return t.createRedisBuckets(ctx)
+}
+
+// startLoad starts the HTTP clients and the Redis clients.
+func (t *trial) startLoad(ctx context.Context) (stop func()) {
+	stopHTTP := t.work.start(ctx)
+	if t.redis == nil {
+		return stopHTTP
+	}
+	stopRedis := t.redis.start(ctx)
+	return func() {
+		stopHTTP()
+		stopRedis()
+	}
 }
 
 func (t *trial) close(ctx context.Context) error {
@@ -151,6 +172,8 @@ func (t *trial) close(ctx context.Context) error {
 func (t *trial) now() time.Duration { return time.Since(t.begun) }
 
 func (t *trial) sayf(format string, args ...any) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
 	_, _ = fmt.Fprintf(t.Progress, format+"\n", args...) // the run goes on without a reader
 }
 
@@ -207,6 +230,9 @@ func (t *trial) inject(ctx context.Context, e *episode, f schedule.Fault) (err e
 		how := faultTable[p.Kind].inject
 		if t.Staging != nil {
 			how = (*trial).runScript
+		}
+		if t.redis != nil {
+			t.redis.surge(ctx)
 		}
 		fx, err := how(t, ctx, injection{e, p, f.Hold})
 		if err != nil {

@@ -32,7 +32,7 @@ func harness(t *testing.T, dir string, flags ...string) *exec.Cmd {
 // ownCluster returns the flags for a small cluster.
 func ownCluster(t *testing.T) []string {
 	t.Helper()
-	return []string{"--nodes=3", "--set=partitions=64", "--port-base=" + strconv.Itoa(freePorts(t, 3+spareNodes))}
+	return []string{"--nodes=3", "--set=partitions=64", "--port-base=" + strconv.Itoa(freePorts(t, 3+spareNodes+1))}
 }
 
 func reportOf(t *testing.T, cmd *exec.Cmd, code int) (r Report, verdicts map[string]history.Verdict) {
@@ -57,6 +57,11 @@ func TestRun(t *testing.T) {
 	for _, checker := range []string{"set", "causal register", "session", "convergence", "dot uniqueness", "nodes recover"} {
 		if verdicts[checker].Checked == 0 {
 			t.Errorf("%s has checked nothing", checker)
+		}
+	}
+	for _, kind := range redisKinds {
+		if verdicts[kind.checker].Checked == 0 {
+			t.Errorf("%s has checked nothing", kind.checker)
 		}
 	}
 	if len(r.Faults) != 3 || !slices.Equal(r.LeftOut, []string{"clock: needs --source"}) || !strings.HasSuffix(r.Command, "--seed 1") {
@@ -96,7 +101,7 @@ func TestStaging(t *testing.T) {
 		t.Fatal(err)
 	}
 	r, verdicts := reportOf(t, harness(t, t.TempDir(), "--cluster="+liar.URL, "--script="+script, "--faults=cut", "--count=1", "--hold=1s"), 1)
-	if verdicts["set"].Broken == 0 || len(r.LeftOut) != 2 || len(r.Buckets) != 1 {
+	if verdicts["set"].Broken == 0 || len(r.LeftOut) != 3 || len(r.Buckets) != 1 {
 		t.Error(r.String())
 	}
 	if calls, _ := os.ReadFile(script + ".calls"); string(calls) != "inject cut n1\nheal cut n1\n" {

@@ -25,6 +25,7 @@ import (
 type host struct {
 	name, url string
 	admin     string // empty if the run may not use the port for operators
+	redis     string // the Redis port, on the loopback interface of the node
 	client    *client.Client
 	serving   atomic.Bool   // the node gets load
 	slots     chan struct{} // operations in flight
@@ -73,10 +74,11 @@ func (t *trial) buildStage(ctx context.Context, kinds []schedule.Kind) (err erro
 	switch {
 	case needs(needNetwork):
 		t.stage.network, err = rig.NewNetwork(ctx, t.ports().Nodes, t.Seed)
+		err = errors.Join(err, rig.Loopback())
 	case t.Shared == nil:
 		err = rig.Loopback()
 	default:
-		err = devcluster.CheckPorts(ctx, t.ports().Layout())
+		err = devcluster.CheckPorts(ctx, append(t.ports().Layout(), t.restorePorts()))
 	}
 	for place := 0; err == nil && place < t.ports().Nodes; place++ {
 		err = t.addHost(ctx, place, needs(needDisk))
@@ -90,7 +92,7 @@ func (t *trial) buildStage(ctx context.Context, kinds []schedule.Kind) (err erro
 
 func (t *trial) addHost(ctx context.Context, place int, disk bool) (err error) {
 	n := t.addresses(place)
-	h := &host{name: n.Name, url: "http://" + n.Listen, admin: "http://" + n.Admin, place: place, member: place < t.Nodes}
+	h := &host{name: n.Name, url: "http://" + n.Listen, admin: "http://" + n.Admin, redis: n.Redis, place: place, member: place < t.Nodes}
 	t.hosts = append(t.hosts, h)
 	if disk {
 		h.disk, err = rig.NewDisk(ctx, filepath.Dir(t.dataOf(h)), t.Filesystem, t.DiskMB*1e6)
@@ -123,10 +125,14 @@ func (t *trial) start(ctx context.Context, h *host, prefix []string, flags ...st
 		prefix = append(prefix, t.stage.network.Enter(h.place)...)
 	}
 	n := t.addresses(h.place)
+	var redis []string
+	if t.RedisRate > 0 {
+		redis = redisFlags(h.redis)
+	}
 	args := slices.Concat(prefix, []string{
 		t.Program, "serve", "--exit-with-stdin", "--name=" + h.name, "--dir=" + t.dataOf(h), "--secret-file=" + t.stage.home.Secret(),
 		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
-	}, t.settings(), flags)
+	}, redis, t.settings(), flags)
 	for _, other := range t.members() {
 		if other != h {
 			args = append(args, "--seeds="+t.addresses(other.place).Gossip)

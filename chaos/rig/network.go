@@ -113,6 +113,11 @@ func (n *Network) Enter(host int) []string {
 	return []string{"nsenter", fmt.Sprintf("--net=/proc/%d/fd/%d", os.Getpid(), n.ports[host+1].namespace.Fd())}
 }
 
+// RunOn calls do on a thread of a host's namespace. The sockets that do opens belong to that host.
+func (n *Network) RunOn(host int, do func() error) error {
+	return inNamespace(n.ports[host+1].namespace, do)
+}
+
 // Block has the switch silently drop the packets for which blocked returns true. Nil heals all cuts.
 func (n *Network) Block(blocked func(from, to int) bool) {
 	if blocked == nil {

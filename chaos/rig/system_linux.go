@@ -37,26 +37,42 @@ func LimitFiles(pid int, files uint64) (former uint64, err error) {
 const threadNamespace = "/proc/thread-self/ns/net"
 
 // inNewNamespace calls furnish in a new network namespace, which lasts as long as the returned file is open.
-func inNewNamespace(furnish func() error) (*os.File, error) {
+func inNewNamespace(furnish func() error) (namespace *os.File, err error) {
+	unshare := func() error { return os.NewSyscallError("unshare", unix.Unshare(unix.CLONE_NEWNET)) }
+	err = switchNamespace(unshare, func() (err error) {
+		if namespace, err = os.Open(threadNamespace); err != nil {
+			return err
+		}
+		return furnish()
+	})
+	return namespace, err
+}
+
+// inNamespace calls do in an existing network namespace.
+func inNamespace(namespace *os.File, do func() error) error {
+	return switchNamespace(func() error { return enterNamespace(namespace) }, do)
+}
+
+func enterNamespace(namespace *os.File) error {
+	return os.NewSyscallError("setns", unix.Setns(int(namespace.Fd()), unix.CLONE_NEWNET))
+}
+
+// switchNamespace moves this thread to another network namespace with enter, calls do, and moves the thread back.
+func switchNamespace(enter, do func() error) error {
 	runtime.LockOSThread()
 	home, err := os.Open(threadNamespace)
 	if err == nil {
 		defer home.Close() //nolint:errcheck // only a handle
-		err = os.NewSyscallError("unshare", unix.Unshare(unix.CLONE_NEWNET))
+		err = enter()
 	}
-	if err != nil {
-		runtime.UnlockOSThread()
-		return nil, err
-	}
-	namespace, err := os.Open(threadNamespace)
 	if err == nil {
-		err = furnish()
-	}
-	if back := unix.Setns(int(home.Fd()), unix.CLONE_NEWNET); back != nil {
-		return namespace, os.NewSyscallError("setns", back) // the thread stays locked, so no other goroutine gets it
+		err = do()
+		if back := enterNamespace(home); back != nil {
+			return back // the thread stays locked, so no other goroutine gets it
+		}
 	}
 	runtime.UnlockOSThread()
-	return namespace, err
+	return err
 }
 
 // openTunnel gives the namespace of this thread an interface, and returns the file that carries its IP packets.

@@ -19,6 +19,7 @@ func LimitFiles(int, uint64) (uint64, error) { return 0, errNoLinux }
 
 func isolate(*exec.Cmd) error                       { return errNoLinux }
 func inNewNamespace(func() error) (*os.File, error) { return nil, errNoLinux }
+func inNamespace(*os.File, func() error) error      { return errNoLinux }
 func openTunnel([]byte) (*os.File, error)           { return nil, errNoLinux }
 func raise(string, []byte) error                    { return errNoLinux }
 func control(*os.File, uint, int) error             { return errNoLinux }

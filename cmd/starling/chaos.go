@@ -33,7 +33,8 @@ type chaosCmd struct {
 // Help is the detail below the flags.
 func (*chaosCmd) Help() string {
 	return `Starts a cluster, injects one fault after the other under load, and checks that
-no acknowledged write is lost. The exit code is 1 if a promise was broken.
+no acknowledged write is lost, that Redis commands are linearizable, and that
+restored backups are consistent. The exit code is 1 if a promise was broken.
 
 Faults for any user:
   kill, kill-all, pause, restart-empty, restart-old, layout, descriptors

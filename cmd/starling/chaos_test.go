@@ -13,6 +13,7 @@ func TestChaosRefusesBadFlags(t *testing.T) {
 		"--faults=restart-empty+cut":       "combine only with",
 		"--nodes=2":                        "use 3 to 15",
 		"--rate=0":                         "use 1 or more",
+		"--redis-rate=-1":                  "use 0 or more",
 		"--hold=1s,-1s":                    "negative",
 		"--port-base=65500":                "--port-base 65500",
 		"--homes":                          "name it with --cluster",

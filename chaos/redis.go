@@ -1,0 +1,324 @@
+package chaos
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"strconv"
+	"sync"
+	"time"
+
+	"golang.org/x/time/rate"
+
+	"github.com/starling-kv/starling/chaos/history"
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/kv"
+)
+
+// The Redis databases of a run. All have homes.
+const (
+	ungroupedDatabase = iota
+	taggedDatabase
+	wholeDatabase
+)
+
+var redisBuckets = []string{ungroupedDatabase: "redis-ungrouped", taggedDatabase: "redis" + kv.GroupTag, wholeDatabase: "redis" + kv.GroupAll}
+
+const (
+	// redisTimeout is longer than a default pause, so that clients hear what a home replies when it resumes.
+	redisTimeout = 10 * time.Second
+	redisTags    = 4 // few, so that objects share groups
+	largestBurst = 3
+
+	// The time to check a history grows with its length, and exponentially with the number of commands that may take effect
+	// at the same moment. A write with an unknown outcome may do so for the rest of the history.
+	maxAcknowledged  = 100
+	maxHistory       = 300 // including refused commands
+	maxUnknownWrites = 3
+	maxUndecided     = 6 // running commands and unknown writes together
+)
+
+// redisKind is a kind of object, with a verdict of its own.
+type redisKind struct {
+	name, checker string
+	databases     []int
+	workload      func(key string, database int) linear.Workload
+}
+
+var redisKinds = []redisKind{
+	{"register", "Redis registers", []int{ungroupedDatabase, taggedDatabase, wholeDatabase}, func(key string, _ int) linear.Workload {
+		return linear.Register{Counter: linear.Counter{Key: key}} // without TTLs, whose model needs exact clocks
+	}},
+	{"bank", "Redis bank in a group", []int{taggedDatabase, wholeDatabase}, func(key string, _ int) linear.Workload {
+		return linear.GroupBank{Keys: [3]string{key + ":a", key + ":b", key + ":c"}}
+	}},
+	{"hash", "Redis bank in a hash", []int{ungroupedDatabase, taggedDatabase, wholeDatabase}, func(key string, _ int) linear.Workload {
+		return linear.HashBank{Key: key}
+	}},
+	{"queue", "Redis queue", []int{ungroupedDatabase, taggedDatabase, wholeDatabase}, func(key string, database int) linear.Workload {
+		if database == ungroupedDatabase {
+			return linear.Queue{Lists: []string{key}}
+		}
+		return linear.Queue{Lists: []string{key + ":waiting", key + ":active"}}
+	}},
+	{"stream", "Redis consumer group", []int{ungroupedDatabase, taggedDatabase, wholeDatabase}, func(key string, _ int) linear.Workload {
+		return &linear.Stream{Key: key}
+	}},
+}
+
+// redisWorkload sends Redis commands to all nodes, and checks that the replies are linearizable.
+//
+// It uses one object of each kind at a time. When the history of an object reaches a limit, the object retires and one with
+// new keys takes its place. A retired object waits through some more faults, and is then read, checked and forgotten.
+// A run therefore needs the same memory however long it is.
+type redisWorkload struct {
+	t       *trial
+	running sync.WaitGroup
+
+	mu      sync.Mutex // also guards the workloads of all objects
+	rng     *rand.Rand
+	lastID  int
+	active  []*redisObject // by kind
+	objects []*redisObject // all that are not checked yet
+
+	// These belong to the goroutine that checks.
+	budget   int               // of the search for one history
+	verdicts []history.Verdict // by kind
+	unknown  []int             // writes with an unknown outcome, by kind
+	backups  backupResults
+	saved    int // histories in the report directory
+}
+
+// redisObject is a key, or a few keys of one group, with a history that is checked on its own.
+type redisObject struct {
+	linear.Workload
+
+	key            string
+	kind, database int
+	history        []*linear.Operation
+	backupReads    []*linear.Operation // what restored backups hold
+	running        []*host             // the nodes that are executing a command on the object
+	// setup is a command that must succeed before any other, or nil. It succeeded at the time ready.
+	setup                       *linear.Command
+	ready                       time.Duration
+	acknowledged, unknownWrites int
+	lastUsed                    time.Duration
+}
+
+func newRedisWorkload(t *trial) *redisWorkload {
+	l := &redisWorkload{t: t, budget: checkBudget, rng: rand.New(rand.NewPCG(t.Seed, 0)), unknown: make([]int, len(redisKinds))}
+	l.backups.verdict = history.Verdict{Checker: "restored backups", Unit: "objects"}
+	for kind := range redisKinds {
+		l.active = append(l.active, l.addObject(kind))
+		l.verdicts = append(l.verdicts, history.Verdict{Checker: redisKinds[kind].checker, Unit: "commands"})
+	}
+	return l
+}
+
+// createRedisBuckets creates the buckets before the faults begin. A node would do so itself, but with the cluster's default n.
+func (t *trial) createRedisBuckets(ctx context.Context) error {
+	for _, name := range redisBuckets {
+		err := retry(ctx, func() error {
+			b, err := t.hosts[0].client.PutBucket(ctx, name, client.Properties{Policy: client.PolicyLWW, N: replicas, Home: true})
+			if err == nil && len(b.Unheard) > 0 {
+				return fmt.Errorf("%v did not receive the change", b.Unheard)
+			}
+			return err
+		})
+		if err != nil {
+			return fmt.Errorf("create the bucket %s: %w", name, err)
+		}
+	}
+	return nil
+}
+
+func (l *redisWorkload) nextID() int {
+	l.lastID++
+	return l.lastID
+}
+
+func (l *redisWorkload) addObject(kind int) *redisObject {
+	k := redisKinds[kind]
+	o := &redisObject{key: k.name + strconv.Itoa(l.nextID()), kind: kind, database: k.databases[l.rng.IntN(len(k.databases))]}
+	if o.database == taggedDatabase {
+		o.key = fmt.Sprintf("{%d}%s", l.rng.IntN(redisTags), o.key)
+	}
+	o.Workload = k.workload(o.key, o.database)
+	if stream, ok := o.Workload.(*linear.Stream); ok {
+		o.setup = new(stream.CreateGroup())
+	}
+	l.objects = append(l.objects, o)
+	return o
+}
+
+// start starts the load, the checks and the backups. Stop waits for the commands and the backup that are in progress.
+func (l *redisWorkload) start(ctx context.Context) (stop func()) {
+	pacing, cancel := context.WithCancel(ctx)
+	l.running.Go(func() { l.sendBursts(pacing) })
+	l.running.Go(func() { l.checkContinually(ctx, pacing.Done()) })
+	return func() {
+		cancel()
+		l.running.Wait()
+	}
+}
+
+// sendBursts sends a few commands for one object to different nodes at the same time, so that they overlap even at a low rate.
+func (l *redisWorkload) sendBursts(ctx context.Context) {
+	pace := rate.NewLimiter(rate.Limit(l.t.RedisRate), largestBurst+l.t.RedisRate/50)
+	slots := make([]chan struct{}, len(l.t.hosts))
+	for i := range slots {
+		slots[i] = make(chan struct{}, inFlight)
+	}
+	for size := 1; pace.WaitN(ctx, size) == nil; size = 1 + rand.IntN(largestBurst) {
+		kind := rand.IntN(len(redisKinds))
+		places := slices.DeleteFunc(rand.Perm(len(l.t.hosts)), func(i int) bool { return !l.t.hosts[i].serving.Load() })
+		if l.t.paused.Load() {
+			continue
+		}
+		for _, place := range places[:min(size, len(places))] {
+			select {
+			case slots[place] <- struct{}{}:
+				l.running.Go(func() {
+					l.sendRandom(ctx, l.t.hosts[place], kind)
+					<-slots[place]
+				})
+			default: // the node is stuck
+			}
+		}
+	}
+}
+
+// surge starts clients that send a few commands without a pause, and returns when they are under way. A fault that follows
+// then interrupts commands, which it would rarely do at the ordinary rate.
+func (l *redisWorkload) surge(ctx context.Context) {
+	const commandsPerClient, longestWait = 6, 200 * time.Millisecond
+	waiting, underWay := context.WithTimeout(ctx, longestWait)
+	defer underWay()
+	for client := range largestBurst * len(redisKinds) {
+		h := l.t.work.anyHost()
+		l.running.Go(func() {
+			for range commandsPerClient {
+				if l.sendRandom(ctx, h, client%len(redisKinds)) {
+					underWay()
+				}
+			}
+		})
+	}
+	<-waiting.Done()
+}
+
+// sendRandom sends a random command for the active object of a kind, unless the object has too many undecided commands.
+// It reports whether it has sent one.
+func (l *redisWorkload) sendRandom(ctx context.Context, h *host, kind int) bool {
+	l.mu.Lock()
+	o := l.active[kind]
+	l.mu.Unlock()
+	conn, err := l.t.connectRedis(ctx, h, o.database)
+	if err != nil {
+		return false
+	}
+	defer conn.close()
+	op := l.beginRandom(o, h)
+	if op != nil {
+		l.execute(conn, o, h, op)
+	}
+	return op != nil
+}
+
+func (l *redisWorkload) beginRandom(o *redisObject, h *host) *linear.Operation {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	switch {
+	// One command for each node keeps a node that hangs from using up the object's limit.
+	case l.active[o.kind] != o, slices.Contains(o.running, h), len(o.running)+o.unknownWrites >= maxUndecided:
+		return nil
+	case o.setup == nil:
+		return l.begin(o, h, o.Random(l.rng, l.nextID()))
+	case len(o.running) == 0:
+		return l.begin(o, h, *o.setup)
+	}
+	return nil
+}
+
+// begin adds a command to the history of an object. The caller holds the lock, and must pass the result to execute.
+func (l *redisWorkload) begin(o *redisObject, h *host, c linear.Command) *linear.Operation {
+	op := &linear.Operation{Command: c, Node: h.place + 1, Begin: l.t.now(), Weak: o.database == ungroupedDatabase && c.Args[0] == "GET"}
+	o.history, o.running = append(o.history, op), append(o.running, h)
+	return op
+}
+
+// execute sends a command, records its outcome, and retires the object if its history is full.
+func (l *redisWorkload) execute(conn *redisConn, o *redisObject, h *host, op *linear.Operation) {
+	elements, err := conn.call(op.Args...)
+	end := l.t.now()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	op.End, op.Done, o.lastUsed = end, true, end
+	if err != nil {
+		op.Outcome, op.Reply = linear.Unknown, err.Error()
+	} else {
+		op.Outcome, op.Reply = op.Interpret(elements)
+	}
+	o.running = slices.DeleteFunc(o.running, func(other *host) bool { return other == h })
+	switch {
+	case op.Outcome == linear.OK:
+		if o.acknowledged++; o.setup != nil {
+			o.setup, o.ready = nil, end
+		}
+	case op.Outcome == linear.Unknown && op.Access == linear.Write:
+		o.unknownWrites++
+	}
+	full := o.acknowledged >= maxAcknowledged || len(o.history) >= maxHistory || o.unknownWrites >= maxUnknownWrites
+	setupUnknown := o.setup != nil && o.unknownWrites > 0 // a second attempt might fail because of the first
+	if l.active[o.kind] == o && (full || setupUnknown) {
+		l.active[o.kind] = l.addObject(o.kind)
+	}
+}
+
+// redisConn is a connection to one database of a node.
+type redisConn struct {
+	socket net.Conn
+	client linear.Conn
+}
+
+// connectRedis opens a connection and selects a database. Each command gets a new connection, because a command on a
+// connection that broke earlier would count as one with an unknown outcome.
+func (t *trial) connectRedis(ctx context.Context, h *host, database int) (_ *redisConn, err error) {
+	var socket net.Conn
+	dial := func() (err error) {
+		socket, err = (&net.Dialer{Timeout: redisTimeout}).DialContext(ctx, "tcp", h.redis)
+		return err
+	}
+	// A cluster without authentication accepts Redis clients only on the node's loopback interface.
+	if t.stage.network != nil && h.place < len(t.hosts) {
+		err = t.stage.network.RunOn(h.place, dial)
+	} else {
+		err = dial()
+	}
+	if err != nil {
+		return nil, err
+	}
+	conn := &redisConn{socket, linear.NewConn(socket)}
+	defer context.AfterFunc(ctx, conn.close)()
+	reply, err := conn.call("SELECT", strconv.Itoa(database))
+	if err == nil && linear.IsError(reply) {
+		err = fmt.Errorf("SELECT: %s", reply[0])
+	}
+	if err != nil {
+		conn.close()
+		return nil, err
+	}
+	return conn, nil
+}
+
+func (c *redisConn) call(args ...string) ([]string, error) {
+	if err := c.socket.SetDeadline(time.Now().Add(redisTimeout)); err != nil {
+		return nil, err
+	}
+	return c.client.Call(args...)
+}
+
+func (c *redisConn) close() { _ = c.socket.Close() } // all replies have been read

@@ -1,0 +1,169 @@
+package chaos
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/history"
+	"github.com/starling-kv/starling/chaos/rig"
+)
+
+const (
+	firstBackup = 3 * time.Second
+	backupEvery = 20 * time.Second
+	// restoreRest is the pause after a restore, in multiples of its duration. A restore takes longer as the data grows.
+	restoreRest = 8
+	// The limits are far above the usual times. A backup waits two minutes for a node, and gives way to clients.
+	backupTimeout, restoreTimeout = 10 * time.Minute, 30 * time.Minute
+	// inconsistentWarning is the part of its warning by which starling backup create withdraws the guarantee for groups.
+	inconsistentWarning = "could not be read at one moment"
+)
+
+// backupResults counts what became of the backups of a run.
+type backupResults struct {
+	verdict                  history.Verdict
+	restored, failed, warned int
+	lastFailure              error
+}
+
+func (b *backupResults) summarize() history.Verdict {
+	b.verdict.Note = fmt.Sprintf("backups: %d restored, %d failed, %d warned of inconsistency", b.restored, b.failed, b.warned)
+	if b.restored == 0 && b.lastFailure != nil {
+		b.verdict.Note += "; " + b.lastFailure.Error()
+	}
+	return b.verdict
+}
+
+// checkBackup takes an incremental backup, whatever fault is in progress, and restores it into a new cluster. What that
+// cluster holds of an object counts as a read that lasted as long as the backup. It returns how long the restore took.
+func (l *redisWorkload) checkBackup(ctx context.Context) time.Duration {
+	endpoints := make([]string, 0, len(l.t.hosts))
+	for _, h := range l.t.hosts {
+		if h.serving.Load() {
+			endpoints = append(endpoints, h.url)
+		}
+	}
+	if len(endpoints) == 0 {
+		return 0
+	}
+	span := history.Span{Begun: l.t.now()}
+	warnings, err := l.t.runBackupCommand(ctx, backupTimeout, "create", endpoints...)
+	span.Ended = l.t.now()
+	switch {
+	case err != nil: // a fault may cause this, and the operator is told
+		l.backups.failed, l.backups.lastFailure = l.backups.failed+1, err
+		l.t.sayf("%6.1fs    %v", span.Ended.Seconds(), err)
+		return 0
+	case strings.Contains(warnings, inconsistentWarning):
+		l.backups.warned++
+		l.t.sayf("%6.1fs    the backup from %.1fs warns of inconsistency", span.Ended.Seconds(), span.Begun.Seconds())
+		return 0
+	}
+	if err := l.auditRestored(ctx, span); err != nil {
+		l.backups.verdict.Breakf("the backup from %.1f s: %v", span.Begun.Seconds(), err)
+	} else {
+		l.backups.restored++
+		l.t.sayf("%6.1fs    restored the backup from %.1fs to %.1fs", l.t.now().Seconds(), span.Begun.Seconds(), span.Ended.Seconds())
+	}
+	return l.t.now() - span.Ended
+}
+
+// auditRestored restores the latest backup into a cluster of one new node, and reads the objects there.
+func (l *redisWorkload) auditRestored(ctx context.Context, backup history.Span) (err error) {
+	h, stop, err := l.t.startRestoreTarget(ctx)
+	if err != nil {
+		return fmt.Errorf("start a new cluster: %w", err)
+	}
+	defer func() { err = errors.Join(err, stop()) }()
+	if _, err := l.t.runBackupCommand(ctx, restoreTimeout, "restore", h.url); err != nil {
+		return err
+	}
+	for _, o := range l.findObjects(func(o *redisObject) bool { return o.existedDuring(backup) }) {
+		err := retry(ctx, func() error {
+			op, err := l.audit(ctx, h, o)
+			if err == nil {
+				// A backup may include a write that is not acknowledged yet, and is then lost.
+				op.Begin, op.End, op.Weak, op.Label = backup.Begun, backup.Ended, true, "backup, restored and read by "+op.Label
+				o.backupReads = append(o.backupReads, op)
+			}
+			return err
+		})
+		if err != nil {
+			return fmt.Errorf("read %s after the restore: %w", o.key, err)
+		}
+	}
+	return nil
+}
+
+// existedDuring reports whether the object was set up before a backup began, and used before it ended.
+func (o *redisObject) existedDuring(backup history.Span) bool {
+	return o.setup == nil && o.ready < backup.Begun && len(o.history) > 0 && o.history[0].Begin < backup.Ended
+}
+
+// runBackupCommand runs starling backup on the run's repository, and returns the command's warnings.
+func (t *trial) runBackupCommand(ctx context.Context, timeout time.Duration, verb string, endpoints ...string) (string, error) {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	args := []string{"backup", verb, filepath.Join(t.Dir, "backups"), "--endpoint=" + strings.Join(endpoints, ",")}
+	cmd := exec.CommandContext(ctx, t.Program, args...) //nolint:gosec // our own program
+	var stderr bytes.Buffer
+	cmd.Stderr, cmd.Env = &stderr, append(slices.Clone(t.Env), "NO_PROXY=*") // a proxy could not reach the run's nodes
+	rig.Leash(cmd)
+	if err := cmd.Run(); err != nil {
+		return "", fmt.Errorf("backup %s: %w: %s", verb, cmp.Or(ctx.Err(), err), strings.Join(strings.Fields(stderr.String()), " "))
+	}
+	return stderr.String(), nil
+}
+
+// startRestoreTarget starts an empty cluster of one node, which no fault reaches, and waits until it is ready.
+// Stop kills the node and removes its data.
+func (t *trial) startRestoreTarget(ctx context.Context) (h *host, stop func() error, err error) {
+	n, dir := t.restorePorts(), filepath.Join(t.Dir, "restored")
+	h = &host{name: "restored", url: "http://" + n.Listen, redis: n.Redis, place: n.Number - 1}
+	log, err := os.Create(t.logOf(h))
+	if err != nil {
+		return nil, nil, err
+	}
+	args := slices.Concat([]string{
+		"serve", "--exit-with-stdin", "--bootstrap", "--expect=1", "--partitions=16", "--name=" + h.name, "--dir=" + dir,
+		"--secret-file=" + t.stage.home.Secret(), "--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
+	}, redisFlags(n.Redis))
+	cmd := exec.CommandContext(ctx, t.Program, args...) //nolint:gosec // our own program
+	cmd.Stderr, cmd.Env = log, t.Env
+	rig.Leash(cmd)
+	if _, err = cmd.StdinPipe(); err == nil {
+		err = cmd.Start()
+	}
+	_ = log.Close() // only the node writes to it
+	if err != nil {
+		return nil, nil, err
+	}
+	h.life = &life{cmd: cmd, ended: make(chan struct{})}
+	go func(l *life) { // kill waits for it
+		defer close(l.ended)
+		_ = cmd.Wait() // the log says more
+	}(h.life)
+	stop = func() error {
+		kill(h)
+		return os.RemoveAll(dir)
+	}
+	err = retry(ctx, func() error {
+		if !h.runs() {
+			return finalError{errors.New("the node has exited: " + t.lastWords(h))}
+		}
+		return t.whole(ctx, h)
+	})
+	if err != nil {
+		return nil, nil, errors.Join(err, stop())
+	}
+	return h, stop, nil
+}

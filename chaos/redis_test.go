@@ -1,0 +1,184 @@
+package chaos
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/chaos/history"
+	"github.com/starling-kv/starling/internal/linear"
+)
+
+// startRedisTrial starts a cluster of one node, and returns a run with a Redis load that has not started.
+func startRedisTrial(t *testing.T) *trial {
+	t.Helper()
+	get := func(ctx context.Context, method, url string) (io.ReadCloser, error) {
+		request, _ := http.NewRequestWithContext(ctx, method, url, nil)
+		request.Close = true
+		response, err := http.DefaultClient.Do(request)
+		if err != nil {
+			return nil, err
+		}
+		return response.Body, nil
+	}
+	run := &trial{
+		Options: &Options{
+			Nodes: 1, Rate: 1, RedisRate: 1, Seed: 1, Report: t.TempDir(), PortBase: freePorts(t, 1+spareNodes+1),
+			Set: map[string]string{"partitions": "16"},
+		},
+		Setup: Setup{Progress: t.Output(), Ask: get, Program: binary, Dir: t.TempDir(), Shared: errors.New("a test")},
+	}
+	t.Cleanup(func() { _ = run.close(context.WithoutCancel(t.Context())) })
+	if err := run.open(t.Context(), nil); err != nil {
+		t.Fatal(err)
+	}
+	return run
+}
+
+// sendCommands sends commands of every kind, one at a time. The seed then decides the whole history.
+func sendCommands(t *testing.T, l *redisWorkload, h *host, count int) {
+	t.Helper()
+	for i := range count * len(redisKinds) {
+		l.sendRandom(t.Context(), h, i%len(redisKinds))
+	}
+}
+
+// startFlawedProxy returns a host that passes commands to the node h. The flaw replaces the exchange of each command after SELECT.
+func startFlawedProxy(t *testing.T, h *host, flaw func(exchange func() []byte) []byte) *host {
+	t.Helper()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	serve := func(client net.Conn) {
+		defer client.Close()
+		node, err := net.Dial("tcp", h.redis)
+		if err != nil {
+			return
+		}
+		defer node.Close()
+		for _, isSelect := range []bool{true, false} {
+			request := readMessage(client)
+			exchange := func() []byte {
+				_, _ = node.Write(request)
+				return readMessage(node)
+			}
+			switch {
+			case len(request) == 0:
+			case isSelect || strings.Contains(string(request), "XGROUP"):
+				_, _ = client.Write(exchange())
+			default:
+				_, _ = client.Write(flaw(exchange))
+			}
+		}
+	}
+	var serving sync.WaitGroup
+	serving.Go(func() {
+		for client, err := listener.Accept(); err == nil; client, err = listener.Accept() {
+			serving.Go(func() { serve(client) })
+		}
+	})
+	t.Cleanup(func() {
+		_ = listener.Close()
+		serving.Wait()
+	})
+	return &host{redis: listener.Addr().String()}
+}
+
+// readMessage returns the bytes of one command or reply. A command has the form of a reply that is an array.
+func readMessage(conn net.Conn) []byte {
+	var message strings.Builder
+	_, _ = linear.NewConn(struct {
+		io.Reader
+		io.Writer
+	}{io.TeeReader(conn, &message), io.Discard}).Call()
+	return []byte(message.String())
+}
+
+func TestRedisCheckersFindFlaws(t *testing.T) {
+	run := startRedisTrial(t)
+	for _, c := range []struct {
+		name   string
+		broken bool
+		flaw   func(exchange func() []byte) []byte
+	}{
+		{"no flaw", false, func(exchange func() []byte) []byte { return exchange() }},
+		{"the reply is lost", false, func(exchange func() []byte) []byte { exchange(); return nil }},
+		{"the command is lost", false, func(func() []byte) []byte { return []byte("-TIMEOUT\r\n") }},
+		{"the command runs twice", true, func(exchange func() []byte) []byte { exchange(); return exchange() }},
+		{"the command runs twice and times out", true, func(exchange func() []byte) []byte { exchange(); exchange(); return nil }},
+		{"a refused command runs", true, func(exchange func() []byte) []byte { exchange(); return []byte("-NOREPLICAS\r\n") }},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			l := run.redis
+			proxy := startFlawedProxy(t, run.hosts[0], c.flaw)
+			// In a single history, a later write could hide the flaw.
+			for range 16 {
+				sendCommands(t, l, run.hosts[0], 1)
+				sendCommands(t, l, proxy, 3)
+				for kind := range redisKinds {
+					l.active[kind] = l.addObject(kind)
+				}
+			}
+			for kind, v := range l.checkRest(t.Context())[:len(redisKinds)] {
+				if v.Broken > 0 != c.broken || v.Checked == 0 {
+					t.Errorf("%+v", v)
+				}
+				l.verdicts[kind].Broken, l.verdicts[kind].Checked, l.active[kind] = 0, 0, l.addObject(kind)
+			}
+		})
+	}
+	saved, _ := os.ReadFile(filepath.Join(run.Report, "history-1.txt"))
+	if !strings.Contains(string(saved), "<== no order") || len(run.redis.objects) > len(redisKinds) {
+		t.Errorf("%d objects are left, and the first saved history is %q", len(run.redis.objects), saved)
+	}
+}
+
+// The planted flaw is a backup command that reports success and leaves the previous backup in place.
+func TestBackupCheckerFindsStaleBackup(t *testing.T) {
+	run := startRedisTrial(t)
+	l := run.redis
+	sendCommands(t, l, run.hosts[0], 20)
+	l.checkBackup(t.Context())
+	for _, o := range l.active {
+		conn, err := run.connectRedis(t.Context(), run.hosts[0], o.database)
+		if err != nil {
+			t.Fatal(err)
+		}
+		l.execute(conn, o, run.hosts[0], l.begin(o, run.hosts[0], o.SmallChange(l.rng, l.nextID())))
+		conn.close()
+	}
+	run.Program = filepath.Join(t.TempDir(), "starling")
+	if err := os.WriteFile(run.Program, []byte("#!/bin/sh\n[ \"$2\" = create ] || exec '"+binary+"' \"$@\"\n"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	l.checkBackup(t.Context())
+	verdicts := l.checkRest(t.Context())
+	if v := verdicts[len(redisKinds)]; v.Checked != 2*len(redisKinds) || v.Broken != len(redisKinds) {
+		t.Errorf("the first backup must pass and the second must fail for each kind: %+v", verdicts)
+	}
+}
+
+// A history for which the search gives up has not been shown to be correct.
+func TestUndecidedHistoryIsViolation(t *testing.T) {
+	l := newRedisWorkload(&trial{Options: &Options{Report: t.TempDir()}, Setup: Setup{Progress: io.Discard}})
+	o := l.active[0]
+	for i := range 10 {
+		o.history = append(o.history, &linear.Operation{Command: o.Audit(), End: time.Duration(i), Outcome: linear.OK, Reply: "nil"})
+	}
+	for budget, broken := range map[int]int{5: 1, 50: 0} {
+		var v history.Verdict
+		l.budget = budget
+		if l.checkHistory(&v, o, o.history); v.Broken != broken {
+			t.Errorf("budget %d: %+v", budget, v)
+		}
+	}
+}
