@@ -20,8 +20,10 @@ type Look struct {
 	// Snapshot is the id of the owner's snapshot that Tree describes, or 0 if there is none.
 	Snapshot uint64
 	// Unsettled says that the snapshot may hold only a part of an atomic change, because the owner
-	// kept receiving writes from another home.
+	// kept receiving writes from another home, or because of NoQuorum.
 	Unsettled bool
+	// NoQuorum says that the owner has merged too few replicas to have every acknowledged write to a bucket with homes.
+	NoQuorum bool
 }
 
 // Want names leaves of a partition whose records are to be read.

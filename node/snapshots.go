@@ -1,29 +1,34 @@
 package node
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
 
 	"github.com/starling-kv/starling/backup"
+	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/ring"
 )
 
 // A backup must show each group of a bucket with homes as it was at one moment. A group lies in one partition, so the
 // backup compares and reads that partition in one snapshot of one replica's store.
 //
 // Not every state of a replica will do, because repairs and other homes deliver records in any order. The node first
-// merges what the other replicas hold, and then takes the snapshot. The snapshot is settled if no home but this node
-// has changed the store since the merge began:
+// merges what the other replicas hold, and then takes the snapshot. The snapshot is settled if the merge has reached a
+// quorum, and no home but this node has changed the store since the merge began:
 //
 //   - A record that the store had before the merge depends only on changes that a quorum had by then, in a log record
 //     or in data records. The merge has fetched those.
 //   - This node's own steps reach its store in order, and the log record lists a step until all of it is applied.
 //
 // Backups read at the first replica that responds. That is normally the home, so client writes do not unsettle a snapshot.
+// Otherwise the backup command discards the snapshot, and asks again until the fault is over.
 
 const (
 	snapshotAttempts = 5 // after that many, an unsettled snapshot is returned and marked
@@ -58,7 +63,7 @@ func (b backups) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Lo
 		}
 		open = nil
 		for _, l := range looks {
-			if l.Snapshot = id; l.Unsettled && attempt < snapshotAttempts {
+			if l.Snapshot = id; l.Unsettled && !l.NoQuorum && attempt < snapshotAttempts {
 				open = append(open, uint16(l.Partition))
 			} else {
 				settled[uint16(l.Partition)] = l
@@ -97,8 +102,13 @@ func (b backups) takeSnapshot(ctx context.Context, partitions []uint16) (*storag
 	if err != nil {
 		return nil, nil, err
 	}
+	replicaCounts := b.homedReplicaCounts()
 	for i, p := range partitions {
 		looks[i].Tree = trees[i]
+		if !b.mergedQuorum(p, replicaCounts, looks[i].Away) {
+			looks[i].Unsettled, looks[i].NoQuorum = true, true
+			continue
+		}
 		if b.replica.HomeNumber(p) == 0 { // no home has ever written to it
 			continue
 		}
@@ -108,6 +118,38 @@ func (b backups) takeSnapshot(ctx context.Context, partitions []uint16) (*storag
 		}
 	}
 	return after, looks, nil
+}
+
+// homedReplicaCounts returns every n with which a bucket with homes may have been written.
+func (b backups) homedReplicaCounts() []int {
+	var counts bucket.Widths
+	for _, e := range b.properties.Current().All() {
+		if e.Homed && !e.Deleted {
+			counts |= e.Widths | bucket.Width(cmp.Or(e.N, b.opts.Defaults.N))
+		}
+	}
+	return counts.All()
+}
+
+// mergedQuorum reports whether a merge that missed some nodes has reached a member of every majority of a partition's
+// replicas, for each n and in each active layout. This node's own store does not count while it recovers from data loss.
+func (b backups) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
+	if len(missed) == 0 {
+		return true
+	}
+	view := b.views.Current()
+	for _, n := range replicaCounts {
+		inSync := b.ledger.Standing(partition, view.Owners(ring.Partition(partition), n))
+		for _, replicas := range view.OwnersByLayout(ring.Partition(partition), n) {
+			lacking := slices.DeleteFunc(slices.Clone(replicas), func(id kv.NodeID) bool {
+				return id == b.id && inSync || id != b.id && !slices.Contains(missed, b.name(id))
+			})
+			if 2*len(lacking) > len(replicas) {
+				return false
+			}
+		}
+	}
+	return true
 }
 
 // changedByOtherHome reports whether the leaves have gained a record between two snapshots that a home wrote in another

@@ -3,6 +3,7 @@ package sim
 import (
 	"bytes"
 	"context"
+	"errors"
 	"time"
 
 	"github.com/starling-kv/starling/backup"
@@ -17,22 +18,47 @@ type linearBackup struct {
 	records    []api.Late
 }
 
-// playBackup takes backups while clients write, without faults.
+// playBackup takes backups while clients write: one at the home without faults, and one at any replica with faults.
 func (r *linearRun) playBackup() {
 	for range 2 {
-		r.write(r.addRandomObject(ungroupedDB, taggedDB, wholeDB), r.owners[0])
+		o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
+		if register, ok := o.Workload.(linear.Register); ok { // a TTL might run out before the restore
+			o.Workload = linear.Register{Counter: register.Counter}
+		}
+		r.write(o, r.owners[0])
 	}
-	for range 2 {
-		r.startClients(3, 10, 30*time.Millisecond, r.objects...)
-		r.wait(r.between(0, 30*time.Millisecond))
-		r.takeBackup()
+	r.startClients(3, 10, 30*time.Millisecond, r.objects...)
+	r.wait(r.between(0, 30*time.Millisecond))
+	if err := r.takeBackup(r.owners[0]); err != nil {
+		r.violatef("backup", "the backup failed: %v", err)
+	}
+	r.waitForClients()
+
+	source := pickOne(r.rng, r.owners...)
+	r.startClients(3, 10, 30*time.Millisecond, r.objects...)
+	r.wait(r.between(0, 30*time.Millisecond))
+	switch r.rng.IntN(3) {
+	case 0: // the source misses writes, and repairs bring it some of their records
+		r.inject(Isolate, source, nil, patience)
 		r.waitForClients()
+		for range r.rng.IntN(3) {
+			r.repairOne(r.pickOther(source), source)
+		}
+		r.waitForRepairs()
+	case 1: // the next home has not taken over yet
+		r.inject(pickOne(r.rng, Kill, Isolate), r.owners[0], nil, patience)
+		source = r.owners[1]
+	}
+	if err := r.takeBackup(source); err != nil { // the command would try again
+		r.notef("no backup at %s: %v", source.name, err)
 	}
 }
 
-// takeBackup makes the calls of the backup command at the first owner, and stores each record slowly.
-func (r *linearRun) takeBackup() {
-	source, delay := r.owners[0].process.Backups(), r.between(time.Millisecond, 10*time.Millisecond)
+var errUnsettled = errors.New("the snapshot is not settled")
+
+// takeBackup makes the calls of the backup command at a replica, and stores each record slowly.
+func (r *linearRun) takeBackup(m *machine) error {
+	source, delay := m.process.Backups(), r.between(time.Millisecond, 10*time.Millisecond)
 	b := &linearBackup{begin: r.gate.now()}
 	store := func(sent []byte) error {
 		time.Sleep(delay)
@@ -50,6 +76,9 @@ func (r *linearRun) takeBackup() {
 			return err
 		}
 		defer source.Release(looks[0].Snapshot)
+		if looks[0].Unsettled {
+			return errUnsettled
+		}
 		for _, want := range backup.NewUpdate(backup.Index{}, partitions, looks).Wants {
 			if err := source.Read(ctx, want, store); err != nil {
 				return err
@@ -57,12 +86,11 @@ func (r *linearRun) takeBackup() {
 		}
 		return nil
 	})
-	if err != nil {
-		r.violatef("backup", "the backup failed: %v", err)
-		return
+	if err == nil {
+		b.end = r.gate.now()
+		r.backups = append(r.backups, b)
 	}
-	b.end = r.gate.now()
-	r.backups = append(r.backups, b)
+	return err
 }
 
 // auditBackups restores each backup into a cluster of its own, and adds what that holds to the objects' histories.

@@ -10,6 +10,7 @@ import (
 	"net/http"
 	"net/url"
 	"slices"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -82,10 +83,8 @@ func (s *savedCluster) Look(ctx context.Context, first, last int) ([]backup.Look
 func (s *savedCluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look, func(), error) {
 	var taken sync.Map // the URLs that release the snapshots
 	release := func() {
-		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), releaseAtMost)
-		defer cancel()
 		for target := range taken.Range {
-			_ = askFor(ctx, releaseAtMost, http.MethodPost, fmt.Sprint(target), &struct{}{}) // otherwise it expires
+			releaseSnapshots(ctx, fmt.Sprint(target))
 		}
 	}
 	looks, err := s.lookAtAll(ctx, first, last, func(ctx context.Context, o operator, wants []backup.Want) (api.LookJSON, error) {
@@ -96,9 +95,15 @@ func (s *savedCluster) Snapshot(ctx context.Context, first, last int) ([]backup.
 				held = append(held, backup.Want{Partition: p.Partition, Snapshot: p.Snapshot})
 			}
 		}
-		if len(held) > 0 {
-			taken.Store(o.url+"/backup/release"+wantsQuery(held), true)
+		if len(held) == 0 {
+			return got, err
 		}
+		target := o.url + "/backup/release" + wantsQuery(held)
+		if err := s.checkSettled(got.Partitions); err != nil {
+			releaseSnapshots(ctx, target)
+			return got, err
+		}
+		taken.Store(target, true)
 		return got, err
 	})
 	if err != nil {
@@ -113,6 +118,30 @@ func (s *savedCluster) Snapshot(ctx context.Context, first, last int) ([]backup.
 		}
 	}
 	return looks, release, nil
+}
+
+func releaseSnapshots(ctx context.Context, target string) {
+	_ = askFor(context.WithoutCancel(ctx), releaseAtMost, http.MethodPost, target, &struct{}{}) // otherwise they expire
+}
+
+// errUnsettled says that a snapshot may hold a part of an atomic change, and that a later one may not.
+var errUnsettled = errors.New("no consistent snapshot")
+
+// checkSettled refuses snapshots that may hold a part of an atomic change. It accepts one whose quorum is down, because an
+// operator must be able to save what is left of a cluster. The backup then ends with a warning.
+func (s *savedCluster) checkSettled(snapshots []api.PartitionLookJSON) error {
+	const remedy = "see starling status, and run the same command again once the members reach each other"
+	for _, p := range snapshots {
+		switch {
+		case !p.Unsettled:
+		case !p.NoQuorum:
+			return fmt.Errorf("%w of partition %d, because another node is its home: %s", errUnsettled, p.Partition, remedy)
+		case slices.ContainsFunc(p.Away, func(name string) bool { return !s.isAway(name) }):
+			return fmt.Errorf("%w of partition %d, because it could not be merged from %s: %s",
+				errUnsettled, p.Partition, strings.Join(p.Away, ", "), remedy)
+		}
+	}
+	return nil
 }
 
 // lookFetcher sends a request to /backup/look.

@@ -2,14 +2,20 @@ package main
 
 import (
 	"bytes"
+	"encoding/json"
 	"fmt"
+	"net/http"
+	"net/http/httptest"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"github.com/starling-kv/starling/backup"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/api"
 )
 
 // source returns the cluster as the backup commands see it.
@@ -101,6 +107,61 @@ func TestRestoreKeepsNewerDataOfLowerEpochs(t *testing.T) {
 	for i, r := range c.redis {
 		if value, err := r.Do(t.Context(), "GETSET", "k", "newest").Text(); err != nil || value != "new" {
 			t.Errorf("database %d has %q, %v after the restore", i, value, err)
+		}
+	}
+}
+
+// The node's first snapshot is unsettled, and its second is not.
+func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
+	for name, c := range map[string]struct {
+		first   api.PartitionLookJSON
+		retried bool
+	}{
+		"another node is the home":    {api.PartitionLookJSON{}, true},
+		"the node is cut off":         {api.PartitionLookJSON{NoQuorum: true, Away: []string{"n2", "n3"}}, true},
+		"the other replicas are down": {api.PartitionLookJSON{NoQuorum: true, Away: []string{"n3", "n4"}}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var taken, released atomic.Uint64
+			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if r.URL.Path == "/backup/release" {
+					released.Add(1)
+					_, _ = w.Write([]byte("{}"))
+					return
+				}
+				look := c.first
+				if look.Unsettled = taken.Add(1) == 1; !look.Unsettled {
+					look = api.PartitionLookJSON{}
+				}
+				look.Snapshot, look.Tree = taken.Load(), merkle.AppendTree(nil, new(merkle.Tree))
+				_ = json.NewEncoder(w).Encode(api.LookJSON{Hashes: merkle.HashVersion, Partitions: []api.PartitionLookJSON{look}})
+			}))
+			defer server.Close()
+			s := savedBy([]string{"n1", "n2", "n3"}, server.URL, "n1", "n2")
+			s.unsettled = make(map[int]bool)
+			looks, release, err := s.Snapshot(t.Context(), 0, 0)
+			if err != nil {
+				t.Fatal(err)
+			}
+			release()
+			var warning strings.Builder
+			s.warnOfUnsettled(&warning)
+			if (looks[0].Snapshot == 2) != c.retried || (warning.Len() == 0) != c.retried || released.Load() != taken.Load() {
+				t.Errorf("snapshot %d is read, %d of %d are released, and the warning is %q",
+					looks[0].Snapshot, released.Load(), taken.Load(), warning.String())
+			}
+		})
+	}
+}
+
+func TestBackupWarnsWithoutQuorum(t *testing.T) {
+	c := startUndeleteCluster(t, node.RepairOptions{})
+	c.do("SET", "k", "v")
+	for stopped, warns := range []bool{false, true} {
+		c.check(c.nodes[2-stopped].Close())
+		r := starling(t, "", "backup", "create", c.repository)
+		if r.code != 0 || strings.Contains(r.err, "could not be read at one moment") != warns {
+			t.Errorf("with %d of 3 nodes stopped: %+v", stopped+1, r)
 		}
 	}
 }

@@ -187,7 +187,7 @@ func silentOwner(err error) bool {
 // passes reports whether an error may be gone by the next time, or at another node.
 func passes(err error) bool {
 	told, _ := errors.AsType[*kv.Error](err)
-	return silentOwner(err) || errors.Is(err, errOutdated) || errors.Is(err, vault.ErrAgain) ||
+	return silentOwner(err) || errors.Is(err, errOutdated) || errors.Is(err, errUnsettled) || errors.Is(err, vault.ErrAgain) ||
 		told != nil && slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout}, told.Code)
 }
 

@@ -97,9 +97,10 @@ type PartitionLookJSON struct {
 	Tree      []byte   `json:"tree"` // of hashes, see [merkle.AppendTree]
 	Away      []string `json:"away,omitempty"`
 	Before    []string `json:"before"` // the owners that stand before this one; never null
-	// Snapshot and Unsettled are those of [backup.Look], if the request has snapshot=true.
+	// Snapshot, Unsettled and NoQuorum are those of [backup.Look], if the request has snapshot=true.
 	Snapshot  uint64 `json:"snapshot,omitempty,string"`
 	Unsettled bool   `json:"unsettled,omitempty"`
+	NoQuorum  bool   `json:"no_quorum,omitempty"`
 }
 
 // RestoreHead is the first line of what is sent to /backup/records: what the records were
@@ -260,7 +261,7 @@ func (s *Server) backupLook(x *exchange) error {
 	for _, l := range looks {
 		out.Partitions = append(out.Partitions, PartitionLookJSON{
 			Partition: l.Partition, Reap: l.Reap, Tree: merkle.AppendTree(nil, &l.Tree), Away: l.Away, Before: append([]string{}, l.Before...),
-			Snapshot: l.Snapshot, Unsettled: l.Unsettled,
+			Snapshot: l.Snapshot, Unsettled: l.Unsettled, NoQuorum: l.NoQuorum,
 		})
 	}
 	x.answerJSON(fasthttp.StatusOK, out)
