@@ -26,6 +26,13 @@ func groupLog() []planted {
 			new:  "	if false {",
 		},
 		{
+			name: "a backup needs no quorum", breaks: "a snapshot counts only after a merge with a quorum",
+			pkg: sim, test: linearizable,
+			file: "node/snapshots.go",
+			old:  "if 2*len(lacking) > len(replicas) {",
+			new:  "if len(lacking) > len(replicas) {",
+		},
+		{
 			name: "a takeover drops pending writes", breaks: "the next home finishes a committed change",
 			pkg: sim, test: linearizable,
 			file: "coordinator/home_takeover.go",
