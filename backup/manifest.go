@@ -7,14 +7,19 @@ import (
 	"math/bits"
 	"time"
 
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 )
 
 // Hashes is the version of the digests that this release makes.
 const Hashes = merkle.HashVersion
 
-// formatVersion names the format of a manifest and of all that it refers to.
-const formatVersion = 1
+// The format of a manifest, and of all that it refers to. A backup gets the lowest one that can hold its records, so that
+// release 0.3 can restore it if possible.
+const (
+	formatVersion   = 1
+	formatLongNames = 2 // there may be items with long names: see [kv.StoredName]
+)
 
 // Manifest is one backup: what there was at a time, and where it is.
 type Manifest struct {
@@ -56,9 +61,16 @@ type Span struct {
 	Bytes uint64 `json:"bytes,omitempty"` // of the index and its packs
 }
 
+// NoteKey raises the format of the backup if a record needs that.
+func (m *Manifest) NoteKey(key kv.Key) {
+	if key.HasLongName() {
+		m.Format = formatLongNames
+	}
+}
+
 // Encode writes the manifest.
 func (m *Manifest) Encode() ([]byte, error) {
-	m.Format, m.Hashes = formatVersion, merkle.HashVersion
+	m.Format, m.Hashes = max(m.Format, formatVersion), merkle.HashVersion
 	return json.Marshal(m)
 }
 
@@ -72,8 +84,9 @@ func DecodeManifest(b []byte) (*Manifest, error) {
 		return nil, damaged(err)
 	}
 	switch space := len(m.Parts); {
-	case m.Format != formatVersion:
-		return nil, fmt.Errorf("the backup has format %d, this release knows %d: use that which made it, %s", m.Format, formatVersion, m.Release)
+	case m.Format < formatVersion || m.Format > formatLongNames:
+		return nil, fmt.Errorf("the backup has format %d, this release knows formats up to %d: use the release that made it, %s",
+			m.Format, formatLongNames, m.Release)
 	case space == 0 || space > maxPartitions || space&(space-1) != 0:
 		return nil, damaged(fmt.Errorf("%d partitions", space))
 	}

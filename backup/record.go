@@ -28,7 +28,7 @@ type Record struct {
 
 // AppendRecord appends a record as packs hold it: a line of JSON, the bytes of its values
 // in the order of its siblings, and the end of a line. values has an element for each
-// sibling; those of what is no value are not looked at.
+// sibling; only those of values and name tails are used.
 func AppendRecord(dst []byte, key kv.Key, partition int, r kv.Record, values [][]byte) ([]byte, error) {
 	line, err := json.Marshal(kvjson.New(key, partition, r).Complete(r))
 	if err != nil {
@@ -36,7 +36,7 @@ func AppendRecord(dst []byte, key kv.Key, partition int, r kv.Record, values [][
 	}
 	dst = append(append(dst, line...), '\n')
 	for i := range r.Live {
-		if r.Live[i].Value.Kind == kv.KindValue {
+		if r.Live[i].Value.Kind.HasClientData() {
 			dst = append(dst, values[i]...)
 		}
 	}

@@ -286,7 +286,7 @@ func (in *intent) checkID(base kv.Record, now time.Time) error {
 // checkObject refuses writes that pile up siblings; one that leaves fewer or as
 // many as there were is always let through, so that a key can be resolved.
 func checkObject(key kv.Key, old, next kv.Record, most int) error {
-	if len(next.Live) > max(most, len(old.Live)) {
+	if len(next.Live) > max(most, len(old.Live)) && !key.HasLongName() { // the tail of a name is a sibling too
 		return &kv.Error{
 			Code: kv.CodeTooManySiblings, Outcome: kv.NotApplied,
 			Message: fmt.Sprintf("%v has %d siblings: read it and write the merged value with the context of that read", key, len(old.Live)),

@@ -20,7 +20,7 @@ const messageVersion = 1
 // Bounds of decoded messages; transport bounds the whole.
 const (
 	maxFenceBytes = 16 << 20
-	maxBlobs      = 1 << 10
+	maxBlobs      = 1 << 13 // a step of fields with long names and large values has thousands
 	maxValueBytes = 1 << 28
 	maxTextBytes  = 64 << 10
 	maxListItems  = 1 << 10

@@ -30,7 +30,7 @@ const (
 )
 
 // Config says what a [Coordinator] works with. All fields are needed, but for Bucket,
-// Typed, Rows, Runner, Clock, without which it has one of its own, and Repairs, without which replicas
+// Typed, Rows, Large, Runner, Clock, without which it has one of its own, and Repairs, without which replicas
 // that are behind stay so.
 type Config struct {
 	Self     kv.NodeID
@@ -49,6 +49,8 @@ type Config struct {
 	Typed func(context.Context) error
 	// Rows does so for lists and streams.
 	Rows func(context.Context) error
+	// Large does so for long names, and for steps of more than [kv.MaxPendingWritesOld] records.
+	Large func(context.Context) error
 	// Runner runs programs. Nil: there are none.
 	Runner Runner
 	// Now returns the time of day, by which write ids are issued.

@@ -207,7 +207,19 @@ func (c *Coordinator) probeHome(m *monitor) {
 
 // Progress returns how many reads and writes this node has completed on a quorum as a home. Other
 // nodes keep waiting for a slow home while the number grows.
-func (c *Coordinator) Progress() uint64 { return c.homes.progress.Load() }
+func (c *Coordinator) Progress() uint64 {
+	if c.homes.largeSteps.Load() > 0 && c.Local.Stalled() < homePatience {
+		return c.homes.progress.Add(1)
+	}
+	return c.homes.progress.Load()
+}
+
+// beginLargeStep counts the time until end is called as progress. A large step computes for seconds between its rounds, and
+// the next home would take as long.
+func (c *Coordinator) beginLargeStep() (end func()) {
+	c.homes.largeSteps.Add(1)
+	return func() { c.homes.largeSteps.Add(-1) }
+}
 
 // errUnresponsive ends the wait for a node that its monitor has given up.
 var errUnresponsive = errors.New("the home of the key does not respond")

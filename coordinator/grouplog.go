@@ -56,6 +56,14 @@ func (s *logStep) finish(err error) {
 	close(s.done)
 }
 
+// drop keeps a step from being decided, and reports whether it was accepted before.
+func (s *logStep) drop() (accepted bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.dropped = true
+	return s.accepted
+}
+
 // sharesRoundWith reports whether one round can serve both steps.
 func (s *logStep) sharesRoundWith(o *logStep) bool {
 	a, b := &s.home.pl, &o.home.pl
@@ -68,6 +76,8 @@ const (
 	roundBytes = 192 << 10
 	// applyBytes bounds the pending writes that one round applies. A replica stores a round in one transaction.
 	applyBytes = 512 << 10
+	// largeStepBytes is the size from which on a step needs many rounds, and may outlast its request.
+	largeStepBytes = 4 * applyBytes
 	// trimDelay is how long the log waits for another step, whose round trims the log record at no cost.
 	trimDelay = 2 * time.Millisecond
 )
@@ -84,10 +94,14 @@ func (d *decision) commit(ctx context.Context, s *logStep) error {
 		return s.err
 	case <-ctx.Done():
 	}
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.dropped = true; !s.accepted {
+	if !s.drop() {
 		return errNoTurn
+	}
+	// A large step may take longer than any request may. If the term ended now, the next one would begin to apply the
+	// step again, and end in the same way. Each of its rounds has a deadline of its own.
+	if s.size > largeStepBytes {
+		<-s.done
+		return s.err
 	}
 	d.homes.leave(d.pl.partition, d.number) // the seats are released while the step is in flight
 	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
@@ -171,7 +185,8 @@ func (l *groupLog) awaitStep() bool {
 
 // commitSteps runs a round that commits steps and applies all pending writes.
 func (l *groupLog) commitSteps(steps []*logStep) {
-	ctx, cancel := l.within(l.base, max(l.Defaults.Timeout, steps[0].opts.Timeout))
+	timeouts := time.Duration(1 + steps[0].size/MaxStepBytes*2) // the log record of a very large step takes longer to store
+	ctx, cancel := l.within(l.base, timeouts*max(l.Defaults.Timeout, steps[0].opts.Timeout))
 	defer cancel()
 	r := newLogRound(l, steps, l.pending)
 	s, err := r.begin(ctx, steps[0].home.pl, steps[0].opts)

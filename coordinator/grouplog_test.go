@@ -234,7 +234,7 @@ func TestLargeSteps(t *testing.T) {
 	for _, c := range []struct {
 		items, size int
 		fits        bool
-	}{{kv.MaxPendingWrites - 1, 1, true}, {kv.MaxPendingWrites + 1, 1, false}, {15, 1 << 20, true}, {18, 1 << 20, false}} {
+	}{{kv.MaxPendingWritesOld + 1, 1, true}, {5000, kv.InlineLimit, false}, {15, 1 << 20, true}, {18, 1 << 20, false}} {
 		lives(t, 3, func(w *world) {
 			w.homed = true
 			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {

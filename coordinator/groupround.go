@@ -18,7 +18,7 @@ type logRound struct {
 	steps   []*logStep
 	applies []kv.PendingWrite
 
-	keys  []kv.Key       // the records that the round reads; the log record is the first
+	keys  []kv.Key       // the records that the round reads; the log record is the first, unless the round only applies
 	index map[kv.Key]int // into keys
 
 	// decide sets these:
@@ -34,7 +34,9 @@ type logRound struct {
 
 func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logRound {
 	r := &logRound{log: l, steps: steps, applies: applies, index: make(map[kv.Key]int)}
-	r.addKey(l.key)
+	if len(steps) > 0 || len(applies) == 0 { // to read a long list in each of its apply rounds would take quadratic time
+		r.addKey(l.key)
+	}
 	for i := range applies {
 		r.addKey(applies[i].Key)
 	}
@@ -59,7 +61,7 @@ func (r *logRound) begin(ctx context.Context, pl plan, o Options) (*replication,
 		return nil, ErrNotOwner
 	}
 	d := &decision{Coordinator: l.Coordinator, pl: pl, key: l.key, term: l.term, number: l.term.number}
-	put := Put{Options: Options{N: pl.n, W: o.W, Durability: o.Durability}, Key: l.key, Ops: []Op{{Verb: verbResend}}}
+	put := Put{Options: Options{N: pl.n, W: o.W, Durability: o.Durability}, Key: r.keys[0], Ops: []Op{{Verb: verbResend}}}
 	return l.assignOnce(ctx, pl, intent{Put: put, n: max(pl.n, pl.wide), fresh: true, home: d, round: r}, nil)
 }
 
@@ -179,19 +181,19 @@ func (r *logRound) runStep(s *logStep, at Held) ([]kv.PendingWrite, error) {
 
 var errStepTooLarge = &kv.Error{
 	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-	Message: fmt.Sprintf("one command or script may change at most %d records and %d MiB, names included: split the change",
-		kv.MaxPendingWrites, ObjectBytes>>20),
+	Message: fmt.Sprintf("one command or script may change at most %d MiB, counting names, values and about 80 bytes "+
+		"for each item: split the change", ObjectBytes>>20),
 }
 
 func fitsLog(writes []kv.PendingWrite) bool {
 	size := 0
 	for i := range writes {
 		w := &writes[i]
-		if size += w.Key.Size() + len(w.Encoded) + blobBytes(w.Blobs); !w.FitsLog() {
+		if size += len(w.Key.Name) + len(w.Key.Item) + len(w.Encoded) + blobBytes(w.Blobs); !w.FitsLog() {
 			return false
 		}
 	}
-	return size <= MaxStepBytes && len(writes) <= kv.MaxPendingWrites
+	return size <= MaxStepBytes // far fewer than kv.MaxPendingWrites
 }
 
 // addWrite makes w the newest write of its record. It inherits the external values that it still refers to from

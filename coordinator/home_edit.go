@@ -126,6 +126,12 @@ func (r ForwardRequest) atHome(d *decision, b *bucket.Entry) intent {
 
 // write carries out one write.
 func (d *decision) write(ctx context.Context, in intent) (done PutDone, err error) {
+	if len(in.Ops) > MaxOps {
+		if err := d.checkStepSize(ctx, &in); err != nil {
+			return done, err
+		}
+		defer d.beginLargeStep()()
+	}
 	s, err := d.assignIf(ctx, d.pl, in)
 	if errors.Is(err, errReceipts) {
 		if err := d.checkReceipts(ctx, &in); err != nil {

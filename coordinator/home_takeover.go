@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"slices"
+	"time"
 
 	"github.com/starling-kv/starling/kv"
 )
@@ -42,6 +43,9 @@ func (c *Coordinator) takeOverGroup(ctx context.Context, pl plan, key kv.Key) er
 	})
 }
 
+// largeTakeoverTime bounds the takeover of a large step, which may have to catch up with 100,000 keys.
+const largeTakeoverTime = 5 * time.Minute
+
 // takeOver commits a foreign log record and its pending writes under this home's number. The caller has the log record's
 // key to itself, and has caught up with it.
 func (d *decision) takeOver(ctx context.Context, log kv.Record) error {
@@ -49,15 +53,24 @@ func (d *decision) takeOver(ctx context.Context, log kv.Record) error {
 	if err != nil {
 		return beforeWrite(err)
 	}
+	size := storedBytes(writes)
+	if size > largeStepBytes { // it may take longer than any request, and until it is done the group serves none
+		var cancel context.CancelFunc
+		ctx, cancel = d.within(d.base, largeTakeoverTime)
+		defer cancel()
+		defer d.beginLargeStep()()
+	}
 	keys := []kv.Key{d.key}
 	for i := range writes {
-		keys = append(keys, writes[i].Key)
+		if keys = append(keys, writes[i].Key); keys[i].Name == keys[i+1].Name {
+			continue
+		}
 		if err := d.catchUpWith(ctx, writes[i].Key.Own()); err != nil {
 			return err
 		}
 	}
 	err = d.commit(ctx, &logStep{
-		opts: Options{W: Quorum}, keys: keys, size: storedBytes(writes), frees: true, adopts: true,
+		opts: Options{W: Quorum}, keys: keys, size: size, frees: true, adopts: true,
 		decide: func(at Held) ([]Made, error) {
 			if kv.CompareVersions(at.Records[0], log) != 0 {
 				return nil, errDeposed // a repair has replaced the log record: start again

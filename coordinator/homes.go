@@ -32,9 +32,10 @@ type homes struct {
 	lines  lines              // of programs
 	came   atomic.Uint64      // requests
 
-	senders  senders
-	progress atomic.Uint64 // see [Coordinator.Progress]
-	catchUps catchUps
+	senders    senders
+	progress   atomic.Uint64 // see [Coordinator.Progress]
+	largeSteps atomic.Int32  // under way: see [Coordinator.beginLargeStep]
+	catchUps   catchUps
 }
 
 // term is one period in which this node is the home of a partition.

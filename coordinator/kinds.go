@@ -53,9 +53,11 @@ func (c *Coordinator) kinds(ctx context.Context, l Look, counts []itemCount) (ki
 	return kinds, nil
 }
 
-// storable returns nil unless the operations write a list or a stream, and the key has no home, or a
-// member cannot store that.
+// storable refuses operations that a member cannot store yet, and lists and streams under a key without a home.
 func (t *Turn) storable(ctx context.Context, ops []Op) error {
+	if err := t.checkLongNames(ctx, ops); err != nil {
+		return err
+	}
 	switch {
 	case !slices.ContainsFunc(ops, func(op Op) bool { return op.Item.Kind > kv.ItemReceipt }):
 		return nil
@@ -65,6 +67,22 @@ func (t *Turn) storable(ctx context.Context, ops []Op) error {
 		return nil
 	}
 	return t.Rows(ctx)
+}
+
+// leastRecordBytes is less than what any record adds to a step.
+const leastRecordBytes = 56
+
+// checkStepSize refuses a step that is certainly too large, before its records are read, and one that a member could not
+// decode. The round that commits a step checks its exact size.
+func (c *Coordinator) checkStepSize(ctx context.Context, in *intent) error {
+	if in.bytes()+leastRecordBytes*len(in.Ops) > MaxStepBytes {
+		return errStepTooLarge
+	}
+	// An operation changes at most an item and the record of its key.
+	if c.Large == nil || 2*len(in.Ops) < kv.MaxPendingWritesOld || len(in.records()) <= kv.MaxPendingWritesOld {
+		return nil
+	}
+	return c.Large(ctx)
 }
 
 // Premise is what must stand under a key for an edit to happen. It travels between nodes:

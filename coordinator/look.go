@@ -28,6 +28,7 @@ type Look struct {
 	counts  []kv.ItemKind // see [Coordinator.Count]
 	scores  *kv.Scores    // see [Coordinator.ByScore]
 	records bool          // are wanted, too
+	tails   bool          // the tails of long names are wanted for the first Items, up to maxLookBytes
 	atomic  bool          // see [readsAtomically]
 }
 
@@ -65,8 +66,9 @@ type Looked struct {
 
 // Shown is a value as it is shown: the latest, with all that was added to it.
 type Shown struct {
-	Name        string
-	There       bool // nothing else is set otherwise
+	Name        string // as it is stored
+	NameTail    string // of a long name: see [kv.FullName]. It may be missing if the item was asked for by name.
+	There       bool   // nothing else is set otherwise
 	Data        []byte
 	ContentType string
 	Meta        []kv.Meta
@@ -85,6 +87,10 @@ func ShownOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Sho
 	}
 	s = Shown{
 		Name: name, There: true, Data: last.Value.Inline, ContentType: last.Value.ContentType, Meta: last.Value.Meta, Stamp: r.LatestStamp(),
+	}
+	if len(name) == kv.LongNameBytes {
+		tail, _ := r.NameTail()
+		s.NameTail = string(tail.Value.Inline)
 	}
 	if added {
 		s.Data, last = []byte(n.String()), kv.Version{}
@@ -178,7 +184,7 @@ func (c *Coordinator) looked(ctx context.Context, p plan, l Look, found findings
 		return Looked{}, err
 	}
 	if !l.Kinds || !got.Own.There || len(l.Items)+len(l.Ranges) > 0 { // else the owners have not counted
-		got.counts, got.sums, got.places = s.counts(l.counts), found.sums(), found.places(l.scores)
+		got.counts, got.sums, got.places = s.counts(l.counts), found.sums(), found.places(l.scores, l.own || found.by == nil)
 	}
 	got.Pages = make([]Shelf, len(l.Ranges))
 	for i, r := range l.Ranges {
@@ -199,9 +205,10 @@ func (s *shower) shelf(p plan, l Look, i int, r Range) (Shelf, error) {
 		rest := r
 		rest.From, rest.Any, rest.Limit = shelf.Next, 0, r.Limit-len(shelf.Items)
 		l.Items, l.Ranges, l.counts, l.scores, l.Kinds = nil, []Range{rest}, []kv.ItemKind{r.Kind}, nil, false
-		if s.found, err = s.lookOnce(s.ctx, p, l, least); err != nil {
+		if s.found, err = s.readOn(p, l, least, s.found.mostlyRemoved(i)); err != nil {
 			break
 		}
+		i = 0
 		if n, known := s.count(0); known && n == 0 { // all that follows is removed
 			return Shelf{Items: shelf.Items}, nil
 		}
@@ -210,6 +217,45 @@ func (s *shower) shelf(p plan, l Look, i int, r Range) (Shelf, error) {
 		shelf.Items, shelf.Next = append(shelf.Items, more.Items...), more.Next
 	}
 	return shelf, err
+}
+
+// readOn reads the next page of a range. In a quorum read, replicas must list removed items, because another
+// replica may have missed the removal. One that is known to be up to date can skip them. So after a page of mostly
+// removed items, readOn asks the home, or this node if a quorum has just reported the same items.
+func (s *shower) readOn(p plan, l Look, least int, skipRemoved bool) (findings, error) {
+	switch {
+	case !skipRemoved || l.own:
+	case l.atomic:
+		// A home of release 0.3 returns no items. If the home fails, the quorum may still reply.
+		if found, err := s.readAtHome(s.ctx, p, l.Key, l.query(least).under); err == nil && found.replies[0].Under != nil {
+			return found, nil
+		}
+	case s.found.answered(s.Self) && len(s.found.behind()) == 0:
+		if agreed := s.found.sums(); len(agreed) == 1 && agreed[0].known {
+			local := l
+			local.own = true
+			if found, err := s.lookOnce(s.ctx, p, local, least); err == nil && slices.Equal(found.sums(), agreed) {
+				return found, nil
+			}
+		}
+	}
+	return s.lookOnce(s.ctx, p, l, least)
+}
+
+// mostlyRemoved reports whether a replica has listed more removed items than others in the i-th range.
+func (f *findings) mostlyRemoved(i int) bool {
+	return slices.ContainsFunc(f.replies, func(r reply) bool {
+		if !f.merges(r) || r.Under == nil || i >= len(r.Under.Pages) {
+			return false
+		}
+		records, shown := r.Under.Pages[i].Records, 0
+		for at := range records {
+			if records[at].Shows(f.merged.Over(r.Under.Clock)) {
+				shown++
+			}
+		}
+		return 2*shown < len(records)
+	})
 }
 
 // lookOnce asks the owners once; a little more than is to be shown, for what is
@@ -289,17 +335,29 @@ func (s *shower) items(names []Item) ([]Shown, error) {
 	out := make([]Shown, len(names))
 	for i, item := range names {
 		var err error
-		if out[i], err = s.show(item.Of(s.look.Key), item.Name, s.found.of(i+1)); err != nil {
+		key, found := item.Of(s.look.Key), s.found.of(i+1)
+		if out[i], err = s.show(key, item.Name, found); err == nil && s.look.tails && s.bytes < maxLookBytes {
+			err = s.loadNameTail(key, found, &out[i])
+		}
+		if err != nil {
 			return nil, err
 		}
-		if s.bytes > ObjectBytes {
+		if most := s.look.maxBytes(); s.bytes > most {
 			return nil, &kv.Error{
 				Code:    kv.CodeTooLarge,
-				Message: fmt.Sprintf("the values have more than %d bytes together: ask for fewer items at once", ObjectBytes),
+				Message: fmt.Sprintf("the values have more than %d bytes together: ask for fewer items at once", most),
 			}
 		}
 	}
 	return out, nil
+}
+
+// maxBytes bounds the values of the items that a look names. A program may read as much as it may hold.
+func (l *Look) maxBytes() int {
+	if l.records || l.tails {
+		return 4 * ObjectBytes
+	}
+	return ObjectBytes
 }
 
 // page merges what the owners listed of the i-th range. It ends at the earliest last
@@ -331,6 +389,9 @@ func (s *shower) page(i int, r Range) (Shelf, error) {
 		if len(shelf.Items) == r.Limit {
 			shelf.Next = name
 			return shelf, nil
+		}
+		if err := s.loadNameTail(s.look.Key.Of(r.Kind, name), of, &shown); err != nil {
+			return Shelf{}, err
 		}
 		shelf.Items = append(shelf.Items, shown)
 		if s.bytes >= maxLookBytes {
@@ -398,6 +459,24 @@ func (s *shower) show(key kv.Key, name string, found findings) (shown Shown, err
 		shown.record = complete(r, v, shown.Data)
 	}
 	return shown, err
+}
+
+// loadNameTail completes an item whose name is too long to be stored in its record.
+func (s *shower) loadNameTail(key kv.Key, found findings, shown *Shown) error {
+	if !shown.There || !key.HasLongName() {
+		return nil
+	}
+	if v, _ := found.merged.NameTail(); v.Value.External {
+		tail, err := s.external(s.ctx, key, found, v)
+		if err != nil {
+			return err
+		}
+		if shown.NameTail = string(tail); shown.record != nil {
+			shown.record = complete(*shown.record, v, tail)
+		}
+	}
+	s.bytes += len(shown.NameTail)
+	return nil
 }
 
 // complete returns r with the bytes of v in it.

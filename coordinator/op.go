@@ -80,6 +80,9 @@ func (c *Coordinator) edit(ctx context.Context, e Edit) (Edited, error) {
 	if err := c.typed(ctx); err != nil {
 		return Edited{}, err
 	}
+	if err := c.checkLongNames(ctx, e.Ops); err != nil {
+		return Edited{}, err
+	}
 	done, err := c.Put(ctx, e.put())
 	if err != nil {
 		return Edited{}, err
@@ -104,6 +107,23 @@ func (c *Coordinator) typed(ctx context.Context) error {
 	return c.Typed(ctx)
 }
 
+// checkLongNames refuses operations on items with long names until all members can store them.
+func (c *Coordinator) checkLongNames(ctx context.Context, ops []Op) error {
+	if c.Large == nil || !hasLongNames(ops) {
+		return nil
+	}
+	return c.Large(ctx)
+}
+
+func hasLongNames(ops []Op) bool {
+	for i := range ops {
+		if ops[i].Item.HasLongName() {
+			return true
+		}
+	}
+	return false
+}
+
 // check refuses an edit that is invalid, or too large to be sent to an owner and stored in one transaction.
 func (e Edit) check() error {
 	if len(e.Ops) == 0 || len(e.Ops) > MaxOps {
@@ -114,7 +134,7 @@ func (e Edit) check() error {
 	}
 	size := 0
 	for i := range e.Ops {
-		size += len(e.Ops[i].Item.Name) + len(e.Ops[i].Value)
+		size += e.Ops[i].Size()
 	}
 	if size > MaxEditBytes && len(e.Ops) > 1 {
 		return &kv.Error{
@@ -161,6 +181,8 @@ func checkOp(op Op, key kv.Key) error {
 		return badRequest("operation %d is not known", op.Verb)
 	case !own && op.Verb >= VerbExpire, !own && op.Ends != 0:
 		return badRequest("items do not end by themselves: let the key end")
+	case (op.NameTail != "") != (op.Item.HasLongName() && op.Verb != VerbRemove):
+		return badRequest("the operation does not match its item: only a write of a long name brings the tail of that name")
 	case op.Verb == VerbAdd && op.Amount.Check() != nil:
 		return badRequest("%v", op.Amount.Check())
 	case op.Item.Kind == kv.ItemZSet && op.Verb == VerbSet:

@@ -21,13 +21,15 @@ type ByScore struct {
 
 // Scored is a member of a sorted set.
 type Scored struct {
-	Name  string
-	Score kv.Number
+	Name     string // as it is stored
+	NameTail string // of a long name: see [kv.FullName]
+	Score    kv.Number
 }
 
 func (s *Scored) place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
 
-// ByScore returns members of a sorted set by score. more says that others follow.
+// ByScore returns members of a sorted set by score, and by their stored names where scores are equal. more says that
+// others follow. If names are long, there may be fewer members than the limit even then, but at least one.
 //
 // The owners list places from their indexes, and one of them may be behind. So all members
 // that any of them lists are looked up, and shown where they are now.
@@ -43,7 +45,47 @@ func (c *Coordinator) ByScore(ctx context.Context, q ByScore) (found []Scored, m
 		}
 		q.Skip = 0
 	}
-	return c.byScore(ctx, q)
+	for {
+		if found, more, err = c.byScore(ctx, q); err != nil {
+			return nil, false, err
+		}
+		complete, cut, err := c.loadNameTails(ctx, q, found)
+		if more = more || cut; err != nil || len(complete) > 0 || !more {
+			return complete, more, err
+		}
+	}
+}
+
+// loadNameTails reads the tails that are too long to be stored in the members' records. It leaves out members that
+// were removed meanwhile, and cuts the list short where the tails become too large for one page.
+func (c *Coordinator) loadNameTails(ctx context.Context, q ByScore, members []Scored) (complete []Scored, cut bool, err error) {
+	lacksTail := func(m *Scored) bool { return len(m.Name) == kv.LongNameBytes && m.NameTail == "" }
+	l := Look{Options: q.Options, Key: q.Key, tails: true}
+	for i := range members {
+		if lacksTail(&members[i]) {
+			l.Items = append(l.Items, Item{Kind: kv.ItemZSet, Name: members[i].Name})
+		}
+	}
+	if len(l.Items) == 0 {
+		return members, false, nil
+	}
+	got, err := c.Look(ctx, l)
+	if err != nil {
+		return nil, false, err
+	}
+	for _, m := range members {
+		if lacksTail(&m) {
+			item := &got.Items[0]
+			if got.Items = got.Items[1:]; !item.There {
+				continue
+			}
+			if m.NameTail = item.NameTail; lacksTail(&m) {
+				return complete, true, nil
+			}
+		}
+		complete = append(complete, m)
+	}
+	return complete, false, nil
 }
 
 func (c *Coordinator) byScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
@@ -82,7 +124,7 @@ func (c *Coordinator) passOver(ctx context.Context, q ByScore) (*kv.Place, error
 	if err != nil {
 		return nil, err
 	}
-	if got.places.agreed && got.counts[0].known {
+	if got.placesAreExact() {
 		if len(got.places.names) == 0 {
 			return nil, nil //nolint:nilnil // as said above
 		}
@@ -90,7 +132,7 @@ func (c *Coordinator) passOver(ctx context.Context, q ByScore) (*kv.Place, error
 	}
 	for left := q.Skip; ; {
 		q.Skip, q.Limit = 0, min(left, MaxRange)
-		found, more, err := c.ByScore(ctx, q)
+		found, more, err := c.byScore(ctx, q)
 		if err != nil || len(found) == 0 {
 			return nil, err
 		}
@@ -111,11 +153,11 @@ func (c *Coordinator) CountScores(ctx context.Context, q ByScore) (n uint64, err
 	asked := q.Scores
 	asked.Limit = 0
 	got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, counts: []kv.ItemKind{kv.ItemZSet}})
-	if err != nil || got.places.agreed && got.counts[0].known {
+	if err != nil || got.placesAreExact() {
 		return got.places.within, err
 	}
 	for q.Limit = MaxRange; ; {
-		found, more, err := c.ByScore(ctx, q)
+		found, more, err := c.byScore(ctx, q)
 		if n += uint64(len(found)); err != nil || !more {
 			return n, err
 		}
@@ -137,7 +179,7 @@ func (c *Coordinator) members(ctx context.Context, q ByScore, names []string) (f
 		}
 		for _, item := range got.Items {
 			if score, err := kv.ParseNumber(string(item.Data)); item.There && err == nil {
-				found = append(found, Scored{item.Name, score})
+				found = append(found, Scored{Name: item.Name, NameTail: item.NameTail, Score: score})
 			}
 		}
 	}
@@ -153,13 +195,20 @@ type places struct {
 	first  kv.Place
 	within uint64 // how many there are, if that was asked
 	agreed bool   // several owners have said the same: a crash may have left one with a wrong index
+	atHome bool   // the home has said it, and has checked its index against the members
+}
+
+// placesAreExact reports whether the number of members in a range, and the place behind the skipped ones, can be
+// used without reading the members.
+func (l *Looked) placesAreExact() bool {
+	return l.places.agreed && (l.places.atHome || l.counts[0].known)
 }
 
 // reach reports whether the lists say what is at p.
 func (s *places) reach(q *kv.Scores, p kv.Place) bool { return !s.cut || q.Order(p, s.end) <= 0 }
 
 // places merges the lists of the owners that answered.
-func (f *findings) places(q *kv.Scores) (all places) {
+func (f *findings) places(q *kv.Scores, atHome bool) (all places) {
 	if q == nil {
 		return places{}
 	}
@@ -183,6 +232,7 @@ func (f *findings) places(q *kv.Scores) (all places) {
 	}
 	slices.Sort(all.names)
 	all.names = slices.Compact(all.names)
+	all.atHome = atHome
 	all.agree(q, said)
 	return all
 }
@@ -194,7 +244,7 @@ func (s *places) agree(q *kv.Scores, said []*Found) {
 			return
 		}
 	}
-	if len(said) < 2 {
+	if len(said) == 0 || len(said) == 1 && !s.atHome {
 		return
 	}
 	s.agreed, s.within = true, said[0].Within

@@ -59,7 +59,7 @@ func (in *intent) records() []kv.Key {
 func (in *intent) bytes() int {
 	n := len(in.Value)
 	for i := range in.Ops {
-		n += len(in.Ops[i].Value) + len(in.Ops[i].Item.Name)
+		n += in.Ops[i].Size()
 	}
 	return n
 }
@@ -183,7 +183,7 @@ func (s *replication) made(held, base []kv.Record, next []edited) ([]Made, error
 		}
 		m := Made{Slot: s.slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record), dot: n.earlier}
 		for _, v := range n.record.Live {
-			if !base[i].Clock.Covers(v.Dot) {
+			if !base[i].Clock.Covers(v.Dot) && !kv.IsNameTail(v) {
 				m.dot, m.claim = cmp.Or(n.earlier, v.Dot), v.Dot
 			}
 		}
@@ -226,6 +226,10 @@ func (in *intent) value(v kv.Version) ([]byte, bool) {
 		for i := range in.Ops {
 			if value := in.Ops[i].Value; len(value) > kv.InlineLimit {
 				in.externals[kv.Checksum(value)] = value
+			}
+			if len(in.Ops[i].NameTail) > kv.InlineLimit {
+				tail := []byte(in.Ops[i].NameTail)
+				in.externals[kv.Checksum(tail)] = tail
 			}
 		}
 	}

@@ -26,7 +26,8 @@ type Under struct {
 	// Recent has the page of each range name the items that the replica has stored last, the latest first, without their
 	// records. It may leave out any.
 	Recent bool
-	// ByHome says that the home of the key reads its own store. It is not sent.
+	// ByHome says that a node reads its own store, which it knows to be up to date, as the home of a key does. Pages
+	// may then leave out removed items, and counts by score must be exact. It is not sent.
 	ByHome bool
 }
 

@@ -195,6 +195,9 @@ func appendOps(dst []byte, clock kv.HLC, ops []Op, premise Premise) []byte {
 		dst = appendMeta(dst, op.Meta)
 		dst = binary.AppendVarint(wire.AppendBool(wire.AppendBool(dst, op.Exclusive), op.Whole), op.Ends)
 		dst = kv.AppendNumber(dst, op.Amount)
+		if op.Item.HasLongName() { // release 0.3 is never sent one
+			dst = wire.AppendString(dst, op.NameTail)
+		}
 	}
 	return append(dst, byte(premise))
 }
@@ -208,6 +211,9 @@ func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, premise Premise) {
 		op := Op{Verb: Verb(rd.Byte()), Item: readItem(rd), Value: rd.Bytes(maxValueBytes), ContentType: rd.String(maxTextBytes)}
 		op.Meta, op.Exclusive, op.Whole, op.Ends = readMeta(rd), rd.Bool(), rd.Bool(), readVarint(rd)
 		op.Amount = kv.ReadNumber(rd)
+		if op.Item.HasLongName() {
+			op.NameTail = rd.String(maxValueBytes)
+		}
 		ops = append(ops, op)
 	}
 	if len(ops) > 0 {

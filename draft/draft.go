@@ -75,6 +75,9 @@ func (i *item) shown(name string) coordinator.Shown {
 	if i.op.Verb == kv.VerbSet { // a large value is not in the record
 		s.Data = i.op.Value
 	}
+	if i.of != nil && len(name) == kv.LongNameBytes {
+		s.NameTail = i.of.tails[name]
+	}
 	return s
 }
 
@@ -93,9 +96,18 @@ type collection struct {
 	asked bool             // whether there are any
 	known map[string]*item // those that were asked for, or changed
 	whole bool             // no others are there
+	// tails has the tails of the long names that were listed or written. An item that is read by name needs none.
+	tails map[string]string
 
 	// Counts of the known items, so that a command of a long transaction need not walk over all of them.
 	standing, added, removed, changed int
+}
+
+func (c *collection) noteTail(name, tail string) {
+	if c.tails == nil {
+		c.tails = make(map[string]string)
+	}
+	c.tails[name] = tail
 }
 
 // tally adds an item to the counts of its collection (by = 1) or takes it out (by = -1). An item is out while it changes.
@@ -117,8 +129,17 @@ func (i *item) tally(by int) {
 	}
 }
 
-// MaxItems is how many items of a kind a program may remove with their key.
-const MaxItems = 10_000
+const (
+	// maxCleared is more items than fit into one step, in which each takes at least 64 bytes.
+	maxCleared = coordinator.MaxStepBytes / 64
+	// maxClearedBytes bounds the names and values that are read to remove all items of a key.
+	maxClearedBytes = 256 << 20
+)
+
+var errTooLargeToClear = &kv.Error{
+	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
+	Message: "the key is too large to be removed in one step: delete it with a DEL of its own, outside of scripts and transactions",
+}
 
 // New returns the draft of a key.
 func New(source Source, key kv.Key, clock *kv.Clock) *Draft {
@@ -212,7 +233,11 @@ func (d *Draft) load(ctx context.Context, items []kv.Item) error {
 
 // learn makes an item known as the cluster has it.
 func (d *Draft) learn(at kv.Item, r kv.Record, listed bool) {
-	if c := &d.kinds[at.Kind]; c.known[at.Name] == nil {
+	c := &d.kinds[at.Kind]
+	if tail, ok := r.NameTail(); ok && listed {
+		c.noteTail(at.Name, string(tail.Value.Inline))
+	}
+	if c.known[at.Name] == nil {
 		r = d.by.Lives(at, r)
 		i := &item{was: r, is: r, listed: listed, of: c}
 		c.known[at.Name] = i
@@ -224,6 +249,7 @@ func (d *Draft) learn(at kv.Item, r kv.Record, listed bool) {
 func (d *Draft) all(ctx context.Context, kind kv.ItemKind) ([]string, error) {
 	c := &d.kinds[kind]
 	d.restOnNone(c)
+	var size uint64
 	for r := (coordinator.Range{Kind: kind, Limit: coordinator.MaxRange}); !c.whole; c.whole = r.From == "" {
 		page, err := d.page(ctx, r)
 		if err != nil {
@@ -231,12 +257,16 @@ func (d *Draft) all(ctx context.Context, kind kv.ItemKind) ([]string, error) {
 		}
 		for n, name := range page.Names {
 			d.learn(kv.Item{Kind: kind, Name: name}, page.Records[n], true)
+			size += uint64(len(name)) + page.Records[n].Bytes()
 		}
-		if len(c.known) > MaxItems {
-			return nil, &kv.Error{
-				Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-				Message: fmt.Sprintf("a script removes at most %d items with their key: remove them by name before, or split the key", MaxItems),
+		var count uint64
+		if r.From == "" && page.More {
+			if count, err = d.count(ctx, kind); err != nil {
+				return nil, err
 			}
+		}
+		if count > maxCleared || size > maxClearedBytes {
+			return nil, errTooLargeToClear
 		}
 		r.From = next(page)
 	}
@@ -287,7 +317,7 @@ func (d *Draft) standing(ctx context.Context) (kinds []kv.ItemKind, err error) {
 func (d *Draft) Pending() (ops, size int) {
 	add := func(i *item) {
 		if i.op.Verb != 0 {
-			ops, size = ops+1, size+len(i.op.Item.Name)+len(i.op.Value)
+			ops, size = ops+1, size+i.op.Size()
 		}
 	}
 	add(&d.own)

@@ -461,8 +461,9 @@ func TestOtherKeysAreRefused(t *testing.T) {
 }
 
 func TestLargeCollections(t *testing.T) {
+	const fields = 10_010
 	c := newCluster()
-	for i := range MaxItems + 10 {
+	for i := range fields {
 		if err := c.do(kv.Op{Verb: kv.VerbSet, Item: kv.Item{Kind: kv.ItemHash, Name: fmt.Sprintf("%06d", i)}}); err != nil {
 			t.Fatal(err)
 		}
@@ -473,7 +474,7 @@ func TestLargeCollections(t *testing.T) {
 	if _, err := d.Edit(t.Context(), coordinator.Edit{Key: key, Ops: ops}); err != nil {
 		t.Fatal(err)
 	}
-	if n, err := d.Count(t.Context(), coordinator.Options{}, key, kv.ItemHash); n != MaxItems+10 || err != nil {
+	if n, err := d.Count(t.Context(), coordinator.Options{}, key, kv.ItemHash); n != fields || err != nil {
 		t.Errorf("%d fields, %v", n, err)
 	}
 	if c.looks > 2 {
@@ -483,8 +484,7 @@ func TestLargeCollections(t *testing.T) {
 	if err != nil || len(got.Pages[0].Items) != 3 || got.Pages[0].Items[2].Name != "000008" {
 		t.Errorf("a range around what was removed: %v, %v", got.Pages, err)
 	}
-	_, err = d.Clear(t.Context(), coordinator.Edit{Key: key}, kv.ItemHash)
-	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeTooLarge {
-		t.Errorf("all is removed: %v", err)
+	if n, err := d.Clear(t.Context(), coordinator.Edit{Key: key}, kv.ItemHash); n != fields || err != nil {
+		t.Errorf("%d fields were removed, %v", n, err)
 	}
 }

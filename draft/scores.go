@@ -23,7 +23,7 @@ func (d *Draft) moved() (all []moved) {
 		if i.op.Verb == 0 {
 			continue
 		}
-		m := moved{now: coordinator.Scored{Name: name}}
+		m := moved{now: coordinator.Scored{Name: name, NameTail: i.op.NameTail}}
 		if score, ok := i.was.Score(); ok {
 			m.was, m.stood = kv.Place{Score: score, Name: name}, true
 		}
@@ -135,7 +135,7 @@ func (d *Draft) window(ctx context.Context, q kv.Scores, changed []moved) (w win
 		d.restOnNone(c)
 		for name, i := range c.known {
 			if score, ok := i.is.Score(); ok && !isChanged[name] && q.Holds(kv.Place{Score: score, Name: name}) {
-				w.members = append(w.members, coordinator.Scored{Name: name, Score: kv.NumberOf(score)})
+				w.members = append(w.members, coordinator.Scored{Name: name, NameTail: c.tails[name], Score: kv.NumberOf(score)})
 			}
 		}
 		return w, nil

@@ -113,6 +113,9 @@ func (d *Draft) do(at *item, op *kv.Op) (kv.OpDone, error) {
 	at.tally(-1)
 	defer at.tally(1)
 	at.is = next
+	if op.NameTail != "" {
+		at.of.noteTail(op.Item.Name, op.NameTail)
+	}
 	switch sum := &at.op; {
 	case op.Verb >= kv.VerbExpire:
 		d.end(op)
@@ -124,9 +127,9 @@ func (d *Draft) do(at *item, op *kv.Op) (kv.OpDone, error) {
 			d.ends = kv.Op{}
 		}
 	case sum.Verb == 0 || sum.Verb == kv.VerbAdd:
-		*sum = kv.Op{Verb: kv.VerbAdd, Item: op.Item, Amount: sum.Amount.Plus(op.Amount)}
+		*sum = kv.Op{Verb: kv.VerbAdd, Item: op.Item, NameTail: op.NameTail, Amount: sum.Amount.Plus(op.Amount)}
 	default: // it is written anew, and what others add meanwhile goes with what it was
-		sum.Verb, sum.Value = kv.VerbSet, []byte(done.Number.String())
+		sum.Verb, sum.NameTail, sum.Value = kv.VerbSet, op.NameTail, []byte(done.Number.String())
 	}
 	return done, nil
 }

@@ -108,7 +108,8 @@ func (by Author) replace(op *Op, r Record) Record {
 		}
 	}
 	s.N, s.Stamp, s.WriteID = by.N, by.Stamp, by.WriteID
-	r, _ = r.Replace(func(v Version) bool { return !by.Late(v) }).Put(s, nil, by.Session, by.Mint, by.Forget)
+	r = by.putNameTail(op, r.Replace(func(v Version) bool { return !by.Late(v) }))
+	r, _ = r.Put(s, nil, by.Session, by.Mint, by.Forget)
 	return r
 }
 
@@ -125,7 +126,7 @@ func (by Author) sum(op *Op, r Record) (next Record, sum Number, err error) {
 	if !op.Amount.inRange() || !sum.inRange() {
 		return r, sum, ErrNumberRange
 	}
-	set := Op{Verb: VerbSet, Item: op.Item, Value: []byte(sum.String())}
+	set := Op{Verb: VerbSet, Item: op.Item, NameTail: op.NameTail, Value: []byte(sum.String())}
 	if last, there := r.Latest(0); there {
 		set.ContentType, set.Meta = last.Value.ContentType, last.Value.Meta
 	}
@@ -137,7 +138,7 @@ func (by Author) sum(op *Op, r Record) (next Record, sum Number, err error) {
 
 // merged adds the amount beside what others may be adding.
 func (by Author) merged(op *Op, r Record) (next Record, sum Number, err error) {
-	next, _, err = r.Add(op.Amount, by)
+	next, _, err = by.putNameTail(op, r).Add(op.Amount, by)
 	if err == nil {
 		sum, _, err = next.Number(0)
 	}

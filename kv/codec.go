@@ -311,7 +311,7 @@ func readSibling(rd *wire.Reader) Sibling {
 		s.Inline = rd.Bytes(InlineLimit)
 		s.Length = uint64(len(s.Inline))
 	}
-	if s.Kind < KindValue || s.Kind > KindReceipt || flags != siblingFlags(s) {
+	if s.Kind < KindValue || s.Kind > KindNameTail || flags != siblingFlags(s) {
 		rd.Fail(wire.ErrBadValue)
 	}
 	return s

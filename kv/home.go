@@ -172,7 +172,7 @@ const leastAnswer = len(WriteID{}) + 1
 // Bounds of what is due, far above what is ever written.
 const (
 	leastDue    = 5
-	maxDue      = 1 << 14
+	maxDue      = 1 << 19
 	maxDueBytes = 1 << 20
 )
 
@@ -228,7 +228,7 @@ func readHome(rd *wire.Reader) *Home {
 	}
 	for range rd.Count(leastDue, maxDue) {
 		h.Due = append(h.Due, Due{
-			Item: Item{Kind: ItemKind(rd.Byte()), Name: rd.String(MaxItemBytes + receiptHead + len(WriteID{}))},
+			Item: Item{Kind: ItemKind(rd.Byte()), Name: rd.String(maxReceiptBytes)},
 			Name: rd.String(MaxKeyBytes), Record: rd.Bytes(maxDueBytes), Value: rd.Bytes(maxDueBytes),
 		})
 	}

@@ -3,6 +3,7 @@ package kv
 import (
 	"cmp"
 	"encoding/binary"
+	"errors"
 	"fmt"
 	"strings"
 
@@ -16,7 +17,8 @@ import (
 const (
 	MaxKeyBytes    = 2 << 10
 	MaxBucketBytes = 128
-	MaxItemBytes   = 2 << 10
+	// MaxItemBytes is the length up to which the name of an item is stored as it is: see [StoredName].
+	MaxItemBytes = 2 << 10
 	// MaxN is the largest number of replicas that a request may ask for.
 	MaxN = 16
 )
@@ -159,11 +161,16 @@ func (k Key) CheckItem() error {
 		return nil
 	case k.Kind == 0 || k.Kind > lastItemKind:
 		return fmt.Errorf("an item of kind %d is not known to this version", k.Kind)
-	case k.Item == "" || len(k.Item) > most:
-		return fmt.Errorf("an item has a name of 1 to %d bytes, this one has %d", most, len(k.Item))
+	case k.Item == "":
+		return errors.New("the name of an item is empty: it needs at least 1 byte")
+	case len(k.Item) > most && !k.HasLongName():
+		return fmt.Errorf("an item is stored under a name of 1 to %d bytes, this one has %d", most, len(k.Item))
 	}
 	return nil
 }
+
+// HasLongName reports whether k names an item with a long name: see [StoredName].
+func (k Key) HasLongName() bool { return Item{Kind: k.Kind, Name: k.Item}.HasLongName() }
 
 // itemMark ends the bucket of an item's key where keys travel: the kind follows it.
 // No bucket holds it, so that a version that knows no items refuses the key.

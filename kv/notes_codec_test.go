@@ -90,7 +90,7 @@ func TestDecodeRefusesNotes(t *testing.T) {
 		"an end stored outside":   func(r *Record) { r.Live[0].Value.External = true },
 		"a total stored outside":  func(r *Record) { r.Live[2].Value.External = true },
 		"a total begun after":     func(r *Record) { r.Live[2].Value = total{from: 301}.sibling() },
-		"an unknown kind":         func(r *Record) { r.Live[2].Value.Kind = KindReceipt + 1 },
+		"an unknown kind":         func(r *Record) { r.Live[2].Value.Kind = KindNameTail + 1 },
 		"an actor removed twice":  func(r *Record) { r.Notes.Base = append(r.Notes.Base, r.Notes.Base[0]) },
 		"a removal not covered":   func(r *Record) { r.Notes.Base[0].Dot.Counter = 13 },
 		"a removal of no actor":   func(r *Record) { r.Notes.Base[0].Dot = vclock.Dot{} },

@@ -25,6 +25,8 @@ const (
 type Op struct {
 	Verb Verb
 	Item Item
+	// NameTail is the rest of the name, if VerbSet or VerbAdd writes an item with a long name: see [Op.Named].
+	NameTail string
 
 	// Of VerbSet:
 	Value       []byte
@@ -44,6 +46,9 @@ type Op struct {
 	// away than this one, if it is given.
 	Ends int64
 }
+
+// Size returns how many bytes of names and values the operation brings.
+func (op *Op) Size() int { return len(op.Item.Name) + len(op.NameTail) + len(op.Value) }
 
 // OpDone is what became of an operation.
 type OpDone struct {

@@ -49,11 +49,11 @@ func (r Record) WithPending(key Key, writes []PendingWrite, by Author) (log Reco
 		if w.Key.Name != key.Name {
 			home.Due[i].Name = w.Key.Name
 		}
-		if len(w.Blobs) == 1 && len(w.Blobs[0].Data) <= maxDueBytes {
-			home.Due[i].Value = w.Blobs[0].Data
-			continue
-		}
 		for _, b := range w.Blobs {
+			if home.Due[i].Value == nil && len(b.Data) <= maxDueBytes {
+				home.Due[i].Value = b.Data
+				continue
+			}
 			attachment := ValueOf(b.Data)
 			attachment.Kind = KindTombstone // no release shows the contents of a tombstone
 			r, b.Dot = by.put(r, attachment)
@@ -78,8 +78,12 @@ func (r Record) WithoutAttachments() Record {
 // FitsLog reports whether a log record can list a pending write.
 func (w *PendingWrite) FitsLog() bool { return len(w.Encoded) <= maxDueBytes }
 
-// MaxPendingWrites is the most writes that a log record can list.
-const MaxPendingWrites = maxDue
+const (
+	// MaxPendingWrites is the most writes that a log record can list. A step reaches its limit in bytes first.
+	MaxPendingWrites = maxDue
+	// MaxPendingWritesOld is the most that a node of release 0.3 can decode.
+	MaxPendingWritesOld = 1 << 14
+)
 
 // LogSummary returns what a reader of key must know of its log record, which a replica has read before and
 // after the key's data. The summary has the log record's version. It lists a pending write if the data

@@ -13,7 +13,7 @@ import (
 // receipts merge as any records do.
 
 // maxReceiptBytes is the length of the longest name of a receipt.
-const maxReceiptBytes = receiptHead + MaxItemBytes + len(WriteID{})
+const maxReceiptBytes = receiptHead + LongNameBytes + len(WriteID{})
 
 // receiptHead is what comes first in the name of a receipt: the kind of the record
 // that it is for, and the length of its item.

@@ -21,7 +21,11 @@ const (
 	KindTotal     Kind = 3 // what an actor has added: see [Record.Add]
 	KindEnd       Kind = 4 // Expires is the end of the key: see [Record.Expire]
 	KindReceipt   Kind = 5 // an attempt at an increment: see [Record.Receive]
+	KindNameTail  Kind = 6 // the tail of the item's long name: see [StoredName]
 )
+
+// HasClientData reports whether siblings of this kind hold bytes that a client has sent.
+func (k Kind) HasClientData() bool { return k == KindValue || k == KindNameTail }
 
 // InlineLimit is the largest value, in bytes, that lives in the record itself.
 // A larger one is stored by its dot, so that merging never copies it.

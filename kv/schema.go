@@ -11,14 +11,17 @@ const (
 	SchemaHomes Schema = 4 // there may be records of homes
 	SchemaLists Schema = 5 // there may be lists and streams
 	SchemaTimes Schema = 6 // records note when they changed, since somebody watches
+	SchemaLarge Schema = 7 // there may be long names, and log records with more than [MaxPendingWritesOld] writes
 
 	// SchemaLatest is the latest that this release knows.
-	SchemaLatest = SchemaTimes
+	SchemaLatest = SchemaLarge
 )
 
 // Schema returns the one that r needs under key.
 func (r Record) Schema(key Key) Schema {
 	switch {
+	case key.HasLongName() || len(r.Pending()) > MaxPendingWritesOld:
+		return SchemaLarge
 	case key.Kind > ItemReceipt:
 		return SchemaLists
 	case r.Home != nil:

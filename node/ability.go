@@ -3,6 +3,7 @@ package node
 import (
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -54,6 +55,32 @@ func (c *Core) rows(ctx context.Context) error {
 		return a.remember()
 	}
 	return c.allCan(ctx, a)
+}
+
+// allowLarge returns nil if all members can store long names and very large steps. Otherwise the change is refused as
+// too large, as release 0.3 refuses it, so that commands that can be split still are.
+func (c *Core) allowLarge(ctx context.Context) error {
+	if c.store.Takes(kv.SchemaLarge) {
+		return nil
+	}
+	what := fmt.Sprintf("members and field names above %d KiB, and changes of more than %d records,", kv.MaxItemBytes>>10, kv.MaxPendingWritesOld)
+	err := c.allCan(ctx, c.storing(kv.SchemaLarge, what))
+	if refusal, ok := errors.AsType[*kv.Error](err); ok {
+		return &kv.Error{Code: kv.CodeTooLarge, Outcome: kv.NotApplied, Message: refusal.Message, RetryAfter: refusal.RetryAfter}
+	}
+	return err
+}
+
+// hasOldMember reports whether a member says that it runs the previous release.
+func (c *Core) hasOldMember(ctx context.Context) bool {
+	a := c.storing(kv.SchemaLarge, "")
+	return !a.taken() && slices.ContainsFunc(c.prospects.Ahead().Members(), func(m ring.Member) bool {
+		if m.ID == c.id || !c.client.Connected(m.ID) {
+			return false
+		}
+		able, _, err := a.askOne(ctx, m.ID)
+		return err == nil && !able
+	})
 }
 
 // askWithin bounds the question to one member.

@@ -238,7 +238,11 @@ func (b backups) restore(ctx context.Context, records []api.Late) []api.Fate {
 		b.merge(ctx, records, fates, merged)
 		return fates
 	}
-	if err := b.typed(ctx); err != nil {
+	err := b.typed(ctx)
+	if err == nil && slices.ContainsFunc(merged, func(i int) bool { return records[i].Record.Schema(records[i].Key) == kv.SchemaLarge }) {
+		err = b.allowLarge(ctx)
+	}
+	if err != nil {
 		for _, i := range merged {
 			fates[i] = api.Fate{What: api.LateFailed, Err: err}
 		}

@@ -259,6 +259,7 @@ func (c *Core) Connect(others Others, dial func(transport.Handler) (transport.Tr
 	})
 	c.coordinator = coordinator.New(coordinator.Config{
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock, Typed: c.typed, Rows: c.rows,
+		Large:  c.allowLarge,
 		Runner: c.opts.Runner, Turn: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.bucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
 	})

@@ -17,7 +17,7 @@ func (n *Node) serveRedis() {
 	n.redis = resp.New(resp.Options{
 		Settings: n.cfg.Redis, Gate: n.gate, Audit: n.audit, TLS: n.secured, Hub: n.hub, Messages: messages{n.Core},
 		Waits: n.waits, Watcher: watches{n}, Clock: n.world.Clock, KV: coordinator.ForClients{Coordinator: n.coordinator},
-		Programs: n.coordinator, Scripts: scripts{n.Core},
+		Programs: n.coordinator, Scripts: scripts{n.Core}, HasOldMember: n.hasOldMember,
 		Properties: newBuckets(n.Core), Enter: n.api.Enter, Leave: n.api.Leave,
 		MaxValue: n.cfg.MaxValue, Version: Version(), Node: n.cfg.Name, Log: n.log.Named("redis"),
 	})

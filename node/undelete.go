@@ -404,7 +404,11 @@ func itemOp(l *api.Late) coordinator.Op {
 	if v.Value.External {
 		shown.Data = valueBytes(l, v)
 	}
-	return coordinator.Op{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: l.Key.Kind, Name: l.Key.Item}, Value: shown.Data}
+	op := coordinator.Op{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: l.Key.Kind, Name: l.Key.Item}, Value: shown.Data}
+	if tail, ok := l.Record.NameTail(); ok {
+		op.NameTail = string(valueBytes(l, tail))
+	}
+	return op
 }
 
 // valueBytes returns the bytes of one of a record's values. Decoding has checked that the record has them.

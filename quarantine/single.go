@@ -129,7 +129,7 @@ func (w Writer) writeSingle(
 func lost(old kv.Record, became []Fate) kv.Record {
 	return old.Replace(func(v kv.Version) bool {
 		i := slices.IndexFunc(old.Live, func(o kv.Version) bool { return o.Dot == v.Dot })
-		return became[i] != Restored
+		return became[i] != Restored && !kv.IsNameTail(v)
 	})
 }
 
@@ -148,6 +148,16 @@ func (w Writer) fill(
 			return Restored, err
 		}
 		op.Value, op.ContentType, op.Meta = data, v.Value.ContentType, v.Value.Meta
+	}
+	if v, ok := old.NameTail(); ok {
+		tail, err := value(v)
+		if errors.Is(err, ErrDamaged) {
+			return Damaged, nil
+		}
+		if err != nil {
+			return Restored, err
+		}
+		op.NameTail = string(tail)
 	}
 	if _, added := old.Added(at.over); added {
 		if n, _, err := old.Number(at.over); err == nil { // else what was added does not show

@@ -63,7 +63,7 @@ func (l life) ownEnd(s *kv.Sibling) time.Time {
 // aged is when a sibling that shows nothing may go with all others; zero for one that
 // shows something.
 func (l life) aged(s *kv.Sibling) time.Time {
-	if s.Kind != kv.KindTombstone && s.Kind != kv.KindEnd {
+	if s.Kind != kv.KindTombstone && s.Kind != kv.KindEnd && s.Kind != kv.KindNameTail {
 		return time.Time{}
 	}
 	at := s.Stamp.Time().Add(l.After)

@@ -112,7 +112,7 @@ func (b *creation) begin(ctx context.Context) error {
 	var records uint64
 	var before []backup.Span
 	if b.base != nil {
-		records, before = b.base.Records, b.base.Spans
+		records, before, b.Format = b.base.Records, b.base.Spans, b.base.Format
 	} else if records, err = b.estimate(ctx); err != nil {
 		return err
 	}
@@ -238,6 +238,9 @@ func (b *creation) update(ctx context.Context, i int, looks []backup.Look) error
 		if !u.Take(r) {
 			return nil
 		}
+		b.mu.Lock()
+		b.NoteKey(r.Key)
+		b.mu.Unlock()
 		return p.add(ctx, r)
 	})
 	if err == nil {

@@ -57,10 +57,10 @@ func (j *Record) ParseKey() (kv.Key, error) {
 }
 
 // Bytes reports how many bytes of values follow the form of a record in a backup, those
-// of each value sibling in turn.
+// of each value sibling and name tail in turn.
 func (j *Record) Bytes() (n uint64) {
 	for i := range j.Siblings {
-		if j.Siblings[i].Kind == kindNames[kv.KindValue] {
+		if kind := j.Siblings[i].Kind; kind == kindNames[kv.KindValue] || kind == kindNames[kv.KindNameTail] {
 			n += j.Siblings[i].Length
 		}
 	}
@@ -102,7 +102,7 @@ func (j *Record) Parse(values []byte) (r kv.Record, blobs []kv.Blob, err error) 
 func deal(r *kv.Record, values []byte, inline bool) (blobs []kv.Blob, err error) {
 	for i := range r.Live {
 		v := &r.Live[i]
-		if v.Value.Kind != kv.KindValue {
+		if !v.Value.Kind.HasClientData() {
 			continue
 		}
 		if v.Value.Length > uint64(len(values)) {

@@ -113,6 +113,7 @@ const checksumMark = "xxh64:"
 
 var kindNames = map[kv.Kind]string{
 	kv.KindValue: "value", kv.KindTombstone: "tombstone", kv.KindTotal: "total", kv.KindEnd: "end", kv.KindReceipt: "receipt",
+	kv.KindNameTail: "name_tail",
 }
 
 // KindName names a kind of sibling.

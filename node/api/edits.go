@@ -125,7 +125,7 @@ func (s *Server) changeItems(x *exchange, c *call, ops []coordinator.Op, example
 			if out.Values == nil {
 				out.Values = map[string]kv.Number{}
 			}
-			out.Values[jsontext.Name(ops[i].Item.Name).JSON()] = op.Number
+			out.Values[jsontext.Name(kv.FullName(ops[i].Item.Name, ops[i].NameTail)).JSON()] = op.Number
 		}
 	}
 	return x.answerItems(out)
@@ -148,14 +148,14 @@ func (s *Server) editSet(x *exchange) error {
 	}
 	ops := make([]coordinator.Op, 0, len(body.Add)+len(body.Remove))
 	for _, item := range body.Add {
-		ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: kv.ItemSet, Name: string(item)}})
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet}.Named(kv.ItemSet, string(item)))
 	}
 	return s.changeItems(x, &c, appendRemovals(ops, kv.ItemSet, body.Remove), setExample)
 }
 
 func appendRemovals(ops []coordinator.Op, kind kv.ItemKind, names []jsontext.Text) []coordinator.Op {
 	for _, item := range names {
-		ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: coordinator.Item{Kind: kind, Name: string(item)}})
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove}.Named(kind, string(item)))
 	}
 	return ops
 }
@@ -164,9 +164,7 @@ func appendRemovals(ops []coordinator.Op, kind kv.ItemKind, names []jsontext.Tex
 // a request are alike.
 func appendAdditions(ops []coordinator.Op, kind kv.ItemKind, amounts map[jsontext.Name]kv.Number) []coordinator.Op {
 	for _, item := range slices.Sorted(maps.Keys(amounts)) {
-		ops = append(ops, coordinator.Op{
-			Verb: coordinator.VerbAdd, Item: coordinator.Item{Kind: kind, Name: string(item)}, Amount: amounts[item],
-		})
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbAdd, Amount: amounts[item]}.Named(kind, string(item)))
 	}
 	return ops
 }
@@ -189,9 +187,7 @@ func (s *Server) editHash(x *exchange) error {
 	}
 	ops := make([]coordinator.Op, 0, len(body.Set)+len(body.Add)+len(body.Remove))
 	for _, field := range slices.Sorted(maps.Keys(body.Set)) {
-		ops = append(ops, coordinator.Op{
-			Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: kv.ItemHash, Name: string(field)}, Value: []byte(body.Set[field]),
-		})
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(body.Set[field])}.Named(kv.ItemHash, string(field)))
 	}
 	ops = appendAdditions(ops, kv.ItemHash, body.Add)
 	return s.changeItems(x, &c, appendRemovals(ops, kv.ItemHash, body.Remove), hashExample)
@@ -215,10 +211,7 @@ func (s *Server) editZSet(x *exchange) error {
 	}
 	ops := make([]coordinator.Op, 0, len(body.Set)+len(body.Add)+len(body.Remove))
 	for _, item := range slices.Sorted(maps.Keys(body.Set)) {
-		ops = append(ops, coordinator.Op{
-			Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: kv.ItemZSet, Name: string(item)},
-			Value: []byte(body.Set[item].String()),
-		})
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(body.Set[item].String())}.Named(kv.ItemZSet, string(item)))
 	}
 	ops = appendAdditions(ops, kv.ItemZSet, body.Add)
 	return s.changeItems(x, &c, appendRemovals(ops, kv.ItemZSet, body.Remove), zsetExample)

@@ -240,7 +240,7 @@ func TestEditsRefused(t *testing.T) {
 		{"GET", "/set/a/b?count=true&limit=2", "", 400, `counts all items`},
 		{"GET", "/set/a/b?limit=0", "", 400, `use 1 to 1000 items`},
 		{"GET", "/set/a/b?item=x&limit=5", "", 400, `leave out the parameters of ranges`},
-		{"GET", "/set/a/b?item=", "", 400, `1 to 2048 bytes`},
+		{"GET", "/set/a/b?item=", "", 400, `at least 1 byte`},
 		{"GET", "/set/a/b?limit=5&limit=6", "", 400, `given twice`},
 		{"GET", "/set/a/b?field=x", "", 400, `known here are`},
 		{"GET", "/zset/a/b?from=10", "", 400, `add by=score`},

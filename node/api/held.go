@@ -1,7 +1,6 @@
 package api
 
 import (
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
 )
 
@@ -36,7 +35,7 @@ func newHeldJSON(h Held) *kvjson.Record {
 		switch {
 		case v.Value.External && i < len(h.Values) && h.Values[i] != nil:
 			out.Siblings[i].Value = &h.Values[i]
-		case v.Value.Kind == kv.KindValue && !v.Value.External:
+		case v.Value.Kind.HasClientData() && !v.Value.External:
 			value := append([]byte{}, v.Value.Inline...)
 			out.Siblings[i].Value = &value
 		}

@@ -114,7 +114,7 @@ func (s *Server) look(x *exchange, c *call, kind kv.ItemKind) (coordinator.Looke
 	case kind == 0:
 	case len(asked.names) > 0:
 		for _, n := range asked.names {
-			l.Items = append(l.Items, coordinator.Item{Kind: kind, Name: n})
+			l.Items = append(l.Items, coordinator.Item{Kind: kind, Name: kv.StoredName(n)})
 		}
 	default:
 		r := coordinator.Range{Kind: kind, Limit: coordinator.MaxRange}
@@ -122,7 +122,7 @@ func (s *Server) look(x *exchange, c *call, kind kv.ItemKind) (coordinator.Looke
 			r.Limit = asked.limit
 		}
 		if asked.after != nil {
-			r.From = *asked.after + "\x00" // the next name in order
+			r.From = storedCursor(*asked.after) + "\x00" // the next name in order
 		}
 		l.Ranges = []coordinator.Range{r}
 	}
@@ -131,11 +131,27 @@ func (s *Server) look(x *exchange, c *call, kind kv.ItemKind) (coordinator.Looke
 	}
 	defer s.leave()
 	got, err := s.kv.Look(s.base, l)
+	for i := range got.Items { // the tails of long names were not read
+		if got.Items[i].NameTail = ""; i < len(asked.names) && len(asked.names[i]) > kv.MaxItemBytes {
+			got.Items[i].NameTail = asked.names[i][kv.MaxItemBytes:]
+		}
+	}
 	if err == nil && got.Ends != 0 {
 		x.addHeader(headerExpires, time.UnixMilli(s.clock.DayOf(got.Ends)).UTC().Format(timeMillis))
 	}
 	return got, err
 }
+
+// storedCursor returns the stored name for the parameter after. That is either a name, or the field next of a response,
+// which is a stored name already because a full one may not fit into a URL.
+func storedCursor(after string) string {
+	if len(after) == kv.LongNameBytes {
+		return after
+	}
+	return kv.StoredName(after)
+}
+
+func fullName(item *coordinator.Shown) string { return kv.FullName(item.Name, item.NameTail) }
 
 // newLook reads a request for items.
 func (s *Server) newLook(x *exchange, known []param[keyParams]) (call, error) {
@@ -144,7 +160,7 @@ func (s *Server) newLook(x *exchange, known []param[keyParams]) (call, error) {
 		return c, err
 	}
 	for _, n := range c.params.of().names {
-		if err := (kv.Key{Bucket: c.key.Bucket, Name: c.key.Name, Kind: kv.ItemSet, Item: n}).Validate(); err != nil {
+		if err := (kv.Key{Bucket: c.key.Bucket, Name: c.key.Name, Kind: kv.ItemSet, Item: kv.StoredName(n)}).Validate(); err != nil {
 			return c, badRequest(err.Error())
 		}
 	}
@@ -224,7 +240,7 @@ func (s *Server) getSet(x *exchange) error {
 	items, next := found(got)
 	names := make([]jsontext.Text, len(items))
 	for i := range items {
-		names[i] = jsontext.Text(items[i].Name)
+		names[i] = jsontext.Text(fullName(&items[i]))
 	}
 	return x.answerItems(itemsJSON{names, next})
 }
@@ -248,7 +264,7 @@ func (s *Server) getHash(x *exchange) error {
 	items, next := found(got)
 	fields := make(map[string]jsontext.Text, len(items))
 	for i := range items {
-		fields[jsontext.Name(items[i].Name).JSON()] = jsontext.Text(items[i].Data)
+		fields[jsontext.Name(fullName(&items[i])).JSON()] = jsontext.Text(items[i].Data)
 	}
 	return x.answerItems(itemsJSON{fields, next})
 }
@@ -293,7 +309,7 @@ func (s *Server) getZSet(x *exchange) error {
 		if err != nil {
 			return fmt.Errorf("the score of %q: %w", items[i].Name, err)
 		}
-		members[i] = scoredJSON{jsontext.Text(items[i].Name), score}
+		members[i] = scoredJSON{jsontext.Text(fullName(&items[i])), score}
 	}
 	return x.answerItems(itemsJSON{members, next})
 }
@@ -329,7 +345,7 @@ func (s *Server) getByScore(x *exchange, c *call) error {
 	}
 	members := make([]scoredJSON, len(found))
 	for i, m := range found {
-		members[i] = scoredJSON{jsontext.Text(m.Name), m.Score}
+		members[i] = scoredJSON{jsontext.Text(kv.FullName(m.Name, m.NameTail)), m.Score}
 	}
 	out := itemsJSON{Items: members}
 	if more {
@@ -346,7 +362,7 @@ func parseScore(v string) (*kv.Place, error) {
 	if !found || err != nil || math.IsNaN(at) {
 		return nil, errors.New("by score it is next of the page before, such as 12.5/ann")
 	}
-	return &kv.Place{Score: at, Name: name}, nil
+	return &kv.Place{Score: at, Name: storedCursor(name)}, nil
 }
 
 // expiry answers GET of the end of a key.

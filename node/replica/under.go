@@ -34,7 +34,7 @@ func (r *Replica) under(v ring.View, key kv.Key, value bool, u *coordinator.Unde
 		found.Items[i] = rec
 	}
 	for _, at := range u.Ranges {
-		page, err := r.page(slotOf(v, key, 0), at, u.Recent, atOnce)
+		page, err := r.page(slotOf(v, key, 0), at, u, atOnce)
 		if err != nil {
 			return nil, err
 		}
@@ -44,7 +44,7 @@ func (r *Replica) under(v ring.View, key kv.Key, value bool, u *coordinator.Unde
 		found.Counts = r.counts(slotOf(v, key, 0), u.Counts)
 	}
 	if u.Scores != nil {
-		if err := r.scores(slotOf(v, key, 0), *u.Scores, found); err != nil {
+		if err := r.scores(slotOf(v, key, 0), *u.Scores, u.ByHome, found); err != nil {
 			return nil, err
 		}
 	}
@@ -76,16 +76,16 @@ func (r *Replica) counts(own kv.Slot, kinds []kv.ItemKind) []coordinator.ItemCou
 }
 
 // page answers a range.
-func (r *Replica) page(own kv.Slot, at coordinator.Range, recent, atOnce bool) (coordinator.Page, error) {
-	if recent { // 2 MiB of memory are searched, which the read loop can afford
+func (r *Replica) page(own kv.Slot, at coordinator.Range, u *coordinator.Under, atOnce bool) (coordinator.Page, error) {
+	if u.Recent { // 2 MiB of memory are searched, which the read loop can afford
 		return r.recent.page(own.Key, at), nil
 	}
-	return r.firstPage(own, at, atOnce)
+	return r.firstPage(own, at, u.ByHome, atOnce)
 }
 
 // firstPage reads the beginning of a range: as many records as are asked for, or about as
 // much as fits into an answer.
-func (r *Replica) firstPage(own kv.Slot, at coordinator.Range, atOnce bool) (page coordinator.Page, err error) {
+func (r *Replica) firstPage(own kv.Slot, at coordinator.Range, upToDate, atOnce bool) (page coordinator.Page, err error) {
 	if at.Alike != 0 && at.Alike == r.Sum(own, at.Kind) {
 		return coordinator.Page{Alike: true}, nil
 	}
@@ -95,21 +95,30 @@ func (r *Replica) firstPage(own kv.Slot, at coordinator.Range, atOnce bool) (pag
 	if atOnce {
 		return page, errReadsMuch
 	}
+	rec, err := r.get(own)
+	if err != nil {
+		return page, err
+	}
+	since := rec.Over(r.clock.Now())
 	if at.Any != 0 {
-		first, err := r.store.AnyItem(own, at.Kind, at.Any)
+		first, err := r.store.AnyLiveItem(own, at.Kind, at.Any, since)
 		if err != nil || first == "" {
 			return page, err
 		}
 		at.From = max(at.From, first)
 	}
-	size := 0
-	err = r.store.ScanItems(own, at.Kind, at.From, func(item string, rec kv.Record) error {
+	size, removed := 0, 0
+	err = r.scanItems(own, at, since, upToDate, func(item string, rec kv.Record) error {
+		// The first page ends early among removed items, so that the reader can turn to a node that may skip them.
+		amongRemoved := at.From == "" && removed >= storage.ManyRemoved && 2*removed > len(page.Names)
 		switch {
 		case at.To != "" && item >= at.To:
 			return errPageEnd
-		case len(page.Names) == at.Limit || size >= pageBytes:
+		case len(page.Names) == at.Limit || size >= pageBytes || amongRemoved:
 			page.More = true
 			return errPageEnd
+		case !rec.Shows(since):
+			removed++
 		}
 		rec.Mine = kv.Mine{}
 		page.Names, page.Records = append(page.Names, item), append(page.Records, rec)
@@ -123,15 +132,37 @@ func (r *Replica) firstPage(own kv.Slot, at coordinator.Range, atOnce bool) (pag
 	return page, err
 }
 
+// scanItems calls fn with the items of a range and at least one more, if there is any. A node that is up to date may
+// leave out removed items, because its page is merged with no other.
+func (r *Replica) scanItems(own kv.Slot, at coordinator.Range, since kv.HLC, upToDate bool, fn func(string, kv.Record) error) error {
+	var names []string
+	if upToDate {
+		names, upToDate = r.store.LiveItems(own, at.Kind, at.From, at.Limit+1, since)
+	}
+	if !upToDate {
+		return r.store.ScanItems(own, at.Kind, at.From, fn)
+	}
+	for _, name := range names {
+		rec, err := r.store.Get(kv.Slot{Partition: own.Partition, Key: own.Key.Of(at.Kind, name)})
+		if err == nil {
+			err = fn(name, rec)
+		}
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // scores counts or lists members by their scores.
-func (r *Replica) scores(own kv.Slot, q kv.Scores, found *coordinator.Found) (err error) {
+func (r *Replica) scores(own kv.Slot, q kv.Scores, exact bool, found *coordinator.Found) (err error) {
 	if q.Limit > 0 {
-		found.Places, found.MorePlaces, err = r.places(own, q)
+		found.Places, found.MorePlaces, err = r.places(own, q, exact)
 		return err
 	}
 	rec, err := r.get(own)
 	if err == nil {
-		found.Within, err = r.store.CountScores(own, q, rec.Over(r.clock.Now()))
+		found.Within, err = r.store.CountScores(own, q, rec.Over(r.clock.Now()), exact)
 		found.Counted = err == nil // else the members are read
 	}
 	r.notice(own, err)
@@ -140,10 +171,10 @@ func (r *Replica) scores(own kv.Slot, q kv.Scores, found *coordinator.Found) (er
 
 // places lists members by their scores: as many as are asked for, or about as much as fits
 // into an answer.
-func (r *Replica) places(own kv.Slot, q kv.Scores) (list []kv.Place, more bool, err error) {
+func (r *Replica) places(own kv.Slot, q kv.Scores, exact bool) (list []kv.Place, more bool, err error) {
 	rec, err := r.get(own)
 	if err == nil {
-		list, more, err = r.store.Scores(own, q, rec.Over(r.clock.Now()))
+		list, more, err = r.store.Scores(own, q, rec.Over(r.clock.Now()), exact)
 	}
 	r.notice(own, err)
 	size := 0

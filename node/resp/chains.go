@@ -84,16 +84,14 @@ func (r *row) store() error {
 // clearsOn is answered by a program that clears a key if it must run again.
 const clearsOn = "more"
 
-var errLong = &kv.Error{
-	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-	Message: "the list or stream is too long to be removed in one step: delete it outside of scripts and transactions, or shorten it first",
-}
-
 // clearAtHome has the home of a key remove all that stands under it. Long lists and streams are empty
 // after the first step, and gone after some.
 func (c *call) clearAtHome(key kv.Key) (removed int, err error) {
 	for {
 		answer, err := c.runAtOwner(key, []byte(programClear), []byte(key.Name))
+		if err == nil && isError(answer) { // the key is too large for one step
+			return removed, errCommandTooLarge
+		}
 		if err == nil && string(answer) != ":0\r\n" {
 			removed = 1
 		}
@@ -133,7 +131,7 @@ func (c *call) clearHere(key kv.Key) (removed int, err error) {
 	return removed + others, err
 }
 
-// clear removes the chain, or as many of its records as one step takes. The consumer groups of a stream go first:
+// clear removes the chain. A DEL of its own removes a long one in several steps. The consumer groups of a stream go first:
 // without the head of the stream, no later step would find them.
 func (r *row) clear() (err error) {
 	runner, swept := r.call.runner, 0
@@ -144,7 +142,8 @@ func (r *row) clear() (err error) {
 	}
 	long := swept == chain.MostGone || swept+r.Chunks() > chain.MostGone
 	if long && !runner.steps {
-		return errLong
+		_, err = r.call.data().Clear(r.call.ctx, coordinator.Edit{Options: r.call.options(), Key: r.key}, r.kind)
+		return err
 	}
 	if long && swept > 0 {
 		runner.rests = true

@@ -62,8 +62,9 @@ func (c *call) gatherItems(key kv.Key, from coordinator.Item, room *int) (ops []
 			return nil, next, err
 		}
 		for _, i := range got.Pages[0].Items {
-			ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: from.Kind, Name: i.Name}, Value: i.Data})
-			*room -= len(i.Name) + len(i.Data)
+			item := coordinator.Item{Kind: from.Kind, Name: i.Name}
+			ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet, Item: item, NameTail: i.NameTail, Value: i.Data})
+			*room -= ops[len(ops)-1].Size()
 		}
 		from.Name = got.Pages[0].Next
 	}

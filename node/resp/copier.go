@@ -160,7 +160,7 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool
 			return k, false, err
 		}
 		rd := wire.NewReader(answer[1:])
-		now, next := rd.Uint64(), coordinator.Item{Kind: kv.ItemKind(rd.Byte()), Name: rd.String(kv.MaxKeyBytes)}
+		now, next := rd.Uint64(), coordinator.Item{Kind: kv.ItemKind(rd.Byte()), Name: rd.String(kv.LongNameBytes + 1)}
 		if from.Kind != 0 && now != state {
 			return k, false, nil
 		}

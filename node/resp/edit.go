@@ -3,6 +3,8 @@ package resp
 import (
 	"bytes"
 	"cmp"
+	"errors"
+	"fmt"
 	"slices"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -25,8 +27,44 @@ func (c *call) edit(key kv.Key, ops ...coordinator.Op) (done []coordinator.OpDon
 	return done, nil
 }
 
+var errCommandTooLarge = &kv.Error{
+	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
+	Message: fmt.Sprintf("one command may change at most %d MiB, names included: split the change", coordinator.ObjectBytes>>20),
+}
+
+// runBulkAtHome has the key's home run a command whose items, of so many words each, do not fit into one edit. The
+// command is then atomic. If done is false, the caller changes the items itself, in several edits if need be: the key
+// has no home, or not all members are known to be upgraded.
+func (c *call) runBulkAtHome(wordsPerItem int) (done bool, err error) {
+	if c.runner != nil {
+		return false, nil
+	}
+	items, size := (len(c.args)-2)/wordsPerItem, totalLength(c.args[2:])
+	if items <= 1 || items <= coordinator.MaxOps && size <= coordinator.MaxEditBytes/2 || !c.homed() || c.hasOldMember() {
+		return false, nil
+	}
+	if size > coordinator.MaxStepBytes {
+		return true, errCommandTooLarge
+	}
+	err = c.atOwner(c.key(1))
+	e, _ := errors.AsType[*kv.Error](err)
+	return e == nil || e.Code != kv.CodeTooLarge || e.RetryAfter == 0, err
+}
+
+// hasOldMember reports whether a member runs release 0.3.
+func (c *call) hasOldMember() bool {
+	if c.server.HasOldMember == nil {
+		return false
+	}
+	c.strand.leave()
+	return c.server.HasOldMember(c.ctx)
+}
+
 // change is one step of an edit.
 func (c *call) change(key kv.Key, premise coordinator.Premise, ops ...coordinator.Op) (coordinator.Edited, error) {
+	if slices.ContainsFunc(ops, func(op coordinator.Op) bool { return op.Item.HasLongName() }) {
+		c.strand.leave() // a batch does not check that all members can store long names
+	}
 	done, err := c.askEdit(&coordinator.Edit{Options: c.options(), Key: key, Premise: premise, Ops: ops})
 	if len(done.Acked) > 0 {
 		c.client.confirmed.Store(int32(len(done.Acked)))
@@ -38,7 +76,7 @@ func (c *call) change(key kv.Key, premise coordinator.Premise, ops ...coordinato
 func step(ops []coordinator.Op) int {
 	size := 0
 	for i, op := range ops {
-		if size += len(op.Item.Name) + len(op.Value); i > 0 && size > coordinator.MaxEditBytes || i == coordinator.MaxOps {
+		if size += op.Size(); i > 0 && size > coordinator.MaxEditBytes || i == coordinator.MaxOps {
 			return i
 		}
 	}
@@ -94,7 +132,7 @@ func (c *call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error
 	}
 	answer, err := c.runAtOwner(key, words...)
 	if err == nil && isError(answer) { // the command is valid, so the collection is too large for one step
-		err = errLong
+		err = errCommandTooLarge
 	}
 	return true, err
 }

@@ -63,7 +63,6 @@ var hashCommands = []command{
 	{
 		name: "hset", syntax: "key field value [field value ...]", arity: -4, flags: writes | fast, keys: oneKey, run: hset,
 		summary: "Sets fields, and returns how many are new.",
-		differs: shortNames,
 	},
 	{
 		name: "hsetnx", syntax: "key field value", arity: 4, flags: writes | fast | decides, keys: oneKey, run: hsetnx,
@@ -79,9 +78,9 @@ var hashCommands = []command{
 	},
 }
 
-// field names one of a hash.
-func (c *call) field(i int) coordinator.Item {
-	return named(kv.ItemHash, c.word(i))
+// onField returns op as an operation on the field that the i-th word names.
+func (c *call) onField(i int, op coordinator.Op) coordinator.Op {
+	return onItem(op, kv.ItemHash, c.word(i))
 }
 
 // fieldShown returns the field that the third word names.
@@ -201,26 +200,32 @@ func (c *call) setFields() (int64, error) {
 	}
 	set := lastOfEach{}
 	for i := 2; i < len(c.args); i += 2 {
-		set.add(coordinator.Op{Verb: coordinator.VerbSet, Item: c.field(i), Value: c.value(i + 1)})
+		set.add(c.onField(i, coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(i + 1)}))
 	}
 	done, err := c.edit(c.key(1), set.ops...)
 	return int64(len(done) - count(done)), err
 }
 
 func hset(c *call) error {
+	if done, err := c.runBulkAtHome(2); done {
+		return err
+	}
 	created, err := c.setFields()
 	c.int(created)
 	return err
 }
 
 func hmset(c *call) error {
+	if done, err := c.runBulkAtHome(2); done {
+		return err
+	}
 	_, err := c.setFields()
 	c.ok()
 	return err
 }
 
 func hsetnx(c *call) error {
-	op := coordinator.Op{Verb: coordinator.VerbSet, Item: c.field(2), Value: c.value(3), Exclusive: true}
+	op := c.onField(2, coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(3), Exclusive: true})
 	_, err := c.edit(c.key(1), op)
 	written := err == nil
 	if hasCode(err, kv.CodePrecondition) {
@@ -240,7 +245,7 @@ func hincrby(c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.addTo(coordinator.Op{Item: c.field(2), Amount: kv.Number{Whole: by}, Whole: true}, errFieldNotInteger)
+	return c.addTo(c.onField(2, coordinator.Op{Amount: kv.Number{Whole: by}, Whole: true}), errFieldNotInteger)
 }
 
 func hincrbyfloat(c *call) error {
@@ -248,5 +253,5 @@ func hincrbyfloat(c *call) error {
 	if err != nil {
 		return err
 	}
-	return c.addTo(coordinator.Op{Item: c.field(2), Amount: kv.NumberOf(by)}, errFieldNotFloat)
+	return c.addTo(c.onField(2, coordinator.Op{Amount: kv.NumberOf(by)}), errFieldNotFloat)
 }

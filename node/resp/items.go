@@ -20,15 +20,21 @@ const (
 	readsNames   = "The time grows with the number of items."
 	wholeNumbers = "Whole numbers go to 2^59 either way."
 	fractions    = "Fractions are 64-bit floats: 1.1 and 2.2 make 3.3000000000000003."
-	shortNames   = "Names have 2 KiB at most. More than 1000 are written in steps."
 )
-
-// possible reports whether an item can have that name. One that cannot is never there.
-func possible(name []byte) bool { return len(name) <= kv.MaxItemBytes }
 
 // named names an item of a client.
 func named(kind kv.ItemKind, name string) coordinator.Item {
-	return coordinator.Item{Kind: kind, Name: kept(name)}
+	return coordinator.Item{Kind: kind, Name: kv.StoredName(kept(name))}
+}
+
+// onItem returns op as an operation on an item of a client.
+func onItem(op coordinator.Op, kind kv.ItemKind, name string) coordinator.Op {
+	return op.Named(kind, kept(name))
+}
+
+// addMember returns the operation that adds a member to a set.
+func addMember(name string) coordinator.Op {
+	return onItem(coordinator.Op{Verb: coordinator.VerbSet}, kv.ItemSet, name)
 }
 
 // kept is the name under which an item is kept: never an empty one, in the same order. Names
@@ -51,12 +57,12 @@ func given(name string) string {
 // renamed returns items by the names that the client gave them. A draft may give the same items again, so they are
 // copied.
 func renamed(items []coordinator.Shown) []coordinator.Shown {
-	if !slices.ContainsFunc(items, func(i coordinator.Shown) bool { return given(i.Name) != i.Name }) {
+	if !slices.ContainsFunc(items, func(i coordinator.Shown) bool { return isLong(i.Name) || given(i.Name) != i.Name }) {
 		return items
 	}
 	items = slices.Clone(items)
 	for i := range items {
-		items[i].Name = given(items[i].Name)
+		items[i].Name, items[i].NameTail = given(kv.FullName(items[i].Name, items[i].NameTail)), ""
 	}
 	return items
 }
@@ -67,7 +73,7 @@ func (c *call) lookUp(key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordina
 	items, at := make([]coordinator.Item, 0, len(names)), make([]int, 0, len(names))
 	repeats := findRepeats(names)
 	for i, name := range names {
-		if _, repeated := repeats[i]; possible(name) && !repeated {
+		if _, repeated := repeats[i]; !repeated && c.mayExist(name) {
 			items, at = append(items, named(kind, string(name))), append(at, i)
 		}
 	}
@@ -80,7 +86,9 @@ func (c *call) lookUp(key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordina
 			return nil, err
 		}
 		for i, item := range renamed(got.Items) {
-			found[at[i]] = item
+			if found[at[i]] = item; isLong(some[i].Name) { // its tail was not read
+				found[at[i]].Name = string(names[at[i]])
+			}
 		}
 		at = at[len(some):]
 	}
@@ -138,7 +146,7 @@ const shownBytes = 128
 // sizeOf is about what items take: what was read, and the answer.
 func sizeOf(items []coordinator.Shown) (size int) {
 	for i := range items {
-		size += shownBytes + 2*(len(items[i].Name)+len(items[i].Data))
+		size += shownBytes + 2*(len(items[i].Name)+len(items[i].NameTail)+len(items[i].Data))
 	}
 	return size
 }
@@ -162,9 +170,13 @@ func (c *call) list(key kv.Key, r coordinator.Range, noValues bool) (all []coord
 		}
 		all = append(all, renamed(page.Items)...)
 		if r.From = page.Next; r.From == "" || len(all) == most {
-			return all, nil
+			break
 		}
 	}
+	if slices.ContainsFunc(all, func(i coordinator.Shown) bool { return isLong(i.Name) }) { // see longnames.go
+		slices.SortFunc(all, func(a, b coordinator.Shown) int { return strings.Compare(a.Name, b.Name) })
+	}
+	return all, nil
 }
 
 // maxDrawn bounds how many items are chosen at random with repetitions.
@@ -308,9 +320,12 @@ func (c *call) drop(key kv.Key, kind kv.ItemKind, names ...string) (int, error) 
 // dropNamed removes the items that the words from the third on name, and answers how many
 // were there.
 func (c *call) dropNamed(kind kv.ItemKind) error {
+	if done, err := c.runBulkAtHome(1); done {
+		return err
+	}
 	var names []string
 	for _, name := range c.args[2:] {
-		if possible(name) {
+		if c.mayExist(name) {
 			names = append(names, string(name))
 		}
 	}

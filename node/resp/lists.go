@@ -14,7 +14,6 @@ const (
 	listWrites = writes | decides | ordered
 	listAdds   = writes | fast | ordered // the handler sends them to the home
 
-	largeElements = "Several elements of more than 384 KiB in all are pushed in several steps."
 )
 
 var listCommands = []command{
@@ -40,7 +39,7 @@ var listCommands = []command{
 	},
 	{
 		name: "lpush", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chain.Front, true),
-		summary: "Adds elements before the first.", differs: largeElements,
+		summary: "Adds elements before the first.",
 	},
 	{
 		name: "lpushx", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chain.Front, false),
@@ -68,7 +67,7 @@ var listCommands = []command{
 	},
 	{
 		name: "rpush", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chain.Back, true),
-		summary: "Adds elements behind the last.", differs: largeElements,
+		summary: "Adds elements behind the last.",
 	},
 	{
 		name: "rpushx", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chain.Back, false),
@@ -79,6 +78,9 @@ var listCommands = []command{
 func push(end chain.End, makes bool) func(*call) error {
 	return func(c *call) error {
 		if c.runner == nil {
+			if done, err := c.runBulkAtHome(1); done {
+				return err
+			}
 			return c.pushAll(c.key(1))
 		}
 		l, err := c.row(c.key(1), kv.ItemList)
@@ -129,13 +131,13 @@ func pop(end chain.End) func(*call) error {
 	}
 }
 
-// Bounds of the elements that one step adds.
+// Bounds of the elements that a home of release 0.3 adds in one step.
 const (
 	mostPushed      = 30_000
 	mostPushedBytes = coordinator.MaxEditBytes * 3 / 4
 )
 
-// pushAll has the home of a list add elements in several steps if they are too large for one.
+// pushAll has the home of a list add elements in several steps if they are too large for a home of release 0.3.
 func (c *call) pushAll(key kv.Key) error {
 	args := c.args
 	for from := 2; from < len(args); {

@@ -161,7 +161,7 @@ func moveMember(c *call) error {
 	}
 	if from != to {
 		if _, err = c.drop(from, kv.ItemSet, string(member)); err == nil {
-			_, err = c.edit(to, coordinator.Op{Verb: coordinator.VerbSet, Item: named(kv.ItemSet, string(member))})
+			_, err = c.edit(to, addMember(string(member)))
 		}
 	}
 	c.yes(true)
@@ -177,7 +177,7 @@ func storeSets(combine func([][]string) []string) func(*call) error {
 		}
 		var ops []coordinator.Op
 		for _, name := range combine(sets) {
-			ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet, Item: named(kv.ItemSet, name)})
+			ops = append(ops, addMember(name))
 		}
 		c.int(int64(len(ops)))
 		return c.become(c.key(1), ops)

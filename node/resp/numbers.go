@@ -90,7 +90,9 @@ func (c *call) addToText(op coordinator.Op, otherwise error) (kv.Number, error) 
 	case math.IsInf(f, 0):
 		return kv.Number{}, errInfinite
 	}
-	plain := coordinator.Op{Verb: coordinator.VerbSet, Item: op.Item, Value: []byte(kv.NumberOf(f).String()), Ends: old.Ends}
+	plain := coordinator.Op{
+		Verb: coordinator.VerbSet, Item: op.Item, NameTail: op.NameTail, Value: []byte(kv.NumberOf(f).String()), Ends: old.Ends,
+	}
 	if _, err := c.edit(c.key(1), plain); err != nil {
 		return kv.Number{}, err
 	}

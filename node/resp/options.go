@@ -98,18 +98,20 @@ type Buckets interface {
 type Options struct {
 	Settings // complete: see [Settings.WithDefaults]
 
-	Gate       *access.Gate
-	Audit      *audit.Log
-	TLS        *tlsport.Port
-	Hub        *Hub
-	Messages   Messages
-	Waits      *Waits
-	Watcher    Watcher // nil: nobody is told of keys that change
-	Programs   Programs
-	Scripts    Scripts
-	KV         Cluster
-	Clock      *kv.Clock // gives and judges the ends of keys
-	Properties Buckets
+	Gate     *access.Gate
+	Audit    *audit.Log
+	TLS      *tlsport.Port
+	Hub      *Hub
+	Messages Messages
+	Waits    *Waits
+	Watcher  Watcher // nil: nobody is told of keys that change
+	Programs Programs
+	// HasOldMember reports whether a member runs release 0.3. Nil means that none does.
+	HasOldMember func(context.Context) bool
+	Scripts      Scripts
+	KV           Cluster
+	Clock        *kv.Clock // gives and judges the ends of keys
+	Properties   Buckets
 	// Enter waits until there is room for a request, and returns how long, or why there is
 	// none. Leave gives the room back.
 	Enter func() error

@@ -14,7 +14,10 @@ import (
 
 func placeOf(m coordinator.Scored) kv.Place { return kv.Place{Score: m.Score.Float(), Name: m.Name} }
 
-// ranked reads members in the order of their scores. About so many are needed.
+// scoredBytes is about how much memory a member takes.
+func scoredBytes(m coordinator.Scored) int { return shownBytes + len(m.Name) + len(m.NameTail) }
+
+// ranked reads members in the order of their scores and stored names. About so many are needed.
 func (c *call) ranked(key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinator.Scored, error] {
 	return func(yield func(coordinator.Scored, error) bool) {
 		q.Limit = int(max(1, min(about, coordinator.MaxRange)))
@@ -28,7 +31,6 @@ func (c *call) ranked(key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinato
 				return
 			}
 			for _, m := range found {
-				m.Name = given(m.Name)
 				if !yield(m, nil) {
 					return
 				}
@@ -37,7 +39,7 @@ func (c *call) ranked(key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinato
 				return
 			}
 			last := placeOf(found[len(found)-1])
-			q.After, q.Skip, q.Limit = &last, 0, coordinator.MaxRange
+			q.After, q.Skip, q.Limit = &last, 0, min(4*q.Limit, coordinator.MaxRange)
 		}
 	}
 }
@@ -71,14 +73,14 @@ func (c *call) part(key kv.Key, q kv.Scores, offset, most int64) (found []coordi
 		if err != nil {
 			return nil, err
 		}
-		if err := c.client.hold(shownBytes + len(m.Name)); err != nil {
+		if err := c.client.hold(scoredBytes(m)); err != nil {
 			return nil, err
 		}
 		if found = append(found, m); int64(len(found)) == most {
 			break
 		}
 	}
-	return found, nil
+	return c.inRedisOrder(key, q, found, offset > 0, int64(len(found)) == most)
 }
 
 // whole returns all members. To list them by name and to sort them here takes one question to
@@ -138,7 +140,7 @@ func (c *call) selectedByName(key kv.Key, s selection) ([]coordinator.Scored, er
 	if s.most > 0 && !s.reverse {
 		s.names.Limit = int(min(s.offset+s.most, math.MaxInt32))
 	}
-	items, err := c.list(key, s.names, false)
+	items, err := c.listByName(key, s.names)
 	if err != nil {
 		return nil, err
 	}
@@ -280,9 +282,14 @@ func zrank(reverse bool) func(*call) error {
 			return nil
 		}
 		before := kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: !reverse}
-		before.After = &kv.Place{Score: storedScore(scoreOf(found[0])), Name: kept(found[0].Name)}
+		score := storedScore(scoreOf(found[0]))
+		before.After = &kv.Place{Score: score, Name: named(kv.ItemZSet, found[0].Name).Name}
 		n, err := c.data().CountScores(c.ctx, coordinator.ByScore{Options: c.options(), Key: c.key(1), Scores: before})
-		c.int(int64(n))
+		if err != nil {
+			return err
+		}
+		correction, err := c.rankCorrection(c.key(1), found[0].Name, score, reverse)
+		c.int(int64(n) + int64(correction))
 		return err
 	}
 }

@@ -158,9 +158,6 @@ func nameBound(word []byte, behind byte) (name string, kind byte, err error) {
 		return "", 0, failf("min or max not valid string range item")
 	}
 	name = kept(string(word[1:]))
-	if len(name) > kv.MaxItemBytes { // no name is so long: it is between two others
-		return name[:kv.MaxItemBytes] + "\x00", word[0], nil
-	}
 	if word[0] == behind {
 		name += "\x00"
 	}

@@ -14,7 +14,6 @@ var setCommands = []command{
 	{
 		name: "sadd", syntax: "key member [member ...]", arity: -3, flags: writes | fast, keys: oneKey, run: sadd,
 		summary: "Adds members, and returns how many are new.",
-		differs: shortNames,
 	},
 	{
 		name: "scard", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey,
@@ -70,9 +69,12 @@ var setCommands = []command{
 }
 
 func sadd(c *call) error {
+	if done, err := c.runBulkAtHome(1); done {
+		return err
+	}
 	var add lastOfEach
 	for i := 2; i < len(c.args); i++ {
-		add.add(coordinator.Op{Verb: coordinator.VerbSet, Item: named(kv.ItemSet, c.word(i))})
+		add.add(addMember(c.word(i)))
 	}
 	done, err := c.edit(c.key(1), add.ops...)
 	c.int(int64(len(done) - count(done)))

@@ -10,7 +10,6 @@ import (
 const (
 	combinedSyntax = "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]"
 	readsCounted   = "The time grows with the count."
-	readsRanks     = "The time grows with the distance from the nearer end."
 )
 
 var zsetCommands = []command{
@@ -18,7 +17,7 @@ var zsetCommands = []command{
 		name: "zadd", syntax: "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]", arity: -4, flags: writes | fast,
 		keys: oneKey, run: zadd,
 		summary: "Sets the scores of members, and returns how many are new.",
-		differs: "HTTP shows an infinite score as 1.7976931348623155e+308. " + shortNames,
+		differs: "HTTP shows an infinite score as 1.7976931348623155e+308.",
 	},
 	{
 		name: "zcard", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey,
@@ -28,7 +27,6 @@ var zsetCommands = []command{
 	{
 		name: "zcount", syntax: "key min max", arity: 4, flags: reads | fast, keys: oneKey, run: countSelected(byScore),
 		summary: "Counts the members with scores in a range.",
-		differs: readsCounted,
 	},
 	{
 		name: "zdiff", syntax: "numkeys key [key ...] [WITHSCORES]", arity: -3, flags: reads, keys: countedKeys, run: zdiff,
@@ -70,7 +68,6 @@ var zsetCommands = []command{
 		name: "zrange", syntax: "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", arity: -4, flags: reads,
 		keys: oneKey, run: showSelected(selection{}),
 		summary: "Returns members in a range of ranks, scores or names.",
-		differs: readsRanks,
 	},
 	{
 		name: "zrangebylex", syntax: "key min max [LIMIT offset count]", arity: -4, flags: reads, keys: oneKey,
@@ -84,7 +81,7 @@ var zsetCommands = []command{
 	},
 	{
 		name: "zrank", syntax: "key member", arity: 3, flags: reads | fast, keys: oneKey, run: zrank(false),
-		summary: "Returns how many members have a lower score.", differs: readsCounted,
+		summary: "Returns how many members have a lower score.",
 	},
 	{
 		name: "zrem", syntax: "key member [member ...]", arity: -3, flags: writes | fast, keys: oneKey,
@@ -97,17 +94,16 @@ var zsetCommands = []command{
 	},
 	{
 		name: "zremrangebyrank", syntax: "key start stop", arity: 4, flags: writes, keys: oneKey, run: dropSelected(byRank),
-		summary: "Removes the members in a range of ranks.", differs: readsRanks,
+		summary: "Removes the members in a range of ranks.",
 	},
 	{
 		name: "zremrangebyscore", syntax: "key min max", arity: 4, flags: writes, keys: oneKey, run: dropSelected(byScore),
 		summary: "Removes the members in a range of scores.",
-		differs: "If more than 1000 members match, a concurrent change of a score may be missed.",
 	},
 	{
 		name: "zrevrange", syntax: "key start stop [WITHSCORES]", arity: -4, flags: reads, keys: oneKey,
 		run:     showSelected(selection{reverse: true}),
-		summary: "Returns members in a range of ranks, the highest first.", differs: readsRanks,
+		summary: "Returns members in a range of ranks, the highest first.",
 	},
 	{
 		name: "zrevrangebylex", syntax: "key max min [LIMIT offset count]", arity: -4, flags: reads, keys: oneKey,
@@ -121,7 +117,7 @@ var zsetCommands = []command{
 	},
 	{
 		name: "zrevrank", syntax: "key member", arity: 3, flags: reads | fast, keys: oneKey, run: zrank(true),
-		summary: "Returns how many members have a higher score.", differs: readsCounted,
+		summary: "Returns how many members have a higher score.",
 	},
 	{
 		name: "zscan", syntax: "key cursor [MATCH pattern] [COUNT count]", arity: -3, flags: reads, keys: oneKey, run: zscan,
@@ -186,6 +182,9 @@ func zadd(c *call) error {
 	if err != nil {
 		return err
 	}
+	if done, err := c.runBulkAtHome(2); done {
+		return err
+	}
 	elements := c.args[a.elements:]
 	scores, members := make([]float64, len(elements)/2), make([][]byte, len(elements)/2)
 	for i := range scores {
@@ -242,7 +241,7 @@ func (c *call) setScores(a *adding, old []coordinator.Shown, members [][]byte, s
 // scored gives a member a score.
 func scored(member string, score float64) coordinator.Op {
 	value := kv.NumberOf(storedScore(score)).String()
-	return coordinator.Op{Verb: coordinator.VerbSet, Item: named(kv.ItemZSet, member), Value: []byte(value)}
+	return onItem(coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(value)}, kv.ItemZSet, member)
 }
 
 // addScore answers ZADD with INCR.
@@ -258,7 +257,7 @@ func (c *call) incrementScore(member string, by float64) error {
 	if math.IsInf(by, 0) {
 		return c.makeInfinite(member, by)
 	}
-	n, err := c.add(coordinator.Op{Item: named(kv.ItemZSet, member), Amount: kv.NumberOf(by)})
+	n, err := c.add(onItem(coordinator.Op{Amount: kv.NumberOf(by)}, kv.ItemZSet, member))
 	c.double(givenScore(n.Float()))
 	return err
 }

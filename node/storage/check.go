@@ -89,6 +89,7 @@ func (s *Store) emptyCache() error {
 		r.flush(false)
 		r.made.forget()
 		s.cache.reset()
+		s.live.reset()
 		return false, r.err
 	}})
 }

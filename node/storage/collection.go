@@ -86,7 +86,7 @@ func decodeCollection(b []byte, now kv.Items) (items []Item, ok bool) {
 	}
 	items = make([]Item, 0, now.Records)
 	for range now.Records {
-		name := rd.String(kv.MaxItemBytes)
+		name := rd.String(kv.LongNameBytes)
 		r, err := kv.DecodeRecord(rd.Bytes(maxCached))
 		if err != nil {
 			return nil, false

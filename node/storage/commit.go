@@ -249,6 +249,7 @@ func (r *round) add(p *plan) error {
 		for _, op := range p.pieces {
 			r.makeRoom(op.size())
 			r.batch.add(op)
+			r.s.committing.start() // the disk has not stalled as long as it takes piece after piece
 		}
 		r.flush(true)
 	} else {
@@ -294,9 +295,11 @@ func (r *round) flush(sync bool) {
 	}
 	s.trees.arrive(r.keys)
 	s.cache.committing(r.batch.Ops())
+	s.live.committing(r.batch.Ops())
 	begun := time.Now()
 	r.err = s.engine.Commit(&r.batch, sync)
 	s.cache.committed(r.batch.Ops(), r.made.again, r.err)
+	s.live.committed(s.engine, r.batch.Ops(), r.err)
 	if r.err != nil {
 		return
 	}

@@ -95,7 +95,7 @@ func compareScores(tb testing.TB, s *storage.Store, own kv.Slot, exactly bool) {
 		}
 		every.Reverse = !every.Reverse
 		slices.SortFunc(want, every.Order)
-		got, more, err := s.Scores(own, every, since)
+		got, more, err := s.Scores(own, every, since, false)
 		if !exactly {
 			got = slices.DeleteFunc(got, func(p kv.Place) bool { return !slices.Contains(want, p) })
 		}
@@ -222,7 +222,7 @@ func TestScores(t *testing.T) {
 		mustSubmit(t, s, place(kv.Key{Bucket: "a", Name: "to", Kind: kv.ItemZSet, Item: "p"}), false, put(mint, []byte("1"), all))
 	}
 	compareScores(t, s, own, true)
-	all, _, err := s.Scores(own, kv.Scores{From: math.Inf(-1), To: math.Inf(1), Limit: 100}, 0)
+	all, _, err := s.Scores(own, kv.Scores{From: math.Inf(-1), To: math.Inf(1), Limit: 100}, 0, false)
 	if err != nil || len(all) < 10 {
 		t.Fatal(all, err)
 	}
@@ -234,13 +234,13 @@ func TestScores(t *testing.T) {
 			q.After = &all[random.IntN(len(all))]
 		}
 		want := slices.DeleteFunc(slices.SortedFunc(slices.Values(all), q.Order), func(p kv.Place) bool { return !q.Holds(p) })
-		if n, err := s.CountScores(own, q, 0); err != nil || n != uint64(len(want)) {
+		if n, err := s.CountScores(own, q, 0, false); err != nil || n != uint64(len(want)) {
 			t.Errorf("%+v after %v: counted %d, %v, want %d", q, q.After, n, err, len(want))
 		}
 		q.Skip = random.IntN(4)
 		want = want[min(q.Skip, len(want)):]
 		n := min(len(want), q.Limit)
-		if got, more, err := s.Scores(own, q, 0); err != nil || !slices.Equal(got, want[:n]) || more != (n < len(want)) {
+		if got, more, err := s.Scores(own, q, 0, false); err != nil || !slices.Equal(got, want[:n]) || more != (n < len(want)) {
 			t.Errorf("%+v after %v: %v, more %v, %v, want %v", q, q.After, got, more, err, want[:n])
 		}
 	}

@@ -195,6 +195,7 @@ func (r *round) rebuild(partition uint16, leaf uint8) error {
 		r.losses++
 		r.made.forget()
 		r.s.cache.reset()
+		r.s.live.reset()
 	}
 	if err := r.reindex(leafID{partition, leaf}, leafID{partition, leaf}); err != nil || !lost {
 		return err

@@ -16,10 +16,16 @@ import (
 // members, too.
 
 // Scores returns the first places of a range of a sorted set, without members that show
-// nothing of since or later. own is the slot of the key's own record.
-func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC) (places []kv.Place, more bool, err error) {
+// nothing of since or later. own is the slot of the key's own record. With exact, q.Skip
+// counts no entry that a crash has left behind.
+func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (places []kv.Place, more bool, err error) {
+	list := func(x *liveIndex) { places, more = x.places(&q) }
+	if s.live.read(own, kv.ItemZSet, since, list) ||
+		(q.Skip > longWalk || s.hasManyRemoved(own, kv.ItemZSet, since)) && s.readLive(own, kv.ItemZSet, since, list) {
+		return places, more, nil
+	}
 	if s.index.err() == nil {
-		places, more, err = s.scored(own, &q, since)
+		places, more, err = s.scored(own, &q, since, exact && q.Skip > 0)
 		if !errors.Is(err, ErrCorrupt) {
 			return places, more, err
 		}
@@ -29,20 +35,32 @@ func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC) (places []kv.Plac
 }
 
 // CountScores returns how many members a range of a sorted set has, without those that show
-// nothing of since or later.
-func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC) (n uint64, err error) {
+// nothing of since or later. With exact, it counts no entry that a crash has left behind.
+func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (n uint64, err error) {
+	count := func(x *liveIndex) {
+		from, to := x.scoreBounds(&q)
+		n = uint64(to - from)
+	}
+	if s.live.read(own, kv.ItemZSet, since, count) || s.hasManyRemoved(own, kv.ItemZSet, since) && s.readLive(own, kv.ItemZSet, since, count) {
+		return n, nil
+	}
 	if err := s.index.err(); err != nil {
 		return 0, err
 	}
-	err = s.eachScored(own, &q, since, func(address) error {
-		n++
+	err = s.eachScored(own, &q, since, exact, func(address) error {
+		if n++; n == longWalk && s.readLive(own, kv.ItemZSet, since, count) {
+			return errStep
+		}
 		return nil
 	})
+	if errors.Is(err, errStep) {
+		err = nil
+	}
 	return n, err
 }
 
-// eachScored calls fn with the entries of a range.
-func (s *Store) eachScored(own kv.Slot, q *kv.Scores, since kv.HLC, fn func(address) error) error {
+// eachScored calls fn with the entries of a range. With verify, it leaves out those whose members have another score.
+func (s *Store) eachScored(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool, fn func(address) error) error {
 	from, to := scoresRange(own, q)
 	scan := s.engine.Scan
 	if q.Reverse {
@@ -54,14 +72,20 @@ func (s *Store) eachScored(own kv.Slot, q *kv.Scores, since kv.HLC, fn func(addr
 		if err != nil || len(payload) != stampBytes || kv.HLC(binary.BigEndian.Uint64(payload)) < since {
 			return err
 		}
+		if verify {
+			member, err := s.Get(at.slot)
+			if score, ok := member.Score(); err != nil || !ok || score != at.score {
+				return err
+			}
+		}
 		return fn(at)
 	})
 }
 
 // scored reads the index.
-func (s *Store) scored(own kv.Slot, q *kv.Scores, since kv.HLC) (places []kv.Place, more bool, err error) {
+func (s *Store) scored(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool) (places []kv.Place, more bool, err error) {
 	passed := 0
-	err = s.eachScored(own, q, since, func(at address) error {
+	err = s.eachScored(own, q, since, verify, func(at address) error {
 		switch {
 		case passed < q.Skip:
 			passed++

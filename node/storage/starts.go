@@ -109,6 +109,11 @@ func (r *round) admit(slot kv.Slot, c *Change) error {
 }
 
 func (r *round) take(schema kv.Schema) error {
+	if schema >= kv.SchemaTimes && !r.s.Takes(kv.SchemaTimes) { // earlier changes have no moments
+		if err := r.raiseFloor(r.s.times.given + 1); err != nil {
+			return err
+		}
+	}
 	_, err := r.applyEntry(startsAddress, func(old []byte) ([]byte, error) {
 		was, starts, err := parseStarts(old)
 		return appendStarts(nil, max(was, schema), starts), err

@@ -76,6 +76,9 @@ type Tx struct {
 // fewSlots is how many slots are searched one by one. A step of more has a map of them.
 const fewSlots = 8
 
+// manySlots is the number of slots from which on a step takes long to compute. That time does not count as [Store.Stalled].
+const manySlots = 4096
+
 // stagedSlot is a slot that the step has read, and what it makes of it.
 type stagedSlot struct {
 	slot    kv.Slot
@@ -231,7 +234,9 @@ func (tx *Tx) findKey(key []byte) int {
 
 func (tx *Tx) stage(x stagedSlot) int {
 	i := len(tx.slots)
-	tx.slots = append(tx.slots, x)
+	if tx.slots = append(tx.slots, x); i == manySlots {
+		tx.round.s.committing.stop()
+	}
 	switch {
 	case tx.placed != nil:
 		tx.placed[string(x.key)] = i
@@ -246,7 +251,9 @@ func (tx *Tx) stage(x stagedSlot) int {
 
 // reset makes it ready for the next step.
 func (tx *Tx) reset() {
-	clear(tx.slots)
+	if clear(tx.slots); len(tx.slots) > manySlots {
+		tx.slots = nil // the room of a very large step is not kept
+	}
 	clear(tx.facts)
 	*tx = Tx{round: tx.round, slots: tx.slots[:0], facts: tx.facts[:0], losses: tx.round.losses}
 }
@@ -254,7 +261,11 @@ func (tx *Tx) reset() {
 func (r *round) applyStep(run func(*Tx) error) (wrote bool, err error) {
 	tx := &r.tx
 	tx.reset()
-	if err := run(tx); err != nil {
+	err = run(tx)
+	if len(tx.slots) > manySlots {
+		r.s.committing.start()
+	}
+	if err != nil {
 		return false, err
 	}
 	if wrote, err = tx.plan(); err != nil || !wrote {

@@ -120,6 +120,7 @@ type Store struct {
 	syncs   syncs
 	trees   trees
 	cache   recordCache
+	live    liveIndexes
 	warmer  warmer
 	index   indexer
 	times   times

@@ -83,20 +83,7 @@ func (s *Store) Moment() kv.Moment { return kv.Moment(s.times.known.Load()) }
 
 // Watched has the store note from now on when its records change. It waits for its turn, the
 // first time alone.
-func (s *Store) Watched() error {
-	if s.Takes(kv.SchemaTimes) {
-		return nil
-	}
-	return s.wait(task{sync: true, run: func(r *round) (bool, error) {
-		if s.Takes(kv.SchemaTimes) {
-			return false, nil
-		}
-		if err := r.raiseFloor(s.times.given + 1); err != nil {
-			return false, err
-		}
-		return true, r.take(kv.SchemaTimes)
-	}})
-}
+func (s *Store) Watched() error { return s.Take(kv.SchemaTimes) }
 
 // raiseFloor notes that before a moment, which is now, the disk may have forgotten anything.
 func (r *round) raiseFloor(to kv.Moment) error {

@@ -5,8 +5,6 @@ import (
 	"strconv"
 	"strings"
 	"testing"
-
-	"github.com/starling-kv/starling/kv"
 )
 
 const apart = "ERR these keys are not in one group, and so do not change in one step: use a database from 8 on, " +
@@ -134,7 +132,7 @@ func TestPipelinedScripts(t *testing.T) {
 		{"redis.call('incr', KEYS[1]) redis.call('publish', 'series', 'failed') error('no')", "ERR ", ""},
 		{fill(200), "", ""},
 		{fill(200), "", ""}, // does not fit into the same step
-		{fill(kv.MaxPendingWrites + 1), "ERR ", ""},
+		{"local v = string.rep('x', 1000000) for i = 1, 18 do redis.call('hset', KEYS[1] .. 'h', i, v) end " + count, "ERR ", ""},
 		{"not Lua", "ERR Error compiling", ""},
 		{"redis.call('publish', 'series', 'stored') " + count, "", ""},
 		{"redis.call('incr', KEYS[1]) return string.rep('x', 100000)", `"xxx`, ""},

@@ -129,9 +129,8 @@ func TestLongLists(t *testing.T) {
 		many = append(many, strconv.Itoa(i))
 	}
 	check(strconv.Itoa(most), many...)
-	if got := c.do("EVAL", "return redis.call('del', KEYS[1])", "1", "long"); !strings.Contains(got, "too long to be removed in one step") {
-		t.Errorf("a script removes it: %s", got)
-	}
+	check("1", "EVAL", "return redis.call('del', KEYS[1])", "1", "long")
+	check(strconv.Itoa(most), many...)
 	check("OK", "LTRIM", "long", "5", "6")
 	check(`["5" "6"]`, "LRANGE", "long", "0", "-1")
 	check("0", "LREM", "long", "0", "none")

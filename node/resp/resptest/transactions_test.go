@@ -162,12 +162,12 @@ func TestWatchNoticesChanges(t *testing.T) {
 func TestLongTransaction(t *testing.T) {
 	bulky(t)
 	c := open(t)
-	fill := func(key string, commands int) string {
+	fill := func(key string, commands int, padding string) string {
 		c.do("MULTI")
 		for i := range commands {
 			words := append(make([]string, 0, 1002), "SADD", key)
 			for member := range 1000 {
-				words = append(words, strconv.Itoa(1000*i+member))
+				words = append(words, strconv.Itoa(1000*i+member)+padding)
 			}
 			c.do(words...)
 		}
@@ -176,16 +176,16 @@ func TestLongTransaction(t *testing.T) {
 	added := func(commands int) string {
 		return "[" + strings.TrimSuffix(strings.Repeat("1000 ", commands), " ") + "]"
 	}
-	small, large := t.Name()+"small", t.Name()+"large"
+	small, large, padding := t.Name()+"small", t.Name()+"large", strings.Repeat("x", 2000)
 	c.do("WATCH", small)
-	if got := fill(small, 3); got != added(3) || c.do("SCARD", small) != "3000" {
+	if got := fill(small, 3, ""); got != added(3) || c.do("SCARD", small) != "3000" {
 		t.Error(got)
 	}
 	c.do("WATCH", large)
-	if got := fill(large, 17); !strings.HasPrefix(got, "ERR nothing was done") || c.do("SCARD", large) != "0" {
+	if got := fill(large, 9, padding); !strings.HasPrefix(got, "ERR nothing was done") || c.do("SCARD", large) != "0" {
 		t.Error(got)
 	}
-	if got := fill(large, 17); got != added(17) || c.do("SCARD", large) != "17000" {
+	if got := fill(large, 9, padding); got != added(9) || c.do("SCARD", large) != "9000" {
 		t.Error(got)
 	}
 }

@@ -1,0 +1,97 @@
+package storage
+
+import (
+	"slices"
+	"sort"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// sortedList holds items in order, and finds them by their positions. It keeps them in chunks, so that an insertion
+// moves few of them and a position is the sum of few lengths.
+type sortedList struct {
+	compare func(a, b kv.Place) int
+	chunks  [][]kv.Place // none is empty
+}
+
+// listChunk is the length of a new chunk. One that reaches twice this length is split.
+const listChunk = 256
+
+// newSortedList returns a list of copies of the items, which must be sorted.
+func newSortedList(items []kv.Place, compare func(a, b kv.Place) int) sortedList {
+	l := sortedList{compare: compare}
+	for chunk := range slices.Chunk(items, listChunk) {
+		l.chunks = append(l.chunks, slices.Clone(chunk))
+	}
+	return l
+}
+
+// search returns the chunk in which p is or belongs, and its position there. The list must not be empty.
+func (l *sortedList) search(p kv.Place) (chunk, i int, found bool) {
+	chunk = sort.Search(len(l.chunks)-1, func(c int) bool { return l.compare(l.chunks[c+1][0], p) > 0 })
+	i, found = slices.BinarySearchFunc(l.chunks[chunk], p, l.compare)
+	return chunk, i, found
+}
+
+// insert adds an item that the list does not hold.
+func (l *sortedList) insert(p kv.Place) {
+	if len(l.chunks) == 0 {
+		l.chunks = [][]kv.Place{{p}}
+		return
+	}
+	c, i, _ := l.search(p)
+	chunk := slices.Insert(l.chunks[c], i, p)
+	if l.chunks[c] = chunk; len(chunk) >= 2*listChunk {
+		l.chunks = slices.Replace(l.chunks, c, c+1, slices.Clone(chunk[:listChunk]), slices.Clone(chunk[listChunk:]))
+	}
+}
+
+// remove removes the item that compares equal to p, and returns it.
+func (l *sortedList) remove(p kv.Place) (removed kv.Place, found bool) {
+	if len(l.chunks) == 0 {
+		return removed, false
+	}
+	c, i, found := l.search(p)
+	if !found {
+		return removed, false
+	}
+	removed = l.chunks[c][i]
+	switch chunk := slices.Delete(l.chunks[c], i, i+1); {
+	case len(chunk) == 0:
+		l.chunks = slices.Delete(l.chunks, c, c+1)
+	case len(chunk) < cap(chunk)/4:
+		l.chunks[c] = slices.Clone(chunk)
+	default:
+		l.chunks[c] = chunk
+	}
+	return removed, true
+}
+
+// countWhile returns how many of the first items satisfy before, which must hold for a prefix of the list.
+func (l *sortedList) countWhile(before func(kv.Place) bool) (n int) {
+	whole := sort.Search(len(l.chunks), func(c int) bool { return !before(l.chunks[c][len(l.chunks[c])-1]) })
+	for _, chunk := range l.chunks[:whole] {
+		n += len(chunk)
+	}
+	if whole < len(l.chunks) {
+		chunk := l.chunks[whole]
+		n += sort.Search(len(chunk), func(i int) bool { return !before(chunk[i]) })
+	}
+	return n
+}
+
+func (l *sortedList) length() int { return l.countWhile(func(kv.Place) bool { return true }) }
+
+// slice returns copies of the items at the positions from <= i < to, as far as there are any.
+func (l *sortedList) slice(from, to int) (items []kv.Place) {
+	for _, chunk := range l.chunks {
+		if to <= max(from, 0) {
+			break
+		}
+		if from < len(chunk) {
+			items = append(items, chunk[max(from, 0):min(to, len(chunk))]...)
+		}
+		from, to = from-len(chunk), to-len(chunk)
+	}
+	return items
+}
