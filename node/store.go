@@ -113,4 +113,5 @@ func (n *Node) watermarks(disk, reserve uint64, o *storage.Options) {
 	default:
 		o.LowWater = asked
 	}
+	o.HighWater = storage.HighWatermark(disk, o.LowWater)
 }

@@ -62,6 +62,10 @@ func Watermark(total, reserve uint64) uint64 {
 	return max(LeastFree(reserve), 256<<20, min(total/50, 8<<30))
 }
 
+// HighWatermark returns the free space at which a full disk takes writes again: a tenth above low. On a small disk it is at
+// most a quarter of the space for data above low, because the engine's log and its last tables stay after a compaction.
+func HighWatermark(total, low uint64) uint64 { return low + min(low/10, (total-min(total, low))/4) }
+
 // watermark asks for the free space now and then and refuses writes below it.
 // It is safe for concurrent use.
 type watermark struct {

@@ -97,16 +97,28 @@ func TestDiskFillsAtOnce(t *testing.T) {
 // must compact sooner there, or overwriting one key would fill the disk permanently.
 func TestOverwritesOnASmallDisk(t *testing.T) {
 	const size, key = 288 << 20, 17
-	d := &disk{path: filepath.Join(mountTmpfs(t, size), "data")}
+	path := mountTmpfs(t, size)
+	d := &disk{path: filepath.Join(path, "data")}
 	e := d.Open(t)
 	o := testOptions()
 	o.Free, o.SpaceBytes, o.LowWater = d.live.dir.Free, 1<<20, storage.Watermark(size, small.Reserve(size))
+	o.HighWater = storage.HighWatermark(size, o.LowWater)
 	s, err := storage.Open(e, o)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer closeStore(t, s)
-	for n := range 2 * (size - o.LowWater) / uint64(len(edition(key, 0))) {
+	other, editions := filepath.Join(path, "other"), 2*(size-o.LowWater)/uint64(len(edition(key, 0)))
+	for n := range editions {
+		if n%(editions/8) == 0 { // the disk runs full at different points between two compactions
+			if err := os.WriteFile(other, make([]byte, size-o.LowWater), 0o600); err != nil {
+				t.Fatal(err)
+			}
+			eventually(t, "the store is full", func() bool { return s.Stats().State == storage.StateFull })
+			if err := os.Remove(other); err != nil {
+				t.Fatal(err)
+			}
+		}
 		eventually(t, "a compaction frees space", func() bool {
 			err = writeEdition(s, key, n, false)
 			return !errors.Is(err, storage.ErrDiskFull)
