@@ -49,7 +49,8 @@ type Config struct {
 	Typed func(context.Context) error
 	// Rows does so for lists and streams.
 	Rows func(context.Context) error
-	// Large does so for long names, and for steps of more than [kv.MaxPendingWritesOld] records.
+	// Large does so for what needs release 0.4 on all members: long names, steps of more than [kv.MaxPendingWritesOld]
+	// records, and replies after one round.
 	Large func(context.Context) error
 	// Runner runs programs. Nil: there are none.
 	Runner Runner

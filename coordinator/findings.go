@@ -29,6 +29,8 @@ type findings struct {
 	highest uint64  // of the reap numbers that owners in good standing know
 	items   []Item  // that were asked for beside the key's own record
 
+	fromHome bool // the only reply is the home's, and no later read can contradict it
+
 	by    *collector    // whose room they use
 	kinds []kv.ItemKind // that stand under the key, for an edit with a premise
 }

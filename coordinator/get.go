@@ -31,7 +31,10 @@ func (c *Coordinator) Get(ctx context.Context, g Get) (Got, error) {
 		got, err := c.getExactly(ctx, g, &b)
 		return got, c.counted(asRead(err))
 	}
-	g.atomic = !g.Monotonic && g.Key.Kind == 0 && g.Key != g.Key.Log() && readsAtomically(&b, g.Options)
+	asked := g.Options
+	asked.R = g.needs()
+	g.inGroup = b.Homed && g.Key.Kind == 0 && g.Key != g.Key.Log()
+	g.atomic = g.inGroup && readsAtomically(&b, asked)
 	var got Got
 	err = c.restarting(ctx, g.Key, g.N, func(p plan) error {
 		if err := p.check("r", g.R); err != nil {
@@ -60,7 +63,12 @@ func (c *Coordinator) get(ctx context.Context, p plan, g Get) (Got, error) {
 			return Got{}, g.explained(err)
 		}
 		differed = differed || len(found.behind()) > 0
-		if found, err = c.settleRead(ctx, g.atomic, p, q, found); err != nil {
+		if g.inGroup && !g.Sloppy && !found.merged.Clock.Dominates(g.Floor) { // the client's write may still be pending
+			found, err = c.readAtHome(ctx, p, g.Key, nil)
+		} else {
+			found, err = c.settleRead(ctx, g.atomic, p, q, found)
+		}
+		if err != nil {
 			return Got{}, err
 		}
 		got, err := c.answer(ctx, g, found)
@@ -88,7 +96,7 @@ func (c *Coordinator) answer(ctx context.Context, g Get, found findings) (Got, e
 		}
 		found = wide
 	}
-	if g.Monotonic {
+	if g.Monotonic && !found.fromHome {
 		if err := tooFewKeep(found, g.needs()); err != nil {
 			return Got{}, err
 		}

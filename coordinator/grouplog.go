@@ -5,6 +5,7 @@ import (
 	"errors"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/starling-kv/starling/kv"
@@ -23,7 +24,7 @@ type groupLog struct {
 
 	// Only the log's goroutine uses these:
 	pending   []kv.PendingWrite // committed, and not yet stored on a quorum
-	committed []*logStep        // the steps that wait for the pending writes
+	committed []*logStep        // the steps whose replies wait for the pending writes
 	last      *logStep          // the latest committed step: applies and trims use its options
 	untrimmed bool              // the log record lists writes that a quorum has stored
 	applyNext bool              // the next round takes no steps
@@ -37,7 +38,6 @@ type logStep struct {
 	size   int      // an estimate, in bytes
 	frees  bool     // the step only removes data, so a full disk may take it
 	adopts bool     // the step is a takeover: it is never refused for its size or for the state of the log
-	linger bool     // another step is likely to follow soon
 	// decide returns the records that the step changes. It is called in the store's serial order, and again
 	// in a later round if the changes do not fit.
 	decide func(Held) ([]Made, error)
@@ -78,12 +78,12 @@ const (
 	applyBytes = 512 << 10
 	// largeStepBytes is the size from which on a step needs many rounds, and may outlast its request.
 	largeStepBytes = 4 * applyBytes
-	// trimDelay is how long the log waits for another step, whose round trims the log record at no cost.
-	trimDelay = 2 * time.Millisecond
+	// lingerTime is how long the log waits for another step, whose round applies and trims at no extra cost.
+	lingerTime = 2 * time.Millisecond
 )
 
-// commit queues a step, and returns once a quorum has stored its data records. The caller holds its seats until then,
-// so whoever gets a key to itself finds all earlier changes of that key in this node's store.
+// commit queues a step, and returns once it is committed and this node has stored its data records. The caller holds its
+// seats until then, so whoever gets a key to itself finds all earlier changes of that key in this node's store.
 func (d *decision) commit(ctx context.Context, s *logStep) error {
 	s.home, s.done = d, make(chan struct{})
 	if !d.enqueue(s) {
@@ -137,9 +137,10 @@ func (l *groupLog) run() {
 			return
 		case len(steps) > 0:
 			l.commitSteps(steps)
+		case l.awaitStep():
 		case len(l.pending) > 0:
 			l.applyPending()
-		case !l.awaitStep():
+		default:
 			l.trim()
 		}
 	}
@@ -167,12 +168,12 @@ func (l *groupLog) takeSteps() (steps []*logStep, idle bool) {
 	return steps, false
 }
 
-// awaitStep reports whether a step arrives before it is time to trim.
+// awaitStep reports whether a step arrives soon. It does not wait if that would delay a reply or a queued step.
 func (l *groupLog) awaitStep() bool {
-	if !l.last.linger {
+	if len(l.committed) > 0 || l.applyNext || l.hasQueuedSteps() {
 		return false
 	}
-	timer := l.timer(trimDelay)
+	timer := l.timer(lingerTime)
 	defer l.recycle(timer)
 	select {
 	case <-l.woken:
@@ -181,6 +182,12 @@ func (l *groupLog) awaitStep() bool {
 	case <-l.base.Done():
 	}
 	return false
+}
+
+func (l *groupLog) hasQueuedSteps() bool {
+	l.term.mu.Lock()
+	defer l.term.mu.Unlock()
+	return len(l.queue) > 0
 }
 
 // commitSteps runs a round that commits steps and applies all pending writes.
@@ -208,8 +215,11 @@ func (l *groupLog) commitSteps(steps []*logStep) {
 	l.pending, l.applyNext = r.added, len(r.deferred) > 0
 	if len(l.pending) == 0 {
 		l.release(s, len(l.committed))
-	} else {
-		l.release(s, len(l.committed)-len(r.accepted))
+		return
+	}
+	l.release(s, len(l.committed)-len(r.accepted))
+	if l.mayReplyEarly() && l.applyLocally() {
+		l.reply(len(l.committed))
 	}
 }
 
@@ -244,21 +254,106 @@ func (l *groupLog) applyPending() {
 	}
 }
 
-// release replies to the first n committed steps, whose data records a quorum has after the round s.
+// release waits until this node has stored the round s too. Then it replies to the first n committed steps, whose data
+// records a quorum has after that round.
 func (l *groupLog) release(s *replication, n int) {
-	if n == 0 {
-		return
-	}
 	var err error
 	if len(s.all) > 0 {
 		err = s.in.home.settle(s) // later steps read this node's store, and a trim relies on it
 	}
+	if l.reply(n); err != nil {
+		l.fail(err)
+	}
+}
+
+// reply ends the first n committed steps with success.
+func (l *groupLog) reply(n int) {
 	for _, st := range l.committed[:n] {
 		st.finish(nil)
 	}
-	if l.committed = slices.Delete(l.committed, 0, n); err != nil {
-		l.fail(err)
+	l.committed = slices.Delete(l.committed, 0, n)
+}
+
+// mayReplyEarly reports whether the committed steps may be acknowledged while a quorum has their writes only in the log
+// record. That is safe if every read that must see the steps also reads the log record.
+func (l *groupLog) mayReplyEarly() bool {
+	if len(l.committed) == 0 || len(l.pending) > 2*MaxOps || storedBytes(l.pending) > roundBytes {
+		return false
 	}
+	// Only reads of a quorum check the log record. With a higher w, or an even n, a smaller read must see the step too.
+	pl := &l.last.home.pl
+	if pl.wide > pl.n || pl.n-l.last.opts.W.Of(pl.n)+1 < Quorum.Of(pl.n) {
+		return false
+	}
+	takesOver := slices.ContainsFunc(l.committed, func(s *logStep) bool { return s.adopts })
+	unlisted := slices.ContainsFunc(l.pending, func(w kv.PendingWrite) bool { return !listsPending(w.Key) })
+	return !takesOver && !unlisted && l.allUpgraded()
+}
+
+// applyLocally stores the pending writes in this node's store, where the next request for their keys reads them, and
+// reports whether that has succeeded. It needs no sync: the log record lists the writes until a later round has stored
+// them durably.
+func (l *groupLog) applyLocally() bool {
+	pl, writes := l.last.home.pl, l.pending
+	slots := make([]kv.Slot, len(writes))
+	for i := range writes {
+		slots[i] = kv.Slot{Partition: uint16(pl.partition), Key: writes[i].Key}
+	}
+	done := make(chan error, 1)
+	err := l.Local.Assign(AssignRequest{
+		Slots: slots, Fence: pl.view.Digest(), Home: l.term.number, Redundant: true, Size: storedBytes(writes), Removes: true,
+		Decide: func(at Held) ([]Made, error) {
+			made := make([]Made, len(writes))
+			for i := range writes {
+				made[i] = applyWrite(&writes[i], slots[i], at.Records[i])
+			}
+			return made, nil
+		},
+		Done: func(err error) { done <- err },
+	})
+	if err != nil {
+		return false
+	}
+	timer := l.timer(homePatience)
+	defer l.recycle(timer)
+	select {
+	case err := <-done:
+		return err == nil
+	case <-timer.C:
+	case <-l.base.Done():
+	}
+	return false
+}
+
+// upgradeCheck remembers whether all members run a release whose reads check the log record.
+type upgradeCheck struct {
+	passed atomic.Bool
+	mu     sync.Mutex
+	next   time.Time // the earliest start of another check
+}
+
+// upgradeCheckInterval is how often the members are asked while one of them runs release 0.3 or is down.
+const upgradeCheckInterval = 5 * time.Second
+
+// allUpgraded reports whether no member runs release 0.3. It does not wait: until that is known, it asks in the background.
+func (c *Coordinator) allUpgraded() bool {
+	u := &c.homes.upgrade
+	if c.Large == nil || u.passed.Load() {
+		return true
+	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if now := time.Now(); !now.Before(u.next) {
+		u.next = now.Add(upgradeCheckInterval)
+		c.spawn(func() {
+			ctx, cancel := c.within(c.base, upgradeCheckInterval)
+			defer cancel()
+			if c.Large(ctx) == nil {
+				u.passed.Store(true)
+			}
+		})
+	}
+	return false
 }
 
 // trim removes the applied writes from the log record. Nothing waits for the replicas: if the

@@ -25,9 +25,10 @@ func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	owners[1].set(trouble{slow: 10 * time.Millisecond})
 	time.AfterFunc(5*time.Millisecond, func() { owners[1].set(trouble{silent: true}) })
 	err := write()
-	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown || e.Code == kv.CodeInternal {
-		t.Fatalf("a write whose data records no quorum has: %v", err)
+	if e, ok := errors.AsType[*kv.Error](err); err != nil && (!ok || e.Outcome != kv.Unknown || e.Code == kv.CodeInternal) {
+		t.Fatalf("a committed write must succeed, or have an unknown outcome: %v", err)
 	}
+	time.Sleep(3 * time.Second) // virtual time: the round that applies the write fails
 	owners[0].set(trouble{refused: true, suspected: true})
 	owners[1].set(trouble{})
 	owners[2].set(trouble{})
@@ -68,6 +69,46 @@ func TestBusyGroupBatchesSteps(t *testing.T) {
 			}
 		}
 	})
+}
+
+// A write is acknowledged after one round if every read that must see it checks the log record, and otherwise after two.
+func TestRoundsBeforeTheReply(t *testing.T) {
+	const latency = 10 * time.Millisecond
+	for _, c := range []struct {
+		name     string
+		edit     Edit
+		outdated bool // a member runs release 0.3
+		rounds   int
+	}{
+		{name: "a key outside any group", edit: Edit{Key: cart}, rounds: 1},
+		{name: "a bucket that is one group", edit: Edit{Key: kv.Key{Bucket: "b" + kv.GroupAll, Name: "k"}}, rounds: 1},
+		{name: "a key of a tag, which listings would miss", edit: Edit{Key: kv.Key{Bucket: "b" + kv.GroupTag, Name: "{t}k"}}, rounds: 2},
+		{name: "w=all, which r=1 must see", edit: Edit{Key: cart, Options: Options{W: All}}, rounds: 2},
+		{name: "during an upgrade", edit: Edit{Key: cart}, outdated: true, rounds: 2},
+	} {
+		lives(t, 3, func(w *world) {
+			w.homed = true
+			owners := w.owners(c.edit.Key)
+			if c.outdated {
+				owners[0].Large = func(context.Context) error { return ErrOutdated }
+			}
+			var took time.Duration
+			for i := range 2 { // the first write also begins the term
+				c.edit.Ops = []Op{set(field("a"), strconv.Itoa(i))}
+				begun := time.Now()
+				if _, err := owners[0].Edit(context.Background(), c.edit); err != nil {
+					t.Fatal(err)
+				}
+				took = time.Since(begun)
+				w.sleep(time.Second)
+				owners[1].set(trouble{slow: latency})
+				owners[2].set(trouble{slow: latency})
+			}
+			if rounds := int(took / latency); rounds != c.rounds {
+				t.Errorf("%s: the reply came after %d rounds, want %d", c.name, rounds, c.rounds)
+			}
+		})
+	}
 }
 
 // The round that applies a step also commits the next one. Its log record must still list the applied writes, because

@@ -98,7 +98,10 @@ func (r *logRound) decide(s *replication, at Held) ([]Made, error) {
 	r.records[0] = r.records[0].WithoutAttachments()
 	made := make([]Made, 1, 1+len(r.applies))
 	for i := range r.applies {
-		made = append(made, r.apply(&r.applies[i], s.slots))
+		w := &r.applies[i]
+		at := r.index[w.Key]
+		m := applyWrite(w, s.slots[at], r.records[at])
+		made, r.records[at] = append(made, m), m.Record
 	}
 	for _, st := range r.steps {
 		r.decideStep(st, at)
@@ -120,15 +123,13 @@ func (r *logRound) decide(s *replication, at Held) ([]Made, error) {
 	return made, nil
 }
 
-// apply returns the data record that a committed write makes.
-func (r *logRound) apply(w *kv.PendingWrite, slots []kv.Slot) Made {
-	i := r.index[w.Key]
-	m := Made{Slot: slots[i], Record: w.Record, Encoded: w.Encoded, Blobs: w.Blobs}
-	if !w.Record.Covers(r.records[i]) { // a repair has extended the clock, or raised n
-		m.Record = w.Record.Merge(r.records[i])
+// applyWrite returns the data record that a committed write makes of the stored one.
+func applyWrite(w *kv.PendingWrite, slot kv.Slot, stored kv.Record) Made {
+	m := Made{Slot: slot, Record: w.Record, Encoded: w.Encoded, Blobs: w.Blobs}
+	if !w.Record.Covers(stored) { // a repair has extended the clock, or raised n
+		m.Record = w.Record.Merge(stored)
 		m.Encoded = kv.AppendRecord(nil, m.Record)
 	}
-	r.records[i] = m.Record
 	return m
 }
 

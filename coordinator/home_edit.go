@@ -178,7 +178,7 @@ func (s *replication) checkDirect(log kv.Record) error {
 // commitInLog runs the write as a step of its group's log.
 func (s *replication) commitInLog(pl plan) error {
 	size := s.setSlots(pl)
-	st := &logStep{opts: s.in.Options, size: size, frees: s.in.removes(), linger: s.in.over != nil}
+	st := &logStep{opts: s.in.Options, size: size, frees: s.in.removes()}
 	for _, slot := range s.slots {
 		st.keys = append(st.keys, slot.Key)
 	}

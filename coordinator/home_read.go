@@ -67,7 +67,7 @@ func (c *Coordinator) readAtHome(ctx context.Context, pl plan, key kv.Key, under
 	if err != nil {
 		return findings{}, err
 	}
-	found := findings{plan: pl.only(r.from), replies: []reply{r}}
+	found := findings{plan: pl.only(r.from), replies: []reply{r}, fromHome: true}
 	if found.tally = found.plan.tally(One); under != nil {
 		found.items = under.Items
 	}
@@ -88,12 +88,28 @@ func (c *Coordinator) settleRead(ctx context.Context, atomic bool, p plan, q que
 	}
 	atHome, err := c.readAtHome(ctx, p, q.key, q.under.asked(true))
 	e, _ := errors.AsType[*kv.Error](err)
-	// A home of release 0.3 returns no items, and one with a full disk cannot take over. The quorum's
-	// result is not stale even then, because a step is acknowledged only after a quorum has applied it.
-	if err == nil && atHome.replies[0].Under == nil || e != nil && e.Code == kv.CodeDiskFull {
+	// A home of release 0.3 returns no items. While one exists, steps are acknowledged only after a quorum has applied
+	// them, so the quorum's result is not stale. A home with a full disk cannot take over.
+	if err == nil && atHome.replies[0].Under == nil || e != nil && e.Code == kv.CodeDiskFull && found.showsQuietLog() {
 		return found, nil
 	}
 	return atHome, err
+}
+
+// showsQuietLog reports whether all replies have the same log record, without a pending write of the key. Every
+// acknowledged write was then on a quorum before any of the replicas was read, so the merged replies are not stale.
+func (f *findings) showsQuietLog() bool {
+	var logs []kv.Record
+	for i := range f.replies {
+		if r := &f.replies[i]; r.err == nil && r.Under != nil {
+			log, ok := r.Under.logSummary(len(f.items))
+			if !ok || len(log.Pending()) > 0 {
+				return false
+			}
+			logs = append(logs, log)
+		}
+	}
+	return !slices.ContainsFunc(logs, func(log kv.Record) bool { return kv.CompareVersions(log, logs[0]) != 0 })
 }
 
 // isSettled reports whether the replies show one committed state of a key: they agree on the log record, the data and

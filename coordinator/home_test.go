@@ -487,9 +487,10 @@ func TestChangeThatWasDueAtAQuorumIsBrought(t *testing.T) {
 			owners[3-next].set(trouble{silent: true})
 			owners[next].set(trouble{slow: 10 * time.Millisecond})
 			time.AfterFunc(5*time.Millisecond, func() { owners[next].set(trouble{silent: true}) })
-			if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}); err == nil {
-				t.Fatal("no quorum has the fields")
+			if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Premise: PremiseKind, Ops: []Op{add(a), add(b)}}); err != nil {
+				t.Fatal(err)
 			}
+			w.sleep(3 * time.Second) // the round that applies the fields fails
 			owners[0].set(trouble{refused: true, suspected: true})
 			owners[1].set(trouble{})
 			owners[2].set(trouble{})

@@ -36,6 +36,7 @@ type homes struct {
 	progress   atomic.Uint64 // see [Coordinator.Progress]
 	largeSteps atomic.Int32  // under way: see [Coordinator.beginLargeStep]
 	catchUps   catchUps
+	upgrade    upgradeCheck
 }
 
 // term is one period in which this node is the home of a partition.

@@ -5,6 +5,8 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
+	"strings"
 	"time"
 
 	"golang.org/x/sync/errgroup"
@@ -114,17 +116,21 @@ func (c *Coordinator) CheckEmpty(ctx context.Context, name string) error {
 // listOn adds to out what is listed behind out.Next, and moves that on. more says that
 // others follow.
 func (c *Coordinator) listOn(ctx context.Context, p plan, l List, b bucket.Entry, out *Listed) (more bool, err error) {
+	pending, err := c.listPending(ctx, p, l, &b, out.Next) // first: a write that is trimmed meanwhile is then in the lists
+	if err != nil {
+		return false, err
+	}
 	lists, covered, err := c.askLists(ctx, p, l, b, out.Next)
 	if err != nil {
 		return false, err
 	}
-	names, more := mergeLists(lists, func(from kv.NodeID, name string) bool {
+	names, more := mergeLists(append(lists, answerOf{ListReply: pending}), func(from kv.NodeID, name string) bool {
 		return covered.counts(from, p.view.Partition(kv.Key{Bucket: l.Bucket, Name: name}.Hash()))
 	})
 	for len(names) > 0 {
 		some := names[:min(len(names), readAhead)]
 		names = names[len(some):]
-		if err := c.readDiffering(ctx, l, some); err != nil {
+		if err := c.readDiffering(ctx, l, some, b.Homed); err != nil {
 			return false, err
 		}
 		for i, m := range some {
@@ -138,6 +144,32 @@ func (c *Coordinator) listOn(ctx context.Context, p plan, l List, b bucket.Entry
 		}
 	}
 	return more, nil
+}
+
+// listsPending reports whether a listing sees a pending write of a key. It does if the log record is the key's own record,
+// which the replicas report, or the only one of its bucket, which the listing reads.
+func listsPending(key kv.Key) bool { return key.Log() == key.Own() || kv.IsOneGroup(key.Bucket) }
+
+// listPending returns the names that have pending writes in a bucket that is one group. They are marked as uncertain, so
+// the listing reads each of them.
+func (c *Coordinator) listPending(ctx context.Context, p plan, l List, b *bucket.Entry, after string) (ListReply, error) {
+	if !kv.IsOneGroup(l.Bucket) || !readsAtomically(b, l.Options) {
+		return ListReply{}, nil
+	}
+	log := kv.Key{Bucket: l.Bucket, Name: "-"}.Log()
+	found, err := c.collect(ctx, p.across(b.Widths), query{key: log, need: l.R})
+	if err != nil {
+		return ListReply{}, err
+	}
+	var reply ListReply
+	for _, due := range found.merged.Pending() {
+		if name := due.Of(log).Name; name > after && strings.HasPrefix(name, l.Prefix) {
+			reply.Names = append(reply.Names, NameState{Name: name, Presence: Presence{}.Uncertain()})
+		}
+	}
+	slices.SortFunc(reply.Names, func(a, b NameState) int { return cmp.Compare(a.Name, b.Name) })
+	reply.Names = slices.Compact(reply.Names)
+	return reply, nil
 }
 
 // wants reports whether a key that shows that is asked for.
@@ -215,14 +247,15 @@ func uncovered(ctx context.Context, p plan, t *Tally) error {
 	return e
 }
 
-// readDiffering reads those of names on which the owners do not agree.
-func (c *Coordinator) readDiffering(ctx context.Context, l List, names []mergedName) error {
+// readDiffering reads those of names on which the owners do not agree. With homes, a key may have items that no
+// owner has reported, because they were pending.
+func (c *Coordinator) readDiffering(ctx context.Context, l List, names []mergedName, homed bool) error {
 	var reads errgroup.Group
 	reads.SetLimit(readsAtOnce)
 	for i := range names {
 		if m := &names[i]; !m.agreed {
 			reads.Go(func() (err error) {
-				m.Presence, err = c.presence(ctx, l.Options, kv.Key{Bucket: l.Bucket, Name: m.Name}, m.Items != 0)
+				m.Presence, err = c.presence(ctx, l.Options, kv.Key{Bucket: l.Bucket, Name: m.Name}, m.Items != 0 || homed)
 				return err
 			})
 		}

@@ -64,6 +64,9 @@ func (s Presence) With(kind kv.ItemKind, known bool) Presence {
 	return s
 }
 
+// Uncertain returns s with a mark that the key must be read to know what it shows.
+func (s Presence) Uncertain() Presence { return s.With(unsure, false) }
+
 // nothing reports whether a client is shown that there is no such key.
 func (s Presence) nothing() bool { return s == Presence{} }
 

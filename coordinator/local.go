@@ -215,9 +215,17 @@ func (s *replication) awaitDot() error {
 	}
 	timer := s.timer(patience - s.waited)
 	defer s.recycle(timer)
+	var closing <-chan struct{}
+	if s.in.round != nil { // no client waits for a round, so Close must not either
+		closing = s.base.Done()
+	}
 	for {
 		select {
 		case <-s.inbox.wake:
+		case <-closing:
+			if closing = nil; s.withdraw() {
+				return MarkNotRun(errClosed)
+			}
 		case <-timer.C:
 			s.waited = max(s.waited, patience)
 			if s.in.home != nil {

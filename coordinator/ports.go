@@ -87,6 +87,9 @@ type AssignRequest struct {
 	Durability Durability
 	Size       int  // about how many bytes the step brings along
 	Removes    bool // it only removes
+	// Redundant says that a quorum holds the changes in a log record. They are not synced, and a crash that takes them
+	// is no loss of data.
+	Redundant bool
 	// Decide returns the records that change, all of them or none. It must not block.
 	Decide func(at Held) ([]Made, error)
 	Done   func(error)

@@ -163,8 +163,9 @@ type Get struct {
 	// fetched, and not used after Get has returned.
 	Room Room
 
-	policy bucket.Policy
-	atomic bool // the value is in a data record: see [readsAtomically]
+	policy  bucket.Policy
+	inGroup bool // the bucket has homes, and the value is in a data record
+	atomic  bool // the read also checks the log record: see [readsAtomically]
 }
 
 // Room bounds the memory of answers.

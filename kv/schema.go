@@ -11,7 +11,9 @@ const (
 	SchemaHomes Schema = 4 // there may be records of homes
 	SchemaLists Schema = 5 // there may be lists and streams
 	SchemaTimes Schema = 6 // records note when they changed, since somebody watches
-	SchemaLarge Schema = 7 // there may be long names, and log records with more than [MaxPendingWritesOld] writes
+	// SchemaLarge allows long names, log records with more than [MaxPendingWritesOld] writes, and acknowledged
+	// writes that only a log record holds.
+	SchemaLarge Schema = 7
 
 	// SchemaLatest is the latest that this release knows.
 	SchemaLatest = SchemaLarge

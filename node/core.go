@@ -118,6 +118,7 @@ type Core struct {
 	feeder      *antientropy.Feeder
 	several     several
 	watches     *watch.Watches
+	pendingLogs watch.PendingLogs
 	repairs     repairs
 	saving      pacer
 	snapshots   snapshots
@@ -151,6 +152,7 @@ func OpenCore(id kv.NodeID, w World, o Options) (*Core, error) {
 	o.Storage.Changed = func(partition uint16, key kv.Key, r kv.Record) {
 		c.feeder.Changed(partition, key)
 		c.several.changed(key, r, w.Now)
+		c.pendingLogs.NoteStored(key, r)
 		if o.Waits != nil {
 			o.Waits.Stored(key, r)
 		}
@@ -263,7 +265,7 @@ func (c *Core) Connect(others Others, dial func(transport.Handler) (transport.Tr
 		Runner: c.opts.Runner, Turn: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.bucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
 	})
-	c.watches = watch.New(watched{c}, c.coordinator, c.replica, c.opts.Turn)
+	c.watches = watch.New(watched{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.makeRepairs()
 	c.noteChanges()
 	c.peers = peer.NewServer(peer.Handlers{

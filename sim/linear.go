@@ -132,6 +132,15 @@ func (r *linearRun) findInPartition(series func(number string) kv.Key) kv.Key {
 	}
 }
 
+// findKey returns a key of the run's partition whose name contains label. In a database with tags, all such keys share one.
+func (r *linearRun) findKey(database int, label string) kv.Key {
+	name, prefix := r.databases[database], ""
+	if strings.HasSuffix(name, kv.GroupTag) {
+		prefix = r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: "{" + n + "}"} }).Name
+	}
+	return r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: prefix + label + "." + n} })
+}
+
 // between returns a random duration. It has nanosecond precision, so that independent events do not coincide.
 func (r *linearRun) between(least, most time.Duration) time.Duration {
 	return least + time.Duration(r.rng.Int64N(int64(most-least)))
@@ -215,13 +224,7 @@ func (r *linearRun) addObject(kind objectKind, database int) *object {
 	if _, exists := r.homed[database]; !exists {
 		r.putBucket(database, database != switchedDB)
 	}
-	name, prefix := r.databases[database], ""
-	if strings.HasSuffix(name, kv.GroupTag) {
-		prefix = r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: "{" + n + "}"} }).Name
-	}
-	key := r.findInPartition(func(n string) kv.Key {
-		return kv.Key{Bucket: name, Name: fmt.Sprintf("%s%s%d.%s", prefix, kind, len(r.objects), n)}
-	}).Name
+	name, key := r.databases[database], r.findKey(database, fmt.Sprintf("%s%d", kind, len(r.objects))).Name
 	o := &object{name: key + " in bucket " + name, database: database}
 	r.objects = append(r.objects, o)
 	switch kind {

@@ -25,6 +25,7 @@ func allLinearScenes() []linearScene {
 		{"reaped", []int{3}, (*linearRun).playReaped},
 		{"orphan", []int{3}, (*linearRun).playOrphan},
 		{"backup", []int{3}, (*linearRun).playBackup},
+		{"acknowledged", []int{3}, (*linearRun).playAcknowledged},
 	}
 }
 

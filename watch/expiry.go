@@ -33,7 +33,8 @@ func (w *Watches) trackExpiries(bucket string) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if _, runs := w.requested[bucket]; !runs && w.base.Err() == nil {
-		t := &expiryTracker{store: w.store, bucket: bucket, queue: newExpiryQueue(expiryQueueBytes)}
+		t := newExpiryTracker(w.store, w.reader, bucket, expiryQueueBytes)
+		w.logs.buckets.Store(bucket, t.logs)
 		w.running.Go(func() { w.runTracker(t) })
 	}
 	w.requested[bucket] = time.Now()
@@ -58,6 +59,7 @@ func (w *Watches) keepTracking(bucket string) bool {
 		return true
 	}
 	delete(w.requested, bucket)
+	w.logs.buckets.Delete(bucket)
 	return false
 }
 
@@ -71,9 +73,13 @@ func (w *Watches) keepTracking(bucket string) bool {
 // are Unix milliseconds of hybrid time.
 type expiryTracker struct {
 	store  Store
+	reader Reader
 	bucket string
 	queue  *expiryQueue
 	yield  func() // lets the simulation order goroutines
+
+	logs     *bucketLogs // the tracker also prompts the homes of stuck writes, which its sweep finds in passing
+	prompted time.Time
 
 	since kv.Moment // the changes up to here have been processed
 	// settled is a time that had passed by expiryDelay before any change after since. If such a change has an expiry up to
@@ -86,6 +92,11 @@ type expiryTracker struct {
 	sweepTime time.Duration // how long the last sweep took
 }
 
+func newExpiryTracker(store Store, reader Reader, bucket string, queueBytes int) *expiryTracker {
+	logs := &bucketLogs{since: make(map[string]time.Time)}
+	return &expiryTracker{store: store, reader: reader, bucket: bucket, queue: newExpiryQueue(queueBytes), logs: logs}
+}
+
 // sweep is the progress of one pass over the bucket.
 type sweep struct {
 	from  int64  // earlier expiries are already queued or reported
@@ -95,6 +106,7 @@ type sweep struct {
 
 // advance does a bounded amount of work. If there is none, it waits for a change or the next expiry, for up to a second.
 func (t *expiryTracker) advance(ctx context.Context) error {
+	t.promptHomes(ctx)
 	now := t.store.Now()
 	due := now.Add(-expiryDelay).UnixMilli()
 	t.startSweep(now)
@@ -170,6 +182,9 @@ func (t *expiryTracker) continueSweep() error {
 	more, err := t.store.ListRecords(t.bucket, s.after, expiryBatch, func(name string, r kv.Record) {
 		s.after = name
 		t.queue.add(name, nextExpiry(r, s.from))
+		if len(r.Pending()) > 0 {
+			t.logs.note(name, r)
+		}
 	})
 	if err == nil && !more {
 		t.sweep, t.sweepTime = nil, t.store.Now().Sub(s.began)

@@ -130,7 +130,8 @@ func (s *fakeStore) checkTouches(t *testing.T, most int) {
 func track(t *testing.T, s *fakeStore, d time.Duration, between func()) {
 	t.Helper()
 	const limit = 400 * expiryOverhead
-	tracker := &expiryTracker{store: s, bucket: "b", queue: newExpiryQueue(limit), yield: func() {}}
+	tracker := newExpiryTracker(s, nil, "b", limit)
+	tracker.yield = func() {}
 	for began := time.Now(); time.Since(began) < d; between() {
 		if err := tracker.advance(t.Context()); err != nil {
 			t.Fatal(err)
@@ -199,7 +200,7 @@ func TestTrackerFollowsChangedTTLs(t *testing.T) {
 func TestNoWorkWhileNobodyWatches(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFakeStore()
-		w := New(nil, nil, s, nil)
+		w := New(nil, nil, s, new(PendingLogs), nil)
 		defer w.Close()
 		callsInAnHour := func() int {
 			synctest.Wait()

@@ -51,6 +51,7 @@ type Watches struct {
 	nodes  Nodes
 	reader Reader
 	store  Store
+	logs   *PendingLogs
 	pause  func(place uint64)
 
 	mu    sync.Mutex
@@ -64,9 +65,10 @@ type Watches struct {
 }
 
 // New returns watches. Close them. turn is nil outside of the simulation: see [coordinator.Config].
-func New(nodes Nodes, reader Reader, store Store, turn func(place uint64)) *Watches {
+func New(nodes Nodes, reader Reader, store Store, logs *PendingLogs, turn func(place uint64)) *Watches {
 	w := &Watches{
-		nodes: nodes, reader: reader, store: store, pause: turn, feeds: make(map[string]*feed), requested: make(map[string]time.Time),
+		nodes: nodes, reader: reader, store: store, logs: logs, pause: turn,
+		feeds: make(map[string]*feed), requested: make(map[string]time.Time),
 	}
 	w.base, w.end = context.WithCancel(context.Background())
 	return w

@@ -37,7 +37,7 @@ func watched(t *testing.T, test func(context.Context, *cluster, *Watches)) {
 	synctest.Test(t, func(t *testing.T) {
 		t.Helper()
 		c := &cluster{last: make(map[string]kv.News), changed: make(chan struct{})}
-		w := New(c, c, newFakeStore(), nil)
+		w := New(c, c, newFakeStore(), new(PendingLogs), nil)
 		defer w.Close()
 		test(t.Context(), c, w)
 	})

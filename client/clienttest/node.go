@@ -75,7 +75,7 @@ func startNode(now func() time.Time, refusal func(method string, key kv.Key) err
 		Clock: n.clock, Now: time.Now, Random: rand.Uint64, Log: log,
 	})
 	known.coordinator = n.coordinator
-	n.watches = watch.New(watched{in, n}, n.coordinator, own, nil)
+	n.watches = watch.New(watched{in, n}, n.coordinator, own, new(watch.PendingLogs), nil)
 	return n, n.serve(&door{n.coordinator, known, refusal}, now, log)
 }
 

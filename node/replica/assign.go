@@ -16,11 +16,13 @@ func (r *Replica) Assign(req coordinator.AssignRequest) error {
 	if _, err := r.admitted(req.Fence); err != nil {
 		return err
 	}
-	sync, err := r.synced(req.Durability)
-	if err != nil {
-		return err
+	a := &assignCall{Replica: r, req: req}
+	if !req.Redundant {
+		var err error
+		if a.sync, err = r.synced(req.Durability); err != nil {
+			return err
+		}
 	}
-	a := &assignCall{Replica: r, req: req, sync: sync}
 	return told(a.submit())
 }
 

@@ -120,5 +120,8 @@ func (r *Replica) state(l *storage.Listed, req *coordinator.ListRequest) (s coor
 			s.Presence = s.With(c.Kind, known)
 		}
 	}
+	if l.Record.HasPendingFor(l.Slot.Key) {
+		s.Presence = s.Uncertain()
+	}
 	return s, !l.Record.Absent() || l.Items != nil
 }

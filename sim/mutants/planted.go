@@ -52,7 +52,7 @@ func (p planted) apply(root string) (map[string][]byte, error) {
 // bugs are mistakes that other systems made, or that the models of the design
 // were asked about.
 func bugs() []planted {
-	return slices.Concat(requests(), homes(), groupLog(), repairs(), layouts(), watching(), estimates())
+	return slices.Concat(requests(), homes(), groupLog(), earlyReplies(), repairs(), layouts(), watching(), estimates())
 }
 
 // requests are bugs in how requests are served.
