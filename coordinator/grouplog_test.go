@@ -111,6 +111,39 @@ func TestRoundsBeforeTheReply(t *testing.T) {
 	}
 }
 
+// Reads of a busy key take their turns together, so the writes between them still share rounds. Each read shows
+// every write that was acknowledged before it began.
+func TestReadsOfABusyKeyShareTurns(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		const clients, latency = 100, 10 * time.Millisecond
+		w.homed = true
+		owners := w.owners(cart)
+		mustEdit(t, owners[0], set(field("first"), "x"))
+		synctest.Wait()
+		owners[1].set(trouble{slow: latency})
+		owners[2].set(trouble{slow: latency})
+		begun := time.Now()
+		var all sync.WaitGroup
+		for i := range clients {
+			all.Go(func() {
+				w.sleep(time.Duration(i) * latency / 10)
+				own := field(strconv.Itoa(i))
+				if _, err := owners[0].Edit(context.Background(), Edit{Key: cart, Ops: []Op{set(own, "x")}}); err != nil {
+					t.Error(err)
+				}
+				got, err := owners[0].Look(context.Background(), Look{Key: cart, Items: []Item{own}})
+				if err != nil || !got.Items[0].There {
+					t.Errorf("client %d does not read its own write: %v", i, err)
+				}
+			})
+		}
+		all.Wait()
+		if rounds := time.Since(begun) / latency; rounds > clients/4 {
+			t.Errorf("%d writes and reads took %d rounds", clients, rounds)
+		}
+	})
+}
+
 // The round that applies a step also commits the next one. Its log record must still list the applied writes, because
 // a repair can copy that record before a quorum has them.
 func TestAppliedWritesStayListed(t *testing.T) {

@@ -209,13 +209,21 @@ func (d *decision) query(under *Under) query {
 // confirm returns nil if what the request has read from this node's store was the truth: no repair has brought a
 // foreign log record, and a quorum knows no later home.
 func (d *decision) confirm(ctx context.Context) error {
+	if err := d.checkOwnLog(); err != nil {
+		return err
+	}
+	_, err := d.ask(ctx, nil)
+	return err
+}
+
+// checkOwnLog returns errTakeOver if another home has written the key's log record.
+func (d *decision) checkOwnLog() error {
 	if log, err := d.readLocal(d.key.Log()); err != nil {
 		return err
 	} else if d.isForeign(log) {
 		return errTakeOver
 	}
-	_, err := d.ask(ctx, nil)
-	return err
+	return nil
 }
 
 // answers returns what a request comes to that has changed nothing: err is a refusal, or nil.

@@ -188,24 +188,6 @@ func (c *Coordinator) exactAt(ctx context.Context, pl plan, to kv.NodeID, req Ex
 	}, done)
 }
 
-// exactHere reads a key as its home. All that was stored before is with a quorum.
-func (c *Coordinator) exactHere(ctx context.Context, pl plan, key kv.Key, under *Under) (got FetchReply, err error) {
-	err = c.atHome(ctx, pl, key, true, func(d *decision) error {
-		q := query{key: key, own: true}
-		if under != nil {
-			c.Clock.Hear(under.Clock)
-			q.under = new(*under) // collect changes it, and the caller may be sending it to another node
-		}
-		found, err := d.collect(ctx, pl, q)
-		if err != nil {
-			return beforeWrite(err)
-		}
-		got = found.replies[0].FetchReply
-		return d.confirm(ctx)
-	})
-	return got, err
-}
-
 // Exactly reads a key for another node, as its home.
 func (c *Coordinator) Exactly(ctx context.Context, req ExactRequest) (got FetchReply, err error) {
 	v := c.Cluster.View()

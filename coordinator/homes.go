@@ -37,6 +37,7 @@ type homes struct {
 	largeSteps atomic.Int32  // under way: see [Coordinator.beginLargeStep]
 	catchUps   catchUps
 	upgrade    upgradeCheck
+	reads      readBatches
 }
 
 // term is one period in which this node is the home of a partition.
