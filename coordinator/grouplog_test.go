@@ -20,7 +20,8 @@ func field(name string) Item { return Item{Kind: kv.ItemHash, Name: name} }
 // reach only the home. The home then dies.
 func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	t.Helper()
-	synctest.Wait()
+	w := owners[0].world
+	w.sleep(time.Second) // earlier writes are applied and trimmed
 	owners[2].set(trouble{silent: true})
 	owners[1].set(trouble{slow: 10 * time.Millisecond})
 	time.AfterFunc(5*time.Millisecond, func() { owners[1].set(trouble{silent: true}) })
@@ -28,7 +29,7 @@ func commitWithoutApply(t *testing.T, owners []*node, write func() error) {
 	if e, ok := errors.AsType[*kv.Error](err); err != nil && (!ok || e.Outcome != kv.Unknown || e.Code == kv.CodeInternal) {
 		t.Fatalf("a committed write must succeed, or have an unknown outcome: %v", err)
 	}
-	time.Sleep(3 * time.Second) // virtual time: the round that applies the write fails
+	w.sleep(3 * time.Second) // the round that applies the write fails
 	owners[0].set(trouble{refused: true, suspected: true})
 	owners[1].set(trouble{})
 	owners[2].set(trouble{})

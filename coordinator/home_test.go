@@ -483,7 +483,7 @@ func TestChangeThatWasDueAtAQuorumIsBrought(t *testing.T) {
 			a, b := Item{Kind: kv.ItemHash, Name: "a"}, Item{Kind: kv.ItemHash, Name: "b"}
 			add := func(i Item) Op { return Op{Verb: VerbAdd, Item: i, Amount: kv.Number{Whole: 1}} }
 			mustEdit(t, owners[0], add(a), add(b))
-			synctest.Wait()
+			w.sleep(time.Second)
 			owners[3-next].set(trouble{silent: true})
 			owners[next].set(trouble{slow: 10 * time.Millisecond})
 			time.AfterFunc(5*time.Millisecond, func() { owners[next].set(trouble{silent: true}) })
