@@ -208,7 +208,7 @@ func (c *Coordinator) Exactly(ctx context.Context, req ExactRequest) (got FetchR
 	ctx, cancel := c.within(ctx, beforeDeadline(ctx))
 	defer cancel()
 	to := c.homeOf(pl, &req.Trip)
-	return awaited(func(done func(FetchReply, error)) { c.exactAt(ctx, pl.across(b.Widths), to, req, done) })
+	return callHome(ctx, c, to, func(done func(FetchReply, error)) { c.exactAt(ctx, pl.across(b.Widths), to, req, done) })
 }
 
 // items returns the records of items straight from the store. ok is false if a look must tell: no home decides, a value

@@ -47,6 +47,8 @@ func (r *Runner) Connect(hub *Hub, others Messages) {
 type program struct {
 	resp3 bool // the client takes answers of RESP3
 	args  [][]byte
+
+	restored bool // it arrived as a programBySHA
 }
 
 func (p program) encode() []byte {
@@ -88,6 +90,9 @@ func (r *Runner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) 
 	e := &execution{Runner: r, turn: t, bucket: t.Key.Bucket, kv: draftOf(t), begun: time.Now()}
 	for i, body := range bodies {
 		p, err := decodeProgram(body)
+		if err == nil {
+			p, err = r.restoreSources(p)
+		}
 		if err != nil {
 			return nil, &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: err.Error()}
 		}
@@ -124,6 +129,9 @@ func (e *execution) next(ctx context.Context, p program, first bool) (fits bool,
 	if failed { // nothing may be stored, or announced
 		e.kv.Undo()
 		e.sends = nil
+	}
+	if p.restored {
+		answer = slices.Concat([]byte{scriptsFound}, answer)
 	}
 	e.record(done{answer: answer, sends: e.sends})
 	return true, nil
@@ -246,6 +254,8 @@ func opened(answer []byte) (text []byte, acked byte, sends Batch, err error) {
 // carryOut does a program. If it failed, nothing may be stored.
 func (e *execution) carryOut(ctx context.Context, p program) (answer []byte, failed bool, err error) {
 	switch string(p.args[0]) {
+	case programBySHA: // restoreSources has not found the scripts
+		return []byte{scriptsMissing}, true, nil
 	case programWatch:
 		answer, err = e.states(ctx, p.args[1:])
 		return answer, false, err

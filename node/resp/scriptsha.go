@@ -59,6 +59,29 @@ func removeSources(body []byte, scripts []*script.Script) program {
 	return program{args: slices.Insert(words, 0, []byte(programBySHA))}
 }
 
+// restoreSources returns the program that [removeSources] was given. If this node lacks one of the scripts, or p
+// is not a programBySHA, it returns p.
+func (r *Runner) restoreSources(p program) (program, error) {
+	if string(p.args[0]) != programBySHA {
+		return p, nil
+	}
+	var body []byte
+	for i, word := range p.args[1:] {
+		if i%2 == 0 {
+			body = append(body, word...)
+			continue
+		}
+		s := r.scripts.Find(string(word))
+		if s == nil || len(body) > maxProgramBytes {
+			return p, nil
+		}
+		body = append(body, s.Source...)
+	}
+	whole, err := decodeProgram(body)
+	whole.restored = true
+	return whole, err
+}
+
 // scriptSender sends programs that may contain scripts. The zero value is ready, and safe for concurrent use.
 type scriptSender struct {
 	metOldHome atomic.Pointer[time.Time] // when a home last did not know programBySHA
