@@ -209,9 +209,27 @@ func (c *Coordinator) probeHome(m *monitor) {
 // nodes keep waiting for a slow home while the number grows.
 func (c *Coordinator) Progress() uint64 {
 	if c.homes.largeSteps.Load() > 0 && c.Local.Stalled() < homePatience {
-		return c.homes.progress.Add(1)
+		return c.homes.progress.Add(1) | largeStepFlag
 	}
 	return c.homes.progress.Load()
+}
+
+// largeStepFlag is set in the result of [Coordinator.Progress] while a large step is under way.
+const largeStepFlag = 1 << 62
+
+// homeHasLargeStep reports whether the home of a key says that it is working on a large step.
+func (c *Coordinator) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
+	home := c.HomeOf(key)
+	if home == 0 || ctx.Err() != nil {
+		return false
+	}
+	if home == c.Self {
+		return c.Progress()&largeStepFlag != 0
+	}
+	ctx, cancel := c.within(ctx, silenceLimit)
+	defer cancel()
+	progress, err := awaited(func(done func(uint64, error)) { c.Replicas.Progress(ctx, home, done) })
+	return err == nil && progress&largeStepFlag != 0
 }
 
 // beginLargeStep counts the time until end is called as progress. A large step computes for seconds between its rounds, and

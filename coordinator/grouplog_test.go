@@ -334,6 +334,42 @@ func TestLargeSteps(t *testing.T) {
 	}
 }
 
+// A step whose apply takes many times the timeout is answered, runs once, and lets the group go on. If its home dies
+// in the middle, the next home finishes it.
+func TestLargeStepOutlastsTimeout(t *testing.T) {
+	const items = 12_000
+	for _, homeDies := range []bool{false, true} {
+		lives(t, 3, func(w *world) {
+			w.homed = true
+			owners, runs := w.owners(cart), 0
+			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
+				ops := make([]Op, items)
+				for i := range ops {
+					ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 500)), "v")
+				}
+				runs++
+				turn.Answers = [][]byte{[]byte("done")}
+				return turn.Answers[0], turn.Edit(ctx, ops, Seen{})
+			}
+			timeout := owners[0].Defaults.Timeout
+			for _, n := range owners {
+				n.set(trouble{slow: 50 * time.Millisecond})
+			}
+			if homeDies {
+				time.AfterFunc(timeout/2, func() { owners[0].set(trouble{refused: true, suspected: true}); owners[0].Close() })
+			}
+			begun := time.Now()
+			answer, err := owners[2].Coordinator.Run(context.Background(), Program{Key: cart})
+			if string(answer) != "done" || err != nil || runs != 1 || time.Since(begun) < timeout {
+				t.Fatalf("home dies: %v: %q, %v after %d runs and %v", homeDies, answer, err, runs, time.Since(begun))
+			}
+			if n, err := owners[2].Count(context.Background(), Options{}, cart, kv.ItemHash); err != nil || n != items {
+				t.Errorf("home dies: %v: the hash has %d fields: %v", homeDies, n, err)
+			}
+		})
+	}
+}
+
 // Batched programs whose changes cancel out, such as a push and a pop, are not run again when they are retried.
 func TestProgramsThatCancelOutKeepTheirAnswers(t *testing.T) {
 	lives(t, 3, func(w *world) {

@@ -33,7 +33,11 @@ type logRound struct {
 }
 
 func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logRound {
-	r := &logRound{log: l, steps: steps, applies: applies, index: make(map[kv.Key]int)}
+	keys := 1 + len(applies)
+	for _, s := range steps {
+		keys += len(s.keys)
+	}
+	r := &logRound{log: l, steps: steps, applies: applies, keys: make([]kv.Key, 0, keys), index: make(map[kv.Key]int, keys)}
 	if len(steps) > 0 || len(applies) == 0 { // to read a long list in each of its apply rounds would take quadratic time
 		r.addKey(l.key)
 	}
@@ -154,6 +158,7 @@ func (r *logRound) decideStep(s *logStep, at Held) {
 	case !s.adopts && !fitsLog(writes):
 		s.finish(errStepTooLarge)
 	default:
+		r.added = slices.Grow(r.added, len(writes))
 		for i := range writes {
 			r.addWrite(&writes[i])
 		}

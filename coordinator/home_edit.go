@@ -179,8 +179,9 @@ func (s *replication) checkDirect(log kv.Record) error {
 func (s *replication) commitInLog(pl plan) error {
 	size := s.setSlots(pl)
 	st := &logStep{opts: s.in.Options, size: size, frees: s.in.removes()}
-	for _, slot := range s.slots {
-		st.keys = append(st.keys, slot.Key)
+	st.keys = make([]kv.Key, len(s.slots))
+	for i := range s.slots {
+		st.keys[i] = s.slots[i].Key
 	}
 	st.decide = func(at Held) ([]Made, error) {
 		s.assignment = assignment{}

@@ -268,9 +268,6 @@ func (t *Turn) editAtHome(ctx context.Context, ops []Op, ends int64) error {
 // storeAtHome stores an edit of the key, or of several keys of its group, with the answers of the
 // programs that may come again.
 func (t *Turn) storeAtHome(ctx context.Context, p Put, parts []Change) error {
-	if len(p.Ops) > kv.MaxPendingWrites { // the round would refuse it too, but only after it has read all records
-		return errStepTooLarge
-	}
 	p.Options, p.Key = t.Options, t.Key
 	p, err := p.in(&t.bucketOf)
 	if err != nil {

@@ -115,7 +115,9 @@ func (s *replication) setSlots(pl plan) (size int) {
 	slots := s.slot[:]
 	s.slot[0] = kv.Slot{Target: s.in.standInFor, Partition: uint16(pl.partition), Key: s.in.Key}
 	if len(s.in.Ops) > 0 {
-		for _, key := range s.in.records()[1:] {
+		keys := s.in.records()[1:]
+		slots = slices.Grow(slots, len(keys))
+		for _, key := range keys {
 			slots = append(slots, kv.Slot{Partition: uint16(pl.partition), Key: key})
 		}
 	}

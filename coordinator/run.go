@@ -65,8 +65,6 @@ func (c *Coordinator) Run(ctx context.Context, p Program) (answer []byte, err er
 	if err := c.typed(ctx); err != nil {
 		return nil, err
 	}
-	ctx, cancel := c.within(ctx, p.Timeout)
-	defer cancel()
 	e := &errand[[]byte]{Coordinator: c, id: p.ID, patience: patienceWithOwner, home: b.Homed}
 	if b.Homed {
 		e.patience = patienceWithHome
@@ -77,10 +75,16 @@ func (c *Coordinator) Run(ctx context.Context, p Program) (answer []byte, err er
 		p.ID, p.R, p.W = id, pl.quorumAtLeast(p.R), pl.quorumAtLeast(p.W)
 		c.runAt(ctx, pl, to, RunRequest{Clock: c.Clock.Now(), Program: p, Trip: &t}, done)
 	}
-	err = c.restarting(ctx, p.Key, p.N, func(pl plan) error {
-		answer, err = e.run(ctx, pl.across(b.Widths))
-		return err
-	})
+	// A large step may take longer than the timeout. While the home is at one, the program is sent again under its id.
+	for begun, again := time.Now(), true; again; {
+		attempt, cancel := c.within(ctx, p.Timeout)
+		err = c.restarting(attempt, p.Key, p.N, func(pl plan) error {
+			answer, err = e.run(attempt, pl.across(b.Widths))
+			return err
+		})
+		again = err != nil && b.Homed && attempt.Err() != nil && time.Since(begun) < MaxTimeout && c.homeHasLargeStep(ctx, p.Key)
+		cancel()
+	}
 	return answer, c.counted(truthful(e.inDoubt(err), Put{Options: p.Options, Key: p.Key}, 0))
 }
 
@@ -327,6 +331,9 @@ func (t *Turn) Range(ctx context.Context, r Range) (p Page, err error) {
 		return p, err
 	}
 	shelf := got.Pages[0]
+	if t.home != nil && len(shelf.Items) == MaxRange { // to read a large collection takes long, at any home
+		t.homes.progress.Add(1)
+	}
 	for i := range shelf.Items {
 		p.Names = append(p.Names, shelf.Items[i].Name)
 	}

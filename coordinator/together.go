@@ -176,6 +176,9 @@ func (f *findings) with(held []kv.Record, reap uint64) ([]kv.Record, error) {
 // may not have reached enough owners.
 func (s *replication) made(held, base []kv.Record, next []edited) ([]Made, error) {
 	var all []Made
+	if len(next) > MaxOps { // a slice that grows by appending allocates five times its size
+		all = make([]Made, 0, len(next))
+	}
 	var missing []vclock.Dot
 	for i, n := range next {
 		if !n.repeated && base[i].Covers(n.record) {

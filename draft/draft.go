@@ -42,8 +42,8 @@ type Draft struct {
 	ends   kv.Op                         // has the key end at another time than own does; without a verb: none
 	kinds  [kv.ItemStream + 1]collection // by kind: of kind 0 is own
 
-	journal []former // since [Draft.Keep]
-	endsAs  kv.Op    // ends was
+	journal []*former // since [Draft.Keep]
+	endsAs  kv.Op     // ends was
 
 	asked    bool // for what the key showed when it was opened
 	looks    int  // that came later
@@ -349,6 +349,9 @@ func (d *Draft) Commit(ctx context.Context) error {
 // ops are the changes, and what they rest on.
 func (d *Draft) ops() (ops []kv.Op, seen coordinator.Seen) {
 	seen.Ends = d.own.was.End()
+	for _, kind := range itemKinds {
+		ops = slices.Grow(ops, d.kinds[kind].changed)
+	}
 	add := func(i *item, op kv.Op) { ops, seen.Stamps = append(ops, op), append(seen.Stamps, i.stamp()) }
 	for _, kind := range itemKinds {
 		known := d.kinds[kind].known

@@ -48,7 +48,7 @@ func (d *Draft) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.
 		d.own.is = d.by.Limit(d.own.is, e.Ops)
 	}
 	// Undo needs only the oldest entry of an item. Later ones would keep every intermediate value in memory.
-	d.journal = d.journal[:before+len(slices.DeleteFunc(d.journal[before:], func(f former) bool { return f.was.noted }))]
+	d.journal = d.journal[:before+len(slices.DeleteFunc(d.journal[before:], func(f *former) bool { return f.was.noted }))]
 	if removes {
 		err = d.settle(ctx)
 	}
@@ -57,7 +57,7 @@ func (d *Draft) Edit(ctx context.Context, e coordinator.Edit) (done coordinator.
 
 // note has the journal know what an item is before a change.
 func (d *Draft) note(at *item) {
-	d.journal = append(d.journal, former{at, *at})
+	d.journal = append(d.journal, &former{at, *at})
 	at.noted = true
 }
 

@@ -72,6 +72,7 @@ const (
 	methodProgress   transport.Method = 50
 
 	methodPublishBatches transport.Method = 60
+	methodLarge          transport.Method = 47
 )
 
 // maxPooled is the largest request buffer that is kept for the next request.

@@ -107,8 +107,6 @@ func (c *Client) Tell(ctx context.Context, to kv.NodeID, w change.Word) (change.
 	return ask(ctx, c, to, methodLayouts, w, change.DecodeReply)
 }
 
-const methodLarge transport.Method = 47
-
 // methodsOf are the questions whether a node can store what a schema stands for.
 var methodsOf = map[kv.Schema]transport.Method{
 	kv.SchemaItems: methodItems, kv.SchemaHomes: methodHomes, kv.SchemaLists: methodLists, kv.SchemaTimes: methodTimes,

@@ -198,7 +198,7 @@ func (c *call) setFields() (int64, error) {
 	if len(c.args)%2 != 0 {
 		return 0, wrongArity(lower(c.args[0]))
 	}
-	set := lastOfEach{}
+	set := newLastOfEach(len(c.args)/2 - 1)
 	for i := 2; i < len(c.args); i += 2 {
 		set.add(c.onField(i, coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(i + 1)}))
 	}

@@ -425,6 +425,9 @@ type lastOfEach struct {
 	at  map[coordinator.Item]int
 }
 
+// newLastOfEach returns one with room for n operations.
+func newLastOfEach(n int) lastOfEach { return lastOfEach{ops: make([]coordinator.Op, 0, n)} }
+
 func (l *lastOfEach) add(op coordinator.Op) {
 	if i, again := l.at[op.Item]; again {
 		l.ops[i] = op

@@ -72,7 +72,7 @@ func sadd(c *call) error {
 	if done, err := c.runBulkAtHome(1); done {
 		return err
 	}
-	var add lastOfEach
+	add := newLastOfEach(len(c.args) - 2)
 	for i := 2; i < len(c.args); i++ {
 		add.add(addMember(c.word(i)))
 	}

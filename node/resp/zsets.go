@@ -210,7 +210,7 @@ func zadd(c *call) error {
 
 // setScores answers how many members are new, and with CH how many have changed.
 func (c *call) setScores(a *adding, old []coordinator.Shown, members [][]byte, scores []float64) error {
-	var set lastOfEach
+	set := newLastOfEach(len(members))
 	now := make(map[string]coordinator.Shown, len(members)) // one may be named again
 	changed := int64(0)
 	for i, score := range scores {
