@@ -28,9 +28,11 @@ type Record struct {
 
 // AppendRecord appends a record as packs hold it: a line of JSON, the bytes of its values
 // in the order of its siblings, and the end of a line. values has an element for each
-// sibling; only those of values and name tails are used.
+// sibling; only those of values, name tails and attachments are used.
 func AppendRecord(dst []byte, key kv.Key, partition int, r kv.Record, values [][]byte) ([]byte, error) {
-	line, err := json.Marshal(kvjson.New(key, partition, r).Complete(r))
+	j := kvjson.New(key, partition, r).Complete(r)
+	addAttachments(j, r, values)
+	line, err := json.Marshal(j)
 	if err != nil {
 		return dst, err
 	}
@@ -111,6 +113,11 @@ func (r *Reader) Next() (Record, error) {
 	if out.Record, out.Blobs, err = j.Parse(bytes.Clone(raw[head : len(raw)-1])); err != nil {
 		return Record{}, damaged(err)
 	}
+	attachments, err := readAttachments(&j, out.Record)
+	if err != nil {
+		return Record{}, damaged(err)
+	}
+	out.Blobs = append(out.Blobs, attachments...)
 	out.Digest = kv.Digest(out.Key, kv.AppendRecord(nil, out.Record))
 	return out, nil
 }

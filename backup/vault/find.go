@@ -14,7 +14,7 @@ import (
 var errFound = errors.New("found")
 
 // Find returns what a backup has of a key, its own record first, then its items; nothing if
-// it has none.
+// it has none. The records include the pending writes of the key.
 func (v *Vault) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]backup.Record, error) {
 	p := m.Space().Partition(key)
 	at := slices.IndexFunc(m.Spans, func(s backup.Span) bool { return s.First <= p && p <= s.Last })
@@ -23,12 +23,19 @@ func (v *Vault) Find(ctx context.Context, m *backup.Manifest, key kv.Key) ([]bac
 		return nil, err
 	}
 	var out []backup.Record
-	for i, wanted := range x.ByPack(func(k kv.Key) bool { return k.Own() == key }) {
+	for i, wanted := range x.ByPack(func(k kv.Key) bool { return k.Own() == key || k == key.Log() }) {
 		some, err := v.take(ctx, x.Packs[i], wanted)
 		if err != nil {
 			return out, fmt.Errorf("%v: %w", key, err)
 		}
 		out = append(out, some...)
+	}
+	if i := slices.IndexFunc(out, func(r backup.Record) bool { return r.Key == key.Log() }); i >= 0 {
+		log := out[i]
+		out = slices.DeleteFunc(out, func(r backup.Record) bool { return r.Key.Own() != key })
+		if out, err = backup.ApplyPending(log, key, out); err != nil {
+			return nil, fmt.Errorf("%v: %w", key, err)
+		}
 	}
 	slices.SortFunc(out, func(a, b backup.Record) int { return a.Key.Compare(b.Key) })
 	return out, nil

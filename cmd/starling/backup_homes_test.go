@@ -6,16 +6,20 @@ import (
 	"fmt"
 	"net/http"
 	"net/http/httptest"
+	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/redis/go-redis/v9"
 
 	"github.com/starling-kv/starling/backup"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // source returns the cluster as the backup commands see it.
@@ -163,5 +167,45 @@ func TestBackupWarnsWithoutQuorum(t *testing.T) {
 		if r.code != 0 || strings.Contains(r.err, "could not be read at one moment") != warns {
 			t.Errorf("with %d of 3 nodes stopped: %+v", stopped+1, r)
 		}
+	}
+}
+
+// A home that dies right after a commit leaves a write that exists only in the log record. Its value is too large for the list there.
+func TestBackupHasPendingWrites(t *testing.T) {
+	c := startUndeleteCluster(t, node.RepairOptions{})
+	c.do("SET", "other", "v")
+	s := c.source()
+	looks, err := s.Look(t.Context(), 0, 1)
+	c.check(err)
+	records, err := c.readRecords(s, looks)
+	c.check(err)
+	other := records[slices.IndexFunc(records, func(r backup.Record) bool { return kv.IsOneGroup(r.Key.Bucket) && r.Key.Name == "other" })]
+
+	key, value := kv.Key{Bucket: "redis-9" + kv.GroupAll, Name: "k"}, bytes.Repeat([]byte("x"), 2<<20)
+	data := other.Record
+	data.Live = slices.Clone(data.Live)
+	data.Live[0].Value.Inline, data.Live[0].Value.External = nil, true
+	data.Live[0].Value.Length, data.Live[0].Value.Checksum = uint64(len(value)), kv.Checksum(value)
+	write := kv.PendingWrite{Key: key, Record: data, Encoded: kv.AppendRecord(nil, data), Blobs: []kv.Blob{{Dot: data.Live[0].Dot, Data: value}}}
+	by := kv.Author{N: data.NMax, Stamp: data.Live[0].Value.Stamp, Session: 1, Mint: func() vclock.Actor { return data.Live[0].Dot.Actor }}
+	log, _ := kv.Record{NMax: data.NMax}.Reissued(data.Home.Number, data.Home.Step).WithPending(key.Log(), []kv.PendingWrite{write}, by)
+	raw, err := backup.AppendRecord(nil, key.Log(), s.partition(key), log, [][]byte{value})
+	c.check(err)
+	s.from(&backup.Manifest{Parts: make([]backup.Part, 2)}, false)
+	got, err := s.Restore(t.Context(), []backup.Record{{Key: key.Log(), Partition: s.partition(key), Record: log, Raw: raw}})
+	if c.check(err); len(got.Failed) > 0 {
+		t.Fatalf("%+v", got)
+	}
+
+	starling(t, "", "backup", "create", c.repository)
+	if r := starling(t, "", "backup", "get", c.repository, key.Bucket+"/k"); r.out != string(value) {
+		t.Errorf("backup get prints %d bytes: %s", len(r.out), r.err)
+	}
+	restored := startUndeleteCluster(t, node.RepairOptions{})
+	r := starling(t, "", "backup", "restore", c.repository)
+	reader := redis.NewClient(&redis.Options{Addr: restored.configs[0].Redis.Listen, DB: 9, ReadTimeout: time.Minute})
+	defer reader.Close()
+	if got, err := reader.Get(t.Context(), "k").Bytes(); !bytes.Equal(got, value) {
+		t.Errorf("GET returns %d bytes and %v after the restore %+v", len(got), err, r)
 	}
 }
