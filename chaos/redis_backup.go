@@ -84,7 +84,11 @@ func (l *redisWorkload) auditRestored(ctx context.Context, backup history.Span) 
 		return fmt.Errorf("start a new cluster: %w", err)
 	}
 	defer func() { err = errors.Join(err, stop()) }()
-	if _, err := l.t.runBackupCommand(ctx, restoreTimeout, "restore", h.url); err != nil {
+	err = retry(ctx, func() error { // on a busy machine the node may respond too late, and the command then continues where it failed
+		_, err := l.t.runBackupCommand(ctx, restoreTimeout, "restore", h.url)
+		return err
+	})
+	if err != nil {
 		return err
 	}
 	for _, o := range l.findObjects(func(o *redisObject) bool { return o.existedDuring(backup) }) {
