@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"math/rand/v2"
+	"net"
 	"slices"
 	"strconv"
 	"strings"
@@ -279,15 +280,22 @@ func (r *linearRun) send(o *object, m *machine, c linear.Command, then func()) *
 			return
 		}
 		o.history = append(o.history, op)
-		r.requests.Go(func() {
-			elements, err := p.redis.call(o.database, c.Args)
+		report := func(elements []string, err error) {
 			r.gate.post(name, func(uint64) {
-				if err != nil || m.process != p { // the goroutines of a killed process go on, but no client hears them
+				switch {
+				case op.Done:
+				case err != nil || m.process != p:
 					finish(linear.Unknown, "connection lost")
-					return
+				default:
+					finish(c.Interpret(elements))
 				}
-				finish(c.Interpret(elements))
 			})
+		}
+		// The goroutines of a killed process go on, and race with its shutdown. The client must not wait for them.
+		stop := context.AfterFunc(p.endpoint.process, func() { report(nil, net.ErrClosed) })
+		r.requests.Go(func() {
+			defer stop()
+			report(p.redis.call(o.database, c.Args))
 		})
 	})
 	return op
