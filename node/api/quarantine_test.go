@@ -67,7 +67,7 @@ func TestQuarantineRefused(t *testing.T) {
 		{"/quarantine?after=65536/b/k", nil, 400, "what next says"},
 		{"/quarantine?after=-1/b/k", nil, 400, "what next says"},
 		{"/quarantine?after=7/b/k?heap/milk", nil, 400, "not known to this version"},
-		{"/quarantine?after=7/b/k?set/", nil, 400, "an item has a name"},
+		{"/quarantine?after=7/b/k?set/", nil, 400, "the name of an item is empty"},
 		{"/quarantine?page=2", nil, 400, "known here are after, limit"},
 		{"/quarantine", errBroken, 500, "logged as request"},
 	} {
