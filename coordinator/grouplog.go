@@ -91,6 +91,7 @@ func (d *decision) commit(ctx context.Context, s *logStep) error {
 	}
 	select {
 	case <-s.done:
+		d.awaitTurn() // a round ends all of its steps together
 		return s.err
 	case <-ctx.Done():
 	}

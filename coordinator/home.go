@@ -74,7 +74,7 @@ func (c *Coordinator) atHome(ctx context.Context, pl plan, key kv.Key, alone boo
 }
 
 func (d *decision) once(ctx context.Context, do func(*decision) error) (err error) {
-	if d.seats, err = d.homes.enter(ctx, d.key, d.alone); err != nil {
+	if d.seats, err = d.enter(ctx); err != nil {
 		return err
 	}
 	defer func() { d.homes.exit(d.seats) }()

@@ -91,9 +91,13 @@ type seat struct {
 type seats struct{ own, group seat }
 
 // enter takes the places of a request, and waits for them until ctx ends. Requests come in turn.
-func (h *homes) enter(ctx context.Context, key kv.Key, alone bool) (seats, error) {
-	return h.enterBy(key, alone, func(t *keyTurn, places int64) bool {
-		return t.places.TryAcquire(places) || t.places.Acquire(ctx, places) == nil // Acquire has ctx make its timer
+func (d *decision) enter(ctx context.Context) (seats, error) {
+	return d.homes.enterBy(d.key, d.alone, func(t *keyTurn, places int64) bool {
+		if t.places.TryAcquire(places) { // Acquire has ctx make its timer
+			return true
+		}
+		defer d.awaitTurn() // all requests that waited for the group go on together, and queue for their keys
+		return t.places.Acquire(ctx, places) == nil
 	})
 }
 
