@@ -109,8 +109,7 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 			if stale := pl.newer(a.err); stale != nil {
 				return none, stale
 			}
-			e.take(pl, a)
-			e.yield(pl, a.err)
+			e.receive(pl, a)
 			if i := answered(e.tries, e.home); i >= 0 {
 				return e.tries[i].got, e.tries[i].err
 			}
@@ -209,12 +208,6 @@ func (e *errand[T]) open() int {
 
 // take notes what became of a try.
 func (e *errand[T]) take(pl plan, a called[int, T]) {
-	if a.from == e.latest {
-		e.stopWatching(a.err == nil)
-	}
-	if e.home {
-		a.err = asBusy(a.err)
-	}
 	t := &e.tries[a.from]
 	t.got, t.err = a.got, a.err
 	ours, told := errors.AsType[*kv.Error](a.err)
@@ -232,9 +225,21 @@ func (e *errand[T]) take(pl plan, a called[int, T]) {
 	default:
 		t.state, e.doubt, e.last = tryDoubtful, true, pl.withName(t.owner, a.err)
 	}
-	if busy && a.from == e.latest {
-		e.endRound()
+}
+
+// receive handles the result of a try.
+func (e *errand[T]) receive(pl plan, a called[int, T]) {
+	if e.home {
+		a.err = asBusy(a.err)
 	}
+	e.take(pl, a)
+	if a.from == e.latest {
+		e.stopWatching(a.err == nil)
+		if ours, told := errors.AsType[*kv.Error](a.err); e.home && told && isBusyHome(ours) {
+			e.endRound()
+		}
+	}
+	e.yield(pl, a.err)
 }
 
 // endRound has the request begin at the first owner again, after a pause. The next owner would depose the home.

@@ -25,7 +25,8 @@ func (w *world) termsBegun() (n uint64) {
 
 // incrementField sends an increment of a hash field, which goes through the group's log.
 func incrementField(n *node) error {
-	_, err := n.Edit(context.Background(), Edit{Key: cart, Ops: []Op{{Verb: VerbAdd, Item: Item{Kind: kv.ItemHash, Name: "a"}, Amount: kv.Number{Whole: 1}}}})
+	add := Op{Verb: VerbAdd, Item: Item{Kind: kv.ItemHash, Name: "a"}, Amount: kv.Number{Whole: 1}}
+	_, err := n.Edit(context.Background(), Edit{Key: cart, Ops: []Op{add}})
 	return err
 }
 
@@ -238,14 +239,15 @@ func TestCatchUpOutlivesItsRequests(t *testing.T) {
 	})
 }
 
-// A request whose time runs out while the home begins its term is told of a timeout, and not of an internal error.
+// A request whose time runs out while the home begins its term fails with a timeout, and not with an internal error.
 func TestDeadlineAtTheHomeIsATimeout(t *testing.T) {
 	for sender := range 2 {
 		lives(t, 3, func(w *world) {
 			w.homed = true
 			owners := w.owners(cart)
 			owners[0].set(trouble{hangs: true, disk: time.Minute})
-			_, err := owners[sender].Edit(context.Background(), Edit{Options: Options{Timeout: 80 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}})
+			edit := Edit{Options: Options{Timeout: 80 * time.Millisecond}, Key: cart, Ops: []Op{set(Item{}, "v")}}
+			_, err := owners[sender].Edit(context.Background(), edit)
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeTimeout || e.Outcome != kv.NotApplied {
 				t.Errorf("sent to owner %d: %v", sender, err)
 			}

@@ -95,7 +95,7 @@ func (d *decision) shareCatchUp(ctx context.Context, kinds []kv.ItemKind) error 
 	}
 	if isNew {
 		own := &decision{Coordinator: d.Coordinator, pl: d.pl, key: d.key, term: d.term, number: d.number}
-		run := func() { own.homes.catchUps.finish(id, own.blameRivals(own.take(own.base, kinds))) } //nolint:contextcheck // it outlives ctx
+		run := func() { own.homes.catchUps.finish(id, own.blameRivals(own.take(own.base, kinds))) }
 		if !d.spawn(run) {
 			d.homes.catchUps.finish(id, errClosing)
 		}

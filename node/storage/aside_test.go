@@ -16,6 +16,7 @@ type slowSync struct {
 
 	syncs int
 	err   error
+	hang  time.Duration // added to that second
 }
 
 func (e *slowSync) Commit(b *storage.Batch, sync bool) error {
@@ -28,7 +29,7 @@ func (e *slowSync) Commit(b *storage.Batch, sync bool) error {
 func (e *slowSync) BeginSync() func() error {
 	return func() error {
 		e.syncs++
-		time.Sleep(time.Second)
+		time.Sleep(time.Second + e.hang)
 		return e.err
 	}
 }
@@ -92,4 +93,41 @@ func TestSyncAsideFails(t *testing.T) {
 			t.Error(err)
 		}
 	})
+}
+
+// Stalled grows while a sync hangs, also one that runs beside commits. It stays 0 on a disk that is always slow.
+func TestStalled(t *testing.T) {
+	for _, aside := range []bool{false, true} {
+		synctest.Test(t, func(t *testing.T) {
+			engine := &slowSync{Engine: memory.New().Open()}
+			s, err := storage.Open(engine, options(1))
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer s.Close()
+			mint := minter()
+			for i, c := range []struct{ hang, after, want time.Duration }{
+				{0, 900 * time.Millisecond, 0},
+				{0, 900 * time.Millisecond, 0},
+				{time.Minute, 5 * time.Second, 3 * time.Second},
+			} {
+				if engine.hang = c.hang; aside {
+					mustSubmit(t, s, slot("unsynced"), false, put(mint, []byte("x"), all))
+				}
+				synced := make(chan error)
+				go func() { synced <- submit(s, slot("synced"), true, put(mint, []byte("x"), all)) }()
+				time.Sleep(c.after)
+				if got := s.Stalled(); got != c.want {
+					t.Errorf("aside %v, sync %d: stalled for %v, want %v", aside, i, got, c.want)
+				}
+				if err := <-synced; err != nil {
+					t.Fatal(err)
+				}
+			}
+			time.Sleep(time.Minute)
+			if got := s.Stalled(); got != 0 {
+				t.Errorf("aside %v: an idle store is stalled for %v", aside, got)
+			}
+		})
+	}
 }

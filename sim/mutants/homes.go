@@ -230,7 +230,7 @@ func homes() []planted {
 			name: "a deposed home passes to the next owner", breaks: "rival homes come to rest under load",
 			pkg: asked, test: "TestRivalHomesComeToRest",
 			file: "coordinator/errand.go",
-			old:  "			e.yield(pl, a.err)\n",
+			old:  "	e.yield(pl, a.err)\n",
 			new:  "",
 		},
 		{
@@ -258,8 +258,8 @@ func homes() []planted {
 			name: "a refusal for overload moves the home", breaks: "a request that a busy home refuses is sent to no other owner",
 			pkg: asked, test: "TestOverloadedHomeIsKept",
 			file: "coordinator/errand.go",
-			old:  "	if busy && a.from == e.latest {",
-			new:  "	if false {",
+			old:  "e.home && told && isBusyHome(ours) {\n",
+			new:  "told && isBusyHome(ours) && false {\n",
 		},
 		{
 			name: "a home that replies to probes is always kept", breaks: "a home that completes nothing is replaced",
