@@ -16,6 +16,27 @@ import (
 // read.
 const tableVersion = 1
 
+// slotsVersion is the first byte of a table that has a bucket with [kv.GroupSlot]. The rest is the same. Release 0.3 cannot
+// place the keys of such a bucket, so it must neither start with the table nor learn it from a peer.
+const slotsVersion = 2
+
+// HasSlots reports whether a bucket with [kv.GroupSlot] was ever created.
+func (t Table) HasSlots() bool {
+	for name := range t.entries {
+		if kv.HasSlots(name) {
+			return true
+		}
+	}
+	return false
+}
+
+func (t Table) version() byte {
+	if t.HasSlots() {
+		return slotsVersion
+	}
+	return tableVersion
+}
+
 // Bounds of decoded tables: beyond them is damage.
 const (
 	maxEntries    = 1 << 20
@@ -26,7 +47,7 @@ const (
 
 // Append appends the encoding of t. Equal tables have equal ones.
 func (t Table) Append(dst []byte) []byte {
-	dst = binary.AppendUvarint(append(dst, tableVersion), uint64(len(t.entries)))
+	dst = binary.AppendUvarint(append(dst, t.version()), uint64(len(t.entries)))
 	var entry []byte
 	for _, name := range slices.Sorted(maps.Keys(t.entries)) {
 		entry = t.entries[name].append(entry[:0])
@@ -41,7 +62,8 @@ func Decode(b []byte) (Table, error) {
 		return Table{}, nil
 	}
 	rd := wire.NewReader(b)
-	if v := rd.Byte(); v != tableVersion {
+	v := rd.Byte()
+	if v != tableVersion && v != slotsVersion {
 		return Table{}, fmt.Errorf("decode the table of buckets: version %d is of a later release: upgrade this node", v)
 	}
 	entries := make(map[string]Entry)
@@ -53,6 +75,9 @@ func Decode(b []byte) (Table, error) {
 			rd.Fail(wire.ErrBadValue)
 		}
 		entries[name], last = e, name
+	}
+	if v != (Table{entries: entries}).version() {
+		rd.Fail(wire.ErrBadValue)
 	}
 	if err := rd.Close(); err != nil {
 		return Table{}, fmt.Errorf("decode the table of buckets: %w", err)

@@ -74,3 +74,17 @@ func TestDecodeRefusesDamage(t *testing.T) {
 		t.Errorf("nothing: %+v, %v", got, err)
 	}
 }
+
+// Release 0.3 reads only version 1. It must read every table except those with a bucket whose keys it cannot place.
+func TestVersionOfTable(t *testing.T) {
+	for name, want := range map[string]byte{"plain": 1, "q~tag": 1, "q~one": 1, "q~slot": 2} {
+		table, err := Table{}.Put(name, Change{Policy: LWW, Default: 3}, 1, time.Unix(1, 0))
+		if err != nil {
+			t.Fatal(err)
+		}
+		b := table.Append(nil)
+		if got, err := Decode(b); err != nil || b[0] != want || got.Digest() != table.Digest() {
+			t.Errorf("%s: version %d, want %d; %v", name, b[0], want, err)
+		}
+	}
+}

@@ -31,6 +31,9 @@ var (
 	ErrRefused = errors.New("the bucket stays as it is")
 	ErrPolicy  = fmt.Errorf("%w: one that shows the latest value alone (policy lww) does not go back to siblings; "+
 		"use another one; or, if none of its keys is needed, delete them and the bucket, and create it again", ErrRefused)
+	// ErrOldMember refuses a bucket with [kv.GroupSlot] during an upgrade.
+	ErrOldMember = fmt.Errorf("%w: a member runs release 0.3, which cannot store a bucket whose name ends in %s; upgrade it, or use %s",
+		ErrRefused, kv.GroupSlot, kv.GroupTag)
 	ErrFull = fmt.Errorf("%w: %d buckets at most have properties; delete one, or put its name into the keys of another",
 		ErrRefused, MaxBuckets)
 	ErrLong = fmt.Errorf("%w: the names of all buckets that ever had properties fill their table; "+
@@ -100,10 +103,15 @@ type Change struct {
 	Keep    bool // the policy that the bucket has, if it exists
 	Home    bool // one owner decides about each key, from now on and for good
 	Default int  // the n of buckets that choose none
+	// Unless names another bucket. If that one exists, nothing changes.
+	Unless string
 }
 
 // Put creates a bucket, or changes all its properties. by is the node that does so.
 func (t Table) Put(name string, c Change, by kv.NodeID, now time.Time) (Table, error) {
+	if other, known := t.Get(c.Unless); known && !other.Deleted {
+		return t, nil
+	}
 	e, known := t.Get(name)
 	fresh := !known || e.Deleted
 	if err := t.admit(name, known, fresh); err != nil {

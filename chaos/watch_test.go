@@ -23,7 +23,7 @@ import (
 )
 
 const (
-	watchedBucket = "redis-0~tag" // the bucket of Redis database 0, so that all watchers follow the same writes
+	watchedBucket = "redis-0~slot" // the bucket of Redis database 0, so that all watchers follow the same writes
 	watchedKeys   = 10_000
 	hotKeys       = 20       // these keys are rewritten all the time, so that a replay would show older values
 	otherKeys     = "other:" // the prefix of keys that are written and never deleted, and whose values are not checked

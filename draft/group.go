@@ -40,6 +40,9 @@ func (g *Group) at(key kv.Key) (*Draft, error) {
 
 // Commit makes all changes, in one step.
 func (g *Group) Commit(ctx context.Context) error {
+	if len(g.order) == 1 && g.order[0].key == g.turn.Key { // the usual case in a bucket with [kv.GroupSlot]
+		return g.order[0].Commit(ctx)
+	}
 	var changes []coordinator.Change
 	for _, d := range g.order {
 		if !d.opened {

@@ -8,6 +8,9 @@ import "strings"
 const (
 	GroupTag = "~tag" // keys with the same {tag} in their names
 	GroupAll = "~one" // all keys of the bucket
+	// GroupSlot is GroupTag, and the key whose whole name is the tag belongs to the group too, as in a hash slot of
+	// Redis Cluster. Release 0.3 refuses such bucket names.
+	GroupSlot = "~slot"
 )
 
 // groupBits is how many of the first bits of [Key.Hash] are those of the group. No layout has more
@@ -23,9 +26,15 @@ func Grouped(bucket string) bool { return Ungrouped(bucket) != bucket }
 // IsOneGroup reports whether all keys of the bucket are one group.
 func IsOneGroup(bucket string) bool { return groupSuffix(bucket) == GroupAll }
 
+// HasSlots reports whether the bucket's name ends in [GroupSlot].
+func HasSlots(bucket string) bool { return groupSuffix(bucket) == GroupSlot }
+
+// groupSuffix returns the end of the name that says how keys are grouped, or "" if there is none.
 func groupSuffix(bucket string) string {
-	if at := len(bucket) - len(GroupTag); at > 0 && bucket[at] == GroupTag[0] {
-		return bucket[at:]
+	if at := strings.LastIndexByte(bucket, '~'); at > 0 {
+		if end := bucket[at:]; end == GroupTag || end == GroupAll || end == GroupSlot {
+			return end
+		}
 	}
 	return ""
 }
@@ -39,6 +48,11 @@ func (k Key) Group() (group Key, ok bool) {
 	case GroupTag:
 		tag := tagOf(k.Name)
 		return Key{Bucket: k.Bucket, Name: tag}, tag != ""
+	case GroupSlot: // the untagged key stands for the group, so a key that is alone needs no second record
+		if tag := tagOf(k.Name); tag != "" {
+			return Key{Bucket: k.Bucket, Name: tag[1 : len(tag)-1]}, true
+		}
+		return k.Own(), true
 	}
 	return Key{}, false
 }
@@ -56,9 +70,4 @@ func tagOf(name string) string {
 }
 
 // Ungrouped returns a bucket's name without the end that names groups.
-func Ungrouped(bucket string) string {
-	if end := groupSuffix(bucket); end == GroupTag || end == GroupAll {
-		return strings.TrimSuffix(bucket, end)
-	}
-	return bucket
-}
+func Ungrouped(bucket string) string { return strings.TrimSuffix(bucket, groupSuffix(bucket)) }

@@ -15,6 +15,12 @@ func TestGroupsArePlacedTogether(t *testing.T) {
 		{Key{Bucket: "q~tag", Name: "{x}a"}, Key{Bucket: "q~tag", Name: "{y}a"}, false},
 		{Key{Bucket: "q~tag", Name: "{}a"}, Key{Bucket: "q~tag", Name: "{}b"}, false},
 		{Key{Bucket: "q~tag", Name: "a"}, Key{Bucket: "q~tag", Name: "b"}, false},
+		{Key{Bucket: "q~tag", Name: "x"}, Key{Bucket: "q~tag", Name: "a:{x}"}, false},
+		{Key{Bucket: "q~slot", Name: "x"}, Key{Bucket: "q~slot", Name: "a:{x}"}, true},
+		{Key{Bucket: "q~slot", Name: "{x}"}, Key{Bucket: "q~slot", Name: "b{x}{y}"}, true},
+		{Key{Bucket: "q~slot", Name: "a{{x}}"}, Key{Bucket: "q~slot", Name: "{x"}, true},
+		{Key{Bucket: "q~slot", Name: "{}a"}, Key{Bucket: "q~slot", Name: "{}b"}, false},
+		{Key{Bucket: "q~slot", Name: "a"}, Key{Bucket: "q~slot", Name: "b"}, false},
 		{Key{Bucket: "q", Name: "{x}a"}, Key{Bucket: "q", Name: "{x}b"}, false},
 	} {
 		a, b := c.a.Hash(), c.b.Hash()
@@ -28,7 +34,7 @@ func TestGroupsArePlacedTogether(t *testing.T) {
 		}
 	}
 	for bucket, valid := range map[string]bool{
-		"q~one": true, "q~tag": true, "~tag": false, "~one": false, "q~two": false, "q~one~one": false,
+		"q~one": true, "q~tag": true, "q~slot": true, "~tag": false, "~one": false, "q~two": false, "q~one~one": false,
 	} {
 		if err := (Key{Bucket: bucket, Name: "a"}).Validate(); err == nil != valid || Grouped(bucket) && !valid && bucket != "q~one~one" {
 			t.Errorf("bucket %s: %v", bucket, err)

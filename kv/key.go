@@ -105,7 +105,7 @@ func quoted(s string) string {
 // bits, which place them, and nothing else.
 func (k Key) Hash() uint64 {
 	hash := k.hash()
-	if group, ok := k.Group(); ok {
+	if group, ok := k.Group(); ok && group.Name != k.Name {
 		const rest = 1<<(64-groupBits) - 1
 		hash = group.hash()&^rest | hash&rest
 	}
@@ -138,8 +138,8 @@ func (k Key) Validate() error {
 	case k.Bucket == "" || len(k.Bucket) > MaxBucketBytes:
 		return fmt.Errorf("a bucket has 1 to %d characters, this one has %d", MaxBucketBytes, len(k.Bucket))
 	case strings.ContainsFunc(Ungrouped(k.Bucket), notBucketRune):
-		return fmt.Errorf("bucket %q: use letters, digits, '.', '_' and '-' only, and %s or %s at the end if its keys are to be groups",
-			k.Bucket, GroupTag, GroupAll)
+		return fmt.Errorf("bucket %q: use letters, digits, '.', '_' and '-' only, and %s, %s or %s at the end if its keys are to be groups",
+			k.Bucket, GroupSlot, GroupTag, GroupAll)
 	case k.Bucket == "." || k.Bucket == "..":
 		return fmt.Errorf("bucket %q: the names '.' and '..' are not allowed", k.Bucket)
 	case k.Name == "":

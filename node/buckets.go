@@ -29,7 +29,13 @@ func (c *Core) bucket(name string) (bucket.Entry, error) {
 	if !c.world.Clock.Runs() {
 		return bucket.Entry{}, errClockUnsure
 	}
-	e, _ := c.properties.Current().Get(name)
+	e, known := c.properties.Current().Get(name)
+	if !known && kv.HasSlots(name) { // only its creation checks that all members can store it
+		return e, &kv.Error{
+			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+			Message: "this node does not know bucket " + name + ": create it with starling bucket set " + name + " --home",
+		}
+	}
 	return e, nil
 }
 
@@ -63,6 +69,11 @@ func (b buckets) Put(ctx context.Context, name string, c bucket.Change) (unheard
 			return nil, err
 		}
 		if err := b.allCan(ctx, b.storing(kv.SchemaHomes, "buckets with homes")); err != nil {
+			return nil, err
+		}
+	}
+	if kv.HasSlots(name) {
+		if err := b.allowSlots(ctx); err != nil {
 			return nil, err
 		}
 	}

@@ -117,6 +117,7 @@ type Core struct {
 	courier     *change.Courier
 	feeder      *antientropy.Feeder
 	several     several
+	upgraded    upgradedMembers
 	watches     *watch.Watches
 	pendingLogs watch.PendingLogs
 	repairs     repairs

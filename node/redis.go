@@ -27,6 +27,7 @@ func (n *Node) serveRedis() {
 		defer cancel()
 		return n.redis.Close(ctx)
 	})
+	n.serving.Go(func() { n.learnReleases(n.running) })
 	n.serving.Go(func() { n.report("redis", n.redis.Serve(n.listeners.redis)) })
 }
 

@@ -106,20 +106,27 @@ func TestScriptsTakeTurns(t *testing.T) {
 }
 
 // A new cluster serves its first Redis commands while a member is down, and the databases that
-// these commands create have groups and homes.
+// these commands create have groups and homes. A node that has never learned the member's release creates nothing.
 func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
+	await(t, "the others know the release of the member", func() bool {
+		return nodes[0].upgraded.has(nodes[2].ID()) && nodes[1].upgraded.has(nodes[2].ID())
+	})
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
+	}
+	nodes[1].upgraded.ids.Clear()
+	if got, names := redis(t, nodes[1], "SET a 1"), nodes[1].Buckets().Names(); !strings.HasPrefix(got, "-LOADING") || len(names) > 0 {
+		t.Errorf("without knowing the release: %s, and the buckets are %q", got, names)
 	}
 	for _, step := range []struct{ command, want string }{{"RPUSH {q}a job", ":1"}, {"RENAME {q}a {q}b", "+OK"}, {"LPOP {q}b", "job"}} {
 		if got := redis(t, nodes[0], "%s", step.command); got != step.want {
 			t.Errorf("%s: %s, want %s", step.command, got, step.want)
 		}
 	}
-	if names := nodes[0].Buckets().Names(); len(names) != 1 || names[0] != "redis-0~tag" {
-		t.Errorf("the buckets are %q, want only redis-0~tag", names)
+	if names := nodes[0].Buckets().Names(); len(names) != 1 || names[0] != "redis-0~slot" {
+		t.Errorf("the buckets are %q, want only redis-0~slot", names)
 	}
 	if err := nodes[1].CanWatch(t.Context()); err != nil {
 		t.Errorf("the first watcher is refused: %v", err)

@@ -270,7 +270,7 @@ func TestRestoreUndoesDeletes(t *testing.T) {
 			c.check(c.redis[0].FlushDB(t.Context()).Err())
 			c.check(c.redis[1].Del(t.Context(), c.redis[1].Keys(t.Context(), "*").Val()...).Err())
 			if collected {
-				for _, path := range []string{"plain/value", "plain/counter", "homed/value", "redis-0~tag/counter", "redis-8~one/string"} {
+				for _, path := range []string{"plain/value", "plain/counter", "homed/value", "redis-0~slot/counter", "redis-8~one/string"} {
 					c.awaitCollection(path)
 				}
 			}
@@ -327,7 +327,7 @@ func TestRestoreKeepsNewerData(t *testing.T) {
 	want := c.contents(keys)
 
 	got := c.restore("--deleted")
-	for _, name := range []string{"plain/value", "plain/counter", "latest/value", "redis-0~tag/retyped", "redis-8~one/list list head"} {
+	for _, name := range []string{"plain/value", "plain/counter", "latest/value", "redis-0~slot/retyped", "redis-8~one/list list head"} {
 		if !slices.Contains(got.Changed, name) {
 			t.Errorf("%s is not listed as changed: %q", name, got.Changed)
 		}

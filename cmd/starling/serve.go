@@ -63,7 +63,7 @@ type serveCmd struct {
 	Durability string        `enum:"sync,async" default:"sync" help:"Acknowledge a write when it is synced to disk, or async."`
 
 	Redis            string   `placeholder:"HOST:PORT" help:"Address for clients of Redis, such as 127.0.0.1:6379. Default: none."`
-	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for databases 0, 1 and so on. Default: redis-0~tag to redis-7~tag, then redis-8~one to redis-15~one."` //nolint:lll // one tag
+	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for databases 0, 1 and so on. Default: redis-0~slot to redis-7~slot, then redis-8~one to redis-15~one."` //nolint:lll // one tag
 	RedisN           int      `placeholder:"NODES" help:"For clients of Redis: replicas."`
 	RedisR           string   `placeholder:"COUNT" help:"For clients of Redis: replicas that answer a read."`
 	RedisW           string   `placeholder:"COUNT" help:"For clients of Redis: replicas that must acknowledge a write."`

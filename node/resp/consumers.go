@@ -151,6 +151,10 @@ func createGroup(c *call) error {
 		return err
 	case !s.there() && !makes:
 		return errGroupNeedsKey
+	}
+	switch _, err = s.position(c.args[4]); { // before the stream is stored: a transaction goes on after an error
+	case err != nil:
+		return err
 	case g != nil:
 		return failure("BUSYGROUP Consumer Group name already exists")
 	case len(name) > longestGroupName:

@@ -2,6 +2,7 @@ package resp
 
 import (
 	"context"
+	"errors"
 
 	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/kv"
@@ -9,21 +10,27 @@ import (
 
 // This file says which buckets the databases are. Unless the operator has named them, the keys of
 // databases 0 to 7 are grouped by their {tags}, and those of each database from 8 on are one group.
-// Databases that were made before there were groups stay as they are.
+// A database keeps the bucket that an earlier release has created for it, because the name decides placement.
 
 // firstWhole is the first database whose keys are one group.
 const firstWhole = 8
 
-// database returns the bucket of a database: one that exists, or the one that is to be made.
+// database returns the bucket of a database: the oldest kind that exists, or the one that is to be created.
 func (s Settings) database(t bucket.Table, db int) string {
-	name := s.Buckets[db]
-	if e, known := t.Get(name); !s.grouped || known && !e.Deleted || s.againstHomes(name, bucket.Properties{}) != "" {
+	exists := func(name string) bool {
+		e, known := t.Get(name)
+		return known && !e.Deleted
+	}
+	switch name := s.Buckets[db]; {
+	case !s.grouped || exists(name) || s.againstHomes(name, bucket.Properties{}) != "":
 		return name
-	}
-	if db < firstWhole {
+	case db >= firstWhole:
+		return name + kv.GroupAll
+	case exists(name + kv.GroupTag):
 		return name + kv.GroupTag
+	default:
+		return name + kv.GroupSlot
 	}
-	return name + kv.GroupAll
 }
 
 func (s Settings) databases(t bucket.Table) []string {
@@ -48,11 +55,32 @@ func (c *client) ready(ctx context.Context) error {
 		return ctx.Err()
 	}
 	c.bucket = s.database(s.Properties.Table(), c.db)
-	err := s.make(ctx, c.bucket)
+	var err error
+	if s.grouped && kv.HasSlots(c.bucket) {
+		err = c.createTagged(ctx)
+	} else {
+		err = s.make(ctx, c.bucket)
+	}
 	if hasCode(err, kv.CodeBadRequest) && kv.Grouped(c.bucket) && s.grouped {
 		c.bucket = s.Buckets[c.db] // the cluster's default w rules out homes, and groups need them
 		err = s.make(ctx, c.bucket)
 	}
+	return err
+}
+
+// createTagged creates the bucket of a database whose keys are grouped by tags. While a member runs release 0.3, it
+// creates the bucket that such a member would. Another node may have created either one without this node's knowledge.
+func (c *client) createTagged(ctx context.Context) error {
+	s := c.server
+	if known, err := s.suits(c.bucket); known {
+		return err
+	}
+	slots, tags := c.bucket, s.Buckets[c.db]+kv.GroupTag
+	_, err := s.Properties.Put(ctx, slots, bucket.Change{Policy: bucket.LWW, Home: true, Unless: tags})
+	if errors.Is(err, bucket.ErrOldMember) {
+		_, err = s.Properties.Put(ctx, tags, bucket.Change{Policy: bucket.LWW, Home: true, Unless: slots})
+	}
+	c.bucket = s.database(s.Properties.Table(), c.db)
 	return err
 }
 

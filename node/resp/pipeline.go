@@ -3,7 +3,6 @@ package resp
 import (
 	"cmp"
 	"errors"
-	"slices"
 	"strings"
 
 	"github.com/starling-kv/starling/kv"
@@ -171,20 +170,23 @@ type lane struct {
 // that finds the id of a job in a list must find the job that was written before.
 func (c *client) lanes(calls []call) []lane {
 	sites := make([]kv.Key, len(calls))
-	var whole []kv.Key // groups
+	var whole map[string]bool // by the names of groups
 	for i := range calls {
 		cmd, names := c.server.table.onKeys(calls[i].args)
 		sites[i] = kv.Key{Bucket: c.bucket, Name: string(names[0])}
 		if cmd.flags&writes == 0 && len(names) == 1 && !strings.HasPrefix(cmd.name, nameEval) {
 			continue
 		}
-		if group, ok := sites[i].Group(); ok && !slices.Contains(whole, group) {
-			whole = append(whole, group)
+		if group, ok := sites[i].Group(); ok {
+			if whole == nil {
+				whole = make(map[string]bool, len(calls))
+			}
+			whole[group.Name] = true
 		}
 	}
 	all, at := make([]lane, 0, len(calls)), make(map[string]int, len(calls))
 	for i, site := range sites {
-		if group, ok := site.Group(); ok && slices.Contains(whole, group) {
+		if group, ok := site.Group(); ok && whole[group.Name] {
 			site = group
 		}
 		if _, ok := at[site.Name]; !ok {

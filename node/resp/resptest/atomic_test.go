@@ -1,6 +1,7 @@
 package resptest
 
 import (
+	"net/http"
 	"slices"
 	"strconv"
 	"strings"
@@ -133,6 +134,15 @@ func TestFailedXReadGroupChangesNothing(t *testing.T) {
 	}
 }
 
+func TestFailedXGroupCreateChangesNothing(t *testing.T) {
+	testBoth(t, []step{
+		{"MULTI", "OK", ""},
+		{"XGROUP CREATE KEY g nonsense MKSTREAM", "QUEUED", ""},
+		{"EXISTS KEY", "QUEUED", ""},
+		{"EXEC", "[ERR Invalid stream ID specified as stream command argument 0]", ""},
+	})
+}
+
 func TestScriptListsKeys(t *testing.T) {
 	const count = 1100 // more than one page
 	c := open(t)
@@ -158,4 +168,35 @@ func TestScriptListsKeys(t *testing.T) {
 	c.expect(t, `EVAL "redis.call('flushdb') redis.call('set', 'last', 1) return redis.call('randomkey')" 0`, `"last"`)
 	c.expect(t, "KEYS *", `["last"]`)
 	c.ask("DEL last")
+}
+
+// As in Redis Cluster, a key is in one group with the keys that have its name as their tag.
+func TestNameAndItsTag(t *testing.T) {
+	testBoth(t, []step{
+		{`EVAL "redis.call('hset', 'KEY', 'owner', 1) return redis.call('incr', 'turns:{KEY}')" 2 KEY turns:{KEY}`, "1", ""},
+		{`EVAL "return redis.call('incr', 'turns:{KEY}')" 1 KEY`, "2", ""},
+		{"RENAME turns:{KEY} KEY", "OK", ""},
+		{"RPUSH {KEY}:list a", "1", ""},
+		{"MGET KEY turns:{KEY}", `["2" nil]`, ""},
+		{"DEL KEY", "1", ""},
+		{"keys *KEY*", `["{KEY}:list"]`, ""},
+	})
+	open(t).ask("SET moving v")
+	readWhileWriting(t, "0", []string{"RENAME moving x:{moving}", "RENAME x:{moving} moving"},
+		map[string][]string{"EXISTS moving x:{moving}": {"1"}})
+}
+
+// A database keeps the bucket that release 0.3 has created for it, and so its placement.
+func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
+	c := open(t)
+	c.ask("SELECT 7") // before the bucket exists
+	if status, answer := request(t, http.MethodPut, "/buckets/redis-7~tag", "application/json", `{"policy":"lww","home":true}`); status >= 300 {
+		t.Fatal(status, answer)
+	}
+	c.expect(t, "SET name v", "OK")
+	c.expect(t, "RENAME name x:{name}", "ERR these keys are not in one group.*")
+	c.expect(t, `EVAL "return redis.call('get', 'x:{name}')" 1 name`, "ERR a script changes and reads the one key.*")
+	if status, _ := request(t, http.MethodGet, "/buckets/redis-7~slot", "", ""); status != http.StatusNotFound {
+		t.Error("the database has a second bucket:", status)
+	}
 }

@@ -68,7 +68,7 @@ func many(command string, n int, word string) string {
 
 func TestCopiedBuckets(t *testing.T) {
 	bulky(t)
-	const from, to = "redis-5~tag", "redis-13~one"
+	const from, to = "redis-5~slot", "redis-13~one"
 	a, b := open(t), open(t)
 	a.ask("SELECT 5")
 	b.ask("SELECT 13")
@@ -163,7 +163,7 @@ func TestCopiesAreWhole(t *testing.T) {
 	}()
 	seen := map[string]bool{}
 	for range 100 {
-		copies(t, "redis-6~tag", "redis-14~one", "")
+		copies(t, "redis-6~slot", "redis-14~one", "")
 		got := b.ask("HMGET pair a b")
 		if words := strings.Fields(strings.Trim(got, "[]")); len(words) != 2 || words[0] != words[1] {
 			t.Fatalf("half of a change was copied: %s", got)

@@ -11,7 +11,7 @@ import (
 
 // notInScripts begins the refusals of what scripts may not do.
 var notInScripts = []string{
-	"ERR a script uses one key", "ERR a script changes and reads the one key", "ERR This Redis command is not allowed from script",
+	"ERR a script uses one key", "ERR a script can list keys only", "ERR This Redis command is not allowed from script",
 	"ERR Unknown Redis command called from script", "ERR Wrong number of args calling Redis command from script",
 }
 
@@ -28,7 +28,8 @@ func (c *conn) asScript(line string) string {
 		return c.ask(line)
 	}
 	got := c.do(append([]string{"EVAL", "return redis.call(unpack(ARGV))", "0"}, words(line)...)...)
-	if slices.ContainsFunc(notInScripts, func(refusal string) bool { return strings.HasPrefix(got, refusal) }) {
+	if slices.ContainsFunc(notInScripts, func(refusal string) bool { return strings.HasPrefix(got, refusal) }) ||
+		strings.Contains(got, "is in another group than the first key") {
 		return c.ask(line)
 	}
 	got, _, _ = strings.Cut(got, " script: ")
@@ -58,8 +59,8 @@ func TestScripts(t *testing.T) {
 			{"HGET s:h a", `"1"`},
 			{`EVAL "return redis.call('set', 's:u', 5)" 0`, "OK"}, // which it should have declared
 			{"GET s:u", `"5"`},
-			{`EVAL "redis.call('get', 's:u') return redis.call('get', 's:a')" 0`, "ERR a script changes and reads the one key"},
-			{`EVAL "return redis.call('get', 's:u')" 1 s:a`, "ERR a script changes and reads the one key"},
+			{`EVAL "redis.call('get', 's:u') return redis.call('get', 's:a')" 0`, "ERR redis-0~slot/s:a is in another group"},
+			{`EVAL "return redis.call('get', 's:u')" 1 s:a`, "ERR redis-0~slot/s:u is in another group"},
 			{`EVAL "return 1" 2 s:a s:b`, "ERR these keys are not in one group"},
 			{`EVAL "return 1" x`, "ERR value is not an integer"},
 			{`EVAL "return 1" -1`, "ERR Number of keys can't be negative"},
