@@ -60,7 +60,7 @@ func (c *Core) allowSlots(ctx context.Context) error {
 	return err
 }
 
-// learnReleases asks members for their release, until all are known to be upgraded for good or ctx ends.
+// learnReleases asks members for their release, until the disk shows that all are upgraded or ctx ends.
 func (c *Core) learnReleases(ctx context.Context) {
 	for !c.knowsAllUpgraded() && deadline.Sleep(ctx, returnPoll) == nil {
 		askOthers(ctx, c, askWithin, func(ctx context.Context, id kv.NodeID) (upgraded bool, err error) {

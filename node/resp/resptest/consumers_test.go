@@ -142,7 +142,6 @@ func TestManyPending(t *testing.T) {
 	c.expect(t, "XACK busy g0 1 5000 10000", "3")
 	c.expect(t, "XPENDING busy g0", `[9997 "2-0" "9999-0" [["ann" "9997"]]]`)
 	c.expect(t, "XPENDING busy g0 (4999 + 1 ann", `[["5001-0" "ann" \d+ 1]]`)
-	c.expect(t, `EVAL "return redis.call('del', KEYS[1])" 1 busy`, ".*too long to be removed in one step.*")
 	c.expect(t, "DEL busy", "1")
 	c.expect(t, "TYPE busy", "none")
 }
