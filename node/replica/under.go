@@ -14,6 +14,9 @@ import (
 // Bounds of what is read at once on the read loop of a connection.
 const itemsAtOnce = 16
 
+// removedInFirstPage is after how many removed items the first page of a collection may end.
+const removedInFirstPage = 16
+
 // errReadsMuch: what was asked for is to be read aside.
 var errReadsMuch = errors.New("more than a look at what is in memory")
 
@@ -110,7 +113,8 @@ func (r *Replica) firstPage(own kv.Slot, at coordinator.Range, upToDate, atOnce 
 	size, removed := 0, 0
 	err = r.scanItems(own, at, since, upToDate, func(item string, rec kv.Record) error {
 		// The first page ends early among removed items, so that the reader can turn to a node that may skip them.
-		amongRemoved := at.From == "" && removed >= storage.ManyRemoved && 2*removed > len(page.Names)
+		amongRemoved := at.From == "" && removed >= removedInFirstPage && 2*removed > len(page.Names) &&
+			r.store.HasManyRemoved(own, at.Kind, since)
 		switch {
 		case at.To != "" && item >= at.To:
 			return errPageEnd

@@ -28,8 +28,8 @@ const (
 	// liveIndexOverhead is what an index takes beside its items.
 	liveIndexOverhead = 1 << 10
 
-	// ManyRemoved is the number of removed items from which on it pays to skip them.
-	ManyRemoved = 128
+	// manyRemoved is the number of removed items from which on it pays to skip them.
+	manyRemoved = 128
 	// longWalk is the number of items from which on it pays to find a position in memory.
 	longWalk = 1024
 )
@@ -385,17 +385,17 @@ func (s *Store) readLive(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn func(*l
 	return s.live.read(own, kind, since, fn)
 }
 
-// hasManyRemoved reports whether enough items of a collection are removed or expired to pay for a scan of all.
-func (s *Store) hasManyRemoved(own kv.Slot, kind kv.ItemKind, since kv.HLC) bool {
+// HasManyRemoved reports whether enough items of a collection are removed or expired to pay for a scan of all.
+func (s *Store) HasManyRemoved(own kv.Slot, kind kv.ItemKind, since kv.HLC) bool {
 	items, err := s.ItemsOf(own, kind)
 	shown, _ := items.Count(since) // 0 if some have expired
-	return err == nil && items.Records-shown >= max(ManyRemoved, shown/16)
+	return err == nil && items.Records-shown >= max(manyRemoved, shown/16)
 }
 
 // LiveItems returns the names of up to limit items from first on, in order, without those that show nothing of since or
 // later. If ok is false, [Store.ScanItems] must tell: few items are removed, or there is no room for an index.
 func (s *Store) LiveItems(own kv.Slot, kind kv.ItemKind, first string, limit int, since kv.HLC) (names []string, ok bool) {
-	ok = s.hasManyRemoved(own, kind, since) && s.readLive(own, kind, since, func(x *liveIndex) {
+	ok = s.HasManyRemoved(own, kind, since) && s.readLive(own, kind, since, func(x *liveIndex) {
 		from := x.byName.countWhile(func(p kv.Place) bool { return p.Name < first })
 		for _, p := range x.byName.slice(from, from+limit) {
 			names = append(names, p.Name)

@@ -21,7 +21,7 @@ import (
 func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (places []kv.Place, more bool, err error) {
 	list := func(x *liveIndex) { places, more = x.places(&q) }
 	if s.live.read(own, kv.ItemZSet, since, list) ||
-		(q.Skip > longWalk || s.hasManyRemoved(own, kv.ItemZSet, since)) && s.readLive(own, kv.ItemZSet, since, list) {
+		(q.Skip > longWalk || s.HasManyRemoved(own, kv.ItemZSet, since)) && s.readLive(own, kv.ItemZSet, since, list) {
 		return places, more, nil
 	}
 	if s.index.err() == nil {
@@ -41,7 +41,7 @@ func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) 
 		from, to := x.scoreBounds(&q)
 		n = uint64(to - from)
 	}
-	if s.live.read(own, kv.ItemZSet, since, count) || s.hasManyRemoved(own, kv.ItemZSet, since) && s.readLive(own, kv.ItemZSet, since, count) {
+	if s.live.read(own, kv.ItemZSet, since, count) || s.HasManyRemoved(own, kv.ItemZSet, since) && s.readLive(own, kv.ItemZSet, since, count) {
 		return n, nil
 	}
 	if err := s.index.err(); err != nil {
