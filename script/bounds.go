@@ -54,6 +54,8 @@ type bounds struct {
 	steps  int64         // left
 	bytes  int64         // left
 	late   atomic.Bool   // the time is up; checked at every instruction, because one on a long string can take milliseconds
+	timer  *time.Timer   // sets late
+	ends   time.Time     // when the time is up; every command postpones it
 	over   chan struct{} // nil while the script may go on
 	err    error         // why it may not
 
@@ -71,7 +73,7 @@ var closed = func() chan struct{} {
 }()
 
 func newBounds(ctx context.Context, l Limits) *bounds {
-	return &bounds{Context: ctx, limits: l, steps: l.Instructions, bytes: l.Bytes}
+	return &bounds{Context: ctx, limits: l, steps: l.Instructions, bytes: l.Bytes, ends: time.Now().Add(l.Time)}
 }
 
 // Done implements [context.Context].
@@ -92,6 +94,9 @@ func (b *bounds) look() {
 		b.end(&BoundError{fmt.Sprintf("%d instructions", b.limits.Instructions)})
 	case b.Context.Err() != nil:
 		b.end(b.Context.Err())
+	case b.late.Load() && time.Until(b.ends) > 0:
+		b.late.Store(false)
+		b.timer.Reset(time.Until(b.ends))
 	case b.late.Load():
 		b.end(&BoundError{b.limits.Time.String()})
 	}

@@ -1,6 +1,8 @@
 package script
 
 import (
+	"time"
+
 	lua "github.com/yuin/gopher-lua"
 )
 
@@ -88,6 +90,7 @@ func (r *run) answer(ls *lua.LState) lua.LValue {
 		return (&decoder{run: r}).with("err", lua.LString("ERR "+wrong))
 	}
 	r.spend(ls, stepsOfCommand)
+	r.ends = r.ends.Add(timeOfCommand)
 	b, err := r.in.Commands.Call(args, r.resp3)
 	if err != nil {
 		r.end(err)
@@ -117,5 +120,9 @@ func (r *run) words(ls *lua.LState) (args [][]byte, wrong string) {
 	return args, ""
 }
 
-// stepsOfCommand is how many instructions a command counts.
-const stepsOfCommand = 100
+const (
+	// stepsOfCommand is how many instructions a command counts.
+	stepsOfCommand = 20
+	// timeOfCommand is by how much a command extends the time limit, so that a script can change 100,000 items one by one.
+	timeOfCommand = 10 * time.Microsecond
+)

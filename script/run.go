@@ -53,7 +53,8 @@ func (s *Script) Run(ctx context.Context, in Input) (answer []byte, err error) {
 	r := &run{bounds: newBounds(ctx, in.Limits), in: in, script: s}
 	r.memory = in.Memory
 	defer r.release()
-	defer time.AfterFunc(in.Limits.Time, func() { r.late.Store(true) }).Stop()
+	r.timer = time.AfterFunc(in.Limits.Time, func() { r.late.Store(true) })
+	defer r.timer.Stop()
 	r.ls = lua.NewState(lua.Options{
 		SkipOpenLibs: true, MinimizeStackMemory: true, CallStackSize: in.Limits.Depth,
 		RegistrySize: 256, RegistryGrowStep: 1024, RegistryMaxSize: maxRegistry,

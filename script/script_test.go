@@ -311,6 +311,19 @@ func TestTimeLimitWithSlowInstructions(t *testing.T) {
 }
 
 // Scripts that run at once share their memory, and give it back.
+// A script may change 100,000 items one by one.
+func TestManyCommandsFit(t *testing.T) {
+	s, err := Compile(`for i = 1, 100000 do redis.call("get", i) end`)
+	if err != nil {
+		t.Fatal(err)
+	}
+	limits := DefaultLimits
+	limits.Time = time.Hour
+	if _, err := s.Run(t.Context(), Input{Commands: store{}, Limits: limits}); err != nil {
+		t.Error(err)
+	}
+}
+
 func TestMemory(t *testing.T) {
 	s, err := Compile(`local s = ("x"):rep(ARGV[1]) return #s`)
 	if err != nil {
