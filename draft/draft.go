@@ -48,6 +48,7 @@ type Draft struct {
 	asked    bool // for what the key showed when it was opened
 	looks    int  // that came later
 	readings []reading
+	prefix   changedPrefix // of the range of scores that was read last
 }
 
 // item is the key's value, or what stands under it, less what had ended.

@@ -488,3 +488,44 @@ func TestLargeCollections(t *testing.T) {
 		t.Errorf("%d fields were removed, %v", n, err)
 	}
 }
+
+// memberCounter counts the members that are read by score.
+type memberCounter struct {
+	*cluster
+
+	members int
+}
+
+func (c *memberCounter) ByScore(ctx context.Context, q kv.Scores) ([]coordinator.Scored, bool, error) {
+	found, more, err := c.cluster.ByScore(ctx, q)
+	c.members += len(found)
+	return found, more, err
+}
+
+// A program that pops members one by one does not read the popped ones again, and sees them again after an undo.
+func TestPopsReadFewMembers(t *testing.T) {
+	const members = 100
+	c := &memberCounter{cluster: newCluster()}
+	member := func(i int) kv.Item { return kv.Item{Kind: kv.ItemZSet, Name: fmt.Sprintf("%03d", i)} }
+	for i := range members {
+		if err := c.do(kv.Op{Verb: kv.VerbSet, Item: member(i), Value: []byte("1")}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	d := New(c, key, c.clock)
+	for range 2 {
+		for i := range members {
+			found, _, err := d.ByScore(t.Context(), coordinator.ByScore{Key: key, Scores: kv.Scores{To: 9, Limit: 1}})
+			if err != nil || len(found) != 1 || found[0].Name != member(i).Name {
+				t.Fatalf("pop %d: %v, %v", i, found, err)
+			}
+			if _, err := d.Edit(t.Context(), coordinator.Edit{Key: key, Ops: []kv.Op{{Verb: kv.VerbRemove, Item: member(i)}}}); err != nil {
+				t.Fatal(err)
+			}
+		}
+		d.Undo()
+	}
+	if c.members > 10*members {
+		t.Errorf("%d pops read %d members", 2*members, c.members)
+	}
+}

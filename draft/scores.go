@@ -19,6 +19,7 @@ type moved struct {
 
 // moved lists the members that the program has changed.
 func (d *Draft) moved() (all []moved) {
+	all = make([]moved, 0, d.kinds[kv.ItemZSet].changed)
 	for name, i := range d.kinds[kv.ItemZSet].known {
 		if i.op.Verb == 0 {
 			continue
@@ -27,7 +28,11 @@ func (d *Draft) moved() (all []moved) {
 		if score, ok := i.was.Score(); ok {
 			m.was, m.stood = kv.Place{Score: score, Name: name}, true
 		}
-		if score, err := kv.ParseNumber(string(i.shown(name).Data)); err == nil && i.stands() {
+		if !i.stands() {
+			all = append(all, m)
+			continue
+		}
+		if score, err := kv.ParseNumber(string(i.shown(name).Data)); err == nil {
 			m.now.Score = score
 			m.is, m.stands = placeOf(m.now), true
 		}
@@ -47,7 +52,7 @@ func (d *Draft) ByScore(ctx context.Context, q coordinator.ByScore) (found []coo
 	if len(changed) == 0 && !d.kinds[kv.ItemZSet].whole {
 		return d.scored(ctx, q.Scores)
 	}
-	w, err := d.window(ctx, q.Scores, changed)
+	w, err := d.window(ctx, q.Scores, len(changed))
 	if err != nil || w.none {
 		return nil, false, err
 	}
@@ -123,40 +128,74 @@ type window struct {
 	none        bool // the range ends before it
 }
 
-// window reads enough around the places that are asked for, wherever the changed members were and are.
-func (d *Draft) window(ctx context.Context, q kv.Scores, changed []moved) (w window, err error) {
-	isChanged := make(map[string]bool, len(changed))
-	for _, m := range changed {
-		isChanged[m.now.Name] = true
+// changedPrefix says that the program has changed all members from one end of a range up to a place. A script that pops
+// members one by one need not read those again that it has popped.
+type changedPrefix struct {
+	start   float64 // the bound of the range at that end
+	reverse bool
+	last    *kv.Place // nil: there is no such member
+}
+
+// prefixOf returns the changed prefix of the range that q asks for.
+func (d *Draft) prefixOf(q *kv.Scores) *changedPrefix {
+	p := changedPrefix{start: q.From, reverse: q.Reverse}
+	if q.Reverse {
+		p.start = q.To
 	}
-	need := q.Limit + 2*len(changed) + 1
-	q.Skip = max(0, q.Skip-len(changed))
-	if c := &d.kinds[kv.ItemZSet]; c.whole {
+	if d.prefix.start != p.start || d.prefix.reverse != p.reverse {
+		d.prefix = p
+	}
+	return &d.prefix
+}
+
+func (c *collection) isChanged(name string) bool {
+	i := c.known[name]
+	return i != nil && i.op.Verb != 0
+}
+
+// window reads enough around the places that are asked for, wherever the changed members were and are.
+func (d *Draft) window(ctx context.Context, q kv.Scores, changed int) (w window, err error) {
+	c := &d.kinds[kv.ItemZSet]
+	if c.whole {
 		d.restOnNone(c)
 		for name, i := range c.known {
-			if score, ok := i.is.Score(); ok && !isChanged[name] && q.Holds(kv.Place{Score: score, Name: name}) {
+			if score, ok := i.is.Score(); ok && !c.isChanged(name) && q.Holds(kv.Place{Score: score, Name: name}) {
 				w.members = append(w.members, coordinator.Scored{Name: name, NameTail: c.tails[name], Score: kv.NumberOf(score)})
 			}
 		}
 		return w, nil
 	}
+	need, prefix := q.Limit+1, new(changedPrefix)
+	if q.Skip > 0 {
+		need += 2 * changed
+	} else if q.After == nil {
+		prefix = d.prefixOf(&q)
+		q.After = prefix.last
+	}
+	q.Skip, q.Limit = max(0, q.Skip-changed), min(need+1, coordinator.MaxRange)
 	w.skipped, w.inside, w.more = q.Skip, q.Skip > 0, true
 	for first := true; w.more && len(w.members) < need; first = false {
-		q.Limit = min(need, coordinator.MaxRange)
 		var found []coordinator.Scored
-		if found, w.more, err = d.scored(ctx, q); err != nil {
-			return w, err
-		}
-		if len(found) == 0 {
+		if found, w.more, err = d.scored(ctx, q); err != nil || len(found) == 0 {
 			w.none = first && q.Skip > 0
-			return w, nil
+			return w, err
 		}
 		if first {
 			w.first = placeOf(found[0])
 		}
-		w.last = placeOf(found[len(found)-1])
-		w.members = append(w.members, slices.DeleteFunc(found, func(s coordinator.Scored) bool { return isChanged[s.Name] })...)
-		q.After, q.Skip = &kv.Place{Score: w.last.Score, Name: w.last.Name}, 0
+		w.addPage(found, c, prefix)
+		q.After, q.Skip, q.Limit = new(w.last), 0, min(4*q.Limit, coordinator.MaxRange)
 	}
 	return w, nil
+}
+
+// addPage adds the members of a page that the program has not changed. The changed ones before the first extend prefix.
+func (w *window) addPage(page []coordinator.Scored, c *collection, prefix *changedPrefix) {
+	for _, m := range page {
+		if w.last = placeOf(m); !c.isChanged(m.Name) {
+			w.members = append(w.members, m)
+		} else if len(w.members) == 0 {
+			prefix.last = new(w.last)
+		}
+	}
 }

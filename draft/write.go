@@ -68,7 +68,7 @@ func (d *Draft) restore(entries int) {
 		*f.at = f.was
 		f.at.tally(1)
 	}
-	d.journal = d.journal[:entries]
+	d.journal, d.prefix = d.journal[:entries], changedPrefix{}
 }
 
 // Keep has all changes so far stay, whatever becomes of the next program. It reports whether there were
