@@ -19,6 +19,8 @@ const (
 	watchDelay = 100 * time.Millisecond
 	// silenceLimit is how long a monitored node may show no sign of life.
 	silenceLimit = 200 * time.Millisecond
+	// largeSilenceLimit replaces it while the node works on a large step, whose garbage collection delays replies.
+	largeSilenceLimit = time.Second
 	// minStuckLimit is the least time for which a home that replies to probes may complete nothing.
 	minStuckLimit = time.Second
 	// tickInterval is how often a monitor looks at its node.
@@ -77,8 +79,12 @@ func (l *liveness) tick(credit time.Duration) monitorAction {
 	if l.waiting > 0 {
 		l.idle = 0
 	}
+	limit := silenceLimit
+	if l.progress&largeStepFlag != 0 {
+		limit = largeSilenceLimit
+	}
 	switch {
-	case l.silent >= silenceLimit, l.waiting > 0 && l.stuck >= max(l.stuckLimit, minStuckLimit):
+	case l.silent >= limit, l.waiting > 0 && l.stuck >= max(l.stuckLimit, minStuckLimit):
 		return reportFailure
 	case l.idle > silenceLimit:
 		return stopWatching
@@ -232,11 +238,16 @@ func (c *Coordinator) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
 	return err == nil && progress&largeStepFlag != 0
 }
 
-// beginLargeStep counts the time until end is called as progress. A large step computes for seconds between its rounds, and
-// the next home would take as long.
-func (c *Coordinator) beginLargeStep() (end func()) {
-	c.homes.largeSteps.Add(1)
-	return func() { c.homes.largeSteps.Add(-1) }
+// markLarge has the rest of the request count as progress. A large step computes for seconds between its rounds, and the
+// next home would take as long.
+func (d *decision) markLarge() {
+	if d.parent != nil {
+		d = d.parent
+	}
+	if !d.large {
+		d.large = true
+		d.homes.largeSteps.Add(1)
+	}
 }
 
 // errUnresponsive ends the wait for a node that its monitor has given up.

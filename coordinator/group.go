@@ -94,7 +94,7 @@ func (t *Turn) At(key kv.Key) (*Turn, error) {
 		return t, nil
 	}
 	d := *t.home
-	d.key, d.knows = key, d.homes.learnt(d.term, key)
+	d.key, d.knows, d.parent = key, d.homes.learnt(d.term, key), t.home
 	own, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.partition), Key: key})
 	if err != nil {
 		return nil, err

@@ -46,6 +46,9 @@ type decision struct {
 	seenLog *kv.Record
 
 	deposed bool // an owner has refused a write for a later home
+	large   bool // see [decision.markLarge]
+	// parent is the request on the group's key, if this is its view of another key of the group.
+	parent *decision
 }
 
 // atHome has this node decide about a key as its home. do may be called again if it has done
@@ -77,7 +80,12 @@ func (d *decision) once(ctx context.Context, do func(*decision) error) (err erro
 	if d.seats, err = d.enter(ctx); err != nil {
 		return err
 	}
-	defer func() { d.homes.exit(d.seats) }()
+	defer func() {
+		if d.homes.exit(d.seats); d.large {
+			d.large = false
+			d.homes.largeSteps.Add(-1)
+		}
+	}()
 	if d.diskHangs() {
 		return errSlowDisk
 	}

@@ -130,7 +130,7 @@ func (d *decision) write(ctx context.Context, in intent) (done PutDone, err erro
 		if err := d.checkStepSize(ctx, &in); err != nil {
 			return done, err
 		}
-		defer d.beginLargeStep()()
+		d.markLarge()
 	}
 	s, err := d.assignIf(ctx, d.pl, in)
 	if errors.Is(err, errReceipts) {

@@ -58,7 +58,7 @@ func (d *decision) takeOver(ctx context.Context, log kv.Record) error {
 		var cancel context.CancelFunc
 		ctx, cancel = d.within(d.base, largeTakeoverTime)
 		defer cancel()
-		defer d.beginLargeStep()()
+		d.markLarge()
 	}
 	keys := []kv.Key{d.key}
 	for i := range writes {

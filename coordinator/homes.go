@@ -34,7 +34,7 @@ type homes struct {
 
 	senders    senders
 	progress   atomic.Uint64 // see [Coordinator.Progress]
-	largeSteps atomic.Int32  // under way: see [Coordinator.beginLargeStep]
+	largeSteps atomic.Int32  // under way: see [decision.markLarge]
 	catchUps   catchUps
 	upgrade    upgradeCheck
 	reads      readBatches

@@ -174,7 +174,9 @@ func (d *decision) run(ctx context.Context, all []*queued, b bucket.Entry) error
 		}
 	}
 	t := &Turn{Coordinator: d.Coordinator, Options: all[0].Options, Key: d.key, home: d, bucketOf: b, programs: fresh}
-	t.Options.own = true
+	if t.Options.own = true; len(fresh[0].Body) > applyBytes {
+		d.markLarge()
+	}
 	answers, err := d.Runner.Run(ctx, t, bodies(fresh))
 	switch {
 	case err != nil && !t.writes:

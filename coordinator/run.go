@@ -331,8 +331,8 @@ func (t *Turn) Range(ctx context.Context, r Range) (p Page, err error) {
 		return p, err
 	}
 	shelf := got.Pages[0]
-	if t.home != nil && len(shelf.Items) == MaxRange { // to read a large collection takes long, at any home
-		t.homes.progress.Add(1)
+	if t.home != nil && len(shelf.Items) == MaxRange && r.From != "" {
+		t.home.markLarge()
 	}
 	for i := range shelf.Items {
 		p.Names = append(p.Names, shelf.Items[i].Name)
