@@ -282,6 +282,9 @@ func (x *exchange) returning(at time.Duration, name string, r reply) {
 
 // giveUp ends a call whose caller does not wait any more.
 func (x *exchange) giveUp(uint64) {
+	if x.finished { // a killed caller may notice either the end of the call or the end of its context first
+		return
+	}
 	n := x.net
 	n.gate.schedule(n.gate.now(), "give up "+x.name, func() {
 		if x.finished {

@@ -143,6 +143,10 @@ func (k *Keeper) Run(ctx context.Context) {
 			k.review(now)
 			k.announce(ctx, now)
 		}
+		if len(k.answers) > 0 { // a select would choose at random, and a simulation could not repeat its runs
+			k.take(<-k.answers)
+			continue
+		}
 		timer.Reset(k.wake(now).Sub(now))
 		select {
 		case <-ctx.Done():
