@@ -85,6 +85,9 @@ func answered[T any](tries []try[T], home bool) int {
 // begin asks the first owner.
 func (e *errand[T]) begin(ctx context.Context, pl plan) {
 	e.doubt = e.doubt || e.open() > 0 // under an older view
+	if e.Turn != nil {
+		e.place = e.homes.came.Add(1)
+	}
 	e.owners, e.tries, e.last, e.view = e.runOrder(pl), nil, errTakenDown, pl.view.Digest()
 	e.calls, e.first = askAside[int, T](e.Coordinator, len(e.owners)), 0
 	e.next(ctx, pl)
@@ -116,9 +119,7 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 		case <-timer.C:
 			e.handleDelay(ctx, pl, timer, patience)
 		case <-e.monitor.failure():
-			if e.Turn != nil {
-				e.Turn(e.place)
-			}
+			e.awaitTurn()
 			if e.stopWatching(false); len(e.calls.inbox) == 0 {
 				e.next(ctx, pl)
 			}
@@ -126,6 +127,13 @@ func (e *errand[T]) run(ctx context.Context, pl plan) (none T, err error) {
 		}
 	}
 	return none, e.failure(ctx)
+}
+
+// awaitTurn lets a simulation order the requests that go on to another owner at the same moment.
+func (e *errand[T]) awaitTurn() {
+	if e.Turn != nil {
+		e.Turn(e.place)
+	}
 }
 
 // isWaiting reports whether a reply is worth waiting for. Of homes, only the latest is: those before it were given up.
@@ -139,7 +147,7 @@ func (e *errand[T]) handleDelay(ctx context.Context, pl plan, timer *time.Timer,
 	latest := &e.tries[e.latest]
 	if e.home {
 		if latest.state == tryOpen && latest.owner != e.Self && e.monitor == nil {
-			e.monitor, e.place = e.watch(ctx, latest.owner), e.homes.came.Add(1)
+			e.monitor = e.watch(ctx, latest.owner)
 		}
 		return
 	}
@@ -194,6 +202,7 @@ func (e *errand[T]) again(ctx context.Context, pl plan) bool {
 	if !hurries && e.sleep(ctx, roundPause<<min(e.rounds, maxRounds-1)) != nil {
 		return false
 	}
+	e.awaitTurn()
 	e.owners = e.runOrder(pl)
 	e.next(ctx, pl)
 	return e.isWaiting()
