@@ -19,9 +19,9 @@ import (
 
 const (
 	firstBackup = 3 * time.Second
-	backupEvery = 20 * time.Second
+	backupEvery = 10 * time.Second
 	// restoreRest is the pause after a restore, in multiples of its duration. A restore takes longer as the data grows.
-	restoreRest = 8
+	restoreRest = 4
 	// The limits are far above the usual times. A backup waits two minutes for a node, and gives way to clients.
 	backupTimeout, restoreTimeout = 10 * time.Minute, 30 * time.Minute
 	// inconsistentWarning is the part of its warning by which starling backup create withdraws the guarantee for groups.
