@@ -1,6 +1,7 @@
 package coordinator
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"strings"
@@ -241,14 +242,14 @@ func (c *Coordinator) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
 // markLarge has the rest of the request count as progress. A large step computes for seconds between its rounds, and the
 // next home would take as long.
 func (d *decision) markLarge() {
-	if d.parent != nil {
-		d = d.parent
-	}
-	if !d.large {
-		d.large = true
+	if root := d.root(); !root.large {
+		root.large = true
 		d.homes.largeSteps.Add(1)
 	}
 }
+
+// root returns the request that d belongs to.
+func (d *decision) root() *decision { return cmp.Or(d.parent, d) }
 
 // errUnresponsive ends the wait for a node that its monitor has given up.
 var errUnresponsive = errors.New("the home of the key does not respond")

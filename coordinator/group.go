@@ -157,6 +157,8 @@ func (t *Turn) sure(ctx context.Context) error {
 
 // EditAll changes keys of the group in one step. It may be called once.
 func (t *Turn) EditAll(ctx context.Context, changes []Change) error {
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
 	t.writes = true
 	var all []Op
 	for _, ch := range changes {

@@ -95,14 +95,14 @@ func (d *decision) commit(ctx context.Context, s *logStep) error {
 		return s.err
 	case <-ctx.Done():
 	}
-	if !s.drop() {
-		return errNoTurn
-	}
 	// A large step may take longer than any request may. If the term ended now, the next one would begin to apply the
 	// step again, and end in the same way. Each of its rounds has a deadline of its own.
 	if s.size > largeStepBytes {
 		<-s.done
 		return s.err
+	}
+	if !s.drop() {
+		return errNoTurn
 	}
 	d.homes.leave(d.pl.partition, d.number) // the seats are released while the step is in flight
 	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}

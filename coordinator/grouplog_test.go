@@ -343,6 +343,7 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 			w.homed = true
 			owners, runs := w.owners(cart), 0
 			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
+				_ = wait(context.Background(), turn.Defaults.Timeout+time.Millisecond) // as if the node lacked processor time
 				ops := make([]Op, items)
 				for i := range ops {
 					ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 500)), "v")
@@ -356,10 +357,10 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 				n.set(trouble{slow: 50 * time.Millisecond})
 			}
 			if homeDies {
-				time.AfterFunc(timeout/2, func() { owners[0].set(trouble{refused: true, suspected: true}); owners[0].Close() })
+				time.AfterFunc(timeout+timeout/2, func() { owners[0].set(trouble{refused: true, suspected: true}); owners[0].Close() })
 			}
 			begun := time.Now()
-			answer, err := owners[2].Coordinator.Run(context.Background(), Program{Key: cart})
+			answer, err := owners[2].Coordinator.Run(context.Background(), Program{Key: cart, Body: make([]byte, 1<<20)})
 			if string(answer) != "done" || err != nil || runs != 1 || time.Since(begun) < timeout {
 				t.Fatalf("home dies: %v: %q, %v after %d runs and %v", homeDies, answer, err, runs, time.Since(begun))
 			}

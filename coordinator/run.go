@@ -288,6 +288,8 @@ type Opened struct {
 
 // Open returns the key. Like all records of a [Turn], its own has the value in it, however large.
 func (t *Turn) Open(ctx context.Context) (o Opened, err error) {
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
 	b, err := t.bucket(t.Key)
 	if err != nil {
 		return o, err
@@ -309,8 +311,19 @@ func (t *Turn) Open(ctx context.Context) (o Opened, err error) {
 	return o, err
 }
 
+// renewDeadline gives each call of a large program a timeout of its own. Otherwise the program might never get as far as
+// its step on a busy node, however often it is sent.
+func (t *Turn) renewDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
+	if t.home == nil || !t.home.root().large {
+		return ctx, func() {}
+	}
+	return t.within(t.base, t.Defaults.Timeout)
+}
+
 // Look is [Coordinator.Look] at the key.
 func (t *Turn) Look(ctx context.Context, l Look) (Looked, error) {
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
 	l.Options, l.Key = t.Options, t.Key
 	return t.Coordinator.Look(ctx, l)
 }
@@ -351,6 +364,11 @@ func recordsOf(all []Shown) []kv.Record {
 
 // ByScore is [Coordinator.ByScore] for the key.
 func (t *Turn) ByScore(ctx context.Context, q kv.Scores) (found []Scored, more bool, err error) {
+	if t.home != nil && q.Limit == MaxRange && q.After != nil {
+		t.home.markLarge()
+	}
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
 	return t.Coordinator.ByScore(ctx, ByScore{Options: t.Options, Scores: q, Key: t.Key})
 }
 
@@ -361,12 +379,16 @@ func (t *Turn) CountScores(ctx context.Context, q kv.Scores) (uint64, error) {
 
 // Count is [Coordinator.Count] for the key.
 func (t *Turn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
 	return t.Coordinator.Count(ctx, t.Options, t.Key, kind)
 }
 
 // Edit changes the key in one step, if what the program has seen is still so: else the
 // error matches [ErrChanged]. It may be called once.
 func (t *Turn) Edit(ctx context.Context, ops []Op, seen Seen) error {
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
 	if err := t.storable(ctx, ops); err != nil {
 		return err
 	}
