@@ -39,6 +39,10 @@ func (c *call) wide(names [][]byte) (kv.Key, error) {
 	return site, err
 }
 
+// maxAtomicRead is the most keys of a read that runs at their home. A larger read would hold up the whole group, and
+// might not end within the deadline of one request, so it reads each key separately.
+const maxAtomicRead = 10_000
+
 // decided returns the key at whose home the command is to be done, if one decides about it. Commands
 // that read or write several keys are atomic if these are one group.
 func (c *call) decided(cmd *command) (site kv.Key, yes bool, err error) {
@@ -53,7 +57,7 @@ func (c *call) decided(cmd *command) (site kv.Key, yes bool, err error) {
 	if cmd.flags&decides != 0 {
 		return site, true, err
 	}
-	return site, err == nil && len(names) > 1 && (cmd.flags&writes != 0 || c.homed()), nil
+	return site, err == nil && len(names) > 1 && (cmd.flags&writes != 0 || len(names) <= maxAtomicRead && c.homed()), nil
 }
 
 // keyNames returns the words that are keys.

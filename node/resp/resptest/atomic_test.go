@@ -86,6 +86,14 @@ func TestReadsOfSeveralKeysAreAtomic(t *testing.T) {
 	}
 }
 
+// A read of more keys than the home reads atomically still returns them all.
+func TestReadOfVeryManyKeys(t *testing.T) {
+	bulky(t)
+	c := open(t)
+	c.ask("MSET {many}0 v {many}10000 v")
+	c.expect(t, many("EXISTS", 10_001, "{many}%d"), "2")
+}
+
 // GETEX and PERSIST change the expiry of the value that they have read, and not of one that was written meanwhile.
 func TestExpiryChangesAreAtomic(t *testing.T) {
 	setter, other := open(t), open(t)
