@@ -24,7 +24,7 @@ type Options struct {
 	Rate     int             `default:"200" help:"Client operations a second, of one to three requests each."`
 	Report   string          `default:"chaos-report" placeholder:"DIR" help:"Directory for the report, the timeline and the logs."`
 
-	RedisRate  int               `default:"50" help:"Redis commands a second, in addition to --rate. 0 turns off the Redis and backup checkers."`
+	RedisRate  int               `default:"50" help:"Redis commands a second, in addition to --rate. 0: no Redis and backup checks."`
 	Nodes      int               `default:"5" help:"Members of the cluster, 3 to 15."`
 	Set        map[string]string `placeholder:"KEY=VALUE" help:"A setting of starling serve, for all nodes."`
 	Filesystem string            `enum:"ext4,xfs" default:"ext4" help:"File system for disk faults: ext4 or xfs."`

@@ -25,7 +25,9 @@ const (
 	wholeDatabase
 )
 
-var redisBuckets = []string{ungroupedDatabase: "redis-ungrouped", taggedDatabase: "redis" + kv.GroupTag, wholeDatabase: "redis" + kv.GroupAll}
+var redisBuckets = []string{
+	ungroupedDatabase: "redis-ungrouped", taggedDatabase: "redis" + kv.GroupTag, wholeDatabase: "redis" + kv.GroupAll,
+}
 
 const (
 	// redisTimeout is longer than a default pause, so that clients hear what a home replies when it resumes.

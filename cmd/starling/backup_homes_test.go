@@ -186,7 +186,8 @@ func TestBackupHasPendingWrites(t *testing.T) {
 	data.Live = slices.Clone(data.Live)
 	data.Live[0].Value.Inline, data.Live[0].Value.External = nil, true
 	data.Live[0].Value.Length, data.Live[0].Value.Checksum = uint64(len(value)), kv.Checksum(value)
-	write := kv.PendingWrite{Key: key, Record: data, Encoded: kv.AppendRecord(nil, data), Blobs: []kv.Blob{{Dot: data.Live[0].Dot, Data: value}}}
+	write := kv.PendingWrite{Key: key, Record: data, Encoded: kv.AppendRecord(nil, data)}
+	write.Blobs = []kv.Blob{{Dot: data.Live[0].Dot, Data: value}}
 	by := kv.Author{N: data.NMax, Stamp: data.Live[0].Value.Stamp, Session: 1, Mint: func() vclock.Actor { return data.Live[0].Dot.Actor }}
 	log, _ := kv.Record{NMax: data.NMax}.Reissued(data.Home.Number, data.Home.Step).WithPending(key.Log(), []kv.PendingWrite{write}, by)
 	raw, err := backup.AppendRecord(nil, key.Log(), s.partition(key), log, [][]byte{value})
