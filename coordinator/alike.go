@@ -8,12 +8,12 @@ import (
 // carries a checksum of this node's own items. An owner with the same checksum says so and
 // sends no list.
 
-// offer adds to the ranges what this node holds of them, where it owns the key.
-func (c *Coordinator) offer(p plan, key kv.Key, ranges []Range) (offered bool) {
-	if !p.owns(c.Self) {
+// offerDigests adds to the ranges what this node holds of them, where it owns the key.
+func (c *Reader) offerDigests(p Plan, key kv.Key, ranges []Range) (offered bool) {
+	if !p.Owns(c.Self) {
 		return false
 	}
-	own := kv.Slot{Partition: uint16(p.partition), Key: key}
+	own := kv.Slot{Partition: uint16(p.Partition), Key: key}
 	for i := range ranges {
 		if r := &ranges[i]; r.From == "" && r.To == "" && r.Any == 0 {
 			r.Alike = c.Local.Sum(own, r.Kind)
@@ -23,8 +23,8 @@ func (c *Coordinator) offer(p plan, key kv.Key, ranges []Range) (offered bool) {
 	return offered
 }
 
-// asked is what a node is asked for: itself, a node is offered nothing.
-func (u *Under) asked(self bool) *Under {
+// ForNode is what a node is asked for: itself, a node is offered nothing.
+func (u *Under) ForNode(self bool) *Under {
 	if u == nil || !self || len(u.Ranges) == 0 {
 		return u
 	}
@@ -37,17 +37,17 @@ func (u *Under) asked(self bool) *Under {
 	return &own
 }
 
-// spread puts this node's own pages where others said that theirs are alike. It reports
+// fillMatchingPages puts this node's own pages where others said that theirs are alike. It reports
 // false if this node did not answer.
-func (f *findings) spread(self kv.NodeID) bool {
+func (f *ReadResult) fillMatchingPages(self kv.NodeID) bool {
 	var own *Found
-	for _, r := range f.replies {
-		if r.from == self && r.err == nil {
+	for _, r := range f.Replies {
+		if r.From == self && r.Err == nil {
 			own = r.Under
 		}
 	}
-	for _, r := range f.replies {
-		if r.err != nil || r.Under == nil {
+	for _, r := range f.Replies {
+		if r.Err != nil || r.Under == nil {
 			continue
 		}
 		for i := range r.Under.Pages {
@@ -64,16 +64,16 @@ func (f *findings) spread(self kv.NodeID) bool {
 	return true
 }
 
-// alike returns the i-th page if all who answered hold the same of it.
-func (f *findings) alike(i int) (page *Page, ok bool) {
+// matchingPage returns the i-th page if all who answered hold the same of it.
+func (f *ReadResult) matchingPage(i int) (page *Page, ok bool) {
 	alone := 0
-	for _, r := range f.replies {
-		if r.err != nil || r.Under == nil || !f.merges(r) {
+	for _, r := range f.Replies {
+		if r.Err != nil || r.Under == nil || !f.isMergeable(r) {
 			return nil, false
 		}
 		if page = &r.Under.Pages[i]; !page.Alike {
 			alone++ // this node itself
 		}
 	}
-	return page, alone == 1 && len(f.replies) > 1
+	return page, alone == 1 && len(f.Replies) > 1
 }

@@ -21,13 +21,13 @@ func (s *leafSet) has(leaf uint8) bool { return s[leaf/64]>>(leaf%64)&1 != 0 }
 // compareLeaves makes sure that the term has compared the leaves for the request's bucket.
 func (d *decision) compareLeaves(ctx context.Context) error {
 	t, name := d.term, d.key.Bucket
-	if _, compared := t.bucket(name); compared {
+	if _, compared := t.bucketState(name); compared {
 		return nil
 	}
 	d.awaitTurn()
 	mine := *d // the request may go on, and change d, before the goroutine has begun
-	compared := d.homes.taking.DoChan(fmt.Sprint(t.partition, t.number, " ", name), func() (any, error) {
-		equal := mine.findEqualLeaves(mine.base)
+	compared := d.homes.flights.DoChan(fmt.Sprint(t.partition, t.number, " ", name), func() (any, error) {
+		equal := mine.findEqualLeaves(mine.Lifetime)
 		t.mu.Lock()
 		defer t.mu.Unlock()
 		t.buckets[name] = bucketInTerm{equal: equal, since: time.Now()}
@@ -44,20 +44,20 @@ func (d *decision) compareLeaves(ctx context.Context) error {
 // findEqualLeaves returns the leaves in which this node holds the same as a quorum. It returns none if the replicas do
 // not reply soon, or while n or the layout changes: the home then catches up with each key when it is used.
 func (d *decision) findEqualLeaves(ctx context.Context) (equal leafSet) {
-	if len(d.pl.groups) > 1 || d.pl.wide != 0 {
+	if len(d.pl.Groups) > 1 || d.pl.MaxN != 0 {
 		return equal
 	}
-	ctx, cancel := d.within(ctx, homePatience)
+	ctx, cancel := d.WithTimeout(ctx, HomeDiskTimeout)
 	defer cancel()
-	found, err := d.collect(ctx, d.pl, d.query(&Under{Leaves: uint8(d.pl.n)}))
+	found, err := d.Collect(ctx, d.pl, d.quorumRequest(&Under{Leaves: uint8(d.pl.N)}))
 	if err != nil {
 		return equal
 	}
 	var all [][]merkle.Node
 	here := false
-	for _, r := range found.replies {
-		if r.err == nil && r.Standing && r.Under != nil && len(r.Under.Leaves) == merkle.Leaves {
-			all, here = append(all, r.Under.Leaves), here || r.from == d.Self
+	for _, r := range found.Replies {
+		if r.Err == nil && r.Standing && r.Under != nil && len(r.Under.Leaves) == merkle.Leaves {
+			all, here = append(all, r.Under.Leaves), here || r.From == d.Self
 		}
 	}
 	for leaf := 0; here && leaf < merkle.Leaves; leaf++ {

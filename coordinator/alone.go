@@ -28,15 +28,15 @@ type BesideError struct {
 // Error says so.
 func (e *BesideError) Error() string { return "another value stands beside it" }
 
-var errNotAlone = errors.New("another value was written at the same moment")
+var errRivalValue = errors.New("another value was written at the same moment")
 
 const (
-	alonePause    = 5 * time.Millisecond   // for the others to take theirs back, at first
-	alonePatience = 500 * time.Millisecond // in all
+	rivalPause   = 5 * time.Millisecond   // for the others to take theirs back, at first
+	rivalTimeout = 500 * time.Millisecond // in all
 )
 
-// noteBeside takes the answer of an owner apart: what is left of it is a failure.
-func (s *replication) noteBeside(err error) error {
+// noteRival takes the answer of an owner apart: what is left of it is a failure.
+func (s *Replication) noteRival(err error) error {
 	b, ok := errors.AsType[*BesideError](err)
 	if !ok {
 		return err
@@ -48,47 +48,47 @@ func (s *replication) noteBeside(err error) error {
 	return nil
 }
 
-// standAlone returns nil once w owners have stored the exclusive values while they stood
+// awaitExclusive returns nil once w owners have stored the exclusive values while they stood
 // alone.
-func (s *replication) standAlone(ctx context.Context) error {
-	pause := alonePause
+func (s *Replication) awaitExclusive(ctx context.Context) error {
+	pause := rivalPause
 	for waited := time.Duration(0); ; waited += pause {
-		if !s.beside.Load() && s.aloneHere() {
+		if !s.beside.Load() && s.isExclusiveHere() {
 			return nil
 		}
-		if s.behind.Load() || waited > alonePatience {
-			return errNotAlone
+		if s.behind.Load() || waited > rivalTimeout {
+			return errRivalValue
 		}
-		if err := s.sleep(ctx, pause); err != nil {
-			return errNotAlone
+		if err := s.Sleep(ctx, pause); err != nil {
+			return errRivalValue
 		}
-		pause = min(2*pause, alonePatience/8)
+		pause = min(2*pause, rivalTimeout/8)
 		s.beside.Store(false)
-		s.enter(new(round), s.pl)
+		s.beginBroadcast(new(Broadcast), s.Plan)
 		s.sendAll()
-		if err := s.wait(ctx); err != nil {
+		if err := s.awaitQuorum(ctx); err != nil {
 			return err
 		}
 	}
 }
 
-// aloneHere asks this node's own store, which is not sent the values. Until they are
+// isExclusiveHere asks this node's own store, which is not sent the values. Until they are
 // committed there it does not show them, and is none of the owners that were counted.
-func (s *replication) aloneHere() bool {
+func (s *Replication) isExclusiveHere() bool {
 	if committed, err := s.commit.result(); !committed || err != nil {
 		return true
 	}
-	own, _, err := s.Local.Read(kv.Slot{Partition: uint16(s.pl.partition), Key: s.in.Key})
+	own, _, err := s.Local.Read(kv.Slot{Partition: uint16(s.Plan.Partition), Key: s.Request.Key})
 	if err != nil {
 		return false
 	}
 	over := own.Over(s.Clock.Now())
-	for _, m := range s.all {
-		if !s.in.isAlone(m) {
+	for _, m := range s.Changes {
+		if !s.Request.isExclusive(m) {
 			continue
 		}
 		r, _, err := s.Local.Read(m.Slot)
-		alone, first := r.Alone(m.dot, over)
+		alone, first := r.Alone(m.Dot, over)
 		if !first {
 			s.behind.Store(true)
 		}
@@ -99,11 +99,11 @@ func (s *replication) aloneHere() bool {
 	return true
 }
 
-// isAlone reports whether a record is one that an exclusive operation has written.
-func (in *intent) isAlone(m Made) bool {
+// isExclusive reports whether a record is one that an exclusive operation has written.
+func (in *WriteRequest) isExclusive(m Made) bool {
 	for i := range in.Ops {
 		if in.Ops[i].Exclusive && in.Ops[i].Item.Of(in.Key) == m.Slot.Key {
-			return !m.dot.IsZero()
+			return !m.Dot.IsZero()
 		}
 	}
 	return false
@@ -129,90 +129,90 @@ func (l *lostAttempt) withdraw(item Item, r kv.Record) (kv.Record, error) {
 	return r, nil
 }
 
-// takeBack withdraws the exclusive values of an attempt that has lost, and returns the client's error.
-func (s *replication) takeBack(ctx context.Context, pl plan) error {
+// withdrawAndFail withdraws the exclusive values of an attempt that has lost, and returns the client's error.
+func (s *Replication) withdrawAndFail(ctx context.Context, pl Plan) error {
 	e := &kv.Error{
-		Code: kv.CodePrecondition, Outcome: kv.NotApplied, N: s.in.n,
-		Message: errNotAlone.Error() + ", and exclusive=true requires that the key has none: try again",
+		Code: kv.CodePrecondition, Outcome: kv.NotApplied, N: s.Request.Width,
+		Message: errRivalValue.Error() + ", and exclusive=true requires that the key has none: try again",
 	}
 	if err := s.withdrawValues(ctx, pl); err != nil {
 		e.Outcome = kv.Unknown
-		e.Message += "; this value may not have been withdrawn: " + brief(err)
+		e.Message += "; this value may not have been withdrawn: " + Describe(err)
 	}
 	return e
 }
 
 // withdrawValues removes the exclusive values, unless another attempt at the write still claims them.
-func (s *replication) withdrawValues(ctx context.Context, pl plan) (err error) {
-	lost := &lostAttempt{id: s.in.WriteID, claims: make(map[Item]vclock.Dot)}
-	for _, m := range s.all {
-		if s.in.isAlone(m) {
-			lost.claims[Item{Kind: m.Slot.Key.Kind, Name: m.Slot.Key.Item}] = m.claim
+func (s *Replication) withdrawValues(ctx context.Context, pl Plan) (err error) {
+	lost := &lostAttempt{id: s.Request.WriteID, claims: make(map[Item]vclock.Dot)}
+	for _, m := range s.Changes {
+		if s.Request.isExclusive(m) {
+			lost.claims[Item{Kind: m.Slot.Key.Kind, Name: m.Slot.Key.Item}] = m.Claim
 		}
 	}
-	in := s.followUp(verbWithdraw, lost)
+	in := s.followUp(VerbWithdraw, lost)
 	if !lost.id.IsZero() {
-		if in.known, err = s.abandon(ctx, pl, lost); err != nil {
+		if in.Known, err = s.storeAbandonMarkers(ctx, pl, lost); err != nil {
 			return err
 		}
 	}
 	return s.storeFollowUp(ctx, pl, in)
 }
 
-// abandon stores the abandon markers of a lost attempt, and returns the records of a quorum of owners that hold
+// storeAbandonMarkers stores the abandon markers of a lost attempt, and returns the records of a quorum of owners that hold
 // them. Any attempt that can still win stored its claim at one of these owners before the markers arrived.
-func (s *replication) abandon(ctx context.Context, pl plan, lost *lostAttempt) (*findings, error) {
-	in := s.followUp(verbAbandon, lost)
+func (s *Replication) storeAbandonMarkers(ctx context.Context, pl Plan, lost *lostAttempt) (*ReadResult, error) {
+	in := s.followUp(VerbAbandon, lost)
 	if err := s.storeFollowUp(ctx, pl, in); err != nil {
 		return nil, err
 	}
-	for pause := alonePause; ; pause = min(2*pause, alonePatience/8) {
-		found, err := s.collect(ctx, pl, query{key: in.Key, need: in.W, under: in.under()})
+	for pause := rivalPause; ; pause = min(2*pause, rivalTimeout/8) {
+		found, err := s.Collect(ctx, pl, ReadRequest{Key: in.Key, Need: in.W, Under: in.ItemsToRead()})
 		if err != nil {
 			return nil, err
 		}
-		if found.holdMarkers(&in) {
+		if holdsAbandonMarkers(&found, &in) {
 			return &found, nil
 		}
-		if err := s.sleep(ctx, pause); err != nil {
+		if err := s.Sleep(ctx, pause); err != nil {
 			return nil, err
 		}
 	}
 }
 
-// holdMarkers reports whether enough of the owners that replied have seen that the claims of in are abandoned.
-func (f *findings) holdMarkers(in *intent) bool {
-	t := f.plan.tally(in.W)
-	for i, r := range f.replies {
-		holds := r.err == nil && r.Standing
-		for at, key := range in.records() {
+// holdsAbandonMarkers reports whether enough of the owners that replied have seen that the claims of in are abandoned.
+func holdsAbandonMarkers(f *ReadResult, in *WriteRequest) bool {
+	t := f.Plan.NewTally(in.W)
+	for i, r := range f.Replies {
+		holds := r.Err == nil && r.Standing
+		for at, key := range in.RecordKeys() {
 			claim, claimed := in.lost.claims[Item{Kind: key.Kind, Name: key.Item}]
-			record := f.of(at).replies[i].Record
+			record := f.RecordAt(at).Replies[i].Record
 			holds = holds && (!claimed || record.Abandoned(in.lost.id, claim) || record.Replaced(claim))
 		}
 		if holds {
-			t.Yes(r.from)
+			t.Yes(r.From)
 		}
 	}
-	return t.progress() == reached
+	return t.Progress() == Reached
 }
 
 // followUp returns the write that applies verb to every item that the lost attempt has claimed.
-func (s *replication) followUp(verb Verb, lost *lostAttempt) intent {
-	in := intent{Put: s.in.Put, n: s.in.n, fresh: true, lost: lost}
-	in.WriteID, in.Ops, in.seen = kv.WriteID{}, nil, nil
-	for i := range s.in.Ops {
-		if _, claimed := lost.claims[s.in.Ops[i].Item]; claimed {
-			in.Ops = append(in.Ops, Op{Verb: verb, Item: s.in.Ops[i].Item})
+func (s *Replication) followUp(verb Verb, lost *lostAttempt) WriteRequest {
+	in := WriteRequest{Put: s.Request.Put, Width: s.Request.Width, Fresh: true, lost: lost}
+	in.WriteID, in.Ops, in.Seen = kv.WriteID{}, nil, nil
+	for i := range s.Request.Ops {
+		if _, claimed := lost.claims[s.Request.Ops[i].Item]; claimed {
+			in.Ops = append(in.Ops, Op{Verb: verb, Item: s.Request.Ops[i].Item})
 		}
 	}
 	return in
 }
 
-func (s *replication) storeFollowUp(ctx context.Context, pl plan, in intent) error {
+func (s *Replication) storeFollowUp(ctx context.Context, pl Plan, in WriteRequest) error {
 	next, err := s.assignLocally(ctx, pl, in)
-	if err == nil && len(next.all) > 0 {
-		_, err = next.run(ctx)
+	if err == nil && len(next.Changes) > 0 {
+		_, err = next.Run(ctx)
 	}
 	return err
 }

@@ -18,46 +18,46 @@ const (
 	SiblingsMax   = 100      // writes that would add one more are refused
 	ObjectBytes   = 16 << 20 // all live values of a key together
 	WriteIDWindow = 2 * time.Minute
-	// writeIDMemory is how long records remember ids: the window, and again as
+	// WriteIDMemory is how long records remember ids: the window, and again as
 	// much for clocks that differ.
-	writeIDMemory = 2 * WriteIDWindow
+	WriteIDMemory = 2 * WriteIDWindow
 
 	MinTTL = time.Second
 	MaxTTL = 10 * 365 * 24 * time.Hour
 )
 
-// intent is a write on its way to be given a dot.
-type intent struct {
+// WriteRequest is a write on its way to be given a dot.
+type WriteRequest struct {
 	Put
-	n          int
+	Width      int
 	standInFor kv.NodeID // the owner whose place this node takes; zero: it owns
-	// known is what other owners hold, where a condition or a search asked them.
-	known *findings
-	// complete says that all n owners are in known.
-	complete bool
-	// fresh says that no earlier attempt can have run.
-	fresh bool
-	// searched says that other owners were asked for what the token has seen.
-	searched bool
-	// ahead is how far the stamps of records are ahead of the time of day, by which write
+	// Known is what other owners hold, where a condition or a search asked them.
+	Known *ReadResult
+	// HeardAll says that all n owners are in known.
+	HeardAll bool
+	// Fresh says that no earlier attempt can have run.
+	Fresh bool
+	// Searched says that other owners were asked for what the token has seen.
+	Searched bool
+	// ClockOffset is how far the stamps of records are ahead of the time of day, by which write
 	// ids are issued.
-	ahead time.Duration
+	ClockOffset time.Duration
 
-	externals map[uint64][]byte // the large values of Ops, by checksum: see [intent.value]
-	lost      *lostAttempt      // what verbAbandon and verbWithdraw act on
+	externals map[uint64][]byte // the large values of Ops, by checksum: see [WriteRequest.findExternal]
+	lost      *lostAttempt      // what VerbAbandon and VerbWithdraw act on
 
 	// Of a request at the home of its key:
-	home            *decision     // nil: there is none
-	again           kv.WriteID    // the id of an edit or program, under which its answer is kept
-	answers         []kv.Answer   // that are kept besides: of programs, or a refusal
-	kinds           []kv.ItemKind // that stood under the key before
-	copies          bool          // the write is not a step: it copies records under their versions
+	Home            Home          // nil: there is none
+	ReplyID         kv.WriteID    // the id of an edit or program, under which its answer is kept
+	Replies         []kv.Answer   // that are kept besides: of programs, or a refusal
+	KindsBefore     []kv.ItemKind // that stood under the key before
+	IsCopy          bool          // the write is not a step: it copies records under their versions
 	queued          bool          // the write must go through the group's log, although it changes only the log record
-	receiptsChecked bool          // see [decision.checkReceipts]
-	round           *logRound     // the write is this round of a group's log
-	parts           []Change      // of keys of a group, for which Key stands
-	since           kv.WriteID    // see [Trip]
-	over            []kv.WriteID  // the same of several senders
+	ReceiptsChecked bool          // see [decision.checkReceipts]
+	LogRound        Round         // the write is this round of a group's log
+	GroupChanges    []Change      // of keys of a group, for which Key stands
+	Since           kv.WriteID    // see [Trip]
+	BatchSince      []kv.WriteID  // the same of several senders
 
 	// Of the bucket:
 	policy   bucket.Policy
@@ -65,8 +65,8 @@ type intent struct {
 	widths   bucket.Widths
 }
 
-// assignment is what a write made of the local record.
-type assignment struct {
+// Assignment is what a write made of the local record.
+type Assignment struct {
 	record kv.Record
 	dot    vclock.Dot
 	token  vclock.Token
@@ -74,24 +74,24 @@ type assignment struct {
 	repeated bool
 	// reap is the reap number under which the record goes out.
 	reap uint64
-	// all are the records that change, of which record is the first.
-	all []Made
+	// Changes are the records that change, of which record is the first.
+	Changes []Made
 	// Of an edit, what became of each operation:
-	ops   []OpDone
-	ends  int64        // when the key ends after it
-	alone []vclock.Dot // of exclusive values
+	ops       []OpDone
+	ends      int64        // when the key ends after it
+	exclusive []vclock.Dot // of exclusive values
 }
 
-// checkStanding refuses what is decided by what is there, where this node may
+// checkInSync refuses what is decided by what is there, where this node may
 // have forgotten some of it. Another owner may do better.
-func (in *intent) checkStanding(old Held) error {
-	if old.Standing || in.standInFor != 0 || !in.takesAll() && in.Condition.IsZero() {
+func (in *WriteRequest) checkInSync(old Held) error {
+	if old.Standing || in.standInFor != 0 || !in.replacesAll() && in.Condition.IsZero() {
 		return nil
 	}
-	return errCatchingUp()
+	return catchingUpError()
 }
 
-func errCatchingUp() error {
+func catchingUpError() error {
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 		Message: "the node has lost part of its disk and is still catching up: it decides no overwrites and no conditions",
@@ -114,62 +114,62 @@ var errUnseen = errors.New("the context has seen more than this replica")
 // inside the one read-modify-write in which a dot is given; an error leaves the
 // record as it is, and is true as not_applied unless it says otherwise. now is
 // hybrid time.
-func assign(in *intent, at Held, mint func() vclock.Actor, now time.Time) (assignment, error) {
+func assign(in *WriteRequest, at Held, mint func() vclock.Actor, now time.Time) (Assignment, error) {
 	base := at.Records[0]
-	if in.known != nil {
-		if !base.Covers(in.known.merged) && in.known.number() < at.Reap {
+	if in.Known != nil {
+		if !base.Covers(in.Known.Merged) && in.Known.ReapNumber() < at.Reap {
 			// What other owners told may have been reaped since.
-			return assignment{}, &StaleReapError{Number: at.Reap}
+			return Assignment{}, &StaleReapError{Number: at.Reap}
 		}
-		base = base.Merge(in.known.merged)
+		base = base.Merge(in.Known.Merged)
 	}
-	a, err := in.assign(base, at.Session, mint, now)
+	a, err := in.assignDot(base, at.Session, mint, now)
 	a.reap = at.Reap
-	a.token.Reap = reapOf(in.Sloppy || in.Token.Reap == neverReaped, max(at.Reap, in.Token.Reap))
+	a.token.Reap = TokenReap(in.Sloppy || in.Token.Reap == NeverReaped, max(at.Reap, in.Token.Reap))
 	return a, err
 }
 
-func (in *intent) assign(base kv.Record, session uint64, mint func() vclock.Actor, now time.Time) (assignment, error) {
+func (in *WriteRequest) assignDot(base kv.Record, session uint64, mint func() vclock.Actor, now time.Time) (Assignment, error) {
 	if dots := base.Attempts(in.WriteID); len(dots) > 0 && !in.WriteID.IsZero() {
-		return repeat(in, base, dots[0], now)
+		return repeatAssignment(in, base, dots[0], now)
 	}
-	if err := in.checkID(base, now); err != nil {
-		return assignment{}, err
+	if err := in.CheckID(base, now); err != nil {
+		return Assignment{}, err
 	}
-	if !in.searched && !base.Clock.Dominates(in.Token.Seen) {
-		return assignment{}, errUnseen
+	if !in.Searched && !base.Clock.Dominates(in.Token.Seen) {
+		return Assignment{}, errUnseen
 	}
-	values, _ := visible(in.policy, base, now)
-	if err := in.judge(values); err != nil {
-		return assignment{}, err
+	values, _ := Visible(in.policy, base, now)
+	if err := in.checkCondition(values); err != nil {
+		return Assignment{}, err
 	}
-	s := sibling(in, base, now)
-	next, dot := in.overwrite(base).Put(s, in.supersedes(base), session, mint, in.forget(now))
+	s := newSibling(in, base, now)
+	next, dot := in.dropOverwritten(base).Put(s, in.supersededClock(base), session, mint, in.forgetBefore(now))
 	if err := checkObject(in.Key, base, next, cmp.Or(in.siblings, SiblingsMax)); err != nil {
-		return assignment{}, err
+		return Assignment{}, err
 	}
-	return assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
+	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
 }
 
-// supersedes is the clock of what the write replaces, beyond what
-// [intent.overwrite] has taken out: what its token has seen and, where there can
+// supersededClock is the clock of what the write replaces, beyond what
+// [WriteRequest.dropOverwritten] has taken out: what its token has seen and, where there can
 // be no late attempt at it, all that is there if it asked for that.
-func (in *intent) supersedes(base kv.Record) vclock.Clock {
-	if in.WriteID.IsZero() && (in.named() || in.takesAll()) {
+func (in *WriteRequest) supersededClock(base kv.Record) vclock.Clock {
+	if in.WriteID.IsZero() && (in.namesValues() || in.replacesAll()) {
 		return in.Token.Seen.Merge(base.Clock)
 	}
 	return in.Token.Seen
 }
 
-// named reports whether the write's condition named the values that are there:
+// namesValues reports whether the write's condition named the values that are there:
 // its author has seen them. If-Match: * names nothing.
-func (in *intent) named() bool { return in.Condition.IfMatch != nil }
+func (in *WriteRequest) namesValues() bool { return in.Condition.IfMatch != nil }
 
-// takesAll reports whether the write replaces whatever is there: values that it
+// replacesAll reports whether the write replaces whatever is there: values that it
 // overwrites, or the tombstones that are left where it asks for no value.
-func (in *intent) takesAll() bool { return in.Overwrite || in.Condition.IfAbsent }
+func (in *WriteRequest) replacesAll() bool { return in.Overwrite || in.Condition.IfAbsent }
 
-// overwrite takes out of base what a write under a write id replaces without
+// dropOverwritten takes out of base what a write under a write id replaces without
 // having sent the context of it: the values that its condition named and, of
 // whatever else may be there, what is not newer than the id. This may be a late
 // attempt of a write that another owner has long acknowledged; what was written
@@ -180,35 +180,35 @@ func (in *intent) takesAll() bool { return in.Overwrite || in.Condition.IfAbsent
 // In a random model of 3 replicas with w=2 and 10 steps, 349 of 40,000 runs lost
 // an acknowledged write without the bound, and none with it and exact clocks. A
 // clock that is behind leaves siblings; one that is ahead widens the bound.
-func (in *intent) overwrite(base kv.Record) kv.Record {
-	if in.WriteID.IsZero() || !in.named() && !in.takesAll() {
+func (in *WriteRequest) dropOverwritten(base kv.Record) kv.Record {
+	if in.WriteID.IsZero() || !in.namesValues() && !in.replacesAll() {
 		return base
 	}
 	return base.Replace(func(v kv.Version) bool {
-		return in.home != nil || in.named() && v.Value.Kind == kv.KindValue || !v.Value.Stamp.Time().After(in.issued())
+		return in.Home != nil || in.namesValues() && v.Value.Kind == kv.KindValue || !v.Value.Stamp.Time().After(in.issuedAt())
 	})
 }
 
-// forget is the time of issue before which the record may forget write ids. It
+// forgetBefore is the time of issue before which the record may forget write ids. It
 // rests on two clocks, this replica's and that of who issued the id: one alone
 // that is ahead would make all replicas forget attempts that may yet come. A
 // write without an id makes the record remember nothing more, and so forget
 // nothing.
-func (in *intent) forget(now time.Time) time.Time {
+func (in *WriteRequest) forgetBefore(now time.Time) time.Time {
 	if in.WriteID.IsZero() {
 		return time.Time{}
 	}
-	if issued := in.issued(); issued.Before(now) {
+	if issued := in.issuedAt(); issued.Before(now) {
 		now = issued
 	}
-	return now.Add(-in.ahead - writeIDMemory)
+	return now.Add(-in.ClockOffset - WriteIDMemory)
 }
 
-// issued returns when the write was first attempted, in hybrid time.
-func (in *intent) issued() time.Time { return in.WriteID.Issued().Add(in.ahead) }
+// issuedAt returns when the write was first attempted, in hybrid time.
+func (in *WriteRequest) issuedAt() time.Time { return in.WriteID.Issued().Add(in.ClockOffset) }
 
-// judge returns the refusal if the condition does not hold of values.
-func (in *intent) judge(values []kv.Version) error {
+// checkCondition returns the refusal if the condition does not hold of values.
+func (in *WriteRequest) checkCondition(values []kv.Version) error {
 	c := in.Condition
 	if c.IsZero() {
 		return nil
@@ -228,35 +228,35 @@ func (in *intent) judge(values []kv.Version) error {
 		return nil
 	}
 	e := &kv.Error{Code: kv.CodePrecondition, Message: failed + ": read the key again", Outcome: kv.NotApplied}
-	if !in.fresh && !in.complete {
+	if !in.Fresh && !in.HeardAll {
 		// An owner that was not heard may hold an earlier attempt of this write.
 		e.Outcome = kv.Unknown
 	}
 	return e
 }
 
-// repeat answers an attempt after the first with what the first was given.
-func repeat(in *intent, base kv.Record, dot vclock.Dot, now time.Time) (assignment, error) {
+// repeatAssignment answers an attempt after the first with what the first was given.
+func repeatAssignment(in *WriteRequest, base kv.Record, dot vclock.Dot, now time.Time) (Assignment, error) {
 	at := slices.IndexFunc(base.Live, func(v kv.Version) bool { return v.Dot == dot })
 	if at >= 0 && !sameWrite(in, base.Live[at].Value) {
-		return assignment{}, &kv.Error{
+		return Assignment{}, &kv.Error{
 			Code: kv.CodeWriteIDReused, Outcome: kv.NotApplied,
 			Message: "the write id already named another value of this key: use a new id for a new write",
 		}
 	}
-	base.NMax = max(base.NMax, uint8(in.n))
-	return assignment{record: base, dot: dot, token: in.tokenAfter(base, dot, now), repeated: true}, nil
+	base.NMax = max(base.NMax, uint8(in.Width))
+	return Assignment{record: base, dot: dot, token: in.tokenAfter(base, dot, now), repeated: true}, nil
 }
 
-func sameWrite(in *intent, s kv.Sibling) bool {
+func sameWrite(in *WriteRequest, s kv.Sibling) bool {
 	return (s.Kind == kv.KindTombstone) == in.Tombstone && s.Checksum == kv.Checksum(in.Value) && s.Length == uint64(len(in.Value))
 }
 
-// checkID refuses an id of which an earlier attempt may have been forgotten, and
+// CheckID refuses an id of which an earlier attempt may have been forgotten, and
 // ids of the future, which would push honest ones out of the memory of records.
-func (in *intent) checkID(base kv.Record, now time.Time) error {
-	id := cmp.Or(in.WriteID, in.again)
-	switch age := now.Sub(id.Issued().Add(in.ahead)); {
+func (in *WriteRequest) CheckID(base kv.Record, now time.Time) error {
+	id := cmp.Or(in.WriteID, in.ReplyID)
+	switch age := now.Sub(id.Issued().Add(in.ClockOffset)); {
 	case id.IsZero():
 		return nil
 	case age > WriteIDWindow:
@@ -271,7 +271,7 @@ func (in *intent) checkID(base kv.Record, now time.Time) error {
 			Message: fmt.Sprintf("the write id was issued %v in the future: set the clock of the client, then write under a new id",
 				(-age).Round(time.Second)),
 		}
-	case id.Compare(base.IDFloor) <= 0 && !in.fresh, base.DroppedAnswer(id):
+	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.DroppedAnswer(id):
 		// Here no other node may be asked: one that never heard of the earlier
 		// attempt would apply the write again.
 		return &kv.Error{
@@ -307,10 +307,10 @@ func checkObject(key kv.Key, old, next kv.Record, most int) error {
 // now. A tombstone holds nothing that could be lost, and what has expired, or is never
 // shown since the latest value is alone, is no more to a writer than it is to a reader,
 // whose token covers it too.
-func (in *intent) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock.Token {
+func (in *WriteRequest) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock.Token {
 	t := vclock.Token{Seen: in.Token.Seen, Floor: r.Clock.Merge(in.Token.Floor)}
 	foreign := func(v kv.Version) bool {
-		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.made(v, dot)
+		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.isOwnVersion(v, dot)
 	}
 	if in.policy == bucket.LWW || !slices.ContainsFunc(r.Live, foreign) {
 		t.Seen = r.Clock
@@ -318,15 +318,15 @@ func (in *intent) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock.
 	return t
 }
 
-// made reports whether v is what the write was given dot for, or another attempt
+// isOwnVersion reports whether v is what the write was given dot for, or another attempt
 // at it.
-func (in *intent) made(v kv.Version, dot vclock.Dot) bool {
+func (in *WriteRequest) isOwnVersion(v kv.Version, dot vclock.Dot) bool {
 	return v.Dot == dot || !in.WriteID.IsZero() && v.Value.WriteID == in.WriteID
 }
 
-func sibling(in *intent, base kv.Record, now time.Time) kv.Sibling {
+func newSibling(in *WriteRequest, base kv.Record, now time.Time) kv.Sibling {
 	s := kv.ValueOf(in.Value)
-	s.N, s.Stamp, s.WriteID = uint8(in.n), base.LatestStamp().Next(now), in.WriteID
+	s.N, s.Stamp, s.WriteID = uint8(in.Width), base.LatestStamp().Next(now), in.WriteID
 	s.ContentType, s.Meta = in.ContentType, in.Meta
 	if in.TTL > 0 {
 		s.Expires = now.Add(in.TTL).UnixMilli()

@@ -37,8 +37,8 @@ func (d *desk) id(at time.Time) kv.WriteID {
 }
 
 // assign runs in at a time, and keeps the record if it succeeds.
-func (d *desk) assign(in intent, at time.Time) (assignment, error) {
-	in.n = max(in.n, 3)
+func (d *desk) assign(in WriteRequest, at time.Time) (Assignment, error) {
+	in.Width = max(in.Width, 3)
 	in.Key = key
 	a, err := assign(&in, Held{Records: []kv.Record{d.record}, Session: 1, Reap: d.reap, Standing: true}, d.mint, at)
 	if err == nil {
@@ -47,7 +47,7 @@ func (d *desk) assign(in intent, at time.Time) (assignment, error) {
 	return a, err
 }
 
-func (d *desk) must(t *testing.T, in intent) assignment {
+func (d *desk) must(t *testing.T, in WriteRequest) Assignment {
 	t.Helper()
 	a, err := d.assign(in, epoch)
 	if err != nil {
@@ -66,7 +66,7 @@ func (d *desk) values(at time.Time) []string {
 	return list
 }
 
-func value(s string) intent { return intent{Put: Put{Value: []byte(s)}, fresh: true} }
+func value(s string) WriteRequest { return WriteRequest{Put: Put{Value: []byte(s)}, Fresh: true} }
 
 func TestAssignCaps(t *testing.T) {
 	var d desk
@@ -98,7 +98,7 @@ func TestAssignCaps(t *testing.T) {
 
 func TestAssignObjectBytes(t *testing.T) {
 	var d desk
-	big := intent{Put: Put{Value: make([]byte, ObjectBytes/2)}, fresh: true}
+	big := WriteRequest{Put: Put{Value: make([]byte, ObjectBytes/2)}, Fresh: true}
 	d.must(t, big)
 	d.must(t, big)
 	_, err := d.assign(value("x"), epoch)
@@ -113,23 +113,23 @@ func TestAssignObjectBytes(t *testing.T) {
 
 func TestAssignSibling(t *testing.T) {
 	var d desk
-	in := intent{Put: Put{Value: []byte("v"), ContentType: "a/b", Meta: []kv.Meta{{Name: "m"}}, WriteID: d.id(epoch)}, n: 5}
+	in := WriteRequest{Put: Put{Value: []byte("v"), ContentType: "a/b", Meta: []kv.Meta{{Name: "m"}}, WriteID: d.id(epoch)}, Width: 5}
 	a := d.must(t, in)
 	got := a.record.Live[0].Value
 	if got.Kind != kv.KindValue || got.N != 5 || a.record.NMax != 5 || got.Stamp.Time() != epoch || got.External || got.Length != 1 ||
 		got.Checksum != kv.Checksum(in.Value) || got.WriteID != in.WriteID || got.ContentType != "a/b" || len(got.Meta) != 1 {
 		t.Errorf("%+v", got)
 	}
-	in = intent{Put: Put{Value: make([]byte, kv.InlineLimit+1)}, fresh: true}
+	in = WriteRequest{Put: Put{Value: make([]byte, kv.InlineLimit+1)}, Fresh: true}
 	a = d.must(t, in)
 	if v := a.record.Live[1].Value; !v.External || v.Inline != nil || v.Stamp <= got.Stamp {
 		t.Errorf("large: %+v", v)
 	}
-	in = intent{Put: Put{Value: make([]byte, kv.InlineLimit)}, fresh: true}
+	in = WriteRequest{Put: Put{Value: make([]byte, kv.InlineLimit)}, Fresh: true}
 	if v := d.must(t, in).record.Live[2].Value; v.External {
 		t.Errorf("just small enough: %+v", v)
 	}
-	v := d.must(t, intent{Put: Put{Tombstone: true}, fresh: true}).record.Live[3].Value
+	v := d.must(t, WriteRequest{Put: Put{Tombstone: true}, Fresh: true}).record.Live[3].Value
 	if v.Kind != kv.KindTombstone || v.External || v.Length != 0 {
 		t.Errorf("tombstone: %+v", v)
 	}
@@ -145,12 +145,12 @@ func TestTokenAfterWrite(t *testing.T) {
 	soon.TTL = time.Minute
 	for _, c := range []struct {
 		name   string
-		before intent
+		before WriteRequest
 		at     time.Time
 		covers bool
 	}{
 		{"a value", value("old"), epoch, false},
-		{"a tombstone", intent{Put: Put{Tombstone: true}, fresh: true}, epoch, true},
+		{"a tombstone", WriteRequest{Put: Put{Tombstone: true}, Fresh: true}, epoch, true},
 		{"a value before its time", soon, epoch.Add(time.Minute - time.Millisecond), false},
 		{"a value that has expired", soon, epoch.Add(time.Minute), true},
 	} {
@@ -179,23 +179,23 @@ func TestTokenAfterWrite(t *testing.T) {
 // one; those that the record held before are not asked for.
 func TestAssignmentBlobs(t *testing.T) {
 	var d desk
-	large := func(b byte) intent {
-		return intent{Put: Put{Value: slices.Repeat([]byte{b}, kv.InlineLimit+1)}, fresh: true}
+	large := func(b byte) WriteRequest {
+		return WriteRequest{Put: Put{Value: slices.Repeat([]byte{b}, kv.InlineLimit+1)}, Fresh: true}
 	}
 	first := d.must(t, large('a'))
 	second := d.must(t, large('b'))
 	old := first.record
-	blobs, err := second.blobs(old, newBlobs(new(large('b'))))
+	blobs, err := second.neededBlobs(old, newBlobs(new(large('b'))))
 	if err != nil || len(blobs) != 1 || blobs[0].Dot != second.dot || blobs[0].Data[0] != 'b' {
 		t.Errorf("its own: %v, %v", blobs, err)
 	}
-	_, err = second.blobs(kv.Record{}, newBlobs(new(large('b'))))
+	_, err = second.neededBlobs(kv.Record{}, newBlobs(new(large('b'))))
 	var missing *MissingBlobsError
 	if !errors.As(err, &missing) || !slices.Equal(missing.Dots, []vclock.Dot{first.dot}) {
 		t.Errorf("another's: %v", err)
 	}
 	given := append(newBlobs(new(large('b'))), kv.Blob{Dot: first.dot, Data: large('a').Value})
-	if blobs, err = second.blobs(kv.Record{}, given); err != nil || len(blobs) != 2 || blobs[0].Data[0] != 'a' || blobs[1].Data[0] != 'b' {
+	if blobs, err = second.neededBlobs(kv.Record{}, given); err != nil || len(blobs) != 2 || blobs[0].Data[0] != 'a' || blobs[1].Data[0] != 'b' {
 		t.Errorf("both: %v, %v", blobs, err)
 	}
 }
@@ -228,7 +228,7 @@ func TestAssignIDs(t *testing.T) {
 			var d desk
 			in := value(tt.value)
 			in.WriteID = tt.before(&d)
-			in.fresh = tt.fresh
+			in.Fresh = tt.fresh
 			_, err := d.assign(in, epoch.Add(tt.at))
 			var e *kv.Error
 			if tt.code == "" && err != nil || tt.code != "" && (!errors.As(err, &e) || e.Code != tt.code || e.Outcome != tt.outcome) {
@@ -293,7 +293,7 @@ func TestAssignForgetsByTwoClocks(t *testing.T) {
 	}{
 		{"soon after", epoch.Add(time.Second), epoch.Add(time.Second), true},
 		{"long after", epoch.Add(year), epoch.Add(year), false},
-		{"the replica's clock is ahead", epoch.Add(writeIDMemory + time.Second), epoch.Add(WriteIDWindow + 2*time.Second), true},
+		{"the replica's clock is ahead", epoch.Add(WriteIDMemory + time.Second), epoch.Add(WriteIDWindow + 2*time.Second), true},
 		{"the replica's clock is ahead, no id", epoch.Add(year), time.Time{}, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
@@ -321,7 +321,7 @@ func TestAssignConditions(t *testing.T) {
 		return kv.ETag(visible)
 	}
 	held.must(t, value("a"))
-	deleted.must(t, intent{Put: Put{Tombstone: true}, fresh: true})
+	deleted.must(t, WriteRequest{Put: Put{Tombstone: true}, Fresh: true})
 	for _, tt := range []struct {
 		name                 string
 		c                    Condition
@@ -349,7 +349,7 @@ func TestAssignConditions(t *testing.T) {
 			for _, elsewhere := range []bool{false, true} {
 				d := s.d
 				if elsewhere {
-					d.record, in.known = kv.Record{}, &findings{merged: s.d.record}
+					d.record, in.Known = kv.Record{}, &ReadResult{Merged: s.d.record}
 				}
 				_, err := d.assign(in, epoch)
 				var e *kv.Error
@@ -360,13 +360,13 @@ func TestAssignConditions(t *testing.T) {
 		}
 		// Only all owners can tell that an attempt under an id is the first.
 		in := value("b")
-		in.Condition, in.WriteID, in.fresh = tt.c, held.id(epoch), false
-		for _, in.complete = range []bool{false, true} {
+		in.Condition, in.WriteID, in.Fresh = tt.c, held.id(epoch), false
+		for _, in.HeardAll = range []bool{false, true} {
 			d := held
 			_, err := d.assign(in, epoch)
 			var e *kv.Error
-			if errors.As(err, &e) && (e.Outcome == kv.NotApplied) != in.complete {
-				t.Errorf("%s: complete %v: %v", tt.name, in.complete, err)
+			if errors.As(err, &e) && (e.Outcome == kv.NotApplied) != in.HeardAll {
+				t.Errorf("%s: complete %v: %v", tt.name, in.HeardAll, err)
 			}
 		}
 	}
@@ -391,25 +391,25 @@ func TestAssignReplacesOnlyWhatWasShown(t *testing.T) {
 		anyDesk := func() *desk { return &desks[rapid.IntRange(0, 2).Draw(t, "replica")] }
 		tokens := []shown{{}}
 		anyToken := func() shown { return rapid.SampledFrom(tokens).Draw(t, "token") }
-		used := map[string]intent{}       // by value
+		used := map[string]WriteRequest{} // by value
 		dots := map[string][]vclock.Dot{} // that attempts were given
 		gone := map[string]bool{}         // replaced by somebody to whom it was shown
 		replaced := func(name string, by vclock.Clock) bool { return slices.ContainsFunc(dots[name], by.Covers) }
 
-		write := func(d *desk, in intent, s shown) {
+		write := func(d *desk, in WriteRequest, s shown) {
 			old := d.record
 			a, err := d.assign(in, epoch)
 			if errors.Is(err, errUnseen) {
-				in.searched = true
-				in.known = &findings{merged: desks[0].record.Merge(desks[1].record).Merge(desks[2].record)}
+				in.Searched = true
+				in.Known = &ReadResult{Merged: desks[0].record.Merge(desks[1].record).Merge(desks[2].record)}
 				a, err = d.assign(in, epoch)
 			}
 			if err != nil {
 				return
 			}
 			base := desk{record: old}
-			if in.known != nil {
-				base.record = old.Merge(in.known.merged)
+			if in.Known != nil {
+				base.record = old.Merge(in.Known.Merged)
 			}
 			before := base.values(epoch)
 			name := string(in.Value)
@@ -425,8 +425,8 @@ func TestAssignReplacesOnlyWhatWasShown(t *testing.T) {
 			if !a.token.Floor.Dominates(a.record.Clock) || !a.token.Floor.Dominates(in.Token.Floor) {
 				t.Fatalf("the floor %v is below %v", a.token.Floor, a.record.Clock)
 			}
-			replaces := in.supersedes(base.record)
-			if in.Overwrite || in.named() { // all was written when the id was issued
+			replaces := in.supersededClock(base.record)
+			if in.Overwrite || in.namesValues() { // all was written when the id was issued
 				replaces = replaces.Merge(base.record.Clock)
 			}
 			for v := range dots {
@@ -457,7 +457,7 @@ func TestAssignReplacesOnlyWhatWasShown(t *testing.T) {
 			"write": func(t *rapid.T) {
 				d, s := anyDesk(), anyToken()
 				in := value(fmt.Sprint("v", len(used)))
-				in.Token, in.fresh = s.Token, false
+				in.Token, in.Fresh = s.Token, false
 				in.WriteID = desks[0].id(epoch)
 				in.Overwrite = rapid.IntRange(0, 9).Draw(t, "overwrite") == 0
 				if visible, _ := d.record.Visible(epoch); rapid.IntRange(0, 4).Draw(t, "condition") == 0 {

@@ -5,8 +5,6 @@ import (
 	"context"
 	"sync"
 	"time"
-
-	"github.com/starling-kv/starling/kv"
 )
 
 // One goroutine sends all requests of a batch before it waits for the first, so that the transport carries the
@@ -23,20 +21,20 @@ type Request struct {
 	Edited Edited
 	Err    error
 
-	plan    plan    // of a look
+	plan    Plan    // of a look
 	need    int     // owners that it has asked; 0: it goes alone
-	replies []reply // of these
-	room    [2]reply
-	write   *homeWrite
+	replies []Reply // of these
+	room    [2]Reply
+	write   *Write
 }
 
 // batch is requests under way.
 type batch struct {
 	*Coordinator
 
-	ctx     context.Context //nolint:containedctx // of all requests
-	fetches []*fetches      // one for each node that looks ask
-	apart   sync.WaitGroup
+	ctx       context.Context //nolint:containedctx // of all requests
+	fetches   []*nodeFetch    // one for each node that looks ask
+	unbatched sync.WaitGroup
 }
 
 // Batch answers up to 1024 new requests as [Coordinator.Look] and [Coordinator.Edit] do, all at once, within the
@@ -46,12 +44,12 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	for _, r := range all {
 		timeout = max(timeout, cmp.Or(r.Look.Timeout, r.Edit.Timeout, c.Defaults.Timeout))
 	}
-	ctx, cancel := c.within(ctx, min(timeout, MaxTimeout))
+	ctx, cancel := c.WithTimeout(ctx, min(timeout, MaxTimeout))
 	defer cancel()
 	b := &batch{Coordinator: c, ctx: ctx}
 	for _, r := range all {
 		if r.Changes && !b.beginEdit(r) || !r.Changes && !b.addLook(r, len(all)) { //nolint:contextcheck // no request waits for a probe
-			b.alone(r)
+			b.runUnbatched(r)
 		}
 	}
 	if len(b.fetches) > 0 {
@@ -59,16 +57,16 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	}
 	for _, r := range all {
 		if r.need > 0 && !b.answerLook(r) {
-			b.alone(r)
+			b.runUnbatched(r)
 		}
 	}
 	b.finishEdits(all)
-	b.apart.Wait()
+	b.unbatched.Wait()
 }
 
-// alone has a request go its own way from the beginning.
-func (b *batch) alone(r *Request) {
-	b.aside(&b.apart, func() {
+// runUnbatched has a request go its own way from the beginning.
+func (b *batch) runUnbatched(r *Request) {
+	b.SpawnOrRun(&b.unbatched, func() {
 		if r.Changes {
 			r.Edited, r.Err = b.Edit(b.ctx, r.Edit)
 		} else {
@@ -78,52 +76,37 @@ func (b *batch) alone(r *Request) {
 }
 
 func (b *batch) beginEdit(r *Request) bool {
-	if r.Edit.check() != nil || b.typed(b.ctx) != nil {
+	if r.Edit.Validate() != nil || b.CheckItemSupport(b.ctx) != nil {
 		return false
 	}
-	p, entry, err := b.admit(r.Edit.put())
-	if err != nil || !entry.Homed || p.checkHome(&entry, b.Defaults.N) != nil {
+	p, entry, err := b.Admit(r.Edit.ToPut())
+	if err != nil || !entry.Homed || p.CheckHome(&entry, b.Defaults.N) != nil {
 		return false
 	}
-	pl, err := newPlan(b.Cluster.View(), p.Key, p.N)
+	pl, err := NewPlan(b.Cluster.View(), p.Key, p.N)
 	if err != nil {
 		return false
 	}
-	w := b.newHomeWrite(p, entry.Widths)
-	w.now = func(ctx context.Context, pl plan, id kv.WriteID, t Trip, done func(PutDone, error)) bool {
-		return w.ForwardedNow(ctx, w.request(pl, id, t), done)
-	}
-	w.ahead, r.write = true, w
-	w.begin(b.ctx, pl.across(entry.Widths))
+	r.write = b.BeginWrite(b.ctx, pl, p, entry.Widths)
 	return true
 }
 
 func (b *batch) finishEdits(all []*Request) {
-	alarm, late := b.timer(patienceWithHome(b.ctx)), false
-	defer b.recycle(alarm)
+	alarm, late := b.AcquireTimer(HomeDelay(b.ctx)), false
+	defer b.ReleaseTimer(alarm)
 	for _, r := range all {
 		if r.write == nil {
 			continue
 		}
-		ended, calls := false, r.write.calls
-		if calls.open > 0 && (!late || len(calls.inbox) > 0) {
-			select {
-			case a := <-calls.inbox:
-				calls.inbox <- a // for the errand
-				ended = a.err == nil && !r.Edit.mayEmpty(a.got.edited()) && r.write.view == b.Cluster.View().Digest()
-			case <-alarm.C:
-				late = true
-			}
-		}
-		if ended {
+		if done, ok := r.write.Peek(alarm.C, &late); ok && !mayEmptyKey(r.Edit, editedOf(done)) {
 			b.answerEdit(r)
 		} else {
-			b.aside(&b.apart, func() { b.answerEdit(r) })
+			b.SpawnOrRun(&b.unbatched, func() { b.answerEdit(r) })
 		}
 	}
 }
 
 func (b *batch) answerEdit(r *Request) {
-	done, err := r.write.finish(b.ctx)
-	r.Edited, r.Err = b.settled(b.ctx, r.Edit, done.edited(), err)
+	done, err := r.write.Finish(b.ctx)
+	r.Edited, r.Err = b.finishEdit(b.ctx, r.Edit, editedOf(done), err)
 }

@@ -10,8 +10,8 @@ import (
 // The looks of a batch ask each node in one message: with a message for each key, a pipelined GET costs 1.5 times as much.
 // Each look asks exactly as many owners as it needs, so nothing is counted: it has all their answers, or goes alone.
 
-// fetches is what one node is asked.
-type fetches struct {
+// nodeFetch is what one node is asked.
+type nodeFetch struct {
 	to       kv.NodeID
 	looks    []*Request
 	requests FetchRequests
@@ -21,133 +21,134 @@ type fetches struct {
 // eachMore is about how long a node takes for one key more. An answer for many keys says without it how fast the node is.
 const eachMore = 20 * time.Microsecond
 
-func (f *fetches) allowance() time.Duration { return time.Duration(len(f.looks)-1) * eachMore }
+func (f *nodeFetch) allowance() time.Duration { return time.Duration(len(f.looks)-1) * eachMore }
 
 // addLook adds a look to what its owners will be asked, unless it is to go alone. The batch has size requests.
 func (b *batch) addLook(r *Request, size int) bool {
 	l := r.Look
-	widths, err := b.prepare(b.ctx, &l)
-	if err != nil || len(l.Ranges) > 0 || l.R.byZone() {
+	widths, err := b.PrepareLook(b.ctx, &l)
+	if err != nil || len(l.Ranges) > 0 || l.R.ByZone() {
 		return false
 	}
-	p, err := newPlan(b.Cluster.View(), l.Key, l.N)
-	if err != nil || p.check("r", l.R) != nil {
+	p, err := NewPlan(b.Cluster.View(), l.Key, l.N)
+	if err != nil || p.CheckCount("r", l.R) != nil {
 		return false
 	}
-	p = p.across(widths)
-	here := b.here(p.view)
-	owners, need := b.readOrder(p, here), p.answers(l.R)
-	if len(p.groups) > 1 || len(owners) < need {
+	p = p.WithWidths(widths)
+	here := b.Locality(p.View)
+	owners, need := b.ReadOrder(p, here), p.RepliesNeeded(l.R)
+	if len(p.Groups) > 1 || len(owners) < need {
 		return false
 	}
 	if len(b.fetches) == 0 {
-		if suspect := b.latencies.passOver(owners[need:], owners[:need], here.class); suspect != 0 {
-			b.probe(p, l.Key, suspect)
+		if suspect := b.Latencies.PassOver(owners[need:], owners[:need], here.Class); suspect != 0 {
+			b.Probe(p, l.Key, suspect)
 		}
 	}
-	r.Look.atomic = l.atomic
-	r.Look.counts, r.plan, r.need, r.replies = l.counts, p, need, r.room[:0]
-	under := &Under{Clock: b.Clock.Now(), Items: l.Items, Counts: l.counts, IfNone: l.Kinds}
+	r.Look.Atomic = l.Atomic
+	r.Look.Counts, r.plan, r.need, r.replies = l.Counts, p, need, r.room[:0]
+	under := &Under{Clock: b.Clock.Now(), Items: l.Items, Counts: l.Counts, IfNone: l.Kinds}
 	for _, id := range owners[:need] {
-		at := slices.IndexFunc(b.fetches, func(f *fetches) bool { return f.to == id })
+		at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == id })
 		if at < 0 {
 			at = len(b.fetches)
-			b.fetches = append(b.fetches, &fetches{to: id, looks: make([]*Request, 0, size), requests: make(FetchRequests, 0, size)})
+			b.fetches = append(b.fetches, &nodeFetch{to: id, looks: make([]*Request, 0, size), requests: make(FetchRequests, 0, size)})
 		}
 		f := b.fetches[at]
-		f.looks, f.requests = append(f.looks, r), append(f.requests, FetchUnless{FetchRequest{Fence: p.fence(), Key: l.Key, Under: under}})
+		req := FetchRequest{Fence: FenceOf(p), Key: l.Key, Under: under}
+		f.looks, f.requests = append(f.looks, r), append(f.requests, FetchUnless{FetchRequest: req})
 	}
 	return true
 }
 
 // fetchAll asks the nodes, and takes their answers until one is late.
 func (b *batch) fetchAll() {
-	calls, patience := askAside[*fetches, FetchReplies](b.Coordinator, len(b.fetches)), hedgeFloor
-	if at := slices.IndexFunc(b.fetches, func(f *fetches) bool { return f.to == b.Self }); at >= 0 {
-		b.Replicas.FetchAll(b.ctx, b.Self, b.fetches[at].requests, calls.expect(b.fetches[at]))
-		if len(calls.inbox) > 0 { // nearly always: the others need not send what this node holds
-			calls.open--
-			b.take(<-calls.inbox, 0)
+	calls, patience := NewCalls[*nodeFetch, FetchReplies](b.Pool, len(b.fetches)), HedgeFloor
+	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == b.Self }); at >= 0 {
+		b.Replicas.FetchAll(b.ctx, b.Self, b.fetches[at].requests, calls.Expect(b.fetches[at]))
+		if len(calls.Results) > 0 { // nearly always: the others need not send what this node holds
+			calls.Open--
+			b.handleReplies(<-calls.Results, 0)
 		}
 	}
 	begun := time.Now()
 	for _, f := range b.fetches {
-		if b.hedges.earn(len(f.looks)); f.to == b.Self {
+		if b.HedgeBudget.Earn(len(f.looks)); f.to == b.Self {
 			continue
 		}
 		for i, r := range f.looks {
 			if len(r.replies) > 0 {
-				f.requests[i].Known = f.requests[i].known(&r.replies[0].FetchReply)
+				f.requests[i].Known = f.requests[i].DigestToOffer(&r.replies[0].FetchReply)
 			}
 		}
-		patience = max(patience, b.latencies.hedgeDelay(f.to)+f.allowance())
-		b.Replicas.FetchAll(b.ctx, f.to, f.requests, calls.expect(f))
+		patience = max(patience, b.Latencies.HedgeDelay(f.to)+f.allowance())
+		b.Replicas.FetchAll(b.ctx, f.to, f.requests, calls.Expect(f))
 	}
-	b.await(calls, begun, patience)
+	b.awaitFetches(calls, begun, patience)
 }
 
-// await takes answers. The looks of a node that is late ask all owners, each for itself: a hedge, if the budget
+// awaitFetches takes answers. The looks of a node that is late ask all owners, each for itself: a hedge, if the budget
 // has room.
-func (b *batch) await(calls *asking[*fetches, FetchReplies], begun time.Time, patience time.Duration) {
-	timer := b.timer(patience)
-	defer b.recycle(timer)
-	for waited := false; calls.open > 0; {
+func (b *batch) awaitFetches(calls *Calls[*nodeFetch, FetchReplies], begun time.Time, patience time.Duration) {
+	timer := b.AcquireTimer(patience)
+	defer b.ReleaseTimer(timer)
+	for waited := false; calls.Open > 0; {
 		select {
-		case a := <-calls.inbox:
-			calls.open--
-			b.take(a, time.Since(begun))
+		case a := <-calls.Results:
+			calls.Open--
+			b.handleReplies(a, time.Since(begun))
 		case <-timer.C:
-			if waited || b.hedge() {
-				calls.open = 0
+			if waited || b.tryHedge() {
+				calls.Open = 0
 			}
 			waited = true
-			timer.Reset(early(b.ctx))
+			timer.Reset(ReplicaDelay(b.ctx))
 		}
 	}
 	for _, f := range b.fetches {
 		if f.ended {
 			continue
 		}
-		b.latencies.observe(f.to, time.Since(begun)-f.allowance(), false)
+		b.Latencies.Observe(f.to, time.Since(begun)-f.allowance(), false)
 		for _, r := range f.looks {
 			r.Look.Hedge = HedgeAll
 		}
 	}
 }
 
-func (b *batch) hedge() bool {
+func (b *batch) tryHedge() bool {
 	open := 0
 	for _, f := range b.fetches {
 		if !f.ended {
 			open += len(f.looks)
 		}
 	}
-	if !b.hedges.spend(min(open, budgetBurst)) {
+	if !b.HedgeBudget.Spend(min(open, BudgetBurst)) {
 		return false
 	}
-	b.stats.hedges.Add(uint64(open))
+	b.Counters.Hedges.Add(uint64(open))
 	return true
 }
 
-func (b *batch) take(a called[*fetches, FetchReplies], took time.Duration) {
-	f := a.from
-	if f.ended = true; a.err != nil || len(a.got) != len(f.looks) {
+func (b *batch) handleReplies(a Outcome[*nodeFetch, FetchReplies], took time.Duration) {
+	f := a.From
+	if f.ended = true; a.Err != nil || len(a.Value) != len(f.looks) {
 		return
 	}
-	b.latencies.observe(f.to, max(0, took-f.allowance()), true)
+	b.Latencies.Observe(f.to, max(0, took-f.allowance()), true)
 	for i, r := range f.looks {
-		got := &a.got[i]
+		got := &a.Value[i]
 		if got.Same && len(r.replies) > 0 {
 			got.Record = r.replies[0].Record
 		}
-		if got.Standing && !got.hasOutside() {
-			r.replies = append(r.replies, reply{FetchReply: *got, from: f.to, owner: f.to})
+		if got.Standing && !got.HasExternalValues() {
+			r.replies = append(r.replies, Reply{FetchReply: *got, From: f.to, Owner: f.to})
 		}
 	}
 }
 
-// hasOutside reports whether the reply names values that are outside of their records, and would have to be fetched.
-func (r FetchReply) hasOutside() bool {
+// HasExternalValues reports whether the reply names values that are outside of their records, and would have to be fetched.
+func (r FetchReply) HasExternalValues() bool {
 	return r.Record.Outside() || r.Under != nil && slices.ContainsFunc(r.Under.Items, kv.Record.Outside)
 }
 
@@ -156,21 +157,21 @@ func (b *batch) answerLook(r *Request) bool {
 	if len(r.replies) < r.need {
 		return false
 	}
-	found := findings{plan: r.plan, items: r.Look.Items}
+	found := ReadResult{Plan: r.plan, Items: r.Look.Items}
 	for i := range r.replies {
-		found.replies = r.replies[:i+1]
-		found.merge(r.replies[i])
+		found.Replies = r.replies[:i+1]
+		found.Merge(r.replies[i])
 	}
-	if b.hearAll(found.replies); r.Look.atomic && !found.isSettled(r.Look.Key) {
+	if b.ObserveClocks(found.Replies); r.Look.Atomic && !found.IsSettled(r.Look.Key) {
 		return false
 	}
-	if r.Looked, r.Err = b.looked(b.ctx, r.plan, r.Look, found); r.Err == nil && r.Look.Kinds && !r.Looked.Shows() {
-		if slices.ContainsFunc(r.Looked.counts, func(n itemCount) bool { return !n.known && !n.some }) {
+	if r.Looked, r.Err = b.BuildLooked(b.ctx, r.plan, r.Look, found); r.Err == nil && r.Look.Kinds && !r.Looked.Shows() {
+		if slices.ContainsFunc(r.Looked.Counts, func(n KindCount) bool { return !n.Known && !n.Some }) {
 			return false
 		}
-		r.Looked.Kinds, r.Err = b.kinds(b.ctx, r.Look, r.Looked.counts)
+		r.Looked.Kinds, r.Err = b.ListKinds(b.ctx, r.Look, r.Looked.Counts)
 	}
-	r.Err = asRead(r.Err)
-	b.repairUnder(found, r.Look.Key)
+	r.Err = WithoutOutcome(r.Err)
+	b.RequestRepairs(found, r.Look.Key)
 	return true
 }

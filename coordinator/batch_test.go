@@ -124,9 +124,9 @@ func TestSeveralKeysProbe(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		slow := w.nodes[1]
 		for range 10 {
-			w.nodes[0].latencies.observe(slow.id, time.Second, false)
+			w.nodes[0].Latencies.Observe(slow.id, time.Second, false)
 		}
-		for range 2 * probeEvery {
+		for range 2 * ProbeEvery {
 			lookEach(w.nodes[0], 4)
 			w.sleep(time.Second)
 		}

@@ -93,7 +93,7 @@ func benchmark(b *testing.B, run func(ctx context.Context, c *Coordinator)) {
 	c := New(Config{
 		Self: l.Owners(l.Partition(key.Hash()))[0], Cluster: world, Replicas: world, Local: world, Now: time.Now, Log: zap.NewNop(),
 		Random: func() uint64 { random += 0x9e3779b97f4a7c15; return random }, Defaults: Defaults{N: 3, Timeout: time.Second},
-	})
+	}, nil)
 	defer c.Close()
 	if _, err := c.Put(b.Context(), Put{Key: key, Value: []byte("value"), ContentType: "text/plain"}); err != nil {
 		b.Fatal(err)

@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// bucket returns what is known of the bucket of a key.
-func (c *Coordinator) bucket(key kv.Key) (bucket.Entry, error) {
+// BucketOf returns what is known of the bucket of a key.
+func (c *Pool) BucketOf(key kv.Key) (bucket.Entry, error) {
 	if c.Bucket == nil {
 		return bucket.Entry{}, nil
 	}
@@ -22,54 +22,54 @@ func (c *Coordinator) bucket(key kv.Key) (bucket.Entry, error) {
 // before where both choose nothing else: r + w > n.
 func (d Defaults) CheckBucket(p bucket.Properties) (strict bool, err error) {
 	n := cmp.Or(p.N, d.N)
-	r, err := countOf("r", p.R, n, d.R)
+	r, err := parseBucketCount("r", p.R, n, d.R)
 	if err != nil {
 		return false, err
 	}
-	w, err := countOf("w", p.W, n, d.W)
+	w, err := parseBucketCount("w", p.W, n, d.W)
 	switch {
 	case err != nil:
 		return false, err
 	case p.N < 0 || p.N > kv.MaxN:
-		return false, badRequest("n=%d: use 1 to %d replicas", p.N, kv.MaxN)
+		return false, BadRequest("n=%d: use 1 to %d replicas", p.N, kv.MaxN)
 	case p.TTL != 0 && (p.TTL < MinTTL || p.TTL > MaxTTL):
-		return false, badRequest("ttl=%v: a time to live is %v to 10 years", p.TTL, MinTTL)
+		return false, BadRequest("ttl=%v: a time to live is %v to 10 years", p.TTL, MinTTL)
 	case p.MaxValue < 0 || p.MaxValue > ObjectBytes:
-		return false, badRequest("max_value=%d: use 1 to %d bytes", p.MaxValue, ObjectBytes)
+		return false, BadRequest("max_value=%d: use 1 to %d bytes", p.MaxValue, ObjectBytes)
 	case p.MaxSiblings < 0 || p.MaxSiblings > SiblingsMax:
-		return false, badRequest("max_siblings=%d: use 1 to %d", p.MaxSiblings, SiblingsMax)
+		return false, BadRequest("max_siblings=%d: use 1 to %d", p.MaxSiblings, SiblingsMax)
 	}
-	return r.meets(w, n), nil
+	return r.Overlaps(w, n), nil
 }
 
 // CheckHome refuses properties with which no owner could decide alone about a key.
 func (d Defaults) CheckHome(p bucket.Properties) error {
 	n := cmp.Or(p.N, d.N)
-	w, err := countOf("w", p.W, n, d.W)
-	if err == nil && (w.byZone() || !w.meets(w, n)) {
-		err = badRequest("w=%v: in a bucket with homes a quorum of all owners stores each write: use w=quorum or all", w)
+	w, err := parseBucketCount("w", p.W, n, d.W)
+	if err == nil && (w.ByZone() || !w.Overlaps(w, n)) {
+		err = BadRequest("w=%v: in a bucket with homes a quorum of all owners stores each write: use w=quorum or all", w)
 	}
 	return err
 }
 
-// countOf reads a count of a bucket, in which n may be the cluster's.
-func countOf(what, text string, n int, otherwise Count) (Count, error) {
+// parseBucketCount reads a count of a bucket, in which n may be the cluster's.
+func parseBucketCount(what, text string, n int, otherwise Count) (Count, error) {
 	if text == "" {
 		return cmp.Or(otherwise, Quorum), nil
 	}
 	c, err := ParseCount(text)
 	if err != nil {
-		return c, badRequest("%s=%v", what, err)
+		return c, BadRequest("%s=%v", what, err)
 	}
-	if c.isNumber() && c.number > n {
-		return c, badRequest("%s=%d asks for more answers than n=%d has replicas: lower %s or raise n", what, c.number, n, what)
+	if c.IsNumber() && c.Number() > n {
+		return c, BadRequest("%s=%d asks for more answers than n=%d has replicas: lower %s or raise n", what, c.Number(), n, what)
 	}
 	return c, nil
 }
 
-// meets reports whether c of n owners and o of them always have one in common. A majority
+// Overlaps reports whether c of n owners and o of them always have one in common. A majority
 // in one zone only meets those that ask in each, and all.
-func (c Count) meets(o Count, n int) bool {
+func (c Count) Overlaps(o Count, n int) bool {
 	for _, pair := range [][2]Count{{c, o}, {o, c}} {
 		if pair[0].word == countLocalQuorum {
 			return pair[1].word == countEachQuorum || pair[1].Of(n) >= n
@@ -78,9 +78,9 @@ func (c Count) meets(o Count, n int) bool {
 	return c.Of(n)+o.Of(n) > n
 }
 
-// count is how many replicas answer: what a request asks for, else its bucket, else the
+// resolveCount is how many replicas answer: what a request asks for, else its bucket, else the
 // cluster.
-func (c *Coordinator) count(asked Count, ofBucket string, otherwise Count) (Count, error) {
+func (c *Pool) resolveCount(asked Count, ofBucket string, otherwise Count) (Count, error) {
 	if asked == (Count{}) && ofBucket != "" {
 		var err error
 		if asked, err = ParseCount(ofBucket); err != nil {
@@ -91,11 +91,11 @@ func (c *Coordinator) count(asked Count, ofBucket string, otherwise Count) (Coun
 			}
 		}
 	}
-	return c.inZone(cmp.Or(asked, otherwise, Quorum)), nil
+	return c.bindZone(cmp.Or(asked, otherwise, Quorum)), nil
 }
 
-// in returns the write as its bucket has it.
-func (p Put) in(b *bucket.Entry) (Put, error) {
+// ApplyBucket returns the write as its bucket has it.
+func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 	size := len(p.Value)
 	for i := range p.Ops {
 		size = max(size, len(p.Ops[i].Value))
@@ -116,10 +116,10 @@ func (p Put) in(b *bucket.Entry) (Put, error) {
 	return p, nil
 }
 
-// visible returns the values to show of a record at now, and whether there is a delete
+// Visible returns the values to show of a record at now, and whether there is a delete
 // among what it holds: see [kv.Record.Visible]. Where the latest alone is shown, it hides
 // what was written before for as long as it is there, and with its end all of that ends.
-func visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
+func Visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
 	values, deleted = r.Visible(now)
 	if policy == bucket.LWW && (len(r.Live) > 1 || r.Notes != nil) {
 		values = nil
@@ -128,56 +128,56 @@ func visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Vers
 		}
 	}
 	if holdsEdits(&r) {
-		values = afterEdits(policy, values, r, now)
+		values = applyCountersAndExpiry(policy, values, r, now)
 	}
 	return values, deleted
 }
 
-// across returns the plan of a request that meets those of every n in w, too: it counts
+// WithWidths returns the plan of a request that meets those of every n in w, too: it counts
 // among the first owners for each.
-func (p plan) across(w bucket.Widths) plan {
-	if w == 0 || w == bucket.Width(p.n) { // nearly always
+func (p Plan) WithWidths(w bucket.Widths) Plan {
+	if w == 0 || w == bucket.Width(p.N) { // nearly always
 		return p
 	}
-	layouts := len(p.view.Active())
+	layouts := len(p.View.Active())
 	for _, n := range w.All() {
-		groups := p.view.OwnersByLayout(p.partition, n)
-		known := slices.ContainsFunc(slices.Collect(slices.Chunk(p.groups, layouts)), func(block [][]kv.NodeID) bool {
+		groups := p.View.OwnersByLayout(p.Partition, n)
+		known := slices.ContainsFunc(slices.Collect(slices.Chunk(p.Groups, layouts)), func(block [][]kv.NodeID) bool {
 			return slices.EqualFunc(groups, block, slices.Equal) // n is p.n, or there are no more owners
 		})
 		if !known {
-			p.groups = append(slices.Clip(p.groups), groups...)
+			p.Groups = append(slices.Clip(p.Groups), groups...)
 		}
-		p.wide = max(p.wide, n, p.n)
+		p.MaxN = max(p.MaxN, n, p.N)
 	}
-	p.widths |= w
+	p.Widths |= w
 	return p
 }
 
-// tallyAll returns the count of c among all owners, whatever their zone.
-func (p plan) tallyAll(c Count) *Tally {
-	t := NewTally(c, p.groups)
-	if p.wide == 0 { // nearly always
+// NewZonelessTally returns the count of c among all owners, whatever their zone.
+func (p Plan) NewZonelessTally(c Count) *Tally {
+	t := NewTally(c, p.Groups)
+	if p.MaxN == 0 { // nearly always
 		return t
 	}
-	layouts := len(p.view.Active())
-	t.ask(func(i int) int {
+	layouts := len(p.View.Active())
+	t.setNeeds(func(i int) int {
 		if i < layouts {
-			return needs(c, p.groups[i])
+			return neededIn(c, p.Groups[i])
 		}
-		return c.beside(p.n, p.groups[i])
+		return c.neededAmong(p.N, p.Groups[i])
 	})
 	return t
 }
 
-// beside is how many answers c, which is chosen for n, asks for among the owners of
+// neededAmong is how many answers c, which is chosen for n, asks for among the owners of
 // another one: a number that is all of n, or a quorum, is that among them, too.
-func (c Count) beside(n int, owners []kv.NodeID) int {
+func (c Count) neededAmong(n int, owners []kv.NodeID) int {
 	switch {
-	case c.isNumber() && c.number >= n:
+	case c.IsNumber() && c.number >= n:
 		c = All
-	case c.isNumber() && c.number >= Quorum.Of(n):
+	case c.IsNumber() && c.number >= Quorum.Of(n):
 		c = Quorum
 	}
-	return needs(c, owners)
+	return neededIn(c, owners)
 }

@@ -158,23 +158,23 @@ func TestReadsMeetWritesOfAnyN(t *testing.T) {
 			for range rapid.IntRange(0, 2).Draw(t, "changes") {
 				widths |= anyWidth()
 			}
-			p, err := newPlan(view, key, rapid.SampledFrom(widths.All()).Draw(t, "present n"))
+			p, err := NewPlan(view, key, rapid.SampledFrom(widths.All()).Draw(t, "present n"))
 			if err != nil {
 				t.Fatal(err)
 			}
 			if rapid.Bool().Draw(t, "a number") {
-				return p.across(widths).tally(Exactly(Quorum.Of(p.n)))
+				return p.WithWidths(widths).NewTally(Exactly(Quorum.Of(p.N)))
 			}
-			return p.across(widths).tally(Quorum)
+			return p.WithWidths(widths).NewTally(Quorum)
 		}
 		read, write := request(), request()
 		for _, id := range rapid.Permutation(view.Owners(view.Partition(key.Hash()), kv.MaxN)).Draw(t, "answers") {
-			if read.progress() != reached {
+			if read.Progress() != Reached {
 				read.Yes(id)
-				write.No(id, errSilent)
+				write.No(id, ErrNoReply)
 			}
 		}
-		if read.progress() != reached || write.progress() != lost {
+		if read.Progress() != Reached || write.Progress() != Lost {
 			t.Fatal("the write needs none of those who answered the read")
 		}
 	})

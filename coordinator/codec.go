@@ -99,10 +99,10 @@ func (r ForwardRequest) Append(dst []byte) []byte {
 	if len(p.Ops) == 0 {
 		dst = append(dst, noOps[:]...)
 	}
-	return r.Trip.append(binary.BigEndian.AppendUint16(dst, uint16(r.Widths)))
+	return r.Trip.appendTo(binary.BigEndian.AppendUint16(dst, uint16(r.Widths)))
 }
 
-func (t *Trip) append(dst []byte) []byte {
+func (t *Trip) appendTo(dst []byte) []byte {
 	if t == nil {
 		return dst
 	}
@@ -131,7 +131,7 @@ func readMeta(rd *wire.Reader) (meta []kv.Meta) {
 	for range rd.Count(2, maxListItems) {
 		meta = append(meta, kv.Meta{Name: rd.String(maxTextBytes), Value: rd.String(maxTextBytes)})
 	}
-	if !sorted(meta) {
+	if !isSortedMeta(meta) {
 		rd.Fail(wire.ErrBadValue)
 	}
 	return meta
@@ -173,7 +173,7 @@ func (d PutDone) Append(dst []byte) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, d.ETag)
 	dst = binary.AppendUvarint(dst, uint64(d.Siblings))
 	dst = append(dst, d.WriteID[:]...)
-	return appendOpsDone(appendStrings(appendStrings(dst, d.Acked), d.Hinted), d)
+	return AppendOpsDone(appendStrings(appendStrings(dst, d.Acked), d.Hinted), d)
 }
 
 // DecodePutDone reads what [PutDone.Append] writes.
@@ -182,7 +182,7 @@ func DecodePutDone(b []byte) (PutDone, error) {
 	d := PutDone{Token: readToken(rd), Dot: readAnyDot(rd), ETag: rd.Uint64(), Siblings: rd.Count(0, maxSiblings)}
 	d.WriteID = readWriteID(rd)
 	d.Acked, d.Hinted = readStrings(rd), readStrings(rd)
-	readOpsDone(rd, &d)
+	ReadOpsDone(rd, &d)
 	return d, closeMessage(rd, "answer to a forwarded write")
 }
 
@@ -205,14 +205,14 @@ func readHead(rd *wire.Reader) (Fence, kv.Key) {
 }
 
 func appendOptions(dst []byte, o Options) []byte {
-	dst = appendCount(appendCount(append(dst, byte(o.N)), o.R), o.W)
+	dst = AppendCount(AppendCount(append(dst, byte(o.N)), o.R), o.W)
 	dst = wire.AppendBool(dst, o.Sloppy)
 	dst = binary.AppendUvarint(dst, uint64(o.Timeout))
 	return append(dst, byte(o.Durability), byte(o.Hedge))
 }
 
 func readOptions(rd *wire.Reader) Options {
-	o := Options{N: readN(rd), R: readCount(rd), W: readCount(rd), Sloppy: rd.Bool(), Timeout: time.Duration(rd.Uvarint())}
+	o := Options{N: readN(rd), R: ReadCount(rd), W: ReadCount(rd), Sloppy: rd.Bool(), Timeout: time.Duration(rd.Uvarint())}
 	o.Durability = readDurability(rd)
 	o.Hedge = Hedge(rd.Byte())
 	if o.Hedge > HedgeAll || o.Timeout < 0 {
@@ -229,7 +229,7 @@ func readN(rd *wire.Reader) int {
 	return n
 }
 
-func appendCount(dst []byte, c Count) []byte {
+func AppendCount(dst []byte, c Count) []byte {
 	dst = append(dst, byte(c.word), byte(c.number))
 	if c.word == countLocalQuorum {
 		dst = wire.AppendString(dst, c.zone)
@@ -237,7 +237,7 @@ func appendCount(dst []byte, c Count) []byte {
 	return dst
 }
 
-func readCount(rd *wire.Reader) Count {
+func ReadCount(rd *wire.Reader) Count {
 	c := Count{word: countWord(rd.Byte()), number: int(rd.Byte())}
 	if c.word == countLocalQuorum {
 		c.zone = rd.String(ring.MaxNameLen)
@@ -266,7 +266,7 @@ const (
 	conditionFlags = 1<<iota - 1
 )
 
-func (c Condition) flags() byte {
+func (c Condition) encodeFlags() byte {
 	var f byte
 	set := func(bit byte, on bool) {
 		if on {
@@ -281,7 +281,7 @@ func (c Condition) flags() byte {
 }
 
 func appendCondition(dst []byte, c Condition) []byte {
-	dst = append(dst, c.flags())
+	dst = append(dst, c.encodeFlags())
 	if c.IfMatch != nil {
 		dst = appendTags(dst, c.IfMatch)
 	}
@@ -354,9 +354,9 @@ func readStrings(rd *wire.Reader) []string {
 	return list
 }
 
-// openMessage is closeMessage for messages to which later versions may add something,
+// closeExtensible is closeMessage for messages to which later versions may add something,
 // behind what this one knows.
-func openMessage(rd *wire.Reader, what string) error {
+func closeExtensible(rd *wire.Reader, what string) error {
 	if err := rd.Err(); err != nil {
 		return fmt.Errorf("decode %s: %w", what, err)
 	}

@@ -19,19 +19,19 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// message is what travels between nodes.
-type message interface{ Append(dst []byte) []byte }
+// encodable is what travels between nodes.
+type encodable interface{ Append(dst []byte) []byte }
 
 // decoders are the decoders of all messages, by name.
-var decoders = map[string]func([]byte) (message, error){
-	"fetch-request":   func(b []byte) (message, error) { return DecodeFetchRequest(b) },
-	"fetch-reply":     func(b []byte) (message, error) { return DecodeFetchReply(b) },
-	"fetch-same":      func(b []byte) (message, error) { return DecodeFetchReply(b) },
-	"fetch-unless":    func(b []byte) (message, error) { return DecodeFetchUnless(b) },
-	"store-request":   func(b []byte) (message, error) { return DecodeStoreRequest(b) },
-	"value-request":   func(b []byte) (message, error) { return DecodeValueRequest(b) },
-	"forward-request": func(b []byte) (message, error) { return DecodeForwardRequest(b) },
-	"put-done":        func(b []byte) (message, error) { return DecodePutDone(b) },
+var decoders = map[string]func([]byte) (encodable, error){
+	"fetch-request":   func(b []byte) (encodable, error) { return DecodeFetchRequest(b) },
+	"fetch-reply":     func(b []byte) (encodable, error) { return DecodeFetchReply(b) },
+	"fetch-same":      func(b []byte) (encodable, error) { return DecodeFetchReply(b) },
+	"fetch-unless":    func(b []byte) (encodable, error) { return DecodeFetchUnless(b) },
+	"store-request":   func(b []byte) (encodable, error) { return DecodeStoreRequest(b) },
+	"value-request":   func(b []byte) (encodable, error) { return DecodeValueRequest(b) },
+	"forward-request": func(b []byte) (encodable, error) { return DecodeForwardRequest(b) },
+	"put-done":        func(b []byte) (encodable, error) { return DecodePutDone(b) },
 }
 
 func dot(actor vclock.Actor, counter uint64) vclock.Dot {
@@ -39,7 +39,7 @@ func dot(actor vclock.Actor, counter uint64) vclock.Dot {
 }
 
 // goldenMessages are messages whose encodings are pinned, by name.
-func goldenMessages() map[string]message {
+func goldenMessages() map[string]encodable {
 	id := kv.NewWriteID(time.UnixMilli(1_700_000_000_123), func() uint64 { return 0x1234 })
 	record := kv.Record{NMax: 3}
 	record.Clock = vclock.Clock{dot(3, 300)}
@@ -48,7 +48,7 @@ func goldenMessages() map[string]message {
 	}}}
 	fence := Fence{Digest: 0x0102030405060708, Full: []byte{}}
 	token := vclock.Token{Seen: vclock.Clock{dot(1, 2)}, Floor: vclock.Clock{dot(1, 2), dot(3, 300)}}
-	return map[string]message{
+	return map[string]encodable{
 		"fetch-request": FetchRequest{Fence: Fence{Digest: 1, Full: []byte("view")}, Key: key, StandIn: true, Reap: 300},
 		"fetch-reply":   FetchReply{Record: record, Standing: true, Reap: 9},
 		"fetch-same":    FetchReply{Same: true, Standing: true, Reap: 9},
@@ -148,11 +148,12 @@ func anyWriteID(t *rapid.T) kv.WriteID {
 func anyRecord(t *rapid.T) kv.Record {
 	var r kv.Record
 	for range rapid.IntRange(0, 3).Draw(t, "writes") {
-		in := intent{Put: Put{Value: anyBytes(t)}, n: 3}
+		s := kv.ValueOf(anyBytes(t))
 		if rapid.Bool().Draw(t, "tombstone") {
-			in.Put = Put{Tombstone: true}
+			s = kv.ValueOf(nil)
+			s.Kind = kv.KindTombstone
 		}
-		s := sibling(&in, r, time.UnixMilli(1))
+		s.N, s.Stamp = 3, r.LatestStamp().Next(time.UnixMilli(1))
 		s.Inline = append([]byte{}, s.Inline...)
 		r, _ = r.Put(s, nil, 1, func() vclock.Actor { return anyDot(t).Actor }, time.Time{})
 	}
@@ -163,7 +164,7 @@ func anyRecord(t *rapid.T) kv.Record {
 func anyOptions(t *rapid.T) Options {
 	count := func(name string) Count {
 		return rapid.SampledFrom([]Count{
-			{}, One, Quorum, All, Exactly(2), Exactly(kv.MaxN), EachQuorum, {word: countLocalQuorum, zone: "a"},
+			{}, One, Quorum, All, Exactly(2), Exactly(kv.MaxN), EachQuorum, LocalQuorumIn("a"),
 		}).Draw(t, name)
 	}
 	return Options{
@@ -195,35 +196,35 @@ func anyMeta(t *rapid.T) []kv.Meta {
 	return slices.CompactFunc(list, func(a, b kv.Meta) bool { return a.Name == b.Name })
 }
 
-var anyMessage = map[string]func(*rapid.T) message{
-	"fetch-request": func(t *rapid.T) message {
+var anyMessage = map[string]func(*rapid.T) encodable{
+	"fetch-request": func(t *rapid.T) encodable {
 		return FetchRequest{
 			Fence: anyFence(t), Key: anyKey(t), StandIn: rapid.Bool().Draw(t, "stand-in"),
 			Reap: rapid.Uint64().Draw(t, "reap"),
 		}
 	},
-	"fetch-reply": func(t *rapid.T) message {
+	"fetch-reply": func(t *rapid.T) encodable {
 		return FetchReply{Record: anyRecord(t), Standing: rapid.Bool().Draw(t, "standing"), Reap: rapid.Uint64().Draw(t, "reap")}
 	},
-	"fetch-same": func(t *rapid.T) message {
+	"fetch-same": func(t *rapid.T) encodable {
 		return FetchReply{Same: true, Standing: rapid.Bool().Draw(t, "standing"), Reap: rapid.Uint64().Draw(t, "reap")}
 	},
-	"fetch-unless": func(t *rapid.T) message {
+	"fetch-unless": func(t *rapid.T) encodable {
 		return FetchUnless{FetchRequest{Fence: anyFence(t), Key: anyKey(t), Known: rapid.Uint64().Draw(t, "known")}}
 	},
-	"store-request": func(t *rapid.T) message {
+	"store-request": func(t *rapid.T) encodable {
 		return StoreRequest{
 			Fence: anyFence(t), Key: anyKey(t), Target: kv.NodeID(rapid.Uint64().Draw(t, "target")), Reap: rapid.Uint64().Draw(t, "reap"),
 			Record: anyBytes(t), Blobs: anyList(t, func(t *rapid.T) kv.Blob { return kv.Blob{Dot: anyDot(t), Data: anyBytes(t)} }),
 		}
 	},
-	"value-request": func(t *rapid.T) message {
+	"value-request": func(t *rapid.T) encodable {
 		return ValueRequest{
 			Fence: anyFence(t), Key: anyKey(t), StandIn: rapid.Bool().Draw(t, "stand-in"), Dot: anyDot(t),
 			Length: rapid.Uint64().Draw(t, "length"), Checksum: rapid.Uint64().Draw(t, "checksum"),
 		}
 	},
-	"forward-request": func(t *rapid.T) message {
+	"forward-request": func(t *rapid.T) encodable {
 		tombstone, value := rapid.Bool().Draw(t, "tombstone"), anyBytes(t)
 		ttl := time.Duration(rapid.Int64Range(0, int64(MaxTTL)).Draw(t, "ttl"))
 		if tombstone {
@@ -238,7 +239,7 @@ var anyMessage = map[string]func(*rapid.T) message{
 			},
 		}
 	},
-	"put-done": func(t *rapid.T) message {
+	"put-done": func(t *rapid.T) encodable {
 		return PutDone{
 			Token: vclock.Token{Seen: anyClock(t), Floor: anyClock(t)}, Dot: anyDot(t), ETag: rapid.Uint64().Draw(t, "etag"),
 			Siblings: rapid.IntRange(0, 100).Draw(t, "siblings"), WriteID: anyWriteID(t),

@@ -11,12 +11,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-func (p Put) under(c Condition) Put {
+func withCondition(p Put, c Condition) Put {
 	p.Condition = c
 	return p
 }
 
-func (p Put) as(id kv.WriteID) Put {
+func withWriteID(p Put, id kv.WriteID) Put {
 	p.WriteID = id
 	return p
 }
@@ -26,16 +26,16 @@ var absent = Condition{IfAbsent: true}
 func TestIfAbsent(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		id := w.writeID()
-		w.nodes[0].put(text("a").under(absent).as(id))
-		w.told(w.nodes[1].refuse(text("b").under(absent)), kv.CodePrecondition, kv.NotApplied, "If-None-Match")
+		w.nodes[0].put(withWriteID(withCondition(text("a"), absent), id))
+		w.told(w.nodes[1].refuse(withCondition(text("b"), absent)), kv.CodePrecondition, kv.NotApplied, "If-None-Match")
 		// The same attempt again is no second write, and succeeds.
-		again := w.nodes[2].put(text("a").under(absent).as(id))
+		again := w.nodes[2].put(withWriteID(withCondition(text("a"), absent), id))
 		if again.WriteID != id {
 			t.Errorf("answered id %v", again.WriteID)
 		}
 		got := w.nodes[3].reads("a")
 		w.nodes[4].put(Put{Key: key, Tombstone: true, Token: got.Token})
-		w.nodes[0].put(text("c").under(absent))
+		w.nodes[0].put(withCondition(text("c"), absent))
 		if got := w.nodes[1].reads("c"); got.Deleted {
 			t.Error("the tombstone stayed")
 		}
@@ -44,16 +44,16 @@ func TestIfAbsent(t *testing.T) {
 
 func TestIfMatch(t *testing.T) {
 	lives(t, 5, func(w *world) {
-		w.told(w.nodes[0].refuse(text("a").under(Condition{IfMatchAny: true})), kv.CodePrecondition, kv.NotApplied)
-		w.told(w.nodes[0].refuse(text("a").under(Condition{IfMatch: []uint64{1}})), kv.CodePrecondition, kv.NotApplied)
+		w.told(w.nodes[0].refuse(withCondition(text("a"), Condition{IfMatchAny: true})), kv.CodePrecondition, kv.NotApplied)
+		w.told(w.nodes[0].refuse(withCondition(text("a"), Condition{IfMatch: []uint64{1}})), kv.CodePrecondition, kv.NotApplied)
 		w.nodes[0].put(text("a"))
 		w.nodes[0].put(text("b"))
 		both := w.nodes[1].reads("a", "b")
-		w.nodes[2].put(text("c").under(Condition{IfMatch: []uint64{7, both.ETag}}))
+		w.nodes[2].put(withCondition(text("c"), Condition{IfMatch: []uint64{7, both.ETag}}))
 		got := w.nodes[3].reads("c")
-		w.told(w.nodes[4].refuse(text("d").under(Condition{IfMatch: []uint64{both.ETag}})), kv.CodePrecondition, kv.NotApplied)
-		w.told(w.nodes[4].refuse(text("d").under(Condition{IfNoneMatch: []uint64{got.ETag}})), kv.CodePrecondition, kv.NotApplied)
-		w.nodes[4].put(Put{Key: key, Value: []byte("d"), Token: got.Token}.under(Condition{IfNoneMatch: []uint64{both.ETag}}))
+		w.told(w.nodes[4].refuse(withCondition(text("d"), Condition{IfMatch: []uint64{both.ETag}})), kv.CodePrecondition, kv.NotApplied)
+		w.told(w.nodes[4].refuse(withCondition(text("d"), Condition{IfNoneMatch: []uint64{got.ETag}})), kv.CodePrecondition, kv.NotApplied)
+		w.nodes[4].put(withCondition(Put{Key: key, Value: []byte("d"), Token: got.Token}, Condition{IfNoneMatch: []uint64{both.ETag}}))
 		w.nodes[0].reads("d")
 	})
 }
@@ -62,9 +62,9 @@ func TestIfMatch(t *testing.T) {
 func TestIfMatchAnyReplacesOnlyWhatWasSeen(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.nodes[0].put(text("a"))
-		w.nodes[1].put(text("b").under(Condition{IfMatchAny: true}))
+		w.nodes[1].put(withCondition(text("b"), Condition{IfMatchAny: true}))
 		got := w.nodes[2].reads("a", "b")
-		w.nodes[3].put(Put{Key: key, Value: []byte("c"), Token: got.Token}.under(Condition{IfMatchAny: true}))
+		w.nodes[3].put(withCondition(Put{Key: key, Value: []byte("c"), Token: got.Token}, Condition{IfMatchAny: true}))
 		w.nodes[2].reads("c")
 	})
 }
@@ -73,7 +73,7 @@ func TestIfMatchAnyReplacesOnlyWhatWasSeen(t *testing.T) {
 func TestDeleteIfMatchAny(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		done := w.nodes[0].put(text("a"))
-		p := Put{Key: key, Tombstone: true}.under(Condition{IfMatchAny: true})
+		p := withCondition(Put{Key: key, Tombstone: true}, Condition{IfMatchAny: true})
 		w.told(w.nodes[1].refuse(p), kv.CodeContextRequired, kv.NotApplied, "context", "tag")
 		p.Token = done.Token
 		w.nodes[2].put(p)
@@ -87,7 +87,7 @@ func TestConditionWithoutTags(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.nodes[0].put(text("a"))
 		for _, n := range w.nodes {
-			w.told(n.refuse(text("b").under(Condition{IfMatch: []uint64{}})), kv.CodePrecondition, kv.NotApplied)
+			w.told(n.refuse(withCondition(text("b"), Condition{IfMatch: []uint64{}})), kv.CodePrecondition, kv.NotApplied)
 		}
 		w.nodes[0].reads("a")
 	})
@@ -98,9 +98,9 @@ func TestConditionWithoutTags(t *testing.T) {
 func TestConditionOfARepeatedAttempt(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("a").with(Options{W: All}))
+		owners[0].put(withOptions(text("a"), Options{W: All}))
 		id := w.writeID()
-		e := owners[1].refuse(text("b").under(absent).as(id))
+		e := owners[1].refuse(withWriteID(withCondition(text("b"), absent), id))
 		w.told(e, kv.CodePrecondition, kv.NotApplied)
 		if e.WriteID != id.String() {
 			t.Errorf("the answer names id %q", e.WriteID)
@@ -108,11 +108,11 @@ func TestConditionOfARepeatedAttempt(t *testing.T) {
 		for _, f := range []trouble{{refused: true}, {silent: true}, {recovering: true}} {
 			owners[2].set(f)
 			begun := time.Now()
-			w.told(owners[1].refuse(text("b").under(absent).as(id)), kv.CodePrecondition, kv.Unknown)
-			w.told(owners[4].refuse(text("b").under(absent).as(id)), kv.CodePrecondition, kv.Unknown)
+			w.told(owners[1].refuse(withWriteID(withCondition(text("b"), absent), id)), kv.CodePrecondition, kv.Unknown)
+			w.told(owners[4].refuse(withWriteID(withCondition(text("b"), absent), id)), kv.CodePrecondition, kv.Unknown)
 			// One whose id was made here for this very attempt had no other before.
-			w.told(owners[4].refuse(text("b").under(absent)), kv.CodePrecondition, kv.NotApplied)
-			if took := time.Since(begun); took > 3*lateAfter {
+			w.told(owners[4].refuse(withCondition(text("b"), absent)), kv.CodePrecondition, kv.NotApplied)
+			if took := time.Since(begun); took > 3*MaxRescueDelay {
 				t.Errorf("%+v: took %v", f, took)
 			}
 		}
@@ -124,7 +124,7 @@ func TestConditionNeedsAQuorum(t *testing.T) {
 		owners := w.owners(key)
 		owners[1].set(trouble{refused: true})
 		owners[2].set(trouble{refused: true})
-		e := owners[0].refuse(text("a").under(absent).with(Options{W: One}))
+		e := owners[0].refuse(withOptions(withCondition(text("a"), absent), Options{W: One}))
 		w.told(e, kv.CodeQuorumUnreached, kv.NotApplied, "2")
 		if !owners[0].holds(key).Absent() {
 			t.Error("the write was applied")
@@ -140,10 +140,10 @@ func TestConditionBringsValuesAlong(t *testing.T) {
 			owners := w.owners(key)
 			big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
 			owners[0].set(trouble{refused: true})
-			owners[1].put(text(big).with(Options{W: Exactly(2)}))
+			owners[1].put(withOptions(text(big), Options{W: Exactly(2)}))
 			owners[0].set(trouble{disk: time.Millisecond})
 			owners[1].set(f)
-			p := text("small").under(Condition{IfNoneMatch: []uint64{7}}).with(Options{W: All})
+			p := withOptions(withCondition(text("small"), Condition{IfNoneMatch: []uint64{7}}), Options{W: All})
 			done := owners[0].put(p)
 			if done.Siblings != 2 || done.ETag != 0 {
 				t.Errorf("%+v", done)
@@ -165,7 +165,7 @@ func TestConditionWithoutValues(t *testing.T) {
 		owners[0].set(trouble{})
 		owners[1].set(trouble{noValue: true, door: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied}})
 		owners[2].set(trouble{noValue: true, door: &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied}})
-		e := owners[0].refuse(text("small").under(Condition{IfNoneMatch: []uint64{7}}))
+		e := owners[0].refuse(withCondition(text("small"), Condition{IfNoneMatch: []uint64{7}}))
 		w.told(e, kv.CodeQuorumUnreached, kv.NotApplied)
 		if !owners[0].holds(key).Absent() {
 			t.Error("the write was applied")
@@ -178,17 +178,17 @@ func TestConditionWithoutValues(t *testing.T) {
 func TestRepeatedAttempt(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		id := w.writeID()
-		first := w.nodes[0].put(text("a").as(id))
+		first := w.nodes[0].put(withWriteID(text("a"), id))
 		got := w.nodes[1].reads("a")
 		w.nodes[2].put(Put{Key: key, Value: []byte("b"), Token: got.Token})
-		again := w.nodes[3].put(text("a").as(id))
+		again := w.nodes[3].put(withWriteID(text("a"), id))
 		w.nodes[4].reads("b")
 		if again.Dot != first.Dot {
 			t.Errorf("dot %v, then %v", first.Dot, again.Dot)
 		}
 		w.nodes[4].put(Put{Key: key, Value: []byte("c"), Token: again.Token})
 		w.nodes[0].reads("b", "c")
-		next := text("next").as(w.writeID())
+		next := withWriteID(text("next"), w.writeID())
 		w.nodes[0].put(next)
 		next.Value = []byte("other")
 		w.told(w.nodes[0].refuse(next), kv.CodeWriteIDReused, kv.NotApplied)
@@ -202,10 +202,10 @@ func TestRepeatedAttemptWithAnExternalValue(t *testing.T) {
 		id := w.writeID()
 		owners[1].set(trouble{refused: true})
 		owners[2].set(trouble{refused: true})
-		owners[0].put(text(big).as(id).with(Options{W: One}))
+		owners[0].put(withOptions(withWriteID(text(big), id), Options{W: One}))
 		owners[1].set(trouble{})
 		owners[2].set(trouble{})
-		owners[0].put(text(big).as(id).with(Options{W: All}))
+		owners[0].put(withOptions(withWriteID(text(big), id), Options{W: All}))
 		for _, o := range owners[:2] {
 			o.set(trouble{refused: true})
 		}
@@ -218,10 +218,10 @@ func TestWriteIDOutsideTheWindow(t *testing.T) {
 		id := w.writeID()
 		w.sleep(WriteIDWindow + time.Second)
 		for _, n := range w.nodes {
-			w.told(n.refuse(text("a").as(id)), kv.CodeWriteIDExpired, kv.Unknown, "2m0s")
+			w.told(n.refuse(withWriteID(text("a"), id)), kv.CodeWriteIDExpired, kv.Unknown, "2m0s")
 		}
 		early := kv.NewWriteID(time.Now().Add(WriteIDWindow+time.Second), w.draw)
-		w.told(w.nodes[0].refuse(text("a").as(early)), kv.CodeWriteIDExpired, kv.Unknown, "clock")
+		w.told(w.nodes[0].refuse(withWriteID(text("a"), early)), kv.CodeWriteIDExpired, kv.Unknown, "clock")
 		w.nodes[0].reads()
 	})
 }
@@ -232,13 +232,13 @@ func TestWriteIDForgotten(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
 		id := w.writeID()
-		token := owners[0].put(text("first").as(id)).Token
+		token := owners[0].put(withWriteID(text("first"), id)).Token
 		for i := range kv.MaxIDs + 1 {
 			w.sleep(time.Millisecond)
 			token = owners[i%3].put(Put{Key: key, Value: []byte{byte(i)}, Token: token, WriteID: w.writeID(), Options: Options{W: All}}).Token
 		}
 		for _, n := range []*node{owners[0], owners[4]} {
-			w.told(n.refuse(text("first").as(id)), kv.CodeWriteIDExpired, kv.Unknown, "read the key")
+			w.told(n.refuse(withWriteID(text("first"), id)), kv.CodeWriteIDExpired, kv.Unknown, "read the key")
 		}
 		if got := owners[1].read(Get{}); len(got.Values) != 1 || slices.Contains(texts(got), "first") {
 			t.Errorf("values %q", texts(got))
@@ -260,16 +260,16 @@ func TestRepeatedAttemptThatHasSeenTheFirst(t *testing.T) {
 			id := w.writeID()
 			owners[1].set(trouble{refused: true})
 			owners[2].set(trouble{refused: true})
-			owners[0].put(text("v").as(id).with(Options{W: One}))
+			owners[0].put(withOptions(withWriteID(text("v"), id), Options{W: One}))
 			got := owners[0].read(Get{Options: Options{R: One}})
 			owners[1].set(trouble{})
 			owners[2].set(trouble{})
 			owners[0].set(trouble{refused: hidden})
-			p := text("v").as(id).with(Options{W: Exactly(2)})
+			p := withOptions(withWriteID(text("v"), id), Options{W: Exactly(2)})
 			p.Token = got.Token
 			begun := time.Now()
 			owners[1].put(p)
-			if took := time.Since(begun); took > lateAfter {
+			if took := time.Since(begun); took > MaxRescueDelay {
 				t.Errorf("took %v", took)
 			}
 			if hidden {
@@ -286,7 +286,7 @@ func TestRepeatedAttemptThatHasSeenTheFirst(t *testing.T) {
 func TestLateAttemptToOverwrite(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[1].put(text("before").with(Options{W: All}))
+		owners[1].put(withOptions(text("before"), Options{W: All}))
 		late := ForwardRequest{
 			Fence: Fence{Digest: owners[0].View().Digest()},
 			Put: Put{

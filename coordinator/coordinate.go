@@ -12,74 +12,74 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// coordinate gives the write its dot at this node and carries the record to
+// Coordinate gives the write its dot at this node and carries the record to
 // the others. While req.StandInFor is not zero, this node takes that owner's
 // place.
-func (c *Coordinator) coordinate(ctx context.Context, pl plan, req ForwardRequest) (PutDone, error) {
+func (c *Writer) Coordinate(ctx context.Context, pl Plan, req ForwardRequest) (PutDone, error) {
 	if !req.Put.Sloppy {
-		if err := c.reachable(ctx, pl, req.Put); err != nil {
-			c.stopwatch(pl, req.Put.Key, req.Put.W).refused(pl)
+		if err := c.CheckReachable(ctx, pl, req.Put); err != nil {
+			c.startStopwatch(pl, req.Put.Key, req.Put.W).noteRefused(pl)
 			return PutDone{}, err
 		}
 	}
-	b, err := c.bucket(req.Put.Key)
+	b, err := c.BucketOf(req.Put.Key)
 	if err != nil {
 		return PutDone{}, err
 	}
-	s, err := c.assignIf(ctx, pl, req.intent(pl, &b))
+	s, err := c.AssignIf(ctx, pl, NewRequest(req, pl, &b))
 	if err != nil {
 		return PutDone{}, err
 	}
-	return c.carry(ctx, pl, s)
+	return c.Replicate(ctx, pl, s)
 }
 
-// carry has the owners store what was decided.
-func (c *Coordinator) carry(ctx context.Context, pl plan, s *replication) (PutDone, error) {
-	if len(s.in.Ops) > 0 {
-		return s.runAll(ctx, pl)
+// Replicate has the owners store what was decided.
+func (c *Writer) Replicate(ctx context.Context, pl Plan, s *Replication) (PutDone, error) {
+	if len(s.Request.Ops) > 0 {
+		return s.RunEdit(ctx, pl)
 	}
 	if len(s.record.Live) >= SiblingsWarn {
-		c.stats.warned.Add(1)
+		c.Counters.ManySiblings.Add(1)
 		c.Log.Warn("a key has many siblings; its writers should read before they write",
-			zap.Stringer("key", s.in.Key), zap.Int("siblings", len(s.record.Live)))
+			zap.Stringer("key", s.Request.Key), zap.Int("siblings", len(s.record.Live)))
 	}
-	return s.run(ctx)
+	return s.Run(ctx)
 }
 
-// intent is the write as this node is to give it its dot.
-func (r ForwardRequest) intent(pl plan, b *bucket.Entry) intent {
-	return intent{
-		Put: r.Put, n: max(pl.n, pl.wide), standInFor: r.StandInFor, fresh: r.Fresh || r.Put.WriteID.IsZero(),
+// NewRequest is the write as this node is to give it its dot.
+func NewRequest(r ForwardRequest, pl Plan, b *bucket.Entry) WriteRequest {
+	return WriteRequest{
+		Put: r.Put, Width: max(pl.N, pl.MaxN), standInFor: r.StandInFor, Fresh: r.Fresh || r.Put.WriteID.IsZero(),
 		policy: b.Policy(), siblings: b.MaxSiblings, widths: b.Widths,
 	}
 }
 
-// assignIf gives the write its dot if its condition holds of what a quorum and
+// AssignIf gives the write its dot if its condition holds of what a quorum and
 // this node have.
-func (c *Coordinator) assignIf(ctx context.Context, pl plan, in intent) (*replication, error) {
-	q := query{key: in.Key, need: in.before(), sloppy: in.Sloppy, floor: in.Token.Seen}
-	if in.home != nil {
-		q.own, q.floor, in.searched = true, nil, true
+func (c *Writer) AssignIf(ctx context.Context, pl Plan, in WriteRequest) (*Replication, error) {
+	q := ReadRequest{Key: in.Key, Need: in.PreReadCount(), Sloppy: in.Sloppy, Floor: in.Token.Seen}
+	if in.Home != nil {
+		q.LocalOnly, q.Floor, in.Searched = true, nil, true
 	}
 	switch {
 	case len(in.Ops) > 0:
-		q.under = in.under()
+		q.Under = in.ItemsToRead()
 		switch {
-		case in.home != nil:
+		case in.Home != nil:
 			s, err := c.assignLocally(ctx, pl, in)
-			if !errors.Is(err, errUncounted) {
+			if !errors.Is(err, ErrKindsUnknown) {
 				return s, err
 			}
-			q.under.Counts = itemKinds
-		case in.Premise != PremiseNone || in.seen != nil && len(in.seen.Kinds) > 0:
-			q.under.Counts = itemKinds
+			q.Under.Counts = ItemKinds
+		case in.Premise != PremiseNone || in.Seen != nil && len(in.Seen.Kinds) > 0:
+			q.Under.Counts = ItemKinds
 		default:
-			q.here = c.Self // which decides only if it is in good standing
+			q.CountSelf = c.Self // which decides only if it is in good standing
 		}
-		return c.assignKnowing(ctx, pl, in, q)
+		return c.AssignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():
 		return c.assignOnCondition(ctx, pl, in, q)
-	case in.policy != bucket.LWW || !in.Overwrite || in.home != nil:
+	case in.policy != bucket.LWW || !in.Overwrite || in.Home != nil:
 		s, err := c.assignLocally(ctx, pl, in)
 		if !errors.Is(err, errUnseen) {
 			return s, err
@@ -87,29 +87,29 @@ func (c *Coordinator) assignIf(ctx context.Context, pl plan, in intent) (*replic
 	}
 	// The write must replace values that another owner took a moment ago, and have a later stamp.
 	// So it first asks other owners for them, as far as one can be reached.
-	return c.assignKnowing(ctx, pl, in, q.search())
+	return c.AssignAfterRead(ctx, pl, in, q.BestEffort())
 }
 
-func (c *Coordinator) assignOnCondition(ctx context.Context, pl plan, in intent, q query) (*replication, error) {
-	s, err := c.assignKnowing(ctx, pl, in, q)
+func (c *Writer) assignOnCondition(ctx context.Context, pl Plan, in WriteRequest, q ReadRequest) (*Replication, error) {
+	s, err := c.AssignAfterRead(ctx, pl, in, q)
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.Unknown || in.Sloppy {
 		return s, err
 	}
 	// Only all owners together can say that no earlier attempt was applied, and
 	// with it that this one was not.
-	q.need, in.complete = All, true
-	s, again := c.assignKnowing(ctx, pl, in, q.search())
-	if errors.Is(again, errUnheard) {
+	q.Need, in.HeardAll = All, true
+	s, again := c.AssignAfterRead(ctx, pl, in, q.BestEffort())
+	if errors.Is(again, errIncompleteRead) {
 		return nil, err
 	}
 	return s, again
 }
 
-// before is the count of the reads that come before the write and decide about it.
+// PreReadCount is the count of the reads that come before the write and decide about it.
 // They reflect what was written by quorums, and by the same w where that counts by
 // zones: a local quorum needs no other zone.
-func (p Put) before() Count {
-	if p.W.byZone() {
+func (p Put) PreReadCount() Count {
+	if p.W.ByZone() {
 		return p.W
 	}
 	return Quorum
@@ -119,29 +119,29 @@ func (p Put) before() Count {
 // reaping: between two rounds of a partition lie minutes.
 const maxReapRounds = 3
 
-// assignKnowing gives the write its dot with what the owners tell merged in. What
+// AssignAfterRead gives the write its dot with what the owners tell merged in. What
 // was found before a round of reaping that this node has confirmed must not
 // come back: it is then looked for again, by nodes that learn of the round first.
-func (c *Coordinator) assignKnowing(ctx context.Context, pl plan, in intent, q query) (*replication, error) {
-	in.searched = true
+func (c *Writer) AssignAfterRead(ctx context.Context, pl Plan, in WriteRequest, q ReadRequest) (*Replication, error) {
+	in.Searched = true
 	for range maxReapRounds {
-		known, err := c.collect(ctx, pl.across(in.widths), q)
+		known, err := c.Collect(ctx, pl.WithWidths(in.widths), q)
 		if err == nil {
-			err = c.permit(ctx, &in, &known)
+			err = c.checkPreconditions(ctx, &in, &known)
 		}
 		if err == nil {
 			err = c.searchWidely(ctx, q, &known)
 		}
 		if err != nil {
-			return nil, beforeWrite(err)
+			return nil, NotStarted(err)
 		}
-		in.known = &known
+		in.Known = &known
 		s, err := c.assignLocally(ctx, pl, in)
 		stale, ok := errors.AsType[*StaleReapError](err)
 		if !ok {
 			return s, err
 		}
-		q.reap = stale.Number
+		q.Reap = stale.Number
 	}
 	return nil, &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
@@ -149,78 +149,78 @@ func (c *Coordinator) assignKnowing(ctx context.Context, pl plan, in intent, q q
 	}
 }
 
-// permit returns why the write must not go on with what is known.
-func (c *Coordinator) permit(ctx context.Context, in *intent, known *findings) error {
+// checkPreconditions returns why the write must not go on with what is known.
+func (c *Writer) checkPreconditions(ctx context.Context, in *WriteRequest, known *ReadResult) error {
 	switch {
-	case in.complete && known.tally.progress() != reached:
-		return errUnheard
+	case in.HeardAll && known.Tally.Progress() != Reached:
+		return errIncompleteRead
 	case in.Premise != PremiseNone:
-		return c.judge(ctx, in, known)
-	case in.seen != nil:
-		return in.seen.still(ctx, in.opened, known.sums())
+		return c.checkPremise(ctx, in, known)
+	case in.Seen != nil:
+		return in.Seen.CheckKinds(ctx, in.OpenedSums, known.ItemSums())
 	}
 	return nil
 }
 
-var errUnheard = errors.New("not all were heard")
+var errIncompleteRead = errors.New("not all were heard")
 
-// search returns q as a read that takes what it can get in good time: early even if a short
+// BestEffort returns q as a read that takes what it can get in good time: early even if a short
 // second one follows.
-func (q query) search() query {
-	q.hedge, q.patience = HedgeAll, func(ctx context.Context) time.Duration { return early(ctx) / 8 * 7 }
+func (q ReadRequest) BestEffort() ReadRequest {
+	q.Hedge, q.Timeout = HedgeAll, func(ctx context.Context) time.Duration { return ReplicaDelay(ctx) / 8 * 7 }
 	return q
 }
 
 // searchWidely goes on where known lacks what the context of the write has seen: it
 // adds what nodes beyond the first n hold, and what all of them keep for others. The
 // key may have been written with a larger n, or to stand-ins.
-func (c *Coordinator) searchWidely(ctx context.Context, q query, known *findings) error {
-	if known.merged.Clock.Dominates(q.floor) {
+func (c *Writer) searchWidely(ctx context.Context, q ReadRequest, known *ReadResult) error {
+	if known.Merged.Clock.Dominates(q.Floor) {
 		return nil
 	}
-	pl, err := newPlan(known.plan.view, q.key, kv.MaxN)
+	pl, err := NewPlan(known.Plan.View, q.Key, kv.MaxN)
 	if err != nil {
 		return err
 	}
-	q.need, q.kept = One, true
-	found, err := c.collect(ctx, pl, q.search())
-	for _, r := range found.replies {
-		r.owner = 0 // it answered for others, too
-		known.replies = append(known.replies, r)
-		known.merge(r)
+	q.Need, q.WithHints = One, true
+	found, err := c.Collect(ctx, pl, q.BestEffort())
+	for _, r := range found.Replies {
+		r.Owner = 0 // it answered for others, too
+		known.Replies = append(known.Replies, r)
+		known.Merge(r)
 	}
 	return err
 }
 
-// reachable refuses a strict write that cannot reach its count before any
+// CheckReachable refuses a strict write that cannot reach its count before any
 // state is sent. Only refused connections count against an owner: one that is
 // merely silent may answer yet.
-func (c *Coordinator) reachable(ctx context.Context, pl plan, p Put) error {
-	if c.allConnected(pl) {
+func (c *Writer) CheckReachable(ctx context.Context, pl Plan, p Put) error {
+	if c.AllConnected(pl) {
 		return nil
 	}
-	t := pl.tally(p.W)
+	t := pl.NewTally(p.W)
 	t.Yes(c.Self)
 	for _, id := range t.Owners() {
 		switch {
 		case id == c.Self:
-		case pl.down(id):
-			t.No(id, errTakenDown)
+		case pl.IsDown(id):
+			t.No(id, ErrTakenDown)
 		case c.Replicas.Connected(id):
 			t.Yes(id)
 		}
 	}
-	if t.progress() == reached {
+	if t.Progress() == Reached {
 		return nil
 	}
-	return c.connect(ctx, pl, p.W, t)
+	return c.awaitConnections(ctx, pl, p.W, t)
 }
 
-// allConnected reports whether a connection to every owner that counts stands.
-func (c *Coordinator) allConnected(pl plan) bool {
-	for _, group := range pl.groups {
+// AllConnected reports whether a connection to every owner that counts stands.
+func (c *Writer) AllConnected(pl Plan) bool {
+	for _, group := range pl.Groups {
 		for _, id := range group {
-			if id != c.Self && (pl.down(id) || !c.Replicas.Connected(id)) {
+			if id != c.Self && (pl.IsDown(id) || !c.Replicas.Connected(id)) {
 				return false
 			}
 		}
@@ -228,32 +228,32 @@ func (c *Coordinator) allConnected(pl plan) bool {
 	return true
 }
 
-// connect waits until so many of the owners that t has not heard of can be
+// awaitConnections waits until so many of the owners that t has not heard of can be
 // reached, or cannot, as w asks for.
-func (c *Coordinator) connect(ctx context.Context, pl plan, w Count, t *Tally) error {
+func (c *Writer) awaitConnections(ctx context.Context, pl Plan, w Count, t *Tally) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	owners := t.Owners()
-	calls := askAside[kv.NodeID, struct{}](c, len(owners))
+	calls := NewCalls[kv.NodeID, struct{}](c.Pool, len(owners))
 	for _, id := range owners {
 		if !t.Answered(id) {
-			calls.ask(id, func() (struct{}, error) { return struct{}{}, c.Replicas.Reachable(ctx, id) })
+			calls.Go(id, func() (struct{}, error) { return struct{}{}, c.Replicas.Reachable(ctx, id) })
 		}
 	}
-	if err := hearOut(ctx, pl, calls, t, owners); err != nil || t.progress() == reached {
+	if err := AwaitTally(ctx, pl, calls, t, owners); err != nil || t.Progress() == Reached {
 		return err
 	}
-	return unreachable(pl, w, t, unreachedCode(ctx))
+	return unreachableError(pl, w, t, ShortfallCode(ctx))
 }
 
-func unreachable(pl plan, w Count, t *Tally, code kv.Code) error {
-	e := pl.shortfall(code, t)
+func unreachableError(pl Plan, w Count, t *Tally, code kv.Code) error {
+	e := pl.ShortfallError(code, t)
 	e.Outcome, e.W, e.Acked = kv.NotApplied, t.Need(), nil
-	if w.byZone() {
-		e.Message = fmt.Sprintf("w=%v cannot be reached, nothing was written: %s; w=quorum counts all zones together", w, pl.state(t))
+	if w.ByZone() {
+		e.Message = fmt.Sprintf("w=%v cannot be reached, nothing was written: %s; w=quorum counts all zones together", w, pl.DescribeTally(t))
 		return e
 	}
 	e.Message = fmt.Sprintf("w=%d owners cannot be reached, nothing was written: missing %s; start those nodes, or, in a bucket "+
-		"without homes, lower w or let other nodes stand in with sloppy=true", e.W, names(e.Failed))
+		"without homes, lower w or let other nodes stand in with sloppy=true", e.W, FormatFailures(e.Failed))
 	return e
 }

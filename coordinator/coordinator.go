@@ -19,14 +19,12 @@ import (
 )
 
 const (
-	// lateAfter is when a request stops waiting for one node alone and brings
+	// MaxRescueDelay is when a request stops waiting for one node alone and brings
 	// in another, hedging budget or not; see late.
-	lateAfter = 400 * time.Millisecond
-	// maxRestarts bounds how often a request starts again because views differ.
+	MaxRescueDelay = 400 * time.Millisecond
+	// MaxRestarts bounds how often a request starts again because views differ.
 	// Views only grow, so that two are enough between edits of the layout.
-	maxRestarts = 8
-	// MaxTimeout bounds what a request may ask for.
-	MaxTimeout = time.Minute
+	MaxRestarts = 8
 )
 
 // Config says what a [Coordinator] works with. All fields are needed, but for Bucket,
@@ -52,8 +50,6 @@ type Config struct {
 	// Large does so for what needs release 0.4 on all members: long names, steps of more than [kv.MaxPendingWritesOld]
 	// records, and replies after one round.
 	Large func(context.Context) error
-	// Runner runs programs. Nil: there are none.
-	Runner Runner
 	// Now returns the time of day, by which write ids are issued.
 	Now    func() time.Time
 	Random func() uint64
@@ -63,36 +59,31 @@ type Config struct {
 	Log  *zap.Logger
 }
 
-// Coordinator carries requests over replicas. It is safe for concurrent use.
-type Coordinator struct {
+// Pool holds what all requests of one node share: the configuration, goroutines, timers and measurements of peers.
+// It is safe for concurrent use.
+type Pool struct {
 	Config
 
-	latencies *latencies
-	zones     atomic.Pointer[zones] // as of the view of the last request
-	hedges    *budget
-	stats     counters
-	dry       dryRun
-	leases    leases
-	homes     homes
-	monitors  monitors
-	ids       ids
-	shunned   sync.Map // of owners that were silent: when
-	holder    uint64   // random: by which owners know this run of the node
-	crew      *crew.Crew
-	timers    sync.Pool // of stopped ones; most requests end long before theirs fires
+	Latencies   *Latencies
+	HedgeBudget *Budget
+	Counters    Counters
+	Sampling    Sampling
 
-	collectors sync.Pool // for the next reads
+	zones    atomic.Pointer[zones] // computed for the view of the latest request
+	monitors monitors
+	avoided  sync.Map // maps the id of a node that failed as a home to the time of the failure
+	crew     *crew.Crew
+	timers   sync.Pool // stopped timers; most requests end long before their timer fires
 
-	// base ends what goes on after answers were given; running waits for it.
-	base    context.Context
-	stop    context.CancelFunc
-	closing sync.RWMutex // held for reading while running grows
-	closed  bool
-	running sync.WaitGroup
+	Lifetime context.Context // is canceled by Close; work that outlives its request derives its context from it
+	stop     context.CancelFunc
+	closing  sync.RWMutex // held for reading while running grows
+	closed   bool
+	running  sync.WaitGroup
 }
 
-// New returns a coordinator. Close it to end what it still sends.
-func New(cfg Config) *Coordinator {
+// NewPool returns a pool for cfg. The caller must close it.
+func NewPool(cfg Config) *Pool {
 	base, stop := context.WithCancel(context.Background())
 	if cfg.Repairs == nil {
 		cfg.Repairs = noRepairs{}
@@ -100,15 +91,80 @@ func New(cfg Config) *Coordinator {
 	if cfg.Clock == nil {
 		cfg.Clock = kv.NewClock(cfg.Now)
 	}
-	run := cfg.Random()
-	return &Coordinator{
-		Config: cfg, latencies: newLatencies(), hedges: newBudget(), holder: run, ids: ids{maker: run}, crew: crew.New(), base: base, stop: stop,
-	}
+	return &Pool{Config: cfg, Latencies: newLatencies(), HedgeBudget: newBudget(), crew: crew.New(), Lifetime: base, stop: stop}
+}
+
+// Reader reads keys and their items from a quorum of replicas. It is safe for concurrent use.
+type Reader struct {
+	*Pool
+
+	askHome    HomeReader
+	collectors sync.Pool // of *collector, for reuse by later reads
+}
+
+// HomeReader reads a key's own record, and the items that under names, at the key's home.
+type HomeReader func(ctx context.Context, pl Plan, key kv.Key, under *Under) (ReadResult, error)
+
+// NewReader returns a reader that calls askHome for the reads that a quorum cannot serve.
+func NewReader(pool *Pool, askHome HomeReader) *Reader { return &Reader{Pool: pool, askHome: askHome} }
+
+// Lister lists the keys of buckets. It is safe for concurrent use.
+type Lister struct{ *Reader }
+
+// Writer writes keys and their items to a quorum of replicas. It is safe for concurrent use.
+type Writer struct{ *Reader }
+
+// Manager acquires leases for the programs that run on this node. It is safe for concurrent use.
+type Manager struct {
+	*Pool
+
+	holder uint64 // identifies this process to the replicas
+	leases keyQueues
+}
+
+// NewManager returns a manager. holder must be random, so that replicas can tell this process from an earlier one.
+func NewManager(pool *Pool, holder uint64) *Manager { return &Manager{Pool: pool, holder: holder} }
+
+// Sequencer sends requests to the homes of their keys, and orders the requests for which this node is the home.
+// It is safe for concurrent use.
+type Sequencer struct {
+	*Writer
+
+	runner       Runner   // nil if this node runs no programs
+	leaseManager *Manager // for programs in buckets without homes
+	homes        homeState
+	ids          idSource
+}
+
+// NewSequencer returns a sequencer with its own reader and writer. runner may be nil.
+func NewSequencer(pool *Pool, runner Runner) *Sequencer {
+	process := pool.Random()
+	s := &Sequencer{runner: runner, leaseManager: NewManager(pool, process), ids: idSource{maker: process}}
+	s.Writer = &Writer{Reader: NewReader(pool, s.readAtHome)}
+	return s
+}
+
+// Coordinator carries out the requests of clients on the replicas of their keys. It is safe for concurrent use.
+type Coordinator struct {
+	*Sequencer
+
+	lister Lister
+}
+
+// New returns a coordinator, which the caller must close. runner runs programs; if it is nil, they are refused.
+func New(cfg Config, runner Runner) *Coordinator {
+	s := NewSequencer(NewPool(cfg), runner)
+	return &Coordinator{Sequencer: s, lister: Lister{Reader: s.Reader}}
+}
+
+// List returns a page of the keys of a bucket: see [Lister.List]. The error is a [kv.Error].
+func (c *Coordinator) List(ctx context.Context, l List) (Listed, error) {
+	return c.lister.List(ctx, l)
 }
 
 // Close cancels all calls under way and waits until they have ended. Requests
 // that come later are refused.
-func (c *Coordinator) Close() {
+func (c *Pool) Close() {
 	c.closing.Lock()
 	c.closed = true
 	c.closing.Unlock()
@@ -117,9 +173,9 @@ func (c *Coordinator) Close() {
 	c.crew.Close()
 }
 
-// begin registers work that Close must wait for. The work calls c.running.Done when it ends.
+// BeginWork registers work that Close must wait for. The work calls c.running.Done when it ends.
 // After Close, begin returns false and registers nothing.
-func (c *Coordinator) begin() bool {
+func (c *Pool) BeginWork() bool {
 	c.closing.RLock()
 	defer c.closing.RUnlock()
 	if !c.closed {
@@ -128,20 +184,26 @@ func (c *Coordinator) begin() bool {
 	return !c.closed
 }
 
-// spawn runs fn in a goroutine that Close waits for, unless that has begun.
-func (c *Coordinator) spawn(fn func()) bool {
-	if !c.begin() {
+// EndWork ends the work that begin has registered.
+func (c *Pool) EndWork() { c.running.Done() }
+
+// Resume runs fn in a goroutine, even during Close. The work must already be registered.
+func (c *Pool) Resume(fn func()) { c.crew.Do(fn) }
+
+// Spawn runs fn in a goroutine that Close waits for, unless that has begun.
+func (c *Pool) Spawn(fn func()) bool {
+	if !c.BeginWork() {
 		return false
 	}
 	c.crew.Do(func() {
-		defer c.running.Done()
+		defer c.EndWork()
 		fn()
 	})
 	return true
 }
 
-// timer returns a timer that fires after d. It goes back with recycle.
-func (c *Coordinator) timer(d time.Duration) *time.Timer {
+// AcquireTimer returns a timer that fires after d. It goes back with recycle.
+func (c *Pool) AcquireTimer(d time.Duration) *time.Timer {
 	if t, ok := c.timers.Get().(*time.Timer); ok {
 		t.Reset(d)
 		return t
@@ -149,15 +211,15 @@ func (c *Coordinator) timer(d time.Duration) *time.Timer {
 	return time.NewTimer(d)
 }
 
-func (c *Coordinator) recycle(t *time.Timer) {
+func (c *Pool) ReleaseTimer(t *time.Timer) {
 	t.Stop() // nothing is left in its channel then
 	c.timers.Put(t)
 }
 
-// sleep waits for d. Its error is that of ctx, if that ends before.
-func (c *Coordinator) sleep(ctx context.Context, d time.Duration) error {
-	timer := c.timer(d)
-	defer c.recycle(timer)
+// Sleep waits for d. Its error is that of ctx, if that ends before.
+func (c *Pool) Sleep(ctx context.Context, d time.Duration) error {
+	timer := c.AcquireTimer(d)
+	defer c.ReleaseTimer(timer)
 	select {
 	case <-timer.C:
 		return nil
@@ -166,25 +228,25 @@ func (c *Coordinator) sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// within bounds a request by its timeout and by the life of the coordinator.
+// WithTimeout bounds a request by its timeout and by the life of the coordinator.
 //
 // The context makes its timer when Done is first called. So a request waits for answers and
 // for its own timer first, and calls Done only when that timer has fired: by then nearly all
 // requests have ended.
-func (c *Coordinator) within(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
+func (c *Pool) WithTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	at := time.Now().Add(timeout)
 	if sooner, ok := ctx.Deadline(); ok && sooner.Before(at) {
 		at = sooner
 	}
-	within := &deadline.Context{Parent: ctx, Also: c.base, At: at}
+	within := &deadline.Context{Parent: ctx, Also: c.Lifetime, At: at}
 	return within, within.End
 }
 
-var errClosed = errors.New("the node is shutting down")
+var ErrClosed = errors.New("the node is shutting down")
 
-// counters of a coordinator since its start.
-type counters struct {
-	hedges, probes, rescues, forwards, restarts, behind, unreached, warned, homes atomic.Uint64
+// Counters of a coordinator since its start.
+type Counters struct {
+	Hedges, Probes, Rescues, Forwards, restarts, Behind, unreached, ManySiblings, Homes atomic.Uint64
 }
 
 // Stats counts since the start of the coordinator.
@@ -201,21 +263,27 @@ type Stats struct {
 }
 
 // Stats returns the counts so far.
-func (c *Coordinator) Stats() Stats {
+func (c *Pool) Stats() Stats {
 	return Stats{
-		Hedges: c.stats.hedges.Load(), Probes: c.stats.probes.Load(), Rescues: c.stats.rescues.Load(), Forwards: c.stats.forwards.Load(),
-		Restarts: c.stats.restarts.Load(), Behind: c.stats.behind.Load(), Unreached: c.stats.unreached.Load(),
-		Siblings: c.stats.warned.Load(), Homes: c.stats.homes.Load(),
+		Hedges:    c.Counters.Hedges.Load(),
+		Probes:    c.Counters.Probes.Load(),
+		Rescues:   c.Counters.Rescues.Load(),
+		Forwards:  c.Counters.Forwards.Load(),
+		Restarts:  c.Counters.restarts.Load(),
+		Behind:    c.Counters.Behind.Load(),
+		Unreached: c.Counters.unreached.Load(),
+		Siblings:  c.Counters.ManySiblings.Load(),
+		Homes:     c.Counters.Homes.Load(),
 	}
 }
 
-// resolve checks a request at the door and fills in defaults, so that what is
+// ResolveOptions checks a request at the door and fills in defaults, so that what is
 // forwarded means the same on nodes with other defaults.
-func (c *Coordinator) resolve(key kv.Key, o Options) (Options, error) {
+func (c *Pool) ResolveOptions(key kv.Key, o Options) (Options, error) {
 	if err := key.Validate(); err != nil {
-		return o, badRequest("%v", err)
+		return o, BadRequest("%v", err)
 	}
-	b, err := c.bucket(key)
+	b, err := c.BucketOf(key)
 	if err != nil {
 		return o, err
 	}
@@ -223,48 +291,48 @@ func (c *Coordinator) resolve(key kv.Key, o Options) (Options, error) {
 		o.N = cmp.Or(b.N, c.Defaults.N)
 	}
 	if o.N < 1 || o.N > kv.MaxN {
-		return o, badRequest("n=%d: use 1 to %d replicas", o.N, kv.MaxN)
+		return o, BadRequest("n=%d: use 1 to %d replicas", o.N, kv.MaxN)
 	}
-	if o.R, err = c.count(o.R, b.R, c.Defaults.R); err != nil {
+	if o.R, err = c.resolveCount(o.R, b.R, c.Defaults.R); err != nil {
 		return o, err
 	}
-	if o.W, err = c.count(o.W, b.W, c.Defaults.W); err != nil {
+	if o.W, err = c.resolveCount(o.W, b.W, c.Defaults.W); err != nil {
 		return o, err
 	}
 	if o.Timeout == 0 {
 		o.Timeout = c.Defaults.Timeout
 	}
 	if o.Timeout < 0 || o.Timeout > MaxTimeout {
-		return o, badRequest("timeout=%v: use more than 0 and at most %v", o.Timeout, MaxTimeout)
+		return o, BadRequest("timeout=%v: use more than 0 and at most %v", o.Timeout, MaxTimeout)
 	}
 	return o, nil
 }
 
-func badRequest(format string, args ...any) *kv.Error {
+func BadRequest(format string, args ...any) *kv.Error {
 	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf(format, args...)}
 }
 
-// late is when a request stops waiting for one node alone. Deadlines are told
+// RescueDelay is when a request stops waiting for one node alone. Deadlines are told
 // by the clock of the runtime, not by Config.Now, which may be set or be wrong.
-func late(ctx context.Context) time.Duration {
+func RescueDelay(ctx context.Context) time.Duration {
 	if deadline, ok := ctx.Deadline(); ok {
-		return min(lateAfter, max(time.Until(deadline)/4, time.Millisecond))
+		return min(MaxRescueDelay, max(time.Until(deadline)/4, time.Millisecond))
 	}
-	return lateAfter
+	return MaxRescueDelay
 }
 
-// early is late for what is done on behalf of a write that was routed here: it is
+// ReplicaDelay is late for what is done on behalf of a write that was routed here: it is
 // over before the routing loses patience with this node.
-func early(ctx context.Context) time.Duration { return late(ctx) / 8 * 7 }
+func ReplicaDelay(ctx context.Context) time.Duration { return RescueDelay(ctx) / 8 * 7 }
 
-// restarting runs try under the view of the moment, again while replicas turn
+// RunWithPlan runs try under the view of the moment, again while replicas turn
 // out to know more.
-func (c *Coordinator) restarting(ctx context.Context, key kv.Key, n int, try func(plan) error) error {
-	for range maxRestarts {
-		if c.base.Err() != nil {
-			return errClosing
+func (c *Pool) RunWithPlan(ctx context.Context, key kv.Key, n int, try func(Plan) error) error {
+	for range MaxRestarts {
+		if c.Lifetime.Err() != nil {
+			return ErrShuttingDown
 		}
-		p, err := newPlan(c.Cluster.View(), key, n)
+		p, err := NewPlan(c.Cluster.View(), key, n)
 		if err != nil {
 			return err
 		}
@@ -273,7 +341,7 @@ func (c *Coordinator) restarting(ctx context.Context, key kv.Key, n int, try fun
 		if !ok {
 			return err
 		}
-		if err := c.learn(stale); err != nil {
+		if err := c.LearnView(stale); err != nil {
 			return err
 		}
 		if ctx.Err() != nil {
@@ -286,32 +354,35 @@ func (c *Coordinator) restarting(ctx context.Context, key kv.Key, n int, try fun
 	}
 }
 
-var errClosing = &kv.Error{
+var ErrShuttingDown = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "this node is shutting down: ask another",
 }
 
-// learn merges the view of a replica that refused because it knows more.
-func (c *Coordinator) learn(stale *StaleViewError) error {
-	c.stats.restarts.Add(1)
+// LearnView merges the view of a replica that refused because it knows more.
+func (c *Pool) LearnView(stale *StaleViewError) error {
+	c.Counters.restarts.Add(1)
 	if err := c.Cluster.Learn(stale.View); err != nil {
 		return &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "learn a peer's layouts: " + err.Error()}
 	}
 	return nil
 }
 
-// counted counts a request that did not reach its count, and returns its error.
-func (c *Coordinator) counted(err error) error {
+// CountFailure counts a request that did not reach its count, and returns its error.
+func (c *Pool) CountFailure(err error) error {
 	if e, ok := errors.AsType[*kv.Error](err); ok && (e.Code == kv.CodeQuorumUnreached || e.Code == kv.CodeTimeout) {
-		c.stats.unreached.Add(1)
+		c.Counters.unreached.Add(1)
 	}
 	return err
 }
 
-func (c *Coordinator) mint() vclock.Actor {
+func (c *Pool) NewActor() vclock.Actor {
 	for {
 		if a := vclock.Actor(c.Random()); a != 0 {
 			return a
 		}
 	}
 }
+
+// MaxTimeout is the longest timeout that a request may ask for.
+const MaxTimeout = time.Minute

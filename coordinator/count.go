@@ -30,23 +30,23 @@ const (
 )
 
 // Count returns how many items of a kind are shown under a key. The error is a [kv.Error].
-func (c *Coordinator) Count(ctx context.Context, o Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
+func (c *Reader) Count(ctx context.Context, o Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
 	for try, tries := 0, countTries; try < tries; try++ {
-		got, err := c.Look(ctx, Look{Options: o, Key: key, counts: []kv.ItemKind{kind}})
+		got, err := c.Look(ctx, Look{Options: o, Key: key, Counts: []kv.ItemKind{kind}})
 		if err != nil {
 			return 0, err
 		}
-		if got.counts[0].known {
-			return got.counts[0].shown, nil
+		if got.Counts[0].Known {
+			return got.Counts[0].shown, nil
 		}
-		if got.counts[0].shown > MaxRange {
+		if got.Counts[0].shown > MaxRange {
 			tries = countTriesMany
 		}
 		if try < countTries {
 			continue
 		}
-		if err := c.sleep(ctx, countPause); err != nil {
-			return 0, asRead(err)
+		if err := c.Sleep(ctx, countPause); err != nil {
+			return 0, WithoutOutcome(err)
 		}
 	}
 	l := Look{Options: o, Key: key, Ranges: []Range{{Kind: kind, Limit: MaxRange}}, NoValues: true}
@@ -63,31 +63,31 @@ func (c *Coordinator) Count(ctx context.Context, o Options, key kv.Key, kind kv.
 	}
 }
 
-// itemCount is how many items of a kind are shown, or about how many if the owners do not
+// KindCount is how many items of a kind are shown, or about how many if the owners do not
 // agree on it.
-type itemCount struct {
+type KindCount struct {
 	shown uint64
-	known bool
-	some  bool // each owner that answered shows some
+	Known bool
+	Some  bool // each owner that answered shows some
 }
 
-// counts returns the numbers of the kinds that were asked for.
-func (s *shower) counts(kinds []kv.ItemKind) []itemCount {
-	all := make([]itemCount, len(kinds))
+// countKinds returns the numbers of the kinds that were asked for.
+func (s *presenter) countKinds(kinds []kv.ItemKind) []KindCount {
+	all := make([]KindCount, len(kinds))
 	for i := range all {
-		all[i].shown, all[i].known = s.count(i)
-		all[i].some = s.some(i)
+		all[i].shown, all[i].Known = s.countKind(i)
+		all[i].Some = s.allShowKind(i)
 	}
 	return all
 }
 
-// count returns the number of the i-th kind that was asked for. It is known if the owners
+// countKind returns the number of the i-th kind that was asked for. It is known if the owners
 // that answered agree on it.
-func (s *shower) count(i int) (n uint64, known bool) {
+func (s *presenter) countKind(i int) (n uint64, known bool) {
 	var first *ItemCount
-	for at := range s.found.replies {
-		r := &s.found.replies[at]
-		if r.err != nil || !r.Standing || r.Under == nil {
+	for at := range s.found.Replies {
+		r := &s.found.Replies[at]
+		if r.Err != nil || !r.Standing || r.Under == nil {
 			continue
 		}
 		if i >= len(r.Under.Counts) || !r.Under.Counts[i].Known {
@@ -107,11 +107,11 @@ func (s *shower) count(i int) (n uint64, known bool) {
 	return n, known
 }
 
-// some reports whether each owner that answered shows items of the i-th kind, so that there
+// allShowKind reports whether each owner that answered shows items of the i-th kind, so that there
 // are some even if the owners differ.
-func (s *shower) some(i int) bool {
-	return !slices.ContainsFunc(s.found.replies, func(r reply) bool {
-		if r.err != nil || !r.Standing || r.Under == nil {
+func (s *presenter) allShowKind(i int) bool {
+	return !slices.ContainsFunc(s.found.Replies, func(r Reply) bool {
+		if r.Err != nil || !r.Standing || r.Under == nil {
 			return false
 		}
 		if i >= len(r.Under.Counts) || !r.Under.Counts[i].Known {
@@ -131,7 +131,7 @@ func appendCounts(dst []byte, kinds []kv.ItemKind) []byte {
 }
 
 func readCounts(rd *wire.Reader) (kinds []kv.ItemKind) {
-	for range rd.Count(1, maxRanges) {
+	for range rd.Count(1, MaxRanges) {
 		kinds = append(kinds, kv.ItemKind(rd.Byte()))
 	}
 	return kinds
@@ -146,7 +146,7 @@ func appendItemCounts(dst []byte, numbers []ItemCount) []byte {
 }
 
 func readItemCounts(rd *wire.Reader) (numbers []ItemCount) {
-	for range rd.Count(13, maxRanges) {
+	for range rd.Count(13, MaxRanges) {
 		known := rd.Bool()
 		numbers = append(numbers, ItemCount{Items: kv.ReadItems(rd), Known: known})
 	}

@@ -26,12 +26,12 @@ func holdsEdits(r *kv.Record) bool {
 // VisibleValues returns the values that a read of r shows at now, and whether r holds a tombstone.
 // A counter is the first value, under a dot that r does not hold.
 func VisibleValues(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
-	return visible(policy, r, now)
+	return Visible(policy, r, now)
 }
 
-// afterEdits returns what is shown of a record that was added to, or told when to end, in
+// applyCountersAndExpiry returns what is shown of a record that was added to, or told when to end, in
 // place of its values. Siblings stay beside the number that a counter shows.
-func afterEdits(policy bucket.Policy, values []kv.Version, r kv.Record, now time.Time) []kv.Version {
+func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Record, now time.Time) []kv.Version {
 	if r.Overridden(now) {
 		for i := range values {
 			values[i].Value.Expires = r.End()
@@ -42,9 +42,9 @@ func afterEdits(policy bucket.Policy, values []kv.Version, r kv.Record, now time
 	case !ok:
 		return values
 	case policy == bucket.LWW:
-		return []kv.Version{counted(n, r)}
+		return []kv.Version{counterVersion(n, r)}
 	}
-	return append([]kv.Version{counted(n, r)}, r.Beside(values, on)...)
+	return append([]kv.Version{counterVersion(n, r)}, r.Beside(values, on)...)
 }
 
 // numberOf returns the number of a record that was added to. Where siblings stay, on is the
@@ -61,8 +61,8 @@ func numberOf(policy bucket.Policy, r kv.Record, since kv.HLC) (n kv.Number, on 
 	return n, on, err == nil
 }
 
-// counted returns the number of a record as a value.
-func counted(n kv.Number, r kv.Record) kv.Version {
+// counterVersion returns the number of a record as a value.
+func counterVersion(n kv.Number, r kv.Record) kv.Version {
 	text := []byte(n.String())
 	v := kv.Version{Value: kv.Sibling{
 		Kind: kv.KindValue, N: r.NMax, Stamp: r.LatestStamp(), Expires: r.End(), ContentType: typeNumber,

@@ -90,7 +90,7 @@ func TestValueThatEndsBesideACounter(t *testing.T) {
 // Totals that were written by the previous release name no root.
 func TestCounterOfThePreviousRelease(t *testing.T) {
 	lives(t, 3, func(w *world) {
-		by := kv.Author{N: 3, Stamp: kv.Instant(w.now().UnixMilli()), Session: 7, Mint: w.nodes[0].mint}
+		by := kv.Author{N: 3, Stamp: kv.Instant(w.now().UnixMilli()), Session: 7, Mint: w.nodes[0].NewActor}
 		old, _, err := kv.Record{}.Add(kv.Number{Whole: 50}, by)
 		if err != nil {
 			t.Fatal(err)

@@ -20,14 +20,14 @@ type coverage struct {
 
 // newCoverage returns the coverage of all partitions by answers of need, as those of one
 // key are counted by plan. best puts nodes in the order in which they are to be asked.
-func newCoverage(partitions int, plan func(ring.Partition) plan, need Count, best func([]kv.NodeID)) *coverage {
+func newCoverage(partitions int, plan func(ring.Partition) Plan, need Count, best func([]kv.NodeID)) *coverage {
 	c := &coverage{owns: make(map[kv.NodeID][]int), asked: make(map[kv.NodeID]bool)}
 	for i := range partitions {
 		p := plan(ring.Partition(i))
-		t := p.tally(need)
+		t := p.NewTally(need)
 		for _, id := range t.Owners() {
-			if p.down(id) {
-				t.No(id, errTakenDown)
+			if p.IsDown(id) {
+				t.No(id, ErrTakenDown)
 				continue
 			}
 			if c.owns[id] == nil {
@@ -42,27 +42,27 @@ func newCoverage(partitions int, plan func(ring.Partition) plan, need Count, bes
 	return c
 }
 
-// next returns the nodes to ask now: those whose answers are needed even if all that
+// nextNodes returns the nodes to ask now: those whose answers are needed even if all that
 // were asked answer well.
-func (c *coverage) next() (ask []kv.NodeID) {
+func (c *coverage) nextNodes() (ask []kv.NodeID) {
 	if len(c.nodes) == 0 {
 		return nil
 	}
 	hoped := make([]*Tally, len(c.tallies))
 	for i, t := range c.tallies {
-		hoped[i] = t.clone()
+		hoped[i] = t.Clone()
 	}
 	if !c.late {
 		for id, answered := range c.asked {
 			if !answered {
-				c.count(hoped, id)
+				c.countReply(hoped, id)
 			}
 		}
 	}
 	c.nodes = slices.DeleteFunc(c.nodes, func(id kv.NodeID) bool {
 		wanted := slices.ContainsFunc(c.owns[id], func(i int) bool { return hoped[i].Wants(id) })
 		if wanted {
-			c.count(hoped, id)
+			c.countReply(hoped, id)
 			c.asked[id] = false
 			ask = append(ask, id)
 		}
@@ -71,55 +71,55 @@ func (c *coverage) next() (ask []kv.NodeID) {
 	return ask
 }
 
-func (c *coverage) count(tallies []*Tally, id kv.NodeID) {
+func (c *coverage) countReply(tallies []*Tally, id kv.NodeID) {
 	for _, i := range c.owns[id] {
 		tallies[i].Yes(id)
 	}
 }
 
-// answered takes in that a node has answered, and for which partitions that does not
+// recordReply takes in that a node has answered, and for which partitions that does not
 // count; or why it has not.
-func (c *coverage) answered(id kv.NodeID, behind []uint16, err error) {
+func (c *coverage) recordReply(id kv.NodeID, behind []uint16, err error) {
 	c.asked[id] = true
 	for _, i := range c.owns[id] {
 		switch {
 		case err != nil:
 			c.tallies[i].No(id, err)
 		case slices.Contains(behind, uint16(i)):
-			c.tallies[i].No(id, errNotStanding)
+			c.tallies[i].No(id, ErrNotInSync)
 		default:
 			c.tallies[i].Yes(id)
 		}
 	}
 }
 
-// end is told when the time is up.
-func (c *coverage) end() {
+// handleDeadline is told when the time is up.
+func (c *coverage) handleDeadline() {
 	for id := range c.owns {
 		if !c.asked[id] {
-			c.answered(id, nil, errSilent)
+			c.recordReply(id, nil, ErrNoReply)
 		}
 	}
 	c.nodes = nil
 }
 
 // progress says how far the coverage is, and once it is lost, by which partition.
-func (c *coverage) progress() (progress, ring.Partition) {
-	state := reached
+func (c *coverage) progress() (Progress, ring.Partition) {
+	state := Reached
 	for i, t := range c.tallies {
-		switch t.progress() {
-		case reached:
-		case lost:
-			return lost, ring.Partition(i)
-		case pending:
-			state = pending
+		switch t.Progress() {
+		case Reached:
+		case Lost:
+			return Lost, ring.Partition(i)
+		case Pending:
+			state = Pending
 		}
 	}
 	return state, 0
 }
 
-// counts reports whether the answer of a node counts for a partition.
-func (c *coverage) counts(id kv.NodeID, p ring.Partition) bool {
-	v, _ := c.tallies[p].vote(id)
-	return v.yes
+// countsFor reports whether the answer of a node counts for a partition.
+func (c *coverage) countsFor(id kv.NodeID, p ring.Partition) bool {
+	v, _ := c.tallies[p].VoteOf(id)
+	return v.Yes
 }

@@ -12,28 +12,28 @@ import (
 // editor has operations change the records under a key, at the replica that gives the dots:
 // none of them twice, whatever earlier attempts have done. It is pure.
 type editor struct {
-	*intent
+	*WriteRequest
 
 	by kv.Author
 }
 
-// edited is one record as an edit leaves it.
-type edited struct {
+// editedRecord is one record as an edit leaves it.
+type editedRecord struct {
 	record   kv.Record
 	repeated bool       // an earlier attempt had already done this
 	earlier  vclock.Dot // that attempt's exclusive value, which may not stand alone yet
 }
 
-// edit makes what the operations ask of the records named by [intent.records], all of
+// applyOps makes what the operations ask of the records named by [WriteRequest.RecordKeys], all of
 // it or nothing.
-func (e *editor) edit(held []kv.Record) ([]edited, []OpDone, error) {
+func (e *editor) applyOps(held []kv.Record) ([]editedRecord, []OpDone, error) {
 	e.by.Over = held[0].Over(e.by.Stamp)
 	e.by.Siblings, e.by.TTL = e.policy == bucket.Siblings, e.TTL
-	e.by.WriteID, e.by.Forget = e.WriteID, e.forget(e.by.Stamp.Time())
-	if !e.fresh && e.home == nil {
-		e.by.First = e.issued()
+	e.by.WriteID, e.by.Forget = e.WriteID, e.forgetBefore(e.by.Stamp.Time())
+	if !e.Fresh && e.Home == nil {
+		e.by.First = e.issuedAt()
 	}
-	next := make([]edited, len(held))
+	next := make([]editedRecord, len(held))
 	for i, r := range held {
 		next[i].record = r
 	}
@@ -54,7 +54,7 @@ func (e *editor) edit(held []kv.Record) ([]edited, []OpDone, error) {
 			done[i], err = e.addOnce(op, &next[at], &next[receipt])
 			receipt++
 		} else {
-			done[i], err = e.do(op, &next[at])
+			done[i], err = e.applyOp(op, &next[at])
 		}
 		if err != nil {
 			return nil, nil, err
@@ -64,21 +64,21 @@ func (e *editor) edit(held []kv.Record) ([]edited, []OpDone, error) {
 	return next, done, nil
 }
 
-func (e *editor) do(op *Op, at *edited) (done OpDone, err error) {
+func (e *editor) applyOp(op *Op, at *editedRecord) (done OpDone, err error) {
 	was := at.record
 	lives := e.by.Lives(op.Item, was)
-	if repeated, err := e.repeats(op, was, lives); repeated || err != nil {
+	if repeated, err := e.isRepeat(op, was, lives); repeated || err != nil {
 		at.repeated = true
-		if err == nil && op.Exclusive && e.home == nil {
+		if err == nil && op.Exclusive && e.Home == nil {
 			err = e.claimEarlierValue(op, lives, at)
 		}
 		return OpDone{Was: lives.Shows(0)}, err
 	}
 	switch op.Verb {
-	case verbResend:
-	case verbAbandon:
+	case VerbResend:
+	case VerbAbandon:
 		at.record = e.by.Abandon(lives, e.lost.id, e.lost.claims[op.Item])
-	case verbWithdraw:
+	case VerbWithdraw:
 		at.record, err = e.lost.withdraw(op.Item, lives)
 	default:
 		at.record, done, err = e.by.Apply(e.Key, op, was)
@@ -91,10 +91,10 @@ func (e *editor) do(op *Op, at *edited) (done OpDone, err error) {
 
 // claimEarlierValue lets this attempt compete with the exclusive value that an earlier attempt has written. A stored
 // value is not yet a lock: the earlier attempt may have met a rival, and may still withdraw the value.
-func (e *editor) claimEarlierValue(op *Op, lives kv.Record, at *edited) error {
+func (e *editor) claimEarlierValue(op *Op, lives kv.Record, at *editedRecord) error {
 	i := slices.IndexFunc(lives.Live, func(v kv.Version) bool { return v.Value.WriteID == e.WriteID })
 	switch {
-	case i < 0 && op.Verb == verbResend && op.Item.Kind != kv.ItemReceipt: // the program wrote no value here, or it was replaced
+	case i < 0 && op.Verb == VerbResend && op.Item.Kind != kv.ItemReceipt: // the program wrote no value here, or it was replaced
 		return nil
 	case i < 0:
 		return &kv.Error{
@@ -104,14 +104,14 @@ func (e *editor) claimEarlierValue(op *Op, lives kv.Record, at *edited) error {
 	}
 	at.earlier = lives.Live[i].Dot
 	at.record, _ = e.by.Claim(lives, e.WriteID)
-	return withOutcome(checkObject(op.Item.Of(e.Key), lives, at.record, SiblingsMax), kv.Unknown)
+	return WithOutcome(checkObject(op.Item.Of(e.Key), lives, at.record, SiblingsMax), kv.Unknown)
 }
 
-// repeats reports whether an earlier attempt has done the operation to r, of which lives has not
+// isRepeat reports whether an earlier attempt has done the operation to r, of which lives has not
 // ended.
-func (e *editor) repeats(op *Op, r, lives kv.Record) (bool, error) {
+func (e *editor) isRepeat(op *Op, r, lives kv.Record) (bool, error) {
 	switch op.Verb {
-	case verbResend:
+	case VerbResend:
 		return !r.Absent(), nil
 	case VerbExpire: // the end may be that of an earlier attempt
 		return slices.ContainsFunc(lives.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd && e.by.Late(v) }), nil
@@ -119,14 +119,14 @@ func (e *editor) repeats(op *Op, r, lives kv.Record) (bool, error) {
 		if !e.WriteID.IsZero() && len(r.Attempts(e.WriteID)) > 0 {
 			return true, nil
 		}
-		return false, e.checkID(r, e.by.Stamp.Time())
+		return false, e.CheckID(r, e.by.Stamp.Time())
 	default:
 		return false, nil
 	}
 }
 
 // addOnce adds under a write id: the receipt tells of earlier attempts.
-func (e *editor) addOnce(op *Op, at, receipt *edited) (done OpDone, err error) {
+func (e *editor) addOnce(op *Op, at, receipt *editedRecord) (done OpDone, err error) {
 	if len(receipt.record.Increments()) > 0 {
 		r := e.by.Lives(op.Item, at.record.Honour(receipt.record))
 		at.record, at.repeated, receipt.repeated = r, true, true
@@ -134,7 +134,7 @@ func (e *editor) addOnce(op *Op, at, receipt *edited) (done OpDone, err error) {
 		done.Number, _, err = r.Number(0)
 		return done, err
 	}
-	if err := e.checkID(at.record, e.by.Stamp.Time()); err != nil {
+	if err := e.CheckID(at.record, e.by.Stamp.Time()); err != nil {
 		return done, err
 	}
 	next, done, err := e.by.Apply(e.Key, op, at.record)

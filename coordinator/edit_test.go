@@ -135,7 +135,8 @@ func TestOnlyWhatWasSeenIsRemoved(t *testing.T) {
 		mustEdit(t, w.nodes[0], remove(item("milk")))
 		w.nodes[2].set(trouble{})
 		slot := w.nodes[2].slot(item("milk").Of(cart), 0)
-		again, _ := seen.Put(kv.Sibling{Kind: kv.KindValue, N: 3, Stamp: 1, Checksum: kv.Checksum(nil)}, seen.Clock, 9, w.nodes[2].mint, w.now())
+		empty := kv.Sibling{Kind: kv.KindValue, N: 3, Stamp: 1, Checksum: kv.Checksum(nil)}
+		again, _ := seen.Put(empty, seen.Clock, 9, w.nodes[2].NewActor, w.now())
 		w.nodes[2].mu.Lock()
 		w.nodes[2].slots[slot] = again
 		w.nodes[2].mu.Unlock()

@@ -72,58 +72,58 @@ type StaleHomeError struct{ Number uint64 }
 // Error says so.
 func (e *StaleHomeError) Error() string { return "another node has become the home of the key" }
 
-// newer returns the refusal of a node that knows layouts which the plan lacks,
+// NewerView returns the refusal of a node that knows layouts which the plan lacks,
 // nil for any other error: the request must learn them and begin again.
-func (p plan) newer(err error) *StaleViewError {
-	if stale, ok := errors.AsType[*StaleViewError](err); ok && !p.view.Contains(stale.View) {
+func NewerView(p Plan, err error) *StaleViewError {
+	if stale, ok := errors.AsType[*StaleViewError](err); ok && !p.View.Contains(stale.View) {
 		return stale
 	}
 	return nil
 }
 
-// fuller returns the fence for a second call to a node that lacks some of the
+// FullFence returns the fence for a second call to a node that lacks some of the
 // plan's view: it carries all of the view, so that nobody waits for a node that is
 // behind or cannot learn. It returns false where err is no reason for another call.
-func (p plan) fuller(err error) (Fence, bool) {
+func FullFence(p Plan, err error) (Fence, bool) {
 	stale, ok := errors.AsType[*StaleViewError](err)
-	if !ok || !p.view.Contains(stale.View) {
+	if !ok || !p.View.Contains(stale.View) {
 		return Fence{}, false
 	}
-	return Fence{Digest: p.view.Digest(), Full: p.view.Append(nil)}, true
+	return Fence{Digest: p.View.Digest(), Full: p.View.Append(nil)}, true
 }
 
-// errAgain marks errors that another look may mend: what is missing may be on
+// ErrReadAgain marks errors that another look may mend: what is missing may be on
 // its way, or was replaced since.
-var errAgain = errors.New("read again")
+var ErrReadAgain = errors.New("read again")
 
-// unreachedCode tells a count that ran out of owners from one that ran out of
+// ShortfallCode tells a count that ran out of owners from one that ran out of
 // time: at the deadline the calls still under way fail, too.
-func unreachedCode(ctx context.Context) kv.Code {
+func ShortfallCode(ctx context.Context) kv.Code {
 	if deadline, ok := ctx.Deadline(); ctx.Err() != nil || ok && time.Until(deadline) <= 0 {
 		return kv.CodeTimeout
 	}
 	return kv.CodeQuorumUnreached
 }
 
-// consequence is what the error of a node that was to coordinate a write means for
+// Consequence is what the error of a node that was to coordinate a write means for
 // the write.
-type consequence uint8
+type Consequence uint8
 
 const (
-	final    consequence = iota // it is the answer: no other node would say otherwise
-	harmless                    // the node did nothing, and another may do better
-	doubtful                    // the write may have been applied, or may be yet
+	Final    Consequence = iota // it is the answer: no other node would say otherwise
+	Harmless                    // the node did nothing, and another may do better
+	Doubtful                    // the write may have been applied, or may be yet
 )
 
-func consequenceOf(err error) consequence {
+func ConsequenceOf(err error) Consequence {
 	e, ours := errors.AsType[*kv.Error](err)
 	switch {
 	case NotRun(err) || ours && e.Outcome == kv.NotApplied && blamesNode(e.Code):
-		return harmless
+		return Harmless
 	case ours:
-		return final
+		return Final
 	}
-	return doubtful
+	return Doubtful
 }
 
 // blamesNode reports whether a refusal blames the node or what it can reach, not
@@ -137,8 +137,8 @@ func blamesNode(code kv.Code) bool {
 	}
 }
 
-// withOutcome returns err with another outcome, if it is a [kv.Error].
-func withOutcome(err error, o kv.Outcome) error {
+// WithOutcome returns err with another outcome, if it is a [kv.Error].
+func WithOutcome(err error, o kv.Outcome) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || e.Outcome == o {
 		return err
@@ -148,30 +148,30 @@ func withOutcome(err error, o kv.Outcome) error {
 	return &changed
 }
 
-// asRead takes the outcome out of an error: only writes have one.
-func asRead(err error) error { return withOutcome(err, "") }
+// WithoutOutcome takes the outcome out of an error: only writes have one.
+func WithoutOutcome(err error) error { return WithOutcome(err, "") }
 
-// beforeWrite is the error of a read without which a write is not begun.
-func beforeWrite(err error) error {
+// NotStarted is the error of a read without which a write is not begun.
+func NotStarted(err error) error {
 	if _, ok := errors.AsType[*kv.Error](err); ok {
-		return withOutcome(err, kv.NotApplied)
+		return WithOutcome(err, kv.NotApplied)
 	}
 	return MarkNotRun(err)
 }
 
-// beforeDot is the error of an update that was not given a dot. A [kv.Error] says
+// NotAssigned is the error of an update that was not given a dot. A [kv.Error] says
 // itself what became of the write: another attempt may have been applied.
-func beforeDot(err error) error {
+func NotAssigned(err error) error {
 	if _, ok := errors.AsType[*kv.Error](err); ok {
 		return err
 	}
 	return MarkNotRun(err)
 }
 
-// inDoubt returns the error of a write of which an attempt may have been applied,
+// MarkInDoubt returns the error of a write of which an attempt may have been applied,
 // if doubt is true: its outcome is unknown. So it is where nobody remembers earlier
 // attempts under the write id any more.
-func inDoubt(err error, doubt bool) error {
+func MarkInDoubt(err error, doubt bool) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || e.Outcome != kv.NotApplied || !doubt && e.Code != kv.CodeWriteIDExpired {
 		return err
@@ -184,10 +184,10 @@ func inDoubt(err error, doubt bool) error {
 	return &unknown
 }
 
-// truthful makes sure that an error names its write and claims no more than is
+// FinishError makes sure that an error names its write and claims no more than is
 // known: an error of unknown origin leaves the outcome unknown. need is how many
 // answers the write had to have, zero where that was never known.
-func truthful(err error, p Put, need int) error {
+func FinishError(err error, p Put, need int) error {
 	if _, stale := errors.AsType[*StaleViewError](err); err == nil || stale || errors.Is(err, ErrNotOwner) {
 		return err
 	}

@@ -31,24 +31,24 @@ type Explanation struct {
 // Explain asks every node of the key's preference list what it holds; without
 // an n, the owners are those that the record asks for. It repairs nothing and counts nothing; nodes that do not answer within timeout
 // are reported so.
-func (c *Coordinator) Explain(ctx context.Context, key kv.Key, n int, timeout time.Duration) (Explanation, error) {
-	o, err := c.resolve(key, Options{N: n, Timeout: timeout})
+func (c *Reader) Explain(ctx context.Context, key kv.Key, n int, timeout time.Duration) (Explanation, error) {
+	o, err := c.ResolveOptions(key, Options{N: n, Timeout: timeout})
 	if err != nil {
 		return Explanation{}, err
 	}
-	ctx, cancel := c.within(ctx, o.Timeout)
+	ctx, cancel := c.WithTimeout(ctx, o.Timeout)
 	defer cancel()
 	var ex Explanation
-	err = c.restarting(ctx, key, o.N, func(p plan) error {
-		ex = c.explain(ctx, p, key, n)
+	err = c.RunWithPlan(ctx, key, o.N, func(p Plan) error {
+		ex = c.explainPlan(ctx, p, key, n)
 		return nil
 	})
 	return ex, err
 }
 
-func (c *Coordinator) explain(ctx context.Context, p plan, key kv.Key, asked int) Explanation {
-	list := p.owners(kv.MaxN)
-	ex := Explanation{Partition: p.partition, N: p.n, Holdings: make([]Holding, len(list))}
+func (c *Reader) explainPlan(ctx context.Context, p Plan, key kv.Key, asked int) Explanation {
+	list := p.Owners(kv.MaxN)
+	ex := Explanation{Partition: p.Partition, N: p.N, Holdings: make([]Holding, len(list))}
 	type answer struct {
 		FetchReply
 		at  int
@@ -56,9 +56,9 @@ func (c *Coordinator) explain(ctx context.Context, p plan, key kv.Key, asked int
 	}
 	inbox := make(chan answer, len(list))
 	for i, id := range list {
-		ex.Holdings[i] = Holding{Node: id, Name: p.name(id), Alive: id == c.Self || c.Cluster.Alive(id)}
+		ex.Holdings[i] = Holding{Node: id, Name: p.NodeName(id), Alive: id == c.Self || c.Cluster.Alive(id)}
 		// Those beyond the owners are asked for what they keep for others, too.
-		req := FetchRequest{Fence: p.fence(), Key: key, StandIn: !p.owns(id)}
+		req := FetchRequest{Fence: FenceOf(p), Key: key, StandIn: !p.Owns(id)}
 		c.Replicas.Fetch(ctx, id, req, func(got FetchReply, err error) { inbox <- answer{got, i, err} })
 	}
 	var merged kv.Record
@@ -70,9 +70,9 @@ func (c *Coordinator) explain(ctx context.Context, p plan, key kv.Key, asked int
 	}
 	ex.N = max(asked, int(merged.NMax))
 	if ex.N == 0 {
-		ex.N = p.n
+		ex.N = p.N
 	}
-	owners := p.owners(ex.N)
+	owners := p.Owners(ex.N)
 	for i := range ex.Holdings {
 		h := &ex.Holdings[i]
 		h.Owner = slices.Contains(owners, h.Node)

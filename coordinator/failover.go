@@ -16,42 +16,40 @@ import (
 // nobody. Safety does not depend on any of these decisions.
 
 const (
-	// watchDelay is how long a request waits for a home, or a home for its store, before a [monitor] takes over.
-	watchDelay = 100 * time.Millisecond
-	// silenceLimit is how long a monitored node may show no sign of life.
-	silenceLimit = 200 * time.Millisecond
+	// WatchDelay is how long a request waits for a home, or a home for its store, before a [Monitor] takes over.
+	WatchDelay = 100 * time.Millisecond
+	// SilenceLimit is how long a monitored node may show no sign of life.
+	SilenceLimit = 200 * time.Millisecond
 	// largeSilenceLimit replaces it while the node works on a large step, whose garbage collection delays replies.
 	largeSilenceLimit = time.Second
 	// minStuckLimit is the least time for which a home that replies to probes may complete nothing.
 	minStuckLimit = time.Second
 	// tickInterval is how often a monitor looks at its node.
 	tickInterval = 25 * time.Millisecond
-	// homePatience is how far a home's own disk may lag behind a quorum, and how long a new home waits for optional replies.
-	homePatience = 250 * time.Millisecond
-	// shunFor is how long an owner that has failed as a home comes last.
-	shunFor = 5 * time.Second
+	// AvoidTime is how long an owner that has failed as a home comes last.
+	AvoidTime = 5 * time.Second
 )
 
-// tickCredit returns how much of a node's silence a tick counts that took the given time. A late tick shows that this
+// TickCredit returns how much of a node's silence a tick counts that took the given time. A late tick shows that this
 // node lacks processor time. The other node probably does too, and its reply may be waiting here unread.
-func tickCredit(took time.Duration) time.Duration {
+func TickCredit(took time.Duration) time.Duration {
 	return min(max(2*tickInterval-took, tickInterval/4), tickInterval)
 }
 
-// awaitTick waits for one tick and returns how long that took. It returns false if stop is closed or the node shuts down.
-func (c *Coordinator) awaitTick(stop <-chan struct{}) (took time.Duration, ok bool) {
-	begun, timer := time.Now(), c.timer(tickInterval)
-	defer c.recycle(timer)
+// AwaitTick waits for one tick and returns how long that took. It returns false if stop is closed or the node shuts down.
+func (c *Pool) AwaitTick(stop <-chan struct{}) (took time.Duration, ok bool) {
+	begun, timer := time.Now(), c.AcquireTimer(tickInterval)
+	defer c.ReleaseTimer(timer)
 	select {
 	case <-timer.C:
 		return time.Since(begun), true
 	case <-stop:
-	case <-c.base.Done():
+	case <-c.Lifetime.Done():
 	}
 	return 0, false
 }
 
-// liveness is what a monitor knows of its node. Its durations are sums of [tickCredit].
+// liveness is what a monitor knows of its node. Its durations are sums of [TickCredit].
 type liveness struct {
 	waiting    int           // requests
 	stuckLimit time.Duration // a third of the longest time that a waiting request had left
@@ -80,16 +78,16 @@ func (l *liveness) tick(credit time.Duration) monitorAction {
 	if l.waiting > 0 {
 		l.idle = 0
 	}
-	limit := silenceLimit
-	if l.progress&largeStepFlag != 0 {
+	limit := SilenceLimit
+	if l.progress&LargeStepFlag != 0 {
 		limit = largeSilenceLimit
 	}
 	switch {
 	case l.silent >= limit, l.waiting > 0 && l.stuck >= max(l.stuckLimit, minStuckLimit):
 		return reportFailure
-	case l.idle > silenceLimit:
+	case l.idle > SilenceLimit:
 		return stopWatching
-	case !l.probing && l.silent >= silenceLimit/4:
+	case !l.probing && l.silent >= SilenceLimit/4:
 		return sendProbe
 	}
 	return keepWatching
@@ -110,33 +108,33 @@ func (l *liveness) noteProbe(progress uint64, err error) {
 	}
 }
 
-// A monitor watches one node for all requests that have waited for it longer than watchDelay, so that their number adds
+// A monitor watches one node for all requests that have waited for it longer than WatchDelay, so that their number adds
 // no probes and no timers. It probes another node. Of this node, it watches the store.
-type monitor struct {
+type Monitor struct {
 	node   kv.NodeID
-	failed chan struct{} // closed when the node is given up
+	Failed chan struct{} // closed when the node is given up
 	state  liveness      // guarded by monitors.mu
 }
 
 // monitors holds the running monitors. The zero value is ready, and safe for concurrent use.
 type monitors struct {
 	mu     sync.Mutex
-	byNode map[kv.NodeID]*monitor
+	byNode map[kv.NodeID]*Monitor
 }
 
-// watch registers a waiting request with the monitor of a node, and starts the monitor if necessary.
-// The caller must pass the result to [Coordinator.unwatch].
-func (c *Coordinator) watch(ctx context.Context, id kv.NodeID) *monitor {
+// Watch registers a waiting request with the monitor of a node, and starts the monitor if necessary.
+// The caller must pass the result to [Coordinator.Unwatch].
+func (c *Pool) Watch(ctx context.Context, id kv.NodeID) *Monitor {
 	c.monitors.mu.Lock()
 	defer c.monitors.mu.Unlock()
 	m := c.monitors.byNode[id]
 	if m == nil {
-		m = &monitor{node: id, failed: make(chan struct{})}
+		m = &Monitor{node: id, Failed: make(chan struct{})}
 		if c.monitors.byNode == nil {
-			c.monitors.byNode = make(map[kv.NodeID]*monitor)
+			c.monitors.byNode = make(map[kv.NodeID]*Monitor)
 		}
 		c.monitors.byNode[id] = m
-		c.spawn(func() { c.runMonitor(m) }) //nolint:contextcheck // it outlives the request, which shutdown ends too
+		c.Spawn(func() { c.runMonitor(m) }) //nolint:contextcheck // it outlives the request, which shutdown ends too
 	}
 	if deadline, ok := ctx.Deadline(); ok {
 		m.state.stuckLimit = max(m.state.stuckLimit, time.Until(deadline)/3)
@@ -145,8 +143,8 @@ func (c *Coordinator) watch(ctx context.Context, id kv.NodeID) *monitor {
 	return m
 }
 
-// unwatch ends the wait of a request. served says that the node has carried it out. m may be nil.
-func (c *Coordinator) unwatch(m *monitor, served bool) {
+// Unwatch ends the wait of a request. served says that the node has carried it out. m may be nil.
+func (c *Pool) Unwatch(m *Monitor, served bool) {
 	if m == nil {
 		return
 	}
@@ -157,21 +155,21 @@ func (c *Coordinator) unwatch(m *monitor, served bool) {
 	}
 }
 
-// failure returns a channel that is closed when the node is given up. For a nil monitor it is never ready.
-func (m *monitor) failure() <-chan struct{} {
+// Failure returns a channel that is closed when the node is given up. For a nil monitor it is never ready.
+func (m *Monitor) Failure() <-chan struct{} {
 	if m == nil {
 		return nil
 	}
-	return m.failed
+	return m.Failed
 }
 
 // runMonitor watches a node until it fails or nobody waits for it.
-func (c *Coordinator) runMonitor(m *monitor) {
+func (c *Pool) runMonitor(m *Monitor) {
 	for action := sendProbe; action == sendProbe || action == keepWatching; {
 		if action == sendProbe && m.node != c.Self {
 			c.probeHome(m)
 		}
-		took, ok := c.awaitTick(nil)
+		took, ok := c.AwaitTick(nil)
 		if !ok {
 			return
 		}
@@ -180,17 +178,17 @@ func (c *Coordinator) runMonitor(m *monitor) {
 }
 
 // advanceMonitor counts a tick, and removes the monitor if that was its last.
-func (c *Coordinator) advanceMonitor(m *monitor, took time.Duration) monitorAction {
+func (c *Pool) advanceMonitor(m *Monitor, took time.Duration) monitorAction {
 	storeWorks := m.node == c.Self && c.Local.Stalled() < took
 	c.monitors.mu.Lock()
 	defer c.monitors.mu.Unlock()
 	if storeWorks {
 		m.state.noteProgress()
 	}
-	action := m.state.tick(tickCredit(took))
+	action := m.state.tick(TickCredit(took))
 	if action == reportFailure {
-		c.shun(m.node)
-		close(m.failed)
+		c.Avoid(m.node)
+		close(m.Failed)
 	}
 	if action == reportFailure || action == stopWatching {
 		delete(c.monitors.byNode, m.node)
@@ -199,11 +197,11 @@ func (c *Coordinator) advanceMonitor(m *monitor, took time.Duration) monitorActi
 }
 
 // probeHome asks the monitored node for its progress, and does not wait for the reply.
-func (c *Coordinator) probeHome(m *monitor) {
+func (c *Pool) probeHome(m *Monitor) {
 	c.monitors.mu.Lock()
 	m.state.probing = true
 	c.monitors.mu.Unlock()
-	ctx, cancel := c.within(c.base, c.Defaults.Timeout)
+	ctx, cancel := c.WithTimeout(c.Lifetime, c.Defaults.Timeout)
 	c.Replicas.Progress(ctx, m.node, func(progress uint64, err error) {
 		cancel()
 		c.monitors.mu.Lock()
@@ -214,29 +212,29 @@ func (c *Coordinator) probeHome(m *monitor) {
 
 // Progress returns how many reads and writes this node has completed on a quorum as a home. Other
 // nodes keep waiting for a slow home while the number grows.
-func (c *Coordinator) Progress() uint64 {
-	if c.homes.largeSteps.Load() > 0 && c.Local.Stalled() < homePatience {
-		return c.homes.progress.Add(1) | largeStepFlag
+func (c *Sequencer) Progress() uint64 {
+	if c.homes.largeSteps.Load() > 0 && c.Local.Stalled() < HomeDiskTimeout {
+		return c.homes.progress.Add(1) | LargeStepFlag
 	}
 	return c.homes.progress.Load()
 }
 
-// largeStepFlag is set in the result of [Coordinator.Progress] while a large step is under way.
-const largeStepFlag = 1 << 62
+// LargeStepFlag is set in the result of [Coordinator.Progress] while a large step is under way.
+const LargeStepFlag = 1 << 62
 
 // homeHasLargeStep reports whether the home of a key says that it is working on a large step.
-func (c *Coordinator) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
+func (c *Sequencer) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
 	home := c.HomeOf(key)
 	if home == 0 || ctx.Err() != nil {
 		return false
 	}
 	if home == c.Self {
-		return c.Progress()&largeStepFlag != 0
+		return c.Progress()&LargeStepFlag != 0
 	}
-	ctx, cancel := c.within(ctx, silenceLimit)
+	ctx, cancel := c.WithTimeout(ctx, SilenceLimit)
 	defer cancel()
-	progress, err := awaited(func(done func(uint64, error)) { c.Replicas.Progress(ctx, home, done) })
-	return err == nil && progress&largeStepFlag != 0
+	progress, err := Await(func(done func(uint64, error)) { c.Replicas.Progress(ctx, home, done) })
+	return err == nil && progress&LargeStepFlag != 0
 }
 
 // markLarge has the rest of the request count as progress. A large step computes for seconds between its rounds, and the
@@ -255,20 +253,20 @@ func (d *decision) root() *decision { return cmp.Or(d.parent, d) }
 var errUnresponsive = errors.New("the home of the key does not respond")
 
 // receiveFrom waits for a result that depends on a node. It fails if ctx ends, or with errUnresponsive.
-func receiveFrom[T any](ctx context.Context, c *Coordinator, id kv.NodeID, result <-chan T) (got T, err error) {
-	timer := c.timer(patienceWithHome(ctx))
-	defer c.recycle(timer)
+func receiveFrom[T any](ctx context.Context, c *Sequencer, id kv.NodeID, result <-chan T) (got T, err error) {
+	timer := c.AcquireTimer(HomeDelay(ctx))
+	defer c.ReleaseTimer(timer)
 	select {
 	case got = <-result:
 		return got, nil
 	case <-timer.C:
 	}
-	m := c.watch(ctx, id)
-	defer c.unwatch(m, false)
+	m := c.Watch(ctx, id)
+	defer c.Unwatch(m, false)
 	select {
 	case got = <-result:
 		return got, nil
-	case <-m.failed:
+	case <-m.Failed:
 		return got, errUnresponsive
 	case <-ctx.Done():
 		return got, ctx.Err()
@@ -277,32 +275,32 @@ func receiveFrom[T any](ctx context.Context, c *Coordinator, id kv.NodeID, resul
 
 // callHome has the home carry out a request that another node has sent here, and waits for the reply. The
 // home is usually this node. If it is another, this node must watch it, because the sender watches only this one.
-func callHome[T any](ctx context.Context, c *Coordinator, home kv.NodeID, call func(done func(T, error))) (T, error) {
+func callHome[T any](ctx context.Context, c *Sequencer, home kv.NodeID, call func(done func(T, error))) (T, error) {
 	if home == c.Self {
-		return awaited(call)
+		return Await(call)
 	}
-	calls := askAside[kv.NodeID, T](c, 1)
-	call(calls.expect(home))
-	reply, err := receiveFrom(ctx, c, home, calls.inbox)
+	calls := NewCalls[kv.NodeID, T](c.Pool, 1)
+	call(calls.Expect(home))
+	reply, err := receiveFrom(ctx, c, home, calls.Results)
 	if err != nil {
-		return reply.got, err
+		return reply.Value, err
 	}
-	return reply.got, asBusy(reply.err)
+	return reply.Value, asBusy(reply.Err)
 }
 
-// diskHangs reports whether this node has given up on its store, and the store has not recovered since.
-func (c *Coordinator) diskHangs() bool {
-	_, shunned := c.shunned.Load(c.Self)
-	return shunned && c.Local.Stalled() >= watchDelay
+// DiskHangs reports whether this node has given up on its store, and the store has not recovered since.
+func (c *Pool) DiskHangs() bool {
+	_, shunned := c.avoided.Load(c.Self)
+	return shunned && c.Local.Stalled() >= WatchDelay
 }
 
-// busyHome begins the message of a home that works, but has no room for a request. Senders go by it. They
+// busyPrefix begins the message of a home that works, but has no room for a request. Senders go by it. They
 // leave a home that reports any other overload, because that is how a home reports a disk that hangs.
-const busyHome = "the home of the key is busy"
+const busyPrefix = "the home of the key is busy"
 
 var errBusyHome = &kv.Error{
 	Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: busyHome + ", and nothing was done: try again, or send fewer requests concurrently",
+	Message: busyPrefix + ", and nothing was done: try again, or send fewer requests concurrently",
 }
 
 // asBusy returns errBusyHome in place of [ErrOverloaded], and any other error as it is.
@@ -315,24 +313,27 @@ func asBusy(err error) error {
 
 // markBusy rewrites the error with which this home refuses a request for lack of room, so that the sender keeps the home.
 // A queue that is full because the disk hangs does not count.
-func (c *Coordinator) markBusy(err error) error {
+func (c *Sequencer) markBusy(err error) error {
 	e, ours := errors.AsType[*kv.Error](err)
-	if !ours || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || c.shuns(c.Self) {
+	if !ours || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || c.Avoids(c.Self) {
 		return err
 	}
-	if e != errCrowded && c.Local.Stalled() >= homePatience {
+	if e != ErrQueueFull && c.Local.Stalled() >= HomeDiskTimeout {
 		return err
 	}
 	busy := *e
-	busy.Message = busyHome + ": " + e.Message
+	busy.Message = busyPrefix + ": " + e.Message
 	return &busy
 }
 
 // isBusyHome reports whether e comes from a home that works, but had no room or no time for a request.
 func isBusyHome(e *kv.Error) bool {
-	return e.Code == kv.CodeTimeout || strings.HasPrefix(e.Message, busyHome)
+	return e.Code == kv.CodeTimeout || strings.HasPrefix(e.Message, busyPrefix)
 }
 
-func patienceWithHome(ctx context.Context) time.Duration {
-	return max(min(watchDelay, patienceWithOwner(ctx)/2), time.Millisecond)
+func HomeDelay(ctx context.Context) time.Duration {
+	return max(min(WatchDelay, OwnerDelay(ctx)/2), time.Millisecond)
 }
+
+// HomeDiskTimeout is how far a home's own disk may lag behind a quorum, and how long a new home waits for optional replies.
+const HomeDiskTimeout = 250 * time.Millisecond

@@ -125,7 +125,7 @@ func (n *node) sum(own kv.Slot, kind kv.ItemKind) (sum uint64) {
 func (n *node) storeTogether(req StoreRequest) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	all := append([]Stored{{req.Key, req.Record}}, req.Together.Records...)
+	all := append([]Stored{{Key: req.Key, Record: req.Record}}, req.Together.Records...)
 	for _, s := range all {
 		incoming, err := kv.DecodeRecord(s.Record)
 		if err != nil {

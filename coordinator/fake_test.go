@@ -92,10 +92,9 @@ type trouble struct {
 	noValue  bool // external values are gone
 }
 
-var (
-	errConnRefused = errors.New("connection refused")
-	errConnLost    = errors.New("connection lost")
-)
+var errConnRefused = errors.New("connection refused")
+
+var errConnLost = errors.New("connection lost")
 
 // lives runs fn on a cluster of so many nodes in a bubble of virtual time, and
 // then checks that closing it leaves nothing behind.
@@ -151,10 +150,10 @@ func (w *world) add(id kv.NodeID, view ring.View) *node {
 		reap: make(map[uint16]uint64), home: make(map[uint16]uint64), got: make(map[string]int),
 	}
 	n.Coordinator = New(Config{
-		Self: id, Cluster: n, Replicas: n, Local: n, Repairs: n, Now: w.now, Random: w.draw, Log: zap.NewNop(), Runner: w,
+		Self: id, Cluster: n, Replicas: n, Local: n, Repairs: n, Now: w.now, Random: w.draw, Log: zap.NewNop(),
 		Bucket:   func(string) (bucket.Entry, error) { return bucket.Entry{Homed: w.homed}, nil },
 		Defaults: Defaults{N: 3, Timeout: 2 * time.Second},
-	})
+	}, w)
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.nodes = append(w.nodes, n)
@@ -431,7 +430,7 @@ func (n *node) Raise(_ context.Context, partition uint16, to uint64) error {
 
 // Kinds is asked within decide, under the lock.
 func (n *node) Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bool) {
-	for _, kind := range itemKinds {
+	for _, kind := range ItemKinds {
 		for slot, r := range n.slots {
 			if k := slot.Key; k.Own() == own.Key && k.Kind == kind && slot.Target == 0 && r.Shows(over) {
 				kinds = append(kinds, kind)
@@ -599,7 +598,7 @@ func (n *node) Fetch(ctx context.Context, to kv.NodeID, req FetchRequest, done f
 		done(n.fetch(req))
 		return
 	}
-	req = recode(n.world.t, FetchByHome{req}, DecodeFetchByHome).FetchRequest
+	req = recode(n.world.t, FetchByHome{FetchRequest: req}, DecodeFetchByHome).FetchRequest
 	n.beside(to, func() {
 		done(transfer(ctx, n, to, "fetch", func(_ context.Context, peer *node) (FetchReply, error) {
 			got, err := peer.fetch(req)
@@ -627,7 +626,7 @@ func (n *node) FetchAll(ctx context.Context, to kv.NodeID, reqs FetchRequests, d
 }
 
 func (n *node) Store(ctx context.Context, to kv.NodeID, req StoreRequest, done func(error)) {
-	req = recode(n.world.t, StoreByHome{req}, DecodeStoreByHome).StoreRequest
+	req = recode(n.world.t, StoreByHome{StoreRequest: req}, DecodeStoreByHome).StoreRequest
 	n.beside(to, func() {
 		_, err := transfer(ctx, n, to, "store", func(ctx context.Context, peer *node) (struct{}, error) {
 			return struct{}{}, peer.store(ctx, req)
@@ -667,7 +666,7 @@ func hand[R any](
 func (n *node) Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutDone, error)) {
 	req = recode(n.world.t, req, DecodeForwardRequest)
 	hand(ctx, n, to, "forward", req.Fence, func(ctx context.Context, peer *node) (PutDone, error) {
-		got, err := awaited(func(done func(PutDone, error)) {
+		got, err := Await(func(done func(PutDone, error)) {
 			if !peer.ForwardedNow(ctx, req, done) {
 				done(peer.Forwarded(ctx, req))
 			}
@@ -700,7 +699,7 @@ func (n *node) Item(slot kv.Slot) (kv.Record, bool) {
 }
 
 // recode sends a message through its encoding.
-func recode[M message](t *testing.T, m M, decode func([]byte) (M, error)) M {
+func recode[M encodable](t *testing.T, m M, decode func([]byte) (M, error)) M {
 	t.Helper()
 	got, err := decode(m.Append(nil))
 	if err != nil {

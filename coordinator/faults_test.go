@@ -25,13 +25,13 @@ func TestSilentOwner(t *testing.T) {
 				}
 				begun := time.Now()
 				via.put(Put{Key: key, Value: []byte(via.name()), Overwrite: true})
-				if took := time.Since(begun); took > lateAfter {
+				if took := time.Since(begun); took > MaxRescueDelay {
 					t.Errorf("a write took %v", took)
 				}
 				begun = time.Now()
 				got := via.read(Get{})
 				w.same("values", texts(got), values(via.name()))
-				if took := time.Since(begun); took > hedgeCap {
+				if took := time.Since(begun); took > HedgeCap {
 					t.Errorf("a read took %v", took)
 				}
 			}
@@ -65,12 +65,12 @@ func TestForwardLost(t *testing.T) {
 func TestSlowWriteStaysOneValue(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[2].set(trouble{slow: 2 * lateAfter})
-		owners[0].put(text("v").with(Options{W: All}))
+		owners[2].set(trouble{slow: 2 * MaxRescueDelay})
+		owners[0].put(withOptions(text("v"), Options{W: All}))
 		w.sleep(10 * time.Second)
 		owners[0].reads("v")
 
-		owners[0].set(trouble{queue: lateAfter - time.Millisecond, disk: time.Second})
+		owners[0].set(trouble{queue: MaxRescueDelay - time.Millisecond, disk: time.Second})
 		owners[0].put(Put{Key: key, Value: []byte("w"), Overwrite: true})
 		w.sleep(10 * time.Second)
 		owners[0].reads("w")
@@ -86,7 +86,7 @@ func TestSlowWriteWithIDIsHandedOn(t *testing.T) {
 		p.WriteID = w.writeID()
 		begun := time.Now()
 		done := owners[0].put(p)
-		if took := time.Since(begun); took > 2*lateAfter {
+		if took := time.Since(begun); took > 2*MaxRescueDelay {
 			t.Errorf("took %v", took)
 		}
 		w.same("acked", done.Acked, names3(owners[1:]...))
@@ -112,7 +112,7 @@ func TestRefusedOwners(t *testing.T) {
 					if via.faults().refused || count <= 3-refused {
 						continue
 					}
-					e := via.refuse(text("v").with(Options{W: Exactly(count)}))
+					e := via.refuse(withOptions(text("v"), Options{W: Exactly(count)}))
 					w.told(e, kv.CodeQuorumUnreached, kv.NotApplied, "connection refused", owners[2].name())
 					if e.RetryAfter == 0 || e.N != 3 || e.W != count {
 						t.Errorf("%+v", e)
@@ -127,7 +127,7 @@ func TestRefusedOwners(t *testing.T) {
 					}
 				}
 				if count <= 3-refused {
-					done := owners[4].put(text("v").with(Options{W: Exactly(count)}))
+					done := owners[4].put(withOptions(text("v"), Options{W: Exactly(count)}))
 					if len(done.Acked) < count {
 						t.Errorf("acked %v", done.Acked)
 					}
@@ -160,7 +160,7 @@ func TestTimeoutNamesWhoAcked(t *testing.T) {
 			owners := w.owners(key)
 			owners[2].set(trouble{silent: true})
 			begun := time.Now()
-			e := owners[via].refuse(text("v").with(Options{W: All, Timeout: time.Second}))
+			e := owners[via].refuse(withOptions(text("v"), Options{W: All, Timeout: time.Second}))
 			w.told(e, kv.CodeTimeout, kv.Unknown, "2 of 3", owners[2].name())
 			w.same("acked", e.Acked, names3(owners[0], owners[1]))
 			if len(e.Failed) != 1 || e.Failed[0].Node != owners[2].name() || e.WriteID == "" && via == 4 {
@@ -188,10 +188,10 @@ func TestOnlyFailuresAreBlamed(t *testing.T) {
 				}
 				healthy := slices.Delete(slices.Clone(owners[:3]), bad, bad+1)
 				owners[bad].set(trouble{door: full, commit: full})
-				e := owners[via].refuse(text("v").with(Options{W: All}))
+				e := owners[via].refuse(withOptions(text("v"), Options{W: All}))
 				w.told(e, kv.CodeQuorumUnreached, kv.Unknown, "2 of 3", "the disk is full")
 				w.same("acked", e.Acked, names3(healthy...))
-				w.same("failed", values(names(e.Failed)), values(owners[bad].name()+" (disk_full: the disk is full)"))
+				w.same("failed", values(FormatFailures(e.Failed)), values(owners[bad].name()+" (disk_full: the disk is full)"))
 				if via == bad {
 					return
 				}
@@ -199,7 +199,7 @@ func TestOnlyFailuresAreBlamed(t *testing.T) {
 				e = owners[via].refuseRead(Options{R: All})
 				w.told(e, kv.CodeQuorumUnreached, "", "2 of 3", "connection refused")
 				w.same("acked", e.Acked, names3(healthy...))
-				w.same("failed", values(names(e.Failed)), values(owners[bad].name()+" (connection refused)"))
+				w.same("failed", values(FormatFailures(e.Failed)), values(owners[bad].name()+" (connection refused)"))
 			})
 		}
 	}
@@ -208,7 +208,7 @@ func TestOnlyFailuresAreBlamed(t *testing.T) {
 func TestReadTimeout(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("v").with(Options{W: All}))
+		owners[0].put(withOptions(text("v"), Options{W: All}))
 		owners[1].set(trouble{silent: true})
 		owners[2].set(trouble{refused: true})
 		e := owners[0].refuseRead(Options{R: All})
@@ -228,7 +228,7 @@ func TestReadTimeout(t *testing.T) {
 func TestRecoveringOwner(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("v").with(Options{W: All}))
+		owners[0].put(withOptions(text("v"), Options{W: All}))
 		owners[0].set(trouble{recovering: true})
 		owners[0].read(Get{Options: Options{R: Exactly(2)}})
 		if n := owners[1].received("fetch") + owners[2].received("fetch"); n != 2 {
@@ -243,7 +243,7 @@ func TestRecoveringOwner(t *testing.T) {
 func TestFailuresAreNotFast(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("v").with(Options{W: All}))
+		owners[0].put(withOptions(text("v"), Options{W: All}))
 		for _, o := range owners[:3] {
 			o.set(trouble{slow: 5 * time.Millisecond})
 		}
@@ -253,7 +253,7 @@ func TestFailuresAreNotFast(t *testing.T) {
 			reader.read(Get{Options: Options{R: One}})
 		}
 		order := []kv.NodeID{owners[0].id, owners[1].id, owners[2].id}
-		reader.latencies.order(order, reader.here(reader.View()).class)
+		reader.Latencies.Sort(order, reader.Locality(reader.View()).Class)
 		if order[2] != owners[1].id {
 			t.Errorf("the order of the next read is %v, the refusing node is %v", order, owners[1].id)
 		}
@@ -287,7 +287,7 @@ func TestAllOwnersBusy(t *testing.T) {
 						o.set(trouble{})
 					}
 				})
-				_, err := owners[0].Put(w.t.Context(), text("v").with(Options{Timeout: tt.timeout}))
+				_, err := owners[0].Put(w.t.Context(), withOptions(text("v"), Options{Timeout: tt.timeout}))
 				healed.Wait()
 				e, _ := errors.AsType[*kv.Error](err)
 				switch {
@@ -311,9 +311,9 @@ func TestCloseEndsRequests(t *testing.T) {
 		put := func(at *node, p Put) { _, err := at.Put(w.t.Context(), p); results <- err }
 		conditional := text("v")
 		conditional.Condition.IfAbsent = true
-		go put(owners[0], text("v").with(Options{Timeout: time.Minute}))
-		go put(owners[0], conditional.with(Options{Timeout: time.Minute}))
-		go put(owners[4], conditional.with(Options{Timeout: time.Minute}))
+		go put(owners[0], withOptions(text("v"), Options{Timeout: time.Minute}))
+		go put(owners[0], withOptions(conditional, Options{Timeout: time.Minute}))
+		go put(owners[4], withOptions(conditional, Options{Timeout: time.Minute}))
 		go func() {
 			_, err := owners[0].Get(w.t.Context(), Get{Key: key, Options: Options{R: All, Timeout: time.Minute}})
 			results <- err
@@ -367,7 +367,7 @@ func TestDoubtStays(t *testing.T) {
 		owners[0].set(trouble{loseReply: true})
 		owners[1].set(full)
 		owners[2].set(full)
-		p := text("v").with(Options{W: One})
+		p := withOptions(text("v"), Options{W: One})
 		e := owners[4].refuse(p)
 		w.told(e, kv.CodeQuorumUnreached, kv.Unknown, "connection lost", "the disk is full", "same write id")
 		owners[0].set(trouble{})
@@ -381,8 +381,8 @@ func TestDoubtStays(t *testing.T) {
 			o.set(full)
 			o.learns(w.grown(5))
 		}
-		p := text("v").with(Options{W: One})
-		time.AfterFunc(lateAfter+time.Millisecond, func() { owners[0].set(full) })
+		p := withOptions(text("v"), Options{W: One})
+		time.AfterFunc(MaxRescueDelay+time.Millisecond, func() { owners[0].set(full) })
 		e := owners[4].refuse(p)
 		w.told(e, kv.CodeDiskFull, kv.Unknown, "same write id")
 		w.sleep(2 * time.Second)

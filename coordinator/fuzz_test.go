@@ -43,7 +43,7 @@ func FuzzItemsAndHomes(f *testing.F) {
 	)
 }
 
-func sample[M message](all map[string]message, name string) M {
+func sample[M encodable](all map[string]encodable, name string) M {
 	m, _ := all[name].(M)
 	return m
 }

@@ -73,11 +73,11 @@ func TestGetMerges(t *testing.T) {
 		owners := w.owners(key)
 		owners[1].set(trouble{refused: true})
 		owners[2].set(trouble{refused: true})
-		owners[0].put(text("a").with(Options{W: One}))
+		owners[0].put(withOptions(text("a"), Options{W: One}))
 		synctest.Wait()
 		owners[0].set(trouble{refused: true})
 		owners[1].set(trouble{})
-		owners[1].put(text("b").with(Options{W: One}))
+		owners[1].put(withOptions(text("b"), Options{W: One}))
 		synctest.Wait()
 		owners[0].set(trouble{})
 		owners[2].set(trouble{})
@@ -94,7 +94,7 @@ func TestGetMerges(t *testing.T) {
 func TestGetOfTheSame(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("a").with(Options{W: All}))
+		owners[0].put(withOptions(text("a"), Options{W: All}))
 		synctest.Wait()
 		owners[1].reads("a")
 		if n := w.messages("same"); n != 2 {
@@ -118,7 +118,7 @@ func TestFloor(t *testing.T) {
 		owners := w.owners(key)
 		owners[1].set(trouble{refused: true})
 		owners[2].set(trouble{refused: true})
-		done := owners[0].put(text("v").with(Options{W: One}))
+		done := owners[0].put(withOptions(text("v"), Options{W: One}))
 		synctest.Wait()
 		owners[0].set(trouble{slow: 50 * time.Millisecond})
 		owners[1].set(trouble{})
@@ -206,7 +206,7 @@ func TestValueFromAnother(t *testing.T) {
 		lives(t, 3, func(w *world) {
 			owners := w.owners(key)
 			big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-			owners[0].put(text(big).with(Options{W: All}))
+			owners[0].put(withOptions(text(big), Options{W: All}))
 			if f.slowValue == 0 {
 				owners[0].set(f)
 			}
@@ -216,7 +216,7 @@ func TestValueFromAnother(t *testing.T) {
 			w.same("values", texts(got), values(big))
 			got = owners[2].read(Get{Options: Options{R: Exactly(2)}})
 			w.same("values", texts(got), values(big))
-			if took := time.Since(begun); took > 2*lateAfter {
+			if took := time.Since(begun); took > 2*MaxRescueDelay {
 				t.Errorf("took %v", took)
 			}
 		})
@@ -227,14 +227,14 @@ func TestSilentHolderOfAValue(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
 		big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-		owners[0].put(text(big).with(Options{W: All}))
+		owners[0].put(withOptions(text(big), Options{W: All}))
 		for _, o := range owners[:2] {
 			o.set(trouble{slowValue: time.Minute})
 		}
 		begun := time.Now()
 		got := owners[4].read(Get{})
 		w.same("values", texts(got), values(big))
-		if took := time.Since(begun); took > 3*lateAfter {
+		if took := time.Since(begun); took > 3*MaxRescueDelay {
 			t.Errorf("took %v", took)
 		}
 	})
@@ -244,7 +244,7 @@ func TestValueNobodyHas(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
 		big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-		owners[0].put(text(big).with(Options{W: All}))
+		owners[0].put(withOptions(text(big), Options{W: All}))
 		for _, o := range owners {
 			o.set(trouble{noValue: true})
 		}
@@ -262,7 +262,7 @@ func TestValueMovedOn(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
 		big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-		owners[0].put(text(big).with(Options{W: All}))
+		owners[0].put(withOptions(text(big), Options{W: All}))
 		for _, o := range owners[:3] {
 			o.set(trouble{slowValue: 20 * time.Millisecond})
 		}
@@ -277,7 +277,7 @@ func TestValueMovedOn(t *testing.T) {
 func TestHedges(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("v").with(Options{W: All}))
+		owners[0].put(withOptions(text("v"), Options{W: All}))
 		owners[0].set(trouble{slow: 100 * time.Millisecond})
 		for _, tt := range []struct {
 			hedge   Hedge
@@ -286,7 +286,7 @@ func TestHedges(t *testing.T) {
 		}{
 			{HedgeAll, 3, 0},
 			{HedgeOff, 1, 100 * time.Millisecond},
-			{HedgeAuto, 2, hedgeCap},
+			{HedgeAuto, 2, HedgeCap},
 		} {
 			reader := w.add(kv.NodeID(90+tt.hedge), owners[0].View())
 			before, begun := w.messages("fetch"), time.Now()
@@ -314,7 +314,7 @@ func TestHedgeShare(t *testing.T) {
 		for range reads {
 			reader.read(Get{Options: Options{R: One}})
 		}
-		if n := reader.Stats().Hedges; n > reads/callsPerHedge+budgetBurst || n < budgetBurst {
+		if n := reader.Stats().Hedges; n > reads/CallsPerHedge+BudgetBurst || n < BudgetBurst {
 			t.Errorf("%d hedges for %d reads", n, reads)
 		}
 	})
@@ -326,7 +326,7 @@ func TestHedgeShare(t *testing.T) {
 func TestSlowReplicasAreProbed(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("v").with(Options{W: All}))
+		owners[0].put(withOptions(text("v"), Options{W: All}))
 		const normal, sick = time.Millisecond, 30 * time.Millisecond
 		for _, o := range owners {
 			o.set(trouble{slow: normal})
@@ -347,11 +347,11 @@ func TestSlowReplicasAreProbed(t *testing.T) {
 		if slowest := reads(5000); slowest > 2*normal {
 			t.Errorf("with one slow replica of three a read took %v", slowest)
 		}
-		if s := reader.Stats(); s.Hedges != hedges || s.Probes-probes > 5000/probeEvery+1 {
+		if s := reader.Stats(); s.Hedges != hedges || s.Probes-probes > 5000/ProbeEvery+1 {
 			t.Errorf("%d hedges, %d probes", s.Hedges-hedges, s.Probes-probes)
 		}
 		owners[0].set(trouble{slow: normal})
-		reads((probation + 1) * probeEvery)
+		reads((Probation + 1) * ProbeEvery)
 		before := owners[0].received("fetch")
 		reads(1000)
 		if n := owners[0].received("fetch") - before; n < 100 {
@@ -366,7 +366,7 @@ func TestSuspectedOwner(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
 		owners[0].set(trouble{suspected: true})
-		owners[4].put(text("v").with(Options{W: All}))
+		owners[4].put(withOptions(text("v"), Options{W: All}))
 		owners[4].read(Get{Options: Options{R: Exactly(2)}})
 		if n := owners[0].received("forward") + owners[0].received("fetch"); n > 0 {
 			t.Error("the suspected node was asked first")

@@ -12,12 +12,12 @@ import (
 
 // goldenCase is a message whose encoding is pinned, with its decoder.
 type goldenCase struct {
-	want   message
-	decode func([]byte) (message, error)
+	want   encodable
+	decode func([]byte) (encodable, error)
 }
 
-func pin[M message](want M, decode func([]byte) (M, error)) goldenCase {
-	return goldenCase{want, func(b []byte) (message, error) { return decode(b) }}
+func pin[M encodable](want M, decode func([]byte) (M, error)) goldenCase {
+	return goldenCase{want, func(b []byte) (encodable, error) { return decode(b) }}
 }
 
 // goldenCases returns the messages that release 0.3 sends in addition to [goldenMessages]. That release wrote their files.

@@ -13,14 +13,14 @@ import (
 // grants at once.
 type Leases struct {
 	mu      sync.Mutex
-	granted map[kv.Key]granted
+	granted map[kv.Key]grant
 	swept   int // how many there were after the last sweep
 	// From is when the first may be granted: those that this node may have granted before
 	// it restarted are over by then.
 	From time.Time
 }
 
-type granted struct {
+type grant struct {
 	id, holder uint64 // zero: nobody has it
 	until      time.Time
 	// next was refused last, at asked. It comes before the one who had the lease.
@@ -29,7 +29,7 @@ type granted struct {
 }
 
 // nextWaits is how long the lease is kept for who was refused it, who asks again sooner.
-const nextWaits = 4 * leaseLongest
+const nextWaits = 4 * MaxLeasePause
 
 // Answer grants a lease unless another node has it, or takes it back.
 func (l *Leases) Answer(req LeaseRequest, now time.Time) error {
@@ -57,15 +57,15 @@ func (l *Leases) Answer(req LeaseRequest, now time.Time) error {
 		return ErrLeased
 	}
 	if l.granted == nil {
-		l.granted = make(map[kv.Key]granted)
+		l.granted = make(map[kv.Key]grant)
 	}
-	l.granted[req.Key] = granted{id: req.ID, holder: req.Holder, until: now.Add(LeaseTime)}
-	l.sweep(now)
+	l.granted[req.Key] = grant{id: req.ID, holder: req.Holder, until: now.Add(LeaseTime)}
+	l.dropExpired(now)
 	return nil
 }
 
-// sweep drops what has ended, each time that there is twice as much as after the last.
-func (l *Leases) sweep(now time.Time) {
+// dropExpired drops what has ended, each time that there is twice as much as after the last.
+func (l *Leases) dropExpired(now time.Time) {
 	if len(l.granted) < 2*l.swept+64 {
 		return
 	}

@@ -19,16 +19,16 @@ type Change struct {
 	Ends int64 // when the key ended as the program has seen it
 }
 
-// ofGroup names the records of a write that concerns several keys: that of the key which stands for
+// groupKeys names the records of a write that concerns several keys: that of the key which stands for
 // them, then for each change the key's own record and those of its items.
-func (in *intent) ofGroup() []kv.Key {
+func (in *WriteRequest) groupKeys() []kv.Key {
 	keys := []kv.Key{in.Key}
 	add := func(key kv.Key) {
 		if key != in.Key {
 			keys = append(keys, key)
 		}
 	}
-	for _, p := range in.parts {
+	for _, p := range in.GroupChanges {
 		add(p.Key)
 		for i := range p.Ops {
 			if p.Ops[i].Item.Kind != 0 {
@@ -40,16 +40,16 @@ func (in *intent) ofGroup() []kv.Key {
 }
 
 // editAll is edit for one key or several.
-func (e *editor) editAll(held []kv.Record) (next []edited, done []OpDone, err error) {
-	if e.parts == nil {
-		return e.edit(held)
+func (e *editor) editAll(held []kv.Record) (next []editedRecord, done []OpDone, err error) {
+	if e.GroupChanges == nil {
+		return e.applyOps(held)
 	}
-	next = make([]edited, len(held))
+	next = make([]editedRecord, len(held))
 	for i := range held {
 		next[i].record = held[i]
 	}
 	at := 1
-	for _, p := range e.parts {
+	for _, p := range e.GroupChanges {
 		places := []int{0}
 		if p.Key != e.Key {
 			places[0] = at
@@ -69,10 +69,10 @@ func (e *editor) editAll(held []kv.Record) (next []edited, done []OpDone, err er
 }
 
 // editPart changes one key, whose records are at some places.
-func (e *editor) editPart(p Change, held []kv.Record, next []edited, places []int) error {
-	of := *e.intent
-	of.Key, of.Ops, of.parts = p.Key, p.Ops, nil
-	one := editor{intent: &of, by: e.by}
+func (e *editor) editPart(p Change, held []kv.Record, next []editedRecord, places []int) error {
+	of := *e.WriteRequest
+	of.Key, of.Ops, of.GroupChanges = p.Key, p.Ops, nil
+	one := editor{WriteRequest: &of, by: e.by}
 	were := make([]kv.Record, len(places))
 	for i, at := range places {
 		were[i] = held[at]
@@ -80,7 +80,7 @@ func (e *editor) editPart(p Change, held []kv.Record, next []edited, places []in
 	if were[0].Conclude(e.by.Stamp).End() != p.Ends {
 		return ErrChanged
 	}
-	are, _, err := one.edit(were)
+	are, _, err := one.applyOps(were)
 	for i := range are {
 		next[places[i]] = are[i]
 	}
@@ -88,64 +88,64 @@ func (e *editor) editPart(p Change, held []kv.Record, next []edited, places []in
 }
 
 // At returns the turn at a key of the group on which t is. If this node does not know the key yet, the
-// program goes by what it holds, until [Turn.sure].
+// program goes by what it holds, until [Turn.verifyKeys].
 func (t *Turn) At(key kv.Key) (*Turn, error) {
 	if key == t.Key {
 		return t, nil
 	}
 	d := *t.home
-	d.key, d.knows, d.parent = key, d.homes.learnt(d.term, key), t.home
-	own, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.partition), Key: key})
+	d.key, d.caughtUp, d.parent = key, d.homes.isCaughtUp(d.term, key), t.home
+	own, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.Partition), Key: key})
 	if err != nil {
 		return nil, err
 	}
-	if d.checkCaughtUp(own) != nil {
-		held, err := d.holds(d.base)
+	if d.CheckCaughtUp(own) != nil {
+		held, err := d.readOwnSums(d.Lifetime)
 		if err != nil {
 			return nil, err
 		}
-		t.unsure = append(t.unsure, guess{&d, held})
+		t.unverified = append(t.unverified, unverifiedKey{&d, held})
 	}
 	one := *t
 	one.Key, one.home = key, &d
 	return &one, nil
 }
 
-// guess is a key that a program has used before this node had learnt the key.
-type guess struct {
+// unverifiedKey is a key that a program has used before this node had learnt the key.
+type unverifiedKey struct {
 	*decision
 
-	held findings // by this node, before the program read the key
+	held ReadResult // by this node, before the program read the key
 }
 
-// holds returns this node's own record of the key, and the sums of its items.
-func (d *decision) holds(ctx context.Context) (findings, error) {
-	return d.collect(ctx, d.pl, query{key: d.key, own: true, under: &Under{Counts: itemKinds}})
+// readOwnSums returns this node's own record of the key, and the sums of its items.
+func (d *decision) readOwnSums(ctx context.Context) (ReadResult, error) {
+	return d.Collect(ctx, d.pl, ReadRequest{Key: d.key, LocalOnly: true, Under: &Under{Counts: ItemKinds}})
 }
 
-// stale learns the key, and reports whether the program may have read less than there is. A repair may have
+// isStale learns the key, and reports whether the program may have read less than there is. A repair may have
 // brought the rest since the program read: then this node agrees with the quorum, and the program is wrong all the same.
-func (g guess) stale(ctx context.Context) (bool, error) {
-	if more, err := g.learnKey(ctx); more || err != nil {
+func (g unverifiedKey) isStale(ctx context.Context) (bool, error) {
+	if more, err := g.catchUp(ctx); more || err != nil {
 		return more, err
 	}
-	now, err := g.holds(ctx)
+	now, err := g.readOwnSums(ctx)
 	if err != nil {
-		return false, beforeWrite(err)
+		return false, NotStarted(err)
 	}
-	return !g.held.merged.Covers(now.merged) || !slices.Equal(g.held.sums(), now.sums()), nil
+	return !g.held.Merged.Covers(now.Merged) || !slices.Equal(g.held.ItemSums(), now.ItemSums()), nil
 }
 
-// sure learns the keys that the program has used and this node did not know, all at once. If the program
+// verifyKeys learns the keys that the program has used and this node did not know, all at once. If the program
 // has read less than there is, it has to run again.
-func (t *Turn) sure(ctx context.Context) error {
+func (t *Turn) verifyKeys(ctx context.Context) error {
 	var all sync.WaitGroup
-	more, errs := make([]bool, len(t.unsure)), make([]error, len(t.unsure))
-	for i, g := range t.unsure {
-		t.aside(&all, func() { more[i], errs[i] = g.stale(ctx) })
+	more, errs := make([]bool, len(t.unverified)), make([]error, len(t.unverified))
+	for i, g := range t.unverified {
+		t.SpawnOrRun(&all, func() { more[i], errs[i] = g.isStale(ctx) })
 	}
 	all.Wait()
-	t.unsure = nil
+	t.unverified = nil
 	if i := slices.IndexFunc(errs, func(err error) bool { return err != nil }); i >= 0 {
 		return errs[i]
 	}
@@ -162,15 +162,15 @@ func (t *Turn) EditAll(ctx context.Context, changes []Change) error {
 	t.writes = true
 	var all []Op
 	for _, ch := range changes {
-		if err := (Edit{Options: t.Options, Key: ch.Key, Ops: ch.Ops}).checkOps(); err != nil {
+		if err := (Edit{Options: t.Options, Key: ch.Key, Ops: ch.Ops}).ValidateOps(); err != nil {
 			return err
 		}
 		all = append(all, ch.Ops...)
 	}
-	if err := t.storable(ctx, all); err != nil {
+	if err := t.checkStorable(ctx, all); err != nil {
 		return err
 	}
-	if err := t.sure(ctx); err != nil {
+	if err := t.verifyKeys(ctx); err != nil {
 		return err
 	}
 	return t.storeAtHome(ctx, Put{Ops: all}, changes)

@@ -15,7 +15,7 @@ import (
 // goroutine runs it. That goroutine has one round in flight at a time. A round commits the steps that have queued up and
 // stores the data records of the round before, so a busy group needs one round per batch of steps.
 type groupLog struct {
-	*Coordinator
+	*Sequencer
 
 	term  *term
 	key   kv.Key        // of the log record
@@ -47,7 +47,7 @@ type logStep struct {
 	dropped  bool       // the request has ended: decide must not be called
 
 	done chan struct{} // closed once the fields below are set
-	acks *round        // of the round that committed the step; nil if it changed nothing
+	acks *Broadcast    // of the round that committed the step; nil if it changed nothing
 	err  error
 }
 
@@ -68,7 +68,7 @@ func (s *logStep) drop() (accepted bool) {
 func (s *logStep) sharesRoundWith(o *logStep) bool {
 	a, b := &s.home.pl, &o.home.pl
 	return s.opts.W == o.opts.W && s.opts.Durability == o.opts.Durability &&
-		a.view.Digest() == b.view.Digest() && a.n == b.n && a.widths == b.widths
+		a.View.Digest() == b.View.Digest() && a.N == b.N && a.Widths == b.Widths
 }
 
 const (
@@ -82,12 +82,12 @@ const (
 	lingerTime = 2 * time.Millisecond
 )
 
-// commit queues a step, and returns once it is committed and this node has stored its data records. The caller holds its
+// commitStep queues a step, and returns once it is committed and this node has stored its data records. The caller holds its
 // seats until then, so whoever gets a key to itself finds all earlier changes of that key in this node's store.
-func (d *decision) commit(ctx context.Context, s *logStep) error {
+func (d *decision) commitStep(ctx context.Context, s *logStep) error {
 	s.home, s.done = d, make(chan struct{})
 	if !d.enqueue(s) {
-		return MarkNotRun(errClosed)
+		return MarkNotRun(ErrClosed)
 	}
 	select {
 	case <-s.done:
@@ -102,9 +102,9 @@ func (d *decision) commit(ctx context.Context, s *logStep) error {
 		return s.err
 	}
 	if !s.drop() {
-		return errNoTurn
+		return ErrQueueTimeout
 	}
-	d.homes.leave(d.pl.partition, d.number) // the seats are released while the step is in flight
+	d.homes.endTerm(d.pl.Partition, d.number) // the seats are released while the step is in flight
 	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
 }
 
@@ -121,8 +121,8 @@ func (d *decision) enqueue(s *logStep) bool {
 		}
 		return true
 	}
-	l := &groupLog{Coordinator: d.Coordinator, term: t, key: key, woken: make(chan struct{}, 1), queue: []*logStep{s}}
-	if !d.spawn(l.run) {
+	l := &groupLog{Sequencer: d.Sequencer, term: t, key: key, woken: make(chan struct{}, 1), queue: []*logStep{s}}
+	if !d.Spawn(l.run) {
 		return false
 	}
 	t.logs[key] = l
@@ -174,13 +174,13 @@ func (l *groupLog) awaitStep() bool {
 	if len(l.committed) > 0 || l.applyNext || l.hasQueuedSteps() {
 		return false
 	}
-	timer := l.timer(lingerTime)
-	defer l.recycle(timer)
+	timer := l.AcquireTimer(lingerTime)
+	defer l.ReleaseTimer(timer)
 	select {
 	case <-l.woken:
 		return true
 	case <-timer.C:
-	case <-l.base.Done():
+	case <-l.Lifetime.Done():
 	}
 	return false
 }
@@ -194,7 +194,7 @@ func (l *groupLog) hasQueuedSteps() bool {
 // commitSteps runs a round that commits steps and applies all pending writes.
 func (l *groupLog) commitSteps(steps []*logStep) {
 	timeouts := time.Duration(1 + steps[0].size/MaxStepBytes*2) // the log record of a very large step takes longer to store
-	ctx, cancel := l.within(l.base, timeouts*max(l.Defaults.Timeout, steps[0].opts.Timeout))
+	ctx, cancel := l.WithTimeout(l.Lifetime, timeouts*max(l.Defaults.Timeout, steps[0].opts.Timeout))
 	defer cancel()
 	r := newLogRound(l, steps, l.pending)
 	s, err := r.begin(ctx, steps[0].home.pl, steps[0].opts)
@@ -205,20 +205,20 @@ func (l *groupLog) commitSteps(steps []*logStep) {
 	}
 	l.requeue(r.deferred)
 	l.committed = append(l.committed, r.accepted...)
-	if err := r.await(ctx, s); err != nil {
+	if err := r.awaitQuorum(ctx, s); err != nil {
 		l.fail(err)
 		return
 	}
 	for _, st := range r.accepted {
-		st.acks, l.last = s.round, st
+		st.acks, l.last = s.Broadcast, st
 	}
 	l.untrimmed = l.untrimmed && len(r.accepted) == 0 || len(r.applies) > 0 || len(r.added) > 0
 	l.pending, l.applyNext = r.added, len(r.deferred) > 0
 	if len(l.pending) == 0 {
-		l.release(s, len(l.committed))
+		l.finishRound(s, len(l.committed))
 		return
 	}
-	l.release(s, len(l.committed)-len(r.accepted))
+	l.finishRound(s, len(l.committed)-len(r.accepted))
 	if l.mayReplyEarly() && l.applyLocally() {
 		l.reply(len(l.committed))
 	}
@@ -232,35 +232,35 @@ func (l *groupLog) applyPending() {
 			break
 		}
 	}
-	ctx, cancel := l.within(l.base, max(l.Defaults.Timeout, l.last.opts.Timeout))
+	ctx, cancel := l.WithTimeout(l.Lifetime, max(l.Defaults.Timeout, l.last.opts.Timeout))
 	defer cancel()
 	var r *logRound
-	var s *replication
-	err := l.restarting(ctx, l.key, l.last.home.pl.n, func(pl plan) (err error) {
+	var s *Replication
+	err := l.RunWithPlan(ctx, l.key, l.last.home.pl.N, func(pl Plan) (err error) {
 		r = newLogRound(l, nil, l.pending[:n])
-		s, err = r.begin(ctx, pl.across(l.last.home.pl.widths), l.last.opts)
+		s, err = r.begin(ctx, pl.WithWidths(l.last.home.pl.Widths), l.last.opts)
 		return err
 	})
 	if err == nil {
-		err = r.await(ctx, s)
+		err = r.awaitQuorum(ctx, s)
 	}
 	if err != nil {
 		l.fail(err)
 		return
 	}
 	if l.pending, l.applyNext = l.pending[n:], n < len(l.pending); len(l.pending) == 0 {
-		l.release(s, len(l.committed))
-	} else if err := s.in.home.settle(s); err != nil {
+		l.finishRound(s, len(l.committed))
+	} else if err := decisionOf(s).awaitLocalCommit(s); err != nil {
 		l.fail(err)
 	}
 }
 
-// release waits until this node has stored the round s too. Then it replies to the first n committed steps, whose data
+// finishRound waits until this node has stored the round s too. Then it replies to the first n committed steps, whose data
 // records a quorum has after that round.
-func (l *groupLog) release(s *replication, n int) {
+func (l *groupLog) finishRound(s *Replication, n int) {
 	var err error
-	if len(s.all) > 0 {
-		err = s.in.home.settle(s) // later steps read this node's store, and a trim relies on it
+	if len(s.Changes) > 0 {
+		err = decisionOf(s).awaitLocalCommit(s) // later steps read this node's store, and a trim relies on it
 	}
 	if l.reply(n); err != nil {
 		l.fail(err)
@@ -283,11 +283,11 @@ func (l *groupLog) mayReplyEarly() bool {
 	}
 	// Only reads of a quorum check the log record. With a higher w, or an even n, a smaller read must see the step too.
 	pl := &l.last.home.pl
-	if pl.wide > pl.n || pl.n-l.last.opts.W.Of(pl.n)+1 < Quorum.Of(pl.n) {
+	if pl.MaxN > pl.N || pl.N-l.last.opts.W.Of(pl.N)+1 < Quorum.Of(pl.N) {
 		return false
 	}
 	takesOver := slices.ContainsFunc(l.committed, func(s *logStep) bool { return s.adopts })
-	unlisted := slices.ContainsFunc(l.pending, func(w kv.PendingWrite) bool { return !listsPending(w.Key) })
+	unlisted := slices.ContainsFunc(l.pending, func(w kv.PendingWrite) bool { return !SeesPending(w.Key) })
 	return !takesOver && !unlisted && l.allUpgraded()
 }
 
@@ -298,11 +298,11 @@ func (l *groupLog) applyLocally() bool {
 	pl, writes := l.last.home.pl, l.pending
 	slots := make([]kv.Slot, len(writes))
 	for i := range writes {
-		slots[i] = kv.Slot{Partition: uint16(pl.partition), Key: writes[i].Key}
+		slots[i] = kv.Slot{Partition: uint16(pl.Partition), Key: writes[i].Key}
 	}
 	done := make(chan error, 1)
 	err := l.Local.Assign(AssignRequest{
-		Slots: slots, Fence: pl.view.Digest(), Home: l.term.number, Redundant: true, Size: storedBytes(writes), Removes: true,
+		Slots: slots, Fence: pl.View.Digest(), Home: l.term.number, Redundant: true, Size: storedBytes(writes), Removes: true,
 		Decide: func(at Held) ([]Made, error) {
 			made := make([]Made, len(writes))
 			for i := range writes {
@@ -315,13 +315,13 @@ func (l *groupLog) applyLocally() bool {
 	if err != nil {
 		return false
 	}
-	timer := l.timer(homePatience)
-	defer l.recycle(timer)
+	timer := l.AcquireTimer(HomeDiskTimeout)
+	defer l.ReleaseTimer(timer)
 	select {
 	case err := <-done:
 		return err == nil
 	case <-timer.C:
-	case <-l.base.Done():
+	case <-l.Lifetime.Done():
 	}
 	return false
 }
@@ -337,7 +337,7 @@ type upgradeCheck struct {
 const upgradeCheckInterval = 5 * time.Second
 
 // allUpgraded reports whether no member runs release 0.3. It does not wait: until that is known, it asks in the background.
-func (c *Coordinator) allUpgraded() bool {
+func (c *Sequencer) allUpgraded() bool {
 	u := &c.homes.upgrade
 	if c.Large == nil || u.passed.Load() {
 		return true
@@ -346,8 +346,8 @@ func (c *Coordinator) allUpgraded() bool {
 	defer u.mu.Unlock()
 	if now := time.Now(); !now.Before(u.next) {
 		u.next = now.Add(upgradeCheckInterval)
-		c.spawn(func() {
-			ctx, cancel := c.within(c.base, upgradeCheckInterval)
+		c.Spawn(func() {
+			ctx, cancel := c.WithTimeout(c.Lifetime, upgradeCheckInterval)
 			defer cancel()
 			if c.Large(ctx) == nil {
 				u.passed.Store(true)
@@ -361,18 +361,18 @@ func (c *Coordinator) allUpgraded() bool {
 // trim is lost, the next home applies the writes once more.
 func (l *groupLog) trim() {
 	l.untrimmed = false
-	ctx, cancel := l.within(l.base, l.Defaults.Timeout)
+	ctx, cancel := l.WithTimeout(l.Lifetime, l.Defaults.Timeout)
 	defer cancel()
 	r := newLogRound(l, nil, nil)
-	if s, err := r.begin(ctx, l.last.home.pl, l.last.opts); err == nil && len(s.all) > 0 {
-		s.life.leave()
+	if s, err := r.begin(ctx, l.last.home.pl, l.last.opts); err == nil && len(s.Changes) > 0 {
+		s.Detach()
 	}
 }
 
 // fail ends the term, because this node no longer knows what a quorum holds. The next home finishes the committed steps.
 func (l *groupLog) fail(cause error) {
-	l.homes.leave(l.term.partition, l.term.number)
-	e := &kv.Error{Code: kv.CodeTimeout, Message: "too few replicas are known to have the change: " + brief(cause)}
+	l.homes.endTerm(l.term.partition, l.term.number)
+	e := &kv.Error{Code: kv.CodeTimeout, Message: "too few replicas are known to have the change: " + Describe(cause)}
 	if ours, ok := errors.AsType[*kv.Error](cause); ok {
 		*e = *ours
 	}

@@ -291,13 +291,15 @@ func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.AfterFunc(15*time.Millisecond, func() { owners[0].set(trouble{}) }) // the leaves are compared first
-		pl, err := newPlan(owners[0].View(), cart, 3)
+		pl, err := NewPlan(owners[0].View(), cart, 3)
 		if err != nil {
 			t.Fatal(err)
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		got, err := owners[0].exactHere(ctx, pl, cart, &Under{Items: []Item{field("n")}})
+		got, err := owners[0].Exactly(ctx, ExactRequest{
+			FetchRequest: FetchRequest{Fence: FenceOf(pl), Key: cart, Under: &Under{Items: []Item{field("n")}}}, Trip: Trip{Anyway: true},
+		})
 		if err != nil || got.Under.Items[0].Absent() {
 			t.Errorf("the home lacks the field: %v", err)
 		}
@@ -382,13 +384,13 @@ func TestProgramsThatCancelOutKeepTheirAnswers(t *testing.T) {
 			return []byte("pushed"), nil
 		}
 		home := w.owners(cart)[0]
-		pl, err := newPlan(home.View(), cart, 3)
+		pl, err := NewPlan(home.View(), cart, 3)
 		if err != nil {
 			t.Fatal(err)
 		}
 		program := Program{Options: Options{N: 3, Timeout: time.Second}, Key: cart, ID: w.writeID()}
 		for _, again := range []bool{false, true} {
-			answer, err := home.runHere(context.Background(), pl, RunRequest{Program: program, Trip: &Trip{Again: again}})
+			answer, err := home.Ran(context.Background(), RunRequest{Fence: FenceOf(pl), Program: program, Trip: &Trip{Again: again, Anyway: true}})
 			if err != nil || string(answer) != "pushed" {
 				t.Fatalf("%q, %v", answer, err)
 			}

@@ -59,20 +59,20 @@ func (r *logRound) addKey(key kv.Key) {
 }
 
 // begin decides the round in the local store, and sends it to the other replicas. After an error nothing was sent.
-func (r *logRound) begin(ctx context.Context, pl plan, o Options) (*replication, error) {
+func (r *logRound) begin(ctx context.Context, pl Plan, o Options) (*Replication, error) {
 	l := r.log
-	if !pl.owns(l.Self) {
+	if !pl.Owns(l.Self) {
 		return nil, ErrNotOwner
 	}
-	d := &decision{Coordinator: l.Coordinator, pl: pl, key: l.key, term: l.term, number: l.term.number}
-	put := Put{Options: Options{N: pl.n, W: o.W, Durability: o.Durability}, Key: r.keys[0], Ops: []Op{{Verb: verbResend}}}
-	return l.assignOnce(ctx, pl, intent{Put: put, n: max(pl.n, pl.wide), fresh: true, home: d, round: r}, nil)
+	d := &decision{Sequencer: l.Sequencer, pl: pl, key: l.key, term: l.term, number: l.term.number}
+	put := Put{Options: Options{N: pl.N, W: o.W, Durability: o.Durability}, Key: r.keys[0], Ops: []Op{{Verb: VerbResend}}}
+	return l.AssignOnce(ctx, pl, WriteRequest{Put: put, Width: max(pl.N, pl.MaxN), Fresh: true, Home: d, LogRound: r}, nil)
 }
 
-// await returns once a quorum has stored the round.
-func (r *logRound) await(ctx context.Context, s *replication) error {
-	_, err := s.runAll(ctx, s.pl)
-	return s.in.home.blameRivals(err)
+// awaitQuorum returns once a quorum has stored the round.
+func (r *logRound) awaitQuorum(ctx context.Context, s *Replication) error {
+	_, err := s.RunEdit(ctx, s.Plan)
+	return decisionOf(s).blameRivals(err)
 }
 
 // refuseOpenSteps fails the steps that still wait after begin has failed.
@@ -82,8 +82,8 @@ func (r *logRound) refuseOpenSteps(err error) {
 	}
 }
 
-// estimate returns about how many bytes the round stores, and whether it only removes data.
-func (r *logRound) estimate() (size int, frees bool) {
+// EstimateSize returns about how many bytes the round stores, and whether it only removes data.
+func (r *logRound) EstimateSize() (size int, frees bool) {
 	size, frees = 2*storedBytes(r.applies), true
 	for _, s := range r.steps {
 		size, frees = size+s.size, frees && s.frees
@@ -91,11 +91,11 @@ func (r *logRound) estimate() (size int, frees bool) {
 	return size, frees
 }
 
-// decide returns the records that the round stores. It is called in the store's serial order.
-func (r *logRound) decide(s *replication, at Held) ([]Made, error) {
-	d := s.in.home
+// Decide returns the records that the round stores. It is called in the store's serial order.
+func (r *logRound) Decide(s *Replication, at Held) ([]Made, error) {
+	d := decisionOf(s)
 	// After a failed round the log record may list writes that this log does not know. Applying committed writes is always safe.
-	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && d.homes.present(d.pl.partition, d.number) == nil {
+	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && d.homes.findTerm(d.pl.Partition, d.number) == nil {
 		return nil, errDeposed
 	}
 	r.records = slices.Clone(at.Records)
@@ -104,7 +104,7 @@ func (r *logRound) decide(s *replication, at Held) ([]Made, error) {
 	for i := range r.applies {
 		w := &r.applies[i]
 		at := r.index[w.Key]
-		m := applyWrite(w, s.slots[at], r.records[at])
+		m := applyWrite(w, s.Slots[at], r.records[at])
 		made, r.records[at] = append(made, m), m.Record
 	}
 	for _, st := range r.steps {
@@ -121,9 +121,9 @@ func (r *logRound) decide(s *replication, at Held) ([]Made, error) {
 		_, replaced := r.addedAt[w.Key]
 		return replaced
 	})
-	by := kv.Author{N: uint8(s.in.n), Session: at.Session, Mint: s.mint, Stamp: s.Clock.Stamp()}
-	log, attached := s.in.byHome(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), by)
-	made[0] = Made{Slot: s.slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...)}
+	by := kv.Author{N: uint8(s.Request.Width), Session: at.Session, Mint: s.NewActor, Stamp: s.Clock.Stamp()}
+	log, attached := s.Request.StampVersion(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), by)
+	made[0] = Made{Slot: s.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...)}
 	return made, nil
 }
 
@@ -169,7 +169,7 @@ func (r *logRound) decideStep(s *logStep, at Held) {
 // runStep returns the writes that a step makes of the records as the earlier steps have left them.
 func (r *logRound) runStep(s *logStep, at Held) ([]kv.PendingWrite, error) {
 	if !s.adopts {
-		if err := s.home.checkLog(r.records[0]); err != nil {
+		if err := s.home.CheckLog(r.records[0]); err != nil {
 			return nil, err
 		}
 	}

@@ -2,24 +2,24 @@ package coordinator
 
 import "time"
 
-// alarms are the moments at which a read that waits does something about it. One
+// readTimers are the moments at which a read that waits does something about it. One
 // timer serves both, so that which of the two comes first is never left to it.
-type alarms struct {
+type readTimers struct {
 	hedgeEvery, rescueEvery time.Duration
 	hedge, rescue           time.Time
 }
 
-// set starts both, and returns how long it is to the first.
-func (a *alarms) set(now time.Time) time.Duration {
+// start starts both, and returns how long it is to the first.
+func (a *readTimers) start(now time.Time) time.Duration {
 	a.rescue = now.Add(a.rescueEvery)
 	a.hedge = now.Add(a.hedgeEvery)
 	return min(a.hedgeEvery, a.rescueEvery)
 }
 
-func (a *alarms) rescueDue(now time.Time) bool { return !now.Before(a.rescue) }
+func (a *readTimers) rescueDue(now time.Time) bool { return !now.Before(a.rescue) }
 
-// next sets anew what was due, and returns how long it is to the next.
-func (a *alarms) next(now time.Time, hedges bool) time.Duration {
+// advance sets anew what was due, and returns how long it is to the next.
+func (a *readTimers) advance(now time.Time, hedges bool) time.Duration {
 	if a.rescueDue(now) {
 		a.rescue = now.Add(a.rescueEvery)
 	}

@@ -11,19 +11,18 @@ import (
 // In a bucket with homes, one replica orders the writes of a key: its home, the first replica in layout order that
 // can be reached. DESIGN.md describes the protocol and its invariants.
 
-var (
-	// errTurn asks that a request has the key to itself: its answer rests on more than it stores.
-	errTurn = errors.New("the request must be alone with its key")
-	// errDeposed says that a later home was heard of before anything was done.
-	errDeposed = MarkNotRun(errors.New("another node has become the home of the key meanwhile"))
-)
+// ErrNeedsLock says that a request must lock its key exclusively and try again, because its reply depends on more than it stores.
+var ErrNeedsLock = errors.New("the request must be alone with its key")
 
-// rivals begins the message of a home that was deposed while it was at a request. Senders go by it.
-const rivals = "several nodes take themselves for the home of the key"
+// errDeposed says that the home has learned of a later home before it did anything.
+var errDeposed = MarkNotRun(errors.New("another node has become the home of the key meanwhile"))
+
+// rivalsPrefix begins the message of a home that was deposed while it was at a request. Senders go by it.
+const rivalsPrefix = "several nodes take themselves for the home of the key"
 
 var errRivals = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: rivals + ": the network between them may be cut in part; try again",
+	Message: rivalsPrefix + ": the network between them may be cut in part; try again",
 }
 
 // maxTerms bounds how often one request takes a new number. Two nodes that both take themselves
@@ -32,16 +31,16 @@ const maxTerms = 5
 
 // decision is a request at the home of its key.
 type decision struct {
-	*Coordinator
+	*Sequencer
 
-	pl     plan
-	key    kv.Key // without an item
-	alone  bool   // no other request is at the key
-	seats  seats
-	place  uint64 // among the requests that came to this home
-	term   *term
-	number uint64 // of the term
-	knows  bool   // this node holds all that was ever answered about the key
+	pl        Plan
+	key       kv.Key // without an item
+	exclusive bool   // no other request is at the key
+	locks     heldLocks
+	arrival   uint64 // among the requests that came to this home
+	term      *term
+	number    uint64 // of the term
+	caughtUp  bool   // this node holds all that was ever answered about the key
 	// seenLog is the log record as it was before the request read the key; nil if the request has read nothing yet.
 	seenLog *kv.Record
 
@@ -51,16 +50,16 @@ type decision struct {
 	parent *decision
 }
 
-// atHome has this node decide about a key as its home. do may be called again if it has done
+// runAsHome has this node decide about a key as its home. do may be called again if it has done
 // nothing.
-func (c *Coordinator) atHome(ctx context.Context, pl plan, key kv.Key, alone bool, do func(*decision) error) error {
-	d := &decision{Coordinator: c, pl: pl, key: key.Own(), alone: alone, place: c.homes.came.Add(1)}
+func (c *Sequencer) runAsHome(ctx context.Context, pl Plan, key kv.Key, alone bool, do func(*decision) error) error {
+	d := &decision{Sequencer: c, pl: pl, key: key.Own(), exclusive: alone, arrival: c.homes.arrivals.Add(1)}
 	for terms := 0; ; {
-		shared := !d.alone
-		err := d.once(ctx, do)
+		shared := !d.exclusive
+		err := d.runOnce(ctx, do)
 		switch {
-		case errors.Is(err, errTurn) && shared:
-			d.alone = true
+		case errors.Is(err, ErrNeedsLock) && shared:
+			d.exclusive = true
 		case !errors.Is(err, errDeposed) && !errors.Is(err, errTakeOver):
 			return c.markBusy(err)
 		case terms == maxTerms || ctx.Err() != nil:
@@ -76,62 +75,62 @@ func (c *Coordinator) atHome(ctx context.Context, pl plan, key kv.Key, alone boo
 	}
 }
 
-func (d *decision) once(ctx context.Context, do func(*decision) error) (err error) {
-	if d.seats, err = d.enter(ctx); err != nil {
+func (d *decision) runOnce(ctx context.Context, do func(*decision) error) (err error) {
+	if d.locks, err = d.lock(ctx); err != nil {
 		return err
 	}
 	defer func() {
-		if d.homes.exit(d.seats); d.large {
+		if d.homes.unlock(d.locks); d.large {
 			d.large = false
 			d.homes.largeSteps.Add(-1)
 		}
 	}()
-	if d.diskHangs() {
-		return errSlowDisk
+	if d.DiskHangs() {
+		return ErrSlowDisk
 	}
-	if d.Turn != nil && d.homes.present(d.pl.partition, d.Local.HomeNumber(uint16(d.pl.partition))) == nil {
+	if d.Turn != nil && d.homes.findTerm(d.pl.Partition, d.Local.HomeNumber(uint16(d.pl.Partition))) == nil {
 		d.awaitTurn() // which request begins the term decides its number
 	}
-	if d.term, err = d.homes.currentTerm(ctx, d.Coordinator, d.pl); err != nil {
-		return beforeWrite(err)
+	if d.term, err = d.homes.currentTerm(ctx, d.Sequencer, d.pl); err != nil {
+		return NotStarted(err)
 	}
 	d.number, d.seenLog = d.term.number, nil
 	if err := d.compareLeaves(ctx); err != nil {
-		return beforeWrite(err)
+		return NotStarted(err)
 	}
 	d.awaitTurn()
-	if !d.homes.learntGroup(d.term, d.key) {
+	if !d.homes.isGroupCaughtUp(d.term, d.key) {
 		return errTakeOver
 	}
-	d.knows = d.homes.learnt(d.term, d.key)
-	if d.alone { // else the record itself tells, in the step that writes it
-		if err := d.prepare(ctx); err != nil {
-			return d.heard(err)
+	d.caughtUp = d.homes.isCaughtUp(d.term, d.key)
+	if d.exclusive { // else the record itself tells, in the step that writes it
+		if err := d.prepareKey(ctx); err != nil {
+			return d.handleError(err)
 		}
 	}
-	return d.heard(do(d))
+	return d.handleError(do(d))
 }
 
 // awaitTurn lets a simulation order the requests that are woken at the same moment.
 func (d *decision) awaitTurn() {
 	if d.Turn != nil {
-		d.Turn(d.place)
+		d.Turn(d.arrival)
 	}
 }
 
-// isAlone reports whether no other request is at the key, and keeps others off from then on. It spares the first
+// TryLock reports whether no other request is at the key, and keeps others off from then on. It spares the first
 // write of a key a second step. A request that has left meanwhile may have ended this node's time as the home.
-func (d *decision) isAlone() bool {
-	d.alone = d.alone || d.seats.own.widen() && d.homes.present(d.pl.partition, d.number) != nil
-	return d.alone
+func (d *decision) TryLock() bool {
+	d.exclusive = d.exclusive || d.locks.own.tryUpgrade() && d.homes.findTerm(d.pl.Partition, d.number) != nil
+	return d.exclusive
 }
 
-// prepare makes this node's store the truth about the key, which the request has to itself. It catches up with the key
+// prepareKey makes this node's store the truth about the key, which the request has to itself. It catches up with the key
 // and, if the key's record is a log record with the pending writes of another home, takes it over.
-func (d *decision) prepare(ctx context.Context) error {
+func (d *decision) prepareKey(ctx context.Context) error {
 	own, err := d.readLocal(d.key)
-	if err != nil || d.checkCaughtUp(own) != nil {
-		if _, err = d.learnKey(ctx); err == nil {
+	if err != nil || d.CheckCaughtUp(own) != nil {
+		if _, err = d.catchUp(ctx); err == nil {
 			own, err = d.readLocal(d.key)
 		}
 	}
@@ -141,44 +140,44 @@ func (d *decision) prepare(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	if _, grouped := d.key.Group(); grouped && !d.knows {
-		d.homes.learn(d.key, d.number) // requests for other keys of the group do not read this record first
+	if _, grouped := d.key.Group(); grouped && !d.caughtUp {
+		d.homes.markCaughtUp(d.key, d.number) // requests for other keys of the group do not read this record first
 	}
-	d.knows, d.seenLog = true, &own
+	d.caughtUp, d.seenLog = true, &own
 	return nil
 }
 
 func (d *decision) readLocal(key kv.Key) (kv.Record, error) {
-	r, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.partition), Key: key})
+	r, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.Partition), Key: key})
 	if err != nil {
-		return r, beforeWrite(err)
+		return r, NotStarted(err)
 	}
 	return r, nil
 }
 
-// checkCaughtUp returns errTurn if this node must first catch up with the key, whose own record it holds.
+// CheckCaughtUp returns ErrNeedsLock if this node must first catch up with the key, whose own record it holds.
 // A home writes a key's own record only after it has caught up.
-func (d *decision) checkCaughtUp(own kv.Record) error {
-	if !d.knows && own.HomeNumber() != d.number {
-		return errTurn
+func (d *decision) CheckCaughtUp(own kv.Record) error {
+	if !d.caughtUp && own.HomeNumber() != d.number {
+		return ErrNeedsLock
 	}
 	return nil
 }
 
-// heard returns the error of a request, after which this node may be the home no more, or not
+// handleError returns the error of a request, after which this node may be the home no more, or not
 // know what a quorum holds.
-func (d *decision) heard(err error) error {
-	if err == nil || errors.Is(err, errTurn) || errors.Is(err, errTakeOver) {
+func (d *decision) handleError(err error) error {
+	if err == nil || errors.Is(err, ErrNeedsLock) || errors.Is(err, errTakeOver) {
 		return err
 	}
 	if later, ok := errors.AsType[*StaleHomeError](err); ok && NotRun(err) {
-		if err := d.Local.RaiseHome(d.base, uint16(d.pl.partition), later.Number); err != nil {
-			return beforeWrite(err)
+		if err := d.Local.RaiseHome(d.Lifetime, uint16(d.pl.Partition), later.Number); err != nil {
+			return NotStarted(err)
 		}
 		return errDeposed
 	}
-	if consequenceOf(err) != harmless && !refuses(err) {
-		d.homes.leave(d.pl.partition, d.number)
+	if ConsequenceOf(err) != Harmless && !IsRefusal(err) {
+		d.homes.endTerm(d.pl.Partition, d.number)
 	}
 	return d.blameRivals(err)
 }
@@ -187,40 +186,40 @@ func (d *decision) heard(err error) error {
 func (d *decision) blameRivals(err error) error {
 	if e, ours := errors.AsType[*kv.Error](err); ours && d.deposed {
 		told := *e
-		told.Message = rivals + ": " + e.Message
+		told.Message = rivalsPrefix + ": " + e.Message
 		return &told
 	}
 	return err
 }
 
-// refuses reports whether err is the answer to a request that must not be done.
-func refuses(err error) bool {
+// IsRefusal reports whether err is the answer to a request that must not be done.
+func IsRefusal(err error) bool {
 	e, ours := errors.AsType[*kv.Error](err)
 	return ours && e.Outcome == kv.NotApplied && !blamesNode(e.Code)
 }
 
-// ask reads what a quorum holds of the key, or of what stands under it. The owners that answer refuse earlier
+// readQuorum reads what a quorum holds of the key, or of what stands under it. The owners that answer refuse earlier
 // homes from then on.
-func (d *decision) ask(ctx context.Context, under *Under) (findings, error) {
-	found, err := d.collect(ctx, d.pl, d.query(under))
+func (d *decision) readQuorum(ctx context.Context, under *Under) (ReadResult, error) {
+	found, err := d.Collect(ctx, d.pl, d.quorumRequest(under))
 	if err != nil {
-		return found, beforeWrite(err)
+		return found, NotStarted(err)
 	}
 	d.homes.progress.Add(1)
 	return found, nil
 }
 
-func (d *decision) query(under *Under) query {
-	return query{key: d.key, need: Quorum, home: d.number, under: under}
+func (d *decision) quorumRequest(under *Under) ReadRequest {
+	return ReadRequest{Key: d.key, Need: Quorum, Epoch: d.number, Under: under}
 }
 
-// confirm returns nil if what the request has read from this node's store was the truth: no repair has brought a
+// confirmEpoch returns nil if what the request has read from this node's store was the truth: no repair has brought a
 // foreign log record, and a quorum knows no later home.
-func (d *decision) confirm(ctx context.Context) error {
+func (d *decision) confirmEpoch(ctx context.Context) error {
 	if err := d.checkOwnLog(); err != nil {
 		return err
 	}
-	_, err := d.ask(ctx, nil)
+	_, err := d.readQuorum(ctx, nil)
 	return err
 }
 
@@ -234,12 +233,12 @@ func (d *decision) checkOwnLog() error {
 	return nil
 }
 
-// answers returns what a request comes to that has changed nothing: err is a refusal, or nil.
-func (d *decision) answers(ctx context.Context, err error) error {
-	if !d.alone { // it may rest on what is still on its way to a quorum
-		return errTurn
+// confirmUnchanged returns what a request comes to that has changed nothing: err is a refusal, or nil.
+func (d *decision) confirmUnchanged(ctx context.Context, err error) error {
+	if !d.exclusive { // it may rest on what is still on its way to a quorum
+		return ErrNeedsLock
 	}
-	if failed := d.confirm(ctx); failed != nil {
+	if failed := d.confirmEpoch(ctx); failed != nil {
 		return failed
 	}
 	return err

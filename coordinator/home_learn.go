@@ -12,22 +12,22 @@ import (
 // This file has a home catch up: it merges a key's records from a quorum into its own store, and writes back those that differ.
 // The records keep their versions, as they do in any repair.
 
-// learnKey has this node hold all that a quorum holds of the key. It reports whether that may be more
+// catchUp has this node hold all that a quorum holds of the key. It reports whether that may be more
 // than before.
-func (d *decision) learnKey(ctx context.Context) (more bool, err error) {
+func (d *decision) catchUp(ctx context.Context) (more bool, err error) {
 	if running := d.homes.catchUps.find(d.catchUpID()); running != nil {
 		return true, running.wait(ctx, d)
 	}
-	found, err := d.ask(ctx, &Under{Counts: itemKinds})
+	found, err := d.readQuorum(ctx, &Under{Counts: ItemKinds})
 	if err != nil {
 		return false, err
 	}
-	unlike := found.unlike()
-	if !found.answered(d.Self) {
-		unlike = itemKinds
+	unlike := differingKinds(&found)
+	if !found.HasReplyFrom(d.Self) {
+		unlike = ItemKinds
 	}
-	if len(unlike) == 0 && len(found.behind()) == 0 {
-		d.homes.learn(d.key, d.number)
+	if len(unlike) == 0 && len(found.StaleOwners()) == 0 {
+		d.homes.markCaughtUp(d.key, d.number)
 		return false, nil
 	}
 	return true, d.shareCatchUp(ctx, unlike)
@@ -91,13 +91,13 @@ func (d *decision) shareCatchUp(ctx context.Context, kinds []kv.ItemKind) error 
 	id := d.catchUpID()
 	job, isNew := d.homes.catchUps.join(id)
 	if job == nil {
-		return d.take(ctx, kinds)
+		return d.copyKey(ctx, kinds)
 	}
 	if isNew {
-		own := &decision{Coordinator: d.Coordinator, pl: d.pl, key: d.key, term: d.term, number: d.number}
-		run := func() { own.homes.catchUps.finish(id, own.blameRivals(own.take(own.base, kinds))) }
-		if !d.spawn(run) {
-			d.homes.catchUps.finish(id, errClosing)
+		own := &decision{Sequencer: d.Sequencer, pl: d.pl, key: d.key, term: d.term, number: d.number}
+		run := func() { own.homes.catchUps.finish(id, own.blameRivals(own.copyKey(own.Lifetime, kinds))) }
+		if !d.Spawn(run) {
+			d.homes.catchUps.finish(id, ErrShuttingDown)
 		}
 	}
 	return job.wait(ctx, d)
@@ -119,103 +119,104 @@ var errStillCopying = &kv.Error{
 	Message: "the new home of the key is still copying it from the other replicas, and nothing was done: try again",
 }
 
-// readPage is [decision.ask] with a timeout of its own. A catch-up has no deadline, but each of its calls does.
-func (d *decision) readPage(ctx context.Context, under *Under) (findings, error) {
-	if d.homes.present(d.pl.partition, d.number) == nil {
-		return findings{}, errDeposed
+// readPage is [decision.readQuorum] with a timeout of its own. A catch-up has no deadline, but each of its calls does.
+func (d *decision) readPage(ctx context.Context, under *Under) (ReadResult, error) {
+	if d.homes.findTerm(d.pl.Partition, d.number) == nil {
+		return ReadResult{}, errDeposed
 	}
-	ctx, cancel := d.within(ctx, d.Defaults.Timeout)
+	ctx, cancel := d.WithTimeout(ctx, d.Defaults.Timeout)
 	defer cancel()
-	return d.ask(ctx, under)
+	return d.readQuorum(ctx, under)
 }
 
-// answered reports whether a node has said what it holds, in a reply that counts. Other replies take no part in comparisons.
-func (f *findings) answered(id kv.NodeID) bool {
-	return slices.ContainsFunc(f.replies, func(r reply) bool { return r.from == id && r.err == nil && r.Standing })
+// HasReplyFrom reports whether a node has said what it holds, in a reply that counts. Other replies take no part in comparisons.
+func (f *ReadResult) HasReplyFrom(id kv.NodeID) bool {
+	return slices.ContainsFunc(f.Replies, func(r Reply) bool { return r.From == id && r.Err == nil && r.Standing })
 }
 
-// unlike lists the kinds of whose items the owners do not hold the same.
-func (f *findings) unlike() (kinds []kv.ItemKind) {
-	for i, sum := range f.sums() {
-		if !sum.known {
-			kinds = append(kinds, itemKinds[i])
+// differingKinds lists the kinds of whose items the owners do not hold the same.
+func differingKinds(f *ReadResult) (kinds []kv.ItemKind) {
+	for i, sum := range f.ItemSums() {
+		if !sum.Known {
+			kinds = append(kinds, ItemKinds[i])
 		}
 	}
 	return kinds
 }
 
-// take copies the key's own record, and the items of some kinds on which replicas differ: from then on a quorum has them.
-func (d *decision) take(ctx context.Context, kinds []kv.ItemKind) error {
+// copyKey copies the key's own record, and the items of some kinds on which replicas differ: from then on a quorum has them.
+func (d *decision) copyKey(ctx context.Context, kinds []kv.ItemKind) error {
 	if err := d.copyRecords(ctx, nil); err != nil {
 		return err
 	}
 	for _, kind := range kinds {
-		alike, err := d.takeRecent(ctx, kind)
+		alike, err := d.copyRecent(ctx, kind)
 		if err == nil && !alike {
-			err = d.eachPage(ctx, kind, func(found *findings, names []string) error {
-				return d.takeUnlike(ctx, found, itemsOf(kind, names), func(i int) findings { return found.listed(names[i]) })
+			err = d.eachPage(ctx, kind, func(found *ReadResult, names []string) error {
+				return d.copyDiffering(ctx, found, itemsOf(kind, names), func(i int) ReadResult { return resultOfItem(found, names[i]) })
 			})
 		}
 		if err != nil {
 			return err
 		}
 	}
-	d.homes.learn(d.key, d.number)
+	d.homes.markCaughtUp(d.key, d.number)
 	return nil
 }
 
-// takeRecent takes the items of a kind that owners have stored last, and reports whether the owners then hold the same.
+// copyRecent takes the items of a kind that owners have stored last, and reports whether the owners then hold the same.
 // To read all items of a long queue would stop it for seconds.
-func (d *decision) takeRecent(ctx context.Context, kind kv.ItemKind) (alike bool, err error) {
-	found, err := d.readPage(ctx, &Under{Ranges: []Range{{Kind: kind, Limit: maxUnder}}, Recent: true})
+func (d *decision) copyRecent(ctx context.Context, kind kv.ItemKind) (alike bool, err error) {
+	found, err := d.readPage(ctx, &Under{Ranges: []Range{{Kind: kind, Limit: MaxItems}}, Recent: true})
 	if err != nil {
 		return false, err
 	}
-	names, _, _ := found.names(0)
+	names, _, _ := found.ListNames(0)
 	for some := range slices.Chunk(itemsOf(kind, names), recentAtOnce) {
 		found, err := d.readPage(ctx, &Under{Items: some})
 		if err == nil {
-			err = d.takeUnlike(ctx, &found, some, func(i int) findings { return found.of(i + 1) })
+			err = d.copyDiffering(ctx, &found, some, func(i int) ReadResult { return found.RecordAt(i + 1) })
 		}
 		if err != nil {
 			return false, err
 		}
 	}
-	if found, err = d.readPage(ctx, &Under{Counts: []kv.ItemKind{kind}}); err != nil || found.alikeWith(d.Self) {
+	if found, err = d.readPage(ctx, &Under{Counts: []kv.ItemKind{kind}}); err != nil || quorumMatches(&found, d.Self) {
 		return err == nil, err
 	}
 	// An owner that is far behind may have answered first.
-	q := d.query(&Under{Counts: []kv.ItemKind{kind}})
-	q.need, q.hedge, q.each, q.patience = All, HedgeAll, true, func(context.Context) time.Duration { return watchDelay }
-	found, err = d.collect(ctx, d.pl, q)
-	return err == nil && found.alikeWith(d.Self), err
+	q := d.quorumRequest(&Under{Counts: []kv.ItemKind{kind}})
+	q.Need, q.Hedge, q.AwaitAll = All, HedgeAll, true
+	q.Timeout = func(context.Context) time.Duration { return WatchDelay }
+	found, err = d.Collect(ctx, d.pl, q)
+	return err == nil && quorumMatches(&found, d.Self), err
 }
 
 // recentAtOnce keeps an answer below some MiB.
 const recentAtOnce = MaxOps / 2
 
-// alikeWith reports whether a quorum holds the same items as a node, of the one kind that was counted.
-func (f *findings) alikeWith(id kv.NodeID) bool {
-	counted := func(r reply) bool {
-		return r.err == nil && r.Standing && r.Under != nil && len(r.Under.Counts) == 1 && r.Under.Counts[0].Known
+// quorumMatches reports whether a quorum holds the same items as a node, of the one kind that was counted.
+func quorumMatches(f *ReadResult, id kv.NodeID) bool {
+	counted := func(r Reply) bool {
+		return r.Err == nil && r.Standing && r.Under != nil && len(r.Under.Counts) == 1 && r.Under.Counts[0].Known
 	}
-	own := slices.IndexFunc(f.replies, func(r reply) bool { return r.from == id && counted(r) })
-	t := f.plan.tally(Quorum)
-	for _, r := range f.replies {
-		if own >= 0 && counted(r) && r.Under.Counts[0].Alike(f.replies[own].Under.Counts[0].Items) {
-			t.Yes(r.from)
+	own := slices.IndexFunc(f.Replies, func(r Reply) bool { return r.From == id && counted(r) })
+	t := f.Plan.NewTally(Quorum)
+	for _, r := range f.Replies {
+		if own >= 0 && counted(r) && r.Under.Counts[0].Alike(f.Replies[own].Under.Counts[0].Items) {
+			t.Yes(r.From)
 		}
 	}
-	return t.progress() == reached
+	return t.Progress() == Reached
 }
 
-// takeUnlike stores again those of the items on which the owners differ. of returns the findings on each.
-func (d *decision) takeUnlike(ctx context.Context, found *findings, items []Item, of func(i int) findings) error {
+// copyDiffering stores again those of the items on which the owners differ. of returns the findings on each.
+func (d *decision) copyDiffering(ctx context.Context, found *ReadResult, items []Item, of func(i int) ReadResult) error {
 	var unlike []Item
 	size := 0
 	for i, item := range items {
-		if one := of(i); len(one.behind()) > 0 || !found.answered(d.Self) {
-			unlike, size = append(unlike, item), size+4*item.Of(d.key).Size()+kv.SizeHint(one.merged)
+		if one := of(i); len(one.StaleOwners()) > 0 || !found.HasReplyFrom(d.Self) {
+			unlike, size = append(unlike, item), size+4*item.Of(d.key).Size()+kv.SizeHint(one.Merged)
 		}
 		if len(unlike) > 0 && (i == len(items)-1 || len(unlike) == MaxOps-1 || size > roundBytes) {
 			if err := d.copyRecords(ctx, unlike); err != nil {
@@ -228,13 +229,13 @@ func (d *decision) takeUnlike(ctx context.Context, found *findings, items []Item
 }
 
 // eachPage calls do with what a quorum holds of the items of a kind, page by page.
-func (d *decision) eachPage(ctx context.Context, kind kv.ItemKind, do func(found *findings, names []string) error) error {
+func (d *decision) eachPage(ctx context.Context, kind kv.ItemKind, do func(found *ReadResult, names []string) error) error {
 	for from, more := "", true; more; {
 		found, err := d.readPage(ctx, &Under{Ranges: []Range{{Kind: kind, From: from, Limit: MaxOps}}})
 		if err != nil {
 			return err
 		}
-		names, end, cut := found.names(0)
+		names, end, cut := found.ListNames(0)
 		if at, there := slices.BinarySearch(names, end); cut && there {
 			names = names[:at+1]
 		}
@@ -246,9 +247,9 @@ func (d *decision) eachPage(ctx context.Context, kind kv.ItemKind, do func(found
 	return nil
 }
 
-// listed returns the findings on an item of the first range.
-func (f *findings) listed(name string) findings {
-	return f.part(func(h *Found) kv.Record { return h.Pages[0].record(name) })
+// resultOfItem returns the findings on an item of the first range.
+func resultOfItem(f *ReadResult, name string) ReadResult {
+	return f.Project(func(h *Found) kv.Record { return h.Pages[0].FindRecord(name) })
 }
 
 func itemsOf(kind kv.ItemKind, names []string) []Item {
@@ -261,20 +262,20 @@ func itemsOf(kind kv.ItemKind, names []string) []Item {
 
 // copyRecords merges the key's own record and some items from a quorum, and stores them on a quorum that includes this node.
 func (d *decision) copyRecords(ctx context.Context, items []Item) error {
-	ctx, cancel := d.within(ctx, d.Defaults.Timeout)
+	ctx, cancel := d.WithTimeout(ctx, d.Defaults.Timeout)
 	defer cancel()
-	ops := append(make([]Op, 0, 1+len(items)), Op{Verb: verbResend})
+	ops := append(make([]Op, 0, 1+len(items)), Op{Verb: VerbResend})
 	for _, i := range items {
-		ops = append(ops, Op{Verb: verbResend, Item: i})
+		ops = append(ops, Op{Verb: VerbResend, Item: i})
 	}
-	in := intent{Put: Put{Options: Options{N: d.pl.n, W: Quorum}, Key: d.key, Ops: ops}, n: max(d.pl.n, d.pl.wide), fresh: true}
-	in.home, in.copies = d, true
-	s, err := d.assignKnowing(ctx, d.pl, in, d.query(in.under()))
-	if err != nil || len(s.all) == 0 {
+	in := WriteRequest{Put: Put{Options: Options{N: d.pl.N, W: Quorum}, Key: d.key, Ops: ops}, Width: max(d.pl.N, d.pl.MaxN), Fresh: true}
+	in.Home, in.IsCopy = d, true
+	s, err := d.AssignAfterRead(ctx, d.pl, in, d.quorumRequest(in.ItemsToRead()))
+	if err != nil || len(s.Changes) == 0 {
 		return err
 	}
-	if _, err = s.run(ctx); err != nil {
-		return beforeWrite(err)
+	if _, err = s.Run(ctx); err != nil {
+		return NotStarted(err)
 	}
-	return d.settle(s)
+	return d.awaitLocalCommit(s)
 }

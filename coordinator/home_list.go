@@ -16,25 +16,25 @@ import (
 // those. So the home merges its own names with a quorum's, and where they differ it catches up and reads its own store.
 func (t *Turn) List(ctx context.Context, l List) (page Listed, err error) {
 	if t.home == nil || !kv.IsOneGroup(t.Key.Bucket) {
-		return page, badRequest("a script can list keys only in a bucket that is one group and has homes")
+		return page, BadRequest("a script can list keys only in a bucket that is one group and has homes")
 	}
 	pl := t.home.pl
 	lists, err := t.home.fetchNames(ctx, ListRequest{
-		Bucket: t.Key.Bucket, Prefix: l.Prefix, After: l.After, N: max(pl.n, pl.wide), Limit: cmp.Or(l.Limit, MaxList),
-		At: t.Clock.Now(), Latest: t.bucketOf.Policy() == bucket.LWW,
+		Bucket: t.Key.Bucket, Prefix: l.Prefix, After: l.After, N: max(pl.N, pl.MaxN), Limit: cmp.Or(l.Limit, MaxList),
+		At: t.Clock.Now(), Latest: t.entry.Policy() == bucket.LWW,
 	})
 	if err != nil {
 		return page, err
 	}
-	names, more := mergeLists(lists, func(kv.NodeID, string) bool { return true })
+	names, more := Merge(lists, func(kv.NodeID, string) bool { return true })
 	for _, m := range names {
-		if !m.agreed {
+		if !m.Agreed {
 			if m.Presence, err = t.readPresence(ctx, kv.Key{Bucket: t.Key.Bucket, Name: m.Name}); err != nil {
 				return Listed{}, err
 			}
 		}
-		if !m.nothing() {
-			page.Keys = append(page.Keys, ListedKey{m.Presence, m.Name})
+		if !m.IsAbsent() {
+			page.Keys = append(page.Keys, ListedKey{Presence: m.Presence, Name: m.Name})
 		}
 	}
 	if more {
@@ -65,40 +65,40 @@ func PresenceOf(kinds []kv.ItemKind) (p Presence) {
 }
 
 // fetchNames returns the lists of this node and of a quorum of the group's replicas.
-func (d *decision) fetchNames(ctx context.Context, req ListRequest) ([]answerOf, error) {
-	pl, tally := d.pl, d.pl.tally(Quorum)
+func (d *decision) fetchNames(ctx context.Context, req ListRequest) ([]NodeList, error) {
+	pl, tally := d.pl, d.pl.NewTally(Quorum)
 	owners := tally.Owners()
-	calls := askAside[kv.NodeID, ListReply](d.Coordinator, len(owners))
+	calls := NewCalls[kv.NodeID, ListReply](d.Pool, len(owners))
 	for _, id := range owners {
-		calls.ask(id, func() (ListReply, error) {
-			return send(pl, func(f Fence) (ListReply, error) {
+		calls.Go(id, func() (ListReply, error) {
+			return Call(pl, func(f Fence) (ListReply, error) {
 				fenced := req
 				fenced.Fence = f
 				return d.Replicas.Names(ctx, id, fenced)
 			})
 		})
 	}
-	var lists []answerOf
-	for hasOwn := false; !hasOwn || tally.progress() != reached; calls.open-- {
-		if calls.open == 0 || tally.progress() == lost {
-			return nil, beforeWrite(uncovered(ctx, pl, tally))
+	var lists []NodeList
+	for hasOwn := false; !hasOwn || tally.Progress() != Reached; calls.Open-- {
+		if calls.Open == 0 || tally.Progress() == Lost {
+			return nil, NotStarted(ShortfallError(ctx, pl, tally))
 		}
-		a := <-calls.inbox // every call ends with ctx
-		if stale := pl.newer(a.err); stale != nil {
+		a := <-calls.Results // every call ends with ctx
+		if stale := NewerView(pl, a.Err); stale != nil {
 			return nil, stale
 		}
 		switch {
-		case a.err != nil && a.from == d.Self:
-			return nil, beforeWrite(a.err)
-		case a.err != nil:
-			tally.No(a.from, a.err)
+		case a.Err != nil && a.From == d.Self:
+			return nil, NotStarted(a.Err)
+		case a.Err != nil:
+			tally.No(a.From, a.Err)
 			continue
-		case slices.Contains(a.got.Behind, uint16(pl.partition)):
-			tally.No(a.from, errNotStanding)
+		case slices.Contains(a.Value.Behind, uint16(pl.Partition)):
+			tally.No(a.From, ErrNotInSync)
 		default:
-			tally.Yes(a.from)
+			tally.Yes(a.From)
 		}
-		lists, hasOwn = append(lists, answerOf{a.got, a.from}), hasOwn || a.from == d.Self
+		lists, hasOwn = append(lists, NodeList{ListReply: a.Value, From: a.From}), hasOwn || a.From == d.Self
 	}
 	return lists, nil
 }

@@ -19,7 +19,7 @@ type ExactRequest struct {
 
 // Append appends the encoding of r.
 func (r ExactRequest) Append(dst []byte) []byte {
-	return r.FetchRequest.Append(wire.AppendBytes(dst, r.Trip.append(nil)))
+	return r.FetchRequest.Append(wire.AppendBytes(dst, r.Trip.appendTo(nil)))
 }
 
 // DecodeExactRequest reads what [ExactRequest.Append] writes.
@@ -38,16 +38,16 @@ func DecodeExactRequest(b []byte) (r ExactRequest, err error) {
 }
 
 // getExactly is Get by the home of the key.
-func (c *Coordinator) getExactly(ctx context.Context, g Get, b *bucket.Entry) (got Got, err error) {
+func (c *Reader) getExactly(ctx context.Context, g Get, b *bucket.Entry) (got Got, err error) {
 	if !b.Homed {
-		return got, badRequest("exact=true asks the home of the key, and bucket %s has none: starling bucket set %s --home",
+		return got, BadRequest("exact=true asks the home of the key, and bucket %s has none: starling bucket set %s --home",
 			g.Key.Bucket, g.Key.Bucket)
 	}
 	g.Floor = nil // the home has all that was ever answered
-	err = c.restarting(ctx, g.Key, g.N, func(pl plan) error {
-		found, err := c.readAtHome(ctx, pl.across(b.Widths), g.Key, nil)
+	err = c.RunWithPlan(ctx, g.Key, g.N, func(pl Plan) error {
+		found, err := c.askHome(ctx, pl.WithWidths(b.Widths), g.Key, nil)
 		if err == nil {
-			got, err = c.answer(ctx, g, found)
+			got, err = c.buildGot(ctx, g, found)
 		}
 		return err
 	})
@@ -55,42 +55,43 @@ func (c *Coordinator) getExactly(ctx context.Context, g Get, b *bucket.Entry) (g
 }
 
 // readAtHome asks the home of a key for the key's own record, and for what under names.
-func (c *Coordinator) readAtHome(ctx context.Context, pl plan, key kv.Key, under *Under) (findings, error) {
-	e := &errand[reply]{Coordinator: c, patience: patienceWithHome, home: true}
-	defer e.end()
-	e.do = func(ctx context.Context, pl plan, to kv.NodeID, _ kv.WriteID, t Trip, done func(reply, error)) {
-		c.exactAt(ctx, pl, to, ExactRequest{FetchRequest{Key: key, Under: under}, t}, func(got FetchReply, err error) {
-			done(reply{FetchReply: got, from: to, owner: to}, err)
+func (c *Sequencer) readAtHome(ctx context.Context, pl Plan, key kv.Key, under *Under) (ReadResult, error) {
+	e := &homeCall[Reply]{Sequencer: c, delay: HomeDelay, home: true}
+	defer e.releaseID()
+	e.send = func(ctx context.Context, pl Plan, to kv.NodeID, _ kv.WriteID, t Trip, done func(Reply, error)) {
+		req := ExactRequest{FetchRequest: FetchRequest{Key: key, Under: under}, Trip: t}
+		c.sendExact(ctx, pl, to, req, func(got FetchReply, err error) {
+			done(Reply{FetchReply: got, From: to, Owner: to}, err)
 		})
 	}
 	r, err := e.run(ctx, pl)
 	if err != nil {
-		return findings{}, err
+		return ReadResult{}, err
 	}
-	found := findings{plan: pl.only(r.from), replies: []reply{r}, fromHome: true}
-	if found.tally = found.plan.tally(One); under != nil {
-		found.items = under.Items
+	found := ReadResult{Plan: pl.RestrictTo(r.From), Replies: []Reply{r}, FromHome: true}
+	if found.Tally = found.Plan.NewTally(One); under != nil {
+		found.Items = under.Items
 	}
-	found.merge(r)
-	c.hearAll(found.replies)
+	found.Merge(r)
+	c.ObserveClocks(found.Replies)
 	return found, nil
 }
 
-// readsAtomically reports whether a read with the count r must show all of a step or nothing of it.
-func readsAtomically(b *bucket.Entry, o Options) bool {
-	return b.Homed && !o.own && !o.Sloppy && !o.R.byZone() && o.R.meets(Quorum, o.N)
+// ReadsAtomically reports whether a read with the count r must show all of a step or nothing of it.
+func ReadsAtomically(b *bucket.Entry, o Options) bool {
+	return b.Homed && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(Quorum, o.N)
 }
 
 // settleRead returns what a read has found, unless it must be atomic and a step was in flight. Then it reads the same at the home.
-func (c *Coordinator) settleRead(ctx context.Context, atomic bool, p plan, q query, found findings) (findings, error) {
-	if !atomic || found.isSettled(q.key) {
+func (c *Reader) settleRead(ctx context.Context, atomic bool, p Plan, q ReadRequest, found ReadResult) (ReadResult, error) {
+	if !atomic || found.IsSettled(q.Key) {
 		return found, nil
 	}
-	atHome, err := c.readAtHome(ctx, p, q.key, q.under.asked(true))
+	atHome, err := c.askHome(ctx, p, q.Key, q.Under.ForNode(true))
 	e, _ := errors.AsType[*kv.Error](err)
 	// A home of release 0.3 returns no items. While one exists, steps are acknowledged only after a quorum has applied
 	// them, so the quorum's result is not stale. A home with a full disk cannot take over.
-	if err == nil && atHome.replies[0].Under == nil || e != nil && e.Code == kv.CodeDiskFull && found.showsQuietLog() {
+	if err == nil && atHome.Replies[0].Under == nil || e != nil && e.Code == kv.CodeDiskFull && found.showsQuietLog() {
 		return found, nil
 	}
 	return atHome, err
@@ -98,11 +99,11 @@ func (c *Coordinator) settleRead(ctx context.Context, atomic bool, p plan, q que
 
 // showsQuietLog reports whether all replies have the same log record, without a pending write of the key. Every
 // acknowledged write was then on a quorum before any of the replicas was read, so the merged replies are not stale.
-func (f *findings) showsQuietLog() bool {
+func (f *ReadResult) showsQuietLog() bool {
 	var logs []kv.Record
-	for i := range f.replies {
-		if r := &f.replies[i]; r.err == nil && r.Under != nil {
-			log, ok := r.Under.logSummary(len(f.items))
+	for i := range f.Replies {
+		if r := &f.Replies[i]; r.Err == nil && r.Under != nil {
+			log, ok := r.Under.LogSummary(len(f.Items))
 			if !ok || len(log.Pending()) > 0 {
 				return false
 			}
@@ -112,18 +113,18 @@ func (f *findings) showsQuietLog() bool {
 	return !slices.ContainsFunc(logs, func(log kv.Record) bool { return kv.CompareVersions(log, logs[0]) != 0 })
 }
 
-// isSettled reports whether the replies show one committed state of a key: they agree on the log record, the data and
+// IsSettled reports whether the replies show one committed state of a key: they agree on the log record, the data and
 // the reap number, and the log record lists no write of the key.
-func (f *findings) isSettled(key kv.Key) bool {
-	var first *reply
-	for i := range f.replies {
-		r := &f.replies[i]
-		if r.err != nil || r.Under == nil {
+func (f *ReadResult) IsSettled(key kv.Key) bool {
+	var first *Reply
+	for i := range f.Replies {
+		r := &f.Replies[i]
+		if r.Err != nil || r.Under == nil {
 			continue
 		}
-		log, ok := r.Under.logSummary(len(f.items))
+		log, ok := r.Under.LogSummary(len(f.Items))
 		if !ok { // only the value in the log record was read, or the replica runs release 0.3
-			return key != key.Log() || !f.merged.HasPendingFor(key) || len(f.items)+len(r.Under.Pages) == 0 && f.merged.Shows(0)
+			return key != key.Log() || !f.Merged.HasPendingFor(key) || len(f.Items)+len(r.Under.Pages) == 0 && f.Merged.Shows(0)
 		}
 		if first == nil {
 			first = r
@@ -135,8 +136,8 @@ func (f *findings) isSettled(key kv.Key) bool {
 	return true
 }
 
-func (r *reply) showsSameAs(o *reply) bool {
-	return r.Reap == o.Reap && sameRecord(r.Record, o.Record) && r.Under.sameAs(o.Under)
+func (r *Reply) showsSameAs(o *Reply) bool {
+	return r.Reap == o.Reap && SameRecord(r.Record, o.Record) && r.Under.HasSameData(o.Under)
 }
 
 // WantsLogSummary reports whether a replica adds [kv.LogSummary] to the items of its reply, if the bucket has homes.
@@ -149,26 +150,26 @@ func (r FetchRequest) WantsLogSummary() bool {
 	return r.Key != r.Key.Log() || len(u.Items)+len(u.Ranges) > 0 || u.Scores != nil || len(u.Counts) > 0 && !u.IfNone
 }
 
-// logSummary returns the summary that follows the asked items.
-func (f *Found) logSummary(asked int) (summary kv.Record, ok bool) {
+// LogSummary returns the summary that follows the asked items.
+func (f *Found) LogSummary(asked int) (summary kv.Record, ok bool) {
 	if len(f.Items) != asked+1 {
 		return summary, false
 	}
 	return f.Items[asked], true
 }
 
-// sameAs reports whether two replicas returned the same data. Where one cut a list short, the rest of the other is ignored.
-func (f *Found) sameAs(o *Found) bool {
+// HasSameData reports whether two replicas returned the same data. Where one cut a list short, the rest of the other is ignored.
+func (f *Found) HasSameData(o *Found) bool {
 	sameCount := func(a, b ItemCount) bool { return !a.Known || !b.Known || a.Alike(b.Items) }
 	samePage := func(a, b Page) bool {
 		return samePrefix(a.Names, b.Names, a.More, b.More) &&
-			slices.EqualFunc(a.Records[:min(len(a.Records), len(b.Records))], b.Records[:min(len(a.Records), len(b.Records))], sameRecord)
+			slices.EqualFunc(a.Records[:min(len(a.Records), len(b.Records))], b.Records[:min(len(a.Records), len(b.Records))], SameRecord)
 	}
-	return slices.EqualFunc(f.Items, o.Items, sameRecord) && slices.EqualFunc(f.Pages, o.Pages, samePage) &&
+	return slices.EqualFunc(f.Items, o.Items, SameRecord) && slices.EqualFunc(f.Pages, o.Pages, samePage) &&
 		slices.EqualFunc(f.Counts, o.Counts, sameCount) && samePrefix(f.Places, o.Places, f.MorePlaces, o.MorePlaces)
 }
 
-func sameRecord(a, b kv.Record) bool { return a.Covers(b) && b.Covers(a) }
+func SameRecord(a, b kv.Record) bool { return a.Covers(b) && b.Covers(a) }
 
 func samePrefix[T comparable](a, b []T, moreA, moreB bool) bool {
 	if len(a) > len(b) {
@@ -177,49 +178,49 @@ func samePrefix[T comparable](a, b []T, moreA, moreB bool) bool {
 	return (len(a) == len(b) || moreA) && slices.Equal(a, b[:len(a)])
 }
 
-func (c *Coordinator) exactAt(ctx context.Context, pl plan, to kv.NodeID, req ExactRequest, done func(FetchReply, error)) {
+func (c *Sequencer) sendExact(ctx context.Context, pl Plan, to kv.NodeID, req ExactRequest, done func(FetchReply, error)) {
 	if to == c.Self {
-		done(c.exactHere(ctx, pl, req.Key, req.Under))
+		done(c.serveExact(ctx, pl, req.Key, req.Under))
 		return
 	}
-	sendOff(pl, func(f Fence, done func(FetchReply, error)) {
+	CallAsync(pl, func(f Fence, done func(FetchReply, error)) {
 		req.Fence = f
 		c.Replicas.Exact(ctx, to, req, done)
 	}, done)
 }
 
 // Exactly reads a key for another node, as its home.
-func (c *Coordinator) Exactly(ctx context.Context, req ExactRequest) (got FetchReply, err error) {
+func (c *Sequencer) Exactly(ctx context.Context, req ExactRequest) (got FetchReply, err error) {
 	v := c.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
 		return got, &StaleViewError{View: v}
 	}
-	b, err := c.bucket(req.Key)
+	b, err := c.BucketOf(req.Key)
 	if err != nil {
 		return got, err
 	}
-	pl, err := newPlan(v, req.Key, b.Wide(c.Defaults.N))
+	pl, err := NewPlan(v, req.Key, b.Wide(c.Defaults.N))
 	if err != nil {
 		return got, err
 	}
-	if !pl.owns(c.Self) {
+	if !pl.Owns(c.Self) {
 		return got, ErrNotOwner
 	}
-	ctx, cancel := c.within(ctx, beforeDeadline(ctx))
+	ctx, cancel := c.WithTimeout(ctx, ReplyTimeout(ctx))
 	defer cancel()
-	to := c.homeOf(pl, &req.Trip)
-	return callHome(ctx, c, to, func(done func(FetchReply, error)) { c.exactAt(ctx, pl.across(b.Widths), to, req, done) })
+	to := c.chooseHome(pl, &req.Trip)
+	return callHome(ctx, c, to, func(done func(FetchReply, error)) { c.sendExact(ctx, pl.WithWidths(b.Widths), to, req, done) })
 }
 
-// items returns the records of items straight from the store. ok is false if a look must tell: no home decides, a value
+// readItems returns the records of items straight from the store. ok is false if a look must tell: no home decides, a value
 // is outside of its record, or the disk may have lost a record.
-func (d *decision) items(items []Item) (records []kv.Record, ok bool) {
+func (d *decision) readItems(items []Item) (records []kv.Record, ok bool) {
 	if d == nil {
 		return nil, false
 	}
 	records = make([]kv.Record, len(items))
 	for i, item := range items {
-		if records[i], ok = d.Local.Item(kv.Slot{Partition: uint16(d.pl.partition), Key: item.Of(d.key)}); !ok || records[i].Outside() {
+		if records[i], ok = d.Local.Item(kv.Slot{Partition: uint16(d.pl.Partition), Key: item.Of(d.key)}); !ok || records[i].Outside() {
 			return nil, false
 		}
 	}

@@ -62,27 +62,27 @@ func (r *readBatches) seal(b *readBatch) {
 	}
 }
 
-// exactHere reads a key as its home. The reply shows every acknowledged write, and only committed ones.
-func (c *Coordinator) exactHere(ctx context.Context, pl plan, key kv.Key, under *Under) (FetchReply, error) {
-	b, index := c.homes.reads.join(readBatchID{key, pl.view.Digest(), pl.n, pl.wide}, under)
+// serveExact reads a key as its home. The reply shows every acknowledged write, and only committed ones.
+func (c *Sequencer) serveExact(ctx context.Context, pl Plan, key kv.Key, under *Under) (FetchReply, error) {
+	b, index := c.homes.reads.join(readBatchID{key, pl.View.Digest(), pl.N, pl.MaxN}, under)
 	if index == 0 {
-		b.err = c.atHome(ctx, pl, key, true, func(d *decision) error { return d.readAll(ctx, b) })
+		b.err = c.runAsHome(ctx, pl, key, true, func(d *decision) error { return d.readAll(ctx, b) })
 		b.expired = b.err != nil && ctx.Err() != nil
 		c.homes.reads.seal(b)
 		close(b.done)
 		return b.result(index)
 	}
-	place := c.homes.came.Add(1)
+	place := c.homes.arrivals.Add(1)
 	select {
 	case <-b.done:
 	case <-ctx.Done():
-		return FetchReply{}, c.markBusy(errNoTurn)
+		return FetchReply{}, c.markBusy(ErrQueueTimeout)
 	}
 	if c.Turn != nil {
 		c.Turn(place)
 	}
 	if b.expired && ctx.Err() == nil {
-		return c.exactHere(ctx, pl, key, under)
+		return c.serveExact(ctx, pl, key, under)
 	}
 	return b.result(index)
 }
@@ -99,22 +99,22 @@ func (d *decision) readAll(ctx context.Context, b *readBatch) error {
 	d.homes.reads.seal(b)
 	b.replies = b.replies[:0]
 	for _, under := range b.queries {
-		q := query{key: b.id.key, own: true}
+		q := ReadRequest{Key: b.id.key, LocalOnly: true}
 		if under != nil {
 			d.Clock.Hear(under.Clock)
-			q.under = new(*under) // collect changes it, and the caller may be sending it to another node
+			q.Under = new(*under) // collect changes it, and the caller may be sending it to another node
 		}
-		found, err := d.collect(ctx, d.pl, q)
+		found, err := d.Collect(ctx, d.pl, q)
 		if err != nil {
-			return beforeWrite(err)
+			return NotStarted(err)
 		}
-		b.replies = append(b.replies, found.replies[0].FetchReply)
+		b.replies = append(b.replies, found.Replies[0].FetchReply)
 	}
 	if err := d.checkOwnLog(); err != nil {
 		return err
 	}
-	d.homes.exit(d.seats) // writers need not wait for the confirmation: the reads have happened
-	d.seats = seats{}
-	_, err := d.ask(ctx, nil)
+	d.homes.unlock(d.locks) // writers need not wait for the confirmation: the reads have happened
+	d.locks = heldLocks{}
+	_, err := d.readQuorum(ctx, nil)
 	return err
 }

@@ -20,9 +20,9 @@ func (d *decision) isForeign(log kv.Record) bool {
 	return !log.Absent() && log.HomeNumber() != d.number
 }
 
-// checkLog returns errTakeOver unless a step may follow the given log record. A step on the log record's own key commits a
+// CheckLog returns errTakeOver unless a step may follow the given log record. A step on the log record's own key commits a
 // foreign record along with its change. That is wrong if the request has read the key before a repair brought this record.
-func (d *decision) checkLog(log kv.Record) error {
+func (d *decision) CheckLog(log kv.Record) error {
 	if !d.isForeign(log) {
 		return nil
 	}
@@ -33,8 +33,8 @@ func (d *decision) checkLog(log kv.Record) error {
 }
 
 // takeOverGroup takes over the group of key.
-func (c *Coordinator) takeOverGroup(ctx context.Context, pl plan, key kv.Key) error {
-	return c.atHome(ctx, pl, key.Log(), true, func(d *decision) error {
+func (c *Sequencer) takeOverGroup(ctx context.Context, pl Plan, key kv.Key) error {
+	return c.runAsHome(ctx, pl, key.Log(), true, func(d *decision) error {
 		log, err := d.readLocal(d.key)
 		if err != nil || !d.isForeign(log) {
 			return err
@@ -51,12 +51,12 @@ const largeTakeoverTime = 5 * time.Minute
 func (d *decision) takeOver(ctx context.Context, log kv.Record) error {
 	writes, err := d.readPending(ctx, log)
 	if err != nil {
-		return beforeWrite(err)
+		return NotStarted(err)
 	}
 	size := storedBytes(writes)
 	if size > largeStepBytes { // it may take longer than any request, and until it is done the group serves none
 		var cancel context.CancelFunc
-		ctx, cancel = d.within(d.base, largeTakeoverTime)
+		ctx, cancel = d.WithTimeout(d.Lifetime, largeTakeoverTime)
 		defer cancel()
 		d.markLarge()
 	}
@@ -69,7 +69,7 @@ func (d *decision) takeOver(ctx context.Context, log kv.Record) error {
 			return err
 		}
 	}
-	err = d.commit(ctx, &logStep{
+	err = d.commitStep(ctx, &logStep{
 		opts: Options{W: Quorum}, keys: keys, size: size, frees: true, adopts: true,
 		decide: func(at Held) ([]Made, error) {
 			if kv.CompareVersions(at.Records[0], log) != 0 {
@@ -79,7 +79,7 @@ func (d *decision) takeOver(ctx context.Context, log kv.Record) error {
 		},
 	})
 	if _, ours := errors.AsType[*kv.Error](err); ours {
-		return withOutcome(err, kv.NotApplied) // the client's request has not begun
+		return WithOutcome(err, kv.NotApplied) // the client's request has not begun
 	}
 	return err
 }
@@ -87,12 +87,12 @@ func (d *decision) takeOver(ctx context.Context, log kv.Record) error {
 // catchUpWith catches up with a key that a pending write names. Once the write is applied, the key's own record may have this
 // home's number, and the key then counts as caught up.
 func (d *decision) catchUpWith(ctx context.Context, key kv.Key) error {
-	if key == d.key || d.homes.learnt(d.term, key) {
+	if key == d.key || d.homes.isCaughtUp(d.term, key) {
 		return nil
 	}
 	other := *d
 	other.key = key
-	_, err := other.learnKey(ctx)
+	_, err := other.catchUp(ctx)
 	return err
 }
 
@@ -133,7 +133,7 @@ func (d *decision) pendingValue(ctx context.Context, log kv.Record, due kv.Due, 
 	if i < 0 {
 		return nil, nil
 	}
-	return d.valueFrom(ctx, d.pl, d.key, log.Live[i], source{id: d.Self})
+	return d.FetchValueFrom(ctx, d.pl, d.key, log.Live[i], Source{ID: d.Self})
 }
 
 // reissue returns the log record, held[0], and its pending writes under new versions. The other elements of held are the

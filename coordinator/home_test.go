@@ -636,7 +636,7 @@ func TestRivalHomesComeToRest(t *testing.T) {
 			})
 		}
 		w.sleep(100 * time.Millisecond)
-		owners[3].shun(owners[0].id)
+		owners[3].Avoid(owners[0].id)
 		w.sleep(2 * time.Second)
 		before := terms()
 		clients.Wait()
@@ -653,14 +653,14 @@ func TestDeposedHomeGivesWayToEarlierOwner(t *testing.T) {
 		w.homed = true
 		owners := w.owners(cart)
 		first, second, sender := owners[0], owners[1], owners[3]
-		sender.shun(first.id)
+		sender.Avoid(first.id)
 		for i, at := range []*node{sender, first, sender, first, sender} {
 			if got, ok := addOne.do(at); !ok || got != i+1 {
 				t.Fatalf("increment %d answers %d, %v", i+1, got, ok)
 			}
 		}
-		if terms := second.Stats().Homes; terms != 1 || sender.shuns(first.id) {
-			t.Errorf("the second owner took %d numbers; the sender still avoids the first: %v", terms, sender.shuns(first.id))
+		if terms := second.Stats().Homes; terms != 1 || sender.Avoids(first.id) {
+			t.Errorf("the second owner took %d numbers; the sender still avoids the first: %v", terms, sender.Avoids(first.id))
 		}
 	})
 }
@@ -683,26 +683,30 @@ func TestFieldsThatChangeTogetherStaySmall(t *testing.T) {
 	})
 }
 
+// forwardRecorder keeps the first write that is forwarded to one node.
+type forwardRecorder struct {
+	Replicas
+	to    kv.NodeID
+	first *ForwardRequest
+}
+
+func (r forwardRecorder) Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutDone, error)) {
+	if to == r.to && r.first.Trip == nil {
+		*r.first = req
+	}
+	r.Replicas.Forward(ctx, to, req, done)
+}
+
 // A home that was paused gets to a command long after another home has done it, and has done many others.
 func TestVeryLateAttemptIsNotDone(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		w.homed = true
 		ctx, owners := context.Background(), w.owners(cart)
 		sender, one := owners[4], []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
-		put, _, _ := sender.admit(Edit{Key: cart, Premise: PremiseAny, Ops: one}.put())
-		write := sender.newHomeWrite(put, 0)
 		var late ForwardRequest
-		ask := write.do
-		write.do = func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, trip Trip, done func(PutDone, error)) {
-			if to == owners[0].id {
-				late = write.request(pl, id, trip)
-			}
-			ask(ctx, pl, to, id, trip, done)
-		}
+		sender.Replicas = forwardRecorder{Replicas: sender.Replicas, to: owners[0].id, first: &late}
 		owners[0].set(trouble{silent: true})
-		short, cancel := sender.within(ctx, put.Timeout)
-		defer cancel()
-		if _, err := write.finish(short); err != nil {
+		if _, err := sender.Edit(ctx, Edit{Key: cart, Premise: PremiseAny, Ops: one}); err != nil {
 			t.Fatal(err)
 		}
 		const others = 2 * kv.MaxAnswers

@@ -17,20 +17,20 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// homes is what this node remembers as the home of partitions, for as long as it runs. It is
+// homeState is what this node remembers as the home of partitions, for as long as it runs. It is
 // safe for concurrent use.
-type homes struct {
+type homeState struct {
 	mu    sync.Mutex
 	terms map[ring.Partition]*term
-	turns map[kv.Key]*keyTurn
+	locks map[kv.Key]*keyLock
 	// known are keys that were learnt, by their hashes, with the number under which they were.
 	// Most keys need no entry: their records name the home. If there are too many, the older half
 	// is learnt again.
 	known, older map[uint64]uint64
 
-	taking singleflight.Group // of numbers
-	lines  lines              // of programs
-	came   atomic.Uint64      // requests
+	flights  singleflight.Group // of numbers
+	programs programQueues      // of programs
+	arrivals atomic.Uint64      // requests
 
 	senders    senders
 	progress   atomic.Uint64 // see [Coordinator.Progress]
@@ -61,150 +61,150 @@ type bucketInTerm struct {
 	since time.Time
 }
 
-func (t *term) bucket(name string) (b bucketInTerm, known bool) {
+func (t *term) bucketState(name string) (b bucketInTerm, known bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	b, known = t.buckets[name]
 	return b, known
 }
 
-// keyTurn is of the requests at one key.
-type keyTurn struct {
-	places *semaphore.Weighted
-	count  int // of requests, those that wait too; guarded by homes.mu
+// keyLock is of the requests at one key.
+type keyLock struct {
+	sem   *semaphore.Weighted
+	count int // of requests, those that wait too; guarded by homes.mu
 }
 
 const (
-	// wholeTurn are all places at a key: a request that needs it for itself takes them all.
-	wholeTurn = 1 << 20
-	maxKnown  = 1 << 15 // of each half
+	// exclusiveWeight are all places at a key: a request that needs it for itself takes them all.
+	exclusiveWeight = 1 << 20
+	maxKnown        = 1 << 15 // of each half
 )
 
-// seat is the places that a request holds at a key. The zero seat holds none.
-type seat struct {
+// heldLock is the places that a request holds at a key. The zero seat holds none.
+type heldLock struct {
 	key    kv.Key
-	turn   *keyTurn
-	places int64
+	lock   *keyLock
+	weight int64
 }
 
-// seats are those of a request: at its key, and beside other requests at the key of its group.
-type seats struct{ own, group seat }
+// heldLocks are those of a request: at its key, and beside other requests at the key of its group.
+type heldLocks struct{ own, group heldLock }
 
-// enter takes the places of a request, and waits for them until ctx ends. Requests come in turn.
-func (d *decision) enter(ctx context.Context) (seats, error) {
-	return d.homes.enterBy(d.key, d.alone, func(t *keyTurn, places int64) bool {
-		if t.places.TryAcquire(places) { // Acquire has ctx make its timer
+// lock takes the places of a request, and waits for them until ctx ends. Requests come in turn.
+func (d *decision) lock(ctx context.Context) (heldLocks, error) {
+	return d.homes.lockWith(d.key, d.exclusive, func(t *keyLock, places int64) bool {
+		if t.sem.TryAcquire(places) { // Acquire has ctx make its timer
 			return true
 		}
 		defer d.awaitTurn() // all requests that waited for the group go on together, and queue for their keys
-		return t.places.Acquire(ctx, places) == nil
+		return t.sem.Acquire(ctx, places) == nil
 	})
 }
 
-// tryEnter takes a place beside other requests, if that needs no waiting.
-func (h *homes) tryEnter(key kv.Key) (s seats, ok bool) {
-	s, err := h.enterBy(key, false, func(t *keyTurn, places int64) bool { return t.places.TryAcquire(places) })
+// tryLock takes a place beside other requests, if that needs no waiting.
+func (h *homeState) tryLock(key kv.Key) (s heldLocks, ok bool) {
+	s, err := h.lockWith(key, false, func(t *keyLock, places int64) bool { return t.sem.TryAcquire(places) })
 	return s, err == nil
 }
 
-func (h *homes) enterBy(key kv.Key, alone bool, acquire func(*keyTurn, int64) bool) (s seats, err error) {
+func (h *homeState) lockWith(key kv.Key, alone bool, acquire func(*keyLock, int64) bool) (s heldLocks, err error) {
 	if group, ok := key.Group(); ok && group != key {
-		if s.group, err = h.sit(group, 1, acquire); err != nil {
-			return seats{}, err
+		if s.group, err = h.lockKey(group, 1, acquire); err != nil {
+			return heldLocks{}, err
 		}
 	}
 	places := int64(1)
 	if alone {
-		places = wholeTurn
+		places = exclusiveWeight
 	}
-	if s.own, err = h.sit(key, places, acquire); err != nil {
-		h.exit(s)
-		return seats{}, err
+	if s.own, err = h.lockKey(key, places, acquire); err != nil {
+		h.unlock(s)
+		return heldLocks{}, err
 	}
 	return s, nil
 }
 
-func (h *homes) sit(key kv.Key, places int64, acquire func(*keyTurn, int64) bool) (seat, error) {
-	t, crowded := h.join(key)
+func (h *homeState) lockKey(key kv.Key, places int64, acquire func(*keyLock, int64) bool) (heldLock, error) {
+	t, crowded := h.retainLock(key)
 	if !crowded && acquire(t, places) {
-		return seat{key, t, places}, nil
+		return heldLock{key, t, places}, nil
 	}
-	h.quit(key, t)
+	h.releaseLock(key, t)
 	if crowded {
-		return seat{}, errCrowded
+		return heldLock{}, ErrQueueFull
 	}
-	return seat{}, errNoTurn
+	return heldLock{}, ErrQueueTimeout
 }
 
-// widen takes all other places at the key, and reports whether they were free.
-func (s *seat) widen() bool {
-	if !s.turn.places.TryAcquire(wholeTurn - s.places) {
+// tryUpgrade takes all other places at the key, and reports whether they were free.
+func (s *heldLock) tryUpgrade() bool {
+	if !s.lock.sem.TryAcquire(exclusiveWeight - s.weight) {
 		return false
 	}
-	s.places = wholeTurn
+	s.weight = exclusiveWeight
 	return true
 }
 
-// exit gives the places back.
-func (h *homes) exit(s seats) {
-	for _, at := range [...]seat{s.own, s.group} {
-		if at.turn != nil {
-			at.turn.places.Release(at.places)
-			h.quit(at.key, at.turn)
+// unlock gives the places back.
+func (h *homeState) unlock(s heldLocks) {
+	for _, at := range [...]heldLock{s.own, s.group} {
+		if at.lock != nil {
+			at.lock.sem.Release(at.weight)
+			h.releaseLock(at.key, at.lock)
 		}
 	}
 }
 
-// join counts a request at a key.
-func (h *homes) join(key kv.Key) (t *keyTurn, crowded bool) {
+// retainLock counts a request at a key.
+func (h *homeState) retainLock(key kv.Key) (t *keyLock, crowded bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	t = h.turns[key]
+	t = h.locks[key]
 	if t == nil {
-		if h.turns == nil {
-			h.turns = make(map[kv.Key]*keyTurn)
+		if h.locks == nil {
+			h.locks = make(map[kv.Key]*keyLock)
 		}
-		t = &keyTurn{places: semaphore.NewWeighted(wholeTurn)}
-		h.turns[key] = t
+		t = &keyLock{sem: semaphore.NewWeighted(exclusiveWeight)}
+		h.locks[key] = t
 	}
 	t.count++
-	most := maxQueue
+	most := MaxQueue
 	if group, ok := key.Group(); ok && group == key {
-		most = wholeTurn / 2 // requests at other keys, which have bounds of their own
+		most = exclusiveWeight / 2 // requests at other keys, which have bounds of their own
 	}
 	return t, t.count > most
 }
 
-func (h *homes) quit(key kv.Key, t *keyTurn) {
+func (h *homeState) releaseLock(key kv.Key, t *keyLock) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if t.count--; t.count == 0 {
-		delete(h.turns, key)
+		delete(h.locks, key)
 	}
 }
 
 // currentTerm returns this node's term as the home of a partition. It begins a new one if the node has
 // none, or has heard of a later home.
-func (h *homes) currentTerm(ctx context.Context, c *Coordinator, pl plan) (*term, error) {
-	p := pl.partition
+func (h *homeState) currentTerm(ctx context.Context, c *Sequencer, pl Plan) (*term, error) {
+	p := pl.Partition
 	heard := c.Local.HomeNumber(uint16(p))
-	if t := h.present(p, heard); t != nil {
+	if t := h.findTerm(p, heard); t != nil {
 		return t, nil
 	}
 	if h.justDeposed(p, heard) && c.reachesEarlierOwner(pl) {
 		return nil, errRivals
 	}
-	taken := h.taking.DoChan(fmt.Sprint(p), func() (any, error) { return h.begin(c.base, c, p) })
+	taken := h.flights.DoChan(fmt.Sprint(p), func() (any, error) { return h.beginTerm(c.Lifetime, c, p) })
 	got, err := receiveFrom(ctx, c, c.Self, taken)
 	if errors.Is(err, errUnresponsive) {
-		err = errSlowDisk
+		err = ErrSlowDisk
 	}
 	t, _ := got.Val.(*term) // begin returns nothing else
 	return t, cmp.Or(err, got.Err)
 }
 
-// present returns this node's term as the home of a partition, if that has the given number. Otherwise it returns nil.
-func (h *homes) present(p ring.Partition, number uint64) *term {
+// findTerm returns this node's term as the home of a partition, if that has the given number. Otherwise it returns nil.
+func (h *homeState) findTerm(p ring.Partition, number uint64) *term {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if t := h.terms[p]; t != nil && t.number == number {
@@ -215,7 +215,7 @@ func (h *homes) present(p ring.Partition, number uint64) *term {
 
 // justDeposed reports whether this node lost its number right after taking it, and forgets the number. The rival is
 // alive then: if both took new numbers they would depose each other, while requests wait at both and give up on them.
-func (h *homes) justDeposed(p ring.Partition, heard uint64) bool {
+func (h *homeState) justDeposed(p ring.Partition, heard uint64) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	t, had := h.terms[p]
@@ -223,13 +223,13 @@ func (h *homes) justDeposed(p ring.Partition, heard uint64) bool {
 		return false
 	}
 	delete(h.terms, p)
-	return time.Since(t.begun) < homePatience
+	return time.Since(t.begun) < HomeDiskTimeout
 }
 
-// begin makes this node the home of a partition, under a number that no other node takes: its
+// beginTerm makes this node the home of a partition, under a number that no other node takes: its
 // lower half is random.
-func (h *homes) begin(ctx context.Context, c *Coordinator, p ring.Partition) (*term, error) {
-	if t := h.present(p, c.Local.HomeNumber(uint16(p))); t != nil { // another request has just begun one
+func (h *homeState) beginTerm(ctx context.Context, c *Sequencer, p ring.Partition) (*term, error) {
+	if t := h.findTerm(p, c.Local.HomeNumber(uint16(p))); t != nil { // another request has just begun one
 		return t, nil
 	}
 	next := (c.Local.HomeNumber(uint16(p))>>32+1)<<32 | c.Random()&math.MaxUint32
@@ -243,12 +243,12 @@ func (h *homes) begin(ctx context.Context, c *Coordinator, p ring.Partition) (*t
 		h.terms = make(map[ring.Partition]*term)
 	}
 	h.terms[p] = t
-	c.stats.homes.Add(1)
+	c.Counters.Homes.Add(1)
 	return t, nil
 }
 
-// leave ends this node's time as the home of a partition under a number.
-func (h *homes) leave(p ring.Partition, number uint64) {
+// endTerm ends this node's time as the home of a partition under a number.
+func (h *homeState) endTerm(p ring.Partition, number uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if t := h.terms[p]; t != nil && t.number == number {
@@ -256,8 +256,8 @@ func (h *homes) leave(p ring.Partition, number uint64) {
 	}
 }
 
-// learn notes that this node holds under a number all that was answered about a key.
-func (h *homes) learn(key kv.Key, number uint64) {
+// markCaughtUp notes that this node holds under a number all that was answered about a key.
+func (h *homeState) markCaughtUp(key kv.Key, number uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if len(h.known) >= maxKnown {
@@ -269,16 +269,16 @@ func (h *homes) learn(key kv.Key, number uint64) {
 	h.known[key.Hash()] = number
 }
 
-// learntGroup reports whether this node has caught up with the log record of key. The log record of a key
-// outside any group is the key's own record, which is covered by [homes.learnt].
-func (h *homes) learntGroup(t *term, key kv.Key) bool {
+// isGroupCaughtUp reports whether this node has caught up with the log record of key. The log record of a key
+// outside any group is the key's own record, which is covered by [homeState.isCaughtUp].
+func (h *homeState) isGroupCaughtUp(t *term, key kv.Key) bool {
 	log := key.Log()
-	return log == key || h.learnt(t, log)
+	return log == key || h.isCaughtUp(t, log)
 }
 
-// learnt reports whether this node remembers that it has caught up with a key in a term.
-func (h *homes) learnt(t *term, key kv.Key) bool {
-	if b, _ := t.bucket(key.Bucket); b.equal.has(key.Leaf()) {
+// isCaughtUp reports whether this node remembers that it has caught up with a key in a term.
+func (h *homeState) isCaughtUp(t *term, key kv.Key) bool {
+	if b, _ := t.bucketState(key.Bucket); b.equal.has(key.Leaf()) {
 		return true
 	}
 	hash := key.Hash()

@@ -8,9 +8,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ids gives requests their ids, by which an owner knows one that comes again. It also tells which
+// idSource gives requests their ids, by which an owner knows one that comes again. It also tells which
 // have ended: answers to them need not be kept. It is safe for concurrent use.
-type ids struct {
+type idSource struct {
 	maker uint64 // ends all ids of this run of the node: random
 
 	mu   sync.Mutex
@@ -18,22 +18,22 @@ type ids struct {
 	open []kv.WriteID // sorted
 }
 
-// idsEach is how many ids a millisecond has, by the form of a UUID.
-const idsEach = 1 << 12
+// idsPerMillisecond is how many ids a millisecond has, by the form of a UUID.
+const idsPerMillisecond = 1 << 12
 
 // next returns an id, later than all before it. The caller ends it.
-func (i *ids) next(now time.Time) kv.WriteID {
+func (i *idSource) next(now time.Time) kv.WriteID {
 	i.mu.Lock()
 	defer i.mu.Unlock()
-	i.last = max(i.last+1, uint64(max(0, now.UnixMilli()))*idsEach)
-	id := i.make(i.last)
+	i.last = max(i.last+1, uint64(max(0, now.UnixMilli()))*idsPerMillisecond)
+	id := i.build(i.last)
 	i.open = append(i.open, id)
 	return id
 }
 
-func (i *ids) make(n uint64) kv.WriteID {
-	parts := [...]uint64{n % idsEach, i.maker}
-	return kv.NewWriteID(time.UnixMilli(int64(n/idsEach)), func() (part uint64) {
+func (i *idSource) build(n uint64) kv.WriteID {
+	parts := [...]uint64{n % idsPerMillisecond, i.maker}
+	return kv.NewWriteID(time.UnixMilli(int64(n/idsPerMillisecond)), func() (part uint64) {
 		part, parts[0] = parts[0], parts[1]
 		return part
 	})
@@ -41,7 +41,7 @@ func (i *ids) make(n uint64) kv.WriteID {
 
 // end says that nobody waits for the request with an id any more. An attempt may still be on its way: records
 // refuse it by [kv.Home.Dropped].
-func (i *ids) end(id kv.WriteID) {
+func (i *idSource) end(id kv.WriteID) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if at, ok := slices.BinarySearchFunc(i.open, id, kv.WriteID.Compare); ok {
@@ -49,18 +49,18 @@ func (i *ids) end(id kv.WriteID) {
 	}
 }
 
-// since returns an id: the requests of this run of the node with earlier ids have ended.
-func (i *ids) since() kv.WriteID {
+// oldestOpen returns an id: the requests of this run of the node with earlier ids have ended.
+func (i *idSource) oldestOpen() kv.WriteID {
 	i.mu.Lock()
 	defer i.mu.Unlock()
 	if len(i.open) > 0 {
 		return i.open[0]
 	}
-	return i.make(i.last + 1)
+	return i.build(i.last + 1)
 }
 
-// isOver reports whether the request with an id has ended, as its sender says by since.
-func isOver(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }
+// precedes reports whether the request with an id has ended, as its sender says by since.
+func precedes(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }
 
 // senders remembers when this node last had a program of each maker of ids. It goes by no other node's clock. The zero
 // senders is ready, and safe for concurrent use.
@@ -72,14 +72,14 @@ type senders struct {
 // maxSenders is far above the runs of nodes whose answers records keep. To forget them all only delays [senders.silentFor].
 const maxSenders = 1024
 
-func (s *senders) hear(id kv.WriteID) {
+func (s *senders) noteRequest(id kv.WriteID) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.note(id)
+	s.noteLocked(id)
 }
 
-// note is called with mu held.
-func (s *senders) note(id kv.WriteID) {
+// noteLocked is called with mu held.
+func (s *senders) noteLocked(id kv.WriteID) {
 	if s.heard == nil || len(s.heard) >= maxSenders {
 		s.heard = make(map[uint64]time.Time)
 	}
@@ -93,6 +93,6 @@ func (s *senders) silentFor(id kv.WriteID) time.Duration {
 	if at, ok := s.heard[id.Maker()]; ok {
 		return time.Since(at)
 	}
-	s.note(id)
+	s.noteLocked(id)
 	return 0
 }

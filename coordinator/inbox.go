@@ -20,49 +20,49 @@ type inbox struct {
 	wake   chan struct{} // holds a token while there may be something to decide
 	enough int           // successes
 	timed  *stopwatch
-	then   func() // is called whenever the inbox wakes its reader; nil: nothing is
+	notify func() // is called whenever the inbox wakes its reader; nil: nothing is
 
-	mu     sync.Mutex
-	came   []sendResult // and not yet taken, in order
-	good   int          // successes ever
-	failed bool         // from the first failure on, everything matters
-	room   [4]sendResult
+	mu        sync.Mutex
+	results   []sendResult // and not yet taken, in order
+	successes int          // successes ever
+	failed    bool         // from the first failure on, everything matters
+	buffer    [4]sendResult
 }
 
-// begin makes the inbox ready, for so many successes as may be enough.
-func (b *inbox) begin(enough int) {
+// init makes the inbox ready, for so many successes as may be enough.
+func (b *inbox) init(enough int) {
 	b.wake, b.enough = make(chan struct{}, 1), enough
-	b.came = b.room[:0]
+	b.results = b.buffer[:0]
 }
 
-// lower sets the successes that may be enough to 1, where no copies are sent: else the
+// expectOne sets the successes that may be enough to 1, where no copies are sent: else the
 // local commit would wake nobody.
-func (b *inbox) lower() {
+func (b *inbox) expectOne() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.enough = 1
 }
 
 func (b *inbox) put(r sendResult) {
-	b.timed.note(r)
+	b.timed.noteResult(r)
 	b.mu.Lock()
-	b.came = append(b.came, r)
+	b.results = append(b.results, r)
 	if r.err == nil {
-		b.good++
+		b.successes++
 	}
 	b.failed = b.failed || r.err != nil
-	matters := b.failed || b.good >= b.enough
+	matters := b.failed || b.successes >= b.enough
 	b.mu.Unlock()
 	if !matters {
 		return
 	}
-	if b.call(); b.then != nil {
-		b.then()
+	if b.wakeReader(); b.notify != nil {
+		b.notify()
 	}
 }
 
-// call wakes the reader.
-func (b *inbox) call() {
+// wakeReader wakes the reader.
+func (b *inbox) wakeReader() {
 	select {
 	case b.wake <- struct{}{}:
 	default:
@@ -73,26 +73,26 @@ func (b *inbox) call() {
 func (b *inbox) next() (r sendResult, ok bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if len(b.came) == 0 {
+	if len(b.results) == 0 {
 		return r, false
 	}
-	r, b.came = b.came[0], b.came[1:]
+	r, b.results = b.results[0], b.results[1:]
 	return r, true
 }
 
-// nextGood takes out the oldest result if that is a success.
-func (b *inbox) nextGood() (r sendResult, ok bool) {
+// nextSuccess takes out the oldest result if that is a success.
+func (b *inbox) nextSuccess() (r sendResult, ok bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if len(b.came) == 0 || b.came[0].err != nil {
+	if len(b.results) == 0 || b.results[0].err != nil {
 		return r, false
 	}
-	r, b.came = b.came[0], b.came[1:]
+	r, b.results = b.results[0], b.results[1:]
 	return r, true
 }
 
-// commitment is the fate of the local commit. It is safe for concurrent use.
-type commitment struct {
+// localCommit is the fate of the local commit. It is safe for concurrent use.
+type localCommit struct {
 	mu    sync.Mutex
 	ended bool
 	err   error
@@ -101,7 +101,7 @@ type commitment struct {
 }
 
 // end is told what became of the commit, once.
-func (c *commitment) end(err error) {
+func (c *localCommit) end(err error) {
 	c.mu.Lock()
 	c.ended, c.err = true, err
 	if c.done != nil {
@@ -112,8 +112,8 @@ func (c *commitment) end(err error) {
 	tell.put(sendResult{err: err})
 }
 
-// follow has the end told to the inbox of another round, at once if it has come.
-func (c *commitment) follow(tell *inbox) {
+// reportTo has the end told to the inbox of another round, at once if it has come.
+func (c *localCommit) reportTo(tell *inbox) {
 	c.mu.Lock()
 	c.tell = tell
 	ended, err := c.ended, c.err
@@ -124,14 +124,14 @@ func (c *commitment) follow(tell *inbox) {
 }
 
 // result returns how the commit ended, if it has.
-func (c *commitment) result() (ended bool, err error) {
+func (c *localCommit) result() (ended bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.ended, c.err
 }
 
-// wait returns what is closed once the commit has ended.
-func (c *commitment) wait() <-chan struct{} {
+// doneChan returns what is closed once the commit has ended.
+func (c *localCommit) doneChan() <-chan struct{} {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.done == nil {

@@ -10,12 +10,12 @@ import (
 
 // This file tells which kinds of things stand under a key, and lets edits depend on that.
 
-// itemKinds are those that clients know.
-var itemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
+// ItemKinds are those that clients know.
+var ItemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
 
 // Stands lists what is shown under a key: its value, as kind 0, and items of any kind.
-func (c *Coordinator) Stands(ctx context.Context, o Options, key kv.Key) (kinds []kv.ItemKind, err error) {
-	l := Look{Options: o, Key: key, NoValues: true, counts: itemKinds}
+func (c *Reader) Stands(ctx context.Context, o Options, key kv.Key) (kinds []kv.ItemKind, err error) {
+	l := Look{Options: o, Key: key, NoValues: true, Counts: ItemKinds}
 	got, err := c.Look(ctx, l)
 	if err != nil {
 		return nil, err
@@ -23,19 +23,19 @@ func (c *Coordinator) Stands(ctx context.Context, o Options, key kv.Key) (kinds 
 	if got.Own.There {
 		kinds = append(kinds, 0)
 	}
-	items, err := c.kinds(ctx, l, got.counts)
+	items, err := c.ListKinds(ctx, l, got.Counts)
 	return append(kinds, items...), err
 }
 
-// kinds lists those of which items are shown. Where the owners do not agree on their
+// ListKinds lists those of which items are shown. Where the owners do not agree on their
 // number, the first is looked for.
-func (c *Coordinator) kinds(ctx context.Context, l Look, counts []itemCount) (kinds []kv.ItemKind, err error) {
+func (c *Reader) ListKinds(ctx context.Context, l Look, counts []KindCount) (kinds []kv.ItemKind, err error) {
 	first := Look{Options: l.Options, Key: l.Key, NoValues: true}
 	for i, n := range counts {
-		if !n.known && !n.some {
-			first.Ranges = append(first.Ranges, Range{Kind: itemKinds[i], Limit: 1})
-		} else if n.some || n.shown > 0 {
-			kinds = append(kinds, itemKinds[i])
+		if !n.Known && !n.Some {
+			first.Ranges = append(first.Ranges, Range{Kind: ItemKinds[i], Limit: 1})
+		} else if n.Some || n.shown > 0 {
+			kinds = append(kinds, ItemKinds[i])
 		}
 	}
 	if len(first.Ranges) == 0 {
@@ -53,16 +53,16 @@ func (c *Coordinator) kinds(ctx context.Context, l Look, counts []itemCount) (ki
 	return kinds, nil
 }
 
-// storable refuses operations that a member cannot store yet, and lists and streams under a key without a home.
-func (t *Turn) storable(ctx context.Context, ops []Op) error {
-	if err := t.checkLongNames(ctx, ops); err != nil {
+// checkStorable refuses operations that a member cannot store yet, and lists and streams under a key without a home.
+func (t *Turn) checkStorable(ctx context.Context, ops []Op) error {
+	if err := t.CheckLongNames(ctx, ops); err != nil {
 		return err
 	}
 	switch {
 	case !slices.ContainsFunc(ops, func(op Op) bool { return op.Item.Kind > kv.ItemReceipt }):
 		return nil
 	case t.home == nil:
-		return badRequest("lists and streams need keys with homes: starling bucket set %s --home", t.Key.Bucket)
+		return BadRequest("lists and streams need keys with homes: starling bucket set %s --home", t.Key.Bucket)
 	case t.Rows == nil:
 		return nil
 	}
@@ -74,12 +74,12 @@ const leastRecordBytes = 56
 
 // checkStepSize refuses a step that is certainly too large, before its records are read, and one that a member could not
 // decode. The round that commits a step checks its exact size.
-func (c *Coordinator) checkStepSize(ctx context.Context, in *intent) error {
-	if in.bytes()+leastRecordBytes*len(in.Ops) > MaxStepBytes {
+func (c *Sequencer) checkStepSize(ctx context.Context, in *WriteRequest) error {
+	if in.Size()+leastRecordBytes*len(in.Ops) > MaxStepBytes {
 		return errStepTooLarge
 	}
 	// An operation changes at most an item and the record of its key.
-	if c.Large == nil || 2*len(in.Ops) < kv.MaxPendingWritesOld || len(in.records()) <= kv.MaxPendingWritesOld {
+	if c.Large == nil || 2*len(in.Ops) < kv.MaxPendingWritesOld || len(in.RecordKeys()) <= kv.MaxPendingWritesOld {
 		return nil
 	}
 	return c.Large(ctx)
@@ -115,31 +115,36 @@ func (p Premise) Judge(key kv.Key, wanted kv.ItemKind, kinds []kv.ItemKind) erro
 	return e
 }
 
-// judge notes the kinds that stand under the key before an edit, and returns the refusal if
+// checkPremise notes the kinds that stand under the key before an edit, and returns the refusal if
 // its premise does not hold of them.
-func (c *Coordinator) judge(ctx context.Context, in *intent, found *findings) error {
-	s := &shower{Coordinator: c, ctx: ctx, look: Look{Key: in.Key, NoValues: true}, found: *found}
-	got, err := s.own()
-	if err != nil {
+func (c *Writer) checkPremise(ctx context.Context, in *WriteRequest, found *ReadResult) error {
+	if err := c.FillKinds(ctx, in.readOptions(), in.Key, found); err != nil {
 		return err
 	}
-	found.kinds, err = c.kinds(ctx, Look{Options: in.reading(), Key: in.Key}, s.counts(itemKinds))
-	if got.Own.There {
-		found.kinds = append(found.kinds, 0)
+	if in.Home != nil && !in.Home.HoldsLock() && (len(found.Kinds) == 0 || in.Premise == PremiseSome) {
+		return ErrNeedsLock // another request may bring another kind, or take the last item away
 	}
-	if err != nil {
-		return err
-	}
-	if in.home != nil && !in.home.alone && (len(found.kinds) == 0 || in.Premise == PremiseSome) {
-		return errTurn // another request may bring another kind, or take the last item away
-	}
-	return in.Premise.Judge(in.Key, in.Ops[0].Item.Kind, found.kinds)
+	return in.Premise.Judge(in.Key, in.Ops[0].Item.Kind, found.Kinds)
 }
 
-// kindsBefore are the kinds that stood under the key, as far as somebody asked.
-func (in *intent) kindsBefore() []kv.ItemKind {
-	if in.known == nil {
-		return in.kinds
+// kindsForReply are the kinds that stood under the key, as far as somebody asked.
+func (in *WriteRequest) kindsForReply() []kv.ItemKind {
+	if in.Known == nil {
+		return in.KindsBefore
 	}
-	return in.known.kinds
+	return in.Known.Kinds
+}
+
+// FillKinds sets found.Kinds to the kinds of data that a key holds. found must have counted all kinds. Further reads use o.
+func (c *Reader) FillKinds(ctx context.Context, o Options, key kv.Key, found *ReadResult) error {
+	s := &presenter{Reader: c, ctx: ctx, look: Look{Key: key, NoValues: true}, found: *found}
+	got, err := s.showOwn()
+	if err != nil {
+		return err
+	}
+	found.Kinds, err = c.ListKinds(ctx, Look{Options: o, Key: key}, s.countKinds(ItemKinds))
+	if got.Own.There {
+		found.Kinds = append(found.Kinds, 0)
+	}
+	return err
 }

@@ -11,43 +11,43 @@ import (
 )
 
 const (
-	// hedgeFloor and hedgeCap bound the wait before another replica is asked.
+	// HedgeFloor and HedgeCap bound the wait before another replica is asked.
 	// The cap is fixed because a sick node drags its own percentile up.
-	hedgeFloor = time.Millisecond
-	hedgeCap   = 25 * time.Millisecond
+	HedgeFloor = time.Millisecond
+	HedgeCap   = 25 * time.Millisecond
 	// firstGuess is the estimate for a node never heard from.
 	firstGuess = 2 * time.Millisecond
 	// leastEstimate and mostEstimate bound what is believed of a node. Whoever is
 	// slower than the most is avoided just the same, and comes back sooner.
 	leastEstimate = 10 * time.Microsecond
-	mostEstimate  = 4 * hedgeCap
+	mostEstimate  = 4 * HedgeCap
 	// forgetting is how much of its estimate a node loses each time that it is
 	// passed over for faster ones, so that reads try it again.
 	forgetting = 1.0 / 1024
 	// A node is shunned, that is tried by no read that can do without it, once it
 	// is late so often, by its own estimate, that the number of late calls, each of
-	// which counts less with every one that is in time, reaches shunAt: about as
+	// which counts less with every one that is in time, reaches avoidThreshold: about as
 	// many in a row, or one in ten for long. At its 98th percentile, the number of
 	// a healthy node is about lateMemory / 50.
-	shunAt     = 4.5
-	lateMemory = 64.0
-	// A shunned node is probed beside one read in probeEvery that passes it over.
+	avoidThreshold = 4.5
+	lateMemory     = 64.0
+	// A shunned node is probed beside one read in ProbeEvery that passes it over.
 	// After probation answers in a row, none of which took more than grace times
 	// the estimate of those that are asked instead, it is trusted again, with
 	// parole late calls to its name. One that loses one call in ten passes about
 	// once in 1500 probes.
-	probeEvery = 32
-	probation  = 48
+	ProbeEvery = 32
+	Probation  = 48
 	parole     = 2.5
 	grace      = 2.0
 	// A node of another zone is asked before one of this node's own only if it seems
 	// to answer so many times faster.
-	abroad = 2.0
+	remoteZoneFactor = 2.0
 )
 
-// latencies estimates how fast each replica answers reads. Safe for concurrent
+// Latencies estimates how fast each replica answers reads. Safe for concurrent
 // use.
-type latencies struct {
+type Latencies struct {
 	mu  sync.Mutex
 	per map[kv.NodeID]*estimate
 }
@@ -61,7 +61,7 @@ type estimate struct {
 	heard bool
 	late  float64 // calls, the older the less
 
-	shunned bool
+	avoided bool
 	passed  int           // reads since it was last probed
 	limit   time.Duration // within which it must answer
 	good    int           // answers in a row that did
@@ -70,9 +70,9 @@ type estimate struct {
 
 const step = 1.0 / 16
 
-// sample takes in a call that was answered after d, or not by then. The first
+// addSample takes in a call that was answered after d, or not by then. The first
 // answer says of what order its time is.
-func (e *estimate) sample(d time.Duration, answered bool) {
+func (e *estimate) addSample(d time.Duration, answered bool) {
 	if answered && !e.heard {
 		e.heard, e.p98 = true, min(max(e.p98, 2*float64(d)), float64(mostEstimate))
 	}
@@ -83,65 +83,65 @@ func (e *estimate) sample(d time.Duration, answered bool) {
 		e.p98 = max(e.p98-e.p98*step*0.02, float64(leastEstimate))
 	}
 	switch {
-	case e.shunned:
-		e.probe(d, answered)
+	case e.avoided:
+		e.addProbe(d, answered)
 	case late:
 		e.late++
-		e.shunned = e.late > shunAt
+		e.avoided = e.late > avoidThreshold
 		e.passed, e.good, e.worst = 0, 0, 0
 	default:
 		e.late -= e.late / lateMemory
 	}
 }
 
-// probe takes in a call to a shunned node.
-func (e *estimate) probe(d time.Duration, answered bool) {
+// addProbe takes in a call to a shunned node.
+func (e *estimate) addProbe(d time.Duration, answered bool) {
 	if !answered || d > e.limit {
 		e.good, e.worst = 0, 0
 		return
 	}
 	e.good++
 	e.worst = max(e.worst, d)
-	if e.good == probation {
+	if e.good == Probation {
 		e.p98 = min(e.p98, float64(max(e.worst, leastEstimate)))
-		e.shunned, e.late = false, parole
+		e.avoided, e.late = false, parole
 	}
 }
 
-// pass passes over the node for others, the slowest of which has that estimate.
+// passOver passes over the node for others, the slowest of which has that estimate.
 // It reports whether the node is to be probed. One that is passed over for its zone,
 // since it seems no slower, keeps its estimate.
-func (e *estimate) pass(slowest float64, class int) bool {
-	if !e.shunned {
+func (e *estimate) passOver(slowest float64, class int) bool {
+	if !e.avoided {
 		if class != classFar || e.p98 > slowest {
 			e.p98 *= 1 - forgetting
 		}
 		return false
 	}
-	e.limit = max(time.Duration(grace*slowest), hedgeFloor)
+	e.limit = max(time.Duration(grace*slowest), HedgeFloor)
 	e.passed++
-	if e.passed < probeEvery {
+	if e.passed < ProbeEvery {
 		return false
 	}
 	e.passed = 0
 	return true
 }
 
-func newLatencies() *latencies { return &latencies{per: make(map[kv.NodeID]*estimate)} }
+func newLatencies() *Latencies { return &Latencies{per: make(map[kv.NodeID]*estimate)} }
 
-// observe records that id answered after d, or had not answered by then. What
+// Observe records that id answered after d, or had not answered by then. What
 // was waited for as long as anything ever is counts as late, whatever was
 // believed.
-func (l *latencies) observe(id kv.NodeID, d time.Duration, answered bool) {
+func (l *Latencies) Observe(id kv.NodeID, d time.Duration, answered bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if e := l.of(id); answered || float64(d) > e.p98 || d >= hedgeCap {
-		e.sample(d, answered)
+	if e := l.estimateOf(id); answered || float64(d) > e.p98 || d >= HedgeCap {
+		e.addSample(d, answered)
 	}
 }
 
-// believed returns the estimate of every node heard of.
-func (l *latencies) believed() map[kv.NodeID]time.Duration {
+// snapshot returns the estimate of every node heard of.
+func (l *Latencies) snapshot() map[kv.NodeID]time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	all := make(map[kv.NodeID]time.Duration, len(l.per))
@@ -151,11 +151,11 @@ func (l *latencies) believed() map[kv.NodeID]time.Duration {
 	return all
 }
 
-// hedgeDelay is how long to wait for id before another is asked.
-func (l *latencies) hedgeDelay(id kv.NodeID) time.Duration {
+// HedgeDelay is how long to wait for id before another is asked.
+func (l *Latencies) HedgeDelay(id kv.NodeID) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return min(max(time.Duration(l.of(id).p98), hedgeFloor), hedgeCap)
+	return min(max(time.Duration(l.estimateOf(id).p98), HedgeFloor), HedgeCap)
 }
 
 // The classes of nodes, by which they are asked before they are by speed.
@@ -167,51 +167,51 @@ const (
 	classDead
 )
 
-// order sorts nodes, in place and stably: this node, those alive, new ones, those that
+// Sort sorts nodes, in place and stably: this node, those alive, new ones, those that
 // seem dead; shunned ones last among their like, then by speed and zone.
-func (l *latencies) order(ids []kv.NodeID, class func(kv.NodeID) int) {
+func (l *Latencies) Sort(ids []kv.NodeID, class func(kv.NodeID) int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	slices.SortStableFunc(ids, func(a, b kv.NodeID) int {
-		groupA, costA := l.of(a).rank(class(a))
-		groupB, costB := l.of(b).rank(class(b))
+		groupA, costA := l.estimateOf(a).computeRank(class(a))
+		groupB, costB := l.estimateOf(b).computeRank(class(b))
 		return cmp.Or(cmp.Compare(groupA, groupB), cmp.Compare(costA, costB))
 	})
 }
 
-// rank is the place of a node among others: the lower group first, and in it the
+// computeRank is the place of a node among others: the lower group first, and in it the
 // lower cost.
-func (e *estimate) rank(class int) (group int, cost float64) {
+func (e *estimate) computeRank(class int) (group int, cost float64) {
 	group, cost = 2*class, e.p98
 	if class == classFar {
-		group, cost = 2*classNear, abroad*e.p98
+		group, cost = 2*classNear, remoteZoneFactor*e.p98
 	}
-	if e.shunned {
+	if e.avoided {
 		group++
 	}
 	return group, cost
 }
 
-// passOver takes in that a read asks some nodes and does without others. It returns
+// PassOver takes in that a read asks some nodes and does without others. It returns
 // one of those that is to be probed, or zero.
-func (l *latencies) passOver(others, asked []kv.NodeID, class func(kv.NodeID) int) (probe kv.NodeID) {
+func (l *Latencies) PassOver(others, asked []kv.NodeID, class func(kv.NodeID) int) (probe kv.NodeID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	var slowest float64
 	for _, id := range asked {
 		if c := class(id); c == classNear || c == classFar {
-			slowest = max(slowest, l.of(id).p98)
+			slowest = max(slowest, l.estimateOf(id).p98)
 		}
 	}
 	for _, id := range others {
-		if c := class(id); c < classNew && l.of(id).pass(slowest, c) {
+		if c := class(id); c < classNew && l.estimateOf(id).passOver(slowest, c) {
 			probe = id
 		}
 	}
 	return probe
 }
 
-func (l *latencies) of(id kv.NodeID) *estimate {
+func (l *Latencies) estimateOf(id kv.NodeID) *estimate {
 	e, ok := l.per[id]
 	if !ok {
 		e = &estimate{p98: float64(firstGuess)}
@@ -220,36 +220,36 @@ func (l *latencies) of(id kv.NodeID) *estimate {
 	return e
 }
 
-// budget is a token bucket filled by calls, not by time: each call earns a
+// Budget is a token bucket filled by calls, not by time: each call earns a
 // twentieth of a hedge or probe, so that these stay within 5% of replica calls.
 // Safe for concurrent use.
-type budget struct{ calls atomic.Int64 }
+type Budget struct{ calls atomic.Int64 }
 
 const (
-	callsPerHedge = 20
-	budgetBurst   = 100
+	CallsPerHedge = 20
+	BudgetBurst   = 100
 )
 
-func newBudget() *budget {
-	b := new(budget)
-	b.earn(budgetBurst * callsPerHedge)
+func newBudget() *Budget {
+	b := new(Budget)
+	b.Earn(BudgetBurst * CallsPerHedge)
 	return b
 }
 
-func (b *budget) earn(calls int) {
+func (b *Budget) Earn(calls int) {
 	for {
 		had := b.calls.Load()
-		has := min(had+int64(calls), budgetBurst*callsPerHedge)
+		has := min(had+int64(calls), BudgetBurst*CallsPerHedge)
 		if has == had || b.calls.CompareAndSwap(had, has) { // nearly always it is full
 			return
 		}
 	}
 }
 
-// spend reports whether there is enough for so many hedges, and takes it.
-func (b *budget) spend(hedges int) bool {
+// Spend reports whether there is enough for so many hedges, and takes it.
+func (b *Budget) Spend(hedges int) bool {
 	for {
-		had, price := b.calls.Load(), int64(hedges)*callsPerHedge
+		had, price := b.calls.Load(), int64(hedges)*CallsPerHedge
 		if had < price {
 			return false
 		}

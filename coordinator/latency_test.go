@@ -29,13 +29,13 @@ func TestEstimateFollowsThePercentile(t *testing.T) {
 		slices.Sort(sample)
 		p98 := float64(sample[9800])
 		for range tt.samples {
-			l.observe(1, tt.draw(), true)
+			l.Observe(1, tt.draw(), true)
 		}
 		var sum float64
 		const many = 2000
 		for range many {
-			l.observe(1, tt.draw(), true)
-			sum += l.of(1).p98
+			l.Observe(1, tt.draw(), true)
+			sum += l.estimateOf(1).p98
 		}
 		if mean := sum / many; math.Abs(math.Log(mean/p98)) > math.Log(1.3) {
 			t.Errorf("%s: the estimate is %v, the percentile %v", tt.name, time.Duration(mean), time.Duration(p98))
@@ -45,17 +45,17 @@ func TestEstimateFollowsThePercentile(t *testing.T) {
 
 func TestEstimateIsBounded(t *testing.T) {
 	l := newLatencies()
-	if got := l.hedgeDelay(1); got != firstGuess {
+	if got := l.HedgeDelay(1); got != firstGuess {
 		t.Errorf("of a stranger: %v", got)
 	}
 	for range 100_000 {
-		l.observe(1, 0, true)
-		l.observe(2, time.Hour, true)
+		l.Observe(1, 0, true)
+		l.Observe(2, time.Hour, true)
 	}
-	if fast, slow := l.hedgeDelay(1), l.hedgeDelay(2); fast != hedgeFloor || slow != hedgeCap {
+	if fast, slow := l.HedgeDelay(1), l.HedgeDelay(2); fast != HedgeFloor || slow != HedgeCap {
 		t.Errorf("%v and %v", fast, slow)
 	}
-	if p := l.of(2).p98; p > float64(mostEstimate) {
+	if p := l.estimateOf(2).p98; p > float64(mostEstimate) {
 		t.Errorf("the estimate ran away to %v", time.Duration(p))
 	}
 }
@@ -63,21 +63,21 @@ func TestEstimateIsBounded(t *testing.T) {
 // A call that was cancelled says only that the answer took longer than that.
 func TestEstimateOfCancelledCalls(t *testing.T) {
 	l := newLatencies()
-	before := l.of(1).p98
-	l.observe(1, time.Microsecond, false)
-	if l.of(1).p98 != before {
+	before := l.estimateOf(1).p98
+	l.Observe(1, time.Microsecond, false)
+	if l.estimateOf(1).p98 != before {
 		t.Error("an early cancellation counted as a fast answer")
 	}
-	l.observe(1, time.Second, false)
-	if l.of(1).p98 <= before {
+	l.Observe(1, time.Second, false)
+	if l.estimateOf(1).p98 <= before {
 		t.Error("a late cancellation did not count")
 	}
 }
 
 // choose orders the nodes for a read that asks k of them.
-func (l *latencies) choose(ids []kv.NodeID, k int, class func(kv.NodeID) int) (probe kv.NodeID) {
-	l.order(ids, class)
-	return l.passOver(ids[k:], ids[:k], class)
+func (l *Latencies) choose(ids []kv.NodeID, k int, class func(kv.NodeID) int) (probe kv.NodeID) {
+	l.Sort(ids, class)
+	return l.PassOver(ids[k:], ids[:k], class)
 }
 
 // A node once slow is tried again: it loses some of its estimate each time that
@@ -85,9 +85,9 @@ func (l *latencies) choose(ids []kv.NodeID, k int, class func(kv.NodeID) int) (p
 func TestOrder(t *testing.T) {
 	l := newLatencies()
 	for range 200 {
-		l.observe(1, 50*time.Millisecond, true)
-		l.observe(2, time.Millisecond, true)
-		l.observe(3, 2*time.Millisecond, true)
+		l.Observe(1, 50*time.Millisecond, true)
+		l.Observe(2, time.Millisecond, true)
+		l.Observe(3, 2*time.Millisecond, true)
 	}
 	class := func(id kv.NodeID) int {
 		if id == 9 {
@@ -102,7 +102,7 @@ func TestOrder(t *testing.T) {
 	}
 	passed := 0
 	for ids[0] != 1 {
-		l.observe(ids[0], time.Millisecond, true)
+		l.Observe(ids[0], time.Millisecond, true)
 		l.choose(ids, 1, func(kv.NodeID) int { return 0 })
 		if passed++; passed > 10_000 {
 			t.Fatal("never tried again")
@@ -113,22 +113,22 @@ func TestOrder(t *testing.T) {
 // readsOf plays reads of two replicas that prefer the faster, and probes that
 // are due, while each node answers as answer says. It returns how many reads
 // asked node 1, and how many probes were made.
-func readsOf(l *latencies, reads int, answer func(kv.NodeID) (time.Duration, bool)) (asked, probes int) {
+func readsOf(l *Latencies, reads int, answer func(kv.NodeID) (time.Duration, bool)) (asked, probes int) {
 	class := func(kv.NodeID) int { return classNear }
 	for range reads {
 		ids := []kv.NodeID{1, 2}
 		if probe := l.choose(ids, 1, class); probe != 0 {
 			probes++
 			d, ok := answer(probe)
-			l.observe(probe, d, ok)
+			l.Observe(probe, d, ok)
 		}
 		if ids[0] == 1 {
 			asked++
 		}
 		if d, ok := answer(ids[0]); ok {
-			l.observe(ids[0], d, true)
+			l.Observe(ids[0], d, true)
 		} else {
-			l.observe(ids[0], l.hedgeDelay(ids[0])+time.Microsecond, false) // a hedge answered
+			l.Observe(ids[0], l.HedgeDelay(ids[0])+time.Microsecond, false) // a hedge answered
 		}
 	}
 	return asked, probes
@@ -155,11 +155,11 @@ func TestSickNodesAreProbedNotTried(t *testing.T) {
 			t.Errorf("%s: %d of the first 200 reads asked it", name, asked)
 		}
 		asked, probes := readsOf(l, 50_000, ill)
-		if asked > 0 || probes < 50_000/probeEvery-1 || probes > 50_000/probeEvery+1 {
+		if asked > 0 || probes < 50_000/ProbeEvery-1 || probes > 50_000/ProbeEvery+1 {
 			t.Errorf("%s: %d of 50,000 reads asked it, %d probes", name, asked, probes)
 		}
-		readsOf(l, (probation+1)*probeEvery, well)
-		if got := l.believed()[1]; got > 4*time.Millisecond {
+		readsOf(l, (Probation+1)*ProbeEvery, well)
+		if got := l.snapshot()[1]; got > 4*time.Millisecond {
 			t.Errorf("%s: after its recovery it is believed to take %v", name, got)
 		}
 		if asked, probes := readsOf(l, 10_000, well); asked < 1000 || probes > 0 {
@@ -197,7 +197,7 @@ func TestReadsPreferTheirZone(t *testing.T) {
 		atLeast, atMost int // of these, reads that leave the zone
 	}{
 		{"as fast", time.Millisecond, time.Millisecond, false, 20_000, 0, 20},
-		{"suddenly a little slower", 1400 * time.Microsecond, time.Millisecond, false, 20_000, 0, 50 * probeEvery},
+		{"suddenly a little slower", 1400 * time.Microsecond, time.Millisecond, false, 20_000, 0, 50 * ProbeEvery},
 		{"always a little slower", 1400 * time.Microsecond, time.Millisecond, false, 20_000, 0, 20},
 		{"silent", time.Second, time.Millisecond, true, 2000, 1960, 2000},
 		{"well again", time.Millisecond, time.Millisecond, false, 20_000, 1000, 4000},
@@ -209,10 +209,10 @@ func TestReadsPreferTheirZone(t *testing.T) {
 		answer := func(id kv.NodeID) {
 			took := around(map[kv.NodeID]time.Duration{near: tt.near, far: tt.far}[id])
 			if id == near && tt.silent {
-				l.observe(id, hedgeCap, false)
+				l.Observe(id, HedgeCap, false)
 				return
 			}
-			l.observe(id, took, true)
+			l.Observe(id, took, true)
 		}
 		for range tt.reads {
 			ids := []kv.NodeID{far, near}
@@ -234,13 +234,13 @@ func TestReadsPreferTheirZone(t *testing.T) {
 func TestSilenceCountsHoweverLittleWasExpected(t *testing.T) {
 	l := newLatencies()
 	for range 1000 {
-		l.observe(1, 40*time.Millisecond, true)
-		l.observe(2, 50*time.Millisecond, true)
+		l.Observe(1, 40*time.Millisecond, true)
+		l.Observe(2, 50*time.Millisecond, true)
 	}
 	for range 20 {
-		l.observe(1, hedgeCap, false)
+		l.Observe(1, HedgeCap, false)
 	}
-	if b := l.believed(); b[1] <= b[2] {
+	if b := l.snapshot(); b[1] <= b[2] {
 		t.Errorf("%v: the silent node is believed to be the faster", b)
 	}
 }
@@ -249,9 +249,9 @@ func TestSilenceCountsHoweverLittleWasExpected(t *testing.T) {
 func TestDeadNodesAreNotProbed(t *testing.T) {
 	l := newLatencies()
 	for range 200 {
-		l.observe(1, time.Second, true)
+		l.Observe(1, time.Second, true)
 	}
-	for range 10 * probeEvery {
+	for range 10 * ProbeEvery {
 		if id := l.choose([]kv.NodeID{1, 2}, 1, func(id kv.NodeID) int { return map[kv.NodeID]int{1: classDead, 2: classNear}[id] }); id != 0 {
 			t.Fatal("it was probed")
 		}
@@ -261,28 +261,28 @@ func TestDeadNodesAreNotProbed(t *testing.T) {
 func TestBudget(t *testing.T) {
 	b := newBudget()
 	spent := 0
-	for b.spend(1) {
+	for b.Spend(1) {
 		spent++
 	}
-	if spent != budgetBurst {
-		t.Errorf("%d at once, want %d", spent, budgetBurst)
+	if spent != BudgetBurst {
+		t.Errorf("%d at once, want %d", spent, BudgetBurst)
 	}
 	const calls = 100_000
 	spent = 0
 	for range calls {
-		b.earn(1)
-		for b.spend(1) {
+		b.Earn(1)
+		for b.Spend(1) {
 			spent++
 		}
 	}
-	if share := float64(spent) / calls; share*callsPerHedge > 1 || share*callsPerHedge < 0.99 {
+	if share := float64(spent) / calls; share*CallsPerHedge > 1 || share*CallsPerHedge < 0.99 {
 		t.Errorf("a share of %v", share)
 	}
-	b.earn(1 << 30)
-	for spent = 0; b.spend(1); {
+	b.Earn(1 << 30)
+	for spent = 0; b.Spend(1); {
 		spent++
 	}
-	if spent != budgetBurst {
-		t.Errorf("%d saved up, want %d", spent, budgetBurst)
+	if spent != BudgetBurst {
+		t.Errorf("%d saved up, want %d", spent, BudgetBurst)
 	}
 }

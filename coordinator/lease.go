@@ -23,18 +23,12 @@ import (
 // no lease until all that it may have granted are over.
 
 const (
-	// LeaseTime is how long an owner grants a lease. So long other programs on a key wait
-	// if the node that runs one dies.
-	LeaseTime = 2 * time.Second
 	// leaseUse is how much of it its holder uses.
 	leaseUse = LeaseTime / 8 * 7
 	// leaseKept is how long a holder hands a lease on to its next program.
 	leaseKept = LeaseTime / 2
 
-	leasePause   = 2 * time.Millisecond // before a lease is asked for again, at first
-	leaseLongest = 64 * time.Millisecond
-	// maxQueue bounds the programs that wait for their turn at one key.
-	maxQueue = 1000
+	leasePause = 2 * time.Millisecond // before a lease is asked for again, at first
 )
 
 // LeaseRequest asks an owner for the lease of a key, or gives it back.
@@ -51,25 +45,25 @@ type LeaseRequest struct {
 // ErrLeased is why an owner grants no lease: another node has it.
 var ErrLeased = errors.New("another node runs a program on the key")
 
-// lease is what a quorum has granted to this node.
-type lease struct {
+// Lease is what a quorum has granted to this node.
+type Lease struct {
 	key   kv.Key
 	id    uint64
 	begun time.Time
-	pl    plan
+	pl    Plan
 }
 
-// left is how much time the holder has. It goes by both clocks that there are: the one
+// TimeLeft is how much time the holder has. It goes by both clocks that there are: the one
 // that cannot be set stands still while a machine is suspended.
-func (l *lease) left(now time.Time) time.Duration {
+func (l *Lease) TimeLeft(now time.Time) time.Duration {
 	wall := now.Round(0).Sub(l.begun.Round(0))
 	return leaseUse - max(now.Sub(l.begun), wall)
 }
 
-// holds reports whether the lease is worth something under a view: the owners of a layout
+// ValidUnder reports whether the lease is worth something under a view: the owners of a layout
 // that both know must have granted it.
-func (l *lease) holds(v ring.View) bool {
-	for _, a := range l.pl.view.Active() {
+func (l *Lease) ValidUnder(v ring.View) bool {
+	for _, a := range l.pl.View.Active() {
 		for _, b := range v.Active() {
 			if a.Hash() == b.Hash() {
 				return true
@@ -79,39 +73,39 @@ func (l *lease) holds(v ring.View) bool {
 	return false
 }
 
-// leases has the programs on a key that this node runs take turns. It is safe for
+// keyQueues has the programs on a key that this node runs take turns. It is safe for
 // concurrent use.
-type leases struct {
+type keyQueues struct {
 	mu     sync.Mutex
 	queues map[kv.Key]*queue
 }
 
 // queue is of those who wait for their turn at a key, and of the one whose it is.
 type queue struct {
-	turn    chan *lease // has one entry while it is nobody's turn: the lease, if there is one
+	turn    chan *Lease // has one entry while it is nobody's turn: the lease, if there is one
 	waiting int         // with the one whose turn it is; guarded by leases.mu
 }
 
 // enter waits for the turn at a key, and returns the lease that the last one has left. With
 // an error that is one which nobody is to use any more.
-func (l *leases) enter(ctx context.Context, key kv.Key) (*queue, *lease, error) {
+func (l *keyQueues) enter(ctx context.Context, key kv.Key) (*queue, *Lease, error) {
 	l.mu.Lock()
 	q := l.queues[key]
 	if q == nil {
-		q = &queue{turn: make(chan *lease, 1)}
+		q = &queue{turn: make(chan *Lease, 1)}
 		q.turn <- nil
 		if l.queues == nil {
 			l.queues = make(map[kv.Key]*queue)
 		}
 		l.queues[key] = q
 	}
-	full := q.waiting >= maxQueue
+	full := q.waiting >= MaxQueue
 	if !full {
 		q.waiting++
 	}
 	l.mu.Unlock()
 	if full {
-		return nil, nil, errCrowded
+		return nil, nil, ErrQueueFull
 	}
 	select {
 	case left := <-q.turn:
@@ -119,23 +113,23 @@ func (l *leases) enter(ctx context.Context, key kv.Key) (*queue, *lease, error) 
 	case <-ctx.Done():
 		l.mu.Lock()
 		defer l.mu.Unlock()
-		return nil, l.leave(q, key), errNoTurn
+		return nil, l.leave(q, key), ErrQueueTimeout
 	}
 }
 
 var (
-	errCrowded = &kv.Error{
+	ErrQueueFull = &kv.Error{
 		Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
 		Message: "too many requests wait for their turn at the key: spread the load over several keys",
 	}
-	errNoTurn = &kv.Error{
+	ErrQueueTimeout = &kv.Error{
 		Code: kv.CodeTimeout, Outcome: kv.NotApplied, Message: "the turn of the request did not come in time: nothing was written",
 	}
 )
 
-// pass ends a turn, and hands the lease on. It returns the lease if nobody is to use it
+// handOver ends a turn, and hands the lease on. It returns the lease if nobody is to use it
 // any more.
-func (l *leases) pass(q *queue, key kv.Key, left *lease) (unused *lease) {
+func (l *keyQueues) handOver(q *queue, key kv.Key, left *Lease) (unused *Lease) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if left != nil && time.Since(left.begun) > leaseKept {
@@ -146,7 +140,7 @@ func (l *leases) pass(q *queue, key kv.Key, left *lease) (unused *lease) {
 }
 
 // leave returns the lease if nobody is left who waits for it.
-func (l *leases) leave(q *queue, key kv.Key) (unused *lease) {
+func (l *keyQueues) leave(q *queue, key kv.Key) (unused *Lease) {
 	if q.waiting--; q.waiting > 0 {
 		return nil
 	}
@@ -154,41 +148,41 @@ func (l *leases) leave(q *queue, key kv.Key) (unused *lease) {
 	return <-q.turn
 }
 
-// inTurn runs fn while this node has the lease of a key, for no longer than that lasts.
-func (c *Coordinator) inTurn(ctx context.Context, key kv.Key, fn func(context.Context, *lease) error) error {
+// WithLease runs fn while this node has the lease of a key, for no longer than that lasts.
+func (c *Manager) WithLease(ctx context.Context, key kv.Key, fn func(context.Context, *Lease) error) error {
 	q, l, err := c.leases.enter(ctx, key)
 	if err != nil {
 		if l != nil {
-			c.endLease(l)
+			c.release(l)
 		}
 		return err
 	}
 	defer func() {
-		if unused := c.leases.pass(q, key, l); unused != nil {
-			c.endLease(unused)
+		if unused := c.leases.handOver(q, key, l); unused != nil {
+			c.release(unused)
 		}
 	}()
-	if l == nil || !l.holds(c.Cluster.View()) {
-		if l, err = c.obtain(ctx, key); err != nil {
+	if l == nil || !l.ValidUnder(c.Cluster.View()) {
+		if l, err = c.acquire(ctx, key); err != nil {
 			return err
 		}
 	}
-	ctx, cancel := context.WithTimeout(ctx, l.left(time.Now()))
+	ctx, cancel := context.WithTimeout(ctx, l.TimeLeft(time.Now()))
 	defer cancel()
 	return fn(ctx, l)
 }
 
-// obtain asks the owners for the lease of a key until a quorum has granted it.
-func (c *Coordinator) obtain(ctx context.Context, key kv.Key) (*lease, error) {
-	b, err := c.bucket(key)
+// acquire asks the owners for the lease of a key until a quorum has granted it.
+func (c *Manager) acquire(ctx context.Context, key kv.Key) (*Lease, error) {
+	b, err := c.BucketOf(key)
 	if err != nil {
 		return nil, err
 	}
-	for pause := leasePause; ; pause = min(2*pause, leaseLongest) {
-		var l *lease
+	for pause := leasePause; ; pause = min(2*pause, MaxLeasePause) {
+		var l *Lease
 		// Of the n that a request may choose nothing depends: all must ask the same owners.
-		err := c.restarting(ctx, key, cmp.Or(b.N, c.Defaults.N), func(pl plan) (err error) {
-			l, err = c.askLease(ctx, pl.across(b.Widths), key)
+		err := c.RunWithPlan(ctx, key, cmp.Or(b.N, c.Defaults.N), func(pl Plan) (err error) {
+			l, err = c.requestOnce(ctx, pl.WithWidths(b.Widths), key)
 			return err
 		})
 		if !errors.Is(err, ErrLeased) {
@@ -196,7 +190,7 @@ func (c *Coordinator) obtain(ctx context.Context, key kv.Key) (*lease, error) {
 		}
 		// Two that ask at once may each have half of the owners: the one that is to wait
 		// longer gives way.
-		if c.sleep(ctx, pause/2+time.Duration(c.Random()%uint64(pause))) != nil {
+		if c.Sleep(ctx, pause/2+time.Duration(c.Random()%uint64(pause))) != nil {
 			return nil, &kv.Error{
 				Code: kv.CodeTimeout, Outcome: kv.NotApplied, RetryAfter: LeaseTime,
 				Message: "another node runs programs on the key, and did not end in time: nothing was written",
@@ -205,35 +199,35 @@ func (c *Coordinator) obtain(ctx context.Context, key kv.Key) (*lease, error) {
 	}
 }
 
-type leaseAnswer struct {
+type leaseReply struct {
 	from kv.NodeID
 	err  error
 }
 
-// askLease asks each owner once.
-func (c *Coordinator) askLease(ctx context.Context, pl plan, key kv.Key) (*lease, error) {
-	l := &lease{key: key, id: max(1, c.Random()), begun: time.Now(), pl: pl}
-	owners := pl.owners(max(pl.n, pl.wide))
-	inbox := make(chan leaseAnswer, len(owners))
+// requestOnce asks each owner once.
+func (c *Manager) requestOnce(ctx context.Context, pl Plan, key kv.Key) (*Lease, error) {
+	l := &Lease{key: key, id: max(1, c.Random()), begun: time.Now(), pl: pl}
+	owners := pl.Owners(max(pl.N, pl.MaxN))
+	inbox := make(chan leaseReply, len(owners))
 	for _, id := range owners {
-		if pl.down(id) {
-			inbox <- leaseAnswer{id, errTakenDown}
+		if pl.IsDown(id) {
+			inbox <- leaseReply{id, ErrTakenDown}
 			continue
 		}
-		if !c.spawn(func() { inbox <- leaseAnswer{id, c.tellLease(ctx, l, id, false)} }) {
-			return nil, errClosing
+		if !c.Spawn(func() { inbox <- leaseReply{id, c.sendRequest(ctx, l, id, false)} }) {
+			return nil, ErrShuttingDown
 		}
 	}
-	tally := pl.tallyAll(Quorum)
-	for state := tally.progress(); state != reached; state = tally.progress() {
-		if state == lost {
-			c.endLease(l)
-			return nil, leaseRefused(ctx, pl, tally)
+	tally := pl.NewZonelessTally(Quorum)
+	for state := tally.Progress(); state != Reached; state = tally.Progress() {
+		if state == Lost {
+			c.release(l)
+			return nil, refusalError(ctx, pl, tally)
 		}
 		select {
 		case a := <-inbox:
-			if stale := pl.newer(a.err); stale != nil {
-				c.endLease(l)
+			if stale := NewerView(pl, a.err); stale != nil {
+				c.release(l)
 				return nil, stale
 			}
 			if a.err != nil {
@@ -243,46 +237,55 @@ func (c *Coordinator) askLease(ctx context.Context, pl plan, key kv.Key) (*lease
 			}
 		case <-ctx.Done():
 			if len(inbox) == 0 { // what came in time counts
-				tally.Silent(owners)
+				tally.MarkSilent(owners)
 			}
 		}
 	}
 	return l, nil
 }
 
-// leaseRefused is why too few owners have granted a lease.
-func leaseRefused(ctx context.Context, pl plan, t *Tally) error {
+// refusalError is why too few owners have granted a lease.
+func refusalError(ctx context.Context, pl Plan, t *Tally) error {
 	for _, id := range t.Owners() {
-		v, _ := t.vote(id)
-		if errors.Is(v.reason, ErrLeased) {
+		v, _ := t.VoteOf(id)
+		if errors.Is(v.Reason, ErrLeased) {
 			return ErrLeased
 		}
-		if errors.Is(v.reason, ErrOutdated) {
-			return errNoPrograms(pl, id)
+		if errors.Is(v.Reason, ErrOutdated) {
+			return OutdatedError(pl, id)
 		}
 	}
-	e := pl.shortfall(unreachedCode(ctx), t)
+	e := pl.ShortfallError(ShortfallCode(ctx), t)
 	e.Outcome, e.W, e.Acked = kv.NotApplied, t.Need(), nil
-	e.Message = "too few owners of the key can be reached, nothing was written: " + pl.state(t)
+	e.Message = "too few owners of the key can be reached, nothing was written: " + pl.DescribeTally(t)
 	return e
 }
 
 // leaseCall bounds a call to an owner about a lease.
 const leaseCall = time.Second
 
-func (c *Coordinator) tellLease(ctx context.Context, l *lease, to kv.NodeID, ends bool) error {
+func (c *Manager) sendRequest(ctx context.Context, l *Lease, to kv.NodeID, ends bool) error {
 	ctx, cancel := context.WithTimeout(ctx, leaseCall)
 	defer cancel()
-	_, err := send(l.pl, func(f Fence) (struct{}, error) {
+	_, err := Call(l.pl, func(f Fence) (struct{}, error) {
 		return struct{}{}, c.Replicas.Lease(ctx, to, LeaseRequest{Fence: f, Key: l.key, ID: l.id, Holder: c.holder, Ends: ends})
 	})
 	return err
 }
 
-// endLease gives a lease back to all who may have granted it. Nobody waits for that: if it
+// release gives a lease back to all who may have granted it. Nobody waits for that: if it
 // is lost, the lease ends by itself.
-func (c *Coordinator) endLease(l *lease) {
-	for _, id := range l.pl.owners(max(l.pl.n, l.pl.wide)) {
-		c.spawn(func() { _ = c.tellLease(c.base, l, id, true) })
+func (c *Manager) release(l *Lease) {
+	for _, id := range l.pl.Owners(max(l.pl.N, l.pl.MaxN)) {
+		c.Spawn(func() { _ = c.sendRequest(c.Lifetime, l, id, true) })
 	}
 }
+
+// LeaseTime is how long a replica grants a lease. If the holder dies, other programs on the key wait that long.
+const LeaseTime = 2 * time.Second
+
+// MaxLeasePause is the longest pause before a node asks for a lease again.
+const MaxLeasePause = 64 * time.Millisecond
+
+// MaxQueue bounds the requests that wait for one key.
+const MaxQueue = 1000

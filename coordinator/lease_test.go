@@ -8,14 +8,14 @@ import (
 // Who gives up waiting must not keep the lease that the one before has left for him: others
 // would wait until it ends.
 func TestLeaseThatNobodyTakes(t *testing.T) {
-	var l leases
+	var l keyQueues
 	q, _, err := l.enter(t.Context(), cart)
 	if err != nil {
 		t.Fatal(err)
 	}
 	q.waiting++ // another program
-	held := &lease{key: cart, begun: time.Now()}
-	if unused := l.pass(q, cart, held); unused != nil {
+	held := &Lease{key: cart, begun: time.Now()}
+	if unused := l.handOver(q, cart, held); unused != nil {
 		t.Error("the lease is given back though somebody waits for it")
 	}
 	if unused := l.leave(q, cart); unused != held {

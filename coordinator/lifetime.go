@@ -23,9 +23,9 @@ func (l *lifetime) begin(parent context.Context, at time.Time) {
 	l.users.Store(1)
 }
 
-func (l *lifetime) enter() { l.users.Add(1) }
+func (l *lifetime) retain() { l.users.Add(1) }
 
-func (l *lifetime) leave() {
+func (l *lifetime) release() {
 	if l.users.Add(-1) == 0 {
 		l.own.End()
 	}

@@ -56,40 +56,40 @@ const (
 // List returns the first keys of a bucket behind a name. Of each partition r owners
 // tell what they hold; where they differ, the key is read. What comes or goes meanwhile
 // may be missed. The error is a [kv.Error].
-func (c *Coordinator) List(ctx context.Context, l List) (Listed, error) {
+func (c *Lister) List(ctx context.Context, l List) (Listed, error) {
 	at := kv.Key{Bucket: l.Bucket, Name: "-"} // any name will do
-	b, err := c.bucket(at)
+	b, err := c.BucketOf(at)
 	if l.N != 0 { // it counts among the first n alone
 		b.Widths = 0
 	}
 	if err == nil {
-		l.Options, err = c.resolve(at, l.Options)
+		l.Options, err = c.ResolveOptions(at, l.Options)
 	}
 	if err != nil {
-		return Listed{}, asRead(err)
+		return Listed{}, WithoutOutcome(err)
 	}
 	if l.Limit = cmp.Or(l.Limit, MaxList); l.Limit < 1 || l.Limit > MaxList {
-		return Listed{}, asRead(badRequest("limit=%d: use 1 to %d keys", l.Limit, MaxList))
+		return Listed{}, WithoutOutcome(BadRequest("limit=%d: use 1 to %d keys", l.Limit, MaxList))
 	}
 	if len(l.Prefix) > kv.MaxKeyBytes || len(l.After) > kv.MaxKeyBytes {
-		return Listed{}, asRead(badRequest("no key has more than %d bytes: shorten prefix and after", kv.MaxKeyBytes))
+		return Listed{}, WithoutOutcome(BadRequest("no key has more than %d bytes: shorten prefix and after", kv.MaxKeyBytes))
 	}
 	begun := time.Now()
-	ctx, cancel := c.within(ctx, l.Timeout)
+	ctx, cancel := c.WithTimeout(ctx, l.Timeout)
 	defer cancel()
 	out := Listed{Next: l.After}
 	for {
 		var more bool
-		err := c.restarting(ctx, at, l.N, func(p plan) (err error) {
-			if err := p.check("r", l.R); err != nil {
+		err := c.RunWithPlan(ctx, at, l.N, func(p Plan) (err error) {
+			if err := p.CheckCount("r", l.R); err != nil {
 				return err
 			}
-			more, err = c.listOn(ctx, p, l, b, &out)
+			more, err = c.listPage(ctx, p, l, b, &out)
 			return err
 		})
 		switch {
 		case err != nil:
-			return Listed{}, c.counted(asRead(err))
+			return Listed{}, c.CountFailure(WithoutOutcome(err))
 		case !more:
 			out.Next = ""
 			return out, nil
@@ -113,19 +113,19 @@ func (c *Coordinator) CheckEmpty(ctx context.Context, name string) error {
 		bucket.ErrRefused, kv.Key{Bucket: name, Name: found.Keys[0].Name})
 }
 
-// listOn adds to out what is listed behind out.Next, and moves that on. more says that
+// listPage adds to out what is listed behind out.Next, and moves that on. more says that
 // others follow.
-func (c *Coordinator) listOn(ctx context.Context, p plan, l List, b bucket.Entry, out *Listed) (more bool, err error) {
+func (c *Lister) listPage(ctx context.Context, p Plan, l List, b bucket.Entry, out *Listed) (more bool, err error) {
 	pending, err := c.listPending(ctx, p, l, &b, out.Next) // first: a write that is trimmed meanwhile is then in the lists
 	if err != nil {
 		return false, err
 	}
-	lists, covered, err := c.askLists(ctx, p, l, b, out.Next)
+	lists, covered, err := c.fetchLists(ctx, p, l, b, out.Next)
 	if err != nil {
 		return false, err
 	}
-	names, more := mergeLists(append(lists, answerOf{ListReply: pending}), func(from kv.NodeID, name string) bool {
-		return covered.counts(from, p.view.Partition(kv.Key{Bucket: l.Bucket, Name: name}.Hash()))
+	names, more := Merge(append(lists, NodeList{ListReply: pending}), func(from kv.NodeID, name string) bool {
+		return covered.countsFor(from, p.View.Partition(kv.Key{Bucket: l.Bucket, Name: name}.Hash()))
 	})
 	for len(names) > 0 {
 		some := names[:min(len(names), readAhead)]
@@ -146,23 +146,23 @@ func (c *Coordinator) listOn(ctx context.Context, p plan, l List, b bucket.Entry
 	return more, nil
 }
 
-// listsPending reports whether a listing sees a pending write of a key. It does if the log record is the key's own record,
+// SeesPending reports whether a listing sees a pending write of a key. It does if the log record is the key's own record,
 // which the replicas report, or the only one of its bucket, which the listing reads.
-func listsPending(key kv.Key) bool { return key.Log() == key.Own() || kv.IsOneGroup(key.Bucket) }
+func SeesPending(key kv.Key) bool { return key.Log() == key.Own() || kv.IsOneGroup(key.Bucket) }
 
 // listPending returns the names that have pending writes in a bucket that is one group. They are marked as uncertain, so
 // the listing reads each of them.
-func (c *Coordinator) listPending(ctx context.Context, p plan, l List, b *bucket.Entry, after string) (ListReply, error) {
-	if !kv.IsOneGroup(l.Bucket) || !readsAtomically(b, l.Options) {
+func (c *Lister) listPending(ctx context.Context, p Plan, l List, b *bucket.Entry, after string) (ListReply, error) {
+	if !kv.IsOneGroup(l.Bucket) || !ReadsAtomically(b, l.Options) {
 		return ListReply{}, nil
 	}
 	log := kv.Key{Bucket: l.Bucket, Name: "-"}.Log()
-	found, err := c.collect(ctx, p.across(b.Widths), query{key: log, need: l.R})
+	found, err := c.Collect(ctx, p.WithWidths(b.Widths), ReadRequest{Key: log, Need: l.R})
 	if err != nil {
 		return ListReply{}, err
 	}
 	var reply ListReply
-	for _, due := range found.merged.Pending() {
+	for _, due := range found.Merged.Pending() {
 		if name := due.Of(log).Name; name > after && strings.HasPrefix(name, l.Prefix) {
 			reply.Names = append(reply.Names, NameState{Name: name, Presence: Presence{}.Uncertain()})
 		}
@@ -177,32 +177,32 @@ func (l *List) wants(s Presence) bool {
 	if l.Siblings {
 		return s.Values > 1
 	}
-	return l.Removed || !s.nothing()
+	return l.Removed || !s.IsAbsent()
 }
 
-// share is how many names to ask of each node: a little more than it has on average of
+// namesPerNode is how many names to ask of each node: a little more than it has on average of
 // so many.
-func share(p plan, l List) int {
-	return min(l.Limit, l.Limit*l.N*5/4/len(p.view.Members())+16)
+func namesPerNode(p Plan, l List) int {
+	return min(l.Limit, l.Limit*l.N*5/4/len(p.View.Members())+16)
 }
 
-// askLists asks as many nodes as are needed for one list each.
-func (c *Coordinator) askLists(ctx context.Context, p plan, l List, b bucket.Entry, after string) ([]answerOf, *coverage, error) {
-	here := c.here(p.view)
-	planAt := func(at ring.Partition) plan { return planOf(p.view, at, l.N).across(b.Widths) }
-	covered := newCoverage(p.view.Partitions(), planAt, l.R, func(ids []kv.NodeID) { c.latencies.order(ids, here.class) })
+// fetchLists asks as many nodes as are needed for one list each.
+func (c *Lister) fetchLists(ctx context.Context, p Plan, l List, b bucket.Entry, after string) ([]NodeList, *coverage, error) {
+	here := c.Locality(p.View)
+	planAt := func(at ring.Partition) Plan { return NewPartitionPlan(p.View, at, l.N).WithWidths(b.Widths) }
+	covered := newCoverage(p.View.Partitions(), planAt, l.R, func(ids []kv.NodeID) { c.Latencies.Sort(ids, here.Class) })
 	req := ListRequest{
-		Bucket: l.Bucket, Prefix: l.Prefix, After: after, N: max(l.N, planAt(0).wide), Limit: share(p, l), At: c.Clock.Now(),
+		Bucket: l.Bucket, Prefix: l.Prefix, After: after, N: max(l.N, planAt(0).MaxN), Limit: namesPerNode(p, l), At: c.Clock.Now(),
 		Latest: b.Policy() == bucket.LWW,
 	}
-	calls := askAside[kv.NodeID, ListReply](c, len(covered.nodes))
-	var lists []answerOf
-	timer := c.timer(late(ctx))
-	defer c.recycle(timer)
+	calls := NewCalls[kv.NodeID, ListReply](c.Pool, len(covered.nodes))
+	var lists []NodeList
+	timer := c.AcquireTimer(RescueDelay(ctx))
+	defer c.ReleaseTimer(timer)
 	for {
-		for _, id := range covered.next() {
-			calls.ask(id, func() (ListReply, error) {
-				return send(p, func(f Fence) (ListReply, error) {
+		for _, id := range covered.nextNodes() {
+			calls.Go(id, func() (ListReply, error) {
+				return Call(p, func(f Fence) (ListReply, error) {
 					asked := req
 					asked.Fence = f
 					return c.Replicas.Names(ctx, id, asked)
@@ -210,37 +210,37 @@ func (c *Coordinator) askLists(ctx context.Context, p plan, l List, b bucket.Ent
 			})
 		}
 		switch state, at := covered.progress(); state {
-		case reached:
+		case Reached:
 			return lists, covered, nil
-		case lost:
-			return nil, nil, uncovered(ctx, planAt(at), covered.tallies[at])
-		case pending:
+		case Lost:
+			return nil, nil, ShortfallError(ctx, planAt(at), covered.tallies[at])
+		case Pending:
 		}
 		select {
-		case a := <-calls.inbox:
-			if stale := p.newer(a.err); stale != nil {
+		case a := <-calls.Results:
+			if stale := NewerView(p, a.Err); stale != nil {
 				return nil, nil, stale
 			}
-			covered.answered(a.from, a.got.Behind, a.err)
-			if a.err == nil {
-				lists = append(lists, answerOf{a.got, a.from})
+			covered.recordReply(a.From, a.Value.Behind, a.Err)
+			if a.Err == nil {
+				lists = append(lists, NodeList{a.Value, a.From})
 			}
 		case <-timer.C:
 			covered.late = true
 		case <-ctx.Done():
-			covered.end()
+			covered.handleDeadline()
 		}
 	}
 }
 
-// uncovered is the error of a list for which too few owners of a partition answered.
-func uncovered(ctx context.Context, p plan, t *Tally) error {
-	e := p.shortfall(unreachedCode(ctx), t)
+// ShortfallError is the error of a list for which too few owners of a partition answered.
+func ShortfallError(ctx context.Context, p Plan, t *Tally) error {
+	e := p.ShortfallError(ShortfallCode(ctx), t)
 	e.R = t.Need()
-	e.Message = fmt.Sprintf("too few owners of a part of the keys answered: %s", p.state(t))
+	e.Message = fmt.Sprintf("too few owners of a part of the keys answered: %s", p.DescribeTally(t))
 	for _, id := range t.Owners() {
-		v, _ := t.vote(id)
-		if theirs, ok := errors.AsType[*kv.Error](v.reason); ok && theirs.Code == kv.CodeNotReady {
+		v, _ := t.VoteOf(id)
+		if theirs, ok := errors.AsType[*kv.Error](v.Reason); ok && theirs.Code == kv.CodeNotReady {
 			e.Code, e.RetryAfter = kv.CodeNotReady, max(e.RetryAfter, theirs.RetryAfter)
 		}
 	}
@@ -249,13 +249,13 @@ func uncovered(ctx context.Context, p plan, t *Tally) error {
 
 // readDiffering reads those of names on which the owners do not agree. With homes, a key may have items that no
 // owner has reported, because they were pending.
-func (c *Coordinator) readDiffering(ctx context.Context, l List, names []mergedName, homed bool) error {
+func (c *Lister) readDiffering(ctx context.Context, l List, names []MergedName, homed bool) error {
 	var reads errgroup.Group
 	reads.SetLimit(readsAtOnce)
 	for i := range names {
-		if m := &names[i]; !m.agreed {
+		if m := &names[i]; !m.Agreed {
 			reads.Go(func() (err error) {
-				m.Presence, err = c.presence(ctx, l.Options, kv.Key{Bucket: l.Bucket, Name: m.Name}, m.Items != 0 || homed)
+				m.Presence, err = c.readPresence(ctx, l.Options, kv.Key{Bucket: l.Bucket, Name: m.Name}, m.Items != 0 || homed)
 				return err
 			})
 		}
@@ -263,8 +263,8 @@ func (c *Coordinator) readDiffering(ctx context.Context, l List, names []mergedN
 	return reads.Wait()
 }
 
-// presence reads what a client sees of a key, under which there may be items.
-func (c *Coordinator) presence(ctx context.Context, o Options, key kv.Key, items bool) (s Presence, err error) {
+// readPresence reads what a client sees of a key, under which there may be items.
+func (c *Lister) readPresence(ctx context.Context, o Options, key kv.Key, items bool) (s Presence, err error) {
 	got, err := c.Get(ctx, Get{Options: o, Key: key, NoValues: true})
 	if s.Values = len(got.Values); err != nil || !items {
 		return s, err

@@ -227,8 +227,8 @@ func drawBucket(random *rand.Rand) bucketOf {
 	return b
 }
 
-func (b bucketOf) list(i int, after string, limit int) answerOf {
-	a := answerOf{from: kv.NodeID(i)}
+func (b bucketOf) list(i int, after string, limit int) NodeList {
+	a := NodeList{From: kv.NodeID(i)}
 	for name, state := range b.lists[i] {
 		if name > after {
 			a.Names = append(a.Names, NameState{Name: name, Digest: state})
@@ -250,14 +250,14 @@ func TestMergeLists(t *testing.T) {
 		for more := true; more; {
 			i := random.IntN(3)
 			j := (i + 1 + random.IntN(2)) % 3
-			lists := []answerOf{b.list(i, after, 1+random.IntN(4)), b.list(j, after, 1+random.IntN(4))}
-			var names []mergedName
-			names, more = mergeLists(lists, func(kv.NodeID, string) bool { return true })
+			lists := []NodeList{b.list(i, after, 1+random.IntN(4)), b.list(j, after, 1+random.IntN(4))}
+			var names []MergedName
+			names, more = Merge(lists, func(kv.NodeID, string) bool { return true })
 			if more && len(names) == 0 {
 				t.Fatalf("seed %d: an empty page behind %q, of %+v", seed, after, lists)
 			}
 			for _, m := range names {
-				if m.Name <= after || m.agreed && m.Digest != b.newest[m.Name] {
+				if m.Name <= after || m.Agreed && m.Digest != b.newest[m.Name] {
 					t.Fatalf("seed %d: behind %q: %+v of %+v", seed, after, m, lists)
 				}
 				after, got[m.Name] = m.Name, true
@@ -283,25 +283,26 @@ func TestCoverage(t *testing.T) {
 	for seed := range trials.Of(200) {
 		random := rand.New(rand.NewPCG(seed, 2))
 		need := []Count{One, Quorum, All}[random.IntN(3)]
-		c := newCoverage(view.Partitions(), func(p ring.Partition) plan { return planOf(view, p, 3) }, need, func(ids []kv.NodeID) {
+		planAt := func(p ring.Partition) Plan { return NewPartitionPlan(view, p, 3) }
+		c := newCoverage(view.Partitions(), planAt, need, func(ids []kv.NodeID) {
 			random.Shuffle(len(ids), func(i, j int) { ids[i], ids[j] = ids[j], ids[i] })
 		})
 		bad := map[kv.NodeID]bool{}
 		for range random.IntN(3) {
 			bad[kv.NodeID(1+random.IntN(7))] = true
 		}
-		state, asked := pending, 0
-		for state == pending {
-			ask := c.next()
+		state, asked := Pending, 0
+		for state == Pending {
+			ask := c.nextNodes()
 			if len(ask) == 0 {
 				t.Fatalf("seed %d: nobody is asked", seed)
 			}
 			for _, id := range ask {
 				var err error
 				if asked++; bad[id] {
-					err = errSilent
+					err = ErrNoReply
 				}
-				c.answered(id, nil, err)
+				c.recordReply(id, nil, err)
 			}
 			state, _ = c.progress()
 		}
@@ -312,7 +313,7 @@ func TestCoverage(t *testing.T) {
 				possible = possible && len(well) >= need.Of(3)
 			}
 		}
-		if (state == reached) != possible {
+		if (state == Reached) != possible {
 			t.Errorf("seed %d: %v, possible %v", seed, state, possible)
 		}
 		if need == One && len(bad) == 0 && asked == 7 {

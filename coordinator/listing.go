@@ -45,8 +45,8 @@ type Presence struct {
 	Items  uint8 // of which kinds there are items: a bit for each, see Has
 }
 
-// unsure, in place of a kind, says that there may be fewer items.
-const unsure kv.ItemKind = 0
+// KindUncertain, in place of a kind, says that there may be fewer items.
+const KindUncertain kv.ItemKind = 0
 
 // Has reports whether there are items of a kind.
 func (s Presence) Has(kind kv.ItemKind) bool { return s.Items&(1<<kind) != 0 }
@@ -58,36 +58,36 @@ func (s Presence) With(kind kv.ItemKind, known bool) Presence {
 		return s
 	}
 	if !known {
-		s.Items |= 1 << unsure
+		s.Items |= 1 << KindUncertain
 	}
 	s.Items |= 1 << kind
 	return s
 }
 
 // Uncertain returns s with a mark that the key must be read to know what it shows.
-func (s Presence) Uncertain() Presence { return s.With(unsure, false) }
+func (s Presence) Uncertain() Presence { return s.With(KindUncertain, false) }
 
-// nothing reports whether a client is shown that there is no such key.
-func (s Presence) nothing() bool { return s == Presence{} }
+// IsAbsent reports whether a client is shown that there is no such key.
+func (s Presence) IsAbsent() bool { return s == Presence{} }
 
-// answerOf is the list that one node answered.
-type answerOf struct {
+// NodeList is the list that one node answered.
+type NodeList struct {
 	ListReply
 
-	from kv.NodeID
+	From kv.NodeID
 }
 
-// mergedName is a key that nodes have told of. If those that count do not agree, it
+// MergedName is a key that nodes have told of. If those that count do not agree, it
 // must be read to know what it shows.
-type mergedName struct {
+type MergedName struct {
 	NameState
-	agreed bool
+	Agreed bool
 }
 
-// mergeLists joins lists in the order of names. counts says whose answers count for a
+// Merge joins lists in the order of names. counts says whose answers count for a
 // name. What comes behind the last name of a list that goes on is not known yet: the
 // page ends at the first of these. Lists that are complete set no end.
-func mergeLists(lists []answerOf, counts func(from kv.NodeID, name string) bool) (names []mergedName, more bool) {
+func Merge(lists []NodeList, counts func(from kv.NodeID, name string) bool) (names []MergedName, more bool) {
 	end := ""
 	for _, l := range lists {
 		if last := len(l.Names) - 1; l.More && last >= 0 && (!more || l.Names[last].Name < end) {
@@ -95,51 +95,51 @@ func mergeLists(lists []answerOf, counts func(from kv.NodeID, name string) bool)
 		}
 	}
 	for m := (merger{lists, make([]int, len(lists))}); ; {
-		name, found := m.first()
+		name, found := m.firstName()
 		if !found || more && name > end {
 			return names, more
 		}
-		names = append(names, m.take(name, counts))
+		names = append(names, m.mergeName(name, counts))
 	}
 }
 
 // merger is how far lists are joined.
 type merger struct {
-	lists []answerOf
+	lists []NodeList
 	next  []int // of each list
 }
 
-// at returns what comes next in a list, nil behind its end.
-func (m merger) at(i int) *NameState {
+// peek returns what comes next in a list, nil behind its end.
+func (m merger) peek(i int) *NameState {
 	if m.next[i] == len(m.lists[i].Names) {
 		return nil
 	}
 	return &m.lists[i].Names[m.next[i]]
 }
 
-// first returns the first name that comes next in any list.
-func (m merger) first() (name string, found bool) {
+// firstName returns the first name that comes next in any list.
+func (m merger) firstName() (name string, found bool) {
 	for i := range m.lists {
-		if s := m.at(i); s != nil && (!found || s.Name < name) {
+		if s := m.peek(i); s != nil && (!found || s.Name < name) {
 			name, found = s.Name, true
 		}
 	}
 	return name, found
 }
 
-// take joins what the lists tell of the name that comes first.
-func (m merger) take(name string, counts func(from kv.NodeID, name string) bool) mergedName {
-	all := mergedName{agreed: true}
+// mergeName joins what the lists tell of the name that comes first.
+func (m merger) mergeName(name string, counts func(from kv.NodeID, name string) bool) MergedName {
+	all := MergedName{Agreed: true}
 	for i, l := range m.lists {
-		s := m.at(i)
+		s := m.peek(i)
 		if s == nil || s.Name != name {
-			all.agreed = all.agreed && !counts(l.from, name)
+			all.Agreed = all.Agreed && !counts(l.From, name)
 			continue
 		}
 		if all.Name == "" {
 			all.NameState = *s
 		}
-		all.agreed = all.agreed && all.NameState == *s && !s.Has(unsure)
+		all.Agreed = all.Agreed && all.NameState == *s && !s.Has(KindUncertain)
 		all.Items |= s.Items
 		m.next[i]++
 	}
@@ -170,7 +170,7 @@ func DecodeListRequest(b []byte) (ListRequest, error) {
 	r := ListRequest{Fence: readFence(rd)}
 	r.Bucket, r.Prefix, r.After = rd.String(kv.MaxBucketBytes), rd.String(kv.MaxKeyBytes), rd.String(kv.MaxKeyBytes)
 	r.N, r.Limit, r.At, r.Latest = readN(rd), rd.Count(0, MaxList), kv.HLC(rd.Uvarint()), rd.Bool()
-	return r, openMessage(rd, "list request")
+	return r, closeExtensible(rd, "list request")
 }
 
 // Append appends the encoding of r.
@@ -207,5 +207,5 @@ func DecodeListReply(b []byte) (ListReply, error) {
 	if r.More && len(r.Names) == 0 {
 		rd.Fail(wire.ErrBadValue)
 	}
-	return r, openMessage(rd, "list reply")
+	return r, closeExtensible(rd, "list reply")
 }

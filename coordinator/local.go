@@ -14,11 +14,11 @@ import (
 // assignLocally gives the write its dot in this node's record. The record is on its
 // way to the other owners then, while the local commit is still under way: a write
 // costs the slowest of its w.
-func (c *Coordinator) assignLocally(ctx context.Context, pl plan, in intent) (*replication, error) {
+func (c *Writer) assignLocally(ctx context.Context, pl Plan, in WriteRequest) (*Replication, error) {
 	given := newBlobs(&in)
 	for {
-		s, err := c.assignOnce(ctx, pl, in, given)
-		if errors.Is(err, errQueue) {
+		s, err := c.AssignOnce(ctx, pl, in, given)
+		if errors.Is(err, errNeedsLog) {
 			in.queued = true
 			continue
 		}
@@ -27,36 +27,36 @@ func (c *Coordinator) assignLocally(ctx context.Context, pl plan, in intent) (*r
 			return s, err
 		}
 		for _, d := range missing.Dots {
-			b, err := c.blobOf(ctx, in.Key, in.known, d)
+			b, err := c.FetchBlob(ctx, in.Key, in.Known, d)
 			if err != nil {
-				return nil, beforeWrite(err)
+				return nil, NotStarted(err)
 			}
 			given = append(given, b)
 		}
 	}
 }
 
-func newBlobs(in *intent) []kv.Blob {
+func newBlobs(in *WriteRequest) []kv.Blob {
 	if in.Tombstone || len(in.Value) <= kv.InlineLimit || len(in.Ops) > 0 {
 		return nil
 	}
 	return []kv.Blob{{Data: in.Value}} // its dot is not known yet
 }
 
-// blobOf fetches the external value that is among the findings under d.
-func (c *Coordinator) blobOf(ctx context.Context, key kv.Key, known *findings, d vclock.Dot) (kv.Blob, error) {
+// FetchBlob fetches the external value that is among the findings under d.
+func (c *Reader) FetchBlob(ctx context.Context, key kv.Key, known *ReadResult, d vclock.Dot) (kv.Blob, error) {
 	if known == nil {
-		return kv.Blob{}, errUntold(d)
+		return kv.Blob{}, unknownDotError(d)
 	}
-	at, found, i := known.holding(key, d)
+	at, found, i := known.findDot(key, d)
 	if i < 0 {
-		return kv.Blob{}, errUntold(d)
+		return kv.Blob{}, unknownDotError(d)
 	}
-	data, err := c.external(ctx, at, found, found.merged.Live[i])
+	data, err := c.fetchExternal(ctx, at, found, found.Merged.Live[i])
 	return kv.Blob{Dot: d, Data: data}, err
 }
 
-func errUntold(d vclock.Dot) error { return fmt.Errorf("no owner told of %v", d) }
+func unknownDotError(d vclock.Dot) error { return fmt.Errorf("no owner told of %v", d) }
 
 // stage is how far a write is in the local record.
 type stage uint8
@@ -68,130 +68,130 @@ const (
 	withdrawn
 )
 
-var errSlowDisk = &kv.Error{
+var ErrSlowDisk = &kv.Error{
 	Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "the disk of the node does not keep up: try again in a moment",
 }
 
 var errWithdrawn = errors.New("withdrawn before a dot was given")
 
-// assignOnce runs assign in one read-modify-write, from which the record goes to the
+// AssignOnce runs assign in one read-modify-write, from which the record goes to the
 // other owners. If the store does not get to it in good time, the update is
 // withdrawn, and so has certainly done nothing.
-func (c *Coordinator) assignOnce(ctx context.Context, pl plan, in intent, given []kv.Blob) (*replication, error) {
-	s := &replication{Coordinator: c, ctx: ctx, in: in, given: given}
+func (c *Writer) AssignOnce(ctx context.Context, pl Plan, in WriteRequest, given []kv.Blob) (*Replication, error) {
+	s := &Replication{Writer: c, Context: ctx, Request: in, given: given}
 	if in.needsLog() {
-		return s, s.commitInLog(pl)
+		return s, in.Home.CommitInLog(s, pl)
 	}
-	s.prepare(pl)
-	if err := s.submit(pl); err != nil {
-		return nil, beforeDot(err)
+	s.prepareBroadcast(pl)
+	if err := s.Submit(pl); err != nil {
+		return nil, NotAssigned(err)
 	}
-	return s, s.awaitDot()
+	return s, s.AwaitDot()
 }
 
-// prepare makes the first round ready.
-func (s *replication) prepare(pl plan) {
-	if s.in.round == nil || len(s.in.round.steps) > 0 { // applies and trims are not the writes of clients
-		s.first.inbox.timed = s.stopwatch(pl, s.in.Key, s.in.W)
+// prepareBroadcast makes the first round ready.
+func (s *Replication) prepareBroadcast(pl Plan) {
+	if s.Request.LogRound == nil || s.Request.LogRound.HasSteps() { // applies and trims are not the writes of clients
+		s.first.inbox.timed = s.startStopwatch(pl, s.Request.Key, s.Request.W)
 	}
-	s.enter(&s.first, pl)
+	s.beginBroadcast(&s.first, pl)
 }
 
-// submit hands the write to the local store.
-func (s *replication) submit(pl plan) error {
-	size, removes := s.setSlots(pl), s.in.removes()
-	if s.in.round != nil {
-		size, removes = s.in.round.estimate()
+// Submit hands the write to the local store.
+func (s *Replication) Submit(pl Plan) error {
+	size, removes := s.SetSlots(pl), s.Request.OnlyRemoves()
+	if s.Request.LogRound != nil {
+		size, removes = s.Request.LogRound.EstimateSize()
 	}
 	return s.Local.Assign(AssignRequest{
-		Home: s.in.home.epoch(), Slots: s.slots, Fence: pl.view.Digest(), Durability: s.in.Durability, Size: size, Removes: removes,
+		Home: s.Request.epoch(), Slots: s.Slots, Fence: pl.View.Digest(), Durability: s.Request.Durability, Size: size, Removes: removes,
 		Decide: s.decide, Done: s.commit.end,
 	})
 }
 
-// setSlots names the records that the write may change, and returns about how many bytes it stores.
-func (s *replication) setSlots(pl plan) (size int) {
+// SetSlots names the records that the write may change, and returns about how many bytes it stores.
+func (s *Replication) SetSlots(pl Plan) (size int) {
 	slots := s.slot[:]
-	s.slot[0] = kv.Slot{Target: s.in.standInFor, Partition: uint16(pl.partition), Key: s.in.Key}
-	if len(s.in.Ops) > 0 {
-		keys := s.in.records()[1:]
+	s.slot[0] = kv.Slot{Target: s.Request.standInFor, Partition: uint16(pl.Partition), Key: s.Request.Key}
+	if len(s.Request.Ops) > 0 {
+		keys := s.Request.RecordKeys()[1:]
 		slots = slices.Grow(slots, len(keys))
 		for _, key := range keys {
-			slots = append(slots, kv.Slot{Partition: uint16(pl.partition), Key: key})
+			slots = append(slots, kv.Slot{Partition: uint16(pl.Partition), Key: key})
 		}
 	}
-	size = s.in.bytes() + 256*len(slots)
+	size = s.Request.Size() + 256*len(slots)
 	for _, b := range s.given {
 		size += len(b.Data)
 	}
-	s.slots = slots
+	s.Slots = slots
 	return size
 }
 
 // decide is called in the store's serial order.
-func (s *replication) decide(at Held) ([]Made, error) {
-	if s.ctx.Err() != nil || !s.advance(waiting, deciding) {
+func (s *Replication) decide(at Held) ([]Made, error) {
+	if s.Context.Err() != nil || !s.advanceStage(waiting, deciding) {
 		return nil, errWithdrawn
 	}
 	if err := s.checkDirect(at.Records[0]); err != nil {
 		return nil, err
 	}
-	if err := s.makeChanges(at); err != nil {
+	if err := s.MakeChanges(at); err != nil {
 		return nil, err
 	}
-	if len(s.all) > 0 {
-		s.replicate()
+	if len(s.Changes) > 0 {
+		s.startSends()
 	} else {
-		s.inbox.lower()
+		s.inbox.expectOne()
 	}
-	s.advance(deciding, assigned)
-	return s.all, nil
+	s.advanceStage(deciding, assigned)
+	return s.Changes, nil
 }
 
-// makeChanges decides what the write makes of the records in its slots.
-func (s *replication) makeChanges(at Held) (err error) {
-	s.in.ahead = s.Clock.Ahead()
+// MakeChanges decides what the write makes of the records in its slots.
+func (s *Replication) MakeChanges(at Held) (err error) {
+	s.Request.ClockOffset = s.Clock.Ahead()
 	switch {
-	case s.in.round != nil:
+	case s.Request.LogRound != nil:
 		s.reap = at.Reap
-		s.all, err = s.in.round.decide(s, at)
+		s.Changes, err = s.Request.LogRound.Decide(s, at)
 		return err
-	case len(s.in.Ops) > 0:
+	case len(s.Request.Ops) > 0:
 		return s.makeEdit(at)
 	}
 	return s.makeWrite(at)
 }
 
 // makeWrite makes of the key's own record what the write asks for.
-func (s *replication) makeWrite(at Held) error {
-	if err := s.in.checkStanding(at); err != nil {
+func (s *Replication) makeWrite(at Held) error {
+	if err := s.Request.checkInSync(at); err != nil {
 		return err
 	}
-	if s.in.home != nil {
-		if err := s.in.home.checkCaughtUp(at.Records[0]); err != nil {
+	if s.Request.Home != nil {
+		if err := s.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
 			return err
 		}
 	}
-	made, err := assign(&s.in, at, s.mint, s.Clock.Time())
+	made, err := assign(&s.Request, at, s.NewActor, s.Clock.Time())
 	if err != nil {
 		return err
 	}
-	if s.in.home != nil {
-		made.record = s.in.byHome(made.record, at.Records[0])
+	if s.Request.Home != nil {
+		made.record = s.Request.StampVersion(made.record, at.Records[0])
 	}
-	blobs, err := made.blobs(at.Records[0], s.given)
+	blobs, err := made.neededBlobs(at.Records[0], s.given)
 	if err != nil {
 		return err
 	}
-	s.assignment = made
-	s.own[0] = Made{Slot: s.slot[0], Record: made.record, Encoded: kv.AppendRecord(nil, made.record), Blobs: blobs, dot: made.dot}
-	s.all = s.own[:]
+	s.Assignment = made
+	s.own[0] = Made{Slot: s.slot[0], Record: made.record, Encoded: kv.AppendRecord(nil, made.record), Blobs: blobs, Dot: made.dot}
+	s.Changes = s.own[:]
 	return nil
 }
 
-// advance moves the write on, unless it is elsewhere than expected.
-func (s *replication) advance(from, to stage) bool {
+// advanceStage moves the write on, unless it is elsewhere than expected.
+func (s *Replication) advanceStage(from, to stage) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.stage != from {
@@ -199,42 +199,42 @@ func (s *replication) advance(from, to stage) bool {
 	}
 	s.stage = to
 	if s.impatient {
-		s.first.inbox.call()
+		s.first.inbox.wakeReader()
 	}
 	return true
 }
 
-// awaitDot returns nil once the store has given the write its dot. To wake up only once, it
+// AwaitDot returns nil once the store has given the write its dot. To wake up only once, it
 // waits on until enough owners have answered or one has failed, for a limited time. If the
-// store has not begun the write by then, awaitDot withdraws it and returns errSlowDisk. A home
+// store has not begun the write by then, AwaitDot withdraws it and returns ErrSlowDisk. A home
 // does so only if its store hangs.
-func (s *replication) awaitDot() error {
-	patience := late(s.ctx) / 2 // before the routing loses patience with this node
-	if s.in.home != nil {
-		if patience = patienceWithHome(s.ctx); s.diskHangs() && s.withdraw() {
-			return errSlowDisk
+func (s *Replication) AwaitDot() error {
+	patience := RescueDelay(s.Context) / 2 // before the routing loses patience with this node
+	if s.Request.Home != nil {
+		if patience = HomeDelay(s.Context); s.DiskHangs() && s.tryWithdraw() {
+			return ErrSlowDisk
 		}
 	}
-	timer := s.timer(patience - s.waited)
-	defer s.recycle(timer)
+	timer := s.AcquireTimer(patience - s.Waited)
+	defer s.ReleaseTimer(timer)
 	var closing <-chan struct{}
-	if s.in.round != nil { // no client waits for a round, so Close must not either
-		closing = s.base.Done()
+	if s.Request.LogRound != nil { // no client waits for a round, so Close must not either
+		closing = s.Lifetime.Done()
 	}
 	for {
 		select {
 		case <-s.inbox.wake:
 		case <-closing:
-			if closing = nil; s.withdraw() {
-				return MarkNotRun(errClosed)
+			if closing = nil; s.tryWithdraw() {
+				return MarkNotRun(ErrClosed)
 			}
 		case <-timer.C:
-			s.waited = max(s.waited, patience)
-			if s.in.home != nil {
+			s.Waited = max(s.Waited, patience)
+			if s.Request.Home != nil {
 				return s.awaitBusyStore()
 			}
-			if s.withdraw() {
-				return errSlowDisk
+			if s.tryWithdraw() {
+				return ErrSlowDisk
 			}
 		}
 		if assigned, err := s.hasDot(); assigned || err != nil {
@@ -243,23 +243,23 @@ func (s *replication) awaitDot() error {
 	}
 }
 
-// awaitBusyStore is awaitDot for a write that is late at its home. It waits until the deadline, unless the store hangs.
-func (s *replication) awaitBusyStore() error {
+// awaitBusyStore is AwaitDot for a write that is late at its home. It waits until the deadline, unless the store hangs.
+func (s *Replication) awaitBusyStore() error {
 	if assigned, err := s.hasDot(); assigned || err != nil {
 		return err
 	}
-	m := s.watch(s.ctx, s.Self)
-	defer s.unwatch(m, false)
-	for hangs, expired := m.failure(), s.ctx.Done(); ; {
+	m := s.Watch(s.Context, s.Self)
+	defer s.Unwatch(m, false)
+	for hangs, expired := m.Failure(), s.Context.Done(); ; {
 		var refusal error
 		select {
 		case <-s.inbox.wake:
 		case <-hangs:
-			hangs, refusal = nil, errSlowDisk
+			hangs, refusal = nil, ErrSlowDisk
 		case <-expired:
-			expired, refusal = nil, errNoTurn
+			expired, refusal = nil, ErrQueueTimeout
 		}
-		if refusal != nil && s.withdraw() {
+		if refusal != nil && s.tryWithdraw() {
 			return refusal
 		}
 		if assigned, err := s.hasDot(); assigned || err != nil {
@@ -268,12 +268,12 @@ func (s *replication) awaitBusyStore() error {
 	}
 }
 
-// withdraw takes the write back if nothing was decided yet.
-func (s *replication) withdraw() bool { return s.advance(waiting, withdrawn) }
+// tryWithdraw takes the write back if nothing was decided yet.
+func (s *Replication) tryWithdraw() bool { return s.advanceStage(waiting, withdrawn) }
 
 // hasDot reports whether the write has its dot, or why it will get none. If the
 // decision is being made at this very moment, its end wakes the write's goroutine.
-func (s *replication) hasDot() (bool, error) {
+func (s *Replication) hasDot() (bool, error) {
 	ended, err := s.commit.result() // before the look at the stage, which the decision moves first
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -282,14 +282,14 @@ func (s *replication) hasDot() (bool, error) {
 	}
 	s.impatient = true
 	if ended {
-		return false, beforeDot(err)
+		return false, NotAssigned(err)
 	}
 	return false, nil
 }
 
-// blobs are the external values that the record needs and old does not have,
+// neededBlobs are the external values that the record needs and old does not have,
 // the write's own under its new dot.
-func (a assignment) blobs(old kv.Record, given []kv.Blob) ([]kv.Blob, error) {
+func (a Assignment) neededBlobs(old kv.Record, given []kv.Blob) ([]kv.Blob, error) {
 	var out []kv.Blob
 	var missing []vclock.Dot
 	for _, v := range a.record.Live {
@@ -308,3 +308,23 @@ func (a assignment) blobs(old kv.Record, given []kv.Blob) ([]kv.Blob, error) {
 	}
 	return out, nil
 }
+
+// Init prepares a write for which no goroutine waits. notify is called, on any goroutine, whenever enough replicas may
+// have replied or one has failed. The caller then starts the write with [Replication.Submit].
+func (s *Replication) Init(ctx context.Context, c *Writer, pl Plan, in WriteRequest, notify func()) {
+	*s = Replication{Writer: c, Context: ctx, Request: in}
+	s.first.inbox.notify = notify
+	s.prepareBroadcast(pl)
+}
+
+// Abort ends a write that the local store has refused.
+func (s *Replication) Abort(err error) { s.commit.end(err) }
+
+// CommitResult reports whether the local commit has ended, and with which error.
+func (s *Replication) CommitResult() (ended bool, err error) { return s.commit.result() }
+
+// CommitDone returns a channel that is closed when the local commit has ended.
+func (s *Replication) CommitDone() <-chan struct{} { return s.commit.doneChan() }
+
+// Detach lets the sends of a write go on without anybody waiting for them. It takes the place of [Replication.Run].
+func (s *Replication) Detach() { s.lifetime.release() }

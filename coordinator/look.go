@@ -25,11 +25,11 @@ type Look struct {
 	// Absence, if not nil, is filled in with what the replicas hold when nothing is shown. It requires Kinds.
 	Absence *Absence
 
-	counts  []kv.ItemKind // see [Coordinator.Count]
-	scores  *kv.Scores    // see [Coordinator.ByScore]
-	records bool          // are wanted, too
-	tails   bool          // the tails of long names are wanted for the first Items, up to maxLookBytes
-	atomic  bool          // see [readsAtomically]
+	Counts      []kv.ItemKind // see [Coordinator.Count]
+	scores      *kv.Scores    // see [Coordinator.ByScore]
+	WithRecords bool          // are wanted, too
+	tails       bool          // the tails of long names are wanted for the first Items, up to maxLookBytes
+	Atomic      bool          // see [ReadsAtomically]
 }
 
 // Absence is what the replicas hold of a key that shows nothing. It tells a delete from an expiry, and both from a key that
@@ -40,10 +40,10 @@ type Absence struct {
 	Items []ItemCount // for each replica and kind
 }
 
-func (f *findings) absence(over kv.HLC) Absence {
-	a := Absence{Own: f.merged, Over: over}
-	for i := range f.replies {
-		if r := &f.replies[i]; r.err == nil && r.Standing && r.Under != nil {
+func (f *ReadResult) buildAbsence(over kv.HLC) Absence {
+	a := Absence{Own: f.Merged, Over: over}
+	for i := range f.Replies {
+		if r := &f.Replies[i]; r.Err == nil && r.Standing && r.Under != nil {
 			a.Items = append(a.Items, r.Under.Counts...)
 		}
 	}
@@ -59,9 +59,9 @@ type Looked struct {
 	Over  kv.HLC  // what was stamped under the key before is gone
 	Kinds []kv.ItemKind
 
-	counts []itemCount // as they were asked for
-	sums   []itemSum   // of the same
-	places places
+	Counts []KindCount // as they were asked for
+	Sums   []ItemSum   // of the same
+	places scorePlaces
 }
 
 // Shown is a value as it is shown: the latest, with all that was added to it.
@@ -74,7 +74,7 @@ type Shown struct {
 	Meta        []kv.Meta
 	Stamp       kv.HLC
 
-	record *kv.Record // with the value in it, if a [Look] asks for records
+	Record *kv.Record // with the value in it, if a [Look] asks for records
 }
 
 // ShownOf returns what a record shows that was stamped at over or later. last is the value in it,
@@ -106,61 +106,60 @@ type Shelf struct {
 
 // Bounds of one look.
 const (
-	MaxRange  = 1000 // of shown items
-	leastPage = 32   // records: some may show nothing
+	MinPage = 32 // records: some may show nothing
 	// maxLookBytes is after how many bytes of values a page ends.
 	maxLookBytes = 4 << 20
 )
 
 // Look reads what stands under a key from r of its n owners. The error is a
 // [kv.Error]; that there is nothing is none.
-func (c *Coordinator) Look(ctx context.Context, l Look) (Looked, error) {
-	widths, err := c.prepare(ctx, &l)
+func (c *Reader) Look(ctx context.Context, l Look) (Looked, error) {
+	widths, err := c.PrepareLook(ctx, &l)
 	if err != nil {
-		return Looked{}, asRead(err)
+		return Looked{}, WithoutOutcome(err)
 	}
-	ctx, cancel := c.within(ctx, l.Timeout)
+	ctx, cancel := c.WithTimeout(ctx, l.Timeout)
 	defer cancel()
 	var got Looked
-	err = c.restarting(ctx, l.Key, l.N, func(p plan) error {
-		if err := p.check("r", l.R); err != nil {
+	err = c.RunWithPlan(ctx, l.Key, l.N, func(p Plan) error {
+		if err := p.CheckCount("r", l.R); err != nil {
 			return err
 		}
-		p = p.across(widths)
-		found, err := c.lookOnce(ctx, p, l, leastPage)
+		p = p.WithWidths(widths)
+		found, err := c.lookOnce(ctx, p, l, MinPage)
 		if err == nil {
-			if got, err = c.looked(ctx, p, l, found); l.Absence != nil && !got.Shows() {
-				*l.Absence = found.absence(got.Over)
+			if got, err = c.BuildLooked(ctx, p, l, found); l.Absence != nil && !got.Shows() {
+				*l.Absence = found.buildAbsence(got.Over)
 			}
-			found.by.free()
+			found.release()
 		}
 		if err == nil && l.Kinds && !got.Shows() {
-			got.Kinds, err = c.kinds(ctx, l, got.counts)
+			got.Kinds, err = c.ListKinds(ctx, l, got.Counts)
 		}
 		return err
 	})
-	return got, c.counted(asRead(err))
+	return got, c.CountFailure(WithoutOutcome(err))
 }
 
-// prepare checks a look, and completes it by what its bucket and the cluster say.
-func (c *Coordinator) prepare(ctx context.Context, l *Look) (bucket.Widths, error) {
-	if l.Sloppy || len(l.Items) > MaxOps || len(l.Ranges) > maxRanges {
-		return 0, badRequest("ask for at most %d items, and not with sloppy=true", MaxOps)
+// PrepareLook checks a look, and completes it by what its bucket and the cluster say.
+func (c *Reader) PrepareLook(ctx context.Context, l *Look) (bucket.Widths, error) {
+	if l.Sloppy || len(l.Items) > MaxOps || len(l.Ranges) > MaxRanges {
+		return 0, BadRequest("ask for at most %d items, and not with sloppy=true", MaxOps)
 	}
-	b, err := c.bucket(l.Key)
+	b, err := c.BucketOf(l.Key)
 	if l.N != 0 { // it counts among the first n alone
 		b.Widths = 0
 	}
 	if err == nil {
-		l.Options, err = c.resolve(l.Key, l.Options)
+		l.Options, err = c.ResolveOptions(l.Key, l.Options)
 	}
 	if err == nil {
-		err = c.typed(ctx)
+		err = c.CheckItemSupport(ctx)
 	}
 	if l.Kinds {
-		l.counts = itemKinds
+		l.Counts = ItemKinds
 	}
-	l.atomic = readsAtomically(&b, l.Options)
+	l.Atomic = ReadsAtomically(&b, l.Options)
 	return b.Widths, err
 }
 
@@ -173,47 +172,48 @@ func (l *Looked) Shows() bool {
 		slices.ContainsFunc(l.Pages, func(s Shelf) bool { return len(s.Items) > 0 })
 }
 
-// looked is the answer to a look by what the owners told at first.
-func (c *Coordinator) looked(ctx context.Context, p plan, l Look, found findings) (Looked, error) {
-	s := &shower{Coordinator: c, ctx: ctx, look: l, found: found}
-	got, err := s.own()
+// BuildLooked is the answer to a look by what the owners told at first.
+func (c *Reader) BuildLooked(ctx context.Context, p Plan, l Look, found ReadResult) (Looked, error) {
+	s := &presenter{Reader: c, ctx: ctx, look: l, found: found}
+	got, err := s.showOwn()
 	if err != nil {
 		return Looked{}, err
 	}
-	if got.Items, err = s.items(l.Items); err != nil {
+	if got.Items, err = s.showItems(l.Items); err != nil {
 		return Looked{}, err
 	}
 	if !l.Kinds || !got.Own.There || len(l.Items)+len(l.Ranges) > 0 { // else the owners have not counted
-		got.counts, got.sums, got.places = s.counts(l.counts), found.sums(), found.places(l.scores, l.own || found.by == nil)
+		got.Counts, got.Sums = s.countKinds(l.Counts), found.ItemSums()
+		got.places = found.mergePlaces(l.scores, l.LocalOnly || found.collector == nil)
 	}
 	got.Pages = make([]Shelf, len(l.Ranges))
 	for i, r := range l.Ranges {
 		s.found = found
-		if got.Pages[i], err = s.shelf(p, l, i, r); err != nil {
+		if got.Pages[i], err = s.fillPage(p, l, i, r); err != nil {
 			return Looked{}, err
 		}
 	}
 	return got, nil
 }
 
-// shelf reads on until the i-th range has as much to show as was asked for, or ends. The
+// fillPage reads on until the i-th range has as much to show as was asked for, or ends. The
 // steps grow: where much was removed, there is long nothing to show.
-func (s *shower) shelf(p plan, l Look, i int, r Range) (Shelf, error) {
-	shelf, err := s.page(i, r)
-	for least := leastPage; err == nil && shelf.Next != "" && len(shelf.Items) < r.Limit && s.bytes < maxLookBytes; {
-		least = min(4*least, maxUnder)
+func (s *presenter) fillPage(p Plan, l Look, i int, r Range) (Shelf, error) {
+	shelf, err := s.mergePage(i, r)
+	for least := MinPage; err == nil && shelf.Next != "" && len(shelf.Items) < r.Limit && s.bytes < maxLookBytes; {
+		least = min(4*least, MaxItems)
 		rest := r
 		rest.From, rest.Any, rest.Limit = shelf.Next, 0, r.Limit-len(shelf.Items)
-		l.Items, l.Ranges, l.counts, l.scores, l.Kinds = nil, []Range{rest}, []kv.ItemKind{r.Kind}, nil, false
+		l.Items, l.Ranges, l.Counts, l.scores, l.Kinds = nil, []Range{rest}, []kv.ItemKind{r.Kind}, nil, false
 		if s.found, err = s.readOn(p, l, least, s.found.mostlyRemoved(i)); err != nil {
 			break
 		}
 		i = 0
-		if n, known := s.count(0); known && n == 0 { // all that follows is removed
+		if n, known := s.countKind(0); known && n == 0 { // all that follows is removed
 			return Shelf{Items: shelf.Items}, nil
 		}
 		var more Shelf
-		more, err = s.page(0, rest)
+		more, err = s.mergePage(0, rest)
 		shelf.Items, shelf.Next = append(shelf.Items, more.Items...), more.Next
 	}
 	return shelf, err
@@ -222,19 +222,19 @@ func (s *shower) shelf(p plan, l Look, i int, r Range) (Shelf, error) {
 // readOn reads the next page of a range. In a quorum read, replicas must list removed items, because another
 // replica may have missed the removal. One that is known to be up to date can skip them. So after a page of mostly
 // removed items, readOn asks the home, or this node if a quorum has just reported the same items.
-func (s *shower) readOn(p plan, l Look, least int, skipRemoved bool) (findings, error) {
+func (s *presenter) readOn(p Plan, l Look, least int, skipRemoved bool) (ReadResult, error) {
 	switch {
-	case !skipRemoved || l.own:
-	case l.atomic:
+	case !skipRemoved || l.LocalOnly:
+	case l.Atomic:
 		// A home of release 0.3 returns no items. If the home fails, the quorum may still reply.
-		if found, err := s.readAtHome(s.ctx, p, l.Key, l.query(least).under); err == nil && found.replies[0].Under != nil {
+		if found, err := s.askHome(s.ctx, p, l.Key, l.buildRequest(least).Under); err == nil && found.Replies[0].Under != nil {
 			return found, nil
 		}
-	case s.found.answered(s.Self) && len(s.found.behind()) == 0:
-		if agreed := s.found.sums(); len(agreed) == 1 && agreed[0].known {
+	case s.found.HasReplyFrom(s.Self) && len(s.found.StaleOwners()) == 0:
+		if agreed := s.found.ItemSums(); len(agreed) == 1 && agreed[0].Known {
 			local := l
-			local.own = true
-			if found, err := s.lookOnce(s.ctx, p, local, least); err == nil && slices.Equal(found.sums(), agreed) {
+			local.LocalOnly = true
+			if found, err := s.lookOnce(s.ctx, p, local, least); err == nil && slices.Equal(found.ItemSums(), agreed) {
 				return found, nil
 			}
 		}
@@ -243,14 +243,14 @@ func (s *shower) readOn(p plan, l Look, least int, skipRemoved bool) (findings, 
 }
 
 // mostlyRemoved reports whether a replica has listed more removed items than others in the i-th range.
-func (f *findings) mostlyRemoved(i int) bool {
-	return slices.ContainsFunc(f.replies, func(r reply) bool {
-		if !f.merges(r) || r.Under == nil || i >= len(r.Under.Pages) {
+func (f *ReadResult) mostlyRemoved(i int) bool {
+	return slices.ContainsFunc(f.Replies, func(r Reply) bool {
+		if !f.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {
 			return false
 		}
 		records, shown := r.Under.Pages[i].Records, 0
 		for at := range records {
-			if records[at].Shows(f.merged.Over(r.Under.Clock)) {
+			if records[at].Shows(f.Merged.Over(r.Under.Clock)) {
 				shown++
 			}
 		}
@@ -260,83 +260,83 @@ func (f *findings) mostlyRemoved(i int) bool {
 
 // lookOnce asks the owners once; a little more than is to be shown, for what is
 // removed is told of, too. least is the number of records to ask for at least.
-func (c *Coordinator) lookOnce(ctx context.Context, p plan, l Look, least int) (findings, error) {
-	q := l.query(least)
-	offered := c.offer(p, q.key, q.under.Ranges)
-	found, err := c.collect(ctx, p, q)
-	if err == nil && offered && !found.spread(c.Self) {
-		q.under = q.under.asked(true)
-		found, err = c.collect(ctx, p, q)
+func (c *Reader) lookOnce(ctx context.Context, p Plan, l Look, least int) (ReadResult, error) {
+	q := l.buildRequest(least)
+	offered := c.offerDigests(p, q.Key, q.Under.Ranges)
+	found, err := c.Collect(ctx, p, q)
+	if err == nil && offered && !found.fillMatchingPages(c.Self) {
+		q.Under = q.Under.ForNode(true)
+		found, err = c.Collect(ctx, p, q)
 	}
 	if err != nil {
 		return found, err
 	}
-	c.repairUnder(found, l.Key)
-	return c.settleRead(ctx, l.atomic, p, q, found)
+	c.RequestRepairs(found, l.Key)
+	return c.settleRead(ctx, l.Atomic, p, q, found)
 }
 
-func (l *Look) query(least int) query {
+func (l *Look) buildRequest(least int) ReadRequest {
 	asked := slices.Clone(l.Ranges)
 	for i := range asked {
 		asked[i].Limit = max(least, min(asked[i].Limit, MaxRange)+1)
 	}
 	// With IfNone, replicas do not count the items beside an expired value.
-	u := &Under{Items: l.Items, Ranges: asked, Counts: l.counts, IfNone: l.Kinds && l.Absence == nil, Scores: l.scores}
-	return query{key: l.Key, need: l.R, hedge: l.Hedge, under: u, own: l.own}
+	u := &Under{Items: l.Items, Ranges: asked, Counts: l.Counts, IfNone: l.Kinds && l.Absence == nil, Scores: l.scores}
+	return ReadRequest{Key: l.Key, Need: l.R, Hedge: l.Hedge, Under: u, LocalOnly: l.LocalOnly}
 }
 
-// hearAll has the clocks of all who take part in a look hear of one another.
-func (c *Coordinator) hearAll(replies []reply) {
+// ObserveClocks has the clocks of all who take part in a look hear of one another.
+func (c *Reader) ObserveClocks(replies []Reply) {
 	for _, r := range replies {
-		if r.err == nil && r.Under != nil {
+		if r.Err == nil && r.Under != nil {
 			c.Clock.Hear(r.Under.Clock)
 		}
 	}
 }
 
-// repairUnder has items mended on which owners differ: some at once, the rest by the
+// RequestRepairs has items mended on which owners differ: some at once, the rest by the
 // comparisons of trees.
-func (c *Coordinator) repairUnder(found findings, key kv.Key) {
-	if len(found.behind()) > 0 {
-		c.Repairs.Behind(key, found.plan.n)
+func (c *Reader) RequestRepairs(found ReadResult, key kv.Key) {
+	if len(found.StaleOwners()) > 0 {
+		c.Repairs.Behind(key, found.Plan.N)
 	}
-	for i := range found.items {
-		of := found.of(i + 1)
-		if len(of.behind()) > 0 {
-			c.Repairs.Behind(found.items[i].Of(key), found.plan.n)
+	for i := range found.Items {
+		of := found.RecordAt(i + 1)
+		if len(of.StaleOwners()) > 0 {
+			c.Repairs.Behind(found.Items[i].Of(key), found.Plan.N)
 		}
 	}
 }
 
-// shower turns findings into what a client is shown.
-type shower struct {
-	*Coordinator
+// presenter turns findings into what a client is shown.
+type presenter struct {
+	*Reader
 
 	ctx   context.Context //nolint:containedctx // of the one look
 	look  Look
-	found findings
+	found ReadResult
 	over  kv.HLC
 	bytes int // of the values so far
 }
 
-func (s *shower) own() (Looked, error) {
-	own := s.found.merged
+func (s *presenter) showOwn() (Looked, error) {
+	own := s.found.Merged
 	s.over = own.Over(s.Clock.Now())
 	got := Looked{Over: s.over}
 	if end := own.End(); end != 0 && kv.Instant(end) > s.over {
 		got.Ends = end
 	}
 	var err error
-	got.Own, err = s.show(s.look.Key, "", s.found)
+	got.Own, err = s.showRecord(s.look.Key, "", s.found)
 	return got, err
 }
 
-func (s *shower) items(names []Item) ([]Shown, error) {
+func (s *presenter) showItems(names []Item) ([]Shown, error) {
 	out := make([]Shown, len(names))
 	for i, item := range names {
 		var err error
-		key, found := item.Of(s.look.Key), s.found.of(i+1)
-		if out[i], err = s.show(key, item.Name, found); err == nil && s.look.tails && s.bytes < maxLookBytes {
+		key, found := item.Of(s.look.Key), s.found.RecordAt(i+1)
+		if out[i], err = s.showRecord(key, item.Name, found); err == nil && s.look.tails && s.bytes < maxLookBytes {
 			err = s.loadNameTail(key, found, &out[i])
 		}
 		if err != nil {
@@ -354,32 +354,32 @@ func (s *shower) items(names []Item) ([]Shown, error) {
 
 // maxBytes bounds the values of the items that a look names. A program may read as much as it may hold.
 func (l *Look) maxBytes() int {
-	if l.records || l.tails {
+	if l.WithRecords || l.tails {
 		return 4 * ObjectBytes
 	}
 	return ObjectBytes
 }
 
-// page merges what the owners listed of the i-th range. It ends at the earliest last
+// mergePage merges what the owners listed of the i-th range. It ends at the earliest last
 // entry of the lists that were cut short: behind that one they say nothing.
-func (s *shower) page(i int, r Range) (Shelf, error) {
-	names, end, cut := s.found.names(i)
+func (s *presenter) mergePage(i int, r Range) (Shelf, error) {
+	names, end, cut := s.found.ListNames(i)
 	var shelf Shelf
-	alike, all := s.found.alike(i)
+	alike, all := s.found.matchingPage(i)
 	for at, name := range names {
 		if cut && name > end {
 			break
 		}
-		var of findings
+		var of ReadResult
 		if all && !alike.Records[at].Outside() {
-			of.merged = alike.Records[at]
+			of.Merged = alike.Records[at]
 		} else {
-			of = s.found.part(func(f *Found) kv.Record { return f.Pages[i].record(name) })
+			of = s.found.Project(func(f *Found) kv.Record { return f.Pages[i].FindRecord(name) })
 		}
-		if len(of.behind()) > 0 {
-			s.Repairs.Behind(s.look.Key.Of(r.Kind, name), s.found.plan.n)
+		if len(of.StaleOwners()) > 0 {
+			s.Repairs.Behind(s.look.Key.Of(r.Kind, name), s.found.Plan.N)
 		}
-		shown, err := s.show(s.look.Key.Of(r.Kind, name), name, of)
+		shown, err := s.showRecord(s.look.Key.Of(r.Kind, name), name, of)
 		if err != nil {
 			return Shelf{}, err
 		}
@@ -405,11 +405,11 @@ func (s *shower) page(i int, r Range) (Shelf, error) {
 	return shelf, nil
 }
 
-// names lists what any reply has in the i-th range, in order. If a list was cut short,
+// ListNames lists what any reply has in the i-th range, in order. If a list was cut short,
 // the others count up to end alone.
-func (f *findings) names(i int) (all []string, end string, cut bool) {
-	for _, r := range f.replies {
-		if !f.merges(r) || r.Under == nil || i >= len(r.Under.Pages) {
+func (f *ReadResult) ListNames(i int) (all []string, end string, cut bool) {
+	for _, r := range f.Replies {
+		if !f.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {
 			continue
 		}
 		p := &r.Under.Pages[i]
@@ -425,22 +425,22 @@ func (f *findings) names(i int) (all []string, end string, cut bool) {
 	return slices.Compact(all), end, cut
 }
 
-// record returns that of an item, absent if the page has none.
-func (p *Page) record(name string) kv.Record {
+// FindRecord returns that of an item, absent if the page has none.
+func (p *Page) FindRecord(name string) kv.Record {
 	if i, ok := slices.BinarySearch(p.Names, name); ok {
 		return p.Records[i]
 	}
 	return kv.Record{}
 }
 
-func (s *shower) show(key kv.Key, name string, found findings) (shown Shown, err error) {
+func (s *presenter) showRecord(key kv.Key, name string, found ReadResult) (shown Shown, err error) {
 	defer func() { s.bytes += len(shown.Data) }()
-	r, over, policy := found.merged, s.over, bucket.LWW // an item shows one value, whatever its bucket says
+	r, over, policy := found.Merged, s.over, bucket.LWW // an item shows one value, whatever its bucket says
 	if key.Kind == kv.ItemReceipt {                     // it says what was done, also of a key that has ended since
 		over = 0
 	}
 	if key.Kind == 0 && holdsEdits(&r) {
-		b, err := s.bucket(key)
+		b, err := s.BucketOf(key)
 		if err != nil {
 			return Shown{}, err
 		}
@@ -453,34 +453,34 @@ func (s *shower) show(key kv.Key, name string, found findings) (shown Shown, err
 				return Shown{}, err
 			}
 		}
-		shown.Data, err = s.external(s.ctx, key, found, v)
+		shown.Data, err = s.fetchExternal(s.ctx, key, found, v)
 	}
-	if s.look.records {
-		shown.record = complete(r, v, shown.Data)
+	if s.look.WithRecords {
+		shown.Record = withInlineValue(r, v, shown.Data)
 	}
 	return shown, err
 }
 
 // loadNameTail completes an item whose name is too long to be stored in its record.
-func (s *shower) loadNameTail(key kv.Key, found findings, shown *Shown) error {
+func (s *presenter) loadNameTail(key kv.Key, found ReadResult, shown *Shown) error {
 	if !shown.There || !key.HasLongName() {
 		return nil
 	}
-	if v, _ := found.merged.NameTail(); v.Value.External {
-		tail, err := s.external(s.ctx, key, found, v)
+	if v, _ := found.Merged.NameTail(); v.Value.External {
+		tail, err := s.fetchExternal(s.ctx, key, found, v)
 		if err != nil {
 			return err
 		}
-		if shown.NameTail = string(tail); shown.record != nil {
-			shown.record = complete(*shown.record, v, tail)
+		if shown.NameTail = string(tail); shown.Record != nil {
+			shown.Record = withInlineValue(*shown.Record, v, tail)
 		}
 	}
 	s.bytes += len(shown.NameTail)
 	return nil
 }
 
-// complete returns r with the bytes of v in it.
-func complete(r kv.Record, v kv.Version, data []byte) *kv.Record {
+// withInlineValue returns r with the bytes of v in it.
+func withInlineValue(r kv.Record, v kv.Version, data []byte) *kv.Record {
 	if v.Value.External {
 		r.Live = slices.Clone(r.Live)
 		for i := range r.Live {
@@ -491,3 +491,6 @@ func complete(r kv.Record, v kv.Version, data []byte) *kv.Record {
 	}
 	return &r
 }
+
+// MaxRange is the largest number of items in one page.
+const MaxRange = 1000 // of shown items

@@ -9,112 +9,112 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// needs is how many owners must answer, and for a monotonic read hold what it
+// requiredCount is how many owners must answer, and for a monotonic read hold what it
 // returns: so many that every later read with the same r meets one of them.
 // Of quorums, and of all owners, this is true as it is; later reads of a local
 // quorum may be of any zone.
-func (g Get) needs() Count {
+func (g Get) requiredCount() Count {
 	switch {
-	case g.Monotonic && g.R.isNumber():
-		return Exactly(max(g.R.number, g.N-g.R.number+1))
-	case g.Monotonic && g.R.word == countLocalQuorum:
+	case g.Monotonic && g.R.IsNumber():
+		return Exactly(max(g.R.Number(), g.N-g.R.Number()+1))
+	case g.Monotonic && g.R.IsLocal():
 		return EachQuorum
 	}
 	return g.R
 }
 
-// widely returns q as a read that asks all owners, and is content after a while with whoever
+// toAllOwners returns q as a read that asks all owners, and is content after a while with whoever
 // answered: whether they are enough is judged by what they hold.
-func (q query) widely() query {
-	q.need, q.hedge, q.each, q.patience = All, HedgeAll, true, late
+func (q ReadRequest) toAllOwners() ReadRequest {
+	q.Need, q.Hedge, q.AwaitAll, q.Timeout = All, HedgeAll, true, RescueDelay
 	return q
 }
 
-// anchor sends what a read is about to return to the owners that answered with
+// writeBack sends what a read is about to return to the owners that answered with
 // less, until need owners in good standing hold it in every active layout.
-func (c *Coordinator) anchor(ctx context.Context, key kv.Key, found findings, need Count) error {
-	held, lacking := found.holders(need)
-	calls := askAside[kv.NodeID, struct{}](c, len(lacking))
+func (c *Reader) writeBack(ctx context.Context, key kv.Key, found ReadResult, need Count) error {
+	held, lacking := found.countHolders(need)
+	calls := NewCalls[kv.NodeID, struct{}](c.Pool, len(lacking))
 	for _, id := range lacking {
-		calls.ask(id, func() (struct{}, error) { return struct{}{}, c.hand(ctx, key, found, id) })
+		calls.Go(id, func() (struct{}, error) { return struct{}{}, c.sendMerged(ctx, key, found, id) })
 	}
-	if err := hearOut(ctx, found.plan, calls, held, lacking); err != nil || held.progress() == reached {
+	if err := AwaitTally(ctx, found.Plan, calls, held, lacking); err != nil || held.Progress() == Reached {
 		return err
 	}
-	err := errors.Join(errAgain, unheld(found, held))
-	for _, v := range held.votes {
-		if _, outdated := errors.AsType[*StaleReapError](v.reason); outdated {
-			err = errors.Join(err, v.reason)
+	err := errors.Join(ErrReadAgain, unheldError(found, held))
+	for _, v := range held.Votes {
+		if _, outdated := errors.AsType[*StaleReapError](v.Reason); outdated {
+			err = errors.Join(err, v.Reason)
 		}
 	}
 	return err
 }
 
-// holders counts the owners that hold all that was found, and lists those that
+// countHolders counts the owners that hold all that was found, and lists those that
 // would count if they did.
-func (f *findings) holders(need Count) (held *Tally, lacking []kv.NodeID) {
-	held = f.plan.tally(need)
-	for _, v := range f.tally.votes {
-		if !v.yes {
-			held.No(v.owner, v.reason)
+func (f *ReadResult) countHolders(need Count) (held *Tally, lacking []kv.NodeID) {
+	held = f.Plan.NewTally(need)
+	for _, v := range f.Tally.Votes {
+		if !v.Yes {
+			held.No(v.Owner, v.Reason)
 		}
 	}
-	for _, r := range f.replies {
+	for _, r := range f.Replies {
 		switch {
-		case r.err != nil || r.from != r.owner || !r.Standing:
-		case r.Record.Covers(f.merged):
-			held.Yes(r.from)
+		case r.Err != nil || r.From != r.Owner || !r.Standing:
+		case r.Record.Covers(f.Merged):
+			held.Yes(r.From)
 		default:
-			lacking = append(lacking, r.from)
+			lacking = append(lacking, r.From)
 		}
 	}
 	return held, lacking
 }
 
-// tooFewKeep is the error of a read that needs more owners to hold what it found
+// checkEnoughKeepers is the error of a read that needs more owners to hold what it found
 // than the key has: no more than it was ever written with.
-func tooFewKeep(found findings, c Count) error {
-	kept, keepers := int(found.merged.NMax), found.plan.tally(c)
-	for _, id := range found.plan.owners(kept) {
+func checkEnoughKeepers(found ReadResult, c Count) error {
+	kept, keepers := int(found.Merged.NMax), found.Plan.NewTally(c)
+	for _, id := range found.Plan.Owners(kept) {
 		keepers.Yes(id)
 	}
-	if found.merged.Absent() || keepers.progress() == reached {
+	if found.Merged.Absent() || keepers.Progress() == Reached {
 		return nil
 	}
 	return &kv.Error{
-		Code: kv.CodeStale, N: found.plan.n, R: keepers.Need(),
+		Code: kv.CodeStale, N: found.Plan.N, R: keepers.Need(),
 		Message: fmt.Sprintf("the key is kept by %d nodes, and monotonic=true with this n and r needs %d that hold it: ask with n=%d",
 			kept, keepers.Need(), kept),
 	}
 }
 
-// hand sends the merge to an owner. The owner is better off with it whatever
+// sendMerged sends the merge to an owner. The owner is better off with it whatever
 // becomes of the read, so that only the read's deadline ends it.
-func (c *Coordinator) hand(ctx context.Context, key kv.Key, found findings, to kv.NodeID) error {
-	req := StoreRequest{Key: key, Reap: found.number(), Record: kv.AppendRecord(nil, found.merged)}
+func (c *Reader) sendMerged(ctx context.Context, key kv.Key, found ReadResult, to kv.NodeID) error {
+	req := StoreRequest{Key: key, Reap: found.ReapNumber(), Record: kv.AppendRecord(nil, found.Merged)}
 	deadline, _ := ctx.Deadline()
-	ctx, cancel := context.WithDeadline(c.base, deadline) //nolint:contextcheck // what the answer no longer needs, the owner still does
+	ctx, cancel := context.WithDeadline(c.Lifetime, deadline) //nolint:contextcheck // what the answer no longer needs, the owner still does
 	defer cancel()
-	return c.give(ctx, found.plan, to, req, func(d vclock.Dot) ([]byte, error) {
-		b, err := c.blobOf(ctx, key, &found, d)
+	return c.StoreRecord(ctx, found.Plan, to, req, func(d vclock.Dot) ([]byte, error) {
+		b, err := c.FetchBlob(ctx, key, &found, d)
 		return b.Data, err
 	})
 }
 
-// unheld is the error of a read that came to nothing because too few hold what
+// unheldError is the error of a read that came to nothing because too few hold what
 // it found.
-func unheld(found findings, held *Tally) error {
-	e := found.plan.shortfall(kv.CodeStale, held)
+func unheldError(found ReadResult, held *Tally) error {
+	e := found.Plan.ShortfallError(kv.CodeStale, held)
 	e.R = held.Need()
-	e.Message = fmt.Sprintf("too few owners hold what was found: %s%s", found.plan.state(held), monotonicRemedy)
+	e.Message = fmt.Sprintf("too few owners hold what was found: %s%s", found.Plan.DescribeTally(held), monotonicRemedy)
 	return e
 }
 
 const monotonicRemedy = "; monotonic=true needs the fewest owners with r=quorum: use that, wait until more can be reached, " +
 	"or ask without it"
 
-// explained says in the error of a monotonic read why it asked so many.
-func (g Get) explained(err error) error {
+// explainError says in the error of a monotonic read why it asked so many.
+func (g Get) explainError(err error) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || !g.Monotonic || e.Code != kv.CodeQuorumUnreached && e.Code != kv.CodeTimeout {
 		return err

@@ -14,11 +14,11 @@ func TestNeeds(t *testing.T) {
 		{1, 1, 1, 1}, {1, 3, 1, 3}, {2, 3, 2, 2}, {3, 3, 3, 3}, {2, 4, 2, 3}, {3, 5, 3, 3}, {1, 5, 1, 5},
 	} {
 		g := Get{Options: Options{N: c.n, R: Exactly(c.r)}}
-		if got := g.needs(); got != Exactly(c.plain) {
+		if got := g.requiredCount(); got != Exactly(c.plain) {
 			t.Errorf("r=%d n=%d needs %v", c.r, c.n, got)
 		}
 		g.Monotonic = true
-		if got := g.needs(); got != Exactly(c.monotonic) {
+		if got := g.requiredCount(); got != Exactly(c.monotonic) {
 			t.Errorf("monotonic r=%d n=%d needs %v, want %d", c.r, c.n, got, c.monotonic)
 		}
 		if most := c.n - c.r; c.monotonic <= most {
@@ -35,7 +35,7 @@ func (w *world) only(o *node, s string) {
 			other.set(trouble{refused: true})
 		}
 	}
-	o.put(text(s).with(Options{W: One}))
+	o.put(withOptions(text(s), Options{W: One}))
 	synctest.Wait()
 	for _, other := range owners[:3] {
 		other.set(trouble{})
@@ -101,7 +101,7 @@ func TestMonotonicUnheld(t *testing.T) {
 func TestMonotonicUnreached(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("v").with(Options{W: All}))
+		owners[0].put(withOptions(text("v"), Options{W: All}))
 		owners[2].set(trouble{refused: true})
 		w.told(owners[0].getError(monotonic(One)), kv.CodeQuorumUnreached, "", "monotonic=true", "r=quorum")
 		w.same("values", texts(owners[0].read(monotonic(Quorum))), values("v"))
@@ -114,7 +114,7 @@ func TestMonotonicUnreached(t *testing.T) {
 func TestMonotonicWider(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("v").with(Options{N: 2, W: All}))
+		owners[0].put(withOptions(text("v"), Options{N: 2, W: All}))
 		wide := monotonic(One)
 		wide.N = 3
 		begun := time.Now()
@@ -152,11 +152,11 @@ func TestMonotonicInAllLayouts(t *testing.T) {
 			n.learns(v)
 		}
 		w.nodes[0].read(monotonic(Quorum))
-		p, err := newPlan(v, key, 3)
+		p, err := NewPlan(v, key, 3)
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, g := range p.groups {
+		for _, g := range p.Groups {
 			held := 0
 			for _, id := range g {
 				if !w.node(id).holds(key).Absent() {

@@ -32,9 +32,9 @@ const (
 	VerbExpire = kv.VerbExpire
 	VerbSettle = kv.VerbSettle
 
-	verbWithdraw Verb = 6 // an exclusive write that was not alone is taken back
-	verbResend   Verb = 7 // the record is stored once more as it is
-	verbAbandon  Verb = 8 // an attempt at an exclusive write gives up its claim
+	VerbWithdraw Verb = 6 // an exclusive write that was not alone is taken back
+	VerbResend   Verb = 7 // the record is stored once more as it is
+	VerbAbandon  Verb = 8 // an attempt at an exclusive write gives up its claim
 )
 
 // Edit asks to change what stands under a key, all of it in one step or nothing.
@@ -68,47 +68,47 @@ type Edited struct {
 // last item, the key's end goes along. Of the error and of what e refers to holds the
 // same as with [Coordinator.Put].
 func (c *Coordinator) Edit(ctx context.Context, e Edit) (Edited, error) {
-	done, err := c.edit(ctx, e)
-	return c.settled(ctx, e, done, err)
+	done, err := c.applyEdit(ctx, e)
+	return c.finishEdit(ctx, e, done, err)
 }
 
-// edit is Edit for who settles the key's end himself.
-func (c *Coordinator) edit(ctx context.Context, e Edit) (Edited, error) {
-	if err := e.check(); err != nil {
+// applyEdit is Edit for who settles the key's end himself.
+func (c *Coordinator) applyEdit(ctx context.Context, e Edit) (Edited, error) {
+	if err := e.Validate(); err != nil {
 		return Edited{}, err
 	}
-	if err := c.typed(ctx); err != nil {
+	if err := c.CheckItemSupport(ctx); err != nil {
 		return Edited{}, err
 	}
-	if err := c.checkLongNames(ctx, e.Ops); err != nil {
+	if err := c.CheckLongNames(ctx, e.Ops); err != nil {
 		return Edited{}, err
 	}
-	done, err := c.Put(ctx, e.put())
+	done, err := c.Put(ctx, e.ToPut())
 	if err != nil {
 		return Edited{}, err
 	}
-	return done.edited(), nil
+	return editedOf(done), nil
 }
 
-// put is the write that an edit is.
-func (e Edit) put() Put {
+// ToPut is the write that an edit is.
+func (e Edit) ToPut() Put {
 	return Put{Options: e.Options, Key: e.Key, Ops: e.Ops, WriteID: e.WriteID, First: e.First, Premise: e.Premise}
 }
 
-func (d PutDone) edited() Edited {
+func editedOf(d PutDone) Edited {
 	return Edited{Ops: d.Ops, Acked: d.Acked, WriteID: d.WriteID, Token: d.Token, ETag: d.ETag, Ends: d.Ends, Kinds: d.Kinds}
 }
 
-// typed returns nil if all members know what items are.
-func (c *Coordinator) typed(ctx context.Context) error {
+// CheckItemSupport returns nil if all members know what items are.
+func (c *Pool) CheckItemSupport(ctx context.Context) error {
 	if c.Typed == nil {
 		return nil
 	}
 	return c.Typed(ctx)
 }
 
-// checkLongNames refuses operations on items with long names until all members can store them.
-func (c *Coordinator) checkLongNames(ctx context.Context, ops []Op) error {
+// CheckLongNames refuses operations on items with long names until all members can store them.
+func (c *Pool) CheckLongNames(ctx context.Context, ops []Op) error {
 	if c.Large == nil || !hasLongNames(ops) {
 		return nil
 	}
@@ -124,12 +124,12 @@ func hasLongNames(ops []Op) bool {
 	return false
 }
 
-// check refuses an edit that is invalid, or too large to be sent to an owner and stored in one transaction.
-func (e Edit) check() error {
+// Validate refuses an edit that is invalid, or too large to be sent to an owner and stored in one transaction.
+func (e Edit) Validate() error {
 	if len(e.Ops) == 0 || len(e.Ops) > MaxOps {
-		return badRequest("a request has 1 to %d operations, this one has %d: send several requests", MaxOps, len(e.Ops))
+		return BadRequest("a request has 1 to %d operations, this one has %d: send several requests", MaxOps, len(e.Ops))
 	}
-	if err := e.checkOps(); err != nil {
+	if err := e.ValidateOps(); err != nil {
 		return err
 	}
 	size := 0
@@ -145,10 +145,10 @@ func (e Edit) check() error {
 	return nil
 }
 
-// checkOps refuses an edit that is invalid, whatever its size.
-func (e Edit) checkOps() error {
+// ValidateOps refuses an edit that is invalid, whatever its size.
+func (e Edit) ValidateOps() error {
 	if e.Sloppy {
-		return badRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
+		return BadRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
 	}
 	type name struct {
 		Item
@@ -161,7 +161,7 @@ func (e Edit) checkOps() error {
 		}
 		at := name{op.Item, op.Verb >= VerbExpire}
 		if met[at] {
-			return badRequest("%v is named twice: name each item once", op.Item.Of(e.Key))
+			return BadRequest("%v is named twice: name each item once", op.Item.Of(e.Key))
 		}
 		met[at] = true
 	}
@@ -171,24 +171,24 @@ func (e Edit) checkOps() error {
 func checkOp(op Op, key kv.Key) error {
 	at := op.Item.Of(key)
 	if err := at.Validate(); err != nil {
-		return badRequest("%v", err)
+		return BadRequest("%v", err)
 	}
 	own := op.Item.Kind == 0
 	switch {
 	case op.Item.Kind == kv.ItemReceipt:
-		return badRequest("receipts are written by the cluster itself")
+		return BadRequest("receipts are written by the cluster itself")
 	case op.Verb < VerbSet || op.Verb > VerbSettle:
-		return badRequest("operation %d is not known", op.Verb)
+		return BadRequest("operation %d is not known", op.Verb)
 	case !own && op.Verb >= VerbExpire, !own && op.Ends != 0:
-		return badRequest("items do not end by themselves: let the key end")
+		return BadRequest("items do not end by themselves: let the key end")
 	case (op.NameTail != "") != (op.Item.HasLongName() && op.Verb != VerbRemove):
-		return badRequest("the operation does not match its item: only a write of a long name brings the tail of that name")
+		return BadRequest("the operation does not match its item: only a write of a long name brings the tail of that name")
 	case op.Verb == VerbAdd && op.Amount.Check() != nil:
-		return badRequest("%v", op.Amount.Check())
+		return BadRequest("%v", op.Amount.Check())
 	case op.Item.Kind == kv.ItemZSet && op.Verb == VerbSet:
 		if _, err := kv.ParseNumber(string(op.Value)); err != nil {
-			return badRequest("the score %q: %v", op.Value, err)
+			return BadRequest("the score %q: %v", op.Value, err)
 		}
 	}
-	return Put{Value: op.Value, ContentType: op.ContentType, Meta: op.Meta}.check()
+	return Put{Value: op.Value, ContentType: op.ContentType, Meta: op.Meta}.Validate()
 }

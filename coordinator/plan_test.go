@@ -47,27 +47,27 @@ func TestPlan(t *testing.T) {
 		v := anyView(t)
 		n := rapid.IntRange(1, kv.MaxN).Draw(t, "n")
 		k := kv.Key{Bucket: "b", Name: strconv.Itoa(rapid.Int().Draw(t, "key"))}
-		p, err := newPlan(v, k, n)
+		p, err := NewPlan(v, k, n)
 		if err != nil {
 			t.Fatal(err)
 		}
 		var all []kv.NodeID
 		for i, l := range v.Active() {
 			list := l.Owners(l.Partition(k.Hash()))
-			if want := list[:min(n, len(list))]; !slices.Equal(p.groups[i], want) {
-				t.Fatalf("layout %d counts %v, want %v", i, p.groups[i], want)
+			if want := list[:min(n, len(list))]; !slices.Equal(p.Groups[i], want) {
+				t.Fatalf("layout %d counts %v, want %v", i, p.Groups[i], want)
 			}
-			all = append(all, p.groups[i]...)
-			if need := Quorum.Of(len(p.groups[i])); p.answers(Quorum) < need || p.answers(All) < len(p.groups[i]) {
-				t.Fatalf("a quorum is %d, and not %d", p.answers(Quorum), need)
+			all = append(all, p.Groups[i]...)
+			if need := Quorum.Of(len(p.Groups[i])); p.RepliesNeeded(Quorum) < need || p.RepliesNeeded(All) < len(p.Groups[i]) {
+				t.Fatalf("a quorum is %d, and not %d", p.RepliesNeeded(Quorum), need)
 			}
 		}
-		owners, standIns := p.owners(n), p.standIns()
+		owners, standIns := p.Owners(n), p.Fallbacks()
 		if !distinct(owners) || !distinct(standIns) {
 			t.Fatalf("owners %v and stand-ins %v are not distinct", owners, standIns)
 		}
 		for _, id := range all {
-			if !slices.Contains(owners, id) || !p.owns(id) {
+			if !slices.Contains(owners, id) || !p.Owns(id) {
 				t.Fatalf("%v is an owner, and not among %v", id, owners)
 			}
 		}
@@ -77,53 +77,53 @@ func TestPlan(t *testing.T) {
 			}
 		}
 		for _, id := range standIns {
-			if p.owns(id) || p.down(id) {
+			if p.Owns(id) || p.IsDown(id) {
 				t.Fatalf("%v cannot stand in", id)
 			}
 		}
-		if !slices.Equal(owners[:len(p.groups[0])], p.groups[0]) {
+		if !slices.Equal(owners[:len(p.Groups[0])], p.Groups[0]) {
 			t.Fatal("the newest layout does not come first")
 		}
 		// A wider n has the owners of a smaller one, in its front.
 		for _, wide := range v.Active() {
-			front := first(wide.Owners(p.partition), n)
-			if !slices.Equal(front, first(wide.Owners(p.partition), kv.MaxN)[:len(front)]) {
+			front := first(wide.Owners(p.Partition), n)
+			if !slices.Equal(front, first(wide.Owners(p.Partition), kv.MaxN)[:len(front)]) {
 				t.Fatal("the owners for n are no prefix")
 			}
 		}
 		// What is done to a plan's lists is not done to the layouts.
 		clear(owners)
 		clear(standIns)
-		if again, err := newPlan(v, k, n); err != nil || !slices.Equal(again.owners(n)[:len(p.groups[0])], p.groups[0]) {
+		if again, err := NewPlan(v, k, n); err != nil || !slices.Equal(again.Owners(n)[:len(p.Groups[0])], p.Groups[0]) {
 			t.Fatal("the layout was changed")
 		}
 	})
 }
 
 func TestPlanNames(t *testing.T) {
-	p, err := newPlan(viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2))), key, 2)
+	p, err := NewPlan(viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2))), key, 2)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if p.name(2) != "n2" || p.name(99) != "0000000000000063" {
-		t.Errorf("%q and %q", p.name(2), p.name(99))
+	if p.NodeName(2) != "n2" || p.NodeName(99) != "0000000000000063" {
+		t.Errorf("%q and %q", p.NodeName(2), p.NodeName(99))
 	}
 	tally := NewTally(Exactly(2), [][]kv.NodeID{{1, 2, 3, 99}})
 	tally.Yes(1)
 	tally.StandIn(2, 7)
 	tally.No(3, &kv.Error{Code: kv.CodeDiskFull, Message: "the disk is full", Outcome: kv.NotApplied})
-	acked, hinted := p.counted(tally)
-	failed := p.failures(tally, tally.Owners())
+	acked, hinted := p.ListAcks(tally)
+	failed := p.listFailures(tally, tally.Owners())
 	want := []kv.Failure{{Node: "n3", Reason: "disk_full: the disk is full"}}
-	if !slices.Equal(acked, []string{"n1"}) || !slices.Equal(hinted, []string{p.name(7) + " for n2"}) || !slices.Equal(failed, want) {
+	if !slices.Equal(acked, []string{"n1"}) || !slices.Equal(hinted, []string{p.NodeName(7) + " for n2"}) || !slices.Equal(failed, want) {
 		t.Errorf("acked %v, hinted %v, failed %v", acked, hinted, failed)
 	}
-	tally.Silent([]kv.NodeID{1, 3, 99})
-	if failed := p.failures(tally, tally.Owners()); len(failed) != 2 || failed[0] != want[0] || failed[1].Reason != "no answer in time" {
+	tally.MarkSilent([]kv.NodeID{1, 3, 99})
+	if failed := p.listFailures(tally, tally.Owners()); len(failed) != 2 || failed[0] != want[0] || failed[1].Reason != "no answer in time" {
 		t.Errorf("after the time was up: %v", failed)
 	}
-	if names(nil) != "none" || names(want[:1]) != "n3 (disk_full: the disk is full)" {
-		t.Errorf("%q", names(want))
+	if FormatFailures(nil) != "none" || FormatFailures(want[:1]) != "n3 (disk_full: the disk is full)" {
+		t.Errorf("%q", FormatFailures(want))
 	}
 }
 
@@ -132,7 +132,7 @@ func TestPlanNames(t *testing.T) {
 func TestSend(t *testing.T) {
 	old := layoutOf(t, 1, nil, member(0))
 	behind, mine := viewOf(t, old), viewOf(t, old, layoutOf(t, 2, old, member(0), member(1)))
-	p, err := newPlan(mine, key, 1)
+	p, err := NewPlan(mine, key, 1)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -155,7 +155,7 @@ func TestSend(t *testing.T) {
 		{"another error", errConnLost, nil, 1, false},
 	} {
 		calls := 0
-		_, err := send(p, func(f Fence) (struct{}, error) {
+		_, err := Call(p, func(f Fence) (struct{}, error) {
 			if calls++; f.Digest != mine.Digest() || (len(f.Full) > 0) != (calls == 2) {
 				t.Errorf("%s: call %d under %+v", tt.name, calls, f)
 			}
@@ -164,7 +164,7 @@ func TestSend(t *testing.T) {
 			}
 			return struct{}{}, tt.then
 		})
-		if calls != tt.calls || (p.newer(err) != nil) != tt.newer {
+		if calls != tt.calls || (NewerView(p, err) != nil) != tt.newer {
 			t.Errorf("%s: %d calls, %v", tt.name, calls, err)
 		}
 		if want := tt.then; calls == 2 && !errors.Is(err, want) {

@@ -113,7 +113,7 @@ func values(s ...string) []string { return s }
 
 func text(s string) Put { return Put{Key: key, Value: []byte(s)} }
 
-func (p Put) with(o Options) Put {
+func withOptions(p Put, o Options) Put {
 	p.Options = o
 	return p
 }
@@ -170,16 +170,16 @@ func TestPutOnN(t *testing.T) {
 func TestPutSendsWiderThanItCounts(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("wide").with(Options{N: 5, W: All}))
+		owners[0].put(withOptions(text("wide"), Options{N: 5, W: All}))
 		owners[1].set(trouble{refused: true})
 		owners[2].set(trouble{refused: true})
 		sent := w.messages("store")
-		e := owners[0].refuse(text("narrow").with(Options{N: 3, W: Exactly(2)}))
+		e := owners[0].refuse(withOptions(text("narrow"), Options{N: 3, W: Exactly(2)}))
 		w.told(e, kv.CodeQuorumUnreached, kv.NotApplied, owners[1].name(), owners[2].name(), "sloppy=true")
 		if now := w.messages("store"); now != sent {
 			t.Errorf("%d records were sent", now-sent)
 		}
-		done := owners[0].put(text("narrow").with(Options{N: 3, W: One}))
+		done := owners[0].put(withOptions(text("narrow"), Options{N: 3, W: One}))
 		w.same("acked", done.Acked, names3(owners[0]))
 		w.sleep(time.Second)
 		if n := len(owners[4].holds(key).Live); n != 2 {
@@ -202,7 +202,7 @@ func TestPutRefusedBeforeAnythingIsSent(t *testing.T) {
 			{Options{Timeout: -1}, []string{"timeout"}},
 			{Options{Timeout: time.Hour}, []string{"timeout"}},
 		} {
-			w.told(w.nodes[0].refuse(text("v").with(tt.o)), kv.CodeBadRequest, kv.NotApplied, tt.words...)
+			w.told(w.nodes[0].refuse(withOptions(text("v"), tt.o)), kv.CodeBadRequest, kv.NotApplied, tt.words...)
 		}
 		for _, tt := range []struct {
 			o     Options
@@ -316,7 +316,7 @@ func TestTokensChain(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		var p Put
 		for i := range 5 {
-			p = Put{Key: key, Value: []byte{byte('0' + i)}, Token: w.nodes[i].put(p.or("first")).Token}
+			p = Put{Key: key, Value: []byte{byte('0' + i)}, Token: w.nodes[i].put(orText(p, "first")).Token}
 		}
 		w.nodes[0].put(p)
 		w.nodes[0].reads("4")
@@ -329,7 +329,7 @@ func TestTokensChain(t *testing.T) {
 	})
 }
 
-func (p Put) or(s string) Put {
+func orText(p Put, s string) Put {
 	if p.Key == (kv.Key{}) {
 		return text(s)
 	}
@@ -380,7 +380,7 @@ func TestPutSendsValuesThatAReplicaLacks(t *testing.T) {
 		owners[2].set(trouble{refused: true})
 		owners[0].put(Put{Key: key, Value: big, Options: Options{W: Exactly(2)}})
 		owners[2].set(trouble{})
-		done := owners[0].put(text("small").with(Options{W: All}))
+		done := owners[0].put(withOptions(text("small"), Options{W: All}))
 		w.same("acked", done.Acked, names3(owners...))
 		owners[0].set(trouble{refused: true})
 		owners[1].set(trouble{refused: true})
@@ -394,7 +394,7 @@ func TestPutAtAnOwnerWithoutRoom(t *testing.T) {
 		full := &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied, Message: "the disk is full", RetryAfter: time.Second}
 		owners := w.owners(key)
 		owners[0].set(trouble{door: full})
-		done := owners[0].put(text("v").with(Options{W: Exactly(2)}))
+		done := owners[0].put(withOptions(text("v"), Options{W: Exactly(2)}))
 		w.same("acked", done.Acked, names3(owners[1], owners[2]))
 		owners[1].set(trouble{door: full})
 		owners[2].set(trouble{door: full})
@@ -412,13 +412,13 @@ func TestPutSurvivesAFailedCommit(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
 		owners[0].set(trouble{commit: errors.New("input/output error"), disk: time.Millisecond})
-		done := owners[0].put(text("a").with(Options{W: Exactly(2)}))
+		done := owners[0].put(withOptions(text("a"), Options{W: Exactly(2)}))
 		w.same("acked", done.Acked, names3(owners[1], owners[2]))
-		e := owners[0].refuse(text("b").with(Options{W: All}))
+		e := owners[0].refuse(withOptions(text("b"), Options{W: All}))
 		w.told(e, kv.CodeQuorumUnreached, kv.Unknown, "input/output error")
 		w.same("acked", e.Acked, names3(owners[1], owners[2]))
 		owners[0].set(trouble{})
-		owners[0].put(text("c").with(Options{W: All}))
+		owners[0].put(withOptions(text("c"), Options{W: All}))
 		owners[1].reads("a", "b", "c")
 	})
 }

@@ -33,12 +33,10 @@ func TestReadScripts(t *testing.T) { runScripts(t, "testdata/read*.txt", readScr
 func records() map[string]kv.Record {
 	mint := func() vclock.Actor { return 1 }
 	write := func(base kv.Record, value string) kv.Record {
-		in := intent{Put: Put{Key: key, Value: []byte(value), Overwrite: true}, n: 3}
-		a, err := assign(&in, Held{Records: []kv.Record{base}, Session: 1}, mint, time.Unix(0, 0))
-		if err != nil {
-			panic(err)
-		}
-		return a.record
+		s := kv.ValueOf([]byte(value))
+		s.N, s.Stamp = 3, base.LatestStamp().Next(time.Unix(0, 0))
+		next, _ := base.Put(s, base.Clock, 1, mint, time.Time{})
+		return next
 	}
 	old := write(kv.Record{}, "old")
 	return map[string]kv.Record{"nothing": {}, "old": old, "new": write(old, "new")}
@@ -65,15 +63,15 @@ func readScript(t *testing.T, script string) string {
 		case r == nil:
 			r, list = startRead(t, f)
 		default:
-			asked = len(r.asks)
+			asked = len(r.calls)
 			stepRead(t, r, list, f)
 		}
 		state := r.progress()
 		words := []string{fmt.Sprintf("%-*s ", width, line)}
-		if len(r.asks) > asked {
+		if len(r.calls) > asked {
 			words = append(words, "asks")
 		}
-		for _, a := range r.asks[asked:] {
+		for _, a := range r.calls[asked:] {
 			words = append(words, rank(list, a.node))
 			if a.node != a.owner {
 				words = append(words, "for", rank(list, a.owner))
@@ -88,22 +86,22 @@ func readScript(t *testing.T, script string) string {
 // startRead reads the first line of a script.
 func startRead(t *testing.T, f []string) (*quorumRead, []kv.NodeID) {
 	t.Helper()
-	q := query{key: key}
+	q := ReadRequest{Key: key}
 	n := 3
 	for _, field := range f {
 		name, value, _ := strings.Cut(field, "=")
 		var err error
 		switch name {
 		case "r":
-			q.need, err = ParseCount(value)
+			q.Need, err = ParseCount(value)
 		case "n":
 			_, err = fmt.Sscan(value, &n)
 		case "hedge":
-			q.hedge, err = ParseHedge(value)
+			q.Hedge, err = ParseHedge(value)
 		case "floor":
-			q.floor = records()[value].Clock
+			q.Floor = records()[value].Clock
 		case "sloppy":
-			q.sloppy = true
+			q.Sloppy = true
 		default:
 			t.Fatalf("%q is not known", field)
 		}
@@ -111,65 +109,65 @@ func startRead(t *testing.T, f []string) (*quorumRead, []kv.NodeID) {
 			t.Fatal(err)
 		}
 	}
-	p, err := newPlan(viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2), member(3), member(4))), key, n)
+	p, err := NewPlan(viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2), member(3), member(4))), key, n)
 	if err != nil {
 		t.Fatal(err)
 	}
 	r := new(quorumRead)
-	r.start(p, q, p.owners(n))
-	return r, p.owners(5)
+	r.start(p, q, p.Owners(n))
+	return r, p.Owners(5)
 }
 
 func stepRead(t *testing.T, r *quorumRead, list []kv.NodeID, f []string) {
 	t.Helper()
 	switch f[0] {
 	case "late":
-		r.late()
+		r.handleDelay()
 	case "hedge":
 		r.askNext()
 	case "end":
-		r.end()
+		r.handleDeadline()
 	default:
 		id := list[f[0][0]-'a']
-		i := slices.IndexFunc(r.asks, func(a ask) bool { return a.node == id })
+		i := slices.IndexFunc(r.calls, func(a fetchCall) bool { return a.node == id })
 		if i < 0 {
 			t.Fatalf("%s was not asked", f[0])
 		}
-		a := reply{from: id, owner: r.asks[i].owner, FetchReply: FetchReply{Standing: true}}
+		a := Reply{From: id, Owner: r.calls[i].owner, FetchReply: FetchReply{Standing: true}}
 		held, ok := records()[f[1]]
 		switch {
 		case f[1] == "fails":
-			a.err = errConnRefused
+			a.Err = errConnRefused
 		case ok:
 			a.Record, a.Standing = held, len(f) == 2 // else: "catching up"
 		default:
 			t.Fatalf("%q is not known", f)
 		}
-		if err := r.take(a); err != nil {
+		if err := r.handleReply(a); err != nil {
 			t.Fatal(err)
 		}
 	}
 }
 
 // ending says how the read ended, if it has.
-func ending(r *quorumRead, list []kv.NodeID, state progress) []string {
+func ending(r *quorumRead, list []kv.NodeID, state Progress) []string {
 	var words []string
 	switch state {
-	case pending:
-	case lost:
+	case Pending:
+	case Lost:
 		words = append(words, "lost: failed")
-		for _, id := range r.tally.Owners() {
-			if v, ok := r.tally.vote(id); ok && !v.yes {
+		for _, id := range r.Tally.Owners() {
+			if v, ok := r.Tally.VoteOf(id); ok && !v.Yes {
 				words = append(words, rank(list, id))
 			}
 		}
-	case reached:
-		values, _ := r.merged.Visible(time.Unix(0, 0))
+	case Reached:
+		values, _ := r.Merged.Visible(time.Unix(0, 0))
 		words = append(words, "reached:", "nothing")
 		if len(values) > 0 {
 			words[1] = string(values[0].Value.Inline)
 		}
-		if behind := r.behind(); len(behind) > 0 {
+		if behind := r.StaleOwners(); len(behind) > 0 {
 			words = append(words, "behind")
 			for _, id := range behind {
 				words = append(words, rank(list, id))
@@ -188,55 +186,55 @@ func TestReadEnds(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		v := anyView(t)
 		n := rapid.IntRange(1, 5).Draw(t, "n")
-		p, err := newPlan(v, key, n)
+		p, err := NewPlan(v, key, n)
 		if err != nil {
 			t.Fatal(err)
 		}
-		q := query{
-			key: key, need: anyCount(n).Draw(t, "r"), sloppy: rapid.Bool().Draw(t, "sloppy"), each: rapid.Bool().Draw(t, "each"),
-			hedge: rapid.SampledFrom([]Hedge{HedgeAuto, HedgeOff, HedgeAll}).Draw(t, "hedge"),
-			floor: held[rapid.SampledFrom([]string{"nothing", "old", "new"}).Draw(t, "floor")].Clock,
+		q := ReadRequest{
+			Key: key, Need: anyCount(n).Draw(t, "r"), Sloppy: rapid.Bool().Draw(t, "sloppy"), AwaitAll: rapid.Bool().Draw(t, "each"),
+			Hedge: rapid.SampledFrom([]Hedge{HedgeAuto, HedgeOff, HedgeAll}).Draw(t, "hedge"),
+			Floor: held[rapid.SampledFrom([]string{"nothing", "old", "new"}).Draw(t, "floor")].Clock,
 		}
 		r := new(quorumRead)
-		r.start(p, q, slices.DeleteFunc(p.owners(n), p.down))
+		r.start(p, q, slices.DeleteFunc(p.Owners(n), p.IsDown))
 		state := r.progress()
-		for answered := 0; state == pending; state = r.progress() {
-			if answered == len(r.asks) {
+		for answered := 0; state == Pending; state = r.progress() {
+			if answered == len(r.calls) {
 				t.Fatalf("after %d answers the read waits for nobody", answered)
 			}
 			switch rapid.IntRange(0, 9).Draw(t, "event") {
 			case 0:
-				r.late()
+				r.handleDelay()
 				continue
 			case 1:
 				r.askNext()
 				continue
 			}
-			a := r.asks[answered]
+			a := r.calls[answered]
 			answered++
-			got := reply{from: a.node, owner: a.owner, FetchReply: FetchReply{Standing: rapid.IntRange(0, 4).Draw(t, "standing") > 0}}
+			got := Reply{From: a.node, Owner: a.owner, FetchReply: FetchReply{Standing: rapid.IntRange(0, 4).Draw(t, "standing") > 0}}
 			if rapid.IntRange(0, 3).Draw(t, "fails") == 0 {
-				got.err = errConnRefused
+				got.Err = errConnRefused
 			} else {
 				got.Record = held[rapid.SampledFrom([]string{"nothing", "old", "new"}).Draw(t, "held")]
 			}
-			if err := r.take(got); err != nil {
+			if err := r.handleReply(got); err != nil {
 				t.Fatal(err)
 			}
 		}
-		asked := make([]kv.NodeID, len(r.asks))
-		for i, a := range r.asks {
+		asked := make([]kv.NodeID, len(r.calls))
+		for i, a := range r.calls {
 			asked[i] = a.node
 		}
 		if !distinct(asked) {
 			t.Fatalf("%v: a node was asked twice", asked)
 		}
-		if (state == reached) != (r.tally.progress() == reached) {
-			t.Fatalf("the read ends as %v, and the count is reached: %v", state, r.tally.progress() == reached)
+		if (state == Reached) != (r.Tally.Progress() == Reached) {
+			t.Fatalf("the read ends as %v, and the count is reached: %v", state, r.Tally.Progress() == Reached)
 		}
-		for _, a := range r.replies {
-			if v, _ := r.tally.vote(a.owner); v.yes && !r.merged.Covers(a.Record) {
-				t.Fatalf("the merge lacks what %v holds", a.from)
+		for _, a := range r.Replies {
+			if v, _ := r.Tally.VoteOf(a.Owner); v.Yes && !r.Merged.Covers(a.Record) {
+				t.Fatalf("the merge lacks what %v holds", a.From)
 			}
 		}
 	})

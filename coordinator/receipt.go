@@ -20,19 +20,19 @@ func receiptOf(key kv.Key, id kv.WriteID) Item {
 // exclusiveReceipt is the content type of the receipt of a program that wrote an exclusive value.
 const exclusiveReceipt = "exclusive"
 
-// maxKept bounds what is kept of a program, in bytes.
-const maxKept = 64 << 10
+// MaxReceiptBytes bounds what is kept of a program, in bytes.
+const MaxReceiptBytes = 64 << 10
 
 // withReceipt adds to the changes of a program what it answers, and which records it changes.
 func (t *Turn) withReceipt(ops []Op) []Op {
-	in := intent{Put: Put{Key: t.Key, Ops: ops, WriteID: t.writeID}}
-	keys := in.records()
+	in := WriteRequest{Put: Put{Key: t.Key, Ops: ops, WriteID: t.writeID}}
+	keys := in.RecordKeys()
 	b := wire.AppendBytes(nil, slices.Concat(t.Answers...))
 	b = binary.AppendUvarint(b, uint64(len(keys)-1))
 	for _, k := range keys[1:] {
-		b = appendItem(b, Item{Kind: k.Kind, Name: k.Item})
+		b = AppendItem(b, Item{Kind: k.Kind, Name: k.Item})
 	}
-	if len(b) > maxKept {
+	if len(b) > MaxReceiptBytes {
 		b = nil
 	}
 	receipt := Op{Verb: VerbSet, Item: receiptOf(t.Key, t.id), Value: b}
@@ -44,17 +44,17 @@ func (t *Turn) withReceipt(ops []Op) []Op {
 	return append(slices.Clip(ops), receipt)
 }
 
-// repeat answers a program that has run, once enough owners have its changes. An exclusive value may still have a
+// repeatFromReceipt answers a program that has run, once enough owners have its changes. An exclusive value may still have a
 // rival, so this attempt competes with it as a retry of any exclusive write does.
-func (t *Turn) repeat(ctx context.Context, receipt Shown) ([]byte, error) {
+func (t *Turn) repeatFromReceipt(ctx context.Context, receipt Shown) ([]byte, error) {
 	t.writes = true
 	rd := wire.NewReader(receipt.Data)
-	answer := rd.Bytes(maxKept)
-	changed := rd.Count(2, maxUnder)
+	answer := rd.Bytes(MaxReceiptBytes)
+	changed := rd.Count(2, MaxItems)
 	ops := make([]Op, 0, changed+2)
-	ops = append(ops, Op{Verb: verbResend}, Op{Verb: verbResend, Item: receiptOf(t.Key, t.id)})
+	ops = append(ops, Op{Verb: VerbResend}, Op{Verb: VerbResend, Item: receiptOf(t.Key, t.id)})
 	for range changed {
-		ops = append(ops, Op{Verb: verbResend, Item: readItem(rd)})
+		ops = append(ops, Op{Verb: VerbResend, Item: ReadItem(rd)})
 	}
 	if rd.Close() != nil {
 		return nil, &kv.Error{
@@ -62,23 +62,23 @@ func (t *Turn) repeat(ctx context.Context, receipt Shown) ([]byte, error) {
 			Message: "the program has run, but the owner that ran it is lost, and its answer was too long to be kept: read the key",
 		}
 	}
-	if last, ok := receipt.record.Latest(0); ok && receipt.ContentType == exclusiveReceipt {
+	if last, ok := receipt.Record.Latest(0); ok && receipt.ContentType == exclusiveReceipt {
 		t.writeID = last.Value.WriteID
 		for i := range ops {
 			ops[i].Exclusive = true
 		}
 	}
-	b, err := t.bucket(t.Key)
+	b, err := t.BucketOf(t.Key)
 	if err == nil {
-		err = t.store(ctx, b, Put{Options: t.Options, Key: t.Key, Ops: ops})
+		err = t.storeUnderLease(ctx, b, Put{Options: t.Options, Key: t.Key, Ops: ops})
 	}
-	if t.withdrew(err) {
+	if t.wasWithdrawn(err) {
 		return nil, ErrChanged
 	}
 	if err != nil {
 		return nil, &kv.Error{
 			Code: kv.CodeTimeout, Outcome: kv.Unknown,
-			Message: "the program has run, and too few owners are known to have its changes: " + brief(err),
+			Message: "the program has run, and too few owners are known to have its changes: " + Describe(err),
 		}
 	}
 	return answer, nil

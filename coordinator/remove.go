@@ -14,27 +14,27 @@ import (
 // stores them at once, and other writes wait meanwhile.
 const removeAtOnce = 250
 
-// settled has the key's end go along with its last item, which e may have removed.
-func (c *Coordinator) settled(ctx context.Context, e Edit, done Edited, err error) (Edited, error) {
-	if err == nil && e.mayEmpty(done) {
-		err = c.settle(ctx, e, done.Ends)
+// finishEdit has the key's end go along with its last item, which e may have removed.
+func (c *Coordinator) finishEdit(ctx context.Context, e Edit, done Edited, err error) (Edited, error) {
+	if err == nil && mayEmptyKey(e, done) {
+		err = c.clearExpiry(ctx, e, done.Ends)
 	}
 	return done, err
 }
 
-// mayEmpty reports whether the edit may have removed the last item of a key that has an end.
-func (e Edit) mayEmpty(done Edited) bool {
+// mayEmptyKey reports whether the edit may have removed the last item of a key that has an end.
+func mayEmptyKey(e Edit, done Edited) bool {
 	return done.Ends != 0 && slices.ContainsFunc(e.Ops, func(op Op) bool { return op.Verb == VerbRemove })
 }
 
-// settle takes away that the key ends at ends, if nothing stands under it any more: what
+// clearExpiry takes away that the key ends at ends, if nothing stands under it any more: what
 // comes next does not end with what went. e is the edit that may have removed the last.
-func (c *Coordinator) settle(ctx context.Context, e Edit, ends int64) error {
+func (c *Coordinator) clearExpiry(ctx context.Context, e Edit, ends int64) error {
 	kinds, err := c.Stands(ctx, e.Options, e.Key)
 	if err == nil && len(kinds) == 0 {
-		_, err = c.edit(ctx, Edit{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: ends}}})
+		_, err = c.applyEdit(ctx, Edit{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: ends}}})
 	}
-	return withOutcome(err, kv.Unknown) // what e asked for is done
+	return WithOutcome(err, kv.Unknown) // what e asked for is done
 }
 
 // Expire lets a key end after a time, with all that stands under it by then; 0: never. It
@@ -42,12 +42,12 @@ func (c *Coordinator) settle(ctx context.Context, e Edit, ends int64) error {
 // error is that of a key without a value. The operations of e are not looked at.
 func (c *Coordinator) Expire(ctx context.Context, e Edit, after time.Duration) (ends int64, err error) {
 	if after != 0 && (after < MinTTL || after > MaxTTL) {
-		return 0, badRequest("a time to live is %v to 10 years, not %v", MinTTL, after)
+		return 0, BadRequest("a time to live is %v to 10 years, not %v", MinTTL, after)
 	}
 	kinds, err := c.Stands(ctx, e.Options, e.Key)
 	switch {
 	case err != nil:
-		return 0, withOutcome(err, kv.NotApplied)
+		return 0, WithOutcome(err, kv.NotApplied)
 	case len(kinds) == 0:
 		return 0, &kv.Error{Code: kv.CodeNotFound, Outcome: kv.NotApplied, Message: "nothing stands under the key that could end"}
 	}
@@ -55,7 +55,7 @@ func (c *Coordinator) Expire(ctx context.Context, e Edit, after time.Duration) (
 		ends = c.Clock.EndAfter(after)
 	}
 	e.Ops = []Op{{Verb: VerbExpire, Ends: ends}}
-	_, err = c.edit(ctx, e)
+	_, err = c.applyEdit(ctx, e)
 	return ends, err
 }
 
@@ -66,7 +66,7 @@ func (c *Coordinator) Clear(ctx context.Context, e Edit, kinds ...kv.ItemKind) (
 	if len(kinds) > 2 { // to ask what there is saves looking for each
 		there, err := c.Stands(ctx, e.Options, e.Key)
 		if err != nil {
-			return 0, withOutcome(err, kv.NotApplied)
+			return 0, WithOutcome(err, kv.NotApplied)
 		}
 		kinds = slices.DeleteFunc(slices.Clone(kinds), func(k kv.ItemKind) bool { return k != 0 && !slices.Contains(there, k) })
 	}
@@ -75,14 +75,14 @@ func (c *Coordinator) Clear(ctx context.Context, e Edit, kinds ...kv.ItemKind) (
 		if kind == 0 {
 			err = s.remove(ctx, []Op{{Verb: VerbRemove}})
 		} else {
-			err = s.items(ctx, kind)
+			err = s.removeItems(ctx, kind)
 		}
 		if err != nil {
-			return s.removed, s.unfinished(err)
+			return s.removed, s.partialError(err)
 		}
 	}
 	if s.ends != 0 {
-		err = c.settle(ctx, e, s.ends)
+		err = c.clearExpiry(ctx, e, s.ends)
 	}
 	return s.removed, err
 }
@@ -96,15 +96,15 @@ type clearing struct {
 	ends    int64 // when the key ends, as of the last step
 }
 
-// items removes the items of a kind. It looks at each name once: who adds while it goes on
+// removeItems removes the items of a kind. It looks at each name once: who adds while it goes on
 // may be overtaken or not.
-func (s *clearing) items(ctx context.Context, kind kv.ItemKind) error {
+func (s *clearing) removeItems(ctx context.Context, kind kv.ItemKind) error {
 	for from := ""; ; {
 		got, err := s.Look(ctx, Look{
 			Options: s.edit.Options, Key: s.edit.Key, NoValues: true, Ranges: []Range{{Kind: kind, From: from, Limit: MaxRange}},
 		})
 		if err != nil {
-			return withOutcome(err, kv.NotApplied)
+			return WithOutcome(err, kv.NotApplied)
 		}
 		for some := range slices.Chunk(got.Pages[0].Items, removeAtOnce) {
 			ops := make([]Op, len(some))
@@ -123,7 +123,7 @@ func (s *clearing) items(ctx context.Context, kind kv.ItemKind) error {
 
 func (s *clearing) remove(ctx context.Context, ops []Op) error {
 	s.edit.Ops = ops
-	done, err := s.Coordinator.edit(ctx, s.edit)
+	done, err := s.Coordinator.applyEdit(ctx, s.edit)
 	if err != nil {
 		return err
 	}
@@ -136,8 +136,8 @@ func (s *clearing) remove(ctx context.Context, ops []Op) error {
 	return nil
 }
 
-// unfinished is the error of a clear that may have removed something.
-func (s *clearing) unfinished(err error) error {
+// partialError is the error of a clear that may have removed something.
+func (s *clearing) partialError(err error) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || s.removed == 0 {
 		return err

@@ -38,7 +38,7 @@ func TestMissed(t *testing.T) {
 				owners := w.owners(key)
 				owners[2].set(wrong)
 				for _, sloppy := range []bool{false, true} {
-					owners[0].put(text("v").with(Options{Sloppy: sloppy}))
+					owners[0].put(withOptions(text("v"), Options{Sloppy: sloppy}))
 					w.sleep(3 * time.Second)
 					var want []*node
 					if wrong != (trouble{}) && wrong.slow == 0 {
@@ -87,7 +87,7 @@ func TestMissedAfterTheCommit(t *testing.T) {
 		owners := w.owners(key)
 		owners[0].set(trouble{disk: 100 * time.Millisecond})
 		owners[2].set(trouble{refused: true})
-		owners[0].put(text("v").with(Options{W: One}))
+		owners[0].put(withOptions(text("v"), Options{W: One}))
 		w.sleep(99 * time.Millisecond)
 		w.same("told before", owners[0].heard(), nil)
 		w.sleep(2 * time.Millisecond)
@@ -121,7 +121,7 @@ func TestBehind(t *testing.T) {
 		owners[0].heard()
 		owners[0].read(Get{Options: Options{R: All}})
 		w.same("told", owners[0].heard(), values("b/k differs of 3"))
-		owners[0].put(text("w").with(Options{W: All}))
+		owners[0].put(withOptions(text("w"), Options{W: All}))
 		owners[0].read(Get{Options: Options{R: All}})
 		w.same("told", owners[0].heard(), nil)
 	})
@@ -150,7 +150,7 @@ func TestStoreAfterReap(t *testing.T) {
 		owners[2].set(trouble{})
 		owners[1].raise(7)
 		owners[2].raise(8)
-		done := owners[0].put(text(big + "2").with(Options{W: All}))
+		done := owners[0].put(withOptions(text(big+"2"), Options{W: All}))
 		w.same("acked", done.Acked, names3(owners...))
 		for _, o := range owners {
 			if n := len(o.holds(key).Live); n != 2 {
@@ -192,7 +192,7 @@ func TestStoreAfterReapWaitsForTheCommit(t *testing.T) {
 		owners[1].raise(7)
 		owners[2].raise(7)
 		begun := time.Now()
-		owners[0].put(text("v").with(Options{W: All}))
+		owners[0].put(withOptions(text("v"), Options{W: All}))
 		if took := time.Since(begun); took != 50*time.Millisecond {
 			t.Errorf("took %v", took)
 		}
@@ -240,7 +240,7 @@ func TestSearchAfterReap(t *testing.T) {
 		owners[0].raise(7)
 		p := text("w")
 		p.Token = owners[2].read(Get{}).Token
-		owners[0].put(p.with(Options{W: All}))
+		owners[0].put(withOptions(p, Options{W: All}))
 		for _, o := range owners {
 			w.same("values at "+o.name(), texts(o.read(Get{Options: Options{R: One}})), values("w"))
 		}
@@ -253,7 +253,7 @@ func TestReadBesideRestoredDisk(t *testing.T) {
 	for _, restored := range []int{0, 1, 2} {
 		lives(t, 3, func(w *world) {
 			owners := w.owners(key)
-			owners[0].put(text("v").with(Options{W: All}))
+			owners[0].put(withOptions(text("v"), Options{W: All}))
 			for i, o := range owners {
 				if i == restored {
 					o.set(trouble{recovering: true})

@@ -13,61 +13,61 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// replication is a write at the node that gives it its dot. The store decides what
+// Replication is a write at the node that gives it its dot. The store decides what
 // the write makes of the local record, and from there that goes to the replicas;
 // the request's goroutine counts who has it.
-type replication struct {
-	*Coordinator
-	*round     // the present one
-	assignment // once there is a dot
+type Replication struct {
+	*Writer
+	*Broadcast // the present one
+	Assignment // once there is a dot
 
-	ctx   context.Context //nolint:containedctx // of the one request
-	in    intent
-	given []kv.Blob // external values of the record that are here
-	slots []kv.Slot // of the records that the write may change
-	slot  [1]kv.Slot
-	own   [1]Made // all, of a write that is no edit
+	Context context.Context //nolint:containedctx // of the one request
+	Request WriteRequest
+	given   []kv.Blob // external values of the record that are here
+	Slots   []kv.Slot // of the records that the write may change
+	slot    [1]kv.Slot
+	own     [1]Made // all, of a write that is no edit
 
 	mu        sync.Mutex
 	stage     stage
 	impatient bool          // the request's goroutine wants to know of all progress
-	waited    time.Duration // for the dot, of the patience with the replicas
+	Waited    time.Duration // for the dot, of the patience with the replicas
 
-	logged bool // the write was a step of its group's log, and is over
+	Logged bool // the write was a step of its group's log, and is over
 
-	commit commitment
-	life   lifetime
-	beside atomic.Bool // an owner shows another value beside an exclusive one
-	behind atomic.Bool // an earlier one
-	first  round
-	told   toldOwners
+	commit   localCommit
+	lifetime lifetime
+	beside   atomic.Bool // an owner shows another value beside an exclusive one
+	behind   atomic.Bool // an earlier one
+	first    Broadcast
+	reported reportedOwners
 }
 
-// round is what is sent under one view, and what becomes of it.
-type round struct {
-	pl       plan
-	inbox    inbox
-	tally    *Tally
-	standIns []kv.NodeID
-	open     int // results to come, that of the local commit too
+// Broadcast is what is sent under one view, and what becomes of it.
+type Broadcast struct {
+	Plan      Plan
+	inbox     inbox
+	tally     *Tally
+	fallbacks []kv.NodeID
+	open      int // results to come, that of the local commit too
 }
 
-// enter makes r the round of the write.
-func (s *replication) enter(r *round, pl plan) {
-	s.round, r.pl = r, pl
-	r.inbox.begin(pl.answers(s.in.W))
-	s.commit.follow(&r.inbox)
+// beginBroadcast makes r the round of the write.
+func (s *Replication) beginBroadcast(r *Broadcast, pl Plan) {
+	s.Broadcast, r.Plan = r, pl
+	r.inbox.init(pl.RepliesNeeded(s.Request.W))
+	s.commit.reportTo(&r.inbox)
 }
 
-// toldOwners are the owners that were reported to lack the write. It is safe for
+// reportedOwners are the owners that were reported to lack the write. It is safe for
 // concurrent use.
-type toldOwners struct {
+type reportedOwners struct {
 	mu     sync.Mutex
 	owners []kv.NodeID
 }
 
 // add reports whether owner is new.
-func (m *toldOwners) add(owner kv.NodeID) bool {
+func (m *reportedOwners) add(owner kv.NodeID) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if slices.Contains(m.owners, owner) {
@@ -77,124 +77,124 @@ func (m *toldOwners) add(owner kv.NodeID) bool {
 	return true
 }
 
-// replicate sends the records to the owners, as soon as they have their dots. It is called
+// startSends sends the records to the owners, as soon as they have their dots. It is called
 // in the store's serial order.
-func (s *replication) replicate() {
-	deadline, _ := s.ctx.Deadline()
-	s.life.begin(s.base, deadline) // what the answer no longer needs, the owners still do
-	s.inbox.timed.sent(s.pl, s.in.standInFor)
+func (s *Replication) startSends() {
+	deadline, _ := s.Context.Deadline()
+	s.lifetime.begin(s.Lifetime, deadline) // what the answer no longer needs, the owners still do
+	s.inbox.timed.noteSent(s.Plan, s.Request.standInFor)
 	s.sendAll()
 }
 
-// run returns once w owners have the record in every active layout. The sends still
+// Run returns once w owners have the record in every active layout. The sends still
 // under way then go on: they are bounded by the request's deadline.
-func (s *replication) run(ctx context.Context) (PutDone, error) {
-	defer s.life.leave()
-	for range maxRestarts {
-		err := s.wait(ctx)
-		if err == nil && len(s.alone) > 0 {
-			err = s.standAlone(ctx)
+func (s *Replication) Run(ctx context.Context) (PutDone, error) {
+	defer s.lifetime.release()
+	for range MaxRestarts {
+		err := s.awaitQuorum(ctx)
+		if err == nil && len(s.exclusive) > 0 {
+			err = s.awaitExclusive(ctx)
 		}
 		stale, ok := errors.AsType[*StaleViewError](err)
 		switch {
 		case err == nil:
-			if s.in.home != nil {
-				s.homes.progress.Add(1)
+			if s.Request.Home != nil {
+				s.Request.Home.NoteProgress()
 			}
-			return s.done(), nil
+			return s.BuildReply(), nil
 		case !ok:
 			return PutDone{}, err
 		}
-		if err := s.again(stale); err != nil {
-			s.missedByAll()
-			return PutDone{}, s.failed(kv.CodeInternal, brief(err))
+		if err := s.restartUnder(stale); err != nil {
+			s.reportAllMissed()
+			return PutDone{}, s.shortfallError(kv.CodeInternal, Describe(err))
 		}
 	}
-	s.missedByAll()
-	return PutDone{}, s.failed(kv.CodeNotReady, "the nodes do not agree on the cluster's layouts")
+	s.reportAllMissed()
+	return PutDone{}, s.shortfallError(kv.CodeNotReady, "the nodes do not agree on the cluster's layouts")
 }
 
-// again begins another round, under the view of a replica that knows more.
-func (s *replication) again(stale *StaleViewError) error {
+// restartUnder begins another round, under the view of a replica that knows more.
+func (s *Replication) restartUnder(stale *StaleViewError) error {
 	pl, err := s.replan(stale)
 	if err != nil {
 		return err
 	}
-	s.enter(new(round), pl)
+	s.beginBroadcast(new(Broadcast), pl)
 	s.sendAll()
 	return nil
 }
 
 // replan is the plan under the view of a replica that knows more.
-func (s *replication) replan(stale *StaleViewError) (plan, error) {
-	if err := s.learn(stale); err != nil {
-		return plan{}, err
+func (s *Replication) replan(stale *StaleViewError) (Plan, error) {
+	if err := s.LearnView(stale); err != nil {
+		return Plan{}, err
 	}
-	pl, err := newPlan(s.Cluster.View(), s.in.Key, s.in.N)
+	pl, err := NewPlan(s.Cluster.View(), s.Request.Key, s.Request.N)
 	if err != nil {
 		return pl, err
 	}
-	return pl.across(s.pl.widths), pl.check("w", s.in.W)
+	return pl.WithWidths(s.Plan.Widths), pl.CheckCount("w", s.Request.W)
 }
 
-// done is the answer to the write. A tag stands for values that the client
+// BuildReply is the answer to the write. A tag stands for values that the client
 // knows: it has been shown no other than its own.
-func (s *replication) done() PutDone {
-	d := PutDone{Token: s.token, Dot: s.dot, WriteID: cmp.Or(s.in.WriteID, s.in.again), Ops: s.ops, Ends: s.ends, Kinds: s.in.kindsBefore()}
-	values, _ := visible(s.in.policy, s.record, s.Clock.Time())
+func (s *Replication) BuildReply() PutDone {
+	d := PutDone{Token: s.token, Dot: s.dot, WriteID: cmp.Or(s.Request.WriteID, s.Request.ReplyID), Ops: s.ops, Ends: s.ends, Kinds: s.Request.kindsForReply()}
+	values, _ := Visible(s.Request.policy, s.record, s.Clock.Time())
 	d.Siblings = len(values)
-	if len(values) == 1 && s.in.made(values[0], s.dot) {
+	if len(values) == 1 && s.Request.isOwnVersion(values[0], s.dot) {
 		d.ETag = kv.ETag(values)
 	}
-	d.Acked, d.Hinted = s.pl.counted(s.tally)
+	d.Acked, d.Hinted = s.Plan.ListAcks(s.tally)
 	return d
 }
 
 // sendAll sends to all owners of one view at once, wider ones included: whoever
 // ever held the key must hear of it, but only the first n count.
-func (s *replication) sendAll() {
-	s.tally, s.open = s.pl.tally(s.in.W), 1
-	if s.in.Sloppy {
-		s.standIns = slices.DeleteFunc(s.pl.standIns(), func(id kv.NodeID) bool { return id == s.Self })
+func (s *Replication) sendAll() {
+	s.tally, s.open = s.Plan.NewTally(s.Request.W), 1
+	if s.Request.Sloppy {
+		s.fallbacks = slices.DeleteFunc(s.Plan.Fallbacks(), func(id kv.NodeID) bool { return id == s.Self })
 	}
-	for _, id := range s.targets(s.pl) {
+	for _, id := range s.listTargets(s.Plan) {
 		switch {
-		case s.pl.down(id):
-			s.no(id, errTakenDown)
-			s.missed(id)
+		case s.Plan.IsDown(id):
+			s.countFailure(id, ErrTakenDown)
+			s.reportMissed(id)
 		default:
-			s.send(id, id)
+			s.sendTo(id, id)
 		}
 	}
 }
 
-// targets are the owners that the record is sent to: not this node, which has
+// listTargets are the owners that the record is sent to: not this node, which has
 // it, nor the owner for which it has it.
-func (s *replication) targets(pl plan) []kv.NodeID {
-	widest := pl.n
-	for i := range s.all {
-		widest = max(widest, int(s.all[i].Record.NMax))
+func (s *Replication) listTargets(pl Plan) []kv.NodeID {
+	widest := pl.N
+	for i := range s.Changes {
+		widest = max(widest, int(s.Changes[i].Record.NMax))
 	}
-	return slices.DeleteFunc(pl.owners(widest), func(id kv.NodeID) bool {
-		return id == s.Self || id == s.in.standInFor
+	return slices.DeleteFunc(pl.Owners(widest), func(id kv.NodeID) bool {
+		return id == s.Self || id == s.Request.standInFor
 	})
 }
 
-// wait returns once the count is reached or lost. A write that has lost it still
+// awaitQuorum returns once the count is reached or lost. A write that has lost it still
 // hears the other owners, if they answer in good time: its author is told who
 // has the write.
-func (s *replication) wait(ctx context.Context) error {
+func (s *Replication) awaitQuorum(ctx context.Context) error {
 	if reached, err := s.countAll(); reached || err != nil { // nearly always
 		return err
 	}
 	var gone <-chan struct{} // see within
-	patience := early(ctx)
-	timer := s.timer(patience - s.waited)
-	defer s.recycle(timer)
+	patience := ReplicaDelay(ctx)
+	timer := s.AcquireTimer(patience - s.Waited)
+	defer s.ReleaseTimer(timer)
 	for {
 		var silence, over bool
-		if s.open == 0 && s.tally.progress() == lost {
-			return s.failed(unreachedCode(ctx), tooFewStored)
+		if s.open == 0 && s.tally.Progress() == Lost {
+			return s.shortfallError(ShortfallCode(ctx), tooFewStored)
 		}
 		select {
 		case <-s.inbox.wake:
@@ -208,22 +208,22 @@ func (s *replication) wait(ctx context.Context) error {
 		if reached, err := s.countAll(); reached || err != nil {
 			return err
 		}
-		if err := s.missing(ctx, silence, over); err != nil {
+		if err := s.handleSilence(ctx, silence, over); err != nil {
 			return err
 		}
 	}
 }
 
-// missing does something about owners that have not answered, once they were given
+// handleSilence does something about owners that have not answered, once they were given
 // time, or gives up: at the end of the request, and where the count is lost anyway.
-func (s *replication) missing(ctx context.Context, silence, over bool) error {
+func (s *Replication) handleSilence(ctx context.Context, silence, over bool) error {
 	switch {
 	case over:
-		s.tally.Silent(s.tally.Owners())
-		return s.failed(kv.CodeTimeout, tooFewStored)
-	case silence && s.tally.progress() == lost && !s.in.Sloppy:
-		s.tally.Silent(s.tally.Owners())
-		return s.failed(unreachedCode(ctx), tooFewStored)
+		s.tally.MarkSilent(s.tally.Owners())
+		return s.shortfallError(kv.CodeTimeout, tooFewStored)
+	case silence && s.tally.Progress() == Lost && !s.Request.Sloppy:
+		s.tally.MarkSilent(s.tally.Owners())
+		return s.shortfallError(ShortfallCode(ctx), tooFewStored)
 	case silence:
 		s.replaceSilent()
 	}
@@ -231,27 +231,27 @@ func (s *replication) missing(ctx context.Context, silence, over bool) error {
 }
 
 // countAll counts what has come, up to the answer that decides.
-func (s *replication) countAll() (enough bool, err error) {
-	for s.tally.progress() != reached {
+func (s *Replication) countAll() (enough bool, err error) {
+	for s.tally.Progress() != Reached {
 		r, ok := s.inbox.next()
 		if !ok {
 			return false, nil
 		}
-		if err := s.count(r); err != nil {
+		if err := s.countResult(r); err != nil {
 			return false, err
 		}
 	}
 	return true, nil
 }
 
-// countGood counts the successes that have come before any failure, and reports whether they are enough.
-func (s *replication) countGood() bool {
-	for s.tally.progress() != reached {
-		r, ok := s.inbox.nextGood()
+// CountSuccesses counts the successes that have come before any failure, and reports whether they are enough.
+func (s *Replication) CountSuccesses() bool {
+	for s.tally.Progress() != Reached {
+		r, ok := s.inbox.nextSuccess()
 		if !ok {
 			return false
 		}
-		_ = s.count(r) // it fails for failures alone
+		_ = s.countResult(r) // it fails for failures alone
 	}
 	return true
 }
@@ -259,20 +259,20 @@ func (s *replication) countGood() bool {
 const tooFewStored = "too few owners stored the write"
 
 // replaceSilent brings in a stand-in for each owner that has not answered.
-func (s *replication) replaceSilent() {
+func (s *Replication) replaceSilent() {
 	for _, id := range s.tally.Owners() {
 		if !s.tally.Answered(id) {
-			s.bringStandIn(id)
+			s.sendToFallback(id)
 		}
 	}
 }
 
 // countSelf counts the local commit.
-func (s *replication) countSelf(err error) {
-	owner := cmp.Or(s.in.standInFor, s.Self)
+func (s *Replication) countSelf(err error) {
+	owner := cmp.Or(s.Request.standInFor, s.Self)
 	switch {
 	case err != nil:
-		s.no(owner, err)
+		s.countFailure(owner, err)
 	case owner != s.Self:
 		s.tally.StandIn(owner, s.Self)
 	default:
@@ -280,20 +280,20 @@ func (s *replication) countSelf(err error) {
 	}
 }
 
-func (s *replication) count(r sendResult) error {
+func (s *Replication) countResult(r sendResult) error {
 	s.open--
 	if r.to == 0 {
 		s.countSelf(r.err)
 		return nil
 	}
-	if stale := s.pl.newer(r.err); stale != nil {
+	if stale := NewerView(s.Plan, r.err); stale != nil {
 		return stale
 	}
 	switch {
 	case r.err != nil && r.to == r.owner:
-		s.no(r.owner, r.err)
+		s.countFailure(r.owner, r.err)
 	case r.err != nil:
-		s.bringStandIn(r.owner)
+		s.sendToFallback(r.owner)
 	case r.to != r.owner:
 		s.tally.StandIn(r.owner, r.to)
 	default:
@@ -302,52 +302,52 @@ func (s *replication) count(r sendResult) error {
 	return nil
 }
 
-func (s *replication) no(owner kv.NodeID, reason error) {
-	if _, later := errors.AsType[*StaleHomeError](reason); later && s.in.home != nil {
-		s.in.home.deposed = true
+func (s *Replication) countFailure(owner kv.NodeID, reason error) {
+	if _, later := errors.AsType[*StaleHomeError](reason); later && s.Request.Home != nil {
+		s.Request.Home.NoteDeposed()
 	}
 	s.tally.No(owner, reason)
-	s.bringStandIn(owner)
+	s.sendToFallback(owner)
 }
 
-// bringStandIn sends the record to the next node that may keep it for owner,
+// sendToFallback sends the record to the next node that may keep it for owner,
 // if the request allows stand-ins and the owner would count.
-func (s *replication) bringStandIn(owner kv.NodeID) {
+func (s *Replication) sendToFallback(owner kv.NodeID) {
 	if !s.tally.Counts(owner) {
 		return
 	}
-	if id := s.pl.nextStandIn(s.in.W, owner, &s.standIns); id != 0 {
-		s.send(id, owner)
+	if id := s.Plan.NextFallback(s.Request.W, owner, &s.fallbacks); id != 0 {
+		s.sendTo(id, owner)
 	}
 }
 
-func (s *replication) send(to, owner kv.NodeID) {
-	at := s.round
+func (s *Replication) sendTo(to, owner kv.NodeID) {
+	at := s.Broadcast
 	s.open++
-	if !s.begin() {
-		at.inbox.put(sendResult{to: to, owner: owner, err: errClosed})
+	if !s.BeginWork() {
+		at.inbox.put(sendResult{to: to, owner: owner, err: ErrClosed})
 		return
 	}
-	s.life.enter()
-	s.Replicas.Store(s.life.ctx, to, s.request(at.pl, to, owner), func(err error) {
-		if err = s.noteBeside(err); err != nil {
-			go s.insist(at, to, owner, err)
+	s.lifetime.retain()
+	s.Replicas.Store(s.lifetime.ctx, to, s.buildStoreRequest(at.Plan, to, owner), func(err error) {
+		if err = s.noteRival(err); err != nil {
+			go s.retrySend(at, to, owner, err)
 			return
 		}
 		at.inbox.put(sendResult{to: to, owner: owner})
-		s.ended()
+		s.endSend()
 	})
 }
 
-// request is the first that a node gets of the record.
-func (s *replication) request(pl plan, to, owner kv.NodeID) StoreRequest {
-	first := &s.all[0]
+// buildStoreRequest is the first that a node gets of the record.
+func (s *Replication) buildStoreRequest(pl Plan, to, owner kv.NodeID) StoreRequest {
+	first := &s.Changes[0]
 	req := StoreRequest{
-		Fence: pl.fence(), Key: first.Slot.Key, Durability: s.in.Durability, Home: s.in.home.epoch(), Reap: s.reap,
+		Fence: FenceOf(pl), Key: first.Slot.Key, Durability: s.Request.Durability, Home: s.Request.epoch(), Reap: s.reap,
 		Record: first.Encoded, Blobs: first.Blobs,
 	}
-	if len(s.in.Ops) > 0 {
-		s.together(&req)
+	if len(s.Request.Ops) > 0 {
+		s.addOtherRecords(&req)
 	}
 	if to != owner {
 		req.Target = owner
@@ -355,47 +355,47 @@ func (s *replication) request(pl plan, to, owner kv.NodeID) StoreRequest {
 	return req
 }
 
-// ended is the end of what send began.
-func (s *replication) ended() {
-	s.life.leave()
-	s.running.Done()
+// endSend is the end of what send began.
+func (s *Replication) endSend() {
+	s.lifetime.release()
+	s.EndWork()
 }
 
-// missed has it reported that owner lacks the write.
-func (s *replication) missed(owner kv.NodeID) {
-	pl := s.pl
-	s.spawn(func() { s.report(pl, owner) })
+// reportMissed has it reported that owner lacks the write.
+func (s *Replication) reportMissed(owner kv.NodeID) {
+	pl := s.Plan
+	s.Spawn(func() { s.reportAfterCommit(pl, owner) })
 }
 
-// missedByAll is missed for all owners that have not confirmed the write, where
+// reportAllMissed is missed for all owners that have not confirmed the write, where
 // the last round did not go through to all.
-func (s *replication) missedByAll() {
-	for _, id := range s.targets(s.pl) {
-		if v, ok := s.tally.vote(id); !ok || !v.yes || v.by != 0 {
-			s.missed(id)
+func (s *Replication) reportAllMissed() {
+	for _, id := range s.listTargets(s.Plan) {
+		if v, ok := s.tally.VoteOf(id); !ok || !v.Yes || v.Fallback != 0 {
+			s.reportMissed(id)
 		}
 	}
 }
 
-// report says, once, that owner lacks the write. Before, it waits for this
+// reportAfterCommit says, once, that owner lacks the write. Before, it waits for this
 // node's own commit: whoever asks for the record afterwards gets the write.
-func (s *replication) report(pl plan, owner kv.NodeID) {
+func (s *Replication) reportAfterCommit(pl Plan, owner kv.NodeID) {
 	select {
-	case <-s.commit.wait():
-	case <-s.base.Done():
+	case <-s.commit.doneChan():
+	case <-s.Lifetime.Done():
 	}
-	if !s.told.add(owner) {
+	if !s.reported.add(owner) {
 		return
 	}
-	for i := range s.all {
-		s.Repairs.Missed(owner, uint16(pl.partition), s.all[i].Slot.Key)
+	for i := range s.Changes {
+		s.Repairs.Missed(owner, uint16(pl.Partition), s.Changes[i].Slot.Key)
 	}
 }
 
-// failed is the error of a write that has its dot: it may be seen, now or later.
-func (s *replication) failed(code kv.Code, why string) error {
-	e := s.pl.shortfall(code, s.tally)
+// shortfallError is the error of a write that has its dot: it may be seen, now or later.
+func (s *Replication) shortfallError(code kv.Code, why string) error {
+	e := s.Plan.ShortfallError(code, s.tally)
 	e.Outcome, e.W = kv.Unknown, s.tally.Need()
-	e.Message = fmt.Sprintf("%s: %s; repeat it under the same write id, or read the key", why, s.pl.state(s.tally))
+	e.Message = fmt.Sprintf("%s: %s; repeat it under the same write id, or read the key", why, s.Plan.DescribeTally(s.tally))
 	return e
 }

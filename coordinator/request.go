@@ -34,10 +34,8 @@ const (
 	countLocalQuorum
 )
 
-const wordAll = "all"
-
 var countNames = [...]string{
-	countQuorum: "quorum", countAll: wordAll, countEachQuorum: "each_quorum", countLocalQuorum: "local_quorum",
+	countQuorum: "quorum", countAll: "all", countEachQuorum: "each_quorum", countLocalQuorum: "local_quorum",
 }
 
 // The counts that have names.
@@ -53,6 +51,9 @@ var (
 
 // Exactly returns the Count of that many replicas.
 func Exactly(k int) Count { return Count{word: countNumber, number: k} }
+
+// LocalQuorumIn returns [LocalQuorum] for a given zone.
+func LocalQuorumIn(zone string) Count { return Count{word: countLocalQuorum, zone: zone} }
 
 // ParseCount reads a number from 1 to [kv.MaxN], "one", "quorum", "all",
 // "each_quorum" or "local_quorum".
@@ -83,15 +84,21 @@ func (c Count) Of(n int) int {
 	}
 }
 
-// isNumber reports whether c asks for the same whatever the number of owners.
-func (c Count) isNumber() bool { return c.word == countNumber }
+// IsNumber reports whether c asks for the same whatever the number of owners.
+func (c Count) IsNumber() bool { return c.word == countNumber }
 
-// byZone reports whether c asks for a quorum of zones, not of all owners.
-func (c Count) byZone() bool { return c.word == countEachQuorum || c.word == countLocalQuorum }
+// Number returns the argument of [Exactly], or 0 if c is a word.
+func (c Count) Number() int { return c.number }
+
+// IsLocal reports whether c is a local quorum.
+func (c Count) IsLocal() bool { return c.word == countLocalQuorum }
+
+// ByZone reports whether c asks for a quorum of zones, not of all owners.
+func (c Count) ByZone() bool { return c.word == countEachQuorum || c.word == countLocalQuorum }
 
 // String returns what [ParseCount] reads.
 func (c Count) String() string {
-	if c.isNumber() {
+	if c.IsNumber() {
 		return strconv.Itoa(c.number)
 	}
 	return countNames[max(c.word, countQuorum)]
@@ -114,7 +121,7 @@ func ParseHedge(s string) (Hedge, error) {
 		return HedgeAuto, nil
 	case "off":
 		return HedgeOff, nil
-	case wordAll:
+	case "all":
 		return HedgeAll, nil
 	}
 	return 0, fmt.Errorf("%q: use auto, off or all", s)
@@ -141,7 +148,7 @@ type Options struct {
 	Timeout time.Duration // from arrival to answer; 0: the default
 	Hedge   Hedge
 
-	own bool // read what this node holds: it is the home of the key
+	LocalOnly bool // read what this node holds: it is the home of the key
 }
 
 // Get asks for a key.
@@ -165,7 +172,7 @@ type Get struct {
 
 	policy  bucket.Policy
 	inGroup bool // the bucket has homes, and the value is in a data record
-	atomic  bool // the read also checks the log record: see [readsAtomically]
+	atomic  bool // the read also checks the log record: see [ReadsAtomically]
 }
 
 // Room bounds the memory of answers.
@@ -211,8 +218,8 @@ type Put struct {
 	Premise Premise // of the operations
 
 	// Of a program, see [Turn.Edit]:
-	seen   *Seen
-	opened []itemSum // as its first look found the items
+	Seen       *Seen
+	OpenedSums []ItemSum // as its first look found the items
 }
 
 // Condition is what must hold of a key's values for a write to happen. It is

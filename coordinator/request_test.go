@@ -76,7 +76,7 @@ func TestResolve(t *testing.T) {
 	c := New(Config{
 		Self: self.ID, Cluster: &bare{view: viewOf(t, layoutOf(t, 1, nil, self))},
 		Defaults: Defaults{N: 5, R: One, W: All, Timeout: time.Second}, Random: func() uint64 { return 1 },
-	})
+	}, nil)
 	defer c.Close()
 	for _, tt := range []struct {
 		name string
@@ -86,17 +86,21 @@ func TestResolve(t *testing.T) {
 		{"nothing", Options{}, Options{N: 5, R: One, W: All, Timeout: time.Second}},
 		{"n", Options{N: 2}, Options{N: 2, R: One, W: All, Timeout: time.Second}},
 		{"quorums", Options{R: Quorum, W: Quorum}, Options{N: 5, R: Quorum, W: Quorum, Timeout: time.Second}},
-		{"numbers", Options{N: 3, R: Exactly(2), W: Exactly(3)}, Options{N: 3, R: Exactly(2), W: Exactly(3), Timeout: time.Second}},
+		{
+			"numbers",
+			Options{N: 3, R: Exactly(2), W: Exactly(3)},
+			Options{N: 3, R: Exactly(2), W: Exactly(3), Timeout: time.Second},
+		},
 		{"zones", Options{R: LocalQuorum, W: EachQuorum}, Options{
-			N: 5, R: Count{word: countLocalQuorum, zone: "a"}, W: EachQuorum, Timeout: time.Second,
+			N: 5, R: LocalQuorumIn("a"), W: EachQuorum, Timeout: time.Second,
 		}},
 		{"time", Options{Timeout: time.Minute}, Options{N: 5, R: One, W: All, Timeout: time.Minute}},
 	} {
-		got, err := c.resolve(key, tt.ask)
+		got, err := c.ResolveOptions(key, tt.ask)
 		if err != nil || got != tt.want {
 			t.Errorf("%s: %+v, %v; want %+v", tt.name, got, err, tt.want)
 		}
-		if again, err := c.resolve(key, got); err != nil || again != got {
+		if again, err := c.ResolveOptions(key, got); err != nil || again != got {
 			t.Errorf("%s: resolved twice: %+v, %v", tt.name, again, err)
 		}
 	}
@@ -113,7 +117,7 @@ func TestSortedMeta(t *testing.T) {
 			seen[name] = true
 			meta = append(meta, kv.Meta{Name: name})
 		}
-		if sorted(meta) != inOrder {
+		if isSortedMeta(meta) != inOrder {
 			t.Fatalf("%v: sorted %v", meta, !inOrder)
 		}
 	})

@@ -48,139 +48,139 @@ const maxRuns = 50
 
 // Run has an owner of the key run a program, and returns the answer. All nodes ask the same
 // owner first, where programs on a key take turns. The error is a [kv.Error].
-func (c *Coordinator) Run(ctx context.Context, p Program) (answer []byte, err error) {
+func (c *Sequencer) Run(ctx context.Context, p Program) (answer []byte, err error) {
 	if p.Sloppy {
-		return nil, badRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
+		return nil, BadRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
 	}
-	b, err := c.bucket(p.Key)
+	b, err := c.BucketOf(p.Key)
 	if err != nil {
 		return nil, err
 	}
 	if p.N != 0 { // it counts among the first n alone
 		b.Widths = 0
 	}
-	if p.Options, err = c.resolve(p.Key, p.Options); err != nil {
+	if p.Options, err = c.ResolveOptions(p.Key, p.Options); err != nil {
 		return nil, err
 	}
-	if err := c.typed(ctx); err != nil {
+	if err := c.CheckItemSupport(ctx); err != nil {
 		return nil, err
 	}
-	e := &errand[[]byte]{Coordinator: c, id: p.ID, patience: patienceWithOwner, home: b.Homed}
+	e := &homeCall[[]byte]{Sequencer: c, id: p.ID, delay: OwnerDelay, home: b.Homed}
 	if b.Homed {
-		e.patience = patienceWithHome
+		e.delay = HomeDelay
 	}
-	defer e.end()
-	e.do = func(ctx context.Context, pl plan, to kv.NodeID, id kv.WriteID, t Trip, done func([]byte, error)) {
+	defer e.releaseID()
+	e.send = func(ctx context.Context, pl Plan, to kv.NodeID, id kv.WriteID, t Trip, done func([]byte, error)) {
 		p := p
-		p.ID, p.R, p.W = id, pl.quorumAtLeast(p.R), pl.quorumAtLeast(p.W)
-		c.runAt(ctx, pl, to, RunRequest{Clock: c.Clock.Now(), Program: p, Trip: &t}, done)
+		p.ID, p.R, p.W = id, pl.QuorumAtLeast(p.R), pl.QuorumAtLeast(p.W)
+		c.sendProgram(ctx, pl, to, RunRequest{Clock: c.Clock.Now(), Program: p, Trip: &t}, done)
 	}
 	// A large step may take longer than the timeout. While the home is at one, the program is sent again under its id.
 	for begun, again := time.Now(), true; again; {
-		attempt, cancel := c.within(ctx, p.Timeout)
-		err = c.restarting(attempt, p.Key, p.N, func(pl plan) error {
-			answer, err = e.run(attempt, pl.across(b.Widths))
+		attempt, cancel := c.WithTimeout(ctx, p.Timeout)
+		err = c.RunWithPlan(attempt, p.Key, p.N, func(pl Plan) error {
+			answer, err = e.run(attempt, pl.WithWidths(b.Widths))
 			return err
 		})
 		again = err != nil && b.Homed && attempt.Err() != nil && time.Since(begun) < MaxTimeout && c.homeHasLargeStep(ctx, p.Key)
 		cancel()
 	}
-	return answer, c.counted(truthful(e.inDoubt(err), Put{Options: p.Options, Key: p.Key}, 0))
+	return answer, c.CountFailure(FinishError(e.markInDoubt(err), Put{Options: p.Options, Key: p.Key}, 0))
 }
 
 // ProgramsPerKey returns how many programs on one key this node should have in flight. More make the home's batches
 // larger. But the key's record must be able to keep the replies to those of all members, because any of them may be retried.
-func (c *Coordinator) ProgramsPerKey() int {
+func (c *Sequencer) ProgramsPerKey() int {
 	members := max(len(c.Cluster.View().Members()), 1)
-	return min(max(kv.MaxAnswers/members, minProgramsPerKey), maxTogether)
+	return min(max(kv.MaxAnswers/members, minProgramsPerKey), maxBatch)
 }
 
 // minProgramsPerKey keeps a queue fast in a large cluster, where few of the members use the same key at one time.
 const minProgramsPerKey = 16
 
-// quorumAtLeast is c, or a quorum if c asks for less: each program must find what the last
+// QuorumAtLeast is c, or a quorum if c asks for less: each program must find what the last
 // has stored.
-func (p plan) quorumAtLeast(c Count) Count {
-	if c.byZone() || c.isNumber() && c.number < Quorum.Of(p.n) {
+func (p Plan) QuorumAtLeast(c Count) Count {
+	if c.ByZone() || c.IsNumber() && c.number < Quorum.Of(p.N) {
 		return Quorum
 	}
 	return c
 }
 
-func (c *Coordinator) runAt(ctx context.Context, pl plan, to kv.NodeID, req RunRequest, done func([]byte, error)) {
+func (c *Sequencer) sendProgram(ctx context.Context, pl Plan, to kv.NodeID, req RunRequest, done func([]byte, error)) {
 	if to == c.Self {
-		done(c.runHere(ctx, pl, req))
+		done(c.serveProgram(ctx, pl, req))
 		return
 	}
-	sendOff(pl, func(f Fence, done func([]byte, error)) {
+	CallAsync(pl, func(f Fence, done func([]byte, error)) {
 		req.Fence = f
 		c.Replicas.Run(ctx, to, req, done)
 	}, func(answer []byte, err error) {
 		if errors.Is(err, ErrOutdated) {
-			err = errNoPrograms(pl, to)
+			err = OutdatedError(pl, to)
 		}
 		done(answer, err)
 	})
 }
 
-func errNoPrograms(pl plan, id kv.NodeID) error {
+func OutdatedError(pl Plan, id kv.NodeID) error {
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied,
-		Message: "node " + pl.name(id) + " runs a release that knows no scripts: upgrade it first",
+		Message: "node " + pl.NodeName(id) + " runs a release that knows no scripts: upgrade it first",
 	}
 }
 
 // Ran runs a program that another node has sent. It is never handed on.
-func (c *Coordinator) Ran(ctx context.Context, req RunRequest) ([]byte, error) {
-	if c.base.Err() != nil {
-		return nil, errClosing
+func (c *Sequencer) Ran(ctx context.Context, req RunRequest) ([]byte, error) {
+	if c.Lifetime.Err() != nil {
+		return nil, ErrShuttingDown
 	}
 	v := c.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
 		return nil, &StaleViewError{View: v}
 	}
-	pl, err := newPlan(v, req.Program.Key, req.Program.N)
+	pl, err := NewPlan(v, req.Program.Key, req.Program.N)
 	if err != nil {
 		return nil, err
 	}
-	if !pl.owns(c.Self) {
+	if !pl.Owns(c.Self) {
 		return nil, ErrNotOwner
 	}
 	c.Clock.Hear(req.Clock)
-	ctx, cancel := c.within(ctx, beforeDeadline(ctx))
+	ctx, cancel := c.WithTimeout(ctx, ReplyTimeout(ctx))
 	defer cancel()
-	b, err := c.bucket(req.Program.Key)
+	b, err := c.BucketOf(req.Program.Key)
 	if err != nil {
 		return nil, err
 	}
-	pl, to := pl.across(b.Widths), c.Self
+	pl, to := pl.WithWidths(b.Widths), c.Self
 	if b.Homed && req.Trip != nil {
-		to = c.homeOf(pl, req.Trip)
+		to = c.chooseHome(pl, req.Trip)
 	}
-	answer, err := callHome(ctx, c, to, func(done func([]byte, error)) { c.runAt(ctx, pl, to, req, done) })
-	return answer, truthful(err, Put{Options: req.Program.Options, Key: req.Program.Key}, 0)
+	answer, err := callHome(ctx, c, to, func(done func([]byte, error)) { c.sendProgram(ctx, pl, to, req, done) })
+	return answer, FinishError(err, Put{Options: req.Program.Options, Key: req.Program.Key}, 0)
 }
 
-func (c *Coordinator) runHere(ctx context.Context, pl plan, req RunRequest) (answer []byte, err error) {
+func (c *Sequencer) serveProgram(ctx context.Context, pl Plan, req RunRequest) (answer []byte, err error) {
 	p := req.Program
-	if c.Runner == nil {
+	if c.runner == nil {
 		return nil, &kv.Error{Code: kv.CodeNotReady, Outcome: kv.NotApplied, Message: "this node runs no programs"}
 	}
-	b, err := c.bucket(p.Key)
+	b, err := c.BucketOf(p.Key)
 	if err != nil {
 		return nil, err
 	}
 	if b.Homed {
-		return c.runAtHome(ctx, pl, req, b)
+		return c.queueProgram(ctx, pl, req, b)
 	}
-	err = c.inTurn(ctx, p.Key, func(ctx context.Context, l *lease) error {
-		t := &Turn{Coordinator: c, Options: p.Options, Key: p.Key, lease: l, id: p.ID, writeID: p.ID}
+	err = c.leaseManager.WithLease(ctx, p.Key, func(ctx context.Context, l *Lease) error {
+		t := &Turn{Sequencer: c, Options: p.Options, Key: p.Key, lease: l, id: p.ID, writeID: p.ID}
 		for range maxRuns {
-			answer, err = t.run(ctx, p.Body)
+			answer, err = t.runOnce(ctx, p.Body)
 			if !errors.Is(err, ErrChanged) {
-				return t.judge(err)
+				return t.classifyError(err)
 			}
-			t = t.next()
+			t = t.newAttempt()
 		}
 		return &kv.Error{
 			Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
@@ -200,7 +200,7 @@ func (t *Turn) AtHome() bool { return t.home != nil }
 
 // Turn is the time in which one program alone runs on a key.
 type Turn struct {
-	*Coordinator
+	*Sequencer
 	Options
 	Key kv.Key
 	// Acked is how many owners had what [Turn.Edit] has stored when it returned.
@@ -212,29 +212,29 @@ type Turn struct {
 	// are carried out only if [Turn.AtHome] holds.
 	Effects []Effect
 
-	home     *decision // nil: programs run under leases
-	bucketOf bucket.Entry
-	programs []*queued
-	unsure   []guess // keys of the group: see [Turn.sure]
+	home       *decision // nil: programs run under leases
+	entry      bucket.Entry
+	programs   []*queuedProgram
+	unverified []unverifiedKey // keys of the group: see [Turn.verifyKeys]
 
-	lease   *lease
+	lease   *Lease
 	id      kv.WriteID // of the program; zero: nobody else is asked to run it
 	writeID kv.WriteID // of its changes: the same, unless these were taken back once
-	first   *Looked    // of [Turn.run], for the first [Turn.Open]
+	first   *Looked    // of [Turn.runOnce], for the first [Turn.Open]
 
 	writes bool      // [Turn.Edit] was called
-	opened []itemSum // of all kinds, when the program began
+	opened []ItemSum // of all kinds, when the program began
 	named  []Item    // that it has asked for; before [Turn.Open]: that it had when it last ran
 }
 
-// judge returns the error of a program with what it means for the key: before it has begun
+// classifyError returns the error of a program with what it means for the key: before it has begun
 // to write, nothing has happened.
-func (t *Turn) judge(err error) error {
+func (t *Turn) classifyError(err error) error {
 	if err == nil || t.writes {
 		return err
 	}
 	if _, ours := errors.AsType[*kv.Error](err); ours {
-		return withOutcome(err, kv.NotApplied)
+		return WithOutcome(err, kv.NotApplied)
 	}
 	e := &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "the program failed, nothing was written: " + err.Error()}
 	if errors.Is(err, context.DeadlineExceeded) {
@@ -243,37 +243,37 @@ func (t *Turn) judge(err error) error {
 	return e
 }
 
-// run has the program run, unless it has: then its answer is known.
-func (t *Turn) run(ctx context.Context, body []byte) (answer []byte, err error) {
+// runOnce has the program run, unless it has: then its answer is known.
+func (t *Turn) runOnce(ctx context.Context, body []byte) (answer []byte, err error) {
 	if !t.id.IsZero() {
-		got, err := t.look(ctx)
+		got, err := t.readKey(ctx)
 		if err != nil {
 			return nil, err
 		}
 		if kept := got.Items[len(got.Items)-1]; kept.There {
-			return t.repeat(ctx, kept)
+			return t.repeatFromReceipt(ctx, kept)
 		}
 		t.first = &got
 	}
-	answers, err := t.Runner.Run(ctx, t, [][]byte{body})
+	answers, err := t.runner.Run(ctx, t, [][]byte{body})
 	if err != nil {
 		return nil, err
 	}
 	return answers[0], nil
 }
 
-// next is the turn of a program that must run again.
-func (t *Turn) next() *Turn {
-	return &Turn{Coordinator: t.Coordinator, Options: t.Options, Key: t.Key, lease: t.lease, id: t.id, writeID: t.writeID, named: t.named}
+// newAttempt is the turn of a program that must run again.
+func (t *Turn) newAttempt() *Turn {
+	return &Turn{Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease, id: t.id, writeID: t.writeID, named: t.named}
 }
 
-// look is the first look of a program.
-func (t *Turn) look(ctx context.Context) (Looked, error) {
-	l := Look{Options: t.Options, Key: t.Key, Items: t.named, counts: itemKinds, records: true}
+// readKey is the first look of a program.
+func (t *Turn) readKey(ctx context.Context) (Looked, error) {
+	l := Look{Options: t.Options, Key: t.Key, Items: t.named, Counts: ItemKinds, WithRecords: true}
 	if !t.id.IsZero() && t.home == nil {
 		l.Items = append(slices.Clip(t.named), receiptOf(t.Key, t.id))
 	}
-	return t.Coordinator.Look(ctx, l)
+	return t.Sequencer.Look(ctx, l)
 }
 
 // Opened is a key as a program finds it.
@@ -290,24 +290,24 @@ type Opened struct {
 func (t *Turn) Open(ctx context.Context) (o Opened, err error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
-	b, err := t.bucket(t.Key)
+	b, err := t.BucketOf(t.Key)
 	if err != nil {
 		return o, err
 	}
 	got := t.first
 	if t.first = nil; got == nil {
-		l, err := t.look(ctx)
+		l, err := t.readKey(ctx)
 		if err != nil {
 			return o, err
 		}
 		got = &l
 	}
-	t.opened = got.sums
-	o = Opened{Own: *got.Own.record, TTL: b.TTL, Home: t.home != nil, Items: make(map[Item]kv.Record, len(t.named))}
+	t.opened = got.Sums
+	o = Opened{Own: *got.Own.Record, TTL: b.TTL, Home: t.home != nil, Items: make(map[Item]kv.Record, len(t.named))}
 	for i, at := range t.named {
-		o.Items[at] = *got.Items[i].record
+		o.Items[at] = *got.Items[i].Record
 	}
-	o.Kinds, err = t.kinds(ctx, Look{Options: t.Options, Key: t.Key}, got.counts)
+	o.Kinds, err = t.ListKinds(ctx, Look{Options: t.Options, Key: t.Key}, got.Counts)
 	return o, err
 }
 
@@ -317,7 +317,7 @@ func (t *Turn) renewDeadline(ctx context.Context) (context.Context, context.Canc
 	if t.home == nil || !t.home.root().large {
 		return ctx, func() {}
 	}
-	return t.within(t.base, t.Defaults.Timeout)
+	return t.WithTimeout(t.Lifetime, t.Defaults.Timeout)
 }
 
 // Look is [Coordinator.Look] at the key.
@@ -325,21 +325,21 @@ func (t *Turn) Look(ctx context.Context, l Look) (Looked, error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
 	l.Options, l.Key = t.Options, t.Key
-	return t.Coordinator.Look(ctx, l)
+	return t.Sequencer.Look(ctx, l)
 }
 
 // Items returns the records of items.
 func (t *Turn) Items(ctx context.Context, items []Item) ([]kv.Record, error) {
-	if records, ok := t.home.items(items); ok {
+	if records, ok := t.home.readItems(items); ok {
 		return records, nil
 	}
-	got, err := t.Look(ctx, Look{Items: items, records: true})
+	got, err := t.Look(ctx, Look{Items: items, WithRecords: true})
 	return recordsOf(got.Items), err
 }
 
 // Range returns the beginning of a range.
 func (t *Turn) Range(ctx context.Context, r Range) (p Page, err error) {
-	got, err := t.Look(ctx, Look{Ranges: []Range{r}, records: true})
+	got, err := t.Look(ctx, Look{Ranges: []Range{r}, WithRecords: true})
 	if err != nil {
 		return p, err
 	}
@@ -357,7 +357,7 @@ func (t *Turn) Range(ctx context.Context, r Range) (p Page, err error) {
 func recordsOf(all []Shown) []kv.Record {
 	records := make([]kv.Record, len(all))
 	for i := range all {
-		records[i] = *all[i].record
+		records[i] = *all[i].Record
 	}
 	return records
 }
@@ -369,19 +369,19 @@ func (t *Turn) ByScore(ctx context.Context, q kv.Scores) (found []Scored, more b
 	}
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
-	return t.Coordinator.ByScore(ctx, ByScore{Options: t.Options, Scores: q, Key: t.Key})
+	return t.Sequencer.ByScore(ctx, ByScore{Options: t.Options, Scores: q, Key: t.Key})
 }
 
 // CountScores is [Coordinator.CountScores] for the key.
 func (t *Turn) CountScores(ctx context.Context, q kv.Scores) (uint64, error) {
-	return t.Coordinator.CountScores(ctx, ByScore{Options: t.Options, Scores: q, Key: t.Key})
+	return t.Sequencer.CountScores(ctx, ByScore{Options: t.Options, Scores: q, Key: t.Key})
 }
 
 // Count is [Coordinator.Count] for the key.
 func (t *Turn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
-	return t.Coordinator.Count(ctx, t.Options, t.Key, kind)
+	return t.Sequencer.Count(ctx, t.Options, t.Key, kind)
 }
 
 // Edit changes the key in one step, if what the program has seen is still so: else the
@@ -389,33 +389,33 @@ func (t *Turn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 func (t *Turn) Edit(ctx context.Context, ops []Op, seen Seen) error {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
-	if err := t.storable(ctx, ops); err != nil {
+	if err := t.checkStorable(ctx, ops); err != nil {
 		return err
 	}
 	t.writes = true
 	if t.home != nil {
 		return t.editAtHome(ctx, ops, seen.Ends)
 	}
-	t.note(ops, &seen)
-	if err := (Edit{Options: t.Options, Key: t.Key, Ops: ops}).check(); err != nil {
+	t.rememberItems(ops, &seen)
+	if err := (Edit{Options: t.Options, Key: t.Key, Ops: ops}).Validate(); err != nil {
 		return err
 	}
-	b, err := t.bucket(t.Key)
+	b, err := t.BucketOf(t.Key)
 	if err != nil {
 		return err
 	}
 	if !t.id.IsZero() {
 		ops, seen.Stamps = t.withReceipt(ops), append(slices.Clip(seen.Stamps), 0)
 	}
-	p, err := Put{Options: t.Options, Key: t.Key, Ops: ops, seen: &seen, opened: t.opened}.in(&b)
+	p, err := Put{Options: t.Options, Key: t.Key, Ops: ops, Seen: &seen, OpenedSums: t.opened}.ApplyBucket(&b)
 	if err != nil {
 		return err
 	}
-	err = t.store(ctx, b, p)
-	if t.withdrew(err) {
+	err = t.storeUnderLease(ctx, b, p)
+	if t.wasWithdrawn(err) {
 		return ErrChanged
 	}
-	if err != nil || t.lease.left(time.Now()) > 0 && t.lease.holds(t.Cluster.View()) {
+	if err != nil || t.lease.TimeLeft(time.Now()) > 0 && t.lease.ValidUnder(t.Cluster.View()) {
 		return err
 	}
 	return &kv.Error{
@@ -424,9 +424,9 @@ func (t *Turn) Edit(ctx context.Context, ops []Op, seen Seen) error {
 	}
 }
 
-// withdrew reports whether err says that the program's exclusive value met a rival and was withdrawn. Records remember
+// wasWithdrawn reports whether err says that the program's exclusive value met a rival and was withdrawn. Records remember
 // the write id of that value, so the next run needs a new one.
-func (t *Turn) withdrew(err error) bool {
+func (t *Turn) wasWithdrawn(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.NotApplied {
 		return false
@@ -437,14 +437,14 @@ func (t *Turn) withdrew(err error) bool {
 	return true
 }
 
-// store has the owners store an edit.
-func (t *Turn) store(ctx context.Context, b bucket.Entry, p Put) error {
+// storeUnderLease has the owners store an edit.
+func (t *Turn) storeUnderLease(ctx context.Context, b bucket.Entry, p Put) error {
 	p.R, p.WriteID = Quorum, t.writeID
-	return t.restarting(ctx, t.Key, t.N, func(pl plan) error {
-		if !pl.owns(t.Self) {
+	return t.RunWithPlan(ctx, t.Key, t.N, func(pl Plan) error {
+		if !pl.Owns(t.Self) {
 			return ErrNotOwner
 		}
-		done, err := t.coordinate(ctx, pl.across(b.Widths), ForwardRequest{Put: p, Fresh: true})
+		done, err := t.Coordinate(ctx, pl.WithWidths(b.Widths), ForwardRequest{Put: p, Fresh: true})
 		t.Acked = len(done.Acked)
 		return err
 	})

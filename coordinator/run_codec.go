@@ -20,14 +20,14 @@ func DecodeLeaseRequest(b []byte) (LeaseRequest, error) {
 	var r LeaseRequest
 	r.Fence, r.Key = readHead(rd)
 	r.ID, r.Holder, r.Ends = rd.Uint64(), rd.Uint64(), rd.Bool()
-	return r, openMessage(rd, "lease request")
+	return r, closeExtensible(rd, "lease request")
 }
 
 // Append appends the encoding of r.
 func (r RunRequest) Append(dst []byte) []byte {
 	dst = appendHead(dst, r.Fence, r.Program.Key)
 	dst = appendOptions(binary.BigEndian.AppendUint64(dst, uint64(r.Clock)), r.Program.Options)
-	return r.Trip.append(append(wire.AppendBytes(dst, r.Program.Body), r.Program.ID[:]...))
+	return r.Trip.appendTo(append(wire.AppendBytes(dst, r.Program.Body), r.Program.ID[:]...))
 }
 
 // DecodeRunRequest reads what [RunRequest.Append] writes. The body shares b's storage.
@@ -38,5 +38,5 @@ func DecodeRunRequest(b []byte) (RunRequest, error) {
 	r.Clock, r.Program.Options = kv.HLC(rd.Uint64()), readOptions(rd)
 	r.Program.Body, r.Program.ID = rd.Bytes(maxValueBytes), readWriteID(rd)
 	r.Trip = readTrip(rd)
-	return r, openMessage(rd, "program")
+	return r, closeExtensible(rd, "program")
 }

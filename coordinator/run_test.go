@@ -142,7 +142,7 @@ func TestProgramIsSentOn(t *testing.T) {
 	}{
 		"the answer is lost":          {8, trouble{loseReply: true}},
 		"the owner is silent":         {8, trouble{silent: true}},
-		"the answer is lost and long": {maxKept, trouble{loseReply: true}},
+		"the answer is lost and long": {MaxReceiptBytes, trouble{loseReply: true}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			lives(t, 5, func(w *world) {
@@ -161,7 +161,7 @@ func TestProgramIsSentOn(t *testing.T) {
 				owners[0].set(tt.lost)
 				answer, err := owners[4].Coordinator.Run(context.Background(), Program{Options: Options{Timeout: 5 * time.Second}, Key: cart})
 				e, _ := errors.AsType[*kv.Error](err)
-				if long := tt.answer == maxKept; long && (e == nil || e.Outcome != kv.Unknown) || !long && (err != nil || len(answer) != tt.answer) {
+				if long := tt.answer == MaxReceiptBytes; long && (e == nil || e.Outcome != kv.Unknown) || !long && (err != nil || len(answer) != tt.answer) {
 					t.Errorf("%d bytes, %v", len(answer), err)
 				}
 				owners[0].set(trouble{})
@@ -322,10 +322,11 @@ func TestLeasesAreShared(t *testing.T) {
 		owners := w.owners(cart)
 		var busy sync.WaitGroup
 		stop := make(chan struct{})
-		turn := func(n *node) error {
+		managers := []*Manager{NewManager(owners[0].Pool, 1), NewManager(owners[1].Pool, 2)}
+		turn := func(m *Manager) error {
 			ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 			defer cancel()
-			return n.inTurn(ctx, cart, func(context.Context, *lease) error {
+			return m.WithLease(ctx, cart, func(context.Context, *Lease) error {
 				w.sleep(10 * time.Millisecond)
 				return nil
 			})
@@ -337,7 +338,7 @@ func TestLeasesAreShared(t *testing.T) {
 					case <-stop:
 						return
 					default:
-						if err := turn(owners[0]); err != nil {
+						if err := turn(managers[0]); err != nil {
 							t.Error(err)
 						}
 					}
@@ -346,7 +347,7 @@ func TestLeasesAreShared(t *testing.T) {
 		}
 		for range 10 {
 			begun := time.Now()
-			if err := turn(owners[1]); err != nil || time.Since(begun) > LeaseTime {
+			if err := turn(managers[1]); err != nil || time.Since(begun) > LeaseTime {
 				t.Errorf("%v after %v", err, time.Since(begun))
 			}
 			w.sleep(100 * time.Millisecond)

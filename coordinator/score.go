@@ -26,27 +26,27 @@ type Scored struct {
 	Score    kv.Number
 }
 
-func (s *Scored) place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
+func (s *Scored) Place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
 
 // ByScore returns members of a sorted set by score, and by their stored names where scores are equal. more says that
 // others follow. If names are long, there may be fewer members than the limit even then, but at least one.
 //
 // The owners list places from their indexes, and one of them may be behind. So all members
 // that any of them lists are looked up, and shown where they are now.
-func (c *Coordinator) ByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
+func (c *Reader) ByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
 	if q.Limit < 1 || q.Limit > MaxRange {
-		return nil, false, asRead(badRequest("limit=%d: use 1 to %d", q.Limit, MaxRange))
+		return nil, false, WithoutOutcome(BadRequest("limit=%d: use 1 to %d", q.Limit, MaxRange))
 	}
-	ctx, cancel := c.within(ctx, cmp.Or(q.Timeout, c.Defaults.Timeout))
+	ctx, cancel := c.WithTimeout(ctx, cmp.Or(q.Timeout, c.Defaults.Timeout))
 	defer cancel()
 	if q.Skip > 0 {
-		if q.After, err = c.passOver(ctx, q); err != nil || q.After == nil {
+		if q.After, err = c.skipMembers(ctx, q); err != nil || q.After == nil {
 			return nil, false, err
 		}
 		q.Skip = 0
 	}
 	for {
-		if found, more, err = c.byScore(ctx, q); err != nil {
+		if found, more, err = c.pageByScore(ctx, q); err != nil {
 			return nil, false, err
 		}
 		complete, cut, err := c.loadNameTails(ctx, q, found)
@@ -58,7 +58,7 @@ func (c *Coordinator) ByScore(ctx context.Context, q ByScore) (found []Scored, m
 
 // loadNameTails reads the tails that are too long to be stored in the members' records. It leaves out members that
 // were removed meanwhile, and cuts the list short where the tails become too large for one page.
-func (c *Coordinator) loadNameTails(ctx context.Context, q ByScore, members []Scored) (complete []Scored, cut bool, err error) {
+func (c *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored) (complete []Scored, cut bool, err error) {
 	lacksTail := func(m *Scored) bool { return len(m.Name) == kv.LongNameBytes && m.NameTail == "" }
 	l := Look{Options: q.Options, Key: q.Key, tails: true}
 	for i := range members {
@@ -88,39 +88,39 @@ func (c *Coordinator) loadNameTails(ctx context.Context, q ByScore, members []Sc
 	return complete, false, nil
 }
 
-func (c *Coordinator) byScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
+func (c *Reader) pageByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
 	asked := q.Scores
-	for asked.Limit++; ; asked.Limit = min(4*asked.Limit, maxUnder) { // where much was removed, there is long nothing to show
-		got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, counts: []kv.ItemKind{kv.ItemZSet}})
+	for asked.Limit++; ; asked.Limit = min(4*asked.Limit, MaxItems) { // where much was removed, there is long nothing to show
+		got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
 		if err != nil {
 			return nil, false, err
 		}
-		members, err := c.members(ctx, q, got.places.names)
+		members, err := c.lookUpMembers(ctx, q, got.places.names)
 		if err != nil {
 			return nil, false, err
 		}
 		for _, m := range members {
-			if asked.Holds(m.place()) && got.places.reach(&asked, m.place()) {
+			if asked.Holds(m.Place()) && got.places.covers(&asked, m.Place()) {
 				found = append(found, m)
 			}
 		}
-		none := got.counts[0].known && got.counts[0].shown == 0
+		none := got.Counts[0].Known && got.Counts[0].shown == 0
 		if len(found) > q.Limit || !got.places.cut || none {
 			break
 		}
 		asked.After = &got.places.end
 	}
-	slices.SortFunc(found, func(a, b Scored) int { return q.Order(a.place(), b.place()) })
+	slices.SortFunc(found, func(a, b Scored) int { return q.Order(a.Place(), b.Place()) })
 	more = len(found) > q.Limit
 	return found[:min(len(found), q.Limit)], more, nil
 }
 
-// passOver returns the place of the last member that q skips, nil if there are fewer. Owners
+// skipMembers returns the place of the last member that q skips, nil if there are fewer. Owners
 // that agree need not be asked for those before it.
-func (c *Coordinator) passOver(ctx context.Context, q ByScore) (*kv.Place, error) {
+func (c *Reader) skipMembers(ctx context.Context, q ByScore) (*kv.Place, error) {
 	asked := q.Scores
 	asked.Skip, asked.Limit = q.Skip-1, 1
-	got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, counts: []kv.ItemKind{kv.ItemZSet}})
+	got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
 	if err != nil {
 		return nil, err
 	}
@@ -132,11 +132,11 @@ func (c *Coordinator) passOver(ctx context.Context, q ByScore) (*kv.Place, error
 	}
 	for left := q.Skip; ; {
 		q.Skip, q.Limit = 0, min(left, MaxRange)
-		found, more, err := c.byScore(ctx, q)
+		found, more, err := c.pageByScore(ctx, q)
 		if err != nil || len(found) == 0 {
 			return nil, err
 		}
-		last := found[len(found)-1].place()
+		last := found[len(found)-1].Place()
 		if left -= len(found); left == 0 {
 			return &last, nil
 		}
@@ -149,25 +149,25 @@ func (c *Coordinator) passOver(ctx context.Context, q ByScore) (*kv.Place, error
 
 // CountScores returns how many members are in a range. Owners that hold the same members
 // count them by their indexes, else they are read. The limit of q means nothing.
-func (c *Coordinator) CountScores(ctx context.Context, q ByScore) (n uint64, err error) {
+func (c *Reader) CountScores(ctx context.Context, q ByScore) (n uint64, err error) {
 	asked := q.Scores
 	asked.Limit = 0
-	got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, counts: []kv.ItemKind{kv.ItemZSet}})
+	got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
 	if err != nil || got.placesAreExact() {
 		return got.places.within, err
 	}
 	for q.Limit = MaxRange; ; {
-		found, more, err := c.byScore(ctx, q)
+		found, more, err := c.pageByScore(ctx, q)
 		if n += uint64(len(found)); err != nil || !more {
 			return n, err
 		}
-		last := found[len(found)-1].place()
+		last := found[len(found)-1].Place()
 		q.After = &last
 	}
 }
 
-// members looks members up by name.
-func (c *Coordinator) members(ctx context.Context, q ByScore, names []string) (found []Scored, err error) {
+// lookUpMembers looks members up by name.
+func (c *Reader) lookUpMembers(ctx context.Context, q ByScore, names []string) (found []Scored, err error) {
 	for some := range slices.Chunk(names, MaxOps) {
 		l := Look{Options: q.Options, Key: q.Key, Items: make([]Item, len(some))}
 		for i, name := range some {
@@ -186,8 +186,8 @@ func (c *Coordinator) members(ctx context.Context, q ByScore, names []string) (f
 	return found, nil
 }
 
-// places is what owners listed by score.
-type places struct {
+// scorePlaces is what owners listed by score.
+type scorePlaces struct {
 	names []string // of members, each once
 	end   kv.Place // if a list was cut short, they say nothing of what is behind it
 	cut   bool
@@ -201,44 +201,44 @@ type places struct {
 // placesAreExact reports whether the number of members in a range, and the place behind the skipped ones, can be
 // used without reading the members.
 func (l *Looked) placesAreExact() bool {
-	return l.places.agreed && (l.places.atHome || l.counts[0].known)
+	return l.places.agreed && (l.places.atHome || l.Counts[0].Known)
 }
 
-// reach reports whether the lists say what is at p.
-func (s *places) reach(q *kv.Scores, p kv.Place) bool { return !s.cut || q.Order(p, s.end) <= 0 }
+// covers reports whether the lists say what is at p.
+func (s *scorePlaces) covers(q *kv.Scores, p kv.Place) bool { return !s.cut || q.Order(p, s.end) <= 0 }
 
-// places merges the lists of the owners that answered.
-func (f *findings) places(q *kv.Scores, atHome bool) (all places) {
+// mergePlaces merges the lists of the owners that answered.
+func (f *ReadResult) mergePlaces(q *kv.Scores, atHome bool) (all scorePlaces) {
 	if q == nil {
-		return places{}
+		return scorePlaces{}
 	}
 	var lists [][]kv.Place
 	var said []*Found
-	for _, r := range f.replies {
-		if !f.merges(r) || r.Under == nil {
+	for _, r := range f.Replies {
+		if !f.isMergeable(r) || r.Under == nil {
 			continue
 		}
 		listed := r.Under.Places
 		said = append(said, r.Under)
 		lists = append(lists, listed)
-		if n := len(listed); n > 0 && r.Under.MorePlaces && all.reach(q, listed[n-1]) {
+		if n := len(listed); n > 0 && r.Under.MorePlaces && all.covers(q, listed[n-1]) {
 			all.end, all.cut = listed[n-1], true
 		}
 	}
 	for _, p := range slices.Concat(lists...) {
-		if all.reach(q, p) {
+		if all.covers(q, p) {
 			all.names = append(all.names, p.Name)
 		}
 	}
 	slices.Sort(all.names)
 	all.names = slices.Compact(all.names)
 	all.atHome = atHome
-	all.agree(q, said)
+	all.noteAgreement(q, said)
 	return all
 }
 
-// agree notes what several owners have said alike.
-func (s *places) agree(q *kv.Scores, said []*Found) {
+// noteAgreement notes what several owners have said alike.
+func (s *scorePlaces) noteAgreement(q *kv.Scores, said []*Found) {
 	for _, f := range said {
 		if q.Limit == 0 && !f.Counted || f.Within != said[0].Within || !slices.Equal(f.Places, said[0].Places) {
 			return
@@ -275,7 +275,7 @@ func readScores(rd *wire.Reader) *kv.Scores {
 		after := readPlace(rd)
 		q.After = &after
 	}
-	q.Skip, q.Limit = rd.Count(0, maxSkip), rd.Count(0, maxUnder)
+	q.Skip, q.Limit = rd.Count(0, maxSkip), rd.Count(0, MaxItems)
 	return q
 }
 
@@ -289,7 +289,7 @@ func appendPlaces(dst []byte, list []kv.Place, more bool) []byte {
 
 func readPlaces(rd *wire.Reader) (list []kv.Place, more bool) {
 	more = rd.Bool()
-	for range rd.Count(9, maxUnder) {
+	for range rd.Count(9, MaxItems) {
 		list = append(list, readPlace(rd))
 	}
 	return list, more

@@ -78,7 +78,7 @@ func (n *node) allByScore(t *testing.T, q kv.Scores) (all []kv.Place) {
 			t.Fatal(err)
 		}
 		for i := range found {
-			all = append(all, found[i].place())
+			all = append(all, found[i].Place())
 		}
 		if !more {
 			return all

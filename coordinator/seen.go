@@ -41,8 +41,8 @@ type Reading struct {
 // MaxReadings bounds the places that are compared by name.
 const MaxReadings = MaxOps
 
-// items are the places of readings that have records of their own.
-func (s *Seen) items() (names []Item) {
+// ItemsRead are the places of readings that have records of their own.
+func (s *Seen) ItemsRead() (names []Item) {
 	if s == nil {
 		return nil
 	}
@@ -54,12 +54,12 @@ func (s *Seen) items() (names []Item) {
 	return names
 }
 
-// unchanged reports whether what a program has seen still holds of the records named by
-// [intent.records].
-func (e *editor) unchanged(held []kv.Record) bool {
+// isReadSetIntact reports whether what a program has seen still holds of the records named by
+// [WriteRequest.RecordKeys].
+func (e *editor) isReadSetIntact(held []kv.Record) bool {
 	own := held[0].Conclude(e.by.Stamp)
-	if own.End() != e.seen.Ends || e.home != nil { // which lets nobody else change the key
-		return own.End() == e.seen.Ends
+	if own.End() != e.Seen.Ends || e.Home != nil { // which lets nobody else change the key
+		return own.End() == e.Seen.Ends
 	}
 	over, item := held[0].Over(e.by.Stamp), 1
 	same := func(of Item, from *int, stamp kv.HLC) bool {
@@ -74,47 +74,47 @@ func (e *editor) unchanged(held []kv.Record) bool {
 		return r.LatestStamp() == stamp
 	}
 	for i := range e.Ops {
-		if !same(e.Ops[i].Item, &item, e.seen.Stamps[i]) {
+		if !same(e.Ops[i].Item, &item, e.Seen.Stamps[i]) {
 			return false
 		}
 	}
-	read := len(held) - len(e.seen.items())
-	return !slices.ContainsFunc(e.seen.Read, func(r Reading) bool { return !same(r.Item, &read, r.Stamp) })
+	read := len(held) - len(e.Seen.ItemsRead())
+	return !slices.ContainsFunc(e.Seen.Read, func(r Reading) bool { return !same(r.Item, &read, r.Stamp) })
 }
 
-// still returns nil if what a program has read of whole kinds holds, whose items had those
+// CheckKinds returns nil if what a program has read of whole kinds holds, whose items had those
 // sums when it began, and have these.
-func (s *Seen) still(ctx context.Context, were, are []itemSum) error {
+func (s *Seen) CheckKinds(ctx context.Context, were, are []ItemSum) error {
 	for _, kind := range s.Kinds {
-		at := slices.Index(itemKinds, kind)
-		if at < 0 || at >= len(were) || at >= len(are) || !were[at].known || were[at] != are[at] {
+		at := slices.Index(ItemKinds, kind)
+		if at < 0 || at >= len(were) || at >= len(are) || !were[at].Known || were[at] != are[at] {
 			return s.Again(ctx)
 		}
 	}
 	return nil
 }
 
-// itemSum tells whether items of a kind have changed.
-type itemSum struct {
-	records, sum uint64
-	known        bool // the owners that answered hold the same
+// ItemSum tells whether items of a kind have changed.
+type ItemSum struct {
+	Records, Sum uint64
+	Known        bool // the owners that answered hold the same
 }
 
-// sums are those of the kinds whose items were to be counted.
-func (f *findings) sums() (all []itemSum) {
+// ItemSums are those of the kinds whose items were to be counted.
+func (f *ReadResult) ItemSums() (all []ItemSum) {
 	first := true
-	for i := range f.replies {
-		r := &f.replies[i]
-		if r.err != nil || !r.Standing || r.Under == nil {
+	for i := range f.Replies {
+		r := &f.Replies[i]
+		if r.Err != nil || !r.Standing || r.Under == nil {
 			continue
 		}
 		for at, n := range r.Under.Counts {
-			s := itemSum{records: n.Records, sum: n.Sum, known: n.Known}
+			s := ItemSum{Records: n.Records, Sum: n.Sum, Known: n.Known}
 			switch {
 			case first:
 				all = append(all, s)
 			case at < len(all) && all[at] != s:
-				all[at].known = false
+				all[at].Known = false
 			}
 		}
 		first = false
@@ -128,9 +128,9 @@ func (t *Turn) Confirm(ctx context.Context, seen Seen) error {
 	if t.home != nil { // which lets nobody else change the key, and confirms that at the end
 		return nil
 	}
-	t.note(nil, &seen)
-	names := seen.items()
-	got, err := t.Look(ctx, Look{Items: names, NoValues: true, counts: itemKinds})
+	t.rememberItems(nil, &seen)
+	names := seen.ItemsRead()
+	got, err := t.Look(ctx, Look{Items: names, NoValues: true, Counts: ItemKinds})
 	if err != nil {
 		return err
 	}
@@ -148,13 +148,13 @@ func (t *Turn) Confirm(ctx context.Context, seen Seen) error {
 			return ErrChanged
 		}
 	}
-	return seen.still(ctx, t.opened, got.sums)
+	return seen.CheckKinds(ctx, t.opened, got.Sums)
 }
 
-// note keeps what a program has asked for by name: should it run again, it finds all of that
+// rememberItems keeps what a program has asked for by name: should it run again, it finds all of that
 // at the beginning, as it is at one moment.
-func (t *Turn) note(ops []Op, seen *Seen) {
-	t.named = seen.items()
+func (t *Turn) rememberItems(ops []Op, seen *Seen) {
+	t.named = seen.ItemsRead()
 	for i := range ops {
 		if ops[i].Item.Kind != 0 {
 			t.named = append(t.named, ops[i].Item)

@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-func sloppy(s string, w Count) Put { return text(s).with(Options{W: w, Sloppy: true}) }
+func sloppy(s string, w Count) Put { return withOptions(text(s), Options{W: w, Sloppy: true}) }
 
 // A stand-in keeps the record under the owner whose place it takes, and a sloppy
 // read asks it.
@@ -39,7 +39,7 @@ func TestStandInsKnowNothing(t *testing.T) {
 		two := Options{R: Exactly(2), Sloppy: true}
 		e := owners[0].getError(Get{Options: two})
 		w.told(e, kv.CodeQuorumUnreached, "", "1 of 2")
-		owners[0].put(text("v").with(Options{W: One}))
+		owners[0].put(withOptions(text("v"), Options{W: One}))
 		w.same("values", texts(owners[4].read(Get{Options: two})), values("v"))
 	})
 }
@@ -106,7 +106,7 @@ func TestStandInFails(t *testing.T) {
 func TestStandInsAreForOwnersThatCount(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("wide").with(Options{N: 4, W: All}))
+		owners[0].put(withOptions(text("wide"), Options{N: 4, W: All}))
 		owners[3].set(trouble{refused: true})
 		owners[1].set(trouble{refused: true})
 		done := owners[0].put(sloppy("v", All))

@@ -29,7 +29,7 @@ func (n *node) survey(width int) (replies []readrepair.Reply, from []string) {
 func TestSurvey(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
-		owners[0].put(text("v").with(Options{W: All}))
+		owners[0].put(withOptions(text("v"), Options{W: All}))
 		for _, o := range owners[:3] {
 			o.raise(7)
 		}
@@ -48,7 +48,7 @@ func TestSurvey(t *testing.T) {
 		begun := time.Now()
 		_, from := owners[4].survey(3)
 		w.same("asked", from, sortedNames(owners[2]))
-		if took := time.Since(begun); took > lateAfter {
+		if took := time.Since(begun); took > MaxRescueDelay {
 			t.Errorf("took %v", took)
 		}
 	})
@@ -60,12 +60,12 @@ func TestSurveyOfTwoLayouts(t *testing.T) {
 		owners := w.owners(key)
 		v := w.grown(8)
 		owners[1].learns(v)
-		p, err := newPlan(v, key, 3)
+		p, err := NewPlan(v, key, 3)
 		if err != nil {
 			t.Fatal(err)
 		}
 		all := make([]*node, 0, 6)
-		for _, id := range p.owners(3) {
+		for _, id := range p.Owners(3) {
 			all = append(all, w.node(id))
 		}
 		_, from := owners[0].survey(3)

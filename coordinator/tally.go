@@ -20,76 +20,76 @@ import (
 // Invariant: one node counts at most once in a group, and a stand-in for one
 // owner at most, so what is counted are distinct nodes.
 type Tally struct {
-	need   Count
-	least  int           // answers that are enough, if they are the right ones
-	owners [][]kv.NodeID // per active layout: the first n owners
-	groups [][]kv.NodeID // in each of which need must answer: the owners, or these by zones
-	places []string      // of the groups, if these are zones
-	asks   []int         // of each group, if not need
-	votes  []vote        // few, so that a search is faster than a map
-	room   [4]vote       // of votes, for as many owners as most keys have
+	need       Count
+	least      int           // answers that are enough, if they are the right ones
+	owners     [][]kv.NodeID // per active layout: the first n owners
+	groups     [][]kv.NodeID // in each of which need must answer: the owners, or these by zones
+	labels     []string      // of the groups, if these are zones
+	groupNeeds []int         // of each group, if not need
+	Votes      []Vote        // few, so that a search is faster than a map
+	voteBuffer [4]Vote       // of votes, for as many owners as most keys have
 }
 
-type vote struct {
-	owner  kv.NodeID
-	by     kv.NodeID // the stand-in that answered for the owner; zero: itself
-	yes    bool
-	reason error
+type Vote struct {
+	Owner    kv.NodeID
+	Fallback kv.NodeID // the stand-in that answered for the owner; zero: itself
+	Yes      bool
+	Reason   error
 }
 
 // NewTally returns the count of need answers in each group. It keeps groups.
 func NewTally(need Count, groups [][]kv.NodeID) *Tally {
-	t := &Tally{need: need, least: most(need, groups), owners: groups, groups: groups}
-	t.votes = t.room[:0]
+	t := &Tally{need: need, least: maxNeeded(need, groups), owners: groups, groups: groups}
+	t.Votes = t.voteBuffer[:0]
 	return t
 }
 
-// ask has each group need another number of answers.
-func (t *Tally) ask(of func(group int) int) {
-	t.asks = make([]int, len(t.groups))
-	for i := range t.asks {
-		t.asks[i] = of(i)
+// setNeeds has each group need another number of answers.
+func (t *Tally) setNeeds(of func(group int) int) {
+	t.groupNeeds = make([]int, len(t.groups))
+	for i := range t.groupNeeds {
+		t.groupNeeds[i] = of(i)
 	}
-	t.least = slices.Max(t.asks)
+	t.least = slices.Max(t.groupNeeds)
 }
 
-// needs is how many answers a group needs.
-func (t *Tally) needs(group int) int {
-	if t.asks != nil {
-		return t.asks[group]
+// NeededIn is how many answers a group needs.
+func (t *Tally) NeededIn(group int) int {
+	if t.groupNeeds != nil {
+		return t.groupNeeds[group]
 	}
-	return needs(t.need, t.groups[group])
+	return neededIn(t.need, t.groups[group])
 }
 
-// clone returns a count of its own that begins with what t has counted.
-func (t *Tally) clone() *Tally {
+// Clone returns a count of its own that begins with what t has counted.
+func (t *Tally) Clone() *Tally {
 	c := *t
-	c.votes = append(c.room[:0], t.votes...)
+	c.Votes = append(c.voteBuffer[:0], t.Votes...)
 	return &c
 }
 
 // Yes records that owner answered well. A yes is final.
-func (t *Tally) Yes(owner kv.NodeID) { t.set(vote{owner: owner, yes: true}) }
+func (t *Tally) Yes(owner kv.NodeID) { t.setVote(Vote{Owner: owner, Yes: true}) }
 
 // StandIn records that by answered well in place of owner. Who is an owner, or
 // stands in for another, is no stand-in.
 func (t *Tally) StandIn(owner, by kv.NodeID) {
-	v, _ := t.vote(owner)
-	taken := slices.ContainsFunc(t.votes, func(v vote) bool { return v.by == by })
-	if !v.yes && !taken && !slices.Contains(t.Owners(), by) {
-		t.set(vote{owner: owner, by: by, yes: true})
+	v, _ := t.VoteOf(owner)
+	taken := slices.ContainsFunc(t.Votes, func(v Vote) bool { return v.Fallback == by })
+	if !v.Yes && !taken && !slices.Contains(t.Owners(), by) {
+		t.setVote(Vote{Owner: owner, Fallback: by, Yes: true})
 	}
 }
 
 // No records that owner will not answer, and why.
 func (t *Tally) No(owner kv.NodeID, reason error) {
-	if v, _ := t.vote(owner); !v.yes {
-		t.set(vote{owner: owner, reason: reason})
+	if v, _ := t.VoteOf(owner); !v.Yes {
+		t.setVote(Vote{Owner: owner, Reason: reason})
 	}
 }
 
-// Says records what an owner has answered: well, if err is nil.
-func (t *Tally) Says(owner kv.NodeID, err error) {
+// Record records what an owner has answered: well, if err is nil.
+func (t *Tally) Record(owner kv.NodeID, err error) {
 	if err != nil {
 		t.No(owner, err)
 	} else {
@@ -97,37 +97,42 @@ func (t *Tally) Says(owner kv.NodeID, err error) {
 	}
 }
 
-// Silent records that time is up for those of the asked that have not answered.
-func (t *Tally) Silent(asked []kv.NodeID) {
+// MarkSilent records that time is up for those of the asked that have not answered.
+func (t *Tally) MarkSilent(asked []kv.NodeID) {
 	for _, id := range asked {
 		if !t.Answered(id) {
-			t.No(id, errSilent)
+			t.No(id, ErrNoReply)
 		}
 	}
 }
 
-var errSilent = errors.New("no answer in time")
-
-// progress says how far a count of answers is.
-type progress uint8
-
-const (
-	pending progress = iota // answers are waited for
-	reached                 // they are enough
-	lost                    // they cannot be enough any more, whatever others answer
+// The reasons why a replica does not count, other than an error that it has returned.
+var (
+	ErrNoReply   = errors.New("no answer in time")
+	ErrTakenDown = errors.New("taken down by the operator")
+	ErrNotInSync = errors.New("not in good standing: it has just started, or is still catching up")
 )
 
-// progress says whether every group has what it needs.
-func (t *Tally) progress() progress {
-	state := reached
+// Progress says how far a count of answers is.
+type Progress uint8
+
+const (
+	Pending Progress = iota // answers are waited for
+	Reached                 // they are enough
+	Lost                    // they cannot be enough any more, whatever others answer
+)
+
+// Progress says whether every group has what it needs.
+func (t *Tally) Progress() Progress {
+	state := Reached
 	for i, g := range t.groups {
-		yes, no := t.count(g)
-		need := t.needs(i)
+		yes, no := t.CountIn(g)
+		need := t.NeededIn(i)
 		if len(g)-no < need {
-			return lost
+			return Lost
 		}
 		if yes < need {
-			state = pending
+			state = Pending
 		}
 	}
 	return state
@@ -145,7 +150,7 @@ func (t *Tally) Wants(owner kv.NodeID) bool {
 		if !slices.Contains(g, owner) {
 			continue
 		}
-		if yes, _ := t.count(g); yes < t.needs(i) {
+		if yes, _ := t.CountIn(g); yes < t.NeededIn(i) {
 			return true
 		}
 	}
@@ -168,29 +173,29 @@ func (t *Tally) Owners() []kv.NodeID {
 
 // Answered reports whether owner has answered, well or not.
 func (t *Tally) Answered(owner kv.NodeID) bool {
-	_, ok := t.vote(owner)
+	_, ok := t.VoteOf(owner)
 	return ok
 }
 
 // Need returns how many answers the layout that needs most needs in all.
 func (t *Tally) Need() int { return t.least }
 
-// most is how many answers c asks for in the group where it asks for most.
-func most(c Count, groups [][]kv.NodeID) int {
+// maxNeeded is how many answers c asks for in the group where it asks for most.
+func maxNeeded(c Count, groups [][]kv.NodeID) int {
 	k := 0
 	for _, g := range groups {
-		k = max(k, needs(c, g))
+		k = max(k, neededIn(c, g))
 	}
 	return k
 }
 
-func needs(c Count, g []kv.NodeID) int { return min(c.Of(len(g)), len(g)) }
+func neededIn(c Count, g []kv.NodeID) int { return min(c.Of(len(g)), len(g)) }
 
-func (t *Tally) count(g []kv.NodeID) (yes, no int) {
-	for _, v := range t.votes {
+func (t *Tally) CountIn(g []kv.NodeID) (yes, no int) {
+	for _, v := range t.Votes {
 		switch {
-		case !slices.Contains(g, v.owner):
-		case v.yes:
+		case !slices.Contains(g, v.Owner):
+		case v.Yes:
 			yes++
 		default:
 			no++
@@ -199,21 +204,21 @@ func (t *Tally) count(g []kv.NodeID) (yes, no int) {
 	return yes, no
 }
 
-func (t *Tally) vote(owner kv.NodeID) (vote, bool) {
-	for _, v := range t.votes {
-		if v.owner == owner {
+func (t *Tally) VoteOf(owner kv.NodeID) (Vote, bool) {
+	for _, v := range t.Votes {
+		if v.Owner == owner {
 			return v, true
 		}
 	}
-	return vote{}, false
+	return Vote{}, false
 }
 
-func (t *Tally) set(v vote) {
-	for i := range t.votes {
-		if t.votes[i].owner == v.owner {
-			t.votes[i] = v
+func (t *Tally) setVote(v Vote) {
+	for i := range t.Votes {
+		if t.Votes[i].Owner == v.Owner {
+			t.Votes[i] = v
 			return
 		}
 	}
-	t.votes = append(t.votes, v)
+	t.Votes = append(t.Votes, v)
 }

@@ -128,7 +128,7 @@ func TestTallyAgreesWithItsTwin(t *testing.T) {
 				tally.StandIn(owner, by)
 				d.said = append(d.said, fmt.Sprintf("%d for %d", by, owner))
 			}
-			if got := tally.progress(); (got == reached) != d.reached(d.said) || (got == lost) != d.lost() {
+			if got := tally.Progress(); (got == Reached) != d.reached(d.said) || (got == Lost) != d.lost() {
 				t.Fatalf("%v of %v, said %q: %d", d.need, d.groups, d.said, got)
 			}
 		}
@@ -158,7 +158,7 @@ func TestTalliesMeet(t *testing.T) {
 		answer := func(q request, label string) map[kv.NodeID]bool {
 			tally, counted := NewTally(q.need, [][]kv.NodeID{first(members, q.n)}), map[kv.NodeID]bool{}
 			for _, id := range rapid.Permutation(first(members, q.n)).Draw(t, label) {
-				if tally.progress() != reached {
+				if tally.Progress() != Reached {
 					tally.Yes(id)
 					counted[id] = true
 				}
@@ -254,11 +254,11 @@ func tallyScript(t *testing.T, script string) string {
 		default:
 			answer(t, tally, f)
 			fmt.Fprintf(&out, "%-*s %s%s\n", width, line, picture(groups, func(id kv.NodeID) string {
-				v, answered := tally.vote(id)
+				v, answered := tally.VoteOf(id)
 				switch {
-				case v.by != 0:
-					return shortName(v.by)
-				case v.yes:
+				case v.Fallback != 0:
+					return shortName(v.Fallback)
+				case v.Yes:
 					return "x"
 				case answered:
 					return "-"
@@ -324,10 +324,10 @@ func picture(groups [][]kv.NodeID, cell func(kv.NodeID) string) string {
 func verdict(tally *Tally) string {
 	missing := 0 // in the group that lacks most
 	for i, g := range tally.groups {
-		yes, _ := tally.count(g)
-		missing = max(missing, tally.needs(i)-yes)
+		yes, _ := tally.CountIn(g)
+		missing = max(missing, tally.NeededIn(i)-yes)
 	}
-	state := map[progress]string{pending: "open", lost: "lost"}[tally.progress()]
+	state := map[Progress]string{Pending: "open", Lost: "lost"}[tally.Progress()]
 	if state == "" {
 		return "  reached"
 	}

@@ -17,8 +17,8 @@ type Made struct {
 	Record  kv.Record
 	Encoded []byte // canonical encoding of Record
 	Blobs   []kv.Blob
-	dot     vclock.Dot // that the write was given here, if any; of an exclusive value, also by an earlier attempt
-	claim   vclock.Dot // of this attempt at an exclusive write: see [kv.Author.Claim]
+	Dot     vclock.Dot // that the write was given here, if any; of an exclusive value, also by an earlier attempt
+	Claim   vclock.Dot // of this attempt at an exclusive write: see [kv.Author.Claim]
 }
 
 // Stored is a record that is stored in one step with the one that a request names
@@ -28,15 +28,15 @@ type Stored struct {
 	Record []byte // canonical encoding
 }
 
-// records names the records that the write may change, or must see: the key's own,
+// RecordKeys names the records that the write may change, or must see: the key's own,
 // then the items in the order of their operations, then the receipts of increments, then the
 // items that a program has only read.
-func (in *intent) records() []kv.Key {
-	if in.round != nil {
-		return in.round.keys
+func (in *WriteRequest) RecordKeys() []kv.Key {
+	if in.LogRound != nil {
+		return in.LogRound.RecordKeys()
 	}
-	if in.parts != nil {
-		return in.ofGroup()
+	if in.GroupChanges != nil {
+		return in.groupKeys()
 	}
 	keys := append(make([]kv.Key, 0, 1+2*len(in.Ops)), in.Key)
 	for i := range in.Ops {
@@ -49,14 +49,14 @@ func (in *intent) records() []kv.Key {
 			keys = append(keys, in.Ops[i].Item.Of(in.Key).Receipt(in.WriteID))
 		}
 	}
-	for _, i := range in.seen.items() {
+	for _, i := range in.Seen.ItemsRead() {
 		keys = append(keys, i.Of(in.Key))
 	}
 	return keys
 }
 
-// bytes is how much the operations bring along.
-func (in *intent) bytes() int {
+// Size is how much the operations bring along.
+func (in *WriteRequest) Size() int {
 	n := len(in.Value)
 	for i := range in.Ops {
 		n += in.Ops[i].Size()
@@ -64,8 +64,8 @@ func (in *intent) bytes() int {
 	return n
 }
 
-// removes reports whether the write only takes something away.
-func (in *intent) removes() bool {
+// OnlyRemoves reports whether the write only takes something away.
+func (in *WriteRequest) OnlyRemoves() bool {
 	if len(in.Ops) == 0 {
 		return in.Tombstone
 	}
@@ -73,22 +73,22 @@ func (in *intent) removes() bool {
 }
 
 // makeEdit makes of the records what the operations ask for.
-func (s *replication) makeEdit(at Held) error {
+func (s *Replication) makeEdit(at Held) error {
 	if !at.Standing {
-		return errCatchingUp()
+		return catchingUpError()
 	}
-	base, err := s.in.known.with(at.Records, at.Reap)
+	base, err := mergeKnown(s.Request.Known, at.Records, at.Reap)
 	if err != nil {
 		return err
 	}
-	if s.in.isStep() {
+	if s.Request.isStep() {
 		if over, err := s.beforeEdit(at, base); over || err != nil {
 			return err
 		}
 	}
-	by := kv.Author{N: uint8(s.in.n), Session: at.Session, Mint: s.mint, Stamp: s.stamp(base), Home: s.in.home != nil}
-	e := &editor{intent: &s.in, by: by}
-	if s.in.seen != nil && !e.unchanged(base) {
+	by := kv.Author{N: uint8(s.Request.Width), Session: at.Session, Mint: s.NewActor, Stamp: s.StampAfter(base), Home: s.Request.Home != nil}
+	e := &editor{WriteRequest: &s.Request, by: by}
+	if s.Request.Seen != nil && !e.isReadSetIntact(base) {
 		return ErrChanged
 	}
 	next, done, err := e.editAll(base)
@@ -96,29 +96,29 @@ func (s *replication) makeEdit(at Held) error {
 		return err
 	}
 	ends := next[0].record.Conclude(e.by.Stamp).End()
-	if s.in.isStep() {
-		if err := s.in.noteAnswer(base, next, done, e); err != nil {
+	if s.Request.isStep() {
+		if err := s.Request.recordReply(base, next, done, e); err != nil {
 			return err
 		}
 	}
-	made, err := s.made(at.Records, base, next)
+	made, err := s.listChanges(at.Records, base, next)
 	if err != nil {
 		return err
 	}
-	s.assignment = assignment{all: made, reap: at.Reap, ops: done, ends: ends}
+	s.Assignment = Assignment{Changes: made, reap: at.Reap, ops: done, ends: ends}
 	if len(made) == 0 {
 		return nil
 	}
-	s.record, s.alone = made[0].Record, s.in.alone(made)
-	if s.in.Ops[0].Exclusive && made[0].Slot.Key.Kind == 0 {
-		s.token, s.dot = s.in.tokenAlone(made[0], at.Reap), made[0].dot
+	s.record, s.exclusive = made[0].Record, s.Request.exclusiveDots(made)
+	if s.Request.Ops[0].Exclusive && made[0].Slot.Key.Kind == 0 {
+		s.token, s.dot = s.Request.exclusiveToken(made[0], at.Reap), made[0].Dot
 	}
 	return nil
 }
 
-// alone lists the dots of exclusive values.
-func (in *intent) alone(made []Made) (dots []vclock.Dot) {
-	if in.home != nil { // which lets no other write come beside it
+// exclusiveDots lists the dots of exclusive values.
+func (in *WriteRequest) exclusiveDots(made []Made) (dots []vclock.Dot) {
+	if in.Home != nil { // which lets no other write come beside it
 		return nil
 	}
 	for i := range in.Ops {
@@ -126,55 +126,55 @@ func (in *intent) alone(made []Made) (dots []vclock.Dot) {
 			continue
 		}
 		at := slices.IndexFunc(made, func(m Made) bool { return m.Slot.Key == in.Ops[i].Item.Of(in.Key) })
-		if at >= 0 && !made[at].dot.IsZero() {
-			dots = append(dots, made[at].dot)
+		if at >= 0 && !made[at].Dot.IsZero() {
+			dots = append(dots, made[at].Dot)
 		}
 	}
 	return dots
 }
 
-// tokenAlone is the token of an exclusive value in the key's own place. It covers no value
+// exclusiveToken is the token of an exclusive value in the key's own place. It covers no value
 // that took its place before this attempt.
-func (in *intent) tokenAlone(m Made, reap uint64) vclock.Token {
+func (in *WriteRequest) exclusiveToken(m Made, reap uint64) vclock.Token {
 	t := vclock.Token{Floor: m.Record.Clock, Reap: reap}
-	foreign := func(v kv.Version) bool { return v.Value.Kind == kv.KindValue && !in.made(v, m.dot) }
+	foreign := func(v kv.Version) bool { return v.Value.Kind == kv.KindValue && !in.isOwnVersion(v, m.Dot) }
 	if !slices.ContainsFunc(m.Record.Live, foreign) {
 		t.Seen = m.Record.Clock
 	}
 	return t
 }
 
-// stamp returns a time later than all that is in the records.
-func (c *Coordinator) stamp(records []kv.Record) kv.HLC {
+// StampAfter returns a time later than all that is in the records.
+func (c *Pool) StampAfter(records []kv.Record) kv.HLC {
 	for _, r := range records {
 		c.Clock.Hear(r.LatestStamp())
 	}
 	return c.Clock.Stamp()
 }
 
-// with returns what is held merged with what other owners told of the records, of
+// mergeKnown returns what is held merged with what other owners told of the records, of
 // which nothing may have been reaped since.
-func (f *findings) with(held []kv.Record, reap uint64) ([]kv.Record, error) {
+func mergeKnown(f *ReadResult, held []kv.Record, reap uint64) ([]kv.Record, error) {
 	if f == nil {
 		return held, nil
 	}
 	base := slices.Clone(held)
 	for i := range base {
-		told := f.of(i)
-		if base[i].Covers(told.merged) {
+		told := f.RecordAt(i)
+		if base[i].Covers(told.Merged) {
 			continue
 		}
-		if told.number() < reap {
+		if told.ReapNumber() < reap {
 			return nil, &StaleReapError{Number: reap}
 		}
-		base[i] = base[i].Merge(told.merged)
+		base[i] = base[i].Merge(told.Merged)
 	}
 	return base, nil
 }
 
-// made lists the records that the edit changed, or that an earlier attempt did, which
+// listChanges lists the records that the edit changed, or that an earlier attempt did, which
 // may not have reached enough owners.
-func (s *replication) made(held, base []kv.Record, next []edited) ([]Made, error) {
+func (s *Replication) listChanges(held, base []kv.Record, next []editedRecord) ([]Made, error) {
 	var all []Made
 	if len(next) > MaxOps { // a slice that grows by appending allocates five times its size
 		all = make([]Made, 0, len(next))
@@ -184,10 +184,10 @@ func (s *replication) made(held, base []kv.Record, next []edited) ([]Made, error
 		if !n.repeated && base[i].Covers(n.record) {
 			continue
 		}
-		m := Made{Slot: s.slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record), dot: n.earlier}
+		m := Made{Slot: s.Slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record), Dot: n.earlier}
 		for _, v := range n.record.Live {
 			if !base[i].Clock.Covers(v.Dot) && !kv.IsNameTail(v) {
-				m.dot, m.claim = cmp.Or(n.earlier, v.Dot), v.Dot
+				m.Dot, m.Claim = cmp.Or(n.earlier, v.Dot), v.Dot
 			}
 		}
 		for _, v := range n.record.Live {
@@ -211,7 +211,7 @@ func (s *replication) made(held, base []kv.Record, next []edited) ([]Made, error
 
 // valueOf returns the bytes of an external value: the write's own, or one that was
 // fetched for it because another owner told of it.
-func (s *replication) valueOf(v kv.Version, told bool) ([]byte, bool) {
+func (s *Replication) valueOf(v kv.Version, told bool) ([]byte, bool) {
 	if told {
 		i := slices.IndexFunc(s.given, func(b kv.Blob) bool { return b.Dot == v.Dot })
 		if i < 0 {
@@ -219,11 +219,11 @@ func (s *replication) valueOf(v kv.Version, told bool) ([]byte, bool) {
 		}
 		return s.given[i].Data, true
 	}
-	return s.in.value(v)
+	return s.Request.findExternal(v)
 }
 
-// value returns the bytes of an external value that the write brings.
-func (in *intent) value(v kv.Version) ([]byte, bool) {
+// findExternal returns the bytes of an external value that the write brings.
+func (in *WriteRequest) findExternal(v kv.Version) ([]byte, bool) {
 	if in.externals == nil { // one pass, since a step may bring thousands of values
 		in.externals = make(map[uint64][]byte)
 		for i := range in.Ops {

@@ -102,9 +102,9 @@ type Together struct {
 	Alone []vclock.Dot
 }
 
-// under is what an edit must see before it is decided.
-func (in *intent) under() *Under {
-	keys := in.records()[1:]
+// ItemsToRead is what an edit must see before it is decided.
+func (in *WriteRequest) ItemsToRead() *Under {
+	keys := in.RecordKeys()[1:]
 	u := &Under{Items: make([]Item, len(keys))}
 	for i, k := range keys {
 		u.Items[i] = Item{Kind: k.Kind, Name: k.Item}
@@ -112,13 +112,13 @@ func (in *intent) under() *Under {
 	return u
 }
 
-// of returns the findings on one of the records that were asked for: the key's own, or
+// RecordAt returns the findings on one of the records that were asked for: the key's own, or
 // the i-th item, from 1 on.
-func (f *findings) of(i int) findings {
+func (f *ReadResult) RecordAt(i int) ReadResult {
 	if i == 0 {
 		return *f
 	}
-	return f.part(func(h *Found) (r kv.Record) {
+	return f.Project(func(h *Found) (r kv.Record) {
 		if i <= len(h.Items) {
 			r = h.Items[i-1]
 		}
@@ -126,29 +126,29 @@ func (f *findings) of(i int) findings {
 	})
 }
 
-// part returns the findings on one record among those that the replies hold.
-func (f *findings) part(record func(*Found) kv.Record) findings {
-	out := findings{plan: f.plan, tally: f.tally, learnt: f.learnt, replies: make([]reply, 0, len(f.replies))}
-	for _, r := range f.replies {
+// Project returns the findings on one record among those that the replies hold.
+func (f *ReadResult) Project(record func(*Found) kv.Record) ReadResult {
+	out := ReadResult{Plan: f.Plan, Tally: f.Tally, minReap: f.minReap, Replies: make([]Reply, 0, len(f.Replies))}
+	for _, r := range f.Replies {
 		r.Record = kv.Record{}
-		if r.err == nil && r.Under != nil {
+		if r.Err == nil && r.Under != nil {
 			r.Record = record(r.Under)
 		}
-		out.replies = append(out.replies, r)
-		out.merge(r)
+		out.Replies = append(out.Replies, r)
+		out.Merge(r)
 	}
 	return out
 }
 
-// holding returns where the value under d was told of: in the record of key or of an
+// findDot returns where the value under d was told of: in the record of key or of an
 // item. i is its place there, -1 if there is none.
-func (f *findings) holding(key kv.Key, d vclock.Dot) (at kv.Key, found findings, i int) {
-	for n := range len(f.items) + 1 {
-		found = f.of(n)
-		i = slices.IndexFunc(found.merged.Live, func(v kv.Version) bool { return v.Dot == d })
+func (f *ReadResult) findDot(key kv.Key, d vclock.Dot) (at kv.Key, found ReadResult, i int) {
+	for n := range len(f.Items) + 1 {
+		found = f.RecordAt(n)
+		i = slices.IndexFunc(found.Merged.Live, func(v kv.Version) bool { return v.Dot == d })
 		if i >= 0 {
 			if n > 0 {
-				item := f.items[n-1]
+				item := f.Items[n-1]
 				key = item.Of(key)
 			}
 			return key, found, i
@@ -157,38 +157,38 @@ func (f *findings) holding(key kv.Key, d vclock.Dot) (at kv.Key, found findings,
 	return key, found, -1
 }
 
-// runAll is run for an edit, which may have changed nothing. Even then the edit fails with
+// RunEdit is run for an edit, which may have changed nothing. Even then the edit fails with
 // the local commit: that may have held what the answer rests on.
-func (s *replication) runAll(ctx context.Context, pl plan) (PutDone, error) {
-	if len(s.all) == 0 {
+func (s *Replication) RunEdit(ctx context.Context, pl Plan) (PutDone, error) {
+	if len(s.Changes) == 0 {
 		if _, err := s.commit.result(); err != nil {
-			return PutDone{}, beforeDot(err)
+			return PutDone{}, NotAssigned(err)
 		}
-		return s.unchanged(), nil
+		return s.BuildUnchangedReply(), nil
 	}
-	done, err := s.run(ctx)
-	if errors.Is(err, errNotAlone) {
-		return PutDone{}, s.takeBack(ctx, pl)
+	done, err := s.Run(ctx)
+	if errors.Is(err, errRivalValue) {
+		return PutDone{}, s.withdrawAndFail(ctx, pl)
 	}
 	return done, err
 }
 
-// unchanged is the reply to an edit that has changed nothing.
-func (s *replication) unchanged() PutDone {
-	return PutDone{WriteID: cmp.Or(s.in.WriteID, s.in.again), Ops: s.ops, Ends: s.ends, Kinds: s.in.kindsBefore()}
+// BuildUnchangedReply is the reply to an edit that has changed nothing.
+func (s *Replication) BuildUnchangedReply() PutDone {
+	return PutDone{WriteID: cmp.Or(s.Request.WriteID, s.Request.ReplyID), Ops: s.ops, Ends: s.ends, Kinds: s.Request.kindsForReply()}
 }
 
-// together completes the request of an edit.
-func (s *replication) together(req *StoreRequest) {
-	for i := range s.all[1:] {
-		req.Blobs = append(slices.Clip(req.Blobs), s.all[1+i].Blobs...)
+// addOtherRecords completes the request of an edit.
+func (s *Replication) addOtherRecords(req *StoreRequest) {
+	for i := range s.Changes[1:] {
+		req.Blobs = append(slices.Clip(req.Blobs), s.Changes[1+i].Blobs...)
 	}
-	t := Together{Clock: s.Clock.Now(), Alone: s.alone}
-	req.Together = t.with(s.all)
+	t := Together{Clock: s.Clock.Now(), Alone: s.exclusive}
+	req.Together = t.WithRecords(s.Changes)
 }
 
-// with returns t with all records but the first.
-func (t Together) with(all []Made) *Together {
+// WithRecords returns t with all records but the first.
+func (t Together) WithRecords(all []Made) *Together {
 	t.Records = make([]Stored, 0, len(all)-1)
 	for _, m := range all[1:] {
 		t.Records = append(t.Records, Stored{Key: m.Slot.Key, Record: m.Encoded})

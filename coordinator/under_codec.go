@@ -20,7 +20,7 @@ func appendUnder(dst []byte, u *Under) []byte {
 	dst = binary.BigEndian.AppendUint64(dst, uint64(u.Clock))
 	dst = binary.AppendUvarint(dst, uint64(len(u.Items)))
 	for _, i := range u.Items {
-		dst = appendItem(dst, i)
+		dst = AppendItem(dst, i)
 	}
 	dst = binary.AppendUvarint(dst, uint64(len(u.Ranges)))
 	for _, r := range u.Ranges {
@@ -43,8 +43,8 @@ const (
 )
 
 const (
-	maxUnder  = 4 * MaxOps // items, receipts too, or records of a page
-	maxRanges = 16
+	MaxItems  = 4 * MaxOps // items, receipts too, or records of a page
+	MaxRanges = 16
 	maxSkip   = math.MaxInt32
 	leastItem = 2
 )
@@ -54,12 +54,12 @@ func readUnder(rd *wire.Reader) *Under {
 		return nil
 	}
 	u := &Under{Clock: kv.HLC(rd.Uint64())}
-	for range rd.Count(leastItem, maxUnder) {
-		u.Items = append(u.Items, readItem(rd))
+	for range rd.Count(leastItem, MaxItems) {
+		u.Items = append(u.Items, ReadItem(rd))
 	}
-	for range rd.Count(13, maxRanges) {
+	for range rd.Count(13, MaxRanges) {
 		u.Ranges = append(u.Ranges, Range{
-			Kind: kv.ItemKind(rd.Byte()), From: rd.String(maxItemName), To: rd.String(maxItemName), Limit: rd.Count(0, maxUnder),
+			Kind: kv.ItemKind(rd.Byte()), From: rd.String(maxItemName), To: rd.String(maxItemName), Limit: rd.Count(0, MaxItems),
 			Any: readUvarint32(rd), Alike: rd.Uint64(),
 		})
 	}
@@ -80,11 +80,11 @@ func readUnder(rd *wire.Reader) *Under {
 // which are allowed.
 const maxItemName = 2 * kv.MaxItemBytes
 
-func appendItem(dst []byte, i Item) []byte {
+func AppendItem(dst []byte, i Item) []byte {
 	return wire.AppendString(append(dst, byte(i.Kind)), i.Name)
 }
 
-func readItem(rd *wire.Reader) Item {
+func ReadItem(rd *wire.Reader) Item {
 	return Item{Kind: kv.ItemKind(rd.Byte()), Name: rd.String(maxItemName)}
 }
 
@@ -118,12 +118,12 @@ func appendSized(dst []byte, r kv.Record) []byte {
 
 func readFound(rd *wire.Reader) *Found {
 	h := &Found{Clock: kv.HLC(rd.Uint64())}
-	for range rd.Count(1, maxUnder) {
+	for range rd.Count(1, MaxItems) {
 		h.Items = append(h.Items, readSized(rd))
 	}
-	for range rd.Count(3, maxRanges) {
+	for range rd.Count(3, MaxRanges) {
 		p := Page{More: rd.Bool(), Alike: rd.Bool()}
-		for range rd.Count(2, maxUnder) {
+		for range rd.Count(2, MaxItems) {
 			p.Names = append(p.Names, rd.String(maxItemName))
 			p.Records = append(p.Records, readSized(rd))
 		}
@@ -174,7 +174,7 @@ func readTogether(rd *wire.Reader) *Together {
 		return nil
 	}
 	t := &Together{Clock: kv.HLC(rd.Uint64())}
-	for range rd.Count(5, maxUnder) {
+	for range rd.Count(5, MaxItems) {
 		t.Records = append(t.Records, Stored{Key: kv.ReadKey(rd), Record: rd.Bytes(maxValueBytes)})
 	}
 	for range rd.Count(9, MaxOps) {
@@ -190,7 +190,7 @@ func appendOps(dst []byte, clock kv.HLC, ops []Op, premise Premise) []byte {
 	dst = binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, uint64(clock)), uint64(len(ops)))
 	for i := range ops {
 		op := &ops[i]
-		dst = appendItem(append(dst, byte(op.Verb)), op.Item)
+		dst = AppendItem(append(dst, byte(op.Verb)), op.Item)
 		dst = wire.AppendString(wire.AppendBytes(dst, op.Value), op.ContentType)
 		dst = appendMeta(dst, op.Meta)
 		dst = binary.AppendVarint(wire.AppendBool(wire.AppendBool(dst, op.Exclusive), op.Whole), op.Ends)
@@ -208,7 +208,7 @@ func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, premise Premise) {
 	}
 	clock = kv.HLC(rd.Uint64())
 	for range rd.Count(9, MaxOps) {
-		op := Op{Verb: Verb(rd.Byte()), Item: readItem(rd), Value: rd.Bytes(maxValueBytes), ContentType: rd.String(maxTextBytes)}
+		op := Op{Verb: Verb(rd.Byte()), Item: ReadItem(rd), Value: rd.Bytes(maxValueBytes), ContentType: rd.String(maxTextBytes)}
 		op.Meta, op.Exclusive, op.Whole, op.Ends = readMeta(rd), rd.Bool(), rd.Bool(), readVarint(rd)
 		op.Amount = kv.ReadNumber(rd)
 		if op.Item.HasLongName() {
@@ -230,7 +230,7 @@ func readVarint(rd *wire.Reader) int64 {
 	return int64(u>>1) ^ -int64(u&1)
 }
 
-func appendOpsDone(dst []byte, d PutDone) []byte {
+func AppendOpsDone(dst []byte, d PutDone) []byte {
 	if len(d.Ops) == 0 {
 		return dst
 	}
@@ -245,7 +245,7 @@ func appendOpsDone(dst []byte, d PutDone) []byte {
 	return dst
 }
 
-func readOpsDone(rd *wire.Reader, d *PutDone) {
+func ReadOpsDone(rd *wire.Reader, d *PutDone) {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return
 	}
@@ -256,7 +256,7 @@ func readOpsDone(rd *wire.Reader, d *PutDone) {
 		rd.Fail(wire.ErrBadValue)
 	}
 	d.Ends = readVarint(rd)
-	for range rd.Count(1, len(itemKinds)+1) {
+	for range rd.Count(1, len(ItemKinds)+1) {
 		d.Kinds = append(d.Kinds, kv.ItemKind(rd.Byte()))
 	}
 }

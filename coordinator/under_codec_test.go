@@ -33,8 +33,8 @@ func anyPage(t *rapid.T) Page {
 }
 
 // typedMessages are those that only nodes which know items are sent.
-var typedMessages = map[string]func(*rapid.T) message{
-	"fetch-request": func(t *rapid.T) message {
+var typedMessages = map[string]func(*rapid.T) encodable{
+	"fetch-request": func(t *rapid.T) encodable {
 		return FetchRequest{Fence: anyFence(t), Key: anyKey(t), Under: &Under{
 			Clock: anyStamp(t), Items: anyList(t, anyItem), Ranges: anyList(t, func(t *rapid.T) Range {
 				r := Range{Kind: anyItem(t).Kind, From: anyText(t), To: anyText(t), Alike: 9}
@@ -47,7 +47,7 @@ var typedMessages = map[string]func(*rapid.T) message{
 			}).Draw(t, "scores"),
 		}}
 	},
-	"fetch-reply": func(t *rapid.T) message {
+	"fetch-reply": func(t *rapid.T) encodable {
 		return FetchReply{Record: anyRecord(t), Standing: rapid.Bool().Draw(t, "standing"), Reap: 9, Under: &Found{
 			Clock: anyStamp(t), Items: anyList(t, anyRecord), Pages: anyList(t, anyPage),
 			Counts: anyList(t, func(t *rapid.T) ItemCount {
@@ -57,7 +57,7 @@ var typedMessages = map[string]func(*rapid.T) message{
 			MorePlaces: rapid.Bool().Draw(t, "more places"), Within: rapid.Uint64().Draw(t, "within"), Counted: true,
 		}}
 	},
-	"store-request": func(t *rapid.T) message {
+	"store-request": func(t *rapid.T) encodable {
 		return StoreRequest{Fence: anyFence(t), Key: anyKey(t), Record: anyBytes(t), Together: &Together{
 			Clock: anyStamp(t), Alone: anyList(t, anyDot), Records: anyList(t, func(t *rapid.T) Stored {
 				item := anyItem(t)
@@ -65,7 +65,7 @@ var typedMessages = map[string]func(*rapid.T) message{
 			}),
 		}}
 	},
-	"forward-request": func(t *rapid.T) message {
+	"forward-request": func(t *rapid.T) encodable {
 		op := func(t *rapid.T) Op {
 			return Op{
 				Verb: Verb(rapid.IntRange(1, int(VerbSettle)).Draw(t, "verb")), Item: anyItem(t), Value: anyBytes(t), ContentType: anyText(t),
@@ -76,7 +76,7 @@ var typedMessages = map[string]func(*rapid.T) message{
 			Key: anyKey(t), Options: anyOptions(t), Value: []byte{}, WriteID: anyWriteID(t), Ops: append(anyList(t, op), op(t)),
 		}}
 	},
-	"put-done": func(t *rapid.T) message {
+	"put-done": func(t *rapid.T) encodable {
 		done := func(t *rapid.T) OpDone { return OpDone{Was: rapid.Bool().Draw(t, "was"), Number: anyNumber(t)} }
 		return PutDone{
 			Token: vclock.Token{Seen: anyClock(t)}, WriteID: anyWriteID(t), Ops: append(anyList(t, done), done(t)),

@@ -34,8 +34,8 @@ func TestContextSeenElsewhere(t *testing.T) {
 				if tt.before != nil {
 					tt.before(w, owners)
 				}
-				first := text("first").as(w.writeID())
-				seen := owners[tt.first].put(first.with(tt.write)).Token
+				first := withWriteID(text("first"), w.writeID())
+				seen := owners[tt.first].put(withOptions(first, tt.write)).Token
 				for _, o := range owners {
 					o.set(trouble{})
 				}
@@ -61,8 +61,8 @@ func refuse(nodes []*node) {
 func TestContextSeenBySilentOwner(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
-		first := text("first").as(w.writeID())
-		seen := owners[0].put(first.with(Options{N: 1, W: One})).Token
+		first := withWriteID(text("first"), w.writeID())
+		seen := owners[0].put(withOptions(first, Options{N: 1, W: One})).Token
 		owners[0].set(trouble{silent: true})
 		owners[1].put(Put{Key: key, Value: []byte("next"), Token: seen})
 		owners[2].put(first)

@@ -11,88 +11,88 @@ import (
 
 var errBadValue = errors.New("the value does not match its checksum")
 
-// source is a node that may have an external value.
-type source struct {
-	id      kv.NodeID
+// Source is a node that may have an external value.
+type Source struct {
+	ID      kv.NodeID
 	standIn bool
 }
 
-// sources are the nodes that answered with v live, this node first, then the
+// listSources are the nodes that answered with v live, this node first, then the
 // owners that were not heard.
-func (f *findings) sources(v kv.Version, self kv.NodeID) []source {
-	var list []source
-	unheard := slices.DeleteFunc(f.plan.owners(f.plan.n), f.plan.down)
-	for _, r := range f.replies {
-		if r.err != nil {
+func (f *ReadResult) listSources(v kv.Version, self kv.NodeID) []Source {
+	var list []Source
+	unheard := slices.DeleteFunc(f.Plan.Owners(f.Plan.N), f.Plan.IsDown)
+	for _, r := range f.Replies {
+		if r.Err != nil {
 			continue
 		}
-		unheard = slices.DeleteFunc(unheard, func(id kv.NodeID) bool { return id == r.from })
-		switch s := (source{r.from, r.from != r.owner}); {
+		unheard = slices.DeleteFunc(unheard, func(id kv.NodeID) bool { return id == r.From })
+		switch s := (Source{r.From, r.From != r.Owner}); {
 		case !r.Record.Holds(v.Dot):
-		case r.from == self:
+		case r.From == self:
 			list = slices.Insert(list, 0, s)
 		default:
 			list = append(list, s)
 		}
 	}
 	for _, id := range unheard {
-		list = append(list, source{id: id})
+		list = append(list, Source{ID: id})
 	}
 	return list
 }
 
-// external fetches the bytes of v. The next source is asked when one fails or
+// fetchExternal fetches the bytes of v. The next source is asked when one fails or
 // is late; an older value is never returned in place of v.
-func (c *Coordinator) external(ctx context.Context, key kv.Key, found findings, v kv.Version) ([]byte, error) {
+func (c *Reader) fetchExternal(ctx context.Context, key kv.Key, found ReadResult, v kv.Version) ([]byte, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	sources := found.sources(v, c.Self)
+	sources := found.listSources(v, c.Self)
 	ids := make([]kv.NodeID, len(sources))
 	for i, s := range sources {
-		ids[i] = s.id
+		ids[i] = s.ID
 	}
 	answers := NewTally(One, [][]kv.NodeID{ids})
-	calls, asked := askAside[source, []byte](c, len(sources)), 0
+	calls, asked := NewCalls[Source, []byte](c.Pool, len(sources)), 0
 	askNext := func() {
 		if asked < len(sources) {
 			from := sources[asked]
-			calls.ask(from, func() ([]byte, error) { return c.valueFrom(ctx, found.plan, key, v, from) })
+			calls.Go(from, func() ([]byte, error) { return c.FetchValueFrom(ctx, found.Plan, key, v, from) })
 			asked++
 		}
 	}
-	patience := late(ctx)
-	timer := c.timer(patience)
-	defer c.recycle(timer)
-	for askNext(); calls.open > 0; {
+	patience := RescueDelay(ctx)
+	timer := c.AcquireTimer(patience)
+	defer c.ReleaseTimer(timer)
+	for askNext(); calls.Open > 0; {
 		select {
-		case d := <-calls.inbox:
-			if d.err == nil {
-				return d.got, nil
+		case d := <-calls.Results:
+			if d.Err == nil {
+				return d.Value, nil
 			}
-			if stale := found.plan.newer(d.err); stale != nil {
+			if stale := NewerView(found.Plan, d.Err); stale != nil {
 				return nil, stale
 			}
-			answers.No(d.from.id, d.err)
-			calls.open--
+			answers.No(d.From.ID, d.Err)
+			calls.Open--
 			askNext()
 		case <-timer.C:
-			if len(calls.inbox) == 0 {
+			if len(calls.Results) == 0 {
 				askNext()
 			}
 			timer.Reset(patience)
 		case <-ctx.Done():
-			if len(calls.inbox) == 0 {
-				answers.Silent(ids[:asked])
-				return nil, undelivered(found, v, kv.CodeTimeout, answers)
+			if len(calls.Results) == 0 {
+				answers.MarkSilent(ids[:asked])
+				return nil, undeliveredError(found, v, kv.CodeTimeout, answers)
 			}
 		}
 	}
-	return nil, errors.Join(errAgain, undelivered(found, v, unreachedCode(ctx), answers))
+	return nil, errors.Join(ErrReadAgain, undeliveredError(found, v, ShortfallCode(ctx), answers))
 }
 
-func (c *Coordinator) valueFrom(ctx context.Context, p plan, key kv.Key, v kv.Version, from source) ([]byte, error) {
-	data, err := send(p, func(f Fence) ([]byte, error) {
-		return c.Replicas.Value(ctx, from.id, ValueRequest{
+func (c *Reader) FetchValueFrom(ctx context.Context, p Plan, key kv.Key, v kv.Version, from Source) ([]byte, error) {
+	data, err := Call(p, func(f Fence) ([]byte, error) {
+		return c.Replicas.Value(ctx, from.ID, ValueRequest{
 			Fence: f, Key: key, StandIn: from.standIn,
 			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
 		})
@@ -103,9 +103,9 @@ func (c *Coordinator) valueFrom(ctx context.Context, p plan, key kv.Key, v kv.Ve
 	return data, err
 }
 
-func undelivered(found findings, v kv.Version, code kv.Code, answers *Tally) error {
-	e := found.plan.shortfall(code, answers)
-	e.R = found.tally.Need()
-	e.Message = fmt.Sprintf("no owner could deliver the value of %d bytes: %s", v.Value.Length, names(e.Failed))
+func undeliveredError(found ReadResult, v kv.Version, code kv.Code, answers *Tally) error {
+	e := found.Plan.ShortfallError(code, answers)
+	e.R = found.Tally.Need()
+	e.Message = fmt.Sprintf("no owner could deliver the value of %d bytes: %s", v.Value.Length, FormatFailures(e.Failed))
 	return e
 }

@@ -65,9 +65,9 @@ func TestViewsThatDiffer(t *testing.T) {
 							o.learns(v)
 						}
 					}
-					p := text("v").under(c).with(Options{W: All})
+					p := withOptions(withCondition(text("v"), c), Options{W: All})
 					for _, via := range []*node{owners[4], owners[0]} {
-						via.put(p.as(w.writeID()))
+						via.put(withWriteID(p, w.writeID()))
 						got := via.read(Get{Options: Options{R: All}})
 						w.same("values", texts(got), values("v"))
 						p = Put{Key: key, Value: []byte("v"), Token: got.Token, Options: Options{W: All}}
@@ -128,7 +128,7 @@ func TestReplicaThatCannotLearn(t *testing.T) {
 		w.told(e, kv.CodeQuorumUnreached, "", owners[1].name(), "no space left")
 
 		// And a coordinator that cannot takes no write.
-		e = owners[1].refuse(text("w").with(Options{W: All}))
+		e = owners[1].refuse(withOptions(text("w"), Options{W: All}))
 		w.told(e, kv.CodeInternal, kv.Unknown, "no space left")
 	})
 }
@@ -140,11 +140,11 @@ func TestFewerMembersThanN(t *testing.T) {
 		for _, count := range []Count{{}, Quorum, All} {
 			lives(t, size, func(w *world) {
 				via := w.nodes[size-1]
-				for _, p := range []Put{text("v"), text("v").under(absent), {Key: key, Value: []byte("v"), Overwrite: true}} {
+				for _, p := range []Put{text("v"), withCondition(text("v"), absent), {Key: key, Value: []byte("v"), Overwrite: true}} {
 					p.Token = via.read(Get{}).Token
 					if p.Condition.IsZero() {
-						via.put(p.with(Options{W: count}))
-					} else if e := via.refuse(p.with(Options{W: count})); e.N != 3 || e.W != count.Of(size) {
+						via.put(withOptions(p, Options{W: count}))
+					} else if e := via.refuse(withOptions(p, Options{W: count})); e.N != 3 || e.W != count.Of(size) {
 						t.Errorf("%v of %d owners: %+v", count, size, e)
 					}
 				}
@@ -156,7 +156,7 @@ func TestFewerMembersThanN(t *testing.T) {
 				if size == 3 {
 					return
 				}
-				e := via.refuse(text("w").with(Options{W: Exactly(size + 1)}))
+				e := via.refuse(withOptions(text("w"), Options{W: Exactly(size + 1)}))
 				w.told(e, kv.CodeBadRequest, kv.NotApplied, "at most", "w=quorum")
 				w.told(via.refuseRead(Options{R: Exactly(size + 1)}), kv.CodeBadRequest, "", "at most", "r=quorum")
 			})
@@ -170,7 +170,7 @@ func TestQuorumsWhileGrowing(t *testing.T) {
 	for size := 1; size <= 5; size++ {
 		lives(t, size, func(w *world) {
 			five := Options{N: 5, R: Quorum, W: Quorum}
-			w.nodes[0].put(text("old").with(five))
+			w.nodes[0].put(withOptions(text("old"), five))
 			v := w.grown(size + 1)
 			for _, n := range w.nodes {
 				n.learns(v)
@@ -197,13 +197,13 @@ func TestQuorumsWhileGrowing(t *testing.T) {
 // than it has.
 func TestGrowingCluster(t *testing.T) {
 	lives(t, 1, func(w *world) {
-		w.nodes[0].put(text("one").with(Options{W: One}))
+		w.nodes[0].put(withOptions(text("one"), Options{W: One}))
 		v := w.grown(3)
 		for _, n := range w.nodes {
 			n.learns(v)
 		}
 		for _, via := range w.nodes {
-			p := text("v").under(Condition{IfMatchAny: true}).with(Options{W: Exactly(2)})
+			p := withOptions(withCondition(text("v"), Condition{IfMatchAny: true}), Options{W: Exactly(2)})
 			p.Overwrite = true
 			done := via.put(p)
 			if len(done.Acked) < 2 || !slices.Contains(done.Acked, w.nodes[0].name()) {
@@ -226,7 +226,7 @@ func TestLayoutChangesUnderAWrite(t *testing.T) {
 			o.set(trouble{slow: 100 * time.Millisecond})
 		}
 		result := make(chan PutDone, 1)
-		go func() { result <- owners[0].put(text(big).with(Options{W: All})) }()
+		go func() { result <- owners[0].put(withOptions(text(big), Options{W: All})) }()
 		w.sleep(50 * time.Millisecond)
 		v := w.grown(8)
 		owners[1].learns(v)
@@ -283,7 +283,7 @@ func TestNodeTakenDown(t *testing.T) {
 		w.takeDown(owners[1], owners[3])
 		done := owners[4].put(text("v"))
 		w.same("acked", done.Acked, names3(owners[0], owners[2]))
-		e := owners[0].refuse(text("w").with(Options{W: All}))
+		e := owners[0].refuse(withOptions(text("w"), Options{W: All}))
 		w.told(e, kv.CodeQuorumUnreached, kv.NotApplied, "taken down", owners[1].name())
 		done = owners[0].put(sloppy("x", All))
 		w.same("hinted", done.Hinted, values(owners[4].name()+" for "+owners[1].name()))
@@ -301,7 +301,7 @@ func TestForwardedToTheWrongNode(t *testing.T) {
 		owners := w.owners(key)
 		req := ForwardRequest{
 			Fence: Fence{Digest: owners[4].View().Digest()},
-			Put:   text("v").with(Options{N: 3, W: One, R: One, Timeout: time.Second}),
+			Put:   withOptions(text("v"), Options{N: 3, W: One, R: One, Timeout: time.Second}),
 		}
 		if _, err := owners[4].Forwarded(w.t.Context(), req); !errors.Is(err, ErrNotOwner) {
 			t.Errorf("at a stranger: %v", err)

@@ -9,14 +9,14 @@ import (
 	"github.com/starling-kv/starling/whatif"
 )
 
-// dryRun samples requests, to tell what they would have got with another n, r or w.
-type dryRun struct {
-	reads, writes whatif.Sampler
-	ledger        whatif.Ledger
+// Sampling samples requests, to tell what they would have got with another n, r or w.
+type Sampling struct {
+	Reads, Writes whatif.Sampler
+	Ledger        whatif.Ledger
 }
 
 // WhatIf returns the counts of this node's samples, by bucket.
-func (c *Coordinator) WhatIf(p whatif.Period) whatif.Buckets { return c.dry.ledger.Buckets(p, c.Now()) }
+func (c *Pool) WhatIf(p whatif.Period) whatif.Buckets { return c.Sampling.Ledger.Buckets(p, c.Now()) }
 
 // ForClients is a coordinator that surveys all owners beside one read in [whatif.Every]. The node's
 // own reads, such as those for watchers and programs, go around it: they would distort the estimate.
@@ -24,16 +24,16 @@ type ForClients struct{ *Coordinator }
 
 // Get is [Coordinator.Get].
 func (c ForClients) Get(ctx context.Context, g Get) (Got, error) {
-	if !g.Exact && c.dry.reads.Due() {
-		c.survey(g.Key, g.Options, nil) //nolint:contextcheck // no request waits for a survey
+	if !g.Exact && c.Sampling.Reads.Due() {
+		c.SampleRead(g.Key, g.Options, nil) //nolint:contextcheck // no request waits for a survey
 	}
 	return c.Coordinator.Get(ctx, g)
 }
 
 // Look is [Coordinator.Look].
 func (c ForClients) Look(ctx context.Context, l Look) (Looked, error) {
-	if c.dry.reads.Due() {
-		c.surveyLook(ctx, l)
+	if c.Sampling.Reads.Due() {
+		c.SampleLook(ctx, l)
 	}
 	return c.Coordinator.Look(ctx, l)
 }
@@ -41,99 +41,99 @@ func (c ForClients) Look(ctx context.Context, l Look) (Looked, error) {
 // Batch is [Coordinator.Batch].
 func (c ForClients) Batch(ctx context.Context, all []*Request) {
 	for _, r := range all {
-		if !r.Changes && c.dry.reads.Due() {
-			c.surveyLook(ctx, r.Look)
+		if !r.Changes && c.Sampling.Reads.Due() {
+			c.SampleLook(ctx, r.Look)
 		}
 	}
 	c.Coordinator.Batch(ctx, all)
 }
 
-func (c *Coordinator) surveyLook(ctx context.Context, l Look) {
+func (c *Reader) SampleLook(ctx context.Context, l Look) {
 	asked := l.Options
-	if _, err := c.prepare(ctx, &l); err != nil {
+	if _, err := c.PrepareLook(ctx, &l); err != nil {
 		return
 	}
 	// Where each owner chooses the beginning of a range, the pages cannot be compared.
-	ranges := slices.DeleteFunc(l.query(leastPage).under.Ranges, func(r Range) bool { return r.Any != 0 })
+	ranges := slices.DeleteFunc(l.buildRequest(MinPage).Under.Ranges, func(r Range) bool { return r.Any != 0 })
 	var under *Under
 	if len(l.Items)+len(ranges) > 0 {
 		under = &Under{Items: slices.Clone(l.Items), Ranges: ranges}
 	}
-	c.survey(l.Key, asked, under) //nolint:contextcheck // no request waits for a survey
+	c.SampleRead(l.Key, asked, under) //nolint:contextcheck // no request waits for a survey
 }
 
-// survey asks all owners of a key at once, and counts their answers. It leaves the hedging budget,
+// SampleRead asks all owners of a key at once, and counts their answers. It leaves the hedging budget,
 // the owners' latencies and read repair alone: to measure must not change what reads do.
-func (c *Coordinator) survey(key kv.Key, o Options, under *Under) {
-	p, o, ok := c.surveyPlan(key, o)
+func (c *Reader) SampleRead(key kv.Key, o Options, under *Under) {
+	p, o, ok := c.planSample(key, o)
 	if !ok {
 		return
 	}
-	s := &whatif.Survey{At: c.Clock.Time(), R: p.answers(o.R), W: p.answers(o.W)}
-	asked := c.readOrder(p, c.here(p.view))
-	c.fetchAside(asked, FetchRequest{Fence: p.fence(), Key: key, Under: under}, o.Timeout, func(replies []reply) {
-		if slices.ContainsFunc(replies, func(r reply) bool { return refusedForView(r.err) }) {
+	s := &whatif.Survey{At: c.Clock.Time(), R: p.RepliesNeeded(o.R), W: p.RepliesNeeded(o.W)}
+	asked := c.ReadOrder(p, c.Locality(p.View))
+	c.fetchAside(asked, FetchRequest{Fence: FenceOf(p), Key: key, Under: under}, o.Timeout, func(replies []Reply) {
+		if slices.ContainsFunc(replies, func(r Reply) bool { return IsStaleView(r.Err) }) {
 			return
 		}
-		c.spawn(func() { // long pages take a while to compare
-			s.Answers = surveyAnswers(p.groups[0], replies, under)
-			c.dry.ledger.Add(key.Bucket, c.Now(), s.Counts())
+		c.Spawn(func() { // long pages take a while to compare
+			s.Answers = surveyAnswers(p.Groups[0], replies, under)
+			c.Sampling.Ledger.Add(key.Bucket, c.Now(), s.Counts())
 		})
 	})
 }
 
-// surveyPlan returns the plan and the options of a read, unless the read is refused or cannot be sampled.
-func (c *Coordinator) surveyPlan(key kv.Key, asked Options) (p plan, o Options, ok bool) {
-	b, err := c.bucket(key)
+// planSample returns the plan and the options of a read, unless the read is refused or cannot be sampled.
+func (c *Reader) planSample(key kv.Key, asked Options) (p Plan, o Options, ok bool) {
+	b, err := c.BucketOf(key)
 	if err == nil {
-		o, err = c.resolve(key, asked)
+		o, err = c.ResolveOptions(key, asked)
 	}
 	if err == nil {
-		p, err = newPlan(c.Cluster.View(), key, o.N)
+		p, err = NewPlan(c.Cluster.View(), key, o.N)
 	}
-	if err != nil || p.check("r", o.R) != nil {
+	if err != nil || p.CheckCount("r", o.R) != nil {
 		return p, o, false
 	}
 	if asked.N == 0 {
-		p = p.across(b.Widths)
+		p = p.WithWidths(b.Widths)
 	}
-	return p, o, p.samples()
+	return p, o, p.CanSample()
 }
 
-// samples reports whether requests under the plan can be sampled. While the layout or the bucket's n
+// CanSample reports whether requests under the plan can be sampled. While the layout or the bucket's n
 // changes, they count among several sets of owners, and r or w is not their number of answers.
-func (p plan) samples() bool { return len(p.groups) == 1 }
+func (p Plan) CanSample() bool { return len(p.Groups) == 1 }
 
-// refusedForView reports whether an owner knows other layouts. The request then starts again, and does not fail.
-func refusedForView(err error) bool {
+// IsStaleView reports whether an owner knows other layouts. The request then starts again, and does not fail.
+func IsStaleView(err error) bool {
 	_, stale := errors.AsType[*StaleViewError](err)
 	return stale
 }
 
 // surveyAnswers returns the answers of all owners, in the order of the replies. Owners that were not
 // asked come last, as failed.
-func surveyAnswers(owners []kv.NodeID, replies []reply, under *Under) []whatif.Answer {
+func surveyAnswers(owners []kv.NodeID, replies []Reply, under *Under) []whatif.Answer {
 	answers := make([]whatif.Answer, 0, len(owners))
-	good := slices.DeleteFunc(replies, func(r reply) bool { return r.err != nil || !r.Standing || !under.answeredBy(r.Under) })
+	good := slices.DeleteFunc(replies, func(r Reply) bool { return r.Err != nil || !r.Standing || !under.IsAnsweredBy(r.Under) })
 	records := alignedRecords(good, under)
 	for i, r := range good {
-		answers = append(answers, whatif.Answer{Place: slices.Index(owners, r.from), Took: r.took, Records: records[i]})
+		answers = append(answers, whatif.Answer{Place: slices.Index(owners, r.From), Took: r.took, Records: records[i]})
 	}
 	for place, id := range owners {
-		if !slices.ContainsFunc(good, func(r reply) bool { return r.from == id }) {
+		if !slices.ContainsFunc(good, func(r Reply) bool { return r.From == id }) {
 			answers = append(answers, whatif.Answer{Place: place, Failed: true})
 		}
 	}
 	return answers
 }
 
-// answeredBy reports whether found has all that u asks for.
-func (u *Under) answeredBy(found *Found) bool {
+// IsAnsweredBy reports whether found has all that u asks for.
+func (u *Under) IsAnsweredBy(found *Found) bool {
 	return u == nil || found != nil && len(found.Items) == len(u.Items) && len(found.Pages) == len(u.Ranges)
 }
 
 // alignedRecords lists the records of each reply, so that an index means the same key in all lists.
-func alignedRecords(replies []reply, under *Under) [][]kv.Record {
+func alignedRecords(replies []Reply, under *Under) [][]kv.Record {
 	all := make([][]kv.Record, len(replies))
 	for i, r := range replies {
 		all[i] = []kv.Record{r.Record}
@@ -158,7 +158,7 @@ func alignedRecords(replies []reply, under *Under) [][]kv.Record {
 
 // comparableNames lists the items of a page up to where the first owner's page was cut off. That
 // owner may well hold the items beyond.
-func comparableNames(replies []reply, page int) (names []string) {
+func comparableNames(replies []Reply, page int) (names []string) {
 	for _, r := range replies {
 		names = append(names, r.Under.Pages[page].Names...)
 	}

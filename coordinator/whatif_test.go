@@ -88,8 +88,8 @@ func TestSurveyChangesNothing(t *testing.T) {
 			if got := w.estimate().Surveyed; got != uint64(10*i) {
 				t.Errorf("%d surveys", got)
 			}
-			if told := o[0].heard(); len(told) > 0 || o[0].Stats() != (Stats{}) || !o[0].hedges.spend(budgetBurst) {
-				t.Errorf("repairs: %q, stats: %+v, budget: %d", told, o[0].Stats(), o[0].hedges.calls.Load())
+			if told := o[0].heard(); len(told) > 0 || o[0].Stats() != (Stats{}) || !o[0].HedgeBudget.Spend(BudgetBurst) {
+				t.Errorf("repairs: %q, stats: %+v; or the hedge budget is not full", told, o[0].Stats())
 			}
 			believed[i] = o[0].PeerLatencies()
 		})
@@ -155,7 +155,7 @@ func TestSurveyComparesItems(t *testing.T) {
 	} {
 		lives(t, 3, func(w *world) {
 			o := w.owners(cart)
-			for i := range 2 * leastPage {
+			for i := range 2 * MinPage {
 				mustEdit(t, o[0], set(item(strconv.Itoa(i)), ""))
 			}
 			w.sleep(time.Second)

@@ -12,7 +12,7 @@ import (
 // stopwatch times when each owner has stored a write, also after the write is acknowledged. Its
 // methods do nothing on nil, the stopwatch of writes that are no sample. It is safe for concurrent use.
 type stopwatch struct {
-	c      *Coordinator
+	c      *Writer
 	bucket string
 	owners []kv.NodeID
 	begun  time.Time
@@ -23,18 +23,18 @@ type stopwatch struct {
 	open    []kv.NodeID // owners that have not answered; empty until the write is sent
 }
 
-// stopwatch returns a stopwatch for one write in [whatif.Every], and nil for the others.
-func (c *Coordinator) stopwatch(pl plan, key kv.Key, w Count) *stopwatch {
-	if !c.dry.writes.Due() || !pl.samples() {
+// startStopwatch returns a stopwatch for one write in [whatif.Every], and nil for the others.
+func (c *Writer) startStopwatch(pl Plan, key kv.Key, w Count) *stopwatch {
+	if !c.Sampling.Writes.Due() || !pl.CanSample() {
 		return nil
 	}
-	write := whatif.Write{W: pl.answers(w), Acks: make([]whatif.Ack, len(pl.groups[0]))}
-	return &stopwatch{c: c, bucket: key.Bucket, owners: pl.groups[0], begun: time.Now(), write: write}
+	write := whatif.Write{W: pl.RepliesNeeded(w), Acks: make([]whatif.Ack, len(pl.Groups[0]))}
+	return &stopwatch{c: c, bucket: key.Bucket, owners: pl.Groups[0], begun: time.Now(), write: write}
 }
 
-// sent notes that the write has its stamp and goes to the owners. An owner that was taken down, or
+// noteSent notes that the write has its stamp and goes to the owners. An owner that was taken down, or
 // for which this node stands in, will not answer.
-func (t *stopwatch) sent(pl plan, standInFor kv.NodeID) {
+func (t *stopwatch) noteSent(pl Plan, standInFor kv.NodeID) {
 	if t == nil {
 		return
 	}
@@ -43,7 +43,7 @@ func (t *stopwatch) sent(pl plan, standInFor kv.NodeID) {
 	t.stamped = time.Now()
 	t.write.Queued = t.stamped.Sub(t.begun)
 	for i, id := range t.owners {
-		if id == standInFor || id != t.c.Self && pl.down(id) {
+		if id == standInFor || id != t.c.Self && pl.IsDown(id) {
 			t.write.Acks[i].Failed = true
 		} else {
 			t.open = append(t.open, id)
@@ -51,8 +51,8 @@ func (t *stopwatch) sent(pl plan, standInFor kv.NodeID) {
 	}
 }
 
-// note takes in a result, and counts the write after the last owner's.
-func (t *stopwatch) note(r sendResult) {
+// noteResult takes in a result, and counts the write after the last owner's.
+func (t *stopwatch) noteResult(r sendResult) {
 	if t == nil {
 		return
 	}
@@ -62,25 +62,25 @@ func (t *stopwatch) note(r sendResult) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	i := slices.Index(t.open, r.to)
-	if i < 0 || refusedForView(r.err) {
+	if i < 0 || IsStaleView(r.err) {
 		return
 	}
 	t.write.Acks[slices.Index(t.owners, r.to)] = whatif.Ack{Failed: r.err != nil, After: time.Since(t.stamped)}
 	if t.open = slices.Delete(t.open, i, i+1); len(t.open) == 0 {
-		t.count()
+		t.addToLedger()
 	}
 }
 
-// refused counts a write that was not sent because too few owners can be reached.
-func (t *stopwatch) refused(pl plan) {
+// noteRefused counts a write that was not sent because too few owners can be reached.
+func (t *stopwatch) noteRefused(pl Plan) {
 	if t == nil {
 		return
 	}
 	t.write.Refused = true
 	for i, id := range t.owners {
-		t.write.Acks[i].Failed = id != t.c.Self && (pl.down(id) || !t.c.Replicas.Connected(id))
+		t.write.Acks[i].Failed = id != t.c.Self && (pl.IsDown(id) || !t.c.Replicas.Connected(id))
 	}
-	t.count()
+	t.addToLedger()
 }
 
-func (t *stopwatch) count() { t.c.dry.ledger.Add(t.bucket, t.c.Now(), t.write.Counts()) }
+func (t *stopwatch) addToLedger() { t.c.Sampling.Ledger.Add(t.bucket, t.c.Now(), t.write.Counts()) }

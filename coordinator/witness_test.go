@@ -106,10 +106,10 @@ func (w *witness) assigned(at kv.NodeID, view ring.View, old, next kv.Record) {
 }
 
 // answers reports whether the node has answered for longer than a request lasts, and could
-// tell when it was asked: a search ends with [lateAfter].
+// tell when it was asked: a search ends with [MaxRescueDelay].
 func (w *witness) answers(h holder) bool {
 	now := w.hearing[h.node]
-	return !now.deaf && time.Since(now.since) > time.Second && time.Since(h.since) > lateAfter
+	return !now.deaf && time.Since(now.since) > time.Second && time.Since(h.since) > MaxRescueDelay
 }
 
 // excuses reports whether a read that has heard r owners may show the write beside

@@ -15,17 +15,17 @@ type zones struct {
 	class map[kv.NodeID]int
 }
 
-// place is where this node stands among the others.
-type place struct {
-	*Coordinator
+// Locality is where this node stands among the others.
+type Locality struct {
+	*Pool
 
 	zones *zones
 }
 
-// here returns this node's place under a view.
-func (c *Coordinator) here(v ring.View) place {
+// Locality returns this node's place under a view.
+func (c *Pool) Locality(v ring.View) Locality {
 	if z := c.zones.Load(); z != nil && z.view == v.Digest() {
-		return place{c, z}
+		return Locality{c, z}
 	}
 	z := &zones{view: v.Digest(), class: make(map[kv.NodeID]int)}
 	self, _ := v.Member(c.Self)
@@ -39,11 +39,11 @@ func (c *Coordinator) here(v ring.View) place {
 		}
 	}
 	c.zones.Store(z)
-	return place{c, z}
+	return Locality{c, z}
 }
 
-// class puts this node first, and those that seem dead last.
-func (p place) class(id kv.NodeID) int {
+// Class puts this node first, and those that seem dead last.
+func (p Locality) Class(id kv.NodeID) int {
 	switch {
 	case id == p.Self:
 		return classSelf
@@ -53,44 +53,44 @@ func (p place) class(id kv.NodeID) int {
 	return cmp.Or(p.zones.class[id], classNear)
 }
 
-// inZone returns c for this node's zone, if it is a local quorum: whoever may
+// bindZone returns c for this node's zone, if it is a local quorum: whoever may
 // coordinate the request is asked for the same.
-func (c *Coordinator) inZone(count Count) Count {
-	if count.word == countLocalQuorum && count.zone == "" {
+func (c *Pool) bindZone(count Count) Count {
+	if count == LocalQuorum {
 		self, _ := c.Cluster.View().Member(c.Self)
-		count.zone = self.Zone
+		return LocalQuorumIn(self.Zone)
 	}
 	return count
 }
 
 // checkZone refuses a local quorum where there is none.
-func (p plan) checkZone(what string, c Count) error {
+func (p Plan) checkZone(what string, c Count) error {
 	if c.zone == "" {
-		return badRequest("%s=local_quorum: the node you asked has no zone in the layout: ask a member that was started with --zone, "+
+		return invalidCount("%s=local_quorum: the node you asked has no zone in the layout: ask a member that was started with --zone, "+
 			"or use %s=quorum", what, what)
 	}
-	for i, l := range p.view.Active() {
-		if len(inZone(l, p.groups[i], c.zone)) > 0 {
+	for i, l := range p.View.Active() {
+		if len(inZone(l, p.Groups[i], c.zone)) > 0 {
 			return nil
 		}
 	}
-	return badRequest("%s=local_quorum: none of the %d owners of the key is in zone %s, that of the node you asked: "+
-		"ask a node in another zone, raise n, or use %s=quorum", what, len(p.groups[0]), c.zone, what)
+	return invalidCount("%s=local_quorum: none of the %d owners of the key is in zone %s, that of the node you asked: "+
+		"ask a node in another zone, raise n, or use %s=quorum", what, len(p.Groups[0]), c.zone, what)
 }
 
-// tally returns the count of c among the owners of the key.
+// NewTally returns the count of c among the owners of the key.
 //
 // Majorities in each zone are one of all owners, too, and so meet every other quorum.
 // That in one zone meets only those that hold there. Where a layout has no owner in
 // the zone, nothing was written with such a quorum: a majority of all meets the rest.
-func (p plan) tally(c Count) *Tally {
-	t := p.tallyAll(c)
-	if !c.byZone() {
+func (p Plan) NewTally(c Count) *Tally {
+	t := p.NewZonelessTally(c)
+	if !c.ByZone() {
 		return t
 	}
-	t.need, t.least, t.groups, t.asks = Quorum, 0, nil, nil
-	layouts := p.view.Active()
-	for i, owners := range p.groups {
+	t.need, t.least, t.groups, t.groupNeeds = Quorum, 0, nil, nil
+	layouts := p.View.Active()
+	for i, owners := range p.Groups {
 		l, zones := layouts[i%len(layouts)], []string{c.zone}
 		if c.word == countEachQuorum {
 			zones = zonesOf(l, owners)
@@ -104,8 +104,8 @@ func (p plan) tally(c Count) *Tally {
 			case zone == "":
 				place = "outside of zones "
 			}
-			t.groups, t.places = append(t.groups, group), append(t.places, place)
-			least += needs(Quorum, group)
+			t.groups, t.labels = append(t.groups, group), append(t.labels, place)
+			least += neededIn(Quorum, group)
 		}
 		t.least = max(t.least, least)
 	}
@@ -132,21 +132,21 @@ func zonesOf(l *ring.Layout, owners []kv.NodeID) (zones []string) {
 	return zones
 }
 
-// takesPlace reports whether by, which owns nothing of the key, may count for owner:
+// CanReplace reports whether by, which owns nothing of the key, may count for owner:
 // a quorum of zones wants the record, or the answer, in the owner's zone.
-func (p plan) takesPlace(c Count, by, owner kv.NodeID) bool {
-	if !c.byZone() {
+func (p Plan) CanReplace(c Count, by, owner kv.NodeID) bool {
+	if !c.ByZone() {
 		return true
 	}
-	a, _ := p.view.Member(by)
-	b, _ := p.view.Member(owner)
+	a, _ := p.View.Member(by)
+	b, _ := p.View.Member(owner)
 	return a.Zone == b.Zone
 }
 
-// nextStandIn takes the first of the nodes that may count for owner from the list,
+// NextFallback takes the first of the nodes that may count for owner from the list,
 // and returns zero if there is none.
-func (p plan) nextStandIn(c Count, owner kv.NodeID, list *[]kv.NodeID) kv.NodeID {
-	i := slices.IndexFunc(*list, func(id kv.NodeID) bool { return p.takesPlace(c, id, owner) })
+func (p Plan) NextFallback(c Count, owner kv.NodeID, list *[]kv.NodeID) kv.NodeID {
+	i := slices.IndexFunc(*list, func(id kv.NodeID) bool { return p.CanReplace(c, id, owner) })
 	if i < 0 {
 		return 0
 	}

@@ -43,7 +43,7 @@ func (w *world) in(zone string, n int) []*node {
 func TestReadsStayInTheirZone(t *testing.T) {
 	lives(t, 6, func(w *world) {
 		w.zoned("aabbcc")
-		w.nodes[5].put(text("v").with(Options{N: 6, W: All}))
+		w.nodes[5].put(withOptions(text("v"), Options{N: 6, W: All}))
 		reader, mate := w.nodes[0], w.nodes[1]
 		read := func(times int) (longest time.Duration) {
 			for range times {
@@ -61,7 +61,7 @@ func TestReadsStayInTheirZone(t *testing.T) {
 			t.Errorf("%d of 100 reads asked the node of the same zone, with %d messages in all", mine, w.messages("fetch"))
 		}
 		mate.set(trouble{silent: true})
-		if took := read(50); took > hedgeCap+time.Millisecond {
+		if took := read(50); took > HedgeCap+time.Millisecond {
 			t.Errorf("a read waited %v for a silent node of its zone", took)
 		}
 		if took := read(50); took > 2*time.Millisecond {
@@ -77,7 +77,7 @@ func TestReadsLeaveTheirZone(t *testing.T) {
 		for _, down := range []trouble{{refused: true}, {refused: true, suspected: true}} {
 			lives(t, 6, func(w *world) {
 				w.zoned("aaabbb")
-				w.nodes[5].put(text("v").with(Options{N: 6, W: All}))
+				w.nodes[5].put(withOptions(text("v"), Options{N: 6, W: All}))
 				for _, n := range w.nodes {
 					n.set(trouble{slow: time.Millisecond})
 				}
@@ -99,9 +99,9 @@ func TestReadsLeaveTheirZone(t *testing.T) {
 // zonedPlan is a plan in which the i-th owner of a layout is in the zone that the
 // i-th letter of its word names, or in none for a dot. Letters name nodes too: the
 // k-th a is the same node in every layout.
-func zonedPlan(tb testing.TB, layouts ...string) plan {
+func zonedPlan(tb testing.TB, layouts ...string) Plan {
 	tb.Helper()
-	p := plan{n: len(layouts[0])}
+	p := Plan{N: len(layouts[0])}
 	var prev *ring.Layout
 	list := make([]*ring.Layout, 0, len(layouts))
 	for version, letters := range layouts {
@@ -117,15 +117,15 @@ func zonedPlan(tb testing.TB, layouts ...string) plan {
 			members, group = append(members, m), append(group, id)
 		}
 		prev = layoutOf(tb, uint64(version)+1, prev, members...)
-		list, p.groups = append(list, prev), append([][]kv.NodeID{group}, p.groups...)
+		list, p.Groups = append(list, prev), append([][]kv.NodeID{group}, p.Groups...)
 	}
-	p.view = viewOf(tb, list...)
+	p.View = viewOf(tb, list...)
 	return p
 }
 
 // named returns the node of that name.
-func (p plan) named(name string) kv.NodeID {
-	for _, m := range p.view.Members() {
+func (p Plan) named(name string) kv.NodeID {
+	for _, m := range p.View.Members() {
 		if m.Name == name {
 			return m.ID
 		}
@@ -164,14 +164,14 @@ func TestQuorumsOfZones(t *testing.T) {
 		{"aaa aaabbb", local("b"), "b1 b2 a1 a3", 2, ""},
 	} {
 		p := zonedPlan(t, strings.Fields(tt.layouts)...)
-		tally := p.tally(tt.count)
+		tally := p.NewTally(tt.count)
 		for name := range strings.FieldsSeq(tt.yes) {
-			if tally.progress() == reached {
+			if tally.Progress() == Reached {
 				t.Errorf("%s of %s: reached without %s", tt.count, tt.layouts, name)
 			}
 			tally.Yes(p.named(name))
 		}
-		if state := p.state(tally); state != tt.state || (tally.progress() == reached) != (tt.state == "") || tally.Need() != tt.need {
+		if state := p.DescribeTally(tally); state != tt.state || (tally.Progress() == Reached) != (tt.state == "") || tally.Need() != tt.need {
 			t.Errorf("%s of %s by %s: needs %d, %q", tt.count, tt.layouts, tt.yes, tally.Need(), state)
 		}
 	}
@@ -184,9 +184,9 @@ func TestQuorumsOfZonesMeet(t *testing.T) {
 		layouts := rapid.SliceOfN(rapid.StringMatching("[abc.]{1,7}"), 1, 2).Draw(rt, "layouts")
 		p := zonedPlan(t, layouts...)
 		answer := func(c Count, label string) map[kv.NodeID]bool {
-			tally, counted := p.tally(c), map[kv.NodeID]bool{}
-			for _, id := range rapid.Permutation(p.tally(c).Owners()).Draw(rt, label) {
-				if tally.progress() != reached {
+			tally, counted := p.NewTally(c), map[kv.NodeID]bool{}
+			for _, id := range rapid.Permutation(p.NewTally(c).Owners()).Draw(rt, label) {
+				if tally.Progress() != Reached {
 					tally.Yes(id)
 					counted[id] = true
 				}
@@ -197,7 +197,7 @@ func TestQuorumsOfZonesMeet(t *testing.T) {
 		pairs := [][2]Count{{EachQuorum, EachQuorum}, {EachQuorum, Quorum}, {EachQuorum, local(zone)}, {local(zone), local(zone)}}
 		pair := rapid.SampledFrom(pairs).Draw(rt, "counts")
 		wrote, read := answer(pair[0], "wrote"), answer(pair[1], "read")
-		for i, g := range p.groups {
+		for i, g := range p.Groups {
 			if !slices.ContainsFunc(g, func(id kv.NodeID) bool { return wrote[id] && read[id] }) {
 				rt.Fatalf("%v and %v do not meet in layout %d: %v, %v", pair[0], pair[1], i, wrote, read)
 			}
@@ -212,7 +212,7 @@ func TestZonesInRequests(t *testing.T) {
 		w.zoned("aaaabbbb.")
 		o := Options{N: 6, R: LocalQuorum, W: LocalQuorum}
 		each := Options{N: 6, R: EachQuorum, W: EachQuorum}
-		w.nodes[0].put(text("v").with(each))
+		w.nodes[0].put(withOptions(text("v"), each))
 		for _, n := range w.nodes[4:] {
 			n.set(trouble{refused: true})
 		}
@@ -222,7 +222,7 @@ func TestZonesInRequests(t *testing.T) {
 			w.same("values", texts(n.read(Get{Options: o})), values("w"))
 			n.put(Put{Key: key, Value: []byte("v"), Options: o, Overwrite: true, Condition: Condition{IfMatchAny: true}})
 			w.told(n.getError(Get{Options: each}), kv.CodeQuorumUnreached, "", "in zone b 0 of 2 needed, missing", "connection refused")
-			w.told(n.refuse(text("x").with(each)), kv.CodeQuorumUnreached, kv.NotApplied, "w=each_quorum", "in zone b 0 of 2 needed")
+			w.told(n.refuse(withOptions(text("x"), each)), kv.CodeQuorumUnreached, kv.NotApplied, "w=each_quorum", "in zone b 0 of 2 needed")
 		}
 	})
 }
@@ -233,14 +233,14 @@ func TestNoLocalQuorum(t *testing.T) {
 		w.zoned("aaa.")
 		o := Options{R: LocalQuorum, W: LocalQuorum}
 		w.told(w.nodes[3].getError(Get{Options: o}), kv.CodeBadRequest, "", "--zone", "r=quorum")
-		w.told(w.nodes[3].refuse(text("v").with(o)), kv.CodeBadRequest, kv.NotApplied, "--zone", "w=quorum")
+		w.told(w.nodes[3].refuse(withOptions(text("v"), o)), kv.CodeBadRequest, kv.NotApplied, "--zone", "w=quorum")
 	})
 	lives(t, 3, func(w *world) {
 		w.zoned("abc")
 		away := w.owners(key)[2]
 		o := Options{N: 2, R: LocalQuorum, W: LocalQuorum}
 		w.told(away.getError(Get{Options: o}), kv.CodeBadRequest, "", "none of the 2 owners", "r=quorum")
-		w.told(away.refuse(text("v").with(o)), kv.CodeBadRequest, kv.NotApplied, "none of the 2 owners", "w=quorum")
+		w.told(away.refuse(withOptions(text("v"), o)), kv.CodeBadRequest, kv.NotApplied, "none of the 2 owners", "w=quorum")
 	})
 }
 
@@ -253,7 +253,7 @@ func TestStandInsOfZones(t *testing.T) {
 			o := Options{N: 6, R: c, W: c, Sloppy: true}
 			a[0].set(trouble{refused: true})
 			a[1].set(trouble{refused: true})
-			done := a[2].put(text("v").with(o))
+			done := a[2].put(withOptions(text("v"), o))
 			if len(done.Hinted) != 1 {
 				t.Errorf("%v: hinted %v", c, done.Hinted)
 			}
@@ -262,7 +262,7 @@ func TestStandInsOfZones(t *testing.T) {
 			a[1].set(trouble{})
 			b[0].set(trouble{refused: true})
 			b[1].set(trouble{refused: true})
-			w.told(b[2].refuse(text("v").with(o)), kv.CodeQuorumUnreached, kv.Unknown, "in zone b 1 of 2 needed")
+			w.told(b[2].refuse(withOptions(text("v"), o)), kv.CodeQuorumUnreached, kv.Unknown, "in zone b 1 of 2 needed")
 			w.told(b[2].getError(Get{Options: o}), kv.CodeQuorumUnreached, "", "in zone b 1 of 2 needed")
 			b[0].set(trouble{})
 			b[1].set(trouble{})
@@ -278,7 +278,7 @@ func TestMonotonicInZones(t *testing.T) {
 		for _, n := range w.nodes[3:] {
 			n.set(trouble{refused: true})
 		}
-		w.nodes[0].put(text("v").with(o))
+		w.nodes[0].put(withOptions(text("v"), o))
 		w.told(w.nodes[0].getError(Get{Options: o, Monotonic: true}), kv.CodeQuorumUnreached, "", "in zone b 0 of 2 needed")
 		for _, n := range w.nodes[3:] {
 			n.set(trouble{})

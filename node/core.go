@@ -262,10 +262,10 @@ func (c *Core) Connect(others Others, dial func(transport.Handler) (transport.Tr
 	})
 	c.coordinator = coordinator.New(coordinator.Config{
 		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock, Typed: c.typed, Rows: c.rows,
-		Large:  c.allowLarge,
-		Runner: c.opts.Runner, Turn: c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.bucket, Now: c.world.Clock.Day, Random: c.world.Random,
+		Large: c.allowLarge,
+		Turn:  c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.bucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
-	})
+	}, c.opts.Runner)
 	c.watches = watch.New(watched{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
 	c.makeRepairs()
 	c.noteChanges()

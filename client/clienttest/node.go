@@ -73,7 +73,7 @@ func startNode(now func() time.Time, refusal func(method string, key kv.Key) err
 	n.coordinator = coordinator.New(coordinator.Config{
 		Self: self, Cluster: in, Replicas: n.peers, Local: own, Defaults: defaults, Bucket: known.get,
 		Clock: n.clock, Now: time.Now, Random: rand.Uint64, Log: log,
-	})
+	}, nil)
 	known.coordinator = n.coordinator
 	n.watches = watch.New(watched{in, n}, n.coordinator, own, new(watch.PendingLogs), nil)
 	return n, n.serve(&door{n.coordinator, known, refusal}, now, log)

@@ -291,15 +291,15 @@ func (c *Client) Reachable(ctx context.Context, to kv.NodeID) error {
 // Connected implements [coordinator.Replicas].
 func (c *Client) Connected(id kv.NodeID) bool { return id == c.self || c.transport.Connected(id) }
 
-// message is a request or a reply.
-type message interface {
+// encodable is a request or a reply.
+type encodable interface {
 	Append(dst []byte) []byte
 }
 
 // ask sends one message of a repair and decodes the answer. That the transport
 // declines it is told as that the node is busy, which it is.
 func ask[Reply any](
-	ctx context.Context, c *Client, to kv.NodeID, m transport.Method, msg message, decode func([]byte) (Reply, error),
+	ctx context.Context, c *Client, to kv.NodeID, m transport.Method, msg encodable, decode func([]byte) (Reply, error),
 ) (reply Reply, err error) {
 	b, err := c.call(ctx, to, m, msg)
 	switch {
@@ -312,7 +312,7 @@ func ask[Reply any](
 }
 
 // call sends one message and returns the answer without its first byte.
-func (c *Client) call(ctx context.Context, to kv.NodeID, m transport.Method, msg message) ([]byte, error) {
+func (c *Client) call(ctx context.Context, to kv.NodeID, m transport.Method, msg encodable) ([]byte, error) {
 	buf := c.buffer()
 	*buf = msg.Append(*buf)
 	b, err := c.transport.Call(ctx, to, m, *buf)
@@ -324,7 +324,7 @@ func (c *Client) call(ctx context.Context, to kv.NodeID, m transport.Method, msg
 }
 
 // send sends one message and does not wait for the answer.
-func send[M message](
+func send[M encodable](
 	ctx context.Context, c *Client, to kv.NodeID, m transport.Method, msg M, done func(reply []byte, err error),
 ) {
 	buf := c.buffer()

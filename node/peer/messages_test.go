@@ -21,17 +21,17 @@ import (
 var update = flag.Bool("update", false, "write the golden files of this version")
 
 // decoders are the decoders of all messages of this package, by name.
-var decoders = map[string]func([]byte) (message, error){
-	"pull-keys":   func(b []byte) (message, error) { return DecodePullRequest(b) },
-	"pull-leaves": func(b []byte) (message, error) { return DecodePullRequest(b) },
-	"pull-reply":  func(b []byte) (message, error) { return DecodePullReply(b) },
-	"nudge":       func(b []byte) (message, error) { return DecodeNudgeRequest(b) },
-	"nudge-reply": func(b []byte) (message, error) { return DecodeNudgeReply(b) },
-	"lateness":    func(b []byte) (message, error) { return decodeLateness(b) },
+var decoders = map[string]func([]byte) (encodable, error){
+	"pull-keys":   func(b []byte) (encodable, error) { return DecodePullRequest(b) },
+	"pull-leaves": func(b []byte) (encodable, error) { return DecodePullRequest(b) },
+	"pull-reply":  func(b []byte) (encodable, error) { return DecodePullReply(b) },
+	"nudge":       func(b []byte) (encodable, error) { return DecodeNudgeRequest(b) },
+	"nudge-reply": func(b []byte) (encodable, error) { return DecodeNudgeReply(b) },
+	"lateness":    func(b []byte) (encodable, error) { return decodeLateness(b) },
 }
 
 // samples are messages whose encodings are pinned, by name.
-var samples = map[string]message{
+var samples = map[string]encodable{
 	"pull-keys": PullRequest{
 		Fence: coordinator.Fence{Digest: 0x0102030405060708, Full: []byte("view")}, StandIn: true,
 		Reap: []ReapNumber{{Partition: 1, Number: 300}, {Partition: 1023, Number: 1}},
@@ -100,11 +100,11 @@ func anyNumbers(t *rapid.T) []ReapNumber {
 	return list
 }
 
-var anyMessage = map[string]func(*rapid.T) message{
-	"pull-keys": func(t *rapid.T) message {
+var anyMessage = map[string]func(*rapid.T) encodable{
+	"pull-keys": func(t *rapid.T) encodable {
 		return PullRequest{Fence: anyFence(t), Reap: anyNumbers(t), Keys: anyKeys(t, 1), StandIn: rapid.Bool().Draw(t, "stand-in")}
 	},
-	"pull-leaves": func(t *rapid.T) message {
+	"pull-leaves": func(t *rapid.T) encodable {
 		leaves := rapid.SliceOfNDistinct(rapid.Byte(), 1, 9, rapid.ID[byte]).Draw(t, "leaves")
 		slices.Sort(leaves)
 		r := PullRequest{
@@ -115,7 +115,7 @@ var anyMessage = map[string]func(*rapid.T) message{
 		}
 		return r
 	},
-	"pull-reply": func(t *rapid.T) message {
+	"pull-reply": func(t *rapid.T) encodable {
 		r := PullReply{
 			Parcels: []kv.Parcel{}, Taken: rapid.IntRange(0, maxKeys).Draw(t, "taken"),
 			More: rapid.Bool().Draw(t, "more"), Damaged: rapid.Bool().Draw(t, "damaged"),
@@ -126,12 +126,12 @@ var anyMessage = map[string]func(*rapid.T) message{
 		}
 		return r
 	},
-	"nudge": func(t *rapid.T) message {
+	"nudge": func(t *rapid.T) encodable {
 		return NudgeRequest{
 			Fence: anyFence(t), From: kv.NodeID(rapid.Uint64().Draw(t, "from")), Keys: anyKeys(t, 1), StandIn: rapid.Bool().Draw(t, "stand-in"),
 		}
 	},
-	"nudge-reply": func(t *rapid.T) message {
+	"nudge-reply": func(t *rapid.T) encodable {
 		return NudgeReply{
 			Held: rapid.SliceOfN(rapid.Bool(), 0, 9).Draw(t, "held"), Room: rapid.IntRange(0, maxKeys).Draw(t, "room"),
 			Pause: time.Duration(rapid.IntRange(0, 10_000).Draw(t, "pause")) * time.Millisecond,
@@ -163,7 +163,7 @@ func TestMessagesRoundTrip(t *testing.T) {
 
 // What a peer sends that makes no sense is refused.
 func TestMessagesRefused(t *testing.T) {
-	for name, m := range map[string]message{
+	for name, m := range map[string]encodable{
 		"nothing asked for":   PullRequest{},
 		"numbers out of turn": PullRequest{Keys: []kv.Key{key}, Reap: []ReapNumber{{Partition: 2}, {Partition: 1}}},
 		"leaves out of turn":  PullRequest{Leaves: []byte{2, 1}},

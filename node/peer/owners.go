@@ -73,16 +73,16 @@ func decoding[R any](c *Client, decode func([]byte) (R, error), done func(R, err
 }
 
 // numbered is a message by whose number its receiver knows duplicates of the call.
-type numbered[M message] struct {
-	message M
-	number  uint64
+type numbered[M encodable] struct {
+	body   M
+	number uint64
 }
 
-func number[M message](c *Client, m M) numbered[M] { return numbered[M]{m, c.forwards.Add(1)} }
+func number[M encodable](c *Client, m M) numbered[M] { return numbered[M]{m, c.forwards.Add(1)} }
 
 // Append appends the number and the message.
 func (n numbered[M]) Append(dst []byte) []byte {
-	return n.message.Append(binary.AppendUvarint(dst, n.number))
+	return n.body.Append(binary.AppendUvarint(dst, n.number))
 }
 
 func (s *Server) forward(ctx context.Context, req *transport.Request, body []byte) {

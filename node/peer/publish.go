@@ -15,7 +15,7 @@ import (
 type Hub interface {
 	// Deliver gives a message to the clients that listen to its channel and may read the bucket,
 	// and returns how many they are. It does not wait for them.
-	Deliver(bucket string, channel, message []byte) (receivers int)
+	Deliver(bucket string, channel, encodable []byte) (receivers int)
 	// DeliverOnce delivers the messages of a [Batch], unless it has done so before.
 	DeliverOnce(id uint64, bucket string, parts [][]byte)
 	// Audience counts clients that listen. Question and answer are the hub's own.

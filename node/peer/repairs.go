@@ -266,7 +266,7 @@ func (s *Server) repairs() map[transport.Method]handler {
 
 // serving returns the handler that decodes a request and runs do aside, unless
 // as many as limit has room for are under way.
-func serving[Req any, Reply message](
+func serving[Req any, Reply encodable](
 	s *Server, limit chan struct{}, decode func([]byte) (Req, error), do func(context.Context, kv.NodeID, Req) (Reply, error),
 ) handler {
 	return func(ctx context.Context, req *transport.Request) {

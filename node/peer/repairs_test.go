@@ -165,7 +165,7 @@ func TestForeignRepairs(t *testing.T) {
 func TestViewsThatCannotBeLearnt(t *testing.T) {
 	gather(t, func(c *trio) {
 		fence := coordinator.Fence{Full: []byte("no view")}
-		for name, m := range map[transport.Method]message{
+		for name, m := range map[transport.Method]encodable{
 			methodPull:  PullRequest{Fence: fence, Keys: names("a")},
 			methodNudge: NudgeRequest{Fence: fence, Keys: names("a")},
 		} {

@@ -290,7 +290,7 @@ func (s *Server) takeOnce(req *transport.Request, take func(body []byte)) {
 var replies = sync.Pool{New: func() any { return new([]byte) }}
 
 // reply answers with a message, or with the refusal err.
-func reply[M message](s *Server, req *transport.Request, m M, err error) {
+func reply[M encodable](s *Server, req *transport.Request, m M, err error) {
 	if err != nil {
 		s.refuse(req, err)
 		return

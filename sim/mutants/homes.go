@@ -99,8 +99,8 @@ func groupLog() []planted {
 			name: "a reply that does not count is compared", breaks: "a home that has just restarted catches up with all items",
 			pkg: coordinator, test: "TestHomeCatchesUpAfterItsOwnReplyDidNotCount",
 			file: "coordinator/home_learn.go",
-			old:  "r.from == id && r.err == nil && r.Standing })",
-			new:  "r.from == id && r.err == nil })",
+			old:  "r.From == id && r.Err == nil && r.Standing })",
+			new:  "r.From == id && r.Err == nil })",
 		},
 		{
 			name: "changes that cancel out leave no answer", breaks: "a command is done once, even if another undoes it in the same batch",
@@ -113,8 +113,8 @@ func groupLog() []planted {
 			name: "a home ignores attempts without a home", breaks: "an increment counts once while homes are turned on",
 			pkg: coordinator, test: "TestRetryAcrossTurningHomesOn",
 			file: "coordinator/home_switch.go",
-			old:  "	if in.fresh || in.again.IsZero() {",
-			new:  "	if in.fresh || true {",
+			old:  "	if in.Fresh || in.ReplyID.IsZero() {",
+			new:  "	if in.Fresh || true {",
 		},
 	}
 }
@@ -146,8 +146,8 @@ func homes() []planted {
 		{
 			name: "a home trusts what it holds", breaks: "a home first learns what a quorum holds", scene: "homed",
 			file: "coordinator/home.go",
-			old:  "	d.knows = d.homes.learnt(d.term, d.key)\n",
-			new:  "	d.knows = true\n",
+			old:  "	d.caughtUp = d.homes.isCaughtUp(d.term, d.key)\n",
+			new:  "	d.caughtUp = true\n",
 		},
 		{
 			name: "a home goes on after a commit that failed", breaks: "others may hold what the home lacks",
@@ -160,8 +160,8 @@ func homes() []planted {
 			name: "a repeated command is done again", breaks: "a command is done once, whatever owners are asked",
 			pkg: asked, test: answers,
 			file: "coordinator/home_edit.go",
-			old:  "		kept, ok := r.Answered(s.in.again)\n		if !ok {",
-			new:  "		kept, ok := r.Answered(s.in.again)\n		if !ok || true {",
+			old:  "		kept, ok := r.Answered(s.Request.ReplyID)\n		if !ok {",
+			new:  "		kept, ok := r.Answered(s.Request.ReplyID)\n		if !ok || true {",
 			and: []edit{
 				{"coordinator/line.go", "	case !ok:\n", "	case !ok || true:\n"},
 				// A record with two answers under one id would not decode, and no checker would get to judge.
@@ -173,22 +173,22 @@ func homes() []planted {
 			name: "only what changes something is remembered", breaks: "who asks again is answered as before, also if nothing changed",
 			pkg: asked, test: "TestLateAttemptKeepsItsAnswer",
 			file: "coordinator/home_edit.go",
-			old:  "	case changed < 0 && in.fresh && in.answers == nil:",
+			old:  "	case changed < 0 && in.Fresh && in.Replies == nil:",
 			new:  "	case changed < 0:",
-			and:  []edit{{"coordinator/line.go", "t.home != nil && t.programs[i].again", "false"}},
+			and:  []edit{{"coordinator/line.go", "t.home != nil && t.programs[i].isRetry", "false"}},
 		},
 		{
 			name: "the first answer counts", breaks: "of a command that was sent again the last attempt tells",
 			pkg: asked, test: "TestAnswerThatHolds",
 			file: "coordinator/errand.go",
-			old:  "		case home && tries[i].state != tryNothing:",
+			old:  "		case home && tries[i].state != attemptNotRun:",
 			new:  "		case false:",
 		},
 		{
 			name: "the home alone answers what changes nothing", breaks: "a quorum says that there is no later home",
 			pkg: asked, test: answers,
 			file: "coordinator/home.go",
-			old:  "	_, err := d.ask(ctx, nil)\n	return err\n",
+			old:  "	_, err := d.readQuorum(ctx, nil)\n	return err\n",
 			new:  "	return ctx.Err()\n",
 		},
 		{
@@ -230,14 +230,14 @@ func homes() []planted {
 			name: "a deposed home passes to the next owner", breaks: "rival homes come to rest under load",
 			pkg: asked, test: "TestRivalHomesComeToRest",
 			file: "coordinator/errand.go",
-			old:  "	e.yield(pl, a.err)\n",
+			old:  "	e.yieldToRival(pl, a.Err)\n",
 			new:  "",
 		},
 		{
 			name: "a deposed home takes a new number at once", breaks: "a home gives way to an earlier owner that is alive",
 			pkg: asked, test: "TestDeposedHomeGivesWayToEarlierOwner",
 			file: "coordinator/homes.go",
-			old:  "	return time.Since(t.begun) < homePatience",
+			old:  "	return time.Since(t.begun) < HomeDiskTimeout",
 			new:  "	return time.Since(t.begun) < 0",
 		},
 		{
@@ -245,7 +245,7 @@ func homes() []planted {
 			pkg: asked, test: "TestBusyHomeIsKept",
 			file: "coordinator/failover.go",
 			old:  "	l.probing = false\n",
-			new:  "	l.probing, err = false, errUnresponsive\n",
+			new:  "	l.probing, err = false, context.DeadlineExceeded\n",
 		},
 		{
 			name: "a long queue counts as a disk that hangs", breaks: "a home gives up only if its store completes nothing",
@@ -272,8 +272,8 @@ func homes() []planted {
 			name: "a catch-up ends with its request", breaks: "a new home catches up with a collection of any size",
 			pkg: asked, test: "TestCatchUpOutlivesItsRequests",
 			file: "coordinator/home_learn.go",
-			old:  "own.take(own.base, kinds)",
-			new:  "own.take(ctx, kinds)",
+			old:  "own.copyKey(own.Lifetime, kinds)",
+			new:  "own.copyKey(ctx, kinds)",
 		},
 		{
 			name: "a new home trusts all that it holds", breaks: "a home knows only what it holds like a quorum",
@@ -293,7 +293,7 @@ func homes() []planted {
 			name: "a repair passes for what the program read", breaks: "a program runs again if a key has changed under it",
 			pkg: asked, test: "TestRepairWhileProgramRuns",
 			file: "coordinator/group.go",
-			old:  "return !g.held.merged.Covers(now.merged) ||",
+			old:  "return !g.held.Merged.Covers(now.Merged) ||",
 			new:  "return false &&",
 		},
 	}

@@ -89,7 +89,7 @@ func requests() []planted {
 			new:  "Encoded: kv.AppendRecord(nil, latestAlone(made))",
 			and: []edit{{
 				"coordinator/local.go", "// makeWrite makes of the",
-				"func latestAlone(a assignment) kv.Record {\n	r := a.record\n	r.Set = r.Without(func(v kv.Version) bool { return v.Dot != a.dot })\n	return r\n}\n\n// makeWrite makes of the",
+				"func latestAlone(a Assignment) kv.Record {\n	r := a.record\n	r.Set = r.Without(func(v kv.Version) bool { return v.Dot != a.dot })\n	return r\n}\n\n// makeWrite makes of the",
 			}},
 		},
 		{
@@ -120,43 +120,43 @@ func requests() []planted {
 			name: "one answer too few", breaks: "r and w owners, all of them",
 			file: "coordinator/tally.go",
 			old:  "		if yes < need {\n",
-			new:  "		if yes < need-1 || len(t.votes) == 0 {\n",
+			new:  "		if yes < need-1 || len(t.Votes) == 0 {\n",
 		},
 		{
 			name: "one answer for several keys", breaks: "r owners answer for each of several keys",
 			file: "coordinator/batch_looks.go",
-			old:  "b.readOrder(p, here), p.answers(l.R)\n",
-			new:  "b.readOrder(p, here), 1\n",
+			old:  "b.ReadOrder(p, here), p.RepliesNeeded(l.R)\n",
+			new:  "b.ReadOrder(p, here), 1\n",
 		},
 		{
 			name: "refusals counted as answers", breaks: "w owners hold what is acknowledged",
 			file: "coordinator/tally.go",
-			old:  "		t.set(vote{owner: owner, reason: reason})",
-			new:  "		t.set(vote{owner: owner, yes: true, reason: reason})",
+			old:  "		t.setVote(Vote{Owner: owner, Reason: reason})",
+			new:  "		t.setVote(Vote{Owner: owner, Yes: true, Reason: reason})",
 		},
 		{
 			name: "overlapping quorums one short", breaks: "r + w > n means what it says",
 			file: "coordinator/get.go",
-			old:  "need: g.needs(), sloppy",
-			new:  "need: Exactly(max(1, p.answers(g.needs())-1)), sloppy",
+			old:  "Need: g.requiredCount(), Sloppy",
+			new:  "Need: Exactly(max(1, p.RepliesNeeded(g.requiredCount())-1)), Sloppy",
 		},
 		{
 			name: "reads by the new n alone", breaks: "a bucket's n can change at any time", scene: "resized",
 			file: "coordinator/get.go",
-			old:  "p.across(b.Widths), g)",
+			old:  "p.WithWidths(b.Widths), g)",
 			new:  "p, g)",
 		},
 		{
 			name: "writes by the new n alone", breaks: "who has not heard of a new n reads what is written by it", scene: "resized",
 			file: "coordinator/put.go",
-			old:  "		pl = pl.across(b.Widths)\n",
+			old:  "		pl = pl.WithWidths(widths)\n",
 			new:  "",
 		},
 		{
 			name: "a lease from one owner", breaks: "programs on a key run one after the other", scene: "taken",
 			file: "coordinator/lease.go",
-			old:  "	tally := pl.tallyAll(Quorum)\n",
-			new:  "	tally := pl.tallyAll(One)\n",
+			old:  "	tally := pl.NewZonelessTally(Quorum)\n",
+			new:  "	tally := pl.NewZonelessTally(One)\n",
 		},
 		{
 			name: "a program that has run runs again", breaks: "a program is done once, whatever owners are asked", scene: "taken",
@@ -167,19 +167,19 @@ func requests() []planted {
 		{
 			name: "a field that is only read", breaks: "what a program has read holds when its changes are stored", scene: "copied",
 			file: "coordinator/seen.go",
-			old:  "	return !slices.ContainsFunc(e.seen.Read,",
-			new:  "	return true || !slices.ContainsFunc(e.seen.Read,",
+			old:  "	return !slices.ContainsFunc(e.Seen.Read,",
+			new:  "	return true || !slices.ContainsFunc(e.Seen.Read,",
 		},
 		{
 			name: "fields that are only listed", breaks: "what a program has read of many holds, too", scene: "copied",
 			file: "coordinator/seen.go",
-			old:  "!were[at].known || were[at] != are[at]",
+			old:  "!were[at].Known || were[at] != are[at]",
 			new:  "false",
 		},
 		{
 			name: "one quorum over all zones", breaks: "each_quorum is a majority in each zone",
 			file: "coordinator/zones.go",
-			old:  "	if !c.byZone() {\n		return t\n",
+			old:  "	if !c.ByZone() {\n		return t\n",
 			new:  "	if c.word != countLocalQuorum {\n		return t\n",
 		},
 		{
@@ -191,7 +191,7 @@ func requests() []planted {
 		{
 			name: "token of a write claims what the client never saw", breaks: "seen is what the client saw",
 			file: "coordinator/assign.go",
-			old:  "		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.made(v, dot)\n",
+			old:  "		return v.Value.Kind != kv.KindTombstone && !v.Value.Expired(now) && !in.isOwnVersion(v, dot)\n",
 			new:  "		return false\n",
 		},
 		{
@@ -221,7 +221,7 @@ func requests() []planted {
 		{
 			name: "reads that ignore their floor", breaks: "read-your-writes and monotonic reads",
 			file: "coordinator/get.go",
-			old:  "if !found.merged.Clock.Dominates(g.Floor) {",
+			old:  "if !found.Merged.Clock.Dominates(g.Floor) {",
 			new:  "if false {",
 		},
 		{

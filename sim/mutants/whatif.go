@@ -6,8 +6,8 @@ func estimates() []planted {
 		{
 			name: "a survey of the owners that the read asks", breaks: "a survey asks all owners, and answers for each r",
 			file: "coordinator/whatif_reads.go",
-			old:  "c.readOrder(p, c.here(p.view))",
-			new:  "c.readOrder(p, c.here(p.view))[:s.R]",
+			old:  "c.ReadOrder(p, c.Locality(p.View))",
+			new:  "c.ReadOrder(p, c.Locality(p.View))[:s.R]",
 			pkg:  "./coordinator", test: "TestSurveyAsksAllOwners",
 		},
 		{
@@ -62,8 +62,8 @@ func estimates() []planted {
 		{
 			name: "a survey teaches latencies", breaks: "a survey changes nothing that reads go by",
 			file: "coordinator/whatif_reads.go",
-			old:  "		c.spawn(func() {",
-			new:  "		for _, r := range replies {\n			c.latencies.observe(r.from, r.took, r.err == nil)\n		}\n		c.spawn(func() {",
+			old:  "		c.Spawn(func() {",
+			new:  "		for _, r := range replies {\n			c.Latencies.Observe(r.From, r.took, r.Err == nil)\n		}\n		c.Spawn(func() {",
 			pkg:  "./coordinator", test: "TestSurveyChangesNothing",
 		},
 		{
