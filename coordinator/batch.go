@@ -3,8 +3,16 @@ package coordinator
 import (
 	"cmp"
 	"context"
+	"slices"
 	"sync"
 	"time"
+
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/home"
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
 )
 
 // One goroutine sends all requests of a batch before it waits for the first, so that the transport carries the
@@ -21,11 +29,11 @@ type Request struct {
 	Edited Edited
 	Err    error
 
-	plan    Plan    // of a look
-	need    int     // owners that it has asked; 0: it goes alone
-	replies []Reply // of these
-	room    [2]Reply
-	write   *Write
+	plan    quorum.Plan  // of a look
+	need    int          // owners that it has asked; 0: it goes alone
+	replies []read.Reply // of these
+	room    [2]read.Reply
+	write   *home.Write
 }
 
 // batch is requests under way.
@@ -83,7 +91,7 @@ func (b *batch) beginEdit(r *Request) bool {
 	if err != nil || !entry.Homed || p.CheckHome(&entry, b.Defaults.N) != nil {
 		return false
 	}
-	pl, err := NewPlan(b.Cluster.View(), p.Key, p.N)
+	pl, err := quorum.NewPlan(b.Cluster.View(), p.Key, p.N)
 	if err != nil {
 		return false
 	}
@@ -92,7 +100,7 @@ func (b *batch) beginEdit(r *Request) bool {
 }
 
 func (b *batch) finishEdits(all []*Request) {
-	alarm, late := b.AcquireTimer(HomeDelay(b.ctx)), false
+	alarm, late := b.AcquireTimer(fanout.HomeDelay(b.ctx)), false
 	defer b.ReleaseTimer(alarm)
 	for _, r := range all {
 		if r.write == nil {
@@ -109,4 +117,168 @@ func (b *batch) finishEdits(all []*Request) {
 func (b *batch) answerEdit(r *Request) {
 	done, err := r.write.Finish(b.ctx)
 	r.Edited, r.Err = b.finishEdit(b.ctx, r.Edit, editedOf(done), err)
+}
+
+// The looks of a batch ask each node in one message: with a message for each key, a pipelined GET costs 1.5 times as much.
+// Each look asks exactly as many owners as it needs, so nothing is counted: it has all their answers, or goes alone.
+
+// nodeFetch is what one node is asked.
+type nodeFetch struct {
+	to       kv.NodeID
+	looks    []*Request
+	requests message.FetchRequests
+	ended    bool
+}
+
+// eachMore is about how long a node takes for one key more. An answer for many keys says without it how fast the node is.
+const eachMore = 20 * time.Microsecond
+
+func (f *nodeFetch) allowance() time.Duration { return time.Duration(len(f.looks)-1) * eachMore }
+
+// addLook adds a look to what its owners will be asked, unless it is to go alone. The batch has size requests.
+func (b *batch) addLook(r *Request, size int) bool {
+	l := r.Look
+	widths, err := b.PrepareLook(b.ctx, &l)
+	if err != nil || len(l.Ranges) > 0 || l.R.ByZone() {
+		return false
+	}
+	p, err := quorum.NewPlan(b.Cluster.View(), l.Key, l.N)
+	if err != nil || p.CheckCount("r", l.R) != nil {
+		return false
+	}
+	p = p.WithWidths(widths)
+	here := b.Locality(p.View)
+	owners, need := b.ReadOrder(p, here), p.RepliesNeeded(l.R)
+	if len(p.Groups) > 1 || len(owners) < need {
+		return false
+	}
+	if len(b.fetches) == 0 {
+		if suspect := b.Latencies.PassOver(owners[need:], owners[:need], here.Class); suspect != 0 {
+			b.Probe(p, l.Key, suspect)
+		}
+	}
+	r.Look.Atomic = l.Atomic
+	r.Look.Counts, r.plan, r.need, r.replies = l.Counts, p, need, r.room[:0]
+	under := &message.Under{Clock: b.Clock.Now(), Items: l.Items, Counts: l.Counts, IfNone: l.Kinds}
+	for _, id := range owners[:need] {
+		at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == id })
+		if at < 0 {
+			at = len(b.fetches)
+			b.fetches = append(b.fetches, &nodeFetch{to: id, looks: make([]*Request, 0, size), requests: make(message.FetchRequests, 0, size)})
+		}
+		f := b.fetches[at]
+		req := message.FetchRequest{Fence: message.FenceOf(p), Key: l.Key, Under: under}
+		f.looks, f.requests = append(f.looks, r), append(f.requests, message.FetchUnless{FetchRequest: req})
+	}
+	return true
+}
+
+// fetchAll asks the nodes, and takes their answers until one is late.
+func (b *batch) fetchAll() {
+	calls, patience := fanout.NewCalls[*nodeFetch, message.FetchReplies](b.Pool, len(b.fetches)), fanout.HedgeFloor
+	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == b.Self }); at >= 0 {
+		b.Replicas.FetchAll(b.ctx, b.Self, b.fetches[at].requests, calls.Expect(b.fetches[at]))
+		if len(calls.Results) > 0 { // nearly always: the others need not send what this node holds
+			calls.Open--
+			b.handleReplies(<-calls.Results, 0)
+		}
+	}
+	begun := time.Now()
+	for _, f := range b.fetches {
+		if b.HedgeBudget.Earn(len(f.looks)); f.to == b.Self {
+			continue
+		}
+		for i, r := range f.looks {
+			if len(r.replies) > 0 {
+				f.requests[i].Known = f.requests[i].DigestToOffer(&r.replies[0].FetchReply)
+			}
+		}
+		patience = max(patience, b.Latencies.HedgeDelay(f.to)+f.allowance())
+		b.Replicas.FetchAll(b.ctx, f.to, f.requests, calls.Expect(f))
+	}
+	b.awaitFetches(calls, begun, patience)
+}
+
+// awaitFetches takes answers. The looks of a node that is late ask all owners, each for itself: a hedge, if the budget
+// has room.
+func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplies], begun time.Time, patience time.Duration) {
+	timer := b.AcquireTimer(patience)
+	defer b.ReleaseTimer(timer)
+	for waited := false; calls.Open > 0; {
+		select {
+		case a := <-calls.Results:
+			calls.Open--
+			b.handleReplies(a, time.Since(begun))
+		case <-timer.C:
+			if waited || b.tryHedge() {
+				calls.Open = 0
+			}
+			waited = true
+			timer.Reset(fanout.ReplicaDelay(b.ctx))
+		}
+	}
+	for _, f := range b.fetches {
+		if f.ended {
+			continue
+		}
+		b.Latencies.Observe(f.to, time.Since(begun)-f.allowance(), false)
+		for _, r := range f.looks {
+			r.Look.Hedge = HedgeAll
+		}
+	}
+}
+
+func (b *batch) tryHedge() bool {
+	open := 0
+	for _, f := range b.fetches {
+		if !f.ended {
+			open += len(f.looks)
+		}
+	}
+	if !b.HedgeBudget.Spend(min(open, fanout.BudgetBurst)) {
+		return false
+	}
+	b.Counters.Hedges.Add(uint64(open))
+	return true
+}
+
+func (b *batch) handleReplies(a fanout.Outcome[*nodeFetch, message.FetchReplies], took time.Duration) {
+	f := a.From
+	if f.ended = true; a.Err != nil || len(a.Value) != len(f.looks) {
+		return
+	}
+	b.Latencies.Observe(f.to, max(0, took-f.allowance()), true)
+	for i, r := range f.looks {
+		got := &a.Value[i]
+		if got.Same && len(r.replies) > 0 {
+			got.Record = r.replies[0].Record
+		}
+		if got.Standing && !got.HasExternalValues() {
+			r.replies = append(r.replies, read.Reply{FetchReply: *got, From: f.to, Owner: f.to})
+		}
+	}
+}
+
+// answerLook answers a look, unless the owners would have to be asked more.
+func (b *batch) answerLook(r *Request) bool {
+	if len(r.replies) < r.need {
+		return false
+	}
+	found := read.Result{Plan: r.plan, Items: r.Look.Items}
+	for i := range r.replies {
+		found.Replies = r.replies[:i+1]
+		found.Merge(r.replies[i])
+	}
+	if b.ObserveClocks(found.Replies); r.Look.Atomic && !found.IsSettled(r.Look.Key) {
+		return false
+	}
+	if r.Looked, r.Err = b.BuildLooked(b.ctx, r.plan, r.Look, found); r.Err == nil && r.Look.Kinds && !r.Looked.Shows() {
+		if slices.ContainsFunc(r.Looked.Counts, func(n read.KindCount) bool { return !n.Known && !n.Some }) {
+			return false
+		}
+		r.Looked.Kinds, r.Err = b.ListKinds(b.ctx, r.Look, r.Looked.Counts)
+	}
+	r.Err = message.WithoutOutcome(r.Err)
+	b.RequestRepairs(found, r.Look.Key)
+	return true
 }

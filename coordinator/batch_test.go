@@ -10,6 +10,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -126,7 +127,7 @@ func TestSeveralKeysProbe(t *testing.T) {
 		for range 10 {
 			w.nodes[0].Latencies.Observe(slow.id, time.Second, false)
 		}
-		for range 2 * ProbeEvery {
+		for range 2 * fanout.ProbeEvery {
 			lookEach(w.nodes[0], 4)
 			w.sleep(time.Second)
 		}

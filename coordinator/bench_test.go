@@ -8,6 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -20,32 +21,40 @@ type bare struct {
 	record kv.Record
 }
 
-func (b *bare) View() ring.View                            { return b.view }
-func (b *bare) Learn(ring.View) error                      { return nil }
-func (b *bare) Alive(kv.NodeID) bool                       { return true }
-func (b *bare) Connected(kv.NodeID) bool                   { return true }
+func (b *bare) View() ring.View { return b.view }
+
+func (b *bare) Learn(ring.View) error { return nil }
+
+func (b *bare) Alive(kv.NodeID) bool { return true }
+
+func (b *bare) Connected(kv.NodeID) bool { return true }
+
 func (b *bare) Reachable(context.Context, kv.NodeID) error { return nil }
 
-func (b *bare) Store(_ context.Context, _ kv.NodeID, _ StoreRequest, done func(error)) { done(nil) }
+func (b *bare) Store(_ context.Context, _ kv.NodeID, _ message.StoreRequest, done func(error)) {
+	done(nil)
+}
 
-func (b *bare) Fetch(_ context.Context, _ kv.NodeID, _ FetchRequest, done func(FetchReply, error)) {
+func (b *bare) Fetch(_ context.Context, _ kv.NodeID, _ message.FetchRequest, done func(message.FetchReply, error)) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	done(FetchReply{Record: b.record, Standing: true}, nil)
+	done(message.FetchReply{Record: b.record, Standing: true}, nil)
 }
 
-func (b *bare) FetchAll(_ context.Context, _ kv.NodeID, reqs FetchRequests, done func(FetchReplies, error)) {
-	done(make([]FetchReply, len(reqs)), nil)
+func (b *bare) FetchAll(_ context.Context, _ kv.NodeID, reqs message.FetchRequests, done func(message.FetchReplies, error)) {
+	done(make([]message.FetchReply, len(reqs)), nil)
 }
 
-func (b *bare) Value(context.Context, kv.NodeID, ValueRequest) ([]byte, error) { return nil, nil }
+func (b *bare) Value(context.Context, kv.NodeID, message.ValueRequest) ([]byte, error) {
+	return nil, nil
+}
 
-func (b *bare) Forward(_ context.Context, _ kv.NodeID, _ ForwardRequest, done func(PutDone, error)) {
+func (b *bare) Forward(_ context.Context, _ kv.NodeID, _ message.ForwardRequest, done func(PutDone, error)) {
 	done(PutDone{}, nil)
 }
 
-func (b *bare) Exact(_ context.Context, _ kv.NodeID, _ ExactRequest, done func(FetchReply, error)) {
-	done(FetchReply{}, nil)
+func (b *bare) Exact(_ context.Context, _ kv.NodeID, _ message.ExactRequest, done func(message.FetchReply, error)) {
+	done(message.FetchReply{}, nil)
 }
 
 func (b *bare) Progress(_ context.Context, _ kv.NodeID, done func(uint64, error)) { done(0, nil) }
@@ -56,20 +65,20 @@ func (b *bare) Item(kv.Slot) (kv.Record, bool) { return kv.Record{}, false }
 
 func (b *bare) Sum(kv.Slot, kv.ItemKind) uint64 { return 0 }
 
-func (b *bare) Names(context.Context, kv.NodeID, ListRequest) (ListReply, error) {
-	return ListReply{}, nil
+func (b *bare) Names(context.Context, kv.NodeID, message.ListRequest) (message.ListReply, error) {
+	return message.ListReply{}, nil
 }
 
-func (b *bare) Lease(context.Context, kv.NodeID, LeaseRequest) error { return nil }
+func (b *bare) Lease(context.Context, kv.NodeID, message.LeaseRequest) error { return nil }
 
-func (b *bare) Run(_ context.Context, _ kv.NodeID, _ RunRequest, done func([]byte, error)) {
+func (b *bare) Run(_ context.Context, _ kv.NodeID, _ message.RunRequest, done func([]byte, error)) {
 	done(nil, nil)
 }
 
-func (b *bare) Assign(req AssignRequest) error {
+func (b *bare) Assign(req message.AssignRequest) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	made, err := req.Decide(Held{Records: []kv.Record{b.record}, Session: 1, Standing: true})
+	made, err := req.Decide(message.Held{Records: []kv.Record{b.record}, Session: 1, Standing: true})
 	if err == nil {
 		b.record = made[0].Record
 	}
@@ -77,11 +86,14 @@ func (b *bare) Assign(req AssignRequest) error {
 	return nil
 }
 
-func (b *bare) Read(kv.Slot) (kv.Record, uint64, error)     { return b.record, 0, nil }
+func (b *bare) Read(kv.Slot) (kv.Record, uint64, error) { return b.record, 0, nil }
+
 func (b *bare) Raise(context.Context, uint16, uint64) error { return nil }
 
-func (b *bare) Kinds(kv.Slot, kv.HLC) ([]kv.ItemKind, bool)     { return nil, true }
-func (b *bare) HomeNumber(uint16) uint64                        { return 0 }
+func (b *bare) Kinds(kv.Slot, kv.HLC) ([]kv.ItemKind, bool) { return nil, true }
+
+func (b *bare) HomeNumber(uint16) uint64 { return 0 }
+
 func (b *bare) RaiseHome(context.Context, uint16, uint64) error { return nil }
 
 func benchmark(b *testing.B, run func(ctx context.Context, c *Coordinator)) {

@@ -6,8 +6,6 @@ import (
 	"testing"
 	"time"
 
-	"pgregory.net/rapid"
-
 	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/kv"
 )
@@ -146,40 +144,6 @@ func TestReadsAfterANewN(t *testing.T) {
 	})
 }
 
-// A read has an answer of one that took a write, if both go by quorums, and their nodes
-// know of one n in common: whatever else was heard of by one of them alone.
-func TestReadsMeetWritesOfAnyN(t *testing.T) {
-	view := viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2), member(3), member(4), member(5), member(6)))
-	rapid.Check(t, func(t *rapid.T) {
-		anyWidth := func() bucket.Widths { return bucket.Width(rapid.IntRange(1, 9).Draw(t, "n")) }
-		common := anyWidth()
-		request := func() *Tally {
-			widths := common
-			for range rapid.IntRange(0, 2).Draw(t, "changes") {
-				widths |= anyWidth()
-			}
-			p, err := NewPlan(view, key, rapid.SampledFrom(widths.All()).Draw(t, "present n"))
-			if err != nil {
-				t.Fatal(err)
-			}
-			if rapid.Bool().Draw(t, "a number") {
-				return p.WithWidths(widths).NewTally(Exactly(Quorum.Of(p.N)))
-			}
-			return p.WithWidths(widths).NewTally(Quorum)
-		}
-		read, write := request(), request()
-		for _, id := range rapid.Permutation(view.Owners(view.Partition(key.Hash()), kv.MaxN)).Draw(t, "answers") {
-			if read.Progress() != Reached {
-				read.Yes(id)
-				write.No(id, ErrNoReply)
-			}
-		}
-		if read.Progress() != Reached || write.Progress() != Lost {
-			t.Fatal("the write needs none of those who answered the read")
-		}
-	})
-}
-
 // A write reaches a quorum for the n before, too: who has not heard of the new one reads by
 // that, and would miss what only others took.
 func TestWritesAfterANewN(t *testing.T) {
@@ -203,34 +167,5 @@ func TestWritesAfterANewN(t *testing.T) {
 				n.put(Put{Key: key, Value: []byte("tea"), Overwrite: true, Options: Options{N: c.since}})
 			}
 		})
-	}
-}
-
-func TestCheckBucket(t *testing.T) {
-	defaults := Defaults{N: 3}
-	for _, c := range []struct {
-		bucket.Properties
-
-		strict bool
-		wrong  string
-	}{
-		{Properties: bucket.Properties{}, strict: true},
-		{Properties: bucket.Properties{N: 5, R: "1", W: "all"}, strict: true},
-		{Properties: bucket.Properties{R: "one", W: "2"}},
-		{Properties: bucket.Properties{R: "each_quorum"}, strict: true},
-		{Properties: bucket.Properties{R: "local_quorum", W: "each_quorum"}, strict: true},
-		{Properties: bucket.Properties{R: "all", W: "local_quorum"}, strict: true},
-		{Properties: bucket.Properties{R: "local_quorum"}},
-		{Properties: bucket.Properties{N: 17}, wrong: "n=17"},
-		{Properties: bucket.Properties{W: "most"}, wrong: `w="most"`},
-		{Properties: bucket.Properties{R: "4"}, wrong: "lower r or raise n"},
-		{Properties: bucket.Properties{TTL: time.Millisecond}, wrong: "ttl=1ms"},
-		{Properties: bucket.Properties{MaxValue: -1}, wrong: "max_value=-1"},
-		{Properties: bucket.Properties{MaxSiblings: 101}, wrong: "max_siblings=101"},
-	} {
-		strict, err := defaults.CheckBucket(c.Properties)
-		if strict != c.strict || (err == nil) != (c.wrong == "") || err != nil && !strings.Contains(err.Error(), c.wrong) {
-			t.Errorf("%+v: strict %v, %v", c.Properties, strict, err)
-		}
 	}
 }

@@ -8,6 +8,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -112,7 +115,7 @@ func TestConditionOfARepeatedAttempt(t *testing.T) {
 			w.told(owners[4].refuse(withWriteID(withCondition(text("b"), absent), id)), kv.CodePrecondition, kv.Unknown)
 			// One whose id was made here for this very attempt had no other before.
 			w.told(owners[4].refuse(withCondition(text("b"), absent)), kv.CodePrecondition, kv.NotApplied)
-			if took := time.Since(begun); took > 3*MaxRescueDelay {
+			if took := time.Since(begun); took > 3*fanout.MaxRescueDelay {
 				t.Errorf("%+v: took %v", f, took)
 			}
 		}
@@ -140,7 +143,7 @@ func TestConditionBringsValuesAlong(t *testing.T) {
 			owners := w.owners(key)
 			big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
 			owners[0].set(trouble{refused: true})
-			owners[1].put(withOptions(text(big), Options{W: Exactly(2)}))
+			owners[1].put(withOptions(text(big), Options{W: quorum.Exactly(2)}))
 			owners[0].set(trouble{disk: time.Millisecond})
 			owners[1].set(f)
 			p := withOptions(withCondition(text("small"), Condition{IfNoneMatch: []uint64{7}}), Options{W: All})
@@ -265,11 +268,11 @@ func TestRepeatedAttemptThatHasSeenTheFirst(t *testing.T) {
 			owners[1].set(trouble{})
 			owners[2].set(trouble{})
 			owners[0].set(trouble{refused: hidden})
-			p := withOptions(withWriteID(text("v"), id), Options{W: Exactly(2)})
+			p := withOptions(withWriteID(text("v"), id), Options{W: quorum.Exactly(2)})
 			p.Token = got.Token
 			begun := time.Now()
 			owners[1].put(p)
-			if took := time.Since(begun); took > MaxRescueDelay {
+			if took := time.Since(begun); took > fanout.MaxRescueDelay {
 				t.Errorf("took %v", took)
 			}
 			if hidden {
@@ -287,11 +290,11 @@ func TestLateAttemptToOverwrite(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
 		owners[1].put(withOptions(text("before"), Options{W: All}))
-		late := ForwardRequest{
-			Fence: Fence{Digest: owners[0].View().Digest()},
+		late := message.ForwardRequest{
+			Fence: message.Fence{Digest: owners[0].View().Digest()},
 			Put: Put{
 				Key: key, Value: []byte("over"), Overwrite: true, WriteID: w.writeID(),
-				Options: Options{N: 3, R: One, W: Exactly(2), Timeout: time.Second},
+				Options: Options{N: 3, R: One, W: quorum.Exactly(2), Timeout: time.Second},
 			},
 		}
 		owners[0].set(trouble{refused: true})

@@ -1,388 +1,45 @@
 package coordinator
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"sync"
-	"sync/atomic"
-	"time"
-
-	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/bucket"
-	"github.com/starling-kv/starling/internal/crew"
-	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/home"
+	"github.com/starling-kv/starling/coordinator/internal/list"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/vclock"
 )
-
-const (
-	// MaxRescueDelay is when a request stops waiting for one node alone and brings
-	// in another, hedging budget or not; see late.
-	MaxRescueDelay = 400 * time.Millisecond
-	// MaxRestarts bounds how often a request starts again because views differ.
-	// Views only grow, so that two are enough between edits of the layout.
-	MaxRestarts = 8
-)
-
-// Config says what a [Coordinator] works with. All fields are needed, but for Bucket,
-// Typed, Rows, Large, Runner, Clock, without which it has one of its own, and Repairs, without which replicas
-// that are behind stay so.
-type Config struct {
-	Self     kv.NodeID
-	Cluster  Cluster
-	Replicas Replicas
-	Local    Local
-	Repairs  Repairs
-	Defaults Defaults
-	// Bucket returns what is known of a bucket, at once. Its error, a [kv.Error], refuses
-	// a request. Without, no bucket has properties.
-	Bucket func(name string) (bucket.Entry, error)
-	// Clock is the node's hybrid clock: by it values end.
-	Clock *kv.Clock
-	// Typed returns nil if all members can store items, else what is to be done
-	// first. Nil: they can.
-	Typed func(context.Context) error
-	// Rows does so for lists and streams.
-	Rows func(context.Context) error
-	// Large does so for what needs release 0.4 on all members: long names, steps of more than [kv.MaxPendingWritesOld]
-	// records, and replies after one round.
-	Large func(context.Context) error
-	// Now returns the time of day, by which write ids are issued.
-	Now    func() time.Time
-	Random func() uint64
-	// Turn, if set, is called by each request whose turn at its home has come, with its place among
-	// all. Simulations have it wait, since several turns may come at one moment.
-	Turn func(place uint64)
-	Log  *zap.Logger
-}
-
-// Pool holds what all requests of one node share: the configuration, goroutines, timers and measurements of peers.
-// It is safe for concurrent use.
-type Pool struct {
-	Config
-
-	Latencies   *Latencies
-	HedgeBudget *Budget
-	Counters    Counters
-	Sampling    Sampling
-
-	zones    atomic.Pointer[zones] // computed for the view of the latest request
-	monitors monitors
-	avoided  sync.Map // maps the id of a node that failed as a home to the time of the failure
-	crew     *crew.Crew
-	timers   sync.Pool // stopped timers; most requests end long before their timer fires
-
-	Lifetime context.Context // is canceled by Close; work that outlives its request derives its context from it
-	stop     context.CancelFunc
-	closing  sync.RWMutex // held for reading while running grows
-	closed   bool
-	running  sync.WaitGroup
-}
-
-// NewPool returns a pool for cfg. The caller must close it.
-func NewPool(cfg Config) *Pool {
-	base, stop := context.WithCancel(context.Background())
-	if cfg.Repairs == nil {
-		cfg.Repairs = noRepairs{}
-	}
-	if cfg.Clock == nil {
-		cfg.Clock = kv.NewClock(cfg.Now)
-	}
-	return &Pool{Config: cfg, Latencies: newLatencies(), HedgeBudget: newBudget(), crew: crew.New(), Lifetime: base, stop: stop}
-}
-
-// Reader reads keys and their items from a quorum of replicas. It is safe for concurrent use.
-type Reader struct {
-	*Pool
-
-	askHome    HomeReader
-	collectors sync.Pool // of *collector, for reuse by later reads
-}
-
-// HomeReader reads a key's own record, and the items that under names, at the key's home.
-type HomeReader func(ctx context.Context, pl Plan, key kv.Key, under *Under) (ReadResult, error)
-
-// NewReader returns a reader that calls askHome for the reads that a quorum cannot serve.
-func NewReader(pool *Pool, askHome HomeReader) *Reader { return &Reader{Pool: pool, askHome: askHome} }
-
-// Lister lists the keys of buckets. It is safe for concurrent use.
-type Lister struct{ *Reader }
-
-// Writer writes keys and their items to a quorum of replicas. It is safe for concurrent use.
-type Writer struct{ *Reader }
-
-// Manager acquires leases for the programs that run on this node. It is safe for concurrent use.
-type Manager struct {
-	*Pool
-
-	holder uint64 // identifies this process to the replicas
-	leases keyQueues
-}
-
-// NewManager returns a manager. holder must be random, so that replicas can tell this process from an earlier one.
-func NewManager(pool *Pool, holder uint64) *Manager { return &Manager{Pool: pool, holder: holder} }
-
-// Sequencer sends requests to the homes of their keys, and orders the requests for which this node is the home.
-// It is safe for concurrent use.
-type Sequencer struct {
-	*Writer
-
-	runner       Runner   // nil if this node runs no programs
-	leaseManager *Manager // for programs in buckets without homes
-	homes        homeState
-	ids          idSource
-}
-
-// NewSequencer returns a sequencer with its own reader and writer. runner may be nil.
-func NewSequencer(pool *Pool, runner Runner) *Sequencer {
-	process := pool.Random()
-	s := &Sequencer{runner: runner, leaseManager: NewManager(pool, process), ids: idSource{maker: process}}
-	s.Writer = &Writer{Reader: NewReader(pool, s.readAtHome)}
-	return s
-}
 
 // Coordinator carries out the requests of clients on the replicas of their keys. It is safe for concurrent use.
 type Coordinator struct {
-	*Sequencer
+	*home.Sequencer
 
-	lister Lister
+	lister list.Lister
 }
 
 // New returns a coordinator, which the caller must close. runner runs programs; if it is nil, they are refused.
 func New(cfg Config, runner Runner) *Coordinator {
-	s := NewSequencer(NewPool(cfg), runner)
-	return &Coordinator{Sequencer: s, lister: Lister{Reader: s.Reader}}
+	s := home.NewSequencer(fanout.NewPool(cfg), runner)
+	return &Coordinator{Sequencer: s, lister: list.Lister{Reader: s.Reader}}
 }
 
-// List returns a page of the keys of a bucket: see [Lister.List]. The error is a [kv.Error].
+// List returns a page of the keys of a bucket: see [list.Lister.List]. The error is a [kv.Error].
 func (c *Coordinator) List(ctx context.Context, l List) (Listed, error) {
 	return c.lister.List(ctx, l)
 }
 
-// Close cancels all calls under way and waits until they have ended. Requests
-// that come later are refused.
-func (c *Pool) Close() {
-	c.closing.Lock()
-	c.closed = true
-	c.closing.Unlock()
-	c.stop()
-	c.running.Wait()
-	c.crew.Close()
+// CheckEmpty returns an error that matches [bucket.ErrRefused] if a bucket shows a key: such a
+// bucket must not be deleted.
+func (c *Coordinator) CheckEmpty(ctx context.Context, name string) error {
+	found, err := c.List(ctx, List{Bucket: name, Limit: 1})
+	if err == nil && len(found.Keys) == 0 && found.Next != "" {
+		err = errors.New("its keys could not be looked through in time: try again")
+	}
+	if err != nil || len(found.Keys) == 0 {
+		return err
+	}
+	return fmt.Errorf("%w: it holds keys, such as %v; leave them under the cluster's defaults with keep_keys=true, or delete them first",
+		bucket.ErrRefused, kv.Key{Bucket: name, Name: found.Keys[0].Name})
 }
-
-// BeginWork registers work that Close must wait for. The work calls c.running.Done when it ends.
-// After Close, begin returns false and registers nothing.
-func (c *Pool) BeginWork() bool {
-	c.closing.RLock()
-	defer c.closing.RUnlock()
-	if !c.closed {
-		c.running.Add(1)
-	}
-	return !c.closed
-}
-
-// EndWork ends the work that begin has registered.
-func (c *Pool) EndWork() { c.running.Done() }
-
-// Resume runs fn in a goroutine, even during Close. The work must already be registered.
-func (c *Pool) Resume(fn func()) { c.crew.Do(fn) }
-
-// Spawn runs fn in a goroutine that Close waits for, unless that has begun.
-func (c *Pool) Spawn(fn func()) bool {
-	if !c.BeginWork() {
-		return false
-	}
-	c.crew.Do(func() {
-		defer c.EndWork()
-		fn()
-	})
-	return true
-}
-
-// AcquireTimer returns a timer that fires after d. It goes back with recycle.
-func (c *Pool) AcquireTimer(d time.Duration) *time.Timer {
-	if t, ok := c.timers.Get().(*time.Timer); ok {
-		t.Reset(d)
-		return t
-	}
-	return time.NewTimer(d)
-}
-
-func (c *Pool) ReleaseTimer(t *time.Timer) {
-	t.Stop() // nothing is left in its channel then
-	c.timers.Put(t)
-}
-
-// Sleep waits for d. Its error is that of ctx, if that ends before.
-func (c *Pool) Sleep(ctx context.Context, d time.Duration) error {
-	timer := c.AcquireTimer(d)
-	defer c.ReleaseTimer(timer)
-	select {
-	case <-timer.C:
-		return nil
-	case <-ctx.Done():
-		return ctx.Err()
-	}
-}
-
-// WithTimeout bounds a request by its timeout and by the life of the coordinator.
-//
-// The context makes its timer when Done is first called. So a request waits for answers and
-// for its own timer first, and calls Done only when that timer has fired: by then nearly all
-// requests have ended.
-func (c *Pool) WithTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
-	at := time.Now().Add(timeout)
-	if sooner, ok := ctx.Deadline(); ok && sooner.Before(at) {
-		at = sooner
-	}
-	within := &deadline.Context{Parent: ctx, Also: c.Lifetime, At: at}
-	return within, within.End
-}
-
-var ErrClosed = errors.New("the node is shutting down")
-
-// Counters of a coordinator since its start.
-type Counters struct {
-	Hedges, Probes, Rescues, Forwards, restarts, Behind, unreached, ManySiblings, Homes atomic.Uint64
-}
-
-// Stats counts since the start of the coordinator.
-type Stats struct {
-	Hedges    uint64 // replicas asked because another was late, within the budget
-	Probes    uint64 // nodes asked to see whether they are still slow, within the budget
-	Rescues   uint64 // nodes asked because another did not answer for long
-	Forwards  uint64 // writes handed to an owner to coordinate
-	Restarts  uint64 // requests begun again because views differed
-	Behind    uint64 // replicas seen to lack what others hold
-	Unreached uint64 // requests that did not reach their count
-	Siblings  uint64 // writes that left SiblingsWarn siblings or more
-	Homes     uint64 // times that this node became the home of a partition
-}
-
-// Stats returns the counts so far.
-func (c *Pool) Stats() Stats {
-	return Stats{
-		Hedges:    c.Counters.Hedges.Load(),
-		Probes:    c.Counters.Probes.Load(),
-		Rescues:   c.Counters.Rescues.Load(),
-		Forwards:  c.Counters.Forwards.Load(),
-		Restarts:  c.Counters.restarts.Load(),
-		Behind:    c.Counters.Behind.Load(),
-		Unreached: c.Counters.unreached.Load(),
-		Siblings:  c.Counters.ManySiblings.Load(),
-		Homes:     c.Counters.Homes.Load(),
-	}
-}
-
-// ResolveOptions checks a request at the door and fills in defaults, so that what is
-// forwarded means the same on nodes with other defaults.
-func (c *Pool) ResolveOptions(key kv.Key, o Options) (Options, error) {
-	if err := key.Validate(); err != nil {
-		return o, BadRequest("%v", err)
-	}
-	b, err := c.BucketOf(key)
-	if err != nil {
-		return o, err
-	}
-	if o.N == 0 {
-		o.N = cmp.Or(b.N, c.Defaults.N)
-	}
-	if o.N < 1 || o.N > kv.MaxN {
-		return o, BadRequest("n=%d: use 1 to %d replicas", o.N, kv.MaxN)
-	}
-	if o.R, err = c.resolveCount(o.R, b.R, c.Defaults.R); err != nil {
-		return o, err
-	}
-	if o.W, err = c.resolveCount(o.W, b.W, c.Defaults.W); err != nil {
-		return o, err
-	}
-	if o.Timeout == 0 {
-		o.Timeout = c.Defaults.Timeout
-	}
-	if o.Timeout < 0 || o.Timeout > MaxTimeout {
-		return o, BadRequest("timeout=%v: use more than 0 and at most %v", o.Timeout, MaxTimeout)
-	}
-	return o, nil
-}
-
-func BadRequest(format string, args ...any) *kv.Error {
-	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf(format, args...)}
-}
-
-// RescueDelay is when a request stops waiting for one node alone. Deadlines are told
-// by the clock of the runtime, not by Config.Now, which may be set or be wrong.
-func RescueDelay(ctx context.Context) time.Duration {
-	if deadline, ok := ctx.Deadline(); ok {
-		return min(MaxRescueDelay, max(time.Until(deadline)/4, time.Millisecond))
-	}
-	return MaxRescueDelay
-}
-
-// ReplicaDelay is late for what is done on behalf of a write that was routed here: it is
-// over before the routing loses patience with this node.
-func ReplicaDelay(ctx context.Context) time.Duration { return RescueDelay(ctx) / 8 * 7 }
-
-// RunWithPlan runs try under the view of the moment, again while replicas turn
-// out to know more.
-func (c *Pool) RunWithPlan(ctx context.Context, key kv.Key, n int, try func(Plan) error) error {
-	for range MaxRestarts {
-		if c.Lifetime.Err() != nil {
-			return ErrShuttingDown
-		}
-		p, err := NewPlan(c.Cluster.View(), key, n)
-		if err != nil {
-			return err
-		}
-		err = try(p)
-		stale, ok := errors.AsType[*StaleViewError](err)
-		if !ok {
-			return err
-		}
-		if err := c.LearnView(stale); err != nil {
-			return err
-		}
-		if ctx.Err() != nil {
-			break
-		}
-	}
-	return &kv.Error{
-		Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-		Message: "the nodes do not yet agree on the cluster's layouts: try again in a moment",
-	}
-}
-
-var ErrShuttingDown = &kv.Error{
-	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-	Message: "this node is shutting down: ask another",
-}
-
-// LearnView merges the view of a replica that refused because it knows more.
-func (c *Pool) LearnView(stale *StaleViewError) error {
-	c.Counters.restarts.Add(1)
-	if err := c.Cluster.Learn(stale.View); err != nil {
-		return &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "learn a peer's layouts: " + err.Error()}
-	}
-	return nil
-}
-
-// CountFailure counts a request that did not reach its count, and returns its error.
-func (c *Pool) CountFailure(err error) error {
-	if e, ok := errors.AsType[*kv.Error](err); ok && (e.Code == kv.CodeQuorumUnreached || e.Code == kv.CodeTimeout) {
-		c.Counters.unreached.Add(1)
-	}
-	return err
-}
-
-func (c *Pool) NewActor() vclock.Actor {
-	for {
-		if a := vclock.Actor(c.Random()); a != 0 {
-			return a
-		}
-	}
-}
-
-// MaxTimeout is the longest timeout that a request may ask for.
-const MaxTimeout = time.Minute

@@ -5,13 +5,13 @@ import (
 	"errors"
 	"fmt"
 	"strconv"
-	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -125,7 +125,7 @@ func checkFailover(w *world, fault trouble, send func(*node) error, warm bool) {
 		senders = senders[1:]
 	}
 	var clients sync.WaitGroup
-	end := time.Now().Add(AvoidTime + time.Second)
+	end := time.Now().Add(fanout.AvoidTime + time.Second)
 	for i := range 2 * len(senders) {
 		clients.Go(func() {
 			for w.sleep(time.Duration(7*i) * time.Millisecond); time.Now().Before(end); w.sleep(200 * time.Millisecond) {
@@ -187,23 +187,6 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 	})
 }
 
-// A node that lacks processor time itself waits longer before it gives up on a silent one.
-func TestStarvedMonitorWaitsLonger(t *testing.T) {
-	for _, c := range []struct{ tick, least, most time.Duration }{
-		{tickInterval, SilenceLimit, SilenceLimit},
-		{tickInterval + 2*time.Millisecond, SilenceLimit, 300 * time.Millisecond},
-		{100 * time.Millisecond, 2 * time.Second, 4 * time.Second}, // a throttled control group
-	} {
-		state, waited := liveness{waiting: 1, probing: true}, c.tick
-		for state.tick(TickCredit(c.tick)) != reportFailure {
-			waited += c.tick
-		}
-		if waited < c.least || waited > c.most {
-			t.Errorf("with ticks of %v the node is given up after %v, want %v to %v", c.tick, waited, c.least, c.most)
-		}
-	}
-}
-
 // A new home needs longer to copy a collection than any request waits.
 func TestCatchUpOutlivesItsRequests(t *testing.T) {
 	lives(t, 3, func(w *world) {
@@ -252,21 +235,5 @@ func TestDeadlineAtTheHomeIsATimeout(t *testing.T) {
 				t.Errorf("sent to owner %d: %v", sender, err)
 			}
 		})
-	}
-}
-
-func TestFailuresNameNodes(t *testing.T) {
-	pl, err := NewPlan(viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2))), cart, 3)
-	if err != nil {
-		t.Fatal(err)
-	}
-	id := member(1).ID
-	refused := MarkNotRun(fmt.Errorf("call to node %v not run: %w", id, errConnRefused))
-	e := &homeCall[int]{Sequencer: &Sequencer{Writer: &Writer{Reader: new(Reader)}}, home: true, attempts: []attemptState[int]{{owner: id}}}
-	e.recordOutcome(pl, Outcome[int, int]{Err: refused})
-	for _, text := range []string{pl.Failure(id, refused).Reason, e.exhaustedError(t.Context()).Error()} {
-		if !strings.Contains(text, "call to node n2 not run") {
-			t.Errorf("the error does not name n2: %s", text)
-		}
 	}
 }

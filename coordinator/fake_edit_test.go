@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 )
@@ -20,9 +21,9 @@ func (n *node) keep(slot kv.Slot, r kv.Record, blobs []kv.Blob) {
 }
 
 // found answers what stands under a key.
-func (n *node) found(own kv.Slot, u *Under) *Found {
+func (n *node) found(own kv.Slot, u *message.Under) *message.Found {
 	n.Clock.Hear(u.Clock)
-	f := &Found{Clock: n.Clock.Now()}
+	f := &message.Found{Clock: n.Clock.Now()}
 	at := func(item Item) kv.Record {
 		slot := own
 		slot.Key = item.Of(own.Key)
@@ -105,7 +106,7 @@ func (n *node) places(own kv.Slot, q *kv.Scores) (list []kv.Place, more bool, wi
 	return list[:min(len(list), q.Limit)], len(list) > q.Limit, 0
 }
 
-// Sum implements [Local].
+// Sum implements [message.Local].
 func (n *node) Sum(own kv.Slot, kind kv.ItemKind) uint64 {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -122,10 +123,10 @@ func (n *node) sum(own kv.Slot, kind kv.ItemKind) (sum uint64) {
 }
 
 // storeTogether merges what comes with the first record of a request.
-func (n *node) storeTogether(req StoreRequest) error {
+func (n *node) storeTogether(req message.StoreRequest) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	all := append([]Stored{{Key: req.Key, Record: req.Record}}, req.Together.Records...)
+	all := append([]message.Stored{{Key: req.Key, Record: req.Record}}, req.Together.Records...)
 	for _, s := range all {
 		incoming, err := kv.DecodeRecord(s.Record)
 		if err != nil {
@@ -145,15 +146,15 @@ func (n *node) storeTogether(req StoreRequest) error {
 		for _, s := range all {
 			r := n.slots[n.slotsOf(s.Key, false)[0]]
 			if alone, first := r.Alone(d, 0); !alone && r.Clock.Covers(d) {
-				return &BesideError{First: first}
+				return &message.BesideError{First: first}
 			}
 		}
 	}
 	return nil
 }
 
-func (n *node) Lease(ctx context.Context, to kv.NodeID, req LeaseRequest) error {
-	req = recode(n.world.t, req, DecodeLeaseRequest)
+func (n *node) Lease(ctx context.Context, to kv.NodeID, req message.LeaseRequest) error {
+	req = recode(n.world.t, req, message.DecodeLeaseRequest)
 	taken, err := transfer(ctx, n, to, "lease", func(_ context.Context, peer *node) (bool, error) {
 		if err := peer.taught(req.Fence); err != nil {
 			return false, err
@@ -161,13 +162,13 @@ func (n *node) Lease(ctx context.Context, to kv.NodeID, req LeaseRequest) error 
 		return peer.granted.Answer(req, time.Now()) != nil, nil
 	})
 	if taken {
-		return ErrLeased
+		return message.ErrLeased
 	}
 	return err
 }
 
-func (n *node) Run(ctx context.Context, to kv.NodeID, req RunRequest, done func([]byte, error)) {
-	req = recode(n.world.t, req, DecodeRunRequest)
+func (n *node) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {
+	req = recode(n.world.t, req, message.DecodeRunRequest)
 	hand(ctx, n, to, "run", req.Fence, func(ctx context.Context, peer *node) ([]byte, error) {
 		return peer.Ran(ctx, req)
 	}, done)

@@ -14,6 +14,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
@@ -52,7 +54,7 @@ type node struct {
 	blobs   map[blobAt][]byte
 	reap    map[uint16]uint64 // reap numbers, by partition
 	home    map[uint16]uint64 // numbers of homes
-	granted Leases
+	granted message.Leases
 	fault   trouble
 	faulty  time.Time      // when fault was set
 	got     map[string]int // messages that arrived, by kind
@@ -347,7 +349,7 @@ func wait(ctx context.Context, d time.Duration) error {
 	}
 }
 
-func (n *node) Assign(req AssignRequest) error {
+func (n *node) Assign(req message.AssignRequest) error {
 	f := n.faults()
 	if f.door != nil {
 		return f.door
@@ -375,11 +377,11 @@ func (n *node) commit(edit int) {
 	}
 }
 
-func (n *node) decide(req AssignRequest, f trouble) (edit int, err error) {
+func (n *node) decide(req message.AssignRequest, f trouble) (edit int, err error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.view.Digest() != req.Fence {
-		return 0, &StaleViewError{View: n.view}
+		return 0, &message.StaleViewError{View: n.view}
 	}
 	if err := n.heeds(req.Slots[0].Partition, req.Home); err != nil {
 		return 0, err
@@ -388,7 +390,9 @@ func (n *node) decide(req AssignRequest, f trouble) (edit int, err error) {
 	for i, slot := range req.Slots {
 		held[i] = n.slots[slot]
 	}
-	made, err := req.Decide(Held{Records: held, Session: n.session, Reap: n.reap[req.Slots[0].Partition], Standing: !n.fault.recovering})
+	made, err := req.Decide(message.Held{
+		Records: held, Session: n.session, Reap: n.reap[req.Slots[0].Partition], Standing: !n.fault.recovering,
+	})
 	if err != nil {
 		return 0, err
 	}
@@ -430,7 +434,7 @@ func (n *node) Raise(_ context.Context, partition uint16, to uint64) error {
 
 // Kinds is asked within decide, under the lock.
 func (n *node) Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bool) {
-	for _, kind := range ItemKinds {
+	for _, kind := range message.ItemKinds {
 		for slot, r := range n.slots {
 			if k := slot.Key; k.Own() == own.Key && k.Kind == kind && slot.Target == 0 && r.Shows(over) {
 				kinds = append(kinds, kind)
@@ -471,7 +475,7 @@ func (n *node) RaiseHome(ctx context.Context, partition uint16, to uint64) error
 // heeds refuses what comes from a former home, or from none. It is called under the lock.
 func (n *node) heeds(partition uint16, number uint64) error {
 	if known := n.home[partition]; n.world.homed && number < known {
-		return &StaleHomeError{Number: known}
+		return &message.StaleHomeError{Number: known}
 	}
 	n.home[partition] = number
 	return nil
@@ -541,10 +545,10 @@ func after(d time.Duration, fn func()) {
 func transfer[R any](ctx context.Context, n *node, to kv.NodeID, kind string, serve func(context.Context, *node) (R, error)) (R, error) {
 	var none R
 	if _, ok := ctx.Deadline(); !ok {
-		return none, MarkNotRun(errors.New("a call without a deadline"))
+		return none, message.MarkNotRun(errors.New("a call without a deadline"))
 	}
 	if ctx.Err() != nil {
-		return none, MarkNotRun(ctx.Err())
+		return none, message.MarkNotRun(ctx.Err())
 	}
 	peer := n.world.node(to)
 	f := peer.faults()
@@ -557,7 +561,7 @@ func transfer[R any](ctx context.Context, n *node, to kv.NodeID, kind string, se
 		peer.count(kind)
 		return serve(ctx, peer)
 	case f.refused:
-		return none, MarkNotRun(errConnRefused)
+		return none, message.MarkNotRun(errConnRefused)
 	case f.silent || f.unknown:
 		<-ctx.Done()
 		return none, ctx.Err()
@@ -579,7 +583,7 @@ func transfer[R any](ctx context.Context, n *node, to kv.NodeID, kind string, se
 			return none, errConnLost
 		}
 		if a.err != nil {
-			return none, DecodeError(AppendError(nil, a.err))
+			return none, message.DecodeError(message.AppendError(nil, a.err))
 		}
 		return a.reply, nil
 	case <-ctx.Done():
@@ -593,40 +597,40 @@ func (n *node) count(kind string) {
 	n.got[kind]++
 }
 
-func (n *node) Fetch(ctx context.Context, to kv.NodeID, req FetchRequest, done func(FetchReply, error)) {
+func (n *node) Fetch(ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error)) {
 	if to == n.id && n.faults() == (trouble{}) {
 		done(n.fetch(req))
 		return
 	}
-	req = recode(n.world.t, FetchByHome{FetchRequest: req}, DecodeFetchByHome).FetchRequest
+	req = recode(n.world.t, message.FetchByHome{FetchRequest: req}, message.DecodeFetchByHome).FetchRequest
 	n.beside(to, func() {
-		done(transfer(ctx, n, to, "fetch", func(_ context.Context, peer *node) (FetchReply, error) {
+		done(transfer(ctx, n, to, "fetch", func(_ context.Context, peer *node) (message.FetchReply, error) {
 			got, err := peer.fetch(req)
 			if err != nil {
-				return FetchReply{}, err
+				return message.FetchReply{}, err
 			}
-			return recode(n.world.t, got, DecodeFetchReply), nil
+			return recode(n.world.t, got, message.DecodeFetchReply), nil
 		}))
 	})
 }
 
-func (n *node) FetchAll(ctx context.Context, to kv.NodeID, reqs FetchRequests, done func(FetchReplies, error)) {
-	reqs = recode(n.world.t, reqs, DecodeFetchRequests)
+func (n *node) FetchAll(ctx context.Context, to kv.NodeID, reqs message.FetchRequests, done func(message.FetchReplies, error)) {
+	reqs = recode(n.world.t, reqs, message.DecodeFetchRequests)
 	n.beside(to, func() {
-		done(transfer(ctx, n, to, "fetch", func(_ context.Context, peer *node) (got FetchReplies, err error) {
-			got = make(FetchReplies, len(reqs))
+		done(transfer(ctx, n, to, "fetch", func(_ context.Context, peer *node) (got message.FetchReplies, err error) {
+			got = make(message.FetchReplies, len(reqs))
 			for i, req := range reqs {
 				if got[i], err = peer.fetch(req.FetchRequest); err != nil {
 					return nil, err
 				}
 			}
-			return recode(n.world.t, got, DecodeFetchReplies), nil
+			return recode(n.world.t, got, message.DecodeFetchReplies), nil
 		}))
 	})
 }
 
-func (n *node) Store(ctx context.Context, to kv.NodeID, req StoreRequest, done func(error)) {
-	req = recode(n.world.t, StoreByHome{StoreRequest: req}, DecodeStoreByHome).StoreRequest
+func (n *node) Store(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
+	req = recode(n.world.t, message.StoreByHome{StoreRequest: req}, message.DecodeStoreByHome).StoreRequest
 	n.beside(to, func() {
 		_, err := transfer(ctx, n, to, "store", func(ctx context.Context, peer *node) (struct{}, error) {
 			return struct{}{}, peer.store(ctx, req)
@@ -644,14 +648,14 @@ func (n *node) beside(to kv.NodeID, call func()) {
 	n.world.flight.Go(call)
 }
 
-func (n *node) Value(ctx context.Context, to kv.NodeID, req ValueRequest) ([]byte, error) {
-	req = recode(n.world.t, req, DecodeValueRequest)
+func (n *node) Value(ctx context.Context, to kv.NodeID, req message.ValueRequest) ([]byte, error) {
+	req = recode(n.world.t, req, message.DecodeValueRequest)
 	return transfer(ctx, n, to, "value", func(_ context.Context, peer *node) ([]byte, error) { return peer.value(req) })
 }
 
 // hand has another node carry a request out.
 func hand[R any](
-	ctx context.Context, n *node, to kv.NodeID, kind string, f Fence, do func(context.Context, *node) (R, error), done func(R, error),
+	ctx context.Context, n *node, to kv.NodeID, kind string, f message.Fence, do func(context.Context, *node) (R, error), done func(R, error),
 ) {
 	n.world.flight.Go(func() {
 		done(transfer(ctx, n, to, kind, func(ctx context.Context, peer *node) (none R, err error) {
@@ -663,10 +667,10 @@ func hand[R any](
 	})
 }
 
-func (n *node) Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutDone, error)) {
-	req = recode(n.world.t, req, DecodeForwardRequest)
+func (n *node) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(PutDone, error)) {
+	req = recode(n.world.t, req, message.DecodeForwardRequest)
 	hand(ctx, n, to, "forward", req.Fence, func(ctx context.Context, peer *node) (PutDone, error) {
-		got, err := Await(func(done func(PutDone, error)) {
+		got, err := fanout.Await(func(done func(PutDone, error)) {
 			if !peer.ForwardedNow(ctx, req, done) {
 				done(peer.Forwarded(ctx, req))
 			}
@@ -674,15 +678,15 @@ func (n *node) Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, do
 		if err != nil {
 			return PutDone{}, err
 		}
-		return recode(n.world.t, got, DecodePutDone), nil
+		return recode(n.world.t, got, message.DecodePutDone), nil
 	}, done)
 }
 
-func (n *node) Exact(ctx context.Context, to kv.NodeID, req ExactRequest, done func(FetchReply, error)) {
-	req = recode(n.world.t, req, DecodeExactRequest)
-	hand(ctx, n, to, "exact", req.Fence, func(ctx context.Context, peer *node) (FetchReply, error) {
+func (n *node) Exact(ctx context.Context, to kv.NodeID, req message.ExactRequest, done func(message.FetchReply, error)) {
+	req = recode(n.world.t, req, message.DecodeExactRequest)
+	hand(ctx, n, to, "exact", req.Fence, func(ctx context.Context, peer *node) (message.FetchReply, error) {
 		got, err := peer.Exactly(ctx, req)
-		return recode(n.world.t, got, DecodeFetchReply), err
+		return recode(n.world.t, got, message.DecodeFetchReply), err
 	}, done)
 }
 
@@ -709,7 +713,7 @@ func recode[M encodable](t *testing.T, m M, decode func([]byte) (M, error)) M {
 }
 
 // taught learns the view that came along, and refuses any other than its own.
-func (n *node) taught(f Fence) error {
+func (n *node) taught(f message.Fence) error {
 	if len(f.Full) > 0 {
 		v, err := ring.DecodeView(f.Full)
 		if err != nil {
@@ -720,14 +724,14 @@ func (n *node) taught(f Fence) error {
 		}
 	}
 	if v := n.View(); v.Digest() != f.Digest {
-		return &StaleViewError{View: v}
+		return &message.StaleViewError{View: v}
 	}
 	return nil
 }
 
-func (n *node) fetch(req FetchRequest) (FetchReply, error) {
+func (n *node) fetch(req message.FetchRequest) (message.FetchReply, error) {
 	if err := n.taught(req.Fence); err != nil {
-		return FetchReply{}, err
+		return message.FetchReply{}, err
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -736,7 +740,7 @@ func (n *node) fetch(req FetchRequest) (FetchReply, error) {
 	partition := slots[0].Partition
 	if req.Home != 0 {
 		if err := n.heeds(partition, req.Home); err != nil {
-			return FetchReply{}, err
+			return message.FetchReply{}, err
 		}
 	}
 	if !n.fault.recovering {
@@ -746,7 +750,7 @@ func (n *node) fetch(req FetchRequest) (FetchReply, error) {
 		merged = merged.Merge(n.slots[slot])
 	}
 	merged.Mine = kv.Mine{}
-	reply := FetchReply{Record: merged, Standing: !n.fault.recovering, Reap: n.reap[partition]}
+	reply := message.FetchReply{Record: merged, Standing: !n.fault.recovering, Reap: n.reap[partition]}
 	if req.Under != nil {
 		reply.Under = n.found(slots[0], req.Under)
 		if n.world.homed && req.WantsLogSummary() {
@@ -776,7 +780,7 @@ func (n *node) slotsOf(key kv.Key, standIn bool) []kv.Slot {
 	return list
 }
 
-func (n *node) value(req ValueRequest) ([]byte, error) {
+func (n *node) value(req message.ValueRequest) ([]byte, error) {
 	if err := n.taught(req.Fence); err != nil {
 		return nil, err
 	}
@@ -796,7 +800,7 @@ func (n *node) value(req ValueRequest) ([]byte, error) {
 	return nil, errors.New("no such value")
 }
 
-func (n *node) store(ctx context.Context, req StoreRequest) error {
+func (n *node) store(ctx context.Context, req message.StoreRequest) error {
 	if err := n.taught(req.Fence); err != nil {
 		return err
 	}
@@ -809,7 +813,7 @@ func (n *node) store(ctx context.Context, req StoreRequest) error {
 		owner = req.Target
 	}
 	if !n.mayHold(req.Key, owner, int(incoming.NMax)) {
-		return ErrNotOwner
+		return message.ErrNotOwner
 	}
 	if f := n.faults(); f.door != nil {
 		return f.door
@@ -826,13 +830,13 @@ func (n *node) store(ctx context.Context, req StoreRequest) error {
 	stored := make(chan error, 1)
 	n.update(n.slot(req.Key, req.Target), func(old kv.Record, _ uint64) (kv.Record, []kv.Blob, error) {
 		if n.view.Digest() != req.Fence.Digest {
-			return kv.Record{}, nil, &StaleViewError{View: n.view}
+			return kv.Record{}, nil, &message.StaleViewError{View: n.view}
 		}
 		if known := n.reap[n.slotsOf(req.Key, false)[0].Partition]; req.Reap < known {
-			return kv.Record{}, nil, &StaleReapError{Number: known}
+			return kv.Record{}, nil, &message.StaleReapError{Number: known}
 		}
 		next := old.Merge(incoming)
-		missing := new(MissingBlobsError)
+		missing := new(message.MissingBlobsError)
 		for _, v := range next.Live {
 			if v.Value.External && !old.Holds(v.Dot) && !slices.ContainsFunc(req.Blobs, func(b kv.Blob) bool { return b.Dot == v.Dot }) {
 				missing.Dots = append(missing.Dots, v.Dot)

@@ -8,6 +8,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -25,13 +27,13 @@ func TestSilentOwner(t *testing.T) {
 				}
 				begun := time.Now()
 				via.put(Put{Key: key, Value: []byte(via.name()), Overwrite: true})
-				if took := time.Since(begun); took > MaxRescueDelay {
+				if took := time.Since(begun); took > fanout.MaxRescueDelay {
 					t.Errorf("a write took %v", took)
 				}
 				begun = time.Now()
 				got := via.read(Get{})
 				w.same("values", texts(got), values(via.name()))
-				if took := time.Since(begun); took > HedgeCap {
+				if took := time.Since(begun); took > fanout.HedgeCap {
 					t.Errorf("a read took %v", took)
 				}
 			}
@@ -65,12 +67,12 @@ func TestForwardLost(t *testing.T) {
 func TestSlowWriteStaysOneValue(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
-		owners[2].set(trouble{slow: 2 * MaxRescueDelay})
+		owners[2].set(trouble{slow: 2 * fanout.MaxRescueDelay})
 		owners[0].put(withOptions(text("v"), Options{W: All}))
 		w.sleep(10 * time.Second)
 		owners[0].reads("v")
 
-		owners[0].set(trouble{queue: MaxRescueDelay - time.Millisecond, disk: time.Second})
+		owners[0].set(trouble{queue: fanout.MaxRescueDelay - time.Millisecond, disk: time.Second})
 		owners[0].put(Put{Key: key, Value: []byte("w"), Overwrite: true})
 		w.sleep(10 * time.Second)
 		owners[0].reads("w")
@@ -86,7 +88,7 @@ func TestSlowWriteWithIDIsHandedOn(t *testing.T) {
 		p.WriteID = w.writeID()
 		begun := time.Now()
 		done := owners[0].put(p)
-		if took := time.Since(begun); took > 2*MaxRescueDelay {
+		if took := time.Since(begun); took > 2*fanout.MaxRescueDelay {
 			t.Errorf("took %v", took)
 		}
 		w.same("acked", done.Acked, names3(owners[1:]...))
@@ -112,7 +114,7 @@ func TestRefusedOwners(t *testing.T) {
 					if via.faults().refused || count <= 3-refused {
 						continue
 					}
-					e := via.refuse(withOptions(text("v"), Options{W: Exactly(count)}))
+					e := via.refuse(withOptions(text("v"), Options{W: quorum.Exactly(count)}))
 					w.told(e, kv.CodeQuorumUnreached, kv.NotApplied, "connection refused", owners[2].name())
 					if e.RetryAfter == 0 || e.N != 3 || e.W != count {
 						t.Errorf("%+v", e)
@@ -127,7 +129,7 @@ func TestRefusedOwners(t *testing.T) {
 					}
 				}
 				if count <= 3-refused {
-					done := owners[4].put(withOptions(text("v"), Options{W: Exactly(count)}))
+					done := owners[4].put(withOptions(text("v"), Options{W: quorum.Exactly(count)}))
 					if len(done.Acked) < count {
 						t.Errorf("acked %v", done.Acked)
 					}
@@ -191,7 +193,7 @@ func TestOnlyFailuresAreBlamed(t *testing.T) {
 				e := owners[via].refuse(withOptions(text("v"), Options{W: All}))
 				w.told(e, kv.CodeQuorumUnreached, kv.Unknown, "2 of 3", "the disk is full")
 				w.same("acked", e.Acked, names3(healthy...))
-				w.same("failed", values(FormatFailures(e.Failed)), values(owners[bad].name()+" (disk_full: the disk is full)"))
+				w.same("failed", values(quorum.FormatFailures(e.Failed)), values(owners[bad].name()+" (disk_full: the disk is full)"))
 				if via == bad {
 					return
 				}
@@ -199,7 +201,7 @@ func TestOnlyFailuresAreBlamed(t *testing.T) {
 				e = owners[via].refuseRead(Options{R: All})
 				w.told(e, kv.CodeQuorumUnreached, "", "2 of 3", "connection refused")
 				w.same("acked", e.Acked, names3(healthy...))
-				w.same("failed", values(FormatFailures(e.Failed)), values(owners[bad].name()+" (connection refused)"))
+				w.same("failed", values(quorum.FormatFailures(e.Failed)), values(owners[bad].name()+" (connection refused)"))
 			})
 		}
 	}
@@ -230,7 +232,7 @@ func TestRecoveringOwner(t *testing.T) {
 		owners := w.owners(key)
 		owners[0].put(withOptions(text("v"), Options{W: All}))
 		owners[0].set(trouble{recovering: true})
-		owners[0].read(Get{Options: Options{R: Exactly(2)}})
+		owners[0].read(Get{Options: Options{R: quorum.Exactly(2)}})
 		if n := owners[1].received("fetch") + owners[2].received("fetch"); n != 2 {
 			t.Errorf("%d of the two others were asked", n)
 		}
@@ -382,7 +384,7 @@ func TestDoubtStays(t *testing.T) {
 			o.learns(w.grown(5))
 		}
 		p := withOptions(text("v"), Options{W: One})
-		time.AfterFunc(MaxRescueDelay+time.Millisecond, func() { owners[0].set(full) })
+		time.AfterFunc(fanout.MaxRescueDelay+time.Millisecond, func() { owners[0].set(full) })
 		e := owners[4].refuse(p)
 		w.told(e, kv.CodeDiskFull, kv.Unknown, "same write id")
 		w.sleep(2 * time.Second)

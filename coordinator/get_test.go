@@ -9,6 +9,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -214,9 +216,9 @@ func TestValueFromAnother(t *testing.T) {
 			begun := time.Now()
 			got := owners[0].read(Get{Options: Options{R: One}})
 			w.same("values", texts(got), values(big))
-			got = owners[2].read(Get{Options: Options{R: Exactly(2)}})
+			got = owners[2].read(Get{Options: Options{R: quorum.Exactly(2)}})
 			w.same("values", texts(got), values(big))
-			if took := time.Since(begun); took > 2*MaxRescueDelay {
+			if took := time.Since(begun); took > 2*fanout.MaxRescueDelay {
 				t.Errorf("took %v", took)
 			}
 		})
@@ -234,7 +236,7 @@ func TestSilentHolderOfAValue(t *testing.T) {
 		begun := time.Now()
 		got := owners[4].read(Get{})
 		w.same("values", texts(got), values(big))
-		if took := time.Since(begun); took > 3*MaxRescueDelay {
+		if took := time.Since(begun); took > 3*fanout.MaxRescueDelay {
 			t.Errorf("took %v", took)
 		}
 	})
@@ -286,7 +288,7 @@ func TestHedges(t *testing.T) {
 		}{
 			{HedgeAll, 3, 0},
 			{HedgeOff, 1, 100 * time.Millisecond},
-			{HedgeAuto, 2, HedgeCap},
+			{HedgeAuto, 2, fanout.HedgeCap},
 		} {
 			reader := w.add(kv.NodeID(90+tt.hedge), owners[0].View())
 			before, begun := w.messages("fetch"), time.Now()
@@ -314,7 +316,7 @@ func TestHedgeShare(t *testing.T) {
 		for range reads {
 			reader.read(Get{Options: Options{R: One}})
 		}
-		if n := reader.Stats().Hedges; n > reads/CallsPerHedge+BudgetBurst || n < BudgetBurst {
+		if n := reader.Stats().Hedges; n > reads/fanout.CallsPerHedge+fanout.BudgetBurst || n < fanout.BudgetBurst {
 			t.Errorf("%d hedges for %d reads", n, reads)
 		}
 	})
@@ -335,7 +337,7 @@ func TestSlowReplicasAreProbed(t *testing.T) {
 		reads := func(n int) (slowest time.Duration) {
 			for range n {
 				begun := time.Now()
-				reader.read(Get{Options: Options{R: Exactly(2)}})
+				reader.read(Get{Options: Options{R: quorum.Exactly(2)}})
 				slowest = max(slowest, time.Since(begun))
 			}
 			return slowest
@@ -347,11 +349,11 @@ func TestSlowReplicasAreProbed(t *testing.T) {
 		if slowest := reads(5000); slowest > 2*normal {
 			t.Errorf("with one slow replica of three a read took %v", slowest)
 		}
-		if s := reader.Stats(); s.Hedges != hedges || s.Probes-probes > 5000/ProbeEvery+1 {
+		if s := reader.Stats(); s.Hedges != hedges || s.Probes-probes > 5000/fanout.ProbeEvery+1 {
 			t.Errorf("%d hedges, %d probes", s.Hedges-hedges, s.Probes-probes)
 		}
 		owners[0].set(trouble{slow: normal})
-		reads((Probation + 1) * ProbeEvery)
+		reads((fanout.Probation + 1) * fanout.ProbeEvery)
 		before := owners[0].received("fetch")
 		reads(1000)
 		if n := owners[0].received("fetch") - before; n < 100 {
@@ -367,7 +369,7 @@ func TestSuspectedOwner(t *testing.T) {
 		owners := w.owners(key)
 		owners[0].set(trouble{suspected: true})
 		owners[4].put(withOptions(text("v"), Options{W: All}))
-		owners[4].read(Get{Options: Options{R: Exactly(2)}})
+		owners[4].read(Get{Options: Options{R: quorum.Exactly(2)}})
 		if n := owners[0].received("forward") + owners[0].received("fetch"); n > 0 {
 			t.Error("the suspected node was asked first")
 		}

@@ -11,6 +11,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -91,7 +93,7 @@ func TestRoundsBeforeTheReply(t *testing.T) {
 			w.homed = true
 			owners := w.owners(c.edit.Key)
 			if c.outdated {
-				owners[0].Large = func(context.Context) error { return ErrOutdated }
+				owners[0].Large = func(context.Context) error { return message.ErrOutdated }
 			}
 			var took time.Duration
 			for i := range 2 { // the first write also begins the term
@@ -291,14 +293,15 @@ func TestHomeCatchesUpAfterItsOwnReplyDidNotCount(t *testing.T) {
 			t.Fatal(err)
 		}
 		time.AfterFunc(15*time.Millisecond, func() { owners[0].set(trouble{}) }) // the leaves are compared first
-		pl, err := NewPlan(owners[0].View(), cart, 3)
+		pl, err := quorum.NewPlan(owners[0].View(), cart, 3)
 		if err != nil {
 			t.Fatal(err)
 		}
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 		defer cancel()
-		got, err := owners[0].Exactly(ctx, ExactRequest{
-			FetchRequest: FetchRequest{Fence: FenceOf(pl), Key: cart, Under: &Under{Items: []Item{field("n")}}}, Trip: Trip{Anyway: true},
+		got, err := owners[0].Exactly(ctx, message.ExactRequest{
+			FetchRequest: message.FetchRequest{Fence: message.FenceOf(pl), Key: cart, Under: &message.Under{Items: []Item{field("n")}}},
+			Trip:         message.Trip{Anyway: true},
 		})
 		if err != nil || got.Under.Items[0].Absent() {
 			t.Errorf("the home lacks the field: %v", err)
@@ -384,13 +387,15 @@ func TestProgramsThatCancelOutKeepTheirAnswers(t *testing.T) {
 			return []byte("pushed"), nil
 		}
 		home := w.owners(cart)[0]
-		pl, err := NewPlan(home.View(), cart, 3)
+		pl, err := quorum.NewPlan(home.View(), cart, 3)
 		if err != nil {
 			t.Fatal(err)
 		}
 		program := Program{Options: Options{N: 3, Timeout: time.Second}, Key: cart, ID: w.writeID()}
 		for _, again := range []bool{false, true} {
-			answer, err := home.Ran(context.Background(), RunRequest{Fence: FenceOf(pl), Program: program, Trip: &Trip{Again: again, Anyway: true}})
+			answer, err := home.Ran(context.Background(), message.RunRequest{
+				Fence: message.FenceOf(pl), Program: program, Trip: &message.Trip{Again: again, Anyway: true},
+			})
 			if err != nil || string(answer) != "pushed" {
 				t.Fatalf("%q, %v", answer, err)
 			}

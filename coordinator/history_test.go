@@ -12,6 +12,7 @@ import (
 
 	"pgregory.net/rapid"
 
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
@@ -178,7 +179,7 @@ func (p *player) play(acts []act) {
 
 func (p *player) get(a act) {
 	r := seenRead{begun: time.Now(), n: a.n, r: a.count}
-	g := Get{Key: key, Options: Options{N: a.n, R: Exactly(a.count), Timeout: 500 * time.Millisecond}}
+	g := Get{Key: key, Options: Options{N: a.n, R: quorum.Exactly(a.count), Timeout: 500 * time.Millisecond}}
 	if a.context {
 		g.Floor, r.own = p.token.Floor, slices.Clone(p.own)
 	}
@@ -224,7 +225,7 @@ func (p *player) begin(a act) *written {
 
 func (p *player) attempt(a act, w *written) {
 	put := w.put
-	put.Options = Options{N: a.n, W: Exactly(a.count), Sloppy: a.sloppy, Timeout: 500 * time.Millisecond}
+	put.Options = Options{N: a.n, W: quorum.Exactly(a.count), Sloppy: a.sloppy, Timeout: 500 * time.Millisecond}
 	done, err := p.w.nodes[a.via].Put(p.w.t.Context(), put)
 	p.h.mu.Lock()
 	defer p.h.mu.Unlock()

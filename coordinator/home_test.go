@@ -17,6 +17,7 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
@@ -685,12 +686,12 @@ func TestFieldsThatChangeTogetherStaySmall(t *testing.T) {
 
 // forwardRecorder keeps the first write that is forwarded to one node.
 type forwardRecorder struct {
-	Replicas
+	message.Replicas
 	to    kv.NodeID
-	first *ForwardRequest
+	first *message.ForwardRequest
 }
 
-func (r forwardRecorder) Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutDone, error)) {
+func (r forwardRecorder) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(PutDone, error)) {
 	if to == r.to && r.first.Trip == nil {
 		*r.first = req
 	}
@@ -703,7 +704,7 @@ func TestVeryLateAttemptIsNotDone(t *testing.T) {
 		w.homed = true
 		ctx, owners := context.Background(), w.owners(cart)
 		sender, one := owners[4], []Op{{Verb: VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true}}
-		var late ForwardRequest
+		var late message.ForwardRequest
 		sender.Replicas = forwardRecorder{Replicas: sender.Replicas, to: owners[0].id, first: &late}
 		owners[0].set(trouble{silent: true})
 		if _, err := sender.Edit(ctx, Edit{Key: cart, Premise: PremiseAny, Ops: one}); err != nil {

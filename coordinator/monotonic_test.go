@@ -6,26 +6,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 )
-
-func TestNeeds(t *testing.T) {
-	for _, c := range []struct{ r, n, plain, monotonic int }{
-		{1, 1, 1, 1}, {1, 3, 1, 3}, {2, 3, 2, 2}, {3, 3, 3, 3}, {2, 4, 2, 3}, {3, 5, 3, 3}, {1, 5, 1, 5},
-	} {
-		g := Get{Options: Options{N: c.n, R: Exactly(c.r)}}
-		if got := g.requiredCount(); got != Exactly(c.plain) {
-			t.Errorf("r=%d n=%d needs %v", c.r, c.n, got)
-		}
-		g.Monotonic = true
-		if got := g.requiredCount(); got != Exactly(c.monotonic) {
-			t.Errorf("monotonic r=%d n=%d needs %v, want %d", c.r, c.n, got, c.monotonic)
-		}
-		if most := c.n - c.r; c.monotonic <= most {
-			t.Errorf("a read of %d of %d may miss all %d holders", c.r, c.n, c.monotonic)
-		}
-	}
-}
 
 // only writes s to one owner alone.
 func (w *world) only(o *node, s string) {
@@ -152,7 +135,7 @@ func TestMonotonicInAllLayouts(t *testing.T) {
 			n.learns(v)
 		}
 		w.nodes[0].read(monotonic(Quorum))
-		p, err := NewPlan(v, key, 3)
+		p, err := quorum.NewPlan(v, key, 3)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -11,6 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -148,7 +149,7 @@ func TestPutOnN(t *testing.T) {
 				k := kv.Key{Bucket: "b", Name: string(rune('0'+n)) + "/" + string(rune('0'+count))}
 				owners := w.owners(k)
 				via := owners[(n+count)%5]
-				done := via.put(Put{Key: k, Value: []byte("v"), Options: Options{N: n, W: Exactly(count)}})
+				done := via.put(Put{Key: k, Value: []byte("v"), Options: Options{N: n, W: quorum.Exactly(count)}})
 				w.sleep(time.Millisecond)
 				for i, o := range owners {
 					if held := !o.holds(k).Absent(); held != (i < n) {
@@ -158,7 +159,7 @@ func TestPutOnN(t *testing.T) {
 				if len(done.Acked) < count {
 					t.Errorf("n=%d w=%d: acked by %v", n, count, done.Acked)
 				}
-				got := via.read(Get{Key: k, Options: Options{N: n, R: Exactly(n + 1 - count)}})
+				got := via.read(Get{Key: k, Options: Options{N: n, R: quorum.Exactly(n + 1 - count)}})
 				w.same("values", texts(got), values("v"))
 			}
 		}
@@ -174,7 +175,7 @@ func TestPutSendsWiderThanItCounts(t *testing.T) {
 		owners[1].set(trouble{refused: true})
 		owners[2].set(trouble{refused: true})
 		sent := w.messages("store")
-		e := owners[0].refuse(withOptions(text("narrow"), Options{N: 3, W: Exactly(2)}))
+		e := owners[0].refuse(withOptions(text("narrow"), Options{N: 3, W: quorum.Exactly(2)}))
 		w.told(e, kv.CodeQuorumUnreached, kv.NotApplied, owners[1].name(), owners[2].name(), "sloppy=true")
 		if now := w.messages("store"); now != sent {
 			t.Errorf("%d records were sent", now-sent)
@@ -196,9 +197,9 @@ func TestPutRefusedBeforeAnythingIsSent(t *testing.T) {
 		}{
 			{Options{N: 17}, []string{"n=17", "1 to 16"}},
 			{Options{N: -1}, []string{"n=-1"}},
-			{Options{N: 2, W: Exactly(3)}, []string{"w=3", "n=2"}},
-			{Options{N: 5, W: Exactly(4)}, []string{"w=4", "3 owners", "3 members", "at most 3"}},
-			{Options{W: Exactly(0)}, []string{"w=0"}},
+			{Options{N: 2, W: quorum.Exactly(3)}, []string{"w=3", "n=2"}},
+			{Options{N: 5, W: quorum.Exactly(4)}, []string{"w=4", "3 owners", "3 members", "at most 3"}},
+			{Options{W: quorum.Exactly(0)}, []string{"w=0"}},
 			{Options{Timeout: -1}, []string{"timeout"}},
 			{Options{Timeout: time.Hour}, []string{"timeout"}},
 		} {
@@ -208,8 +209,8 @@ func TestPutRefusedBeforeAnythingIsSent(t *testing.T) {
 			o     Options
 			words []string
 		}{
-			{Options{N: 2, R: Exactly(3)}, []string{"r=3", "n=2"}},
-			{Options{R: Exactly(0)}, []string{"r=0"}},
+			{Options{N: 2, R: quorum.Exactly(3)}, []string{"r=3", "n=2"}},
+			{Options{R: quorum.Exactly(0)}, []string{"r=0"}},
 			{Options{N: 17}, []string{"n=17"}},
 		} {
 			_, err := w.nodes[0].Get(w.t.Context(), Get{Key: key, Options: tt.o})
@@ -378,7 +379,7 @@ func TestPutSendsValuesThatAReplicaLacks(t *testing.T) {
 		owners := w.owners(key)
 		big := bytes.Repeat([]byte("big"), kv.InlineLimit)
 		owners[2].set(trouble{refused: true})
-		owners[0].put(Put{Key: key, Value: big, Options: Options{W: Exactly(2)}})
+		owners[0].put(Put{Key: key, Value: big, Options: Options{W: quorum.Exactly(2)}})
 		owners[2].set(trouble{})
 		done := owners[0].put(withOptions(text("small"), Options{W: All}))
 		w.same("acked", done.Acked, names3(owners...))
@@ -394,7 +395,7 @@ func TestPutAtAnOwnerWithoutRoom(t *testing.T) {
 		full := &kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied, Message: "the disk is full", RetryAfter: time.Second}
 		owners := w.owners(key)
 		owners[0].set(trouble{door: full})
-		done := owners[0].put(withOptions(text("v"), Options{W: Exactly(2)}))
+		done := owners[0].put(withOptions(text("v"), Options{W: quorum.Exactly(2)}))
 		w.same("acked", done.Acked, names3(owners[1], owners[2]))
 		owners[1].set(trouble{door: full})
 		owners[2].set(trouble{door: full})
@@ -412,7 +413,7 @@ func TestPutSurvivesAFailedCommit(t *testing.T) {
 	lives(t, 3, func(w *world) {
 		owners := w.owners(key)
 		owners[0].set(trouble{commit: errors.New("input/output error"), disk: time.Millisecond})
-		done := owners[0].put(withOptions(text("a"), Options{W: Exactly(2)}))
+		done := owners[0].put(withOptions(text("a"), Options{W: quorum.Exactly(2)}))
 		w.same("acked", done.Acked, names3(owners[1], owners[2]))
 		e := owners[0].refuse(withOptions(text("b"), Options{W: All}))
 		w.told(e, kv.CodeQuorumUnreached, kv.Unknown, "input/output error")

@@ -7,6 +7,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -22,11 +23,6 @@ func (c *Coordinator) finishEdit(ctx context.Context, e Edit, done Edited, err e
 	return done, err
 }
 
-// mayEmptyKey reports whether the edit may have removed the last item of a key that has an end.
-func mayEmptyKey(e Edit, done Edited) bool {
-	return done.Ends != 0 && slices.ContainsFunc(e.Ops, func(op Op) bool { return op.Verb == VerbRemove })
-}
-
 // clearExpiry takes away that the key ends at ends, if nothing stands under it any more: what
 // comes next does not end with what went. e is the edit that may have removed the last.
 func (c *Coordinator) clearExpiry(ctx context.Context, e Edit, ends int64) error {
@@ -34,7 +30,7 @@ func (c *Coordinator) clearExpiry(ctx context.Context, e Edit, ends int64) error
 	if err == nil && len(kinds) == 0 {
 		_, err = c.applyEdit(ctx, Edit{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: ends}}})
 	}
-	return WithOutcome(err, kv.Unknown) // what e asked for is done
+	return message.WithOutcome(err, kv.Unknown) // what e asked for is done
 }
 
 // Expire lets a key end after a time, with all that stands under it by then; 0: never. It
@@ -42,12 +38,12 @@ func (c *Coordinator) clearExpiry(ctx context.Context, e Edit, ends int64) error
 // error is that of a key without a value. The operations of e are not looked at.
 func (c *Coordinator) Expire(ctx context.Context, e Edit, after time.Duration) (ends int64, err error) {
 	if after != 0 && (after < MinTTL || after > MaxTTL) {
-		return 0, BadRequest("a time to live is %v to 10 years, not %v", MinTTL, after)
+		return 0, message.BadRequest("a time to live is %v to 10 years, not %v", MinTTL, after)
 	}
 	kinds, err := c.Stands(ctx, e.Options, e.Key)
 	switch {
 	case err != nil:
-		return 0, WithOutcome(err, kv.NotApplied)
+		return 0, message.WithOutcome(err, kv.NotApplied)
 	case len(kinds) == 0:
 		return 0, &kv.Error{Code: kv.CodeNotFound, Outcome: kv.NotApplied, Message: "nothing stands under the key that could end"}
 	}
@@ -66,7 +62,7 @@ func (c *Coordinator) Clear(ctx context.Context, e Edit, kinds ...kv.ItemKind) (
 	if len(kinds) > 2 { // to ask what there is saves looking for each
 		there, err := c.Stands(ctx, e.Options, e.Key)
 		if err != nil {
-			return 0, WithOutcome(err, kv.NotApplied)
+			return 0, message.WithOutcome(err, kv.NotApplied)
 		}
 		kinds = slices.DeleteFunc(slices.Clone(kinds), func(k kv.ItemKind) bool { return k != 0 && !slices.Contains(there, k) })
 	}
@@ -104,7 +100,7 @@ func (s *clearing) removeItems(ctx context.Context, kind kv.ItemKind) error {
 			Options: s.edit.Options, Key: s.edit.Key, NoValues: true, Ranges: []Range{{Kind: kind, From: from, Limit: MaxRange}},
 		})
 		if err != nil {
-			return WithOutcome(err, kv.NotApplied)
+			return message.WithOutcome(err, kv.NotApplied)
 		}
 		for some := range slices.Chunk(got.Pages[0].Items, removeAtOnce) {
 			ops := make([]Op, len(some))
@@ -146,4 +142,9 @@ func (s *clearing) partialError(err error) error {
 	some.Outcome = kv.Unknown
 	some.Message = fmt.Sprintf("%d items are removed, repeat the request for the rest: %s", s.removed, e.Message)
 	return &some
+}
+
+// mayEmptyKey reports whether the edit may have removed the last item of a key that has an end.
+func mayEmptyKey(e Edit, done Edited) bool {
+	return done.Ends != 0 && slices.ContainsFunc(e.Ops, func(op Op) bool { return op.Verb == VerbRemove })
 }

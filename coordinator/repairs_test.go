@@ -9,6 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -265,7 +266,7 @@ func TestReadBesideRestoredDisk(t *testing.T) {
 				o.raise(7)
 			}
 			for _, via := range owners {
-				got := via.read(Get{Options: Options{R: Exactly(2), Hedge: HedgeAll}})
+				got := via.read(Get{Options: Options{R: quorum.Exactly(2), Hedge: HedgeAll}})
 				w.same("values", texts(got), nil)
 			}
 			// As old as the others, it may be of use.
@@ -275,7 +276,7 @@ func TestReadBesideRestoredDisk(t *testing.T) {
 					o.set(trouble{slow: time.Millisecond})
 				}
 			}
-			got := owners[restored].read(Get{Options: Options{R: Exactly(2), Hedge: HedgeAll}})
+			got := owners[restored].read(Get{Options: Options{R: quorum.Exactly(2), Hedge: HedgeAll}})
 			w.same("values", texts(got), values("v"))
 		})
 	}

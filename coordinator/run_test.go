@@ -11,6 +11,10 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/coordinator/internal/home"
+	"github.com/starling-kv/starling/coordinator/internal/lease"
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
@@ -19,7 +23,7 @@ import (
 // opened is what a program is shown of the key's value, and when the key ends.
 func opened(ctx context.Context, t *Turn) (own Shown, ends int64, err error) {
 	got, err := t.Open(ctx)
-	own, _ = ShownOf("", got.Own, bucket.LWW, 0)
+	own, _ = read.ShownOf("", got.Own, bucket.LWW, 0)
 	return own, got.Own.End(), err
 }
 
@@ -142,7 +146,7 @@ func TestProgramIsSentOn(t *testing.T) {
 	}{
 		"the answer is lost":          {8, trouble{loseReply: true}},
 		"the owner is silent":         {8, trouble{silent: true}},
-		"the answer is lost and long": {MaxReceiptBytes, trouble{loseReply: true}},
+		"the answer is lost and long": {home.MaxReceiptBytes, trouble{loseReply: true}},
 	} {
 		t.Run(name, func(t *testing.T) {
 			lives(t, 5, func(w *world) {
@@ -161,7 +165,8 @@ func TestProgramIsSentOn(t *testing.T) {
 				owners[0].set(tt.lost)
 				answer, err := owners[4].Coordinator.Run(context.Background(), Program{Options: Options{Timeout: 5 * time.Second}, Key: cart})
 				e, _ := errors.AsType[*kv.Error](err)
-				if long := tt.answer == MaxReceiptBytes; long && (e == nil || e.Outcome != kv.Unknown) || !long && (err != nil || len(answer) != tt.answer) {
+				if long := tt.answer == home.MaxReceiptBytes; long && (e == nil || e.Outcome != kv.Unknown) || !long && (err != nil ||
+					len(answer) != tt.answer) {
 					t.Errorf("%d bytes, %v", len(answer), err)
 				}
 				owners[0].set(trouble{})
@@ -282,7 +287,7 @@ func TestLeaseOutlivesItsHolder(t *testing.T) {
 		answer, err := owners[1].Coordinator.Run(context.Background(), Program{
 			Options: Options{Timeout: 5 * time.Second}, Key: cart, Body: []byte("x"),
 		})
-		if took := time.Since(begun); string(answer) != "x" || err != nil || took < LeaseTime/2 || took > LeaseTime+time.Second {
+		if took := time.Since(begun); string(answer) != "x" || err != nil || took < message.LeaseTime/2 || took > message.LeaseTime+time.Second {
 			t.Errorf("%q, %v after %v", answer, err, took)
 		}
 		first.Wait()
@@ -322,11 +327,11 @@ func TestLeasesAreShared(t *testing.T) {
 		owners := w.owners(cart)
 		var busy sync.WaitGroup
 		stop := make(chan struct{})
-		managers := []*Manager{NewManager(owners[0].Pool, 1), NewManager(owners[1].Pool, 2)}
-		turn := func(m *Manager) error {
+		managers := []*lease.Manager{lease.NewManager(owners[0].Pool, 1), lease.NewManager(owners[1].Pool, 2)}
+		turn := func(m *lease.Manager) error {
 			ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 			defer cancel()
-			return m.WithLease(ctx, cart, func(context.Context, *Lease) error {
+			return m.WithLease(ctx, cart, func(context.Context, *lease.Lease) error {
 				w.sleep(10 * time.Millisecond)
 				return nil
 			})
@@ -347,7 +352,7 @@ func TestLeasesAreShared(t *testing.T) {
 		}
 		for range 10 {
 			begun := time.Now()
-			if err := turn(managers[1]); err != nil || time.Since(begun) > LeaseTime {
+			if err := turn(managers[1]); err != nil || time.Since(begun) > message.LeaseTime {
 				t.Errorf("%v after %v", err, time.Since(begun))
 			}
 			w.sleep(100 * time.Millisecond)
@@ -355,44 +360,6 @@ func TestLeasesAreShared(t *testing.T) {
 		close(stop)
 		busy.Wait()
 	})
-}
-
-func TestLeases(t *testing.T) {
-	now := time.Unix(100, 0)
-	ask := func(l *Leases, holder, id uint64, at time.Duration) bool {
-		return l.Answer(LeaseRequest{Key: cart, ID: id, Holder: holder}, now.Add(at)) == nil
-	}
-	give := func(l *Leases, id uint64, at time.Duration) bool {
-		return l.Answer(LeaseRequest{Key: cart, ID: id, Ends: true}, now.Add(at)) == nil
-	}
-	var l Leases
-	for i, tt := range []struct {
-		got, want bool
-	}{
-		{ask(&l, 1, 1, 0), true},
-		{ask(&l, 1, 2, time.Second), true}, // its own again
-		{give(&l, 1, time.Second), true},   // which is late
-		{ask(&l, 2, 3, time.Second), false},
-		{ask(&l, 1, 4, time.Second), false}, // the other one was refused before
-		{give(&l, 2, time.Second), true},
-		{ask(&l, 1, 4, time.Second), false},
-		{ask(&l, 2, 5, time.Second), true},
-		{ask(&l, 1, 6, 2*time.Second), false},
-		{ask(&l, 1, 6, time.Second+LeaseTime), true}, // nobody gave it back
-		{give(&l, 6, 2*LeaseTime), true},
-		{ask(&l, 2, 7, 2*LeaseTime), true},
-		{ask(&Leases{From: now.Add(time.Second)}, 1, 1, 0), false},
-	} {
-		if tt.got != tt.want {
-			t.Errorf("answer %d: %v", i, tt.got)
-		}
-	}
-	for i := range 10_000 {
-		_ = l.Answer(LeaseRequest{Key: kv.Key{Bucket: "b", Name: strconv.Itoa(i)}, ID: 1, Holder: 1}, now.Add(time.Duration(i)*time.Second))
-	}
-	if len(l.granted) > 200 {
-		t.Errorf("%d leases are kept", len(l.granted))
-	}
 }
 
 // Programs that come while another is stored are stored together.

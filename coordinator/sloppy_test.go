@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"testing"
 
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -36,7 +37,7 @@ func TestStandInsKnowNothing(t *testing.T) {
 		owners := w.owners(key)
 		owners[1].set(trouble{refused: true})
 		owners[2].set(trouble{refused: true})
-		two := Options{R: Exactly(2), Sloppy: true}
+		two := Options{R: quorum.Exactly(2), Sloppy: true}
 		e := owners[0].getError(Get{Options: two})
 		w.told(e, kv.CodeQuorumUnreached, "", "1 of 2")
 		owners[0].put(withOptions(text("v"), Options{W: One}))
@@ -53,16 +54,16 @@ func TestStandInAssigns(t *testing.T) {
 				o.set(trouble{refused: true})
 			}
 			big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
-			first := owners[via].put(sloppy(big, Exactly(2)))
+			first := owners[via].put(sloppy(big, quorum.Exactly(2)))
 			if len(first.Acked) > 0 || len(first.Hinted) != 2 {
 				t.Errorf("acked %v, hinted %v", first.Acked, first.Hinted)
 			}
 			got := owners[via].read(Get{Options: Options{R: One, Sloppy: true}})
 			w.same("values", texts(got), values(big))
-			p := sloppy("next", Exactly(2))
+			p := sloppy("next", quorum.Exactly(2))
 			p.Token = got.Token
 			owners[via].put(p)
-			got = owners[7-via].read(Get{Options: Options{R: Exactly(2), Sloppy: true}})
+			got = owners[7-via].read(Get{Options: Options{R: quorum.Exactly(2), Sloppy: true}})
 			w.same("values", texts(got), values("next"))
 			e := owners[via].refuse(sloppy("w", All))
 			w.told(e, kv.CodeQuorumUnreached, kv.Unknown, "2 of 3")

@@ -6,6 +6,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/readrepair"
 )
@@ -48,7 +50,7 @@ func TestSurvey(t *testing.T) {
 		begun := time.Now()
 		_, from := owners[4].survey(3)
 		w.same("asked", from, sortedNames(owners[2]))
-		if took := time.Since(begun); took > MaxRescueDelay {
+		if took := time.Since(begun); took > fanout.MaxRescueDelay {
 			t.Errorf("took %v", took)
 		}
 	})
@@ -60,7 +62,7 @@ func TestSurveyOfTwoLayouts(t *testing.T) {
 		owners := w.owners(key)
 		v := w.grown(8)
 		owners[1].learns(v)
-		p, err := NewPlan(v, key, 3)
+		p, err := quorum.NewPlan(v, key, 3)
 		if err != nil {
 			t.Fatal(err)
 		}

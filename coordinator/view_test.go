@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -156,9 +158,9 @@ func TestFewerMembersThanN(t *testing.T) {
 				if size == 3 {
 					return
 				}
-				e := via.refuse(withOptions(text("w"), Options{W: Exactly(size + 1)}))
+				e := via.refuse(withOptions(text("w"), Options{W: quorum.Exactly(size + 1)}))
 				w.told(e, kv.CodeBadRequest, kv.NotApplied, "at most", "w=quorum")
-				w.told(via.refuseRead(Options{R: Exactly(size + 1)}), kv.CodeBadRequest, "", "at most", "r=quorum")
+				w.told(via.refuseRead(Options{R: quorum.Exactly(size + 1)}), kv.CodeBadRequest, "", "at most", "r=quorum")
 			})
 		}
 	}
@@ -203,13 +205,13 @@ func TestGrowingCluster(t *testing.T) {
 			n.learns(v)
 		}
 		for _, via := range w.nodes {
-			p := withOptions(withCondition(text("v"), Condition{IfMatchAny: true}), Options{W: Exactly(2)})
+			p := withOptions(withCondition(text("v"), Condition{IfMatchAny: true}), Options{W: quorum.Exactly(2)})
 			p.Overwrite = true
 			done := via.put(p)
 			if len(done.Acked) < 2 || !slices.Contains(done.Acked, w.nodes[0].name()) {
 				t.Errorf("acked %v", done.Acked)
 			}
-			got := via.read(Get{Options: Options{R: Exactly(2)}})
+			got := via.read(Get{Options: Options{R: quorum.Exactly(2)}})
 			w.same("values", texts(got), values("v"))
 		}
 		w.nodes[0].set(trouble{refused: true})
@@ -299,25 +301,25 @@ func TestNodeTakenDown(t *testing.T) {
 func TestForwardedToTheWrongNode(t *testing.T) {
 	lives(t, 5, func(w *world) {
 		owners := w.owners(key)
-		req := ForwardRequest{
-			Fence: Fence{Digest: owners[4].View().Digest()},
+		req := message.ForwardRequest{
+			Fence: message.Fence{Digest: owners[4].View().Digest()},
 			Put:   withOptions(text("v"), Options{N: 3, W: One, R: One, Timeout: time.Second}),
 		}
-		if _, err := owners[4].Forwarded(w.t.Context(), req); !errors.Is(err, ErrNotOwner) {
+		if _, err := owners[4].Forwarded(w.t.Context(), req); !errors.Is(err, message.ErrNotOwner) {
 			t.Errorf("at a stranger: %v", err)
 		}
 		req.StandInFor = owners[3].id
-		if _, err := owners[4].Forwarded(w.t.Context(), req); !errors.Is(err, ErrNotOwner) {
+		if _, err := owners[4].Forwarded(w.t.Context(), req); !errors.Is(err, message.ErrNotOwner) {
 			t.Errorf("in place of a stranger: %v", err)
 		}
-		req.StandInFor, req.Put.W = 0, Exactly(4)
+		req.StandInFor, req.Put.W = 0, quorum.Exactly(4)
 		_, err := owners[0].Forwarded(w.t.Context(), req)
 		var e *kv.Error
 		if !errors.As(err, &e) || e.Code != kv.CodeBadRequest {
 			t.Errorf("w over n: %v", err)
 		}
 		req.Fence.Digest++
-		var stale *StaleViewError
+		var stale *message.StaleViewError
 		if _, err := owners[0].Forwarded(w.t.Context(), req); !errors.As(err, &stale) {
 			t.Errorf("under another view: %v", err)
 		}

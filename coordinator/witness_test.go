@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
@@ -106,10 +107,10 @@ func (w *witness) assigned(at kv.NodeID, view ring.View, old, next kv.Record) {
 }
 
 // answers reports whether the node has answered for longer than a request lasts, and could
-// tell when it was asked: a search ends with [MaxRescueDelay].
+// tell when it was asked: a search ends with [fanout.MaxRescueDelay].
 func (w *witness) answers(h holder) bool {
 	now := w.hearing[h.node]
-	return !now.deaf && time.Since(now.since) > time.Second && time.Since(h.since) > MaxRescueDelay
+	return !now.deaf && time.Since(now.since) > time.Second && time.Since(h.since) > fanout.MaxRescueDelay
 }
 
 // excuses reports whether a read that has heard r owners may show the write beside

@@ -6,6 +6,7 @@ import (
 	"strings"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -174,7 +175,7 @@ func (g *Group) List(ctx context.Context, l coordinator.List) (coordinator.Liste
 			return coordinator.Listed{}, err
 		}
 		if len(kinds) > 0 {
-			page.Keys = append(page.Keys, coordinator.ListedKey{Presence: coordinator.PresenceOf(kinds), Name: name})
+			page.Keys = append(page.Keys, coordinator.ListedKey{Presence: message.PresenceOf(kinds), Name: name})
 		}
 	}
 	slices.SortFunc(page.Keys, func(a, b coordinator.ListedKey) int { return strings.Compare(a.Name, b.Name) })

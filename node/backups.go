@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/backup"
 	"github.com/starling-kv/starling/bucket"
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
@@ -292,11 +292,11 @@ func (b backups) merge(ctx context.Context, records []api.Late, fates []api.Fate
 		if err == nil {
 			err = synced
 		}
-		stale, reaped := errors.AsType[*coordinator.StaleReapError](err)
+		stale, reaped := errors.AsType[*message.StaleReapError](err)
 		switch {
 		case reaped:
 			fates[i] = b.judge(records[i], stale.Number+1) // any other number than the present one
-		case errors.Is(err, coordinator.ErrNotOwner):
+		case errors.Is(err, message.ErrNotOwner):
 			fates[i] = api.Fate{What: api.LateFailed, Err: fmt.Errorf("an owner that keeps it for n=%d is away: restore again once all are up",
 				records[i].Record.NMax)}
 		case err != nil:

@@ -13,7 +13,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/replica"
@@ -150,7 +150,7 @@ func (m *menders) put(at *mender, key kv.Key, actor, size int, reap uint64) kv.R
 		s.External, s.Inline = true, nil
 	}
 	rec, dot := kv.Record{NMax: 3}.Put(s, nil, 1, func() vclock.Actor { return vclock.Actor(actor) }, time.Time{})
-	req := coordinator.StoreRequest{Fence: coordinator.Fence{Digest: m.view.Digest()}, Key: key, Reap: reap, Record: kv.AppendRecord(nil, rec)}
+	req := message.StoreRequest{Fence: message.Fence{Digest: m.view.Digest()}, Key: key, Reap: reap, Record: kv.AppendRecord(nil, rec)}
 	if s.External {
 		req.Blobs = []kv.Blob{{Dot: dot, Data: value}}
 	}
@@ -422,8 +422,8 @@ func TestNudges(t *testing.T) {
 	key := kv.Key{Bucket: "b", Name: "hinted"}
 	rec := m.put(a, key, 9, 10, 0)
 	done := make(chan error, 1)
-	hint := coordinator.StoreRequest{
-		Fence: coordinator.Fence{Digest: m.view.Digest()}, Key: key, Target: m.view.Active()[0].Owners(0)[0], Record: kv.AppendRecord(nil, rec),
+	hint := message.StoreRequest{
+		Fence: message.Fence{Digest: m.view.Digest()}, Key: key, Target: m.view.Active()[0].Owners(0)[0], Record: kv.AppendRecord(nil, rec),
 	}
 	c.Store(hint, func(err error) { done <- err })
 	if err := <-done; err != nil {

@@ -154,12 +154,12 @@ func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *
 	}
 }
 
-// Missed implements [coordinator.Repairs].
+// Missed implements [message.Repairs].
 func (r *repairs) Missed(target kv.NodeID, partition uint16, key kv.Key) {
 	r.missed.Missed(target, partition, key)
 }
 
-// Behind implements [coordinator.Repairs].
+// Behind implements [message.Repairs].
 func (r *repairs) Behind(key kv.Key, n int) { r.reader.Behind(key, n) }
 
 // Reaping returns what the node has reaped since it started. It is there after

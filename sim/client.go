@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -177,7 +178,7 @@ func (a *attempt) prepare() {
 
 func (o Op) options() coordinator.Options {
 	out := coordinator.Options{
-		N: o.N, R: coordinator.Exactly(o.R), W: coordinator.Exactly(o.W), Sloppy: o.Sloppy, Timeout: o.Timeout,
+		N: o.N, R: quorum.Exactly(o.R), W: quorum.Exactly(o.W), Sloppy: o.Sloppy, Timeout: o.Timeout,
 	}
 	if o.Zoned != (coordinator.Count{}) {
 		out.R, out.W = o.Zoned, o.Zoned

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 )
@@ -310,7 +311,7 @@ func (w *world) shown(k int, m *machine, n, r int) (shown ids, err error) {
 	done := false
 	w.requests.Go(func() {
 		got, err = m.process.Coordinator().Get(context.Background(), coordinator.Get{
-			Key: w.key(k), Options: coordinator.Options{N: n, R: coordinator.Exactly(r)},
+			Key: w.key(k), Options: coordinator.Options{N: n, R: quorum.Exactly(r)},
 		})
 		w.gate.post(fmt.Sprintf("final read of k%d", k), func(uint64) { done = true })
 	})

@@ -121,7 +121,7 @@ func (inspector) Cluster() api.Cluster { return api.Cluster{Node: "n1"} }
 func (inspector) Checks() []api.Check  { return nil }
 
 // alone is a cluster of one member, which has never lost a record. It implements
-// [coordinator.Cluster], [peer.Views] and [replica.Standing].
+// [message.Cluster], [peer.Views] and [replica.Standing].
 type alone struct{ view ring.View }
 
 func (a alone) View() ring.View                 { return a.view }

@@ -16,6 +16,7 @@ import (
 	"go.uber.org/zap/zapcore"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
@@ -249,11 +250,11 @@ func untilEOF(ctx context.Context, in io.Reader) context.Context {
 
 // nodeConfig translates the flags.
 func (c *serveCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node.Config, error) {
-	r, err := coordinator.ParseCount(c.DefaultR)
+	r, err := quorum.ParseCount(c.DefaultR)
 	if err != nil {
 		return node.Config{}, usage("--default-r: %w", err)
 	}
-	w, err := coordinator.ParseCount(c.DefaultW)
+	w, err := quorum.ParseCount(c.DefaultW)
 	if err != nil {
 		return node.Config{}, usage("--default-w: %w", err)
 	}
@@ -326,7 +327,7 @@ func (c *serveCmd) redisSettings() (resp.Settings, error) {
 		if f.value == "" {
 			continue
 		}
-		count, err := coordinator.ParseCount(f.value)
+		count, err := quorum.ParseCount(f.value)
 		if err != nil {
 			return s, usage("--%s: %w", f.name, err)
 		}

@@ -18,6 +18,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/resp"
@@ -123,10 +124,10 @@ func TestServeSettings(t *testing.T) {
 		Web:    api.Web{AllowedHosts: []string{"db", "kv.example.com"}, Origins: []string{"https://shop.example.com"}},
 		Closed: true, JoinManual: true, Zone: "west", Weight: 3, Bootstrap: true, Expect: 5, Partitions: 64, Async: true,
 		MaxValue: 1 << 20, MinFree: 4096,
-		Defaults: coordinator.Defaults{N: 5, R: coordinator.One, W: coordinator.Exactly(4), Timeout: 250 * time.Millisecond},
+		Defaults: coordinator.Defaults{N: 5, R: coordinator.One, W: quorum.Exactly(4), Timeout: 250 * time.Millisecond},
 		Repairs:  defaults.Repairs, RecordCache: 32 << 20,
 		Redis: resp.Settings{
-			Listen: "127.0.0.1:6379", Buckets: []string{"sessions", "cache"}, N: 3, R: coordinator.One, W: coordinator.Exactly(3),
+			Listen: "127.0.0.1:6379", Buckets: []string{"sessions", "cache"}, N: 3, R: coordinator.One, W: quorum.Exactly(3),
 			Durability: coordinator.DurabilitySync, Connections: 100, HeldBytes: 1 << 20,
 		},
 	}

@@ -25,7 +25,6 @@ func sizeLimit(folder string) size {
 // The list only shrinks: add no package, and raise no number.
 var oversized = map[string]size{
 	"cmd/starling": {files: 70, lines: 12000},
-	"coordinator":  {files: 95, lines: 17000},
 	"kv":           {files: 38, lines: 5000},
 	"node":         {files: 66, lines: 10000},
 	"node/api":     {files: 58, lines: 9500},

@@ -15,6 +15,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 )
@@ -293,7 +294,7 @@ func TestEditsTranslate(t *testing.T) {
 			Verb: coordinator.VerbSet, Value: []byte("v"), ContentType: "text/plain", Meta: []kv.Meta{{Name: "a", Value: "b"}}, Exclusive: true,
 		}}},
 		coordinator.Look{
-			Key: key, Options: coordinator.Options{R: coordinator.Exactly(2)},
+			Key: key, Options: coordinator.Options{R: quorum.Exactly(2)},
 			Ranges: []coordinator.Range{{Kind: kv.ItemSet, From: "a\x00", Limit: 7}},
 		},
 	}

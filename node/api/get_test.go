@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -29,7 +30,7 @@ func TestGetTranslates(t *testing.T) {
 		{
 			"all parameters", "GET", "/kv/b/k?n=5&r=all&w=2&sloppy=true&timeout=2s&sync=true&hedge=all&monotonic=true", nil,
 			coordinator.Get{Key: key, Monotonic: true, Options: coordinator.Options{
-				N: 5, R: coordinator.All, W: coordinator.Exactly(2), Sloppy: true, Timeout: 2 * time.Second,
+				N: 5, R: coordinator.All, W: quorum.Exactly(2), Sloppy: true, Timeout: 2 * time.Second,
 				Durability: coordinator.DurabilitySync, Hedge: coordinator.HedgeAll,
 			}},
 		},

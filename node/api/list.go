@@ -9,6 +9,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 )
@@ -31,7 +32,7 @@ var listParameters = []param[coordinator.List]{
 	}},
 	{"siblings", func(l *coordinator.List, v string) (err error) { l.Siblings, err = parseBool(v); return err }},
 	{"n", func(l *coordinator.List, v string) (err error) { l.N, err = parseN(v); return err }},
-	{"r", func(l *coordinator.List, v string) (err error) { l.R, err = coordinator.ParseCount(v); return err }},
+	{"r", func(l *coordinator.List, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
 	{"timeout", func(l *coordinator.List, v string) (err error) { l.Timeout, err = parseTimeout(v); return err }},
 }
 

@@ -8,6 +8,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -96,12 +98,12 @@ type keyParams struct {
 var (
 	commonParams = []param[keyParams]{
 		{"n", func(p *keyParams, v string) (err error) { p.N, err = parseN(v); return err }},
-		{"r", func(p *keyParams, v string) (err error) { p.R, err = coordinator.ParseCount(v); return err }},
-		{"w", func(p *keyParams, v string) (err error) { p.W, err = coordinator.ParseCount(v); return err }},
+		{"r", func(p *keyParams, v string) (err error) { p.R, err = quorum.ParseCount(v); return err }},
+		{"w", func(p *keyParams, v string) (err error) { p.W, err = quorum.ParseCount(v); return err }},
 		{"sloppy", func(p *keyParams, v string) (err error) { p.Sloppy, err = parseBool(v); return err }},
 		{"timeout", func(p *keyParams, v string) (err error) { p.Timeout, err = parseTimeout(v); return err }},
 		{"sync", func(p *keyParams, v string) (err error) { p.Durability, err = parseSync(v); return err }},
-		{"hedge", func(p *keyParams, v string) (err error) { p.Hedge, err = coordinator.ParseHedge(v); return err }},
+		{"hedge", func(p *keyParams, v string) (err error) { p.Hedge, err = message.ParseHedge(v); return err }},
 	}
 	readParams = append(slices.Clip(commonParams), param[keyParams]{
 		"exact", func(p *keyParams, v string) (err error) { p.exact, err = parseBool(v); return err },

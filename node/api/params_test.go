@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 )
 
 func TestKeyParams(t *testing.T) {
@@ -14,10 +15,10 @@ func TestKeyParams(t *testing.T) {
 		want  keyParams
 	}{
 		{"", keyParams{}},
-		{"n=3&r=2&w=1", keyParams{Options: coordinator.Options{N: 3, R: coordinator.Exactly(2), W: coordinator.One}}},
+		{"n=3&r=2&w=1", keyParams{Options: coordinator.Options{N: 3, R: quorum.Exactly(2), W: coordinator.One}}},
 		{"n=16&w=all&r=one", keyParams{Options: coordinator.Options{N: 16, R: coordinator.One, W: coordinator.All}}},
 		{"r=quorum", keyParams{Options: coordinator.Options{R: coordinator.Quorum}}},
-		{"w=16", keyParams{Options: coordinator.Options{W: coordinator.Exactly(16)}}},
+		{"w=16", keyParams{Options: coordinator.Options{W: quorum.Exactly(16)}}},
 		{"sloppy=true", keyParams{Options: coordinator.Options{Sloppy: true}}},
 		{"sloppy=false", keyParams{}},
 		{"timeout=250ms", keyParams{Options: coordinator.Options{Timeout: 250 * time.Millisecond}}},

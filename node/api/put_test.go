@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -43,7 +44,7 @@ func TestPutTranslates(t *testing.T) {
 			target: "/kv/b/k?n=5&r=2&w=all&sloppy=true&timeout=2s&sync=false&hedge=off&overwrite=true&ttl=90",
 			want: coordinator.Put{
 				Key: key, Value: []byte("x"), Overwrite: true, TTL: 90 * time.Second, Options: coordinator.Options{
-					N: 5, R: coordinator.Exactly(2), W: coordinator.All, Sloppy: true, Timeout: 2 * time.Second,
+					N: 5, R: quorum.Exactly(2), W: coordinator.All, Sloppy: true, Timeout: 2 * time.Second,
 					Durability: coordinator.DurabilityAsync, Hedge: coordinator.HedgeOff,
 				},
 			},

@@ -3,14 +3,14 @@ package peer
 import (
 	"context"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// FetchAll implements [coordinator.Replicas].
+// FetchAll implements [message.Replicas].
 func (c *Client) FetchAll(
-	ctx context.Context, to kv.NodeID, reqs coordinator.FetchRequests, done func(coordinator.FetchReplies, error),
+	ctx context.Context, to kv.NodeID, reqs message.FetchRequests, done func(message.FetchReplies, error),
 ) {
 	c.noteAsked()
 	if to == c.self {
@@ -21,12 +21,12 @@ func (c *Client) FetchAll(
 		c.running.Go(func() { done(fetchAll(c.local, reqs)) })
 		return
 	}
-	send(ctx, c, to, methodFetchAll, reqs, decoding(c, coordinator.DecodeFetchReplies, done))
+	send(ctx, c, to, methodFetchAll, reqs, decoding(c, message.DecodeFetchReplies, done))
 }
 
 // fetchAllNow is fetchAll, unless it returns waits: then something is to be waited for.
-func fetchAllNow(r Replica, reqs coordinator.FetchRequests) (all []coordinator.FetchReply, waits bool, err error) {
-	all = make([]coordinator.FetchReply, len(reqs))
+func fetchAllNow(r Replica, reqs message.FetchRequests) (all []message.FetchReply, waits bool, err error) {
+	all = make([]message.FetchReply, len(reqs))
 	for i, req := range reqs {
 		if all[i], waits, err = r.FetchNow(req.FetchRequest); waits || err != nil {
 			return nil, waits, err
@@ -35,8 +35,8 @@ func fetchAllNow(r Replica, reqs coordinator.FetchRequests) (all []coordinator.F
 	return all, false, nil
 }
 
-func fetchAll(r Replica, reqs coordinator.FetchRequests) (all []coordinator.FetchReply, err error) {
-	all = make([]coordinator.FetchReply, len(reqs))
+func fetchAll(r Replica, reqs message.FetchRequests) (all []message.FetchReply, err error) {
+	all = make([]message.FetchReply, len(reqs))
 	for i, req := range reqs {
 		if all[i], err = r.Fetch(req.FetchRequest); err != nil {
 			return nil, err
@@ -46,18 +46,18 @@ func fetchAll(r Replica, reqs coordinator.FetchRequests) (all []coordinator.Fetc
 }
 
 func (s *Server) fetchAll(req *transport.Request) {
-	reqs, err := coordinator.DecodeFetchRequests(req.Body)
+	reqs, err := message.DecodeFetchRequests(req.Body)
 	if err != nil {
 		s.refuse(req, notApplied(err))
 		return
 	}
 	got, waits, err := fetchAllNow(s.Replica, reqs)
 	if !waits {
-		reply(s, req, coordinator.FetchReplies(got), err)
+		reply(s, req, message.FetchReplies(got), err)
 		return
 	}
 	s.besides(req, func() {
 		got, err := fetchAll(s.Replica, reqs)
-		reply(s, req, coordinator.FetchReplies(got), err)
+		reply(s, req, message.FetchReplies(got), err)
 	})
 }

@@ -19,7 +19,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )
@@ -89,14 +89,14 @@ var errEmptyReply = errors.New("a peer answered with an empty reply")
 
 // Replica is what a node does of its own records.
 type Replica interface {
-	Fetch(req coordinator.FetchRequest) (coordinator.FetchReply, error)
+	Fetch(req message.FetchRequest) (message.FetchReply, error)
 	// FetchNow is Fetch, unless it returns waits: then Fetch would wait, or read
 	// much, and FetchNow has done nothing.
-	FetchNow(req coordinator.FetchRequest) (reply coordinator.FetchReply, waits bool, err error)
-	Value(req coordinator.ValueRequest) ([]byte, error)
-	Store(req coordinator.StoreRequest, done func(error))
-	Names(req coordinator.ListRequest) (coordinator.ListReply, error)
-	Lease(req coordinator.LeaseRequest) error
+	FetchNow(req message.FetchRequest) (reply message.FetchReply, waits bool, err error)
+	Value(req message.ValueRequest) ([]byte, error)
+	Store(req message.StoreRequest, done func(error))
+	Names(req message.ListRequest) (message.ListReply, error)
+	Lease(req message.LeaseRequest) error
 }
 
 // Client reaches the replicas of a cluster for a coordinator: others over the
@@ -119,7 +119,7 @@ type Client struct {
 	outdated  sync.Map // of nodes of the previous release: when they refused to compare a record
 }
 
-var _ coordinator.Replicas = (*Client)(nil)
+var _ message.Replicas = (*Client)(nil)
 
 // Config says what a [Client] works with. All fields are needed, save Pressed.
 type Config struct {
@@ -162,9 +162,9 @@ func (c *Client) noteAsked() {
 	}
 }
 
-// Fetch implements [coordinator.Replicas].
+// Fetch implements [message.Replicas].
 func (c *Client) Fetch(
-	ctx context.Context, to kv.NodeID, req coordinator.FetchRequest, done func(coordinator.FetchReply, error),
+	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
 	c.noteAsked()
 	if to == c.self {
@@ -183,18 +183,18 @@ func (c *Client) Fetch(
 const asOutdated = time.Minute
 
 func (c *Client) fetchThere(
-	ctx context.Context, to kv.NodeID, req coordinator.FetchRequest, done func(coordinator.FetchReply, error),
+	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
-	receive := decoding(c, coordinator.DecodeFetchReply, done)
+	receive := decoding(c, message.DecodeFetchReply, done)
 	if req.Home != 0 {
-		send(ctx, c, to, methodFetchFor, coordinator.FetchByHome{FetchRequest: req}, receive)
+		send(ctx, c, to, methodFetchFor, message.FetchByHome{FetchRequest: req}, receive)
 		return
 	}
 	if req.Known == 0 || c.isOutdated(to) {
 		send(ctx, c, to, methodFetch, req, receive)
 		return
 	}
-	send(ctx, c, to, methodUnless, coordinator.FetchUnless{FetchRequest: req}, func(b []byte, err error) {
+	send(ctx, c, to, methodUnless, message.FetchUnless{FetchRequest: req}, func(b []byte, err error) {
 		if err != nil && errors.Is(outdated(err), ErrOutdated) {
 			c.outdated.Store(to, time.Now())
 			send(ctx, c, to, methodFetch, req, receive)
@@ -219,7 +219,7 @@ func (c *Client) isOutdated(id kv.NodeID) bool {
 }
 
 // fetchHere reads this node's own record at once, unless that waits.
-func (c *Client) fetchHere(req coordinator.FetchRequest, done func(coordinator.FetchReply, error)) {
+func (c *Client) fetchHere(req message.FetchRequest, done func(message.FetchReply, error)) {
 	got, waits, err := c.local.FetchNow(req)
 	if !waits {
 		done(got, err)
@@ -228,8 +228,8 @@ func (c *Client) fetchHere(req coordinator.FetchRequest, done func(coordinator.F
 	c.running.Go(func() { done(c.local.Fetch(req)) })
 }
 
-// Store implements [coordinator.Replicas].
-func (c *Client) Store(ctx context.Context, to kv.NodeID, req coordinator.StoreRequest, done func(error)) {
+// Store implements [message.Replicas].
+func (c *Client) Store(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
 	c.noteAsked()
 	if to == c.self {
 		c.local.Store(req, done)
@@ -242,7 +242,7 @@ func (c *Client) Store(ctx context.Context, to kv.NodeID, req coordinator.StoreR
 	c.storeThere(ctx, to, req, done)
 }
 
-func (c *Client) storeThere(ctx context.Context, to kv.NodeID, req coordinator.StoreRequest, done func(error)) {
+func (c *Client) storeThere(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
 	receive := func(b []byte, err error) {
 		if _, err = opened(b, err); err != nil {
 			c.exchanged.refused(err, done)
@@ -251,36 +251,36 @@ func (c *Client) storeThere(ctx context.Context, to kv.NodeID, req coordinator.S
 		done(nil)
 	}
 	if req.Home != 0 {
-		send(ctx, c, to, methodStoreFor, coordinator.StoreByHome{StoreRequest: req}, receive)
+		send(ctx, c, to, methodStoreFor, message.StoreByHome{StoreRequest: req}, receive)
 		return
 	}
 	send(ctx, c, to, methodStore, req, receive)
 }
 
-// Value implements [coordinator.Replicas].
-func (c *Client) Value(ctx context.Context, to kv.NodeID, req coordinator.ValueRequest) ([]byte, error) {
+// Value implements [message.Replicas].
+func (c *Client) Value(ctx context.Context, to kv.NodeID, req message.ValueRequest) ([]byte, error) {
 	if to == c.self {
 		return c.local.Value(req)
 	}
-	return bringingNow(c, to, req.Fence, func(f coordinator.Fence) ([]byte, error) {
+	return bringingNow(c, to, req.Fence, func(f message.Fence) ([]byte, error) {
 		req.Fence = f
 		return c.call(ctx, to, methodValue, req)
 	})
 }
 
-// Names implements [coordinator.Replicas].
-func (c *Client) Names(ctx context.Context, to kv.NodeID, req coordinator.ListRequest) (coordinator.ListReply, error) {
+// Names implements [message.Replicas].
+func (c *Client) Names(ctx context.Context, to kv.NodeID, req message.ListRequest) (message.ListReply, error) {
 	c.noteAsked()
 	if to == c.self {
 		return c.local.Names(req)
 	}
-	return bringingNow(c, to, req.Fence, func(f coordinator.Fence) (coordinator.ListReply, error) {
+	return bringingNow(c, to, req.Fence, func(f message.Fence) (message.ListReply, error) {
 		req.Fence = f
-		return ask(ctx, c, to, methodNames, req, coordinator.DecodeListReply)
+		return ask(ctx, c, to, methodNames, req, message.DecodeListReply)
 	})
 }
 
-// Reachable implements [coordinator.Replicas].
+// Reachable implements [message.Replicas].
 func (c *Client) Reachable(ctx context.Context, to kv.NodeID) error {
 	if to == c.self {
 		return nil
@@ -288,7 +288,7 @@ func (c *Client) Reachable(ctx context.Context, to kv.NodeID) error {
 	return c.transport.Reachable(ctx, to)
 }
 
-// Connected implements [coordinator.Replicas].
+// Connected implements [message.Replicas].
 func (c *Client) Connected(id kv.NodeID) bool { return id == c.self || c.transport.Connected(id) }
 
 // encodable is a request or a reply.
@@ -304,7 +304,7 @@ func ask[Reply any](
 	b, err := c.call(ctx, to, m, msg)
 	switch {
 	case errors.Is(err, transport.ErrBusy) || errors.Is(err, transport.ErrQueueFull):
-		return reply, coordinator.MarkNotRun(errBusy(err.Error()))
+		return reply, message.MarkNotRun(errBusy(err.Error()))
 	case err != nil:
 		return reply, err
 	}
@@ -350,15 +350,15 @@ func (c *Client) recycle(buf *[]byte) {
 func opened(b []byte, err error) ([]byte, error) {
 	switch {
 	case err != nil && isOverload(err):
-		return nil, coordinator.MarkNotRun(fmt.Errorf("%w: %w", coordinator.ErrOverloaded, err))
+		return nil, message.MarkNotRun(fmt.Errorf("%w: %w", message.ErrOverloaded, err))
 	case err != nil && transport.NotRun(err):
-		return nil, coordinator.MarkNotRun(err)
+		return nil, message.MarkNotRun(err)
 	case err != nil:
 		return nil, err
 	case len(b) == 0:
 		return nil, errEmptyReply
 	case b[0] == replyRefusal:
-		return nil, coordinator.DecodeError(b[1:])
+		return nil, message.DecodeError(b[1:])
 	case b[0] == replyStale:
 		return nil, decodeNamedView(b[1:])
 	}

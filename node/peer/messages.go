@@ -6,7 +6,7 @@ import (
 	"math"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 )
@@ -32,7 +32,7 @@ const (
 // PullRequest asks a node for whole records: those of keys, or all of some leaves
 // of a partition that the asking node owns.
 type PullRequest struct {
-	Fence coordinator.Fence
+	Fence message.Fence
 	// Reap are numbers that the source must know before it reads, by rising
 	// partition: under lower ones the records would be refused.
 	Reap []ReapNumber
@@ -228,7 +228,7 @@ func DecodePullReply(b []byte) (PullReply, error) {
 
 // NudgeRequest asks a node to pull keys.
 type NudgeRequest struct {
-	Fence   coordinator.Fence
+	Fence   message.Fence
 	From    kv.NodeID // to pull from; zero: from the node that asks
 	Keys    []kv.Key  // 1 to 4096
 	StandIn bool
@@ -283,16 +283,16 @@ func DecodeNudgeReply(b []byte) (NudgeReply, error) {
 	return r, closeMessage(rd, "answer to a nudge")
 }
 
-func appendFence(dst []byte, f coordinator.Fence) []byte {
+func appendFence(dst []byte, f message.Fence) []byte {
 	dst = binary.BigEndian.AppendUint64(append(dst, messageVersion), f.Digest)
 	return wire.AppendBytes(dst, f.Full)
 }
 
-func readFence(rd *wire.Reader) coordinator.Fence {
+func readFence(rd *wire.Reader) message.Fence {
 	if v := rd.Byte(); rd.Err() == nil && v != messageVersion {
 		rd.Fail(fmt.Errorf("message version %d is not known", v))
 	}
-	return coordinator.Fence{Digest: rd.Uint64(), Full: rd.Bytes(maxFenceBytes)}
+	return message.Fence{Digest: rd.Uint64(), Full: rd.Bytes(maxFenceBytes)}
 }
 
 func appendKeys(dst []byte, keys []kv.Key) []byte {

@@ -14,7 +14,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -33,18 +33,18 @@ var decoders = map[string]func([]byte) (encodable, error){
 // samples are messages whose encodings are pinned, by name.
 var samples = map[string]encodable{
 	"pull-keys": PullRequest{
-		Fence: coordinator.Fence{Digest: 0x0102030405060708, Full: []byte("view")}, StandIn: true,
+		Fence: message.Fence{Digest: 0x0102030405060708, Full: []byte("view")}, StandIn: true,
 		Reap: []ReapNumber{{Partition: 1, Number: 300}, {Partition: 1023, Number: 1}},
 		Keys: []kv.Key{key, {Bucket: "b", Name: "a\x00key"}},
 	},
 	"pull-leaves": PullRequest{
-		Fence: coordinator.Fence{Digest: 1, Full: []byte{}}, Keys: []kv.Key{}, Partition: 0x0102, Leaves: []byte{0, 7, 255}, After: key,
+		Fence: message.Fence{Digest: 1, Full: []byte{}}, Keys: []kv.Key{}, Partition: 0x0102, Leaves: []byte{0, 7, 255}, After: key,
 	},
 	"pull-reply": PullReply{
 		Parcels: []kv.Parcel{{Key: key, Reap: 300, Record: []byte("record")}, {Key: key, Record: []byte{}}},
 		Taken:   2, More: true, Damaged: true,
 	},
-	"nudge":       NudgeRequest{Fence: coordinator.Fence{Digest: 1, Full: []byte{}}, From: 0xfeed, Keys: []kv.Key{key}, StandIn: true},
+	"nudge":       NudgeRequest{Fence: message.Fence{Digest: 1, Full: []byte{}}, From: 0xfeed, Keys: []kv.Key{key}, StandIn: true},
 	"nudge-reply": NudgeReply{Held: []bool{true, false}, Room: 300, Pause: 100 * time.Millisecond},
 	"lateness":    lateness(1500 * time.Microsecond),
 }
@@ -78,8 +78,8 @@ func TestGolden(t *testing.T) {
 
 // The generators make messages in the form in which they are decoded.
 
-func anyFence(t *rapid.T) coordinator.Fence {
-	return coordinator.Fence{Digest: rapid.Uint64().Draw(t, "digest"), Full: rapid.SliceOfN(rapid.Byte(), 0, 9).Draw(t, "full")}
+func anyFence(t *rapid.T) message.Fence {
+	return message.Fence{Digest: rapid.Uint64().Draw(t, "digest"), Full: rapid.SliceOfN(rapid.Byte(), 0, 9).Draw(t, "full")}
 }
 
 func anyKeys(t *rapid.T, least int) []kv.Key {

@@ -6,7 +6,7 @@ import (
 	"fmt"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -25,12 +25,12 @@ func (c *Client) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, s
 	}
 	req := NudgeRequest{From: from, Keys: keys, StandIn: standIn}
 	var reply NudgeReply
-	err = c.agreed(func(f coordinator.Fence) (err error) {
+	err = c.agreed(func(f message.Fence) (err error) {
 		req.Fence = f
 		if to == c.self {
 			reply, err = c.Nudged(ctx, c.self, req)
 		} else {
-			reply, err = bringingNow(c, to, f, func(f coordinator.Fence) (NudgeReply, error) {
+			reply, err = bringingNow(c, to, f, func(f message.Fence) (NudgeReply, error) {
 				req.Fence = f
 				return ask(ctx, c, to, methodNudge, req, DecodeNudgeReply)
 			})
@@ -64,7 +64,7 @@ func (c *Client) Nudged(ctx context.Context, caller kv.NodeID, req NudgeRequest)
 	from := cmp.Or(req.From, caller)
 	switch {
 	case v.Digest() != req.Fence.Digest:
-		return NudgeReply{}, &coordinator.StaleViewError{View: v}
+		return NudgeReply{}, &message.StaleViewError{View: v}
 	case from == c.self && !req.StandIn:
 		return NudgeReply{}, notApplied(errOwnPull)
 	case !c.member(from):

@@ -4,7 +4,7 @@ import (
 	"context"
 	"encoding/binary"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -12,42 +12,42 @@ import (
 
 // This file hands requests to the owner that is to carry them out.
 
-// Forward implements [coordinator.Owners].
-func (c *Client) Forward(ctx context.Context, to kv.NodeID, req coordinator.ForwardRequest, done func(coordinator.PutDone, error)) {
+// Forward implements [message.Owners].
+func (c *Client) Forward(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutDone, error)) {
 	c.noteAsked()
 	if len(req.Fence.Full) > 0 {
 		c.forwardBringing(ctx, to, req, done)
 		return
 	}
-	send(ctx, c, to, methodForward, number(c, req), decoding(c, coordinator.DecodePutDone, done))
+	send(ctx, c, to, methodForward, number(c, req), decoding(c, message.DecodePutDone, done))
 }
 
 // forwardBringing is apart so that the ordinary request is not copied to the heap.
-func (c *Client) forwardBringing(ctx context.Context, to kv.NodeID, req coordinator.ForwardRequest, done func(coordinator.PutDone, error)) {
-	bringing(c, to, req.Fence, func(f coordinator.Fence, done func(coordinator.PutDone, error)) {
+func (c *Client) forwardBringing(ctx context.Context, to kv.NodeID, req message.ForwardRequest, done func(message.PutDone, error)) {
+	bringing(c, to, req.Fence, func(f message.Fence, done func(message.PutDone, error)) {
 		req.Fence = f
-		send(ctx, c, to, methodForward, number(c, req), decoding(c, coordinator.DecodePutDone, done))
+		send(ctx, c, to, methodForward, number(c, req), decoding(c, message.DecodePutDone, done))
 	}, done)
 }
 
-// Run implements [coordinator.Owners].
-func (c *Client) Run(ctx context.Context, to kv.NodeID, req coordinator.RunRequest, done func([]byte, error)) {
+// Run implements [message.Owners].
+func (c *Client) Run(ctx context.Context, to kv.NodeID, req message.RunRequest, done func([]byte, error)) {
 	c.noteAsked()
-	bringing(c, to, req.Fence, func(f coordinator.Fence, done func([]byte, error)) {
+	bringing(c, to, req.Fence, func(f message.Fence, done func([]byte, error)) {
 		req.Fence = f
 		send(ctx, c, to, methodRun, number(c, req), decoding(c, func(b []byte) ([]byte, error) { return b, nil }, done))
 	}, func(answer []byte, err error) { done(answer, outdated(err)) })
 }
 
-// Exact implements [coordinator.Owners].
-func (c *Client) Exact(ctx context.Context, to kv.NodeID, req coordinator.ExactRequest, done func(coordinator.FetchReply, error)) {
-	bringing(c, to, req.Fence, func(f coordinator.Fence, done func(coordinator.FetchReply, error)) {
+// Exact implements [message.Owners].
+func (c *Client) Exact(ctx context.Context, to kv.NodeID, req message.ExactRequest, done func(message.FetchReply, error)) {
+	bringing(c, to, req.Fence, func(f message.Fence, done func(message.FetchReply, error)) {
 		req.Fence = f
-		send(ctx, c, to, methodExact, req, decoding(c, coordinator.DecodeFetchReply, done))
+		send(ctx, c, to, methodExact, req, decoding(c, message.DecodeFetchReply, done))
 	}, done)
 }
 
-// Progress implements [coordinator.Owners].
+// Progress implements [message.Owners].
 func (c *Client) Progress(ctx context.Context, to kv.NodeID, done func(uint64, error)) {
 	send(ctx, c, to, methodProgress, nothing{}, decoding(c, decodeProgress, func(n uint64, err error) { done(n, outdated(err)) }))
 }
@@ -86,14 +86,14 @@ func (n numbered[M]) Append(dst []byte) []byte {
 }
 
 func (s *Server) forward(ctx context.Context, req *transport.Request, body []byte) {
-	m, err := coordinator.DecodeForwardRequest(body)
-	answer := func(done coordinator.PutDone, err error) { reply(s, req, done, err) }
+	m, err := message.DecodeForwardRequest(body)
+	answer := func(done message.PutDone, err error) { reply(s, req, done, err) }
 	if !atOnce(m.Fence, err) || !s.Coordinator.ForwardedNow(ctx, m, answer) {
 		s.forwardAside(ctx, req, m, err)
 	}
 }
 
-func (s *Server) forwardAside(ctx context.Context, req *transport.Request, m coordinator.ForwardRequest, err error) {
+func (s *Server) forwardAside(ctx context.Context, req *transport.Request, m message.ForwardRequest, err error) {
 	s.serve(req, m.Fence, err, true, func() {
 		done, err := s.Coordinator.Forwarded(ctx, m)
 		reply(s, req, done, err)

@@ -12,7 +12,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/starling-kv/starling/bucket"
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/node/transport/transporttest"
@@ -49,29 +49,29 @@ func (s *stub) notes() []string {
 	return slices.Clone(s.asked)
 }
 
-func (s *stub) Fetch(req coordinator.FetchRequest) (coordinator.FetchReply, error) {
+func (s *stub) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	s.note("fetch " + req.Key.Name)
 	if s.slow {
 		<-s.wait
 	}
-	return coordinator.FetchReply{Standing: true, Reap: 7}, s.err
+	return message.FetchReply{Standing: true, Reap: 7}, s.err
 }
 
-func (s *stub) FetchNow(req coordinator.FetchRequest) (coordinator.FetchReply, bool, error) {
+func (s *stub) FetchNow(req message.FetchRequest) (message.FetchReply, bool, error) {
 	if s.slow {
-		return coordinator.FetchReply{}, true, nil
+		return message.FetchReply{}, true, nil
 	}
 	reply, err := s.Fetch(req)
 	return reply, false, err
 }
 
-func (s *stub) Lease(coordinator.LeaseRequest) error { return s.err }
+func (s *stub) Lease(message.LeaseRequest) error { return s.err }
 
-func (s *stub) Names(req coordinator.ListRequest) (coordinator.ListReply, error) {
-	return coordinator.ListReply{Names: []coordinator.NameState{{Name: req.Prefix + "milk", Digest: 7}}}, s.err
+func (s *stub) Names(req message.ListRequest) (message.ListReply, error) {
+	return message.ListReply{Names: []message.NameState{{Name: req.Prefix + "milk", Digest: 7}}}, s.err
 }
 
-func (s *stub) Value(req coordinator.ValueRequest) ([]byte, error) {
+func (s *stub) Value(req message.ValueRequest) ([]byte, error) {
 	s.note("value " + req.Key.Name)
 	if s.wait != nil {
 		<-s.wait
@@ -79,27 +79,27 @@ func (s *stub) Value(req coordinator.ValueRequest) ([]byte, error) {
 	return []byte("value"), s.err
 }
 
-func (s *stub) Store(req coordinator.StoreRequest, done func(error)) {
+func (s *stub) Store(req message.StoreRequest, done func(error)) {
 	s.note("store " + req.Key.Name)
 	done(s.err)
 }
 
-func (s *stub) Forwarded(_ context.Context, req coordinator.ForwardRequest) (coordinator.PutDone, error) {
+func (s *stub) Forwarded(_ context.Context, req message.ForwardRequest) (message.PutDone, error) {
 	s.note("forward " + req.Put.Key.Name)
-	return coordinator.PutDone{Dot: vclock.Dot{Actor: 1, Counter: 2}, Siblings: 3}, s.err
+	return message.PutDone{Dot: vclock.Dot{Actor: 1, Counter: 2}, Siblings: 3}, s.err
 }
 
-func (s *stub) Exactly(context.Context, coordinator.ExactRequest) (coordinator.FetchReply, error) {
-	return coordinator.FetchReply{}, s.err
+func (s *stub) Exactly(context.Context, message.ExactRequest) (message.FetchReply, error) {
+	return message.FetchReply{}, s.err
 }
 
 func (s *stub) Progress() uint64 { return 7 }
 
-func (s *stub) ForwardedNow(context.Context, coordinator.ForwardRequest, func(coordinator.PutDone, error)) bool {
+func (s *stub) ForwardedNow(context.Context, message.ForwardRequest, func(message.PutDone, error)) bool {
 	return false
 }
 
-func (s *stub) Ran(_ context.Context, req coordinator.RunRequest) ([]byte, error) {
+func (s *stub) Ran(_ context.Context, req message.RunRequest) ([]byte, error) {
 	s.note("run " + req.Program.Key.Name)
 	return req.Program.Body, s.err
 }
@@ -132,10 +132,10 @@ func TestFetchOfThePreviousRelease(t *testing.T) {
 				t.Error(err)
 			}
 		}()
-		req := coordinator.FetchRequest{Key: key, Known: 7}
+		req := message.FetchRequest{Key: key, Known: 7}
 		for range 2 {
 			got := make(chan error, 1)
-			p.client.Fetch(p.ctx, 3, req, func(r coordinator.FetchReply, err error) {
+			p.client.Fetch(p.ctx, 3, req, func(r message.FetchReply, err error) {
 				if !r.Standing {
 					err = errors.Join(err, errors.New("no answer"))
 				}
@@ -188,9 +188,9 @@ func meet(t *testing.T, fn func(p *pair)) {
 
 // fetch and store make a call and wait for it.
 
-func (p *pair) fetch(to kv.NodeID, req coordinator.FetchRequest) (reply coordinator.FetchReply, err error) {
+func (p *pair) fetch(to kv.NodeID, req message.FetchRequest) (reply message.FetchReply, err error) {
 	done := make(chan struct{})
-	p.client.Fetch(p.ctx, to, req, func(got coordinator.FetchReply, failed error) {
+	p.client.Fetch(p.ctx, to, req, func(got message.FetchReply, failed error) {
 		reply, err = got, failed
 		close(done)
 	})
@@ -198,23 +198,23 @@ func (p *pair) fetch(to kv.NodeID, req coordinator.FetchRequest) (reply coordina
 	return reply, err
 }
 
-func (p *pair) store(to kv.NodeID, req coordinator.StoreRequest) error {
+func (p *pair) store(to kv.NodeID, req message.StoreRequest) error {
 	done := make(chan error, 1)
 	p.client.Store(p.ctx, to, req, func(err error) { done <- err })
 	return <-done
 }
 
 // calls makes one call of every kind and returns their errors.
-func (p *pair) calls(to kv.NodeID, f coordinator.Fence) map[string]error {
-	put := coordinator.Put{Key: key}
+func (p *pair) calls(to kv.NodeID, f message.Fence) map[string]error {
+	put := message.Put{Key: key}
 	put.N = 3
-	_, fetch := p.fetch(to, coordinator.FetchRequest{Fence: f, Key: key})
-	_, value := p.client.Value(p.ctx, to, coordinator.ValueRequest{Fence: f, Key: key, Dot: vclock.Dot{Actor: 1, Counter: 1}})
-	store := p.store(to, coordinator.StoreRequest{Fence: f, Key: key})
+	_, fetch := p.fetch(to, message.FetchRequest{Fence: f, Key: key})
+	_, value := p.client.Value(p.ctx, to, message.ValueRequest{Fence: f, Key: key, Dot: vclock.Dot{Actor: 1, Counter: 1}})
+	store := p.store(to, message.StoreRequest{Fence: f, Key: key})
 	errs := map[string]error{"fetch": fetch, "value": value, "store": store}
 	if to != 1 {
 		done := make(chan error, 1)
-		p.client.Forward(p.ctx, to, coordinator.ForwardRequest{Fence: f, Put: put}, func(_ coordinator.PutDone, err error) { done <- err })
+		p.client.Forward(p.ctx, to, message.ForwardRequest{Fence: f, Put: put}, func(_ message.PutDone, err error) { done <- err })
 		errs["forward"] = <-done
 	}
 	return errs
@@ -223,7 +223,7 @@ func (p *pair) calls(to kv.NodeID, f coordinator.Fence) map[string]error {
 func TestCalls(t *testing.T) {
 	meet(t, func(p *pair) {
 		for to, want := range map[kv.NodeID]*stub{1: p.here, 2: p.there} {
-			for name, err := range p.calls(to, coordinator.Fence{Digest: 5}) {
+			for name, err := range p.calls(to, message.Fence{Digest: 5}) {
 				if err != nil {
 					t.Errorf("%s at %v: %v", name, to, err)
 				}
@@ -236,11 +236,11 @@ func TestCalls(t *testing.T) {
 				t.Errorf("%v cannot be reached: %v", to, err)
 			}
 		}
-		got, err := p.fetch(2, coordinator.FetchRequest{Key: key})
+		got, err := p.fetch(2, message.FetchRequest{Key: key})
 		if err != nil || !got.Standing || got.Reap != 7 {
 			t.Errorf("fetched %+v, %v", got, err)
 		}
-		b, err := p.client.Value(p.ctx, 2, coordinator.ValueRequest{Key: key, Dot: vclock.Dot{Actor: 1, Counter: 1}})
+		b, err := p.client.Value(p.ctx, 2, message.ValueRequest{Key: key, Dot: vclock.Dot{Actor: 1, Counter: 1}})
 		if err != nil || string(b) != "value" {
 			t.Errorf("value %q, %v", b, err)
 		}
@@ -254,13 +254,13 @@ func TestRefusals(t *testing.T) {
 		notRun bool
 		same   func(error) bool
 	}{
-		"stale": {&coordinator.StaleViewError{}, true, func(err error) bool {
-			_, ok := errors.AsType[*coordinator.StaleViewError](err)
+		"stale": {&message.StaleViewError{}, true, func(err error) bool {
+			_, ok := errors.AsType[*message.StaleViewError](err)
 			return ok
 		}},
-		"not owner": {coordinator.ErrNotOwner, true, func(err error) bool { return errors.Is(err, coordinator.ErrNotOwner) }},
-		"values": {&coordinator.MissingBlobsError{Dots: []vclock.Dot{{Actor: 1, Counter: 2}}}, true, func(err error) bool {
-			e, ok := errors.AsType[*coordinator.MissingBlobsError](err)
+		"not owner": {message.ErrNotOwner, true, func(err error) bool { return errors.Is(err, message.ErrNotOwner) }},
+		"values": {&message.MissingBlobsError{Dots: []vclock.Dot{{Actor: 1, Counter: 2}}}, true, func(err error) bool {
+			e, ok := errors.AsType[*message.MissingBlobsError](err)
 			return ok && len(e.Dots) == 1
 		}},
 		"full": {&kv.Error{Code: kv.CodeDiskFull, Outcome: kv.NotApplied, RetryAfter: time.Second}, false, func(err error) bool {
@@ -271,9 +271,9 @@ func TestRefusals(t *testing.T) {
 	} {
 		meet(t, func(p *pair) {
 			p.there.err = tt.err
-			for call, err := range p.calls(2, coordinator.Fence{}) {
-				if err == nil || !tt.same(err) || coordinator.NotRun(err) != tt.notRun {
-					t.Errorf("%s: %s: %v (not run: %v)", name, call, err, coordinator.NotRun(err))
+			for call, err := range p.calls(2, message.Fence{}) {
+				if err == nil || !tt.same(err) || message.NotRun(err) != tt.notRun {
+					t.Errorf("%s: %s: %v (not run: %v)", name, call, err, message.NotRun(err))
 				}
 			}
 		})
@@ -284,8 +284,8 @@ func TestRefusals(t *testing.T) {
 func TestCallsThatFail(t *testing.T) {
 	meet(t, func(p *pair) {
 		p.net.SetDown(2, true)
-		for call, err := range p.calls(2, coordinator.Fence{}) {
-			if !coordinator.NotRun(err) {
+		for call, err := range p.calls(2, message.Fence{}) {
+			if !message.NotRun(err) {
 				t.Errorf("%s at a node that is down: %v", call, err)
 			}
 		}
@@ -294,9 +294,9 @@ func TestCallsThatFail(t *testing.T) {
 		}
 		p.net.SetDown(2, false)
 		p.net.Cut(2, 1, true)
-		for call, err := range p.calls(2, coordinator.Fence{}) {
+		for call, err := range p.calls(2, message.Fence{}) {
 			// The first call uses up the time; what comes later is not even sent.
-			if err == nil || call == "fetch" && coordinator.NotRun(err) {
+			if err == nil || call == "fetch" && message.NotRun(err) {
 				t.Errorf("%s whose answer is lost: %v", call, err)
 			}
 		}
@@ -314,7 +314,7 @@ func TestViewsComeAlong(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	f := coordinator.Fence{Digest: view.Digest(), Full: view.Append(nil)}
+	f := message.Fence{Digest: view.Digest(), Full: view.Append(nil)}
 	meet(t, func(p *pair) {
 		for call, err := range p.calls(2, f) {
 			if err != nil {
@@ -325,7 +325,7 @@ func TestViewsComeAlong(t *testing.T) {
 			t.Errorf("learnt %d views", len(p.there.views))
 		}
 	})
-	refused := func(p *pair, f coordinator.Fence) {
+	refused := func(p *pair, f message.Fence) {
 		for call, err := range p.calls(2, f) {
 			if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.NotApplied {
 				t.Errorf("%s: %v", call, err)
@@ -339,7 +339,7 @@ func TestViewsComeAlong(t *testing.T) {
 		p.there.learn = errors.New("no space left on device")
 		refused(p, f)
 	})
-	meet(t, func(p *pair) { refused(p, coordinator.Fence{Full: []byte("no view")}) })
+	meet(t, func(p *pair) { refused(p, message.Fence{Full: []byte("no view")}) })
 }
 
 // What cannot be understood was not begun.
@@ -350,7 +350,7 @@ func TestForeignRequests(t *testing.T) {
 			if err != nil || len(b) == 0 || b[0] != replyRefusal {
 				t.Fatalf("method %d: %x, %v", m, b, err)
 			}
-			if e, ok := errors.AsType[*kv.Error](coordinator.DecodeError(b[1:])); !ok || e.Outcome != kv.NotApplied {
+			if e, ok := errors.AsType[*kv.Error](message.DecodeError(b[1:])); !ok || e.Outcome != kv.NotApplied {
 				t.Errorf("method %d: %v", m, e)
 			}
 		}
@@ -371,8 +371,8 @@ func TestEmptyReply(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		p := &pair{client: NewClient(Config{Self: 1, Local: &stub{}, Transport: a}), ctx: ctx}
-		err := p.store(2, coordinator.StoreRequest{Key: key})
-		if !errors.Is(err, errEmptyReply) || coordinator.NotRun(err) {
+		err := p.store(2, message.StoreRequest{Key: key})
+		if !errors.Is(err, errEmptyReply) || message.NotRun(err) {
 			t.Errorf("%v", err)
 		}
 		if err := errors.Join(a.Close(), b.Close()); err != nil {
@@ -387,13 +387,13 @@ func TestSlowFetch(t *testing.T) {
 		p.there.wait, p.there.slow = make(chan bool), true
 		var waiting sync.WaitGroup
 		waiting.Go(func() {
-			got, err := p.fetch(2, coordinator.FetchRequest{Key: key})
+			got, err := p.fetch(2, message.FetchRequest{Key: key})
 			if err != nil || got.Reap != 7 {
 				t.Errorf("%+v, %v", got, err)
 			}
 		})
 		synctest.Wait()
-		if err := p.store(2, coordinator.StoreRequest{Key: key}); err != nil {
+		if err := p.store(2, message.StoreRequest{Key: key}); err != nil {
 			t.Error(err)
 		}
 		if asked := p.there.notes(); !slices.Equal(asked, []string{"fetch k", "store k"}) {
@@ -408,8 +408,8 @@ func TestSlowFetch(t *testing.T) {
 func TestSlowFetchHere(t *testing.T) {
 	meet(t, func(p *pair) {
 		p.here.wait, p.here.slow = make(chan bool), true
-		done := make(chan coordinator.FetchReply, 1)
-		p.client.Fetch(p.ctx, 1, coordinator.FetchRequest{Key: key}, func(got coordinator.FetchReply, err error) {
+		done := make(chan message.FetchReply, 1)
+		p.client.Fetch(p.ctx, 1, message.FetchRequest{Key: key}, func(got message.FetchReply, err error) {
 			if err != nil {
 				t.Error(err)
 			}
@@ -431,7 +431,7 @@ func TestServerIsBounded(t *testing.T) {
 	meet(t, func(p *pair) {
 		p.there.wait = make(chan bool)
 		ask := func() error {
-			_, err := p.client.Value(p.ctx, 2, coordinator.ValueRequest{Key: key, Dot: vclock.Dot{Actor: 1, Counter: 1}})
+			_, err := p.client.Value(p.ctx, 2, message.ValueRequest{Key: key, Dot: vclock.Dot{Actor: 1, Counter: 1}})
 			return err
 		}
 		var waiting sync.WaitGroup
@@ -443,11 +443,11 @@ func TestServerIsBounded(t *testing.T) {
 			})
 		}
 		synctest.Wait()
-		if err := ask(); !coordinator.NotRun(err) {
+		if err := ask(); !message.NotRun(err) {
 			t.Errorf("request %d: %v", maxAside+1, err)
 		}
 		// What does not wait is served all the same.
-		if _, err := p.fetch(2, coordinator.FetchRequest{Key: key}); err != nil {
+		if _, err := p.fetch(2, message.FetchRequest{Key: key}); err != nil {
 			t.Error(err)
 		}
 		close(p.there.wait)

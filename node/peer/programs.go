@@ -5,22 +5,22 @@ import (
 	"errors"
 	"strings"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// Lease implements [coordinator.Replicas].
-func (c *Client) Lease(ctx context.Context, to kv.NodeID, req coordinator.LeaseRequest) error {
+// Lease implements [message.Replicas].
+func (c *Client) Lease(ctx context.Context, to kv.NodeID, req message.LeaseRequest) error {
 	if to == c.self {
 		return c.local.Lease(req)
 	}
-	granted, err := bringingNow(c, to, req.Fence, func(f coordinator.Fence) (yes, error) {
+	granted, err := bringingNow(c, to, req.Fence, func(f message.Fence) (yes, error) {
 		req.Fence = f
 		return ask(ctx, c, to, methodLease, req, decodeYes)
 	})
 	if err == nil && !bool(granted) {
-		return coordinator.ErrLeased
+		return message.ErrLeased
 	}
 	return outdated(err)
 }
@@ -29,16 +29,16 @@ func (c *Client) Lease(ctx context.Context, to kv.NodeID, req coordinator.LeaseR
 // know of it.
 func outdated(err error) error {
 	if err != nil && strings.Contains(err.Error(), unknownMethod) {
-		return coordinator.MarkNotRun(ErrOutdated)
+		return message.MarkNotRun(ErrOutdated)
 	}
 	return err
 }
 
 func (s *Server) lease(req *transport.Request) {
-	m, err := coordinator.DecodeLeaseRequest(req.Body)
+	m, err := message.DecodeLeaseRequest(req.Body)
 	s.serve(req, m.Fence, err, false, func() {
 		err := s.Replica.Lease(m)
-		taken := errors.Is(err, coordinator.ErrLeased)
+		taken := errors.Is(err, message.ErrLeased)
 		if taken {
 			err = nil
 		}
@@ -47,7 +47,7 @@ func (s *Server) lease(req *transport.Request) {
 }
 
 func (s *Server) run(ctx context.Context, req *transport.Request, body []byte) {
-	m, err := coordinator.DecodeRunRequest(body)
+	m, err := message.DecodeRunRequest(body)
 	if err != nil {
 		s.answer(req, nil, notApplied(err))
 		return

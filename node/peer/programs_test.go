@@ -4,7 +4,7 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/script"
 )
@@ -12,7 +12,7 @@ import (
 func TestProgramsAreSent(t *testing.T) {
 	meet(t, func(p *pair) {
 		key := kv.Key{Bucket: "b", Name: "a"}
-		req := coordinator.RunRequest{Program: coordinator.Program{Key: key, Body: []byte("x"), Options: coordinator.Options{N: 3}}}
+		req := message.RunRequest{Program: message.Program{Key: key, Body: []byte("x"), Options: message.Options{N: 3}}}
 		var answer []byte
 		done := make(chan error, 1)
 		p.client.Run(p.ctx, 2, req, func(got []byte, err error) {
@@ -24,12 +24,12 @@ func TestProgramsAreSent(t *testing.T) {
 			t.Errorf("%q, %v", answer, err)
 		}
 		for _, node := range []kv.NodeID{1, 2} {
-			if err := p.client.Lease(p.ctx, node, coordinator.LeaseRequest{Key: key, ID: 1}); err != nil {
+			if err := p.client.Lease(p.ctx, node, message.LeaseRequest{Key: key, ID: 1}); err != nil {
 				t.Error(err)
 			}
 		}
-		p.there.err = coordinator.ErrLeased
-		if err := p.client.Lease(p.ctx, 2, coordinator.LeaseRequest{Key: key, ID: 1}); !errors.Is(err, coordinator.ErrLeased) {
+		p.there.err = message.ErrLeased
+		if err := p.client.Lease(p.ctx, 2, message.LeaseRequest{Key: key, ID: 1}); !errors.Is(err, message.ErrLeased) {
 			t.Errorf("a key that another node has the lease of: %v", err)
 		}
 	})

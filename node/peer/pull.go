@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -156,13 +156,13 @@ func (p *pull) page(ctx context.Context, req PullRequest) (reply PullReply, errs
 
 // ask gets a page, and the digest of the view under which it was read.
 func (p *pull) ask(ctx context.Context, req PullRequest) (reply PullReply, digest uint64, err error) {
-	err = p.agreed(func(f coordinator.Fence) (err error) {
+	err = p.agreed(func(f message.Fence) (err error) {
 		req.Fence, digest = f, f.Digest
 		if p.from == p.self {
 			reply.Parcels, reply.Taken, err = p.merger.Parcels(digest, req.Keys, req.StandIn)
 			return err
 		}
-		reply, err = bringingNow(p.Client, p.from, f, func(f coordinator.Fence) (PullReply, error) {
+		reply, err = bringingNow(p.Client, p.from, f, func(f message.Fence) (PullReply, error) {
 			req.Fence = f
 			return ask(ctx, p.Client, p.from, methodPull, req, DecodePullReply)
 		})
@@ -175,8 +175,8 @@ func (p *pull) ask(ctx context.Context, req PullRequest) (reply PullReply, diges
 // taken.
 func (p *pull) merge(ctx context.Context, digest uint64, parcels []kv.Parcel) []error {
 	errs := p.merger.MergeParcels(ctx, digest, parcels, func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error) {
-		req := coordinator.ValueRequest{
-			Fence: coordinator.Fence{Digest: digest}, Key: key, StandIn: p.standIn,
+		req := message.ValueRequest{
+			Fence: message.Fence{Digest: digest}, Key: key, StandIn: p.standIn,
 			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
 		}
 		data, err := p.Value(ctx, p.from, req)
@@ -185,7 +185,7 @@ func (p *pull) merge(ctx context.Context, digest uint64, parcels []kv.Parcel) []
 	})
 	for i, err := range errs {
 		p.bytes.Add(int64(len(parcels[i].Record)))
-		if stale, ok := errors.AsType[*coordinator.StaleReapError](err); ok {
+		if stale, ok := errors.AsType[*message.StaleReapError](err); ok {
 			p.learn(parcels[i].Key, stale.Number)
 		}
 		p.merged = p.merged || err == nil && len(parcels[i].Record) > 0
@@ -211,7 +211,7 @@ func (p *pull) learn(key kv.Key, number uint64) {
 // replaced while they were fetched, a view or a reap number was learnt meanwhile,
 // or the damaged record turned out to be one.
 func (p *pull) mayYet(err error) bool {
-	return err != nil && !errors.Is(err, coordinator.ErrNotOwner) && wholeError(err) == nil
+	return err != nil && !errors.Is(err, message.ErrNotOwner) && wholeError(err) == nil
 }
 
 // wholeCodes are those of a node that takes no record at the moment.
@@ -328,7 +328,7 @@ func (p *leafPull) take(ctx context.Context, got page) error {
 			return whole
 		case err == nil:
 			p.records++
-		case !errors.Is(err, coordinator.ErrNotOwner):
+		case !errors.Is(err, message.ErrNotOwner):
 			again = append(again, got.reply.Parcels[i].Key)
 		}
 	}
@@ -350,8 +350,8 @@ func (c *Client) PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv
 		return errOwnPull
 	}
 	var data []byte
-	err := c.agreed(func(f coordinator.Fence) (err error) {
-		data, err = c.Value(ctx, from, coordinator.ValueRequest{
+	err := c.agreed(func(f message.Fence) (err error) {
+		data, err = c.Value(ctx, from, message.ValueRequest{
 			Fence: f, Key: key, Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
 		})
 		return err
@@ -364,16 +364,16 @@ func (c *Client) PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv
 
 // agreed makes a call under the view of the moment, until both sides know the
 // same layouts.
-func (c *Client) agreed(call func(coordinator.Fence) error) (err error) {
+func (c *Client) agreed(call func(message.Fence) error) (err error) {
 	full := false
 	for range viewRounds {
 		v := c.views.View()
-		f := coordinator.Fence{Digest: v.Digest()}
+		f := message.Fence{Digest: v.Digest()}
 		if full {
 			f.Full = v.Append(nil)
 		}
 		err = call(f)
-		stale, ok := errors.AsType[*coordinator.StaleViewError](err)
+		stale, ok := errors.AsType[*message.StaleViewError](err)
 		switch {
 		case !ok:
 			return err

@@ -9,7 +9,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 )
@@ -125,7 +125,7 @@ func TestPullThatFails(t *testing.T) {
 	keys := names("a", "b", "c")
 	odd := errors.New("changed meanwhile")
 	busy := errBusy("a test")
-	stale := func(c *trio) error { return &coordinator.StaleViewError{View: c.shelves[0].view} }
+	stale := func(c *trio) error { return &message.StaleViewError{View: c.shelves[0].view} }
 	for _, tt := range []struct {
 		name string
 		plan func(c *trio)
@@ -140,7 +140,7 @@ func TestPullThatFails(t *testing.T) {
 			nil,
 		},
 		{
-			"not owned", func(c *trio) { c.shelves[0].answers[keys[1]] = []error{coordinator.ErrNotOwner, nil} },
+			"not owned", func(c *trio) { c.shelves[0].answers[keys[1]] = []error{message.ErrNotOwner, nil} },
 			[]bool{true, false, true},
 			nil,
 		},
@@ -251,7 +251,7 @@ func TestPullLeavesThatFails(t *testing.T) {
 	}{
 		{"once", func(c *trio) { c.shelves[0].answers[keys[1]] = []error{odd, odd} }, 10, true},
 		{"for ever", func(c *trio) { c.shelves[0].answers[keys[1]] = []error{odd, odd, odd, odd} }, -1, false},
-		{"not owned", func(c *trio) { c.shelves[0].answers[keys[1]] = []error{coordinator.ErrNotOwner} }, 9, true},
+		{"not owned", func(c *trio) { c.shelves[0].answers[keys[1]] = []error{message.ErrNotOwner} }, 9, true},
 		{"the number of the source is behind", func(c *trio) { c.shelves[0].reap = 3 }, 10, true},
 		{"and stays so", func(c *trio) { c.shelves[0].reap, c.shelves[1].stubborn = 3, true }, 0, false},
 		{"the source has damaged records", func(c *trio) { c.shelves[1].unreadable[keys[3]] = true }, 9, false},

@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/change"
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/spread"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -84,7 +84,7 @@ type Told[T spread.Table[T]] func(spread.Word[T]) (spread.Word[T], error)
 
 // ErrOutdated is matched by the error of a call that the other node's release does not
 // know.
-var ErrOutdated = coordinator.ErrOutdated
+var ErrOutdated = message.ErrOutdated
 
 // The words about tables that merge.
 var (
@@ -212,7 +212,7 @@ type handler func(ctx context.Context, req *transport.Request)
 // is costly.
 func (s *Server) repairs() map[transport.Method]handler {
 	m := make(map[transport.Method]handler)
-	m[methodNames] = serving(s, s.lists, coordinator.DecodeListRequest, s.names)
+	m[methodNames] = serving(s, s.lists, message.DecodeListRequest, s.names)
 	if s.Source != nil {
 		m[methodPull] = serving(s, s.pulls, DecodePullRequest, s.pull)
 		m[methodNumbers] = serving(s, s.looks, decodeNothing, s.numbers)
@@ -304,7 +304,7 @@ func withoutSender[Req, Reply any](do func(context.Context, Req) (Reply, error))
 }
 
 // taught makes the view of a fence known to this node, if there is one.
-func (s *Server) taught(from kv.NodeID, f coordinator.Fence) error {
+func (s *Server) taught(from kv.NodeID, f message.Fence) error {
 	if len(f.Full) == 0 {
 		return nil
 	}
@@ -332,9 +332,9 @@ func (s *Server) pull(ctx context.Context, from kv.NodeID, m PullRequest) (r Pul
 	return r, err
 }
 
-func (s *Server) names(_ context.Context, from kv.NodeID, m coordinator.ListRequest) (coordinator.ListReply, error) {
+func (s *Server) names(_ context.Context, from kv.NodeID, m message.ListRequest) (message.ListReply, error) {
 	if err := s.taught(from, m.Fence); err != nil {
-		return coordinator.ListReply{}, err
+		return message.ListReply{}, err
 	}
 	return s.Replica.Names(m)
 }

@@ -9,7 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/bucket"
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/spread"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -144,7 +144,7 @@ func TestForeignRepairs(t *testing.T) {
 				t.Errorf("method %d: %v", m, err)
 			}
 		}
-		if _, err := p.client.Compare(p.ctx, 2, antientropy.CompareRequest{}); !overloaded(err) || !coordinator.NotRun(err) {
+		if _, err := p.client.Compare(p.ctx, 2, antientropy.CompareRequest{}); !overloaded(err) || !message.NotRun(err) {
 			t.Errorf("declined by the transport: %v", err)
 		}
 	})
@@ -154,7 +154,7 @@ func TestForeignRepairs(t *testing.T) {
 			if err != nil || len(b) == 0 || b[0] != replyRefusal {
 				t.Fatalf("method %d: %x, %v", m, b, err)
 			}
-			if e, ok := errors.AsType[*kv.Error](coordinator.DecodeError(b[1:])); !ok || e.Outcome != kv.NotApplied {
+			if e, ok := errors.AsType[*kv.Error](message.DecodeError(b[1:])); !ok || e.Outcome != kv.NotApplied {
 				t.Errorf("method %d: %v", m, e)
 			}
 		}
@@ -164,7 +164,7 @@ func TestForeignRepairs(t *testing.T) {
 // A view that cannot be learnt keeps what it came with from being served.
 func TestViewsThatCannotBeLearnt(t *testing.T) {
 	gather(t, func(c *trio) {
-		fence := coordinator.Fence{Full: []byte("no view")}
+		fence := message.Fence{Full: []byte("no view")}
 		for name, m := range map[transport.Method]encodable{
 			methodPull:  PullRequest{Fence: fence, Keys: names("a")},
 			methodNudge: NudgeRequest{Fence: fence, Keys: names("a")},

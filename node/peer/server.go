@@ -9,7 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/access"
 	"github.com/starling-kv/starling/bucket"
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/crew"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
@@ -28,10 +28,10 @@ const (
 
 // Coordinator takes the writes and programs that other nodes hand to this one.
 type Coordinator interface {
-	Forwarded(ctx context.Context, req coordinator.ForwardRequest) (coordinator.PutDone, error)
-	ForwardedNow(ctx context.Context, req coordinator.ForwardRequest, done func(coordinator.PutDone, error)) bool
-	Exactly(ctx context.Context, req coordinator.ExactRequest) (coordinator.FetchReply, error)
-	Ran(ctx context.Context, req coordinator.RunRequest) ([]byte, error)
+	Forwarded(ctx context.Context, req message.ForwardRequest) (message.PutDone, error)
+	ForwardedNow(ctx context.Context, req message.ForwardRequest, done func(message.PutDone, error)) bool
+	Exactly(ctx context.Context, req message.ExactRequest) (message.FetchReply, error)
+	Ran(ctx context.Context, req message.RunRequest) ([]byte, error)
 	Progress() uint64
 }
 
@@ -116,24 +116,24 @@ func (s *Server) Wait() { s.crew.Close() }
 func (s *Server) Handle(ctx context.Context, req *transport.Request) {
 	switch req.Method {
 	case methodFetch:
-		m, err := coordinator.DecodeFetchRequest(req.Body)
+		m, err := message.DecodeFetchRequest(req.Body)
 		s.fetch(req, m, err)
 	case methodUnless:
-		m, err := coordinator.DecodeFetchUnless(req.Body)
+		m, err := message.DecodeFetchUnless(req.Body)
 		s.fetch(req, m.FetchRequest, err)
 	case methodFetchFor:
-		m, err := coordinator.DecodeFetchByHome(req.Body)
+		m, err := message.DecodeFetchByHome(req.Body)
 		s.fetch(req, m.FetchRequest, err)
 	case methodFetchAll:
 		s.fetchAll(req)
 	case methodStore:
-		m, err := coordinator.DecodeStoreRequest(req.Body)
+		m, err := message.DecodeStoreRequest(req.Body)
 		s.take(req, m, err)
 	case methodStoreFor:
-		m, err := coordinator.DecodeStoreByHome(req.Body)
+		m, err := message.DecodeStoreByHome(req.Body)
 		s.take(req, m.StoreRequest, err)
 	case methodValue:
-		m, err := coordinator.DecodeValueRequest(req.Body)
+		m, err := message.DecodeValueRequest(req.Body)
 		s.serve(req, m.Fence, err, true, func() {
 			b, err := s.Replica.Value(m)
 			s.answer(req, b, err)
@@ -150,7 +150,7 @@ func (s *Server) Handle(ctx context.Context, req *transport.Request) {
 func (s *Server) handleRare(ctx context.Context, req *transport.Request) {
 	switch req.Method {
 	case methodExact:
-		m, err := coordinator.DecodeExactRequest(req.Body)
+		m, err := message.DecodeExactRequest(req.Body)
 		s.serve(req, m.Fence, err, true, func() {
 			got, err := s.Coordinator.Exactly(ctx, m)
 			reply(s, req, got, err)
@@ -186,9 +186,9 @@ func (s *Server) handleRare(ctx context.Context, req *transport.Request) {
 
 // atOnce reports whether a request that does not wait needs nothing of serve:
 // the most frequent ones go without its functions, which would be allocated.
-func atOnce(f coordinator.Fence, err error) bool { return err == nil && len(f.Full) == 0 }
+func atOnce(f message.Fence, err error) bool { return err == nil && len(f.Full) == 0 }
 
-func (s *Server) fetch(req *transport.Request, m coordinator.FetchRequest, err error) {
+func (s *Server) fetch(req *transport.Request, m message.FetchRequest, err error) {
 	if atOnce(m.Fence, err) {
 		s.fetchNow(req, m)
 		return
@@ -196,7 +196,7 @@ func (s *Server) fetch(req *transport.Request, m coordinator.FetchRequest, err e
 	s.fetchAside(req, m, err)
 }
 
-func (s *Server) take(req *transport.Request, m coordinator.StoreRequest, err error) {
+func (s *Server) take(req *transport.Request, m message.StoreRequest, err error) {
 	if atOnce(m.Fence, err) {
 		s.store(req, m)
 		return
@@ -204,20 +204,20 @@ func (s *Server) take(req *transport.Request, m coordinator.StoreRequest, err er
 	s.storeAside(req, m, err)
 }
 
-func (s *Server) fetchAside(req *transport.Request, m coordinator.FetchRequest, err error) {
+func (s *Server) fetchAside(req *transport.Request, m message.FetchRequest, err error) {
 	s.serve(req, m.Fence, err, false, func() { s.fetchNow(req, m) })
 }
 
-func (s *Server) storeAside(req *transport.Request, m coordinator.StoreRequest, err error) {
+func (s *Server) storeAside(req *transport.Request, m message.StoreRequest, err error) {
 	s.serve(req, m.Fence, err, false, func() { s.store(req, m) })
 }
 
-func (s *Server) store(req *transport.Request, m coordinator.StoreRequest) {
+func (s *Server) store(req *transport.Request, m message.StoreRequest) {
 	s.Replica.Store(m, func(err error) { s.answer(req, nil, err) })
 }
 
 // serve runs do, aside if it waits or if there is a view to be learnt first.
-func (s *Server) serve(req *transport.Request, f coordinator.Fence, err error, waits bool, do func()) {
+func (s *Server) serve(req *transport.Request, f message.Fence, err error, waits bool, do func()) {
 	switch {
 	case err != nil:
 		s.answer(req, nil, notApplied(err))
@@ -257,7 +257,7 @@ func (s *Server) among(places chan struct{}, req *transport.Request, do func()) 
 	})
 }
 
-func (s *Server) fetchNow(req *transport.Request, m coordinator.FetchRequest) {
+func (s *Server) fetchNow(req *transport.Request, m message.FetchRequest) {
 	got, waits, err := s.Replica.FetchNow(m)
 	if waits {
 		s.fetchWaiting(req, m)
@@ -266,7 +266,7 @@ func (s *Server) fetchNow(req *transport.Request, m coordinator.FetchRequest) {
 	reply(s, req, got, err)
 }
 
-func (s *Server) fetchWaiting(req *transport.Request, m coordinator.FetchRequest) {
+func (s *Server) fetchWaiting(req *transport.Request, m message.FetchRequest) {
 	s.besides(req, func() {
 		got, err := s.Replica.Fetch(m)
 		reply(s, req, got, err)

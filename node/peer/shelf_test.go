@@ -11,7 +11,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/node/transport/transporttest"
@@ -74,7 +74,7 @@ func (s *shelf) Learn(v ring.View) (err error) {
 
 func (s *shelf) fenced(digest uint64) error {
 	if digest != s.view.Digest() {
-		return &coordinator.StaleViewError{View: s.view}
+		return &message.StaleViewError{View: s.view}
 	}
 	return nil
 }
@@ -173,7 +173,7 @@ func (s *shelf) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Par
 			errs[i] = s.fenced(fence)
 		case len(p.Record) == 0:
 		case p.Reap < s.reap:
-			errs[i] = &coordinator.StaleReapError{Number: s.reap}
+			errs[i] = &message.StaleReapError{Number: s.reap}
 		default:
 			s.records[p.Key] = string(p.Record)
 			s.merged++

@@ -9,7 +9,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
@@ -31,7 +31,7 @@ const viewComes = "\x00"
 // broughtFor is how long a view counts as on its way, or there.
 const broughtFor = time.Second
 
-// namedViewError is a refusal as by [coordinator.StaleViewError], with a view that came
+// namedViewError is a refusal as by [message.StaleViewError], with a view that came
 // another way.
 type namedViewError struct{ digest uint64 }
 
@@ -62,7 +62,7 @@ type broughtView struct {
 
 // refused hands on why a node refused a request, once the view is known that it names.
 func (x *exchangedViews) refused(err error, done func(error)) {
-	if stale, ok := errors.AsType[*coordinator.StaleViewError](err); ok {
+	if stale, ok := errors.AsType[*message.StaleViewError](err); ok {
 		x.theirs.put(stale.View.Digest(), stale.View)
 	}
 	named, ok := errors.AsType[*namedViewError](err)
@@ -73,7 +73,7 @@ func (x *exchangedViews) refused(err error, done func(error)) {
 	// A view that did not come seems to be one that knows nothing: so the node is brought
 	// this one's, and shows its own again.
 	x.theirs.await(named.digest, func(v ring.View, _ bool) {
-		done(coordinator.MarkNotRun(&coordinator.StaleViewError{View: v}))
+		done(message.MarkNotRun(&message.StaleViewError{View: v}))
 	})
 }
 
@@ -109,7 +109,7 @@ func (x *exchangedViews) comes(to kv.NodeID, digest uint64) (comes bool) {
 
 // bringing makes a call. If its fence has a whole view, the call leaves that out while another call brings it.
 func bringing[R any](
-	c *Client, to kv.NodeID, f coordinator.Fence, call func(coordinator.Fence, func(R, error)), done func(R, error),
+	c *Client, to kv.NodeID, f message.Fence, call func(message.Fence, func(R, error)), done func(R, error),
 ) {
 	if len(f.Full) == 0 {
 		call(f, done)
@@ -124,8 +124,8 @@ func bringing[R any](
 		})
 		return
 	}
-	call(coordinator.Fence{Digest: f.Digest, Full: []byte(viewComes)}, func(got R, err error) {
-		if _, stale := errors.AsType[*coordinator.StaleViewError](err); stale {
+	call(message.Fence{Digest: f.Digest, Full: []byte(viewComes)}, func(got R, err error) {
+		if _, stale := errors.AsType[*message.StaleViewError](err); stale {
 			call(f, done)
 			return
 		}
@@ -134,24 +134,24 @@ func bringing[R any](
 }
 
 // bringingNow is [bringing] for a call that is waited for.
-func bringingNow[R any](c *Client, to kv.NodeID, f coordinator.Fence, call func(coordinator.Fence) (R, error)) (got R, err error) {
+func bringingNow[R any](c *Client, to kv.NodeID, f message.Fence, call func(message.Fence) (R, error)) (got R, err error) {
 	bringing(c, to, f,
-		func(f coordinator.Fence, done func(R, error)) { done(call(f)) },
+		func(f message.Fence, done func(R, error)) { done(call(f)) },
 		func(r R, e error) { got, err = r, e })
 	return got, err
 }
 
 func (c *Client) fetchBringing(
-	ctx context.Context, to kv.NodeID, req coordinator.FetchRequest, done func(coordinator.FetchReply, error),
+	ctx context.Context, to kv.NodeID, req message.FetchRequest, done func(message.FetchReply, error),
 ) {
-	bringing(c, to, req.Fence, func(f coordinator.Fence, done func(coordinator.FetchReply, error)) {
+	bringing(c, to, req.Fence, func(f message.Fence, done func(message.FetchReply, error)) {
 		req.Fence = f
 		c.fetchThere(ctx, to, req, done)
 	}, done)
 }
 
-func (c *Client) storeBringing(ctx context.Context, to kv.NodeID, req coordinator.StoreRequest, done func(error)) {
-	bringing(c, to, req.Fence, func(f coordinator.Fence, done func(struct{}, error)) {
+func (c *Client) storeBringing(ctx context.Context, to kv.NodeID, req message.StoreRequest, done func(error)) {
+	bringing(c, to, req.Fence, func(f message.Fence, done func(struct{}, error)) {
 		req.Fence = f
 		c.storeThere(ctx, to, req, func(err error) { done(struct{}{}, err) })
 	}, func(_ struct{}, err error) { done(err) })
@@ -190,16 +190,16 @@ func (s *shownViews) forget(id kv.NodeID) {
 
 // refuse tells a node why its request was not carried out.
 func (s *Server) refuse(req *transport.Request, err error) {
-	if stale, ok := errors.AsType[*coordinator.StaleViewError](err); ok && !s.shown.first(req.From, stale.View.Digest()) {
+	if stale, ok := errors.AsType[*message.StaleViewError](err); ok && !s.shown.first(req.From, stale.View.Digest()) {
 		req.Reply(binary.BigEndian.AppendUint64([]byte{replyStale}, stale.View.Digest()))
 		return
 	}
-	req.Reply(coordinator.AppendError([]byte{replyRefusal}, err))
+	req.Reply(message.AppendError([]byte{replyRefusal}, err))
 }
 
 // teach merges a view that came along because ours was seen to be different, or waits for
 // it to come.
-func (s *Server) teach(from kv.NodeID, f coordinator.Fence) error {
+func (s *Server) teach(from kv.NodeID, f message.Fence) error {
 	if string(f.Full) == viewComes {
 		learnt := make(chan error, 1)
 		s.brought.await(f.Digest, func(err error, _ bool) { learnt <- err })

@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/node/transport/transporttest"
@@ -30,22 +30,22 @@ func (f *fenced) judge(digest uint64) error {
 	return f.shelf.fenced(digest)
 }
 
-func (f *fenced) Store(req coordinator.StoreRequest, done func(error)) {
+func (f *fenced) Store(req message.StoreRequest, done func(error)) {
 	done(f.judge(req.Fence.Digest))
 }
 
-func (f *fenced) Value(req coordinator.ValueRequest) ([]byte, error) {
+func (f *fenced) Value(req message.ValueRequest) ([]byte, error) {
 	return nil, f.judge(req.Fence.Digest)
 }
 
-func (f *fenced) FetchNow(req coordinator.FetchRequest) (coordinator.FetchReply, bool, error) {
-	return coordinator.FetchReply{}, false, f.judge(req.Fence.Digest)
+func (f *fenced) FetchNow(req message.FetchRequest) (message.FetchReply, bool, error) {
+	return message.FetchReply{}, false, f.judge(req.Fence.Digest)
 }
 
-func (*fenced) Lease(coordinator.LeaseRequest) error { return nil }
+func (*fenced) Lease(message.LeaseRequest) error { return nil }
 
-func (f *fenced) Names(req coordinator.ListRequest) (coordinator.ListReply, error) {
-	return coordinator.ListReply{}, f.judge(req.Fence.Digest)
+func (f *fenced) Names(req message.ListRequest) (message.ListReply, error) {
+	return message.ListReply{}, f.judge(req.Fence.Digest)
 }
 
 // slowly carries calls whose large bodies take a while, and counts all bytes.
@@ -109,19 +109,19 @@ func meetUnder(t *testing.T, caller, other ring.View, process uint64, fn func(ct
 
 // burst makes many calls of all kinds at once, and returns how many failed.
 func (m *meeting) burst(ctx context.Context) (failed int64) {
-	calls := []func(coordinator.Fence) error{
-		func(f coordinator.Fence) error {
+	calls := []func(message.Fence) error{
+		func(f message.Fence) error {
 			done := make(chan error, 1)
-			m.client.Store(ctx, 2, coordinator.StoreRequest{Fence: f, Key: key}, func(err error) { done <- err })
+			m.client.Store(ctx, 2, message.StoreRequest{Fence: f, Key: key}, func(err error) { done <- err })
 			return <-done
 		},
-		func(f coordinator.Fence) error {
+		func(f message.Fence) error {
 			done := make(chan error, 1)
-			m.client.Fetch(ctx, 2, coordinator.FetchRequest{Fence: f, Key: key}, func(_ coordinator.FetchReply, err error) { done <- err })
+			m.client.Fetch(ctx, 2, message.FetchRequest{Fence: f, Key: key}, func(_ message.FetchReply, err error) { done <- err })
 			return <-done
 		},
-		func(f coordinator.Fence) error {
-			_, err := m.client.Value(ctx, 2, coordinator.ValueRequest{Fence: f, Key: key, Dot: vclock.Dot{Actor: 1, Counter: 1}})
+		func(f message.Fence) error {
+			_, err := m.client.Value(ctx, 2, message.ValueRequest{Fence: f, Key: key, Dot: vclock.Dot{Actor: 1, Counter: 1}})
 			return err
 		},
 	}

@@ -3,7 +3,7 @@ package replica
 import (
 	"errors"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 )
@@ -12,7 +12,7 @@ import (
 var errNumberPending = errors.New("a reap round is being confirmed")
 
 // Assign runs a decision of the coordinator in one step of the store's serial order.
-func (r *Replica) Assign(req coordinator.AssignRequest) error {
+func (r *Replica) Assign(req message.AssignRequest) error {
 	if _, err := r.admitted(req.Fence); err != nil {
 		return err
 	}
@@ -30,7 +30,7 @@ func (r *Replica) Assign(req coordinator.AssignRequest) error {
 type assignCall struct {
 	*Replica
 
-	req  coordinator.AssignRequest
+	req  message.AssignRequest
 	sync bool
 
 	// Of the store's one committing goroutine:
@@ -64,7 +64,7 @@ func (a *assignCall) run(tx *storage.Tx) error {
 		}
 		a.held = append(a.held, record)
 	}
-	made, err := a.req.Decide(coordinator.Held{
+	made, err := a.req.Decide(message.Held{
 		Records: a.held, Session: a.session(tx.Session()), Reap: number, Standing: a.stands(v, own) && !a.doubtsOtherKey(),
 	})
 	a.decided = err == nil && len(made) > 0

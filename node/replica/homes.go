@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 )
@@ -41,11 +41,11 @@ func (r *Replica) RaiseHome(ctx context.Context, partition uint16, to uint64) er
 	return r.homes.raiseNow(ctx, partition, to)
 }
 
-// Stalled implements [coordinator.Local].
+// Stalled implements [message.Local].
 func (r *Replica) Stalled() time.Duration { return r.store.Stalled() }
 
 // errNoHome refuses what did not go through the home of the key.
-var errNoHome = coordinator.MarkNotRun(errors.New("the bucket has homes, and the request comes from none"))
+var errNoHome = message.MarkNotRun(errors.New("the bucket has homes, and the request comes from none"))
 
 // heeds returns the refusal of a request that does not come from the latest home. number is 0 if
 // the request comes from none.
@@ -57,7 +57,7 @@ func (r *Replica) heeds(slot kv.Slot, number uint64) error {
 		return nil
 	}
 	if at := r.homes.get(slot.Partition); number < at.known {
-		return &coordinator.StaleHomeError{Number: at.known}
+		return &message.StaleHomeError{Number: at.known}
 	}
 	return nil
 }

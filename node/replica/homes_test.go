@@ -5,7 +5,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/memory"
@@ -27,7 +27,7 @@ func (h *homedTable) NoteHomed(string) error {
 
 // laterHome is the number that a refusal names, zero if err is none.
 func laterHome(err error) uint64 {
-	if stale, ok := errors.AsType[*coordinator.StaleHomeError](err); ok {
+	if stale, ok := errors.AsType[*message.StaleHomeError](err); ok {
 		return stale.Number
 	}
 	return 0
@@ -37,10 +37,10 @@ func laterHome(err error) uint64 {
 func visits(rec kv.Record) map[string]func(r *rig, home uint64) error {
 	return map[string]func(r *rig, home uint64) error{
 		"read": func(r *rig, home uint64) error {
-			_, err := r.Fetch(coordinator.FetchRequest{Fence: r.fence(), Key: key, Home: home})
+			_, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, Home: home})
 			return err
 		},
-		"write": func(r *rig, home uint64) error { return r.put(coordinator.StoreRequest{Home: home}, rec) },
+		"write": func(r *rig, home uint64) error { return r.put(message.StoreRequest{Home: home}, rec) },
 	}
 }
 
@@ -73,15 +73,15 @@ func TestWritesBesideAHome(t *testing.T) {
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	r, table := newRig(t, storage.Options{}), &homedTable{}
 	r.homed = table
-	if err := r.put(coordinator.StoreRequest{}, rec); err != nil {
+	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatalf("before there are homes: %v", err)
 	}
 	if err := visits(rec)["read"](r, 7); err != nil || table.noted != 1 {
 		t.Fatalf("a read for a home: %v, noted %d times", err, table.noted)
 	}
 	write := func(heldOne) (kv.Record, []kv.Blob, error) { return rec, nil, nil }
-	for name, err := range map[string]error{"store": r.put(coordinator.StoreRequest{}, rec), "assign": r.assign(write)} {
-		if !errors.Is(err, errNoHome) || !coordinator.NotRun(err) {
+	for name, err := range map[string]error{"store": r.put(message.StoreRequest{}, rec), "assign": r.assign(write)} {
+		if !errors.Is(err, errNoHome) || !message.NotRun(err) {
 			t.Errorf("%s without a number: %v", name, err)
 		}
 	}
@@ -126,10 +126,10 @@ func TestNewcomersStoreForNoHome(t *testing.T) {
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	r := newRig(t, storage.Options{})
 	r.ledger.set(func() { r.ledger.behind = true })
-	if err := r.put(coordinator.StoreRequest{Home: 7}, rec); !notReady(err) {
+	if err := r.put(message.StoreRequest{Home: 7}, rec); !notReady(err) {
 		t.Errorf("a write for a home: %v", err)
 	}
-	if err := r.put(coordinator.StoreRequest{}, rec); err != nil {
+	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Errorf("a write that merges: %v", err)
 	}
 }
@@ -144,7 +144,7 @@ func TestFailedCommitEndsTheHome(t *testing.T) {
 	r.disk.FailCommit(1, errors.New("input/output error"))
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	done := make(chan error, 1)
-	err := r.Assign(coordinator.AssignRequest{
+	err := r.Assign(message.AssignRequest{
 		Home: 7, Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Done: func(err error) { done <- err },
 		Decide: deciding(r.slot(key), func(heldOne) (kv.Record, []kv.Blob, error) { return rec, nil, nil }),
 	})

@@ -10,7 +10,7 @@ import (
 
 	"github.com/cespare/xxhash/v2"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
@@ -22,7 +22,7 @@ import (
 const listStep = 64
 
 // Names returns keys of a bucket that this node owns, with what it holds of each.
-func (r *Replica) Names(req coordinator.ListRequest) (reply coordinator.ListReply, err error) {
+func (r *Replica) Names(req message.ListRequest) (reply message.ListReply, err error) {
 	v, err := r.fenced(req.Fence.Digest)
 	if err != nil {
 		return reply, err
@@ -34,7 +34,7 @@ func (r *Replica) Names(req coordinator.ListRequest) (reply coordinator.ListRepl
 	for after := req.After; len(reply.Names) < req.Limit; {
 		keys, more, err := r.store.List(req.Bucket, req.Prefix, after, min(listStep, req.Limit-len(reply.Names)))
 		if err != nil {
-			return coordinator.ListReply{}, told(listError(err))
+			return message.ListReply{}, told(listError(err))
 		}
 		for i := range keys {
 			l := &keys[i]
@@ -93,7 +93,7 @@ func (r *Replica) doubted(partition uint16) bool {
 }
 
 // state is what this node tells of a key. ok is false if it holds nothing of it.
-func (r *Replica) state(l *storage.Listed, req *coordinator.ListRequest) (s coordinator.NameState, ok bool) {
+func (r *Replica) state(l *storage.Listed, req *message.ListRequest) (s message.NameState, ok bool) {
 	s.Name, s.Digest = l.Slot.Key.Name, l.Digest
 	if l.Damaged || l.Record.Absent() && l.Items == nil && !r.leafAgrees(l.Slot) {
 		r.standing.Doubt(l.Slot.Partition, l.Slot.Key.Leaf()) // the answer does not count for the partition

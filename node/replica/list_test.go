@@ -8,14 +8,14 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 )
 
-func (r *rig) names(n int) (string, coordinator.ListReply) {
+func (r *rig) names(n int) (string, message.ListReply) {
 	r.tb.Helper()
-	got, err := r.Names(coordinator.ListRequest{Fence: r.fence(), Bucket: "b", N: n, Limit: 100, At: kv.HLC(0).Next(time.Unix(2, 0))})
+	got, err := r.Names(message.ListRequest{Fence: r.fence(), Bucket: "b", N: n, Limit: 100, At: kv.HLC(0).Next(time.Unix(2, 0))})
 	if err != nil {
 		r.tb.Fatal(err)
 	}
@@ -41,7 +41,7 @@ func TestNames(t *testing.T) {
 		at("one"): one, at("two"): two, at("set").Of(kv.ItemSet, "i"): one, at("both"): one, at("both").Of(kv.ItemHash, "i"): one,
 		at("both").Of(kv.ItemReceipt, "i"): one, {Bucket: "other", Name: "x"}: one,
 	} {
-		if err := r.put(coordinator.StoreRequest{Key: k}, rec); err != nil {
+		if err := r.put(message.StoreRequest{Key: k}, rec); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -49,7 +49,7 @@ func TestNames(t *testing.T) {
 	if got != "both:1+hash one:1 set:0+set two:2" || reply.More || len(reply.Behind) > 0 {
 		t.Errorf("%s, %+v", got, reply)
 	}
-	page, err := r.Names(coordinator.ListRequest{Fence: r.fence(), Bucket: "b", N: 3, Limit: 2, After: "both"})
+	page, err := r.Names(message.ListRequest{Fence: r.fence(), Bucket: "b", N: 3, Limit: 2, After: "both"})
 	if err != nil || !page.More || len(page.Names) != 2 || page.Names[1].Name != "set" {
 		t.Errorf("%+v, %v", page, err)
 	}
@@ -58,12 +58,12 @@ func TestNames(t *testing.T) {
 		t.Errorf("behind in %v", reply.Behind)
 	}
 	r.ledger.set(func() { r.ledger.unregistered = true })
-	_, err = r.Names(coordinator.ListRequest{Fence: r.fence(), Bucket: "b", N: 3, Limit: 2})
+	_, err = r.Names(message.ListRequest{Fence: r.fence(), Bucket: "b", N: 3, Limit: 2})
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeNotReady {
 		t.Error(err)
 	}
-	_, err = r.Names(coordinator.ListRequest{Bucket: "b", N: 3, Limit: 2})
-	if _, ok := errors.AsType[*coordinator.StaleViewError](err); !ok {
+	_, err = r.Names(message.ListRequest{Bucket: "b", N: 3, Limit: 2})
+	if _, ok := errors.AsType[*message.StaleViewError](err); !ok {
 		t.Error(err)
 	}
 }
@@ -75,7 +75,7 @@ func TestNamesOfOwners(t *testing.T) {
 	want := map[int][]string{}
 	for i := range 20 {
 		k := kv.Key{Bucket: "b", Name: string(rune('a' + i))}
-		if err := r.put(coordinator.StoreRequest{Key: k}, rec); err != nil {
+		if err := r.put(message.StoreRequest{Key: k}, rec); err != nil {
 			t.Fatal(err)
 		}
 		for n := 1; n <= 3; n++ {
@@ -97,7 +97,7 @@ func TestNamesOfDamage(t *testing.T) {
 	for _, hidden := range []bool{false, true} {
 		r := newRig(t, storage.Options{})
 		rec, _ := written(kv.Record{}, 1, "v", 3)
-		if err := r.put(coordinator.StoreRequest{}, rec); err != nil {
+		if err := r.put(message.StoreRequest{}, rec); err != nil {
 			t.Fatal(err)
 		}
 		r.rot(key, hidden)

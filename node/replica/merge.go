@@ -8,7 +8,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
@@ -33,8 +33,8 @@ type Values = func(ctx context.Context, key kv.Key, v kv.Version) ([]byte, error
 // error is [storage.ErrCorrupt], and the leaf is doubted from then on.
 //
 // A parcel whose reap number is lower than this node's is refused with a
-// [coordinator.StaleReapError], one of a key that this node neither owns nor
-// holds with [coordinator.ErrNotOwner].
+// [message.StaleReapError], one of a key that this node neither owns nor
+// holds with [message.ErrNotOwner].
 func (r *Replica) MergeParcels(ctx context.Context, fence uint64, parcels []kv.Parcel, values Values) []error {
 	m := &mergeCall{r: r, fence: fence, parcels: parcels, results: make(chan mergeResult, len(parcels)), errs: make([]error, len(parcels))}
 	v, err := r.admitted(fence)
@@ -118,7 +118,7 @@ func (m *mergeCall) fetchAll(ctx context.Context, values Values) {
 	var group errgroup.Group
 	group.SetLimit(fetchesAtOnce)
 	for i, err := range m.errs {
-		if missing, ok := errors.AsType[*coordinator.MissingBlobsError](err); ok {
+		if missing, ok := errors.AsType[*message.MissingBlobsError](err); ok {
 			group.Go(func() error {
 				m.errs[i] = m.fetch(ctx, m.parcels[i], missing, values)
 				return nil
@@ -128,7 +128,7 @@ func (m *mergeCall) fetchAll(ctx context.Context, values Values) {
 	_ = group.Wait() // each has its own error
 }
 
-func (m *mergeCall) fetch(ctx context.Context, p kv.Parcel, missing *coordinator.MissingBlobsError, values Values) error {
+func (m *mergeCall) fetch(ctx context.Context, p kv.Parcel, missing *message.MissingBlobsError, values Values) error {
 	rec, err := kv.DecodeRecord(p.Record)
 	if err != nil {
 		return err
@@ -182,7 +182,7 @@ func (r *Replica) mergeParcel(v ring.View, fence uint64, p kv.Parcel, blobs []kv
 			case err != nil:
 				return err
 			case old.Absent() && !owns(r.ahead(), p.Key, incoming.NMax, r.self):
-				return coordinator.ErrNotOwner
+				return message.ErrNotOwner
 			}
 			return r.mergeIn(tx, part{slot, incoming, p.Record}, blobs)
 		},

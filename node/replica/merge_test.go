@@ -11,7 +11,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/memory"
@@ -55,7 +55,7 @@ func TestMergeParcels(t *testing.T) {
 		t.Errorf("a parcel that does not decode, and an empty one: %v", errs)
 	}
 	stale := r.MergeParcels(t.Context(), 1, []kv.Parcel{{Key: key}}, nil)
-	if _, ok := errors.AsType[*coordinator.StaleViewError](stale[0]); !ok {
+	if _, ok := errors.AsType[*message.StaleViewError](stale[0]); !ok {
 		t.Errorf("under another view: %v", stale)
 	}
 }
@@ -92,7 +92,7 @@ func TestMergeOfAStranger(t *testing.T) {
 	take := func(rec kv.Record) error {
 		return r.MergeParcels(t.Context(), r.view.Digest(), []kv.Parcel{{Key: k, Record: kv.AppendRecord(nil, rec)}}, nil)[0]
 	}
-	if err := take(narrow); !errors.Is(err, coordinator.ErrNotOwner) {
+	if err := take(narrow); !errors.Is(err, message.ErrNotOwner) {
 		t.Errorf("not owned: %v", err)
 	}
 	for _, rec := range []kv.Record{wide, narrow} {
@@ -107,7 +107,7 @@ func TestMergeOfAStranger(t *testing.T) {
 		}
 	}
 	errs := r.MergeParcels(t.Context(), old.Digest(), []kv.Parcel{{Key: k, Record: kv.AppendRecord(nil, narrow)}}, nil)
-	if _, ok := errors.AsType[*coordinator.StaleViewError](errs[0]); !ok {
+	if _, ok := errors.AsType[*message.StaleViewError](errs[0]); !ok {
 		t.Errorf("a layout was learnt meanwhile: %v", errs)
 	}
 }
@@ -177,7 +177,7 @@ func TestFetchesAreBounded(t *testing.T) {
 func TestDamagedRecordIsReplaced(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
-	if err := r.put(coordinator.StoreRequest{}, rec); err != nil {
+	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
 	r.rot(key, false)
@@ -187,7 +187,7 @@ func TestDamagedRecordIsReplaced(t *testing.T) {
 	if err := r.mergeOf(nil, rec)[0]; err != nil {
 		t.Fatal(err)
 	}
-	got, err := r.Fetch(coordinator.FetchRequest{Fence: r.fence(), Key: key})
+	got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key})
 	if err != nil || !slices.Equal(texts(got.Record), []string{"v"}) || got.Standing {
 		t.Errorf("%+v, %v", got, err)
 	}
@@ -242,19 +242,19 @@ func TestUnsynced(t *testing.T) {
 	keep := func(old heldOne) (kv.Record, []kv.Blob, error) { return old.Record, nil, nil }
 	for _, tt := range []struct {
 		sync   bool
-		choice coordinator.Durability
+		choice message.Durability
 		noted  bool
 	}{
-		{true, coordinator.DurabilityDefault, false},
-		{true, coordinator.DurabilityAsync, true},
-		{false, coordinator.DurabilityDefault, true},
-		{false, coordinator.DurabilitySync, false},
+		{true, message.DurabilityDefault, false},
+		{true, message.DurabilityAsync, true},
+		{false, message.DurabilityDefault, true},
+		{false, message.DurabilitySync, false},
 	} {
 		r := newRig(t, storage.Options{})
 		r.sync = tt.sync
 		assign := func() error {
 			done := make(chan error, 1)
-			req := coordinator.AssignRequest{
+			req := message.AssignRequest{
 				Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Durability: tt.choice,
 				Decide: deciding(r.slot(key), keep), Done: func(err error) { done <- err },
 			}
@@ -265,7 +265,7 @@ func TestUnsynced(t *testing.T) {
 		}
 		for _, refusal := range []error{nil, errors.New("input/output error")} {
 			r.ledger.set(func() { r.ledger.unsynced, r.ledger.refusal = 0, refusal })
-			for name, err := range map[string]error{"store": r.put(coordinator.StoreRequest{Durability: tt.choice}, rec), "assign": assign()} {
+			for name, err := range map[string]error{"store": r.put(message.StoreRequest{Durability: tt.choice}, rec), "assign": assign()} {
 				if refused := err != nil; refused != (tt.noted && refusal != nil) || refused && !errors.Is(err, refusal) {
 					t.Errorf("sync %v, asked %v: %s: %v", tt.sync, tt.choice, name, err)
 				}
@@ -282,7 +282,7 @@ func TestUnsynced(t *testing.T) {
 func TestStep(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
-	if err := r.put(coordinator.StoreRequest{}, rec); err != nil {
+	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
 	err := r.Step(t.Context(), true, func(tx reap.Tx) error {
@@ -305,7 +305,7 @@ func TestStep(t *testing.T) {
 	if !r.fetch(false).Absent() || r.Number(r.partition()) != 5 {
 		t.Errorf("holds %v, number %d", r.fetch(false), r.Number(r.partition()))
 	}
-	if err := r.put(coordinator.StoreRequest{Reap: 4}, rec); staleNumber(err) != 5 {
+	if err := r.put(message.StoreRequest{Reap: 4}, rec); staleNumber(err) != 5 {
 		t.Error(err)
 	}
 	refusal := errors.New("no")

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
@@ -83,7 +83,7 @@ func (n *numbers) latest(partition uint16) (uint64, bool) {
 // check refuses what was read under a lower number than the known one.
 func (n *numbers) check(partition uint16, reap uint64) error {
 	if at := n.get(partition); reap < at.known {
-		return &coordinator.StaleReapError{Number: at.known}
+		return &message.StaleReapError{Number: at.known}
 	}
 	return nil
 }

@@ -7,7 +7,7 @@ import (
 
 	"pgregory.net/rapid"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/memory"
@@ -25,7 +25,7 @@ func (r *rig) raiseTo(to uint64) {
 
 // staleNumber is the number that a refusal names, zero if err is none.
 func staleNumber(err error) uint64 {
-	if stale, ok := errors.AsType[*coordinator.StaleReapError](err); ok {
+	if stale, ok := errors.AsType[*message.StaleReapError](err); ok {
 		return stale.Number
 	}
 	return 0
@@ -50,7 +50,7 @@ func TestNumbersAreDurable(t *testing.T) {
 	if rec, n, err := r.Read(r.slot(key)); !rec.Absent() || n != 300 || err != nil {
 		t.Errorf("read %v, %d, %v", rec, n, err)
 	}
-	if got, err := r.Fetch(coordinator.FetchRequest{Fence: r.fence(), Key: key}); got.Reap != 300 || err != nil {
+	if got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key}); got.Reap != 300 || err != nil {
 		t.Errorf("fetched %v, %v", got, err)
 	}
 }
@@ -66,7 +66,7 @@ func TestFetchHeedsTheNumber(t *testing.T) {
 			if unregistered {
 				tt.want = 3
 			}
-			got, err := r.Fetch(coordinator.FetchRequest{Fence: r.fence(), Key: key, Reap: tt.asked})
+			got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, Reap: tt.asked})
 			if err != nil || got.Reap != tt.want || r.Number(r.partition()) != tt.want {
 				t.Errorf("unregistered %v, asked for %d: %d, %v", unregistered, tt.asked, got.Reap, err)
 			}
@@ -97,9 +97,9 @@ func TestDamagedNumber(t *testing.T) {
 func TestStaleNumbersAreRefused(t *testing.T) {
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	for name, take := range map[string]func(r *rig, reap uint64) error{
-		"store": func(r *rig, reap uint64) error { return r.put(coordinator.StoreRequest{Reap: reap}, rec) },
+		"store": func(r *rig, reap uint64) error { return r.put(message.StoreRequest{Reap: reap}, rec) },
 		"hint": func(r *rig, reap uint64) error {
-			return r.put(coordinator.StoreRequest{Reap: reap, Target: 2}, rec)
+			return r.put(message.StoreRequest{Reap: reap, Target: 2}, rec)
 		},
 		"parcel": func(r *rig, reap uint64) error {
 			return r.MergeParcels(t.Context(), r.view.Digest(), []kv.Parcel{{Key: key, Reap: reap, Record: kv.AppendRecord(nil, rec)}}, nil)[0]
@@ -159,7 +159,7 @@ func TestNumbersInOneRound(t *testing.T) {
 	if err := r.numbers.raise(r.partition(), 5, func(err error) { raised <- err }); err != nil {
 		t.Fatal(err)
 	}
-	late := coordinator.StoreRequest{Fence: r.fence(), Key: key, Reap: 4, Record: kv.AppendRecord(nil, rec)}
+	late := message.StoreRequest{Fence: r.fence(), Key: key, Reap: 4, Record: kv.AppendRecord(nil, rec)}
 	r.Store(late, func(err error) { stored <- err })
 	look := func(*storage.Tx) error {
 		_, leaves, err := r.Read(r.slot(key))
@@ -169,7 +169,7 @@ func TestNumbersInOneRound(t *testing.T) {
 	if err := r.store.SubmitStep(storage.Step{Run: look, Done: func(err error) { looked <- err }}); err != nil {
 		t.Fatal(err)
 	}
-	err := r.Assign(coordinator.AssignRequest{
+	err := r.Assign(message.AssignRequest{
 		Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Done: func(err error) { assigned <- err },
 		Decide: deciding(r.slot(key), func(old heldOne) (kv.Record, []kv.Blob, error) {
 			seen = append(seen, old.Reap, r.Number(r.partition()))

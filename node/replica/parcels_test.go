@@ -10,7 +10,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/vclock"
@@ -27,7 +27,7 @@ func (r *rig) fill(count, size int) []kv.Key {
 			continue
 		}
 		rec, _ := written(kv.Record{}, vclock.Actor(i+1), string(bytes.Repeat([]byte{'v'}, size)), 3)
-		if err := r.put(coordinator.StoreRequest{Key: k}, rec); err != nil {
+		if err := r.put(message.StoreRequest{Key: k}, rec); err != nil {
 			r.tb.Fatal(err)
 		}
 		keys = append(keys, k)
@@ -75,7 +75,7 @@ func TestParcels(t *testing.T) {
 			Apply: func(kv.Record, uint64) (storage.Change, error) { return storage.Change{Record: former}, nil },
 		})
 	})
-	if err := errors.Join(err, r.put(coordinator.StoreRequest{}, own), r.put(coordinator.StoreRequest{Target: 2}, hint)); err != nil {
+	if err := errors.Join(err, r.put(message.StoreRequest{}, own), r.put(message.StoreRequest{Target: 2}, hint)); err != nil {
 		t.Fatal(err)
 	}
 	r.raiseTo(4)
@@ -100,7 +100,7 @@ func TestParcels(t *testing.T) {
 		t.Errorf("told of %v", page)
 	}
 	for _, err := range []error{byKey, byLeaf} {
-		if stale, ok := errors.AsType[*coordinator.StaleViewError](err); !ok || stale.View.Digest() != r.view.Digest() {
+		if stale, ok := errors.AsType[*message.StaleViewError](err); !ok || stale.View.Digest() != r.view.Digest() {
 			t.Error(err)
 		}
 	}
@@ -180,7 +180,7 @@ func TestLeavesForAnOwner(t *testing.T) {
 	owners := r.view.Active()[0].Owners(0)
 	first := r.keyOwned(0)
 	rec, _ := written(kv.Record{}, 1, "v", 1)
-	if err := r.put(coordinator.StoreRequest{Key: first}, rec); err != nil || len(owners) != 3 {
+	if err := r.put(message.StoreRequest{Key: first}, rec); err != nil || len(owners) != 3 {
 		t.Fatal(owners, err)
 	}
 	for _, id := range r.view.Active()[0].Owners(r.view.Active()[0].Partition(first.Hash())) {
@@ -223,11 +223,11 @@ func TestDamagedRecords(t *testing.T) {
 		t.Run(fmt.Sprintf("hidden %v", hidden), func(t *testing.T) {
 			r := newRig(t, storage.Options{})
 			rec, _ := written(kv.Record{}, 1, "v", 3)
-			if err := r.put(coordinator.StoreRequest{}, rec); err != nil {
+			if err := r.put(message.StoreRequest{}, rec); err != nil {
 				t.Fatal(err)
 			}
 			r.rot(key, hidden)
-			got, err := r.Fetch(coordinator.FetchRequest{Fence: r.fence(), Key: key})
+			got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key})
 			if got.Standing || hidden == errors.Is(err, storage.ErrCorrupt) {
 				t.Errorf("fetched %+v, %v", got, err)
 			}
@@ -263,12 +263,12 @@ func (r *rig) beside(key kv.Key) kv.Key {
 func TestAbsentBesideDamage(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
-	if err := r.put(coordinator.StoreRequest{}, rec); err != nil {
+	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
 	r.rot(key, true)
 	for _, known := range []bool{true, false} {
-		got, err := r.Fetch(coordinator.FetchRequest{Fence: r.fence(), Key: r.beside(key)})
+		got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: r.beside(key)})
 		if err != nil || got.Standing != known || r.ledger.Doubted(r.partition(), key.Leaf()) == known {
 			t.Errorf("known to be absent %v: %+v, %v", known, got, err)
 		}

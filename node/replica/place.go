@@ -3,7 +3,7 @@ package replica
 import (
 	"time"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -13,7 +13,7 @@ import (
 func (r *Replica) fenced(digest uint64) (ring.View, error) {
 	v := r.view()
 	if v.Digest() != digest {
-		return v, &coordinator.StaleViewError{View: v}
+		return v, &message.StaleViewError{View: v}
 	}
 	return v, nil
 }

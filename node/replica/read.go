@@ -3,7 +3,7 @@ package replica
 import (
 	"errors"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
@@ -11,19 +11,19 @@ import (
 
 // Fetch returns what this node holds of a key. For a stand-in this includes
 // what it keeps for other owners.
-func (r *Replica) Fetch(req coordinator.FetchRequest) (coordinator.FetchReply, error) {
+func (r *Replica) Fetch(req message.FetchRequest) (message.FetchReply, error) {
 	reply, waits, err := r.FetchNow(req)
 	if !waits {
 		return reply, err
 	}
 	v, err := r.fenced(req.Fence.Digest)
 	if err != nil {
-		return coordinator.FetchReply{}, err
+		return message.FetchReply{}, err
 	}
 	own := slotOf(v, req.Key, 0)
 	r.heed(&r.numbers, own.Partition, req.Reap)
 	if err := r.promise(own, req.Home); err != nil {
-		return coordinator.FetchReply{}, err
+		return message.FetchReply{}, err
 	}
 	// The look at the record comes after the one at the leaf: what was mended
 	// between them is found.
@@ -40,18 +40,18 @@ func (r *Replica) Fetch(req coordinator.FetchRequest) (coordinator.FetchReply, e
 // FetchNow is [Replica.Fetch] where that takes no more than a look at the record.
 // Otherwise it returns waits: a reap number is to be learnt first, or the record
 // is not found, and its leaf must be read to know what that means.
-func (r *Replica) FetchNow(req coordinator.FetchRequest) (reply coordinator.FetchReply, waits bool, err error) {
+func (r *Replica) FetchNow(req message.FetchRequest) (reply message.FetchReply, waits bool, err error) {
 	v, err := r.fenced(req.Fence.Digest)
 	if err != nil {
-		return coordinator.FetchReply{}, false, err
+		return message.FetchReply{}, false, err
 	}
 	own := slotOf(v, req.Key, 0)
 	if (r.numbers.stored(own.Partition) < req.Reap || !r.promised(own, req.Home)) && r.standing.Registered() {
-		return coordinator.FetchReply{}, true, nil
+		return message.FetchReply{}, true, nil
 	}
 	if req.Home != 0 {
 		if err := r.heeds(own, req.Home); err != nil {
-			return coordinator.FetchReply{}, false, err
+			return message.FetchReply{}, false, err
 		}
 	}
 	reply, err = r.look(v, own, req, true)
@@ -61,7 +61,7 @@ func (r *Replica) FetchNow(req coordinator.FetchRequest) (reply coordinator.Fetc
 
 // look reads the record, and says whether it counts if it is there. At once it reads
 // nothing that takes long.
-func (r *Replica) look(v ring.View, own kv.Slot, req coordinator.FetchRequest, atOnce bool) (reply coordinator.FetchReply, err error) {
+func (r *Replica) look(v ring.View, own kv.Slot, req message.FetchRequest, atOnce bool) (reply message.FetchReply, err error) {
 	// The number comes before the record: what is read later holds nothing that
 	// was reaped under it. The standing must be good before and after: what was
 	// merged or lost meanwhile was not there to be read.
@@ -71,7 +71,7 @@ func (r *Replica) look(v ring.View, own kv.Slot, req coordinator.FetchRequest, a
 	summarize := req.WantsLogSummary() && r.homed != nil && r.homed.Homed(req.Key.Bucket)
 	if summarize {
 		if log, err = r.get(slotOf(v, req.Key.Log(), 0)); err != nil {
-			return coordinator.FetchReply{}, told(err)
+			return message.FetchReply{}, told(err)
 		}
 	}
 	if req.StandIn {
@@ -82,18 +82,18 @@ func (r *Replica) look(v ring.View, own kv.Slot, req coordinator.FetchRequest, a
 		r.notice(own, err)
 	}
 	if err != nil {
-		return coordinator.FetchReply{}, told(err)
+		return message.FetchReply{}, told(err)
 	}
 	if req.Under != nil {
 		if reply.Under, err = r.under(v, req.Key, reply.Same || reply.Record.Shows(0), req.Under, atOnce); err != nil {
-			return coordinator.FetchReply{}, told(err)
+			return message.FetchReply{}, told(err)
 		}
 	}
 	if summarize {
 		slot := slotOf(v, req.Key.Log(), 0)
 		after, err := r.get(slot)
 		if err != nil {
-			return coordinator.FetchReply{}, told(err)
+			return message.FetchReply{}, told(err)
 		}
 		reply.Under.Items = append(reply.Under.Items, kv.LogSummary(req.Key, log, after))
 		stands = stands && !r.standing.Doubted(slot.Partition, slot.Key.Leaf())

@@ -3,7 +3,7 @@ package replica
 import (
 	"sync"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -41,7 +41,7 @@ func (r *recent) note(key kv.Key, record *kv.Record) {
 }
 
 // page names the items of a range, the latest first.
-func (r *recent) page(key kv.Key, of coordinator.Range) (page coordinator.Page) {
+func (r *recent) page(key kv.Key, of message.Range) (page message.Page) {
 	hash, named := key.Hash(), make(map[string]bool)
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -5,14 +5,14 @@ import (
 	"strconv"
 	"testing"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 )
 
 func TestRecentItems(t *testing.T) {
 	var r recent
 	byHome, other := &kv.Record{Home: &kv.Home{Number: 1, Step: 1}}, kv.Key{Bucket: key.Bucket, Name: "other"}
-	names := func(limit int) []string { return r.page(key, coordinator.Range{Kind: kv.ItemList, Limit: limit}).Names }
+	names := func(limit int) []string { return r.page(key, message.Range{Kind: kv.ItemList, Limit: limit}).Names }
 	r.note(key.Of(kv.ItemList, "forgotten"), byHome)
 	for i := range mostRecent - 2 {
 		r.note(other.Of(kv.ItemList, strconv.Itoa(i)), byHome)

@@ -17,7 +17,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
@@ -39,7 +39,7 @@ type Replica struct {
 	homes   numbers
 	homed   Homed
 	recent  recent
-	leases  coordinator.Leases
+	leases  message.Leases
 	acked   atomic.Uint64
 	reused  atomic.Uint64
 	voided  atomic.Uint64
@@ -104,13 +104,13 @@ func New(c Config) (*Replica, error) {
 		return nil, err
 	}
 	if c.Store.Starts() > 1 {
-		r.leases.From = time.Now().Add(coordinator.LeaseTime)
+		r.leases.From = time.Now().Add(message.LeaseTime)
 	}
 	return r, nil
 }
 
 // Lease grants the lease of a key that this node owns, or takes it back.
-func (r *Replica) Lease(req coordinator.LeaseRequest) error {
+func (r *Replica) Lease(req message.LeaseRequest) error {
 	if _, err := r.fenced(req.Fence.Digest); err != nil && !req.Ends {
 		return err
 	}
@@ -127,8 +127,8 @@ func (r *Replica) Acknowledged() uint64 { return r.acked.Load() }
 
 // synced reports whether a write is acknowledged only once it is synced. If not,
 // the node has noted for its next start that such writes may be lost.
-func (r *Replica) synced(d coordinator.Durability) (bool, error) {
-	if d == coordinator.DurabilitySync || d == coordinator.DurabilityDefault && r.sync {
+func (r *Replica) synced(d message.Durability) (bool, error) {
+	if d == message.DurabilitySync || d == message.DurabilityDefault && r.sync {
 		return true, nil
 	}
 	return false, told(r.standing.BeforeUnsynced())

@@ -12,7 +12,7 @@ import (
 	"go.uber.org/zap"
 	"pgregory.net/rapid"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/memory"
@@ -115,9 +115,9 @@ func (r *rig) keyOwned(nth int) kv.Key {
 	return kv.Key{}
 }
 
-func (r *rig) fence() coordinator.Fence { return coordinator.Fence{Digest: r.view.Digest()} }
+func (r *rig) fence() message.Fence { return message.Fence{Digest: r.view.Digest()} }
 
-func (r *rig) put(req coordinator.StoreRequest, rec kv.Record) error {
+func (r *rig) put(req message.StoreRequest, rec kv.Record) error {
 	if req.Fence.Digest == 0 {
 		req.Fence = r.fence()
 	}
@@ -132,7 +132,7 @@ func (r *rig) put(req coordinator.StoreRequest, rec kv.Record) error {
 
 func (r *rig) fetch(standIn bool) kv.Record {
 	r.tb.Helper()
-	got, err := r.Fetch(coordinator.FetchRequest{Fence: r.fence(), Key: key, StandIn: standIn})
+	got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key, StandIn: standIn})
 	if err != nil || !got.Standing {
 		r.tb.Fatal(got, err)
 	}
@@ -141,7 +141,7 @@ func (r *rig) fetch(standIn bool) kv.Record {
 
 // heldOne is what a decision about one slot is given.
 type heldOne struct {
-	coordinator.Held
+	message.Held
 
 	Record kv.Record
 }
@@ -149,20 +149,20 @@ type heldOne struct {
 // deciding is a decision about one slot.
 func deciding(
 	slot kv.Slot, decide func(heldOne) (kv.Record, []kv.Blob, error),
-) func(coordinator.Held) ([]coordinator.Made, error) {
-	return func(at coordinator.Held) ([]coordinator.Made, error) {
+) func(message.Held) ([]message.Made, error) {
+	return func(at message.Held) ([]message.Made, error) {
 		next, blobs, err := decide(heldOne{at, at.Records[0]})
 		if err != nil {
 			return nil, err
 		}
-		return []coordinator.Made{{Slot: slot, Record: next, Blobs: blobs}}, nil
+		return []message.Made{{Slot: slot, Record: next, Blobs: blobs}}, nil
 	}
 }
 
 // assign makes one update with decide and returns what Assign and its done say.
 func (r *rig) assign(decide func(old heldOne) (kv.Record, []kv.Blob, error)) error {
 	done := make(chan error, 2)
-	err := r.Assign(coordinator.AssignRequest{
+	err := r.Assign(message.AssignRequest{
 		Slots: []kv.Slot{r.slot(key)}, Fence: r.view.Digest(), Decide: deciding(r.slot(key), decide), Done: func(err error) { done <- err },
 	})
 	if err != nil {
@@ -198,7 +198,7 @@ func TestStoreMerges(t *testing.T) {
 	b, _ := written(kv.Record{}, 2, "b", 3)
 	for range 2 {
 		for _, rec := range []kv.Record{a, b} {
-			if err := r.put(coordinator.StoreRequest{}, rec); err != nil {
+			if err := r.put(message.StoreRequest{}, rec); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -209,11 +209,11 @@ func TestStoreMerges(t *testing.T) {
 	if rec := r.fetch(false); rec.Mine != (kv.Mine{}) || rec.NMax != 3 {
 		t.Errorf("answers %+v", rec)
 	}
-	if err := r.put(coordinator.StoreRequest{}, kv.Record{NMax: 3}); err != nil {
+	if err := r.put(message.StoreRequest{}, kv.Record{NMax: 3}); err != nil {
 		t.Error(err)
 	}
 	done := make(chan error, 1)
-	r.Store(coordinator.StoreRequest{Fence: r.fence(), Key: key, Record: []byte{9}}, func(err error) { done <- err })
+	r.Store(message.StoreRequest{Fence: r.fence(), Key: key, Record: []byte{9}}, func(err error) { done <- err })
 	if err := <-done; err == nil {
 		t.Error("took a record that does not decode")
 	}
@@ -234,7 +234,7 @@ func TestStoreIsTheMerge(t *testing.T) {
 				next, _ := written(want.Merge(rec), actor, "v", uint8(rapid.IntRange(3, 5).Draw(rt, "n")))
 				sent = append(sent, next)
 			case 1: // it arrives
-				if err := r.put(coordinator.StoreRequest{}, rec); err != nil && rec.NMax > 0 {
+				if err := r.put(message.StoreRequest{}, rec); err != nil && rec.NMax > 0 {
 					rt.Fatal(err)
 				}
 				if rec.NMax > 0 {
@@ -265,26 +265,26 @@ func TestStoreAsksForValues(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
 	a, blob := written(kv.Record{}, 1, big, 3)
-	err := r.put(coordinator.StoreRequest{}, a)
-	var missing *coordinator.MissingBlobsError
+	err := r.put(message.StoreRequest{}, a)
+	var missing *message.MissingBlobsError
 	if !errors.As(err, &missing) || !slices.Equal(missing.Dots, []vclock.Dot{blob.Dot}) {
 		t.Fatalf("without the value: %v", err)
 	}
 	if !r.fetch(false).Absent() {
 		t.Error("something was stored")
 	}
-	if err := r.put(coordinator.StoreRequest{Blobs: []kv.Blob{{Dot: blob.Dot, Data: []byte("other")}}}, a); err == nil {
+	if err := r.put(message.StoreRequest{Blobs: []kv.Blob{{Dot: blob.Dot, Data: []byte("other")}}}, a); err == nil {
 		t.Error("took another value in its place")
 	}
-	if err := r.put(coordinator.StoreRequest{Blobs: []kv.Blob{blob}}, a); err != nil {
+	if err := r.put(message.StoreRequest{Blobs: []kv.Blob{blob}}, a); err != nil {
 		t.Fatal(err)
 	}
 	// It is held now, and not asked for again.
 	b, _ := written(a, 2, "small", 3)
-	if err := r.put(coordinator.StoreRequest{}, b); err != nil {
+	if err := r.put(message.StoreRequest{}, b); err != nil {
 		t.Error(err)
 	}
-	req := coordinator.ValueRequest{Fence: r.fence(), Key: key, Dot: blob.Dot, Length: uint64(len(big)), Checksum: kv.Checksum([]byte(big))}
+	req := message.ValueRequest{Fence: r.fence(), Key: key, Dot: blob.Dot, Length: uint64(len(big)), Checksum: kv.Checksum([]byte(big))}
 	got, err := r.Value(req)
 	if err != nil || string(got) != big {
 		t.Errorf("%d bytes, %v", len(got), err)
@@ -297,13 +297,13 @@ func TestStoreAsksForValues(t *testing.T) {
 	}
 	// Nor for what the record has seen replaced.
 	c, _ := a.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, a.Clock, 1, func() vclock.Actor { return 3 }, time.Time{})
-	if err := r.put(coordinator.StoreRequest{}, c); err != nil {
+	if err := r.put(message.StoreRequest{}, c); err != nil {
 		t.Error(err)
 	}
 	if _, err := r.Value(req); err == nil {
 		t.Error("the value is still there")
 	}
-	if err := r.put(coordinator.StoreRequest{}, a); err != nil {
+	if err := r.put(message.StoreRequest{}, a); err != nil {
 		t.Errorf("a late copy of the old record: %v", err)
 	}
 }
@@ -329,8 +329,8 @@ func TestStoreOfAStranger(t *testing.T) {
 		{"for a node that nobody knows", 99, 3, false},
 	} {
 		rec.NMax = tt.n
-		err := r.put(coordinator.StoreRequest{Key: k, Target: tt.target}, rec)
-		if (err == nil) != tt.taken || err != nil && !errors.Is(err, coordinator.ErrNotOwner) {
+		err := r.put(message.StoreRequest{Key: k, Target: tt.target}, rec)
+		if (err == nil) != tt.taken || err != nil && !errors.Is(err, message.ErrNotOwner) {
 			t.Errorf("%s: %v", tt.name, err)
 		}
 	}
@@ -343,7 +343,7 @@ func TestHints(t *testing.T) {
 	big := string(bytes.Repeat([]byte("big"), kv.InlineLimit))
 	for3, blob := written(for2, 3, big, 3)
 	for target, rec := range map[kv.NodeID]kv.Record{0: own, 2: for2, 3: for3} {
-		if err := r.put(coordinator.StoreRequest{Target: target, Blobs: []kv.Blob{blob}}, rec); err != nil {
+		if err := r.put(message.StoreRequest{Target: target, Blobs: []kv.Blob{blob}}, rec); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -353,7 +353,7 @@ func TestHints(t *testing.T) {
 	if got := texts(r.fetch(true)); !slices.Equal(got, []string{"", "for 2", "own"}) {
 		t.Errorf("as a stand-in it holds %q", got)
 	}
-	req := coordinator.ValueRequest{Fence: r.fence(), Key: key, Dot: blob.Dot, Length: uint64(len(big)), Checksum: kv.Checksum([]byte(big))}
+	req := message.ValueRequest{Fence: r.fence(), Key: key, Dot: blob.Dot, Length: uint64(len(big)), Checksum: kv.Checksum([]byte(big))}
 	if _, err := r.Value(req); err == nil {
 		t.Error("gave the value of a hint as an owner")
 	}
@@ -377,22 +377,22 @@ func TestFence(t *testing.T) {
 	rec, blob := written(kv.Record{}, 1, "v", 3)
 	for _, learnt := range []int{1, 2} { // at which look at the view it is new
 		r := newRig(t, storage.Options{})
-		fence := coordinator.Fence{Digest: old.Digest()}
+		fence := message.Fence{Digest: old.Digest()}
 		calls := map[string]func() error{
-			"store": func() error { return r.put(coordinator.StoreRequest{Fence: fence}, rec) },
+			"store": func() error { return r.put(message.StoreRequest{Fence: fence}, rec) },
 		}
 		if learnt == 1 {
 			calls["fetch"] = func() error {
-				_, err := r.Fetch(coordinator.FetchRequest{Fence: fence, Key: key})
+				_, err := r.Fetch(message.FetchRequest{Fence: fence, Key: key})
 				return err
 			}
 			calls["value"] = func() error {
-				_, err := r.Value(coordinator.ValueRequest{Fence: fence, Key: key, Dot: blob.Dot})
+				_, err := r.Value(message.ValueRequest{Fence: fence, Key: key, Dot: blob.Dot})
 				return err
 			}
 			calls["assign"] = func() error {
 				done := make(chan error, 2)
-				err := r.Assign(coordinator.AssignRequest{
+				err := r.Assign(message.AssignRequest{
 					Slots: []kv.Slot{slotOf(old, key, 0)}, Fence: old.Digest(), Done: func(err error) { done <- err },
 					Decide: deciding(slotOf(old, key, 0), func(heldOne) (kv.Record, []kv.Blob, error) {
 						t.Error("decided under another view")
@@ -412,7 +412,7 @@ func TestFence(t *testing.T) {
 					r.view = next
 				}
 			}
-			var stale *coordinator.StaleViewError
+			var stale *message.StaleViewError
 			if err := call(); !errors.As(err, &stale) || stale.View.Digest() != next.Digest() {
 				t.Errorf("%s, learnt at look %d: %v", name, learnt, err)
 			}
@@ -507,7 +507,7 @@ func TestReusedDots(t *testing.T) {
 	}
 	write()
 	twin, _ := written(r.fetch(false), mine.Actor, "from the copy", 3)
-	if err := r.put(coordinator.StoreRequest{}, twin); err != nil {
+	if err := r.put(message.StoreRequest{}, twin); err != nil {
 		t.Fatal(err)
 	}
 	if n := r.ReusedDots(); n != 1 {
@@ -523,17 +523,17 @@ func TestDurability(t *testing.T) {
 	rec, _ := written(kv.Record{}, 1, "v", 3)
 	for _, tt := range []struct {
 		sync   bool
-		choice coordinator.Durability
+		choice message.Durability
 		kept   bool
 	}{
-		{true, coordinator.DurabilityDefault, true},
-		{true, coordinator.DurabilityAsync, false},
-		{false, coordinator.DurabilityDefault, false},
-		{false, coordinator.DurabilitySync, true},
+		{true, message.DurabilityDefault, true},
+		{true, message.DurabilityAsync, false},
+		{false, message.DurabilityDefault, false},
+		{false, message.DurabilitySync, true},
 	} {
 		r := newRig(t, storage.Options{})
 		r.sync = tt.sync
-		if err := r.put(coordinator.StoreRequest{Durability: tt.choice}, rec); err != nil {
+		if err := r.put(message.StoreRequest{Durability: tt.choice}, rec); err != nil {
 			t.Fatal(err)
 		}
 		r.disk.Crash(memory.LoseAll)
@@ -550,7 +550,7 @@ func TestDeletesOnAFullDisk(t *testing.T) {
 	free := uint64(1 << 30)
 	r := newRig(t, storage.Options{Free: func() (uint64, error) { return free, nil }, LowWater: 1 << 20, SpaceBytes: 1})
 	value, _ := written(kv.Record{}, 1, "v", 3)
-	if err := r.put(coordinator.StoreRequest{}, value); err != nil {
+	if err := r.put(message.StoreRequest{}, value); err != nil {
 		t.Fatal(err)
 	}
 	free = 3 << 18
@@ -567,11 +567,11 @@ func TestDeletesOnAFullDisk(t *testing.T) {
 		"a delete": deleted, "an end": ending, "a delete that leaves a value": partly, "a value": more,
 	} {
 		removes := what != "a value"
-		err := r.put(coordinator.StoreRequest{}, rec)
+		err := r.put(message.StoreRequest{}, rec)
 		if err == nil != removes {
 			t.Errorf("from another node, %s: %v", what, err)
 		}
-		err = r.Assign(coordinator.AssignRequest{
+		err = r.Assign(message.AssignRequest{
 			Slots: []kv.Slot{slotOf(r.view, key, 0)}, Fence: r.view.Digest(), Removes: removes, Done: func(err error) { done <- err },
 			Decide: deciding(slotOf(r.view, key, 0), func(old heldOne) (kv.Record, []kv.Blob, error) { return old.Record, nil, nil }),
 		})
@@ -596,7 +596,7 @@ func TestRefusalsOfTheStore(t *testing.T) {
 	free := uint64(1 << 30)
 	full := newRig(t, storage.Options{Free: func() (uint64, error) { return free, nil }, LowWater: 1 << 20})
 	free = 1
-	refused(full.put(coordinator.StoreRequest{}, rec), kv.CodeDiskFull)
+	refused(full.put(message.StoreRequest{}, rec), kv.CodeDiskFull)
 	refused(full.assign(nil), kv.CodeDiskFull)
 
 	// The queue is bounded in bytes as well as in updates.
@@ -613,11 +613,11 @@ func TestRefusalsOfTheStore(t *testing.T) {
 	queued := make(chan error, 2)
 	blobs := []kv.Blob{{Dot: vclock.Dot{Actor: 1, Counter: 1}, Data: make([]byte, 600)}}
 	for range 2 {
-		busy.Store(coordinator.StoreRequest{Fence: busy.fence(), Key: key, Record: kv.AppendRecord(nil, rec), Blobs: blobs},
+		busy.Store(message.StoreRequest{Fence: busy.fence(), Key: key, Record: kv.AppendRecord(nil, rec), Blobs: blobs},
 			func(err error) { queued <- err })
 	}
 	refused(<-queued, kv.CodeOverloaded)
-	refused(busy.Assign(coordinator.AssignRequest{Slots: []kv.Slot{busy.slot(key)}, Fence: busy.view.Digest(), Size: 600}), kv.CodeOverloaded)
+	refused(busy.Assign(message.AssignRequest{Slots: []kv.Slot{busy.slot(key)}, Fence: busy.view.Digest(), Size: 600}), kv.CodeOverloaded)
 	close(release)
 	if err := <-queued; err != nil {
 		t.Error(err)

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
@@ -87,13 +87,13 @@ func notReady(err error) bool {
 func TestUnregistered(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
-	if err := r.put(coordinator.StoreRequest{}, rec); err != nil {
+	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
 	r.ledger.set(func() { r.ledger.unregistered = true })
 	for name, err := range map[string]error{
-		"store":  r.put(coordinator.StoreRequest{}, rec),
-		"hint":   r.put(coordinator.StoreRequest{Target: 2}, rec),
+		"store":  r.put(message.StoreRequest{}, rec),
+		"hint":   r.put(message.StoreRequest{Target: 2}, rec),
 		"assign": r.assign(nil),
 		"raise":  r.Raise(t.Context(), r.slot(key).Partition, 1),
 		"merge":  r.MergeParcels(t.Context(), r.view.Digest(), []kv.Parcel{{Key: key}}, nil)[0],
@@ -102,7 +102,7 @@ func TestUnregistered(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	got, err := r.Fetch(coordinator.FetchRequest{Fence: r.fence(), Key: key})
+	got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key})
 	if err != nil || got.Standing || got.Record.Absent() {
 		t.Errorf("fetched %+v, %v", got, err)
 	}
@@ -129,11 +129,11 @@ func TestStandingOfAFetch(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			r := newRig(t, storage.Options{})
 			rec, _ := written(kv.Record{}, 1, "v", 3)
-			if err := r.put(coordinator.StoreRequest{}, rec); err != nil {
+			if err := r.put(message.StoreRequest{}, rec); err != nil {
 				t.Fatal(err)
 			}
 			tt.change(r)
-			got, err := r.Fetch(coordinator.FetchRequest{Fence: r.fence(), Key: tt.key})
+			got, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: tt.key})
 			if err != nil || got.Standing != tt.stands || got.Record.Absent() != (tt.key == absent) {
 				t.Errorf("%+v, %v", got, err)
 			}
@@ -153,7 +153,7 @@ func TestStandingIsOfAllOwners(t *testing.T) {
 	}
 	for name, v := range map[string]ring.View{"one layout": r.view, "two": next} {
 		r.view = v
-		if _, err := r.Fetch(coordinator.FetchRequest{Fence: r.fence(), Key: key}); err != nil {
+		if _, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key}); err != nil {
 			t.Fatal(err)
 		}
 		var want []kv.NodeID
@@ -174,7 +174,7 @@ func TestStandingIsOfAllOwners(t *testing.T) {
 func TestFetchNow(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	rec, _ := written(kv.Record{}, 1, "v", 3)
-	if err := r.put(coordinator.StoreRequest{}, rec); err != nil {
+	if err := r.put(message.StoreRequest{}, rec); err != nil {
 		t.Fatal(err)
 	}
 	r.open(storage.Options{}) // it has forgotten which keys were never there
@@ -182,17 +182,17 @@ func TestFetchNow(t *testing.T) {
 	elsewhere := kv.Key{Bucket: "b", Name: "elsewhere"}
 	for _, tt := range []struct {
 		name   string
-		req    coordinator.FetchRequest
+		req    message.FetchRequest
 		behind bool
 		waits  bool
 	}{
-		{"found", coordinator.FetchRequest{Key: key}, false, false},
-		{"not found, in a leaf that may have lost it", coordinator.FetchRequest{Key: beside}, false, true},
-		{"not found, and it is known that it never was there", coordinator.FetchRequest{Key: beside}, false, false},
-		{"a number to be learnt", coordinator.FetchRequest{Key: key, Reap: 1}, false, true},
-		{"not found, in an empty leaf", coordinator.FetchRequest{Key: elsewhere}, false, false},
-		{"which does not count anyway", coordinator.FetchRequest{Key: beside}, true, false},
-		{"nor for a stand-in", coordinator.FetchRequest{Key: beside, StandIn: true}, false, false},
+		{"found", message.FetchRequest{Key: key}, false, false},
+		{"not found, in a leaf that may have lost it", message.FetchRequest{Key: beside}, false, true},
+		{"not found, and it is known that it never was there", message.FetchRequest{Key: beside}, false, false},
+		{"a number to be learnt", message.FetchRequest{Key: key, Reap: 1}, false, true},
+		{"not found, in an empty leaf", message.FetchRequest{Key: elsewhere}, false, false},
+		{"which does not count anyway", message.FetchRequest{Key: beside}, true, false},
+		{"nor for a stand-in", message.FetchRequest{Key: beside, StandIn: true}, false, false},
 	} {
 		r.ledger.set(func() { r.ledger.behind = tt.behind })
 		tt.req.Fence = r.fence()
@@ -205,12 +205,12 @@ func TestFetchNow(t *testing.T) {
 		}
 	}
 	r.ledger.set(func() { r.ledger.behind = false })
-	held, err := r.Fetch(coordinator.FetchRequest{Fence: r.fence(), Key: key})
+	held, err := r.Fetch(message.FetchRequest{Fence: r.fence(), Key: key})
 	if err != nil || held.Same || held.Digest != kv.Digest(key, kv.AppendRecord(nil, held.Record)) {
 		t.Errorf("%+v, %v", held, err)
 	}
 	for known, same := range map[uint64]bool{held.Digest: true, held.Digest + 1: false} {
-		got, waits, err := r.FetchNow(coordinator.FetchRequest{Fence: r.fence(), Key: key, Known: known})
+		got, waits, err := r.FetchNow(message.FetchRequest{Fence: r.fence(), Key: key, Known: known})
 		if err != nil || waits || got.Same != same || got.Record.Absent() != same || !got.Standing {
 			t.Errorf("the same %v: %+v, waits %v, %v", same, got, waits, err)
 		}

@@ -6,7 +6,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/vclock"
@@ -15,7 +15,7 @@ import (
 // Store merges records into what this node holds, or keeps them as hints where the
 // request names a target. done is called once, with nil when the merge is committed as
 // durably as asked.
-func (r *Replica) Store(req coordinator.StoreRequest, done func(error)) {
+func (r *Replica) Store(req message.StoreRequest, done func(error)) {
 	s, ok := r.storeCalls.Get().(*storeCall)
 	if !ok {
 		s = &storeCall{Replica: r}
@@ -32,15 +32,15 @@ func (r *Replica) Store(req coordinator.StoreRequest, done func(error)) {
 	}
 }
 
-// storeCall is a [coordinator.StoreRequest] on its way into the store.
+// storeCall is a [message.StoreRequest] on its way into the store.
 type storeCall struct {
 	*Replica
 
-	req    coordinator.StoreRequest
+	req    message.StoreRequest
 	answer func(error)
 	parts  []part
 	room   [1]part // of parts: most requests are of one record
-	beside *coordinator.BesideError
+	beside *message.BesideError
 
 	runs func(*storage.Tx) error // run
 	ends func(error)             // done
@@ -69,7 +69,7 @@ func (s *storeCall) step() (step storage.Step, err error) {
 		return step, err
 	}
 	if !owns(v, s.req.Key, incoming.NMax, cmp.Or(s.req.Target, s.self)) {
-		return step, coordinator.ErrNotOwner // nobody would serve the record, or repair it
+		return step, message.ErrNotOwner // nobody would serve the record, or repair it
 	}
 	sync, err := s.synced(s.req.Durability)
 	if err != nil {
@@ -129,7 +129,7 @@ func (s *storeCall) findBeside(tx *storage.Tx) error {
 		return err
 	}
 	over := key.Over(s.clock.Now())
-	beside, all := &coordinator.BesideError{First: true}, true
+	beside, all := &message.BesideError{First: true}, true
 	for _, d := range s.req.Together.Alone {
 		alone, first := false, false // if nobody holds it
 		for _, p := range s.parts {
@@ -206,7 +206,7 @@ func (r *Replica) merge(
 		}
 	}
 	if len(missing) > 0 {
-		return storage.Change{}, &coordinator.MissingBlobsError{Dots: missing}
+		return storage.Change{}, &message.MissingBlobsError{Dots: missing}
 	}
 	return c, nil
 }

@@ -4,7 +4,7 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/handover"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
@@ -22,7 +22,7 @@ func TestGiveUp(t *testing.T) {
 		records[i] = handover.Record{Partition: r.partition(), Key: k, NMax: 3, Digest: kv.Digest(k, kv.AppendRecord(nil, old))}
 	}
 	newer, _ := written(kv.Record{}, 9, "newer", 3)
-	if err := r.put(coordinator.StoreRequest{Key: records[1].Key}, newer); err != nil {
+	if err := r.put(message.StoreRequest{Key: records[1].Key}, newer); err != nil {
 		t.Fatal(err)
 	}
 	view := r.view

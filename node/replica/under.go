@@ -4,7 +4,7 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
@@ -22,12 +22,12 @@ var errReadsMuch = errors.New("more than a look at what is in memory")
 
 // under reads what stands under a key beside its own record; at once only if that takes no
 // scan.
-func (r *Replica) under(v ring.View, key kv.Key, value bool, u *coordinator.Under, atOnce bool) (*coordinator.Found, error) {
+func (r *Replica) under(v ring.View, key kv.Key, value bool, u *message.Under, atOnce bool) (*message.Found, error) {
 	if atOnce && (len(u.Items) > itemsAtOnce || u.Scores != nil) {
 		return nil, errReadsMuch
 	}
 	r.clock.Hear(u.Clock)
-	found := &coordinator.Found{Items: make([]kv.Record, len(u.Items))}
+	found := &message.Found{Items: make([]kv.Record, len(u.Items))}
 	for i, item := range u.Items {
 		rec, err := r.get(slotOf(v, item.Of(key), 0))
 		if err != nil {
@@ -66,20 +66,20 @@ func (r *Replica) under(v ring.View, key kv.Key, value bool, u *coordinator.Unde
 
 // counts returns how many items of some kinds there are. While the index is made, or what it says is
 // damaged, that is not known, and the items are read.
-func (r *Replica) counts(own kv.Slot, kinds []kv.ItemKind) []coordinator.ItemCount {
-	counts := make([]coordinator.ItemCount, len(kinds))
+func (r *Replica) counts(own kv.Slot, kinds []kv.ItemKind) []message.ItemCount {
+	counts := make([]message.ItemCount, len(kinds))
 	some, err := r.store.KindsOf(own, kinds)
 	for i, kind := range kinds {
 		if counts[i].Known = err == nil; err == nil && slices.Contains(some, kind) {
 			items, err := r.store.ItemsOf(own, kind)
-			counts[i] = coordinator.ItemCount{Items: items, Known: err == nil}
+			counts[i] = message.ItemCount{Items: items, Known: err == nil}
 		}
 	}
 	return counts
 }
 
 // page answers a range.
-func (r *Replica) page(own kv.Slot, at coordinator.Range, u *coordinator.Under, atOnce bool) (coordinator.Page, error) {
+func (r *Replica) page(own kv.Slot, at message.Range, u *message.Under, atOnce bool) (message.Page, error) {
 	if u.Recent { // 2 MiB of memory are searched, which the read loop can afford
 		return r.recent.page(own.Key, at), nil
 	}
@@ -88,9 +88,9 @@ func (r *Replica) page(own kv.Slot, at coordinator.Range, u *coordinator.Under, 
 
 // firstPage reads the beginning of a range: as many records as are asked for, or about as
 // much as fits into an answer.
-func (r *Replica) firstPage(own kv.Slot, at coordinator.Range, upToDate, atOnce bool) (page coordinator.Page, err error) {
+func (r *Replica) firstPage(own kv.Slot, at message.Range, upToDate, atOnce bool) (page message.Page, err error) {
 	if at.Alike != 0 && at.Alike == r.Sum(own, at.Kind) {
-		return coordinator.Page{Alike: true}, nil
+		return message.Page{Alike: true}, nil
 	}
 	if few, ok := r.store.Collection(own, at.Kind, !atOnce); ok {
 		return pageOf(few, at), nil
@@ -138,7 +138,7 @@ func (r *Replica) firstPage(own kv.Slot, at coordinator.Range, upToDate, atOnce 
 
 // scanItems calls fn with the items of a range and at least one more, if there is any. A node that is up to date may
 // leave out removed items, because its page is merged with no other.
-func (r *Replica) scanItems(own kv.Slot, at coordinator.Range, since kv.HLC, upToDate bool, fn func(string, kv.Record) error) error {
+func (r *Replica) scanItems(own kv.Slot, at message.Range, since kv.HLC, upToDate bool, fn func(string, kv.Record) error) error {
 	var names []string
 	if upToDate {
 		names, upToDate = r.store.LiveItems(own, at.Kind, at.From, at.Limit+1, since)
@@ -159,7 +159,7 @@ func (r *Replica) scanItems(own kv.Slot, at coordinator.Range, since kv.HLC, upT
 }
 
 // scores counts or lists members by their scores.
-func (r *Replica) scores(own kv.Slot, q kv.Scores, exact bool, found *coordinator.Found) (err error) {
+func (r *Replica) scores(own kv.Slot, q kv.Scores, exact bool, found *message.Found) (err error) {
 	if q.Limit > 0 {
 		found.Places, found.MorePlaces, err = r.places(own, q, exact)
 		return err
@@ -190,14 +190,14 @@ func (r *Replica) places(own kv.Slot, q kv.Scores, exact bool) (list []kv.Place,
 	return list, more, err
 }
 
-// Item implements [coordinator.Local].
+// Item implements [message.Local].
 func (r *Replica) Item(slot kv.Slot) (rec kv.Record, sure bool) {
 	rec, err := r.get(slot)
 	rec.Mine = kv.Mine{}
 	return rec, err == nil && (!rec.Absent() || !r.store.MayHold(slot)) && !r.standing.Doubted(slot.Partition, slot.Key.Leaf())
 }
 
-// Sum implements [coordinator.Local].
+// Sum implements [message.Local].
 func (r *Replica) Sum(own kv.Slot, kind kv.ItemKind) uint64 {
 	items, err := r.store.ItemsOf(own, kind)
 	if err != nil || items.Records > storage.MaxKept {
@@ -209,7 +209,7 @@ func (r *Replica) Sum(own kv.Slot, kind kv.ItemKind) uint64 {
 // allKinds are those that clients know.
 var allKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
 
-// Kinds implements [coordinator.Local].
+// Kinds implements [message.Local].
 func (r *Replica) Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bool) {
 	some, err := r.store.KindsOf(own, allKinds)
 	if err != nil {
@@ -232,7 +232,7 @@ func (r *Replica) Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bo
 }
 
 // pageOf is the page of a collection that is known as a whole.
-func pageOf(all []storage.Item, at coordinator.Range) (page coordinator.Page) {
+func pageOf(all []storage.Item, at message.Range) (page message.Page) {
 	for _, item := range all[at.Begin(len(all)):] {
 		switch {
 		case item.Name < at.From, at.To != "" && item.Name >= at.To:
@@ -250,7 +250,7 @@ var errPageEnd = errors.New("the page ends here")
 
 // lacks reports whether something was looked for and not found that the node may have had:
 // then the leaf must be compared with its trees, to know whether the disk has lost it.
-func (r *Replica) lacks(v ring.View, own kv.Slot, req coordinator.FetchRequest, reply *coordinator.FetchReply) bool {
+func (r *Replica) lacks(v ring.View, own kv.Slot, req message.FetchRequest, reply *message.FetchReply) bool {
 	if !reply.Holds() && r.store.MayHold(own) {
 		return true
 	}

@@ -5,7 +5,7 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/vclock"
@@ -13,7 +13,7 @@ import (
 
 // Value returns one external value. One that the disk has lost, or of which it
 // returns something else, is fetched anew soon: see [Config.Suspect].
-func (r *Replica) Value(req coordinator.ValueRequest) ([]byte, error) {
+func (r *Replica) Value(req message.ValueRequest) ([]byte, error) {
 	v, err := r.fenced(req.Fence.Digest)
 	if err != nil {
 		return nil, err

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/vclock"
@@ -18,10 +18,10 @@ func TestLostValue(t *testing.T) {
 	r := newRig(t, storage.Options{})
 	big := bytes.Repeat([]byte("big"), kv.InlineLimit)
 	rec, blob := written(kv.Record{}, 1, string(big), 3)
-	if err := r.put(coordinator.StoreRequest{Blobs: []kv.Blob{blob}}, rec); err != nil {
+	if err := r.put(message.StoreRequest{Blobs: []kv.Blob{blob}}, rec); err != nil {
 		t.Fatal(err)
 	}
-	req := coordinator.ValueRequest{Fence: r.fence(), Key: key, Dot: blob.Dot, Length: uint64(len(big)), Checksum: kv.Checksum(big)}
+	req := message.ValueRequest{Fence: r.fence(), Key: key, Dot: blob.Dot, Length: uint64(len(big)), Checksum: kv.Checksum(big)}
 	other := req
 	other.Dot.Counter++
 	if _, err := r.Value(other); !errors.Is(err, storage.ErrNotFound) || len(r.suspects) > 0 {
@@ -49,7 +49,7 @@ func TestLostValue(t *testing.T) {
 
 	// One that was replaced meanwhile is of no use.
 	next, _ := rec.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, rec.Clock, 1, func() vclock.Actor { return 3 }, time.Time{})
-	if err := r.put(coordinator.StoreRequest{}, next); err != nil {
+	if err := r.put(message.StoreRequest{}, next); err != nil {
 		t.Fatal(err)
 	}
 	if err := r.MendValue(t.Context(), key, rec.Live[0], big); err != nil {

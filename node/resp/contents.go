@@ -5,6 +5,7 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 )
@@ -87,7 +88,7 @@ func (e *execution) contents(ctx context.Context, words [][]byte) (answer []byte
 	}
 	answer = append(wire.AppendBool(nil, true), state...)
 	answer = wire.AppendString(append(answer, byte(next.Kind)), next.Name)
-	return coordinator.AppendOps(answer, ops), nil
+	return message.AppendOps(answer, ops), nil
 }
 
 // When a key is written. What is written first or next is a key that its bucket lacks, in one step or several.
@@ -104,7 +105,7 @@ const unfinished = "application/x-starling-unfinished-copy"
 // where the bucket lacked the key.
 func (e *execution) write(ctx context.Context, words [][]byte) (answer []byte, err error) {
 	key := kv.Key{Bucket: e.bucket, Name: string(words[0])}
-	ops, err := coordinator.DecodeOps(words[2])
+	ops, err := message.DecodeOps(words[2])
 	if when := string(words[1]); err == nil && when != writeAlways {
 		ops, err = e.lacking(ctx, key, ops, when == writeFirst)
 	}

@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 )
@@ -42,7 +43,7 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 		if !missing {
 			when = writeAlways
 		}
-		answer, err := c.run(ctx, to, programWrite, []byte(when), coordinator.AppendOps(nil, some))
+		answer, err := c.run(ctx, to, programWrite, []byte(when), message.AppendOps(nil, some))
 		if wrote := err == nil && answer[0] == 1; !wrote || len(ops) == 0 {
 			return wrote, err
 		}
@@ -78,7 +79,7 @@ func (c Copier) Fill(ctx context.Context, key kv.Key, f Fill) (wrote bool, err e
 				some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: f.Expires})
 			}
 		}
-		answer, err := c.run(ctx, key, programWrite, []byte(when), coordinator.AppendOps(nil, some))
+		answer, err := c.run(ctx, key, programWrite, []byte(when), message.AppendOps(nil, some))
 		if err != nil || answer[0] != 1 {
 			return false, err
 		}
@@ -164,7 +165,7 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool
 		if from.Kind != 0 && now != state {
 			return k, false, nil
 		}
-		ops, err := coordinator.DecodeOps(rd.Rest())
+		ops, err := message.DecodeOps(rd.Rest())
 		if err = cmp.Or(rd.Err(), err); err != nil {
 			return k, false, err
 		}

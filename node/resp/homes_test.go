@@ -8,6 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
 )
 
 // known are the properties of buckets, as a node knows them.
@@ -29,7 +30,7 @@ func tableWith(t *testing.T, name string, c bucket.Change) bucket.Table {
 
 // Properties of the bucket go before settings of the port, and homes before both.
 func TestOptionsOfADatabase(t *testing.T) {
-	two, all, one := coordinator.Exactly(2), coordinator.All, coordinator.One
+	two, all, one := quorum.Exactly(2), coordinator.All, coordinator.One
 	wAll, nR := bucket.Properties{W: "all"}, bucket.Properties{N: 3, R: "2"}
 	for name, c := range map[string]struct {
 		settings Settings

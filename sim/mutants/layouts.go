@@ -13,14 +13,14 @@ func layouts() []planted {
 		{
 			name: "quorums in the newest layout alone", breaks: "while two layouts are active, w and r owners of each answer",
 			scene: "moved",
-			file:  "coordinator/tally.go",
+			file:  "coordinator/quorum/tally.go",
 			old:   "	t.Votes = t.voteBuffer[:0]\n",
 			new:   "	t.Votes, t.groups = t.voteBuffer[:0], groups[:1]\n",
 		},
 		{
 			name: "one quorum over the union", breaks: "w and r are asked of each layout, not of all owners together",
 			scene: "moved",
-			file:  "coordinator/tally.go",
+			file:  "coordinator/quorum/tally.go",
 			old:   "	t.Votes = t.voteBuffer[:0]\n",
 			new:   "	t.Votes, t.groups = t.voteBuffer[:0], [][]kv.NodeID{t.Owners()}\n",
 		},

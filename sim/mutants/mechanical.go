@@ -21,7 +21,7 @@ import (
 // must be noticed: the merge, the quorum, the token and the record codec.
 func targets() []string {
 	return []string{
-		"kv/record.go", "vclock/set.go", "vclock/clock.go", "vclock/token.go", "coordinator/tally.go", "kv/codec.go",
+		"kv/record.go", "vclock/set.go", "vclock/clock.go", "vclock/token.go", "coordinator/quorum/tally.go", "kv/codec.go",
 	}
 }
 

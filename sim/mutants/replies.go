@@ -8,7 +8,7 @@ func earlyReplies() []planted {
 		{
 			name: "a listing skips the log record of its bucket", breaks: listed,
 			pkg: sim, test: linearizable,
-			file: "coordinator/list.go",
+			file: "coordinator/internal/list/list.go",
 			old:  "name > after && strings.HasPrefix(name, l.Prefix)",
 			new:  "name > after && strings.HasPrefix(name, l.Prefix) && false",
 		},
@@ -22,14 +22,14 @@ func earlyReplies() []planted {
 		{
 			name: "steps of a tag are acknowledged early", breaks: listed,
 			pkg: sim, test: linearizable,
-			file: "coordinator/list.go",
+			file: "coordinator/internal/list/list.go",
 			old:  "return key.Log() == key.Own() ||",
 			new:  "return true ||",
 		},
 		{
 			name: "a monotonic read skips the log record", breaks: "a quorum read shows every acknowledged write",
 			pkg: sim, test: linearizable,
-			file: "coordinator/get.go",
+			file: "coordinator/internal/read/get.go",
 			old:  "g.atomic = g.inGroup &&",
 			new:  "g.atomic = g.inGroup && !g.Monotonic &&",
 		},
@@ -43,7 +43,7 @@ func earlyReplies() []planted {
 		{
 			name: "a step is acknowledged before its home has stored it", breaks: "the next request at the home sees every earlier step",
 			pkg: sim, test: linearizable,
-			file: "coordinator/grouplog.go",
+			file: "coordinator/internal/home/grouplog.go",
 			old:  "l.mayReplyEarly() && l.applyLocally()",
 			new:  "l.mayReplyEarly()",
 		},

@@ -5,7 +5,7 @@ func estimates() []planted {
 	return []planted{
 		{
 			name: "a survey of the owners that the read asks", breaks: "a survey asks all owners, and answers for each r",
-			file: "coordinator/whatif_reads.go",
+			file: "coordinator/internal/read/sampling.go",
 			old:  "c.ReadOrder(p, c.Locality(p.View))",
 			new:  "c.ReadOrder(p, c.Locality(p.View))[:s.R]",
 			pkg:  "./coordinator", test: "TestSurveyAsksAllOwners",
@@ -33,7 +33,7 @@ func estimates() []planted {
 		},
 		{
 			name: "a write is timed until its count", breaks: "all owners of a write are timed",
-			file: "coordinator/whatif_writes.go",
+			file: "coordinator/internal/write/sampling.go",
 			old:  "len(t.open) == 0 {",
 			new:  "len(t.owners)-len(t.open) == t.write.W {",
 			pkg:  "./coordinator", test: "TestWritesTimeAllOwners",
@@ -61,7 +61,7 @@ func estimates() []planted {
 		},
 		{
 			name: "a survey teaches latencies", breaks: "a survey changes nothing that reads go by",
-			file: "coordinator/whatif_reads.go",
+			file: "coordinator/internal/read/sampling.go",
 			old:  "		c.Spawn(func() {",
 			new:  "		for _, r := range replies {\n			c.Latencies.Observe(r.From, r.took, r.Err == nil)\n		}\n		c.Spawn(func() {",
 			pkg:  "./coordinator", test: "TestSurveyChangesNothing",

@@ -1,0 +1,55 @@
+package fanout
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+)
+
+// send tells a node that is behind what it lacks, once; one that knows more is
+// for the request to learn from.
+func TestSend(t *testing.T) {
+	old := layoutOf(t, 1, nil, member(0))
+	behind, mine := viewOf(t, old), viewOf(t, old, layoutOf(t, 2, old, member(0), member(1)))
+	p, err := quorum.NewPlan(mine, key, 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	ahead, err := mine.Retire(old.Hash())
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, tt := range []struct {
+		name  string
+		first error
+		then  error
+		calls int
+		newer bool
+	}{
+		{"well", nil, nil, 1, false},
+		{"behind", message.MarkNotRun(&message.StaleViewError{View: behind}), nil, 2, false},
+		{"behind and stays so", message.MarkNotRun(&message.StaleViewError{View: behind}), &message.StaleViewError{View: behind}, 2, false},
+		{"ahead", message.MarkNotRun(&message.StaleViewError{View: ahead}), nil, 1, true},
+		{"behind, then ahead", message.MarkNotRun(&message.StaleViewError{View: behind}), &message.StaleViewError{View: ahead}, 2, true},
+		{"another error", errConnLost, nil, 1, false},
+	} {
+		calls := 0
+		_, err := Call(p, func(f message.Fence) (struct{}, error) {
+			if calls++; f.Digest != mine.Digest() || (len(f.Full) > 0) != (calls == 2) {
+				t.Errorf("%s: call %d under %+v", tt.name, calls, f)
+			}
+			if calls == 1 {
+				return struct{}{}, tt.first
+			}
+			return struct{}{}, tt.then
+		})
+		if calls != tt.calls || (message.NewerView(p, err) != nil) != tt.newer {
+			t.Errorf("%s: %d calls, %v", tt.name, calls, err)
+		}
+		if want := tt.then; calls == 2 && !errors.Is(err, want) {
+			t.Errorf("%s: %v, want %v", tt.name, err, want)
+		}
+	}
+}

@@ -1,0 +1,159 @@
+package fanout
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Defaults apply where a request chooses nothing.
+type Defaults struct {
+	N       int
+	R, W    quorum.Count
+	Timeout time.Duration
+}
+
+// BucketOf returns what is known of the bucket of a key.
+func (c *Pool) BucketOf(key kv.Key) (bucket.Entry, error) {
+	if c.Bucket == nil {
+		return bucket.Entry{}, nil
+	}
+	return c.Bucket(key.Bucket)
+}
+
+// CheckBucket says what is wrong with properties, and whether reads see what was written
+// before where both choose nothing else: r + w > n.
+func (d Defaults) CheckBucket(p bucket.Properties) (strict bool, err error) {
+	n := cmp.Or(p.N, d.N)
+	r, err := parseBucketCount("r", p.R, n, d.R)
+	if err != nil {
+		return false, err
+	}
+	w, err := parseBucketCount("w", p.W, n, d.W)
+	switch {
+	case err != nil:
+		return false, err
+	case p.N < 0 || p.N > kv.MaxN:
+		return false, message.BadRequest("n=%d: use 1 to %d replicas", p.N, kv.MaxN)
+	case p.TTL != 0 && (p.TTL < message.MinTTL || p.TTL > message.MaxTTL):
+		return false, message.BadRequest("ttl=%v: a time to live is %v to 10 years", p.TTL, message.MinTTL)
+	case p.MaxValue < 0 || p.MaxValue > message.ObjectBytes:
+		return false, message.BadRequest("max_value=%d: use 1 to %d bytes", p.MaxValue, message.ObjectBytes)
+	case p.MaxSiblings < 0 || p.MaxSiblings > message.SiblingsMax:
+		return false, message.BadRequest("max_siblings=%d: use 1 to %d", p.MaxSiblings, message.SiblingsMax)
+	}
+	return r.Overlaps(w, n), nil
+}
+
+// CheckHome refuses properties with which no owner could decide alone about a key.
+func (d Defaults) CheckHome(p bucket.Properties) error {
+	n := cmp.Or(p.N, d.N)
+	w, err := parseBucketCount("w", p.W, n, d.W)
+	if err == nil && (w.ByZone() || !w.Overlaps(w, n)) {
+		err = message.BadRequest("w=%v: in a bucket with homes a quorum of all owners stores each write: use w=quorum or all", w)
+	}
+	return err
+}
+
+// parseBucketCount reads a count of a bucket, in which n may be the cluster's.
+func parseBucketCount(what, text string, n int, otherwise quorum.Count) (quorum.Count, error) {
+	if text == "" {
+		return cmp.Or(otherwise, quorum.Quorum), nil
+	}
+	c, err := quorum.ParseCount(text)
+	if err != nil {
+		return c, message.BadRequest("%s=%v", what, err)
+	}
+	if c.IsNumber() && c.Number() > n {
+		return c, message.BadRequest("%s=%d asks for more answers than n=%d has replicas: lower %s or raise n", what, c.Number(), n, what)
+	}
+	return c, nil
+}
+
+// resolveCount is how many replicas answer: what a request asks for, else its bucket, else the
+// cluster.
+func (c *Pool) resolveCount(asked quorum.Count, ofBucket string, otherwise quorum.Count) (quorum.Count, error) {
+	if asked == (quorum.Count{}) && ofBucket != "" {
+		var err error
+		if asked, err = quorum.ParseCount(ofBucket); err != nil {
+			return asked, &kv.Error{
+				Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+				Message: fmt.Sprintf("the bucket's requests ask for %s replicas, which this node's release does not know: "+
+					"upgrade the node, or choose r and w in the request", ofBucket),
+			}
+		}
+	}
+	return c.bindZone(cmp.Or(asked, otherwise, quorum.Quorum)), nil
+}
+
+// ResolveOptions checks a request at the door and fills in defaults, so that what is
+// forwarded means the same on nodes with other defaults.
+func (c *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, error) {
+	if err := key.Validate(); err != nil {
+		return o, message.BadRequest("%v", err)
+	}
+	b, err := c.BucketOf(key)
+	if err != nil {
+		return o, err
+	}
+	if o.N == 0 {
+		o.N = cmp.Or(b.N, c.Defaults.N)
+	}
+	if o.N < 1 || o.N > kv.MaxN {
+		return o, message.BadRequest("n=%d: use 1 to %d replicas", o.N, kv.MaxN)
+	}
+	if o.R, err = c.resolveCount(o.R, b.R, c.Defaults.R); err != nil {
+		return o, err
+	}
+	if o.W, err = c.resolveCount(o.W, b.W, c.Defaults.W); err != nil {
+		return o, err
+	}
+	if o.Timeout == 0 {
+		o.Timeout = c.Defaults.Timeout
+	}
+	if o.Timeout < 0 || o.Timeout > message.MaxTimeout {
+		return o, message.BadRequest("timeout=%v: use more than 0 and at most %v", o.Timeout, message.MaxTimeout)
+	}
+	return o, nil
+}
+
+// bindZone returns c for this node's zone, if it is a local quorum: whoever may
+// coordinate the request is asked for the same.
+func (c *Pool) bindZone(count quorum.Count) quorum.Count {
+	if count == quorum.LocalQuorum {
+		self, _ := c.Cluster.View().Member(c.Self)
+		return quorum.LocalQuorumIn(self.Zone)
+	}
+	return count
+}
+
+// CheckItemSupport returns nil if all members know what items are.
+func (c *Pool) CheckItemSupport(ctx context.Context) error {
+	if c.Typed == nil {
+		return nil
+	}
+	return c.Typed(ctx)
+}
+
+// CheckLongNames refuses operations on items with long names until all members can store them.
+func (c *Pool) CheckLongNames(ctx context.Context, ops []message.Op) error {
+	if c.Large == nil || !hasLongNames(ops) {
+		return nil
+	}
+	return c.Large(ctx)
+}
+
+func hasLongNames(ops []message.Op) bool {
+	for i := range ops {
+		if ops[i].Item.HasLongName() {
+			return true
+		}
+	}
+	return false
+}

@@ -1,0 +1,350 @@
+package home
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/internal/write"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+)
+
+// This file has a home catch up: it merges a key's records from a quorum into its own store, and writes back those that differ.
+// The records keep their versions, as they do in any repair.
+
+// catchUp has this node hold all that a quorum holds of the key. It reports whether that may be more
+// than before.
+func (d *decision) catchUp(ctx context.Context) (more bool, err error) {
+	if running := d.homes.catchUps.find(d.catchUpID()); running != nil {
+		return true, running.wait(ctx, d)
+	}
+	found, err := d.readQuorum(ctx, &message.Under{Counts: message.ItemKinds})
+	if err != nil {
+		return false, err
+	}
+	unlike := differingKinds(&found)
+	if !found.HasReplyFrom(d.Self) {
+		unlike = message.ItemKinds
+	}
+	if len(unlike) == 0 && len(found.StaleOwners()) == 0 {
+		d.homes.markCaughtUp(d.key, d.number)
+		return false, nil
+	}
+	return true, d.shareCatchUp(ctx, unlike)
+}
+
+// A catchUp copies the records of one key on which the replicas differ. For a large collection that takes longer than a
+// request may wait, so it runs in a goroutine of the coordinator, and every request for the key waits for the same one.
+// It needs no turn at the key, because it does only what a repair may do at any time.
+type catchUp struct {
+	done chan struct{} // closed once err is set
+	err  error
+}
+
+type catchUpID struct {
+	term *term
+	key  kv.Key
+}
+
+func (d *decision) catchUpID() catchUpID { return catchUpID{d.term, d.key} }
+
+// catchUps holds the running catch-ups. The zero value is ready, and safe for concurrent use.
+type catchUps struct {
+	mu      sync.Mutex
+	running map[catchUpID]*catchUp
+}
+
+// maxCatchUps bounds the catch-ups that outlive their requests.
+const maxCatchUps = 1024
+
+func (c *catchUps) find(id catchUpID) *catchUp {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return c.running[id]
+}
+
+// join returns the catch-up with the given id, or nil if there is no room for it. If isNew, the caller must run and finish it.
+func (c *catchUps) join(id catchUpID) (job *catchUp, isNew bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if job = c.running[id]; job != nil || len(c.running) >= maxCatchUps {
+		return job, false
+	}
+	if c.running == nil {
+		c.running = make(map[catchUpID]*catchUp)
+	}
+	job = &catchUp{done: make(chan struct{})}
+	c.running[id] = job
+	return job, true
+}
+
+func (c *catchUps) finish(id catchUpID, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.running[id].err = err
+	close(c.running[id].done)
+	delete(c.running, id)
+}
+
+// shareCatchUp starts or joins the catch-up of the key, and waits for it.
+func (d *decision) shareCatchUp(ctx context.Context, kinds []kv.ItemKind) error {
+	id := d.catchUpID()
+	job, isNew := d.homes.catchUps.join(id)
+	if job == nil {
+		return d.copyKey(ctx, kinds)
+	}
+	if isNew {
+		own := &decision{Sequencer: d.Sequencer, pl: d.pl, key: d.key, term: d.term, number: d.number}
+		run := func() { own.homes.catchUps.finish(id, own.blameRivals(own.copyKey(own.Lifetime, kinds))) }
+		if !d.Spawn(run) {
+			d.homes.catchUps.finish(id, fanout.ErrShuttingDown)
+		}
+	}
+	return job.wait(ctx, d)
+}
+
+// wait returns the result of the catch-up, or errStillCopying if the request ends first.
+func (c *catchUp) wait(ctx context.Context, d *decision) error {
+	select {
+	case <-c.done:
+		d.awaitTurn()
+		return c.err
+	case <-ctx.Done():
+		return errStillCopying
+	}
+}
+
+var errStillCopying = &kv.Error{
+	Code: kv.CodeTimeout, Outcome: kv.NotApplied, RetryAfter: time.Second,
+	Message: "the new home of the key is still copying it from the other replicas, and nothing was done: try again",
+}
+
+// readPage is [decision.readQuorum] with a timeout of its own. A catch-up has no deadline, but each of its calls does.
+func (d *decision) readPage(ctx context.Context, under *message.Under) (read.Result, error) {
+	if d.homes.findTerm(d.pl.Partition, d.number) == nil {
+		return read.Result{}, errDeposed
+	}
+	ctx, cancel := d.WithTimeout(ctx, d.Defaults.Timeout)
+	defer cancel()
+	return d.readQuorum(ctx, under)
+}
+
+// copyKey copies the key's own record, and the items of some kinds on which replicas differ: from then on a quorum has them.
+func (d *decision) copyKey(ctx context.Context, kinds []kv.ItemKind) error {
+	if err := d.copyRecords(ctx, nil); err != nil {
+		return err
+	}
+	for _, kind := range kinds {
+		alike, err := d.copyRecent(ctx, kind)
+		if err == nil && !alike {
+			err = d.eachPage(ctx, kind, func(found *read.Result, names []string) error {
+				return d.copyDiffering(ctx, found, itemsOf(kind, names), func(i int) read.Result { return resultOfItem(found, names[i]) })
+			})
+		}
+		if err != nil {
+			return err
+		}
+	}
+	d.homes.markCaughtUp(d.key, d.number)
+	return nil
+}
+
+// copyRecent takes the items of a kind that owners have stored last, and reports whether the owners then hold the same.
+// To read all items of a long queue would stop it for seconds.
+func (d *decision) copyRecent(ctx context.Context, kind kv.ItemKind) (alike bool, err error) {
+	found, err := d.readPage(ctx, &message.Under{Ranges: []message.Range{{Kind: kind, Limit: message.MaxItems}}, Recent: true})
+	if err != nil {
+		return false, err
+	}
+	names, _, _ := found.ListNames(0)
+	for some := range slices.Chunk(itemsOf(kind, names), recentAtOnce) {
+		found, err := d.readPage(ctx, &message.Under{Items: some})
+		if err == nil {
+			err = d.copyDiffering(ctx, &found, some, func(i int) read.Result { return found.RecordAt(i + 1) })
+		}
+		if err != nil {
+			return false, err
+		}
+	}
+	if found, err = d.readPage(ctx, &message.Under{Counts: []kv.ItemKind{kind}}); err != nil || quorumMatches(&found, d.Self) {
+		return err == nil, err
+	}
+	// An owner that is far behind may have answered first.
+	q := d.quorumRequest(&message.Under{Counts: []kv.ItemKind{kind}})
+	q.Need, q.Hedge, q.AwaitAll = quorum.All, message.HedgeAll, true
+	q.Timeout = func(context.Context) time.Duration { return fanout.WatchDelay }
+	found, err = d.Collect(ctx, d.pl, q)
+	return err == nil && quorumMatches(&found, d.Self), err
+}
+
+// recentAtOnce keeps an answer below some MiB.
+const recentAtOnce = message.MaxOps / 2
+
+// copyDiffering stores again those of the items on which the owners differ. of returns the findings on each.
+func (d *decision) copyDiffering(ctx context.Context, found *read.Result, items []message.Item, of func(i int) read.Result) error {
+	var unlike []message.Item
+	size := 0
+	for i, item := range items {
+		if one := of(i); len(one.StaleOwners()) > 0 || !found.HasReplyFrom(d.Self) {
+			unlike, size = append(unlike, item), size+4*item.Of(d.key).Size()+kv.SizeHint(one.Merged)
+		}
+		if len(unlike) > 0 && (i == len(items)-1 || len(unlike) == message.MaxOps-1 || size > roundBytes) {
+			if err := d.copyRecords(ctx, unlike); err != nil {
+				return err
+			}
+			unlike, size = nil, 0
+		}
+	}
+	return nil
+}
+
+// eachPage calls do with what a quorum holds of the items of a kind, page by page.
+func (d *decision) eachPage(ctx context.Context, kind kv.ItemKind, do func(found *read.Result, names []string) error) error {
+	for from, more := "", true; more; {
+		found, err := d.readPage(ctx, &message.Under{Ranges: []message.Range{{Kind: kind, From: from, Limit: message.MaxOps}}})
+		if err != nil {
+			return err
+		}
+		names, end, cut := found.ListNames(0)
+		if at, there := slices.BinarySearch(names, end); cut && there {
+			names = names[:at+1]
+		}
+		if err := do(&found, names); err != nil {
+			return err
+		}
+		from, more = end+"\x00", cut
+	}
+	return nil
+}
+
+func itemsOf(kind kv.ItemKind, names []string) []message.Item {
+	items := make([]message.Item, len(names))
+	for i, name := range names {
+		items[i] = message.Item{Kind: kind, Name: name}
+	}
+	return items
+}
+
+// copyRecords merges the key's own record and some items from a quorum, and stores them on a quorum that includes this node.
+func (d *decision) copyRecords(ctx context.Context, items []message.Item) error {
+	ctx, cancel := d.WithTimeout(ctx, d.Defaults.Timeout)
+	defer cancel()
+	ops := append(make([]message.Op, 0, 1+len(items)), message.Op{Verb: message.VerbResend})
+	for _, i := range items {
+		ops = append(ops, message.Op{Verb: message.VerbResend, Item: i})
+	}
+	in := write.Request{
+		Put: message.Put{Options: message.Options{N: d.pl.N, W: quorum.Quorum}, Key: d.key, Ops: ops}, Width: max(d.pl.N, d.pl.MaxN), Fresh: true,
+	}
+	in.Home, in.IsCopy = d, true
+	s, err := d.AssignAfterRead(ctx, d.pl, in, d.quorumRequest(in.ItemsToRead()))
+	if err != nil || len(s.Changes) == 0 {
+		return err
+	}
+	if _, err = s.Run(ctx); err != nil {
+		return message.NotStarted(err)
+	}
+	return d.awaitLocalCommit(s)
+}
+
+// differingKinds lists the kinds of whose items the owners do not hold the same.
+func differingKinds(f *read.Result) (kinds []kv.ItemKind) {
+	for i, sum := range f.ItemSums() {
+		if !sum.Known {
+			kinds = append(kinds, message.ItemKinds[i])
+		}
+	}
+	return kinds
+}
+
+// quorumMatches reports whether a quorum holds the same items as a node, of the one kind that was counted.
+func quorumMatches(f *read.Result, id kv.NodeID) bool {
+	counted := func(r read.Reply) bool {
+		return r.Err == nil && r.Standing && r.Under != nil && len(r.Under.Counts) == 1 && r.Under.Counts[0].Known
+	}
+	own := slices.IndexFunc(f.Replies, func(r read.Reply) bool { return r.From == id && counted(r) })
+	t := f.Plan.NewTally(quorum.Quorum)
+	for _, r := range f.Replies {
+		if own >= 0 && counted(r) && r.Under.Counts[0].Alike(f.Replies[own].Under.Counts[0].Items) {
+			t.Yes(r.From)
+		}
+	}
+	return t.Progress() == quorum.Reached
+}
+
+// resultOfItem returns the findings on an item of the first range.
+func resultOfItem(f *read.Result, name string) read.Result {
+	return f.Project(func(h *message.Found) kv.Record { return h.Pages[0].FindRecord(name) })
+}
+
+// A new home need not catch up with a key whose Merkle leaf is the same on a quorum that includes the home. It compares
+// the leaves once per term and bucket. Each bucket needs its own comparison: the quorum depends on the bucket's n, and
+// replicas accept writes without a home until a home has sent them a request for that bucket.
+
+// leafSet is a set of leaves of a partition's Merkle tree.
+type leafSet [merkle.Leaves / 64]uint64
+
+func (s *leafSet) add(leaf uint8) { s[leaf/64] |= 1 << (leaf % 64) }
+
+func (s *leafSet) has(leaf uint8) bool { return s[leaf/64]>>(leaf%64)&1 != 0 }
+
+// compareLeaves makes sure that the term has compared the leaves for the request's bucket.
+func (d *decision) compareLeaves(ctx context.Context) error {
+	t, name := d.term, d.key.Bucket
+	if _, compared := t.bucketState(name); compared {
+		return nil
+	}
+	d.awaitTurn()
+	mine := *d // the request may go on, and change d, before the goroutine has begun
+	compared := d.homes.flights.DoChan(fmt.Sprint(t.partition, t.number, " ", name), func() (any, error) {
+		equal := mine.findEqualLeaves(mine.Lifetime)
+		t.mu.Lock()
+		defer t.mu.Unlock()
+		t.buckets[name] = bucketInTerm{equal: equal, since: time.Now()}
+		return equal, nil
+	})
+	select {
+	case <-compared:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// findEqualLeaves returns the leaves in which this node holds the same as a quorum. It returns none if the replicas do
+// not reply soon, or while n or the layout changes: the home then catches up with each key when it is used.
+func (d *decision) findEqualLeaves(ctx context.Context) (equal leafSet) {
+	if len(d.pl.Groups) > 1 || d.pl.MaxN != 0 {
+		return equal
+	}
+	ctx, cancel := d.WithTimeout(ctx, fanout.HomeDiskTimeout)
+	defer cancel()
+	found, err := d.Collect(ctx, d.pl, d.quorumRequest(&message.Under{Leaves: uint8(d.pl.N)}))
+	if err != nil {
+		return equal
+	}
+	var all [][]merkle.Node
+	here := false
+	for _, r := range found.Replies {
+		if r.Err == nil && r.Standing && r.Under != nil && len(r.Under.Leaves) == merkle.Leaves {
+			all, here = append(all, r.Under.Leaves), here || r.From == d.Self
+		}
+	}
+	for leaf := 0; here && leaf < merkle.Leaves; leaf++ {
+		same := true
+		for _, other := range all[1:] {
+			same = same && other[leaf] == all[0][leaf]
+		}
+		if same {
+			equal.add(uint8(leaf))
+		}
+	}
+	return equal
+}

@@ -1,0 +1,112 @@
+package home
+
+import (
+	"context"
+	"errors"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/kv"
+)
+
+// homeHasLargeStep reports whether the home of a key says that it is working on a large step.
+func (c *Sequencer) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
+	home := c.HomeOf(key)
+	if home == 0 || ctx.Err() != nil {
+		return false
+	}
+	if home == c.Self {
+		return c.Progress()&fanout.LargeStepFlag != 0
+	}
+	ctx, cancel := c.WithTimeout(ctx, fanout.SilenceLimit)
+	defer cancel()
+	progress, err := fanout.Await(func(done func(uint64, error)) { c.Replicas.Progress(ctx, home, done) })
+	return err == nil && progress&fanout.LargeStepFlag != 0
+}
+
+// Progress returns how many reads and writes this node has completed on a quorum as a home. Other
+// nodes keep waiting for a slow home while the number grows.
+func (c *Sequencer) Progress() uint64 {
+	if c.homes.largeSteps.Load() > 0 && c.Local.Stalled() < fanout.HomeDiskTimeout {
+		return c.homes.progress.Add(1) | fanout.LargeStepFlag
+	}
+	return c.homes.progress.Load()
+}
+
+// errUnresponsive ends the wait for a node that its monitor has given up.
+var errUnresponsive = errors.New("the home of the key does not respond")
+
+// receiveFrom waits for a result that depends on a node. It fails if ctx ends, or with errUnresponsive.
+func receiveFrom[T any](ctx context.Context, c *Sequencer, id kv.NodeID, result <-chan T) (got T, err error) {
+	timer := c.AcquireTimer(fanout.HomeDelay(ctx))
+	defer c.ReleaseTimer(timer)
+	select {
+	case got = <-result:
+		return got, nil
+	case <-timer.C:
+	}
+	m := c.Watch(ctx, id)
+	defer c.Unwatch(m, false)
+	select {
+	case got = <-result:
+		return got, nil
+	case <-m.Failed:
+		return got, errUnresponsive
+	case <-ctx.Done():
+		return got, ctx.Err()
+	}
+}
+
+// callHome has the home carry out a request that another node has sent here, and waits for the reply. The
+// home is usually this node. If it is another, this node must watch it, because the sender watches only this one.
+func callHome[T any](ctx context.Context, c *Sequencer, home kv.NodeID, call func(done func(T, error))) (T, error) {
+	if home == c.Self {
+		return fanout.Await(call)
+	}
+	calls := fanout.NewCalls[kv.NodeID, T](c.Pool, 1)
+	call(calls.Expect(home))
+	reply, err := receiveFrom(ctx, c, home, calls.Results)
+	if err != nil {
+		return reply.Value, err
+	}
+	return reply.Value, asBusy(reply.Err)
+}
+
+// busyPrefix begins the message of a home that works, but has no room for a request. Senders go by it. They
+// leave a home that reports any other overload, because that is how a home reports a disk that hangs.
+const busyPrefix = "the home of the key is busy"
+
+var errBusyHome = &kv.Error{
+	Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
+	Message: busyPrefix + ", and nothing was done: try again, or send fewer requests concurrently",
+}
+
+// asBusy returns errBusyHome in place of [message.ErrOverloaded], and any other error as it is.
+func asBusy(err error) error {
+	if errors.Is(err, message.ErrOverloaded) {
+		return errBusyHome
+	}
+	return err
+}
+
+// markBusy rewrites the error with which this home refuses a request for lack of room, so that the sender keeps the home.
+// A queue that is full because the disk hangs does not count.
+func (c *Sequencer) markBusy(err error) error {
+	e, ours := errors.AsType[*kv.Error](err)
+	if !ours || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || c.Avoids(c.Self) {
+		return err
+	}
+	if e != fanout.ErrQueueFull && c.Local.Stalled() >= fanout.HomeDiskTimeout {
+		return err
+	}
+	busy := *e
+	busy.Message = busyPrefix + ": " + e.Message
+	return &busy
+}
+
+// isBusyHome reports whether e comes from a home that works, but had no room or no time for a request.
+func isBusyHome(e *kv.Error) bool {
+	return e.Code == kv.CodeTimeout || strings.HasPrefix(e.Message, busyPrefix)
+}

@@ -1,0 +1,31 @@
+package home
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/internal/write"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+)
+
+func TestFailuresNameNodes(t *testing.T) {
+	pl, err := quorum.NewPlan(viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2))), cart, 3)
+	if err != nil {
+		t.Fatal(err)
+	}
+	id := member(1).ID
+	refused := message.MarkNotRun(fmt.Errorf("call to node %v not run: %w", id, errConnRefused))
+	e := &homeCall[int]{
+		Sequencer: &Sequencer{Writer: &write.Writer{Reader: new(read.Reader)}}, home: true, attempts: []attemptState[int]{{owner: id}},
+	}
+	e.recordOutcome(pl, fanout.Outcome[int, int]{Err: refused})
+	for _, text := range []string{pl.Failure(id, refused).Reason, e.exhaustedError(t.Context()).Error()} {
+		if !strings.Contains(text, "call to node n2 not run") {
+			t.Errorf("the error does not name n2: %s", text)
+		}
+	}
+}

@@ -1,0 +1,414 @@
+package home
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/list"
+	"github.com/starling-kv/starling/coordinator/internal/write"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+)
+
+// A groupLog commits the steps of one group and applies them; see DESIGN.md. It exists while the group is busy, and one
+// goroutine runs it. That goroutine has one round in flight at a time. A round commits the steps that have queued up and
+// stores the data records of the round before, so a busy group needs one round per batch of steps.
+type groupLog struct {
+	*Sequencer
+
+	term  *term
+	key   kv.Key        // of the log record
+	woken chan struct{} // holds a token after a step was queued
+	queue []*logStep    // guarded by term.mu
+
+	// Only the log's goroutine uses these:
+	pending   []kv.PendingWrite // committed, and not yet stored on a quorum
+	committed []*logStep        // the steps whose replies wait for the pending writes
+	last      *logStep          // the latest committed step: applies and trims use its options
+	untrimmed bool              // the log record lists writes that a quorum has stored
+	applyNext bool              // the next round takes no steps
+}
+
+// logStep is one atomic change that waits for a round.
+type logStep struct {
+	home   *decision
+	opts   message.Options
+	keys   []kv.Key // the records that decide is given
+	size   int      // an estimate, in bytes
+	frees  bool     // the step only removes data, so a full disk may take it
+	adopts bool     // the step is a takeover: it is never refused for its size or for the state of the log
+	// decide returns the records that the step changes. It is called in the store's serial order, and again
+	// in a later round if the changes do not fit.
+	decide func(message.Held) ([]message.Made, error)
+
+	mu       sync.Mutex // held during decide
+	accepted bool       // the changes are in the log record
+	dropped  bool       // the request has ended: decide must not be called
+
+	done chan struct{}    // closed once the fields below are set
+	acks *write.Broadcast // of the round that committed the step; nil if it changed nothing
+	err  error
+}
+
+func (s *logStep) finish(err error) {
+	s.err = err
+	close(s.done)
+}
+
+// drop keeps a step from being decided, and reports whether it was accepted before.
+func (s *logStep) drop() (accepted bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.dropped = true
+	return s.accepted
+}
+
+// sharesRoundWith reports whether one round can serve both steps.
+func (s *logStep) sharesRoundWith(o *logStep) bool {
+	a, b := &s.home.pl, &o.home.pl
+	return s.opts.W == o.opts.W && s.opts.Durability == o.opts.Durability &&
+		a.View.Digest() == b.View.Digest() && a.N == b.N && a.Widths == b.Widths
+}
+
+const (
+	// roundBytes bounds the steps that one round batches, and the pending writes that it applies beside them.
+	roundBytes = 192 << 10
+	// applyBytes bounds the pending writes that one round applies. A replica stores a round in one transaction.
+	applyBytes = 512 << 10
+	// largeStepBytes is the size from which on a step needs many rounds, and may outlast its request.
+	largeStepBytes = 4 * applyBytes
+	// lingerTime is how long the log waits for another step, whose round applies and trims at no extra cost.
+	lingerTime = 2 * time.Millisecond
+)
+
+// commitStep queues a step, and returns once it is committed and this node has stored its data records. The caller holds its
+// seats until then, so whoever gets a key to itself finds all earlier changes of that key in this node's store.
+func (d *decision) commitStep(ctx context.Context, s *logStep) error {
+	s.home, s.done = d, make(chan struct{})
+	if !d.enqueue(s) {
+		return message.MarkNotRun(fanout.ErrClosed)
+	}
+	select {
+	case <-s.done:
+		d.awaitTurn() // a round ends all of its steps together
+		return s.err
+	case <-ctx.Done():
+	}
+	// A large step may take longer than any request may. If the term ended now, the next one would begin to apply the
+	// step again, and end in the same way. Each of its rounds has a deadline of its own.
+	if s.size > largeStepBytes {
+		<-s.done
+		return s.err
+	}
+	if !s.drop() {
+		return fanout.ErrQueueTimeout
+	}
+	d.homes.endTerm(d.pl.Partition, d.number) // the seats are released while the step is in flight
+	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
+}
+
+// enqueue adds a step to its group's log, and starts the log if it is idle. It returns false if the node is shutting down.
+func (d *decision) enqueue(s *logStep) bool {
+	key, t := d.key.Log(), d.term
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if l := t.logs[key]; l != nil {
+		l.queue = append(l.queue, s)
+		select {
+		case l.woken <- struct{}{}:
+		default:
+		}
+		return true
+	}
+	l := &groupLog{Sequencer: d.Sequencer, term: t, key: key, woken: make(chan struct{}, 1), queue: []*logStep{s}}
+	if !d.Spawn(l.run) {
+		return false
+	}
+	t.logs[key] = l
+	return true
+}
+
+// run runs rounds until nothing is left to do.
+func (l *groupLog) run() {
+	for {
+		steps, idle := l.takeSteps()
+		switch {
+		case idle:
+			return
+		case len(steps) > 0:
+			l.commitSteps(steps)
+		case l.awaitStep():
+		case len(l.pending) > 0:
+			l.applyPending()
+		default:
+			l.trim()
+		}
+	}
+}
+
+// takeSteps returns the steps of the next round. If there is no work at all, it removes the log and reports that it is idle.
+func (l *groupLog) takeSteps() (steps []*logStep, idle bool) {
+	l.term.mu.Lock()
+	defer l.term.mu.Unlock()
+	if len(l.queue) == 0 && len(l.pending) == 0 && !l.untrimmed {
+		delete(l.term.logs, l.key)
+		return nil, true
+	}
+	applies := len(l.pending) > 0
+	if len(l.queue) == 0 || applies && (l.applyNext || storedBytes(l.pending) > roundBytes || !l.queue[0].sharesRoundWith(l.last)) {
+		return nil, false
+	}
+	n, size := 1, l.queue[0].size
+	for ; n < len(l.queue) && l.queue[n].sharesRoundWith(l.queue[0]); n++ {
+		if size += l.queue[n].size; size > roundBytes {
+			break
+		}
+	}
+	steps, l.queue = l.queue[:n:n], l.queue[n:]
+	return steps, false
+}
+
+// awaitStep reports whether a step arrives soon. It does not wait if that would delay a reply or a queued step.
+func (l *groupLog) awaitStep() bool {
+	if len(l.committed) > 0 || l.applyNext || l.hasQueuedSteps() {
+		return false
+	}
+	timer := l.AcquireTimer(lingerTime)
+	defer l.ReleaseTimer(timer)
+	select {
+	case <-l.woken:
+		return true
+	case <-timer.C:
+	case <-l.Lifetime.Done():
+	}
+	return false
+}
+
+func (l *groupLog) hasQueuedSteps() bool {
+	l.term.mu.Lock()
+	defer l.term.mu.Unlock()
+	return len(l.queue) > 0
+}
+
+// commitSteps runs a round that commits steps and applies all pending writes.
+func (l *groupLog) commitSteps(steps []*logStep) {
+	timeouts := time.Duration(1 + steps[0].size/MaxStepBytes*2) // the log record of a very large step takes longer to store
+	ctx, cancel := l.WithTimeout(l.Lifetime, timeouts*max(l.Defaults.Timeout, steps[0].opts.Timeout))
+	defer cancel()
+	r := newLogRound(l, steps, l.pending)
+	s, err := r.begin(ctx, steps[0].home.pl, steps[0].opts)
+	if err != nil { // nothing was sent, and the log record is unchanged
+		r.refuseOpenSteps(err)
+		l.applyNext = true
+		return
+	}
+	l.requeue(r.deferred)
+	l.committed = append(l.committed, r.accepted...)
+	if err := r.awaitQuorum(ctx, s); err != nil {
+		l.fail(err)
+		return
+	}
+	for _, st := range r.accepted {
+		st.acks, l.last = s.Broadcast, st
+	}
+	l.untrimmed = l.untrimmed && len(r.accepted) == 0 || len(r.applies) > 0 || len(r.added) > 0
+	l.pending, l.applyNext = r.added, len(r.deferred) > 0
+	if len(l.pending) == 0 {
+		l.finishRound(s, len(l.committed))
+		return
+	}
+	l.finishRound(s, len(l.committed)-len(r.accepted))
+	if l.mayReplyEarly() && l.applyLocally() {
+		l.reply(len(l.committed))
+	}
+}
+
+// applyPending runs a round that stores as many pending writes as fit into one transaction.
+func (l *groupLog) applyPending() {
+	n, size := 1, storedBytes(l.pending[:1])
+	for ; n < min(len(l.pending), 2*message.MaxOps); n++ {
+		if size += storedBytes(l.pending[n : n+1]); size > applyBytes {
+			break
+		}
+	}
+	ctx, cancel := l.WithTimeout(l.Lifetime, max(l.Defaults.Timeout, l.last.opts.Timeout))
+	defer cancel()
+	var r *logRound
+	var s *write.Replication
+	err := l.RunWithPlan(ctx, l.key, l.last.home.pl.N, func(pl quorum.Plan) (err error) {
+		r = newLogRound(l, nil, l.pending[:n])
+		s, err = r.begin(ctx, pl.WithWidths(l.last.home.pl.Widths), l.last.opts)
+		return err
+	})
+	if err == nil {
+		err = r.awaitQuorum(ctx, s)
+	}
+	if err != nil {
+		l.fail(err)
+		return
+	}
+	if l.pending, l.applyNext = l.pending[n:], n < len(l.pending); len(l.pending) == 0 {
+		l.finishRound(s, len(l.committed))
+	} else if err := decisionOf(s).awaitLocalCommit(s); err != nil {
+		l.fail(err)
+	}
+}
+
+// finishRound waits until this node has stored the round s too. Then it replies to the first n committed steps, whose data
+// records a quorum has after that round.
+func (l *groupLog) finishRound(s *write.Replication, n int) {
+	var err error
+	if len(s.Changes) > 0 {
+		err = decisionOf(s).awaitLocalCommit(s) // later steps read this node's store, and a trim relies on it
+	}
+	if l.reply(n); err != nil {
+		l.fail(err)
+	}
+}
+
+// reply ends the first n committed steps with success.
+func (l *groupLog) reply(n int) {
+	for _, st := range l.committed[:n] {
+		st.finish(nil)
+	}
+	l.committed = slices.Delete(l.committed, 0, n)
+}
+
+// mayReplyEarly reports whether the committed steps may be acknowledged while a quorum has their writes only in the log
+// record. That is safe if every read that must see the steps also reads the log record.
+func (l *groupLog) mayReplyEarly() bool {
+	if len(l.committed) == 0 || len(l.pending) > 2*message.MaxOps || storedBytes(l.pending) > roundBytes {
+		return false
+	}
+	// Only reads of a quorum check the log record. With a higher w, or an even n, a smaller read must see the step too.
+	pl := &l.last.home.pl
+	if pl.MaxN > pl.N || pl.N-l.last.opts.W.Of(pl.N)+1 < quorum.Quorum.Of(pl.N) {
+		return false
+	}
+	takesOver := slices.ContainsFunc(l.committed, func(s *logStep) bool { return s.adopts })
+	unlisted := slices.ContainsFunc(l.pending, func(w kv.PendingWrite) bool { return !list.SeesPending(w.Key) })
+	return !takesOver && !unlisted && l.allUpgraded()
+}
+
+// applyLocally stores the pending writes in this node's store, where the next request for their keys reads them, and
+// reports whether that has succeeded. It needs no sync: the log record lists the writes until a later round has stored
+// them durably.
+func (l *groupLog) applyLocally() bool {
+	pl, writes := l.last.home.pl, l.pending
+	slots := make([]kv.Slot, len(writes))
+	for i := range writes {
+		slots[i] = kv.Slot{Partition: uint16(pl.Partition), Key: writes[i].Key}
+	}
+	done := make(chan error, 1)
+	err := l.Local.Assign(message.AssignRequest{
+		Slots: slots, Fence: pl.View.Digest(), Home: l.term.number, Redundant: true, Size: storedBytes(writes), Removes: true,
+		Decide: func(at message.Held) ([]message.Made, error) {
+			made := make([]message.Made, len(writes))
+			for i := range writes {
+				made[i] = applyWrite(&writes[i], slots[i], at.Records[i])
+			}
+			return made, nil
+		},
+		Done: func(err error) { done <- err },
+	})
+	if err != nil {
+		return false
+	}
+	timer := l.AcquireTimer(fanout.HomeDiskTimeout)
+	defer l.ReleaseTimer(timer)
+	select {
+	case err := <-done:
+		return err == nil
+	case <-timer.C:
+	case <-l.Lifetime.Done():
+	}
+	return false
+}
+
+// upgradeCheck remembers whether all members run a release whose reads check the log record.
+type upgradeCheck struct {
+	passed atomic.Bool
+	mu     sync.Mutex
+	next   time.Time // the earliest start of another check
+}
+
+// upgradeCheckInterval is how often the members are asked while one of them runs release 0.3 or is down.
+const upgradeCheckInterval = 5 * time.Second
+
+// allUpgraded reports whether no member runs release 0.3. It does not wait: until that is known, it asks in the background.
+func (c *Sequencer) allUpgraded() bool {
+	u := &c.homes.upgrade
+	if c.Large == nil || u.passed.Load() {
+		return true
+	}
+	u.mu.Lock()
+	defer u.mu.Unlock()
+	if now := time.Now(); !now.Before(u.next) {
+		u.next = now.Add(upgradeCheckInterval)
+		c.Spawn(func() {
+			ctx, cancel := c.WithTimeout(c.Lifetime, upgradeCheckInterval)
+			defer cancel()
+			if c.Large(ctx) == nil {
+				u.passed.Store(true)
+			}
+		})
+	}
+	return false
+}
+
+// trim removes the applied writes from the log record. Nothing waits for the replicas: if the
+// trim is lost, the next home applies the writes once more.
+func (l *groupLog) trim() {
+	l.untrimmed = false
+	ctx, cancel := l.WithTimeout(l.Lifetime, l.Defaults.Timeout)
+	defer cancel()
+	r := newLogRound(l, nil, nil)
+	if s, err := r.begin(ctx, l.last.home.pl, l.last.opts); err == nil && len(s.Changes) > 0 {
+		s.Detach()
+	}
+}
+
+// fail ends the term, because this node no longer knows what a quorum holds. The next home finishes the committed steps.
+func (l *groupLog) fail(cause error) {
+	l.homes.endTerm(l.term.partition, l.term.number)
+	e := &kv.Error{Code: kv.CodeTimeout, Message: "too few replicas are known to have the change: " + quorum.Describe(cause)}
+	if ours, ok := errors.AsType[*kv.Error](cause); ok {
+		*e = *ours
+	}
+	e.Outcome = kv.Unknown
+	for _, st := range l.committed {
+		st.finish(e)
+	}
+	l.pending, l.committed, l.untrimmed = nil, nil, false
+}
+
+// requeue puts steps that did not fit into a round back at the head of the queue.
+func (l *groupLog) requeue(steps []*logStep) {
+	if len(steps) == 0 {
+		return
+	}
+	l.term.mu.Lock()
+	defer l.term.mu.Unlock()
+	l.queue = slices.Concat(steps, l.queue)
+}
+
+// storedBytes estimates how much of a replica's transaction the writes take, index entries included.
+func storedBytes(writes []kv.PendingWrite) (size int) {
+	for i := range writes {
+		size += 128 + 4*writes[i].Key.Size() + len(writes[i].Encoded) + blobBytes(writes[i].Blobs)
+	}
+	return size
+}
+
+func blobBytes(blobs []kv.Blob) (size int) {
+	for _, b := range blobs {
+		size += len(b.Data)
+	}
+	return size
+}

@@ -1,0 +1,242 @@
+package home
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator/internal/write"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+)
+
+// MaxStepBytes bounds one step: its names, its values and the bookkeeping of its records. The largest value fits.
+const MaxStepBytes = message.ObjectBytes + 1<<20
+
+// logRound is one round of a [groupLog]: a single write, which every replica stores atomically. It holds the data
+// records of writes that are committed already, and the log record with the changes of new steps.
+type logRound struct {
+	log     *groupLog
+	steps   []*logStep
+	applies []kv.PendingWrite
+
+	keys  []kv.Key       // the records that the round reads; the log record is the first, unless the round only applies
+	index map[kv.Key]int // into keys
+
+	// decide sets these:
+	records  []kv.Record       // what the keys hold after the applies and the steps so far
+	blobs    []kv.Blob         // new external values of the log record's own key
+	added    []kv.PendingWrite // the newest write of each data record that the steps change
+	addedAt  map[kv.Key]int    // index into added
+	size     int               // of the accepted steps
+	accepted []*logStep
+	deferred []*logStep // the steps that did not fit
+	decided  int        // how many of steps were refused, accepted or deferred
+}
+
+func newLogRound(l *groupLog, steps []*logStep, applies []kv.PendingWrite) *logRound {
+	keys := 1 + len(applies)
+	for _, s := range steps {
+		keys += len(s.keys)
+	}
+	r := &logRound{log: l, steps: steps, applies: applies, keys: make([]kv.Key, 0, keys), index: make(map[kv.Key]int, keys)}
+	if len(steps) > 0 || len(applies) == 0 { // to read a long list in each of its apply rounds would take quadratic time
+		r.addKey(l.key)
+	}
+	for i := range applies {
+		r.addKey(applies[i].Key)
+	}
+	for _, s := range steps {
+		for _, key := range s.keys {
+			r.addKey(key)
+		}
+	}
+	return r
+}
+
+func (r *logRound) addKey(key kv.Key) {
+	if _, known := r.index[key]; !known {
+		r.index[key], r.keys = len(r.keys), append(r.keys, key)
+	}
+}
+
+// begin decides the round in the local store, and sends it to the other replicas. After an error nothing was sent.
+func (r *logRound) begin(ctx context.Context, pl quorum.Plan, o message.Options) (*write.Replication, error) {
+	l := r.log
+	if !pl.Owns(l.Self) {
+		return nil, message.ErrNotOwner
+	}
+	d := &decision{Sequencer: l.Sequencer, pl: pl, key: l.key, term: l.term, number: l.term.number}
+	put := message.Put{
+		Options: message.Options{N: pl.N, W: o.W, Durability: o.Durability}, Key: r.keys[0], Ops: []message.Op{{Verb: message.VerbResend}},
+	}
+	return l.AssignOnce(ctx, pl, write.Request{Put: put, Width: max(pl.N, pl.MaxN), Fresh: true, Home: d, LogRound: r}, nil)
+}
+
+// awaitQuorum returns once a quorum has stored the round.
+func (r *logRound) awaitQuorum(ctx context.Context, s *write.Replication) error {
+	_, err := s.RunEdit(ctx, s.Plan)
+	return decisionOf(s).blameRivals(err)
+}
+
+// refuseOpenSteps fails the steps that still wait after begin has failed.
+func (r *logRound) refuseOpenSteps(err error) {
+	for _, s := range slices.Concat(r.accepted, r.deferred, r.steps[r.decided:]) {
+		s.finish(err)
+	}
+}
+
+// EstimateSize returns about how many bytes the round stores, and whether it only removes data.
+func (r *logRound) EstimateSize() (size int, frees bool) {
+	size, frees = 2*storedBytes(r.applies), true
+	for _, s := range r.steps {
+		size, frees = size+s.size, frees && s.frees
+	}
+	return size, frees
+}
+
+// Decide returns the records that the round stores. It is called in the store's serial order.
+func (r *logRound) Decide(s *write.Replication, at message.Held) ([]message.Made, error) {
+	d := decisionOf(s)
+	// After a failed round the log record may list writes that this log does not know. Applying committed writes is always safe.
+	if onlyApplies := len(r.steps) == 0 && len(r.applies) > 0; !onlyApplies && d.homes.findTerm(d.pl.Partition, d.number) == nil {
+		return nil, errDeposed
+	}
+	r.records = slices.Clone(at.Records)
+	r.records[0] = r.records[0].WithoutAttachments()
+	made := make([]message.Made, 1, 1+len(r.applies))
+	for i := range r.applies {
+		w := &r.applies[i]
+		at := r.index[w.Key]
+		m := applyWrite(w, s.Slots[at], r.records[at])
+		made, r.records[at] = append(made, m), m.Record
+	}
+	for _, st := range r.steps {
+		r.decideStep(st, at)
+		r.decided++
+	}
+	stored := at.Records[0]
+	trims := len(r.steps)+len(r.applies) == 0 && len(stored.Pending()) > 0 && stored.HomeNumber() == d.number
+	if len(r.accepted) == 0 && !trims {
+		return made[1:], nil
+	}
+	// The writes that this round applies stay listed. A repair may copy the log record before a quorum has them.
+	listed := slices.DeleteFunc(slices.Clone(r.applies), func(w kv.PendingWrite) bool {
+		_, replaced := r.addedAt[w.Key]
+		return replaced
+	})
+	by := kv.Author{N: uint8(s.Request.Width), Session: at.Session, Mint: s.NewActor, Stamp: s.Clock.Stamp()}
+	log, attached := s.Request.StampVersion(r.records[0], r.records[0]).WithPending(r.log.key, append(listed, r.added...), by)
+	made[0] = message.Made{
+		Slot: s.Slots[0], Record: log, Encoded: kv.AppendRecord(nil, log), Blobs: append(liveBlobs(log, r.blobs), attached...),
+	}
+	return made, nil
+}
+
+// applyWrite returns the data record that a committed write makes of the stored one.
+func applyWrite(w *kv.PendingWrite, slot kv.Slot, stored kv.Record) message.Made {
+	m := message.Made{Slot: slot, Record: w.Record, Encoded: w.Encoded, Blobs: w.Blobs}
+	if !w.Record.Covers(stored) { // a repair has extended the clock, or raised n
+		m.Record = w.Record.Merge(stored)
+		m.Encoded = kv.AppendRecord(nil, m.Record)
+	}
+	return m
+}
+
+// decideStep refuses a step, defers it to the next round, or adds its changes to this one.
+func (r *logRound) decideStep(s *logStep, at message.Held) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.dropped {
+		return
+	}
+	if len(r.deferred) > 0 { // steps keep their order
+		r.deferred = append(r.deferred, s)
+		return
+	}
+	writes, err := r.runStep(s, at)
+	size := storedBytes(writes)
+	switch shared := len(r.accepted)+len(r.applies) > 0; {
+	case err != nil || len(writes) == 0:
+		s.finish(err)
+	case shared && r.size+size > applyBytes:
+		r.deferred = append(r.deferred, s)
+	case !s.adopts && !fitsLog(writes):
+		s.finish(errStepTooLarge)
+	default:
+		r.added = slices.Grow(r.added, len(writes))
+		for i := range writes {
+			r.addWrite(&writes[i])
+		}
+		s.accepted, r.accepted, r.size = true, append(r.accepted, s), r.size+size
+	}
+}
+
+// runStep returns the writes that a step makes of the records as the earlier steps have left them.
+func (r *logRound) runStep(s *logStep, at message.Held) ([]kv.PendingWrite, error) {
+	if !s.adopts {
+		if err := s.home.CheckLog(r.records[0]); err != nil {
+			return nil, err
+		}
+	}
+	at.Records = make([]kv.Record, len(s.keys))
+	for i, key := range s.keys {
+		at.Records[i] = r.records[r.index[key]]
+	}
+	made, err := s.decide(at)
+	writes := make([]kv.PendingWrite, len(made))
+	for i, m := range made {
+		writes[i] = kv.PendingWrite{Key: m.Slot.Key, Record: m.Record, Encoded: m.Encoded, Blobs: m.Blobs}
+	}
+	return writes, err
+}
+
+var errStepTooLarge = &kv.Error{
+	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
+	Message: fmt.Sprintf("one command or script may change at most %d MiB, counting names, values and about 80 bytes "+
+		"for each item: split the change", message.ObjectBytes>>20),
+}
+
+func fitsLog(writes []kv.PendingWrite) bool {
+	size := 0
+	for i := range writes {
+		w := &writes[i]
+		if size += len(w.Key.Name) + len(w.Key.Item) + len(w.Encoded) + blobBytes(w.Blobs); !w.FitsLog() {
+			return false
+		}
+	}
+	return size <= MaxStepBytes // far fewer than kv.MaxPendingWrites
+}
+
+// addWrite makes w the newest write of its record. It inherits the external values that it still refers to from
+// the write that it replaces, which may never reach a quorum.
+func (r *logRound) addWrite(w *kv.PendingWrite) {
+	if r.records[r.index[w.Key]] = w.Record; w.Key == r.log.key {
+		r.blobs = append(r.blobs, w.Blobs...)
+		return
+	}
+	if i, replaces := r.addedAt[w.Key]; replaces {
+		w.Blobs = append(liveBlobs(w.Record, r.added[i].Blobs), w.Blobs...)
+		r.added[i] = *w
+		return
+	}
+	if i := r.index[w.Key] - 1; i < len(r.applies) { // newLogRound lists the applies in order, after the log record
+		w.Blobs = append(liveBlobs(w.Record, r.applies[i].Blobs), w.Blobs...)
+	}
+	if r.addedAt == nil {
+		r.addedAt = make(map[kv.Key]int)
+	}
+	r.addedAt[w.Key], r.added = len(r.added), append(r.added, *w)
+}
+
+// liveBlobs returns the blobs that a record refers to.
+func liveBlobs(r kv.Record, blobs []kv.Blob) []kv.Blob {
+	return slices.DeleteFunc(slices.Clone(blobs), func(b kv.Blob) bool { return !r.Holds(b.Dot) })
+}
+
+// RecordKeys implements [write.Round].
+func (r *logRound) RecordKeys() []kv.Key { return r.keys }
+
+// HasSteps implements [write.Round].
+func (r *logRound) HasSteps() bool { return len(r.steps) > 0 }

@@ -1,0 +1,89 @@
+package home
+
+import (
+	"context"
+	"encoding/binary"
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/internal/write"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+)
+
+// This file serves programs in buckets without homes.
+
+// receiptOf names the item that is stored with the changes of a program.
+func receiptOf(key kv.Key, id kv.WriteID) message.Item {
+	at := key.Of(kv.ItemReceipt, "program").Receipt(id)
+	return message.Item{Kind: at.Kind, Name: at.Item}
+}
+
+// exclusiveReceipt is the content type of the receipt of a program that wrote an exclusive value.
+const exclusiveReceipt = "exclusive"
+
+// MaxReceiptBytes bounds what is kept of a program, in bytes.
+const MaxReceiptBytes = 64 << 10
+
+// withReceipt adds to the changes of a program what it answers, and which records it changes.
+func (t *Turn) withReceipt(ops []message.Op) []message.Op {
+	in := write.Request{Put: message.Put{Key: t.Key, Ops: ops, WriteID: t.writeID}}
+	keys := in.RecordKeys()
+	b := wire.AppendBytes(nil, slices.Concat(t.Answers...))
+	b = binary.AppendUvarint(b, uint64(len(keys)-1))
+	for _, k := range keys[1:] {
+		b = message.AppendItem(b, message.Item{Kind: k.Kind, Name: k.Item})
+	}
+	if len(b) > MaxReceiptBytes {
+		b = nil
+	}
+	receipt := message.Op{Verb: message.VerbSet, Item: receiptOf(t.Key, t.id), Value: b}
+	// An exclusive change that is taken back takes the receipt along.
+	receipt.Exclusive = slices.ContainsFunc(ops, func(op message.Op) bool { return op.Exclusive })
+	if receipt.Exclusive {
+		receipt.ContentType = exclusiveReceipt
+	}
+	return append(slices.Clip(ops), receipt)
+}
+
+// repeatFromReceipt answers a program that has run, once enough owners have its changes. An exclusive value may still have a
+// rival, so this attempt competes with it as a retry of any exclusive write does.
+func (t *Turn) repeatFromReceipt(ctx context.Context, receipt read.Shown) ([]byte, error) {
+	t.writes = true
+	rd := wire.NewReader(receipt.Data)
+	answer := rd.Bytes(MaxReceiptBytes)
+	changed := rd.Count(2, message.MaxItems)
+	ops := make([]message.Op, 0, changed+2)
+	ops = append(ops, message.Op{Verb: message.VerbResend}, message.Op{Verb: message.VerbResend, Item: receiptOf(t.Key, t.id)})
+	for range changed {
+		ops = append(ops, message.Op{Verb: message.VerbResend, Item: message.ReadItem(rd)})
+	}
+	if rd.Close() != nil {
+		return nil, &kv.Error{
+			Code: kv.CodeTimeout, Outcome: kv.Unknown,
+			Message: "the program has run, but the owner that ran it is lost, and its answer was too long to be kept: read the key",
+		}
+	}
+	if last, ok := receipt.Record.Latest(0); ok && receipt.ContentType == exclusiveReceipt {
+		t.writeID = last.Value.WriteID
+		for i := range ops {
+			ops[i].Exclusive = true
+		}
+	}
+	b, err := t.BucketOf(t.Key)
+	if err == nil {
+		err = t.storeUnderLease(ctx, b, message.Put{Options: t.Options, Key: t.Key, Ops: ops})
+	}
+	if t.wasWithdrawn(err) {
+		return nil, message.ErrChanged
+	}
+	if err != nil {
+		return nil, &kv.Error{
+			Code: kv.CodeTimeout, Outcome: kv.Unknown,
+			Message: "the program has run, and too few owners are known to have its changes: " + quorum.Describe(err),
+		}
+	}
+	return answer, nil
+}

@@ -1,0 +1,162 @@
+package home
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+)
+
+// A log record that an earlier home wrote may or may not be committed, and equal copies prove nothing, because a repair
+// may have made them equal. Before a home relies on such a record, it commits it again under its own number.
+
+// errTakeOver says that the home must take over the key's group before it can serve the request.
+var errTakeOver = errors.New("the home has not taken over the group of the key")
+
+// isForeign reports whether another home, or none, has written the log record.
+func (d *decision) isForeign(log kv.Record) bool {
+	return !log.Absent() && log.HomeNumber() != d.number
+}
+
+// CheckLog returns errTakeOver unless a step may follow the given log record. A step on the log record's own key commits a
+// foreign record along with its change. That is wrong if the request has read the key before a repair brought this record.
+func (d *decision) CheckLog(log kv.Record) error {
+	if !d.isForeign(log) {
+		return nil
+	}
+	if len(log.Pending()) > 0 || d.key != d.key.Log() || d.seenLog != nil && kv.CompareVersions(*d.seenLog, log) != 0 {
+		return errTakeOver
+	}
+	return nil
+}
+
+// takeOverGroup takes over the group of key.
+func (c *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.Key) error {
+	return c.runAsHome(ctx, pl, key.Log(), true, func(d *decision) error {
+		log, err := d.readLocal(d.key)
+		if err != nil || !d.isForeign(log) {
+			return err
+		}
+		return d.takeOver(ctx, log)
+	})
+}
+
+// largeTakeoverTime bounds the takeover of a large step, which may have to catch up with 100,000 keys.
+const largeTakeoverTime = 5 * time.Minute
+
+// takeOver commits a foreign log record and its pending writes under this home's number. The caller has the log record's
+// key to itself, and has caught up with it.
+func (d *decision) takeOver(ctx context.Context, log kv.Record) error {
+	writes, err := d.readPending(ctx, log)
+	if err != nil {
+		return message.NotStarted(err)
+	}
+	size := storedBytes(writes)
+	if size > largeStepBytes { // it may take longer than any request, and until it is done the group serves none
+		var cancel context.CancelFunc
+		ctx, cancel = d.WithTimeout(d.Lifetime, largeTakeoverTime)
+		defer cancel()
+		d.markLarge()
+	}
+	keys := []kv.Key{d.key}
+	for i := range writes {
+		if keys = append(keys, writes[i].Key); keys[i].Name == keys[i+1].Name {
+			continue
+		}
+		if err := d.catchUpWith(ctx, writes[i].Key.Own()); err != nil {
+			return err
+		}
+	}
+	err = d.commitStep(ctx, &logStep{
+		opts: message.Options{W: quorum.Quorum}, keys: keys, size: size, frees: true, adopts: true,
+		decide: func(at message.Held) ([]message.Made, error) {
+			if kv.CompareVersions(at.Records[0], log) != 0 {
+				return nil, errDeposed // a repair has replaced the log record: start again
+			}
+			return d.reissue(at.Records, writes), nil
+		},
+	})
+	if _, ours := errors.AsType[*kv.Error](err); ours {
+		return message.WithOutcome(err, kv.NotApplied) // the client's request has not begun
+	}
+	return err
+}
+
+// catchUpWith catches up with a key that a pending write names. Once the write is applied, the key's own record may have this
+// home's number, and the key then counts as caught up.
+func (d *decision) catchUpWith(ctx context.Context, key kv.Key) error {
+	if key == d.key || d.homes.isCaughtUp(d.term, key) {
+		return nil
+	}
+	other := *d
+	other.key = key
+	_, err := other.catchUp(ctx)
+	return err
+}
+
+// readPending decodes the pending writes of a log record, and loads their external values from this node's store.
+func (d *decision) readPending(ctx context.Context, log kv.Record) ([]kv.PendingWrite, error) {
+	writes := make([]kv.PendingWrite, len(log.Pending()))
+	for i, due := range log.Pending() {
+		record, err := kv.DecodeRecord(due.Record)
+		if err != nil {
+			return nil, err
+		}
+		writes[i] = kv.PendingWrite{Key: due.Of(d.key), Record: record, Encoded: due.Record}
+		for _, v := range record.Live {
+			data, err := d.pendingValue(ctx, log, due, v)
+			if err != nil {
+				return nil, err
+			}
+			if data != nil {
+				writes[i].Blobs = append(writes[i].Blobs, kv.Blob{Dot: v.Dot, Data: data})
+			}
+		}
+	}
+	return writes, nil
+}
+
+// pendingValue returns the external value of a sibling of a pending write. It returns nil if the sibling has
+// none, or if the value was applied with an earlier write.
+func (d *decision) pendingValue(ctx context.Context, log kv.Record, due kv.Due, v kv.Version) ([]byte, error) {
+	if !v.Value.External {
+		return nil, nil
+	}
+	if uint64(len(due.Value)) == v.Value.Length && kv.Checksum(due.Value) == v.Value.Checksum {
+		return due.Value, nil
+	}
+	i := slices.IndexFunc(log.Live, func(a kv.Version) bool {
+		return kv.IsAttachment(a) && a.Value.Length == v.Value.Length && a.Value.Checksum == v.Value.Checksum
+	})
+	if i < 0 {
+		return nil, nil
+	}
+	return d.FetchValueFrom(ctx, d.pl, d.key, log.Live[i], read.Source{ID: d.Self})
+}
+
+// reissue returns the log record, held[0], and its pending writes under new versions. The other elements of held are the
+// data records of the writes.
+//
+// Two cases cannot arise under this protocol, but can in data of release 0.3 and in restored backups. If a data record has
+// a later home than the log record, that home never saw the writes, so they were never committed and all are dropped. If
+// a data record is newer than its pending write, that write is obsolete.
+func (d *decision) reissue(held []kv.Record, writes []kv.PendingWrite) []message.Made {
+	made := []message.Made{{Slot: kv.Slot{Key: d.key}, Record: held[0].Reissued(d.number, d.term.nextStep())}}
+	if slices.ContainsFunc(held[1:], func(r kv.Record) bool { return r.HomeNumber() > held[0].HomeNumber() }) {
+		return made
+	}
+	for i, w := range writes {
+		if w.Key != d.key && kv.CompareVersions(held[1+i], w.Record) > 0 {
+			continue
+		}
+		record := w.Record.Reissued(d.number, d.term.nextStep())
+		record.Mine = held[1+i].Mine
+		made = append(made, message.Made{Slot: kv.Slot{Key: w.Key}, Record: record, Encoded: kv.AppendRecord(nil, record), Blobs: w.Blobs})
+	}
+	return made
+}

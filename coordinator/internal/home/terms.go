@@ -1,0 +1,186 @@
+package home
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/singleflight"
+
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/write"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// homeState is what this node remembers as the home of partitions, for as long as it runs. It is
+// safe for concurrent use.
+type homeState struct {
+	mu    sync.Mutex
+	terms map[ring.Partition]*term
+	locks map[kv.Key]*keyLock
+	// known are keys that were learnt, by their hashes, with the number under which they were.
+	// Most keys need no entry: their records name the home. If there are too many, the older half
+	// is learnt again.
+	known, older map[uint64]uint64
+
+	flights  singleflight.Group // of numbers
+	programs programQueues      // of programs
+	arrivals atomic.Uint64      // requests
+
+	senders    senders
+	progress   atomic.Uint64 // see [Sequencer.Progress]
+	largeSteps atomic.Int32  // under way: see [decision.markLarge]
+	catchUps   catchUps
+	upgrade    upgradeCheck
+	reads      readBatches
+}
+
+// term is one period in which this node is the home of a partition.
+type term struct {
+	partition ring.Partition
+	number    uint64 // the epoch
+	begun     time.Time
+	steps     atomic.Uint64 // the last step that a record was given
+
+	mu      sync.Mutex
+	buckets map[string]bucketInTerm
+	logs    map[kv.Key]*groupLog
+}
+
+// nextStep returns the step of a new version. It is called in the store's serial order.
+func (t *term) nextStep() uint64 { return t.steps.Add(1) }
+
+// bucketInTerm is what a term knows of a bucket from its first request for it.
+type bucketInTerm struct {
+	equal leafSet // see [decision.compareLeaves]
+	since time.Time
+}
+
+func (t *term) bucketState(name string) (b bucketInTerm, known bool) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	b, known = t.buckets[name]
+	return b, known
+}
+
+// currentTerm returns this node's term as the home of a partition. It begins a new one if the node has
+// none, or has heard of a later home.
+func (h *homeState) currentTerm(ctx context.Context, c *Sequencer, pl quorum.Plan) (*term, error) {
+	p := pl.Partition
+	heard := c.Local.HomeNumber(uint16(p))
+	if t := h.findTerm(p, heard); t != nil {
+		return t, nil
+	}
+	if h.justDeposed(p, heard) && c.reachesEarlierOwner(pl) {
+		return nil, errRivals
+	}
+	taken := h.flights.DoChan(fmt.Sprint(p), func() (any, error) { return h.beginTerm(c.Lifetime, c, p) })
+	got, err := receiveFrom(ctx, c, c.Self, taken)
+	if errors.Is(err, errUnresponsive) {
+		err = write.ErrSlowDisk
+	}
+	t, _ := got.Val.(*term) // begin returns nothing else
+	return t, cmp.Or(err, got.Err)
+}
+
+// findTerm returns this node's term as the home of a partition, if that has the given number. Otherwise it returns nil.
+func (h *homeState) findTerm(p ring.Partition, number uint64) *term {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if t := h.terms[p]; t != nil && t.number == number {
+		return t
+	}
+	return nil
+}
+
+// justDeposed reports whether this node lost its number right after taking it, and forgets the number. The rival is
+// alive then: if both took new numbers they would depose each other, while requests wait at both and give up on them.
+func (h *homeState) justDeposed(p ring.Partition, heard uint64) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	t, had := h.terms[p]
+	if !had || t.number >= heard { // another request may have taken a number since heard was read
+		return false
+	}
+	delete(h.terms, p)
+	return time.Since(t.begun) < fanout.HomeDiskTimeout
+}
+
+// beginTerm makes this node the home of a partition, under a number that no other node takes: its
+// lower half is random.
+func (h *homeState) beginTerm(ctx context.Context, c *Sequencer, p ring.Partition) (*term, error) {
+	if t := h.findTerm(p, c.Local.HomeNumber(uint16(p))); t != nil { // another request has just begun one
+		return t, nil
+	}
+	next := (c.Local.HomeNumber(uint16(p))>>32+1)<<32 | c.Random()&math.MaxUint32
+	if err := c.Local.RaiseHome(ctx, uint16(p), next); err != nil {
+		return nil, err
+	}
+	t := &term{partition: p, number: next, begun: time.Now(), buckets: make(map[string]bucketInTerm), logs: make(map[kv.Key]*groupLog)}
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if h.terms == nil {
+		h.terms = make(map[ring.Partition]*term)
+	}
+	h.terms[p] = t
+	c.Counters.Homes.Add(1)
+	return t, nil
+}
+
+// endTerm ends this node's time as the home of a partition under a number.
+func (h *homeState) endTerm(p ring.Partition, number uint64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if t := h.terms[p]; t != nil && t.number == number {
+		delete(h.terms, p)
+	}
+}
+
+// markCaughtUp notes that this node holds under a number all that was answered about a key.
+func (h *homeState) markCaughtUp(key kv.Key, number uint64) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	if len(h.known) >= maxKnown {
+		h.known, h.older = nil, h.known
+	}
+	if h.known == nil {
+		h.known = make(map[uint64]uint64)
+	}
+	h.known[key.Hash()] = number
+}
+
+// isGroupCaughtUp reports whether this node has caught up with the log record of key. The log record of a key
+// outside any group is the key's own record, which is covered by [homeState.isCaughtUp].
+func (h *homeState) isGroupCaughtUp(t *term, key kv.Key) bool {
+	log := key.Log()
+	return log == key || h.isCaughtUp(t, log)
+}
+
+// isCaughtUp reports whether this node remembers that it has caught up with a key in a term.
+func (h *homeState) isCaughtUp(t *term, key kv.Key) bool {
+	if b, _ := t.bucketState(key.Bucket); b.equal.has(key.Leaf()) {
+		return true
+	}
+	hash := key.Hash()
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.known[hash] == t.number || h.older[hash] == t.number
+}
+
+// ActiveEpoch returns the epoch in which this node writes as the home of a partition. It returns 0 if the node
+// is not the home, or has not written in its term yet. A home catches up before it writes, so a quorum refuses
+// all earlier epochs by then.
+func (c *Sequencer) ActiveEpoch(partition uint16) uint64 {
+	t := c.homes.findTerm(ring.Partition(partition), c.Local.HomeNumber(partition))
+	if t == nil || t.steps.Load() == 0 {
+		return 0
+	}
+	return t.number
+}

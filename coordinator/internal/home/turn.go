@@ -1,0 +1,561 @@
+package home
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"errors"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/coordinator/internal/lease"
+	"github.com/starling-kv/starling/coordinator/internal/list"
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/internal/write"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Turn is the time in which one program alone runs on a key.
+type Turn struct {
+	*Sequencer
+	message.Options
+	Key kv.Key
+	// Acked is how many owners had what [Turn.Edit] has stored when it returned.
+	Acked int
+	// Answers are what the programs answer: set them before [Turn.Edit], which keeps them with the
+	// changes. The answer of a program that has changed nothing may be nil, unless [Turn.IsRetry] holds for it.
+	Answers [][]byte
+	// Effects are what the programs do outside the store, in the order of Answers; nil for a program without any. They
+	// are carried out only if [Turn.AtHome] holds.
+	Effects []Effect
+
+	home       *decision // nil: programs run under leases
+	entry      bucket.Entry
+	programs   []*queuedProgram
+	unverified []unverifiedKey // keys of the group: see [Turn.verifyKeys]
+
+	lease   *lease.Lease
+	id      kv.WriteID   // of the program; zero: nobody else is asked to run it
+	writeID kv.WriteID   // of its changes: the same, unless these were taken back once
+	first   *read.Looked // of [Turn.runOnce], for the first [Turn.Open]
+
+	writes bool              // [Turn.Edit] was called
+	opened []message.ItemSum // of all kinds, when the program began
+	named  []message.Item    // that it has asked for; before [Turn.Open]: that it had when it last ran
+}
+
+// Effect is what a program does outside the store, such as publishing messages. The home calls it once the program's
+// outcome is final, and before the next program on the key runs, so it must not block. It then calls finish, once and
+// without holding the key, and replies when that returns.
+type Effect func() (finish func(context.Context))
+
+// Opened is a key as a program finds it.
+type Opened struct {
+	Own   kv.Record
+	Kinds []kv.ItemKind // of which there are items
+	// Items are those that the program had named when it last ran.
+	Items map[message.Item]kv.Record
+	TTL   time.Duration // after which a key of the bucket ends; 0: never
+	Home  bool          // nobody else writes the key
+}
+
+func recordsOf(all []read.Shown) []kv.Record {
+	records := make([]kv.Record, len(all))
+	for i := range all {
+		records[i] = *all[i].Record
+	}
+	return records
+}
+
+// At returns the turn at a key of the group on which t is. If this node does not know the key yet, the
+// program goes by what it holds, until [Turn.verifyKeys].
+func (t *Turn) At(key kv.Key) (*Turn, error) {
+	if key == t.Key {
+		return t, nil
+	}
+	d := *t.home
+	d.key, d.caughtUp, d.parent = key, d.homes.isCaughtUp(d.term, key), t.home
+	own, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.Partition), Key: key})
+	if err != nil {
+		return nil, err
+	}
+	if d.CheckCaughtUp(own) != nil {
+		held, err := d.readOwnSums(d.Lifetime)
+		if err != nil {
+			return nil, err
+		}
+		t.unverified = append(t.unverified, unverifiedKey{&d, held})
+	}
+	one := *t
+	one.Key, one.home = key, &d
+	return &one, nil
+}
+
+// verifyKeys learns the keys that the program has used and this node did not know, all at once. If the program
+// has read less than there is, it has to run again.
+func (t *Turn) verifyKeys(ctx context.Context) error {
+	var all sync.WaitGroup
+	more, errs := make([]bool, len(t.unverified)), make([]error, len(t.unverified))
+	for i, g := range t.unverified {
+		t.SpawnOrRun(&all, func() { more[i], errs[i] = g.isStale(ctx) })
+	}
+	all.Wait()
+	t.unverified = nil
+	if i := slices.IndexFunc(errs, func(err error) bool { return err != nil }); i >= 0 {
+		return errs[i]
+	}
+	if slices.Contains(more, true) {
+		return errDeposed
+	}
+	return nil
+}
+
+// EditAll changes keys of the group in one step. It may be called once.
+func (t *Turn) EditAll(ctx context.Context, changes []write.Change) error {
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
+	t.writes = true
+	var all []message.Op
+	for _, ch := range changes {
+		if err := (write.Edit{Options: t.Options, Key: ch.Key, Ops: ch.Ops}).ValidateOps(); err != nil {
+			return err
+		}
+		all = append(all, ch.Ops...)
+	}
+	if err := t.checkStorable(ctx, all); err != nil {
+		return err
+	}
+	if err := t.verifyKeys(ctx); err != nil {
+		return err
+	}
+	return t.storeAtHome(ctx, message.Put{Ops: all}, changes)
+}
+
+// List returns a page of the keys of a bucket that is one group. The turn must be at the home of that group, so no key
+// changes meanwhile. Of l, only Prefix, After and Limit are used.
+//
+// The home's own store has every change of this term, but may lack keys that it has not caught up with. A quorum has
+// those. So the home merges its own names with a quorum's, and where they differ it catches up and reads its own store.
+func (t *Turn) List(ctx context.Context, l list.List) (page list.Listed, err error) {
+	if t.home == nil || !kv.IsOneGroup(t.Key.Bucket) {
+		return page, message.BadRequest("a script can list keys only in a bucket that is one group and has homes")
+	}
+	pl := t.home.pl
+	lists, err := t.home.fetchNames(ctx, message.ListRequest{
+		Bucket: t.Key.Bucket, Prefix: l.Prefix, After: l.After, N: max(pl.N, pl.MaxN), Limit: cmp.Or(l.Limit, message.MaxList),
+		At: t.Clock.Now(), Latest: t.entry.Policy() == bucket.LWW,
+	})
+	if err != nil {
+		return page, err
+	}
+	names, more := list.Merge(lists, func(kv.NodeID, string) bool { return true })
+	for _, m := range names {
+		if !m.Agreed {
+			if m.Presence, err = t.readPresence(ctx, kv.Key{Bucket: t.Key.Bucket, Name: m.Name}); err != nil {
+				return list.Listed{}, err
+			}
+		}
+		if !m.IsAbsent() {
+			page.Keys = append(page.Keys, list.ListedKey{Presence: m.Presence, Name: m.Name})
+		}
+	}
+	if more {
+		page.Next = names[len(names)-1].Name
+	}
+	return page, nil
+}
+
+// readPresence catches up with a key of the group, and returns what the home's store shows of it.
+func (t *Turn) readPresence(ctx context.Context, key kv.Key) (message.Presence, error) {
+	if err := t.home.catchUpWith(ctx, key); err != nil {
+		return message.Presence{}, err
+	}
+	kinds, err := t.Stands(ctx, t.Options, key)
+	return message.PresenceOf(kinds), err
+}
+
+// checkStorable refuses operations that a member cannot store yet, and lists and streams under a key without a home.
+func (t *Turn) checkStorable(ctx context.Context, ops []message.Op) error {
+	if err := t.CheckLongNames(ctx, ops); err != nil {
+		return err
+	}
+	switch {
+	case !slices.ContainsFunc(ops, func(op message.Op) bool { return op.Item.Kind > kv.ItemReceipt }):
+		return nil
+	case t.home == nil:
+		return message.BadRequest("lists and streams need keys with homes: starling bucket set %s --home", t.Key.Bucket)
+	case t.Rows == nil:
+		return nil
+	}
+	return t.Rows(ctx)
+}
+
+// startEffects starts the effects of the programs, in the order in which the programs ran.
+func (t *Turn) startEffects() {
+	for i, effect := range t.Effects {
+		if effect != nil {
+			t.programs[i].finish = effect()
+		}
+	}
+}
+
+// IsRetry reports whether an earlier attempt at the i-th program may still arrive. The program's answer must
+// then be stored even if it changes nothing, or that attempt would run on a different state.
+func (t *Turn) IsRetry(i int) bool { return t.home != nil && t.programs[i].isRetry }
+
+// confirmUnchanged makes sure that programs which together have changed nothing are answered the truth. It stores the answer of
+// a retry, because the first attempt may still arrive. It also stores the answers of programs whose changes cancel out,
+// such as a push and a pop: another client has seen the change, so a retry must not make it again.
+func (t *Turn) confirmUnchanged(ctx context.Context, answers [][]byte) error {
+	if err := t.verifyKeys(ctx); err != nil {
+		return err
+	}
+	kept := make([][]byte, len(answers))
+	copy(kept, t.Answers)
+	for i, a := range answers {
+		if t.IsRetry(i) && kept[i] == nil {
+			kept[i] = a
+		}
+	}
+	if t.Answers = kept; !slices.ContainsFunc(kept, func(a []byte) bool { return a != nil }) {
+		return t.home.confirmEpoch(ctx)
+	}
+	return t.storeAtHome(ctx, message.Put{Ops: []message.Op{{Verb: message.VerbResend}}}, nil)
+}
+
+// editAtHome stores what programs have changed.
+func (t *Turn) editAtHome(ctx context.Context, ops []message.Op, ends int64) error {
+	if err := (write.Edit{Options: t.Options, Key: t.Key, Ops: ops}).ValidateOps(); err != nil {
+		return err
+	}
+	return t.storeAtHome(ctx, message.Put{Ops: ops, Seen: &message.Seen{Ends: ends}}, nil)
+}
+
+// storeAtHome stores an edit of the key, or of several keys of its group, with the answers of the
+// programs that may come again.
+func (t *Turn) storeAtHome(ctx context.Context, p message.Put, parts []write.Change) error {
+	p.Options, p.Key = t.Options, t.Key
+	p, err := p.ApplyBucket(&t.entry)
+	if err != nil {
+		return err
+	}
+	in := requestAtHome(message.ForwardRequest{Put: p, Fresh: true, Trip: &message.Trip{}}, t.home, &t.entry)
+	in.GroupChanges = parts
+	for i, answer := range t.Answers {
+		if q := t.programs[i]; !q.ID.IsZero() && answer != nil {
+			in.Replies = append(in.Replies, kv.Answer{ID: q.ID, Data: answer})
+		}
+	}
+	for _, q := range t.programs {
+		in.BatchSince = append(in.BatchSince, q.since)
+	}
+	done, err := t.home.applyWrite(ctx, in)
+	t.Acked = len(done.Acked)
+	if errors.Is(err, message.ErrChanged) { // a key has ended meanwhile
+		return errDeposed // the programs run again
+	}
+	return err
+}
+
+// AtHome reports whether the programs run at the home of their key, and not under a lease.
+func (t *Turn) AtHome() bool { return t.home != nil }
+
+// classifyError returns the error of a program with what it means for the key: before it has begun
+// to write, nothing has happened.
+func (t *Turn) classifyError(err error) error {
+	if err == nil || t.writes {
+		return err
+	}
+	if _, ours := errors.AsType[*kv.Error](err); ours {
+		return message.WithOutcome(err, kv.NotApplied)
+	}
+	e := &kv.Error{Code: kv.CodeInternal, Outcome: kv.NotApplied, Message: "the program failed, nothing was written: " + err.Error()}
+	if errors.Is(err, context.DeadlineExceeded) {
+		e.Code, e.Message = kv.CodeTimeout, "the program did not end in time, nothing was written"
+	}
+	return e
+}
+
+// runOnce has the program run, unless it has: then its answer is known.
+func (t *Turn) runOnce(ctx context.Context, body []byte) (answer []byte, err error) {
+	if !t.id.IsZero() {
+		got, err := t.readKey(ctx)
+		if err != nil {
+			return nil, err
+		}
+		if kept := got.Items[len(got.Items)-1]; kept.There {
+			return t.repeatFromReceipt(ctx, kept)
+		}
+		t.first = &got
+	}
+	answers, err := t.runner.Run(ctx, t, [][]byte{body})
+	if err != nil {
+		return nil, err
+	}
+	return answers[0], nil
+}
+
+// newAttempt is the turn of a program that must run again.
+func (t *Turn) newAttempt() *Turn {
+	return &Turn{Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease, id: t.id, writeID: t.writeID, named: t.named}
+}
+
+// readKey is the first look of a program.
+func (t *Turn) readKey(ctx context.Context) (read.Looked, error) {
+	l := read.Look{Options: t.Options, Key: t.Key, Items: t.named, Counts: message.ItemKinds, WithRecords: true}
+	if !t.id.IsZero() && t.home == nil {
+		l.Items = append(slices.Clip(t.named), receiptOf(t.Key, t.id))
+	}
+	return t.Sequencer.Look(ctx, l)
+}
+
+// Open returns the key. Like all records of a [Turn], its own has the value in it, however large.
+func (t *Turn) Open(ctx context.Context) (o Opened, err error) {
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
+	b, err := t.BucketOf(t.Key)
+	if err != nil {
+		return o, err
+	}
+	got := t.first
+	if t.first = nil; got == nil {
+		l, err := t.readKey(ctx)
+		if err != nil {
+			return o, err
+		}
+		got = &l
+	}
+	t.opened = got.Sums
+	o = Opened{Own: *got.Own.Record, TTL: b.TTL, Home: t.home != nil, Items: make(map[message.Item]kv.Record, len(t.named))}
+	for i, at := range t.named {
+		o.Items[at] = *got.Items[i].Record
+	}
+	o.Kinds, err = t.ListKinds(ctx, read.Look{Options: t.Options, Key: t.Key}, got.Counts)
+	return o, err
+}
+
+// renewDeadline gives each call of a large program a timeout of its own. Otherwise the program might never get as far as
+// its step on a busy node, however often it is sent.
+func (t *Turn) renewDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
+	if t.home == nil || !t.home.root().large {
+		return ctx, func() {}
+	}
+	return t.WithTimeout(t.Lifetime, t.Defaults.Timeout)
+}
+
+// Look is [read.Reader.Look] at the key.
+func (t *Turn) Look(ctx context.Context, l read.Look) (read.Looked, error) {
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
+	l.Options, l.Key = t.Options, t.Key
+	return t.Sequencer.Look(ctx, l)
+}
+
+// Items returns the records of items.
+func (t *Turn) Items(ctx context.Context, items []message.Item) ([]kv.Record, error) {
+	if records, ok := t.home.readItems(items); ok {
+		return records, nil
+	}
+	got, err := t.Look(ctx, read.Look{Items: items, WithRecords: true})
+	return recordsOf(got.Items), err
+}
+
+// Range returns the beginning of a range.
+func (t *Turn) Range(ctx context.Context, r message.Range) (p message.Page, err error) {
+	got, err := t.Look(ctx, read.Look{Ranges: []message.Range{r}, WithRecords: true})
+	if err != nil {
+		return p, err
+	}
+	shelf := got.Pages[0]
+	if t.home != nil && len(shelf.Items) == message.MaxRange && r.From != "" {
+		t.home.markLarge()
+	}
+	for i := range shelf.Items {
+		p.Names = append(p.Names, shelf.Items[i].Name)
+	}
+	p.Records, p.More = recordsOf(shelf.Items), shelf.Next != ""
+	return p, nil
+}
+
+// ByScore is [read.Reader.ByScore] for the key.
+func (t *Turn) ByScore(ctx context.Context, q kv.Scores) (found []read.Scored, more bool, err error) {
+	if t.home != nil && q.Limit == message.MaxRange && q.After != nil {
+		t.home.markLarge()
+	}
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
+	return t.Sequencer.ByScore(ctx, read.ByScore{Options: t.Options, Scores: q, Key: t.Key})
+}
+
+// CountScores is [read.Reader.CountScores] for the key.
+func (t *Turn) CountScores(ctx context.Context, q kv.Scores) (uint64, error) {
+	return t.Sequencer.CountScores(ctx, read.ByScore{Options: t.Options, Scores: q, Key: t.Key})
+}
+
+// Count is [read.Reader.Count] for the key.
+func (t *Turn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
+	return t.Sequencer.Count(ctx, t.Options, t.Key, kind)
+}
+
+// Edit changes the key in one step, if what the program has seen is still so: else the
+// error matches [message.ErrChanged]. It may be called once.
+func (t *Turn) Edit(ctx context.Context, ops []message.Op, seen message.Seen) error {
+	ctx, cancel := t.renewDeadline(ctx)
+	defer cancel()
+	if err := t.checkStorable(ctx, ops); err != nil {
+		return err
+	}
+	t.writes = true
+	if t.home != nil {
+		return t.editAtHome(ctx, ops, seen.Ends)
+	}
+	t.rememberItems(ops, &seen)
+	if err := (write.Edit{Options: t.Options, Key: t.Key, Ops: ops}).Validate(); err != nil {
+		return err
+	}
+	b, err := t.BucketOf(t.Key)
+	if err != nil {
+		return err
+	}
+	if !t.id.IsZero() {
+		ops, seen.Stamps = t.withReceipt(ops), append(slices.Clip(seen.Stamps), 0)
+	}
+	p, err := message.Put{Options: t.Options, Key: t.Key, Ops: ops, Seen: &seen, OpenedSums: t.opened}.ApplyBucket(&b)
+	if err != nil {
+		return err
+	}
+	err = t.storeUnderLease(ctx, b, p)
+	if t.wasWithdrawn(err) {
+		return message.ErrChanged
+	}
+	if err != nil || t.lease.TimeLeft(time.Now()) > 0 && t.lease.ValidUnder(t.Cluster.View()) {
+		return err
+	}
+	return &kv.Error{
+		Code: kv.CodeTimeout, Outcome: kv.Unknown,
+		Message: "the owners stored the change later than they keep other programs off the key: read it to see what holds",
+	}
+}
+
+// wasWithdrawn reports whether err says that the program's exclusive value met a rival and was withdrawn. Records remember
+// the write id of that value, so the next run needs a new one.
+func (t *Turn) wasWithdrawn(err error) bool {
+	e, ok := errors.AsType[*kv.Error](err)
+	if !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.NotApplied {
+		return false
+	}
+	if !t.writeID.IsZero() {
+		t.writeID = kv.NewWriteID(t.Now(), t.Random)
+	}
+	return true
+}
+
+// storeUnderLease has the owners store an edit.
+func (t *Turn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Put) error {
+	p.R, p.WriteID = quorum.Quorum, t.writeID
+	return t.RunWithPlan(ctx, t.Key, t.N, func(pl quorum.Plan) error {
+		if !pl.Owns(t.Self) {
+			return message.ErrNotOwner
+		}
+		done, err := t.Coordinate(ctx, pl.WithWidths(b.Widths), message.ForwardRequest{Put: p, Fresh: true})
+		t.Acked = len(done.Acked)
+		return err
+	})
+}
+
+// Confirm returns nil if all that a program has read was so at one moment: for one that has
+// changed nothing. Else the error matches [message.ErrChanged].
+func (t *Turn) Confirm(ctx context.Context, seen message.Seen) error {
+	if t.home != nil { // which lets nobody else change the key, and confirms that at the end
+		return nil
+	}
+	t.rememberItems(nil, &seen)
+	names := seen.ItemsRead()
+	got, err := t.Look(ctx, read.Look{Items: names, NoValues: true, Counts: message.ItemKinds})
+	if err != nil {
+		return err
+	}
+	if got.Ends != seen.Ends {
+		return message.ErrChanged
+	}
+	at := 0
+	for _, r := range seen.Read {
+		shown := &got.Own
+		if r.Item.Kind != 0 {
+			shown = &got.Items[at]
+			at++
+		}
+		if shown.Stamp != r.Stamp {
+			return message.ErrChanged
+		}
+	}
+	return seen.CheckKinds(ctx, t.opened, got.Sums)
+}
+
+// rememberItems keeps what a program has asked for by name: should it run again, it finds all of that
+// at the beginning, as it is at one moment.
+func (t *Turn) rememberItems(ops []message.Op, seen *message.Seen) {
+	t.named = seen.ItemsRead()
+	for i := range ops {
+		if ops[i].Item.Kind != 0 {
+			t.named = append(t.named, ops[i].Item)
+		}
+	}
+	t.named = t.named[:min(len(t.named), message.MaxOps-1)] // the receipt comes along
+}
+
+// State stands for all that is under the key, and is another one after every change: for who
+// compares later. It may also change when nothing was written, as when the key gets another home.
+// The turn must be at the home of the key.
+func (t *Turn) State(ctx context.Context) (uint64, error) {
+	got, err := t.Look(ctx, read.Look{NoValues: true, Counts: message.ItemKinds, WithRecords: true})
+	if err != nil {
+		return 0, err
+	}
+	own := got.Own.Record.WithoutAttachments()
+	own.Home = nil // a trim or a takeover gives the record a new version, and changes no data
+	b := kv.AppendRecord(binary.BigEndian.AppendUint64(nil, uint64(got.Over)), own)
+	for _, s := range got.Sums {
+		if !s.Known {
+			return 0, &kv.Error{
+				Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+				Message: "the home of the key is still counting what stands under it: try again",
+			}
+		}
+		b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, s.Records), s.Sum)
+	}
+	return xxhash.Sum64(b), nil
+}
+
+// unverifiedKey is a key that a program has used before this node had learnt the key.
+type unverifiedKey struct {
+	*decision
+
+	held read.Result // by this node, before the program read the key
+}
+
+// readOwnSums returns this node's own record of the key, and the sums of its items.
+func (d *decision) readOwnSums(ctx context.Context) (read.Result, error) {
+	return d.Collect(ctx, d.pl, read.Request{Key: d.key, LocalOnly: true, Under: &message.Under{Counts: message.ItemKinds}})
+}
+
+// isStale learns the key, and reports whether the program may have read less than there is. A repair may have
+// brought the rest since the program read: then this node agrees with the quorum, and the program is wrong all the same.
+func (g unverifiedKey) isStale(ctx context.Context) (bool, error) {
+	if more, err := g.catchUp(ctx); more || err != nil {
+		return more, err
+	}
+	now, err := g.readOwnSums(ctx)
+	if err != nil {
+		return false, message.NotStarted(err)
+	}
+	return !g.held.Merged.Covers(now.Merged) || !slices.Equal(g.held.ItemSums(), now.ItemSums()), nil
+}

@@ -1,0 +1,7 @@
+package lease
+
+import (
+	"github.com/starling-kv/starling/kv"
+)
+
+var cart = kv.Key{Bucket: "cart", Name: "ann"}

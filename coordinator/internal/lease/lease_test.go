@@ -1,0 +1,27 @@
+package lease
+
+import (
+	"testing"
+	"time"
+)
+
+// Who gives up waiting must not keep the lease that the one before has left for him: others
+// would wait until it ends.
+func TestLeaseThatNobodyTakes(t *testing.T) {
+	var l keyQueues
+	q, _, err := l.enter(t.Context(), cart)
+	if err != nil {
+		t.Fatal(err)
+	}
+	q.waiting++ // another program
+	held := &Lease{key: cart, begun: time.Now()}
+	if unused := l.handOver(q, cart, held); unused != nil {
+		t.Error("the lease is given back though somebody waits for it")
+	}
+	if unused := l.leave(q, cart); unused != held {
+		t.Error("the lease is lost")
+	}
+	if len(l.queues) != 0 {
+		t.Error("the queue stays")
+	}
+}

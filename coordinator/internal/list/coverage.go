@@ -1,0 +1,126 @@
+package list
+
+import (
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// coverage decides whom to ask for what they hold of all partitions: as few nodes as
+// will do, so that of each partition enough owners answer, in every active layout. It
+// makes no calls and has no clock.
+type coverage struct {
+	tallies []*quorum.Tally     // by partition
+	owns    map[kv.NodeID][]int // the partitions of each node
+	nodes   []kv.NodeID         // those still to be asked, the best first
+	asked   map[kv.NodeID]bool  // whether they have answered
+	late    bool                // who has not answered by now is not relied on
+}
+
+// newCoverage returns the coverage of all partitions by answers of need, as those of one
+// key are counted by plan. best puts nodes in the order in which they are to be asked.
+func newCoverage(partitions int, plan func(ring.Partition) quorum.Plan, need quorum.Count, best func([]kv.NodeID)) *coverage {
+	c := &coverage{owns: make(map[kv.NodeID][]int), asked: make(map[kv.NodeID]bool)}
+	for i := range partitions {
+		p := plan(ring.Partition(i))
+		t := p.NewTally(need)
+		for _, id := range t.Owners() {
+			if p.IsDown(id) {
+				t.No(id, quorum.ErrTakenDown)
+				continue
+			}
+			if c.owns[id] == nil {
+				c.nodes = append(c.nodes, id)
+			}
+			c.owns[id] = append(c.owns[id], i)
+		}
+		c.tallies = append(c.tallies, t)
+	}
+	slices.Sort(c.nodes)
+	best(c.nodes)
+	return c
+}
+
+// nextNodes returns the nodes to ask now: those whose answers are needed even if all that
+// were asked answer well.
+func (c *coverage) nextNodes() (ask []kv.NodeID) {
+	if len(c.nodes) == 0 {
+		return nil
+	}
+	hoped := make([]*quorum.Tally, len(c.tallies))
+	for i, t := range c.tallies {
+		hoped[i] = t.Clone()
+	}
+	if !c.late {
+		for id, answered := range c.asked {
+			if !answered {
+				c.countReply(hoped, id)
+			}
+		}
+	}
+	c.nodes = slices.DeleteFunc(c.nodes, func(id kv.NodeID) bool {
+		wanted := slices.ContainsFunc(c.owns[id], func(i int) bool { return hoped[i].Wants(id) })
+		if wanted {
+			c.countReply(hoped, id)
+			c.asked[id] = false
+			ask = append(ask, id)
+		}
+		return wanted
+	})
+	return ask
+}
+
+func (c *coverage) countReply(tallies []*quorum.Tally, id kv.NodeID) {
+	for _, i := range c.owns[id] {
+		tallies[i].Yes(id)
+	}
+}
+
+// recordReply takes in that a node has answered, and for which partitions that does not
+// count; or why it has not.
+func (c *coverage) recordReply(id kv.NodeID, behind []uint16, err error) {
+	c.asked[id] = true
+	for _, i := range c.owns[id] {
+		switch {
+		case err != nil:
+			c.tallies[i].No(id, err)
+		case slices.Contains(behind, uint16(i)):
+			c.tallies[i].No(id, quorum.ErrNotInSync)
+		default:
+			c.tallies[i].Yes(id)
+		}
+	}
+}
+
+// handleDeadline is told when the time is up.
+func (c *coverage) handleDeadline() {
+	for id := range c.owns {
+		if !c.asked[id] {
+			c.recordReply(id, nil, quorum.ErrNoReply)
+		}
+	}
+	c.nodes = nil
+}
+
+// progress says how far the coverage is, and once it is lost, by which partition.
+func (c *coverage) progress() (quorum.Progress, ring.Partition) {
+	state := quorum.Reached
+	for i, t := range c.tallies {
+		switch t.Progress() {
+		case quorum.Reached:
+		case quorum.Lost:
+			return quorum.Lost, ring.Partition(i)
+		case quorum.Pending:
+			state = quorum.Pending
+		}
+	}
+	return state, 0
+}
+
+// countsFor reports whether the answer of a node counts for a partition.
+func (c *coverage) countsFor(id kv.NodeID, p ring.Partition) bool {
+	v, _ := c.tallies[p].VoteOf(id)
+	return v.Yes
+}

@@ -1,0 +1,276 @@
+package list
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// Lister lists the keys of buckets. It is safe for concurrent use.
+type Lister struct{ *read.Reader }
+
+// List asks for keys of a bucket, in the bytewise order of their names.
+type List struct {
+	message.Options // of which N, R and Timeout count
+
+	Bucket string
+	Prefix string // the names begin with it
+	After  string // and come behind this one
+	Limit  int    // how many keys at most, up to [message.MaxList]; 0: so many
+	// Siblings asks only for keys with several values.
+	Siblings bool
+	// Removed asks also for keys of which the owners hold something that no client is
+	// shown: deletes, what has expired, receipts.
+	Removed bool
+}
+
+// Listed is a page of keys.
+type Listed struct {
+	Keys []ListedKey
+	// Next is the After of the page that follows, which may be there also if Keys are
+	// few or none; empty: this was the last one.
+	Next string
+}
+
+// ListedKey is a key of a bucket.
+type ListedKey struct {
+	message.Presence
+
+	Name string
+}
+
+// readsAtOnce bounds the reads of keys on which the owners differ, and readAhead the
+// keys that are looked at before it is known whether they are needed.
+const (
+	readsAtOnce = 16
+	readAhead   = 100
+)
+
+// List returns the first keys of a bucket behind a name. Of each partition r owners
+// tell what they hold; where they differ, the key is read. What comes or goes meanwhile
+// may be missed. The error is a [kv.Error].
+func (c *Lister) List(ctx context.Context, l List) (Listed, error) {
+	at := kv.Key{Bucket: l.Bucket, Name: "-"} // any name will do
+	b, err := c.BucketOf(at)
+	if l.N != 0 { // it counts among the first n alone
+		b.Widths = 0
+	}
+	if err == nil {
+		l.Options, err = c.ResolveOptions(at, l.Options)
+	}
+	if err != nil {
+		return Listed{}, message.WithoutOutcome(err)
+	}
+	if l.Limit = cmp.Or(l.Limit, message.MaxList); l.Limit < 1 || l.Limit > message.MaxList {
+		return Listed{}, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d keys", l.Limit, message.MaxList))
+	}
+	if len(l.Prefix) > kv.MaxKeyBytes || len(l.After) > kv.MaxKeyBytes {
+		return Listed{}, message.WithoutOutcome(message.BadRequest("no key has more than %d bytes: shorten prefix and after", kv.MaxKeyBytes))
+	}
+	begun := time.Now()
+	ctx, cancel := c.WithTimeout(ctx, l.Timeout)
+	defer cancel()
+	out := Listed{Next: l.After}
+	for {
+		var more bool
+		err := c.RunWithPlan(ctx, at, l.N, func(p quorum.Plan) (err error) {
+			if err := p.CheckCount("r", l.R); err != nil {
+				return err
+			}
+			more, err = c.listPage(ctx, p, l, b, &out)
+			return err
+		})
+		switch {
+		case err != nil:
+			return Listed{}, c.CountFailure(message.WithoutOutcome(err))
+		case !more:
+			out.Next = ""
+			return out, nil
+		case len(out.Keys) == l.Limit || time.Since(begun) > l.Timeout/4: // few show: the client goes on
+			return out, nil
+		}
+	}
+}
+
+// listPage adds to out what is listed behind out.Next, and moves that on. more says that
+// others follow.
+func (c *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *Listed) (more bool, err error) {
+	pending, err := c.listPending(ctx, p, l, &b, out.Next) // first: a write that is trimmed meanwhile is then in the lists
+	if err != nil {
+		return false, err
+	}
+	lists, covered, err := c.fetchLists(ctx, p, l, b, out.Next)
+	if err != nil {
+		return false, err
+	}
+	names, more := Merge(append(lists, NodeList{ListReply: pending}), func(from kv.NodeID, name string) bool {
+		return covered.countsFor(from, p.View.Partition(kv.Key{Bucket: l.Bucket, Name: name}.Hash()))
+	})
+	for len(names) > 0 {
+		some := names[:min(len(names), readAhead)]
+		names = names[len(some):]
+		if err := c.readDiffering(ctx, l, some, b.Homed); err != nil {
+			return false, err
+		}
+		for i, m := range some {
+			if l.wants(m.Presence) {
+				out.Keys = append(out.Keys, ListedKey{m.Presence, m.Name})
+			}
+			out.Next = m.Name
+			if len(out.Keys) == l.Limit {
+				return more || len(names) > 0 || i < len(some)-1, nil
+			}
+		}
+	}
+	return more, nil
+}
+
+// SeesPending reports whether a listing sees a pending write of a key. It does if the log record is the key's own record,
+// which the replicas report, or the only one of its bucket, which the listing reads.
+func SeesPending(key kv.Key) bool { return key.Log() == key.Own() || kv.IsOneGroup(key.Bucket) }
+
+// listPending returns the names that have pending writes in a bucket that is one group. They are marked as uncertain, so
+// the listing reads each of them.
+func (c *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *bucket.Entry, after string) (message.ListReply, error) {
+	if !kv.IsOneGroup(l.Bucket) || !read.ReadsAtomically(b, l.Options) {
+		return message.ListReply{}, nil
+	}
+	log := kv.Key{Bucket: l.Bucket, Name: "-"}.Log()
+	found, err := c.Collect(ctx, p.WithWidths(b.Widths), read.Request{Key: log, Need: l.R})
+	if err != nil {
+		return message.ListReply{}, err
+	}
+	var reply message.ListReply
+	for _, due := range found.Merged.Pending() {
+		if name := due.Of(log).Name; name > after && strings.HasPrefix(name, l.Prefix) {
+			reply.Names = append(reply.Names, message.NameState{Name: name, Presence: message.Presence{}.Uncertain()})
+		}
+	}
+	slices.SortFunc(reply.Names, func(a, b message.NameState) int { return cmp.Compare(a.Name, b.Name) })
+	reply.Names = slices.Compact(reply.Names)
+	return reply, nil
+}
+
+// wants reports whether a key that shows that is asked for.
+func (l *List) wants(s message.Presence) bool {
+	if l.Siblings {
+		return s.Values > 1
+	}
+	return l.Removed || !s.IsAbsent()
+}
+
+// namesPerNode is how many names to ask of each node: a little more than it has on average of
+// so many.
+func namesPerNode(p quorum.Plan, l List) int {
+	return min(l.Limit, l.Limit*l.N*5/4/len(p.View.Members())+16)
+}
+
+// fetchLists asks as many nodes as are needed for one list each.
+func (c *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, after string) ([]NodeList, *coverage, error) {
+	here := c.Locality(p.View)
+	planAt := func(at ring.Partition) quorum.Plan {
+		return quorum.NewPartitionPlan(p.View, at, l.N).WithWidths(b.Widths)
+	}
+	covered := newCoverage(p.View.Partitions(), planAt, l.R, func(ids []kv.NodeID) { c.Latencies.Sort(ids, here.Class) })
+	req := message.ListRequest{
+		Bucket: l.Bucket, Prefix: l.Prefix, After: after, N: max(l.N, planAt(0).MaxN), Limit: namesPerNode(p, l), At: c.Clock.Now(),
+		Latest: b.Policy() == bucket.LWW,
+	}
+	calls := fanout.NewCalls[kv.NodeID, message.ListReply](c.Pool, len(covered.nodes))
+	var lists []NodeList
+	timer := c.AcquireTimer(fanout.RescueDelay(ctx))
+	defer c.ReleaseTimer(timer)
+	for {
+		for _, id := range covered.nextNodes() {
+			calls.Go(id, func() (message.ListReply, error) {
+				return fanout.Call(p, func(f message.Fence) (message.ListReply, error) {
+					asked := req
+					asked.Fence = f
+					return c.Replicas.Names(ctx, id, asked)
+				})
+			})
+		}
+		switch state, at := covered.progress(); state {
+		case quorum.Reached:
+			return lists, covered, nil
+		case quorum.Lost:
+			return nil, nil, ShortfallError(ctx, planAt(at), covered.tallies[at])
+		case quorum.Pending:
+		}
+		select {
+		case a := <-calls.Results:
+			if stale := message.NewerView(p, a.Err); stale != nil {
+				return nil, nil, stale
+			}
+			covered.recordReply(a.From, a.Value.Behind, a.Err)
+			if a.Err == nil {
+				lists = append(lists, NodeList{a.Value, a.From})
+			}
+		case <-timer.C:
+			covered.late = true
+		case <-ctx.Done():
+			covered.handleDeadline()
+		}
+	}
+}
+
+// ShortfallError is the error of a list for which too few owners of a partition answered.
+func ShortfallError(ctx context.Context, p quorum.Plan, t *quorum.Tally) error {
+	e := p.ShortfallError(message.ShortfallCode(ctx), t)
+	e.R = t.Need()
+	e.Message = fmt.Sprintf("too few owners of a part of the keys answered: %s", p.DescribeTally(t))
+	for _, id := range t.Owners() {
+		v, _ := t.VoteOf(id)
+		if theirs, ok := errors.AsType[*kv.Error](v.Reason); ok && theirs.Code == kv.CodeNotReady {
+			e.Code, e.RetryAfter = kv.CodeNotReady, max(e.RetryAfter, theirs.RetryAfter)
+		}
+	}
+	return e
+}
+
+// readDiffering reads those of names on which the owners do not agree. With homes, a key may have items that no
+// owner has reported, because they were pending.
+func (c *Lister) readDiffering(ctx context.Context, l List, names []MergedName, homed bool) error {
+	var reads errgroup.Group
+	reads.SetLimit(readsAtOnce)
+	for i := range names {
+		if m := &names[i]; !m.Agreed {
+			reads.Go(func() (err error) {
+				m.Presence, err = c.readPresence(ctx, l.Options, kv.Key{Bucket: l.Bucket, Name: m.Name}, m.Items != 0 || homed)
+				return err
+			})
+		}
+	}
+	return reads.Wait()
+}
+
+// readPresence reads what a client sees of a key, under which there may be items.
+func (c *Lister) readPresence(ctx context.Context, o message.Options, key kv.Key, items bool) (s message.Presence, err error) {
+	got, err := c.Get(ctx, read.Get{Options: o, Key: key, NoValues: true})
+	if s.Values = len(got.Values); err != nil || !items {
+		return s, err
+	}
+	kinds, err := c.Stands(ctx, o, key)
+	for _, kind := range kinds {
+		if kind == 0 {
+			s.Values = max(s.Values, 1)
+			continue
+		}
+		s = s.With(kind, true)
+	}
+	return s, err
+}

@@ -1,0 +1,75 @@
+package read
+
+import (
+	"context"
+	"errors"
+	"slices"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+)
+
+// ReadsAtomically reports whether a read with the count r must show all of a step or nothing of it.
+func ReadsAtomically(b *bucket.Entry, o message.Options) bool {
+	return b.Homed && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(quorum.Quorum, o.N)
+}
+
+// settleRead returns what a read has found, unless it must be atomic and a step was in flight. Then it reads the same at the home.
+func (c *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
+	if !atomic || found.IsSettled(q.Key) {
+		return found, nil
+	}
+	atHome, err := c.askHome(ctx, p, q.Key, q.Under.ForNode(true))
+	e, _ := errors.AsType[*kv.Error](err)
+	// A home of release 0.3 returns no items. While one exists, steps are acknowledged only after a quorum has applied
+	// them, so the quorum's result is not stale. A home with a full disk cannot take over.
+	if err == nil && atHome.Replies[0].Under == nil || e != nil && e.Code == kv.CodeDiskFull && found.showsQuietLog() {
+		return found, nil
+	}
+	return atHome, err
+}
+
+// IsSettled reports whether the replies show one committed state of a key: they agree on the log record, the data and
+// the reap number, and the log record lists no write of the key.
+func (f *Result) IsSettled(key kv.Key) bool {
+	var first *Reply
+	for i := range f.Replies {
+		r := &f.Replies[i]
+		if r.Err != nil || r.Under == nil {
+			continue
+		}
+		log, ok := r.Under.LogSummary(len(f.Items))
+		if !ok { // only the value in the log record was read, or the replica runs release 0.3
+			return key != key.Log() || !f.Merged.HasPendingFor(key) || len(f.Items)+len(r.Under.Pages) == 0 && f.Merged.Shows(0)
+		}
+		if first == nil {
+			first = r
+		}
+		if len(log.Pending()) > 0 || r != first && !r.showsSameAs(first) {
+			return false
+		}
+	}
+	return true
+}
+
+// showsQuietLog reports whether all replies have the same log record, without a pending write of the key. Every
+// acknowledged write was then on a quorum before any of the replicas was read, so the merged replies are not stale.
+func (f *Result) showsQuietLog() bool {
+	var logs []kv.Record
+	for i := range f.Replies {
+		if r := &f.Replies[i]; r.Err == nil && r.Under != nil {
+			log, ok := r.Under.LogSummary(len(f.Items))
+			if !ok || len(log.Pending()) > 0 {
+				return false
+			}
+			logs = append(logs, log)
+		}
+	}
+	return !slices.ContainsFunc(logs, func(log kv.Record) bool { return kv.CompareVersions(log, logs[0]) != 0 })
+}
+
+func (r *Reply) showsSameAs(o *Reply) bool {
+	return r.Reap == o.Reap && message.SameRecord(r.Record, o.Record) && r.Under.HasSameData(o.Under)
+}

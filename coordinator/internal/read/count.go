@@ -1,0 +1,165 @@
+package read
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/kv"
+)
+
+// FillKinds sets found.Kinds to the kinds of data that a key holds. found must have counted all kinds. Further reads use o.
+func (c *Reader) FillKinds(ctx context.Context, o message.Options, key kv.Key, found *Result) error {
+	s := &presenter{Reader: c, ctx: ctx, look: Look{Key: key, NoValues: true}, found: *found}
+	got, err := s.showOwn()
+	if err != nil {
+		return err
+	}
+	found.Kinds, err = c.ListKinds(ctx, Look{Options: o, Key: key}, s.countKinds(message.ItemKinds))
+	if got.Own.There {
+		found.Kinds = append(found.Kinds, 0)
+	}
+	return err
+}
+
+// How often owners are asked whether they agree: while items come and go, one may be a
+// moment ahead. Where many items would have to be read, it is worth asking more often.
+const (
+	countTries     = 3
+	countTriesMany = 100
+	countPause     = time.Millisecond // after the first few
+)
+
+// Count returns how many items of a kind are shown under a key. The error is a [kv.Error].
+func (c *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
+	for try, tries := 0, countTries; try < tries; try++ {
+		got, err := c.Look(ctx, Look{Options: o, Key: key, Counts: []kv.ItemKind{kind}})
+		if err != nil {
+			return 0, err
+		}
+		if got.Counts[0].Known {
+			return got.Counts[0].shown, nil
+		}
+		if got.Counts[0].shown > message.MaxRange {
+			tries = countTriesMany
+		}
+		if try < countTries {
+			continue
+		}
+		if err := c.Sleep(ctx, countPause); err != nil {
+			return 0, message.WithoutOutcome(err)
+		}
+	}
+	l := Look{Options: o, Key: key, Ranges: []message.Range{{Kind: kind, Limit: message.MaxRange}}, NoValues: true}
+	for {
+		got, err := c.Look(ctx, l)
+		if err != nil {
+			return 0, err
+		}
+		page := got.Pages[0]
+		if n += uint64(len(page.Items)); page.Next == "" {
+			return n, nil
+		}
+		l.Ranges[0].From = page.Next
+	}
+}
+
+// KindCount is how many items of a kind are shown, or about how many if the owners do not
+// agree on it.
+type KindCount struct {
+	shown uint64
+	Known bool
+	Some  bool // each owner that answered shows some
+}
+
+// countKinds returns the numbers of the kinds that were asked for.
+func (s *presenter) countKinds(kinds []kv.ItemKind) []KindCount {
+	all := make([]KindCount, len(kinds))
+	for i := range all {
+		all[i].shown, all[i].Known = s.countKind(i)
+		all[i].Some = s.allShowKind(i)
+	}
+	return all
+}
+
+// countKind returns the number of the i-th kind that was asked for. It is known if the owners
+// that answered agree on it.
+func (s *presenter) countKind(i int) (n uint64, known bool) {
+	var first *message.ItemCount
+	for at := range s.found.Replies {
+		r := &s.found.Replies[at]
+		if r.Err != nil || !r.Standing || r.Under == nil {
+			continue
+		}
+		if i >= len(r.Under.Counts) || !r.Under.Counts[i].Known {
+			return 0, false
+		}
+		told := &r.Under.Counts[i]
+		if first == nil {
+			first = told
+		}
+		if !first.Alike(told.Items) {
+			return first.Shown, false
+		}
+		if !known { // the bounds of another may be closer
+			n, known = told.Count(s.over)
+		}
+	}
+	return n, known
+}
+
+// allShowKind reports whether each owner that answered shows items of the i-th kind, so that there
+// are some even if the owners differ.
+func (s *presenter) allShowKind(i int) bool {
+	return !slices.ContainsFunc(s.found.Replies, func(r Reply) bool {
+		if r.Err != nil || !r.Standing || r.Under == nil {
+			return false
+		}
+		if i >= len(r.Under.Counts) || !r.Under.Counts[i].Known {
+			return true
+		}
+		n, known := r.Under.Counts[i].Count(s.over)
+		return !known || n == 0
+	})
+}
+
+// Stands lists what is shown under a key: its value, as kind 0, and items of any kind.
+func (c *Reader) Stands(ctx context.Context, o message.Options, key kv.Key) (kinds []kv.ItemKind, err error) {
+	l := Look{Options: o, Key: key, NoValues: true, Counts: message.ItemKinds}
+	got, err := c.Look(ctx, l)
+	if err != nil {
+		return nil, err
+	}
+	if got.Own.There {
+		kinds = append(kinds, 0)
+	}
+	items, err := c.ListKinds(ctx, l, got.Counts)
+	return append(kinds, items...), err
+}
+
+// ListKinds lists those of which items are shown. Where the owners do not agree on their
+// number, the first is looked for.
+func (c *Reader) ListKinds(ctx context.Context, l Look, counts []KindCount) (kinds []kv.ItemKind, err error) {
+	first := Look{Options: l.Options, Key: l.Key, NoValues: true}
+	for i, n := range counts {
+		if !n.Known && !n.Some {
+			first.Ranges = append(first.Ranges, message.Range{Kind: message.ItemKinds[i], Limit: 1})
+		} else if n.Some || n.shown > 0 {
+			kinds = append(kinds, message.ItemKinds[i])
+		}
+	}
+	if len(first.Ranges) == 0 {
+		return kinds, nil
+	}
+	got, err := c.Look(ctx, first)
+	if err != nil {
+		return nil, err
+	}
+	for i, p := range got.Pages {
+		if len(p.Items) > 0 {
+			kinds = append(kinds, first.Ranges[i].Kind)
+		}
+	}
+	return kinds, nil
+}

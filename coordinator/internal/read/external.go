@@ -1,0 +1,130 @@
+package read
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
+)
+
+var errBadValue = errors.New("the value does not match its checksum")
+
+// Source is a node that may have an external value.
+type Source struct {
+	ID      kv.NodeID
+	standIn bool
+}
+
+// fetchExternal fetches the bytes of v. The next source is asked when one fails or
+// is late; an older value is never returned in place of v.
+func (c *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v kv.Version) ([]byte, error) {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	sources := found.listSources(v, c.Self)
+	ids := make([]kv.NodeID, len(sources))
+	for i, s := range sources {
+		ids[i] = s.ID
+	}
+	answers := quorum.NewTally(quorum.One, [][]kv.NodeID{ids})
+	calls, asked := fanout.NewCalls[Source, []byte](c.Pool, len(sources)), 0
+	askNext := func() {
+		if asked < len(sources) {
+			from := sources[asked]
+			calls.Go(from, func() ([]byte, error) { return c.FetchValueFrom(ctx, found.Plan, key, v, from) })
+			asked++
+		}
+	}
+	patience := fanout.RescueDelay(ctx)
+	timer := c.AcquireTimer(patience)
+	defer c.ReleaseTimer(timer)
+	for askNext(); calls.Open > 0; {
+		select {
+		case d := <-calls.Results:
+			if d.Err == nil {
+				return d.Value, nil
+			}
+			if stale := message.NewerView(found.Plan, d.Err); stale != nil {
+				return nil, stale
+			}
+			answers.No(d.From.ID, d.Err)
+			calls.Open--
+			askNext()
+		case <-timer.C:
+			if len(calls.Results) == 0 {
+				askNext()
+			}
+			timer.Reset(patience)
+		case <-ctx.Done():
+			if len(calls.Results) == 0 {
+				answers.MarkSilent(ids[:asked])
+				return nil, undeliveredError(found, v, kv.CodeTimeout, answers)
+			}
+		}
+	}
+	return nil, errors.Join(message.ErrReadAgain, undeliveredError(found, v, message.ShortfallCode(ctx), answers))
+}
+
+func (c *Reader) FetchValueFrom(ctx context.Context, p quorum.Plan, key kv.Key, v kv.Version, from Source) ([]byte, error) {
+	data, err := fanout.Call(p, func(f message.Fence) ([]byte, error) {
+		return c.Replicas.Value(ctx, from.ID, message.ValueRequest{
+			Fence: f, Key: key, StandIn: from.standIn,
+			Dot: v.Dot, Length: v.Value.Length, Checksum: v.Value.Checksum,
+		})
+	})
+	if err == nil && (uint64(len(data)) != v.Value.Length || kv.Checksum(data) != v.Value.Checksum) {
+		err = errBadValue
+	}
+	return data, err
+}
+
+func undeliveredError(found Result, v kv.Version, code kv.Code, answers *quorum.Tally) error {
+	e := found.Plan.ShortfallError(code, answers)
+	e.R = found.Tally.Need()
+	e.Message = fmt.Sprintf("no owner could deliver the value of %d bytes: %s", v.Value.Length, quorum.FormatFailures(e.Failed))
+	return e
+}
+
+// FetchBlob fetches the external value that is among the findings under d.
+func (c *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vclock.Dot) (kv.Blob, error) {
+	if known == nil {
+		return kv.Blob{}, unknownDotError(d)
+	}
+	at, found, i := known.findDot(key, d)
+	if i < 0 {
+		return kv.Blob{}, unknownDotError(d)
+	}
+	data, err := c.fetchExternal(ctx, at, found, found.Merged.Live[i])
+	return kv.Blob{Dot: d, Data: data}, err
+}
+
+func unknownDotError(d vclock.Dot) error { return fmt.Errorf("no owner told of %v", d) }
+
+// listSources are the nodes that answered with v live, this node first, then the
+// owners that were not heard.
+func (f *Result) listSources(v kv.Version, self kv.NodeID) []Source {
+	var list []Source
+	unheard := slices.DeleteFunc(f.Plan.Owners(f.Plan.N), f.Plan.IsDown)
+	for _, r := range f.Replies {
+		if r.Err != nil {
+			continue
+		}
+		unheard = slices.DeleteFunc(unheard, func(id kv.NodeID) bool { return id == r.From })
+		switch s := (Source{r.From, r.From != r.Owner}); {
+		case !r.Record.Holds(v.Dot):
+		case r.From == self:
+			list = slices.Insert(list, 0, s)
+		default:
+			list = append(list, s)
+		}
+	}
+	for _, id := range unheard {
+		list = append(list, Source{ID: id})
+	}
+	return list
+}

@@ -1,0 +1,272 @@
+package read
+
+import (
+	"context"
+	"errors"
+	"math"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// Get asks for a key.
+type Get struct {
+	message.Options
+	Key kv.Key
+	// Floor is what the answer must reflect: the floor of the client's token.
+	Floor vclock.Clock
+	// FloorReap is the reap number of that token.
+	FloorReap uint64
+	// Monotonic holds the answer back until so many owners hold it that every
+	// later read of as many answers reflects it.
+	Monotonic bool
+	// Exact has the home of the key answer: what it returns, no later answer contradicts.
+	Exact bool
+	// NoValues leaves external values unread, for a HEAD.
+	NoValues bool
+	// Room, if there is one, is asked once for all values before external ones are
+	// fetched, and not used after Get has returned.
+	Room Room
+
+	policy  bucket.Policy
+	inGroup bool // the bucket has homes, and the value is in a data record
+	atomic  bool // the read also checks the log record: see [ReadsAtomically]
+}
+
+// Room bounds the memory of answers.
+type Room interface {
+	// Reserve makes room for so many bytes of values in the one answer, counting
+	// what it was asked for before. Its error ends the read.
+	Reserve(bytes int) error
+}
+
+// SharingRoom is a [Room] that lets concurrent requests use one copy of an external value.
+type SharingRoom interface {
+	Room
+	// Share returns the bytes of a version: those that another request holds, or else the result of fetch. The caller
+	// must not change them.
+	Share(ctx context.Context, key kv.Key, v kv.Version, fetch func() ([]byte, error)) ([]byte, error)
+}
+
+// Value is a sibling with its bytes.
+type Value struct {
+	kv.Version
+	Data []byte // nil where values were not asked for
+}
+
+// Got is the answer to a [Get]. Values is empty for a key that has none.
+type Got struct {
+	Values []Value
+	// Deleted says that the key was deleted, beside what Values shows.
+	Deleted bool
+	Token   vclock.Token
+	ETag    uint64
+	// Behind are the owners that were seen to be behind, as names.
+	Behind []string
+}
+
+// Get reads a key from r of its n owners and returns the merge of what they
+// hold: every value that no other has replaced. The error is a [kv.Error];
+// a key without a value is not an error.
+func (c *Reader) Get(ctx context.Context, g Get) (Got, error) {
+	b, err := c.BucketOf(g.Key)
+	if err != nil {
+		return Got{}, message.WithoutOutcome(err)
+	}
+	g.policy = b.Policy()
+	if g.N != 0 { // it counts among the first n alone
+		b.Widths = 0
+	}
+	if g.Options, err = c.ResolveOptions(g.Key, g.Options); err != nil {
+		return Got{}, message.WithoutOutcome(err)
+	}
+	ctx, cancel := c.WithTimeout(ctx, g.Timeout)
+	defer cancel()
+	if g.Exact {
+		got, err := c.getExactly(ctx, g, &b)
+		return got, c.CountFailure(message.WithoutOutcome(err))
+	}
+	asked := g.Options
+	asked.R = g.requiredCount()
+	g.inGroup = b.Homed && g.Key.Kind == 0 && g.Key != g.Key.Log()
+	g.atomic = g.inGroup && ReadsAtomically(&b, asked)
+	var got Got
+	err = c.RunWithPlan(ctx, g.Key, g.N, func(p quorum.Plan) error {
+		if err := p.CheckCount("r", g.R); err != nil {
+			return err
+		}
+		got, err = c.getWithPlan(ctx, p.WithWidths(b.Widths), g)
+		return err
+	})
+	return got, c.CountFailure(message.WithoutOutcome(err))
+}
+
+func (c *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (Got, error) {
+	q := Request{Key: g.Key, Need: g.requiredCount(), Sloppy: g.Sloppy, Hedge: g.Hedge, Floor: g.Floor}
+	if g.atomic {
+		q.Under = new(message.Under) // for the summary of the log record
+	}
+	differed := false
+	defer func() {
+		if differed {
+			c.Repairs.Behind(g.Key, p.N)
+		}
+	}()
+	for pause := 2 * time.Millisecond; ; pause *= 2 {
+		found, err := c.Collect(ctx, p, q)
+		if err != nil {
+			return Got{}, g.explainError(err)
+		}
+		differed = differed || len(found.StaleOwners()) > 0
+		if g.inGroup && !g.Sloppy && !found.Merged.Clock.Dominates(g.Floor) { // the client's write may still be pending
+			found, err = c.askHome(ctx, p, g.Key, nil)
+		} else {
+			found, err = c.settleRead(ctx, g.atomic, p, q, found)
+		}
+		if err != nil {
+			return Got{}, err
+		}
+		got, err := c.buildGot(ctx, g, found)
+		if err == nil && !g.Monotonic { // else some may be at work on what was found
+			found.release()
+		}
+		if !errors.Is(err, message.ErrReadAgain) || c.Sleep(ctx, pause) != nil {
+			return got, err
+		}
+		if g.Monotonic {
+			q = q.toAllOwners()
+		}
+		if stale, ok := errors.AsType[*message.StaleReapError](err); ok {
+			q.Reap = stale.Number
+		}
+	}
+}
+
+// buildGot turns what was found into what the client is shown.
+func (c *Reader) buildGot(ctx context.Context, g Get, found Result) (Got, error) {
+	if !found.Merged.Clock.Dominates(g.Floor) {
+		wide, reaped := c.confirmReaped(ctx, g, found)
+		if !reaped {
+			return Got{}, errors.Join(message.ErrReadAgain, staleError(found))
+		}
+		found = wide
+	}
+	if g.Monotonic && !found.FromHome {
+		if err := checkEnoughKeepers(found, g.requiredCount()); err != nil {
+			return Got{}, err
+		}
+		if err := c.writeBack(ctx, g.Key, found, g.requiredCount()); err != nil {
+			return Got{}, err
+		}
+	}
+	values, deleted := Visible(g.policy, found.Merged, c.Clock.Time())
+	clock := found.Merged.Clock
+	got := Got{Deleted: deleted, Token: vclock.Token{Seen: clock, Floor: clock, Reap: TokenReap(g.Sloppy, found.maxReap)}}
+	if len(values) > 0 {
+		got.ETag = kv.ETag(values)
+	}
+	if err := g.reserveMemory(values); err != nil {
+		return Got{}, err
+	}
+	for _, v := range values {
+		val := Value{Version: v, Data: v.Value.Inline}
+		if v.Value.External && !g.NoValues {
+			var err error
+			if val.Data, err = c.fetchShared(ctx, g, found, v); err != nil {
+				return Got{}, err
+			}
+		}
+		got.Values = append(got.Values, val)
+	}
+	for _, id := range found.StaleOwners() {
+		got.Behind = append(got.Behind, found.Plan.NodeName(id))
+	}
+	c.Counters.Behind.Add(uint64(len(got.Behind)))
+	return got, nil
+}
+
+// fetchShared fetches an external value, unless the request's room has a copy from another request.
+func (c *Reader) fetchShared(ctx context.Context, g Get, found Result, v kv.Version) ([]byte, error) {
+	room, shares := g.Room.(SharingRoom)
+	if !shares || v.Value.Length < leastShared {
+		return c.fetchExternal(ctx, g.Key, found, v)
+	}
+	return room.Share(ctx, g.Key, v, func() ([]byte, error) { return c.fetchExternal(ctx, g.Key, found, v) })
+}
+
+// leastShared is the size of the smallest value that is worth sharing.
+const leastShared = 128 << 10
+
+// reserveMemory asks for the memory of the values if some of them are to be fetched.
+func (g Get) reserveMemory(values []kv.Version) error {
+	if g.Room == nil || g.NoValues {
+		return nil
+	}
+	if !slices.ContainsFunc(values, func(v kv.Version) bool { return v.Value.External }) {
+		return nil
+	}
+	var bytes uint64
+	for _, v := range values {
+		bytes += v.Value.Length
+	}
+	return g.Room.Reserve(int(bytes))
+}
+
+func staleError(found Result) error {
+	e := found.Plan.ShortfallError(kv.CodeStale, found.Tally)
+	e.R = found.Tally.Need()
+	e.Message = "the owners that answered are older than the context of the request: wait, or ask without the context"
+	return e
+}
+
+// getExactly is Get by the home of the key.
+func (c *Reader) getExactly(ctx context.Context, g Get, b *bucket.Entry) (got Got, err error) {
+	if !b.Homed {
+		return got, message.BadRequest("exact=true asks the home of the key, and bucket %s has none: starling bucket set %s --home",
+			g.Key.Bucket, g.Key.Bucket)
+	}
+	g.Floor = nil // the home has all that was ever answered
+	err = c.RunWithPlan(ctx, g.Key, g.N, func(pl quorum.Plan) error {
+		found, err := c.askHome(ctx, pl.WithWidths(b.Widths), g.Key, nil)
+		if err == nil {
+			got, err = c.buildGot(ctx, g, found)
+		}
+		return err
+	})
+	return got, err
+}
+
+// NeverReaped is the reap number of tokens whose floor must be met as it is: it
+// may stand for what only a stand-in holds, of which owners that all lack it
+// prove nothing.
+const NeverReaped = math.MaxUint64
+
+// TokenReap is the reap number of a token given out under one.
+func TokenReap(sloppy bool, number uint64) uint64 {
+	if sloppy {
+		return NeverReaped
+	}
+	return number
+}
+
+// confirmReaped reports whether what an answer lacks of the request's floor was
+// reaped since the token was given out: a later round is known, and of all nodes
+// that could ever have owned the key none lacks it for another reason, as all
+// have answered, in good standing, and know of that round. It returns what they
+// hold.
+func (c *Reader) confirmReaped(ctx context.Context, g Get, found Result) (Result, bool) {
+	if g.Sloppy || found.maxReap <= g.FloorReap {
+		return Result{}, false
+	}
+	p, err := quorum.NewPlan(found.Plan.View, g.Key, kv.MaxN)
+	if err != nil {
+		return Result{}, false
+	}
+	wide, err := c.Collect(ctx, p, Request{Key: g.Key, Need: quorum.All, Hedge: message.HedgeAll, Reap: found.maxReap})
+	return wide, err == nil && wide.Tally.Progress() == quorum.Reached && wide.maxReap > g.FloorReap
+}

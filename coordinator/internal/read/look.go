@@ -1,0 +1,510 @@
+package read
+
+import (
+	"context"
+	"fmt"
+	"slices"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Look asks what stands under a key: its value, items by name, and ranges of items.
+type Look struct {
+	message.Options
+	Key    kv.Key
+	Items  []message.Item
+	Ranges []message.Range // their limits count what is shown
+	// NoValues leaves large values unread, and Room bounds the memory of them, as for a
+	// [Get].
+	NoValues bool
+	Room     Room
+	// Kinds asks which kinds of items stand under the key, in case that nothing is shown of
+	// what is asked for: of the value, where no items are.
+	Kinds bool
+	// Absence, if not nil, is filled in with what the replicas hold when nothing is shown. It requires Kinds.
+	Absence *Absence
+
+	Counts      []kv.ItemKind // see [Reader.Count]
+	scores      *kv.Scores    // see [Reader.ByScore]
+	WithRecords bool          // are wanted, too
+	tails       bool          // the tails of long names are wanted for the first Items, up to maxLookBytes
+	Atomic      bool          // see [ReadsAtomically]
+}
+
+// Absence is what the replicas hold of a key that shows nothing. It tells a delete from an expiry, and both from a key that
+// never existed.
+type Absence struct {
+	Own   kv.Record           // merged over the replicas
+	Over  kv.HLC              // see [Looked.Over]
+	Items []message.ItemCount // for each replica and kind
+}
+
+// Looked is the answer to a [Look].
+type Looked struct {
+	Own   Shown
+	Ends  int64   // when the key ends, in Unix milliseconds; 0: never, or it has no end yet
+	Items []Shown // as they were asked for
+	Pages []Shelf // of the ranges
+	Over  kv.HLC  // what was stamped under the key before is gone
+	Kinds []kv.ItemKind
+
+	Counts []KindCount       // as they were asked for
+	Sums   []message.ItemSum // of the same
+	places scorePlaces
+}
+
+// Shown is a value as it is shown: the latest, with all that was added to it.
+type Shown struct {
+	Name        string // as it is stored
+	NameTail    string // of a long name: see [kv.FullName]. It may be missing if the item was asked for by name.
+	There       bool   // nothing else is set otherwise
+	Data        []byte
+	ContentType string
+	Meta        []kv.Meta
+	Stamp       kv.HLC
+
+	Record *kv.Record // with the value in it, if a [Look] asks for records
+}
+
+// Shelf is what is shown of a range. It goes on from Next on, unless that is empty.
+type Shelf struct {
+	Items []Shown
+	Next  string
+}
+
+// Bounds of one look.
+const (
+	MinPage = 32 // records: some may show nothing
+	// maxLookBytes is after how many bytes of values a page ends.
+	maxLookBytes = 4 << 20
+)
+
+// Look reads what stands under a key from r of its n owners. The error is a
+// [kv.Error]; that there is nothing is none.
+func (c *Reader) Look(ctx context.Context, l Look) (Looked, error) {
+	widths, err := c.PrepareLook(ctx, &l)
+	if err != nil {
+		return Looked{}, message.WithoutOutcome(err)
+	}
+	ctx, cancel := c.WithTimeout(ctx, l.Timeout)
+	defer cancel()
+	var got Looked
+	err = c.RunWithPlan(ctx, l.Key, l.N, func(p quorum.Plan) error {
+		if err := p.CheckCount("r", l.R); err != nil {
+			return err
+		}
+		p = p.WithWidths(widths)
+		found, err := c.lookOnce(ctx, p, l, MinPage)
+		if err == nil {
+			if got, err = c.BuildLooked(ctx, p, l, found); l.Absence != nil && !got.Shows() {
+				*l.Absence = found.buildAbsence(got.Over)
+			}
+			found.release()
+		}
+		if err == nil && l.Kinds && !got.Shows() {
+			got.Kinds, err = c.ListKinds(ctx, l, got.Counts)
+		}
+		return err
+	})
+	return got, c.CountFailure(message.WithoutOutcome(err))
+}
+
+// PrepareLook checks a look, and completes it by what its bucket and the cluster say.
+func (c *Reader) PrepareLook(ctx context.Context, l *Look) (bucket.Widths, error) {
+	if l.Sloppy || len(l.Items) > message.MaxOps || len(l.Ranges) > message.MaxRanges {
+		return 0, message.BadRequest("ask for at most %d items, and not with sloppy=true", message.MaxOps)
+	}
+	b, err := c.BucketOf(l.Key)
+	if l.N != 0 { // it counts among the first n alone
+		b.Widths = 0
+	}
+	if err == nil {
+		l.Options, err = c.ResolveOptions(l.Key, l.Options)
+	}
+	if err == nil {
+		err = c.CheckItemSupport(ctx)
+	}
+	if l.Kinds {
+		l.Counts = message.ItemKinds
+	}
+	l.Atomic = ReadsAtomically(&b, l.Options)
+	return b.Widths, err
+}
+
+// Shows reports whether anything is there of what was asked for.
+func (l *Looked) Shows() bool {
+	if len(l.Items)+len(l.Pages) == 0 {
+		return l.Own.There
+	}
+	return slices.ContainsFunc(l.Items, func(s Shown) bool { return s.There }) ||
+		slices.ContainsFunc(l.Pages, func(s Shelf) bool { return len(s.Items) > 0 })
+}
+
+// BuildLooked is the answer to a look by what the owners told at first.
+func (c *Reader) BuildLooked(ctx context.Context, p quorum.Plan, l Look, found Result) (Looked, error) {
+	s := &presenter{Reader: c, ctx: ctx, look: l, found: found}
+	got, err := s.showOwn()
+	if err != nil {
+		return Looked{}, err
+	}
+	if got.Items, err = s.showItems(l.Items); err != nil {
+		return Looked{}, err
+	}
+	if !l.Kinds || !got.Own.There || len(l.Items)+len(l.Ranges) > 0 { // else the owners have not counted
+		got.Counts, got.Sums = s.countKinds(l.Counts), found.ItemSums()
+		got.places = found.mergePlaces(l.scores, l.LocalOnly || found.collector == nil)
+	}
+	got.Pages = make([]Shelf, len(l.Ranges))
+	for i, r := range l.Ranges {
+		s.found = found
+		if got.Pages[i], err = s.fillPage(p, l, i, r); err != nil {
+			return Looked{}, err
+		}
+	}
+	return got, nil
+}
+
+// lookOnce asks the owners once; a little more than is to be shown, for what is
+// removed is told of, too. least is the number of records to ask for at least.
+func (c *Reader) lookOnce(ctx context.Context, p quorum.Plan, l Look, least int) (Result, error) {
+	q := l.buildRequest(least)
+	offered := c.offerDigests(p, q.Key, q.Under.Ranges)
+	found, err := c.Collect(ctx, p, q)
+	if err == nil && offered && !found.fillMatchingPages(c.Self) {
+		q.Under = q.Under.ForNode(true)
+		found, err = c.Collect(ctx, p, q)
+	}
+	if err != nil {
+		return found, err
+	}
+	c.RequestRepairs(found, l.Key)
+	return c.settleRead(ctx, l.Atomic, p, q, found)
+}
+
+func (l *Look) buildRequest(least int) Request {
+	asked := slices.Clone(l.Ranges)
+	for i := range asked {
+		asked[i].Limit = max(least, min(asked[i].Limit, message.MaxRange)+1)
+	}
+	// With IfNone, replicas do not count the items beside an expired value.
+	u := &message.Under{Items: l.Items, Ranges: asked, Counts: l.Counts, IfNone: l.Kinds && l.Absence == nil, Scores: l.scores}
+	return Request{Key: l.Key, Need: l.R, Hedge: l.Hedge, Under: u, LocalOnly: l.LocalOnly}
+}
+
+// ObserveClocks has the clocks of all who take part in a look hear of one another.
+func (c *Reader) ObserveClocks(replies []Reply) {
+	for _, r := range replies {
+		if r.Err == nil && r.Under != nil {
+			c.Clock.Hear(r.Under.Clock)
+		}
+	}
+}
+
+// RequestRepairs has items mended on which owners differ: some at once, the rest by the
+// comparisons of trees.
+func (c *Reader) RequestRepairs(found Result, key kv.Key) {
+	if len(found.StaleOwners()) > 0 {
+		c.Repairs.Behind(key, found.Plan.N)
+	}
+	for i := range found.Items {
+		of := found.RecordAt(i + 1)
+		if len(of.StaleOwners()) > 0 {
+			c.Repairs.Behind(found.Items[i].Of(key), found.Plan.N)
+		}
+	}
+}
+
+// presenter turns findings into what a client is shown.
+type presenter struct {
+	*Reader
+
+	ctx   context.Context //nolint:containedctx // of the one look
+	look  Look
+	found Result
+	over  kv.HLC
+	bytes int // of the values so far
+}
+
+// maxBytes bounds the values of the items that a look names. A program may read as much as it may hold.
+func (l *Look) maxBytes() int {
+	if l.WithRecords || l.tails {
+		return 4 * message.ObjectBytes
+	}
+	return message.ObjectBytes
+}
+
+// withInlineValue returns r with the bytes of v in it.
+func withInlineValue(r kv.Record, v kv.Version, data []byte) *kv.Record {
+	if v.Value.External {
+		r.Live = slices.Clone(r.Live)
+		for i := range r.Live {
+			if r.Live[i].Dot == v.Dot {
+				r.Live[i].Value.Inline = data
+			}
+		}
+	}
+	return &r
+}
+
+// fillPage reads on until the i-th range has as much to show as was asked for, or ends. The
+// steps grow: where much was removed, there is long nothing to show.
+func (s *presenter) fillPage(p quorum.Plan, l Look, i int, r message.Range) (Shelf, error) {
+	shelf, err := s.mergePage(i, r)
+	for least := MinPage; err == nil && shelf.Next != "" && len(shelf.Items) < r.Limit && s.bytes < maxLookBytes; {
+		least = min(4*least, message.MaxItems)
+		rest := r
+		rest.From, rest.Any, rest.Limit = shelf.Next, 0, r.Limit-len(shelf.Items)
+		l.Items, l.Ranges, l.Counts, l.scores, l.Kinds = nil, []message.Range{rest}, []kv.ItemKind{r.Kind}, nil, false
+		if s.found, err = s.readOn(p, l, least, s.found.mostlyRemoved(i)); err != nil {
+			break
+		}
+		i = 0
+		if n, known := s.countKind(0); known && n == 0 { // all that follows is removed
+			return Shelf{Items: shelf.Items}, nil
+		}
+		var more Shelf
+		more, err = s.mergePage(0, rest)
+		shelf.Items, shelf.Next = append(shelf.Items, more.Items...), more.Next
+	}
+	return shelf, err
+}
+
+// readOn reads the next page of a range. In a quorum read, replicas must list removed items, because another
+// replica may have missed the removal. One that is known to be up to date can skip them. So after a page of mostly
+// removed items, readOn asks the home, or this node if a quorum has just reported the same items.
+func (s *presenter) readOn(p quorum.Plan, l Look, least int, skipRemoved bool) (Result, error) {
+	switch {
+	case !skipRemoved || l.LocalOnly:
+	case l.Atomic:
+		// A home of release 0.3 returns no items. If the home fails, the quorum may still reply.
+		if found, err := s.askHome(s.ctx, p, l.Key, l.buildRequest(least).Under); err == nil && found.Replies[0].Under != nil {
+			return found, nil
+		}
+	case s.found.HasReplyFrom(s.Self) && len(s.found.StaleOwners()) == 0:
+		if agreed := s.found.ItemSums(); len(agreed) == 1 && agreed[0].Known {
+			local := l
+			local.LocalOnly = true
+			if found, err := s.lookOnce(s.ctx, p, local, least); err == nil && slices.Equal(found.ItemSums(), agreed) {
+				return found, nil
+			}
+		}
+	}
+	return s.lookOnce(s.ctx, p, l, least)
+}
+
+func (s *presenter) showOwn() (Looked, error) {
+	own := s.found.Merged
+	s.over = own.Over(s.Clock.Now())
+	got := Looked{Over: s.over}
+	if end := own.End(); end != 0 && kv.Instant(end) > s.over {
+		got.Ends = end
+	}
+	var err error
+	got.Own, err = s.showRecord(s.look.Key, "", s.found)
+	return got, err
+}
+
+func (s *presenter) showItems(names []message.Item) ([]Shown, error) {
+	out := make([]Shown, len(names))
+	for i, item := range names {
+		var err error
+		key, found := item.Of(s.look.Key), s.found.RecordAt(i+1)
+		if out[i], err = s.showRecord(key, item.Name, found); err == nil && s.look.tails && s.bytes < maxLookBytes {
+			err = s.loadNameTail(key, found, &out[i])
+		}
+		if err != nil {
+			return nil, err
+		}
+		if most := s.look.maxBytes(); s.bytes > most {
+			return nil, &kv.Error{
+				Code:    kv.CodeTooLarge,
+				Message: fmt.Sprintf("the values have more than %d bytes together: ask for fewer items at once", most),
+			}
+		}
+	}
+	return out, nil
+}
+
+// mergePage merges what the owners listed of the i-th range. It ends at the earliest last
+// entry of the lists that were cut short: behind that one they say nothing.
+func (s *presenter) mergePage(i int, r message.Range) (Shelf, error) {
+	names, end, cut := s.found.ListNames(i)
+	var shelf Shelf
+	alike, all := s.found.matchingPage(i)
+	for at, name := range names {
+		if cut && name > end {
+			break
+		}
+		var of Result
+		if all && !alike.Records[at].Outside() {
+			of.Merged = alike.Records[at]
+		} else {
+			of = s.found.Project(func(f *message.Found) kv.Record { return f.Pages[i].FindRecord(name) })
+		}
+		if len(of.StaleOwners()) > 0 {
+			s.Repairs.Behind(s.look.Key.Of(r.Kind, name), s.found.Plan.N)
+		}
+		shown, err := s.showRecord(s.look.Key.Of(r.Kind, name), name, of)
+		if err != nil {
+			return Shelf{}, err
+		}
+		if !shown.There {
+			continue
+		}
+		if len(shelf.Items) == r.Limit {
+			shelf.Next = name
+			return shelf, nil
+		}
+		if err := s.loadNameTail(s.look.Key.Of(r.Kind, name), of, &shown); err != nil {
+			return Shelf{}, err
+		}
+		shelf.Items = append(shelf.Items, shown)
+		if s.bytes >= maxLookBytes {
+			shelf.Next = name + "\x00"
+			return shelf, nil
+		}
+	}
+	if cut {
+		shelf.Next = end + "\x00"
+	}
+	return shelf, nil
+}
+
+func (s *presenter) showRecord(key kv.Key, name string, found Result) (shown Shown, err error) {
+	defer func() { s.bytes += len(shown.Data) }()
+	r, over, policy := found.Merged, s.over, bucket.LWW // an item shows one value, whatever its bucket says
+	if key.Kind == kv.ItemReceipt {                     // it says what was done, also of a key that has ended since
+		over = 0
+	}
+	if key.Kind == 0 && holdsEdits(&r) {
+		b, err := s.BucketOf(key)
+		if err != nil {
+			return Shown{}, err
+		}
+		policy = b.Policy()
+	}
+	shown, v := ShownOf(name, r, policy, over)
+	if v.Value.External && !s.look.NoValues {
+		if s.look.Room != nil {
+			if err := s.look.Room.Reserve(s.bytes + int(v.Value.Length)); err != nil {
+				return Shown{}, err
+			}
+		}
+		shown.Data, err = s.fetchExternal(s.ctx, key, found, v)
+	}
+	if s.look.WithRecords {
+		shown.Record = withInlineValue(r, v, shown.Data)
+	}
+	return shown, err
+}
+
+// loadNameTail completes an item whose name is too long to be stored in its record.
+func (s *presenter) loadNameTail(key kv.Key, found Result, shown *Shown) error {
+	if !shown.There || !key.HasLongName() {
+		return nil
+	}
+	if v, _ := found.Merged.NameTail(); v.Value.External {
+		tail, err := s.fetchExternal(s.ctx, key, found, v)
+		if err != nil {
+			return err
+		}
+		if shown.NameTail = string(tail); shown.Record != nil {
+			shown.Record = withInlineValue(*shown.Record, v, tail)
+		}
+	}
+	s.bytes += len(shown.NameTail)
+	return nil
+}
+
+// Owners nearly always hold the same items of a key. A read of a whole collection therefore
+// carries a checksum of this node's own items. An owner with the same checksum says so and
+// sends no list.
+
+// offerDigests adds to the ranges what this node holds of them, where it owns the key.
+func (c *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range) (offered bool) {
+	if !p.Owns(c.Self) {
+		return false
+	}
+	own := kv.Slot{Partition: uint16(p.Partition), Key: key}
+	for i := range ranges {
+		if r := &ranges[i]; r.From == "" && r.To == "" && r.Any == 0 {
+			r.Alike = c.Local.Sum(own, r.Kind)
+			offered = offered || r.Alike != 0
+		}
+	}
+	return offered
+}
+
+// fillMatchingPages puts this node's own pages where others said that theirs are alike. It reports
+// false if this node did not answer.
+func (f *Result) fillMatchingPages(self kv.NodeID) bool {
+	var own *message.Found
+	for _, r := range f.Replies {
+		if r.From == self && r.Err == nil {
+			own = r.Under
+		}
+	}
+	for _, r := range f.Replies {
+		if r.Err != nil || r.Under == nil {
+			continue
+		}
+		for i := range r.Under.Pages {
+			switch {
+			case !r.Under.Pages[i].Alike:
+			case own == nil:
+				return false
+			default:
+				r.Under.Pages[i] = own.Pages[i]
+				r.Under.Pages[i].Alike = true
+			}
+		}
+	}
+	return true
+}
+
+// matchingPage returns the i-th page if all who answered hold the same of it.
+func (f *Result) matchingPage(i int) (page *message.Page, ok bool) {
+	alone := 0
+	for _, r := range f.Replies {
+		if r.Err != nil || r.Under == nil || !f.isMergeable(r) {
+			return nil, false
+		}
+		if page = &r.Under.Pages[i]; !page.Alike {
+			alone++ // this node itself
+		}
+	}
+	return page, alone == 1 && len(f.Replies) > 1
+}
+
+func (f *Result) buildAbsence(over kv.HLC) Absence {
+	a := Absence{Own: f.Merged, Over: over}
+	for i := range f.Replies {
+		if r := &f.Replies[i]; r.Err == nil && r.Standing && r.Under != nil {
+			a.Items = append(a.Items, r.Under.Counts...)
+		}
+	}
+	return a
+}
+
+// ListNames lists what any reply has in the i-th range, in order. If a list was cut short,
+// the others count up to end alone.
+func (f *Result) ListNames(i int) (all []string, end string, cut bool) {
+	for _, r := range f.Replies {
+		if !f.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {
+			continue
+		}
+		p := &r.Under.Pages[i]
+		all = append(all, p.Names...)
+		if !p.More || len(p.Names) == 0 {
+			continue
+		}
+		if last := p.Names[len(p.Names)-1]; !cut || last < end {
+			end, cut = last, true
+		}
+	}
+	slices.Sort(all)
+	return slices.Compact(all), end, cut
+}

@@ -1,0 +1,243 @@
+package read
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"pgregory.net/rapid"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// TestReadScripts runs the scripts in testdata/read*.txt: what a read of one key
+// does when answers come in this order. The first line says what is asked of five
+// nodes, a to e in the order of preference; below the dashes stands after each
+// step who is asked next and how far the read is:
+//
+//	r=2 n=3
+//	b fails
+//	a new
+//	c old
+//	----
+//	r=2 n=3  asks b a
+//	b fails  asks c
+//	a new
+//	c old    reached: new behind c
+func TestReadScripts(t *testing.T) { runScripts(t, "testdata/read*.txt", readScript) }
+
+// records are what a node of a script may hold: new has replaced old.
+func records() map[string]kv.Record {
+	mint := func() vclock.Actor { return 1 }
+	write := func(base kv.Record, value string) kv.Record {
+		s := kv.ValueOf([]byte(value))
+		s.N, s.Stamp = 3, base.LatestStamp().Next(time.Unix(0, 0))
+		next, _ := base.Put(s, base.Clock, 1, mint, time.Time{})
+		return next
+	}
+	old := write(kv.Record{}, "old")
+	return map[string]kv.Record{"nothing": {}, "old": old, "new": write(old, "new")}
+}
+
+func readScript(t *testing.T, script string) string {
+	t.Helper()
+	lines := strings.Split(script, "\n")
+	width := 0
+	for _, line := range lines {
+		if !strings.HasPrefix(line, "#") {
+			width = max(width, len(line))
+		}
+	}
+	var r *quorumRead
+	var list []kv.NodeID
+	var out strings.Builder
+	for _, line := range lines {
+		f := strings.Fields(line)
+		asked := 0
+		switch {
+		case f[0] == "#":
+			continue
+		case r == nil:
+			r, list = startRead(t, f)
+		default:
+			asked = len(r.calls)
+			stepRead(t, r, list, f)
+		}
+		state := r.progress()
+		words := []string{fmt.Sprintf("%-*s ", width, line)}
+		if len(r.calls) > asked {
+			words = append(words, "asks")
+		}
+		for _, a := range r.calls[asked:] {
+			words = append(words, rank(list, a.node))
+			if a.node != a.owner {
+				words = append(words, "for", rank(list, a.owner))
+			}
+		}
+		words = append(words, ending(r, list, state)...)
+		out.WriteString(strings.TrimRight(strings.Join(words, " "), " ") + "\n")
+	}
+	return out.String()
+}
+
+// startRead reads the first line of a script.
+func startRead(t *testing.T, f []string) (*quorumRead, []kv.NodeID) {
+	t.Helper()
+	q := Request{Key: key}
+	n := 3
+	for _, field := range f {
+		name, value, _ := strings.Cut(field, "=")
+		var err error
+		switch name {
+		case "r":
+			q.Need, err = quorum.ParseCount(value)
+		case "n":
+			_, err = fmt.Sscan(value, &n)
+		case "hedge":
+			q.Hedge, err = message.ParseHedge(value)
+		case "floor":
+			q.Floor = records()[value].Clock
+		case "sloppy":
+			q.Sloppy = true
+		default:
+			t.Fatalf("%q is not known", field)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	p, err := quorum.NewPlan(viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2), member(3), member(4))), key, n)
+	if err != nil {
+		t.Fatal(err)
+	}
+	r := new(quorumRead)
+	r.start(p, q, p.Owners(n))
+	return r, p.Owners(5)
+}
+
+func stepRead(t *testing.T, r *quorumRead, list []kv.NodeID, f []string) {
+	t.Helper()
+	switch f[0] {
+	case "late":
+		r.handleDelay()
+	case "hedge":
+		r.askNext()
+	case "end":
+		r.handleDeadline()
+	default:
+		id := list[f[0][0]-'a']
+		i := slices.IndexFunc(r.calls, func(a fetchCall) bool { return a.node == id })
+		if i < 0 {
+			t.Fatalf("%s was not asked", f[0])
+		}
+		a := Reply{From: id, Owner: r.calls[i].owner, FetchReply: message.FetchReply{Standing: true}}
+		held, ok := records()[f[1]]
+		switch {
+		case f[1] == "fails":
+			a.Err = errConnRefused
+		case ok:
+			a.Record, a.Standing = held, len(f) == 2 // else: "catching up"
+		default:
+			t.Fatalf("%q is not known", f)
+		}
+		if err := r.handleReply(a); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// ending says how the read ended, if it has.
+func ending(r *quorumRead, list []kv.NodeID, state quorum.Progress) []string {
+	var words []string
+	switch state {
+	case quorum.Pending:
+	case quorum.Lost:
+		words = append(words, "lost: failed")
+		for _, id := range r.Tally.Owners() {
+			if v, ok := r.Tally.VoteOf(id); ok && !v.Yes {
+				words = append(words, rank(list, id))
+			}
+		}
+	case quorum.Reached:
+		values, _ := r.Merged.Visible(time.Unix(0, 0))
+		words = append(words, "reached:", "nothing")
+		if len(values) > 0 {
+			words[1] = string(values[0].Value.Inline)
+		}
+		if behind := r.StaleOwners(); len(behind) > 0 {
+			words = append(words, "behind")
+			for _, id := range behind {
+				words = append(words, rank(list, id))
+			}
+		}
+	}
+	return words
+}
+
+func rank(list []kv.NodeID, id kv.NodeID) string { return string(rune('a' + slices.Index(list, id))) }
+
+// However answers come, a read asks no node twice, ends once everybody was heard,
+// and what it returns is as new as anything that was counted.
+func TestReadEnds(t *testing.T) {
+	held := records()
+	rapid.Check(t, func(t *rapid.T) {
+		v := anyView(t)
+		n := rapid.IntRange(1, 5).Draw(t, "n")
+		p, err := quorum.NewPlan(v, key, n)
+		if err != nil {
+			t.Fatal(err)
+		}
+		q := Request{
+			Key: key, Need: anyCount(n).Draw(t, "r"), Sloppy: rapid.Bool().Draw(t, "sloppy"), AwaitAll: rapid.Bool().Draw(t, "each"),
+			Hedge: rapid.SampledFrom([]message.Hedge{message.HedgeAuto, message.HedgeOff, message.HedgeAll}).Draw(t, "hedge"),
+			Floor: held[rapid.SampledFrom([]string{"nothing", "old", "new"}).Draw(t, "floor")].Clock,
+		}
+		r := new(quorumRead)
+		r.start(p, q, slices.DeleteFunc(p.Owners(n), p.IsDown))
+		state := r.progress()
+		for answered := 0; state == quorum.Pending; state = r.progress() {
+			if answered == len(r.calls) {
+				t.Fatalf("after %d answers the read waits for nobody", answered)
+			}
+			switch rapid.IntRange(0, 9).Draw(t, "event") {
+			case 0:
+				r.handleDelay()
+				continue
+			case 1:
+				r.askNext()
+				continue
+			}
+			a := r.calls[answered]
+			answered++
+			got := Reply{From: a.node, Owner: a.owner, FetchReply: message.FetchReply{Standing: rapid.IntRange(0, 4).Draw(t, "standing") > 0}}
+			if rapid.IntRange(0, 3).Draw(t, "fails") == 0 {
+				got.Err = errConnRefused
+			} else {
+				got.Record = held[rapid.SampledFrom([]string{"nothing", "old", "new"}).Draw(t, "held")]
+			}
+			if err := r.handleReply(got); err != nil {
+				t.Fatal(err)
+			}
+		}
+		asked := make([]kv.NodeID, len(r.calls))
+		for i, a := range r.calls {
+			asked[i] = a.node
+		}
+		if !distinct(asked) {
+			t.Fatalf("%v: a node was asked twice", asked)
+		}
+		if (state == quorum.Reached) != (r.Tally.Progress() == quorum.Reached) {
+			t.Fatalf("the read ends as %v, and the count is reached: %v", state, r.Tally.Progress() == quorum.Reached)
+		}
+		for _, a := range r.Replies {
+			if v, _ := r.Tally.VoteOf(a.Owner); v.Yes && !r.Merged.Covers(a.Record) {
+				t.Fatalf("the merge lacks what %v holds", a.From)
+			}
+		}
+	})
+}

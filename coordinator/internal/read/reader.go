@@ -1,0 +1,27 @@
+package read
+
+import (
+	"context"
+	"sync"
+
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Reader reads keys and their items from a quorum of replicas. It is safe for concurrent use.
+type Reader struct {
+	*fanout.Pool
+
+	askHome    HomeReader
+	collectors sync.Pool // of *collector, for reuse by later reads
+}
+
+// HomeReader reads a key's own record, and the items that under names, at the key's home.
+type HomeReader func(ctx context.Context, pl quorum.Plan, key kv.Key, under *message.Under) (Result, error)
+
+// NewReader returns a reader that calls askHome for the reads that a quorum cannot serve.
+func NewReader(pool *fanout.Pool, askHome HomeReader) *Reader {
+	return &Reader{Pool: pool, askHome: askHome}
+}

@@ -1,0 +1,119 @@
+package read
+
+import (
+	"context"
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/whatif"
+)
+
+func (c *Reader) SampleLook(ctx context.Context, l Look) {
+	asked := l.Options
+	if _, err := c.PrepareLook(ctx, &l); err != nil {
+		return
+	}
+	// Where each owner chooses the beginning of a range, the pages cannot be compared.
+	ranges := slices.DeleteFunc(l.buildRequest(MinPage).Under.Ranges, func(r message.Range) bool { return r.Any != 0 })
+	var under *message.Under
+	if len(l.Items)+len(ranges) > 0 {
+		under = &message.Under{Items: slices.Clone(l.Items), Ranges: ranges}
+	}
+	c.SampleRead(l.Key, asked, under) //nolint:contextcheck // no request waits for a survey
+}
+
+// SampleRead asks all owners of a key at once, and counts their answers. It leaves the hedging budget,
+// the owners' latencies and read repair alone: to measure must not change what reads do.
+func (c *Reader) SampleRead(key kv.Key, o message.Options, under *message.Under) {
+	p, o, ok := c.planSample(key, o)
+	if !ok {
+		return
+	}
+	s := &whatif.Survey{At: c.Clock.Time(), R: p.RepliesNeeded(o.R), W: p.RepliesNeeded(o.W)}
+	asked := c.ReadOrder(p, c.Locality(p.View))
+	c.fetchAside(asked, message.FetchRequest{Fence: message.FenceOf(p), Key: key, Under: under}, o.Timeout, func(replies []Reply) {
+		if slices.ContainsFunc(replies, func(r Reply) bool { return message.IsStaleView(r.Err) }) {
+			return
+		}
+		c.Spawn(func() { // long pages take a while to compare
+			s.Answers = surveyAnswers(p.Groups[0], replies, under)
+			c.Sampling.Ledger.Add(key.Bucket, c.Now(), s.Counts())
+		})
+	})
+}
+
+// planSample returns the plan and the options of a read, unless the read is refused or cannot be sampled.
+func (c *Reader) planSample(key kv.Key, asked message.Options) (p quorum.Plan, o message.Options, ok bool) {
+	b, err := c.BucketOf(key)
+	if err == nil {
+		o, err = c.ResolveOptions(key, asked)
+	}
+	if err == nil {
+		p, err = quorum.NewPlan(c.Cluster.View(), key, o.N)
+	}
+	if err != nil || p.CheckCount("r", o.R) != nil {
+		return p, o, false
+	}
+	if asked.N == 0 {
+		p = p.WithWidths(b.Widths)
+	}
+	return p, o, p.CanSample()
+}
+
+// surveyAnswers returns the answers of all owners, in the order of the replies. Owners that were not
+// asked come last, as failed.
+func surveyAnswers(owners []kv.NodeID, replies []Reply, under *message.Under) []whatif.Answer {
+	answers := make([]whatif.Answer, 0, len(owners))
+	good := slices.DeleteFunc(replies, func(r Reply) bool { return r.Err != nil || !r.Standing || !under.IsAnsweredBy(r.Under) })
+	records := alignedRecords(good, under)
+	for i, r := range good {
+		answers = append(answers, whatif.Answer{Place: slices.Index(owners, r.From), Took: r.took, Records: records[i]})
+	}
+	for place, id := range owners {
+		if !slices.ContainsFunc(good, func(r Reply) bool { return r.From == id }) {
+			answers = append(answers, whatif.Answer{Place: place, Failed: true})
+		}
+	}
+	return answers
+}
+
+// alignedRecords lists the records of each reply, so that an index means the same key in all lists.
+func alignedRecords(replies []Reply, under *message.Under) [][]kv.Record {
+	all := make([][]kv.Record, len(replies))
+	for i, r := range replies {
+		all[i] = []kv.Record{r.Record}
+		if under != nil {
+			all[i] = append(all[i], r.Under.Items...)
+		}
+	}
+	for page := 0; under != nil && page < len(under.Ranges); page++ {
+		names := comparableNames(replies, page)
+		for i, r := range replies {
+			for _, name := range names {
+				var record kv.Record
+				if at, ok := slices.BinarySearch(r.Under.Pages[page].Names, name); ok {
+					record = r.Under.Pages[page].Records[at]
+				}
+				all[i] = append(all[i], record)
+			}
+		}
+	}
+	return all
+}
+
+// comparableNames lists the items of a page up to where the first owner's page was cut off. That
+// owner may well hold the items beyond.
+func comparableNames(replies []Reply, page int) (names []string) {
+	for _, r := range replies {
+		names = append(names, r.Under.Pages[page].Names...)
+	}
+	for _, r := range replies {
+		if p := r.Under.Pages[page]; p.More {
+			names = slices.DeleteFunc(names, func(name string) bool { return len(p.Names) == 0 || name > p.Names[len(p.Names)-1] })
+		}
+	}
+	slices.Sort(names)
+	return slices.Compact(names)
+}

@@ -1,0 +1,252 @@
+package read
+
+import (
+	"cmp"
+	"context"
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/kv"
+)
+
+// ByScore asks for members of a sorted set by their scores, as 64-bit floats.
+type ByScore struct {
+	message.Options
+	kv.Scores // its limit is 1 to [message.MaxRange]
+
+	Key kv.Key
+}
+
+// Scored is a member of a sorted set.
+type Scored struct {
+	Name     string // as it is stored
+	NameTail string // of a long name: see [kv.FullName]
+	Score    kv.Number
+}
+
+func (s *Scored) Place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
+
+// ByScore returns members of a sorted set by score, and by their stored names where scores are equal. more says that
+// others follow. If names are long, there may be fewer members than the limit even then, but at least one.
+//
+// The owners list places from their indexes, and one of them may be behind. So all members
+// that any of them lists are looked up, and shown where they are now.
+func (c *Reader) ByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
+	if q.Limit < 1 || q.Limit > message.MaxRange {
+		return nil, false, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d", q.Limit, message.MaxRange))
+	}
+	ctx, cancel := c.WithTimeout(ctx, cmp.Or(q.Timeout, c.Defaults.Timeout))
+	defer cancel()
+	if q.Skip > 0 {
+		if q.After, err = c.skipMembers(ctx, q); err != nil || q.After == nil {
+			return nil, false, err
+		}
+		q.Skip = 0
+	}
+	for {
+		if found, more, err = c.pageByScore(ctx, q); err != nil {
+			return nil, false, err
+		}
+		complete, cut, err := c.loadNameTails(ctx, q, found)
+		if more = more || cut; err != nil || len(complete) > 0 || !more {
+			return complete, more, err
+		}
+	}
+}
+
+// loadNameTails reads the tails that are too long to be stored in the members' records. It leaves out members that
+// were removed meanwhile, and cuts the list short where the tails become too large for one page.
+func (c *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored) (complete []Scored, cut bool, err error) {
+	lacksTail := func(m *Scored) bool { return len(m.Name) == kv.LongNameBytes && m.NameTail == "" }
+	l := Look{Options: q.Options, Key: q.Key, tails: true}
+	for i := range members {
+		if lacksTail(&members[i]) {
+			l.Items = append(l.Items, message.Item{Kind: kv.ItemZSet, Name: members[i].Name})
+		}
+	}
+	if len(l.Items) == 0 {
+		return members, false, nil
+	}
+	got, err := c.Look(ctx, l)
+	if err != nil {
+		return nil, false, err
+	}
+	for _, m := range members {
+		if lacksTail(&m) {
+			item := &got.Items[0]
+			if got.Items = got.Items[1:]; !item.There {
+				continue
+			}
+			if m.NameTail = item.NameTail; lacksTail(&m) {
+				return complete, true, nil
+			}
+		}
+		complete = append(complete, m)
+	}
+	return complete, false, nil
+}
+
+func (c *Reader) pageByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
+	asked := q.Scores
+	for asked.Limit++; ; asked.Limit = min(4*asked.Limit, message.MaxItems) { // where much was removed, there is long nothing to show
+		got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
+		if err != nil {
+			return nil, false, err
+		}
+		members, err := c.lookUpMembers(ctx, q, got.places.names)
+		if err != nil {
+			return nil, false, err
+		}
+		for _, m := range members {
+			if asked.Holds(m.Place()) && got.places.covers(&asked, m.Place()) {
+				found = append(found, m)
+			}
+		}
+		none := got.Counts[0].Known && got.Counts[0].shown == 0
+		if len(found) > q.Limit || !got.places.cut || none {
+			break
+		}
+		asked.After = &got.places.end
+	}
+	slices.SortFunc(found, func(a, b Scored) int { return q.Order(a.Place(), b.Place()) })
+	more = len(found) > q.Limit
+	return found[:min(len(found), q.Limit)], more, nil
+}
+
+// skipMembers returns the place of the last member that q skips, nil if there are fewer. Owners
+// that agree need not be asked for those before it.
+func (c *Reader) skipMembers(ctx context.Context, q ByScore) (*kv.Place, error) {
+	asked := q.Scores
+	asked.Skip, asked.Limit = q.Skip-1, 1
+	got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
+	if err != nil {
+		return nil, err
+	}
+	if got.placesAreExact() {
+		if len(got.places.names) == 0 {
+			return nil, nil //nolint:nilnil // as said above
+		}
+		return &got.places.first, nil
+	}
+	for left := q.Skip; ; {
+		q.Skip, q.Limit = 0, min(left, message.MaxRange)
+		found, more, err := c.pageByScore(ctx, q)
+		if err != nil || len(found) == 0 {
+			return nil, err
+		}
+		last := found[len(found)-1].Place()
+		if left -= len(found); left == 0 {
+			return &last, nil
+		}
+		if !more {
+			return nil, nil //nolint:nilnil // as said above
+		}
+		q.After = &last
+	}
+}
+
+// CountScores returns how many members are in a range. Owners that hold the same members
+// count them by their indexes, else they are read. The limit of q means nothing.
+func (c *Reader) CountScores(ctx context.Context, q ByScore) (n uint64, err error) {
+	asked := q.Scores
+	asked.Limit = 0
+	got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
+	if err != nil || got.placesAreExact() {
+		return got.places.within, err
+	}
+	for q.Limit = message.MaxRange; ; {
+		found, more, err := c.pageByScore(ctx, q)
+		if n += uint64(len(found)); err != nil || !more {
+			return n, err
+		}
+		last := found[len(found)-1].Place()
+		q.After = &last
+	}
+}
+
+// lookUpMembers looks members up by name.
+func (c *Reader) lookUpMembers(ctx context.Context, q ByScore, names []string) (found []Scored, err error) {
+	for some := range slices.Chunk(names, message.MaxOps) {
+		l := Look{Options: q.Options, Key: q.Key, Items: make([]message.Item, len(some))}
+		for i, name := range some {
+			l.Items[i] = message.Item{Kind: kv.ItemZSet, Name: name}
+		}
+		got, err := c.Look(ctx, l)
+		if err != nil {
+			return nil, err
+		}
+		for _, item := range got.Items {
+			if score, err := kv.ParseNumber(string(item.Data)); item.There && err == nil {
+				found = append(found, Scored{Name: item.Name, NameTail: item.NameTail, Score: score})
+			}
+		}
+	}
+	return found, nil
+}
+
+// scorePlaces is what owners listed by score.
+type scorePlaces struct {
+	names []string // of members, each once
+	end   kv.Place // if a list was cut short, they say nothing of what is behind it
+	cut   bool
+
+	first  kv.Place
+	within uint64 // how many there are, if that was asked
+	agreed bool   // several owners have said the same: a crash may have left one with a wrong index
+	atHome bool   // the home has said it, and has checked its index against the members
+}
+
+// placesAreExact reports whether the number of members in a range, and the place behind the skipped ones, can be
+// used without reading the members.
+func (l *Looked) placesAreExact() bool {
+	return l.places.agreed && (l.places.atHome || l.Counts[0].Known)
+}
+
+// covers reports whether the lists say what is at p.
+func (s *scorePlaces) covers(q *kv.Scores, p kv.Place) bool { return !s.cut || q.Order(p, s.end) <= 0 }
+
+// noteAgreement notes what several owners have said alike.
+func (s *scorePlaces) noteAgreement(q *kv.Scores, said []*message.Found) {
+	for _, f := range said {
+		if q.Limit == 0 && !f.Counted || f.Within != said[0].Within || !slices.Equal(f.Places, said[0].Places) {
+			return
+		}
+	}
+	if len(said) == 0 || len(said) == 1 && !s.atHome {
+		return
+	}
+	s.agreed, s.within = true, said[0].Within
+	if len(said[0].Places) > 0 {
+		s.first = said[0].Places[0]
+	}
+}
+
+// mergePlaces merges the lists of the owners that answered.
+func (f *Result) mergePlaces(q *kv.Scores, atHome bool) (all scorePlaces) {
+	if q == nil {
+		return scorePlaces{}
+	}
+	var lists [][]kv.Place
+	var said []*message.Found
+	for _, r := range f.Replies {
+		if !f.isMergeable(r) || r.Under == nil {
+			continue
+		}
+		listed := r.Under.Places
+		said = append(said, r.Under)
+		lists = append(lists, listed)
+		if n := len(listed); n > 0 && r.Under.MorePlaces && all.covers(q, listed[n-1]) {
+			all.end, all.cut = listed[n-1], true
+		}
+	}
+	for _, p := range slices.Concat(lists...) {
+		if all.covers(q, p) {
+			all.names = append(all.names, p.Name)
+		}
+	}
+	slices.Sort(all.names)
+	all.names = slices.Compact(all.names)
+	all.atHome = atHome
+	all.noteAgreement(q, said)
+	return all
+}

@@ -1,0 +1,104 @@
+package read
+
+import (
+	"cmp"
+	"context"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/readrepair"
+	"github.com/starling-kv/starling/ring"
+)
+
+// Survey asks the first n owners of a key in every active layout what they hold,
+// for who repairs what differs. Owners that do not answer in good time are left
+// out. ctx must carry a deadline.
+func (c *Reader) Survey(ctx context.Context, key kv.Key, n int) (replies []readrepair.Reply, err error) {
+	err = c.RunWithPlan(ctx, key, n, func(p quorum.Plan) error {
+		found, err := c.Collect(ctx, p, Request{Key: key}.toAllOwners())
+		replies = replies[:0]
+		for _, r := range found.Replies {
+			if r.Err == nil {
+				replies = append(replies, readrepair.Reply{From: r.From, Record: r.Record, Standing: r.Standing, Reap: r.Reap})
+			}
+		}
+		slices.SortFunc(replies, func(a, b readrepair.Reply) int { return cmp.Compare(a.From, b.From) })
+		return err
+	})
+	return replies, err
+}
+
+// Holding is what one node of a preference list has of a key.
+type Holding struct {
+	Node     kv.NodeID
+	Name     string
+	Owner    bool // among the first n; the others could stand in
+	Alive    bool
+	Standing bool
+	Record   kv.Record
+	Behind   bool // lacks what other nodes of the list hold
+	Err      error
+}
+
+// Explanation says where a key lives and what is there.
+type Explanation struct {
+	Partition ring.Partition
+	N         int // the owners asked about: the request's n, or the record's if it is larger
+	Holdings  []Holding
+}
+
+// Explain asks every node of the key's preference list what it holds; without
+// an n, the owners are those that the record asks for. It repairs nothing and counts nothing; nodes that do not answer within timeout
+// are reported so.
+func (c *Reader) Explain(ctx context.Context, key kv.Key, n int, timeout time.Duration) (Explanation, error) {
+	o, err := c.ResolveOptions(key, message.Options{N: n, Timeout: timeout})
+	if err != nil {
+		return Explanation{}, err
+	}
+	ctx, cancel := c.WithTimeout(ctx, o.Timeout)
+	defer cancel()
+	var ex Explanation
+	err = c.RunWithPlan(ctx, key, o.N, func(p quorum.Plan) error {
+		ex = c.explainPlan(ctx, p, key, n)
+		return nil
+	})
+	return ex, err
+}
+
+func (c *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, asked int) Explanation {
+	list := p.Owners(kv.MaxN)
+	ex := Explanation{Partition: p.Partition, N: p.N, Holdings: make([]Holding, len(list))}
+	type answer struct {
+		message.FetchReply
+		at  int
+		err error
+	}
+	inbox := make(chan answer, len(list))
+	for i, id := range list {
+		ex.Holdings[i] = Holding{Node: id, Name: p.NodeName(id), Alive: id == c.Self || c.Cluster.Alive(id)}
+		// Those beyond the owners are asked for what they keep for others, too.
+		req := message.FetchRequest{Fence: message.FenceOf(p), Key: key, StandIn: !p.Owns(id)}
+		c.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) { inbox <- answer{got, i, err} })
+	}
+	var merged kv.Record
+	for range list {
+		a := <-inbox
+		h := &ex.Holdings[a.at]
+		h.Record, h.Standing, h.Err = a.Record, a.Standing, a.err
+		merged = merged.Merge(a.Record)
+	}
+	ex.N = max(asked, int(merged.NMax))
+	if ex.N == 0 {
+		ex.N = p.N
+	}
+	owners := p.Owners(ex.N)
+	for i := range ex.Holdings {
+		h := &ex.Holdings[i]
+		h.Owner = slices.Contains(owners, h.Node)
+		h.Behind = h.Owner && h.Err == nil && !h.Record.Covers(merged)
+	}
+	return ex
+}

@@ -1,0 +1,113 @@
+package read
+
+import (
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// Visible returns the values to show of a record at now, and whether there is a delete
+// among what it holds: see [kv.Record.Visible]. Where the latest alone is shown, it hides
+// what was written before for as long as it is there, and with its end all of that ends.
+func Visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
+	values, deleted = r.Visible(now)
+	if policy == bucket.LWW && (len(r.Live) > 1 || r.Notes != nil) {
+		values = nil
+		if v, ok := r.Latest(r.Over(kv.HLC(0).Next(now))); ok && (!v.Value.Expired(now) || r.Overridden(now)) {
+			values = []kv.Version{v}
+		}
+	}
+	if holdsEdits(&r) {
+		values = applyCountersAndExpiry(policy, values, r, now)
+	}
+	return values, deleted
+}
+
+// typeNumber is the content type of what a counter shows as a value.
+const typeNumber = "text/plain; charset=utf-8"
+
+// holdsEdits reports whether a record holds more than values and deletes. Every read asks.
+func holdsEdits(r *kv.Record) bool {
+	for i := range r.Live {
+		if k := r.Live[i].Value.Kind; k != kv.KindValue && k != kv.KindTombstone {
+			return true
+		}
+	}
+	return false
+}
+
+// applyCountersAndExpiry returns what is shown of a record that was added to, or told when to end, in
+// place of its values. Siblings stay beside the number that a counter shows.
+func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Record, now time.Time) []kv.Version {
+	if r.Overridden(now) {
+		for i := range values {
+			values[i].Value.Expires = r.End()
+		}
+	}
+	n, on, ok := numberOf(policy, r, r.Over(kv.Instant(now.UnixMilli())))
+	switch {
+	case !ok:
+		return values
+	case policy == bucket.LWW:
+		return []kv.Version{counterVersion(n, r)}
+	}
+	return append([]kv.Version{counterVersion(n, r)}, r.Beside(values, on)...)
+}
+
+// numberOf returns the number of a record that was added to. Where siblings stay, on is the
+// dot of the value that is part of it, if there is one. ok is false if nothing that was added
+// counts, or the latest value alone is shown and is no number.
+func numberOf(policy bucket.Policy, r kv.Record, since kv.HLC) (n kv.Number, on vclock.Dot, ok bool) {
+	if _, added := r.Added(since); !added {
+		return n, on, false
+	}
+	if policy == bucket.Siblings {
+		return r.Counter(since)
+	}
+	n, _, err := r.Number(since)
+	return n, on, err == nil
+}
+
+// counterVersion returns the number of a record as a value.
+func counterVersion(n kv.Number, r kv.Record) kv.Version {
+	text := []byte(n.String())
+	v := kv.Version{Value: kv.Sibling{
+		Kind: kv.KindValue, N: r.NMax, Stamp: r.LatestStamp(), Expires: r.End(), ContentType: typeNumber,
+		Length: uint64(len(text)), Checksum: kv.Checksum(text), Inline: text,
+	}}
+	// The tag of a value is that of its write. A number has many, at several replicas.
+	name := text
+	for _, live := range r.Live {
+		name = vclock.AppendDot(name, live.Dot)
+		if live.Value.Stamp == v.Value.Stamp {
+			v.Dot = live.Dot
+		}
+	}
+	v.Dot.Counter = xxhash.Sum64(name)
+	return v
+}
+
+// ShownOf returns what a record shows that was stamped at over or later. last is the value in it,
+// if that is all.
+func ShownOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Shown, last kv.Version) {
+	last, there := r.Latest(over)
+	n, _, added := numberOf(policy, r, over)
+	if !there && !added {
+		return Shown{Name: name}, last
+	}
+	s = Shown{
+		Name: name, There: true, Data: last.Value.Inline, ContentType: last.Value.ContentType, Meta: last.Value.Meta, Stamp: r.LatestStamp(),
+	}
+	if len(name) == kv.LongNameBytes {
+		tail, _ := r.NameTail()
+		s.NameTail = string(tail.Value.Inline)
+	}
+	if added {
+		s.Data, last = []byte(n.String()), kv.Version{}
+	}
+	return s, last
+}

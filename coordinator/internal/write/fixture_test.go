@@ -1,0 +1,7 @@
+package write
+
+import (
+	"github.com/starling-kv/starling/kv"
+)
+
+var key = kv.Key{Bucket: "b", Name: "k"}

@@ -1,0 +1,274 @@
+package write
+
+import (
+	"bytes"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+)
+
+// In a bucket with homes, one replica orders the writes of a key: its home, the first replica in layout order that
+// can be reached. DESIGN.md describes the protocol and its invariants.
+
+// ErrNeedsLock says that a request must lock its key exclusively and try again, because its reply depends on more than it stores.
+var ErrNeedsLock = errors.New("the request must be alone with its key")
+
+// Home is the node that orders the writes of a key, as one write sees it. The methods that take a record are
+// called in the store's serial order, and must not block.
+type Home interface {
+	Term
+
+	// CheckCaughtUp returns an error if the home must first catch up with the key, whose own record is given.
+	CheckCaughtUp(own kv.Record) error
+	// CheckLog returns an error if the home must first take over the given log record.
+	CheckLog(log kv.Record) error
+	// CheckPremise returns an error if the precondition of a write does not hold for the key with the given record.
+	CheckPremise(in *Request, own kv.Record) error
+	// HoldsLock reports whether the request has locked the key exclusively.
+	HoldsLock() bool
+	// TryLock locks the key exclusively if no other request holds it, and reports whether it is locked.
+	TryLock() bool
+	// CommitInLog runs the write as a step of its group's log, and returns when the step is complete.
+	CommitInLog(s *Replication, pl quorum.Plan) error
+}
+
+// Term is one period in which this node is the home of a partition.
+type Term interface {
+	// Epoch returns the number of the term.
+	Epoch() uint64
+	// NextStep returns the step number for a new version of a record.
+	NextStep() uint64
+	// ServedSince returns when the term first served the bucket.
+	ServedSince(bucket string) time.Time
+	// SilentFor returns how long the sender of a request has sent nothing.
+	SilentFor(id kv.WriteID) time.Duration
+	// NoteProgress records that a quorum has stored a write.
+	NoteProgress()
+	// NoteDeposed records that a replica has refused a write because it knows a later home.
+	NoteDeposed()
+}
+
+// Round is a write that carries one round of a group's log: several steps, or the data records of earlier ones.
+type Round interface {
+	// RecordKeys returns the keys of the records that the round reads.
+	RecordKeys() []kv.Key
+	// HasSteps reports whether the round commits changes, as opposed to only applying or trimming them.
+	HasSteps() bool
+	// EstimateSize returns about how many bytes the round stores, and whether it only removes data.
+	EstimateSize() (size int, frees bool)
+	// Decide returns the records that the round stores. It is called in the store's serial order.
+	Decide(s *Replication, at message.Held) ([]message.Made, error)
+}
+
+// epoch returns the epoch of the home that decides the write, or 0 if there is none.
+func (in *Request) epoch() uint64 {
+	if in.Home == nil {
+		return 0
+	}
+	return in.Home.Epoch()
+}
+
+// errNeedsLog says that a write must go through the group's log, because the log record has pending writes.
+var errNeedsLog = errors.New("the log record has pending writes")
+
+// ErrKindsUnknown: the items must be read to know which kinds there are.
+var ErrKindsUnknown = errors.New("the numbers of items are not known")
+
+// isStep reports whether the write is a change that a home decides, as opposed to a copy or a round of the group's log.
+func (in *Request) isStep() bool { return in.Home != nil && !in.IsCopy && in.LogRound == nil }
+
+// needsLog reports whether the write goes through the group's log. One that touches only the log record is committed
+// by storing that record, and needs no other round.
+func (in *Request) needsLog() bool {
+	if !in.isStep() {
+		return false
+	}
+	item := func(op message.Op) bool { return op.Item.Kind != 0 }
+	return in.queued || in.GroupChanges != nil || in.Key != in.Key.Log() || slices.ContainsFunc(in.Ops, item) || len(in.Seen.ItemsRead()) > 0
+}
+
+// checkDirect returns why a write may not be stored straight into its log record.
+func (s *Replication) checkDirect(log kv.Record) error {
+	if !s.Request.isStep() {
+		return nil
+	}
+	if err := s.Request.Home.CheckLog(log); err != nil || len(log.Pending()) == 0 {
+		return err
+	}
+	return errNeedsLog
+}
+
+// RefusedBefore is kept as the answer to an edit whose condition did not hold.
+var RefusedBefore = []byte("refused")
+
+var ErrRefusedBefore = &kv.Error{
+	Code: kv.CodePrecondition, Outcome: kv.NotApplied,
+	Message: "an earlier attempt was refused, for the key was not as the request asks: send it as a new one",
+}
+
+// hasEnded reports whether the request of an answer cannot come again. A node that was killed never says so: its large
+// answers, such as popped jobs, would be written again with each change of the key.
+func (in *Request) hasEnded(a kv.Answer) bool {
+	if precedes(a.ID, in.Since) || slices.ContainsFunc(in.BatchSince, func(since kv.WriteID) bool { return precedes(a.ID, since) }) {
+		return true
+	}
+	return in.BatchSince != nil && len(a.Data) > largeReply && in.Home.SilentFor(a.ID) > 2*in.Timeout
+}
+
+// precedes reports whether the request with an id has ended, as its sender says by since.
+func precedes(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }
+
+// largeReply is about the size of a record without answers, in bytes.
+const largeReply = 128
+
+// StampVersion is next as the home writes it in the place of was.
+func (in *Request) StampVersion(next, was kv.Record, answers ...kv.Answer) kv.Record {
+	next.NMax = max(next.NMax, uint8(in.Width))
+	return next.By(in.Home.Epoch(), in.Home.NextStep(), was, in.hasEnded, answers...)
+}
+
+// beforeEdit returns why an edit must not happen at this home, or that it is over without one.
+func (s *Replication) beforeEdit(at message.Held, base []kv.Record) (over bool, err error) {
+	if err := s.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
+		return false, err
+	}
+	if again, err := s.repeatReply(at, base); again || err != nil {
+		return again, err
+	}
+	if err := s.Request.checkAttemptWithoutHome(base); err != nil {
+		return false, err
+	}
+	return false, s.Request.Home.CheckPremise(&s.Request, base[0])
+}
+
+// repeatReply answers an edit that comes again as it was answered first. The first attempt may not be committed yet, so
+// the record with its answer is written again: committing that step commits all before it.
+func (s *Replication) repeatReply(at message.Held, base []kv.Record) (again bool, err error) {
+	for found, r := range base {
+		kept, ok := r.Answered(s.Request.ReplyID)
+		if !ok {
+			continue
+		}
+		if bytes.Equal(kept, RefusedBefore) {
+			return true, ErrRefusedBefore
+		}
+		next := make([]editedRecord, len(base))
+		for i := range base {
+			next[i].record = base[i]
+		}
+		next[found] = editedRecord{record: s.Request.StampVersion(r, r), repeated: true}
+		s.Assignment = Assignment{reap: at.Reap, record: next[0].record}
+		if s.Changes, err = s.listChanges(at.Records, base, next); err == nil {
+			s.ops, s.ends, err = decodeReply(kept)
+		}
+		return true, err
+	}
+	for _, r := range base {
+		if err := s.Request.CheckID(r, s.Clock.Time()); err != nil {
+			return false, err
+		}
+	}
+	return false, nil
+}
+
+// recordReply puts the home into the records that the edit has changed, and its answer into the
+// first. If it has changed nothing, that is noted only where another attempt may still come.
+func (in *Request) recordReply(base []kv.Record, next []editedRecord, done []message.OpDone, e *editor) error {
+	changed := firstChange(base, next)
+	switch {
+	case changed < 0 && !in.Home.TryLock():
+		return ErrNeedsLock
+	case changed < 0 && in.Fresh && in.Replies == nil:
+		return nil
+	case changed < 0 || in.Replies != nil: // a retry of a program looks for its answer in the key's own record
+		next[0].repeated, changed = true, 0
+	}
+	for i := range next {
+		if !next[i].differsFrom(&base[i]) {
+			continue
+		}
+		next[i].repeated = true
+		var answers []kv.Answer
+		if i == changed {
+			answers = in.repliesToKeep(done, next[0].record.Conclude(e.by.Stamp).End())
+		}
+		next[i].record = in.StampVersion(next[i].record, base[i], answers...)
+	}
+	return nil
+}
+
+// differsFrom reports whether the record is to be stored in the place of was.
+func (e *editedRecord) differsFrom(was *kv.Record) bool { return e.repeated || !was.Covers(e.record) }
+
+// firstChange returns the place of the first record that changes, -1 if none does.
+func firstChange(base []kv.Record, next []editedRecord) int {
+	for i := range next {
+		if next[i].differsFrom(&base[i]) {
+			return i
+		}
+	}
+	return -1
+}
+
+// repliesToKeep returns the answers that are kept with the changes.
+func (in *Request) repliesToKeep(done []message.OpDone, ends int64) []kv.Answer {
+	if in.Replies != nil || in.ReplyID.IsZero() {
+		return in.Replies
+	}
+	return []kv.Answer{{ID: in.ReplyID, Data: message.AppendOpsDone(nil, message.PutDone{Ops: done, Ends: ends})}}
+}
+
+func decodeReply(kept []byte) ([]message.OpDone, int64, error) {
+	rd := wire.NewReader(kept)
+	var d message.PutDone
+	message.ReadOpsDone(rd, &d)
+	return d.Ops, d.Ends, rd.Close()
+}
+
+// An edit can be attempted before a bucket's homes are turned on, and retried afterwards. The first attempt has stored no
+// answer, only a write id or, for an increment, a receipt. The home must not apply the edit again.
+
+var ErrAttemptedWithoutHome = &kv.Error{
+	Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
+	Message: "an earlier attempt may have been stored before the bucket had homes: read the key to see whether it was applied",
+}
+
+// ErrReceipts says that the home must ask the replicas for the receipts of an increment before it applies the increment.
+var ErrReceipts = errors.New("the increment may have been applied without a home")
+
+// checkAttemptWithoutHome returns an error if the records show that an earlier attempt may have been applied without a home.
+func (in *Request) checkAttemptWithoutHome(records []kv.Record) error {
+	if in.Fresh || in.ReplyID.IsZero() {
+		return nil
+	}
+	if slices.ContainsFunc(records, func(r kv.Record) bool { return len(r.Attempts(in.ReplyID)) > 0 }) {
+		return ErrAttemptedWithoutHome
+	}
+	incremented := func(r kv.Record) bool {
+		_, added := r.Added(0)
+		return added || r.Notes != nil && len(r.Notes.Base) > 0
+	}
+	if in.ReceiptsChecked || len(in.ReceiptItems()) == 0 || !slices.ContainsFunc(records, incremented) {
+		return nil
+	}
+	if time.Since(in.Home.ServedSince(in.Key.Bucket)) > message.WriteIDMemory { // all such write ids have expired
+		return nil
+	}
+	return ErrReceipts
+}
+
+// ReceiptItems names the receipts that the edit's increments would have left without a home.
+func (in *Request) ReceiptItems() (items []message.Item) {
+	for i := range in.Ops {
+		if in.Ops[i].Verb == message.VerbAdd {
+			receipt := in.Ops[i].Item.Of(in.Key).Receipt(in.ReplyID)
+			items = append(items, message.Item{Kind: receipt.Kind, Name: receipt.Item})
+		}
+	}
+	return items
+}

@@ -1,0 +1,107 @@
+package write
+
+import (
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// Edit asks to change what stands under a key, all of it in one step or nothing.
+type Edit struct {
+	message.Options
+	Key     kv.Key
+	Ops     []message.Op // 1 to MaxOps, each of another item
+	WriteID kv.WriteID
+	First   bool // see [message.Put]
+	Premise message.Premise
+}
+
+// Edited is the answer to an [Edit] that reached its count.
+type Edited struct {
+	Ops     []message.OpDone // as they were asked
+	Acked   []string
+	WriteID kv.WriteID
+	// Token and ETag are those of an exclusive write of the key's value: to remove it, and
+	// nothing that came after it.
+	Token vclock.Token
+	ETag  uint64
+	// Ends is when the key ended, before its last item may have left.
+	Ends int64
+	// Kinds stood under the key before an edit that has a premise: its value, as kind 0, and
+	// items.
+	Kinds []kv.ItemKind
+}
+
+// ToPut is the write that an edit is.
+func (e Edit) ToPut() message.Put {
+	return message.Put{Options: e.Options, Key: e.Key, Ops: e.Ops, WriteID: e.WriteID, First: e.First, Premise: e.Premise}
+}
+
+// Validate refuses an edit that is invalid, or too large to be sent to an owner and stored in one transaction.
+func (e Edit) Validate() error {
+	if len(e.Ops) == 0 || len(e.Ops) > message.MaxOps {
+		return message.BadRequest("a request has 1 to %d operations, this one has %d: send several requests", message.MaxOps, len(e.Ops))
+	}
+	if err := e.ValidateOps(); err != nil {
+		return err
+	}
+	size := 0
+	for i := range e.Ops {
+		size += e.Ops[i].Size()
+	}
+	if size > message.MaxEditBytes && len(e.Ops) > 1 {
+		return &kv.Error{
+			Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
+			Message: "names and values have more than 512 KiB together: send several requests, or keep large values under keys of their own",
+		}
+	}
+	return nil
+}
+
+// ValidateOps refuses an edit that is invalid, whatever its size.
+func (e Edit) ValidateOps() error {
+	if e.Sloppy {
+		return message.BadRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
+	}
+	type name struct {
+		message.Item
+		ends bool // when the key ends is apart from its value
+	}
+	met := make(map[name]bool, len(e.Ops))
+	for _, op := range e.Ops {
+		if err := checkOp(op, e.Key); err != nil {
+			return err
+		}
+		at := name{op.Item, op.Verb >= message.VerbExpire}
+		if met[at] {
+			return message.BadRequest("%v is named twice: name each item once", op.Item.Of(e.Key))
+		}
+		met[at] = true
+	}
+	return nil
+}
+
+func checkOp(op message.Op, key kv.Key) error {
+	at := op.Item.Of(key)
+	if err := at.Validate(); err != nil {
+		return message.BadRequest("%v", err)
+	}
+	own := op.Item.Kind == 0
+	switch {
+	case op.Item.Kind == kv.ItemReceipt:
+		return message.BadRequest("receipts are written by the cluster itself")
+	case op.Verb < message.VerbSet || op.Verb > message.VerbSettle:
+		return message.BadRequest("operation %d is not known", op.Verb)
+	case !own && op.Verb >= message.VerbExpire, !own && op.Ends != 0:
+		return message.BadRequest("items do not end by themselves: let the key end")
+	case (op.NameTail != "") != (op.Item.HasLongName() && op.Verb != message.VerbRemove):
+		return message.BadRequest("the operation does not match its item: only a write of a long name brings the tail of that name")
+	case op.Verb == message.VerbAdd && op.Amount.Check() != nil:
+		return message.BadRequest("%v", op.Amount.Check())
+	case op.Item.Kind == kv.ItemZSet && op.Verb == message.VerbSet:
+		if _, err := kv.ParseNumber(string(op.Value)); err != nil {
+			return message.BadRequest("the score %q: %v", op.Value, err)
+		}
+	}
+	return message.Put{Value: op.Value, ContentType: op.ContentType, Meta: op.Meta}.Validate()
+}

@@ -1,0 +1,263 @@
+package write
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Route has a replica of the key coordinate a write in a bucket without homes. p must be validated, and ctx must have a deadline.
+func (c *Writer) Route(ctx context.Context, p message.Put, widths bucket.Widths) (done message.PutDone, err error) {
+	r := &router{Writer: c, put: p, minted: p.First}
+	need := p.W.Number() // a word asks for nothing before it is known how many owners there are
+	err = c.RunWithPlan(ctx, p.Key, p.N, func(pl quorum.Plan) error {
+		if err := pl.CheckCount("w", p.W); err != nil {
+			return err
+		}
+		pl = pl.WithWidths(widths)
+		need = pl.RepliesNeeded(p.W)
+		done, err = r.run(ctx, pl)
+		return err
+	})
+	return done, message.FinishError(message.MarkInDoubt(err, r.doubt || r.openAttempts() > 0), r.put, need)
+}
+
+// candidate is a node that could coordinate a write: an owner, or a node that
+// takes the place of one.
+type candidate struct{ node, standInFor kv.NodeID }
+
+// listCandidates lists who may coordinate, best first: this node if it owns the
+// key, then the other owners; where stand-ins are allowed, they come after the
+// owners, in the place of the first.
+func (c *Writer) listCandidates(pl quorum.Plan, p message.Put) []candidate {
+	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsDown)
+	c.Latencies.Sort(owners, c.Locality(pl.View).Class)
+	list := make([]candidate, 0, len(owners)+1)
+	for _, id := range owners {
+		list = append(list, candidate{node: id})
+	}
+	if !p.Sloppy {
+		return list
+	}
+	counting, all := pl.NewTally(p.W), pl.Owners(pl.N)
+	for _, id := range selfFirst(pl.Fallbacks(), c.Self) {
+		i := slices.IndexFunc(all, func(owner kv.NodeID) bool { return counting.Counts(owner) && pl.CanReplace(p.W, id, owner) })
+		if i >= 0 {
+			list = append(list, candidate{node: id, standInFor: all[i]})
+		}
+	}
+	return list
+}
+
+func selfFirst(ids []kv.NodeID, self kv.NodeID) []kv.NodeID {
+	if i := slices.Index(ids, self); i > 0 {
+		ids = slices.Concat([]kv.NodeID{self}, ids[:i], ids[i+1:])
+	}
+	return ids
+}
+
+type attempt = fanout.Outcome[candidate, message.PutDone]
+
+// router lets one of the candidates coordinate a write. The next is tried when one has
+// certainly done nothing, and also when one was lost on the way or is long silent: that is
+// safe because every handed-on write carries a write id, under which two dots count as one
+// write. An owner that was asked begins by itself, and alone.
+type router struct {
+	*Writer
+	put      message.Put // its write id stays the same over all attempts and views
+	minted   bool
+	list     []candidate
+	calls    *fanout.Calls[candidate, message.PutDone]
+	tried    int
+	refused  []kv.Failure
+	first    *kv.Error // the first refusal that was told in our own words
+	sameCode bool      // all so far had first's code, or were out of reach
+	doubt    bool      // an attempt may have been applied, or may be yet
+}
+
+func (r *router) run(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
+	r.doubt = r.doubt || r.openAttempts() > 0 // under an older view
+	r.list, r.calls = nil, nil
+	for pause := firstPause; ; pause *= 2 {
+		done, err := r.tryAll(ctx, pl)
+		if err == nil || !r.shouldRetry(ctx, err, pause) {
+			return done, err
+		}
+		if err := r.Sleep(ctx, pause); err != nil {
+			return done, err
+		}
+	}
+}
+
+// firstPause is how long a write waits before it asks again those who were all
+// too busy for it; the pauses double. On one machine, or in one moment, the disks
+// of all owners may stall, and a request has seconds.
+const firstPause = 50 * time.Millisecond
+
+// shouldRetry reports whether all candidates refused because they are busy,
+// none of them may have applied the write, and there is time for another pass.
+func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration) bool {
+	e, ok := errors.AsType[*kv.Error](err)
+	if !ok || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || r.openAttempts() > 0 || r.doubt {
+		return false
+	}
+	deadline, ok := ctx.Deadline()
+	return ok && time.Until(deadline) > pause+fanout.MaxRescueDelay
+}
+
+// tryAll tries the candidates.
+func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
+	r.tried, r.refused, r.first, r.sameCode = 0, nil, nil, true
+	if pl.Owns(r.Self) && !pl.IsDown(r.Self) { // it is the first candidate, and sends to all other owners itself
+		done, err := r.coordinateHere(ctx, pl)
+		if err == nil {
+			return done, nil
+		}
+		if err := r.handleFailure(pl, attempt{From: candidate{node: r.Self}, Err: err}); err != nil {
+			return message.PutDone{}, err
+		}
+		r.tried = 1
+	}
+	if r.list == nil {
+		r.list = r.listCandidates(pl, r.put)
+		r.calls = fanout.NewCalls[candidate, message.PutDone](r.Pool, len(r.list))
+	}
+	return r.tryOthers(ctx, pl)
+}
+
+// coordinateHere lets this node coordinate, and waits for it.
+func (r *router) coordinateHere(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
+	if !r.BeginWork() {
+		return message.PutDone{}, message.MarkNotRun(fanout.ErrClosed)
+	}
+	defer r.EndWork()
+	return r.Coordinate(ctx, pl, message.ForwardRequest{Put: r.put, Fresh: r.isFirst()})
+}
+
+// openAttempts is how many attempts have not ended, under the present view.
+func (r *router) openAttempts() int {
+	if r.calls == nil {
+		return 0
+	}
+	return r.calls.Open
+}
+
+// isFirst reports whether no earlier attempt can have run under the write id.
+func (r *router) isFirst() bool { return r.minted && r.openAttempts() == 0 && !r.doubt }
+
+// tryOthers tries the candidates that were not tried yet.
+func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
+	patience := fanout.RescueDelay(ctx)
+	timer := r.AcquireTimer(patience)
+	defer r.ReleaseTimer(timer)
+	// An attempt ends with ctx, and then knows best what became of it.
+	for r.tryNext(ctx, pl); r.openAttempts() > 0; {
+		select {
+		case a := <-r.calls.Results:
+			r.calls.Open--
+			if a.Err == nil {
+				return a.Value, nil
+			}
+			if err := r.handleFailure(pl, a); err != nil {
+				return message.PutDone{}, err
+			}
+			r.tryNext(ctx, pl)
+		case <-timer.C:
+			if len(r.calls.Results) == 0 && !r.put.WriteID.IsZero() {
+				r.rescueLate(ctx, pl)
+			}
+			timer.Reset(patience)
+		}
+	}
+	return message.PutDone{}, r.exhaustedError(ctx, pl)
+}
+
+// rescueLate tries the next candidate beside those that are long silent.
+func (r *router) rescueLate(ctx context.Context, pl quorum.Plan) {
+	before := r.tried
+	r.tryNext(ctx, pl)
+	r.Counters.Rescues.Add(uint64(r.tried - before))
+}
+
+// tryNext starts the attempt of the next candidate, if one is left.
+func (r *router) tryNext(ctx context.Context, pl quorum.Plan) {
+	if r.tried == len(r.list) || ctx.Err() != nil {
+		return
+	}
+	to := r.list[r.tried]
+	if to.node != r.Self && r.put.WriteID.IsZero() {
+		r.put.WriteID, r.minted = kv.NewWriteID(r.Now(), r.Random), true
+	}
+	req := message.ForwardRequest{Put: r.put, StandInFor: to.standInFor, Fresh: r.isFirst(), Widths: pl.Widths}
+	if len(r.put.Ops) > 0 {
+		req.Clock = r.Clock.Now()
+	}
+	r.tried++
+	if to.node != r.Self {
+		r.Forward(ctx, pl, to.node, &req, r.calls.Expect(to))
+		return
+	}
+	r.calls.Go(to, func() (message.PutDone, error) { return r.Coordinate(ctx, pl, req) })
+}
+
+// Forward hands a write to another node.
+func (c *Writer) Forward(
+	ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutDone, error),
+) {
+	c.Counters.Forwards.Add(1)
+	fanout.CallAsync(pl, func(f message.Fence, done func(message.PutDone, error)) {
+		req.Fence = f
+		c.Replicas.Forward(ctx, to, *req, done)
+	}, done)
+}
+
+// handleFailure returns the error that ends the routing, or nil if the next candidate
+// may do better.
+func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
+	if stale := message.NewerView(pl, a.Err); stale != nil {
+		return stale
+	}
+	switch message.ConsequenceOf(a.Err) {
+	case message.Final:
+		return a.Err
+	case message.Doubtful:
+		r.doubt, r.sameCode = true, false
+	case message.Harmless:
+		if e, ours := errors.AsType[*kv.Error](a.Err); ours {
+			r.sameCode = r.sameCode && (r.first == nil || r.first.Code == e.Code)
+			r.first = cmp.Or(r.first, e)
+		}
+	}
+	r.refused = append(r.refused, pl.Failure(a.From.node, a.Err))
+	return nil
+}
+
+// exhaustedError is the error of a write that no candidate took. Where all that
+// could be asked refused for the same reason, that is the answer.
+func (r *router) exhaustedError(ctx context.Context, pl quorum.Plan) error {
+	if r.sameCode && r.first != nil {
+		return r.first
+	}
+	failed := r.refused
+	for _, id := range pl.Owners(pl.N) {
+		if pl.IsDown(id) {
+			failed = append(failed, pl.Failure(id, quorum.ErrTakenDown))
+		}
+	}
+	e := &kv.Error{
+		Code: message.ShortfallCode(ctx), Outcome: kv.NotApplied, N: r.put.N, W: pl.RepliesNeeded(r.put.W), Failed: failed,
+		RetryAfter: time.Second, Message: "no owner of the key took the write: " + quorum.FormatFailures(failed),
+	}
+	if !r.put.Sloppy && len(pl.Fallbacks()) > 0 {
+		e.Message += "; sloppy=true lets other nodes stand in"
+	}
+	return e
+}

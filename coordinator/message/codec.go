@@ -1,0 +1,384 @@
+package message
+
+import (
+	"encoding/binary"
+	"fmt"
+	"time"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// messageVersion is the first byte of every request between nodes; the
+// handshake agrees on what versions a connection carries, so that another one
+// here is damage.
+const messageVersion = 1
+
+// Bounds of decoded messages; transport bounds the whole.
+const (
+	maxFenceBytes = 16 << 20
+	maxBlobs      = 1 << 13 // a step of fields with long names and large values has thousands
+	maxValueBytes = 1 << 28
+	maxTextBytes  = 64 << 10
+	maxListItems  = 1 << 10
+	maxSiblings   = 1 << 16
+)
+
+// Append appends the encoding of r.
+func (r StoreRequest) Append(dst []byte) []byte {
+	dst = appendHead(dst, r.Fence, r.Key)
+	dst = binary.BigEndian.AppendUint64(dst, uint64(r.Target))
+	dst = append(dst, byte(r.Durability))
+	dst = binary.AppendUvarint(dst, r.Reap)
+	dst = wire.AppendBytes(dst, r.Record)
+	dst = binary.AppendUvarint(dst, uint64(len(r.Blobs)))
+	for _, b := range r.Blobs {
+		dst = wire.AppendBytes(vclock.AppendDot(dst, b.Dot), b.Data)
+	}
+	return appendTogether(dst, r.Together)
+}
+
+// DecodeStoreRequest reads what [StoreRequest.Append] writes. Record and blobs
+// share b's storage.
+func DecodeStoreRequest(b []byte) (StoreRequest, error) {
+	rd := wire.NewReader(b)
+	var r StoreRequest
+	r.Fence, r.Key = readHead(rd)
+	r.Target = kv.NodeID(rd.Uint64())
+	r.Durability = readDurability(rd)
+	r.Reap = rd.Uvarint()
+	r.Record = rd.Bytes(maxValueBytes)
+	for range rd.Count(10, maxBlobs) {
+		r.Blobs = append(r.Blobs, kv.Blob{Dot: vclock.ReadDot(rd), Data: rd.Bytes(maxValueBytes)})
+	}
+	r.Together = readTogether(rd)
+	return r, closeMessage(rd, "store request")
+}
+
+// Append appends the encoding of r.
+func (r ValueRequest) Append(dst []byte) []byte {
+	dst = appendHead(dst, r.Fence, r.Key)
+	dst = wire.AppendBool(dst, r.StandIn)
+	dst = vclock.AppendDot(dst, r.Dot)
+	dst = binary.AppendUvarint(dst, r.Length)
+	return binary.BigEndian.AppendUint64(dst, r.Checksum)
+}
+
+// DecodeValueRequest reads what [ValueRequest.Append] writes.
+func DecodeValueRequest(b []byte) (ValueRequest, error) {
+	rd := wire.NewReader(b)
+	var r ValueRequest
+	r.Fence, r.Key = readHead(rd)
+	r.StandIn = rd.Bool()
+	r.Dot = vclock.ReadDot(rd)
+	r.Length, r.Checksum = rd.Uvarint(), rd.Uint64()
+	return r, closeMessage(rd, "value request")
+}
+
+// Append appends the encoding of r.
+func (r ForwardRequest) Append(dst []byte) []byte {
+	p := r.Put
+	dst = appendHead(dst, r.Fence, p.Key)
+	dst = binary.BigEndian.AppendUint64(dst, uint64(r.StandInFor))
+	dst = wire.AppendBool(dst, r.Fresh)
+	dst = appendOptions(dst, p.Options)
+	dst = wire.AppendBool(dst, p.Tombstone)
+	dst = wire.AppendBool(dst, p.Overwrite)
+	dst = append(dst, p.WriteID[:]...)
+	dst = appendCondition(dst, p.Condition)
+	dst = appendToken(dst, p.Token)
+	dst = wire.AppendString(dst, p.ContentType)
+	dst = binary.AppendUvarint(dst, uint64(p.TTL))
+	dst = appendOps(wire.AppendBytes(appendMeta(dst, p.Meta), p.Value), r.Clock, p.Ops, p.Premise)
+	if r.Widths == 0 && r.Trip == nil {
+		return dst
+	}
+	if len(p.Ops) == 0 {
+		dst = append(dst, noOps[:]...)
+	}
+	return r.Trip.appendTo(binary.BigEndian.AppendUint16(dst, uint16(r.Widths)))
+}
+
+func (t *Trip) appendTo(dst []byte) []byte {
+	if t == nil {
+		return dst
+	}
+	return append(wire.AppendBool(wire.AppendBool(dst, t.Again), t.Anyway), t.Since[:]...)
+}
+
+func readTrip(rd *wire.Reader) *Trip {
+	if rd.Err() != nil || rd.Len() == 0 {
+		return nil
+	}
+	return &Trip{Again: rd.Bool(), Anyway: rd.Bool(), Since: readWriteID(rd)}
+}
+
+// noOps stands for no operations where more follows: a clock and how many there are.
+var noOps [9]byte
+
+func appendMeta(dst []byte, meta []kv.Meta) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(meta)))
+	for _, m := range meta {
+		dst = wire.AppendString(wire.AppendString(dst, m.Name), m.Value)
+	}
+	return dst
+}
+
+func readMeta(rd *wire.Reader) (meta []kv.Meta) {
+	for range rd.Count(2, maxListItems) {
+		meta = append(meta, kv.Meta{Name: rd.String(maxTextBytes), Value: rd.String(maxTextBytes)})
+	}
+	if !isSortedMeta(meta) {
+		rd.Fail(wire.ErrBadValue)
+	}
+	return meta
+}
+
+// DecodeForwardRequest reads what [ForwardRequest.Append] writes. The value
+// shares b's storage.
+func DecodeForwardRequest(b []byte) (ForwardRequest, error) {
+	rd := wire.NewReader(b)
+	var r ForwardRequest
+	p := &r.Put
+	r.Fence, p.Key = readHead(rd)
+	r.StandInFor = kv.NodeID(rd.Uint64())
+	r.Fresh = rd.Bool()
+	p.Options = readOptions(rd)
+	p.Tombstone, p.Overwrite = rd.Bool(), rd.Bool()
+	p.WriteID = readWriteID(rd)
+	p.Condition = readCondition(rd)
+	p.Token = readToken(rd)
+	p.ContentType = rd.String(maxTextBytes)
+	p.TTL = time.Duration(rd.Uvarint())
+	p.Meta = readMeta(rd)
+	p.Value = rd.Bytes(maxValueBytes)
+	r.Clock, p.Ops, p.Premise = readOps(rd)
+	if rd.Len() > 0 {
+		r.Widths = bucket.Widths(rd.Uint16())
+		r.Trip = readTrip(rd)
+	}
+	if p.Tombstone && (len(p.Value) > 0 || p.TTL != 0) || p.TTL < 0 || p.TTL > MaxTTL {
+		rd.Fail(wire.ErrBadValue)
+	}
+	return r, closeMessage(rd, "forwarded write")
+}
+
+// Append appends the encoding of d.
+func (d PutDone) Append(dst []byte) []byte {
+	dst = appendToken(dst, d.Token)
+	dst = vclock.AppendDot(dst, d.Dot)
+	dst = binary.BigEndian.AppendUint64(dst, d.ETag)
+	dst = binary.AppendUvarint(dst, uint64(d.Siblings))
+	dst = append(dst, d.WriteID[:]...)
+	return AppendOpsDone(appendStrings(appendStrings(dst, d.Acked), d.Hinted), d)
+}
+
+// DecodePutDone reads what [PutDone.Append] writes.
+func DecodePutDone(b []byte) (PutDone, error) {
+	rd := wire.NewReader(b)
+	d := PutDone{Token: readToken(rd), Dot: readAnyDot(rd), ETag: rd.Uint64(), Siblings: rd.Count(0, maxSiblings)}
+	d.WriteID = readWriteID(rd)
+	d.Acked, d.Hinted = readStrings(rd), readStrings(rd)
+	ReadOpsDone(rd, &d)
+	return d, closeMessage(rd, "answer to a forwarded write")
+}
+
+// readAnyDot is [vclock.ReadDot] for what may be no dot: an edit is given several, or none.
+func readAnyDot(rd *wire.Reader) vclock.Dot {
+	d := vclock.Dot{Actor: vclock.Actor(rd.Uint64()), Counter: rd.Uvarint()}
+	if (d.Actor == 0) != (d.Counter == 0) {
+		rd.Fail(wire.ErrBadValue)
+	}
+	return d
+}
+
+func appendHead(dst []byte, f Fence, key kv.Key) []byte {
+	return kv.AppendKey(appendFence(dst, f), key)
+}
+
+func readHead(rd *wire.Reader) (Fence, kv.Key) {
+	f := readFence(rd)
+	return f, kv.ReadKey(rd)
+}
+
+func appendOptions(dst []byte, o Options) []byte {
+	dst = quorum.AppendCount(quorum.AppendCount(append(dst, byte(o.N)), o.R), o.W)
+	dst = wire.AppendBool(dst, o.Sloppy)
+	dst = binary.AppendUvarint(dst, uint64(o.Timeout))
+	return append(dst, byte(o.Durability), byte(o.Hedge))
+}
+
+func readOptions(rd *wire.Reader) Options {
+	o := Options{N: readN(rd), R: quorum.ReadCount(rd), W: quorum.ReadCount(rd), Sloppy: rd.Bool(), Timeout: time.Duration(rd.Uvarint())}
+	o.Durability = readDurability(rd)
+	o.Hedge = Hedge(rd.Byte())
+	if o.Hedge > HedgeAll || o.Timeout < 0 {
+		rd.Fail(wire.ErrBadValue)
+	}
+	return o
+}
+
+func readN(rd *wire.Reader) int {
+	n := int(rd.Byte())
+	if n < 1 || n > kv.MaxN {
+		rd.Fail(wire.ErrBadValue)
+	}
+	return n
+}
+
+func readDurability(rd *wire.Reader) Durability {
+	d := Durability(rd.Byte())
+	if d > DurabilityAsync {
+		rd.Fail(wire.ErrBadValue)
+	}
+	return d
+}
+
+// The flags of a condition. A list of tags may be there and empty: no value
+// can meet it.
+const (
+	conditionIfMatch = 1 << iota
+	conditionIfMatchAny
+	conditionIfNoneMatch
+	conditionIfAbsent
+	conditionFlags = 1<<iota - 1
+)
+
+func appendCondition(dst []byte, c Condition) []byte {
+	dst = append(dst, c.encodeFlags())
+	if c.IfMatch != nil {
+		dst = appendTags(dst, c.IfMatch)
+	}
+	if c.IfNoneMatch != nil {
+		dst = appendTags(dst, c.IfNoneMatch)
+	}
+	return dst
+}
+
+func readCondition(rd *wire.Reader) Condition {
+	f := rd.Byte()
+	if f > conditionFlags {
+		rd.Fail(wire.ErrBadValue)
+	}
+	c := Condition{IfMatchAny: f&conditionIfMatchAny != 0, IfAbsent: f&conditionIfAbsent != 0}
+	if f&conditionIfMatch != 0 {
+		c.IfMatch = readTags(rd)
+	}
+	if f&conditionIfNoneMatch != 0 {
+		c.IfNoneMatch = readTags(rd)
+	}
+	return c
+}
+
+func appendTags(dst []byte, tags []uint64) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(tags)))
+	for _, t := range tags {
+		dst = binary.BigEndian.AppendUint64(dst, t)
+	}
+	return dst
+}
+
+func readTags(rd *wire.Reader) []uint64 {
+	n := rd.Count(8, maxListItems)
+	tags := make([]uint64, 0, n)
+	for range n {
+		tags = append(tags, rd.Uint64())
+	}
+	return tags
+}
+
+func appendToken(dst []byte, t vclock.Token) []byte {
+	return binary.AppendUvarint(vclock.AppendClock(vclock.AppendClock(dst, t.Seen), t.Floor), t.Reap)
+}
+
+func readToken(rd *wire.Reader) vclock.Token {
+	return vclock.Token{Seen: vclock.ReadClock(rd), Floor: vclock.ReadClock(rd), Reap: rd.Uvarint()}
+}
+
+func readWriteID(rd *wire.Reader) kv.WriteID {
+	var id kv.WriteID
+	binary.BigEndian.PutUint64(id[:8], rd.Uint64())
+	binary.BigEndian.PutUint64(id[8:], rd.Uint64())
+	return id
+}
+
+func appendStrings(dst []byte, list []string) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(list)))
+	for _, s := range list {
+		dst = wire.AppendString(dst, s)
+	}
+	return dst
+}
+
+func readStrings(rd *wire.Reader) []string {
+	var list []string //nolint:prealloc // nil is the form of none
+	for range rd.Count(1, maxListItems) {
+		list = append(list, rd.String(maxTextBytes))
+	}
+	return list
+}
+
+// closeExtensible is closeMessage for messages to which later versions may add something,
+// behind what this one knows.
+func closeExtensible(rd *wire.Reader, what string) error {
+	if err := rd.Err(); err != nil {
+		return fmt.Errorf("decode %s: %w", what, err)
+	}
+	return nil
+}
+
+func closeMessage(rd *wire.Reader, what string) error {
+	if err := rd.Close(); err != nil {
+		return fmt.Errorf("decode %s: %w", what, err)
+	}
+	return nil
+}
+
+func appendFence(dst []byte, f Fence) []byte {
+	dst = binary.BigEndian.AppendUint64(append(dst, messageVersion), f.Digest)
+	return wire.AppendBytes(dst, f.Full)
+}
+
+func readFence(rd *wire.Reader) Fence {
+	if v := rd.Byte(); rd.Err() == nil && v != messageVersion {
+		rd.Fail(fmt.Errorf("message version %d is not known", v))
+	}
+	return Fence{Digest: rd.Uint64(), Full: rd.Bytes(maxFenceBytes)}
+}
+
+// Append appends the encoding of r.
+func (r LeaseRequest) Append(dst []byte) []byte {
+	dst = appendHead(dst, r.Fence, r.Key)
+	dst = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(dst, r.ID), r.Holder)
+	return wire.AppendBool(dst, r.Ends)
+}
+
+// DecodeLeaseRequest reads what [LeaseRequest.Append] writes.
+func DecodeLeaseRequest(b []byte) (LeaseRequest, error) {
+	rd := wire.NewReader(b)
+	var r LeaseRequest
+	r.Fence, r.Key = readHead(rd)
+	r.ID, r.Holder, r.Ends = rd.Uint64(), rd.Uint64(), rd.Bool()
+	return r, closeExtensible(rd, "lease request")
+}
+
+// Append appends the encoding of r.
+func (r RunRequest) Append(dst []byte) []byte {
+	dst = appendHead(dst, r.Fence, r.Program.Key)
+	dst = appendOptions(binary.BigEndian.AppendUint64(dst, uint64(r.Clock)), r.Program.Options)
+	return r.Trip.appendTo(append(wire.AppendBytes(dst, r.Program.Body), r.Program.ID[:]...))
+}
+
+// DecodeRunRequest reads what [RunRequest.Append] writes. The body shares b's storage.
+func DecodeRunRequest(b []byte) (RunRequest, error) {
+	rd := wire.NewReader(b)
+	var r RunRequest
+	r.Fence, r.Program.Key = readHead(rd)
+	r.Clock, r.Program.Options = kv.HLC(rd.Uint64()), readOptions(rd)
+	r.Program.Body, r.Program.ID = rd.Bytes(maxValueBytes), readWriteID(rd)
+	r.Trip = readTrip(rd)
+	return r, closeExtensible(rd, "program")
+}

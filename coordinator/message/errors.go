@@ -1,0 +1,200 @@
+package message
+
+import (
+	"cmp"
+	"encoding/binary"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// This file says what errors mean: first those between nodes, then what a client
+// is told of the outcome of its write.
+
+// notRunError marks errors after which the asked node has certainly done nothing.
+type notRunError struct{ error }
+
+func (e notRunError) Unwrap() error { return e.error }
+
+// MarkNotRun wraps err so that [NotRun] holds for it.
+func MarkNotRun(err error) error { return notRunError{err} }
+
+// NotRun reports whether err promises that the asked node did nothing.
+func NotRun(err error) bool {
+	_, ok := errors.AsType[notRunError](err)
+	return ok
+}
+
+// ErrNotOwner is the refusal of a node that was sent a record it does not own.
+var ErrNotOwner = errors.New("the node does not own the key")
+
+// ErrOutdated is matched by the error of a call that the other node's release does not
+// know.
+var ErrOutdated = errors.New("the node runs a release that does not know this")
+
+// ErrOverloaded is matched by the error of a call that did not run because too many calls to the node are under way.
+var ErrOverloaded = errors.New("the node is overloaded")
+
+// StaleViewError is the refusal of a replica whose view differs from the request's:
+// nothing was done. View is the replica's.
+type StaleViewError struct{ View ring.View }
+
+// Error says that the views differ.
+func (e *StaleViewError) Error() string { return "the replica knows another set of layouts" }
+
+// MissingBlobsError is the refusal of a replica, or of the local record, to hold a
+// sibling whose external value it was not given: nothing was done.
+type MissingBlobsError struct{ Dots []vclock.Dot }
+
+// Error says how many values are missing.
+func (e *MissingBlobsError) Error() string {
+	return fmt.Sprintf("%d values were not sent along", len(e.Dots))
+}
+
+// StaleReapError is the refusal of a replica that knows a higher reap number of
+// the key's partition than the one under which the record was read: nothing was
+// done. The record may hold what was reaped since; it must be read again, by
+// somebody who has learnt Number before.
+type StaleReapError struct{ Number uint64 }
+
+// Error names the number that the replica knows.
+func (e *StaleReapError) Error() string {
+	return fmt.Sprintf("the record was read before reap round %d", e.Number)
+}
+
+// StaleHomeError is the refusal of a replica that has heard of a later home of the key's
+// partition: nothing was done.
+type StaleHomeError struct{ Number uint64 }
+
+// Error says so.
+func (e *StaleHomeError) Error() string { return "another node has become the home of the key" }
+
+// An exclusive value is written where a quorum shows none, and each owner that stores it
+// says whether another one stands beside it. Of several writers at once, each meets the
+// others at some owner. All but the first take their values back; the first, by the stamps
+// of the values, waits for that and has its own stored once more: only what stands alone at
+// w owners by then is the client's. It must be another storing, not a look: whoever comes to
+// one of these owners later finds the value there.
+//
+// A write with an id may have several attempts under way. Before one of them withdraws the value,
+// it makes sure that no other has won or can still win: see kv/exclusive.go.
+
+// BesideError is no refusal: all was stored, but another value is shown beside one that
+// should stand alone.
+type BesideError struct {
+	First bool // the value is older than all others that are shown
+}
+
+func BadRequest(format string, args ...any) *kv.Error {
+	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf(format, args...)}
+}
+
+// The ways a request between nodes can be refused, as the first byte of an
+// encoded error.
+const (
+	errorStale    = 1 // then the refusing node's view
+	errorNotOwner = 2
+	errorClient   = 3 // then the pause before a retry in ms, and a kv.Error as JSON
+	errorOther    = 4 // then a text
+	errorBlobs    = 5 // then the dots
+	errorReap     = 6 // then the refusing node's number
+	errorBeside   = 7 // that is no refusal; then whether the value is the first
+	errorHome     = 8 // then the number of the later home
+)
+
+// AppendError appends the encoding of an error that a node answers with.
+func AppendError(dst []byte, err error) []byte {
+	var stale *StaleViewError
+	var client *kv.Error
+	var missing *MissingBlobsError
+	var reap *StaleReapError
+	var beside *BesideError
+	var home *StaleHomeError
+	switch {
+	case errors.As(err, &home):
+		return binary.AppendUvarint(append(dst, errorHome), home.Number)
+	case errors.As(err, &reap):
+		return binary.AppendUvarint(append(dst, errorReap), reap.Number)
+	case errors.As(err, &missing):
+		dst = append(dst, errorBlobs)
+		for _, d := range missing.Dots {
+			dst = vclock.AppendDot(dst, d)
+		}
+		return dst
+	case errors.As(err, &stale):
+		return stale.View.Append(append(dst, errorStale))
+	case errors.Is(err, ErrNotOwner):
+		return append(dst, errorNotOwner)
+	case errors.As(err, &beside):
+		return wire.AppendBool(append(dst, errorBeside), beside.First)
+	case errors.As(err, &client):
+		text, jsonErr := json.Marshal(client)
+		if jsonErr == nil {
+			dst = binary.AppendUvarint(append(dst, errorClient), uint64(max(0, client.RetryAfter.Milliseconds())))
+			return append(dst, text...)
+		}
+	}
+	return append(append(dst, errorOther), err.Error()...)
+}
+
+// DecodeError reads what [AppendError] writes. Refusals that promise that
+// nothing was done are marked so for [NotRun].
+func DecodeError(b []byte) error {
+	rd := wire.NewReader(b)
+	switch kind := rd.Byte(); kind {
+	case errorStale:
+		v, err := ring.DecodeView(rd.Rest())
+		if err != nil {
+			return fmt.Errorf("stale view: %w", err)
+		}
+		return MarkNotRun(&StaleViewError{View: v})
+	case errorNotOwner:
+		return MarkNotRun(ErrNotOwner)
+	case errorBeside:
+		return &BesideError{First: rd.Bool()}
+	case errorHome:
+		home := &StaleHomeError{Number: rd.Uvarint()}
+		if err := rd.Close(); err != nil {
+			return fmt.Errorf("stale number of a home: %w", err)
+		}
+		return MarkNotRun(home)
+	case errorReap:
+		reap := &StaleReapError{Number: rd.Uvarint()}
+		if err := rd.Close(); err != nil {
+			return fmt.Errorf("stale reap number: %w", err)
+		}
+		return MarkNotRun(reap)
+	case errorBlobs:
+		missing := new(MissingBlobsError)
+		for rd.Len() > 0 && len(missing.Dots) < maxBlobs {
+			missing.Dots = append(missing.Dots, vclock.ReadDot(rd))
+		}
+		if err := rd.Close(); err != nil {
+			return fmt.Errorf("missing values: %w", err)
+		}
+		return MarkNotRun(missing)
+	case errorClient:
+		return decodeClientError(rd)
+	default:
+		return errors.New(string(rd.Rest()))
+	}
+}
+
+func decodeClientError(rd *wire.Reader) error {
+	pause := rd.Uvarint()
+	e := new(kv.Error)
+	if err := cmp.Or(rd.Err(), json.Unmarshal(rd.Rest(), e)); err != nil {
+		return fmt.Errorf("undecodable error of a peer: %w", err)
+	}
+	e.RetryAfter = time.Duration(min(pause, uint64(MaxTimeout/time.Millisecond))) * time.Millisecond
+	return e
+}
+
+// Error says so.
+func (e *BesideError) Error() string { return "another value stands beside it" }

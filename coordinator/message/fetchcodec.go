@@ -1,0 +1,190 @@
+package message
+
+import (
+	"encoding/binary"
+
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Append appends the encoding of r, but for Known: see [FetchUnless].
+func (r FetchRequest) Append(dst []byte) []byte {
+	return appendUnder(binary.AppendUvarint(wire.AppendBool(appendHead(dst, r.Fence, r.Key), r.StandIn), r.Reap), r.Under)
+}
+
+// DecodeFetchRequest reads what [FetchRequest.Append] writes.
+func DecodeFetchRequest(b []byte) (FetchRequest, error) {
+	rd := wire.NewReader(b)
+	var r FetchRequest
+	r.Fence, r.Key = readHead(rd)
+	r.StandIn, r.Reap = rd.Bool(), rd.Uvarint()
+	r.Under = readUnder(rd)
+	return r, closeMessage(rd, "fetch request")
+}
+
+// FetchUnless is a request that travels with its Known, which nodes of the previous
+// release cannot read.
+type FetchUnless struct{ FetchRequest }
+
+// Append appends the encoding of r.
+func (r FetchUnless) Append(dst []byte) []byte {
+	return r.FetchRequest.Append(binary.BigEndian.AppendUint64(dst, r.Known))
+}
+
+// FetchByHome is a request that travels with the number of the home that makes it.
+type FetchByHome struct{ FetchRequest }
+
+// Append appends the encoding of r.
+func (r FetchByHome) Append(dst []byte) []byte {
+	return FetchUnless(r).Append(binary.BigEndian.AppendUint64(dst, r.Home))
+}
+
+// DecodeFetchByHome reads what [FetchByHome.Append] writes.
+func DecodeFetchByHome(b []byte) (FetchByHome, error) {
+	rd := wire.NewReader(b)
+	home := rd.Uint64()
+	r, err := DecodeFetchUnless(rd.Rest())
+	r.Home = home
+	return FetchByHome(r), err
+}
+
+// StoreByHome is a request that travels with the number of the home that makes it.
+type StoreByHome struct{ StoreRequest }
+
+// Append appends the encoding of r.
+func (r StoreByHome) Append(dst []byte) []byte {
+	return r.StoreRequest.Append(binary.BigEndian.AppendUint64(dst, r.Home))
+}
+
+// DecodeStoreByHome reads what [StoreByHome.Append] writes.
+func DecodeStoreByHome(b []byte) (StoreByHome, error) {
+	rd := wire.NewReader(b)
+	home := rd.Uint64()
+	r, err := DecodeStoreRequest(rd.Rest())
+	r.Home = home
+	return StoreByHome{r}, err
+}
+
+// DecodeFetchUnless reads what [FetchUnless.Append] writes.
+func DecodeFetchUnless(b []byte) (FetchUnless, error) {
+	rd := wire.NewReader(b)
+	known := rd.Uint64()
+	r, err := DecodeFetchRequest(rd.Rest())
+	r.Known = known
+	return FetchUnless{r}, err
+}
+
+// Flags in the first byte of a reply, beside the standing.
+const (
+	replyUnder = 2 // more than the record follows
+	replySame  = 4 // no record follows
+)
+
+// Append appends the encoding of r.
+func (r FetchReply) Append(dst []byte) []byte {
+	first := len(dst)
+	dst = wire.AppendBool(dst, r.Standing)
+	dst = binary.AppendUvarint(dst, r.Reap)
+	if r.Same {
+		dst[first] += replySame
+	}
+	if r.Under != nil {
+		dst[first] += replyUnder
+	}
+	switch {
+	case r.Same && r.Under == nil:
+		return dst
+	case r.Same:
+		return appendFound(dst, r.Under)
+	case r.Under == nil:
+		return kv.AppendRecord(dst, r.Record)
+	}
+	return appendFound(appendSized(dst, r.Record), r.Under)
+}
+
+// DecodeFetchReply reads what [FetchReply.Append] writes. The record shares
+// b's storage.
+func DecodeFetchReply(b []byte) (FetchReply, error) {
+	rd := wire.NewReader(b)
+	first := rd.Byte()
+	r := FetchReply{Standing: first&1 != 0, Reap: rd.Uvarint()}
+	if first > replySame+replyUnder+1 {
+		rd.Fail(wire.ErrBadValue)
+	}
+	r.Same = first&replySame != 0
+	switch under := first&replyUnder != 0; {
+	case rd.Err() != nil:
+	case under && r.Same:
+		r.Under = readFound(rd)
+	case under:
+		r.Record, r.Under = readSized(rd), readFound(rd)
+	case !r.Same:
+		var err error
+		r.Record, err = kv.DecodeRecord(rd.Rest())
+		return r, err
+	}
+	return r, closeMessage(rd, "fetch reply")
+}
+
+// Append appends the encoding of r.
+func (r ExactRequest) Append(dst []byte) []byte {
+	return r.FetchRequest.Append(wire.AppendBytes(dst, r.Trip.appendTo(nil)))
+}
+
+// DecodeExactRequest reads what [ExactRequest.Append] writes.
+func DecodeExactRequest(b []byte) (r ExactRequest, err error) {
+	rd := wire.NewReader(b)
+	trip := wire.NewReader(rd.Bytes(maxTextBytes))
+	if t := readTrip(trip); t != nil && trip.Close() == nil {
+		r.Trip = *t
+	} else {
+		rd.Fail(wire.ErrBadValue)
+	}
+	if err = rd.Err(); err == nil {
+		r.FetchRequest, err = DecodeFetchRequest(rd.Rest())
+	}
+	return r, err
+}
+
+// maxFetches bounds how many keys a node is asked for at once.
+const maxFetches = 1024
+
+// FetchRequests ask a replica for several keys. They bring no views.
+type FetchRequests []FetchUnless
+
+// FetchReplies answer them, in their order.
+type FetchReplies []FetchReply
+
+// Append appends the encoding of all.
+func (all FetchRequests) Append(dst []byte) []byte { return appendEach(dst, all) }
+
+// DecodeFetchRequests reads what [FetchRequests.Append] writes.
+func DecodeFetchRequests(b []byte) (FetchRequests, error) { return readEach(b, DecodeFetchUnless) }
+
+// Append appends the encoding of all.
+func (all FetchReplies) Append(dst []byte) []byte { return appendEach(dst, all) }
+
+// DecodeFetchReplies reads what [FetchReplies.Append] writes. The records share b's storage.
+func DecodeFetchReplies(b []byte) (FetchReplies, error) { return readEach(b, DecodeFetchReply) }
+
+func appendEach[M interface{ Append(dst []byte) []byte }](dst []byte, all []M) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(all)))
+	var one []byte
+	for _, m := range all {
+		one = m.Append(one[:0])
+		dst = wire.AppendBytes(dst, one)
+	}
+	return dst
+}
+
+func readEach[M any](b []byte, decode func([]byte) (M, error)) ([]M, error) {
+	rd := wire.NewReader(b)
+	all := make([]M, rd.Count(1, maxFetches))
+	for i := range all {
+		var err error
+		if all[i], err = decode(rd.Bytes(rd.Len())); err != nil {
+			return nil, err
+		}
+	}
+	return all, closeMessage(rd, "several messages")
+}

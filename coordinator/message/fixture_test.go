@@ -1,0 +1,127 @@
+package message
+
+import (
+	"flag"
+	"fmt"
+	"math"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/ring"
+	"github.com/starling-kv/starling/vclock"
+)
+
+var cart = kv.Key{Bucket: "cart", Name: "ann"}
+
+func member(i int) ring.Member {
+	return ring.Member{
+		ID: kv.NodeID(i + 1), Name: fmt.Sprintf("n%d", i+1), Address: fmt.Sprintf("n%d:7000", i+1), Weight: 100,
+	}
+}
+
+func layoutOf(tb testing.TB, version uint64, prev *ring.Layout, members ...ring.Member) *ring.Layout {
+	tb.Helper()
+	l, err := ring.Compute(ring.ClusterID{7}, version, members, 16, prev)
+	if err != nil {
+		tb.Fatal(err)
+	}
+	return l
+}
+
+func viewOf(tb testing.TB, layouts ...*ring.Layout) ring.View {
+	tb.Helper()
+	var v ring.View
+	for _, l := range layouts {
+		var err error
+		if v, err = v.With(l); err != nil {
+			tb.Fatal(err)
+		}
+	}
+	return v
+}
+
+// goldenCase is a message whose encoding is pinned, with its decoder.
+type goldenCase struct {
+	want   encodable
+	decode func([]byte) (encodable, error)
+}
+
+func pin[M encodable](want M, decode func([]byte) (M, error)) goldenCase {
+	return goldenCase{want, func(b []byte) (encodable, error) { return decode(b) }}
+}
+
+// goldenCases returns the messages that release 0.3 sends in addition to [goldenMessages]. That release wrote their files.
+func goldenCases() map[string]goldenCase {
+	id := kv.NewWriteID(time.UnixMilli(1_700_000_000_123), func() uint64 { return 0x1234 })
+	key := kv.Key{Bucket: "carts", Name: "ann"}
+	fence := Fence{Digest: 0x0102030405060708, Full: []byte{}}
+	record := kv.Record{NMax: 3}
+	record.Clock = vclock.Clock{dot(3, 300)}
+	record.Live = []kv.Version{{Dot: dot(3, 300), Value: kv.Sibling{
+		Kind: kv.KindValue, N: 3, Stamp: 0x018bcfe5687b0000, Length: 2, Checksum: kv.Checksum([]byte("hi")), Inline: []byte("hi"),
+	}}}
+	item := Item{Kind: kv.ItemHash, Name: "color"}
+	trip := Trip{Again: true, Since: id}
+	options := Options{N: 3, R: quorum.Quorum, W: quorum.EachQuorum, Timeout: time.Second, Durability: DurabilitySync, Hedge: HedgeOff}
+	fetch := FetchRequest{Fence: fence, Key: key, Reap: 7}
+	items := func(u Under) FetchRequest { return FetchRequest{Fence: fence, Key: key, Under: &u} }
+	store := StoreRequest{Fence: fence, Key: key, Record: kv.AppendRecord(nil, record), Together: &Together{
+		Clock: 99, Records: []Stored{{Key: item.Of(key), Record: kv.AppendRecord(nil, record)}}, Alone: []vclock.Dot{dot(3, 300)},
+	}}
+	storeByHome := store
+	storeByHome.Home = 5 << 32
+	leaves := make([]merkle.Node, merkle.Leaves)
+	leaves[1] = 0xfeed
+	return map[string]goldenCase{
+		"run-request": pin(RunRequest{
+			Fence: fence, Clock: 99, Trip: &trip, Program: Program{Options: options, Key: key, Body: []byte("body"), ID: id},
+		}, DecodeRunRequest),
+		"lease-request": pin(LeaseRequest{Fence: fence, Key: key, ID: 11, Holder: 12, Ends: true}, DecodeLeaseRequest),
+		"list-request": pin(ListRequest{
+			Fence: fence, Bucket: "carts", Prefix: "a", After: "ab", N: 3, Limit: 500, At: 99, Latest: true,
+		}, DecodeListRequest),
+		"list-reply": pin(ListReply{More: true, Behind: []uint16{4, 300}, Names: []NameState{
+			{Name: "ann", Digest: 0xfeed, Presence: Presence{Values: 2}}, {Name: "bob", Digest: 1, Presence: Presence{Items: 6}},
+		}}, DecodeListReply),
+		"exact-request": pin(ExactRequest{FetchRequest: fetch, Trip: trip}, DecodeExactRequest),
+		"items-request": pin(items(Under{
+			Clock: 99, Items: []Item{item}, Counts: []kv.ItemKind{kv.ItemSet, kv.ItemList}, IfNone: true,
+			Ranges: []Range{{Kind: kv.ItemSet, From: "a", To: "z", Limit: 200, Any: 5, Alike: 0xfeed}},
+			Scores: &kv.Scores{From: math.Inf(-1), To: 1.5, Reverse: true, Skip: 7, Limit: 10, After: &kv.Place{Score: -2, Name: "ann"}},
+		}), DecodeFetchRequest),
+		"items-recent": pin(items(Under{Ranges: []Range{{Kind: kv.ItemList, Limit: 9}}, Recent: true}), DecodeFetchRequest),
+		"items-reply": pin(FetchReply{Record: record, Standing: true, Reap: 9, Under: &Found{
+			Clock: 99, Items: []kv.Record{record, {}},
+			Pages:  []Page{{Names: []string{"a"}, Records: []kv.Record{record}, More: true}, {Alike: true}},
+			Counts: []ItemCount{{Known: true, Items: kv.Items{Records: 3, Shown: 2, Sum: 0xfeed, Last: 98}}},
+			Places: []kv.Place{{Score: 1.5, Name: "ann"}}, MorePlaces: true, Within: 40, Counted: true,
+		}}, DecodeFetchReply),
+		"leaves-request": pin(items(Under{Leaves: 3}), DecodeFetchRequest),
+		"leaves-reply":   pin(FetchReply{Standing: true, Under: &Found{Leaves: leaves}}, DecodeFetchReply),
+		"items-store":    pin(store, DecodeStoreRequest),
+		"items-forward": pin(ForwardRequest{Fence: fence, Clock: 99, Widths: bucket.Width(5), Trip: &trip, Put: Put{
+			Options: options, Key: key, Value: []byte{}, WriteID: id, Premise: PremiseKind, Ops: []Op{
+				{Verb: VerbSet, Item: item, Value: []byte("red"), ContentType: "text/plain", Meta: []kv.Meta{{Name: "a", Value: "b"}}, Exclusive: true},
+				{Verb: VerbAdd, Value: []byte{}, Amount: kv.Number{Whole: -3, Fraction: 0.5}, Whole: true, Ends: 1_700_000_000_000},
+			},
+		}}, DecodeForwardRequest),
+		"items-done": pin(PutDone{
+			WriteID: id, Acked: []string{"n1"}, Ops: []OpDone{{Was: true, Number: kv.Number{Whole: 4}}}, Ends: 1_700_000_000_000,
+			Kinds: []kv.ItemKind{0, kv.ItemHash},
+		}, DecodePutDone),
+		"fetch-by-home": pin(FetchByHome{FetchRequest: FetchRequest{Fence: fence, Key: key, Home: 5 << 32, Known: 0xfeed}}, DecodeFetchByHome),
+		"store-by-home": pin(StoreByHome{StoreRequest: storeByHome}, DecodeStoreByHome),
+		"batch-request": pin(FetchRequests{
+			{FetchRequest: FetchRequest{Fence: fence, Key: key, Known: 0xfeed}}, {FetchRequest: items(Under{Items: []Item{item}})},
+		}, DecodeFetchRequests),
+		"batch-reply": pin(FetchReplies{{Same: true, Standing: true}, {Record: record, Reap: 9}}, DecodeFetchReplies),
+	}
+}
+
+var key = kv.Key{Bucket: "b", Name: "k"}
+
+var update = flag.Bool("update", false, "write what the scripts in testdata print now")

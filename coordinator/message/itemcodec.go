@@ -1,0 +1,383 @@
+package message
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"math"
+	"slices"
+
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// What edits and looks add to messages comes behind the fields that the first release
+// knows, which is never sent any of it.
+
+func appendUnder(dst []byte, u *Under) []byte {
+	if u == nil {
+		return dst
+	}
+	dst = binary.BigEndian.AppendUint64(dst, uint64(u.Clock))
+	dst = binary.AppendUvarint(dst, uint64(len(u.Items)))
+	for _, i := range u.Items {
+		dst = AppendItem(dst, i)
+	}
+	dst = binary.AppendUvarint(dst, uint64(len(u.Ranges)))
+	for _, r := range u.Ranges {
+		dst = wire.AppendString(wire.AppendString(append(dst, byte(r.Kind)), r.From), r.To)
+		dst = binary.BigEndian.AppendUint64(binary.AppendUvarint(binary.AppendUvarint(dst, uint64(r.Limit)), uint64(r.Any)), r.Alike)
+	}
+	dst = appendScores(wire.AppendBool(appendCounts(dst, u.Counts), u.IfNone), u.Scores)
+	if u.Leaves != 0 { // which no node of the previous release is asked
+		dst = append(dst, leavesAsked, u.Leaves)
+	} else if u.Recent { // nor this
+		dst = append(dst, recentAsked)
+	}
+	return dst
+}
+
+// A home may ask for one thing more.
+const (
+	leavesAsked = 1 // then [Under.Leaves]
+	recentAsked = 2
+)
+
+const (
+	MaxItems  = 4 * MaxOps // items, receipts too, or records of a page
+	MaxRanges = 16
+	maxSkip   = math.MaxInt32
+	leastItem = 2
+)
+
+func readUnder(rd *wire.Reader) *Under {
+	if rd.Err() != nil || rd.Len() == 0 {
+		return nil
+	}
+	u := &Under{Clock: kv.HLC(rd.Uint64())}
+	for range rd.Count(leastItem, MaxItems) {
+		u.Items = append(u.Items, ReadItem(rd))
+	}
+	for range rd.Count(13, MaxRanges) {
+		u.Ranges = append(u.Ranges, Range{
+			Kind: kv.ItemKind(rd.Byte()), From: rd.String(maxItemName), To: rd.String(maxItemName), Limit: rd.Count(0, MaxItems),
+			Any: readUvarint32(rd), Alike: rd.Uint64(),
+		})
+	}
+	u.Counts, u.IfNone, u.Scores = readCounts(rd), rd.Bool(), readScores(rd)
+	if rd.Err() == nil && rd.Len() > 0 {
+		asked := rd.Byte()
+		if asked == leavesAsked {
+			u.Leaves = rd.Byte()
+		}
+		if u.Recent = asked == recentAsked; !u.Recent && u.Leaves == 0 {
+			rd.Fail(wire.ErrBadValue)
+		}
+	}
+	return u
+}
+
+// maxItemName is above the length of every name of an item; [kv.Key.Validate] says
+// which are allowed.
+const maxItemName = 2 * kv.MaxItemBytes
+
+func AppendItem(dst []byte, i Item) []byte {
+	return wire.AppendString(append(dst, byte(i.Kind)), i.Name)
+}
+
+func ReadItem(rd *wire.Reader) Item {
+	return Item{Kind: kv.ItemKind(rd.Byte()), Name: rd.String(maxItemName)}
+}
+
+func appendFound(dst []byte, h *Found) []byte {
+	dst = binary.BigEndian.AppendUint64(dst, uint64(h.Clock))
+	dst = binary.AppendUvarint(dst, uint64(len(h.Items)))
+	for _, r := range h.Items {
+		dst = appendSized(dst, r)
+	}
+	dst = binary.AppendUvarint(dst, uint64(len(h.Pages)))
+	for _, p := range h.Pages {
+		dst = binary.AppendUvarint(wire.AppendBool(wire.AppendBool(dst, p.More), p.Alike), uint64(len(p.Names)))
+		for i, name := range p.Names {
+			dst = appendSized(wire.AppendString(dst, name), p.Records[i])
+		}
+	}
+	dst = appendPlaces(appendItemCounts(dst, h.Counts), h.Places, h.MorePlaces)
+	dst = binary.AppendUvarint(wire.AppendBool(dst, h.Counted), h.Within)
+	for _, n := range h.Leaves {
+		dst = binary.BigEndian.AppendUint64(dst, uint64(n))
+	}
+	return dst
+}
+
+func appendSized(dst []byte, r kv.Record) []byte {
+	if r.Absent() {
+		return append(dst, 0)
+	}
+	return wire.AppendBytes(dst, kv.AppendRecord(nil, r))
+}
+
+func readFound(rd *wire.Reader) *Found {
+	h := &Found{Clock: kv.HLC(rd.Uint64())}
+	for range rd.Count(1, MaxItems) {
+		h.Items = append(h.Items, readSized(rd))
+	}
+	for range rd.Count(3, MaxRanges) {
+		p := Page{More: rd.Bool(), Alike: rd.Bool()}
+		for range rd.Count(2, MaxItems) {
+			p.Names = append(p.Names, rd.String(maxItemName))
+			p.Records = append(p.Records, readSized(rd))
+		}
+		h.Pages = append(h.Pages, p)
+	}
+	h.Counts = readItemCounts(rd)
+	h.Places, h.MorePlaces = readPlaces(rd)
+	h.Counted, h.Within = rd.Bool(), rd.Uvarint()
+	if rd.Err() == nil && rd.Len() > 0 {
+		h.Leaves = make([]merkle.Node, merkle.Leaves)
+		for i := range h.Leaves {
+			h.Leaves[i] = merkle.Node(rd.Uint64())
+		}
+	}
+	return h
+}
+
+func readSized(rd *wire.Reader) kv.Record {
+	b := rd.Bytes(maxValueBytes)
+	if rd.Err() != nil || len(b) == 0 {
+		return kv.Record{}
+	}
+	r, err := kv.DecodeRecord(b)
+	if err != nil {
+		rd.Fail(err)
+	}
+	return r
+}
+
+func appendTogether(dst []byte, t *Together) []byte {
+	if t == nil {
+		return dst
+	}
+	dst = binary.BigEndian.AppendUint64(dst, uint64(t.Clock))
+	dst = binary.AppendUvarint(dst, uint64(len(t.Records)))
+	for _, s := range t.Records {
+		dst = wire.AppendBytes(kv.AppendKey(dst, s.Key), s.Record)
+	}
+	dst = binary.AppendUvarint(dst, uint64(len(t.Alone)))
+	for _, d := range t.Alone {
+		dst = vclock.AppendDot(dst, d)
+	}
+	return dst
+}
+
+func readTogether(rd *wire.Reader) *Together {
+	if rd.Err() != nil || rd.Len() == 0 {
+		return nil
+	}
+	t := &Together{Clock: kv.HLC(rd.Uint64())}
+	for range rd.Count(5, MaxItems) {
+		t.Records = append(t.Records, Stored{Key: kv.ReadKey(rd), Record: rd.Bytes(maxValueBytes)})
+	}
+	for range rd.Count(9, MaxOps) {
+		t.Alone = append(t.Alone, vclock.ReadDot(rd))
+	}
+	return t
+}
+
+func appendOps(dst []byte, clock kv.HLC, ops []Op, premise Premise) []byte {
+	if len(ops) == 0 {
+		return dst
+	}
+	dst = binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, uint64(clock)), uint64(len(ops)))
+	for i := range ops {
+		op := &ops[i]
+		dst = AppendItem(append(dst, byte(op.Verb)), op.Item)
+		dst = wire.AppendString(wire.AppendBytes(dst, op.Value), op.ContentType)
+		dst = appendMeta(dst, op.Meta)
+		dst = binary.AppendVarint(wire.AppendBool(wire.AppendBool(dst, op.Exclusive), op.Whole), op.Ends)
+		dst = kv.AppendNumber(dst, op.Amount)
+		if op.Item.HasLongName() { // release 0.3 is never sent one
+			dst = wire.AppendString(dst, op.NameTail)
+		}
+	}
+	return append(dst, byte(premise))
+}
+
+func readOps(rd *wire.Reader) (clock kv.HLC, ops []Op, premise Premise) {
+	if rd.Err() != nil || rd.Len() == 0 {
+		return 0, nil, 0
+	}
+	clock = kv.HLC(rd.Uint64())
+	for range rd.Count(9, MaxOps) {
+		op := Op{Verb: Verb(rd.Byte()), Item: ReadItem(rd), Value: rd.Bytes(maxValueBytes), ContentType: rd.String(maxTextBytes)}
+		op.Meta, op.Exclusive, op.Whole, op.Ends = readMeta(rd), rd.Bool(), rd.Bool(), readVarint(rd)
+		op.Amount = kv.ReadNumber(rd)
+		if op.Item.HasLongName() {
+			op.NameTail = rd.String(maxValueBytes)
+		}
+		ops = append(ops, op)
+	}
+	if len(ops) > 0 {
+		return clock, ops, Premise(rd.Byte())
+	}
+	if clock != 0 || rd.Len() == 0 {
+		rd.Fail(wire.ErrBadValue)
+	}
+	return clock, nil, 0
+}
+
+func readVarint(rd *wire.Reader) int64 {
+	u := rd.Uvarint()
+	return int64(u>>1) ^ -int64(u&1)
+}
+
+func AppendOpsDone(dst []byte, d PutDone) []byte {
+	if len(d.Ops) == 0 {
+		return dst
+	}
+	dst = binary.AppendUvarint(dst, uint64(len(d.Ops)))
+	for _, op := range d.Ops {
+		dst = kv.AppendNumber(wire.AppendBool(dst, op.Was), op.Number)
+	}
+	dst = append(binary.AppendVarint(dst, d.Ends), byte(len(d.Kinds)))
+	for _, k := range d.Kinds {
+		dst = append(dst, byte(k))
+	}
+	return dst
+}
+
+func ReadOpsDone(rd *wire.Reader, d *PutDone) {
+	if rd.Err() != nil || rd.Len() == 0 {
+		return
+	}
+	for range rd.Count(3, MaxOps) {
+		d.Ops = append(d.Ops, OpDone{Was: rd.Bool(), Number: kv.ReadNumber(rd)})
+	}
+	if len(d.Ops) == 0 {
+		rd.Fail(wire.ErrBadValue)
+	}
+	d.Ends = readVarint(rd)
+	for range rd.Count(1, len(ItemKinds)+1) {
+		d.Kinds = append(d.Kinds, kv.ItemKind(rd.Byte()))
+	}
+}
+
+// readUvarint32 reads a varint that must fit in 32 bits. [wire.Reader.Count] cannot: its
+// result is an int, which is too small on 32-bit processors.
+func readUvarint32(rd *wire.Reader) uint32 {
+	v := rd.Uvarint()
+	if v > math.MaxUint32 {
+		rd.Fail(wire.ErrTooLarge)
+		return 0
+	}
+	return uint32(v)
+}
+
+// AppendOps appends the encoding of operations, of which there may be more than one edit has.
+func AppendOps(dst []byte, ops []Op) []byte {
+	for some := range slices.Chunk(ops, MaxOps) {
+		dst = wire.AppendBytes(dst, appendOps(nil, 0, some, PremiseNone))
+	}
+	return dst
+}
+
+// DecodeOps reads what [AppendOps] appends. The operations share no storage with b.
+func DecodeOps(b []byte) (ops []Op, err error) {
+	for rd := wire.NewReader(bytes.Clone(b)); rd.Len() > 0; {
+		some := wire.NewReader(rd.Bytes(maxValueBytes))
+		_, more, _ := readOps(some)
+		if err := cmp.Or(rd.Err(), some.Close()); err != nil {
+			return nil, fmt.Errorf("decode operations: %w", err)
+		}
+		ops = append(ops, more...)
+	}
+	return ops, nil
+}
+
+func appendCounts(dst []byte, kinds []kv.ItemKind) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(kinds)))
+	for _, k := range kinds {
+		dst = append(dst, byte(k))
+	}
+	return dst
+}
+
+func readCounts(rd *wire.Reader) (kinds []kv.ItemKind) {
+	for range rd.Count(1, MaxRanges) {
+		kinds = append(kinds, kv.ItemKind(rd.Byte()))
+	}
+	return kinds
+}
+
+func appendItemCounts(dst []byte, numbers []ItemCount) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(numbers)))
+	for _, n := range numbers {
+		dst = kv.AppendItems(wire.AppendBool(dst, n.Known), n.Items)
+	}
+	return dst
+}
+
+func readItemCounts(rd *wire.Reader) (numbers []ItemCount) {
+	for range rd.Count(13, MaxRanges) {
+		known := rd.Bool()
+		numbers = append(numbers, ItemCount{Items: kv.ReadItems(rd), Known: known})
+	}
+	return numbers
+}
+
+func appendScores(dst []byte, q *kv.Scores) []byte {
+	if dst = wire.AppendBool(dst, q != nil); q == nil {
+		return dst
+	}
+	dst = appendPlace(dst, kv.Place{Score: q.From})
+	dst = appendPlace(dst, kv.Place{Score: q.To})
+	dst = wire.AppendBool(wire.AppendBool(dst, q.Reverse), q.After != nil)
+	if q.After != nil {
+		dst = appendPlace(dst, *q.After)
+	}
+	return binary.AppendUvarint(binary.AppendUvarint(dst, uint64(q.Skip)), uint64(q.Limit))
+}
+
+func readScores(rd *wire.Reader) *kv.Scores {
+	if !rd.Bool() {
+		return nil
+	}
+	q := &kv.Scores{From: readPlace(rd).Score, To: readPlace(rd).Score, Reverse: rd.Bool()}
+	if rd.Bool() {
+		after := readPlace(rd)
+		q.After = &after
+	}
+	q.Skip, q.Limit = rd.Count(0, maxSkip), rd.Count(0, MaxItems)
+	return q
+}
+
+func appendPlaces(dst []byte, list []kv.Place, more bool) []byte {
+	dst = binary.AppendUvarint(wire.AppendBool(dst, more), uint64(len(list)))
+	for _, p := range list {
+		dst = appendPlace(dst, p)
+	}
+	return dst
+}
+
+func readPlaces(rd *wire.Reader) (list []kv.Place, more bool) {
+	more = rd.Bool()
+	for range rd.Count(9, MaxItems) {
+		list = append(list, readPlace(rd))
+	}
+	return list, more
+}
+
+func appendPlace(dst []byte, p kv.Place) []byte {
+	return wire.AppendString(binary.BigEndian.AppendUint64(dst, math.Float64bits(p.Score)), p.Name)
+}
+
+func readPlace(rd *wire.Reader) kv.Place {
+	p := kv.Place{Score: math.Float64frombits(rd.Uint64()), Name: rd.String(maxItemName)}
+	if math.IsNaN(p.Score) {
+		rd.Fail(wire.ErrBadValue)
+	}
+	return p
+}

@@ -1,0 +1,47 @@
+package message
+
+import (
+	"strconv"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+func TestLeases(t *testing.T) {
+	now := time.Unix(100, 0)
+	ask := func(l *Leases, holder, id uint64, at time.Duration) bool {
+		return l.Answer(LeaseRequest{Key: cart, ID: id, Holder: holder}, now.Add(at)) == nil
+	}
+	give := func(l *Leases, id uint64, at time.Duration) bool {
+		return l.Answer(LeaseRequest{Key: cart, ID: id, Ends: true}, now.Add(at)) == nil
+	}
+	var l Leases
+	for i, tt := range []struct {
+		got, want bool
+	}{
+		{ask(&l, 1, 1, 0), true},
+		{ask(&l, 1, 2, time.Second), true}, // its own again
+		{give(&l, 1, time.Second), true},   // which is late
+		{ask(&l, 2, 3, time.Second), false},
+		{ask(&l, 1, 4, time.Second), false}, // the other one was refused before
+		{give(&l, 2, time.Second), true},
+		{ask(&l, 1, 4, time.Second), false},
+		{ask(&l, 2, 5, time.Second), true},
+		{ask(&l, 1, 6, 2*time.Second), false},
+		{ask(&l, 1, 6, time.Second+LeaseTime), true}, // nobody gave it back
+		{give(&l, 6, 2*LeaseTime), true},
+		{ask(&l, 2, 7, 2*LeaseTime), true},
+		{ask(&Leases{From: now.Add(time.Second)}, 1, 1, 0), false},
+	} {
+		if tt.got != tt.want {
+			t.Errorf("answer %d: %v", i, tt.got)
+		}
+	}
+	for i := range 10_000 {
+		_ = l.Answer(LeaseRequest{Key: kv.Key{Bucket: "b", Name: strconv.Itoa(i)}, ID: 1, Holder: 1}, now.Add(time.Duration(i)*time.Second))
+	}
+	if len(l.granted) > 200 {
+		t.Errorf("%d leases are kept", len(l.granted))
+	}
+}

@@ -1,0 +1,47 @@
+package message
+
+import (
+	"reflect"
+	"slices"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+func TestListMessages(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		text := rapid.StringN(0, 5, -1)
+		req := ListRequest{
+			Fence: Fence{Digest: rapid.Uint64().Draw(t, "fence")}, Bucket: text.Draw(t, "bucket"), Prefix: text.Draw(t, "prefix"),
+			After: text.Draw(t, "after"), N: rapid.IntRange(1, kv.MaxN).Draw(t, "n"), Limit: rapid.IntRange(0, MaxList).Draw(t, "limit"),
+			At: kv.HLC(rapid.Uint64().Draw(t, "at")), Latest: rapid.Bool().Draw(t, "latest"),
+		}
+		req.Fence.Full = []byte{}
+		got, err := DecodeListRequest(append(req.Append(nil), 1, 2)) // what a later version adds
+		if err != nil || !reflect.DeepEqual(got, req) {
+			t.Fatalf("%+v, %v, want %+v", got, err, req)
+		}
+		names := rapid.SliceOfNDistinct(rapid.StringN(1, 3, -1), 0, 5, rapid.ID[string]).Draw(t, "names")
+		slices.Sort(names)
+		reply := ListReply{Names: []NameState{}, Behind: rapid.SliceOfN(rapid.Uint16(), 1, 3).Draw(t, "behind")}
+		for _, name := range names {
+			s := NameState{Name: name, Digest: rapid.Uint64().Draw(t, "digest")}
+			s.Values, s.Items = rapid.IntRange(0, 9).Draw(t, "values"), rapid.Byte().Draw(t, "items")
+			reply.Names = append(reply.Names, s)
+		}
+		reply.More = len(names) > 0 && rapid.Bool().Draw(t, "more")
+		back, err := DecodeListReply(reply.Append(nil))
+		if err != nil || !reflect.DeepEqual(back, reply) {
+			t.Fatalf("%+v, %v, want %+v", back, err, reply)
+		}
+	})
+	for _, bad := range []ListReply{
+		{More: true}, {Names: []NameState{{Name: "b"}, {Name: "a"}}}, {Names: []NameState{{Name: "a"}, {Name: "a"}}}, {Names: []NameState{{}}},
+	} {
+		if _, err := DecodeListReply(bad.Append(nil)); err == nil {
+			t.Errorf("%+v decodes", bad)
+		}
+	}
+}

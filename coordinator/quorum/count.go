@@ -1,0 +1,145 @@
+package quorum
+
+import (
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// Count is how many replicas must answer: a number, or a word that depends on how
+// many owners the key has, in all or in a zone: n, or all members where the cluster
+// has fewer. The zero Count chooses nothing: in a request it stands for the default,
+// and as a default for a quorum.
+type Count struct {
+	word   countWord
+	number int
+	zone   string // of a local quorum: that of the node which the client asked
+}
+
+// countWord travels between nodes: values are never reused.
+type countWord uint8
+
+const (
+	countUnset countWord = iota
+	countQuorum
+	countAll
+	countNumber
+	countEachQuorum
+	countLocalQuorum
+)
+
+var countNames = [...]string{
+	countQuorum: "quorum", countAll: "all", countEachQuorum: "each_quorum", countLocalQuorum: "local_quorum",
+}
+
+// The counts that have names.
+var (
+	One    = Exactly(1)
+	Quorum = Count{word: countQuorum}
+	All    = Count{word: countAll}
+	// EachQuorum is a quorum of the owners in each zone that has any.
+	EachQuorum = Count{word: countEachQuorum}
+	// LocalQuorum is a quorum of the owners in the zone of the node that is asked.
+	LocalQuorum = Count{word: countLocalQuorum}
+)
+
+// Exactly returns the Count of that many replicas.
+func Exactly(k int) Count { return Count{word: countNumber, number: k} }
+
+// LocalQuorumIn returns [LocalQuorum] for a given zone.
+func LocalQuorumIn(zone string) Count { return Count{word: countLocalQuorum, zone: zone} }
+
+// ParseCount reads a number from 1 to [kv.MaxN], "one", "quorum", "all",
+// "each_quorum" or "local_quorum".
+func ParseCount(s string) (Count, error) {
+	if s == "one" {
+		return One, nil
+	}
+	if i := slices.Index(countNames[:], s); s != "" && i > 0 {
+		return Count{word: countWord(i)}, nil
+	}
+	k, err := strconv.Atoi(s)
+	if err != nil || k < 1 || k > kv.MaxN {
+		return Count{}, fmt.Errorf("%q: use a number from 1 to %d, one, quorum, all, each_quorum or local_quorum", s, kv.MaxN)
+	}
+	return Exactly(k), nil
+}
+
+// Overlaps reports whether c of n owners and o of them always have one in common. A majority
+// in one zone only meets those that ask in each, and all.
+func (c Count) Overlaps(o Count, n int) bool {
+	for _, pair := range [][2]Count{{c, o}, {o, c}} {
+		if pair[0].word == countLocalQuorum {
+			return pair[1].word == countEachQuorum || pair[1].Of(n) >= n
+		}
+	}
+	return c.Of(n)+o.Of(n) > n
+}
+
+// neededAmong is how many answers c, which is chosen for n, asks for among the owners of
+// another one: a number that is all of n, or a quorum, is that among them, too.
+func (c Count) neededAmong(n int, owners []kv.NodeID) int {
+	switch {
+	case c.IsNumber() && c.number >= n:
+		c = All
+	case c.IsNumber() && c.number >= Quorum.Of(n):
+		c = Quorum
+	}
+	return neededIn(c, owners)
+}
+
+// Of returns how many of n replicas c asks for, all of one zone if it counts by
+// zones; it may exceed n.
+func (c Count) Of(n int) int {
+	switch c.word {
+	case countAll:
+		return n
+	case countNumber:
+		return c.number
+	default:
+		return n/2 + 1
+	}
+}
+
+// IsNumber reports whether c asks for the same whatever the number of owners.
+func (c Count) IsNumber() bool { return c.word == countNumber }
+
+// Number returns the argument of [Exactly], or 0 if c is a word.
+func (c Count) Number() int { return c.number }
+
+// IsLocal reports whether c is a local quorum.
+func (c Count) IsLocal() bool { return c.word == countLocalQuorum }
+
+// ByZone reports whether c asks for a quorum of zones, not of all owners.
+func (c Count) ByZone() bool { return c.word == countEachQuorum || c.word == countLocalQuorum }
+
+// String returns what [ParseCount] reads.
+func (c Count) String() string {
+	if c.IsNumber() {
+		return strconv.Itoa(c.number)
+	}
+	return countNames[max(c.word, countQuorum)]
+}
+
+func AppendCount(dst []byte, c Count) []byte {
+	dst = append(dst, byte(c.word), byte(c.number))
+	if c.word == countLocalQuorum {
+		dst = wire.AppendString(dst, c.zone)
+	}
+	return dst
+}
+
+func ReadCount(rd *wire.Reader) Count {
+	c := Count{word: countWord(rd.Byte()), number: int(rd.Byte())}
+	if c.word == countLocalQuorum {
+		c.zone = rd.String(ring.MaxNameLen)
+	}
+	if c.word > countLocalQuorum || (c.word == countNumber) != (c.number != 0) || c.number > kv.MaxN {
+		rd.Fail(wire.ErrBadValue)
+	}
+	return c
+}

@@ -1,0 +1,165 @@
+package quorum
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/hints"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// Plan says who takes part in a request on one key under one view.
+type Plan struct {
+	View      ring.View // with one active layout at least
+	Partition ring.Partition
+	N         int
+	// Groups are, for each layout, the owners that count: the first n.
+	Groups [][]kv.NodeID
+	// Widths are the other values of n that the bucket's keys may have been written with. The
+	// request needs its count among the first owners for each of them, too; groups lists these
+	// owners after those for n. wide is the largest n, 0 if there is only one.
+	Widths bucket.Widths
+	MaxN   int
+}
+
+// NewPlan places the key under the view.
+func NewPlan(v ring.View, key kv.Key, n int) (Plan, error) {
+	if v.Newest() == nil {
+		return Plan{}, &kv.Error{
+			Code: kv.CodeNotReady, Outcome: kv.NotApplied,
+			Message: "this node knows no layout yet: it waits for the cluster to be bootstrapped, or to be joined to one",
+		}
+	}
+	return NewPartitionPlan(v, v.Partition(key.Hash()), n), nil
+}
+
+func NewPartitionPlan(v ring.View, p ring.Partition, n int) Plan {
+	return Plan{View: v, Partition: p, N: n, Groups: v.OwnersByLayout(p, n)}
+}
+
+// Owners are the first k owners of every active layout, each once. The slice is
+// the caller's.
+func (p Plan) Owners(k int) []kv.NodeID { return slices.Clone(p.View.Owners(p.Partition, k)) }
+
+// RestrictTo returns the plan of a read of one owner.
+func (p Plan) RestrictTo(id kv.NodeID) Plan {
+	p.Groups, p.Widths, p.MaxN = [][]kv.NodeID{{id}}, 0, 0
+	return p
+}
+
+// Owns reports whether id is an owner that counts.
+func (p Plan) Owns(id kv.NodeID) bool {
+	return slices.ContainsFunc(p.Groups, func(g []kv.NodeID) bool { return slices.Contains(g, id) })
+}
+
+// Fallbacks are the nodes that may take the place of owners out of reach, in
+// the order of the newest layout's preference list beyond the owners.
+func (p Plan) Fallbacks() []kv.NodeID {
+	return hints.StandIns(p.View.Newest().Owners(p.Partition), func(id kv.NodeID) bool { return p.Owns(id) || p.IsDown(id) })
+}
+
+// Keeps reports whether id is to hold the record.
+func (p Plan) Keeps(id kv.NodeID, r kv.Record) bool {
+	return int(r.NMax) >= max(p.N, p.MaxN) || p.View.Owns(id, p.Partition, int(r.NMax))
+}
+
+// NodeName is what the operator calls the node.
+func (p Plan) NodeName(id kv.NodeID) string {
+	if m, ok := p.View.Member(id); ok {
+		return m.Name
+	}
+	return id.String()
+}
+
+// IsDown reports whether the operator took the node down: it is not tried.
+func (p Plan) IsDown(id kv.NodeID) bool {
+	m, ok := p.View.Member(id)
+	return ok && m.State == ring.StateDown
+}
+
+// RepliesNeeded is how many answers c asks for, in the layout where it asks for most.
+func (p Plan) RepliesNeeded(c Count) int {
+	if c.ByZone() || p.MaxN > 0 {
+		return p.NewTally(c).Need()
+	}
+	return maxNeeded(c, p.Groups)
+}
+
+// CheckCount refuses a count that no cluster of this size, or with these zones, can
+// reach, before anything is sent.
+func (p Plan) CheckCount(what string, c Count) error {
+	if c.word == countLocalQuorum {
+		return p.checkZone(what, c)
+	}
+	if !c.IsNumber() {
+		return nil
+	}
+	switch count, owners := c.number, len(p.Groups[0]); {
+	case count < 1:
+		return invalidCount("%s=%d: ask for at least one answer", what, count)
+	case count > p.N:
+		return invalidCount("%s=%d asks for more answers than n=%d has replicas: lower %s or raise n", what, count, p.N, what)
+	case count > owners:
+		return invalidCount("%s=%d cannot be reached: n=%d has only %d owners in a cluster of %d members: "+
+			"lower %s to at most %d, or ask for a quorum of the owners that there are with %s=quorum",
+			what, count, p.N, owners, len(p.View.Newest().Members()), what, owners, what)
+	}
+	return nil
+}
+
+// invalidCount returns the error for an r or w that the cluster cannot satisfy.
+func invalidCount(format string, args ...any) error {
+	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf(format, args...)}
+}
+
+// WithWidths returns the plan of a request that meets those of every n in w, too: it counts
+// among the first owners for each.
+func (p Plan) WithWidths(w bucket.Widths) Plan {
+	if w == 0 || w == bucket.Width(p.N) { // nearly always
+		return p
+	}
+	layouts := len(p.View.Active())
+	for _, n := range w.All() {
+		groups := p.View.OwnersByLayout(p.Partition, n)
+		known := slices.ContainsFunc(slices.Collect(slices.Chunk(p.Groups, layouts)), func(block [][]kv.NodeID) bool {
+			return slices.EqualFunc(groups, block, slices.Equal) // n is p.n, or there are no more owners
+		})
+		if !known {
+			p.Groups = append(slices.Clip(p.Groups), groups...)
+		}
+		p.MaxN = max(p.MaxN, n, p.N)
+	}
+	p.Widths |= w
+	return p
+}
+
+// NewZonelessTally returns the count of c among all owners, whatever their zone.
+func (p Plan) NewZonelessTally(c Count) *Tally {
+	t := NewTally(c, p.Groups)
+	if p.MaxN == 0 { // nearly always
+		return t
+	}
+	layouts := len(p.View.Active())
+	t.setNeeds(func(i int) int {
+		if i < layouts {
+			return neededIn(c, p.Groups[i])
+		}
+		return c.neededAmong(p.N, p.Groups[i])
+	})
+	return t
+}
+
+// CanSample reports whether requests under the plan can be sampled. While the layout or the bucket's n
+// changes, they count among several sets of owners, and r or w is not their number of answers.
+func (p Plan) CanSample() bool { return len(p.Groups) == 1 }
+
+// QuorumAtLeast is c, or a quorum if c asks for less: each program must find what the last
+// has stored.
+func (p Plan) QuorumAtLeast(c Count) Count {
+	if c.ByZone() || c.IsNumber() && c.number < Quorum.Of(p.N) {
+		return Quorum
+	}
+	return c
+}

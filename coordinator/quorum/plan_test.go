@@ -1,0 +1,127 @@
+package quorum
+
+import (
+	"slices"
+	"strconv"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// anyView is a view of one to three layouts, each after the one before, some of
+// whose members are down.
+func anyView(t *rapid.T) ring.View {
+	var v ring.View
+	var prev *ring.Layout
+	for version := range rapid.Uint64Range(1, 3).Draw(t, "layouts") {
+		members := make([]ring.Member, rapid.IntRange(1, 20).Draw(t, "members"))
+		for i := range members {
+			members[i] = member(i)
+			if rapid.IntRange(0, 5).Draw(t, "down") == 0 {
+				members[i].State = ring.StateDown
+			}
+		}
+		l, err := ring.Compute(ring.ClusterID{7}, version+1, members, 16, prev)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if v, err = v.With(l); err != nil {
+			t.Fatal(err)
+		}
+		prev = l
+	}
+	return v
+}
+
+func distinct(ids []kv.NodeID) bool {
+	sorted := slices.Sorted(slices.Values(ids))
+	return len(slices.Compact(sorted)) == len(ids)
+}
+
+func TestPlan(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		v := anyView(t)
+		n := rapid.IntRange(1, kv.MaxN).Draw(t, "n")
+		k := kv.Key{Bucket: "b", Name: strconv.Itoa(rapid.Int().Draw(t, "key"))}
+		p, err := NewPlan(v, k, n)
+		if err != nil {
+			t.Fatal(err)
+		}
+		var all []kv.NodeID
+		for i, l := range v.Active() {
+			list := l.Owners(l.Partition(k.Hash()))
+			if want := list[:min(n, len(list))]; !slices.Equal(p.Groups[i], want) {
+				t.Fatalf("layout %d counts %v, want %v", i, p.Groups[i], want)
+			}
+			all = append(all, p.Groups[i]...)
+			if need := Quorum.Of(len(p.Groups[i])); p.RepliesNeeded(Quorum) < need || p.RepliesNeeded(All) < len(p.Groups[i]) {
+				t.Fatalf("a quorum is %d, and not %d", p.RepliesNeeded(Quorum), need)
+			}
+		}
+		owners, standIns := p.Owners(n), p.Fallbacks()
+		if !distinct(owners) || !distinct(standIns) {
+			t.Fatalf("owners %v and stand-ins %v are not distinct", owners, standIns)
+		}
+		for _, id := range all {
+			if !slices.Contains(owners, id) || !p.Owns(id) {
+				t.Fatalf("%v is an owner, and not among %v", id, owners)
+			}
+		}
+		for _, id := range owners {
+			if !slices.Contains(all, id) {
+				t.Fatalf("%v owns nothing", id)
+			}
+		}
+		for _, id := range standIns {
+			if p.Owns(id) || p.IsDown(id) {
+				t.Fatalf("%v cannot stand in", id)
+			}
+		}
+		if !slices.Equal(owners[:len(p.Groups[0])], p.Groups[0]) {
+			t.Fatal("the newest layout does not come first")
+		}
+		// A wider n has the owners of a smaller one, in its front.
+		for _, wide := range v.Active() {
+			front := first(wide.Owners(p.Partition), n)
+			if !slices.Equal(front, first(wide.Owners(p.Partition), kv.MaxN)[:len(front)]) {
+				t.Fatal("the owners for n are no prefix")
+			}
+		}
+		// What is done to a plan's lists is not done to the layouts.
+		clear(owners)
+		clear(standIns)
+		if again, err := NewPlan(v, k, n); err != nil || !slices.Equal(again.Owners(n)[:len(p.Groups[0])], p.Groups[0]) {
+			t.Fatal("the layout was changed")
+		}
+	})
+}
+
+func TestPlanNames(t *testing.T) {
+	p, err := NewPlan(viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2))), key, 2)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if p.NodeName(2) != "n2" || p.NodeName(99) != "0000000000000063" {
+		t.Errorf("%q and %q", p.NodeName(2), p.NodeName(99))
+	}
+	tally := NewTally(Exactly(2), [][]kv.NodeID{{1, 2, 3, 99}})
+	tally.Yes(1)
+	tally.StandIn(2, 7)
+	tally.No(3, &kv.Error{Code: kv.CodeDiskFull, Message: "the disk is full", Outcome: kv.NotApplied})
+	acked, hinted := p.ListAcks(tally)
+	failed := p.listFailures(tally, tally.Owners())
+	want := []kv.Failure{{Node: "n3", Reason: "disk_full: the disk is full"}}
+	if !slices.Equal(acked, []string{"n1"}) || !slices.Equal(hinted, []string{p.NodeName(7) + " for n2"}) || !slices.Equal(failed, want) {
+		t.Errorf("acked %v, hinted %v, failed %v", acked, hinted, failed)
+	}
+	tally.MarkSilent([]kv.NodeID{1, 3, 99})
+	if failed := p.listFailures(tally, tally.Owners()); len(failed) != 2 || failed[0] != want[0] || failed[1].Reason != "no answer in time" {
+		t.Errorf("after the time was up: %v", failed)
+	}
+	if FormatFailures(nil) != "none" || FormatFailures(want[:1]) != "n3 (disk_full: the disk is full)" {
+		t.Errorf("%q", FormatFailures(want))
+	}
+}

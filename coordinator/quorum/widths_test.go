@@ -1,0 +1,44 @@
+package quorum
+
+import (
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/kv"
+)
+
+// A read has an answer of one that took a write, if both go by quorums, and their nodes
+// know of one n in common: whatever else was heard of by one of them alone.
+func TestReadsMeetWritesOfAnyN(t *testing.T) {
+	view := viewOf(t, layoutOf(t, 1, nil, member(0), member(1), member(2), member(3), member(4), member(5), member(6)))
+	rapid.Check(t, func(t *rapid.T) {
+		anyWidth := func() bucket.Widths { return bucket.Width(rapid.IntRange(1, 9).Draw(t, "n")) }
+		common := anyWidth()
+		request := func() *Tally {
+			widths := common
+			for range rapid.IntRange(0, 2).Draw(t, "changes") {
+				widths |= anyWidth()
+			}
+			p, err := NewPlan(view, key, rapid.SampledFrom(widths.All()).Draw(t, "present n"))
+			if err != nil {
+				t.Fatal(err)
+			}
+			if rapid.Bool().Draw(t, "a number") {
+				return p.WithWidths(widths).NewTally(Exactly(Quorum.Of(p.N)))
+			}
+			return p.WithWidths(widths).NewTally(Quorum)
+		}
+		read, write := request(), request()
+		for _, id := range rapid.Permutation(view.Owners(view.Partition(key.Hash()), kv.MaxN)).Draw(t, "answers") {
+			if read.Progress() != Reached {
+				read.Yes(id)
+				write.No(id, ErrNoReply)
+			}
+		}
+		if read.Progress() != Reached || write.Progress() != Lost {
+			t.Fatal("the write needs none of those who answered the read")
+		}
+	})
+}

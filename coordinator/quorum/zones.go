@@ -1,0 +1,100 @@
+package quorum
+
+import (
+	"slices"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// checkZone refuses a local quorum where there is none.
+func (p Plan) checkZone(what string, c Count) error {
+	if c.zone == "" {
+		return invalidCount("%s=local_quorum: the node you asked has no zone in the layout: ask a member that was started with --zone, "+
+			"or use %s=quorum", what, what)
+	}
+	for i, l := range p.View.Active() {
+		if len(inZone(l, p.Groups[i], c.zone)) > 0 {
+			return nil
+		}
+	}
+	return invalidCount("%s=local_quorum: none of the %d owners of the key is in zone %s, that of the node you asked: "+
+		"ask a node in another zone, raise n, or use %s=quorum", what, len(p.Groups[0]), c.zone, what)
+}
+
+// NewTally returns the count of c among the owners of the key.
+//
+// Majorities in each zone are one of all owners, too, and so meet every other quorum.
+// That in one zone meets only those that hold there. Where a layout has no owner in
+// the zone, nothing was written with such a quorum: a majority of all meets the rest.
+func (p Plan) NewTally(c Count) *Tally {
+	t := p.NewZonelessTally(c)
+	if !c.ByZone() {
+		return t
+	}
+	t.need, t.least, t.groups, t.groupNeeds = Quorum, 0, nil, nil
+	layouts := p.View.Active()
+	for i, owners := range p.Groups {
+		l, zones := layouts[i%len(layouts)], []string{c.zone}
+		if c.word == countEachQuorum {
+			zones = zonesOf(l, owners)
+		}
+		least := 0
+		for _, zone := range zones {
+			group, place := inZone(l, owners, zone), "in zone "+zone+" "
+			switch {
+			case len(group) == 0:
+				group, place = owners, "of all owners "
+			case zone == "":
+				place = "outside of zones "
+			}
+			t.groups, t.labels = append(t.groups, group), append(t.labels, place)
+			least += neededIn(Quorum, group)
+		}
+		t.least = max(t.least, least)
+	}
+	return t
+}
+
+// inZone are the owners that are in a zone.
+func inZone(l *ring.Layout, owners []kv.NodeID, zone string) (in []kv.NodeID) {
+	for _, id := range owners {
+		if m, _ := l.Member(id); m.Zone == zone {
+			in = append(in, id)
+		}
+	}
+	return in
+}
+
+// zonesOf lists the zones that have owners. Members without a zone share one.
+func zonesOf(l *ring.Layout, owners []kv.NodeID) (zones []string) {
+	for _, id := range owners {
+		if m, _ := l.Member(id); !slices.Contains(zones, m.Zone) {
+			zones = append(zones, m.Zone)
+		}
+	}
+	return zones
+}
+
+// CanReplace reports whether by, which owns nothing of the key, may count for owner:
+// a quorum of zones wants the record, or the answer, in the owner's zone.
+func (p Plan) CanReplace(c Count, by, owner kv.NodeID) bool {
+	if !c.ByZone() {
+		return true
+	}
+	a, _ := p.View.Member(by)
+	b, _ := p.View.Member(owner)
+	return a.Zone == b.Zone
+}
+
+// NextFallback takes the first of the nodes that may count for owner from the list,
+// and returns zero if there is none.
+func (p Plan) NextFallback(c Count, owner kv.NodeID, list *[]kv.NodeID) kv.NodeID {
+	i := slices.IndexFunc(*list, func(id kv.NodeID) bool { return p.CanReplace(c, id, owner) })
+	if i < 0 {
+		return 0
+	}
+	id := (*list)[i]
+	*list = slices.Delete(*list, i, i+1)
+	return id
+}

@@ -1,0 +1,121 @@
+package quorum
+
+import (
+	"slices"
+	"strings"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// zonedPlan is a plan in which the i-th owner of a layout is in the zone that the
+// i-th letter of its word names, or in none for a dot. Letters name nodes too: the
+// k-th a is the same node in every layout.
+func zonedPlan(tb testing.TB, layouts ...string) Plan {
+	tb.Helper()
+	p := Plan{N: len(layouts[0])}
+	var prev *ring.Layout
+	list := make([]*ring.Layout, 0, len(layouts))
+	for version, letters := range layouts {
+		var group []kv.NodeID
+		var members []ring.Member
+		for i, letter := range letters {
+			id := kv.NodeID(strings.Count(letters[:i], string(letter))+1) + kv.NodeID(letter)*100
+			m := member(i)
+			m.ID, m.Name, m.Zone = id, string(letter)+string(rune('0'+id%100)), strings.Trim(string(letter), ".")
+			if m.Zone == "" {
+				m.Name = "x" + m.Name[1:]
+			}
+			members, group = append(members, m), append(group, id)
+		}
+		prev = layoutOf(tb, uint64(version)+1, prev, members...)
+		list, p.Groups = append(list, prev), append([][]kv.NodeID{group}, p.Groups...)
+	}
+	p.View = viewOf(tb, list...)
+	return p
+}
+
+// named returns the node of that name.
+func (p Plan) named(name string) kv.NodeID {
+	for _, m := range p.View.Members() {
+		if m.Name == name {
+			return m.ID
+		}
+	}
+	return 0
+}
+
+func local(zone string) Count { return Count{word: countLocalQuorum, zone: zone} }
+
+func TestQuorumsOfZones(t *testing.T) {
+	for _, tt := range []struct {
+		layouts string
+		count   Count
+		yes     string // who answers
+		need    int
+		state   string // empty: it is reached
+	}{
+		{"aaabbb", EachQuorum, "a1 a2 b1 b2", 4, ""},
+		{"aaabbb", EachQuorum, "a1 a2 a3 b1", 4, "in zone b 1 of 2 needed"}, // a quorum of all
+		{"aaabbb", EachQuorum, "a1", 4, "in zone a 1 of 2 needed; in zone b 0 of 2 needed"},
+		{"aab", EachQuorum, "a1 a2", 3, "in zone b 0 of 1 needed"},
+		{"abc", EachQuorum, "a1 b1 c1", 3, ""},
+		{"aaa", EachQuorum, "a2 a3", 2, ""},
+		{"...", EachQuorum, "x2 x3", 2, ""},
+		{"aa.", EachQuorum, "a1 a2", 3, "outside of zones 0 of 1 needed"},
+		{"aaabbb", local("a"), "a1 a3", 2, ""},
+		{"aaabbb", local("a"), "a1 b1 b2 b3", 2, "in zone a 1 of 2 needed"},
+		{"aab", local("b"), "b1", 1, ""},
+		// Both hold in every layout.
+		{"aab aaab", local("a"), "a1 a3", 2, "in zone a 1 of 2 needed"},
+		{"aab aaab", local("a"), "a1 a2", 2, ""},
+		{"aaa aaabbb", EachQuorum, "a1 a2 b1", 4, "in zone b 1 of 2 needed"},
+		{"aaa aaabbb", EachQuorum, "a1 a2 b1 b2", 4, ""},
+		// The zone has owners in the new layout alone: nobody has asked for a quorum there yet.
+		{"aaa aaabbb", local("b"), "b1 b2", 2, "of all owners 0 of 2 needed"},
+		{"aaa aaabbb", local("b"), "b1 b2 a1 a3", 2, ""},
+	} {
+		p := zonedPlan(t, strings.Fields(tt.layouts)...)
+		tally := p.NewTally(tt.count)
+		for name := range strings.FieldsSeq(tt.yes) {
+			if tally.Progress() == Reached {
+				t.Errorf("%s of %s: reached without %s", tt.count, tt.layouts, name)
+			}
+			tally.Yes(p.named(name))
+		}
+		if state := p.DescribeTally(tally); state != tt.state || (tally.Progress() == Reached) != (tt.state == "") || tally.Need() != tt.need {
+			t.Errorf("%s of %s by %s: needs %d, %q", tt.count, tt.layouts, tt.yes, tally.Need(), state)
+		}
+	}
+}
+
+// Which quorums have a node in common in every layout: those of each zone have one
+// with all, and those of one zone with those that need an owner there.
+func TestQuorumsOfZonesMeet(t *testing.T) {
+	rapid.Check(t, func(rt *rapid.T) {
+		layouts := rapid.SliceOfN(rapid.StringMatching("[abc.]{1,7}"), 1, 2).Draw(rt, "layouts")
+		p := zonedPlan(t, layouts...)
+		answer := func(c Count, label string) map[kv.NodeID]bool {
+			tally, counted := p.NewTally(c), map[kv.NodeID]bool{}
+			for _, id := range rapid.Permutation(p.NewTally(c).Owners()).Draw(rt, label) {
+				if tally.Progress() != Reached {
+					tally.Yes(id)
+					counted[id] = true
+				}
+			}
+			return counted
+		}
+		zone := rapid.SampledFrom([]string{"a", "b", "c"}).Draw(rt, "zone")
+		pairs := [][2]Count{{EachQuorum, EachQuorum}, {EachQuorum, Quorum}, {EachQuorum, local(zone)}, {local(zone), local(zone)}}
+		pair := rapid.SampledFrom(pairs).Draw(rt, "counts")
+		wrote, read := answer(pair[0], "wrote"), answer(pair[1], "read")
+		for i, g := range p.Groups {
+			if !slices.ContainsFunc(g, func(id kv.NodeID) bool { return wrote[id] && read[id] }) {
+				rt.Fatalf("%v and %v do not meet in layout %d: %v, %v", pair[0], pair[1], i, wrote, read)
+			}
+		}
+	})
+}

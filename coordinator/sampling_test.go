@@ -1,0 +1,238 @@
+package coordinator
+
+import (
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator/internal/fanout"
+	"github.com/starling-kv/starling/coordinator/internal/read"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/whatif"
+)
+
+// estimate adds up the samples of all nodes, once those under way have ended.
+func (w *world) estimate() whatif.Report {
+	w.sleep(3 * time.Second)
+	all := make(whatif.Buckets)
+	for _, n := range w.nodes {
+		for name, counts := range n.WhatIf(whatif.LastHour) {
+			all.Add(name, counts)
+		}
+	}
+	return whatif.Estimate(all)
+}
+
+func (n *node) clientReads(times int, o Options) {
+	n.world.t.Helper()
+	for range times {
+		if _, err := (ForClients{n.Coordinator}).Get(n.world.t.Context(), Get{Key: key, Options: o}); err != nil {
+			n.world.t.Fatal(err)
+		}
+	}
+}
+
+func TestSurveyAsksAllOwners(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		o := w.owners(key)
+		o[1].set(trouble{slow: 10 * time.Millisecond})
+		o[2].set(trouble{silent: true})
+		begun := time.Now()
+		o[0].clientReads(5*whatif.Every, Options{R: One})
+		if took := time.Since(begun); took > 0 {
+			t.Errorf("reads waited for surveys: %v", took)
+		}
+		got := w.estimate()
+		if got.Surveyed != 5 || o[1].received("fetch") != 5 {
+			t.Fatalf("%d surveys, %d calls of the second owner", got.Surveyed, o[1].received("fetch"))
+		}
+		one, two, three := got.ByR[0], got.ByR[1], got.ByR[2]
+		if !one.Now || one.P99 > 0.001 || math.Abs(two.P50-0.01) > 0.002 || two.Failed.Ratio != 0 || three.Failed.Ratio != 1 {
+			t.Errorf("%+v", got.ByR)
+		}
+	})
+}
+
+func TestSurveyCountsNoOwnerThatCatchesUp(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		o := w.owners(key)
+		o[2].set(trouble{recovering: true})
+		o[0].clientReads(whatif.Every, Options{})
+		if got := w.estimate().ByR; !got[1].Now || got[1].Failed.Ratio != 0 || got[2].Failed.Ratio != 1 {
+			t.Errorf("%+v", got)
+		}
+	})
+}
+
+func TestSurveyChangesNothing(t *testing.T) {
+	var believed [2]map[kv.NodeID]time.Duration
+	for i := range believed {
+		lives(t, 3, func(w *world) {
+			o := w.owners(key)
+			o[2].set(trouble{refused: true})
+			o[0].put(text("missed by the third"))
+			w.sleep(time.Second)
+			o[0].heard()
+			o[2].set(trouble{slow: 20 * time.Millisecond})
+			for range 10 * whatif.Every {
+				if i == 0 {
+					o[0].read(Get{Key: key, Options: Options{R: One}})
+				} else {
+					o[0].clientReads(1, Options{R: One})
+				}
+			}
+			if got := w.estimate().Surveyed; got != uint64(10*i) {
+				t.Errorf("%d surveys", got)
+			}
+			if told := o[0].heard(); len(told) > 0 || o[0].Stats() != (Stats{}) || !o[0].HedgeBudget.Spend(fanout.BudgetBurst) {
+				t.Errorf("repairs: %q, stats: %+v; or the hedge budget is not full", told, o[0].Stats())
+			}
+			believed[i] = o[0].PeerLatencies()
+		})
+	}
+	if !maps.Equal(believed[0], believed[1]) {
+		t.Errorf("latencies without surveys: %v, with them: %v", believed[0], believed[1])
+	}
+}
+
+func TestWritesTimeAllOwners(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		o := w.owners(key)
+		o[0].set(trouble{queue: 2 * time.Millisecond, disk: time.Millisecond})
+		o[1].set(trouble{slow: 40 * time.Millisecond})
+		o[2].set(trouble{slow: 8 * time.Millisecond})
+		for range whatif.Every {
+			o[0].put(Put{Key: key, Overwrite: true, Options: Options{W: One}})
+		}
+		got := w.estimate()
+		if got.Timed != 1 || !got.ByW[0].Now {
+			t.Fatalf("%+v", got)
+		}
+		for i, want := range []float64{0.003, 0.010, 0.042} {
+			if p50 := got.ByW[i].P50; math.Abs(p50-want) > want/5 {
+				t.Errorf("w=%d takes %g s, want %g", i+1, p50, want)
+			}
+		}
+	})
+}
+
+func TestFailedWritesCount(t *testing.T) {
+	for name, c := range map[string]struct {
+		second, third trouble
+		failed        []float64
+	}{
+		"one is silent":          {third: trouble{silent: true}, failed: []float64{0, 0, 1}},
+		"refused before they go": {trouble{refused: true}, trouble{refused: true}, []float64{0, 1, 1}},
+	} {
+		lives(t, 3, func(w *world) {
+			o := w.owners(key)
+			o[1].set(c.second)
+			o[2].set(c.third)
+			for range whatif.Every {
+				_, _ = o[0].Put(w.t.Context(), Put{Key: key, Overwrite: true})
+			}
+			got := w.estimate().ByW
+			if len(got) < 3 || !slices.Equal([]float64{got[0].Failed.Ratio, got[1].Failed.Ratio, got[2].Failed.Ratio}, c.failed) {
+				t.Errorf("%s: %+v", name, got)
+			}
+		})
+	}
+}
+
+func TestSurveyComparesItems(t *testing.T) {
+	for name, c := range map[string]struct {
+		look   Look
+		missed float64
+	}{
+		"the item":          {Look{Items: []Item{item("z")}}, 1},
+		"another item":      {Look{Items: []Item{item("10")}}, 0},
+		"all items":         {Look{Ranges: []Range{{Kind: kv.ItemSet, Limit: 100}}}, 1},
+		"a page without it": {Look{Ranges: []Range{{Kind: kv.ItemSet, Limit: 5}}}, 0},
+	} {
+		lives(t, 3, func(w *world) {
+			o := w.owners(cart)
+			for i := range 2 * read.MinPage {
+				mustEdit(t, o[0], set(item(strconv.Itoa(i)), ""))
+			}
+			w.sleep(time.Second)
+			o[2].set(trouble{refused: true})
+			mustEdit(t, o[0], set(item("z"), ""))
+			w.sleep(time.Second)
+			o[2].set(trouble{})
+			c.look.Key, c.look.R = cart, One
+			for range whatif.Every / 2 {
+				_, err := ForClients{o[2].Coordinator}.Look(w.t.Context(), c.look)
+				_, errs := lookAll(ForClients{o[2].Coordinator}, c.look)
+				if err != nil || errs[0] != nil {
+					t.Fatal(err, errs)
+				}
+			}
+			if got := w.estimate(); got.Surveyed != 1 || got.ByR[0].Missed.Ratio != c.missed {
+				t.Errorf("%s: %d surveys, missed: %+v", name, got.Surveyed, got.ByR[0].Missed)
+			}
+		})
+	}
+}
+
+// In virtual time a client is right beside its node, and knows exactly what was acknowledged.
+func TestEstimateMatchesWhatClientsSee(t *testing.T) {
+	for _, c := range []struct {
+		w, r  int
+		pause time.Duration // of the writer
+		truth float64       // about
+	}{
+		{1, 1, 47 * time.Millisecond, 0.38},
+		{2, 1, 47 * time.Millisecond, 0.19},
+		{2, 2, 47 * time.Millisecond, 0},
+		{1, 1, time.Millisecond, 1}, // the lagging owner lacks several writes, and the last of them is under way
+	} {
+		lives(t, 3, func(w *world) {
+			o := w.owners(key)
+			o[0].set(trouble{disk: 9 * time.Millisecond})
+			o[1].set(trouble{disk: 17 * time.Millisecond})
+			o[2].set(trouble{slow: 30 * time.Millisecond})
+			truth := missedByClient(w, o[0], o[2], Options{W: quorum.Exactly(c.w), R: quorum.Exactly(c.r)}, c.pause)
+			got := w.estimate().ByR[c.r-1].Missed
+			if math.Abs(truth-c.truth) > 0.03 || math.Abs(got.Ratio-truth) > 0.07 || truth == 0 && got.Ratio != 0 {
+				t.Errorf("%+v: clients missed %.3f, the estimate is %+v", c, truth, *got)
+			}
+		})
+	}
+}
+
+// missedByClient returns the share of reads that lack an acknowledged write.
+func missedByClient(w *world, writer, reader *node, o Options, pause time.Duration) float64 {
+	const reads = 200 * whatif.Every
+	var acked, missed atomic.Int64
+	var ended atomic.Bool
+	var writing sync.WaitGroup
+	writing.Go(func() {
+		for n := int64(1); !ended.Load(); n++ {
+			if _, err := writer.Put(w.t.Context(), Put{Key: key, Value: fmt.Append(nil, n), Overwrite: true, Options: o}); err == nil {
+				acked.Store(n)
+			}
+			w.sleep(pause + 13*time.Nanosecond) // never at the moment of a read
+		}
+	})
+	for range reads {
+		w.sleep(731 * time.Microsecond)
+		known, n := acked.Load(), int64(0)
+		got, err := ForClients{reader.Coordinator}.Get(w.t.Context(), Get{Key: key, Options: o})
+		if err == nil && len(got.Values) > 0 {
+			n, _ = strconv.ParseInt(string(got.Values[0].Data), 10, 64)
+		}
+		if n < known {
+			missed.Add(1)
+		}
+	}
+	ended.Store(true)
+	writing.Wait()
+	return float64(missed.Load()) / reads
+}
