@@ -15,13 +15,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// One goroutine sends all requests of a batch before it waits for the first, so that the transport carries the
-// edits in one write to each home, and the store there commits them in one round. A request that fails, is late or
-// needs a second round goes on in a goroutine of its own.
-
-// Request is a look or an edit of a batch, with its answer.
+// Request is one look or edit of a batch, with its result.
 type Request struct {
-	Changes bool // it is Edit, not Look
+	Changes bool // the request is Edit, not Look
 	Look    Look
 	Edit    Edit
 
@@ -29,24 +25,28 @@ type Request struct {
 	Edited Edited
 	Err    error
 
-	plan    quorum.Plan  // of a look
-	need    int          // owners that it has asked; 0: it goes alone
-	replies []read.Reply // of these
+	plan    quorum.Plan  // for a look
+	need    int          // how many replicas the batch reads for it; 0 if it runs unbatched
+	replies []read.Reply // from those replicas
 	room    [2]read.Reply
 	write   *home.Write
 }
 
-// batch is requests under way.
+// batch is one call of [Coordinator.Batch].
+//
+// One goroutine sends all requests before it waits for the first. The transport can then carry the edits to each home
+// in one write, and the home's store commits them together. A request that fails, is late or needs a second round
+// continues in its own goroutine.
 type batch struct {
 	*Coordinator
 
 	ctx       context.Context //nolint:containedctx // of all requests
-	fetches   []*nodeFetch    // one for each node that looks ask
+	fetches   []*nodeFetch    // one for each node that the looks read
 	unbatched sync.WaitGroup
 }
 
-// Batch answers up to 1024 new requests as [Coordinator.Look] and [Coordinator.Edit] do, all at once, within the
-// longest of their timeouts.
+// Batch runs up to 1024 new requests concurrently, with the same results as Look and Edit. The longest of their
+// timeouts applies to all.
 func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	var timeout time.Duration
 	for _, r := range all {
@@ -72,7 +72,7 @@ func (c *Coordinator) Batch(ctx context.Context, all []*Request) {
 	b.unbatched.Wait()
 }
 
-// runUnbatched has a request go its own way from the beginning.
+// runUnbatched runs a request from the start on the ordinary path, in its own goroutine.
 func (b *batch) runUnbatched(r *Request) {
 	b.SpawnOrRun(&b.unbatched, func() {
 		if r.Changes {
@@ -119,10 +119,9 @@ func (b *batch) answerEdit(r *Request) {
 	r.Edited, r.Err = b.finishEdit(b.ctx, r.Edit, editedOf(done), err)
 }
 
-// The looks of a batch ask each node in one message: with a message for each key, a pipelined GET costs 1.5 times as much.
-// Each look asks exactly as many owners as it needs, so nothing is counted: it has all their answers, or goes alone.
-
-// nodeFetch is what one node is asked.
+// nodeFetch holds the looks of a batch that go to one node. They travel in one message, because with a message for each
+// key a pipelined GET costs 1.5 times as much. Each look reads exactly as many replicas as it needs, so there is no
+// tally: it either gets all their replies or runs unbatched.
 type nodeFetch struct {
 	to       kv.NodeID
 	looks    []*Request
@@ -130,12 +129,14 @@ type nodeFetch struct {
 	ended    bool
 }
 
-// eachMore is about how long a node takes for one key more. An answer for many keys says without it how fast the node is.
+// eachMore is about how long a node takes for each additional key. It is subtracted from a batch's latency before that
+// goes into the node's estimate.
 const eachMore = 20 * time.Microsecond
 
 func (f *nodeFetch) allowance() time.Duration { return time.Duration(len(f.looks)-1) * eachMore }
 
-// addLook adds a look to what its owners will be asked, unless it is to go alone. The batch has size requests.
+// addLook adds a look to the fetches for its replicas. It returns false if the look must run unbatched. size is the
+// number of requests in the batch.
 func (b *batch) addLook(r *Request, size int) bool {
 	l := r.Look
 	widths, err := b.PrepareLook(b.ctx, &l)
@@ -173,12 +174,12 @@ func (b *batch) addLook(r *Request, size int) bool {
 	return true
 }
 
-// fetchAll asks the nodes, and takes their answers until one is late.
+// fetchAll sends the fetches, and collects their replies until one is overdue.
 func (b *batch) fetchAll() {
 	calls, patience := fanout.NewCalls[*nodeFetch, message.FetchReplies](b.Pool, len(b.fetches)), fanout.HedgeFloor
 	if at := slices.IndexFunc(b.fetches, func(f *nodeFetch) bool { return f.to == b.Self }); at >= 0 {
 		b.Replicas.FetchAll(b.ctx, b.Self, b.fetches[at].requests, calls.Expect(b.fetches[at]))
-		if len(calls.Results) > 0 { // nearly always: the others need not send what this node holds
+		if len(calls.Results) > 0 { // nearly always true; the others then need not send what this node holds
 			calls.Open--
 			b.handleReplies(<-calls.Results, 0)
 		}
@@ -199,8 +200,8 @@ func (b *batch) fetchAll() {
 	b.awaitFetches(calls, begun, patience)
 }
 
-// awaitFetches takes answers. The looks of a node that is late ask all owners, each for itself: a hedge, if the budget
-// has room.
+// awaitFetches collects the replies. If a node is late and the hedge budget allows it, the looks that wait for that
+// node run unbatched and read all replicas.
 func (b *batch) awaitFetches(calls *fanout.Calls[*nodeFetch, message.FetchReplies], begun time.Time, patience time.Duration) {
 	timer := b.AcquireTimer(patience)
 	defer b.ReleaseTimer(timer)
@@ -259,7 +260,7 @@ func (b *batch) handleReplies(a fanout.Outcome[*nodeFetch, message.FetchReplies]
 	}
 }
 
-// answerLook answers a look, unless the owners would have to be asked more.
+// answerLook sets the result of a look. It returns false if the look needs further reads, and must run unbatched.
 func (b *batch) answerLook(r *Request) bool {
 	if len(r.replies) < r.need {
 		return false

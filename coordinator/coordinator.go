@@ -30,8 +30,8 @@ func (c *Coordinator) List(ctx context.Context, l List) (Listed, error) {
 	return c.lister.List(ctx, l)
 }
 
-// CheckEmpty returns an error that matches [bucket.ErrRefused] if a bucket shows a key: such a
-// bucket must not be deleted.
+// CheckEmpty returns an error that matches [bucket.ErrRefused] if a bucket has a visible key. Such a bucket must not be
+// deleted.
 func (c *Coordinator) CheckEmpty(ctx context.Context, name string) error {
 	found, err := c.List(ctx, List{Bucket: name, Limit: 1})
 	if err == nil && len(found.Keys) == 0 && found.Next != "" {

@@ -7,10 +7,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Put writes or deletes a key on n owners and returns once w of them have it.
-// The error is a [kv.Error] whose outcome is the truth about the write. What p
-// refers to must not change afterwards, not even once Put has returned: owners
-// that it no longer waits for are still being sent the value.
+// Put writes or deletes a key on n replicas, and returns once w of them have stored it. The error is a [kv.Error],
+// whose outcome says whether the write may have been applied. The caller must not modify the data that p refers to,
+// even after Put has returned, because the remaining replicas may still be receiving it.
 func (c *Coordinator) Put(ctx context.Context, p Put) (PutDone, error) {
 	p, b, err := c.Admit(p)
 	if err != nil {
@@ -30,16 +29,15 @@ func (c *Coordinator) Put(ctx context.Context, p Put) (PutDone, error) {
 	return done, c.CountFailure(err)
 }
 
-// Edit changes what stands under a key on n owners and returns once w of them have
-// it. The owner that coordinates it first merges what a quorum holds. If it removes the
-// last item, the key's end goes along. Of the error and of what e refers to holds the
-// same as with [Coordinator.Put].
+// Edit atomically changes a key's value or items on n replicas, and returns once w of them have stored the change. The
+// coordinating replica first merges the records of a quorum. Removing the last item also clears the key's expiry. The
+// rules of [Coordinator.Put] for errors and for the request's data apply.
 func (c *Coordinator) Edit(ctx context.Context, e Edit) (Edited, error) {
 	done, err := c.applyEdit(ctx, e)
 	return c.finishEdit(ctx, e, done, err)
 }
 
-// applyEdit is Edit for who settles the key's end himself.
+// applyEdit is [Coordinator.Edit] without clearing the expiry of an empty key.
 func (c *Coordinator) applyEdit(ctx context.Context, e Edit) (Edited, error) {
 	if err := e.Validate(); err != nil {
 		return Edited{}, err

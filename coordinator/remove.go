@@ -11,11 +11,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// removeAtOnce is how many items one step of [Coordinator.Clear] removes. Each owner
-// stores them at once, and other writes wait meanwhile.
+// removeAtOnce is how many items one step of [Coordinator.Clear] removes. A replica stores a step in one transaction,
+// while other writes wait.
 const removeAtOnce = 250
 
-// finishEdit has the key's end go along with its last item, which e may have removed.
+// finishEdit clears the key's expiry if the edit e has removed the last item.
 func (c *Coordinator) finishEdit(ctx context.Context, e Edit, done Edited, err error) (Edited, error) {
 	if err == nil && mayEmptyKey(e, done) {
 		err = c.clearExpiry(ctx, e, done.Ends)
@@ -23,19 +23,18 @@ func (c *Coordinator) finishEdit(ctx context.Context, e Edit, done Edited, err e
 	return done, err
 }
 
-// clearExpiry takes away that the key ends at ends, if nothing stands under it any more: what
-// comes next does not end with what went. e is the edit that may have removed the last.
+// clearExpiry removes the expiry time ends from a key that has become empty, so that later data does not inherit it. e
+// is the edit that may have emptied the key.
 func (c *Coordinator) clearExpiry(ctx context.Context, e Edit, ends int64) error {
 	kinds, err := c.Stands(ctx, e.Options, e.Key)
 	if err == nil && len(kinds) == 0 {
 		_, err = c.applyEdit(ctx, Edit{Options: e.Options, Key: e.Key, Ops: []Op{{Verb: VerbSettle, Ends: ends}}})
 	}
-	return message.WithOutcome(err, kv.Unknown) // what e asked for is done
+	return message.WithOutcome(err, kv.Unknown) // e itself was applied
 }
 
-// Expire lets a key end after a time, with all that stands under it by then; 0: never. It
-// returns the end, as records hold it. Where nothing stands, nothing is written, and the
-// error is that of a key without a value. The operations of e are not looked at.
+// Expire sets the TTL of a key and all its items, or removes it if after is 0. It returns the expiry time in Unix
+// milliseconds. For an empty key it writes nothing, and fails with [kv.CodeNotFound]. The operations of e are ignored.
 func (c *Coordinator) Expire(ctx context.Context, e Edit, after time.Duration) (ends int64, err error) {
 	if after != 0 && (after < MinTTL || after > MaxTTL) {
 		return 0, message.BadRequest("a time to live is %v to 10 years, not %v", MinTTL, after)
@@ -55,11 +54,11 @@ func (c *Coordinator) Expire(ctx context.Context, e Edit, after time.Duration) (
 	return ends, err
 }
 
-// Clear removes all that stands under a key of the given kinds, step by step, and returns
-// how much that was. Kind 0 is the key's value, which should go last. A clear that failed
-// can be repeated. The operations of e are not looked at, and its timeout bounds each step.
+// Clear removes a key's data of the given kinds in several steps, and returns the number of removed entries. Kind 0 is
+// the key's value, which should come last. A failed Clear can be repeated. The operations of e are ignored, and its
+// timeout applies to each step.
 func (c *Coordinator) Clear(ctx context.Context, e Edit, kinds ...kv.ItemKind) (removed int, err error) {
-	if len(kinds) > 2 { // to ask what there is saves looking for each
+	if len(kinds) > 2 { // one read of the kinds saves a read for each
 		there, err := c.Stands(ctx, e.Options, e.Key)
 		if err != nil {
 			return 0, message.WithOutcome(err, kv.NotApplied)
@@ -89,11 +88,11 @@ type clearing struct {
 
 	edit    Edit
 	removed int
-	ends    int64 // when the key ends, as of the last step
+	ends    int64 // the key's expiry time after the latest step
 }
 
-// removeItems removes the items of a kind. It looks at each name once: who adds while it goes on
-// may be overtaken or not.
+// removeItems removes the items of a kind. It visits each name once, so items that are added meanwhile may or may not
+// be removed.
 func (s *clearing) removeItems(ctx context.Context, kind kv.ItemKind) error {
 	for from := ""; ; {
 		got, err := s.Look(ctx, Look{
@@ -132,7 +131,7 @@ func (s *clearing) remove(ctx context.Context, ops []Op) error {
 	return nil
 }
 
-// partialError is the error of a clear that may have removed something.
+// partialError returns err with an unknown outcome if some items were already removed.
 func (s *clearing) partialError(err error) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || s.removed == 0 {
@@ -144,7 +143,7 @@ func (s *clearing) partialError(err error) error {
 	return &some
 }
 
-// mayEmptyKey reports whether the edit may have removed the last item of a key that has an end.
+// mayEmptyKey reports whether an edit may have removed the last item of a key that has an expiry.
 func mayEmptyKey(e Edit, done Edited) bool {
 	return done.Ends != 0 && slices.ContainsFunc(e.Ops, func(op Op) bool { return op.Verb == VerbRemove })
 }

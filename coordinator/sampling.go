@@ -4,8 +4,8 @@ import (
 	"context"
 )
 
-// ForClients is a coordinator that surveys all owners beside one read in [whatif.Every]. The node's
-// own reads, such as those for watchers and programs, go around it: they would distort the estimate.
+// ForClients is a coordinator that also reads all replicas for one read in [whatif.Every]. The node's own reads, such
+// as those of watchers and programs, bypass it because they would distort the estimate.
 type ForClients struct{ *Coordinator }
 
 // Get is [Coordinator.Get].

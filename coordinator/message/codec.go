@@ -12,9 +12,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// messageVersion is the first byte of every request between nodes; the
-// handshake agrees on what versions a connection carries, so that another one
-// here is damage.
+// messageVersion is the first byte of every request between nodes. The handshake has agreed on the version, so any
+// other value means corruption.
 const messageVersion = 1
 
 // Bounds of decoded messages; transport bounds the whole.
@@ -116,7 +115,8 @@ func readTrip(rd *wire.Reader) *Trip {
 	return &Trip{Again: rd.Bool(), Anyway: rd.Bool(), Since: readWriteID(rd)}
 }
 
-// noOps stands for no operations where more follows: a clock and how many there are.
+// noOps is the encoding of an empty list of operations, which is needed only if other fields follow: a zero clock and a
+// zero count.
 var noOps [9]byte
 
 func appendMeta(dst []byte, meta []kv.Meta) []byte {
@@ -186,7 +186,7 @@ func DecodePutDone(b []byte) (PutDone, error) {
 	return d, closeMessage(rd, "answer to a forwarded write")
 }
 
-// readAnyDot is [vclock.ReadDot] for what may be no dot: an edit is given several, or none.
+// readAnyDot is [vclock.ReadDot] but accepts the zero dot, because an edit has several dots or none.
 func readAnyDot(rd *wire.Reader) vclock.Dot {
 	d := vclock.Dot{Actor: vclock.Actor(rd.Uint64()), Counter: rd.Uvarint()}
 	if (d.Actor == 0) != (d.Counter == 0) {
@@ -321,8 +321,7 @@ func readStrings(rd *wire.Reader) []string {
 	return list
 }
 
-// closeExtensible is closeMessage for messages to which later versions may add something,
-// behind what this one knows.
+// closeExtensible is like closeMessage but allows trailing bytes, which a later release may have added.
 func closeExtensible(rd *wire.Reader, what string) error {
 	if err := rd.Err(); err != nil {
 		return fmt.Errorf("decode %s: %w", what, err)

@@ -14,10 +14,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// This file says what errors mean: first those between nodes, then what a client
-// is told of the outcome of its write.
-
-// notRunError marks errors after which the asked node has certainly done nothing.
+// notRunError marks an error after which the called node has certainly done nothing.
 type notRunError struct{ error }
 
 func (e notRunError) Unwrap() error { return e.error }
@@ -34,8 +31,7 @@ func NotRun(err error) bool {
 // ErrNotOwner is the refusal of a node that was sent a record it does not own.
 var ErrNotOwner = errors.New("the node does not own the key")
 
-// ErrOutdated is matched by the error of a call that the other node's release does not
-// know.
+// ErrOutdated is matched by the error of a call that the other node's release does not support.
 var ErrOutdated = errors.New("the node runs a release that does not know this")
 
 // ErrOverloaded is matched by the error of a call that did not run because too many calls to the node are under way.
@@ -57,10 +53,9 @@ func (e *MissingBlobsError) Error() string {
 	return fmt.Sprintf("%d values were not sent along", len(e.Dots))
 }
 
-// StaleReapError is the refusal of a replica that knows a higher reap number of
-// the key's partition than the one under which the record was read: nothing was
-// done. The record may hold what was reaped since; it must be read again, by
-// somebody who has learnt Number before.
+// StaleReapError is the refusal of a replica that knows a later round of garbage collection than the one under which
+// the record was read. Nothing was done. The record may hold data that was collected since, so the sender must learn
+// Number and read the record again.
 type StaleReapError struct{ Number uint64 }
 
 // Error names the number that the replica knows.
@@ -68,29 +63,19 @@ func (e *StaleReapError) Error() string {
 	return fmt.Sprintf("the record was read before reap round %d", e.Number)
 }
 
-// StaleHomeError is the refusal of a replica that has heard of a later home of the key's
-// partition: nothing was done.
+// StaleHomeError is the refusal of a replica that knows a later epoch of the key's partition. Nothing was done.
 type StaleHomeError struct{ Number uint64 }
 
-// Error says so.
+// Error implements the error interface.
 func (e *StaleHomeError) Error() string { return "another node has become the home of the key" }
 
-// An exclusive value is written where a quorum shows none, and each owner that stores it
-// says whether another one stands beside it. Of several writers at once, each meets the
-// others at some owner. All but the first take their values back; the first, by the stamps
-// of the values, waits for that and has its own stored once more: only what stands alone at
-// w owners by then is the client's. It must be another storing, not a look: whoever comes to
-// one of these owners later finds the value there.
-//
-// A write with an id may have several attempts under way. Before one of them withdraws the value,
-// it makes sure that no other has won or can still win: see kv/exclusive.go.
-
-// BesideError is no refusal: all was stored, but another value is shown beside one that
-// should stand alone.
+// BesideError reports that an exclusive value has a sibling. It is not a refusal: the replica has stored the whole
+// request.
 type BesideError struct {
-	First bool // the value is older than all others that are shown
+	First bool // the exclusive value is older than all its siblings
 }
 
+// BadRequest returns the error for an invalid request.
 func BadRequest(format string, args ...any) *kv.Error {
 	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf(format, args...)}
 }
@@ -108,7 +93,7 @@ const (
 	errorHome     = 8 // then the number of the later home
 )
 
-// AppendError appends the encoding of an error that a node answers with.
+// AppendError appends the encoding of an error in a reply.
 func AppendError(dst []byte, err error) []byte {
 	var stale *StaleViewError
 	var client *kv.Error
@@ -143,8 +128,7 @@ func AppendError(dst []byte, err error) []byte {
 	return append(append(dst, errorOther), err.Error()...)
 }
 
-// DecodeError reads what [AppendError] writes. Refusals that promise that
-// nothing was done are marked so for [NotRun].
+// DecodeError reads what [AppendError] writes. [NotRun] holds for refusals which promise that nothing was done.
 func DecodeError(b []byte) error {
 	rd := wire.NewReader(b)
 	switch kind := rd.Byte(); kind {
@@ -196,5 +180,5 @@ func decodeClientError(rd *wire.Reader) error {
 	return e
 }
 
-// Error says so.
+// Error implements the error interface.
 func (e *BesideError) Error() string { return "another value stands beside it" }

@@ -22,8 +22,7 @@ func DecodeFetchRequest(b []byte) (FetchRequest, error) {
 	return r, closeMessage(rd, "fetch request")
 }
 
-// FetchUnless is a request that travels with its Known, which nodes of the previous
-// release cannot read.
+// FetchUnless is a [FetchRequest] whose encoding includes Known.
 type FetchUnless struct{ FetchRequest }
 
 // Append appends the encoding of r.
@@ -31,7 +30,7 @@ func (r FetchUnless) Append(dst []byte) []byte {
 	return r.FetchRequest.Append(binary.BigEndian.AppendUint64(dst, r.Known))
 }
 
-// FetchByHome is a request that travels with the number of the home that makes it.
+// FetchByHome is a [FetchRequest] whose encoding includes Known and the home's epoch.
 type FetchByHome struct{ FetchRequest }
 
 // Append appends the encoding of r.
@@ -48,7 +47,7 @@ func DecodeFetchByHome(b []byte) (FetchByHome, error) {
 	return FetchByHome(r), err
 }
 
-// StoreByHome is a request that travels with the number of the home that makes it.
+// StoreByHome is a [StoreRequest] whose encoding includes the home's epoch.
 type StoreByHome struct{ StoreRequest }
 
 // Append appends the encoding of r.
@@ -149,10 +148,10 @@ func DecodeExactRequest(b []byte) (r ExactRequest, err error) {
 // maxFetches bounds how many keys a node is asked for at once.
 const maxFetches = 1024
 
-// FetchRequests ask a replica for several keys. They bring no views.
+// FetchRequests ask a replica for several keys. They carry only the digest of a view.
 type FetchRequests []FetchUnless
 
-// FetchReplies answer them, in their order.
+// FetchReplies are the replies to [FetchRequests], in the same order.
 type FetchReplies []FetchReply
 
 // Append appends the encoding of all.

@@ -14,8 +14,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// What edits and looks add to messages comes behind the fields that the first release
-// knows, which is never sent any of it.
+// The fields for items follow those of the first release, whose nodes are never sent them.
 
 func appendUnder(dst []byte, u *Under) []byte {
 	if u == nil {
@@ -40,14 +39,16 @@ func appendUnder(dst []byte, u *Under) []byte {
 	return dst
 }
 
-// A home may ask for one thing more.
+// The optional last part of an [Under], which only a home sends.
 const (
 	leavesAsked = 1 // then [Under.Leaves]
 	recentAsked = 2
 )
 
+// Bounds of the item queries in a message.
 const (
-	MaxItems  = 4 * MaxOps // items, receipts too, or records of a page
+	// MaxItems bounds the items of one message, including receipts, and the records of one page.
+	MaxItems  = 4 * MaxOps
 	MaxRanges = 16
 	maxSkip   = math.MaxInt32
 	leastItem = 2
@@ -84,10 +85,12 @@ func readUnder(rd *wire.Reader) *Under {
 // which are allowed.
 const maxItemName = 2 * kv.MaxItemBytes
 
+// AppendItem appends the encoding of an item's kind and name.
 func AppendItem(dst []byte, i Item) []byte {
 	return wire.AppendString(append(dst, byte(i.Kind)), i.Name)
 }
 
+// ReadItem reads what [AppendItem] writes.
 func ReadItem(rd *wire.Reader) Item {
 	return Item{Kind: kv.ItemKind(rd.Byte()), Name: rd.String(maxItemName)}
 }
@@ -234,6 +237,7 @@ func readVarint(rd *wire.Reader) int64 {
 	return int64(u>>1) ^ -int64(u&1)
 }
 
+// AppendOpsDone appends the encoding of d's Ops, Ends and Kinds. It appends nothing if d has no operations.
 func AppendOpsDone(dst []byte, d PutDone) []byte {
 	if len(d.Ops) == 0 {
 		return dst
@@ -249,6 +253,7 @@ func AppendOpsDone(dst []byte, d PutDone) []byte {
 	return dst
 }
 
+// ReadOpsDone reads what [AppendOpsDone] writes into d.
 func ReadOpsDone(rd *wire.Reader, d *PutDone) {
 	if rd.Err() != nil || rd.Len() == 0 {
 		return

@@ -7,20 +7,20 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// Under asks a replica for what stands under a key, beside its own record.
+// Under is a query for a key's items, which a replica returns along with the key's own record.
 type Under struct {
-	Clock  kv.HLC // of who asks: the replica's will not be earlier
+	Clock  kv.HLC // the sender's hybrid time, to which the replica advances its clock
 	Items  []Item
 	Ranges []Range
-	Counts []kv.ItemKind // how many items there are of each
-	// IfNone has a replica count only if it shows nothing of what else is asked for.
+	Counts []kv.ItemKind // the kinds whose items to count
+	// IfNone skips the counts if any of the other requested data exists.
 	IfNone bool
-	Scores *kv.Scores // which members of the sorted set are there; nil: none
-	// Leaves asks for the leaves of the partition's tree, with the records of at least so many
-	// replicas. 0: for none.
+	Scores *kv.Scores // the members of the sorted set to list, or nil
+	// Leaves, if not 0, requests the leaves of the partition's Merkle tree for records with at least that many
+	// replicas.
 	Leaves uint8
-	// Recent has the page of each range name the items that the replica has stored last, the latest first, without their
-	// records. It may leave out any.
+	// Recent makes the page of each range name the items that the replica has stored most recently, latest first and
+	// without their records. The replica may leave out any of them.
 	Recent bool
 	// ByHome says that a node reads its own store, which it knows to be up to date, as the home of a key does. Pages
 	// may then leave out removed items, and counts by score must be exact. It is not sent.
@@ -40,21 +40,20 @@ func (u *Under) Counted(value bool, found *Found) bool {
 		!slices.ContainsFunc(found.Pages, func(p Page) bool { return p.Alike || slices.ContainsFunc(p.Records, shows) })
 }
 
-// Range is items of one kind in the bytewise order of their names.
+// Range selects items of one kind, in the bytewise order of their names.
 type Range struct {
 	Kind  kv.ItemKind
 	From  string // the first name
-	To    string // the first name behind the range; empty: all that follow
-	Limit int    // of records
-	// Any, if it is not 0, is a random number by which each owner chooses where to begin. What
-	// is shown may be out of date where they differ, and is to be looked up.
+	To    string // the first name after the range; empty for no bound
+	Limit int    // the most records to return
+	// Any, if not 0, is a random number from which each replica chooses where to begin. If the replicas differ, the
+	// result may be stale, and the caller must look the items up.
 	Any uint32
-	// Alike is the sum of the digests of all items that the asking node holds of the kind;
-	// zero: it does not say.
+	// Alike, if not 0, is the sum of the digests of the sender's own items of the kind.
 	Alike uint64
 }
 
-// Begin returns at which of so many items a list begins.
+// Begin returns the index at which to start a list, given the number of items.
 func (r *Range) Begin(items int) int {
 	if r.Any == 0 || items == 0 {
 		return 0
@@ -62,34 +61,32 @@ func (r *Range) Begin(items int) int {
 	return int(uint64(r.Any) % uint64(items))
 }
 
-// Found is what a replica holds of what it was asked for.
+// Found is a replica's reply to an [Under].
 type Found struct {
 	Clock kv.HLC
 	Items []kv.Record
-	Pages []Page // of the ranges
+	Pages []Page // one for each range
 
 	Counts []ItemCount
-	// Places are those of members of the sorted set. MorePlaces says that others follow.
+	// Places are the positions of the requested members of the sorted set. MorePlaces says that others follow.
 	Places     []kv.Place
 	MorePlaces bool
-	// Within is how many there are, if places are asked for with a limit of 0. Counted is
-	// false if it is not known.
+	// Within is the number of members in the range, if the query has a limit of 0. It is valid only if Counted is set.
 	Within  uint64
 	Counted bool
 	Leaves  []merkle.Node // all, if they are asked for
 }
 
-// Page is the beginning of a range, removed items too. More says that there may be
-// others behind the last.
+// Page is the first part of a range, including removed items. More says that other items may follow.
 type Page struct {
 	Names   []string
 	Records []kv.Record
 	More    bool
-	// Alike says that the node holds the same as the asking one, and lists nothing.
+	// Alike says that the replica holds the same items as the sender, and therefore lists none.
 	Alike bool
 }
 
-// WithRecords returns t with all records but the first.
+// WithRecords returns a copy of t that holds all the records except the first.
 func (t Together) WithRecords(all []Made) *Together {
 	t.Records = make([]Stored, 0, len(all)-1)
 	for _, m := range all[1:] {
@@ -98,7 +95,7 @@ func (t Together) WithRecords(all []Made) *Together {
 	return &t
 }
 
-// ForNode is what a node is asked for: itself, a node is offered nothing.
+// ForNode returns the query to send to a node. For the sender itself, it leaves out the checksums of the ranges.
 func (u *Under) ForNode(self bool) *Under {
 	if u == nil || !self || len(u.Ranges) == 0 {
 		return u
@@ -117,21 +114,18 @@ func (u *Under) IsAnsweredBy(found *Found) bool {
 	return u == nil || found != nil && len(found.Items) == len(u.Items) && len(found.Pages) == len(u.Ranges)
 }
 
-// Items are counted where they are: a replica keeps their number and the XOR of
-// their digests. Owners that hold the same items know the number; where they differ, the
-// items are read.
-
-// ItemCount is what a replica knows of the number of items.
+// ItemCount is a replica's count of a key's items of one kind, with the XOR of their digests. If the replicas' digests
+// agree, the count is right. Otherwise the items must be read.
 type ItemCount struct {
 	kv.Items
 
-	Known bool // else it is still to be found out
+	Known bool // false while the replica is still counting
 }
 
 // MaxRange is the largest number of items in one page.
-const MaxRange = 1000 // of shown items
+const MaxRange = 1000
 
-// FindRecord returns that of an item, absent if the page has none.
+// FindRecord returns the record of an item, or an absent record if the page does not list it.
 func (p *Page) FindRecord(name string) kv.Record {
 	if i, ok := slices.BinarySearch(p.Names, name); ok {
 		return p.Records[i]
@@ -158,6 +152,7 @@ func (f *Found) HasSameData(o *Found) bool {
 		slices.EqualFunc(f.Counts, o.Counts, sameCount) && samePrefix(f.Places, o.Places, f.MorePlaces, o.MorePlaces)
 }
 
+// SameRecord reports whether each of two records covers the other.
 func SameRecord(a, b kv.Record) bool { return a.Covers(b) && b.Covers(a) }
 
 func samePrefix[T comparable](a, b []T, moreA, moreB bool) bool {

@@ -14,45 +14,42 @@ const LeaseTime = 2 * time.Second
 // MaxLeasePause is the longest pause before a node asks for a lease again.
 const MaxLeasePause = 64 * time.Millisecond
 
-// LeaseRequest asks an owner for the lease of a key, or gives it back.
+// LeaseRequest asks a replica for the lease of a key, or returns the lease.
 type LeaseRequest struct {
 	Fence Fence
 	Key   kv.Key
-	ID    uint64 // of the lease: random, never zero
-	// Holder is the run of a node that asks: it has programs take turns by itself, and so
-	// may have a new lease while its last one is still on its way back.
+	ID    uint64 // identifies the lease; random, and never zero
+	// Holder identifies the requesting process. A process runs its own programs on a key one at a time, so it may get a
+	// new lease while it is still returning the previous one.
 	Holder uint64
-	Ends   bool // it is given back
+	Ends   bool // the lease is returned
 }
 
-// ErrLeased is why an owner grants no lease: another node has it.
+// ErrLeased is the refusal of a replica that has granted the lease to another node.
 var ErrLeased = errors.New("another node runs a program on the key")
 
-// This file serves programs in buckets without homes.
-
-// Leases is what one owner has granted. It is safe for concurrent use; the zero Leases
-// grants at once.
+// Leases is the table of leases that one replica has granted. It is safe for concurrent use. The zero value grants
+// leases immediately.
 type Leases struct {
 	mu      sync.Mutex
 	granted map[kv.Key]grant
-	swept   int // how many there were after the last sweep
-	// From is when the first may be granted: those that this node may have granted before
-	// it restarted are over by then.
+	swept   int // the size of the table after expired leases were last dropped
+	// From is the earliest time to grant a lease. All leases from before the node's restart have expired by then.
 	From time.Time
 }
 
 type grant struct {
 	id, holder uint64 // zero: nobody has it
 	until      time.Time
-	// next was refused last, at asked. It comes before the one who had the lease.
+	// next is the holder that was refused last, at the time asked. It has priority over the current holder.
 	next  uint64
 	asked time.Time
 }
 
-// nextWaits is how long the lease is kept for who was refused it, who asks again sooner.
+// nextWaits is how long a lease is reserved for a holder that was refused. That holder asks again sooner.
 const nextWaits = 4 * MaxLeasePause
 
-// Answer grants a lease unless another node has it, or takes it back.
+// Answer grants a lease unless another node holds it, or takes a lease back.
 func (l *Leases) Answer(req LeaseRequest, now time.Time) error {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -85,7 +82,7 @@ func (l *Leases) Answer(req LeaseRequest, now time.Time) error {
 	return nil
 }
 
-// dropExpired drops what has ended, each time that there is twice as much as after the last.
+// dropExpired removes expired leases whenever the table has doubled in size.
 func (l *Leases) dropExpired(now time.Time) {
 	if len(l.granted) < 2*l.swept+64 {
 		return

@@ -10,28 +10,28 @@ import (
 // MaxList is the largest number of keys in one answer.
 const MaxList = 1000
 
-// ListRequest asks a node for the keys that it holds of a bucket, among those that it
-// owns: in the order of their names, with all that is known of them, be it removed.
+// ListRequest asks a node for the keys of a bucket that it is a replica of, in the order of their names. The reply
+// includes removed keys.
 type ListRequest struct {
 	Fence  Fence
 	Bucket string
-	Prefix string // of the names
-	After  string // the names come behind it
-	N      int    // the node is among so many owners
+	Prefix string // list only names with this prefix
+	After  string // list only names after this one
+	N      int    // list only keys for which the node is among the first N replicas
 	Limit  int    // at most so many names
-	At     kv.HLC // what has ended by then does not show
-	Latest bool   // of several values the latest alone shows
+	At     kv.HLC // the time by which expiry is judged
+	Latest bool   // the last write wins
 }
 
 // ListReply is what a node holds of a bucket.
 type ListReply struct {
 	Names []NameState // by rising name
 	More  bool        // others follow
-	// Behind are partitions of the node for which the answer does not count.
+	// Behind lists the partitions for which the node is not in sync, so that its reply does not count.
 	Behind []uint16
 }
 
-// NameState is what a node tells of a key. Who holds the same tells the same.
+// NameState is a node's summary of one key. Nodes with the same data return the same summary.
 type NameState struct {
 	Presence
 
@@ -41,18 +41,18 @@ type NameState struct {
 
 // Presence is what a client sees of a key.
 type Presence struct {
-	Values int   // several: siblings
-	Items  uint8 // of which kinds there are items: a bit for each, see Has
+	Values int   // the number of siblings
+	Items  uint8 // a bit for each kind of which there are items: see Has
 }
 
-// KindUncertain, in place of a kind, says that there may be fewer items.
+// KindUncertain marks a [Presence] that may overstate the key's data, so that the key must be read.
 const KindUncertain kv.ItemKind = 0
 
 // Has reports whether there are items of a kind.
 func (s Presence) Has(kind kv.ItemKind) bool { return s.Items&(1<<kind) != 0 }
 
-// With returns s with items of a kind, perhaps if known is false. Receipts are not for
-// clients.
+// With returns s with items of a kind. If known is false, it also marks s as uncertain. It ignores receipts, which
+// clients do not see.
 func (s Presence) With(kind kv.ItemKind, known bool) Presence {
 	if kind == kv.ItemReceipt {
 		return s
@@ -67,7 +67,7 @@ func (s Presence) With(kind kv.ItemKind, known bool) Presence {
 // Uncertain returns s with a mark that the key must be read to know what it shows.
 func (s Presence) Uncertain() Presence { return s.With(KindUncertain, false) }
 
-// IsAbsent reports whether a client is shown that there is no such key.
+// IsAbsent reports whether the key has no visible data.
 func (s Presence) IsAbsent() bool { return s == Presence{} }
 
 // Bounds of a list between nodes.
@@ -87,8 +87,8 @@ func (r ListRequest) Append(dst []byte) []byte {
 	return wire.AppendBool(binary.AppendUvarint(dst, uint64(r.At)), r.Latest)
 }
 
-// DecodeListRequest reads what [ListRequest.Append] writes. What a later version adds
-// comes behind it, where this one does not look.
+// DecodeListRequest reads what [ListRequest.Append] writes. It ignores trailing bytes, which a later release may have
+// added.
 func DecodeListRequest(b []byte) (ListRequest, error) {
 	rd := wire.NewReader(b)
 	r := ListRequest{Fence: readFence(rd)}
@@ -111,7 +111,7 @@ func (r ListReply) Append(dst []byte) []byte {
 	return dst
 }
 
-// DecodeListReply reads what [ListReply.Append] writes, and names in their order alone.
+// DecodeListReply reads what [ListReply.Append] writes. It rejects names that are out of order.
 func DecodeListReply(b []byte) (ListReply, error) {
 	rd := wire.NewReader(b)
 	r := ListReply{More: rd.Bool()}

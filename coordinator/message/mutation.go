@@ -9,20 +9,20 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Bounds of one edit: each owner stores it in one step.
+// Bounds of one edit, which each replica stores in one transaction.
 const (
 	MaxOps       = 1000
 	MaxEditBytes = 512 << 10 // of names and values, if there are several operations
 )
 
 type (
-	// Item is what stands under a key.
+	// Item identifies one entry of a key's collection.
 	Item = kv.Item
 	// Verb is what an operation does.
 	Verb = kv.Verb
 	// Op is an operation: [kv.Author.Apply] says what it makes of a record.
 	Op = kv.Op
-	// OpDone is what became of an operation.
+	// OpDone is the result of an operation.
 	OpDone = kv.OpDone
 )
 
@@ -34,26 +34,25 @@ const (
 	VerbExpire = kv.VerbExpire
 	VerbSettle = kv.VerbSettle
 
-	VerbWithdraw Verb = 6 // an exclusive write that was not alone is taken back
-	VerbResend   Verb = 7 // the record is stored once more as it is
+	VerbWithdraw Verb = 6 // withdraws an exclusive value that has met a rival
+	VerbResend   Verb = 7 // stores the record again, unchanged
 	VerbAbandon  Verb = 8 // an attempt at an exclusive write gives up its claim
 )
 
-// Premise is what must stand under a key for an edit to happen. It travels between nodes:
+// Premise is a precondition of an edit on the kinds of data that its key holds. It is part of the wire format, so its
 // values are never reused.
 type Premise uint8
 
-// The premises. All but the first have the answer say what stands there.
+// The preconditions. With all but the first, the reply lists the kinds that the key held.
 const (
-	PremiseNone  Premise = 0 // nobody asks
-	PremiseAny   Premise = 1 // whatever there is
-	PremiseKind  Premise = 2 // the kind of the first operation, be it beside others, or nothing
-	PremiseSome  Premise = 3 // something
-	PremiseValue Premise = 4 // no items: the operation itself says whether there may be a value
+	PremiseNone  Premise = 0 // no precondition
+	PremiseAny   Premise = 1 // always holds
+	PremiseKind  Premise = 2 // the key is empty, or has the kind of the first operation
+	PremiseSome  Premise = 3 // the key is not empty
+	PremiseValue Premise = 4 // the key has no items
 )
 
-// Judge returns the refusal if the premise does not hold of the kinds that stand under a
-// key.
+// Judge returns an error if the precondition does not hold for a key with the given kinds of data.
 func (p Premise) Judge(key kv.Key, wanted kv.ItemKind, kinds []kv.ItemKind) error {
 	e := &kv.Error{Outcome: kv.NotApplied}
 	switch {
@@ -69,46 +68,40 @@ func (p Premise) Judge(key kv.Key, wanted kv.ItemKind, kinds []kv.ItemKind) erro
 	return e
 }
 
-// This file tells which kinds of things stand under a key, and lets edits depend on that.
-
-// ItemKinds are those that clients know.
+// ItemKinds lists the kinds of items that clients can see.
 var ItemKinds = []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
 
-// This file serves programs in buckets without homes.
+// Seen is the read set of a program. In a bucket without homes, it must still be valid when the program's changes are
+// stored.
 //
-// What a program has read must still be so when its changes are stored. Each item that it has
-// asked for by name is compared in the step that gives the changes their dots. Of the rest,
-// such as the number of fields, it is enough that no item of that kind has changed: owners
-// tell the sum of their digests. Only where that differs it is read again.
+// Each item that the program has read by name is compared in the step that gives the changes their dots. For other
+// reads, such as the number of fields, it suffices that no item of that kind has changed, which the sum of their
+// digests shows. Such a read is repeated only if the sum differs.
 //
-// The owners are asked for both when the program has come to its end. So it misses no write
-// that was acknowledged before. One that is stored at the same moment is as any two writes
-// that have not seen each other.
-
-// Seen is what a program has seen of a key.
+// Both are checked against the replicas after the program has ended, so it misses no write that was acknowledged
+// before. A write that is stored at the same moment is concurrent with the program's.
 type Seen struct {
-	Ends int64 // when the key ends
-	// Stamps are, by operation, those of what was shown of its item; 0: nothing was.
+	Ends int64 // the key's expiry time
+	// Stamps holds, for each operation, the stamp that its item had, or 0 if the item did not exist.
 	Stamps []kv.HLC
-	// Read is what it has asked for besides, at most [MaxReadings] of them.
+	// Read holds the other items that the program has read by name, at most [MaxReadings].
 	Read []Reading
-	// Kinds are those of which it has read more than items by their names. If any may have
-	// changed since [home.Turn.Open], Again reads that once more: its error matches [ErrChanged]
-	// if it is not the same.
+	// Kinds are those that the program has read other than by name. If one of them may have changed since the program
+	// began, Again repeats those reads. Its error matches [ErrChanged] if the result differs.
 	Kinds []kv.ItemKind
 	Again func(context.Context) error
 }
 
-// Reading is what a program was shown in a place: the stamp is 0 if nothing was there.
+// Reading is the stamp that an item had when a program read it, or 0 if the item did not exist.
 type Reading struct {
 	Item  Item
 	Stamp kv.HLC
 }
 
-// MaxReadings bounds the places that are compared by name.
+// MaxReadings bounds the items that are compared by name.
 const MaxReadings = MaxOps
 
-// ItemsRead are the places of readings that have records of their own.
+// ItemsRead returns the items in Read, without the key's own value. s may be nil.
 func (s *Seen) ItemsRead() (names []Item) {
 	if s == nil {
 		return nil
@@ -121,8 +114,8 @@ func (s *Seen) ItemsRead() (names []Item) {
 	return names
 }
 
-// CheckKinds returns nil if what a program has read of whole kinds holds, whose items had those
-// sums when it began, and have these.
+// CheckKinds returns nil if the program's reads of whole kinds are still valid. were and are hold the sums of the items
+// when the program began, and now.
 func (s *Seen) CheckKinds(ctx context.Context, were, are []ItemSum) error {
 	for _, kind := range s.Kinds {
 		at := slices.Index(ItemKinds, kind)
@@ -133,12 +126,11 @@ func (s *Seen) CheckKinds(ctx context.Context, were, are []ItemSum) error {
 	return nil
 }
 
-// ItemSum tells whether items of a kind have changed.
+// ItemSum is a checksum that shows whether the items of a kind have changed.
 type ItemSum struct {
 	Records, Sum uint64
-	Known        bool // the owners that answered hold the same
+	Known        bool // the replicas that replied agree on it
 }
 
-// ErrChanged says that a key is not any more what a program has seen: the program must run
-// again.
+// ErrChanged says that a key has changed since a program read it, so the program must run again.
 var ErrChanged = errors.New("the key was changed while a program ran on it")

@@ -40,18 +40,19 @@ const (
 	DurabilityAsync              // handed to the operating system
 )
 
-// Options are what every request may choose. The zero Options ask for the
-// cluster's defaults.
+// Options are the settings that every request may choose. The zero value selects the defaults.
 type Options struct {
 	Durability
 	N       int // replicas; 0: the default
 	R       quorum.Count
 	W       quorum.Count
-	Sloppy  bool          // let other nodes stand in for owners out of reach
+	Sloppy  bool          // let fallback nodes count in place of unreachable replicas
 	Timeout time.Duration // from arrival to answer; 0: the default
 	Hedge   Hedge
 
-	LocalOnly bool // read what this node holds: it is the home of the key
+	// LocalOnly reads only this node's store, which must be up to date. Only the coordinator sets it, and it is not
+	// sent.
+	LocalOnly bool
 }
 
 // MaxTimeout is the longest timeout that a request may ask for.

@@ -8,12 +8,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ErrReadAgain marks errors that another look may mend: what is missing may be on
-// its way, or was replaced since.
+// ErrReadAgain marks an error that another read may fix, because the missing data may be in flight or may have been
+// replaced.
 var ErrReadAgain = errors.New("read again")
 
-// ShortfallCode tells a count that ran out of owners from one that ran out of
-// time: at the deadline the calls still under way fail, too.
+// ShortfallCode returns the error code for a missed quorum: a timeout if ctx has ended, since all outstanding calls
+// fail then.
 func ShortfallCode(ctx context.Context) kv.Code {
 	if deadline, ok := ctx.Deadline(); ctx.Err() != nil || ok && time.Until(deadline) <= 0 {
 		return kv.CodeTimeout
@@ -21,16 +21,17 @@ func ShortfallCode(ctx context.Context) kv.Code {
 	return kv.CodeQuorumUnreached
 }
 
-// Consequence is what the error of a node that was to coordinate a write means for
-// the write.
+// Consequence is what a failed attempt at a write means for the write.
 type Consequence uint8
 
+// The consequences.
 const (
-	Final    Consequence = iota // it is the answer: no other node would say otherwise
-	Harmless                    // the node did nothing, and another may do better
+	Final    Consequence = iota // every other node would return the same error
+	Harmless                    // the node did nothing, and another may succeed
 	Doubtful                    // the write may have been applied, or may be yet
 )
 
+// ConsequenceOf classifies the error of a node that was to coordinate a write.
 func ConsequenceOf(err error) Consequence {
 	e, ours := errors.AsType[*kv.Error](err)
 	switch {
@@ -53,7 +54,8 @@ func blamesNode(code kv.Code) bool {
 	}
 }
 
-// IsRefusal reports whether err is the answer to a request that must not be done.
+// IsRefusal reports whether err rejects the request itself, so that nothing was applied and no other node would accept
+// it.
 func IsRefusal(err error) bool {
 	e, ours := errors.AsType[*kv.Error](err)
 	return ours && e.Outcome == kv.NotApplied && !blamesNode(e.Code)
@@ -70,10 +72,10 @@ func WithOutcome(err error, o kv.Outcome) error {
 	return &changed
 }
 
-// WithoutOutcome takes the outcome out of an error: only writes have one.
+// WithoutOutcome removes the outcome from an error. Only the errors of writes have one.
 func WithoutOutcome(err error) error { return WithOutcome(err, "") }
 
-// NotStarted is the error of a read without which a write is not begun.
+// NotStarted marks err as an error that occurred before the write began, such as that of a preceding read.
 func NotStarted(err error) error {
 	if _, ok := errors.AsType[*kv.Error](err); ok {
 		return WithOutcome(err, kv.NotApplied)
@@ -81,8 +83,8 @@ func NotStarted(err error) error {
 	return MarkNotRun(err)
 }
 
-// NotAssigned is the error of an update that was not given a dot. A [kv.Error] says
-// itself what became of the write: another attempt may have been applied.
+// NotAssigned marks the error of a write that got no dot. A [kv.Error] keeps its own outcome, because another attempt
+// may have been applied.
 func NotAssigned(err error) error {
 	if _, ok := errors.AsType[*kv.Error](err); ok {
 		return err
@@ -90,9 +92,8 @@ func NotAssigned(err error) error {
 	return MarkNotRun(err)
 }
 
-// MarkInDoubt returns the error of a write of which an attempt may have been applied,
-// if doubt is true: its outcome is unknown. So it is where nobody remembers earlier
-// attempts under the write id any more.
+// MarkInDoubt changes the outcome not_applied to unknown if doubt says that an attempt may have been applied. It also
+// does so for an expired write id, whose earlier attempts nobody remembers.
 func MarkInDoubt(err error, doubt bool) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || e.Outcome != kv.NotApplied || !doubt && e.Code != kv.CodeWriteIDExpired {
@@ -106,9 +107,9 @@ func MarkInDoubt(err error, doubt bool) error {
 	return &unknown
 }
 
-// FinishError makes sure that an error names its write and claims no more than is
-// known: an error of unknown origin leaves the outcome unknown. need is how many
-// answers the write had to have, zero where that was never known.
+// FinishError completes the error of a write for the client. It adds the write id, n and w, and gives an error of
+// unknown origin an unknown outcome. need is the number of replies that the write required, or zero if that is not
+// known.
 func FinishError(err error, p Put, need int) error {
 	if _, stale := errors.AsType[*StaleViewError](err); err == nil || stale || errors.Is(err, ErrNotOwner) {
 		return err
@@ -137,7 +138,7 @@ func FinishError(err error, p Put, need int) error {
 	return e
 }
 
-// IsStaleView reports whether an owner knows other layouts. The request then starts again, and does not fail.
+// IsStaleView reports whether a replica has refused a request because its view differs.
 func IsStaleView(err error) bool {
 	_, stale := errors.AsType[*StaleViewError](err)
 	return stale

@@ -9,14 +9,12 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Replicas reaches the nodes of the cluster, this one included. Every context
-// carries a deadline. An error for which [NotRun] holds is a promise that the
-// node did nothing; after any other the node may have done what was asked.
+// Replicas calls the nodes of the cluster, including this one. Every context has a deadline. If [NotRun] holds for an
+// error, the node did nothing. After any other error it may have executed the request.
 //
-// Methods with a parameter done do not wait for other nodes, nor for a commit: they call done
-// once, before they return or later, on any goroutine, and for other nodes soon
-// after ctx has ended at the latest. done must return at once. What req refers
-// to must not change any more.
+// A method with a parameter done waits neither for other nodes nor for a commit. It calls done once, on any goroutine,
+// possibly before it returns. For a call to another node, that happens at the latest soon after ctx has ended. done
+// must not block. The caller must not modify the data that req refers to.
 type Replicas interface {
 	Fetch(ctx context.Context, to kv.NodeID, req FetchRequest, done func(FetchReply, error))
 	// FetchAll is Fetch for several keys. Its one error is for all of them.
@@ -32,7 +30,7 @@ type Replicas interface {
 	Reach
 }
 
-// Owners hands requests to another node, which carries them out as an owner of the key.
+// Owners forwards requests to another node, which executes them as a replica of the key.
 type Owners interface {
 	Forward(ctx context.Context, to kv.NodeID, req ForwardRequest, done func(PutDone, error))
 	// Run fails with [ErrOutdated] at a node that knows no programs.
@@ -50,71 +48,66 @@ type Reach interface {
 	Reachable(ctx context.Context, to kv.NodeID) error
 }
 
-// Local is the one replica that can assign dots: this node's own.
+// Local is this node's own replica, the only one at which it can assign dots.
 type Local interface {
-	// Assign runs Decide in one step on the records of all slots, under the fence.
-	// Done is called once, when what Decide returned is committed as durably as
-	// asked, or with the reason that it is not. An error returned by Assign itself
-	// means that Decide did not run.
+	// Assign runs Decide atomically on the records of all slots, under the fence. It calls Done once: when the result
+	// of Decide is committed as durably as requested, or with the reason why it is not. If Assign itself returns an
+	// error, Decide did not run.
 	Assign(req AssignRequest) error
-	// Read returns what the slot holds, and the reap number of its partition
-	// as it was before.
+	// Read returns the record in a slot, and the reap number that its partition had before the read.
 	Read(slot kv.Slot) (kv.Record, uint64, error)
 	// Item returns what the slot of an item holds. sure is false if the disk may have lost the record: a fetch finds out.
 	Item(slot kv.Slot) (r kv.Record, sure bool)
 	// Sum returns the XOR of the digests of all items of a kind that this node holds
 	// under the key of a slot; zero if there are none, or many, or it is not known.
 	Sum(own kv.Slot, kind kv.ItemKind) uint64
-	// Kinds lists those of which items are shown under the key of a slot, less what was stamped
-	// before over. known is false if the items must be read to tell.
+	// Kinds returns the kinds of which the slot's key has visible items, ignoring what was stamped before over. known
+	// is false if the items must be read to tell.
 	Kinds(own kv.Slot, over kv.HLC) (kinds []kv.ItemKind, known bool)
-	// Raise makes to the partition's reap number, durably, if it is lower.
+	// Raise durably raises the reap number of a partition to at least to.
 	Raise(ctx context.Context, partition uint16, to uint64) error
-	// HomeNumber returns the number of the latest home of a partition that this node has heard
-	// of, and RaiseHome makes it heed none with a lower one, durably.
+	// HomeNumber returns the latest epoch that this node knows for a partition. RaiseHome durably raises it, so that
+	// the node refuses earlier homes.
 	HomeNumber(partition uint16) uint64
 	RaiseHome(ctx context.Context, partition uint16, to uint64) error
 	// Stalled returns how long the store's current commit or sync is overdue. It is 0 while the store is idle.
 	Stalled() time.Duration
 }
 
-// AssignRequest is what [Local.Assign] is asked.
+// AssignRequest holds the arguments of [Local.Assign].
 type AssignRequest struct {
 	Slots      []kv.Slot // all under one key
 	Fence      uint64    // the digest of the request's view
-	Home       uint64    // the number of this node as the home of the partition; 0: none decides
+	Home       uint64    // this node's epoch as the home of the partition; 0 without homes
 	Durability Durability
 	Size       int  // about how many bytes the step brings along
 	Removes    bool // it only removes
-	// Redundant says that a quorum holds the changes in a log record. They are not synced, and a crash that takes them
-	// is no loss of data.
+	// Redundant says that a quorum holds the changes in a log record. They are not synced, because losing them in a
+	// crash loses no data.
 	Redundant bool
 	// Decide returns the records that change, all of them or none. It must not block.
 	Decide func(at Held) ([]Made, error)
 	Done   func(error)
 }
 
-// Held is what slots of this node hold at one moment.
+// Held is the content of some slots of this node at one moment.
 type Held struct {
 	Records []kv.Record // in the order of the slots
 	Session uint64      // under which new actors are minted
-	// Reap is the reap number of the partition at that moment: what was read
-	// under a lower one must not be merged into the records, and these must not be
-	// sent under another.
+	// Reap is the partition's reap number at that moment. Data that was read under a lower one must not be merged into
+	// the records, and the records must be sent under this one.
 	Reap uint64
-	// Standing says that the node is in good standing: what the records lack, the
-	// node never had.
+	// Standing says that the node is in sync: it has not lost anything that it once stored.
 	Standing bool
 }
 
-// Repairs hears of replicas that lack what they should hold. Its methods are
-// called by many goroutines and return at once, whatever becomes of the hint:
-// no request fails or waits because of them.
+// Repairs receives reports of stale replicas. Its methods are called concurrently and must not block. No request fails
+// or waits because of them.
 type Repairs interface {
-	// Missed says that the owner target has not confirmed a write of the key,
-	// which this node has committed before, if it could.
+	// Missed reports that the replica target has not acknowledged a write of the key. This node's own commit of that
+	// write has ended.
 	Missed(target kv.NodeID, partition uint16, key kv.Key)
-	// Behind says that a read of n owners was given answers that differ.
+	// Behind reports that a read of n replicas got replies that differ.
 	Behind(key kv.Key, n int)
 }
 
@@ -124,19 +117,16 @@ type Cluster interface {
 	View() ring.View
 	// Learn merges a view of a peer into this node's, durably, before it returns.
 	Learn(v ring.View) error
-	// Alive reports what gossip believes; suspicion is no reason not to try.
+	// Alive reports whether gossip believes the node to be alive. Requests still try a suspected node, but last.
 	Alive(id kv.NodeID) bool
 }
 
-// This file carries an edit over replicas as one write: its records are changed in one
-// step of the local store, and travel and are stored together.
-
-// Made is what a write makes of one record.
+// Made is one record as a write has changed it.
 type Made struct {
 	Slot    kv.Slot
 	Record  kv.Record
 	Encoded []byte // canonical encoding of Record
 	Blobs   []kv.Blob
-	Dot     vclock.Dot // that the write was given here, if any; of an exclusive value, also by an earlier attempt
+	Dot     vclock.Dot // the write's dot in this record, if any; for an exclusive value, it may be that of an earlier attempt
 	Claim   vclock.Dot // of this attempt at an exclusive write: see [kv.Author.Claim]
 }

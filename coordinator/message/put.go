@@ -29,23 +29,21 @@ type Put struct {
 	// what the token has seen.
 	Overwrite bool
 	WriteID   kv.WriteID
-	// First says that no earlier attempt under the write id can have been applied: what
-	// was written since the id was issued is no reason to hold back then, nor is a clock
-	// of the client that is behind.
+	// First says that no earlier attempt under the write id can have been applied. The write then need not spare values
+	// that are newer than the id, which matters if the client's clock is behind.
 	First     bool
 	Condition Condition
 	// Ops, if there are any, are done instead: see [coordinator.Coordinator.Edit].
 	Ops     []Op
 	Premise Premise // of the operations
 
-	// Of a program, see [home.Turn.Edit]:
+	// Seen and OpenedSums are set only by the coordinator, for the changes of a program, and are not sent.
 	Seen       *Seen
-	OpenedSums []ItemSum // as its first look found the items
+	OpenedSums []ItemSum // the sums of the items when the program began
 }
 
-// Condition is what must hold of a key's values for a write to happen. It is
-// judged on a read quorum merged into the coordinating replica: it narrows
-// races, it does not lock.
+// Condition is a precondition on the values of a key. It is checked against a read quorum merged into the coordinating
+// replica. Without homes, that narrows races but does not exclude them.
 type Condition struct {
 	IfMatch     []uint64 // one of these ETags; nil: no condition
 	IfMatchAny  bool     // any value: If-Match: *
@@ -72,14 +70,14 @@ func (c Condition) IsZero() bool {
 	return c.IfMatch == nil && !c.IfMatchAny && c.IfNoneMatch == nil && !c.IfAbsent
 }
 
-// PutDone is the answer to a [Put] that reached its count.
+// PutDone is the result of a successful [Put].
 type PutDone struct {
 	Token    vclock.Token
 	Dot      vclock.Dot
 	ETag     uint64
 	Siblings int // live values after the write, at the coordinating replica
 	Acked    []string
-	Hinted   []string // "stand-in for owner"
+	Hinted   []string // each as "FALLBACK for REPLICA"
 	WriteID  kv.WriteID
 	Ops      []OpDone // of the operations, in their order
 	Ends     int64    // of operations: when the key ends after them, in Unix milliseconds; 0: never
@@ -101,7 +99,8 @@ const (
 	MaxTTL = 10 * 365 * 24 * time.Hour
 )
 
-// ApplyBucket returns the write as its bucket has it.
+// ApplyBucket returns p with the TTL and the conflict policy of its bucket. It refuses a value above the bucket's
+// limit.
 func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 	size := len(p.Value)
 	for i := range p.Ops {
@@ -123,9 +122,8 @@ func (p Put) ApplyBucket(b *bucket.Entry) (Put, error) {
 	return p, nil
 }
 
-// PreReadCount is the count of the reads that come before the write and decide about it.
-// They reflect what was written by quorums, and by the same w where that counts by
-// zones: a local quorum needs no other zone.
+// PreReadCount returns the count for a read that the write depends on. That is a quorum, or w itself if w counts by
+// zones, so that a local quorum needs no other zone.
 func (p Put) PreReadCount() quorum.Count {
 	if p.W.ByZone() {
 		return p.W
@@ -133,7 +131,7 @@ func (p Put) PreReadCount() quorum.Count {
 	return quorum.Quorum
 }
 
-// CheckHome refuses counts with which two homes could decide at once.
+// CheckHome refuses options with which two homes could both complete a write.
 func (p Put) CheckHome(b *bucket.Entry, n int) error {
 	if n = b.Wide(n); p.N != n {
 		return BadRequest("n=%d: a bucket with homes has one n for all keys, and here that is %d: leave n out", p.N, n)
@@ -144,8 +142,8 @@ func (p Put) CheckHome(b *bucket.Entry, n int) error {
 	return nil
 }
 
-// Validate refuses what would be stored and could never be decoded again, and the
-// delete that would delete nothing: If-Match: * names no value.
+// Validate refuses a write that could be stored but never decoded again. It also refuses a delete that would remove
+// nothing, since If-Match: * names no value.
 func (p Put) Validate() error {
 	if p.Tombstone && p.Condition.IfMatchAny && !p.Overwrite && len(p.Token.Seen) == 0 {
 		return &kv.Error{
@@ -170,7 +168,7 @@ func (p Put) Validate() error {
 	return nil
 }
 
-// CheckExclusive refuses counts with which several could each find their value alone.
+// CheckExclusive refuses a w with which several exclusive writes could all succeed.
 func (p Put) CheckExclusive() error {
 	exclusive := slices.ContainsFunc(p.Ops, func(op Op) bool { return op.Exclusive })
 	if exclusive && !p.W.Overlaps(p.W, p.N) {
@@ -190,8 +188,7 @@ func (p Put) checkTTL() error {
 	return nil
 }
 
-// isSortedMeta reports whether the fields are in the one order in which they are
-// stored.
+// isSortedMeta reports whether the fields are sorted by name, without duplicates.
 func isSortedMeta(meta []kv.Meta) bool {
 	for i := 1; i < len(meta); i++ {
 		if kv.CompareMeta(meta[i-1], meta[i]) >= 0 {

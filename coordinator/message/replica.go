@@ -10,19 +10,19 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Fence carries the sender's view: its digest always, and all of it when the
-// receiver showed that it lacks some.
+// Fence carries the sender's view. It always has the digest, and it has the whole view if the receiver turned out to
+// lack part of it.
 type Fence struct {
 	Digest uint64
 	Full   []byte // ring's encoding of the view; nil where the digest is enough
 }
 
-// FenceOf is that of a call under the plan's view.
+// FenceOf returns the fence for a first call under the plan's view.
 func FenceOf(p quorum.Plan) Fence { return Fence{Digest: p.View.Digest()} }
 
-// FullFence returns the fence for a second call to a node that lacks some of the
-// plan's view: it carries all of the view, so that nobody waits for a node that is
-// behind or cannot learn. It returns false where err is no reason for another call.
+// FullFence returns the fence for a second call to a node that has refused the first because it lacks part of the
+// plan's view. The fence carries the whole view, so the request need not wait until the node learns it otherwise.
+// FullFence returns false for any other error.
 func FullFence(p quorum.Plan, err error) (Fence, bool) {
 	stale, ok := errors.AsType[*StaleViewError](err)
 	if !ok || !p.View.Contains(stale.View) {
@@ -31,8 +31,8 @@ func FullFence(p quorum.Plan, err error) (Fence, bool) {
 	return Fence{Digest: p.View.Digest(), Full: p.View.Append(nil)}, true
 }
 
-// NewerView returns the refusal of a node that knows layouts which the plan lacks,
-// nil for any other error: the request must learn them and begin again.
+// NewerView returns err if it is the refusal of a node that knows layouts which the plan lacks, and otherwise nil. The
+// request must then learn them and restart.
 func NewerView(p quorum.Plan, err error) *StaleViewError {
 	if stale, ok := errors.AsType[*StaleViewError](err); ok && !p.View.Contains(stale.View) {
 		return stale
@@ -49,20 +49,19 @@ type FetchRequest struct {
 	// Reap is a reap number of the key's partition that the replica must learn
 	// before it reads the record; zero where the asker needs none.
 	Reap uint64
-	// Under asks also for what stands under the key. Nil: for nothing.
+	// Under, if not nil, also requests items of the key.
 	Under *Under
-	// Home is the number of the home that asks. The replica refuses earlier homes from then
-	// on. Zero: no home asks.
+	// Home is the epoch of the home that sends the request, or zero. The replica refuses earlier epochs from then on.
 	Home uint64
-	// Known is the digest of what the asker holds: a replica that holds the same says
-	// so and sends no record. Zero: the record is wanted in any case. Beside Under, it is of a record that shows a value.
+	// Known, if not zero, is the digest of the sender's own record. A replica with the same record says so, and does
+	// not send it. If Under is set, that record must show a value.
 	Known uint64
 }
 
 // FetchReply is what a replica holds of a key, without external values.
 type FetchReply struct {
 	Record kv.Record
-	// Standing says that the replica is in good standing: its answer counts.
+	// Standing says that the replica is in sync, so that its reply counts.
 	Standing bool
 	// Reap is the reap number under which the record was read.
 	Reap uint64
@@ -93,7 +92,8 @@ func (r FetchRequest) WantsLogSummary() bool {
 	return r.Key != r.Key.Log() || len(u.Items)+len(u.Ranges) > 0 || u.Scores != nil || len(u.Counts) > 0 && !u.IfNone
 }
 
-// DigestToOffer returns the digest of what this node holds, where the replica can answer without its record; else 0.
+// DigestToOffer returns the value for Known, given this node's own reply. It returns 0 if the replica must send its
+// record in any case.
 func (r FetchRequest) DigestToOffer(own *FetchReply) uint64 {
 	if r.StandIn || r.Under != nil && !own.Record.Shows(0) {
 		return 0
@@ -115,19 +115,18 @@ type StoreRequest struct {
 	Together *Together
 }
 
-// Stored is a record that is stored in one step with the one that a request names
-// first.
+// Stored is a further record of a [StoreRequest], which the replica stores atomically with the first.
 type Stored struct {
 	Key    kv.Key
 	Record []byte // canonical encoding
 }
 
-// Together says what is stored in one step with the record of a [StoreRequest].
+// Together holds what is stored atomically with the record of a [StoreRequest].
 type Together struct {
-	Clock   kv.HLC // of who sends
+	Clock   kv.HLC // the sender's hybrid time
 	Records []Stored
-	// Alone are dots of values beside which no other should be shown. If one is, the
-	// answer is a [BesideError], after all was stored.
+	// Alone lists the dots of exclusive values. If one of them has a sibling, the replica stores the request and
+	// replies with a [BesideError].
 	Alone []vclock.Dot
 }
 
@@ -158,38 +157,35 @@ type ForwardRequest struct {
 	Trip *Trip
 }
 
-// Trip says how a request comes to the home of its key.
+// Trip is the retry information of a request to a home.
 type Trip struct {
-	Again  bool // another owner may have done it
-	Anyway bool // the owners before this one did not answer
-	// Since is an id: the requests of the sender with earlier ids have ended.
+	Again  bool // another replica may have executed the request
+	Anyway bool // the sender has tried the earlier replicas, so the receiver must not forward the request to them
+	// Since says that all requests of the sender with earlier ids have ended.
 	Since kv.WriteID
 }
 
-// ExactRequest asks the home of a key for its record, which no later answer contradicts.
+// ExactRequest asks the home of a key for a read that no later one contradicts.
 type ExactRequest struct {
 	FetchRequest
 
 	Trip Trip
 }
 
-// A program decides by what stands under a key what becomes of it: a script of a Redis
-// client, or a command such as APPEND. It runs at an owner while no other program runs on
-// the key anywhere, see lease.go, and changes the key in one edit or not at all.
-
-// Program asks to run something on a key.
+// Program is a request to run a procedure on a key, such as a Redis script or APPEND. It runs at a replica while no
+// other program runs on that key anywhere, and changes the key atomically or not at all.
 type Program struct {
 	Options
 	Key  kv.Key
 	Body []byte // is for the [home.Runner] of the owner
-	// ID names the program over all owners that are asked to run it. Zero: one alone is.
+	// ID identifies the program at all replicas that are asked to run it. It is zero if only one is.
 	ID kv.WriteID
 }
 
 // RunRequest asks an owner to run a program.
 type RunRequest struct {
 	Fence   Fence
-	Clock   kv.HLC // of who sends
+	Clock   kv.HLC // the sender's hybrid time
 	Program Program
-	Trip    *Trip // nil: the sender is of the previous release
+	Trip    *Trip // nil if the sender's release has no homes
 }

@@ -10,17 +10,16 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Count is how many replicas must answer: a number, or a word that depends on how
-// many owners the key has, in all or in a zone: n, or all members where the cluster
-// has fewer. The zero Count chooses nothing: in a request it stands for the default,
-// and as a default for a quorum.
+// Count is the r or w of a request: how many replicas must reply. It is a number, or a word such as quorum. A word is
+// relative to the replicas that the key has, in total or in a zone: n, or all members of a smaller cluster. The zero
+// Count stands for the default in a request, and for a quorum as a default.
 type Count struct {
 	word   countWord
 	number int
-	zone   string // of a local quorum: that of the node which the client asked
+	zone   string // for a local quorum, the zone of the node that the client contacted
 }
 
-// countWord travels between nodes: values are never reused.
+// countWord is part of the wire format, so its values are never reused.
 type countWord uint8
 
 const (
@@ -69,8 +68,8 @@ func ParseCount(s string) (Count, error) {
 	return Exactly(k), nil
 }
 
-// Overlaps reports whether c of n owners and o of them always have one in common. A majority
-// in one zone only meets those that ask in each, and all.
+// Overlaps reports whether any c of n replicas and any o of them have a replica in common. A local quorum overlaps only
+// with each_quorum and with all.
 func (c Count) Overlaps(o Count, n int) bool {
 	for _, pair := range [][2]Count{{c, o}, {o, c}} {
 		if pair[0].word == countLocalQuorum {
@@ -80,8 +79,8 @@ func (c Count) Overlaps(o Count, n int) bool {
 	return c.Of(n)+o.Of(n) > n
 }
 
-// neededAmong is how many answers c, which is chosen for n, asks for among the owners of
-// another one: a number that is all of n, or a quorum, is that among them, too.
+// neededAmong returns how many of owners must reply, for a count that was chosen for a different n. A number that is
+// all of n, or a quorum of n, means all or a quorum of owners.
 func (c Count) neededAmong(n int, owners []kv.NodeID) int {
 	switch {
 	case c.IsNumber() && c.number >= n:
@@ -92,8 +91,8 @@ func (c Count) neededAmong(n int, owners []kv.NodeID) int {
 	return neededIn(c, owners)
 }
 
-// Of returns how many of n replicas c asks for, all of one zone if it counts by
-// zones; it may exceed n.
+// Of returns how many of n replicas c requires. For a count by zones, n is the number of replicas in one zone. The
+// result may exceed n.
 func (c Count) Of(n int) int {
 	switch c.word {
 	case countAll:
@@ -105,7 +104,7 @@ func (c Count) Of(n int) int {
 	}
 }
 
-// IsNumber reports whether c asks for the same whatever the number of owners.
+// IsNumber reports whether c is a fixed number.
 func (c Count) IsNumber() bool { return c.word == countNumber }
 
 // Number returns the argument of [Exactly], or 0 if c is a word.
@@ -114,7 +113,7 @@ func (c Count) Number() int { return c.number }
 // IsLocal reports whether c is a local quorum.
 func (c Count) IsLocal() bool { return c.word == countLocalQuorum }
 
-// ByZone reports whether c asks for a quorum of zones, not of all owners.
+// ByZone reports whether c is each_quorum or local_quorum.
 func (c Count) ByZone() bool { return c.word == countEachQuorum || c.word == countLocalQuorum }
 
 // String returns what [ParseCount] reads.
@@ -125,6 +124,7 @@ func (c Count) String() string {
 	return countNames[max(c.word, countQuorum)]
 }
 
+// AppendCount appends the wire encoding of c.
 func AppendCount(dst []byte, c Count) []byte {
 	dst = append(dst, byte(c.word), byte(c.number))
 	if c.word == countLocalQuorum {
@@ -133,6 +133,7 @@ func AppendCount(dst []byte, c Count) []byte {
 	return dst
 }
 
+// ReadCount reads what [AppendCount] writes.
 func ReadCount(rd *wire.Reader) Count {
 	c := Count{word: countWord(rd.Byte()), number: int(rd.Byte())}
 	if c.word == countLocalQuorum {

@@ -12,15 +12,14 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ShortfallError is the error of a request that too few owners answered well, with the
-// names of those who did and who failed. The caller adds how many were needed and
-// the message.
+// ShortfallError returns the error for a request that too few replicas have served, with the names of those that
+// succeeded and failed. The caller adds the required count and the message.
 func (p Plan) ShortfallError(code kv.Code, t *Tally) *kv.Error {
 	acked, hinted := p.ListAcks(t)
 	return &kv.Error{Code: code, N: p.N, Acked: acked, Hinted: hinted, Failed: p.listFailures(t, t.Owners()), RetryAfter: time.Second}
 }
 
-// ListAcks lists who counted, by name.
+// ListAcks returns the names of the replicas that succeeded, and of the fallback nodes that succeeded in place of one.
 func (p Plan) ListAcks(t *Tally) (acked, hinted []string) {
 	owners := t.Owners()
 	acked = make([]string, 0, len(owners))
@@ -35,8 +34,8 @@ func (p Plan) ListAcks(t *Tally) (acked, hinted []string) {
 	return acked, hinted
 }
 
-// listFailures lists who of the owners failed and why, by name. One that was not waited
-// for has not failed.
+// listFailures returns the names and reasons of those of owners that have failed. A replica that was not waited for has
+// not failed.
 func (p Plan) listFailures(t *Tally, owners []kv.NodeID) (failed []kv.Failure) {
 	for _, id := range owners {
 		if v, answered := t.VoteOf(id); answered && !v.Yes {
@@ -46,6 +45,7 @@ func (p Plan) listFailures(t *Tally, owners []kv.NodeID) (failed []kv.Failure) {
 	return failed
 }
 
+// Failure describes why a node has failed, for a client.
 func (p Plan) Failure(id kv.NodeID, reason error) kv.Failure {
 	return kv.Failure{Node: p.NodeName(id), Reason: Describe(p.WithNodeName(id, reason))}
 }
@@ -59,7 +59,7 @@ func (p Plan) WithNodeName(id kv.NodeID, err error) error {
 	return errors.New(strings.ReplaceAll(err.Error(), id.String(), p.NodeName(id)))
 }
 
-// Describe is the text of an error without the outcome, which is the answer's.
+// Describe returns the text of an error without its outcome, which only the error of the whole request may state.
 func Describe(err error) string {
 	if e, ok := errors.AsType[*kv.Error](err); ok {
 		return string(e.Code) + ": " + e.Message
@@ -70,8 +70,8 @@ func Describe(err error) string {
 	return err.Error()
 }
 
-// DescribeTally says for people how far the count is and who failed, by zones if it is one
-// of zones.
+// DescribeTally describes for a person how many replicas have replied and which have failed. For a count by zones, it
+// describes each zone that falls short.
 func (p Plan) DescribeTally(t *Tally) string {
 	if t.labels == nil {
 		return p.describeGroup(t, t.Owners(), t.Need())
@@ -82,7 +82,7 @@ func (p Plan) DescribeTally(t *Tally) string {
 			lacks = append(lacks, t.labels[i]+p.describeGroup(t, g, t.NeededIn(i)))
 		}
 	}
-	slices.Sort(lacks) // layouts may lack the same
+	slices.Sort(lacks) // several layouts may have the same shortfall
 	return strings.Join(slices.Compact(lacks), "; ")
 }
 
@@ -95,6 +95,7 @@ func (p Plan) describeGroup(t *Tally, owners []kv.NodeID, need int) string {
 	return text
 }
 
+// FormatFailures returns failures as a list for an error message.
 func FormatFailures(fs []kv.Failure) string {
 	list := make([]string, len(fs))
 	for i, f := range fs {

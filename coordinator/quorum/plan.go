@@ -10,21 +10,21 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Plan says who takes part in a request on one key under one view.
+// Plan says which nodes take part in a request for one key under one view.
 type Plan struct {
-	View      ring.View // with one active layout at least
+	View      ring.View // has at least one active layout
 	Partition ring.Partition
 	N         int
-	// Groups are, for each layout, the owners that count: the first n.
+	// Groups holds, for each layout, the replicas that count: the first N.
 	Groups [][]kv.NodeID
-	// Widths are the other values of n that the bucket's keys may have been written with. The
-	// request needs its count among the first owners for each of them, too; groups lists these
-	// owners after those for n. wide is the largest n, 0 if there is only one.
+	// Widths are other values of n that the bucket's keys may have been written with. The request must also reach its
+	// count among the first replicas for each of them, which Groups lists after those for N. MaxN is the largest n, or
+	// 0 if there is only one.
 	Widths bucket.Widths
 	MaxN   int
 }
 
-// NewPlan places the key under the view.
+// NewPlan returns the plan for a key with n replicas. It fails if the view has no layout.
 func NewPlan(v ring.View, key kv.Key, n int) (Plan, error) {
 	if v.Newest() == nil {
 		return Plan{}, &kv.Error{
@@ -35,37 +35,37 @@ func NewPlan(v ring.View, key kv.Key, n int) (Plan, error) {
 	return NewPartitionPlan(v, v.Partition(key.Hash()), n), nil
 }
 
+// NewPartitionPlan returns the plan for the keys of a partition.
 func NewPartitionPlan(v ring.View, p ring.Partition, n int) Plan {
 	return Plan{View: v, Partition: p, N: n, Groups: v.OwnersByLayout(p, n)}
 }
 
-// Owners are the first k owners of every active layout, each once. The slice is
-// the caller's.
+// Owners returns the first k replicas of every active layout, without duplicates. The caller may modify the slice.
 func (p Plan) Owners(k int) []kv.NodeID { return slices.Clone(p.View.Owners(p.Partition, k)) }
 
-// RestrictTo returns the plan of a read of one owner.
+// RestrictTo returns the plan for a read of a single replica.
 func (p Plan) RestrictTo(id kv.NodeID) Plan {
 	p.Groups, p.Widths, p.MaxN = [][]kv.NodeID{{id}}, 0, 0
 	return p
 }
 
-// Owns reports whether id is an owner that counts.
+// Owns reports whether id is a replica that counts.
 func (p Plan) Owns(id kv.NodeID) bool {
 	return slices.ContainsFunc(p.Groups, func(g []kv.NodeID) bool { return slices.Contains(g, id) })
 }
 
-// Fallbacks are the nodes that may take the place of owners out of reach, in
-// the order of the newest layout's preference list beyond the owners.
+// Fallbacks returns the nodes that may take the place of unreachable replicas, in the order of the newest layout's
+// preference list.
 func (p Plan) Fallbacks() []kv.NodeID {
 	return hints.StandIns(p.View.Newest().Owners(p.Partition), func(id kv.NodeID) bool { return p.Owns(id) || p.IsDown(id) })
 }
 
-// Keeps reports whether id is to hold the record.
+// Keeps reports whether the node id should hold r, given the largest n that r was written with.
 func (p Plan) Keeps(id kv.NodeID, r kv.Record) bool {
 	return int(r.NMax) >= max(p.N, p.MaxN) || p.View.Owns(id, p.Partition, int(r.NMax))
 }
 
-// NodeName is what the operator calls the node.
+// NodeName returns the name by which operators know a node.
 func (p Plan) NodeName(id kv.NodeID) string {
 	if m, ok := p.View.Member(id); ok {
 		return m.Name
@@ -73,13 +73,13 @@ func (p Plan) NodeName(id kv.NodeID) string {
 	return id.String()
 }
 
-// IsDown reports whether the operator took the node down: it is not tried.
+// IsDown reports whether the operator has marked a node as down. Requests do not try such a node.
 func (p Plan) IsDown(id kv.NodeID) bool {
 	m, ok := p.View.Member(id)
 	return ok && m.State == ring.StateDown
 }
 
-// RepliesNeeded is how many answers c asks for, in the layout where it asks for most.
+// RepliesNeeded returns how many replies c requires, in the layout where it requires the most.
 func (p Plan) RepliesNeeded(c Count) int {
 	if c.ByZone() || p.MaxN > 0 {
 		return p.NewTally(c).Need()
@@ -87,8 +87,7 @@ func (p Plan) RepliesNeeded(c Count) int {
 	return maxNeeded(c, p.Groups)
 }
 
-// CheckCount refuses a count that no cluster of this size, or with these zones, can
-// reach, before anything is sent.
+// CheckCount refuses a count that a cluster of this size, or with these zones, can never reach. what is "r" or "w".
 func (p Plan) CheckCount(what string, c Count) error {
 	if c.word == countLocalQuorum {
 		return p.checkZone(what, c)
@@ -114,8 +113,8 @@ func invalidCount(format string, args ...any) error {
 	return &kv.Error{Code: kv.CodeBadRequest, Outcome: kv.NotApplied, Message: fmt.Sprintf(format, args...)}
 }
 
-// WithWidths returns the plan of a request that meets those of every n in w, too: it counts
-// among the first owners for each.
+// WithWidths returns a plan that also counts among the first replicas for every n in w. A request under it overlaps
+// with requests that used any of those values.
 func (p Plan) WithWidths(w bucket.Widths) Plan {
 	if w == 0 || w == bucket.Width(p.N) { // nearly always
 		return p
@@ -124,7 +123,7 @@ func (p Plan) WithWidths(w bucket.Widths) Plan {
 	for _, n := range w.All() {
 		groups := p.View.OwnersByLayout(p.Partition, n)
 		known := slices.ContainsFunc(slices.Collect(slices.Chunk(p.Groups, layouts)), func(block [][]kv.NodeID) bool {
-			return slices.EqualFunc(groups, block, slices.Equal) // n is p.n, or there are no more owners
+			return slices.EqualFunc(groups, block, slices.Equal) // n equals p.N, or the cluster has no more nodes
 		})
 		if !known {
 			p.Groups = append(slices.Clip(p.Groups), groups...)
@@ -135,7 +134,7 @@ func (p Plan) WithWidths(w bucket.Widths) Plan {
 	return p
 }
 
-// NewZonelessTally returns the count of c among all owners, whatever their zone.
+// NewZonelessTally returns a tally for c that ignores zones.
 func (p Plan) NewZonelessTally(c Count) *Tally {
 	t := NewTally(c, p.Groups)
 	if p.MaxN == 0 { // nearly always
@@ -155,8 +154,8 @@ func (p Plan) NewZonelessTally(c Count) *Tally {
 // changes, they count among several sets of owners, and r or w is not their number of answers.
 func (p Plan) CanSample() bool { return len(p.Groups) == 1 }
 
-// QuorumAtLeast is c, or a quorum if c asks for less: each program must find what the last
-// has stored.
+// QuorumAtLeast returns c, or a quorum if c requires less or counts by zones. Each program must see what the previous
+// one has stored.
 func (p Plan) QuorumAtLeast(c Count) Count {
 	if c.ByZone() || c.IsNumber() && c.number < Quorum.Of(p.N) {
 		return Quorum

@@ -7,44 +7,43 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Tally counts answers towards a quorum in every active layout at once, among the
-// first n owners of each, or in some zones of these. A word (quorum, all) is judged
-// by the owners that a layout has; of a number, all of them are enough where a
-// layout has fewer. It is a value without a clock; answers may come in any order,
-// twice, or from nodes that do not count.
+// Tally counts replies toward a quorum in every active layout at once. It counts among the first n replicas of each
+// layout, or among those in certain zones. A word (quorum, all) is relative to the replicas that a layout has. If a
+// layout has fewer replicas than a number requires, all of them suffice. Replies may arrive in any order, twice, or
+// from nodes that do not count.
 //
-// So reads and writes meet in every layout, also while the cluster grows: two
-// quorums do in a layout of any size, and with numbers r + w > n, either one of the
-// two asks all owners, or r + w exceeds the number of them as well.
+// Reads and writes therefore overlap in every layout, even while the cluster grows. Two quorums overlap in a layout of
+// any size. With numbers r + w > n, either one of the two requires all replicas, or r + w also exceeds the number of
+// replicas.
 //
-// Invariant: one node counts at most once in a group, and a stand-in for one
-// owner at most, so what is counted are distinct nodes.
+// Invariant: a node counts at most once in a group, and a fallback node counts for at most one replica.
 type Tally struct {
 	need       Count
-	least      int           // answers that are enough, if they are the right ones
-	owners     [][]kv.NodeID // per active layout: the first n owners
-	groups     [][]kv.NodeID // in each of which need must answer: the owners, or these by zones
-	labels     []string      // of the groups, if these are zones
-	groupNeeds []int         // of each group, if not need
+	least      int           // the fewest replies that can satisfy the tally
+	owners     [][]kv.NodeID // the first n replicas of each active layout
+	groups     [][]kv.NodeID // the sets that must each satisfy need: owners, or owners split by zone
+	labels     []string      // describe the groups, if they are zones
+	groupNeeds []int         // overrides need for each group, if not nil
 	Votes      []Vote        // few, so that a search is faster than a map
-	voteBuffer [4]Vote       // of votes, for as many owners as most keys have
+	voteBuffer [4]Vote       // backs Votes for the usual number of replicas
 }
 
+// Vote is the result of the call to one replica.
 type Vote struct {
 	Owner    kv.NodeID
-	Fallback kv.NodeID // the stand-in that answered for the owner; zero: itself
+	Fallback kv.NodeID // the node that replied in place of Owner; zero if Owner did
 	Yes      bool
 	Reason   error
 }
 
-// NewTally returns the count of need answers in each group. It keeps groups.
+// NewTally returns a tally that requires need replies in each group. It keeps a reference to groups.
 func NewTally(need Count, groups [][]kv.NodeID) *Tally {
 	t := &Tally{need: need, least: maxNeeded(need, groups), owners: groups, groups: groups}
 	t.Votes = t.voteBuffer[:0]
 	return t
 }
 
-// setNeeds has each group need another number of answers.
+// setNeeds gives each group its own required number of replies.
 func (t *Tally) setNeeds(of func(group int) int) {
 	t.groupNeeds = make([]int, len(t.groups))
 	for i := range t.groupNeeds {
@@ -53,7 +52,7 @@ func (t *Tally) setNeeds(of func(group int) int) {
 	t.least = slices.Max(t.groupNeeds)
 }
 
-// NeededIn is how many answers a group needs.
+// NeededIn returns how many replies a group requires.
 func (t *Tally) NeededIn(group int) int {
 	if t.groupNeeds != nil {
 		return t.groupNeeds[group]
@@ -61,18 +60,18 @@ func (t *Tally) NeededIn(group int) int {
 	return neededIn(t.need, t.groups[group])
 }
 
-// Clone returns a count of its own that begins with what t has counted.
+// Clone returns an independent copy of t.
 func (t *Tally) Clone() *Tally {
 	c := *t
 	c.Votes = append(c.voteBuffer[:0], t.Votes...)
 	return &c
 }
 
-// Yes records that owner answered well. A yes is final.
+// Yes records that a replica has succeeded. A success is final.
 func (t *Tally) Yes(owner kv.NodeID) { t.setVote(Vote{Owner: owner, Yes: true}) }
 
-// StandIn records that by answered well in place of owner. Who is an owner, or
-// stands in for another, is no stand-in.
+// StandIn records that the fallback node by has succeeded in place of owner. It is ignored if by is a replica itself,
+// or already counts for another.
 func (t *Tally) StandIn(owner, by kv.NodeID) {
 	v, _ := t.VoteOf(owner)
 	taken := slices.ContainsFunc(t.Votes, func(v Vote) bool { return v.Fallback == by })
@@ -81,14 +80,14 @@ func (t *Tally) StandIn(owner, by kv.NodeID) {
 	}
 }
 
-// No records that owner will not answer, and why.
+// No records that a replica has failed, and why.
 func (t *Tally) No(owner kv.NodeID, reason error) {
 	if v, _ := t.VoteOf(owner); !v.Yes {
 		t.setVote(Vote{Owner: owner, Reason: reason})
 	}
 }
 
-// Record records what an owner has answered: well, if err is nil.
+// Record records a replica's success if err is nil, and otherwise its failure.
 func (t *Tally) Record(owner kv.NodeID, err error) {
 	if err != nil {
 		t.No(owner, err)
@@ -97,7 +96,7 @@ func (t *Tally) Record(owner kv.NodeID, err error) {
 	}
 }
 
-// MarkSilent records that time is up for those of the asked that have not answered.
+// MarkSilent records a timeout for each node in asked that has not replied.
 func (t *Tally) MarkSilent(asked []kv.NodeID) {
 	for _, id := range asked {
 		if !t.Answered(id) {
@@ -113,16 +112,17 @@ var (
 	ErrNotInSync = errors.New("not in good standing: it has just started, or is still catching up")
 )
 
-// Progress says how far a count of answers is.
+// Progress is the state of a tally.
 type Progress uint8
 
+// The states of a tally.
 const (
-	Pending Progress = iota // answers are waited for
-	Reached                 // they are enough
-	Lost                    // they cannot be enough any more, whatever others answer
+	Pending Progress = iota // more replies are needed
+	Reached                 // enough replicas have succeeded
+	Lost                    // too many replicas have failed
 )
 
-// Progress says whether every group has what it needs.
+// Progress returns Reached if every group has enough successes, and Lost if any group can no longer get them.
 func (t *Tally) Progress() Progress {
 	state := Reached
 	for i, g := range t.groups {
@@ -138,13 +138,12 @@ func (t *Tally) Progress() Progress {
 	return state
 }
 
-// Counts reports whether an answer of owner, or in its place, counts.
+// Counts reports whether a reply from a replica, or in its place, counts in any group.
 func (t *Tally) Counts(owner kv.NodeID) bool {
 	return slices.ContainsFunc(t.groups, func(g []kv.NodeID) bool { return slices.Contains(g, owner) })
 }
 
-// Wants reports whether an answer of owner, or in its place, would bring the count
-// nearer.
+// Wants reports whether a reply from a replica, or in its place, would help a group that still lacks replies.
 func (t *Tally) Wants(owner kv.NodeID) bool {
 	for i, g := range t.groups {
 		if !slices.Contains(g, owner) {
@@ -157,8 +156,8 @@ func (t *Tally) Wants(owner kv.NodeID) bool {
 	return false
 }
 
-// Owners returns every owner of the key, those too whose zone does not count, each
-// once, in the order of the layouts. The slice is shared: read only.
+// Owners returns all replicas of the key in the order of the layouts, without duplicates, including those whose zone
+// does not count. The caller must not modify the slice.
 func (t *Tally) Owners() []kv.NodeID {
 	all := slices.Clip(t.owners[0])
 	for _, g := range t.owners[1:] {
@@ -171,16 +170,16 @@ func (t *Tally) Owners() []kv.NodeID {
 	return all
 }
 
-// Answered reports whether owner has answered, well or not.
+// Answered reports whether a success or a failure is recorded for a replica.
 func (t *Tally) Answered(owner kv.NodeID) bool {
 	_, ok := t.VoteOf(owner)
 	return ok
 }
 
-// Need returns how many answers the layout that needs most needs in all.
+// Need returns the total number of replies required in the layout that requires the most.
 func (t *Tally) Need() int { return t.least }
 
-// maxNeeded is how many answers c asks for in the group where it asks for most.
+// maxNeeded returns how many replies c requires in the group where it requires the most.
 func maxNeeded(c Count, groups [][]kv.NodeID) int {
 	k := 0
 	for _, g := range groups {
@@ -191,6 +190,7 @@ func maxNeeded(c Count, groups [][]kv.NodeID) int {
 
 func neededIn(c Count, g []kv.NodeID) int { return min(c.Of(len(g)), len(g)) }
 
+// CountIn returns how many of the replicas in g have succeeded and failed.
 func (t *Tally) CountIn(g []kv.NodeID) (yes, no int) {
 	for _, v := range t.Votes {
 		switch {
@@ -204,6 +204,7 @@ func (t *Tally) CountIn(g []kv.NodeID) (yes, no int) {
 	return yes, no
 }
 
+// VoteOf returns the result that is recorded for a replica, if any.
 func (t *Tally) VoteOf(owner kv.NodeID) (Vote, bool) {
 	for _, v := range t.Votes {
 		if v.Owner == owner {

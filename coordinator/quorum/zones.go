@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// checkZone refuses a local quorum where there is none.
+// checkZone refuses a local quorum in a zone that has no replica of the key.
 func (p Plan) checkZone(what string, c Count) error {
 	if c.zone == "" {
 		return invalidCount("%s=local_quorum: the node you asked has no zone in the layout: ask a member that was started with --zone, "+
@@ -22,11 +22,11 @@ func (p Plan) checkZone(what string, c Count) error {
 		"ask a node in another zone, raise n, or use %s=quorum", what, len(p.Groups[0]), c.zone, what)
 }
 
-// NewTally returns the count of c among the owners of the key.
+// NewTally returns a tally for c among the replicas of the key.
 //
-// Majorities in each zone are one of all owners, too, and so meet every other quorum.
-// That in one zone meets only those that hold there. Where a layout has no owner in
-// the zone, nothing was written with such a quorum: a majority of all meets the rest.
+// A majority in each zone is also a majority of all replicas, and so overlaps with every other quorum. A majority in
+// one zone overlaps only with counts that include a majority there. If a layout has no replica in the zone, nothing was
+// written to it with that local quorum, and a majority of all replicas is used instead.
 func (p Plan) NewTally(c Count) *Tally {
 	t := p.NewZonelessTally(c)
 	if !c.ByZone() {
@@ -56,7 +56,7 @@ func (p Plan) NewTally(c Count) *Tally {
 	return t
 }
 
-// inZone are the owners that are in a zone.
+// inZone returns those of owners that are in a zone.
 func inZone(l *ring.Layout, owners []kv.NodeID, zone string) (in []kv.NodeID) {
 	for _, id := range owners {
 		if m, _ := l.Member(id); m.Zone == zone {
@@ -76,8 +76,8 @@ func zonesOf(l *ring.Layout, owners []kv.NodeID) (zones []string) {
 	return zones
 }
 
-// CanReplace reports whether by, which owns nothing of the key, may count for owner:
-// a quorum of zones wants the record, or the answer, in the owner's zone.
+// CanReplace reports whether the fallback node by may count for owner. A count by zones requires both to be in the same
+// zone.
 func (p Plan) CanReplace(c Count, by, owner kv.NodeID) bool {
 	if !c.ByZone() {
 		return true
@@ -87,8 +87,7 @@ func (p Plan) CanReplace(c Count, by, owner kv.NodeID) bool {
 	return a.Zone == b.Zone
 }
 
-// NextFallback takes the first of the nodes that may count for owner from the list,
-// and returns zero if there is none.
+// NextFallback removes and returns the first node in list that may count for owner. It returns zero if there is none.
 func (p Plan) NextFallback(c Count, owner kv.NodeID, list *[]kv.NodeID) kv.NodeID {
 	i := slices.IndexFunc(*list, func(id kv.NodeID) bool { return p.CanReplace(c, id, owner) })
 	if i < 0 {

@@ -88,8 +88,8 @@ func requests() []planted {
 			old:  "Encoded: kv.AppendRecord(nil, made.record)",
 			new:  "Encoded: kv.AppendRecord(nil, latestAlone(made))",
 			and: []edit{{
-				"coordinator/internal/write/local.go", "// makeWrite makes of the",
-				"func latestAlone(a Assignment) kv.Record {\n	r := a.record\n	r.Set = r.Without(func(v kv.Version) bool { return v.Dot != a.dot })\n	return r\n}\n\n// makeWrite makes of the",
+				"coordinator/internal/write/local.go", "// makeWrite applies a put",
+				"func latestAlone(a Assignment) kv.Record {\n	r := a.record\n	r.Set = r.Without(func(v kv.Version) bool { return v.Dot != a.dot })\n	return r\n}\n\n// makeWrite applies a put",
 			}},
 		},
 		{

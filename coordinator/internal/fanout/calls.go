@@ -14,33 +14,33 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Outcome is what became of one call.
+// Outcome is the result of one call. From identifies the call.
 type Outcome[From, T any] struct {
 	From  From
 	Value T
 	Err   error
 }
 
-// Calls are calls under way, whose answers come to one inbox.
+// Calls is a set of concurrent calls whose results arrive on one channel. One goroutine uses it.
 type Calls[From, T any] struct {
 	*Pool
 
 	Results chan Outcome[From, T]
-	Open    int // answers to come
+	Open    int // outstanding results; whoever receives one decrements it
 }
 
-// NewCalls returns no calls yet, of which there may be so many.
+// NewCalls returns an empty set with room for the results of most calls.
 func NewCalls[From, T any](c *Pool, most int) *Calls[From, T] {
 	return &Calls[From, T]{Pool: c, Results: make(chan Outcome[From, T], most)}
 }
 
-// Expect returns the callback of a call that needs no goroutine.
+// Expect counts an asynchronous call, and returns the callback that delivers its result.
 func (a *Calls[From, T]) Expect(from From) func(T, error) {
 	a.Open++
 	return func(got T, err error) { a.Results <- Outcome[From, T]{from, got, err} }
 }
 
-// Go begins a call that waits, in a goroutine of its own.
+// Go runs a blocking call in a new goroutine. After Close, the call fails without running.
 func (a *Calls[From, T]) Go(from From, call func() (T, error)) {
 	done := a.Expect(from)
 	if !a.Spawn(func() { done(call()) }) {
@@ -49,7 +49,7 @@ func (a *Calls[From, T]) Go(from From, call func() (T, error)) {
 	}
 }
 
-// Await begins a call, and waits for its answer.
+// Await starts an asynchronous call and waits for its result.
 func Await[T any](call func(done func(T, error))) (T, error) {
 	answer := make(chan Outcome[struct{}, T], 1)
 	call(func(got T, err error) { answer <- Outcome[struct{}, T]{Value: got, Err: err} })
@@ -57,7 +57,7 @@ func Await[T any](call func(done func(T, error))) (T, error) {
 	return a.Value, a.Err
 }
 
-// SpawnOrRun does something beside what follows, or at once if this node is closing.
+// SpawnOrRun runs do in a goroutine that all tracks. After Close, it runs do in the calling goroutine.
 func (c *Pool) SpawnOrRun(all *sync.WaitGroup, do func()) {
 	all.Add(1)
 	counted := func() {
@@ -69,9 +69,9 @@ func (c *Pool) SpawnOrRun(all *sync.WaitGroup, do func()) {
 	}
 }
 
-// AwaitTally counts the owners that were asked, until t is reached, all have answered or the time
-// is up. If t is lost, the others are heard for a while, so that an error names all who failed.
-// It returns the refusal of a node that knows newer layouts.
+// AwaitTally counts the results of calls until t is reached, all calls have ended, or ctx ends. If t is lost, it waits
+// briefly for the remaining calls, so that an error can name every node that failed. It returns an error only if a node
+// knows newer layouts.
 func AwaitTally(ctx context.Context, p quorum.Plan, a *Calls[kv.NodeID, struct{}], t *quorum.Tally, asked []kv.NodeID) error {
 	var late <-chan time.Time
 	for state := t.Progress(); state != quorum.Reached && a.Open > 0; state = t.Progress() {
@@ -89,7 +89,7 @@ func AwaitTally(ctx context.Context, p quorum.Plan, a *Calls[kv.NodeID, struct{}
 			t.MarkSilent(asked)
 			return nil
 		case <-ctx.Done():
-			if len(a.Results) == 0 { // what came in time counts
+			if len(a.Results) == 0 { // results that arrived in time still count
 				t.MarkSilent(asked)
 				return nil
 			}
@@ -98,14 +98,15 @@ func AwaitTally(ctx context.Context, p quorum.Plan, a *Calls[kv.NodeID, struct{}
 	return nil
 }
 
-// Call is CallAsync for a call that waits.
+// Call is [CallAsync] for a blocking call.
 func Call[R any](p quorum.Plan, call func(message.Fence) (R, error)) (R, error) {
 	return Await(func(done func(R, error)) {
 		CallAsync(p, func(f message.Fence, done func(R, error)) { done(call(f)) }, done)
 	})
 }
 
-// CallAsync makes a call under the plan's view, and again with the whole view if the node lacks some of it.
+// CallAsync makes a call with the digest of the plan's view. If the node lacks part of that view, it repeats the call
+// with the whole view.
 func CallAsync[R any](p quorum.Plan, call func(message.Fence, func(R, error)), done func(R, error)) {
 	call(message.FenceOf(p), func(got R, err error) {
 		if full, again := message.FullFence(p, err); again {
@@ -116,8 +117,7 @@ func CallAsync[R any](p quorum.Plan, call func(message.Fence, func(R, error)), d
 	})
 }
 
-// StoreRecord sends a record, and again with the values that the replica turns out to
-// lack.
+// StoreRecord stores a record on one replica. value returns the external values that the replica turns out to lack.
 func (c *Pool) StoreRecord(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, value func(vclock.Dot) ([]byte, error),
 ) error {
@@ -125,8 +125,8 @@ func (c *Pool) StoreRecord(
 	return c.RepairStore(ctx, pl, to, req, c.StoreOnce(ctx, to, req), value)
 }
 
-// RepairStore goes on after a call that has come to err: it sends the record again
-// with what the replica turned out to lack, of the view and then of the values.
+// RepairStore continues a store call that has ended with err. It sends the record again with what the replica lacked:
+// first the view, and then external values.
 func (c *Pool) RepairStore(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error, value func(vclock.Dot) ([]byte, error),
 ) error {
@@ -154,7 +154,7 @@ func (c *Pool) RepairStore(
 	return err
 }
 
-// StoreOnce makes one call and waits for it.
+// StoreOnce makes one store call and waits for it.
 func (c *Pool) StoreOnce(ctx context.Context, to kv.NodeID, req message.StoreRequest) error {
 	done := make(chan error, 1)
 	c.Replicas.Store(ctx, to, req, func(err error) { done <- err })
@@ -166,8 +166,8 @@ func (c *Pool) StoreOnce(ctx context.Context, to kv.NodeID, req message.StoreReq
 	}
 }
 
-// ReplyTimeout leaves the answer the time to arrive before its receiver gives
-// up: it says who has the write and who does not.
+// ReplyTimeout returns the timeout for serving a peer's request. It is slightly shorter than that of ctx, so that the
+// reply, which says who has the write, arrives before the peer gives up.
 func ReplyTimeout(ctx context.Context) time.Duration {
 	deadline, ok := ctx.Deadline()
 	if !ok {

@@ -12,43 +12,38 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
+// The parameters of hedging and of the latency estimates.
 const (
-	// HedgeFloor and HedgeCap bound the wait before another replica is asked.
-	// The cap is fixed because a sick node drags its own percentile up.
+	// HedgeFloor and HedgeCap bound the delay before a read is hedged. The cap is fixed because a slow node drags its
+	// own percentile up.
 	HedgeFloor = time.Millisecond
 	HedgeCap   = 25 * time.Millisecond
-	// firstGuess is the estimate for a node never heard from.
+	// firstGuess is the latency estimate for a node that has never replied.
 	firstGuess = 2 * time.Millisecond
-	// leastEstimate and mostEstimate bound what is believed of a node. Whoever is
-	// slower than the most is avoided just the same, and comes back sooner.
+	// leastEstimate and mostEstimate bound an estimate. A node that is even slower is avoided just the same, and the
+	// bound lets it recover sooner.
 	leastEstimate = 10 * time.Microsecond
 	mostEstimate  = 4 * HedgeCap
-	// forgetting is how much of its estimate a node loses each time that it is
-	// passed over for faster ones, so that reads try it again.
+	// forgetting is the fraction by which a node's estimate shrinks whenever a read prefers faster nodes, so that reads
+	// eventually try it again.
 	forgetting = 1.0 / 1024
-	// A node is shunned, that is tried by no read that can do without it, once it
-	// is late so often, by its own estimate, that the number of late calls, each of
-	// which counts less with every one that is in time, reaches avoidThreshold: about as
-	// many in a row, or one in ten for long. At its 98th percentile, the number of
-	// a healthy node is about lateMemory / 50.
+	// avoidThreshold is the number of late calls at which reads avoid a node if they can. The number decays by
+	// 1/lateMemory with every call that is in time. So a node is avoided after about that many late calls in a row, or
+	// if one call in ten is late for long. A healthy node stays near lateMemory / 50.
 	avoidThreshold = 4.5
 	lateMemory     = 64.0
-	// A shunned node is probed beside one read in ProbeEvery that passes it over.
-	// After probation answers in a row, none of which took more than grace times
-	// the estimate of those that are asked instead, it is trusted again, with
-	// parole late calls to its name. One that loses one call in ten passes about
-	// once in 1500 probes.
+	// ProbeEvery is how many reads skip an avoided node between two probes. The node is trusted again after Probation
+	// probes in a row that took at most grace times the estimate of the nodes used instead. It then starts with parole
+	// late calls. A node that loses one call in ten passes about once in 1500 probes.
 	ProbeEvery = 32
 	Probation  = 48
 	parole     = 2.5
 	grace      = 2.0
-	// A node of another zone is asked before one of this node's own only if it seems
-	// to answer so many times faster.
+	// remoteZoneFactor is how much faster a node in another zone must seem before it is preferred to one in this zone.
 	remoteZoneFactor = 2.0
 )
 
-// Latencies estimates how fast each replica answers reads. Safe for concurrent
-// use.
+// Latencies estimates how fast each replica replies to reads. It is safe for concurrent use.
 type Latencies struct {
 	mu  sync.Mutex
 	per map[kv.NodeID]*estimate
@@ -61,19 +56,19 @@ type Latencies struct {
 type estimate struct {
 	p98   float64
 	heard bool
-	late  float64 // calls, the older the less
+	late  float64 // the decaying number of late calls
 
 	avoided bool
 	passed  int           // reads since it was last probed
-	limit   time.Duration // within which it must answer
-	good    int           // answers in a row that did
-	worst   time.Duration // of these
+	limit   time.Duration // the time within which a probe must return
+	good    int           // consecutive probes that did
+	worst   time.Duration // the slowest of those
 }
 
 const step = 1.0 / 16
 
-// addSample takes in a call that was answered after d, or not by then. The first
-// answer says of what order its time is.
+// addSample records a call that got its reply after d, or had none by then. The first reply sets the order of
+// magnitude.
 func (e *estimate) addSample(d time.Duration, answered bool) {
 	if answered && !e.heard {
 		e.heard, e.p98 = true, min(max(e.p98, 2*float64(d)), float64(mostEstimate))
@@ -96,7 +91,7 @@ func (e *estimate) addSample(d time.Duration, answered bool) {
 	}
 }
 
-// addProbe takes in a call to a shunned node.
+// addProbe records a call to an avoided node.
 func (e *estimate) addProbe(d time.Duration, answered bool) {
 	if !answered || d > e.limit {
 		e.good, e.worst = 0, 0
@@ -110,9 +105,8 @@ func (e *estimate) addProbe(d time.Duration, answered bool) {
 	}
 }
 
-// passOver passes over the node for others, the slowest of which has that estimate.
-// It reports whether the node is to be probed. One that is passed over for its zone,
-// since it seems no slower, keeps its estimate.
+// passOver records that a read has preferred other nodes, the slowest of which has the given estimate. It reports
+// whether the node should be probed. A node that is skipped only because of its zone keeps its estimate.
 func (e *estimate) passOver(slowest float64, class int) bool {
 	if !e.avoided {
 		if class != classFar || e.p98 > slowest {
@@ -131,9 +125,8 @@ func (e *estimate) passOver(slowest float64, class int) bool {
 
 func newLatencies() *Latencies { return &Latencies{per: make(map[kv.NodeID]*estimate)} }
 
-// Observe records that id answered after d, or had not answered by then. What
-// was waited for as long as anything ever is counts as late, whatever was
-// believed.
+// Observe records that the node id replied after d, or had not replied by then. A call without a reply counts only if d
+// exceeds the node's estimate or reaches [HedgeCap].
 func (l *Latencies) Observe(id kv.NodeID, d time.Duration, answered bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -142,7 +135,7 @@ func (l *Latencies) Observe(id kv.NodeID, d time.Duration, answered bool) {
 	}
 }
 
-// snapshot returns the estimate of every node heard of.
+// snapshot returns the estimates of all known nodes.
 func (l *Latencies) snapshot() map[kv.NodeID]time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -153,24 +146,24 @@ func (l *Latencies) snapshot() map[kv.NodeID]time.Duration {
 	return all
 }
 
-// HedgeDelay is how long to wait for id before another is asked.
+// HedgeDelay returns how long a read waits for the node id before it also asks another.
 func (l *Latencies) HedgeDelay(id kv.NodeID) time.Duration {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return min(max(time.Duration(l.estimateOf(id).p98), HedgeFloor), HedgeCap)
 }
 
-// The classes of nodes, by which they are asked before they are by speed.
+// The classes of nodes. Reads order nodes by class first, and then by speed.
 const (
 	classSelf = iota
 	classNear // in this node's zone, and alive as far as is known
 	classFar  // in another zone, and alive as far as is known
-	classNew  // a member by newer layouts alone: it is busy with what others held before
+	classNew  // only in newer layouts, and busy receiving data
 	classDead
 )
 
-// Sort sorts nodes, in place and stably: this node, those alive, new ones, those that
-// seem dead; shunned ones last among their like, then by speed and zone.
+// Sort stably sorts nodes from best to worst: this node, live nodes, new members, and nodes that seem dead. Within a
+// class, avoided nodes come last, and the others are ordered by speed and zone.
 func (l *Latencies) Sort(ids []kv.NodeID, class func(kv.NodeID) int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -181,8 +174,7 @@ func (l *Latencies) Sort(ids []kv.NodeID, class func(kv.NodeID) int) {
 	})
 }
 
-// computeRank is the place of a node among others: the lower group first, and in it the
-// lower cost.
+// computeRank returns the sort key of a node: first the lower group, and then the lower cost.
 func (e *estimate) computeRank(class int) (group int, cost float64) {
 	group, cost = 2*class, e.p98
 	if class == classFar {
@@ -194,8 +186,8 @@ func (e *estimate) computeRank(class int) (group int, cost float64) {
 	return group, cost
 }
 
-// PassOver takes in that a read asks some nodes and does without others. It returns
-// one of those that is to be probed, or zero.
+// PassOver records that a read uses the nodes asked and skips the others. It returns a skipped node that should be
+// probed, or zero.
 func (l *Latencies) PassOver(others, asked []kv.NodeID, class func(kv.NodeID) int) (probe kv.NodeID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -222,11 +214,11 @@ func (l *Latencies) estimateOf(id kv.NodeID) *estimate {
 	return e
 }
 
-// Budget is a token bucket filled by calls, not by time: each call earns a
-// twentieth of a hedge or probe, so that these stay within 5% of replica calls.
-// Safe for concurrent use.
+// Budget is a token bucket that calls fill instead of time. Each call earns a twentieth of a hedge or probe, so these
+// stay within 5% of the calls to replicas. It is safe for concurrent use.
 type Budget struct{ calls atomic.Int64 }
 
+// CallsPerHedge is the price of one hedge, and BudgetBurst is how many hedges a full [Budget] holds.
 const (
 	CallsPerHedge = 20
 	BudgetBurst   = 100
@@ -238,6 +230,7 @@ func newBudget() *Budget {
 	return b
 }
 
+// Earn credits the budget for calls to replicas.
 func (b *Budget) Earn(calls int) {
 	for {
 		had := b.calls.Load()
@@ -248,7 +241,7 @@ func (b *Budget) Earn(calls int) {
 	}
 }
 
-// Spend reports whether there is enough for so many hedges, and takes it.
+// Spend takes the price of some hedges from the budget. It returns false if the budget is too low.
 func (b *Budget) Spend(hedges int) bool {
 	for {
 		had, price := b.calls.Load(), int64(hedges)*CallsPerHedge
@@ -261,21 +254,21 @@ func (b *Budget) Spend(hedges int) bool {
 	}
 }
 
-// zones says which members are in another zone than this node, under one view, and which
-// ones are new. Members without a zone share one.
+// zones records, for one view, which members are new or in another zone than this node. Members without a zone count as
+// one zone.
 type zones struct {
 	view  uint64 // its digest
 	class map[kv.NodeID]int
 }
 
-// Locality is where this node stands among the others.
+// Locality classifies other nodes by their distance from this one.
 type Locality struct {
 	*Pool
 
 	zones *zones
 }
 
-// Locality returns this node's place under a view.
+// Locality returns the classification of nodes under a view.
 func (c *Pool) Locality(v ring.View) Locality {
 	if z := c.zones.Load(); z != nil && z.view == v.Digest() {
 		return Locality{c, z}
@@ -295,7 +288,7 @@ func (c *Pool) Locality(v ring.View) Locality {
 	return Locality{c, z}
 }
 
-// Class puts this node first, and those that seem dead last.
+// Class returns the class of a node, for [Latencies.Sort].
 func (p Locality) Class(id kv.NodeID) int {
 	switch {
 	case id == p.Self:
@@ -306,8 +299,8 @@ func (p Locality) Class(id kv.NodeID) int {
 	return cmp.Or(p.zones.class[id], classNear)
 }
 
-// ReadOrder lists the owners as they are best asked: this node, then the fastest,
-// those of its zone preferred; those that seem dead come last.
+// ReadOrder returns the replicas in the order in which a read tries them: this node, and then the fastest, preferring
+// this node's zone. Replicas that seem dead come last.
 func (c *Pool) ReadOrder(p quorum.Plan, here Locality) []kv.NodeID {
 	owners := slices.DeleteFunc(p.Owners(max(p.N, p.MaxN)), p.IsDown)
 	c.Latencies.Sort(owners, here.Class)
@@ -330,7 +323,6 @@ func (c *Pool) DeferEarlierOwners(p quorum.Plan, order []kv.NodeID) {
 	}
 }
 
-// PeerLatencies returns the 98th percentile of the time that each node takes to
-// answer a read, as this node believes it to be: at least 10 microseconds and at
-// most 100 milliseconds.
+// PeerLatencies returns this node's estimate of the 98th percentile of each node's read latency. The estimates lie
+// between 10 microseconds and 100 milliseconds.
 func (c *Pool) PeerLatencies() map[kv.NodeID]time.Duration { return c.Latencies.snapshot() }

@@ -31,8 +31,8 @@ const (
 	AvoidTime = 5 * time.Second
 )
 
-// TickCredit returns how much of a node's silence a tick counts that took the given time. A late tick shows that this
-// node lacks processor time. The other node probably does too, and its reply may be waiting here unread.
+// TickCredit returns how much silence is counted for a tick that took the given time. A late tick shows that this node
+// lacks processor time. The other node probably does too, and its reply may be waiting here unread.
 func TickCredit(took time.Duration) time.Duration {
 	return min(max(2*tickInterval-took, tickInterval/4), tickInterval)
 }
@@ -109,8 +109,8 @@ func (l *liveness) noteProbe(progress uint64, err error) {
 	}
 }
 
-// A monitor watches one node for all requests that have waited for it longer than WatchDelay, so that their number adds
-// no probes and no timers. It probes another node. Of this node, it watches the store.
+// Monitor watches one node for all requests that have waited for it longer than WatchDelay, so that more requests add
+// no probes and no timers. It probes a remote node. For this node, it watches the store.
 type Monitor struct {
 	node   kv.NodeID
 	Failed chan struct{} // closed when the node is given up
@@ -217,6 +217,7 @@ func (c *Pool) DiskHangs() bool {
 	return shunned && c.Local.Stalled() >= WatchDelay
 }
 
+// HomeDelay returns how long a request waits for its home before a [Monitor] takes over.
 func HomeDelay(ctx context.Context) time.Duration {
 	return max(min(WatchDelay, OwnerDelay(ctx)/2), time.Millisecond)
 }
@@ -227,9 +228,8 @@ const LargeStepFlag = 1 << 62
 // HomeDiskTimeout is how far a home's own disk may lag behind a quorum, and how long a new home waits for optional replies.
 const HomeDiskTimeout = 250 * time.Millisecond
 
-// OwnerDelay is how long one owner is waited for alone that runs programs under leases.
-// Programs queue up there, and one that has died leaves a lease behind: the next owner could not
-// begin at once.
+// OwnerDelay returns how long a program waits for a replica that runs it under a lease, before the next replica is
+// tried too. The delay is long because programs queue up, and the next replica would have to wait for the lease anyway.
 func OwnerDelay(ctx context.Context) time.Duration {
 	deadline, ok := ctx.Deadline()
 	if !ok {
@@ -238,12 +238,13 @@ func OwnerDelay(ctx context.Context) time.Duration {
 	return max(time.Until(deadline)/2, time.Millisecond)
 }
 
-// Avoid has an owner that was silent, or whose disk hangs, come last for a while.
+// Avoid moves a node that was silent, or whose disk hangs, to the end of the order of homes for [AvoidTime].
 func (c *Pool) Avoid(id kv.NodeID) { c.avoided.Store(id, time.Now()) }
 
-// StopAvoiding ends the back-off from a node.
+// StopAvoiding undoes [Pool.Avoid].
 func (c *Pool) StopAvoiding(id kv.NodeID) { c.avoided.Delete(id) }
 
+// Avoids reports whether [Pool.Avoid] is still in effect for a node.
 func (c *Pool) Avoids(id kv.NodeID) bool {
 	at, ok := c.avoided.Load(id)
 	if !ok {
@@ -257,14 +258,15 @@ func (c *Pool) Avoids(id kv.NodeID) bool {
 	return false
 }
 
-// AvoidsOwner reports whether an owner of the key comes last because it was silent.
+// AvoidsOwner reports whether any replica of the plan is avoided.
 func (c *Pool) AvoidsOwner(pl quorum.Plan) bool {
 	return slices.ContainsFunc(pl.Owners(pl.N), c.Avoids)
 }
 
-// Away reports whether a node does not seem to be there, so that other owners are asked before it.
+// Away reports whether a node is unreachable or avoided, so that other replicas are tried before it.
 func (c *Pool) Away(id kv.NodeID) bool { return c.IsUnreachable(id) || c.Avoids(id) }
 
+// IsUnreachable reports whether gossip believes another node to be dead, or there is no connection to it.
 func (c *Pool) IsUnreachable(id kv.NodeID) bool {
 	return id != c.Self && (!c.Cluster.Alive(id) || !c.Replicas.Connected(id))
 }

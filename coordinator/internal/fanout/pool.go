@@ -20,17 +20,15 @@ import (
 )
 
 const (
-	// MaxRescueDelay is when a request stops waiting for one node alone and brings
-	// in another, hedging budget or not; see late.
+	// MaxRescueDelay is the upper bound of [RescueDelay].
 	MaxRescueDelay = 400 * time.Millisecond
-	// MaxRestarts bounds how often a request starts again because views differ.
-	// Views only grow, so that two are enough between edits of the layout.
+	// MaxRestarts bounds how often a request restarts because views differ. Views only grow, so two restarts suffice
+	// unless the layout changes again.
 	MaxRestarts = 8
 )
 
-// Config says what a [coordinator.Coordinator] works with. All fields are needed, but for Bucket,
-// Typed, Rows, Large, Runner, Clock, without which it has one of its own, and Repairs, without which replicas
-// that are behind stay so.
+// Config holds the dependencies and settings of a coordinator. Repairs, Bucket, Clock, Typed, Rows, Large and Turn are
+// optional. Without Repairs, stale replicas stay stale.
 type Config struct {
 	Self     kv.NodeID
 	Cluster  message.Cluster
@@ -38,24 +36,23 @@ type Config struct {
 	Local    message.Local
 	Repairs  message.Repairs
 	Defaults Defaults
-	// Bucket returns what is known of a bucket, at once. Its error, a [kv.Error], refuses
-	// a request. Without, no bucket has properties.
+	// Bucket returns the properties of a bucket, and must not block. Its error, a [kv.Error], refuses the request. If
+	// Bucket is nil, no bucket has properties.
 	Bucket func(name string) (bucket.Entry, error)
-	// Clock is the node's hybrid clock: by it values end.
+	// Clock is the node's hybrid clock, which also decides when values expire. If it is nil, the pool creates one.
 	Clock *kv.Clock
-	// Typed returns nil if all members can store items, else what is to be done
-	// first. Nil: they can.
+	// Typed returns nil if all members can store items, and otherwise an error that names the remedy.
 	Typed func(context.Context) error
-	// Rows does so for lists and streams.
+	// Rows is like Typed, for lists and streams.
 	Rows func(context.Context) error
-	// Large does so for what needs release 0.4 on all members: long names, steps of more than [kv.MaxPendingWritesOld]
-	// records, and replies after one round.
+	// Large is like Typed, for features that need release 0.4 on all members: long names, steps of more than
+	// [kv.MaxPendingWritesOld] records, and replies after one round.
 	Large func(context.Context) error
-	// Now returns the time of day, by which write ids are issued.
+	// Now returns the wall-clock time, which goes into write ids.
 	Now    func() time.Time
 	Random func() uint64
-	// Turn, if set, is called by each request whose turn at its home has come, with its place among
-	// all. Simulations have it wait, since several turns may come at one moment.
+	// Turn is called whenever a request resumes at its home, with the request's position in the order of arrival. A
+	// simulation uses it to order requests that resume at the same moment.
 	Turn func(place uint64)
 	Log  *zap.Logger
 }
@@ -95,8 +92,7 @@ func NewPool(cfg Config) *Pool {
 	return &Pool{Config: cfg, Latencies: newLatencies(), HedgeBudget: newBudget(), crew: crew.New(), Lifetime: base, stop: stop}
 }
 
-// Close cancels all calls under way and waits until they have ended. Requests
-// that come later are refused.
+// Close cancels all calls in flight and waits until they have ended. Later requests are refused.
 func (c *Pool) Close() {
 	c.closing.Lock()
 	c.closed = true
@@ -106,8 +102,8 @@ func (c *Pool) Close() {
 	c.crew.Close()
 }
 
-// BeginWork registers work that Close must wait for. The work calls c.running.Done when it ends.
-// After Close, begin returns false and registers nothing.
+// BeginWork registers work that Close must wait for. The caller calls [Pool.EndWork] when the work ends. After Close,
+// BeginWork returns false and registers nothing.
 func (c *Pool) BeginWork() bool {
 	c.closing.RLock()
 	defer c.closing.RUnlock()
@@ -117,13 +113,13 @@ func (c *Pool) BeginWork() bool {
 	return !c.closed
 }
 
-// EndWork ends the work that begin has registered.
+// EndWork ends work that [Pool.BeginWork] has registered.
 func (c *Pool) EndWork() { c.running.Done() }
 
 // Resume runs fn in a goroutine, even during Close. The work must already be registered.
 func (c *Pool) Resume(fn func()) { c.crew.Do(fn) }
 
-// Spawn runs fn in a goroutine that Close waits for, unless that has begun.
+// Spawn runs fn in a goroutine that Close waits for. After Close, it returns false and does not run fn.
 func (c *Pool) Spawn(fn func()) bool {
 	if !c.BeginWork() {
 		return false
@@ -135,7 +131,7 @@ func (c *Pool) Spawn(fn func()) bool {
 	return true
 }
 
-// AcquireTimer returns a timer that fires after d. It goes back with recycle.
+// AcquireTimer returns a timer that fires after d. The caller passes it to [Pool.ReleaseTimer].
 func (c *Pool) AcquireTimer(d time.Duration) *time.Timer {
 	if t, ok := c.timers.Get().(*time.Timer); ok {
 		t.Reset(d)
@@ -144,12 +140,13 @@ func (c *Pool) AcquireTimer(d time.Duration) *time.Timer {
 	return time.NewTimer(d)
 }
 
+// ReleaseTimer stops a timer and keeps it for reuse.
 func (c *Pool) ReleaseTimer(t *time.Timer) {
-	t.Stop() // nothing is left in its channel then
+	t.Stop() // this also empties its channel
 	c.timers.Put(t)
 }
 
-// Sleep waits for d. Its error is that of ctx, if that ends before.
+// Sleep waits for d. If ctx ends first, it returns the error of ctx.
 func (c *Pool) Sleep(ctx context.Context, d time.Duration) error {
 	timer := c.AcquireTimer(d)
 	defer c.ReleaseTimer(timer)
@@ -161,11 +158,10 @@ func (c *Pool) Sleep(ctx context.Context, d time.Duration) error {
 	}
 }
 
-// WithTimeout bounds a request by its timeout and by the life of the coordinator.
+// WithTimeout returns a context that ends with ctx, after the timeout, or on Close.
 //
-// The context makes its timer when Done is first called. So a request waits for answers and
-// for its own timer first, and calls Done only when that timer has fired: by then nearly all
-// requests have ended.
+// The context allocates its timer when Done is first called. A request therefore waits for replies and for its own
+// pooled timer first, and calls Done only after that timer has fired. By then nearly all requests have ended.
 func (c *Pool) WithTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	at := time.Now().Add(timeout)
 	if sooner, ok := ctx.Deadline(); ok && sooner.Before(at) {
@@ -175,14 +171,15 @@ func (c *Pool) WithTimeout(ctx context.Context, timeout time.Duration) (context.
 	return within, within.End
 }
 
+// ErrClosed is the error of a call that was not started because the pool is closed.
 var ErrClosed = errors.New("the node is shutting down")
 
-// Counters of a coordinator since its start.
+// Counters holds the live values of [Stats].
 type Counters struct {
 	Hedges, Probes, Rescues, Forwards, restarts, Behind, unreached, ManySiblings, Homes atomic.Uint64
 }
 
-// Stats counts since the start of the coordinator.
+// Stats counts events since the coordinator was started.
 type Stats struct {
 	Hedges    uint64 // replicas asked because another was late, within the budget
 	Probes    uint64 // nodes asked to see whether they are still slow, within the budget
@@ -210,8 +207,8 @@ func (c *Pool) Stats() Stats {
 	}
 }
 
-// RescueDelay is when a request stops waiting for one node alone. Deadlines are told
-// by the clock of the runtime, not by Config.Now, which may be set or be wrong.
+// RescueDelay returns how long a request waits for one node before it also tries another, regardless of the hedge
+// budget. Deadlines use the runtime's clock, because Config.Now may jump or be wrong.
 func RescueDelay(ctx context.Context) time.Duration {
 	if deadline, ok := ctx.Deadline(); ok {
 		return min(MaxRescueDelay, max(time.Until(deadline)/4, time.Millisecond))
@@ -219,12 +216,12 @@ func RescueDelay(ctx context.Context) time.Duration {
 	return MaxRescueDelay
 }
 
-// ReplicaDelay is late for what is done on behalf of a write that was routed here: it is
-// over before the routing loses patience with this node.
+// ReplicaDelay is a slightly shorter [RescueDelay], for waits on behalf of a forwarded write. It ends before the sender
+// of the write tries another node.
 func ReplicaDelay(ctx context.Context) time.Duration { return RescueDelay(ctx) / 8 * 7 }
 
-// RunWithPlan runs try under the view of the moment, again while replicas turn
-// out to know more.
+// RunWithPlan calls try with the key's plan under the current view. If try returns a replica's newer view, it learns
+// that view and calls try again.
 func (c *Pool) RunWithPlan(ctx context.Context, key kv.Key, n int, try func(quorum.Plan) error) error {
 	for range MaxRestarts {
 		if c.Lifetime.Err() != nil {
@@ -252,12 +249,13 @@ func (c *Pool) RunWithPlan(ctx context.Context, key kv.Key, n int, try func(quor
 	}
 }
 
+// ErrShuttingDown is the error for a request that arrives after Close.
 var ErrShuttingDown = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "this node is shutting down: ask another",
 }
 
-// LearnView merges the view of a replica that refused because it knows more.
+// LearnView merges the view of a replica that has refused a request because it knows newer layouts.
 func (c *Pool) LearnView(stale *message.StaleViewError) error {
 	c.Counters.restarts.Add(1)
 	if err := c.Cluster.Learn(stale.View); err != nil {
@@ -266,7 +264,7 @@ func (c *Pool) LearnView(stale *message.StaleViewError) error {
 	return nil
 }
 
-// CountFailure counts a request that did not reach its count, and returns its error.
+// CountFailure counts err if it is a missed quorum or a timeout, and returns it.
 func (c *Pool) CountFailure(err error) error {
 	if e, ok := errors.AsType[*kv.Error](err); ok && (e.Code == kv.CodeQuorumUnreached || e.Code == kv.CodeTimeout) {
 		c.Counters.unreached.Add(1)
@@ -274,6 +272,7 @@ func (c *Pool) CountFailure(err error) error {
 	return err
 }
 
+// NewActor returns a random actor, which is never zero.
 func (c *Pool) NewActor() vclock.Actor {
 	for {
 		if a := vclock.Actor(c.Random()); a != 0 {
@@ -282,7 +281,7 @@ func (c *Pool) NewActor() vclock.Actor {
 	}
 }
 
-// StampAfter returns a time later than all that is in the records.
+// StampAfter returns a hybrid time that is later than every stamp in the records.
 func (c *Pool) StampAfter(records []kv.Record) kv.HLC {
 	for _, r := range records {
 		c.Clock.Hear(r.LatestStamp())
@@ -290,7 +289,7 @@ func (c *Pool) StampAfter(records []kv.Record) kv.HLC {
 	return c.Clock.Stamp()
 }
 
-// Sampling samples requests, to tell what they would have got with another n, r or w.
+// Sampling holds the samples from which the node estimates what requests would have got with another n, r or w.
 type Sampling struct {
 	Reads, Writes whatif.Sampler
 	Ledger        whatif.Ledger
@@ -299,13 +298,14 @@ type Sampling struct {
 // WhatIf returns the counts of this node's samples, by bucket.
 func (c *Pool) WhatIf(p whatif.Period) whatif.Buckets { return c.Sampling.Ledger.Buckets(p, c.Now()) }
 
-// noRepairs is where nothing is repaired.
+// noRepairs ignores all reports of stale replicas.
 type noRepairs struct{}
 
 func (noRepairs) Missed(kv.NodeID, uint16, kv.Key) {}
 
 func (noRepairs) Behind(kv.Key, int) {}
 
+// The errors of a request that waits for its key.
 var (
 	ErrQueueFull = &kv.Error{
 		Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,

@@ -12,14 +12,14 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Defaults apply where a request chooses nothing.
+// Defaults are the settings of requests that choose none.
 type Defaults struct {
 	N       int
 	R, W    quorum.Count
 	Timeout time.Duration
 }
 
-// BucketOf returns what is known of the bucket of a key.
+// BucketOf returns the properties of a key's bucket.
 func (c *Pool) BucketOf(key kv.Key) (bucket.Entry, error) {
 	if c.Bucket == nil {
 		return bucket.Entry{}, nil
@@ -27,8 +27,8 @@ func (c *Pool) BucketOf(key kv.Key) (bucket.Entry, error) {
 	return c.Bucket(key.Bucket)
 }
 
-// CheckBucket says what is wrong with properties, and whether reads see what was written
-// before where both choose nothing else: r + w > n.
+// CheckBucket validates the properties of a bucket. strict reports whether r + w > n holds for requests that choose
+// neither, so that reads see earlier writes.
 func (d Defaults) CheckBucket(p bucket.Properties) (strict bool, err error) {
 	n := cmp.Or(p.N, d.N)
 	r, err := parseBucketCount("r", p.R, n, d.R)
@@ -51,7 +51,7 @@ func (d Defaults) CheckBucket(p bucket.Properties) (strict bool, err error) {
 	return r.Overlaps(w, n), nil
 }
 
-// CheckHome refuses properties with which no owner could decide alone about a key.
+// CheckHome refuses properties that are unsafe in a bucket with homes, where any two write quorums must overlap.
 func (d Defaults) CheckHome(p bucket.Properties) error {
 	n := cmp.Or(p.N, d.N)
 	w, err := parseBucketCount("w", p.W, n, d.W)
@@ -61,7 +61,7 @@ func (d Defaults) CheckHome(p bucket.Properties) error {
 	return err
 }
 
-// parseBucketCount reads a count of a bucket, in which n may be the cluster's.
+// parseBucketCount parses and validates a bucket's r or w. Empty text stands for the cluster's default.
 func parseBucketCount(what, text string, n int, otherwise quorum.Count) (quorum.Count, error) {
 	if text == "" {
 		return cmp.Or(otherwise, quorum.Quorum), nil
@@ -76,7 +76,7 @@ func parseBucketCount(what, text string, n int, otherwise quorum.Count) (quorum.
 	return c, nil
 }
 
-// resolveCount is how many replicas answer: what a request asks for, else its bucket, else the
+// resolveCount returns the r or w of a request: its own choice, or else that of its bucket, or else that of the
 // cluster.
 func (c *Pool) resolveCount(asked quorum.Count, ofBucket string, otherwise quorum.Count) (quorum.Count, error) {
 	if asked == (quorum.Count{}) && ofBucket != "" {
@@ -92,8 +92,8 @@ func (c *Pool) resolveCount(asked quorum.Count, ofBucket string, otherwise quoru
 	return c.bindZone(cmp.Or(asked, otherwise, quorum.Quorum)), nil
 }
 
-// ResolveOptions checks a request at the door and fills in defaults, so that what is
-// forwarded means the same on nodes with other defaults.
+// ResolveOptions validates a request's key and options, and fills in the defaults. A forwarded request then means the
+// same on nodes with other defaults.
 func (c *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, error) {
 	if err := key.Validate(); err != nil {
 		return o, message.BadRequest("%v", err)
@@ -123,8 +123,8 @@ func (c *Pool) ResolveOptions(key kv.Key, o message.Options) (message.Options, e
 	return o, nil
 }
 
-// bindZone returns c for this node's zone, if it is a local quorum: whoever may
-// coordinate the request is asked for the same.
+// bindZone binds a local quorum to this node's zone, so that it means the same on whichever node coordinates the
+// request.
 func (c *Pool) bindZone(count quorum.Count) quorum.Count {
 	if count == quorum.LocalQuorum {
 		self, _ := c.Cluster.View().Member(c.Self)
@@ -133,7 +133,7 @@ func (c *Pool) bindZone(count quorum.Count) quorum.Count {
 	return count
 }
 
-// CheckItemSupport returns nil if all members know what items are.
+// CheckItemSupport returns nil if all members can store items.
 func (c *Pool) CheckItemSupport(ctx context.Context) error {
 	if c.Typed == nil {
 		return nil

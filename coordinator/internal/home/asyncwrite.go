@@ -13,11 +13,11 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 )
 
-// Two of three edits come to their home from another node. One of only a log record needs no goroutine there: the read loop of
-// the connection submits the edit, and the acknowledgement that completes the quorum sends the answer. A goroutine takes
-// over as soon as anything fails, is late, or needs a second round.
-
 // asyncWrite is an edit at its home for which no goroutine waits.
+//
+// Two of three edits reach their home from another node. If such an edit changes only a log record, the connection's
+// read loop submits it, and the acknowledgement that completes the quorum sends the reply. A goroutine takes over as
+// soon as anything fails, is late, or needs a second round.
 type asyncWrite struct {
 	decision
 
@@ -27,11 +27,11 @@ type asyncWrite struct {
 	write   write.Replication
 	timer   *time.Timer
 	begun   time.Time
-	claimed atomic.Bool // by the one who ends the edit
+	claimed atomic.Bool // set by whoever finishes the edit
 }
 
-// ForwardedNow begins a write that another node has handed to this one, and does not wait: done is called once, on any
-// goroutine. If ForwardedNow returns false, it has done nothing, and the write is for [Sequencer.Forwarded].
+// ForwardedNow starts a write that another node has forwarded, and does not wait. It calls done once, on any goroutine.
+// If it returns false, it has done nothing, and the caller must use [Sequencer.Forwarded].
 func (c *Sequencer) ForwardedNow(ctx context.Context, req message.ForwardRequest, done func(message.PutDone, error)) bool {
 	if req.Trip == nil || len(req.Put.Ops) != 1 || req.Put.Ops[0].Item.Kind != 0 || req.Put.Key != req.Put.Key.Log() {
 		return false
@@ -64,13 +64,13 @@ func (c *Sequencer) ForwardedNow(ctx context.Context, req message.ForwardRequest
 	return true
 }
 
-// isFirstOwner reports whether this node is the home of the key while all owners are there.
+// isFirstOwner reports whether this node is the key's home as long as all replicas are up.
 func (c *Sequencer) isFirstOwner(pl quorum.Plan) bool {
 	owners := pl.View.Owners(pl.Partition, pl.N)
 	return len(owners) > 0 && owners[0] == c.Self && !pl.IsDown(c.Self) && !c.Avoids(c.Self)
 }
 
-// tryLock takes a place at the key, if this node is its home already and nothing is to be waited for.
+// tryLock takes a shared lock on the key. It fails if this node is not the home yet, or would have to wait.
 func (u *asyncWrite) tryLock() (ok bool) {
 	if u.locks, ok = u.homes.tryLock(u.key); !ok {
 		return false
@@ -84,7 +84,7 @@ func (u *asyncWrite) tryLock() (ok bool) {
 	return true
 }
 
-// onProgress is called, on any goroutine, when enough owners may have answered or one has failed. It must not wait.
+// onProgress is called, on any goroutine, when enough replicas may have replied or one has failed. It must not block.
 func (u *asyncWrite) onProgress() {
 	s := &u.write
 	ended, err := s.CommitResult()
@@ -99,7 +99,7 @@ func (u *asyncWrite) onProgress() {
 	u.Resume(u.awaitInGoroutine)
 }
 
-// awaitInGoroutine waits for the edit, as the goroutine of a request does.
+// awaitInGoroutine waits for the edit in the same way as an ordinary request.
 func (u *asyncWrite) awaitInGoroutine() {
 	u.write.Waited = time.Since(u.begun)
 	switch err := u.write.AwaitDot(); {
@@ -112,7 +112,7 @@ func (u *asyncWrite) awaitInGoroutine() {
 	}
 }
 
-// finish answers, or has the edit begin again if it has done nothing.
+// finish sends the reply. If the edit has done nothing and can be retried, it starts again on the ordinary path.
 func (u *asyncWrite) finish(done message.PutDone, err error) {
 	defer u.EndWork()
 	err = u.handleError(err)

@@ -13,39 +13,41 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// homeCall is a request on its way to the one owner of a key that does it. All nodes ask the same
-// one first. The next is asked if one does nothing, is lost on the way, or is silent for long.
-// The first may have done it all the same. So an owner stores its answer with the changes, under the
-// id of the request, and the next owner looks for that answer before it does anything.
+// homeCall sends a request to the one replica that is to execute it, and fails over to the next.
+//
+// All nodes try the replicas in the same order. They move on if a replica refuses, is disconnected, or stays silent.
+// That replica may have executed the request all the same. Therefore a replica stores its reply with the changes, under
+// the request's id, and the next replica looks for that reply before it does anything.
 type homeCall[T any] struct {
 	*Sequencer
 
-	id      kv.WriteID // the same at all owners; without a home, zero while this node alone was asked
+	id      kv.WriteID // the same for all attempts; without homes, zero until another node is tried
 	delay   func(context.Context) time.Duration
-	isFirst bool // the client has given the id, and says that this is its first attempt
-	home    bool // the owner decides as the home of the key
-	// send asks an owner. It waits only if the owner is this node.
+	isFirst bool // the client chose the id, and says that this is its first attempt
+	home    bool // the bucket has homes
+	// send starts an attempt at a replica. It blocks only if the replica is this node.
 	send func(ctx context.Context, pl quorum.Plan, to kv.NodeID, id kv.WriteID, t message.Trip, done func(T, error))
-	// sendNow is do at this node if that need not wait, and reports whether it has begun. Nil: it always may wait.
+	// sendNow starts an attempt at this node if that is possible without blocking, and reports whether it did. It may
+	// be nil.
 	sendNow func(ctx context.Context, pl quorum.Plan, id kv.WriteID, t message.Trip, done func(T, error)) bool
 
-	started  bool   // begin has asked the first owner, and nobody waits yet
-	view     uint64 // the digest of the view under which owners are asked
-	issued   bool   // the id is of this node
-	owners   []kv.NodeID
+	started  bool        // begin has sent the first attempt, and run has not been called yet
+	view     uint64      // the digest of the view under which the attempts are made
+	issued   bool        // this node chose the id
+	owners   []kv.NodeID // the replicas that this round has not tried yet
 	attempts []attemptState[T]
 	calls    *fanout.Calls[int, T]
-	latest   int   // the try that the request waits for
-	first    int   // of the tries, since the owners were last asked from the beginning
-	rounds   int   // in which all owners were asked
-	doubt    bool  // an owner may have done it, or may yet
-	last     error // of an owner that did nothing
+	latest   int   // the index of the attempt that the request waits for
+	first    int   // the index of this round's first attempt
+	rounds   int   // how often all replicas were tried
+	doubt    bool  // a replica may have executed the request, or may yet do so
+	last     error // the error of the latest failed attempt
 
-	monitor *fanout.Monitor // of the latest home, while that is late
+	monitor *fanout.Monitor // watches the latest home while its reply is overdue
 	place   uint64          // see [fanout.Config.Turn]
 }
 
-// attemptState is what became of the request at one owner.
+// attemptState is the state of the request at one replica.
 type attemptState[T any] struct {
 	owner kv.NodeID
 	begun time.Time
@@ -58,13 +60,14 @@ type attemptPhase uint8
 
 const (
 	attemptOpen    attemptPhase = iota
-	attemptNotRun               // the owner did nothing
-	attemptInDoubt              // it may have done it
+	attemptNotRun               // the replica did nothing
+	attemptInDoubt              // the replica may have executed the request
 	attemptReplied
 )
 
-// findFinalReply returns the try whose answer holds; -1: none yet. A home that was deposed meanwhile may
-// have answered what its successor knows nothing of: so the last that may have done it tells.
+// findFinalReply returns the index of the attempt whose reply goes to the client, or -1 if there is none yet. A deposed
+// home may have replied with a result that its successor never saw. With homes, therefore, only the last attempt that
+// may have run counts.
 func findFinalReply[T any](tries []attemptState[T], home bool) int {
 	for i := range slices.Backward(tries) {
 		switch {
@@ -77,9 +80,9 @@ func findFinalReply[T any](tries []attemptState[T], home bool) int {
 	return -1
 }
 
-// begin asks the first owner.
+// begin sends the first attempt.
 func (e *homeCall[T]) begin(ctx context.Context, pl quorum.Plan) {
-	e.doubt = e.doubt || e.openAttempts() > 0 // under an older view
+	e.doubt = e.doubt || e.openAttempts() > 0 // attempts under an older view may still run
 	if e.Turn != nil {
 		e.place = e.homes.arrivals.Add(1)
 	}
@@ -88,7 +91,7 @@ func (e *homeCall[T]) begin(ctx context.Context, pl quorum.Plan) {
 	e.tryNext(ctx, pl)
 }
 
-// run has owners do the request, one after the other, until there is an answer.
+// run tries the replicas one after the other until it has a final reply.
 func (e *homeCall[T]) run(ctx context.Context, pl quorum.Plan) (none T, err error) {
 	patience, waited := e.delay(ctx), time.Duration(0)
 	begun := e.started && e.view == pl.View.Digest() && len(e.attempts) > 0
@@ -131,7 +134,7 @@ func (e *homeCall[T]) awaitTurn() {
 	}
 }
 
-// isWaiting reports whether a reply is worth waiting for. Of homes, only the latest is: those before it were given up.
+// isWaiting reports whether an outstanding reply can still be used. With homes, only that of the latest attempt can.
 func (e *homeCall[T]) isWaiting() bool {
 	return e.openAttempts() > 0 && (!e.home || e.attempts[e.latest].state == attemptOpen)
 }
@@ -158,16 +161,16 @@ func (e *homeCall[T]) stopWatching(served bool) {
 	e.monitor = nil
 }
 
-// tryAnother asks the next owner, in this round or another, and reports whether there is one.
+// tryAnother tries the next replica, in this round or a new one. It returns false if none is left.
 func (e *homeCall[T]) tryAnother(ctx context.Context, pl quorum.Plan, timer *time.Timer, patience time.Duration) bool {
 	if e.tryNext(ctx, pl); !e.isWaiting() && !e.beginRound(ctx, pl) {
 		return false
 	}
-	timer.Reset(patience) // it may have expired during the last try or the pause: the new try would be late at once
+	timer.Reset(patience) // it may have fired meanwhile, which would make the new attempt overdue immediately
 	return true
 }
 
-// exhaustedError is the error of an errand that no owner has answered.
+// exhaustedError returns the error for a request that no replica has executed.
 func (e *homeCall[T]) exhaustedError(ctx context.Context) error {
 	if ours, ok := errors.AsType[*kv.Error](e.last); ok {
 		return ours
@@ -179,14 +182,14 @@ func (e *homeCall[T]) exhaustedError(ctx context.Context) error {
 }
 
 const (
-	// maxRounds is how often all owners are asked: one takes the place of another as the home, which may
-	// come back while they are asked in turn. Between two rounds there is a pause. An errand in doubt goes on
-	// until its deadline: a queue that is answered "unknown" loses a job or does it twice.
+	// maxRounds is how often all replicas are tried, with a pause between rounds. One round is not enough, because the
+	// home may change during it. A request whose outcome is in doubt continues until its deadline: a queue client that
+	// gets an unknown outcome loses a job or runs it twice.
 	maxRounds  = 4
 	roundPause = 50 * time.Millisecond
 )
 
-// beginRound begins another round, and reports whether there is one.
+// beginRound pauses and then starts again at the first replica. It returns false if the request must give up instead.
 func (e *homeCall[T]) beginRound(ctx context.Context, pl quorum.Plan) bool {
 	here := len(slices.DeleteFunc(pl.Owners(pl.N), e.IsUnreachable))
 	if e.rounds++; !e.home || e.rounds >= maxRounds && !e.doubt || here < quorum.Quorum.Of(pl.N) {
@@ -210,7 +213,7 @@ func (e *homeCall[T]) openAttempts() int {
 	return e.calls.Open
 }
 
-// recordOutcome notes what became of a try.
+// recordOutcome classifies the result of an attempt.
 func (e *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	t := &e.attempts[a.From]
 	t.got, t.err = a.Value, a.Err
@@ -224,7 +227,7 @@ func (e *homeCall[T]) recordOutcome(pl quorum.Plan, a fanout.Outcome[int, T]) {
 		if told && ours.Code == kv.CodeOverloaded && !busy {
 			e.Avoid(t.owner)
 		}
-	case e.id.IsZero(), e.home && told && ours.Code == kv.CodeWriteIDExpired: // no other owner can tell more
+	case e.id.IsZero(), e.home && told && ours.Code == kv.CodeWriteIDExpired: // no other replica knows more
 		t.state = attemptReplied
 	default:
 		t.state, e.doubt, e.last = attemptInDoubt, true, pl.WithNodeName(t.owner, a.Err)
@@ -246,11 +249,12 @@ func (e *homeCall[T]) receive(pl quorum.Plan, a fanout.Outcome[int, T]) {
 	e.yieldToRival(pl, a.Err)
 }
 
-// endRound has the request begin at the first owner again, after a pause. The next owner would depose the home.
+// endRound skips the remaining replicas, so that the request returns to the first one after a pause. Trying the next
+// replica would depose the home.
 func (e *homeCall[T]) endRound() { e.owners, e.first = nil, len(e.attempts) }
 
-// yieldToRival has the request begin at the first owner again if its home has met a rival. The next owner would take a new
-// number, and depose the rival in turn: under load that never ends.
+// yieldToRival ends the round if err says that the home has met a rival. The next replica would start a new epoch and
+// depose the rival in turn, and under load that would never end.
 func (e *homeCall[T]) yieldToRival(pl quorum.Plan, err error) {
 	if !metRival(err) {
 		return
@@ -269,7 +273,7 @@ func metRival(err error) bool {
 	return ours && strings.HasPrefix(e.Message, rivalsPrefix)
 }
 
-// markInDoubt returns the error of the errand: its outcome is unknown if an owner may have done it.
+// markInDoubt changes the outcome of err to unknown if a replica may have executed the request.
 func (e *homeCall[T]) markInDoubt(err error) error {
 	ours, told := errors.AsType[*kv.Error](err)
 	if !told || ours.Outcome != kv.NotApplied || !e.doubt && e.openAttempts() == 0 {
@@ -281,7 +285,8 @@ func (e *homeCall[T]) markInDoubt(err error) error {
 	return &unknown
 }
 
-// tryNext asks the next owner, if one is left. If that owner still has the request from an earlier round, next waits for it again.
+// tryNext sends the request to the next replica, if one is left. If that replica still has an attempt from an earlier
+// round, the request waits for that attempt instead.
 func (e *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 	if len(e.owners) == 0 || ctx.Err() != nil {
 		return
@@ -292,7 +297,7 @@ func (e *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 	if e.latest >= 0 {
 		return
 	}
-	clients := !e.id.IsZero() && !e.issued && !e.isFirst // who may have sent it to other nodes before
+	clients := !e.id.IsZero() && !e.issued && !e.isFirst // the client may have sent it to other nodes before
 	if (to != e.Self || e.home) && e.id.IsZero() {
 		e.id, e.issued = e.ids.next(e.Now()), true
 	}
@@ -303,9 +308,9 @@ func (e *homeCall[T]) tryNext(ctx context.Context, pl quorum.Plan) {
 	e.sendAttempt(ctx, pl, to, t)
 }
 
-// sendAttempt begins the last try.
+// sendAttempt sends the attempt that was added last.
 func (e *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.NodeID, t message.Trip) {
-	waits := e.home && e.openAttempts() == 0 && !e.started // a home has patience with itself
+	waits := e.home && e.openAttempts() == 0 && !e.started // a home does not fail over from itself
 	id, do, done := e.id, e.send, e.calls.Expect(len(e.attempts)-1)
 	switch {
 	case to != e.Self || waits:
@@ -317,15 +322,15 @@ func (e *homeCall[T]) sendAttempt(ctx context.Context, pl quorum.Plan, to kv.Nod
 	}
 }
 
-// releaseID lets records drop the answer to the request.
+// releaseID marks the request as ended, so that records may drop its stored reply.
 func (e *homeCall[T]) releaseID() {
 	if e.issued {
 		e.ids.end(e.id)
 	}
 }
 
-// chooseHome returns who is to do a request that has come to this node as the home of its key: an
-// owner before it that this node reaches, unless the sender has tried that one.
+// chooseHome returns the node that is to execute a request which another node has sent here. That is an earlier replica
+// if this node can reach one and the sender has not tried it, and otherwise this node.
 func (c *Sequencer) chooseHome(pl quorum.Plan, t *message.Trip) kv.NodeID {
 	if first := c.homeOrder(pl); !t.Anyway && len(first) > 0 {
 		t.Anyway = true
@@ -334,8 +339,8 @@ func (c *Sequencer) chooseHome(pl quorum.Plan, t *message.Trip) kv.NodeID {
 	return c.Self
 }
 
-// homeOrder lists the owners: in the order of the layout, so that requests meet at one, but those
-// first that seem to be there.
+// homeOrder returns the replicas in the order in which they are tried as the home. It is the layout's order, so that
+// all nodes choose the same one, except that replicas which seem to be down come last.
 func (c *Sequencer) homeOrder(pl quorum.Plan) []kv.NodeID {
 	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsDown)
 	last := func(id kv.NodeID) int {
@@ -348,7 +353,7 @@ func (c *Sequencer) homeOrder(pl quorum.Plan) []kv.NodeID {
 	return owners
 }
 
-// reachesEarlierOwner reports whether an owner before this node in the layout's order can be reached.
+// reachesEarlierOwner reports whether this node can reach a replica that precedes it in the layout.
 func (c *Sequencer) reachesEarlierOwner(pl quorum.Plan) bool {
 	for _, id := range pl.Owners(pl.N) {
 		if !pl.IsDown(id) && !c.IsUnreachable(id) {
@@ -358,7 +363,7 @@ func (c *Sequencer) reachesEarlierOwner(pl quorum.Plan) bool {
 	return false
 }
 
-// HomeOf returns the owner that is asked first about a key that has a home; 0: there is none.
+// HomeOf returns the replica that this node tries first as the home of a key, or 0 if there is none.
 func (c *Sequencer) HomeOf(key kv.Key) kv.NodeID {
 	b, err := c.BucketOf(key)
 	if err != nil {

@@ -16,11 +16,8 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// This file has a home catch up: it merges a key's records from a quorum into its own store, and writes back those that differ.
-// The records keep their versions, as they do in any repair.
-
-// catchUp has this node hold all that a quorum holds of the key. It reports whether that may be more
-// than before.
+// catchUp merges the key's records from a quorum into this node's store, and writes back those that differ. The records
+// keep their versions, as in any repair. It reports whether this node may hold more than before.
 func (d *decision) catchUp(ctx context.Context) (more bool, err error) {
 	if running := d.homes.catchUps.find(d.catchUpID()); running != nil {
 		return true, running.wait(ctx, d)
@@ -41,8 +38,8 @@ func (d *decision) catchUp(ctx context.Context) (more bool, err error) {
 }
 
 // A catchUp copies the records of one key on which the replicas differ. For a large collection that takes longer than a
-// request may wait, so it runs in a goroutine of the coordinator, and every request for the key waits for the same one.
-// It needs no turn at the key, because it does only what a repair may do at any time.
+// request may wait, so it runs in a background goroutine, and every request for the key waits for the same one. It
+// needs no lock on the key, because it does only what a repair may do at any time.
 type catchUp struct {
 	done chan struct{} // closed once err is set
 	err  error
@@ -136,7 +133,7 @@ func (d *decision) readPage(ctx context.Context, under *message.Under) (read.Res
 	return d.readQuorum(ctx, under)
 }
 
-// copyKey copies the key's own record, and the items of some kinds on which replicas differ: from then on a quorum has them.
+// copyKey copies the key's own record, and those items of the given kinds on which replicas differ, to a quorum.
 func (d *decision) copyKey(ctx context.Context, kinds []kv.ItemKind) error {
 	if err := d.copyRecords(ctx, nil); err != nil {
 		return err
@@ -156,8 +153,8 @@ func (d *decision) copyKey(ctx context.Context, kinds []kv.ItemKind) error {
 	return nil
 }
 
-// copyRecent takes the items of a kind that owners have stored last, and reports whether the owners then hold the same.
-// To read all items of a long queue would stop it for seconds.
+// copyRecent copies the items of a kind that the replicas have stored most recently, and reports whether a quorum then
+// holds the same items. Reading all items of a long queue would block it for seconds.
 func (d *decision) copyRecent(ctx context.Context, kind kv.ItemKind) (alike bool, err error) {
 	found, err := d.readPage(ctx, &message.Under{Ranges: []message.Range{{Kind: kind, Limit: message.MaxItems}}, Recent: true})
 	if err != nil {
@@ -184,10 +181,10 @@ func (d *decision) copyRecent(ctx context.Context, kind kv.ItemKind) (alike bool
 	return err == nil && quorumMatches(&found, d.Self), err
 }
 
-// recentAtOnce keeps an answer below some MiB.
+// recentAtOnce bounds the items of one read, which keeps the reply below a few MiB.
 const recentAtOnce = message.MaxOps / 2
 
-// copyDiffering stores again those of the items on which the owners differ. of returns the findings on each.
+// copyDiffering copies those of the items on which the replicas differ. of returns the read result for the i-th item.
 func (d *decision) copyDiffering(ctx context.Context, found *read.Result, items []message.Item, of func(i int) read.Result) error {
 	var unlike []message.Item
 	size := 0
@@ -205,7 +202,7 @@ func (d *decision) copyDiffering(ctx context.Context, found *read.Result, items 
 	return nil
 }
 
-// eachPage calls do with what a quorum holds of the items of a kind, page by page.
+// eachPage reads the items of a kind from a quorum, and calls do for each page.
 func (d *decision) eachPage(ctx context.Context, kind kv.ItemKind, do func(found *read.Result, names []string) error) error {
 	for from, more := "", true; more; {
 		found, err := d.readPage(ctx, &message.Under{Ranges: []message.Range{{Kind: kind, From: from, Limit: message.MaxOps}}})
@@ -254,7 +251,7 @@ func (d *decision) copyRecords(ctx context.Context, items []message.Item) error 
 	return d.awaitLocalCommit(s)
 }
 
-// differingKinds lists the kinds of whose items the owners do not hold the same.
+// differingKinds returns the kinds of items on which the replicas differ.
 func differingKinds(f *read.Result) (kinds []kv.ItemKind) {
 	for i, sum := range f.ItemSums() {
 		if !sum.Known {
@@ -264,7 +261,7 @@ func differingKinds(f *read.Result) (kinds []kv.ItemKind) {
 	return kinds
 }
 
-// quorumMatches reports whether a quorum holds the same items as a node, of the one kind that was counted.
+// quorumMatches reports whether a quorum holds the same items as the node id. f must have counted exactly one kind.
 func quorumMatches(f *read.Result, id kv.NodeID) bool {
 	counted := func(r read.Reply) bool {
 		return r.Err == nil && r.Standing && r.Under != nil && len(r.Under.Counts) == 1 && r.Under.Counts[0].Known
@@ -279,7 +276,7 @@ func quorumMatches(f *read.Result, id kv.NodeID) bool {
 	return t.Progress() == quorum.Reached
 }
 
-// resultOfItem returns the findings on an item of the first range.
+// resultOfItem returns the part of f that concerns one item of its first range.
 func resultOfItem(f *read.Result, name string) read.Result {
 	return f.Project(func(h *message.Found) kv.Record { return h.Pages[0].FindRecord(name) })
 }

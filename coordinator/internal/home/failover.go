@@ -74,8 +74,8 @@ func callHome[T any](ctx context.Context, c *Sequencer, home kv.NodeID, call fun
 	return reply.Value, asBusy(reply.Err)
 }
 
-// busyPrefix begins the message of a home that works, but has no room for a request. Senders go by it. They
-// leave a home that reports any other overload, because that is how a home reports a disk that hangs.
+// busyPrefix starts the error message of a home that works but has no capacity for a request. It is part of the
+// protocol: senders fail over after any other overload error, because that is how a home reports a hanging disk.
 const busyPrefix = "the home of the key is busy"
 
 var errBusyHome = &kv.Error{

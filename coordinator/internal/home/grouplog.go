@@ -23,7 +23,7 @@ type groupLog struct {
 	*Sequencer
 
 	term  *term
-	key   kv.Key        // of the log record
+	key   kv.Key        // the key of the log record
 	woken chan struct{} // holds a token after a step was queued
 	queue []*logStep    // guarded by term.mu
 
@@ -87,8 +87,9 @@ const (
 	lingerTime = 2 * time.Millisecond
 )
 
-// commitStep queues a step, and returns once it is committed and this node has stored its data records. The caller holds its
-// seats until then, so whoever gets a key to itself finds all earlier changes of that key in this node's store.
+// commitStep queues a step, and returns once it is committed and this node has stored its data records. The caller
+// holds its locks until then, so a request that locks a key exclusively finds all earlier changes of that key in this
+// node's store.
 func (d *decision) commitStep(ctx context.Context, s *logStep) error {
 	s.home, s.done = d, make(chan struct{})
 	if !d.enqueue(s) {
@@ -109,7 +110,7 @@ func (d *decision) commitStep(ctx context.Context, s *logStep) error {
 	if !s.drop() {
 		return fanout.ErrQueueTimeout
 	}
-	d.homes.endTerm(d.pl.Partition, d.number) // the seats are released while the step is in flight
+	d.homes.endTerm(d.pl.Partition, d.number) // the locks are released while the step is in flight
 	return &kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown, Message: "the replicas did not store the change in time: read the key"}
 }
 

@@ -8,20 +8,20 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// idSource gives requests their ids, by which an owner knows one that comes again. It also tells which
-// have ended: answers to them need not be kept. It is safe for concurrent use.
+// idSource issues the request ids by which a replica recognizes a retry. It also tracks which requests have ended, so
+// that their replies can be dropped. It is safe for concurrent use.
 type idSource struct {
-	maker uint64 // ends all ids of this run of the node: random
+	maker uint64 // the random suffix of all ids of this process
 
 	mu   sync.Mutex
 	last uint64
 	open []kv.WriteID // sorted
 }
 
-// idsPerMillisecond is how many ids a millisecond has, by the form of a UUID.
+// idsPerMillisecond is how many ids the UUID format leaves room for in one millisecond.
 const idsPerMillisecond = 1 << 12
 
-// next returns an id, later than all before it. The caller ends it.
+// next returns an id that is later than all before it. The caller must pass it to [idSource.end].
 func (i *idSource) next(now time.Time) kv.WriteID {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -39,8 +39,8 @@ func (i *idSource) build(n uint64) kv.WriteID {
 	})
 }
 
-// end says that nobody waits for the request with an id any more. An attempt may still be on its way: records
-// refuse it by [kv.Home.Dropped].
+// end records that nobody waits for a request any more. An attempt may still be in flight: records refuse it by
+// [kv.Home.Dropped].
 func (i *idSource) end(id kv.WriteID) {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -49,7 +49,7 @@ func (i *idSource) end(id kv.WriteID) {
 	}
 }
 
-// oldestOpen returns an id: the requests of this run of the node with earlier ids have ended.
+// oldestOpen returns an id such that all requests of this process with earlier ids have ended.
 func (i *idSource) oldestOpen() kv.WriteID {
 	i.mu.Lock()
 	defer i.mu.Unlock()
@@ -59,14 +59,15 @@ func (i *idSource) oldestOpen() kv.WriteID {
 	return i.build(i.last + 1)
 }
 
-// senders remembers when this node last had a program of each maker of ids. It goes by no other node's clock. The zero
-// senders is ready, and safe for concurrent use.
+// senders records when each sending process last sent a program to this node. It uses only this node's clock. The zero
+// value is ready, and safe for concurrent use.
 type senders struct {
 	mu    sync.Mutex
 	heard map[uint64]time.Time
 }
 
-// maxSenders is far above the runs of nodes whose answers records keep. To forget them all only delays [senders.silentFor].
+// maxSenders is far more than the processes whose replies records keep. Forgetting all of them only delays
+// [senders.silentFor].
 const maxSenders = 1024
 
 func (s *senders) noteRequest(id kv.WriteID) {
@@ -75,7 +76,7 @@ func (s *senders) noteRequest(id kv.WriteID) {
 	s.noteLocked(id)
 }
 
-// noteLocked is called with mu held.
+// noteLocked records a request of the process that issued id. The caller holds mu.
 func (s *senders) noteLocked(id kv.WriteID) {
 	if s.heard == nil || len(s.heard) >= maxSenders {
 		s.heard = make(map[uint64]time.Time)
@@ -83,7 +84,8 @@ func (s *senders) noteLocked(id kv.WriteID) {
 	s.heard[id.Maker()] = time.Now()
 }
 
-// silentFor returns how long the maker of an id has sent nothing, counted at most from the first call.
+// silentFor returns how long the process that issued id has sent nothing. For an unknown process, it counts from this
+// call.
 func (s *senders) silentFor(id kv.WriteID) time.Duration {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -9,32 +9,33 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// keyLock is of the requests at one key.
+// keyLock is a fair readers-writer lock on one key. A shared lock has the weight 1.
 type keyLock struct {
 	sem   *semaphore.Weighted
-	count int // of requests, those that wait too; guarded by homes.mu
+	count int // the requests that hold the lock or wait for it; guarded by homeState.mu
 }
 
 const (
-	// exclusiveWeight are all places at a key: a request that needs it for itself takes them all.
+	// exclusiveWeight is the whole weight of a [keyLock].
 	exclusiveWeight = 1 << 20
-	maxKnown        = 1 << 15 // of each half
+	// maxKnown bounds each of the two generations of caught-up keys in [homeState].
+	maxKnown = 1 << 15
 )
 
-// heldLock is the places that a request holds at a key. The zero seat holds none.
+// heldLock is a request's hold on a key. The zero value holds nothing.
 type heldLock struct {
 	key    kv.Key
 	lock   *keyLock
 	weight int64
 }
 
-// heldLocks are those of a request: at its key, and beside other requests at the key of its group.
+// heldLocks are the locks of one request: one on its key, and a shared one on the key that represents its group.
 type heldLocks struct{ own, group heldLock }
 
-// lock takes the places of a request, and waits for them until ctx ends. Requests come in turn.
+// lock takes the locks of the request. It waits until ctx ends. Requests get a lock in the order of their arrival.
 func (d *decision) lock(ctx context.Context) (heldLocks, error) {
 	return d.homes.lockWith(d.key, d.exclusive, func(t *keyLock, places int64) bool {
-		if t.sem.TryAcquire(places) { // Acquire has ctx make its timer
+		if t.sem.TryAcquire(places) { // Acquire makes ctx allocate its timer
 			return true
 		}
 		defer d.awaitTurn() // all requests that waited for the group go on together, and queue for their keys
@@ -42,7 +43,7 @@ func (d *decision) lock(ctx context.Context) (heldLocks, error) {
 	})
 }
 
-// tryLock takes a place beside other requests, if that needs no waiting.
+// tryLock takes shared locks for a request, if that is possible without waiting.
 func (h *homeState) tryLock(key kv.Key) (s heldLocks, ok bool) {
 	s, err := h.lockWith(key, false, func(t *keyLock, places int64) bool { return t.sem.TryAcquire(places) })
 	return s, err == nil
@@ -77,7 +78,7 @@ func (h *homeState) lockKey(key kv.Key, places int64, acquire func(*keyLock, int
 	return heldLock{}, fanout.ErrQueueTimeout
 }
 
-// tryUpgrade takes all other places at the key, and reports whether they were free.
+// tryUpgrade makes the lock exclusive if no other request holds it or waits for it, and reports whether it did.
 func (s *heldLock) tryUpgrade() bool {
 	if !s.lock.sem.TryAcquire(exclusiveWeight - s.weight) {
 		return false
@@ -86,7 +87,7 @@ func (s *heldLock) tryUpgrade() bool {
 	return true
 }
 
-// unlock gives the places back.
+// unlock releases the locks of a request.
 func (h *homeState) unlock(s heldLocks) {
 	for _, at := range [...]heldLock{s.own, s.group} {
 		if at.lock != nil {
@@ -96,7 +97,8 @@ func (h *homeState) unlock(s heldLocks) {
 	}
 }
 
-// retainLock counts a request at a key.
+// retainLock returns the lock of a key and counts the request as its user. crowded reports that too many requests use
+// it.
 func (h *homeState) retainLock(key kv.Key) (t *keyLock, crowded bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -111,7 +113,7 @@ func (h *homeState) retainLock(key kv.Key) (t *keyLock, crowded bool) {
 	t.count++
 	most := fanout.MaxQueue
 	if group, ok := key.Group(); ok && group == key {
-		most = exclusiveWeight / 2 // requests at other keys, which have bounds of their own
+		most = exclusiveWeight / 2 // these are requests for other keys, which have their own bounds
 	}
 	return t, t.count > most
 }

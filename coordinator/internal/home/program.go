@@ -16,19 +16,19 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Runner runs programs at an owner of their key. It is safe for concurrent use.
+// Runner runs programs, such as Redis scripts, at a replica of their key. It is safe for concurrent use.
 type Runner interface {
-	// Run does programs on the key, one after the other, and stores all changes together. It returns
-	// the answers of those that it has done: at least of the first. It may be called again for the same
-	// programs if its error matches [message.ErrChanged], and so has no effect but by t.
+	// Run executes programs on the key one after the other, and stores all their changes atomically. It returns the
+	// replies of those that it has executed, which include at least the first. If its error matches
+	// [message.ErrChanged], it may be called again for the same programs, so it must have no effects except through t.
 	Run(ctx context.Context, t *Turn, bodies [][]byte) (answers [][]byte, err error)
 }
 
-// maxRuns bounds how often a program runs again because others write its key meanwhile.
+// maxRuns bounds how often a program is run again because of concurrent writes to its key.
 const maxRuns = 50
 
-// Run has an owner of the key run a program, and returns the answer. All nodes ask the same
-// owner first, where programs on a key take turns. The error is a [kv.Error].
+// Run runs a program at a replica of its key, and returns the program's reply. All nodes try the same replica first,
+// and that replica runs the programs on a key one at a time. The error is a [kv.Error].
 func (c *Sequencer) Run(ctx context.Context, p message.Program) (answer []byte, err error) {
 	if p.Sloppy {
 		return nil, message.BadRequest("sloppy=true is for plain values: no other node can stand in for an owner here")
@@ -37,7 +37,7 @@ func (c *Sequencer) Run(ctx context.Context, p message.Program) (answer []byte, 
 	if err != nil {
 		return nil, err
 	}
-	if p.N != 0 { // it counts among the first n alone
+	if p.N != 0 { // an explicit n counts only the first n replicas
 		b.Widths = 0
 	}
 	if p.Options, err = c.ResolveOptions(p.Key, p.Options); err != nil {
@@ -95,7 +95,7 @@ func (c *Sequencer) sendProgram(ctx context.Context, pl quorum.Plan, to kv.NodeI
 	})
 }
 
-// Ran runs a program that another node has sent. It is never handed on.
+// Ran runs a program that another node has sent to this one.
 func (c *Sequencer) Ran(ctx context.Context, req message.RunRequest) ([]byte, error) {
 	if c.Lifetime.Err() != nil {
 		return nil, fanout.ErrShuttingDown
@@ -155,35 +155,35 @@ func (c *Sequencer) serveProgram(ctx context.Context, pl quorum.Plan, req messag
 	return answer, err
 }
 
-// Programs on one key come one after the other, and each changes it for good once a quorum has stored the change.
-// Programs that come meanwhile wait in a line, and the first of them takes the others along: they run one after
-// the other, each on the changes before it, and are stored in one step.
-
-// maxBatch bounds how many programs are stored in one step: their answers are kept with it, beside those of the step
-// before, which may still be on their way to the senders.
+// maxBatch bounds how many programs are stored in one step. The record keeps their replies along with those of the
+// previous step, which may not have reached the senders yet.
 const maxBatch = kv.MaxAnswers / 2
 
-// queuedProgram is a program at the home of its key.
+// queuedProgram is a program that waits at the home of its key.
 type queuedProgram struct {
 	message.Program
 
 	since   kv.WriteID // see [message.Trip]
 	isRetry bool
-	next    chan struct{} // closed once it is answered, or has to go on with those behind it
+	next    chan struct{} // closed when the program has its reply, or must run the next batch
 	done    bool
 	answer  []byte
 	err     error
-	finish  func(context.Context) // of its [Effect]; nil if it has none
+	finish  func(context.Context) // completes the program's [Effect]; nil if it has none
 }
 
-// programQueues are the programs that wait, by their keys. A key is there as long as a program is under way on
-// it. The zero lines is ready, and safe for concurrent use.
+// programQueues holds the waiting programs of each key. A key has an entry as long as a program runs on it.
+//
+// Programs on one key run one at a time, and each waits for a quorum. To share that wait, the first program of a queue
+// runs those behind it too: each sees the changes of the earlier ones, and all are stored in one step.
+//
+// The zero value is ready, and safe for concurrent use.
 type programQueues struct {
 	mu    sync.Mutex
 	byKey map[kv.Key][]*queuedProgram
 }
 
-// join reports whether the program goes first: nobody else is at the key.
+// join queues a program. It reports true instead if the key is idle, and the program may run immediately.
 func (l *programQueues) join(q *queuedProgram) (first bool, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -202,7 +202,7 @@ func (l *programQueues) join(q *queuedProgram) (first bool, err error) {
 	return !busy, nil
 }
 
-// leave takes a program out of the line, and reports whether it still waited.
+// leave removes a program from its queue, and reports whether it was still there.
 func (l *programQueues) leave(q *queuedProgram) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -213,13 +213,13 @@ func (l *programQueues) leave(q *queuedProgram) bool {
 	return at >= 0
 }
 
-// takeBatch returns programs that can be stored with first, which has taken so many along already.
+// takeBatch removes and returns up to more programs that can share a step with first.
 func (l *programQueues) takeBatch(first *queuedProgram, more int) (some []*queuedProgram) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	rest := l.byKey[first.Key][:0:0]
 	for _, q := range l.byKey[first.Key] {
-		same := func(o *queuedProgram) bool { return !q.ID.IsZero() && o.ID == q.ID } // another attempt, which finds the answer next time
+		same := func(o *queuedProgram) bool { return !q.ID.IsZero() && o.ID == q.ID } // a retry waits for the stored reply
 		if len(some) < more && q.Options == first.Options && !same(first) && !slices.ContainsFunc(some, same) {
 			some = append(some, q)
 		} else {
@@ -230,7 +230,7 @@ func (l *programQueues) takeBatch(first *queuedProgram, more int) (some []*queue
 	return some
 }
 
-// handOver has the next program go on, with back before it.
+// handOver puts back at the head of the key's queue, and wakes the first program there.
 func (l *programQueues) handOver(key kv.Key, back []*queuedProgram) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -243,8 +243,7 @@ func (l *programQueues) handOver(key kv.Key, back []*queuedProgram) {
 	close(waiting[0].next)
 }
 
-// queueProgram runs a program as the home of its key, which nobody else changes meanwhile. All that
-// it reads is here.
+// queueProgram runs a program as the home of its key, after the programs that came before it.
 func (c *Sequencer) queueProgram(ctx context.Context, pl quorum.Plan, req message.RunRequest, b bucket.Entry) (answer []byte, err error) {
 	q := &queuedProgram{Program: req.Program, next: make(chan struct{})}
 	if req.Trip != nil {
@@ -262,7 +261,7 @@ func (c *Sequencer) queueProgram(ctx context.Context, pl quorum.Plan, req messag
 			if c.homes.programs.leave(q) {
 				return nil, fanout.ErrQueueTimeout
 			}
-			<-q.next // soon: who takes it along has a deadline, too
+			<-q.next // the batch that has taken it has a deadline too
 		}
 	}
 	if !q.done {
@@ -274,7 +273,7 @@ func (c *Sequencer) queueProgram(ctx context.Context, pl quorum.Plan, req messag
 	return q.answer, q.err
 }
 
-// runBatch runs a program, and those that have come meanwhile. They have time of their own.
+// runBatch runs a program and those that have queued up behind it. The batch has its own timeout.
 func (c *Sequencer) runBatch(pl quorum.Plan, first *queuedProgram, b bucket.Entry) {
 	ctx, cancel := c.WithTimeout(c.Lifetime, c.Defaults.Timeout)
 	defer cancel()
@@ -301,7 +300,7 @@ func (c *Sequencer) runBatch(pl quorum.Plan, first *queuedProgram, b bucket.Entr
 	c.homes.programs.handOver(first.Key, back)
 }
 
-// runPrograms runs the first of several programs, and as many of the others as can be stored with it.
+// runPrograms runs the first of the programs, and as many of the others as fit into the same step.
 func (d *decision) runPrograms(ctx context.Context, all []*queuedProgram, b bucket.Entry) error {
 	own, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.Partition), Key: d.key})
 	if err != nil {
@@ -349,8 +348,8 @@ func programBodies(all []*queuedProgram) [][]byte {
 	return list
 }
 
-// findStoredReply reports whether a program is to be answered without being run: as it was before, or that
-// nobody knows that any more.
+// findStoredReply reports whether a program must not run. It then sets the program's reply to the stored one, or to an
+// error if the record may have forgotten it.
 func (d *decision) findStoredReply(q *queuedProgram, own kv.Record) bool {
 	kept, ok := own.Answered(q.ID)
 	switch {

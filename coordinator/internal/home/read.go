@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// readAtHome asks the home of a key for the key's own record, and for what under names.
+// readAtHome reads a key's own record, and the items that under names, at the key's home. It is a [read.HomeReader].
 func (c *Sequencer) readAtHome(ctx context.Context, pl quorum.Plan, key kv.Key, under *message.Under) (read.Result, error) {
 	e := &homeCall[read.Reply]{Sequencer: c, delay: fanout.HomeDelay, home: true}
 	defer e.releaseID()
@@ -49,7 +49,7 @@ func (c *Sequencer) sendExact(
 	}, done)
 }
 
-// Exactly reads a key for another node, as its home.
+// Exactly serves a read that another node has sent to this node as the key's home.
 func (c *Sequencer) Exactly(ctx context.Context, req message.ExactRequest) (got message.FetchReply, err error) {
 	v := c.Cluster.View()
 	if v.Digest() != req.Fence.Digest {
@@ -72,8 +72,8 @@ func (c *Sequencer) Exactly(ctx context.Context, req message.ExactRequest) (got 
 	return callHome(ctx, c, to, func(done func(message.FetchReply, error)) { c.sendExact(ctx, pl.WithWidths(b.Widths), to, req, done) })
 }
 
-// readItems returns the records of items straight from the store. ok is false if a look must tell: no home decides, a value
-// is outside of its record, or the disk may have lost a record.
+// readItems reads items directly from this node's store. ok is false if a full read is necessary: d is nil, a value is
+// external, or the disk may have lost a record.
 func (d *decision) readItems(items []message.Item) (records []kv.Record, ok bool) {
 	if d == nil {
 		return nil, false
@@ -87,14 +87,14 @@ func (d *decision) readItems(items []message.Item) (records []kv.Record, ok bool
 	return records, true
 }
 
-// A read at the home needs its key to itself, and so waits for the writes before it. If each read took a turn of its own,
-// the writes between two reads could not share a round with the others. Reads that wait for the same key therefore take one
-// turn together, and one confirmation serves all of them.
+// A read at the home locks its key exclusively, and so waits for the writes before it. If each read took the lock
+// separately, the writes between two reads could not share a round with the others. Reads that wait for the same key
+// therefore take the lock together, and one confirmation serves all of them.
 
 // maxBatchedReads bounds how long a batch keeps writers from their key.
 const maxBatchedReads = 128
 
-// readBatch is a set of reads of one key that have arrived before the first of them got its turn.
+// readBatch is a set of reads of one key that arrived before the first of them got the lock.
 type readBatch struct {
 	id      readBatchID
 	queries []*message.Under // guarded by readBatches.mu while the batch is open

@@ -13,9 +13,10 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// This file serves programs in buckets without homes.
+// In a bucket without homes, a program stores a receipt with its changes. A retry at another replica finds the
+// program's reply there.
 
-// receiptOf names the item that is stored with the changes of a program.
+// receiptOf returns the item that holds the receipt of the program with the given id.
 func receiptOf(key kv.Key, id kv.WriteID) message.Item {
 	at := key.Of(kv.ItemReceipt, "program").Receipt(id)
 	return message.Item{Kind: at.Kind, Name: at.Item}
@@ -24,10 +25,10 @@ func receiptOf(key kv.Key, id kv.WriteID) message.Item {
 // exclusiveReceipt is the content type of the receipt of a program that wrote an exclusive value.
 const exclusiveReceipt = "exclusive"
 
-// MaxReceiptBytes bounds what is kept of a program, in bytes.
+// MaxReceiptBytes bounds a receipt. If a reply does not fit, a retry of its program ends with an unknown outcome.
 const MaxReceiptBytes = 64 << 10
 
-// withReceipt adds to the changes of a program what it answers, and which records it changes.
+// withReceipt returns ops plus a write of the program's receipt, which holds the reply and names the changed records.
 func (t *Turn) withReceipt(ops []message.Op) []message.Op {
 	in := write.Request{Put: message.Put{Key: t.Key, Ops: ops, WriteID: t.writeID}}
 	keys := in.RecordKeys()
@@ -40,7 +41,7 @@ func (t *Turn) withReceipt(ops []message.Op) []message.Op {
 		b = nil
 	}
 	receipt := message.Op{Verb: message.VerbSet, Item: receiptOf(t.Key, t.id), Value: b}
-	// An exclusive change that is taken back takes the receipt along.
+	// If an exclusive change is withdrawn, its receipt must be withdrawn too.
 	receipt.Exclusive = slices.ContainsFunc(ops, func(op message.Op) bool { return op.Exclusive })
 	if receipt.Exclusive {
 		receipt.ContentType = exclusiveReceipt
@@ -48,8 +49,8 @@ func (t *Turn) withReceipt(ops []message.Op) []message.Op {
 	return append(slices.Clip(ops), receipt)
 }
 
-// repeatFromReceipt answers a program that has run, once enough owners have its changes. An exclusive value may still have a
-// rival, so this attempt competes with it as a retry of any exclusive write does.
+// repeatFromReceipt returns the stored reply of a program that has already run, once enough replicas have its changes.
+// An exclusive value may still have a rival, so this attempt competes with it as a retry of any exclusive write does.
 func (t *Turn) repeatFromReceipt(ctx context.Context, receipt read.Shown) ([]byte, error) {
 	t.writes = true
 	rd := wire.NewReader(receipt.Data)

@@ -37,7 +37,8 @@ func NewSequencer(pool *fanout.Pool, runner Runner) *Sequencer {
 	return s
 }
 
-// rivalsPrefix begins the message of a home that was deposed while it was at a request. Senders go by it.
+// rivalsPrefix starts the error message of a home that was deposed during a request. It is part of the protocol:
+// senders match it.
 const rivalsPrefix = "several nodes take themselves for the home of the key"
 
 var errRivals = &kv.Error{
@@ -45,33 +46,33 @@ var errRivals = &kv.Error{
 	Message: rivalsPrefix + ": the network between them may be cut in part; try again",
 }
 
-// maxTerms bounds how often one request takes a new number. Two nodes that both take themselves
-// for the home depose each other until one hears that the other can be reached.
+// maxTerms bounds how many terms one request may start. Two nodes that both act as the home depose each other until one
+// learns that it can reach the other.
 const maxTerms = 5
 
-// decision is a request at the home of its key.
+// decision is one request at the home of its key. It implements [write.Home].
 type decision struct {
 	*Sequencer
 
 	pl        quorum.Plan
 	key       kv.Key // without an item
-	exclusive bool   // no other request is at the key
+	exclusive bool   // the request holds the key's lock exclusively
 	locks     heldLocks
-	arrival   uint64 // among the requests that came to this home
+	arrival   uint64 // the request's position among all that came to this home
 	term      *term
-	number    uint64 // of the term
-	caughtUp  bool   // this node holds all that was ever answered about the key
+	number    uint64 // the epoch of the term
+	caughtUp  bool   // this node holds every acknowledged change of the key
 	// seenLog is the log record as it was before the request read the key; nil if the request has read nothing yet.
 	seenLog *kv.Record
 
-	deposed bool // an owner has refused a write for a later home
+	deposed bool // a replica has refused a write because it knows a later home
 	large   bool // see [decision.markLarge]
 	// parent is the request on the group's key, if this is its view of another key of the group.
 	parent *decision
 }
 
-// runAsHome has this node decide about a key as its home. do may be called again if it has done
-// nothing.
+// runAsHome locks a key, exclusively if alone is set, and calls do as the key's home. It calls do again after an error
+// which says that nothing was done: once it has the exclusive lock, has taken over the group, or has begun a new term.
 func (c *Sequencer) runAsHome(ctx context.Context, pl quorum.Plan, key kv.Key, alone bool, do func(*decision) error) error {
 	d := &decision{Sequencer: c, pl: pl, key: key.Own(), exclusive: alone, arrival: c.homes.arrivals.Add(1)}
 	for terms := 0; ; {
@@ -123,7 +124,7 @@ func (d *decision) runOnce(ctx context.Context, do func(*decision) error) (err e
 		return errTakeOver
 	}
 	d.caughtUp = d.homes.isCaughtUp(d.term, d.key)
-	if d.exclusive { // else the record itself tells, in the step that writes it
+	if d.exclusive { // otherwise the step that writes the record checks this
 		if err := d.prepareKey(ctx); err != nil {
 			return d.handleError(err)
 		}
@@ -138,15 +139,17 @@ func (d *decision) awaitTurn() {
 	}
 }
 
-// TryLock reports whether no other request is at the key, and keeps others off from then on. It spares the first
-// write of a key a second step. A request that has left meanwhile may have ended this node's time as the home.
+// TryLock upgrades the request's lock to an exclusive one if no other request holds the key, and reports whether the
+// lock is exclusive. That saves the first write of a key a second attempt. It fails if the term has ended, which a
+// request that has just left may have caused.
 func (d *decision) TryLock() bool {
 	d.exclusive = d.exclusive || d.locks.own.tryUpgrade() && d.homes.findTerm(d.pl.Partition, d.number) != nil
 	return d.exclusive
 }
 
-// prepareKey makes this node's store the truth about the key, which the request has to itself. It catches up with the key
-// and, if the key's record is a log record with the pending writes of another home, takes it over.
+// prepareKey makes this node's store authoritative for a key that the request has locked exclusively. It catches up
+// with the key. If the key's record is a log record with the pending writes of another home, it also takes that record
+// over.
 func (d *decision) prepareKey(ctx context.Context) error {
 	own, err := d.readLocal(d.key)
 	if err != nil || d.CheckCaughtUp(own) != nil {
@@ -175,7 +178,7 @@ func (d *decision) readLocal(key kv.Key) (kv.Record, error) {
 	return r, nil
 }
 
-// CheckCaughtUp returns ErrNeedsLock if this node must first catch up with the key, whose own record it holds.
+// CheckCaughtUp returns [write.ErrNeedsLock] if this node must first catch up with the key, whose own record is given.
 // A home writes a key's own record only after it has caught up.
 func (d *decision) CheckCaughtUp(own kv.Record) error {
 	if !d.caughtUp && own.HomeNumber() != d.number {
@@ -184,8 +187,8 @@ func (d *decision) CheckCaughtUp(own kv.Record) error {
 	return nil
 }
 
-// handleError returns the error of a request, after which this node may be the home no more, or not
-// know what a quorum holds.
+// handleError returns the error to report for a request. It ends the term if err shows that there is a later home, or
+// that this node no longer knows what a quorum holds.
 func (d *decision) handleError(err error) error {
 	if err == nil || errors.Is(err, write.ErrNeedsLock) || errors.Is(err, errTakeOver) {
 		return err
@@ -202,7 +205,8 @@ func (d *decision) handleError(err error) error {
 	return d.blameRivals(err)
 }
 
-// blameRivals adds to the error of a write that a replica has refused it for a later home.
+// blameRivals prefixes the error of a write with rivalsPrefix if a replica has refused the write because it knows a
+// later home.
 func (d *decision) blameRivals(err error) error {
 	if e, ours := errors.AsType[*kv.Error](err); ours && d.deposed {
 		told := *e
@@ -212,8 +216,8 @@ func (d *decision) blameRivals(err error) error {
 	return err
 }
 
-// readQuorum reads what a quorum holds of the key, or of what stands under it. The owners that answer refuse earlier
-// homes from then on.
+// readQuorum reads the key's record, and the items that under names, from a quorum. The replicas that reply refuse
+// earlier homes from then on.
 func (d *decision) readQuorum(ctx context.Context, under *message.Under) (read.Result, error) {
 	found, err := d.Collect(ctx, d.pl, d.quorumRequest(under))
 	if err != nil {
@@ -227,8 +231,8 @@ func (d *decision) quorumRequest(under *message.Under) read.Request {
 	return read.Request{Key: d.key, Need: quorum.Quorum, Epoch: d.number, Under: under}
 }
 
-// confirmEpoch returns nil if what the request has read from this node's store was the truth: no repair has brought a
-// foreign log record, and a quorum knows no later home.
+// confirmEpoch returns nil if the request's reads of this node's store were up to date: no repair has brought a foreign
+// log record, and a quorum knows no later home.
 func (d *decision) confirmEpoch(ctx context.Context) error {
 	if err := d.checkOwnLog(); err != nil {
 		return err
@@ -247,9 +251,10 @@ func (d *decision) checkOwnLog() error {
 	return nil
 }
 
-// confirmUnchanged returns what a request comes to that has changed nothing: err is a refusal, or nil.
+// confirmUnchanged confirms the result of a request that has changed nothing, and then returns err, which is a refusal
+// or nil.
 func (d *decision) confirmUnchanged(ctx context.Context, err error) error {
-	if !d.exclusive { // it may rest on what is still on its way to a quorum
+	if !d.exclusive { // the result may depend on a write that no quorum has yet
 		return write.ErrNeedsLock
 	}
 	if failed := d.confirmEpoch(ctx); failed != nil {

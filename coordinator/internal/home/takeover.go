@@ -49,8 +49,8 @@ func (c *Sequencer) takeOverGroup(ctx context.Context, pl quorum.Plan, key kv.Ke
 // largeTakeoverTime bounds the takeover of a large step, which may have to catch up with 100,000 keys.
 const largeTakeoverTime = 5 * time.Minute
 
-// takeOver commits a foreign log record and its pending writes under this home's number. The caller has the log record's
-// key to itself, and has caught up with it.
+// takeOver commits a foreign log record and its pending writes under this home's epoch. The caller has locked the log
+// record's key exclusively, and has caught up with it.
 func (d *decision) takeOver(ctx context.Context, log kv.Record) error {
 	writes, err := d.readPending(ctx, log)
 	if err != nil {

@@ -19,24 +19,23 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// homeState is what this node remembers as the home of partitions, for as long as it runs. It is
-// safe for concurrent use.
+// homeState is the in-memory state of this node as a home. It is safe for concurrent use.
 type homeState struct {
 	mu    sync.Mutex
 	terms map[ring.Partition]*term
 	locks map[kv.Key]*keyLock
-	// known are keys that were learnt, by their hashes, with the number under which they were.
-	// Most keys need no entry: their records name the home. If there are too many, the older half
-	// is learnt again.
+	// known and older map the hashes of keys to the epoch in which this node caught up with them. Most keys need no
+	// entry, because their records carry the epoch. When known is full it replaces older, and the home catches up again
+	// with the keys that it has forgotten.
 	known, older map[uint64]uint64
 
-	flights  singleflight.Group // of numbers
-	programs programQueues      // of programs
-	arrivals atomic.Uint64      // requests
+	flights  singleflight.Group // lets concurrent requests share the start of a term, or a comparison of leaves
+	programs programQueues
+	arrivals atomic.Uint64 // counts requests
 
 	senders    senders
 	progress   atomic.Uint64 // see [Sequencer.Progress]
-	largeSteps atomic.Int32  // under way: see [decision.markLarge]
+	largeSteps atomic.Int32  // in progress: see [Sequencer.beginLargeStep]
 	catchUps   catchUps
 	upgrade    upgradeCheck
 	reads      readBatches
@@ -86,7 +85,7 @@ func (h *homeState) currentTerm(ctx context.Context, c *Sequencer, pl quorum.Pla
 	if errors.Is(err, errUnresponsive) {
 		err = write.ErrSlowDisk
 	}
-	t, _ := got.Val.(*term) // begin returns nothing else
+	t, _ := got.Val.(*term) // beginTerm returns no other type
 	return t, cmp.Or(err, got.Err)
 }
 
@@ -100,21 +99,21 @@ func (h *homeState) findTerm(p ring.Partition, number uint64) *term {
 	return nil
 }
 
-// justDeposed reports whether this node lost its number right after taking it, and forgets the number. The rival is
-// alive then: if both took new numbers they would depose each other, while requests wait at both and give up on them.
+// justDeposed reports whether this node was deposed right after it began its term, and forgets the term. The rival is
+// alive in that case. If both began new terms they would keep deposing each other, while requests time out at both.
 func (h *homeState) justDeposed(p ring.Partition, heard uint64) bool {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	t, had := h.terms[p]
-	if !had || t.number >= heard { // another request may have taken a number since heard was read
+	if !had || t.number >= heard { // another request may have begun a term since heard was read
 		return false
 	}
 	delete(h.terms, p)
 	return time.Since(t.begun) < fanout.HomeDiskTimeout
 }
 
-// beginTerm makes this node the home of a partition, under a number that no other node takes: its
-// lower half is random.
+// beginTerm makes this node the home of a partition. The lower half of the new epoch is random, so that no other node
+// takes the same one.
 func (h *homeState) beginTerm(ctx context.Context, c *Sequencer, p ring.Partition) (*term, error) {
 	if t := h.findTerm(p, c.Local.HomeNumber(uint16(p))); t != nil { // another request has just begun one
 		return t, nil
@@ -134,7 +133,7 @@ func (h *homeState) beginTerm(ctx context.Context, c *Sequencer, p ring.Partitio
 	return t, nil
 }
 
-// endTerm ends this node's time as the home of a partition under a number.
+// endTerm ends this node's term as the home of a partition, if the term has the given epoch.
 func (h *homeState) endTerm(p ring.Partition, number uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -143,7 +142,7 @@ func (h *homeState) endTerm(p ring.Partition, number uint64) {
 	}
 }
 
-// markCaughtUp notes that this node holds under a number all that was answered about a key.
+// markCaughtUp records that this node has caught up with a key in the given epoch.
 func (h *homeState) markCaughtUp(key kv.Key, number uint64) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

@@ -21,33 +21,34 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Turn is the time in which one program alone runs on a key.
+// Turn is the transaction of a batch of programs: it gives them exclusive access to a key, at the key's home or under a
+// lease.
 type Turn struct {
 	*Sequencer
 	message.Options
 	Key kv.Key
-	// Acked is how many owners had what [Turn.Edit] has stored when it returned.
+	// Acked is how many replicas had stored the changes when [Turn.Edit] returned.
 	Acked int
-	// Answers are what the programs answer: set them before [Turn.Edit], which keeps them with the
-	// changes. The answer of a program that has changed nothing may be nil, unless [Turn.IsRetry] holds for it.
+	// Answers are the programs' replies. Set them before [Turn.Edit], which stores them with the changes. The reply of
+	// a program that has changed nothing may be nil, unless [Turn.IsRetry] holds for it.
 	Answers [][]byte
 	// Effects are what the programs do outside the store, in the order of Answers; nil for a program without any. They
 	// are carried out only if [Turn.AtHome] holds.
 	Effects []Effect
 
-	home       *decision // nil: programs run under leases
+	home       *decision // nil if the programs run under a lease
 	entry      bucket.Entry
 	programs   []*queuedProgram
 	unverified []unverifiedKey // keys of the group: see [Turn.verifyKeys]
 
 	lease   *lease.Lease
-	id      kv.WriteID   // of the program; zero: nobody else is asked to run it
-	writeID kv.WriteID   // of its changes: the same, unless these were taken back once
-	first   *read.Looked // of [Turn.runOnce], for the first [Turn.Open]
+	id      kv.WriteID   // the program's id; zero if no other replica is asked to run it
+	writeID kv.WriteID   // the id of its changes: the same, unless they were withdrawn once
+	first   *read.Looked // the read of [Turn.runOnce], which the first [Turn.Open] reuses
 
 	writes bool              // [Turn.Edit] was called
-	opened []message.ItemSum // of all kinds, when the program began
-	named  []message.Item    // that it has asked for; before [Turn.Open]: that it had when it last ran
+	opened []message.ItemSum // the sums of all kinds of items when the program began
+	named  []message.Item    // the items that the program has read; before [Turn.Open], those of its previous run
 }
 
 // Effect is what a program does outside the store, such as publishing messages. The home calls it once the program's
@@ -55,14 +56,14 @@ type Turn struct {
 // without holding the key, and replies when that returns.
 type Effect func() (finish func(context.Context))
 
-// Opened is a key as a program finds it.
+// Opened is the state of a key when a program begins.
 type Opened struct {
 	Own   kv.Record
-	Kinds []kv.ItemKind // of which there are items
-	// Items are those that the program had named when it last ran.
+	Kinds []kv.ItemKind // the kinds of which there are items
+	// Items holds the items that the program used in its previous run.
 	Items map[message.Item]kv.Record
-	TTL   time.Duration // after which a key of the bucket ends; 0: never
-	Home  bool          // nobody else writes the key
+	TTL   time.Duration // the bucket's default TTL; 0 if it has none
+	Home  bool          // the program runs at the home, so nobody else writes the key
 }
 
 func recordsOf(all []read.Shown) []kv.Record {
@@ -73,8 +74,8 @@ func recordsOf(all []read.Shown) []kv.Record {
 	return records
 }
 
-// At returns the turn at a key of the group on which t is. If this node does not know the key yet, the
-// program goes by what it holds, until [Turn.verifyKeys].
+// At returns the turn for another key of the same group. If this node has not caught up with that key, the program
+// reads the local copy, which is verified before anything is stored or returned.
 func (t *Turn) At(key kv.Key) (*Turn, error) {
 	if key == t.Key {
 		return t, nil
@@ -97,8 +98,8 @@ func (t *Turn) At(key kv.Key) (*Turn, error) {
 	return &one, nil
 }
 
-// verifyKeys learns the keys that the program has used and this node did not know, all at once. If the program
-// has read less than there is, it has to run again.
+// verifyKeys concurrently catches up with all keys that the program has read too early. It returns an error if the
+// program has read outdated data, and must run again.
 func (t *Turn) verifyKeys(ctx context.Context) error {
 	var all sync.WaitGroup
 	more, errs := make([]bool, len(t.unverified)), make([]error, len(t.unverified))
@@ -116,7 +117,7 @@ func (t *Turn) verifyKeys(ctx context.Context) error {
 	return nil
 }
 
-// EditAll changes keys of the group in one step. It may be called once.
+// EditAll changes several keys of the group atomically. It may be called only once.
 func (t *Turn) EditAll(ctx context.Context, changes []write.Change) error {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
@@ -209,9 +210,9 @@ func (t *Turn) startEffects() {
 // then be stored even if it changes nothing, or that attempt would run on a different state.
 func (t *Turn) IsRetry(i int) bool { return t.home != nil && t.programs[i].isRetry }
 
-// confirmUnchanged makes sure that programs which together have changed nothing are answered the truth. It stores the answer of
-// a retry, because the first attempt may still arrive. It also stores the answers of programs whose changes cancel out,
-// such as a push and a pop: another client has seen the change, so a retry must not make it again.
+// confirmUnchanged confirms the replies of programs that together have changed nothing. It stores the reply of a retry,
+// because the first attempt may still arrive. It also stores the replies of programs whose changes cancel out, such as
+// a push and a pop: another client has seen the change, so a retry must not make it again.
 func (t *Turn) confirmUnchanged(ctx context.Context, answers [][]byte) error {
 	if err := t.verifyKeys(ctx); err != nil {
 		return err
@@ -229,7 +230,7 @@ func (t *Turn) confirmUnchanged(ctx context.Context, answers [][]byte) error {
 	return t.storeAtHome(ctx, message.Put{Ops: []message.Op{{Verb: message.VerbResend}}}, nil)
 }
 
-// editAtHome stores what programs have changed.
+// editAtHome stores the changes that programs have made to the turn's key.
 func (t *Turn) editAtHome(ctx context.Context, ops []message.Op, ends int64) error {
 	if err := (write.Edit{Options: t.Options, Key: t.Key, Ops: ops}).ValidateOps(); err != nil {
 		return err
@@ -237,8 +238,8 @@ func (t *Turn) editAtHome(ctx context.Context, ops []message.Op, ends int64) err
 	return t.storeAtHome(ctx, message.Put{Ops: ops, Seen: &message.Seen{Ends: ends}}, nil)
 }
 
-// storeAtHome stores an edit of the key, or of several keys of its group, with the answers of the
-// programs that may come again.
+// storeAtHome stores an edit of the key, or of several keys of its group, along with the replies of the programs that
+// may be retried.
 func (t *Turn) storeAtHome(ctx context.Context, p message.Put, parts []write.Change) error {
 	p.Options, p.Key = t.Options, t.Key
 	p, err := p.ApplyBucket(&t.entry)
@@ -257,7 +258,7 @@ func (t *Turn) storeAtHome(ctx context.Context, p message.Put, parts []write.Cha
 	}
 	done, err := t.home.applyWrite(ctx, in)
 	t.Acked = len(done.Acked)
-	if errors.Is(err, message.ErrChanged) { // a key has ended meanwhile
+	if errors.Is(err, message.ErrChanged) { // a key has expired meanwhile
 		return errDeposed // the programs run again
 	}
 	return err
@@ -266,8 +267,7 @@ func (t *Turn) storeAtHome(ctx context.Context, p message.Put, parts []write.Cha
 // AtHome reports whether the programs run at the home of their key, and not under a lease.
 func (t *Turn) AtHome() bool { return t.home != nil }
 
-// classifyError returns the error of a program with what it means for the key: before it has begun
-// to write, nothing has happened.
+// classifyError sets the outcome of a program's error. If the program has not begun to write, nothing was applied.
 func (t *Turn) classifyError(err error) error {
 	if err == nil || t.writes {
 		return err
@@ -282,7 +282,7 @@ func (t *Turn) classifyError(err error) error {
 	return e
 }
 
-// runOnce has the program run, unless it has: then its answer is known.
+// runOnce runs the program, or returns its stored reply if it has already run.
 func (t *Turn) runOnce(ctx context.Context, body []byte) (answer []byte, err error) {
 	if !t.id.IsZero() {
 		got, err := t.readKey(ctx)
@@ -301,12 +301,12 @@ func (t *Turn) runOnce(ctx context.Context, body []byte) (answer []byte, err err
 	return answers[0], nil
 }
 
-// newAttempt is the turn of a program that must run again.
+// newAttempt returns a fresh turn for a program that must run again.
 func (t *Turn) newAttempt() *Turn {
 	return &Turn{Sequencer: t.Sequencer, Options: t.Options, Key: t.Key, lease: t.lease, id: t.id, writeID: t.writeID, named: t.named}
 }
 
-// readKey is the first look of a program.
+// readKey makes the first read of a program: the key's record, the items of its previous run, and its receipt.
 func (t *Turn) readKey(ctx context.Context) (read.Looked, error) {
 	l := read.Look{Options: t.Options, Key: t.Key, Items: t.named, Counts: message.ItemKinds, WithRecords: true}
 	if !t.id.IsZero() && t.home == nil {
@@ -315,7 +315,8 @@ func (t *Turn) readKey(ctx context.Context) (read.Looked, error) {
 	return t.Sequencer.Look(ctx, l)
 }
 
-// Open returns the key. Like all records of a [Turn], its own has the value in it, however large.
+// Open returns the state of the key. Like all records that a [Turn] returns, the key's own record contains its value,
+// however large.
 func (t *Turn) Open(ctx context.Context) (o Opened, err error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
@@ -349,7 +350,7 @@ func (t *Turn) renewDeadline(ctx context.Context) (context.Context, context.Canc
 	return t.WithTimeout(t.Lifetime, t.Defaults.Timeout)
 }
 
-// Look is [read.Reader.Look] at the key.
+// Look is [read.Reader.Look] for the turn's key.
 func (t *Turn) Look(ctx context.Context, l read.Look) (read.Looked, error) {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
@@ -366,7 +367,7 @@ func (t *Turn) Items(ctx context.Context, items []message.Item) ([]kv.Record, er
 	return recordsOf(got.Items), err
 }
 
-// Range returns the beginning of a range.
+// Range returns the first page of a range of items.
 func (t *Turn) Range(ctx context.Context, r message.Range) (p message.Page, err error) {
 	got, err := t.Look(ctx, read.Look{Ranges: []message.Range{r}, WithRecords: true})
 	if err != nil {
@@ -405,8 +406,8 @@ func (t *Turn) Count(ctx context.Context, kind kv.ItemKind) (uint64, error) {
 	return t.Sequencer.Count(ctx, t.Options, t.Key, kind)
 }
 
-// Edit changes the key in one step, if what the program has seen is still so: else the
-// error matches [message.ErrChanged]. It may be called once.
+// Edit changes the key atomically. If the key no longer matches what the program has read, the error matches
+// [message.ErrChanged]. Edit may be called only once.
 func (t *Turn) Edit(ctx context.Context, ops []message.Op, seen message.Seen) error {
 	ctx, cancel := t.renewDeadline(ctx)
 	defer cancel()
@@ -458,7 +459,7 @@ func (t *Turn) wasWithdrawn(err error) bool {
 	return true
 }
 
-// storeUnderLease has the owners store an edit.
+// storeUnderLease stores an edit on the replicas, with this node as its coordinator.
 func (t *Turn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Put) error {
 	p.R, p.WriteID = quorum.Quorum, t.writeID
 	return t.RunWithPlan(ctx, t.Key, t.N, func(pl quorum.Plan) error {
@@ -471,10 +472,10 @@ func (t *Turn) storeUnderLease(ctx context.Context, b bucket.Entry, p message.Pu
 	})
 }
 
-// Confirm returns nil if all that a program has read was so at one moment: for one that has
-// changed nothing. Else the error matches [message.ErrChanged].
+// Confirm checks that the reads of a program which has changed nothing were all valid at one moment. Otherwise the
+// error matches [message.ErrChanged].
 func (t *Turn) Confirm(ctx context.Context, seen message.Seen) error {
-	if t.home != nil { // which lets nobody else change the key, and confirms that at the end
+	if t.home != nil { // the home has locked the key, and confirms its epoch at the end
 		return nil
 	}
 	t.rememberItems(nil, &seen)
@@ -500,8 +501,8 @@ func (t *Turn) Confirm(ctx context.Context, seen message.Seen) error {
 	return seen.CheckKinds(ctx, t.opened, got.Sums)
 }
 
-// rememberItems keeps what a program has asked for by name: should it run again, it finds all of that
-// at the beginning, as it is at one moment.
+// rememberItems records which items a program has used. If it must run again, it reads all of them together at the
+// start.
 func (t *Turn) rememberItems(ops []message.Op, seen *message.Seen) {
 	t.named = seen.ItemsRead()
 	for i := range ops {
@@ -509,12 +510,11 @@ func (t *Turn) rememberItems(ops []message.Op, seen *message.Seen) {
 			t.named = append(t.named, ops[i].Item)
 		}
 	}
-	t.named = t.named[:min(len(t.named), message.MaxOps-1)] // the receipt comes along
+	t.named = t.named[:min(len(t.named), message.MaxOps-1)] // leave room for the receipt
 }
 
-// State stands for all that is under the key, and is another one after every change: for who
-// compares later. It may also change when nothing was written, as when the key gets another home.
-// The turn must be at the home of the key.
+// State returns a hash of the key and all its items, which differs after every change. It may also change without a
+// write, for example when the key gets another home. The turn must be at the key's home.
 func (t *Turn) State(ctx context.Context) (uint64, error) {
 	got, err := t.Look(ctx, read.Look{NoValues: true, Counts: message.ItemKinds, WithRecords: true})
 	if err != nil {
@@ -535,11 +535,11 @@ func (t *Turn) State(ctx context.Context) (uint64, error) {
 	return xxhash.Sum64(b), nil
 }
 
-// unverifiedKey is a key that a program has used before this node had learnt the key.
+// unverifiedKey is a key that a program has read before this node had caught up with it.
 type unverifiedKey struct {
 	*decision
 
-	held read.Result // by this node, before the program read the key
+	held read.Result // what this node held before the program read the key
 }
 
 // readOwnSums returns this node's own record of the key, and the sums of its items.
@@ -547,8 +547,9 @@ func (d *decision) readOwnSums(ctx context.Context) (read.Result, error) {
 	return d.Collect(ctx, d.pl, read.Request{Key: d.key, LocalOnly: true, Under: &message.Under{Counts: message.ItemKinds}})
 }
 
-// isStale learns the key, and reports whether the program may have read less than there is. A repair may have
-// brought the rest since the program read: then this node agrees with the quorum, and the program is wrong all the same.
+// isStale catches up with the key, and reports whether the program may have read outdated data. It also compares with
+// what this node held earlier: if a repair has arrived since, this node agrees with the quorum although the program's
+// read was stale.
 func (g unverifiedKey) isStale(ctx context.Context) (bool, error) {
 	if more, err := g.catchUp(ctx); more || err != nil {
 		return more, err

@@ -24,8 +24,8 @@ func (c *Sequencer) BeginWrite(ctx context.Context, pl quorum.Plan, p message.Pu
 	return w
 }
 
-// Forwarded coordinates a write that another node handed to this one, which
-// owns the key or stands in for an owner. It is never handed on.
+// Forwarded coordinates a write that another node has forwarded. This node must be a replica of the key, or a fallback
+// node for one.
 func (c *Sequencer) Forwarded(ctx context.Context, req message.ForwardRequest) (message.PutDone, error) {
 	if c.Lifetime.Err() != nil {
 		return message.PutDone{}, fanout.ErrShuttingDown
@@ -65,7 +65,7 @@ func (c *Sequencer) Forwarded(ctx context.Context, req message.ForwardRequest) (
 	return done, message.FinishError(err, req.Put, pl.RepliesNeeded(req.Put.W))
 }
 
-// PutAtHome has the home of a key write it.
+// PutAtHome sends a validated write to the home of its key, and waits for the reply.
 func (c *Sequencer) PutAtHome(ctx context.Context, p message.Put, b bucket.Entry) (done message.PutDone, err error) {
 	if err := p.CheckHome(&b, c.Defaults.N); err != nil {
 		return done, err
@@ -115,7 +115,7 @@ func (w *Write) Peek(alarm <-chan time.Time, late *bool) (done message.PutDone, 
 	}
 }
 
-// Finish returns once a home has answered, or none can.
+// Finish waits until a home has replied, or none is left to try.
 func (w *Write) Finish(ctx context.Context) (done message.PutDone, err error) {
 	defer w.releaseID()
 	var need int
@@ -141,7 +141,7 @@ func (c *Sequencer) sendWrite(
 	c.Forward(ctx, pl, to, req, done)
 }
 
-// serveWrite decides about a write as the home of its key.
+// serveWrite executes a write as the home of its key.
 func (c *Sequencer) serveWrite(ctx context.Context, pl quorum.Plan, req *message.ForwardRequest) (done message.PutDone, err error) {
 	b, err := c.BucketOf(req.Put.Key)
 	if err != nil {
@@ -157,7 +157,7 @@ func (c *Sequencer) serveWrite(ctx context.Context, pl quorum.Plan, req *message
 	return done, err
 }
 
-// applyWrite carries out one write.
+// applyWrite executes one write and returns its reply.
 func (d *decision) applyWrite(ctx context.Context, in write.Request) (done message.PutDone, err error) {
 	if len(in.Ops) > message.MaxOps {
 		if err := d.checkStepSize(ctx, &in); err != nil {
@@ -181,7 +181,7 @@ func (d *decision) applyWrite(ctx context.Context, in write.Request) (done messa
 	return d.awaitOutcome(ctx, s)
 }
 
-// CommitInLog runs the write as a step of its group's log.
+// CommitInLog runs a write as a step of its group's log, and returns when the step is complete.
 func (d *decision) CommitInLog(s *write.Replication, pl quorum.Plan) error {
 	size := s.SetSlots(pl)
 	st := &logStep{opts: s.Request.Options, size: size, frees: s.Request.OnlyRemoves()}
@@ -204,7 +204,8 @@ func (d *decision) CommitInLog(s *write.Replication, pl quorum.Plan) error {
 	return nil
 }
 
-// awaitOutcome waits until the answer to a write that has its dot rests on a quorum.
+// awaitOutcome waits until a quorum has stored a write that the local store has accepted. If the write changed nothing,
+// it confirms the epoch instead.
 func (d *decision) awaitOutcome(ctx context.Context, s *write.Replication) (done message.PutDone, err error) {
 	if s.Logged && len(s.Changes) > 0 {
 		return s.BuildReply(), nil
@@ -221,8 +222,8 @@ func (d *decision) awaitOutcome(ctx context.Context, s *write.Replication) (done
 	return done, err
 }
 
-// recordRefusal answers a write that was refused. If another attempt may still come, which could find
-// things changed, the refusal is kept.
+// recordRefusal confirms and returns the refusal of a write. If another attempt may still arrive, it also stores the
+// refusal, because that attempt could find the key changed and succeed.
 func (d *decision) recordRefusal(ctx context.Context, in write.Request, err error) error {
 	e, ours := errors.AsType[*kv.Error](err)
 	again := !in.Fresh && !in.ReplyID.IsZero() && in.Replies == nil
@@ -237,8 +238,8 @@ func (d *decision) recordRefusal(ctx context.Context, in write.Request, err erro
 	return err
 }
 
-// awaitLocalCommit waits until this node shows what it has decided, on which the next request rests. If
-// its disk fails or is too slow for that, the node is the home no more.
+// awaitLocalCommit waits until this node's store has committed a write, because the next request reads from there. If
+// the disk fails or is too slow, it ends the term.
 func (d *decision) awaitLocalCommit(s *write.Replication) error {
 	if over, err := s.CommitResult(); over && err == nil {
 		return nil
@@ -263,8 +264,8 @@ var errOwnDisk = &kv.Error{
 	Message: "the home of the key cannot store it on its own disk: ask another node",
 }
 
-// CheckPremise returns why an edit must not happen to a key with that own record. It is called in the
-// store's serial order.
+// CheckPremise returns an error if the precondition of an edit does not hold for the key with the given record. It is
+// called in the store's serial order.
 func (d *decision) CheckPremise(in *write.Request, own kv.Record) error {
 	if in.Premise == message.PremiseNone || in.Known != nil {
 		return nil
@@ -278,13 +279,13 @@ func (d *decision) CheckPremise(in *write.Request, own kv.Record) error {
 		kinds = append(kinds, 0)
 	}
 	if (len(kinds) == 0 || in.Premise == message.PremiseSome) && !d.TryLock() {
-		return write.ErrNeedsLock // another request may bring another kind, or take the last item away
+		return write.ErrNeedsLock // a concurrent request may add another kind, or remove the last item
 	}
 	in.KindsBefore = kinds
 	return in.Premise.Judge(in.Key, in.Ops[0].Item.Kind, kinds)
 }
 
-// requestAtHome is the write as the home of its key is to give it its dot.
+// requestAtHome returns the request with which the home of a key executes a forwarded write.
 func requestAtHome(r message.ForwardRequest, d *decision, b *bucket.Entry) write.Request {
 	in := write.NewRequest(r, d.pl, b)
 	in.Home, in.HeardAll, in.Searched, in.Since = d, true, true, r.Trip.Since

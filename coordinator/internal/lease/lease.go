@@ -27,27 +27,16 @@ func NewManager(pool *fanout.Pool, holder uint64) *Manager {
 	return &Manager{Pool: pool, holder: holder}
 }
 
-// This file serves programs in buckets without homes.
-//
-// A lease lets one program alone change a key by what it has seen there. An owner grants
-// it to one node at a time, and who has it from a quorum runs the program. Two quorums
-// share an owner: the next one to have the lease finds there what the last has stored.
-//
-// That holds as long as the last one stores in time. So its holder counts its time from
-// before it asked, and gives up well before the owners do; who counted too late is told
-// that the outcome is unknown. An owner that has restarted remembers nothing, and grants
-// no lease until all that it may have granted are over.
-
 const (
-	// leaseUse is how much of it its holder uses.
+	// leaseUse is how long a holder relies on a lease. The rest is a margin for clock drift.
 	leaseUse = message.LeaseTime / 8 * 7
-	// leaseKept is how long a holder hands a lease on to its next program.
+	// leaseKept is the age up to which a holder passes a lease on to its next program.
 	leaseKept = message.LeaseTime / 2
 
-	leasePause = 2 * time.Millisecond // before a lease is asked for again, at first
+	leasePause = 2 * time.Millisecond // the first pause before a refused request is repeated
 )
 
-// Lease is what a quorum has granted to this node.
+// Lease is the right to run programs on a key, which a quorum has granted to this node.
 type Lease struct {
 	key   kv.Key
 	id    uint64
@@ -55,15 +44,15 @@ type Lease struct {
 	pl    quorum.Plan
 }
 
-// TimeLeft is how much time the holder has. It goes by both clocks that there are: the one
-// that cannot be set stands still while a machine is suspended.
+// TimeLeft returns how long the holder may still rely on the lease. It checks the wall clock too, because the monotonic
+// clock stands still while a machine is suspended.
 func (l *Lease) TimeLeft(now time.Time) time.Duration {
 	wall := now.Round(0).Sub(l.begun.Round(0))
 	return leaseUse - max(now.Sub(l.begun), wall)
 }
 
-// ValidUnder reports whether the lease is worth something under a view: the owners of a layout
-// that both know must have granted it.
+// ValidUnder reports whether the lease excludes other holders under the view v. That requires a layout that is active
+// both in v and in the view under which the lease was granted.
 func (l *Lease) ValidUnder(v ring.View) bool {
 	for _, a := range l.pl.View.Active() {
 		for _, b := range v.Active() {
@@ -75,21 +64,20 @@ func (l *Lease) ValidUnder(v ring.View) bool {
 	return false
 }
 
-// keyQueues has the programs on a key that this node runs take turns. It is safe for
-// concurrent use.
+// keyQueues makes this node's programs on a key run one at a time. It is safe for concurrent use.
 type keyQueues struct {
 	mu     sync.Mutex
 	queues map[kv.Key]*queue
 }
 
-// queue is of those who wait for their turn at a key, and of the one whose it is.
+// queue holds the programs that run on a key or wait for it.
 type queue struct {
-	turn    chan *Lease // has one entry while it is nobody's turn: the lease, if there is one
-	waiting int         // with the one whose turn it is; guarded by leases.mu
+	turn    chan *Lease // has one entry while no program runs: the lease, or nil
+	waiting int         // includes the running program; guarded by keyQueues.mu
 }
 
-// enter waits for the turn at a key, and returns the lease that the last one has left. With
-// an error that is one which nobody is to use any more.
+// enter waits until the key is free, and returns the lease that the previous program has left, if any. A lease that is
+// returned with an error has no user left, and the caller must release it.
 func (l *keyQueues) enter(ctx context.Context, key kv.Key) (*queue, *Lease, error) {
 	l.mu.Lock()
 	q := l.queues[key]
@@ -119,8 +107,8 @@ func (l *keyQueues) enter(ctx context.Context, key kv.Key) (*queue, *Lease, erro
 	}
 }
 
-// handOver ends a turn, and hands the lease on. It returns the lease if nobody is to use it
-// any more.
+// handOver frees the key, and passes the lease to the next program. It returns a lease that the caller must release, or
+// nil.
 func (l *keyQueues) handOver(q *queue, key kv.Key, left *Lease) (unused *Lease) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -131,7 +119,7 @@ func (l *keyQueues) handOver(q *queue, key kv.Key, left *Lease) (unused *Lease) 
 	return cmp.Or(l.leave(q, key), unused)
 }
 
-// leave returns the lease if nobody is left who waits for it.
+// leave removes one program from the queue. If that was the last, it returns the lease that was left in the queue.
 func (l *keyQueues) leave(q *queue, key kv.Key) (unused *Lease) {
 	if q.waiting--; q.waiting > 0 {
 		return nil
@@ -140,7 +128,7 @@ func (l *keyQueues) leave(q *queue, key kv.Key) (unused *Lease) {
 	return <-q.turn
 }
 
-// WithLease runs fn while this node has the lease of a key, for no longer than that lasts.
+// WithLease runs fn while this node holds the lease of a key. The context of fn ends before the lease does.
 func (c *Manager) WithLease(ctx context.Context, key kv.Key, fn func(context.Context, *Lease) error) error {
 	q, l, err := c.leases.enter(ctx, key)
 	if err != nil {
@@ -164,7 +152,7 @@ func (c *Manager) WithLease(ctx context.Context, key kv.Key, fn func(context.Con
 	return fn(ctx, l)
 }
 
-// acquire asks the owners for the lease of a key until a quorum has granted it.
+// acquire requests the lease of a key until a quorum has granted it.
 func (c *Manager) acquire(ctx context.Context, key kv.Key) (*Lease, error) {
 	b, err := c.BucketOf(key)
 	if err != nil {
@@ -172,7 +160,7 @@ func (c *Manager) acquire(ctx context.Context, key kv.Key) (*Lease, error) {
 	}
 	for pause := leasePause; ; pause = min(2*pause, message.MaxLeasePause) {
 		var l *Lease
-		// Of the n that a request may choose nothing depends: all must ask the same owners.
+		// The request's own n is ignored: all nodes must ask the same replicas.
 		err := c.RunWithPlan(ctx, key, cmp.Or(b.N, c.Defaults.N), func(pl quorum.Plan) (err error) {
 			l, err = c.requestOnce(ctx, pl.WithWidths(b.Widths), key)
 			return err
@@ -180,8 +168,7 @@ func (c *Manager) acquire(ctx context.Context, key kv.Key) (*Lease, error) {
 		if !errors.Is(err, message.ErrLeased) {
 			return l, err
 		}
-		// Two that ask at once may each have half of the owners: the one that is to wait
-		// longer gives way.
+		// Two concurrent requesters may each get half of the replicas. A random pause lets one of them win.
 		if c.Sleep(ctx, pause/2+time.Duration(c.Random()%uint64(pause))) != nil {
 			return nil, &kv.Error{
 				Code: kv.CodeTimeout, Outcome: kv.NotApplied, RetryAfter: message.LeaseTime,
@@ -196,7 +183,7 @@ type leaseReply struct {
 	err  error
 }
 
-// requestOnce asks each owner once.
+// requestOnce sends one lease request to each replica, and waits for a quorum.
 func (c *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (*Lease, error) {
 	l := &Lease{key: key, id: max(1, c.Random()), begun: time.Now(), pl: pl}
 	owners := pl.Owners(max(pl.N, pl.MaxN))
@@ -228,7 +215,7 @@ func (c *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (
 				tally.Yes(a.from)
 			}
 		case <-ctx.Done():
-			if len(inbox) == 0 { // what came in time counts
+			if len(inbox) == 0 { // replies that arrived in time still count
 				tally.MarkSilent(owners)
 			}
 		}
@@ -236,7 +223,7 @@ func (c *Manager) requestOnce(ctx context.Context, pl quorum.Plan, key kv.Key) (
 	return l, nil
 }
 
-// refusalError is why too few owners have granted a lease.
+// refusalError returns the reason why too few replicas have granted a lease.
 func refusalError(ctx context.Context, pl quorum.Plan, t *quorum.Tally) error {
 	for _, id := range t.Owners() {
 		v, _ := t.VoteOf(id)
@@ -253,7 +240,7 @@ func refusalError(ctx context.Context, pl quorum.Plan, t *quorum.Tally) error {
 	return e
 }
 
-// leaseCall bounds a call to an owner about a lease.
+// leaseCall is the timeout of one lease request.
 const leaseCall = time.Second
 
 func (c *Manager) sendRequest(ctx context.Context, l *Lease, to kv.NodeID, ends bool) error {
@@ -265,14 +252,15 @@ func (c *Manager) sendRequest(ctx context.Context, l *Lease, to kv.NodeID, ends 
 	return err
 }
 
-// release gives a lease back to all who may have granted it. Nobody waits for that: if it
-// is lost, the lease ends by itself.
+// release returns a lease to all replicas that may have granted it. It does not wait: if a message is lost, the lease
+// expires.
 func (c *Manager) release(l *Lease) {
 	for _, id := range l.pl.Owners(max(l.pl.N, l.pl.MaxN)) {
 		c.Spawn(func() { _ = c.sendRequest(c.Lifetime, l, id, true) })
 	}
 }
 
+// OutdatedError returns the error for a replica whose release cannot run programs.
 func OutdatedError(pl quorum.Plan, id kv.NodeID) error {
 	return &kv.Error{
 		Code: kv.CodeNotReady, Outcome: kv.NotApplied,

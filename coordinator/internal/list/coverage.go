@@ -8,19 +8,18 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// coverage decides whom to ask for what they hold of all partitions: as few nodes as
-// will do, so that of each partition enough owners answer, in every active layout. It
-// makes no calls and has no clock.
+// coverage chooses the nodes that a listing asks. It picks as few as possible, such that enough replicas of every
+// partition reply in every active layout. It does no I/O and has no clock.
 type coverage struct {
 	tallies []*quorum.Tally     // by partition
 	owns    map[kv.NodeID][]int // the partitions of each node
-	nodes   []kv.NodeID         // those still to be asked, the best first
-	asked   map[kv.NodeID]bool  // whether they have answered
-	late    bool                // who has not answered by now is not relied on
+	nodes   []kv.NodeID         // not asked yet, best first
+	asked   map[kv.NodeID]bool  // maps each node that was asked to whether it has replied
+	late    bool                // outstanding replies are overdue, and no longer relied on
 }
 
-// newCoverage returns the coverage of all partitions by answers of need, as those of one
-// key are counted by plan. best puts nodes in the order in which they are to be asked.
+// newCoverage returns a coverage that requires need replies for each partition. best sorts nodes into the order in
+// which to ask them.
 func newCoverage(partitions int, plan func(ring.Partition) quorum.Plan, need quorum.Count, best func([]kv.NodeID)) *coverage {
 	c := &coverage{owns: make(map[kv.NodeID][]int), asked: make(map[kv.NodeID]bool)}
 	for i := range partitions {
@@ -43,8 +42,7 @@ func newCoverage(partitions int, plan func(ring.Partition) quorum.Plan, need quo
 	return c
 }
 
-// nextNodes returns the nodes to ask now: those whose answers are needed even if all that
-// were asked answer well.
+// nextNodes returns the nodes to ask now: those that are needed even if all outstanding calls succeed.
 func (c *coverage) nextNodes() (ask []kv.NodeID) {
 	if len(c.nodes) == 0 {
 		return nil
@@ -78,8 +76,7 @@ func (c *coverage) countReply(tallies []*quorum.Tally, id kv.NodeID) {
 	}
 }
 
-// recordReply takes in that a node has answered, and for which partitions that does not
-// count; or why it has not.
+// recordReply records a node's reply or its error. The reply does not count for the partitions in behind.
 func (c *coverage) recordReply(id kv.NodeID, behind []uint16, err error) {
 	c.asked[id] = true
 	for _, i := range c.owns[id] {
@@ -94,7 +91,7 @@ func (c *coverage) recordReply(id kv.NodeID, behind []uint16, err error) {
 	}
 }
 
-// handleDeadline is told when the time is up.
+// handleDeadline counts every node that has not replied as failed.
 func (c *coverage) handleDeadline() {
 	for id := range c.owns {
 		if !c.asked[id] {
@@ -104,7 +101,7 @@ func (c *coverage) handleDeadline() {
 	c.nodes = nil
 }
 
-// progress says how far the coverage is, and once it is lost, by which partition.
+// progress returns the state of the coverage. If that is lost, it also returns a partition with too few replicas.
 func (c *coverage) progress() (quorum.Progress, ring.Partition) {
 	state := quorum.Reached
 	for i, t := range c.tallies {

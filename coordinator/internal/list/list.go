@@ -23,26 +23,25 @@ import (
 // Lister lists the keys of buckets. It is safe for concurrent use.
 type Lister struct{ *read.Reader }
 
-// List asks for keys of a bucket, in the bytewise order of their names.
+// List is a request for the keys of a bucket, in the bytewise order of their names.
 type List struct {
-	message.Options // of which N, R and Timeout count
+	message.Options // only N, R and Timeout apply
 
 	Bucket string
-	Prefix string // the names begin with it
-	After  string // and come behind this one
-	Limit  int    // how many keys at most, up to [message.MaxList]; 0: so many
+	Prefix string // list only names with this prefix
+	After  string // list only names after this one
+	Limit  int    // the most keys to return; 0 means [message.MaxList], which is also the maximum
 	// Siblings asks only for keys with several values.
 	Siblings bool
-	// Removed asks also for keys of which the owners hold something that no client is
-	// shown: deletes, what has expired, receipts.
+	// Removed also lists keys that have only invisible records: tombstones, expired values and receipts.
 	Removed bool
 }
 
 // Listed is a page of keys.
 type Listed struct {
 	Keys []ListedKey
-	// Next is the After of the page that follows, which may be there also if Keys are
-	// few or none; empty: this was the last one.
+	// Next is the After for the next page, or empty on the last page. A page with few or no keys may still have a
+	// successor.
 	Next string
 }
 
@@ -53,20 +52,19 @@ type ListedKey struct {
 	Name string
 }
 
-// readsAtOnce bounds the reads of keys on which the owners differ, and readAhead the
-// keys that are looked at before it is known whether they are needed.
+// readsAtOnce bounds the concurrent reads of keys on which replicas differ. readAhead bounds how many names are
+// resolved before it is known whether the page needs them.
 const (
 	readsAtOnce = 16
 	readAhead   = 100
 )
 
-// List returns the first keys of a bucket behind a name. Of each partition r owners
-// tell what they hold; where they differ, the key is read. What comes or goes meanwhile
-// may be missed. The error is a [kv.Error].
+// List returns a page of the keys of a bucket. It merges the names from r replicas of each partition, and reads the
+// keys on which they differ. It may miss keys that are created or deleted meanwhile. The error is a [kv.Error].
 func (c *Lister) List(ctx context.Context, l List) (Listed, error) {
 	at := kv.Key{Bucket: l.Bucket, Name: "-"} // any name will do
 	b, err := c.BucketOf(at)
-	if l.N != 0 { // it counts among the first n alone
+	if l.N != 0 { // an explicit n counts only the first n replicas
 		b.Widths = 0
 	}
 	if err == nil {
@@ -100,14 +98,13 @@ func (c *Lister) List(ctx context.Context, l List) (Listed, error) {
 		case !more:
 			out.Next = ""
 			return out, nil
-		case len(out.Keys) == l.Limit || time.Since(begun) > l.Timeout/4: // few show: the client goes on
+		case len(out.Keys) == l.Limit || time.Since(begun) > l.Timeout/4: // if few keys match, return a short page
 			return out, nil
 		}
 	}
 }
 
-// listPage adds to out what is listed behind out.Next, and moves that on. more says that
-// others follow.
+// listPage appends keys after out.Next to out, and advances out.Next. more says that others follow.
 func (c *Lister) listPage(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, out *Listed) (more bool, err error) {
 	pending, err := c.listPending(ctx, p, l, &b, out.Next) // first: a write that is trimmed meanwhile is then in the lists
 	if err != nil {
@@ -165,7 +162,7 @@ func (c *Lister) listPending(ctx context.Context, p quorum.Plan, l List, b *buck
 	return reply, nil
 }
 
-// wants reports whether a key that shows that is asked for.
+// wants reports whether a key in the state s belongs in the listing.
 func (l *List) wants(s message.Presence) bool {
 	if l.Siblings {
 		return s.Values > 1
@@ -173,13 +170,12 @@ func (l *List) wants(s message.Presence) bool {
 	return l.Removed || !s.IsAbsent()
 }
 
-// namesPerNode is how many names to ask of each node: a little more than it has on average of
-// so many.
+// namesPerNode returns how many names to request from each node: slightly more than its average share of the page.
 func namesPerNode(p quorum.Plan, l List) int {
 	return min(l.Limit, l.Limit*l.N*5/4/len(p.View.Members())+16)
 }
 
-// fetchLists asks as many nodes as are needed for one list each.
+// fetchLists fetches one list from each of as many nodes as it takes to cover all partitions.
 func (c *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucket.Entry, after string) ([]NodeList, *coverage, error) {
 	here := c.Locality(p.View)
 	planAt := func(at ring.Partition) quorum.Plan {
@@ -228,7 +224,7 @@ func (c *Lister) fetchLists(ctx context.Context, p quorum.Plan, l List, b bucket
 	}
 }
 
-// ShortfallError is the error of a list for which too few owners of a partition answered.
+// ShortfallError returns the error for a listing in which too few replicas of a partition have replied.
 func ShortfallError(ctx context.Context, p quorum.Plan, t *quorum.Tally) error {
 	e := p.ShortfallError(message.ShortfallCode(ctx), t)
 	e.R = t.Need()
@@ -258,7 +254,7 @@ func (c *Lister) readDiffering(ctx context.Context, l List, names []MergedName, 
 	return reads.Wait()
 }
 
-// readPresence reads what a client sees of a key, under which there may be items.
+// readPresence reads what a client sees of a key. It looks for items only if items is set.
 func (c *Lister) readPresence(ctx context.Context, o message.Options, key kv.Key, items bool) (s message.Presence, err error) {
 	got, err := c.Get(ctx, read.Get{Options: o, Key: key, NoValues: true})
 	if s.Values = len(got.Values); err != nil || !items {

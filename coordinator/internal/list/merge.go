@@ -5,23 +5,21 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// NodeList is the list that one node answered.
+// NodeList is one node's reply to a listing.
 type NodeList struct {
 	message.ListReply
 
 	From kv.NodeID
 }
 
-// MergedName is a key that nodes have told of. If those that count do not agree, it
-// must be read to know what it shows.
+// MergedName is a key that at least one node has listed. Unless Agreed is set, the key must be read to know its state.
 type MergedName struct {
 	message.NameState
 	Agreed bool
 }
 
-// Merge joins lists in the order of names. counts says whose answers count for a
-// name. What comes behind the last name of a list that goes on is not known yet: the
-// page ends at the first of these. Lists that are complete set no end.
+// Merge merges lists in the order of names. counts says whether a node's reply counts for a name. The result ends where
+// the first truncated list ends, because that node has said nothing about later names.
 func Merge(lists []NodeList, counts func(from kv.NodeID, name string) bool) (names []MergedName, more bool) {
 	end := ""
 	for _, l := range lists {
@@ -38,13 +36,13 @@ func Merge(lists []NodeList, counts func(from kv.NodeID, name string) bool) (nam
 	}
 }
 
-// merger is how far lists are joined.
+// merger holds the state of [Merge].
 type merger struct {
 	lists []NodeList
-	next  []int // of each list
+	next  []int // the position in each list
 }
 
-// peek returns what comes next in a list, nil behind its end.
+// peek returns the next entry of the i-th list, or nil at its end.
 func (m merger) peek(i int) *message.NameState {
 	if m.next[i] == len(m.lists[i].Names) {
 		return nil
@@ -52,7 +50,7 @@ func (m merger) peek(i int) *message.NameState {
 	return &m.lists[i].Names[m.next[i]]
 }
 
-// firstName returns the first name that comes next in any list.
+// firstName returns the smallest name that is next in any list.
 func (m merger) firstName() (name string, found bool) {
 	for i := range m.lists {
 		if s := m.peek(i); s != nil && (!found || s.Name < name) {
@@ -62,7 +60,7 @@ func (m merger) firstName() (name string, found bool) {
 	return name, found
 }
 
-// mergeName joins what the lists tell of the name that comes first.
+// mergeName consumes a name from all lists, and merges its entries.
 func (m merger) mergeName(name string, counts func(from kv.NodeID, name string) bool) MergedName {
 	all := MergedName{Agreed: true}
 	for i, l := range m.lists {

@@ -11,12 +11,13 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ReadsAtomically reports whether a read with the count r must show all of a step or nothing of it.
+// ReadsAtomically reports whether a read with the options o must show all of a step or nothing of it.
 func ReadsAtomically(b *bucket.Entry, o message.Options) bool {
 	return b.Homed && !o.LocalOnly && !o.Sloppy && !o.R.ByZone() && o.R.Overlaps(quorum.Quorum, o.N)
 }
 
-// settleRead returns what a read has found, unless it must be atomic and a step was in flight. Then it reads the same at the home.
+// settleRead returns found, unless the read must be atomic and a step was in flight. In that case it repeats the read
+// at the home.
 func (c *Reader) settleRead(ctx context.Context, atomic bool, p quorum.Plan, q Request, found Result) (Result, error) {
 	if !atomic || found.IsSettled(q.Key) {
 		return found, nil

@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// collector makes the calls of a read and waits for them; a [quorumRead] decides.
+// collector makes the calls of a read and waits for them. Its [quorumRead] makes the decisions.
 type collector struct {
 	*Reader
 	quorumRead
@@ -20,14 +20,14 @@ type collector struct {
 	// Calls that outlive the read still use ctx, key and inbox; these never change.
 	ctx   context.Context //nolint:containedctx // of the one read
 	inbox chan Reply
-	own   message.FetchReply // what this node holds
+	own   message.FetchReply // this node's reply
 	known atomic.Bool        // own is set, and does not change
 
-	begun []time.Time // of the asks, those that were made
-	heard []Reply     // room for the replies
+	begun []time.Time // the start times of the calls that were made
+	heard []Reply     // the buffer for replies
 }
 
-// acquireCollector returns one for the next read.
+// acquireCollector returns an idle collector, or a new one.
 func (c *Reader) acquireCollector(ctx context.Context) *collector {
 	g, ok := c.collectors.Get().(*collector)
 	if !ok {
@@ -37,7 +37,7 @@ func (c *Reader) acquireCollector(ctx context.Context) *collector {
 	return g
 }
 
-// growBuffers makes room for the answers of all who may be asked.
+// growBuffers makes the buffers large enough for a reply from every node that may be called.
 func (g *collector) growBuffers() {
 	most := len(g.calls) + len(g.owners) + len(g.fallbacks)
 	if cap(g.inbox) < most {
@@ -46,8 +46,8 @@ func (g *collector) growBuffers() {
 	g.begun, g.Replies, g.collector = slices.Grow(g.begun, most), slices.Grow(g.heard, len(g.calls)), g
 }
 
-// release has another read use the collector, once nobody looks at the findings any more. One with calls
-// that have not answered is left to these.
+// release returns the collector for reuse. A collector with outstanding calls is not reused, because their callbacks
+// still refer to it.
 func (g *collector) release() {
 	if g == nil || len(g.Replies) < len(g.begun) { // a read at the home has no collector
 		return
@@ -58,9 +58,8 @@ func (g *collector) release() {
 	c.collectors.Put(g)
 }
 
-// Collect reads the owners of a key: as many as are needed, one more when one is
-// late or fails. With q.patience it fails only where a node knows newer layouts: these may
-// name others who can tell.
+// Collect reads a key from as many replicas as q needs, and from one more whenever a replica is late or fails. If
+// q.Timeout is set, it fails only if a node knows newer layouts, which may name other replicas.
 func (c *Reader) Collect(ctx context.Context, p quorum.Plan, q Request) (Result, error) {
 	if q.Timeout != nil {
 		var cancel context.CancelFunc
@@ -104,7 +103,7 @@ func (g *collector) run() error {
 	g.sendPending()
 	timer := g.AcquireTimer(a.start(time.Now()))
 	defer g.ReleaseTimer(timer)
-	var gone <-chan struct{} // see within
+	var gone <-chan struct{} // see [fanout.Pool.WithTimeout]
 	for {
 		switch g.progress() {
 		case quorum.Reached:
@@ -130,21 +129,21 @@ func (g *collector) run() error {
 			timer.Reset(a.advance(now, g.mayHedge()))
 			gone = g.ctx.Done()
 		case <-gone:
-			if len(g.inbox) == 0 { // what came in time counts
+			if len(g.inbox) == 0 { // replies that arrived in time still count
 				g.handleDeadline()
 			}
 		}
 	}
 }
 
-// rescueLate tells the read that answers are late.
+// rescueLate handles overdue replies, and counts the additional calls.
 func (g *collector) rescueLate() {
 	before := len(g.calls)
 	g.handleDelay()
 	g.Counters.Rescues.Add(uint64(len(g.calls) - before))
 }
 
-// hedgeNow asks one owner more, if the budget has room.
+// hedgeNow calls one more replica, if the hedge budget allows it.
 func (g *collector) hedgeNow() {
 	if g.mayHedge() && len(g.inbox) == 0 && g.HedgeBudget.Spend(1) {
 		g.Counters.Hedges.Add(1)
@@ -152,7 +151,7 @@ func (g *collector) hedgeNow() {
 	}
 }
 
-// hedgeDelay is the longest that any of those asked first is worth waiting for.
+// hedgeDelay returns the longest hedge delay among the replicas that are called first.
 func (g *collector) hedgeDelay() time.Duration {
 	longest := fanout.HedgeFloor
 	for _, a := range g.calls {
@@ -163,7 +162,7 @@ func (g *collector) hedgeDelay() time.Duration {
 	return longest
 }
 
-// sendPending makes the calls that were not made yet.
+// sendPending makes the calls that the read has listed since the last time.
 func (g *collector) sendPending() {
 	for _, a := range g.calls[len(g.begun):] {
 		begun := time.Now()
@@ -205,16 +204,16 @@ func (g *collector) deliverReply(a fetchCall, begun time.Time, got message.Fetch
 	g.inbox <- Reply{From: a.node, Owner: a.owner, FetchReply: got, took: time.Since(begun), Err: err}
 }
 
-// observeLatency learns from an answer how fast the node is.
+// observeLatency updates a node's latency estimate from its reply.
 func (g *collector) observeLatency(r Reply) {
 	if r.Err != nil && g.ctx.Err() == nil {
-		r.took = max(r.took, fanout.HedgeCap) // to fail fast is not to be fast
+		r.took = max(r.took, fanout.HedgeCap) // a quick failure must not make the node look fast
 	}
 	g.Latencies.Observe(r.From, r.took, r.Err == nil)
 }
 
-// observeUnanswered learns from the nodes that are not waited for any more that they have
-// not answered by now. Whatever they answer yet, nobody looks at it.
+// observeUnanswered updates the latency estimates of the nodes that had not replied when the read ended. Their replies
+// are ignored.
 func (g *collector) observeUnanswered() {
 	for i, begun := range g.begun {
 		if id := g.calls[i].node; !slices.ContainsFunc(g.Replies, func(r Reply) bool { return r.From == id }) {
@@ -223,14 +222,14 @@ func (g *collector) observeUnanswered() {
 	}
 }
 
-// readTimers are the moments at which a read that waits does something about it. One
-// timer serves both, so that which of the two comes first is never left to it.
+// readTimers holds the times at which a waiting read hedges or rescues. One timer serves both, so that their order is
+// deterministic.
 type readTimers struct {
 	hedgeEvery, rescueEvery time.Duration
 	hedge, rescue           time.Time
 }
 
-// start starts both, and returns how long it is to the first.
+// start sets both times, and returns the delay until the earlier one.
 func (a *readTimers) start(now time.Time) time.Duration {
 	a.rescue = now.Add(a.rescueEvery)
 	a.hedge = now.Add(a.hedgeEvery)
@@ -239,7 +238,7 @@ func (a *readTimers) start(now time.Time) time.Duration {
 
 func (a *readTimers) rescueDue(now time.Time) bool { return !now.Before(a.rescue) }
 
-// advance sets anew what was due, and returns how long it is to the next.
+// advance reschedules whatever was due, and returns the delay until the next event.
 func (a *readTimers) advance(now time.Time, hedges bool) time.Duration {
 	if a.rescueDue(now) {
 		a.rescue = now.Add(a.rescueEvery)
@@ -253,8 +252,8 @@ func (a *readTimers) advance(now time.Time, hedges bool) time.Duration {
 	return min(a.hedge.Sub(now), a.rescue.Sub(now))
 }
 
-// fetchAside asks nodes at once, for no request: nobody waits for the answers. It calls done with
-// all of them, in the order of the nodes, unless the coordinator has closed. done must return at once.
+// fetchAside fetches from nodes concurrently, in the background. It calls done with all replies, in the order of the
+// nodes, unless the pool is closed. done must not block.
 func (c *Reader) fetchAside(nodes []kv.NodeID, req message.FetchRequest, timeout time.Duration, done func([]Reply)) {
 	if len(nodes) == 0 || !c.BeginWork() {
 		return
@@ -279,8 +278,7 @@ func (c *Reader) fetchAside(nodes []kv.NodeID, req message.FetchRequest, timeout
 	}
 }
 
-// Probe asks a node that reads avoid because it is slow, so that it is seen when
-// it has recovered. No request waits for it: only how long it takes counts.
+// Probe measures the latency of a node that reads avoid, to notice when it has recovered. No request waits for it.
 func (c *Reader) Probe(p quorum.Plan, key kv.Key, id kv.NodeID) {
 	if !c.HedgeBudget.Spend(1) {
 		return

@@ -23,15 +23,15 @@ func (c *Reader) FillKinds(ctx context.Context, o message.Options, key kv.Key, f
 	return err
 }
 
-// How often owners are asked whether they agree: while items come and go, one may be a
-// moment ahead. Where many items would have to be read, it is worth asking more often.
+// How often the replicas are asked for matching counts. While items change, one replica may be slightly ahead. If many
+// items would have to be read instead, more tries are worthwhile.
 const (
 	countTries     = 3
 	countTriesMany = 100
 	countPause     = time.Millisecond // after the first few
 )
 
-// Count returns how many items of a kind are shown under a key. The error is a [kv.Error].
+// Count returns how many items of a kind a key has. The error is a [kv.Error].
 func (c *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind kv.ItemKind) (n uint64, err error) {
 	for try, tries := 0, countTries; try < tries; try++ {
 		got, err := c.Look(ctx, Look{Options: o, Key: key, Counts: []kv.ItemKind{kind}})
@@ -65,15 +65,14 @@ func (c *Reader) Count(ctx context.Context, o message.Options, key kv.Key, kind 
 	}
 }
 
-// KindCount is how many items of a kind are shown, or about how many if the owners do not
-// agree on it.
+// KindCount is the number of visible items of one kind. It is an estimate unless Known is set.
 type KindCount struct {
 	shown uint64
 	Known bool
-	Some  bool // each owner that answered shows some
+	Some  bool // every replica that replied has at least one
 }
 
-// countKinds returns the numbers of the kinds that were asked for.
+// countKinds returns the counts of the requested kinds.
 func (s *presenter) countKinds(kinds []kv.ItemKind) []KindCount {
 	all := make([]KindCount, len(kinds))
 	for i := range all {
@@ -83,8 +82,7 @@ func (s *presenter) countKinds(kinds []kv.ItemKind) []KindCount {
 	return all
 }
 
-// countKind returns the number of the i-th kind that was asked for. It is known if the owners
-// that answered agree on it.
+// countKind returns the count of the i-th requested kind. It is known if the replicas that replied agree on it.
 func (s *presenter) countKind(i int) (n uint64, known bool) {
 	var first *message.ItemCount
 	for at := range s.found.Replies {
@@ -102,15 +100,15 @@ func (s *presenter) countKind(i int) (n uint64, known bool) {
 		if !first.Alike(told.Items) {
 			return first.Shown, false
 		}
-		if !known { // the bounds of another may be closer
+		if !known { // another replica may have tighter bounds
 			n, known = told.Count(s.over)
 		}
 	}
 	return n, known
 }
 
-// allShowKind reports whether each owner that answered shows items of the i-th kind, so that there
-// are some even if the owners differ.
+// allShowKind reports whether every replica that replied has visible items of the i-th kind. The key then has some,
+// even if the replicas differ.
 func (s *presenter) allShowKind(i int) bool {
 	return !slices.ContainsFunc(s.found.Replies, func(r Reply) bool {
 		if r.Err != nil || !r.Standing || r.Under == nil {
@@ -124,7 +122,7 @@ func (s *presenter) allShowKind(i int) bool {
 	})
 }
 
-// Stands lists what is shown under a key: its value, as kind 0, and items of any kind.
+// Stands returns the kinds of data that a key holds: kind 0 if it has a value, and each kind of which it has items.
 func (c *Reader) Stands(ctx context.Context, o message.Options, key kv.Key) (kinds []kv.ItemKind, err error) {
 	l := Look{Options: o, Key: key, NoValues: true, Counts: message.ItemKinds}
 	got, err := c.Look(ctx, l)
@@ -138,8 +136,8 @@ func (c *Reader) Stands(ctx context.Context, o message.Options, key kv.Key) (kin
 	return append(kinds, items...), err
 }
 
-// ListKinds lists those of which items are shown. Where the owners do not agree on their
-// number, the first is looked for.
+// ListKinds returns the kinds of which a key has items. If the replicas disagree on the count of a kind, it reads that
+// kind's first item.
 func (c *Reader) ListKinds(ctx context.Context, l Look, counts []KindCount) (kinds []kv.ItemKind, err error) {
 	first := Look{Options: l.Options, Key: l.Key, NoValues: true}
 	for i, n := range counts {

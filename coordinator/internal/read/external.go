@@ -21,8 +21,8 @@ type Source struct {
 	standIn bool
 }
 
-// fetchExternal fetches the bytes of v. The next source is asked when one fails or
-// is late; an older value is never returned in place of v.
+// fetchExternal fetches the bytes of v. It tries the next source when one fails or is late, and never returns an older
+// value in place of v.
 func (c *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v kv.Version) ([]byte, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -70,6 +70,7 @@ func (c *Reader) fetchExternal(ctx context.Context, key kv.Key, found Result, v 
 	return nil, errors.Join(message.ErrReadAgain, undeliveredError(found, v, message.ShortfallCode(ctx), answers))
 }
 
+// FetchValueFrom fetches the bytes of v from one source, and verifies their checksum.
 func (c *Reader) FetchValueFrom(ctx context.Context, p quorum.Plan, key kv.Key, v kv.Version, from Source) ([]byte, error) {
 	data, err := fanout.Call(p, func(f message.Fence) ([]byte, error) {
 		return c.Replicas.Value(ctx, from.ID, message.ValueRequest{
@@ -90,7 +91,7 @@ func undeliveredError(found Result, v kv.Version, code kv.Code, answers *quorum.
 	return e
 }
 
-// FetchBlob fetches the external value that is among the findings under d.
+// FetchBlob fetches the external value that has the dot d in a read result.
 func (c *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vclock.Dot) (kv.Blob, error) {
 	if known == nil {
 		return kv.Blob{}, unknownDotError(d)
@@ -105,8 +106,8 @@ func (c *Reader) FetchBlob(ctx context.Context, key kv.Key, known *Result, d vcl
 
 func unknownDotError(d vclock.Dot) error { return fmt.Errorf("no owner told of %v", d) }
 
-// listSources are the nodes that answered with v live, this node first, then the
-// owners that were not heard.
+// listSources returns the nodes that may have the bytes of v: those that replied with v, starting with this node, and
+// then the replicas that did not reply.
 func (f *Result) listSources(v kv.Version, self kv.NodeID) []Source {
 	var list []Source
 	unheard := slices.DeleteFunc(f.Plan.Owners(f.Plan.N), f.Plan.IsDown)

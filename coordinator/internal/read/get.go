@@ -14,23 +14,22 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Get asks for a key.
+// Get is a request to read a key.
 type Get struct {
 	message.Options
 	Key kv.Key
-	// Floor is what the answer must reflect: the floor of the client's token.
+	// Floor is the floor of the client's token: the result must reflect these writes.
 	Floor vclock.Clock
 	// FloorReap is the reap number of that token.
 	FloorReap uint64
-	// Monotonic holds the answer back until so many owners hold it that every
-	// later read of as many answers reflects it.
+	// Monotonic delays the result until enough replicas hold it that every later read with the same r reflects it.
 	Monotonic bool
-	// Exact has the home of the key answer: what it returns, no later answer contradicts.
+	// Exact reads at the key's home, so that no later read contradicts the result.
 	Exact bool
 	// NoValues leaves external values unread, for a HEAD.
 	NoValues bool
-	// Room, if there is one, is asked once for all values before external ones are
-	// fetched, and not used after Get has returned.
+	// Room, if not nil, must grant the memory for all values before external ones are fetched. It is not used after Get
+	// has returned.
 	Room Room
 
 	policy  bucket.Policy
@@ -38,10 +37,9 @@ type Get struct {
 	atomic  bool // the read also checks the log record: see [ReadsAtomically]
 }
 
-// Room bounds the memory of answers.
+// Room bounds the memory of replies.
 type Room interface {
-	// Reserve makes room for so many bytes of values in the one answer, counting
-	// what it was asked for before. Its error ends the read.
+	// Reserve grows the reservation of one reply to a total of the given bytes. Its error ends the read.
 	Reserve(bytes int) error
 }
 
@@ -56,30 +54,29 @@ type SharingRoom interface {
 // Value is a sibling with its bytes.
 type Value struct {
 	kv.Version
-	Data []byte // nil where values were not asked for
+	Data []byte // nil if the values were not requested
 }
 
-// Got is the answer to a [Get]. Values is empty for a key that has none.
+// Got is the result of a [Get]. Values is empty if the key has no value.
 type Got struct {
 	Values []Value
-	// Deleted says that the key was deleted, beside what Values shows.
+	// Deleted says that the record holds a tombstone, possibly as a sibling of Values.
 	Deleted bool
 	Token   vclock.Token
 	ETag    uint64
-	// Behind are the owners that were seen to be behind, as names.
+	// Behind names the replicas that returned stale records.
 	Behind []string
 }
 
-// Get reads a key from r of its n owners and returns the merge of what they
-// hold: every value that no other has replaced. The error is a [kv.Error];
-// a key without a value is not an error.
+// Get reads a key from r of its n replicas, and returns every value that no other has replaced. The error is a
+// [kv.Error]. A key without a value is not an error.
 func (c *Reader) Get(ctx context.Context, g Get) (Got, error) {
 	b, err := c.BucketOf(g.Key)
 	if err != nil {
 		return Got{}, message.WithoutOutcome(err)
 	}
 	g.policy = b.Policy()
-	if g.N != 0 { // it counts among the first n alone
+	if g.N != 0 { // an explicit n counts only the first n replicas
 		b.Widths = 0
 	}
 	if g.Options, err = c.ResolveOptions(g.Key, g.Options); err != nil {
@@ -132,7 +129,7 @@ func (c *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (Got, er
 			return Got{}, err
 		}
 		got, err := c.buildGot(ctx, g, found)
-		if err == nil && !g.Monotonic { // else some may be at work on what was found
+		if err == nil && !g.Monotonic { // a write-back may still use the result
 			found.release()
 		}
 		if !errors.Is(err, message.ErrReadAgain) || c.Sleep(ctx, pause) != nil {
@@ -147,7 +144,7 @@ func (c *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (Got, er
 	}
 }
 
-// buildGot turns what was found into what the client is shown.
+// buildGot turns a read result into the client's reply. It also checks the token's floor, and fetches external values.
 func (c *Reader) buildGot(ctx context.Context, g Get, found Result) (Got, error) {
 	if !found.Merged.Clock.Dominates(g.Floor) {
 		wide, reaped := c.confirmReaped(ctx, g, found)
@@ -202,7 +199,7 @@ func (c *Reader) fetchShared(ctx context.Context, g Get, found Result, v kv.Vers
 // leastShared is the size of the smallest value that is worth sharing.
 const leastShared = 128 << 10
 
-// reserveMemory asks for the memory of the values if some of them are to be fetched.
+// reserveMemory reserves memory for the values if some of them must be fetched.
 func (g Get) reserveMemory(values []kv.Version) error {
 	if g.Room == nil || g.NoValues {
 		return nil
@@ -224,13 +221,13 @@ func staleError(found Result) error {
 	return e
 }
 
-// getExactly is Get by the home of the key.
+// getExactly reads a key at its home.
 func (c *Reader) getExactly(ctx context.Context, g Get, b *bucket.Entry) (got Got, err error) {
 	if !b.Homed {
 		return got, message.BadRequest("exact=true asks the home of the key, and bucket %s has none: starling bucket set %s --home",
 			g.Key.Bucket, g.Key.Bucket)
 	}
-	g.Floor = nil // the home has all that was ever answered
+	g.Floor = nil // the home has every acknowledged write
 	err = c.RunWithPlan(ctx, g.Key, g.N, func(pl quorum.Plan) error {
 		found, err := c.askHome(ctx, pl.WithWidths(b.Widths), g.Key, nil)
 		if err == nil {
@@ -241,12 +238,11 @@ func (c *Reader) getExactly(ctx context.Context, g Get, b *bucket.Entry) (got Go
 	return got, err
 }
 
-// NeverReaped is the reap number of tokens whose floor must be met as it is: it
-// may stand for what only a stand-in holds, of which owners that all lack it
-// prove nothing.
+// NeverReaped is the reap number of a token whose floor garbage collection never excuses. Such a token may cover a
+// write that only a fallback node holds, so it proves nothing if all replicas lack that write.
 const NeverReaped = math.MaxUint64
 
-// TokenReap is the reap number of a token given out under one.
+// TokenReap returns the reap number for a token that is issued under the given one.
 func TokenReap(sloppy bool, number uint64) uint64 {
 	if sloppy {
 		return NeverReaped
@@ -254,11 +250,9 @@ func TokenReap(sloppy bool, number uint64) uint64 {
 	return number
 }
 
-// confirmReaped reports whether what an answer lacks of the request's floor was
-// reaped since the token was given out: a later round is known, and of all nodes
-// that could ever have owned the key none lacks it for another reason, as all
-// have answered, in good standing, and know of that round. It returns what they
-// hold.
+// confirmReaped reports whether the writes that found lacks of the request's floor were garbage-collected after the
+// token was issued. That is proven if every node that could ever have held the key replies, is in sync, and knows of a
+// later round. It returns their replies.
 func (c *Reader) confirmReaped(ctx context.Context, g Get, found Result) (Result, bool) {
 	if g.Sloppy || found.maxReap <= g.FloorReap {
 		return Result{}, false

@@ -11,25 +11,24 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Look asks what stands under a key: its value, items by name, and ranges of items.
+// Look is a request to read a key's value, items by name, and ranges of items.
 type Look struct {
 	message.Options
 	Key    kv.Key
 	Items  []message.Item
-	Ranges []message.Range // their limits count what is shown
-	// NoValues leaves large values unread, and Room bounds the memory of them, as for a
-	// [Get].
+	Ranges []message.Range // their limits count visible items
+	// NoValues and Room are as in [Get].
 	NoValues bool
 	Room     Room
-	// Kinds asks which kinds of items stand under the key, in case that nothing is shown of
-	// what is asked for: of the value, where no items are.
+	// Kinds asks which kinds of items the key has, in case none of the requested items exists. If no items are
+	// requested, it applies when the key has no value.
 	Kinds bool
 	// Absence, if not nil, is filled in with what the replicas hold when nothing is shown. It requires Kinds.
 	Absence *Absence
 
 	Counts      []kv.ItemKind // see [Reader.Count]
 	scores      *kv.Scores    // see [Reader.ByScore]
-	WithRecords bool          // are wanted, too
+	WithRecords bool          // also return the records
 	tails       bool          // the tails of long names are wanted for the first Items, up to maxLookBytes
 	Atomic      bool          // see [ReadsAtomically]
 }
@@ -42,25 +41,25 @@ type Absence struct {
 	Items []message.ItemCount // for each replica and kind
 }
 
-// Looked is the answer to a [Look].
+// Looked is the result of a [Look].
 type Looked struct {
 	Own   Shown
-	Ends  int64   // when the key ends, in Unix milliseconds; 0: never, or it has no end yet
-	Items []Shown // as they were asked for
-	Pages []Shelf // of the ranges
-	Over  kv.HLC  // what was stamped under the key before is gone
+	Ends  int64   // the key's expiry time, in Unix milliseconds; 0 if it has none
+	Items []Shown // in the order of the request
+	Pages []Shelf // one for each range
+	Over  kv.HLC  // data of the key with an earlier stamp has expired
 	Kinds []kv.ItemKind
 
-	Counts []KindCount       // as they were asked for
-	Sums   []message.ItemSum // of the same
+	Counts []KindCount       // in the order of the request
+	Sums   []message.ItemSum // for the same kinds as Counts
 	places scorePlaces
 }
 
-// Shown is a value as it is shown: the latest, with all that was added to it.
+// Shown is a value or an item as a client sees it: the latest version, with all increments applied.
 type Shown struct {
 	Name        string // as it is stored
 	NameTail    string // of a long name: see [kv.FullName]. It may be missing if the item was asked for by name.
-	There       bool   // nothing else is set otherwise
+	There       bool   // the value exists; otherwise only the name is set
 	Data        []byte
 	ContentType string
 	Meta        []kv.Meta
@@ -69,7 +68,7 @@ type Shown struct {
 	Record *kv.Record // with the value in it, if a [Look] asks for records
 }
 
-// Shelf is what is shown of a range. It goes on from Next on, unless that is empty.
+// Shelf is one page of a range of items. If Next is not empty, the range continues there.
 type Shelf struct {
 	Items []Shown
 	Next  string
@@ -77,13 +76,13 @@ type Shelf struct {
 
 // Bounds of one look.
 const (
-	MinPage = 32 // records: some may show nothing
-	// maxLookBytes is after how many bytes of values a page ends.
+	// MinPage is the least number of records to request for a range, since some may be tombstones.
+	MinPage = 32
+	// maxLookBytes is the size of values after which a page ends.
 	maxLookBytes = 4 << 20
 )
 
-// Look reads what stands under a key from r of its n owners. The error is a
-// [kv.Error]; that there is nothing is none.
+// Look reads a key's value and items from r of its n replicas. The error is a [kv.Error]. Missing data is not an error.
 func (c *Reader) Look(ctx context.Context, l Look) (Looked, error) {
 	widths, err := c.PrepareLook(ctx, &l)
 	if err != nil {
@@ -112,13 +111,13 @@ func (c *Reader) Look(ctx context.Context, l Look) (Looked, error) {
 	return got, c.CountFailure(message.WithoutOutcome(err))
 }
 
-// PrepareLook checks a look, and completes it by what its bucket and the cluster say.
+// PrepareLook validates a look, and fills in the defaults of its bucket and of the cluster.
 func (c *Reader) PrepareLook(ctx context.Context, l *Look) (bucket.Widths, error) {
 	if l.Sloppy || len(l.Items) > message.MaxOps || len(l.Ranges) > message.MaxRanges {
 		return 0, message.BadRequest("ask for at most %d items, and not with sloppy=true", message.MaxOps)
 	}
 	b, err := c.BucketOf(l.Key)
-	if l.N != 0 { // it counts among the first n alone
+	if l.N != 0 { // an explicit n counts only the first n replicas
 		b.Widths = 0
 	}
 	if err == nil {
@@ -134,7 +133,7 @@ func (c *Reader) PrepareLook(ctx context.Context, l *Look) (bucket.Widths, error
 	return b.Widths, err
 }
 
-// Shows reports whether anything is there of what was asked for.
+// Shows reports whether any of the requested data exists.
 func (l *Looked) Shows() bool {
 	if len(l.Items)+len(l.Pages) == 0 {
 		return l.Own.There
@@ -143,7 +142,7 @@ func (l *Looked) Shows() bool {
 		slices.ContainsFunc(l.Pages, func(s Shelf) bool { return len(s.Items) > 0 })
 }
 
-// BuildLooked is the answer to a look by what the owners told at first.
+// BuildLooked turns the first replies to a look into its result. It reads further pages if a range needs them.
 func (c *Reader) BuildLooked(ctx context.Context, p quorum.Plan, l Look, found Result) (Looked, error) {
 	s := &presenter{Reader: c, ctx: ctx, look: l, found: found}
 	got, err := s.showOwn()
@@ -153,7 +152,7 @@ func (c *Reader) BuildLooked(ctx context.Context, p quorum.Plan, l Look, found R
 	if got.Items, err = s.showItems(l.Items); err != nil {
 		return Looked{}, err
 	}
-	if !l.Kinds || !got.Own.There || len(l.Items)+len(l.Ranges) > 0 { // else the owners have not counted
+	if !l.Kinds || !got.Own.There || len(l.Items)+len(l.Ranges) > 0 { // otherwise the replicas have skipped the counts
 		got.Counts, got.Sums = s.countKinds(l.Counts), found.ItemSums()
 		got.places = found.mergePlaces(l.scores, l.LocalOnly || found.collector == nil)
 	}
@@ -167,8 +166,8 @@ func (c *Reader) BuildLooked(ctx context.Context, p quorum.Plan, l Look, found R
 	return got, nil
 }
 
-// lookOnce asks the owners once; a little more than is to be shown, for what is
-// removed is told of, too. least is the number of records to ask for at least.
+// lookOnce makes one quorum read for a look. It requests at least least records of each range, and more than the
+// range's limit, because replicas also list removed items.
 func (c *Reader) lookOnce(ctx context.Context, p quorum.Plan, l Look, least int) (Result, error) {
 	q := l.buildRequest(least)
 	offered := c.offerDigests(p, q.Key, q.Under.Ranges)
@@ -194,7 +193,7 @@ func (l *Look) buildRequest(least int) Request {
 	return Request{Key: l.Key, Need: l.R, Hedge: l.Hedge, Under: u, LocalOnly: l.LocalOnly}
 }
 
-// ObserveClocks has the clocks of all who take part in a look hear of one another.
+// ObserveClocks advances this node's hybrid clock to the clocks in the replies.
 func (c *Reader) ObserveClocks(replies []Reply) {
 	for _, r := range replies {
 		if r.Err == nil && r.Under != nil {
@@ -203,8 +202,7 @@ func (c *Reader) ObserveClocks(replies []Reply) {
 	}
 }
 
-// RequestRepairs has items mended on which owners differ: some at once, the rest by the
-// comparisons of trees.
+// RequestRepairs requests read repair for the key and the named items on which replicas differ.
 func (c *Reader) RequestRepairs(found Result, key kv.Key) {
 	if len(found.StaleOwners()) > 0 {
 		c.Repairs.Behind(key, found.Plan.N)
@@ -217,7 +215,7 @@ func (c *Reader) RequestRepairs(found Result, key kv.Key) {
 	}
 }
 
-// presenter turns findings into what a client is shown.
+// presenter turns a read result into the values that a client sees.
 type presenter struct {
 	*Reader
 
@@ -225,7 +223,7 @@ type presenter struct {
 	look  Look
 	found Result
 	over  kv.HLC
-	bytes int // of the values so far
+	bytes int // the size of the values so far
 }
 
 // maxBytes bounds the values of the items that a look names. A program may read as much as it may hold.
@@ -249,8 +247,8 @@ func withInlineValue(r kv.Record, v kv.Version, data []byte) *kv.Record {
 	return &r
 }
 
-// fillPage reads on until the i-th range has as much to show as was asked for, or ends. The
-// steps grow: where much was removed, there is long nothing to show.
+// fillPage reads until the i-th range has as many visible items as requested, or ends. The reads grow, to get past long
+// runs of removed items.
 func (s *presenter) fillPage(p quorum.Plan, l Look, i int, r message.Range) (Shelf, error) {
 	shelf, err := s.mergePage(i, r)
 	for least := MinPage; err == nil && shelf.Next != "" && len(shelf.Items) < r.Limit && s.bytes < maxLookBytes; {
@@ -328,8 +326,8 @@ func (s *presenter) showItems(names []message.Item) ([]Shown, error) {
 	return out, nil
 }
 
-// mergePage merges what the owners listed of the i-th range. It ends at the earliest last
-// entry of the lists that were cut short: behind that one they say nothing.
+// mergePage merges the replicas' lists for the i-th range. The page ends where the first truncated list ends, because
+// that replica has said nothing about later items.
 func (s *presenter) mergePage(i int, r message.Range) (Shelf, error) {
 	names, end, cut := s.found.ListNames(i)
 	var shelf Shelf
@@ -376,7 +374,7 @@ func (s *presenter) mergePage(i int, r message.Range) (Shelf, error) {
 func (s *presenter) showRecord(key kv.Key, name string, found Result) (shown Shown, err error) {
 	defer func() { s.bytes += len(shown.Data) }()
 	r, over, policy := found.Merged, s.over, bucket.LWW // an item shows one value, whatever its bucket says
-	if key.Kind == kv.ItemReceipt {                     // it says what was done, also of a key that has ended since
+	if key.Kind == kv.ItemReceipt {                     // a receipt stays valid after its key has expired
 		over = 0
 	}
 	if key.Kind == 0 && holdsEdits(&r) {
@@ -419,11 +417,8 @@ func (s *presenter) loadNameTail(key kv.Key, found Result, shown *Shown) error {
 	return nil
 }
 
-// Owners nearly always hold the same items of a key. A read of a whole collection therefore
-// carries a checksum of this node's own items. An owner with the same checksum says so and
-// sends no list.
-
-// offerDigests adds to the ranges what this node holds of them, where it owns the key.
+// offerDigests adds a checksum of this node's own items to each range that covers a whole collection. Replicas nearly
+// always hold the same items, and one with the same checksum sends no list.
 func (c *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range) (offered bool) {
 	if !p.Owns(c.Self) {
 		return false
@@ -438,8 +433,8 @@ func (c *Reader) offerDigests(p quorum.Plan, key kv.Key, ranges []message.Range)
 	return offered
 }
 
-// fillMatchingPages puts this node's own pages where others said that theirs are alike. It reports
-// false if this node did not answer.
+// fillMatchingPages copies this node's own pages into the replies that reported a matching checksum. It returns false
+// if that is necessary and this node has not replied.
 func (f *Result) fillMatchingPages(self kv.NodeID) bool {
 	var own *message.Found
 	for _, r := range f.Replies {
@@ -465,7 +460,7 @@ func (f *Result) fillMatchingPages(self kv.NodeID) bool {
 	return true
 }
 
-// matchingPage returns the i-th page if all who answered hold the same of it.
+// matchingPage returns the i-th page if it is the same in all replies.
 func (f *Result) matchingPage(i int) (page *message.Page, ok bool) {
 	alone := 0
 	for _, r := range f.Replies {
@@ -489,8 +484,8 @@ func (f *Result) buildAbsence(over kv.HLC) Absence {
 	return a
 }
 
-// ListNames lists what any reply has in the i-th range, in order. If a list was cut short,
-// the others count up to end alone.
+// ListNames returns the sorted names that any reply lists in the i-th range. If a list was truncated, cut is true, and
+// only the names up to end are reliable.
 func (f *Result) ListNames(i int) (all []string, end string, cut bool) {
 	for _, r := range f.Replies {
 		if !f.isMergeable(r) || r.Under == nil || i >= len(r.Under.Pages) {

@@ -12,10 +12,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// requiredCount is how many owners must answer, and for a monotonic read hold what it
-// returns: so many that every later read with the same r meets one of them.
-// Of quorums, and of all owners, this is true as it is; later reads of a local
-// quorum may be of any zone.
+// requiredCount returns how many replicas must reply. For a monotonic read, that many must also hold the result, so
+// that every later read with the same r includes one of them. Quorums overlap anyway, but a later local quorum may be
+// in any zone.
 func (g Get) requiredCount() quorum.Count {
 	switch {
 	case g.Monotonic && g.R.IsNumber():
@@ -26,8 +25,8 @@ func (g Get) requiredCount() quorum.Count {
 	return g.R
 }
 
-// writeBack sends what a read is about to return to the owners that answered with
-// less, until need owners in good standing hold it in every active layout.
+// writeBack sends the merged record to replicas that returned less, until need replicas that are in sync hold it in
+// every active layout.
 func (c *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need quorum.Count) error {
 	held, lacking := found.countHolders(need)
 	calls := fanout.NewCalls[kv.NodeID, struct{}](c.Pool, len(lacking))
@@ -46,8 +45,8 @@ func (c *Reader) writeBack(ctx context.Context, key kv.Key, found Result, need q
 	return err
 }
 
-// checkEnoughKeepers is the error of a read that needs more owners to hold what it found
-// than the key has: no more than it was ever written with.
+// checkEnoughKeepers returns an error if a monotonic read needs more holders than the key has replicas, given the
+// largest n that it was written with.
 func checkEnoughKeepers(found Result, c quorum.Count) error {
 	kept, keepers := int(found.Merged.NMax), found.Plan.NewTally(c)
 	for _, id := range found.Plan.Owners(kept) {
@@ -63,8 +62,8 @@ func checkEnoughKeepers(found Result, c quorum.Count) error {
 	}
 }
 
-// sendMerged sends the merge to an owner. The owner is better off with it whatever
-// becomes of the read, so that only the read's deadline ends it.
+// sendMerged stores the merged record on one replica. That is useful even if the read ends first, so only the read's
+// deadline cancels it.
 func (c *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to kv.NodeID) error {
 	req := message.StoreRequest{Key: key, Reap: found.ReapNumber(), Record: kv.AppendRecord(nil, found.Merged)}
 	deadline, _ := ctx.Deadline()
@@ -76,8 +75,7 @@ func (c *Reader) sendMerged(ctx context.Context, key kv.Key, found Result, to kv
 	})
 }
 
-// unheldError is the error of a read that came to nothing because too few hold what
-// it found.
+// unheldError returns the error for a monotonic read whose result too few replicas hold.
 func unheldError(found Result, held *quorum.Tally) error {
 	e := found.Plan.ShortfallError(kv.CodeStale, held)
 	e.R = held.Need()
@@ -88,7 +86,7 @@ func unheldError(found Result, held *quorum.Tally) error {
 const monotonicRemedy = "; monotonic=true needs the fewest owners with r=quorum: use that, wait until more can be reached, " +
 	"or ask without it"
 
-// explainError says in the error of a monotonic read why it asked so many.
+// explainError adds to the error of a monotonic read why it needed so many replicas.
 func (g Get) explainError(err error) error {
 	e, ok := errors.AsType[*kv.Error](err)
 	if !ok || !g.Monotonic || e.Code != kv.CodeQuorumUnreached && e.Code != kv.CodeTimeout {

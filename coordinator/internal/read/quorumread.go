@@ -13,46 +13,43 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Request is what a read of the owners asks for.
+// Request describes one read of a key's replicas.
 type Request struct {
 	Key      kv.Key
-	Need     quorum.Count // so many owners must answer
-	Sloppy   bool         // others may answer in place of owners
+	Need     quorum.Count // how many replicas must reply
+	Sloppy   bool         // fallback nodes may reply in place of replicas
 	Hedge    message.Hedge
-	Floor    vclock.Clock // worth waiting for more answers than are needed
-	Reap     uint64       // the reap number that all must know who answer
-	AwaitAll bool         // hear all that are asked, even if they cannot be enough
-	// Timeout is how long to wait: whoever has answered by then is enough. nil: as many as are
-	// needed must answer.
+	Floor    vclock.Clock // wait for additional replies until the result covers this clock
+	Reap     uint64       // the reap number that replicas must learn before they reply
+	AwaitAll bool         // wait for all calls, even if they cannot satisfy Need
+	// Timeout, if not nil, makes the read succeed with whatever replies have arrived in that time.
 	Timeout   func(context.Context) time.Duration
-	WithHints bool           // ask also for what nodes keep for others
-	Under     *message.Under // what else to ask for
-	CountSelf kv.NodeID      // this node, if what it holds is merged later, and it counts; zero: it is asked
-	LocalOnly bool           // this node alone is asked: it is the home of the key, and holds all of it
-	Epoch     uint64         // the number of the home that asks; 0: none does
+	WithHints bool           // also read the hints that nodes hold for others
+	Under     *message.Under // the items to read, or nil
+	CountSelf kv.NodeID      // this node, if it counts without being read because its record is merged later
+	LocalOnly bool           // read only this node, which is known to be up to date
+	Epoch     uint64         // the epoch of the home that reads; 0 for other reads
 }
 
-// quorumRead decides a read of the owners of a key: whom to ask, what the answers
-// amount to, and when there is nothing more to wait for. It makes no calls and has
-// no clock: its driver makes the calls that it lists in asks, hands it the answers,
-// and tells it when they are late.
+// quorumRead is the state machine of one read. It decides which nodes to call, what their replies amount to, and when
+// to stop waiting. It does no I/O and has no clock: its driver makes the calls that it lists, passes it the replies,
+// and tells it when they are overdue.
 type quorumRead struct {
 	Request
 	Result
 
-	calls      []fetchCall  // all calls, those still to be made too; no node is asked twice
-	callBuffer [4]fetchCall // of asks, for as many owners as most keys have
-	owners     []kv.NodeID  // those still to be asked, the best first
-	fallbacks  []kv.NodeID  // nodes still to be asked in place of owners
-	unproven   []Reply      // answers of stand-ins that do not count yet
-	timeUp     bool         // whoever has not answered is not waited for
+	calls      []fetchCall  // made or still to be made; at most one for each node
+	callBuffer [4]fetchCall // backs calls for the usual number of replicas
+	owners     []kv.NodeID  // replicas not called yet, best first
+	fallbacks  []kv.NodeID  // fallback nodes not called yet
+	unproven   []Reply      // replies of fallback nodes that do not count yet
+	timeUp     bool         // the read waits for no further replies
 }
 
-// fetchCall is a call to a node, for itself or in place of an owner.
+// fetchCall is a call to a node that counts for owner. The two differ if the node is a fallback.
 type fetchCall struct{ node, owner kv.NodeID }
 
-// start lists the first calls. owners are those to ask, the best first. It returns
-// those that are asked at first.
+// start lists the first calls, and returns the replicas that they go to. owners are all replicas, best first.
 func (r *quorumRead) start(p quorum.Plan, q Request, owners []kv.NodeID) (first []kv.NodeID) {
 	r.Request = q
 	r.Result = Result{Plan: p, Tally: p.NewTally(q.Need), minReap: q.Reap}
@@ -68,7 +65,7 @@ func (r *quorumRead) start(p quorum.Plan, q Request, owners []kv.NodeID) (first 
 		owners = slices.DeleteFunc(owners, func(id kv.NodeID) bool { return id == q.CountSelf })
 	}
 	first, r.owners = r.chooseOwners(owners)
-	for _, id := range first { // this node first: others need not send what it holds
+	for _, id := range first { // this node comes first, so that the others need not send a record that it has
 		r.addCall(id, id)
 	}
 	for _, id := range r.Tally.Owners() {
@@ -80,8 +77,8 @@ func (r *quorumRead) start(p quorum.Plan, q Request, owners []kv.NodeID) (first 
 	return first
 }
 
-// chooseOwners parts the owners into those asked at first, all or as few as are enough if
-// all of them answer, and the others.
+// chooseOwners splits the replicas into those to call first and the others. Unless the request hedges with all of them,
+// it chooses as few as can satisfy r.
 func (r *quorumRead) chooseOwners(owners []kv.NodeID) (first, others []kv.NodeID) {
 	if r.Hedge == message.HedgeAll {
 		return owners, nil
@@ -106,8 +103,8 @@ func (r *quorumRead) chooseOwners(owners []kv.NodeID) (first, others []kv.NodeID
 	return first, others
 }
 
-// progress says whether there is anything more to wait for. Once the count is
-// reached, that is only the floor: all others are asked for it.
+// progress reports whether the read must keep waiting. If r is reached but the floor is not, it calls all remaining
+// replicas.
 func (r *quorumRead) progress() quorum.Progress {
 	r.countFallbacks()
 	heard, state := len(r.calls) == len(r.Replies), r.Tally.Progress()
@@ -119,14 +116,14 @@ func (r *quorumRead) progress() quorum.Progress {
 		r.askAll()
 	case r.timeUp || heard && state == quorum.Lost:
 		return quorum.Lost
-	case heard: // all answered well, but one layout lacks answers yet
+	case heard: // all calls have succeeded, but one layout still lacks replies
 		r.askNext()
 	}
 	return quorum.Pending
 }
 
-// handleReply takes in an answer; after an error, others are asked. It returns the
-// refusal of a node that knows newer layouts: the read must begin again.
+// handleReply counts a reply, and calls other nodes if it does not count. It returns an error only if the node knows
+// newer layouts, in which case the read must restart.
 func (r *quorumRead) handleReply(a Reply) error {
 	r.Replies = append(r.Replies, a)
 	if a.Err != nil {
@@ -145,7 +142,7 @@ func (r *quorumRead) handleReply(a Reply) error {
 	case a.Standing:
 		r.Tally.Yes(a.Owner)
 	default:
-		// Its state is as true as any, but what it lacks proves nothing.
+		// The record is valid, but the replica may have lost newer versions.
 		r.replaceOwner(a.Owner, quorum.ErrNotInSync)
 	}
 	return nil
@@ -153,9 +150,8 @@ func (r *quorumRead) handleReply(a Reply) error {
 
 var errNotLearnt = errors.New("it has not learnt of the last round of reaping")
 
-// handleFallbackReply takes the answer of a stand-in. That it holds nothing does not
-// prove that there is nothing, so while nothing is known of the key, it does not
-// count, and what other stand-ins hold is asked for.
+// handleFallbackReply handles the reply of a fallback node. An empty reply does not prove that the key is absent. So
+// while no reply has a record, it does not count, and the next fallback node is called.
 func (r *quorumRead) handleFallbackReply(a Reply) {
 	r.unproven = append(r.unproven, a)
 	if r.Merged.Absent() {
@@ -163,7 +159,7 @@ func (r *quorumRead) handleFallbackReply(a Reply) {
 	}
 }
 
-// countFallbacks counts the answers of stand-ins once something is known of the key.
+// countFallbacks counts the replies of fallback nodes once some reply has a record.
 func (r *quorumRead) countFallbacks() {
 	if r.Merged.Absent() {
 		return
@@ -174,15 +170,15 @@ func (r *quorumRead) countFallbacks() {
 	r.unproven = nil
 }
 
-// replaceOwner goes on without an owner.
+// replaceOwner records that a replica does not count, and calls other nodes in its place.
 func (r *quorumRead) replaceOwner(owner kv.NodeID, reason error) {
 	r.Tally.No(owner, reason)
 	r.askNext()
 	r.askFallback(owner)
 }
 
-// handleDelay is told when answers have not come for long. Where the count can be reached
-// without them, or not at all, the read ends; else everybody else is asked.
+// handleDelay is called when replies are overdue. It ends the read if r is already reached or cannot be reached.
+// Otherwise it calls all other nodes that could help.
 func (r *quorumRead) handleDelay() {
 	if state := r.Tally.Progress(); state == quorum.Reached || state == quorum.Lost && !r.Sloppy && !r.AwaitAll {
 		r.handleDeadline()
@@ -197,7 +193,7 @@ func (r *quorumRead) handleDelay() {
 	}
 }
 
-// handleDeadline is told when the time is up: what came until now is all.
+// handleDeadline ends the read with the replies that have arrived.
 func (r *quorumRead) handleDeadline() {
 	r.timeUp = true
 	asked := make([]kv.NodeID, len(r.calls))
@@ -207,13 +203,12 @@ func (r *quorumRead) handleDeadline() {
 	r.Tally.MarkSilent(asked)
 }
 
-// mayHedge reports whether an owner more could be asked because another is late.
+// mayHedge reports whether the read allows hedging and has a useful replica left.
 func (r *quorumRead) mayHedge() bool {
 	return r.Hedge == message.HedgeAuto && slices.ContainsFunc(r.owners, r.Tally.Wants)
 }
 
-// askNext asks the best of the owners that have not been asked and that the count
-// wants, and reports whether one was left.
+// askNext calls the best remaining replica that would help to reach r. It returns false if there is none.
 func (r *quorumRead) askNext() bool {
 	i := slices.IndexFunc(r.owners, r.Tally.Wants)
 	if i < 0 {
@@ -231,8 +226,7 @@ func (r *quorumRead) askAll() {
 	r.owners = nil
 }
 
-// askFallback asks another node in place of owner, if the request allows it, one is
-// left and the owner would count, or may have what the floor names.
+// askFallback calls a fallback node in place of owner, if one is left and owner counts toward r or may hold the floor.
 func (r *quorumRead) askFallback(owner kv.NodeID) {
 	if !r.Tally.Counts(owner) && r.Tally.Progress() != quorum.Reached {
 		return
@@ -246,15 +240,14 @@ func (r *quorumRead) addCall(node, owner kv.NodeID) {
 	r.calls = append(r.calls, fetchCall{node, owner})
 }
 
-// BestEffort returns q as a read that takes what it can get in good time: early even if a short
-// second one follows.
+// BestEffort returns q as a read of all replicas that succeeds with whatever arrives in time. Its timeout leaves room
+// for a short second read.
 func (q Request) BestEffort() Request {
 	q.Hedge, q.Timeout = message.HedgeAll, func(ctx context.Context) time.Duration { return fanout.ReplicaDelay(ctx) / 8 * 7 }
 	return q
 }
 
-// toAllOwners returns q as a read that asks all owners, and is content after a while with whoever
-// answered: whether they are enough is judged by what they hold.
+// toAllOwners returns q as a read that waits a while for every replica, and then succeeds with those that have replied.
 func (q Request) toAllOwners() Request {
 	q.Need, q.Hedge, q.AwaitAll, q.Timeout = quorum.All, message.HedgeAll, true, fanout.RescueDelay
 	return q

@@ -13,41 +13,39 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Reply is what one node answered to a fetch.
+// Reply is one node's reply to a fetch.
 type Reply struct {
 	message.FetchReply
 	From  kv.NodeID
-	Owner kv.NodeID // for whom it counts: from itself, or the one it stands in for
+	Owner kv.NodeID // the replica that it counts for: From, unless that is a fallback node
 	took  time.Duration
 	Err   error
 }
 
-// Result are the answers that a read has heard and their merge, which dominates
-// every clock that was counted.
+// Result holds the replies of a read and their merge, whose clock dominates that of every reply that was counted.
 type Result struct {
 	Plan    quorum.Plan
 	Tally   *quorum.Tally
 	Merged  kv.Record
 	Replies []Reply        // in order of arrival
-	minReap uint64         // the reap number that all were to learn before they answered
-	maxReap uint64         // of the reap numbers that owners in good standing know
-	Items   []message.Item // that were asked for beside the key's own record
+	minReap uint64         // the reap number that replicas had to learn before they replied
+	maxReap uint64         // the highest reap number of a replica that is in sync
+	Items   []message.Item // the items that were requested by name
 
 	FromHome bool // the only reply is the home's, and no later read can contradict it
 
-	collector *collector    // whose room they use
-	Kinds     []kv.ItemKind // that stand under the key, for an edit with a premise
+	collector *collector    // owns the buffers
+	Kinds     []kv.ItemKind // the kinds of data that the key holds: see [Reader.FillKinds]
 }
 
-// HasReplyFrom reports whether a node has said what it holds, in a reply that counts. Other replies take no part in comparisons.
+// HasReplyFrom reports whether a node has replied and is in sync. Only such replies take part in comparisons.
 func (f *Result) HasReplyFrom(id kv.NodeID) bool {
 	return slices.ContainsFunc(f.Replies, func(r Reply) bool { return r.From == id && r.Err == nil && r.Standing })
 }
 
-// Merge takes an answer into what is known. One that is in good standing was
-// there when rounds of reaping were confirmed, so that nothing of what it tells
-// was reaped, even if it has not heard of the last. One that is not may be of a
-// disk that was set back, and bring back deletes.
+// Merge merges a reply into the result. A replica that is in sync has confirmed every round of garbage collection, so
+// it returns no collected data even if it does not know the latest reap number. Any other replica may have a
+// rolled-back disk, and is ignored if its reap number is lower.
 func (f *Result) Merge(r Reply) {
 	if r.Standing && r.Reap > f.maxReap {
 		f.maxReap = r.Reap
@@ -66,13 +64,13 @@ func (f *Result) mergeRecord(r Reply) {
 	}
 }
 
-// isMergeable reports whether an answer may be part of the merge.
+// isMergeable reports whether a reply may be part of the merge.
 func (f *Result) isMergeable(r Reply) bool {
 	return r.Err == nil && r.Reap >= f.minReap && (r.Standing || r.Reap >= f.maxReap)
 }
 
-// ReapNumber is the reap number under which the merge may be stored: the lowest of
-// those under which its parts were read.
+// ReapNumber returns the reap number under which the merge may be stored: the lowest among the replies that went into
+// it.
 func (f *Result) ReapNumber() uint64 {
 	lowest := uint64(math.MaxUint64)
 	for _, r := range f.Replies {
@@ -83,8 +81,8 @@ func (f *Result) ReapNumber() uint64 {
 	return lowest
 }
 
-// StaleOwners lists the owners whose answers lack what others hold. Who is an owner for a
-// larger n alone than the key was ever written with keeps nothing of it.
+// StaleOwners returns the replicas whose replies lack part of the merge. It leaves out nodes beyond the largest n that
+// the key was written with.
 func (f *Result) StaleOwners() []kv.NodeID {
 	var ids []kv.NodeID
 	for _, r := range f.Replies {
@@ -95,7 +93,7 @@ func (f *Result) StaleOwners() []kv.NodeID {
 	return ids
 }
 
-// shortfallError is the error of a read that too few owners answered.
+// shortfallError returns the error for a read that too few replicas have replied to.
 func (f *Result) shortfallError(code kv.Code) error {
 	for _, r := range f.Replies {
 		if later, ok := errors.AsType[*message.StaleHomeError](r.Err); ok {
@@ -127,8 +125,7 @@ func (f *Result) mostlyRemoved(i int) bool {
 	})
 }
 
-// countHolders counts the owners that hold all that was found, and lists those that
-// would count if they did.
+// countHolders counts the replicas that hold the whole merge, and lists those that would count if they did.
 func (f *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking []kv.NodeID) {
 	held = f.Plan.NewTally(need)
 	for _, v := range f.Tally.Votes {
@@ -148,7 +145,7 @@ func (f *Result) countHolders(need quorum.Count) (held *quorum.Tally, lacking []
 	return held, lacking
 }
 
-// ItemSums are those of the kinds whose items were to be counted.
+// ItemSums returns the sums for the kinds that the read has counted.
 func (f *Result) ItemSums() (all []message.ItemSum) {
 	first := true
 	for i := range f.Replies {
@@ -170,8 +167,7 @@ func (f *Result) ItemSums() (all []message.ItemSum) {
 	return all
 }
 
-// RecordAt returns the findings on one of the records that were asked for: the key's own, or
-// the i-th item, from 1 on.
+// RecordAt returns the result for one of the requested records. Index 0 is the key's own record, and the items follow.
 func (f *Result) RecordAt(i int) Result {
 	if i == 0 {
 		return *f
@@ -184,7 +180,7 @@ func (f *Result) RecordAt(i int) Result {
 	})
 }
 
-// Project returns the findings on one record among those that the replies hold.
+// Project returns the result for the one record that the function record selects from each reply.
 func (f *Result) Project(record func(*message.Found) kv.Record) Result {
 	out := Result{Plan: f.Plan, Tally: f.Tally, minReap: f.minReap, Replies: make([]Reply, 0, len(f.Replies))}
 	for _, r := range f.Replies {
@@ -198,8 +194,8 @@ func (f *Result) Project(record func(*message.Found) kv.Record) Result {
 	return out
 }
 
-// findDot returns where the value under d was told of: in the record of key or of an
-// item. i is its place there, -1 if there is none.
+// findDot finds the value with the dot d, in the record of key or of a requested item. i is its index among that
+// record's siblings, or -1.
 func (f *Result) findDot(key kv.Key, d vclock.Dot) (at kv.Key, found Result, i int) {
 	for n := range len(f.Items) + 1 {
 		found = f.RecordAt(n)

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/whatif"
 )
 
+// SampleLook is [Reader.SampleRead] for a look.
 func (c *Reader) SampleLook(ctx context.Context, l Look) {
 	asked := l.Options
 	if _, err := c.PrepareLook(ctx, &l); err != nil {
@@ -24,8 +25,8 @@ func (c *Reader) SampleLook(ctx context.Context, l Look) {
 	c.SampleRead(l.Key, asked, under) //nolint:contextcheck // no request waits for a survey
 }
 
-// SampleRead asks all owners of a key at once, and counts their answers. It leaves the hedging budget,
-// the owners' latencies and read repair alone: to measure must not change what reads do.
+// SampleRead reads a key from all replicas in the background, and adds their replies to the estimates. It does not
+// touch the hedge budget, the latency estimates or read repair, because measuring must not change how reads behave.
 func (c *Reader) SampleRead(key kv.Key, o message.Options, under *message.Under) {
 	p, o, ok := c.planSample(key, o)
 	if !ok {

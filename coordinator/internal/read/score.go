@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// ByScore asks for members of a sorted set by their scores, as 64-bit floats.
+// ByScore is a request for members of a sorted set by score. Scores are compared as 64-bit floats.
 type ByScore struct {
 	message.Options
 	kv.Scores // its limit is 1 to [message.MaxRange]
@@ -24,13 +24,14 @@ type Scored struct {
 	Score    kv.Number
 }
 
+// Place returns the member's position in the order of scores.
 func (s *Scored) Place() kv.Place { return kv.Place{Score: s.Score.Float(), Name: s.Name} }
 
-// ByScore returns members of a sorted set by score, and by their stored names where scores are equal. more says that
-// others follow. If names are long, there may be fewer members than the limit even then, but at least one.
+// ByScore returns members of a sorted set by score, and by their stored names if scores are equal. more says that
+// others follow. If names are long, it may return fewer members than the limit even then, but at least one.
 //
-// The owners list places from their indexes, and one of them may be behind. So all members
-// that any of them lists are looked up, and shown where they are now.
+// The replicas list positions from their indexes, and one of them may be stale. So every member that any of them lists
+// is looked up, and returned with its current score.
 func (c *Reader) ByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
 	if q.Limit < 1 || q.Limit > message.MaxRange {
 		return nil, false, message.WithoutOutcome(message.BadRequest("limit=%d: use 1 to %d", q.Limit, message.MaxRange))
@@ -88,7 +89,7 @@ func (c *Reader) loadNameTails(ctx context.Context, q ByScore, members []Scored)
 
 func (c *Reader) pageByScore(ctx context.Context, q ByScore) (found []Scored, more bool, err error) {
 	asked := q.Scores
-	for asked.Limit++; ; asked.Limit = min(4*asked.Limit, message.MaxItems) { // where much was removed, there is long nothing to show
+	for asked.Limit++; ; asked.Limit = min(4*asked.Limit, message.MaxItems) { // grow, to get past long runs of removed members
 		got, err := c.Look(ctx, Look{Options: q.Options, Key: q.Key, scores: &asked, Counts: []kv.ItemKind{kv.ItemZSet}})
 		if err != nil {
 			return nil, false, err
@@ -113,8 +114,8 @@ func (c *Reader) pageByScore(ctx context.Context, q ByScore) (found []Scored, mo
 	return found[:min(len(found), q.Limit)], more, nil
 }
 
-// skipMembers returns the place of the last member that q skips, nil if there are fewer. Owners
-// that agree need not be asked for those before it.
+// skipMembers returns the position of the last member that q skips, or nil if there are fewer. If the replicas agree,
+// the skipped members are not read.
 func (c *Reader) skipMembers(ctx context.Context, q ByScore) (*kv.Place, error) {
 	asked := q.Scores
 	asked.Skip, asked.Limit = q.Skip-1, 1
@@ -145,8 +146,8 @@ func (c *Reader) skipMembers(ctx context.Context, q ByScore) (*kv.Place, error) 
 	}
 }
 
-// CountScores returns how many members are in a range. Owners that hold the same members
-// count them by their indexes, else they are read. The limit of q means nothing.
+// CountScores returns how many members are in a range of scores, ignoring q's limit. It uses the replicas' indexes if
+// they agree, and otherwise reads the members.
 func (c *Reader) CountScores(ctx context.Context, q ByScore) (n uint64, err error) {
 	asked := q.Scores
 	asked.Limit = 0
@@ -164,7 +165,7 @@ func (c *Reader) CountScores(ctx context.Context, q ByScore) (n uint64, err erro
 	}
 }
 
-// lookUpMembers looks members up by name.
+// lookUpMembers returns the current scores of those of the named members that exist.
 func (c *Reader) lookUpMembers(ctx context.Context, q ByScore, names []string) (found []Scored, err error) {
 	for some := range slices.Chunk(names, message.MaxOps) {
 		l := Look{Options: q.Options, Key: q.Key, Items: make([]message.Item, len(some))}
@@ -184,16 +185,16 @@ func (c *Reader) lookUpMembers(ctx context.Context, q ByScore, names []string) (
 	return found, nil
 }
 
-// scorePlaces is what owners listed by score.
+// scorePlaces is the merge of the replicas' lists by score.
 type scorePlaces struct {
 	names []string // of members, each once
-	end   kv.Place // if a list was cut short, they say nothing of what is behind it
+	end   kv.Place // if cut is set, the last position that all lists cover
 	cut   bool
 
 	first  kv.Place
-	within uint64 // how many there are, if that was asked
-	agreed bool   // several owners have said the same: a crash may have left one with a wrong index
-	atHome bool   // the home has said it, and has checked its index against the members
+	within uint64 // the number of members in the range, if requested
+	agreed bool   // several replicas returned the same; a single one may have a wrong index after a crash
+	atHome bool   // the home has replied, and has checked its index against the members
 }
 
 // placesAreExact reports whether the number of members in a range, and the place behind the skipped ones, can be
@@ -202,10 +203,10 @@ func (l *Looked) placesAreExact() bool {
 	return l.places.agreed && (l.places.atHome || l.Counts[0].Known)
 }
 
-// covers reports whether the lists say what is at p.
+// covers reports whether all lists reach the position p.
 func (s *scorePlaces) covers(q *kv.Scores, p kv.Place) bool { return !s.cut || q.Order(p, s.end) <= 0 }
 
-// noteAgreement notes what several owners have said alike.
+// noteAgreement sets agreed if at least two replicas have replied, all with the same positions.
 func (s *scorePlaces) noteAgreement(q *kv.Scores, said []*message.Found) {
 	for _, f := range said {
 		if q.Limit == 0 && !f.Counted || f.Within != said[0].Within || !slices.Equal(f.Places, said[0].Places) {

@@ -13,9 +13,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Survey asks the first n owners of a key in every active layout what they hold,
-// for who repairs what differs. Owners that do not answer in good time are left
-// out. ctx must carry a deadline.
+// Survey returns the records of a key's first n replicas in every active layout, for read repair. It leaves out
+// replicas that do not reply in time. ctx must have a deadline.
 func (c *Reader) Survey(ctx context.Context, key kv.Key, n int) (replies []readrepair.Reply, err error) {
 	err = c.RunWithPlan(ctx, key, n, func(p quorum.Plan) error {
 		found, err := c.Collect(ctx, p, Request{Key: key}.toAllOwners())
@@ -31,11 +30,11 @@ func (c *Reader) Survey(ctx context.Context, key kv.Key, n int) (replies []readr
 	return replies, err
 }
 
-// Holding is what one node of a preference list has of a key.
+// Holding is one node's copy of a key.
 type Holding struct {
 	Node     kv.NodeID
 	Name     string
-	Owner    bool // among the first n; the others could stand in
+	Owner    bool // the node is among the first n; the others are fallback nodes
 	Alive    bool
 	Standing bool
 	Record   kv.Record
@@ -43,16 +42,15 @@ type Holding struct {
 	Err      error
 }
 
-// Explanation says where a key lives and what is there.
+// Explanation shows which nodes should hold a key, and what they hold.
 type Explanation struct {
 	Partition ring.Partition
 	N         int // the owners asked about: the request's n, or the record's if it is larger
 	Holdings  []Holding
 }
 
-// Explain asks every node of the key's preference list what it holds; without
-// an n, the owners are those that the record asks for. It repairs nothing and counts nothing; nodes that do not answer within timeout
-// are reported so.
+// Explain reads a key from every node of its preference list. If n is 0, the record's own n decides which of them are
+// replicas. It repairs nothing, and reports an error for each node that does not reply within timeout.
 func (c *Reader) Explain(ctx context.Context, key kv.Key, n int, timeout time.Duration) (Explanation, error) {
 	o, err := c.ResolveOptions(key, message.Options{N: n, Timeout: timeout})
 	if err != nil {
@@ -79,7 +77,7 @@ func (c *Reader) explainPlan(ctx context.Context, p quorum.Plan, key kv.Key, ask
 	inbox := make(chan answer, len(list))
 	for i, id := range list {
 		ex.Holdings[i] = Holding{Node: id, Name: p.NodeName(id), Alive: id == c.Self || c.Cluster.Alive(id)}
-		// Those beyond the owners are asked for what they keep for others, too.
+		// Fallback nodes also return their hints.
 		req := message.FetchRequest{Fence: message.FenceOf(p), Key: key, StandIn: !p.Owns(id)}
 		c.Replicas.Fetch(ctx, id, req, func(got message.FetchReply, err error) { inbox <- answer{got, i, err} })
 	}

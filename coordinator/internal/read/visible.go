@@ -10,9 +10,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Visible returns the values to show of a record at now, and whether there is a delete
-// among what it holds: see [kv.Record.Visible]. Where the latest alone is shown, it hides
-// what was written before for as long as it is there, and with its end all of that ends.
+// Visible returns the values that a read of r shows at now, and whether r holds a tombstone: see [kv.Record.Visible].
+// Under last write wins, the latest version hides all earlier ones, even after it has expired. A counter is the first
+// value, under a dot that r does not hold.
 func Visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Version, deleted bool) {
 	values, deleted = r.Visible(now)
 	if policy == bucket.LWW && (len(r.Live) > 1 || r.Notes != nil) {
@@ -27,10 +27,11 @@ func Visible(policy bucket.Policy, r kv.Record, now time.Time) (values []kv.Vers
 	return values, deleted
 }
 
-// typeNumber is the content type of what a counter shows as a value.
+// typeNumber is the content type of a counter's value.
 const typeNumber = "text/plain; charset=utf-8"
 
-// holdsEdits reports whether a record holds more than values and deletes. Every read asks.
+// holdsEdits reports whether a record holds an increment or an expiry, besides values and tombstones. Every read calls
+// it.
 func holdsEdits(r *kv.Record) bool {
 	for i := range r.Live {
 		if k := r.Live[i].Value.Kind; k != kv.KindValue && k != kv.KindTombstone {
@@ -40,8 +41,8 @@ func holdsEdits(r *kv.Record) bool {
 	return false
 }
 
-// applyCountersAndExpiry returns what is shown of a record that was added to, or told when to end, in
-// place of its values. Siblings stay beside the number that a counter shows.
+// applyCountersAndExpiry returns values with the record's increments and its expiry applied. Siblings of a counter stay
+// visible.
 func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Record, now time.Time) []kv.Version {
 	if r.Overridden(now) {
 		for i := range values {
@@ -58,9 +59,8 @@ func applyCountersAndExpiry(policy bucket.Policy, values []kv.Version, r kv.Reco
 	return append([]kv.Version{counterVersion(n, r)}, r.Beside(values, on)...)
 }
 
-// numberOf returns the number of a record that was added to. Where siblings stay, on is the
-// dot of the value that is part of it, if there is one. ok is false if nothing that was added
-// counts, or the latest value alone is shown and is no number.
+// numberOf returns the value of a counter. In a bucket with siblings, on is the dot of the value that the increments
+// were added to, if any. ok is false if no increment counts, or if the last write wins and is not a number.
 func numberOf(policy bucket.Policy, r kv.Record, since kv.HLC) (n kv.Number, on vclock.Dot, ok bool) {
 	if _, added := r.Added(since); !added {
 		return n, on, false
@@ -72,14 +72,14 @@ func numberOf(policy bucket.Policy, r kv.Record, since kv.HLC) (n kv.Number, on 
 	return n, on, err == nil
 }
 
-// counterVersion returns the number of a record as a value.
+// counterVersion returns the value of a counter as a version.
 func counterVersion(n kv.Number, r kv.Record) kv.Version {
 	text := []byte(n.String())
 	v := kv.Version{Value: kv.Sibling{
 		Kind: kv.KindValue, N: r.NMax, Stamp: r.LatestStamp(), Expires: r.End(), ContentType: typeNumber,
 		Length: uint64(len(text)), Checksum: kv.Checksum(text), Inline: text,
 	}}
-	// The tag of a value is that of its write. A number has many, at several replicas.
+	// An ETag derives from the dot of a write. A counter has many writes, so its dot is a hash of theirs.
 	name := text
 	for _, live := range r.Live {
 		name = vclock.AppendDot(name, live.Dot)
@@ -91,8 +91,8 @@ func counterVersion(n kv.Number, r kv.Record) kv.Version {
 	return v
 }
 
-// ShownOf returns what a record shows that was stamped at over or later. last is the value in it,
-// if that is all.
+// ShownOf returns the value that a record shows, ignoring what was stamped before over. last is the version with that
+// value, unless increments were added to it.
 func ShownOf(name string, r kv.Record, policy bucket.Policy, over kv.HLC) (s Shown, last kv.Version) {
 	last, there := r.Latest(over)
 	n, _, added := numberOf(policy, r, over)

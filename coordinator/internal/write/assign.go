@@ -14,25 +14,25 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Assignment is what a write made of the local record.
+// Assignment is the result of applying a write to the local records.
 type Assignment struct {
 	record kv.Record
 	dot    vclock.Dot
 	token  vclock.Token
-	// repeated says that an earlier attempt had already been given dot.
+	// repeated says that an earlier attempt had already been assigned the dot.
 	repeated bool
-	// reap is the reap number under which the record goes out.
+	// reap is the reap number under which the record is sent.
 	reap uint64
-	// Changes are the records that change, of which record is the first.
+	// Changes are the records that change. The first of them is record.
 	Changes []message.Made
-	// Of an edit, what became of each operation:
+	// These are set only for an edit:
 	ops       []message.OpDone
 	ends      int64        // when the key ends after it
 	exclusive []vclock.Dot // of exclusive values
 }
 
-// checkInSync refuses what is decided by what is there, where this node may
-// have forgotten some of it. Another owner may do better.
+// checkInSync refuses a write whose effect depends on the stored record, if this node may have lost data. Another
+// replica may be able to serve it.
 func (in *Request) checkInSync(old message.Held) error {
 	if old.Standing || in.standInFor != 0 || !in.replacesAll() && in.Condition.IsZero() {
 		return nil
@@ -47,27 +47,25 @@ func catchingUpError() error {
 	}
 }
 
-// errUnseen asks for a search: the client has seen what this record has not.
-// A record should not cover events that it never held, for it would not know
-// their write ids. Attempts at the same writes that come later would be taken
-// for new ones, and replace what had replaced the first, or the first itself;
-// and of a write of which one attempt is replaced, all are hidden.
+// errUnseen says that the client's token covers writes that the local record lacks, so other replicas must be read
+// first.
 //
-// While nobody who holds such an event answers, the record covers it all the same: a
-// late attempt then shows beside what replaced the first, until one of them is heard.
-// Nothing is lost by that. To refuse the write would let one silent node stop it, and
-// a token that named the ids would grow with every write of the key.
+// A record should not cover writes that it never held, because it would not know their write ids. It would take late
+// attempts at those writes for new ones, and let them replace newer values.
+//
+// If no replica that holds such a write replies, the record covers it all the same. A late attempt then shows as a
+// sibling until one of those replicas is reached, and nothing is lost. Refusing the write would let one silent node
+// block it, and a token that listed the ids would grow with every write of the key.
 var errUnseen = errors.New("the context has seen more than this replica")
 
-// assign decides what the write makes of what the slot holds. It is called
-// inside the one read-modify-write in which a dot is given; an error leaves the
-// record as it is, and is true as not_applied unless it says otherwise. now is
-// hybrid time.
+// assign applies a write to the record in its slot, and gives it a dot. It is called inside the store's
+// read-modify-write. After an error the record is unchanged, and the outcome is not_applied unless the error says
+// otherwise. now is hybrid time.
 func assign(in *Request, at message.Held, mint func() vclock.Actor, now time.Time) (Assignment, error) {
 	base := at.Records[0]
 	if in.Known != nil {
 		if !base.Covers(in.Known.Merged) && in.Known.ReapNumber() < at.Reap {
-			// What other owners told may have been reaped since.
+			// The records of the other replicas may have been garbage-collected since they were read.
 			return Assignment{}, &message.StaleReapError{Number: at.Reap}
 		}
 		base = base.Merge(in.Known.Merged)
@@ -100,9 +98,9 @@ func (in *Request) assignDot(base kv.Record, session uint64, mint func() vclock.
 	return Assignment{record: next, dot: dot, token: in.tokenAfter(next, dot, now)}, nil
 }
 
-// supersededClock is the clock of what the write replaces, beyond what
-// [Request.dropOverwritten] has taken out: what its token has seen and, where there can
-// be no late attempt at it, all that is there if it asked for that.
+// supersededClock returns the clock of the versions that the write replaces, besides those that
+// [Request.dropOverwritten] removes. These are the versions that its token covers. For a write without an id, which has
+// no late attempts, an overwrite covers the whole record.
 func (in *Request) supersededClock(base kv.Record) vclock.Clock {
 	if in.WriteID.IsZero() && (in.namesValues() || in.replacesAll()) {
 		return in.Token.Seen.Merge(base.Clock)
@@ -110,25 +108,22 @@ func (in *Request) supersededClock(base kv.Record) vclock.Clock {
 	return in.Token.Seen
 }
 
-// namesValues reports whether the write's condition named the values that are there:
-// its author has seen them. If-Match: * names nothing.
+// namesValues reports whether the write's condition names the stored values, which shows that the client has seen them.
+// If-Match: * names nothing.
 func (in *Request) namesValues() bool { return in.Condition.IfMatch != nil }
 
-// replacesAll reports whether the write replaces whatever is there: values that it
-// overwrites, or the tombstones that are left where it asks for no value.
+// replacesAll reports whether the write replaces whatever is stored: it overwrites, or it requires that only tombstones
+// are left.
 func (in *Request) replacesAll() bool { return in.Overwrite || in.Condition.IfAbsent }
 
-// dropOverwritten takes out of base what a write under a write id replaces without
-// having sent the context of it: the values that its condition named and, of
-// whatever else may be there, what is not newer than the id. This may be a late
-// attempt of a write that another owner has long acknowledged; what was written
-// since was not there to be overwritten, and if a later write has replaced the
-// first attempt, this one will not live, and what it took along would be lost
-// with it.
+// dropOverwritten removes from base the versions that a write with an id replaces although its token does not cover
+// them: the values that its condition names, and all versions that are not newer than the id.
 //
-// In a random model of 3 replicas with w=2 and 10 steps, 349 of 40,000 runs lost
-// an acknowledged write without the bound, and none with it and exact clocks. A
-// clock that is behind leaves siblings; one that is ahead widens the bound.
+// Newer versions must stay, because this may be a late attempt at a write that another replica acknowledged long ago.
+// If a later write has replaced the first attempt, this one is hidden too, and whatever it had removed would be lost.
+//
+// In a random model of 3 replicas with w=2 and 10 steps, 349 of 40,000 runs lost an acknowledged write without this
+// bound, and none with it and exact clocks. A clock that is behind leaves siblings; one that is ahead widens the bound.
 func (in *Request) dropOverwritten(base kv.Record) kv.Record {
 	if in.WriteID.IsZero() || !in.namesValues() && !in.replacesAll() {
 		return base
@@ -138,11 +133,9 @@ func (in *Request) dropOverwritten(base kv.Record) kv.Record {
 	})
 }
 
-// forgetBefore is the time of issue before which the record may forget write ids. It
-// rests on two clocks, this replica's and that of who issued the id: one alone
-// that is ahead would make all replicas forget attempts that may yet come. A
-// write without an id makes the record remember nothing more, and so forget
-// nothing.
+// forgetBefore returns the issue time before which the record may forget write ids. It uses the earlier of this
+// replica's clock and the id's, because a single clock that runs ahead would make all replicas forget attempts that may
+// still arrive. A write without an id adds no id to the record, and so removes none.
 func (in *Request) forgetBefore(now time.Time) time.Time {
 	if in.WriteID.IsZero() {
 		return time.Time{}
@@ -156,7 +149,7 @@ func (in *Request) forgetBefore(now time.Time) time.Time {
 // issuedAt returns when the write was first attempted, in hybrid time.
 func (in *Request) issuedAt() time.Time { return in.WriteID.Issued().Add(in.ClockOffset) }
 
-// checkCondition returns the refusal if the condition does not hold of values.
+// checkCondition returns an error if the write's condition does not hold for values.
 func (in *Request) checkCondition(values []kv.Version) error {
 	c := in.Condition
 	if c.IsZero() {
@@ -178,13 +171,13 @@ func (in *Request) checkCondition(values []kv.Version) error {
 	}
 	e := &kv.Error{Code: kv.CodePrecondition, Message: failed + ": read the key again", Outcome: kv.NotApplied}
 	if !in.Fresh && !in.HeardAll {
-		// An owner that was not heard may hold an earlier attempt of this write.
+		// A replica that did not reply may hold an earlier attempt of this write.
 		e.Outcome = kv.Unknown
 	}
 	return e
 }
 
-// repeatAssignment answers an attempt after the first with what the first was given.
+// repeatAssignment returns the assignment for a retry, which keeps the dot of the first attempt.
 func repeatAssignment(in *Request, base kv.Record, dot vclock.Dot, now time.Time) (Assignment, error) {
 	at := slices.IndexFunc(base.Live, func(v kv.Version) bool { return v.Dot == dot })
 	if at >= 0 && !sameWrite(in, base.Live[at].Value) {
@@ -201,8 +194,8 @@ func sameWrite(in *Request, s kv.Sibling) bool {
 	return (s.Kind == kv.KindTombstone) == in.Tombstone && s.Checksum == kv.Checksum(in.Value) && s.Length == uint64(len(in.Value))
 }
 
-// CheckID refuses an id of which an earlier attempt may have been forgotten, and
-// ids of the future, which would push honest ones out of the memory of records.
+// CheckID refuses an id whose earlier attempts the record may have forgotten. It also refuses ids from the future,
+// which would push valid ids out of the record.
 func (in *Request) CheckID(base kv.Record, now time.Time) error {
 	id := cmp.Or(in.WriteID, in.ReplyID)
 	switch age := now.Sub(id.Issued().Add(in.ClockOffset)); {
@@ -221,8 +214,8 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 				(-age).Round(time.Second)),
 		}
 	case id.Compare(base.IDFloor) <= 0 && !in.Fresh, base.DroppedAnswer(id):
-		// Here no other node may be asked: one that never heard of the earlier
-		// attempt would apply the write again.
+		// The outcome is unknown, which stops the failover: a node that never saw the earlier attempt would apply the
+		// write again.
 		return &kv.Error{
 			Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
 			Message: fmt.Sprintf("more than %d writes with ids issued later have reached the key, so this attempt cannot be told "+
@@ -232,8 +225,8 @@ func (in *Request) CheckID(base kv.Record, now time.Time) error {
 	return nil
 }
 
-// checkObject refuses writes that pile up siblings; one that leaves fewer or as
-// many as there were is always let through, so that a key can be resolved.
+// checkObject refuses a write that takes a key beyond the limits on siblings or size. A write that does not increase
+// them always passes, so that clients can resolve conflicts.
 func checkObject(key kv.Key, old, next kv.Record, most int) error {
 	if len(next.Live) > max(most, len(old.Live)) && !key.HasLongName() { // the tail of a name is a sibling too
 		return &kv.Error{
@@ -251,11 +244,9 @@ func checkObject(key kv.Key, old, next kv.Record, most int) error {
 	return nil
 }
 
-// tokenAfter is the token of an answer to a write: reads must reflect the whole
-// record, but the client has only seen its own value, unless no other is shown at
-// now. A tombstone holds nothing that could be lost, and what has expired, or is never
-// shown since the latest value is alone, is no more to a writer than it is to a reader,
-// whose token covers it too.
+// tokenAfter returns the token for the reply to a write. Its floor is the whole record, which later reads must reflect.
+// It counts the whole record as seen only if no other writer's value is visible at now. Tombstones, expired values and
+// values that last-write-wins hides do not matter, since a reader's token would cover them too.
 func (in *Request) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock.Token {
 	t := vclock.Token{Seen: in.Token.Seen, Floor: r.Clock.Merge(in.Token.Floor)}
 	foreign := func(v kv.Version) bool {
@@ -267,8 +258,7 @@ func (in *Request) tokenAfter(r kv.Record, dot vclock.Dot, now time.Time) vclock
 	return t
 }
 
-// isOwnVersion reports whether v is what the write was given dot for, or another attempt
-// at it.
+// isOwnVersion reports whether v is this write, which has the given dot, or another attempt at it.
 func (in *Request) isOwnVersion(v kv.Version, dot vclock.Dot) bool {
 	return v.Dot == dot || !in.WriteID.IsZero() && v.Value.WriteID == in.WriteID
 }

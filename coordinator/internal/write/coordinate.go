@@ -16,9 +16,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Coordinate gives the write its dot at this node and carries the record to
-// the others. While req.StandInFor is not zero, this node takes that owner's
-// place.
+// Coordinate gives a write its dot at this node, and replicates the record. If req.StandInFor is not zero, this node
+// acts as a fallback for that replica.
 func (c *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.ForwardRequest) (message.PutDone, error) {
 	if !req.Put.Sloppy {
 		if err := c.CheckReachable(ctx, pl, req.Put); err != nil {
@@ -37,7 +36,7 @@ func (c *Writer) Coordinate(ctx context.Context, pl quorum.Plan, req message.For
 	return c.Replicate(ctx, pl, s)
 }
 
-// Replicate has the owners store what was decided.
+// Replicate waits until enough replicas have stored a write that has its dot, and returns the reply.
 func (c *Writer) Replicate(ctx context.Context, pl quorum.Plan, s *Replication) (message.PutDone, error) {
 	if len(s.Request.Ops) > 0 {
 		return s.RunEdit(ctx, pl)
@@ -50,8 +49,8 @@ func (c *Writer) Replicate(ctx context.Context, pl quorum.Plan, s *Replication) 
 	return s.Run(ctx)
 }
 
-// AssignIf gives the write its dot if its condition holds of what a quorum and
-// this node have.
+// AssignIf gives a write its dot, provided that its condition holds. It first reads a quorum if the write depends on
+// more than the local record.
 func (c *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	q := read.Request{Key: in.Key, Need: in.PreReadCount(), Sloppy: in.Sloppy, Floor: in.Token.Seen}
 	if in.Home != nil {
@@ -70,7 +69,7 @@ func (c *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Rep
 		case in.Premise != message.PremiseNone || in.Seen != nil && len(in.Seen.Kinds) > 0:
 			q.Under.Counts = message.ItemKinds
 		default:
-			q.CountSelf = c.Self // which decides only if it is in good standing
+			q.CountSelf = c.Self // the store checks that this node is in sync
 		}
 		return c.AssignAfterRead(ctx, pl, in, q)
 	case !in.Condition.IsZero():
@@ -81,8 +80,8 @@ func (c *Writer) AssignIf(ctx context.Context, pl quorum.Plan, in Request) (*Rep
 			return s, err
 		}
 	}
-	// The write must replace values that another owner took a moment ago, and have a later stamp.
-	// So it first asks other owners for them, as far as one can be reached.
+	// The write must replace values that another replica accepted a moment ago, and have a later stamp. So it first
+	// reads the replicas that it can reach.
 	return c.AssignAfterRead(ctx, pl, in, q.BestEffort())
 }
 
@@ -91,8 +90,7 @@ func (c *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Reque
 	if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodePrecondition || e.Outcome != kv.Unknown || in.Sloppy {
 		return s, err
 	}
-	// Only all owners together can say that no earlier attempt was applied, and
-	// with it that this one was not.
+	// Only a read of all replicas proves that no earlier attempt was applied, and so allows the outcome not_applied.
 	q.Need, in.HeardAll = quorum.All, true
 	s, again := c.AssignAfterRead(ctx, pl, in, q.BestEffort())
 	if errors.Is(again, errIncompleteRead) {
@@ -101,13 +99,13 @@ func (c *Writer) assignOnCondition(ctx context.Context, pl quorum.Plan, in Reque
 	return s, again
 }
 
-// maxReapRounds bounds how often one request reads again because of rounds of
-// reaping: between two rounds of a partition lie minutes.
+// maxReapRounds bounds how often one request reads again because of garbage collection. The rounds of a partition are
+// minutes apart.
 const maxReapRounds = 3
 
-// AssignAfterRead gives the write its dot with what the owners tell merged in. What
-// was found before a round of reaping that this node has confirmed must not
-// come back: it is then looked for again, by nodes that learn of the round first.
+// AssignAfterRead reads the replicas, merges their records into the local one, and gives the write its dot. If this
+// node has confirmed a round of garbage collection since the read, the merge could bring back deleted data. The read is
+// then repeated, and makes the replicas learn of the round first.
 func (c *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Request, q read.Request) (*Replication, error) {
 	in.Searched = true
 	for range maxReapRounds {
@@ -135,7 +133,7 @@ func (c *Writer) AssignAfterRead(ctx context.Context, pl quorum.Plan, in Request
 	}
 }
 
-// checkPreconditions returns why the write must not go on with what is known.
+// checkPreconditions returns an error if the write must not go ahead, given the result of its read.
 func (c *Writer) checkPreconditions(ctx context.Context, in *Request, known *read.Result) error {
 	switch {
 	case in.HeardAll && known.Tally.Progress() != quorum.Reached:
@@ -150,9 +148,8 @@ func (c *Writer) checkPreconditions(ctx context.Context, in *Request, known *rea
 
 var errIncompleteRead = errors.New("not all were heard")
 
-// searchWidely goes on where known lacks what the context of the write has seen: it
-// adds what nodes beyond the first n hold, and what all of them keep for others. The
-// key may have been written with a larger n, or to stand-ins.
+// searchWidely extends known if it lacks writes that the client's token covers. It also reads the nodes beyond the
+// first n, and the hints on all nodes, because the key may have been written with a larger n or to fallback nodes.
 func (c *Writer) searchWidely(ctx context.Context, q read.Request, known *read.Result) error {
 	if known.Merged.Clock.Dominates(q.Floor) {
 		return nil
@@ -164,16 +161,15 @@ func (c *Writer) searchWidely(ctx context.Context, q read.Request, known *read.R
 	q.Need, q.WithHints = quorum.One, true
 	found, err := c.Collect(ctx, pl, q.BestEffort())
 	for _, r := range found.Replies {
-		r.Owner = 0 // it answered for others, too
+		r.Owner = 0 // the reply includes hints for other replicas
 		known.Replies = append(known.Replies, r)
 		known.Merge(r)
 	}
 	return err
 }
 
-// CheckReachable refuses a strict write that cannot reach its count before any
-// state is sent. Only refused connections count against an owner: one that is
-// merely silent may answer yet.
+// CheckReachable refuses a strict write that cannot reach w replicas, before anything is sent. Only a failed connection
+// counts against a replica: one that is merely silent may still reply.
 func (c *Writer) CheckReachable(ctx context.Context, pl quorum.Plan, p message.Put) error {
 	if c.AllConnected(pl) {
 		return nil
@@ -195,7 +191,7 @@ func (c *Writer) CheckReachable(ctx context.Context, pl quorum.Plan, p message.P
 	return c.awaitConnections(ctx, pl, p.W, t)
 }
 
-// AllConnected reports whether a connection to every owner that counts stands.
+// AllConnected reports whether this node is connected to every replica that counts.
 func (c *Writer) AllConnected(pl quorum.Plan) bool {
 	for _, group := range pl.Groups {
 		for _, id := range group {
@@ -207,8 +203,8 @@ func (c *Writer) AllConnected(pl quorum.Plan) bool {
 	return true
 }
 
-// awaitConnections waits until so many of the owners that t has not heard of can be
-// reached, or cannot, as w asks for.
+// awaitConnections dials the replicas that t has not counted yet. It returns nil once enough are connected to satisfy
+// w, and an error if that becomes impossible.
 func (c *Writer) awaitConnections(ctx context.Context, pl quorum.Plan, w quorum.Count, t *quorum.Tally) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
@@ -237,14 +233,14 @@ func unreachableError(pl quorum.Plan, w quorum.Count, t *quorum.Tally, code kv.C
 	return e
 }
 
-// checkPremise notes the kinds that stand under the key before an edit, and returns the refusal if
-// its premise does not hold of them.
+// checkPremise determines which kinds of data the key holds, and returns an error if the edit's precondition does not
+// hold for them.
 func (c *Writer) checkPremise(ctx context.Context, in *Request, found *read.Result) error {
 	if err := c.FillKinds(ctx, in.readOptions(), in.Key, found); err != nil {
 		return err
 	}
 	if in.Home != nil && !in.Home.HoldsLock() && (len(found.Kinds) == 0 || in.Premise == message.PremiseSome) {
-		return ErrNeedsLock // another request may bring another kind, or take the last item away
+		return ErrNeedsLock // a concurrent request may add another kind, or remove the last item
 	}
 	return in.Premise.Judge(in.Key, in.Ops[0].Item.Kind, found.Kinds)
 }

@@ -11,23 +11,22 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// editor has operations change the records under a key, at the replica that gives the dots:
-// none of them twice, whatever earlier attempts have done. It is pure.
+// editor applies operations to the records of a key, at the replica that assigns the dots. It applies no operation
+// twice, whatever earlier attempts have done. It does no I/O.
 type editor struct {
 	*Request
 
 	by kv.Author
 }
 
-// editedRecord is one record as an edit leaves it.
+// editedRecord is one record after an edit.
 type editedRecord struct {
 	record   kv.Record
 	repeated bool       // an earlier attempt had already done this
-	earlier  vclock.Dot // that attempt's exclusive value, which may not stand alone yet
+	earlier  vclock.Dot // the exclusive value of that attempt, which may still have a rival
 }
 
-// applyOps makes what the operations ask of the records named by [Request.RecordKeys], all of
-// it or nothing.
+// applyOps applies all operations, or none, to the records that [Request.RecordKeys] names.
 func (e *editor) applyOps(held []kv.Record) ([]editedRecord, []message.OpDone, error) {
 	e.by.Over = held[0].Over(e.by.Stamp)
 	e.by.Siblings, e.by.TTL = e.policy == bucket.Siblings, e.TTL
@@ -109,13 +108,12 @@ func (e *editor) claimEarlierValue(op *message.Op, lives kv.Record, at *editedRe
 	return message.WithOutcome(checkObject(op.Item.Of(e.Key), lives, at.record, message.SiblingsMax), kv.Unknown)
 }
 
-// isRepeat reports whether an earlier attempt has done the operation to r, of which lives has not
-// ended.
+// isRepeat reports whether an earlier attempt has applied the operation to r. lives is the unexpired part of r.
 func (e *editor) isRepeat(op *message.Op, r, lives kv.Record) (bool, error) {
 	switch op.Verb {
 	case message.VerbResend:
 		return !r.Absent(), nil
-	case message.VerbExpire: // the end may be that of an earlier attempt
+	case message.VerbExpire: // an earlier attempt may have set the expiry
 		return slices.ContainsFunc(lives.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindEnd && e.by.Late(v) }), nil
 	case message.VerbSet, message.VerbRemove:
 		if !e.WriteID.IsZero() && len(r.Attempts(e.WriteID)) > 0 {
@@ -127,7 +125,7 @@ func (e *editor) isRepeat(op *message.Op, r, lives kv.Record) (bool, error) {
 	}
 }
 
-// addOnce adds under a write id: the receipt tells of earlier attempts.
+// addOnce applies an increment that has a write id, unless its receipt shows that an earlier attempt did.
 func (e *editor) addOnce(op *message.Op, at, receipt *editedRecord) (done message.OpDone, err error) {
 	if len(receipt.record.Increments()) > 0 {
 		r := e.by.Lives(op.Item, at.record.Honour(receipt.record))
@@ -147,7 +145,7 @@ func (e *editor) addOnce(op *message.Op, at, receipt *editedRecord) (done messag
 	return done, err
 }
 
-// editAll is edit for one key or several.
+// editAll applies the operations of a write that changes one key, or several keys of a group.
 func (e *editor) editAll(held []kv.Record) (next []editedRecord, done []message.OpDone, err error) {
 	if e.GroupChanges == nil {
 		return e.applyOps(held)
@@ -176,7 +174,7 @@ func (e *editor) editAll(held []kv.Record) (next []editedRecord, done []message.
 	return next, nil, nil
 }
 
-// editPart changes one key, whose records are at some places.
+// editPart applies the change of one key. places are the indexes of its records in held and next.
 func (e *editor) editPart(p Change, held []kv.Record, next []editedRecord, places []int) error {
 	of := *e.Request
 	of.Key, of.Ops, of.GroupChanges = p.Key, p.Ops, nil
@@ -195,11 +193,10 @@ func (e *editor) editPart(p Change, held []kv.Record, next []editedRecord, place
 	return err
 }
 
-// isReadSetIntact reports whether what a program has seen still holds of the records named by
-// [Request.RecordKeys].
+// isReadSetIntact reports whether the records that [Request.RecordKeys] names still match what the program has read.
 func (e *editor) isReadSetIntact(held []kv.Record) bool {
 	own := held[0].Conclude(e.by.Stamp)
-	if own.End() != e.Seen.Ends || e.Home != nil { // which lets nobody else change the key
+	if own.End() != e.Seen.Ends || e.Home != nil { // the home has locked the key
 		return own.End() == e.Seen.Ends
 	}
 	over, item := held[0].Over(e.by.Stamp), 1
@@ -223,7 +220,7 @@ func (e *editor) isReadSetIntact(held []kv.Record) bool {
 	return !slices.ContainsFunc(e.Seen.Read, func(r message.Reading) bool { return !same(r.Item, &read, r.Stamp) })
 }
 
-// makeEdit makes of the records what the operations ask for.
+// makeEdit applies the write's operations to the local records, and sets the assignment.
 func (s *Replication) makeEdit(at message.Held) error {
 	if !at.Standing {
 		return catchingUpError()
@@ -267,8 +264,8 @@ func (s *Replication) makeEdit(at message.Held) error {
 	return nil
 }
 
-// listChanges lists the records that the edit changed, or that an earlier attempt did, which
-// may not have reached enough owners.
+// listChanges returns the records that the edit has changed. It includes those that an earlier attempt changed, because
+// they may not have reached enough replicas.
 func (s *Replication) listChanges(held, base []kv.Record, next []editedRecord) ([]message.Made, error) {
 	var all []message.Made
 	if len(next) > message.MaxOps { // a slice that grows by appending allocates five times its size
@@ -304,8 +301,8 @@ func (s *Replication) listChanges(held, base []kv.Record, next []editedRecord) (
 	return all, nil
 }
 
-// valueOf returns the bytes of an external value: the write's own, or one that was
-// fetched for it because another owner told of it.
+// valueOf returns the bytes of an external value. If told is set, the value came from another replica's record and was
+// fetched. Otherwise it is the write's own.
 func (s *Replication) valueOf(v kv.Version, told bool) ([]byte, bool) {
 	if told {
 		i := slices.IndexFunc(s.given, func(b kv.Blob) bool { return b.Dot == v.Dot })
@@ -317,8 +314,8 @@ func (s *Replication) valueOf(v kv.Version, told bool) ([]byte, bool) {
 	return s.Request.findExternal(v)
 }
 
-// mergeKnown returns what is held merged with what other owners told of the records, of
-// which nothing may have been reaped since.
+// mergeKnown merges the replies in f, which may be nil, into the local records. It fails if a reply was read before the
+// garbage collection round with the number reap.
 func mergeKnown(f *read.Result, held []kv.Record, reap uint64) ([]kv.Record, error) {
 	if f == nil {
 		return held, nil

@@ -13,14 +13,23 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
+// errRivalValue says that an exclusive write has lost against a concurrent one.
+//
+// An exclusive value is written only if a quorum shows no value, and each replica that stores it reports whether it has
+// a sibling. Concurrent writers therefore meet at some replica. All but the one with the earliest stamp withdraw their
+// values. That one waits, and stores its value again: it succeeds only if w replicas then show no sibling. A read would
+// not do, because a later writer must find the value at these replicas.
+//
+// A write with an id may have several attempts in flight. Before one of them withdraws the value, it makes sure that no
+// other has won or can still win: see kv/exclusive.go.
 var errRivalValue = errors.New("another value was written at the same moment")
 
 const (
-	rivalPause   = 5 * time.Millisecond   // for the others to take theirs back, at first
-	rivalTimeout = 500 * time.Millisecond // in all
+	rivalPause   = 5 * time.Millisecond   // the first wait for rivals to withdraw
+	rivalTimeout = 500 * time.Millisecond // the total wait
 )
 
-// noteRival takes the answer of an owner apart: what is left of it is a failure.
+// noteRival records a replica's report of a rival value, which is not a failure. It returns any other error.
 func (s *Replication) noteRival(err error) error {
 	b, ok := errors.AsType[*message.BesideError](err)
 	if !ok {
@@ -33,8 +42,7 @@ func (s *Replication) noteRival(err error) error {
 	return nil
 }
 
-// awaitExclusive returns nil once w owners have stored the exclusive values while they stood
-// alone.
+// awaitExclusive returns nil once w replicas have stored the exclusive values without a rival.
 func (s *Replication) awaitExclusive(ctx context.Context) error {
 	pause := rivalPause
 	for waited := time.Duration(0); ; waited += pause {
@@ -57,8 +65,8 @@ func (s *Replication) awaitExclusive(ctx context.Context) error {
 	}
 }
 
-// isExclusiveHere asks this node's own store, which is not sent the values. Until they are
-// committed there it does not show them, and is none of the owners that were counted.
+// isExclusiveHere reports whether this node's own store shows no rival. Until the local commit succeeds it reports
+// true, because this node is not among the counted replicas then.
 func (s *Replication) isExclusiveHere() bool {
 	if committed, err := s.commit.result(); !committed || err != nil {
 		return true
@@ -185,7 +193,8 @@ func (s *Replication) storeFollowUp(ctx context.Context, pl quorum.Plan, in Requ
 	return err
 }
 
-// holdsAbandonMarkers reports whether enough of the owners that replied have seen that the claims of in are abandoned.
+// holdsAbandonMarkers reports whether enough of the replicas that replied have seen that the claims of in are
+// abandoned.
 func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 	t := f.Plan.NewTally(in.W)
 	for i, r := range f.Replies {
@@ -202,9 +211,9 @@ func holdsAbandonMarkers(f *read.Result, in *Request) bool {
 	return t.Progress() == quorum.Reached
 }
 
-// exclusiveDots lists the dots of exclusive values.
+// exclusiveDots returns the dots of the write's exclusive values.
 func (in *Request) exclusiveDots(made []message.Made) (dots []vclock.Dot) {
-	if in.Home != nil { // which lets no other write come beside it
+	if in.Home != nil { // a home allows no concurrent write
 		return nil
 	}
 	for i := range in.Ops {
@@ -219,8 +228,8 @@ func (in *Request) exclusiveDots(made []message.Made) (dots []vclock.Dot) {
 	return dots
 }
 
-// exclusiveToken is the token of an exclusive value in the key's own place. It covers no value
-// that took its place before this attempt.
+// exclusiveToken returns the token for an exclusive write of the key's value. It does not cover a value that has
+// replaced an earlier attempt.
 func (in *Request) exclusiveToken(m message.Made, reap uint64) vclock.Token {
 	t := vclock.Token{Floor: m.Record.Clock, Reap: reap}
 	foreign := func(v kv.Version) bool { return v.Value.Kind == kv.KindValue && !in.isOwnVersion(v, m.Dot) }

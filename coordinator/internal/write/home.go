@@ -12,9 +12,6 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// In a bucket with homes, one replica orders the writes of a key: its home, the first replica in layout order that
-// can be reached. DESIGN.md describes the protocol and its invariants.
-
 // ErrNeedsLock says that a request must lock its key exclusively and try again, because its reply depends on more than it stores.
 var ErrNeedsLock = errors.New("the request must be alone with its key")
 
@@ -76,7 +73,8 @@ func (in *Request) epoch() uint64 {
 // errNeedsLog says that a write must go through the group's log, because the log record has pending writes.
 var errNeedsLog = errors.New("the log record has pending writes")
 
-// ErrKindsUnknown: the items must be read to know which kinds there are.
+// ErrKindsUnknown says that the item counts are not available, so the items must be read to know which kinds a key
+// holds.
 var ErrKindsUnknown = errors.New("the numbers of items are not known")
 
 // isStep reports whether the write is a change that a home decides, as opposed to a copy or a round of the group's log.
@@ -103,16 +101,18 @@ func (s *Replication) checkDirect(log kv.Record) error {
 	return errNeedsLog
 }
 
-// RefusedBefore is kept as the answer to an edit whose condition did not hold.
+// RefusedBefore is stored as the reply to an edit whose condition did not hold.
 var RefusedBefore = []byte("refused")
 
+// ErrRefusedBefore is the error for a retry of an edit whose stored reply is [RefusedBefore].
 var ErrRefusedBefore = &kv.Error{
 	Code: kv.CodePrecondition, Outcome: kv.NotApplied,
 	Message: "an earlier attempt was refused, for the key was not as the request asks: send it as a new one",
 }
 
-// hasEnded reports whether the request of an answer cannot come again. A node that was killed never says so: its large
-// answers, such as popped jobs, would be written again with each change of the key.
+// hasEnded reports whether the request of a stored reply can no longer be retried. A node that was killed never reports
+// its requests as ended, so its large replies are dropped after a silence. Otherwise they would be rewritten with every
+// change of the key.
 func (in *Request) hasEnded(a kv.Answer) bool {
 	if precedes(a.ID, in.Since) || slices.ContainsFunc(in.BatchSince, func(since kv.WriteID) bool { return precedes(a.ID, since) }) {
 		return true
@@ -120,19 +120,19 @@ func (in *Request) hasEnded(a kv.Answer) bool {
 	return in.BatchSince != nil && len(a.Data) > largeReply && in.Home.SilentFor(a.ID) > 2*in.Timeout
 }
 
-// precedes reports whether the request with an id has ended, as its sender says by since.
+// precedes reports whether id is from the same process as since, and earlier. Its request has ended in that case.
 func precedes(id, since kv.WriteID) bool { return id.SameMaker(since) && id.Compare(since) < 0 }
 
-// largeReply is about the size of a record without answers, in bytes.
+// largeReply is about the size of a record without stored replies, in bytes.
 const largeReply = 128
 
-// StampVersion is next as the home writes it in the place of was.
+// StampVersion returns next with the home's next version and the given replies, as the successor of was.
 func (in *Request) StampVersion(next, was kv.Record, answers ...kv.Answer) kv.Record {
 	next.NMax = max(next.NMax, uint8(in.Width))
 	return next.By(in.Home.Epoch(), in.Home.NextStep(), was, in.hasEnded, answers...)
 }
 
-// beforeEdit returns why an edit must not happen at this home, or that it is over without one.
+// beforeEdit runs the home's checks before an edit. over reports that an earlier attempt has already applied it.
 func (s *Replication) beforeEdit(at message.Held, base []kv.Record) (over bool, err error) {
 	if err := s.Request.Home.CheckCaughtUp(at.Records[0]); err != nil {
 		return false, err
@@ -146,8 +146,8 @@ func (s *Replication) beforeEdit(at message.Held, base []kv.Record) (over bool, 
 	return false, s.Request.Home.CheckPremise(&s.Request, base[0])
 }
 
-// repeatReply answers an edit that comes again as it was answered first. The first attempt may not be committed yet, so
-// the record with its answer is written again: committing that step commits all before it.
+// repeatReply finds the stored reply of a retried edit. The first attempt may not be committed yet, so the record with
+// the reply is written again: committing that step commits all before it.
 func (s *Replication) repeatReply(at message.Held, base []kv.Record) (again bool, err error) {
 	for found, r := range base {
 		kept, ok := r.Answered(s.Request.ReplyID)
@@ -176,8 +176,8 @@ func (s *Replication) repeatReply(at message.Held, base []kv.Record) (again bool
 	return false, nil
 }
 
-// recordReply puts the home into the records that the edit has changed, and its answer into the
-// first. If it has changed nothing, that is noted only where another attempt may still come.
+// recordReply gives new versions to the records that the edit has changed, and stores the reply in the first. If the
+// edit changed nothing, the reply is stored only if another attempt may still arrive.
 func (in *Request) recordReply(base []kv.Record, next []editedRecord, done []message.OpDone, e *editor) error {
 	changed := firstChange(base, next)
 	switch {
@@ -202,10 +202,10 @@ func (in *Request) recordReply(base []kv.Record, next []editedRecord, done []mes
 	return nil
 }
 
-// differsFrom reports whether the record is to be stored in the place of was.
+// differsFrom reports whether the record must be stored in place of was.
 func (e *editedRecord) differsFrom(was *kv.Record) bool { return e.repeated || !was.Covers(e.record) }
 
-// firstChange returns the place of the first record that changes, -1 if none does.
+// firstChange returns the index of the first record that changes, or -1.
 func firstChange(base []kv.Record, next []editedRecord) int {
 	for i := range next {
 		if next[i].differsFrom(&base[i]) {
@@ -215,7 +215,7 @@ func firstChange(base []kv.Record, next []editedRecord) int {
 	return -1
 }
 
-// repliesToKeep returns the answers that are kept with the changes.
+// repliesToKeep returns the replies to store with the changes.
 func (in *Request) repliesToKeep(done []message.OpDone, ends int64) []kv.Answer {
 	if in.Replies != nil || in.ReplyID.IsZero() {
 		return in.Replies
@@ -230,9 +230,9 @@ func decodeReply(kept []byte) ([]message.OpDone, int64, error) {
 	return d.Ops, d.Ends, rd.Close()
 }
 
-// An edit can be attempted before a bucket's homes are turned on, and retried afterwards. The first attempt has stored no
-// answer, only a write id or, for an increment, a receipt. The home must not apply the edit again.
-
+// ErrAttemptedWithoutHome is the error for an edit that was attempted before the bucket's homes were turned on, and is
+// retried afterwards. The first attempt has stored no reply, only a write id or, for an increment, a receipt. The home
+// must not apply the edit again.
 var ErrAttemptedWithoutHome = &kv.Error{
 	Code: kv.CodeWriteIDExpired, Outcome: kv.Unknown,
 	Message: "an earlier attempt may have been stored before the bucket had homes: read the key to see whether it was applied",

@@ -10,37 +10,35 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// sendResult is what became of one copy of a record, or of this node's own commit,
-// which has no receiver.
+// sendResult is the result of sending a record to one node. If to is zero, it is the result of the local commit.
 type sendResult struct {
 	to, owner kv.NodeID
 	err       error
 }
 
-// inbox takes in what becomes of the copies of one round of a write. It wakes the
-// request's goroutine only where there is something to decide: after a failure, or
-// once as many successes have come as may be enough. So most writes sleep once.
+// inbox collects the results of one broadcast. It wakes the request's goroutine only after a failure, or once there may
+// be enough successes, so most writes sleep only once.
 type inbox struct {
 	wake   chan struct{} // holds a token while there may be something to decide
-	enough int           // successes
+	enough int           // the number of successes that may satisfy w
 	timed  *stopwatch
-	notify func() // is called whenever the inbox wakes its reader; nil: nothing is
+	notify func() // if not nil, is called whenever the inbox wakes its reader
 
 	mu        sync.Mutex
-	results   []sendResult // and not yet taken, in order
-	successes int          // successes ever
-	failed    bool         // from the first failure on, everything matters
+	results   []sendResult // not yet taken, in order of arrival
+	successes int          // including those already taken
+	failed    bool         // after a failure, every result wakes the reader
 	buffer    [4]sendResult
 }
 
-// init makes the inbox ready, for so many successes as may be enough.
+// init prepares the inbox to wake its reader after the given number of successes.
 func (b *inbox) init(enough int) {
 	b.wake, b.enough = make(chan struct{}, 1), enough
 	b.results = b.buffer[:0]
 }
 
-// expectOne sets the successes that may be enough to 1, where no copies are sent: else the
-// local commit would wake nobody.
+// expectOne makes a single success wake the reader. A write that sends nothing gets only the result of its local
+// commit.
 func (b *inbox) expectOne() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -65,7 +63,7 @@ func (b *inbox) put(r sendResult) {
 	}
 }
 
-// wakeReader wakes the reader.
+// wakeReader wakes the request's goroutine, and does not block.
 func (b *inbox) wakeReader() {
 	select {
 	case b.wake <- struct{}{}:
@@ -73,7 +71,7 @@ func (b *inbox) wakeReader() {
 	}
 }
 
-// next takes out the oldest result.
+// next removes and returns the oldest result.
 func (b *inbox) next() (r sendResult, ok bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -84,7 +82,7 @@ func (b *inbox) next() (r sendResult, ok bool) {
 	return r, true
 }
 
-// nextSuccess takes out the oldest result if that is a success.
+// nextSuccess removes and returns the oldest result if it is a success.
 func (b *inbox) nextSuccess() (r sendResult, ok bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -95,16 +93,16 @@ func (b *inbox) nextSuccess() (r sendResult, ok bool) {
 	return r, true
 }
 
-// localCommit is the fate of the local commit. It is safe for concurrent use.
+// localCommit holds the result of a write's commit in this node's store. It is safe for concurrent use.
 type localCommit struct {
 	mu    sync.Mutex
 	ended bool
 	err   error
-	tell  *inbox        // of the present round
-	done  chan struct{} // closed at the end; made for who waits
+	tell  *inbox        // the inbox of the current broadcast
+	done  chan struct{} // closed when the commit ends; allocated on demand
 }
 
-// end is told what became of the commit, once.
+// end records the result of the commit. It is called once.
 func (c *localCommit) end(err error) {
 	c.mu.Lock()
 	c.ended, c.err = true, err
@@ -116,7 +114,8 @@ func (c *localCommit) end(err error) {
 	tell.put(sendResult{err: err})
 }
 
-// reportTo has the end told to the inbox of another round, at once if it has come.
+// reportTo directs the result to the inbox of a new broadcast. If the commit has ended, it delivers the result
+// immediately.
 func (c *localCommit) reportTo(tell *inbox) {
 	c.mu.Lock()
 	c.tell = tell
@@ -127,14 +126,14 @@ func (c *localCommit) reportTo(tell *inbox) {
 	}
 }
 
-// result returns how the commit ended, if it has.
+// result reports whether the commit has ended, and with which error.
 func (c *localCommit) result() (ended bool, err error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.ended, c.err
 }
 
-// doneChan returns what is closed once the commit has ended.
+// doneChan returns a channel that is closed when the commit has ended.
 func (c *localCommit) doneChan() <-chan struct{} {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -147,15 +146,15 @@ func (c *localCommit) doneChan() <-chan struct{} {
 	return c.done
 }
 
-// lifetime is the context of all calls of a write. It may outlive the request,
-// to which it owes its deadline, and ends with the last of its users.
+// lifetime is the reference-counted context of a write's calls. It has the request's deadline, but may outlive the
+// request.
 type lifetime struct {
-	ctx   context.Context // own
+	ctx   context.Context // points to own
 	own   deadline.Context
 	users atomic.Int32
 }
 
-// begin begins it with one user.
+// begin initializes the context with one reference.
 func (l *lifetime) begin(parent context.Context, at time.Time) {
 	l.own = deadline.Context{Parent: parent, At: at}
 	l.ctx = &l.own

@@ -13,9 +13,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// assignLocally gives the write its dot in this node's record. The record is on its
-// way to the other owners then, while the local commit is still under way: a write
-// costs the slowest of its w.
+// assignLocally gives a write its dot in this node's record, and fetches external values that the record lacks. When it
+// returns, the record is on its way to the other replicas while the local commit may still be running. A write
+// therefore takes only as long as the slowest of its w replicas.
 func (c *Writer) assignLocally(ctx context.Context, pl quorum.Plan, in Request) (*Replication, error) {
 	given := newBlobs(&in)
 	for {
@@ -45,7 +45,7 @@ func newBlobs(in *Request) []kv.Blob {
 	return []kv.Blob{{Data: in.Value}} // its dot is not known yet
 }
 
-// stage is how far a write is in the local record.
+// stage is the progress of a write in the local store.
 type stage uint8
 
 const (
@@ -55,6 +55,7 @@ const (
 	withdrawn
 )
 
+// ErrSlowDisk is the error for a write that was withdrawn because the local store did not reach it in time.
 var ErrSlowDisk = &kv.Error{
 	Code: kv.CodeOverloaded, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "the disk of the node does not keep up: try again in a moment",
@@ -62,9 +63,8 @@ var ErrSlowDisk = &kv.Error{
 
 var errWithdrawn = errors.New("withdrawn before a dot was given")
 
-// AssignOnce runs assign in one read-modify-write, from which the record goes to the
-// other owners. If the store does not get to it in good time, the update is
-// withdrawn, and so has certainly done nothing.
+// AssignOnce applies a write in one read-modify-write of the local store, which also sends the record to the other
+// replicas. If the store does not reach the write in time, the write is withdrawn, and has certainly done nothing.
 func (c *Writer) AssignOnce(ctx context.Context, pl quorum.Plan, in Request, given []kv.Blob) (*Replication, error) {
 	s := &Replication{Writer: c, Context: ctx, Request: in, given: given}
 	if in.needsLog() {
@@ -77,7 +77,7 @@ func (c *Writer) AssignOnce(ctx context.Context, pl quorum.Plan, in Request, giv
 	return s, s.AwaitDot()
 }
 
-// prepareBroadcast makes the first round ready.
+// prepareBroadcast sets up the first broadcast.
 func (s *Replication) prepareBroadcast(pl quorum.Plan) {
 	if s.Request.LogRound == nil || s.Request.LogRound.HasSteps() { // applies and trims are not the writes of clients
 		s.first.inbox.timed = s.startStopwatch(pl, s.Request.Key, s.Request.W)
@@ -97,7 +97,7 @@ func (s *Replication) Submit(pl quorum.Plan) error {
 	})
 }
 
-// SetSlots names the records that the write may change, and returns about how many bytes it stores.
+// SetSlots sets Slots to the records that the write may change, and returns about how many bytes it stores.
 func (s *Replication) SetSlots(pl quorum.Plan) (size int) {
 	slots := s.slot[:]
 	s.slot[0] = kv.Slot{Target: s.Request.standInFor, Partition: uint16(pl.Partition), Key: s.Request.Key}
@@ -116,7 +116,7 @@ func (s *Replication) SetSlots(pl quorum.Plan) (size int) {
 	return size
 }
 
-// decide is called in the store's serial order.
+// decide computes the changed records and starts sending them. It is called in the store's serial order.
 func (s *Replication) decide(at message.Held) ([]message.Made, error) {
 	if s.Context.Err() != nil || !s.advanceStage(waiting, deciding) {
 		return nil, errWithdrawn
@@ -136,7 +136,7 @@ func (s *Replication) decide(at message.Held) ([]message.Made, error) {
 	return s.Changes, nil
 }
 
-// MakeChanges decides what the write makes of the records in its slots.
+// MakeChanges applies the write to the records in its slots, and sets the assignment.
 func (s *Replication) MakeChanges(at message.Held) (err error) {
 	s.Request.ClockOffset = s.Clock.Ahead()
 	switch {
@@ -150,7 +150,7 @@ func (s *Replication) MakeChanges(at message.Held) (err error) {
 	return s.makeWrite(at)
 }
 
-// makeWrite makes of the key's own record what the write asks for.
+// makeWrite applies a put or a delete to the key's own record.
 func (s *Replication) makeWrite(at message.Held) error {
 	if err := s.Request.checkInSync(at); err != nil {
 		return err
@@ -177,7 +177,7 @@ func (s *Replication) makeWrite(at message.Held) error {
 	return nil
 }
 
-// advanceStage moves the write on, unless it is elsewhere than expected.
+// advanceStage moves the write from one stage to another. It returns false if the write is not in the stage from.
 func (s *Replication) advanceStage(from, to stage) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -191,12 +191,11 @@ func (s *Replication) advanceStage(from, to stage) bool {
 	return true
 }
 
-// AwaitDot returns nil once the store has given the write its dot. To wake up only once, it
-// waits on until enough owners have answered or one has failed, for a limited time. If the
-// store has not begun the write by then, AwaitDot withdraws it and returns ErrSlowDisk. A home
-// does so only if its store hangs.
+// AwaitDot returns nil once the store has given the write its dot. To wake up only once, it keeps waiting until enough
+// replicas have replied or one has failed, for a limited time. If the store has not begun the write by then, AwaitDot
+// withdraws it and returns [ErrSlowDisk]. A home does so only if its store hangs.
 func (s *Replication) AwaitDot() error {
-	patience := fanout.RescueDelay(s.Context) / 2 // before the routing loses patience with this node
+	patience := fanout.RescueDelay(s.Context) / 2 // end before the sender tries another node
 	if s.Request.Home != nil {
 		if patience = fanout.HomeDelay(s.Context); s.DiskHangs() && s.tryWithdraw() {
 			return ErrSlowDisk
@@ -255,13 +254,13 @@ func (s *Replication) awaitBusyStore() error {
 	}
 }
 
-// tryWithdraw takes the write back if nothing was decided yet.
+// tryWithdraw withdraws the write if the store has not begun it, and reports whether it did.
 func (s *Replication) tryWithdraw() bool { return s.advanceStage(waiting, withdrawn) }
 
-// hasDot reports whether the write has its dot, or why it will get none. If the
-// decision is being made at this very moment, its end wakes the write's goroutine.
+// hasDot reports whether the write has its dot, or returns the reason why it will get none. If the store is deciding
+// the write right now, it wakes the write's goroutine when it is done.
 func (s *Replication) hasDot() (bool, error) {
-	ended, err := s.commit.result() // before the look at the stage, which the decision moves first
+	ended, err := s.commit.result() // read first, because the stage changes before the commit ends
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.stage == assigned {
@@ -274,8 +273,8 @@ func (s *Replication) hasDot() (bool, error) {
 	return false, nil
 }
 
-// neededBlobs are the external values that the record needs and old does not have,
-// the write's own under its new dot.
+// neededBlobs returns the external values that the new record refers to and old does not. The write's own value gets
+// its new dot.
 func (a Assignment) neededBlobs(old kv.Record, given []kv.Blob) ([]kv.Blob, error) {
 	var out []kv.Blob
 	var missing []vclock.Dot

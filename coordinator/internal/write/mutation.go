@@ -6,33 +6,32 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Edit asks to change what stands under a key, all of it in one step or nothing.
+// Edit is a request to change the value or the items of a key atomically.
 type Edit struct {
 	message.Options
 	Key     kv.Key
-	Ops     []message.Op // 1 to MaxOps, each of another item
+	Ops     []message.Op // 1 to MaxOps operations, each on a different item
 	WriteID kv.WriteID
 	First   bool // see [message.Put]
 	Premise message.Premise
 }
 
-// Edited is the answer to an [Edit] that reached its count.
+// Edited is the result of a successful [Edit].
 type Edited struct {
-	Ops     []message.OpDone // as they were asked
+	Ops     []message.OpDone // in the order of the request
 	Acked   []string
 	WriteID kv.WriteID
-	// Token and ETag are those of an exclusive write of the key's value: to remove it, and
-	// nothing that came after it.
+	// Token and ETag identify an exclusive write of the key's value. They let the client delete that value and no later
+	// one.
 	Token vclock.Token
 	ETag  uint64
-	// Ends is when the key ended, before its last item may have left.
+	// Ends is the key's expiry time, before the removal of its last item may have cleared it.
 	Ends int64
-	// Kinds stood under the key before an edit that has a premise: its value, as kind 0, and
-	// items.
+	// Kinds lists the kinds of data that the key held before an edit with a precondition. Kind 0 is the key's value.
 	Kinds []kv.ItemKind
 }
 
-// ToPut is the write that an edit is.
+// ToPut returns the write that carries the edit.
 func (e Edit) ToPut() message.Put {
 	return message.Put{Options: e.Options, Key: e.Key, Ops: e.Ops, WriteID: e.WriteID, First: e.First, Premise: e.Premise}
 }
@@ -65,7 +64,7 @@ func (e Edit) ValidateOps() error {
 	}
 	type name struct {
 		message.Item
-		ends bool // when the key ends is apart from its value
+		ends bool // the expiry is separate from the value
 	}
 	met := make(map[name]bool, len(e.Ops))
 	for _, op := range e.Ops {

@@ -19,60 +19,58 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// Replication is a write at the node that gives it its dot. The store decides what
-// the write makes of the local record, and from there that goes to the replicas;
-// the request's goroutine counts who has it.
+// Replication is a write at the node that gives it its dot. The local store computes the new record and starts sending
+// it to the replicas. The request's goroutine counts their acknowledgements.
 type Replication struct {
 	*Writer
-	*Broadcast // the present one
-	Assignment // once there is a dot
+	*Broadcast // the current one
+	Assignment // set once the write has its dot
 
 	Context context.Context //nolint:containedctx // of the one request
 	Request Request
-	given   []kv.Blob // external values of the record that are here
-	Slots   []kv.Slot // of the records that the write may change
+	given   []kv.Blob // the external values that are at hand
+	Slots   []kv.Slot // the records that the write may change
 	slot    [1]kv.Slot
-	own     [1]message.Made // all, of a write that is no edit
+	own     [1]message.Made // backs Changes for a write that is not an edit
 
 	mu        sync.Mutex
 	stage     stage
-	impatient bool          // the request's goroutine wants to know of all progress
-	Waited    time.Duration // for the dot, of the patience with the replicas
+	impatient bool          // every change of stage must wake the request's goroutine
+	Waited    time.Duration // the time spent waiting for the dot, which counts toward the wait for the replicas
 
 	Logged bool // the write was a step of its group's log, and is over
 
 	commit   localCommit
 	lifetime lifetime
-	beside   atomic.Bool // an owner shows another value beside an exclusive one
-	behind   atomic.Bool // an earlier one
+	beside   atomic.Bool // a replica has reported a rival of an exclusive value
+	behind   atomic.Bool // that rival has an earlier stamp
 	first    Broadcast
 	reported reportedOwners
 }
 
-// Broadcast is what is sent under one view, and what becomes of it.
+// Broadcast sends a write to its replicas under one view, and counts the results.
 type Broadcast struct {
 	Plan      quorum.Plan
 	inbox     inbox
 	tally     *quorum.Tally
 	fallbacks []kv.NodeID
-	open      int // results to come, that of the local commit too
+	open      int // outstanding results, including that of the local commit
 }
 
-// beginBroadcast makes r the round of the write.
+// beginBroadcast makes r the write's current broadcast.
 func (s *Replication) beginBroadcast(r *Broadcast, pl quorum.Plan) {
 	s.Broadcast, r.Plan = r, pl
 	r.inbox.init(pl.RepliesNeeded(s.Request.W))
 	s.commit.reportTo(&r.inbox)
 }
 
-// reportedOwners are the owners that were reported to lack the write. It is safe for
-// concurrent use.
+// reportedOwners is the set of replicas that were reported to lack the write. It is safe for concurrent use.
 type reportedOwners struct {
 	mu     sync.Mutex
 	owners []kv.NodeID
 }
 
-// add reports whether owner is new.
+// add adds a replica, and reports whether it is new.
 func (m *reportedOwners) add(owner kv.NodeID) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
@@ -83,17 +81,16 @@ func (m *reportedOwners) add(owner kv.NodeID) bool {
 	return true
 }
 
-// startSends sends the records to the owners, as soon as they have their dots. It is called
-// in the store's serial order.
+// startSends starts sending the changed records to the replicas. It is called in the store's serial order.
 func (s *Replication) startSends() {
 	deadline, _ := s.Context.Deadline()
-	s.lifetime.begin(s.Lifetime, deadline) // what the answer no longer needs, the owners still do
+	s.lifetime.begin(s.Lifetime, deadline) // the remaining replicas need the write even after the reply
 	s.inbox.timed.noteSent(s.Plan, s.Request.standInFor)
 	s.sendAll()
 }
 
-// Run returns once w owners have the record in every active layout. The sends still
-// under way then go on: they are bounded by the request's deadline.
+// Run returns once w replicas have stored the record in every active layout. The remaining sends continue until the
+// request's deadline.
 func (s *Replication) Run(ctx context.Context) (message.PutDone, error) {
 	defer s.lifetime.release()
 	for range fanout.MaxRestarts {
@@ -120,7 +117,7 @@ func (s *Replication) Run(ctx context.Context) (message.PutDone, error) {
 	return message.PutDone{}, s.shortfallError(kv.CodeNotReady, "the nodes do not agree on the cluster's layouts")
 }
 
-// restartUnder begins another round, under the view of a replica that knows more.
+// restartUnder sends the write again, under the newer view that a replica has returned.
 func (s *Replication) restartUnder(stale *message.StaleViewError) error {
 	pl, err := s.replan(stale)
 	if err != nil {
@@ -131,7 +128,7 @@ func (s *Replication) restartUnder(stale *message.StaleViewError) error {
 	return nil
 }
 
-// replan is the plan under the view of a replica that knows more.
+// replan learns a replica's newer view, and returns the write's plan under it.
 func (s *Replication) replan(stale *message.StaleViewError) (quorum.Plan, error) {
 	if err := s.LearnView(stale); err != nil {
 		return quorum.Plan{}, err
@@ -143,8 +140,8 @@ func (s *Replication) replan(stale *message.StaleViewError) (quorum.Plan, error)
 	return pl.WithWidths(s.Plan.Widths), pl.CheckCount("w", s.Request.W)
 }
 
-// BuildReply is the answer to the write. A tag stands for values that the client
-// knows: it has been shown no other than its own.
+// BuildReply returns the reply to the write. It has an ETag only if the write's own value is the only visible one,
+// because an ETag must stand for values that the client knows.
 func (s *Replication) BuildReply() message.PutDone {
 	d := message.PutDone{
 		Token: s.token, Dot: s.dot, WriteID: cmp.Or(s.Request.WriteID, s.Request.ReplyID),
@@ -159,8 +156,8 @@ func (s *Replication) BuildReply() message.PutDone {
 	return d
 }
 
-// sendAll sends to all owners of one view at once, wider ones included: whoever
-// ever held the key must hear of it, but only the first n count.
+// sendAll sends the record to all replicas concurrently. That includes replicas beyond the first n if the key was ever
+// written with a larger n, but these do not count toward w.
 func (s *Replication) sendAll() {
 	s.tally, s.open = s.Plan.NewTally(s.Request.W), 1
 	if s.Request.Sloppy {
@@ -177,8 +174,8 @@ func (s *Replication) sendAll() {
 	}
 }
 
-// listTargets are the owners that the record is sent to: not this node, which has
-// it, nor the owner for which it has it.
+// listTargets returns the replicas to send the record to. It leaves out this node, and the replica for which this node
+// is a fallback.
 func (s *Replication) listTargets(pl quorum.Plan) []kv.NodeID {
 	widest := pl.N
 	for i := range s.Changes {
@@ -189,14 +186,13 @@ func (s *Replication) listTargets(pl quorum.Plan) []kv.NodeID {
 	})
 }
 
-// awaitQuorum returns once the count is reached or lost. A write that has lost it still
-// hears the other owners, if they answer in good time: its author is told who
-// has the write.
+// awaitQuorum returns once w is reached, or cannot be reached any more. In the second case it still waits briefly for
+// the other replicas, so that the error says which of them have the write.
 func (s *Replication) awaitQuorum(ctx context.Context) error {
 	if reached, err := s.countAll(); reached || err != nil { // nearly always
 		return err
 	}
-	var gone <-chan struct{} // see within
+	var gone <-chan struct{} // see [fanout.Pool.WithTimeout]
 	patience := fanout.ReplicaDelay(ctx)
 	timer := s.AcquireTimer(patience - s.Waited)
 	defer s.ReleaseTimer(timer)
@@ -223,8 +219,8 @@ func (s *Replication) awaitQuorum(ctx context.Context) error {
 	}
 }
 
-// handleSilence does something about owners that have not answered, once they were given
-// time, or gives up: at the end of the request, and where the count is lost anyway.
+// handleSilence reacts to a timer (silence) or to the deadline (over). It fails the write at the deadline, or if w
+// cannot be reached anyway. Otherwise it tries fallback nodes for the silent replicas.
 func (s *Replication) handleSilence(ctx context.Context, silence, over bool) error {
 	switch {
 	case over:
@@ -239,7 +235,7 @@ func (s *Replication) handleSilence(ctx context.Context, silence, over bool) err
 	return nil
 }
 
-// countAll counts what has come, up to the answer that decides.
+// countAll counts the results that have arrived, until w is reached.
 func (s *Replication) countAll() (enough bool, err error) {
 	for s.tally.Progress() != quorum.Reached {
 		r, ok := s.inbox.next()
@@ -253,21 +249,21 @@ func (s *Replication) countAll() (enough bool, err error) {
 	return true, nil
 }
 
-// CountSuccesses counts the successes that have come before any failure, and reports whether they are enough.
+// CountSuccesses counts the results that have arrived before the first failure, and reports whether they satisfy w.
 func (s *Replication) CountSuccesses() bool {
 	for s.tally.Progress() != quorum.Reached {
 		r, ok := s.inbox.nextSuccess()
 		if !ok {
 			return false
 		}
-		_ = s.countResult(r) // it fails for failures alone
+		_ = s.countResult(r) // a success causes no error
 	}
 	return true
 }
 
 const tooFewStored = "too few owners stored the write"
 
-// replaceSilent brings in a stand-in for each owner that has not answered.
+// replaceSilent sends the record to a fallback node for each replica that has not replied.
 func (s *Replication) replaceSilent() {
 	for _, id := range s.tally.Owners() {
 		if !s.tally.Answered(id) {
@@ -319,8 +315,8 @@ func (s *Replication) countFailure(owner kv.NodeID, reason error) {
 	s.sendToFallback(owner)
 }
 
-// sendToFallback sends the record to the next node that may keep it for owner,
-// if the request allows stand-ins and the owner would count.
+// sendToFallback sends the record to the next fallback node for owner, if the request is sloppy and owner counts toward
+// w.
 func (s *Replication) sendToFallback(owner kv.NodeID) {
 	if !s.tally.Counts(owner) {
 		return
@@ -348,7 +344,7 @@ func (s *Replication) sendTo(to, owner kv.NodeID) {
 	})
 }
 
-// buildStoreRequest is the first that a node gets of the record.
+// buildStoreRequest returns the first request that a node gets for the record.
 func (s *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) message.StoreRequest {
 	first := &s.Changes[0]
 	req := message.StoreRequest{
@@ -364,20 +360,19 @@ func (s *Replication) buildStoreRequest(pl quorum.Plan, to, owner kv.NodeID) mes
 	return req
 }
 
-// endSend is the end of what send began.
+// endSend releases what [Replication.sendTo] has acquired.
 func (s *Replication) endSend() {
 	s.lifetime.release()
 	s.EndWork()
 }
 
-// reportMissed has it reported that owner lacks the write.
+// reportMissed reports in the background that owner lacks the write.
 func (s *Replication) reportMissed(owner kv.NodeID) {
 	pl := s.Plan
 	s.Spawn(func() { s.reportAfterCommit(pl, owner) })
 }
 
-// reportAllMissed is missed for all owners that have not confirmed the write, where
-// the last round did not go through to all.
+// reportAllMissed reports every replica that has not acknowledged the write itself.
 func (s *Replication) reportAllMissed() {
 	for _, id := range s.listTargets(s.Plan) {
 		if v, ok := s.tally.VoteOf(id); !ok || !v.Yes || v.Fallback != 0 {
@@ -386,8 +381,8 @@ func (s *Replication) reportAllMissed() {
 	}
 }
 
-// reportAfterCommit says, once, that owner lacks the write. Before, it waits for this
-// node's own commit: whoever asks for the record afterwards gets the write.
+// reportAfterCommit reports once that owner lacks the write. It first waits for the local commit, so that a repair
+// which reads the record afterwards finds the write.
 func (s *Replication) reportAfterCommit(pl quorum.Plan, owner kv.NodeID) {
 	select {
 	case <-s.commit.doneChan():
@@ -401,7 +396,8 @@ func (s *Replication) reportAfterCommit(pl quorum.Plan, owner kv.NodeID) {
 	}
 }
 
-// shortfallError is the error of a write that has its dot: it may be seen, now or later.
+// shortfallError returns the error for a write that has its dot but did not reach w. The outcome is unknown: the write
+// may become visible, now or later.
 func (s *Replication) shortfallError(code kv.Code, why string) error {
 	e := s.Plan.ShortfallError(code, s.tally)
 	e.Outcome, e.W = kv.Unknown, s.tally.Need()
@@ -409,8 +405,8 @@ func (s *Replication) shortfallError(code kv.Code, why string) error {
 	return e
 }
 
-// RunEdit is run for an edit, which may have changed nothing. Even then the edit fails with
-// the local commit: that may have held what the answer rests on.
+// RunEdit is [Replication.Run] for an edit, which may have changed nothing. Even then it fails if the local commit
+// does, because the reply may depend on other writes in that commit.
 func (s *Replication) RunEdit(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
 	if len(s.Changes) == 0 {
 		if _, err := s.commit.result(); err != nil {
@@ -430,7 +426,7 @@ func (s *Replication) BuildUnchangedReply() message.PutDone {
 	return message.PutDone{WriteID: cmp.Or(s.Request.WriteID, s.Request.ReplyID), Ops: s.ops, Ends: s.ends, Kinds: s.Request.kindsForReply()}
 }
 
-// addOtherRecords completes the request of an edit.
+// addOtherRecords adds the edit's other records, and their external values, to req.
 func (s *Replication) addOtherRecords(req *message.StoreRequest) {
 	for i := range s.Changes[1:] {
 		req.Blobs = append(slices.Clip(req.Blobs), s.Changes[1+i].Blobs...)
@@ -439,21 +435,20 @@ func (s *Replication) addOtherRecords(req *message.StoreRequest) {
 	req.Together = t.WithRecords(s.Changes)
 }
 
-// retrySend goes on after a first call has failed.
+// retrySend continues a send whose first call has failed with err.
 func (s *Replication) retrySend(at *Broadcast, to, owner kv.NodeID, err error) {
 	defer s.endSend()
 	err = s.retryStore(s.lifetime.ctx, at.Plan, to, s.buildStoreRequest(at.Plan, to, owner), err)
 	err = s.noteRival(err)
 	at.inbox.put(sendResult{to: to, owner: owner, err: err})
-	// After a newer view the record is sent again.
+	// With a newer view, the whole broadcast is repeated instead.
 	if err != nil && to == owner && message.NewerView(at.Plan, err) == nil {
 		s.reportAfterCommit(at.Plan, owner)
 	}
 }
 
-// retryStore goes on after a call that has failed: it sends what the replica lacks
-// and, while that knows of later rounds of reaping than the record was made
-// under, the record as it is after these.
+// retryStore sends a replica what it lacked when it failed with err. If the replica knows a later round of garbage
+// collection, the records are read again after that round and then sent.
 func (s *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.NodeID, req message.StoreRequest, err error) error {
 	records := s.Changes
 	for tries := 1; ; tries++ {
@@ -473,10 +468,9 @@ func (s *Replication) retryStore(ctx context.Context, pl quorum.Plan, to kv.Node
 	}
 }
 
-// readAgain are the records as this node holds them once it knows of the round of
-// reaping with that number: what it holds then was not reaped in it, since a
-// round ends only if every member has confirmed it, and with that learnt its
-// number.
+// readAgain makes this node learn of the garbage collection round with the given number, and then reads the changed
+// records again. Nothing that it holds then was collected in that round, because a round completes only after every
+// member has confirmed it, and so has learned its number.
 func (s *Replication) readAgain(ctx context.Context, pl quorum.Plan, number uint64) (again []message.Made, reap uint64, err error) {
 	if err := s.awaitCommit(ctx); err != nil {
 		return nil, 0, err
@@ -512,8 +506,8 @@ func (s *Replication) awaitCommit(ctx context.Context) error {
 	}
 }
 
-// loadExternal is the external value that one of the records holds under d, which this node
-// has once its commit is done.
+// loadExternal returns the external value with the dot d in one of the records. It waits for the local commit if
+// necessary.
 func (s *Replication) loadExternal(ctx context.Context, pl quorum.Plan, records []message.Made, d vclock.Dot) ([]byte, error) {
 	if d == s.dot && len(s.Request.Ops) == 0 {
 		return s.Request.Value, nil

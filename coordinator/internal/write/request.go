@@ -15,46 +15,45 @@ import (
 // Writer writes keys and their items to a quorum of replicas. It is safe for concurrent use.
 type Writer struct{ *read.Reader }
 
-// Request is a write on its way to be given a dot.
+// Request is a write at the node that is to give it its dot.
 type Request struct {
 	message.Put
-	Width      int
-	standInFor kv.NodeID // the owner whose place this node takes; zero: it owns
-	// Known is what other owners hold, where a condition or a search asked them.
+	Width      int       // the largest n of the bucket, which the record remembers
+	standInFor kv.NodeID // the replica for which this node is a fallback; zero if it is a replica itself
+	// Known is the result of reading other replicas first, or nil.
 	Known *read.Result
-	// HeardAll says that all n owners are in known.
+	// HeardAll says that Known covers all n replicas.
 	HeardAll bool
 	// Fresh says that no earlier attempt can have run.
 	Fresh bool
-	// Searched says that other owners were asked for what the token has seen.
+	// Searched says that other replicas were read for the writes that the token covers.
 	Searched bool
-	// ClockOffset is how far the stamps of records are ahead of the time of day, by which write
-	// ids are issued.
+	// ClockOffset is how far the hybrid clock is ahead of the wall clock, which issues write ids.
 	ClockOffset time.Duration
 
 	externals map[uint64][]byte // the large values of Ops, by checksum: see [Request.findExternal]
 	lost      *lostAttempt      // what VerbAbandon and VerbWithdraw act on
 
-	// Of a request at the home of its key:
-	Home            Home          // nil: there is none
-	ReplyID         kv.WriteID    // the id of an edit or program, under which its answer is kept
-	Replies         []kv.Answer   // that are kept besides: of programs, or a refusal
-	KindsBefore     []kv.ItemKind // that stood under the key before
+	// Home is nil in a bucket without homes. The rest of this group applies only if it is set.
+	Home            Home
+	ReplyID         kv.WriteID    // the id under which the reply is stored
+	Replies         []kv.Answer   // replies to store instead: those of programs, or a refusal
+	KindsBefore     []kv.ItemKind // the kinds of data that the key held before the write
 	IsCopy          bool          // the write is not a step: it copies records under their versions
 	queued          bool          // the write must go through the group's log, although it changes only the log record
-	ReceiptsChecked bool          // see [decision.checkReceipts]
+	ReceiptsChecked bool          // the home has found no receipt of an attempt without a home
 	LogRound        Round         // the write is this round of a group's log
-	GroupChanges    []Change      // of keys of a group, for which Key stands
+	GroupChanges    []Change      // changes of several keys of the group that Key represents
 	Since           kv.WriteID    // see [message.Trip]
-	BatchSince      []kv.WriteID  // the same of several senders
+	BatchSince      []kv.WriteID  // Since for each program of a batch
 
-	// Of the bucket:
+	// policy, siblings and widths are properties of the bucket.
 	policy   bucket.Policy
-	siblings int // at most; 0: the bucket sets no limit
+	siblings int // the limit on siblings; 0 if the bucket sets none
 	widths   bucket.Widths
 }
 
-// NewRequest is the write as this node is to give it its dot.
+// NewRequest returns the request with which this node coordinates a write.
 func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Request {
 	return Request{
 		Put: r.Put, Width: max(pl.N, pl.MaxN), standInFor: r.StandInFor, Fresh: r.Fresh || r.Put.WriteID.IsZero(),
@@ -62,20 +61,16 @@ func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Reque
 	}
 }
 
-// A program may change several keys if these are one group: see [kv.Key.Group]. It runs at the
-// group's home on the key that stands for the group, while nobody changes any key of it. All that
-// it changes is one step of the group's log.
-
-// Change is what a program has made of one key.
+// Change is a program's change of one key. A program may change several keys in one step if they form a group: see
+// [kv.Key.Group].
 type Change struct {
 	Key  kv.Key
 	Ops  []message.Op
-	Ends int64 // when the key ended as the program has seen it
+	Ends int64 // the key's expiry time as the program read it
 }
 
-// RecordKeys names the records that the write may change, or must see: the key's own,
-// then the items in the order of their operations, then the receipts of increments, then the
-// items that a program has only read.
+// RecordKeys returns the keys of the records that the write may change or must read. They are, in order: the key's own
+// record, the items of the operations, the receipts of increments, and the items that a program has only read.
 func (in *Request) RecordKeys() []kv.Key {
 	if in.LogRound != nil {
 		return in.LogRound.RecordKeys()
@@ -100,8 +95,8 @@ func (in *Request) RecordKeys() []kv.Key {
 	return keys
 }
 
-// groupKeys names the records of a write that concerns several keys: that of the key which stands for
-// them, then for each change the key's own record and those of its items.
+// groupKeys is [Request.RecordKeys] for a write of several keys. It returns the key that represents the group, and
+// then, for each change, the key's own record and its items.
 func (in *Request) groupKeys() []kv.Key {
 	keys := []kv.Key{in.Key}
 	add := func(key kv.Key) {
@@ -120,7 +115,7 @@ func (in *Request) groupKeys() []kv.Key {
 	return keys
 }
 
-// Size is how much the operations bring along.
+// Size returns the size of the write's names and values, in bytes.
 func (in *Request) Size() int {
 	n := len(in.Value)
 	for i := range in.Ops {
@@ -129,7 +124,7 @@ func (in *Request) Size() int {
 	return n
 }
 
-// OnlyRemoves reports whether the write only takes something away.
+// OnlyRemoves reports whether the write adds no data.
 func (in *Request) OnlyRemoves() bool {
 	if len(in.Ops) == 0 {
 		return in.Tombstone
@@ -137,7 +132,7 @@ func (in *Request) OnlyRemoves() bool {
 	return !slices.ContainsFunc(in.Ops, func(o message.Op) bool { return o.Verb == message.VerbSet || o.Verb == message.VerbAdd })
 }
 
-// ItemsToRead is what an edit must see before it is decided.
+// ItemsToRead returns the query for the items that an edit must read before it is applied.
 func (in *Request) ItemsToRead() *message.Under {
 	keys := in.RecordKeys()[1:]
 	u := &message.Under{Items: make([]message.Item, len(keys))}
@@ -167,16 +162,14 @@ func (in *Request) findExternal(v kv.Version) ([]byte, bool) {
 	return nil, false
 }
 
-// This file has what a home makes of the writes that come to it.
-
-// readOptions are the options of reads on which the write rests.
+// readOptions returns the options for reads that the write depends on.
 func (in *Request) readOptions() message.Options {
 	o := in.Options
 	o.LocalOnly = in.Home != nil
 	return o
 }
 
-// kindsForReply are the kinds that stood under the key, as far as somebody asked.
+// kindsForReply returns the kinds of data that the key held before the write, if a precondition has determined them.
 func (in *Request) kindsForReply() []kv.ItemKind {
 	if in.Known == nil {
 		return in.KindsBefore
@@ -184,13 +177,13 @@ func (in *Request) kindsForReply() []kv.ItemKind {
 	return in.Known.Kinds
 }
 
-// Admit checks a write, and completes it by what its bucket and the cluster say.
+// Admit validates a write, and fills in the defaults of its bucket and of the cluster.
 func (c *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 	b, err := c.BucketOf(p.Key)
 	if err != nil {
 		return p, b, err
 	}
-	if p.N != 0 { // it counts among the first n alone
+	if p.N != 0 { // an explicit n counts only the first n replicas
 		b.Widths = 0
 	}
 	if p.Options, err = c.ResolveOptions(p.Key, p.Options); err != nil {
@@ -200,6 +193,6 @@ func (c *Writer) Admit(p message.Put) (message.Put, bucket.Entry, error) {
 		return p, b, err
 	}
 	p, err = p.ApplyBucket(&b)
-	p.R = quorum.Quorum // it says nothing of a write, and not every node may know the default
+	p.R = quorum.Quorum // r does not affect a write, and an older node may not know the default's name
 	return p, b, err
 }

@@ -17,7 +17,7 @@ import (
 // Route has a replica of the key coordinate a write in a bucket without homes. p must be validated, and ctx must have a deadline.
 func (c *Writer) Route(ctx context.Context, p message.Put, widths bucket.Widths) (done message.PutDone, err error) {
 	r := &router{Writer: c, put: p, minted: p.First}
-	need := p.W.Number() // a word asks for nothing before it is known how many owners there are
+	need := p.W.Number() // 0 for a word such as quorum, until there is a plan
 	err = c.RunWithPlan(ctx, p.Key, p.N, func(pl quorum.Plan) error {
 		if err := pl.CheckCount("w", p.W); err != nil {
 			return err
@@ -30,13 +30,11 @@ func (c *Writer) Route(ctx context.Context, p message.Put, widths bucket.Widths)
 	return done, message.FinishError(message.MarkInDoubt(err, r.doubt || r.openAttempts() > 0), r.put, need)
 }
 
-// candidate is a node that could coordinate a write: an owner, or a node that
-// takes the place of one.
+// candidate is a node that could coordinate a write: a replica, or a fallback node for one.
 type candidate struct{ node, standInFor kv.NodeID }
 
-// listCandidates lists who may coordinate, best first: this node if it owns the
-// key, then the other owners; where stand-ins are allowed, they come after the
-// owners, in the place of the first.
+// listCandidates returns the nodes that may coordinate a write, best first: this node if it is a replica, then the
+// other replicas, and then fallback nodes if the request is sloppy.
 func (c *Writer) listCandidates(pl quorum.Plan, p message.Put) []candidate {
 	owners := slices.DeleteFunc(pl.Owners(pl.N), pl.IsDown)
 	c.Latencies.Sort(owners, c.Locality(pl.View).Class)
@@ -66,25 +64,24 @@ func selfFirst(ids []kv.NodeID, self kv.NodeID) []kv.NodeID {
 
 type attempt = fanout.Outcome[candidate, message.PutDone]
 
-// router lets one of the candidates coordinate a write. The next is tried when one has
-// certainly done nothing, and also when one was lost on the way or is long silent: that is
-// safe because every handed-on write carries a write id, under which two dots count as one
-// write. An owner that was asked begins by itself, and alone.
+// router finds a node that coordinates a write. It tries the next candidate if one has certainly done nothing, and also
+// if one is disconnected or stays silent. That is safe because every forwarded write has a write id, under which two
+// dots count as one write. If this node is a replica, it tries itself first, with no concurrent attempt.
 type router struct {
 	*Writer
-	put      message.Put // its write id stays the same over all attempts and views
+	put      message.Put // its write id is the same in all attempts
 	minted   bool
 	list     []candidate
 	calls    *fanout.Calls[candidate, message.PutDone]
 	tried    int
 	refused  []kv.Failure
-	first    *kv.Error // the first refusal that was told in our own words
-	sameCode bool      // all so far had first's code, or were out of reach
+	first    *kv.Error // the first refusal that was a kv.Error
+	sameCode bool      // every candidate so far was unreachable, or refused with the code of first
 	doubt    bool      // an attempt may have been applied, or may be yet
 }
 
 func (r *router) run(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
-	r.doubt = r.doubt || r.openAttempts() > 0 // under an older view
+	r.doubt = r.doubt || r.openAttempts() > 0 // attempts under an older view may still run
 	r.list, r.calls = nil, nil
 	for pause := firstPause; ; pause *= 2 {
 		done, err := r.tryAll(ctx, pl)
@@ -97,9 +94,8 @@ func (r *router) run(ctx context.Context, pl quorum.Plan) (message.PutDone, erro
 	}
 }
 
-// firstPause is how long a write waits before it asks again those who were all
-// too busy for it; the pauses double. On one machine, or in one moment, the disks
-// of all owners may stall, and a request has seconds.
+// firstPause is the first pause after all candidates were too busy for a write. The pauses double. The disks of all
+// replicas may stall at the same moment, and a request usually has seconds to wait.
 const firstPause = 50 * time.Millisecond
 
 // shouldRetry reports whether all candidates refused because they are busy,
@@ -113,7 +109,7 @@ func (r *router) shouldRetry(ctx context.Context, err error, pause time.Duration
 	return ok && time.Until(deadline) > pause+fanout.MaxRescueDelay
 }
 
-// tryAll tries the candidates.
+// tryAll tries each candidate once.
 func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
 	r.tried, r.refused, r.first, r.sameCode = 0, nil, nil, true
 	if pl.Owns(r.Self) && !pl.IsDown(r.Self) { // it is the first candidate, and sends to all other owners itself
@@ -133,7 +129,7 @@ func (r *router) tryAll(ctx context.Context, pl quorum.Plan) (message.PutDone, e
 	return r.tryOthers(ctx, pl)
 }
 
-// coordinateHere lets this node coordinate, and waits for it.
+// coordinateHere coordinates the write on this node, in the calling goroutine.
 func (r *router) coordinateHere(ctx context.Context, pl quorum.Plan) (message.PutDone, error) {
 	if !r.BeginWork() {
 		return message.PutDone{}, message.MarkNotRun(fanout.ErrClosed)
@@ -142,7 +138,7 @@ func (r *router) coordinateHere(ctx context.Context, pl quorum.Plan) (message.Pu
 	return r.Coordinate(ctx, pl, message.ForwardRequest{Put: r.put, Fresh: r.isFirst()})
 }
 
-// openAttempts is how many attempts have not ended, under the present view.
+// openAttempts returns how many attempts under the current view have not ended.
 func (r *router) openAttempts() int {
 	if r.calls == nil {
 		return 0
@@ -158,7 +154,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutDone
 	patience := fanout.RescueDelay(ctx)
 	timer := r.AcquireTimer(patience)
 	defer r.ReleaseTimer(timer)
-	// An attempt ends with ctx, and then knows best what became of it.
+	// There is no case for ctx: each attempt ends with it, and reports its own outcome.
 	for r.tryNext(ctx, pl); r.openAttempts() > 0; {
 		select {
 		case a := <-r.calls.Results:
@@ -180,7 +176,7 @@ func (r *router) tryOthers(ctx context.Context, pl quorum.Plan) (message.PutDone
 	return message.PutDone{}, r.exhaustedError(ctx, pl)
 }
 
-// rescueLate tries the next candidate beside those that are long silent.
+// rescueLate tries the next candidate while earlier attempts are still silent.
 func (r *router) rescueLate(ctx context.Context, pl quorum.Plan) {
 	before := r.tried
 	r.tryNext(ctx, pl)
@@ -208,7 +204,7 @@ func (r *router) tryNext(ctx context.Context, pl quorum.Plan) {
 	r.calls.Go(to, func() (message.PutDone, error) { return r.Coordinate(ctx, pl, req) })
 }
 
-// Forward hands a write to another node.
+// Forward sends a write to another node, which coordinates it.
 func (c *Writer) Forward(
 	ctx context.Context, pl quorum.Plan, to kv.NodeID, req *message.ForwardRequest, done func(message.PutDone, error),
 ) {
@@ -219,8 +215,8 @@ func (c *Writer) Forward(
 	}, done)
 }
 
-// handleFailure returns the error that ends the routing, or nil if the next candidate
-// may do better.
+// handleFailure classifies a failed attempt. It returns the error that ends the write, or nil if the next candidate may
+// succeed.
 func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	if stale := message.NewerView(pl, a.Err); stale != nil {
 		return stale
@@ -240,8 +236,8 @@ func (r *router) handleFailure(pl quorum.Plan, a attempt) error {
 	return nil
 }
 
-// exhaustedError is the error of a write that no candidate took. Where all that
-// could be asked refused for the same reason, that is the answer.
+// exhaustedError returns the error for a write that no candidate has accepted. If all reachable candidates refused for
+// the same reason, it returns that refusal.
 func (r *router) exhaustedError(ctx context.Context, pl quorum.Plan) error {
 	if r.sameCode && r.first != nil {
 		return r.first

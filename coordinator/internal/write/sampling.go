@@ -11,8 +11,8 @@ import (
 	"github.com/starling-kv/starling/whatif"
 )
 
-// stopwatch times when each owner has stored a write, also after the write is acknowledged. Its
-// methods do nothing on nil, the stopwatch of writes that are no sample. It is safe for concurrent use.
+// stopwatch measures when each replica has stored a sampled write, even after the write is acknowledged. Writes that
+// are not sampled have a nil stopwatch, whose methods do nothing. It is safe for concurrent use.
 type stopwatch struct {
 	c      *Writer
 	bucket string
@@ -53,7 +53,7 @@ func (t *stopwatch) noteSent(pl quorum.Plan, standInFor kv.NodeID) {
 	}
 }
 
-// noteResult takes in a result, and counts the write after the last owner's.
+// noteResult records one replica's result. After the last one, it adds the write to the ledger.
 func (t *stopwatch) noteResult(r sendResult) {
 	if t == nil {
 		return
