@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/draft"
+	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -32,7 +32,7 @@ func (s *stage) copied() {
 
 // copyField is the program. It answers what it has read, and when it had come to its end.
 func copyField(ctx context.Context, t *coordinator.Turn, listing bool) ([]byte, error) {
-	d := draft.New(t, t.Key, t.Clock)
+	d := txn.New(t, t.Key, t.Clock)
 	look := coordinator.Look{Key: t.Key, Items: []coordinator.Item{field(0)}}
 	if listing {
 		look.Items, look.Ranges = nil, []coordinator.Range{{Kind: kv.ItemHash, Limit: fields + 1}}

@@ -11,7 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/draft"
+	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -85,7 +85,7 @@ func changesOf(c *chain.Chain) uint64 {
 	return changes
 }
 
-func openList(ctx context.Context, d *draft.Draft, key kv.Key) (*chain.Chain, error) {
+func openList(ctx context.Context, d *txn.Draft, key kv.Key) (*chain.Chain, error) {
 	read := func(numbers []uint64) (records [][]byte, err error) {
 		look := coordinator.Look{Key: key}
 		for _, n := range numbers {
@@ -109,7 +109,7 @@ const torn = "torn"
 
 // shift is the program.
 func shift(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
-	d := draft.New(t, t.Key, t.Clock)
+	d := txn.New(t, t.Key, t.Clock)
 	c, err := openList(ctx, d, t.Key)
 	if err != nil {
 		return nil, err
@@ -138,7 +138,7 @@ func shift(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
 	return t.Answers[0], storeList(ctx, d, t.Key, c)
 }
 
-func storeList(ctx context.Context, d *draft.Draft, key kv.Key, c *chain.Chain) error {
+func storeList(ctx context.Context, d *txn.Draft, key kv.Key, c *chain.Chain) error {
 	edit := coordinator.Edit{Key: key}
 	for _, r := range c.Changes() {
 		op := coordinator.Op{Verb: coordinator.VerbSet, Item: listItem(r.Number), Value: r.Data}

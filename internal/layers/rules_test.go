@@ -68,7 +68,7 @@ var rooms = []room{
 	{path: "coordinator", rank: 11},
 
 	{path: "quarantine", rank: 12},
-	{path: "draft", rank: 12},
+	{path: "coordinator/txn", rank: 12},
 	{path: "watch", rank: 12},
 
 	{path: "node/console", rank: 0, pure: true},

@@ -10,7 +10,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/draft"
+	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/script"
@@ -174,7 +174,7 @@ func (e *execution) compares(p program) bool {
 // changes is what a program works on: one key, or a group of them.
 type changes interface {
 	KV
-	// Keep, Undo and Pending are those of a [draft.Draft].
+	// Keep, Undo and Pending are those of a [txn.Draft].
 	Keep() (changed bool)
 	Undo()
 	Pending() (ops, size int)
@@ -184,9 +184,9 @@ type changes interface {
 
 func draftOf(t *coordinator.Turn) changes {
 	if group, ok := t.Key.Group(); ok && group == t.Key {
-		return draft.NewGroup(t)
+		return txn.NewGroup(t)
 	}
-	return draft.New(t, t.Key, t.Clock)
+	return txn.New(t, t.Key, t.Clock)
 }
 
 // execution is programs under way.

@@ -1,7 +1,9 @@
-// Package draft lets a program read and change a key as if it were alone: it sees what it
-// has written, and nobody else does before it ends. Then all changes are made in one step,
-// or none.
-package draft
+// Package txn gives a program a transactional view of a key, or of the keys of one group. A [Draft] buffers the
+// program's writes over the stored records.
+//
+// Invariants: the program reads its own writes, nobody else sees them before it ends, and they are then stored
+// atomically or not at all.
+package txn
 
 import (
 	"context"
