@@ -140,7 +140,7 @@ func TestScriptMessagesKeepTheirOrder(t *testing.T) {
 	const writers, each = 6, 25
 	nodes := startRedis(t, 3)
 	redis(t, nodes[0], "SET version 0")
-	var subscribers []*bufio.Reader
+	subscribers := make([]*bufio.Reader, 0, len(nodes))
 	for _, n := range nodes {
 		subscribers = append(subscribers, subscribeAt(t, n, "versions"))
 	}

@@ -197,7 +197,7 @@ func TestBlockingPopWithoutCalls(t *testing.T) {
 	defer conn.Close()
 	in := bufio.NewReader(conn)
 	pop := func() string {
-		_, _ = fmt.Fprintf(conn, "BLMOVE %s %[1]s LEFT LEFT 0.01\r\n", list)
+		_, _ = fmt.Fprintf(conn, "BLMOVE %s %[1]s LEFT RIGHT 0.01\r\n", list)
 		line, _ := in.ReadString('\n')
 		return strings.TrimSpace(line)
 	}
