@@ -48,7 +48,7 @@ type Op struct {
 }
 
 // Size returns how many bytes of names and values the operation brings.
-func (op *Op) Size() int { return len(op.Item.Name) + len(op.NameTail) + len(op.Value) }
+func (op Op) Size() int { return len(op.Item.Name) + len(op.NameTail) + len(op.Value) }
 
 // OpDone is what became of an operation.
 type OpDone struct {

@@ -63,7 +63,8 @@ func (c *Core) allowLarge(ctx context.Context) error {
 	if c.store.Takes(kv.SchemaLarge) {
 		return nil
 	}
-	what := fmt.Sprintf("members and field names above %d KiB, and changes of more than %d records,", kv.MaxItemBytes>>10, kv.MaxPendingWritesOld)
+	what := fmt.Sprintf("members and field names above %d KiB, and changes of more than %d records,",
+		kv.MaxItemBytes>>10, kv.MaxPendingWritesOld)
 	err := c.allCan(ctx, c.storing(kv.SchemaLarge, what))
 	if refusal, ok := errors.AsType[*kv.Error](err); ok {
 		return &kv.Error{Code: kv.CodeTooLarge, Outcome: kv.NotApplied, Message: refusal.Message, RetryAfter: refusal.RetryAfter}

@@ -42,7 +42,7 @@ func TestLiveIndex(t *testing.T) {
 	}
 	defer s.Close()
 	own, mint, random := place(kv.Key{Bucket: "a", Name: "top"}), minter(), rand.New(rand.NewPCG(1, 2))
-	tombstone := func(old kv.Record, session uint64) (storage.Change, error) {
+	tombstone := func(old kv.Record, session uint64) (storage.Change, error) { //nolint:unparam // it is an apply
 		next, _ := old.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3}, old.Clock, session, mint, time.Time{})
 		return storage.Change{Record: next}, nil
 	}
