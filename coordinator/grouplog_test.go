@@ -376,6 +376,38 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 	}
 }
 
+// On slow nodes, a round of a large step may take longer than the timeout, and the home's disk may lag behind the others.
+// The home must go on: the next one would start the step again, and fail in the same way.
+func TestLargeStepOnSlowNodesKeepsItsHome(t *testing.T) {
+	const items = 3000
+	for _, slow := range []struct{ home, others trouble }{
+		{home: trouble{disk: time.Second}},
+		{others: trouble{slow: 3 * time.Second}},
+	} {
+		lives(t, 3, func(w *world) {
+			w.homed = true
+			owners := w.owners(cart)
+			mustEdit(t, owners[0], set(field("first"), "v"))
+			w.sleep(time.Second)
+			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
+				owners[0].set(slow.home)
+				owners[1].set(slow.others)
+				owners[2].set(slow.others)
+				ops := make([]Op, items)
+				for i := range ops {
+					ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 1000)), "v")
+				}
+				turn.Answers = [][]byte{[]byte("done")}
+				return turn.Answers[0], turn.Edit(ctx, ops, Seen{})
+			}
+			answer, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart})
+			if terms := owners[0].Stats().Homes + owners[1].Stats().Homes; string(answer) != "done" || err != nil || terms != 1 {
+				t.Errorf("%+v: %q, %v after %d terms", slow, answer, err, terms)
+			}
+		})
+	}
+}
+
 // Batched programs whose changes cancel out, such as a push and a pop, are not run again when they are retried.
 func TestProgramsThatCancelOutKeepTheirAnswers(t *testing.T) {
 	lives(t, 3, func(w *world) {

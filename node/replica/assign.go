@@ -2,6 +2,7 @@ package replica
 
 import (
 	"errors"
+	"slices"
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
@@ -56,7 +57,8 @@ func (a *assignCall) run(tx *storage.Tx) error {
 	if !settled {
 		return errNumberPending
 	}
-	a.held = a.room[:0]
+	a.held = slices.Grow(a.room[:0], len(a.req.Slots))
+	tx.Reserve(len(a.req.Slots))
 	for _, slot := range a.req.Slots {
 		record, err := tx.Get(slot)
 		if err != nil {

@@ -232,6 +232,9 @@ func (tx *Tx) findKey(key []byte) int {
 	return -1
 }
 
+// Reserve makes room for n more slots. A step with very many of them would otherwise copy its list again and again.
+func (tx *Tx) Reserve(n int) { tx.slots = slices.Grow(tx.slots, n) }
+
 func (tx *Tx) stage(x stagedSlot) int {
 	i := len(tx.slots)
 	if tx.slots = append(tx.slots, x); i == manySlots {

@@ -21,8 +21,8 @@ const (
 	WatchDelay = 100 * time.Millisecond
 	// SilenceLimit is how long a monitored node may show no sign of life.
 	SilenceLimit = 200 * time.Millisecond
-	// largeSilenceLimit replaces it while the node works on a large step, whose garbage collection delays replies.
-	largeSilenceLimit = time.Second
+	// LargeSilenceLimit replaces it while the node works on a large step, whose garbage collection delays replies.
+	LargeSilenceLimit = 5 * time.Second
 	// minStuckLimit is the least time for which a home that replies to probes may complete nothing.
 	minStuckLimit = time.Second
 	// tickInterval is how often a monitor looks at its node.
@@ -81,7 +81,7 @@ func (l *liveness) tick(credit time.Duration) monitorAction {
 	}
 	limit := SilenceLimit
 	if l.progress&LargeStepFlag != 0 {
-		limit = largeSilenceLimit
+		limit = LargeSilenceLimit
 	}
 	switch {
 	case l.silent >= limit, l.waiting > 0 && l.stuck >= max(l.stuckLimit, minStuckLimit):

@@ -34,8 +34,11 @@ func (d *decision) catchUp(ctx context.Context) (more bool, err error) {
 		d.homes.markCaughtUp(d.key, d.number)
 		return false, nil
 	}
-	return true, d.shareCatchUp(ctx, unlike)
+	return true, d.shareCatchUp(ctx, unlike, logBytes(found.Merged))
 }
+
+// logBytes estimates the size of the step whose writes a log record lists, as [storedBytes] does.
+func logBytes(log kv.Record) int { return 256*len(log.Pending()) + int(log.Bytes()) }
 
 // A catchUp copies the records of one key on which the replicas differ. For a large collection that takes longer than a
 // request may wait, so it runs in a background goroutine, and every request for the key waits for the same one. It
@@ -90,16 +93,16 @@ func (c *catchUps) finish(id catchUpID, err error) {
 	delete(c.running, id)
 }
 
-// shareCatchUp starts or joins the catch-up of the key, and waits for it.
-func (d *decision) shareCatchUp(ctx context.Context, kinds []kv.ItemKind) error {
+// shareCatchUp starts or joins the catch-up of the key, and waits for it. ownBytes is the size of the key's own record.
+func (d *decision) shareCatchUp(ctx context.Context, kinds []kv.ItemKind, ownBytes int) error {
 	id := d.catchUpID()
 	job, isNew := d.homes.catchUps.join(id)
 	if job == nil {
-		return d.copyKey(ctx, kinds)
+		return d.copyKey(ctx, kinds, ownBytes)
 	}
 	if isNew {
 		own := &decision{Sequencer: d.Sequencer, pl: d.pl, key: d.key, term: d.term, number: d.number}
-		run := func() { own.homes.catchUps.finish(id, own.blameRivals(own.copyKey(own.Lifetime, kinds))) }
+		run := func() { own.homes.catchUps.finish(id, own.blameRivals(own.copyKey(own.Lifetime, kinds, ownBytes))) }
 		if !d.Spawn(run) {
 			d.homes.catchUps.finish(id, fanout.ErrShuttingDown)
 		}
@@ -128,13 +131,14 @@ func (d *decision) readPage(ctx context.Context, under *message.Under) (read.Res
 	if d.homes.findTerm(d.pl.Partition, d.number) == nil {
 		return read.Result{}, errDeposed
 	}
-	ctx, cancel := d.WithTimeout(ctx, d.Defaults.Timeout)
+	ctx, cancel := d.WithTimeout(ctx, scaleTimeout(d.Defaults.Timeout, d.ownBytes))
 	defer cancel()
 	return d.readQuorum(ctx, under)
 }
 
 // copyKey copies the key's own record, and those items of the given kinds on which replicas differ, to a quorum.
-func (d *decision) copyKey(ctx context.Context, kinds []kv.ItemKind) error {
+func (d *decision) copyKey(ctx context.Context, kinds []kv.ItemKind, ownBytes int) error {
+	d.ownBytes = ownBytes
 	if err := d.copyRecords(ctx, nil); err != nil {
 		return err
 	}
@@ -231,7 +235,7 @@ func itemsOf(kind kv.ItemKind, names []string) []message.Item {
 
 // copyRecords merges the key's own record and some items from a quorum, and stores them on a quorum that includes this node.
 func (d *decision) copyRecords(ctx context.Context, items []message.Item) error {
-	ctx, cancel := d.WithTimeout(ctx, d.Defaults.Timeout)
+	ctx, cancel := d.WithTimeout(ctx, scaleTimeout(d.Defaults.Timeout, d.ownBytes))
 	defer cancel()
 	ops := append(make([]message.Op, 0, 1+len(items)), message.Op{Verb: message.VerbResend})
 	for _, i := range items {
@@ -248,7 +252,7 @@ func (d *decision) copyRecords(ctx context.Context, items []message.Item) error 
 	if _, err = s.Run(ctx); err != nil {
 		return message.NotStarted(err)
 	}
-	return d.awaitLocalCommit(s)
+	return d.awaitLocalCommit(s, d.ownBytes)
 }
 
 // differingKinds returns the kinds of items on which the replicas differ.

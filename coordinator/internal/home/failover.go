@@ -29,7 +29,7 @@ func (c *Sequencer) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
 // Progress returns how many reads and writes this node has completed on a quorum as a home. Other
 // nodes keep waiting for a slow home while the number grows.
 func (c *Sequencer) Progress() uint64 {
-	if c.homes.largeSteps.Load() > 0 && c.Local.Stalled() < fanout.HomeDiskTimeout {
+	if c.homes.largeSteps.Load() > 0 && c.Local.Stalled() < fanout.LargeSilenceLimit {
 		return c.homes.progress.Add(1) | fanout.LargeStepFlag
 	}
 	return c.homes.progress.Load()

@@ -87,6 +87,12 @@ const (
 	lingerTime = 2 * time.Millisecond
 )
 
+// scaleTimeout lengthens the timeout of a call that is part of a large step. If one such call fails, the next home starts
+// the whole step again, so a timeout that is too short for slow nodes would block the group for as long as they are slow.
+func scaleTimeout(timeout time.Duration, stepBytes int) time.Duration {
+	return max(timeout, min(timeout*time.Duration(1+stepBytes/largeStepBytes), message.MaxTimeout))
+}
+
 // commitStep queues a step, and returns once it is committed and this node has stored its data records. The caller
 // holds its locks until then, so a request that locks a key exclusively finds all earlier changes of that key in this
 // node's store.
@@ -199,8 +205,7 @@ func (l *groupLog) hasQueuedSteps() bool {
 
 // commitSteps runs a round that commits steps and applies all pending writes.
 func (l *groupLog) commitSteps(steps []*logStep) {
-	timeouts := time.Duration(1 + steps[0].size/MaxStepBytes*2) // the log record of a very large step takes longer to store
-	ctx, cancel := l.WithTimeout(l.Lifetime, timeouts*max(l.Defaults.Timeout, steps[0].opts.Timeout))
+	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(max(l.Defaults.Timeout, steps[0].opts.Timeout), steps[0].size))
 	defer cancel()
 	r := newLogRound(l, steps, l.pending)
 	s, err := r.begin(ctx, steps[0].home.pl, steps[0].opts)
@@ -238,7 +243,7 @@ func (l *groupLog) applyPending() {
 			break
 		}
 	}
-	ctx, cancel := l.WithTimeout(l.Lifetime, max(l.Defaults.Timeout, l.last.opts.Timeout))
+	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(max(l.Defaults.Timeout, l.last.opts.Timeout), l.last.size))
 	defer cancel()
 	var r *logRound
 	var s *write.Replication
@@ -256,7 +261,7 @@ func (l *groupLog) applyPending() {
 	}
 	if l.pending, l.applyNext = l.pending[n:], n < len(l.pending); len(l.pending) == 0 {
 		l.finishRound(s, len(l.committed))
-	} else if err := decisionOf(s).awaitLocalCommit(s); err != nil {
+	} else if err := decisionOf(s).awaitLocalCommit(s, l.last.size); err != nil {
 		l.fail(err)
 	}
 }
@@ -266,7 +271,7 @@ func (l *groupLog) applyPending() {
 func (l *groupLog) finishRound(s *write.Replication, n int) {
 	var err error
 	if len(s.Changes) > 0 {
-		err = decisionOf(s).awaitLocalCommit(s) // later steps read this node's store, and a trim relies on it
+		err = decisionOf(s).awaitLocalCommit(s, l.last.size) // later steps read this node's store, and a trim relies on it
 	}
 	if l.reply(n); err != nil {
 		l.fail(err)
@@ -367,7 +372,7 @@ func (c *Sequencer) allUpgraded() bool {
 // trim is lost, the next home applies the writes once more.
 func (l *groupLog) trim() {
 	l.untrimmed = false
-	ctx, cancel := l.WithTimeout(l.Lifetime, l.Defaults.Timeout)
+	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(l.Defaults.Timeout, l.last.size))
 	defer cancel()
 	r := newLogRound(l, nil, nil)
 	if s, err := r.begin(ctx, l.last.home.pl, l.last.opts); err == nil && len(s.Changes) > 0 {

@@ -67,6 +67,8 @@ type decision struct {
 
 	deposed bool // a replica has refused a write because it knows a later home
 	large   bool // see [decision.markLarge]
+
+	ownBytes int // the size of the key's own record, which every call of a catch-up carries
 	// parent is the request on the group's key, if this is its view of another key of the group.
 	parent *decision
 }

@@ -217,7 +217,7 @@ func (d *decision) awaitOutcome(ctx context.Context, s *write.Replication) (done
 		return s.BuildUnchangedReply(), d.confirmUnchanged(ctx, nil)
 	}
 	if err == nil {
-		_ = d.awaitLocalCommit(s) // a quorum has it
+		_ = d.awaitLocalCommit(s, 0) // a quorum has it
 	}
 	return done, err
 }
@@ -240,11 +240,16 @@ func (d *decision) recordRefusal(ctx context.Context, in write.Request, err erro
 
 // awaitLocalCommit waits until this node's store has committed a write, because the next request reads from there. If
 // the disk fails or is too slow, it ends the term.
-func (d *decision) awaitLocalCommit(s *write.Replication) error {
+// stepBytes is the size of the step that the write belongs to: a large one gets more time.
+func (d *decision) awaitLocalCommit(s *write.Replication, stepBytes int) error {
 	if over, err := s.CommitResult(); over && err == nil {
 		return nil
 	}
-	for waited := time.Duration(0); waited < fanout.HomeDiskTimeout; {
+	limit := fanout.HomeDiskTimeout
+	if stepBytes > largeStepBytes {
+		limit = scaleTimeout(d.Defaults.Timeout, stepBytes)
+	}
+	for waited := time.Duration(0); waited < limit; {
 		took, ok := d.AwaitTick(s.CommitDone())
 		if !ok {
 			break
