@@ -348,7 +348,7 @@ func TestLargeStepOutlastsTimeout(t *testing.T) {
 			w.homed = true
 			owners, runs := w.owners(cart), 0
 			w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
-				_ = wait(context.Background(), turn.Defaults.Timeout+time.Millisecond) // as if the node lacked processor time
+				_ = wait(context.WithoutCancel(ctx), turn.Defaults.Timeout+time.Millisecond) // as if the node lacked processor time
 				ops := make([]Op, items)
 				for i := range ops {
 					ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 500)), "v")

@@ -102,8 +102,8 @@ func (d *Draft) settle(ctx context.Context) error {
 
 // do does one operation, and makes it part of the one that comes of the item in the end.
 func (d *Draft) do(at *item, op *kv.Op) (kv.OpDone, error) {
-	if op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && d.by.Home && d.by.TTL == 0 && !op.Exclusive && at.stands() {
-		return kv.OpDone{Was: true}, nil // only without a home must an addition outlast a removal that it has not seen
+	if d.isRedundantAdd(at, op) {
+		return kv.OpDone{Was: true}, nil
 	}
 	next, done, err := d.by.Apply(d.key, op, at.is)
 	if err != nil {
@@ -132,6 +132,12 @@ func (d *Draft) do(at *item, op *kv.Op) (kv.OpDone, error) {
 		sum.Verb, sum.NameTail, sum.Value = kv.VerbSet, op.NameTail, []byte(done.Number.String())
 	}
 	return done, nil
+}
+
+// isRedundantAdd reports whether op adds a member that the set already has, and need not be stored. Without a home it
+// must be stored all the same, so that it outlasts a concurrent removal.
+func (d *Draft) isRedundantAdd(at *item, op *kv.Op) bool {
+	return op.Verb == kv.VerbSet && op.Item.Kind == kv.ItemSet && d.by.Home && d.by.TTL == 0 && !op.Exclusive && at.stands()
 }
 
 // end has the key end at another time. A value that is written anyway brings its end along, so

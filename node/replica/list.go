@@ -100,16 +100,7 @@ func (r *Replica) state(l *storage.Listed, req *message.ListRequest) (s message.
 		return s, true
 	}
 	since := l.Record.Over(req.At)
-	if !req.Latest {
-		values, _ := l.Record.Visible(req.At.Time())
-		s.Values = len(values)
-		if _, on, counts := l.Record.Counter(since); counts {
-			s.Values = 1 + len(l.Record.Beside(values, on))
-		}
-	}
-	if s.Values == 0 && (req.Latest || !l.Record.Plain()) && l.Record.Shows(since) {
-		s.Values = 1 // of a number that nobody has set, only what was added
-	}
+	s.Values = countValues(&l.Record, req, since)
 	for _, c := range l.Items {
 		var b [17]byte
 		b[0] = byte(c.Kind)
@@ -124,4 +115,19 @@ func (r *Replica) state(l *storage.Listed, req *message.ListRequest) (s message.
 		s.Presence = s.Uncertain()
 	}
 	return s, !l.Record.Absent() || l.Items != nil
+}
+
+// countValues returns how many values a client sees in r. Versions stamped before since have expired.
+func countValues(r *kv.Record, req *message.ListRequest, since kv.HLC) (n int) {
+	if !req.Latest {
+		values, _ := r.Visible(req.At.Time())
+		n = len(values)
+		if _, on, counts := r.Counter(since); counts {
+			n = 1 + len(r.Beside(values, on))
+		}
+	}
+	if n == 0 && (req.Latest || !r.Plain()) && r.Shows(since) {
+		n = 1 // of a number that nobody has set, only what was added
+	}
+	return n
 }

@@ -110,6 +110,11 @@ func (r *Replica) firstPage(own kv.Slot, at message.Range, upToDate, atOnce bool
 		}
 		at.From = max(at.From, first)
 	}
+	return r.scanPage(own, at, since, upToDate)
+}
+
+// scanPage reads the beginning of a range from the store. Items stamped before since count as removed.
+func (r *Replica) scanPage(own kv.Slot, at message.Range, since kv.HLC, upToDate bool) (page message.Page, err error) {
 	size, removed := 0, 0
 	err = r.scanItems(own, at, since, upToDate, func(item string, rec kv.Record) error {
 		// The first page ends early among removed items, so that the reader can turn to a node that may skip them.

@@ -51,7 +51,7 @@ const largeTakeoverTime = 5 * time.Minute
 
 // takeOver commits a foreign log record and its pending writes under this home's epoch. The caller has locked the log
 // record's key exclusively, and has caught up with it.
-func (d *decision) takeOver(ctx context.Context, log kv.Record) error {
+func (d *decision) takeOver(ctx context.Context, log kv.Record) error { //nolint:contextcheck // a large takeover outlives ctx
 	writes, err := d.readPending(ctx, log)
 	if err != nil {
 		return message.NotStarted(err)

@@ -120,12 +120,7 @@ func (c *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (Got, er
 			return Got{}, g.explainError(err)
 		}
 		differed = differed || len(found.StaleOwners()) > 0
-		if g.inGroup && !g.Sloppy && !found.Merged.Clock.Dominates(g.Floor) { // the client's write may still be pending
-			found, err = c.askHome(ctx, p, g.Key, nil)
-		} else {
-			found, err = c.settleRead(ctx, g.atomic, p, q, found)
-		}
-		if err != nil {
+		if found, err = c.settleGet(ctx, p, g, q, found); err != nil {
 			return Got{}, err
 		}
 		got, err := c.buildGot(ctx, g, found)
@@ -142,6 +137,15 @@ func (c *Reader) getWithPlan(ctx context.Context, p quorum.Plan, g Get) (Got, er
 			q.Reap = stale.Number
 		}
 	}
+}
+
+// settleGet is [Reader.settleRead] for a value. It also reads at the home if the replicas lack a write that the client's
+// token covers, because that write may still be pending in its group's log record.
+func (c *Reader) settleGet(ctx context.Context, p quorum.Plan, g Get, q Request, found Result) (Result, error) {
+	if g.inGroup && !g.Sloppy && !found.Merged.Clock.Dominates(g.Floor) {
+		return c.askHome(ctx, p, g.Key, nil)
+	}
+	return c.settleRead(ctx, g.atomic, p, q, found)
 }
 
 // buildGot turns a read result into the client's reply. It also checks the token's floor, and fetches external values.

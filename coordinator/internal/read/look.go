@@ -342,9 +342,7 @@ func (s *presenter) mergePage(i int, r message.Range) (Shelf, error) {
 		} else {
 			of = s.found.Project(func(f *message.Found) kv.Record { return f.Pages[i].FindRecord(name) })
 		}
-		if len(of.StaleOwners()) > 0 {
-			s.Repairs.Behind(s.look.Key.Of(r.Kind, name), s.found.Plan.N)
-		}
+		s.repairIfStale(s.look.Key.Of(r.Kind, name), &of)
 		shown, err := s.showRecord(s.look.Key.Of(r.Kind, name), name, of)
 		if err != nil {
 			return Shelf{}, err
@@ -369,6 +367,13 @@ func (s *presenter) mergePage(i int, r message.Range) (Shelf, error) {
 		shelf.Next = end + "\x00"
 	}
 	return shelf, nil
+}
+
+// repairIfStale requests read repair for an item if some replica lacks part of its merged record.
+func (s *presenter) repairIfStale(item kv.Key, found *Result) {
+	if len(found.StaleOwners()) > 0 {
+		s.Repairs.Behind(item, s.found.Plan.N)
+	}
 }
 
 func (s *presenter) showRecord(key kv.Key, name string, found Result) (shown Shown, err error) {

@@ -26,6 +26,16 @@ type editedRecord struct {
 	earlier  vclock.Dot // the exclusive value of that attempt, which may still have a rival
 }
 
+// newDot returns the dot that the edit has added to a record with the given clock, or the zero dot.
+func (e *editedRecord) newDot(before vclock.Clock) (dot vclock.Dot) {
+	for _, v := range e.record.Live {
+		if !before.Covers(v.Dot) && !kv.IsNameTail(v) {
+			dot = v.Dot
+		}
+	}
+	return dot
+}
+
 // applyOps applies all operations, or none, to the records that [Request.RecordKeys] names.
 func (e *editor) applyOps(held []kv.Record) ([]editedRecord, []message.OpDone, error) {
 	e.by.Over = held[0].Over(e.by.Stamp)
@@ -276,12 +286,9 @@ func (s *Replication) listChanges(held, base []kv.Record, next []editedRecord) (
 		if !n.repeated && base[i].Covers(n.record) {
 			continue
 		}
-		m := message.Made{Slot: s.Slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record), Dot: n.earlier}
-		for _, v := range n.record.Live {
-			if !base[i].Clock.Covers(v.Dot) && !kv.IsNameTail(v) {
-				m.Dot, m.Claim = cmp.Or(n.earlier, v.Dot), v.Dot
-			}
-		}
+		m := message.Made{Slot: s.Slots[i], Record: n.record, Encoded: kv.AppendRecord(nil, n.record)}
+		m.Claim = n.newDot(base[i].Clock)
+		m.Dot = cmp.Or(n.earlier, m.Claim)
 		for _, v := range n.record.Live {
 			if !v.Value.External || held[i].Holds(v.Dot) {
 				continue
