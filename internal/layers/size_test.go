@@ -24,13 +24,13 @@ func sizeLimit(folder string) size {
 // oversized lists the packages that are still to be split, each with the size that it must not exceed until then.
 // The list only shrinks: add no package, and raise no number.
 var oversized = map[string]size{
-	"cmd/starling": {files: 70, lines: 12000},
-	"kv":           {files: 38, lines: 5000},
-	"node":         {files: 66, lines: 10000},
-	"node/api":     {files: 58, lines: 9500},
-	"node/resp":    {files: 85, lines: 17000},
-	"node/storage": {files: 58, lines: 9500},
-	"sim":          {files: 58, lines: 10500},
+	"cmd/starling": {files: 66, lines: 11000},
+	"kv":           {files: 34, lines: 5000},
+	"node":         {files: 62, lines: 8900},
+	"node/api":     {files: 55, lines: 8900},
+	"node/resp":    {files: 77, lines: 15300},
+	"node/storage": {files: 55, lines: 8600},
+	"sim":          {files: 51, lines: 8600},
 }
 
 func TestPackageSizes(t *testing.T) {
