@@ -272,8 +272,8 @@ func homes() []planted {
 			name: "a catch-up ends with its request", breaks: "a new home catches up with a collection of any size",
 			pkg: asked, test: "TestCatchUpOutlivesItsRequests",
 			file: "coordinator/internal/home/catchup.go",
-			old:  "own.copyKey(own.Lifetime, kinds)",
-			new:  "own.copyKey(ctx, kinds)",
+			old:  "own.copyKey(own.Lifetime, kinds,",
+			new:  "own.copyKey(ctx, kinds,",
 		},
 		{
 			name: "a new home trusts all that it holds", breaks: "a home knows only what it holds like a quorum",
