@@ -83,6 +83,8 @@ type linearRun struct {
 	lastID  int
 	running int // commands and background clients that have not finished
 	backups []*linearBackup
+
+	logKeyTaken bool // see [linearRun.chooseKey]
 }
 
 // object is a key, or a few keys of one group, with a history that is checked on its own.
@@ -97,7 +99,7 @@ type object struct {
 // The databases of a run.
 const (
 	ungroupedDB = iota // homes, but no groups
-	taggedDB           // groups by {tag}
+	taggedDB           // groups by {tag}, in a bucket of either kind
 	wholeDB            // one group
 	wideDB             // groups by {tag}, and n=5
 	switchedDB         // no homes until the scene turns them on
@@ -118,7 +120,8 @@ func newLinearRun(seed uint64, cfg LinearConfig, nodes int) *linearRun {
 		r.gate.log = cfg.Log
 	}
 	whole := r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: "whole" + n + kv.GroupAll, Name: "any"} })
-	r.databases = []string{"ungrouped", "tagged" + kv.GroupTag, whole.Bucket, "wide" + kv.GroupTag, "switched"}
+	tagged := pickOne(rng, kv.GroupTag, kv.GroupSlot)
+	r.databases = []string{"ungrouped", "tagged" + tagged, whole.Bucket, "wide" + kv.GroupTag, "switched"}
 	r.owners = r.ownersOf(whole, r.plan.Nodes)
 	r.watchSteps()
 	return r
@@ -136,10 +139,21 @@ func (r *linearRun) findInPartition(series func(number string) kv.Key) kv.Key {
 // findKey returns a key of the run's partition whose name contains label. In a database with tags, all such keys share one.
 func (r *linearRun) findKey(database int, label string) kv.Key {
 	name, prefix := r.databases[database], ""
-	if strings.HasSuffix(name, kv.GroupTag) {
+	if kv.Grouped(name) && !kv.IsOneGroup(name) {
 		prefix = r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: "{" + n + "}"} }).Name
 	}
 	return r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: prefix + label + "." + n} })
+}
+
+// chooseKey returns the key of a new object. In the database with tags, one object with a single key may get the key whose
+// record is the group's log record, so that its value, items and TTL share that record with the steps of other objects.
+func (r *linearRun) chooseKey(kind objectKind, database int) kv.Key {
+	key := r.findKey(database, fmt.Sprintf("%s%d", kind, len(r.objects)))
+	if database != taggedDB || kind == bankObject || kind == queueObject || r.logKeyTaken || r.oneIn(3) {
+		return key
+	}
+	r.logKeyTaken = true
+	return key.Log()
 }
 
 // between returns a random duration. It has nanosecond precision, so that independent events do not coincide.
@@ -225,7 +239,7 @@ func (r *linearRun) addObject(kind objectKind, database int) *object {
 	if _, exists := r.homed[database]; !exists {
 		r.putBucket(database, database != switchedDB)
 	}
-	name, key := r.databases[database], r.findKey(database, fmt.Sprintf("%s%d", kind, len(r.objects))).Name
+	name, key := r.databases[database], r.chooseKey(kind, database).Name
 	o := &object{name: key + " in bucket " + name, database: database}
 	r.objects = append(r.objects, o)
 	switch kind {
@@ -274,7 +288,7 @@ func (r *linearRun) send(o *object, m *machine, c linear.Command, then func()) *
 	r.after(r.between(time.Microsecond, 200*time.Microsecond), name, func() {
 		p := m.process
 		op.Begin, op.AnyReply = r.gate.now(), !r.homed[o.database]
-		op.Weak = c.Access == linear.PlainRead && c.Args[0] == "GET" && !kv.Grouped(r.databases[o.database])
+		op.Weak = c.Access == linear.PlainRead && c.Args[0] == "GET" && isLogKey(r.databases[o.database], c.Args[1])
 		if p == nil {
 			finish(linear.Failed, "connection refused")
 			return
@@ -299,6 +313,12 @@ func (r *linearRun) send(o *object, m *machine, c linear.Command, then func()) *
 		})
 	})
 	return op
+}
+
+// isLogKey reports whether a key's value is in a log record, where a plain read may see it before it is committed.
+func isLogKey(bucket, name string) bool {
+	key := kv.Key{Bucket: bucket, Name: name}
+	return key == key.Log()
 }
 
 // start starts a command without waiting for it.
