@@ -193,7 +193,38 @@ func (c *call) through(of string, pattern []byte, visit func([]listed) error) er
 	}
 }
 
+// canScanAtHome reports whether the home of a bucket can run a command on all of its keys atomically.
+func (c *call) canScanAtHome(of string) bool {
+	return c.runner == nil && kv.IsOneGroup(of) && !c.hasOldMember()
+}
+
+// fitsOnePage reports whether so few keys can match a pattern that listing them at the home holds up no other client for long.
+func (c *call) fitsOnePage(of string, pattern []byte) (bool, error) {
+	page, err := c.page(of, pattern, "", mostScan)
+	return page.Next == "", err
+}
+
+// groupKey returns the key that stands for a bucket that is one group.
+func groupKey(of string) kv.Key { return kv.Key{Bucket: of}.Log() }
+
+// listAtHome has the home run a command that lists keys, if it can. A listing from the replicas could show a key that
+// is renamed meanwhile twice, or not at all. If done is false, the caller lists the keys itself.
+func (c *call) listAtHome(pattern []byte) (done bool, err error) {
+	of := c.client.bucket
+	if !c.canScanAtHome(of) {
+		return false, nil
+	}
+	if fits, err := c.fitsOnePage(of, pattern); !fits || err != nil {
+		return err != nil, err
+	}
+	err = c.atOwner(groupKey(of))
+	return !hasCode(err, kv.CodeDiskFull), err // reads must go on when the home cannot take over
+}
+
 func countKeys(c *call) error {
+	if done, err := c.listAtHome(nil); done {
+		return err
+	}
 	n := 0
 	err := c.through(c.client.bucket, nil, func(keys []listed) error {
 		n += len(keys)
@@ -205,6 +236,9 @@ func countKeys(c *call) error {
 
 func listKeys(c *call) error {
 	if err := checkPattern(c.args[1]); err != nil {
+		return err
+	}
+	if done, err := c.listAtHome(c.args[1]); done {
 		return err
 	}
 	var names []string
@@ -263,12 +297,43 @@ func (c *call) flush(buckets ...string) error {
 		if e, known := c.server.Properties.Table().Get(of); !known || e.Policy() != bucket.LWW {
 			continue // it was never used
 		}
-		if err := c.removeKeys(of); err != nil {
+		if err := c.emptyBucket(of); err != nil {
 			return err
 		}
 	}
 	c.ok()
 	return nil
+}
+
+// emptyBucket deletes all keys of a bucket. In a bucket that is one group it does so atomically, unless that is too much
+// for one step. It then deletes them one by one, and ends with a step for the keys that were renamed or moved meanwhile.
+func (c *call) emptyBucket(of string) error {
+	if !c.canScanAtHome(of) {
+		return c.removeKeys(of)
+	}
+	fits, err := c.fitsOnePage(of, nil)
+	if err != nil {
+		return err
+	}
+	if fits {
+		if refused, err := c.flushAtHome(of); !refused {
+			return err
+		}
+	}
+	if err := c.removeKeys(of); err != nil {
+		return err
+	}
+	if refused, err := c.flushAtHome(of); !refused {
+		return err
+	}
+	return nil // every key that was listed is gone
+}
+
+// flushAtHome deletes all keys of a group in one step. refused says that the home has deleted nothing, because the
+// step is too large or the disk is full.
+func (c *call) flushAtHome(of string) (refused bool, err error) {
+	reply, err := c.runAtOwner(groupKey(of), []byte("flushdb"))
+	return len(reply) > 0 && reply[0] == '-' || isTooMuch(err) || hasCode(err, kv.CodeDiskFull), err
 }
 
 // removeKeys deletes all keys of a bucket.

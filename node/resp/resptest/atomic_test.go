@@ -52,7 +52,7 @@ func readWhileWriting(t *testing.T, db string, writes []string, reads map[string
 
 func TestSetReplacesCollectionAtomically(t *testing.T) {
 	for _, set := range []string{"SET over v", "SET over v EX 1000", "SETEX over 1000 v", "PSETEX over 1000000 v", "MSET over v elsewhere v"} {
-		var writes []string
+		writes := make([]string, 0, 4)
 		for _, fill := range []string{"'rpush', KEYS[1], 1", "'hset', KEYS[1], 1, 1"} {
 			writes = append(writes, `EVAL "redis.call('del', KEYS[1]) redis.call(`+fill+`)" 1 over`, set)
 		}
@@ -64,6 +64,31 @@ func TestSetReplacesCollectionAtomically(t *testing.T) {
 		{"TTL KEY", "~1000", ""},
 		{"SCARD KEY", "WRONGTYPE Operation against a key holding the wrong kind of value", ""},
 	})
+}
+
+// In a database that is one group, a key that is being renamed is listed exactly once, and does not escape a flush.
+func TestCommandsOnAllKeysAreAtomic(t *testing.T) {
+	c, renamer := open(t), open(t)
+	for _, line := range []string{"SELECT 11", "FLUSHDB", "SET a v"} {
+		c.ask(line)
+	}
+	renames := []string{"RENAME a b", "RENAME b a"}
+	readWhileWriting(t, "11", renames, map[string][]string{"DBSIZE": {"1"}, "KEYS *": {`["a"]`, `["b"]`}})
+	renamer.ask("SELECT 11")
+	for range 20 {
+		c.ask("SET a v")
+		var renaming sync.WaitGroup
+		renaming.Go(func() {
+			for i := 0; i < 50 && renamer.ask(renames[i%2]) == "OK"; i++ {
+				continue
+			}
+		})
+		flushed := c.ask("FLUSHDB")
+		renaming.Wait()
+		if left := c.ask("EXISTS a b"); flushed != "OK" || left != "0" {
+			t.Fatalf("FLUSHDB replies %s, and leaves %s keys", flushed, left)
+		}
+	}
 }
 
 func TestReadsOfSeveralKeysAreAtomic(t *testing.T) {
@@ -113,7 +138,7 @@ func TestExpiryChangesAreAtomic(t *testing.T) {
 }
 
 func TestFailedXReadGroupChangesNothing(t *testing.T) {
-	const none = "[0 nil nil nil]"
+	const none = "[0 nil nil nil]" //nolint:dupword // the reply of XPENDING for an empty group
 	for db, first := range map[string]string{"0": "apart:a", "8": "together:a"} {
 		c := open(t)
 		named := strings.NewReplacer("@", strings.TrimSuffix(first, "a")).Replace
@@ -123,7 +148,8 @@ func TestFailedXReadGroupChangesNothing(t *testing.T) {
 			c.ask(named(line))
 		}
 		for streams, want := range map[string]string{
-			"@a @missing > >": "NOGROUP .*", "@a @text > >": "WRONGTYPE .*", "@a @b > nonsense": "ERR Invalid stream ID.*", "@a @b > $": "ERR The .*",
+			"@a @missing > >": "NOGROUP .*", "@a @text > >": "WRONGTYPE .*", "@a @b > nonsense": "ERR Invalid stream ID.*",
+			"@a @b > $": "ERR The .*",
 		} {
 			read := named("XREADGROUP GROUP g ann STREAMS " + streams)
 			c.expect(t, read, want)
@@ -198,7 +224,8 @@ func TestNameAndItsTag(t *testing.T) {
 func TestExistingDatabaseKeepsItsGroups(t *testing.T) {
 	c := open(t)
 	c.ask("SELECT 7") // before the bucket exists
-	if status, answer := request(t, http.MethodPut, "/buckets/redis-7~tag", "application/json", `{"policy":"lww","home":true}`); status >= 300 {
+	status, answer := request(t, http.MethodPut, "/buckets/redis-7~tag", "application/json", `{"policy":"lww","home":true}`)
+	if status >= 300 {
 		t.Fatal(status, answer)
 	}
 	c.expect(t, "SET name v", "OK")
