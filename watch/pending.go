@@ -75,7 +75,7 @@ func (p *PendingLogs) NoteStored(key kv.Key, r kv.Record) {
 		return
 	}
 	if logs, watched := p.buckets.Load(key.Bucket); watched {
-		logs.(*bucketLogs).note(key.Name, r) //nolint:forcetypeassert // the map holds nothing else
+		logs.(*bucketLogs).note(key.Name, r) //nolint:forcetypeassert,errcheck // the map holds nothing else
 	}
 }
 

@@ -12,7 +12,7 @@ import (
 
 // longNames returns names in Redis' order. Many begin with the same 2 KiB, and some tails are stored outside the record.
 func longNames() []string {
-	names := []string{"a", "pz", "z"}
+	names := append(make([]string, 0, 17), "a", "pz", "z")
 	for _, prefix := range []string{strings.Repeat("p", kv.MaxItemBytes), strings.Repeat("\x00", kv.MaxItemBytes)} {
 		for _, tail := range []string{"", "\x00", "a", "b", strings.Repeat("c", 32), strings.Repeat("d", 9000), strings.Repeat("\xff", 40)} {
 			names = append(names, prefix+tail)
@@ -137,7 +137,7 @@ func TestMembersAndFieldsAsLargeAsValues(t *testing.T) {
 
 // numbered returns a command with n items, each of which is its number written so many times.
 func numbered(command, key string, n, times int) []string {
-	args := []string{command, key}
+	args := append(make([]string, 0, 2+n*times), command, key)
 	for i := range n {
 		args = append(args, slices.Repeat([]string{strconv.Itoa(i)}, times)...)
 	}
@@ -173,7 +173,7 @@ func TestOneCommandChangesManyItems(t *testing.T) {
 func TestTooLargeCommandChangesNothing(t *testing.T) {
 	c := checker{conn: open(t), t: t}
 	for _, command := range []string{"SADD", "RPUSH", "HSET"} {
-		args := []string{command, t.Name()}
+		args := append(make([]string, 0, 20), command, t.Name())
 		for i := range 18 {
 			args = append(args, fmt.Sprintf("%01000000d", i))
 		}
