@@ -39,7 +39,8 @@ func (r *linearRun) playAcknowledged() {
 		r.inject(pickOne(r.rng, Kill, PowerCut, Isolate), home, nil, patience)
 		switch {
 		case watcher != nil:
-			if !r.waitUntil(20*time.Second, func() bool { return watcher.exists() == creates }) {
+			// A watcher that is still in its first scan waits up to 20 s for a silent node.
+			if !r.waitUntil(30*time.Second, func() bool { return watcher.exists() == creates }) {
 				r.violatef("watch", "the watcher at %s was not notified of %v", reader.name, command)
 			}
 		case command[0] == "EVAL" && r.oneIn(2):
