@@ -107,7 +107,7 @@ func (v *Vault) restoreSpan(ctx context.Context, m Restoration, s backup.Span) (
 	}
 	out.There = there
 	if m.Deleted {
-		got, err := v.undeletePacks(ctx, m, x.Packs, wanted)
+		got, err := v.undeletePacks(ctx, m, x, wanted)
 		out.add(got)
 		return out, err
 	}

@@ -19,6 +19,7 @@ type undeleter struct {
 
 	unread  map[kv.Key]int             // by key, the number of records that are still to be read
 	partial map[kv.Key][]backup.Record // the records of those keys that have been read
+	logs    map[kv.Key]backup.Record   // by key, the log record that lists pending writes of it
 
 	queue          []backup.KeyBatch
 	records, bytes int // in the queue
@@ -27,7 +28,7 @@ type undeleter struct {
 }
 
 // undeletePacks restores the wanted records of each pack, including those that were deleted since.
-func (v *Vault) undeletePacks(ctx context.Context, m Restoration, packs []backup.Pack, wanted []map[kv.Key]backup.Entry) (Restored, error) {
+func (v *Vault) undeletePacks(ctx context.Context, m Restoration, x backup.Index, wanted []map[kv.Key]backup.Entry) (Restored, error) {
 	u := &undeleter{
 		target: m.Target, now: kv.Instant(m.Now.UnixMilli()), unread: make(map[kv.Key]int), partial: make(map[kv.Key][]backup.Record),
 	}
@@ -36,7 +37,10 @@ func (v *Vault) undeletePacks(ctx context.Context, m Restoration, packs []backup
 			u.unread[key.Own()]++
 		}
 	}
-	for i, p := range packs {
+	if err := v.findPendingWrites(ctx, u, x, wanted); err != nil {
+		return u.out, err
+	}
+	for i, p := range x.Packs {
 		lost, err := v.readWanted(ctx, p, wanted[i], func(r backup.Record) error { return u.add(ctx, r) })
 		if u.out.Failed = append(u.out.Failed, lost...); err != nil {
 			return u.out, err
@@ -46,9 +50,58 @@ func (v *Vault) undeletePacks(ctx context.Context, m Restoration, packs []backup
 	return u.out, err
 }
 
+// findPendingWrites reads the log records of groups ahead of their keys, because an acknowledged write may be in the
+// backup only as a pending write. It restores the keys of which the backup has nothing else.
+func (v *Vault) findPendingWrites(ctx context.Context, u *undeleter, x backup.Index, wanted []map[kv.Key]backup.Entry) error {
+	u.logs = make(map[kv.Key]backup.Record)
+	for i, p := range x.Packs {
+		logs := maps.Clone(wanted[i])
+		maps.DeleteFunc(logs, func(key kv.Key, _ backup.Entry) bool { return !kv.Grouped(key.Bucket) || key != key.Log() })
+		// The caller reads these records again, and reports those that are lost.
+		if _, err := v.readWanted(ctx, p, logs, u.noteLog); err != nil {
+			return err
+		}
+	}
+	onlyPending := maps.Clone(u.logs)
+	for i := range x.Entries {
+		delete(onlyPending, x.Entries[i].Key.Own())
+	}
+	for _, key := range slices.SortedFunc(maps.Keys(onlyPending), kv.Key.Compare) {
+		if err := u.restoreWithPending(ctx, key, nil); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// noteLog remembers a record for each key of which it lists a pending write.
+func (u *undeleter) noteLog(r backup.Record) error {
+	for _, due := range r.Record.Pending() {
+		u.logs[due.Of(r.Key).Own()] = r
+	}
+	return nil
+}
+
+// restoreWithPending restores a key as it is once its pending writes are applied.
+func (u *undeleter) restoreWithPending(ctx context.Context, key kv.Key, records []backup.Record) error {
+	if log, pending := u.logs[key]; pending {
+		delete(u.logs, key)
+		applied, err := backup.ApplyPending(log, key, records)
+		if err != nil {
+			u.out.Failed = append(u.out.Failed, Failure{key, err})
+			return nil //nolint:nilerr // damage to one key does not end the restore
+		}
+		records = applied
+	}
+	return u.restoreKey(ctx, records)
+}
+
 // add takes a record, and restores its key if this was the last record.
 func (u *undeleter) add(ctx context.Context, r backup.Record) error {
 	key := r.Key.Own()
+	if !kv.Grouped(key.Bucket) { // the key's own record is its log record
+		_ = u.noteLog(r)
+	}
 	u.partial[key] = append(u.partial[key], r)
 	if u.unread[key]--; u.unread[key] > 0 {
 		return nil
@@ -56,7 +109,7 @@ func (u *undeleter) add(ctx context.Context, r backup.Record) error {
 	records := u.partial[key]
 	delete(u.unread, key)
 	delete(u.partial, key)
-	return u.restoreKey(ctx, records)
+	return u.restoreWithPending(ctx, key, records)
 }
 
 var errIncompleteChain = fmt.Errorf("%w: other records of this key are lost, so its list or stream cannot be restored", backup.ErrDamaged)

@@ -202,8 +202,18 @@ func TestBackupHasPendingWrites(t *testing.T) {
 	if r := starling(t, "", "backup", "get", c.repository, key.Bucket+"/k"); r.out != string(value) {
 		t.Errorf("backup get prints %d bytes: %s", len(r.out), r.err)
 	}
+	original := redis.NewClient(&redis.Options{Addr: c.configs[0].Redis.Listen, DB: 9, ReadTimeout: time.Minute})
+	defer original.Close()
+	if n, err := original.Del(t.Context(), "k").Result(); n != 1 {
+		t.Fatalf("DEL returns %d and %v", n, err)
+	}
+	r := starling(t, "", "backup", "restore", "--deleted", c.repository)
+	if got, err := original.Get(t.Context(), "k").Bytes(); !bytes.Equal(got, value) {
+		t.Errorf("GET returns %d bytes and %v after the restore of deleted keys %+v", len(got), err, r)
+	}
+
 	restored := startUndeleteCluster(t, node.RepairOptions{})
-	r := starling(t, "", "backup", "restore", c.repository)
+	r = starling(t, "", "backup", "restore", c.repository)
 	reader := redis.NewClient(&redis.Options{Addr: restored.configs[0].Redis.Listen, DB: 9, ReadTimeout: time.Minute})
 	defer reader.Close()
 	if got, err := reader.Get(t.Context(), "k").Bytes(); !bytes.Equal(got, value) {
