@@ -150,7 +150,7 @@ var itemStories = []story{
 			return k.client.Set(k.key).Add(k.t.Context(), []string{""}, client.Write{})
 		},
 		func(k *talk) (any, error) {
-			return k.client.Set(k.key).Add(k.t.Context(), []string{strings.Repeat("x", 3<<10)}, client.Write{})
+			return k.client.Set(k.key).Add(k.t.Context(), []string{strings.Repeat("x", 600<<10), "y"}, client.Write{})
 		},
 		changeHash(client.HashChange{Set: map[string]string{"f": strings.Repeat("x", 600<<10), "g": "x"}}),
 		put("milk", client.Write{N: 17}), put("milk", client.Write{N: 2, W: "3"}), get,
