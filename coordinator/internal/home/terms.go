@@ -35,7 +35,7 @@ type homeState struct {
 
 	senders    senders
 	progress   atomic.Uint64 // see [Sequencer.Progress]
-	largeSteps atomic.Int32  // in progress: see [Sequencer.beginLargeStep]
+	largeSteps atomic.Int32  // in progress: see [decision.markLarge]
 	catchUps   catchUps
 	upgrade    upgradeCheck
 	reads      readBatches
