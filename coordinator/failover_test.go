@@ -171,6 +171,7 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 		for i := 0; neighbor == cart || w.owners(neighbor)[0] != owners[0]; i++ {
 			neighbor.Name = strconv.Itoa(i)
 		}
+		owners[0].Defaults.Timeout = 10 * time.Second
 		var other sync.WaitGroup
 		defer other.Wait()
 		begun := time.Now()
@@ -179,7 +180,6 @@ func TestHomeWithoutProgressIsReplaced(t *testing.T) {
 				_, _ = owners[0].Edit(context.Background(), Edit{Key: neighbor, Ops: []Op{set(Item{}, "v")}})
 			}
 		})
-		owners[0].Defaults.Timeout = 10 * time.Second
 		got, err := owners[1].Coordinator.Run(context.Background(), Program{Options: Options{Timeout: 9 * time.Second}, Key: cart})
 		if took := time.Since(begun); err != nil || string(got) != owners[1].id.String() || took < 4*time.Second {
 			t.Errorf("after %v the program ran at %s: %v", took, got, err)
