@@ -109,7 +109,8 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 		if !errors.Is(why, transport.ErrGone) && !strings.Contains(why.Error(), "choose another name") { // gossip may be faster
 			t.Fatalf("the former one ended with: %v", why)
 		}
-		return errors.Is(why, transport.ErrGone)
+		// A process can hear that it is gone while it is ending for its name. Its next start then has a new id.
+		return errors.Is(why, transport.ErrGone) || !strings.Contains(why.Error(), "this node is "+nodes[2].ID().String())
 	})
 	if why := ending(t, former); !strings.Contains(why.Error(), "choose another name") {
 		t.Errorf("the new one of the same name ended with: %v", why)
