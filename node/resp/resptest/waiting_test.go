@@ -246,6 +246,9 @@ func TestKillWaiting(t *testing.T) {
 
 // A client that waits takes little more than one that is idle.
 func TestMemoryOfWaiting(t *testing.T) {
+	if testing.Short() {
+		t.Skip("short runs use the race detector, which doubles the size of stacks")
+	}
 	const clients = 1000
 	used := func() int64 {
 		var m runtime.MemStats
