@@ -46,8 +46,8 @@ func (r *linearRun) playAcknowledged() {
 		case command[0] == "EVAL" && r.oneIn(2):
 			r.checkMonotonicRead(reader, key)
 		default:
-			if names, ok := r.callDirectly(reader, database, "KEYS", "*"); ok && slices.Contains(names, key.Name) != creates {
-				r.violatef("listing", "after %v, KEYS at %s returns %q", command, reader.name, names)
+			if names, ok := r.callDirectly(reader, database, "SCAN", "0"); ok && slices.Contains(names, key.Name) != creates {
+				r.violatef("listing", "after %v, SCAN at %s returns %q", command, reader.name, names)
 			}
 		}
 		r.endFaults()
