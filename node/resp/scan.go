@@ -2,6 +2,7 @@ package resp
 
 import (
 	"encoding/binary"
+	"errors"
 	"math/rand/v2"
 	"strconv"
 	"time"
@@ -329,10 +330,13 @@ func (c *call) emptyBucket(of string) error {
 	return nil // every key that was listed is gone
 }
 
-// flushAtHome deletes all keys of a group in one step. refused says that the home has deleted nothing, because the
-// step is too large or the disk is full.
+// flushAtHome deletes all keys of a group atomically. If refused is true, nothing was deleted, because the change is too
+// large or the disk is full.
 func (c *call) flushAtHome(of string) (refused bool, err error) {
 	reply, err := c.runAtOwner(groupKey(of), []byte("flushdb"))
+	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
+		return false, err // an earlier attempt may still run, and would delete keys that are written after a reply of OK
+	}
 	return len(reply) > 0 && reply[0] == '-' || isTooMuch(err) || hasCode(err, kv.CodeDiskFull), err
 }
 
