@@ -22,7 +22,7 @@ const (
 	backupEvery = 10 * time.Second
 	// restoreRest is the pause after a restore, in multiples of its duration. A restore takes longer as the data grows.
 	restoreRest = 4
-	// The limits are far above the usual times. A backup waits two minutes for a node, and gives way to clients.
+	// The limits are far above the usual times. A backup waits two minutes for a node, and yields to clients.
 	backupTimeout, restoreTimeout = 10 * time.Minute, 30 * time.Minute
 	// inconsistentWarning is the part of its warning by which starling backup create withdraws the guarantee for groups.
 	inconsistentWarning = "could not be read at one moment"
@@ -59,7 +59,7 @@ func (l *redisWorkload) checkBackup(ctx context.Context) time.Duration {
 	warnings, err := l.t.runBackupCommand(ctx, backupTimeout, "create", endpoints...)
 	span.Ended = l.t.now()
 	switch {
-	case err != nil: // a fault may cause this, and the operator is told
+	case err != nil: // a fault may cause this, and the command reports it
 		l.backups.failed, l.backups.lastFailure = l.backups.failed+1, err
 		l.t.sayf("%6.1fs    %v", span.Ended.Seconds(), err)
 		return 0

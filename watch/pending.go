@@ -12,7 +12,7 @@ import (
 
 // In a bucket with homes, a write can be acknowledged while it is only pending in a log record. If its home dies then, no
 // data record changes until another home takes over, and that happens only when somebody uses the key. Watchers use no key
-// before they are told of it, so the replicas of a watched bucket start the takeover themselves.
+// before its event arrives, so the replicas of a watched bucket start the takeover themselves.
 
 const (
 	// stuckAfter is how long a replica holds the same pending writes before it prompts the home.

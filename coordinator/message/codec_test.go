@@ -285,7 +285,7 @@ func TestForwardedWidths(t *testing.T) {
 	}
 }
 
-// What a peer sends that makes no sense is refused.
+// Malformed messages are refused.
 func TestMessagesRefused(t *testing.T) {
 	good, ok := goldenMessages()["forward-request"].(ForwardRequest)
 	if !ok {

@@ -63,7 +63,7 @@ func TestPlan(t *testing.T) {
 		}
 		owners, standIns := p.Owners(n), p.Fallbacks()
 		if !distinct(owners) || !distinct(standIns) {
-			t.Fatalf("owners %v and stand-ins %v are not distinct", owners, standIns)
+			t.Fatalf("owners %v and fallback nodes %v are not distinct", owners, standIns)
 		}
 		for _, id := range all {
 			if !slices.Contains(owners, id) || !p.Owns(id) {
@@ -87,10 +87,10 @@ func TestPlan(t *testing.T) {
 		for _, wide := range v.Active() {
 			front := first(wide.Owners(p.Partition), n)
 			if !slices.Equal(front, first(wide.Owners(p.Partition), kv.MaxN)[:len(front)]) {
-				t.Fatal("the owners for n are no prefix")
+				t.Fatal("the owners for n are not a prefix")
 			}
 		}
-		// What is done to a plan's lists is not done to the layouts.
+		// Changing a plan's lists does not change the layouts.
 		clear(owners)
 		clear(standIns)
 		if again, err := NewPlan(v, k, n); err != nil || !slices.Equal(again.Owners(n)[:len(p.Groups[0])], p.Groups[0]) {

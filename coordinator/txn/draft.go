@@ -141,7 +141,7 @@ const (
 
 var errTooLargeToClear = &kv.Error{
 	Code: kv.CodeTooLarge, Outcome: kv.NotApplied,
-	Message: "the key is too large to be removed in one step: delete it with a DEL of its own, outside of scripts and transactions",
+	Message: "the key is too large to be removed atomically: delete it with a DEL of its own, outside of scripts and transactions",
 }
 
 // New returns the draft of a key.

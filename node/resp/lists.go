@@ -131,7 +131,7 @@ func pop(end chain.End) func(*call) error {
 	}
 }
 
-// Bounds of the elements that a home of release 0.3 adds in one step.
+// Bounds of the elements that a home of release 0.3 adds atomically.
 const (
 	mostPushed      = 30_000
 	mostPushedBytes = coordinator.MaxEditBytes * 3 / 4

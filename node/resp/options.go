@@ -104,7 +104,7 @@ type Options struct {
 	Hub      *Hub
 	Messages Messages
 	Waits    *Waits
-	Watcher  Watcher // nil: nobody is told of keys that change
+	Watcher  Watcher // nil: there are no keyspace notifications
 	Programs Programs
 	// HasOldMember reports whether a member runs release 0.3. Nil means that none does.
 	HasOldMember func(context.Context) bool

@@ -21,7 +21,7 @@ import (
 type Runner struct {
 	server  *Server // without a port, and without a cluster: there is the draft
 	scripts *script.Cache
-	lines   *Lines  // of who waits for keys of this node
+	lines   *Lines  // the clients that are blocked on this node's keys
 	outbox  *outbox // nil: the nodes of the clients send the messages
 }
 

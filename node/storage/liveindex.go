@@ -22,7 +22,7 @@ import (
 const (
 	// liveIndexBytes bounds the memory of all live indexes.
 	liveIndexBytes = 64 << 20
-	// liveIndexIdle is after how long without a read an index gives way to another. Indexes that are in use stay, so
+	// liveIndexIdle is how long an index must go unread before it may be evicted. Indexes that are in use stay, so
 	// that collections which do not all fit are not scanned over and over.
 	liveIndexIdle = time.Minute
 	// liveIndexOverhead is what an index takes beside its items.

@@ -155,7 +155,7 @@ func (c *Sequencer) serveProgram(ctx context.Context, pl quorum.Plan, req messag
 	return answer, err
 }
 
-// maxBatch bounds how many programs are stored in one step. The record keeps their replies along with those of the
+// maxBatch bounds how many programs are committed together. The record keeps their replies along with those of the
 // previous step, which may not have reached the senders yet.
 const maxBatch = kv.MaxAnswers / 2
 
@@ -175,7 +175,7 @@ type queuedProgram struct {
 // programQueues holds the waiting programs of each key. A key has an entry as long as a program runs on it.
 //
 // Programs on one key run one at a time, and each waits for a quorum. To share that wait, the first program of a queue
-// runs those behind it too: each sees the changes of the earlier ones, and all are stored in one step.
+// runs those behind it too: each sees the changes of the earlier ones, and all are committed atomically.
 //
 // The zero value is ready, and safe for concurrent use.
 type programQueues struct {

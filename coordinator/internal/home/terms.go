@@ -70,7 +70,7 @@ func (t *term) bucketState(name string) (b bucketInTerm, known bool) {
 }
 
 // currentTerm returns this node's term as the home of a partition. It begins a new one if the node has
-// none, or has heard of a later home.
+// none, or knows of a later home.
 func (h *homeState) currentTerm(ctx context.Context, c *Sequencer, pl quorum.Plan) (*term, error) {
 	p := pl.Partition
 	heard := c.Local.HomeNumber(uint16(p))

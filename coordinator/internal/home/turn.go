@@ -527,7 +527,7 @@ func (t *Turn) State(ctx context.Context) (uint64, error) {
 		if !s.Known {
 			return 0, &kv.Error{
 				Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
-				Message: "the home of the key is still counting what stands under it: try again",
+				Message: "the home of the key is still counting its items: try again",
 			}
 		}
 		b = binary.BigEndian.AppendUint64(binary.BigEndian.AppendUint64(b, s.Records), s.Sum)

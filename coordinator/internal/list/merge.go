@@ -42,7 +42,7 @@ type merger struct {
 	next  []int // the position in each list
 }
 
-// peek returns the next entry of the i-th list, or nil at its end.
+// peek returns the next entry of the i-th list, or nil if none is left.
 func (m merger) peek(i int) *message.NameState {
 	if m.next[i] == len(m.lists[i].Names) {
 		return nil

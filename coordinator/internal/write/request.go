@@ -61,7 +61,7 @@ func NewRequest(r message.ForwardRequest, pl quorum.Plan, b *bucket.Entry) Reque
 	}
 }
 
-// Change is a program's change of one key. A program may change several keys in one step if they form a group: see
+// Change is a program's change of one key. A program may change several keys atomically if they form a group: see
 // [kv.Key.Group].
 type Change struct {
 	Key  kv.Key
