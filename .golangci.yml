@@ -3,6 +3,9 @@
 # reason, or not at all.
 version: "2"
 
+run:
+  build-tags: [e2e] # the tests that start processes are linted too
+
 linters:
   default: all
   disable:
@@ -129,7 +132,7 @@ linters:
       - path: ^cmd/|^internal/devcluster/.*_test
         linters: [forbidigo] # printing is what a command does
         text: fmt\.Print
-      - path: ^sim/mutants/ # a tool for developers,
+      - path: ^internal/sim/mutants/ # a tool for developers,
         linters:
           - funlen   # whose table of source edits is long,
           - goconst  # names the same files again and again,

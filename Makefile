@@ -30,7 +30,7 @@ run: build ## run a local cluster of NODES (5); Ctrl-C stops it
 check: cross ## check formatting, vet, other platforms, layers and linters before a commit
 	@unformatted=$$("$$($(GO) env GOROOT)/bin/gofmt" -l .); \
 	if [ -n "$$unformatted" ]; then echo "run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
-	$(GO) vet ./...
+	$(GO) vet -tags e2e ./...
 	$(GO) test -count=1 ./internal/layers
 	$(GOLANGCI) run
 
@@ -110,7 +110,7 @@ table: ## print the placement table of package ring
 
 # With SEED=n alone that seed is run again. The commit goes into the report of
 # a failure, for test binaries do not know theirs.
-SIM = $(GO) test -c -o bin/sim.test ./sim && \
+SIM = $(GO) test -c -o bin/sim.test ./internal/sim && \
 	STARLING_COMMIT=$$(git rev-parse --short HEAD 2>/dev/null) bin/sim.test -test.run='^TestSim$$'
 
 .PHONY: sim
@@ -123,8 +123,8 @@ sim-soak: ## simulate for DURATION (1h), with a line of progress every ten secon
 
 .PHONY: sim-trace
 sim-trace: ## prove that one seed is one history, under the race detector too
-	TRIALS=all STARLING_SIM_RACE=1 $(GO) test -count=1 ./sim -run='^TestOneSeedOneTrace'
+	TRIALS=all STARLING_SIM_RACE=1 $(GO) test -count=1 ./internal/sim -run='^TestOneSeedOneTrace'
 
 .PHONY: sim-mutants
 sim-mutants: ## plant bugs in the production code and see that the simulation catches them
-	$(GO) run ./sim/mutants
+	$(GO) run ./internal/sim/mutants

@@ -12,7 +12,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -143,7 +143,7 @@ func (x *Exchanger) post(add func(*inbox)) {
 	x.mu.Lock()
 	add(&x.inbox)
 	x.mu.Unlock()
-	signal.Set(x.wake)
+	notify.Set(x.wake)
 }
 
 // Run exchanges until the context ends, and returns when all that it began has

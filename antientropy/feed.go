@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -73,7 +73,7 @@ func (f *Feeder) Copies(id kv.NodeID, partition uint16) {
 		f.copied[partition] = append(f.copied[partition], id)
 	}
 	f.busy.Store(true)
-	signal.Set(f.wake)
+	notify.Set(f.wake)
 }
 
 // Changed notes that a record of this node changes. It costs next to nothing while nobody

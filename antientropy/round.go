@@ -5,7 +5,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -185,4 +185,4 @@ func (x *Exchanger) Lacks(digest uint64, partition uint16, from kv.NodeID) bool 
 }
 
 // Wake has the exchanger look at once what there is to do: the view has changed.
-func (x *Exchanger) Wake() { signal.Set(x.wake) }
+func (x *Exchanger) Wake() { notify.Set(x.wake) }

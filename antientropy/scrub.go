@@ -9,7 +9,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 )
@@ -49,7 +49,7 @@ func (x *Exchanger) Suspect(partition uint16, leaf uint8) {
 	if len(s.suspects) < maxSuspects && !slices.Contains(s.suspects, id) {
 		s.suspects = append(s.suspects, id)
 	}
-	signal.Set(s.wake)
+	notify.Set(s.wake)
 }
 
 // takeSuspects returns the suspects to check now.

@@ -11,8 +11,8 @@ import (
 
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/node"
-	"github.com/starling-kv/starling/secret"
 )
 
 func awaitReady(t *testing.T, admin string) {

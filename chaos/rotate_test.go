@@ -24,7 +24,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/secret"
+	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
 // TestRotation replaces the secret of a running cluster, and the certificate that an operator

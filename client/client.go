@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/internal/bearer"
+	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
 // Config are the choices of a [Client]. What is zero has a default.

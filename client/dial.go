@@ -11,8 +11,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/bearer"
-	"github.com/starling-kv/starling/secret"
+	"github.com/starling-kv/starling/internal/auth/bearer"
+	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
 // lookupPause is how long names that could not be looked up are not looked up

@@ -17,7 +17,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/starling-kv/starling/internal/bearer"
+	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
 // names is a name server that knows one address for every name, or has gone.

@@ -12,7 +12,7 @@ import (
 	"net/url"
 	"time"
 
-	"github.com/starling-kv/starling/internal/bearer"
+	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
 // nodeKey is the key of the node that the requests of a context are for.

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/bearer"
+	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
 // learnt returns the endpoint of a node that the cluster c told of.

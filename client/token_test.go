@@ -9,7 +9,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/bearer"
+	"github.com/starling-kv/starling/internal/auth/bearer"
 )
 
 // Requests show the token of the moment, and so does the question who the nodes are.

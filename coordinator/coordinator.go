@@ -5,10 +5,10 @@ import (
 	"errors"
 	"fmt"
 
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/home"
 	"github.com/starling-kv/starling/coordinator/internal/list"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 

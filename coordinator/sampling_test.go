@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/internal/read"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/whatif"
 )
 
 // estimate adds up the samples of all nodes, once those under way have ended.

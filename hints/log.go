@@ -12,7 +12,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -121,9 +121,9 @@ func (l *Log) Missed(target kv.NodeID, partition uint16, key kv.Key) {
 	l.queued[at] = struct{}{}
 	l.queue = append(l.queue, m)
 	l.growth.add(m)
-	signal.Set(l.wake)
+	notify.Set(l.wake)
 	if len(l.queue) == flushLen {
-		signal.Set(l.full)
+		notify.Set(l.full)
 	}
 }
 
@@ -148,7 +148,7 @@ func (l *Log) fits(m Missed) bool {
 func (l *Log) drop(m Missed) {
 	l.dropped[m.Target]++
 	l.marks[mark{m.Target, m.Partition}] = struct{}{}
-	signal.Set(l.wake)
+	notify.Set(l.wake)
 }
 
 // Run gives the entries to the store until ctx ends, and then those that are
@@ -248,7 +248,7 @@ func (l *Log) putBack(batch []Missed, err error) {
 		l.cfg.Log.Warn("the store takes no hints; they wait in memory", zap.Error(err))
 	}
 	l.failing = err
-	signal.Set(l.wake)
+	notify.Set(l.wake)
 	for _, m := range batch {
 		at := l.id(m.Target, m.Key)
 		if _, again := l.queued[at]; again {
@@ -287,7 +287,7 @@ func (l *Log) book(add, remove []Missed, removed []bool) {
 		at := l.id(m.Target, m.Key)
 		if _, stored := l.since[at]; !stored {
 			if l.stored.amounts[m.Target].Count == 0 {
-				signal.Set(l.owing)
+				notify.Set(l.owing)
 			}
 			l.stored.add(m)
 		}

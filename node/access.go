@@ -9,11 +9,11 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/access"
-	"github.com/starling-kv/starling/internal/audit"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/secret"
 )
 
 // tokens are who has access. It implements [api.Access].

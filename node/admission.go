@@ -10,11 +10,11 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/standing"
 )
 
 // admission opens a node for records: once enough members know of its start, and
@@ -22,7 +22,7 @@ import (
 // forgotten them, and what was read before such a round may still be on its way.
 // It implements [replica.Standing].
 type admission struct {
-	*standing.Ledger
+	*recovery.Ledger
 
 	core  *Core
 	open  atomic.Bool
@@ -60,13 +60,13 @@ func (a *admission) close() {
 	a.wake()
 }
 
-func (a *admission) wake() { signal.Set(a.woken) }
+func (a *admission) wake() { notify.Set(a.woken) }
 
 // announce tells a member of this start of the node. Before its answer counts, this
 // node learns the layouts that the member knows, by which it is judged whether enough
 // members have answered, the properties of buckets, who has access, the time, and the
 // numbers: a disk that was set back lacks most of that.
-func (a *admission) announce(ctx context.Context, to kv.NodeID, what standing.Announcement) (standing.Known, error) {
+func (a *admission) announce(ctx context.Context, to kv.NodeID, what recovery.Announcement) (recovery.Known, error) {
 	known, err := a.core.client.Announce(ctx, to, what)
 	err = a.core.turnedAway(ctx, to, err)
 	if err != nil || !known.Stored || a.open.Load() {

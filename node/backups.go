@@ -10,14 +10,14 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/antientropy"
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/replica"
-	"github.com/starling-kv/starling/reap"
 	"github.com/starling-kv/starling/ring"
 )
 

@@ -8,8 +8,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/api"

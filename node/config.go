@@ -9,11 +9,11 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/resp"
-	"github.com/starling-kv/starling/secret"
 )
 
 // Config is what one node is told at its start. Fields without a stated

@@ -9,24 +9,24 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/access"
 	"github.com/starling-kv/starling/antientropy"
-	"github.com/starling-kv/starling/bucket"
-	"github.com/starling-kv/starling/change"
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/doctor"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/internal/recovery"
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/replica"
+	"github.com/starling-kv/starling/node/resp/lua"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/transport"
-	"github.com/starling-kv/starling/quarantine"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/script"
-	"github.com/starling-kv/starling/standing"
-	"github.com/starling-kv/starling/watch"
 )
 
 // World is what a node sees of the world outside its own code: all of it can be
@@ -78,7 +78,7 @@ type Options struct {
 	// Turn is that of [coordinator.Config].
 	Turn func(place uint64)
 	// Scripts keeps the scripts of clients. Nil: an empty cache.
-	Scripts *script.Cache
+	Scripts *lua.Cache
 	// Hub delivers messages to clients of Redis. Nil: there are none.
 	Hub peer.Hub
 	// Waits has the clients of Redis that wait until something is stored. Nil: there are none.
@@ -107,14 +107,14 @@ type Core struct {
 	properties  *membership.Shared[bucket.Table] // of buckets
 	access      *membership.Shared[access.Table]
 	unfamiliar  atomic.Bool // the node has never heard of either
-	ledger      *standing.Ledger
+	ledger      *recovery.Ledger
 	admission   *admission
 	replica     *replica.Replica
 	coordinator *coordinator.Coordinator
 	transport   transport.Transport
 	client      *peer.Client
 	peers       *peer.Server
-	courier     *change.Courier
+	courier     *rebalance.Courier
 	feeder      *antientropy.Feeder
 	several     several
 	upgraded    upgradedMembers
@@ -123,7 +123,7 @@ type Core struct {
 	repairs     repairs
 	saving      pacer
 	snapshots   snapshots
-	recovery    recovery
+	recovery    rejoinState
 	others      Others
 	dropping    sync.Mutex // guards told
 	told        ring.View  // of which noteDropped drew the consequences
@@ -141,7 +141,7 @@ func OpenCore(id kv.NodeID, w World, o Options) (*Core, error) {
 		w.Log.Error("the node takes no more writes", zap.Error(err), doctor.DiskFailed.Field())
 	}
 	if o.Scripts == nil {
-		o.Scripts = script.NewCache()
+		o.Scripts = lua.NewCache()
 	}
 	if w.Clock == nil {
 		w.Clock = NewClock(w.Now)
@@ -210,8 +210,8 @@ func (c *Core) openTables() (err error) {
 
 // openLedger records this start of the node, and lets it fall if its disk was lost.
 func (c *Core) openLedger() (err error) {
-	c.ledger, err = standing.Open(standing.LedgerConfig{
-		Self: c.id, Facts: standingFacts{c.facts()}, Start: standing.Start{Number: c.store.Starts(), Nonce: c.world.Random()},
+	c.ledger, err = recovery.Open(recovery.LedgerConfig{
+		Self: c.id, Facts: standingFacts{c.facts()}, Start: recovery.Start{Number: c.store.Starts(), Nonce: c.world.Random()},
 		OSBoot: c.world.OSBoot, View: c.prospects.Present, Ahead: c.prospects.Ahead, Now: c.world.Now,
 	})
 	if err == nil && c.opts.Emptied {
@@ -254,7 +254,7 @@ func (c *Core) Connect(others Others, dial func(transport.Handler) (transport.Tr
 	if c.transport, err = dial(&early); err != nil {
 		return err
 	}
-	c.others, c.courier = others, change.NewCourier(holder{layouts{c}})
+	c.others, c.courier = others, rebalance.NewCourier(holder{layouts{c}})
 	known := cluster{c.views, others.Alive}
 	c.client = peer.NewClient(peer.Config{
 		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, Pressed: c.pressed,
@@ -303,7 +303,7 @@ func (c *Core) Repair(ctx context.Context, sel antientropy.Selection, progress f
 }
 
 // Change returns how far this node is with the present change of the layout.
-func (c *Core) Change() change.Status { return layouts{c}.status() }
+func (c *Core) Change() rebalance.Status { return layouts{c}.status() }
 
 // Quarantine keeps what the disk held when it was set back. It is there after
 // Connect.
@@ -317,7 +317,7 @@ func (c *Core) Backups() api.Backups { return backups{c} }
 func (c *Core) TakesPart() bool { return c.admission.Ready() }
 
 // Standing knows the starts of the node, and whether it is in good standing.
-func (c *Core) Standing() *standing.Ledger { return c.ledger }
+func (c *Core) Standing() *recovery.Ledger { return c.ledger }
 
 // Close ends the core from the outside in. It may be called more than once.
 func (c *Core) Close() error {

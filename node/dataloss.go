@@ -11,12 +11,12 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/doctor"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/standing"
 )
 
 // This file detects that every replica of a partition has lost its disk.
@@ -136,13 +136,13 @@ func (d *lossDetector) update(edit func(r *copyRecord) (changed bool)) {
 	case r.Version == 0:
 		*r, d.unsaved = copyRecord{Version: copyRecordVersion, Falls: falls}, true
 		for p := range ahead.Partitions() {
-			if d.isEstablished(n.id, p) && (cause == standing.CauseUnsynced || d.hasMergedAll(p)) {
+			if d.isEstablished(n.id, p) && (cause == recovery.CauseUnsynced || d.hasMergedAll(p)) {
 				r.Intact = r.Intact.Add(p)
 			}
 		}
 	case r.Falls != falls:
 		r.Falls, d.unsaved = falls, true
-		if cause == standing.CauseSetBack {
+		if cause == recovery.CauseSetBack {
 			r.Intact = nil
 		}
 	}

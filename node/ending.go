@@ -3,8 +3,8 @@ package node
 import (
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/node/storage"
-	"github.com/starling-kv/starling/standing"
 )
 
 // judgeEnd lets the node fall if its disk has lost writes that were there: a process
@@ -20,6 +20,6 @@ func (c *Core) judgeEnd() error {
 		}
 		c.world.Log.Error("the disk lost what this node had stored last: it does not count for reads until it has that from the others",
 			zap.Bool("same_boot", sameBoot))
-		return c.ledger.Fall(standing.CauseUnsynced)
+		return c.ledger.Fall(recovery.CauseUnsynced)
 	})
 }

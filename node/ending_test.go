@@ -9,7 +9,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/standing"
+	"github.com/starling-kv/starling/internal/recovery"
 )
 
 // A node whose disk damaged the log of a killed process does not count until it has
@@ -34,7 +34,7 @@ func TestDamagedLog(t *testing.T) {
 		}
 		setBack(t, nodes[2], killed)
 		nodes[2] = startNode(t, cfgs[2])
-		if fallen := nodes[2].ledger.Stats().Cause == standing.CauseUnsynced; fallen != damaged {
+		if fallen := nodes[2].ledger.Stats().Cause == recovery.CauseUnsynced; fallen != damaged {
 			t.Errorf("damaged: %v, fallen: %v", damaged, fallen)
 		}
 		waitReady(t, nodes[2])

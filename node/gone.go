@@ -7,7 +7,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/badgerengine"
@@ -50,7 +50,7 @@ const farewell = 2 * time.Second
 func (n *Node) partWithGone() {
 	more := make(chan struct{}, 1)
 	n.prospects.OnChange(func() {
-		signal.Set(more)
+		notify.Set(more)
 	})
 	for {
 		select {

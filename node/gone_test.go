@@ -9,9 +9,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
-	"github.com/starling-kv/starling/quarantine"
 	"github.com/starling-kv/starling/ring"
 )
 

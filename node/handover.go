@@ -7,7 +7,7 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/antientropy"
-	"github.com/starling-kv/starling/handover"
+	"github.com/starling-kv/starling/internal/rebalance/cleanup"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
@@ -34,7 +34,7 @@ func (s surplus) Scan(partition uint16, after kv.Key, fn func(key kv.Key, r kv.R
 }
 
 // Remove implements [handover.Local].
-func (s surplus) Remove(ctx context.Context, view uint64, records []handover.Record) (int, error) {
+func (s surplus) Remove(ctx context.Context, view uint64, records []cleanup.Record) (int, error) {
 	return s.replica.GiveUp(ctx, view, records)
 }
 
@@ -42,7 +42,7 @@ func (s surplus) Remove(ctx context.Context, view uint64, records []handover.Rec
 func (s surplus) Connected(id kv.NodeID) bool { return s.client.Connected(id) }
 
 // Holds implements [handover.Peers].
-func (s surplus) Holds(ctx context.Context, to kv.NodeID, view uint64, records []handover.Record) ([]bool, error) {
+func (s surplus) Holds(ctx context.Context, to kv.NodeID, view uint64, records []cleanup.Record) ([]bool, error) {
 	parts, places := listings(records)
 	reply, err := s.client.Keys(ctx, to, antientropy.KeysRequest{
 		Fence: antientropy.Fence{View: view, HashVersion: merkle.HashVersion}, Held: true, Parts: parts,
@@ -66,7 +66,7 @@ func (s surplus) Holds(ctx context.Context, to kv.NodeID, view uint64, records [
 
 // listings lists the digests of records leaf by leaf, and says for each which record
 // it is of.
-func listings(records []handover.Record) (parts []antientropy.Listing, places [][]int) {
+func listings(records []cleanup.Record) (parts []antientropy.Listing, places [][]int) {
 	order := make([]int, len(records))
 	for i := range order {
 		order[i] = i
@@ -106,7 +106,7 @@ func (c *Core) owed() uint64 {
 	for _, o := range c.repairs.replayer.Stats().Owed {
 		owed += uint64(o.Kept.Count)
 	}
-	if !handover.Leaves(c.prospects.Ahead(), c.id) {
+	if !cleanup.Leaves(c.prospects.Ahead(), c.id) {
 		return owed
 	}
 	if owed += c.repairs.handover.Surplus(); owed > 0 {

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/reap"
+	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/ring"
 )
 

@@ -9,10 +9,10 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/standing"
 )
 
 // Checks implements [api.Inspector].
@@ -85,7 +85,7 @@ func (c memberCount) check(defaults coordinator.Defaults) api.Check {
 // explainUnsynced says why this node does not have the data that the cluster relies on it to hold.
 // It returns "" if the node has that data. A node that kept its disk stays in sync when other
 // nodes go down, so an outage never takes the survivors out of a load balancer.
-func (n *Node) explainUnsynced(ledger standing.Stats, members memberCount) string {
+func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) string {
 	// The cases are in the order in which a replacement passes through them, so none is missed.
 	if m, shared := n.namesake(); shared && !n.comes() && (!n.opts.JoinManual || !n.gossip.Alive(m.ID)) {
 		return "waiting to replace the member of the same name"
@@ -95,14 +95,14 @@ func (n *Node) explainUnsynced(ledger standing.Stats, members memberCount) strin
 	}
 	// After a power cut every node may lack its last unsynced writes, and none can finish catching
 	// up while a member is down. These nodes have nearly all their data, so they do not wait for it.
-	if ledger.Fallen > 0 && (ledger.Cause != standing.CauseUnsynced || members.alive == members.all) {
+	if ledger.Fallen > 0 && (ledger.Cause != recovery.CauseUnsynced || members.alive == members.all) {
 		return fmt.Sprintf("catching up in %d of %d partitions", ledger.Fallen, ledger.Partitions)
 	}
 	return ""
 }
 
 // describeStanding says whether the node takes part in requests, and if not, why.
-func describeStanding(admitted bool, st standing.Stats) string {
+func describeStanding(admitted bool, st recovery.Stats) string {
 	switch {
 	case st.Pending:
 		return "the disk was set back: what it holds is put into quarantine"

@@ -6,7 +6,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/access"
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/ring"
 )

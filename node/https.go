@@ -8,11 +8,11 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/doctor"
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/tlsport"
+	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/netio/tlsport"
 	"github.com/starling-kv/starling/node/certificate"
-	"github.com/starling-kv/starling/secret"
 )
 
 // certificatePoll is how often the node looks after its certificate.

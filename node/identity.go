@@ -5,10 +5,10 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/standing"
 )
 
 // turnedAway says in the words of the keeper that a member refused to talk to this
@@ -26,9 +26,9 @@ func (c *Core) turnedAway(ctx context.Context, by kv.NodeID, err error) error {
 		}
 		return err
 	case refused.Reason == transport.ReasonNotAdmitted:
-		return fmt.Errorf("%w, says node %v", standing.ErrReplaced, by)
+		return fmt.Errorf("%w, says node %v", recovery.ErrReplaced, by)
 	case refused.Reason == transport.ReasonOtherProcess:
-		return fmt.Errorf("%w, says node %v: %s", standing.ErrOtherProcess, by, refused.Text)
+		return fmt.Errorf("%w, says node %v: %s", recovery.ErrOtherProcess, by, refused.Text)
 	}
 	return err
 }
@@ -51,7 +51,7 @@ func (c *Core) Admit(h transport.Hello) error {
 	if c.prospects.Gone(h.Node) {
 		return errGone
 	}
-	if c.ledger.Replaced(h.Node, standing.Tenure(h.Tenure)) {
+	if c.ledger.Replaced(h.Node, recovery.Tenure(h.Tenure)) {
 		return errReplaced
 	}
 	return nil

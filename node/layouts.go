@@ -4,7 +4,7 @@ import (
 	"context"
 	"math"
 
-	"github.com/starling-kv/starling/change"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -14,7 +14,7 @@ import (
 type layouts struct{ *Core }
 
 // Told implements [peer.Layouts].
-func (l layouts) Told(_ context.Context, from kv.NodeID, w change.Word) (change.Reply, error) {
+func (l layouts) Told(_ context.Context, from kv.NodeID, w rebalance.Word) (rebalance.Reply, error) {
 	reply, err := l.courier.Told(w)
 	if err == nil && w.Ready && w.ViewDigest == reply.Knows.ViewDigest && w.ProspectDigest == reply.Knows.ProspectDigest {
 		l.repairs.steward.Heard(from)
@@ -24,7 +24,7 @@ func (l layouts) Told(_ context.Context, from kv.NodeID, w change.Word) (change.
 
 // Consult makes this node and another one know the same of layouts and their changes,
 // each durably, and returns how far the other is.
-func (l layouts) Consult(ctx context.Context, to kv.NodeID) (change.Status, error) {
+func (l layouts) Consult(ctx context.Context, to kv.NodeID) (rebalance.Status, error) {
 	if to == l.id {
 		return l.measured(), nil
 	}
@@ -38,7 +38,7 @@ type holder struct{ layouts }
 func (h holder) Known() (ring.View, ring.Prospect) { return h.known() }
 
 // Status implements [change.Holder].
-func (h holder) Status() change.Status { return h.measured() }
+func (h holder) Status() rebalance.Status { return h.measured() }
 
 // Ready implements [change.Holder].
 func (h holder) Ready() bool { return h.repairs.steward.Ready() }
@@ -68,7 +68,7 @@ func (h holder) Learn(view ring.View, prospect ring.Prospect) error {
 }
 
 // measured is the status with what the data of this node take.
-func (l layouts) measured() change.Status {
+func (l layouts) measured() rebalance.Status {
 	s := l.status()
 	s.Bytes, s.Widest = l.store.Size(), uint64(l.store.Widest())
 	s.Progress = l.repairs.steward.Progress()
@@ -82,10 +82,10 @@ func (l layouts) measured() change.Status {
 
 // status is how far this node is. What it says of its standing and of its data holds for
 // the view ahead that it names.
-func (l layouts) status() change.Status {
+func (l layouts) status() rebalance.Status {
 	ahead := l.prospects.Ahead().Digest()
 	merging := l.repairs.exchanger.Change(ahead)
-	return change.Status{
+	return rebalance.Status{
 		View: l.views.Durable().Digest(), Ahead: ahead, Start: l.ledger.Start().Number, Wants: l.wants(),
 		Settled: l.ledger.Settled(ahead), Synced: l.admission.Registered() && merging.Synced,
 		Behind: uint64(merging.Behind), Partitions: uint64(merging.Partitions),

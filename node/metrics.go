@@ -10,8 +10,8 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
+	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/whatif"
 )
 
 // registerMetrics shows what the parts of the node count.

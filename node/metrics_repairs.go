@@ -5,12 +5,12 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/antientropy"
-	"github.com/starling-kv/starling/handover"
 	"github.com/starling-kv/starling/hints"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/rebalance/cleanup"
+	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/readrepair"
-	"github.com/starling-kv/starling/reap"
-	"github.com/starling-kv/starling/standing"
 )
 
 // repairSample is the state of all repairs at one moment.
@@ -20,11 +20,11 @@ type repairSample struct {
 	reads       readrepair.Stats
 	exchanges   antientropy.Stats
 	fed         uint64 // keys
-	standing    standing.Stats
+	standing    recovery.Stats
 	registered  bool
 	quarantined uint64
 	reaping     reap.Stats
-	surplus     handover.Stats
+	surplus     cleanup.Stats
 	late        time.Duration // by which timers fire, on average
 	yielding    bool          // repairs give way to requests
 }

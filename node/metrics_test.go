@@ -19,10 +19,10 @@ import (
 
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/hints"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/reap"
-	"github.com/starling-kv/starling/whatif"
 )
 
 var update = flag.Bool("update", false, "write the golden files")

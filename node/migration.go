@@ -11,8 +11,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/antientropy"
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"

@@ -14,8 +14,8 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/trials"
-	"github.com/starling-kv/starling/secret"
 )
 
 func TestMain(m *testing.M) {

@@ -9,9 +9,9 @@ import (
 	"net/http"
 	"sync"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
-	"github.com/starling-kv/starling/secret"
 )
 
 // waitingOperators bounds the connections for operators that have come in from

@@ -11,8 +11,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/change"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/ring"
@@ -38,12 +38,12 @@ var errParting = errors.New("this node would be gone at once, and cannot tell th
 type orders struct{ *Node }
 
 // Plan implements [api.Orders].
-func (o orders) Plan(ctx context.Context, order change.Order) (change.Plan, error) {
+func (o orders) Plan(ctx context.Context, order rebalance.Order) (rebalance.Plan, error) {
 	known := o.survey(ctx, o.everybody())
 	if comes := newcomers(order); len(comes) > 0 {
 		for began := time.Now(); !answerAll(comes, known.All) && time.Since(began) < metTime; known = o.survey(ctx, o.everybody()) {
 			if err := deadline.Sleep(ctx, metPause); err != nil {
-				return change.Plan{}, err
+				return rebalance.Plan{}, err
 			}
 		}
 		o.tryPaths(ctx, order, known)
@@ -52,25 +52,25 @@ func (o orders) Plan(ctx context.Context, order change.Order) (change.Plan, erro
 }
 
 // newcomers are the names of those that an order is to make members.
-func newcomers(o change.Order) []string {
+func newcomers(o rebalance.Order) []string {
 	switch {
-	case o.Kind == change.OrderJoin:
+	case o.Kind == rebalance.OrderJoin:
 		return o.Nodes
-	case o.Kind == change.OrderReplace && len(o.Nodes) > 0:
+	case o.Kind == rebalance.OrderReplace && len(o.Nodes) > 0:
 		return o.Nodes[len(o.Nodes)-1:]
 	}
 	return nil
 }
 
 // answerAll reports whether there is a node of each name that answers.
-func answerAll(names []string, all []change.Node) bool {
+func answerAll(names []string, all []rebalance.Node) bool {
 	return !slices.ContainsFunc(names, func(name string) bool {
-		return !slices.ContainsFunc(all, func(n change.Node) bool { return n.Name == name && n.Status != nil })
+		return !slices.ContainsFunc(all, func(n rebalance.Node) bool { return n.Name == name && n.Status != nil })
 	})
 }
 
 // Obey implements [api.Orders].
-func (o orders) Obey(ctx context.Context, order change.Order, basis string) (change.Plan, error) {
+func (o orders) Obey(ctx context.Context, order rebalance.Order, basis string) (rebalance.Plan, error) {
 	plan, err := o.Plan(ctx, order)
 	switch {
 	case err != nil:
@@ -79,14 +79,14 @@ func (o orders) Obey(ctx context.Context, order change.Order, basis string) (cha
 		return plan, api.ErrReplanned
 	}
 	if err := o.Carry(ctx, plan); err != nil {
-		return plan, &change.RefusedError{Reasons: []string{err.Error()}}
+		return plan, &rebalance.RefusedError{Reasons: []string{err.Error()}}
 	}
 	return plan, nil
 }
 
 // Carry tells the members of a plan, which is carried out from then on. It fails if too
 // few of them hear of it.
-func (c *Core) Carry(ctx context.Context, p change.Plan) error {
+func (c *Core) Carry(ctx context.Context, p rebalance.Plan) error {
 	if p.Prospect.IsGone(c.id) {
 		return errParting
 	}
@@ -108,7 +108,7 @@ func (c *Core) Carry(ctx context.Context, p change.Plan) error {
 var errOutside = errors.New("this node is no member, and may not know how far the change is: give the order to a member, with --endpoint")
 
 // enact changes the view as a plan says. The proposal comes first, see [holder.Learn].
-func (c *Core) enact(p change.Plan) error {
+func (c *Core) enact(p rebalance.Plan) error {
 	if !p.Views() {
 		return nil
 	}
@@ -130,9 +130,9 @@ func (c *Core) enact(p change.Plan) error {
 
 // survey asks nodes how far they are, among which are all members. Then they know the
 // same of the layouts.
-func (c *Core) survey(ctx context.Context, all []ring.Member) change.Known {
+func (c *Core) survey(ctx context.Context, all []ring.Member) rebalance.Known {
 	said := c.repairs.steward.Ask(ctx, all)
-	known := change.Known{All: make([]change.Node, len(all)), N: c.opts.Defaults.N}
+	known := rebalance.Known{All: make([]rebalance.Node, len(all)), N: c.opts.Defaults.N}
 	known.View, known.Prospect = layouts{c}.known()
 	for i, m := range all {
 		n := &known.All[i]
@@ -146,7 +146,7 @@ func (c *Core) survey(ctx context.Context, all []ring.Member) change.Known {
 }
 
 // tryPaths finds out whether the newcomers and the members reach one another.
-func (o orders) tryPaths(ctx context.Context, order change.Order, known change.Known) {
+func (o orders) tryPaths(ctx context.Context, order rebalance.Order, known rebalance.Known) {
 	var mu sync.Mutex
 	var group errgroup.Group
 	group.SetLimit(pathsAtOnce)

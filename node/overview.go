@@ -7,10 +7,10 @@ import (
 	"net/http"
 	"time"
 
-	"github.com/starling-kv/starling/doctor"
+	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/whatif"
 )
 
 // overview is what the page for operators shows beside the state of the node. It implements

@@ -6,14 +6,14 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/antientropy"
-	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/node/storage"
-	"github.com/starling-kv/starling/reap"
 	"github.com/starling-kv/starling/ring"
 )
 

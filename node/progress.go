@@ -5,7 +5,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/starling-kv/starling/change"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/node/api"
 )
 
@@ -19,8 +19,8 @@ func (c *Core) changing() *api.Change {
 	ahead, roots := view.Ahead(prospect), view.Roots()
 	next := ahead.Newest()
 	out := &api.Change{
-		Layout: next.Version(), From: roots[0].Version(), What: change.Difference(roots[0], next, prospect.IsGone),
-		Phase: api.PhaseCopy, Back: change.CanCancel(view, prospect), Waits: []api.Wait{},
+		Layout: next.Version(), From: roots[0].Version(), What: rebalance.Difference(roots[0], next, prospect.IsGone),
+		Phase: api.PhaseCopy, Back: rebalance.CanCancel(view, prospect), Waits: []api.Wait{},
 	}
 	for _, l := range slices.Backward(view.Active()) {
 		out.InForce = append(out.InForce, l.Version())
@@ -41,7 +41,7 @@ func (c *Core) changing() *api.Change {
 	out.Seconds, out.Still = now.Age.Seconds(), now.Still.Seconds()
 	out.Left, out.Replicas, out.Bytes = now.Left, now.Replicas, now.Bytes
 	for _, w := range now.Waits {
-		if w.Reason == change.Paused {
+		if w.Reason == rebalance.Paused {
 			continue
 		}
 		out.Waits = append(out.Waits, api.Wait{Node: c.name(w.Node), Why: w.Reason.String(), Seconds: w.For.Round(time.Millisecond).Seconds()})

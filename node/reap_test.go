@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/reap"
 )
 
 // A key that has ended leaves nothing on any disk, whatever stood under it, and so does

@@ -7,8 +7,8 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/doctor"
-	"github.com/starling-kv/starling/secret"
+	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/doctor"
 )
 
 // TestSeedsAnswer: before its first start, a node finds out whether the seeds know its secret. They

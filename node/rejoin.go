@@ -6,12 +6,12 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/standing"
 )
 
 // ErrHolderAlive says that another node has the name of this one, is no member, and
@@ -21,7 +21,7 @@ var ErrHolderAlive = errors.New("the node that has the name still seems to be al
 // yield ends this process, which the other nodes do not take for the node.
 func (n *Node) yield(why error) {
 	remedy := "stop that one first; or, if %s is a copy of its data directory, start this node with an empty one and another name"
-	if errors.Is(why, standing.ErrReplaced) {
+	if errors.Is(why, recovery.ErrReplaced) {
 		remedy = "%s never serves as this node again: start the node with the later directory, " +
 			"or, if that is lost too, with an empty one and --rejoin-empty"
 	}

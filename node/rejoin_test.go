@@ -12,10 +12,10 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest"
 
+	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/transport"
-	"github.com/starling-kv/starling/standing"
 )
 
 // endOf starts a node whose name belongs to another, and returns it closed, with
@@ -146,7 +146,7 @@ func TestOneProcessIsTheNode(t *testing.T) {
 	if err := os.CopyFS(copied.Dir, os.DirFS(nodes[2].cfg.Dir)); err != nil {
 		t.Fatal(err)
 	}
-	if err := ending(t, copied); !errors.Is(err, standing.ErrOtherProcess) || !strings.Contains(err.Error(), "is a copy") {
+	if err := ending(t, copied); !errors.Is(err, recovery.ErrOtherProcess) || !strings.Contains(err.Error(), "is a copy") {
 		t.Errorf("a copied directory: %v", err)
 	}
 	if !nodes[2].TakesPart() || !nodes[0].gossip.Alive(nodes[2].ID()) {
@@ -169,7 +169,7 @@ func TestOneProcessIsTheNode(t *testing.T) {
 	if err := n.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if err := ending(t, former); !errors.Is(err, standing.ErrReplaced) || !strings.Contains(err.Error(), "--rejoin-empty") {
+	if err := ending(t, former); !errors.Is(err, recovery.ErrReplaced) || !strings.Contains(err.Error(), "--rejoin-empty") {
 		t.Errorf("a directory that was replaced: %v", err)
 	}
 	waitReady(t, startNode(t, later))

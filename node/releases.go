@@ -4,7 +4,7 @@ import (
 	"context"
 	"sync"
 
-	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 )

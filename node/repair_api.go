@@ -12,9 +12,9 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/antientropy"
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/quarantine"
 )
 
 // repairAPI shows the repairs of a node and has them run on demand. It implements

@@ -9,16 +9,16 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/antientropy"
-	"github.com/starling-kv/starling/change"
-	"github.com/starling-kv/starling/handover"
 	"github.com/starling-kv/starling/hints"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/internal/rebalance/cleanup"
+	"github.com/starling-kv/starling/internal/recovery"
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/replica"
-	"github.com/starling-kv/starling/quarantine"
 	"github.com/starling-kv/starling/readrepair"
-	"github.com/starling-kv/starling/reap"
-	"github.com/starling-kv/starling/standing"
 )
 
 // RepairOptions say when replicas are repaired. A zero field takes the default
@@ -50,7 +50,7 @@ const defaultChapter = 10 * time.Second
 // repairs are all that keeps a node's replicas like those of others. None of
 // them knows of another: here they are joined.
 type repairs struct {
-	keeper     *standing.Keeper
+	keeper     *recovery.Keeper
 	quarantine *quarantine.Quarantine
 	admission  *admission
 	missed     *hints.Log
@@ -60,8 +60,8 @@ type repairs struct {
 	answers    *antientropy.Responder
 	member     *reap.Member
 	reaper     *reap.Reaper
-	steward    *change.Steward
-	handover   *handover.Handover
+	steward    *rebalance.Steward
+	handover   *cleanup.Handover
 	rivals     *rivals
 	buckets    buckets
 	tokens     tokens
@@ -85,7 +85,7 @@ func (c *Core) makeRepairs() {
 		Member: func() bool { _, is := c.views.Current().Member(c.id); return is },
 		Latest: ports.latest, Name: c.name, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
 	})
-	r.keeper = standing.NewKeeper(standing.KeeperConfig{
+	r.keeper = recovery.NewKeeper(recovery.KeeperConfig{
 		Ledger: c.ledger, Announce: c.admission.announce, Connected: c.client.Connected, Quit: c.world.Quit, OnSetBack: c.putAway,
 		Patience: o.Patience, Chapter: cmp.Or(o.Chapter, defaultChapter), Acknowledged: c.replica.Acknowledged,
 		Random: c.world.Random, Log: log.Named("standing"),
@@ -113,10 +113,10 @@ func (c *Core) makeRepairs() {
 		View: ports.View, Starts: ports.StartsDigest, Latest: ports.latest, Now: c.world.Clock.Passed, Random: stream(c.world.Random),
 		Log: log.Named("reap"), Every: o.ReapEvery,
 	})
-	r.handover = handover.New(handover.Config{
+	r.handover = cleanup.New(cleanup.Config{
 		Self: c.id, View: ports.View, Local: surplus{ports}, Peers: surplus{ports}, Pressure: c.pressed, Late: c.late, Log: log.Named("handover"),
 	})
-	r.steward = change.NewSteward(change.StewardConfig{
+	r.steward = rebalance.NewSteward(rebalance.StewardConfig{
 		Self: c.id, Layouts: stewardship{layouts{c}}, N: c.opts.Defaults.N, Log: log.Named("change"),
 	})
 	r.rivals = newRivals(c)

@@ -16,11 +16,11 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/recovery"
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
-	"github.com/starling-kv/starling/quarantine"
-	"github.com/starling-kv/starling/reap"
-	"github.com/starling-kv/starling/standing"
 )
 
 // listed is a record as /quarantine shows it.
@@ -281,7 +281,7 @@ func TestDecisionsRefused(t *testing.T) {
 	if res.status == http.StatusOK || !strings.Contains(res.body, "n2") || listOf(t, n)["k"] != k {
 		t.Errorf("without a quorum: %d %s", res.status, res.body)
 	}
-	if err := n.ledger.Fall(standing.CauseSetBack); err != nil {
+	if err := n.ledger.Fall(recovery.CauseSetBack); err != nil {
 		t.Fatal(err)
 	}
 	refused("what is judged later", "k", k.Hash, http.StatusServiceUnavailable, "n2 must be up")

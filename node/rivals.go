@@ -8,7 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
@@ -29,7 +29,7 @@ func newRivals(c *Core) *rivals {
 	return r
 }
 
-func (r *rivals) wake() { signal.Set(r.woken) }
+func (r *rivals) wake() { notify.Set(r.woken) }
 
 // errRival refuses to learn what a side of a cut knows that does not go on.
 var errRival = errors.New("the two nodes have removed each other, and the other one has to end")

@@ -8,7 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/peer"
-	"github.com/starling-kv/starling/script"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // scripts has every live node know the scripts of Redis clients: a client loads one at one
@@ -16,10 +16,10 @@ import (
 type scripts struct{ *Core }
 
 // Keep keeps a script at this node.
-func (s scripts) Keep(source string) (*script.Script, error) { return s.opts.Scripts.Load(source) }
+func (s scripts) Keep(source string) (*lua.Script, error) { return s.opts.Scripts.Load(source) }
 
 // Load keeps a script at all live nodes. One that is not reached asks for it later.
-func (s scripts) Load(ctx context.Context, source string) (*script.Script, error) {
+func (s scripts) Load(ctx context.Context, source string) (*lua.Script, error) {
 	kept, err := s.Keep(source)
 	if err == nil {
 		s.ask(ctx, peer.ScriptLoad, source)
@@ -28,7 +28,7 @@ func (s scripts) Load(ctx context.Context, source string) (*script.Script, error
 }
 
 // Find returns a script that a live node knows, nil if there is none.
-func (s scripts) Find(ctx context.Context, sha string) *script.Script {
+func (s scripts) Find(ctx context.Context, sha string) *lua.Script {
 	if known := s.opts.Scripts.Find(sha); known != nil {
 		return known
 	}
@@ -52,7 +52,7 @@ func (s scripts) Known(ctx context.Context, shas []string) []bool {
 	var open []int // places of those that this node does not know
 	for i, sha := range shas {
 		all[i] = s.opts.Scripts.Find(sha) != nil
-		if !all[i] && len(sha) == script.SHALength {
+		if !all[i] && len(sha) == lua.SHALength {
 			open = append(open, i)
 		}
 	}

@@ -13,11 +13,11 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/reread"
+	"github.com/starling-kv/starling/internal/filewatch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/secret"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -65,7 +65,7 @@ func (n *Node) recallSecrets() error {
 
 // watchSecrets goes by what the file says, until the node closes.
 func (n *Node) watchSecrets() {
-	file := reread.New(secretFile{listed: n.known.file()}, func(last secretFile) secretFile { return last.read(n.cfg.SecretFile) })
+	file := filewatch.New(secretFile{listed: n.known.file()}, func(last secretFile) secretFile { return last.read(n.cfg.SecretFile) })
 	n.serving.Go(func() { file.Run(n.running, secretsPoll) })
 	for reached := time.Now(); n.running.Err() == nil; _ = deadline.Sleep(n.running, secretsPoll) {
 		read := file.Last()

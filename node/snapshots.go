@@ -9,8 +9,8 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"

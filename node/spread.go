@@ -9,7 +9,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/spread"
+	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/ring"
@@ -18,12 +18,12 @@ import (
 // spreading keeps a table that merges the same on all nodes. The node that changes the table
 // tells all others. Besides, each node compares its table with that of another node, at its
 // start and every few seconds from then on.
-type spreading[T spread.Table[T]] struct {
+type spreading[T tablesync.Table[T]] struct {
 	*Core
 
 	what string // the table is of
 	held *membership.Shared[T]
-	send func(context.Context, kv.NodeID, spread.Word[T]) (spread.Word[T], error)
+	send func(context.Context, kv.NodeID, tablesync.Word[T]) (tablesync.Word[T], error)
 }
 
 const (
@@ -62,17 +62,17 @@ func (c *Core) founded() bool {
 func (s spreading[T]) Table() T { return s.held.Current() }
 
 // Told implements [peer.Told].
-func (s spreading[T]) Told(w spread.Word[T]) (spread.Word[T], error) {
+func (s spreading[T]) Told(w tablesync.Word[T]) (tablesync.Word[T], error) {
 	if err := s.held.Learn(w.Table); err != nil {
-		return spread.Word[T]{}, err
+		return tablesync.Word[T]{}, err
 	}
-	return spread.Answer(s.held.Durable(), w), nil
+	return tablesync.Answer(s.held.Durable(), w), nil
 }
 
 // agree has another node and this one know the same, durably.
 func (s spreading[T]) agree(ctx context.Context, with kv.NodeID) error {
 	known := s.held.Durable()
-	reply, err := s.send(ctx, with, spread.Word[T]{Digest: known.Digest()})
+	reply, err := s.send(ctx, with, tablesync.Word[T]{Digest: known.Digest()})
 	if err != nil {
 		return err
 	}
@@ -83,7 +83,7 @@ func (s spreading[T]) agree(ctx context.Context, with kv.NodeID) error {
 	if known.Digest() == reply.Digest {
 		return nil
 	}
-	reply, err = s.send(ctx, with, spread.Word[T]{Digest: known.Digest(), Table: known})
+	reply, err = s.send(ctx, with, tablesync.Word[T]{Digest: known.Digest(), Table: known})
 	if err != nil {
 		return err
 	}

@@ -8,7 +8,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/change"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -38,7 +38,7 @@ func (s stewardship) Newcomers() []ring.Member {
 // Admit implements [change.Layouts]. What would speak against an operator's order does
 // here, too.
 func (s stewardship) Admit(ctx context.Context, newcomers []ring.Member) error {
-	order := change.Order{Kind: change.OrderJoin}
+	order := rebalance.Order{Kind: rebalance.OrderJoin}
 	for _, m := range newcomers {
 		order.Nodes = append(order.Nodes, m.Name)
 	}
@@ -132,7 +132,7 @@ func (c *Core) noteDropped() {
 	before, now := c.told, c.views.Durable()
 	c.told = now
 	c.dropping.Unlock()
-	gone := change.Dropped(before, now)
+	gone := rebalance.Dropped(before, now)
 	_, was := before.Member(c.id)
 	if _, is := now.Member(c.id); is && !was && before.Newest() != nil {
 		c.world.Log.Info("this node is a member now", zap.Uint64("layout", now.Newest().Version()))

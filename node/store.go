@@ -11,11 +11,11 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp"
+	"github.com/starling-kv/starling/node/resp/lua"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/badgerengine"
 	"github.com/starling-kv/starling/node/storage/recordcache"
 	"github.com/starling-kv/starling/node/transport"
-	"github.com/starling-kv/starling/script"
 )
 
 // openStore opens the data directory and the records in it.
@@ -66,7 +66,7 @@ func (n *Node) openCore(options badgerengine.Options, store storage.Options) err
 	if identity.Renewed {
 		renewed = identity.Former
 	}
-	known := script.NewCache()
+	known := lua.NewCache()
 	n.hub, n.waits = resp.NewHub(), resp.NewWaits(identity.Node, world.Clock)
 	n.runner = resp.NewRunner(known, &n.waits.Lines, world.Clock, n.log.Named("redis"))
 	n.Core, err = OpenCore(identity.Node, world, Options{

@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 )
 
 // strain tells whether the machine keeps up: by how late timers are. Where they
@@ -73,7 +73,7 @@ func (s *strain) high() bool { return s.average() > strained }
 // average returns how late timers are.
 func (s *strain) average() time.Duration {
 	if !s.asked.Load() && !s.asked.Swap(true) {
-		signal.Set(s.wakes())
+		notify.Set(s.wakes())
 	}
 	return time.Duration(s.late.Load())
 }

@@ -10,8 +10,8 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/change"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -41,7 +41,7 @@ const (
 // for so long, and says why the members do not replace that one. It takes more than half of
 // them, and waits for all others: while some are away, or another change waits for the lost
 // member, clients are served sooner if the node goes on as that one.
-func succeeds(k change.Known, self kv.NodeID, lost ring.Member, down time.Duration) (how succession, why string) {
+func succeeds(k rebalance.Known, self kv.NodeID, lost ring.Member, down time.Duration) (how succession, why string) {
 	if n := nodeOf(k, lost.ID); n.Status != nil {
 		return succeedLater, "" // it is not down, whatever gossip says
 	}
@@ -72,8 +72,8 @@ func succeeds(k change.Known, self kv.NodeID, lost ring.Member, down time.Durati
 }
 
 // nodeOf returns what is known of a node, which is nothing if it was not asked.
-func nodeOf(k change.Known, id kv.NodeID) (n change.Node) {
-	if at := slices.IndexFunc(k.All, func(n change.Node) bool { return n.ID == id }); at >= 0 {
+func nodeOf(k rebalance.Known, id kv.NodeID) (n rebalance.Node) {
+	if at := slices.IndexFunc(k.All, func(n rebalance.Node) bool { return n.ID == id }); at >= 0 {
 		n = k.All[at]
 	}
 	return n
@@ -81,7 +81,7 @@ func nodeOf(k change.Known, id kv.NodeID) (n change.Node) {
 
 // heir returns the node that is about to take the place of a member of its name, 0 if there
 // is none.
-func heir(k change.Known, m ring.Member) kv.NodeID {
+func heir(k rebalance.Known, m ring.Member) kv.NodeID {
 	for _, n := range k.All {
 		if n.Name == m.Name && n.ID != m.ID && n.Status != nil && n.Status.Wants {
 			return n.ID
@@ -163,16 +163,16 @@ func (s *successor) lost() (ring.Member, bool) {
 
 // order has a member replace the lost one by this node, if that one does not answer it
 // either.
-func (s *successor) order(ctx context.Context, known change.Known, lost ring.Member) error {
-	at := slices.IndexFunc(known.All, func(n change.Node) bool {
+func (s *successor) order(ctx context.Context, known rebalance.Known, lost ring.Member) error {
+	at := slices.IndexFunc(known.All, func(n rebalance.Node) bool {
 		_, member := known.View.Member(n.ID)
 		return member && n.Status != nil
 	})
 	if at < 0 {
 		return nil // it answered a moment ago
 	}
-	target := "/change?" + url.Values{"order": {string(change.OrderReplace)}, "nodes": {lost.Name}}.Encode()
-	var plan change.Plan
+	target := "/change?" + url.Values{"order": {string(rebalance.OrderReplace)}, "nodes": {lost.Name}}.Encode()
+	var plan rebalance.Plan
 	if err := s.askOperators(ctx, known.All[at].ID, http.MethodGet, target, &plan); err != nil {
 		return err
 	}

@@ -5,29 +5,29 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/change"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
 
 // lostCluster is a cluster of nodes n1 to n5, whose ids are 1 to 5. Nodes in lost do not
 // answer; new nodes of the names in heirs do, with ids from 11 on.
-func lostCluster(t *testing.T, members int, lost, heirs string) change.Known {
+func lostCluster(t *testing.T, members int, lost, heirs string) rebalance.Known {
 	t.Helper()
-	var k change.Known
+	var k rebalance.Known
 	first := make([]ring.Member, 0, members)
 	for i := range members {
 		name := "n" + string(rune('1'+i))
 		m := ring.Member{ID: kv.NodeID(i + 1), Name: name, Address: name + ":1", Weight: 1}
 		first = append(first, m)
-		n := change.Node{Member: m}
+		n := rebalance.Node{Member: m}
 		if !strings.Contains(lost, name) {
-			n.Status = &change.Status{}
+			n.Status = &rebalance.Status{}
 		}
 		k.All = append(k.All, n)
 		if strings.Contains(heirs, name) {
 			m.ID += 10
-			k.All = append(k.All, change.Node{Member: m, Status: &change.Status{Wants: true}})
+			k.All = append(k.All, rebalance.Node{Member: m, Status: &rebalance.Status{Wants: true}})
 		}
 	}
 	l, err := ring.Compute(ring.ClusterID{1}, 1, first, 16, nil)
@@ -47,7 +47,7 @@ func TestSucceeds(t *testing.T) {
 		members     int
 		lost, heirs string
 		down        time.Duration
-		change      func(k *change.Known)
+		change      func(k *rebalance.Known)
 		want        succession
 		why         string
 	}{
@@ -60,7 +60,7 @@ func TestSucceeds(t *testing.T) {
 		{name: "half of them were lost", members: 4, lost: "n3 n4", heirs: "n3 n4", want: succeedAs, why: "2 of 4 members answer"},
 		{
 			name: "during a change", members: 3, lost: "n3", heirs: "n3", want: succeedAs, why: "under way",
-			change: func(k *change.Known) {
+			change: func(k *rebalance.Known) {
 				next, err := k.View.Succeed(k.View.Newest().Members()[:2])
 				if err != nil {
 					t.Fatal(err)

@@ -9,13 +9,13 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/bucket"
-	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/resp"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -114,7 +114,7 @@ func (b backups) classify(l *api.Late) (api.LateFate, error) {
 	if value, ok := own.Latest(since); ok && value.Value.ContentType == resp.UnfinishedCopy {
 		return api.LateDeleted, nil
 	}
-	head, err := b.readLocal(l.Key.Of(l.Key.Kind, chain.HeadName))
+	head, err := b.readLocal(l.Key.Of(l.Key.Kind, chunklist.HeadName))
 	if fate == api.LateDeleted && head.Shows(since) {
 		fate = api.LateChanged
 	}

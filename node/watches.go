@@ -4,9 +4,9 @@ import (
 	"cmp"
 	"context"
 
+	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/watch"
 )
 
 // watched reaches the nodes for the watchers at this node. It implements [watch.Nodes].

@@ -10,7 +10,7 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -121,7 +121,7 @@ func (r *Repairer) Behind(key kv.Key, n int) {
 	}
 }
 
-func (r *Repairer) notify() { signal.Set(r.wake) }
+func (r *Repairer) notify() { notify.Set(r.wake) }
 
 // Run repairs until ctx ends, and what it began has ended.
 func (r *Repairer) Run(ctx context.Context) {

@@ -13,13 +13,13 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/badgerengine"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/secret"
 	"github.com/starling-kv/starling/vclock"
 )
 

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench"
-	"github.com/starling-kv/starling/change"
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/node/api"
 )
 
@@ -116,8 +116,8 @@ func (c *Change) join(t *trial, part *ChangePart, name string, kill bool) step {
 			func(ctx context.Context) error {
 				defer close(complete)
 				begun := time.Now()
-				var plan change.Plan
-				target := t.Nodes[0].Admin + "/change?order=" + string(change.OrderJoin) + "&nodes=" + newcomer.Name
+				var plan rebalance.Plan
+				target := t.Nodes[0].Admin + "/change?order=" + string(rebalance.OrderJoin) + "&nodes=" + newcomer.Name
 				err := t.Ask(ctx, http.MethodPost, target, &plan)
 				if err == nil && kill {
 					err = c.killWhileItCopies(t, newcomer)(ctx)

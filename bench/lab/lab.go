@@ -13,7 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 )
 
 // Program is the binary that the lab is part of: it runs nodes, and asks them.
@@ -95,7 +95,7 @@ func (p *Program) Start(ctx context.Context, plan devcluster.Plan, dir string, a
 			Nodes: plan.Layout(), Home: home, Program: program, Env: p.Env,
 			Args: func(n devcluster.Node) []string { return args(home, n) },
 			Report: func(devcluster.Event) { // the first one says that all are ready
-				signal.Set(ready)
+				notify.Set(ready)
 			},
 			ReadyTimeout: readyTimeout, StopTimeout: stopTimeout,
 		}, control)

@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/bench/peers"
 	"github.com/starling-kv/starling/bench/skeleton"
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/secret"
 )
 
 // peerPorts is how far above the port base those of the other stores begin.

@@ -13,8 +13,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench"
+	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/whatif"
 )
 
 // WhatIf compares the estimate of stale reads with what clients see.

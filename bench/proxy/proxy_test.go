@@ -12,9 +12,9 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/starling-kv/starling/bench/proxy"
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
-	"github.com/starling-kv/starling/secret"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }

@@ -11,10 +11,11 @@ import (
 	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/access"
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/audit"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/peer"
@@ -23,7 +24,6 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
-	"github.com/starling-kv/starling/watch"
 )
 
 // self is the one member of the cluster.

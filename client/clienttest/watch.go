@@ -3,8 +3,8 @@ package clienttest
 import (
 	"context"
 
+	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/watch"
 )
 
 // watched is the one node, for who watches it. It implements [watch.Nodes].

@@ -10,7 +10,7 @@ import (
 	"net/url"
 	"strings"
 
-	"github.com/starling-kv/starling/access"
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/node/api"
 )
 

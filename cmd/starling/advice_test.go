@@ -18,7 +18,7 @@ import (
 
 	"github.com/alecthomas/kong"
 
-	"github.com/starling-kv/starling/change"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -208,7 +208,7 @@ func TestRemovalNamesTheWritesAtRisk(t *testing.T) {
 		"n2": "w=1", "n2 n3": "quorum writes with n=3 or less", "n2 n3 n4": "quorum writes with n=5 or less",
 	} {
 		var out strings.Builder
-		err := printPage(&out, func(p *page) { pageOfPlan(p, change.Plan{Lost: strings.Fields(lost)}) })
+		err := printPage(&out, func(p *page) { pageOfPlan(p, rebalance.Plan{Lost: strings.Fields(lost)}) })
 		if err != nil || !strings.Contains(out.String(), want) {
 			t.Errorf("removing %s: %s%v", lost, out.String(), err)
 		}

@@ -14,8 +14,8 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/backup/vault"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 )
@@ -47,19 +47,19 @@ type vaultChoice struct {
 	AddressingStyle string `enum:"auto,path,virtual" default:"auto" env:"STARLING_BACKUP_ADDRESSING_STYLE" help:"How an object store is told the bucket: in the path, or in the name of a virtual host."` //nolint:lll // one tag
 }
 
-func (c vaultChoice) open(w *world) (*vault.Vault, error) {
-	v := &vault.Vault{}
+func (c vaultChoice) open(w *world) (*repository.Vault, error) {
+	v := &repository.Vault{}
 	if c.KeyFile != "" {
 		file, err := os.ReadFile(c.KeyFile)
 		if err != nil {
 			return nil, usage("--key-file: %w", err)
 		}
-		if v.Key, err = vault.ParseKey(file); err != nil {
+		if v.Key, err = repository.ParseKey(file); err != nil {
 			return nil, usage("--key-file %s: %w", c.KeyFile, err)
 		}
 	}
 	var err error
-	v.Place, err = vault.Open(c.Place, vault.Options{Getenv: w.getenv, Addressing: c.AddressingStyle, Waits: waitingShown(w)})
+	v.Place, err = repository.Open(c.Place, repository.Options{Getenv: w.getenv, Addressing: c.AddressingStyle, Waits: waitingShown(w)})
 	if err != nil {
 		return nil, usage("%w", err)
 	}
@@ -192,7 +192,7 @@ Examples:
 
 // restoredJSON is the outcome of a restore.
 type restoredJSON struct {
-	vault.Restored
+	repository.Restored
 
 	ID      string    `json:"id"`
 	Deleted []string  `json:"maybe_deleted,omitempty"`
@@ -223,7 +223,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, w *world) error {
 	}
 	target.restoring(ctx, api.RestoreHead{})
 	shown := newProgress(w, "restored", "partitions", len(m.Parts))
-	got, err := v.Restore(ctx, vault.Restoration{
+	got, err := v.Restore(ctx, repository.Restoration{
 		Manifest: m, Target: target, Into: creation.Space, Deleted: c.Deleted, Now: w.now(), Done: shown.addMany,
 	})
 	shown.close()
@@ -249,7 +249,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, w *world) error {
 		return nil
 	}
 	remedy := "once the cluster is well, the same command goes on from here"
-	if slices.ContainsFunc(got.Failed, func(f vault.Failure) bool { return vault.Lost(f.Err) }) {
+	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return repository.Lost(f.Err) }) {
 		remedy = "an older backup may have them: see starling backup list, and restore it too, with --at"
 	}
 	return fmt.Errorf("%s not restored: %s", english.Plural(len(got.Failed), "record was", "records were"), remedy)
@@ -298,7 +298,7 @@ func listSkippedKeys(p *page, label string, records []kv.Key) int {
 	return len(keys)
 }
 
-func failuresOf(all []vault.Failure) []failure {
+func failuresOf(all []repository.Failure) []failure {
 	out := make([]failure, len(all))
 	for i, f := range all {
 		out[i] = failure{Error: f.Err.Error()}

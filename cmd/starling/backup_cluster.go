@@ -17,8 +17,8 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/backup/vault"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node"
@@ -56,15 +56,15 @@ const (
 )
 
 // saved finds the cluster.
-func (r reach) saved(ctx context.Context, w *world) (*savedCluster, vault.Creation, error) {
+func (r reach) saved(ctx context.Context, w *world) (*savedCluster, repository.Creation, error) {
 	found, err := newRoster(ctx, r)
 	if err != nil {
-		return nil, vault.Creation{}, err
+		return nil, repository.Creation{}, err
 	}
 	c := found.cluster
 	s := &savedCluster{roster: found, said: make(map[string]uint64), told: make(map[int]string), looked: make(map[int]int)}
 	s.unsettled = make(map[int]bool)
-	return s, vault.Creation{
+	return s, repository.Creation{
 		Manifest: backup.Manifest{Cluster: c.ID, Time: w.now().UTC(), Release: node.Version()}, Space: backup.Space(len(c.Layout.Partitions)),
 	}, nil
 }
@@ -260,7 +260,7 @@ func (s *savedCluster) merged(o operator, wants []backup.Want) error {
 	defer s.mu.Unlock()
 	for _, w := range wants {
 		if told := s.told[w.Partition]; told != o.name {
-			return fmt.Errorf("%w: %s has merged partition %d, and does not answer any more", vault.ErrAgain, told, w.Partition)
+			return fmt.Errorf("%w: %s has merged partition %d, and does not answer any more", repository.ErrAgain, told, w.Partition)
 		}
 	}
 	return nil

@@ -9,8 +9,8 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/backup/vault"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -31,7 +31,7 @@ func (c *backupListCmd) Run(ctx context.Context, w *world) error {
 	}
 	out := make([]backupSummary, len(all))
 	for i, s := range all {
-		if vault.Misused(s.Err) {
+		if repository.Misused(s.Err) {
 			return s.Err
 		}
 		if s.Err != nil {

@@ -9,8 +9,8 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/backup/vault"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -51,8 +51,8 @@ func (s *savedCluster) Read(ctx context.Context, wants []backup.Want, fn func(ba
 	switch {
 	case failed != nil:
 		return failed
-	case len(left) > 0 && !errors.Is(err, vault.ErrAgain):
-		return fmt.Errorf("%w: %w", vault.ErrAgain, err)
+	case len(left) > 0 && !errors.Is(err, repository.ErrAgain):
+		return fmt.Errorf("%w: %w", repository.ErrAgain, err)
 	}
 	return err
 }

@@ -12,8 +12,8 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/backup/vault"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
@@ -53,7 +53,7 @@ func (s *savedCluster) tell(ctx context.Context, path string, what any) int {
 }
 
 // Restore implements [vault.Target].
-func (s *savedCluster) Restore(ctx context.Context, records []backup.Record) (vault.Restored, error) {
+func (s *savedCluster) Restore(ctx context.Context, records []backup.Record) (repository.Restored, error) {
 	batches := make([]backup.KeyBatch, len(records))
 	for i := range records {
 		batches[i].Records = records[i : i+1]
@@ -62,12 +62,12 @@ func (s *savedCluster) Restore(ctx context.Context, records []backup.Record) (va
 }
 
 // Undelete implements [vault.Target].
-func (s *savedCluster) Undelete(ctx context.Context, batches []backup.KeyBatch) (vault.Restored, error) {
+func (s *savedCluster) Undelete(ctx context.Context, batches []backup.KeyBatch) (repository.Restored, error) {
 	return s.restoreBatches(ctx, batches, undeletedAtOnce)
 }
 
 // restoreBatches sends each batch to a replica of its key, with at most perRequest batches in a request.
-func (s *savedCluster) restoreBatches(ctx context.Context, batches []backup.KeyBatch, perRequest int) (out vault.Restored, err error) {
+func (s *savedCluster) restoreBatches(ctx context.Context, batches []backup.KeyBatch, perRequest int) (out repository.Restored, err error) {
 	var mu sync.Mutex
 	of := func(b backup.KeyBatch) int { return s.partition(b.Records[0].Key) }
 	err = persist(ctx, s.roster, batches, of, perRequest, func(ctx context.Context, o operator, some []backup.KeyBatch) error {
@@ -83,7 +83,7 @@ func (s *savedCluster) restoreBatches(ctx context.Context, batches []backup.KeyB
 }
 
 // countRestored adds the response of a node to the totals.
-func countRestored(out *vault.Restored, got api.RestoredJSON) (err error) {
+func countRestored(out *repository.Restored, got api.RestoredJSON) (err error) {
 	out.Restored += got.Restored
 	out.There += got.There
 	out.Expired += got.Expired
@@ -98,7 +98,7 @@ func countRestored(out *vault.Restored, got api.RestoredJSON) (err error) {
 		if err != nil {
 			return err
 		}
-		out.Failed = append(out.Failed, vault.Failure{Key: key, Err: errors.New(k.Error)})
+		out.Failed = append(out.Failed, repository.Failure{Key: key, Err: errors.New(k.Error)})
 	}
 	return nil
 }

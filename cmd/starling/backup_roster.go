@@ -11,8 +11,8 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/backup/vault"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
@@ -187,7 +187,7 @@ func silentOwner(err error) bool {
 // passes reports whether an error may be gone by the next time, or at another node.
 func passes(err error) bool {
 	told, _ := errors.AsType[*kv.Error](err)
-	return silentOwner(err) || errors.Is(err, errOutdated) || errors.Is(err, errUnsettled) || errors.Is(err, vault.ErrAgain) ||
+	return silentOwner(err) || errors.Is(err, errOutdated) || errors.Is(err, errUnsettled) || errors.Is(err, repository.ErrAgain) ||
 		told != nil && slices.Contains([]kv.Code{kv.CodeNotReady, kv.CodeOverloaded, kv.CodeTimeout}, told.Code)
 }
 

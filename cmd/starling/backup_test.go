@@ -21,8 +21,8 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/backup/vault"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/api"
@@ -116,7 +116,7 @@ func TestReadsWhereItLooked(t *testing.T) {
 		t.Error(err)
 	}
 	s.away["n1"] = true
-	if err := read(); !errors.Is(err, vault.ErrAgain) || !strings.Contains(err.Error(), "n1 has merged") {
+	if err := read(); !errors.Is(err, repository.ErrAgain) || !strings.Contains(err.Error(), "n1 has merged") {
 		t.Errorf("read at n2, which has merged nothing: %v", err)
 	}
 	if looks, err := s.Look(t.Context(), 0, 0); err != nil || !slices.Equal(looks[0].Away, []string{"n1"}) {
@@ -270,7 +270,7 @@ func TestBrokenConnection(t *testing.T) {
 			t.Fatalf("away: %v, %s has told, %v", looks[0].Away, s.told[0], err)
 		}
 		err = s.Read(t.Context(), leaves(4), func(backup.Record) error { return nil })
-		if again := errors.Is(err, vault.ErrAgain); again != (try == 0) || !again && err != nil {
+		if again := errors.Is(err, repository.ErrAgain); again != (try == 0) || !again && err != nil {
 			t.Errorf("read %d: %v", try, err)
 		}
 	}

@@ -15,13 +15,13 @@ import (
 	"github.com/redis/go-redis/v9"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/backup"
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/resp"
-	"github.com/starling-kv/starling/reap"
-	"github.com/starling-kv/starling/secret"
 )
 
 // undeleteCluster is three real nodes in this process, with their clients and a backup repository.

@@ -1,7 +1,7 @@
 package main
 
 import (
-	"github.com/starling-kv/starling/secret"
+	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
 type caCmd struct {

@@ -16,8 +16,8 @@ import (
 
 	"github.com/alecthomas/kong"
 
-	"github.com/starling-kv/starling/internal/bearer"
-	"github.com/starling-kv/starling/secret"
+	"github.com/starling-kv/starling/internal/auth/bearer"
+	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
 const (

@@ -7,7 +7,7 @@ import (
 
 	"github.com/alecthomas/kong"
 
-	"github.com/starling-kv/starling/change"
+	"github.com/starling-kv/starling/internal/rebalance"
 )
 
 type clusterCmd struct {
@@ -60,7 +60,7 @@ Examples:
 
 // Run has nodes join.
 func (c *clusterJoinCmd) Run(ctx context.Context, w *world) error {
-	return c.give(ctx, w, change.Order{Kind: change.OrderJoin, Nodes: c.Nodes}, c.consent())
+	return c.give(ctx, w, rebalance.Order{Kind: rebalance.OrderJoin, Nodes: c.Nodes}, c.consent())
 }
 
 type clusterLeaveCmd struct {
@@ -79,7 +79,7 @@ it may join again.`
 
 // Run has nodes leave.
 func (c *clusterLeaveCmd) Run(ctx context.Context, w *world) error {
-	return c.give(ctx, w, change.Order{Kind: change.OrderLeave, Nodes: c.Nodes}, c.consent())
+	return c.give(ctx, w, rebalance.Order{Kind: rebalance.OrderLeave, Nodes: c.Nodes}, c.consent())
 }
 
 type clusterSetCmd struct {
@@ -93,7 +93,7 @@ type clusterSetCmd struct {
 
 // Run gives nodes another weight or zone.
 func (c *clusterSetCmd) Run(ctx context.Context, w *world) error {
-	return c.give(ctx, w, change.Order{Kind: change.OrderSet, Nodes: c.Nodes, Weight: c.Weight, Zone: c.Zone}, c.consent())
+	return c.give(ctx, w, rebalance.Order{Kind: rebalance.OrderSet, Nodes: c.Nodes, Weight: c.Weight, Zone: c.Zone}, c.consent())
 }
 
 type clusterRemoveCmd struct {
@@ -145,7 +145,7 @@ func (c *clusterRemoveCmd) Run(ctx context.Context, w *world) error {
 	if c.Yes.given {
 		agree = nil
 	}
-	return c.give(ctx, w, change.Order{Kind: change.OrderRemove, Nodes: c.Nodes}, agree)
+	return c.give(ctx, w, rebalance.Order{Kind: rebalance.OrderRemove, Nodes: c.Nodes}, agree)
 }
 
 type clusterReplaceCmd struct {
@@ -171,7 +171,7 @@ func (c *clusterReplaceCmd) Run(ctx context.Context, w *world) error {
 	if c.New != "" {
 		nodes = append(nodes, c.New)
 	}
-	return c.give(ctx, w, change.Order{Kind: change.OrderReplace, Nodes: nodes}, c.consent())
+	return c.give(ctx, w, rebalance.Order{Kind: rebalance.OrderReplace, Nodes: nodes}, c.consent())
 }
 
 type clusterCancelCmd struct {
@@ -188,7 +188,7 @@ ids.`
 
 // Run takes a change back.
 func (c *clusterCancelCmd) Run(ctx context.Context, w *world) error {
-	return c.give(ctx, w, change.Order{Kind: change.OrderCancel}, c.consent())
+	return c.give(ctx, w, rebalance.Order{Kind: rebalance.OrderCancel}, c.consent())
 }
 
 type clusterPauseCmd struct {
@@ -198,7 +198,7 @@ type clusterPauseCmd struct {
 
 // Run pauses a change.
 func (c *clusterPauseCmd) Run(ctx context.Context, w *world) error {
-	return c.give(ctx, w, change.Order{Kind: change.OrderPause}, c.consent())
+	return c.give(ctx, w, rebalance.Order{Kind: rebalance.OrderPause}, c.consent())
 }
 
 type clusterResumeCmd struct {
@@ -208,5 +208,5 @@ type clusterResumeCmd struct {
 
 // Run has a change go on.
 func (c *clusterResumeCmd) Run(ctx context.Context, w *world) error {
-	return c.give(ctx, w, change.Order{Kind: change.OrderResume}, c.consent())
+	return c.give(ctx, w, rebalance.Order{Kind: rebalance.OrderResume}, c.consent())
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/starling-kv/starling/change"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -38,14 +38,14 @@ func (c consentFlag) consent() consent {
 	if c.Yes {
 		return nil
 	}
-	return func(w *world, _ change.Plan) bool { return agreed(w, "Go on?") }
+	return func(w *world, _ rebalance.Plan) bool { return agreed(w, "Go on?") }
 }
 
 // consent asks a person whether to carry out a plan that was shown.
-type consent func(*world, change.Plan) bool
+type consent func(*world, rebalance.Plan) bool
 
 // typed has the names of lost nodes typed.
-func typed(w *world, p change.Plan) bool {
+func typed(w *world, p rebalance.Plan) bool {
 	names := strings.Join(p.Nodes, " ")
 	sayf(w.stderr, "Type %s to go on: ", names)
 	answer, _ := bufio.NewReader(w.stdin).ReadString('\n') // no answer is a no
@@ -57,7 +57,7 @@ const orderTimeout = 35 * time.Second
 
 // give has a node of the cluster carry out an order, once somebody has agreed to what
 // it does.
-func (c *orderFlags) give(ctx context.Context, w *world, o change.Order, agree consent) error {
+func (c *orderFlags) give(ctx context.Context, w *world, o rebalance.Order, agree consent) error {
 	if agree != nil && !c.DryRun && !w.terminal {
 		return usage("there is no terminal to ask on: add --yes, or --dry-run to see what it would do")
 	}
@@ -108,7 +108,7 @@ func shown(ctx context.Context, w *world, target string, agree consent) (basis s
 }
 
 // tell says what is carried out; a person may have seen the plan before.
-func (c *orderFlags) tell(w *world, plan change.Plan, seen bool) error {
+func (c *orderFlags) tell(w *world, plan rebalance.Plan, seen bool) error {
 	return c.print(w.stdout, plan, func(p *page) {
 		if !seen {
 			pageOfPlan(p, plan)
@@ -120,7 +120,7 @@ func (c *orderFlags) tell(w *world, plan change.Plan, seen bool) error {
 }
 
 // planAt returns how a node plans an order, or carries it out.
-func planAt(ctx context.Context, method, target string) (plan change.Plan, err error) {
+func planAt(ctx context.Context, method, target string) (plan rebalance.Plan, err error) {
 	err = plainly(askFor(ctx, orderTimeout, method, target, &plan))
 	return plan, err
 }
@@ -134,7 +134,7 @@ func plainly(err error) error {
 }
 
 // orderQuery is the order as a node reads it.
-func orderQuery(o change.Order) url.Values {
+func orderQuery(o rebalance.Order) url.Values {
 	q := url.Values{"order": {string(o.Kind)}}
 	if len(o.Nodes) > 0 {
 		q.Set("nodes", strings.Join(o.Nodes, ","))
@@ -152,7 +152,7 @@ func orderQuery(o change.Order) url.Values {
 }
 
 // pageOfPlan shows what comes of an order.
-func pageOfPlan(p *page, plan change.Plan) {
+func pageOfPlan(p *page, plan rebalance.Plan) {
 	p.linef("%s", plan.Title)
 	if len(plan.Shares) > 0 {
 		p.row("NODE", "ZONE", "WEIGHT", "REPLICAS", "DATA", "FREE")

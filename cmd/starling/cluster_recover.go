@@ -9,8 +9,8 @@ import (
 
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/starling-kv/starling/doctor"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/node/api"
 )
 

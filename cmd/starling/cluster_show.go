@@ -12,8 +12,8 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/starling-kv/starling/change"
-	"github.com/starling-kv/starling/doctor"
+	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/node/api"
 )
 
@@ -177,13 +177,13 @@ const stillTime = 60
 
 // waitReasons say what members have yet to do for whom a change waits.
 var waitReasons = []struct {
-	why  change.Reason
+	why  rebalance.Reason
 	told string
 }{
-	{change.Differs, " to hear of it"},
-	{change.Unsettled, " to finish starting"},
-	{change.Copying, " to catch up"},
-	{change.Owing, " to hand over what it keeps for others and has in quarantine: see starling quarantine"},
+	{rebalance.Differs, " to hear of it"},
+	{rebalance.Unsettled, " to finish starting"},
+	{rebalance.Copying, " to catch up"},
+	{rebalance.Owing, " to hand over what it keeps for others and has in quarantine: see starling quarantine"},
 }
 
 // linesOfWaits says for whom a change waits. Who is down is told by itself, with what
@@ -191,7 +191,7 @@ var waitReasons = []struct {
 func linesOfWaits(p *page, s clusterSummary) {
 	waits := make(map[string][]string)
 	for _, w := range s.Change.Waits {
-		if w.Why != change.Silent.String() {
+		if w.Why != rebalance.Silent.String() {
 			waits[w.Why] = append(waits[w.Why], w.Node)
 			continue
 		}

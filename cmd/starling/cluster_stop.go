@@ -8,8 +8,8 @@ import (
 	"slices"
 	"time"
 
-	"github.com/starling-kv/starling/doctor"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 )

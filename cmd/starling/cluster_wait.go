@@ -8,8 +8,8 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/change"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/node/api"
 )
 
@@ -22,10 +22,10 @@ const (
 
 // remaining returns where the nodes take clients that are there after a change, the one
 // that was asked first.
-func remaining(ctx context.Context, c api.Cluster, p change.Plan) []string {
+func remaining(ctx context.Context, c api.Cluster, p rebalance.Plan) []string {
 	var urls []string
 	for _, n := range c.Nodes {
-		leaves := p.Kind != change.OrderSet && p.Names(n.Name)
+		leaves := p.Kind != rebalance.OrderSet && p.Names(n.Name)
 		switch {
 		case !n.Member || n.ClientAddr == "" || leaves:
 		case n.Name == c.Node:

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"sync"
 
-	"github.com/starling-kv/starling/change"
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/rebalance"
 )
 
 type devAddCmd struct {
@@ -40,7 +40,7 @@ func (c *devAddCmd) Run(ctx context.Context, w *world, dev *devCmd) error {
 		return err
 	}
 	slices.SortFunc(names, compareNames)
-	if err := dev.change(ctx, w, before, change.Order{Kind: change.OrderJoin, Nodes: names}, nil); err != nil {
+	if err := dev.change(ctx, w, before, rebalance.Order{Kind: rebalance.OrderJoin, Nodes: names}, nil); err != nil {
 		return err
 	}
 	for _, name := range names {
@@ -73,7 +73,7 @@ func (c *devRemoveCmd) Run(ctx context.Context, w *world, dev *devCmd) error {
 		return usage("some of %s are no nodes of this cluster: see starling dev status", strings.Join(c.Names, ", "))
 	}
 	// While nodes are down that are members, others cannot leave.
-	for _, o := range []change.Order{{Kind: change.OrderRemove, Nodes: down}, {Kind: change.OrderLeave, Nodes: alive}} {
+	for _, o := range []rebalance.Order{{Kind: rebalance.OrderRemove, Nodes: down}, {Kind: rebalance.OrderLeave, Nodes: alive}} {
 		if len(o.Nodes) == 0 {
 			continue
 		}
@@ -97,7 +97,7 @@ func (dev *devCmd) tellEach(ctx context.Context, op devcluster.Op, names []strin
 
 // change gives an order to the cluster and returns once it is carried out. Accepted, if
 // there is one, is called when that begins.
-func (*devCmd) change(ctx context.Context, w *world, list []devcluster.Status, o change.Order, accepted func() error) error {
+func (*devCmd) change(ctx context.Context, w *world, list []devcluster.Status, o rebalance.Order, accepted func() error) error {
 	var r reach
 	for _, s := range list {
 		if s.State == "ready" && !o.Names(s.Name) {
@@ -117,7 +117,7 @@ func (*devCmd) change(ctx context.Context, w *world, list []devcluster.Status, o
 	if err != nil {
 		return err
 	}
-	if o.Kind != change.OrderJoin && cluster.Change == nil {
+	if o.Kind != rebalance.OrderJoin && cluster.Change == nil {
 		o.Nodes = slices.DeleteFunc(slices.Clone(o.Nodes), func(name string) bool {
 			n, _ := named(cluster.Nodes, name)
 			return !n.Member

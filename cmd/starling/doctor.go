@@ -9,10 +9,10 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest/observer"
 
-	"github.com/starling-kv/starling/doctor"
+	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/secret"
 )
 
 type doctorCmd struct {

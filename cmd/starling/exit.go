@@ -7,8 +7,8 @@ import (
 
 	"github.com/alecthomas/kong"
 
-	"github.com/starling-kv/starling/backup/vault"
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 )
@@ -54,7 +54,7 @@ func exitCode(err error) int {
 	if e, ok := errors.AsType[*exitError](err); ok {
 		return e.code
 	}
-	if _, ok := errors.AsType[*kong.ParseError](err); ok || vault.Misused(err) {
+	if _, ok := errors.AsType[*kong.ParseError](err); ok || repository.Misused(err) {
 		return exitUsage
 	}
 	if _, ok := errors.AsType[*node.ConfigError](err); ok {

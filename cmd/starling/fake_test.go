@@ -28,10 +28,10 @@ import (
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/client/clienttest"
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/quarantine"
 )
 
 // fakeCluster is a number of nodes, n1, n2 …, that share the keys of one real node, and make up

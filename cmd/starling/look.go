@@ -11,8 +11,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/secret"
 )
 
 const (

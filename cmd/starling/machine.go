@@ -9,7 +9,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/doctor"
+	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/internal/fdlimit"
 	"github.com/starling-kv/starling/internal/hugepage"
 	"github.com/starling-kv/starling/node"

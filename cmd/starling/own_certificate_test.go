@@ -13,7 +13,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/secret"
+	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
 // certified returns files with a certificate for localhost alone, its key, and the authority of

@@ -16,9 +16,9 @@ import (
 	"github.com/alecthomas/kong"
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/secret"
 )
 
 // defaultDir holds the data of a node that was told no directory, and

@@ -13,7 +13,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/starling-kv/starling/quarantine"
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 )
 
 // recordChoice names the records in quarantine that a command restores or discards. To mean

@@ -11,8 +11,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/quarantine"
 )
 
 // apartJSON is a record of /quarantine with siblings of 2 KiB.

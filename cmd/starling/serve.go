@@ -18,10 +18,10 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/resp"
-	"github.com/starling-kv/starling/reap"
 )
 
 type serveCmd struct {

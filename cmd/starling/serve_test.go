@@ -19,11 +19,11 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/resp"
-	"github.com/starling-kv/starling/reap"
-	"github.com/starling-kv/starling/secret"
 )
 
 var (

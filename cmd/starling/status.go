@@ -16,7 +16,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/doctor"
+	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 )

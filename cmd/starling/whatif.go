@@ -15,9 +15,9 @@ import (
 
 	"github.com/dustin/go-humanize"
 
+	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/whatif"
 )
 
 type whatifCmd struct {

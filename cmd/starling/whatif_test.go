@@ -6,8 +6,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/bench/lab"
+	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/node/api"
-	"github.com/starling-kv/starling/whatif"
 )
 
 func TestWhatIfTable(t *testing.T) {

@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/ring"

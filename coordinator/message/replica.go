@@ -4,8 +4,8 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )

@@ -4,8 +4,8 @@ import (
 	"fmt"
 	"slices"
 
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/hints"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )

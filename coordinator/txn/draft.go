@@ -12,8 +12,8 @@ import (
 	"math"
 	"slices"
 
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )

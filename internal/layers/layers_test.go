@@ -167,7 +167,7 @@ func TestComplaintNamesPlaceRuleAndReason(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	const want = "ring/a.go:3: upward import: ring (rank 3) imports coordinator (rank 11) (imports run downward only: " +
+	const want = "ring/a.go:3: upward import: ring (rank 30) imports coordinator (rank 110) (imports run downward only: " +
 		"declare the small interface that you need, and let node join the two)"
 	if len(complaints) != 1 || complaints[0].String() != want {
 		t.Errorf("got  %v\nwant [%s]", complaints, want)

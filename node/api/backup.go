@@ -14,7 +14,7 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/backup"
+	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
 	"github.com/starling-kv/starling/merkle"

@@ -7,8 +7,8 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/starling-kv/starling/access"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
 )

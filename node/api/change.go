@@ -10,7 +10,7 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/change"
+	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -18,11 +18,11 @@ import (
 type Orders interface {
 	// Plan says what an order would do. It changes nothing. An error may be a
 	// [*change.RefusedError].
-	Plan(ctx context.Context, o change.Order) (change.Plan, error)
+	Plan(ctx context.Context, o rebalance.Order) (rebalance.Plan, error)
 	// Obey carries an order out, unless its plan has another basis than the one that is
 	// given; empty: any. It returns once the members know of it: what follows goes on
 	// by itself.
-	Obey(ctx context.Context, o change.Order, basis string) (change.Plan, error)
+	Obey(ctx context.Context, o rebalance.Order, basis string) (rebalance.Plan, error)
 }
 
 // ErrReplanned is matched by the error of an order that is to be shown again before it
@@ -41,13 +41,13 @@ const changeTime = 30 * time.Second
 
 // changeParams are those of /change.
 type changeParams struct {
-	change.Order
+	rebalance.Order
 
 	basis string
 }
 
 var knownChangeParams = []param[changeParams]{
-	{"order", func(p *changeParams, v string) error { p.Kind = change.Kind(v); return nil }},
+	{"order", func(p *changeParams, v string) error { p.Kind = rebalance.Kind(v); return nil }},
 	{"nodes", func(p *changeParams, v string) error { p.Nodes = strings.Split(v, ","); return nil }},
 	{"weight", func(p *changeParams, v string) error {
 		weight, err := strconv.ParseUint(v, 10, 32)
@@ -65,17 +65,17 @@ var knownChangeParams = []param[changeParams]{
 
 // planChange answers with what an order would do.
 func (s *Server) planChange(x *exchange) error {
-	return s.order(x, func(ctx context.Context, p changeParams) (change.Plan, error) { return s.orders.Plan(ctx, p.Order) })
+	return s.order(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) { return s.orders.Plan(ctx, p.Order) })
 }
 
 // obey carries an order out, and answers with its plan.
 func (s *Server) obey(x *exchange) error {
-	return s.order(x, func(ctx context.Context, p changeParams) (change.Plan, error) {
+	return s.order(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
 		return s.orders.Obey(ctx, p.Order, p.basis)
 	})
 }
 
-func (s *Server) order(x *exchange, do func(context.Context, changeParams) (change.Plan, error)) error {
+func (s *Server) order(x *exchange, do func(context.Context, changeParams) (rebalance.Plan, error)) error {
 	p, err := parseQuery(x.query, knownChangeParams)
 	if err != nil {
 		return err
@@ -92,7 +92,7 @@ func (s *Server) order(x *exchange, do func(context.Context, changeParams) (chan
 
 // refusedOrder says in HTTP why an order was not carried out.
 func refusedOrder(err error) error {
-	refused, ok := errors.AsType[*change.RefusedError](err)
+	refused, ok := errors.AsType[*rebalance.RefusedError](err)
 	switch {
 	case ok && refused.Mistaken:
 		return badRequest(err.Error())

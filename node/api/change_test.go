@@ -6,22 +6,22 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/change"
+	"github.com/starling-kv/starling/internal/rebalance"
 )
 
 // orders notes what it is asked, and answers with refused.
 type orders struct {
-	asked   change.Order
+	asked   rebalance.Order
 	obeyed  string // the basis
 	refused error
 }
 
-func (o *orders) Plan(_ context.Context, asked change.Order) (change.Plan, error) {
+func (o *orders) Plan(_ context.Context, asked rebalance.Order) (rebalance.Plan, error) {
 	o.asked = asked
-	return change.Plan{Order: asked, Title: "layout 2"}, o.refused
+	return rebalance.Plan{Order: asked, Title: "layout 2"}, o.refused
 }
 
-func (o *orders) Obey(ctx context.Context, asked change.Order, basis string) (change.Plan, error) {
+func (o *orders) Obey(ctx context.Context, asked rebalance.Order, basis string) (rebalance.Plan, error) {
 	o.obeyed = basis
 	return o.Plan(ctx, asked)
 }
@@ -30,7 +30,7 @@ func TestOrders(t *testing.T) {
 	asked := new(orders)
 	n := start(t, new(scripted), func(o *Options) { o.Orders = asked })
 	weight, zone := uint32(2), ""
-	want := change.Order{Kind: change.OrderSet, Nodes: []string{"n1", "n2"}, Weight: &weight, Zone: &zone, Minority: true}
+	want := rebalance.Order{Kind: rebalance.OrderSet, Nodes: []string{"n1", "n2"}, Weight: &weight, Zone: &zone, Minority: true}
 	const target = "/change?order=set&nodes=n1,n2&weight=2&zone=&minority=true&basis=c0ffee"
 	if a := n.adminGet(target); a.status != 200 || !strings.Contains(a.body, `"title":"layout 2"`) || asked.obeyed != "" {
 		t.Errorf("%+v", a)
@@ -46,8 +46,8 @@ func TestOrders(t *testing.T) {
 		status  int
 		code    string
 	}{
-		{&change.RefusedError{Reasons: []string{"no"}}, 409, "refused"},
-		{&change.RefusedError{Reasons: []string{"no"}, Mistaken: true}, 400, "bad_request"},
+		{&rebalance.RefusedError{Reasons: []string{"no"}}, 409, "refused"},
+		{&rebalance.RefusedError{Reasons: []string{"no"}, Mistaken: true}, 400, "bad_request"},
 		{ErrReplanned, 409, "replanned"},
 	} {
 		asked.refused = c.refused

@@ -13,8 +13,8 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/access"
-	"github.com/starling-kv/starling/internal/lobby"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/netio/preauth"
 )
 
 // Sizes of the buffers of a connection, in bytes. Most heads are far smaller
@@ -35,7 +35,7 @@ type conn struct {
 	visitor access.Visitor
 	date    []byte // of the last answer, as HTTP writes it
 	second  int64  // of date, in Unix time
-	guest   *lobby.Guest
+	guest   *preauth.Guest
 	belongs bool // it has left the lobby
 	refused bool // the last response was a 503
 	in      *bufio.Reader

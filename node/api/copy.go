@@ -10,8 +10,8 @@ import (
 	"github.com/valyala/fasthttp"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/access"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"

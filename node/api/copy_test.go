@@ -8,8 +8,8 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/starling-kv/starling/access"
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -21,12 +21,12 @@ import (
 	"go.uber.org/goleak"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/backup"
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/audit"
+	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/quarantine"
 	"github.com/starling-kv/starling/vclock"
 )
 

@@ -9,7 +9,7 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/whatif"
+	"github.com/starling-kv/starling/internal/whatif"
 )
 
 // Overview is what this node has seen of late, and a way to ask all other nodes the same.

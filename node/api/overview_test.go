@@ -13,8 +13,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/access"
-	"github.com/starling-kv/starling/whatif"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/whatif"
 )
 
 // overview is an Overview with fixed answers.

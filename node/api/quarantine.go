@@ -8,9 +8,9 @@ import (
 
 	"github.com/valyala/fasthttp"
 
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
-	"github.com/starling-kv/starling/quarantine"
 )
 
 // The records of a page of /quarantine.

@@ -8,8 +8,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/quarantine"
 )
 
 func quarantined(t *testing.T) []quarantine.Entry {

@@ -8,8 +8,8 @@ import (
 
 	"github.com/valyala/fasthttp"
 
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/quarantine"
 )
 
 // Repairs shows what keeps this node's replicas like those of others, has them

@@ -7,8 +7,8 @@ import (
 
 	"github.com/valyala/fasthttp"
 
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/quarantine"
 )
 
 // decideTimeout bounds what restores one record, values and all.

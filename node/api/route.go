@@ -11,7 +11,7 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/access"
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/console"
 )

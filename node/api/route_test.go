@@ -8,7 +8,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/access"
+	"github.com/starling-kv/starling/internal/auth/access"
 )
 
 // methods are those that HTTP knows, and one that it does not.

@@ -11,11 +11,11 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/sync/singleflight"
 
-	"github.com/starling-kv/starling/access"
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/audit"
-	"github.com/starling-kv/starling/internal/inbound"
-	"github.com/starling-kv/starling/internal/tlsport"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/netio/listener"
+	"github.com/starling-kv/starling/internal/netio/tlsport"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -56,8 +56,8 @@ type Server struct {
 	stopChecks singleflight.Group // see checkStop
 
 	base  context.Context // the parent of all requests
-	conns *inbound.Conns[*conn]
-	ports [adminPort + 1]inbound.Port
+	conns *listener.Conns[*conn]
+	ports [adminPort + 1]listener.Port
 }
 
 // New returns a server without listeners. Close it to end what it serves.
@@ -83,11 +83,11 @@ func New(o Options) (*Server, error) {
 		tls:      o.TLS,
 		requests: newLimiter(limits.Requests, o.Late),
 		held:     budget{limit: int64(limits.HeldBytes)},
-		conns:    inbound.New[*conn](o.Log),
+		conns:    listener.New[*conn](o.Log),
 	}
 	s.base = s.conns.Base
 	for _, p := range []port{dataPort, adminPort} {
-		s.ports[p] = inbound.Port{Most: limits.Connections, Strangers: o.TLS.Lobby(limits.Connections)}
+		s.ports[p] = listener.Port{Most: limits.Connections, Strangers: o.TLS.Lobby(limits.Connections)}
 	}
 	return s, m.showLimit(o.Registry, s.requests)
 }

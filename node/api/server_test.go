@@ -18,7 +18,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/audit"
+	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/kv"
 )
 

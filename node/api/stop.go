@@ -5,7 +5,7 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/access"
+	"github.com/starling-kv/starling/internal/auth/access"
 )
 
 // StopVerdict says whether a node may be stopped now, and if not, why.

@@ -16,8 +16,8 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/internal/tlsport"
-	"github.com/starling-kv/starling/secret"
+	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/netio/tlsport"
 )
 
 // clusterSecret is that of the node whose certificate withTLS has a server show.

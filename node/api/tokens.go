@@ -5,7 +5,7 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/access"
+	"github.com/starling-kv/starling/internal/auth/access"
 )
 
 // tokenLife is how long a token lives that is given no other life.

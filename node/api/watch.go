@@ -11,12 +11,12 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/access"
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
 	"github.com/starling-kv/starling/vclock"
-	"github.com/starling-kv/starling/watch"
 )
 
 // Watch tells which keys change.

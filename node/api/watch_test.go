@@ -9,9 +9,9 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
-	"github.com/starling-kv/starling/watch"
 )
 
 // watches are events that every watch is told, each with a cursor of its own.

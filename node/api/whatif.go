@@ -10,8 +10,8 @@ import (
 
 	"github.com/valyala/fasthttp"
 
+	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/whatif"
 )
 
 // WhatIf is the estimate of what requests would have got with another n, r or w.

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/access"
-	"github.com/starling-kv/starling/whatif"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/whatif"
 )
 
 // sampled returns an overview with one timed write for each of the buckets.

@@ -15,8 +15,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/node/certificate"
-	"github.com/starling-kv/starling/secret"
 )
 
 func secretOf(b byte) []byte { return bytes.Repeat([]byte{b}, secret.Least) }

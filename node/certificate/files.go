@@ -8,7 +8,7 @@ import (
 	"os"
 	"time"
 
-	"github.com/starling-kv/starling/internal/reread"
+	"github.com/starling-kv/starling/internal/filewatch"
 )
 
 const (
@@ -26,7 +26,7 @@ type Files struct {
 	certificate, key string
 	now              func() time.Time
 
-	content *reread.Files[content]
+	content *filewatch.Files[content]
 }
 
 // content is what the files held when they were read last.
@@ -45,7 +45,7 @@ type version struct {
 // ReadFiles reads a certificate with what signed it, and its key, both as PEM.
 func ReadFiles(ctx context.Context, certificate, key string, now func() time.Time) (*Files, error) {
 	f := &Files{certificate: certificate, key: key, now: now}
-	f.content = reread.New(content{}, f.refresh)
+	f.content = filewatch.New(content{}, f.refresh)
 	late := fmt.Errorf("%s or %s was not read within %v: is the mount there on which it lies?", certificate, key, firstRead)
 	ctx, cancel := context.WithTimeoutCause(ctx, firstRead, late)
 	defer cancel()

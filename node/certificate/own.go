@@ -14,7 +14,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/secret"
+	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
 const (

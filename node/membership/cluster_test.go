@@ -15,11 +15,11 @@ import (
 	"go.uber.org/zap/zapcore"
 	"go.uber.org/zap/zaptest/observer"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/membership/membershiptest"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/secret"
 )
 
 func TestMain(m *testing.M) {

@@ -10,9 +10,9 @@ import (
 	"github.com/hashicorp/memberlist"
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/secret"
 )
 
 // Config says who a node is and how it gossips. Fields without a stated

@@ -9,7 +9,7 @@ import (
 	"github.com/hashicorp/memberlist"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -66,7 +66,7 @@ func (d delegate) NotifyAlive(n *memberlist.Node) error {
 	// itself can tell it better.
 	if before, ok := roster.named(n.Name); ok && before.State == Alive && before.Start < m.start {
 		d.doubts.heard(n.Name, announcement{m.start, n.Address()})
-		signal.Set(d.contactsChanged)
+		notify.Set(d.contactsChanged)
 	}
 	return nil
 }
@@ -118,8 +118,8 @@ func (d delegate) take(n *memberlist.Node) {
 		d.packets.note(n.Name)
 	}
 	d.table.put(p)
-	signal.Set(d.contactsChanged)
-	signal.Set(d.peersChanged)
+	notify.Set(d.contactsChanged)
+	notify.Set(d.peersChanged)
 }
 
 // NotifyLeave takes notice that a node has left or does not answer.
@@ -131,7 +131,7 @@ func (d delegate) NotifyLeave(n *memberlist.Node) {
 	if p, ok := d.table.roster().named(n.Name); ok {
 		d.log.Info("node is gone", zap.String("node", p.Name), zap.Stringer("id", p.ID), zap.Stringer("state", p.State))
 	}
-	signal.Set(d.contactsChanged)
+	notify.Set(d.contactsChanged)
 }
 
 // encodedView is a view's encoding, kept because it is handed out often.
@@ -197,7 +197,7 @@ func (d delegate) MergeRemoteState(b []byte, _ bool) {
 	}
 	if _, known := roster.named(s.sender.name); known {
 		d.doubts.listed(s.sender.name, s.lists(d.self()))
-		signal.Set(d.contactsChanged)
+		notify.Set(d.contactsChanged)
 	}
 	if view.Newest() == nil {
 		return
@@ -250,7 +250,7 @@ func (i *inbox) put(v ring.View) {
 	if merged, err := i.view.Merge(v); err == nil {
 		i.view = merged
 	}
-	signal.Set(i.changed)
+	notify.Set(i.changed)
 }
 
 func (i *inbox) take() ring.View {

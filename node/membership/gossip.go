@@ -14,7 +14,7 @@ import (
 	"github.com/hashicorp/memberlist"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
@@ -239,8 +239,8 @@ func (g *Gossip) viewChanged() {
 		g.fail(err)
 	}
 	g.refreshSelf()
-	signal.Set(g.metadataChanged)
-	signal.Set(g.contactsChanged)
+	notify.Set(g.metadataChanged)
+	notify.Set(g.contactsChanged)
 }
 
 // self returns this start of this node.

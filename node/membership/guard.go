@@ -8,7 +8,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
-	"github.com/starling-kv/starling/internal/lobby"
+	"github.com/starling-kv/starling/internal/netio/preauth"
 )
 
 // maxStreams bounds the streams that others have open to this node. Beyond them those of
@@ -22,8 +22,8 @@ const maxStreams = 64
 type guard struct {
 	memberlist.NodeAwareTransport
 	incoming chan net.Conn
-	known    lobby.Known // where this node finds others
-	lobby    *lobby.Lobby
+	known    preauth.Known // where this node finds others
+	lobby    *preauth.Lobby
 
 	done    chan struct{}
 	relayed sync.WaitGroup
@@ -40,7 +40,7 @@ func newGuard(inner memberlist.NodeAwareTransport) *guard {
 		done:               make(chan struct{}),
 		open:               make(map[*guardedConn]bool),
 	}
-	g.lobby = lobby.New(maxStreams, &g.known)
+	g.lobby = preauth.New(maxStreams, &g.known)
 	g.relayed.Go(g.relay)
 	return g
 }
@@ -129,7 +129,7 @@ func (g *guard) Shutdown() error {
 type guardedConn struct {
 	net.Conn
 	guard *guard
-	guest *lobby.Guest // nil: this node has opened it
+	guest *preauth.Guest // nil: this node has opened it
 }
 
 func (c *guardedConn) Close() error {

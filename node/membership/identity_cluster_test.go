@@ -7,11 +7,11 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/membership/membershiptest"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/secret"
 )
 
 // impostor makes a node with an empty directory and another one's name.

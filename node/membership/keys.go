@@ -7,7 +7,7 @@ import (
 
 	"github.com/hashicorp/memberlist"
 
-	"github.com/starling-kv/starling/secret"
+	"github.com/starling-kv/starling/internal/auth/secret"
 )
 
 // gossipKeys derives the keys of gossip from secrets, which serve other purposes too.

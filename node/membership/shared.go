@@ -5,12 +5,12 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/starling-kv/starling/internal/spread"
+	"github.com/starling-kv/starling/internal/tablesync"
 )
 
 // Shared holds what one node knows of a table that merges, such as the properties of
 // buckets. It is safe for concurrent use.
-type Shared[T spread.Table[T]] struct {
+type Shared[T tablesync.Table[T]] struct {
 	what    string // it is, for errors
 	journal Journal
 	tidied  func(T) T // without what is over
@@ -22,7 +22,7 @@ type Shared[T spread.Table[T]] struct {
 
 // OpenShared loads what journal keeps, which is for this table alone. tidied returns a
 // table without what is over: each node leaves that out by itself.
-func OpenShared[T spread.Table[T]](
+func OpenShared[T tablesync.Table[T]](
 	what string, journal Journal, decode func([]byte) (T, error), tidied func(T) T,
 ) (*Shared[T], error) {
 	stored, err := journal.Load()

@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/membership/membershiptest"
 )

@@ -7,10 +7,10 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/membership/membershiptest"
-	"github.com/starling-kv/starling/secret"
 )
 
 func loopback(name string, id kv.NodeID, seeds ...string) membership.Config {

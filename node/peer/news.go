@@ -3,9 +3,9 @@ package peer
 import (
 	"context"
 
+	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
-	"github.com/starling-kv/starling/watch"
 )
 
 // News knows what has changed on this node.

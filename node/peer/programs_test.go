@@ -6,7 +6,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/script"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 func TestProgramsAreSent(t *testing.T) {
@@ -37,7 +37,7 @@ func TestProgramsAreSent(t *testing.T) {
 
 func TestScriptsAreExchanged(t *testing.T) {
 	meet(t, func(p *pair) {
-		p.server.Scripts = script.NewCache()
+		p.server.Scripts = lua.NewCache()
 		ask := func(verb ScriptVerb, text string) string {
 			source, err := p.client.Script(p.ctx, 2, ScriptRequest{verb, text})
 			if err != nil {
@@ -47,11 +47,11 @@ func TestScriptsAreExchanged(t *testing.T) {
 		}
 		const source = "return 1"
 		ask(ScriptLoad, source)
-		if got := ask(ScriptFind, script.SHA(source)); got != source {
+		if got := ask(ScriptFind, lua.SHA(source)); got != source {
 			t.Errorf("found %q", got)
 		}
 		ask(ScriptFlush, "")
-		if got := ask(ScriptFind, script.SHA(source)); got != "" {
+		if got := ask(ScriptFind, lua.SHA(source)); got != "" {
 			t.Errorf("found %q after a flush", got)
 		}
 		if _, err := p.client.Script(p.ctx, 2, ScriptRequest{ScriptLoad, "return ("}); err == nil {

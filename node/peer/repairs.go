@@ -8,16 +8,16 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/access"
 	"github.com/starling-kv/starling/antientropy"
-	"github.com/starling-kv/starling/bucket"
-	"github.com/starling-kv/starling/change"
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/spread"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/internal/recovery"
+	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
-	"github.com/starling-kv/starling/reap"
-	"github.com/starling-kv/starling/standing"
 )
 
 // Bounds of what is served of the repairs at once.
@@ -53,7 +53,7 @@ type Nudges interface {
 
 // Announcements remembers what other nodes announce of their starts.
 type Announcements interface {
-	Announced(a standing.Announcement) (standing.Known, error)
+	Announced(a recovery.Announcement) (recovery.Known, error)
 }
 
 // Exchanges compares what this node holds with what another does.
@@ -75,12 +75,12 @@ type ReapRounds interface {
 type Layouts interface {
 	// Told learns what another node says, durably, and answers with the node's own
 	// status and what the other lacks.
-	Told(ctx context.Context, from kv.NodeID, w change.Word) (change.Reply, error)
+	Told(ctx context.Context, from kv.NodeID, w rebalance.Word) (rebalance.Reply, error)
 }
 
 // Told hears what other nodes know of a table that merges: it learns that, durably, and
 // answers with what the other lacks.
-type Told[T spread.Table[T]] func(spread.Word[T]) (spread.Word[T], error)
+type Told[T tablesync.Table[T]] func(tablesync.Word[T]) (tablesync.Word[T], error)
 
 // ErrOutdated is matched by the error of a call that the other node's release does not
 // know.
@@ -88,23 +88,23 @@ var ErrOutdated = message.ErrOutdated
 
 // The words about tables that merge.
 var (
-	decodeBuckets = spread.Decoder(bucket.Decode)
-	decodeAccess  = spread.Decoder(access.Decode)
+	decodeBuckets = tablesync.Decoder(bucket.Decode)
+	decodeAccess  = tablesync.Decoder(access.Decode)
 )
 
 // TellBuckets tells a node of the properties of buckets.
-func (c *Client) TellBuckets(ctx context.Context, to kv.NodeID, w spread.Word[bucket.Table]) (spread.Word[bucket.Table], error) {
+func (c *Client) TellBuckets(ctx context.Context, to kv.NodeID, w tablesync.Word[bucket.Table]) (tablesync.Word[bucket.Table], error) {
 	return ask(ctx, c, to, methodBuckets, w, decodeBuckets)
 }
 
 // TellAccess tells a node who has access.
-func (c *Client) TellAccess(ctx context.Context, to kv.NodeID, w spread.Word[access.Table]) (spread.Word[access.Table], error) {
+func (c *Client) TellAccess(ctx context.Context, to kv.NodeID, w tablesync.Word[access.Table]) (tablesync.Word[access.Table], error) {
 	return ask(ctx, c, to, methodAccess, w, decodeAccess)
 }
 
 // Tell tells a node of layouts and their changes, and asks how far it is.
-func (c *Client) Tell(ctx context.Context, to kv.NodeID, w change.Word) (change.Reply, error) {
-	return ask(ctx, c, to, methodLayouts, w, change.DecodeReply)
+func (c *Client) Tell(ctx context.Context, to kv.NodeID, w rebalance.Word) (rebalance.Reply, error) {
+	return ask(ctx, c, to, methodLayouts, w, rebalance.DecodeReply)
 }
 
 // methodsOf are the questions whether a node can store what a schema stands for.
@@ -124,8 +124,8 @@ func (c *Client) Takes(ctx context.Context, to kv.NodeID, schema kv.Schema) (abl
 }
 
 // Announce tells a member of a start of this node.
-func (c *Client) Announce(ctx context.Context, to kv.NodeID, a standing.Announcement) (standing.Known, error) {
-	return ask(ctx, c, to, methodAnnounce, a, standing.DecodeKnown)
+func (c *Client) Announce(ctx context.Context, to kv.NodeID, a recovery.Announcement) (recovery.Known, error) {
+	return ask(ctx, c, to, methodAnnounce, a, recovery.DecodeKnown)
 }
 
 // Numbers asks a node for its reap numbers, by rising partition; those that are
@@ -253,7 +253,7 @@ func (s *Server) repairs() map[transport.Method]handler {
 		}
 	}
 	if l := s.Layouts; l != nil {
-		m[methodLayouts] = serving(s, s.looks, change.DecodeWord, l.Told)
+		m[methodLayouts] = serving(s, s.looks, rebalance.DecodeWord, l.Told)
 	}
 	if s.Buckets != nil {
 		m[methodBuckets] = serving(s, s.looks, decodeBuckets, alone(s.Buckets))
@@ -374,18 +374,18 @@ var errOtherName = errors.New("a node announces another: two processes use one d
 
 // takeAnnouncement adds to an announcement what the connection says of its sender.
 func (s *Server) takeAnnouncement(ctx context.Context, req *transport.Request) {
-	decode := func(b []byte) (standing.Announcement, error) {
-		a, err := standing.DecodeAnnouncement(b)
-		a.Tenure = standing.Tenure(req.From.Tenure)
+	decode := func(b []byte) (recovery.Announcement, error) {
+		a, err := recovery.DecodeAnnouncement(b)
+		a.Tenure = recovery.Tenure(req.From.Tenure)
 		return a, err
 	}
 	serving(s, nil, decode, s.announce)(ctx, req)
 }
 
 // announce takes a node's word only for itself.
-func (s *Server) announce(_ context.Context, from kv.NodeID, m standing.Announcement) (standing.Known, error) {
+func (s *Server) announce(_ context.Context, from kv.NodeID, m recovery.Announcement) (recovery.Known, error) {
 	if m.From != from {
-		return standing.Known{}, notApplied(errOtherName)
+		return recovery.Known{}, notApplied(errOtherName)
 	}
 	return s.Announcements.Announced(m)
 }

@@ -8,19 +8,19 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/antientropy"
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/spread"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/recovery"
+	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
-	"github.com/starling-kv/starling/reap"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/standing"
 )
 
-func (s *stub) Announced(a standing.Announcement) (standing.Known, error) {
+func (s *stub) Announced(a recovery.Announcement) (recovery.Known, error) {
 	s.note("announced " + a.From.String())
-	return standing.Known{Stored: true}, s.err
+	return recovery.Known{Stored: true}, s.err
 }
 
 func (s *stub) Compare(from kv.NodeID, _ antientropy.CompareRequest) (antientropy.CompareReply, error) {
@@ -56,16 +56,16 @@ func (s *stub) Apply(_ context.Context, req reap.Request) (reap.Reply, error) {
 	return reap.Reply{Number: 7, Done: []bool{true}}, s.err
 }
 
-func (s *stub) toldBuckets(w spread.Word[bucket.Table]) (spread.Word[bucket.Table], error) {
-	return spread.Answer(s.table, w), s.err
+func (s *stub) toldBuckets(w tablesync.Word[bucket.Table]) (tablesync.Word[bucket.Table], error) {
+	return tablesync.Answer(s.table, w), s.err
 }
 
 // repair makes one call of every other repair and returns their errors.
 func (c *trio) repair() map[string]error {
 	client, to := c.clients[0], node(1)
-	history := standing.History{Sure: standing.Position{Start: standing.Start{Number: 1, Nonce: 2}}}
+	history := recovery.History{Sure: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
 	round := reap.Request{Number: 1, Items: []reap.Item{{Key: key}}}
-	known, announce := client.Announce(c.ctx, to, standing.Announcement{From: node(0), History: history})
+	known, announce := client.Announce(c.ctx, to, recovery.Announcement{From: node(0), History: history})
 	roots, compare := client.Compare(c.ctx, to, antientropy.CompareRequest{})
 	leaves, children := client.Children(c.ctx, to, antientropy.ChildrenRequest{})
 	listed, keys := client.Keys(c.ctx, to, antientropy.KeysRequest{})
@@ -119,7 +119,7 @@ func TestBuckets(t *testing.T) {
 	}
 	gather(t, func(c *trio) {
 		c.stubs[1].table = known
-		if got, err := c.clients[0].TellBuckets(c.ctx, node(1), spread.Word[bucket.Table]{}); err != nil || got.Table.Digest() != known.Digest() {
+		if got, err := c.clients[0].TellBuckets(c.ctx, node(1), tablesync.Word[bucket.Table]{}); err != nil || got.Table.Digest() != known.Digest() {
 			t.Errorf("%+v, %v", got, err)
 		}
 	})
@@ -128,8 +128,8 @@ func TestBuckets(t *testing.T) {
 // A node speaks for itself only.
 func TestAnnouncementOfAnother(t *testing.T) {
 	gather(t, func(c *trio) {
-		history := standing.History{Sure: standing.Position{Start: standing.Start{Number: 1, Nonce: 2}}}
-		_, err := c.clients[0].Announce(c.ctx, node(1), standing.Announcement{From: node(2), History: history})
+		history := recovery.History{Sure: recovery.Position{Start: recovery.Start{Number: 1, Nonce: 2}}}
+		_, err := c.clients[0].Announce(c.ctx, node(1), recovery.Announcement{From: node(2), History: history})
 		if err == nil || len(c.stubs[1].notes()) > 0 {
 			t.Errorf("believed it: %v", err)
 		}

@@ -6,8 +6,8 @@ import (
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/lua"
 	"github.com/starling-kv/starling/node/transport"
-	"github.com/starling-kv/starling/script"
 )
 
 // ScriptVerb is what a node is asked about scripts. It travels: values are never reused.
@@ -34,7 +34,7 @@ func (r ScriptRequest) Append(dst []byte) []byte {
 
 func decodeScriptRequest(b []byte) (ScriptRequest, error) {
 	rd := wire.NewReader(b)
-	r := ScriptRequest{Verb: ScriptVerb(rd.Byte()), Text: rd.String(script.MaxSource)}
+	r := ScriptRequest{Verb: ScriptVerb(rd.Byte()), Text: rd.String(lua.MaxSource)}
 	return r, closeMessage(rd, "request about scripts")
 }
 
@@ -58,7 +58,7 @@ func (s *Server) script(req *transport.Request) {
 			answer = []byte(known.Source)
 		}
 	case ScriptKnown:
-		for sha := range slices.Chunk([]byte(m.Text), script.SHALength) {
+		for sha := range slices.Chunk([]byte(m.Text), lua.SHALength) {
 			is := byte('0')
 			if s.Scripts.Find(string(sha)) != nil {
 				is = '1'

@@ -7,15 +7,15 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/access"
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/internal/crew"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/internal/workerpool"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/lua"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/script"
 )
 
 // maxAside bounds the requests that are served beside the read loops, and maxPrograms the
@@ -53,7 +53,7 @@ type Server struct {
 	pulls     chan struct{}
 	looks     chan struct{}
 	lists     chan struct{}
-	crew      *crew.Crew
+	crew      *workerpool.Crew
 }
 
 // Handlers are what a node does for others. What repairs ask of a nil one is
@@ -74,7 +74,7 @@ type Handlers struct {
 	Buckets       Told[bucket.Table]
 	Access        Told[access.Table]
 	// Scripts are those of Redis clients that this node knows.
-	Scripts *script.Cache
+	Scripts *lua.Cache
 	// Hub delivers messages to the clients of this node. Nil: it has none.
 	Hub Hub
 	// Waits has clients that wait. Nil: nobody does.
@@ -95,7 +95,7 @@ func NewServer(h Handlers) *Server {
 		Handlers: h, aside: make(chan struct{}, maxAside), running: make(chan struct{}, maxPrograms),
 		listening: make(chan struct{}, maxNewsAside),
 		pulls:     make(chan struct{}, pullsAtOnce), looks: make(chan struct{}, looksAtOnce),
-		lists: make(chan struct{}, listsAtOnce), crew: crew.New(),
+		lists: make(chan struct{}, listsAtOnce), crew: workerpool.New(),
 	}
 	s.mending = s.repairs()
 	return s

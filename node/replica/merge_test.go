@@ -12,10 +12,10 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/memory"
-	"github.com/starling-kv/starling/reap"
 	"github.com/starling-kv/starling/vclock"
 )
 

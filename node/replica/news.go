@@ -6,10 +6,10 @@ import (
 	"runtime"
 	"time"
 
+	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
-	"github.com/starling-kv/starling/watch"
 )
 
 const (

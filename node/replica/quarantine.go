@@ -5,9 +5,9 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
-	"github.com/starling-kv/starling/quarantine"
 )
 
 // Quarantined is a replica's disk as quarantine works with it. It implements

@@ -6,9 +6,9 @@ import (
 	"errors"
 	"fmt"
 
+	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
-	"github.com/starling-kv/starling/reap"
 )
 
 var _ reap.Store = (*Replica)(nil)

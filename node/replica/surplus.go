@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"github.com/starling-kv/starling/handover"
+	"github.com/starling-kv/starling/internal/rebalance/cleanup"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 )
@@ -15,7 +15,7 @@ var errViewChanged = errors.New("the layouts have changed since")
 // GiveUp removes those of the records that still have the digests given, and returns
 // how many those were. It removes nothing from the moment on at which the node goes by
 // another view ahead than the one with that digest: it may own the records again.
-func (r *Replica) GiveUp(ctx context.Context, view uint64, records []handover.Record) (removed int, err error) {
+func (r *Replica) GiveUp(ctx context.Context, view uint64, records []cleanup.Record) (removed int, err error) {
 	results := make(chan giveUpResult, len(records))
 	sent := 0
 	for _, rec := range records {
@@ -43,7 +43,7 @@ type giveUpResult struct {
 	err     error
 }
 
-func (r *Replica) giveUp(view uint64, rec handover.Record, results chan<- giveUpResult) error {
+func (r *Replica) giveUp(view uint64, rec cleanup.Record, results chan<- giveUpResult) error {
 	var removed bool // of the committing goroutine
 	return r.store.Submit(storage.Update{
 		Slot: kv.Slot{Partition: rec.Partition, Key: rec.Key}, Frees: true,

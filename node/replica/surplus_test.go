@@ -5,7 +5,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/coordinator/message"
-	"github.com/starling-kv/starling/handover"
+	"github.com/starling-kv/starling/internal/rebalance/cleanup"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
 )
@@ -13,13 +13,13 @@ import (
 // What is given up goes, out of the trees too, unless it has changed.
 func TestGiveUp(t *testing.T) {
 	r := newRig(t, storage.Options{})
-	records := make([]handover.Record, 3)
+	records := make([]cleanup.Record, 3)
 	for i, k := range r.fill(3, 10) {
 		old, err := r.store.Get(r.slot(k))
 		if err != nil {
 			t.Fatal(err)
 		}
-		records[i] = handover.Record{Partition: r.partition(), Key: k, NMax: 3, Digest: kv.Digest(k, kv.AppendRecord(nil, old))}
+		records[i] = cleanup.Record{Partition: r.partition(), Key: k, NMax: 3, Digest: kv.Digest(k, kv.AppendRecord(nil, old))}
 	}
 	newer, _ := written(kv.Record{}, 9, "newer", 3)
 	if err := r.put(message.StoreRequest{Key: records[1].Key}, newer); err != nil {

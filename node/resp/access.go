@@ -7,8 +7,8 @@ import (
 	"net"
 	"time"
 
-	"github.com/starling-kv/starling/access"
-	"github.com/starling-kv/starling/internal/tlsport"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/netio/tlsport"
 )
 
 // This file says who may come, and what they may do: the tokens of the cluster decide, as

@@ -19,10 +19,10 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/access"
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/audit"
-	"github.com/starling-kv/starling/internal/tlsport"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/netio/tlsport"
 )
 
 // distant is a connection from another machine.

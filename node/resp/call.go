@@ -11,7 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/script"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // KV carries the operations out that commands are made of. That of a connection is the
@@ -48,7 +48,7 @@ type call struct {
 	strand  *strand    // on which it runs; nil: on a goroutine
 	runner  *execution // nil, unless this is an owner of the key, and kv a draft of it
 
-	scripts []*script.Script // see [call.noteScripts]
+	scripts []*lua.Script // see [call.noteScripts]
 }
 
 // key returns the key that the i-th word names.

@@ -6,9 +6,9 @@ import (
 	"errors"
 	"slices"
 
-	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 // Lists and streams are chains: their records are items of the key. The commands run at its home,
@@ -19,7 +19,7 @@ const headName = "head"
 
 // row is the chain under a key.
 type row struct {
-	*chain.Chain
+	*chunklist.Chain
 
 	call  *call
 	key   kv.Key
@@ -50,7 +50,7 @@ func (c *call) row(key kv.Key, kind kv.ItemKind) (*row, error) {
 		}
 	}
 	r := &row{call: c, key: key, kind: kind, there: head.There}
-	r.Chain, err = chain.Open(head.Data, r.read)
+	r.Chain, err = chunklist.Open(head.Data, r.read)
 	return r, err
 }
 
@@ -140,7 +140,7 @@ func (r *row) clear() (err error) {
 			return err
 		}
 	}
-	long := swept == chain.MostGone || swept+r.Chunks() > chain.MostGone
+	long := swept == chunklist.MostGone || swept+r.Chunks() > chunklist.MostGone
 	if long && !runner.steps {
 		_, err = r.call.data().Clear(r.call.ctx, coordinator.Edit{Options: r.call.options(), Key: r.key}, r.kind)
 		return err
@@ -159,7 +159,7 @@ func (r *row) clear() (err error) {
 
 // sweep removes up to [chain.MostGone] items whose names begin with prefix, and returns their number.
 func (r *row) sweep(prefix string) (int, error) {
-	all := coordinator.Range{Kind: r.kind, From: prefix, To: prefix + "\xff", Limit: chain.MostGone}
+	all := coordinator.Range{Kind: r.kind, From: prefix, To: prefix + "\xff", Limit: chunklist.MostGone}
 	var ops []coordinator.Op
 	for more := true; more && all.Limit > 0; more = all.From != "" {
 		got, err := r.call.look(coordinator.Look{Key: r.key, Ranges: []coordinator.Range{all}}, r.kind)
@@ -169,7 +169,7 @@ func (r *row) sweep(prefix string) (int, error) {
 		for _, i := range got.Pages[0].Items {
 			ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: coordinator.Item{Kind: r.kind, Name: i.Name}})
 		}
-		all.From, all.Limit = got.Pages[0].Next, chain.MostGone-len(ops)
+		all.From, all.Limit = got.Pages[0].Next, chunklist.MostGone-len(ops)
 	}
 	_, err := r.call.edit(r.key, ops...)
 	return len(ops), err

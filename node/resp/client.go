@@ -9,8 +9,8 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/access"
-	"github.com/starling-kv/starling/internal/lobby"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/netio/preauth"
 )
 
 // client is one connection, and what it was told so far.
@@ -20,7 +20,7 @@ type client struct {
 	conn   net.Conn // raw, or TLS over it
 	begun  bool     // something has come, so that it is known which
 	here   bool     // it comes from the node's own machine
-	guest  *lobby.Guest
+	guest  *preauth.Guest
 	id     int64
 	since  time.Time
 

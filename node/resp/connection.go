@@ -3,8 +3,8 @@ package resp
 import (
 	"slices"
 
-	"github.com/starling-kv/starling/access"
-	"github.com/starling-kv/starling/script"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 var connectionCommands = []command{
@@ -67,7 +67,7 @@ var connectionCommands = []command{
 }
 
 // redisVersion is that of the Redis whose commands these are: clients go by it.
-const redisVersion = script.Version
+const redisVersion = lua.Version
 
 // authenticate answers AUTH. Who needs no token may show one all the same.
 func authenticate(c *call) error {

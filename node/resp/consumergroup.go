@@ -7,9 +7,9 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 // A consumer group is a second chain under the key of its stream. Its elements are the pending entries, sorted by ID, and
@@ -72,7 +72,7 @@ func decodePending(b []byte) pending {
 // newGroup returns a group with the chain of a head, which is nil for a new group.
 func (s *stream) newGroup(name string, head []byte) (g *consumerGroup, err error) {
 	g = &consumerGroup{row: &row{call: s.call, key: s.key, kind: s.kind, prefix: groupPrefix(name)}, stream: s, name: name}
-	g.Chain, err = chain.Open(head, g.read)
+	g.Chain, err = chunklist.Open(head, g.read)
 	return g, err
 }
 
@@ -159,7 +159,7 @@ func (g *consumerGroup) pendingByConsumer(limit int64) (map[uint64][]pending, er
 		missing += min(who.pending, limit)
 	}
 	found := map[uint64][]pending{}
-	err := g.EachFrom(chain.Begin(), chain.Back, func(_ chain.Place, element []byte) bool {
+	err := g.EachFrom(chunklist.Begin(), chunklist.Back, func(_ chunklist.Place, element []byte) bool {
 		if p := decodePending(element); int64(len(found[p.consumer])) < limit {
 			found[p.consumer] = append(found[p.consumer], p)
 			missing--
@@ -239,7 +239,7 @@ func (g *consumerGroup) selected(s selector) (all []pending, err error) {
 	if err != nil {
 		return nil, err
 	}
-	err = g.EachFrom(at, chain.Back, func(_ chain.Place, element []byte) bool {
+	err = g.EachFrom(at, chunklist.Back, func(_ chunklist.Place, element []byte) bool {
 		p := decodePending(element)
 		if p.id.compare(s.last) > 0 {
 			return false
@@ -310,7 +310,7 @@ func (g *consumerGroup) counts(first streamID) bool {
 
 // firstID returns the ID of the first entry, 0-0 if the stream is empty.
 func (s *stream) firstID() (streamID, error) {
-	entry, err := s.outermost(chain.Front)
+	entry, err := s.outermost(chunklist.Front)
 	return idOf(entry), err
 }
 

@@ -6,8 +6,8 @@ import (
 	"slices"
 	"strconv"
 
-	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 var consumerCommands = []command{
@@ -328,7 +328,7 @@ func (c *call) pendingSummary() error {
 		c.nullArray()
 		return nil
 	}
-	for _, end := range []chain.End{chain.Front, chain.Back} {
+	for _, end := range []chunklist.End{chunklist.Front, chunklist.Back} {
 		element, err := g.outermost(end)
 		if err != nil {
 			return err

@@ -4,7 +4,7 @@ import (
 	"context"
 	"errors"
 
-	"github.com/starling-kv/starling/bucket"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 

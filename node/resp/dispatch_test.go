@@ -9,12 +9,12 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/script"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // One command must not end the node, wherever it panics.
 func TestPanic(t *testing.T) {
-	r := NewRunner(script.NewCache(), new(Lines), kv.NewClock(time.Now), zap.NewNop())
+	r := NewRunner(lua.NewCache(), new(Lines), kv.NewClock(time.Now), zap.NewNop())
 	for name, run := range map[string]func(*call) error{
 		"here":  func(*call) error { panic("no") },
 		"aside": func(c *call) error { return c.each(2, func(*call, int) error { panic(errors.New("no")) }) },

@@ -5,14 +5,14 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/internal/wire/wiretest"
-	"github.com/starling-kv/starling/waiting"
+	"github.com/starling-kv/starling/node/resp/waitqueue"
 )
 
 // FuzzMessages covers the formats in which nodes pass commands on to each other.
 func FuzzMessages(f *testing.F) {
 	wiretest.Fuzz(f,
 		wiretest.Of(decodeProgram, program.encode, program{resp3: true, args: [][]byte{[]byte("incr"), []byte("n")}}),
-		wiretest.Of(decodeClaim, claim.encode, claim{Ticket: waiting.Ticket{Node: 1, Number: 300}, since: 5}),
+		wiretest.Of(decodeClaim, claim.encode, claim{Ticket: waitqueue.Ticket{Node: 1, Number: 300}, since: 5}),
 		wiretest.Decoder(decodeAudience, audience{"b": {"news": 2}}.encode()),
 		wiretest.Decoder(func(b []byte) (stand, error) {
 			s, _ := decodeStand(b)

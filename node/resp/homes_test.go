@@ -6,9 +6,9 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
 )
 
 // known are the properties of buckets, as a node knows them.

@@ -4,9 +4,9 @@ import (
 	"sync"
 	"sync/atomic"
 
-	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/waiting"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+	"github.com/starling-kv/starling/node/resp/waitqueue"
 )
 
 // Lines are the clients of all nodes that wait at this one, the home of the keys for which they wait.
@@ -16,11 +16,11 @@ type Lines struct {
 	clock *kv.Clock
 	// call has the node of a ticket call its client. It returns at once, and done is called with the
 	// answer.
-	call func(t waiting.Ticket, done func(error))
+	call func(t waitqueue.Ticket, done func(error))
 
 	some    atomic.Bool // there are tickets: asked for each record that is stored
 	mu      sync.Mutex
-	lines   waiting.Lines
+	lines   waitqueue.Lines
 	calling bool // somebody makes the calls
 }
 
@@ -33,12 +33,12 @@ func (l *Lines) Stored(key kv.Key, r kv.Record) {
 	at.Item = ""
 	switch {
 	case key.Kind == kv.ItemZSet:
-		l.do(func(all *waiting.Lines) { all.Stored(at) })
+		l.do(func(all *waitqueue.Lines) { all.Stored(at) })
 	case key.Item != headName:
 	case key.Kind == kv.ItemStream:
-		l.do(func(all *waiting.Lines) { all.Concerns(at) })
+		l.do(func(all *waitqueue.Lines) { all.Concerns(at) })
 	default:
-		l.do(func(all *waiting.Lines) { all.Holds(at, lengthOf(r)) })
+		l.do(func(all *waitqueue.Lines) { all.Holds(at, lengthOf(r)) })
 	}
 }
 
@@ -47,16 +47,16 @@ func (l *Lines) Stored(key kv.Key, r kv.Record) {
 func lengthOf(head kv.Record) int {
 	v, _ := head.Latest(0)
 	if v.Value.External {
-		return waiting.Most
+		return waitqueue.Most
 	}
-	return chain.Length(v.Value.Inline)
+	return chunklist.Length(v.Value.Inline)
 }
 
 // Visited implements the part of a home in [Waits].
 func (l *Lines) Visited(from kv.NodeID, visit kv.HLC, gone []uint64) (known bool) {
-	l.do(func(all *waiting.Lines) {
+	l.do(func(all *waitqueue.Lines) {
 		for _, number := range gone {
-			all.Leave(waiting.Ticket{Node: from, Number: number})
+			all.Leave(waitqueue.Ticket{Node: from, Number: number})
 		}
 		known = all.Visit(from) == visit
 	})
@@ -71,7 +71,7 @@ func (l *Lines) Len() int {
 }
 
 // do changes the lines, and has those called whose turn that makes it.
-func (l *Lines) do(change func(*waiting.Lines)) {
+func (l *Lines) do(change func(*waitqueue.Lines)) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	change(&l.lines)
@@ -91,8 +91,8 @@ func (l *Lines) do(change func(*waiting.Lines)) {
 }
 
 // answered ends a call. A node that cannot be called finds out that its clients wait here no more.
-func (l *Lines) answered(c waiting.Call, err error) {
-	l.do(func(all *waiting.Lines) {
+func (l *Lines) answered(c waitqueue.Call, err error) {
+	l.do(func(all *waitqueue.Lines) {
 		if err != nil {
 			all.Forget(c.Node)
 		} else {
@@ -107,7 +107,7 @@ func (l *Lines) enter(who *claim, at kv.Key) (before int, ok bool) {
 	if who.since == 0 {
 		who.since = now
 	}
-	l.do(func(all *waiting.Lines) { before, ok = all.Look(who.Ticket, at, who.since, now) })
+	l.do(func(all *waitqueue.Lines) { before, ok = all.Look(who.Ticket, at, who.since, now) })
 	return before, ok
 }
 
@@ -115,7 +115,7 @@ func (l *Lines) enter(who *claim, at kv.Key) (before int, ok bool) {
 func (l *Lines) rest(who claim, at kv.Key, o outcome) []byte {
 	s := stand{home: l.self, since: who.since, last: o.last}
 	now := l.clock.Stamp()
-	l.do(func(all *waiting.Lines) {
+	l.do(func(all *waitqueue.Lines) {
 		all.Look(who.Ticket, at, who.since, now) // its node may have been forgotten meanwhile
 		all.Rest(who.Ticket, o.left)
 		s.visit = all.Visit(who.Node)

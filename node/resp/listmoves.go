@@ -1,8 +1,8 @@
 package resp
 
 import (
-	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 // This file has the commands on several lists.
@@ -24,14 +24,14 @@ var listMoveCommands = []command{
 }
 
 // side reads the i-th word, which names an end of a list.
-func (c *call) side(i int) (chain.End, error) {
+func (c *call) side(i int) (chunklist.End, error) {
 	switch {
 	case c.is(i, "LEFT"):
-		return chain.Front, nil
+		return chunklist.Front, nil
 	case c.is(i, "RIGHT"):
-		return chain.Back, nil
+		return chunklist.Back, nil
 	}
-	return chain.Front, errSyntax
+	return chunklist.Front, errSyntax
 }
 
 func lmove(c *call) error {
@@ -46,10 +46,10 @@ func lmove(c *call) error {
 	return c.move(from, to)
 }
 
-func rpoplpush(c *call) error { return c.move(chain.Back, chain.Front) }
+func rpoplpush(c *call) error { return c.move(chunklist.Back, chunklist.Front) }
 
 // move moves one element from the first key to the second, and answers it.
-func (c *call) move(from, to chain.End) error {
+func (c *call) move(from, to chunklist.End) error {
 	source, err := c.row(c.key(1), kv.ItemList)
 	if err != nil || source.Len() == 0 {
 		c.null()
@@ -92,7 +92,7 @@ func lmpop(i int) func(*call) error {
 			if l.Len() == 0 {
 				continue
 			}
-			gone, err := l.take(chain.End(m.high), m.most)
+			gone, err := l.take(chunklist.End(m.high), m.most)
 			c.array(2)
 			c.text(key.Name)
 			c.bulks(gone)

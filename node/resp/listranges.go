@@ -4,8 +4,8 @@ import (
 	"bytes"
 	"math"
 
-	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 // This file has the commands that go through a list.
@@ -46,10 +46,10 @@ func ltrim(c *call) error {
 	if end-first == l.Len() {
 		return nil
 	}
-	if _, err := l.Pop(chain.Back, l.Len()-end); err != nil {
+	if _, err := l.Pop(chunklist.Back, l.Len()-end); err != nil {
 		return err
 	}
-	if _, err := l.Pop(chain.Front, first); err != nil {
+	if _, err := l.Pop(chunklist.Front, first); err != nil {
 		return err
 	}
 	return l.store()
@@ -64,9 +64,9 @@ func lrem(c *call) error {
 	if err != nil {
 		return err
 	}
-	from := chain.Front
+	from := chunklist.Front
 	if n < 0 {
-		from, n = chain.Back, -n
+		from, n = chunklist.Back, -n
 	}
 	if n <= 0 { // none given; or the lowest number, which has no positive one
 		n = math.MaxInt64
@@ -90,7 +90,7 @@ func linsert(c *call) error {
 		return err
 	}
 	at := -1
-	err = l.Each(0, chain.Back, func(i int, e []byte) bool {
+	err = l.Each(0, chunklist.Back, func(i int, e []byte) bool {
 		if bytes.Equal(e, c.args[3]) {
 			at = i
 		}
@@ -104,7 +104,7 @@ func linsert(c *call) error {
 		at++
 	}
 	if at == l.Len() {
-		err = l.Push(chain.Back, c.args[4])
+		err = l.Push(chunklist.Back, c.args[4])
 	} else {
 		err = l.Insert(at, c.args[4])
 	}
@@ -190,9 +190,9 @@ func (s search) in(l *row, element []byte) (found []int, err error) {
 	if l.Len() == 0 {
 		return nil, nil
 	}
-	from, to, skip := 0, chain.Back, s.rank-1
+	from, to, skip := 0, chunklist.Back, s.rank-1
 	if s.rank < 0 {
-		from, to, skip = l.Len()-1, chain.Front, -(s.rank + 1)
+		from, to, skip = l.Len()-1, chunklist.Front, -(s.rank + 1)
 	}
 	err = l.Each(from, to, func(i int, e []byte) bool {
 		if bytes.Equal(e, element) {

@@ -4,9 +4,9 @@ import (
 	"math"
 	"slices"
 
-	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 const (
@@ -30,7 +30,7 @@ var listCommands = []command{
 		summary: "Returns how many elements there are.",
 	},
 	{
-		name: "lpop", syntax: "key [count]", arity: -2, flags: listWrites | fast, keys: oneKey, run: pop(chain.Front),
+		name: "lpop", syntax: "key [count]", arity: -2, flags: listWrites | fast, keys: oneKey, run: pop(chunklist.Front),
 		summary: "Removes the first elements, and returns them.",
 	},
 	{
@@ -38,11 +38,11 @@ var listCommands = []command{
 		summary: "Returns where an element is.",
 	},
 	{
-		name: "lpush", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chain.Front, true),
+		name: "lpush", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chunklist.Front, true),
 		summary: "Adds elements before the first.",
 	},
 	{
-		name: "lpushx", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chain.Front, false),
+		name: "lpushx", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chunklist.Front, false),
 		summary: "Adds elements before the first, if there is a list.",
 	},
 	{
@@ -62,20 +62,20 @@ var listCommands = []command{
 		summary: "Removes all elements but those between two places.",
 	},
 	{
-		name: "rpop", syntax: "key [count]", arity: -2, flags: listWrites | fast, keys: oneKey, run: pop(chain.Back),
+		name: "rpop", syntax: "key [count]", arity: -2, flags: listWrites | fast, keys: oneKey, run: pop(chunklist.Back),
 		summary: "Removes the last elements, and returns them.",
 	},
 	{
-		name: "rpush", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chain.Back, true),
+		name: "rpush", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chunklist.Back, true),
 		summary: "Adds elements behind the last.",
 	},
 	{
-		name: "rpushx", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chain.Back, false),
+		name: "rpushx", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chunklist.Back, false),
 		summary: "Adds elements behind the last, if there is a list.",
 	},
 }
 
-func push(end chain.End, makes bool) func(*call) error {
+func push(end chunklist.End, makes bool) func(*call) error {
 	return func(c *call) error {
 		if c.runner == nil {
 			if done, err := c.runBulkAtHome(1); done {
@@ -97,7 +97,7 @@ func push(end chain.End, makes bool) func(*call) error {
 	}
 }
 
-func pop(end chain.End) func(*call) error {
+func pop(end chunklist.End) func(*call) error {
 	return func(c *call) error {
 		if len(c.args) > 3 {
 			return wrongArity(lower(c.args[0]))
@@ -157,7 +157,7 @@ func (c *call) pushAll(key kv.Key) error {
 }
 
 // take removes elements from an end and returns them.
-func (r *row) take(end chain.End, n int64) ([][]byte, error) {
+func (r *row) take(end chunklist.End, n int64) ([][]byte, error) {
 	if n == 0 {
 		return nil, nil
 	}

@@ -1,8 +1,8 @@
 package resp
 
 import (
-	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 // waitsInLine is what is other than with a single Redis.
@@ -22,12 +22,12 @@ var listWaitCommands = []command{
 		summary: "Removes elements from an end of the first list that has some, and returns them. Waits if none has.", differs: waitsInLine,
 	},
 	{
-		name: "blpop", syntax: "key [key ...] timeout", arity: -3, flags: listWaits, keys: butLast, run: bpop(chain.Front),
+		name: "blpop", syntax: "key [key ...] timeout", arity: -3, flags: listWaits, keys: butLast, run: bpop(chunklist.Front),
 		wait:    &waits{kind: kv.ItemList, patience: -1},
 		summary: "Removes the first element of the first list that has some, and returns it. Waits if none has.", differs: waitsInLine,
 	},
 	{
-		name: "brpop", syntax: "key [key ...] timeout", arity: -3, flags: listWaits, keys: butLast, run: bpop(chain.Back),
+		name: "brpop", syntax: "key [key ...] timeout", arity: -3, flags: listWaits, keys: butLast, run: bpop(chunklist.Back),
 		wait:    &waits{kind: kv.ItemList, patience: -1},
 		summary: "Removes the last element of the first list that has some, and returns it. Waits if none has.", differs: waitsInLine,
 	},
@@ -38,7 +38,7 @@ var listWaitCommands = []command{
 	},
 }
 
-func bpop(end chain.End) func(*call) error {
+func bpop(end chunklist.End) func(*call) error {
 	return func(c *call) error {
 		if _, err := c.until(-1); err != nil {
 			return err
@@ -83,5 +83,5 @@ func brpoplpush(c *call) error {
 	if _, err := c.until(3); err != nil {
 		return err
 	}
-	return c.move(chain.Back, chain.Front)
+	return c.move(chunklist.Back, chunklist.Front)
 }

@@ -11,8 +11,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/internal/deadline"
+	watching "github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
-	watching "github.com/starling-kv/starling/watch"
 )
 
 // This file has clients hear of keys that change, as messages of the channels __keyspace@N__:KEY and

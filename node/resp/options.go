@@ -11,11 +11,11 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/access"
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/audit"
-	"github.com/starling-kv/starling/internal/tlsport"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/netio/tlsport"
 	"github.com/starling-kv/starling/kv"
 )
 

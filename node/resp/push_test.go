@@ -10,10 +10,10 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/access"
-	"github.com/starling-kv/starling/internal/crew"
-	"github.com/starling-kv/starling/internal/inbound"
-	"github.com/starling-kv/starling/internal/lobby"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/netio/listener"
+	"github.com/starling-kv/starling/internal/netio/preauth"
+	"github.com/starling-kv/starling/internal/workerpool"
 )
 
 // Clients that do not take their messages make way for others, and nobody else is cut off.
@@ -25,7 +25,7 @@ func TestSlowListeners(t *testing.T) {
 				Settings: Settings{HeldBytes: 4 << 20, Buckets: []string{"b"}}, Hub: NewHub(), Log: zap.NewNop(), Properties: known{},
 				Gate: access.NewGate(access.Config{Table: open, Now: time.Now}),
 			},
-			conns: inbound.New[*client](zap.NewNop()), port: inbound.Port{Most: 100, Strangers: lobby.New(100, new(lobby.Known))}, crew: crew.New(),
+			conns: listener.New[*client](zap.NewNop()), port: listener.Port{Most: 100, Strangers: preauth.New(100, new(preauth.Known))}, crew: workerpool.New(),
 		}
 		listen := func(channel string) (c *client, far net.Conn) {
 			near, far := net.Pipe()

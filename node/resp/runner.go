@@ -13,14 +13,14 @@ import (
 	"github.com/starling-kv/starling/coordinator/txn"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/script"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // Runner does commands at an owner of their key, as programs: alone, and all that they
 // change in one step. All nodes have one, whether they have a port for clients or not.
 type Runner struct {
 	server  *Server // without a port, and without a cluster: there is the draft
-	scripts *script.Cache
+	scripts *lua.Cache
 	lines   *Lines  // the clients that are blocked on this node's keys
 	outbox  *outbox // nil: the nodes of the clients send the messages
 }
@@ -31,7 +31,7 @@ var _ coordinator.Runner = (*Runner)(nil)
 const longestValue = 16 << 20
 
 // NewRunner returns a runner, which keeps scripts in a cache.
-func NewRunner(scripts *script.Cache, lines *Lines, clock *kv.Clock, log *zap.Logger) *Runner {
+func NewRunner(scripts *lua.Cache, lines *Lines, clock *kv.Clock, log *zap.Logger) *Runner {
 	return &Runner{
 		server:  &Server{table: newTable(), Options: Options{MaxValue: longestValue, Clock: clock, Log: log}},
 		scripts: scripts, lines: lines,

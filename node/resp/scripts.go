@@ -10,7 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/script"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 const (
@@ -65,10 +65,10 @@ var scriptKey = keys{counted: 2}
 // Scripts keeps scripts at all nodes. Its methods are safe for concurrent use.
 type Scripts interface {
 	// Keep keeps a script at this node, Load at all that are alive.
-	Keep(source string) (*script.Script, error)
-	Load(ctx context.Context, source string) (*script.Script, error)
+	Keep(source string) (*lua.Script, error)
+	Load(ctx context.Context, source string) (*lua.Script, error)
 	// Find returns a script that any live node knows, nil if there is none.
-	Find(ctx context.Context, sha string) *script.Script
+	Find(ctx context.Context, sha string) *lua.Script
 	// Known says which scripts any live node knows.
 	Known(ctx context.Context, shas []string) []bool
 	// Flush has all nodes forget their scripts.
@@ -84,7 +84,7 @@ type Programs interface {
 
 // evaluation is what EVAL and its kin are asked.
 type evaluation struct {
-	script    *script.Script
+	script    *lua.Script
 	keys      [][]byte
 	args      [][]byte
 	readsOnly bool
@@ -211,7 +211,7 @@ func (c *call) evalWithoutKey(e evaluation) error {
 
 // evaluate runs the script here.
 func (c *call) evaluate(e evaluation) error {
-	in := script.Input{Commands: &commands{call: c, readsOnly: e.readsOnly}, RESP3: c.resp3, Limits: script.DefaultLimits, Memory: memory}
+	in := lua.Input{Commands: &commands{call: c, readsOnly: e.readsOnly}, RESP3: c.resp3, Limits: lua.DefaultLimits, Memory: memory}
 	for _, k := range e.keys {
 		in.Keys = append(in.Keys, string(k))
 	}
@@ -219,10 +219,10 @@ func (c *call) evaluate(e evaluation) error {
 		in.Args = append(in.Args, string(a))
 	}
 	answer, err := e.script.Run(c.ctx, in)
-	if _, ok := errors.AsType[script.RunError](err); ok {
+	if _, ok := errors.AsType[lua.RunError](err); ok {
 		return failure(err.Error())
 	}
-	if errors.Is(err, script.ErrMemory) {
+	if errors.Is(err, lua.ErrMemory) {
 		return failure("TRYAGAIN " + err.Error())
 	}
 	c.b = append(c.b, answer...)
@@ -230,7 +230,7 @@ func (c *call) evaluate(e evaluation) error {
 }
 
 // memory is what all scripts of the process take together at most.
-var memory = script.NewMemory(256 << 20)
+var memory = lua.NewMemory(256 << 20)
 
 // commands are those that a script calls.
 type commands struct {

@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/script"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // The scripts of job queues are far longer than their arguments, so a program travels to the home with each script's SHA in
@@ -31,7 +31,7 @@ const (
 )
 
 // noteScripts records scripts whose sources are in the program that c will send.
-func (c *call) noteScripts(scripts ...*script.Script) {
+func (c *call) noteScripts(scripts ...*lua.Script) {
 	for _, s := range scripts {
 		if len(s.Source) >= minShortenedSource && len(c.scripts) < maxShortenedScripts && !slices.Contains(c.scripts, s) {
 			c.scripts = append(c.scripts, s)
@@ -40,7 +40,7 @@ func (c *call) noteScripts(scripts ...*script.Script) {
 }
 
 // removeSources returns the programBySHA for an encoded program.
-func removeSources(body []byte, scripts []*script.Script) program {
+func removeSources(body []byte, scripts []*lua.Script) program {
 	words := [][]byte{body}
 	for _, s := range scripts {
 		source, sha := []byte(s.Source), []byte(s.SHA)
@@ -88,7 +88,7 @@ type scriptSender struct {
 }
 
 // send runs a program by run, if possible without the sources of its scripts, and returns the reply.
-func (s *scriptSender) send(body []byte, scripts []*script.Script, run func(body []byte) ([]byte, error)) ([]byte, error) {
+func (s *scriptSender) send(body []byte, scripts []*lua.Script, run func(body []byte) ([]byte, error)) ([]byte, error) {
 	if met := s.metOldHome.Load(); len(scripts) == 0 || met != nil && time.Since(*met) < sourcesFor {
 		return run(body)
 	}

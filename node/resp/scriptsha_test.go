@@ -7,13 +7,13 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/starling-kv/starling/script"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // A home of release 0.3 does not know programBySHA. It gets the sources, and is not offered a SHA again for a while.
 func TestScriptsAtAHomeOfThePreviousRelease(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, err := script.Compile("return 1" + strings.Repeat(" ", minShortenedSource))
+		s, err := lua.Compile("return 1" + strings.Repeat(" ", minShortenedSource))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -21,7 +21,7 @@ func TestScriptsAtAHomeOfThePreviousRelease(t *testing.T) {
 		var sender scriptSender
 		for i, want := range []int{2, 1, 2} {
 			calls := 0
-			answer, err := sender.send(body, []*script.Script{s}, func(sent []byte) ([]byte, error) {
+			answer, err := sender.send(body, []*lua.Script{s}, func(sent []byte) ([]byte, error) {
 				if calls++; !bytes.Equal(sent, body) {
 					return said(failf("unknown command")), nil
 				}

@@ -7,10 +7,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/crew"
-	"github.com/starling-kv/starling/internal/inbound"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/netio/listener"
+	"github.com/starling-kv/starling/internal/workerpool"
 )
 
 // Server answers clients of Redis at one node. It is safe for concurrent use.
@@ -31,9 +31,9 @@ type Server struct {
 	sender   scriptSender
 
 	base  context.Context //nolint:containedctx // the parent of all commands
-	conns *inbound.Conns[*client]
-	port  inbound.Port
-	crew  *crew.Crew // of the clients
+	conns *listener.Conns[*client]
+	port  listener.Port
+	crew  *workerpool.Crew // of the clients
 }
 
 // New returns a server without listeners. Close it to end what it serves.
@@ -41,7 +41,7 @@ func New(o Options) *Server {
 	s := &Server{
 		Options: o, table: newTable(), started: time.Now(), making: make(chan struct{}, 1),
 		options: coordinator.Options{N: o.N, R: o.R, W: o.W, Durability: o.Durability},
-		conns:   inbound.New[*client](o.Log), port: inbound.Port{Most: o.Connections, Strangers: o.TLS.Lobby(o.Connections)}, crew: crew.New(),
+		conns:   listener.New[*client](o.Log), port: listener.Port{Most: o.Connections, Strangers: o.TLS.Lobby(o.Connections)}, crew: workerpool.New(),
 	}
 	s.base = s.conns.Base
 	return s

@@ -11,7 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/waiting"
+	"github.com/starling-kv/starling/node/resp/waitqueue"
 )
 
 // This file has a home do commands that wait if there is nothing to take.
@@ -21,7 +21,7 @@ const programWait = "\x00wait"
 
 // claim is the right of a client to be served in its turn.
 type claim struct {
-	waiting.Ticket
+	waitqueue.Ticket
 
 	since kv.HLC // when it began to wait, as its first home tells; 0: it has not yet
 }
@@ -89,7 +89,7 @@ func (e *execution) serve(ctx context.Context, p program) (answer []byte, failed
 		return e.lines.rest(who, at, got), true, nil
 	}
 	failed = err != nil || got.failed
-	e.lines.do(func(all *waiting.Lines) {
+	e.lines.do(func(all *waitqueue.Lines) {
 		if failed {
 			all.Leave(who.Ticket)
 		} else {

@@ -3,8 +3,8 @@ package resp
 import (
 	"encoding/binary"
 
-	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 // This file has what adds entries to streams, and removes the oldest.
@@ -154,7 +154,7 @@ func xadd(c *call) error {
 		entry = wire.AppendBytes(entry, word)
 	}
 	s.last, s.added = id, s.added+1
-	if err = s.Push(chain.Back, entry); err == nil {
+	if err = s.Push(chunklist.Back, entry); err == nil {
 		_, err = s.trim(&a.trimming)
 	}
 	if err == nil {
@@ -222,7 +222,7 @@ func (s *stream) trim(t *trimming) (gone int, err error) {
 	if t.by == byLength {
 		more = int(int64(s.Len()) - t.length)
 	} else {
-		err = s.EachFrom(chain.Begin(), chain.Back, func(_ chain.Place, entry []byte) bool {
+		err = s.EachFrom(chunklist.Begin(), chunklist.Back, func(_ chunklist.Place, entry []byte) bool {
 			old := idOf(entry).compare(t.first) < 0
 			if old {
 				more++
@@ -231,7 +231,7 @@ func (s *stream) trim(t *trimming) (gone int, err error) {
 		})
 	}
 	if err == nil {
-		_, err = s.Pop(chain.Front, more)
+		_, err = s.Pop(chunklist.Front, more)
 	}
 	return gone + more, err
 }

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"math"
 
-	"github.com/starling-kv/starling/chain"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 // This file answers XINFO.
@@ -74,7 +74,7 @@ func xinfoStream(c *call) error {
 		c.sequence("groups", len(groups))
 		return c.outerEntries(s)
 	}
-	entries, err := s.between(streamID{}, lastID, chain.Back, most)
+	entries, err := s.between(streamID{}, lastID, chunklist.Back, most)
 	if c.text("entries"); err == nil {
 		err = c.entries(entries)
 	}
@@ -106,7 +106,7 @@ func (c *call) fullInfo() (full bool, most int64, err error) {
 
 // outerEntries answers the first and the last entry of a stream.
 func (c *call) outerEntries(s *stream) error {
-	for i, end := range []chain.End{chain.Front, chain.Back} {
+	for i, end := range []chunklist.End{chunklist.Front, chunklist.Back} {
 		c.text([]string{"first-entry", "last-entry"}[i])
 		entry, err := s.outermost(end)
 		if entry == nil {

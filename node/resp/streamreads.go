@@ -6,14 +6,14 @@ import (
 	"strconv"
 	"strings"
 
-	"github.com/starling-kv/starling/chain"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 // xrange answers a range of a stream, from one end or from the other.
-func xrange(to chain.End) func(*call) error {
+func xrange(to chunklist.End) func(*call) error {
 	return func(c *call) error {
 		low, high := 2, 3
-		if to == chain.Front {
+		if to == chunklist.Front {
 			low, high = 3, 2
 		}
 		first, last, err := streamRange(c.args[low], c.args[high])
@@ -237,7 +237,7 @@ func (n *news) read(asked *reading) (err error) {
 		return nil
 	}
 	if n.group == nil {
-		n.entries, err = n.between(first, lastID, chain.Back, asked.most)
+		n.entries, err = n.between(first, lastID, chunklist.Back, asked.most)
 		return err
 	}
 	name, most := n.call.word(asked.group+1), min(asked.most, mostDelivered)
@@ -246,7 +246,7 @@ func (n *news) read(asked *reading) (err error) {
 		n.changed = true
 		return err
 	}
-	if n.entries, err = n.between(first, lastID, chain.Back, most); err != nil || len(n.entries) == 0 {
+	if n.entries, err = n.between(first, lastID, chunklist.Back, most); err != nil || len(n.entries) == 0 {
 		return err
 	}
 	n.changed = true

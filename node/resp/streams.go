@@ -4,9 +4,9 @@ import (
 	"encoding/binary"
 	"math"
 
-	"github.com/starling-kv/starling/chain"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 var streamCommands = []command{
@@ -39,7 +39,7 @@ var streamCommands = []command{
 		summary: "Returns how many entries there are.",
 	},
 	{
-		name: "xrange", syntax: "key start end [COUNT count]", arity: -4, flags: listReads, keys: oneKey, run: xrange(chain.Back),
+		name: "xrange", syntax: "key start end [COUNT count]", arity: -4, flags: listReads, keys: oneKey, run: xrange(chunklist.Back),
 		summary: "Returns the entries between two IDs.",
 	},
 	{
@@ -48,7 +48,7 @@ var streamCommands = []command{
 		summary: "Returns the entries behind an ID. With BLOCK it waits if there are none.", differs: waitsInLine,
 	},
 	{
-		name: "xrevrange", syntax: "key end start [COUNT count]", arity: -4, flags: listReads, keys: oneKey, run: xrange(chain.Front),
+		name: "xrevrange", syntax: "key end start [COUNT count]", arity: -4, flags: listReads, keys: oneKey, run: xrange(chunklist.Front),
 		summary: "Returns the entries between two IDs, the last ones first.",
 	},
 	{
@@ -104,9 +104,9 @@ func (s *stream) store() error {
 func idOf(entry []byte) streamID { return readStreamID(wire.NewReader(entry)) }
 
 // seek returns the place of an ID in a chain whose elements begin with IDs, and the element if the chain has it.
-func (r *row) seek(id streamID) (at chain.Place, element []byte, err error) {
+func (r *row) seek(id streamID) (at chunklist.Place, element []byte, err error) {
 	if id == (streamID{}) {
-		return chain.Begin(), nil, nil
+		return chunklist.Begin(), nil, nil
 	}
 	at, element, err = r.Search(func(e []byte) bool { return idOf(e).compare(id) < 0 })
 	if element != nil && idOf(element) != id {
@@ -116,12 +116,12 @@ func (r *row) seek(id streamID) (at chain.Place, element []byte, err error) {
 }
 
 // outermost returns the first or last element of a chain, nil if the chain is empty.
-func (r *row) outermost(end chain.End) (element []byte, err error) {
-	from := chain.Begin()
-	if end == chain.Back {
+func (r *row) outermost(end chunklist.End) (element []byte, err error) {
+	from := chunklist.Begin()
+	if end == chunklist.Back {
 		from = r.Finish()
 	}
-	err = r.EachFrom(from, !end, func(_ chain.Place, e []byte) bool {
+	err = r.EachFrom(from, !end, func(_ chunklist.Place, e []byte) bool {
 		element = e
 		return false
 	})
@@ -130,21 +130,21 @@ func (r *row) outermost(end chain.End) (element []byte, err error) {
 
 // between returns entries of a range, both of whose ends belong to it: those next to the end from which
 // it is read, at most so many.
-func (s *stream) between(first, last streamID, to chain.End, most int64) (entries [][]byte, err error) {
+func (s *stream) between(first, last streamID, to chunklist.End, most int64) (entries [][]byte, err error) {
 	if first.compare(last) > 0 {
 		return nil, nil
 	}
 	begin := first
-	if to == chain.Front {
+	if to == chunklist.Front {
 		begin, _ = last.next() // behind the last one there is nothing
 	}
 	at := s.Finish()
-	if to == chain.Back || last != lastID {
+	if to == chunklist.Back || last != lastID {
 		if at, _, err = s.seek(begin); err != nil {
 			return nil, err
 		}
 	}
-	err = s.EachFrom(at, to, func(_ chain.Place, entry []byte) bool {
+	err = s.EachFrom(at, to, func(_ chunklist.Place, entry []byte) bool {
 		if id := idOf(entry); id.compare(first) < 0 || id.compare(last) > 0 {
 			return false
 		}
@@ -262,7 +262,7 @@ func (c *call) setID(id streamID, added int64, deleted streamID) error {
 	if !s.there() {
 		return errNoKey
 	}
-	top, err := s.outermost(chain.Back)
+	top, err := s.outermost(chunklist.Back)
 	switch {
 	case err != nil:
 		return err

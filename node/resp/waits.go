@@ -6,9 +6,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/waiting"
+	"github.com/starling-kv/starling/node/resp/waitqueue"
 )
 
 // Waits has the clients that wait until something is stored: those of this node, and [Lines] of those
@@ -49,7 +49,7 @@ func NewWaits(self kv.NodeID, clock *kv.Clock) *Waits {
 		visits: map[kv.NodeID]kv.HLC{}, gone: map[kv.NodeID][]uint64{}, pausing: map[*waiter]time.Time{},
 		changed: make(chan struct{}, 1),
 	}
-	w.call = func(t waiting.Ticket, done func(error)) {
+	w.call = func(t waitqueue.Ticket, done func(error)) {
 		if t.Node == self {
 			w.Called(t.Number, func() { done(nil) })
 			return
@@ -162,7 +162,7 @@ func (w *Waits) over(one *waiter, late bool) (looked []func()) {
 func (w *Waits) leave(p *place) {
 	if p.home != 0 {
 		w.gone[p.home] = append(w.gone[p.home], p.number)
-		signal.Set(w.changed)
+		notify.Set(w.changed)
 	}
 }
 
@@ -245,7 +245,7 @@ func (w *Waits) isUnblocked(one *waiter) bool {
 
 // words are the program by which a client looks at a place.
 func (w *Waits) words(p *place) [][]byte {
-	who := claim{waiting.Ticket{Node: w.self, Number: p.number}, p.since}
+	who := claim{waitqueue.Ticket{Node: w.self, Number: p.number}, p.since}
 	return append([][]byte{[]byte(programWait), who.encode()}, p.args...)
 }
 

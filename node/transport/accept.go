@@ -10,8 +10,8 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/internal/direct"
-	"github.com/starling-kv/starling/internal/lobby"
+	"github.com/starling-kv/starling/internal/netio/preauth"
+	"github.com/starling-kv/starling/internal/netio/rawconn"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -40,7 +40,7 @@ func (t *TCP) accept() {
 			t.log.Warn("cannot accept connections", zap.Error(err))
 			_ = deadline.Sleep(t.ctx, acceptPause)
 		default:
-			t.admit(direct.Conn(raw))
+			t.admit(rawconn.Conn(raw))
 		}
 	}
 }
@@ -55,7 +55,7 @@ func (t *TCP) admit(raw net.Conn) {
 }
 
 // welcome shakes hands with a dialler and gives the lane to its link.
-func (t *TCP) welcome(raw net.Conn, guest *lobby.Guest) {
+func (t *TCP) welcome(raw net.Conn, guest *preauth.Guest) {
 	var s socket
 	var remote Hello
 	var id laneID

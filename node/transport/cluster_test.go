@@ -7,9 +7,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/transport"
-	"github.com/starling-kv/starling/secret"
 )
 
 // shared is the secret of the cluster, random elsewhere.

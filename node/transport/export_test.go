@@ -5,8 +5,8 @@ import (
 	"io"
 	"net"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/secret"
 )
 
 // What tests on raw sockets speak, from outside the package.

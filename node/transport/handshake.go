@@ -10,9 +10,9 @@ import (
 	"net"
 	"os"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/secret"
 )
 
 // The handshake, before any frame:

@@ -8,9 +8,9 @@ import (
 	"fmt"
 	"slices"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/secret"
 )
 
 // The protocol versions that this build speaks. Two nodes use the newest that both speak.

@@ -9,8 +9,8 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/secret"
 )
 
 // DefaultMaxBody is the default of [Options.MaxBody].

@@ -14,7 +14,7 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zapcore"
 
-	"github.com/starling-kv/starling/internal/direct"
+	"github.com/starling-kv/starling/internal/netio/rawconn"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -239,7 +239,7 @@ func (t *TCP) dial(to kv.NodeID, addr string, id laneID, plain bool) (socket, He
 	case err != nil:
 		return socket{}, Hello{}, fmt.Errorf("%w: %w", ErrUnreachable, err)
 	}
-	raw = direct.Conn(raw)
+	raw = rawconn.Conn(raw)
 	var s socket
 	var remote Hello
 	err = t.inTime(raw, func() error {

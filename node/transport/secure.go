@@ -13,7 +13,7 @@ import (
 	"net"
 	"syscall"
 
-	"github.com/starling-kv/starling/internal/tlsport"
+	"github.com/starling-kv/starling/internal/netio/tlsport"
 )
 
 // Nodes speak TLS 1.3. Each process makes a key for itself, for which nobody vouches: the

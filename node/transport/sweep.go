@@ -4,7 +4,7 @@ import (
 	"context"
 	"time"
 
-	"github.com/starling-kv/starling/internal/signal"
+	"github.com/starling-kv/starling/internal/notify"
 )
 
 // sweepEvery is how often links look for calls whose time is over: one ticker in place of a timer for each call.
@@ -45,7 +45,7 @@ func (k *link) sweep(now time.Time) (open int) {
 }
 
 // wakeSweeper is called once there is a call that nobody waits for.
-func (t *TCP) wakeSweeper() { signal.Set(t.unswept) }
+func (t *TCP) wakeSweeper() { notify.Set(t.unswept) }
 
 // sweep looks after the calls of all links until the transport is closed. It rests while there are no calls.
 func (t *TCP) sweep() {

@@ -15,8 +15,8 @@ import (
 	"go.uber.org/zap"
 	"golang.org/x/time/rate"
 
-	"github.com/starling-kv/starling/internal/lobby"
-	"github.com/starling-kv/starling/internal/tlsport"
+	"github.com/starling-kv/starling/internal/netio/preauth"
+	"github.com/starling-kv/starling/internal/netio/tlsport"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -40,9 +40,9 @@ type TCP struct {
 	ctx        context.Context // ends at Close
 	cancel     context.CancelFunc
 	running    sync.WaitGroup
-	lobby      *lobby.Lobby  // of accepted connections that have proven nothing yet
-	unswept    chan struct{} // wakes the sweeper
-	complaints *rate.Limiter // lines for connections that were not accepted: anybody can cause them
+	lobby      *preauth.Lobby // of accepted connections that have proven nothing yet
+	unswept    chan struct{}  // wakes the sweeper
+	complaints *rate.Limiter  // lines for connections that were not accepted: anybody can cause them
 	randomness sync.Mutex
 
 	mu       sync.Mutex

@@ -21,9 +21,9 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/resp"
-	"github.com/starling-kv/starling/secret"
 )
 
 const (

@@ -9,14 +9,14 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
-	"github.com/starling-kv/starling/internal/crew"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/internal/workerpool"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
-	"github.com/starling-kv/starling/whatif"
 )
 
 const (
@@ -70,7 +70,7 @@ type Pool struct {
 	zones    atomic.Pointer[zones] // computed for the view of the latest request
 	monitors monitors
 	avoided  sync.Map // maps the id of a node that failed as a home to the time of the failure
-	crew     *crew.Crew
+	crew     *workerpool.Crew
 	timers   sync.Pool // stopped timers; most requests end long before their timer fires
 
 	Lifetime context.Context // is canceled by Close; work that outlives its request derives its context from it
@@ -89,7 +89,7 @@ func NewPool(cfg Config) *Pool {
 	if cfg.Clock == nil {
 		cfg.Clock = kv.NewClock(cfg.Now)
 	}
-	return &Pool{Config: cfg, Latencies: newLatencies(), HedgeBudget: newBudget(), crew: crew.New(), Lifetime: base, stop: stop}
+	return &Pool{Config: cfg, Latencies: newLatencies(), HedgeBudget: newBudget(), crew: workerpool.New(), Lifetime: base, stop: stop}
 }
 
 // Close cancels all calls in flight and waits until they have ended. Later requests are refused.

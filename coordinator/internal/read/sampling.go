@@ -6,8 +6,8 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/whatif"
 )
 
 // SampleLook is [Reader.SampleRead] for a look.

@@ -7,10 +7,10 @@ import (
 	"slices"
 	"time"
 
-	"github.com/starling-kv/starling/bucket"
 	"github.com/starling-kv/starling/coordinator/internal/fanout"
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 

@@ -7,8 +7,8 @@ import (
 
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/whatif"
 )
 
 // stopwatch measures when each replica has stored a sampled write, even after the write is acknowledged. Writes that

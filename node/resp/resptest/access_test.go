@@ -12,9 +12,9 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/access"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/node"
-	"github.com/starling-kv/starling/secret"
 )
 
 // A closed cluster asks clients of Redis for its tokens, whose rights hold for every

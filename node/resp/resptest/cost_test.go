@@ -14,7 +14,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/starling-kv/starling/script"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // repeatingCommands has at least one example of every command that takes a variable number of arguments, written for
@@ -65,7 +65,7 @@ func expand(example, tag string, n int) []byte {
 	})
 	example = strings.NewReplacer("KEYS ", "KEYS ", "KEY", "{"+tag+"}", "{>}", ">",
 		"{n}", strconv.Itoa(n), "{n+1}", strconv.Itoa(n+1), "{256n}", strconv.Itoa(256*n),
-		"{long}", strings.Repeat("x", 100*n), "{sha}", script.SHA("return#ARGV")).Replace(example)
+		"{long}", strings.Repeat("x", 100*n), "{sha}", lua.SHA("return#ARGV")).Replace(example)
 	var sent []byte
 	for command := range strings.SplitSeq(example, ";") {
 		if args := strings.Fields(command); len(args) > 0 {

@@ -18,9 +18,9 @@ import (
 	"go.uber.org/goleak"
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/resp"
-	"github.com/starling-kv/starling/secret"
 )
 
 // address is where the node of the tests takes clients of Redis, and operators the URL where it takes operators.

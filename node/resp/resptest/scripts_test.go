@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/script"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // notInScripts begins the refusals of what scripts may not do.
@@ -152,7 +152,7 @@ func TestScriptIsKnownToWhatFollows(t *testing.T) {
 	c := open(t)
 	for i := range 50 {
 		source := "return " + strconv.Itoa(i) + " + 0"
-		if _, err := c.Write(append(encode("EVAL", source, "1", "a"), encode("EVALSHA", script.SHA(source), "1", "b")...)); err != nil {
+		if _, err := c.Write(append(encode("EVAL", source, "1", "a"), encode("EVALSHA", lua.SHA(source), "1", "b")...)); err != nil {
 			t.Fatal(err)
 		}
 		if first, second := c.read(), c.read(); first != second {

@@ -1,0 +1,44 @@
+package secret_test
+
+import (
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/internal/auth/secret"
+)
+
+// One secret takes the place of another, as a node sees it.
+func TestRotation(t *testing.T) {
+	now := time.Date(2026, 11, 22, 10, 0, 0, 0, time.UTC)
+	var use secret.Use
+	for _, step := range []struct {
+		what  string
+		file  secret.Set
+		known bool // all nodes know the first
+		want  secret.Set
+	}{
+		{"the first start", secret.Set{theirs}, false, secret.Set{theirs}},
+		{"a next secret is listed", secret.Set{theirs, ours}, true, secret.Set{theirs, ours}},
+		{"it is to be used, and some do not know it", secret.Set{ours, theirs}, false, secret.Set{theirs, ours}},
+		{"all know it", secret.Set{ours, theirs}, true, secret.Set{ours, theirs}},
+		{"one lost it again", secret.Set{ours, theirs}, false, secret.Set{ours, theirs}},
+		{"the old one is taken out", secret.Set{ours}, false, secret.Set{ours}},
+		{"all are replaced at once", secret.Set{theirs}, false, secret.Set{theirs}},
+	} {
+		now = now.Add(time.Hour)
+		use = use.Next(step.file, step.known, now)
+		if got := use.Order(step.file); !got.Equal(step.want) {
+			t.Errorf("%s: %x, want %x", step.what, got, step.want)
+		}
+	}
+	if at := use.Ended[secret.Fingerprint(ours)]; len(use.Ended) != 1 || !at.Equal(now) {
+		t.Errorf("used until: %v", use.Ended)
+	}
+}
+
+// A newcomer starts with the secret that the others have known for longest.
+func TestNewcomerDuringRotation(t *testing.T) {
+	if got := (secret.Use{}).Order(secret.Set{ours, theirs}); !got.Equal(secret.Set{theirs, ours}) {
+		t.Errorf("%x", got)
+	}
+}

@@ -1,0 +1,201 @@
+package backup_test
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+)
+
+// cluster is what the keys of a cluster hold, by digests.
+type cluster map[kv.Key]uint64
+
+func (c cluster) looks(space backup.Space) []backup.Look {
+	out := make([]backup.Look, space)
+	for p := range out {
+		out[p].Partition = p
+	}
+	for key, digest := range c {
+		out[space.Partition(key)].Tree.Apply(merkle.Added(merkle.ID{}, key.Leaf(), digest))
+	}
+	return out
+}
+
+// backUp returns the index after a backup, and how many records it wrote.
+func (c cluster) backUp(t *rapid.T, old backup.Index, space backup.Space) (x backup.Index, written int) {
+	u := backup.NewUpdate(old, space, c.looks(space))
+	var read []kv.Key
+	for _, w := range u.Wants {
+		for key := range c {
+			if space.Partition(key) == w.Partition && slices.Contains(w.Leaves, key.Leaf()) {
+				read = append(read, key)
+			}
+		}
+	}
+	slices.SortFunc(read, kv.Key.Compare)
+	for _, key := range read {
+		if u.Take(backup.Record{Key: key, Digest: c[key]}) {
+			written++
+		}
+	}
+	if written > 0 {
+		u.Packed(backup.Pack{Name: fmt.Sprint(len(old.Packs), written), Records: written})
+	}
+	x = u.Index()
+	text, err := x.Encode()
+	if err != nil {
+		t.Fatal(err)
+	}
+	again, err := decodeIndex(text)
+	if err != nil || !reflect.DeepEqual(again, x) && len(x.Entries) > 0 {
+		t.Fatalf("%v\n%s\nread as %+v", err, text, again)
+	}
+	return x, written
+}
+
+// TestIndexFollowsCluster: after each backup the index has just what the cluster does, and
+// what did not change was not written again, save what wears out.
+func TestIndexFollowsCluster(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		space := backup.Space(1 << rapid.IntRange(0, 4).Draw(t, "space"))
+		random := rand.New(rand.NewPCG(rapid.Uint64().Draw(t, "seed"), 1))
+		c, x := cluster{}, backup.Index{}
+		for range rapid.IntRange(1, 30).Draw(t, "backups") {
+			changed := make(map[kv.Key]bool)
+			for range rapid.IntRange(0, 30).Draw(t, "changes") {
+				key := kv.Key{Bucket: "b", Name: fmt.Sprint("key ", random.IntN(100))}
+				if random.IntN(4) == 0 {
+					key = key.Of(kv.ItemHash, "a b/%")
+				}
+				changed[key] = true
+				if c[key] = random.Uint64(); random.IntN(4) == 0 {
+					delete(c, key)
+				}
+			}
+			renewed := x.Renew()
+			worn := len(x.Entries) - len(renewed.Entries)
+			next, written := c.backUp(t, renewed, space)
+			if written > len(changed)+worn {
+				t.Fatalf("%d records written, %d changed, %d in worn packs", written, len(changed), worn)
+			}
+			got := cluster{}
+			for _, e := range next.Entries {
+				got[e.Key] = e.Digest
+			}
+			if !reflect.DeepEqual(got, c) {
+				t.Fatalf("the index has %d records, the cluster %d", len(got), len(c))
+			}
+			if len(next.Packs) > 20 {
+				t.Fatalf("%d packs", len(next.Packs))
+			}
+			x = next
+		}
+	})
+}
+
+// TestSent: what nodes send is taken as it is.
+func TestSent(t *testing.T) {
+	var sent []byte
+	keys := []kv.Key{{Bucket: "b", Name: "k"}, {Bucket: "b", Name: "a b/\xff", Kind: kv.ItemSet, Item: " "}}
+	for i, key := range keys {
+		sent = backup.AppendSent(sent, key, uint64(i), []byte(strings.Repeat("x\n", i)))
+	}
+	records := backup.NewReader(bytes.NewReader(sent))
+	for i, key := range keys {
+		if r, err := records.NextSent(); err != nil || r.Key != key || r.Digest != uint64(i) || len(r.Raw) != 2*i {
+			t.Errorf("%+v, %v, want %v", r, err, key)
+		}
+	}
+	if _, err := records.NextSent(); !errors.Is(err, io.EOF) {
+		t.Error(err)
+	}
+	cut := backup.NewReader(bytes.NewReader(sent[:len(sent)-1]))
+	_, first := cut.NextSent()
+	if _, err := cut.NextSent(); first != nil || !errors.Is(err, io.ErrUnexpectedEOF) {
+		t.Error(first, err)
+	}
+}
+
+func TestCut(t *testing.T) {
+	for _, c := range []struct {
+		space   backup.Space
+		records uint64
+		before  int
+		want    int
+	}{
+		{1024, 0, 0, 1},
+		{1024, 1000, 0, 1},
+		{1024, 1_000_000, 0, 64},
+		{4, 1_000_000, 0, 4},
+		{1024, 1 << 40, 0, 1024},
+		{1024, 1_000_000, 32, 32},
+		{1024, 1_000_000, 1, 64},
+		{1024, 10, 2, 2},
+		{1024, 10, 64, 1},
+	} {
+		spans := backup.Cut(c.space, c.records, backup.Cut(c.space, uint64(c.before)*16384-1, nil))
+		if c.before == 0 {
+			spans = backup.Cut(c.space, c.records, nil)
+		}
+		if len(spans) != c.want || spans[0].First != 0 || spans[len(spans)-1].Last != int(c.space)-1 {
+			t.Errorf("%+v: %d spans", c, len(spans))
+		}
+	}
+}
+
+func TestOver(t *testing.T) {
+	for _, c := range []struct {
+		space, other     backup.Space
+		first, last      int
+		wantFrom, wantTo int
+	}{{4, 4, 1, 2, 1, 2}, {4, 16, 1, 2, 4, 11}, {16, 4, 4, 11, 1, 2}, {16, 4, 5, 6, 1, 1}, {16, 1, 0, 15, 0, 0}} {
+		if from, to := c.space.Over(c.first, c.last, c.other); from != c.wantFrom || to != c.wantTo {
+			t.Errorf("%+v: %d to %d", c, from, to)
+		}
+	}
+}
+
+// TestThen: the numbers of another cluster say nothing.
+func TestThen(t *testing.T) {
+	m := backup.Manifest{Cluster: "a", Parts: []backup.Part{{Reap: 5}, {Reap: 7}}}
+	if m.Then("a", 1) != 7 || m.Then("b", 1) != 0 || m.Then("a", 9) != 0 {
+		t.Errorf("%d %d %d", m.Then("a", 1), m.Then("b", 1), m.Then("a", 9))
+	}
+}
+
+func TestDamagedTextIsRefused(t *testing.T) {
+	const packs = `{"packs":[{}]}` + "\n"
+	for _, text := range []string{"", "x", "{}\n0 0 b/k", packs + "x 0 b/k", packs + "0 0 b", packs + "0 -1 b/k", packs + "0 0 b/k set"} {
+		if _, err := decodeIndex([]byte(text)); !errors.Is(err, backup.ErrDamaged) {
+			t.Errorf("%q: %v", text, err)
+		}
+	}
+	good := backup.Manifest{Parts: make([]backup.Part, 4), Spans: backup.Cut(4, 0, nil)}
+	text, err := good.Encode()
+	if _, bad := backup.DecodeManifest(text); err != nil || bad != nil {
+		t.Errorf("%v, %v", err, bad)
+	}
+	for _, change := range []func(*backup.Manifest){
+		func(m *backup.Manifest) { m.Parts = m.Parts[:3] },
+		func(m *backup.Manifest) { m.Spans = nil },
+		func(m *backup.Manifest) { m.Spans = []backup.Span{{First: 0, Last: 1}, {First: 3, Last: 3}} },
+	} {
+		m := good
+		change(&m)
+		text, err := m.Encode()
+		if _, bad := backup.DecodeManifest(text); err != nil || !errors.Is(bad, backup.ErrDamaged) {
+			t.Errorf("%s: %v, %v", text, err, bad)
+		}
+	}
+}

@@ -1,0 +1,352 @@
+package repository
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/starling-kv/starling/internal/backup"
+)
+
+// Source is a cluster that is saved. Its methods are safe for concurrent use.
+type Source interface {
+	// Look has an owner of each partition from first to last merge what the others hold,
+	// and returns what it has then.
+	Look(ctx context.Context, first, last int) ([]backup.Look, error)
+	// Snapshot is like Look, but Read then returns the records as they were at that moment,
+	// until release is called.
+	Snapshot(ctx context.Context, first, last int) (looks []backup.Look, release func(), err error)
+	// Read calls fn with all records of the leaves that are wanted, one after the other. After
+	// fn has failed, it calls fn no more and returns that error.
+	Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error
+}
+
+// ErrAgain is matched by the errors of a [Source] that ask for another look: what it told
+// before does not hold any more.
+var ErrAgain = errors.New("the cluster is to be looked at again")
+
+// Creation says what is saved.
+type Creation struct {
+	// Manifest has what the backup says of the cluster as a whole: its id, the release, and
+	// the properties of buckets.
+	backup.Manifest
+
+	Space backup.Space
+	// Full has everything written anew: files of the last backup may be damaged.
+	Full bool
+	// Done is called whenever partitions are done, perhaps by several goroutines.
+	Done func(partitions int)
+}
+
+const (
+	packBytes   = 8 << 20 // of records, about, before they are compressed
+	spansAtOnce = 2
+	spanTries   = 10 // of one span, while what was looked at changes hands
+	// noteEvery is how often it is noted how far a backup came.
+	noteEvery = 5 * time.Second
+	// lastNote is how long that may take after a failure, perhaps of the place itself.
+	lastNote = 10 * time.Second
+)
+
+// ErrOtherCluster says that a place has the backups of another cluster.
+var ErrOtherCluster = errors.New("these are backups of another cluster: choose another place for this one")
+
+// ErrPlain says that a place has backups that are not encrypted.
+var ErrPlain = errors.New("the backups here are not encrypted: choose another place for encrypted ones")
+
+var errPruned = errors.New("the backup before was removed meanwhile, and with it files that this one needs: make it again")
+
+// creation is a backup that is being made.
+type creation struct {
+	*Vault
+	Creation
+
+	source Source
+	base   *backup.Manifest // the last backup, or how far one came that was interrupted; nil: none
+	after  string           // the id of the last backup, whose files this one refers to
+
+	mu    sync.Mutex
+	noted time.Time
+}
+
+// Create saves what a cluster holds: what the last backup lacks of it is written. One that
+// was interrupted goes on.
+func (v *Vault) Create(ctx context.Context, source Source, c Creation) (*backup.Manifest, error) {
+	b := &creation{Vault: v, Creation: c, source: source, noted: time.Now()}
+	if _, _, err := v.Key.seal(nil); err != nil { // before anything is read
+		return nil, err
+	}
+	if err := b.begin(ctx); err != nil {
+		return nil, err
+	}
+	group, running := errgroup.WithContext(ctx)
+	group.SetLimit(spansAtOnce)
+	for i := range b.Spans {
+		group.Go(func() error { return b.span(running, i) })
+	}
+	if err := group.Wait(); err != nil {
+		last, cancel := context.WithTimeout(context.WithoutCancel(ctx), lastNote)
+		defer cancel()
+		if noted := b.note(last); ctx.Err() != nil {
+			err = errors.Join(ctx.Err(), noted)
+		}
+		return nil, err
+	}
+	return b.end(ctx)
+}
+
+// begin finds out what there is already.
+func (b *creation) begin(ctx context.Context) error {
+	goesOn, err := b.choose(ctx)
+	if err == nil {
+		err = b.Tidy(time.Now().Add(-strayAge))
+	}
+	if err != nil {
+		return err
+	}
+	var records uint64
+	var before []backup.Span
+	if b.base != nil {
+		records, before, b.Format = b.base.Records, b.base.Spans, b.base.Format
+	} else if records, err = b.estimate(ctx); err != nil {
+		return err
+	}
+	b.Parts = make([]backup.Part, b.Space)
+	b.Spans, b.New, b.Away = backup.Cut(b.Space, records, before), 0, make(map[string]int)
+	if goesOn || len(b.Spans) == len(before) { // what was interrupted does not know how many records there are
+		b.Spans = slices.Clone(before)
+		copy(b.Parts, b.base.Parts) // which are what the indexes of these spans have
+	}
+	return nil
+}
+
+// choose finds the backup on which this one builds, and reports whether it goes on with one
+// that was interrupted.
+func (b *creation) choose(ctx context.Context) (goesOn bool, err error) {
+	last, err := b.last(ctx)
+	if err != nil && !errors.Is(err, ErrNoBackup) {
+		return false, fmt.Errorf("read the last backup: %w", err)
+	}
+	b.base = last
+	interrupted, err := b.interrupted(ctx)
+	if errors.Is(err, errNoStore) {
+		return false, err
+	}
+	if goesOn = err == nil && !b.Full && (last == nil || interrupted.Time.After(last.Time)); goesOn {
+		b.base = interrupted
+	}
+	switch {
+	case b.base != nil && (b.base.Cluster != b.Cluster || b.base.Space() != b.Space):
+		return false, ErrOtherCluster
+	case b.Full:
+		b.base = nil
+	case last != nil:
+		b.after = last.ID
+	}
+	return goesOn, nil
+}
+
+// estimate returns about how many records there are. Hashes spread them evenly: some
+// partitions tell.
+func (b *creation) estimate(ctx context.Context) (records uint64, err error) {
+	some := min(int(b.Space), sample)
+	looks, err := b.source.Look(ctx, 0, some-1)
+	for _, l := range looks {
+		records += l.Tree.Count() * uint64(int(b.Space)/some)
+	}
+	return records, err
+}
+
+// sample is how many partitions are looked at before the first backup.
+const sample = 16
+
+func (v *Vault) unfinishedName() string {
+	if v.Key != nil {
+		return unfinished + compressed + encrypted
+	}
+	return unfinished + compressed
+}
+
+// interrupted returns how far a backup came that was interrupted.
+func (v *Vault) interrupted(ctx context.Context) (*backup.Manifest, error) {
+	name := v.unfinishedName()
+	data, err := v.Get(ctx, name)
+	if err == nil {
+		data, err = v.Key.open(name, data)
+	}
+	if err != nil {
+		return nil, err
+	}
+	return expandManifest(name, data)
+}
+
+// span brings the index of some partitions up to date.
+func (b *creation) span(ctx context.Context, i int) (err error) {
+	s := b.Spans[i]
+	for try := 1; ; try++ {
+		err = b.updateFromSnapshot(ctx, i)
+		if !errors.Is(err, ErrAgain) || try == spanTries || ctx.Err() != nil {
+			break
+		}
+	}
+	if err != nil {
+		return fmt.Errorf("partitions %d to %d: %w", s.First, s.Last, err)
+	}
+	b.Done(s.Last - s.First + 1)
+	b.mu.Lock()
+	due := time.Since(b.noted) > noteEvery
+	if due {
+		b.noted = time.Now()
+	}
+	b.mu.Unlock()
+	if due {
+		return b.note(ctx)
+	}
+	return nil
+}
+
+// updateFromSnapshot updates a span from one snapshot of each of its partitions.
+func (b *creation) updateFromSnapshot(ctx context.Context, i int) error {
+	looks, release, err := b.source.Snapshot(ctx, b.Spans[i].First, b.Spans[i].Last)
+	if err != nil {
+		return err
+	}
+	defer release()
+	return b.update(ctx, i, looks)
+}
+
+// update reads what changed in a span since the last backup, and writes it.
+func (b *creation) update(ctx context.Context, i int, looks []backup.Look) error {
+	s := b.Spans[i]
+	if !slices.ContainsFunc(looks, func(l backup.Look) bool { return !b.Parts[l.Partition].Same(l) }) {
+		b.finish(i, s, looks, nil, 0)
+		return nil
+	}
+	old, err := b.before(ctx, s)
+	if err != nil {
+		return err
+	}
+	u := backup.NewUpdate(old.Renew(), b.Space, looks)
+	p := packer{creation: b, update: u}
+	defer p.close()
+	err = b.source.Read(ctx, u.Wants, func(r backup.Record) error {
+		if !u.Take(r) {
+			return nil
+		}
+		b.mu.Lock()
+		b.NoteKey(r.Key)
+		b.mu.Unlock()
+		return p.add(ctx, r)
+	})
+	if err == nil {
+		err = p.flush(ctx)
+	}
+	if err != nil {
+		return err
+	}
+	x := u.Index()
+	s.Index, s.Bytes = "", x.Bytes()
+	if len(x.Entries) > 0 {
+		text, err := x.Encode()
+		if err != nil {
+			return err
+		}
+		name, size, err := b.store(ctx, indexes, "", compress(text))
+		if err != nil {
+			return err
+		}
+		s.Index, s.Bytes, p.written = name, s.Bytes+size, p.written+size
+	}
+	b.finish(i, s, looks, x.Of(b.Space, s.First, s.Last), p.written)
+	return nil
+}
+
+// before returns the index that the last backup has of the partitions of a span. What of it
+// is damaged is written again.
+func (b *creation) before(ctx context.Context, s backup.Span) (x backup.Index, err error) {
+	if b.base == nil {
+		return x, nil
+	}
+	for _, was := range b.base.Spans {
+		if was.Last < s.First || was.First > s.Last {
+			continue
+		}
+		part, err := b.index(ctx, was)
+		if errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) {
+			continue
+		}
+		if err != nil {
+			return x, err
+		}
+		x = x.Join(part)
+	}
+	return x, nil
+}
+
+// finish notes that a span is done. entries are those of its partitions, nil if they are
+// as they were.
+func (b *creation) finish(i int, s backup.Span, looks []backup.Look, entries map[int][]backup.Entry, written uint64) {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	b.Spans[i], b.New = s, b.New+written
+	for _, l := range looks {
+		if entries == nil {
+			b.Parts[l.Partition].Reap = l.Reap
+		} else {
+			b.Parts[l.Partition] = backup.PartOf(l, entries[l.Partition])
+		}
+		for _, name := range l.Away {
+			b.Away[name]++
+		}
+	}
+}
+
+// note stores how far the backup came, so that it can go on from there.
+func (b *creation) note(ctx context.Context) error {
+	b.mu.Lock()
+	text, err := b.Encode()
+	b.mu.Unlock()
+	if err != nil {
+		return err
+	}
+	sealed, _, err := b.Key.seal(compress(text))
+	if err != nil {
+		return err
+	}
+	return b.Put(ctx, b.unfinishedName(), sealed)
+}
+
+// end writes the manifest, which makes it a backup.
+func (b *creation) end(ctx context.Context) (*backup.Manifest, error) {
+	b.Keys, b.Records, b.Bytes = 0, 0, 0
+	for _, p := range b.Parts {
+		b.Records, b.Keys = b.Records+p.Records, b.Keys+p.Records-p.Items
+	}
+	for _, s := range b.Spans {
+		b.Bytes += s.Bytes
+	}
+	all, err := b.manifests(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if b.after != "" && !slices.ContainsFunc(all, func(f File) bool { return idOf(f.Name) == b.after }) {
+		return nil, errors.Join(errPruned, b.Remove(ctx, b.unfinishedName()))
+	}
+	b.ID = nextID(all, b.Time)
+	text, err := b.Encode()
+	if err != nil {
+		return nil, err
+	}
+	if _, _, err := b.store(ctx, manifests, b.ID+"_", compress(text)); err != nil {
+		return nil, err
+	}
+	// The backup is there, whether or not the credentials allow to delete. The next one
+	// takes no notice of a note that is as old as this one.
+	_ = b.Remove(ctx, b.unfinishedName())
+	return &b.Manifest, nil
+}

@@ -1,0 +1,209 @@
+package repository_test
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"sync"
+	"testing"
+	"time"
+
+	"filippo.io/age"
+
+	"github.com/starling-kv/starling/internal/backup/repository"
+)
+
+// TestInterruptedInOtherSpans: a backup of a cluster that has shrunk deals its partitions
+// anew. If it is interrupted then, the next one still has everything.
+func TestInterruptedInOtherSpans(t *testing.T) {
+	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
+	c := newCluster("one")
+	for i := range 70_000 {
+		c.put(key(i), "v")
+	}
+	c.create(t, v)
+	for i := range 69_900 {
+		delete(c.records, key(i))
+	}
+	if m := c.create(t, v); len(m.Spans) != 8 {
+		t.Fatalf("%d spans", len(m.Spans))
+	}
+	c.put(key(0), "new")
+	creation := c.creation()
+	creation.Time = creation.Time.Add(time.Hour)
+	c.fail = errors.New("it is away")
+	if _, err := v.Create(t.Context(), c, creation); !errors.Is(err, c.fail) {
+		t.Fatal(err)
+	}
+	delete(c.records, key(0))
+	c.fail = nil
+	m, err := v.Create(t.Context(), c, creation)
+	if err != nil || len(m.Spans) != 1 || m.Records != 100 {
+		t.Fatalf("%v, %+v", err, m)
+	}
+	if lost, err := v.Verify(t.Context(), m, func(int) {}); err != nil || len(lost) > 0 {
+		t.Errorf("%v, %v", err, lost)
+	}
+}
+
+// TestOrder: more than nine backups of one minute keep their order.
+func TestOrder(t *testing.T) {
+	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
+	c := newCluster("one")
+	for i := range 11 {
+		c.put(key(i), "v")
+		c.create(t, v)
+	}
+	if m, err := v.Choose(t.Context(), ""); err != nil || m.Records != 11 {
+		t.Errorf("%+v, %v", m, err)
+	}
+	if _, err := v.Prune(t.Context(), 1, time.Now()); err != nil {
+		t.Fatal(err)
+	}
+	if all, err := v.List(t.Context()); err != nil || len(all) != 1 || all[0].ID != "2026-12-20T0300-11" {
+		t.Errorf("%+v, %v", all, err)
+	}
+	if m := c.create(t, v); m.ID != "2026-12-20T0300-12" {
+		t.Errorf("%s comes after number 11", m.ID)
+	}
+}
+
+// TestDamagedManifest: the next backup builds on the one before it.
+func TestDamagedManifest(t *testing.T) {
+	dir := t.TempDir()
+	v := &repository.Vault{Place: repository.Dir(dir)}
+	c := filled()
+	c.create(t, v)
+	c.create(t, v)
+	last, err := filepath.Glob(filepath.Join(dir, "backups", "*-2_*"))
+	if err != nil || len(last) != 1 {
+		t.Fatal(last, err)
+	}
+	if err := os.Truncate(last[0], 20); err != nil {
+		t.Fatal(err)
+	}
+	before := c.read
+	if m := c.create(t, v); m.ID != "2026-12-20T0300-3" || c.read != before {
+		t.Errorf("%s: %d records were read", m.ID, c.read-before)
+	}
+}
+
+// TestPlainStaysPlain: who gives a key is not left with files that anybody can read.
+func TestPlainStaysPlain(t *testing.T) {
+	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
+	c := filled()
+	c.create(t, v)
+	identity, err := age.GenerateX25519Identity()
+	if err == nil {
+		v.Key, err = repository.ParseKey([]byte(identity.String()))
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := v.Create(t.Context(), c, c.creation()); !errors.Is(err, repository.ErrPlain) {
+		t.Error(err)
+	}
+}
+
+// TestMixedKeys: age encrypts nothing with classic and post-quantum keys together. A file with
+// both still opens what was encrypted with either.
+func TestMixedKeys(t *testing.T) {
+	classic, err := age.GenerateX25519Identity()
+	if err != nil {
+		t.Fatal(err)
+	}
+	hybrid, err := age.GenerateHybridIdentity()
+	if err != nil {
+		t.Fatal(err)
+	}
+	c, place := filled(), repository.Dir(t.TempDir())
+	one, err := repository.ParseKey([]byte(classic.String()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.create(t, &repository.Vault{Place: place, Key: one})
+	both, err := repository.ParseKey([]byte(classic.String() + "\n" + hybrid.String()))
+	if err != nil {
+		t.Fatal(err)
+	}
+	v, read := &repository.Vault{Place: place, Key: both}, c.read
+	if _, err := v.Create(t.Context(), c, c.creation()); !errors.Is(err, repository.ErrMixedKeys) || !repository.Misused(err) || c.read > read {
+		t.Errorf("%v, after %d records", err, c.read-read)
+	}
+	other := newCluster("another")
+	other.restore(t, v)
+	same(t, other, c)
+}
+
+// TestPrunedMeanwhile: a backup does not end without the files of the one that it builds on.
+func TestPrunedMeanwhile(t *testing.T) {
+	v := &repository.Vault{Place: repository.Dir(t.TempDir())}
+	c := filled()
+	c.create(t, v)
+	creation := c.creation()
+	var once sync.Once
+	creation.Done = func(int) {
+		once.Do(func() { // another one is made, and only that one kept
+			for i := range 100 {
+				c.put(key(i), "again")
+			}
+			c.create(t, v)
+			if _, err := v.Prune(t.Context(), 1, time.Now()); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+	if m, err := v.Create(t.Context(), c, creation); err == nil {
+		lost, err := v.Verify(t.Context(), m, func(int) {})
+		t.Errorf("it was made, and %d records are lost, %v", len(lost), err)
+	}
+	m := c.create(t, v)
+	if lost, err := v.Verify(t.Context(), m, func(int) {}); err != nil || len(lost) > 0 {
+		t.Errorf("%v, %v", err, lost)
+	}
+}
+
+// TestNamesStayInside: a manifest names no file outside its place.
+func TestNamesStayInside(t *testing.T) {
+	dir := t.TempDir()
+	v := &repository.Vault{Place: repository.Dir(filepath.Join(dir, "place"))}
+	m := filled().create(t, v)
+	index := m.Spans[0].Index
+	if err := os.Rename(filepath.Join(dir, "place", index), filepath.Join(dir, filepath.Base(index))); err != nil {
+		t.Fatal(err)
+	}
+	m.Spans[0].Index = "../" + filepath.Base(index)
+	lost, err := v.Verify(t.Context(), m, func(int) {})
+	if err != nil || len(lost) == 0 {
+		t.Errorf("%v, %v", lost, err)
+	}
+}
+
+// TestInterruptedFilesGo: what a run has left half written goes with a later backup, and
+// nothing else does.
+func TestInterruptedFilesGo(t *testing.T) {
+	dir := t.TempDir()
+	v := &repository.Vault{Place: repository.Dir(filepath.Join(dir, "a", "b"))}
+	c := filled()
+	c.create(t, v)
+	now := time.Now()
+	stays := map[string]time.Time{"packs/12.partial": now, "film.partial": now.Add(-48 * time.Hour)}
+	goes := map[string]time.Time{"packs/34.partial": now.Add(-48 * time.Hour), "56.partial": now.Add(-48 * time.Hour)}
+	for _, files := range []map[string]time.Time{stays, goes} {
+		for name, at := range files {
+			path := filepath.Join(dir, "a", "b", name)
+			if err := errors.Join(os.WriteFile(path, nil, 0o600), os.Chtimes(path, at, at)); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	c.create(t, v)
+	for _, files := range []map[string]time.Time{stays, goes} {
+		for name := range files {
+			_, err := os.Stat(filepath.Join(dir, "a", "b", name))
+			if _, want := stays[name]; want != (err == nil) {
+				t.Errorf("%s: %v", name, err)
+			}
+		}
+	}
+}

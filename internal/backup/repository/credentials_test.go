@@ -1,0 +1,154 @@
+package repository
+
+import (
+	"context"
+	"encoding/pem"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/minio/minio-go/v7/pkg/credentials"
+)
+
+// withoutKeys empties the environment of credentials, and of all that names some. No
+// metadata of a machine are asked.
+func withoutKeys(t *testing.T) (home string) {
+	t.Helper()
+	for _, assignment := range os.Environ() {
+		name, _, _ := strings.Cut(assignment, "=")
+		if strings.HasPrefix(name, "AWS_") || strings.HasPrefix(name, "MINIO_") || strings.HasSuffix(strings.ToLower(name), "_proxy") {
+			t.Setenv(name, "")
+		}
+	}
+	home = t.TempDir()
+	t.Setenv("HOME", home)
+	t.Setenv(varNoMachine, "true")
+	if err := os.Mkdir(filepath.Join(home, ".aws"), 0o700); err != nil {
+		t.Fatal(err)
+	}
+	return home
+}
+
+func write(t *testing.T, path, text string, mode os.FileMode) {
+	t.Helper()
+	if err := os.WriteFile(path, []byte(text), mode); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// TestCredentials: they are found where the usual tools look, and an error names what is
+// wrong.
+func TestCredentials(t *testing.T) {
+	const answer = `{"Version": 1, "AccessKeyId": "ann", "SecretAccessKey": "milk", "Token": "t"}`
+	container := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path != "/role" {
+			w.WriteHeader(http.StatusTeapot)
+			return
+		}
+		_, _ = io.WriteString(w, answer)
+	}))
+	defer container.Close()
+	for _, c := range []struct {
+		name, profiles string
+		variables      map[string]string
+		key, fails     string
+	}{
+		{name: "none"},
+		{name: "variables", variables: map[string]string{varKey: "ann", varSecret: "milk", varProfile: "typo"}, key: "ann"},
+		{name: "half", variables: map[string]string{varKey: "ann"}, fails: "belong together"},
+		{
+			name: "profile", profiles: "[shop]\naws_access_key_id = ann\naws_secret_access_key = milk\n",
+			variables: map[string]string{varProfile: "shop"}, key: "ann",
+		},
+		{name: "no such profile", variables: map[string]string{varProfile: "typo"}, fails: "names the profile typo"},
+		{
+			name: "a key of MinIO beside it", key: "bob",
+			variables: map[string]string{varProfile: "typo", "MINIO_ACCESS_KEY": "bob", "MINIO_SECRET_KEY": "eggs"},
+		},
+		{name: "program", profiles: "[default]\ncredential_process = HOME/program\n", key: "ann"},
+		{name: "no such program", profiles: "[default]\ncredential_process = /no/such/program\n", fails: "/no/such/program"},
+		{name: "role of a container", variables: map[string]string{roles[1]: container.URL + "/role"}, key: "ann"},
+		{name: "no role of the container", variables: map[string]string{roles[1]: container.URL + "/none"}, fails: "418"},
+		{
+			name: "a role in place of a profile", fails: "typo",
+			variables: map[string]string{varProfile: "typo", roles[1]: container.URL + "/role"},
+		},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			home := withoutKeys(t)
+			write(t, filepath.Join(home, "program"), "#!/bin/sh\necho '"+answer+"'\n", 0o700)
+			write(t, filepath.Join(home, ".aws", "credentials"), strings.ReplaceAll(c.profiles, "HOME", home), 0o600)
+			for name, value := range c.variables {
+				t.Setenv(name, value)
+			}
+			got, err := credentials.New(newChain(os.Getenv)).GetWithContext(nil)
+			if got.AccessKeyID != c.key || (err != nil) != (c.fails != "") || err != nil && !strings.Contains(err.Error(), c.fails) {
+				t.Errorf("%+v, %v", got, err)
+			}
+			if c.key == "" && c.fails == "" && !got.SignerType.IsAnonymous() {
+				t.Errorf("%+v", got)
+			}
+		})
+	}
+}
+
+// TestAuthority: a store whose certificate comes from an authority of its own is trusted
+// once a variable names that.
+func TestAuthority(t *testing.T) {
+	home := withoutKeys(t)
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		w.Header().Set("Last-Modified", "Thu, 01 Jan 2026 00:00:00 GMT")
+		_, _ = io.WriteString(w, content)
+	}))
+	defer server.Close()
+	t.Setenv(varEndpoint, server.URL)
+	t.Setenv(varRegion, "us-east-1")
+	get := func() error {
+		place, err := Open("s3://backups/shop", Options{Getenv: os.Getenv, Waits: func(string) {}})
+		if err == nil {
+			_, err = place.Get(t.Context(), "packs/one")
+		}
+		return err
+	}
+	if err := get(); err == nil || !strings.Contains(err.Error(), varAuthority) {
+		t.Errorf("an unknown authority: %v", err)
+	}
+	file := filepath.Join(home, "ca.pem")
+	t.Setenv(varAuthority, file)
+	write(t, file, "none", 0o600)
+	if err := get(); err == nil || !strings.Contains(err.Error(), "no certificate") {
+		t.Errorf("no certificate: %v", err)
+	}
+	write(t, file, string(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: server.Certificate().Raw})), 0o600)
+	if err := get(); err != nil {
+		t.Error(err)
+	}
+}
+
+// TestAddressing: the bucket is named where the store expects it.
+func TestAddressing(t *testing.T) {
+	withoutKeys(t)
+	t.Setenv(varEndpoint, "http://store.test")
+	t.Setenv(varRegion, "us-east-1")
+	for style, want := range map[string]string{"auto": "store.test:80", "path": "store.test:80", "virtual": "backups.store.test:80"} {
+		var asked string
+		place, err := Open("s3://backups/shop", Options{
+			Getenv: os.Getenv, Addressing: style, Waits: func(string) {},
+			dial: func(_ context.Context, _, address string) (net.Conn, error) { // no name is looked up
+				asked = address
+				return nil, &net.DNSError{Err: "no such host", Name: address, IsNotFound: true}
+			},
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if _, err := place.Get(t.Context(), "packs/one"); err == nil || asked != want {
+			t.Errorf("%s: asked %s, want %s: %v", style, asked, want, err)
+		}
+	}
+}

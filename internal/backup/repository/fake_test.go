@@ -1,0 +1,221 @@
+package repository_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/vclock"
+)
+
+const space = 16
+
+// cluster is one in memory, as one owner of everything sees it. It implements
+// [vault.Target].
+type cluster struct {
+	mu      sync.Mutex
+	id      string
+	space   backup.Space
+	offered int // records that were to be restored
+	records map[kv.Key]kv.Record
+	values  map[vclock.Dot][]byte
+	reap    uint64
+	actors  uint64
+	read    int   // records that were read for backups
+	fail    error // of reading, once allowed records were read
+	allowed int
+
+	then *backup.Manifest // that is restored
+
+	batches []backup.KeyBatch
+	failing kv.Key
+}
+
+func newCluster(id string) *cluster {
+	return &cluster{id: id, space: space, records: make(map[kv.Key]kv.Record), values: make(map[vclock.Dot][]byte)}
+}
+
+func (c *cluster) write(s kv.Sibling, key kv.Key, value []byte) {
+	s.N, s.Length, s.Checksum = 3, uint64(len(value)), kv.Checksum(value)
+	if s.External = len(value) > kv.InlineLimit; !s.External {
+		s.Inline = value
+	}
+	old := c.records[key]
+	r, dot := old.Put(s, old.Clock, 1, func() vclock.Actor { c.actors++; return vclock.Actor(c.actors | uint64(len(c.id))<<60) }, time.Time{})
+	c.records[key], c.values[dot] = r, value
+}
+
+func (c *cluster) put(key kv.Key, value string) {
+	c.write(kv.Sibling{Kind: kv.KindValue}, key, []byte(value))
+}
+
+// remove deletes a key, and has that reaped.
+func (c *cluster) remove(key kv.Key) {
+	delete(c.records, key)
+	c.reap++
+}
+
+func (c *cluster) Look(_ context.Context, first, last int) ([]backup.Look, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	out := make([]backup.Look, last-first+1)
+	for i := range out {
+		out[i] = backup.Look{Partition: first + i, Reap: c.reap}
+	}
+	for key, r := range c.records {
+		if p := c.space.Partition(key); first <= p && p <= last {
+			out[p-first].Tree.Apply(merkle.Added(merkle.ID{}, key.Leaf(), kv.Digest(key, kv.AppendRecord(nil, r))))
+		}
+	}
+	return out, nil
+}
+
+func (c *cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look, func(), error) {
+	looks, err := c.Look(ctx, first, last)
+	return looks, func() {}, err
+}
+
+func (c *cluster) valuesOf(r kv.Record) [][]byte {
+	out := make([][]byte, len(r.Live))
+	for i, v := range r.Live {
+		out[i] = c.values[v.Dot]
+	}
+	return out
+}
+
+func (c *cluster) Read(_ context.Context, wants []backup.Want, fn func(backup.Record) error) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	keys := slices.SortedFunc(maps.Keys(c.records), kv.Key.Compare)
+	for _, w := range wants {
+		var raw []byte
+		for _, key := range keys {
+			if c.space.Partition(key) == w.Partition && slices.Contains(w.Leaves, key.Leaf()) {
+				var err error
+				if raw, err = backup.AppendRecord(raw, key, w.Partition, c.records[key], c.valuesOf(c.records[key])); err != nil {
+					return err
+				}
+			}
+		}
+		for records := backup.NewReader(bytes.NewReader(raw)); ; {
+			r, err := records.Next()
+			if errors.Is(err, io.EOF) {
+				break
+			}
+			if err == nil {
+				err = fn(r)
+			}
+			if c.read++; c.fail != nil && c.read >= c.allowed {
+				err = c.fail
+			}
+			if err != nil {
+				return err
+			}
+		}
+	}
+	return nil
+}
+
+func (c *cluster) Restore(_ context.Context, records []backup.Record) (out repository.Restored, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.offered += len(records)
+	for _, r := range records {
+		switch reap.Judge(r.Key, r.Record, c.records[r.Key], c.then.Then(c.id, r.Partition), c.reap) {
+		case reap.Drop:
+			out.There++
+		case reap.Keep:
+			out.Deleted = append(out.Deleted, r.Key)
+		case reap.Restore:
+			out.Restored++
+			c.records[r.Key] = c.records[r.Key].Merge(r.Record)
+			for _, v := range r.Record.Live {
+				c.values[v.Dot] = v.Value.Inline
+			}
+			for _, b := range r.Blobs {
+				c.values[b.Dot] = b.Data
+			}
+		}
+	}
+	return out, nil
+}
+
+// Undelete only records its batches. It fails those that contain the record failing.
+func (c *cluster) Undelete(_ context.Context, batches []backup.KeyBatch) (out repository.Restored, err error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.batches = append(c.batches, batches...)
+	for _, b := range batches {
+		fails := slices.ContainsFunc(b.Records, func(r backup.Record) bool { return r.Key == c.failing })
+		for _, r := range b.Records {
+			if fails {
+				out.Failed = append(out.Failed, repository.Failure{Key: r.Key, Err: errors.New("no quorum")})
+			} else {
+				out.Restored++
+			}
+		}
+	}
+	return out, nil
+}
+
+// create makes a backup.
+func (c *cluster) create(t *testing.T, v *repository.Vault) *backup.Manifest {
+	t.Helper()
+	m, err := v.Create(t.Context(), c, c.creation())
+	if err != nil {
+		t.Fatal(err)
+	}
+	return m
+}
+
+var began = time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC)
+
+func (c *cluster) creation() repository.Creation {
+	return repository.Creation{Manifest: backup.Manifest{Cluster: c.id, Time: began}, Space: space, Done: func(int) {}}
+}
+
+func (c *cluster) restore(t *testing.T, v *repository.Vault) repository.Restored {
+	t.Helper()
+	m, err := v.Choose(t.Context(), "")
+	if err != nil {
+		t.Fatal(err)
+	}
+	c.then = m
+	got, err := v.Restore(t.Context(), repository.Restoration{Manifest: m, Target: c, Into: c.space, Done: func(int) {}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return got
+}
+
+// same reports whether two clusters hold the same.
+func same(t *testing.T, got, want *cluster) {
+	t.Helper()
+	if len(got.records) != len(want.records) {
+		t.Errorf("%d records, want %d", len(got.records), len(want.records))
+	}
+	for key, r := range want.records {
+		if got.records[key].Hash() != r.Hash() {
+			t.Errorf("%v: %+v\nwant %+v", key, got.records[key], r)
+		}
+		for _, v := range r.Live {
+			if !bytes.Equal(got.values[v.Dot], want.values[v.Dot]) {
+				t.Errorf("%v: value %v differs", key, v.Dot)
+			}
+		}
+	}
+}
+
+func key(i int) kv.Key { return kv.Key{Bucket: "b", Name: fmt.Sprint("key ", i)} }

@@ -1,0 +1,94 @@
+package repository
+
+import (
+	"bytes"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+
+	"filippo.io/age"
+
+	"github.com/starling-kv/starling/internal/backup"
+)
+
+// Key encrypts backups in the format of age (age-encryption.org), so that its own program
+// can decrypt them too. A nil Key leaves them as they are.
+type Key struct {
+	to   []age.Recipient
+	from []age.Identity // none: it can only write
+}
+
+const encrypted = ".age"
+
+// ErrKey is matched by the errors that say that a backup cannot be read without its key.
+var ErrKey = errors.New("the backup is encrypted")
+
+// ErrMixedKeys is matched by the errors of keys that cannot encrypt a file together. Each can
+// still decrypt.
+var ErrMixedKeys = errors.New("--key-file has keys that age does not use together: make backups with a file that has one kind of them")
+
+// ParseKey reads a file with age identities, as age-keygen writes them, or with recipients,
+// which can make backups but not read them.
+func ParseKey(file []byte) (*Key, error) {
+	if identities, err := age.ParseIdentities(bytes.NewReader(file)); err == nil {
+		k := &Key{from: identities}
+		for _, i := range identities {
+			switch i := i.(type) {
+			case *age.X25519Identity:
+				k.to = append(k.to, i.Recipient())
+			case *age.HybridIdentity:
+				k.to = append(k.to, i.Recipient())
+			}
+		}
+		if len(k.to) > 0 {
+			return k, nil
+		}
+	}
+	recipients, err := age.ParseRecipients(bytes.NewReader(file))
+	if err != nil {
+		return nil, fmt.Errorf("this is no key of age: make one with age-keygen: %w", err)
+	}
+	return &Key{to: recipients}, nil
+}
+
+func (k *Key) seal(data []byte) (sealed []byte, ending string, err error) {
+	if k == nil {
+		return data, "", nil
+	}
+	var out bytes.Buffer
+	w, err := age.Encrypt(&out, k.to...)
+	if err != nil {
+		return nil, "", fmt.Errorf("%w: %w", ErrMixedKeys, err)
+	}
+	if _, err := w.Write(data); err != nil {
+		return nil, "", err
+	}
+	if err := w.Close(); err != nil {
+		return nil, "", err
+	}
+	return out.Bytes(), encrypted, nil
+}
+
+func (k *Key) open(name string, data []byte) ([]byte, error) {
+	switch {
+	case !strings.HasSuffix(name, encrypted):
+		return data, nil
+	case k == nil:
+		return nil, fmt.Errorf("%w: give its key with --key-file: nobody can read it without", ErrKey)
+	case len(k.from) == 0:
+		return nil, fmt.Errorf("%w, and --key-file has a public key, which can only make backups: give the private one", ErrKey)
+	}
+	r, err := age.Decrypt(bytes.NewReader(data), k.from...)
+	if _, other := errors.AsType[*age.NoIdentityMatchError](err); other {
+		return nil, fmt.Errorf("%w with another key than that of --key-file: give the one that it was made with", ErrKey)
+	}
+	if err != nil {
+		return nil, fmt.Errorf("%w: %s: %w", backup.ErrDamaged, name, err)
+	}
+	out, err := io.ReadAll(r)
+	if err != nil {
+		return nil, fmt.Errorf("%w: %s: %w", backup.ErrDamaged, name, err)
+	}
+	return out, nil
+}

@@ -1,0 +1,105 @@
+package repository
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/starling-kv/starling/internal/backup"
+)
+
+// Pruned is what was removed.
+type Pruned struct {
+	Backups []string `json:"backups"`
+	Files   int      `json:"files"`
+	Bytes   uint64   `json:"bytes"`
+}
+
+// strayAge is how old a file must be that no backup names before it is removed: a backup
+// may be under way that will.
+const strayAge = 24 * time.Hour
+
+// Prune removes all backups but the latest ones, and the files that only those needed.
+func (v *Vault) Prune(ctx context.Context, keep int, now time.Time) (out Pruned, err error) {
+	all, err := v.List(ctx)
+	if err != nil {
+		return out, err
+	}
+	goes := max(0, len(all)-keep)
+	needed, old := make(map[string]bool), make(map[string]bool)
+	for _, s := range all[:goes] {
+		// Packs of a backup that cannot be read stay, and go later, as strays do.
+		if err := v.mark(ctx, s.Manifest, old); errors.Is(err, errNoStore) {
+			return out, err
+		}
+	}
+	if err := v.markNeeded(ctx, all[goes:], needed); err != nil {
+		return out, err
+	}
+	for _, s := range all[:goes] { // first, so that none is left that lacks something
+		if err := v.Remove(ctx, s.File); err != nil {
+			return out, err
+		}
+		out.Backups = append(out.Backups, s.ID)
+	}
+	files, err := v.files(ctx, indexes)
+	if err != nil {
+		return out, err
+	}
+	more, err := v.files(ctx, packs)
+	if err != nil {
+		return out, err
+	}
+	for _, f := range append(files, more...) {
+		if needed[f.Name] || !old[f.Name] && now.Sub(f.Time) < strayAge {
+			continue
+		}
+		if err := v.Remove(ctx, f.Name); err != nil {
+			return out, err
+		}
+		out.Files, out.Bytes = out.Files+1, out.Bytes+uint64(f.Size)
+	}
+	return out, nil
+}
+
+// markNeeded notes the files that some backups need, and one that was interrupted.
+func (v *Vault) markNeeded(ctx context.Context, stay []Saved, needed map[string]bool) error {
+	for _, s := range stay {
+		if err := errors.Join(s.Err, v.mark(ctx, s.Manifest, needed)); err != nil {
+			return fmt.Errorf("backup %s is to stay, and what it needs is not known: %w", s.ID, err)
+		}
+	}
+	interrupted, err := v.interrupted(ctx)
+	switch {
+	case err == nil && len(stay) > 0 && !interrupted.Time.After(stay[len(stay)-1].Time):
+		return v.Remove(ctx, v.unfinishedName()) // it came to its end, with credentials that could not delete
+	case err == nil:
+		err = v.mark(ctx, interrupted, needed)
+	}
+	if err != nil && !errors.Is(err, ErrNoFile) {
+		return fmt.Errorf("a backup was interrupted, and what it needs is not known: make one, then prune again: %w", err)
+	}
+	return nil
+}
+
+// mark notes the files that a backup needs.
+func (v *Vault) mark(ctx context.Context, m *backup.Manifest, needed map[string]bool) error {
+	if m == nil {
+		return nil
+	}
+	for _, s := range m.Spans {
+		if s.Index == "" || needed[s.Index] {
+			continue
+		}
+		x, err := v.index(ctx, s)
+		if err != nil {
+			return err
+		}
+		needed[s.Index] = true
+		for _, p := range x.Packs {
+			needed[p.Name] = true
+		}
+	}
+	return nil
+}

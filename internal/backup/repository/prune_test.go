@@ -1,0 +1,99 @@
+package repository_test
+
+import (
+	"context"
+	"errors"
+	"os"
+	"path/filepath"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/internal/backup/repository"
+)
+
+// TestForeignFiles: files of other programs are no backups, and stay where they are.
+func TestForeignFiles(t *testing.T) {
+	dir := t.TempDir()
+	v := &repository.Vault{Place: repository.Dir(dir)}
+	c := filled()
+	for i := range 3 {
+		c.create(t, v)
+		c.put(key(i), "again")
+	}
+	long := time.Now().AddDate(0, -1, 0)
+	names := []string{
+		"packs/.DS_Store", "index/.nfs0001", "backups/.DS_Store", "backups/Thumbs.db", "backups/2026-12-20T0300_notes.txt", "backups/_",
+	}
+	foreign := make([]string, 0, len(names))
+	for _, name := range names {
+		path := filepath.Join(dir, name)
+		if err := os.WriteFile(path, []byte("x"), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		if err := os.Chtimes(path, long, long); err != nil {
+			t.Fatal(err)
+		}
+		foreign = append(foreign, path)
+	}
+	for _, keep := range []int{7, 3, 1} {
+		if got, err := v.Prune(t.Context(), keep, time.Now()); err != nil || len(got.Backups) != max(0, 3-keep) {
+			t.Errorf("keep %d: %+v, %v", keep, got, err)
+		}
+	}
+	if all, err := v.List(t.Context()); err != nil || len(all) != 1 || all[0].Err != nil {
+		t.Errorf("%+v, %v", all, err)
+	}
+	c.create(t, v)
+	for _, path := range foreign {
+		if _, err := os.Stat(path); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+// keeper is a place whose credentials may not delete.
+type keeper struct{ repository.Place }
+
+func (keeper) Remove(context.Context, string) error { return errors.New("access denied") }
+
+// TestMayNotDelete: credentials that may only add make whole backups, and what they leave
+// behind keeps no old files from being pruned.
+func TestMayNotDelete(t *testing.T) {
+	place := repository.Dir(t.TempDir())
+	adds, prunes := &repository.Vault{Place: keeper{place}}, &repository.Vault{Place: place}
+	c := filled()
+	c.fail, c.allowed = errors.New("the cluster went away"), 1
+	if _, err := adds.Create(t.Context(), c, c.creation()); err == nil {
+		t.Fatal("nothing was interrupted")
+	}
+	c.fail = nil
+	for i := range 3 {
+		c.create(t, adds)
+		c.put(key(i), "again")
+	}
+	if _, err := place.Get(t.Context(), "unfinished.zst"); err != nil {
+		t.Fatal(err)
+	}
+	if got, err := prunes.Prune(t.Context(), 1, time.Now()); err != nil || len(got.Backups) != 2 {
+		t.Errorf("%+v, %v", got, err)
+	}
+	if _, err := place.Get(t.Context(), "unfinished.zst"); !errors.Is(err, repository.ErrNoFile) {
+		t.Errorf("the note of an interrupted backup stays: %v", err)
+	}
+}
+
+// TestForeignFolder: a folder of another program is left alone, and need not be readable.
+func TestForeignFolder(t *testing.T) {
+	if os.Geteuid() == 0 {
+		t.Skip("root may read all folders")
+	}
+	dir := t.TempDir()
+	v := &repository.Vault{Place: repository.Dir(dir)}
+	filled().create(t, v)
+	if err := os.Mkdir(filepath.Join(dir, "backups", "@eaDir"), 0); err != nil {
+		t.Fatal(err)
+	}
+	if all, err := v.List(t.Context()); err != nil || len(all) != 1 {
+		t.Errorf("%+v, %v", all, err)
+	}
+}

@@ -1,0 +1,281 @@
+package repository
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Target is a cluster to which a backup is restored. Its methods are safe for concurrent
+// use.
+type Target interface {
+	Source
+
+	// Restore has the owners of some records judge and merge them, given the reap numbers
+	// that their partitions had.
+	Restore(ctx context.Context, records []backup.Record) (Restored, error)
+	// Undelete is like Restore, but also writes the records that were deleted since the backup.
+	Undelete(ctx context.Context, batches []backup.KeyBatch) (Restored, error)
+}
+
+// Restored counts what became of records.
+type Restored struct {
+	Restored uint64 `json:"restored"`
+	There    uint64 `json:"there_already"`
+	Expired  uint64 `json:"expired,omitempty"`
+	// Changed are records that were skipped because newer data has taken their place.
+	Changed []kv.Key `json:"-"`
+	// Deleted are records that are not there, and may have been deleted since.
+	Deleted []kv.Key `json:"-"`
+	// Failed are those that were not restored, with the reason.
+	Failed []Failure `json:"-"`
+}
+
+// Failure is a record that was not restored.
+type Failure struct {
+	Key kv.Key
+	Err error
+}
+
+func (r *Restored) add(o Restored) {
+	r.Restored += o.Restored
+	r.There += o.There
+	r.Expired += o.Expired
+	r.Changed = append(r.Changed, o.Changed...)
+	r.Deleted = append(r.Deleted, o.Deleted...)
+	r.Failed = append(r.Failed, o.Failed...)
+}
+
+// restoredAtOnce is how many spans are restored at once: their owners mostly wait for disks.
+const restoredAtOnce = 8
+
+// Restoration says what is restored.
+type Restoration struct {
+	*backup.Manifest
+
+	Target Target
+	Into   backup.Space // the partitions of the target
+	// Deleted asks to restore data that was deleted since the backup too.
+	Deleted bool
+	// Now is the time by which collections are judged to have expired.
+	Now time.Time
+	// Done is called whenever partitions are done, perhaps by several goroutines.
+	Done func(partitions int)
+}
+
+// Restore brings to a cluster what it lacks of a backup. It goes on after damage: the
+// records that are lost by it are among those that failed.
+func (v *Vault) Restore(ctx context.Context, m Restoration) (Restored, error) {
+	parts := make([]Restored, len(m.Spans))
+	group, running := errgroup.WithContext(ctx)
+	group.SetLimit(restoredAtOnce)
+	for i, s := range m.Spans {
+		group.Go(func() (err error) {
+			if parts[i], err = v.restoreSpan(running, m, s); err == nil {
+				m.Done(s.Last - s.First + 1)
+			}
+			return err
+		})
+	}
+	err := group.Wait()
+	var total Restored
+	for _, p := range parts {
+		total.add(p)
+	}
+	return total, err
+}
+
+func (v *Vault) restoreSpan(ctx context.Context, m Restoration, s backup.Span) (out Restored, err error) {
+	x, err := v.index(ctx, s)
+	if Lost(err) {
+		return Restored{Failed: unnamed(m.Manifest, s, err)}, nil
+	}
+	if err != nil {
+		return out, err
+	}
+	wanted, there, err := m.lacking(ctx, s, x)
+	if err != nil {
+		return out, err
+	}
+	out.There = there
+	if m.Deleted {
+		got, err := v.undeletePacks(ctx, m, x, wanted)
+		out.add(got)
+		return out, err
+	}
+	for i, p := range x.Packs {
+		got, err := v.restorePack(ctx, p, wanted[i], m.Target)
+		out.add(got)
+		if err != nil {
+			return out, err
+		}
+	}
+	err = v.recountExpired(ctx, x, m.Now, &out)
+	return out, err
+}
+
+// lacking returns the records of a span that the cluster may lack, by their packs, and how
+// many it has for sure.
+func (m Restoration) lacking(ctx context.Context, s backup.Span, x backup.Index) (
+	wanted []map[kv.Key]backup.Entry, there uint64, err error,
+) {
+	// What the cluster merges first, it does not take for deleted.
+	from, to := m.Space().Over(s.First, s.Last, m.Into)
+	looks, err := m.Target.Look(ctx, from, to)
+	if err != nil {
+		return nil, 0, err
+	}
+	if first, last := m.Into.Over(from, to, m.Space()); m.Hashes != backup.Hashes || first < s.First || last > s.Last {
+		looks = nil // they tell of more than the span has
+	}
+	wanted = make([]map[kv.Key]backup.Entry, len(x.Packs))
+	entries := x.Of(m.Into, from, to)
+	for p := from; p <= to; p++ {
+		differ := differing(entries[p], looks, p)
+		for _, e := range entries[p] {
+			if !differ[e.Key.Leaf()] {
+				there++
+				continue
+			}
+			if wanted[e.Pack] == nil {
+				wanted[e.Pack] = make(map[kv.Key]backup.Entry)
+			}
+			wanted[e.Pack][e.Key] = e
+		}
+	}
+	return wanted, there, nil
+}
+
+// differing returns the leaves of a partition whose records are not the same in the cluster.
+func differing(entries []backup.Entry, looks []backup.Look, partition int) (out [256]bool) {
+	for _, l := range looks {
+		if l.Partition == partition {
+			tree := backup.TreeOf(entries)
+			for _, leaf := range tree.Diff(&l.Tree) {
+				out[leaf] = true
+			}
+			return out
+		}
+	}
+	for i := range out {
+		out[i] = true
+	}
+	return out
+}
+
+// Lost reports whether an error says that a part of a backup is gone or damaged.
+func Lost(err error) bool { return errors.Is(err, backup.ErrDamaged) || errors.Is(err, ErrNoFile) }
+
+// restorePack restores the records that are wanted of a pack.
+func (v *Vault) restorePack(ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, t Target) (out Restored, err error) {
+	var batch []backup.Record
+	size := 0
+	send := func() error {
+		if len(batch) == 0 {
+			return nil
+		}
+		got, err := t.Restore(ctx, batch)
+		out.add(got)
+		batch, size = batch[:0], 0
+		return err
+	}
+	lost, err := v.readWanted(ctx, p, wanted, func(r backup.Record) error {
+		batch = append(batch, r)
+		if size += len(r.Raw); size < backup.BatchBytes && len(batch) < backup.BatchRecords {
+			return nil
+		}
+		return send()
+	})
+	if err == nil {
+		err = send()
+	}
+	out.Failed = append(out.Failed, lost...)
+	return out, err
+}
+
+// readWanted calls fn with the wanted records of a pack, which fn may keep, and removes them from
+// wanted. It reads a damaged pack as far as possible, and returns the records that are lost.
+func (v *Vault) readWanted(
+	ctx context.Context, p backup.Pack, wanted map[kv.Key]backup.Entry, fn func(backup.Record) error,
+) (lost []Failure, err error) {
+	if len(wanted) == 0 {
+		return nil, nil
+	}
+	damage := v.readPack(ctx, p.Name, func(r backup.Record) error {
+		if e, ok := wanted[r.Key]; !ok || e.Digest != r.Digest {
+			return nil
+		}
+		delete(wanted, r.Key)
+		r.Raw = slices.Clone(r.Raw)
+		return fn(r)
+	})
+	if damage != nil && !Lost(damage) {
+		return nil, damage
+	}
+	return missing(p, wanted, damage), nil
+}
+
+// recountExpired counts items as expired instead of deleted if their key has expired by now. The
+// target cannot tell, because the expiry is in another record of the backup.
+func (v *Vault) recountExpired(ctx context.Context, x backup.Index, now time.Time, out *Restored) error {
+	collections, expired := make(map[kv.Key]bool), make(map[kv.Key]bool)
+	for _, key := range out.Deleted {
+		if key.Kind != 0 {
+			collections[key.Own()] = true
+		}
+	}
+	if len(collections) == 0 {
+		return nil
+	}
+	for i, own := range x.ByPack(func(k kv.Key) bool { return collections[k] }) {
+		records, err := v.take(ctx, x.Packs[i], own)
+		if err != nil && !Lost(err) {
+			return err
+		}
+		for _, r := range records {
+			end := r.Record.End()
+			expired[r.Key] = end != 0 && end <= now.UnixMilli()
+		}
+	}
+	before := len(out.Deleted)
+	out.Deleted = slices.DeleteFunc(out.Deleted, func(k kv.Key) bool { return k.Kind != 0 && expired[k.Own()] })
+	out.Expired += uint64(before - len(out.Deleted))
+	return nil
+}
+
+// readPack calls fn with the records of a pack. Of a damaged one it goes as far as it can,
+// and the error matches [backup.ErrDamaged].
+func (v *Vault) readPack(ctx context.Context, name string, fn func(backup.Record) error) error {
+	data, damage := v.load(ctx, name)
+	if damage != nil && (!errors.Is(damage, backup.ErrDamaged) || v.Key != nil) {
+		return damage
+	}
+	in, err := decompress(data)
+	if err != nil {
+		return errors.Join(damage, err)
+	}
+	defer in.Close() //nolint:errcheck // read to its end, or given up
+	records := backup.NewReader(in)
+	for {
+		r, err := records.Next()
+		switch {
+		case errors.Is(err, io.EOF):
+			return damage
+		case err != nil && damage != nil:
+			return damage
+		case err != nil:
+			return fmt.Errorf("%w: %s: %w", backup.ErrDamaged, name, err)
+		}
+		if err := fn(r); err != nil {
+			return err
+		}
+	}
+}

@@ -1,0 +1,175 @@
+package repository
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strings"
+	"time"
+
+	"github.com/minio/minio-go/v7"
+	"github.com/minio/minio-go/v7/pkg/credentials"
+)
+
+// Bucket is a part of a bucket of an object store that speaks S3.
+type Bucket struct {
+	client minio.Core
+	keys   *credentials.Credentials
+	name   string
+	prefix string // ends in a slash, unless it is empty
+	waits  func(what string)
+}
+
+// Variables that the tools of object stores know.
+const (
+	varEndpointS3 = "AWS_ENDPOINT_URL_S3"
+	varEndpoint   = "AWS_ENDPOINT_URL"
+	varRegion     = "AWS_REGION"
+	varOldRegion  = "AWS_DEFAULT_REGION"
+	varAuthority  = "AWS_CA_BUNDLE"
+)
+
+// lookups are the ways to name a bucket in a request, by [Options.Addressing].
+var lookups = map[string]minio.BucketLookupType{"path": minio.BucketLookupPath, "virtual": minio.BucketLookupDNS}
+
+const publicEndpoint = "https://s3.amazonaws.com"
+
+// openBucket returns the place s3://bucket/prefix. Store, region and credentials come from
+// where the usual tools look: variables, then files, then the machine's own role.
+func openBucket(place string, o Options) (*Bucket, error) {
+	name, prefix, _ := strings.Cut(strings.TrimPrefix(place, "s3://"), "/")
+	if name == "" {
+		return nil, fmt.Errorf("%s names no bucket: write it as s3://BUCKET/PREFIX", place)
+	}
+	first := func(names ...string) string {
+		for _, n := range names {
+			if v := o.Getenv(n); v != "" {
+				return v
+			}
+		}
+		return ""
+	}
+	endpoint := first(varEndpointS3, varEndpoint)
+	if endpoint == "" {
+		endpoint = publicEndpoint
+	}
+	u, err := url.Parse(endpoint)
+	if err != nil || u.Host == "" || u.User != nil || strings.Trim(u.Path, "/") != "" || u.Scheme != "http" && u.Scheme != "https" {
+		// It is not repeated: some write a password into it.
+		return nil, fmt.Errorf("%s is no address of an object store, which has a host alone, such as https://s3.example.com", varEndpoint)
+	}
+	secure := u.Scheme == "https"
+	transport, err := transportTo(secure, o.Getenv(varAuthority), o.dial)
+	if err != nil {
+		return nil, err
+	}
+	keys := credentials.New(newChain(o.Getenv))
+	client, err := minio.NewCore(u.Host, &minio.Options{
+		Creds: keys, Secure: secure, Region: first(varRegion, varOldRegion), BucketLookup: lookups[o.Addressing],
+		Transport: transport, MaxRetries: 1, // ask repeats calls
+	})
+	if err != nil {
+		return nil, err
+	}
+	if prefix = strings.Trim(prefix, "/"); prefix != "" {
+		prefix += "/"
+	}
+	return &Bucket{client: *client, keys: keys, name: name, prefix: prefix, waits: o.Waits}, nil
+}
+
+// Put implements [Place].
+func (b *Bucket) Put(ctx context.Context, name string, data []byte) error {
+	return b.ask(ctx, "write "+name, func() error {
+		_, err := b.client.Client.PutObject(ctx, b.name, b.prefix+name, bytes.NewReader(data), int64(len(data)), minio.PutObjectOptions{
+			// Not every store knows the checksums that the client sends otherwise.
+			SendContentMd5: true, DisableMultipart: true, ContentType: "application/octet-stream",
+		})
+		return err
+	})
+}
+
+// Get implements [Place].
+func (b *Bucket) Get(ctx context.Context, name string) (data []byte, err error) {
+	err = b.ask(ctx, "read "+name, func() error {
+		object, _, _, err := b.client.GetObject(ctx, b.name, b.prefix+name, minio.GetObjectOptions{})
+		if err != nil {
+			return err
+		}
+		defer object.Close() //nolint:errcheck // read to its end, or given up
+		data, err = io.ReadAll(object)
+		return err
+	})
+	if told, _ := errors.AsType[minio.ErrorResponse](err); told.Code == minio.NoSuchKey {
+		err = fmt.Errorf("%w: %v%s", ErrNoFile, b, name)
+	}
+	return data, err
+}
+
+// List implements [Place].
+func (b *Bucket) List(ctx context.Context, prefix string) (out []File, err error) {
+	err = b.ask(ctx, "list "+prefix, func() error {
+		out = nil
+		for o := range b.client.ListObjectsIter(ctx, b.name, minio.ListObjectsOptions{Prefix: b.prefix + prefix, Recursive: true}) {
+			if o.Err != nil {
+				return o.Err
+			}
+			out = append(out, File{Name: strings.TrimPrefix(o.Key, b.prefix), Size: o.Size, Time: o.LastModified})
+		}
+		return ctx.Err()
+	})
+	return out, err
+}
+
+// Remove implements [Place].
+func (b *Bucket) Remove(ctx context.Context, name string) error {
+	return b.ask(ctx, "delete "+name, func() error {
+		return b.client.RemoveObject(ctx, b.name, b.prefix+name, minio.RemoveObjectOptions{})
+	})
+}
+
+// Tidy implements [Place]. An object is stored by one request, and so leaves no parts.
+func (*Bucket) Tidy(time.Time) error { return nil }
+
+// explain says what to do about an error that no other attempt would mend.
+func (b *Bucket) explain(does string, err error) error {
+	told, answered := errors.AsType[minio.ErrorResponse](err)
+	_, noKeys := errors.AsType[*credentialError](err)
+	_, untrusted := errors.AsType[*tls.CertificateVerificationError](err)
+	switch {
+	case noKeys:
+		return fmt.Errorf("%v: %w", b, err)
+	case untrusted:
+		return fmt.Errorf("%v: if the certificate of the store %s is right, give that of its authority, by %s: %w",
+			b, b.host(), varAuthority, reason(err))
+	case !answered:
+		return fmt.Errorf("%v: the store %s, which %s names, did not %s: %w", b, b.host(), varEndpoint, does, reason(err))
+	case told.Code == minio.NoSuchBucket:
+		return fmt.Errorf("%v: there is no such bucket: make it first, or try another --addressing-style", b)
+	case told.Code == "RequestTimeTooSkewed":
+		return fmt.Errorf("%v: the clock of this machine or that of the store %s is wrong: set it: %w", b, b.host(), reason(err))
+	case told.StatusCode == http.StatusForbidden && b.anonymous():
+		return fmt.Errorf("%v: access denied, and there are no credentials: set %s and %s, or %s: %w",
+			b, varKey, varSecret, varProfile, reason(err))
+	case told.StatusCode == http.StatusForbidden || told.StatusCode == http.StatusUnauthorized:
+		return fmt.Errorf("%v: access denied: give credentials that may %s there, "+
+			"by %s and %s, or ~/.aws/credentials: %w", b, does, varKey, varSecret, reason(err))
+	}
+	return fmt.Errorf("%v: the store did not %s: %w", b, does, reason(err))
+}
+
+// anonymous reports whether the store is asked without credentials.
+func (b *Bucket) anonymous() bool {
+	value, err := b.keys.GetWithContext(nil)
+	return err == nil && value.SignerType.IsAnonymous()
+}
+
+// host returns the address of the store.
+func (b *Bucket) host() string { return b.client.EndpointURL().Host }
+
+// String implements [Place].
+func (b *Bucket) String() string { return "s3://" + b.name + "/" + b.prefix }

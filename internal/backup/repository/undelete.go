@@ -1,0 +1,180 @@
+package repository
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/kv"
+)
+
+// undeleter sends the records of one span to the target key by key, as undoing a delete requires.
+// Incremental backups spread a key over several packs, so it keeps the records of a key in memory
+// until it has read the last one.
+type undeleter struct {
+	target Target
+	now    kv.HLC
+
+	unread  map[kv.Key]int             // by key, the number of records that are still to be read
+	partial map[kv.Key][]backup.Record // the records of those keys that have been read
+	logs    map[kv.Key]backup.Record   // by key, the log record that lists pending writes of it
+
+	queue          []backup.KeyBatch
+	records, bytes int // in the queue
+
+	out Restored
+}
+
+// undeletePacks restores the wanted records of each pack, including those that were deleted since.
+func (v *Vault) undeletePacks(ctx context.Context, m Restoration, x backup.Index, wanted []map[kv.Key]backup.Entry) (Restored, error) {
+	u := &undeleter{
+		target: m.Target, now: kv.Instant(m.Now.UnixMilli()), unread: make(map[kv.Key]int), partial: make(map[kv.Key][]backup.Record),
+	}
+	for _, entries := range wanted {
+		for key := range entries {
+			u.unread[key.Own()]++
+		}
+	}
+	if err := v.findPendingWrites(ctx, u, x, wanted); err != nil {
+		return u.out, err
+	}
+	for i, p := range x.Packs {
+		lost, err := v.readWanted(ctx, p, wanted[i], func(r backup.Record) error { return u.add(ctx, r) })
+		if u.out.Failed = append(u.out.Failed, lost...); err != nil {
+			return u.out, err
+		}
+	}
+	err := u.finish(ctx)
+	return u.out, err
+}
+
+// findPendingWrites reads the log records of groups ahead of their keys, because an acknowledged write may be in the
+// backup only as a pending write. It restores the keys of which the backup has nothing else.
+func (v *Vault) findPendingWrites(ctx context.Context, u *undeleter, x backup.Index, wanted []map[kv.Key]backup.Entry) error {
+	u.logs = make(map[kv.Key]backup.Record)
+	for i, p := range x.Packs {
+		logs := maps.Clone(wanted[i])
+		maps.DeleteFunc(logs, func(key kv.Key, _ backup.Entry) bool { return !kv.Grouped(key.Bucket) || key != key.Log() })
+		// The caller reads these records again, and reports those that are lost.
+		if _, err := v.readWanted(ctx, p, logs, u.noteLog); err != nil {
+			return err
+		}
+	}
+	onlyPending := maps.Clone(u.logs)
+	for i := range x.Entries {
+		delete(onlyPending, x.Entries[i].Key.Own())
+	}
+	for _, key := range slices.SortedFunc(maps.Keys(onlyPending), kv.Key.Compare) {
+		if err := u.restoreWithPending(ctx, key, nil); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// noteLog remembers a record for each key of which it lists a pending write.
+func (u *undeleter) noteLog(r backup.Record) error {
+	for _, due := range r.Record.Pending() {
+		u.logs[due.Of(r.Key).Own()] = r
+	}
+	return nil
+}
+
+// restoreWithPending restores a key as it is once its pending writes are applied.
+func (u *undeleter) restoreWithPending(ctx context.Context, key kv.Key, records []backup.Record) error {
+	if log, pending := u.logs[key]; pending {
+		delete(u.logs, key)
+		applied, err := backup.ApplyPending(log, key, records)
+		if err != nil {
+			u.out.Failed = append(u.out.Failed, Failure{key, err})
+			return nil //nolint:nilerr // damage to one key does not end the restore
+		}
+		records = applied
+	}
+	return u.restoreKey(ctx, records)
+}
+
+// add takes a record, and restores its key if this was the last record.
+func (u *undeleter) add(ctx context.Context, r backup.Record) error {
+	key := r.Key.Own()
+	if !kv.Grouped(key.Bucket) { // the key's own record is its log record
+		_ = u.noteLog(r)
+	}
+	u.partial[key] = append(u.partial[key], r)
+	if u.unread[key]--; u.unread[key] > 0 {
+		return nil
+	}
+	records := u.partial[key]
+	delete(u.unread, key)
+	delete(u.partial, key)
+	return u.restoreWithPending(ctx, key, records)
+}
+
+var errIncompleteChain = fmt.Errorf("%w: other records of this key are lost, so its list or stream cannot be restored", backup.ErrDamaged)
+
+// finish restores what is left of the keys that lost records to damage, and empties the queue.
+func (u *undeleter) finish(ctx context.Context) error {
+	for _, key := range slices.SortedFunc(maps.Keys(u.partial), kv.Key.Compare) {
+		var usable []backup.Record
+		for _, r := range u.partial[key] {
+			if backup.IsChain(r.Key) {
+				u.out.Failed = append(u.out.Failed, Failure{r.Key, errIncompleteChain})
+			} else {
+				usable = append(usable, r)
+			}
+		}
+		if err := u.restoreKey(ctx, usable); err != nil {
+			return err
+		}
+	}
+	return u.flush(ctx)
+}
+
+// restoreKey queues the batches of a key. It sends each batch only after the previous one has
+// succeeded: the last batch of a list would otherwise declare an incomplete list finished.
+func (u *undeleter) restoreKey(ctx context.Context, records []backup.Record) error {
+	batches, expired := backup.SplitKey(records, u.now)
+	u.out.Expired += uint64(expired)
+	for i, b := range batches {
+		if u.records+b.Count > backup.BatchRecords || u.bytes+b.Bytes() > backup.BatchBytes {
+			if err := u.flush(ctx); err != nil {
+				return err
+			}
+		}
+		u.queue, u.records, u.bytes = append(u.queue, b), u.records+b.Count, u.bytes+b.Bytes()
+		if i == len(batches)-1 {
+			break
+		}
+		before := len(u.out.Failed)
+		if err := u.flush(ctx); err != nil {
+			return err
+		}
+		failed := u.out.Failed[before:]
+		if at := slices.IndexFunc(failed, func(f Failure) bool { return f.Key.Own() == b.Records[0].Key.Own() }); at >= 0 {
+			u.fail(batches[i+1:], failed[at].Err)
+			break
+		}
+	}
+	return nil
+}
+
+// fail reports the records of batches that are not sent.
+func (u *undeleter) fail(batches []backup.KeyBatch, cause error) {
+	for _, b := range batches {
+		for i := range b.Records {
+			u.out.Failed = append(u.out.Failed, Failure{b.Records[i].Key, cause})
+		}
+	}
+}
+
+func (u *undeleter) flush(ctx context.Context) error {
+	if len(u.queue) == 0 {
+		return nil
+	}
+	got, err := u.target.Undelete(ctx, u.queue)
+	u.out.add(got)
+	u.queue, u.records, u.bytes = nil, 0, 0
+	return err
+}

@@ -1,0 +1,66 @@
+package repository_test
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+	"slices"
+	"testing"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+)
+
+// A list is usable only if its head is restored first and the last batch follows all the others.
+func TestUndeleteSendsAListInOrder(t *testing.T) {
+	const chunks = 2*backup.BatchRecords + 10
+	dir, c := t.TempDir(), newCluster("one")
+	v := &repository.Vault{Place: repository.Dir(dir)}
+	for i := range chunks {
+		c.put(key(1).Of(kv.ItemList, fmt.Sprintf("%08d", i)), "chunk")
+	}
+	c.create(t, v)
+	firstPacks, _ := filepath.Glob(filepath.Join(dir, "packs", "*"))
+	head := key(1).Of(kv.ItemList, chunklist.HeadName)
+	c.put(head, "head") // it ends up in a later pack than the chunks
+	m := c.create(t, v)
+	undelete := func(failing kv.Key) ([]backup.KeyBatch, repository.Restored) {
+		t.Helper()
+		target := newCluster("one")
+		target.failing = failing
+		got, err := v.Restore(t.Context(), repository.Restoration{
+			Manifest: m, Target: target, Into: space, Deleted: true, Now: began, Done: func(int) {},
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return target.batches, got
+	}
+
+	batches, got := undelete(kv.Key{})
+	if len(batches) != 3 || batches[0].Records[0].Key != head || got.Restored != chunks+1 {
+		t.Fatalf("%d batches, %d records restored", len(batches), got.Restored)
+	}
+	for i, b := range batches {
+		if b.ChainBegun != (i > 0) || b.ChainUnfinished != (i < 2) {
+			t.Errorf("batch %d: begun %v, unfinished %v", i, b.ChainBegun, b.ChainUnfinished)
+		}
+	}
+
+	batches, got = undelete(batches[1].Records[5].Key)
+	if len(batches) != 2 || int(got.Restored)+len(got.Failed) != chunks+1 {
+		t.Errorf("after the second batch failed: %d batches, %d records restored, %d failed", len(batches), got.Restored, len(got.Failed))
+	}
+
+	if err := os.Remove(firstPacks[0]); err != nil {
+		t.Fatal(err)
+	}
+	batches, got = undelete(kv.Key{})
+	damaged := slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return f.Key == head && errors.Is(f.Err, backup.ErrDamaged) })
+	if len(batches) > 0 || len(got.Failed) != chunks+1 || !damaged {
+		t.Errorf("without the chunks: %d batches, %d records failed", len(batches), len(got.Failed))
+	}
+}

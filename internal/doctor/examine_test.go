@@ -1,0 +1,228 @@
+package doctor
+
+import (
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/node/api"
+)
+
+var now = time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)
+
+// healthy returns a cluster of three in which all is well.
+func healthy() State {
+	s := State{Cluster: api.Cluster{Node: "n1"}}
+	s.Layout = &api.Layout{Partitions: make([][]string, 1024), Copies: api.Copies{Wanted: 3, Fewest: 3}}
+	s.Repairs, s.Silent = make(map[string]api.RepairState), make(map[string]string)
+	for i, name := range []string{"n1", "n2", "n3"} {
+		s.Nodes = append(s.Nodes, api.Node{Name: name, Member: true, Alive: true, Store: "ok"})
+		clean := 12.0
+		s.Repairs[name] = api.RepairState{
+			Node: name, Standing: api.StandingState{Registered: true, Partitions: 1024}, OldestClean: &clean,
+			Machine: &api.Machine{
+				OpenFiles: 1 << 16, FilesNeeded: 4096, DiskFree: 64e9, DiskLeast: 2e9, Sync: 0.0011, ClockAhead: 0.002 * float64(i),
+				CertificateEnd: now.Add(time.Hour), // the node makes another one in time
+			},
+			Backup: &api.BackupMade{Time: now.Add(-6 * time.Hour), Whole: true},
+		}
+	}
+	return s
+}
+
+const allWell = "ok    clocks within 4 ms; syncs 1.1 ms; 3 of 3 copies of every partition; backup 6 h old"
+
+// die has a node of s end.
+func die(s *State, i int) {
+	s.Nodes[i].Alive = false
+	delete(s.Repairs, s.Nodes[i].Name)
+	s.Layout.Copies.Fewest--
+}
+
+// TestExamine has one thing wrong at a time, or two that have one cause.
+func TestExamine(t *testing.T) {
+	unreached := func(s *State, by int, u api.Unreached) {
+		m := s.Repairs[s.Nodes[by].Name].Machine
+		m.Unreached = append(m.Unreached, u)
+	}
+	change := func(s *State, name string, fn func(*api.RepairState)) {
+		r := s.Repairs[name]
+		fn(&r)
+		s.Repairs[name] = r
+	}
+	for want, ill := range map[string]func(*State){
+		"": func(*State) {},
+		"FAIL  n3 is down: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
+			die(s, 2)
+			unreached(s, 0, api.Unreached{Node: "n3", Why: api.UnreachedRefused})
+		},
+		"FAIL  n3 is down, and deletes wait for it for 3 days: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
+			die(s, 2)
+			change(s, "n1", func(r *api.RepairState) {
+				r.Reap = api.ReapState{Waiting: 5 * 86400, Blocked: 3 * 86400, Missing: []string{"n3"}}
+			})
+		},
+		"FAIL  n2 cannot be reached by n1, n3 at 10.0.0.2:8901: open the port, or set --advertise-host": func(s *State) {
+			unreached(s, 0, api.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: api.UnreachedSilent})
+			unreached(s, 2, api.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: api.UnreachedSilent})
+		},
+		"FAIL  n2 cannot be reached by n3 at 10.0.0.9:8901: open the port, or set --advertise-host": func(s *State) {
+			unreached(s, 2, api.Unreached{Node: "n2", Address: "10.0.0.9:8901", Why: api.UnreachedRefused, Calls: true})
+		},
+		"FAIL  n2 is down: start it; or, if its disk is lost: starling cluster remove n2": func(s *State) { // and gossip has not noticed yet
+			unreached(s, 0, api.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: api.UnreachedRefused})
+		},
+		"WARN  packets are lost between n2 and n1, n3: open the gossip port for UDP, both ways": func(s *State) {
+			s.Repairs["n1"].Machine.Deaf = []string{"n2"}
+			s.Repairs["n2"].Machine.Deaf = []string{"n1", "n3"}
+			s.Repairs["n3"].Machine.Deaf = []string{"n2"}
+		},
+		"FAIL  n3 has another secret than n1, n2: copy the secret file of n1 to n3": func(s *State) {
+			die(s, 2)
+			unreached(s, 0, api.Unreached{Node: "n3", Why: api.UnreachedSecret})
+			unreached(s, 1, api.Unreached{Node: "n3", Why: api.UnreachedSecret})
+		},
+		"FAIL  n1 has another secret than n2, n3: copy the secret file of n2 to n1": func(s *State) { // which was asked
+			die(s, 1)
+			die(s, 2)
+			unreached(s, 0, api.Unreached{Node: "n2", Why: api.UnreachedSecret})
+			unreached(s, 0, api.Unreached{Node: "n3", Why: api.UnreachedSecret})
+		},
+		"FAIL  n3 is down: it came back without its data, and was refused: " +
+			"mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty": func(s *State) {
+			die(s, 2)
+			s.Repairs["n1"].Machine.Usurped = []string{"n3"}
+		},
+		"WARN  the clock of n2 is 2m0s behind: set it, and have NTP keep it right": func(s *State) { s.Nodes[1].ClockOff = -120.2 },
+		"WARN  the certificate of n2 ends in 23 h: write the next one to /etc/starling/cert.pem": func(s *State) {
+			m := s.Repairs["n2"].Machine
+			m.CertificateFile, m.CertificateEnd = "/etc/starling/cert.pem", now.Add(23*time.Hour+time.Minute)
+		},
+		"FAIL  the certificate of n2 has ended: clients refuse it by HTTPS: write the next one to cert.pem": func(s *State) {
+			m := s.Repairs["n2"].Machine
+			m.CertificateFile, m.CertificateEnd = "cert.pem", now.Add(-time.Second)
+		},
+		"WARN  n3 may open 1,024 files, and needs 4,096: LimitNOFILE=65536 in its systemd unit, or ulimit -n 65536": func(s *State) {
+			s.Repairs["n3"].Machine.OpenFiles = 1024
+		},
+		"WARN  the disk of n3 is nearly full: 5.0 GB are free, and below 2.0 GB it refuses writes: " + MoreSpace: func(s *State) {
+			s.Repairs["n3"].Machine.DiskFree = 5e9
+		},
+		"FAIL  n3 refuses writes: 1.0 GB are free on its disk, and it needs 2.0 GB: free some space, or enlarge the disk": func(s *State) {
+			s.Repairs["n3"].Machine.DiskFree = 1e9
+			s.Nodes[2].Store, s.Nodes[2].Problems = "full", []string{"storage: full, 1000000000 bytes free"}
+		},
+		"WARN  writes are slow on n1: a sync of its disk takes 201.5 ms: give it a faster disk, or one of its own": func(s *State) {
+			s.Repairs["n1"].Machine.Sync = 0.2015
+		},
+		"WARN  n2 is catching up, as its disk was emptied or set back: " +
+			"readers do not count it in 7 of 1,024 partitions: keep the other nodes running": func(s *State) {
+			change(s, "n2", func(r *api.RepairState) { r.Standing.Fallen, r.Standing.Cause = 7, "set back" })
+		},
+		"WARN  n2 has 2 records in quarantine, which wait for a person: starling quarantine": func(s *State) {
+			change(s, "n2", func(r *api.RepairState) { r.Quarantined = 2 })
+		},
+		"WARN  the last backup is 3 days old: starling backup create, and see why it was not run": func(s *State) {
+			for name := range s.Repairs {
+				change(s, name, func(r *api.RepairState) { r.Backup = &api.BackupMade{Time: now.Add(-73 * time.Hour), Whole: true} })
+			}
+		},
+		"WARN  the last backup lacks what a member alone had that was away: starling backup create, once all members are up": func(s *State) {
+			change(s, "n2", func(r *api.RepairState) { r.Backup = &api.BackupMade{Time: now.Add(-time.Hour)} })
+		},
+		"WARN  n1 has not found its replicas equal to all others for 3 h: starling repair": func(s *State) {
+			age := 3 * 3600.0
+			change(s, "n1", func(r *api.RepairState) { r.OldestClean = &age })
+		},
+		"WARN  n2 has not fetched 7 writes from n1 for 2 h: see the log of n2": func(s *State) {
+			change(s, "n1", func(r *api.RepairState) { r.Hints = []api.HintState{{Node: "n2", Count: 7, Oldest: 7300}} })
+		},
+		"WARN  the cluster changes (n4 joins), without progress for 5 min: starling cluster": func(s *State) {
+			s.Change = &api.Change{What: "n4 joins", Phase: api.PhaseCopy, Still: 300}
+		},
+	} {
+		s := healthy()
+		ill(&s)
+		found := Examine(s, now)
+		lines := make([]string, len(found))
+		for i, f := range found {
+			if lines[i] = f.String(); f.Level > OK && !slices.Contains(Rows, f.Row) {
+				t.Errorf("%s: no row %q", f, f.Row)
+			}
+		}
+		got := strings.Join(lines[:len(lines)-1], "\n")
+		if got != want || want == "" && lines[0] != allWell {
+			t.Errorf("found\n%s\nwant\n%s", strings.Join(lines, "\n"), want)
+		}
+	}
+}
+
+// TestWorstFirst: what loses requests comes first, and what is well last.
+func TestWorstFirst(t *testing.T) {
+	s := healthy()
+	s.Repairs["n1"].Machine.OpenFiles = 600
+	die(&s, 1)
+	die(&s, 2)
+	s.Layout.Copies.Short = 1024
+	found := Examine(s, now)
+	for _, f := range found {
+		if strings.Contains(f.Remedy, "remove") {
+			t.Errorf("the node that was asked may be the one that is cut off: %v", f)
+		}
+	}
+	rows := make([]Row, len(found))
+	for i, f := range found {
+		rows[i] = f.Row
+	}
+	if want := []Row{RequestsRefused, NodeDown, NodeDown, OpenFiles, ""}; !slices.Equal(rows, want) {
+		t.Errorf("%v, want %v", rows, want)
+	}
+}
+
+// TestPreviousRelease: a node that does not tell of its machine is no finding.
+func TestPreviousRelease(t *testing.T) {
+	s := healthy()
+	for name, r := range s.Repairs {
+		r.Machine, r.Backup = nil, nil
+		s.Repairs[name] = r
+	}
+	s.Layout.Copies = api.Copies{}
+	if found := Examine(s, now); len(found) != 1 || found[0].Level != OK {
+		t.Errorf("%v", found)
+	}
+}
+
+// TestWeeklyBackups: a backup is old by what is usual there.
+func TestWeeklyBackups(t *testing.T) {
+	week := 7 * 24 * time.Hour
+	for age, old := range map[time.Duration]bool{week: false, 3 * week: true} {
+		s := healthy()
+		before := now.Add(-age - week)
+		for name, r := range s.Repairs {
+			r.Backup = &api.BackupMade{Time: now.Add(-age), Before: &before, Whole: true}
+			s.Repairs[name] = r
+		}
+		if found := Examine(s, now); (found[0].Row == Backup) != old {
+			t.Errorf("%v old: %v", age, found)
+		}
+	}
+}
+
+// TestRunbook: the runbook has the rows that messages name, in this order.
+func TestRunbook(t *testing.T) {
+	text, err := os.ReadFile("../../docs/runbook.md")
+	if err != nil {
+		t.Fatal(err)
+	}
+	anchors := regexp.MustCompile(`(?m)^\| <a id="([a-z-]+)"></a>`).FindAllSubmatch(text, -1)
+	rows := make([]Row, len(anchors))
+	for i, m := range anchors {
+		rows[i] = Row(m[1])
+	}
+	if !slices.Equal(rows, Rows) {
+		t.Errorf("docs/runbook.md has the rows\n%v, want\n%v", rows, Rows)
+	}
+}

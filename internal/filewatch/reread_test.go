@@ -1,0 +1,46 @@
+package filewatch_test
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/internal/filewatch"
+)
+
+// While a mount hangs, what was read before is there at once, and the end waits for nobody.
+func TestHungMount(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		answers := make(chan int)
+		f := filewatch.New(1, func(int) int { return <-answers })
+		ctx, cancel := context.WithCancel(t.Context())
+		ended := make(chan struct{})
+		go func() {
+			defer close(ended)
+			f.Run(ctx, time.Second)
+		}()
+		time.Sleep(time.Minute)
+		if f.Last() != 1 || f.Silent() != time.Minute {
+			t.Errorf("%d, silent for %v", f.Last(), f.Silent())
+		}
+		answers <- 2
+		synctest.Wait()
+		if f.Last() != 2 || f.Silent() != 0 {
+			t.Errorf("%d, silent for %v", f.Last(), f.Silent())
+		}
+		time.Sleep(2 * time.Second)
+		cancel()
+		<-ended
+		answers <- 3 // too late
+		synctest.Wait()
+		if f.Last() != 2 {
+			t.Errorf("what came after the end counts: %d", f.Last())
+		}
+		if err := f.Read(ctx); !errors.Is(err, context.Canceled) {
+			t.Error(err)
+		}
+		answers <- 4
+	})
+}

@@ -1,0 +1,70 @@
+package listener_test
+
+import (
+	"context"
+	"errors"
+	"net"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/internal/netio/listener"
+	"github.com/starling-kv/starling/internal/netio/preauth"
+)
+
+// request is a connection with a request under way.
+type request struct {
+	net.Conn
+
+	cut chan struct{}
+}
+
+func (*request) Finish() {}
+func (r *request) Cut()  { close(r.cut) }
+
+// TestClose has a server close while a request is under way, which ends by itself, or once it
+// is cut, or never.
+func TestClose(t *testing.T) {
+	for says, c := range map[string]struct {
+		takes       time.Duration // 0: until it is cut
+		ended, late bool
+	}{
+		"a request that ends in time":  {takes: time.Second, ended: true},
+		"a request that ends when cut": {ended: true, late: true},
+		"a request that never ends":    {takes: time.Hour, late: true},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			conns := listener.New[*request](zap.NewNop())
+			port := &listener.Port{Most: 1, Strangers: preauth.New(1, new(preauth.Known))}
+			near, far := net.Pipe()
+			defer far.Close()
+			r := &request{near, make(chan struct{})}
+			guest := conns.Enter(r, near, port, false)
+			guest.Belongs()
+			if conns.Enter(r, near, port, false) != nil {
+				t.Errorf("%s: a full port took another one", says)
+			}
+			var running sync.WaitGroup
+			defer running.Wait()
+			running.Go(func() {
+				if c.takes == 0 {
+					<-r.cut
+				}
+				time.Sleep(c.takes)
+				conns.Leave(r)
+			})
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+			ended, err := conns.Close(ctx)
+			if ended != c.ended || errors.Is(err, context.DeadlineExceeded) != c.late || conns.Base.Err() == nil {
+				t.Errorf("%s: ended: %t, %v", says, ended, err)
+			}
+			if conns.Enter(r, near, port, false) != nil {
+				t.Errorf("%s: a closed server took a connection", says)
+			}
+		})
+	}
+}

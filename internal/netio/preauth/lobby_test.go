@@ -1,0 +1,97 @@
+package preauth_test
+
+import (
+	"net"
+	"testing"
+
+	"github.com/starling-kv/starling/internal/netio/preauth"
+)
+
+// from is a connection from an address.
+type from struct {
+	net.Conn
+
+	ip     string
+	closed bool
+}
+
+func (c *from) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.ParseIP(c.ip), Port: 7} }
+func (c *from) Close() error         { c.closed = true; return nil }
+
+func TestWhoIsPutOut(t *testing.T) {
+	for says, c := range map[string]struct {
+		known string
+		come  []string
+		out   int // which of them
+	}{
+		"the oldest of the address with most":       {"", []string{"192.0.2.1", "192.0.2.2", "192.0.2.2", "192.0.2.3"}, 1},
+		"the oldest, where all have one":            {"", []string{"192.0.2.1", "192.0.2.2", "192.0.2.3", "192.0.2.4"}, 0},
+		"a stranger before who is known":            {"192.0.2.2", []string{"192.0.2.2", "192.0.2.2", "192.0.2.3", "192.0.2.4"}, 2},
+		"who is known, if all are":                  {"192.0.2.2", []string{"192.0.2.2", "192.0.2.2", "192.0.2.2", "192.0.2.4"}, 0},
+		"one of a network of IPv6":                  {"", []string{"192.0.2.1", "2001:db8::1", "2001:db8::2", "192.0.2.3"}, 1},
+		"an IPv4 address is one, however it comes":  {"", []string{"192.0.2.1", "::ffff:192.0.2.2", "192.0.2.2", "192.0.2.3"}, 1},
+		"the newest is in, from whichever it comes": {"", []string{"192.0.2.1", "192.0.2.1", "192.0.2.1", "192.0.2.1"}, 0},
+	} {
+		known := new(preauth.Known)
+		l := preauth.New(3, known)
+		if c.known != "" {
+			known.Add((&from{ip: c.known}).RemoteAddr())
+		}
+		all := make([]*from, len(c.come))
+		for i, ip := range c.come {
+			all[i] = &from{ip: ip}
+			l.Enter(all[i])
+		}
+		for i, one := range all {
+			if one.closed != (i == c.out) {
+				t.Errorf("%s: connection %d is closed: %t", says, i, one.closed)
+			}
+		}
+	}
+}
+
+// Who belongs is out of danger, and its address is known from then on.
+func TestBelongs(t *testing.T) {
+	l := preauth.New(1, new(preauth.Known))
+	first, second, third := &from{ip: "192.0.2.1"}, &from{ip: "192.0.2.1"}, &from{ip: "192.0.2.2"}
+	l.Enter(first).Belongs()
+	waits := l.Enter(second)
+	waits.Leave()
+	waits.Leave()
+	if l.MakeRoom() {
+		t.Error("somebody is put out, and nobody waits")
+	}
+	l.Enter(third)
+	if !l.MakeRoom() || !third.closed || first.closed || second.closed {
+		t.Errorf("put out: %t, %t, %t", first.closed, second.closed, third.closed)
+	}
+}
+
+// However many addresses a crowd has, one with most of the room is put out.
+func TestCrowd(t *testing.T) {
+	l := preauth.New(2000, new(preauth.Known))
+	quiet := make([]*from, 0, 100)
+	for i := range 5000 {
+		if i%50 == 0 {
+			quiet = append(quiet, &from{ip: net.IPv4(198, 51, 100, byte(i/50)).String()})
+			l.Enter(quiet[len(quiet)-1])
+		}
+		l.Enter(&from{ip: "192.0.2.1"})
+	}
+	for _, c := range quiet {
+		if c.closed {
+			t.Errorf("%s is put out", c.ip)
+		}
+	}
+}
+
+func BenchmarkEnter(b *testing.B) {
+	l := preauth.New(10_000, new(preauth.Known))
+	for i := range 10_000 {
+		l.Enter(&from{ip: net.IPv4(10, 0, byte(i>>8), byte(i)).String()})
+	}
+	c := &from{ip: "192.0.2.1"}
+	for b.Loop() {
+		l.Enter(c)
+	}
+}

@@ -1,0 +1,241 @@
+package rebalance
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// check refuses what makes no sense, whatever the layout that it would lead to.
+func (p *planner) check() {
+	switch {
+	case p.View.Newest() == nil:
+		p.refusef("there is no cluster yet: start one node with --bootstrap")
+		return
+	case len(p.View.Heads()) > 1:
+		p.refusef("two layouts that were made apart are becoming one: wait a moment")
+		return
+	}
+	p.checkNames()
+	p.checkTurn()
+	p.checkReach()
+	if p.Kind == OrderSet && p.Weight == nil && p.Zone == nil {
+		p.mistakenf("say what to set: a weight, a zone, or both")
+	}
+}
+
+// checkNames refuses names that mean nobody who is concerned.
+func (p *planner) checkNames() {
+	count := len(p.Nodes)
+	switch p.Kind {
+	case OrderJoin, OrderLeave, OrderSet, OrderRemove:
+		if count == 0 {
+			p.mistakenf("name one node or more")
+		}
+	case OrderReplace:
+		if count != 1 && count != 2 {
+			p.mistakenf("name two nodes: the one to replace, and the one that takes its place")
+		}
+	case OrderCancel, OrderPause, OrderResume:
+		if count > 0 {
+			p.mistakenf("this is about the whole change: name no node")
+		}
+	default:
+		p.mistakenf("there is no order %q", p.Kind)
+	}
+	for i, name := range p.Nodes {
+		if slices.Contains(p.Nodes[:i], name) {
+			p.mistakenf("%s is named twice", name)
+			continue
+		}
+		p.checkName(name, p.Kind == OrderJoin || p.Kind == OrderReplace && i == 1)
+	}
+}
+
+// checkName refuses a name that means nobody, or a member where a newcomer is to be,
+// or the other way round.
+func (p *planner) checkName(name string, comes bool) {
+	has, member := p.member(name)
+	_, met := p.newcomer(name)
+	switch {
+	case p.Kind == OrderJoin && member && met && !p.Prospect.IsGone(has.ID):
+		p.mistakenf("%s is the name of a member, too: starling cluster replace %s has the new node take its place", name, name)
+	case !member && !met:
+		p.mistakenf("there is no node %s: there are %s", name, strings.Join(p.names(), ", "))
+	case comes && !met:
+		p.mistakenf("%s is a member already", name)
+	case !comes && !member:
+		p.mistakenf("%s is no member: starling cluster join %s makes it one", name, name)
+	case p.Kind == OrderReplace && len(p.Nodes) == 1 && !met:
+		p.mistakenf("there is no new node of the name %s: start one with an empty directory and --rejoin-empty, "+
+			"or name the node that takes its place", name)
+	}
+}
+
+// checkTurn refuses what has to wait for another change, or for one to begin.
+func (p *planner) checkTurn() {
+	under := p.outlook().Version()
+	idle := p.Prospect.Proposed == nil && len(p.View.Active()) == 1
+	switch p.Kind {
+	case OrderJoin, OrderLeave, OrderSet, OrderReplace:
+		if !idle {
+			p.refusef("the change to layout %d is under way, and one runs at a time: wait for its end, "+
+				"or take it back with starling cluster cancel", under)
+		}
+	case OrderCancel, OrderPause, OrderResume:
+		if idle {
+			p.refusef("no change is under way: layout %d is in force", under)
+		}
+	case OrderRemove:
+	}
+}
+
+// checkReach refuses to decide without most members.
+func (p *planner) checkReach() {
+	var members, silent int
+	for _, m := range p.View.Members() {
+		if p.Prospect.IsGone(m.ID) {
+			continue
+		}
+		members++
+		if p.node(m.ID).Status == nil {
+			silent++
+		}
+	}
+	if 2*(members-silent) <= members && !p.Minority {
+		p.refusef("%d of %d members answer, and more than half must agree: start the others; "+
+			"or, if they are lost and do not run elsewhere, add --minority", members-silent, members)
+	}
+}
+
+// welcome refuses a newcomer that cannot become a member.
+func (p *planner) welcome(n Node) {
+	switch {
+	case p.Prospect.IsGone(n.ID):
+		p.refusef("%s was a member, or to be one, and never returns under its id: start it again, as a new node", n.Name)
+	case n.Status == nil:
+		p.refusef("%s does not answer: start it, and see its log", n.Name)
+	}
+	for _, why := range n.Unreached {
+		p.refusef("%s", why)
+	}
+}
+
+// member returns the member of a name, be it one that comes, leaves or is gone.
+func (p *planner) member(name string) (Node, bool) {
+	for _, l := range slices.Concat([]*ring.Layout{p.outlook()}, p.View.Active()) {
+		if m, ok := l.MemberByName(name); ok {
+			return p.node(m.ID), true
+		}
+	}
+	return Node{}, false
+}
+
+// newcomer returns the node of a name that is no member. Of several, which had the
+// name one after the other, it is one that may become a member.
+func (p *planner) newcomer(name string) (found Node, ok bool) {
+	ahead := p.View.Ahead(p.Prospect)
+	for _, n := range p.All {
+		if _, member := ahead.Member(n.ID); n.Name != name || member {
+			continue
+		}
+		if !ok || p.Prospect.IsGone(found.ID) || found.Status == nil && n.Status != nil {
+			found, ok = n, true
+		}
+	}
+	return found, ok
+}
+
+// ids returns the ids of the members that are named.
+func (p *planner) ids() []kv.NodeID {
+	ids := make([]kv.NodeID, len(p.Nodes))
+	for i, name := range p.Nodes {
+		n, _ := p.member(name)
+		ids[i] = n.ID
+	}
+	return ids
+}
+
+// names returns those of all nodes, n2 before n10.
+func (p *planner) names() []string {
+	names := make([]string, 0, len(p.All))
+	for _, n := range p.All {
+		names = append(names, n.Name)
+	}
+	slices.SortFunc(names, compareNames)
+	return slices.Compact(names)
+}
+
+// Difference says in words how the members of next are others than those of l; empty
+// if they are the same.
+func Difference(l, next *ring.Layout, gone func(kv.NodeID) bool) string {
+	var join, anew, leave, lost []string
+	for _, m := range next.Members() {
+		_, is := l.Member(m.ID)
+		_, named := l.MemberByName(m.Name)
+		switch {
+		case is:
+		case named:
+			anew = append(anew, m.Name)
+		default:
+			join = append(join, m.Name)
+		}
+	}
+	for _, m := range l.Members() {
+		_, stays := next.Member(m.ID)
+		switch {
+		case slices.Contains(anew, m.Name):
+		case gone(m.ID):
+			lost = append(lost, m.Name)
+		case !stays:
+			leave = append(leave, m.Name)
+		}
+	}
+	var parts []string
+	for _, p := range []struct {
+		names        []string
+		one, several string
+	}{
+		{join, "joins", "join"},
+		{anew, "is replaced by a new node of its name", "are replaced by new nodes of their names"},
+		{leave, "leaves", "leave"},
+		{lost, "is removed", "are removed"},
+	} {
+		if len(p.names) > 0 {
+			parts = append(parts, verb(p.names, p.one, p.several))
+		}
+	}
+	return strings.Join(append(parts, differentSettings(l, next)...), ", ")
+}
+
+// differentSettings says which members of both layouts have another weight or zone.
+func differentSettings(l, next *ring.Layout) (parts []string) {
+	for _, m := range next.Members() {
+		was, is := l.Member(m.ID)
+		if !is {
+			continue
+		}
+		if was.Weight != m.Weight {
+			parts = append(parts, fmt.Sprintf("%s gets weight %d", m.Name, m.Weight))
+		}
+		switch {
+		case was.Zone == m.Zone:
+		case m.Zone == "":
+			parts = append(parts, m.Name+" is in no zone")
+		default:
+			parts = append(parts, fmt.Sprintf("%s is in zone %s", m.Name, m.Zone))
+		}
+	}
+	return parts
+}
+
+// verb returns a sentence of who does what.
+func verb(names []string, one, several string) string {
+	slices.SortFunc(names, compareNames)
+	return english.WordSeries(names, "and") + " " + english.PluralWord(len(names), one, several)
+}

@@ -1,0 +1,208 @@
+package rebalance
+
+import (
+	"fmt"
+	"slices"
+
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// outlook is the newest layout that there is or is proposed.
+func (p *planner) outlook() *ring.Layout { return p.View.Ahead(p.Prospect).Newest() }
+
+// staying returns the members of a layout who are not gone, but for those left out.
+func (p *planner) staying(l *ring.Layout, out ...kv.NodeID) []ring.Member {
+	return slices.DeleteFunc(slices.Clone(l.Members()), func(m ring.Member) bool {
+		return p.plan.Prospect.IsGone(m.ID) || slices.Contains(out, m.ID)
+	})
+}
+
+// propose makes the layout of members the proposal, in place of the one that there
+// may be. That one is followed, too: whoever copied under it has done so for good.
+func (p *planner) propose(members []ring.Member) {
+	if p.settles(members) {
+		return
+	}
+	next, err := p.plan.View.Ahead(p.Prospect).Succeed(p.addressed(members))
+	p.proposed(next, err)
+}
+
+// settles reports whether a cluster can consist of members, and refuses if not.
+func (p *planner) settles(members []ring.Member) (refused bool) {
+	if slices.ContainsFunc(members, func(m ring.Member) bool { return m.Weight > 0 }) {
+		return false
+	}
+	if len(members) > 0 {
+		p.refusef("nobody would own data: give at least one node a weight of 1 or more")
+	} else {
+		p.refusef("no node would be left: have another one join first, or stop the processes to end the cluster")
+	}
+	return true
+}
+
+func (p *planner) proposed(next *ring.Layout, err error) {
+	if err != nil {
+		p.refusef("%v", err)
+		return
+	}
+	p.withdraw()
+	p.plan.Prospect.Proposed, p.plan.Prospect.Pauses = next, 0
+}
+
+// withdraw takes the proposal back that there is.
+func (p *planner) withdraw() {
+	if p.Prospect.Proposed == nil {
+		return
+	}
+	view, err := p.plan.View.Withdraw(p.Prospect.Proposed)
+	if err != nil {
+		p.refusef("%v", err)
+		return
+	}
+	p.plan.View = view
+	p.plan.Prospect = p.plan.Prospect.Under(view)
+}
+
+// addressed returns members with the addresses that they have by now. A layout names
+// each address once: where the one of a node that is away belongs to another by now,
+// it gets one that leads nowhere.
+func (p *planner) addressed(members []ring.Member) []ring.Member {
+	members = slices.Clone(members)
+	taken := make(map[string]bool, len(members))
+	for _, answers := range []bool{true, false} {
+		for i := range members {
+			m := &members[i]
+			if p.answers(m.ID) != answers {
+				continue
+			}
+			if now := p.node(m.ID).Address; now != "" {
+				m.Address = now
+			}
+			if taken[m.Address] {
+				m.Address = fmt.Sprintf("%s.invalid:1", m.ID)
+			}
+			taken[m.Address] = true
+		}
+	}
+	return members
+}
+
+func (p *planner) join() {
+	members := p.staying(p.outlook())
+	for _, name := range p.Nodes {
+		n, _ := p.newcomer(name)
+		p.welcome(n)
+		members = append(members, n.Member)
+	}
+	if len(p.refused.Reasons) == 0 {
+		p.propose(members)
+	}
+	p.title(len(p.View.Newest().Members()), len(members))
+}
+
+func (p *planner) title(before, after int) {
+	if next := p.next(); next != nil {
+		p.plan.Title = fmt.Sprintf("layout %d: %s", next.Version(), becomes(before, after))
+	}
+}
+
+func becomes(before, after int) string {
+	return fmt.Sprintf("%s %s %d", english.Plural(before, "member", ""), map[bool]string{true: "becomes", false: "become"}[before == 1], after)
+}
+
+func (p *planner) leave() {
+	before := p.staying(p.outlook())
+	members := p.staying(p.outlook(), p.ids()...)
+	for _, name := range p.Nodes {
+		if n, _ := p.member(name); n.Status == nil {
+			p.refusef("%s does not answer, and cannot hand over what it holds: start it; "+
+				"or, if its disk is lost: starling cluster remove %s", name, name)
+		}
+	}
+	p.propose(members)
+	p.title(len(before), len(members))
+}
+
+func (p *planner) set() {
+	members := p.staying(p.outlook())
+	for i := range members {
+		m := &members[i]
+		if !p.Names(m.Name) {
+			continue
+		}
+		if p.Weight != nil {
+			m.Weight = *p.Weight
+		}
+		if p.Zone != nil {
+			m.Zone = *p.Zone
+		}
+	}
+	if !p.changes(p.outlook(), members) {
+		p.refusef("%s had that weight and zone already: there is nothing to change", english.WordSeries(p.Nodes, "and"))
+		return
+	}
+	p.propose(members)
+	if next := p.next(); next != nil {
+		p.plan.Title = fmt.Sprintf("layout %d: %s", next.Version(), Difference(p.View.Newest(), next, p.plan.Prospect.IsGone))
+	}
+}
+
+func (p *planner) remove() {
+	under, current := p.outlook(), p.View.Newest()
+	before := len(p.staying(under))
+	p.lose(p.ids()...)
+	members := p.staying(under)
+	p.plan.Title = "the change goes on without " + english.WordSeries(p.Nodes, "and")
+	switch {
+	case len(members) == len(under.Members()): // they were to leave
+	case p.Prospect.Proposed != nil && len(members) == len(current.Members()) && !p.changes(current, members):
+		p.withdraw() // they were all that it was about
+		p.plan.Title = fmt.Sprintf("layout %d is taken back", under.Version())
+	default:
+		p.propose(members)
+		p.title(before, len(members))
+	}
+}
+
+// lose counts nodes as lost.
+func (p *planner) lose(ids ...kv.NodeID) {
+	p.plan.Prospect = p.plan.Prospect.Merge(ring.Prospect{Gone: slices.Sorted(slices.Values(ids))})
+	for _, id := range ids {
+		if m, counts := p.View.Member(id); counts {
+			p.plan.Lost = append(p.plan.Lost, m.Name)
+		}
+	}
+}
+
+func (p *planner) replace() {
+	old := p.ids()[0]
+	by, _ := p.newcomer(p.Nodes[len(p.Nodes)-1])
+	p.welcome(by)
+	was, is := p.outlook().Member(old)
+	if !is {
+		p.refusef("%s is leaving already: have %s join", p.Nodes[0], by.Name)
+	}
+	if len(p.refused.Reasons) > 0 {
+		return
+	}
+	by.Weight = was.Weight // it is its place that it takes
+	if by.Zone == "" {
+		by.Zone = was.Zone
+	}
+	if !p.answers(old) {
+		p.lose(old)
+	}
+	members := append(p.staying(p.outlook(), old), by.Member)
+	if !p.settles(members) {
+		p.proposed(p.View.Replace(old, by.ID, p.addressed(members)))
+	}
+	if next := p.next(); next != nil {
+		p.plan.Title = fmt.Sprintf("layout %d: %s takes the place of %s", next.Version(), by.Name, was.Name)
+		if by.Name == was.Name {
+			p.plan.Title = fmt.Sprintf("layout %d: a new %s takes the place of the former one", next.Version(), by.Name)
+		}
+	}
+}

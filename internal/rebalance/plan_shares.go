@@ -1,0 +1,180 @@
+package rebalance
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// Share is what a plan means for one node.
+type Share struct {
+	Name   string `json:"name"`
+	Zone   string `json:"zone,omitempty"`
+	Weight uint32 `json:"weight"`
+	// Replicas of partitions, at the default number of replicas, and the bytes that
+	// they take.
+	Replicas     int    `json:"replicas"`
+	NextReplicas int    `json:"next_replicas"`
+	Bytes        uint64 `json:"bytes"`
+	NextBytes    uint64 `json:"next_bytes"`
+	Free         uint64 `json:"free_bytes"`
+	Answers      bool   `json:"answers"` // if not, bytes are estimates
+}
+
+// copyRate is what a newcomer merges in a second, in bytes, while the cluster is in
+// use. It is meant for a rough estimate.
+const copyRate = 8 << 20
+
+// share works out what each node has now and will have.
+func (p *planner) share(next *ring.Layout) {
+	now := p.View.Newest()
+	before, after, comes := now.Replicas(p.N), next.Replicas(p.N), now.Moved(next, p.N)
+	size := replicaSize(before, func(id kv.NodeID) (uint64, bool) {
+		if told := p.node(id).Status; told != nil {
+			return told.Bytes, true
+		}
+		return 0, false
+	})
+	members := slices.Concat(next.Members(), slices.DeleteFunc(slices.Clone(now.Members()), func(m ring.Member) bool {
+		_, stays := next.Member(m.ID)
+		return stays
+	}))
+	slices.SortFunc(members, func(a, b ring.Member) int { return compareNames(a.Name, b.Name) })
+	var most uint64
+	for _, m := range members {
+		s := Share{Name: m.Name, Zone: m.Zone, Weight: m.Weight, Replicas: before[m.ID], NextReplicas: after[m.ID]}
+		s.Bytes = uint64(size * float64(s.Replicas))
+		if told := p.node(m.ID).Status; told != nil {
+			s.Answers, s.Bytes, s.Free = true, told.Bytes, told.Free
+		}
+		fetched := uint64(size * float64(comes[m.ID]))
+		if kept := s.NextReplicas - comes[m.ID]; kept > 0 {
+			s.NextBytes = uint64(float64(s.Bytes) * float64(kept) / float64(s.Replicas))
+		}
+		s.NextBytes += fetched
+		if s.Answers && fetched > s.Free && p.Kind != OrderCancel {
+			p.refusef("%s has room for %s more, and would fetch %s: make room, or give it less weight",
+				m.Name, humanize.Bytes(s.Free), humanize.Bytes(fetched))
+		}
+		p.plan.Shares = append(p.plan.Shares, s)
+		p.plan.Replicas += s.NextReplicas
+		p.plan.Moved += comes[m.ID]
+		p.plan.Bytes += fetched
+		most = max(most, fetched)
+	}
+	p.plan.Seconds = float64(most) / copyRate
+}
+
+// warnOfWait tells of members that have to return first.
+func (p *planner) warnOfWait() {
+	if p.plan.Done {
+		return
+	}
+	var down []string
+	for _, m := range p.plan.View.Ahead(p.plan.Prospect).Members() {
+		if !p.answers(m.ID) {
+			down = append(down, m.Name)
+		}
+	}
+	if len(down) > 0 {
+		p.warnf("%s: the change waits until %s", verb(down, "does not answer", "do not answer"),
+			map[bool]string{true: "it does", false: "they do"}[len(down) == 1])
+	}
+}
+
+func (p *planner) warnf(format string, args ...any) {
+	p.plan.Warnings = append(p.plan.Warnings, fmt.Sprintf(format, args...))
+}
+
+// warnOfLoss tells of partitions of which nobody else may have what the lost members
+// held.
+func (p *planner) warnOfLoss() {
+	if len(p.plan.Lost) == 0 {
+		return
+	}
+	for _, name := range p.plan.Lost {
+		if n, _ := p.member(name); n.Status != nil {
+			p.warnf("%s is alive: starling cluster leave %s has it hand over what it holds", name, name)
+		}
+	}
+	alone, quorums := 0, 0
+	for part := range p.View.Partitions() {
+		owners := p.View.Owners(ring.Partition(part), p.N)
+		concerned := slices.ContainsFunc(owners, func(id kv.NodeID) bool { return p.plan.Prospect.IsGone(id) })
+		others := slices.ContainsFunc(owners, func(id kv.NodeID) bool { return !p.plan.Prospect.IsGone(id) && p.answers(id) })
+		if concerned && !others {
+			alone++
+		}
+		lost := 0
+		for _, id := range owners {
+			if p.plan.Prospect.IsGone(id) {
+				lost++
+			}
+		}
+		if 2*lost > len(owners) {
+			quorums++
+		}
+	}
+	if quorums > 0 {
+		p.warnf("%s of %s partitions lose a majority of their replicas: acknowledged quorum writes may be lost there",
+			humanize.Comma(int64(quorums)), humanize.Comma(int64(p.View.Partitions())))
+	}
+	if alone > 0 {
+		p.warnf("of %s of %s partitions no other owner answers: what nobody else has is lost for good",
+			humanize.Comma(int64(alone)), humanize.Comma(int64(p.View.Partitions())))
+	}
+}
+
+// warnOfZones tells of replicas that fail together.
+func (p *planner) warnOfZones(next *ring.Layout) {
+	zones := make(map[string]bool)
+	zoneOf := make(map[kv.NodeID]string)
+	for _, m := range next.Members() {
+		if m.Weight > 0 {
+			zones[m.Zone] = true
+		}
+		zoneOf[m.ID] = m.Zone
+	}
+	sharing, n := 0, min(p.N, next.Width())
+	for part := range next.Partitions() {
+		own := make(map[string]bool, n)
+		for _, id := range next.Owners(ring.Partition(part))[:n] {
+			own[zoneOf[id]] = true
+		}
+		if len(own) < n {
+			sharing++
+		}
+	}
+	if sharing == 0 || len(zones) == 1 && zones[""] { // there are none
+		return
+	}
+	remedy := fmt.Sprintf("even out the weights of the %d zones", len(zones))
+	if len(zones) < n {
+		remedy = fmt.Sprintf("the cluster has %s for %d replicas", english.Plural(len(zones), "zone", ""), n)
+	}
+	p.warnf("%s of %s partitions have replicas that share a zone, and fail together: %s",
+		humanize.Comma(int64(sharing)), humanize.Comma(int64(next.Partitions())), remedy)
+}
+
+// warnOfSize tells of too few nodes, and of too many.
+func (p *planner) warnOfSize(next *ring.Layout) {
+	asked := max(p.N, p.Widest)
+	if width := next.Width(); width < asked && width < p.View.Newest().Width() {
+		p.warnf("there are keys with %d replicas, and %s will be left: they have fewer then",
+			asked, english.Plural(width, "node", ""))
+	}
+	const partitionsEach = 1024.0 / 300
+	if each := float64(next.Partitions()) / float64(len(next.Members())); each < partitionsEach {
+		p.warnf("%s share %s partitions, which cannot be dealt evenly: a cluster of this size is better made anew with more",
+			english.Plural(len(next.Members()), "node", ""), humanize.Comma(int64(next.Partitions())))
+	}
+}
+
+// compareNames orders n2 before n10.
+func compareNames(a, b string) int { return cmp.Or(cmp.Compare(len(a), len(b)), cmp.Compare(a, b)) }

@@ -1,0 +1,412 @@
+package rebalance
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// idOf is the id of the node of a name: 3 of n3.
+func idOf(name string) kv.NodeID {
+	var id kv.NodeID
+	for _, c := range name[1:] {
+		id = id*10 + kv.NodeID(c-'0')
+	}
+	return id
+}
+
+const gigabyte = 1_000_000_000
+
+// known is a cluster of members, which hold a gigabyte each, and newcomers.
+func known(t *testing.T, members, newcomers string) Known {
+	t.Helper()
+	k := Known{N: 3}
+	var first []ring.Member
+	for i, name := range strings.Fields(members + " " + newcomers) {
+		n := Node{
+			Member: ring.Member{ID: idOf(name), Name: name, Address: name + ":8901", Weight: 1},
+			Status: &Status{Free: 80 * gigabyte},
+		}
+		if i < len(strings.Fields(members)) {
+			n.Status.Bytes = gigabyte
+			first = append(first, n.Member)
+		}
+		k.All = append(k.All, n)
+	}
+	l, err := ring.Compute(ring.ClusterID{1}, 1, first, 1024, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if k.View, err = k.View.With(l); err != nil {
+		t.Fatal(err)
+	}
+	return k
+}
+
+// of returns what is known of a node, to be changed.
+func (k Known) of(name string) *Node {
+	return &k.All[slices.IndexFunc(k.All, func(n Node) bool { return n.Name == name })]
+}
+
+// obeyed returns what is known once a plan has been told to all.
+func (k Known) obeyed(t *testing.T, o Order) Known {
+	t.Helper()
+	p, err := o.Plan(k)
+	if err != nil {
+		t.Fatalf("%v %v: %v", o.Kind, o.Nodes, err)
+	}
+	// Nodes hear the proposal first, see the handler of a Word.
+	k.Prospect = k.Prospect.Merge(p.Prospect)
+	if k.View, err = k.View.Merge(p.View); err != nil {
+		t.Fatal(err)
+	}
+	k.Prospect = k.Prospect.Under(k.View)
+	return k
+}
+
+// adopted returns what is known once the proposal is a layout.
+func (k Known) adopted(t *testing.T) Known {
+	t.Helper()
+	var err error
+	if k.View, err = k.View.With(k.Prospect.Proposed); err != nil {
+		t.Fatal(err)
+	}
+	k.Prospect = k.Prospect.Under(k.View)
+	return k
+}
+
+func order(kind Kind, names ...string) Order { return Order{Kind: kind, Nodes: names} }
+
+// names returns those of the members ahead.
+func (k Known) names() string {
+	var names []string
+	l := k.View.Ahead(k.Prospect).Newest()
+	for _, m := range l.Members() {
+		if !k.Prospect.IsGone(m.ID) {
+			names = append(names, m.Name)
+		}
+	}
+	return strings.Join(names, " ")
+}
+
+func TestJoinShows(t *testing.T) {
+	p, err := order(OrderJoin, "n4", "n5").Plan(known(t, "n1 n2 n3", "n4 n5"))
+	if err != nil {
+		t.Fatal(err)
+	}
+	if p.Title != "layout 2: 3 members become 5" || p.Layout != 2 || p.Replicas != 3072 || len(p.Warnings) > 0 {
+		t.Errorf("%+v", p)
+	}
+	if p.Moved < 1228 || p.Moved > 1232 || p.Bytes < 11*gigabyte/10 || p.Bytes > 13*gigabyte/10 || p.Seconds < 60 || p.Seconds > 100 {
+		t.Errorf("moves %d replicas, %d bytes in %v s", p.Moved, p.Bytes, p.Seconds)
+	}
+	first, last := p.Shares[0], p.Shares[4]
+	if first.Replicas != 1024 || first.NextReplicas > 616 || first.Bytes != gigabyte || first.NextBytes > 61*gigabyte/100 {
+		t.Errorf("%+v", first)
+	}
+	if last.Name != "n5" || last.Replicas != 0 || last.NextReplicas < 612 || last.NextBytes < 59*gigabyte/100 || last.Free != 80*gigabyte {
+		t.Errorf("%+v", last)
+	}
+}
+
+// TestOrders follows what the members become, and who is gone, over several orders.
+func TestOrders(t *testing.T) {
+	two := uint32(2)
+	for _, c := range []struct {
+		name   string
+		orders []Order // "adopt" stands for the step of the steward
+		down   string
+		left   string // members ahead
+		gone   []kv.NodeID
+		active int
+	}{
+		{"a join", []Order{order(OrderJoin, "n5")}, "", "n1 n2 n3 n4 n5", nil, 1},
+		{"a join cancelled", []Order{order(OrderJoin, "n5"), order(OrderCancel)}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
+		{"cancelled in force", []Order{order(OrderJoin, "n5"), order("adopt"), order(OrderCancel)}, "", "n1 n2 n3 n4", nil, 3},
+		{
+			"cancelled in force, the newcomer dead",
+			[]Order{order(OrderJoin, "n5"), order("adopt"), order(OrderCancel)},
+			"n5", "n1 n2 n3 n4",
+			[]kv.NodeID{5},
+			3,
+		},
+		{"one leaves", []Order{order(OrderLeave, "n1")}, "", "n2 n3 n4", nil, 1},
+		{"one stays", []Order{order(OrderLeave, "n1"), order(OrderCancel)}, "", "n1 n2 n3 n4", nil, 1},
+		{"one is removed", []Order{order(OrderRemove, "n4")}, "n4", "n1 n2 n3", []kv.NodeID{4}, 1},
+		{"a newcomer is removed", []Order{order(OrderJoin, "n5"), order(OrderRemove, "n5")}, "", "n1 n2 n3 n4", []kv.NodeID{5}, 1},
+		{"one of two newcomers", []Order{order(OrderJoin, "n5", "n6"), order(OrderRemove, "n5")}, "", "n1 n2 n3 n4 n6", []kv.NodeID{5}, 1},
+		{"a member during a join", []Order{order(OrderJoin, "n5"), order(OrderRemove, "n2")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
+		{
+			"and the join is cancelled",
+			[]Order{order(OrderJoin, "n5"), order(OrderRemove, "n2"), order(OrderCancel)},
+			"n2", "n1 n3 n4",
+			[]kv.NodeID{2, 5},
+			1,
+		},
+		{"who leaves dies", []Order{order(OrderLeave, "n2"), order(OrderRemove, "n2")}, "", "n1 n3 n4", []kv.NodeID{2}, 1},
+		{
+			"who leaves dies late",
+			[]Order{order(OrderLeave, "n2"), order("adopt"), order(OrderRemove, "n2")},
+			"", "n1 n3 n4",
+			[]kv.NodeID{2},
+			2,
+		},
+		{
+			"a newcomer dies late",
+			[]Order{order(OrderJoin, "n5"), order("adopt"), order(OrderRemove, "n5")},
+			"", "n1 n2 n3 n4",
+			[]kv.NodeID{5},
+			2,
+		},
+		{"one for another", []Order{order(OrderReplace, "n2", "n5")}, "", "n1 n3 n4 n5", nil, 1},
+		{"one for a lost one", []Order{order(OrderReplace, "n2", "n5")}, "n2", "n1 n3 n4 n5", []kv.NodeID{2}, 1},
+		{"a weight", []Order{{Kind: OrderSet, Nodes: []string{"n2"}, Weight: &two}}, "", "n1 n2 n3 n4", nil, 1},
+		{"paused and resumed", []Order{order(OrderLeave, "n1"), order(OrderPause), order(OrderResume)}, "", "n2 n3 n4", nil, 1},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			k := known(t, "n1 n2 n3 n4", "n5 n6")
+			for i, o := range c.orders {
+				if c.down != "" && i == len(c.orders)-1 {
+					k.of(c.down).Status = nil
+				}
+				if o.Kind == "adopt" {
+					k = k.adopted(t)
+					continue
+				}
+				k = k.obeyed(t, o)
+			}
+			if got := k.names(); got != c.left || !slices.Equal(k.Prospect.Gone, c.gone) || len(k.View.Active()) != c.active {
+				t.Errorf("members %s, gone %v, %d active layouts; want %s, %v, %d",
+					got, k.Prospect.Gone, len(k.View.Active()), c.left, c.gone, c.active)
+			}
+		})
+	}
+}
+
+func TestReplaceMovesThatShareAlone(t *testing.T) {
+	k := known(t, "n1 n2 n3 n4 n5", "n6")
+	k.of("n2").Status = nil
+	k.of("n6").Weight = 7 // the place counts, not what the newcomer asks for
+	k.of("n6").Address = k.of("n2").Address
+	p, err := order(OrderReplace, "n2", "n6").Plan(k)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if share := k.View.Newest().Replicas(3)[2]; p.Moved != share {
+		t.Errorf("%d replicas move, want %d", p.Moved, share)
+	}
+	if p.Title != "layout 2: n6 takes the place of n2" || !slices.Equal(p.Lost, []string{"n2"}) {
+		t.Errorf("%+v", p)
+	}
+}
+
+// TestReplaceByTheSameName: the disk was lost, and the node started again is another one.
+func TestReplaceByTheSameName(t *testing.T) {
+	k := known(t, "n1 n2 n3", "n8 n9")
+	k.of("n2").Status = nil
+	k.of("n8").Name, k.Prospect.Gone = "n2", []kv.NodeID{8} // an earlier one, which was removed
+	k.of("n9").Name = "n2"
+	p, err := order(OrderReplace, "n2").Plan(k)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if m, _ := p.Prospect.Proposed.MemberByName("n2"); m.ID != 9 || p.Title != "layout 2: a new n2 takes the place of the former one" {
+		t.Errorf("%s: %v", p.Title, m)
+	}
+	if got := Difference(k.View.Newest(), p.Prospect.Proposed, p.Prospect.IsGone); got != "n2 is replaced by a new node of its name" {
+		t.Error(got)
+	}
+}
+
+// TestAddressesFollowGossip: a layout names each address once, and nodes move.
+func TestAddressesFollowGossip(t *testing.T) {
+	k := known(t, "n1 n2 n3", "n4")
+	k.of("n4").Address = "n3:8901" // whose machine it has by now
+	k.of("n3").Status = nil
+	k.of("n1").Address = "new:8901"
+	k = k.obeyed(t, order(OrderJoin, "n4"))
+	for name, want := range map[string]string{"n1": "new:8901", "n2": "n2:8901", "n4": "n3:8901"} {
+		if m, _ := k.Prospect.Proposed.MemberByName(name); m.Address != want {
+			t.Errorf("%s at %s, want %s", name, m.Address, want)
+		}
+	}
+}
+
+func TestRefusals(t *testing.T) {
+	zone := "z1"
+	none := uint32(0)
+	for _, c := range []struct {
+		name   string
+		order  Order
+		change func(k *Known)
+		want   string
+	}{
+		{"no such node", order(OrderJoin, "n9"), nil, "there are n1, n2, n3, n4"},
+		{"a member joins", order(OrderJoin, "n2"), nil, "n2 is a member already"},
+		{
+			"a member's name joins", order(OrderJoin, "n2"),
+			func(k *Known) { k.of("n4").Name = "n2" }, "starling cluster replace n2",
+		},
+		{"a stranger leaves", order(OrderLeave, "n4"), nil, "starling cluster join n4"},
+		{"twice", order(OrderLeave, "n1", "n1"), nil, "named twice"},
+		{"nobody", order(OrderJoin), nil, "name one node or more"},
+		{"half a replacement", order(OrderReplace, "n1"), nil, "no new node of the name n1"},
+		{"several replacements", order(OrderReplace, "n1", "n2", "n4"), nil, "name two nodes"},
+		{"a node to cancel", order(OrderCancel, "n1"), nil, "name no node"},
+		{"an unknown order", order("dance"), nil, `"dance"`},
+		{"nobody is left", order(OrderLeave, "n1", "n2", "n3"), nil, "no node would be left"},
+		{"nobody owns", Order{Kind: OrderSet, Nodes: []string{"n1", "n2", "n3"}, Weight: &none}, nil, "at least one node a weight"},
+		{"nothing to set", order(OrderSet, "n1"), nil, "say what to set"},
+		{"set already", Order{Kind: OrderSet, Nodes: []string{"n1"}, Zone: new(string)}, nil, "nothing to change"},
+		{"nothing to cancel", order(OrderCancel), nil, "layout 1 is in force"},
+		{"nothing to pause", order(OrderPause), nil, "no change is under way"},
+		{"the dead leave", order(OrderLeave, "n3"), func(k *Known) { k.of("n3").Status = nil }, "starling cluster remove n3"},
+		{"a silent newcomer", order(OrderJoin, "n4"), func(k *Known) { k.of("n4").Status = nil }, "n4 does not answer: start it"},
+		{"a small disk", order(OrderJoin, "n4"), func(k *Known) { k.of("n4").Status.Free = gigabyte / 2 }, "n4 has room for 500 MB more"},
+		{
+			"not reached", order(OrderJoin, "n4"),
+			func(k *Known) { k.of("n4").Unreached = []string{"n1 does not reach n4"} }, "n1 does not reach n4",
+		},
+		{"a minority", order(OrderJoin, "n4"), func(k *Known) { k.of("n1").Status, k.of("n2").Status = nil, nil }, "1 of 3 members answer"},
+		{"who is gone", order(OrderJoin, "n4"), func(k *Known) { k.Prospect.Gone = []kv.NodeID{4} }, "start it again, as a new node"},
+		{"a second change", order(OrderJoin, "n4"), func(k *Known) { *k = k.obeyed(t, order(OrderLeave, "n1")) }, "starling cluster cancel"},
+		{
+			"paused twice", order(OrderPause),
+			func(k *Known) { *k = k.obeyed(t, order(OrderLeave, "n1")).obeyed(t, order(OrderPause)) }, "paused already",
+		},
+		{"resumed in vain", order(OrderResume), func(k *Known) { *k = k.obeyed(t, order(OrderLeave, "n1")) }, "is not paused"},
+		{"paused in force", order(OrderPause), func(k *Known) { *k = k.obeyed(t, order(OrderLeave, "n1")).adopted(t) }, "in force already"},
+		{"the removed return", order(OrderCancel), func(k *Known) { *k = k.obeyed(t, order(OrderRemove, "n1")) }, "n1 counts as lost for good"},
+		{"a cluster that is none", order(OrderJoin, "n4"), func(k *Known) { k.View = ring.View{} }, "--bootstrap"},
+		{"a zone of no node", Order{Kind: OrderSet, Nodes: []string{"n7"}, Zone: &zone}, nil, "there is no node n7"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			k := known(t, "n1 n2 n3", "n4")
+			if c.change != nil {
+				c.change(&k)
+			}
+			_, err := c.order.Plan(k)
+			if refusal := (*RefusedError)(nil); !errors.As(err, &refusal) || !strings.Contains(err.Error(), c.want) {
+				t.Errorf("%v, want %q", err, c.want)
+			}
+		})
+	}
+}
+
+func TestWarnings(t *testing.T) {
+	inZones := func(zones ...string) func(*Known) {
+		return func(k *Known) {
+			members := slices.Clone(k.View.Newest().Members())
+			for i := range members {
+				members[i].Zone = zones[i]
+			}
+			l, err := ring.Compute(ring.ClusterID{1}, 1, members, 1024, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if k.View, err = (ring.View{}).With(l); err != nil {
+				t.Fatal(err)
+			}
+		}
+	}
+	for _, c := range []struct {
+		name   string
+		order  Order
+		change func(k *Known)
+		want   string
+	}{
+		{
+			"a member is down", order(OrderJoin, "n5"),
+			func(k *Known) { k.of("n2").Status = nil }, "n2 does not answer: the change waits until it does",
+		},
+		{"too few for some keys", order(OrderLeave, "n1"), func(k *Known) { k.Widest = 4 }, "keys with 4 replicas, and 3 nodes will be left"},
+		{"a live one is removed", order(OrderRemove, "n1"), nil, "starling cluster leave n1"},
+		{
+			"nobody else has it",
+			Order{Kind: OrderRemove, Nodes: []string{"n1", "n2", "n3"}, Minority: true},
+			func(k *Known) { k.of("n1").Status, k.of("n2").Status, k.of("n3").Status = nil, nil, nil }, "lost for good",
+		},
+		{
+			"a quorum is lost",
+			Order{Kind: OrderRemove, Nodes: []string{"n1", "n2"}, Minority: true},
+			func(k *Known) { k.of("n1").Status, k.of("n2").Status = nil, nil }, "512 of 1,024 partitions lose a majority",
+		},
+		{"too few zones", order(OrderLeave, "n4"), inZones("a", "a", "b", "c"), "the cluster has 2 zones for 3 replicas"},
+		{"more than even", order(OrderJoin, "n5"), nil, ""},
+		{"a leaving one is removed", order(OrderRemove, "n1"), func(k *Known) { *k = k.obeyed(t, order(OrderLeave, "n1")) }, "n1 is alive"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			k := known(t, "n1 n2 n3 n4", "n5")
+			if c.change != nil {
+				c.change(&k)
+			}
+			p, err := c.order.Plan(k)
+			if err != nil || !strings.Contains(strings.Join(p.Warnings, "\n"), c.want) {
+				t.Errorf("%v, %q, want %q", err, p.Warnings, c.want)
+			}
+		})
+	}
+}
+
+// TestManyNodes: 300 of them share 1,024 partitions well enough, and more do not.
+func TestManyNodes(t *testing.T) {
+	var members strings.Builder
+	for i := range 299 {
+		fmt.Fprintf(&members, "n%d ", i+1)
+	}
+	k := known(t, members.String(), "n300 n301")
+	for names, want := range map[string]bool{"n300": false, "n300 n301": true} {
+		p, err := order(OrderJoin, strings.Fields(names)...).Plan(k)
+		if warned := strings.Contains(strings.Join(p.Warnings, " "), "cannot be dealt evenly"); err != nil || warned != want {
+			t.Errorf("%s join: %v, %q", names, err, p.Warnings)
+		}
+	}
+}
+
+func TestBasisFollowsTheCluster(t *testing.T) {
+	k := known(t, "n1 n2 n3", "n4 n5")
+	basis := func(o Order) string {
+		p, err := o.Plan(k)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return p.Basis
+	}
+	first := basis(order(OrderJoin, "n4"))
+	k.of("n1").Status.Bytes *= 2
+	if basis(order(OrderJoin, "n4")) != first {
+		t.Error("more data make the plan another one")
+	}
+	if basis(order(OrderJoin, "n5")) == first {
+		t.Error("another newcomer makes no difference")
+	}
+	k = k.obeyed(t, order(OrderLeave, "n1")).adopted(t)
+	var err error
+	if k.View, err = k.View.Retire(k.View.Active()[1].Hash()); err != nil {
+		t.Fatal(err)
+	}
+	if basis(order(OrderJoin, "n4")) == first {
+		t.Error("a change meanwhile makes no difference")
+	}
+}
+
+// A replacement that is taken back does not bring the lost node into a layout: the member
+// that is to leave would refuse it.
+func TestCancelOfAReplacement(t *testing.T) {
+	k := known(t, "n1 n2 n3 n4", "n5")
+	k.of("n4").Status = nil
+	k = k.obeyed(t, order(OrderReplace, "n4", "n5")).adopted(t).obeyed(t, order(OrderCancel))
+	if got := k.names(); got != "n1 n2 n3" {
+		t.Errorf("members %s", got)
+	}
+	for _, l := range k.View.Active()[:len(k.View.Active())-1] { // the last one is that before the replacement
+		if _, named := l.Member(idOf("n4")); named {
+			t.Errorf("layout %d names a node that is gone", l.Version())
+		}
+	}
+}

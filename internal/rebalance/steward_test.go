@@ -1,0 +1,253 @@
+package rebalance
+
+import (
+	"context"
+	"errors"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// town is nodes that reach each other at once, and are synced with what they know.
+type town struct {
+	mu     sync.Mutex
+	houses map[kv.NodeID]*house
+	down   []kv.NodeID
+}
+
+// house is what one node knows. It implements [Layouts].
+type house struct {
+	*town
+	id       kv.NodeID
+	view     ring.View
+	prospect ring.Prospect
+	wants    bool
+	most     int // layouts that were active at once
+}
+
+func (h *house) Known() (ring.View, ring.Prospect) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.view, h.prospect.Under(h.view)
+}
+
+func (h *house) learn(v ring.View, p ring.Prospect) error {
+	merged, err := h.view.Merge(v)
+	h.view, h.prospect = merged, h.prospect.Merge(p)
+	h.most = max(h.most, len(merged.Active()))
+	if _, stays := merged.Member(h.id); !stays && !h.wants {
+		h.down = append(h.down, h.id) // it left, and ends at once
+	}
+	return err
+}
+
+var errDown = errors.New("down")
+
+func (h *house) Consult(_ context.Context, id kv.NodeID) (Status, error) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	o := h.houses[id]
+	if slices.Contains(h.down, id) || slices.Contains(h.down, h.id) {
+		return Status{}, errDown
+	}
+	err := errors.Join(o.learn(h.view, h.prospect), h.learn(o.view, o.prospect))
+	return Status{View: o.view.Digest(), Ahead: o.view.Ahead(o.prospect).Digest(), Settled: true, Synced: true, Wants: o.wants}, err
+}
+
+func (h *house) Change(fn func(ring.View) (ring.View, error)) error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	next, err := fn(h.view)
+	if err != nil {
+		return err
+	}
+	return h.learn(next, ring.Prospect{})
+}
+
+func (h *house) Alive(id kv.NodeID) bool {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return !slices.Contains(h.down, id)
+}
+
+func (h *house) Newcomers() []ring.Member {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	var list []ring.Member
+	for id, o := range h.houses {
+		if _, member := h.view.Ahead(h.prospect).Member(id); !member && !slices.Contains(h.down, o.id) {
+			list = append(list, ring.Member{ID: id, Name: id.String(), Address: id.String() + ":1", Weight: 1})
+		}
+	}
+	return list
+}
+
+func (h *house) Carry(_ context.Context, p Plan) error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return h.learn(p.View, p.Prospect)
+}
+
+func (h *house) Admit(_ context.Context, newcomers []ring.Member) error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	members := slices.DeleteFunc(append(newcomers, h.view.Newest().Members()...), func(m ring.Member) bool { return h.prospect.IsGone(m.ID) })
+	next, err := h.view.Succeed(members)
+	if err != nil {
+		return err
+	}
+	return h.learn(h.view, ring.Prospect{Proposed: next})
+}
+
+// settle runs the stewards of all for a minute.
+func (w *town) settle() {
+	ctx, cancel := context.WithCancel(context.Background())
+	var running sync.WaitGroup
+	for _, h := range w.houses {
+		s := NewSteward(StewardConfig{Self: h.id, Layouts: h, Log: zap.NewNop()})
+		running.Go(func() { s.Run(ctx) })
+	}
+	time.Sleep(time.Minute)
+	cancel()
+	running.Wait()
+}
+
+// found returns a town whose first nodes, of a count, are members of a layout.
+func found(t *testing.T, members, all int) *town {
+	t.Helper()
+	w := &town{houses: make(map[kv.NodeID]*house)}
+	var first []ring.Member
+	for i := range all {
+		id := kv.NodeID(i + 1)
+		w.houses[id] = &house{town: w, id: id, wants: i >= members}
+		if i < members {
+			first = append(first, ring.Member{ID: id, Name: id.String(), Address: id.String() + ":1", Weight: 1})
+		}
+	}
+	l, err := ring.Compute(ring.ClusterID{1}, 1, first, 64, nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	v, err := ring.View{}.With(l)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for _, h := range w.houses {
+		h.view = v
+	}
+	return w
+}
+
+func TestNewcomersJoinTogether(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := found(t, 1, 3)
+		w.settle()
+		for id, h := range w.houses {
+			if v, p := h.Known(); len(v.Active()) != 1 || v.Newest().Version() != 2 || len(v.Members()) != 3 || p.Proposed != nil {
+				t.Errorf("%v: layout %d, %d active, %d members", id, v.Newest().Version(), len(v.Active()), len(v.Members()))
+			}
+			if h.most != 2 {
+				t.Errorf("%v knew of %d layouts at once: both have to be in force for a while", id, h.most)
+			}
+		}
+	})
+}
+
+func TestNobodyJoinsWhileAMemberIsDown(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := found(t, 3, 4)
+		w.down = []kv.NodeID{2}
+		w.settle()
+		if v, p := w.houses[1].Known(); v.Newest().Version() != 1 || p.Proposed != nil {
+			t.Error("a newcomer was taken in")
+		}
+		w.down = nil
+		w.settle()
+		if v, _ := w.houses[2].Known(); len(v.Members()) != 4 || len(v.Active()) != 1 {
+			t.Errorf("%d members", len(v.Members()))
+		}
+	})
+}
+
+// Two orders at once may leave a layout that names somebody who is gone.
+func TestWhoIsGoneLeavesTheLayout(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := found(t, 4, 4)
+		w.down = []kv.NodeID{4}
+		w.houses[2].prospect.Gone = []kv.NodeID{4}
+		w.settle()
+		if v, p := w.houses[1].Known(); len(v.Members()) != 3 || len(v.Active()) != 1 || p.Proposed != nil {
+			t.Errorf("%d members, %d layouts", len(v.Members()), len(v.Active()))
+		}
+	})
+}
+
+// Whoever was away may bring a proposal that lost against another one long ago.
+func TestAProposalComesLate(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := found(t, 4, 6)
+		late, err := w.houses[1].view.Succeed(w.houses[1].view.Newest().Members()[1:])
+		if err != nil {
+			t.Fatal(err)
+		}
+		w.down = []kv.NodeID{6}
+		w.settle()
+		w.down, w.houses[6].prospect.Proposed = nil, late
+		w.settle()
+		v, p := w.houses[2].Known()
+		if len(v.Members()) != 6 || len(v.Active()) != 1 || p.Proposed != nil {
+			t.Errorf("%d members, %d layouts, proposed is %v", len(v.Members()), len(v.Active()), p.Proposed != nil)
+		}
+		if most := w.houses[2].most; most != 2 {
+			t.Errorf("%d layouts were in force at once", most)
+		}
+	})
+}
+
+// A change that began waits for whoever is away, and then goes on under another leader.
+func TestAChangeWaitsForAMember(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := found(t, 3, 4)
+		if err := w.houses[3].Admit(t.Context(), w.houses[3].Newcomers()); err != nil {
+			t.Fatal(err)
+		}
+		w.down = []kv.NodeID{1}
+		w.settle()
+		if v, p := w.houses[2].Known(); len(v.Active()) != 1 || p.Proposed == nil {
+			t.Errorf("%d layouts are active, proposed is %v", len(v.Active()), p.Proposed)
+		}
+		w.down = nil
+		w.settle()
+		if v, _ := w.houses[1].Known(); len(v.Members()) != 4 || len(v.Active()) != 1 {
+			t.Errorf("%d members, %d layouts", len(v.Members()), len(v.Active()))
+		}
+	})
+}
+
+// Who leaves ends with the last step: it must not be the one that takes it.
+func TestTheSmallestLeaves(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		w := found(t, 4, 4)
+		h := w.houses[1]
+		next, err := h.view.Succeed(h.view.Newest().Members()[1:])
+		if err != nil {
+			t.Fatal(err)
+		}
+		if err := h.learn(h.view, ring.Prospect{Proposed: next}); err != nil {
+			t.Fatal(err)
+		}
+		w.settle()
+		for id := kv.NodeID(2); id <= 4; id++ {
+			if v, _ := w.houses[id].Known(); len(v.Members()) != 3 || len(v.Active()) != 1 {
+				t.Errorf("%v: %d members, %d layouts", id, len(v.Members()), len(v.Active()))
+			}
+		}
+	})
+}

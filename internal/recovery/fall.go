@@ -1,0 +1,267 @@
+package recovery
+
+import (
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+// ErrFallen is matched by the error of [Ledger.Merged] for a merge that began
+// before the last fall: what it brought may be in quarantine now.
+var ErrFallen = errors.New("the node fell since the merge began: merge again")
+
+// Fall records durably that the disk may have forgotten what the node had
+// acknowledged: from now on it counts in no partition until it has merged it
+// anew. Merges that are under way will not count.
+func (l *Ledger) Fall(cause Cause) error { return l.fallFor(cause, false) }
+
+func (l *Ledger) fallFor(cause Cause, pending bool) error {
+	l.mu.Lock()
+	next := fall{epoch: l.fall.epoch + 1, cause: cause, since: l.config.Now(), pending: pending || l.fall.pending}
+	l.fall, l.catchup = next, make(map[uint16]catchup)
+	l.mu.Unlock()
+	l.fallen.Store(true)
+	return l.storeFall(next)
+}
+
+func (l *Ledger) storeFall(next fall) error {
+	err := l.config.Facts.Update(factFall, func(old []byte) ([]byte, error) {
+		stored, err := parse(factFall, old, decodeFall)
+		if stored.epoch > next.epoch {
+			return old, err // a later fall was faster
+		}
+		return encodeFall(next), err
+	})
+	if err != nil {
+		return fmt.Errorf("store the fall of the node: %w", err)
+	}
+	return nil
+}
+
+// Standing reports whether what this node holds of a partition counts for reads
+// that ask these owners: the first n of each active layout. For who is gone nobody
+// waits. It has nothing to do with [Ledger.Registered], which a read asks beside it.
+func (l *Ledger) Standing(partition uint16, owners []kv.NodeID) bool {
+	if !l.fallen.Load() {
+		return true
+	}
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.stands(partition, owners)
+}
+
+// stands is Standing for a node that fell. The caller holds mu.
+func (l *Ledger) stands(partition uint16, owners []kv.NodeID) bool {
+	return len(l.missing(partition, owners)) == 0
+}
+
+// missing returns which of owners are still to be merged. The caller holds mu.
+func (l *Ledger) missing(partition uint16, owners []kv.NodeID) []kv.NodeID {
+	view := l.config.View()
+	return slices.DeleteFunc(l.catchup[partition].missing(l.config.Self, owners, l.starts), func(id kv.NodeID) bool {
+		_, present := view.Member(id)
+		return !present
+	})
+}
+
+// Sources returns which of owners are still to be merged before the partition
+// counts for reads that ask them, in their order, and the number of the fall
+// that this makes up for, which [Ledger.Merged] wants to know.
+func (l *Ledger) Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
+	if !l.fallen.Load() {
+		return nil, 0
+	}
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.missing(partition, owners), l.fall.epoch
+}
+
+// Merged records durably that everything which a source held of a partition was
+// merged, by a merge that began when Sources returned epoch and the source had
+// started so often. Once the node has merged what suffices for some n, it counts
+// for that n for good, whatever becomes of its sources. The error matches
+// [ErrFallen] if the merge does not count.
+func (l *Ledger) Merged(partition uint16, from kv.NodeID, starts, epoch uint64) error {
+	if epoch == 0 {
+		return nil // it had not fallen
+	}
+	name := partitionFact(prefixMerged, partition)
+	owners := l.owners(partition)
+	var next catchup
+	err := l.config.Facts.Update(name, func(old []byte) ([]byte, error) {
+		c, err := parse(name, old, decodeCatchup)
+		if err != nil {
+			return nil, err
+		}
+		l.mu.RLock()
+		defer l.mu.RUnlock()
+		if l.fall.epoch != epoch {
+			return nil, ErrFallen
+		}
+		if c.epoch != epoch {
+			c = catchup{epoch: epoch}
+		}
+		next = c.add(from, starts).markFinal(l.config.Self, owners, l.starts)
+		return encodeCatchup(next), nil
+	})
+	if err != nil {
+		return fmt.Errorf("record that partition %d was merged from node %v: %w", partition, from, err)
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.fall.epoch != epoch {
+		return fmt.Errorf("partition %d from node %v: %w", partition, from, ErrFallen)
+	}
+	l.catchup[partition] = l.catchup[partition].union(next)
+	return nil
+}
+
+// owners returns the owners of a partition in each active layout.
+func (l *Ledger) owners(partition uint16) [][]kv.NodeID {
+	v := l.config.View()
+	if int(partition) >= v.Partitions() {
+		return nil
+	}
+	return v.OwnersByLayout(ring.Partition(partition), kv.MaxN)
+}
+
+// setBack lets the node fall because its disk was set back. It is registered no
+// longer, and will be pending until resume.
+func (l *Ledger) setBack() error {
+	l.registered.Store(false)
+	return l.fallFor(CauseSetBack, true)
+}
+
+// pending reports whether the disk was set back and not all that it holds is in
+// quarantine yet.
+func (l *Ledger) pending() bool {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.fall.pending
+}
+
+// resume goes on with a disk that was set back once all that it held is in
+// quarantine: as one that was emptied, and with a start of a higher number than the
+// one that was lost.
+func (l *Ledger) resume(lost Position, starts uint64) error {
+	start := Start{Number: starts, Nonce: l.config.Start.Nonce}
+	err := l.updateHistory(func(h History) (History, error) {
+		if starts <= h.Tip().Start.Number || starts <= lost.Start.Number {
+			return h, fmt.Errorf("the starts of a disk that was set back must be raised beyond %d, they are %d",
+				max(h.Tip().Start.Number, lost.Start.Number), starts)
+		}
+		return h.atone(lost, start), nil
+	})
+	if err != nil {
+		return err
+	}
+	l.mu.RLock()
+	next := l.fall
+	l.mu.RUnlock()
+	next.pending = false
+	if err := l.storeFall(next); err != nil {
+		return err
+	}
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if l.fall.epoch == next.epoch {
+		l.fall = next
+	}
+	return nil
+}
+
+// Doubt says that a leaf of a partition may lack records that the node had, or parts
+// of them: no read of it counts until [Ledger.Trust]. Doubts
+// are kept in memory: until the damage is hidden it is found again after a
+// restart, and whoever hides it keeps that durable.
+func (l *Ledger) Doubt(partition uint16, number uint8) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.doubts[leaf{partition, number}] = struct{}{}
+	l.doubted.Store(int64(len(l.doubts)))
+}
+
+// Trust ends a doubt, once the leaf was compared with all other owners.
+func (l *Ledger) Trust(partition uint16, number uint8) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	delete(l.doubts, leaf{partition, number})
+	l.doubted.Store(int64(len(l.doubts)))
+}
+
+// Doubted reports whether a leaf is in doubt.
+func (l *Ledger) Doubted(partition uint16, number uint8) bool {
+	if l.doubted.Load() == 0 {
+		return false
+	}
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	_, found := l.doubts[leaf{partition, number}]
+	return found
+}
+
+// Doubts returns how many leaves are in doubt.
+func (l *Ledger) Doubts() int { return int(l.doubted.Load()) }
+
+// Stats is the standing of a node, for metrics.
+type Stats struct {
+	Registered bool
+	Start      Start
+	Falls      uint64    // ever
+	Cause      Cause     // of the last fall
+	Since      time.Time // of the last fall; zero if there was none
+	Pending    bool      // the disk was set back and is being put into quarantine
+	// Partitions counts those that the node owns in some active layout, and
+	// Fallen those of them that do not count for reads which ask all owners.
+	Partitions, Fallen int
+	Doubted            int // leaves
+}
+
+// Stats returns the standing of the node. It walks over all partitions.
+func (l *Ledger) Stats() Stats {
+	owned, fallen := l.countPartitions()
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return Stats{
+		Registered: l.Registered(), Start: l.history.Tip().Start,
+		Falls: l.fall.epoch, Cause: l.fall.cause, Since: l.fall.since, Pending: l.fall.pending,
+		Partitions: owned, Fallen: len(fallen), Doubted: len(l.doubts),
+	}
+}
+
+// LastFall returns how often the disk was found to lack data, and the cause of the last time.
+// Unlike [Ledger.Stats] it takes constant time.
+func (l *Ledger) LastFall() (falls uint64, cause Cause) {
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	return l.fall.epoch, l.fall.cause
+}
+
+// FallenIn returns the partitions that [Stats.Fallen] counts, in order.
+func (l *Ledger) FallenIn() []int {
+	if !l.fallen.Load() {
+		return nil
+	}
+	_, fallen := l.countPartitions()
+	return fallen
+}
+
+func (l *Ledger) countPartitions() (owned int, fallen []int) {
+	v := l.config.View()
+	l.mu.RLock()
+	defer l.mu.RUnlock()
+	for p := range v.Partitions() {
+		owners := v.Owners(ring.Partition(p), kv.MaxN)
+		if !slices.Contains(owners, l.config.Self) {
+			continue
+		}
+		if owned++; l.fallen.Load() && !l.stands(uint16(p), owners) {
+			fallen = append(fallen, p)
+		}
+	}
+	return owned, fallen
+}

@@ -1,0 +1,163 @@
+package recovery
+
+import (
+	"encoding/binary"
+	"fmt"
+	"math"
+
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+)
+
+// Announcement is what a node tells each member when it starts, and again when
+// a chapter of its start begins.
+type Announcement struct {
+	From    kv.NodeID
+	History History // not empty
+	// Tenure is that of the connection on which the announcement came: it does not
+	// travel with it.
+	Tenure Tenure
+}
+
+// Known is a member's answer to an announcement.
+type Known struct {
+	// Stored says that the tip of the announced history is stored durably.
+	// Otherwise the history does not explain what the member remembers.
+	Stored bool
+	// Remembered is what the member remembered before the announcement.
+	Remembered Position
+	// By is the present start of the member, so that one that came back with an
+	// empty disk is told again.
+	By Start
+}
+
+// The encodings of messages and facts begin with their version.
+const encoding = 1
+
+// Append appends the encoding of the announcement to dst:
+//
+//	byte     version of the encoding, 1
+//	8 bytes  From
+//	history
+func (a Announcement) Append(dst []byte) []byte {
+	dst = append(dst, encoding)
+	dst = binary.BigEndian.AppendUint64(dst, uint64(a.From))
+	return appendHistory(dst, a.History)
+}
+
+// DecodeAnnouncement reads what [Announcement.Append] writes, and nothing else.
+func DecodeAnnouncement(b []byte) (Announcement, error) {
+	r := newReader(b)
+	a := Announcement{From: readID(r), History: readHistory(r)}
+	if r.Err() == nil && a.History.Tip() == (Position{}) {
+		r.Fail(wire.ErrBadValue)
+	}
+	if err := r.Close(); err != nil {
+		return Announcement{}, fmt.Errorf("decode announcement: %w", err)
+	}
+	return a, nil
+}
+
+// Append appends the encoding of the answer to dst:
+//
+//	byte      version of the encoding, 1
+//	bool      Stored
+//	position  Remembered
+//	start      By
+func (k Known) Append(dst []byte) []byte {
+	dst = wire.AppendBool(append(dst, encoding), k.Stored)
+	return appendStart(appendPosition(dst, k.Remembered), k.By)
+}
+
+// DecodeKnown reads what [Known.Append] writes, and nothing else.
+func DecodeKnown(b []byte) (Known, error) {
+	r := newReader(b)
+	k := Known{Stored: r.Bool(), Remembered: readPosition(r), By: readStart(r)}
+	if err := r.Close(); err != nil {
+		return Known{}, fmt.Errorf("decode the answer to an announcement: %w", err)
+	}
+	return k, nil
+}
+
+// newReader returns a reader of what follows the version.
+func newReader(b []byte) *wire.Reader {
+	r := wire.NewReader(b)
+	if v := r.Byte(); v != encoding && r.Err() == nil {
+		r.Fail(fmt.Errorf("%w: version %d, this node knows %d: start the version that wrote it", wire.ErrBadValue, v, encoding))
+	}
+	return r
+}
+
+// appendHistory appends Sure, and then a varint count of positions and each.
+func appendHistory(dst []byte, h History) []byte {
+	dst = appendPosition(dst, h.Sure)
+	dst = binary.AppendUvarint(dst, uint64(len(h.Since)))
+	for _, p := range h.Since {
+		dst = appendPosition(dst, p)
+	}
+	return dst
+}
+
+func readHistory(r *wire.Reader) History {
+	h := History{Sure: readPosition(r)}
+	var last Start
+	for range r.Count(positionBytes, maxSince) {
+		p := readPosition(r)
+		if p.Start.compare(last) <= 0 {
+			r.Fail(wire.ErrBadValue)
+		}
+		last = p.Start
+		h.Since = append(h.Since, p)
+	}
+	if h.Tip().compare(h.Sure) < 0 {
+		r.Fail(wire.ErrBadValue)
+	}
+	return h
+}
+
+// appendPosition appends the start, and then the chapter as a varint.
+func appendPosition(dst []byte, p Position) []byte {
+	return binary.AppendUvarint(appendStart(dst, p.Start), p.Chapter)
+}
+
+func readPosition(r *wire.Reader) Position {
+	p := Position{Start: readStart(r), Chapter: readCount(r)}
+	if p.Start == (Start{}) && p.Chapter != 0 {
+		r.Fail(wire.ErrBadValue)
+	}
+	return p
+}
+
+// positionBytes is the least length of an encoded position.
+const positionBytes = 10
+
+// appendStart appends the number as a varint, and then the nonce in 8 bytes.
+func appendStart(dst []byte, s Start) []byte {
+	return binary.BigEndian.AppendUint64(binary.AppendUvarint(dst, s.Number), s.Nonce)
+}
+
+func readStart(r *wire.Reader) Start {
+	s := Start{Number: readCount(r), Nonce: r.Uint64()}
+	if s.Number == 0 && s.Nonce != 0 {
+		r.Fail(wire.ErrBadValue)
+	}
+	return s
+}
+
+// readCount reads a varint that can be counted up from.
+func readCount(r *wire.Reader) uint64 {
+	v := r.Uvarint()
+	if v > math.MaxInt64 {
+		r.Fail(wire.ErrBadValue)
+	}
+	return v
+}
+
+// readID reads the id of a node.
+func readID(r *wire.Reader) kv.NodeID {
+	id := kv.NodeID(r.Uint64())
+	if id == 0 || id == kv.Quarantine {
+		r.Fail(wire.ErrBadValue)
+	}
+	return id
+}

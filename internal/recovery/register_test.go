@@ -1,0 +1,151 @@
+package recovery
+
+import (
+	"math/bits"
+	"slices"
+	"testing"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
+)
+
+func TestMost(t *testing.T) {
+	for _, c := range []struct {
+		name    string
+		layouts [][]kv.NodeID
+		stored  []kv.NodeID
+		want    bool
+	}{
+		{"no layout", nil, nil, false},
+		{"alone", [][]kv.NodeID{{1}}, nil, true},
+		{"one of two", [][]kv.NodeID{{1, 2}}, nil, false},
+		{"two of three, whoever it is", [][]kv.NodeID{{1, 2, 3}}, []kv.NodeID{3}, true},
+		{"half of four", [][]kv.NodeID{upTo(4)}, []kv.NodeID{3}, false},
+		{"three of five", [][]kv.NodeID{upTo(5)}, []kv.NodeID{4, 5}, true},
+		{"strangers do not count", [][]kv.NodeID{{1, 2}}, []kv.NodeID{7, 8}, false},
+		{"in one layout of two", [][]kv.NodeID{{1, 2, 3}, {1, 4, 5}}, []kv.NodeID{2}, false},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			var v ring.View
+			if c.layouts != nil {
+				v = viewOf(t, c.layouts...)
+			}
+			if got := Most(v, 1, func(id kv.NodeID) bool { return slices.Contains(c.stored, id) }); got != c.want {
+				t.Errorf("got %v, want %v", got, c.want)
+			}
+		})
+	}
+}
+
+func TestRegistered(t *testing.T) {
+	// The witness of 1 is 2, that of 2 is 3, and that of the largest is 1.
+	for _, c := range []struct {
+		name    string
+		layouts [][]kv.NodeID
+		self    kv.NodeID
+		stored  []kv.NodeID
+		want    bool
+	}{
+		{"no layout", nil, 1, nil, false},
+		{"alone", [][]kv.NodeID{{1}}, 1, nil, true},
+		{"one of two, nobody", [][]kv.NodeID{{1, 2}}, 1, nil, false},
+		{"one of two, the other", [][]kv.NodeID{{1, 2}}, 1, []kv.NodeID{2}, true},
+		{"one of three, its witness", [][]kv.NodeID{{1, 2, 3}}, 1, []kv.NodeID{2}, true},
+		{"one of three, the other one", [][]kv.NodeID{{1, 2, 3}}, 1, []kv.NodeID{3}, false},
+		{"one of three, both", [][]kv.NodeID{{1, 2, 3}}, 1, []kv.NodeID{2, 3}, true},
+		{"the last of three, its witness", [][]kv.NodeID{{1, 2, 3}}, 3, []kv.NodeID{1}, true},
+		{"one of four, one", [][]kv.NodeID{upTo(4)}, 1, []kv.NodeID{2}, false},
+		{"one of four, two", [][]kv.NodeID{upTo(4)}, 1, []kv.NodeID{3, 4}, true},
+		{"one of five, half with the witness", [][]kv.NodeID{upTo(5)}, 2, []kv.NodeID{3, 5}, true},
+		{"one of five, half without", [][]kv.NodeID{upTo(5)}, 2, []kv.NodeID{1, 5}, false},
+		{"one of five, itself does not count", [][]kv.NodeID{upTo(5)}, 2, []kv.NodeID{1, 2, 5}, false},
+		{"strangers do not count", [][]kv.NodeID{{1, 2}}, 1, []kv.NodeID{7, 8, 9}, false},
+		{"enough in one layout of two", [][]kv.NodeID{{1, 2}, {1, 3, 4}}, 1, []kv.NodeID{2, 4}, false},
+		{"enough in both", [][]kv.NodeID{{1, 2}, {1, 3, 4}}, 1, []kv.NodeID{2, 3}, true},
+		{"no member, half", [][]kv.NodeID{{2, 3}}, 1, []kv.NodeID{3}, false},
+		{"no member, its witness", [][]kv.NodeID{{2, 3}}, 1, []kv.NodeID{2}, true},
+		{"no member, the last, its witness", [][]kv.NodeID{{2, 3}}, 9, []kv.NodeID{2}, true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			var v ring.View
+			if c.layouts != nil {
+				v = viewOf(t, c.layouts...)
+			}
+			if got := Registered(v, c.self, func(id kv.NodeID) bool { return slices.Contains(c.stored, id) }); got != c.want {
+				t.Errorf("registered: %v", got)
+			}
+		})
+	}
+}
+
+// TestRemains: once registered, a node goes by the layouts from which the others
+// descend, and by no one who is gone.
+func TestRemains(t *testing.T) {
+	alone := viewOf(t, []kv.NodeID{1})
+	joined := with(t, alone, following(t, alone, upTo(3)))
+	five := viewOf(t, upTo(5))
+	for _, c := range []struct {
+		name       string
+		view       ring.View
+		gone       []kv.NodeID
+		stored     []kv.NodeID
+		registered bool
+		remains    bool
+	}{
+		{"no layout", ring.View{}, nil, nil, false, false},
+		{"alone", alone, nil, nil, true, true},
+		{"two dead newcomers", joined, nil, nil, false, true},
+		{"two newcomers", joined, nil, upTo(3), true, true},
+		{"two dead newcomers that were given up", joined, []kv.NodeID{2, 3}, nil, true, true},
+		{"one of five with one other", five, nil, []kv.NodeID{5}, false, false},
+		{"one of five with one other, two being gone", five, []kv.NodeID{2, 3}, []kv.NodeID{4}, true, true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			v := c.view.Ahead(ring.Prospect{Gone: c.gone})
+			stored := func(id kv.NodeID) bool { return slices.Contains(c.stored, id) }
+			if got := Registered(v, 1, stored); got != c.registered {
+				t.Errorf("registered: %v", got)
+			}
+			if got := Remains(v, 1, stored); got != c.remains {
+				t.Errorf("remains: %v", got)
+			}
+		})
+	}
+}
+
+// TestEnoughMeetsEnough: of any two sets of members that are enough, there is
+// one in both, and it is not the node itself. And all of the others are enough.
+func TestEnoughMeetsEnough(t *testing.T) {
+	for size := 1; size <= 8; size++ {
+		members := upTo(size)
+		for _, self := range members {
+			enough := func(set int) bool {
+				return registered(members, self, func(id kv.NodeID) bool { return set>>(id-1)&1 == 1 })
+			}
+			others := 1<<size - 1 - 1<<(self-1)
+			if !enough(others) {
+				t.Fatalf("%d members: all others of %d are not enough", size, self)
+			}
+			for a := range 1 << size {
+				for b := range 1 << size {
+					if enough(a) && enough(b) && a&b&others == 0 && size > 1 {
+						t.Fatalf("%d members: %b and %b are enough for %d and have nobody in common", size, a, b, self)
+					}
+				}
+			}
+			if most := bits.OnesCount(uint(others)); size > 2 && !enough(others&^(1<<(witness(members, self)-1))) && most > 2 {
+				t.Fatalf("%d members: %d needs its witness", size, self)
+			}
+		}
+	}
+}
+
+func TestEveryone(t *testing.T) {
+	v := viewOf(t, []kv.NodeID{5, 1, 3}, []kv.NodeID{3, 4, 1})
+	if got, want := everyone(v, 3), []kv.NodeID{1, 4, 5}; !slices.Equal(got, want) {
+		t.Errorf("%v, want %v", got, want)
+	}
+	if got := everyone(ring.View{}, 3); len(got) != 0 {
+		t.Errorf("%v in no layout", got)
+	}
+}

@@ -1,0 +1,457 @@
+package sim
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"io"
+	"math/rand/v2"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node"
+)
+
+// LinearConfig selects what [RunLinear] does. With the zero value, the seed decides everything.
+type LinearConfig struct {
+	// Scene is one of [LinearScenes]. If it is empty, consecutive seeds take the scenes in turn.
+	Scene string
+	// NoFaults runs the scene's commands without faults and without forced repairs.
+	NoFaults bool
+	// Log, if set, receives every event.
+	Log io.Writer
+}
+
+// LinearReport is the result of [RunLinear].
+type LinearReport struct {
+	Scene    string
+	Trace    uint64                 // a hash of all events, which depends only on the seed and the configuration
+	Outcomes map[linear.Outcome]int // the number of commands with each outcome
+	// Failure describes the first violation, with the faults and the object's history. It is empty if there is none.
+	Failure string
+}
+
+// RunLinear sends Redis commands to a simulated cluster under faults, and checks that the replies are
+// linearizable. It must not be called inside a synctest bubble.
+func RunLinear(t *testing.T, seed uint64, cfg LinearConfig) LinearReport {
+	t.Helper()
+	scene, ok := chooseLinearScene(seed, cfg.Scene)
+	if !ok {
+		t.Fatalf("unknown scene %q: choose one of %v", cfg.Scene, LinearScenes())
+	}
+	var r *linearRun
+	synctest.Test(t, func(*testing.T) {
+		r = newLinearRun(seed, cfg, pickOne(generator(seed, saltScene), scene.nodes...))
+		r.begin()
+		scene.play(r)
+		r.auditAfterRecovery()
+		r.stop()
+		r.auditBackups()
+	})
+	report := LinearReport{Scene: scene.name, Trace: r.gate.trace.Sum64(), Outcomes: make(map[linear.Outcome]int), Failure: r.check()}
+	for _, o := range r.objects {
+		for _, op := range o.history {
+			report.Outcomes[op.Outcome]++
+		}
+	}
+	return report
+}
+
+// linearRun is one run of [RunLinear]. Only the gate's goroutine uses it. A scene is ordinary sequential
+// code on that goroutine: the cluster, the background clients and scheduled faults advance whenever the scene waits.
+type linearRun struct {
+	injector
+	*world
+
+	cfg LinearConfig
+	rng *rand.Rand
+	// partition holds all objects, so that buckets and groups share their home and its epochs.
+	partition uint16
+	// owners are all machines in the partition's order. The first is the home while it is reachable.
+	owners  []*machine
+	objects []*object
+	homed   map[int]bool // by database: homes are on, and all nodes know it
+	lastID  int
+	running int // commands and background clients that have not finished
+	backups []*linearBackup
+
+	logKeyTaken bool // see [linearRun.chooseKey]
+}
+
+// object is a key, or a few keys of one group, with a history that is checked on its own.
+type object struct {
+	linear.Workload
+
+	name     string
+	database int
+	history  []*linear.Operation
+}
+
+// The databases of a run.
+const (
+	ungroupedDB = iota // homes, but no groups
+	taggedDB           // groups by {tag}, in a bucket of either kind
+	wholeDB            // one group
+	wideDB             // groups by {tag}, and n=5
+	switchedDB         // no homes until the scene turns them on
+)
+
+func newLinearRun(seed uint64, cfg LinearConfig, nodes int) *linearRun {
+	rng := generator(seed, saltLinear)
+	r := &linearRun{cfg: cfg, rng: rng, partition: uint16(rng.IntN(partitions)), homed: make(map[int]bool)}
+	r.world = newWorld(Plan{Seed: seed, Nodes: nodes, Repairs: node.RepairOptions{
+		Exchange: r.between(time.Second, 20*time.Second), SecondLook: 200 * time.Millisecond, Scrub: time.Hour,
+		Chapter: r.between(200*time.Millisecond, 2*time.Second), ReapEvery: r.between(500*time.Millisecond, 3*time.Second),
+		Reap: reap.Rules{
+			After: r.between(time.Millisecond, 2*time.Second), Skew: 2 * linear.ExpiryTolerance, IDMemory: idMemory,
+			FoldEntries: 1 + rng.IntN(4), FoldTotals: 1, FoldQuiet: time.Second,
+		},
+	}})
+	if cfg.Log != nil {
+		r.gate.log = cfg.Log
+	}
+	whole := r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: "whole" + n + kv.GroupAll, Name: "any"} })
+	tagged := pickOne(rng, kv.GroupTag, kv.GroupSlot)
+	r.databases = []string{"ungrouped", "tagged" + tagged, whole.Bucket, "wide" + kv.GroupTag, "switched"}
+	r.owners = r.ownersOf(whole, r.plan.Nodes)
+	r.watchSteps()
+	return r
+}
+
+// findInPartition returns the first key in a numbered series that belongs to the run's partition.
+func (r *linearRun) findInPartition(series func(number string) kv.Key) kv.Key {
+	for n := 0; ; n++ {
+		if key := series(strconv.Itoa(n)); uint16(r.view.Newest().Partition(key.Hash())) == r.partition {
+			return key
+		}
+	}
+}
+
+// findKey returns a key of the run's partition whose name contains label. In a database with tags, all such keys share one.
+func (r *linearRun) findKey(database int, label string) kv.Key {
+	name, prefix := r.databases[database], ""
+	if kv.Grouped(name) && !kv.IsOneGroup(name) {
+		prefix = r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: "{" + n + "}"} }).Name
+	}
+	return r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: prefix + label + "." + n} })
+}
+
+// chooseKey returns the key of a new object. In the database with tags, one object with a single key may get the key whose
+// record is the group's log record, so that its value, items and TTL share that record with the steps of other objects.
+func (r *linearRun) chooseKey(kind objectKind, database int) kv.Key {
+	key := r.findKey(database, fmt.Sprintf("%s%d", kind, len(r.objects)))
+	if database != taggedDB || kind == bankObject || kind == queueObject || r.logKeyTaken || r.oneIn(3) {
+		return key
+	}
+	r.logKeyTaken = true
+	return key.Log()
+}
+
+// between returns a random duration. It has nanosecond precision, so that independent events do not coincide.
+func (r *linearRun) between(least, most time.Duration) time.Duration {
+	return least + time.Duration(r.rng.Int64N(int64(most-least)))
+}
+
+func (r *linearRun) oneIn(n int) bool { return r.rng.IntN(n) == 0 }
+
+func (r *linearRun) nextID() int {
+	r.lastID++
+	return r.lastID
+}
+
+// after schedules a function.
+func (r *linearRun) after(delay time.Duration, name string, do func()) {
+	r.gate.schedule(r.gate.now()+delay, name+" "+strconv.Itoa(r.nextID()), do)
+}
+
+// waitUntil runs the cluster until the condition holds, or the time limit has passed. It reports whether the condition holds.
+func (r *linearRun) waitUntil(limit time.Duration, condition func() bool) bool {
+	expired, holds := false, false
+	r.after(limit, "time limit", func() { expired = true })
+	r.gate.run(func() bool {
+		holds = condition()
+		return holds || expired
+	})
+	return holds
+}
+
+// runRequest runs an operator's request on another goroutine, and runs the cluster until it returns.
+func (r *linearRun) runRequest(name string, request func(context.Context) error) (err error) {
+	done := false
+	r.requests.Go(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), orderTime)
+		defer cancel()
+		err = request(ctx)
+		r.gate.post(name, func(uint64) { done = true })
+	})
+	r.gate.run(func() bool { return done })
+	return err
+}
+
+// putBucket changes the bucket of a database, and retries until all nodes know the change.
+func (r *linearRun) putBucket(database int, homes bool) {
+	change := bucket.Change{Policy: bucket.LWW, Home: homes}
+	if database == wideDB {
+		change.N = 5
+	}
+	for deadline := r.gate.now() + patience; r.gate.now() < deadline; r.wait(100 * time.Millisecond) {
+		p := pickOne(r.rng, r.machines...).process
+		if p == nil {
+			continue
+		}
+		var unheard []string
+		err := r.runRequest("bucket change", func(ctx context.Context) (err error) {
+			unheard, err = p.PutBucket(ctx, r.databases[database], change)
+			return err
+		})
+		if err == nil && len(unheard) == 0 {
+			r.homed[database] = homes
+			return
+		}
+	}
+	r.violatef("availability", "bucket %s could not be changed", r.databases[database])
+}
+
+// objectKind is a kind of workload.
+type objectKind string
+
+const (
+	counterObject  objectKind = "counter"
+	registerObject objectKind = "register"
+	bankObject     objectKind = "bank" // needs a group
+	hashObject     objectKind = "hash"
+	queueObject    objectKind = "queue"
+	streamObject   objectKind = "stream"
+)
+
+// addObject adds an object, and creates its bucket if necessary. Call it before the faults begin.
+// Objects in the same database share a group if the database has groups.
+func (r *linearRun) addObject(kind objectKind, database int) *object {
+	if _, exists := r.homed[database]; !exists {
+		r.putBucket(database, database != switchedDB)
+	}
+	name, key := r.databases[database], r.chooseKey(kind, database).Name
+	o := &object{name: key + " in bucket " + name, database: database}
+	r.objects = append(r.objects, o)
+	switch kind {
+	case counterObject:
+		o.Workload = linear.Counter{Key: key}
+	case registerObject:
+		o.Workload = linear.Register{Counter: linear.Counter{Key: key}, MinTTL: shortestTTL}
+	case bankObject:
+		o.Workload = linear.GroupBank{Keys: [3]string{key + ":a", key + ":b", key + ":c"}}
+	case hashObject:
+		o.Workload = linear.HashBank{Key: key}
+	case queueObject:
+		o.Workload = linear.Queue{Lists: []string{key}}
+		if kv.Grouped(name) {
+			o.Workload = linear.Queue{Lists: []string{key + ":waiting", key + ":active"}}
+		}
+	case streamObject:
+		stream := &linear.Stream{Key: key}
+		o.Workload = stream
+		r.retry(o, r.owners[0], stream.CreateGroup)
+	}
+	return o
+}
+
+// addRandomObject adds an object of any kind to one of the databases.
+func (r *linearRun) addRandomObject(databases ...int) *object {
+	database := pickOne(r.rng, databases...)
+	kinds := []objectKind{registerObject, hashObject, queueObject, streamObject}
+	if kv.Grouped(r.databases[database]) {
+		kinds = append(kinds, bankObject, bankObject)
+	}
+	return r.addObject(pickOne(r.rng, kinds...), database)
+}
+
+// send starts a command at a node, and calls then when it has ended.
+func (r *linearRun) send(o *object, m *machine, c linear.Command, then func()) *linear.Operation {
+	op := &linear.Operation{Command: c, Node: m.index}
+	name := "command " + strconv.Itoa(r.nextID())
+	r.running++
+	finish := func(outcome linear.Outcome, reply string) {
+		op.End, op.Done, op.Outcome, op.Reply = r.gate.now(), true, outcome, reply
+		r.gate.notef("%s: %s", name, op.Describe(r.zero))
+		r.running--
+		then()
+	}
+	r.after(r.between(time.Microsecond, 200*time.Microsecond), name, func() {
+		p := m.process
+		op.Begin, op.AnyReply = r.gate.now(), !r.homed[o.database]
+		op.Weak = c.Access == linear.PlainRead && c.Args[0] == "GET" && isLogKey(r.databases[o.database], c.Args[1])
+		if p == nil {
+			finish(linear.Failed, "connection refused")
+			return
+		}
+		o.history = append(o.history, op)
+		report := func(elements []string, err error) {
+			r.gate.post(name, func(uint64) {
+				switch {
+				case op.Done:
+				case err != nil || m.process != p:
+					finish(linear.Unknown, "connection lost")
+				default:
+					finish(c.Interpret(elements))
+				}
+			})
+		}
+		// The goroutines of a killed process go on, and race with its shutdown. The client must not wait for them.
+		stop := context.AfterFunc(p.endpoint.process, func() { report(nil, net.ErrClosed) })
+		r.requests.Go(func() {
+			defer stop()
+			report(p.redis.call(o.database, c.Args))
+		})
+	})
+	return op
+}
+
+// isLogKey reports whether a key's value is in a log record, where a plain read may see it before it is committed.
+func isLogKey(bucket, name string) bool {
+	key := kv.Key{Bucket: bucket, Name: name}
+	return key == key.Log()
+}
+
+// start starts a command without waiting for it.
+func (r *linearRun) start(o *object, m *machine, c linear.Command) *linear.Operation {
+	return r.send(o, m, c, func() {})
+}
+
+// call runs a command and waits for its outcome.
+func (r *linearRun) call(o *object, m *machine, c linear.Command) *linear.Operation {
+	op := r.start(o, m, c)
+	r.gate.run(func() bool { return op.Done })
+	return op
+}
+
+// retry sends commands until one succeeds, and reports whether one did. It gives up after a few, because they lengthen the history.
+func (r *linearRun) retry(o *object, m *machine, next func() linear.Command) bool {
+	for attempt := range 12 {
+		if op := r.call(o, m, next()); op.Outcome == linear.OK || op.Outcome == linear.Unknown && op.Access == linear.Write {
+			return op.Outcome == linear.OK
+		}
+		r.wait(5 * time.Millisecond << attempt)
+	}
+	return false
+}
+
+// maxUnknownWrites limits the writes with an unknown outcome that background clients add to one
+// object. The time to check a history grows exponentially with their number.
+const maxUnknownWrites = 4
+
+// startClients starts clients that each send count random commands to random nodes, one at a time, over about the given period.
+func (r *linearRun) startClients(clients, count int, period time.Duration, objects ...*object) {
+	var next func(left int)
+	next = func(left int) {
+		if left == 0 {
+			r.running--
+			return
+		}
+		pause := r.between(0, time.Millisecond)
+		if r.oneIn(4) { // bursts make commands overlap
+			pause = r.between(0, 8*period/time.Duration(count))
+		}
+		r.after(pause, "client", func() {
+			o := pickOne(r.rng, objects...)
+			c := o.Random(r.rng, r.nextID())
+			switch {
+			case o.countUnknownWrites() >= maxUnknownWrites:
+				c = o.Audit()
+			case !r.homed[o.database]:
+				c = o.SmallChange(r.rng, r.nextID())
+			}
+			r.send(o, pickOne(r.rng, r.machines...), c, func() { next(left - 1) })
+		})
+	}
+	for range clients {
+		r.running++
+		next(count)
+	}
+}
+
+func (o *object) countUnknownWrites() (n int) {
+	for _, op := range o.history {
+		if op.Done && op.Outcome == linear.Unknown && op.Access == linear.Write {
+			n++
+		}
+	}
+	return n
+}
+
+// waitForClients waits until all commands have ended.
+func (r *linearRun) waitForClients() { r.gate.run(func() bool { return r.running == 0 }) }
+
+// auditAfterRecovery ends all faults, and reads every object three times: immediately, after all records have been
+// repaired, and without the home. Each may bring to light another record that only some replicas have.
+func (r *linearRun) auditAfterRecovery() {
+	r.waitForClients()
+	r.endFaults()
+	auditAll := func(m *machine) {
+		for _, o := range r.objects {
+			if !r.retry(o, m, o.Audit) {
+				r.violatef("availability", "%s cannot be read after the faults have ended: %s", o.name, o.history[len(o.history)-1].Reply)
+			}
+		}
+	}
+	auditAll(pickOne(r.rng, r.machines...))
+	r.repairAll()
+	auditAll(pickOne(r.rng, r.machines...))
+	r.inject(Kill, r.owners[0], nil, patience)
+	auditAll(r.owners[1])
+}
+
+// checkBudget limits the search for one history to about a minute. Histories are kept short, so that a check takes milliseconds.
+const checkBudget = 100_000_000
+
+// check returns a description of the first violation, or an empty string.
+func (r *linearRun) check() string {
+	for _, o := range r.objects {
+		switch linear.Check(o.history, checkBudget) {
+		case linear.Illegal:
+			return "the history of " + o.name + " is not linearizable\n" + r.describe(o.history, linear.FirstViolation(o.history, checkBudget))
+		case linear.Undecided:
+			return "the check of " + o.name + " used up its budget: make the scene's history shorter\n" + r.describe(o.history, nil)
+		case linear.Legal:
+		}
+	}
+	if len(r.violations) > 0 {
+		return fmt.Sprintf("%v\n%s", r.violations[0], r.describe(nil, nil))
+	}
+	return ""
+}
+
+// describe lists the faults and the operations in the order in which they began, up to the end of the culprit if there is one.
+func (r *linearRun) describe(history []*linear.Operation, culprit *linear.Operation) string {
+	lines := slices.Clone(r.timeline)
+	for _, op := range history {
+		line := timelineEntry{op.Begin, op.Describe(r.zero)}
+		if op == culprit {
+			line.text += "   <== no order of the commands explains this reply"
+		}
+		lines = append(lines, line)
+	}
+	slices.SortStableFunc(lines, func(a, b timelineEntry) int { return cmp.Compare(a.at, b.at) })
+	var b strings.Builder
+	b.WriteString("replicas, the home first:")
+	for _, m := range r.owners {
+		b.WriteString(" " + m.name)
+	}
+	b.WriteString("; times in seconds\n")
+	for _, line := range lines {
+		if culprit == nil || line.at <= culprit.End {
+			fmt.Fprintf(&b, "%9.4f %s\n", (line.at - r.zero).Seconds(), line.text)
+		}
+	}
+	return b.String()
+}
+
+func pickOne[T any](rng *rand.Rand, choices ...T) T { return choices[rng.IntN(len(choices))] }

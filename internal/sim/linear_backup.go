@@ -1,0 +1,132 @@
+package sim
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"time"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/node/api"
+)
+
+// linearBackup is a backup of the run's partition. It counts as a read of every object, which lasts as long as
+// the backup took. The reply is what an audit finds after the backup has been restored into a new cluster.
+type linearBackup struct {
+	begin, end time.Duration
+	records    []api.Late
+}
+
+// playBackup takes backups while clients write: one at the home without faults, and one at any replica with faults.
+func (r *linearRun) playBackup() {
+	for range 2 {
+		o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
+		if register, ok := o.Workload.(linear.Register); ok { // a TTL might run out before the restore
+			o.Workload = linear.Register{Counter: register.Counter}
+		}
+		r.write(o, r.owners[0])
+	}
+	r.startClients(3, 10, 30*time.Millisecond, r.objects...)
+	r.wait(r.between(0, 30*time.Millisecond))
+	if err := r.takeBackup(r.owners[0]); err != nil {
+		r.violatef("backup", "the backup failed: %v", err)
+	}
+	r.waitForClients()
+
+	source := pickOne(r.rng, r.owners...)
+	r.startClients(3, 10, 30*time.Millisecond, r.objects...)
+	r.wait(r.between(0, 30*time.Millisecond))
+	switch r.rng.IntN(3) {
+	case 0: // the source misses writes, and repairs bring it some of their records
+		r.inject(Isolate, source, nil, patience)
+		r.waitForClients()
+		for range r.rng.IntN(3) {
+			r.repairOne(r.pickOther(source), source)
+		}
+		r.waitForRepairs()
+	case 1: // the next home has not taken over yet
+		r.inject(pickOne(r.rng, Kill, Isolate), r.owners[0], nil, patience)
+		source = r.owners[1]
+	}
+	if err := r.takeBackup(source); err != nil { // the command would try again
+		r.notef("no backup at %s: %v", source.name, err)
+	}
+}
+
+var errUnsettled = errors.New("the snapshot is not settled")
+
+// takeBackup makes the calls of the backup command at a replica, and stores each record slowly.
+func (r *linearRun) takeBackup(m *machine) error {
+	source, delay := m.process.Backups(), r.between(time.Millisecond, 10*time.Millisecond)
+	b := &linearBackup{begin: r.gate.now()}
+	store := func(sent []byte) error {
+		time.Sleep(delay)
+		framed, err := backup.NewReader(bytes.NewReader(sent)).NextSent()
+		if err != nil {
+			return err
+		}
+		record, err := backup.NewReader(bytes.NewReader(framed.Raw)).Next()
+		b.records = append(b.records, api.Late{Key: record.Key, Record: record.Record, Blobs: record.Blobs})
+		return err
+	}
+	err := r.runRequest("backup", func(ctx context.Context) error {
+		looks, err := source.Snapshot(ctx, []uint16{r.partition})
+		if err != nil {
+			return err
+		}
+		defer source.Release(looks[0].Snapshot)
+		if looks[0].Unsettled {
+			return errUnsettled
+		}
+		for _, want := range backup.NewUpdate(backup.Index{}, partitions, looks).Wants {
+			if err := source.Read(ctx, want, store); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	if err == nil {
+		b.end = r.gate.now()
+		r.backups = append(r.backups, b)
+	}
+	return err
+}
+
+// auditBackups restores each backup into a cluster of its own, and adds what that holds to the objects' histories.
+func (r *linearRun) auditBackups() {
+	for i, b := range r.backups {
+		fresh := newLinearRun(mix(r.plan.Seed, uint64(i)), LinearConfig{NoFaults: true}, 3)
+		fresh.databases = r.databases
+		fresh.begin()
+		for _, o := range r.objects {
+			fresh.putBucket(o.database, true)
+		}
+		if err := fresh.restoreBackup(b); err != nil {
+			r.violatef("backup", "the restore failed: %v", err)
+		}
+		for _, o := range r.objects {
+			audit := fresh.call(&object{database: o.database}, fresh.owners[0], o.Audit())
+			// Any reply counts, so that the model rejects an error. A backup may have a write that is not acknowledged yet.
+			audit.Begin, audit.End, audit.Outcome, audit.Weak = b.begin, b.end, linear.OK, true
+			audit.Label = "backup, restored and read by " + audit.Label
+			o.history = append(o.history, audit)
+		}
+		fresh.stop()
+	}
+}
+
+func (r *linearRun) restoreBackup(b *linearBackup) error {
+	if len(b.records) == 0 {
+		return nil
+	}
+	target := r.ownersOf(b.records[0].Key, 1)[0].process.Backups()
+	return r.runRequest("restore", func(ctx context.Context) error {
+		for _, fate := range target.Restore(ctx, b.records, false) {
+			if fate.What == api.LateFailed {
+				return fate.Err
+			}
+		}
+		return nil
+	})
+}

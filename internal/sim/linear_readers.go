@@ -1,0 +1,109 @@
+package sim
+
+import (
+	"context"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/internal/watch"
+	"github.com/starling-kv/starling/kv"
+)
+
+// playAcknowledged stops the home right after it has acknowledged a write, which a quorum then has only in the log record.
+// The first reader to come is one that the other scenes lack: a listing, a monotonic read, or a watcher.
+func (r *linearRun) playAcknowledged() {
+	database := pickOne(r.rng, ungroupedDB, taggedDB, wholeDB, wholeDB)
+	neighbor := r.addObject(queueObject, database)
+	home, reader := r.owners[0], r.owners[1+r.rng.IntN(2)]
+	key := r.findKey(database, "created")
+	var watcher *keyWatcher
+	if r.oneIn(3) {
+		watcher = r.watchKey(reader, key)
+		defer watcher.stop()
+	}
+	for _, creates := range []bool{true, false, true} {
+		r.write(neighbor, home) // the home begins its term, and learns that it may reply early
+		r.wait(r.between(50*time.Millisecond, 300*time.Millisecond))
+		command := []string{"DEL", key.Name}
+		if creates {
+			command = pickOne(r.rng, []string{"RPUSH", key.Name, "x"}, []string{"HSET", key.Name, "f", "x"},
+				[]string{"EVAL", "return redis.call('SET', KEYS[1], 'x')", "1", key.Name})
+		}
+		if _, ok := r.callDirectly(home, database, command...); !ok {
+			return
+		}
+		r.notef("%v is acknowledged", command)
+		r.inject(pickOne(r.rng, Kill, PowerCut, Isolate), home, nil, patience)
+		switch {
+		case watcher != nil:
+			// A watcher that is still in its first scan waits up to 20 s for a silent node.
+			if !r.waitUntil(30*time.Second, func() bool { return watcher.exists() == creates }) {
+				r.violatef("watch", "the watcher at %s was not notified of %v", reader.name, command)
+			}
+		case command[0] == "EVAL" && r.oneIn(2):
+			r.checkMonotonicRead(reader, key)
+		default:
+			if names, ok := r.callDirectly(reader, database, "SCAN", "0"); ok && slices.Contains(names, key.Name) != creates {
+				r.violatef("listing", "after %v, SCAN at %s returns %q", command, reader.name, names)
+			}
+		}
+		r.endFaults()
+	}
+}
+
+// callDirectly runs a command that belongs to no object's history. ok is false if it has failed.
+func (r *linearRun) callDirectly(m *machine, database int, args ...string) (elements []string, ok bool) {
+	p := m.process
+	err := r.runRequest("direct command", func(context.Context) (err error) {
+		elements, err = p.redis.call(database, args)
+		return err
+	})
+	return elements, err == nil && !linear.IsError(elements)
+}
+
+// checkMonotonicRead requires that a monotonic read finds the key's value, unless the read fails.
+func (r *linearRun) checkMonotonicRead(m *machine, key kv.Key) {
+	c := m.process.Coordinator()
+	var got coordinator.Got
+	err := r.runRequest("monotonic read", func(ctx context.Context) (err error) {
+		got, err = c.Get(ctx, coordinator.Get{Key: key, Monotonic: true})
+		return err
+	})
+	if err == nil && len(got.Values) == 0 {
+		r.violatef("read", "a monotonic read at %s misses the acknowledged value of %v", m.name, key)
+	}
+}
+
+// keyWatcher follows whether one key exists.
+type keyWatcher struct {
+	stop    context.CancelFunc
+	mu      sync.Mutex
+	present bool
+}
+
+func (w *keyWatcher) exists() bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	return w.present
+}
+
+// watchKey starts a watcher at a node that stays up.
+func (r *linearRun) watchKey(m *machine, key kv.Key) *keyWatcher {
+	ctx, cancel := context.WithCancel(context.Background())
+	w, p := &keyWatcher{stop: cancel}, m.process
+	r.requests.Go(func() {
+		// An error shows as a missing event.
+		_ = p.Watch(ctx, watch.Query{Bucket: key.Bucket, Prefix: key.Name}, watch.Cursor{}, func(events []*watch.Event, _ watch.Cursor) error {
+			w.mu.Lock()
+			defer w.mu.Unlock()
+			for _, e := range events {
+				w.present = !e.Reset && !e.Gone()
+			}
+			return nil
+		})
+	})
+	return w
+}

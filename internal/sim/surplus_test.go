@@ -1,0 +1,63 @@
+package sim
+
+import (
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/node"
+)
+
+// TestSurplus: after a change former owners drop what they own no more, also what their
+// disks have damaged, one owner being away at first, and deletes are reaped: nothing is
+// left of them on any disk.
+func TestSurplus(t *testing.T) {
+	for seed := range uint64(3) {
+		synctest.Test(t, func(t *testing.T) {
+			p := Plan{Seed: seed, Nodes: 3, Keys: 24, Length: 2 * time.Second, Repairs: node.RepairOptions{
+				Exchange: 30 * time.Second, ReapEvery: 5 * time.Second, Reap: reap.Rules{After: 2 * time.Minute},
+			}}
+			for k := range 2 * p.Keys {
+				o := Op{ID: k, Client: k % 4, Key: k % p.Keys, Kind: Write, N: 3, R: 2, W: 2, Context: LastContext, Timeout: 2*time.Second | 1}
+				if o.At = time.Duration(k) * 20 * time.Millisecond; k >= p.Keys {
+					o.Kind = Delete
+				}
+				p.Ops = append(p.Ops, o)
+			}
+			w := newWorld(p)
+			defer w.stop()
+			w.begin()
+			w.wait(p.Length)
+			w.add(2)
+			w.wait(time.Second)
+			for k := range p.Keys / 2 {
+				w.rotRecord(Fault{Key: k + 1, Seed: 1<<32 + seed}, w.machines[k%3], 100)
+			}
+			if err := w.propose(w.machines[0], 5); err != nil {
+				t.Fatal(err)
+			}
+			if took, ok := w.changed(5); !ok {
+				t.Fatalf("seed %d: no layout of 5 members after %v", seed, took)
+			}
+			away := w.machines[4]
+			away.crash(loseNothing, true)
+			w.wait(20 * time.Second)
+			if err := away.start(); err != nil {
+				t.Fatal(err)
+			}
+			if w.converge(); !w.agreed() {
+				t.Errorf("seed %d: after %v records are not where they belong", seed, w.converged)
+			}
+			held, err := w.heldRecords()
+			if err != nil || len(held) != p.Keys {
+				t.Errorf("seed %d: %d keys are held: %v", seed, len(held), err)
+			}
+			w.wait(10 * time.Minute)
+			held, err = w.heldRecords()
+			if err != nil || len(held) > 0 {
+				t.Errorf("seed %d: deletes of %d keys are not reaped: %v", seed, len(held), err)
+			}
+		})
+	}
+}

@@ -1,0 +1,68 @@
+package tablesync
+
+import (
+	"encoding/hex"
+	"errors"
+	"testing"
+)
+
+// letters is a table that holds the highest letter.
+type letters string
+
+func (l letters) Merge(o letters) letters { return max(l, o) }
+
+func (l letters) Append(dst []byte) []byte { return append(dst, l...) }
+
+func (l letters) Digest() uint64 {
+	if l == "" {
+		return 0
+	}
+	return uint64(l[0])
+}
+
+var decode = Decoder(func(b []byte) (letters, error) {
+	if len(b) > 1 {
+		return "", errors.New("no letter")
+	}
+	return letters(b), nil
+})
+
+func TestWords(t *testing.T) {
+	const held letters = "b"
+	for name, c := range map[string]struct {
+		word  Word[letters]
+		whole bool
+	}{
+		"who knows the same":  {Word[letters]{Digest: held.Digest()}, false},
+		"who knows less":      {Word[letters]{}, true},
+		"who tells all of it": {Word[letters]{Digest: held.Digest(), Table: held}, false},
+	} {
+		asked, err := decode(append(c.word.Append(nil), "of a later release"...))
+		if err != nil || asked != c.word {
+			t.Errorf("%s: decoded %+v, %v", name, asked, err)
+		}
+		if got := Answer(held, asked); got.Digest != held.Digest() || (got.Table != "") != c.whole {
+			t.Errorf("%s is told %+v", name, got)
+		}
+	}
+	for name, b := range map[string][]byte{
+		"nothing": nil, "another version": {9, 0, 0, 0, 0, 0, 0, 0, 0, 0}, "cut": Answer(held, Word[letters]{}).Append(nil)[:9],
+		"a bad table": {1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 'a', 'b'},
+	} {
+		if w, err := decode(b); err == nil {
+			t.Errorf("%s: read as %+v", name, w)
+		}
+	}
+}
+
+// Nodes of other releases read these bytes.
+func TestGolden(t *testing.T) {
+	for want, w := range map[string]Word[letters]{
+		"01000000000000006200":   {Digest: 'b'},
+		"0100000000000000620162": {Digest: 'b', Table: "b"},
+	} {
+		if got := hex.EncodeToString(w.Append(nil)); got != want {
+			t.Errorf("%+v: %s, want %s", w, got, want)
+		}
+	}
+}

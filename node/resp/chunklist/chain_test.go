@@ -1,0 +1,250 @@
+package chunklist
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"testing"
+
+	"pgregory.net/rapid"
+)
+
+// shelf has the records of a chain, as a cluster would keep them.
+type shelf struct {
+	records map[uint64][]byte // 0: the head
+	reads   int               // of chunks
+	edits   int               // of more than the head
+}
+
+func newShelf() *shelf { return &shelf{records: map[uint64][]byte{}} }
+
+func (s *shelf) open(t interface{ Fatal(args ...any) }) *Chain {
+	c, err := Open(s.records[0], func(numbers []uint64) (all [][]byte, err error) {
+		s.reads += len(numbers)
+		for _, n := range numbers {
+			all = append(all, s.records[n])
+		}
+		return all, nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return c
+}
+
+func (s *shelf) store(c *Chain) {
+	changes := c.Changes()
+	if len(changes) > 1 {
+		s.edits++
+	}
+	for _, r := range changes {
+		if r.Data == nil {
+			delete(s.records, r.Number)
+		} else {
+			s.records[r.Number] = r.Data
+		}
+	}
+}
+
+// A chain shows what a plain slice would, whatever becomes of it, and never more than it should
+// have in its head.
+func TestChainIsASlice(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		s, want := newShelf(), [][]byte(nil)
+		element := rapid.Custom(func(t *rapid.T) []byte {
+			size := rapid.SampledFrom([]int{0, 1, 2, 40, 300, 3000, 5000}).Draw(t, "size")
+			return bytes.Repeat([]byte{byte(rapid.IntRange('a', 'c').Draw(t, "letter"))}, size)
+		})
+		end := rapid.Custom(func(t *rapid.T) End { return End(rapid.Bool().Draw(t, "back")) })
+		for range rapid.IntRange(1, 60).Draw(t, "steps") {
+			c := s.open(t)
+			if rapid.IntRange(0, 3).Draw(t, "way") > 0 {
+				want = change(t, c, want, element, end)
+			} else {
+				want = changeWithin(t, c, want, element, end)
+			}
+			s.store(c)
+			check(t, s, want)
+		}
+		c := s.open(t)
+		if err := c.Trim(0, 0); err != nil {
+			t.Fatal(err)
+		}
+		if s.store(c); len(s.records) > 0 {
+			t.Fatalf("an empty chain leaves %d records", len(s.records))
+		}
+	})
+}
+
+func change(t *rapid.T, c *Chain, want [][]byte, element *rapid.Generator[[]byte], ends *rapid.Generator[End]) [][]byte {
+	end := ends.Draw(t, "end")
+	if rapid.Bool().Draw(t, "push") {
+		some := rapid.SliceOfN(element, 0, 150).Draw(t, "some")
+		if err := c.Push(end, some...); err != nil {
+			t.Fatal(err)
+		}
+		if end == Back {
+			return append(want, some...)
+		}
+		some = slices.Clone(some)
+		slices.Reverse(some)
+		return append(some, want...)
+	}
+	n := rapid.IntRange(0, 100).Draw(t, "n")
+	gone, err := c.Pop(end, n)
+	if err != nil {
+		t.Fatal(err)
+	}
+	n = min(n, len(want))
+	out, rest := want[:n], want[n:]
+	if end == Back {
+		out, rest = slices.Clone(want[len(want)-n:]), want[:len(want)-n]
+		slices.Reverse(out)
+	}
+	if !slices.EqualFunc(gone, out, bytes.Equal) {
+		t.Fatalf("pop gives %d elements, want %d", len(gone), len(out))
+	}
+	return rest
+}
+
+func changeWithin(t *rapid.T, c *Chain, want [][]byte, element *rapid.Generator[[]byte], ends *rapid.Generator[End]) [][]byte {
+	if len(want) == 0 {
+		return want
+	}
+	i, e := rapid.IntRange(0, len(want)-1).Draw(t, "i"), element.Draw(t, "element")
+	want = slices.Clone(want)
+	var err error
+	switch rapid.IntRange(0, 3).Draw(t, "change") {
+	case 3:
+		end := rapid.IntRange(0, len(want)).Draw(t, "end")
+		want, err = want[min(i, end):end], c.Trim(i, end)
+	case 0:
+		want[i], err = e, c.Set(i, e)
+	case 1:
+		want, err = slices.Insert(want, i, e), c.Insert(i, e)
+	case 2:
+		from, n := ends.Draw(t, "from"), rapid.IntRange(0, 60).Draw(t, "n")
+		e, before := c.at(t, i), len(want)
+		want = without(want, from, want[i], n)
+		var removed int
+		if removed, err = c.Remove(from, e, n); removed != before-len(want) {
+			t.Fatalf("%d were removed, want %d", removed, before-len(want))
+		}
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return want
+}
+
+func (c *Chain) at(t *rapid.T, i int) []byte {
+	got, err := c.Range(i, i+1)
+	if err != nil || len(got) != 1 {
+		t.Fatalf("element %d: %d elements, %v", i, len(got), err)
+	}
+	return got[0]
+}
+
+func check(t *rapid.T, s *shelf, want [][]byte) {
+	c := s.open(t)
+	if c.Len() != len(want) {
+		t.Fatalf("%d elements, want %d", c.Len(), len(want))
+	}
+	got, err := c.Range(0, len(want))
+	if err != nil || !slices.EqualFunc(got, want, bytes.Equal) {
+		t.Fatalf("%d elements, %v; want %d", len(got), err, len(want))
+	}
+	if len(s.records[0]) > 4096 {
+		t.Fatalf("the head has %d bytes", len(s.records[0]))
+	}
+	if len(want) == 0 {
+		return
+	}
+	i := rapid.IntRange(0, len(want)-1).Draw(t, "i")
+	var back [][]byte
+	if err := c.Each(i, Front, func(_ int, e []byte) bool { back = append(back, e); return true }); err != nil {
+		t.Fatal(err)
+	}
+	slices.Reverse(back)
+	if !slices.EqualFunc(back, want[:i+1], bytes.Equal) {
+		t.Fatalf("%d elements backwards, want %d", len(back), i+1)
+	}
+}
+
+// A million elements that come and go leave nothing behind, and cost the last one what they cost the
+// first.
+func TestQueueStaysSmall(t *testing.T) {
+	for _, stuck := range []int{0, 1} { // one that is never taken
+		s := newShelf()
+		do := func(do func(*Chain) error) {
+			c := s.open(t)
+			if err := do(c); err != nil {
+				t.Fatal(err)
+			}
+			s.store(c)
+		}
+		for i := range stuck {
+			do(func(c *Chain) error { return c.Push(Front, fmt.Append(nil, "stuck", i)) })
+		}
+		const waiting, all = 200, 100_000
+		for i := range all {
+			do(func(c *Chain) error { return c.Push(Back, fmt.Append(nil, i)) })
+			if i < waiting {
+				continue
+			}
+			do(func(c *Chain) error {
+				if stuck == 0 {
+					_, err := c.Pop(Front, 1)
+					return err
+				}
+				_, err := c.Remove(Front, fmt.Append(nil, i-waiting), 1)
+				return err
+			})
+		}
+		if c := s.open(t); c.Len() != waiting+stuck || len(s.records) > 10 || len(s.records[0]) > 4096 {
+			t.Errorf("%d elements in %d records, the head has %d bytes", c.Len(), len(s.records), len(s.records[0]))
+		}
+		if most := all / 16; stuck == 0 && s.edits > most {
+			t.Errorf("%d changes of several records, want %d at most", s.edits, most)
+		}
+		if s.reads > 8*all {
+			t.Errorf("%d chunks were read", s.reads)
+		}
+	}
+}
+
+// Elements that are removed at once are gone for readers, and their records go with later changes.
+func TestManyGoInSteps(t *testing.T) {
+	s := newShelf()
+	c := s.open(t)
+	const many = 3 * MostGone * most
+	for i := range many {
+		if err := c.Push(Back, fmt.Append(nil, i)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.store(c)
+	s.reads = 0
+	c = s.open(t)
+	if err := c.Trim(10, 20); err != nil {
+		t.Fatal(err)
+	}
+	if s.store(c); s.reads > 2 {
+		t.Errorf("%d chunks were read", s.reads)
+	}
+	for range 3 {
+		c = s.open(t)
+		if err := c.Push(Back, bytes.Repeat([]byte("x"), mostBytes)); err != nil {
+			t.Fatal(err)
+		}
+		s.store(c)
+	}
+	c = s.open(t)
+	got, err := c.Range(0, c.Len())
+	if err != nil || len(got) != 13 || string(got[0]) != "10" || string(got[9]) != "19" || len(got[12]) != mostBytes {
+		t.Errorf("%d elements, %v", len(got), err)
+	}
+	if len(s.records) > 5 {
+		t.Errorf("%d records are left", len(s.records))
+	}
+}

@@ -1,0 +1,46 @@
+package chunklist
+
+import (
+	"bytes"
+	"testing"
+)
+
+// FuzzRecords reads and changes a chain with any head and any chunk. A restored
+// backup may hold such records; a command then may fail, but must return.
+func FuzzRecords(f *testing.F) {
+	for _, n := range []int{3, 200} {
+		s := newShelf()
+		c := s.open(f)
+		if err := c.Push(Back, bytes.Split(bytes.Repeat([]byte("e"), n), nil)...); err != nil {
+			f.Fatal(err)
+		}
+		s.store(c)
+		f.Add(s.records[0], s.records[c.first()])
+	}
+	f.Fuzz(func(_ *testing.T, head, chunk []byte) {
+		for _, use := range []func(c *Chain){
+			func(c *Chain) { _, _ = c.Range(0, min(c.Len(), 300)) },
+			func(c *Chain) { _, _ = c.Pop(Front, 70) },
+			func(c *Chain) { _, _ = c.Pop(Back, 70) },
+			func(c *Chain) { _ = c.Push(Front, make([]byte, mostBytes)) },
+			func(c *Chain) { _, _, _ = c.Search(func(e []byte) bool { return len(e) < 2 }) },
+		} {
+			reads := 0
+			c, err := Open(head, func(numbers []uint64) ([][]byte, error) {
+				if reads++; reads > 10 { // as the deadline of a command ends a long walk
+					return nil, errShort
+				}
+				all := make([][]byte, len(numbers))
+				for i := range all {
+					all[i] = chunk
+				}
+				return all, nil
+			})
+			if err != nil {
+				return
+			}
+			use(c)
+			c.Changes()
+		}
+	})
+}

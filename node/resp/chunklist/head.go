@@ -1,0 +1,207 @@
+package chunklist
+
+import (
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"slices"
+
+	"github.com/starling-kv/starling/internal/wire"
+)
+
+// Bounds of what stands together. A record of up to 4 KiB has its value in it.
+const (
+	most      = 64      // elements in a chunk, and at each end in the head
+	mostBytes = 3 << 10 // of them, and of all elements in the head; a larger one has a chunk of its own
+	mostRuns  = 32
+	maxChunk  = 1 << 20 // elements that are read of a record
+	maxBytes  = 1 << 28
+	version   = 1
+)
+
+// HeadName is the name of the item that stores the head of a chain.
+const HeadName = "head"
+
+// head is what is kept of a chain besides its chunks.
+type head struct {
+	// Note is what the owner of the chain wants to know of it. With one, a chain without elements stays.
+	Note []byte
+
+	length      int
+	runs        runs // of chunks
+	dead        runs // of chunks that are still to be removed: see [Chain.Changes]
+	skip, cut   int  // how many of the first elements of the first chunk, and of the last of the last, are gone
+	front, back [][]byte
+}
+
+// first and last return the outermost chunks, 0 if there are none.
+func (h *head) first() uint64 {
+	if len(h.runs) == 0 {
+		return 0
+	}
+	return h.runs[0].first
+}
+
+func (h *head) last() uint64 {
+	if len(h.runs) == 0 {
+		return 0
+	}
+	return h.runs[len(h.runs)-1].end - 1
+}
+
+// split parts elements such that each part is good for a chunk. The last one, towards an end, may have
+// room for more.
+func split(elements [][]byte, to End) (parts [][][]byte) {
+	for len(elements) > 0 {
+		n, size := 0, 0
+		for n < min(len(elements), most) {
+			next := elements[n]
+			if to == Front {
+				next = elements[len(elements)-1-n]
+			}
+			if size += sizeOf([][]byte{next}); n > 0 && size > mostBytes {
+				break
+			}
+			n++
+		}
+		if to == Front {
+			inner := len(elements) - n
+			parts, elements = append(parts, elements[inner:]), elements[:inner:inner]
+		} else {
+			parts, elements = append(parts, elements[:n:n]), elements[n:]
+		}
+	}
+	return parts
+}
+
+// sizeOf is about what elements take in a record.
+func sizeOf(elements [][]byte) (n int) {
+	for _, e := range elements {
+		n += len(e) + 2
+	}
+	return n
+}
+
+func appendAll(dst []byte, elements [][]byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(elements)))
+	for _, e := range elements {
+		dst = wire.AppendBytes(dst, e)
+	}
+	return dst
+}
+
+func readAll(rd *wire.Reader) [][]byte {
+	all := make([][]byte, rd.Count(1, maxChunk))
+	for i := range all {
+		all[i] = rd.Bytes(maxBytes)
+	}
+	return all
+}
+
+func (h *head) encode() []byte {
+	b := make([]byte, 0, 64+len(h.Note)+16*len(h.runs)+sizeOf(h.front)+sizeOf(h.back))
+	b = binary.AppendUvarint(append(b, version), uint64(h.length))
+	b = binary.AppendUvarint(binary.AppendUvarint(b, uint64(h.skip)), uint64(h.cut))
+	b = h.dead.append(h.runs.append(b))
+	return wire.AppendBytes(appendAll(appendAll(b, h.front), h.back), h.Note)
+}
+
+var (
+	errVersion = errors.New("a later release has written it")
+	errShort   = errors.New("there are fewer elements than there should be")
+)
+
+func decodeHead(b []byte) (h head, err error) {
+	if len(b) == 0 {
+		return h, nil
+	}
+	rd := wire.NewReader(b)
+	if rd.Byte() != version {
+		return h, errVersion
+	}
+	h.length, h.skip, h.cut = int(rd.Uvarint()), int(rd.Uvarint()), int(rd.Uvarint())
+	h.runs, h.dead = readRuns(rd), readRuns(rd)
+	h.front, h.back, h.Note = readAll(rd), readAll(rd), rd.Bytes(maxBytes)
+	if err = rd.Close(); err != nil {
+		return head{}, fmt.Errorf("the head cannot be read: %w", err)
+	}
+	return h, nil
+}
+
+// Length returns how many elements the chain with a head has.
+func Length(head []byte) int {
+	rd := wire.NewReader(head)
+	if rd.Byte() != version {
+		return 0
+	}
+	return int(rd.Uvarint())
+}
+
+func decodeChunk(b []byte) ([][]byte, error) {
+	if len(b) == 0 {
+		return nil, nil
+	}
+	rd := wire.NewReader(b)
+	all := readAll(rd)
+	if err := rd.Close(); err != nil {
+		return nil, fmt.Errorf("a chunk cannot be read: %w", err)
+	}
+	return all, nil
+}
+
+// MostGone is how many chunks one change removes.
+const MostGone = 900
+
+// Record is one that has changed: the head, or a chunk by its number. Without data it is removed.
+type Record struct {
+	Number uint64 // 0: the head
+	Data   []byte
+}
+
+// Changes returns the records that are to be stored in one step. Without elements there are none in the
+// end; but if many chunks are to be removed, some are left to later changes.
+func (c *Chain) Changes() []Record {
+	c.reopenGaps()
+	all := make([]Record, 1, 1+len(c.changed))
+	for at := range c.changed {
+		if elements := c.chunks[at]; len(elements) > 0 {
+			all = append(all, Record{Number: at, Data: appendAll(nil, elements)})
+			c.dead = c.dead.without(at)
+		} else {
+			c.dead = c.dead.with(at)
+		}
+	}
+	for range MostGone {
+		if len(c.dead) == 0 {
+			break
+		}
+		at := c.dead[0].first
+		all, c.dead = append(all, Record{Number: at}), c.dead.without(at)
+	}
+	if c.length > 0 || len(c.dead) > 0 || len(c.Note) > 0 {
+		all[0].Data = c.encode()
+	}
+	slices.SortFunc(all, func(a, b Record) int {
+		if a.Number < b.Number {
+			return -1
+		}
+		return 1
+	})
+	return all
+}
+
+// reopenGaps takes the chunks that were found empty out of their merged runs, so that later readers do not cross them again.
+func (c *Chain) reopenGaps() {
+	var empty []uint64
+	for at, elements := range c.chunks {
+		if len(elements) == 0 {
+			empty = append(empty, at)
+		}
+	}
+	slices.Sort(empty)
+	for _, at := range empty {
+		c.untrim(at)
+		c.runs = c.runs.without(at)
+	}
+	c.runs = c.runs.atMost(mostRuns)
+}

@@ -1,0 +1,163 @@
+package chunklist
+
+import "slices"
+
+// Place is where an element stands, or would stand. It is good until the chain changes.
+type Place struct {
+	part   uint64
+	offset int
+}
+
+// Begin is the place of the first element.
+func Begin() Place { return Place{frontPart, 0} }
+
+// Finish is the place behind the last element.
+func (c *Chain) Finish() Place { return Place{backPart, len(c.back)} }
+
+// EachFrom calls visit with the elements from a place on, or with those before it, the nearest first,
+// until it returns false.
+func (c *Chain) EachFrom(p Place, to End, visit func(Place, []byte) bool) error {
+	for more := true; more; p.part, more = c.next(p.part, to) {
+		all, err := c.part(p.part, to)
+		if err != nil {
+			return err
+		}
+		if to == Back {
+			for ; p.offset < len(all); p.offset++ {
+				if !visit(p, all[p.offset]) {
+					return nil
+				}
+			}
+			p.offset = 0
+			continue
+		}
+		if p.offset < 0 { // it begins in another part
+			p.offset = len(all)
+		}
+		for p.offset--; p.offset >= 0; p.offset-- {
+			if !visit(p, all[p.offset]) {
+				return nil
+			}
+		}
+	}
+	return nil
+}
+
+// Splice replaces n elements at a place with others. n is 0 or 1: the next element may be in another chunk.
+func (c *Chain) Splice(p Place, n int, elements ...[]byte) error {
+	all, err := c.part(p.part, Back)
+	if err != nil {
+		return err
+	}
+	c.set(p.part, slices.Concat(all[:p.offset], elements, all[p.offset+n:]))
+	c.length += len(elements) - n
+	if len(elements) < n {
+		return c.compact(p.part)
+	}
+	return c.relieve(p.part)
+}
+
+// compact moves a nearly empty chunk, and the nearly empty chunks that follow it, towards the front. Otherwise each element
+// that outlives its neighbours would keep a chunk and a run, and readers would cross the empty chunks of merged runs.
+func (c *Chain) compact(at uint64) error {
+	for n := 0; n < mostCompacted && at != frontPart && at != backPart; n++ {
+		c.ahead = 0
+		few, err := c.part(at, Back)
+		if err != nil || len(few) > most/4 {
+			return err
+		}
+		next, _ := c.next(at, Back)
+		if to, _ := c.before(at); to != frontPart && len(few) > 0 {
+			if err := c.moveDown(at, to, few); err != nil {
+				return err
+			}
+		}
+		at = next
+	}
+	return nil
+}
+
+const mostCompacted = 8
+
+// moveDown appends the elements of a chunk to the chunk before it, or else closes the gap between the two.
+func (c *Chain) moveDown(at, to uint64, few [][]byte) error {
+	c.ahead = 0
+	all, err := c.part(to, Front)
+	if err != nil {
+		return err
+	}
+	if all = slices.Concat(all, few); len(all) > most || sizeOf(all) > mostBytes {
+		to, all = to+1, few
+	}
+	if to != at {
+		c.set(to, all)
+		c.set(at, nil)
+	}
+	return nil
+}
+
+// Search returns the first element of a sorted chain for which before is false, and its place. If there is no such
+// element, Search returns nil and the end of the chain. It reads the last chunks first, and O(log n) chunks in all.
+func (c *Chain) Search(before func(element []byte) bool) (at Place, found []byte, err error) {
+	from := Begin()
+	switch n := len(c.front); {
+	case len(c.back) > 0 && before(c.back[0]):
+		from.part = backPart
+	case n == 0 || before(c.front[n-1]):
+		if from.part, err = c.searchChunks(before); err != nil {
+			return at, nil, err
+		}
+	}
+	at = c.Finish()
+	err = c.EachFrom(from, Back, func(p Place, element []byte) bool {
+		if before(element) {
+			return true
+		}
+		at, found = p, element
+		return false
+	})
+	return at, found, err
+}
+
+// searchChunks returns the part that follows the last chunk for whose elements before is true.
+func (c *Chain) searchChunks(before func(element []byte) bool) (part uint64, err error) {
+	low, high := 0, c.runs.count()
+	for step := 1; low < high; step *= 2 {
+		at := high - step
+		if step > high-low {
+			at, step = (low+high)/2, high-low
+		}
+		c.ahead = 0 // a probe needs no neighbours
+		var all [][]byte
+		next := at
+		for ; len(all) == 0 && next < high; next++ { // merged runs include empty chunks
+			if all, err = c.part(c.runs.at(next), Back); err != nil {
+				return 0, err
+			}
+		}
+		if len(all) > 0 && before(all[len(all)-1]) {
+			low = next
+		} else {
+			high = at
+		}
+	}
+	return c.runs.at(low), nil
+}
+
+// Shed removes whole chunks from the front as long as may says so of their number of elements and of
+// the last one. It returns how many elements are gone.
+func (c *Chain) Shed(may func(elements int, last []byte) bool) (gone int, err error) {
+	for len(c.runs) > 0 && len(c.front) == 0 {
+		at := c.first()
+		all, err := c.part(at, Back)
+		if err != nil {
+			return gone, err
+		}
+		if len(all) > 0 && !may(len(all), all[len(all)-1]) {
+			break
+		}
+		c.set(at, nil)
+		gone, c.length = gone+len(all), c.length-len(all)
+	}
+	return gone, nil
+}

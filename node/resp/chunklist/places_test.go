@@ -1,0 +1,211 @@
+package chunklist
+
+import (
+	"encoding/binary"
+	"math/rand/v2"
+	"slices"
+	"testing"
+
+	"pgregory.net/rapid"
+)
+
+func numbered(n int) []byte {
+	return append(binary.BigEndian.AppendUint64(nil, uint64(n)), make([]byte, n%7*50)...)
+}
+
+func numberOf(e []byte) int { return int(binary.BigEndian.Uint64(e)) }
+
+// Elements in order are found by what they are, whatever has been removed between them.
+func TestSearch(t *testing.T) {
+	rapid.Check(t, func(t *rapid.T) {
+		s, want, last := newShelf(), []int(nil), 0
+		for range rapid.IntRange(1, 30).Draw(t, "steps") {
+			c := s.open(t)
+			switch rapid.IntRange(0, 3).Draw(t, "change") {
+			case 0, 1:
+				for range rapid.IntRange(1, 300).Draw(t, "more") {
+					last += 2
+					if err := c.Push(Back, numbered(last)); err != nil {
+						t.Fatal(err)
+					}
+					want = append(want, last)
+				}
+			case 2:
+				want = deleteSome(t, c, want, last)
+			case 3:
+				most := rapid.IntRange(0, 500).Draw(t, "most")
+				gone, err := c.Shed(func(n int, _ []byte) bool { return c.Len()-n >= most })
+				if err != nil || gone > max(0, len(want)-most) {
+					t.Fatalf("%d of %d are gone, %v", gone, len(want), err)
+				}
+				want = want[gone:]
+			}
+			s.store(c)
+			c = s.open(t)
+			from := rapid.IntRange(0, last+2).Draw(t, "from")
+			at, found, err := c.Search(func(e []byte) bool { return numberOf(e) < from })
+			if err != nil {
+				t.Fatal(err)
+			}
+			i, _ := slices.BinarySearch(want, from)
+			if (found != nil) != (i < len(want)) || found != nil && numberOf(found) != want[i] {
+				t.Fatalf("the search for %d finds %v", from, found)
+			}
+			before := slices.Clone(want[:i])
+			slices.Reverse(before)
+			if got := c.numbers(t, at, Back); !slices.Equal(got, want[i:]) {
+				t.Fatalf("from %d on are %d, want %d", from, len(got), len(want[i:]))
+			}
+			if got := c.numbers(t, at, Front); !slices.Equal(got, before) {
+				t.Fatalf("before %d are %d, want %d", from, len(got), len(before))
+			}
+		}
+	})
+}
+
+func (c *Chain) numbers(t *rapid.T, from Place, to End) (all []int) {
+	err := c.EachFrom(from, to, func(_ Place, e []byte) bool {
+		all = append(all, numberOf(e))
+		return true
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return all
+}
+
+// deleteSome removes a row of elements, one by one.
+func deleteSome(t *rapid.T, c *Chain, want []int, last int) []int {
+	from := rapid.IntRange(0, last).Draw(t, "first gone")
+	for i := from; i < from+rapid.IntRange(0, 500).Draw(t, "gone"); i++ {
+		at, there := slices.BinarySearch(want, i)
+		if !there {
+			continue
+		}
+		place, _, err := c.Search(func(e []byte) bool { return numberOf(e) < i })
+		if err == nil {
+			err = c.Splice(place, 1)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		want = slices.Delete(want, at, at+1)
+	}
+	return want
+}
+
+// To look near an end reads few chunks of many.
+func TestSearchReadsLittle(t *testing.T) {
+	s := newShelf()
+	c := s.open(t)
+	const all = 100_000
+	for i := range all {
+		if err := c.Push(Back, binary.BigEndian.AppendUint64(nil, uint64(i))); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.store(c)
+	for _, tt := range []struct{ at, most int }{{all - 1, 0}, {all - 100, 3}, {all / 2, 22}, {0, 22}} {
+		s.reads = 0
+		c = s.open(t)
+		found, _, err := c.Search(func(e []byte) bool { return numberOf(e) < tt.at })
+		if err != nil {
+			t.Fatal(err)
+		}
+		if s.reads > tt.most {
+			t.Errorf("%d chunks are read to find element %d", s.reads, tt.at)
+		}
+		err = c.EachFrom(found, Back, func(_ Place, e []byte) bool {
+			if numberOf(e) != tt.at {
+				t.Errorf("element %d is found for %d", numberOf(e), tt.at)
+			}
+			return false
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+}
+
+// A consumer group deletes its pending entries nearly in order, and a few stay for ever. These must not make later deletes dearer.
+func TestSurvivorsAreCompacted(t *testing.T) {
+	const all, window, every = 20_000, 300, 211
+	s := newShelf()
+	element := func(n int) []byte { return binary.BigEndian.AppendUint64(nil, uint64(n)) }
+	survivors, mostReads := 0, 0
+	for n := range all {
+		c := s.open(t)
+		s.reads = 0
+		err := c.Push(Back, element(n))
+		if old := (n - window) ^ 0b1010101; n < window || old%every == 0 {
+			survivors++
+		} else if at, _, _ := c.Search(func(e []byte) bool { return numberOf(e) < old }); err == nil {
+			err = c.Splice(at, 1)
+		}
+		if err != nil {
+			t.Fatal(err)
+		}
+		mostReads = max(mostReads, s.reads)
+		s.store(c)
+	}
+	c := s.open(t)
+	if c.Len() != survivors || c.Chunks() > 20 || mostReads > 30 {
+		t.Errorf("%d elements of %d take %d chunks, and one delete read %d chunks", c.Len(), survivors, c.Chunks(), mostReads)
+	}
+}
+
+// More chunks are emptied than one change removes, and their runs are merged: the records that are left must not show again.
+func TestDeadChunksStayEmpty(t *testing.T) {
+	s := newShelf()
+	c := s.open(t)
+	const chunks = 2*MostGone + 400
+	for i := range chunks * most {
+		if err := c.Push(Back, []byte{byte(i / most % 2)}); err != nil {
+			t.Fatal(err)
+		}
+	}
+	s.store(c)
+	c = s.open(t)
+	if _, err := c.Remove(Front, []byte{1}, chunks*most); err != nil {
+		t.Fatal(err)
+	}
+	s.store(c)
+	c = s.open(t)
+	if again, err := c.Remove(Front, []byte{1}, chunks*most); err != nil || again != 0 {
+		t.Errorf("%d removed elements show again, %v", again, err)
+	}
+}
+
+// Deletes in random order merge runs. The empty chunks in these are read once, and not by every later search.
+func TestEmptyChunksAreReadOnce(t *testing.T) {
+	const all = 150 * most
+	s := newShelf()
+	c := s.open(t)
+	for n := range all {
+		if err := c.Push(Back, binary.BigEndian.AppendUint64(nil, uint64(n))); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for _, n := range rand.New(rand.NewPCG(1, 2)).Perm(all) {
+		s.store(c)
+		c = s.open(t)
+		at, found, err := c.Search(func(e []byte) bool { return numberOf(e) < n })
+		if err != nil || found == nil || numberOf(found) != n {
+			t.Fatal(n, found, err)
+		}
+		if err = c.Splice(at, 1); err != nil {
+			t.Fatal(err)
+		}
+	}
+	c.Note = []byte("stays")
+	for range 2 {
+		s.store(c)
+		c, s.reads = s.open(t), 0
+		if _, found, err := c.Search(func([]byte) bool { return true }); found != nil || err != nil {
+			t.Fatal(found, err)
+		}
+	}
+	if s.reads > 0 || len(s.records) != 1 {
+		t.Errorf("an empty chain has %d records, and a search reads %d chunks", len(s.records), s.reads)
+	}
+}

@@ -1,0 +1,109 @@
+package chunklist
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"github.com/starling-kv/starling/internal/wire"
+)
+
+// run is a row of chunks whose numbers follow each other, up to before end.
+type run struct{ first, end uint64 }
+
+// runs are chunks by their numbers, in their order.
+type runs []run
+
+// with returns the runs with one more chunk.
+func (rs runs) with(at uint64) runs {
+	i, beside := slices.BinarySearchFunc(rs, at, func(r run, at uint64) int {
+		switch {
+		case r.end < at:
+			return -1
+		case r.first > at+1:
+			return 1
+		}
+		return 0
+	})
+	if !beside {
+		return slices.Insert(rs, i, run{at, at + 1})
+	}
+	r := &rs[i]
+	r.first, r.end = min(r.first, at), max(r.end, at+1)
+	if i+1 < len(rs) && rs[i+1].first == r.end {
+		r.end = rs[i+1].end
+		rs = slices.Delete(rs, i+1, i+2)
+	}
+	return rs
+}
+
+// find returns the index of the run that has a chunk, or -1.
+func (rs runs) find(at uint64) int {
+	return slices.IndexFunc(rs, func(r run) bool { return r.first <= at && at < r.end })
+}
+
+// without returns the runs less a chunk.
+func (rs runs) without(at uint64) runs {
+	i := rs.find(at)
+	if i < 0 {
+		return rs
+	}
+	r := rs[i]
+	left := slices.DeleteFunc([]run{{r.first, at}, {at + 1, r.end}}, func(r run) bool { return r.first == r.end })
+	return slices.Replace(rs, i, i+1, left...)
+}
+
+// atMost makes one run of the two nearest until there are few enough. The gap between them then counts as chunks
+// without elements.
+func (rs runs) atMost(most int) runs {
+	for len(rs) > most {
+		nearest := 1
+		for i := range rs[1:] {
+			if rs.gap(i+1) < rs.gap(nearest) {
+				nearest = i + 1
+			}
+		}
+		rs[nearest-1].end = rs[nearest].end
+		rs = slices.Delete(rs, nearest, nearest+1)
+	}
+	return rs
+}
+
+// gap returns how many numbers are left out before the i-th run.
+func (rs runs) gap(i int) uint64 { return rs[i].first - rs[i-1].end }
+
+func (rs runs) append(dst []byte) []byte {
+	dst = binary.AppendUvarint(dst, uint64(len(rs)))
+	for _, r := range rs {
+		dst = binary.AppendUvarint(binary.BigEndian.AppendUint64(dst, r.first), r.end-r.first)
+	}
+	return dst
+}
+
+func readRuns(rd *wire.Reader) (rs runs) {
+	for range rd.Count(9, maxChunk) {
+		r := run{first: rd.Uint64()}
+		r.end = r.first + rd.Uvarint()
+		rs = append(rs, r)
+	}
+	return rs
+}
+
+// count returns how many chunks there are.
+func (rs runs) count() (n int) {
+	for _, r := range rs {
+		n += int(r.end - r.first)
+	}
+	return n
+}
+
+// at returns the number of the i-th chunk.
+func (rs runs) at(i int) uint64 {
+	for _, r := range rs {
+		if n := int(r.end - r.first); i >= n {
+			i -= n
+			continue
+		}
+		return r.first + uint64(i)
+	}
+	return backPart
+}

@@ -1,0 +1,24 @@
+package lua
+
+import "testing"
+
+// A limiter's script, without what its commands cost.
+func BenchmarkRun(b *testing.B) {
+	s, err := Compile(`local n = redis.call("incr", KEYS[1]) if tonumber(n) == 1 then redis.call("pexpire", KEYS[1], ARGV[1]) end return n`)
+	if err != nil {
+		b.Fatal(err)
+	}
+	in := Input{Commands: answers(":1\r\n"), Keys: []string{"a"}, Args: []string{"60000"}, Limits: DefaultLimits}
+	b.ReportAllocs()
+	for b.Loop() {
+		if _, err := s.Run(b.Context(), in); err != nil {
+			b.Fatal(err)
+		}
+	}
+}
+
+type answers string
+
+func (a answers) Call([][]byte, bool) ([]byte, error) { return []byte(a), nil }
+
+func (answers) Allows([][]byte) (known, allowed bool) { return true, true }

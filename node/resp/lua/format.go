@@ -1,0 +1,145 @@
+package lua
+
+import (
+	"fmt"
+	"math"
+	"strconv"
+	"strings"
+
+	glua "github.com/yuin/gopher-lua"
+)
+
+// directive is a part such as %-5.2f of a format.
+type directive struct {
+	flags            string
+	width, precision string // digits; that of the precision begins with a point
+	verb             byte
+}
+
+// readDirective reads what follows the % at the beginning of s, and returns its length.
+func readDirective(ls *glua.LState, s string) (d directive, n int) {
+	span := func(chars string) string {
+		part := s[n:]
+		part = part[:len(part)-len(strings.TrimLeft(part, chars))]
+		n += len(part)
+		return part
+	}
+	if d.flags = span("-+ #0"); len(d.flags) > 5 {
+		ls.RaiseError("invalid format (repeated flags)")
+	}
+	const digits = "0123456789"
+	d.width = span(digits)
+	if n < len(s) && s[n] == '.' {
+		n++
+		d.precision = "." + span(digits)
+	}
+	if len(d.width) > 2 || len(d.precision) > 3 {
+		ls.RaiseError("invalid format (width or precision too long)")
+	}
+	if n < len(s) {
+		d.verb = s[n]
+		n++
+	}
+	return d, n
+}
+
+func strFormat(r *run, ls *glua.LState) int {
+	format := r.str(ls, 1)
+	r.take(ls, len(format))
+	var out strings.Builder
+	arg := 1
+	for {
+		plain, rest, more := strings.Cut(format, "%")
+		out.WriteString(plain)
+		if !more {
+			break
+		}
+		if strings.HasPrefix(rest, "%") {
+			out.WriteByte('%')
+			format = rest[1:]
+			continue
+		}
+		d, n := readDirective(ls, rest)
+		arg++
+		s := r.formatted(ls, d, arg)
+		r.take(ls, len(s))
+		out.WriteString(s)
+		format = rest[n:]
+	}
+	ls.Push(glua.LString(out.String()))
+	return 1
+}
+
+// formatted writes the i-th argument.
+func (r *run) formatted(ls *glua.LState, d directive, i int) string {
+	if strings.IndexByte("uxXo", d.verb) >= 0 { // they have no sign
+		d.flags = strings.NewReplacer("+", "", " ", "").Replace(d.flags)
+	}
+	spec := "%" + d.flags + d.width + d.precision
+	switch d.verb {
+	case 'd', 'i':
+		return fmt.Sprintf(spec+"d", whole(float64(ls.CheckNumber(i))))
+	case 'u':
+		return fmt.Sprintf(spec+"d", uint64(whole(float64(ls.CheckNumber(i)))))
+	case 'c':
+		return d.padded(string([]byte{byte(checkInt(ls, i))}))
+	case 'x', 'X', 'o':
+		return fmt.Sprintf(spec+string(d.verb), uint64(whole(float64(ls.CheckNumber(i)))))
+	case 'e', 'E', 'f', 'g', 'G':
+		return d.float(float64(ls.CheckNumber(i)))
+	case 'q':
+		return quoted(r.str(ls, i))
+	case 's':
+		ls.CheckAny(i)
+		return d.padded(text(ls.Get(i)))
+	}
+	ls.RaiseError("invalid option '%%%c' to 'format'", d.verb)
+	return ""
+}
+
+func (d directive) float(f float64) string {
+	if math.IsInf(f, 0) || math.IsNaN(f) {
+		d.precision = ""
+		s := formatNumber(f, 14)
+		if strings.Contains(d.flags, "+") && !math.Signbit(f) {
+			s = "+" + s
+		}
+		return d.padded(s)
+	}
+	if d.precision == "" {
+		d.precision = ".6"
+	}
+	return fmt.Sprintf("%"+d.flags+d.width+d.precision+string(d.verb), f)
+}
+
+// padded applies width and precision to a text. They count bytes.
+func (d directive) padded(s string) string {
+	if d.precision != "" {
+		most, _ := strconv.Atoi(d.precision[1:])
+		s = s[:min(len(s), most)]
+	}
+	width, _ := strconv.Atoi(d.width)
+	room := strings.Repeat(" ", max(0, width-len(s)))
+	if strings.Contains(d.flags, "-") {
+		return s + room
+	}
+	return room + s
+}
+
+// quoted writes a string so that the language reads it.
+func quoted(s string) string {
+	out := []byte{'"'}
+	for i := range len(s) {
+		switch c := s[i]; c {
+		case '"', '\\', '\n':
+			out = append(out, '\\', c)
+		case '\r':
+			out = append(out, `\r`...)
+		case 0:
+			out = append(out, `\000`...)
+		default:
+			out = append(out, c)
+		}
+	}
+	return string(append(out, '"'))
+}

@@ -1,0 +1,139 @@
+package lua
+
+import (
+	glua "github.com/yuin/gopher-lua"
+)
+
+// guards are the functions of guardNames.
+func (r *run) guards(ls *glua.LState) []glua.LValue {
+	return []glua.LValue{ls.NewFunction(r.concat), ls.NewFunction(r.set), ls.NewFunction(r.table), ls.NewFunction(loopNumber)}
+}
+
+func loopNumber(ls *glua.LState) int {
+	if !joins(ls.Get(1)) {
+		ls.RaiseError("'for' limits must be numbers")
+	}
+	ls.Push(ls.CheckNumber(1))
+	return 1
+}
+
+func (r *run) concat(ls *glua.LState) int {
+	top := ls.GetTop()
+	out, n := ls.Get(top), top-1
+	for ; n > 0; n-- {
+		next := ls.Get(n)
+		if !joins(next) || !joins(out) {
+			out = r.concatMeta(ls, next, out)
+			continue
+		}
+		first := n // all strings and numbers before are joined at once
+		for first > 1 && joins(ls.Get(first-1)) {
+			first--
+		}
+		out = r.join(ls, first, n, out)
+		n = first
+	}
+	ls.Push(out)
+	return 1
+}
+
+func joins(v glua.LValue) bool { return v.Type() == glua.LTString || v.Type() == glua.LTNumber }
+
+// join joins the arguments from first to last and then end.
+func (r *run) join(ls *glua.LState, first, last int, end glua.LValue) glua.LValue {
+	parts, size := make([]string, 0, last-first+2), 0
+	for i := first; i <= last; i++ {
+		parts = append(parts, text(ls.Get(i)))
+	}
+	for _, s := range append(parts, text(end)) {
+		size += len(s)
+	}
+	r.take(ls, size)
+	out := make([]byte, 0, size)
+	for _, s := range append(parts, text(end)) {
+		out = append(out, s...)
+	}
+	return glua.LString(out)
+}
+
+func (r *run) concatMeta(ls *glua.LState, a, b glua.LValue) glua.LValue {
+	op := ls.GetMetaField(a, "__concat")
+	if op == glua.LNil {
+		op = ls.GetMetaField(b, "__concat")
+	}
+	if op == glua.LNil {
+		if joins(a) {
+			a = b
+		}
+		ls.RaiseError("attempt to concatenate a %s value", a.Type())
+	}
+	ls.Push(op)
+	ls.Push(a)
+	ls.Push(b)
+	ls.Call(2, 1)
+	out := ls.Get(-1)
+	ls.Pop(1)
+	return out
+}
+
+func (r *run) set(ls *glua.LState) int {
+	r.store(ls, ls.Get(1), ls.Get(2), ls.Get(3))
+	return 0
+}
+
+// Tables take about so many bytes.
+const (
+	tableBytes = 128
+	entryBytes = 32  // of an array, which grows ahead
+	fieldBytes = 256 // of a map
+)
+
+// store is t[key] = value.
+func (r *run) store(ls *glua.LState, to, key, value glua.LValue) {
+	for range glua.MaxTableGetLoop {
+		t, isTable := to.(*glua.LTable)
+		if isTable && (t.Metatable == glua.LNil || t.RawGet(key) != glua.LNil) {
+			r.storeRaw(ls, t, key, value)
+			return
+		}
+		next := ls.GetMetaField(to, "__newindex")
+		switch {
+		case next == glua.LNil && !isTable:
+			ls.RaiseError("attempt to index a %s value", to.Type())
+		case next == glua.LNil:
+			r.storeRaw(ls, t, key, value)
+			return
+		case next.Type() == glua.LTFunction:
+			for _, v := range []glua.LValue{next, to, key, value} {
+				ls.Push(v)
+			}
+			ls.Call(3, 0)
+			return
+		}
+		to = next
+	}
+	ls.RaiseError("too many tables behind one another in __newindex")
+}
+
+func (r *run) storeRaw(ls *glua.LState, t *glua.LTable, key, value glua.LValue) {
+	n, isNumber := key.(glua.LNumber)
+	switch {
+	case isNumber && n >= 1 && n < glua.LNumber(glua.MaxArrayIndex) && n == glua.LNumber(int(n)):
+		if beyond := int(n) - t.MaxN(); beyond > 0 {
+			r.take(ls, beyond*entryBytes)
+		}
+	case t.RawGet(key) == glua.LNil:
+		r.take(ls, fieldBytes)
+	}
+	ls.RawSet(t, key, value)
+}
+
+func (r *run) table(ls *glua.LState) int {
+	t := ls.CheckTable(1)
+	r.take(ls, tableBytes+checkInt(ls, 2)*fieldBytes+t.MaxN()*entryBytes)
+	for i := 3; i < ls.GetTop(); i += 2 {
+		r.storeRaw(ls, t, ls.Get(i), ls.Get(i+1))
+	}
+	ls.Push(t)
+	return 1
+}

@@ -1,0 +1,286 @@
+package lua
+
+import (
+	"math"
+	"strconv"
+
+	glua "github.com/yuin/gopher-lua"
+)
+
+// jsonSettings are those of one copy of the library cjson.
+type jsonSettings struct {
+	encodeDepth, decodeDepth int
+	precision                int  // digits of numbers
+	keepBuffer               bool // changes nothing here
+	invalidIn                bool // decode numbers that JSON does not have, such as 0x10
+	invalidOut               string
+
+	// An array is sparse if its last place is above safe, and above ratio times the values. A
+	// sparse one is an error, or converted to an object.
+	convert     bool
+	ratio, safe int
+}
+
+// Values of invalidOut.
+const (
+	invalidRefused = ""
+	invalidWritten = "true"
+	invalidNull    = "null"
+)
+
+// maxJSONDepth bounds the depth that a script can choose: each level takes room on the stack.
+const maxJSONDepth = 10_000
+
+// bytesOfJSONLibrary is about what one copy of the library takes.
+const bytesOfJSONLibrary = 3 << 10
+
+// jsonLibrary is what scripts know as cjson.
+func jsonLibrary(r *run) *glua.LTable {
+	j := &jsonSettings{encodeDepth: 1000, decodeDepth: 1000, precision: 14, keepBuffer: true, invalidIn: true, ratio: 2, safe: 10}
+	t := r.functions(map[string]function{
+		"encode": func(r *run, ls *glua.LState) int { return jsonEncode(r, ls, j) },
+		"decode": func(r *run, ls *glua.LState) int { return jsonDecode(r, ls, j) },
+		"new": func(r *run, ls *glua.LState) int {
+			r.take(ls, bytesOfJSONLibrary)
+			ls.Push(jsonLibrary(r))
+			return 1
+		},
+
+		"encode_max_depth":        depthSetting(&j.encodeDepth),
+		"decode_max_depth":        depthSetting(&j.decodeDepth),
+		"encode_number_precision": numberSetting(&j.precision, 1, 14),
+		"encode_keep_buffer":      boolSetting(&j.keepBuffer),
+		"decode_invalid_numbers":  boolSetting(&j.invalidIn),
+		"encode_invalid_numbers":  func(_ *run, ls *glua.LState) int { return j.setInvalidOut(ls) },
+		"encode_sparse_array":     func(_ *run, ls *glua.LState) int { return j.setSparse(ls) },
+	})
+	t.RawSetString("null", r.jsonNull())
+	t.RawSetString("_NAME", glua.LString("cjson"))
+	t.RawSetString("_VERSION", glua.LString("2.1.0"))
+	return t
+}
+
+// inBounds returns the i-th argument, which must be a number from low to high.
+func inBounds(ls *glua.LState, i, low, high int) int {
+	n := checkInt(ls, i)
+	if n < low || n > high {
+		ls.ArgError(i, "expected integer between "+strconv.Itoa(low)+" and "+strconv.Itoa(high))
+	}
+	return n
+}
+
+// numberSetting changes a setting if there is an argument, and returns it.
+func numberSetting(to *int, low, high int) function {
+	return func(_ *run, ls *glua.LState) int {
+		if ls.Get(1) != glua.LNil {
+			*to = inBounds(ls, 1, low, high)
+		}
+		ls.Push(glua.LNumber(*to))
+		return 1
+	}
+}
+
+func depthSetting(to *int) function {
+	set := numberSetting(to, 1, math.MaxInt32)
+	return func(r *run, ls *glua.LState) int {
+		n := set(r, ls)
+		*to = min(*to, maxJSONDepth)
+		return n
+	}
+}
+
+func boolSetting(to *bool) function {
+	return func(_ *run, ls *glua.LState) int {
+		if ls.Get(1) != glua.LNil {
+			*to = ls.CheckBool(1)
+		}
+		ls.Push(glua.LBool(*to))
+		return 1
+	}
+}
+
+func (j *jsonSettings) setSparse(ls *glua.LState) int {
+	switch top := ls.GetTop(); {
+	case top > 2:
+		j.safe = inBounds(ls, 3, 0, math.MaxInt32)
+		fallthrough
+	case top > 1:
+		j.ratio = inBounds(ls, 2, 0, math.MaxInt32)
+		fallthrough
+	case top > 0:
+		j.convert = ls.CheckBool(1)
+	}
+	ls.Push(glua.LBool(j.convert))
+	ls.Push(glua.LNumber(j.ratio))
+	ls.Push(glua.LNumber(j.safe))
+	return 3
+}
+
+func (j *jsonSettings) setInvalidOut(ls *glua.LState) int {
+	switch v := ls.Get(1); v {
+	case glua.LNil:
+	case glua.LTrue:
+		j.invalidOut = invalidWritten
+	case glua.LFalse:
+		j.invalidOut = invalidRefused
+	case glua.LString(invalidNull):
+		j.invalidOut = invalidNull
+	default:
+		ls.ArgError(1, "invalid option '"+text(v)+"'")
+	}
+	if j.invalidOut == invalidNull {
+		ls.Push(glua.LString(invalidNull))
+		return 1
+	}
+	ls.Push(glua.LBool(j.invalidOut == invalidWritten))
+	return 1
+}
+
+// jsonNull is the one value that stands for null.
+func (r *run) jsonNull() *glua.LUserData {
+	if r.null == nil {
+		r.null = r.ls.NewUserData()
+	}
+	return r.null
+}
+
+func jsonEncode(r *run, ls *glua.LState, j *jsonSettings) int {
+	if ls.GetTop() != 1 {
+		ls.ArgError(1, "expected 1 argument")
+	}
+	e := &jsonWriter{run: r, jsonSettings: j, ls: ls}
+	e.value(ls.Get(1), 0)
+	ls.Push(glua.LString(e.b))
+	return 1
+}
+
+type jsonWriter struct {
+	*run
+	*jsonSettings
+
+	ls *glua.LState
+	b  []byte
+}
+
+func (e *jsonWriter) value(v glua.LValue, level int) {
+	before := len(e.b)
+	e.spend(e.ls, 1)
+	switch v := v.(type) {
+	case glua.LString:
+		e.b = appendJSONString(e.b, string(v))
+	case glua.LNumber:
+		e.number(float64(v))
+	case glua.LBool:
+		e.b = strconv.AppendBool(e.b, bool(v))
+	case *glua.LTable:
+		if level++; level > e.encodeDepth {
+			e.ls.RaiseError("Cannot serialise, excessive nesting (%d)", level)
+		}
+		e.table(v, level)
+		return
+	default:
+		if v != glua.LNil && v != e.null {
+			e.ls.RaiseError("Cannot serialise %s: type not supported", v.Type())
+		}
+		e.b = append(e.b, "null"...)
+	}
+	e.take(e.ls, len(e.b)-before)
+}
+
+func (e *jsonWriter) number(f float64) {
+	if math.IsNaN(f) || math.IsInf(f, 0) {
+		switch e.invalidOut {
+		case invalidRefused:
+			e.ls.RaiseError("Cannot serialise number: must not be NaN or Inf")
+		case invalidNull:
+			e.b = append(e.b, "null"...)
+			return
+		}
+		if math.IsNaN(f) {
+			f = math.NaN() // without a sign
+		}
+	}
+	e.b = append(e.b, formatNumber(f, e.precision)...)
+}
+
+// places returns the highest place of an array, 0 if the table is none.
+func (e *jsonWriter) places(t *glua.LTable) int {
+	last, fields, isArray := 0, 0, true
+	t.ForEach(func(key, _ glua.LValue) {
+		n, is := key.(glua.LNumber)
+		fields++
+		isArray = isArray && is && n >= 1 && n == glua.LNumber(int(n))
+		last = max(last, int(n))
+	})
+	switch {
+	case !isArray:
+		return 0
+	case e.ratio == 0 || last <= e.safe || last <= e.ratio*fields:
+		return last
+	case !e.convert:
+		e.ls.RaiseError("Cannot serialise table: excessively sparse array")
+	}
+	return 0
+}
+
+// table writes an array if all keys of the table are places.
+func (e *jsonWriter) table(t *glua.LTable, level int) {
+	if n := e.places(t); n > 0 {
+		e.b = append(e.b, '[')
+		for i := range n {
+			if i > 0 {
+				e.b = append(e.b, ',')
+			}
+			e.value(t.RawGetInt(i+1), level)
+		}
+		e.b = append(e.b, ']')
+		return
+	}
+	e.b = append(e.b, '{')
+	first := true
+	t.ForEach(func(key, v glua.LValue) {
+		if !joins(key) {
+			e.ls.RaiseError("Cannot serialise %s: table key must be a number or string", key.Type())
+		}
+		if !first {
+			e.b = append(e.b, ',')
+		}
+		first = false
+		before := len(e.b)
+		if n, is := key.(glua.LNumber); is {
+			e.b = append(append(append(e.b, '"'), formatNumber(float64(n), e.precision)...), '"', ':')
+		} else {
+			e.b = append(appendJSONString(e.b, text(key)), ':')
+		}
+		e.take(e.ls, len(e.b)-before)
+		e.value(v, level)
+	})
+	e.b = append(e.b, '}')
+}
+
+// appendJSONString writes bytes as they are: they need not be UTF-8.
+func appendJSONString(b []byte, s string) []byte {
+	const digits = "0123456789abcdef"
+	b = append(b, '"')
+	for i := range len(s) {
+		switch c := s[i]; {
+		case c == '"' || c == '\\' || c == '/':
+			b = append(b, '\\', c)
+		case c == '\n':
+			b = append(b, `\n`...)
+		case c == '\r':
+			b = append(b, `\r`...)
+		case c == '\t':
+			b = append(b, `\t`...)
+		case c == '\b':
+			b = append(b, `\b`...)
+		case c == '\f':
+			b = append(b, `\f`...)
+		case c < ' ' || c == 127:
+			b = append(b, '\\', 'u', '0', '0', digits[c>>4], digits[c&15])
+		default:
+			b = append(b, c)
+		}
+	}
+	return append(b, '"')
+}

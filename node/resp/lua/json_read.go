@@ -1,0 +1,262 @@
+package lua
+
+import (
+	"strconv"
+	"strings"
+	"unicode/utf16"
+	"unicode/utf8"
+
+	glua "github.com/yuin/gopher-lua"
+)
+
+// jsonReader reads JSON as the library cjson does: strings may be any bytes, and numbers those of C.
+type jsonReader struct {
+	*run
+	*jsonSettings
+
+	ls    *glua.LState
+	s     string
+	at    int
+	found token
+}
+
+// token is the next part of the text. Its kind is the name that messages have for it.
+type token struct {
+	kind string
+	from int
+	v    glua.LValue // of strings, numbers and so on
+}
+
+const (
+	tokenString = "T_STRING"
+	tokenComma  = "T_COMMA"
+	tokenColon  = "T_COLON"
+	tokenEnd    = "T_END"
+
+	tokenObject, tokenObjectEnd = "T_OBJ_BEGIN", "T_OBJ_END" //nolint:gosec // no secrets
+	tokenArray, tokenArrayEnd   = "T_ARR_BEGIN", "T_ARR_END" //nolint:gosec // no secrets
+)
+
+var punctuation = map[byte]string{
+	'{': tokenObject, '}': tokenObjectEnd, '[': tokenArray, ']': tokenArrayEnd, ',': tokenComma, ':': tokenColon,
+}
+
+func jsonDecode(r *run, ls *glua.LState, j *jsonSettings) int {
+	if ls.GetTop() != 1 {
+		ls.ArgError(1, "expected 1 argument")
+	}
+	d := &jsonReader{run: r, jsonSettings: j, ls: ls, s: r.str(ls, 1)}
+	r.spend(ls, len(d.s))
+	d.next()
+	v := d.value(0)
+	if d.next(); d.found.kind != tokenEnd {
+		d.fail("the end")
+	}
+	ls.Push(v)
+	return 1
+}
+
+// fail says that another token was expected than the one that was found.
+func (d *jsonReader) fail(expected string) {
+	d.ls.RaiseError("Expected %s but found %s at character %d", expected, d.found.kind, d.found.from+1)
+}
+
+// next reads the next token. Where there is none, its kind says why.
+func (d *jsonReader) next() {
+	for d.at < len(d.s) && strings.IndexByte(" \t\r\n", d.s[d.at]) >= 0 {
+		d.at++
+	}
+	d.found = token{kind: tokenEnd, from: d.at}
+	if d.at == len(d.s) {
+		return
+	}
+	rest := d.s[d.at:]
+	if kind, is := punctuation[rest[0]]; is {
+		d.found.kind = kind
+		d.at++
+		return
+	}
+	if rest[0] == '"' {
+		d.text()
+		return
+	}
+	for _, w := range []struct {
+		name, kind string
+		v          glua.LValue
+	}{{"true", "T_BOOLEAN", glua.LTrue}, {"false", "T_BOOLEAN", glua.LFalse}, {"null", "T_NULL", d.jsonNull()}} {
+		if strings.HasPrefix(rest, w.name) {
+			d.found.kind, d.found.v = w.kind, w.v
+			d.at += len(w.name)
+			return
+		}
+	}
+	d.number(rest)
+}
+
+func (d *jsonReader) number(rest string) {
+	plain := rest[0] == '-' || isDigit(rest[0])
+	switch foreign := isForeign(rest); {
+	case !plain && (!foreign || !d.invalidIn):
+		d.found.kind = "invalid token"
+		return
+	case plain && foreign && !d.invalidIn:
+		d.found.kind = "invalid number"
+		return
+	}
+	f, n := readFloat(rest)
+	if n == 0 {
+		d.found.kind = "invalid number"
+		return
+	}
+	d.found.kind, d.found.v = "T_NUMBER", glua.LNumber(f)
+	d.at += n
+}
+
+// isForeign reports whether a number is one that C has and JSON has not.
+func isForeign(s string) bool {
+	if s[0] == '+' {
+		return true
+	}
+	s = strings.ToLower(strings.TrimPrefix(s[:min(len(s), 4)], "-"))
+	return len(s) > 1 && s[0] == '0' && (s[1] == 'x' || isDigit(s[1])) || strings.HasPrefix(s, "inf") || strings.HasPrefix(s, "nan")
+}
+
+var escapes = map[byte]byte{'"': '"', '\\': '\\', '/': '/', 'b': '\b', 'f': '\f', 'n': '\n', 'r': '\r', 't': '\t'}
+
+// text reads a string, up to the quote at its end.
+func (d *jsonReader) text() {
+	var out []byte
+	wrong := func(why string) { d.found = token{kind: why, from: d.at} }
+	for d.at++; ; {
+		plain := strings.IndexAny(d.s[d.at:], "\"\\\x00")
+		if plain < 0 {
+			plain = len(d.s) - d.at
+		}
+		d.take(d.ls, plain)
+		out = append(out, d.s[d.at:d.at+plain]...)
+		d.at += plain
+		if d.at == len(d.s) || d.s[d.at] == 0 {
+			wrong("unexpected end of string")
+			return
+		}
+		if d.s[d.at] == '"' {
+			d.at++
+			d.take(d.ls, stringBytes)
+			d.found.kind, d.found.v = tokenString, glua.LString(out)
+			return
+		}
+		if d.at+1 < len(d.s) && d.s[d.at+1] == 'u' {
+			char, n := readUnicode(d.s[d.at:])
+			if n == 0 {
+				wrong("invalid unicode escape code")
+				return
+			}
+			out = utf8.AppendRune(out, char)
+			d.at += n
+			continue
+		}
+		c, known := byte(0), false
+		if d.at+1 < len(d.s) {
+			c, known = escapes[d.s[d.at+1]]
+		}
+		if !known {
+			wrong("invalid escape code")
+			return
+		}
+		out = append(out, c)
+		d.at += 2
+	}
+}
+
+// readUnicode reads a character such as \u00e9, or one of two halves. n is 0 if it is none.
+func readUnicode(s string) (char rune, n int) {
+	first, ok := readUnit(s)
+	if !ok {
+		return 0, 0
+	}
+	if !utf16.IsSurrogate(first) {
+		return first, unitLength
+	}
+	second, _ := readUnit(s[unitLength:])
+	if char = utf16.DecodeRune(first, second); char == utf8.RuneError {
+		return 0, 0
+	}
+	return char, 2 * unitLength
+}
+
+const unitLength = len(`\u00e9`)
+
+func readUnit(s string) (rune, bool) {
+	if len(s) < unitLength || s[:2] != `\u` {
+		return 0, false
+	}
+	c, err := strconv.ParseUint(s[2:unitLength], 16, 16)
+	return rune(c), err == nil
+}
+
+// value returns what begins with the token that was found.
+func (d *jsonReader) value(level int) glua.LValue {
+	switch d.found.kind {
+	case tokenObject, tokenArray:
+		if level++; level > d.decodeDepth {
+			d.ls.RaiseError("Found too many nested data structures (%d) at character %d", level, d.at)
+		}
+		d.take(d.ls, tableBytes)
+		if d.found.kind == tokenArray {
+			return d.array(level)
+		}
+		return d.object(level)
+	}
+	if d.found.v == nil {
+		d.fail("value")
+	}
+	return d.found.v
+}
+
+func (d *jsonReader) array(level int) glua.LValue {
+	t := d.ls.NewTable()
+	if d.next(); d.found.kind == tokenArrayEnd {
+		return t
+	}
+	for n := 1; ; n++ {
+		v := d.value(level)
+		d.take(d.ls, entryBytes)
+		t.RawSetInt(n, v)
+		switch d.next(); d.found.kind {
+		case tokenArrayEnd:
+			return t
+		case tokenComma:
+			d.next()
+		default:
+			d.fail("comma or array end")
+		}
+	}
+}
+
+func (d *jsonReader) object(level int) glua.LValue {
+	t := d.ls.NewTable()
+	if d.next(); d.found.kind == tokenObjectEnd {
+		return t
+	}
+	for {
+		name, is := d.found.v.(glua.LString)
+		if !is {
+			d.fail("object key string")
+		}
+		if d.next(); d.found.kind != tokenColon {
+			d.fail("colon")
+		}
+		d.next()
+		v := d.value(level)
+		d.take(d.ls, fieldBytes)
+		t.RawSetString(string(name), v)
+		switch d.next(); d.found.kind {
+		case tokenObjectEnd:
+			return t
+		case tokenComma:
+			d.next()
+		default:
+			d.fail("comma or object end")
+		}
+	}
+}

@@ -1,0 +1,280 @@
+package lua
+
+import (
+	"encoding/binary"
+	"math"
+
+	glua "github.com/yuin/gopher-lua"
+)
+
+// msgpackLibrary is what scripts know as cmsgpack.
+func msgpackLibrary(r *run) *glua.LTable {
+	t := r.functions(map[string]function{
+		"pack": msgPack, nameUnpack: msgUnpack,
+		"unpack_one":   func(r *run, ls *glua.LState) int { return r.unpackSome(ls, 1, optInt(ls, 2, 0)) },
+		"unpack_limit": func(r *run, ls *glua.LState) int { return r.unpackSome(ls, checkInt(ls, 2), optInt(ls, 3, 0)) },
+	})
+	for name, s := range map[string]string{
+		"_NAME": "cmsgpack", "_VERSION": "lua-cmsgpack 0.4.0", "_COPYRIGHT": "Copyright (C) 2012, Salvatore Sanfilippo",
+		"_DESCRIPTION": "MessagePack C implementation for Lua",
+	} {
+		t.RawSetString(name, glua.LString(s))
+	}
+	return t
+}
+
+func msgPack(r *run, ls *glua.LState) int {
+	if ls.GetTop() == 0 {
+		ls.ArgError(0, "MessagePack pack needs input.")
+	}
+	var b []byte
+	for i := 1; i <= ls.GetTop(); i++ {
+		b = r.pack(ls, b, ls.Get(i), 0)
+	}
+	ls.Push(glua.LString(b))
+	return 1
+}
+
+func (r *run) pack(ls *glua.LState, b []byte, v glua.LValue, level int) []byte {
+	r.spend(ls, 1)
+	r.take(ls, 9)
+	switch v := v.(type) {
+	case glua.LBool:
+		if v {
+			return append(b, 0xc3)
+		}
+		return append(b, 0xc2)
+	case glua.LNumber:
+		return packNumber(b, float64(v))
+	case glua.LString:
+		r.take(ls, len(v))
+		return append(packHead(b, len(v), sizes{0xa0, 32, 0xd9, 0xda, 0xdb}), v...)
+	case *glua.LTable:
+		if level <= maxNested {
+			return r.packTable(ls, b, v, level)
+		}
+	}
+	return append(b, 0xc0)
+}
+
+func (r *run) packTable(ls *glua.LState, b []byte, t *glua.LTable, level int) []byte {
+	n, fields := t.Len(), 0
+	t.ForEach(func(glua.LValue, glua.LValue) { fields++ })
+	if fields == n {
+		b = packHead(b, n, sizes{0x90, 16, 0, 0xdc, 0xdd})
+		for i := range n {
+			b = r.pack(ls, b, t.RawGetInt(i+1), level+1)
+		}
+		return b
+	}
+	b = packHead(b, fields, sizes{0x80, 16, 0, 0xde, 0xdf})
+	t.ForEach(func(key, v glua.LValue) {
+		b = r.pack(ls, r.pack(ls, b, key, level+1), v, level+1)
+	})
+	return b
+}
+
+// sizes are the first bytes of a kind of value by its length: with the length in it, up to
+// most, or with 1, 2 or 4 bytes behind it.
+type sizes struct {
+	within         byte
+	most           int
+	one, two, four byte
+}
+
+func packHead(b []byte, n int, s sizes) []byte {
+	switch {
+	case n < s.most:
+		return append(b, s.within|byte(n))
+	case n < 1<<8 && s.one != 0:
+		return append(b, s.one, byte(n))
+	case n < 1<<16:
+		return binary.BigEndian.AppendUint16(append(b, s.two), uint16(n))
+	}
+	return binary.BigEndian.AppendUint32(append(b, s.four), uint32(n))
+}
+
+func packNumber(b []byte, f float64) []byte {
+	if n := int64(f); f >= math.MinInt64 && f < 1<<63 && float64(n) == f { // it is not NaN either
+		return packWhole(b, n)
+	}
+	if short := float32(f); float64(short) == f {
+		return binary.BigEndian.AppendUint32(append(b, 0xca), math.Float32bits(short))
+	}
+	return binary.BigEndian.AppendUint64(append(b, 0xcb), math.Float64bits(f))
+}
+
+func packWhole(b []byte, n int64) []byte {
+	switch {
+	case n >= -32 && n < 128:
+		return append(b, byte(n))
+	case n >= 0 && n < 1<<8:
+		return append(b, 0xcc, byte(n))
+	case n >= 0 && n < 1<<16:
+		return binary.BigEndian.AppendUint16(append(b, 0xcd), uint16(n))
+	case n >= 0 && n < 1<<32:
+		return binary.BigEndian.AppendUint32(append(b, 0xce), uint32(n))
+	case n >= 0:
+		return binary.BigEndian.AppendUint64(append(b, 0xcf), uint64(n))
+	case n >= math.MinInt8:
+		return append(b, 0xd0, byte(n))
+	case n >= math.MinInt16:
+		return binary.BigEndian.AppendUint16(append(b, 0xd1), uint16(n))
+	case n >= math.MinInt32:
+		return binary.BigEndian.AppendUint32(append(b, 0xd2), uint32(n))
+	}
+	return binary.BigEndian.AppendUint64(append(b, 0xd3), uint64(n))
+}
+
+func msgUnpack(r *run, ls *glua.LState) int {
+	u := &unpacker{run: r, ls: ls, b: r.str(ls, 1)}
+	return u.values(math.MaxInt)
+}
+
+// unpackSome returns up to limit values, and before them where the next one begins, or -1.
+func (r *run) unpackSome(ls *glua.LState, limit, from int) int {
+	s := r.str(ls, 1)
+	switch {
+	case from < 0 || limit < 0:
+		ls.RaiseError("Invalid request to unpack with offset of %d and limit of %d.", from, len(s))
+	case from > len(s):
+		ls.RaiseError("Start offset %d greater than input length %d.", from, len(s))
+	case from == 0 && limit == 0:
+		return msgUnpack(r, ls)
+	}
+	u := &unpacker{run: r, ls: ls, b: s[from:]}
+	ls.SetTop(0)
+	n := u.values(limit)
+	next := len(s) - len(u.b)
+	if u.b == "" {
+		next = -1
+	}
+	ls.Insert(glua.LNumber(next), 1)
+	return n + 1
+}
+
+type unpacker struct {
+	*run
+
+	ls *glua.LState
+	b  string
+}
+
+// values pushes up to limit values, and returns how many they are.
+func (u *unpacker) values(limit int) (n int) {
+	for ; u.b != "" && n < limit; n++ {
+		if n == maxUnpacked {
+			u.ls.RaiseError("too many results to unpack")
+		}
+		u.ls.Push(u.value(0))
+	}
+	return n
+}
+
+// cut returns the next n bytes.
+func (u *unpacker) cut(n int) string {
+	if n > len(u.b) || n < 0 {
+		u.ls.RaiseError("Missing bytes in input.")
+	}
+	s := u.b[:n]
+	u.b = u.b[n:]
+	return s
+}
+
+// number reads one of so many bytes.
+func (u *unpacker) number(bytes int) (n uint64) {
+	for _, c := range []byte(u.cut(bytes)) {
+		n = n<<8 | uint64(c)
+	}
+	return n
+}
+
+func (u *unpacker) value(level int) glua.LValue {
+	u.spend(u.ls, 1)
+	if level > maxNested {
+		u.ls.RaiseError("Bad data format in input.")
+	}
+	c := int(u.number(1))
+	switch {
+	case c < 0x80:
+		return glua.LNumber(c)
+	case c < 0x90:
+		return u.fields(c&15, level)
+	case c < 0xa0:
+		return u.array(c&15, level)
+	case c < 0xc0:
+		return u.text(c & 31)
+	case c >= 0xe0:
+		return glua.LNumber(int8(c))
+	}
+	return u.tagged(c, level)
+}
+
+// tagged reads a value whose first byte only says what it is, and how long.
+func (u *unpacker) tagged(c, level int) glua.LValue {
+	switch {
+	case c >= 0xca && c <= 0xd3:
+		return u.long(c)
+	case c == 0xc2 || c == 0xc3:
+		return glua.LBool(c == 0xc3)
+	case c >= 0xc4 && c <= 0xc6:
+		return u.text(int(u.number(1 << (c - 0xc4))))
+	case c >= 0xd9 && c <= 0xdb:
+		return u.text(int(u.number(1 << (c - 0xd9))))
+	case c == 0xdc || c == 0xdd:
+		return u.array(int(u.number(2<<(c-0xdc))), level)
+	case c == 0xde || c == 0xdf:
+		return u.fields(int(u.number(2<<(c-0xde))), level)
+	case c != 0xc0:
+		u.ls.RaiseError("Bad data format in input.")
+	}
+	return glua.LNil
+}
+
+// long reads a number that does not fit into its first byte.
+func (u *unpacker) long(c int) glua.LValue {
+	switch {
+	case c == 0xca:
+		return glua.LNumber(math.Float32frombits(uint32(u.number(4))))
+	case c == 0xcb:
+		return glua.LNumber(math.Float64frombits(u.number(8)))
+	case c <= 0xcf:
+		return glua.LNumber(u.number(1 << (c - 0xcc)))
+	}
+	bytes := 1 << (c - 0xd0)
+	shift := 64 - 8*bytes
+	return glua.LNumber(int64(u.number(bytes)<<shift) >> shift)
+}
+
+func (u *unpacker) text(n int) glua.LValue {
+	u.take(u.ls, stringBytes)
+	return glua.LString(u.cut(n))
+}
+
+// room refuses more values than there are bytes.
+func (u *unpacker) room(n, bytes int) {
+	if n > len(u.b) {
+		u.ls.RaiseError("Missing bytes in input.")
+	}
+	u.take(u.ls, tableBytes+n*bytes)
+}
+
+func (u *unpacker) array(n, level int) glua.LValue {
+	u.room(n, entryBytes)
+	t := u.ls.CreateTable(n, 0)
+	for i := range n {
+		t.RawSetInt(i+1, u.value(level+1))
+	}
+	return t
+}
+
+func (u *unpacker) fields(n, level int) glua.LValue {
+	u.room(n, fieldBytes)
+	t := u.ls.CreateTable(0, n)
+	for range n {
+		if key := u.value(level + 1); key != glua.LNil {
+			u.storeRaw(u.ls, t, key, u.value(level+1))
+		}
+	}
+	return t
+}

@@ -1,0 +1,126 @@
+package lua
+
+import (
+	"math"
+	"strconv"
+	"strings"
+
+	glua "github.com/yuin/gopher-lua"
+)
+
+// formatNumber writes a number as C does by %.NNg.
+func formatNumber(f float64, digits int) string {
+	sign := ""
+	if math.Signbit(f) {
+		sign = "-"
+	}
+	switch {
+	case math.IsInf(f, 0):
+		return sign + "inf"
+	case math.IsNaN(f):
+		return sign + "nan"
+	case f == 0:
+		return sign + "0"
+	}
+	if digits >= 14 && f == math.Trunc(f) && math.Abs(f) < 1e14 {
+		return strconv.FormatInt(int64(f), 10)
+	}
+	return strconv.FormatFloat(f, 'g', digits, 64)
+}
+
+// readFloat reads the number at the beginning of s as C does, and returns how many bytes it takes.
+func readFloat(s string) (f float64, n int) {
+	sign := 1.0
+	if s != "" && (s[0] == '-' || s[0] == '+') {
+		if n = 1; s[0] == '-' {
+			sign = -1
+		}
+	}
+	start := strings.ToLower(s[n:min(len(s), n+len("infinity"))])
+	for _, word := range []string{"infinity", "inf", "nan"} {
+		if strings.HasPrefix(start, word) {
+			f, _ = strconv.ParseFloat(word, 64)
+			return math.Copysign(f, sign), n + len(word)
+		}
+	}
+	digits, exponent := "0123456789", byte('e')
+	from := n
+	if strings.HasPrefix(start, "0x") {
+		digits, exponent = "0123456789abcdefABCDEF", 'p'
+		from += len("0x")
+	}
+	span := func(at int) int { return len(s[at:]) - len(strings.TrimLeft(s[at:], digits)) }
+	whole := span(from)
+	end := from + whole
+	if end < len(s) && s[end] == '.' {
+		if rest := span(end + 1); whole+rest > 0 {
+			whole, end = whole+rest, end+1+rest
+		}
+	}
+	if whole == 0 {
+		if exponent == 'p' { // the 0 before the x
+			return 0, n + 1
+		}
+		return 0, 0
+	}
+	end = pastExponent(s, end, exponent)
+	number := s[:end]
+	if exponent == 'p' && !strings.ContainsAny(number, "pP") {
+		number += "p0"
+	}
+	f, _ = strconv.ParseFloat(number, 64) // what is out of range is infinite, or 0
+	return f, end
+}
+
+// pastExponent returns where the exponent ends that begins at a place with a letter, or that place.
+func pastExponent(s string, at int, letter byte) int {
+	if at == len(s) || s[at]|0x20 != letter {
+		return at
+	}
+	from := at + 1
+	if from < len(s) && (s[from] == '-' || s[from] == '+') {
+		from++
+	}
+	if digits := len(s[from:]) - len(strings.TrimLeft(s[from:], "0123456789")); digits > 0 {
+		return from + digits
+	}
+	return at
+}
+
+func toNumber(r *run, ls *glua.LState) int {
+	ls.CheckAny(1)
+	base := optInt(ls, 2, 10)
+	if base < 2 || base > 36 {
+		ls.ArgError(2, "base out of range")
+	}
+	v := ls.Get(1)
+	if _, is := v.(glua.LNumber); is && base == 10 {
+		ls.Push(v)
+		return 1
+	}
+	if !joins(v) {
+		ls.Push(glua.LNil)
+		return 1
+	}
+	s := strings.TrimSpace(text(v))
+	r.spend(ls, len(s)/8)
+	f, ok := parseNumber(s, base)
+	if !ok {
+		ls.Push(glua.LNil)
+		return 1
+	}
+	ls.Push(glua.LNumber(f))
+	return 1
+}
+
+func parseNumber(s string, base int) (float64, bool) {
+	if base == 10 {
+		f, n := readFloat(s)
+		return f, n > 0 && n == len(s)
+	}
+	if base == 16 {
+		s = strings.TrimPrefix(strings.ToLower(s), "0x")
+	}
+	n, err := strconv.ParseInt(s, base, 64)
+	return float64(n), err == nil
+}

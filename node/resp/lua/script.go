@@ -1,0 +1,148 @@
+package lua
+
+import (
+	"container/list"
+	"crypto/sha1" //nolint:gosec // it names scripts, as clients do
+	"encoding/hex"
+	"fmt"
+	"strings"
+	"sync"
+
+	glua "github.com/yuin/gopher-lua"
+	"github.com/yuin/gopher-lua/parse"
+)
+
+// Script is a compiled script. It never changes.
+type Script struct {
+	SHA    string // of its source, in hexadecimal digits
+	Source string
+
+	proto *glua.FunctionProto
+}
+
+// MaxSource is the length of the longest source.
+const MaxSource = 256 << 10
+
+// chunkName stands before the numbers of lines in messages.
+const chunkName = "user_script"
+
+// SHALength is the length of the names of sources.
+const SHALength = 2 * sha1.Size
+
+// SHA returns the name of a source.
+func SHA(source string) string {
+	sum := sha1.Sum([]byte(source)) //nolint:gosec // as above
+	return hex.EncodeToString(sum[:])
+}
+
+// Compile returns the script of a source. The error is for its author.
+func Compile(source string) (s *Script, err error) {
+	if len(source) > MaxSource {
+		return nil, fmt.Errorf("a script has at most %d KiB, this one has %d", MaxSource>>10, len(source)>>10)
+	}
+	defer func() {
+		if r := recover(); r != nil { // the compiler gives up so on what it does not expect
+			s, err = nil, fmt.Errorf("%v", r)
+		}
+	}()
+	chunk, err := parse.Parse(strings.NewReader(withoutShebang(source)), chunkName)
+	if err == nil {
+		chunk, err = guard(chunk)
+	}
+	if err != nil {
+		return nil, err
+	}
+	proto, err := glua.Compile(chunk, chunkName)
+	if err != nil {
+		return nil, err
+	}
+	clip(proto)
+	return &Script{SHA: SHA(source), Source: source, proto: proto}, nil
+}
+
+// clip drops the room that the compiler leaves in each function for more: some 18 KiB.
+func clip(p *glua.FunctionProto) {
+	p.Code, p.Constants, p.DbgSourcePositions = exact(p.Code), exact(p.Constants), exact(p.DbgSourcePositions)
+	p.DbgLocals, p.DbgCalls, p.DbgUpvalues = exact(p.DbgLocals), exact(p.DbgCalls), exact(p.DbgUpvalues)
+	p.FunctionPrototypes = exact(p.FunctionPrototypes)
+	for _, f := range p.FunctionPrototypes {
+		clip(f)
+	}
+}
+
+func exact[T any](s []T) []T { return append(make([]T, 0, len(s)), s...) }
+
+// withoutShebang empties a first line such as "#!lua flags=no-writes".
+func withoutShebang(source string) string {
+	if !strings.HasPrefix(source, "#!") {
+		return source
+	}
+	_, rest, _ := strings.Cut(source, "\n")
+	return "\n" + rest
+}
+
+// Bounds of a [Cache].
+const (
+	maxScripts     = 2000
+	maxSourceBytes = 4 << 20 // of all sources: compiled, they take up to 40 times as much
+)
+
+// Cache keeps scripts by the SHA-1 of their source. Those that were not used for longest
+// leave first. It is safe for concurrent use.
+type Cache struct {
+	mu     sync.Mutex
+	bySHA  map[string]*list.Element
+	recent *list.List // of *Script
+	bytes  int
+}
+
+// NewCache returns an empty cache.
+func NewCache() *Cache { return &Cache{bySHA: make(map[string]*list.Element), recent: list.New()} }
+
+// Find returns the script with a name, nil if it is not known.
+func (c *Cache) Find(sha string) *Script {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	at, ok := c.bySHA[strings.ToLower(sha)]
+	if !ok {
+		return nil
+	}
+	c.recent.MoveToFront(at)
+	s, _ := at.Value.(*Script) // there is nothing else
+	return s
+}
+
+// Load returns the script of a source, and keeps it.
+func (c *Cache) Load(source string) (*Script, error) {
+	if s := c.Find(SHA(source)); s != nil {
+		return s, nil
+	}
+	s, err := Compile(source)
+	if err != nil {
+		return nil, err
+	}
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if _, ok := c.bySHA[s.SHA]; ok {
+		return s, nil
+	}
+	c.bySHA[s.SHA] = c.recent.PushFront(s)
+	for c.bytes += len(source); c.recent.Len() > maxScripts || c.bytes > maxSourceBytes; {
+		c.drop(c.recent.Back())
+	}
+	return s, nil
+}
+
+func (c *Cache) drop(at *list.Element) {
+	s, _ := c.recent.Remove(at).(*Script)
+	c.bytes -= len(s.Source)
+	delete(c.bySHA, s.SHA)
+}
+
+// Flush forgets all scripts.
+func (c *Cache) Flush() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.bySHA, c.bytes = make(map[string]*list.Element), 0
+	c.recent.Init()
+}

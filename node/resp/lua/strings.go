@@ -1,0 +1,288 @@
+package lua
+
+import (
+	"strings"
+
+	glua "github.com/yuin/gopher-lua"
+)
+
+func stringLibrary(r *run) *glua.LTable {
+	return r.functions(map[string]function{
+		"byte": strByte, "char": strChar, "find": strFind, "format": strFormat, "gmatch": strGmatch, "gsub": strGsub,
+		"len": strLen, "match": strMatch, "rep": strRep, "sub": strSub,
+		"lower":   func(r *run, ls *glua.LState) int { return r.mapped(ls, lowerByte) },
+		"upper":   func(r *run, ls *glua.LState) int { return r.mapped(ls, upperByte) },
+		"reverse": strReverse,
+		"gfind":   strGmatch,
+		"dump":    func(_ *run, ls *glua.LState) int { ls.RaiseError("unable to dump given function"); return 0 },
+	})
+}
+
+func lowerByte(c byte) byte {
+	if 'A' <= c && c <= 'Z' {
+		return c + 'a' - 'A'
+	}
+	return c
+}
+
+func upperByte(c byte) byte {
+	if 'a' <= c && c <= 'z' {
+		return c - 'a' + 'A'
+	}
+	return c
+}
+
+func (r *run) mapped(ls *glua.LState, to func(byte) byte) int {
+	s := r.str(ls, 1)
+	r.take(ls, len(s))
+	b := []byte(s)
+	for i := range b {
+		b[i] = to(b[i])
+	}
+	ls.Push(glua.LString(b))
+	return 1
+}
+
+func strReverse(r *run, ls *glua.LState) int {
+	s := r.str(ls, 1)
+	r.take(ls, len(s))
+	b := make([]byte, len(s))
+	for i := range len(s) {
+		b[len(s)-1-i] = s[i]
+	}
+	ls.Push(glua.LString(b))
+	return 1
+}
+
+// part returns the bounds of a part of a string whose ends may count from the end.
+func part(length, from, to int) (int, int) {
+	if from < 0 {
+		from = max(length+from+1, 1)
+	}
+	if to < 0 {
+		to = length + to + 1
+	}
+	from, to = max(from, 1), min(to, length)
+	if from > to {
+		return 0, 0
+	}
+	return from - 1, to
+}
+
+func strSub(r *run, ls *glua.LState) int {
+	s := r.str(ls, 1)
+	from, to := part(len(s), checkInt(ls, 2), optInt(ls, 3, -1))
+	r.take(ls, stringBytes)
+	ls.Push(glua.LString(s[from:to]))
+	return 1
+}
+
+func strLen(r *run, ls *glua.LState) int {
+	ls.Push(glua.LNumber(len(r.str(ls, 1))))
+	return 1
+}
+
+func strByte(r *run, ls *glua.LState) int {
+	s := r.str(ls, 1)
+	first := optInt(ls, 2, 1)
+	from, to := part(len(s), first, optInt(ls, 3, first))
+	if to-from > maxUnpacked {
+		ls.RaiseError("string slice too long")
+	}
+	for i := from; i < to; i++ {
+		ls.Push(glua.LNumber(s[i]))
+	}
+	return to - from
+}
+
+func strChar(r *run, ls *glua.LState) int {
+	b := make([]byte, ls.GetTop())
+	r.take(ls, len(b))
+	for i := range b {
+		n := checkInt(ls, i+1)
+		if n < 0 || n > 255 {
+			ls.ArgError(i+1, "invalid value")
+		}
+		b[i] = byte(n)
+	}
+	ls.Push(glua.LString(b))
+	return 1
+}
+
+func strRep(r *run, ls *glua.LState) int {
+	s, n := r.str(ls, 1), checkInt(ls, 2)
+	if n <= 0 || s == "" {
+		ls.Push(glua.LString(""))
+		return 1
+	}
+	if n > int(r.limits.Bytes) {
+		n = int(r.limits.Bytes) + 1 // and fails
+	}
+	r.take(ls, len(s)*n)
+	ls.Push(glua.LString(strings.Repeat(s, n)))
+	return 1
+}
+
+// begin reads where a search is to begin.
+func begin(ls *glua.LState, i, length int) int {
+	at := optInt(ls, i, 1)
+	if at < 0 {
+		at = max(length+at+1, 1)
+	}
+	return min(max(at, 1)-1, length)
+}
+
+func strFind(r *run, ls *glua.LState) int {
+	s, pat := r.str(ls, 1), r.str(ls, 2)
+	at := begin(ls, 3, len(s))
+	if glua.LVAsBool(ls.Get(4)) || !strings.ContainsAny(pat, "^$*+?.([%-") {
+		r.spend(ls, (len(s)-at)/8)
+		i := strings.Index(s[at:], pat)
+		if i < 0 {
+			ls.Push(glua.LNil)
+			return 1
+		}
+		ls.Push(glua.LNumber(at + i + 1))
+		ls.Push(glua.LNumber(at + i + len(pat)))
+		return 2
+	}
+	m := &matcher{run: r, ls: ls, src: s, pat: pat}
+	from, to := m.find(at)
+	if from < 0 {
+		ls.Push(glua.LNil)
+		return 1
+	}
+	ls.Push(glua.LNumber(from + 1))
+	ls.Push(glua.LNumber(to))
+	if m.level == 0 {
+		return 2
+	}
+	return 2 + m.push(from, to)
+}
+
+func strMatch(r *run, ls *glua.LState) int {
+	s, pat := r.str(ls, 1), r.str(ls, 2)
+	m := &matcher{run: r, ls: ls, src: s, pat: pat}
+	from, to := m.find(begin(ls, 3, len(s)))
+	if from < 0 {
+		ls.Push(glua.LNil)
+		return 1
+	}
+	return m.push(from, to)
+}
+
+func strGmatch(r *run, ls *glua.LState) int {
+	m := &matcher{run: r, src: r.str(ls, 1), pat: r.str(ls, 2)}
+	at := 0
+	ls.Push(r.bind(func(_ *run, ls *glua.LState) int {
+		m.ls, m.depth = ls, 0
+		for ; at <= len(m.src); at++ {
+			m.level = 0
+			to := m.match(at, 0)
+			if to < 0 {
+				continue
+			}
+			from := at
+			if at = to; to == from {
+				at++
+			}
+			return m.push(from, to)
+		}
+		ls.Push(glua.LNil)
+		return 1
+	}))
+	return 1
+}
+
+func strGsub(r *run, ls *glua.LState) int {
+	s, pat := r.str(ls, 1), r.str(ls, 2)
+	by := ls.Get(3)
+	if !joins(by) {
+		ls.CheckTypes(3, glua.LTString, glua.LTNumber, glua.LTTable, glua.LTFunction)
+	}
+	m := &matcher{run: r, ls: ls, src: s, pat: pat}
+	most, p := optInt(ls, 4, len(s)+1), 0
+	anchored := strings.HasPrefix(pat, "^")
+	if anchored {
+		p = 1
+	}
+	var out []byte
+	at, n := 0, 0
+	for n < most {
+		m.level = 0
+		to := m.match(at, p)
+		if to >= 0 {
+			n++
+			out = m.substitute(out, by, at, to)
+		}
+		switch {
+		case to > at:
+			at = to
+		case at < len(s):
+			out = append(out, s[at])
+			at++
+		default:
+			at = len(s) + 1
+		}
+		if at > len(s) || anchored {
+			break
+		}
+	}
+	if at < len(s) {
+		out = append(out, s[at:]...)
+	}
+	r.take(ls, len(out))
+	ls.Push(glua.LString(out))
+	ls.Push(glua.LNumber(n))
+	return 2
+}
+
+// substitute appends what takes the place of a match.
+func (m *matcher) substitute(out []byte, by glua.LValue, from, to int) []byte {
+	var v glua.LValue
+	switch by := by.(type) {
+	case *glua.LTable:
+		v = m.ls.GetTable(by, m.captured(0, from, to))
+	case *glua.LFunction:
+		m.ls.Push(by)
+		m.ls.Call(m.push(from, to), 1)
+		v = m.ls.Get(-1)
+		m.ls.Pop(1)
+	default:
+		return m.expand(out, text(by), from, to)
+	}
+	if !glua.LVAsBool(v) {
+		return append(out, m.src[from:to]...)
+	}
+	if !joins(v) {
+		m.ls.RaiseError("invalid replacement value (a %s)", v.Type())
+	}
+	s := text(v)
+	m.take(m.ls, len(s))
+	return append(out, s...)
+}
+
+// expand appends a text in which %1 stands for the first capture.
+func (m *matcher) expand(out []byte, by string, from, to int) []byte {
+	m.take(m.ls, len(by))
+	for i := 0; i < len(by); i++ {
+		if by[i] != '%' || i+1 == len(by) {
+			out = append(out, by[i])
+			continue
+		}
+		i++
+		c := by[i]
+		switch {
+		case c == '0':
+			m.take(m.ls, to-from)
+			out = append(out, m.src[from:to]...)
+		case '1' <= c && c <= '9':
+			s := text(m.captured(int(c)-'1', from, to))
+			m.take(m.ls, len(s))
+			out = append(out, s...)
+		default:
+			out = append(out, c)
+		}
+	}
+	return out
+}

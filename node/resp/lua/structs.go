@@ -1,0 +1,261 @@
+package lua
+
+import (
+	"encoding/binary"
+	"math"
+	"math/bits"
+	"slices"
+	"strings"
+
+	glua "github.com/yuin/gopher-lua"
+)
+
+// structLibrary packs values as structures of C have them.
+func structLibrary(r *run) *glua.LTable {
+	return r.functions(map[string]function{"pack": structPack, nameUnpack: structUnpack, "size": structSize})
+}
+
+// layout reads a format of the library struct, one option after the other.
+type layout struct {
+	ls     *glua.LState
+	format string
+	big    bool // the highest byte comes first
+	align  int  // at most; 1: values follow one another
+}
+
+// field is one option of a format.
+type field struct {
+	option byte
+	size   int // in bytes
+	gap    int // bytes before it
+}
+
+// Sizes in bytes.
+const (
+	sizeOfInt  = 4
+	maxIntSize = 32
+	mostAlign  = 8
+	charOption = 'c'
+	textOption = 's'
+)
+
+var sizesOf = map[byte]int{
+	'b': 1, 'B': 1, 'h': 2, 'H': 2, 'l': 8, 'L': 8, 'T': 8, 'f': 4, 'd': 8, 'x': 1, textOption: 0,
+}
+
+// number reads digits at the beginning of the format.
+func (l *layout) number(otherwise int) int {
+	if l.format == "" || !isDigit(l.format[0]) {
+		return otherwise
+	}
+	n := 0
+	for l.format != "" && isDigit(l.format[0]) {
+		if n = 10*n + int(l.format[0]-'0'); n > math.MaxInt32 {
+			l.ls.RaiseError("integral size overflow")
+		}
+		l.format = l.format[1:]
+	}
+	return n
+}
+
+// next returns the field that follows after so many bytes. ok is false at the end.
+func (l *layout) next(after int) (f field, ok bool) {
+	for l.format != "" {
+		f.option = l.format[0]
+		l.format = l.format[1:]
+		size, fixed := sizesOf[f.option]
+		switch {
+		case fixed:
+			f.size = size
+		case f.option == 'i' || f.option == 'I':
+			if f.size = l.number(sizeOfInt); f.size > maxIntSize || f.size == 0 {
+				l.ls.RaiseError("integral size %d is larger than limit of %d", f.size, maxIntSize)
+			}
+		case f.option == charOption:
+			f.size = l.number(1)
+		default:
+			l.control(f.option)
+			continue
+		}
+		if align := min(f.size, l.align); align > 1 && f.option != charOption {
+			f.gap = (align - after&(align-1)) & (align - 1)
+		}
+		return f, true
+	}
+	return f, false
+}
+
+// control applies an option that is no field.
+func (l *layout) control(option byte) {
+	switch option {
+	case ' ':
+	case '>', '<':
+		l.big = option == '>'
+	case '!':
+		if l.align = l.number(mostAlign); bits.OnesCount(uint(l.align)) != 1 {
+			l.ls.RaiseError("alignment is not a power of 2")
+		}
+	default:
+		l.ls.ArgError(1, "invalid format option '"+string(rune(option))+"'")
+	}
+}
+
+// integer appends the lowest bytes of a number.
+func (l *layout) integer(b []byte, n int64, size int) []byte {
+	from := len(b)
+	for i := range size {
+		b = append(b, byte(uint64(n)>>(8*i)))
+	}
+	if l.big {
+		slices.Reverse(b[from:])
+	}
+	return b
+}
+
+func structPack(r *run, ls *glua.LState) int {
+	l := &layout{ls: ls, format: r.str(ls, 1), align: 1}
+	var b []byte
+	for arg := 2; ; {
+		f, more := l.next(len(b))
+		if !more {
+			break
+		}
+		r.take(ls, f.gap+f.size)
+		b = append(b, make([]byte, f.gap)...)
+		if f.option == 'x' {
+			b = append(b, 0)
+			continue
+		}
+		b = r.packField(l, b, f, arg)
+		arg++
+	}
+	ls.Push(glua.LString(b))
+	return 1
+}
+
+func (r *run) packField(l *layout, b []byte, f field, arg int) []byte {
+	switch f.option {
+	case charOption, textOption:
+		s := r.str(l.ls, arg)
+		if f.size == 0 {
+			f.size = len(s)
+		}
+		if f.size > len(s) {
+			l.ls.ArgError(arg, "string too short")
+		}
+		r.take(l.ls, f.size)
+		if b = append(b, s[:f.size]...); f.option == textOption {
+			b = append(b, 0)
+		}
+		return b
+	case 'f':
+		return l.integer(b, int64(math.Float32bits(float32(l.ls.CheckNumber(arg)))), f.size)
+	case 'd':
+		return l.integer(b, int64(math.Float64bits(float64(l.ls.CheckNumber(arg)))), f.size)
+	}
+	n := float64(l.ls.CheckNumber(arg))
+	if n >= 1<<63 && n < 1<<64 {
+		return l.integer(b, int64(uint64(n)), f.size)
+	}
+	return l.integer(b, whole(n), f.size)
+}
+
+func structUnpack(r *run, ls *glua.LState) int {
+	l := &layout{ls: ls, format: r.str(ls, 1), align: 1}
+	s := r.str(ls, 2)
+	at := optInt(ls, 3, 1) - 1
+	if at < 0 {
+		ls.ArgError(3, "offset must be 1 or greater")
+	}
+	ls.SetTop(0)
+	for {
+		f, more := l.next(at)
+		if !more {
+			break
+		}
+		at += f.gap
+		if f.option == charOption && f.size == 0 { // the number before it says how long it is
+			n, is := ls.Get(-1).(glua.LNumber)
+			if ls.GetTop() == 0 || !is {
+				ls.RaiseError("format 'c0' needs a previous size")
+			}
+			ls.Pop(1)
+			f.size = int(whole(float64(n)))
+		}
+		if f.size < 0 || at > len(s) || f.size > len(s)-at {
+			ls.ArgError(2, "data string too short")
+		}
+		if ls.GetTop() >= maxUnpacked {
+			ls.RaiseError("too many results to unpack")
+		}
+		at += r.unpackField(l, s[at:], f)
+	}
+	ls.Push(glua.LNumber(at + 1))
+	return ls.GetTop()
+}
+
+// unpackField pushes the value at the beginning of s, and returns how long it is.
+func (r *run) unpackField(l *layout, s string, f field) int {
+	r.take(l.ls, stringBytes)
+	switch f.option {
+	case 'x':
+		return f.size
+	case charOption:
+		l.ls.Push(glua.LString(s[:f.size]))
+		return f.size
+	case textOption:
+		text, _, ended := strings.Cut(s, "\x00")
+		if !ended {
+			l.ls.RaiseError("unfinished string in data")
+		}
+		l.ls.Push(glua.LString(text))
+		return len(text) + 1
+	}
+	l.ls.Push(l.value([]byte(s[:f.size]), f.option))
+	return f.size
+}
+
+// value reads a number.
+func (l *layout) value(b []byte, option byte) glua.LNumber {
+	if l.big {
+		slices.Reverse(b)
+	}
+	var low [8]byte
+	signed := strings.IndexByte("bhli", option) >= 0
+	if signed && b[len(b)-1]&0x80 != 0 {
+		for i := range low {
+			low[i] = 0xff
+		}
+	}
+	copy(low[:], b)
+	n := binary.LittleEndian.Uint64(low[:])
+	switch {
+	case option == 'f':
+		return glua.LNumber(math.Float32frombits(uint32(n)))
+	case option == 'd':
+		return glua.LNumber(math.Float64frombits(n))
+	case signed:
+		return glua.LNumber(int64(n))
+	}
+	return glua.LNumber(n)
+}
+
+func structSize(r *run, ls *glua.LState) int {
+	l, size := &layout{ls: ls, format: r.str(ls, 1), align: 1}, 0
+	for {
+		f, more := l.next(size)
+		if !more {
+			break
+		}
+		if f.size == 0 {
+			name := string(rune(f.option))
+			if f.option == charOption {
+				name = "c0"
+			}
+			ls.ArgError(1, "option '"+name+"' has no fixed size")
+		}
+		size += f.gap + f.size
+	}
+	ls.Push(glua.LNumber(size))
+	return 1
+}

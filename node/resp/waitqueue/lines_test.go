@@ -1,0 +1,185 @@
+package waitqueue
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// TestLines has clients wait for what is stored under one key. A step is a verb and a ticket; behind a
+// colon stands who is called then. The node of a ticket is its tens.
+func TestLines(t *testing.T) {
+	for name, steps := range map[string][]string{
+		"who came first is called first":                    {"look 2", "rest 2", "look 1", "rest 1", "store: 2", "store: 1"},
+		"nobody is called twice at once":                    {"look 1", "rest 1", "store: 1", "store", "look 1", "rest 1: 1", "look 1", "rest 1"},
+		"what is stored while a client looks is not missed": {"look 1", "store", "rest 1: 1"},
+		"who leaves passes on what it was called for":       {"look 1", "rest 1", "look 2", "rest 2", "store: 1", "leave 1: 2"},
+		"who leaves uncalled passes on nothing":             {"look 1", "rest 1", "look 2", "rest 2", "leave 1", "store: 2"},
+		"who is served is out of the line":                  {"look 1", "rest 1", "look 2", "rest 2", "store: 1", "serve 1", "store: 2"},
+		"more is there":                                     {"look 1", "rest 1", "look 2", "rest 2", "store: 1", "serve-left 1: 2"},
+		"a key that holds two": {
+			"look 1", "rest 1", "look 2", "rest 2", "look 3", "rest 3", "hold 2: 1 2", "hold 2", "serve 1", "hold 2: 3",
+		},
+		"a key that concerns all":                         {"look 1", "rest 1", "look 2", "rest 2", "concern: 1 2"},
+		"who leaves something for others has them called": {"look 1", "rest 1", "look 2", "rest-left 2: 1"},
+		"somebody was called for what is left":            {"look 1", "rest 1", "look 2", "rest 2", "store: 1", "look 3", "rest-left 3"},
+		"a node that was called and did not look here":    {"look 1", "rest 1", "look 2", "rest 2", "store: 1", "answer 1: 2"},
+		"a node that answers for an earlier call": {
+			"look 1", "rest 1", "store: 1", "look 1", "rest 1", "store: 1", "answer-earlier 1", "answer 1", "store",
+		},
+		"a node that is forgotten": {"look 11", "rest 11", "look 12", "rest 12", "look 21", "rest 21", "store: 11", "forget 1: 21"},
+		"places from an earlier home": {
+			"look 3", "rest 3", "look-since 2", "rest 2", "look-since 1", "rest 1", "store: 1", "store: 2", "store: 3",
+		},
+	} {
+		l := &lineUnderTest{turns: map[uint64]uint32{}, now: 100}
+		for i, step := range steps {
+			do, want, _ := strings.Cut(step, ":")
+			if got := l.do(t, do); got != strings.TrimSpace(want) {
+				t.Errorf("%s: step %d, %s: called %q", name, i+1, step, got)
+			}
+		}
+	}
+}
+
+type lineUnderTest struct {
+	Lines
+
+	turns map[uint64]uint32 // the last call of each ticket
+	now   kv.HLC
+}
+
+var jobs = kv.Key{Bucket: "b", Name: "jobs", Kind: kv.ItemZSet}
+
+// do takes a step, and returns who is called.
+func (l *lineUnderTest) do(t *testing.T, step string) string {
+	t.Helper()
+	verb, number := step, uint64(0)
+	if _, err := fmt.Sscan(step, &verb, &number); err != nil && verb != "store" && verb != "concern" {
+		t.Fatal(step, err)
+	}
+	who := Ticket{Node: kv.NodeID(number / 10), Number: number}
+	l.now++
+	switch verb {
+	case "look":
+		l.Look(who, jobs, l.now, l.now)
+	case "look-since":
+		l.Look(who, jobs, kv.HLC(number), l.now)
+	case "rest", "rest-left":
+		l.Rest(who, verb == "rest-left")
+	case "serve", "serve-left":
+		l.Serve(who, verb == "serve-left")
+	case "leave":
+		l.Leave(who)
+	case "answer":
+		l.Answered(Call{who, l.turns[number]})
+	case "answer-earlier":
+		l.Answered(Call{who, l.turns[number] - 1})
+	case "forget":
+		l.Forget(kv.NodeID(number))
+	case "hold":
+		l.Holds(jobs, int(number))
+	case "concern":
+		l.Concerns(jobs)
+	case "store":
+		l.Stored(jobs)
+	default:
+		t.Fatal(step)
+	}
+	calls := l.Calls()
+	called := make([]uint64, len(calls))
+	for i, c := range calls {
+		l.turns[c.Number], called[i] = c.Turn, c.Number
+	}
+	return strings.Trim(fmt.Sprint(called), "[]")
+}
+
+// An entry of a stream calls one consumer of each group, and all plain readers.
+func TestConcernsGroups(t *testing.T) {
+	var l Lines
+	for number, group := range []string{"a", "a", "", "b", "", "b"} {
+		at, who := jobs, Ticket{1, uint64(number)}
+		at.Item = group
+		l.Look(who, at, kv.HLC(number+1), kv.HLC(number+1))
+		l.Rest(who, false)
+	}
+	l.Concerns(jobs)
+	l.Concerns(jobs) // the next consumer waits until the first has looked
+	called := make([]uint64, 0, 4)
+	for _, c := range l.Calls() {
+		called = append(called, c.Number)
+	}
+	if !slices.Equal(called, []uint64{0, 3, 2, 4}) {
+		t.Error("called:", called)
+	}
+	if l.Forget(1); len(l.under) > 0 {
+		t.Error("empty lines stay:", l.under)
+	}
+}
+
+// A new ticket learns how many earlier tickets have a right to the items.
+func TestLook(t *testing.T) {
+	var l Lines
+	look := func(number uint64) int {
+		before, ok := l.Look(Ticket{1, number}, jobs, kv.HLC(number), kv.HLC(number))
+		if !ok {
+			t.Error(number, "was refused")
+		}
+		return before
+	}
+	if got := []int{look(5), look(7), look(6), look(5)}; !slices.Equal(got, []int{0, 1, 1, 0}) {
+		t.Error(got)
+	}
+	l.Rest(Ticket{1, 5}, false)
+	l.Rest(Ticket{1, 6}, false)
+	l.Stored(jobs)
+	l.Stored(jobs)
+	if got := []int{look(6), look(7)}; !slices.Equal(got, []int{0, 2}) { // 6 was called
+		t.Error(got)
+	}
+}
+
+// A visit lasts while a node has tickets.
+func TestVisit(t *testing.T) {
+	var l Lines
+	one, two := Ticket{1, 1}, Ticket{1, 2}
+	l.Look(one, jobs, 5, 10)
+	l.Look(two, jobs, 5, 20)
+	l.Leave(one)
+	if got := l.Visit(1); got != 10 {
+		t.Error("the visit is", got)
+	}
+	l.Leave(two)
+	if got := l.Visit(1); got != 0 || l.Len() != 0 || len(l.lines) != 0 {
+		t.Error("the node has no tickets, and its visit is", got)
+	}
+	if l.Look(one, jobs, 5, 30); l.Visit(1) != 30 {
+		t.Error("the next visit is", l.Visit(1))
+	}
+}
+
+// As many are called as there may be items, up to a bound.
+func TestManyAreCalled(t *testing.T) {
+	var l Lines
+	for i := range uint64(3 * calledAtOnce) {
+		l.Look(Ticket{1, i}, jobs, kv.HLC(i), kv.HLC(i))
+		l.Rest(Ticket{1, i}, false)
+	}
+	for range 2 * calledAtOnce {
+		l.Stored(jobs)
+	}
+	called := l.Calls()
+	if len(called) != calledAtOnce {
+		t.Fatal(len(called), "were called at once")
+	}
+	for len(called) > 0 {
+		l.Serve(called[0].Ticket, false)
+		called = append(called[1:], l.Calls()...)
+	}
+	if l.Len() != calledAtOnce {
+		t.Error(l.Len(), "were not served")
+	}
+}
