@@ -123,7 +123,7 @@ type Core struct {
 	repairs     repairs
 	saving      pacer
 	snapshots   snapshots
-	recovery    rejoinState
+	recovery    restoreState
 	others      Others
 	dropping    sync.Mutex // guards told
 	told        ring.View  // of which noteDropped drew the consequences

@@ -9,9 +9,9 @@ import (
 	"go.uber.org/zap"
 )
 
-// rejoinState says when this node last heard of a backup that is being restored, in milliseconds
+// restoreState says when this node last heard of a backup that is being restored, in milliseconds
 // since 1970; 0 if none is. The store keeps it: a node may start again meanwhile.
-type rejoinState struct{ heard atomic.Int64 }
+type restoreState struct{ heard atomic.Int64 }
 
 const (
 	// restoreLasts is how long a restore counts as under way after the last word of it. One that
@@ -21,7 +21,7 @@ const (
 )
 
 // underWay reports whether a backup is being restored. The clock may have been set since.
-func (r *rejoinState) underWay(now time.Time) bool {
+func (r *restoreState) underWay(now time.Time) bool {
 	heard := r.heard.Load()
 	return heard != 0 && now.Sub(time.UnixMilli(heard)).Abs() < restoreLasts
 }

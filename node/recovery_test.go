@@ -32,7 +32,7 @@ func TestRestoreOutlastsAStart(t *testing.T) {
 // TestRestoreEnds: a restore that never came to its end holds up nothing for ever, whatever
 // happened to the clock.
 func TestRestoreEnds(t *testing.T) {
-	var r rejoinState
+	var r restoreState
 	now := time.Now()
 	for _, c := range []struct {
 		heard time.Time
