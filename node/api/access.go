@@ -144,8 +144,8 @@ func (c *conn) secure() bool {
 	return ok && to.IP.Equal(from.IP)
 }
 
-// accessJSON says whether the cluster is closed, and who has heard of that.
-type accessJSON struct {
+// AccessState says whether the cluster is closed, and who has heard of that.
+type AccessState struct {
 	Hearing
 
 	Closed *bool `json:"closed"`
@@ -163,7 +163,7 @@ const (
 
 // setAccess opens or closes the cluster.
 func (s *Server) setAccess(x *exchange) error {
-	var in accessJSON
+	var in AccessState
 	if err := x.readObject(&in, accessExample); err != nil {
 		return err
 	}
@@ -177,7 +177,7 @@ func (s *Server) setAccess(x *exchange) error {
 		return x.refusedAccess(err)
 	}
 	x.noted = fmt.Sprintf(" closed=%t", *in.Closed)
-	x.answerJSON(fasthttp.StatusOK, accessJSON{h, in.Closed})
+	x.answerJSON(fasthttp.StatusOK, AccessState{h, in.Closed})
 	return nil
 }
 

@@ -36,8 +36,8 @@ var knownReplicaParams = []param[replicaParams]{
 	{paramItem, func(p *replicaParams, v string) error { p.item = v; return nil }},
 }
 
-// replicaJSON is what this node holds of one key.
-type replicaJSON struct {
+// Replica is what this node holds of one key.
+type Replica struct {
 	Node   string           `json:"node"`
 	Bucket string           `json:"bucket"`
 	Key    string           `json:"key"`
@@ -66,7 +66,7 @@ func (s *Server) replica(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	out := replicaJSON{Node: s.inspector.Cluster().Node, Bucket: key.Bucket, Key: escape(key.Name), Hints: []*kvjson.Record{}}
+	out := Replica{Node: s.inspector.Cluster().Node, Bucket: key.Bucket, Key: escape(key.Name), Hints: []*kvjson.Record{}}
 	for _, h := range held {
 		j := newHeldJSON(h)
 		switch {
@@ -157,31 +157,31 @@ var knownExplainParams = []param[explainParams]{
 	{"n", func(p *explainParams, v string) (err error) { p.n, err = parseN(v); return err }},
 }
 
-// explanationJSON is where a key lives and what is there.
-type explanationJSON struct {
-	Node       string        `json:"node"`
-	Bucket     string        `json:"bucket"`
-	Key        string        `json:"key"`
-	KeyHash    string        `json:"key_hash"`
-	Partition  int           `json:"partition"`
-	N          int           `json:"n"`
-	Preference []holdingJSON `json:"preference"`
+// Explanation is where a key lives and what is there.
+type Explanation struct {
+	Node       string         `json:"node"`
+	Bucket     string         `json:"bucket"`
+	Key        string         `json:"key"`
+	KeyHash    string         `json:"key_hash"`
+	Partition  int            `json:"partition"`
+	N          int            `json:"n"`
+	Preference []ReplicaState `json:"preference"`
 }
 
-// holdingJSON is what one node of the preference list holds.
-type holdingJSON struct {
-	Node     string      `json:"node"`
-	ID       kv.NodeID   `json:"id"`
-	Owner    bool        `json:"owner"` // the others could stand in
-	Alive    bool        `json:"alive"`
-	Standing bool        `json:"standing"` // its answers count
-	Behind   bool        `json:"behind"`   // lacks something that another one holds
-	Error    string      `json:"error,omitempty"`
-	Hash     string      `json:"hash,omitempty"` // as in /replica; absent if nothing is held
-	Siblings []ownedJSON `json:"siblings,omitempty"`
+// ReplicaState is what one node of the preference list holds.
+type ReplicaState struct {
+	Node     string           `json:"node"`
+	ID       kv.NodeID        `json:"id"`
+	Owner    bool             `json:"owner"` // the others could stand in
+	Alive    bool             `json:"alive"`
+	Standing bool             `json:"standing"` // its answers count
+	Behind   bool             `json:"behind"`   // lacks something that another one holds
+	Error    string           `json:"error,omitempty"`
+	Hash     string           `json:"hash,omitempty"` // as in /replica; absent if nothing is held
+	Siblings []SiblingSummary `json:"siblings,omitempty"`
 }
 
-type ownedJSON struct {
+type SiblingSummary struct {
 	Dot      string `json:"dot"`
 	Kind     string `json:"kind"`
 	N        uint8  `json:"n"`
@@ -206,9 +206,9 @@ func (s *Server) explainKey(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	out := explanationJSON{
+	out := Explanation{
 		Node: s.inspector.Cluster().Node, Bucket: key.Bucket, Key: escape(key.Name), KeyHash: hexWord(key.Hash()),
-		Partition: int(e.Partition), N: e.N, Preference: make([]holdingJSON, len(e.Holdings)),
+		Partition: int(e.Partition), N: e.N, Preference: make([]ReplicaState, len(e.Holdings)),
 	}
 	for i, h := range e.Holdings {
 		out.Preference[i] = newHoldingJSON(h)
@@ -217,8 +217,8 @@ func (s *Server) explainKey(x *exchange) error {
 	return nil
 }
 
-func newHoldingJSON(h coordinator.Holding) holdingJSON {
-	out := holdingJSON{Node: h.Name, ID: h.Node, Owner: h.Owner, Alive: h.Alive, Standing: h.Standing, Behind: h.Behind}
+func newHoldingJSON(h coordinator.Holding) ReplicaState {
+	out := ReplicaState{Node: h.Name, ID: h.Node, Owner: h.Owner, Alive: h.Alive, Standing: h.Standing, Behind: h.Behind}
 	if h.Err != nil {
 		out.Error = h.Err.Error()
 	}
@@ -226,7 +226,7 @@ func newHoldingJSON(h coordinator.Holding) holdingJSON {
 		out.Hash = h.Record.Hash()
 	}
 	for _, v := range h.Record.Live {
-		out.Siblings = append(out.Siblings, ownedJSON{
+		out.Siblings = append(out.Siblings, SiblingSummary{
 			Dot: v.Dot.String(), Kind: kvjson.KindName(v.Value.Kind), N: v.Value.N, Length: v.Value.Length,
 			Checksum: string(appendChecksum(nil, v.Value.Checksum)),
 		})

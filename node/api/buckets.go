@@ -39,17 +39,17 @@ const (
 	maxProperties = 64 << 10
 )
 
-// bucketJSON is a bucket as clients see it, and as they give it.
-type bucketJSON struct {
-	Bucket      string     `json:"bucket"`
-	Policy      string     `json:"policy"`
-	N           int        `json:"n,omitempty"`
-	R           numberJSON `json:"r,omitempty"`
-	W           numberJSON `json:"w,omitempty"`
-	TTL         numberJSON `json:"ttl,omitempty"`
-	MaxValue    int        `json:"max_value,omitempty"`
-	MaxSiblings int        `json:"max_siblings,omitempty"`
-	Home        *bool      `json:"home,omitempty"`
+// Bucket is a bucket as clients see it, and as they give it.
+type Bucket struct {
+	Bucket      string         `json:"bucket"`
+	Policy      string         `json:"policy"`
+	N           int            `json:"n,omitempty"`
+	R           NumberOrString `json:"r,omitempty"`
+	W           NumberOrString `json:"w,omitempty"`
+	TTL         NumberOrString `json:"ttl,omitempty"`
+	MaxValue    int            `json:"max_value,omitempty"`
+	MaxSiblings int            `json:"max_siblings,omitempty"`
+	Home        *bool          `json:"home,omitempty"`
 
 	// What follows is told, and passed over where clients send it back.
 
@@ -66,23 +66,23 @@ type bucketJSON struct {
 	Unheard []string `json:"unheard,omitempty"`
 }
 
-// numberJSON is a number or a text, which JSON may give either way.
-type numberJSON string
+// NumberOrString is a number or a text, which JSON may give either way.
+type NumberOrString string
 
 // UnmarshalJSON implements [json.Unmarshaler].
-func (n *numberJSON) UnmarshalJSON(b []byte) error {
+func (n *NumberOrString) UnmarshalJSON(b []byte) error {
 	if string(b) == "null" {
 		return nil
 	}
 	if b[0] != '"' {
-		*n = numberJSON(b)
+		*n = NumberOrString(b)
 		return nil
 	}
 	return json.Unmarshal(b, (*string)(n))
 }
 
 // MarshalJSON implements [json.Marshaler].
-func (n numberJSON) MarshalJSON() ([]byte, error) {
+func (n NumberOrString) MarshalJSON() ([]byte, error) {
 	if _, err := strconv.Atoi(string(n)); err == nil {
 		return []byte(n), nil
 	}
@@ -96,8 +96,8 @@ func (s *Server) listBuckets(x *exchange) error {
 	}
 	table := s.buckets.Table()
 	out := struct {
-		Buckets []bucketJSON `json:"buckets"`
-	}{Buckets: []bucketJSON{}}
+		Buckets []Bucket `json:"buckets"`
+	}{Buckets: []Bucket{}}
 	for _, name := range table.Names() {
 		if e, _ := table.Get(name); x.conn.visitor.Sees(name) {
 			out.Buckets = append(out.Buckets, s.bucketJSON(name, e))
@@ -130,9 +130,9 @@ func (s *Server) answerBucket(x *exchange, name string, unheard []string) error 
 	return nil
 }
 
-func (s *Server) bucketJSON(name string, e bucket.Entry) bucketJSON {
-	out := bucketJSON{
-		Bucket: name, Policy: e.Policy().String(), N: e.N, R: numberJSON(e.R), W: numberJSON(e.W),
+func (s *Server) bucketJSON(name string, e bucket.Entry) Bucket {
+	out := Bucket{
+		Bucket: name, Policy: e.Policy().String(), N: e.N, R: NumberOrString(e.R), W: NumberOrString(e.W),
 		MaxValue: e.MaxValue, MaxSiblings: e.MaxSiblings, Modified: e.Last.At.Time().UTC(),
 	}
 	if e.TTL != 0 {
@@ -149,8 +149,8 @@ func (s *Server) bucketJSON(name string, e bucket.Entry) bucketJSON {
 }
 
 // shortDuration writes 36h where [time.Duration.String] writes 36h0m0s.
-func shortDuration(d time.Duration) numberJSON {
-	return numberJSON(strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(d.String()))
+func shortDuration(d time.Duration) NumberOrString {
+	return NumberOrString(strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(d.String()))
 }
 
 // putBucket creates a bucket, or changes all its properties.
@@ -189,7 +189,7 @@ func (s *Server) putBucket(x *exchange) error {
 
 // parseProperties reads the body of a PUT, in which nothing stands for all defaults.
 func (s *Server) parseProperties(name string, body []byte) (c bucket.Change, err error) {
-	var in bucketJSON
+	var in Bucket
 	decoder := json.NewDecoder(bytes.NewReader(body))
 	decoder.DisallowUnknownFields()
 	if err := decoder.Decode(&in); len(bytes.TrimSpace(body)) > 0 && (err != nil || decoder.More()) {

@@ -22,8 +22,6 @@ import (
 type Copier func(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error)
 
 const (
-	// CopyTime bounds the copying of one page of keys.
-	CopyTime   = time.Minute
 	copyPage   = 500 // keys
 	copyAtOnce = 32
 	copyTries  = 5
@@ -210,3 +208,6 @@ func (s *Server) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to
 	}
 	return out
 }
+
+// CopyTime bounds the copying of one page of keys.
+const CopyTime = time.Minute

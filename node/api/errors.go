@@ -21,7 +21,6 @@ import (
 // Codes of faults that HTTP itself can have, beside those of package kv.
 const (
 	codeBadRequest         = kv.CodeBadRequest
-	CodeNoRoute    kv.Code = "no_route"           // nothing is served under this path
 	codeMethod     kv.Code = "method_not_allowed" // the path is served, but not with this method
 	codeTooSlow    kv.Code = "too_slow"           // the client sends or takes its bytes too slowly
 	codeNoLength   kv.Code = "length_required"    // a body may follow that was not announced
@@ -195,3 +194,6 @@ func appendJSON(dst []byte, v any) []byte {
 	}
 	return append(append(dst, b...), '\n')
 }
+
+// CodeNoRoute is the error code for a path that no route serves.
+const CodeNoRoute kv.Code = "no_route"

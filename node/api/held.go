@@ -4,8 +4,8 @@ import (
 	"github.com/starling-kv/starling/kv/kvjson"
 )
 
-// briefJSON is what it takes to compare a record with another node's.
-type briefJSON struct {
+// RecordDigest is what it takes to compare a record with another node's.
+type RecordDigest struct {
 	Bucket    string `json:"bucket"`
 	Key       string `json:"key"`
 	Kind      string `json:"item_kind"` // there even if empty: the previous release names no items in this form
@@ -16,8 +16,8 @@ type briefJSON struct {
 	NMax      uint8  `json:"n_max"`
 }
 
-func newBriefJSON(h Held) briefJSON {
-	brief := briefJSON{
+func newBriefJSON(h Held) RecordDigest {
+	brief := RecordDigest{
 		Bucket: h.Key.Bucket, Key: escape(h.Key.Name), Partition: h.Partition, Target: h.Target,
 		Hash: h.Record.Hash(), NMax: h.Record.NMax,
 	}

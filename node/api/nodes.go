@@ -176,21 +176,15 @@ func countCopies(partitions [][]string, nodes []NodeState, n int) []int {
 	for p, owners := range partitions {
 		good := 0
 		for _, name := range owners[:min(n, len(owners))] {
-			r := standing[name]
-			if _, fallen := slices.BinarySearch(r.fallen(), p); r != nil && !fallen {
-				good++
+			if r := standing[name]; r != nil {
+				if _, fallen := slices.BinarySearch(r.Standing.FallenIn, p); !fallen {
+					good++
+				}
 			}
 		}
 		counts[good]++
 	}
 	return counts
-}
-
-func (r *RepairState) fallen() []int {
-	if r == nil {
-		return nil
-	}
-	return r.Standing.FallenIn
 }
 
 // Several is a key with several values.

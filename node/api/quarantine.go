@@ -19,25 +19,25 @@ const (
 	maxPage     = 1000
 )
 
-// quarantinePage is a part of what is in quarantine. Next, if there is more,
+// QuarantinePage is a part of what is in quarantine. Next, if there is more,
 // is the parameter after of the page that follows.
-type quarantinePage struct {
-	Node    string            `json:"node"`
-	Total   uint64            `json:"total"` // records in quarantine, in all pages
-	Records []quarantinedJSON `json:"records"`
-	Next    string            `json:"next,omitempty"`
+type QuarantinePage struct {
+	Node    string              `json:"node"`
+	Total   uint64              `json:"total"` // records in quarantine, in all pages
+	Records []QuarantinedRecord `json:"records"`
+	Next    string              `json:"next,omitempty"`
 }
 
-type quarantinedJSON struct {
-	Bucket    string                   `json:"bucket"`
-	Key       string                   `json:"key"`                 // percent-encoded, as in the path of a request
-	ItemKind  string                   `json:"item_kind,omitempty"` // of an item under the key, as in /replica
-	Item      string                   `json:"item,omitempty"`      // percent-encoded, too
-	Partition int                      `json:"partition"`
-	Since     *time.Time               `json:"since"` // null: unknown
-	Why       string                   `json:"why"`
-	Hash      string                   `json:"hash"` // as in /replica
-	Siblings  []quarantinedSiblingJSON `json:"siblings"`
+type QuarantinedRecord struct {
+	Bucket    string               `json:"bucket"`
+	Key       string               `json:"key"`                 // percent-encoded, as in the path of a request
+	ItemKind  string               `json:"item_kind,omitempty"` // of an item under the key, as in /replica
+	Item      string               `json:"item,omitempty"`      // percent-encoded, too
+	Partition int                  `json:"partition"`
+	Since     *time.Time           `json:"since"` // null: unknown
+	Why       string               `json:"why"`
+	Hash      string               `json:"hash"` // as in /replica
+	Siblings  []QuarantinedSibling `json:"siblings"`
 }
 
 // nameItem returns the kind and the name of an item as JSON has them; nothing of a key's own
@@ -69,9 +69,9 @@ func (p *itemParams) of(own kv.Key) (kv.Key, error) {
 	return key, nil
 }
 
-// quarantinedSiblingJSON is a value, without its bytes: /replica/{bucket}/{key}
+// QuarantinedSibling is a value, without its bytes: /replica/{bucket}/{key}
 // shows them.
-type quarantinedSiblingJSON struct {
+type QuarantinedSibling struct {
 	Dot      string    `json:"dot"`
 	Kind     string    `json:"kind"`
 	Modified time.Time `json:"modified"`
@@ -110,7 +110,7 @@ func (s *Server) quarantine(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	page := quarantinePage{Node: state.Node, Total: state.Quarantined, Records: make([]quarantinedJSON, len(records))}
+	page := QuarantinePage{Node: state.Node, Total: state.Quarantined, Records: make([]QuarantinedRecord, len(records))}
 	for i, r := range records {
 		page.Records[i] = newQuarantinedJSON(r)
 	}
@@ -121,10 +121,10 @@ func (s *Server) quarantine(x *exchange) error {
 	return nil
 }
 
-func newQuarantinedJSON(q quarantine.Entry) quarantinedJSON {
-	out := quarantinedJSON{
+func newQuarantinedJSON(q quarantine.Entry) QuarantinedRecord {
+	out := QuarantinedRecord{
 		Bucket: q.Key.Bucket, Key: escape(q.Key.Name), Partition: int(q.Partition), Why: string(q.Why), Hash: q.Record.Hash(),
-		Siblings: make([]quarantinedSiblingJSON, len(q.Record.Live)),
+		Siblings: make([]QuarantinedSibling, len(q.Record.Live)),
 	}
 	out.ItemKind, out.Item = nameItem(q.Key)
 	if !q.Since.IsZero() {
@@ -137,8 +137,8 @@ func newQuarantinedJSON(q quarantine.Entry) quarantinedJSON {
 	return out
 }
 
-func newQuarantinedSiblingJSON(v kv.Version) quarantinedSiblingJSON {
-	return quarantinedSiblingJSON{
+func newQuarantinedSiblingJSON(v kv.Version) QuarantinedSibling {
+	return QuarantinedSibling{
 		Dot: v.Dot.String(), Kind: kvjson.KindName(v.Value.Kind), Modified: v.Value.Stamp.Time().UTC(),
 		Length: v.Value.Length, Checksum: string(appendChecksum(nil, v.Value.Checksum)),
 	}

@@ -14,20 +14,20 @@ import (
 // decideTimeout bounds what restores one record, values and all.
 const decideTimeout = 30 * time.Second
 
-// decidedJSON says sibling by sibling what became of a record.
-type decidedJSON struct {
-	Node     string               `json:"node"`
-	Bucket   string               `json:"bucket"`
-	Key      string               `json:"key"` // percent-encoded, as in the path of a request
-	ItemKind string               `json:"item_kind,omitempty"`
-	Item     string               `json:"item,omitempty"`
-	Hash     string               `json:"hash"`
-	Removed  bool                 `json:"removed"`
-	Siblings []decidedSiblingJSON `json:"siblings"`
+// QuarantineResult says sibling by sibling what became of a record.
+type QuarantineResult struct {
+	Node     string          `json:"node"`
+	Bucket   string          `json:"bucket"`
+	Key      string          `json:"key"` // percent-encoded, as in the path of a request
+	ItemKind string          `json:"item_kind,omitempty"`
+	Item     string          `json:"item,omitempty"`
+	Hash     string          `json:"hash"`
+	Removed  bool            `json:"removed"`
+	Siblings []SiblingResult `json:"siblings"`
 }
 
-type decidedSiblingJSON struct {
-	quarantinedSiblingJSON
+type SiblingResult struct {
+	QuarantinedSibling
 
 	Became string `json:"became"`
 }
@@ -83,13 +83,13 @@ func (s *Server) decide(x *exchange, do decider) error {
 	if err != nil {
 		return err
 	}
-	out := decidedJSON{
+	out := QuarantineResult{
 		Node: s.inspector.Cluster().Node, Bucket: key.Bucket, Key: escape(key.Name), Hash: p.hash, Removed: done.Removed,
-		Siblings: make([]decidedSiblingJSON, len(done.Became)),
+		Siblings: make([]SiblingResult, len(done.Became)),
 	}
 	out.ItemKind, out.Item = nameItem(key)
 	for i, v := range done.Record.Live {
-		out.Siblings[i] = decidedSiblingJSON{newQuarantinedSiblingJSON(v), string(done.Became[i])}
+		out.Siblings[i] = SiblingResult{newQuarantinedSiblingJSON(v), string(done.Became[i])}
 	}
 	x.answerJSON(fasthttp.StatusOK, out)
 	return nil
