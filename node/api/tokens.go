@@ -11,8 +11,8 @@ import (
 // tokenLife is how long a token lives that is given no other life.
 const tokenLife = 90 * 24 * time.Hour
 
-// tokenJSON is a token as operators see it, and as they ask for one.
-type tokenJSON struct {
+// AccessToken is a token as operators see it, and as they ask for one.
+type AccessToken struct {
 	Token   string     `json:"token,omitempty"` // the text, told once
 	Name    string     `json:"name,omitempty"`
 	Role    string     `json:"role"`
@@ -22,8 +22,8 @@ type tokenJSON struct {
 	Made    *time.Time `json:"made,omitempty"`
 }
 
-func newTokenJSON(t access.Token) tokenJSON {
-	out := tokenJSON{Name: t.Name, Role: t.Role.String(), Buckets: t.Buckets, Rate: t.Rate, Made: new(t.Made.UTC())}
+func newTokenJSON(t access.Token) AccessToken {
+	out := AccessToken{Name: t.Name, Role: t.Role.String(), Buckets: t.Buckets, Rate: t.Rate, Made: new(t.Made.UTC())}
 	if !t.Until.IsZero() {
 		out.Until = new(t.Until.UTC())
 	}
@@ -36,8 +36,8 @@ func (s *Server) listTokens(x *exchange) error {
 		return err
 	}
 	out := struct {
-		Tokens []tokenJSON `json:"tokens"`
-	}{Tokens: []tokenJSON{}}
+		Tokens []AccessToken `json:"tokens"`
+	}{Tokens: []AccessToken{}}
 	for _, t := range s.access.Table().Tokens(time.Now()) {
 		out.Tokens = append(out.Tokens, newTokenJSON(t))
 	}
@@ -78,7 +78,7 @@ func (s *Server) createToken(x *exchange) error {
 	}
 	x.noted = " " + token.Name + ", " + token.Grant.String()
 	out := struct {
-		tokenJSON
+		AccessToken
 		Hearing
 	}{newTokenJSON(token), h}
 	out.Token = text
