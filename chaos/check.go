@@ -17,7 +17,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/history"
 	"github.com/starling-kv/starling/kv/kvjson"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // findings are the results of the checkers.
@@ -108,7 +108,7 @@ const partitionsAtOnce = 128
 // so there may be no moment at which all records are.
 func (t *trial) converge(ctx context.Context) history.Verdict {
 	begun, records, left := time.Now(), 0, make(map[string]history.Replicas)
-	var c api.Cluster
+	var c schema.Cluster
 	err := retry(ctx, func() (err error) {
 		c, _, err = t.view(ctx, t.members()[0])
 		return err
@@ -143,7 +143,7 @@ func (t *trial) converge(ctx context.Context) history.Verdict {
 const dumpTimeout = 2 * time.Minute
 
 // dump returns what all members hold of the run's buckets in some partitions, and observes the dots.
-func (t *trial) dump(ctx context.Context, c api.Cluster, first, last int) (map[string]history.Replicas, error) {
+func (t *trial) dump(ctx context.Context, c schema.Cluster, first, last int) (map[string]history.Replicas, error) {
 	ctx, cancel := context.WithTimeout(ctx, dumpTimeout)
 	defer cancel()
 	held := make(map[string]history.Replicas)

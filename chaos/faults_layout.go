@@ -11,7 +11,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // orderTimeout is longer than a node takes to accept an order.
@@ -67,7 +67,7 @@ func (t *trial) startNewcomer(ctx context.Context) (*host, error) {
 			return fmt.Errorf("the newcomer %s: %w", h.name, err)
 		}
 		c, _, err := t.view(ctx, member)
-		if err == nil && !slices.ContainsFunc(c.Nodes, func(n api.Node) bool { return n.ID == self.ID && n.Alive }) {
+		if err == nil && !slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.ID == self.ID && n.Alive }) {
 			return fmt.Errorf("the newcomer %s is unknown", h.name)
 		}
 		return err
@@ -97,7 +97,7 @@ func (t *trial) finishChange(ctx context.Context, leaver *host) error {
 	leaver.member = false
 	err := t.awaitAll(ctx, func(ctx context.Context, member *host) error {
 		c, _, err := t.view(ctx, member)
-		if err == nil && (c.Change != nil || slices.ContainsFunc(c.Nodes, func(n api.Node) bool { return n.Name == leaver.name && n.Member })) {
+		if err == nil && (c.Change != nil || slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == leaver.name && n.Member })) {
 			return fmt.Errorf("%s has not left: %+v", leaver.name, c.Change)
 		}
 		return err

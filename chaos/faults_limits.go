@@ -8,7 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/rig"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // limitMemory restarts a node in a small control group, and doubles the load. A node reads its limit when it starts.
@@ -64,7 +64,7 @@ func (t *trial) watchLiveness(e *episode, h *host) func(context.Context) {
 		at := slices.IndexFunc(e.members, func(m *host) bool { return !slices.Contains(e.victims, m) })
 		for at >= 0 && e.links == nil && deadline.Sleep(ctx, time.Second/2) == nil {
 			if c, _, err := t.view(ctx, e.members[at]); err == nil {
-				t.count(starvedAlive, slices.ContainsFunc(c.Nodes, func(n api.Node) bool { return n.Name == h.name && n.Alive && n.Member }))
+				t.count(starvedAlive, slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.Alive && n.Member }))
 			}
 		}
 	}

@@ -12,7 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/rig"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 func (t *trial) killOne(_ context.Context, in injection) (effect, error) {
@@ -110,7 +110,7 @@ func (t *trial) skewClock(ctx context.Context, in injection) (effect, error) {
 // measures its own clock by the monotonic one, and misses a step.
 func (t *trial) noticesClock(ctx context.Context, witness, h *host) error {
 	c, _, err := t.view(ctx, witness)
-	if err == nil && !slices.ContainsFunc(c.Nodes, func(n api.Node) bool { return n.Name == h.name && n.ClockOff != 0 }) {
+	if err == nil && !slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.ClockOff != 0 }) {
 		return fmt.Errorf("%s does not notice the wrong clock of %s", witness.name, h.name)
 	}
 	return err

@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 const (
@@ -62,11 +62,11 @@ func (t *trial) ask(ctx context.Context, url string, into any) error {
 }
 
 // view returns the cluster as a node sees it, and the node's own entry.
-func (t *trial) view(ctx context.Context, h *host) (c api.Cluster, self api.Node, err error) {
+func (t *trial) view(ctx context.Context, h *host) (c schema.Cluster, self schema.Node, err error) {
 	if err := t.ask(ctx, h.url+"/cluster", &c); err != nil {
 		return c, self, err
 	}
-	at := slices.IndexFunc(c.Nodes, func(n api.Node) bool { return n.Version != "" })
+	at := slices.IndexFunc(c.Nodes, func(n schema.Node) bool { return n.Version != "" })
 	if at < 0 || c.Layout == nil {
 		return c, self, errors.New("the node is in no cluster yet")
 	}
@@ -111,8 +111,8 @@ func (t *trial) seesAll(ctx context.Context, h *host) error {
 	return allAlive(c)
 }
 
-func allAlive(c api.Cluster) error {
-	if at := slices.IndexFunc(c.Nodes, func(n api.Node) bool { return n.Member && !n.Alive }); at >= 0 {
+func allAlive(c schema.Cluster) error {
+	if at := slices.IndexFunc(c.Nodes, func(n schema.Node) bool { return n.Member && !n.Alive }); at >= 0 {
 		return fmt.Errorf("%s seems down", c.Nodes[at].Name)
 	}
 	return nil
@@ -134,7 +134,7 @@ func (t *trial) whole(ctx context.Context, h *host) error {
 		return err
 	}
 	var repairs struct {
-		Standing api.StandingState `json:"standing"`
+		Standing schema.StandingState `json:"standing"`
 	}
 	if err := t.ask(ctx, h.admin+"/repairs", &repairs); err != nil {
 		return err

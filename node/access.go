@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // tokens are who has access. It implements [api.Access].
@@ -30,7 +30,7 @@ const (
 )
 
 // Create implements [api.Access].
-func (t tokens) Create(ctx context.Context, g access.Grant) (text string, token access.Token, h api.Hearing, err error) {
+func (t tokens) Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Hearing, err error) {
 	var random [access.RandomBytes]byte
 	for i := 0; i < len(random); i += 4 {
 		binary.LittleEndian.PutUint32(random[i:], uint32(t.world.Random()))
@@ -46,18 +46,18 @@ func (t tokens) Create(ctx context.Context, g access.Grant) (text string, token 
 }
 
 // Revoke implements [api.Access].
-func (t tokens) Revoke(ctx context.Context, name string) (api.Hearing, error) {
+func (t tokens) Revoke(ctx context.Context, name string) (schema.Hearing, error) {
 	return t.change(ctx, func(now access.Table) (access.Table, error) { return now.Revoke(name, t.world.Now()) })
 }
 
 // Set implements [api.Access].
-func (t tokens) Set(ctx context.Context, closed bool) (api.Hearing, error) {
+func (t tokens) Set(ctx context.Context, closed bool) (schema.Hearing, error) {
 	return t.change(ctx, func(now access.Table) (access.Table, error) { return now.Set(closed, t.id, t.world.Now()), nil })
 }
 
 // change makes a change that goes on behind all that others know, and returns once all know
 // of it that are alive.
-func (t tokens) change(ctx context.Context, fn func(access.Table) (access.Table, error)) (out api.Hearing, err error) {
+func (t tokens) change(ctx context.Context, fn func(access.Table) (access.Table, error)) (out schema.Hearing, err error) {
 	_, err = t.current(ctx)
 	if err == nil {
 		err = t.held.Change(fn)
@@ -71,7 +71,7 @@ func (t tokens) change(ctx context.Context, fn func(access.Table) (access.Table,
 	for ; h.late && ctx.Err() == nil; h = t.tell(ctx) {
 		_ = deadline.Sleep(ctx, insistPause)
 	}
-	out = api.Hearing{Known: append([]string{t.name(t.id)}, h.heard...), Unheard: h.unheard}
+	out = schema.Hearing{Known: append([]string{t.name(t.id)}, h.heard...), Unheard: h.unheard}
 	slices.Sort(out.Known)
 	return out, nil
 }

@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -41,10 +41,10 @@ const copyRecordVersion = 1
 type copyRecord struct {
 	Version int `json:"version"` // 0 until the node knows a layout
 	// Falls is how often the node had found its own disk to lack data when Intact was last checked.
-	Falls     uint64           `json:"falls"`
-	Intact    api.PartitionSet `json:"intact"`
-	Lost      api.PartitionSet `json:"lost"`
-	LostSince time.Time        `json:"lost_since,omitzero"`
+	Falls     uint64              `json:"falls"`
+	Intact    schema.PartitionSet `json:"intact"`
+	Lost      schema.PartitionSet `json:"lost"`
+	LostSince time.Time           `json:"lost_since,omitzero"`
 }
 
 // copyState is what another node's report says about its copy of one partition.
@@ -59,7 +59,7 @@ const (
 // classifyCopy interprets a node's report, which is nil if the node did not respond. Nodes of
 // release 0.3 keep no record. Their copy counts as intact if they are an established replica
 // and in sync, and otherwise as unknown, so that they never cause a false alarm.
-func classifyCopy(report *api.RepairState, partition int, established bool) copyState {
+func classifyCopy(report *schema.RepairState, partition int, established bool) copyState {
 	switch {
 	case report == nil || !report.Standing.Registered:
 		return copyUnknown
@@ -97,7 +97,7 @@ type lossDetector struct {
 
 // sourceReport is the state that the source of a merge reported, or nil if it did not respond.
 type sourceReport struct {
-	state *api.RepairState
+	state *schema.RepairState
 	at    time.Time
 }
 
@@ -194,8 +194,8 @@ func (d *lossDetector) save() error {
 }
 
 // report returns the record for operators and for other nodes.
-func (d *lossDetector) report() *api.CopyState {
-	out := new(api.CopyState)
+func (d *lossDetector) report() *schema.CopyState {
+	out := new(schema.CopyState)
 	d.update(func(r *copyRecord) bool {
 		out.Intact, out.Lost, out.LostSince = slices.Clone(r.Intact), r.Lost.List(), r.LostSince
 		return false
@@ -243,7 +243,7 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 }
 
 // fetchSourceReport returns a recent report of the source of a merge.
-func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) *api.RepairState {
+func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) *schema.RepairState {
 	d.reportsMu.Lock()
 	defer d.reportsMu.Unlock()
 	if last := d.reports[source]; time.Since(last.at) < reportLifetime {
@@ -256,8 +256,8 @@ func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) 
 	return state
 }
 
-func (d *lossDetector) fetchReport(ctx context.Context, id kv.NodeID) (*api.RepairState, error) {
-	state := new(api.RepairState)
+func (d *lossDetector) fetchReport(ctx context.Context, id kv.NodeID) (*schema.RepairState, error) {
+	state := new(schema.RepairState)
 	if err := d.node.askOperators(ctx, id, http.MethodGet, "/repairs", state); err != nil {
 		return nil, err
 	}
@@ -295,7 +295,7 @@ func (d *lossDetector) check(ctx context.Context) {
 	if len(unsettled) == 0 || !n.admission.Registered() {
 		return
 	}
-	reports := make(map[kv.NodeID]*api.RepairState)
+	reports := make(map[kv.NodeID]*schema.RepairState)
 	for _, a := range askOthers(ctx, n.Core, glanceTime, d.fetchReport) {
 		reports[a.from.ID] = a.said
 	}
@@ -306,7 +306,7 @@ func (d *lossDetector) check(ctx context.Context) {
 
 // settle marks each partition as lost if no replica has an intact copy, and as intact if one has
 // and this node has nothing left to merge. It reports whether it changed the record.
-func (d *lossDetector) settle(r *copyRecord, ahead ring.View, partitions []int, reports map[kv.NodeID]*api.RepairState) (changed bool) {
+func (d *lossDetector) settle(r *copyRecord, ahead ring.View, partitions []int, reports map[kv.NodeID]*schema.RepairState) (changed bool) {
 	n, lost := d.node, 0
 	for _, p := range partitions {
 		var states []copyState

@@ -8,14 +8,14 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/ring"
 )
 
 // getCopies returns what the node reports about its copies, which is nothing while it is starting.
-func getCopies(t *testing.T, n *Node) api.CopyState {
+func getCopies(t *testing.T, n *Node) schema.CopyState {
 	t.Helper()
-	state := api.RepairState{Copies: new(api.CopyState)}
+	state := schema.RepairState{Copies: new(schema.CopyState)}
 	if err := json.Unmarshal([]byte(request(t, http.MethodGet, n.AdminURL()+"/repairs", nil, nil).body), &state); err != nil {
 		t.Fatal(err)
 	}
@@ -130,20 +130,20 @@ func TestRebalancingIsNotReportedAsLoss(t *testing.T) {
 }
 
 func TestClassifyCopy(t *testing.T) {
-	running := api.StandingState{Registered: true}
+	running := schema.StandingState{Registered: true}
 	for _, c := range []struct {
 		name        string
-		report      *api.RepairState
+		report      *schema.RepairState
 		established bool
 		want        copyState
 	}{
 		{"no response", nil, true, copyUnknown},
-		{"its disk may be rolled back", &api.RepairState{Copies: &api.CopyState{Intact: api.PartitionSet{0, 2}}}, true, copyUnknown},
-		{"intact", &api.RepairState{Standing: running, Copies: &api.CopyState{Intact: api.PartitionSet{0, 2}}}, false, copyIntact},
-		{"not intact", &api.RepairState{Standing: running, Copies: &api.CopyState{Intact: api.PartitionSet{2}}}, true, copyNotIntact},
-		{"0.3, in sync", &api.RepairState{Standing: running}, true, copyIntact},
-		{"0.3, joining", &api.RepairState{Standing: running}, false, copyUnknown},
-		{"0.3, catching up", &api.RepairState{Standing: api.StandingState{Registered: true, FallenIn: []int{9}}}, true, copyUnknown},
+		{"its disk may be rolled back", &schema.RepairState{Copies: &schema.CopyState{Intact: schema.PartitionSet{0, 2}}}, true, copyUnknown},
+		{"intact", &schema.RepairState{Standing: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{0, 2}}}, false, copyIntact},
+		{"not intact", &schema.RepairState{Standing: running, Copies: &schema.CopyState{Intact: schema.PartitionSet{2}}}, true, copyNotIntact},
+		{"0.3, in sync", &schema.RepairState{Standing: running}, true, copyIntact},
+		{"0.3, joining", &schema.RepairState{Standing: running}, false, copyUnknown},
+		{"0.3, catching up", &schema.RepairState{Standing: schema.StandingState{Registered: true, FallenIn: []int{9}}}, true, copyUnknown},
 	} {
 		if got := classifyCopy(c.report, 9, c.established); got != c.want {
 			t.Errorf("%s: got %d, want %d", c.name, got, c.want)

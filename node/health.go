@@ -10,13 +10,13 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/recovery"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
 )
 
 // Checks implements [api.Inspector].
-func (i inspector) Checks() []api.Check {
+func (i inspector) Checks() []schema.Check {
 	joined, why := i.gossip.Ready()
 	unreached := i.callers.problem()
 	stats := i.store.Stats()
@@ -28,7 +28,7 @@ func (i inspector) Checks() []api.Check {
 	secrets := i.Secrets()
 	access, stale := i.hearing()
 	clocks := tellClocks(i.clocks.Off())
-	return []api.Check{
+	return []schema.Check{
 		{Name: "layout", OK: joined, Detail: why},
 		{Name: "standing", OK: admitted, Detail: describeStanding(admitted, ledger)},
 		{
@@ -42,7 +42,7 @@ func (i inspector) Checks() []api.Check {
 		{Name: "certificate", OK: true, Detail: certificate, Warning: !good},
 		{Name: "access", OK: true, Detail: access, Warning: stale},
 		{Name: "clocks", OK: true, Detail: clocks, Warning: clocks != ""}, // the node goes by those of the others
-		{Name: api.CheckSynced, OK: true, Detail: unsynced, Warning: unsynced != ""},
+		{Name: schema.CheckSynced, OK: true, Detail: unsynced, Warning: unsynced != ""},
 	}
 }
 
@@ -72,8 +72,8 @@ func (n *Node) countMembers() (c memberCount) {
 // check passes if a majority of the members is alive. A majority of the node's own zone is enough
 // if requests use local_quorum by default, or if exactly half of the members are alive. In that
 // case no other node has a majority either, so a load balancer would have no better choice.
-func (c memberCount) check(defaults coordinator.Defaults) api.Check {
-	check := api.Check{Name: "members", OK: 2*c.alive > c.all, Detail: fmt.Sprintf("%d of %d seem alive", c.alive, c.all)}
+func (c memberCount) check(defaults coordinator.Defaults) schema.Check {
+	check := schema.Check{Name: "members", OK: 2*c.alive > c.all, Detail: fmt.Sprintf("%d of %d seem alive", c.alive, c.all)}
 	local := defaults.R == coordinator.LocalQuorum || defaults.W == coordinator.LocalQuorum
 	if !check.OK && 2*c.zoneAlive > c.zone && (local || 2*c.alive == c.all) {
 		check.OK, check.Warning = true, true
@@ -128,7 +128,7 @@ func (i inspector) problems() (all []string) {
 // The result is empty exactly when /readyz?synced responds with 200.
 func (n *Node) Pending() (reasons []string) {
 	for _, check := range (inspector{n}).Checks() {
-		if !check.OK || check.Name == api.CheckSynced && check.Warning {
+		if !check.OK || check.Name == schema.CheckSynced && check.Warning {
 			reasons = append(reasons, check.Name+": "+check.Detail)
 		}
 	}
@@ -144,7 +144,7 @@ const readyPoll = 100 * time.Millisecond
 
 // awaitReady says, once, that the node is ready.
 func (i inspector) awaitReady() {
-	for slices.ContainsFunc(i.Checks(), func(c api.Check) bool { return !c.OK }) {
+	for slices.ContainsFunc(i.Checks(), func(c schema.Check) bool { return !c.OK }) {
 		if deadline.Sleep(i.running, readyPoll) != nil {
 			return
 		}

@@ -11,7 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // passes reports whether a GET of target on the node's client port returns 200.
@@ -21,10 +21,10 @@ func passes(t *testing.T, n *Node, target string) bool {
 }
 
 // getStopCodes returns the codes of the reasons that /ok-to-stop gives.
-func getStopCodes(t *testing.T, n *Node) (codes []api.StopCode) {
+func getStopCodes(t *testing.T, n *Node) (codes []schema.StopCode) {
 	t.Helper()
 	res := request(t, http.MethodGet, n.ClientURL()+"/ok-to-stop", nil, nil)
-	var verdict api.StopVerdict
+	var verdict schema.StopVerdict
 	if err := json.Unmarshal([]byte(res.body), &verdict); err != nil {
 		t.Fatalf("%v: %s", err, res.body)
 	}
@@ -105,7 +105,7 @@ func TestNextNodeWaitsForTheReplacement(t *testing.T) {
 	await(t, "a node of a healthy cluster may be stopped", func() bool { return len(getStopCodes(t, nodes[0])) == 0 })
 
 	stopNodes(t, nodes[2])
-	if got := getStopCodes(t, nodes[0]); !slices.Equal(got, []api.StopCode{api.StopReplicaDown}) {
+	if got := getStopCodes(t, nodes[0]); !slices.Equal(got, []schema.StopCode{schema.StopReplicaDown}) {
 		t.Errorf("right after another node stopped: %v", got)
 	}
 	cfg := configAgain(nodes[2], nodes[:2]...)
@@ -137,7 +137,7 @@ func TestEmptyNodeIsNotSyncedWhileAReplicaIsDown(t *testing.T) {
 	}
 	await(t, "the survivor is ready", func() bool { return passes(t, nodes[0], "/readyz?synced") })
 	await(t, "the survivor must not be stopped", func() bool {
-		return slices.Equal(getStopCodes(t, nodes[0]), []api.StopCode{api.StopReplicaDown, api.StopReplicaCatchingUp})
+		return slices.Equal(getStopCodes(t, nodes[0]), []schema.StopCode{schema.StopReplicaDown, schema.StopReplicaCatchingUp})
 	})
 	waitReady(t, startNode(t, configAgain(nodes[1], nodes[0], n)))
 	await(t, "the node is in sync", func() bool { return passes(t, n, "/readyz?synced") })

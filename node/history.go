@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 const (
@@ -48,10 +49,10 @@ func (h *history) add(s sample) {
 }
 
 // History returns the samples after a time in Unix seconds, the oldest first.
-func (h *history) History(after int64) api.History {
+func (h *history) History(after int64) schema.History {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	out := api.History{
+	out := schema.History{
 		At: []int64{}, Refused: []uint32{}, Stale: []uint32{}, Healed: []uint32{}, Owed: []uint32{}, Reads: [][]uint32{}, Writes: [][]uint32{},
 	}
 	for i := 1; i < len(h.ring); i++ {

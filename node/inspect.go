@@ -9,6 +9,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/ring"
 )
@@ -18,18 +19,18 @@ import (
 type inspector struct{ *Node }
 
 // Cluster implements [api.Inspector].
-func (i inspector) Cluster() api.Cluster {
+func (i inspector) Cluster() schema.Cluster {
 	view := i.views.Current()
-	out := api.Cluster{Node: i.cfg.Name, View: fmt.Sprintf("%016x", view.Digest()), Access: accessOf(i.gate)}
+	out := schema.Cluster{Node: i.cfg.Name, View: fmt.Sprintf("%016x", view.Digest()), Access: accessOf(i.gate)}
 	if id, ok := i.views.Cluster(); ok {
 		out.ID = id.String()
 	}
-	nodes := make(map[kv.NodeID]*api.Node)
+	nodes := make(map[kv.NodeID]*schema.Node)
 	for _, p := range i.gossip.Peers() {
 		if p.ID != i.id && i.prospects.Gone(p.ID) {
 			continue // another node may have its name
 		}
-		nodes[p.ID] = &api.Node{
+		nodes[p.ID] = &schema.Node{
 			Name: p.Name, ID: p.ID, Zone: p.Zone, ClientAddr: strings.TrimPrefix(p.ClientURL, "http://"),
 			PeerAddr: p.PeerAddress, Alive: p.State == membership.Alive, Start: p.Start,
 		}
@@ -49,21 +50,21 @@ func (i inspector) Cluster() api.Cluster {
 			out.Nodes = append(out.Nodes, *n)
 		}
 	}
-	slices.SortFunc(out.Nodes, func(a, b api.Node) int { return strings.Compare(a.Name, b.Name) })
+	slices.SortFunc(out.Nodes, func(a, b schema.Node) int { return strings.Compare(a.Name, b.Name) })
 	return out
 }
 
 // layout describes l and enters its members, and what each owns, into nodes.
-func (i inspector) layout(l *ring.Layout, nodes map[kv.NodeID]*api.Node) *api.Layout {
+func (i inspector) layout(l *ring.Layout, nodes map[kv.NodeID]*schema.Node) *schema.Layout {
 	names := make(map[kv.NodeID]string)
 	for _, m := range l.Members() {
 		names[m.ID] = m.Name
 		if nodes[m.ID] == nil {
-			nodes[m.ID] = &api.Node{Name: m.Name, ID: m.ID, PeerAddr: m.Address}
+			nodes[m.ID] = &schema.Node{Name: m.Name, ID: m.ID, PeerAddr: m.Address}
 		}
 		nodes[m.ID].Member, nodes[m.ID].Zone, nodes[m.ID].Weight = true, m.Zone, m.Weight
 	}
-	out := &api.Layout{
+	out := &schema.Layout{
 		Version: l.Version(), Hash: l.Hash().String(), Partitions: make([][]string, l.Partitions()), Copies: i.copies(l),
 	}
 	for p := range out.Partitions {
@@ -78,12 +79,12 @@ func (i inspector) layout(l *ring.Layout, nodes map[kv.NodeID]*api.Node) *api.La
 }
 
 // copies counts the owners that are there for this node, partition by partition.
-func (n *Node) copies(l *ring.Layout) api.Copies {
+func (n *Node) copies(l *ring.Layout) schema.Copies {
 	there := make(map[kv.NodeID]bool)
 	for _, m := range l.Members() {
 		there[m.ID] = m.ID == n.id || n.gossip.Alive(m.ID) && n.links.broken(m.ID) == nil
 	}
-	out := api.Copies{Wanted: min(n.cfg.Defaults.N, l.Width())}
+	out := schema.Copies{Wanted: min(n.cfg.Defaults.N, l.Width())}
 	out.Fewest = out.Wanted
 	for p := range l.Partitions() {
 		alive := 0

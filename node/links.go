@@ -13,7 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 )
@@ -101,11 +101,11 @@ func (l *links) broken(id kv.NodeID) error {
 }
 
 // unreached describes the members that this node does not reach.
-func (l *links) unreached() (all []api.Unreached) {
+func (l *links) unreached() (all []schema.Unreached) {
 	for _, m := range l.members() {
 		if err := l.broken(m.ID); err != nil {
 			address, _ := l.gossip.Resolve(m.ID) // a member has one
-			all = append(all, api.Unreached{Node: m.Name, Address: address, Why: whyUnreached(err), Calls: l.tcp.Calls(m.ID)})
+			all = append(all, schema.Unreached{Node: m.Name, Address: address, Why: whyUnreached(err), Calls: l.tcp.Calls(m.ID)})
 		}
 	}
 	return all
@@ -116,7 +116,7 @@ func whyUnreached(err error) string {
 		return refused.Reason.String()
 	}
 	if errors.Is(err, syscall.ECONNREFUSED) {
-		return api.UnreachedRefused
+		return schema.UnreachedRefused
 	}
-	return api.UnreachedSilent
+	return schema.UnreachedSilent
 }

@@ -5,7 +5,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/fdlimit"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // LeastFiles is how many open files a node should be allowed: one with 1 GB of data and 500
@@ -16,9 +16,9 @@ const LeastFiles = 4096
 const usurpedFor = time.Hour
 
 // machine returns how the machine is, and which members this node does not reach.
-func (n *Node) machine() *api.Machine {
+func (n *Node) machine() *schema.Machine {
 	store := n.store.Stats()
-	m := &api.Machine{
+	m := &schema.Machine{
 		Uptime:      time.Since(n.started).Seconds(),
 		FilesNeeded: max(LeastFiles, 2*uint64(n.store.Tables())), // the other half is for clients and compactions
 		DiskFree:    store.Free, DiskLeast: n.opts.Storage.LowWater, Sync: store.Sync.Seconds(),

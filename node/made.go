@@ -4,12 +4,12 @@ import (
 	"encoding/json"
 	"fmt"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // Made implements [api.Backups]. The clock that gave the time may be ahead: later backups would
 // seem older.
-func (b backups) Made(made api.BackupMade) error {
+func (b backups) Made(made schema.BackupMade) error {
 	if now := b.world.Now(); made.Time.After(now) {
 		made.Time = now.UTC()
 	}
@@ -29,7 +29,7 @@ func (b backups) Made(made api.BackupMade) error {
 }
 
 // lastBackup returns the last backup that this node was told of, nil if it was of none.
-func (c *Core) lastBackup() (*api.BackupMade, error) {
+func (c *Core) lastBackup() (*schema.BackupMade, error) {
 	stored, err := c.store.GetMeta(factBackup)
 	if err != nil {
 		return nil, err
@@ -37,11 +37,11 @@ func (c *Core) lastBackup() (*api.BackupMade, error) {
 	return readMade(stored)
 }
 
-func readMade(stored []byte) (*api.BackupMade, error) {
+func readMade(stored []byte) (*schema.BackupMade, error) {
 	if len(stored) == 0 {
 		return nil, nil //nolint:nilnil // none was made
 	}
-	made := new(api.BackupMade)
+	made := new(schema.BackupMade)
 	if err := json.Unmarshal(stored, made); err != nil {
 		return nil, fmt.Errorf("what is stored of the last backup cannot be read: %w", err)
 	}

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // TestLastBackupIsKept: a node knows the last backup after a start, too, and when the one before it
@@ -18,7 +18,7 @@ func TestLastBackupIsKept(t *testing.T) {
 		t.Errorf("before the first: %+v, %v", last, err)
 	}
 	first := time.Now().Add(-24 * time.Hour).UTC()
-	for _, made := range []api.BackupMade{
+	for _, made := range []schema.BackupMade{
 		{Time: first, Whole: true}, {Time: first.Add(-time.Hour)}, {Time: time.Now().AddDate(1, 0, 0)},
 	} {
 		if err := n.Backups().Made(made); err != nil {

@@ -11,7 +11,7 @@ import (
 	"github.com/prometheus/client_golang/prometheus/collectors"
 
 	"github.com/starling-kv/starling/internal/whatif"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // registerMetrics shows what the parts of the node count.
@@ -180,7 +180,7 @@ func (n *Node) memberMetrics(show sheet) {
 	show.gauge("partitions_short", "Partitions of which the node reaches half of these or fewer: requests for a quorum are refused.",
 		float64(copies.Short))
 	for _, m := range n.otherMembers() {
-		is := slices.ContainsFunc(unreached, func(u api.Unreached) bool { return u.Node == m.name })
+		is := slices.ContainsFunc(unreached, func(u schema.Unreached) bool { return u.Node == m.name })
 		show.flag("member_unreached", "1 if this node cannot connect to the member.", is, "member", m.name)
 	}
 }
@@ -197,12 +197,12 @@ func (n *Node) ageMetrics(show sheet) {
 }
 
 // phases are those of a change, by the value of the metric.
-var phases = []string{"", api.PhaseCopy, api.PhasePaused, api.PhaseCatchUp}
+var phases = []string{"", schema.PhaseCopy, schema.PhasePaused, schema.PhaseCatchUp}
 
 func (n *Node) changeMetrics(show sheet) {
 	now := n.changing()
 	if now == nil {
-		now = new(api.Change)
+		now = new(schema.Change)
 	}
 	show.gauge("change_phase",
 		"0 if the layout does not change, 1 while newcomers copy, 2 while that is paused, 3 while two layouts are in force.",

@@ -22,7 +22,7 @@ import (
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 var update = flag.Bool("update", false, "write the golden files")
@@ -32,7 +32,7 @@ var update = flag.Bool("update", false, "write the golden files")
 func TestMetricNames(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	if err := nodes[0].Backups().Made(api.BackupMade{Time: time.Now()}); err != nil {
+	if err := nodes[0].Backups().Made(schema.BackupMade{Time: time.Now()}); err != nil {
 		t.Fatal(err)
 	}
 	for range whatif.Every { // a reading of how fast another is, a survey and a timed write

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // overview is what the page for operators shows beside the state of the node. It implements
@@ -68,12 +69,12 @@ func (o overview) Ask(ctx context.Context, target string) map[string]api.Told {
 }
 
 // Examine implements [api.Overview].
-func (overview) Examine(known api.Cluster, repairs map[string]api.RepairState, silent map[string]string) any {
+func (overview) Examine(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
 	return doctor.Examine(doctor.State{Cluster: known, Repairs: repairs, Silent: silent}, time.Now())
 }
 
 // CheckStop implements [api.Overview].
-func (overview) CheckStop(known api.Cluster, repairs map[string]api.RepairState, silent map[string]string) api.StopVerdict {
+func (overview) CheckStop(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) schema.StopVerdict {
 	return doctor.CheckStop(doctor.State{Cluster: known, Repairs: repairs, Silent: silent}, known.Node)
 }
 
@@ -81,4 +82,4 @@ func (overview) CheckStop(known api.Cluster, repairs map[string]api.RepairState,
 func (o overview) WhatIf(p whatif.Period) whatif.Buckets { return o.coordinator.WhatIf(p) }
 
 // Several implements [api.Overview].
-func (o overview) Several() []api.Several { return o.several.list(o.Core) }
+func (o overview) Several() []schema.Several { return o.several.list(o.Core) }

@@ -12,6 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // A key is listed while it has several values, whichever owner is asked, and no longer.
@@ -104,7 +105,7 @@ func TestHistoryCountsRequests(t *testing.T) {
 		t.Errorf("%+v", l)
 	}
 	var told struct {
-		Nodes map[string]api.History `json:"nodes"`
+		Nodes map[string]schema.History `json:"nodes"`
 	}
 	res := request(t, http.MethodGet, n.AdminURL()+"/history", nil, nil)
 	if err := json.Unmarshal([]byte(res.body), &told); err != nil || told.Nodes["n1"].At == nil {

@@ -6,21 +6,21 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/rebalance"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // changing returns the change of the layout that is under way, nil if none is, as far
 // as this node knows. It reads memory only.
-func (c *Core) changing() *api.Change {
+func (c *Core) changing() *schema.Change {
 	view, prospect := layouts{c}.known()
 	if view.Newest() == nil || prospect.Proposed == nil && len(view.Active()) == 1 {
 		return nil
 	}
 	ahead, roots := view.Ahead(prospect), view.Roots()
 	next := ahead.Newest()
-	out := &api.Change{
+	out := &schema.Change{
 		Layout: next.Version(), From: roots[0].Version(), What: rebalance.Difference(roots[0], next, prospect.IsGone),
-		Phase: api.PhaseCopy, Back: rebalance.CanCancel(view, prospect), Waits: []api.Wait{},
+		Phase: schema.PhaseCopy, Back: rebalance.CanCancel(view, prospect), Waits: []schema.Wait{},
 	}
 	for _, l := range slices.Backward(view.Active()) {
 		out.InForce = append(out.InForce, l.Version())
@@ -30,9 +30,9 @@ func (c *Core) changing() *api.Change {
 	}
 	switch {
 	case len(view.Active()) > 1:
-		out.Phase = api.PhaseCatchUp
+		out.Phase = schema.PhaseCatchUp
 	case prospect.Paused():
-		out.Phase = api.PhasePaused
+		out.Phase = schema.PhasePaused
 	}
 	now := c.repairs.steward.Progress()
 	if now.To != next.Hash() {
@@ -44,7 +44,7 @@ func (c *Core) changing() *api.Change {
 		if w.Reason == rebalance.Paused {
 			continue
 		}
-		out.Waits = append(out.Waits, api.Wait{Node: c.name(w.Node), Why: w.Reason.String(), Seconds: w.For.Round(time.Millisecond).Seconds()})
+		out.Waits = append(out.Waits, schema.Wait{Node: c.name(w.Node), Why: w.Reason.String(), Seconds: w.For.Round(time.Millisecond).Seconds()})
 	}
 	return out
 }

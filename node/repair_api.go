@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // repairAPI shows the repairs of a node and has them run on demand. It implements
@@ -23,15 +24,15 @@ type repairAPI struct {
 	*Node
 
 	mu  sync.Mutex
-	run *api.RepairRun
+	run *schema.RepairRun
 }
 
 // Repairs implements [api.Repairs].
-func (m *repairAPI) Repairs() api.RepairState {
+func (m *repairAPI) Repairs() schema.RepairState {
 	st, ex := m.ledger.Stats(), m.repairs.exchanger.Stats()
-	out := api.RepairState{
+	out := schema.RepairState{
 		Node: m.cfg.Name,
-		Standing: api.StandingState{
+		Standing: schema.StandingState{
 			Registered: m.admission.Registered(), Partitions: st.Partitions, Fallen: st.Fallen, FallenIn: m.ledger.FallenIn(),
 			Doubted: st.Doubted, Pulled: ex.CatchUp.Records,
 		},
@@ -86,12 +87,12 @@ func (m *repairAPI) Discard(ctx context.Context, key kv.Key, hash string) (quara
 	return m.repairs.quarantine.Discard(ctx, key, hash)
 }
 
-func (m *repairAPI) hints() []api.HintState {
+func (m *repairAPI) hints() []schema.HintState {
 	now := time.Now()
 	owed := m.repairs.replayer.Stats().Owed
-	out := make([]api.HintState, 0, len(owed))
+	out := make([]schema.HintState, 0, len(owed))
 	for _, o := range owed {
-		h := api.HintState{
+		h := schema.HintState{
 			Node: m.name(o.Target), Dropped: o.Dropped,
 			Count: uint64(o.Missed.Count + o.Kept.Count), Bytes: uint64(o.Missed.Bytes + o.Kept.Bytes),
 		}
@@ -105,9 +106,9 @@ func (m *repairAPI) hints() []api.HintState {
 	return out
 }
 
-func (m *repairAPI) reaping() api.ReapState {
+func (m *repairAPI) reaping() schema.ReapState {
 	s := m.repairs.reaper.Stats()
-	out := api.ReapState{Reaped: s.Reaped}
+	out := schema.ReapState{Reaped: s.Reaped}
 	if !s.Oldest.IsZero() {
 		out.Waiting, out.Blocked = time.Since(s.Oldest).Seconds(), max(0, time.Since(s.BlockedSince).Seconds())
 	}
@@ -129,7 +130,7 @@ func (m *repairAPI) Repair(s api.Selection) error {
 	if m.run != nil && !m.run.Ended {
 		return &kv.Error{Code: kv.CodeOverloaded, Message: "a repair is under way: wait for its end", RetryAfter: time.Second}
 	}
-	m.run = &api.RepairRun{Began: time.Now().UTC()}
+	m.run = &schema.RepairRun{Began: time.Now().UTC()}
 	m.serving.Go(func() { m.repair(m.running, sel) })
 	return nil
 }
@@ -157,10 +158,10 @@ func (m *repairAPI) selection(s api.Selection) (antientropy.Selection, error) {
 func (m *repairAPI) repair(ctx context.Context, sel antientropy.Selection) {
 	before := m.repairs.exchanger.Stats()
 	err := m.Core.Repair(ctx, sel, func(p antientropy.Progress) {
-		m.note(func(r *api.RepairRun) { r.Done, r.Total, r.Keys, r.Heal = p.Done, p.Total, p.Differ, p.Healed })
+		m.note(func(r *schema.RepairRun) { r.Done, r.Total, r.Keys, r.Heal = p.Done, p.Total, p.Differ, p.Healed })
 	})
 	after := m.repairs.exchanger.Stats()
-	m.note(func(r *api.RepairRun) {
+	m.note(func(r *schema.RepairRun) {
 		r.Ended = true
 		r.Bytes = after.ComparedBytes - before.ComparedBytes + after.StreamedBytes - before.StreamedBytes
 		if err != nil && !errors.Is(err, antientropy.ErrNothingSelected) {
@@ -169,7 +170,7 @@ func (m *repairAPI) repair(ctx context.Context, sel antientropy.Selection) {
 	})
 }
 
-func (m *repairAPI) note(change func(*api.RepairRun)) {
+func (m *repairAPI) note(change func(*schema.RepairRun)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	change(m.run)

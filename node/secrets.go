@@ -17,7 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/filewatch"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -190,20 +190,20 @@ func (n *Node) tryOtherSecrets(alone time.Duration) {
 
 // lacks reports whether another node does not say that it knows a secret.
 func (n *Node) lacks(one []byte) bool {
-	answers := askOthers(n.running, n.Core, askTime, func(ctx context.Context, id kv.NodeID) (told api.Secrets, err error) {
+	answers := askOthers(n.running, n.Core, askTime, func(ctx context.Context, id kv.NodeID) (told schema.Secrets, err error) {
 		err = n.askOperators(ctx, id, http.MethodGet, "/secrets", &told)
 		return told, err
 	})
-	return slices.ContainsFunc(answers, func(a answer[api.Secrets]) bool { return a.err != nil || !a.said.Knows(secret.Fingerprint(one)) })
+	return slices.ContainsFunc(answers, func(a answer[schema.Secrets]) bool { return a.err != nil || !a.said.Knows(secret.Fingerprint(one)) })
 }
 
 // Secrets implements [api.Inspector].
-func (i inspector) Secrets() api.Secrets {
+func (i inspector) Secrets() schema.Secrets {
 	i.known.mu.Lock()
 	defer i.known.mu.Unlock()
-	told := api.Secrets{Node: i.cfg.Name, Problem: i.known.problem}
+	told := schema.Secrets{Node: i.cfg.Name, Problem: i.known.problem}
 	for _, one := range i.known.listed {
-		s := api.Secret{ID: secret.Fingerprint(one)}
+		s := schema.Secret{ID: secret.Fingerprint(one)}
 		s.Used = s.ID == i.known.use.Now
 		if at, ended := i.known.use.Ended[s.ID]; ended {
 			until := vclock.TokenExpiry(at)

@@ -7,7 +7,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // mostSeveral is how many keys with several values a node remembers.
@@ -63,8 +63,8 @@ func (s *several) all() map[kv.Key]time.Time {
 }
 
 // list returns the keys that still have several values, as clients see them.
-func (s *several) list(c *Core) []api.Several {
-	out, now := []api.Several{}, c.world.Clock.Time()
+func (s *several) list(c *Core) []schema.Several {
+	out, now := []schema.Several{}, c.world.Clock.Time()
 	for key, at := range s.all() {
 		properties, err := c.bucket(key.Bucket)
 		if err != nil || properties.Policy() == bucket.LWW {
@@ -75,7 +75,7 @@ func (s *several) list(c *Core) []api.Several {
 			continue // a read of the key says why
 		}
 		if values, _ := r.Visible(now); len(values) > 1 {
-			out = append(out, api.Several{Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Values: len(values), Since: at.UTC()})
+			out = append(out, schema.Several{Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Values: len(values), Since: at.UTC()})
 		}
 	}
 	return out

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/internal/devcluster"
 	"github.com/starling-kv/starling/internal/rebalance"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // Change measures nodes that join.
@@ -154,7 +154,7 @@ func (c *Change) killWhileItCopies(t *trial, newcomer devcluster.Status) step {
 func (c *Change) follow(t *trial, part *ChangePart) step {
 	last := time.Now()
 	return until(c.Patience, "the change is not complete", func(ctx context.Context) (bool, error) {
-		var now api.Cluster
+		var now schema.Cluster
 		if err := t.Ask(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &now); err != nil || now.Change == nil {
 			return err == nil, err
 		}

@@ -11,7 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // Growth measures clusters of many keys or nodes.
@@ -184,7 +184,7 @@ func (r *GrowthRow) measure(ctx context.Context, clusters []*trial) error {
 
 // routed opens connections on which each request goes to the first owner of its key.
 func (t *trial) routed(ctx context.Context) (bench.Dial, error) {
-	var c api.Cluster
+	var c schema.Cluster
 	if err := t.Ask(ctx, http.MethodGet, t.Nodes[0].Client+"/cluster", &c); err != nil {
 		return nil, err
 	}

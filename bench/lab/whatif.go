@@ -14,7 +14,7 @@ import (
 
 	"github.com/starling-kv/starling/bench"
 	"github.com/starling-kv/starling/internal/whatif"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // WhatIf compares the estimate of stale reads with what clients see.
@@ -104,7 +104,7 @@ func (c *WhatIf) measure(ctx context.Context, t *trial, row *WhatIfRow) error {
 		return err
 	}
 	row.Reads, row.Writes, row.Missed, row.MissedByAnswer = l.reads.Load(), l.writes.Load(), l.missed.Load(), l.missedByAnswer.Load()
-	var got api.WhatIf
+	var got schema.WhatIf
 	if err := t.Ask(ctx, http.MethodGet, t.watch[0]+"/whatif/"+l.link.Bucket, &got); err != nil {
 		return err
 	}

@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/node/storage"
@@ -117,8 +118,8 @@ func (n *node) close() {
 // It implements the methods of [api.Inspector] that clients need.
 type inspector struct{ api.Inspector }
 
-func (inspector) Cluster() api.Cluster { return api.Cluster{Node: "n1"} }
-func (inspector) Checks() []api.Check  { return nil }
+func (inspector) Cluster() schema.Cluster { return schema.Cluster{Node: "n1"} }
+func (inspector) Checks() []schema.Check  { return nil }
 
 // alone is a cluster of one member, which has never lost a record. It implements
 // [message.Cluster], [peer.Views] and [replica.Standing].

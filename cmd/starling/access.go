@@ -11,7 +11,7 @@ import (
 	"strings"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type accessCmd struct {
@@ -45,7 +45,7 @@ func (c *accessOpenCmd) Run(ctx context.Context, w *world) error { return c.set(
 
 func (c *accessFlags) set(ctx context.Context, w *world, shut bool) error {
 	var out struct {
-		api.Hearing
+		schema.Hearing
 
 		Closed bool `json:"closed"`
 	}

@@ -17,7 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type backupCmd struct {
@@ -125,7 +125,7 @@ func (c *backupCreateCmd) Run(ctx context.Context, w *world) error {
 	}
 	warnOfAway(w.stderr, m)
 	source.warnOfUnsettled(w.stderr)
-	if source.tell(ctx, "/backup/made", api.BackupMade{Time: m.Time, Whole: len(m.Away) == 0}) == 0 {
+	if source.tell(ctx, "/backup/made", schema.BackupMade{Time: m.Time, Whole: len(m.Away) == 0}) == 0 {
 		sayf(w.stderr, "warning: no node took note of the backup: starling doctor and alerts go by the one before\n")
 	}
 	return c.print(w.stdout, backupSummaryOf(m), func(p *page) {
@@ -221,7 +221,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, w *world) error {
 	if err := target.makeBuckets(ctx, m.Buckets); err != nil {
 		return err
 	}
-	target.restoring(ctx, api.RestoreHead{})
+	target.restoring(ctx, schema.RestoreHead{})
 	shown := newProgress(w, "restored", "partitions", len(m.Parts))
 	got, err := v.Restore(ctx, repository.Restoration{
 		Manifest: m, Target: target, Into: creation.Space, Deleted: c.Deleted, Now: w.now(), Done: shown.addMany,
@@ -234,7 +234,7 @@ func (c *backupRestoreCmd) Run(ctx context.Context, w *world) error {
 		return err
 	}
 	if len(got.Failed) == 0 { // else another restore may follow
-		target.restoring(ctx, api.RestoreHead{Over: true})
+		target.restoring(ctx, schema.RestoreHead{Over: true})
 	}
 	if target.oldNodeCounted.Load() {
 		sayf(w.stderr, "warning: some nodes run release 0.3 or older, which counts deleted keys as \"there already\"\n")

@@ -22,7 +22,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // savedCluster is a cluster that is backed up, or restored. Of each partition its first
@@ -87,7 +87,7 @@ func (s *savedCluster) Snapshot(ctx context.Context, first, last int) ([]backup.
 			releaseSnapshots(ctx, fmt.Sprint(target))
 		}
 	}
-	looks, err := s.lookAtAll(ctx, first, last, func(ctx context.Context, o operator, wants []backup.Want) (api.LookJSON, error) {
+	looks, err := s.lookAtAll(ctx, first, last, func(ctx context.Context, o operator, wants []backup.Want) (schema.LookJSON, error) {
 		got, err := fetchSnapshot(ctx, o, wants)
 		var held []backup.Want
 		for _, p := range got.Partitions {
@@ -129,7 +129,7 @@ var errUnsettled = errors.New("no consistent snapshot")
 
 // checkSettled refuses snapshots that may hold a part of an atomic change. It accepts one whose quorum is down, because an
 // operator must be able to save what is left of a cluster. The backup then ends with a warning.
-func (s *savedCluster) checkSettled(snapshots []api.PartitionLookJSON) error {
+func (s *savedCluster) checkSettled(snapshots []schema.PartitionLookJSON) error {
 	const remedy = "see starling status, and run the same command again once the members reach each other"
 	for _, p := range snapshots {
 		switch {
@@ -145,19 +145,19 @@ func (s *savedCluster) checkSettled(snapshots []api.PartitionLookJSON) error {
 }
 
 // lookFetcher sends a request to /backup/look.
-type lookFetcher func(ctx context.Context, o operator, wants []backup.Want) (api.LookJSON, error)
+type lookFetcher func(ctx context.Context, o operator, wants []backup.Want) (schema.LookJSON, error)
 
 func wantsQuery(wants []backup.Want) string {
-	return "?partition=" + url.QueryEscape(api.FormatWants(wants))
+	return "?partition=" + url.QueryEscape(schema.FormatWants(wants))
 }
 
-func fetchLooks(ctx context.Context, o operator, wants []backup.Want) (got api.LookJSON, err error) {
+func fetchLooks(ctx context.Context, o operator, wants []backup.Want) (got schema.LookJSON, err error) {
 	err = askFor(ctx, lookAtMost, http.MethodGet, o.url+"/backup/look"+wantsQuery(wants), &got)
 	return got, err
 }
 
 // fetchSnapshot asks for a snapshot. A node of release 0.3 refuses the parameter, and is read without a snapshot.
-func fetchSnapshot(ctx context.Context, o operator, wants []backup.Want) (got api.LookJSON, err error) {
+func fetchSnapshot(ctx context.Context, o operator, wants []backup.Want) (got schema.LookJSON, err error) {
 	err = askFor(ctx, lookAtMost, http.MethodGet, o.url+"/backup/look"+wantsQuery(wants)+"&snapshot=true", &got)
 	if refusal, ok := errors.AsType[*kv.Error](err); !ok || refusal.Code != kv.CodeBadRequest {
 		return got, err

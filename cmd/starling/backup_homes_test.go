@@ -18,7 +18,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -118,12 +118,12 @@ func TestRestoreKeepsNewerDataOfLowerEpochs(t *testing.T) {
 // The node's first snapshot is unsettled, and its second is not.
 func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 	for name, c := range map[string]struct {
-		first   api.PartitionLookJSON
+		first   schema.PartitionLookJSON
 		retried bool
 	}{
-		"another node is the home":    {api.PartitionLookJSON{}, true},
-		"the node is cut off":         {api.PartitionLookJSON{NoQuorum: true, Away: []string{"n2", "n3"}}, true},
-		"the other replicas are down": {api.PartitionLookJSON{NoQuorum: true, Away: []string{"n3", "n4"}}, false},
+		"another node is the home":    {schema.PartitionLookJSON{}, true},
+		"the node is cut off":         {schema.PartitionLookJSON{NoQuorum: true, Away: []string{"n2", "n3"}}, true},
+		"the other replicas are down": {schema.PartitionLookJSON{NoQuorum: true, Away: []string{"n3", "n4"}}, false},
 	} {
 		t.Run(name, func(t *testing.T) {
 			var taken, released atomic.Uint64
@@ -135,10 +135,10 @@ func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
 				}
 				look := c.first
 				if look.Unsettled = taken.Add(1) == 1; !look.Unsettled {
-					look = api.PartitionLookJSON{}
+					look = schema.PartitionLookJSON{}
 				}
 				look.Snapshot, look.Tree = taken.Load(), merkle.AppendTree(nil, new(merkle.Tree))
-				_ = json.NewEncoder(w).Encode(api.LookJSON{Hashes: merkle.HashVersion, Partitions: []api.PartitionLookJSON{look}})
+				_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
 			}))
 			defer server.Close()
 			s := savedBy([]string{"n1", "n2", "n3"}, server.URL, "n1", "n2")

@@ -17,7 +17,7 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // undeletedAtOnce limits the keys in one request of a restore with --deleted. Each key takes
@@ -26,7 +26,7 @@ const undeletedAtOnce = 128
 
 // restoring tells all members that a restore begins, or is over: meanwhile they remove no deletes
 // for good. A member that does not hear of the end goes on after a day.
-func (s *savedCluster) restoring(ctx context.Context, head api.RestoreHead) {
+func (s *savedCluster) restoring(ctx context.Context, head schema.RestoreHead) {
 	s.tell(ctx, "/backup/records", head)
 }
 
@@ -83,7 +83,7 @@ func (s *savedCluster) restoreBatches(ctx context.Context, batches []backup.KeyB
 }
 
 // countRestored adds the response of a node to the totals.
-func countRestored(out *repository.Restored, got api.RestoredJSON) (err error) {
+func countRestored(out *repository.Restored, got schema.RestoredJSON) (err error) {
 	out.Restored += got.Restored
 	out.There += got.There
 	out.Expired += got.Expired
@@ -103,7 +103,7 @@ func countRestored(out *repository.Restored, got api.RestoredJSON) (err error) {
 	return nil
 }
 
-func appendRestoreKeys(keys []kv.Key, names []api.RestoreKeyJSON) ([]kv.Key, error) {
+func appendRestoreKeys(keys []kv.Key, names []schema.RestoreKeyJSON) ([]kv.Key, error) {
 	for _, k := range names {
 		key, err := parseRestoreKey(k)
 		if err != nil {
@@ -114,14 +114,14 @@ func appendRestoreKeys(keys []kv.Key, names []api.RestoreKeyJSON) ([]kv.Key, err
 	return keys, nil
 }
 
-func parseRestoreKey(k api.RestoreKeyJSON) (kv.Key, error) {
+func parseRestoreKey(k schema.RestoreKeyJSON) (kv.Key, error) {
 	j := kvjson.Record{Bucket: k.Bucket, Key: k.Key, Kind: k.Kind, Item: k.Item}
 	return j.ParseKey()
 }
 
 // restoreAt has one owner restore records. Those for which it has no room at the moment are
 // sent again.
-func (s *savedCluster) restoreAt(ctx context.Context, o operator, batches []backup.KeyBatch) (out api.RestoredJSON, err error) {
+func (s *savedCluster) restoreAt(ctx context.Context, o operator, batches []backup.KeyBatch) (out schema.RestoredJSON, err error) {
 	for last, rest := time.Now(), leastRest; ; rest = min(2*rest, mostRest) {
 		got, err := s.send(ctx, o, batches)
 		if err != nil {
@@ -162,7 +162,7 @@ var errCannotUndelete = errors.New("this node runs release 0.3 or older, which c
 	"upgrade all nodes, then run the same command again")
 
 // send sends records to one owner, which may be busy for a while.
-func (s *savedCluster) send(ctx context.Context, o operator, batches []backup.KeyBatch) (out api.RestoredJSON, err error) {
+func (s *savedCluster) send(ctx context.Context, o operator, batches []backup.KeyBatch) (out schema.RestoredJSON, err error) {
 	body, err := s.encodeRestore(batches)
 	if err != nil {
 		return out, err
@@ -190,7 +190,7 @@ func (s *savedCluster) send(ctx context.Context, o operator, batches []backup.Ke
 
 // encodeRestore returns the body of a restore request.
 func (s *savedCluster) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
-	head := api.RestoreHead{Reap: make(map[int]uint64)}
+	head := schema.RestoreHead{Reap: make(map[int]uint64)}
 	if s.manifest.Cluster == s.id() {
 		head.Deletes = s.manifest.Deletes
 	}

@@ -15,17 +15,17 @@ import (
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // roster says who is asked about a partition. What a node fails with is asked of another one,
 // by the layout of then: a backup or a restore takes long, and a cluster changes meanwhile.
 type roster struct {
-	find func(context.Context, api.Cluster) (api.Cluster, error) // anew
-	turn chan struct{}                                           // holds a token while somebody does
+	find func(context.Context, schema.Cluster) (schema.Cluster, error) // anew
+	turn chan struct{}                                                 // holds a token while somebody does
 
 	mu      sync.Mutex
-	cluster api.Cluster
+	cluster schema.Cluster
 	members map[string]operator
 	away    map[string]bool // members that do not answer
 	found   int             // how often the cluster was found
@@ -58,7 +58,7 @@ func newRoster(ctx context.Context, r reach) (*roster, error) {
 }
 
 // anyCluster finds the cluster by the seeds, or by any node that was known.
-func (r reach) anyCluster(ctx context.Context, known api.Cluster) (api.Cluster, error) {
+func (r reach) anyCluster(ctx context.Context, known schema.Cluster) (schema.Cluster, error) {
 	c, err := r.cluster(ctx)
 	for _, n := range known.Nodes {
 		if err == nil || n.ClientAddr == "" {
@@ -70,7 +70,7 @@ func (r reach) anyCluster(ctx context.Context, known api.Cluster) (api.Cluster, 
 }
 
 // take goes by what was found.
-func (s *roster) take(c api.Cluster, members []operator) {
+func (s *roster) take(c schema.Cluster, members []operator) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.cluster, s.members, s.away = c, make(map[string]operator), make(map[string]bool)
@@ -181,7 +181,7 @@ func (s *roster) lapsed() (seen int, failed bool) {
 // perhaps to the one that passes questions on.
 func silentOwner(err error) bool {
 	told, _ := errors.AsType[*kv.Error](err)
-	return exitCode(err) == exitNoAnswer || told != nil && told.Code == api.CodeUnreached
+	return exitCode(err) == exitNoAnswer || told != nil && told.Code == schema.CodeUnreached
 }
 
 // passes reports whether an error may be gone by the next time, or at another node.

@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // asked is a roster of one partition, and who was asked about it.
@@ -33,7 +33,7 @@ func (a *asked) persist(t *testing.T, answer func(name string, time int) error) 
 var errDead = &exitError{exitNoAnswer, errors.New("connection refused")}
 
 func TestAnotherOwnerIsAsked(t *testing.T) {
-	for _, dead := range []error{errDead, &kv.Error{Code: api.CodeUnreached}} {
+	for _, dead := range []error{errDead, &kv.Error{Code: schema.CodeUnreached}} {
 		synctest.Test(t, func(t *testing.T) {
 			a := asked{savedCluster: savedBy([]string{"n1", "n2"}, "", "n1", "n2")}
 			err := a.persist(t, func(name string, _ int) error {
@@ -53,11 +53,11 @@ func TestAnotherOwnerIsAsked(t *testing.T) {
 func TestNewLayoutIsAsked(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		a := asked{savedCluster: savedBy([]string{"n1"}, "", "n1")}
-		a.find = func(context.Context, api.Cluster) (api.Cluster, error) {
+		a.find = func(context.Context, schema.Cluster) (schema.Cluster, error) {
 			if len(a.names) < 3 {
-				return api.Cluster{}, errDead
+				return schema.Cluster{}, errDead
 			}
-			return api.Cluster{Layout: &api.Layout{Partitions: [][]string{{"n2"}}}, Nodes: []api.Node{{Name: "n2", Member: true}}}, nil
+			return schema.Cluster{Layout: &schema.Layout{Partitions: [][]string{{"n2"}}}, Nodes: []schema.Node{{Name: "n2", Member: true}}}, nil
 		}
 		err := a.persist(t, func(_ string, time int) error {
 			if time < 4 {

@@ -25,7 +25,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup/repository"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 var progressLines = regexp.MustCompile(`(?m)^.* of [\d,]+ partitions\n`)
@@ -90,7 +90,7 @@ func savedBy(owners []string, at string, members ...string) *savedCluster {
 	for i, name := range members {
 		list[i] = operator{name: name, url: at}
 	}
-	found.take(api.Cluster{Layout: &api.Layout{Partitions: [][]string{owners}}}, list)
+	found.take(schema.Cluster{Layout: &schema.Layout{Partitions: [][]string{owners}}}, list)
 	return &savedCluster{roster: found, said: make(map[string]uint64), told: make(map[int]string), looked: make(map[int]int)}
 }
 
@@ -100,8 +100,8 @@ func TestReadsWhereItLooked(t *testing.T) {
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/backup/look" {
 			var empty merkle.Tree
-			look := api.PartitionLookJSON{Tree: merkle.AppendTree(nil, &empty)}
-			_ = json.NewEncoder(w).Encode(api.LookJSON{Hashes: merkle.HashVersion, Partitions: []api.PartitionLookJSON{look}})
+			look := schema.PartitionLookJSON{Tree: merkle.AppendTree(nil, &empty)}
+			_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
 		}
 	}))
 	defer server.Close()
@@ -145,14 +145,14 @@ func sender(t *testing.T, records, broken int) *httptest.Server {
 			_ = json.NewEncoder(w).Encode(pair(r.Host, cmp.Or(strings.TrimPrefix(path, "/node/"), "n1")))
 			return
 		}
-		wants, err := api.ParseWants(r.URL.Query().Get("partition"))
+		wants, err := schema.ParseWants(r.URL.Query().Get("partition"))
 		switch {
 		case err != nil:
 			t.Error(err)
 		case r.URL.Path == "/backup/look":
 			var empty merkle.Tree
-			look := api.PartitionLookJSON{Tree: merkle.AppendTree(nil, &empty), Before: []string{}}
-			_ = json.NewEncoder(w).Encode(api.LookJSON{Hashes: merkle.HashVersion, Partitions: []api.PartitionLookJSON{look}})
+			look := schema.PartitionLookJSON{Tree: merkle.AppendTree(nil, &empty), Before: []string{}}
+			_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
 		default:
 			for _, leaf := range wants[0].Leaves {
 				sent := backup.AppendSent(nil, byLeaf[leaf], 1, value)
@@ -170,10 +170,10 @@ func sender(t *testing.T, records, broken int) *httptest.Server {
 }
 
 // pair is a cluster of n1 and n2, both at one address, as one of them tells it.
-func pair(address, told string) api.Cluster {
-	c := api.Cluster{Node: told, ID: "c", Layout: &api.Layout{Partitions: [][]string{{"n1", "n2"}}}}
+func pair(address, told string) schema.Cluster {
+	c := schema.Cluster{Node: told, ID: "c", Layout: &schema.Layout{Partitions: [][]string{{"n1", "n2"}}}}
 	for _, name := range []string{"n1", "n2"} {
-		c.Nodes = append(c.Nodes, api.Node{Name: name, Member: true, Alive: true, ClientAddr: address, AdminAddr: address})
+		c.Nodes = append(c.Nodes, schema.Node{Name: name, Member: true, Alive: true, ClientAddr: address, AdminAddr: address})
 	}
 	return c
 }
@@ -263,7 +263,7 @@ func TestBrokenConnection(t *testing.T) {
 	server := sender(t, 4, 1)
 	s := savedBy([]string{"n1", "n2"}, server.URL, "n1", "n2")
 	s.cluster = pair(server.Listener.Addr().String(), "n1")
-	s.find = func(_ context.Context, known api.Cluster) (api.Cluster, error) { return known, nil }
+	s.find = func(_ context.Context, known schema.Cluster) (schema.Cluster, error) { return known, nil }
 	for try := range 2 {
 		looks, err := s.Look(t.Context(), 0, 0)
 		if err != nil || len(looks[0].Away) > 0 || s.told[0] != "n1" {

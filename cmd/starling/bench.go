@@ -8,7 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/bench/lab"
 	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type benchCmd struct {
@@ -85,7 +85,7 @@ func labProgram(w *world) *lab.Program {
 			return plainly(askFor(ctx, orderTimeout, method, target, into))
 		},
 		Replicas: func(ctx context.Context, endpoint string) (json.RawMessage, error) {
-			var c api.Cluster
+			var c schema.Cluster
 			if err := look(ctx, endpoint+"/cluster", &c); err != nil {
 				return nil, err
 			}

@@ -11,7 +11,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type bucketCopyCmd struct {
@@ -47,7 +47,7 @@ type bucketCopied struct {
 }
 
 // copyPatience is longer than a node takes for a page of keys.
-const copyPatience = api.CopyTime + 15*time.Second
+const copyPatience = schema.CopyTime + 15*time.Second
 
 // Run copies a bucket page by page. Any member can copy a page, and the next one goes on.
 func (c *bucketCopyCmd) Run(ctx context.Context, w *world) error {
@@ -58,7 +58,7 @@ func (c *bucketCopyCmd) Run(ctx context.Context, w *world) error {
 	out := bucketCopied{From: c.From, To: c.To}
 	shown := newProgress(w, "copied", "keys", -1)
 	for after, more := "", true; more && err == nil; more = after != "" {
-		page := api.CopiedJSON{}
+		page := schema.CopiedJSON{}
 		err = cluster.anybody(ctx, func(ctx context.Context, o operator) error {
 			return askFor(ctx, copyPatience, http.MethodPost, o.url+c.target(after), &page)
 		})
@@ -91,7 +91,7 @@ func (c *bucketCopyCmd) target(after string) string {
 		kv.EscapeName(c.To), kv.EscapeName(c.From), kv.EscapeName(after), c.Missing, c.Delete)
 }
 
-func (r *bucketCopied) add(page api.CopiedJSON) {
+func (r *bucketCopied) add(page schema.CopiedJSON) {
 	r.Copied, r.Same, r.Deleted, r.Failed = r.Copied+page.Copied, r.Same+page.Same, r.Deleted+page.Deleted, r.Failed+len(page.Failed)
 	for _, f := range page.Failed {
 		r.Failures = append(r.Failures, failure{kv.Key{Bucket: r.From, Name: string(f.Key)}.String(), f.Error})

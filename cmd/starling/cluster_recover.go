@@ -11,7 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/doctor"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // askConsent asks a question on the terminal unless --yes was given, and fails if the answer is no.
@@ -49,7 +49,7 @@ func (c *clusterAcknowledgeLossCmd) Run(ctx context.Context, w *world) error {
 	if err != nil {
 		return err
 	}
-	state, err := stateOf(ctx, cluster, func(n api.Node) bool { return n.Alive })
+	state, err := stateOf(ctx, cluster, func(n schema.Node) bool { return n.Alive })
 	if err != nil {
 		return err
 	}
@@ -68,9 +68,9 @@ func (c *clusterAcknowledgeLossCmd) Run(ctx context.Context, w *world) error {
 	if err := c.askConsent(w, "Stop reporting the loss of data in "+what+"?"); err != nil {
 		return err
 	}
-	for _, o := range operators(ctx, cluster, func(n api.Node) bool { return n.Alive && state.Repairs[n.Name].Copies != nil }) {
+	for _, o := range operators(ctx, cluster, func(n schema.Node) bool { return n.Alive && state.Repairs[n.Name].Copies != nil }) {
 		if o.err == nil {
-			o.err = ask(ctx, http.MethodPost, o.url+"/acknowledge-loss", new(api.RepairState))
+			o.err = ask(ctx, http.MethodPost, o.url+"/acknowledge-loss", new(schema.RepairState))
 		}
 		if o.err != nil {
 			failed = append(failed, fmt.Errorf("%s: %w", o.name, o.err))
@@ -112,7 +112,7 @@ func (c *clusterConfirmStartCmd) Run(ctx context.Context, w *world) error {
 	if err != nil {
 		return err
 	}
-	found := operators(ctx, cluster, func(n api.Node) bool { return n.Member && n.Name == c.Node })
+	found := operators(ctx, cluster, func(n schema.Node) bool { return n.Member && n.Name == c.Node })
 	if len(found) == 0 {
 		return usage("there is no member %s: starling cluster lists the members", c.Node)
 	}
@@ -120,7 +120,7 @@ func (c *clusterConfirmStartCmd) Run(ctx context.Context, w *world) error {
 	if node.err != nil {
 		return node.err
 	}
-	var state api.RepairState
+	var state schema.RepairState
 	if err := look(ctx, node.url+"/repairs", &state); err != nil {
 		return err
 	}

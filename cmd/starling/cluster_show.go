@@ -14,7 +14,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/internal/rebalance"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type clusterShowCmd struct {
@@ -38,8 +38,8 @@ type clusterSummary struct {
 	Layout  uint64      `json:"layout"` // in force
 	Members []memberRow `json:"members"`
 	// Others are nodes that are alive, and no members.
-	Others []string    `json:"others"`
-	Change *api.Change `json:"change"`
+	Others []string       `json:"others"`
+	Change *schema.Change `json:"change"`
 }
 
 type memberRow struct {
@@ -99,12 +99,12 @@ func (s clusterSummary) only(names []string) error {
 	return nil
 }
 
-func summaryOf(c api.Cluster) clusterSummary {
+func summaryOf(c schema.Cluster) clusterSummary {
 	s := clusterSummary{Layout: c.Layout.Version, Change: c.Change, Members: []memberRow{}, Others: []string{}}
 	if c.Change != nil {
 		s.Layout = c.Change.From
 	}
-	slices.SortFunc(c.Nodes, func(a, b api.Node) int { return compareNames(a.Name, b.Name) })
+	slices.SortFunc(c.Nodes, func(a, b schema.Node) int { return compareNames(a.Name, b.Name) })
 	for _, n := range c.Nodes {
 		switch {
 		case n.Member:
@@ -156,14 +156,14 @@ func pageOfChange(p *page, s clusterSummary) {
 		}
 		p.linef("until then layouts %s are in force together: requests need their quorums in each", english.WordSeries(numbers, "and"))
 	}
-	if c.Left > 0 && c.Phase != api.PhasePaused {
+	if c.Left > 0 && c.Phase != schema.PhasePaused {
 		p.linef("%s of %s replicas left, %s to fetch", humanize.Comma(int64(c.Left)), humanize.Comma(int64(c.Replicas)), humanize.Bytes(c.Bytes))
 	}
 	linesOfWaits(p, s)
 	if c.Still > stillTime {
 		p.linef("no progress for %s", lasting(c.Still))
 	}
-	if c.Phase == api.PhasePaused {
+	if c.Phase == schema.PhasePaused {
 		p.row("  paused; to go on:", "starling cluster resume")
 	}
 	if c.Back {
@@ -197,7 +197,7 @@ func linesOfWaits(p *page, s clusterSummary) {
 		}
 		what := "it may hold writes that nobody else has"
 		isNode := func(m memberRow) bool { return m.Node == w.Node }
-		if s.Change.Phase != api.PhaseCatchUp && !slices.ContainsFunc(s.Members, isNode) {
+		if s.Change.Phase != schema.PhaseCatchUp && !slices.ContainsFunc(s.Members, isNode) {
 			what = "it was to copy its share"
 		}
 		p.linef("waits for %s, down for %s: %s", w.Node, lasting(w.Seconds), what)

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // stopPoll is the pause between two checks of ok-to-stop --wait.
@@ -70,16 +70,16 @@ func (c *clusterOKToStopCmd) Run(ctx context.Context, w *world) error {
 
 // awaitVerdict repeats the check until waiting cannot improve the result or --wait has passed. It
 // returns the last result.
-func (c *clusterOKToStopCmd) awaitVerdict(ctx context.Context, w *world) (api.StopVerdict, error) {
+func (c *clusterOKToStopCmd) awaitVerdict(ctx context.Context, w *world) (schema.StopVerdict, error) {
 	end := time.Now().Add(c.Wait)
-	var reported api.StopReason
+	var reported schema.StopReason
 	for {
 		verdict, err := c.fetchVerdict(ctx)
-		i := slices.IndexFunc(verdict.Reasons, func(r api.StopReason) bool { return r.Code != api.StopTooFewReplicas })
+		i := slices.IndexFunc(verdict.Reasons, func(r schema.StopReason) bool { return r.Code != schema.StopTooFewReplicas })
 		if i < 0 && !isTransient(err) || !time.Now().Before(end) {
 			return verdict, err
 		}
-		reason := api.StopReason{Code: api.StopReplicaDown, Message: fmt.Sprint(err)}
+		reason := schema.StopReason{Code: schema.StopReplicaDown, Message: fmt.Sprint(err)}
 		if i >= 0 {
 			reason = verdict.Reasons[i]
 		}
@@ -101,21 +101,21 @@ func isTransient(err error) bool {
 
 // fetchVerdict collects the state of the nodes and decides here, rather than calling /ok-to-stop,
 // so that the command also works when the nodes run a release without that route.
-func (c *clusterOKToStopCmd) fetchVerdict(ctx context.Context) (api.StopVerdict, error) {
+func (c *clusterOKToStopCmd) fetchVerdict(ctx context.Context) (schema.StopVerdict, error) {
 	cluster, err := c.cluster(ctx)
 	if err != nil {
-		return api.StopVerdict{}, err
+		return schema.StopVerdict{}, err
 	}
 	name := c.Node
 	if c.Self {
 		name = cluster.Node
 	}
 	if _, known := named(cluster.Nodes, name); !known && name != "" && cluster.Layout != nil {
-		return api.StopVerdict{}, usage("there is no node %s: starling cluster lists the nodes", name)
+		return schema.StopVerdict{}, usage("there is no node %s: starling cluster lists the nodes", name)
 	}
-	state, err := stateOf(ctx, cluster, func(n api.Node) bool { return n.Alive })
+	state, err := stateOf(ctx, cluster, func(n schema.Node) bool { return n.Alive })
 	if err != nil {
-		return api.StopVerdict{}, err
+		return schema.StopVerdict{}, err
 	}
 	return doctor.CheckStop(state, name), nil
 }

@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // TestClusterChanges has a closed cluster of real nodes grow, and its first node leave.
@@ -63,7 +63,7 @@ func TestClusterOnly(t *testing.T) {
 	if err := s.only([]string{"n1", "n2"}); err != nil {
 		t.Errorf("others than members count: %v", err)
 	}
-	s.Change = &api.Change{What: "n3 leaves", Waits: []api.Wait{{Node: "n3"}, {Node: "n1"}}}
+	s.Change = &schema.Change{What: "n3 leaves", Waits: []schema.Wait{{Node: "n3"}, {Node: "n1"}}}
 	if err := s.only([]string{"n1", "n2"}); err == nil || !strings.Contains(err.Error(), "(n3 leaves), for which n3 and n9 may") {
 		t.Errorf("a node that leaves may be stopped: %v", err)
 	}

@@ -10,7 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/rebalance"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 const (
@@ -22,7 +22,7 @@ const (
 
 // remaining returns where the nodes take clients that are there after a change, the one
 // that was asked first.
-func remaining(ctx context.Context, c api.Cluster, p rebalance.Plan) []string {
+func remaining(ctx context.Context, c schema.Cluster, p rebalance.Plan) []string {
 	var urls []string
 	for _, n := range c.Nodes {
 		leaves := p.Kind != rebalance.OrderSet && p.Names(n.Name)
@@ -71,18 +71,18 @@ func awaitChange(ctx context.Context, w *world, urls []string, layout uint64) er
 }
 
 // anyOf returns what the first node that answers knows of the cluster.
-func anyOf(ctx context.Context, urls []string) (c api.Cluster, err error) {
+func anyOf(ctx context.Context, urls []string) (c schema.Cluster, err error) {
 	err = errors.New("no node stays that could be asked: see starling cluster")
 	for _, url := range urls {
 		if err = look(ctx, url+"/cluster", &c); err == nil {
 			return c, nil
 		}
 	}
-	return api.Cluster{}, err
+	return schema.Cluster{}, err
 }
 
 // waitsOf names those for whom a change waits, and why.
-func waitsOf(c *api.Change) string {
+func waitsOf(c *schema.Change) string {
 	all := make([]string, len(c.Waits))
 	for i, w := range c.Waits {
 		all[i] = w.Node + " " + w.Why

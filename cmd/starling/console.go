@@ -18,7 +18,7 @@ import (
 	"sync/atomic"
 
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/console"
 )
 
@@ -79,7 +79,7 @@ func newDoor(p *passage) *door {
 	return &door{key: rand.Text(), once: "/open/" + rand.Text(), proxy: httputil.ReverseProxy{
 		Transport: p, Rewrite: strip,
 		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
-			refuse(w, http.StatusBadGateway, kv.Error{Code: api.CodeUnreached, Message: err.Error()})
+			refuse(w, http.StatusBadGateway, kv.Error{Code: schema.CodeUnreached, Message: err.Error()})
 		},
 	}}
 }
@@ -129,7 +129,7 @@ func strip(r *httputil.ProxyRequest) {
 type passage struct {
 	who       caller
 	transport http.RoundTripper
-	members   []api.Node
+	members   []schema.Node
 	at        atomic.Pointer[url.URL]
 }
 

@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/node"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type doctorCmd struct {
@@ -48,7 +48,7 @@ func (c *doctorCmd) Run(ctx context.Context, w *world) error {
 	if err != nil {
 		return err
 	}
-	state, err := stateOf(ctx, cluster, func(n api.Node) bool { return n.Alive })
+	state, err := stateOf(ctx, cluster, func(n schema.Node) bool { return n.Alive })
 	if err != nil {
 		return err
 	}

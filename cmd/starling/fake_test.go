@@ -31,7 +31,7 @@ import (
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // fakeCluster is a number of nodes, n1, n2 …, that share the keys of one real node, and make up
@@ -154,12 +154,12 @@ func (f *fakeCluster) answer(w io.Writer, v any) {
 }
 
 // cluster has four partitions; the last node of several is down.
-func (f *fakeCluster) cluster(name string) api.Cluster {
-	c := api.Cluster{Node: name, ID: "c0ffee", Layout: &api.Layout{Version: 1, Hash: "abcd", Partitions: [][]string{
+func (f *fakeCluster) cluster(name string) schema.Cluster {
+	c := schema.Cluster{Node: name, ID: "c0ffee", Layout: &schema.Layout{Version: 1, Hash: "abcd", Partitions: [][]string{
 		{"n1", "n2"}, {"n2", "n1"}, {"n1", "n2"}, {"n2", "n1"},
 	}}}
 	for i, s := range f.nodes {
-		n := api.Node{
+		n := schema.Node{
 			Name: fmt.Sprintf("n%d", i+1), Zone: "z1", Member: true, Alive: i == 0 || i < len(f.nodes)-1,
 			ClientAddr: strings.TrimPrefix(s.URL, "http://"), Partitions: 4,
 		}
@@ -370,15 +370,15 @@ func (f *fakeCluster) dump(w io.Writer, r *http.Request, lines string) {
 
 // repair is over at the second look.
 func (f *fakeCluster) repair(w http.ResponseWriter, r *http.Request, name string) {
-	run := &api.RepairRun{Done: 1, Total: 4}
+	run := &schema.RepairRun{Done: 1, Total: 4}
 	if r.Method == http.MethodPost {
 		w.WriteHeader(http.StatusAccepted)
 	} else {
 		run.Done, run.Keys, run.Heal, run.Bytes, run.Ended = 4, 2, 2, 900, true
 	}
 	clean := 12.5
-	f.answer(w, api.RepairState{
-		Node: name, Standing: api.StandingState{Registered: true, Partitions: 4, Fallen: 1},
-		Hints: []api.HintState{{Node: "n3", Count: 2, Oldest: 1.5}}, Found: 3, Healed: 2, OldestClean: &clean, Run: run,
+	f.answer(w, schema.RepairState{
+		Node: name, Standing: schema.StandingState{Registered: true, Partitions: 4, Fallen: 1},
+		Hints: []schema.HintState{{Node: "n3", Count: 2, Oldest: 1.5}}, Found: 3, Healed: 2, OldestClean: &clean, Run: run,
 	})
 }

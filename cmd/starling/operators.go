@@ -13,15 +13,15 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // operator is where a member takes operators.
 type operator struct {
 	name string
-	url  string   // beneath which its paths are
-	self api.Node // what it says of itself
-	err  error    // why it is not known
+	url  string      // beneath which its paths are
+	self schema.Node // what it says of itself
+	err  error       // why it is not known
 }
 
 // asksAtOnce is how many nodes are asked at the same time.
@@ -30,11 +30,11 @@ const asksAtOnce = 8
 // operators finds where the nodes for which want holds take operators, by name.
 // The node that told of the cluster passes questions on to the others; a node that
 // does not take them so is asked directly.
-func operators(ctx context.Context, c api.Cluster, want func(api.Node) bool) []operator {
-	nodes := slices.DeleteFunc(slices.Clone(c.Nodes), func(n api.Node) bool { return !want(n) })
-	slices.SortFunc(nodes, func(a, b api.Node) int { return compareNames(a.Name, b.Name) })
+func operators(ctx context.Context, c schema.Cluster, want func(schema.Node) bool) []operator {
+	nodes := slices.DeleteFunc(slices.Clone(c.Nodes), func(n schema.Node) bool { return !want(n) })
+	slices.SortFunc(nodes, func(a, b schema.Node) int { return compareNames(a.Name, b.Name) })
 	// A member that is gone, and the new node of its directory, have one name.
-	nodes = slices.CompactFunc(nodes, func(a, b api.Node) bool { return a.Name == b.Name })
+	nodes = slices.CompactFunc(nodes, func(a, b schema.Node) bool { return a.Name == b.Name })
 	first := admitted(ctx, c)
 	out := make([]operator, len(nodes))
 	var group errgroup.Group
@@ -50,13 +50,13 @@ func operators(ctx context.Context, c api.Cluster, want func(api.Node) bool) []o
 }
 
 // other finds a node through o, which may be that node.
-func (o operator) other(ctx context.Context, n api.Node) operator {
+func (o operator) other(ctx context.Context, n schema.Node) operator {
 	if n.Name == o.name {
 		return o
 	}
 	if o.err == nil {
 		passed := operator{name: n.Name, url: o.url + "/node/" + n.Name}
-		var there api.Cluster
+		var there schema.Cluster
 		passed.err = look(ctx, passed.url+"/cluster", &there)
 		passed.self, _ = named(there.Nodes, n.Name)
 		switch {
@@ -87,16 +87,16 @@ func noneReached(all []operator) error {
 	return all[0].err
 }
 
-func everyMember(n api.Node) bool { return n.Member }
+func everyMember(n schema.Node) bool { return n.Member }
 
 // direct asks a node where it takes operators.
-func direct(ctx context.Context, n api.Node) operator {
+func direct(ctx context.Context, n schema.Node) operator {
 	if n.ClientAddr == "" {
 		return operator{name: n.Name, err: &exitError{
 			exitNoAnswer, fmt.Errorf("%s has not been seen since the node that was asked started: start it", n.Name),
 		}}
 	}
-	var own api.Cluster
+	var own schema.Cluster
 	if err := look(ctx, urlOf(ctx, n.ClientAddr)+"/cluster", &own); err != nil {
 		return operator{name: n.Name, err: err}
 	}
@@ -113,13 +113,13 @@ func direct(ctx context.Context, n api.Node) operator {
 // admitted finds a node of the cluster that takes operators from here, by the
 // address of the one that told own. That is a loopback address by default, and on
 // the machine of another node that one answers there.
-func admitted(ctx context.Context, own api.Cluster) operator {
+func admitted(ctx context.Context, own schema.Cluster) operator {
 	self, _ := named(own.Nodes, own.Node)
 	if self.AdminAddr == "" {
 		return operator{name: own.Node, err: fmt.Errorf("%s does not tell its address for operators", own.Node)}
 	}
 	o := operator{name: own.Node, url: urlOf(ctx, reachable(self.AdminAddr, self.ClientAddr))}
-	var there api.Cluster
+	var there schema.Cluster
 	err := look(ctx, o.url+"/cluster", &there)
 	if err == nil && there.ID == own.ID {
 		o.name = there.Node
@@ -137,7 +137,7 @@ func admitted(ctx context.Context, own api.Cluster) operator {
 }
 
 // notReached says that the node which told own takes no operators from here.
-func notReached(own api.Cluster, why error) error {
+func notReached(own schema.Cluster, why error) error {
 	self, _ := named(own.Nodes, own.Node)
 	if _, misfit := errors.AsType[*tls.CertificateVerificationError](why); misfit {
 		return fmt.Errorf("%s takes operators at %s: %w; or, on the machine of a node, --secret-file gets through", own.Node, self.AdminAddr, why)

@@ -13,7 +13,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // lineOf is a line of /replica.
@@ -56,19 +56,19 @@ func TestStatusReplicas(t *testing.T) {
 // TestOperatorsFromAnotherMachine: addresses for operators are on loopback, so that
 // on the machine of another node that one answers. It passes questions on.
 func TestOperatorsFromAnotherMachine(t *testing.T) {
-	members := []api.Node{{Name: "n1", Member: true, Alive: true}, {Name: "n2", Member: true, Alive: true}}
+	members := []schema.Node{{Name: "n1", Member: true, Alive: true}, {Name: "n2", Member: true, Alive: true}}
 	here := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		name, _, passed := strings.Cut(strings.TrimPrefix(r.URL.Path, "/node/"), "/")
 		if !passed || name == "" {
 			name = "n2"
 		}
-		if err := json.NewEncoder(w).Encode(api.Cluster{ID: "c0ffee", Node: name, Nodes: members}); err != nil {
+		if err := json.NewEncoder(w).Encode(schema.Cluster{ID: "c0ffee", Node: name, Nodes: members}); err != nil {
 			t.Error(err)
 		}
 	}))
 	defer here.Close()
 	members[0].AdminAddr = strings.TrimPrefix(here.URL, "http://")
-	asked := api.Cluster{ID: "c0ffee", Node: "n1", Nodes: members}
+	asked := schema.Cluster{ID: "c0ffee", Node: "n1", Nodes: members}
 	for i, o := range operators(t.Context(), asked, everyMember) {
 		want := []string{here.URL + "/node/n1", here.URL}[i]
 		if o.err != nil || o.name != members[i].Name || o.url != want {
@@ -88,10 +88,10 @@ func TestOperatorsFromAnotherMachine(t *testing.T) {
 func TestFarFromAllNodes(t *testing.T) {
 	nobody := httptest.NewServer(http.NotFoundHandler())
 	nobody.Close()
-	members := []api.Node{{Name: "n1", Member: true, Alive: true, AdminAddr: strings.TrimPrefix(nobody.URL, "http://")}}
+	members := []schema.Node{{Name: "n1", Member: true, Alive: true, AdminAddr: strings.TrimPrefix(nobody.URL, "http://")}}
 	node := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		layout := &api.Layout{Version: 1, Partitions: [][]string{{"n1"}}}
-		if err := json.NewEncoder(w).Encode(api.Cluster{ID: "c0ffee", Node: "n1", Nodes: members, Layout: layout}); err != nil {
+		layout := &schema.Layout{Version: 1, Partitions: [][]string{{"n1"}}}
+		if err := json.NewEncoder(w).Encode(schema.Cluster{ID: "c0ffee", Node: "n1", Nodes: members, Layout: layout}); err != nil {
 			t.Error(err)
 		}
 	}))
@@ -139,7 +139,7 @@ func TestDumpsAreChecked(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { _, _ = w.Write([]byte(c.lines)) }))
 			defer server.Close()
-			l := &api.Layout{Partitions: [][]string{{"n1"}, {"n1"}}}
+			l := &schema.Layout{Partitions: [][]string{{"n1"}, {"n1"}}}
 			_, err := compareRange(t.Context(), l, []operator{{name: "n1", url: server.URL}}, 0, 1, func() {})
 			if err == nil || !strings.Contains(err.Error(), c.want) || !strings.Contains(err.Error(), "what n1 holds") {
 				t.Errorf("%v", err)
@@ -185,7 +185,7 @@ func TestSilenceEnds(t *testing.T) {
 	t.Cleanup(func() { lookClient = was })
 	for _, began := range []string{"", lineOf(0, "k", "1", "")} {
 		for name, call := range map[string]func(context.Context) error{
-			"look": func(ctx context.Context) error { return look(ctx, "http://n1:1/cluster", new(api.Cluster)) },
+			"look": func(ctx context.Context) error { return look(ctx, "http://n1:1/cluster", new(schema.Cluster)) },
 			"dump": func(ctx context.Context) error {
 				d, err := openDump(ctx, operator{name: "n1", url: "http://n1:1"}, "partition=0-1")
 				if err != nil {
@@ -220,14 +220,14 @@ func TestOperatorURL(t *testing.T) {
 		_ = json.NewEncoder(w).Encode(c)
 	}))
 	defer liar.Close()
-	o := direct(t.Context(), api.Node{Name: "n1", ClientAddr: strings.TrimPrefix(liar.URL, "http://")})
+	o := direct(t.Context(), schema.Node{Name: "n1", ClientAddr: strings.TrimPrefix(liar.URL, "http://")})
 	if o.err == nil || !strings.Contains(o.err.Error(), "there answers n2") || !strings.Contains(o.err.Error(), "--admin") {
 		t.Errorf("another node answers: %v", o.err)
 	}
-	if o := direct(t.Context(), api.Node{Name: "n2", ClientAddr: at(1)}); o.err != nil || o.url != f.nodes[1].URL {
+	if o := direct(t.Context(), schema.Node{Name: "n2", ClientAddr: at(1)}); o.err != nil || o.url != f.nodes[1].URL {
 		t.Errorf("%+v", o)
 	}
-	if o := direct(t.Context(), api.Node{Name: "n3"}); exitCode(o.err) != exitNoAnswer {
+	if o := direct(t.Context(), schema.Node{Name: "n3"}); exitCode(o.err) != exitNoAnswer {
 		t.Errorf("a node that was never seen: %v", o.err)
 	}
 	for listen, want := range map[string]string{

@@ -13,7 +13,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type quarantineCmd struct {
@@ -40,7 +40,7 @@ type quarantineChoice struct {
 }
 
 // check refuses what the cluster does not have.
-func (c *quarantineChoice) check(cluster api.Cluster) error {
+func (c *quarantineChoice) check(cluster schema.Cluster) error {
 	if err := (kv.Key{Bucket: c.Bucket, Name: "any"}).Validate(); c.Bucket != "" && err != nil {
 		return usage("%w", err)
 	}
@@ -51,7 +51,7 @@ func (c *quarantineChoice) check(cluster api.Cluster) error {
 }
 
 // at says which nodes to ask. One that is no member may keep what it held before.
-func (c *quarantineChoice) at(n api.Node) bool {
+func (c *quarantineChoice) at(n schema.Node) bool {
 	return (n.Member || n.Alive) && (c.Node == "" || c.Node == n.Name)
 }
 

@@ -10,7 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/devcluster"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // reach is how a command finds the cluster.
@@ -48,10 +48,10 @@ func (r reach) seeds(ctx context.Context) []string {
 }
 
 // cluster returns what the first seed that answers knows of the cluster.
-func (r reach) cluster(ctx context.Context) (api.Cluster, error) {
+func (r reach) cluster(ctx context.Context) (schema.Cluster, error) {
 	var failed error
 	for _, seed := range r.seeds(ctx) {
-		var c api.Cluster
+		var c schema.Cluster
 		err := look(ctx, seed+"/cluster", &c)
 		if err == nil {
 			return c, nil
@@ -60,7 +60,7 @@ func (r reach) cluster(ctx context.Context) (api.Cluster, error) {
 			failed = err
 		}
 	}
-	return api.Cluster{}, r.unreached(failed)
+	return schema.Cluster{}, r.unreached(failed)
 }
 
 // unreached adds to the error of a node that has told nothing of the cluster how to reach one.
@@ -118,7 +118,7 @@ func (r reach) client(ctx context.Context, retried func(error)) (*client.Client,
 }
 
 // primaries counts the partitions that list each node first.
-func primaries(l *api.Layout) map[string]int {
+func primaries(l *schema.Layout) map[string]int {
 	n := map[string]int{}
 	if l != nil {
 		for _, owners := range l.Partitions {
@@ -132,13 +132,13 @@ func primaries(l *api.Layout) map[string]int {
 
 // named returns the node of that name. If a lost member and its replacement share the name, it
 // prefers the node that sent the list, which is the only one with an admin address.
-func named(nodes []api.Node, name string) (api.Node, bool) {
-	i := slices.IndexFunc(nodes, func(n api.Node) bool { return n.Name == name && n.AdminAddr != "" })
+func named(nodes []schema.Node, name string) (schema.Node, bool) {
+	i := slices.IndexFunc(nodes, func(n schema.Node) bool { return n.Name == name && n.AdminAddr != "" })
 	if i < 0 {
-		i = slices.IndexFunc(nodes, func(n api.Node) bool { return n.Name == name })
+		i = slices.IndexFunc(nodes, func(n schema.Node) bool { return n.Name == name })
 	}
 	if i < 0 {
-		return api.Node{}, false
+		return schema.Node{}, false
 	}
 	return nodes[i], true
 }

@@ -14,7 +14,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type repairCmd struct {
@@ -41,7 +41,7 @@ Examples:
 
 // repairOutcome is the outcome at one node.
 type repairOutcome struct {
-	api.RepairRun
+	schema.RepairRun
 
 	Node string `json:"node"`
 }
@@ -61,7 +61,7 @@ func (c *repairCmd) Run(ctx context.Context, w *world) error {
 	}
 	var outcomes []repairOutcome
 	var failed error
-	for _, o := range operators(ctx, cluster, func(n api.Node) bool { return n.Member && (c.Node == "" || c.Node == n.Name) }) {
+	for _, o := range operators(ctx, cluster, func(n schema.Node) bool { return n.Member && (c.Node == "" || c.Node == n.Name) }) {
 		run, err := c.at(ctx, w, o)
 		if err != nil {
 			run.Error = err.Error()
@@ -84,7 +84,7 @@ func (c *repairCmd) Run(ctx context.Context, w *world) error {
 }
 
 // check refuses what the cluster does not have.
-func (c *repairCmd) check(cluster api.Cluster) error {
+func (c *repairCmd) check(cluster schema.Cluster) error {
 	if cluster.Layout == nil {
 		return errors.New("there is no layout yet, and so nothing to compare")
 	}
@@ -113,13 +113,13 @@ func (c *repairCmd) query() string {
 }
 
 // at has one node compare, and shows how far it is until it is done.
-func (c *repairCmd) at(ctx context.Context, w *world, o operator) (api.RepairRun, error) {
+func (c *repairCmd) at(ctx context.Context, w *world, o operator) (schema.RepairRun, error) {
 	if o.err != nil {
-		return api.RepairRun{}, o.err
+		return schema.RepairRun{}, o.err
 	}
-	var state api.RepairState
+	var state schema.RepairState
 	if err := ask(ctx, http.MethodPost, o.url+"/repair?"+c.query(), &state); err != nil {
-		return api.RepairRun{}, err
+		return schema.RepairRun{}, err
 	}
 	var shown *progress
 	defer func() {
@@ -130,7 +130,7 @@ func (c *repairCmd) at(ctx context.Context, w *world, o operator) (api.RepairRun
 	for done := 0; ; {
 		switch {
 		case state.Run == nil:
-			return api.RepairRun{}, errors.New("the node was restarted meanwhile: repair again")
+			return schema.RepairRun{}, errors.New("the node was restarted meanwhile: repair again")
 		case shown == nil && state.Run.Total > 0:
 			shown = newProgress(w, "repair "+o.name, "comparisons", state.Run.Total)
 		}
@@ -141,11 +141,11 @@ func (c *repairCmd) at(ctx context.Context, w *world, o operator) (api.RepairRun
 			return *state.Run, nil
 		}
 		if err := deadline.Sleep(ctx, repairPoll); err != nil {
-			return api.RepairRun{}, err
+			return schema.RepairRun{}, err
 		}
-		state = api.RepairState{}
+		state = schema.RepairState{}
 		if err := look(ctx, o.url+"/repairs", &state); err != nil {
-			return api.RepairRun{}, err
+			return schema.RepairRun{}, err
 		}
 	}
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 	"golang.org/x/sync/errgroup"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // rangesAtOnce is how many ranges of partitions are compared at the same time:
@@ -71,7 +71,7 @@ type heldRecord struct {
 
 // replicas compares what all members hold, as their raw dumps show it: nothing
 // is read through a coordinator, and so nothing is repaired.
-func (c *statusCmd) replicas(ctx context.Context, w *world, cluster api.Cluster) error {
+func (c *statusCmd) replicas(ctx context.Context, w *world, cluster schema.Cluster) error {
 	if cluster.Layout == nil {
 		return errors.New("there is no layout yet, and so nothing to compare")
 	}
@@ -95,7 +95,7 @@ func (c *statusCmd) replicas(ctx context.Context, w *world, cluster api.Cluster)
 }
 
 // compare compares a few ranges of partitions at a time.
-func compare(ctx context.Context, w *world, l *api.Layout, members []operator) (replicaReport, error) {
+func compare(ctx context.Context, w *world, l *schema.Layout, members []operator) (replicaReport, error) {
 	parts := make([]replicaReport, rangesAtOnce+1)
 	shown := newProgress(w, "compared", "partitions", len(l.Partitions))
 	defer shown.close()
@@ -123,7 +123,7 @@ func compare(ctx context.Context, w *world, l *api.Layout, members []operator) (
 
 // compareRange compares the partitions from first to last, one after the other:
 // what is held of one at a time is all that it remembers.
-func compareRange(ctx context.Context, l *api.Layout, members []operator, first, last int, compared func()) (replicaReport, error) {
+func compareRange(ctx context.Context, l *schema.Layout, members []operator, first, last int, compared func()) (replicaReport, error) {
 	total := newReplicaReport()
 	if last < first {
 		return total, nil

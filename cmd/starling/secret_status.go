@@ -8,7 +8,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type secretCmd struct {
@@ -49,11 +49,11 @@ func (c *secretStatusCmd) Run(ctx context.Context, w *world) error {
 	if err != nil {
 		return err
 	}
-	var told []api.Secrets
+	var told []schema.Secrets
 	var silent []string
 	var failed error
 	for _, o := range operators(ctx, cluster, everyMember) {
-		var s api.Secrets
+		var s schema.Secrets
 		err := o.err
 		if err == nil {
 			err = look(ctx, o.url+"/secrets", &s)
@@ -74,7 +74,7 @@ func (c *secretStatusCmd) Run(ctx context.Context, w *world) error {
 
 // secretStates joins what nodes say, in the order of the first one's file. Who is silent may
 // know anything.
-func secretStates(told []api.Secrets, silent []string, now time.Time) []secretState {
+func secretStates(told []schema.Secrets, silent []string, now time.Time) []secretState {
 	var all []secretState
 	for _, node := range told {
 		for _, s := range node.Secrets {
@@ -98,7 +98,7 @@ func secretStates(told []api.Secrets, silent []string, now time.Time) []secretSt
 }
 
 // judge says what is next for a secret.
-func (s *secretState) judge(told []api.Secrets, silent []string, now time.Time) {
+func (s *secretState) judge(told []schema.Secrets, silent []string, now time.Time) {
 	var lacking []string
 	first := false // somebody is to use it
 	for _, node := range told {
@@ -127,7 +127,7 @@ func (s *secretState) judge(told []api.Secrets, silent []string, now time.Time) 
 	}
 }
 
-func tableOfSecrets(p *page, states []secretState, told []api.Secrets) {
+func tableOfSecrets(p *page, states []secretState, told []schema.Secrets) {
 	p.row("SECRET", "KNOWN TO", "USED BY", "NEXT")
 	for _, s := range states {
 		used := strings.Join(s.UsedBy, " ")

@@ -18,7 +18,7 @@ import (
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/doctor"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type statusCmd struct {
@@ -72,7 +72,7 @@ func (c *statusCmd) Run(ctx context.Context, w *world) error {
 	case c.Replicas:
 		return c.replicas(ctx, w, cluster)
 	}
-	state, err := stateOf(ctx, cluster, func(n api.Node) bool { return n.Alive && n.Member })
+	state, err := stateOf(ctx, cluster, func(n schema.Node) bool { return n.Alive && n.Member })
 	if failed := c.print(w.stdout, state, func(p *page) { tableOfNodes(p, state) }); failed != nil {
 		return failed
 	}
@@ -80,11 +80,11 @@ func (c *statusCmd) Run(ctx context.Context, w *world) error {
 }
 
 // stateOf asks the nodes for which want holds. It fails if none of them can be asked.
-func stateOf(ctx context.Context, c api.Cluster, want func(api.Node) bool) (doctor.State, error) {
-	state := doctor.State{Cluster: c, Repairs: make(map[string]api.RepairState), Silent: make(map[string]string)}
+func stateOf(ctx context.Context, c schema.Cluster, want func(schema.Node) bool) (doctor.State, error) {
+	state := doctor.State{Cluster: c, Repairs: make(map[string]schema.RepairState), Silent: make(map[string]string)}
 	members := operators(ctx, c, want)
 	for _, o := range members {
-		var repairs api.RepairState
+		var repairs schema.RepairState
 		if o.err == nil {
 			o.err = look(ctx, o.url+"/repairs", &repairs)
 		}
@@ -99,7 +99,7 @@ func stateOf(ctx context.Context, c api.Cluster, want func(api.Node) bool) (doct
 			}
 		}
 	}
-	slices.SortFunc(c.Nodes, func(a, b api.Node) int { return compareNames(a.Name, b.Name) })
+	slices.SortFunc(c.Nodes, func(a, b schema.Node) int { return compareNames(a.Name, b.Name) })
 	return state, noneReached(members)
 }
 
@@ -145,7 +145,7 @@ func tableOfNodes(p *page, c doctor.State) {
 
 // remarks are what there is to say of nodes beside the table: why one is not
 // ready, and which versions run.
-func remarks(nodes []api.Node) []string {
+func remarks(nodes []schema.Node) []string {
 	var lines []string
 	by := make(map[string][]string)
 	for _, n := range nodes {
@@ -166,7 +166,7 @@ func remarks(nodes []api.Node) []string {
 }
 
 // storeOf says how the disk of the node is.
-func storeOf(n api.Node, r api.RepairState) string {
+func storeOf(n schema.Node, r schema.RepairState) string {
 	if r.Standing.Doubted > 0 {
 		return fmt.Sprintf("%s, %d ranges damaged", cmp.Or(n.Store, "?"), r.Standing.Doubted)
 	}
@@ -174,7 +174,7 @@ func storeOf(n api.Node, r api.RepairState) string {
 }
 
 // standingOf says whether readers may count the node, and what it keeps back.
-func standingOf(r api.RepairState) string {
+func standingOf(r schema.RepairState) string {
 	s, said := r.Standing, "good"
 	switch {
 	case !s.Registered:
@@ -189,7 +189,7 @@ func standingOf(r api.RepairState) string {
 }
 
 // hintsOwed is what the node keeps for others.
-func hintsOwed(hints []api.HintState) string {
+func hintsOwed(hints []schema.HintState) string {
 	var count uint64
 	var oldest float64
 	for _, h := range hints {
@@ -214,7 +214,7 @@ func seconds(s float64) string {
 	return time.Duration(s * float64(time.Second)).Round(100 * time.Millisecond).String()
 }
 
-func clusterLine(c api.Cluster) string {
+func clusterLine(c schema.Cluster) string {
 	if c.Layout == nil {
 		return fmt.Sprintf("no cluster yet, as %s sees it: it waits to join one", c.Node)
 	}
@@ -222,7 +222,7 @@ func clusterLine(c api.Cluster) string {
 		c.ID, c.Layout.Version, c.Layout.Hash, len(c.Layout.Partitions), c.Node)
 }
 
-func nodeState(n api.Node) string {
+func nodeState(n schema.Node) string {
 	switch {
 	case n.Alive && n.Member:
 		return "alive"
@@ -265,7 +265,7 @@ type ownedState struct {
 }
 
 // explain asks a node, at its address for operators, about the key.
-func (c *statusCmd) explain(ctx context.Context, w *world, cluster api.Cluster) error {
+func (c *statusCmd) explain(ctx context.Context, w *world, cluster schema.Cluster) error {
 	admin := string(c.Admin)
 	if n, ok := named(cluster.Nodes, cluster.Node); admin == "" && ok && n.AdminAddr != "" {
 		admin = urlOf(ctx, n.AdminAddr)

@@ -9,7 +9,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type tokenCmd struct {
@@ -87,7 +87,7 @@ func (c *tokenCreateCmd) Run(ctx context.Context, w *world) error {
 	}
 	var out struct {
 		tokenInfo
-		api.Hearing
+		schema.Hearing
 	}
 	if err := c.order(ctx, http.MethodPost, "/tokens", body, &out); err != nil {
 		return err
@@ -109,7 +109,7 @@ func (c *tokenCreateCmd) Run(ctx context.Context, w *world) error {
 }
 
 // unheard says who does not know of a change yet.
-func (p *page) unheard(h api.Hearing) {
+func (p *page) unheard(h schema.Hearing) {
 	if len(h.Unheard) > 0 {
 		p.linef("not known yet to %s: a node that is away learns it when it starts", strings.Join(h.Unheard, " "))
 	}
@@ -150,7 +150,7 @@ type tokenRevokeCmd struct {
 
 // revokedInfo is a token that is out of force.
 type revokedInfo struct {
-	api.Hearing
+	schema.Hearing
 
 	Name string `json:"name"`
 }

@@ -13,7 +13,7 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/starling-kv/starling/client"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type verifyCmd struct {
@@ -65,12 +65,12 @@ func (c *verifyCmd) Run(ctx context.Context, w *world) error {
 	if err != nil {
 		return err
 	}
-	nodes := slices.DeleteFunc(cluster.Nodes, func(n api.Node) bool { return !n.Member || n.ClientAddr == "" })
-	slices.SortFunc(nodes, func(a, b api.Node) int { return compareNames(a.Name, b.Name) })
+	nodes := slices.DeleteFunc(cluster.Nodes, func(n schema.Node) bool { return !n.Member || n.ClientAddr == "" })
+	slices.SortFunc(nodes, func(a, b schema.Node) int { return compareNames(a.Name, b.Name) })
 	results := make([]verifyOutcome, len(nodes))
 	for i, n := range nodes {
 		// Gossip takes seconds to notice that a node is gone: ask it.
-		alive := n.Alive && look(ctx, urlOf(ctx, n.ClientAddr)+"/cluster", new(api.Cluster)) == nil
+		alive := n.Alive && look(ctx, urlOf(ctx, n.ClientAddr)+"/cluster", new(schema.Cluster)) == nil
 		results[i] = verifyOutcome{Node: n.Name, Alive: alive}
 		if !alive {
 			continue
@@ -86,7 +86,7 @@ func (c *verifyCmd) Run(ctx context.Context, w *world) error {
 }
 
 // through reads all files by way of the node n.
-func (c *verifyCmd) through(ctx context.Context, w *world, t *tree, n api.Node) (verifyOutcome, error) {
+func (c *verifyCmd) through(ctx context.Context, w *world, t *tree, n schema.Node) (verifyOutcome, error) {
 	cl, err := client.New([]string{urlOf(ctx, n.ClientAddr)}, client.Config{
 		Attempts: c.Attempts, Discovery: client.DiscoveryOff, Roots: callerOf(ctx).roots, Token: callerOf(ctx).token,
 	})

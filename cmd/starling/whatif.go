@@ -17,7 +17,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 type whatifCmd struct {
@@ -67,7 +67,7 @@ func (c *whatifCmd) Run(ctx context.Context, w *world) error {
 }
 
 // ask has one node gather the estimate: the one that told of the cluster, unless it runs a previous release.
-func (c *whatifCmd) ask(ctx context.Context, cluster api.Cluster) (got api.WhatIf, err error) {
+func (c *whatifCmd) ask(ctx context.Context, cluster schema.Cluster) (got schema.WhatIf, err error) {
 	target := "/whatif"
 	if c.Bucket != "" {
 		target += "/" + url.PathEscape(c.Bucket)
@@ -82,7 +82,7 @@ func (c *whatifCmd) ask(ctx context.Context, cluster api.Cluster) (got api.WhatI
 	if err = look(ctx, first.url+target, &got); !isNoRoute(err) {
 		return got, err
 	}
-	for _, o := range operators(ctx, cluster, func(n api.Node) bool { return n.Alive && n.Name != first.name }) {
+	for _, o := range operators(ctx, cluster, func(n schema.Node) bool { return n.Alive && n.Name != first.name }) {
 		if o.err != nil {
 			continue
 		}
@@ -95,10 +95,10 @@ func (c *whatifCmd) ask(ctx context.Context, cluster api.Cluster) (got api.WhatI
 
 func isNoRoute(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
-	return ok && e.Code == api.CodeNoRoute
+	return ok && e.Code == schema.CodeNoRoute
 }
 
-func showWhatIf(p *page, got *api.WhatIf) {
+func showWhatIf(p *page, got *schema.WhatIf) {
 	of := cmp.Or(printable(got.Bucket), "all buckets") + ", last hour"
 	if got.Period == whatif.Today {
 		of = strings.TrimSuffix(of, "last hour") + "today"

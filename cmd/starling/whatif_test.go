@@ -7,12 +7,12 @@ import (
 
 	"github.com/starling-kv/starling/bench/lab"
 	"github.com/starling-kv/starling/internal/whatif"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 func TestWhatIfTable(t *testing.T) {
 	none, some := whatif.Share{High: 0.00254}, whatif.Share{Ratio: 0.00294, Low: 0.0012, High: 0.0071}
-	got := api.WhatIf{
+	got := schema.WhatIf{
 		Period: whatif.LastHour, Silent: map[string]string{"n3": "it does not answer"},
 		Report: whatif.Report{
 			Since:   time.Date(2026, 3, 1, 11, 10, 0, 0, time.UTC),

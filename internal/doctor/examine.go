@@ -8,15 +8,15 @@ import (
 
 	"github.com/dustin/go-humanize"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // State is what one node knows of the cluster, and what each member tells of itself.
 type State struct {
-	api.Cluster
+	schema.Cluster
 
-	Repairs map[string]api.RepairState `json:"repairs"`          // by node
-	Silent  map[string]string          `json:"silent,omitempty"` // by node: why it has told nothing of itself
+	Repairs map[string]schema.RepairState `json:"repairs"`          // by node
+	Silent  map[string]string             `json:"silent,omitempty"` // by node: why it has told nothing of itself
 }
 
 const (
@@ -69,10 +69,10 @@ func (s State) homeless() Finding {
 	return f
 }
 
-func (s State) named(name string) (api.Node, bool) {
-	i := slices.IndexFunc(s.Nodes, func(n api.Node) bool { return n.Name == name })
+func (s State) named(name string) (schema.Node, bool) {
+	i := slices.IndexFunc(s.Nodes, func(n schema.Node) bool { return n.Name == name })
 	if i < 0 {
-		return api.Node{}, false
+		return schema.Node{}, false
 	}
 	return s.Nodes[i], true
 }
@@ -125,7 +125,7 @@ func (e *examination) quorums() {
 }
 
 // node examines one node.
-func (e *examination) node(n api.Node) {
+func (e *examination) node(n schema.Node) {
 	// Nodes track their connections only to members, so a complaint is never about a member's successor.
 	reached := !n.Member || e.reached(n)
 	told, tells := e.Repairs[n.Name]
@@ -149,13 +149,13 @@ func (e *examination) node(n api.Node) {
 
 // change reports a change of the cluster that makes no progress.
 func (e *examination) change() {
-	if c := e.Change; c != nil && c.Phase != api.PhasePaused && seconds(c.Still) > stuck {
+	if c := e.Change; c != nil && c.Phase != schema.PhasePaused && seconds(c.Still) > stuck {
 		e.addf(Warn, CatchingUp, "starling cluster", "the cluster changes (%s), without progress for %s", c.What, Lasting(seconds(c.Still)))
 	}
 }
 
 // lastBackup is the newest backup that any node was told of; nil: none.
-func (e *examination) lastBackup() (last *api.BackupMade) {
+func (e *examination) lastBackup() (last *schema.BackupMade) {
 	for _, told := range e.Repairs {
 		if told.Backup != nil && (last == nil || told.Backup.Time.After(last.Time)) {
 			last = told.Backup

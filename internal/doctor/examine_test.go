@@ -8,26 +8,26 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 var now = time.Date(2026, 12, 20, 12, 0, 0, 0, time.UTC)
 
 // healthy returns a cluster of three in which all is well.
 func healthy() State {
-	s := State{Cluster: api.Cluster{Node: "n1"}}
-	s.Layout = &api.Layout{Partitions: make([][]string, 1024), Copies: api.Copies{Wanted: 3, Fewest: 3}}
-	s.Repairs, s.Silent = make(map[string]api.RepairState), make(map[string]string)
+	s := State{Cluster: schema.Cluster{Node: "n1"}}
+	s.Layout = &schema.Layout{Partitions: make([][]string, 1024), Copies: schema.Copies{Wanted: 3, Fewest: 3}}
+	s.Repairs, s.Silent = make(map[string]schema.RepairState), make(map[string]string)
 	for i, name := range []string{"n1", "n2", "n3"} {
-		s.Nodes = append(s.Nodes, api.Node{Name: name, Member: true, Alive: true, Store: "ok"})
+		s.Nodes = append(s.Nodes, schema.Node{Name: name, Member: true, Alive: true, Store: "ok"})
 		clean := 12.0
-		s.Repairs[name] = api.RepairState{
-			Node: name, Standing: api.StandingState{Registered: true, Partitions: 1024}, OldestClean: &clean,
-			Machine: &api.Machine{
+		s.Repairs[name] = schema.RepairState{
+			Node: name, Standing: schema.StandingState{Registered: true, Partitions: 1024}, OldestClean: &clean,
+			Machine: &schema.Machine{
 				OpenFiles: 1 << 16, FilesNeeded: 4096, DiskFree: 64e9, DiskLeast: 2e9, Sync: 0.0011, ClockAhead: 0.002 * float64(i),
 				CertificateEnd: now.Add(time.Hour), // the node makes another one in time
 			},
-			Backup: &api.BackupMade{Time: now.Add(-6 * time.Hour), Whole: true},
+			Backup: &schema.BackupMade{Time: now.Add(-6 * time.Hour), Whole: true},
 		}
 	}
 	return s
@@ -44,11 +44,11 @@ func die(s *State, i int) {
 
 // TestExamine has one thing wrong at a time, or two that have one cause.
 func TestExamine(t *testing.T) {
-	unreached := func(s *State, by int, u api.Unreached) {
+	unreached := func(s *State, by int, u schema.Unreached) {
 		m := s.Repairs[s.Nodes[by].Name].Machine
 		m.Unreached = append(m.Unreached, u)
 	}
-	change := func(s *State, name string, fn func(*api.RepairState)) {
+	change := func(s *State, name string, fn func(*schema.RepairState)) {
 		r := s.Repairs[name]
 		fn(&r)
 		s.Repairs[name] = r
@@ -57,23 +57,23 @@ func TestExamine(t *testing.T) {
 		"": func(*State) {},
 		"FAIL  n3 is down: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
 			die(s, 2)
-			unreached(s, 0, api.Unreached{Node: "n3", Why: api.UnreachedRefused})
+			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedRefused})
 		},
 		"FAIL  n3 is down, and deletes wait for it for 3 days: start it; or, if its disk is lost: starling cluster remove n3": func(s *State) {
 			die(s, 2)
-			change(s, "n1", func(r *api.RepairState) {
-				r.Reap = api.ReapState{Waiting: 5 * 86400, Blocked: 3 * 86400, Missing: []string{"n3"}}
+			change(s, "n1", func(r *schema.RepairState) {
+				r.Reap = schema.ReapState{Waiting: 5 * 86400, Blocked: 3 * 86400, Missing: []string{"n3"}}
 			})
 		},
 		"FAIL  n2 cannot be reached by n1, n3 at 10.0.0.2:8901: open the port, or set --advertise-host": func(s *State) {
-			unreached(s, 0, api.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: api.UnreachedSilent})
-			unreached(s, 2, api.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: api.UnreachedSilent})
+			unreached(s, 0, schema.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: schema.UnreachedSilent})
+			unreached(s, 2, schema.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: schema.UnreachedSilent})
 		},
 		"FAIL  n2 cannot be reached by n3 at 10.0.0.9:8901: open the port, or set --advertise-host": func(s *State) {
-			unreached(s, 2, api.Unreached{Node: "n2", Address: "10.0.0.9:8901", Why: api.UnreachedRefused, Calls: true})
+			unreached(s, 2, schema.Unreached{Node: "n2", Address: "10.0.0.9:8901", Why: schema.UnreachedRefused, Calls: true})
 		},
 		"FAIL  n2 is down: start it; or, if its disk is lost: starling cluster remove n2": func(s *State) { // and gossip has not noticed yet
-			unreached(s, 0, api.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: api.UnreachedRefused})
+			unreached(s, 0, schema.Unreached{Node: "n2", Address: "10.0.0.2:8901", Why: schema.UnreachedRefused})
 		},
 		"WARN  packets are lost between n2 and n1, n3: open the gossip port for UDP, both ways": func(s *State) {
 			s.Repairs["n1"].Machine.Deaf = []string{"n2"}
@@ -82,14 +82,14 @@ func TestExamine(t *testing.T) {
 		},
 		"FAIL  n3 has another secret than n1, n2: copy the secret file of n1 to n3": func(s *State) {
 			die(s, 2)
-			unreached(s, 0, api.Unreached{Node: "n3", Why: api.UnreachedSecret})
-			unreached(s, 1, api.Unreached{Node: "n3", Why: api.UnreachedSecret})
+			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
+			unreached(s, 1, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
 		},
 		"FAIL  n1 has another secret than n2, n3: copy the secret file of n2 to n1": func(s *State) { // which was asked
 			die(s, 1)
 			die(s, 2)
-			unreached(s, 0, api.Unreached{Node: "n2", Why: api.UnreachedSecret})
-			unreached(s, 0, api.Unreached{Node: "n3", Why: api.UnreachedSecret})
+			unreached(s, 0, schema.Unreached{Node: "n2", Why: schema.UnreachedSecret})
+			unreached(s, 0, schema.Unreached{Node: "n3", Why: schema.UnreachedSecret})
 		},
 		"FAIL  n3 is down: it came back without its data, and was refused: " +
 			"mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty": func(s *State) {
@@ -120,28 +120,30 @@ func TestExamine(t *testing.T) {
 		},
 		"WARN  n2 is catching up, as its disk was emptied or set back: " +
 			"readers do not count it in 7 of 1,024 partitions: keep the other nodes running": func(s *State) {
-			change(s, "n2", func(r *api.RepairState) { r.Standing.Fallen, r.Standing.Cause = 7, "set back" })
+			change(s, "n2", func(r *schema.RepairState) { r.Standing.Fallen, r.Standing.Cause = 7, "set back" })
 		},
 		"WARN  n2 has 2 records in quarantine, which wait for a person: starling quarantine": func(s *State) {
-			change(s, "n2", func(r *api.RepairState) { r.Quarantined = 2 })
+			change(s, "n2", func(r *schema.RepairState) { r.Quarantined = 2 })
 		},
 		"WARN  the last backup is 3 days old: starling backup create, and see why it was not run": func(s *State) {
 			for name := range s.Repairs {
-				change(s, name, func(r *api.RepairState) { r.Backup = &api.BackupMade{Time: now.Add(-73 * time.Hour), Whole: true} })
+				change(s, name, func(r *schema.RepairState) {
+					r.Backup = &schema.BackupMade{Time: now.Add(-73 * time.Hour), Whole: true}
+				})
 			}
 		},
 		"WARN  the last backup lacks what a member alone had that was away: starling backup create, once all members are up": func(s *State) {
-			change(s, "n2", func(r *api.RepairState) { r.Backup = &api.BackupMade{Time: now.Add(-time.Hour)} })
+			change(s, "n2", func(r *schema.RepairState) { r.Backup = &schema.BackupMade{Time: now.Add(-time.Hour)} })
 		},
 		"WARN  n1 has not found its replicas equal to all others for 3 h: starling repair": func(s *State) {
 			age := 3 * 3600.0
-			change(s, "n1", func(r *api.RepairState) { r.OldestClean = &age })
+			change(s, "n1", func(r *schema.RepairState) { r.OldestClean = &age })
 		},
 		"WARN  n2 has not fetched 7 writes from n1 for 2 h: see the log of n2": func(s *State) {
-			change(s, "n1", func(r *api.RepairState) { r.Hints = []api.HintState{{Node: "n2", Count: 7, Oldest: 7300}} })
+			change(s, "n1", func(r *schema.RepairState) { r.Hints = []schema.HintState{{Node: "n2", Count: 7, Oldest: 7300}} })
 		},
 		"WARN  the cluster changes (n4 joins), without progress for 5 min: starling cluster": func(s *State) {
-			s.Change = &api.Change{What: "n4 joins", Phase: api.PhaseCopy, Still: 300}
+			s.Change = &schema.Change{What: "n4 joins", Phase: schema.PhaseCopy, Still: 300}
 		},
 	} {
 		s := healthy()
@@ -189,7 +191,7 @@ func TestPreviousRelease(t *testing.T) {
 		r.Machine, r.Backup = nil, nil
 		s.Repairs[name] = r
 	}
-	s.Layout.Copies = api.Copies{}
+	s.Layout.Copies = schema.Copies{}
 	if found := Examine(s, now); len(found) != 1 || found[0].Level != OK {
 		t.Errorf("%v", found)
 	}
@@ -202,7 +204,7 @@ func TestWeeklyBackups(t *testing.T) {
 		s := healthy()
 		before := now.Add(-age - week)
 		for name, r := range s.Repairs {
-			r.Backup = &api.BackupMade{Time: now.Add(-age), Before: &before, Whole: true}
+			r.Backup = &schema.BackupMade{Time: now.Add(-age), Before: &before, Whole: true}
 			s.Repairs[name] = r
 		}
 		if found := Examine(s, now); (found[0].Row == Backup) != old {

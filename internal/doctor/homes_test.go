@@ -4,11 +4,11 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 func TestHomeless(t *testing.T) {
-	s := State{Repairs: map[string]api.RepairState{
+	s := State{Repairs: map[string]schema.RepairState{
 		"n1": {Homeless: map[string]string{"redis-0": "", "redis-1": ""}},
 		"n2": {Homeless: map[string]string{"redis-0": "", "redis-1": "w=1: no"}},
 		"n3": {},

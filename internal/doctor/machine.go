@@ -9,7 +9,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 func offBy(off time.Duration) string {
@@ -20,7 +20,7 @@ func offBy(off time.Duration) string {
 }
 
 // store examines whether a node takes writes, and whether its disk is whole.
-func (e *examination) store(n api.Node, told api.RepairState) {
+func (e *examination) store(n schema.Node, told schema.RepairState) {
 	switch n.Store {
 	case "full":
 		text := n.Name + " refuses writes: its disk is full"
@@ -47,7 +47,7 @@ const (
 )
 
 // machine examines what a node tells of its machine.
-func (e *examination) machine(name string, m api.Machine) {
+func (e *examination) machine(name string, m schema.Machine) {
 	if m.OpenFiles < m.FilesNeeded {
 		e.addf(Warn, OpenFiles, moreFiles, "%s may open %s files, and needs %s",
 			name, humanize.Comma(int64(m.OpenFiles)), humanize.Comma(int64(m.FilesNeeded)))
@@ -71,7 +71,7 @@ func (e *examination) machine(name string, m api.Machine) {
 }
 
 // standing examines whether readers may count a node.
-func (e *examination) standing(n api.Node, told api.RepairState, reached bool) {
+func (e *examination) standing(n schema.Node, told schema.RepairState, reached bool) {
 	s := told.Standing
 	if s.Registered && s.Fallen > 0 {
 		why := ""
@@ -111,7 +111,7 @@ func (e *examination) reportNotReady(name, why string) {
 
 // owed examines what a node could not hand over, compare or remove for long, although the others
 // are there.
-func (e *examination) owed(name string, told api.RepairState) {
+func (e *examination) owed(name string, told schema.RepairState) {
 	for _, h := range told.Hints {
 		to, known := e.named(h.Node)
 		if age := seconds(h.Oldest); known && to.Alive && h.Count > 0 && age > lateHints {
@@ -119,7 +119,7 @@ func (e *examination) owed(name string, told api.RepairState) {
 				h.Node, english.Plural(int(h.Count), "write", ""), name, Lasting(age))
 		}
 	}
-	away := slices.ContainsFunc(e.Nodes, func(n api.Node) bool { return n.Member && !n.Alive })
+	away := slices.ContainsFunc(e.Nodes, func(n schema.Node) bool { return n.Member && !n.Alive })
 	if away {
 		return
 	}

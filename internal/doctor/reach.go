@@ -6,7 +6,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // complaint is what others say of a node that they cannot reach.
@@ -27,9 +27,9 @@ func (e *examination) complaint(name string) (c complaint) {
 			continue
 		}
 		for _, u := range told.Machine.Unreached {
-			if u.Node == name && u.Why != api.UnreachedSecret && !slices.Contains(c.by, teller.Name) {
+			if u.Node == name && u.Why != schema.UnreachedSecret && !slices.Contains(c.by, teller.Name) {
 				c.by, c.address = append(c.by, teller.Name), u.Address
-				c.answers, c.calls = c.answers || u.Why != api.UnreachedRefused, c.calls || u.Calls
+				c.answers, c.calls = c.answers || u.Why != schema.UnreachedRefused, c.calls || u.Calls
 			}
 		}
 	}
@@ -37,7 +37,7 @@ func (e *examination) complaint(name string) (c complaint) {
 }
 
 // reached reports whether a member is there for all others, and adds a finding if not.
-func (e *examination) reached(n api.Node) bool {
+func (e *examination) reached(n schema.Node) bool {
 	c := e.complaint(n.Name)
 	// Gossip takes a while to notice that a process has ended.
 	runs := c.calls || n.Alive && (c.answers || len(c.by) == 0)
@@ -96,7 +96,7 @@ func (e *examination) secrets() {
 	for _, n := range e.Nodes {
 		if m := e.Repairs[n.Name].Machine; m != nil {
 			for _, u := range m.Unreached {
-				if u.Why == api.UnreachedSecret {
+				if u.Why == schema.UnreachedSecret {
 					differ.note(n.Name, u.Node)
 					e.strangers[n.Name], e.strangers[u.Node] = true, true
 				}
@@ -128,7 +128,7 @@ func (e *examination) packets() {
 }
 
 // down reports a member that does not run, with the deletes that wait for it.
-func (e *examination) down(n api.Node) {
+func (e *examination) down(n schema.Node) {
 	if e.usurped(n.Name) {
 		e.addf(Fail, DiskLost, "mount its disk and start it; or, if the disk is lost, start it with --rejoin-empty",
 			"%s is down: it came back without its data, and was refused", n.Name)

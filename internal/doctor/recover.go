@@ -8,7 +8,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // settling is how long a node that has just started may need to hear from the other members.
@@ -52,18 +52,18 @@ func (e *examination) checkDataLoss() {
 }
 
 // hasSuccessor reports whether n is a member and a new node with the same name is running.
-func (e *examination) hasSuccessor(n api.Node) bool {
-	return n.Member && slices.ContainsFunc(e.Nodes, func(o api.Node) bool { return o.Name == n.Name && o.Alive && !o.Member })
+func (e *examination) hasSuccessor(n schema.Node) bool {
+	return n.Member && slices.ContainsFunc(e.Nodes, func(o schema.Node) bool { return o.Name == n.Name && o.Alive && !o.Member })
 }
 
 // isRetiring reports whether n is a member that must not be started again, because the cluster
 // is replacing or removing it.
-func (e *examination) isRetiring(n api.Node) bool {
+func (e *examination) isRetiring(n schema.Node) bool {
 	return n.Gone || e.hasSuccessor(n) && (!n.Alive || len(e.complaint(n.Name).by) > 0)
 }
 
 // reportRetiring explains what is happening to a member for which isRetiring is true.
-func (e *examination) reportRetiring(n api.Node) {
+func (e *examination) reportRetiring(n schema.Node) {
 	switch {
 	case !e.hasSuccessor(n):
 		e.addf(Warn, CatchingUp, keepRunning, "%s was removed, and other nodes are taking over its partitions", n.Name)
@@ -86,7 +86,7 @@ func (e *examination) checkReplacement() {
 
 // isUnheard reports whether a member seems down only because the node that was asked has just
 // started and has not heard from it yet.
-func (e *examination) isUnheard(n api.Node) bool {
+func (e *examination) isUnheard(n schema.Node) bool {
 	return n.Member && !n.Alive && e.hasJustStarted(e.Node) && !e.isRetiring(n) && !e.strangers[n.Name] && len(e.complaint(n.Name).by) == 0
 }
 
@@ -102,12 +102,12 @@ func (e *examination) checkUnheard() bool {
 // checkStartConfirmed reports a restarted node that cannot rule out a rollback of its disk, because
 // half of the members or more are down. Nodes of release 0.3, which report no uptime, cannot be
 // confirmed by an operator.
-func (e *examination) checkStartConfirmed(n api.Node, report api.RepairState) {
+func (e *examination) checkStartConfirmed(n schema.Node, report schema.RepairState) {
 	m := report.Machine
 	if !n.Member || report.Standing.Registered || !e.alone || e.strangers[n.Name] || m == nil || seconds(m.Uptime) < settling {
 		return
 	}
-	down := e.listNames(func(o api.Node) bool { return o.Member && !o.Alive })
+	down := e.listNames(func(o schema.Node) bool { return o.Member && !o.Alive })
 	e.addf(Fail, StartUnconfirmed,
 		"start "+strings.Join(down, ", ")+"; or, if its disk was not restored from a snapshot or copy: starling cluster confirm-start "+n.Name,
 		"%s was restarted and does not serve its data, because too few members are up to confirm that its disk was not rolled back", n.Name)
@@ -135,7 +135,7 @@ func (e *examination) findServingZones() (zones []string) {
 }
 
 // listNames returns the names of the nodes that match.
-func (e *examination) listNames(match func(api.Node) bool) (names []string) {
+func (e *examination) listNames(match func(schema.Node) bool) (names []string) {
 	for _, n := range e.Nodes {
 		if match(n) {
 			names = append(names, n.Name)

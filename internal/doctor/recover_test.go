@@ -5,7 +5,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // TestExamineRecovery checks the advice while nodes are replaced, restarted or lost.
@@ -19,12 +19,12 @@ func TestExamineRecovery(t *testing.T) {
 	// complains about the old one.
 	addSuccessor := func(s *State) {
 		s.Nodes[2].Alive = false
-		s.Nodes = append(s.Nodes, api.Node{Name: "n3", Alive: true, Store: "ok"})
+		s.Nodes = append(s.Nodes, schema.Node{Name: "n3", Alive: true, Store: "ok"})
 		for _, r := range s.Repairs {
-			r.Machine.Unreached = []api.Unreached{{Node: "n3", Why: api.UnreachedSilent}}
+			r.Machine.Unreached = []schema.Unreached{{Node: "n3", Why: schema.UnreachedSilent}}
 		}
 	}
-	replacing := &api.Change{What: "n3 is replaced by a new node of its name"}
+	replacing := &schema.Change{What: "n3 is replaced by a new node of its name"}
 	for _, c := range []struct {
 		name string
 		edit func(*State)
@@ -40,7 +40,7 @@ func TestExamineRecovery(t *testing.T) {
 			s.Change = replacing
 		}, []string{"WARN  n3 is being replaced by a new node of the same name: keep the other nodes running"}},
 		{"nodes of 0.3 miss the replaced member", func(s *State) {
-			s.Repairs["n1"].Machine.Unreached = []api.Unreached{{Node: "n3", Why: api.UnreachedSilent}}
+			s.Repairs["n1"].Machine.Unreached = []schema.Unreached{{Node: "n3", Why: schema.UnreachedSilent}}
 			s.Change = replacing
 		}, []string{"WARN  a replacement has not finished"}},
 		{"the layout already names the new node", func(s *State) {
@@ -64,7 +64,7 @@ func TestExamineRecovery(t *testing.T) {
 			die(s, 1)
 			die(s, 2)
 			setUptime(s, 60)
-			editReport(s, "n1", func(r *api.RepairState) { r.Standing.Registered = false })
+			editReport(s, "n1", func(r *schema.RepairState) { r.Standing.Registered = false })
 		}, []string{
 			"FAIL  n1 was restarted and does not serve its data, because too few members are up to confirm that its disk was not " +
 				"rolled back: start n2, n3; or, if its disk was not restored from a snapshot or copy: starling cluster confirm-start n1",
@@ -79,18 +79,20 @@ func TestExamineRecovery(t *testing.T) {
 		}},
 		{"a short outage blocks old deletes", func(s *State) {
 			die(s, 2)
-			editReport(s, "n1", func(r *api.RepairState) {
-				r.Reap = api.ReapState{Waiting: 2 * 86400, Blocked: 30, Missing: []string{"n3"}}
+			editReport(s, "n1", func(r *schema.RepairState) {
+				r.Reap = schema.ReapState{Waiting: 2 * 86400, Blocked: 30, Missing: []string{"n3"}}
 			})
 		}, []string{"FAIL  n3 is down, and deletes wait for it for 30 s"}},
 		{"the member is back after a short outage", func(s *State) {
-			editReport(s, "n1", func(r *api.RepairState) {
-				r.Reap = api.ReapState{Waiting: 2 * 86400, Blocked: 30, Missing: []string{"n3"}}
+			editReport(s, "n1", func(r *schema.RepairState) {
+				r.Reap = schema.ReapState{Waiting: 2 * 86400, Blocked: 30, Missing: []string{"n3"}}
 			})
 		}, nil},
 		{"data was lost", func(s *State) {
-			editReport(s, "n1", func(r *api.RepairState) { r.Copies = &api.CopyState{Lost: []int{1, 2}, LostSince: now} })
-			editReport(s, "n2", func(r *api.RepairState) { r.Copies = &api.CopyState{Lost: []int{2, 3}, LostSince: now.Add(time.Hour)} })
+			editReport(s, "n1", func(r *schema.RepairState) { r.Copies = &schema.CopyState{Lost: []int{1, 2}, LostSince: now} })
+			editReport(s, "n2", func(r *schema.RepairState) {
+				r.Copies = &schema.CopyState{Lost: []int{2, 3}, LostSince: now.Add(time.Hour)}
+			})
 		}, []string{"FAIL  data was lost in 3 of 1,024 partitions, because all their replicas lost their disks (detected 2026-12-20T12:00:00Z)"}},
 	} {
 		s := healthy()

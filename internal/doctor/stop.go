@@ -7,7 +7,7 @@ import (
 	"github.com/dustin/go-humanize"
 	"github.com/dustin/go-humanize/english"
 
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // CheckStop decides whether a node may be stopped now without losing a quorum or the only
@@ -16,10 +16,10 @@ import (
 // A request may choose any n, so every node that the layout lists for one of the node's
 // partitions counts as a replica. A replica that has not reported its state counts as down.
 // CheckStop uses only fields that nodes of release 0.3 report too.
-func CheckStop(s State, name string) api.StopVerdict {
-	c := &stopCheck{State: s, target: name, reasons: []api.StopReason{}}
+func CheckStop(s State, name string) schema.StopVerdict {
+	c := &stopCheck{State: s, target: name, reasons: []schema.StopReason{}}
 	c.run()
-	return api.StopVerdict{Node: name, OK: len(c.reasons) == 0, Reasons: c.reasons}
+	return schema.StopVerdict{Node: name, OK: len(c.reasons) == 0, Reasons: c.reasons}
 }
 
 // stopCheck collects the reasons against stopping the target.
@@ -28,21 +28,21 @@ type stopCheck struct {
 
 	target   string          // empty for any one member
 	replicas map[string]bool // the other replicas of the target's partitions
-	reasons  []api.StopReason
+	reasons  []schema.StopReason
 }
 
-func (c *stopCheck) addf(code api.StopCode, node, format string, args ...any) {
-	c.reasons = append(c.reasons, api.StopReason{Code: code, Node: node, Message: fmt.Sprintf(format, args...)})
+func (c *stopCheck) addf(code schema.StopCode, node, format string, args ...any) {
+	c.reasons = append(c.reasons, schema.StopReason{Code: code, Node: node, Message: fmt.Sprintf(format, args...)})
 }
 
 func (c *stopCheck) run() {
 	if c.Layout == nil {
-		c.reasons = append(c.reasons, api.ExplainNoCluster(c.Node))
+		c.reasons = append(c.reasons, schema.ExplainNoCluster(c.Node))
 		return
 	}
 	if c.Change != nil {
 		// The state describes only one of the layouts, and the change needs the nodes of both.
-		c.addf(api.StopRebalancing, "", "the cluster is rebalancing (%s): starling cluster shows the progress", c.Change.What)
+		c.addf(schema.StopRebalancing, "", "the cluster is rebalancing (%s): starling cluster shows the progress", c.Change.What)
 		return
 	}
 	if holdsData := c.findReplicas(); holdsData {
@@ -78,34 +78,34 @@ func (c *stopCheck) findReplicas() (holdsData bool) {
 // checkQuorum objects if keys have so few replicas that a majority needs all of them.
 func (c *stopCheck) checkQuorum() {
 	if n := c.Layout.Copies.Wanted; 2*(n-1) <= n {
-		c.addf(api.StopTooFewReplicas, "", "keys have only %s, so quorum requests fail while a node is stopped: "+
+		c.addf(schema.StopTooFewReplicas, "", "keys have only %s, so quorum requests fail while a node is stopped: "+
 			"use at least three members and default-n=3, or accept the outage", english.Plural(n, "replica", ""))
 	}
 }
 
 // checkReplica adds the most important reason, if there is any, why another replica cannot take
 // over from the target.
-func (c *stopCheck) checkReplica(n api.Node) {
+func (c *stopCheck) checkReplica(n schema.Node) {
 	state, reported := c.Repairs[n.Name]
 	standing := state.Standing
 	switch unreachedBy := c.findUnreachedBy(n.Name); {
 	case !n.Alive:
-		c.addf(api.StopReplicaDown, n.Name, "%s is down", n.Name)
+		c.addf(schema.StopReplicaDown, n.Name, "%s is down", n.Name)
 	case !reported:
-		c.addf(api.StopReplicaDown, n.Name, "%s does not respond (%s)", n.Name, c.Silent[n.Name])
+		c.addf(schema.StopReplicaDown, n.Name, "%s does not respond (%s)", n.Name, c.Silent[n.Name])
 	case standing.Partitions == 0: // Gossip has not noticed yet that the member was replaced by an empty node.
-		c.addf(api.StopReplicaDown, n.Name, "%s is down, and a new node without its data responds in its place", n.Name)
+		c.addf(schema.StopReplicaDown, n.Name, "%s is down, and a new node without its data responds in its place", n.Name)
 	case len(n.Problems) > 0:
-		c.addf(api.StopReplicaNotReady, n.Name, "%s is not ready (%s)", n.Name, n.Problems[0])
+		c.addf(schema.StopReplicaNotReady, n.Name, "%s is not ready (%s)", n.Name, n.Problems[0])
 	case !standing.Registered:
-		c.addf(api.StopReplicaNotReady, n.Name, "%s is still starting", n.Name)
+		c.addf(schema.StopReplicaNotReady, n.Name, "%s is still starting", n.Name)
 	case standing.Fallen > 0:
-		c.addf(api.StopReplicaCatchingUp, n.Name, "%s is catching up in %s of %s partitions",
+		c.addf(schema.StopReplicaCatchingUp, n.Name, "%s is catching up in %s of %s partitions",
 			n.Name, humanize.Comma(int64(standing.Fallen)), humanize.Comma(int64(standing.Partitions)))
 	case standing.Doubted > 0:
-		c.addf(api.StopReplicaCatchingUp, n.Name, "%s is repairing %s", n.Name, english.Plural(standing.Doubted, "damaged key range", ""))
+		c.addf(schema.StopReplicaCatchingUp, n.Name, "%s is repairing %s", n.Name, english.Plural(standing.Doubted, "damaged key range", ""))
 	case len(unreachedBy) > 0:
-		c.addf(api.StopReplicaUnreachable, n.Name, "%s cannot be reached by %s", n.Name, english.WordSeries(unreachedBy, "and"))
+		c.addf(schema.StopReplicaUnreachable, n.Name, "%s cannot be reached by %s", n.Name, english.WordSeries(unreachedBy, "and"))
 	}
 }
 
@@ -113,7 +113,7 @@ func (c *stopCheck) checkReplica(n api.Node) {
 func (c *stopCheck) findUnreachedBy(name string) (by []string) {
 	for _, n := range c.Nodes {
 		m := c.Repairs[n.Name].Machine
-		if n.Member && c.replicas[n.Name] && m != nil && slices.ContainsFunc(m.Unreached, func(u api.Unreached) bool { return u.Node == name }) {
+		if n.Member && c.replicas[n.Name] && m != nil && slices.ContainsFunc(m.Unreached, func(u schema.Unreached) bool { return u.Node == name }) {
 			by = append(by, n.Name)
 		}
 	}
@@ -124,9 +124,9 @@ func (c *stopCheck) findUnreachedBy(name string) (by []string) {
 // or if the holder is the target, which may then have the only copy of those writes.
 func (c *stopCheck) checkHints(holder string) {
 	for _, h := range c.Repairs[holder].Hints {
-		explained := slices.ContainsFunc(c.reasons, func(r api.StopReason) bool { return r.Node == h.Node })
+		explained := slices.ContainsFunc(c.reasons, func(r schema.StopReason) bool { return r.Node == h.Node })
 		if h.Count > 0 && !explained && (holder == c.target || c.replicas[h.Node]) {
-			c.addf(api.StopPendingHints, h.Node, "%s has not yet received %s from %s", h.Node, english.Plural(int(h.Count), "write", ""), holder)
+			c.addf(schema.StopPendingHints, h.Node, "%s has not yet received %s from %s", h.Node, english.Plural(int(h.Count), "write", ""), holder)
 		}
 	}
 }

@@ -13,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // Access is who may do what, as all nodes know it. Its changes return once all nodes that
@@ -21,17 +22,11 @@ type Access interface {
 	// Table returns what this node knows, at once.
 	Table() access.Table
 	// Create makes a token. Nobody can find out its text again.
-	Create(ctx context.Context, g access.Grant) (text string, token access.Token, h Hearing, err error)
+	Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Hearing, err error)
 	// Revoke takes the token of a name out of force. The error may match [access.ErrUnknown].
-	Revoke(ctx context.Context, name string) (Hearing, error)
+	Revoke(ctx context.Context, name string) (schema.Hearing, error)
 	// Set opens or closes the cluster.
-	Set(ctx context.Context, closed bool) (Hearing, error)
-}
-
-// Hearing says which nodes know of a change, by their names.
-type Hearing struct {
-	Known   []string `json:"known"`
-	Unheard []string `json:"unheard,omitempty"`
+	Set(ctx context.Context, closed bool) (schema.Hearing, error)
 }
 
 // codeInsecure says that the request came over HTTP, where anybody on the way reads along.
@@ -144,13 +139,6 @@ func (c *conn) secure() bool {
 	return ok && to.IP.Equal(from.IP)
 }
 
-// AccessState says whether the cluster is closed, and who has heard of that.
-type AccessState struct {
-	Hearing
-
-	Closed *bool `json:"closed"`
-}
-
 // accessTime bounds a change of who has access: all nodes are asked, some again and again.
 const accessTime = 15 * time.Second
 
@@ -163,7 +151,7 @@ const (
 
 // setAccess opens or closes the cluster.
 func (s *Server) setAccess(x *exchange) error {
-	var in AccessState
+	var in schema.AccessState
 	if err := x.readObject(&in, accessExample); err != nil {
 		return err
 	}
@@ -177,7 +165,7 @@ func (s *Server) setAccess(x *exchange) error {
 		return x.refusedAccess(err)
 	}
 	x.noted = fmt.Sprintf(" closed=%t", *in.Closed)
-	x.answerJSON(fasthttp.StatusOK, AccessState{h, in.Closed})
+	x.answerJSON(fasthttp.StatusOK, schema.AccessState{Hearing: h, Closed: in.Closed})
 	return nil
 }
 

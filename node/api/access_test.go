@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // adminField is that of who knows the secret.
@@ -65,27 +66,27 @@ func (a *accessTable) give(g access.Grant) (string, access.Token, error) {
 	return text, token, nil
 }
 
-func (a *accessTable) Create(_ context.Context, g access.Grant) (string, access.Token, Hearing, error) {
+func (a *accessTable) Create(_ context.Context, g access.Grant) (string, access.Token, schema.Hearing, error) {
 	if a.refused != nil {
-		return "", access.Token{}, Hearing{}, a.refused
+		return "", access.Token{}, schema.Hearing{}, a.refused
 	}
 	text, token, err := a.give(g)
-	return text, token, Hearing{Known: []string{"n1"}, Unheard: []string{"n2"}}, err
+	return text, token, schema.Hearing{Known: []string{"n1"}, Unheard: []string{"n2"}}, err
 }
 
-func (a *accessTable) Revoke(_ context.Context, name string) (Hearing, error) {
+func (a *accessTable) Revoke(_ context.Context, name string) (schema.Hearing, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	next, err := a.table.Revoke(name, time.Now())
 	a.table = next
-	return Hearing{Known: []string{"n1"}}, err
+	return schema.Hearing{Known: []string{"n1"}}, err
 }
 
-func (a *accessTable) Set(_ context.Context, closed bool) (Hearing, error) {
+func (a *accessTable) Set(_ context.Context, closed bool) (schema.Hearing, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.table = a.table.Set(closed, 1, time.Now())
-	return Hearing{Known: []string{"n1"}}, nil
+	return schema.Hearing{Known: []string{"n1"}}, nil
 }
 
 // shut closes the cluster.
@@ -326,7 +327,7 @@ func (own) LocalAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1)
 func TestHTTPSWanted(t *testing.T) {
 	table := new(accessTable)
 	s := newServer(t, new(scripted), withAccess(table), func(o *Options) {
-		o.Inspector = &inspector{checks: []Check{{Name: "store", Detail: "on fire"}}}
+		o.Inspector = &inspector{checks: []schema.Check{{Name: "store", Detail: "on fire"}}}
 	})
 	defer s.Close(t.Context())
 	from := func(conn func(net.Conn) net.Conn, passed bool, target, field string) answer {

@@ -14,8 +14,8 @@ import (
 	"github.com/valyala/fasthttp/fasthttpadaptor"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 const typeNDJSON = "application/x-ndjson"
@@ -34,17 +34,6 @@ var knownReplicaParams = []param[replicaParams]{
 	{"values", func(p *replicaParams, v string) (err error) { p.values, err = parseBool(v); return err }},
 	{paramItemKind, func(p *replicaParams, v string) error { p.kind = v; return nil }},
 	{paramItem, func(p *replicaParams, v string) error { p.item = v; return nil }},
-}
-
-// Replica is what this node holds of one key.
-type Replica struct {
-	Node   string           `json:"node"`
-	Bucket string           `json:"bucket"`
-	Key    string           `json:"key"`
-	Record *kvjson.Record   `json:"record"` // null if the node holds none of its own
-	Hints  []*kvjson.Record `json:"hints"`
-	// Quarantine is what it holds in quarantine, absent if it does not.
-	Quarantine *kvjson.Record `json:"quarantine,omitempty"`
 }
 
 // replica answers with what this node alone holds of a key.
@@ -66,7 +55,7 @@ func (s *Server) replica(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	out := Replica{Node: s.inspector.Cluster().Node, Bucket: key.Bucket, Key: escape(key.Name), Hints: []*kvjson.Record{}}
+	out := schema.Replica{Node: s.inspector.Cluster().Node, Bucket: key.Bucket, Key: escape(key.Name), Hints: []*kvjson.Record{}}
 	for _, h := range held {
 		j := newHeldJSON(h)
 		switch {
@@ -157,38 +146,6 @@ var knownExplainParams = []param[explainParams]{
 	{"n", func(p *explainParams, v string) (err error) { p.n, err = parseN(v); return err }},
 }
 
-// Explanation is where a key lives and what is there.
-type Explanation struct {
-	Node       string         `json:"node"`
-	Bucket     string         `json:"bucket"`
-	Key        string         `json:"key"`
-	KeyHash    string         `json:"key_hash"`
-	Partition  int            `json:"partition"`
-	N          int            `json:"n"`
-	Preference []ReplicaState `json:"preference"`
-}
-
-// ReplicaState is what one node of the preference list holds.
-type ReplicaState struct {
-	Node     string           `json:"node"`
-	ID       kv.NodeID        `json:"id"`
-	Owner    bool             `json:"owner"` // the others could stand in
-	Alive    bool             `json:"alive"`
-	Standing bool             `json:"standing"` // its answers count
-	Behind   bool             `json:"behind"`   // lacks something that another one holds
-	Error    string           `json:"error,omitempty"`
-	Hash     string           `json:"hash,omitempty"` // as in /replica; absent if nothing is held
-	Siblings []SiblingSummary `json:"siblings,omitempty"`
-}
-
-type SiblingSummary struct {
-	Dot      string `json:"dot"`
-	Kind     string `json:"kind"`
-	N        uint8  `json:"n"`
-	Length   uint64 `json:"length"`
-	Checksum string `json:"checksum"`
-}
-
 // explainKey answers with the preference list of a key, and what each node of
 // it holds.
 func (s *Server) explainKey(x *exchange) error {
@@ -206,9 +163,9 @@ func (s *Server) explainKey(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	out := Explanation{
+	out := schema.Explanation{
 		Node: s.inspector.Cluster().Node, Bucket: key.Bucket, Key: escape(key.Name), KeyHash: hexWord(key.Hash()),
-		Partition: int(e.Partition), N: e.N, Preference: make([]ReplicaState, len(e.Holdings)),
+		Partition: int(e.Partition), N: e.N, Preference: make([]schema.ReplicaState, len(e.Holdings)),
 	}
 	for i, h := range e.Holdings {
 		out.Preference[i] = newHoldingJSON(h)
@@ -217,8 +174,8 @@ func (s *Server) explainKey(x *exchange) error {
 	return nil
 }
 
-func newHoldingJSON(h coordinator.Holding) ReplicaState {
-	out := ReplicaState{Node: h.Name, ID: h.Node, Owner: h.Owner, Alive: h.Alive, Standing: h.Standing, Behind: h.Behind}
+func newHoldingJSON(h coordinator.Holding) schema.ReplicaState {
+	out := schema.ReplicaState{Node: h.Name, ID: h.Node, Owner: h.Owner, Alive: h.Alive, Standing: h.Standing, Behind: h.Behind}
 	if h.Err != nil {
 		out.Error = h.Err.Error()
 	}
@@ -226,7 +183,7 @@ func newHoldingJSON(h coordinator.Holding) ReplicaState {
 		out.Hash = h.Record.Hash()
 	}
 	for _, v := range h.Record.Live {
-		out.Siblings = append(out.Siblings, SiblingSummary{
+		out.Siblings = append(out.Siblings, schema.SiblingSummary{
 			Dot: v.Dot.String(), Kind: kvjson.KindName(v.Value.Kind), N: v.Value.N, Length: v.Value.Length,
 			Checksum: string(appendChecksum(nil, v.Value.Checksum)),
 		})
@@ -251,7 +208,7 @@ func (s *Server) profile(x *exchange) error {
 		return nil
 	}
 	if runtimepprof.Lookup(name) == nil {
-		return &httpError{status: fasthttp.StatusNotFound, code: CodeNoRoute, message: "there is no such profile: see /debug/pprof/"}
+		return &httpError{status: fasthttp.StatusNotFound, code: schema.CodeNoRoute, message: "there is no such profile: see /debug/pprof/"}
 	}
 	x.answerBy(pprof.Handler(name))
 	return nil

@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -227,21 +228,21 @@ func TestInspectionRefused(t *testing.T) {
 }
 
 func TestReadyz(t *testing.T) {
-	good := Check{Name: "store", OK: true, Detail: "synced"}
-	bad := Check{Name: "layout", Detail: "none known: waiting for a seed"}
+	good := schema.Check{Name: "store", OK: true, Detail: "synced"}
+	bad := schema.Check{Name: "layout", Detail: "none known: waiting for a seed"}
 	for _, c := range []struct {
-		checks []Check
+		checks []schema.Check
 		query  string
 		status int
 		body   string
 	}{
 		{nil, "", 200, "ready\n"},
-		{[]Check{good}, "", 200, "ready\n"},
-		{[]Check{good, {Name: "peers", OK: true}}, "?verbose", 200, "[+] store: synced\n[+] peers\nready\n"},
-		{[]Check{good, {Name: "certificate", OK: true, Warning: true, Detail: "expired"}}, "", 200, "[!] certificate: expired\nready\n"},
-		{[]Check{good, bad}, "", 503, "[-] layout: none known: waiting for a seed\nnot ready\n"},
-		{[]Check{good, bad}, "?verbose=true", 503, "[+] store: synced\n[-] layout: none known: waiting for a seed\nnot ready\n"},
-		{[]Check{good, bad}, "?verbose=false", 503, "[-] layout: none known: waiting for a seed\nnot ready\n"},
+		{[]schema.Check{good}, "", 200, "ready\n"},
+		{[]schema.Check{good, {Name: "peers", OK: true}}, "?verbose", 200, "[+] store: synced\n[+] peers\nready\n"},
+		{[]schema.Check{good, {Name: "certificate", OK: true, Warning: true, Detail: "expired"}}, "", 200, "[!] certificate: expired\nready\n"},
+		{[]schema.Check{good, bad}, "", 503, "[-] layout: none known: waiting for a seed\nnot ready\n"},
+		{[]schema.Check{good, bad}, "?verbose=true", 503, "[+] store: synced\n[-] layout: none known: waiting for a seed\nnot ready\n"},
+		{[]schema.Check{good, bad}, "?verbose=false", 503, "[-] layout: none known: waiting for a seed\nnot ready\n"},
 	} {
 		a := start(t, new(scripted), inspecting(&inspector{checks: c.checks})).do("GET", "/readyz"+c.query, "")
 		if a.status != c.status || a.body != c.body {

@@ -3,13 +3,10 @@ package api
 import (
 	"bytes"
 	"context"
-	"encoding/hex"
 	"encoding/json"
 	"errors"
 	"fmt"
 	"io"
-	"strconv"
-	"strings"
 	"time"
 
 	"github.com/valyala/fasthttp"
@@ -18,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // Backups reads what this node owns for backups, and restores them. Its methods may be
@@ -39,7 +37,7 @@ type Backups interface {
 	// removes no deletes and no expired values for good.
 	Restoring(over bool) error
 	// Made takes note of a backup that is complete.
-	Made(made BackupMade) error
+	Made(made schema.BackupMade) error
 	// Restore merges records of a backup as what comes late, and says what became of each.
 	// If deleted is set, it also writes the data that was deleted since, as new versions.
 	Restore(ctx context.Context, records []Late, deleted bool) []Fate
@@ -82,68 +80,9 @@ const (
 	restoreTime = time.Minute
 )
 
-// LookJSON is the answer of /backup/look.
-type LookJSON struct {
-	Node       string              `json:"node"`
-	Hashes     int                 `json:"hash_version"`
-	Deletes    map[string]uint64   `json:"deletes"`
-	Partitions []PartitionLookJSON `json:"partitions"`
-}
-
-// PartitionLookJSON is what an owner has of a partition.
-type PartitionLookJSON struct {
-	Partition int      `json:"partition"`
-	Reap      uint64   `json:"reap"`
-	Tree      []byte   `json:"tree"` // of hashes, see [merkle.AppendTree]
-	Away      []string `json:"away,omitempty"`
-	Before    []string `json:"before"` // the owners that stand before this one; never null
-	// Snapshot, Unsettled and NoQuorum are those of [backup.Look], if the request has snapshot=true.
-	Snapshot  uint64 `json:"snapshot,omitempty,string"`
-	Unsettled bool   `json:"unsettled,omitempty"`
-	NoQuorum  bool   `json:"no_quorum,omitempty"`
-}
-
-// RestoreHead is the first line of what is sent to /backup/records: what the records were
-// read under. Records follow it, as in a pack.
-type RestoreHead struct {
-	Reap    map[int]uint64    `json:"reap"`    // by the partition that a record names
-	Deletes map[string]uint64 `json:"deletes"` // by bucket
-	// Undelete asks to restore deleted data too, and divides the records that follow into batches.
-	// Nodes of release 0.3 ignore it.
-	Undelete []backup.KeyBatch `json:"undelete,omitempty"`
-	// Deleted asks for the same without batches, as release 0.3 does. Lists and streams fail then.
-	Deleted bool `json:"deleted,omitempty"`
-	// Over says that everything is restored. No records follow.
-	Over bool `json:"over,omitempty"`
-}
-
-// RestoredJSON is the answer to it.
-type RestoredJSON struct {
-	Restored uint64           `json:"restored"`
-	There    uint64           `json:"there"`
-	Deleted  []RestoreKeyJSON `json:"deleted"`
-	Failed   []RestoreKeyJSON `json:"failed"`
-	Expired  uint64           `json:"expired"`
-	// Changed is never null. Nodes of release 0.3 omit it, and count records that were changed,
-	// expired or deleted under There.
-	Changed []RestoreKeyJSON `json:"changed"`
-}
-
-// RestoreKeyJSON names a record, and says why it was not restored.
-type RestoreKeyJSON struct {
-	Bucket string `json:"bucket"`
-	Key    string `json:"key"`
-	Kind   string `json:"item_kind,omitempty"`
-	Item   string `json:"item,omitempty"`
-	Error  string `json:"error,omitempty"`
-	// Code is that of the error, where it has one: of overloaded and not_ready the record may
-	// be restored in a moment.
-	Code kv.Code `json:"code,omitempty"`
-}
-
-func newRestoreKey(key kv.Key, err error) RestoreKeyJSON {
+func newRestoreKey(key kv.Key, err error) schema.RestoreKeyJSON {
 	j := kvjson.New(key, 0, kv.Record{})
-	out := RestoreKeyJSON{Bucket: j.Bucket, Key: j.Key, Kind: j.Kind, Item: j.Item}
+	out := schema.RestoreKeyJSON{Bucket: j.Bucket, Key: j.Key, Kind: j.Kind, Item: j.Item}
 	if err != nil {
 		out.Error = err.Error()
 		if told, ok := errors.AsType[*kv.Error](err); ok {
@@ -161,61 +100,12 @@ type wantParams struct {
 }
 
 var knownWantParams = []param[wantParams]{
-	{paramPartition, func(p *wantParams, v string) (err error) { p.wants, err = ParseWants(v); return err }},
+	{paramPartition, func(p *wantParams, v string) (err error) { p.wants, err = schema.ParseWants(v); return err }},
 }
 
 var knownLookParams = append([]param[wantParams]{
 	{"snapshot", func(p *wantParams, v string) (err error) { p.snapshot, err = parseBool(v); return err }},
 }, knownWantParams...)
-
-// ParseWants reads what [FormatWants] writes.
-func ParseWants(v string) ([]backup.Want, error) {
-	var out []backup.Want
-	for part := range strings.SplitSeq(v, ",") {
-		selection, id, pinned := strings.Cut(part, "@")
-		number, leaves, some := strings.Cut(selection, ":")
-		partition, err := strconv.ParseUint(number, 10, 16)
-		bits := bytes.Repeat([]byte{0xff}, merkle.Leaves/8)
-		if some && err == nil {
-			bits, err = hex.DecodeString(leaves)
-		}
-		if err != nil || len(bits) != merkle.Leaves/8 {
-			return nil, fmt.Errorf("%.100q: use numbers of partitions, as 3,17, each with its leaves or without, as 3:ff00 and so on", part)
-		}
-		w := backup.Want{Partition: int(partition)}
-		if pinned {
-			if w.Snapshot, err = strconv.ParseUint(id, 10, 64); err != nil {
-				return nil, fmt.Errorf("%.100q: @ must be followed by the id of a snapshot from /backup/look", part)
-			}
-		}
-		for leaf := range merkle.Leaves {
-			if bits[leaf/8]>>(leaf%8)&1 != 0 {
-				w.Leaves = append(w.Leaves, uint8(leaf))
-			}
-		}
-		out = append(out, w)
-	}
-	return out, nil
-}
-
-// FormatWants writes partitions with their leaves as the parameter partition has them.
-func FormatWants(wants []backup.Want) string {
-	parts := make([]string, len(wants))
-	for i, w := range wants {
-		parts[i] = strconv.Itoa(w.Partition)
-		if len(w.Leaves) != merkle.Leaves {
-			var bits [merkle.Leaves / 8]byte
-			for _, leaf := range w.Leaves {
-				bits[leaf/8] |= 1 << (leaf % 8)
-			}
-			parts[i] += ":" + hex.EncodeToString(bits[:])
-		}
-		if w.Snapshot != 0 {
-			parts[i] += "@" + strconv.FormatUint(w.Snapshot, 10)
-		}
-	}
-	return strings.Join(parts, ",")
-}
 
 func (s *Server) parseWantParams(x *exchange, known []param[wantParams]) (wantParams, error) {
 	p, err := parseQuery(x.query, known)
@@ -249,7 +139,7 @@ func (s *Server) backupLook(x *exchange) error {
 	}
 	ctx, cancel := x.context(lookTime)
 	defer cancel()
-	out := LookJSON{Node: s.inspector.Cluster().Node, Hashes: merkle.HashVersion, Deletes: s.backups.Deletes()}
+	out := schema.LookJSON{Node: s.inspector.Cluster().Node, Hashes: merkle.HashVersion, Deletes: s.backups.Deletes()}
 	look := s.backups.Look
 	if params.snapshot {
 		look = s.backups.Snapshot
@@ -259,7 +149,7 @@ func (s *Server) backupLook(x *exchange) error {
 		return err
 	}
 	for _, l := range looks {
-		out.Partitions = append(out.Partitions, PartitionLookJSON{
+		out.Partitions = append(out.Partitions, schema.PartitionLookJSON{
 			Partition: l.Partition, Reap: l.Reap, Tree: merkle.AppendTree(nil, &l.Tree), Away: l.Away, Before: append([]string{}, l.Before...),
 			Snapshot: l.Snapshot, Unsettled: l.Unsettled, NoQuorum: l.NoQuorum,
 		})
@@ -303,7 +193,7 @@ func (s *Server) backupRecords(x *exchange) error {
 
 // backupMade takes note of a backup that is complete.
 func (s *Server) backupMade(x *exchange) error {
-	var made BackupMade
+	var made schema.BackupMade
 	if err := x.readObject(&made, madeExample); err != nil {
 		return err
 	}
@@ -338,7 +228,7 @@ func (s *Server) restoreRecords(x *exchange) error {
 	}
 	ctx, cancel := x.context(restoreTime)
 	defer cancel()
-	out := RestoredJSON{Changed: []RestoreKeyJSON{}}
+	out := schema.RestoredJSON{Changed: []schema.RestoreKeyJSON{}}
 	for i, f := range s.backups.Restore(ctx, late, head.Deleted || len(head.Undelete) > 0) {
 		switch f.What {
 		case LateRestored:
@@ -359,7 +249,7 @@ func (s *Server) restoreRecords(x *exchange) error {
 	return nil
 }
 
-func parseLate(body []byte) (head RestoreHead, out []Late, err error) {
+func parseLate(body []byte) (head schema.RestoreHead, out []Late, err error) {
 	first, rest, _ := bytes.Cut(body, []byte("\n"))
 	if err := json.Unmarshal(first, &head); err != nil {
 		return head, nil, err

@@ -3,45 +3,16 @@ package api
 import (
 	"context"
 	"errors"
-	"reflect"
 	"slices"
 	"strings"
 	"testing"
 	"time"
 
-	"pgregory.net/rapid"
-
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
-
-func TestWantsComeBack(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
-		partitions := rapid.IntRange(1, 5).Draw(t, "partitions")
-		wants := make([]backup.Want, 0, partitions)
-		for range partitions {
-			w := backup.Want{Partition: rapid.IntRange(0, 1<<16-1).Draw(t, "partition")}
-			w.Snapshot = rapid.Uint64().Draw(t, "snapshot")
-			few := rapid.Bool().Draw(t, "few")
-			for leaf := range merkle.Leaves {
-				if !few || rapid.Bool().Draw(t, "leaf") {
-					w.Leaves = append(w.Leaves, uint8(leaf))
-				}
-			}
-			wants = append(wants, w)
-		}
-		if got, err := ParseWants(FormatWants(wants)); err != nil || !reflect.DeepEqual(got, wants) {
-			t.Fatalf("%v, %v, want %v", got, err, wants)
-		}
-	})
-	for _, bad := range []string{"", "x", "1,", "65536", "1:", "1:ff", "1@", "1@x", "-1", "1:" + strings.Repeat("g", 64)} {
-		if got, err := ParseWants(bad); err == nil {
-			t.Errorf("%q: %v", bad, got)
-		}
-	}
-}
 
 // lateBackups are [Backups] that note what is to be restored.
 type lateBackups struct {
@@ -110,7 +81,7 @@ func TestBackupMade(t *testing.T) {
 	if a := do(t, n.admin, "PUT", "/backup/made", madeExample); a.status != 200 {
 		t.Errorf("%d %s", a.status, a.body)
 	}
-	if want := (BackupMade{Time: time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC), Whole: true}); !slices.Equal(b.made, []BackupMade{want}) {
+	if want := (schema.BackupMade{Time: time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC), Whole: true}); !slices.Equal(b.made, []schema.BackupMade{want}) {
 		t.Errorf("made %+v", b.made)
 	}
 }

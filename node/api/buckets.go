@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"strconv"
 	"strings"
 	"time"
 
@@ -14,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // Buckets are the properties of buckets, as all nodes know them.
@@ -39,56 +39,6 @@ const (
 	maxProperties = 64 << 10
 )
 
-// Bucket is a bucket as clients see it, and as they give it.
-type Bucket struct {
-	Bucket      string         `json:"bucket"`
-	Policy      string         `json:"policy"`
-	N           int            `json:"n,omitempty"`
-	R           NumberOrString `json:"r,omitempty"`
-	W           NumberOrString `json:"w,omitempty"`
-	TTL         NumberOrString `json:"ttl,omitempty"`
-	MaxValue    int            `json:"max_value,omitempty"`
-	MaxSiblings int            `json:"max_siblings,omitempty"`
-	Home        *bool          `json:"home,omitempty"`
-
-	// What follows is told, and passed over where clients send it back.
-
-	// Strict says that a read sees what was written before, where both choose no n, r or w.
-	Strict bool `json:"strict"`
-	// NInUse are the n among whose owners requests count that choose none, where there are
-	// several.
-	NInUse []int `json:"n_in_use,omitempty"`
-	// NPending are the nodes that have yet to bring their values to the present n. Then
-	// requests count by that one alone.
-	NPending []string  `json:"n_pending,omitempty"`
-	Modified time.Time `json:"modified,omitzero"`
-	// Unheard are the nodes that have not heard of the change yet.
-	Unheard []string `json:"unheard,omitempty"`
-}
-
-// NumberOrString is a number or a text, which JSON may give either way.
-type NumberOrString string
-
-// UnmarshalJSON implements [json.Unmarshaler].
-func (n *NumberOrString) UnmarshalJSON(b []byte) error {
-	if string(b) == "null" {
-		return nil
-	}
-	if b[0] != '"' {
-		*n = NumberOrString(b)
-		return nil
-	}
-	return json.Unmarshal(b, (*string)(n))
-}
-
-// MarshalJSON implements [json.Marshaler].
-func (n NumberOrString) MarshalJSON() ([]byte, error) {
-	if _, err := strconv.Atoi(string(n)); err == nil {
-		return []byte(n), nil
-	}
-	return json.Marshal(string(n))
-}
-
 // listBuckets answers with the buckets that have properties, and that the client may read.
 func (s *Server) listBuckets(x *exchange) error {
 	if _, err := parseQuery[struct{}](x.query, nil); err != nil {
@@ -96,8 +46,8 @@ func (s *Server) listBuckets(x *exchange) error {
 	}
 	table := s.buckets.Table()
 	out := struct {
-		Buckets []Bucket `json:"buckets"`
-	}{Buckets: []Bucket{}}
+		Buckets []schema.Bucket `json:"buckets"`
+	}{Buckets: []schema.Bucket{}}
 	for _, name := range table.Names() {
 		if e, _ := table.Get(name); x.conn.visitor.Sees(name) {
 			out.Buckets = append(out.Buckets, s.bucketJSON(name, e))
@@ -130,9 +80,9 @@ func (s *Server) answerBucket(x *exchange, name string, unheard []string) error 
 	return nil
 }
 
-func (s *Server) bucketJSON(name string, e bucket.Entry) Bucket {
-	out := Bucket{
-		Bucket: name, Policy: e.Policy().String(), N: e.N, R: NumberOrString(e.R), W: NumberOrString(e.W),
+func (s *Server) bucketJSON(name string, e bucket.Entry) schema.Bucket {
+	out := schema.Bucket{
+		Bucket: name, Policy: e.Policy().String(), N: e.N, R: schema.NumberOrString(e.R), W: schema.NumberOrString(e.W),
 		MaxValue: e.MaxValue, MaxSiblings: e.MaxSiblings, Modified: e.Last.At.Time().UTC(),
 	}
 	if e.TTL != 0 {
@@ -149,8 +99,8 @@ func (s *Server) bucketJSON(name string, e bucket.Entry) Bucket {
 }
 
 // shortDuration writes 36h where [time.Duration.String] writes 36h0m0s.
-func shortDuration(d time.Duration) NumberOrString {
-	return NumberOrString(strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(d.String()))
+func shortDuration(d time.Duration) schema.NumberOrString {
+	return schema.NumberOrString(strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(d.String()))
 }
 
 // putBucket creates a bucket, or changes all its properties.
@@ -189,7 +139,7 @@ func (s *Server) putBucket(x *exchange) error {
 
 // parseProperties reads the body of a PUT, in which nothing stands for all defaults.
 func (s *Server) parseProperties(name string, body []byte) (c bucket.Change, err error) {
-	var in Bucket
+	var in schema.Bucket
 	decoder := json.NewDecoder(bytes.NewReader(body))
 	decoder.DisallowUnknownFields()
 	if err := decoder.Decode(&in); len(bytes.TrimSpace(body)) > 0 && (err != nil || decoder.More()) {

@@ -8,6 +8,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/console"
 )
 
@@ -22,7 +23,7 @@ func (*Server) console(x *exchange) error {
 	path, _, _ := splitTarget(x.target()) // it was split before
 	file, found := console.Find(string(path))
 	if !found {
-		return &httpError{status: fasthttp.StatusNotFound, code: CodeNoRoute, message: "the page has no such file: it is at /"}
+		return &httpError{status: fasthttp.StatusNotFound, code: schema.CodeNoRoute, message: "the page has no such file: it is at /"}
 	}
 	x.addHeader(headerPolicy, console.Policy)
 	x.addHeader(headerSniffing, "nosniff")
@@ -48,7 +49,7 @@ func (x *exchange) confine(route string) {
 
 // errNoDev says that there is nothing that could start and end nodes.
 var errNoDev = &httpError{
-	status: fasthttp.StatusNotFound, code: CodeNoRoute, message: "starling dev did not start this node: its own tools start and end it",
+	status: fasthttp.StatusNotFound, code: schema.CodeNoRoute, message: "starling dev did not start this node: its own tools start and end it",
 }
 
 // devStatus answers with the processes of the dev cluster.

@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // Copier has one key become as another is, and reports whether it was not. With missing, it changes no key
@@ -27,22 +28,6 @@ const (
 	copyTries  = 5
 	copyRest   = 250 * time.Millisecond // between them: another home is there soon
 )
-
-// CopiedJSON is what became of a page of keys. Next, if there may be more, is the parameter after of the page
-// that follows.
-type CopiedJSON struct {
-	Copied  int             `json:"copied"`
-	Same    int             `json:"same"` // or there, if only missing keys are copied
-	Deleted int             `json:"deleted"`
-	Failed  []FailedKeyJSON `json:"failed"`
-	Next    jsontext.Text   `json:"next,omitempty"`
-}
-
-// FailedKeyJSON names a key that was not copied, and says why.
-type FailedKeyJSON struct {
-	Key   jsontext.Text `json:"key"`
-	Error string        `json:"error"`
-}
 
 type copyParams struct {
 	from, after    string
@@ -76,7 +61,7 @@ func (s *Server) copyKeys(x *exchange) error {
 		return err
 	}
 	defer s.Leave()
-	ctx, cancel := x.context(CopyTime)
+	ctx, cancel := x.context(schema.CopyTime)
 	defer cancel()
 	keys, next, err := s.keysToCopy(ctx, p, to)
 	if err != nil {
@@ -171,7 +156,7 @@ func (s *Server) copyKey(ctx context.Context, from, to kv.Key, missing bool) (ch
 	return changed, err
 }
 
-func (s *Server) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) CopiedJSON {
+func (s *Server) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopiedJSON {
 	changed, errs := make([]bool, len(keys)), make([]error, len(keys))
 	var all errgroup.Group
 	all.SetLimit(copyAtOnce)
@@ -189,7 +174,7 @@ func (s *Server) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to
 		})
 	}
 	_ = all.Wait() // each has an error of its own
-	out := CopiedJSON{Failed: []FailedKeyJSON{}}
+	out := schema.CopiedJSON{Failed: []schema.FailedKeyJSON{}}
 	for i, k := range keys {
 		switch {
 		case errs[i] != nil:
@@ -197,7 +182,7 @@ func (s *Server) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to
 			if told, ok := errors.AsType[*kv.Error](errs[i]); ok {
 				why = told.Message
 			}
-			out.Failed = append(out.Failed, FailedKeyJSON{jsontext.Text(k.Name), why})
+			out.Failed = append(out.Failed, schema.FailedKeyJSON{Key: jsontext.Text(k.Name), Error: why})
 		case !changed[i]:
 			out.Same++
 		case k.gone:
@@ -208,6 +193,3 @@ func (s *Server) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to
 	}
 	return out
 }
-
-// CopyTime bounds the copying of one page of keys.
-const CopyTime = time.Minute

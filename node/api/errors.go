@@ -194,6 +194,3 @@ func appendJSON(dst []byte, v any) []byte {
 	}
 	return append(append(dst, b...), '\n')
 }
-
-// CodeNoRoute is the error code for a path that no route serves.
-const CodeNoRoute kv.Code = "no_route"

@@ -13,14 +13,11 @@ import (
 
 	"github.com/valyala/fasthttp"
 
-	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // forwardTime bounds what is forwarded: a dump of a large node takes a while.
 const forwardTime = 10 * time.Minute
-
-// CodeUnreached says that the node to which a request was to go gave no answer.
-const CodeUnreached kv.Code = "node_unreached"
 
 // forward has another node answer, as if the operator had asked that one:
 // /node/n2/repairs here is /repairs there.
@@ -85,7 +82,7 @@ func unreached(name string, err error) error {
 		err = errors.New("it takes no operators from other nodes, as releases before this one, or was just stopped")
 	}
 	return &httpError{
-		status: fasthttp.StatusBadGateway, code: CodeUnreached,
+		status: fasthttp.StatusBadGateway, code: schema.CodeUnreached,
 		message: fmt.Sprintf("node %s does not answer this one: %v", name, err),
 	}
 }

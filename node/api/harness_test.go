@@ -27,6 +27,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -332,23 +333,23 @@ func noKeyring() *vclock.Keyring { return nil }
 // inspector is an Inspector with fixed answers.
 type inspector struct {
 	noLayout bool
-	checks   []Check
+	checks   []schema.Check
 	held     []Held
 	explain  coordinator.Explanation
 	err      error
 }
 
-func (i *inspector) Cluster() Cluster {
-	c := Cluster{
+func (i *inspector) Cluster() schema.Cluster {
+	c := schema.Cluster{
 		Node: "n1", ID: "6f1e", View: "00000000000000ab",
-		Nodes: []Node{
+		Nodes: []schema.Node{
 			{
 				Name: "n1", ID: 0xa1, Zone: "z1", ClientAddr: "127.0.0.1:8701", AdminAddr: "127.0.0.1:8801", PeerAddr: "127.0.0.1:8901",
 				Alive: true, Member: true, Start: 1, Partitions: 2,
 			},
 			{Name: "n2", ID: 0xa2, Member: true, Start: 4, Partitions: 1},
 		},
-		Layout: &Layout{Version: 1, Hash: "beef", Partitions: [][]string{{"n1", "n2"}, {"n2", "n1"}}},
+		Layout: &schema.Layout{Version: 1, Hash: "beef", Partitions: [][]string{{"n1", "n2"}, {"n2", "n1"}}},
 	}
 	if i.noLayout {
 		c.Layout = nil
@@ -356,10 +357,10 @@ func (i *inspector) Cluster() Cluster {
 	return c
 }
 
-func (i *inspector) Checks() []Check { return i.checks }
+func (i *inspector) Checks() []schema.Check { return i.checks }
 
-func (*inspector) Secrets() Secrets {
-	return Secrets{Node: "n1", Secrets: []Secret{{ID: "3f2a9c01", Used: true}}}
+func (*inspector) Secrets() schema.Secrets {
+	return schema.Secrets{Node: "n1", Secrets: []schema.Secret{{ID: "3f2a9c01", Used: true}}}
 }
 
 func (i *inspector) Replica(context.Context, kv.Key, bool) ([]Held, error) { return i.held, i.err }
@@ -392,12 +393,12 @@ func (r *repairs) AcknowledgeLoss() error { return r.err }
 
 func (r *repairs) ConfirmStart() error { return r.err }
 
-func (r *repairs) Repairs() RepairState {
+func (r *repairs) Repairs() schema.RepairState {
 	age := 12.5
-	return RepairState{
-		Node: "n1", Standing: StandingState{Registered: true, Fallen: 3, Partitions: 64, Cause: "emptied", Pulled: 7},
-		Hints: []HintState{{Node: "n2", Count: 2, Bytes: 80, Oldest: 1.5}}, Found: 9, Healed: 8, OldestClean: &age,
-		Run: &RepairRun{Done: 1, Total: 2, Keys: 3, Heal: 3, Bytes: 900},
+	return schema.RepairState{
+		Node: "n1", Standing: schema.StandingState{Registered: true, Fallen: 3, Partitions: 64, Cause: "emptied", Pulled: 7},
+		Hints: []schema.HintState{{Node: "n2", Count: 2, Bytes: 80, Oldest: 1.5}}, Found: 9, Healed: 8, OldestClean: &age,
+		Run: &schema.RepairRun{Done: 1, Total: 2, Keys: 3, Heal: 3, Bytes: 900},
 	}
 }
 
@@ -436,7 +437,7 @@ func (r *repairs) decide(what string, key kv.Key, hash string, became ...quarant
 }
 
 // backups are Backups that have nothing.
-type backups struct{ made []BackupMade }
+type backups struct{ made []schema.BackupMade }
 
 func (*backups) Look(context.Context, []uint16) ([]backup.Look, error) { return nil, nil }
 
@@ -450,7 +451,7 @@ func (*backups) Read(context.Context, backup.Want, func([]byte) error) error { r
 
 func (*backups) Restoring(bool) error { return nil }
 
-func (b *backups) Made(made BackupMade) error {
+func (b *backups) Made(made schema.BackupMade) error {
 	b.made = append(b.made, made)
 	return nil
 }

@@ -6,6 +6,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 const typeText = "text/plain; charset=utf-8"
@@ -23,7 +24,7 @@ type readyParams struct{ verbose, synced bool }
 
 var knownReadyParams = []param[readyParams]{
 	{"verbose", func(p *readyParams, v string) (err error) { p.verbose, err = parseSwitch(v); return err }},
-	{CheckSynced, func(p *readyParams, v string) (err error) { p.synced, err = parseSwitch(v); return err }},
+	{schema.CheckSynced, func(p *readyParams, v string) (err error) { p.synced, err = parseSwitch(v); return err }},
 }
 
 // parseSwitch parses a boolean parameter that is true if it is given without a value.
@@ -44,7 +45,7 @@ func (s *Server) readyz(x *exchange) error {
 	var lines []byte
 	ready, tells := true, s.judge(x, access.Any, everything) == nil
 	for _, c := range s.inspector.Checks() {
-		if params.synced && c.Name == CheckSynced && c.Warning {
+		if params.synced && c.Name == schema.CheckSynced && c.Warning {
 			c.OK = false
 		}
 		ready = ready && c.OK
@@ -60,7 +61,7 @@ func (s *Server) readyz(x *exchange) error {
 	return nil
 }
 
-func appendCheck(dst []byte, c Check) []byte {
+func appendCheck(dst []byte, c schema.Check) []byte {
 	mark := '+'
 	switch {
 	case !c.OK:

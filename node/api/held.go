@@ -2,22 +2,11 @@ package api
 
 import (
 	"github.com/starling-kv/starling/kv/kvjson"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// RecordDigest is what it takes to compare a record with another node's.
-type RecordDigest struct {
-	Bucket    string `json:"bucket"`
-	Key       string `json:"key"`
-	Kind      string `json:"item_kind"` // there even if empty: the previous release names no items in this form
-	Item      string `json:"item,omitempty"`
-	Partition int    `json:"partition"`
-	Target    string `json:"target,omitempty"`
-	Hash      string `json:"hash"`
-	NMax      uint8  `json:"n_max"`
-}
-
-func newBriefJSON(h Held) RecordDigest {
-	brief := RecordDigest{
+func newBriefJSON(h Held) schema.RecordDigest {
+	brief := schema.RecordDigest{
 		Bucket: h.Key.Bucket, Key: escape(h.Key.Name), Partition: h.Partition, Target: h.Target,
 		Hash: h.Record.Hash(), NMax: h.Record.NMax,
 	}

@@ -23,18 +23,6 @@ type Load struct {
 	Refused       uint32 // requests on keys that failed for a reason on the side of the cluster
 }
 
-// History is a row of samples, each of what happened since the one before.
-type History struct {
-	At      []int64  `json:"at"` // Unix seconds
-	Refused []uint32 `json:"refused"`
-	Stale   []uint32 `json:"stale"` // answers of replicas that lacked what others held
-	Healed  []uint32 `json:"healed"`
-	Owed    []uint32 `json:"owed"` // hints for other nodes, at that moment
-	// Reads and Writes have the counts of [Latencies], without the zeros at the end.
-	Reads  [][]uint32 `json:"reads"`
-	Writes [][]uint32 `json:"writes"`
-}
-
 var knownHistoryParams = append(slices.Clip(knownSelfParams), param[selfParams]{
 	paramAfter, func(p *selfParams, v string) (err error) {
 		if p.after, err = strconv.ParseInt(v, 10, 64); err != nil {

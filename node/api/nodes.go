@@ -5,11 +5,11 @@ import (
 	"encoding/json"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // Overview is what this node has seen of late, and a way to ask all other nodes the same.
@@ -18,14 +18,14 @@ type Overview interface {
 	// name of the node. A node that does not answer at once is not waited for.
 	Ask(ctx context.Context, target string) map[string]Told
 	// History returns the samples of this node after a time in Unix seconds.
-	History(after int64) History
+	History(after int64) schema.History
 	// Examine returns what is wrong with the cluster and what to do about it, as starling doctor -o json
 	// prints it. The maps go by the names of nodes: what those say that answer, and why the others are silent.
-	Examine(known Cluster, repairs map[string]RepairState, silent map[string]string) any
+	Examine(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any
 	// CheckStop decides whether this node may be stopped now. It takes the same arguments as Examine.
-	CheckStop(known Cluster, repairs map[string]RepairState, silent map[string]string) StopVerdict
+	CheckStop(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) schema.StopVerdict
 	// Several returns the keys of this node that have had several values since its start, and have them still.
-	Several() []Several
+	Several() []schema.Several
 	// WhatIf returns a copy of the counts of this node's samples.
 	WhatIf(p whatif.Period) whatif.Buckets
 }
@@ -48,31 +48,6 @@ var knownSelfParams = []param[selfParams]{
 	{paramSelf, func(p *selfParams, v string) (err error) { p.self, err = parseBool(v); return err }},
 }
 
-// NodeState is how a node is, as it says itself; of one that does not answer, what the others know.
-type NodeState struct {
-	Node
-
-	// Warnings are the checks that keep no request away.
-	Warnings []string     `json:"warnings,omitempty"`
-	Repairs  *RepairState `json:"repairs,omitempty"`
-	Silent   string       `json:"silent,omitempty"` // why the node says nothing
-}
-
-// Nodes is the state of all nodes, as the one that answers has gathered it.
-type Nodes struct {
-	Node   string `json:"node"`
-	ID     string `json:"cluster_id"`
-	Access string `json:"access,omitempty"`
-	Dev    bool   `json:"dev,omitempty"` // starling dev runs the nodes: /dev/ ends and starts them
-	Layout uint64 `json:"layout"`
-	N      int    `json:"n"` // copies of a value that chooses no n
-	// Copies counts the partitions by how many of their first n owners count for reads: from none to all.
-	Copies   []int       `json:"copies"`
-	Change   *Change     `json:"change"`
-	Nodes    []NodeState `json:"nodes"`
-	Findings any         `json:"findings"` // the worst first
-}
-
 // nodes answers with the state of all nodes.
 func (s *Server) nodes(x *exchange) error {
 	p, err := parseQuery(x.query, knownSelfParams)
@@ -86,7 +61,7 @@ func (s *Server) nodes(x *exchange) error {
 	}
 	ctx, cancel := x.context(inspectTimeout)
 	defer cancel()
-	out := Nodes{
+	out := schema.Nodes{
 		Node: known.Node, ID: known.ID, Access: known.Access, Dev: s.devSocket != "", N: s.defaults.N, Change: known.Change,
 		Nodes: s.gatherStates(ctx, known),
 	}
@@ -99,9 +74,9 @@ func (s *Server) nodes(x *exchange) error {
 }
 
 // gatherStates asks the other nodes for their state, and returns one entry for each of known.Nodes.
-func (s *Server) gatherStates(ctx context.Context, known Cluster) []NodeState {
+func (s *Server) gatherStates(ctx context.Context, known schema.Cluster) []schema.NodeState {
 	own, told := s.ownState(known), s.overview.Ask(ctx, "/nodes?self=true")
-	states := make([]NodeState, len(known.Nodes))
+	states := make([]schema.NodeState, len(known.Nodes))
 	for i, n := range known.Nodes {
 		if n.Name == known.Node && n.ID == own.ID {
 			states[i] = own
@@ -113,9 +88,9 @@ func (s *Server) gatherStates(ctx context.Context, known Cluster) []NodeState {
 }
 
 // splitStates converts the states of the nodes to the arguments of [Overview.Examine].
-func splitStates(known Cluster, nodes []NodeState) (Cluster, map[string]RepairState, map[string]string) {
-	repairs, silent := make(map[string]RepairState), make(map[string]string)
-	known.Nodes = make([]Node, len(nodes))
+func splitStates(known schema.Cluster, nodes []schema.NodeState) (schema.Cluster, map[string]schema.RepairState, map[string]string) {
+	repairs, silent := make(map[string]schema.RepairState), make(map[string]string)
+	known.Nodes = make([]schema.Node, len(nodes))
 	for i, n := range nodes {
 		known.Nodes[i] = n.Node
 		if n.Repairs != nil {
@@ -127,8 +102,8 @@ func splitStates(known Cluster, nodes []NodeState) (Cluster, map[string]RepairSt
 	return known, repairs, silent
 }
 
-func (s *Server) ownState(known Cluster) NodeState {
-	var own NodeState
+func (s *Server) ownState(known schema.Cluster) schema.NodeState {
+	var own schema.NodeState
 	for _, n := range known.Nodes {
 		if n.Name == known.Node && n.AdminAddr != "" { // which a node tells of itself alone
 			own.Node = n
@@ -145,12 +120,12 @@ func (s *Server) ownState(known Cluster) NodeState {
 }
 
 // stateOf joins what the others know of a node with what the node says of itself.
-func stateOf(known Node, told Told) NodeState {
-	out := NodeState{Node: known, Silent: told.Silent}
+func stateOf(known schema.Node, told Told) schema.NodeState {
+	out := schema.NodeState{Node: known, Silent: told.Silent}
 	if out.Silent != "" {
 		return out
 	}
-	var self NodeState
+	var self schema.NodeState
 	if err := json.Unmarshal(told.Answer, &self); err != nil {
 		out.Silent = "its answer is not understood: " + err.Error()
 		return out
@@ -165,9 +140,9 @@ func stateOf(known Node, told Told) NodeState {
 }
 
 // countCopies counts the partitions by how many of their first n owners count for reads.
-func countCopies(partitions [][]string, nodes []NodeState, n int) []int {
+func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
 	counts := make([]int, n+1)
-	standing := make(map[string]*RepairState)
+	standing := make(map[string]*schema.RepairState)
 	for i := range nodes {
 		if r := nodes[i].Repairs; r != nil && nodes[i].Member && r.Standing.Registered {
 			standing[nodes[i].Name] = r
@@ -187,14 +162,6 @@ func countCopies(partitions [][]string, nodes []NodeState, n int) []int {
 	return counts
 }
 
-// Several is a key with several values.
-type Several struct {
-	Bucket string    `json:"bucket"`
-	Key    string    `json:"key"` // percent-encoded, as in the path of a request
-	Values int       `json:"values"`
-	Since  time.Time `json:"since"` // when the values were last changed, as far as the node saw
-}
-
 // mostSeveral bounds the keys that are told.
 const mostSeveral = 1000
 
@@ -210,27 +177,27 @@ func (s *Server) several(x *exchange) error {
 		defer cancel()
 		for _, told := range s.overview.Ask(ctx, "/siblings?self=true") {
 			var more struct {
-				Siblings []Several `json:"siblings"`
+				Siblings []schema.Several `json:"siblings"`
 			}
 			if told.Silent == "" && json.Unmarshal(told.Answer, &more) == nil {
 				all = append(all, more.Siblings...)
 			}
 		}
 	}
-	all = slices.DeleteFunc(all, func(k Several) bool { return !x.conn.visitor.Sees(k.Bucket) })
-	x.answerJSON(fasthttp.StatusOK, map[string][]Several{"siblings": latest(all)})
+	all = slices.DeleteFunc(all, func(k schema.Several) bool { return !x.conn.visitor.Sees(k.Bucket) })
+	x.answerJSON(fasthttp.StatusOK, map[string][]schema.Several{"siblings": latest(all)})
 	return nil
 }
 
 // latest returns each key once, as the node that saw it change last tells of it, the latest first.
-func latest(all []Several) []Several {
-	slices.SortFunc(all, func(a, b Several) int {
+func latest(all []schema.Several) []schema.Several {
+	slices.SortFunc(all, func(a, b schema.Several) int {
 		if c := b.Since.Compare(a.Since); c != 0 {
 			return c
 		}
 		return strings.Compare(a.Bucket+"/"+a.Key, b.Bucket+"/"+b.Key)
 	})
-	known, out := make(map[[2]string]bool), make([]Several, 0, min(len(all), mostSeveral))
+	known, out := make(map[[2]string]bool), make([]schema.Several, 0, min(len(all), mostSeveral))
 	for _, k := range all {
 		if name := [2]string{k.Bucket, k.Key}; !known[name] && len(out) < mostSeveral {
 			known[name] = true

@@ -15,29 +15,30 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // overview is an Overview with fixed answers.
 type overview struct {
 	told    map[string]Told
-	several []Several
-	history History
+	several []schema.Several
+	history schema.History
 	ledger  whatif.Ledger
 }
 
 func (o *overview) Ask(context.Context, string) map[string]Told { return o.told }
 
-func (o *overview) History(int64) History { return o.history }
+func (o *overview) History(int64) schema.History { return o.history }
 
-func (*overview) Examine(_ Cluster, repairs map[string]RepairState, silent map[string]string) any {
+func (*overview) Examine(_ schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
 	return fmt.Sprintf("%d tell, %d are silent", len(repairs), len(silent))
 }
 
-func (*overview) CheckStop(known Cluster, _ map[string]RepairState, _ map[string]string) StopVerdict {
-	return StopVerdict{Node: known.Node, OK: true}
+func (*overview) CheckStop(known schema.Cluster, _ map[string]schema.RepairState, _ map[string]string) schema.StopVerdict {
+	return schema.StopVerdict{Node: known.Node, OK: true}
 }
 
-func (o *overview) Several() []Several { return slices.Clone(o.several) }
+func (o *overview) Several() []schema.Several { return slices.Clone(o.several) }
 
 func (o *overview) WhatIf(p whatif.Period) whatif.Buckets { return o.ledger.Buckets(p, epoch) }
 
@@ -102,16 +103,16 @@ func TestNodes(t *testing.T) {
 
 // Of the keys with several values a reader sees those of the buckets that the token is for, each once.
 func TestSeveralAreThoseThatMayBeRead(t *testing.T) {
-	key := func(bucket, name string, after time.Duration) Several {
-		return Several{Bucket: bucket, Key: name, Values: 2, Since: epoch.Add(after)}
+	key := func(bucket, name string, after time.Duration) schema.Several {
+		return schema.Several{Bucket: bucket, Key: name, Values: 2, Since: epoch.Add(after)}
 	}
-	more, err := json.Marshal(map[string][]Several{"siblings": {key("b", "k1", 3), key("c", "k3", 2)}})
+	more, err := json.Marshal(map[string][]schema.Several{"siblings": {key("b", "k1", 3), key("c", "k3", 2)}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	table := new(accessTable)
 	n := start(t, new(scripted), withAccess(table), func(o *Options) {
-		o.Overview = &overview{several: []Several{key("b", "k1", 1), key("b", "k2", 4)}, told: map[string]Told{"n2": {Answer: more}}}
+		o.Overview = &overview{several: []schema.Several{key("b", "k1", 1), key("b", "k2", 4)}, told: map[string]Told{"n2": {Answer: more}}}
 	})
 	text, _, err := table.give(access.Grant{Role: access.Read, Buckets: []string{"b"}})
 	if err != nil {
@@ -120,12 +121,12 @@ func TestSeveralAreThoseThatMayBeRead(t *testing.T) {
 	table.shut()
 	a := do(t, n.admin, "GET", "/siblings", "", "Authorization: Bearer "+text)
 	var got struct {
-		Siblings []Several `json:"siblings"`
+		Siblings []schema.Several `json:"siblings"`
 	}
 	if err := json.Unmarshal([]byte(a.body), &got); err != nil {
 		t.Fatal(err)
 	}
-	if want := []Several{key("b", "k2", 4), key("b", "k1", 3)}; !slices.Equal(got.Siblings, want) {
+	if want := []schema.Several{key("b", "k2", 4), key("b", "k1", 3)}; !slices.Equal(got.Siblings, want) {
 		t.Errorf("got %v, want %v", got.Siblings, want)
 	}
 }

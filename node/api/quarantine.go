@@ -4,13 +4,13 @@ import (
 	"fmt"
 	"strconv"
 	"strings"
-	"time"
 
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // The records of a page of /quarantine.
@@ -18,27 +18,6 @@ const (
 	defaultPage = 100
 	maxPage     = 1000
 )
-
-// QuarantinePage is a part of what is in quarantine. Next, if there is more,
-// is the parameter after of the page that follows.
-type QuarantinePage struct {
-	Node    string              `json:"node"`
-	Total   uint64              `json:"total"` // records in quarantine, in all pages
-	Records []QuarantinedRecord `json:"records"`
-	Next    string              `json:"next,omitempty"`
-}
-
-type QuarantinedRecord struct {
-	Bucket    string               `json:"bucket"`
-	Key       string               `json:"key"`                 // percent-encoded, as in the path of a request
-	ItemKind  string               `json:"item_kind,omitempty"` // of an item under the key, as in /replica
-	Item      string               `json:"item,omitempty"`      // percent-encoded, too
-	Partition int                  `json:"partition"`
-	Since     *time.Time           `json:"since"` // null: unknown
-	Why       string               `json:"why"`
-	Hash      string               `json:"hash"` // as in /replica
-	Siblings  []QuarantinedSibling `json:"siblings"`
-}
 
 // nameItem returns the kind and the name of an item as JSON has them; nothing of a key's own
 // record.
@@ -67,16 +46,6 @@ func (p *itemParams) of(own kv.Key) (kv.Key, error) {
 		return key, badRequest(fmt.Sprintf("parameters %s and %s: %v: use both as /quarantine shows them", paramItemKind, paramItem, err))
 	}
 	return key, nil
-}
-
-// QuarantinedSibling is a value, without its bytes: /replica/{bucket}/{key}
-// shows them.
-type QuarantinedSibling struct {
-	Dot      string    `json:"dot"`
-	Kind     string    `json:"kind"`
-	Modified time.Time `json:"modified"`
-	Length   uint64    `json:"length"`
-	Checksum string    `json:"checksum"`
 }
 
 type quarantineParams struct {
@@ -110,7 +79,7 @@ func (s *Server) quarantine(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	page := QuarantinePage{Node: state.Node, Total: state.Quarantined, Records: make([]QuarantinedRecord, len(records))}
+	page := schema.QuarantinePage{Node: state.Node, Total: state.Quarantined, Records: make([]schema.QuarantinedRecord, len(records))}
 	for i, r := range records {
 		page.Records[i] = newQuarantinedJSON(r)
 	}
@@ -121,10 +90,10 @@ func (s *Server) quarantine(x *exchange) error {
 	return nil
 }
 
-func newQuarantinedJSON(q quarantine.Entry) QuarantinedRecord {
-	out := QuarantinedRecord{
+func newQuarantinedJSON(q quarantine.Entry) schema.QuarantinedRecord {
+	out := schema.QuarantinedRecord{
 		Bucket: q.Key.Bucket, Key: escape(q.Key.Name), Partition: int(q.Partition), Why: string(q.Why), Hash: q.Record.Hash(),
-		Siblings: make([]QuarantinedSibling, len(q.Record.Live)),
+		Siblings: make([]schema.QuarantinedSibling, len(q.Record.Live)),
 	}
 	out.ItemKind, out.Item = nameItem(q.Key)
 	if !q.Since.IsZero() {
@@ -137,8 +106,8 @@ func newQuarantinedJSON(q quarantine.Entry) QuarantinedRecord {
 	return out
 }
 
-func newQuarantinedSiblingJSON(v kv.Version) QuarantinedSibling {
-	return QuarantinedSibling{
+func newQuarantinedSiblingJSON(v kv.Version) schema.QuarantinedSibling {
+	return schema.QuarantinedSibling{
 		Dot: v.Dot.String(), Kind: kvjson.KindName(v.Value.Kind), Modified: v.Value.Stamp.Time().UTC(),
 		Length: v.Value.Length, Checksum: string(appendChecksum(nil, v.Value.Checksum)),
 	}

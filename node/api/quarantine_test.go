@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 func quarantined(t *testing.T) []quarantine.Entry {
@@ -41,7 +42,7 @@ func TestQuarantinePages(t *testing.T) {
 		if !first {
 			target += "&after=" + url.QueryEscape(next)
 		}
-		var page QuarantinePage
+		var page schema.QuarantinePage
 		if a := n.adminGet(target); json.Unmarshal([]byte(a.body), &page) != nil || len(page.Records) != 1 {
 			t.Fatalf("%s: %d %s", target, a.status, a.body)
 		}
@@ -106,13 +107,13 @@ func TestDecide(t *testing.T) {
 func TestDecideItem(t *testing.T) {
 	all := &repairs{quarantined: quarantined(t)[3:4]}
 	n := start(t, new(scripted), func(o *Options) { o.Repairs = all })
-	var page QuarantinePage
+	var page schema.QuarantinePage
 	if a := n.adminGet("/quarantine"); json.Unmarshal([]byte(a.body), &page) != nil || len(page.Records) != 1 {
 		t.Fatalf("%d %s", a.status, a.body)
 	}
 	r := page.Records[0]
 	target := fmt.Sprintf("/quarantine/restore/%s/%s?hash=%s&item_kind=%s&item=%s", r.Bucket, r.Key, r.Hash, r.ItemKind, r.Item)
-	var out QuarantineResult
+	var out schema.QuarantineResult
 	a := do(t, n.admin, "POST", target, "")
 	if err := json.Unmarshal([]byte(a.body), &out); err != nil || len(out.Siblings) != 3 || out.ItemKind != "hash" || out.Item != r.Item {
 		t.Errorf("%v: %d %s", err, a.status, a.body)
@@ -152,7 +153,7 @@ func TestReplicaInQuarantine(t *testing.T) {
 	held := heldRecords(t)[:1]
 	held[0].Quarantined = true
 	n := start(t, new(scripted), inspecting(&inspector{held: held}))
-	var out Replica
+	var out schema.Replica
 	a := n.adminGet("/replica/b/" + escape(hostileName) + "?values=true")
 	if err := json.Unmarshal([]byte(a.body), &out); err != nil || out.Record != nil || out.Quarantine == nil {
 		t.Fatalf("%v: %d %s", err, a.status, a.body)

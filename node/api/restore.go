@@ -9,28 +9,11 @@ import (
 
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // decideTimeout bounds what restores one record, values and all.
 const decideTimeout = 30 * time.Second
-
-// QuarantineResult says sibling by sibling what became of a record.
-type QuarantineResult struct {
-	Node     string          `json:"node"`
-	Bucket   string          `json:"bucket"`
-	Key      string          `json:"key"` // percent-encoded, as in the path of a request
-	ItemKind string          `json:"item_kind,omitempty"`
-	Item     string          `json:"item,omitempty"`
-	Hash     string          `json:"hash"`
-	Removed  bool            `json:"removed"`
-	Siblings []SiblingResult `json:"siblings"`
-}
-
-type SiblingResult struct {
-	QuarantinedSibling
-
-	Became string `json:"became"`
-}
 
 // decideParams are those of /quarantine/restore/ and /quarantine/discard/.
 type decideParams struct {
@@ -83,13 +66,13 @@ func (s *Server) decide(x *exchange, do decider) error {
 	if err != nil {
 		return err
 	}
-	out := QuarantineResult{
+	out := schema.QuarantineResult{
 		Node: s.inspector.Cluster().Node, Bucket: key.Bucket, Key: escape(key.Name), Hash: p.hash, Removed: done.Removed,
-		Siblings: make([]SiblingResult, len(done.Became)),
+		Siblings: make([]schema.SiblingResult, len(done.Became)),
 	}
 	out.ItemKind, out.Item = nameItem(key)
 	for i, v := range done.Record.Live {
-		out.Siblings[i] = SiblingResult{newQuarantinedSiblingJSON(v), string(done.Became[i])}
+		out.Siblings[i] = schema.SiblingResult{QuarantinedSibling: newQuarantinedSiblingJSON(v), Became: string(done.Became[i])}
 	}
 	x.answerJSON(fasthttp.StatusOK, out)
 	return nil

@@ -13,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/console"
 )
 
@@ -217,7 +218,7 @@ func (s *Server) route(x *exchange) (*route, error) {
 		}
 	}
 	return nil, &httpError{
-		status: fasthttp.StatusNotFound, code: CodeNoRoute,
+		status: fasthttp.StatusNotFound, code: schema.CodeNoRoute,
 		message: noRouteMessage + ": keys are under /kv/{bucket}/{key}, data types under /counter/, /set/, /hash/ and /zset/",
 	}
 }

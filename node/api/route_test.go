@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // methods are those that HTTP knows, and one that it does not.
@@ -56,7 +57,7 @@ func checkRoute(t *testing.T, n *node, r route, p port, method string) {
 	allowed := slices.ContainsFunc(r.verbs, func(v verb) bool { return v.method == method })
 	switch {
 	case r.ports&p == 0:
-		if a.status != 404 || method != "HEAD" && a.error(t).Code != CodeNoRoute {
+		if a.status != 404 || method != "HEAD" && a.error(t).Code != schema.CodeNoRoute {
 			t.Errorf("out of reach, and answered %d %s", a.status, a.body)
 		}
 	case !allowed:
@@ -134,7 +135,7 @@ func TestNoOtherPath(t *testing.T) {
 			if path == "/" && addr == n.admin {
 				continue // the page for operators
 			}
-			if a := do(t, addr, "GET", path, ""); a.status != 404 || a.error(t).Code != CodeNoRoute {
+			if a := do(t, addr, "GET", path, ""); a.status != 404 || a.error(t).Code != schema.CodeNoRoute {
 				t.Errorf("%s: %d %s", path, a.status, a.body)
 			}
 		}

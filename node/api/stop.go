@@ -6,41 +6,8 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/node/api/schema"
 )
-
-// StopVerdict says whether a node may be stopped now, and if not, why.
-type StopVerdict struct {
-	Node    string       `json:"node,omitempty"` // empty for any one member
-	OK      bool         `json:"ok"`
-	Reasons []StopReason `json:"reasons"`
-}
-
-// StopReason is one reason against stopping a node.
-type StopReason struct {
-	Code    StopCode `json:"code"`
-	Node    string   `json:"node,omitempty"` // the node that the reason is about
-	Message string   `json:"message"`
-}
-
-// StopCode identifies a kind of [StopReason] for programs.
-type StopCode string
-
-// The reasons against stopping a node. All but StopTooFewReplicas can pass by themselves.
-const (
-	StopNoCluster          StopCode = "no_cluster"
-	StopTooFewReplicas     StopCode = "too_few_replicas"
-	StopRebalancing        StopCode = "rebalancing"
-	StopReplicaDown        StopCode = "replica_down"
-	StopReplicaNotReady    StopCode = "replica_not_ready"
-	StopReplicaCatchingUp  StopCode = "replica_catching_up"
-	StopReplicaUnreachable StopCode = "replica_unreachable"
-	StopPendingHints       StopCode = "pending_hints"
-)
-
-// ExplainNoCluster returns the reason for a check that was sent to a node without a layout.
-func ExplainNoCluster(node string) StopReason {
-	return StopReason{StopNoCluster, node, node + " has not joined a cluster yet, so it knows nothing about the other replicas"}
-}
 
 // serveOKToStop responds with 200 if this node may be stopped now, and with 503 otherwise. As
 // with /readyz, a caller that needs a token and has none gets the status but not the reasons.
@@ -50,7 +17,7 @@ func (s *Server) serveOKToStop(x *exchange) error {
 	}
 	verdict := s.checkStop()
 	if s.judge(x, access.Any, everything) != nil {
-		verdict = StopVerdict{OK: verdict.OK, Reasons: []StopReason{}}
+		verdict = schema.StopVerdict{OK: verdict.OK, Reasons: []schema.StopReason{}}
 	}
 	status := fasthttp.StatusOK
 	if !verdict.OK {
@@ -62,16 +29,16 @@ func (s *Server) serveOKToStop(x *exchange) error {
 
 // checkStop asks all nodes for their state, and decides whether this one may be stopped. The route
 // needs no token, so concurrent callers share one check instead of multiplying the traffic.
-func (s *Server) checkStop() StopVerdict {
+func (s *Server) checkStop() schema.StopVerdict {
 	shared, _, _ := s.stopChecks.Do("", func() (any, error) {
 		ctx, cancel := context.WithTimeout(s.base, inspectTimeout)
 		defer cancel()
 		known := s.inspector.Cluster()
 		if known.Layout == nil {
-			return StopVerdict{Node: known.Node, Reasons: []StopReason{ExplainNoCluster(known.Node)}}, nil
+			return schema.StopVerdict{Node: known.Node, Reasons: []schema.StopReason{schema.ExplainNoCluster(known.Node)}}, nil
 		}
 		return s.overview.CheckStop(splitStates(known, s.gatherStates(ctx, known))), nil
 	})
-	verdict, _ := shared.(StopVerdict)
+	verdict, _ := shared.(schema.StopVerdict)
 	return verdict
 }

@@ -6,24 +6,14 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // tokenLife is how long a token lives that is given no other life.
 const tokenLife = 90 * 24 * time.Hour
 
-// AccessToken is a token as operators see it, and as they ask for one.
-type AccessToken struct {
-	Token   string     `json:"token,omitempty"` // the text, told once
-	Name    string     `json:"name,omitempty"`
-	Role    string     `json:"role"`
-	Buckets []string   `json:"buckets,omitempty"` // none: all
-	Until   *time.Time `json:"until,omitempty"`   // none: for ever
-	Rate    uint32     `json:"rate,omitempty"`    // requests a second at each node; none: any number
-	Made    *time.Time `json:"made,omitempty"`
-}
-
-func newTokenJSON(t access.Token) AccessToken {
-	out := AccessToken{Name: t.Name, Role: t.Role.String(), Buckets: t.Buckets, Rate: t.Rate, Made: new(t.Made.UTC())}
+func newTokenJSON(t access.Token) schema.AccessToken {
+	out := schema.AccessToken{Name: t.Name, Role: t.Role.String(), Buckets: t.Buckets, Rate: t.Rate, Made: new(t.Made.UTC())}
 	if !t.Until.IsZero() {
 		out.Until = new(t.Until.UTC())
 	}
@@ -36,8 +26,8 @@ func (s *Server) listTokens(x *exchange) error {
 		return err
 	}
 	out := struct {
-		Tokens []AccessToken `json:"tokens"`
-	}{Tokens: []AccessToken{}}
+		Tokens []schema.AccessToken `json:"tokens"`
+	}{Tokens: []schema.AccessToken{}}
 	for _, t := range s.access.Table().Tokens(time.Now()) {
 		out.Tokens = append(out.Tokens, newTokenJSON(t))
 	}
@@ -78,8 +68,8 @@ func (s *Server) createToken(x *exchange) error {
 	}
 	x.noted = " " + token.Name + ", " + token.Grant.String()
 	out := struct {
-		AccessToken
-		Hearing
+		schema.AccessToken
+		schema.Hearing
 	}{newTokenJSON(token), h}
 	out.Token = text
 	x.answerJSON(fasthttp.StatusOK, out)

@@ -12,18 +12,8 @@ import (
 
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 )
-
-// WhatIf is the estimate of what requests would have got with another n, r or w.
-type WhatIf struct {
-	whatif.Report
-
-	Period whatif.Period `json:"period"`
-	// Busiest are buckets that the client may read. A report on one bucket has none.
-	Busiest []whatif.Traffic  `json:"busiest,omitempty"`
-	Nodes   []string          `json:"nodes"`            // whose samples count
-	Silent  map[string]string `json:"silent,omitempty"` // why those of other nodes do not
-}
 
 type whatIfParams struct {
 	period whatif.Period
@@ -89,12 +79,12 @@ func (s *Server) whatIf(x *exchange) error {
 }
 
 // gatherSamples adds up the counts of all nodes that answer, or returns this node's if the request asks for them alone.
-func (s *Server) gatherSamples(x *exchange) (out WhatIf, all whatif.Buckets, err error) {
+func (s *Server) gatherSamples(x *exchange) (out schema.WhatIf, all whatif.Buckets, err error) {
 	p, err := parseWhatIf(x)
 	if err != nil {
 		return out, nil, err
 	}
-	out = WhatIf{Period: p.period, Nodes: []string{s.inspector.Cluster().Node}, Silent: make(map[string]string)}
+	out = schema.WhatIf{Period: p.period, Nodes: []string{s.inspector.Cluster().Node}, Silent: make(map[string]string)}
 	if all = s.overview.WhatIf(p.period); p.self {
 		return out, all, nil
 	}

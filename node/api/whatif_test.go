@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // sampled returns an overview with one timed write for each of the buckets.
@@ -31,7 +32,7 @@ func TestWhatIfAddsUpAllNodes(t *testing.T) {
 		"n5": {Answer: json.RawMessage(`[]`)}, "n6": {Answer: json.RawMessage(`{"b":null}`)},
 	}
 	n := start(t, new(scripted), withAccess(table), func(o *Options) { o.Overview = own })
-	get := func(target string, headers ...string) (got WhatIf) {
+	get := func(target string, headers ...string) (got schema.WhatIf) {
 		t.Helper()
 		if a := do(t, n.admin, "GET", target, "", headers...); a.status != http.StatusOK || json.Unmarshal([]byte(a.body), &got) != nil {
 			t.Fatalf("%s: %d %s", target, a.status, a.body)
