@@ -2,10 +2,13 @@ package antientropy
 
 import (
 	"encoding/binary"
+	"fmt"
 	"math"
 
 	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/vclock"
 )
 
 // messageVersion is the first byte of every message.
@@ -267,3 +270,232 @@ func readContrast(rd *wire.Reader) Contrast {
 // entryOverhead is the least that an entry takes in a message beside its key:
 // the digest and three lengths.
 const entryOverhead = 8 + 3
+
+// Append appends the encoding of r.
+func (r SlicesRequest) Append(dst []byte) []byte {
+	return appendPart(appendFence(dst, r.Fence), r.Part)
+}
+
+// DecodeSlicesRequest reads what [SlicesRequest.Append] writes.
+func DecodeSlicesRequest(b []byte) (SlicesRequest, error) {
+	rd := wire.NewReader(b)
+	r := SlicesRequest{Fence: readFence(rd), Part: readPart(rd)}
+	if r.Part.Bits > maxSummedBits || r.Part.Index != 0 {
+		rd.Fail(wire.ErrBadValue)
+	}
+	return r, closeMessage(rd, "slices request")
+}
+
+// Append appends the encoding of r.
+func (r SlicesReply) Append(dst []byte) []byte {
+	dst = binary.AppendUvarint(appendReplyHead(dst, r.Refusal, r.Starts), uint64(len(r.Sums)))
+	for _, s := range r.Sums {
+		dst = binary.BigEndian.AppendUint64(dst, s)
+	}
+	return dst
+}
+
+// DecodeSlicesReply reads what [SlicesReply.Append] writes.
+func DecodeSlicesReply(b []byte) (SlicesReply, error) {
+	rd := wire.NewReader(b)
+	var r SlicesReply
+	r.Refusal, r.Starts = readReplyHead(rd)
+	r.Sums = make([]uint64, 0, rd.Count(8, 1<<maxSummedBits))
+	for range cap(r.Sums) {
+		r.Sums = append(r.Sums, rd.Uint64())
+	}
+	return r, closeMessage(rd, "slices reply")
+}
+
+// keptOverhead is the least that a kept record takes in a message beside its key: the
+// target, the partition, n_max and the digest.
+const keptOverhead = 8 + 2 + 1 + 8
+
+// Append appends the encoding of r.
+func (r KeptRequest) Append(dst []byte) []byte {
+	dst = binary.AppendUvarint(append(dst, messageVersion), uint64(len(r.Partitions)))
+	next := uint64(0)
+	for _, p := range r.Partitions {
+		dst = appendStep(dst, &next, p, false)
+	}
+	pages := r.After != kv.Slot{}
+	if dst = wire.AppendBool(dst, pages); pages {
+		dst = appendSlot(dst, r.After)
+	}
+	return dst
+}
+
+// DecodeKeptRequest reads what [KeptRequest.Append] writes.
+func DecodeKeptRequest(b []byte) (KeptRequest, error) {
+	rd := wire.NewReader(b)
+	readMessageVersion(rd)
+	r := KeptRequest{Partitions: make([]uint16, 0, rd.Count(1, 1<<16))}
+	next := uint64(0)
+	for range cap(r.Partitions) {
+		p, flag := readStep(rd, &next)
+		if flag {
+			rd.Fail(wire.ErrBadValue)
+		}
+		r.Partitions = append(r.Partitions, p)
+	}
+	if rd.Bool() {
+		r.After = readSlot(rd)
+	}
+	return r, closeMessage(rd, "request for kept records")
+}
+
+// Append appends the encoding of r.
+func (r KeptReply) Append(dst []byte) []byte {
+	dst = wire.AppendBool(wire.AppendBool(append(dst, messageVersion), r.More), r.Damaged)
+	dst = binary.AppendUvarint(dst, uint64(len(r.Records)))
+	for _, k := range r.Records {
+		dst = binary.BigEndian.AppendUint64(append(appendSlot(dst, k.Slot), k.NMax), k.Digest)
+	}
+	return dst
+}
+
+// DecodeKeptReply reads what [KeptReply.Append] writes.
+func DecodeKeptReply(b []byte) (KeptReply, error) {
+	rd := wire.NewReader(b)
+	readMessageVersion(rd)
+	r := KeptReply{More: rd.Bool(), Damaged: rd.Bool()}
+	r.Records = make([]KeptRecord, 0, rd.Count(keptOverhead, 2*keptBytes))
+	for i := 0; i < cap(r.Records) && rd.Err() == nil; i++ {
+		r.Records = append(r.Records, KeptRecord{Slot: readSlot(rd), NMax: rd.Byte(), Digest: rd.Uint64()})
+	}
+	return r, closeMessage(rd, "list of kept records")
+}
+
+func appendEntry(dst []byte, e Entry) []byte {
+	dst = binary.BigEndian.AppendUint64(kv.AppendKey(dst, e.Key), e.Digest)
+	if len(e.Clock) > maxClock {
+		e.Clock = nil
+	}
+	return vclock.AppendClock(dst, e.Clock)
+}
+
+func readEntry(rd *wire.Reader) Entry {
+	e := Entry{Key: kv.ReadKey(rd), Digest: rd.Uint64()}
+	e.Clock = vclock.ReadClock(rd)
+	if len(e.Clock) > maxClock {
+		rd.Fail(wire.ErrTooLarge)
+	}
+	return e
+}
+
+func appendFence(dst []byte, f Fence) []byte {
+	dst = binary.BigEndian.AppendUint64(append(dst, messageVersion), f.View)
+	return append(dst, f.HashVersion)
+}
+
+func readFence(rd *wire.Reader) Fence {
+	readMessageVersion(rd)
+	return Fence{View: rd.Uint64(), HashVersion: rd.Byte()}
+}
+
+func appendReplyHead(dst []byte, r Refusal, starts uint64) []byte {
+	return binary.AppendUvarint(append(dst, messageVersion, byte(r)), starts)
+}
+
+func readReplyHead(rd *wire.Reader) (Refusal, uint64) {
+	readMessageVersion(rd)
+	r := Refusal(rd.Byte())
+	if r > lastRefusal {
+		rd.Fail(wire.ErrBadValue)
+	}
+	return r, rd.Uvarint()
+}
+
+func readMessageVersion(rd *wire.Reader) {
+	if v := rd.Byte(); rd.Err() == nil && v != messageVersion {
+		rd.Fail(fmt.Errorf("message version %d is not known", v))
+	}
+}
+
+func appendPart(dst []byte, p Part) []byte {
+	dst = append(binary.BigEndian.AppendUint16(dst, p.Partition), p.Leaf, p.Bits)
+	return binary.AppendUvarint(dst, uint64(p.Index))
+}
+
+func readPart(rd *wire.Reader) Part {
+	p := Part{Partition: rd.Uint16(), Leaf: rd.Byte(), Bits: rd.Byte()}
+	index := rd.Uvarint()
+	if p.Bits > maxBits || index >= 1<<p.Bits {
+		rd.Fail(wire.ErrBadValue)
+	}
+	p.Index = uint32(index)
+	return p
+}
+
+func readWindow(rd *wire.Reader) Window {
+	w := Window(rd.Byte())
+	if w > windows {
+		rd.Fail(wire.ErrBadValue)
+		return Whole
+	}
+	return w
+}
+
+// appendSummary leaves out the nodes that are zero.
+func appendSummary(dst []byte, s merkle.Summary, w Window) []byte {
+	dst = binary.BigEndian.AppendUint16(dst, placesMask(s.Diff(merkle.Summary{})))
+	for _, n := range s {
+		switch {
+		case n == 0:
+		case w == Whole:
+			dst = binary.BigEndian.AppendUint64(dst, uint64(n))
+		default:
+			dst = binary.BigEndian.AppendUint16(dst, uint16(n>>w.shift()))
+		}
+	}
+	return dst
+}
+
+func readSummary(rd *wire.Reader, w Window) merkle.Summary {
+	var s merkle.Summary
+	for _, i := range maskPlaces(rd.Uint16()) {
+		if w == Whole {
+			s[i] = merkle.Node(rd.Uint64())
+		} else {
+			s[i] = merkle.Node(rd.Uint16()) << w.shift()
+		}
+		if s[i] == 0 {
+			rd.Fail(wire.ErrBadValue)
+		}
+	}
+	return s
+}
+
+func placesMask(places []uint8) uint16 {
+	var mask uint16
+	for _, i := range places {
+		mask |= 1 << i
+	}
+	return mask
+}
+
+func maskPlaces(mask uint16) []uint8 {
+	var places []uint8
+	for i := range uint8(merkle.Fanout) {
+		if mask&(1<<i) != 0 {
+			places = append(places, i)
+		}
+	}
+	return places
+}
+
+func closeMessage(rd *wire.Reader, what string) error {
+	if err := rd.Close(); err != nil {
+		return fmt.Errorf("decode %s: %w", what, err)
+	}
+	return nil
+}
+
+func appendSlot(dst []byte, s kv.Slot) []byte {
+	dst = binary.BigEndian.AppendUint64(dst, uint64(s.Target))
+	return kv.AppendKey(binary.BigEndian.AppendUint16(dst, s.Partition), s.Key)
+}
+
+func readSlot(rd *wire.Reader) kv.Slot {
+	return kv.Slot{Target: kv.NodeID(rd.Uint64()), Partition: rd.Uint16(), Key: kv.ReadKey(rd)}
+}

@@ -2,12 +2,14 @@ package antientropy
 
 import (
 	"context"
+	"errors"
 	"slices"
 	"sync"
 	"time"
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/ring"
 )
 
 const (
@@ -81,4 +83,87 @@ func partitionsOf(shares []share) []uint16 {
 		out[i] = s.partition
 	}
 	return out
+}
+
+// collect merges what the stand-ins of the partitions' owners keep, and returns from whom
+// that was not possible, by partition. A write that no owner has heard of is there alone.
+func (x *Exchanger) collect(ctx context.Context, partitions []uint16) map[uint16][]kv.NodeID {
+	members := x.View().Members()
+	lost := make([][]uint16, len(members))
+	together(len(members), func(i int) { lost[i] = x.collectFrom(ctx, members[i].ID, partitions) })
+	missed := make(map[uint16][]kv.NodeID)
+	for i, m := range members {
+		for _, p := range lost[i] {
+			missed[p] = append(missed[p], m.ID)
+		}
+	}
+	return missed
+}
+
+// collectFrom merges what one node keeps, and returns the partitions of which it could not
+// do so with all.
+func (x *Exchanger) collectFrom(ctx context.Context, from kv.NodeID, partitions []uint16) (lost []uint16) {
+	e := &exchange{Exchanger: x, peer: from, eager: true}
+	for req := (KeptRequest{Partitions: partitions}); ; {
+		reply, err := e.askKept(ctx, req)
+		if err != nil || reply.Damaged {
+			return partitions
+		}
+		for group := range slices.Chunk(x.lacking(reply.Records), pullKeys) {
+			lost = e.takeKept(ctx, group, lost)
+		}
+		if !reply.More {
+			return lost
+		}
+		req.After = reply.Records[len(reply.Records)-1].Slot
+	}
+}
+
+var errNotConnected = errors.New("the node cannot be reached")
+
+func (e *exchange) askKept(ctx context.Context, req KeptRequest) (KeptReply, error) {
+	switch {
+	case e.peer == e.Self:
+		return kept(e.Node, req)
+	case !e.Peers.Connected(e.peer):
+		return KeptReply{}, errNotConnected
+	}
+	reply, err := ask(ctx, e, e.Peers.Kept, req)
+	if err == nil && reply.More && len(reply.Records) == 0 {
+		err = errBadMessage
+	}
+	return reply, err
+}
+
+// lacking returns those of the records that this node owns and does not hold as they are.
+func (x *Exchanger) lacking(list []KeptRecord) []KeptRecord {
+	view := x.View()
+	return slices.DeleteFunc(list, func(k KeptRecord) bool {
+		place, owned := rank(view, ring.Partition(k.Slot.Partition), x.Self)
+		if !owned || place >= int(k.NMax) {
+			return true
+		}
+		_, digest, err := x.Node.Lookup(k.Slot.Partition, k.Slot.Key)
+		return err == nil && digest == k.Digest
+	})
+}
+
+// takeKept pulls records, and returns lost with the partitions of those that this node does
+// not hold then.
+func (e *exchange) takeKept(ctx context.Context, group []KeptRecord, lost []uint16) []uint16 {
+	keys := make([]kv.Key, len(group))
+	for i, k := range group {
+		keys[i] = k.Slot.Key
+	}
+	var held []bool
+	_ = e.patiently(ctx, moveTimeouts*e.Timeout, func(ctx context.Context) (err error) {
+		held, err = e.Mover.Pull(ctx, e.peer, keys, true)
+		return err
+	})
+	for i, k := range group {
+		if i >= len(held) || !held[i] {
+			lost = insert(lost, k.Slot.Partition)
+		}
+	}
+	return lost
 }

@@ -194,3 +194,40 @@ type Entry struct {
 // errBadMessage is wrapped by the errors of requests that no node of this
 // version sends.
 var errBadMessage = errors.New("a message of anti-entropy that makes no sense")
+
+// SlicesRequest asks for the sums of all slices of a leaf.
+type SlicesRequest struct {
+	Fence Fence
+	Part  Part // its index says nothing
+}
+
+// SlicesReply answers a [SlicesRequest]. A node of a release that does not know it has
+// no sums.
+type SlicesReply struct {
+	Refusal Refusal
+	Starts  uint64
+	Sums    []uint64 // the XOR of the digests, by index
+}
+
+// KeptRequest asks which records a node keeps as the stand-in of owners.
+type KeptRequest struct {
+	Partitions []uint16 // rising
+	After      kv.Slot  // the last record of the page before; zero: from the beginning
+}
+
+// KeptReply is a page of them.
+type KeptReply struct {
+	Records []KeptRecord
+	More    bool // there are some behind the last one
+	Damaged bool // some cannot be read
+}
+
+// KeptRecord is what a kept record is known by.
+type KeptRecord struct {
+	Slot   kv.Slot
+	NMax   uint8
+	Digest uint64
+}
+
+// slice returns the index of the slice that a key of the part's leaf lies in.
+func (p Part) slice(k kv.Key) uint32 { return uint32(k.Spread()>>8) & (1<<p.Bits - 1) }

@@ -103,3 +103,19 @@ func slicesTogether(list []place) int {
 	}
 	return n
 }
+
+// sums returns the XOR of the digests in each slice of a leaf.
+func sums(local Local, part Part, least uint8) ([]uint64, error) {
+	out := make([]uint64, 1<<part.Bits)
+	read := 0
+	err := local.ScanOutlines(part.Partition, part.Leaf, part.Leaf, func(key kv.Key, r kv.Record, digest uint64) error {
+		if read++; read%yieldEvery == 0 {
+			runtime.Gosched()
+		}
+		if r.NMax >= least {
+			out[part.slice(key)] ^= digest
+		}
+		return nil
+	})
+	return out, err
+}

@@ -4,8 +4,12 @@ import (
 	"slices"
 	"testing"
 
+	"go.uber.org/goleak"
+
 	"github.com/starling-kv/starling/kv"
 )
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 func TestStandIns(t *testing.T) {
 	preference := []kv.NodeID{5, 3, 9, 1, 7}

@@ -49,39 +49,9 @@ func partitionOf(prefix, name string) (uint16, error) {
 	return uint16(p), err
 }
 
-func otherFact(id kv.NodeID) string  { return prefixOthers + id.String() }
+func otherFact(id kv.NodeID) string { return prefixOthers + id.String() }
+
 func tenureFact(id kv.NodeID) string { return prefixTenures + id.String() }
-
-// Cause says why a node fell.
-type Cause uint8
-
-// The causes of a fall.
-const (
-	CauseSetBack  Cause = 1 // the disk was emptied, or holds an earlier state
-	CauseUnsynced Cause = 2 // acknowledged writes are gone: not synced before a power cut, or in a damaged log
-)
-
-// String returns the cause as a word.
-func (c Cause) String() string {
-	switch c {
-	case 0:
-		return "none"
-	case CauseSetBack:
-		return "set back"
-	case CauseUnsynced:
-		return "unsynced"
-	}
-	return fmt.Sprintf("Cause(%d)", uint8(c))
-}
-
-// fall is the last fall of a node; the zero fall is that of one that never fell.
-type fall struct {
-	epoch uint64 // counts the falls
-	cause Cause
-	since time.Time
-	// pending is set while what the disk holds is not all in quarantine.
-	pending bool
-}
 
 // The encoding of a fall: version, epoch as a varint, byte cause, Unix
 // milliseconds in 8 bytes, bool pending.

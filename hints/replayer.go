@@ -89,19 +89,6 @@ func (r *Replayer) Stats() Stats {
 // time if none has since the start.
 func (r *Replayer) Progress() time.Time { return time.Unix(0, r.turned.Load()) }
 
-// publish makes known what a pass has left.
-func (p *pass) publish() {
-	if !p.kept {
-		p.cfg.Hints.aged(p.target, p.stay.Oldest, p.begun)
-		return
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.Replayer.kept[p.target] = p.stay; p.stay.Count == 0 {
-		delete(p.Replayer.kept, p.target)
-	}
-}
-
 // Run serves the targets until ctx ends, and what it began has ended.
 func (r *Replayer) Run(ctx context.Context) {
 	select {

@@ -10,6 +10,37 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
+// Cause says why a node fell.
+type Cause uint8
+
+// String returns the cause as a word.
+func (c Cause) String() string {
+	switch c {
+	case 0:
+		return "none"
+	case CauseSetBack:
+		return "set back"
+	case CauseUnsynced:
+		return "unsynced"
+	}
+	return fmt.Sprintf("Cause(%d)", uint8(c))
+}
+
+// The causes of a fall.
+const (
+	CauseSetBack  Cause = 1 // the disk was emptied, or holds an earlier state
+	CauseUnsynced Cause = 2 // acknowledged writes are gone: not synced before a power cut, or in a damaged log
+)
+
+// fall is the last fall of a node; the zero fall is that of one that never fell.
+type fall struct {
+	epoch uint64 // counts the falls
+	cause Cause
+	since time.Time
+	// pending is set while what the disk holds is not all in quarantine.
+	pending bool
+}
+
 // ErrFallen is matched by the error of [Ledger.Merged] for a merge that began
 // before the last fall: what it brought may be in quarantine now.
 var ErrFallen = errors.New("the node fell since the merge began: merge again")

@@ -171,3 +171,61 @@ func contrast(l Listing, held []Entry, room *int, known bool) Contrast {
 	}
 	return c
 }
+
+// Slices answers with the sums of the slices of a leaf.
+func (r *Responder) Slices(from kv.NodeID, req SlicesRequest) (SlicesReply, error) {
+	land, refusal := r.admit(req.Fence)
+	reply := SlicesReply{Refusal: refusal, Starts: r.Starts()}
+	if refusal != 0 {
+		return reply, nil
+	}
+	least, ok := land.least(from, req.Part.Partition)
+	if !ok {
+		return SlicesReply{}, notShared(from, req.Part.Partition)
+	}
+	var err error
+	if reply.Sums, err = sums(r.Local, req.Part, least); err != nil {
+		r.Suspect(req.Part.Partition, req.Part.Leaf) // what can be read is compared all the same
+	}
+	return reply, nil
+}
+
+// keptBytes is about how many bytes of keys one [KeptReply] has.
+const keptBytes = 1 << 20
+
+var errPage = errors.New("the page is full")
+
+// Kept answers which records this node keeps for others.
+func (r *Responder) Kept(_ kv.NodeID, req KeptRequest) (KeptReply, error) { return kept(r.Shelf, req) }
+
+func kept(s Shelf, req KeptRequest) (reply KeptReply, err error) {
+	size := 0
+	for _, target := range s.KeptFor() {
+		for _, p := range req.Partitions {
+			after, past := req.After, kv.Key{}
+			switch {
+			case target < after.Target, target == after.Target && p < after.Partition:
+				continue
+			case target == after.Target && p == after.Partition:
+				past = after.Key
+			}
+			err := s.ScanKept(target, p, past, func(key kv.Key, r kv.Record, digest uint64) error {
+				if size += key.Size() + keptOverhead; size > keptBytes && len(reply.Records) > 0 {
+					return errPage
+				}
+				reply.Records = append(reply.Records, KeptRecord{kv.Slot{Target: target, Partition: p, Key: key}, r.NMax, digest})
+				return nil
+			})
+			switch {
+			case errors.Is(err, errPage):
+				reply.More = true
+				return reply, nil
+			case errors.Is(err, kv.ErrDamaged):
+				reply.Damaged = true
+			case err != nil:
+				return KeptReply{}, err
+			}
+		}
+	}
+	return reply, nil
+}

@@ -16,11 +16,14 @@ import (
 	"time"
 
 	"github.com/cespare/xxhash/v2"
+	"go.uber.org/goleak"
 
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 // The cluster of this file lives in memory and in virtual time: every node has
 // an Exchanger and a Responder of its own, and messages between them are

@@ -122,3 +122,13 @@ type Mover interface {
 	// Pull; room is how many keys it would take next, none until pause is over.
 	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, standIn bool) (held []bool, room int, pause time.Duration, err error)
 }
+
+// Shelf are the records that a node keeps as the stand-in of owners. It is safe for
+// concurrent use.
+type Shelf interface {
+	// KeptFor returns, sorted, the owners for which there may be some; at once.
+	KeptFor() []kv.NodeID
+	// ScanKept calls fn with those of a partition for one owner, in the same order each
+	// time, from behind the key after on. The rest is as of [Local.ScanOutlines].
+	ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn func(key kv.Key, r kv.Record, digest uint64) error) error
+}
