@@ -123,6 +123,9 @@ func (a address) piece(i int) address {
 	return a
 }
 
+// PiecesEnd returns the first key after all pieces of the value or entry at a.
+func (a address) PiecesEnd() []byte { return behind(a.piece(maxPieces - 1).bytes()) }
+
 // bytes returns the storage key.
 func (a address) bytes() []byte {
 	b := make([]byte, 0, 26+a.slot.Key.Size()+len(a.name))
@@ -289,6 +292,9 @@ func (a address) String() string {
 	}
 	return "unknown entry"
 }
+
+// Range returns the range of all keys in the space.
+func (s space) Range() (from, to []byte) { return prefixRange([]byte{byte(s)}) }
 
 // partitionRange returns the range of the records of a partition.
 func partitionRange(partition uint16) (from, to []byte) {

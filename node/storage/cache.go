@@ -191,7 +191,7 @@ func (c *recordCache) replace(op Op, replaced bool, err error) {
 
 // cacheable returns the record that an operation stores, if it is one to cache.
 func cacheable(op Op) ([]byte, bool) {
-	if op.Delete || kind(op.Value[1]) != kindWhole || len(op.Value) > envelopeBytes+maxCached {
+	if op.Delete || !IsWhole(op.Value) || len(op.Value) > envelopeBytes+maxCached {
 		return nil, false
 	}
 	return op.Value[envelopeBytes:], true

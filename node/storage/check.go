@@ -39,9 +39,9 @@ func (r Range) overlaps(o Range) bool {
 
 // Irreplaceable reports whether a range may hold facts, which nobody else has. An
 // engine does not give up any part of it.
-func (r Range) Irreplaceable() bool {
+func Irreplaceable(r Range) bool {
 	for _, s := range []space{spaceMeta, spaceStore} {
-		if from, to := prefixRange([]byte{byte(s)}); r.overlaps(Range{from, to}) {
+		if from, to := s.Range(); r.overlaps(Range{from, to}) {
 			return true
 		}
 	}
@@ -124,7 +124,7 @@ func (s *Store) noteLost(lost []Range) error {
 				continue
 			}
 			key := damagedAddress(id.partition, id.leaf).bytes()
-			b.Set(key, seal(kindWhole, key, newEnvelope(0)))
+			b.Set(key, Seal(key, newEnvelope(0)))
 			if b.Size() > s.engine.MaxBatch()/2 {
 				if err := s.engine.Commit(&b, false); err != nil {
 					return err
@@ -149,7 +149,7 @@ func losesIndex(lost []Range) bool { return losesAny(lost, spaceIndex, spaceItem
 func losesAny(lost []Range, spaces ...space) bool {
 	for _, r := range lost {
 		for _, sp := range spaces {
-			if from, to := prefixRange([]byte{byte(sp)}); r.overlaps(Range{from, to}) {
+			if from, to := sp.Range(); r.overlaps(Range{from, to}) {
 				return true
 			}
 		}

@@ -8,7 +8,7 @@ var errSome = errors.New("there is an entry")
 // Empty reports whether the store holds no record and no hint.
 func (s *Store) Empty() (bool, error) {
 	for _, sp := range []space{spaceRecord, spaceHint} {
-		from, to := prefixRange([]byte{byte(sp)})
+		from, to := sp.Range()
 		err := s.engine.Scan(from, to, func(_, _ []byte) error { return errSome })
 		if errors.Is(err, errSome) {
 			return false, nil

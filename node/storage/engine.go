@@ -88,7 +88,7 @@ type Sized interface {
 
 // MinMaxBatch is the least that an engine's MaxBatch may return, in bytes: one
 // chunk of a value and the small operations that go with it.
-const MinMaxBatch = 2 * chunkBytes
+const MinMaxBatch = 512 << 10
 
 // opOverhead is what an operation counts towards [Batch.Size] besides its key
 // and value. It is generous: an engine must be able to turn its limits on both

@@ -31,6 +31,19 @@ const (
 // to be appended to and then closed with [seal].
 func newEnvelope(size int) []byte { return make([]byte, envelopeBytes, envelopeBytes+size) }
 
+// Seal fills in the header of an envelope that holds a whole payload and will be stored under key. It returns the envelope.
+func Seal(key, envelope []byte) []byte { return seal(kindWhole, key, envelope) }
+
+// Unseal verifies an envelope that was found under key and returns its payload, which shares the envelope's memory.
+// It does not follow a reference to parts. The error matches [engine.ErrCorrupt] or [engine.ErrFormat].
+func Unseal(key, envelope []byte) ([]byte, error) {
+	_, payload, err := unseal(key, envelope)
+	return payload, err
+}
+
+// IsWhole reports whether a sealed envelope holds the data itself, rather than a reference to parts.
+func IsWhole(envelope []byte) bool { return kind(envelope[1]) == kindWhole }
+
 // seal closes an envelope from [newEnvelope] that is to be stored under key.
 func seal(k kind, key, envelope []byte) []byte {
 	envelope[0], envelope[1] = envelopeFormat, byte(k)

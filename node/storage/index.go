@@ -58,10 +58,7 @@ func (s *Store) List(bucket, prefix, after string, most int) (keys []Listed, mor
 
 // indexed returns the entries of the first names, those of one name side by side.
 func (s *Store) indexed(bucket, prefix, after string, most int) (found []kv.Slot, more bool, err error) {
-	from, to := prefixRange(appendSorted([]byte{byte(spaceIndex)}, bucket, prefix))
-	if after != "" && after >= prefix {
-		from = append(appendSorted([]byte{byte(spaceIndex)}, bucket, after), 0, 1) // behind its own entries, before longer names
-	}
+	from, to := IndexRange(bucket, prefix, after)
 	names := 0
 	err = scan(s, from, to, nothing, func(at address, _ struct{}) error {
 		if len(found) == 0 || found[len(found)-1].Key.Name != at.slot.Key.Name {
@@ -147,7 +144,7 @@ func indexAddress(slot kv.Slot) address {
 
 func indexOp(slot kv.Slot) Op {
 	key := indexAddress(slot).bytes()
-	return Op{Key: key, Value: seal(kindWhole, key, newEnvelope(0))}
+	return Op{Key: key, Value: Seal(key, newEnvelope(0))}
 }
 
 // appendSorted appends a bucket and the beginning of a name so that names sort.
@@ -212,4 +209,13 @@ func checkCollection(k kv.Key) error {
 		return fmt.Errorf("%w: %v is no collection", ErrBadKey, k)
 	}
 	return checkKey(k.Of(k.Kind, "-"))
+}
+
+// IndexRange returns the range of the key index entries of a bucket whose names begin with prefix and sort after the name after.
+func IndexRange(bucket, prefix, after string) (from, to []byte) {
+	from, to = prefixRange(appendSorted([]byte{byte(spaceIndex)}, bucket, prefix))
+	if after != "" && after >= prefix {
+		from = append(appendSorted([]byte{byte(spaceIndex)}, bucket, after), 0, 1) // behind its own entries, before longer names
+	}
+	return from, to
 }

@@ -57,7 +57,7 @@ func (m indexMark) op() Op {
 	key := indexMarkAddress.bytes()
 	b := binary.AppendUvarint(append(newEnvelope(16), indexFormat), m.starts)
 	b = binary.BigEndian.AppendUint16(append(b, byte(m.phase)), m.next.partition)
-	return Op{Key: key, Value: seal(kindWhole, key, append(b, m.next.leaf))}
+	return Op{Key: key, Value: Seal(key, append(b, m.next.leaf))}
 }
 
 func decodeIndexMark(payload []byte) (indexMark, bool) {

@@ -160,7 +160,7 @@ func (r *round) addCounts() {
 			x.stored = false
 			continue
 		}
-		r.batch.Set(key, seal(kindWhole, key, kv.AppendItems(newEnvelope(kv.MaxItemsBytes), x.Items)))
+		r.batch.Set(key, Seal(key, kv.AppendItems(newEnvelope(kv.MaxItemsBytes), x.Items)))
 		if !x.stored {
 			r.batch.add(indexOp(x.slot))
 			x.stored = true

@@ -88,7 +88,7 @@ func deltasSize(n int) int {
 func (j *journal) entry(deltas []merkle.Delta) Op {
 	key := journalAddress(j.next).bytes()
 	envelope := newEnvelope(merkle.MaxDeltasHeader + len(deltas)*merkle.MaxDeltaBytes)
-	return Op{Key: key, Value: seal(kindWhole, key, merkle.AppendDeltas(envelope, deltas))}
+	return Op{Key: key, Value: Seal(key, merkle.AppendDeltas(envelope, deltas))}
 }
 
 // wrote notes that the next entry, with n deltas, is committed.
@@ -225,7 +225,7 @@ func (r *round) addPages(c *checkpoint) (done func()) {
 func (r *round) deleteEntries(c *checkpoint) (done func()) {
 	j := &r.s.journal
 	key := markAddress.bytes()
-	ops := []Op{{Key: key, Value: seal(kindWhole, key, binary.AppendUvarint(newEnvelope(binary.MaxVarintLen64), c.upto))}}
+	ops := []Op{{Key: key, Value: Seal(key, binary.AppendUvarint(newEnvelope(binary.MaxVarintLen64), c.upto))}}
 	for _, damaged := range j.junk {
 		ops = append(ops, Op{Key: damaged, Delete: true})
 	}
@@ -253,7 +253,7 @@ type frozen struct {
 func (f frozen) page(upto uint64) Op {
 	key := pageAddress(f.id).bytes()
 	envelope := binary.AppendUvarint(newEnvelope(4<<10), upto)
-	return Op{Key: key, Value: seal(kindWhole, key, merkle.AppendTree(envelope, f.leaves))}
+	return Op{Key: key, Value: Seal(key, merkle.AppendTree(envelope, f.leaves))}
 }
 
 func decodePage(payload []byte) (upto uint64, t merkle.Tree, err error) {

@@ -27,7 +27,9 @@ const (
 	liveIndexIdle = time.Minute
 	// liveIndexOverhead is what an index takes beside its items.
 	liveIndexOverhead = 1 << 10
+)
 
+const (
 	// manyRemoved is the number of removed items from which on it pays to skip them.
 	manyRemoved = 128
 	// longWalk is the number of items from which on it pays to find a position in memory.
@@ -107,6 +109,25 @@ func (x *liveIndex) scoreBounds(q *kv.Scores) (from, to int) {
 		return p.Score <= q.To && (!q.Reverse || q.After == nil || p.Compare(*q.After) < 0)
 	})
 	return from, max(from, to)
+}
+
+// Names returns the names of up to limit items in order, starting at first.
+func (x *liveIndex) Names(first string, limit int) (names []string) {
+	from := x.byName.countWhile(func(p kv.Place) bool { return p.Name < first })
+	for _, p := range x.byName.slice(from, from+limit) {
+		names = append(names, p.Name)
+	}
+	return names
+}
+
+// PickName returns the name of the item that a random number selects, or "" if the index is empty.
+func (x *liveIndex) PickName(random uint32) string {
+	n := x.byName.length()
+	if n == 0 {
+		return ""
+	}
+	at := int(uint64(random) % uint64(n))
+	return x.byName.slice(at, at+1)[0].Name
 }
 
 // places is [Store.Scores].
@@ -276,7 +297,7 @@ func recordOf(e Getter, op Op) (kv.Record, error) {
 	if err != nil {
 		return kv.Record{}, err
 	}
-	return decodeRecord(payload)
+	return kv.DecodeLocal(payload)
 }
 
 // change applies a change to an index, or keeps it until the index is built. l.mu is held.
@@ -357,32 +378,45 @@ func (s *Store) readLive(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn func(*l
 	if s.live.read(own, kind, since, fn) {
 		return true
 	}
+	betweenCommits := func(fn func()) error {
+		return s.wait(task{run: func(*round) (bool, error) {
+			fn()
+			return false, nil
+		}})
+	}
+	scan := func(fn func(string, kv.Record) error) error { return s.ScanItems(own, kind, "", fn) }
+	return s.live.Build(own, kind, since, betweenCommits, scan) && s.live.read(own, kind, since, fn)
+}
+
+// Build tries to build the index of a collection. It returns false without scanning if there is no memory for the index, or if
+// another caller is building it. betweenCommits must run its argument while no commit is in progress, and scan must call its
+// argument with every item of the collection, in name order.
+func (l *liveIndexes) Build(
+	own kv.Slot, kind kv.ItemKind, since kv.HLC, betweenCommits func(func()) error, scan func(func(string, kv.Record) error) error,
+) bool {
 	x := &liveIndex{prefix: string(itemsPrefix(own, kind)), kind: kind, since: since}
-	s.live.mu.Lock()
-	build := s.live.mayBuild(x)
-	s.live.mu.Unlock()
+	l.mu.Lock()
+	build := l.mayBuild(x)
+	l.mu.Unlock()
 	if !build {
 		return false
 	}
 	build = false
-	queueErr := s.wait(task{run: func(*round) (bool, error) {
-		build = s.live.register(x)
-		return false, nil
-	}})
+	queueErr := betweenCommits(func() { build = l.register(x) })
 	if !build {
 		return false
 	}
 	var items []kv.Place
-	err := s.ScanItems(own, kind, "", func(name string, r kv.Record) error {
+	err := scan(func(name string, r kv.Record) error {
 		if c := x.changeOf(name, r); c.exists {
-			if items = append(items, c.Place); !s.live.reserve(x, x.sizeOf(name)) {
+			if items = append(items, c.Place); !l.reserve(x, x.sizeOf(name)) {
 				return errNoRoom
 			}
 		}
 		return nil
 	})
-	s.live.finish(x, items, cmp.Or(queueErr, err))
-	return s.live.read(own, kind, since, fn)
+	l.finish(x, items, cmp.Or(queueErr, err))
+	return true
 }
 
 // HasManyRemoved reports whether enough items of a collection are removed or expired to pay for a scan of all.
@@ -395,24 +429,14 @@ func (s *Store) HasManyRemoved(own kv.Slot, kind kv.ItemKind, since kv.HLC) bool
 // LiveItems returns the names of up to limit items from first on, in order, without those that show nothing of since or
 // later. If ok is false, [Store.ScanItems] must tell: few items are removed, or there is no room for an index.
 func (s *Store) LiveItems(own kv.Slot, kind kv.ItemKind, first string, limit int, since kv.HLC) (names []string, ok bool) {
-	ok = s.HasManyRemoved(own, kind, since) && s.readLive(own, kind, since, func(x *liveIndex) {
-		from := x.byName.countWhile(func(p kv.Place) bool { return p.Name < first })
-		for _, p := range x.byName.slice(from, from+limit) {
-			names = append(names, p.Name)
-		}
-	})
+	ok = s.HasManyRemoved(own, kind, since) && s.readLive(own, kind, since, func(x *liveIndex) { names = x.Names(first, limit) })
 	return names, ok
 }
 
 // AnyLiveItem is [Store.AnyItem], but in a large collection it chooses only among the items that show something of since
 // or later.
 func (s *Store) AnyLiveItem(own kv.Slot, kind kv.ItemKind, random uint32, since kv.HLC) (name string, err error) {
-	choose := func(x *liveIndex) {
-		if n := x.byName.length(); n > 0 {
-			at := int(uint64(random) % uint64(n))
-			name = x.byName.slice(at, at+1)[0].Name
-		}
-	}
+	choose := func(x *liveIndex) { name = x.PickName(random) }
 	if items, err := s.ItemsOf(own, kind); err == nil && items.Records > longWalk && s.readLive(own, kind, since, choose) {
 		return name, nil
 	}

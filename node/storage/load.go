@@ -105,9 +105,9 @@ func (l *loader) readMark() error {
 // scan calls fn with every entry of a space. What cannot be read, and what fn
 // returns an error for, is damage.
 func (l *loader) scan(space space, fn func(address, []byte) error) error {
-	from, to := prefixRange([]byte{byte(space)})
+	from, to := space.Range()
 	return l.s.engine.Scan(from, to, func(key, envelope []byte) error {
-		_, payload, err := unseal(key, envelope)
+		payload, err := Unseal(key, envelope)
 		if err != nil {
 			l.s.counts.corrupt.Add(1)
 			l.damaged(key, err)
@@ -168,7 +168,7 @@ func (l *loader) entry(at address, payload []byte) error {
 func (l *loader) rebuildAll() error {
 	ts := &l.s.trees
 	ts.clear()
-	from, to := prefixRange([]byte{byte(spaceRecord)})
+	from, to := spaceRecord.Range()
 	_, err := scanReadable(l.s, from, to, decodeDigested, func(at address, r digestedRecord) error {
 		id := merkle.ID{Partition: at.slot.Partition, NMax: r.record.NMax}
 		ts.apply([]merkle.Delta{merkle.Added(id, at.slot.Key.Leaf(), r.digest(at.slot.Key))})

@@ -28,7 +28,7 @@ func setPieces(first address, data []byte) []Op {
 	for i := 0; len(data) > 0; i++ {
 		n := min(len(data), chunkBytes)
 		key := first.piece(i).bytes()
-		ops = append(ops, Op{Key: key, Value: seal(kindWhole, key, append(newEnvelope(n), data[:n]...))})
+		ops = append(ops, Op{Key: key, Value: Seal(key, append(newEnvelope(n), data[:n]...))})
 		data = data[n:]
 	}
 	return ops
@@ -127,7 +127,7 @@ func parseReference(b []byte) (reference, error) {
 func sealEntry(key, envelope []byte, id func() uint64) (parts []Op, entry Op, ref reference) {
 	payload := envelope[envelopeBytes:]
 	if len(payload) <= chunkBytes {
-		return nil, Op{Key: key, Value: seal(kindWhole, key, envelope)}, reference{}
+		return nil, Op{Key: key, Value: Seal(key, envelope)}, reference{}
 	}
 	ref = reference{id: id(), length: uint64(len(payload)), sum: xxhash.Sum64(payload)}
 	return setPieces(partAddress(ref.id), payload), Op{Key: key, Value: seal(kindParts, key, ref.append(newEnvelope(32)))}, ref

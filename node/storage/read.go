@@ -124,7 +124,7 @@ func decodeRecord(payload []byte) (kv.Record, error) {
 func (s *Store) Value(slot kv.Slot, dot vclock.Dot, length, checksum uint64) ([]byte, error) {
 	at := valueAddress(slot, dot)
 	data, err := readValue(s.engine, at, length, checksum)
-	if err != nil && s.mend(err, at.bytes(), behind(at.piece(maxPieces-1).bytes())) {
+	if err != nil && s.mend(err, at.bytes(), at.PiecesEnd()) {
 		data, err = readValue(s.engine, at, length, checksum)
 	}
 	if err != nil {

@@ -17,7 +17,7 @@ func (r *round) wipeIndex() (left bool, err error) {
 	}
 	n, wiped := 0, r.s.index.wiped
 	for _, sp := range []space{spaceIndex, spaceItems, spaceScore} {
-		from, to := prefixRange([]byte{byte(sp)})
+		from, to := sp.Range()
 		if bytes.Compare(wiped, from) > 0 {
 			from = behind(wiped)
 		}
@@ -141,7 +141,7 @@ func (s *Store) CheckIndex(partition uint16, leaf uint8) error {
 func (s *Store) sealed(key []byte) error {
 	envelope, err := s.engine.Get(key)
 	if err == nil {
-		_, _, err = unseal(key, envelope)
+		_, err = Unseal(key, envelope)
 	}
 	return err
 }

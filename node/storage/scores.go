@@ -139,7 +139,7 @@ const stampBytes = 8
 // scoreOp enters a member whose latest stamp is given.
 func scoreOp(slot kv.Slot, score float64, last kv.HLC) Op {
 	key := scoreAddress(slot, score).bytes()
-	return Op{Key: key, Value: seal(kindWhole, key, binary.BigEndian.AppendUint64(newEnvelope(stampBytes), uint64(last)))}
+	return Op{Key: key, Value: Seal(key, binary.BigEndian.AppendUint64(newEnvelope(stampBytes), uint64(last)))}
 }
 
 func scoreAddress(slot kv.Slot, score float64) address {

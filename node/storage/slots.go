@@ -11,7 +11,7 @@ import (
 // ends the scan and is returned as it is.
 func (s *Store) ScanSlots(fn func(kv.Slot) error) error {
 	for _, sp := range []space{spaceRecord, spaceHint} {
-		from, to := prefixRange([]byte{byte(sp)})
+		from, to := sp.Range()
 		err := s.engine.Scan(from, to, func(key, _ []byte) error {
 			at, err := parseAddress(key)
 			if err != nil {

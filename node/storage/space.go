@@ -66,15 +66,30 @@ func Watermark(total, reserve uint64) uint64 {
 // most a quarter of the space for data above low, because the engine's log and its last tables stay after a compaction.
 func HighWatermark(total, low uint64) uint64 { return low + min(low/10, (total-min(total, low))/4) }
 
+// Config configures a [Guard].
+type Config struct {
+	// Free returns the free disk space in bytes. If it is nil, no write is refused for lack of space.
+	Free func() (uint64, error)
+	// Now returns the current time.
+	Now func() time.Time
+	// Free is called again after Interval has passed or Bytes have been written, whichever comes first.
+	Interval time.Duration
+	Bytes    int
+	// Record writes are refused once free space falls below Low, until it reaches High. Metadata writes are refused below Meta.
+	Low, High, Meta uint64
+	// Shortage, if set, returns the reason why the engine is holding back writes, or nil if it is not.
+	Shortage func() error
+}
+
+// NewGuard returns a guard that measures the free space when it is first used.
+func NewGuard(cfg Config) *watermark {
+	return &watermark{cfg: cfg, gauge: gauge{low: cfg.Low, high: cfg.High, facts: cfg.Meta}}
+}
+
 // watermark asks for the free space now and then and refuses writes below it.
 // It is safe for concurrent use.
 type watermark struct {
-	ask   func() (uint64, error) // nil: there is always room
-	now   func() time.Time
-	every time.Duration
-	bytes int
-	// short returns why the engine waits with its writes, nil if it does not.
-	short func() error
+	cfg Config
 
 	mu      sync.Mutex
 	gauge   gauge
@@ -85,12 +100,12 @@ type watermark struct {
 // admit returns [ErrDiskFull] if there is no room, and [ErrShort] for what is no fact and
 // would have to wait for the end of a shortage.
 func (w *watermark) admit(u use) error {
-	if u != forFacts && w.short != nil {
-		if err := w.short(); err != nil {
+	if u != forFacts && w.cfg.Shortage != nil {
+		if err := w.cfg.Shortage(); err != nil {
 			return err
 		}
 	}
-	if w.ask == nil {
+	if w.cfg.Free == nil {
 		return nil
 	}
 	if w.due() {
@@ -106,7 +121,7 @@ func (w *watermark) admit(u use) error {
 
 // wrote tells how many bytes were committed.
 func (w *watermark) wrote(n int) {
-	if w.ask == nil {
+	if w.cfg.Free == nil {
 		return
 	}
 	w.mu.Lock()
@@ -119,10 +134,10 @@ func (w *watermark) wrote(n int) {
 
 // due reports whether it is time to look, to one caller only.
 func (w *watermark) due() bool {
-	now := w.now()
+	now := w.cfg.Now()
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if since := now.Sub(w.asked); w.written < w.bytes && since >= 0 && since < w.every { // clocks may go back
+	if since := now.Sub(w.asked); w.written < w.cfg.Bytes && since >= 0 && since < w.cfg.Interval { // clocks may go back
 		return false
 	}
 	w.asked, w.written = now, 0
@@ -131,10 +146,10 @@ func (w *watermark) due() bool {
 
 // look asks for the free space. If nobody knows, the last answer stands.
 func (w *watermark) look() {
-	if w.ask == nil {
+	if w.cfg.Free == nil {
 		return
 	}
-	free, err := w.ask()
+	free, err := w.cfg.Free()
 	if err != nil {
 		return
 	}
@@ -145,11 +160,14 @@ func (w *watermark) look() {
 
 // state returns how it stands. It looks where that is due: whoever waits with
 // its writes for space to be freed would otherwise wait for a write.
-func (w *watermark) state() gauge {
-	if w.ask != nil && w.due() {
+func (w *watermark) state() (free uint64, full bool) {
+	if w.cfg.Free != nil && w.due() {
 		w.look()
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return w.gauge
+	return w.gauge.free, w.gauge.full
 }
+
+// HasShortage reports whether the engine is holding back writes until a system resource, such as open files, is available.
+func (w *watermark) HasShortage() bool { return w.cfg.Shortage != nil && w.cfg.Shortage() != nil }

@@ -38,12 +38,11 @@ func TestGauge(t *testing.T) {
 func TestWatermarkLooksNowAndThen(t *testing.T) {
 	now, looks, free := time.Unix(0, 0), 0, uint64(1000)
 	var broken error
-	w := &watermark{
-		ask:   func() (uint64, error) { looks++; return free, broken },
-		now:   func() time.Time { return now },
-		every: time.Second, bytes: 100,
-		gauge: gauge{low: 100, high: 100},
-	}
+	w := NewGuard(Config{
+		Free:     func() (uint64, error) { looks++; return free, broken },
+		Now:      func() time.Time { return now },
+		Interval: time.Second, Bytes: 100, Low: 100, High: 100,
+	})
 	step := func(name string, wantLooks int, wantFull bool) {
 		t.Helper()
 		err := w.admit(forRecords)
@@ -68,7 +67,7 @@ func TestWatermarkLooksNowAndThen(t *testing.T) {
 
 // While the engine waits, records are refused and facts wait with it.
 func TestShortage(t *testing.T) {
-	w := &watermark{short: func() error { return ErrShort }}
+	w := NewGuard(Config{Shortage: func() error { return ErrShort }})
 	if err := w.admit(forRecords); !errors.Is(err, ErrShort) {
 		t.Errorf("a record: %v", err)
 	}

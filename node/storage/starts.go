@@ -61,7 +61,7 @@ func (s *Store) countStart() error {
 	case err != nil:
 		return err
 	default:
-		_, payload, err := unseal(key, envelope)
+		payload, err := Unseal(key, envelope)
 		if err != nil {
 			return fmt.Errorf("%v: %w", startsAddress, err)
 		}
@@ -74,7 +74,7 @@ func (s *Store) countStart() error {
 	s.starts.Add(1)
 	s.schema.Store(uint64(schema))
 	var b Batch
-	b.Set(key, seal(kindWhole, key, appendStarts(newEnvelope(16), schema, s.Starts())))
+	b.Set(key, Seal(key, appendStarts(newEnvelope(16), schema, s.Starts())))
 	mark, err := s.index.load(s.Starts())
 	if err != nil {
 		return err

@@ -169,19 +169,19 @@ func open(engine Engine, o Options) (*Store, error) {
 		engine: engine,
 		opts:   o,
 		queue:  newQueue(o.QueueLen, o.QueueBytes),
-		space: &watermark{
-			ask: o.Free, now: o.Now, every: o.SpaceEvery, bytes: o.SpaceBytes,
-			gauge: gauge{low: o.LowWater, high: o.HighWater, facts: o.FactWater},
-		},
-		cache: recordCache{cache: o.Cache},
-		done:  make(chan struct{}),
+		cache:  recordCache{cache: o.Cache},
+		done:   make(chan struct{}),
 	}
 	s.warmer = warmer{background: background{s: s, ended: make(chan struct{})}, room: o.Warm}
 	s.index = indexer{background: background{s: s, ended: make(chan struct{})}, wake: make(chan struct{}, 1)}
 	s.aside.engine, _ = engine.(Syncer)
-	if w, ok := engine.(Waiter); ok {
-		s.space.short = w.Short
+	space := Config{
+		Free: o.Free, Now: o.Now, Interval: o.SpaceEvery, Bytes: o.SpaceBytes, Low: o.LowWater, High: o.HighWater, Meta: o.FactWater,
 	}
+	if w, ok := engine.(Waiter); ok {
+		space.Shortage = w.Short
+	}
+	s.space = NewGuard(space)
 	if err := s.space.admit(forFacts); err != nil {
 		return nil, err
 	}
@@ -295,7 +295,7 @@ func (s *Store) Tables() int {
 
 // Stats returns figures for metrics.
 func (s *Store) Stats() Stats {
-	g := s.space.state()
+	free, full := s.space.state()
 	st := Stats{
 		Updates:   s.counts.updates.Load(),
 		Commits:   s.counts.commits.Load(),
@@ -304,7 +304,7 @@ func (s *Store) Stats() Stats {
 		Corrupt:   s.counts.corrupt.Load(),
 		Rebuilt:   s.counts.rebuilt.Load(),
 		CacheHits: s.cache.hits.Load(), CacheMiss: s.cache.misses.Load(), CacheWarm: s.cache.warmed.Load(),
-		Free: g.free, Sync: s.syncs.median(),
+		Free: free, Sync: s.syncs.median(),
 	}
 	if c, ok := s.engine.(Checker); ok {
 		st.Disk = c.Damage()
@@ -313,9 +313,9 @@ func (s *Store) Stats() Stats {
 	switch {
 	case s.counts.failed.Load():
 		st.State = StateFailed
-	case s.space.short != nil && s.space.short() != nil:
+	case s.space.HasShortage():
 		st.State = StateShort
-	case g.full:
+	case full:
 		st.State = StateFull
 	}
 	return st

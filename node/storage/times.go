@@ -133,7 +133,7 @@ func (r *round) forget(partition uint16, was kv.Moment) {
 	}
 	t.forgot[partition] = was
 	key := forgotAddress(partition).bytes()
-	r.plan.entry = append(r.plan.entry, Op{Key: key, Value: seal(kindWhole, key, append(newEnvelope(8), appendMoment(was)...))})
+	r.plan.entry = append(r.plan.entry, Op{Key: key, Value: Seal(key, append(newEnvelope(8), appendMoment(was)...))})
 }
 
 // noteNews notes a change that is in the batch now.

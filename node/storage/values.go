@@ -46,7 +46,7 @@ func (s *Store) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.V
 // that was replaced since counts as held.
 func (s *Store) holdsValue(slot kv.Slot, v kv.Version) (bool, error) {
 	_, err := s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum)
-	if at := valueAddress(slot, v.Dot); errors.Is(err, ErrNotFound) && s.mend(ErrCorrupt, at.bytes(), behind(at.piece(maxPieces-1).bytes())) {
+	if at := valueAddress(slot, v.Dot); errors.Is(err, ErrNotFound) && s.mend(ErrCorrupt, at.bytes(), at.PiecesEnd()) {
 		_, err = s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum) // a damaged block may have hidden it
 	}
 	if err == nil || !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrCorrupt) && !errors.Is(err, ErrFormat) {

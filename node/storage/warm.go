@@ -44,7 +44,7 @@ func (w *warmer) start() {
 	if w.room <= 0 || w.s.cache.cache == nil {
 		return
 	}
-	begin, end := prefixRange([]byte{byte(spaceRecord)})
+	begin, end := spaceRecord.Range()
 	first, _ := partitionRange(uint16(w.s.opts.Random() % uint64(max(1, len(w.s.trees.partitions)))))
 	w.running.Go(func() {
 		if w.fill(first, end) {
@@ -116,8 +116,8 @@ func (w *warmer) step(from, to []byte) (next []byte, err error) {
 // wholeRecord returns the encoded record that a scan found under key, if it is
 // undamaged and all in one piece.
 func wholeRecord(key, envelope []byte) (payload []byte, ok bool) {
-	k, payload, err := unseal(key, envelope)
-	if err != nil || k != kindWhole {
+	payload, err := Unseal(key, envelope)
+	if err != nil || !IsWhole(envelope) {
 		return nil, false
 	}
 	_, err = decodeRecord(payload)

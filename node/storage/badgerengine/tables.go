@@ -107,7 +107,7 @@ func (t tableFile) mend(b blockAt, next []byte, f *found) error {
 	}
 	lost := storage.Range{From: bytes.Clone(user(b.first)), To: bytes.Clone(next)}
 	block := rebuild(len(old), entries, b.first)
-	if block == nil || lost.Irreplaceable() {
+	if block == nil || storage.Irreplaceable(lost) {
 		return fmt.Errorf("%w: %s at byte %d", storage.ErrCorrupt, t.path, b.from)
 	}
 	f.lost = append(f.lost, lost)
