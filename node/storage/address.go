@@ -10,56 +10,56 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// A space is the first byte of every storage key. All integers behind it are
+// A Space is the first byte of every storage key. All integers behind it are
 // of fixed width, big end first, so that bytewise order is numeric order.
-type space byte
+type Space byte
 
 const (
-	// spaceRecord: partition u16, leaf u8, kind of item u8, generation u24, bucket
+	// SpaceRecord: partition u16, leaf u8, kind of item u8, generation u24, bucket
 	// length u8, bucket, name; of an item name length u16, name, item. The records
 	// of a partition are contiguous, so that handing one over is one scan, within it
 	// those of a leaf of its trees, and there the items of a key and kind.
-	spaceRecord space = 'r'
-	// spaceHint: target u64, then as spaceRecord. The hints for one target are
+	SpaceRecord Space = 'r'
+	// SpaceHint: target u64, then as SpaceRecord. The hints for one target are
 	// contiguous.
-	spaceHint space = 'h'
-	// spaceMissed: target u64, then as spaceRecord: that the target missed a
+	SpaceHint Space = 'h'
+	// SpaceMissed: target u64, then as SpaceRecord: that the target missed a
 	// write of the key.
-	spaceMissed space = 'n'
-	// spaceValue: partition u16, actor u64, counter u64, chunk u16: a piece of
+	SpaceMissed Space = 'n'
+	// SpaceValue: partition u16, actor u64, counter u64, chunk u16: a piece of
 	// an external value of a record. Dots are unique, so that no key is needed.
-	spaceValue space = 'v'
-	// spaceHintValue: target u64, then as spaceValue: a piece of an external
+	SpaceValue Space = 'v'
+	// SpaceHintValue: target u64, then as SpaceValue: a piece of an external
 	// value of a hint. Hints share no values with records or with one another,
 	// so that each record alone decides when its values go.
-	spaceHintValue space = 'w'
-	// spacePart: id u64, part u16: a piece of a record or fact that is too large
+	SpaceHintValue Space = 'w'
+	// SpacePart: id u64, part u16: a piece of a record or fact that is too large
 	// for one entry.
-	spacePart space = 'p'
-	// spaceJournal: number u64: how one transaction changed the trees.
-	spaceJournal space = 'd'
-	// spacePage: partition u16, n u8: a tree.
-	spacePage space = 't'
-	// spaceIndex: bucket length u8, bucket, name in which 0 is written as 0 255, then
+	SpacePart Space = 'p'
+	// SpaceJournal: number u64: how one transaction changed the trees.
+	SpaceJournal Space = 'd'
+	// SpacePage: partition u16, n u8: a tree.
+	SpacePage Space = 't'
+	// SpaceIndex: bucket length u8, bucket, name in which 0 is written as 0 255, then
 	// 0 0, partition u16, kind of item u8: that the node has a record of the key, or
 	// items of that kind under it. So names are in bytewise order.
-	spaceIndex space = 'b'
-	// spaceItems: as spaceRecord of an item without its name: how many items of that
+	SpaceIndex Space = 'b'
+	// SpaceItems: as SpaceRecord of an item without its name: how many items of that
 	// kind the node has under a key.
-	spaceItems space = 'c'
-	// spaceScore: as spaceRecord of a member of a sorted set, with its score, u64, before
+	SpaceItems Space = 'c'
+	// SpaceScore: as SpaceRecord of a member of a sorted set, with its score, u64, before
 	// its name: so members are in the order of their scores.
-	spaceScore space = 'z'
-	// spaceMeta: name. Facts of the layers above.
-	spaceMeta space = 'm'
-	// spaceStore: name. The store's own facts.
-	spaceStore space = 's'
+	SpaceScore Space = 'z'
+	// SpaceMeta: name. Facts of the layers above.
+	SpaceMeta Space = 'm'
+	// SpaceStore: name. The store's own facts.
+	SpaceStore Space = 's'
 )
 
 // hasTarget reports whether keys of the space go on with the node that their
 // record is held for.
-func (s space) hasTarget() bool {
-	return s == spaceHint || s == spaceHintValue || s == spaceMissed
+func (s Space) hasTarget() bool {
+	return s == SpaceHint || s == SpaceHintValue || s == SpaceMissed
 }
 
 // generation tells a bucket from an earlier one of the same name that was deleted.
@@ -70,92 +70,92 @@ const generation uint32 = 0
 // maxMetaName bounds the name of a fact, in bytes.
 const maxMetaName = 1 << 10
 
-// address is a storage key taken apart. Which fields count depends on the
+// Address is a storage key taken apart. Which fields count depends on the
 // space; the others are zero.
-type address struct {
-	space  space
-	slot   kv.Slot    // of records, hints and what was missed whole, of values without the key; of the index without an item's name
-	dot    vclock.Dot // of values
-	id     uint64     // of parts, and the number of a journal entry
-	nmax   uint8      // of trees; their partition is in slot
-	number uint16     // of values and parts: the place of the piece
-	name   string     // of facts
-	score  float64    // of members of sorted sets
+type Address struct {
+	Space Space
+	Slot  kv.Slot    // of records, hints and what was missed whole, of values without the key; of the index without an item's name
+	Dot   vclock.Dot // of values
+	ID    uint64     // of parts, and the number of a journal entry
+	NMax  uint8      // of trees; their partition is in slot
+	Piece uint16     // of values and parts: the place of the piece
+	Name  string     // of facts
+	Score float64    // of members of sorted sets
 }
 
-func slotAddress(s kv.Slot) address {
+func SlotAddress(s kv.Slot) Address {
 	if s.Target != 0 {
-		return address{space: spaceHint, slot: s}
+		return Address{Space: SpaceHint, Slot: s}
 	}
-	return address{space: spaceRecord, slot: s}
+	return Address{Space: SpaceRecord, Slot: s}
 }
 
-// valueAddress is the address of the first chunk of the value that a record in
+// ValueAddress is the address of the first chunk of the value that a record in
 // slot s holds under d.
-func valueAddress(s kv.Slot, d vclock.Dot) address {
-	a := address{space: spaceValue, slot: kv.Slot{Target: s.Target, Partition: s.Partition}, dot: d}
+func ValueAddress(s kv.Slot, d vclock.Dot) Address {
+	a := Address{Space: SpaceValue, Slot: kv.Slot{Target: s.Target, Partition: s.Partition}, Dot: d}
 	if s.Target != 0 {
-		a.space = spaceHintValue
+		a.Space = SpaceHintValue
 	}
 	return a
 }
 
-func missedAddress(m Missed) address {
-	return address{space: spaceMissed, slot: kv.Slot{Target: m.Target, Partition: m.Partition, Key: m.Key}}
+func missedAddress(m Missed) Address {
+	return Address{Space: SpaceMissed, Slot: kv.Slot{Target: m.Target, Partition: m.Partition, Key: m.Key}}
 }
 
-func partAddress(id uint64) address { return address{space: spacePart, id: id} }
+func PartAddress(id uint64) Address { return Address{Space: SpacePart, ID: id} }
 
-func journalAddress(number uint64) address { return address{space: spaceJournal, id: number} }
+func JournalAddress(number uint64) Address { return Address{Space: SpaceJournal, ID: number} }
 
-func pageAddress(id merkle.ID) address {
-	return address{space: spacePage, slot: kv.Slot{Partition: id.Partition}, nmax: id.NMax}
+func PageAddress(id merkle.ID) Address {
+	return Address{Space: SpacePage, Slot: kv.Slot{Partition: id.Partition}, NMax: id.NMax}
 }
 
-// tree names the tree whose page is at a.
-func (a address) tree() merkle.ID { return merkle.ID{Partition: a.slot.Partition, NMax: a.nmax} }
+// TreeID names the tree whose page is at a.
+func (a Address) TreeID() merkle.ID { return merkle.ID{Partition: a.Slot.Partition, NMax: a.NMax} }
 
-func metaAddress(name string) address { return address{space: spaceMeta, name: name} }
+func MetaAddress(name string) Address { return Address{Space: SpaceMeta, Name: name} }
 
-// piece returns the address of the i-th piece beside a.
-func (a address) piece(i int) address {
-	a.number = uint16(i)
+// withPiece returns the address of the i-th piece beside a.
+func (a Address) withPiece(i int) Address {
+	a.Piece = uint16(i)
 	return a
 }
 
 // PiecesEnd returns the first key after all pieces of the value or entry at a.
-func (a address) PiecesEnd() []byte { return behind(a.piece(maxPieces - 1).bytes()) }
+func (a Address) PiecesEnd() []byte { return Successor(a.withPiece(MaxPieces - 1).Bytes()) }
 
-// bytes returns the storage key.
-func (a address) bytes() []byte {
-	b := make([]byte, 0, 26+a.slot.Key.Size()+len(a.name))
-	b = append(b, byte(a.space))
-	if a.space.hasTarget() {
-		b = binary.BigEndian.AppendUint64(b, uint64(a.slot.Target))
+// Bytes returns the storage key.
+func (a Address) Bytes() []byte {
+	b := make([]byte, 0, 26+a.Slot.Key.Size()+len(a.Name))
+	b = append(b, byte(a.Space))
+	if a.Space.hasTarget() {
+		b = binary.BigEndian.AppendUint64(b, uint64(a.Slot.Target))
 	}
-	switch a.space {
-	case spaceRecord, spaceHint, spaceMissed, spaceItems:
-		b = appendKey(binary.BigEndian.AppendUint16(b, a.slot.Partition), a.slot.Key)
-	case spaceScore:
-		b = appendKey(binary.BigEndian.AppendUint16(b, a.slot.Partition), a.slot.Key.Of(a.slot.Key.Kind, ""))
-		b = append(appendScore(b, a.score), a.slot.Key.Item...)
-	case spaceIndex:
-		b = append(appendSorted(b, a.slot.Key.Bucket, a.slot.Key.Name), 0, 0)
-		b = append(binary.BigEndian.AppendUint16(b, a.slot.Partition), byte(a.slot.Key.Kind))
-	case spaceValue, spaceHintValue:
-		b = binary.BigEndian.AppendUint16(b, a.slot.Partition)
-		b = binary.BigEndian.AppendUint64(b, uint64(a.dot.Actor))
-		b = binary.BigEndian.AppendUint64(b, a.dot.Counter)
-		b = binary.BigEndian.AppendUint16(b, a.number)
-	case spacePart:
-		b = binary.BigEndian.AppendUint64(b, a.id)
-		b = binary.BigEndian.AppendUint16(b, a.number)
-	case spaceJournal:
-		b = binary.BigEndian.AppendUint64(b, a.id)
-	case spacePage:
-		b = append(binary.BigEndian.AppendUint16(b, a.slot.Partition), a.nmax)
-	case spaceMeta, spaceStore:
-		b = append(b, a.name...)
+	switch a.Space {
+	case SpaceRecord, SpaceHint, SpaceMissed, SpaceItems:
+		b = appendKey(binary.BigEndian.AppendUint16(b, a.Slot.Partition), a.Slot.Key)
+	case SpaceScore:
+		b = appendKey(binary.BigEndian.AppendUint16(b, a.Slot.Partition), a.Slot.Key.Of(a.Slot.Key.Kind, ""))
+		b = append(appendScore(b, a.Score), a.Slot.Key.Item...)
+	case SpaceIndex:
+		b = append(appendIndexName(b, a.Slot.Key.Bucket, a.Slot.Key.Name), 0, 0)
+		b = append(binary.BigEndian.AppendUint16(b, a.Slot.Partition), byte(a.Slot.Key.Kind))
+	case SpaceValue, SpaceHintValue:
+		b = binary.BigEndian.AppendUint16(b, a.Slot.Partition)
+		b = binary.BigEndian.AppendUint64(b, uint64(a.Dot.Actor))
+		b = binary.BigEndian.AppendUint64(b, a.Dot.Counter)
+		b = binary.BigEndian.AppendUint16(b, a.Piece)
+	case SpacePart:
+		b = binary.BigEndian.AppendUint64(b, a.ID)
+		b = binary.BigEndian.AppendUint16(b, a.Piece)
+	case SpaceJournal:
+		b = binary.BigEndian.AppendUint64(b, a.ID)
+	case SpacePage:
+		b = append(binary.BigEndian.AppendUint16(b, a.Slot.Partition), a.NMax)
+	case SpaceMeta, SpaceStore:
+		b = append(b, a.Name...)
 	}
 	return b
 }
@@ -171,45 +171,45 @@ func appendKey(b []byte, k kv.Key) []byte {
 	return append(append(b, k.Name...), k.Item...)
 }
 
-// parseAddress reads what [address.bytes] writes and refuses anything else.
-func parseAddress(b []byte) (address, error) {
+// ParseAddress reads what [Address.Bytes] writes and refuses anything else.
+func ParseAddress(b []byte) (Address, error) {
 	r := wire.NewReader(b)
-	a := address{space: space(r.Byte())}
-	if a.space.hasTarget() {
-		if a.slot.Target = kv.NodeID(r.Uint64()); a.slot.Target == 0 {
+	a := Address{Space: Space(r.Byte())}
+	if a.Space.hasTarget() {
+		if a.Slot.Target = kv.NodeID(r.Uint64()); a.Slot.Target == 0 {
 			r.Fail(wire.ErrBadValue)
 		}
 	}
-	switch a.space {
-	case spaceRecord, spaceHint, spaceMissed, spaceItems:
-		a.slot.Partition = r.Uint16()
-		a.slot.Key = readKey(r, checkOf(a.space == spaceItems))
-	case spaceScore:
-		a.slot.Partition = r.Uint16()
-		a.slot.Key = readKey(r, checkScored)
-		a.score, a.slot.Key.Item = cutScore(a.slot.Key.Item)
-	case spaceIndex:
-		a.slot = readSorted(r)
-	case spaceValue, spaceHintValue:
-		a.slot.Partition = r.Uint16()
-		a.dot = vclock.Dot{Actor: vclock.Actor(r.Uint64()), Counter: r.Uint64()}
-		a.number = r.Uint16()
-		if a.dot.Actor == 0 || a.dot.Counter == 0 {
+	switch a.Space {
+	case SpaceRecord, SpaceHint, SpaceMissed, SpaceItems:
+		a.Slot.Partition = r.Uint16()
+		a.Slot.Key = readKey(r, keyValidator(a.Space == SpaceItems))
+	case SpaceScore:
+		a.Slot.Partition = r.Uint16()
+		a.Slot.Key = readKey(r, checkScoredMember)
+		a.Score, a.Slot.Key.Item = cutScore(a.Slot.Key.Item)
+	case SpaceIndex:
+		a.Slot = readIndexKey(r)
+	case SpaceValue, SpaceHintValue:
+		a.Slot.Partition = r.Uint16()
+		a.Dot = vclock.Dot{Actor: vclock.Actor(r.Uint64()), Counter: r.Uint64()}
+		a.Piece = r.Uint16()
+		if a.Dot.Actor == 0 || a.Dot.Counter == 0 {
 			r.Fail(wire.ErrBadValue)
 		}
-	case spacePart:
-		a.id, a.number = r.Uint64(), r.Uint16()
-	case spaceJournal:
-		a.id = r.Uint64()
-	case spacePage:
-		a.slot.Partition, a.nmax = r.Uint16(), r.Byte()
-	case spaceMeta, spaceStore:
-		a.name = readName(r)
+	case SpacePart:
+		a.ID, a.Piece = r.Uint64(), r.Uint16()
+	case SpaceJournal:
+		a.ID = r.Uint64()
+	case SpacePage:
+		a.Slot.Partition, a.NMax = r.Uint16(), r.Byte()
+	case SpaceMeta, SpaceStore:
+		a.Name = readName(r)
 	default:
 		r.Fail(wire.ErrBadValue)
 	}
 	if err := r.Close(); err != nil {
-		return address{}, fmt.Errorf("storage key %q: %w", b, err)
+		return Address{}, fmt.Errorf("storage key %q: %w", b, err)
 	}
 	return a, nil
 }
@@ -247,9 +247,9 @@ func readKey(r *wire.Reader, check func(kv.Key) error) kv.Key {
 	return k
 }
 
-// checkKey refuses keys that an address cannot hold. What a bucket may be named
+// CheckKey refuses keys that an address cannot hold. What a bucket may be named
 // is not judged here: see [kv.Key.Validate].
-func checkKey(k kv.Key) error {
+func CheckKey(k kv.Key) error {
 	switch {
 	case k.Bucket == "" || len(k.Bucket) > kv.MaxBucketBytes:
 		return fmt.Errorf("%w: its bucket has %d bytes, 1 to %d are allowed", ErrBadKey, len(k.Bucket), kv.MaxBucketBytes)
@@ -263,77 +263,77 @@ func checkKey(k kv.Key) error {
 }
 
 // String names what the address holds, for errors.
-func (a address) String() string {
-	switch a.space {
-	case spaceRecord:
-		return fmt.Sprintf("record %v of partition %d", a.slot.Key, a.slot.Partition)
-	case spaceHint:
-		return fmt.Sprintf("hint %v of partition %d for node %v", a.slot.Key, a.slot.Partition, a.slot.Target)
-	case spaceMissed:
-		return fmt.Sprintf("note of a write of %v in partition %d that node %v missed", a.slot.Key, a.slot.Partition, a.slot.Target)
-	case spaceValue:
-		return fmt.Sprintf("value %v of partition %d", a.dot, a.slot.Partition)
-	case spaceHintValue:
-		return fmt.Sprintf("value %v of partition %d for node %v", a.dot, a.slot.Partition, a.slot.Target)
-	case spaceIndex:
-		return fmt.Sprintf("entry of %v, kind %v, in the index of keys", a.slot.Key.Own(), a.slot.Key.Kind)
-	case spaceItems:
-		return fmt.Sprintf("number of items of %v, kind %v", a.slot.Key.Own(), a.slot.Key.Kind)
-	case spaceScore:
-		return fmt.Sprintf("entry of %v in the index of scores", a.slot.Key)
-	case spacePart:
-		return fmt.Sprintf("parts %016x", a.id)
-	case spaceJournal:
-		return fmt.Sprintf("entry %d of the trees' journal", a.id)
-	case spacePage:
-		return fmt.Sprintf("tree of partition %d and n %d", a.slot.Partition, a.nmax)
-	case spaceMeta, spaceStore:
-		return fmt.Sprintf("fact %q", a.name)
+func (a Address) String() string {
+	switch a.Space {
+	case SpaceRecord:
+		return fmt.Sprintf("record %v of partition %d", a.Slot.Key, a.Slot.Partition)
+	case SpaceHint:
+		return fmt.Sprintf("hint %v of partition %d for node %v", a.Slot.Key, a.Slot.Partition, a.Slot.Target)
+	case SpaceMissed:
+		return fmt.Sprintf("note of a write of %v in partition %d that node %v missed", a.Slot.Key, a.Slot.Partition, a.Slot.Target)
+	case SpaceValue:
+		return fmt.Sprintf("value %v of partition %d", a.Dot, a.Slot.Partition)
+	case SpaceHintValue:
+		return fmt.Sprintf("value %v of partition %d for node %v", a.Dot, a.Slot.Partition, a.Slot.Target)
+	case SpaceIndex:
+		return fmt.Sprintf("entry of %v, kind %v, in the index of keys", a.Slot.Key.Own(), a.Slot.Key.Kind)
+	case SpaceItems:
+		return fmt.Sprintf("number of items of %v, kind %v", a.Slot.Key.Own(), a.Slot.Key.Kind)
+	case SpaceScore:
+		return fmt.Sprintf("entry of %v in the index of scores", a.Slot.Key)
+	case SpacePart:
+		return fmt.Sprintf("parts %016x", a.ID)
+	case SpaceJournal:
+		return fmt.Sprintf("entry %d of the trees' journal", a.ID)
+	case SpacePage:
+		return fmt.Sprintf("tree of partition %d and n %d", a.Slot.Partition, a.NMax)
+	case SpaceMeta, SpaceStore:
+		return fmt.Sprintf("fact %q", a.Name)
 	}
 	return "unknown entry"
 }
 
 // Range returns the range of all keys in the space.
-func (s space) Range() (from, to []byte) { return prefixRange([]byte{byte(s)}) }
+func (s Space) Range() (from, to []byte) { return PrefixRange([]byte{byte(s)}) }
 
-// partitionRange returns the range of the records of a partition.
-func partitionRange(partition uint16) (from, to []byte) {
-	return prefixRange(binary.BigEndian.AppendUint16([]byte{byte(spaceRecord)}, partition))
+// PartitionRange returns the range of the records of a partition.
+func PartitionRange(partition uint16) (from, to []byte) {
+	return PrefixRange(binary.BigEndian.AppendUint16([]byte{byte(SpaceRecord)}, partition))
 }
 
-// leafRange returns the range of the records of one leaf of a partition.
-func leafRange(partition uint16, leaf uint8) (from, to []byte) {
-	return prefixRange(append(binary.BigEndian.AppendUint16([]byte{byte(spaceRecord)}, partition), leaf))
+// LeafRange returns the range of the records of one leaf of a partition.
+func LeafRange(partition uint16, leaf uint8) (from, to []byte) {
+	return PrefixRange(append(binary.BigEndian.AppendUint16([]byte{byte(SpaceRecord)}, partition), leaf))
 }
 
-// leafOf returns the leaf in whose range a key lies.
-func leafOf(key []byte) uint8 { return key[3] }
+// LeafOf returns the leaf in whose range a key lies.
+func LeafOf(key []byte) uint8 { return key[3] }
 
-// setKind makes the storage key that of items of another kind.
-func setKind(key []byte, kind kv.ItemKind) { key[4] = byte(kind) }
+// SetKind makes the storage key that of items of another kind.
+func SetKind(key []byte, kind kv.ItemKind) { key[4] = byte(kind) }
 
-// itemsRange returns the range of the items of one kind under a key, from the one
+// ItemsRange returns the range of the items of one kind under a key, from the one
 // named from on.
-func itemsRange(partition uint16, key kv.Key, kind kv.ItemKind, first string) (from, to []byte) {
-	at := slotAddress(kv.Slot{Partition: partition, Key: key.Of(kind, "")}).bytes()
-	_, to = prefixRange(at)
+func ItemsRange(partition uint16, key kv.Key, kind kv.ItemKind, first string) (from, to []byte) {
+	at := SlotAddress(kv.Slot{Partition: partition, Key: key.Of(kind, "")}).Bytes()
+	_, to = PrefixRange(at)
 	return append(at, first...), to
 }
 
-// targetRange returns the range of what a space that is ordered by targets
+// TargetRange returns the range of what a space that is ordered by targets
 // holds for a node.
-func targetRange(s space, target kv.NodeID) (from, to []byte) {
-	return prefixRange(binary.BigEndian.AppendUint64([]byte{byte(s)}, uint64(target)))
+func TargetRange(s Space, target kv.NodeID) (from, to []byte) {
+	return PrefixRange(binary.BigEndian.AppendUint64([]byte{byte(s)}, uint64(target)))
 }
 
-// metaRange returns the range of the facts whose names begin with prefix.
-func metaRange(prefix string) (from, to []byte) {
-	return prefixRange(append([]byte{byte(spaceMeta)}, prefix...))
+// MetaRange returns the range of the facts whose names begin with prefix.
+func MetaRange(prefix string) (from, to []byte) {
+	return PrefixRange(append([]byte{byte(SpaceMeta)}, prefix...))
 }
 
-// prefixRange returns the range of all keys that begin with prefix, whose first
+// PrefixRange returns the range of all keys that begin with prefix, whose first
 // byte is a space and so never the last byte value.
-func prefixRange(prefix []byte) (from, to []byte) {
+func PrefixRange(prefix []byte) (from, to []byte) {
 	to = append([]byte(nil), prefix...)
 	for to[len(to)-1] == 0xff {
 		to = to[:len(to)-1]

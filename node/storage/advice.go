@@ -32,7 +32,7 @@ func Advise(dir string, err error) error {
 	case err == nil:
 		return nil
 	case Caused(err, syscall.EACCES, syscall.EPERM):
-		advice = giveAccess(dir, os.Getuid(), os.Getgid())
+		advice = permissionAdvice(dir, os.Getuid(), os.Getgid())
 	case Caused(err, syscall.EROFS):
 		advice = "mount the file system for writing; if it was, see dmesg for an error of the disk"
 	case Caused(err, syscall.EIO, syscall.ESTALE, syscall.ENOTCONN, syscall.ENODEV, syscall.ENXIO):
@@ -53,8 +53,8 @@ func Advise(dir string, err error) error {
 	return fmt.Errorf("%w: %s", err, advice)
 }
 
-// giveAccess says how a directory becomes that of the user and the group of this process.
-func giveAccess(dir string, user, group int) string {
+// permissionAdvice says how a directory becomes that of the user and the group of this process.
+func permissionAdvice(dir string, user, group int) string {
 	if user == 0 {
 		return "the node runs as root, and is refused all the same: see the options of the mount, chattr and SELinux"
 	}

@@ -10,11 +10,11 @@ import (
 // A leaf that holds a large collection takes long to read: writes neither wait for that
 // nor keep it from an end, and whoever else wants to know waits for the one who reads.
 
-// checks are the leaves that are being compared with their records. It is safe for
+// leafChecks are the leaves that are being compared with their records. It is safe for
 // concurrent use.
-type checks struct {
-	mu sync.Mutex
-	of map[leafID]*leafCheck
+type leafChecks struct {
+	mu      sync.Mutex
+	running map[leafID]*leafCheck
 }
 
 // leafCheck is one comparison.
@@ -23,55 +23,55 @@ type leafCheck struct {
 	err  error // once that is closed
 }
 
-// once runs check unless it is under way, and returns what it came to.
-func (c *checks) once(id leafID, check func() error) error {
+// runShared runs check unless it is under way, and returns what it came to.
+func (c *leafChecks) runShared(id leafID, check func() error) error {
 	c.mu.Lock()
-	now, joins := c.of[id]
+	c2, joins := c.running[id]
 	if !joins {
-		if c.of == nil {
-			c.of = make(map[leafID]*leafCheck)
+		if c.running == nil {
+			c.running = make(map[leafID]*leafCheck)
 		}
-		now = &leafCheck{done: make(chan struct{})}
-		c.of[id] = now
+		c2 = &leafCheck{done: make(chan struct{})}
+		c.running[id] = c2
 	}
 	c.mu.Unlock()
 	if joins {
-		<-now.done
-		return now.err
+		<-c2.done
+		return c2.err
 	}
-	now.err = check()
+	c2.err = check()
 	c.mu.Lock()
-	delete(c.of, id)
+	delete(c.running, id)
 	c.mu.Unlock()
-	close(now.done)
-	return now.err
+	close(c2.done)
+	return c2.err
 }
 
-// reading is a scan of a leaf, and what its trees had when it began.
-type reading struct {
+// leafScan is a scan of a leaf, and what its trees had when it began.
+type leafScan struct {
 	want, got leafSet
-	keys      []uint64
-	damage    damage
+	hashes    []uint64
+	damage    scanDamage
 	err       error
 }
 
-// checkApart compares a leaf with its records as both were at one moment, while writes go
+// checkLeafConcurrently compares a leaf with its records as both were at one moment, while writes go
 // on.
-func (s *Store) checkApart(partition uint16, leaf uint8) error {
-	var r reading
+func (s *Store) checkLeafConcurrently(partition uint16, leaf uint8) error {
+	var r leafScan
 	ended := make(chan struct{})
-	err := s.wait(task{run: func(*round) (bool, error) {
+	err := s.runTask(task{run: func(*round) (bool, error) {
 		// Between two commits trees and engine agree, and a scan shows the moment of its
 		// beginning.
-		r.want = s.trees.study(partition, leaf)
+		r.want = s.trees.beginLeafScan(partition, leaf)
 		begun := make(chan struct{})
 		begin := sync.OnceFunc(func() { close(begun) })
 		go func() {
 			defer close(ended)
 			defer begin()
-			r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at address) {
+			r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at Address) {
 				begin()
-				r.keys = appendHashes(r.keys, at)
+				r.hashes = appendHashes(r.hashes, at)
 			})
 		}()
 		<-begun
@@ -81,15 +81,15 @@ func (s *Store) checkApart(partition uint16, leaf uint8) error {
 		return err
 	}
 	<-ended
-	if err = r.judge(partition, leaf); err != nil {
-		r.keys = nil
+	if err = r.verify(partition, leaf); err != nil {
+		r.hashes = nil
 	}
-	s.trees.studied(partition, leaf, r.keys)
+	s.trees.endLeafScan(partition, leaf, r.hashes)
 	return err
 }
 
-// judge returns [ErrLeaf] if the records are not what the trees say.
-func (r *reading) judge(partition uint16, leaf uint8) error {
+// verify returns [ErrLeaf] if the records are not what the trees say.
+func (r *leafScan) verify(partition uint16, leaf uint8) error {
 	name := fmt.Sprintf("leaf %d of partition %d", leaf, partition)
 	switch {
 	case errors.Is(r.err, ErrCorrupt) || errors.Is(r.err, ErrFormat):
@@ -104,42 +104,42 @@ func (r *reading) judge(partition uint16, leaf uint8) error {
 	return nil
 }
 
-// study returns a leaf of the trees, and has the keys noted that it gets from then on,
+// beginLeafScan returns a leaf of the trees, and has the keys noted that it gets from then on,
 // until studied is called.
-func (ts *trees) study(partition uint16, leaf uint8) leafSet {
+func (ts *trees) beginLeafScan(partition uint16, leaf uint8) leafSet {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
-	if ts.studies == nil {
-		ts.studies = make(map[leafID][]newKey)
+	if ts.scans == nil {
+		ts.scans = make(map[leafID][]newKey)
 	}
-	ts.studies[leafID{partition, leaf}] = nil
-	return ts.set(partition, leaf)
+	ts.scans[leafID{partition, leaf}] = nil
+	return ts.getLeafLocked(partition, leaf)
 }
 
-// studied makes known the keys that were in a leaf when its study began, by their hashes,
+// endLeafScan makes known the keys that were in a leaf when its study began, by their hashes,
 // and those that came since. None says that it is not known which there were.
-func (ts *trees) studied(partition uint16, leaf uint8, keys []uint64) {
+func (ts *trees) endLeafScan(partition uint16, leaf uint8, hashes []uint64) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
 	id := leafID{partition, leaf}
-	since := ts.studies[id]
-	delete(ts.studies, id)
-	if len(keys) == 0 {
+	since := ts.scans[id]
+	delete(ts.scans, id)
+	if len(hashes) == 0 {
 		return
 	}
 	for _, k := range since {
 		if k.unknown {
 			return
 		}
-		keys = append(keys, k.hash)
+		hashes = append(hashes, k.hash)
 	}
-	ts.knownOf(partition).learn(leaf, keys)
+	ts.filtersOf(partition).replaceLeaf(leaf, hashes)
 }
 
-// noteStudied notes new keys of leaves that are being read. mu is held.
-func (ts *trees) noteStudied(k newKey) {
+// noteScannedKey notes new keys of leaves that are being read. mu is held.
+func (ts *trees) noteScannedKey(k newKey) {
 	id := leafID{k.partition, k.leaf}
-	if since, ok := ts.studies[id]; ok {
-		ts.studies[id] = append(since, k)
+	if since, ok := ts.scans[id]; ok {
+		ts.scans[id] = append(since, k)
 	}
 }

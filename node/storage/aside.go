@@ -13,36 +13,36 @@ type Syncer interface {
 // While most updates ask for no sync, aside runs a sync beside later commits, and only the
 // updates that asked for it wait. Otherwise the committing goroutine syncs itself, and updates
 // that arrive meanwhile form the next round. aside belongs to that goroutine.
-type aside struct {
-	engine  Syncer // nil: it cannot
-	plain   int    // goes up with each update that asks for no sync, and down with each other
-	waiting []func(error)
-	running bool
+type asyncSyncer struct {
+	engine         Syncer // nil: it cannot
+	unsyncedCredit int    // goes up with each update that asks for no sync, and down with each other
+	waiting        []func(error)
+	running        bool
 }
 
-// mostPlain is how many updates in a row have to ask for a sync before all wait for it.
-const mostPlain = 256
+// maxUnsyncedCredit is how many updates in a row have to ask for a sync before all wait for it.
+const maxUnsyncedCredit = 256
 
-// meet notes whether an update asks for a sync, and reports whether that is to run aside.
-func (a *aside) meet(sync bool) bool {
-	serves := sync && a.engine != nil && a.plain > 0
+// observeUpdate notes whether an update asks for a sync, and reports whether that is to run aside.
+func (a *asyncSyncer) observeUpdate(sync bool) bool {
+	async := sync && a.engine != nil && a.unsyncedCredit > 0
 	if sync {
-		a.plain = max(a.plain-1, 0)
+		a.unsyncedCredit = max(a.unsyncedCredit-1, 0)
 	} else {
-		a.plain = min(a.plain+1, mostPlain)
+		a.unsyncedCredit = min(a.unsyncedCredit+1, maxUnsyncedCredit)
 	}
-	return serves
+	return async
 }
 
-// syncAside begins a sync if somebody waits for one and none runs. That it has ended is a
+// startAsyncSync begins a sync if somebody waits for one and none runs. That it has ended is a
 // task like others, for which the committing goroutine waits in any case.
-func (s *Store) syncAside() {
-	a := &s.aside
+func (s *Store) startAsyncSync() {
+	a := &s.asyncSync
 	switch {
 	case len(a.waiting) == 0 || a.running:
 		return
 	case s.counts.failed.Load():
-		s.answerAll(a.waiting, ErrFailed)
+		s.completeAll(a.waiting, ErrFailed)
 		a.waiting = nil
 		return
 	}
@@ -54,24 +54,24 @@ func (s *Store) syncAside() {
 			s.counts.syncs.Add(1)
 			s.unsynced = s.unsynced && s.counts.commits.Load() != commits
 		}
-		s.answerAll(waiting, err)
+		s.completeAll(waiting, err)
 	}
-	s.queue.expect()
+	s.queue.expectTask()
 	go func() {
 		begun := time.Now()
 		s.syncing.start()
 		err := sync()
 		s.syncing.stop()
-		s.syncs.add(time.Since(begun))
-		s.queue.arrive(task{done: ended, run: func(r *round) (bool, error) {
+		s.syncTimes.add(time.Since(begun))
+		s.queue.putExpected(task{done: ended, run: func(r *round) (bool, error) {
 			r.err = err
 			return false, nil
 		}})
 	}()
 }
 
-func (s *Store) answerAll(waiting []func(error), err error) {
+func (s *Store) completeAll(waiting []func(error), err error) {
 	for _, done := range waiting {
-		s.answer(done, err)
+		s.completeTask(done, err)
 	}
 }

@@ -37,8 +37,8 @@ func (e *slowSync) BeginSync() func() error {
 // TestSyncAside asks for a sync among updates that need none, and the other way round.
 func TestSyncAside(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		engine := &slowSync{Engine: memory.New().Open()}
-		s, err := storage.Open(engine, options(1))
+		eng := &slowSync{Engine: memory.New().Open()}
+		s, err := storage.Open(eng, options(1))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -72,14 +72,14 @@ func TestSyncAside(t *testing.T) {
 
 func TestSyncAsideFails(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		engine := &slowSync{Engine: memory.New().Open()}
-		s, err := storage.Open(engine, options(1))
+		eng := &slowSync{Engine: memory.New().Open()}
+		s, err := storage.Open(eng, options(1))
 		if err != nil {
 			t.Fatal(err)
 		}
 		mint := minter()
 		mustSubmit(t, s, slot("plain"), false, put(mint, []byte("x"), all))
-		engine.err = errDisk
+		eng.err = errDisk
 		answers := make(chan error, 2)
 		for _, name := range []string{"one", "two"} { // the second one waits for the sync after
 			go func() { answers <- submit(s, slot(name), true, put(mint, []byte("x"), all)) }()
@@ -99,8 +99,8 @@ func TestSyncAsideFails(t *testing.T) {
 func TestStalled(t *testing.T) {
 	for _, aside := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
-			engine := &slowSync{Engine: memory.New().Open()}
-			s, err := storage.Open(engine, options(1))
+			eng := &slowSync{Engine: memory.New().Open()}
+			s, err := storage.Open(eng, options(1))
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -111,7 +111,7 @@ func TestStalled(t *testing.T) {
 				{0, 900 * time.Millisecond, 0},
 				{time.Minute, 5 * time.Second, 3 * time.Second},
 			} {
-				if engine.hang = c.hang; aside {
+				if eng.hang = c.hang; aside {
 					mustSubmit(t, s, slot("unsynced"), false, put(mint, []byte("x"), all))
 				}
 				synced := make(chan error)

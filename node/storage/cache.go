@@ -33,36 +33,36 @@ const maxCached = 16 << 10
 // Nothing is cached of what has parts elsewhere, nor that there is nothing.
 type recordCache struct {
 	cache   Cache // nil: nothing is cached
-	stripes [stripes]stripe
+	stripes [numStripes]stripe
 
 	hits, misses, warmed atomic.Uint64
 }
 
 // isCached reports whether what is stored under a key is cached: records, and how many
 // items a key has.
-func isCached(key []byte) bool { return space(key[0]) == spaceRecord || space(key[0]) == spaceItems }
+func isCached(key []byte) bool { return Space(key[0]) == SpaceRecord || Space(key[0]) == SpaceItems }
 
-const stripes = 256
+const numStripes = 256
 
 type stripe struct {
 	mu       sync.Mutex
 	commits  uint64 // records that were committed
-	underWay int    // records that are being committed
+	inFlight int    // records that are being committed
 }
 
-func (s *stripe) look() (commits uint64) {
+func (s *stripe) commitCount() (commits uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.commits
 }
 
-// still reports whether no commit was under way since look returned commits. mu
+// isUnchanged reports whether no commit was under way since look returned commits. mu
 // is held.
-func (s *stripe) still(commits uint64) bool { return s.underWay == 0 && s.commits == commits }
+func (s *stripe) isUnchanged(commits uint64) bool { return s.inFlight == 0 && s.commits == commits }
 
-func stripeOf(key []byte) uint64 { return xxhash.Sum64(key) % stripes }
+func stripeOf(key []byte) uint64 { return xxhash.Sum64(key) % numStripes }
 
-func (c *recordCache) stripe(key []byte) *stripe { return &c.stripes[stripeOf(key)] }
+func (c *recordCache) stripeFor(key []byte) *stripe { return &c.stripes[stripeOf(key)] }
 
 func (c *recordCache) get(key []byte) ([]byte, bool) {
 	if c.cache == nil {
@@ -77,48 +77,48 @@ func (c *recordCache) get(key []byte) ([]byte, bool) {
 	return payload, ok
 }
 
-// look is to be called before the engine is asked for key, and what it returns
+// beginRead is to be called before the engine is asked for key, and what it returns
 // given to found.
-func (c *recordCache) look(key []byte) (commits uint64) {
+func (c *recordCache) beginRead(key []byte) (commits uint64) {
 	if c.cache == nil {
 		return 0
 	}
-	return c.stripe(key).look()
+	return c.stripeFor(key).commitCount()
 }
 
-// lookAll is look for all keys, by their stripes.
-func (c *recordCache) lookAll() (commits [stripes]uint64) {
+// beginScan is look for all keys, by their stripes.
+func (c *recordCache) beginScan() (commits [numStripes]uint64) {
 	for i := range c.stripes {
-		commits[i] = c.stripes[i].look()
+		commits[i] = c.stripes[i].commitCount()
 	}
 	return commits
 }
 
-// found adds what the engine holds under key, unless it may have been replaced
+// addIfCurrent adds what the engine holds under key, unless it may have been replaced
 // since look returned commits. It reports whether it did.
-func (c *recordCache) found(key []byte, commits uint64, payload []byte, ref reference) bool {
-	if c.cache == nil || payload == nil || !ref.isZero() || len(payload) > maxCached {
+func (c *recordCache) addIfCurrent(key []byte, commits uint64, payload []byte, ref Reference) bool {
+	if c.cache == nil || payload == nil || !ref.IsZero() || len(payload) > maxCached {
 		return false
 	}
-	s := c.stripe(key)
+	s := c.stripeFor(key)
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if !s.still(commits) {
+	if !s.isUnchanged(commits) {
 		return false
 	}
 	c.cache.Set(key, payload)
 	return true
 }
 
-// overtaken returns what is cached under key if a commit may have come between
+// getIfNewer returns what is cached under key if a commit may have come between
 // since look returned commits.
-func (c *recordCache) overtaken(key []byte, commits uint64) (payload []byte, ok bool) {
+func (c *recordCache) getIfNewer(key []byte, commits uint64) (payload []byte, ok bool) {
 	if c.cache == nil {
 		return nil, false
 	}
-	s := c.stripe(key)
+	s := c.stripeFor(key)
 	s.mu.Lock()
-	still := s.still(commits)
+	still := s.isUnchanged(commits)
 	s.mu.Unlock()
 	if still {
 		return nil, false
@@ -126,43 +126,43 @@ func (c *recordCache) overtaken(key []byte, commits uint64) (payload []byte, ok 
 	return c.cache.HasGet(nil, key)
 }
 
-// committing is called by the committing goroutine before the engine may show ops
+// beginCommit is called by the committing goroutine before the engine may show ops
 // to readers, and committed after it.
-func (c *recordCache) committing(ops []Op) {
+func (c *recordCache) beginCommit(ops []Op) {
 	if c.cache == nil {
 		return
 	}
 	for _, op := range ops {
 		if isCached(op.Key) {
-			s := c.stripe(op.Key)
+			s := c.stripeFor(op.Key)
 			s.mu.Lock()
-			s.underWay++
+			s.inFlight++
 			s.mu.Unlock()
 		}
 	}
 }
 
-// committed follows a commit of the engine that showed ops to readers, or failed
+// endCommit follows a commit of the engine that showed ops to readers, or failed
 // and may have done so. again says that there may be several on one key: readers
 // have been shown the last of them, and are never given the others. Only the
 // committing goroutine calls it, before it answers for any of them.
-func (c *recordCache) committed(ops []Op, again bool, err error) {
+func (c *recordCache) endCommit(ops []Op, hasDuplicates bool, err error) {
 	if c.cache == nil {
 		return
 	}
 	var last map[string]int
-	if again {
-		last = lastOf(ops)
+	if hasDuplicates {
+		last = lastOpByKey(ops)
 	}
 	for i, op := range ops {
 		if isCached(op.Key) {
-			c.replace(op, again && last[string(op.Key)] != i, err)
+			c.applyOp(op, hasDuplicates && last[string(op.Key)] != i, err)
 		}
 	}
 }
 
-// lastOf returns the place of the last operation on each key.
-func lastOf(ops []Op) map[string]int {
+// lastOpByKey returns the place of the last operation on each key.
+func lastOpByKey(ops []Op) map[string]int {
 	last := make(map[string]int, len(ops))
 	for i, op := range ops {
 		last[string(op.Key)] = i
@@ -170,18 +170,18 @@ func lastOf(ops []Op) map[string]int {
 	return last
 }
 
-// replace makes what is cached of a key what op made of it, unless the same commit
+// applyOp makes what is cached of a key what op made of it, unless the same commit
 // replaced that.
-func (c *recordCache) replace(op Op, replaced bool, err error) {
-	s := c.stripe(op.Key)
+func (c *recordCache) applyOp(op Op, replaced bool, err error) {
+	s := c.stripeFor(op.Key)
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.commits++
-	s.underWay--
+	s.inFlight--
 	if replaced {
 		return
 	}
-	payload, cacheable := cacheable(op)
+	payload, cacheable := cacheablePayload(op)
 	if err != nil || !cacheable {
 		c.cache.Del(op.Key)
 		return
@@ -189,12 +189,12 @@ func (c *recordCache) replace(op Op, replaced bool, err error) {
 	c.cache.Set(op.Key, payload)
 }
 
-// cacheable returns the record that an operation stores, if it is one to cache.
-func cacheable(op Op) ([]byte, bool) {
-	if op.Delete || !IsWhole(op.Value) || len(op.Value) > envelopeBytes+maxCached {
+// cacheablePayload returns the record that an operation stores, if it is one to cache.
+func cacheablePayload(op Op) ([]byte, bool) {
+	if op.Delete || !IsWhole(op.Value) || len(op.Value) > EnvelopeBytes+maxCached {
 		return nil, false
 	}
-	return op.Value[envelopeBytes:], true
+	return op.Value[EnvelopeBytes:], true
 }
 
 // reset forgets everything. Only the committing goroutine calls it.

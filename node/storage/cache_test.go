@@ -151,7 +151,7 @@ func TestCacheFollowsCommits(t *testing.T) {
 	// Siblings that no write has seen make the record too large for the cache.
 	big := bytes.Repeat([]byte("x"), kv.InlineLimit)
 	for range 20 {
-		mustSubmit(t, s, at, false, put(mint, big, nothing))
+		mustSubmit(t, s, at, false, put(mint, big, skipPayload))
 		before := s.Stats()
 		if n := len(mustGet(t, s, at).Live); n < 2 {
 			t.Fatalf("%d siblings", n)
@@ -197,7 +197,7 @@ func TestCacheHidesNoDamage(t *testing.T) {
 		}
 		return put(mint, []byte("mended"), all)(old, session)
 	}
-	mend := storage.Update{Mend: true, Apply: unlessThere}
+	repair := storage.Update{Mend: true, Apply: unlessThere}
 	write := storage.Update{Apply: put(mint, []byte("written"), all)}
 	for _, tt := range []struct {
 		name    string
@@ -205,9 +205,9 @@ func TestCacheHidesNoDamage(t *testing.T) {
 		updates []storage.Update // of each key of the leaf
 		refused bool             // the first of them, of the damaged record
 	}{
-		{"mended", false, []storage.Update{mend}, false},
-		{"rebuilt and mended", true, []storage.Update{mend}, false},
-		{"rebuilt, written and mended", true, []storage.Update{write, mend}, true},
+		{"mended", false, []storage.Update{repair}, false},
+		{"rebuilt and mended", true, []storage.Update{repair}, false},
+		{"rebuilt, written and mended", true, []storage.Update{write, repair}, true},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			disk := memory.New()

@@ -37,43 +37,43 @@ type MissingBlobError struct {
 }
 
 func (e *MissingBlobError) Error() string {
-	return fmt.Sprintf("%v: %v of %v", ErrMissingBlob, e.Dots, slotAddress(e.Slot))
+	return fmt.Sprintf("%v: %v of %v", ErrMissingBlob, e.Dots, SlotAddress(e.Slot))
 }
 
 // Unwrap returns [ErrMissingBlob].
 func (e *MissingBlobError) Unwrap() error { return ErrMissingBlob }
 
-// plan is one or several changes turned into operations. After an error it is of
+// writePlan is one or several changes turned into operations. After an error it is of
 // no use.
-type plan struct {
+type writePlan struct {
 	// pieces are new and immutable. They must be durable no later than entry.
 	pieces []Op
 	// entry holds the record and the deletion of what it no longer refers to.
 	entry []Op
-	// keeps is set if the record refers to values that earlier commits wrote.
-	keeps bool
+	// reusesPieces is set if the record refers to values that earlier commits wrote.
+	reusesPieces bool
 	// deltas are the changes of the trees that go with entry, keys what is new in them, and
 	// items the changes of the numbers of items.
-	deltas []merkle.Delta
-	keys   []newKey
-	items  []itemsChange
+	deltas  []merkle.Delta
+	newKeys []newKey
+	items   []itemsChange
 }
 
 // reset empties the plan and keeps its memory.
-func (p *plan) reset() {
+func (p *writePlan) reset() {
 	clear(p.pieces)
 	clear(p.entry)
-	*p = plan{pieces: p.pieces[:0], entry: p.entry[:0], deltas: p.deltas[:0], keys: p.keys[:0], items: p.items[:0]}
+	*p = writePlan{pieces: p.pieces[:0], entry: p.entry[:0], deltas: p.deltas[:0], newKeys: p.newKeys[:0], items: p.items[:0]}
 }
 
-// change adds the change of what slot holds under its storage key, and returns
+// addChange adds the change of what slot holds under its storage key, and returns
 // what it holds then. The errors are [ErrBadBlob] and [ErrMissingBlob].
-func (p *plan) change(slot kv.Slot, key []byte, old result, c Change, id func() uint64) (next result, err error) {
-	if err := p.values(slot, old.record, c); err != nil {
-		return result{}, err
+func (p *writePlan) addChange(slot kv.Slot, key []byte, old entryState, c Change, id func() uint64) (next entryState, err error) {
+	if err := p.addValues(slot, old.record, c); err != nil {
+		return entryState{}, err
 	}
-	if !old.ref.isZero() {
-		p.entry = append(p.entry, deletePieces(partAddress(old.ref.id), old.ref.length)...)
+	if !old.ref.IsZero() {
+		p.entry = append(p.entry, DeletePieces(PartAddress(old.ref.ID), old.ref.Length)...)
 	}
 	if c.Record.Absent() {
 		p.entry = append(p.entry, Op{Key: key, Delete: true})
@@ -81,18 +81,18 @@ func (p *plan) change(slot kv.Slot, key []byte, old result, c Change, id func() 
 		envelope := c.encode()
 		next.record = c.Record
 		if slot.Target == 0 {
-			next.digest = kv.Digest(slot.Key, kv.Canonical(envelope[envelopeBytes:]))
+			next.digest = kv.Digest(slot.Key, kv.Canonical(envelope[EnvelopeBytes:]))
 		}
-		parts, entry, ref := sealEntry(key, envelope, id)
+		parts, entry, ref := SealEntry(key, envelope, id)
 		p.pieces, next.ref = append(p.pieces, parts...), ref
 		p.entry = append(p.entry, entry)
 	}
 	if slot.Target == 0 {
 		p.deltas = appendDeltas(p.deltas, slot, old, next)
-		p.index(slot, old, next)
+		p.addIndexChange(slot, old, next)
 		if old.record.Absent() && !next.record.Absent() {
-			for _, hash := range appendHashes(nil, slotAddress(slot)) {
-				p.keys = append(p.keys, newKey{partition: slot.Partition, leaf: slot.Key.Leaf(), hash: hash})
+			for _, hash := range appendHashes(nil, SlotAddress(slot)) {
+				p.newKeys = append(p.newKeys, newKey{partition: slot.Partition, leaf: slot.Key.Leaf(), hash: hash})
 			}
 		}
 	}
@@ -102,15 +102,15 @@ func (p *plan) change(slot kv.Slot, key []byte, old result, c Change, id func() 
 // encode returns an envelope with the record in it.
 func (c *Change) encode() []byte {
 	if c.Encoded == nil {
-		return kv.AppendLocal(newEnvelope(mineBytes+kv.SizeHint(c.Record)), c.Record)
+		return kv.AppendLocal(NewEnvelope(maxLocalHeaderBytes+kv.SizeHint(c.Record)), c.Record)
 	}
-	return append(kv.AppendMine(newEnvelope(mineBytes+len(c.Encoded)), c.Record.Mine), c.Encoded...)
+	return append(kv.AppendMine(NewEnvelope(maxLocalHeaderBytes+len(c.Encoded)), c.Record.Mine), c.Encoded...)
 }
 
 // appendDeltas appends how the trees change when old in slot becomes next. There
 // is at least one, if it changes nothing: what else becomes of the leaf may depend
 // on this record having been written, see [trees].
-func appendDeltas(dst []merkle.Delta, slot kv.Slot, old, next result) []merkle.Delta {
+func appendDeltas(dst []merkle.Delta, slot kv.Slot, old, next entryState) []merkle.Delta {
 	leaf := slot.Key.Leaf()
 	from := merkle.ID{Partition: slot.Partition, NMax: old.record.NMax}
 	to := merkle.ID{Partition: slot.Partition, NMax: next.record.NMax}
@@ -126,8 +126,8 @@ func appendDeltas(dst []merkle.Delta, slot kv.Slot, old, next result) []merkle.D
 	return append(dst, merkle.Replaced(to, leaf, old.digest, next.digest))
 }
 
-// values adds the external values of a change.
-func (p *plan) values(slot kv.Slot, old kv.Record, c Change) error {
+// addValues adds the external values of a change.
+func (p *writePlan) addValues(slot kv.Slot, old kv.Record, c Change) error {
 	var missing []vclock.Dot
 	for _, v := range c.Record.Live {
 		i := slices.IndexFunc(c.Blobs, func(b kv.Blob) bool { return b.Dot == v.Dot })
@@ -135,11 +135,11 @@ func (p *plan) values(slot kv.Slot, old kv.Record, c Change) error {
 		case !v.Value.External:
 		case i >= 0:
 			if err := checkBlob(v, c.Blobs[i]); err != nil {
-				return fmt.Errorf("%v of %v: %w", v.Dot, slotAddress(slot), err)
+				return fmt.Errorf("%v of %v: %w", v.Dot, SlotAddress(slot), err)
 			}
-			p.pieces = append(p.pieces, setPieces(valueAddress(slot, v.Dot), c.Blobs[i].Data)...)
+			p.pieces = append(p.pieces, SetPieces(ValueAddress(slot, v.Dot), c.Blobs[i].Data)...)
 		case holdsExternal(old, v.Dot):
-			p.keeps = true
+			p.reusesPieces = true
 		default:
 			missing = append(missing, v.Dot)
 		}
@@ -149,7 +149,7 @@ func (p *plan) values(slot kv.Slot, old kv.Record, c Change) error {
 	}
 	for _, v := range old.Live {
 		if v.Value.External && !holdsExternal(c.Record, v.Dot) {
-			p.entry = append(p.entry, deletePieces(valueAddress(slot, v.Dot), v.Value.Length)...)
+			p.entry = append(p.entry, DeletePieces(ValueAddress(slot, v.Dot), v.Value.Length)...)
 		}
 	}
 	return nil
@@ -160,7 +160,7 @@ func checkBlob(v kv.Version, b kv.Blob) error {
 		return fmt.Errorf("%w: %d bytes with checksum %016x, the record states %d with %016x",
 			ErrBadBlob, len(b.Data), xxhash.Sum64(b.Data), v.Value.Length, v.Value.Checksum)
 	}
-	if pieceCount(v.Value.Length) > maxPieces {
+	if PieceCount(v.Value.Length) > MaxPieces {
 		return fmt.Errorf("%w: %d bytes", ErrTooLarge, v.Value.Length)
 	}
 	return nil
@@ -171,17 +171,17 @@ func holdsExternal(r kv.Record, d vclock.Dot) bool {
 	return ok && r.Live[i].Value.External
 }
 
-// fact adds storing fact under key, or removing it if it is nil, and returns what
+// addMeta adds storing fact under key, or removing it if it is nil, and returns what
 // the entry holds then.
-func (p *plan) fact(key, fact []byte, oldRef reference, id func() uint64) (next result) {
-	if !oldRef.isZero() {
-		p.entry = append(p.entry, deletePieces(partAddress(oldRef.id), oldRef.length)...)
+func (p *writePlan) addMeta(key, value []byte, oldRef Reference, id func() uint64) (next entryState) {
+	if !oldRef.IsZero() {
+		p.entry = append(p.entry, DeletePieces(PartAddress(oldRef.ID), oldRef.Length)...)
 	}
-	if fact == nil {
+	if value == nil {
 		p.entry = append(p.entry, Op{Key: key, Delete: true})
-		return result{}
+		return entryState{}
 	}
-	parts, entry, ref := sealEntry(key, append(newEnvelope(len(fact)), fact...), id)
+	parts, entry, ref := SealEntry(key, append(NewEnvelope(len(value)), value...), id)
 	p.pieces, p.entry = append(p.pieces, parts...), append(p.entry, entry)
-	return result{fact: fact, ref: ref}
+	return entryState{payload: value, ref: ref}
 }

@@ -33,24 +33,24 @@ type Damage struct {
 // Range is from <= key < To of storage keys; a nil To is the end of all keys.
 type Range struct{ From, To []byte }
 
-func (r Range) overlaps(o Range) bool {
+func (r Range) Overlaps(o Range) bool {
 	return (o.To == nil || bytes.Compare(r.From, o.To) < 0) && (r.To == nil || bytes.Compare(o.From, r.To) < 0)
 }
 
 // Irreplaceable reports whether a range may hold facts, which nobody else has. An
 // engine does not give up any part of it.
 func Irreplaceable(r Range) bool {
-	for _, s := range []space{spaceMeta, spaceStore} {
-		if from, to := s.Range(); r.overlaps(Range{from, to}) {
+	for _, s := range []Space{SpaceMeta, SpaceStore} {
+		if from, to := s.Range(); r.Overlaps(Range{from, to}) {
 			return true
 		}
 	}
 	return false
 }
 
-// mend has the engine check what it keeps of a range in which a read met damage,
+// tryRepair has the engine check what it keeps of a range in which a read met damage,
 // and reports whether the read is worth another try.
-func (s *Store) mend(err error, from, to []byte) bool {
+func (s *Store) tryRepair(err error, from, to []byte) bool {
 	c, ok := s.engine.(Checker)
 	return ok && errors.Is(err, ErrCorrupt) && c.Check(from, to) == nil
 }
@@ -64,13 +64,13 @@ func (s *Store) Patrol(every time.Duration, lost func(partition uint16, leaf uin
 		return nil
 	}
 	err := c.Patrol(every)
-	if found := c.Damage(); found != s.patrolled {
-		s.patrolled = found
+	if found := c.Damage(); found != s.lastDamage {
+		s.lastDamage = found
 		err = errors.Join(err, s.emptyCache())
 	}
 	ranges := c.Lost()
-	if losesIndex(ranges) {
-		s.index.renew()
+	if overlapsIndex(ranges) {
+		s.index.requestRebuild()
 	}
 	for _, r := range ranges {
 		for _, id := range s.leavesIn(r) {
@@ -85,11 +85,11 @@ func (s *Store) Patrol(every time.Duration, lost func(partition uint16, leaf uin
 // emptyCache empties the record cache: while a record was hidden, an older
 // version of it may have been found.
 func (s *Store) emptyCache() error {
-	return s.wait(task{run: func(r *round) (bool, error) {
+	return s.runTask(task{run: func(r *round) (bool, error) {
 		r.flush(false)
-		r.made.forget()
+		r.written.reset()
 		s.cache.reset()
-		s.live.reset()
+		s.live.Reset()
 		return false, r.err
 	}})
 }
@@ -101,11 +101,11 @@ func (s *Store) leavesIn(r Range) []leafID {
 	s.trees.mu.RUnlock()
 	var ids []leafID
 	for partition := range partitions {
-		if from, to := partitionRange(uint16(partition)); !r.overlaps(Range{from, to}) {
+		if from, to := PartitionRange(uint16(partition)); !r.Overlaps(Range{from, to}) {
 			continue
 		}
 		for leaf := range merkle.Leaves {
-			if from, to := leafRange(uint16(partition), uint8(leaf)); r.overlaps(Range{from, to}) {
+			if from, to := LeafRange(uint16(partition), uint8(leaf)); r.Overlaps(Range{from, to}) {
 				ids = append(ids, leafID{uint16(partition), uint8(leaf)})
 			}
 		}
@@ -113,18 +113,18 @@ func (s *Store) leavesIn(r Range) []leafID {
 	return ids
 }
 
-// noteLost notes the leaves of which the engine lost records before the store was
+// markLostLeaves notes the leaves of which the engine lost records before the store was
 // opened. If it lost a part of the trees too, nothing tells whether it did.
-func (s *Store) noteLost(lost []Range) error {
-	treesToo := losesTrees(lost)
+func (s *Store) markLostLeaves(lost []Range) error {
+	treesToo := overlapsTrees(lost)
 	var b Batch
 	for _, r := range lost {
 		for _, id := range s.leavesIn(r) {
 			if !treesToo && !errors.Is(s.checkLeaf(id.partition, id.leaf), ErrLeaf) {
 				continue
 			}
-			key := damagedAddress(id.partition, id.leaf).bytes()
-			b.Set(key, Seal(key, newEnvelope(0)))
+			key := damagedAddress(id.partition, id.leaf).Bytes()
+			b.Set(key, Seal(key, NewEnvelope(0)))
 			if b.Size() > s.engine.MaxBatch()/2 {
 				if err := s.engine.Commit(&b, false); err != nil {
 					return err
@@ -139,17 +139,19 @@ func (s *Store) noteLost(lost []Range) error {
 	return s.engine.Commit(&b, true)
 }
 
-// losesTrees reports whether one of the ranges may hold a part of the trees or of
+// overlapsTrees reports whether one of the ranges may hold a part of the trees or of
 // their journal.
-func losesTrees(lost []Range) bool { return losesAny(lost, spaceJournal, spacePage) }
+func overlapsTrees(lost []Range) bool { return overlapsAnySpace(lost, SpaceJournal, SpacePage) }
 
-// losesIndex reports whether one of the ranges may hold a part of the index of keys.
-func losesIndex(lost []Range) bool { return losesAny(lost, spaceIndex, spaceItems, spaceScore) }
+// overlapsIndex reports whether one of the ranges may hold a part of the index of keys.
+func overlapsIndex(lost []Range) bool {
+	return overlapsAnySpace(lost, SpaceIndex, SpaceItems, SpaceScore)
+}
 
-func losesAny(lost []Range, spaces ...space) bool {
+func overlapsAnySpace(lost []Range, spaces ...Space) bool {
 	for _, r := range lost {
 		for _, sp := range spaces {
-			if from, to := sp.Range(); r.overlaps(Range{from, to}) {
+			if from, to := sp.Range(); r.Overlaps(Range{from, to}) {
 				return true
 			}
 		}

@@ -24,17 +24,17 @@ type Item struct {
 // they are few and surely all that were ever stored. own is the slot of the key's own
 // record. Without scan it returns only what is kept in memory. The records have no Mine.
 func (s *Store) Collection(own kv.Slot, kind kv.ItemKind, scan bool) (items []Item, ok bool) {
-	now, err := s.ItemsOf(own, kind)
-	if err != nil || now.Records > MaxKept {
+	summary, err := s.ItemsOf(own, kind)
+	if err != nil || summary.Records > MaxKept {
 		return nil, false
 	}
-	if now.Records == 0 {
+	if summary.Records == 0 {
 		return nil, true
 	}
 	key := collectionKey(own, kind)
 	if s.cache.cache != nil {
-		if b, kept := s.cache.cache.HasGet(nil, key); kept {
-			if items, ok = decodeCollection(b, now); ok {
+		if b, cached := s.cache.cache.HasGet(nil, key); cached {
+			if items, ok = decodeCollection(b, summary); ok {
 				return items, true
 			}
 		}
@@ -42,50 +42,50 @@ func (s *Store) Collection(own kv.Slot, kind kv.ItemKind, scan bool) (items []It
 	if !scan {
 		return nil, false
 	}
-	return s.collect(own, kind, now, key)
+	return s.scanCollection(own, kind, summary, key)
 }
 
-// collect scans a small collection and keeps it.
-func (s *Store) collect(own kv.Slot, kind kv.ItemKind, now kv.Items, key []byte) (items []Item, ok bool) {
+// scanCollection scans a small collection and keeps it.
+func (s *Store) scanCollection(own kv.Slot, kind kv.ItemKind, summary kv.Items, key []byte) (items []Item, ok bool) {
 	var found kv.Items
-	kept := binary.AppendUvarint(binary.BigEndian.AppendUint64(nil, now.Sum), now.Records)
-	from, to := itemsRange(own.Partition, own.Key, kind, "")
-	err := s.scanDigested(from, to, func(at address, r digestedRecord) error {
-		found.Records, found.Sum = found.Records+1, found.Sum^r.digest(at.slot.Key)
-		if r.record.Mine = (kv.Mine{}); len(kept) <= maxCached {
-			kept = wire.AppendBytes(wire.AppendString(kept, at.slot.Key.Item), r.canonical)
+	encoded := binary.AppendUvarint(binary.BigEndian.AppendUint64(nil, summary.Sum), summary.Records)
+	from, to := ItemsRange(own.Partition, own.Key, kind, "")
+	err := s.scanDigested(from, to, func(at Address, r digestedRecord) error {
+		found.Records, found.Sum = found.Records+1, found.Sum^r.digest(at.Slot.Key)
+		if r.record.Mine = (kv.Mine{}); len(encoded) <= maxCached {
+			encoded = wire.AppendBytes(wire.AppendString(encoded, at.Slot.Key.Item), r.canonical)
 		}
-		items = append(items, Item{at.slot.Key.Item, r.record})
+		items = append(items, Item{at.Slot.Key.Item, r.record})
 		return nil
 	})
-	if err != nil || found.Sum != now.Sum || found.Records != now.Records {
+	if err != nil || found.Sum != summary.Sum || found.Records != summary.Records {
 		return nil, false // it changed meanwhile, or the disk hides some
 	}
-	if len(kept) <= maxCached && s.cache.cache != nil {
-		s.cache.cache.Set(key, kept)
+	if len(encoded) <= maxCached && s.cache.cache != nil {
+		s.cache.cache.Set(key, encoded)
 	}
 	return items, true
 }
 
-func (s *Store) scanDigested(from, to []byte, fn func(address, digestedRecord) error) error {
-	return scan(s, from, to, decodeDigested, fn)
+func (s *Store) scanDigested(from, to []byte, fn func(Address, digestedRecord) error) error {
+	return scanEntries(s, from, to, decodeDigested, fn)
 }
 
 // collectionKey is a key of the cache that the engine has not.
 func collectionKey(own kv.Slot, kind kv.ItemKind) []byte {
-	key := itemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")}).bytes()
+	key := ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")}).Bytes()
 	key[0] = 0
 	return key
 }
 
 // decodeCollection returns what is kept, if it is what is there now.
-func decodeCollection(b []byte, now kv.Items) (items []Item, ok bool) {
+func decodeCollection(b []byte, summary kv.Items) (items []Item, ok bool) {
 	rd := wire.NewReader(b)
-	if rd.Uint64() != now.Sum || rd.Uvarint() != now.Records {
+	if rd.Uint64() != summary.Sum || rd.Uvarint() != summary.Records {
 		return nil, false
 	}
-	items = make([]Item, 0, now.Records)
-	for range now.Records {
+	items = make([]Item, 0, summary.Records)
+	for range summary.Records {
 		name := rd.String(kv.LongNameBytes)
 		r, err := kv.DecodeRecord(rd.Bytes(maxCached))
 		if err != nil {

@@ -8,17 +8,17 @@ import "maps"
 // it, and what takes the place of a lost record need not be all that it held.
 const damagedPrefix = "damaged/"
 
-func damagedAddress(partition uint16, leaf uint8) address {
-	return address{space: spaceStore, name: damagedPrefix + string([]byte{byte(partition >> 8), byte(partition), leaf})}
+func damagedAddress(partition uint16, leaf uint8) Address {
+	return Address{Space: SpaceStore, Name: damagedPrefix + string([]byte{byte(partition >> 8), byte(partition), leaf})}
 }
 
 // Damaged calls fn with each leaf that was made anew from what could be read, in
 // this start or an earlier one, unless [Store.Trust] was called for it since.
 func (s *Store) Damaged(fn func(partition uint16, leaf uint8)) error {
-	from, to := prefixRange(append([]byte{byte(spaceStore)}, damagedPrefix...))
-	asItIs := func(payload []byte) ([]byte, error) { return payload, nil }
-	return scan(s, from, to, asItIs, func(at address, _ []byte) error {
-		if name := at.name[len(damagedPrefix):]; len(name) == 3 {
+	from, to := PrefixRange(append([]byte{byte(SpaceStore)}, damagedPrefix...))
+	identity := func(payload []byte) ([]byte, error) { return payload, nil }
+	return scanEntries(s, from, to, identity, func(at Address, _ []byte) error {
+		if name := at.Name[len(damagedPrefix):]; len(name) == 3 {
 			fn(uint16(name[0])<<8|uint16(name[1]), name[2])
 		}
 		return nil
@@ -30,18 +30,18 @@ func (s *Store) Damaged(fn func(partition uint16, leaf uint8)) error {
 // place. If that fails the next start knows of the leaf again, which does no harm.
 func (s *Store) Trust(partition uint16, leaf uint8) error {
 	return s.queue.put(task{
-		run:  func(r *round) (bool, error) { return r.trust(partition, leaf) },
+		run:  func(r *round) (bool, error) { return r.trustLeaf(partition, leaf) },
 		done: func(error) {},
 	})
 }
 
-func (r *round) trust(partition uint16, leaf uint8) (wrote bool, err error) {
+func (r *round) trustLeaf(partition uint16, leaf uint8) (wrote bool, err error) {
 	r.flush(false) // so that trees and engine are of one moment
-	found, d, err := r.s.readLeaf(partition, leaf, ignore)
+	found, d, err := r.s.readLeaf(partition, leaf, ignoreAddress)
 	if err != nil {
 		return false, err
 	}
-	if maps.Equal(found, r.s.trees.leaf(partition, leaf)) {
+	if maps.Equal(found, r.s.trees.getLeaf(partition, leaf)) {
 		for _, key := range d.keys {
 			r.batch.Delete(key)
 		}
@@ -51,18 +51,18 @@ func (r *round) trust(partition uint16, leaf uint8) (wrote bool, err error) {
 	return wrote || len(d.keys) > 0, err
 }
 
-// notedDamaged reports whether it is noted already.
-func (r *round) notedDamaged(partition uint16, leaf uint8) (bool, error) {
+// isMarkedDamaged reports whether it is noted already.
+func (r *round) isMarkedDamaged(partition uint16, leaf uint8) (bool, error) {
 	at := damagedAddress(partition, leaf)
-	noted, err := r.entry(at, at.bytes())
-	return noted.fact != nil, err
+	noted, err := r.loadEntry(at, at.Bytes())
+	return noted.payload != nil, err
 }
 
-// noteDamaged adds to the round that a leaf is made anew.
-func (r *round) noteDamaged(partition uint16, leaf uint8) {
-	key := damagedAddress(partition, leaf).bytes()
+// markDamaged adds to the round that a leaf is made anew.
+func (r *round) markDamaged(partition uint16, leaf uint8) {
+	key := damagedAddress(partition, leaf).Bytes()
 	r.plan.reset()
-	next := r.plan.fact(key, []byte{}, reference{}, r.s.opts.Random)
-	r.batch.add(r.plan.entry...)
-	r.made.keep(key, next)
+	next := r.plan.addMeta(key, []byte{}, Reference{}, r.s.opts.Random)
+	r.batch.Add(r.plan.entry...)
+	r.written.put(key, next)
 }

@@ -71,9 +71,9 @@ func CheckDir(path, name string) error {
 	m, err := readMarker(path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		err = refuseForeign(path)
+		err = checkNoForeignFiles(path)
 	case err == nil:
-		err = m.refuseName(path, name)
+		err = m.checkName(path, name)
 	}
 	if err == nil {
 		err = checkAccess(Nearest(path))
@@ -87,7 +87,7 @@ func CheckDir(path, name string) error {
 // Nearest returns path or, if nothing is there, the directory above that would hold it.
 func Nearest(path string) string {
 	path = filepath.Clean(path)
-	for above := filepath.Dir(path); path != above; path, above = above, filepath.Dir(above) {
+	for parent := filepath.Dir(path); path != parent; path, parent = parent, filepath.Dir(parent) {
 		if _, err := os.Stat(path); !errors.Is(err, fs.ErrNotExist) {
 			break
 		}
@@ -101,7 +101,7 @@ func openDir(path, name string, random func() uint64) (*Dir, error) {
 	}
 	// Before anything is written there: is it a node's, or going to be?
 	if _, err := readMarker(path); errors.Is(err, fs.ErrNotExist) {
-		if err := refuseForeign(path); err != nil {
+		if err := checkNoForeignFiles(path); err != nil {
 			return nil, err
 		}
 	} else if err != nil {
@@ -115,31 +115,31 @@ func openDir(path, name string, random func() uint64) (*Dir, error) {
 		return nil, err
 	}
 	d := &Dir{path: path, lock: lock}
-	if err := d.identify(name, random); err != nil {
+	if err := d.loadIdentity(name, random); err != nil {
 		return nil, errors.Join(err, lock.Close())
 	}
 	return d, nil
 }
 
-func refuseForeign(path string) error {
-	stranger, err := foreign(path)
-	if err == nil && stranger != "" {
+func checkNoForeignFiles(path string) error {
+	name, err := findForeignFile(path)
+	if err == nil && name != "" {
 		err = fmt.Errorf("%w: %s holds %q but no file %s: choose an empty directory, or put the file back if this is a node's",
-			ErrForeign, path, stranger, markerName)
+			ErrForeign, path, name, markerName)
 	}
 	return err
 }
 
-// identify reads the marker under the lock, or makes one.
-func (d *Dir) identify(name string, random func() uint64) error {
+// loadIdentity reads the marker under the lock, or makes one.
+func (d *Dir) loadIdentity(name string, random func() uint64) error {
 	m, err := readMarker(d.path)
 	if errors.Is(err, fs.ErrNotExist) {
-		return d.initialise(name, random)
+		return d.createMarker(name, random)
 	}
 	if err != nil {
 		return err
 	}
-	if err := m.refuseName(d.path, name); err != nil {
+	if err := m.checkName(d.path, name); err != nil {
 		return err
 	}
 	d.marker = m
@@ -147,14 +147,14 @@ func (d *Dir) identify(name string, random func() uint64) error {
 		return nil
 	}
 	// Another node may have taken the name since the former one had it.
-	return d.update(func(m *marker) error {
+	return d.updateMarker(func(m *marker) error {
 		m.Node = name
 		return nil
 	})
 }
 
-// refuseName refuses a node of another name, unless the one that had the directory is gone.
-func (m marker) refuseName(path, name string) error {
+// checkName refuses a node of another name, unless the one that had the directory is gone.
+func (m marker) checkName(path, name string) error {
 	if m.Node == name || m.Former != 0 {
 		return nil
 	}
@@ -162,11 +162,11 @@ func (m marker) refuseName(path, name string) error {
 		ErrForeign, path, m.Node, name)
 }
 
-func (d *Dir) initialise(name string, random func() uint64) error {
-	if err := refuseForeign(d.path); err != nil {
+func (d *Dir) createMarker(name string, random func() uint64) error {
+	if err := checkNoForeignFiles(d.path); err != nil {
 		return err
 	}
-	m := marker{Format: markerFormat, Node: name, NodeID: drawID(random)}
+	m := marker{Format: markerFormat, Node: name, NodeID: randomNodeID(random)}
 	if err := writeMarker(d.path, m); err != nil {
 		return err
 	}
@@ -175,7 +175,7 @@ func (d *Dir) initialise(name string, random func() uint64) error {
 	return SyncDir(filepath.Dir(filepath.Clean(d.path)))
 }
 
-func drawID(random func() uint64) (id kv.NodeID) {
+func randomNodeID(random func() uint64) (id kv.NodeID) {
 	for id == 0 {
 		id = kv.NodeID(random())
 	}
@@ -217,15 +217,15 @@ func writePID(f *os.File) error {
 func (d *Dir) Path() string { return d.path }
 
 // New reports whether no engine has been opened in the directory yet.
-func (d *Dir) New() bool { return !d.current().Engine.Initialised }
+func (d *Dir) New() bool { return !d.currentMarker().Engine.Initialised }
 
 // Identity returns whose the directory is.
 func (d *Dir) Identity() Identity {
-	m := d.current()
+	m := d.currentMarker()
 	return Identity{Node: m.NodeID, Name: m.Node, Cluster: m.Cluster, Emptied: m.Emptied, Former: m.Former, Renewed: m.Renewed}
 }
 
-func (d *Dir) current() marker {
+func (d *Dir) currentMarker() marker {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return d.marker
@@ -237,7 +237,7 @@ func (d *Dir) BindCluster(id [16]byte) error {
 	if id == ([16]byte{}) {
 		return errors.New("data directory: a cluster id is not zero")
 	}
-	return d.update(func(m *marker) error {
+	return d.updateMarker(func(m *marker) error {
 		if m.Cluster != (hexID{}) && m.Cluster != id {
 			return fmt.Errorf("%w: %s belongs to cluster %x, not %x: choose another directory to join this one",
 				ErrForeign, d.path, m.Cluster, id)
@@ -250,7 +250,7 @@ func (d *Dir) BindCluster(id [16]byte) error {
 // TakeOver makes the directory that of the node id, whose own was lost, durably.
 // It must hold no record.
 func (d *Dir) TakeOver(id kv.NodeID) error {
-	return d.update(func(m *marker) error {
+	return d.updateMarker(func(m *marker) error {
 		m.NodeID, m.Emptied = id, true
 		return nil
 	})
@@ -259,8 +259,8 @@ func (d *Dir) TakeOver(id kv.NodeID) error {
 // Renew makes the directory that of a new node, durably: the one that it was is gone
 // for good, and what it holds counts no more.
 func (d *Dir) Renew(random func() uint64) error {
-	return d.update(func(m *marker) error {
-		m.NodeID, m.Former, m.Renewed, m.Emptied = drawID(random), m.NodeID, true, false
+	return d.updateMarker(func(m *marker) error {
+		m.NodeID, m.Former, m.Renewed, m.Emptied = randomNodeID(random), m.NodeID, true, false
 		return nil
 	})
 }
@@ -268,7 +268,7 @@ func (d *Dir) Renew(random func() uint64) error {
 // Recorded says that it is durably known elsewhere that the node's disk was lost, or
 // that what it holds counts no more.
 func (d *Dir) Recorded() error {
-	return d.update(func(m *marker) error {
+	return d.updateMarker(func(m *marker) error {
 		m.Emptied, m.Renewed = false, false
 		return nil
 	})
@@ -279,13 +279,13 @@ func (d *Dir) Recorded() error {
 // the marker says that the engine holds data and the sentinel is gone, the
 // error is [ErrIncomplete], and the engine must not be opened.
 func (d *Dir) EnginePath(kind, sentinel string) (string, error) {
-	engine := d.current().Engine
+	state := d.currentMarker().Engine
 	path := filepath.Join(d.path, "engine")
-	if !engine.Initialised {
+	if !state.Initialised {
 		return path, nil
 	}
-	if engine.Kind != kind {
-		return "", fmt.Errorf("data directory: %w: %s holds an engine of kind %q, not %q", ErrForeign, d.path, engine.Kind, kind)
+	if state.Kind != kind {
+		return "", fmt.Errorf("data directory: %w: %s holds an engine of kind %q, not %q", ErrForeign, d.path, state.Kind, kind)
 	}
 	_, err := os.Stat(filepath.Join(path, sentinel))
 	if errors.Is(err, fs.ErrNotExist) {
@@ -300,15 +300,15 @@ func (d *Dir) EnginePath(kind, sentinel string) (string, error) {
 // EngineOpened records durably that an engine of the given kind is there: from
 // then on its files must be.
 func (d *Dir) EngineOpened(kind string) error {
-	return d.update(func(m *marker) error {
+	return d.updateMarker(func(m *marker) error {
 		m.Engine = engineState{Kind: kind, Initialised: true}
 		return nil
 	})
 }
 
-// update changes the marker durably, if change changes it.
-func (d *Dir) update(change func(*marker) error) error {
-	old := d.current()
+// updateMarker changes the marker durably, if change changes it.
+func (d *Dir) updateMarker(change func(*marker) error) error {
+	old := d.currentMarker()
 	m := old
 	if err := change(&m); err != nil {
 		return fmt.Errorf("data directory: %w", err)

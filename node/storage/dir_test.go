@@ -211,12 +211,12 @@ func TestHoldDir(t *testing.T) {
 func TestDirKnowsItsEngine(t *testing.T) {
 	path := t.TempDir()
 	d := mustOpenDir(t, path, fixed(1))
-	engine, err := d.EnginePath("badger", "MANIFEST")
+	eng, err := d.EnginePath("badger", "MANIFEST")
 	if err != nil {
 		t.Fatal(err)
 	}
-	sentinel := filepath.Join(engine, "MANIFEST")
-	if err := errors.Join(os.Mkdir(engine, 0o700), os.WriteFile(sentinel, nil, 0o600), d.EngineOpened("badger")); err != nil {
+	sentinel := filepath.Join(eng, "MANIFEST")
+	if err := errors.Join(os.Mkdir(eng, 0o700), os.WriteFile(sentinel, nil, 0o600), d.EngineOpened("badger")); err != nil {
 		t.Fatal(err)
 	}
 	mustClose(t, d)

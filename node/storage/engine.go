@@ -90,10 +90,10 @@ type Sized interface {
 // chunk of a value and the small operations that go with it.
 const MinMaxBatch = 512 << 10
 
-// opOverhead is what an operation counts towards [Batch.Size] besides its key
+// OpOverhead is what an operation counts towards [Batch.Size] besides its key
 // and value. It is generous: an engine must be able to turn its limits on both
 // the bytes and the number of operations into a limit on the size.
-const opOverhead = 128
+const OpOverhead = 128
 
 // Op sets the value of a key or, if Delete is set, removes the key.
 type Op struct {
@@ -101,8 +101,8 @@ type Op struct {
 	Delete     bool
 }
 
-// size is what the operation counts towards [Batch.Size].
-func (o Op) size() int { return len(o.Key) + len(o.Value) + opOverhead }
+// Size is what the operation counts towards [Batch.Size].
+func (o Op) Size() int { return len(o.Key) + len(o.Value) + OpOverhead }
 
 // Batch is a list of operations to be applied in their order and at once. The
 // zero Batch is empty. It is not safe for concurrent use.
@@ -112,14 +112,14 @@ type Batch struct {
 }
 
 // Set adds setting key to value. The batch keeps both slices.
-func (b *Batch) Set(key, value []byte) { b.add(Op{Key: key, Value: value}) }
+func (b *Batch) Set(key, value []byte) { b.Add(Op{Key: key, Value: value}) }
 
 // Delete adds removing key, which need not exist. The batch keeps the slice.
-func (b *Batch) Delete(key []byte) { b.add(Op{Key: key, Delete: true}) }
+func (b *Batch) Delete(key []byte) { b.Add(Op{Key: key, Delete: true}) }
 
-func (b *Batch) add(ops ...Op) {
+func (b *Batch) Add(ops ...Op) {
 	for _, op := range ops {
-		b.size += op.size()
+		b.size += op.Size()
 	}
 	b.ops = append(b.ops, ops...)
 }
@@ -134,8 +134,8 @@ func (b *Batch) Len() int { return len(b.ops) }
 // each operation.
 func (b *Batch) Size() int { return b.size }
 
-// payload returns the bytes of all keys and values alone.
-func (b *Batch) payload() int { return b.size - opOverhead*len(b.ops) }
+// PayloadSize returns the bytes of all keys and values alone.
+func (b *Batch) PayloadSize() int { return b.size - OpOverhead*len(b.ops) }
 
 // Reset empties the batch and keeps its memory.
 func (b *Batch) Reset() {

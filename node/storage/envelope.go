@@ -14,71 +14,71 @@ import (
 // The checksum covers the storage key too, so that a value that turns up under
 // another key, by a flipped bit in a key or a misdirected read, is refused.
 const (
-	envelopeFormat = 1
-	envelopeBytes  = 10
-	mineBytes      = 25 // what [kv.AppendLocal] puts before a record, at most
+	envelopeFormat      = 1
+	EnvelopeBytes       = 10
+	maxLocalHeaderBytes = 25 // what [kv.AppendLocal] puts before a record, at most
 )
 
-// kind says what a payload is.
-type kind byte
+// payloadKind says what a payload is.
+type payloadKind byte
 
 const (
-	kindWhole kind = 0 // the thing itself
-	kindParts kind = 1 // a reference to its parts, see parts.go
+	kindWhole payloadKind = 0 // the thing itself
+	kindParts payloadKind = 1 // a reference to its parts, see parts.go
 )
 
-// newEnvelope returns room for an envelope with a payload of about size bytes,
-// to be appended to and then closed with [seal].
-func newEnvelope(size int) []byte { return make([]byte, envelopeBytes, envelopeBytes+size) }
+// NewEnvelope returns room for an envelope with a payload of about size bytes,
+// to be appended to and then closed with [sealAs].
+func NewEnvelope(size int) []byte { return make([]byte, EnvelopeBytes, EnvelopeBytes+size) }
 
 // Seal fills in the header of an envelope that holds a whole payload and will be stored under key. It returns the envelope.
-func Seal(key, envelope []byte) []byte { return seal(kindWhole, key, envelope) }
+func Seal(key, envelope []byte) []byte { return sealAs(kindWhole, key, envelope) }
 
 // Unseal verifies an envelope that was found under key and returns its payload, which shares the envelope's memory.
 // It does not follow a reference to parts. The error matches [engine.ErrCorrupt] or [engine.ErrFormat].
 func Unseal(key, envelope []byte) ([]byte, error) {
-	_, payload, err := unseal(key, envelope)
+	_, payload, err := openEnvelope(key, envelope)
 	return payload, err
 }
 
 // IsWhole reports whether a sealed envelope holds the data itself, rather than a reference to parts.
-func IsWhole(envelope []byte) bool { return kind(envelope[1]) == kindWhole }
+func IsWhole(envelope []byte) bool { return payloadKind(envelope[1]) == kindWhole }
 
-// seal closes an envelope from [newEnvelope] that is to be stored under key.
-func seal(k kind, key, envelope []byte) []byte {
+// sealAs closes an envelope from [NewEnvelope] that is to be stored under key.
+func sealAs(k payloadKind, key, envelope []byte) []byte {
 	envelope[0], envelope[1] = envelopeFormat, byte(k)
-	binary.BigEndian.PutUint64(envelope[2:], envelopeSum(key, envelope))
+	binary.BigEndian.PutUint64(envelope[2:], envelopeChecksum(key, envelope))
 	return envelope
 }
 
-// unseal returns the payload of an envelope that was found under key, whose
+// openEnvelope returns the payload of an envelope that was found under key, whose
 // storage it shares. Errors are [ErrCorrupt] or [ErrFormat].
-func unseal(key, envelope []byte) (kind, []byte, error) {
-	if len(envelope) < envelopeBytes {
+func openEnvelope(key, envelope []byte) (payloadKind, []byte, error) {
+	if len(envelope) < EnvelopeBytes {
 		return 0, nil, fmt.Errorf("%w: envelope of %d bytes", ErrCorrupt, len(envelope))
 	}
-	if got, want := envelopeSum(key, envelope), binary.BigEndian.Uint64(envelope[2:]); got != want {
+	if got, want := envelopeChecksum(key, envelope), binary.BigEndian.Uint64(envelope[2:]); got != want {
 		return 0, nil, fmt.Errorf("%w: checksum %016x where %016x is stored", ErrCorrupt, got, want)
 	}
 	if envelope[0] != envelopeFormat {
 		return 0, nil, fmt.Errorf("%w: envelope format %d", ErrFormat, envelope[0])
 	}
-	return kind(envelope[1]), envelope[envelopeBytes:], nil
+	return payloadKind(envelope[1]), envelope[EnvelopeBytes:], nil
 }
 
 // Sealed reports whether value, found under key, is what the store gave to an
 // engine. An engine may ask it about files that are damaged.
 func Sealed(key, value []byte) bool {
-	_, _, err := unseal(key, value)
+	_, _, err := openEnvelope(key, value)
 	return err == nil
 }
 
-// envelopeSum hashes the key first and uses that as the seed, so that no byte
+// envelopeChecksum hashes the key first and uses that as the seed, so that no byte
 // can move between key, format, kind and payload unnoticed.
-func envelopeSum(key, envelope []byte) uint64 {
+func envelopeChecksum(key, envelope []byte) uint64 {
 	var d xxhash.Digest
 	d.ResetWithSeed(xxhash.Sum64(key))
 	_, _ = d.Write(envelope[:2])
-	_, _ = d.Write(envelope[envelopeBytes:])
+	_, _ = d.Write(envelope[EnvelopeBytes:])
 	return d.Sum64()
 }

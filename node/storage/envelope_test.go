@@ -12,13 +12,13 @@ import (
 )
 
 func sealed(key, payload string) []byte {
-	return seal(kindWhole, []byte(key), append(newEnvelope(len(payload)), payload...))
+	return sealAs(kindWhole, []byte(key), append(NewEnvelope(len(payload)), payload...))
 }
 
 func TestEnvelopeRoundTrip(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		key, payload := rapid.String().Draw(t, "key"), rapid.String().Draw(t, "payload")
-		k, got, err := unseal([]byte(key), sealed(key, payload))
+		k, got, err := openEnvelope([]byte(key), sealed(key, payload))
 		if err != nil || k != kindWhole || string(got) != payload {
 			t.Fatalf("unsealed %d %q, %v, want %q", k, got, err, payload)
 		}
@@ -30,7 +30,7 @@ func TestEnvelopeNoticesEveryFlippedBit(t *testing.T) {
 	for bit := range len(envelope) * 8 {
 		damaged := bytes.Clone(envelope)
 		damaged[bit/8] ^= 1 << (bit % 8)
-		if _, _, err := unseal([]byte("key"), damaged); !errors.Is(err, ErrCorrupt) {
+		if _, _, err := openEnvelope([]byte("key"), damaged); !errors.Is(err, ErrCorrupt) {
 			t.Errorf("bit %d: %v, want ErrCorrupt", bit, err)
 		}
 	}
@@ -38,10 +38,10 @@ func TestEnvelopeNoticesEveryFlippedBit(t *testing.T) {
 
 // A byte must not be able to move between the key and the payload.
 func TestEnvelopeIsBoundToItsKey(t *testing.T) {
-	if _, _, err := unseal([]byte("another"), sealed("key", "payload")); !errors.Is(err, ErrCorrupt) {
+	if _, _, err := openEnvelope([]byte("another"), sealed("key", "payload")); !errors.Is(err, ErrCorrupt) {
 		t.Errorf("under another key: %v, want ErrCorrupt", err)
 	}
-	if bytes.Equal(sealed("ab", "c")[2:envelopeBytes], sealed("a", "bc")[2:envelopeBytes]) {
+	if bytes.Equal(sealed("ab", "c")[2:EnvelopeBytes], sealed("a", "bc")[2:EnvelopeBytes]) {
 		t.Error("ab + c and a + bc have one checksum")
 	}
 }
@@ -49,11 +49,11 @@ func TestEnvelopeIsBoundToItsKey(t *testing.T) {
 func TestEnvelopeOfAnotherFormat(t *testing.T) {
 	envelope := sealed("key", "payload")
 	envelope[0] = envelopeFormat + 1
-	sum := envelopeSum([]byte("key"), envelope)
+	sum := envelopeChecksum([]byte("key"), envelope)
 	for i := range 8 {
 		envelope[2+i] = byte(sum >> (56 - 8*i))
 	}
-	if _, _, err := unseal([]byte("key"), envelope); !errors.Is(err, ErrFormat) {
+	if _, _, err := openEnvelope([]byte("key"), envelope); !errors.Is(err, ErrFormat) {
 		t.Errorf("format %d: %v, want ErrFormat", envelope[0], err)
 	}
 }
@@ -95,21 +95,21 @@ func randomBytes(seed uint64, n int) []byte {
 }
 
 func TestPiecesOfAllLengths(t *testing.T) {
-	for _, n := range []int{0, 1, chunkBytes - 1, chunkBytes, chunkBytes + 1, 3 * chunkBytes, 3*chunkBytes + 5} {
+	for _, n := range []int{0, 1, pieceBytes - 1, pieceBytes, pieceBytes + 1, 3 * pieceBytes, 3*pieceBytes + 5} {
 		e, data := mapEngine{}, randomBytes(1, n)
-		e.apply(setPieces(partAddress(1), data)...)
-		if got, err := readPieces(e, partAddress(1), uint64(n)); err != nil || !bytes.Equal(got, data) {
+		e.apply(SetPieces(PartAddress(1), data)...)
+		if got, err := ReadPieces(e, PartAddress(1), uint64(n)); err != nil || !bytes.Equal(got, data) {
 			t.Errorf("%d bytes: read %d, %v", n, len(got), err)
 		}
 		if n > 0 {
-			if _, err := readPieces(e, partAddress(1), uint64(n)+1); err == nil {
+			if _, err := ReadPieces(e, PartAddress(1), uint64(n)+1); err == nil {
 				t.Errorf("%d bytes: one more was read", n)
 			}
-			if _, err := readPieces(e, partAddress(2), uint64(n)); !errors.Is(err, ErrNotFound) {
+			if _, err := ReadPieces(e, PartAddress(2), uint64(n)); !errors.Is(err, ErrNotFound) {
 				t.Errorf("%d bytes under another id: %v, want ErrNotFound", n, err)
 			}
 		}
-		if e.apply(deletePieces(partAddress(1), uint64(n))...); len(e) != 0 {
+		if e.apply(DeletePieces(PartAddress(1), uint64(n))...); len(e) != 0 {
 			t.Errorf("%d bytes: %d pieces are left after the deletion", n, len(e))
 		}
 	}
@@ -132,37 +132,37 @@ func (e viewingEngine) View(prefix []byte, fn func(value []byte) bool) {
 }
 
 func TestViewedPieces(t *testing.T) {
-	data := randomBytes(1, 4*chunkBytes+5)
-	read := func(e Engine) ([]byte, error) { return readPieces(e, partAddress(1), uint64(len(data))) }
-	for _, most := range []int{0, 2, 5} {
-		e := viewingEngine{mapEngine{}, most}
-		e.apply(setPieces(partAddress(1), data)...)
+	data := randomBytes(1, 4*pieceBytes+5)
+	read := func(e Engine) ([]byte, error) { return ReadPieces(e, PartAddress(1), uint64(len(data))) }
+	for _, limit := range []int{0, 2, 5} {
+		e := viewingEngine{mapEngine{}, limit}
+		e.apply(SetPieces(PartAddress(1), data)...)
 		if got, err := read(e); err != nil || !bytes.Equal(got, data) {
-			t.Errorf("View shows %d pieces: read %d bytes, %v", most, len(got), err)
+			t.Errorf("View shows %d pieces: read %d bytes, %v", limit, len(got), err)
 		}
-		second := string(partAddress(1).piece(1).bytes())
+		second := string(PartAddress(1).withPiece(1).Bytes())
 		e.mapEngine[second][100] ^= 1
 		if _, err := read(e); !errors.Is(err, ErrCorrupt) {
-			t.Errorf("View shows %d pieces, one is damaged: %v, want ErrCorrupt", most, err)
+			t.Errorf("View shows %d pieces, one is damaged: %v, want ErrCorrupt", limit, err)
 		}
 		delete(e.mapEngine, second)
 		if _, err := read(e); !errors.Is(err, ErrNotFound) {
-			t.Errorf("View shows %d pieces, one is missing: %v, want ErrNotFound", most, err)
+			t.Errorf("View shows %d pieces, one is missing: %v, want ErrNotFound", limit, err)
 		}
 	}
 }
 
 func TestEntriesOfAllLengths(t *testing.T) {
-	at := metaAddress("fact")
-	for _, n := range []int{0, 1, chunkBytes, chunkBytes + 1, 3*chunkBytes + 5} {
+	at := MetaAddress("fact")
+	for _, n := range []int{0, 1, pieceBytes, pieceBytes + 1, 3*pieceBytes + 5} {
 		e, data := mapEngine{}, randomBytes(2, n)
-		parts, entry, ref := sealEntry(at.bytes(), append(newEnvelope(n), data...), func() uint64 { return 7 })
+		parts, entry, ref := SealEntry(at.Bytes(), append(NewEnvelope(n), data...), func() uint64 { return 7 })
 		e.apply(parts...)
 		e.apply(entry)
-		if ref.isZero() != (n <= chunkBytes) {
+		if ref.IsZero() != (n <= pieceBytes) {
 			t.Errorf("%d bytes: reference %+v", n, ref)
 		}
-		got, gotRef, err := unsealEntry(e, at.bytes(), e[string(at.bytes())])
+		got, gotRef, err := UnsealEntry(e, at.Bytes(), e[string(at.Bytes())])
 		if err != nil || !bytes.Equal(got, data) || gotRef != ref {
 			t.Errorf("%d bytes: read %d at %+v, %v", n, len(got), gotRef, err)
 		}
@@ -171,31 +171,31 @@ func TestEntriesOfAllLengths(t *testing.T) {
 
 // A part of another write of the same length must not pass for this one's.
 func TestPartsMustMakeTheWhole(t *testing.T) {
-	at, e := metaAddress("fact"), mapEngine{}
+	at, e := MetaAddress("fact"), mapEngine{}
 	for seed := range uint64(2) {
-		parts, entry, _ := sealEntry(at.bytes(), append(newEnvelope(0), randomBytes(seed, 2*chunkBytes)...), func() uint64 { return 7 })
+		parts, entry, _ := SealEntry(at.Bytes(), append(NewEnvelope(0), randomBytes(seed, 2*pieceBytes)...), func() uint64 { return 7 })
 		e.apply(parts[seed])
 		e.apply(entry)
 	}
-	if _, _, err := unsealEntry(e, at.bytes(), e[string(at.bytes())]); !errors.Is(err, ErrCorrupt) {
+	if _, _, err := UnsealEntry(e, at.Bytes(), e[string(at.Bytes())]); !errors.Is(err, ErrCorrupt) {
 		t.Errorf("parts of two writes: %v, want ErrCorrupt", err)
 	}
 }
 
 func FuzzUnsealEntry(f *testing.F) {
-	key := metaAddress("fact").bytes()
-	_, whole, _ := sealEntry(metaAddress("fact").bytes(), append(newEnvelope(0), "payload"...), nil)
-	_, parts, _ := sealEntry(metaAddress("fact").bytes(), append(newEnvelope(0), make([]byte, chunkBytes+1)...), func() uint64 { return 7 })
-	f.Add(whole.Value[envelopeBytes:], byte(kindWhole))
-	f.Add(parts.Value[envelopeBytes:], byte(kindParts))
+	key := MetaAddress("fact").Bytes()
+	_, complete, _ := SealEntry(MetaAddress("fact").Bytes(), append(NewEnvelope(0), "payload"...), nil)
+	_, parts, _ := SealEntry(MetaAddress("fact").Bytes(), append(NewEnvelope(0), make([]byte, pieceBytes+1)...), func() uint64 { return 7 })
+	f.Add(complete.Value[EnvelopeBytes:], byte(kindWhole))
+	f.Add(parts.Value[EnvelopeBytes:], byte(kindParts))
 	f.Fuzz(func(t *testing.T, payload []byte, k byte) {
 		// Sealed again, so that what lies behind the checksum is reached.
-		envelope := seal(kind(k), key, append(newEnvelope(len(payload)), payload...))
-		got, ref, err := unsealEntry(mapEngine{}, key, envelope)
-		if err == nil && ref.isZero() && !bytes.Equal(got, payload) {
+		envelope := sealAs(payloadKind(k), key, append(NewEnvelope(len(payload)), payload...))
+		got, ref, err := UnsealEntry(mapEngine{}, key, envelope)
+		if err == nil && ref.IsZero() && !bytes.Equal(got, payload) {
 			t.Errorf("%q unsealed as %q", payload, got)
 		}
-		if ref, err := parseReference(payload); err == nil && !bytes.Equal(ref.append(nil), payload) {
+		if ref, err := parseReference(payload); err == nil && !bytes.Equal(ref.appendTo(nil), payload) {
 			t.Errorf("reference %q parsed as %+v", payload, ref)
 		}
 	})

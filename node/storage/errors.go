@@ -6,11 +6,11 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// healable is an error that other replicas can heal. It matches [kv.ErrDamaged].
-type healable string
+// DamageError is an error that other replicas can heal. It matches [kv.ErrDamaged].
+type DamageError string
 
-func (h healable) Error() string     { return string(h) }
-func (h healable) Is(err error) bool { return err == kv.ErrDamaged }
+func (h DamageError) Error() string     { return string(h) }
+func (h DamageError) Is(err error) bool { return err == kv.ErrDamaged }
 
 // Errors that callers match with [errors.Is]. What is returned wraps them with
 // the particulars.
@@ -22,7 +22,7 @@ var (
 
 	// ErrCorrupt: what the disk returned is not what was written there. It says
 	// nothing about what the key holds; only other replicas know.
-	ErrCorrupt error = healable("stored data are damaged")
+	ErrCorrupt error = DamageError("stored data are damaged")
 
 	// ErrFormat: the data were written by a version of the program that this
 	// one does not know.
@@ -62,7 +62,7 @@ var (
 
 	// ErrLeaf: a leaf of the hash trees and the records beneath it differ, or a
 	// record is damaged. Only other replicas know what is missing here.
-	ErrLeaf error = healable("records and hash tree differ")
+	ErrLeaf error = DamageError("records and hash tree differ")
 
 	// ErrTooLarge: more bytes than one transaction of the engine takes.
 	ErrTooLarge = errors.New("too large for one transaction")

@@ -260,7 +260,7 @@ func randomOp(random *rand.Rand, n uint64, syncs int) op {
 
 func (o op) apply(mint func() vclock.Actor) apply {
 	if o.blind {
-		return put(mint, o.value, nothing)
+		return put(mint, o.value, skipPayload)
 	}
 	return put(mint, o.value, all)
 }
@@ -319,15 +319,15 @@ func TestNoLossLeavesDanglingReferences(t *testing.T) {
 		},
 		"a record that keeps a value of an earlier one": func(s *storage.Store, mint func() vclock.Actor) error {
 			return errors.Join(
-				submit(s, slot("key"), false, put(mint, text(1, 5000), nothing)),
-				submit(s, slot("key"), false, put(mint, text(2, 5000), nothing)),
-				submit(s, slot("key"), false, put(mint, []byte("small"), nothing)))
+				submit(s, slot("key"), false, put(mint, text(1, 5000), skipPayload)),
+				submit(s, slot("key"), false, put(mint, text(2, 5000), skipPayload)),
+				submit(s, slot("key"), false, put(mint, []byte("small"), skipPayload)))
 		},
 		"a value that gives way to another": func(s *storage.Store, mint func() vclock.Actor) error {
 			return errors.Join(
 				submit(s, slot("key"), false, put(mint, text(1, 5000), all)),
 				submit(s, slot("key"), false, put(mint, text(2, 5000), all)),
-				submit(s, slot("key"), false, put(mint, text(3, 5000), nothing)))
+				submit(s, slot("key"), false, put(mint, text(3, 5000), skipPayload)))
 		},
 		"large records that give way to others": func(s *storage.Store, mint func() vclock.Actor) error {
 			return errors.Join(

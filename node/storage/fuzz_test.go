@@ -15,15 +15,15 @@ func FuzzPayloads(f *testing.F) {
 	record := kv.Record{NMax: 3}
 	wiretest.Fuzz(f,
 		wiretest.Decoder(decodeMissed, make([]byte, 9)),
-		wiretest.Decoder(decodeMark, []byte{1}),
+		wiretest.Decoder(decodeJournalMark, []byte{1}),
 		wiretest.Decoder(decodeItems),
-		wiretest.Decoder(decodeNews, kv.AppendLocal(nil, record)),
+		wiretest.Decoder(decodeChange, kv.AppendLocal(nil, record)),
 		wiretest.Decoder(decodeDigested),
-		wiretest.Of(decodeMoment, appendMoment, 300),
-		wiretest.Of(parseReference, func(r reference) []byte { return r.append(nil) }),
+		wiretest.Of(decodeSeq, encodeSeq, 300),
+		wiretest.Of(parseReference, func(r Reference) []byte { return r.appendTo(nil) }),
 		wiretest.Decoder(func(b []byte) (uint64, error) {
-			upto, _, err := decodePage(b)
-			return upto, err
+			lastEntry, _, err := decodePage(b)
+			return lastEntry, err
 		}, merkle.AppendTree([]byte{1}, &tree)),
 		wiretest.Decoder(func(b []byte) (uint64, error) {
 			_, _ = decodeIndexMark(b)

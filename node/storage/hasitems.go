@@ -16,7 +16,7 @@ func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix st
 		x := &tx.slots[i]
 		k := x.slot.Key
 		if x.slot.Partition == partition && k.Own() == key.Own() && k.Kind == kind && strings.HasPrefix(k.Item, prefix) &&
-			!x.now().Absent() {
+			!x.currentRecord().Absent() {
 			return true, nil
 		}
 	}
@@ -24,14 +24,14 @@ func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix st
 		return false, nil // no item was ever stored
 	}
 	for _, target := range append([]kv.NodeID{0, kv.Quarantine}, tx.HintTargets()...) {
-		some, err := tx.keeps(target, partition)
+		mayHave, err := tx.mayHaveHints(target, partition)
 		if err != nil {
 			return false, err
 		}
-		if !some {
+		if !mayHave {
 			continue
 		}
-		first := slotAddress(kv.Slot{Target: target, Partition: partition, Key: key.Of(kind, prefix)}).bytes()
+		first := SlotAddress(kv.Slot{Target: target, Partition: partition, Key: key.Of(kind, prefix)}).Bytes()
 		if found, err := tx.hasRecord(first); found || err != nil {
 			return found, err
 		}
@@ -39,25 +39,25 @@ func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix st
 	return false, nil
 }
 
-// keeps reports whether there may be hints for a node in a partition: mostly there are
+// mayHaveHints reports whether there may be hints for a node in a partition: mostly there are
 // none, and one look saves many. Who keeps its own records is not asked.
-func (tx *Tx) keeps(target kv.NodeID, partition uint16) (bool, error) {
+func (tx *Tx) mayHaveHints(target kv.NodeID, partition uint16) (bool, error) {
 	if target == 0 {
 		return true, nil
 	}
 	hints := kv.Slot{Target: target, Partition: partition}
-	if some, known := tx.kept[hints]; known {
-		return some, nil
+	if found, known := tx.hasHints[hints]; known {
+		return found, nil
 	}
-	prefix, _ := targetRange(spaceHint, target)
-	some, err := tx.hasRecord(binary.BigEndian.AppendUint16(prefix, partition))
+	prefix, _ := TargetRange(SpaceHint, target)
+	found, err := tx.hasRecord(binary.BigEndian.AppendUint16(prefix, partition))
 	if err == nil {
-		if tx.kept == nil {
-			tx.kept = make(map[kv.Slot]bool)
+		if tx.hasHints == nil {
+			tx.hasHints = make(map[kv.Slot]bool)
 		}
-		tx.kept[hints] = some
+		tx.hasHints[hints] = found
 	}
-	return some, err
+	return found, err
 }
 
 var errFound = errors.New("found")
@@ -65,14 +65,14 @@ var errFound = errors.New("found")
 // hasRecord reports whether a record is stored under a key that begins with prefix,
 // and the step has not removed it.
 func (tx *Tx) hasRecord(prefix []byte) (bool, error) {
-	for _, made := range tx.round.made.list {
-		if bytes.HasPrefix(made.key, prefix) && tx.holds(made.key, false) {
+	for _, written := range tx.round.written.list {
+		if bytes.HasPrefix(written.key, prefix) && tx.recordExists(written.key, false) {
 			return true, nil
 		}
 	}
-	from, to := prefixRange(prefix)
+	from, to := PrefixRange(prefix)
 	err := tx.round.s.engine.Scan(from, to, func(key, _ []byte) error {
-		if tx.holds(key, true) {
+		if tx.recordExists(key, true) {
 			return errFound
 		}
 		return nil
@@ -83,14 +83,14 @@ func (tx *Tx) hasRecord(prefix []byte) (bool, error) {
 	return false, err
 }
 
-// holds reports whether a record is there after what the step and its round made of
+// recordExists reports whether a record is there after what the step and its round made of
 // it; otherwise tells of one that neither has touched.
-func (tx *Tx) holds(key []byte, otherwise bool) bool {
+func (tx *Tx) recordExists(key []byte, ifUntouched bool) bool {
 	if i := tx.findKey(key); i >= 0 && tx.slots[i].isKnown() {
-		return !tx.slots[i].now().Absent()
+		return !tx.slots[i].currentRecord().Absent()
 	}
-	if made, ok := tx.round.made.of(key); ok {
-		return !made.record.Absent()
+	if written, ok := tx.round.written.get(key); ok {
+		return !written.record.Absent()
 	}
-	return otherwise
+	return ifUntouched
 }

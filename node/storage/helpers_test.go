@@ -111,7 +111,7 @@ func put(mint func() vclock.Actor, value []byte, seen func(kv.Record) vclock.Clo
 
 func all(r kv.Record) vclock.Clock { return r.Clock }
 
-func nothing(kv.Record) vclock.Clock { return nil }
+func skipPayload(kv.Record) vclock.Clock { return nil }
 
 func same(kv.Record, uint64) (storage.Change, error) { return storage.Change{Same: true}, nil }
 

@@ -35,55 +35,55 @@ type Collection struct {
 // one, at most so many, in bytewise order, with what the node holds of each; more says
 // that others follow. A key that comes or goes meanwhile may be missed. While the index
 // is not complete, the error is an [IndexError].
-func (s *Store) List(bucket, prefix, after string, most int) (keys []Listed, more bool, err error) {
-	if err := checkKey(kv.Key{Bucket: bucket, Name: "-"}); err != nil {
+func (s *Store) List(bucket, prefix, after string, limit int) (entries []Listed, more bool, err error) {
+	if err := CheckKey(kv.Key{Bucket: bucket, Name: "-"}); err != nil {
 		return nil, false, err
 	}
-	if err := s.index.err(); err != nil {
+	if err := s.index.readyError(); err != nil {
 		return nil, false, err
 	}
-	found, more, err := s.indexed(bucket, prefix, after, most)
+	found, more, err := s.scanIndex(bucket, prefix, after, limit)
 	for i := 0; i < len(found) && err == nil; i++ {
-		err = s.look(&keys, found[i])
+		err = s.appendListEntry(&entries, found[i])
 	}
 	if errors.Is(err, ErrCorrupt) {
-		s.index.renew()
-		return nil, false, errors.Join(s.index.err(), err)
+		s.index.requestRebuild()
+		return nil, false, errors.Join(s.index.readyError(), err)
 	}
 	if err != nil {
 		return nil, false, err
 	}
-	return keys, more, nil
+	return entries, more, nil
 }
 
-// indexed returns the entries of the first names, those of one name side by side.
-func (s *Store) indexed(bucket, prefix, after string, most int) (found []kv.Slot, more bool, err error) {
+// scanIndex returns the entries of the first names, those of one name side by side.
+func (s *Store) scanIndex(bucket, prefix, after string, limit int) (found []kv.Slot, more bool, err error) {
 	from, to := IndexRange(bucket, prefix, after)
 	names := 0
-	err = scan(s, from, to, nothing, func(at address, _ struct{}) error {
-		if len(found) == 0 || found[len(found)-1].Key.Name != at.slot.Key.Name {
-			if names++; names > most {
-				return errStep
+	err = scanEntries(s, from, to, skipPayload, func(at Address, _ struct{}) error {
+		if len(found) == 0 || found[len(found)-1].Key.Name != at.Slot.Key.Name {
+			if names++; names > limit {
+				return errStopScan
 			}
 		}
-		found = append(found, at.slot)
+		found = append(found, at.Slot)
 		return nil
 	})
-	if errors.Is(err, errStep) {
+	if errors.Is(err, errStopScan) {
 		return found, true, nil
 	}
 	return found, false, err
 }
 
-func nothing([]byte) (struct{}, error) { return struct{}{}, nil }
+func skipPayload([]byte) (struct{}, error) { return struct{}{}, nil }
 
-// look adds to keys what the node holds where the index has an entry.
-func (s *Store) look(keys *[]Listed, entry kv.Slot) error {
+// appendListEntry adds to keys what the node holds where the index has an entry.
+func (s *Store) appendListEntry(entries *[]Listed, entry kv.Slot) error {
 	own := kv.Slot{Partition: entry.Partition, Key: entry.Key.Own()}
-	if n := len(*keys); n == 0 || (*keys)[n-1].Slot != own {
-		*keys = append(*keys, Listed{Slot: own})
+	if n := len(*entries); n == 0 || (*entries)[n-1].Slot != own {
+		*entries = append(*entries, Listed{Slot: own})
 	}
-	l := &(*keys)[len(*keys)-1]
+	l := &(*entries)[len(*entries)-1]
 	if kind := entry.Key.Kind; kind != 0 {
 		items, err := s.ItemsOf(own, kind)
 		if items.Records > 0 {
@@ -91,8 +91,8 @@ func (s *Store) look(keys *[]Listed, entry kv.Slot) error {
 		}
 		return err
 	}
-	slot := slotAddress(own)
-	record, payload, _, err := s.record(slot, slot.bytes())
+	slot := SlotAddress(own)
+	record, payload, _, err := s.getRecord(slot, slot.Bytes())
 	switch {
 	case errors.Is(err, ErrCorrupt):
 		l.Damaged = true
@@ -100,55 +100,55 @@ func (s *Store) look(keys *[]Listed, entry kv.Slot) error {
 	case err != nil:
 		return err
 	case payload == nil:
-		s.unlist(own)
+		s.removeStaleIndexEntry(own)
 		return nil
 	}
 	l.Record, l.Digest = record, kv.Digest(own.Key, kv.Canonical(payload))
 	return nil
 }
 
-// unlist removes the entry of a record that is not there: a crash took the record alone,
+// removeStaleIndexEntry removes the entry of a record that is not there: a crash took the record alone,
 // or it was lost to damage and its leaf made anew. While the disk hides the record, the
 // entry stays. If it cannot be removed now, the next listing tries again.
-func (s *Store) unlist(own kv.Slot) {
+func (s *Store) removeStaleIndexEntry(own kv.Slot) {
 	_ = s.queue.put(task{done: func(error) {}, run: func(r *round) (bool, error) {
 		r.flush(false) // so that trees and engine are of one moment
-		found, err := r.stored(own, slotAddress(own).bytes(), true)
+		found, err := r.loadSlot(own, SlotAddress(own).Bytes(), true)
 		if err != nil || !found.record.Absent() || s.checkLeaf(own.Partition, own.Key.Leaf()) != nil {
 			return false, nil //nolint:nilerr // who reads the record is told
 		}
-		r.batch.Delete(indexAddress(own).bytes())
+		r.batch.Delete(IndexAddress(own).Bytes())
 		return true, nil
 	}})
 }
 
-// index adds what a change of a record does to the index.
-func (p *plan) index(slot kv.Slot, old, next result) {
+// addIndexChange adds what a change of a record does to the index.
+func (p *writePlan) addIndexChange(slot kv.Slot, old, next entryState) {
 	was, is := !old.record.Absent(), !next.record.Absent()
 	switch {
 	case slot.Key.Kind != 0:
 		p.items = appendItems(p.items, slot, itemsOf(old), itemsOf(next))
 		if slot.Key.Kind == kv.ItemZSet {
-			p.score(slot, old.record, next.record)
+			p.addScoreChange(slot, old.record, next.record)
 		}
 	case !is: // also if it was not there: a crash may have taken its creation, or an earlier removal
-		p.entry = append(p.entry, Op{Key: indexAddress(slot).bytes(), Delete: true})
+		p.entry = append(p.entry, Op{Key: IndexAddress(slot).Bytes(), Delete: true})
 	case !was:
 		p.entry = append(p.entry, indexOp(slot))
 	}
 }
 
-func indexAddress(slot kv.Slot) address {
-	return address{space: spaceIndex, slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
+func IndexAddress(slot kv.Slot) Address {
+	return Address{Space: SpaceIndex, Slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
 }
 
 func indexOp(slot kv.Slot) Op {
-	key := indexAddress(slot).bytes()
-	return Op{Key: key, Value: Seal(key, newEnvelope(0))}
+	key := IndexAddress(slot).Bytes()
+	return Op{Key: key, Value: Seal(key, NewEnvelope(0))}
 }
 
-// appendSorted appends a bucket and the beginning of a name so that names sort.
-func appendSorted(b []byte, bucket, name string) []byte {
+// appendIndexName appends a bucket and the beginning of a name so that names sort.
+func appendIndexName(b []byte, bucket, name string) []byte {
 	b = append(append(b, byte(len(bucket))), bucket...)
 	for {
 		i := strings.IndexByte(name, 0)
@@ -160,8 +160,8 @@ func appendSorted(b []byte, bucket, name string) []byte {
 	}
 }
 
-// readSorted reads the rest of a key of the index.
-func readSorted(r *wire.Reader) kv.Slot {
+// readIndexKey reads the rest of a key of the index.
+func readIndexKey(r *wire.Reader) kv.Slot {
 	n := int(r.Byte())
 	rest := string(r.Rest())
 	if n > len(rest) {
@@ -188,19 +188,19 @@ func readSorted(r *wire.Reader) kv.Slot {
 		k.Name += "\x00"
 	}
 	k.Kind = kv.ItemKind(rest[2])
-	if err := checkOf(k.Kind != 0)(k); err != nil {
+	if err := keyValidator(k.Kind != 0)(k); err != nil {
 		r.Fail(err)
 	}
 	return kv.Slot{Partition: binary.BigEndian.Uint16([]byte(rest[:2])), Key: k}
 }
 
-// checkOf returns what refuses keys that an address cannot hold: of a record, or of a
+// keyValidator returns what refuses keys that an address cannot hold: of a record, or of a
 // collection of items.
-func checkOf(collection bool) func(kv.Key) error {
+func keyValidator(collection bool) func(kv.Key) error {
 	if collection {
 		return checkCollection
 	}
-	return checkKey
+	return CheckKey
 }
 
 // checkCollection refuses keys that name no collection of items.
@@ -208,14 +208,14 @@ func checkCollection(k kv.Key) error {
 	if k.Kind == 0 || k.Item != "" {
 		return fmt.Errorf("%w: %v is no collection", ErrBadKey, k)
 	}
-	return checkKey(k.Of(k.Kind, "-"))
+	return CheckKey(k.Of(k.Kind, "-"))
 }
 
 // IndexRange returns the range of the key index entries of a bucket whose names begin with prefix and sort after the name after.
 func IndexRange(bucket, prefix, after string) (from, to []byte) {
-	from, to = prefixRange(appendSorted([]byte{byte(spaceIndex)}, bucket, prefix))
+	from, to = PrefixRange(appendIndexName([]byte{byte(SpaceIndex)}, bucket, prefix))
 	if after != "" && after >= prefix {
-		from = append(appendSorted([]byte{byte(spaceIndex)}, bucket, after), 0, 1) // behind its own entries, before longer names
+		from = append(appendIndexName([]byte{byte(SpaceIndex)}, bucket, after), 0, 1) // behind its own entries, before longer names
 	}
 	return from, to
 }

@@ -308,11 +308,11 @@ func awaitIndex(tb testing.TB, s *storage.Store) {
 // counts a start, and writes and removes records alone.
 func forgetIndex(tb testing.TB, disk *memory.Disk, all bool) {
 	tb.Helper()
-	engine := disk.Open()
+	eng := disk.Open()
 	var b storage.Batch
 	removed := 0
 	for _, prefix := range []string{"c", "b", "sindex"} {
-		err := engine.Scan([]byte(prefix), []byte(prefix+"\xff"), func(key, _ []byte) error {
+		err := eng.Scan([]byte(prefix), []byte(prefix+"\xff"), func(key, _ []byte) error {
 			if removed++; all || prefix == "b" && removed%2 == 0 {
 				b.Delete(key)
 			}
@@ -322,7 +322,7 @@ func forgetIndex(tb testing.TB, disk *memory.Disk, all bool) {
 			tb.Fatal(err)
 		}
 	}
-	if err := errors.Join(engine.Commit(&b, true), engine.Close()); err != nil {
+	if err := errors.Join(eng.Commit(&b, true), eng.Close()); err != nil {
 		tb.Fatal(err)
 	}
 }
@@ -395,10 +395,10 @@ func TestCheckIndex(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, prefix := range []string{"b", "c"} {
-		engine := disk.Open()
+		eng := disk.Open()
 		var b storage.Batch
-		_ = engine.Scan([]byte(prefix), []byte(prefix+"\xff"), func(key, _ []byte) error { b.Delete(key); return nil })
-		if err := errors.Join(engine.Commit(&b, true), engine.Close()); err != nil {
+		_ = eng.Scan([]byte(prefix), []byte(prefix+"\xff"), func(key, _ []byte) error { b.Delete(key); return nil })
+		if err := errors.Join(eng.Commit(&b, true), eng.Close()); err != nil {
 			t.Fatal(err)
 		}
 		s = open(t, disk, options(1))

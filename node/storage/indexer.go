@@ -10,15 +10,15 @@ import (
 )
 
 const (
-	// indexStep is how many records are indexed, and indexWipe how many entries are
+	// indexStepRecords is how many records are indexed, and wipeStepEntries how many entries are
 	// removed, in one turn among the updates, which wait for it.
-	indexStep = 256
-	indexWipe = 1024
-	// indexSave is after how many steps it is noted how far the index is: a crash
+	indexStepRecords = 256
+	wipeStepEntries  = 1024
+	// stepsPerMark is after how many steps it is noted how far the index is: a crash
 	// repeats no more.
-	indexSave = 64
-	// indexAtOnce is the number of records that are indexed before the store opens.
-	indexAtOnce = 4096
+	stepsPerMark = 64
+	// maxIndexedOnOpen is the number of records that are indexed before the store opens.
+	maxIndexedOnOpen = 4096
 )
 
 // IndexError says that the index of keys is being made, and how far that is.
@@ -33,7 +33,7 @@ type indexPhase uint8
 
 const (
 	indexStale    indexPhase = 0 // what there is must go
-	indexPartly   indexPhase = 1 // the records of leaves before next are in it
+	indexBuilding indexPhase = 1 // the records of leaves before next are in it
 	indexComplete indexPhase = 2
 )
 
@@ -49,13 +49,13 @@ type indexMark struct {
 const indexFormat = 1
 
 // indexMarkBytes is what the mark counts towards a batch.
-const indexMarkBytes = opOverhead + 64
+const indexMarkBytes = OpOverhead + 64
 
-var indexMarkAddress = address{space: spaceStore, name: "index"}
+var indexMarkAddress = Address{Space: SpaceStore, Name: "index"}
 
-func (m indexMark) op() Op {
-	key := indexMarkAddress.bytes()
-	b := binary.AppendUvarint(append(newEnvelope(16), indexFormat), m.starts)
+func (m indexMark) writeOp() Op {
+	key := indexMarkAddress.Bytes()
+	b := binary.AppendUvarint(append(NewEnvelope(16), indexFormat), m.starts)
 	b = binary.BigEndian.AppendUint16(append(b, byte(m.phase)), m.next.partition)
 	return Op{Key: key, Value: Seal(key, append(b, m.next.leaf))}
 }
@@ -71,7 +71,7 @@ func decodeIndexMark(payload []byte) (indexMark, bool) {
 // few records at a time, each in a turn of the committing goroutine: so it can miss no
 // update.
 type indexer struct {
-	background
+	backgroundJob
 
 	wake        chan struct{} // holds a token when the index may have become incomplete
 	ready       atomic.Bool
@@ -84,19 +84,19 @@ type indexer struct {
 	steps   int
 }
 
-// err returns why the index cannot be read, nil if it can.
-func (x *indexer) err() error {
+// readyError returns why the index cannot be read, nil if it can.
+func (x *indexer) readyError() error {
 	if x.ready.Load() {
 		return nil
 	}
 	return &IndexError{Done: x.done.Load(), Records: x.total.Load()}
 }
 
-// load reads what earlier starts left and returns how that is to be noted with the
+// loadMark reads what earlier starts left and returns how that is to be noted with the
 // count of this one.
-func (x *indexer) load(starts uint64) (Op, error) {
-	key := indexMarkAddress.bytes()
-	payload, _, err := x.s.load(indexMarkAddress, key)
+func (x *indexer) loadMark(starts uint64) (Op, error) {
+	key := indexMarkAddress.Bytes()
+	payload, _, err := x.s.loadPayload(indexMarkAddress, key)
 	if err != nil && !errors.Is(err, ErrCorrupt) {
 		return Op{}, err
 	}
@@ -106,12 +106,12 @@ func (x *indexer) load(starts uint64) (Op, error) {
 	}
 	m.starts = starts
 	x.mark = m
-	return m.op(), nil
+	return m.writeOp(), nil
 }
 
-// spoil makes the index incomplete. The next transaction notes that, whatever it is
+// invalidate makes the index incomplete. The next transaction notes that, whatever it is
 // for. It is called by the committing goroutine, or before that runs.
-func (x *indexer) spoil() {
+func (x *indexer) invalidate() {
 	x.ready.Store(false)
 	x.done.Store(0)
 	x.mark, x.unsaved, x.wiped = indexMark{starts: x.mark.starts}, true, nil
@@ -121,11 +121,11 @@ func (x *indexer) spoil() {
 	}
 }
 
-// renew makes the index incomplete in its turn among the updates: an entry is damaged.
-func (x *indexer) renew() {
+// requestRebuild makes the index incomplete in its turn among the updates: an entry is damaged.
+func (x *indexer) requestRebuild() {
 	x.ready.Store(false)
 	_ = x.s.queue.put(task{done: func(error) {}, run: func(*round) (bool, error) {
-		x.spoil()
+		x.invalidate()
 		return false, nil
 	}})
 }
@@ -133,10 +133,10 @@ func (x *indexer) renew() {
 // open indexes a small number of records before the store opens, and has the others
 // indexed once it is.
 func (x *indexer) open() error {
-	x.total.Store(x.s.trees.records())
-	r := &round{s: x.s, made: newResults()}
-	for x.total.Load() <= indexAtOnce && x.mark.phase != indexComplete {
-		err := x.step(r)
+	x.total.Store(x.s.trees.recordCount())
+	r := &round{s: x.s, written: newRoundCache()}
+	for x.total.Load() <= maxIndexedOnOpen && x.mark.phase != indexComplete {
+		err := x.runStep(r)
 		if errors.Is(err, ErrDiskFull) {
 			break // later, when there is room
 		}
@@ -160,30 +160,30 @@ func (x *indexer) start() {
 	x.running.Go(func() {
 		for {
 			for !x.ready.Load() {
-				if !x.rest() || errors.Is(x.turn(), ErrFailed) {
+				if !x.pauseBetweenSteps() || errors.Is(x.submitStep(), ErrFailed) {
 					return
 				}
 			}
 			select {
 			case <-x.wake:
-			case <-x.ended:
+			case <-x.stopped:
 				return
 			}
 		}
 	})
 }
 
-// turn does one step between the updates.
-func (x *indexer) turn() error {
-	if err := x.s.space.admit(forRecords); err != nil {
+// submitStep does one step between the updates.
+func (x *indexer) submitStep() error {
+	if err := x.s.space.Admit(ForRecords); err != nil {
 		return err
 	}
-	return x.s.wait(task{run: func(r *round) (bool, error) { return true, x.step(r) }})
+	return x.s.runTask(task{run: func(r *round) (bool, error) { return true, x.runStep(r) }})
 }
 
-// step removes some entries, or indexes some records. It is on its way to the disk then;
+// runStep removes some entries, or indexes some records. It is on its way to the disk then;
 // what failed is done again by the next one.
-func (x *indexer) step(r *round) error {
+func (x *indexer) runStep(r *round) error {
 	m := &x.mark
 	switch m.phase {
 	case indexStale:
@@ -191,19 +191,19 @@ func (x *indexer) step(r *round) error {
 		if err != nil || left {
 			return err
 		}
-		m.phase, x.unsaved = indexPartly, true
-	case indexPartly:
-		last, records, more := x.s.trees.upTo(m.next, indexStep)
-		if err := r.reindex(m.next, last); err != nil {
+		m.phase, x.unsaved = indexBuilding, true
+	case indexBuilding:
+		last, records, more := x.s.trees.nextSpan(m.next, indexStepRecords)
+		if err := r.reindexLeaves(m.next, last); err != nil {
 			return err
 		}
 		x.steps++
-		saves := !more || x.steps%indexSave == 0
+		saves := !more || x.steps%stepsPerMark == 0
 		if r.flush(saves); r.err != nil { // what the mark says is on the disk before it
 			return r.err
 		}
 		x.done.Add(records)
-		m.next = last.after()
+		m.next = last.next()
 		x.unsaved = saves
 		if !more {
 			m.phase = indexComplete

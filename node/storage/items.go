@@ -22,16 +22,16 @@ func decodeItems(payload []byte) (kv.Items, error) {
 }
 
 // itemsOf is what one item counts.
-func itemsOf(r result) kv.Items { return kv.ItemsOf(r.record, r.digest) }
+func itemsOf(r entryState) kv.Items { return kv.ItemsOf(r.record, r.digest) }
 
 // ItemsOf returns what the node holds of the items of one kind under the key in a slot.
 // While the index is not complete, the error is an [IndexError].
 func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
-	if err := s.index.err(); err != nil {
+	if err := s.index.readyError(); err != nil {
 		return kv.Items{}, err
 	}
-	at := itemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")})
-	payload, _, err := s.cached(at, at.bytes())
+	at := ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")})
+	payload, _, err := s.loadCached(at, at.Bytes())
 	if err != nil {
 		return kv.Items{}, err
 	}
@@ -40,48 +40,48 @@ func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
 
 // KindsOf returns those of the kinds of which the node may have items under the key in a slot: of most keys none.
 // KindsOf reads no disk. While the index is not complete, the error is an [IndexError].
-func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (some []kv.ItemKind, err error) {
-	if err := s.index.err(); err != nil {
+func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (found []kv.ItemKind, err error) {
+	if err := s.index.readyError(); err != nil {
 		return nil, err
 	}
 	rows := s.Takes(kv.SchemaLists)
-	key := itemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemSet, "")}).bytes()
+	key := ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemSet, "")}).Bytes()
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
 	for _, kind := range kinds {
 		if kind > kv.ItemReceipt && !rows {
 			continue
 		}
-		if setKind(key, kind); !s.trees.neverHeld(own.Partition, leafOf(key), xxhash.Sum64(key)) {
-			some = append(some, kind)
+		if SetKind(key, kind); !s.trees.isAbsentLocked(own.Partition, LeafOf(key), xxhash.Sum64(key)) {
+			found = append(found, kind)
 		}
 	}
-	return some, nil
+	return found, nil
 }
 
-func itemsAddress(slot kv.Slot) address {
-	return address{space: spaceItems, slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
+func ItemsAddress(slot kv.Slot) Address {
+	return Address{Space: SpaceItems, Slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
 }
 
 // itemsChange is how the items of one kind under a key change.
 type itemsChange struct {
-	slot kv.Slot // its key has no item's name
-	by   kv.Items
+	slot  kv.Slot // its key has no item's name
+	delta kv.Items
 }
 
 // appendItems appends that an item of a slot was replaced.
 func appendItems(dst []itemsChange, slot kv.Slot, old, next kv.Items) []itemsChange {
-	slot = itemsAddress(slot).slot
+	slot = ItemsAddress(slot).Slot
 	by := kv.Replaced(old, next)
 	if last := len(dst) - 1; last >= 0 && dst[last].slot == slot { // nearly always, if there are several
-		dst[last].by = dst[last].by.Plus(by)
+		dst[last].delta = dst[last].delta.Plus(by)
 		return dst
 	}
 	return append(dst, itemsChange{slot, by})
 }
 
-// counted is what the round has made of the number of items of one kind under a key.
-type counted struct {
+// itemCount is what the round has made of the number of items of one kind under a key.
+type itemCount struct {
 	kv.Items
 
 	slot    kv.Slot // its key has no item's name
@@ -89,24 +89,24 @@ type counted struct {
 	changed bool    // and it is to be another
 }
 
-// countedBytes is what an entry counts towards a batch beside its keys, at most.
-const countedBytes = 2*(opOverhead+envelopeBytes+16) + kv.MaxItemsBytes
+// itemCountBytes is what an entry counts towards a batch beside its keys, at most.
+const itemCountBytes = 2*(OpOverhead+EnvelopeBytes+16) + kv.MaxItemsBytes
 
 // itemsSize returns what the entries for some changes count towards a batch, at most.
 func itemsSize(changes []itemsChange) (n int) {
 	for _, c := range changes {
-		n += countedBytes + 3*c.slot.Key.Size() // each 0 of a name is written as two bytes in the index
+		n += itemCountBytes + 3*c.slot.Key.Size() // each 0 of a name is written as two bytes in the index
 	}
 	return n
 }
 
-// count adds changes of items, which are written once for each key and transaction.
-func (r *round) count(changes []itemsChange) {
+// countItems adds changes of items, which are written once for each key and transaction.
+func (r *round) countItems(changes []itemsChange) {
 	r.itemsSize += itemsSize(changes)
 	for _, c := range changes {
-		x := r.counted(c.slot)
-		if x.Items, x.changed = x.Plus(c.by), true; int64(x.Records) < 0 || int64(x.Shown) < 0 {
-			r.s.index.spoil() // it was wrong before
+		x := r.itemCountFor(c.slot)
+		if x.Items, x.changed = x.Plus(c.delta), true; int64(x.Records) < 0 || int64(x.Shown) < 0 {
+			r.s.index.invalidate() // it was wrong before
 			x.Items = kv.Items{}
 		}
 		if x.Shown == 0 {
@@ -115,54 +115,54 @@ func (r *round) count(changes []itemsChange) {
 	}
 }
 
-// counted returns what the round has made of an entry so far.
-func (r *round) counted(slot kv.Slot) *counted {
-	if i, ok := r.countedAt[slot]; ok {
-		return r.counts[i]
+// itemCountFor returns what the round has made of an entry so far.
+func (r *round) itemCountFor(slot kv.Slot) *itemCount {
+	if i, ok := r.itemCountIndex[slot]; ok {
+		return r.itemCounts[i]
 	}
-	x := &counted{slot: slot}
-	at := itemsAddress(slot)
-	payload, _, err := r.s.cached(at, at.bytes())
+	x := &itemCount{slot: slot}
+	at := ItemsAddress(slot)
+	payload, _, err := r.s.loadCached(at, at.Bytes())
 	if err == nil {
 		x.Items, err = decodeItems(payload)
 	}
 	if err != nil { // no write fails for it
-		r.s.index.spoil()
+		r.s.index.invalidate()
 	}
 	x.stored = payload != nil || err != nil
-	return r.keepCounted(x)
+	return r.addItemCount(x)
 }
 
-func (r *round) keepCounted(x *counted) *counted {
-	if r.countedAt == nil {
-		r.countedAt = make(map[kv.Slot]int)
+func (r *round) addItemCount(x *itemCount) *itemCount {
+	if r.itemCountIndex == nil {
+		r.itemCountIndex = make(map[kv.Slot]int)
 	}
-	r.countedAt[x.slot] = len(r.counts)
-	r.counts = append(r.counts, x)
+	r.itemCountIndex[x.slot] = len(r.itemCounts)
+	r.itemCounts = append(r.itemCounts, x)
 	return x
 }
 
-// addCounts adds to the batch what was counted since the last transaction.
-func (r *round) addCounts() {
+// writeItemCounts adds to the batch what was counted since the last transaction.
+func (r *round) writeItemCounts() {
 	if r.itemsSize == 0 {
 		return
 	}
 	r.itemsSize = 0
-	for _, x := range r.counts {
+	for _, x := range r.itemCounts {
 		if !x.changed {
 			continue
 		}
 		x.changed = false
-		key := itemsAddress(x.slot).bytes()
+		key := ItemsAddress(x.slot).Bytes()
 		if x.Records == 0 {
 			r.batch.Delete(key)
-			r.batch.Delete(indexAddress(x.slot).bytes())
+			r.batch.Delete(IndexAddress(x.slot).Bytes())
 			x.stored = false
 			continue
 		}
-		r.batch.Set(key, Seal(key, kv.AppendItems(newEnvelope(kv.MaxItemsBytes), x.Items)))
+		r.batch.Set(key, Seal(key, kv.AppendItems(NewEnvelope(kv.MaxItemsBytes), x.Items)))
 		if !x.stored {
-			r.batch.add(indexOp(x.slot))
+			r.batch.Add(indexOp(x.slot))
 			x.stored = true
 		}
 	}

@@ -28,8 +28,8 @@ import (
 type journal struct {
 	first, next    uint64 // entries from first on and before next may be there
 	entries, bytes int    // since the last checkpoint began
-	under          *checkpoint
-	junk           [][]byte // damaged keys that go with the next checkpoint
+	checkpoint     *checkpoint
+	damagedKeys    [][]byte // damaged keys that go with the next checkpoint
 }
 
 // checkpoint is the writing of pages, which goes along with the updates: a part in each
@@ -40,17 +40,17 @@ type journal struct {
 // pages and entries still make the trees: each page says which entries it contains, and no
 // entry goes before all pages are durable.
 type checkpoint struct {
-	upto  uint64 // the last entry that the pages contain
-	trees []frozen
-	stage stage
-	asked stage // a sync was asked for that leads there
+	lastEntry uint64 // the last entry that the pages contain
+	trees     []frozenTree
+	stage     checkpointStage
+	requested checkpointStage // a sync was asked for that leads there
 }
 
-// stage is what a checkpoint does next.
-type stage uint8
+// checkpointStage is what a checkpoint does next.
+type checkpointStage uint8
 
 const (
-	syncEntries stage = iota
+	syncEntries checkpointStage = iota
 	writePages
 	syncPages
 	deleteEntries
@@ -62,18 +62,18 @@ const (
 	checkpointDeletes = 64
 )
 
-// pagesBeside returns up to how many bytes pages are added to a batch of that size, where
+// pageBudget returns up to how many bytes pages are added to a batch of that size, where
 // one transaction takes most: as much as the round writes itself. The last page may go
 // beyond that.
-func pagesBeside(batch, most int) int { return min(max(checkpointBytes, batch), most/2) }
+func pageBudget(batch, limit int) int { return min(max(checkpointBytes, batch), limit/2) }
 
 // maxEntryDeltas bounds the deltas of one entry, except for those of a single
 // step.
 const maxEntryDeltas = 8 << 10
 
-// markAddress is where the number of the last entry is that pages made
+// journalMarkAddress is where the number of the last entry is that pages made
 // superfluous.
-var markAddress = address{space: spaceStore, name: "trees"}
+var journalMarkAddress = Address{Space: SpaceStore, Name: "trees"}
 
 // deltasSize returns what the entry with n deltas counts towards a batch, at
 // most.
@@ -81,39 +81,39 @@ func deltasSize(n int) int {
 	if n == 0 {
 		return 0
 	}
-	return opOverhead + 16 + envelopeBytes + merkle.MaxDeltasHeader + n*merkle.MaxDeltaBytes
+	return OpOverhead + 16 + EnvelopeBytes + merkle.MaxDeltasHeader + n*merkle.MaxDeltaBytes
 }
 
-// entry returns the operation that writes the next entry.
-func (j *journal) entry(deltas []merkle.Delta) Op {
-	key := journalAddress(j.next).bytes()
-	envelope := newEnvelope(merkle.MaxDeltasHeader + len(deltas)*merkle.MaxDeltaBytes)
+// nextEntryOp returns the operation that writes the next entry.
+func (j *journal) nextEntryOp(deltas []merkle.Delta) Op {
+	key := JournalAddress(j.next).Bytes()
+	envelope := NewEnvelope(merkle.MaxDeltasHeader + len(deltas)*merkle.MaxDeltaBytes)
 	return Op{Key: key, Value: Seal(key, merkle.AppendDeltas(envelope, deltas))}
 }
 
-// wrote notes that the next entry, with n deltas, is committed.
-func (j *journal) wrote(n int) {
+// entryCommitted notes that the next entry, with n deltas, is committed.
+func (j *journal) entryCommitted(n int) {
 	j.next++
 	j.entries++
 	j.bytes += n * merkle.MaxDeltaBytes
 }
 
-// full reports whether as much was written since the last checkpoint began as the options
+// needsCheckpoint reports whether as much was written since the last checkpoint began as the options
 // want to see replayed.
-func (j *journal) full(o *Options) bool {
+func (j *journal) needsCheckpoint(o *Options) bool {
 	return j.entries >= o.JournalLen || j.bytes >= o.JournalBytes
 }
 
-// checkpoint begins one after a round if it is due, and has the disk sync for it.
-func (s *Store) checkpoint() {
+// maybeCheckpoint begins one after a round if it is due, and has the disk sync for it.
+func (s *Store) maybeCheckpoint() {
 	if s.counts.failed.Load() {
 		return
 	}
-	if s.journal.under == nil && s.journal.full(&s.opts) {
+	if s.journal.checkpoint == nil && s.journal.needsCheckpoint(&s.opts) {
 		s.beginCheckpoint()
 	}
-	if c := s.journal.under; c != nil && c.syncs() {
-		s.syncFor(c)
+	if c := s.journal.checkpoint; c != nil && c.needsSync() {
+		s.syncCheckpoint(c)
 	}
 }
 
@@ -121,17 +121,17 @@ func (s *Store) checkpoint() {
 func (s *Store) checkpointAll() error {
 	for {
 		r := round{s: s}
-		c := s.journal.under
+		c := s.journal.checkpoint
 		switch {
-		case c == nil && s.journal.first == s.journal.next && !s.trees.dirty():
+		case c == nil && s.journal.first == s.journal.next && !s.trees.isDirty():
 			return nil
 		case c == nil:
 			s.beginCheckpoint()
-		case c.syncs():
+		case c.needsSync():
 			r.flush(true)
 			c.stage++
 		default:
-			r.carry()
+			r.advanceCheckpoint()
 		}
 		if r.err != nil {
 			return r.err
@@ -139,9 +139,9 @@ func (s *Store) checkpointAll() error {
 	}
 }
 
-// lastCheckpoint leaves nothing to be replayed. If that cannot be, the entries
+// finalCheckpoint leaves nothing to be replayed. If that cannot be, the entries
 // are still there. The error says that the disk failed.
-func (s *Store) lastCheckpoint() error {
+func (s *Store) finalCheckpoint() error {
 	if s.counts.failed.Load() {
 		return nil
 	}
@@ -155,29 +155,29 @@ func (s *Store) lastCheckpoint() error {
 // beginCheckpoint freezes the trees between two rounds.
 func (s *Store) beginCheckpoint() {
 	j := &s.journal
-	j.under = &checkpoint{upto: j.next - 1, trees: s.trees.freeze()}
+	j.checkpoint = &checkpoint{lastEntry: j.next - 1, trees: s.trees.freezeDirty()}
 	j.entries, j.bytes = 0, 0
 }
 
-// syncs reports whether a checkpoint waits until what it wrote is durable.
-func (c *checkpoint) syncs() bool { return c.stage == syncEntries || c.stage == syncPages }
+// needsSync reports whether a checkpoint waits until what it wrote is durable.
+func (c *checkpoint) needsSync() bool { return c.stage == syncEntries || c.stage == syncPages }
 
-// syncFor moves a checkpoint on once all that is committed is durable.
-func (s *Store) syncFor(c *checkpoint) {
+// syncCheckpoint moves a checkpoint on once all that is committed is durable.
+func (s *Store) syncCheckpoint(c *checkpoint) {
 	next := c.stage + 1
 	switch {
 	case !s.unsynced:
 		c.stage = next
-	case s.aside.engine == nil:
+	case s.asyncSync.engine == nil:
 		r := round{s: s}
 		if r.flush(true); r.err != nil {
-			_ = s.fail(r.err) // whoever comes next is told
+			_ = s.handleCommitError(r.err) // whoever comes next is told
 			return
 		}
 		c.stage = next
-	case c.asked != next:
-		c.asked = next
-		s.aside.waiting = append(s.aside.waiting, func(err error) {
+	case c.requested != next:
+		c.requested = next
+		s.asyncSync.waiting = append(s.asyncSync.waiting, func(err error) {
 			if err == nil {
 				c.stage = max(c.stage, next)
 			}
@@ -185,11 +185,11 @@ func (s *Store) syncFor(c *checkpoint) {
 	}
 }
 
-// carry commits a part of what a checkpoint writes, together with what the round has to
+// advanceCheckpoint commits a part of what a checkpoint writes, together with what the round has to
 // commit.
-func (r *round) carry() {
-	c := r.s.journal.under
-	if c == nil || c.syncs() || r.err != nil {
+func (r *round) advanceCheckpoint() {
+	c := r.s.journal.checkpoint
+	if c == nil || c.needsSync() || r.err != nil {
 		return
 	}
 	var done func()
@@ -207,12 +207,12 @@ func (r *round) carry() {
 // committed.
 func (r *round) addPages(c *checkpoint) (done func()) {
 	var pages []Op
-	for n, most := 0, pagesBeside(r.batch.Size(), r.s.engine.MaxBatch()); n < most && len(pages) < len(c.trees); {
-		page := c.trees[len(pages)].page(c.upto)
-		pages, n = append(pages, page), n+page.size()
+	for n, limit := 0, pageBudget(r.batch.Size(), r.s.engine.MaxBatch()); n < limit && len(pages) < len(c.trees); {
+		page := c.trees[len(pages)].pageOp(c.lastEntry)
+		pages, n = append(pages, page), n+page.Size()
 	}
 	r.makeRoom(opsSize(pages))
-	r.batch.add(pages...)
+	r.batch.Add(pages...)
 	return func() {
 		if c.trees = c.trees[len(pages):]; len(c.trees) == 0 {
 			c.stage = syncPages
@@ -224,50 +224,50 @@ func (r *round) addPages(c *checkpoint) (done func()) {
 // What it returns is to be called once that is committed.
 func (r *round) deleteEntries(c *checkpoint) (done func()) {
 	j := &r.s.journal
-	key := markAddress.bytes()
-	ops := []Op{{Key: key, Value: Seal(key, binary.AppendUvarint(newEnvelope(binary.MaxVarintLen64), c.upto))}}
-	for _, damaged := range j.junk {
+	key := journalMarkAddress.Bytes()
+	ops := []Op{{Key: key, Value: Seal(key, binary.AppendUvarint(NewEnvelope(binary.MaxVarintLen64), c.lastEntry))}}
+	for _, damaged := range j.damagedKeys {
 		ops = append(ops, Op{Key: damaged, Delete: true})
 	}
-	to := min(j.first+checkpointDeletes, c.upto+1)
+	to := min(j.first+checkpointDeletes, c.lastEntry+1)
 	for number := j.first; number < to; number++ {
-		ops = append(ops, Op{Key: journalAddress(number).bytes(), Delete: true})
+		ops = append(ops, Op{Key: JournalAddress(number).Bytes(), Delete: true})
 	}
 	r.makeRoom(opsSize(ops))
-	r.batch.add(ops...)
+	r.batch.Add(ops...)
 	return func() {
-		j.first, j.junk = to, nil
-		if j.first > c.upto {
-			j.under = nil
+		j.first, j.damagedKeys = to, nil
+		if j.first > c.lastEntry {
+			j.checkpoint = nil
 		}
 	}
 }
 
-// frozen is a tree as it was at one moment.
-type frozen struct {
+// frozenTree is a tree as it was at one moment.
+type frozenTree struct {
 	id     merkle.ID
 	leaves *merkle.Tree
 }
 
-// A page is the number of the last entry that it contains, then the tree.
-func (f frozen) page(upto uint64) Op {
-	key := pageAddress(f.id).bytes()
-	envelope := binary.AppendUvarint(newEnvelope(4<<10), upto)
+// A pageOp is the number of the last entry that it contains, then the tree.
+func (f frozenTree) pageOp(lastEntry uint64) Op {
+	key := PageAddress(f.id).Bytes()
+	envelope := binary.AppendUvarint(NewEnvelope(4<<10), lastEntry)
 	return Op{Key: key, Value: Seal(key, merkle.AppendTree(envelope, f.leaves))}
 }
 
-func decodePage(payload []byte) (upto uint64, t merkle.Tree, err error) {
+func decodePage(payload []byte) (lastEntry uint64, t merkle.Tree, err error) {
 	r := wire.NewReader(payload)
-	upto = r.Uvarint()
+	lastEntry = r.Uvarint()
 	if err := r.Err(); err != nil {
 		return 0, merkle.Tree{}, fmt.Errorf("page: %w", err)
 	}
 	t, err = merkle.DecodeTree(r.Rest())
-	return upto, t, err
+	return lastEntry, t, err
 }
 
-func decodeMark(payload []byte) (uint64, error) {
+func decodeJournalMark(payload []byte) (uint64, error) {
 	r := wire.NewReader(payload)
-	upto := r.Uvarint()
-	return upto, r.Close()
+	lastEntry := r.Uvarint()
+	return lastEntry, r.Close()
 }

@@ -13,11 +13,11 @@ func TestPagesFit(t *testing.T) {
 	for i := range full {
 		full[i] = merkle.Leaf{Sum: math.MaxUint64, Count: math.MaxUint32}
 	}
-	largest := frozen{leaves: full}.page(math.MaxUint64)
-	for _, most := range []int{MinMaxBatch, 10 * MinMaxBatch} {
-		for _, batch := range []int{0, checkpointBytes, most / 2, most} {
-			if size := pagesBeside(batch, most) + largest.size(); size > most-indexMarkBytes {
-				t.Errorf("beside a batch of %d bytes come pages of %d, of %d at most", batch, size, most)
+	largest := frozenTree{leaves: full}.pageOp(math.MaxUint64)
+	for _, limit := range []int{MinMaxBatch, 10 * MinMaxBatch} {
+		for _, batch := range []int{0, checkpointBytes, limit / 2, limit} {
+			if size := pageBudget(batch, limit) + largest.Size(); size > limit-indexMarkBytes {
+				t.Errorf("beside a batch of %d bytes come pages of %d, of %d at most", batch, size, limit)
 			}
 		}
 	}

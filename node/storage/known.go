@@ -11,48 +11,48 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// knownKeys tells of most keys which the leaves of a partition lack that they never had
+// leafFilters tells of most keys which the leaves of a partition lack that they never had
 // them. That takes no look at the disk, which may have lost a record. It is kept in memory: of a
 // leaf that held records when the store was opened nothing is known until [Store.CheckLeaf] has
 // found it in order. How many items a key has is stored under a key of its own, which is
 // known with the first of them.
-type knownKeys struct {
+type leafFilters struct {
 	first [merkle.Leaves]uint64 // a filter of one word for each leaf
 	more  map[uint8][]keyFilter // those that follow it, each with room for as many keys as came before
 }
 
 const (
-	probes      = 8
-	firstKeys   = 6    // that a word has room for
-	bitsPerKey  = 16   // of the filters that follow
-	wideLeaf    = 1024 // records; a leaf of more takes long to compare, so it should rarely have to be
-	bitsIfWide  = 32
-	knowNothing = ^uint64(0)
+	numProbes       = 8
+	firstFilterKeys = 6    // that a word has room for
+	bitsPerKey      = 16   // of the filters that follow
+	largeLeaf       = 1024 // records; a leaf of more takes long to compare, so it should rarely have to be
+	bitsPerKeyLarge = 32
+	matchAll        = ^uint64(0)
 )
 
 // keyFilter is a Bloom filter over the hashes of storage keys.
 type keyFilter []uint64
 
 // newKeyFilter returns one with room for so many keys.
-func newKeyFilter(keys int) keyFilter {
+func newKeyFilter(n int) keyFilter {
 	bits := bitsPerKey
-	if keys > wideLeaf {
-		bits = bitsIfWide
+	if n > largeLeaf {
+		bits = bitsPerKeyLarge
 	}
-	return make(keyFilter, (keys*bits+63)/64)
+	return make(keyFilter, (n*bits+63)/64)
 }
 
-// room returns for how many keys it has room.
-func (f keyFilter) room() int {
-	if room := 64 * len(f) / bitsPerKey; room <= wideLeaf {
-		return room
+// capacity returns for how many keys it has room.
+func (f keyFilter) capacity() int {
+	if n := 64 * len(f) / bitsPerKey; n <= largeLeaf {
+		return n
 	}
-	return 64 * len(f) / bitsIfWide
+	return 64 * len(f) / bitsPerKeyLarge
 }
 
 func (f keyFilter) add(hash uint64) {
 	step := hash>>32 | 1
-	for range probes {
+	for range numProbes {
 		f[hash>>6%uint64(len(f))] |= 1 << (hash % 64)
 		hash += step
 	}
@@ -60,7 +60,7 @@ func (f keyFilter) add(hash uint64) {
 
 func (f keyFilter) has(hash uint64) bool {
 	step := hash>>32 | 1
-	for range probes {
+	for range numProbes {
 		if f[hash>>6%uint64(len(f))]&(1<<(hash%64)) == 0 {
 			return false
 		}
@@ -69,58 +69,58 @@ func (f keyFilter) has(hash uint64) bool {
 	return true
 }
 
-// newKnownKeys returns what is known of the keys of a partition: of a store that was never
+// newLeafFilters returns what is known of the keys of a partition: of a store that was never
 // closed, that there are none.
-func newKnownKeys(fresh bool) *knownKeys {
-	k := &knownKeys{more: make(map[uint8][]keyFilter)}
+func newLeafFilters(fresh bool) *leafFilters {
+	k := &leafFilters{more: make(map[uint8][]keyFilter)}
 	for leaf := range k.first {
 		if !fresh {
-			k.first[leaf] = knowNothing
+			k.first[leaf] = matchAll
 		}
 	}
 	return k
 }
 
-// reset makes the first filter of a leaf the only one.
-func (k *knownKeys) reset(leaf uint8, first uint64) {
+// resetLeaf makes the first filter of a leaf the only one.
+func (k *leafFilters) resetLeaf(leaf uint8, first uint64) {
 	delete(k.more, leaf)
 	k.first[leaf] = first
 }
 
-func (k *knownKeys) has(leaf uint8, hash uint64) bool {
+func (k *leafFilters) has(leaf uint8, hash uint64) bool {
 	return keyFilter(k.first[leaf:int(leaf)+1]).has(hash) ||
 		slices.ContainsFunc(k.more[leaf], func(f keyFilter) bool { return f.has(hash) })
 }
 
 // add adds a key to a leaf that has so many records with it.
-func (k *knownKeys) add(leaf uint8, hash uint64, records int) {
+func (k *leafFilters) add(leaf uint8, hash uint64, records int) {
 	if k.has(leaf, hash) {
 		return
 	}
-	last, room, more := keyFilter(k.first[leaf:int(leaf)+1]), firstKeys, k.more[leaf]
+	last, capacity, more := keyFilter(k.first[leaf:int(leaf)+1]), firstFilterKeys, k.more[leaf]
 	for _, last = range more {
-		room += last.room()
+		capacity += last.capacity()
 	}
-	if records > room && k.first[leaf] != knowNothing {
+	if records > capacity && k.first[leaf] != matchAll {
 		last = newKeyFilter(records)
 		k.more[leaf] = append(more, last)
 	}
 	last.add(hash)
 }
 
-// learn makes the keys of a leaf all that are known.
-func (k *knownKeys) learn(leaf uint8, hashes []uint64) {
-	k.reset(leaf, 0)
+// replaceLeaf makes the keys of a leaf all that are known.
+func (k *leafFilters) replaceLeaf(leaf uint8, hashes []uint64) {
+	k.resetLeaf(leaf, 0)
 	for _, hash := range hashes {
 		k.add(leaf, hash, len(hashes))
 	}
 }
 
 // appendHashes appends those of the storage keys that come with a record.
-func appendHashes(hashes []uint64, at address) []uint64 {
-	hashes = append(hashes, xxhash.Sum64(at.bytes()))
-	if at.slot.Key.Kind != 0 {
-		hashes = append(hashes, xxhash.Sum64(itemsAddress(at.slot).bytes()))
+func appendHashes(hashes []uint64, at Address) []uint64 {
+	hashes = append(hashes, xxhash.Sum64(at.Bytes()))
+	if at.Slot.Key.Kind != 0 {
+		hashes = append(hashes, xxhash.Sum64(ItemsAddress(at.Slot).Bytes()))
 	}
 	return hashes
 }
@@ -134,58 +134,58 @@ type newKey struct {
 	hash      uint64
 }
 
-// note is called once the trees show new keys. The caller holds mu, as that of the next
+// addKeys is called once the trees show new keys. The caller holds mu, as that of the next
 // functions does.
-func (ts *trees) note(keys []newKey) {
-	for _, k := range keys {
-		ts.noteStudied(k)
-		known := ts.knownOf(k.partition)
+func (ts *trees) addKeys(added []newKey) {
+	for _, k := range added {
+		ts.noteScannedKey(k)
+		known := ts.filtersOf(k.partition)
 		if k.unknown {
-			known.reset(k.leaf, knowNothing)
+			known.resetLeaf(k.leaf, matchAll)
 			continue
 		}
-		records, _ := ts.countLeaf(k.partition, k.leaf)
+		records, _ := ts.leafCountLocked(k.partition, k.leaf)
 		known.add(k.leaf, k.hash, records)
 	}
 }
 
-func (ts *trees) knownOf(partition uint16) *knownKeys {
-	known := ts.known[partition]
+func (ts *trees) filtersOf(partition uint16) *leafFilters {
+	known := ts.filters[partition]
 	if known == nil {
-		known = newKnownKeys(ts.fresh)
-		if ts.known == nil {
-			ts.known = make(map[uint16]*knownKeys)
+		known = newLeafFilters(ts.fresh)
+		if ts.filters == nil {
+			ts.filters = make(map[uint16]*leafFilters)
 		}
-		ts.known[partition] = known
+		ts.filters[partition] = known
 	}
 	return known
 }
 
-// countLeaf returns how many records all trees have in a leaf, and whether they have
+// leafCountLocked returns how many records all trees have in a leaf, and whether they have
 // nothing there.
-func (ts *trees) countLeaf(partition uint16, leaf uint8) (n int, empty bool) {
+func (ts *trees) leafCountLocked(partition uint16, leaf uint8) (n int, empty bool) {
 	empty = true
-	for _, t := range ts.of(partition) {
+	for _, t := range ts.ofPartition(partition) {
 		n += int(t.leaves[leaf].Count)
 		empty = empty && t.leaves[leaf] == merkle.Leaf{}
 	}
 	return n, empty
 }
 
-// inLeaf returns how many records all trees have in a leaf.
-func (ts *trees) inLeaf(partition uint16, leaf uint8) int {
+// leafCount returns how many records all trees have in a leaf.
+func (ts *trees) leafCount(partition uint16, leaf uint8) int {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
-	n, _ := ts.countLeaf(partition, leaf)
+	n, _ := ts.leafCountLocked(partition, leaf)
 	return n
 }
 
-// learn notes the keys of a leaf, by their hashes, if it is as it was when they were read.
-func (ts *trees) learn(partition uint16, leaf uint8, was leafSet, hashes []uint64) {
+// setLeafKeys notes the keys of a leaf, by their hashes, if it is as it was when they were read.
+func (ts *trees) setLeafKeys(partition uint16, leaf uint8, was leafSet, hashes []uint64) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
-	if maps.Equal(was, ts.set(partition, leaf)) {
-		ts.knownOf(partition).learn(leaf, hashes)
+	if maps.Equal(was, ts.getLeafLocked(partition, leaf)) {
+		ts.filtersOf(partition).replaceLeaf(leaf, hashes)
 	}
 }
 
@@ -194,45 +194,45 @@ func (ts *trees) learn(partition uint16, leaf uint8, was leafSet, hashes []uint6
 func (ts *trees) mayHold(partition uint16, leaf uint8, hash uint64) (may bool, records int) {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
-	records, empty := ts.countLeaf(partition, leaf)
-	return !empty && !ts.knownNot(partition, leaf, hash), records
+	records, empty := ts.leafCountLocked(partition, leaf)
+	return !empty && !ts.filterExcludes(partition, leaf, hash), records
 }
 
-// arriving are the keys of a commit that is under way, which the trees do not show yet.
-type arriving [256]uint64
+// pendingKeys are the keys of a commit that is under way, which the trees do not show yet.
+type pendingKeys [256]uint64
 
-// arrive is called before the engine shows new keys to readers.
-func (ts *trees) arrive(keys []newKey) {
-	if len(keys) == 0 {
+// addPending is called before the engine shows new keys to readers.
+func (ts *trees) addPending(added []newKey) {
+	if len(added) == 0 {
 		return
 	}
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
-	for _, k := range keys {
-		ts.arriving[k.hash>>6%uint64(len(ts.arriving))] |= 1 << (k.hash % 64)
+	for _, k := range added {
+		ts.pending[k.hash>>6%uint64(len(ts.pending))] |= 1 << (k.hash % 64)
 	}
 }
 
-// never reports whether a leaf surely never had a record, by the hash of its storage key,
+// isAbsent reports whether a leaf surely never had a record, by the hash of its storage key,
 // and is not about to get one: then there is no need to look for it.
-func (ts *trees) never(partition uint16, leaf uint8, hash uint64) bool {
+func (ts *trees) isAbsent(partition uint16, leaf uint8, hash uint64) bool {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
-	return ts.neverHeld(partition, leaf, hash)
+	return ts.isAbsentLocked(partition, leaf, hash)
 }
 
-// neverHeld is never for who holds mu.
-func (ts *trees) neverHeld(partition uint16, leaf uint8, hash uint64) bool {
-	if ts.arriving[hash>>6%uint64(len(ts.arriving))]&(1<<(hash%64)) != 0 {
+// isAbsentLocked is never for who holds mu.
+func (ts *trees) isAbsentLocked(partition uint16, leaf uint8, hash uint64) bool {
+	if ts.pending[hash>>6%uint64(len(ts.pending))]&(1<<(hash%64)) != 0 {
 		return false
 	}
-	return ts.knownNot(partition, leaf, hash)
+	return ts.filterExcludes(partition, leaf, hash)
 }
 
-// knownNot reports whether it is known that a leaf never had a record, by the hash of its
+// filterExcludes reports whether it is known that a leaf never had a record, by the hash of its
 // storage key. The caller holds mu.
-func (ts *trees) knownNot(partition uint16, leaf uint8, hash uint64) bool {
-	if known := ts.known[partition]; known != nil {
+func (ts *trees) filterExcludes(partition uint16, leaf uint8, hash uint64) bool {
+	if known := ts.filters[partition]; known != nil {
 		return !known.has(leaf, hash)
 	}
 	return ts.fresh
@@ -242,16 +242,16 @@ func (ts *trees) knownNot(partition uint16, leaf uint8, hash uint64) bool {
 // none is found: then [Store.CheckLeaf] tells whether the disk has lost one. It reads
 // memory only.
 func (s *Store) MayHold(slot kv.Slot) bool {
-	may, _ := s.trees.mayHold(slot.Partition, slot.Key.Leaf(), xxhash.Sum64(slotAddress(slot).bytes()))
+	may, _ := s.trees.mayHold(slot.Partition, slot.Key.Leaf(), xxhash.Sum64(SlotAddress(slot).Bytes()))
 	return may
 }
 
-// found is stored for whoever may fill a slot that is empty. What took the place of a
+// loadSlotChecked is stored for whoever may fill a slot that is empty. What took the place of a
 // record that the disk has lost would pass for all that the node had of the key: so it is
 // made sure first that there was none. In a wide leaf that takes too long, and is left to
 // [Options.Suspect].
-func (r *round) found(slot kv.Slot, key []byte, mend bool) (result, error) {
-	found, err := r.stored(slot, key, mend)
+func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entryState, error) {
+	found, err := r.loadSlot(slot, key, repair)
 	if err != nil || slot.Target != 0 || !found.record.Absent() {
 		return found, err
 	}
@@ -260,24 +260,24 @@ func (r *round) found(slot kv.Slot, key []byte, mend bool) (result, error) {
 	switch {
 	case !may:
 		return found, nil
-	case records > wideLeaf:
-		r.s.suspect(partition, leaf, false)
+	case records > largeLeaf:
+		r.s.reportSuspect(partition, leaf, false)
 		return found, nil
 	}
 	err = r.s.checkLeaf(partition, leaf)
 	if !errors.Is(err, ErrLeaf) {
 		return found, err
 	}
-	if from, to := leafRange(partition, leaf); !r.s.mend(ErrCorrupt, from, to) || errors.Is(r.s.checkLeaf(partition, leaf), ErrLeaf) {
-		r.s.suspect(partition, leaf, true)
-		if err := r.rebuild(partition, leaf); err != nil {
-			return result{}, err
+	if from, to := LeafRange(partition, leaf); !r.s.tryRepair(ErrCorrupt, from, to) || errors.Is(r.s.checkLeaf(partition, leaf), ErrLeaf) {
+		r.s.reportSuspect(partition, leaf, true)
+		if err := r.rebuildLeaf(partition, leaf); err != nil {
+			return entryState{}, err
 		}
 	}
-	return r.stored(slot, key, mend) // it may be there again
+	return r.loadSlot(slot, key, repair) // it may be there again
 }
 
-func (s *Store) suspect(partition uint16, leaf uint8, lost bool) {
+func (s *Store) reportSuspect(partition uint16, leaf uint8, lost bool) {
 	if s.opts.Suspect != nil {
 		s.opts.Suspect(partition, leaf, lost)
 	}

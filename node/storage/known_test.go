@@ -24,7 +24,7 @@ func (s *suspicions) note(_ uint16, leaf uint8, lost bool) {
 	}
 }
 
-// inLeaf returns slots of one leaf.
+// leafCount returns slots of one leaf.
 func inLeaf(n int) []kv.Slot {
 	slots := []kv.Slot{slot("0")}
 	for i := 1; len(slots) < n; i++ {
@@ -167,10 +167,10 @@ func TestLostPagesHideNothing(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	engine := disk.Open()
+	eng := disk.Open()
 	var b storage.Batch
-	err := engine.Scan([]byte("t"), []byte("u"), func(key, _ []byte) error { b.Delete(key); return nil })
-	if err = errors.Join(err, engine.Commit(&b, true)); err != nil || b.Len() == 0 {
+	err := eng.Scan([]byte("t"), []byte("u"), func(key, _ []byte) error { b.Delete(key); return nil })
+	if err = errors.Join(err, eng.Commit(&b, true)); err != nil || b.Len() == 0 {
 		t.Fatal(b.Len(), err)
 	}
 	s = open(t, disk, options(2))
@@ -193,10 +193,10 @@ func TestLostStarts(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	engine := disk.Open()
+	eng := disk.Open()
 	var b storage.Batch
 	b.Delete([]byte("sstarts"))
-	if err := errors.Join(engine.Commit(&b, true), engine.Close()); err != nil {
+	if err := errors.Join(eng.Commit(&b, true), eng.Close()); err != nil {
 		t.Fatal(err)
 	}
 	s = open(t, disk, options(1))

@@ -46,38 +46,38 @@ func (s *Store) ScanLeaf(partition uint16, leaf uint8, fn func(key kv.Key, r kv.
 // contiguous, from the record that comes after a key of theirs; from their first
 // one if that is zero. If damaged records were left out before fn failed, the
 // error matches [ErrCorrupt] as well as fn's, and [DamagedLeaves] tells where they are.
-func (s *Store) ScanLeaves(partition uint16, first, last uint8, after kv.Key, fn eachDigested) error {
+func (s *Store) ScanLeaves(partition uint16, first, last uint8, after kv.Key, fn digestVisitor) error {
 	return s.scanLeaves(partition, first, last, after, decodeDigested, fn)
 }
 
 // ScanOutlines is ScanLeaves for who compares replicas: of the records fn gets NMax and
 // Clock alone.
-func (s *Store) ScanOutlines(partition uint16, first, last uint8, fn eachDigested) error {
+func (s *Store) ScanOutlines(partition uint16, first, last uint8, fn digestVisitor) error {
 	return s.scanLeaves(partition, first, last, kv.Key{}, decodeOutlined, fn)
 }
 
-type eachDigested = func(key kv.Key, r kv.Record, digest uint64) error
+type digestVisitor = func(key kv.Key, r kv.Record, digest uint64) error
 
 func (s *Store) scanLeaves(
-	partition uint16, first, last uint8, after kv.Key, decode func([]byte) (digestedRecord, error), fn eachDigested,
+	partition uint16, first, last uint8, after kv.Key, decode func([]byte) (digestedRecord, error), fn digestVisitor,
 ) error {
-	from, _ := leafRange(partition, first)
-	_, to := leafRange(partition, last)
+	from, _ := LeafRange(partition, first)
+	_, to := LeafRange(partition, last)
 	if after != (kv.Key{}) {
-		if err := checkKey(after); err != nil {
+		if err := CheckKey(after); err != nil {
 			return err
 		}
-		from = append(slotAddress(kv.Slot{Partition: partition, Key: after}).bytes(), 0)
+		from = append(SlotAddress(kv.Slot{Partition: partition, Key: after}).Bytes(), 0)
 	}
-	d, err := scanReadable(s, from, to, decode, func(at address, r digestedRecord) error {
-		return fn(at.slot.Key, r.record, r.digest(at.slot.Key))
+	d, err := scanReadable(s, from, to, decode, func(at Address, r digestedRecord) error {
+		return fn(at.Slot.Key, r.record, r.digest(at.Slot.Key))
 	})
 	if len(d.keys) == 0 {
 		return err
 	}
 	damaged := &leavesError{error: d.err()}
 	for _, key := range d.keys {
-		if leaf := leafOf(key); !slices.Contains(damaged.leaves, leaf) {
+		if leaf := LeafOf(key); !slices.Contains(damaged.leaves, leaf) {
 			damaged.leaves = append(damaged.leaves, leaf)
 		}
 	}
@@ -105,7 +105,7 @@ func DamagedLeaves(err error) []uint8 {
 // LeafEmpty reports whether the trees have no record in a leaf, without a look
 // at the disk.
 func (s *Store) LeafEmpty(partition uint16, leaf uint8) bool {
-	return len(s.trees.leaf(partition, leaf)) == 0
+	return len(s.trees.getLeaf(partition, leaf)) == 0
 }
 
 // CheckLeaf compares the records of a leaf with the trees. It returns nil if
@@ -114,53 +114,53 @@ func (s *Store) LeafEmpty(partition uint16, leaf uint8) bool {
 // they interfere it begins in its turn among them, so that it must not be
 // called by the committing goroutine.
 func (s *Store) CheckLeaf(partition uint16, leaf uint8) error {
-	if s.trees.inLeaf(partition, leaf) <= wideLeaf {
+	if s.trees.leafCount(partition, leaf) <= largeLeaf {
 		// The trees follow a commit a moment after the engine shows it: what differs is
 		// looked at again.
 		if err := s.checkLeaf(partition, leaf); !errors.Is(err, ErrLeaf) {
 			return err
 		}
 	}
-	return s.checks.once(leafID{partition, leaf}, func() error {
-		err := s.checkApart(partition, leaf)
-		if from, to := leafRange(partition, leaf); errors.Is(err, ErrLeaf) && s.mend(ErrCorrupt, from, to) {
-			return s.checkApart(partition, leaf)
+	return s.leafChecks.runShared(leafID{partition, leaf}, func() error {
+		err := s.checkLeafConcurrently(partition, leaf)
+		if from, to := LeafRange(partition, leaf); errors.Is(err, ErrLeaf) && s.tryRepair(ErrCorrupt, from, to) {
+			return s.checkLeafConcurrently(partition, leaf)
 		}
 		return err
 	})
 }
 
 func (s *Store) checkLeaf(partition uint16, leaf uint8) error {
-	r := reading{want: s.trees.leaf(partition, leaf)}
-	r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at address) { r.keys = appendHashes(r.keys, at) })
-	if err := r.judge(partition, leaf); err != nil {
+	r := leafScan{want: s.trees.getLeaf(partition, leaf)}
+	r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at Address) { r.hashes = appendHashes(r.hashes, at) })
+	if err := r.verify(partition, leaf); err != nil {
 		return err
 	}
-	s.trees.learn(partition, leaf, r.want, r.keys)
+	s.trees.setLeafKeys(partition, leaf, r.want, r.hashes)
 	return nil
 }
 
 // readLeaf makes a leaf of all trees of a partition from the records that can
 // be read, and calls met with each.
-func (s *Store) readLeaf(partition uint16, leaf uint8, met func(address)) (leafSet, damage, error) {
-	from, to := leafRange(partition, leaf)
-	sets, d, err := s.readLeaves(from, to, met)
+func (s *Store) readLeaf(partition uint16, leaf uint8, visit func(Address)) (leafSet, scanDamage, error) {
+	from, to := LeafRange(partition, leaf)
+	sets, d, err := s.readLeaves(from, to, visit)
 	return sets[leaf], d, err
 }
 
-func ignore(address) {}
+func ignoreAddress(Address) {}
 
 // readLeaves does so for all leaves in a range of storage keys that does not
 // leave a partition.
-func (s *Store) readLeaves(from, to []byte, met func(address)) (map[uint8]leafSet, damage, error) {
+func (s *Store) readLeaves(from, to []byte, visit func(Address)) (map[uint8]leafSet, scanDamage, error) {
 	sets := make(map[uint8]leafSet)
-	d, err := scanReadable(s, from, to, decodeDigested, func(at address, r digestedRecord) error {
-		met(at)
-		leaf, nmax := at.slot.Key.Leaf(), r.record.NMax
+	d, err := scanReadable(s, from, to, decodeDigested, func(at Address, r digestedRecord) error {
+		visit(at)
+		leaf, nmax := at.Slot.Key.Leaf(), r.record.NMax
 		if sets[leaf] == nil {
 			sets[leaf] = make(leafSet)
 		}
-		sets[leaf][nmax] = sets[leaf][nmax].Apply(merkle.Delta{Sum: r.digest(at.slot.Key), Count: 1})
+		sets[leaf][nmax] = sets[leaf][nmax].Apply(merkle.Delta{Sum: r.digest(at.Slot.Key), Count: 1})
 		return nil
 	})
 	return sets, d, err
@@ -171,50 +171,50 @@ func (s *Store) readLeaves(from, to []byte, met func(address)) (map[uint8]leafSe
 // that, which nobody would ever replace. An error says that nothing will happen; done is called once
 // otherwise, as that of an [Update] is.
 func (s *Store) RebuildLeaf(partition uint16, leaf uint8, done func(error)) error {
-	run := func(r *round) (bool, error) { return true, r.rebuild(partition, leaf) }
+	run := func(r *round) (bool, error) { return true, r.rebuildLeaf(partition, leaf) }
 	return s.queue.put(task{run: run, done: done})
 }
 
-// rebuild adds to the round what is wrong with a leaf of the trees.
-func (r *round) rebuild(partition uint16, leaf uint8) error {
+// rebuildLeaf adds to the round what is wrong with a leaf of the trees.
+func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 	r.flush(false) // so that trees and engine are of one moment
 	if r.err != nil {
 		return r.err
 	}
-	found, d, err := r.s.readLeaf(partition, leaf, ignore)
+	found, d, err := r.s.readLeaf(partition, leaf, ignoreAddress)
 	if err != nil {
 		return err
 	}
-	known, err := r.notedDamaged(partition, leaf)
+	known, err := r.isMarkedDamaged(partition, leaf)
 	if err != nil {
 		return err
 	}
-	lost := !known || !maps.Equal(found, r.s.trees.leaf(partition, leaf)) // since it was noted
+	lost := !known || !maps.Equal(found, r.s.trees.getLeaf(partition, leaf)) // since it was noted
 	if lost {
 		// What was read from the cache may be what the disk has lost.
 		r.losses++
-		r.made.forget()
+		r.written.reset()
 		r.s.cache.reset()
-		r.s.live.reset()
+		r.s.live.Reset()
 	}
-	if err := r.reindex(leafID{partition, leaf}, leafID{partition, leaf}); err != nil || !lost {
+	if err := r.reindexLeaves(leafID{partition, leaf}, leafID{partition, leaf}); err != nil || !lost {
 		return err
 	}
 	for _, key := range d.keys {
-		if _, err := parseAddress(key); err != nil {
+		if _, err := ParseAddress(key); err != nil {
 			r.batch.Delete(key)
 		}
 	}
 	r.s.counts.rebuilt.Add(1)
-	r.noteDamaged(partition, leaf)
-	r.keys = append(r.keys, newKey{partition: partition, leaf: leaf, unknown: true})
-	r.deltas = append(r.deltas, corrections(partition, leaf, r.s.trees.leaf(partition, leaf), found)...)
+	r.markDamaged(partition, leaf)
+	r.newKeys = append(r.newKeys, newKey{partition: partition, leaf: leaf, unknown: true})
+	r.deltas = append(r.deltas, correctionDeltas(partition, leaf, r.s.trees.getLeaf(partition, leaf), found)...)
 	return nil
 }
 
-// corrections returns the deltas that turn what the trees have of a leaf into
+// correctionDeltas returns the deltas that turn what the trees have of a leaf into
 // what was found.
-func corrections(partition uint16, leaf uint8, have, found leafSet) []merkle.Delta {
+func correctionDeltas(partition uint16, leaf uint8, have, found leafSet) []merkle.Delta {
 	all := make(leafSet)
 	maps.Copy(all, have)
 	maps.Copy(all, found)

@@ -77,13 +77,13 @@ func TestScanLeaves(t *testing.T) {
 	if err := s.ScanPartition(3, func(k kv.Key, _ kv.Record) error { want = append(want, k); return nil }); err != nil {
 		t.Fatal(err)
 	}
-	scan := func(first, last uint8, after kv.Key, most int) (got []kv.Key) {
+	scan := func(first, last uint8, after kv.Key, limit int) (got []kv.Key) {
 		t.Helper()
 		err := s.ScanLeaves(3, first, last, after, func(k kv.Key, r kv.Record, digest uint64) error {
 			if digest != kv.Digest(k, kv.AppendRecord(nil, r)) {
 				t.Errorf("%v has digest %x", k, digest)
 			}
-			if len(got) == most {
+			if len(got) == limit {
 				return errEnough
 			}
 			got = append(got, k)
@@ -103,8 +103,8 @@ func TestScanLeaves(t *testing.T) {
 	}
 	outlines := 0
 	err := s.ScanOutlines(3, 0, 255, func(k kv.Key, r kv.Record, digest uint64) error {
-		if whole := mustGet(t, s, kv.Slot{Partition: 3, Key: k}); r.NMax != whole.NMax || !slices.Equal(r.Clock, whole.Clock) ||
-			digest != kv.Digest(k, kv.AppendRecord(nil, whole)) {
+		if complete := mustGet(t, s, kv.Slot{Partition: 3, Key: k}); r.NMax != complete.NMax || !slices.Equal(r.Clock, complete.Clock) ||
+			digest != kv.Digest(k, kv.AppendRecord(nil, complete)) {
 			t.Errorf("the outline of %v is %v under %x", k, r, digest)
 		}
 		outlines++
@@ -204,7 +204,7 @@ func TestStepKeepsValues(t *testing.T) {
 			if err != nil {
 				return err
 			}
-			c, err := put(mint, text(seed, 9000), nothing)(old, tx.Session())
+			c, err := put(mint, text(seed, 9000), skipPayload)(old, tx.Session())
 			if err != nil {
 				return err
 			}
@@ -334,10 +334,10 @@ func TestScanQuarantineAfter(t *testing.T) {
 	if err := s.ScanQuarantineAfter(0, kv.Key{}, note); err != nil || len(slots) != 4 {
 		t.Fatalf("%v, %v", slots, err)
 	}
-	whole := slots
-	for i, at := range whole {
+	complete := slots
+	for i, at := range complete {
 		slots = nil
-		if err := s.ScanQuarantineAfter(at.Partition, at.Key, note); err != nil || !slices.Equal(slots, whole[i+1:]) {
+		if err := s.ScanQuarantineAfter(at.Partition, at.Key, note); err != nil || !slices.Equal(slots, complete[i+1:]) {
 			t.Errorf("after %v: %v, %v", at, slots, err)
 		}
 	}

@@ -35,8 +35,8 @@ func (e *scanCounter) Scan(from, to []byte, fn func(key, value []byte) error) er
 
 // A live index agrees with the records through changes during and after its construction, and spares reads all scans.
 func TestLiveIndex(t *testing.T) {
-	engine := &scanCounter{Engine: memory.New().Open()}
-	s, err := storage.Open(engine, options(1))
+	eng := &scanCounter{Engine: memory.New().Open()}
+	s, err := storage.Open(eng, options(1))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -63,19 +63,19 @@ func TestLiveIndex(t *testing.T) {
 	}
 	change(2000, 50)
 	for _, since := range []kv.HLC{0, 3} {
-		engine.during.Store(new(func() { change(500, 50) }))
+		eng.during.Store(new(func() { change(500, 50) }))
 		for _, percentRemoved := range []int{0, 100, 30} {
 			if _, ok := s.LiveItems(own, kv.ItemZSet, "", 1, since); !ok {
 				t.Fatal("no index was built")
 			}
-			compareLiveIndex(t, s, engine, own, since, random)
+			compareLiveIndex(t, s, eng, own, since, random)
 			change(4000, percentRemoved)
 			change(600, 100)
 		}
 	}
 }
 
-func compareLiveIndex(t *testing.T, s *storage.Store, engine *scanCounter, own kv.Slot, since kv.HLC, random *rand.Rand) {
+func compareLiveIndex(t *testing.T, s *storage.Store, eng *scanCounter, own kv.Slot, since kv.HLC, random *rand.Rand) {
 	t.Helper()
 	var names []string
 	var places []kv.Place
@@ -88,7 +88,7 @@ func compareLiveIndex(t *testing.T, s *storage.Store, engine *scanCounter, own k
 	if err != nil {
 		t.Fatal(err)
 	}
-	visited := engine.visited.Load()
+	visited := eng.visited.Load()
 	for range 30 {
 		at := random.IntN(len(names))
 		if got, _ := s.LiveItems(own, kv.ItemZSet, names[at], 700, since); !slices.Equal(got, names[at:min(at+700, len(names))]) {
@@ -109,7 +109,7 @@ func compareLiveIndex(t *testing.T, s *storage.Store, engine *scanCounter, own k
 			t.Fatalf("%+v after %v: %v, more %v, %v, want %v", q, q.After, got, more, err, want[:n])
 		}
 	}
-	if n := engine.visited.Load() - visited; n > 0 {
+	if n := eng.visited.Load() - visited; n > 0 {
 		t.Errorf("the reads scanned %d entries", n)
 	}
 }

@@ -16,8 +16,8 @@ import (
 // version of hashes, and also if the engine has lost a part of them. The committing
 // goroutine does not run yet.
 func (s *Store) loadTrees(lost bool) error {
-	l := loader{s: s, upto: make(map[merkle.ID]uint64), doubtful: make(map[leafID]struct{})}
-	if err := l.read(); err != nil {
+	l := treeLoader{s: s, pageEntry: make(map[merkle.ID]uint64), suspect: make(map[leafID]struct{})}
+	if err := l.readAll(); err != nil {
 		return err
 	}
 	if lost {
@@ -28,9 +28,9 @@ func (s *Store) loadTrees(lost bool) error {
 		if err := l.rebuildAll(); err != nil {
 			return err
 		}
-		s.index.spoil() // it follows the same transactions
+		s.index.invalidate() // it follows the same transactions
 	case l.gap:
-		if err := l.rebuildDoubtful(); err != nil {
+		if err := l.rebuildSuspect(); err != nil {
 			return err
 		}
 	default:
@@ -50,16 +50,16 @@ func (s *Store) loadTrees(lost bool) error {
 	return err
 }
 
-// loader is what a store that is being opened finds of its trees.
-type loader struct {
-	s    *Store
-	mark uint64               // no page lacks an entry up to here
-	upto map[merkle.ID]uint64 // the last entry that each page contains
+// treeLoader is what a store that is being opened finds of its trees.
+type treeLoader struct {
+	s         *Store
+	mark      uint64               // no page lacks an entry up to here
+	pageEntry map[merkle.ID]uint64 // the last entry that each page contains
 
 	expected uint64 // the number of the next entry after the mark
 	damage   error  // why pages and journal do not make the trees
 	gap      bool   // an entry is missing
-	doubtful map[leafID]struct{}
+	suspect  map[leafID]struct{}
 }
 
 type leafID struct {
@@ -71,49 +71,49 @@ func (id leafID) compare(o leafID) int {
 	return cmp.Or(cmp.Compare(id.partition, o.partition), cmp.Compare(id.leaf, o.leaf))
 }
 
-func (l *loader) read() error {
+func (l *treeLoader) readAll() error {
 	if err := l.readMark(); err != nil {
 		return err
 	}
-	if err := l.scan(spacePage, l.page); err != nil {
+	if err := l.scanSpace(SpacePage, l.loadPage); err != nil {
 		return err
 	}
 	j := &l.s.journal
 	j.next = l.mark + 1
-	for _, upto := range l.upto {
-		j.next = max(j.next, upto+1)
+	for _, lastEntry := range l.pageEntry {
+		j.next = max(j.next, lastEntry+1)
 	}
 	j.first, l.expected = j.next, l.mark+1
-	return l.scan(spaceJournal, l.entry)
+	return l.scanSpace(SpaceJournal, l.replayEntry)
 }
 
-func (l *loader) readMark() error {
-	payload, _, err := l.s.load(markAddress, markAddress.bytes())
+func (l *treeLoader) readMark() error {
+	payload, _, err := l.s.loadPayload(journalMarkAddress, journalMarkAddress.Bytes())
 	if err == nil && payload != nil {
-		l.mark, err = decodeMark(payload)
+		l.mark, err = decodeJournalMark(payload)
 	}
 	switch {
 	case errors.Is(err, ErrCorrupt):
 		l.damage = err
 		return nil
 	case err != nil:
-		return fmt.Errorf("%v: %w", markAddress, err)
+		return fmt.Errorf("%v: %w", journalMarkAddress, err)
 	}
 	return nil
 }
 
-// scan calls fn with every entry of a space. What cannot be read, and what fn
+// scanSpace calls fn with every entry of a space. What cannot be read, and what fn
 // returns an error for, is damage.
-func (l *loader) scan(space space, fn func(address, []byte) error) error {
+func (l *treeLoader) scanSpace(space Space, fn func(Address, []byte) error) error {
 	from, to := space.Range()
 	return l.s.engine.Scan(from, to, func(key, envelope []byte) error {
 		payload, err := Unseal(key, envelope)
 		if err != nil {
 			l.s.counts.corrupt.Add(1)
-			l.damaged(key, err)
+			l.noteDamage(key, err)
 			return nil
 		}
-		at, err := parseAddress(key)
+		at, err := ParseAddress(key)
 		if err == nil {
 			err = fn(at, payload)
 		}
@@ -124,54 +124,54 @@ func (l *loader) scan(space space, fn func(address, []byte) error) error {
 	})
 }
 
-// damaged notes a value that is not what was written under key. It goes once
+// noteDamage notes a value that is not what was written under key. It goes once
 // all pages are written anew: a page by being overwritten, anything else as
 // junk. Nothing in the key is relied on.
-func (l *loader) damaged(key []byte, err error) {
+func (l *treeLoader) noteDamage(key []byte, err error) {
 	l.damage = cmp.Or(l.damage, err)
-	if at, err := parseAddress(key); err == nil && at.space == spacePage {
-		l.s.trees.reach(at.tree())
+	if at, err := ParseAddress(key); err == nil && at.Space == SpacePage {
+		l.s.trees.mutableTree(at.TreeID())
 		return
 	}
-	l.s.journal.junk = append(l.s.journal.junk, key)
+	l.s.journal.damagedKeys = append(l.s.journal.damagedKeys, key)
 }
 
-func (l *loader) page(at address, payload []byte) error {
-	upto, leaves, err := decodePage(payload)
-	*l.s.trees.reach(at.tree()).leaves, l.upto[at.tree()] = leaves, upto
+func (l *treeLoader) loadPage(at Address, payload []byte) error {
+	lastEntry, leaves, err := decodePage(payload)
+	*l.s.trees.mutableTree(at.TreeID()).leaves, l.pageEntry[at.TreeID()] = leaves, lastEntry
 	return err
 }
 
-// entry replays one journal entry. They come in the order of their numbers.
-func (l *loader) entry(at address, payload []byte) error {
+// replayEntry replays one journal entry. They come in the order of their numbers.
+func (l *treeLoader) replayEntry(at Address, payload []byte) error {
 	j := &l.s.journal
-	j.first, j.next = min(j.first, at.id), max(j.next, at.id+1)
+	j.first, j.next = min(j.first, at.ID), max(j.next, at.ID+1)
 	j.entries++
 	j.bytes += len(payload)
-	if at.id > l.mark {
-		l.gap = l.gap || at.id != l.expected
-		l.expected = at.id + 1
+	if at.ID > l.mark {
+		l.gap = l.gap || at.ID != l.expected
+		l.expected = at.ID + 1
 	}
 	deltas, err := merkle.DecodeDeltas(payload)
 	for _, d := range deltas {
 		if l.gap {
-			l.doubtful[leafID{d.Tree.Partition, d.Leaf}] = struct{}{}
+			l.suspect[leafID{d.Tree.Partition, d.Leaf}] = struct{}{}
 		}
-		if at.id > l.upto[d.Tree] {
-			l.s.trees.apply([]merkle.Delta{d})
+		if at.ID > l.pageEntry[d.Tree] {
+			l.s.trees.applyDeltas([]merkle.Delta{d})
 		}
 	}
 	return err
 }
 
 // rebuildAll makes all trees from the records that can be read.
-func (l *loader) rebuildAll() error {
+func (l *treeLoader) rebuildAll() error {
 	ts := &l.s.trees
 	ts.clear()
-	from, to := spaceRecord.Range()
-	_, err := scanReadable(l.s, from, to, decodeDigested, func(at address, r digestedRecord) error {
-		id := merkle.ID{Partition: at.slot.Partition, NMax: r.record.NMax}
-		ts.apply([]merkle.Delta{merkle.Added(id, at.slot.Key.Leaf(), r.digest(at.slot.Key))})
+	from, to := SpaceRecord.Range()
+	_, err := scanReadable(l.s, from, to, decodeDigested, func(at Address, r digestedRecord) error {
+		id := merkle.ID{Partition: at.Slot.Partition, NMax: r.record.NMax}
+		ts.applyDeltas([]merkle.Delta{merkle.Added(id, at.Slot.Key.Leaf(), r.digest(at.Slot.Key))})
 		return nil
 	})
 	for _, list := range ts.partitions {
@@ -180,13 +180,13 @@ func (l *loader) rebuildAll() error {
 	return err
 }
 
-// rebuildDoubtful makes the leaves from the records about which the journal may
+// rebuildSuspect makes the leaves from the records about which the journal may
 // be wrong.
-func (l *loader) rebuildDoubtful() error {
-	ids := slices.SortedFunc(maps.Keys(l.doubtful), leafID.compare)
+func (l *treeLoader) rebuildSuspect() error {
+	ids := slices.SortedFunc(maps.Keys(l.suspect), leafID.compare)
 	for len(ids) > 0 {
-		n := l.together(ids)
-		if err := l.rebuild(ids[:n]); err != nil {
+		n := l.scanGroupLen(ids)
+		if err := l.rebuildLeaves(ids[:n]); err != nil {
 			return err
 		}
 		ids = ids[n:]
@@ -198,14 +198,14 @@ func (l *loader) rebuildDoubtful() error {
 // range is found.
 const seekRecords = 32
 
-// together returns how many of the leaves, from the first on, are best read by
+// scanGroupLen returns how many of the leaves, from the first on, are best read by
 // one scan, with all that lies between them.
-func (l *loader) together(ids []leafID) int {
+func (l *treeLoader) scanGroupLen(ids []leafID) int {
 	n := 1
 	for n < len(ids) && ids[n].partition == ids[0].partition {
 		between := uint64(0)
 		for leaf := int(ids[n-1].leaf) + 1; leaf < int(ids[n].leaf); leaf++ {
-			for _, t := range l.s.trees.of(ids[0].partition) {
+			for _, t := range l.s.trees.ofPartition(ids[0].partition) {
 				between += uint64(t.leaves[leaf].Count)
 			}
 		}
@@ -217,25 +217,25 @@ func (l *loader) together(ids []leafID) int {
 	return n
 }
 
-// rebuild makes leaves of one partition, in their order, by one scan.
-func (l *loader) rebuild(ids []leafID) error {
+// rebuildLeaves makes leaves of one partition, in their order, by one scan.
+func (l *treeLoader) rebuildLeaves(ids []leafID) error {
 	partition := ids[0].partition
-	from, _ := leafRange(partition, ids[0].leaf)
-	_, to := leafRange(partition, ids[len(ids)-1].leaf)
-	found, _, err := l.s.readLeaves(from, to, ignore)
+	from, _ := LeafRange(partition, ids[0].leaf)
+	_, to := LeafRange(partition, ids[len(ids)-1].leaf)
+	found, _, err := l.s.readLeaves(from, to, ignoreAddress)
 	if err != nil {
 		return err
 	}
 	for _, id := range ids {
-		l.s.trees.apply(corrections(partition, id.leaf, l.s.trees.leaf(partition, id.leaf), found[id.leaf]))
+		l.s.trees.applyDeltas(correctionDeltas(partition, id.leaf, l.s.trees.getLeaf(partition, id.leaf), found[id.leaf]))
 		l.s.counts.rebuilt.Add(1)
 	}
-	r := &round{s: l.s, made: newResults()}
-	if r.reindex(ids[0], ids[len(ids)-1]) != nil {
-		l.s.index.spoil()
+	r := &round{s: l.s, written: newRoundCache()}
+	if r.reindexLeaves(ids[0], ids[len(ids)-1]) != nil {
+		l.s.index.invalidate()
 	}
 	if r.flush(false); r.err != nil {
-		l.s.index.spoil()
+		l.s.index.invalidate()
 	}
 	return nil
 }

@@ -37,8 +37,8 @@ type marker struct {
 	Renewed bool      `json:"renewed,omitzero"`
 }
 
-// format is the oldest one that says all of m.
-func (m marker) format() int {
+// minFormat is the oldest one that says all of m.
+func (m marker) minFormat() int {
 	if m.Renewed {
 		return renewedFormat
 	}
@@ -113,7 +113,7 @@ func Owner(path string) (name string, inCluster bool, err error) {
 
 // writeMarker replaces the marker in dir durably, or leaves the old one.
 func writeMarker(dir string, m marker) error {
-	m.Format = m.format()
+	m.Format = m.minFormat()
 	text, err := json.MarshalIndent(m, "", "  ")
 	if err != nil {
 		return err
@@ -121,9 +121,9 @@ func writeMarker(dir string, m marker) error {
 	return ReplaceFile(filepath.Join(dir, markerName), append(text, '\n'))
 }
 
-// foreign returns a name in dir that a node did not put there, if there is one.
+// findForeignFile returns a name in dir that a node did not put there, if there is one.
 // The top of a file system may hold lost+found.
-func foreign(dir string) (string, error) {
+func findForeignFile(dir string) (string, error) {
 	entries, err := os.ReadDir(dir)
 	if errors.Is(err, fs.ErrNotExist) {
 		return "", nil

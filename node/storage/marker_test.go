@@ -6,13 +6,13 @@ import (
 )
 
 func FuzzParseMarker(f *testing.F) {
-	whole, err := json.Marshal(marker{
+	complete, err := json.Marshal(marker{
 		Format: markerFormat, NodeID: 1, Node: "anna", Cluster: hexID{1}, Engine: engineState{Kind: "badger", Initialised: true},
 	})
 	if err != nil {
 		f.Fatal(err)
 	}
-	f.Add(whole)
+	f.Add(complete)
 	f.Add([]byte(`{"format":1,"node_id":"0000000000000001","node":"anna"}`))
 	f.Fuzz(func(t *testing.T, text []byte) {
 		m, err := parseMarker(text)

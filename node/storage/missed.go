@@ -29,14 +29,14 @@ var (
 // [Store.Submit].
 func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err error)) error {
 	for _, m := range slices.Concat(add, remove) {
-		if err := checkKey(m.Key); err != nil {
+		if err := CheckKey(m.Key); err != nil {
 			return err
 		}
 		if m.Target == 0 || m.Target == kv.Quarantine {
 			return fmt.Errorf("%w: node %v misses no writes", ErrBadKey, m.Target)
 		}
 	}
-	if err := s.space.admit(useOf(len(add) == 0)); err != nil {
+	if err := s.space.Admit(purposeOf(len(add) == 0)); err != nil {
 		return err
 	}
 	var removed []bool // of the committing goroutine
@@ -56,7 +56,7 @@ const missedBytes = 128
 func (r *round) applyMissed(add, remove []Missed) (wrote bool, removed []bool, err error) {
 	for _, m := range add {
 		m.Edition = r.s.opts.Random()
-		if err := r.putEntry(missedAddress(m).bytes(), missedPayload(m), reference{}); err != nil {
+		if err := r.putEntry(missedAddress(m).Bytes(), encodeMissed(m), Reference{}); err != nil {
 			return wrote, nil, err
 		}
 		wrote = true
@@ -75,25 +75,25 @@ func (r *round) applyMissed(add, remove []Missed) (wrote bool, removed []bool, e
 // nobody can replay, goes too.
 func (r *round) removeMissed(m Missed) (removed bool, err error) {
 	at := missedAddress(m)
-	key := at.bytes()
-	switch now, err := r.missed(at, key); {
+	key := at.Bytes()
+	switch now, err := r.loadMissed(at, key); {
 	case errors.Is(err, ErrCorrupt):
 	case err != nil || now.Edition != m.Edition:
 		return false, err
 	}
-	return true, r.putEntry(key, nil, reference{})
+	return true, r.putEntry(key, nil, Reference{})
 }
 
-// missed returns the entry at an address, the zero Missed if there is none.
-func (r *round) missed(at address, key []byte) (Missed, error) {
-	found, err := r.entry(at, key)
-	if err != nil || found.fact == nil {
+// loadMissed returns the entry at an address, the zero Missed if there is none.
+func (r *round) loadMissed(at Address, key []byte) (Missed, error) {
+	found, err := r.loadEntry(at, key)
+	if err != nil || found.payload == nil {
 		return Missed{}, err
 	}
-	return decodeMissed(found.fact)
+	return decodeMissed(found.payload)
 }
 
-func missedPayload(m Missed) []byte {
+func encodeMissed(m Missed) []byte {
 	b := make([]byte, 0, 8+binary.MaxVarintLen64)
 	b = binary.BigEndian.AppendUint64(b, uint64(m.Since.UnixMilli()))
 	return binary.AppendUvarint(b, m.Edition)
@@ -111,21 +111,21 @@ func decodeMissed(payload []byte) (Missed, error) {
 // ScanMissed calls fn with every entry for a node, ordered by partition, leaf
 // and key, with the same promises as [Store.ScanPartition].
 func (s *Store) ScanMissed(target kv.NodeID, fn func(Missed) error) error {
-	from, to := targetRange(spaceMissed, target)
-	return scan(s, from, to, decodeMissed, func(at address, m Missed) error {
-		m.Target, m.Partition, m.Key = at.slot.Target, at.slot.Partition, at.slot.Key
+	from, to := TargetRange(SpaceMissed, target)
+	return scanEntries(s, from, to, decodeMissed, func(at Address, m Missed) error {
+		m.Target, m.Partition, m.Key = at.Slot.Target, at.Slot.Partition, at.Slot.Key
 		return fn(m)
 	})
 }
 
 // MissedTargets returns, sorted, the nodes that missed a write. It seeks from
 // one to the next, whatever the number of entries.
-func (s *Store) MissedTargets() ([]kv.NodeID, error) { return s.seekTargets(spaceMissed) }
+func (s *Store) MissedTargets() ([]kv.NodeID, error) { return s.seekTargets(SpaceMissed) }
 
 // HintTargets returns, sorted, the nodes for which there are hints, and leaves
 // out [kv.Quarantine]. It seeks from one to the next, whatever the number of
 // hints.
-func (s *Store) HintTargets() ([]kv.NodeID, error) { return s.seekTargets(spaceHint) }
+func (s *Store) HintTargets() ([]kv.NodeID, error) { return s.seekTargets(SpaceHint) }
 
 // DropHint removes the hint in slot if its record still has that digest, and
 // else leaves it, unsynced. Of done and of the error the same holds as of
@@ -144,7 +144,7 @@ func (s *Store) KeptFor() []kv.NodeID { return *s.targets.Load() }
 
 // loadTargets notes for whom there are hints.
 func (s *Store) loadTargets() error {
-	targets, err := s.seekTargets(spaceHint)
+	targets, err := s.seekTargets(SpaceHint)
 	s.targets.Store(&targets)
 	return err
 }
@@ -161,24 +161,24 @@ func (s *Store) noteTarget(id kv.NodeID) {
 	s.targets.Store(&next)
 }
 
-var errFirst = errors.New("the first was enough")
+var errFoundTarget = errors.New("the first was enough")
 
-func (s *Store) seekTargets(space space) ([]kv.NodeID, error) {
+func (s *Store) seekTargets(space Space) ([]kv.NodeID, error) {
 	var targets []kv.NodeID
 	for next := kv.NodeID(1); next != kv.Quarantine; {
-		from, _ := targetRange(space, next)
-		to, _ := targetRange(space, kv.Quarantine)
+		from, _ := TargetRange(space, next)
+		to, _ := TargetRange(space, kv.Quarantine)
 		var found kv.NodeID
 		err := s.engine.Scan(from, to, func(key, _ []byte) error {
-			if found = targetOf(key); found < next {
+			if found = TargetOf(key); found < next {
 				return fmt.Errorf("%w: storage key %q", ErrCorrupt, key)
 			}
-			return errFirst
+			return errFoundTarget
 		})
 		switch {
 		case err == nil:
 			return targets, nil
-		case !errors.Is(err, errFirst):
+		case !errors.Is(err, errFoundTarget):
 			return nil, err
 		}
 		targets = append(targets, found)
@@ -187,9 +187,9 @@ func (s *Store) seekTargets(space space) ([]kv.NodeID, error) {
 	return targets, nil
 }
 
-// targetOf reads the target of a key in a space that is ordered by targets, also
+// TargetOf reads the target of a key in a space that is ordered by targets, also
 // if the rest of the key is damaged.
-func targetOf(key []byte) kv.NodeID {
+func TargetOf(key []byte) kv.NodeID {
 	r := wire.NewReader(key[1:])
 	return kv.NodeID(r.Uint64())
 }

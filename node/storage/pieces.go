@@ -9,54 +9,54 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 )
 
-// What is too large for one entry is stored in pieces of chunkBytes, the last
+// What is too large for one entry is stored in pieces of pieceBytes, the last
 // one shorter: external values under their dots, and large records and facts
 // under an id of their own that the entry refers to. Pieces never change; each
 // is written with or before what refers to it and deleted with what refers to
 // it no more. A reader that misses a piece has been overtaken by a writer.
 const (
-	chunkBytes = 256 << 10
-	maxPieces  = 1 << 16
+	pieceBytes = 256 << 10
+	MaxPieces  = 1 << 16
 )
 
-// pieceCount returns how many pieces hold length bytes.
-func pieceCount(length uint64) uint64 { return (length + chunkBytes - 1) / chunkBytes }
+// PieceCount returns how many pieces hold length bytes.
+func PieceCount(length uint64) uint64 { return (length + pieceBytes - 1) / pieceBytes }
 
-// setPieces returns the operations that write data in pieces from first on.
-func setPieces(first address, data []byte) []Op {
-	ops := make([]Op, 0, pieceCount(uint64(len(data))))
+// SetPieces returns the operations that write data in pieces from first on.
+func SetPieces(first Address, data []byte) []Op {
+	ops := make([]Op, 0, PieceCount(uint64(len(data))))
 	for i := 0; len(data) > 0; i++ {
-		n := min(len(data), chunkBytes)
-		key := first.piece(i).bytes()
-		ops = append(ops, Op{Key: key, Value: Seal(key, append(newEnvelope(n), data[:n]...))})
+		n := min(len(data), pieceBytes)
+		key := first.withPiece(i).Bytes()
+		ops = append(ops, Op{Key: key, Value: Seal(key, append(NewEnvelope(n), data[:n]...))})
 		data = data[n:]
 	}
 	return ops
 }
 
-// deletePieces returns the operations that delete what setPieces wrote.
-func deletePieces(first address, length uint64) []Op {
-	ops := make([]Op, 0, pieceCount(length))
-	for i := range int(pieceCount(length)) {
-		ops = append(ops, Op{Key: first.piece(i).bytes(), Delete: true})
+// DeletePieces returns the operations that delete what SetPieces wrote.
+func DeletePieces(first Address, length uint64) []Op {
+	ops := make([]Op, 0, PieceCount(length))
+	for i := range int(PieceCount(length)) {
+		ops = append(ops, Op{Key: first.withPiece(i).Bytes(), Delete: true})
 	}
 	return ops
 }
 
-// readPieces reads length bytes from the pieces from first on. It returns
+// ReadPieces reads length bytes from the pieces from first on. It returns
 // [ErrNotFound] if a piece is missing.
-func readPieces(e Getter, first address, length uint64) ([]byte, error) {
-	count := pieceCount(length)
-	if count > maxPieces {
+func ReadPieces(e Getter, first Address, length uint64) ([]byte, error) {
+	count := PieceCount(length)
+	if count > MaxPieces {
 		return nil, fmt.Errorf("%w: a length of %d bytes", ErrCorrupt, length)
 	}
 	data := make([]byte, 0, min(length, 16<<20))
-	if viewer, ok := e.(Viewer); ok && count >= leastViewed {
+	if viewer, ok := e.(Viewer); ok && count >= minViewedPieces {
 		data = viewPieces(viewer, first, length, data)
 	}
-	for i := int(pieceCount(uint64(len(data)))); i < int(count); i++ {
-		want := min(length-uint64(len(data)), chunkBytes)
-		piece, err := readPiece(e, first.piece(i).bytes())
+	for i := int(PieceCount(uint64(len(data)))); i < int(count); i++ {
+		want := min(length-uint64(len(data)), pieceBytes)
+		piece, err := readPiece(e, first.withPiece(i).Bytes())
 		if err != nil {
 			return nil, fmt.Errorf("piece %d: %w", i, err)
 		}
@@ -68,17 +68,17 @@ func readPieces(e Getter, first address, length uint64) ([]byte, error) {
 	return data, nil
 }
 
-// leastViewed is the number of pieces from which a [Viewer] pays: its buffers take about as much as one Get of two pieces.
-const leastViewed = 3
+// minViewedPieces is the number of pieces from which a [Viewer] pays: its buffers take about as much as one Get of two pieces.
+const minViewedPieces = 3
 
 // viewPieces appends pieces to the empty data, from the first one up to one that is missing or damaged. Badger's Get
 // copies a piece three times, so that the garbage of a few large reads would exceed the memory set aside for responses.
-func viewPieces(e Viewer, first address, length uint64, data []byte) []byte {
-	prefix := first.piece(0).bytes()
+func viewPieces(e Viewer, first Address, length uint64, data []byte) []byte {
+	prefix := first.withPiece(0).Bytes()
 	prefix = prefix[:len(prefix)-2] // without the number of the piece
 	e.View(prefix, func(envelope []byte) bool {
-		_, piece, err := unseal(first.piece(len(data)/chunkBytes).bytes(), envelope) // fails for the envelope of another key
-		if err != nil || uint64(len(piece)) != min(length-uint64(len(data)), chunkBytes) {
+		_, piece, err := openEnvelope(first.withPiece(len(data)/pieceBytes).Bytes(), envelope) // fails for the envelope of another key
+		if err != nil || uint64(len(piece)) != min(length-uint64(len(data)), pieceBytes) {
 			return false
 		}
 		data = append(data, piece...)
@@ -92,69 +92,69 @@ func readPiece(e Getter, key []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
-	_, piece, err := unseal(key, envelope)
+	_, piece, err := openEnvelope(key, envelope)
 	return piece, err
 }
 
-// reference is the payload of kind kindParts: where the parts of a large record
+// Reference is the payload of kind kindParts: where the parts of a large record
 // or fact are. The zero reference refers to nothing.
-type reference struct {
-	id     uint64 // drawn anew for each write, so that parts never change
-	length uint64
-	sum    uint64 // xxhash64 of the whole
+type Reference struct {
+	ID       uint64 // drawn anew for each write, so that parts never change
+	Length   uint64
+	Checksum uint64 // xxhash64 of the whole
 }
 
-func (r reference) isZero() bool { return r == reference{} }
+func (r Reference) IsZero() bool { return r == Reference{} }
 
-func (r reference) append(dst []byte) []byte {
-	dst = binary.BigEndian.AppendUint64(dst, r.id)
-	dst = binary.AppendUvarint(dst, r.length)
-	return binary.BigEndian.AppendUint64(dst, r.sum)
+func (r Reference) appendTo(dst []byte) []byte {
+	dst = binary.BigEndian.AppendUint64(dst, r.ID)
+	dst = binary.AppendUvarint(dst, r.Length)
+	return binary.BigEndian.AppendUint64(dst, r.Checksum)
 }
 
-func parseReference(b []byte) (reference, error) {
+func parseReference(b []byte) (Reference, error) {
 	r := wire.NewReader(b)
-	ref := reference{id: r.Uint64(), length: r.Uvarint(), sum: r.Uint64()}
+	ref := Reference{ID: r.Uint64(), Length: r.Uvarint(), Checksum: r.Uint64()}
 	if err := r.Close(); err != nil {
-		return reference{}, fmt.Errorf("%w: reference to parts: %w", ErrCorrupt, err)
+		return Reference{}, fmt.Errorf("%w: reference to parts: %w", ErrCorrupt, err)
 	}
 	return ref, nil
 }
 
-// sealEntry returns the operations that store under key what follows the header
+// SealEntry returns the operations that store under key what follows the header
 // of envelope: the entry itself, and before it the parts, if it needs any, and
 // the reference to them. The id is used only in that case.
-func sealEntry(key, envelope []byte, id func() uint64) (parts []Op, entry Op, ref reference) {
-	payload := envelope[envelopeBytes:]
-	if len(payload) <= chunkBytes {
-		return nil, Op{Key: key, Value: Seal(key, envelope)}, reference{}
+func SealEntry(key, envelope []byte, id func() uint64) (parts []Op, entry Op, ref Reference) {
+	payload := envelope[EnvelopeBytes:]
+	if len(payload) <= pieceBytes {
+		return nil, Op{Key: key, Value: Seal(key, envelope)}, Reference{}
 	}
-	ref = reference{id: id(), length: uint64(len(payload)), sum: xxhash.Sum64(payload)}
-	return setPieces(partAddress(ref.id), payload), Op{Key: key, Value: seal(kindParts, key, ref.append(newEnvelope(32)))}, ref
+	ref = Reference{ID: id(), Length: uint64(len(payload)), Checksum: xxhash.Sum64(payload)}
+	return SetPieces(PartAddress(ref.ID), payload), Op{Key: key, Value: sealAs(kindParts, key, ref.appendTo(NewEnvelope(32)))}, ref
 }
 
-// unsealEntry returns the payload of an entry found under key, reading its
+// UnsealEntry returns the payload of an entry found under key, reading its
 // parts if it has any. It returns [ErrNotFound] if a part is missing.
-func unsealEntry(e Getter, key, envelope []byte) ([]byte, reference, error) {
-	k, payload, err := unseal(key, envelope)
+func UnsealEntry(e Getter, key, envelope []byte) ([]byte, Reference, error) {
+	k, payload, err := openEnvelope(key, envelope)
 	switch {
 	case err != nil:
-		return nil, reference{}, err
+		return nil, Reference{}, err
 	case k == kindWhole:
-		return payload, reference{}, nil
+		return payload, Reference{}, nil
 	case k != kindParts:
-		return nil, reference{}, fmt.Errorf("%w: payload of kind %d", ErrFormat, k)
+		return nil, Reference{}, fmt.Errorf("%w: payload of kind %d", ErrFormat, k)
 	}
 	ref, err := parseReference(payload)
 	if err != nil {
-		return nil, reference{}, err
+		return nil, Reference{}, err
 	}
-	whole, err := readPieces(e, partAddress(ref.id), ref.length)
+	complete, err := ReadPieces(e, PartAddress(ref.ID), ref.Length)
 	if err != nil {
-		return nil, reference{}, err
+		return nil, Reference{}, err
 	}
-	if xxhash.Sum64(whole) != ref.sum {
-		return nil, reference{}, fmt.Errorf("%w: the parts do not make the whole", ErrCorrupt)
+	if xxhash.Sum64(complete) != ref.Checksum {
+		return nil, Reference{}, fmt.Errorf("%w: the parts do not make the whole", ErrCorrupt)
 	}
-	return whole, ref, nil
+	return complete, ref, nil
 }

@@ -20,12 +20,12 @@ type queue struct {
 
 	wake chan struct{} // holds a token when there may be something new to see
 
-	mu      sync.Mutex
-	tasks   []task
-	bytes   int
-	refusal error // why nothing more is taken in
-	ended   bool  // await reports the end once the queue is empty, and nothing is expected
-	comes   int   // tasks that are expected
+	mu        sync.Mutex
+	tasks     []task
+	bytes     int
+	rejectErr error // why nothing more is taken in
+	closed    bool  // await reports the end once the queue is empty, and nothing is expected
+	expected  int   // tasks that are expected
 }
 
 func newQueue(maxLen, maxBytes int) *queue {
@@ -38,8 +38,8 @@ func (q *queue) put(t task) error {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	switch {
-	case q.refusal != nil:
-		return q.refusal
+	case q.rejectErr != nil:
+		return q.rejectErr
 	case len(q.tasks) == 0:
 	case len(q.tasks) >= q.maxLen || q.bytes+t.size > q.maxBytes:
 		return ErrBusy
@@ -50,27 +50,27 @@ func (q *queue) put(t task) error {
 	return nil
 }
 
-// expect announces a task that arrive will add later, even if the queue is full or refuses
+// expectTask announces a task that arrive will add later, even if the queue is full or refuses
 // other tasks.
-func (q *queue) expect() {
+func (q *queue) expectTask() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.comes++
+	q.expected++
 }
 
-func (q *queue) arrive(t task) {
+func (q *queue) putExpected(t task) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.comes--
+	q.expected--
 	q.tasks = append(q.tasks, t)
 	q.notify()
 }
 
-// await waits until there is a task. It returns false after the end.
-func (q *queue) await() bool {
+// awaitTask waits until there is a task. It returns false after the end.
+func (q *queue) awaitTask() bool {
 	for {
 		q.mu.Lock()
-		waiting, ended := len(q.tasks), q.ended && q.comes == 0
+		waiting, ended := len(q.tasks), q.closed && q.expected == 0
 		q.mu.Unlock()
 		switch {
 		case waiting > 0:
@@ -82,9 +82,9 @@ func (q *queue) await() bool {
 	}
 }
 
-// take moves the oldest tasks to dst, up to the bounds given, but at least one
+// takeBatch moves the oldest tasks to dst, up to the bounds given, but at least one
 // if there is any.
-func (q *queue) take(dst []task, maxLen, maxBytes int) []task {
+func (q *queue) takeBatch(dst []task, maxLen, maxBytes int) []task {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 	n, bytes := 0, 0
@@ -99,20 +99,20 @@ func (q *queue) take(dst []task, maxLen, maxBytes int) []task {
 	return dst
 }
 
-// refuse makes put return err from now on. The first reason stays.
-func (q *queue) refuse(err error) {
+// rejectWith makes put return err from now on. The first reason stays.
+func (q *queue) rejectWith(err error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	if q.refusal == nil {
-		q.refusal = err
+	if q.rejectErr == nil {
+		q.rejectErr = err
 	}
 }
 
-// end makes await return false once the queue is empty.
-func (q *queue) end() {
+// close makes await return false once the queue is empty.
+func (q *queue) close() {
 	q.mu.Lock()
 	defer q.mu.Unlock()
-	q.ended = true
+	q.closed = true
 	q.notify()
 }
 

@@ -16,22 +16,22 @@ import (
 // is none is what this disk says; whether it counts is for the caller to know.
 // Damage is [ErrCorrupt]. The record is the caller's.
 func (s *Store) Get(slot kv.Slot) (kv.Record, error) {
-	if err := checkKey(slot.Key); err != nil {
+	if err := CheckKey(slot.Key); err != nil {
 		return kv.Record{}, err
 	}
-	at := slotAddress(slot)
-	r, _, _, err := s.record(at, at.bytes())
+	at := SlotAddress(slot)
+	r, _, _, err := s.getRecord(at, at.Bytes())
 	return r, err
 }
 
 // GetUnless returns the record in slot and its digest by [kv.Digest]. If the digest is
 // known, the record is left out, which spares decoding it. Without a record both are zero.
 func (s *Store) GetUnless(slot kv.Slot, known uint64) (r kv.Record, digest uint64, err error) {
-	if err := checkKey(slot.Key); err != nil {
+	if err := CheckKey(slot.Key); err != nil {
 		return kv.Record{}, 0, err
 	}
-	at := slotAddress(slot)
-	payload, _, err := s.cached(at, at.bytes())
+	at := SlotAddress(slot)
+	payload, _, err := s.loadCached(at, at.Bytes())
 	if err != nil || payload == nil {
 		return kv.Record{}, 0, err
 	}
@@ -39,7 +39,7 @@ func (s *Store) GetUnless(slot kv.Slot, known uint64) (r kv.Record, digest uint6
 		return kv.Record{}, digest, nil
 	}
 	if r, err = decodeRecord(payload); err != nil {
-		return kv.Record{}, 0, s.report(at, err)
+		return kv.Record{}, 0, s.wrapReadError(at, err)
 	}
 	return r, digest, nil
 }
@@ -47,63 +47,63 @@ func (s *Store) GetUnless(slot kv.Slot, known uint64) (r kv.Record, digest uint6
 // OnDisk is [Store.Get] without the record cache, whose records may be a moment
 // behind the values that they refer to: for whoever looks for damage.
 func (s *Store) OnDisk(slot kv.Slot) (kv.Record, error) {
-	if err := checkKey(slot.Key); err != nil {
+	if err := CheckKey(slot.Key); err != nil {
 		return kv.Record{}, err
 	}
-	at := slotAddress(slot)
-	r, _, _, err := s.readRecord(at, at.bytes())
+	at := SlotAddress(slot)
+	r, _, _, err := s.readRecord(at, at.Bytes())
 	return r, err
 }
 
-// record returns the record stored at, whose key is given, its encoding as it is
+// getRecord returns the record stored at, whose key is given, its encoding as it is
 // stored, and, if it has parts, where they are. A copy of it will do.
-func (s *Store) record(at address, key []byte) (kv.Record, []byte, reference, error) {
-	if at.space != spaceRecord {
+func (s *Store) getRecord(at Address, key []byte) (kv.Record, []byte, Reference, error) {
+	if at.Space != SpaceRecord {
 		return s.readRecord(at, key)
 	}
-	payload, ref, err := s.cached(at, key)
+	payload, ref, err := s.loadCached(at, key)
 	if err != nil || payload == nil {
-		return kv.Record{}, nil, reference{}, err
+		return kv.Record{}, nil, Reference{}, err
 	}
 	r, err := decodeRecord(payload)
 	if err != nil {
-		return kv.Record{}, nil, reference{}, s.report(at, err)
+		return kv.Record{}, nil, Reference{}, s.wrapReadError(at, err)
 	}
 	return r, payload, ref, nil
 }
 
-// cached is load through the record cache, of a record or a number of items.
-func (s *Store) cached(at address, key []byte) ([]byte, reference, error) {
-	never := func() bool { return s.trees.never(at.slot.Partition, leafOf(key), xxhash.Sum64(key)) }
-	if at.space == spaceItems && never() { // of most keys
-		return nil, reference{}, nil
+// loadCached is load through the record cache, of a record or a number of items.
+func (s *Store) loadCached(at Address, key []byte) ([]byte, Reference, error) {
+	isAbsent := func() bool { return s.trees.isAbsent(at.Slot.Partition, LeafOf(key), xxhash.Sum64(key)) }
+	if at.Space == SpaceItems && isAbsent() { // of most keys
+		return nil, Reference{}, nil
 	}
 	if payload, ok := s.cache.get(key); ok {
-		return payload, reference{}, nil
+		return payload, Reference{}, nil
 	}
-	if at.space == spaceRecord && never() {
-		return nil, reference{}, nil
+	if at.Space == SpaceRecord && isAbsent() {
+		return nil, Reference{}, nil
 	}
-	commits := s.cache.look(key)
-	payload, ref, err := s.load(at, key)
-	if err != nil || s.cache.found(key, commits, payload, ref) {
+	commits := s.cache.beginRead(key)
+	payload, ref, err := s.loadPayload(at, key)
+	if err != nil || s.cache.addIfCurrent(key, commits, payload, ref) {
 		return payload, ref, err
 	}
-	if payload, ok := s.cache.overtaken(key, commits); ok {
-		return payload, reference{}, nil
+	if payload, ok := s.cache.getIfNewer(key, commits); ok {
+		return payload, Reference{}, nil
 	}
 	return payload, ref, nil
 }
 
 // readRecord is record without the cache.
-func (s *Store) readRecord(at address, key []byte) (kv.Record, []byte, reference, error) {
-	payload, ref, err := s.load(at, key)
+func (s *Store) readRecord(at Address, key []byte) (kv.Record, []byte, Reference, error) {
+	payload, ref, err := s.loadPayload(at, key)
 	if err != nil || payload == nil {
-		return kv.Record{}, nil, reference{}, err
+		return kv.Record{}, nil, Reference{}, err
 	}
 	r, err := decodeRecord(payload)
 	if err != nil {
-		return kv.Record{}, nil, reference{}, s.report(at, err)
+		return kv.Record{}, nil, Reference{}, s.wrapReadError(at, err)
 	}
 	return r, payload, ref, nil
 }
@@ -122,19 +122,19 @@ func decodeRecord(payload []byte) (kv.Record, error) {
 // read it again. If the record still holds the value, its disk lost it. The
 // bytes are the caller's.
 func (s *Store) Value(slot kv.Slot, dot vclock.Dot, length, checksum uint64) ([]byte, error) {
-	at := valueAddress(slot, dot)
+	at := ValueAddress(slot, dot)
 	data, err := readValue(s.engine, at, length, checksum)
-	if err != nil && s.mend(err, at.bytes(), at.PiecesEnd()) {
+	if err != nil && s.tryRepair(err, at.Bytes(), at.PiecesEnd()) {
 		data, err = readValue(s.engine, at, length, checksum)
 	}
 	if err != nil {
-		return nil, s.report(at, err)
+		return nil, s.wrapReadError(at, err)
 	}
 	return data, nil
 }
 
-func readValue(e Getter, at address, length, checksum uint64) ([]byte, error) {
-	data, err := readPieces(e, at, length)
+func readValue(e Getter, at Address, length, checksum uint64) ([]byte, error) {
+	data, err := ReadPieces(e, at, length)
 	if err == nil && xxhash.Sum64(data) != checksum {
 		err = fmt.Errorf("%w: checksum %016x where the record states %016x", ErrCorrupt, xxhash.Sum64(data), checksum)
 	}
@@ -147,16 +147,16 @@ func readValue(e Getter, at address, length, checksum uint64) ([]byte, error) {
 // last call of fn is [ErrCorrupt]. An error of fn ends the scan and is returned
 // as it is. The record is fn's to keep.
 func (s *Store) ScanPartition(partition uint16, fn func(kv.Key, kv.Record) error) error {
-	from, to := partitionRange(partition)
-	return scan(s, from, to, decodeRecord, func(at address, r kv.Record) error { return fn(at.slot.Key, r) })
+	from, to := PartitionRange(partition)
+	return scanEntries(s, from, to, decodeRecord, func(at Address, r kv.Record) error { return fn(at.Slot.Key, r) })
 }
 
 // ScanItems calls fn with the items of one kind under a key, in the order of their
 // names, from first on, with the same promises as [Store.ScanPartition]. own is the
 // slot of the key's own record.
 func (s *Store) ScanItems(own kv.Slot, kind kv.ItemKind, first string, fn func(item string, r kv.Record) error) error {
-	from, to := itemsRange(own.Partition, own.Key, kind, first)
-	return scan(s, from, to, decodeRecord, func(at address, r kv.Record) error { return fn(at.slot.Key.Item, r) })
+	from, to := ItemsRange(own.Partition, own.Key, kind, first)
+	return scanEntries(s, from, to, decodeRecord, func(at Address, r kv.Record) error { return fn(at.Slot.Key.Item, r) })
 }
 
 // AnyItem returns the name of an item of one kind under a key, which a random number chooses
@@ -167,19 +167,19 @@ func (s *Store) AnyItem(own kv.Slot, kind kv.ItemKind, random uint32) (name stri
 		return "", err
 	}
 	skip := uint64(random) % items.Records
-	from, to := itemsRange(own.Partition, own.Key, kind, "")
+	from, to := ItemsRange(own.Partition, own.Key, kind, "")
 	err = s.engine.Scan(from, to, func(key, _ []byte) error {
 		if skip > 0 {
 			skip--
 			return nil
 		}
-		at, err := parseAddress(key)
+		at, err := ParseAddress(key)
 		if err == nil {
-			name, err = at.slot.Key.Item, errStep
+			name, err = at.Slot.Key.Item, errStopScan
 		}
 		return err
 	})
-	if errors.Is(err, errStep) {
+	if errors.Is(err, errStopScan) {
 		err = nil
 	}
 	return name, err
@@ -188,78 +188,78 @@ func (s *Store) AnyItem(own kv.Slot, kind kv.ItemKind, random uint32) (name stri
 // ScanHints calls fn with every hint that is held for a node, with the same
 // promises as [Store.ScanPartition].
 func (s *Store) ScanHints(target kv.NodeID, fn func(kv.Slot, kv.Record) error) error {
-	from, to := targetRange(spaceHint, target)
-	return scan(s, from, to, decodeRecord, func(at address, r kv.Record) error { return fn(at.slot, r) })
+	from, to := TargetRange(SpaceHint, target)
+	return scanEntries(s, from, to, decodeRecord, func(at Address, r kv.Record) error { return fn(at.Slot, r) })
 }
 
 // ScanKept does so with the hints for a node of one partition, from behind a key on, and
 // with their digests.
-func (s *Store) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn eachDigested) error {
-	first, _ := targetRange(spaceHint, target)
-	from, to := prefixRange(binary.BigEndian.AppendUint16(first, partition))
+func (s *Store) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn digestVisitor) error {
+	first, _ := TargetRange(SpaceHint, target)
+	from, to := PrefixRange(binary.BigEndian.AppendUint16(first, partition))
 	if after != (kv.Key{}) {
-		from = behind(slotAddress(kv.Slot{Target: target, Partition: partition, Key: after}).bytes())
+		from = Successor(SlotAddress(kv.Slot{Target: target, Partition: partition, Key: after}).Bytes())
 	}
-	return s.scanDigested(from, to, func(at address, r digestedRecord) error { return fn(at.slot.Key, r.record, r.digest(at.slot.Key)) })
+	return s.scanDigested(from, to, func(at Address, r digestedRecord) error { return fn(at.Slot.Key, r.record, r.digest(at.Slot.Key)) })
 }
 
 // GetMeta returns the fact stored under name, nil if there is none. The bytes
 // are the caller's.
 func (s *Store) GetMeta(name string) ([]byte, error) {
-	payload, _, err := s.meta(name)
+	payload, _, err := s.loadMeta(name)
 	return payload, err
 }
 
-func (s *Store) meta(name string) ([]byte, reference, error) {
-	at := metaAddress(name)
-	return s.load(at, at.bytes())
+func (s *Store) loadMeta(name string) ([]byte, Reference, error) {
+	at := MetaAddress(name)
+	return s.loadPayload(at, at.Bytes())
 }
 
 // ScanMeta calls fn with every fact whose name begins with prefix, in the order
 // of names, with the same promises as [Store.ScanPartition].
 func (s *Store) ScanMeta(prefix string, fn func(name string, value []byte) error) error {
-	from, to := metaRange(prefix)
-	asItIs := func(payload []byte) ([]byte, error) { return payload, nil }
-	return scan(s, from, to, asItIs, func(at address, value []byte) error { return fn(at.name, value) })
+	from, to := MetaRange(prefix)
+	identity := func(payload []byte) ([]byte, error) { return payload, nil }
+	return scanEntries(s, from, to, identity, func(at Address, value []byte) error { return fn(at.Name, value) })
 }
 
-// load returns the payload stored at, nil if there is none. A part that is
+// loadPayload returns the payload stored at, nil if there is none. A part that is
 // missing was deleted by a writer that replaced the entry, which is then read
 // again; if the entry is still the same, it is damaged.
-func (s *Store) load(at address, key []byte) ([]byte, reference, error) {
+func (s *Store) loadPayload(at Address, key []byte) ([]byte, Reference, error) {
 	var before []byte
-	for mended := false; ; {
+	for repaired := false; ; {
 		envelope, err := s.engine.Get(key)
 		if errors.Is(err, ErrNotFound) {
-			return nil, reference{}, nil
+			return nil, Reference{}, nil
 		}
 		var payload []byte
-		var ref reference
+		var ref Reference
 		if err == nil {
-			payload, ref, err = unsealEntry(s.engine, key, envelope)
+			payload, ref, err = UnsealEntry(s.engine, key, envelope)
 		}
-		if err != nil && !mended && s.mend(err, key, behind(key)) {
-			mended = true
+		if err != nil && !repaired && s.tryRepair(err, key, Successor(key)) {
+			repaired = true
 			continue
 		}
 		switch {
 		case err == nil:
 			return payload, ref, nil
 		case !errors.Is(err, ErrNotFound):
-			return nil, reference{}, s.report(at, err)
+			return nil, Reference{}, s.wrapReadError(at, err)
 		case bytes.Equal(envelope, before):
-			return nil, reference{}, s.report(at, fmt.Errorf("%w: a part is missing", ErrCorrupt))
+			return nil, Reference{}, s.wrapReadError(at, fmt.Errorf("%w: a part is missing", ErrCorrupt))
 		}
 		before = envelope
 	}
 }
 
-// behind returns the key that comes next after a key.
-func behind(key []byte) []byte { return append(bytes.Clone(key), 0) }
+// Successor returns the key that comes next after a key.
+func Successor(key []byte) []byte { return append(bytes.Clone(key), 0) }
 
-// scan calls fn with every entry between from and to that can be decoded. If
+// scanEntries calls fn with every entry between from and to that can be decoded. If
 // there are others, the error after the last call of fn is [ErrCorrupt].
-func scan[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn func(address, T) error) error {
+func scanEntries[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn func(Address, T) error) error {
 	d, err := scanReadable(s, from, to, decode, fn)
 	if err != nil {
 		return err
@@ -267,13 +267,13 @@ func scan[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn f
 	return d.err()
 }
 
-// damage is what a scan left out.
-type damage struct {
+// scanDamage is what a scan left out.
+type scanDamage struct {
 	keys  [][]byte
 	first error
 }
 
-func (d damage) err() error {
+func (d scanDamage) err() error {
 	if len(d.keys) == 0 {
 		return nil
 	}
@@ -282,12 +282,12 @@ func (d damage) err() error {
 
 // scanReadable calls fn with every entry between from and to that can be
 // decoded and counts the others. An error says that the scan did not reach to.
-func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn func(address, T) error) (damage, error) {
-	var d damage
+func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn func(Address, T) error) (scanDamage, error) {
+	var d scanDamage
 	last := from
 	err := s.engine.Scan(from, to, func(key, envelope []byte) error {
 		last = key
-		at, payload, err := s.entry(key, envelope)
+		at, payload, err := s.decodeEntry(key, envelope)
 		if payload == nil && err == nil {
 			return nil // removed since the scan began
 		}
@@ -307,37 +307,37 @@ func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, erro
 		return nil
 	})
 	if errors.Is(err, ErrCorrupt) {
-		s.mend(err, last, to) // for whoever reads it again
+		s.tryRepair(err, last, to) // for whoever reads it again
 	}
 	return d, err
 }
 
-// entry takes apart what a scan found under key.
-func (s *Store) entry(key, envelope []byte) (address, []byte, error) {
-	at, err := parseAddress(key)
+// decodeEntry takes apart what a scan found under key.
+func (s *Store) decodeEntry(key, envelope []byte) (Address, []byte, error) {
+	at, err := ParseAddress(key)
 	if err != nil {
-		s.mend(ErrCorrupt, key, behind(key))
-		return at, nil, s.report(at, fmt.Errorf("%w: %w", ErrCorrupt, err))
+		s.tryRepair(ErrCorrupt, key, Successor(key))
+		return at, nil, s.wrapReadError(at, fmt.Errorf("%w: %w", ErrCorrupt, err))
 	}
-	payload, _, err := unsealEntry(s.engine, key, envelope)
+	payload, _, err := UnsealEntry(s.engine, key, envelope)
 	switch {
 	case errors.Is(err, ErrNotFound): // its parts were replaced since the scan began
-		payload, _, err = s.load(at, key)
+		payload, _, err = s.loadPayload(at, key)
 		return at, payload, err
 	case errors.Is(err, ErrCorrupt): // the engine may be able to mend it
-		again, _, stays := s.load(at, key)
-		if again == nil && stays == nil { // it was never there: its key was another one
-			return at, nil, s.report(at, err)
+		reloaded, _, reloadErr := s.loadPayload(at, key)
+		if reloaded == nil && reloadErr == nil { // it was never there: its key was another one
+			return at, nil, s.wrapReadError(at, err)
 		}
-		return at, again, stays
+		return at, reloaded, reloadErr
 	case err != nil:
-		return at, nil, s.report(at, err)
+		return at, nil, s.wrapReadError(at, err)
 	}
 	return at, payload, nil
 }
 
-// report names the address in an error and counts damage.
-func (s *Store) report(at address, err error) error {
+// wrapReadError names the address in an error and counts damage.
+func (s *Store) wrapReadError(at Address, err error) error {
 	if errors.Is(err, ErrCorrupt) || errors.Is(err, ErrFormat) {
 		s.counts.corrupt.Add(1)
 	}

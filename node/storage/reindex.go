@@ -16,47 +16,47 @@ func (r *round) wipeIndex() (left bool, err error) {
 		return true, r.err
 	}
 	n, wiped := 0, r.s.index.wiped
-	for _, sp := range []space{spaceIndex, spaceItems, spaceScore} {
+	for _, sp := range []Space{SpaceIndex, SpaceItems, SpaceScore} {
 		from, to := sp.Range()
 		if bytes.Compare(wiped, from) > 0 {
-			from = behind(wiped)
+			from = Successor(wiped)
 		}
 		if bytes.Compare(from, to) >= 0 {
 			continue
 		}
 		err := r.s.engine.Scan(from, to, func(key, _ []byte) error {
-			if n == indexWipe {
-				return errStep
+			if n == wipeStepEntries {
+				return errStopScan
 			}
 			op := Op{Key: key, Delete: true}
-			r.makeRoom(op.size())
-			r.batch.add(op)
+			r.makeRoom(op.Size())
+			r.batch.Add(op)
 			n, wiped = n+1, key
 			return r.err
 		})
-		if err != nil && !errors.Is(err, errStep) {
+		if err != nil && !errors.Is(err, errStopScan) {
 			return true, err
 		}
 	}
 	if r.flush(false); r.err == nil {
 		r.s.index.wiped = wiped
 	}
-	return n == indexWipe, r.err
+	return n == wipeStepEntries, r.err
 }
 
-// reindex makes the entries for the records of the leaves from first to last anew. An
-// entry of a record that is not there stays: see [Store.unlist].
-func (r *round) reindex(first, last leafID) error {
+// reindexLeaves makes the entries for the records of the leaves from first to last anew. An
+// entry of a record that is not there stays: see [Store.removeStaleIndexEntry].
+func (r *round) reindexLeaves(first, last leafID) error {
 	if r.flush(false); r.err != nil { // so that the engine holds what the round has made
 		return r.err
 	}
-	found, err := r.s.toIndex(first, last)
+	found, err := r.s.computeIndex(first, last)
 	if err != nil {
 		return err
 	}
-	from, to := leavesRange(spaceItems, first, last)
-	noted, err := scanReadable(r.s, from, to, nothing, func(at address, _ struct{}) error {
-		r.recount(counted{slot: at.slot}) // unless there are some
+	from, to := leavesRange(SpaceItems, first, last)
+	noted, err := scanReadable(r.s, from, to, skipPayload, func(at Address, _ struct{}) error {
+		r.setItemCount(itemCount{slot: at.Slot}) // unless there are some
 		return r.err
 	})
 	if err != nil {
@@ -66,20 +66,20 @@ func (r *round) reindex(first, last leafID) error {
 		r.batch.Delete(key)
 	}
 	for _, x := range found.items {
-		r.recount(x)
+		r.setItemCount(x)
 	}
 	for _, x := range found.entries {
-		r.makeRoom(x.op.size() + deltasSize(1))
-		r.batch.add(x.op)
-		r.touch(x.slot)
+		r.makeRoom(x.op.Size() + deltasSize(1))
+		r.batch.Add(x.op)
+		r.journalLeaf(x.slot)
 	}
 	return r.err
 }
 
-// toIndex is what records make of the index.
-type toIndex struct {
+// indexContents is what records make of the index.
+type indexContents struct {
 	entries []indexEntry // of keys with a record of their own, and of scores
-	items   []counted
+	items   []itemCount
 }
 
 type indexEntry struct {
@@ -87,24 +87,24 @@ type indexEntry struct {
 	op   Op
 }
 
-// toIndex returns what the records of the leaves from first to last make.
-func (s *Store) toIndex(first, last leafID) (found toIndex, err error) {
-	from, to := leavesRange(spaceRecord, first, last)
-	_, err = scanReadable(s, from, to, decodeDigested, func(at address, d digestedRecord) error {
-		if at.slot.Key.Kind == 0 {
-			found.entries = append(found.entries, indexEntry{at.slot, indexOp(at.slot)})
+// computeIndex returns what the records of the leaves from first to last make.
+func (s *Store) computeIndex(first, last leafID) (found indexContents, err error) {
+	from, to := leavesRange(SpaceRecord, first, last)
+	_, err = scanReadable(s, from, to, decodeDigested, func(at Address, d digestedRecord) error {
+		if at.Slot.Key.Kind == 0 {
+			found.entries = append(found.entries, indexEntry{at.Slot, indexOp(at.Slot)})
 			return nil
 		}
-		if score, ok := d.record.Score(); ok && at.slot.Key.Kind == kv.ItemZSet {
+		if score, ok := d.record.Score(); ok && at.Slot.Key.Kind == kv.ItemZSet {
 			last, _ := d.record.LastShown()
-			found.entries = append(found.entries, indexEntry{at.slot, scoreOp(at.slot, score, last)})
+			found.entries = append(found.entries, indexEntry{at.Slot, scoreOp(at.Slot, score, last)})
 		}
-		slot := itemsAddress(at.slot).slot
+		slot := ItemsAddress(at.Slot).Slot
 		if n := len(found.items); n == 0 || found.items[n-1].slot != slot { // those of one key and kind are side by side
-			found.items = append(found.items, counted{slot: slot})
+			found.items = append(found.items, itemCount{slot: slot})
 		}
 		x := &found.items[len(found.items)-1]
-		x.Items = x.Plus(itemsOf(result{record: d.record, digest: d.digest(at.slot.Key)}))
+		x.Items = x.Plus(itemsOf(entryState{record: d.record, digest: d.digest(at.Slot.Key)}))
 		return nil
 	})
 	return found, err
@@ -115,30 +115,30 @@ func (s *Store) toIndex(first, last leafID) (found toIndex, err error) {
 // goroutine.
 func (s *Store) CheckIndex(partition uint16, leaf uint8) error {
 	id := leafID{partition, leaf}
-	made, err := s.toIndex(id, id)
-	if err != nil || s.index.err() != nil {
+	want, err := s.computeIndex(id, id)
+	if err != nil || s.index.readyError() != nil {
 		return err
 	}
-	for _, x := range made.entries {
-		if err = s.sealed(x.op.Key); err != nil {
+	for _, x := range want.entries {
+		if err = s.verifyEntry(x.op.Key); err != nil {
 			break
 		}
 	}
-	for _, x := range made.items {
+	for _, x := range want.items {
 		found, itemsErr := s.ItemsOf(x.slot, x.slot.Key.Kind)
-		if err = errors.Join(err, itemsErr, s.sealed(indexAddress(x.slot).bytes())); err != nil || found.Sum != x.Sum {
+		if err = errors.Join(err, itemsErr, s.verifyEntry(IndexAddress(x.slot).Bytes())); err != nil || found.Sum != x.Sum {
 			err = errors.Join(err, ErrCorrupt)
 			break
 		}
 	}
 	if errors.Is(err, ErrCorrupt) || errors.Is(err, ErrNotFound) {
-		return s.wait(task{run: func(r *round) (bool, error) { return true, r.reindex(id, id) }})
+		return s.runTask(task{run: func(r *round) (bool, error) { return true, r.reindexLeaves(id, id) }})
 	}
 	return err
 }
 
-// sealed returns nil if there is an undamaged entry under key.
-func (s *Store) sealed(key []byte) error {
+// verifyEntry returns nil if there is an undamaged entry under key.
+func (s *Store) verifyEntry(key []byte) error {
 	envelope, err := s.engine.Get(key)
 	if err == nil {
 		_, err = Unseal(key, envelope)
@@ -146,23 +146,23 @@ func (s *Store) sealed(key []byte) error {
 	return err
 }
 
-// recount notes what was found of a collection, whatever the index has of it.
-func (r *round) recount(x counted) {
+// setItemCount notes what was found of a collection, whatever the index has of it.
+func (r *round) setItemCount(x itemCount) {
 	size := itemsSize([]itemsChange{{slot: x.slot}})
 	r.makeRoom(size + deltasSize(1))
 	r.itemsSize += size
-	r.touch(x.slot)
+	r.journalLeaf(x.slot)
 	x.changed = true
-	if i, ok := r.countedAt[x.slot]; ok {
-		*r.counts[i] = x
+	if i, ok := r.itemCountIndex[x.slot]; ok {
+		*r.itemCounts[i] = x
 		return
 	}
-	r.keepCounted(&x)
+	r.addItemCount(&x)
 }
 
-// touch lists the leaf of a slot in the journal: the index was given what a crash may
+// journalLeaf lists the leaf of a slot in the journal: the index was given what a crash may
 // take from the records.
-func (r *round) touch(slot kv.Slot) {
+func (r *round) journalLeaf(slot kv.Slot) {
 	d := merkle.Replaced(merkle.ID{Partition: slot.Partition, NMax: 1}, slot.Key.Leaf(), 0, 0)
 	if n := len(r.deltas); n == 0 || r.deltas[n-1] != d {
 		r.deltas = append(r.deltas, d)
@@ -171,24 +171,24 @@ func (r *round) touch(slot kv.Slot) {
 
 // leavesRange returns the range of the leaves from first to last in a space that is
 // ordered by them.
-func leavesRange(s space, first, last leafID) (from, to []byte) {
+func leavesRange(s Space, first, last leafID) (from, to []byte) {
 	key := func(id leafID) []byte {
 		return append(binary.BigEndian.AppendUint16([]byte{byte(s)}, id.partition), id.leaf)
 	}
-	_, to = prefixRange(key(last))
+	_, to = PrefixRange(key(last))
 	return key(first), to
 }
 
-// after returns the next leaf. There is none after the last one of the last partition.
-func (id leafID) after() leafID {
+// next returns the next leaf. There is none after the last one of the last partition.
+func (id leafID) next() leafID {
 	if id.leaf++; id.leaf == 0 {
 		id.partition++
 	}
 	return id
 }
 
-// records returns how many there are in all trees.
-func (ts *trees) records() (n uint64) {
+// recordCount returns how many there are in all trees.
+func (ts *trees) recordCount() (n uint64) {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
 	for _, list := range ts.partitions {
@@ -199,16 +199,16 @@ func (ts *trees) records() (n uint64) {
 	return n
 }
 
-// upTo returns the last leaf up to which those from first on hold about so many records,
+// nextSpan returns the last leaf up to which those from first on hold about so many records,
 // and whether there may be records behind it.
-func (ts *trees) upTo(first leafID, most uint64) (last leafID, records uint64, more bool) {
+func (ts *trees) nextSpan(first leafID, limit uint64) (last leafID, records uint64, more bool) {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
-	for last = first; int(last.partition) < len(ts.partitions); last = last.after() {
+	for last = first; int(last.partition) < len(ts.partitions); last = last.next() {
 		for _, t := range ts.partitions[last.partition] {
 			records += uint64(t.leaves[last.leaf].Count)
 		}
-		if records >= most {
+		if records >= limit {
 			return last, records, true
 		}
 		if last == (leafID{math.MaxUint16, merkle.Leaves - 1}) {

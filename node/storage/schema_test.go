@@ -12,12 +12,12 @@ import (
 // are the schema and the count of starts.
 func schemaOf(t *testing.T, disk *memory.Disk) byte {
 	t.Helper()
-	engine := disk.Open()
-	b, err := engine.Get([]byte("sstarts"))
+	eng := disk.Open()
+	b, err := eng.Get([]byte("sstarts"))
 	if err != nil || len(b) < 2 {
 		t.Fatalf("%x, %v", b, err)
 	}
-	if err := engine.Close(); err != nil {
+	if err := eng.Close(); err != nil {
 		t.Error(err)
 	}
 	return b[len(b)-2]

@@ -19,62 +19,62 @@ import (
 // nothing of since or later. own is the slot of the key's own record. With exact, q.Skip
 // counts no entry that a crash has left behind.
 func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (places []kv.Place, more bool, err error) {
-	list := func(x *liveIndex) { places, more = x.places(&q) }
-	if s.live.read(own, kv.ItemZSet, since, list) ||
-		(q.Skip > longWalk || s.HasManyRemoved(own, kv.ItemZSet, since)) && s.readLive(own, kv.ItemZSet, since, list) {
+	list := func(x *Index) { places, more = x.Places(&q) }
+	if s.live.Read(own, kv.ItemZSet, since, list) ||
+		(q.Skip > longWalk || s.HasManyRemoved(own, kv.ItemZSet, since)) && s.readLiveIndex(own, kv.ItemZSet, since, list) {
 		return places, more, nil
 	}
-	if s.index.err() == nil {
-		places, more, err = s.scored(own, &q, since, exact && q.Skip > 0)
+	if s.index.readyError() == nil {
+		places, more, err = s.scoresFromIndex(own, &q, since, exact && q.Skip > 0)
 		if !errors.Is(err, ErrCorrupt) {
 			return places, more, err
 		}
-		s.index.renew()
+		s.index.requestRebuild()
 	}
-	return s.sorted(own, &q, since)
+	return s.scoresFromRecords(own, &q, since)
 }
 
 // CountScores returns how many members a range of a sorted set has, without those that show
 // nothing of since or later. With exact, it counts no entry that a crash has left behind.
 func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (n uint64, err error) {
-	count := func(x *liveIndex) {
-		from, to := x.scoreBounds(&q)
+	count := func(x *Index) {
+		from, to := x.ScoreBounds(&q)
 		n = uint64(to - from)
 	}
-	if s.live.read(own, kv.ItemZSet, since, count) || s.HasManyRemoved(own, kv.ItemZSet, since) && s.readLive(own, kv.ItemZSet, since, count) {
+	if s.live.Read(own, kv.ItemZSet, since, count) || s.HasManyRemoved(own, kv.ItemZSet, since) && s.readLiveIndex(own, kv.ItemZSet, since, count) {
 		return n, nil
 	}
-	if err := s.index.err(); err != nil {
+	if err := s.index.readyError(); err != nil {
 		return 0, err
 	}
-	err = s.eachScored(own, &q, since, exact, func(address) error {
-		if n++; n == longWalk && s.readLive(own, kv.ItemZSet, since, count) {
-			return errStep
+	err = s.scanScoreIndex(own, &q, since, exact, func(Address) error {
+		if n++; n == longWalk && s.readLiveIndex(own, kv.ItemZSet, since, count) {
+			return errStopScan
 		}
 		return nil
 	})
-	if errors.Is(err, errStep) {
+	if errors.Is(err, errStopScan) {
 		err = nil
 	}
 	return n, err
 }
 
-// eachScored calls fn with the entries of a range. With verify, it leaves out those whose members have another score.
-func (s *Store) eachScored(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool, fn func(address) error) error {
-	from, to := scoresRange(own, q)
+// scanScoreIndex calls fn with the entries of a range. With verify, it leaves out those whose members have another score.
+func (s *Store) scanScoreIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool, fn func(Address) error) error {
+	from, to := ScoresRange(own, q)
 	scan := s.engine.Scan
 	if q.Reverse {
 		scan = s.engine.ScanBack
 	}
 	return scan(from, to, func(key, envelope []byte) error {
-		at, payload, err := s.entry(key, envelope)
+		at, payload, err := s.decodeEntry(key, envelope)
 		// It has no payload if it was removed since the scan began.
 		if err != nil || len(payload) != stampBytes || kv.HLC(binary.BigEndian.Uint64(payload)) < since {
 			return err
 		}
 		if verify {
-			member, err := s.Get(at.slot)
-			if score, ok := member.Score(); err != nil || !ok || score != at.score {
+			member, err := s.Get(at.Slot)
+			if score, ok := member.Score(); err != nil || !ok || score != at.Score {
 				return err
 			}
 		}
@@ -82,28 +82,28 @@ func (s *Store) eachScored(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool,
 	})
 }
 
-// scored reads the index.
-func (s *Store) scored(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool) (places []kv.Place, more bool, err error) {
+// scoresFromIndex reads the index.
+func (s *Store) scoresFromIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool) (places []kv.Place, more bool, err error) {
 	passed := 0
-	err = s.eachScored(own, q, since, verify, func(at address) error {
+	err = s.scanScoreIndex(own, q, since, verify, func(at Address) error {
 		switch {
 		case passed < q.Skip:
 			passed++
 			return nil
 		case len(places) == q.Limit:
-			return errStep
+			return errStopScan
 		}
-		places = append(places, kv.Place{Score: at.score, Name: at.slot.Key.Item})
+		places = append(places, kv.Place{Score: at.Score, Name: at.Slot.Key.Item})
 		return nil
 	})
-	if errors.Is(err, errStep) {
+	if errors.Is(err, errStopScan) {
 		return places, true, nil
 	}
 	return places, false, err
 }
 
-// sorted reads all members, while there is no index.
-func (s *Store) sorted(own kv.Slot, q *kv.Scores, since kv.HLC) (places []kv.Place, more bool, err error) {
+// scoresFromRecords reads all members, while there is no index.
+func (s *Store) scoresFromRecords(own kv.Slot, q *kv.Scores, since kv.HLC) (places []kv.Place, more bool, err error) {
 	err = s.ScanItems(own, kv.ItemZSet, "", func(name string, r kv.Record) error {
 		score, ok := r.Score()
 		if p := (kv.Place{Score: score, Name: name}); ok && r.Shows(since) && q.Holds(p) {
@@ -117,8 +117,8 @@ func (s *Store) sorted(own kv.Slot, q *kv.Scores, since kv.HLC) (places []kv.Pla
 	return places[:n], n < len(places), err
 }
 
-// score adds what a change of a member does to its entry.
-func (p *plan) score(slot kv.Slot, old, next kv.Record) {
+// addScoreChange adds what a change of a member does to its entry.
+func (p *writePlan) addScoreChange(slot kv.Slot, old, next kv.Record) {
 	was, wasThere := old.Score()
 	is, isThere := next.Score()
 	before, _ := old.LastShown()
@@ -127,7 +127,7 @@ func (p *plan) score(slot kv.Slot, old, next kv.Record) {
 		return
 	}
 	if wasThere && (was != is || !isThere) {
-		p.entry = append(p.entry, Op{Key: scoreAddress(slot, was).bytes(), Delete: true})
+		p.entry = append(p.entry, Op{Key: ScoreAddress(slot, was).Bytes(), Delete: true})
 	}
 	if isThere {
 		p.entry = append(p.entry, scoreOp(slot, is, last))
@@ -138,27 +138,27 @@ const stampBytes = 8
 
 // scoreOp enters a member whose latest stamp is given.
 func scoreOp(slot kv.Slot, score float64, last kv.HLC) Op {
-	key := scoreAddress(slot, score).bytes()
-	return Op{Key: key, Value: Seal(key, binary.BigEndian.AppendUint64(newEnvelope(stampBytes), uint64(last)))}
+	key := ScoreAddress(slot, score).Bytes()
+	return Op{Key: key, Value: Seal(key, binary.BigEndian.AppendUint64(NewEnvelope(stampBytes), uint64(last)))}
 }
 
-func scoreAddress(slot kv.Slot, score float64) address {
-	return address{space: spaceScore, slot: slot, score: score}
+func ScoreAddress(slot kv.Slot, score float64) Address {
+	return Address{Space: SpaceScore, Slot: slot, Score: score}
 }
 
-// scoresRange returns the range of storage keys that holds what is asked for.
-func scoresRange(own kv.Slot, q *kv.Scores) (from, to []byte) {
+// ScoresRange returns the range of storage keys that holds what is asked for.
+func ScoresRange(own kv.Slot, q *kv.Scores) (from, to []byte) {
 	at := func(p kv.Place) []byte {
-		return scoreAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemZSet, p.Name)}, p.Score).bytes()
+		return ScoreAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemZSet, p.Name)}, p.Score).Bytes()
 	}
 	from = at(kv.Place{Score: q.From})
-	_, to = prefixRange(at(kv.Place{Score: q.To}))
+	_, to = PrefixRange(at(kv.Place{Score: q.To}))
 	switch {
 	case q.After == nil:
 	case q.Reverse:
 		to = slices.MinFunc([][]byte{to, at(*q.After)}, slices.Compare)
 	default:
-		from = slices.MaxFunc([][]byte{from, behind(at(*q.After))}, slices.Compare)
+		from = slices.MaxFunc([][]byte{from, Successor(at(*q.After))}, slices.Compare)
 	}
 	return from, to
 }
@@ -186,11 +186,11 @@ func cutScore(b string) (float64, string) {
 	return math.Float64frombits(^bits), b[scoreBytes:]
 }
 
-// checkScored refuses keys whose item is not a member of a sorted set behind its score.
-func checkScored(k kv.Key) error {
+// checkScoredMember refuses keys whose item is not a member of a sorted set behind its score.
+func checkScoredMember(k kv.Key) error {
 	if k.Kind != kv.ItemZSet || len(k.Item) < scoreBytes {
 		return fmt.Errorf("%w: %v has no score", ErrBadKey, k)
 	}
 	_, k.Item = cutScore(k.Item)
-	return checkKey(k)
+	return CheckKey(k)
 }

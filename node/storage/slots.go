@@ -10,17 +10,17 @@ import (
 // not, those in quarantine left out, as they were at one moment. An error of fn
 // ends the scan and is returned as it is.
 func (s *Store) ScanSlots(fn func(kv.Slot) error) error {
-	for _, sp := range []space{spaceRecord, spaceHint} {
+	for _, sp := range []Space{SpaceRecord, SpaceHint} {
 		from, to := sp.Range()
 		err := s.engine.Scan(from, to, func(key, _ []byte) error {
-			at, err := parseAddress(key)
+			at, err := ParseAddress(key)
 			if err != nil {
-				return s.report(at, err)
+				return s.wrapReadError(at, err)
 			}
-			if at.slot.Target == kv.Quarantine {
+			if at.Slot.Target == kv.Quarantine {
 				return nil
 			}
-			return fn(at.slot)
+			return fn(at.Slot)
 		})
 		if err != nil {
 			return err
@@ -32,9 +32,9 @@ func (s *Store) ScanSlots(fn func(kv.Slot) error) error {
 // ScanQuarantine calls fn with every record in quarantine of a partition, with
 // the same promises as [Store.ScanPartition].
 func (s *Store) ScanQuarantine(partition uint16, fn func(kv.Key, kv.Record) error) error {
-	prefix, _ := targetRange(spaceHint, kv.Quarantine)
-	from, to := prefixRange(binary.BigEndian.AppendUint16(prefix, partition))
-	return scan(s, from, to, decodeRecord, func(at address, r kv.Record) error { return fn(at.slot.Key, r) })
+	prefix, _ := TargetRange(SpaceHint, kv.Quarantine)
+	from, to := PrefixRange(binary.BigEndian.AppendUint16(prefix, partition))
+	return scanEntries(s, from, to, decodeRecord, func(at Address, r kv.Record) error { return fn(at.Slot.Key, r) })
 }
 
 // ScanQuarantineAfter calls fn with every record in quarantine of all
@@ -42,13 +42,13 @@ func (s *Store) ScanQuarantine(partition uint16, fn func(kv.Key, kv.Record) erro
 // this partition and key, from the first if the key is zero. It makes the same
 // promises.
 func (s *Store) ScanQuarantineAfter(partition uint16, key kv.Key, fn func(kv.Slot, kv.Record) error) error {
-	from, to := targetRange(spaceHint, kv.Quarantine)
+	from, to := TargetRange(SpaceHint, kv.Quarantine)
 	if key != (kv.Key{}) {
-		if err := checkKey(key); err != nil {
+		if err := CheckKey(key); err != nil {
 			return err
 		}
-		after := slotAddress(kv.Slot{Target: kv.Quarantine, Partition: partition, Key: key})
-		from = append(after.bytes(), 0)
+		after := SlotAddress(kv.Slot{Target: kv.Quarantine, Partition: partition, Key: key})
+		from = append(after.Bytes(), 0)
 	}
-	return scan(s, from, to, decodeRecord, func(at address, r kv.Record) error { return fn(at.slot, r) })
+	return scanEntries(s, from, to, decodeRecord, func(at Address, r kv.Record) error { return fn(at.Slot, r) })
 }

@@ -21,7 +21,7 @@ type Snapshot struct {
 func (s *Store) Snapshot(partitions []uint16) (*Snapshot, []merkle.Tree, error) {
 	snapshot, trees := &Snapshot{store: s}, make([]merkle.Tree, len(partitions))
 	var failed error
-	err := s.wait(task{run: func(*round) (bool, error) { // between two commits, the trees and the engine agree
+	err := s.runTask(task{run: func(*round) (bool, error) { // between two commits, the trees and the engine agree
 		for i, p := range partitions {
 			trees[i] = s.Tree(p, 0)
 		}
@@ -42,40 +42,40 @@ func (s *Snapshot) Release() { s.engine.Release() }
 
 // ScanLeaves calls fn with the records of the leaves from first to last, and with their digests.
 // It stops with [ErrCorrupt] at a damaged record. An error of fn ends the scan and is returned.
-func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, fn eachDigested) error {
-	from, _ := leafRange(partition, first)
-	_, to := leafRange(partition, last)
+func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, fn digestVisitor) error {
+	from, _ := LeafRange(partition, first)
+	_, to := LeafRange(partition, last)
 	err := s.engine.Scan(from, to, func(key, envelope []byte) error {
-		at, err := parseAddress(key)
+		at, err := ParseAddress(key)
 		if err != nil {
-			return s.store.report(at, fmt.Errorf("%w: %w", ErrCorrupt, err))
+			return s.store.wrapReadError(at, fmt.Errorf("%w: %w", ErrCorrupt, err))
 		}
-		r, err := s.decode(at, key, envelope)
+		r, err := s.decodeRecord(at, key, envelope)
 		if err != nil {
 			return err
 		}
-		return fn(at.slot.Key, r.record, r.digest(at.slot.Key))
+		return fn(at.Slot.Key, r.record, r.digest(at.Slot.Key))
 	})
-	s.store.mend(err, from, to) // for the next snapshot
+	s.store.tryRepair(err, from, to) // for the next snapshot
 	return err
 }
 
 // Digest returns the digest of the record in slot, or 0 if there is none.
 func (s *Snapshot) Digest(slot kv.Slot) (uint64, error) {
-	at := slotAddress(slot)
-	envelope, err := s.engine.Get(at.bytes())
+	at := SlotAddress(slot)
+	envelope, err := s.engine.Get(at.Bytes())
 	if errors.Is(err, ErrNotFound) {
 		return 0, nil
 	}
 	if err != nil {
-		return 0, s.store.report(at, err)
+		return 0, s.store.wrapReadError(at, err)
 	}
-	r, err := s.decode(at, at.bytes(), envelope)
+	r, err := s.decodeRecord(at, at.Bytes(), envelope)
 	return r.digest(slot.Key), err
 }
 
-func (s *Snapshot) decode(at address, key, envelope []byte) (r digestedRecord, err error) {
-	payload, _, err := unsealEntry(s.engine, key, envelope)
+func (s *Snapshot) decodeRecord(at Address, key, envelope []byte) (r digestedRecord, err error) {
+	payload, _, err := UnsealEntry(s.engine, key, envelope)
 	if errors.Is(err, ErrNotFound) {
 		err = fmt.Errorf("%w: a part is missing", ErrCorrupt)
 	}
@@ -83,7 +83,7 @@ func (s *Snapshot) decode(at address, key, envelope []byte) (r digestedRecord, e
 		r, err = decodeDigested(payload)
 	}
 	if err != nil {
-		return r, s.store.report(at, err)
+		return r, s.store.wrapReadError(at, err)
 	}
 	return r, nil
 }
@@ -93,5 +93,5 @@ func (s *Snapshot) Value(slot kv.Slot, v kv.Version) ([]byte, error) {
 	if !v.Value.External {
 		return v.Value.Inline, nil
 	}
-	return readValue(s.engine, valueAddress(slot, v.Dot), v.Value.Length, v.Value.Checksum)
+	return readValue(s.engine, ValueAddress(slot, v.Dot), v.Value.Length, v.Value.Checksum)
 }

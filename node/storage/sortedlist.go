@@ -69,18 +69,18 @@ func (l *sortedList) remove(p kv.Place) (removed kv.Place, found bool) {
 
 // countWhile returns how many of the first items satisfy before, which must hold for a prefix of the list.
 func (l *sortedList) countWhile(before func(kv.Place) bool) (n int) {
-	whole := sort.Search(len(l.chunks), func(c int) bool { return !before(l.chunks[c][len(l.chunks[c])-1]) })
-	for _, chunk := range l.chunks[:whole] {
+	complete := sort.Search(len(l.chunks), func(c int) bool { return !before(l.chunks[c][len(l.chunks[c])-1]) })
+	for _, chunk := range l.chunks[:complete] {
 		n += len(chunk)
 	}
-	if whole < len(l.chunks) {
-		chunk := l.chunks[whole]
+	if complete < len(l.chunks) {
+		chunk := l.chunks[complete]
 		n += sort.Search(len(chunk), func(i int) bool { return !before(chunk[i]) })
 	}
 	return n
 }
 
-func (l *sortedList) length() int { return l.countWhile(func(kv.Place) bool { return true }) }
+func (l *sortedList) len() int { return l.countWhile(func(kv.Place) bool { return true }) }
 
 // slice returns copies of the items at the positions from <= i < to, as far as there are any.
 func (l *sortedList) slice(from, to int) (items []kv.Place) {

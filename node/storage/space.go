@@ -6,41 +6,41 @@ import (
 	"time"
 )
 
-// use is what an update takes space for.
-type use int
+// Purpose is what an update takes space for.
+type Purpose int
 
 const (
-	forRecords  use = iota
-	forRemovals     // deletes, and what goes for good: they free space in the end
-	forFacts        // the few small facts that the node needs to go on, such as a layout
+	ForRecords  Purpose = iota
+	ForRemovals         // deletes, and what goes for good: they free space in the end
+	ForMetadata         // the few small facts that the node needs to go on, such as a layout
 )
 
 // gauge judges free space with hysteresis: full below low, and from then on
 // until high is reached again.
 type gauge struct {
 	low, high uint64
-	facts     uint64 // facts are refused below it
+	meta      uint64 // facts are refused below it
 	free      uint64
 	full      bool
 }
 
-// read returns the gauge after free bytes were found.
-func (g gauge) read(free uint64) gauge {
+// withFree returns the gauge after free bytes were found.
+func (g gauge) withFree(free uint64) gauge {
 	g.free = free
 	g.full = free < g.low || g.full && free < g.high
 	return g
 }
 
-// admits reports whether there is room. Removals and facts may use a part of the margin.
-func (g gauge) admits(u use) bool { return g.free >= g.needs(u) }
+// hasRoom reports whether there is room. Removals and facts may use a part of the margin.
+func (g gauge) hasRoom(u Purpose) bool { return g.free >= g.requiredFree(u) }
 
-// needs returns the free space from which on a write is admitted.
-func (g gauge) needs(u use) uint64 {
+// requiredFree returns the free space from which on a write is admitted.
+func (g gauge) requiredFree(u Purpose) uint64 {
 	switch {
-	case u == forFacts:
-		return g.facts
-	case u == forRemovals: // small, so that the engine never takes all that it can at once
-		return g.facts + (g.low-min(g.low, g.facts))/4
+	case u == ForMetadata:
+		return g.meta
+	case u == ForRemovals: // small, so that the engine never takes all that it can at once
+		return g.meta + (g.low-min(g.low, g.meta))/4
 	case g.full:
 		return g.high
 	}
@@ -82,25 +82,25 @@ type Config struct {
 }
 
 // NewGuard returns a guard that measures the free space when it is first used.
-func NewGuard(cfg Config) *watermark {
-	return &watermark{cfg: cfg, gauge: gauge{low: cfg.Low, high: cfg.High, facts: cfg.Meta}}
+func NewGuard(cfg Config) *Guard {
+	return &Guard{cfg: cfg, gauge: gauge{low: cfg.Low, high: cfg.High, meta: cfg.Meta}}
 }
 
-// watermark asks for the free space now and then and refuses writes below it.
+// Guard asks for the free space now and then and refuses writes below it.
 // It is safe for concurrent use.
-type watermark struct {
+type Guard struct {
 	cfg Config
 
-	mu      sync.Mutex
-	gauge   gauge
-	asked   time.Time
-	written int // since then
+	mu         sync.Mutex
+	gauge      gauge
+	measuredAt time.Time
+	written    int // since then
 }
 
-// admit returns [ErrDiskFull] if there is no room, and [ErrShort] for what is no fact and
+// Admit returns [ErrDiskFull] if there is no room, and [ErrShort] for what is no fact and
 // would have to wait for the end of a shortage.
-func (w *watermark) admit(u use) error {
-	if u != forFacts && w.cfg.Shortage != nil {
+func (w *Guard) Admit(u Purpose) error {
+	if u != ForMetadata && w.cfg.Shortage != nil {
 		if err := w.cfg.Shortage(); err != nil {
 			return err
 		}
@@ -108,44 +108,44 @@ func (w *watermark) admit(u use) error {
 	if w.cfg.Free == nil {
 		return nil
 	}
-	if w.due() {
-		w.look()
+	if w.claimRefresh() {
+		w.Refresh()
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if !w.gauge.admits(u) {
-		return fmt.Errorf("%w: %d bytes are free, writes need %d", ErrDiskFull, w.gauge.free, w.gauge.needs(u))
+	if !w.gauge.hasRoom(u) {
+		return fmt.Errorf("%w: %d bytes are free, writes need %d", ErrDiskFull, w.gauge.free, w.gauge.requiredFree(u))
 	}
 	return nil
 }
 
-// wrote tells how many bytes were committed.
-func (w *watermark) wrote(n int) {
+// AddWritten tells how many bytes were committed.
+func (w *Guard) AddWritten(n int) {
 	if w.cfg.Free == nil {
 		return
 	}
 	w.mu.Lock()
 	w.written += n
 	w.mu.Unlock()
-	if w.due() {
-		w.look()
+	if w.claimRefresh() {
+		w.Refresh()
 	}
 }
 
-// due reports whether it is time to look, to one caller only.
-func (w *watermark) due() bool {
+// claimRefresh reports whether it is time to look, to one caller only.
+func (w *Guard) claimRefresh() bool {
 	now := w.cfg.Now()
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if since := now.Sub(w.asked); w.written < w.cfg.Bytes && since >= 0 && since < w.cfg.Interval { // clocks may go back
+	if since := now.Sub(w.measuredAt); w.written < w.cfg.Bytes && since >= 0 && since < w.cfg.Interval { // clocks may go back
 		return false
 	}
-	w.asked, w.written = now, 0
+	w.measuredAt, w.written = now, 0
 	return true
 }
 
-// look asks for the free space. If nobody knows, the last answer stands.
-func (w *watermark) look() {
+// Refresh asks for the free space. If nobody knows, the last answer stands.
+func (w *Guard) Refresh() {
 	if w.cfg.Free == nil {
 		return
 	}
@@ -155,14 +155,14 @@ func (w *watermark) look() {
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.gauge = w.gauge.read(free)
+	w.gauge = w.gauge.withFree(free)
 }
 
-// state returns how it stands. It looks where that is due: whoever waits with
+// Status returns how it stands. It looks where that is due: whoever waits with
 // its writes for space to be freed would otherwise wait for a write.
-func (w *watermark) state() (free uint64, full bool) {
-	if w.cfg.Free != nil && w.due() {
-		w.look()
+func (w *Guard) Status() (free uint64, full bool) {
+	if w.cfg.Free != nil && w.claimRefresh() {
+		w.Refresh()
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -170,4 +170,4 @@ func (w *watermark) state() (free uint64, full bool) {
 }
 
 // HasShortage reports whether the engine is holding back writes until a system resource, such as open files, is available.
-func (w *watermark) HasShortage() bool { return w.cfg.Shortage != nil && w.cfg.Shortage() != nil }
+func (w *Guard) HasShortage() bool { return w.cfg.Shortage != nil && w.cfg.Shortage() != nil }

@@ -24,12 +24,12 @@ func TestGauge(t *testing.T) {
 		{"full once more", []reading{{99, false, true}, {150, true, true}, {100, true, true}, {99, false, true}}},
 	}
 	for _, tt := range tests {
-		g := gauge{low: 100, high: 150, facts: 50}
+		g := gauge{low: 100, high: 150, meta: 50}
 		for i, r := range tt.readings {
-			g = g.read(r.free)
-			if g.admits(forRecords) != r.records || g.admits(forFacts) != r.facts || g.admits(forRemovals) != (r.free >= 62) {
+			g = g.withFree(r.free)
+			if g.hasRoom(ForRecords) != r.records || g.hasRoom(ForMetadata) != r.facts || g.hasRoom(ForRemovals) != (r.free >= 62) {
 				t.Errorf("%s: reading %d of %d free: records %v, removals %v, facts %v",
-					tt.name, i, r.free, g.admits(forRecords), g.admits(forRemovals), g.admits(forFacts))
+					tt.name, i, r.free, g.hasRoom(ForRecords), g.hasRoom(ForRemovals), g.hasRoom(ForMetadata))
 			}
 		}
 	}
@@ -45,7 +45,7 @@ func TestWatermarkLooksNowAndThen(t *testing.T) {
 	})
 	step := func(name string, wantLooks int, wantFull bool) {
 		t.Helper()
-		err := w.admit(forRecords)
+		err := w.Admit(ForRecords)
 		if looks != wantLooks || errors.Is(err, ErrDiskFull) != wantFull {
 			t.Errorf("%s: %d looks and %v, want %d and full=%v", name, looks, err, wantLooks, wantFull)
 		}
@@ -56,9 +56,9 @@ func TestWatermarkLooksNowAndThen(t *testing.T) {
 	now = now.Add(time.Second)
 	step("after a while", 2, true)
 	free = 1000
-	w.wrote(99)
+	w.AddWritten(99)
 	step("after few bytes", 2, true)
-	w.wrote(1)
+	w.AddWritten(1)
 	step("after many bytes", 3, false)
 	free, broken = 0, errors.New("no answer")
 	now = now.Add(time.Second)
@@ -68,10 +68,10 @@ func TestWatermarkLooksNowAndThen(t *testing.T) {
 // While the engine waits, records are refused and facts wait with it.
 func TestShortage(t *testing.T) {
 	w := NewGuard(Config{Shortage: func() error { return ErrShort }})
-	if err := w.admit(forRecords); !errors.Is(err, ErrShort) {
+	if err := w.Admit(ForRecords); !errors.Is(err, ErrShort) {
 		t.Errorf("a record: %v", err)
 	}
-	if err := w.admit(forFacts); err != nil {
+	if err := w.Admit(ForMetadata); err != nil {
 		t.Errorf("a fact: %v", err)
 	}
 }
@@ -120,10 +120,10 @@ func TestQueueTakesInOrderAndWithinBounds(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	q.end()
+	q.close()
 	var got [][]int
-	for q.await() {
-		tasks := q.take(nil, 2, 100)
+	for q.awaitTask() {
+		tasks := q.takeBatch(nil, 2, 100)
 		sizes := make([]int, 0, len(tasks))
 		for _, task := range tasks {
 			sizes = append(sizes, task.size)
@@ -146,8 +146,8 @@ func TestQueueTakesInOrderAndWithinBounds(t *testing.T) {
 
 func TestQueueRefusesWithTheFirstReason(t *testing.T) {
 	q := newQueue(1, 1)
-	q.refuse(ErrFailed)
-	q.refuse(ErrClosed)
+	q.rejectWith(ErrFailed)
+	q.rejectWith(ErrClosed)
 	if err := q.put(sized(1)); !errors.Is(err, ErrFailed) {
 		t.Errorf("put: %v, want ErrFailed", err)
 	}

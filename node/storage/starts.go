@@ -10,7 +10,7 @@ import (
 )
 
 // startsAddress is where the count of starts is kept, with the schema.
-var startsAddress = address{space: spaceStore, name: "starts"}
+var startsAddress = Address{Space: SpaceStore, Name: "starts"}
 
 // Starts returns how often the store was opened, this time included, or what
 // the count was raised to. It is durable: a store whose count falls was set
@@ -21,7 +21,7 @@ func (s *Store) Starts() uint64 { return s.starts.Load() }
 // on disk. A node whose disk was set back goes on beyond what its peers know.
 // It waits for its turn; the errors are those of [Store.Submit] and of a commit.
 func (s *Store) RaiseStarts(to uint64) error {
-	if err := s.space.admit(forFacts); err != nil {
+	if err := s.space.Admit(ForMetadata); err != nil {
 		return err
 	}
 	raise := func(old []byte) ([]byte, error) {
@@ -31,7 +31,7 @@ func (s *Store) RaiseStarts(to uint64) error {
 		}
 		return appendStarts(nil, schema, to), nil
 	}
-	err := s.wait(task{sync: true, run: func(r *round) (bool, error) {
+	err := s.runTask(task{sync: true, run: func(r *round) (bool, error) {
 		s.index.mark.starts, s.index.unsaved = max(to, s.index.mark.starts), true
 		if s.Takes(kv.SchemaTimes) {
 			if err := r.raiseFloor(kv.FirstMoment(to) + 1); err != nil {
@@ -54,7 +54,7 @@ func (s *Store) RaiseStarts(to uint64) error {
 // countStart counts this start durably, and with it checks that the directory
 // is of a schema that this version knows.
 func (s *Store) countStart() error {
-	key, schema := startsAddress.bytes(), kv.SchemaPlain
+	key, schema := startsAddress.Bytes(), kv.SchemaPlain
 	envelope, err := s.engine.Get(key)
 	switch {
 	case errors.Is(err, ErrNotFound):
@@ -74,12 +74,12 @@ func (s *Store) countStart() error {
 	s.starts.Add(1)
 	s.schema.Store(uint64(schema))
 	var b Batch
-	b.Set(key, Seal(key, appendStarts(newEnvelope(16), schema, s.Starts())))
-	mark, err := s.index.load(s.Starts())
+	b.Set(key, Seal(key, appendStarts(NewEnvelope(16), schema, s.Starts())))
+	mark, err := s.index.loadMark(s.Starts())
 	if err != nil {
 		return err
 	}
-	b.add(mark)
+	b.Add(mark)
 	return s.engine.Commit(&b, true)
 }
 
@@ -93,24 +93,24 @@ func (s *Store) Take(schema kv.Schema) error {
 	if s.Takes(schema) {
 		return nil
 	}
-	return s.wait(task{sync: true, run: func(r *round) (bool, error) { return true, r.take(schema) }})
+	return s.runTask(task{sync: true, run: func(r *round) (bool, error) { return true, r.raiseSchema(schema) }})
 }
 
-// admit makes sure that older versions do not open the directory any more, before the
+// ensureSchema makes sure that older versions do not open the directory any more, before the
 // first change that they could not read.
-func (r *round) admit(slot kv.Slot, c *Change) error {
+func (r *round) ensureSchema(slot kv.Slot, c *Change) error {
 	if r.s.Takes(kv.SchemaLatest) || c.Same {
 		return nil
 	}
 	if needs := c.Record.Schema(slot.Key); !r.s.Takes(needs) {
-		return r.take(needs)
+		return r.raiseSchema(needs)
 	}
 	return nil
 }
 
-func (r *round) take(schema kv.Schema) error {
+func (r *round) raiseSchema(schema kv.Schema) error {
 	if schema >= kv.SchemaTimes && !r.s.Takes(kv.SchemaTimes) { // earlier changes have no moments
-		if err := r.raiseFloor(r.s.times.given + 1); err != nil {
+		if err := r.raiseFloor(r.s.changes.assigned + 1); err != nil {
 			return err
 		}
 	}

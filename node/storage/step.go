@@ -45,68 +45,68 @@ type Step struct {
 // SubmitStep queues a step and returns at once. Steps are applied in the order of
 // their submission. An error says that nothing will happen: [ErrBusy], [ErrDiskFull],
 // [ErrShort], [ErrFailed] or [ErrClosed].
-func (s *Store) SubmitStep(step Step) error { return s.submit(step, useOf(step.Frees)) }
+func (s *Store) SubmitStep(step Step) error { return s.submitFor(step, purposeOf(step.Frees)) }
 
-func (s *Store) submit(step Step, u use) error {
-	if err := s.space.admit(u); err != nil {
+func (s *Store) submitFor(step Step, u Purpose) error {
+	if err := s.space.Admit(u); err != nil {
 		return err
 	}
 	return s.queue.put(task{size: step.Size, sync: step.Sync, step: step.Run, done: step.Done})
 }
 
-func useOf(frees bool) use {
+func purposeOf(frees bool) Purpose {
 	if frees {
-		return forRemovals
+		return ForRemovals
 	}
-	return forRecords
+	return ForRecords
 }
 
 // Tx is what the Run of a [Step] reads from and writes to. Its room serves one step after
 // the other: most are of one record.
 type Tx struct {
-	round  *round
-	slots  []stagedSlot // in the order in which they were first read or changed
-	facts  []stagedFact // likewise
-	placed map[string]int
-	kept   map[kv.Slot]bool // whether there were hints for a target in a partition
-	losses int              // of the round, as the step began
-	err    error            // of a change that could not be noted
+	round     *round
+	slots     []stagedSlot // in the order in which they were first read or changed
+	meta      []stagedMeta // likewise
+	slotIndex map[string]int
+	hasHints  map[kv.Slot]bool // whether there were hints for a target in a partition
+	losses    int              // of the round, as the step began
+	err       error            // of a change that could not be noted
 }
 
-// fewSlots is how many slots are searched one by one. A step of more has a map of them.
-const fewSlots = 8
+// maxLinearSlots is how many slots are searched one by one. A step of more has a map of them.
+const maxLinearSlots = 8
 
-// manySlots is the number of slots from which on a step takes long to compute. That time does not count as [Store.Stalled].
-const manySlots = 4096
+// largeStepSlots is the number of slots from which on a step takes long to compute. That time does not count as [Store.Stalled].
+const largeStepSlots = 4096
 
 // stagedSlot is a slot that the step has read, and what it makes of it.
 type stagedSlot struct {
 	slot    kv.Slot
 	key     []byte // its storage key
-	old     result
+	old     entryState
 	read    bool // old is known
 	damaged bool // it counts as absent
 	changed bool
 	change  Change
-	next    result
-	at      kv.Moment // of the change; 0: it is not noted
+	next    entryState
+	seq     kv.Moment // of the change; 0: it is not noted
 }
 
 // isKnown reports whether the step knows what the slot holds.
 func (x *stagedSlot) isKnown() bool { return x.read || x.changed && !x.change.Same }
 
-// now returns the record as the step has made it so far, if that is known.
-func (x *stagedSlot) now() kv.Record {
+// currentRecord returns the record as the step has made it so far, if that is known.
+func (x *stagedSlot) currentRecord() kv.Record {
 	if x.changed && !x.change.Same {
 		return x.change.Record
 	}
 	return x.old.record
 }
 
-type stagedFact struct {
+type stagedMeta struct {
 	name    string
 	key     []byte
-	old     result
+	old     entryState
 	changed bool
 	value   []byte
 }
@@ -122,22 +122,22 @@ func (tx *Tx) Get(slot kv.Slot) (kv.Record, error) { return tx.get(slot, false) 
 // hold. Values that only this disk held are lost. The trees of its leaf are made anew in the same commit.
 func (tx *Tx) GetMended(slot kv.Slot) (kv.Record, error) { return tx.get(slot, true) }
 
-func (tx *Tx) get(slot kv.Slot, mend bool) (kv.Record, error) {
-	i := tx.find(slot)
+func (tx *Tx) get(slot kv.Slot, repair bool) (kv.Record, error) {
+	i := tx.findSlot(slot)
 	if i >= 0 && tx.slots[i].isKnown() {
-		return tx.slots[i].now(), nil
+		return tx.slots[i].currentRecord(), nil
 	}
-	if err := checkKey(slot.Key); err != nil {
+	if err := CheckKey(slot.Key); err != nil {
 		return kv.Record{}, err
 	}
-	key := slotAddress(slot).bytes()
-	old, err := tx.round.found(slot, key, mend)
-	damaged := mend && errors.Is(err, ErrCorrupt)
+	key := SlotAddress(slot).Bytes()
+	old, err := tx.round.loadSlotChecked(slot, key, repair)
+	damaged := repair && errors.Is(err, ErrCorrupt)
 	if err != nil && !damaged {
 		return kv.Record{}, err
 	}
 	if i < 0 {
-		i = tx.stage(stagedSlot{slot: slot, key: key})
+		i = tx.stageSlot(stagedSlot{slot: slot, key: key})
 	}
 	x := &tx.slots[i]
 	x.old, x.read, x.damaged = old, true, damaged
@@ -147,30 +147,30 @@ func (tx *Tx) get(slot kv.Slot, mend bool) (kv.Record, error) {
 // Fact returns the fact stored under name, as the step has made it so far, nil
 // if there is none. The bytes are not to be changed.
 func (tx *Tx) Fact(name string) ([]byte, error) {
-	x, err := tx.fact(name)
+	x, err := tx.stageMeta(name)
 	if err != nil {
 		return nil, err
 	}
 	if x.changed {
 		return x.value, nil
 	}
-	return x.old.fact, nil
+	return x.old.payload, nil
 }
 
-func (tx *Tx) fact(name string) (*stagedFact, error) {
-	for i := range tx.facts {
-		if tx.facts[i].name == name {
-			return &tx.facts[i], nil
+func (tx *Tx) stageMeta(name string) (*stagedMeta, error) {
+	for i := range tx.meta {
+		if tx.meta[i].name == name {
+			return &tx.meta[i], nil
 		}
 	}
-	at := metaAddress(name)
-	key := at.bytes()
-	old, err := tx.round.entry(at, key)
+	at := MetaAddress(name)
+	key := at.Bytes()
+	old, err := tx.round.loadEntry(at, key)
 	if err != nil {
 		return nil, err
 	}
-	tx.facts = append(tx.facts, stagedFact{name: name, key: key, old: old})
-	return &tx.facts[len(tx.facts)-1], nil
+	tx.meta = append(tx.meta, stagedMeta{name: name, key: key, old: old})
+	return &tx.meta[len(tx.meta)-1], nil
 }
 
 // HintTargets returns, sorted, the nodes for which there may be hints,
@@ -181,9 +181,9 @@ func (tx *Tx) HintTargets() []kv.NodeID { return tx.round.s.KeptFor() }
 // counts, and replaces what was there before the step; external values that it
 // holds may have come with an earlier one.
 func (tx *Tx) Put(slot kv.Slot, c Change) {
-	i := tx.find(slot)
+	i := tx.findSlot(slot)
 	if i < 0 {
-		i = tx.stage(stagedSlot{slot: slot, key: slotAddress(slot).bytes()})
+		i = tx.stageSlot(stagedSlot{slot: slot, key: SlotAddress(slot).Bytes()})
 	}
 	x := &tx.slots[i]
 	if len(x.change.Blobs) > 0 {
@@ -194,9 +194,9 @@ func (tx *Tx) Put(slot kv.Slot, c Change) {
 
 // SetFact stores a fact under name, or removes it if value is nil.
 func (tx *Tx) SetFact(name string, value []byte) {
-	x, err := tx.fact(name)
+	x, err := tx.stageMeta(name)
 	if err == nil {
-		err = checkName(name)
+		err = CheckMetaName(name)
 	}
 	if err != nil {
 		tx.err = err
@@ -205,10 +205,10 @@ func (tx *Tx) SetFact(name string, value []byte) {
 	x.changed, x.value = true, value
 }
 
-// find returns the place of a slot among those staged, or -1.
-func (tx *Tx) find(slot kv.Slot) int {
-	if tx.placed != nil {
-		return tx.findKey(slotAddress(slot).bytes())
+// findSlot returns the place of a slot among those staged, or -1.
+func (tx *Tx) findSlot(slot kv.Slot) int {
+	if tx.slotIndex != nil {
+		return tx.findKey(SlotAddress(slot).Bytes())
 	}
 	for i := range tx.slots {
 		if tx.slots[i].slot == slot {
@@ -219,10 +219,10 @@ func (tx *Tx) find(slot kv.Slot) int {
 }
 
 func (tx *Tx) findKey(key []byte) int {
-	if i, ok := tx.placed[string(key)]; ok {
+	if i, ok := tx.slotIndex[string(key)]; ok {
 		return i
 	}
-	if tx.placed == nil {
+	if tx.slotIndex == nil {
 		for i := range tx.slots {
 			if bytes.Equal(tx.slots[i].key, key) {
 				return i
@@ -235,18 +235,18 @@ func (tx *Tx) findKey(key []byte) int {
 // Reserve makes room for n more slots. A step with very many of them would otherwise copy its list again and again.
 func (tx *Tx) Reserve(n int) { tx.slots = slices.Grow(tx.slots, n) }
 
-func (tx *Tx) stage(x stagedSlot) int {
+func (tx *Tx) stageSlot(x stagedSlot) int {
 	i := len(tx.slots)
-	if tx.slots = append(tx.slots, x); i == manySlots {
+	if tx.slots = append(tx.slots, x); i == largeStepSlots {
 		tx.round.s.committing.stop()
 	}
 	switch {
-	case tx.placed != nil:
-		tx.placed[string(x.key)] = i
-	case i == fewSlots:
-		tx.placed = make(map[string]int)
+	case tx.slotIndex != nil:
+		tx.slotIndex[string(x.key)] = i
+	case i == maxLinearSlots:
+		tx.slotIndex = make(map[string]int)
 		for i := range tx.slots {
-			tx.placed[string(tx.slots[i].key)] = i
+			tx.slotIndex[string(tx.slots[i].key)] = i
 		}
 	}
 	return i
@@ -254,46 +254,46 @@ func (tx *Tx) stage(x stagedSlot) int {
 
 // reset makes it ready for the next step.
 func (tx *Tx) reset() {
-	if clear(tx.slots); len(tx.slots) > manySlots {
+	if clear(tx.slots); len(tx.slots) > largeStepSlots {
 		tx.slots = nil // the room of a very large step is not kept
 	}
-	clear(tx.facts)
-	*tx = Tx{round: tx.round, slots: tx.slots[:0], facts: tx.facts[:0], losses: tx.round.losses}
+	clear(tx.meta)
+	*tx = Tx{round: tx.round, slots: tx.slots[:0], meta: tx.meta[:0], losses: tx.round.losses}
 }
 
 func (r *round) applyStep(run func(*Tx) error) (wrote bool, err error) {
 	tx := &r.tx
 	tx.reset()
 	err = run(tx)
-	if len(tx.slots) > manySlots {
+	if len(tx.slots) > largeStepSlots {
 		r.s.committing.start()
 	}
 	if err != nil {
 		return false, err
 	}
-	if wrote, err = tx.plan(); err != nil || !wrote {
+	if wrote, err = tx.buildPlan(); err != nil || !wrote {
 		return false, err
 	}
-	if err := r.add(&r.plan); err != nil {
+	if err := r.addPlan(&r.plan); err != nil {
 		return false, err
 	}
 	for i := range tx.slots {
 		if x := &tx.slots[i]; x.changed && !x.change.Same {
-			r.keep(x.slot, x.key, x.next)
-			r.noteNews(x)
+			r.recordWrite(x.slot, x.key, x.next)
+			r.queueChange(x)
 		}
 	}
-	for i := range tx.facts {
-		if x := &tx.facts[i]; x.changed {
-			r.made.keep(x.key, x.old)
+	for i := range tx.meta {
+		if x := &tx.meta[i]; x.changed {
+			r.written.put(x.key, x.old)
 		}
 	}
 	return true, nil
 }
 
-// plan joins the changes into that of the round.
-func (tx *Tx) plan() (changes bool, err error) {
-	if err := cmp.Or(tx.err, tx.prepare()); err != nil {
+// buildPlan joins the changes into that of the round.
+func (tx *Tx) buildPlan() (changes bool, err error) {
+	if err := cmp.Or(tx.err, tx.prepareCommit()); err != nil {
 		return false, err
 	}
 	r := tx.round
@@ -307,14 +307,14 @@ func (tx *Tx) plan() (changes bool, err error) {
 			}
 			changes = true
 		case x.changed && x.read && !x.damaged:
-			r.made.keep(x.key, x.old)
+			r.written.put(x.key, x.old)
 		}
 	}
-	for i := range tx.facts {
-		x := &tx.facts[i]
-		same := bytes.Equal(x.value, x.old.fact) && (x.value == nil) == (x.old.fact == nil)
+	for i := range tx.meta {
+		x := &tx.meta[i]
+		same := bytes.Equal(x.value, x.old.payload) && (x.value == nil) == (x.old.payload == nil)
 		if x.changed = x.changed && !same; x.changed {
-			x.old = r.plan.fact(x.key, x.value, x.old.ref, r.s.opts.Random)
+			x.old = r.plan.addMeta(x.key, x.value, x.old.ref, r.s.opts.Random)
 			changes = true
 		}
 	}
@@ -326,33 +326,33 @@ func (tx *Tx) plan() (changes bool, err error) {
 func (tx *Tx) planSlot(x *stagedSlot) (err error) {
 	r := tx.round
 	if !x.damaged && (!x.read || tx.losses != r.losses) {
-		if x.old, err = r.stored(x.slot, x.key, false); err != nil {
+		if x.old, err = r.loadSlot(x.slot, x.key, false); err != nil {
 			return err
 		}
 	}
-	r.date(x)
-	x.next, err = r.plan.change(x.slot, x.key, x.old, x.change, r.s.opts.Random)
+	r.assignSeq(x)
+	x.next, err = r.plan.addChange(x.slot, x.key, x.old, x.change, r.s.opts.Random)
 	return err
 }
 
-// prepare does what must be in the engine before the changes, and may commit what the
+// prepareCommit does what must be in the engine before the changes, and may commit what the
 // round has gathered.
-func (tx *Tx) prepare() error {
+func (tx *Tx) prepareCommit() error {
 	r := tx.round
 	for i := range tx.slots {
 		x := &tx.slots[i]
 		if !x.changed || x.change.Same {
 			continue
 		}
-		if err := checkKey(x.slot.Key); err != nil {
+		if err := CheckKey(x.slot.Key); err != nil {
 			return err
 		}
 		if x.damaged && x.slot.Target == 0 {
-			if err := r.rebuild(x.slot.Partition, x.slot.Key.Leaf()); err != nil {
+			if err := r.rebuildLeaf(x.slot.Partition, x.slot.Key.Leaf()); err != nil {
 				return err
 			}
 		}
-		if err := r.admit(x.slot, &x.change); err != nil {
+		if err := r.ensureSchema(x.slot, &x.change); err != nil {
 			return err
 		}
 	}

@@ -97,7 +97,7 @@ func (o Options) withDefaults() Options {
 	return o
 }
 
-func (o Options) check() error {
+func (o Options) validate() error {
 	switch {
 	case o.Random == nil || o.Now == nil:
 		return errors.New("storage options: Random and Now are required")
@@ -110,26 +110,26 @@ func (o Options) check() error {
 // Store keeps records, hints, external values and facts on an [Engine]. All
 // methods may be called by many goroutines at once.
 type Store struct {
-	engine  Engine
-	opts    Options
-	queue   *queue
-	space   *watermark
-	starts  atomic.Uint64
-	session atomic.Uint64
-	counts  counters
-	syncs   syncs
-	trees   trees
-	cache   recordCache
-	live    liveIndexes
-	warmer  warmer
-	index   indexer
-	times   times
+	engine    Engine
+	opts      Options
+	queue     *queue
+	space     *Guard
+	starts    atomic.Uint64
+	session   atomic.Uint64
+	counts    counters
+	syncTimes syncTimes
+	trees     trees
+	cache     recordCache
+	live      Registry
+	warmer    warmer
+	index     indexer
+	changes   changeTracker
 
-	checks  checks
-	journal journal
-	// patrolled is what the engine had found by the last patrol, which alone
+	leafChecks leafChecks
+	journal    journal
+	// lastDamage is what the engine had found by the last patrol, which alone
 	// touches it.
-	patrolled Damage
+	lastDamage Damage
 
 	// targets are the nodes for which there may be hints, sorted. The slice never
 	// changes: the committing goroutine stores another one.
@@ -137,8 +137,8 @@ type Store struct {
 	schema  atomic.Uint64 // a [kv.Schema], once it is durable
 	// unsynced is set while commits are done that no sync covers. Only the
 	// committing goroutine touches it.
-	unsynced bool
-	aside    aside
+	unsynced  bool
+	asyncSync asyncSyncer
 
 	closing  sync.Once
 	done     chan struct{} // closed when the committing goroutine has ended
@@ -149,65 +149,65 @@ type Store struct {
 
 // Open returns a store on engine, which it owns from then on: also if Open
 // fails, the engine is closed.
-func Open(engine Engine, o Options) (*Store, error) {
-	s, err := open(engine, o)
+func Open(eng Engine, o Options) (*Store, error) {
+	s, err := open(eng, o)
 	if err != nil {
-		return nil, errors.Join(fmt.Errorf("open store: %w", err), engine.Close())
+		return nil, errors.Join(fmt.Errorf("open store: %w", err), eng.Close())
 	}
 	s.warmer.start()
 	s.index.start()
-	go s.commitAll()
+	go s.commitLoop()
 	return s, nil
 }
 
-func open(engine Engine, o Options) (*Store, error) {
+func open(eng Engine, o Options) (*Store, error) {
 	o = o.withDefaults()
-	if err := o.check(); err != nil {
+	if err := o.validate(); err != nil {
 		return nil, err
 	}
 	s := &Store{
-		engine: engine,
+		engine: eng,
 		opts:   o,
 		queue:  newQueue(o.QueueLen, o.QueueBytes),
 		cache:  recordCache{cache: o.Cache},
 		done:   make(chan struct{}),
 	}
-	s.warmer = warmer{background: background{s: s, ended: make(chan struct{})}, room: o.Warm}
-	s.index = indexer{background: background{s: s, ended: make(chan struct{})}, wake: make(chan struct{}, 1)}
-	s.aside.engine, _ = engine.(Syncer)
+	s.warmer = warmer{backgroundJob: backgroundJob{s: s, stopped: make(chan struct{})}, remaining: o.Warm}
+	s.index = indexer{backgroundJob: backgroundJob{s: s, stopped: make(chan struct{})}, wake: make(chan struct{}, 1)}
+	s.asyncSync.engine, _ = eng.(Syncer)
 	space := Config{
 		Free: o.Free, Now: o.Now, Interval: o.SpaceEvery, Bytes: o.SpaceBytes, Low: o.LowWater, High: o.HighWater, Meta: o.FactWater,
 	}
-	if w, ok := engine.(Waiter); ok {
+	if w, ok := eng.(Waiter); ok {
 		space.Shortage = w.Short
 	}
 	s.space = NewGuard(space)
-	if err := s.space.admit(forFacts); err != nil {
+	if err := s.space.Admit(ForMetadata); err != nil {
 		return nil, err
 	}
 	s.newSession()
 	if err := s.countStart(); err != nil {
 		return nil, err
 	}
-	if err := s.loadTimes(); err != nil {
+	if err := s.loadChangeTracker(); err != nil {
 		return nil, err
 	}
 	if err := s.loadTargets(); err != nil {
 		return nil, err
 	}
 	var lost []Range
-	if c, ok := engine.(Checker); ok {
+	if c, ok := eng.(Checker); ok {
 		lost = c.Lost()
 	}
-	if err := s.loadTrees(losesTrees(lost)); err != nil {
+	if err := s.loadTrees(overlapsTrees(lost)); err != nil {
 		return nil, err
 	}
 	// What has lost the count of starts may have records, or have lost them.
-	s.trees.fresh = s.Starts() == 1 && len(lost) == 0 && s.trees.records() == 0
-	if losesIndex(lost) {
-		s.index.spoil()
+	s.trees.fresh = s.Starts() == 1 && len(lost) == 0 && s.trees.recordCount() == 0
+	if overlapsIndex(lost) {
+		s.index.invalidate()
 	}
-	return s, errors.Join(s.noteLost(lost), s.index.open())
+	return s, errors.Join(s.markLostLeaves(lost), s.index.open())
 }
 
 // Session returns the number of the present session: random, never zero, drawn
@@ -220,10 +220,10 @@ func (s *Store) Session() uint64 { return s.session.Load() }
 // It waits for all that and may be called more than once.
 func (s *Store) Close() error {
 	s.closing.Do(func() {
-		s.warmer.end()
-		s.index.end()
-		s.queue.refuse(ErrClosed)
-		s.queue.end()
+		s.warmer.stop()
+		s.index.stop()
+		s.queue.rejectWith(ErrClosed)
+		s.queue.close()
 	})
 	<-s.done
 	return s.closeErr
@@ -295,7 +295,7 @@ func (s *Store) Tables() int {
 
 // Stats returns figures for metrics.
 func (s *Store) Stats() Stats {
-	free, full := s.space.state()
+	free, full := s.space.Status()
 	st := Stats{
 		Updates:   s.counts.updates.Load(),
 		Commits:   s.counts.commits.Load(),
@@ -304,7 +304,7 @@ func (s *Store) Stats() Stats {
 		Corrupt:   s.counts.corrupt.Load(),
 		Rebuilt:   s.counts.rebuilt.Load(),
 		CacheHits: s.cache.hits.Load(), CacheMiss: s.cache.misses.Load(), CacheWarm: s.cache.warmed.Load(),
-		Free: free, Sync: s.syncs.median(),
+		Free: free, Sync: s.syncTimes.median(),
 	}
 	if c, ok := s.engine.(Checker); ok {
 		st.Disk = c.Damage()

@@ -238,7 +238,7 @@ func TestUpdatesOfOneRoundSeeOneAnother(t *testing.T) {
 	answer := func(err error) { done <- err }
 	before := s.Stats()
 	for range 3 {
-		if err := s.Submit(storage.Update{Slot: at, Sync: true, Apply: put(mint, text(1, 9000), nothing), Done: answer}); err != nil {
+		if err := s.Submit(storage.Update{Slot: at, Sync: true, Apply: put(mint, text(1, 9000), skipPayload), Done: answer}); err != nil {
 			t.Fatal(err)
 		}
 	}

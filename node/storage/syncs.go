@@ -6,14 +6,14 @@ import (
 	"time"
 )
 
-// syncs are how long the latest synced commits took. It is safe for concurrent use.
-type syncs struct {
+// syncTimes are how long the latest synced commits took. It is safe for concurrent use.
+type syncTimes struct {
 	mu   sync.Mutex
 	took [32]time.Duration
 	seen int
 }
 
-func (s *syncs) add(d time.Duration) {
+func (s *syncTimes) add(d time.Duration) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.took[s.seen%len(s.took)] = d
@@ -22,7 +22,7 @@ func (s *syncs) add(d time.Duration) {
 
 // median returns what most of them took: one slow sync says nothing of the disk. It is 0 before
 // the first.
-func (s *syncs) median() time.Duration {
+func (s *syncTimes) median() time.Duration {
 	s.mu.Lock()
 	took := slices.Clone(s.took[:min(s.seen, len(s.took))])
 	s.mu.Unlock()
@@ -60,5 +60,5 @@ func (w *stopwatch) elapsed() time.Duration {
 // Stalled returns how long the current commit or sync has run beyond twice the usual time of a sync. It tells a disk
 // that hangs from one that is always slow, and from a long queue. It is 0 while the store is idle.
 func (s *Store) Stalled() time.Duration {
-	return max(max(s.committing.elapsed(), s.syncing.elapsed())-2*s.syncs.median(), 0)
+	return max(max(s.committing.elapsed(), s.syncing.elapsed())-2*s.syncTimes.median(), 0)
 }

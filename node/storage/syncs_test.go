@@ -6,7 +6,7 @@ import (
 )
 
 func TestMedianOfSyncs(t *testing.T) {
-	var s syncs
+	var s syncTimes
 	if got := s.median(); got != 0 {
 		t.Errorf("without a sync: %v", got)
 	}

@@ -75,8 +75,8 @@ func TestForgotten(t *testing.T) {
 		t.Fatal(err)
 	}
 	s = open(t, disk, options(2))
-	if floor, forgot := s.Memory(); forgot[3] != changed || floor == 0 || floor > changed {
-		t.Errorf("floor %d, forgot %v, want %d in partition 3", floor, forgot, changed)
+	if floor, removed := s.Memory(); removed[3] != changed || floor == 0 || floor > changed {
+		t.Errorf("floor %d, forgot %v, want %d in partition 3", floor, removed, changed)
 	}
 }
 
@@ -105,11 +105,11 @@ func TestNews(t *testing.T) {
 	}()
 	got := ""
 	for len(got) < 2 {
-		news, until, whole, err := s.News(t.Context(), "bucket", since)
-		if err != nil || !whole {
-			t.Fatal(err, whole)
+		changes, until, complete, err := s.News(t.Context(), "bucket", since)
+		if err != nil || !complete {
+			t.Fatal(err, complete)
 		}
-		for _, n := range news {
+		for _, n := range changes {
 			got += n.Key.Name //nolint:perfsprint // a few letters
 		}
 		since = until
@@ -117,10 +117,10 @@ func TestNews(t *testing.T) {
 	<-done
 	ended, end := context.WithCancel(t.Context())
 	end()
-	if news, _, whole, err := s.News(ended, "bucket", since); got != "ab" || len(news) > 0 || !whole || err != nil {
-		t.Errorf("told %q, then %v, %v, %v", got, news, whole, err)
+	if changes, _, complete, err := s.News(ended, "bucket", since); got != "ab" || len(changes) > 0 || !complete || err != nil {
+		t.Errorf("told %q, then %v, %v, %v", got, changes, complete, err)
 	}
-	if _, _, whole, err := s.News(t.Context(), "bucket", 1); whole || err != nil {
-		t.Errorf("memory reaches back to the beginning: %v, %v", whole, err)
+	if _, _, complete, err := s.News(t.Context(), "bucket", 1); complete || err != nil {
+		t.Errorf("memory reaches back to the beginning: %v, %v", complete, err)
 	}
 }

@@ -16,9 +16,9 @@ type trees struct {
 	partitions [][]tree                  // by partition, which are numbered from 0, then by n_max
 	summaries  []atomic.Pointer[summary] // by partition: nil once it has changed
 	fresh      bool                      // this is the first start of the store, which had nothing
-	known      map[uint16]*knownKeys
-	studies    map[leafID][]newKey // leaves that are being read: the keys that came since
-	arriving   arriving
+	filters    map[uint16]*leafFilters
+	scans      map[leafID][]newKey // leaves that are being read: the keys that came since
+	pending    pendingKeys
 }
 
 // tree is small and its leaves are elsewhere, so that a change of a leaf touches
@@ -43,7 +43,7 @@ func (s *Store) Trees(partition uint16) []TreeRoot {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
 	var roots []TreeRoot
-	for _, t := range s.trees.of(partition) {
+	for _, t := range s.trees.ofPartition(partition) {
 		if root := t.leaves.Root(); root != 0 {
 			roots = append(roots, TreeRoot{NMax: t.nmax, Root: root, Count: t.leaves.Count()})
 		}
@@ -52,17 +52,17 @@ func (s *Store) Trees(partition uint16) []TreeRoot {
 }
 
 // Widest returns the largest n_max of the node's own records. It reads memory only.
-func (s *Store) Widest() (most uint8) {
+func (s *Store) Widest() (limit uint8) {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
 	for _, list := range s.trees.partitions {
 		for _, t := range list {
-			if t.nmax > most && *t.leaves != (merkle.Tree{}) {
-				most = t.nmax
+			if t.nmax > limit && *t.leaves != (merkle.Tree{}) {
+				limit = t.nmax
 			}
 		}
 	}
-	return most
+	return limit
 }
 
 // TreeOf returns a copy of a tree, the zero one if it is empty. It reads memory
@@ -70,7 +70,7 @@ func (s *Store) Widest() (most uint8) {
 func (s *Store) TreeOf(partition uint16, nmax uint8) merkle.Tree {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
-	for _, t := range s.trees.of(partition) {
+	for _, t := range s.trees.ofPartition(partition) {
 		if t.nmax == nmax {
 			return *t.leaves
 		}
@@ -84,12 +84,12 @@ func (s *Store) TreeOf(partition uint16, nmax uint8) merkle.Tree {
 func (s *Store) Tree(partition uint16, least uint8) merkle.Tree {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
-	return s.trees.from(partition, least)
+	return s.trees.mergeTrees(partition, least)
 }
 
-// from is TreeFrom for who holds mu.
-func (ts *trees) from(partition uint16, least uint8) (all merkle.Tree) {
-	for _, t := range ts.of(partition) {
+// mergeTrees is TreeFrom for who holds mu.
+func (ts *trees) mergeTrees(partition uint16, least uint8) (all merkle.Tree) {
+	for _, t := range ts.ofPartition(partition) {
 		if t.nmax >= least {
 			all.Add(t.leaves)
 		}
@@ -110,7 +110,7 @@ type summary struct {
 func (s *Store) Summary(partition uint16, least uint8) (inner merkle.Summary, count uint64) {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
-	list := s.trees.of(partition)
+	list := s.trees.ofPartition(partition)
 	i := slices.IndexFunc(list, func(t tree) bool { return t.nmax >= least })
 	if i < 0 {
 		return inner, 0
@@ -119,7 +119,7 @@ func (s *Store) Summary(partition uint16, least uint8) (inner merkle.Summary, co
 	if last := known.Load(); last != nil && last.first == first {
 		return last.inner, last.count
 	}
-	all := s.trees.from(partition, least)
+	all := s.trees.mergeTrees(partition, least)
 	now := &summary{first, all.Inner(), all.Count()}
 	known.Store(now)
 	return now.inner, now.count
@@ -131,7 +131,7 @@ func (s *Store) CountBelow(partition uint16, nmax uint8) uint64 {
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
 	var count uint64
-	for _, t := range s.trees.of(partition) {
+	for _, t := range s.trees.ofPartition(partition) {
 		if t.nmax < nmax {
 			count += t.leaves.Count()
 		}
@@ -139,25 +139,25 @@ func (s *Store) CountBelow(partition uint16, nmax uint8) uint64 {
 	return count
 }
 
-// of returns the trees of a partition.
-func (ts *trees) of(partition uint16) []tree {
+// ofPartition returns the trees of a partition.
+func (ts *trees) ofPartition(partition uint16) []tree {
 	if int(partition) >= len(ts.partitions) {
 		return nil
 	}
 	return ts.partitions[partition]
 }
 
-// leaf returns one leaf of all trees of a partition.
-func (ts *trees) leaf(partition uint16, leaf uint8) leafSet {
+// getLeaf returns one leaf of all trees of a partition.
+func (ts *trees) getLeaf(partition uint16, leaf uint8) leafSet {
 	ts.mu.RLock()
 	defer ts.mu.RUnlock()
-	return ts.set(partition, leaf)
+	return ts.getLeafLocked(partition, leaf)
 }
 
-// set is leaf for who holds mu.
-func (ts *trees) set(partition uint16, leaf uint8) leafSet {
+// getLeafLocked is leaf for who holds mu.
+func (ts *trees) getLeafLocked(partition uint16, leaf uint8) leafSet {
 	set := make(leafSet)
-	for _, t := range ts.of(partition) {
+	for _, t := range ts.ofPartition(partition) {
 		if l := t.leaves[leaf]; l != (merkle.Leaf{}) {
 			set[t.nmax] = l
 		}
@@ -165,27 +165,27 @@ func (ts *trees) set(partition uint16, leaf uint8) leafSet {
 	return set
 }
 
-// apply makes changes of which the engine has made the like, and which brought those
+// applyDeltas makes changes of which the engine has made the like, and which brought those
 // keys.
-func (ts *trees) apply(deltas []merkle.Delta, keys ...newKey) {
+func (ts *trees) applyDeltas(deltas []merkle.Delta, added ...newKey) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
 	for _, d := range deltas {
 		if d.Sum != 0 || d.Count != 0 {
-			t := ts.reach(d.Tree)
+			t := ts.mutableTree(d.Tree)
 			t.leaves.Apply(d)
 			t.dirty = true
 		}
 	}
-	ts.note(keys)
-	if len(keys) > 0 {
-		clear(ts.arriving[:])
+	ts.addKeys(added)
+	if len(added) > 0 {
+		clear(ts.pending[:])
 	}
 }
 
-// reach returns a tree that is to change, a new one if there is none, until it is called
+// mutableTree returns a tree that is to change, a new one if there is none, until it is called
 // again.
-func (ts *trees) reach(id merkle.ID) *tree {
+func (ts *trees) mutableTree(id merkle.ID) *tree {
 	if missing := int(id.Partition) + 1 - len(ts.partitions); missing > 0 {
 		ts.partitions = append(ts.partitions, make([][]tree, missing)...)
 		ts.summaries = make([]atomic.Pointer[summary], len(ts.partitions))
@@ -207,23 +207,23 @@ func (ts *trees) reach(id merkle.ID) *tree {
 	return t
 }
 
-// dirty reports whether there is anything to freeze.
-func (ts *trees) dirty() bool {
+// isDirty reports whether there is anything to freeze.
+func (ts *trees) isDirty() bool {
 	return slices.ContainsFunc(ts.partitions, func(list []tree) bool {
 		return slices.ContainsFunc(list, func(t tree) bool { return t.dirty })
 	})
 }
 
-// freeze returns every tree that has changed since it was called last, in their order, as
+// freezeDirty returns every tree that has changed since it was called last, in their order, as
 // it is now. It forgets those that have become empty.
-func (ts *trees) freeze() []frozen {
+func (ts *trees) freezeDirty() []frozenTree {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
-	var all []frozen
+	var all []frozenTree
 	for partition, list := range ts.partitions {
 		for i, t := range list {
 			if t.dirty {
-				all = append(all, frozen{merkle.ID{Partition: uint16(partition), NMax: t.nmax}, t.leaves})
+				all = append(all, frozenTree{merkle.ID{Partition: uint16(partition), NMax: t.nmax}, t.leaves})
 				list[i].dirty, list[i].frozen = false, true
 			}
 		}

@@ -180,11 +180,11 @@ func crashTrees(t *testing.T, seed uint64) (rebuilt uint64) {
 	disk, mint := memory.New(), minter()
 	disk.SetMaxBatch(storage.MinMaxBatch + random.IntN(1<<20))
 	for start := range uint64(6) {
-		engine := disk.Open()
+		eng := disk.Open()
 		if start%2 == 0 {
-			engine = besides{engine}
+			eng = besides{eng}
 		}
-		s, err := storage.Open(engine, treeOptions(seed*10+start, random))
+		s, err := storage.Open(eng, treeOptions(seed*10+start, random))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -431,12 +431,12 @@ func TestMend(t *testing.T) {
 		key := damageRecord(t, s, disk, 7*n)
 		wantError(t, "check", s.CheckLeaf(3, key.Leaf()), storage.ErrLeaf)
 		at := kv.Slot{Partition: 3, Key: key}
-		mended := mustRecord("mended")
+		repaired := mustRecord("mended")
 		replace := func(old kv.Record, _ uint64) (storage.Change, error) { //nolint:unparam // an Apply
 			if !old.Absent() {
 				t.Errorf("the damaged record was given to Apply as %+v", old)
 			}
-			return storage.Change{Record: mended}, nil
+			return storage.Change{Record: repaired}, nil
 		}
 		release := hold(t, s)
 		answers := make(chan error, 4)
@@ -460,7 +460,7 @@ func TestMend(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if got := mustGet(t, s, at); !sameRecord(got, mended) {
+		if got := mustGet(t, s, at); !sameRecord(got, repaired) {
 			t.Errorf("mended as %+v", got)
 		}
 		checkTrees(t, s, 3)
@@ -537,10 +537,10 @@ func TestMendOfNothing(t *testing.T) {
 	disk.Flip("h", 0, 99)
 	for at, want := range map[kv.Slot]error{slot("0"): storage.ErrCorrupt, hint(7, "key"): nil} {
 		change := storage.Change{Same: at.Target == 0, Record: mustRecord("y")}
-		mend := storage.Update{Slot: at, Mend: true, Apply: func(kv.Record, uint64) (storage.Change, error) { return change, nil }}
+		repair := storage.Update{Slot: at, Mend: true, Apply: func(kv.Record, uint64) (storage.Change, error) { return change, nil }}
 		done := make(chan error, 1)
-		mend.Done = func(err error) { done <- err }
-		if err := s.Submit(mend); err != nil {
+		repair.Done = func(err error) { done <- err }
+		if err := s.Submit(repair); err != nil {
 			t.Fatal(err)
 		}
 		if err := <-done; err != nil {
@@ -560,12 +560,12 @@ func TestVanishedRecordIsNoticed(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	engine := disk.Open()
+	eng := disk.Open()
 	var b storage.Batch
-	if err := engine.Scan([]byte("r"), []byte("s"), func(key, _ []byte) error { b.Delete(key); return nil }); err != nil {
+	if err := eng.Scan([]byte("r"), []byte("s"), func(key, _ []byte) error { b.Delete(key); return nil }); err != nil {
 		t.Fatal(err)
 	}
-	if err := engine.Commit(&b, true); err != nil {
+	if err := eng.Commit(&b, true); err != nil {
 		t.Fatal(err)
 	}
 	s = open(t, disk, options(2))

@@ -32,7 +32,7 @@ func (s *Store) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.V
 		return 0, err
 	}
 	for i, e := range all {
-		switch is, err := s.holdsValue(kv.Slot{Partition: partition, Key: e.key}, e.version); {
+		switch is, err := s.isValueIntact(kv.Slot{Partition: partition, Key: e.key}, e.version); {
 		case err != nil:
 			return i, err
 		case !is:
@@ -42,11 +42,11 @@ func (s *Store) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.V
 	return len(all), nil
 }
 
-// holdsValue reports whether a value can be read that a record refers to. One
+// isValueIntact reports whether a value can be read that a record refers to. One
 // that was replaced since counts as held.
-func (s *Store) holdsValue(slot kv.Slot, v kv.Version) (bool, error) {
+func (s *Store) isValueIntact(slot kv.Slot, v kv.Version) (bool, error) {
 	_, err := s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum)
-	if at := valueAddress(slot, v.Dot); errors.Is(err, ErrNotFound) && s.mend(ErrCorrupt, at.bytes(), at.PiecesEnd()) {
+	if at := ValueAddress(slot, v.Dot); errors.Is(err, ErrNotFound) && s.tryRepair(ErrCorrupt, at.Bytes(), at.PiecesEnd()) {
 		_, err = s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum) // a damaged block may have hidden it
 	}
 	if err == nil || !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrCorrupt) && !errors.Is(err, ErrFormat) {

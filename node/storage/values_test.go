@@ -49,7 +49,7 @@ func TestSiblingsKeepTheirValues(t *testing.T) {
 	disk := memory.New()
 	s, mint, at := open(t, disk, options(1)), minter(), slot("key")
 	for i := range uint64(3) {
-		mustSubmit(t, s, at, false, put(mint, text(i, 5000), nothing))
+		mustSubmit(t, s, at, false, put(mint, text(i, 5000), skipPayload))
 	}
 	got, err := values(s, at, mustGet(t, s, at))
 	if err != nil || len(got) != 3 {
@@ -146,8 +146,8 @@ func TestSuppliedBlobRepairsADamagedValue(t *testing.T) {
 // else.
 func TestCheckValues(t *testing.T) {
 	disk, at, mint := memory.New(), slot("key"), minter()
-	engine := disk.Open()
-	s, err := storage.Open(engine, options(1))
+	eng := disk.Open()
+	s, err := storage.Open(eng, options(1))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -168,17 +168,17 @@ func TestCheckValues(t *testing.T) {
 	leaf := at.Key.Leaf()
 	check(leaf, 0)
 	for i := range 3 {
-		mustSubmit(t, s, at, true, put(mint, text(uint64(i), 300<<10), nothing))
+		mustSubmit(t, s, at, true, put(mint, text(uint64(i), 300<<10), skipPayload))
 	}
-	mustSubmit(t, s, at, true, put(mint, []byte("inline"), nothing))
-	mustSubmit(t, s, hint(9, "key"), true, put(mint, text(9, 5000), nothing)) // is in nobody's leaf
+	mustSubmit(t, s, at, true, put(mint, []byte("inline"), skipPayload))
+	mustSubmit(t, s, hint(9, "key"), true, put(mint, text(9, 5000), skipPayload)) // is in nobody's leaf
 	live := mustGet(t, s, at).Live
 	check(leaf, 3)
 	check(leaf+1, 0)
 	disk.Flip("v", 0, 500)
 	disk.Flip("v", 5, 9999) // the second piece of the third
 	check(leaf, 3, live[0].Dot, live[2].Dot)
-	hide(t, engine, "v", 2)
+	hide(t, eng, "v", 2)
 	check(leaf, 3, live[0].Dot, live[1].Dot, live[2].Dot)
 	for i, v := range live[:3] {
 		mustSubmit(t, s, at, true, func(old kv.Record, _ uint64) (storage.Change, error) {

@@ -7,33 +7,33 @@ import (
 )
 
 const (
-	// warmStep is how many records are read at once. A scan keeps old versions
+	// warmStepRecords is how many records are read at once. A scan keeps old versions
 	// and deleted tables, so that none goes on for long.
-	warmStep = 512
-	// warmRest is the time between two steps, several times what one takes, as a
-	// node that was just started has enough to do; and warmYield that while updates
+	warmStepRecords = 512
+	// stepPause is the time between two steps, several times what one takes, as a
+	// node that was just started has enough to do; and busyStepPause that while updates
 	// wait or the machine does not keep up.
-	warmRest  = 10 * time.Millisecond
-	warmYield = 20 * time.Millisecond
+	stepPause     = 10 * time.Millisecond
+	busyStepPause = 20 * time.Millisecond
 )
 
-// errStep ends a scan that has read as much as one is to read.
-var errStep = errors.New("enough for one step")
+// errStopScan ends a scan that has read as much as one is to read.
+var errStopScan = errors.New("enough for one step")
 
 // warmer fills the record cache of a store that was just opened with what the
 // disk holds: otherwise each record in use would have to be searched for once,
 // which costs several times as much as to come across it in a scan. It adds what
 // it finds as readers do. Damage it leaves to them, to be told once.
 type warmer struct {
-	background
+	backgroundJob
 
-	room int // bytes that are still to be filled
+	remaining int // bytes that are still to be filled
 }
 
-// background is what a store does beside its requests, and for which it gives way.
-type background struct {
+// backgroundJob is what a store does beside its requests, and for which it gives way.
+type backgroundJob struct {
 	s       *Store
-	ended   chan struct{} // closed when the store ends
+	stopped chan struct{} // closed when the store ends
 	running sync.WaitGroup
 }
 
@@ -41,81 +41,81 @@ type background struct {
 // partition first: nodes that hold the same records and are started together do
 // not all know the same part of them.
 func (w *warmer) start() {
-	if w.room <= 0 || w.s.cache.cache == nil {
+	if w.remaining <= 0 || w.s.cache.cache == nil {
 		return
 	}
-	begin, end := spaceRecord.Range()
-	first, _ := partitionRange(uint16(w.s.opts.Random() % uint64(max(1, len(w.s.trees.partitions)))))
+	begin, end := SpaceRecord.Range()
+	first, _ := PartitionRange(uint16(w.s.opts.Random() % uint64(max(1, len(w.s.trees.partitions)))))
 	w.running.Go(func() {
-		if w.fill(first, end) {
-			w.fill(begin, first)
+		if w.fillRange(first, end) {
+			w.fillRange(begin, first)
 		}
 	})
 }
 
-// end waits until nothing more is done.
-func (b *background) end() {
-	close(b.ended)
+// stop waits until nothing more is done.
+func (b *backgroundJob) stop() {
+	close(b.stopped)
 	b.running.Wait()
 }
 
-// fill adds the records of a range and reports whether there is room for more.
-func (w *warmer) fill(from, to []byte) bool {
+// fillRange adds the records of a range and reports whether there is room for more.
+func (w *warmer) fillRange(from, to []byte) bool {
 	for from != nil {
-		if !w.rest() {
+		if !w.pauseBetweenSteps() {
 			return false
 		}
 		var err error
-		if from, err = w.step(from, to); err != nil || w.room <= 0 {
+		if from, err = w.warmStep(from, to); err != nil || w.remaining <= 0 {
 			return false // readers are told of the error, if they meet it
 		}
 	}
 	return true
 }
 
-// rest leaves the machine to others for a while, and reports whether to go on.
-func (b *background) rest() bool {
-	pause := warmRest
+// pauseBetweenSteps leaves the machine to others for a while, and reports whether to go on.
+func (b *backgroundJob) pauseBetweenSteps() bool {
+	pause := stepPause
 	if waiting, _ := b.s.queue.depth(); waiting > 0 || b.s.opts.Strained != nil && b.s.opts.Strained() {
-		pause = warmYield
+		pause = busyStepPause
 	}
 	timer := time.NewTimer(pause)
 	defer timer.Stop()
 	select {
-	case <-b.ended:
+	case <-b.stopped:
 		return false
 	case <-timer.C:
 		return true
 	}
 }
 
-// step adds the first records of a range and returns where the others begin, nil
+// warmStep adds the first records of a range and returns where the others begin, nil
 // if there are none.
-func (w *warmer) step(from, to []byte) (next []byte, err error) {
+func (w *warmer) warmStep(from, to []byte) (next []byte, err error) {
 	cache, n := &w.s.cache, 0
-	commits := cache.lookAll()
+	commits := cache.beginScan()
 	err = w.s.engine.Scan(from, to, func(key, envelope []byte) error {
-		if n == warmStep || w.room <= 0 {
+		if n == warmStepRecords || w.remaining <= 0 {
 			next = key
-			return errStep
+			return errStopScan
 		}
 		n++
-		payload, ok := wholeRecord(key, envelope)
-		if ok && cache.found(key, commits[stripeOf(key)], payload, reference{}) {
-			w.room -= len(key) + len(payload)
+		payload, ok := intactPayload(key, envelope)
+		if ok && cache.addIfCurrent(key, commits[stripeOf(key)], payload, Reference{}) {
+			w.remaining -= len(key) + len(payload)
 			cache.warmed.Add(1)
 		}
 		return nil
 	})
-	if errors.Is(err, errStep) {
+	if errors.Is(err, errStopScan) {
 		err = nil
 	}
 	return next, err
 }
 
-// wholeRecord returns the encoded record that a scan found under key, if it is
+// intactPayload returns the encoded record that a scan found under key, if it is
 // undamaged and all in one piece.
-func wholeRecord(key, envelope []byte) (payload []byte, ok bool) {
+func intactPayload(key, envelope []byte) (payload []byte, ok bool) {
 	payload, err := Unseal(key, envelope)
 	if err != nil || !IsWhole(envelope) {
 		return nil, false
