@@ -72,8 +72,8 @@ func (c *Core) allowLarge(ctx context.Context) error {
 	return err
 }
 
-// hasOldMember reports whether a member says that it runs the previous release.
-func (c *Core) hasOldMember(ctx context.Context) bool {
+// HasOldMember reports whether a member says that it runs the previous release.
+func (c *Core) HasOldMember(ctx context.Context) bool {
 	a := c.storing(kv.SchemaLarge, "")
 	return !a.taken() && slices.ContainsFunc(c.prospects.Ahead().Members(), func(m ring.Member) bool {
 		if m.ID == c.id || !c.client.Connected(m.ID) {

@@ -71,7 +71,7 @@ func (t tokens) change(ctx context.Context, fn func(access.Table) (access.Table,
 	for ; h.late && ctx.Err() == nil; h = t.tell(ctx) {
 		_ = deadline.Sleep(ctx, insistPause)
 	}
-	out = schema.Hearing{Known: append([]string{t.name(t.id)}, h.heard...), Unheard: h.unheard}
+	out = schema.Hearing{Known: append([]string{t.NodeName(t.id)}, h.heard...), Unheard: h.unheard}
 	slices.Sort(out.Known)
 	return out, nil
 }

@@ -72,7 +72,7 @@ func (a *admission) announce(ctx context.Context, to kv.NodeID, what recovery.An
 	if err != nil || !known.Stored || a.open.Load() {
 		return known, err
 	}
-	if _, err := (layouts{a.core}).Consult(ctx, to); err != nil {
+	if _, err := a.core.Consult(ctx, to); err != nil {
 		return known, err
 	}
 	if err := a.agree(ctx, to); err != nil {
@@ -137,7 +137,7 @@ func (a *admission) inform(ctx context.Context) error {
 	defer cancel()
 	proposed := a.core.prospects.Ahead().Proposed()
 	for _, m := range a.core.prospects.Present().Members() {
-		if _, err := (layouts{a.core}).Consult(ctx, m.ID); err != nil {
+		if _, err := a.core.Consult(ctx, m.ID); err != nil {
 			return err
 		}
 		if err := a.ask(ctx, m.ID); err != nil {

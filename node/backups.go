@@ -59,7 +59,7 @@ func (b backups) Look(ctx context.Context, partitions []uint16) ([]backup.Look, 
 
 func (b backups) names(ids []kv.NodeID) (out []string) {
 	for _, id := range ids {
-		out = append(out, b.name(id))
+		out = append(out, b.NodeName(id))
 	}
 	return out
 }
@@ -163,7 +163,7 @@ func (b backups) scanPresent(ctx context.Context, want backup.Want, first, last 
 var errOverwritten = errors.New("the value was replaced")
 
 func (b backups) slot(key kv.Key) kv.Slot {
-	return kv.Slot{Partition: uint16(b.partition(key)), Key: key}
+	return kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key}
 }
 
 // present returns the record of a key as it is by now, with its values.
@@ -189,7 +189,7 @@ func (b backups) values(ctx context.Context, key kv.Key, r kv.Record) ([][]byte,
 				return nil, errOverwritten
 			}
 		}
-		for _, owner := range b.views.Current().Owners(b.partition(key), int(r.NMax)) {
+		for _, owner := range b.views.Current().Owners(b.PartitionOf(key), int(r.NMax)) {
 			if err == nil {
 				break
 			}
@@ -254,7 +254,7 @@ func (b backups) restore(ctx context.Context, records []api.Late) []api.Fate {
 
 // judge says what is to become of a record, beside what this owner has of its key.
 func (b backups) judge(l api.Late, then uint64) api.Fate {
-	partition := uint16(b.partition(l.Key))
+	partition := uint16(b.PartitionOf(l.Key))
 	now := b.replica.Number(partition)
 	if e, _ := b.properties.Current().Get(l.Key.Bucket); deletes(e) > l.Deletes {
 		then = now + 1 // its bucket was deleted since, and so was what it held
@@ -335,12 +335,12 @@ func (b backups) spread(ctx context.Context, records []api.Late, fates []api.Fat
 		key, held := records[i].Key, &held[i]
 		*held = 1
 		// The present record may have more owners than the one of the backup.
-		r, err := b.store.Get(kv.Slot{Partition: uint16(b.partition(key)), Key: key})
+		r, err := b.store.Get(kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key})
 		if err != nil {
 			fates[i] = api.Fate{What: api.LateFailed, Err: err}
 			continue
 		}
-		owners[i] = b.views.Current().Owners(b.partition(key), int(r.NMax))
+		owners[i] = b.views.Current().Owners(b.PartitionOf(key), int(r.NMax))
 		for _, owner := range owners[i] {
 			if owner != b.id {
 				lacking[owner] = append(lacking[owner], i)
@@ -399,7 +399,7 @@ func (b backups) give(ctx context.Context, owner kv.NodeID, records []api.Late, 
 		_ = deadline.Sleep(ctx, wait)
 	}
 	for _, i := range left {
-		b.repairs.Missed(owner, uint16(b.partition(records[i].Key)), records[i].Key)
+		b.repairs.Missed(owner, uint16(b.PartitionOf(records[i].Key)), records[i].Key)
 	}
 	return left
 }

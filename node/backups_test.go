@@ -31,7 +31,7 @@ func TestBackupWhileValuesAreReplaced(t *testing.T) {
 	keys := make(map[int][]string) // by partition
 	for i := range 200 {
 		name := fmt.Sprint("k", i)
-		p := n.partition(kv.Key{Bucket: "b", Name: name})
+		p := n.PartitionOf(kv.Key{Bucket: "b", Name: name})
 		keys[int(p)] = append(keys[int(p)], name)
 	}
 	want := backup.Want{Leaves: make([]uint8, merkle.Leaves)}
@@ -78,7 +78,7 @@ func TestBackupWhileValuesAreReplaced(t *testing.T) {
 func TestRewriteReplacesNothing(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
-	if _, err := newBuckets(n.Core).Put(t.Context(), "latest", bucket.Change{Policy: bucket.LWW}); err != nil {
+	if _, err := n.BucketAdmin().Put(t.Context(), "latest", bucket.Change{Policy: bucket.LWW}); err != nil {
 		t.Fatal(err)
 	}
 	old := func(name string) api.Late {

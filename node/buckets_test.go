@@ -13,7 +13,7 @@ import (
 
 // bucketAt returns what a node knows of a bucket.
 func bucketAt(n *Node, name string) bucket.Entry {
-	e, _ := n.properties.Current().Get(name)
+	e, _ := n.Buckets().Get(name)
 	return e
 }
 
@@ -31,27 +31,46 @@ func TestBucketsSpread(t *testing.T) {
 	for i, n := range nodes[:2] {
 		changing.Go(func() {
 			c := bucket.Change{Properties: bucket.Properties{N: 4 + i}, Policy: bucket.Policy(i)}
-			if _, err := newBuckets(n.Core).Put(ctx, "carts", c); err != nil && !errors.Is(err, bucket.ErrPolicy) {
+			if _, err := n.BucketAdmin().Put(ctx, "carts", c); err != nil && !errors.Is(err, bucket.ErrPolicy) {
 				t.Error(err)
 			}
 		})
 	}
 	changing.Wait()
-	if a, b := nodes[0].properties.Durable(), nodes[1].properties.Durable(); a.Digest() != b.Digest() || len(a.Names()) != 1 {
+	if a, b := loadBuckets(t, nodes[0]), loadBuckets(t, nodes[1]); a.Digest() != b.Digest() || len(a.Names()) != 1 {
 		t.Errorf("they know different things: %+v and %+v", a, b)
 	}
-	unheard, err := newBuckets(nodes[0].Core).Put(ctx, "sessions", bucket.Change{Properties: bucket.Properties{TTL: time.Hour}})
+	unheard, err := nodes[0].BucketAdmin().Put(ctx, "sessions", bucket.Change{Properties: bucket.Properties{TTL: time.Hour}})
 	if err != nil || !slices.Equal(unheard, []string{"n3"}) {
 		t.Errorf("with n3 away: unheard %v, %v", unheard, err)
 	}
 	away.Seeds = []string{nodes[0].gossip.Address()}
 	back := startNode(t, away)
 	waitReady(t, back)
-	if got, want := back.properties.Durable(), nodes[0].properties.Durable(); got.Digest() != want.Digest() {
+	if got, want := loadBuckets(t, back), loadBuckets(t, nodes[0]); got.Digest() != want.Digest() {
 		t.Errorf("the node that was away knows %v", got.Names())
 	}
-	unheard, err = newBuckets(back.Core).Delete(ctx, "sessions", false)
+	unheard, err = back.BucketAdmin().Delete(ctx, "sessions", false)
 	if e := bucketAt(nodes[1], "sessions"); err != nil || len(unheard) > 0 || !e.Deleted {
 		t.Errorf("deleted: unheard %v, %v, the others know %+v", unheard, err, e)
 	}
+}
+
+// loadTable decodes a table that all nodes share from the node's disk.
+func loadTable[T any](t *testing.T, n *Node, name string, decode func([]byte) (T, error)) T {
+	t.Helper()
+	stored, err := n.Store().GetMeta(name)
+	if err != nil {
+		t.Fatal(err)
+	}
+	table, err := decode(stored)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return table
+}
+
+func loadBuckets(t *testing.T, n *Node) bucket.Table {
+	t.Helper()
+	return loadTable(t, n, "buckets", bucket.Decode)
 }

@@ -124,10 +124,10 @@ func (c *callers) conclude(why string, failed int) {
 // round asks some of the nodes that are alive and in this node's cluster: others
 // would not talk to it.
 func (c *callers) round() (asked, answered int, why string) {
-	cluster, bound := c.views.Cluster()
+	cluster, bound := c.Views().Cluster()
 	var others []membership.Peer
 	for _, p := range c.gossip.Peers() {
-		if p.ID != c.id && p.State == membership.Alive && bound && p.Cluster == cluster {
+		if p.ID != c.ID() && p.State == membership.Alive && bound && p.Cluster == cluster {
 			others = append(others, p)
 		}
 	}

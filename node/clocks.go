@@ -121,34 +121,26 @@ func (c *clocks) agree() {
 	case "":
 		c.core.world.Log.Info("the clocks of all members agree again")
 	default:
-		c.core.world.Log.Warn(tellClocks(off), doctor.Clocks.Field())
+		c.core.world.Log.Warn(DescribeClockOffsets(off), doctor.Clocks.Field())
 	}
 	c.warned = names
-}
-
-// Off returns how far the clocks of members are off, by their names, if that is more than
-// [kv.MaxAhead].
-func (c *clocks) Off() map[string]time.Duration {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.off()
 }
 
 func (c *clocks) off() map[string]time.Duration {
 	all := make(map[string]time.Duration)
 	if off := c.middle.Off(c.machine()); off != 0 {
-		all[c.core.name(c.core.id)] = off
+		all[c.core.NodeName(c.core.id)] = off
 	}
 	for id, r := range c.heard {
 		if off := c.middle.Off(r.Machine); off != 0 {
-			all[c.core.name(id)] = off
+			all[c.core.NodeName(id)] = off
 		}
 	}
 	return all
 }
 
-// tellClocks says whose clocks are off, and what to do; empty: nobody's.
-func tellClocks(off map[string]time.Duration) string {
+// DescribeClockOffsets says whose clocks are off, and what to do; empty: nobody's.
+func DescribeClockOffsets(off map[string]time.Duration) string {
 	all := make([]string, 0, len(off))
 	for _, name := range slices.Sorted(maps.Keys(off)) {
 		by, where := off[name].Round(time.Second), "ahead"
@@ -161,14 +153,6 @@ func tellClocks(off map[string]time.Duration) string {
 		return ""
 	}
 	return strings.Join(all, ", ") + ": set it, and have NTP keep it right"
-}
-
-// ahead returns how far the clock of this machine is ahead of the middle one.
-func (c *clocks) ahead() time.Duration {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	machine := c.machine()
-	return machine - c.middle.Nearest(machine)
 }
 
 // Run compares the clocks until ctx ends, at once after the clock of the machine was set.
@@ -202,4 +186,20 @@ func (c *clocks) most(members []ring.Member) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return 1+len(c.heard) > len(members)/2
+}
+
+// ClockOffsets returns, by member name, the offset of each system clock that differs from the cluster's median clock by more than
+// [kv.MaxAhead].
+func (c *Core) ClockOffsets() map[string]time.Duration {
+	c.clocks.mu.Lock()
+	defer c.clocks.mu.Unlock()
+	return c.clocks.off()
+}
+
+// ClockOffset returns how far this machine's system clock is ahead of the cluster's median clock.
+func (c *Core) ClockOffset() time.Duration {
+	c.clocks.mu.Lock()
+	defer c.clocks.mu.Unlock()
+	machine := c.clocks.machine()
+	return machine - c.clocks.middle.Nearest(machine)
 }

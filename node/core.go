@@ -257,7 +257,7 @@ func (c *Core) Connect(others Others, dial func(transport.Handler) (transport.Tr
 	c.others, c.courier = others, rebalance.NewCourier(holder{layouts{c}})
 	known := cluster{c.views, others.Alive}
 	c.client = peer.NewClient(peer.Config{
-		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, Pressed: c.pressed,
+		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, Pressed: c.IsBusy,
 		Member: func(id kv.NodeID) bool { _, is := c.prospects.Ahead().Member(id); return is },
 	})
 	c.coordinator = coordinator.New(coordinator.Config{
@@ -283,6 +283,22 @@ func (c *Core) Connect(others Others, dial func(transport.Handler) (transport.Tr
 	c.repairs.run(c.stopping, c.feeder, &c.running, stream(c.world.Random))
 	return nil
 }
+
+// ID returns the id of the node.
+func (c *Core) ID() kv.NodeID { return c.id }
+
+// Options returns the options that the core was opened with.
+func (c *Core) Options() Options { return c.opts }
+
+// Clock returns the node's hybrid logical clock.
+func (c *Core) Clock() *kv.Clock { return c.world.Clock }
+
+// Prospects returns the holder of the proposed layout and of the list of nodes that have left the cluster.
+func (c *Core) Prospects() *membership.Prospects { return c.prospects }
+
+// Registered is like [Core.TakesPart], but is also false while a joining node still has to learn the reap numbers (the progress of tombstone
+// garbage collection) of all members.
+func (c *Core) Registered() bool { return c.admission.Registered() }
 
 // Coordinator takes requests on keys. It is there after Connect.
 func (c *Core) Coordinator() *coordinator.Coordinator { return c.coordinator }

@@ -34,7 +34,7 @@ import (
 // an operator's acknowledgement makes such a partition intact again, so the finding outlives
 // restarts and further replacements. The record only informs operators: requests never depend on it.
 
-// copyRecordVersion is the version of the copyRecord that is stored as JSON under factCopies.
+// copyRecordVersion is the version of the copyRecord that is stored as JSON under MetadataCopies.
 const copyRecordVersion = 1
 
 // copyRecord is what a node knows about the origin of its copies.
@@ -105,9 +105,9 @@ type sourceReport struct {
 func (n *Node) openLossDetector() error {
 	d := &n.loss
 	d.node, d.reports = n, make(map[kv.NodeID]sourceReport)
-	n.repairs.onMerged = d.noteMerged
+	n.OnMerged(d.noteMerged)
 	n.ending(func() error { d.trySave(); return nil })
-	stored, err := n.store.GetMeta(factCopies)
+	stored, err := n.Store().GetMeta(MetadataCopies)
 	if d.stored = len(stored) > 0; err == nil && d.stored {
 		err = json.Unmarshal(stored, &d.record)
 	}
@@ -127,16 +127,16 @@ func (d *lossDetector) update(edit func(r *copyRecord) (changed bool)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	n, r := d.node, &d.record
-	ahead := n.prospects.Ahead()
+	ahead := n.Prospects().Ahead()
 	if ahead.Newest() == nil {
 		return
 	}
-	falls, cause := n.ledger.LastFall()
+	falls, cause := n.Standing().LastFall()
 	switch {
 	case r.Version == 0:
 		*r, d.unsaved = copyRecord{Version: copyRecordVersion, Falls: falls}, true
 		for p := range ahead.Partitions() {
-			if d.isEstablished(n.id, p) && (cause == recovery.CauseUnsynced || d.hasMergedAll(p)) {
+			if d.isEstablished(n.ID(), p) && (cause == recovery.CauseUnsynced || d.hasMergedAll(p)) {
 				r.Intact = r.Intact.Add(p)
 			}
 		}
@@ -149,7 +149,7 @@ func (d *lossDetector) update(edit func(r *copyRecord) (changed bool)) {
 	if d.view != ahead.Digest() { // The node drops the records of partitions that have moved away.
 		d.view = ahead.Digest()
 		for _, p := range r.Intact.List() {
-			if !ahead.Owns(n.id, ring.Partition(p), n.cfg.Defaults.N) {
+			if !ahead.Owns(n.ID(), ring.Partition(p), n.cfg.Defaults.N) {
 				r.Intact.Remove(p)
 				d.unsaved = true
 			}
@@ -161,7 +161,7 @@ func (d *lossDetector) update(edit func(r *copyRecord) (changed bool)) {
 // isEstablished reports whether a node was a replica of the partition before any rebalancing that
 // is under way.
 func (d *lossDetector) isEstablished(id kv.NodeID, partition int) bool {
-	return slices.ContainsFunc(d.node.views.Current().Roots(), func(l *ring.Layout) bool {
+	return slices.ContainsFunc(d.node.Views().Current().Roots(), func(l *ring.Layout) bool {
 		return slices.Contains(l.Owners(ring.Partition(partition))[:min(d.node.cfg.Defaults.N, l.Width())], id)
 	})
 }
@@ -169,7 +169,7 @@ func (d *lossDetector) isEstablished(id kv.NodeID, partition int) bool {
 // hasMergedAll reports whether the node has nothing left to merge from the partition's replicas.
 func (d *lossDetector) hasMergedAll(partition int) bool {
 	n := d.node
-	return n.ledger.Standing(uint16(partition), n.views.Current().Owners(ring.Partition(partition), n.cfg.Defaults.N))
+	return n.Standing().Standing(uint16(partition), n.Views().Current().Owners(ring.Partition(partition), n.cfg.Defaults.N))
 }
 
 // save stores the record if it has changed.
@@ -181,7 +181,7 @@ func (d *lossDetector) save() error {
 		return nil
 	}
 	// Encoding in the store's serial order keeps an older record from overwriting a newer one.
-	err := d.node.facts().change(factCopies, func([]byte) ([]byte, error) {
+	err := d.node.UpdateMetadata(MetadataCopies, func([]byte) ([]byte, error) {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		d.unsaved = false
@@ -210,9 +210,9 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	var wanted []int
 	var first bool
 	d.update(func(r *copyRecord) bool {
-		ahead := n.prospects.Ahead()
+		ahead := n.Prospects().Ahead()
 		for _, p := range partitions {
-			if !r.Intact.Has(int(p)) && !r.Lost.Has(int(p)) && ahead.Owns(n.id, ring.Partition(p), n.cfg.Defaults.N) {
+			if !r.Intact.Has(int(p)) && !r.Lost.Has(int(p)) && ahead.Owns(n.ID(), ring.Partition(p), n.cfg.Defaults.N) {
 				wanted = append(wanted, int(p))
 			}
 		}
@@ -228,7 +228,7 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	if len(wanted) == 0 {
 		return nil
 	}
-	falls, _ := n.ledger.LastFall()
+	falls, _ := n.Standing().LastFall()
 	report := d.fetchSourceReport(ctx, source)
 	d.update(func(r *copyRecord) (changed bool) {
 		for _, p := range wanted {
@@ -282,25 +282,25 @@ func (d *lossDetector) trySave() {
 // check settles the node's copies that are neither intact nor lost, by asking the other replicas.
 func (d *lossDetector) check(ctx context.Context) {
 	n := d.node
-	ahead := n.prospects.Ahead()
+	ahead := n.Prospects().Ahead()
 	var unsettled []int
 	d.update(func(r *copyRecord) bool {
 		for p := range ahead.Partitions() {
-			if !r.Intact.Has(p) && !r.Lost.Has(p) && ahead.Owns(n.id, ring.Partition(p), n.cfg.Defaults.N) {
+			if !r.Intact.Has(p) && !r.Lost.Has(p) && ahead.Owns(n.ID(), ring.Partition(p), n.cfg.Defaults.N) {
 				unsettled = append(unsettled, p)
 			}
 		}
 		return false
 	})
-	if len(unsettled) == 0 || !n.admission.Registered() {
+	if len(unsettled) == 0 || !n.Registered() {
 		return
 	}
 	reports := make(map[kv.NodeID]*schema.RepairState)
-	for _, a := range askOthers(ctx, n.Core, glanceTime, d.fetchReport) {
-		reports[a.from.ID] = a.said
+	for _, a := range CallOthers(ctx, n.Core, glanceTime, d.fetchReport) {
+		reports[a.From.ID] = a.Value
 	}
 	d.update(func(r *copyRecord) bool {
-		return n.prospects.Ahead().Digest() == ahead.Digest() && d.settle(r, ahead, unsettled, reports)
+		return n.Prospects().Ahead().Digest() == ahead.Digest() && d.settle(r, ahead, unsettled, reports)
 	})
 }
 
@@ -311,14 +311,14 @@ func (d *lossDetector) settle(r *copyRecord, ahead ring.View, partitions []int, 
 	for _, p := range partitions {
 		var states []copyState
 		for _, id := range ahead.Owners(ring.Partition(p), n.cfg.Defaults.N) {
-			if id != n.id {
+			if id != n.ID() {
 				states = append(states, classifyCopy(reports[id], p, d.isEstablished(id, p)))
 			}
 		}
 		switch {
 		case r.Intact.Has(p): // A merge has finished meanwhile.
 		case slices.Contains(states, copyIntact):
-			if d.isEstablished(n.id, p) && d.hasMergedAll(p) {
+			if d.isEstablished(n.ID(), p) && d.hasMergedAll(p) {
 				r.Intact = r.Intact.Add(p)
 				changed = true
 			}

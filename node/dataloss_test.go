@@ -24,9 +24,9 @@ func getCopies(t *testing.T, n *Node) schema.CopyState {
 
 // listOwned returns the partitions of which the node is one of the first three replicas.
 func listOwned(n *Node) (partitions []int) {
-	view := n.views.Current()
+	view := n.Views().Current()
 	for p := range view.Partitions() {
-		if view.Owns(n.id, ring.Partition(p), DefaultN) {
+		if view.Owns(n.ID(), ring.Partition(p), DefaultN) {
 			partitions = append(partitions, p)
 		}
 	}

@@ -5,21 +5,22 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
 )
 
 // The facts that a node keeps beside its records.
 const (
-	factView     = "view"
-	factPeers    = "peers"
-	factProspect = "prospect"
-	factBuckets  = "buckets"
-	factAccess   = "access"
-	factSecrets  = "secrets"
-	factRestore  = "restore"
-	factBackup   = "backup"
-	factCopies   = "copies"
+	factView        = "view"
+	factPeers       = "peers"
+	factProspect    = "prospect"
+	factBuckets     = "buckets"
+	factAccess      = "access"
+	MetadataSecrets = "secrets"
+	factRestore     = "restore"
+	factBackup      = "backup"
+	MetadataCopies  = "copies"
 )
 
 // facts keeps what membership needs durable in the store, in one order with the
@@ -98,3 +99,11 @@ func (b binder) Cluster() (ring.ClusterID, bool) {
 
 // Bind makes id the cluster of the directory, for ever.
 func (b binder) Bind(id ring.ClusterID) error { return b.dir.BindCluster(id) }
+
+// UpdateMetadata durably replaces the named metadata entry by the result of fn. The store calls fn in the same serial order as all writes.
+func (c *Core) UpdateMetadata(name string, fn func(old []byte) ([]byte, error)) error {
+	return c.facts().change(name, fn)
+}
+
+// PeerStore returns the storage in which gossip remembers other nodes across restarts.
+func (c *Core) PeerStore() membership.PeerStore { return c.facts() }

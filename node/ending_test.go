@@ -34,11 +34,11 @@ func TestDamagedLog(t *testing.T) {
 		}
 		setBack(t, nodes[2], killed)
 		nodes[2] = startNode(t, cfgs[2])
-		if fallen := nodes[2].ledger.Stats().Cause == recovery.CauseUnsynced; fallen != damaged {
+		if fallen := nodes[2].Standing().Stats().Cause == recovery.CauseUnsynced; fallen != damaged {
 			t.Errorf("damaged: %v, fallen: %v", damaged, fallen)
 		}
 		waitReady(t, nodes[2])
-		until(t, "the node counts", func() bool { return nodes[2].ledger.Stats().Fallen == 0 })
+		until(t, "the node counts", func() bool { return nodes[2].Standing().Stats().Fallen == 0 })
 		for i := range (round + 1) * keys {
 			url := nodes[2].AdminURL() + "/replica/b/" + strconv.Itoa(i)
 			if res := request(t, http.MethodGet, url, nil, nil); strings.Contains(res.body, `"record":null`) {

@@ -33,7 +33,7 @@ func (n *Node) renew(options badgerengine.Options, store storage.Options) error 
 // resolve returns where a node listens. A node that is gone is called no more, unless it is
 // one of the [rivals]: another node may listen at its address.
 func (n *Node) resolve(id kv.NodeID) (address string, ok bool) {
-	if n.prospects.Gone(id) && len(n.prospects.RemovedBy(id)) == 0 {
+	if n.Prospects().Gone(id) && len(n.Prospects().RemovedBy(id)) == 0 {
 		return "", false
 	}
 	address, ok = n.gossip.Resolve(id)
@@ -49,7 +49,7 @@ const farewell = 2 * time.Second
 // heard that it is gone learns it when it connects again.
 func (n *Node) partWithGone() {
 	more := make(chan struct{}, 1)
-	n.prospects.OnChange(func() {
+	n.Prospects().OnChange(func() {
 		notify.Set(more)
 	})
 	for {

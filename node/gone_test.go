@@ -52,7 +52,7 @@ func TestRemovedNodeComesBack(t *testing.T) {
 		t.Errorf("through the new node: %+v", got)
 	}
 	await(t, "the others see it", func() bool { return nodes[0].gossip.Alive(n.ID()) })
-	if status, err := (layouts{nodes[0].Core}).Consult(ctx, n.ID()); err != nil || status.Wants {
+	if status, err := nodes[0].Consult(ctx, n.ID()); err != nil || status.Wants {
 		t.Errorf("it wants to join: %+v, %v", status, err)
 	}
 }

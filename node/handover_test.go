@@ -34,7 +34,7 @@ func TestHandover(t *testing.T) {
 			t.Fatalf("put: %d %s", res.status, res.body)
 		}
 	}
-	err := nodes[0].views.Change(func(v ring.View) (ring.View, error) {
+	err := nodes[0].Views().Change(func(v ring.View) (ring.View, error) {
 		members := append([]ring.Member(nil), v.Newest().Members()...)
 		members[0].Weight, members[1].Weight = 1, 3
 		next, err := v.Succeed(members)
@@ -54,12 +54,12 @@ func TestHandover(t *testing.T) {
 	until(t, "nobody holds what it does not own", func() bool {
 		held, surplus := uint64(0), uint64(0)
 		for _, n := range nodes {
-			if len(n.views.Durable().Retired()) == 0 {
+			if len(n.Views().Durable().Retired()) == 0 {
 				return false // it has not heard of the change
 			}
-			surplus += n.repairs.handover.Surplus()
+			surplus += n.RepairStats().Cleanup.Surplus
 			for p := range uint16(partitions) {
-				held += n.store.CountBelow(p, 255)
+				held += n.Store().CountBelow(p, 255)
 			}
 		}
 		return surplus == 0 && held == 3*keys
@@ -76,7 +76,7 @@ func TestHandover(t *testing.T) {
 		}
 	}
 	for _, n := range nodes {
-		dropped += n.repairs.handover.Stats().Dropped
+		dropped += n.RepairStats().Cleanup.Dropped
 	}
 	if dropped == 0 {
 		t.Error("no record had to go")
@@ -84,7 +84,7 @@ func TestHandover(t *testing.T) {
 	until(t, "deletes are reaped", func() bool {
 		for _, n := range nodes {
 			for p := range uint16(partitions) {
-				if n.store.CountBelow(p, 255) > 0 {
+				if n.Store().CountBelow(p, 255) > 0 {
 					return false
 				}
 			}

@@ -19,15 +19,15 @@ import (
 func (i inspector) Checks() []schema.Check {
 	joined, why := i.gossip.Ready()
 	unreached := i.callers.problem()
-	stats := i.store.Stats()
+	stats := i.Store().Stats()
 	members := i.countMembers()
 	// A rolled-back disk is detected before the node is admitted, so read the ledger second.
-	admitted, ledger := i.admission.Ready(), i.ledger.Stats()
+	admitted, ledger := i.TakesPart(), i.Standing().Stats()
 	unsynced := i.explainUnsynced(ledger, members)
 	certificate, good := i.shown.State()
 	secrets := i.Secrets()
 	access, stale := i.hearing()
-	clocks := tellClocks(i.clocks.Off())
+	clocks := DescribeClockOffsets(i.ClockOffsets())
 	return []schema.Check{
 		{Name: "layout", OK: joined, Detail: why},
 		{Name: "standing", OK: admitted, Detail: describeStanding(admitted, ledger)},
@@ -51,14 +51,14 @@ func (i inspector) Checks() []schema.Check {
 type memberCount struct{ all, alive, zone, zoneAlive int }
 
 func (n *Node) countMembers() (c memberCount) {
-	newest := n.views.Current().Newest()
+	newest := n.Views().Current().Newest()
 	if newest == nil {
 		return c
 	}
-	self, _ := newest.Member(n.id)
+	self, _ := newest.Member(n.ID())
 	for _, m := range newest.Members() {
 		alive := 0
-		if m.ID == n.id || n.gossip.Alive(m.ID) {
+		if m.ID == n.ID() || n.gossip.Alive(m.ID) {
 			alive = 1
 		}
 		c.all, c.alive = c.all+1, c.alive+alive
@@ -87,10 +87,10 @@ func (c memberCount) check(defaults coordinator.Defaults) schema.Check {
 // nodes go down, so an outage never takes the survivors out of a load balancer.
 func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) string {
 	// The cases are in the order in which a replacement passes through them, so none is missed.
-	if m, shared := n.namesake(); shared && !n.comes() && (!n.opts.JoinManual || !n.gossip.Alive(m.ID)) {
+	if m, shared := n.namesake(); shared && !n.comes() && (!n.Options().JoinManual || !n.gossip.Alive(m.ID)) {
 		return "waiting to replace the member of the same name"
 	}
-	if n.comes() && slices.ContainsFunc(n.views.Current().Roots(), func(l *ring.Layout) bool { _, is := l.Member(n.id); return !is }) {
+	if n.comes() && slices.ContainsFunc(n.Views().Current().Roots(), func(l *ring.Layout) bool { _, is := l.Member(n.ID()); return !is }) {
 		return "copying its share of the data: starling cluster shows the progress"
 	}
 	// After a power cut every node may lack its last unsynced writes, and none can finish catching
@@ -150,8 +150,8 @@ func (i inspector) awaitReady() {
 		}
 	}
 	close(i.ready)
-	id, _ := i.views.Cluster()
-	i.log.Info(i.place()+id.String(), zap.Int("members", len(i.views.Current().Newest().Members())),
+	id, _ := i.Views().Cluster()
+	i.log.Info(i.place()+id.String(), zap.Int("members", len(i.Views().Current().Newest().Members())),
 		zap.String("client", i.ClientURL()), zap.String("admin", i.AdminURL()))
 	i.warnOpen()
 }

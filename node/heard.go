@@ -1,14 +1,12 @@
 package node
 
 import (
-	"slices"
 	"time"
 
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/ring"
 )
 
 // The table of access tokens that a node has stored may be old: it may have a token that was
@@ -17,10 +15,9 @@ import (
 
 // word is what a node that has started knows of the others, and for how long it has waited.
 type word struct {
+	TableStatus
+
 	waited time.Duration
-	knows  bool // it has heard of the others before, or there was nothing to hear
-	told   bool // some other node has told what it knows
-	others bool // some other node seems to be alive
 }
 
 // goesBy reports whether a node for whose start too few members vouch may go by what it
@@ -28,21 +25,21 @@ type word struct {
 // not for ever.
 func (w word) goesBy(patience time.Duration) bool {
 	const longest = 3
-	return w.knows && w.waited >= patience && (w.told || !w.others || w.waited >= longest*patience)
+	return w.Known && w.waited >= patience && (w.Synced || !w.OthersAlive || w.waited >= longest*patience)
 }
 
 // hasAccess returns who has access, as far as this node has heard.
 func (n *Node) hasAccess() (access.Table, access.Hearing) {
 	heard := access.Unheard
 	switch {
-	case n.heard.Load(), n.admission.Ready():
+	case n.heard.Load(), n.TakesPart():
 		heard = access.Heard
-	case n.views.Current().Newest() == nil:
+	case n.Views().Current().Newest() == nil:
 		heard = access.Apart
 	case n.alone.Load():
 		heard = access.Heard
 	}
-	return n.Core.access.Current(), heard // in this order: what was told is in the table
+	return n.AccessTable(), heard // in this order: what was told is in the table
 }
 
 // wordPoll is how often a node that starts looks whether it has heard.
@@ -52,11 +49,11 @@ const wordPoll = 50 * time.Millisecond
 // what they know.
 func (n *Node) awaitWord() {
 	began := time.Now()
-	for !n.admission.Ready() {
-		if n.views.Current().Newest() == nil { // there is nobody yet who would know
+	for !n.TakesPart() {
+		if n.Views().Current().Newest() == nil { // there is nobody yet who would know
 			began = time.Now()
 		}
-		w := word{waited: time.Since(began), knows: n.familiar(), told: n.admission.told.Load(), others: n.seesOthers()}
+		w := word{waited: time.Since(began), TableStatus: n.TableStatus()}
 		if goes := w.goesBy(n.cfg.Repairs.Patience); goes != n.alone.Load() {
 			n.alone.Store(goes)
 			if goes {
@@ -70,11 +67,6 @@ func (n *Node) awaitWord() {
 	}
 	n.heard.Store(true)
 	n.alone.Store(false)
-}
-
-// seesOthers reports whether another node seems to be alive.
-func (c *Core) seesOthers() bool {
-	return slices.ContainsFunc(c.everybodyElse(), func(m ring.Member) bool { return c.others.Alive(m.ID) })
 }
 
 // hearing says whether this node knows who has access, and whether that is old.

@@ -19,13 +19,13 @@ func TestWhatANodeGoesBy(t *testing.T) {
 
 		goes bool
 	}{
-		"it has just started":                  {word{knows: true, waited: time.Second}, false},
-		"one tells, and more may":              {word{knows: true, waited: time.Second, told: true, others: true}, false},
-		"nobody is there":                      {word{knows: true, waited: patience}, true},
-		"too few are there, and one has told":  {word{knows: true, waited: patience, told: true, others: true}, true},
-		"others are there and may tell":        {word{knows: true, waited: patience, others: true}, false},
-		"it is new, and they are out of reach": {word{waited: 3 * patience, others: true}, false},
-		"others are there, but out of reach":   {word{knows: true, waited: 3 * patience, others: true}, true},
+		"it has just started":                  {word{TableStatus{Known: true}, time.Second}, false},
+		"one tells, and more may":              {word{TableStatus{Known: true, Synced: true, OthersAlive: true}, time.Second}, false},
+		"nobody is there":                      {word{TableStatus{Known: true}, patience}, true},
+		"too few are there, and one has told":  {word{TableStatus{Known: true, Synced: true, OthersAlive: true}, patience}, true},
+		"others are there and may tell":        {word{TableStatus{Known: true, OthersAlive: true}, patience}, false},
+		"it is new, and they are out of reach": {word{TableStatus{OthersAlive: true}, 3 * patience}, false},
+		"others are there, but out of reach":   {word{TableStatus{Known: true, OthersAlive: true}, 3 * patience}, true},
 	} {
 		if got := c.goesBy(patience); got != c.goes {
 			t.Errorf("%s: %t", says, got)
@@ -86,7 +86,7 @@ func ask(t *testing.T, n *Node, path, token string) (status int, body string) {
 func TestClosedWhileAway(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
-	text, made, _, err := newTokens(nodes[0].Core).Create(t.Context(), access.Grant{Role: access.Read})
+	text, made, _, err := nodes[0].AccessAdmin().Create(t.Context(), access.Grant{Role: access.Read})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -94,10 +94,10 @@ func TestClosedWhileAway(t *testing.T) {
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := newTokens(nodes[0].Core).Revoke(t.Context(), made.Name); err != nil {
+	if _, err := nodes[0].AccessAdmin().Revoke(t.Context(), made.Name); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := newTokens(nodes[0].Core).Set(t.Context(), true); err != nil {
+	if _, err := nodes[0].AccessAdmin().Set(t.Context(), true); err != nil {
 		t.Fatal(err)
 	}
 	away.Seeds = []string{nodes[0].gossip.Address()}
@@ -118,11 +118,11 @@ func TestClosedWhileAway(t *testing.T) {
 func TestAloneByWhatItKnew(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
-	text, _, _, err := newTokens(nodes[0].Core).Create(t.Context(), access.Grant{Role: access.Read})
+	text, _, _, err := nodes[0].AccessAdmin().Create(t.Context(), access.Grant{Role: access.Read})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := newTokens(nodes[0].Core).Set(t.Context(), true); err != nil {
+	if _, err := nodes[0].AccessAdmin().Set(t.Context(), true); err != nil {
 		t.Fatal(err)
 	}
 	for _, n := range nodes {

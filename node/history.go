@@ -85,10 +85,11 @@ func (n *Node) record(ctx context.Context, into *history) {
 }
 
 func (n *Node) sample() sample {
+	repairs := n.RepairStats()
 	s := sample{at: time.Now().Unix(), counts: counts{
-		Load: n.api.Load(), stale: uint32(n.coordinator.Stats().Behind), healed: uint32(n.repairs.exchanger.Stats().KeysHealed),
+		Load: n.api.Load(), stale: uint32(n.Coordinator().Stats().Behind), healed: uint32(repairs.AntiEntropy.KeysHealed),
 	}}
-	for _, o := range n.repairs.replayer.Stats().Owed {
+	for _, o := range repairs.Hints.Owed {
 		s.owed += uint32(o.Missed.Count + o.Kept.Count)
 	}
 	return s

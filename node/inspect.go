@@ -20,14 +20,14 @@ type inspector struct{ *Node }
 
 // Cluster implements [api.Inspector].
 func (i inspector) Cluster() schema.Cluster {
-	view := i.views.Current()
+	view := i.Views().Current()
 	out := schema.Cluster{Node: i.cfg.Name, View: fmt.Sprintf("%016x", view.Digest()), Access: accessOf(i.gate)}
-	if id, ok := i.views.Cluster(); ok {
+	if id, ok := i.Views().Cluster(); ok {
 		out.ID = id.String()
 	}
 	nodes := make(map[kv.NodeID]*schema.Node)
 	for _, p := range i.gossip.Peers() {
-		if p.ID != i.id && i.prospects.Gone(p.ID) {
+		if p.ID != i.ID() && i.Prospects().Gone(p.ID) {
 			continue // another node may have its name
 		}
 		nodes[p.ID] = &schema.Node{
@@ -35,14 +35,14 @@ func (i inspector) Cluster() schema.Cluster {
 			PeerAddr: p.PeerAddress, Alive: p.State == membership.Alive, Start: p.Start,
 		}
 	}
-	if own, ok := nodes[i.id]; ok {
-		own.AdminAddr, own.Version, own.Store = i.listeners.admin.Addr().String(), Version(), i.store.Stats().State.String()
+	if own, ok := nodes[i.ID()]; ok {
+		own.AdminAddr, own.Version, own.Store = i.listeners.admin.Addr().String(), Version(), i.Store().Stats().State.String()
 		own.Problems = i.problems()
 	}
 	if newest := view.Newest(); newest != nil {
-		out.Layout, out.Change = i.layout(newest, nodes), i.changing()
+		out.Layout, out.Change = i.layout(newest, nodes), i.Rebalancing()
 	}
-	prospect, off := i.prospects.Current(), i.clocks.Off()
+	prospect, off := i.Prospects().Current(), i.ClockOffsets()
 	for _, n := range nodes {
 		n.ClockOff, n.Gone = off[n.Name].Seconds(), n.Member && prospect.IsGone(n.ID)
 		// Who was tried once, and never became a member, is forgotten, and so is who left.
@@ -82,7 +82,7 @@ func (i inspector) layout(l *ring.Layout, nodes map[kv.NodeID]*schema.Node) *sch
 func (n *Node) copies(l *ring.Layout) schema.Copies {
 	there := make(map[kv.NodeID]bool)
 	for _, m := range l.Members() {
-		there[m.ID] = m.ID == n.id || n.gossip.Alive(m.ID) && n.links.broken(m.ID) == nil
+		there[m.ID] = m.ID == n.ID() || n.gossip.Alive(m.ID) && n.links.broken(m.ID) == nil
 	}
 	out := schema.Copies{Wanted: min(n.cfg.Defaults.N, l.Width())}
 	out.Fewest = out.Wanted
@@ -103,11 +103,11 @@ func (n *Node) copies(l *ring.Layout) schema.Copies {
 
 // Replica implements [api.Inspector].
 func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]api.Held, error) {
-	own, hints, err := i.replica.Holds(key)
+	own, hints, err := i.Core.Replica().Holds(key)
 	if err != nil {
 		return nil, err
 	}
-	apart, err := i.store.Get(kv.Slot{Target: kv.Quarantine, Partition: uint16(i.partition(key)), Key: key})
+	apart, err := i.Store().Get(kv.Slot{Target: kv.Quarantine, Partition: uint16(i.PartitionOf(key)), Key: key})
 	if err != nil {
 		return nil, err
 	}
@@ -117,7 +117,7 @@ func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]api.He
 		if r.Absent() {
 			continue
 		}
-		h := i.held(kv.Slot{Target: target, Partition: uint16(i.partition(key)), Key: key}, r)
+		h := i.held(kv.Slot{Target: target, Partition: uint16(i.PartitionOf(key)), Key: key}, r)
 		if values {
 			if h.Values, err = i.values(key, target, r); err != nil {
 				return nil, err
@@ -133,7 +133,7 @@ func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]api.He
 func (i inspector) values(key kv.Key, target kv.NodeID, r kv.Record) ([][]byte, error) {
 	values := make([][]byte, 0, len(r.Live))
 	for _, v := range r.Live {
-		b, err := i.replica.ValueOf(key, target, v)
+		b, err := i.Core.Replica().ValueOf(key, target, v)
 		if err != nil {
 			return nil, err
 		}
@@ -154,7 +154,7 @@ func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, 
 		return i.hints(uint16(first), uint16(last), emit)
 	}
 	for p := first; p <= last; p++ {
-		err := i.store.ScanPartition(uint16(p), func(key kv.Key, r kv.Record) error {
+		err := i.Store().ScanPartition(uint16(p), func(key kv.Key, r kv.Record) error {
 			return emit(kv.Slot{Partition: uint16(p), Key: key}, r)
 		})
 		if err != nil {
@@ -166,12 +166,12 @@ func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, 
 
 // hints calls fn with the hints for some partitions.
 func (i inspector) hints(first, last uint16, fn func(kv.Slot, kv.Record) error) error {
-	targets, err := i.store.HintTargets()
+	targets, err := i.Store().HintTargets()
 	if err != nil {
 		return err
 	}
 	for _, target := range targets {
-		err := i.store.ScanHints(target, func(slot kv.Slot, r kv.Record) error {
+		err := i.Store().ScanHints(target, func(slot kv.Slot, r kv.Record) error {
 			if slot.Partition < first || slot.Partition > last {
 				return nil
 			}
@@ -191,13 +191,13 @@ func (i inspector) held(slot kv.Slot, r kv.Record) api.Held {
 	case kv.Quarantine:
 		h.Quarantined = true
 	default:
-		h.Target = i.name(slot.Target)
+		h.Target = i.NodeName(slot.Target)
 	}
 	return h
 }
 
-// name returns the name of a member, or the id of who is none.
-func (c *Core) name(id kv.NodeID) string {
+// NodeName returns the name of a member, or the id of who is none.
+func (c *Core) NodeName(id kv.NodeID) string {
 	for _, v := range []ring.View{c.views.Current(), c.prospects.Ahead()} {
 		if m, ok := v.Member(id); ok {
 			return m.Name
@@ -206,12 +206,12 @@ func (c *Core) name(id kv.NodeID) string {
 	return id.String()
 }
 
-// partition returns the partition of a key, 0 before a layout is known.
-func (c *Core) partition(key kv.Key) ring.Partition {
+// PartitionOf returns the partition of a key, 0 before a layout is known.
+func (c *Core) PartitionOf(key kv.Key) ring.Partition {
 	return c.views.Current().Partition(key.Hash())
 }
 
 // Explain implements [api.Inspector].
 func (i inspector) Explain(ctx context.Context, key kv.Key, n int) (coordinator.Explanation, error) {
-	return i.coordinator.Explain(ctx, key, n, 0)
+	return i.Coordinator().Explain(ctx, key, n, 0)
 }

@@ -24,11 +24,11 @@ func (l layouts) Told(_ context.Context, from kv.NodeID, w rebalance.Word) (reba
 
 // Consult makes this node and another one know the same of layouts and their changes,
 // each durably, and returns how far the other is.
-func (l layouts) Consult(ctx context.Context, to kv.NodeID) (rebalance.Status, error) {
-	if to == l.id {
-		return l.measured(), nil
+func (c *Core) Consult(ctx context.Context, to kv.NodeID) (rebalance.Status, error) {
+	if to == c.id {
+		return layouts{c}.measured(), nil
 	}
-	return l.courier.Consult(ctx, to, l.client.Tell)
+	return c.courier.Consult(ctx, to, c.client.Tell)
 }
 
 // holder is what the courier goes by. It implements [change.Holder].

@@ -22,6 +22,8 @@ const (
 	linksEvery  = 5 * time.Second
 	linksAgain  = time.Second // while a member is out of reach
 	linkTimeout = 3 * time.Second
+
+	maxConcurrentDials = 16
 )
 
 // links find out which members this node cannot reach, the ones that gossip believes down
@@ -53,7 +55,7 @@ func (l *links) try() map[kv.NodeID]error {
 	members := l.members()
 	errs := make([]error, len(members))
 	var trying errgroup.Group
-	trying.SetLimit(askedAtOnce)
+	trying.SetLimit(maxConcurrentDials)
 	for i, m := range members {
 		trying.Go(func() error {
 			errs[i] = l.reach(ctx, m.ID)
@@ -86,7 +88,7 @@ func (l *links) reach(ctx context.Context, id kv.NodeID) error {
 // members returns the other members of all layouts in force, except those that were removed or
 // replaced: nobody is meant to reach them, and a new node may have the same name.
 func (l *links) members() []ring.Member {
-	return slices.DeleteFunc(slices.Clone(l.prospects.Present().Members()), func(m ring.Member) bool { return m.ID == l.id })
+	return slices.DeleteFunc(slices.Clone(l.Prospects().Present().Members()), func(m ring.Member) bool { return m.ID == l.ID() })
 }
 
 // broken returns why this node did not reach a member at the last attempt, nil if it did, or has

@@ -17,12 +17,12 @@ const usurpedFor = time.Hour
 
 // machine returns how the machine is, and which members this node does not reach.
 func (n *Node) machine() *schema.Machine {
-	store := n.store.Stats()
+	store := n.Store().Stats()
 	m := &schema.Machine{
 		Uptime:      time.Since(n.started).Seconds(),
-		FilesNeeded: max(LeastFiles, 2*uint64(n.store.Tables())), // the other half is for clients and compactions
-		DiskFree:    store.Free, DiskLeast: n.opts.Storage.LowWater, Sync: store.Sync.Seconds(),
-		ClockAhead: n.clocks.ahead().Seconds(), CertificateFile: n.cfg.TLSCert, Unreached: n.links.unreached(),
+		FilesNeeded: max(LeastFiles, 2*uint64(n.Store().Tables())), // the other half is for clients and compactions
+		DiskFree:    store.Free, DiskLeast: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(),
+		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreached: n.links.unreached(),
 		Deaf: n.gossip.Deaf(), Usurped: n.gossip.Usurped(usurpedFor),
 	}
 	files, err := fdlimit.Get()

@@ -28,8 +28,8 @@ func (b backups) Made(made schema.BackupMade) error {
 	})
 }
 
-// lastBackup returns the last backup that this node was told of, nil if it was of none.
-func (c *Core) lastBackup() (*schema.BackupMade, error) {
+// LastBackup returns the last backup that this node was told of, nil if it was of none.
+func (c *Core) LastBackup() (*schema.BackupMade, error) {
 	stored, err := c.store.GetMeta(factBackup)
 	if err != nil {
 		return nil, err

@@ -14,7 +14,7 @@ func TestLastBackupIsKept(t *testing.T) {
 	cfg := configOf(t, 0, 1, nil)
 	n := startNode(t, cfg)
 	waitReady(t, n)
-	if last, err := n.lastBackup(); last != nil || err != nil {
+	if last, err := n.LastBackup(); last != nil || err != nil {
 		t.Errorf("before the first: %+v, %v", last, err)
 	}
 	first := time.Now().Add(-24 * time.Hour).UTC()
@@ -29,7 +29,7 @@ func TestLastBackupIsKept(t *testing.T) {
 		t.Fatal(err)
 	}
 	n = startNode(t, cfg)
-	last, err := n.lastBackup()
+	last, err := n.LastBackup()
 	if err != nil || last == nil || last.Before == nil {
 		t.Fatalf("after a start: %+v, %v", last, err)
 	}

@@ -36,8 +36,8 @@ func (c collector) Collect(out chan<- prometheus.Metric) {
 		out <- prometheus.MustNewConstMetric(prometheus.NewDesc("starling_"+name, help, names, nil), kind, v, values...)
 	})
 	show.gauge("build_info", "1; the labels say what runs.", 1, "version", Version(), "goversion", runtime.Version())
-	show.count("replica_reused_dots_total", "Alarms that a dot was given twice.", c.replica.ReusedDots())
-	show.gauge("clock_off_seconds", "How far the clock of the machine is ahead of those of most members.", c.clocks.ahead().Seconds())
+	show.count("replica_reused_dots_total", "Alarms that a dot was given twice.", c.Replica().ReusedDots())
+	show.gauge("clock_off_seconds", "How far the clock of the machine is ahead of those of most members.", c.ClockOffset().Seconds())
 	c.accessMetrics(show)
 	c.coordinatorMetrics(show)
 	c.whatIfMetrics(show)
@@ -74,7 +74,7 @@ func (s sheet) flag(name, help string, is bool, labels ...string) {
 }
 
 func (n *Node) accessMetrics(show sheet) {
-	known := n.Core.access.Current()
+	known := n.AccessTable()
 	tokens, next := known.Tokens(time.Now()), math.Inf(1)
 	for _, t := range tokens {
 		if !t.Until.IsZero() {
@@ -87,7 +87,7 @@ func (n *Node) accessMetrics(show sheet) {
 }
 
 func (n *Node) coordinatorMetrics(show sheet) {
-	s := n.coordinator.Stats()
+	s := n.Coordinator().Stats()
 	show.count("coordinator_hedges_total", "Replicas asked because another was late.", s.Hedges)
 	show.count("coordinator_probes_total", "Nodes asked to see whether they are still slow.", s.Probes)
 	show.count("coordinator_rescues_total", "Nodes asked because another was long silent.", s.Rescues)
@@ -97,9 +97,9 @@ func (n *Node) coordinatorMetrics(show sheet) {
 	show.count("coordinator_behind_total", "Answers of replicas that lacked what others held.", s.Behind)
 	show.count("coordinator_unreached_total", "Requests that did not reach their count.", s.Unreached)
 	show.count("coordinator_many_siblings_total", "Writes that left a key with many siblings.", s.Siblings)
-	believed := n.coordinator.PeerLatencies()
-	for _, m := range n.views.Current().Members() {
-		if p98, ok := believed[m.ID]; ok && m.ID != n.id {
+	believed := n.Coordinator().PeerLatencies()
+	for _, m := range n.Views().Current().Members() {
+		if p98, ok := believed[m.ID]; ok && m.ID != n.ID() {
 			show.gauge("coordinator_peer_p98_seconds", "98th percentile of the answers of a node to reads, as this node believes it to be.",
 				p98.Seconds(), "peer", m.Name)
 		}
@@ -108,7 +108,7 @@ func (n *Node) coordinatorMetrics(show sheet) {
 
 // whatIfMetrics show the estimate for all buckets of this node, of the last hour.
 func (n *Node) whatIfMetrics(show sheet) {
-	report := whatif.Estimate(n.coordinator.WhatIf(whatif.LastHour))
+	report := whatif.Estimate(n.Coordinator().WhatIf(whatif.LastHour))
 	show.gauge("whatif_surveyed_reads", "Reads of the last hour beside which all owners were asked.", float64(report.Surveyed))
 	show.gauge("whatif_timed_writes", "Writes of the last hour whose acknowledgements were timed.", float64(report.Timed))
 	for _, o := range report.ByR {
@@ -136,7 +136,7 @@ func (s sheet) whatIfOption(prefix, count string, o whatif.Option) (labels []str
 }
 
 func (n *Node) storeMetrics(show sheet) {
-	s := n.store.Stats()
+	s := n.Store().Stats()
 	show.count("store_updates_total", "Updates answered.", s.Updates)
 	show.count("store_commits_total", "Transactions of the engine.", s.Commits)
 	show.count("store_syncs_total", "Transactions that were synced.", s.Syncs)
@@ -149,7 +149,7 @@ func (n *Node) storeMetrics(show sheet) {
 	show.count("store_cache_misses_total", "Reads of records that needed the engine.", s.CacheMiss)
 	show.gauge("store_queue_updates", "Updates waiting for the disk.", float64(s.QueueLen))
 	show.gauge("store_free_bytes", "Free space on the disk.", float64(s.Free))
-	show.gauge("store_least_free_bytes", "Free space on the disk below which writes are refused.", float64(n.opts.Storage.LowWater))
+	show.gauge("store_least_free_bytes", "Free space on the disk below which writes are refused.", float64(n.Options().Storage.LowWater))
 	if s.Sync > 0 {
 		show.gauge("store_sync_seconds", "What most of the latest synced writes took on the disk.", s.Sync.Seconds())
 	}
@@ -170,7 +170,7 @@ func (n *Node) peerMetrics(show sheet) {
 
 // memberMetrics show how far the other members are there.
 func (n *Node) memberMetrics(show sheet) {
-	newest := n.views.Current().Newest()
+	newest := n.Views().Current().Newest()
 	if newest == nil {
 		return
 	}
@@ -190,7 +190,7 @@ func (n *Node) ageMetrics(show sheet) {
 	if shown, err := n.shown.Get(nil); err == nil {
 		show.gauge("certificate_end_timestamp_seconds", "When the certificate ends that clients are shown.", float64(shown.Leaf.NotAfter.Unix()))
 	}
-	if last, err := n.lastBackup(); err == nil && last != nil {
+	if last, err := n.LastBackup(); err == nil && last != nil {
 		show.gauge("backup_timestamp_seconds", "When the last backup began that the node was told of.", float64(last.Time.Unix()))
 		show.flag("backup_whole", "1 if no owner was away then.", last.Whole)
 	}
@@ -200,7 +200,7 @@ func (n *Node) ageMetrics(show sheet) {
 var phases = []string{"", schema.PhaseCopy, schema.PhasePaused, schema.PhaseCatchUp}
 
 func (n *Node) changeMetrics(show sheet) {
-	now := n.changing()
+	now := n.Rebalancing()
 	if now == nil {
 		now = new(schema.Change)
 	}

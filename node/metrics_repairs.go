@@ -4,37 +4,26 @@ import (
 	"slices"
 	"time"
 
-	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/hints"
-	"github.com/starling-kv/starling/internal/reap"
-	"github.com/starling-kv/starling/internal/rebalance/cleanup"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/readrepair"
 )
 
 // repairSample is the state of all repairs at one moment.
 type repairSample struct {
-	at          time.Time
-	hints       hints.Stats
-	reads       readrepair.Stats
-	exchanges   antientropy.Stats
-	fed         uint64 // keys
-	standing    recovery.Stats
-	registered  bool
-	quarantined uint64
-	reaping     reap.Stats
-	surplus     cleanup.Stats
-	late        time.Duration // by which timers fire, on average
-	yielding    bool          // repairs give way to requests
+	RepairStats
+
+	at         time.Time
+	standing   recovery.Stats
+	registered bool
+	late       time.Duration // average scheduler lag
+	yielding   bool          // whether repairs are slowed down in favor of client requests
 }
 
 func (n *Node) repairSample() repairSample {
-	r := &n.repairs
 	return repairSample{
-		at: time.Now(), hints: r.replayer.Stats(), reads: r.reader.Stats(), exchanges: r.exchanger.Stats(), fed: n.feeder.Told(),
-		standing: n.ledger.Stats(), registered: n.admission.Registered(), quarantined: r.quarantine.Len(),
-		reaping: r.reaper.Stats(), surplus: r.handover.Stats(), late: n.strain.average(), yielding: n.pressed(),
+		at: time.Now(), RepairStats: n.RepairStats(), standing: n.Standing().Stats(), registered: n.Registered(),
+		late: n.strain.average(), yielding: n.IsBusy(),
 	}
 }
 
@@ -56,27 +45,27 @@ func (s repairSample) ageOrZero(t time.Time) float64 {
 
 // show shows the numbers that there are once.
 func (s repairSample) show(show sheet) {
-	show.count("hints_replayed_total", "Debts that their targets hold now.", s.hints.Replayed)
-	show.count("hints_redirected_total", "Debts that were given other targets.", s.hints.Redirected)
-	show.count("hints_failed_total", "Attempts at a replay that failed.", s.hints.Failed)
-	show.count("antientropy_exchanges_total", "Comparisons of a partition with another owner that came to an end.", s.exchanges.Exchanges)
-	show.count("antientropy_clean_total", "Of these, the ones in which nothing differed.", s.exchanges.Clean)
-	show.count("antientropy_put_off_total", "Comparisons given up, to be tried again.", s.exchanges.PutOff)
-	show.count("antientropy_keys_differ_total", "Keys found to differ for longer than a write takes.", s.exchanges.KeysDiffer)
-	show.count("antientropy_keys_healed_total", "Keys that both nodes were brought to agree on.", s.exchanges.KeysHealed)
-	show.count("antientropy_compared_bytes_total", "Bytes of the messages that compare.", s.exchanges.ComparedBytes)
-	show.count("antientropy_streamed_bytes_total", "Bytes of records fetched as whole leaves.", s.exchanges.StreamedBytes)
-	show.count("antientropy_streamed_records_total", "Records fetched as whole leaves.", s.exchanges.StreamedRecords)
+	show.count("hints_replayed_total", "Debts that their targets hold now.", s.Hints.Replayed)
+	show.count("hints_redirected_total", "Debts that were given other targets.", s.Hints.Redirected)
+	show.count("hints_failed_total", "Attempts at a replay that failed.", s.Hints.Failed)
+	show.count("antientropy_exchanges_total", "Comparisons of a partition with another owner that came to an end.", s.AntiEntropy.Exchanges)
+	show.count("antientropy_clean_total", "Of these, the ones in which nothing differed.", s.AntiEntropy.Clean)
+	show.count("antientropy_put_off_total", "Comparisons given up, to be tried again.", s.AntiEntropy.PutOff)
+	show.count("antientropy_keys_differ_total", "Keys found to differ for longer than a write takes.", s.AntiEntropy.KeysDiffer)
+	show.count("antientropy_keys_healed_total", "Keys that both nodes were brought to agree on.", s.AntiEntropy.KeysHealed)
+	show.count("antientropy_compared_bytes_total", "Bytes of the messages that compare.", s.AntiEntropy.ComparedBytes)
+	show.count("antientropy_streamed_bytes_total", "Bytes of records fetched as whole leaves.", s.AntiEntropy.StreamedBytes)
+	show.count("antientropy_streamed_records_total", "Records fetched as whole leaves.", s.AntiEntropy.StreamedRecords)
 	show.count("antientropy_fed_keys_total", "Keys that nodes which copy from here were told to fetch, since clients had written them.",
-		s.fed)
+		s.FedKeys)
 	show.gauge("antientropy_oldest_clean_seconds",
 		"Age of the oldest clean comparison, over all partitions and other owners; since the start where there was none.",
-		s.age(s.exchanges.OldestClean))
-	show.count("scrub_leaves_total", "Ranges of this node's records that were verified.", s.exchanges.Scrub.Leaves)
-	show.count("scrub_damaged_total", "Of these, the ones with damaged or lost records.", s.exchanges.Scrub.Damaged)
-	show.count("scrub_values_total", "Values outside of their records that were verified.", s.exchanges.Scrub.Values)
-	show.count("scrub_values_lost_total", "Of these, the ones that were damaged or missing.", s.exchanges.Scrub.ValuesLost)
-	show.count("scrub_values_healed_total", "Of these, the ones that were fetched from another owner.", s.exchanges.Scrub.ValuesHealed)
+		s.age(s.AntiEntropy.OldestClean))
+	show.count("scrub_leaves_total", "Ranges of this node's records that were verified.", s.AntiEntropy.Scrub.Leaves)
+	show.count("scrub_damaged_total", "Of these, the ones with damaged or lost records.", s.AntiEntropy.Scrub.Damaged)
+	show.count("scrub_values_total", "Values outside of their records that were verified.", s.AntiEntropy.Scrub.Values)
+	show.count("scrub_values_lost_total", "Of these, the ones that were damaged or missing.", s.AntiEntropy.Scrub.ValuesLost)
+	show.count("scrub_values_healed_total", "Of these, the ones that were fetched from another owner.", s.AntiEntropy.Scrub.ValuesHealed)
 	show.gauge("antientropy_doubted_leaves", "Ranges with damaged or lost records that were not fetched from all other owners yet.",
 		float64(s.standing.Doubted))
 	s.showStanding(show)
@@ -90,29 +79,29 @@ func (s repairSample) showStanding(show sheet) {
 	show.gauge("standing_partitions", "Partitions that the node owns.", float64(s.standing.Partitions))
 	show.gauge("standing_fallen_partitions", "Of these, the ones that readers do not count: not merged yet from every other owner.",
 		float64(s.standing.Fallen))
-	show.gauge("quarantine_records", "Records of a disk that was set back, neither served nor discarded.", float64(s.quarantined))
-	show.count("reap_rounds_total", "Rounds of reaping begun by this node.", s.reaping.Rounds)
-	show.count("reap_confirmed_total", "Records that all members confirmed.", s.reaping.Confirmed)
-	show.count("reap_reaped_total", "Records out of which this node then took what was dead.", s.reaping.Reaped)
-	show.count("reap_refused_total", "Batches of records that wait for a member that refused or is missing.", s.reaping.Refused)
+	show.gauge("quarantine_records", "Records of a disk that was set back, neither served nor discarded.", float64(s.Quarantined))
+	show.count("reap_rounds_total", "Rounds of reaping begun by this node.", s.Reap.Rounds)
+	show.count("reap_confirmed_total", "Records that all members confirmed.", s.Reap.Confirmed)
+	show.count("reap_reaped_total", "Records out of which this node then took what was dead.", s.Reap.Reaped)
+	show.count("reap_refused_total", "Batches of records that wait for a member that refused or is missing.", s.Reap.Refused)
 	show.gauge("reap_waiting_seconds", "Age of the oldest delete that is due and could not be reaped; 0 if none is.",
-		s.ageOrZero(s.reaping.Oldest))
+		s.ageOrZero(s.Reap.Oldest))
 	show.gauge("reap_blocked_seconds", "How long garbage collection of deletes has been blocked; 0 if it is not.",
-		s.ageOrZero(s.reaping.BlockedSince))
+		s.ageOrZero(s.Reap.BlockedSince))
 	show.gauge("surplus_records", "Records that the node owns no more since the layout changed: it drops them once their owners hold them.",
-		float64(s.surplus.Surplus))
-	show.count("surplus_dropped_total", "Such records that were dropped.", s.surplus.Dropped)
+		float64(s.Cleanup.Surplus))
+	show.count("surplus_dropped_total", "Such records that were dropped.", s.Cleanup.Dropped)
 	show.count("surplus_failed_total", "Batches of such records of which some stayed, because an owner did not answer or could not take them.",
-		s.surplus.Failed)
+		s.Cleanup.Failed)
 }
 
 func (s repairSample) showReads(show sheet) {
-	show.gauge("readrepair_waiting", "Keys that reads found to differ and that are to be looked at.", float64(s.reads.Waiting))
-	show.count("readrepair_dropped_total", "Such keys left alone because too many were waiting.", s.reads.Dropped)
-	show.count("readrepair_surveys_total", "Keys whose owners were asked what they hold.", s.reads.Surveys)
-	show.count("readrepair_behind_total", "Owners that lacked something then.", s.reads.Behind)
-	show.count("readrepair_healed_total", "Of these, the ones that have it now.", s.reads.Healed)
-	show.count("readrepair_failed_total", "Of these, the ones that have not, and keys whose owners could not be asked.", s.reads.Failed)
+	show.gauge("readrepair_waiting", "Keys that reads found to differ and that are to be looked at.", float64(s.ReadRepair.Waiting))
+	show.count("readrepair_dropped_total", "Such keys left alone because too many were waiting.", s.ReadRepair.Dropped)
+	show.count("readrepair_surveys_total", "Keys whose owners were asked what they hold.", s.ReadRepair.Surveys)
+	show.count("readrepair_behind_total", "Owners that lacked something then.", s.ReadRepair.Behind)
+	show.count("readrepair_healed_total", "Of these, the ones that have it now.", s.ReadRepair.Healed)
+	show.count("readrepair_failed_total", "Of these, the ones that have not, and keys whose owners could not be asked.", s.ReadRepair.Failed)
 	show.gauge("strain_late_seconds", "How late timers fire on average over some tenths of a second: above 0.002, repairs give way.",
 		s.late.Seconds())
 	show.flag("repairs_yielding", "1 while repairs give way to requests.", s.yielding)
@@ -131,7 +120,7 @@ func (n *Node) repairMetrics(show sheet) {
 		show.count("hints_dropped_total", "Hints dropped at a limit and left to comparisons.", o.dropped, "target", o.member)
 	}
 	for _, m := range members {
-		show.flag("reap_missing", "1 if deletes wait for the member.", slices.Contains(s.reaping.Missing, m.id), "member", m.name)
+		show.flag("reap_missing", "1 if deletes wait for the member.", slices.Contains(s.Reap.Missing, m.id), "member", m.name)
 	}
 }
 
@@ -145,10 +134,10 @@ type namedMember struct {
 // each name once, the newest layout's first.
 func (n *Node) otherMembers() []namedMember {
 	var all []namedMember
-	for _, l := range n.views.Current().Active() {
+	for _, l := range n.Views().Current().Active() {
 		for _, m := range l.Members() {
 			known := slices.ContainsFunc(all, func(o namedMember) bool { return o.id == m.ID || o.name == m.Name })
-			if m.ID != n.id && !known {
+			if m.ID != n.ID() && !known {
 				all = append(all, namedMember{m.ID, m.Name})
 			}
 		}
@@ -175,7 +164,7 @@ func debts(s repairSample, members []namedMember) []debt {
 		all = append(all, debt{member: m.name})
 	}
 	all = append(all, debt{member: formerMembers})
-	for _, o := range s.hints.Owed {
+	for _, o := range s.Hints.Owed {
 		i := slices.IndexFunc(members, func(m namedMember) bool { return m.id == o.Target })
 		if i < 0 {
 			i = len(members)

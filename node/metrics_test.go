@@ -133,11 +133,11 @@ func TestDebts(t *testing.T) {
 	amount := func(count int, age time.Duration) hints.Amount {
 		return hints.Amount{Count: count, Bytes: int64(100 * count), Oldest: now.Add(-age)}
 	}
-	s := repairSample{at: now, hints: hints.Stats{Owed: []hints.Owed{
+	s := repairSample{at: now, RepairStats: RepairStats{Hints: hints.Stats{Owed: []hints.Owed{
 		{Target: 2, Missed: amount(3, time.Second), Kept: amount(1, 4*time.Second), Dropped: 7},
 		{Target: 8, Missed: amount(1, time.Second)},
 		{Target: 9, Kept: amount(2, 2*time.Second), Dropped: 1},
-	}}}
+	}}}}
 	got := debts(s, []namedMember{{kv.NodeID(2), "n2"}, {kv.NodeID(3), "n3"}})
 	want := []debt{{"n2", 4, 400, 4, 7}, {"n3", 0, 0, 0, 0}, {formerMembers, 3, 300, 2, 1}}
 	if !slices.Equal(got, want) {
@@ -150,18 +150,18 @@ func TestDebts(t *testing.T) {
 func TestAges(t *testing.T) {
 	at := time.Unix(50, 0)
 	for _, c := range []struct {
-		name string
-		s    repairSample
-		want float64
+		name  string
+		stats RepairStats
+		want  float64
 	}{
-		{"antientropy_oldest_clean_seconds", repairSample{at: at}, unknown},
-		{"antientropy_oldest_clean_seconds", repairSample{at: at, exchanges: antientropy.Stats{OldestClean: time.Unix(45, 0)}}, 5},
-		{"reap_waiting_seconds", repairSample{at: at}, 0},
-		{"reap_waiting_seconds", repairSample{at: at, reaping: reap.Stats{Oldest: time.Unix(20, 0)}}, 30},
-		{"reap_waiting_seconds", repairSample{at: at, reaping: reap.Stats{Oldest: time.Unix(60, 0)}}, 0}, // by another clock
+		{"antientropy_oldest_clean_seconds", RepairStats{}, unknown},
+		{"antientropy_oldest_clean_seconds", RepairStats{AntiEntropy: antientropy.Stats{OldestClean: time.Unix(45, 0)}}, 5},
+		{"reap_waiting_seconds", RepairStats{}, 0},
+		{"reap_waiting_seconds", RepairStats{Reap: reap.Stats{Oldest: time.Unix(20, 0)}}, 30},
+		{"reap_waiting_seconds", RepairStats{Reap: reap.Stats{Oldest: time.Unix(60, 0)}}, 0}, // by another clock
 	} {
 		got := unknown
-		c.s.show(func(_ prometheus.ValueType, name, _ string, v float64, _ ...string) {
+		repairSample{at: at, RepairStats: c.stats}.show(func(_ prometheus.ValueType, name, _ string, v float64, _ ...string) {
 			if name == c.name {
 				got = v
 			}

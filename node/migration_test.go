@@ -42,7 +42,7 @@ func TestMigration(t *testing.T) {
 	if set.status != http.StatusOK {
 		t.Fatalf("%+v", set)
 	}
-	if _, err := newBuckets(nodes[0].Core).Put(ctx, "carts", bucket.Change{Properties: bucket.Properties{N: size}}); err != nil {
+	if _, err := nodes[0].BucketAdmin().Put(ctx, "carts", bucket.Change{Properties: bucket.Properties{N: size}}); err != nil {
 		t.Fatal(err)
 	}
 	if e := bucketAt(nodes[1], "carts"); len(e.Widths.All()) != 2 {
@@ -50,7 +50,7 @@ func TestMigration(t *testing.T) {
 	}
 	await(t, "all values have the new n", func() bool {
 		for _, n := range nodes {
-			if len(n.properties.Current().Mixed()) > 0 {
+			if len(n.Buckets().Mixed()) > 0 {
 				return false
 			}
 		}
@@ -58,8 +58,8 @@ func TestMigration(t *testing.T) {
 	})
 	held := map[string]int{}
 	for _, n := range nodes {
-		for p := range n.views.Current().Partitions() {
-			err := n.store.ScanPartition(uint16(p), func(key kv.Key, r kv.Record) error {
+		for p := range n.Views().Current().Partitions() {
+			err := n.Store().ScanPartition(uint16(p), func(key kv.Key, r kv.Record) error {
 				held[key.Bucket]++
 				if key.Bucket == "carts" && r.NMax != size {
 					t.Errorf("%v has n=%d at %s", key, r.NMax, n.cfg.Name)

@@ -41,15 +41,15 @@ func (c *Core) wants() bool {
 
 // place says what a node that is ready is to the cluster whose id follows.
 func (n *Node) place() string {
-	_, member := n.views.Current().Member(n.id)
+	_, member := n.Views().Current().Member(n.ID())
 	switch {
 	case member:
 		return "ready, member of cluster "
-	case n.shared && n.opts.JoinManual:
+	case n.shared && n.Options().JoinManual:
 		return "ready, takes the place of the member of its name when an operator orders it: cluster "
 	case n.shared:
 		return "ready, takes the place of the member of its name once that is down: cluster "
-	case n.opts.JoinManual:
+	case n.Options().JoinManual:
 		return "ready, joins when an operator orders it: cluster "
 	}
 	return "ready, joins once all members are up: cluster "

@@ -7,6 +7,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -31,10 +32,10 @@ func TestNewcomer(t *testing.T) {
 		}
 		var newcomers []ring.Member
 		await(t, "the members know the newcomer", func() bool {
-			newcomers = stewardship{layouts{nodes[0].Core}}.Newcomers()
+			newcomers = nodes[0].Newcomers()
 			return len(newcomers) == 1
 		})
-		status, err := layouts{nodes[0].Core}.Consult(ctx, n.ID())
+		status, err := nodes[0].Consult(ctx, n.ID())
 		if err != nil || status.Wants || status.View != nodes[0].Views().Current().Digest() {
 			t.Errorf("%+v, %v", status, err)
 		}
@@ -57,7 +58,7 @@ func TestNewcomerIsTurnedAway(t *testing.T) {
 	n := startNode(t, cfg)
 	waitReady(t, n)
 	view := nodes[0].Views().Durable()
-	newcomers := stewardship{layouts{nodes[0].Core}}.Newcomers
+	newcomers := nodes[0].Newcomers
 	await(t, "the member knows the newcomer", func() bool { return len(newcomers()) == 1 })
 
 	away := ring.Member{ID: 9, Name: "away", Address: "away.invalid:1", Weight: 1}
@@ -69,12 +70,19 @@ func TestNewcomerIsTurnedAway(t *testing.T) {
 	if err := nodes[0].Propose(ctx, ring.Prospect{Proposed: next}, false); err != nil {
 		t.Fatal(err)
 	}
-	partitions := view.Partitions()
-	await(t, "it has copied the record", func() bool { return n.holds(partitions) })
+	hasRecords := func() bool {
+		for p := range view.Partitions() {
+			if n.Store().CountBelow(uint16(p), kv.MaxN+1) > 0 {
+				return true
+			}
+		}
+		return false
+	}
+	await(t, "it has copied the record", hasRecords)
 	if err := nodes[0].Views().Change(func(v ring.View) (ring.View, error) { return v.Withdraw(next) }); err != nil {
 		t.Fatal(err)
 	}
-	await(t, "it holds nothing", func() bool { return !n.holds(partitions) && n.Quarantine().Len() == 1 })
+	await(t, "it holds nothing", func() bool { return !hasRecords() && n.Quarantine().Len() == 1 })
 	waitReady(t, n)
 	if got := request(t, http.MethodGet, n.ClientURL()+"/kv/b/ann", nil, nil); got.body != "milk" {
 		t.Errorf("through that node: %+v", got)

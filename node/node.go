@@ -101,13 +101,13 @@ func Start(ctx context.Context, cfg Config, log *zap.Logger) (*Node, error) {
 			return nil, errors.Join(err, n.Close())
 		}
 	}
-	log.Info("node started", zap.Stringer("id", n.id), zap.Uint64("start", n.store.Starts()),
+	log.Info("node started", zap.Stringer("id", n.ID()), zap.Uint64("start", n.Store().Starts()),
 		zap.String("client", n.ClientURL()), zap.String("admin", n.AdminURL()))
 	return n, nil
 }
 
 // ID returns the id of the node's data directory.
-func (n *Node) ID() kv.NodeID { return n.id }
+func (n *Node) ID() kv.NodeID { return n.Core.ID() }
 
 // ClientURL returns where clients reach the node.
 func (n *Node) ClientURL() string {
@@ -136,7 +136,7 @@ func (n *Node) Close() error {
 	n.closing.Do(func() {
 		n.halt()
 		if n.Core != nil {
-			empty, err := n.store.Empty()
+			empty, err := n.Store().Empty()
 			n.wasEmpty = empty && err == nil
 		}
 		for _, end := range slices.Backward(n.ends) {
@@ -193,14 +193,14 @@ func (n *Node) join() error {
 		return err
 	}
 	n.gossip, err = membership.Start(membership.Config{
-		Name: n.cfg.Name, ID: n.id, Start: n.store.Starts(), Shared: shared, Curious: n.cfg.sharesName(),
+		Name: n.cfg.Name, ID: n.ID(), Start: n.Store().Starts(), Shared: shared, Curious: n.cfg.sharesName(),
 		Bind: n.cfg.Gossip, Advertise: n.advertisedGossip(),
 		PeerAddress: n.peerAddress(), ClientURL: n.ClientURL(),
 		Zone: n.cfg.Zone, Weight: n.cfg.Weight, Seeds: n.cfg.Seeds, Secrets: n.secrets(),
-		Random: random, Peers: n.facts(), Gone: n.prospects.Gone,
+		Random: random, Peers: n.PeerStore(), Gone: n.Prospects().Gone,
 		Bootstrap: n.cfg.Bootstrap, Expect: n.cfg.Expect, Partitions: n.cfg.Partitions,
 		Log: n.log.Named("gossip"),
-	}, n.views)
+	}, n.Views())
 	if err == nil {
 		n.ending(n.gossip.Close)
 	}
@@ -230,8 +230,8 @@ func (n *Node) connect() error {
 	n.streams = newOperatorStreams(n.listeners.peer.Addr())
 	n.asking = n.lines()
 	n.ending(func() error { n.asking.CloseIdleConnections(); return nil })
-	n.waits.Connect(waits{n.Core})
-	n.runner.Connect(n.hub, messages{n.Core})
+	n.waits.Connect(n.RedisHomes())
+	n.runner.Connect(n.hub, n.RedisMessages())
 	err := n.Connect(neighbours{n.gossip}, func(h transport.Handler) (transport.Transport, error) {
 		t, err := transport.NewTCP(transport.Options{
 			Listener: n.listeners.peer, Handler: n.callers.handler(h), Secrets: n.secrets,
@@ -264,11 +264,11 @@ func (n *Node) serve() (err error) {
 	n.registerMetrics()
 	past := new(history)
 	n.api, err = api.New(api.Options{
-		KV: coordinator.ForClients{Coordinator: n.coordinator}, Watch: watches{n}, Clock: n.world.Clock,
+		KV: coordinator.ForClients{Coordinator: n.Coordinator()}, Watch: watches{n}, Clock: n.Clock(),
 		Inspector: inspector{n}, Repairs: &repairAPI{Node: n}, Orders: orders{n},
-		Backups: backups{n.Core}, Overview: overview{n, past}, DevSocket: n.cfg.DevSocket,
-		Copy:    resp.Copier{Programs: n.coordinator}.Copy,
-		Buckets: newBuckets(n.Core), Access: newTokens(n.Core), Gate: n.gate, Audit: n.audit,
+		Backups: n.Backups(), Overview: overview{n, past}, DevSocket: n.cfg.DevSocket,
+		Copy:    resp.Copier{Programs: n.Coordinator()}.Copy,
+		Buckets: n.BucketAdmin(), Access: n.AccessAdmin(), Gate: n.gate, Audit: n.audit,
 		Defaults: n.cfg.Defaults, Reach: n.reachOperators,
 		Keyring: n.tokens, Registry: n.registry, Log: n.log.Named("api"), Web: n.cfg.Web, TLS: n.secured,
 		Limits: api.Limits{ValueBytes: n.cfg.MaxValue}, Timeout: n.cfg.Defaults.Timeout, Late: n.strain.average,
@@ -289,7 +289,7 @@ func (n *Node) serve() (err error) {
 	n.serving.Go(inspector{n}.awaitReady)
 	n.serving.Go(n.watchCertificate)
 	n.serving.Go(n.watchSecrets)
-	if n.shared && !n.opts.JoinManual {
+	if n.shared && !n.Options().JoinManual {
 		n.serving.Go((&successor{orders: orders{n}}).run)
 	}
 	return nil

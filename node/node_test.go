@@ -192,7 +192,7 @@ func TestRestartKeepsAll(t *testing.T) {
 		if nodes[i].ID() != before {
 			t.Errorf("%s changed its id", configs[i].Name)
 		}
-		if got := nodes[i].store.Starts(); got != 2 {
+		if got := nodes[i].Store().Starts(); got != 2 {
 			t.Errorf("%s: start %d, want 2", configs[i].Name, got)
 		}
 	}

@@ -84,7 +84,7 @@ func (n *Node) reachOperators(ctx context.Context, name string) (net.Conn, error
 
 // dialOperators is reachOperators by the id; this node answers at its own port.
 func (n *Node) dialOperators(ctx context.Context, id kv.NodeID) (net.Conn, error) {
-	if id == n.id {
+	if id == n.ID() {
 		return new(net.Dialer).DialContext(ctx, "tcp", n.listeners.admin.Addr().String())
 	}
 	return n.tcp.DialStream(ctx, id)
@@ -93,8 +93,8 @@ func (n *Node) dialOperators(ctx context.Context, id kv.NodeID) (net.Conn, error
 // called returns the node of a name, or of an id. Of two nodes of one name, a member and
 // the one that is to take its place, it is one that is alive.
 func (n *Node) called(name string) (id kv.NodeID, known bool) {
-	if name == n.cfg.Name || name == n.id.String() {
-		return n.id, true
+	if name == n.cfg.Name || name == n.ID().String() {
+		return n.ID(), true
 	}
 	alive := false
 	for _, p := range n.gossip.Peers() {
@@ -105,7 +105,7 @@ func (n *Node) called(name string) (id kv.NodeID, known bool) {
 			id, known, alive = p.ID, true, lives
 		}
 	}
-	if m, ok := n.views.Current().MemberByName(name); ok && !known {
+	if m, ok := n.Views().Current().MemberByName(name); ok && !known {
 		return m.ID, true
 	}
 	return id, known

@@ -39,9 +39,9 @@ type orders struct{ *Node }
 
 // Plan implements [api.Orders].
 func (o orders) Plan(ctx context.Context, order rebalance.Order) (rebalance.Plan, error) {
-	known := o.survey(ctx, o.everybody())
+	known := o.Survey(ctx)
 	if comes := newcomers(order); len(comes) > 0 {
-		for began := time.Now(); !answerAll(comes, known.All) && time.Since(began) < metTime; known = o.survey(ctx, o.everybody()) {
+		for began := time.Now(); !answerAll(comes, known.All) && time.Since(began) < metTime; known = o.Survey(ctx) {
 			if err := deadline.Sleep(ctx, metPause); err != nil {
 				return rebalance.Plan{}, err
 			}
@@ -128,9 +128,9 @@ func (c *Core) enact(p rebalance.Plan) error {
 	return err
 }
 
-// survey asks nodes how far they are, among which are all members. Then they know the
+// surveyNodes asks nodes how far they are, among which are all members. Then they know the
 // same of the layouts.
-func (c *Core) survey(ctx context.Context, all []ring.Member) rebalance.Known {
+func (c *Core) surveyNodes(ctx context.Context, all []ring.Member) rebalance.Known {
 	said := c.repairs.steward.Ask(ctx, all)
 	known := rebalance.Known{All: make([]rebalance.Node, len(all)), N: c.opts.Defaults.N}
 	known.View, known.Prospect = layouts{c}.known()
@@ -189,3 +189,6 @@ func (o orders) tryPath(ctx context.Context, from, to kv.NodeID) error {
 	}
 	return err
 }
+
+// Survey asks all known nodes for their rebalancing status. Afterward this node and the nodes that replied know the same layouts.
+func (c *Core) Survey(ctx context.Context) rebalance.Known { return c.surveyNodes(ctx, c.everybody()) }

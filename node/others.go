@@ -58,27 +58,27 @@ const askedAtOnce = 16
 // errAway is the error of a node that does not seem alive, and so was not asked.
 var errAway = errors.New("the node does not seem alive")
 
-// answer is what another node answered, or why it did not.
-type answer[T any] struct {
-	from ring.Member
-	said T
-	err  error
+// Reply is what another node answered, or why it did not.
+type Reply[T any] struct {
+	From  ring.Member
+	Value T
+	Err   error
 }
 
-// askOthers asks all other nodes that seem alive, within a time, and returns an answer for
+// CallOthers asks all other nodes that seem alive, within a time, and returns an answer for
 // each other node, by their ids.
-func askOthers[T any](ctx context.Context, c *Core, within time.Duration, ask func(context.Context, kv.NodeID) (T, error)) []answer[T] {
+func CallOthers[T any](ctx context.Context, c *Core, within time.Duration, ask func(context.Context, kv.NodeID) (T, error)) []Reply[T] {
 	ctx, cancel := context.WithTimeout(ctx, within)
 	defer cancel()
 	others := c.everybodyElse()
-	answers := make([]answer[T], len(others))
+	answers := make([]Reply[T], len(others))
 	var asking errgroup.Group
 	asking.SetLimit(askedAtOnce)
 	for i, m := range others {
-		answers[i] = answer[T]{from: m, err: errAway}
+		answers[i] = Reply[T]{From: m, Err: errAway}
 		if c.others.Alive(m.ID) {
 			asking.Go(func() error {
-				answers[i].said, answers[i].err = ask(ctx, m.ID)
+				answers[i].Value, answers[i].Err = ask(ctx, m.ID)
 				return nil
 			})
 		}

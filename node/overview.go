@@ -52,17 +52,17 @@ func (n *Node) lines() *http.Transport {
 // Ask implements [api.Overview].
 func (o overview) Ask(ctx context.Context, target string) map[string]api.Told {
 	told := make(map[string]api.Told)
-	for _, a := range askOthers(ctx, o.Core, glanceTime, func(ctx context.Context, id kv.NodeID) (said json.RawMessage, err error) {
+	for _, a := range CallOthers(ctx, o.Core, glanceTime, func(ctx context.Context, id kv.NodeID) (said json.RawMessage, err error) {
 		err = o.askOperators(ctx, id, http.MethodGet, target, &said)
 		return said, err
 	}) {
-		t := api.Told{Answer: a.said}
-		if a.err != nil {
-			t.Silent = a.err.Error()
+		t := api.Told{Answer: a.Value}
+		if a.Err != nil {
+			t.Silent = a.Err.Error()
 		}
 		// A lost member and its replacement share a name. The one that responded takes precedence.
-		if _, shared := told[a.from.Name]; !shared || a.err == nil {
-			told[a.from.Name] = t
+		if _, shared := told[a.From.Name]; !shared || a.Err == nil {
+			told[a.From.Name] = t
 		}
 	}
 	return told
@@ -79,7 +79,7 @@ func (overview) CheckStop(known schema.Cluster, repairs map[string]schema.Repair
 }
 
 // WhatIf implements [api.Overview].
-func (o overview) WhatIf(p whatif.Period) whatif.Buckets { return o.coordinator.WhatIf(p) }
+func (o overview) WhatIf(p whatif.Period) whatif.Buckets { return o.Coordinator().WhatIf(p) }
 
 // Several implements [api.Overview].
-func (o overview) Several() []schema.Several { return o.several.list(o.Core) }
+func (o overview) Several() []schema.Several { return o.KeysWithSiblings() }

@@ -60,9 +60,6 @@ func (p repairPorts) PullValue(ctx context.Context, from kv.NodeID, key kv.Key, 
 	return p.client.PullValue(ctx, from, key, v)
 }
 
-// Registered implements [antientropy.Ledger].
-func (p repairPorts) Registered() bool { return p.admission.Registered() }
-
 // Sources implements [antientropy.Ledger].
 func (p repairPorts) Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
 	return p.ledger.Sources(partition, owners)

@@ -9,9 +9,9 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// changing returns the change of the layout that is under way, nil if none is, as far
+// Rebalancing returns the change of the layout that is under way, nil if none is, as far
 // as this node knows. It reads memory only.
-func (c *Core) changing() *schema.Change {
+func (c *Core) Rebalancing() *schema.Change {
 	view, prospect := layouts{c}.known()
 	if view.Newest() == nil || prospect.Proposed == nil && len(view.Active()) == 1 {
 		return nil
@@ -44,7 +44,7 @@ func (c *Core) changing() *schema.Change {
 		if w.Reason == rebalance.Paused {
 			continue
 		}
-		out.Waits = append(out.Waits, schema.Wait{Node: c.name(w.Node), Why: w.Reason.String(), Seconds: w.For.Round(time.Millisecond).Seconds()})
+		out.Waits = append(out.Waits, schema.Wait{Node: c.NodeName(w.Node), Why: w.Reason.String(), Seconds: w.For.Round(time.Millisecond).Seconds()})
 	}
 	return out
 }

@@ -23,7 +23,7 @@ func TestQuarantineIsListed(t *testing.T) {
 			t.Fatalf("%d %s", res.status, res.body)
 		}
 	}
-	if moved, err := n.repairs.quarantine.PutAway(t.Context()); err != nil || moved != 3 {
+	if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 3 {
 		t.Fatalf("%d put away, %v", moved, err)
 	}
 	scrape(t, n, "starling_quarantine_records 3\n")
@@ -58,7 +58,7 @@ func TestQuarantineIsListed(t *testing.T) {
 	}
 
 	p := found["k1"].Partition
-	if err := n.replica.Recover(t.Context(), p, n.replica.Number(p)+1); err != nil {
+	if err := n.Replica().Recover(t.Context(), p, n.Replica().Number(p)+1); err != nil {
 		t.Fatal(err)
 	}
 	res := request(t, http.MethodGet, n.AdminURL()+"/quarantine", nil, nil)
@@ -93,7 +93,7 @@ func TestItemsComeOutOfQuarantine(t *testing.T) {
 	ends := get("/expire/cart/bob")
 	post("/zset/game/top", `{"set": {"cid": 3}, "add": {"bob": 1.5}}`)
 	post("/counter/site/visits", `{"add": 5}`)
-	if _, err := n.repairs.quarantine.PutAway(t.Context()); err != nil {
+	if _, err := n.Quarantine().PutAway(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	post("/hash/cart/ann", `{"set": {"city": "Oslo"}}`)

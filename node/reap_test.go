@@ -1,7 +1,6 @@
 package node
 
 import (
-	"context"
 	"testing"
 	"time"
 
@@ -19,7 +18,7 @@ func TestEndedKeysLeaveNothing(t *testing.T) {
 	under := func(name string) coordinator.Edit { return coordinator.Edit{Key: kv.Key{Bucket: "b", Name: name}} }
 	edit := func(name string, ops ...coordinator.Op) {
 		e := under(name)
-		e.Ops, e.WriteID = ops, kv.NewWriteID(time.Now(), nodes[0].world.Random)
+		e.Ops, e.WriteID = ops, kv.NewWriteID(time.Now(), random)
 		if _, err := nodes[0].Coordinator().Edit(t.Context(), e); err != nil {
 			t.Fatal(err)
 		}
@@ -40,7 +39,7 @@ func TestEndedKeysLeaveNothing(t *testing.T) {
 	for _, n := range nodes {
 		until(t, "nothing is left", func() bool {
 			left := 0
-			err := n.store.ScanPartition(0, func(kv.Key, kv.Record) error { left++; return nil })
+			err := n.Store().ScanPartition(0, func(kv.Key, kv.Record) error { left++; return nil })
 			return err == nil && left == 0
 		})
 	}
@@ -49,17 +48,14 @@ func TestEndedKeysLeaveNothing(t *testing.T) {
 // A member refuses earlier homes than the reaper knows before it confirms anything. Otherwise it could, as a deposed
 // home, start a new log from stale data once the log record is gone.
 func TestReapingRaisesEpochs(t *testing.T) {
-	t.Parallel()
-	nodes := startCluster(t, 2)
-	reaper, member := nodes[0], nodes[1]
-	if err := reaper.replica.RaiseHome(t.Context(), 0, 7); err != nil {
+	m := newMenders(t, 2)
+	reaper, member := m.nodes[0], m.nodes[1]
+	if err := reaper.RaiseHome(m.ctx, 0, 7); err != nil {
 		t.Fatal(err)
 	}
-	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-	defer cancel()
-	peers := reapPeers{Client: reaper.client, self: reaper.id, homes: reaper.replica.HomeNumber}
-	_, _ = peers.Confirm(ctx, member.id, reap.Request{}) // the member refuses this empty round
-	if epoch := member.replica.HomeNumber(0); epoch != 7 {
+	peers := reapPeers{Client: reaper.client, self: 1, homes: reaper.HomeNumber}
+	_, _ = peers.Confirm(m.ctx, 2, reap.Request{}) // the test's nodes serve no garbage collection rounds, so the call itself fails
+	if epoch := member.HomeNumber(0); epoch != 7 {
 		t.Errorf("the member knows epoch %d, want 7", epoch)
 	}
 }

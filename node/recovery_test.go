@@ -1,33 +1,50 @@
 package node
 
 import (
+	"math/rand/v2"
 	"testing"
 	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/node/membership"
+	"github.com/starling-kv/starling/node/storage/memory"
+	"github.com/starling-kv/starling/ring"
 )
 
 // TestRestoreOutlastsAStart: a node that starts again while a backup is restored still removes no
 // deletes for good.
 func TestRestoreOutlastsAStart(t *testing.T) {
-	t.Parallel()
-	cfg := configOf(t, 0, 1, nil)
-	for _, over := range []bool{false, true} {
-		n := startNode(t, cfg)
-		waitReady(t, n)
-		if err := n.Backups().Restoring(over); err != nil {
+	disk := memory.New()
+	withCore := func(fn func(c *Core)) {
+		t.Helper()
+		c, err := OpenCore(1, World{Engine: disk.Open(), Binder: noCluster{}, Now: time.Now, Random: rand.Uint64, Log: zap.NewNop()}, Options{})
+		if err != nil {
 			t.Fatal(err)
 		}
-		if err := n.Close(); err != nil {
-			t.Fatal(err)
-		}
-		n = startNode(t, cfg)
-		if under := (repairPorts{Core: n.Core}).Restoring(); under == over {
-			t.Errorf("after a start: %v, over: %v", under, over)
-		}
-		if err := n.Close(); err != nil {
+		fn(c)
+		if err := c.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
+	for _, over := range []bool{false, true} {
+		withCore(func(c *Core) {
+			if err := c.Backups().Restoring(over); err != nil {
+				t.Fatal(err)
+			}
+		})
+		withCore(func(c *Core) {
+			if got := (repairPorts{Core: c}).Restoring(); got == over {
+				t.Errorf("after a restart, Restoring() = %t, want %t", got, !over)
+			}
+		})
+	}
 }
+
+// noCluster is the [membership.Binder] of a node that has not joined a cluster.
+type noCluster struct{ membership.Binder }
+
+func (noCluster) Cluster() (ring.ClusterID, bool) { return ring.ClusterID{}, false }
 
 // TestRestoreEnds: a restore that never came to its end holds up nothing for ever, whatever
 // happened to the clock.

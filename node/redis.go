@@ -15,10 +15,10 @@ func (n *Node) serveRedis() {
 		return
 	}
 	n.redis = resp.New(resp.Options{
-		Settings: n.cfg.Redis, Gate: n.gate, Audit: n.audit, TLS: n.secured, Hub: n.hub, Messages: messages{n.Core},
-		Waits: n.waits, Watcher: watches{n}, Clock: n.world.Clock, KV: coordinator.ForClients{Coordinator: n.coordinator},
-		Programs: n.coordinator, Scripts: scripts{n.Core}, HasOldMember: n.hasOldMember,
-		Properties: newBuckets(n.Core), Enter: n.api.Enter, Leave: n.api.Leave,
+		Settings: n.cfg.Redis, Gate: n.gate, Audit: n.audit, TLS: n.secured, Hub: n.hub, Messages: n.RedisMessages(),
+		Waits: n.waits, Watcher: watches{n}, Clock: n.Clock(), KV: coordinator.ForClients{Coordinator: n.Coordinator()},
+		Programs: n.Coordinator(), Scripts: n.RedisScripts(), HasOldMember: n.HasOldMember,
+		Properties: n.BucketAdmin(), Enter: n.api.Enter, Leave: n.api.Leave,
 		MaxValue: n.cfg.MaxValue, Version: Version(), Node: n.cfg.Name, Log: n.log.Named("redis"),
 	})
 	registerRedisMetrics(n.registry, n.redis)
@@ -27,7 +27,7 @@ func (n *Node) serveRedis() {
 		defer cancel()
 		return n.redis.Close(ctx)
 	})
-	n.serving.Go(func() { n.learnReleases(n.running) })
+	n.serving.Go(func() { n.LearnReleases(n.running) })
 	n.serving.Go(func() { n.report("redis", n.redis.Serve(n.listeners.redis)) })
 }
 

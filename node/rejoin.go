@@ -83,8 +83,8 @@ func (c Config) sharesName() bool { return c.RejoinEmpty && len(c.Name) <= membe
 // namesake returns the member that has the name of this node, and is another one. Who is
 // gone for good is none.
 func (n *Node) namesake() (ring.Member, bool) {
-	for _, m := range n.prospects.Present().Members() {
-		if m.Name == n.cfg.Name && m.ID != n.id {
+	for _, m := range n.Prospects().Present().Members() {
+		if m.Name == n.cfg.Name && m.ID != n.ID() {
 			return m, true
 		}
 	}
@@ -93,7 +93,7 @@ func (n *Node) namesake() (ring.Member, bool) {
 
 // comes reports whether this node is a member, or is to be one.
 func (n *Node) comes() bool {
-	_, is := n.prospects.Ahead().Member(n.id)
+	_, is := n.Prospects().Ahead().Member(n.ID())
 	return is
 }
 
@@ -109,5 +109,5 @@ func (n *Node) sharing() (bool, error) {
 	case !n.cfg.RejoinEmpty:
 		return false, nil
 	}
-	return n.store.Empty()
+	return n.Store().Empty()
 }

@@ -74,7 +74,7 @@ func TestRejoinReplacesTheLostMember(t *testing.T) {
 		t.Fatal(err)
 	}
 	await(t, "it is a member", func() bool { return isMember(n, nodes[0]) && !isMember(nodes[2], nodes[0]) })
-	if held, _, err := n.replica.Holds(kv.Key{Bucket: "b", Name: "ann"}); err != nil || held.Absent() {
+	if held, _, err := n.Replica().Holds(kv.Key{Bucket: "b", Name: "ann"}); err != nil || held.Absent() {
 		t.Errorf("it holds %+v, %v", held, err)
 	}
 	if why := ending(t, former); !errors.Is(why, transport.ErrGone) {

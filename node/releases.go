@@ -60,10 +60,10 @@ func (c *Core) allowSlots(ctx context.Context) error {
 	return err
 }
 
-// learnReleases asks members for their release, until the disk shows that all are upgraded or ctx ends.
-func (c *Core) learnReleases(ctx context.Context) {
+// LearnReleases asks members for their release, until the disk shows that all are upgraded or ctx ends.
+func (c *Core) LearnReleases(ctx context.Context) {
 	for !c.knowsAllUpgraded() && deadline.Sleep(ctx, returnPoll) == nil {
-		askOthers(ctx, c, askWithin, func(ctx context.Context, id kv.NodeID) (upgraded bool, err error) {
+		CallOthers(ctx, c, askWithin, func(ctx context.Context, id kv.NodeID) (upgraded bool, err error) {
 			if upgraded = c.upgraded.has(id); !upgraded {
 				upgraded, _, err = c.askRelease(ctx, id)
 			}
@@ -71,3 +71,6 @@ func (c *Core) learnReleases(ctx context.Context) {
 		})
 	}
 }
+
+// IsUpgraded reports whether a member ran a later release than 0.3 when it last replied to this node.
+func (c *Core) IsUpgraded(member kv.NodeID) bool { return c.upgraded.has(member) }

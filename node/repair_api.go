@@ -29,19 +29,20 @@ type repairAPI struct {
 
 // Repairs implements [api.Repairs].
 func (m *repairAPI) Repairs() schema.RepairState {
-	st, ex := m.ledger.Stats(), m.repairs.exchanger.Stats()
+	st, repairs := m.Standing().Stats(), m.RepairStats()
+	ex := repairs.AntiEntropy
 	out := schema.RepairState{
 		Node: m.cfg.Name,
 		Standing: schema.StandingState{
-			Registered: m.admission.Registered(), Partitions: st.Partitions, Fallen: st.Fallen, FallenIn: m.ledger.FallenIn(),
+			Registered: m.Registered(), Partitions: st.Partitions, Fallen: st.Fallen, FallenIn: m.Standing().FallenIn(),
 			Doubted: st.Doubted, Pulled: ex.CatchUp.Records,
 		},
-		Hints: m.hints(), Found: ex.KeysDiffer, Healed: ex.KeysHealed, Reads: m.repairs.reader.Stats().Healed,
-		Quarantined: m.repairs.quarantine.Len(), Reap: m.reaping(), Machine: m.machine(), Homeless: m.cfg.Redis.Homeless(m.properties.Current()),
-		Copies: m.loss.report(),
+		Hints: m.hints(), Found: ex.KeysDiffer, Healed: ex.KeysHealed, Reads: repairs.ReadRepair.Healed,
+		Quarantined: repairs.Quarantined, Reap: m.reaping(), Machine: m.machine(),
+		Homeless: m.cfg.Redis.Homeless(m.Buckets()), Copies: m.loss.report(),
 	}
 	var err error
-	if out.Backup, err = m.lastBackup(); err != nil {
+	if out.Backup, err = m.LastBackup(); err != nil {
 		m.log.Warn("operators are not told of the last backup", zap.Error(err))
 	}
 	if st.Fallen > 0 {
@@ -65,35 +66,35 @@ func (m *repairAPI) AcknowledgeLoss() error { return m.loss.acknowledge() }
 
 // ConfirmStart implements [api.Repairs].
 func (m *repairAPI) ConfirmStart() error {
-	if _, member := m.views.Current().Member(m.id); !member {
+	if _, member := m.Views().Current().Member(m.ID()); !member {
 		return &kv.Error{Code: kv.CodeNotReady, Message: "this node is not a member, so it has no data to serve: see /readyz?verbose"}
 	}
-	m.ledger.ConfirmStart()
+	m.Standing().ConfirmStart()
 	return nil
 }
 
 // Quarantine implements [api.Repairs].
 func (m *repairAPI) Quarantine(ctx context.Context, after kv.Slot, limit int) (page []quarantine.Entry, more bool, err error) {
-	return m.repairs.quarantine.List(ctx, after, limit)
+	return m.Core.Quarantine().List(ctx, after, limit)
 }
 
 // Restore implements [api.Repairs].
 func (m *repairAPI) Restore(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
-	return m.repairs.quarantine.Restore(ctx, key, hash)
+	return m.Core.Quarantine().Restore(ctx, key, hash)
 }
 
 // Discard implements [api.Repairs].
 func (m *repairAPI) Discard(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
-	return m.repairs.quarantine.Discard(ctx, key, hash)
+	return m.Core.Quarantine().Discard(ctx, key, hash)
 }
 
 func (m *repairAPI) hints() []schema.HintState {
 	now := time.Now()
-	owed := m.repairs.replayer.Stats().Owed
+	owed := m.RepairStats().Hints.Owed
 	out := make([]schema.HintState, 0, len(owed))
 	for _, o := range owed {
 		h := schema.HintState{
-			Node: m.name(o.Target), Dropped: o.Dropped,
+			Node: m.NodeName(o.Target), Dropped: o.Dropped,
 			Count: uint64(o.Missed.Count + o.Kept.Count), Bytes: uint64(o.Missed.Bytes + o.Kept.Bytes),
 		}
 		for _, oldest := range []time.Time{o.Missed.Oldest, o.Kept.Oldest} {
@@ -107,13 +108,13 @@ func (m *repairAPI) hints() []schema.HintState {
 }
 
 func (m *repairAPI) reaping() schema.ReapState {
-	s := m.repairs.reaper.Stats()
+	s := m.Reaping()
 	out := schema.ReapState{Reaped: s.Reaped}
 	if !s.Oldest.IsZero() {
 		out.Waiting, out.Blocked = time.Since(s.Oldest).Seconds(), max(0, time.Since(s.BlockedSince).Seconds())
 	}
 	for _, id := range s.Missing {
-		out.Missing = append(out.Missing, m.name(id))
+		out.Missing = append(out.Missing, m.NodeName(id))
 	}
 	slices.SortFunc(out.Missing, strings.Compare)
 	return out
@@ -139,7 +140,7 @@ func (m *repairAPI) selection(s api.Selection) (antientropy.Selection, error) {
 	sel := antientropy.Selection{Bucket: s.Bucket}
 	if s.Partition != nil {
 		p := uint16(*s.Partition)
-		if *s.Partition >= m.views.Current().Partitions() {
+		if *s.Partition >= m.Views().Current().Partitions() {
 			return sel, &kv.Error{Code: kv.CodeBadRequest, Message: "there is no such partition: see starling status --key"}
 		}
 		sel.Partition = &p
@@ -147,7 +148,7 @@ func (m *repairAPI) selection(s api.Selection) (antientropy.Selection, error) {
 	if s.Node == "" {
 		return sel, nil
 	}
-	if member, ok := m.views.Current().MemberByName(s.Node); ok {
+	if member, ok := m.Views().Current().MemberByName(s.Node); ok {
 		sel.Node = member.ID
 		return sel, nil
 	}
@@ -156,11 +157,11 @@ func (m *repairAPI) selection(s api.Selection) (antientropy.Selection, error) {
 
 // repair runs one repair and notes how far it is.
 func (m *repairAPI) repair(ctx context.Context, sel antientropy.Selection) {
-	before := m.repairs.exchanger.Stats()
+	before := m.RepairStats().AntiEntropy
 	err := m.Core.Repair(ctx, sel, func(p antientropy.Progress) {
 		m.note(func(r *schema.RepairRun) { r.Done, r.Total, r.Keys, r.Heal = p.Done, p.Total, p.Differ, p.Healed })
 	})
-	after := m.repairs.exchanger.Stats()
+	after := m.RepairStats().AntiEntropy
 	m.note(func(r *schema.RepairRun) {
 		r.Ended = true
 		r.Bytes = after.ComparedBytes - before.ComparedBytes + after.StreamedBytes - before.StreamedBytes
@@ -184,7 +185,7 @@ func (m *repairAPI) explain(err error) string {
 	}
 	parts := make([]string, len(failed.Peers))
 	for i, p := range failed.Peers {
-		parts[i] = fmt.Sprintf("%d partitions not compared with %s: %v", p.Partitions, m.name(p.Peer), p.Err)
+		parts[i] = fmt.Sprintf("%d partitions not compared with %s: %v", p.Partitions, m.NodeName(p.Peer), p.Err)
 	}
 	return strings.Join(parts, "; ")
 }

@@ -81,9 +81,9 @@ func (c *Core) makeRepairs() {
 	r.admission = c.admission
 	r.quarantine = quarantine.New(quarantine.Config{
 		Self: c.id, Records: replica.Quarantined{Replica: c.replica}, Facts: standingFacts{c.facts()}, Standing: ports,
-		Requests: c.coordinator, Partition: func(key kv.Key) uint16 { return uint16(c.partition(key)) }, Owners: ports.Owners,
+		Requests: c.coordinator, Partition: func(key kv.Key) uint16 { return uint16(c.PartitionOf(key)) }, Owners: ports.Owners,
 		Member: func() bool { _, is := c.views.Current().Member(c.id); return is },
-		Latest: ports.latest, Name: c.name, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
+		Latest: ports.latest, Name: c.NodeName, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
 	})
 	r.keeper = recovery.NewKeeper(recovery.KeeperConfig{
 		Ledger: c.ledger, Announce: c.admission.announce, Connected: c.client.Connected, Quit: c.world.Quit, OnSetBack: c.putAway,
@@ -93,7 +93,7 @@ func (c *Core) makeRepairs() {
 	r.exchanger = antientropy.New(antientropy.Config{
 		Self: c.id, View: c.prospects.Compared, Node: ports, Doubts: doubtedLeaves{c},
 		Peers: c.client, Mover: c.client,
-		Pressure: c.pressed, Replaying: c.replaying, Late: c.late, Now: time.Now, Random: c.world.Random, Log: log.Named("antientropy"),
+		Pressure: c.IsBusy, Replaying: c.replaying, Late: c.late, Now: time.Now, Random: c.world.Random, Log: log.Named("antientropy"),
 		Every: o.Exchange, SecondLook: o.SecondLook, Scrub: o.Scrub,
 	})
 	r.answers = antientropy.NewResponder(antientropy.ResponderConfig{
@@ -114,7 +114,7 @@ func (c *Core) makeRepairs() {
 		Log: log.Named("reap"), Every: o.ReapEvery,
 	})
 	r.handover = cleanup.New(cleanup.Config{
-		Self: c.id, View: ports.View, Local: surplus{ports}, Peers: surplus{ports}, Pressure: c.pressed, Late: c.late, Log: log.Named("handover"),
+		Self: c.id, View: ports.View, Local: surplus{ports}, Peers: surplus{ports}, Pressure: c.IsBusy, Late: c.late, Log: log.Named("handover"),
 	})
 	r.steward = rebalance.NewSteward(rebalance.StewardConfig{
 		Self: c.id, Layouts: stewardship{layouts{c}}, N: c.opts.Defaults.N, Log: log.Named("change"),
@@ -179,9 +179,9 @@ func (c *Core) putAway(ctx context.Context, beyond uint64) (starts uint64, err e
 	return c.store.Starts(), nil
 }
 
-// pressed reports whether clients keep the store, or the machine, busy: repairs
+// IsBusy reports whether clients keep the store, or the machine, busy: repairs
 // give way.
-func (c *Core) pressed() bool {
+func (c *Core) IsBusy() bool {
 	return c.store.Stats().QueueLen > pressure || c.world.Strained != nil && c.world.Strained()
 }
 
@@ -206,3 +206,29 @@ const lull = time.Second
 
 // pressure is how many updates wait in the queue of a busy store.
 const pressure = 256
+
+// RepairStats holds the counters of all repair mechanisms of a node.
+type RepairStats struct {
+	Hints       hints.Stats
+	ReadRepair  readrepair.Stats
+	AntiEntropy antientropy.Stats
+	Reap        reap.Stats
+	Cleanup     cleanup.Stats
+	FedKeys     uint64 // number of freshly written keys that were announced to nodes copying from this node
+	Quarantined uint64 // number of records in quarantine
+}
+
+// RepairStats returns the current counters of all repair mechanisms. It must be called after Connect.
+func (c *Core) RepairStats() RepairStats {
+	r := &c.repairs
+	return RepairStats{
+		Hints: r.replayer.Stats(), ReadRepair: r.reader.Stats(), AntiEntropy: r.exchanger.Stats(), Reap: r.reaper.Stats(),
+		Cleanup: r.handover.Stats(), FedKeys: c.feeder.Told(), Quarantined: r.quarantine.Len(),
+	}
+}
+
+// OnMerged registers a function that is called when whole partitions have been merged from a source node, before the merge counts toward
+// catching up or rebalancing. If fn fails, the merge is repeated. OnMerged must be called before Connect.
+func (c *Core) OnMerged(fn func(ctx context.Context, source kv.NodeID, partitions []uint16) error) {
+	c.repairs.onMerged = fn
+}

@@ -184,7 +184,7 @@ func TestRestoreWhatADiskHeld(t *testing.T) {
 	}
 	scrape(t, n2, "starling_quarantine_records 0\n")
 	until(t, "the partition is forgotten", func() bool {
-		note, err := standingFacts{n2.facts()}.Get("quarantine/0000")
+		note, err := n2.Store().GetMeta("standing/quarantine/0000")
 		return err == nil && note == nil
 	})
 }
@@ -257,7 +257,7 @@ func TestDecisionsRefused(t *testing.T) {
 	if err := nodes[1].Close(); err != nil {
 		t.Fatal(err)
 	}
-	if moved, err := n.repairs.quarantine.PutAway(t.Context()); err != nil || moved != 1 {
+	if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 1 {
 		t.Fatalf("%d put away, %v", moved, err)
 	}
 	k := listOf(t, n)["k"]
@@ -281,7 +281,7 @@ func TestDecisionsRefused(t *testing.T) {
 	if res.status == http.StatusOK || !strings.Contains(res.body, "n2") || listOf(t, n)["k"] != k {
 		t.Errorf("without a quorum: %d %s", res.status, res.body)
 	}
-	if err := n.ledger.Fall(recovery.CauseSetBack); err != nil {
+	if err := n.Standing().Fall(recovery.CauseSetBack); err != nil {
 		t.Fatal(err)
 	}
 	refused("what is judged later", "k", k.Hash, http.StatusServiceUnavailable, "n2 must be up")
@@ -318,10 +318,10 @@ func TestRestoreIsRepeated(t *testing.T) {
 	var deaf atomic.Bool // what one node puts away is known to the other, until that has done so too
 	deaf.Store(true)
 	for _, n := range []*Node{n1, n2} {
-		n.repairs.quarantine.Requests = deafRequests{n.repairs.quarantine.Requests, &deaf}
+		n.Quarantine().Requests = deafRequests{n.Quarantine().Requests, &deaf}
 	}
 	for _, n := range []*Node{n1, n2} {
-		if moved, err := n.repairs.quarantine.PutAway(t.Context()); err != nil || moved != 1 {
+		if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 1 {
 			t.Fatalf("%d put away, %v", moved, err)
 		}
 	}
@@ -332,7 +332,7 @@ func TestRestoreIsRepeated(t *testing.T) {
 	free := func() { once.Do(func() { close(release) }) }
 	t.Cleanup(free)
 	busy := func(*storage.Tx) error { <-release; return nil }
-	if err := n2.store.SubmitStep(storage.Step{Run: busy, Done: func(error) {}}); err != nil {
+	if err := n2.Store().SubmitStep(storage.Step{Run: busy, Done: func(error) {}}); err != nil {
 		t.Fatal(err)
 	}
 	target := n1.AdminURL() + "/quarantine/restore/b/k?hash=" + k.Hash

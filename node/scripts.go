@@ -33,10 +33,10 @@ func (s scripts) Find(ctx context.Context, sha string) *lua.Script {
 		return known
 	}
 	for _, a := range s.ask(ctx, peer.ScriptFind, sha) {
-		if a.said == "" {
+		if a.Value == "" {
 			continue
 		}
-		if known, err := s.Keep(a.said); err == nil {
+		if known, err := s.Keep(a.Value); err == nil {
 			return known
 		}
 	}
@@ -62,8 +62,8 @@ func (s scripts) Known(ctx context.Context, shas []string) []bool {
 			names.WriteString(shas[i])
 		}
 		for _, a := range s.ask(ctx, peer.ScriptKnown, names.String()) {
-			for at := range min(len(some), len(a.said)) {
-				all[some[at]] = all[some[at]] || a.said[at] == '1'
+			for at := range min(len(some), len(a.Value)) {
+				all[some[at]] = all[some[at]] || a.Value[at] == '1'
 			}
 		}
 	}
@@ -74,18 +74,18 @@ func (s scripts) Known(ctx context.Context, shas []string) []bool {
 func (s scripts) Flush(ctx context.Context) error {
 	s.opts.Scripts.Flush()
 	for _, a := range s.ask(ctx, peer.ScriptFlush, "") {
-		if a.err != nil && !errors.Is(a.err, errAway) && !errors.Is(a.err, peer.ErrOutdated) { // those have none
-			return a.err
+		if a.Err != nil && !errors.Is(a.Err, errAway) && !errors.Is(a.Err, peer.ErrOutdated) { // those have none
+			return a.Err
 		}
 	}
 	return nil
 }
 
 // ask asks all other live nodes. One that has found a script spares the others the answer.
-func (s scripts) ask(ctx context.Context, verb peer.ScriptVerb, text string) []answer[string] {
+func (s scripts) ask(ctx context.Context, verb peer.ScriptVerb, text string) []Reply[string] {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	return askOthers(ctx, s.Core, othersTimeout, func(ctx context.Context, id kv.NodeID) (string, error) {
+	return CallOthers(ctx, s.Core, othersTimeout, func(ctx context.Context, id kv.NodeID) (string, error) {
 		said, err := s.client.Script(ctx, id, peer.ScriptRequest{Verb: verb, Text: text})
 		if verb == peer.ScriptFind && said != "" {
 			cancel()

@@ -111,12 +111,16 @@ func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	await(t, "the others know the release of the member", func() bool {
-		return nodes[0].upgraded.has(nodes[2].ID()) && nodes[1].upgraded.has(nodes[2].ID())
+		return nodes[0].IsUpgraded(nodes[2].ID()) && nodes[1].IsUpgraded(nodes[2].ID())
 	})
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
 	}
-	nodes[1].upgraded.ids.Clear()
+	// A restart makes n2 forget the release of n3.
+	stopNodes(t, nodes[1])
+	nodes[1].cfg.Repairs.Patience = 1
+	nodes[1] = startNode(t, configAgain(nodes[1], nodes[0]))
+	waitReady(t, nodes[1])
 	if got, names := redis(t, nodes[1], "SET a 1"), nodes[1].Buckets().Names(); !strings.HasPrefix(got, "-LOADING") || len(names) > 0 {
 		t.Errorf("without knowing the release: %s, and the buckets are %q", got, names)
 	}
@@ -185,7 +189,7 @@ func TestMessagesOfRetriedScript(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	nodes[1].runner.Connect(resp.NewHub(), lostBatches{})
-	nodes[0].redis.Programs = retrying{nodes[0].coordinator}
+	nodes[0].redis.Programs = retrying{nodes[0].Coordinator()}
 	redis(t, nodes[2], "SET first 1")
 	in := subscribeAt(t, nodes[2], "news")
 	for _, home := range nodes[:2] {

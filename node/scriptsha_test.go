@@ -59,7 +59,7 @@ func TestScriptsTravelBySHA(t *testing.T) {
 				t.Fatalf("%s: the last reply is %s, want %d", c.name, got, total)
 			}
 		}
-		home.opts.Scripts.Flush()
+		home.Options().Scripts.Flush()
 		send()
 		const repeats = 10
 		before := sender.tcp.Stats().BytesOut

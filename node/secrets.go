@@ -47,7 +47,7 @@ func (n *Node) secrets() secret.Set { return *n.known.ordered.Load() }
 
 // recallSecrets finds out which secret the node used before.
 func (n *Node) recallSecrets() error {
-	stored, err := n.store.GetMeta(factSecrets)
+	stored, err := n.Store().GetMeta(MetadataSecrets)
 	if err != nil {
 		return err
 	}
@@ -153,7 +153,7 @@ func (n *Node) goBy(listed secret.Set, known bool) error {
 	if next.Now != use.Now {
 		text, err := json.Marshal(next)
 		if err == nil {
-			err = facts{n.store}.change(factSecrets, func([]byte) ([]byte, error) { return text, nil })
+			err = n.UpdateMetadata(MetadataSecrets, func([]byte) ([]byte, error) { return text, nil })
 		}
 		if err != nil {
 			return err
@@ -190,11 +190,11 @@ func (n *Node) tryOtherSecrets(alone time.Duration) {
 
 // lacks reports whether another node does not say that it knows a secret.
 func (n *Node) lacks(one []byte) bool {
-	answers := askOthers(n.running, n.Core, askTime, func(ctx context.Context, id kv.NodeID) (told schema.Secrets, err error) {
+	answers := CallOthers(n.running, n.Core, askTime, func(ctx context.Context, id kv.NodeID) (told schema.Secrets, err error) {
 		err = n.askOperators(ctx, id, http.MethodGet, "/secrets", &told)
 		return told, err
 	})
-	return slices.ContainsFunc(answers, func(a answer[schema.Secrets]) bool { return a.err != nil || !a.said.Knows(secret.Fingerprint(one)) })
+	return slices.ContainsFunc(answers, func(a Reply[schema.Secrets]) bool { return a.Err != nil || !a.Value.Knows(secret.Fingerprint(one)) })
 }
 
 // Secrets implements [api.Inspector].
@@ -220,7 +220,7 @@ func (n *Node) tokens() *vclock.Keyring {
 	if k := n.keyring.Load(); k != nil && k.of == known {
 		return k.Keyring
 	}
-	id, ok := n.views.Cluster()
+	id, ok := n.Views().Cluster()
 	if !ok {
 		return nil
 	}

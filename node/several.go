@@ -63,14 +63,14 @@ func (s *several) all() map[kv.Key]time.Time {
 }
 
 // list returns the keys that still have several values, as clients see them.
-func (s *several) list(c *Core) []schema.Several {
+func (c *Core) KeysWithSiblings() []schema.Several {
 	out, now := []schema.Several{}, c.world.Clock.Time()
-	for key, at := range s.all() {
+	for key, at := range c.several.all() {
 		properties, err := c.bucket(key.Bucket)
 		if err != nil || properties.Policy() == bucket.LWW {
 			continue // readers are shown one
 		}
-		r, err := c.store.Get(kv.Slot{Partition: uint16(c.partition(key)), Key: key})
+		r, err := c.store.Get(kv.Slot{Partition: uint16(c.PartitionOf(key)), Key: key})
 		if err != nil {
 			continue // a read of the key says why
 		}

@@ -142,7 +142,7 @@ func (b backups) mergedQuorum(partition uint16, replicaCounts []int, missed []st
 		inSync := b.ledger.Standing(partition, view.Owners(ring.Partition(partition), n))
 		for _, replicas := range view.OwnersByLayout(ring.Partition(partition), n) {
 			lacking := slices.DeleteFunc(slices.Clone(replicas), func(id kv.NodeID) bool {
-				return id == b.id && inSync || id != b.id && !slices.Contains(missed, b.name(id))
+				return id == b.id && inSync || id != b.id && !slices.Contains(missed, b.NodeName(id))
 			})
 			if 2*len(lacking) > len(replicas) {
 				return false

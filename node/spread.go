@@ -8,9 +8,11 @@ import (
 
 	"go.uber.org/zap"
 
+	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/tablesync"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/ring"
 )
@@ -156,14 +158,14 @@ type hearing struct {
 
 // tell has all others that are alive know what this node does.
 func (s spreading[T]) tell(ctx context.Context) (h hearing) {
-	for _, a := range askOthers(ctx, s.Core, tellTimeout, func(ctx context.Context, id kv.NodeID) (struct{}, error) {
+	for _, a := range CallOthers(ctx, s.Core, tellTimeout, func(ctx context.Context, id kv.NodeID) (struct{}, error) {
 		return struct{}{}, s.agree(ctx, id)
 	}) {
-		if a.err == nil {
-			h.heard = append(h.heard, a.from.Name)
+		if a.Err == nil {
+			h.heard = append(h.heard, a.From.Name)
 			continue
 		}
-		h.unheard, h.late = append(h.unheard, a.from.Name), h.late || !errors.Is(a.err, errAway)
+		h.unheard, h.late = append(h.unheard, a.From.Name), h.late || !errors.Is(a.Err, errAway)
 	}
 	slices.Sort(h.heard)
 	slices.Sort(h.unheard)
@@ -180,3 +182,27 @@ func (s spreading[T]) current(ctx context.Context) (hearing, error) {
 	}
 	return s.tell(ctx), nil
 }
+
+// TableStatus describes how current the node's bucket and access tables are, shortly after its start.
+type TableStatus struct {
+	Known       bool // the node has received the tables at some time, or founded the cluster
+	Synced      bool // the node has synced the tables with at least one member since its start
+	OthersAlive bool // at least one other node appears to be alive
+}
+
+// TableStatus reports how current the node's bucket and access tables are.
+func (c *Core) TableStatus() TableStatus {
+	return TableStatus{
+		Known: c.familiar(), Synced: c.admission.told.Load(),
+		OthersAlive: slices.ContainsFunc(c.everybodyElse(), func(m ring.Member) bool { return c.others.Alive(m.ID) }),
+	}
+}
+
+// AccessTable returns the node's current table of access tokens.
+func (c *Core) AccessTable() access.Table { return c.access.Current() }
+
+// AccessAdmin returns the operations that manage access tokens. It must be called after Connect.
+func (c *Core) AccessAdmin() api.Access { return newTokens(c) }
+
+// BucketAdmin returns the operations that create, change and delete buckets. It must be called after Connect.
+func (c *Core) BucketAdmin() api.Buckets { return newBuckets(c) }

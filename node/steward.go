@@ -27,10 +27,10 @@ func (s stewardship) Alive(id kv.NodeID) bool { return s.others.Alive(id) }
 
 // Newcomers implements [change.Layouts]. A node that has the name of a member is to replace
 // that member, and does not join beside it.
-func (s stewardship) Newcomers() []ring.Member {
-	prospect, ahead := s.prospects.Current(), s.prospects.Ahead()
+func (c *Core) Newcomers() []ring.Member {
+	prospect, ahead := c.prospects.Current(), c.prospects.Ahead()
 	members := ahead.Members()
-	return slices.DeleteFunc(s.others.Met(ahead), func(m ring.Member) bool {
+	return slices.DeleteFunc(c.others.Met(ahead), func(m ring.Member) bool {
 		return prospect.IsGone(m.ID) || slices.ContainsFunc(members, func(o ring.Member) bool { return o.Name == m.Name })
 	})
 }
@@ -42,7 +42,7 @@ func (s stewardship) Admit(ctx context.Context, newcomers []ring.Member) error {
 	for _, m := range newcomers {
 		order.Nodes = append(order.Nodes, m.Name)
 	}
-	plan, err := order.Plan(s.survey(ctx, slices.Concat(s.prospects.Ahead().Members(), newcomers)))
+	plan, err := order.Plan(s.surveyNodes(ctx, slices.Concat(s.prospects.Ahead().Members(), newcomers)))
 	if err != nil {
 		return err
 	}

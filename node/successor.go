@@ -102,7 +102,7 @@ type successor struct {
 
 func (s *successor) run() {
 	for deadline.Sleep(s.running, succeedEvery) == nil {
-		if _, member := s.views.Current().Member(s.id); member {
+		if _, member := s.Views().Current().Member(s.ID()); member {
 			return
 		}
 		if err := s.turn(s.running); err != nil {
@@ -118,12 +118,12 @@ func (s *successor) turn(ctx context.Context) error {
 	if _, down := s.lost(); !down {
 		return nil
 	}
-	known := s.survey(ctx, s.everybody()) // all know the same then
+	known := s.Survey(ctx) // all know the same then
 	lost, down := s.lost()
 	if !down {
 		return nil
 	}
-	how, why := succeeds(known, s.id, lost, time.Since(s.down))
+	how, why := succeeds(known, s.ID(), lost, time.Since(s.down))
 	if how == succeedAnew {
 		err := s.order(ctx, known, lost)
 		if err == nil {

@@ -73,7 +73,7 @@ func (c *waiting) got(t *testing.T) string {
 func listAt(t *testing.T, n *Node) string {
 	t.Helper()
 	for i := range 1000 {
-		if name := fmt.Sprint("jobs", i); n.coordinator.HomeOf(kv.Key{Bucket: "redis-0" + kv.GroupSlot, Name: name}) == n.ID() {
+		if name := fmt.Sprint("jobs", i); n.Coordinator().HomeOf(kv.Key{Bucket: "redis-0" + kv.GroupSlot, Name: name}) == n.ID() {
 			return name
 		}
 	}
@@ -166,7 +166,7 @@ func TestWaitAtTheNextHome(t *testing.T) {
 	defer again.Close()
 	waitReady(t, again)
 	await(t, "the first home is the home again", func() bool {
-		return nodes[0].coordinator.HomeOf(kv.Key{Bucket: "redis-0" + kv.GroupSlot, Name: list}) == again.ID()
+		return nodes[0].Coordinator().HomeOf(kv.Key{Bucket: "redis-0" + kv.GroupSlot, Name: list}) == again.ID()
 	})
 	for _, from := range []*Node{nodes[0], again} {
 		await(t, "the push is answered", func() bool { return redis(t, from, "RPUSH %s b", list)[0] == ':' })
@@ -186,7 +186,7 @@ func TestBlockingPopWithoutCalls(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	home := nodes[1]
-	home.waits.Connect(unansweredCalls{waits{home.Core}})
+	home.waits.Connect(unansweredCalls{home.RedisHomes()})
 	redis(t, nodes[0], "RPUSH first x")
 	list := listAt(t, home)
 

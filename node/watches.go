@@ -26,7 +26,7 @@ func (w watched) Members() []kv.NodeID {
 func (w watched) Partitions() int { return w.views.Current().Partitions() }
 
 // Partition implements [watch.Nodes].
-func (w watched) Partition(key kv.Key) uint16 { return uint16(w.partition(key)) }
+func (w watched) Partition(key kv.Key) uint16 { return uint16(w.PartitionOf(key)) }
 
 // Owners implements [watch.Nodes].
 func (w watched) Owners(bucket string, partition uint16) []kv.NodeID {
