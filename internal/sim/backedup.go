@@ -77,11 +77,10 @@ func (w *world) backUp(k int) {
 // checkBackup checks that a backup has the writes that are due.
 func (w *world) checkBackup(m *machine, due []*record, r kv.Record, away []string) {
 	for _, write := range due {
-		w.history.judgeLosses(write)
 		named := !slices.ContainsFunc(write.acked, func(node string) bool {
 			return !slices.Contains(away, node) && !slices.Contains(away, write.standIn[node])
 		})
-		if !named && !write.lost && !write.unsound && !w.history.gone(write) && !w.within(write, r) {
+		if !named && !w.history.mayBeLost(write) && !w.history.gone(write) && !w.within(write, r) {
 			w.violatef("backup", "a backup at %s names %v as away and lacks #%d, which %v had acknowledged", m.name, away, write.ID, write.acked)
 		}
 	}

@@ -54,7 +54,7 @@ func (h *history) checkSession(r *record) []Violation {
 	var out []Violation
 	r.floor.each(func(id int) {
 		w := h.records[id]
-		if h.judgeLosses(w); h.ages && len(h.losses) > 0 && (w.lost || w.unsound) {
+		if h.ages && len(h.losses) > 0 && h.mayBeLost(w) {
 			return
 		}
 		if v, bad := h.reflects(r, w, "session"); bad {
@@ -72,10 +72,7 @@ func (h *history) checkFreshness(r *record) []Violation {
 	var out []Violation
 	h.writes(r.Key, func(w *record) {
 		overlap := h.plan.overlap(r.Op, w.Op) && r.strict() && w.strict()
-		if w.outcome != OK || w.end > r.begin || !overlap {
-			return
-		}
-		if h.judgeLosses(w); w.lost || w.unsound {
+		if w.outcome != OK || w.end > r.begin || !overlap || h.mayBeLost(w) {
 			return
 		}
 		if v, bad := h.reflects(r, w, "freshness"); bad {

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"slices"
 	"testing"
 	"time"
@@ -26,10 +27,7 @@ type told struct {
 func historyOf(rows []told) *history {
 	ops := make([]Op, len(rows))
 	for i, t := range rows {
-		ops[i] = Op{ID: t.id, Kind: t.kind, N: 3, R: 2, W: 2, Sloppy: t.sloppy, Async: t.async}
-		override(&ops[i].R, t.r)
-		override(&ops[i].W, t.w)
-		override(&ops[i].N, t.n)
+		ops[i] = Op{ID: t.id, Kind: t.kind, N: cmp.Or(t.n, 3), R: cmp.Or(t.r, 2), W: cmp.Or(t.w, 2), Sloppy: t.sloppy, Async: t.async}
 	}
 	h := newHistory(Plan{Ops: ops}, func() time.Duration { return 0 })
 	for _, t := range rows {
@@ -195,8 +193,6 @@ func TestCheckFinalSees(t *testing.T) {
 		})
 	}
 }
-
-func checkers(list []Violation) []string { return Report{Violations: list}.Checkers() }
 
 func TestShrinkFindsTheCulprits(t *testing.T) {
 	p := Plan{}

@@ -120,7 +120,7 @@ func (a *attempt) send(m *machine) {
 	p, tries := a.process, a.tries
 	run := a.request(token)
 	ends := func(ans answer) {
-		if p.endpoint.dead.Load() { // the client has been told; when a dead process ends means nothing
+		if p.endpoint.isDead() { // the client has been told; when a dead process ends means nothing
 			return
 		}
 		w.gate.post(fmt.Sprintf("end of #%d try %d", r.ID, tries), func(uint64) { a.deliver(m, p, ans) })

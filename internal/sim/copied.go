@@ -3,7 +3,6 @@ package sim
 import (
 	"context"
 	"fmt"
-	"slices"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
@@ -75,16 +74,19 @@ func (a *attempt) acceptCopy(answer string) {
 		id = -1
 	}
 	w.gate.notef("#%d has read #%d", r.ID, id)
-	missed := func(n *record) bool {
-		if n.Kind != Note || n.outcome != OK || w.gate.begun.Add(n.until).UnixNano() >= at || n.ID == id {
-			return false
+	w.violations = append(w.violations, w.history.checkCopy(r, id, time.Unix(0, at).Sub(w.gate.begun))...)
+}
+
+// CheckCopy checks a procedure that read the value of write id (-1 for no value) and finished at the given virtual time.
+// No write that replaced this value may have been acknowledged before that time.
+func (h *history) checkCopy(r *record, id int, finished time.Duration) []Violation {
+	for _, n := range h.changes(r.Key, 0) {
+		if n.Kind != Note || n.outcome != OK || n.until >= finished || n.ID == id || h.mayBeLost(n) {
+			continue
 		}
-		w.history.judgeLosses(n)
-		before := id < 0 || w.history.at(id).end > 0 && w.history.at(id).end < n.begin
-		return before && !n.lost && !n.unsound
+		if id < 0 || h.at(id).end > 0 && h.at(id).end < n.begin {
+			return []Violation{violation("reads", "#%d wrote by what #%d had set, after #%d was acknowledged", r.ID, id, n.ID)}
+		}
 	}
-	changes := w.history.changes(r.Key, 0)
-	if i := slices.IndexFunc(changes, missed); i >= 0 {
-		w.violatef("reads", "#%d wrote by what #%d had set, after #%d was acknowledged", r.ID, id, changes[i].ID)
-	}
+	return nil
 }

@@ -208,19 +208,21 @@ func (w *world) checkLooked(r *record, got coordinator.Looked) {
 		r.fields[i], r.result = id, r.result.with(id)
 	}
 	w.gate.notef("#%d looked: %x %v", r.ID, r.sum, r.fields)
-	w.violations = append(w.violations, h.checkCounted(r)...)
+	w.violations = append(w.violations, h.checkQuery(r)...)
+}
+
+// CheckQuery checks the counter and the hash fields that a query has returned.
+func (h *history) checkQuery(r *record) []Violation {
+	out := h.checkCounted(r)
 	for i := range r.fields {
-		w.violations = append(w.violations, h.checkField(r, i)...)
+		out = append(out, h.checkField(r, i)...)
 	}
+	return out
 }
 
 // sure reports whether a look must reflect a write.
 func (h *history) sure(w, r *record) bool {
-	if w.outcome != OK || w.end > r.begin {
-		return false
-	}
-	h.judgeLosses(w)
-	return !w.lost && !w.unsound
+	return w.outcome == OK && w.end <= r.begin && !h.mayBeLost(w)
 }
 
 // spared reports whether a write under an id may rightly have left what was there: by a

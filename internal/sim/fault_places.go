@@ -9,38 +9,30 @@ func (w *world) strikeNetwork(f Fault, m *machine) func() {
 	other := w.machines[f.Other]
 	switch f.Kind {
 	case Pause:
-		n.held[m.id] = max(n.held[m.id], w.gate.now()+f.For)
+		n.pause(m.id, f.For)
 		return nil
 	case Cut:
-		return n.cutting(link{m.id, other.id}, link{other.id, m.id})
+		return n.cutting(link{from: m.id, to: other.id}, link{from: other.id, to: m.id})
 	case CutOneWay:
-		return n.cutting(link{m.id, other.id})
+		return n.cutting(link{from: m.id, to: other.id})
 	case Isolate:
 		var links []link
 		for _, o := range w.machines {
 			if o != m {
-				links = append(links, link{m.id, o.id}, link{o.id, m.id})
+				links = append(links, link{from: m.id, to: o.id}, link{from: o.id, to: m.id})
 			}
 		}
 		return n.cutting(links...)
 	case Flap:
-		return w.flapping(f, link{m.id, other.id}, link{other.id, m.id})
+		return w.flapping(f, link{from: m.id, to: other.id}, link{from: other.id, to: m.id})
 	case Loss:
-		p := f.Size / 2
-		n.loss = append(n.loss, &p)
-		return func() { n.loss = remove(n.loss, &p) }
+		return n.addLoss(f.Size / 2)
 	case Duplication:
-		p := f.Size
-		n.twice = append(n.twice, &p)
-		return func() { n.twice = remove(n.twice, &p) }
+		return n.addDuplication(f.Size)
 	case Lag:
-		l := &lag{link{m.id, other.id}, time.Duration(f.Size * float64(longestLag))}
-		n.lags = append(n.lags, l)
-		return func() { n.lags = remove(n.lags, l) }
+		return n.addLag(link{from: m.id, to: other.id}, time.Duration(f.Size*float64(longestLag)))
 	default:
-		d := time.Duration(f.Size * float64(300*time.Millisecond))
-		n.slow = append(n.slow, &d)
-		return func() { n.slow = remove(n.slow, &d) }
+		return n.addDelay(time.Duration(f.Size * float64(300*time.Millisecond)))
 	}
 }
 

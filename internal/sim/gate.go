@@ -113,6 +113,9 @@ func (g *gate) notef(format string, args ...any) {
 	_, _ = g.log.Write(line)
 }
 
+// TraceHash returns the hash of all lines of the trace so far.
+func (g *gate) traceHash() uint64 { return g.trace.Sum64() }
+
 // sleep lets virtual time pass until the next event, or until a node's timer
 // made it do something.
 func (g *gate) sleep() {

@@ -129,6 +129,12 @@ func (h *history) judgeLosses(r *record) {
 	}
 }
 
+// MayBeLost reports whether disk losses excuse a read that misses the acknowledged write r.
+func (h *history) mayBeLost(r *record) bool {
+	h.judgeLosses(r)
+	return r.lost || r.unsound
+}
+
 // mayReturn reports whether what the write r replaced may show again: it was on a
 // backup to which a disk was set back since without anybody knowing, and all that
 // told of its replacement may have been folded or reaped before.

@@ -57,7 +57,7 @@ func RunLinear(t *testing.T, seed uint64, cfg LinearConfig) LinearReport {
 		r.stop()
 		r.auditBackups()
 	})
-	report := LinearReport{Scene: scene.name, Trace: r.gate.trace.Sum64(), Outcomes: make(map[linear.Outcome]int), Failure: r.check()}
+	report := LinearReport{Scene: scene.name, Trace: r.gate.traceHash(), Outcomes: make(map[linear.Outcome]int), Failure: r.check()}
 	for _, o := range r.objects {
 		for _, op := range o.history {
 			report.Outcomes[op.Outcome]++

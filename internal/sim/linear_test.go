@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"os"
@@ -22,8 +23,7 @@ var (
 // The flags -sim.seed, -sim.from, -sim.seeds, -sim.for and -sim.log work as for TestSim.
 func TestLinearizable(t *testing.T) {
 	cfg := LinearConfig{Scene: *linearSceneFlag, NoFaults: *linearNoFaultsFlag}
-	first, count := *fromFlag, trials.Of(600)
-	override(&count, *seedsFlag)
+	first, count := *fromFlag, cmp.Or(*seedsFlag, trials.Of(600))
 	if *seedFlag >= 0 {
 		first, count = uint64(*seedFlag), 1
 		if *logFlag {

@@ -113,7 +113,7 @@ func (w *world) raceForLock(key kv.Key, rng *rand.Rand) (granted []string) {
 	w.net.clear()
 	for range len(w.machines) { // slow links let one attempt win while another is still losing
 		from, to := w.machines[rng.IntN(len(w.machines))], w.machines[rng.IntN(len(w.machines))]
-		w.net.lags = append(w.net.lags, &lag{link{from.id, to.id}, 30 * time.Millisecond})
+		w.net.addLag(link{from: from.id, to: to.id}, 30*time.Millisecond)
 	}
 	for i, client := range []string{"ann", "bob"} {
 		lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(client), Exclusive: true}

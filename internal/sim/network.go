@@ -83,7 +83,7 @@ func (n *network) deaf(a, b kv.NodeID) bool {
 // disowned reports whether a node has lost its connection to one that knows it to be gone.
 func (n *network) disowned(from, to kv.NodeID) bool {
 	ended := n.ended.Load()
-	return ended != nil && slices.Contains(*ended, link{from, to})
+	return ended != nil && slices.Contains(*ended, link{from: from, to: to})
 }
 
 // up reports whether a process listens at the node's address.
@@ -133,7 +133,7 @@ func (n *network) delay(from, to kv.NodeID, id uint64) time.Duration {
 		longest += *d
 	}
 	for _, l := range n.lags {
-		if l.link == (link{from, to}) {
+		if l.link == (link{from: from, to: to}) {
 			longest += l.longest
 		}
 	}
@@ -190,10 +190,8 @@ func (n *network) cutting(links ...link) (heal func()) {
 	cuts := slices.Concat(*n.cuts.Load(), made)
 	n.cuts.Store(&cuts)
 	return func() {
-		for _, c := range made {
-			left := remove(*n.cuts.Load(), c)
-			n.cuts.Store(&left)
-		}
+		left := slices.DeleteFunc(slices.Clone(*n.cuts.Load()), func(c *cut) bool { return slices.Contains(made, c) })
+		n.cuts.Store(&left)
 	}
 }
 
@@ -203,3 +201,27 @@ func (n *network) clear() {
 	n.weather = weather{}
 	n.cuts.Store(new([]*cut))
 }
+
+// Pause keeps a node from sending and receiving for the duration d.
+func (n *network) pause(id kv.NodeID, d time.Duration) { n.held[id] = max(n.held[id], n.gate.now()+d) }
+
+// AddLoss drops messages with probability p until heal is called.
+func (n *network) addLoss(p float64) (heal func()) { return addFault(&n.loss, p) }
+
+// AddDuplication delivers requests twice with probability p until heal is called.
+func (n *network) addDuplication(p float64) (heal func()) { return addFault(&n.twice, p) }
+
+// AddDelay raises the maximum delay of all messages by d until heal is called.
+func (n *network) addDelay(d time.Duration) (heal func()) { return addFault(&n.slow, d) }
+
+// AddLag raises the maximum delay on one link by d until heal is called.
+func (n *network) addLag(l link, d time.Duration) (heal func()) { return addFault(&n.lags, lag{l, d}) }
+
+// addFault appends a fault to a list, and returns a function that removes it again.
+func addFault[T any](list *[]*T, fault T) (heal func()) {
+	*list = append(*list, &fault)
+	return func() { *list = slices.DeleteFunc(*list, func(f *T) bool { return f == &fault }) }
+}
+
+// SetDisconnected replaces the set of links whose connections are closed because the receiver has removed the sender from the cluster.
+func (n *network) setDisconnected(links []link) { n.ended.Store(&links) }

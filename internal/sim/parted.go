@@ -13,7 +13,7 @@ func (w *world) part(f Fault) (heal func()) {
 	for _, a := range w.machines {
 		for _, b := range w.machines {
 			if f.names(a.index) != f.names(b.index) {
-				links = append(links, link{a.id, b.id})
+				links = append(links, link{from: a.id, to: b.id})
 			}
 		}
 	}
@@ -56,11 +56,11 @@ func (w *world) review() {
 	for _, to := range w.machines {
 		for _, from := range w.machines {
 			if from != to && from.process != nil && to.process != nil && to.process.endpoint.disowns(from.process.endpoint) {
-				ended = append(ended, link{from.id, to.id})
+				ended = append(ended, link{from: from.id, to: to.id})
 			}
 		}
 	}
-	w.net.ended.Store(&ended)
+	w.net.setDisconnected(ended)
 	w.gate.schedule(w.gate.now()+time.Second, "review", w.review)
 }
 

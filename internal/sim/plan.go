@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"fmt"
 	"math/rand/v2"
 	"slices"
@@ -111,10 +112,10 @@ func Draw(seed uint64, cfg Config) Plan {
 	if p.ordered(cfg) { // a change takes a while, and requests are to meet all of its steps
 		p.Length = max(p.Length, 5*time.Second)
 	}
-	override(&p.Nodes, cfg.Nodes)
+	p.Nodes = cmp.Or(cfg.Nodes, p.Nodes)
 	p.Watched = cfg.Watched
-	override(&ops, cfg.Ops)
-	override(&p.Length, cfg.Length)
+	ops = cmp.Or(cfg.Ops, ops)
+	p.Length = cmp.Or(cfg.Length, p.Length)
 	if habits[ManyKeys] {
 		p.Keys = 3 + rng.IntN(max(1, ops/3))
 	}
@@ -135,13 +136,6 @@ func Draw(seed uint64, cfg Config) Plan {
 		p.Repairs.Scrub = 5 * time.Second
 	}
 	return p
-}
-
-func override[T comparable](field *T, with T) {
-	var zero T
-	if with != zero {
-		*field = with
-	}
 }
 
 // chosen draws about half of all, or takes what was given.

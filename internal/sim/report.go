@@ -31,7 +31,7 @@ type Report struct {
 
 func (w *world) report() Report {
 	r := Report{
-		Plan: w.plan, Trace: w.gate.trace.Sum64(), Events: w.gate.released, Virtual: w.gate.now(),
+		Plan: w.plan, Trace: w.gate.traceHash(), Events: w.gate.released, Virtual: w.gate.now(),
 		Outcomes: make(map[Outcome]int), Violations: w.violations, FalseSiblings: w.falseSiblings,
 		Reaped: w.early, Converged: w.converged, Changed: w.changing, Restored: w.restored, Layouts: int(w.view.Newest().Version()) - 1,
 	}
@@ -73,16 +73,16 @@ func (r *record) line() string {
 func (r Report) Failed() bool { return len(r.Violations) > 0 }
 
 // Checkers lists the checkers that complained, each once, the first first.
-func (r Report) Checkers() []string {
-	var out []string
-	seen := make(map[string]bool)
-	for _, v := range r.Violations {
-		if !seen[v.Checker] {
-			seen[v.Checker] = true
-			out = append(out, v.Checker)
+func (r Report) Checkers() []string { return checkers(r.Violations) }
+
+// Checkers returns the names of the checkers that reported the violations, each once, in order of first appearance.
+func checkers(violations []Violation) (names []string) {
+	for _, v := range violations {
+		if !slices.Contains(names, v.Checker) {
+			names = append(names, v.Checker)
 		}
 	}
-	return out
+	return names
 }
 
 // String is what a person needs to see of a failure.

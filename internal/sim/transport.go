@@ -52,6 +52,9 @@ func (e *endpoint) kill(reset bool) {
 	e.net.drop(e, reset)
 }
 
+// IsDead reports whether the endpoint's process has ended. It is safe for concurrent use.
+func (e *endpoint) isDead() bool { return e.dead.Load() }
+
 // exchange is one call on its way there and back.
 type exchange struct {
 	net    *network

@@ -53,7 +53,7 @@ func (v *watcher) connect() {
 	take := func(events []*watch.Event, c watch.Cursor) error { //nolint:unparam // as it is called
 		told++
 		w.gate.post(fmt.Sprintf("%s, events %06d", name, told), func(uint64) {
-			if !over && !p.endpoint.dead.Load() {
+			if !over && !p.endpoint.isDead() {
 				v.take(events, c)
 			}
 		})
@@ -127,7 +127,7 @@ func (w *world) misled() string {
 	w.must(err)
 	for k := range w.plan.Keys {
 		key := w.key(k)
-		if w.typedKey(k) || key.Bucket != keyOf(0).Bucket || w.losesSome(k) {
+		if w.typedKey(k) || key.Bucket != keyOf(0).Bucket || w.history.losesSome(k) {
 			continue
 		}
 		merged := mergeAll(byKey[key], nil)
@@ -160,10 +160,9 @@ func (w *world) toldOf(k int, checksums []uint64) (all []int) {
 }
 
 // losesSome reports whether disks may have lost what they had of a key.
-func (w *world) losesSome(k int) (loses bool) {
-	w.history.writes(k, func(r *record) {
-		w.history.judgeLosses(r)
-		loses = loses || r.lost || r.unsound || len(w.history.losses) > 0 && r.outcome != OK
+func (h *history) losesSome(k int) (loses bool) {
+	h.writes(k, func(r *record) {
+		loses = loses || h.mayBeLost(r) || len(h.losses) > 0 && r.outcome != OK
 	})
 	return loses
 }

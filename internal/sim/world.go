@@ -253,7 +253,7 @@ func (w *world) ended(r *record) {
 }
 
 func (w *world) violatef(checker, format string, args ...any) {
-	w.violations = append(w.violations, Violation{Checker: checker, Text: fmt.Sprintf(format, args...)})
+	w.violations = append(w.violations, violation(checker, format, args...))
 }
 
 // sightings are the dots seen anywhere in a run, with what they stood for.
