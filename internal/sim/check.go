@@ -6,40 +6,40 @@ import "fmt"
 type Violation struct {
 	Checker string
 	Text    string
-	// again is a value that shows although it was replaced; of a write that was
+	// Reappeared is a value that shows although it was replaced; of a write that was
 	// attempted twice that is a false sibling, which goes away by itself.
-	again *record
+	Reappeared *Operation
 }
 
 // String is the checker and what it saw.
 func (v Violation) String() string { return v.Checker + ": " + v.Text }
 
-func violation(checker, format string, args ...any) Violation {
+func NewViolation(checker, format string, args ...any) Violation {
 	return Violation{Checker: checker, Text: fmt.Sprintf(format, args...)}
 }
 
-// checkRead judges the answer of a read by what is promised of every read, by
+// CheckRead judges the answer of a read by what is promised of every read, by
 // what its context asks, and by what quorums that overlap promise.
-func (h *history) checkRead(r *record) []Violation {
-	out := h.checkValues(r.Key, r.result, fmt.Sprintf("read #%d", r.ID))
+func (h *History) CheckRead(r *Operation) []Violation {
+	out := h.checkValues(r.Key, r.Result, fmt.Sprintf("read #%d", r.ID))
 	out = append(out, h.checkSession(r)...)
 	return append(out, h.checkFreshness(r)...)
 }
 
 // checkValues judges values that are shown together: each was written, and none
 // is in the history of another.
-func (h *history) checkValues(key int, values ids, where string) []Violation {
+func (h *History) checkValues(key int, values IDSet, where string) []Violation {
 	var out []Violation
-	values.each(func(id int) {
-		switch w := h.at(id); {
-		case w == nil || w.Key != key || w.begin == 0:
-			out = append(out, violation("set", "%s shows #%d, which nobody has written to k%d", where, id, key))
-		case w.outcome == Failed:
-			out = append(out, violation("not applied", "%s shows #%d, which was reported as not applied", where, id))
+	values.forEach(func(id int) {
+		switch w := h.Op(id); {
+		case w == nil || w.Key != key || w.Begin == 0:
+			out = append(out, NewViolation("set", "%s shows #%d, which nobody has written to k%d", where, id, key))
+		case w.Outcome == Failed:
+			out = append(out, NewViolation("not applied", "%s shows #%d, which was reported as not applied", where, id))
 		default:
-			if s, ok := w.must.first(func(s int) bool { return s != id && values.has(s) }); ok && !h.mayReturn(s, w) {
-				v := violation("causal", "%s shows #%d beside #%d, whose context had seen it", where, s, id)
-				v.again = h.records[s]
+			if s, ok := w.Must.findFirst(func(s int) bool { return s != id && values.Has(s) }); ok && !h.mayReappear(s, w) {
+				v := NewViolation("causal", "%s shows #%d beside #%d, whose context had seen it", where, s, id)
+				v.Reappeared = h.Ops[s]
 				out = append(out, v)
 			}
 		}
@@ -50,14 +50,14 @@ func (h *history) checkValues(key int, values ids, where string) []Violation {
 // checkSession judges a read that was given a floor. What was reaped is missing
 // from all owners as is what all who held it lost: where things are reaped, no
 // promise is made for the latter.
-func (h *history) checkSession(r *record) []Violation {
+func (h *History) checkSession(r *Operation) []Violation {
 	var out []Violation
-	r.floor.each(func(id int) {
-		w := h.records[id]
-		if h.ages && len(h.losses) > 0 && h.mayBeLost(w) {
+	r.Floor.forEach(func(id int) {
+		w := h.Ops[id]
+		if h.aging && len(h.losses) > 0 && h.MayBeLost(w) {
 			return
 		}
-		if v, bad := h.reflects(r, w, "session"); bad {
+		if v, bad := h.checkReflects(r, w, "session"); bad {
 			out = append(out, v)
 		}
 	})
@@ -67,57 +67,57 @@ func (h *history) checkSession(r *record) []Violation {
 // checkFreshness judges a read by the writes that were acknowledged before it
 // began and whose quorum its own overlaps. What all nodes that acknowledged a
 // write have lost since is lost, and of one that was set back by less than it can
-// notice nothing is promised, see [history.judgeLosses].
-func (h *history) checkFreshness(r *record) []Violation {
+// notice nothing is promised, see [History.applyLosses].
+func (h *History) checkFreshness(r *Operation) []Violation {
 	var out []Violation
-	h.writes(r.Key, func(w *record) {
-		overlap := h.plan.overlap(r.Op, w.Op) && r.strict() && w.strict()
-		if w.outcome != OK || w.end > r.begin || !overlap || h.mayBeLost(w) {
+	h.ForEachWrite(r.Key, func(w *Operation) {
+		overlap := h.plan.QuorumsOverlap(r.Op, w.Op) && r.isStrict() && w.isStrict()
+		if w.Outcome != OK || w.End > r.Begin || !overlap || h.MayBeLost(w) {
 			return
 		}
-		if v, bad := h.reflects(r, w, "freshness"); bad {
+		if v, bad := h.checkReflects(r, w, "freshness"); bad {
 			out = append(out, v)
 		}
 	})
 	return out
 }
 
-// reflects reports whether the answer of r shows that w was seen.
-func (h *history) reflects(r, w *record, checker string) (v Violation, bad bool) {
-	if !h.explained(w, r.result, r.deleted) {
-		return violation(checker, "read #%d shows %v and not #%d, nor anything that replaced it", r.ID, r.result.list(), w.ID), true
+// checkReflects reports whether the answer of r shows that w was seen.
+func (h *History) checkReflects(r, w *Operation, checker string) (v Violation, bad bool) {
+	if !h.accountsFor(w, r.Result, r.Deleted) {
+		return NewViolation(checker, "read #%d shows %v and not #%d, nor anything that replaced it", r.ID, r.Result.List(), w.ID), true
 	}
-	if s, ok := w.must.first(func(s int) bool { return s != w.ID && r.result.has(s) }); ok {
-		v = violation(checker, "read #%d shows #%d, which #%d had replaced", r.ID, s, w.ID)
-		v.again = h.records[s]
+	if s, ok := w.Must.findFirst(func(s int) bool { return s != w.ID && r.Result.Has(s) }); ok {
+		v = NewViolation(checker, "read #%d shows #%d, which #%d had replaced", r.ID, s, w.ID)
+		v.Reappeared = h.Ops[s]
 		return v, true
 	}
 	return Violation{}, false
 }
 
-// checkFinal judges what all replicas of a key hold together once all is
+// CheckFinal judges what all replicas of a key hold together once all is
 // healed: live are the siblings, tombstones among them.
-func (h *history) checkFinal(key int, live ids) []Violation {
+func (h *History) CheckFinal(key int, live IDSet) []Violation {
 	out := h.checkValues(key, live, "the final state")
 	for i := range out {
 		if len(h.losses) == 0 {
-			out[i].again = nil // all attempts are known by now, unless a disk forgot one
+			out[i].Reappeared = nil // all attempts are known by now, unless a disk forgot one
 		}
 	}
-	h.writes(key, func(w *record) {
-		if w.outcome != OK {
+	h.ForEachWrite(key, func(w *Operation) {
+		if w.Outcome != OK {
 			return
 		}
-		if h.judgeLosses(w); w.lost {
+		if h.applyLosses(w); w.lost {
 			return
 		}
-		if !h.explained(w, live, false) {
-			out = append(out, violation("set", "#%d was acknowledged by %v and is lost: k%d holds %v", w.ID, w.acked, key, live.list()))
+		if !h.accountsFor(w, live, false) {
+			out = append(out, NewViolation("set", "#%d was acknowledged by %v and is lost: k%d holds %v", w.ID, w.Acked, key, live.List()))
 		}
-		if s, ok := w.must.first(func(s int) bool { return s != w.ID && live.has(s) }); ok && !h.mayReturn(s, w) {
-			v := violation("resurrection", "k%d holds #%d, which #%d (acknowledged) had replaced", key, s, w.ID)
+		if s, ok := w.Must.findFirst(func(s int) bool { return s != w.ID && live.Has(s) }); ok && !h.mayReappear(s, w) {
+			v := NewViolation("resurrection", "k%d holds #%d, which #%d (acknowledged) had replaced", key, s, w.ID)
 			if len(h.losses) > 0 {
-				v.again = h.records[s]
+				v.Reappeared = h.Ops[s]
 			}
 			out = append(out, v)
 		}
@@ -125,23 +125,23 @@ func (h *history) checkFinal(key int, live ids) []Violation {
 	return out
 }
 
-// checkReads judges all reads again by the outcomes that are known by now.
-func (h *history) checkReads() []Violation {
+// RecheckReads judges all reads again by the outcomes that are known by now.
+func (h *History) RecheckReads() []Violation {
 	var out []Violation
-	for _, r := range h.records {
+	for _, r := range h.Ops {
 		if r == nil || r.Kind != Read {
 			continue
 		}
-		if id, ok := r.result.first(func(id int) bool { w := h.at(id); return w != nil && w.outcome == Failed }); ok {
-			out = append(out, violation("not applied", "read #%d shows #%d, which was reported as not applied", r.ID, id))
+		if id, ok := r.Result.findFirst(func(id int) bool { w := h.Op(id); return w != nil && w.Outcome == Failed }); ok {
+			out = append(out, NewViolation("not applied", "read #%d shows #%d, which was reported as not applied", r.ID, id))
 		}
 	}
 	return out
 }
 
-func (h *history) at(id int) *record {
-	if id >= len(h.records) {
+func (h *History) Op(id int) *Operation {
+	if id >= len(h.Ops) {
 		return nil
 	}
-	return h.records[id]
+	return h.Ops[id]
 }

@@ -7,11 +7,11 @@ import (
 	"time"
 )
 
-// told is a history written by hand: one operation a row, in the order in which
+// historyRow is a history written by hand: one operation a row, in the order in which
 // they ended, none beside another.
-type told struct {
+type historyRow struct {
 	id       int
-	kind     Kind
+	kind     OpKind
 	outcome  Outcome
 	must     []int // of writes
 	shows    []int // of reads
@@ -24,20 +24,20 @@ type told struct {
 	replaces bool
 }
 
-func historyOf(rows []told) *history {
+func historyOf(rows []historyRow) *History {
 	ops := make([]Op, len(rows))
 	for i, t := range rows {
 		ops[i] = Op{ID: t.id, Kind: t.kind, N: cmp.Or(t.n, 3), R: cmp.Or(t.r, 2), W: cmp.Or(t.w, 2), Sloppy: t.sloppy, Async: t.async}
 	}
-	h := newHistory(Plan{Ops: ops}, func() time.Duration { return 0 })
+	h := NewHistory(Plan{Ops: ops}, func() time.Duration { return 0 })
 	for _, t := range rows {
-		r := h.records[t.id]
-		r.begin, r.outcome, r.acked = h.moment(), t.outcome, t.acked
-		r.must, r.may, r.result = idsOf(t.must...), idsOf(t.must...), idsOf(t.shows...)
-		r.deleted, r.floor, r.replacesAll = t.deleted, idsOf(t.floor...), t.replaces
-		r.end = h.moment()
-		if r.acked == nil {
-			r.acked = []string{"n0", "n1"}
+		r := h.Ops[t.id]
+		r.Begin, r.Outcome, r.Acked = h.NextSeq(), t.outcome, t.acked
+		r.Must, r.May, r.Result = NewIDSet(t.must...), NewIDSet(t.must...), NewIDSet(t.shows...)
+		r.Deleted, r.Floor, r.ReplacesAll = t.deleted, NewIDSet(t.floor...), t.replaces
+		r.End = h.NextSeq()
+		if r.Acked == nil {
+			r.Acked = []string{"n0", "n1"}
 		}
 	}
 	return h
@@ -45,46 +45,46 @@ func historyOf(rows []told) *history {
 
 // Each checker sees the violation that it is for, and nothing in a history that
 // is right.
-func TestCheckReadSees(t *testing.T) {
-	wrote := func(id int, must ...int) told { return told{id: id, kind: Write, outcome: OK, must: must} }
+func TestCheckRead(t *testing.T) {
+	wrote := func(id int, must ...int) historyRow { return historyRow{id: id, kind: Write, outcome: OK, must: must} }
 	for _, tt := range []struct {
 		name string
-		rows []told // the last is the read
+		rows []historyRow // the last is the read
 		want []string
 	}{
-		{"the value that was written", []told{wrote(0), {id: 1, kind: Read, outcome: OK, shows: []int{0}}}, nil},
-		{"siblings", []told{wrote(0), wrote(1), {id: 2, kind: Read, outcome: OK, shows: []int{0, 1}}}, nil},
-		{"a value replaced", []told{wrote(0), wrote(1, 0), {id: 2, kind: Read, outcome: OK, shows: []int{1}}}, nil},
+		{"the value that was written", []historyRow{wrote(0), {id: 1, kind: Read, outcome: OK, shows: []int{0}}}, nil},
+		{"siblings", []historyRow{wrote(0), wrote(1), {id: 2, kind: Read, outcome: OK, shows: []int{0, 1}}}, nil},
+		{"a value replaced", []historyRow{wrote(0), wrote(1, 0), {id: 2, kind: Read, outcome: OK, shows: []int{1}}}, nil},
 		{
 			"a value that was not applied",
-			[]told{{id: 0, kind: Write, outcome: Failed}, {id: 1, kind: Read, outcome: OK, shows: []int{0}}},
+			[]historyRow{{id: 0, kind: Write, outcome: Failed}, {id: 1, kind: Read, outcome: OK, shows: []int{0}}},
 			[]string{"not applied"},
 		},
-		{"a value that nobody wrote", []told{wrote(0), {id: 2, kind: Read, outcome: OK, shows: []int{0, 1}}}, []string{"set"}},
+		{"a value that nobody wrote", []historyRow{wrote(0), {id: 2, kind: Read, outcome: OK, shows: []int{0, 1}}}, []string{"set"}},
 		{
 			"a value beside what replaced it",
-			[]told{wrote(0), wrote(1, 0), {id: 2, kind: Read, outcome: OK, shows: []int{0, 1}}},
+			[]historyRow{wrote(0), wrote(1, 0), {id: 2, kind: Read, outcome: OK, shows: []int{0, 1}}},
 			[]string{"causal", "freshness"},
 		},
-		{"nothing after an acknowledgement", []told{wrote(0), {id: 1, kind: Read, outcome: OK}}, []string{"freshness"}},
-		{"nothing after an unknown outcome", []told{{id: 0, kind: Write, outcome: Unknown}, {id: 1, kind: Read, outcome: OK}}, nil},
-		{"nothing where quorums need not overlap", []told{wrote(0), {id: 1, kind: Read, outcome: OK, r: 1}}, nil},
-		{"nothing at r=1 below the floor", []told{wrote(0), {id: 1, kind: Read, outcome: OK, r: 1, floor: []int{0}}}, []string{"session"}},
-		{"a delete", []told{wrote(0), {id: 1, kind: Delete, outcome: OK, must: []int{0}}, {id: 2, kind: Read, outcome: OK, deleted: true}}, nil},
+		{"nothing after an acknowledgement", []historyRow{wrote(0), {id: 1, kind: Read, outcome: OK}}, []string{"freshness"}},
+		{"nothing after an unknown outcome", []historyRow{{id: 0, kind: Write, outcome: Unknown}, {id: 1, kind: Read, outcome: OK}}, nil},
+		{"nothing where quorums need not overlap", []historyRow{wrote(0), {id: 1, kind: Read, outcome: OK, r: 1}}, nil},
+		{"nothing at r=1 below the floor", []historyRow{wrote(0), {id: 1, kind: Read, outcome: OK, r: 1, floor: []int{0}}}, []string{"session"}},
+		{"a delete", []historyRow{wrote(0), {id: 1, kind: Delete, outcome: OK, must: []int{0}}, {id: 2, kind: Read, outcome: OK, deleted: true}}, nil},
 		{
 			"a value after its delete",
-			[]told{wrote(0), {id: 1, kind: Delete, outcome: OK, must: []int{0}}, {id: 2, kind: Read, outcome: OK, shows: []int{0}}},
+			[]historyRow{wrote(0), {id: 1, kind: Delete, outcome: OK, must: []int{0}}, {id: 2, kind: Read, outcome: OK, shows: []int{0}}},
 			[]string{"freshness"},
 		},
 		{
 			"nothing after an overwrite that may have replaced it",
-			[]told{wrote(0), {id: 1, kind: Write, outcome: OK, replaces: true}, {id: 2, kind: Read, outcome: OK, shows: []int{1}}},
+			[]historyRow{wrote(0), {id: 1, kind: Write, outcome: OK, replaces: true}, {id: 2, kind: Read, outcome: OK, shows: []int{1}}},
 			nil,
 		},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			h := historyOf(tt.rows)
-			got := checkers(h.checkRead(h.records[tt.rows[len(tt.rows)-1].id]))
+			got := Checkers(h.CheckRead(h.Ops[tt.rows[len(tt.rows)-1].id]))
 			if !slices.Equal(got, tt.want) {
 				t.Errorf("complaints of %v, want %v", got, tt.want)
 			}
@@ -92,91 +92,97 @@ func TestCheckReadSees(t *testing.T) {
 	}
 }
 
-func TestCheckFinalSees(t *testing.T) {
+func TestCheckFinal(t *testing.T) {
 	for _, tt := range []struct {
 		name string
-		rows []told
+		rows []historyRow
 		live []int
-		lose func(*history)
+		lose func(*History)
 		want []string
 	}{
-		{"all there", []told{{id: 0, kind: Write, outcome: OK}}, []int{0}, nil, nil},
-		{"a lost write", []told{{id: 0, kind: Write, outcome: OK}}, nil, nil, []string{"set"}},
+		{"all there", []historyRow{{id: 0, kind: Write, outcome: OK}}, []int{0}, nil, nil},
+		{"a lost write", []historyRow{{id: 0, kind: Write, outcome: OK}}, nil, nil, []string{"set"}},
 		{
 			"a write whose nodes were all wiped",
-			[]told{{id: 0, kind: Write, outcome: OK}},
-			nil, func(h *history) { h.lossy("n0", loss{}); h.lossy("n1", loss{}) }, nil,
+			[]historyRow{{id: 0, kind: Write, outcome: OK}},
+			nil, func(h *History) { h.RecordLoss("n0", DiskLoss{}); h.RecordLoss("n1", DiskLoss{}) }, nil,
 		},
 		{
 			"a synced write after power cuts",
-			[]told{{id: 0, kind: Write, outcome: OK}},
-			nil, func(h *history) { h.lossy("n0", loss{unsynced: true}); h.lossy("n1", loss{unsynced: true}) },
+			[]historyRow{{id: 0, kind: Write, outcome: OK}},
+			nil, func(h *History) {
+				h.RecordLoss("n0", DiskLoss{Unsynced: true})
+				h.RecordLoss("n1", DiskLoss{Unsynced: true})
+			},
 			[]string{"set"},
 		},
 		{
 			"an unsynced write after power cuts",
-			[]told{{id: 0, kind: Write, outcome: OK, async: true}},
-			nil, func(h *history) { h.lossy("n0", loss{unsynced: true}); h.lossy("n1", loss{unsynced: true}) }, nil,
+			[]historyRow{{id: 0, kind: Write, outcome: OK, async: true}},
+			nil, func(h *History) {
+				h.RecordLoss("n0", DiskLoss{Unsynced: true})
+				h.RecordLoss("n1", DiskLoss{Unsynced: true})
+			}, nil,
 		},
 		{
 			"a write that a stand-in had passed on to an owner that was wiped",
-			[]told{{id: 0, kind: Write, outcome: OK, acked: []string{"n1"}}},
-			nil, func(h *history) {
-				h.records[0].standIn = map[string]string{"n1": "n0"}
-				h.lossy("n0", loss{})
+			[]historyRow{{id: 0, kind: Write, outcome: OK, acked: []string{"n1"}}},
+			nil, func(h *History) {
+				h.Ops[0].Fallbacks = map[string]string{"n1": "n0"}
+				h.RecordLoss("n0", DiskLoss{})
 			}, nil,
 		},
 		{
 			"a write that a stand-in still held when its owner was wiped",
-			[]told{{id: 0, kind: Write, outcome: OK, acked: []string{"n1"}}},
-			nil, func(h *history) {
-				h.records[0].standIn = map[string]string{"n1": "n0"}
-				h.lossy("n0", loss{owed: idsOf(0)})
+			[]historyRow{{id: 0, kind: Write, outcome: OK, acked: []string{"n1"}}},
+			nil, func(h *History) {
+				h.Ops[0].Fallbacks = map[string]string{"n1": "n0"}
+				h.RecordLoss("n0", DiskLoss{Hinted: NewIDSet(0)})
 			},
 			[]string{"set"},
 		},
 		{
 			"a resurrection",
-			[]told{{id: 0, kind: Write, outcome: OK}, {id: 1, kind: Delete, outcome: OK, must: []int{0}}},
+			[]historyRow{{id: 0, kind: Write, outcome: OK}, {id: 1, kind: Delete, outcome: OK, must: []int{0}}},
 			[]int{0, 1},
 			nil,
 			[]string{"causal", "resurrection"},
 		},
 		{
 			"a value on a disk that was set back unnoticed",
-			[]told{{id: 0, kind: Write, outcome: OK}, {id: 1, kind: Write, outcome: OK, must: []int{0}}},
+			[]historyRow{{id: 0, kind: Write, outcome: OK}, {id: 1, kind: Write, outcome: OK, must: []int{0}}},
 			[]int{0, 1},
-			func(h *history) {
-				h.ages = true
-				h.lossy("n2", loss{silent: true, from: h.moment()})
+			func(h *History) {
+				h.aging = true
+				h.RecordLoss("n2", DiskLoss{Unnoticed: true, SnapshotAt: h.NextSeq()})
 			},
 			nil,
 		},
 		{
 			"a value that is not on the backup to which a disk was set back unnoticed",
-			[]told{{id: 0, kind: Write, outcome: OK}, {id: 1, kind: Write, outcome: OK, must: []int{0}}},
+			[]historyRow{{id: 0, kind: Write, outcome: OK}, {id: 1, kind: Write, outcome: OK, must: []int{0}}},
 			[]int{0, 1},
-			func(h *history) {
-				h.ages = true
-				h.lossy("n2", loss{silent: true, from: h.records[0].begin - 1})
+			func(h *History) {
+				h.aging = true
+				h.RecordLoss("n2", DiskLoss{Unnoticed: true, SnapshotAt: h.Ops[0].Begin - 1})
 			},
 			[]string{"causal", "resurrection"},
 		},
 		{
 			"a value on a disk that was set back unnoticed, where nothing is reaped",
-			[]told{{id: 0, kind: Write, outcome: OK}, {id: 1, kind: Write, outcome: OK, must: []int{0}}},
+			[]historyRow{{id: 0, kind: Write, outcome: OK}, {id: 1, kind: Write, outcome: OK, must: []int{0}}},
 			[]int{0, 1},
-			func(h *history) { h.lossy("n2", loss{silent: true, from: h.moment()}) },
+			func(h *History) { h.RecordLoss("n2", DiskLoss{Unnoticed: true, SnapshotAt: h.NextSeq()}) },
 			[]string{"causal", "resurrection"},
 		},
 		{
 			"a value on a disk that was set back",
-			[]told{{id: 0, kind: Write, outcome: OK}, {id: 1, kind: Write, outcome: OK, must: []int{0}}},
+			[]historyRow{{id: 0, kind: Write, outcome: OK}, {id: 1, kind: Write, outcome: OK, must: []int{0}}},
 			[]int{0, 1},
-			func(h *history) { h.lossy("n2", loss{}) },
+			func(h *History) { h.RecordLoss("n2", DiskLoss{}) },
 			[]string{"causal", "resurrection"},
 		},
-		{"a replaced tombstone", []told{
+		{"a replaced tombstone", []historyRow{
 			{id: 0, kind: Write, outcome: OK},
 			{id: 1, kind: Delete, outcome: OK, must: []int{0}},
 			{id: 2, kind: Write, outcome: OK, must: []int{0, 1}},
@@ -187,20 +193,20 @@ func TestCheckFinalSees(t *testing.T) {
 			if tt.lose != nil {
 				tt.lose(h)
 			}
-			if got := checkers(h.checkFinal(0, idsOf(tt.live...))); !slices.Equal(got, tt.want) {
+			if got := Checkers(h.CheckFinal(0, NewIDSet(tt.live...))); !slices.Equal(got, tt.want) {
 				t.Errorf("complaints of %v, want %v", got, tt.want)
 			}
 		})
 	}
 }
 
-func TestShrinkFindsTheCulprits(t *testing.T) {
+func TestShrinkFindsMinimalPlan(t *testing.T) {
 	p := Plan{}
 	for i := range 20 {
 		p.Ops = append(p.Ops, Op{ID: i})
 		p.Faults = append(p.Faults, Fault{Node: i})
 	}
-	got := shrink(p, func(p Plan) (fails, more bool) {
+	got := Shrink(p, func(p Plan) (fails, more bool) {
 		first := slices.ContainsFunc(p.Ops, func(o Op) bool { return o.ID == 3 })
 		second := slices.ContainsFunc(p.Ops, func(o Op) bool { return o.ID == 17 })
 		fault := slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Node == 11 })
@@ -211,7 +217,7 @@ func TestShrinkFindsTheCulprits(t *testing.T) {
 	}
 }
 
-func TestDrawDependsOnTheSeedAlone(t *testing.T) {
+func TestDrawIsDeterministic(t *testing.T) {
 	for seed := range uint64(50) {
 		if a, b := Draw(seed, Config{}).String(), Draw(seed, Config{}).String(); a != b {
 			t.Fatalf("seed %d: two plans\n%s\n%s", seed, a, b)
@@ -233,13 +239,13 @@ func TestScenesAreAdded(t *testing.T) {
 			if !slices.Equal(p.Ops[:len(bare.Ops)], bare.Ops) {
 				t.Fatalf("seed %d: the scene %s changes the operations beside it", seed, scene)
 			}
-			if len(p.Ops) > len(bare.Ops) || p.Recovers { // the latter begins where the operations end
+			if len(p.Ops) > len(bare.Ops) || p.RestoresForeign { // the latter begins where the operations end
 				played++
 			}
 			has := func(kinds ...FaultKind) bool {
 				return slices.ContainsFunc(p.Faults, func(f Fault) bool { return slices.Contains(kinds, f.Kind) })
 			}
-			if has(Rot) && has(forgets...) {
+			if has(BitRot) && has(forgets...) {
 				t.Fatalf("seed %d: with the scene %s a record may rot of which the other copy is forgotten", seed, scene)
 			}
 			if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.At >= p.Length }) {
@@ -257,7 +263,7 @@ func TestScenesAreAdded(t *testing.T) {
 	}
 }
 
-func TestConfigNarrows(t *testing.T) {
+func TestConfigRestrictsPlan(t *testing.T) {
 	for seed := range uint64(50) {
 		p := Draw(seed, Config{Nodes: 4, Ops: 7, Faults: []FaultKind{Kill}, Workloads: []Workload{}})
 		if p.Nodes != 4 || len(p.Ops) != 7 {

@@ -13,283 +13,283 @@ import (
 
 // The kinds of operation on what merges by itself.
 const (
-	Count  Kind = "count"  // adds to a counter what no other adds
-	Note   Kind = "note"   // sets a field to a value of its own
-	Strike Kind = "strike" // removes a field
-	Look   Kind = "look"   // reads the counter and the fields
-	Lay    Kind = "lay"    // puts a number beside the counter
+	AddToCounter OpKind = "count"  // adds to a counter what no other adds
+	SetField     OpKind = "note"   // sets a field to a value of its own
+	RemoveField  OpKind = "strike" // removes a field
+	Query        OpKind = "look"   // reads the counter and the fields
+	PutNumber    OpKind = "lay"    // puts a number beside the counter
 )
 
-func (k Kind) typed() bool {
-	return k == Count || k == Note || k == Strike || k == Look || k == Lay || k == Copy || k.takes()
+func (k OpKind) IsTyped() bool {
+	return k == AddToCounter || k == SetField || k == RemoveField || k == Query || k == PutNumber || k == CopyField || k.TakesNumber()
 }
 
-// fields is how many fields a typed key has.
-const fields = 2
+// HashFields is how many fields a typed key has.
+const HashFields = 2
 
-// shares is how many increments a counter can tell apart: each adds to two bits of its
+// counterSlots is how many increments a counter can tell apart: each adds to two bits of its
 // own, so that one that counts twice shows.
-const shares = 29
+const counterSlots = 29
 
-// laid is the number that is put beside counters.
-const laid = 1 << (2 * shares)
+// BaseNumber is the number that is put beside counters.
+const BaseNumber = 1 << (2 * counterSlots)
 
-// counted has several clients change a counter and two fields through several nodes,
+// buildCounted has several clients change a counter and two fields through several nodes,
 // beside all other faults of the plan.
-func (s *stage) counted() {
+func (s *sceneBuilder) buildCounted() {
 	counts := 0
 	for range 8 + s.rng.IntN(24) {
-		kind := []Kind{Count, Count, Note, Note, Strike, Look, Look, Look}[s.rng.IntN(8)]
-		o := s.op(s.between(0, 3*time.Second), kind, s.rng.IntN(s.Nodes), 2)
+		kind := []OpKind{AddToCounter, AddToCounter, SetField, SetField, RemoveField, Query, Query, Query}[s.rng.IntN(8)]
+		o := s.addOp(s.between(0, 3*time.Second), kind, s.rng.IntN(s.Nodes), 2)
 		o.Client += s.rng.IntN(3)
-		o.Context, o.Slot = NoContext, s.rng.IntN(fields)
-		if kind == Count {
-			o.Slot = counts % shares
+		o.Context, o.Slot = NoContext, s.rng.IntN(HashFields)
+		if kind == AddToCounter {
+			o.Slot = counts % counterSlots
 			counts++
 		}
-		if kind != Look {
-			o.WriteID = s.flip()
-			o.Retry = o.WriteID && s.flip()
+		if kind != Query {
+			o.HasWriteID = s.flipCoin()
+			o.Retry = o.HasWriteID && s.flipCoin()
 		}
 	}
 	for range s.rng.IntN(3) {
-		o := s.op(s.between(0, 3*time.Second), Lay, s.rng.IntN(s.Nodes), 2)
+		o := s.addOp(s.between(0, 3*time.Second), PutNumber, s.rng.IntN(s.Nodes), 2)
 		o.Client, o.Context = o.Client+s.rng.IntN(3), NoContext
 	}
 }
 
-func (a *attempt) typedRequest() func(*coordinator.Coordinator) answer {
-	r, key := a.record, a.put.Key
-	if r.Kind == Take || r.Kind == Copy || r.Kind == Shift {
-		return a.run()
+func (a *attempt) buildTypedRequest() func(*coordinator.Coordinator) result {
+	r, key := a.op, a.put.Key
+	if r.Kind == TakeNumber || r.Kind == CopyField || r.Kind == ChangeList {
+		return a.buildProcedureRequest()
 	}
-	if r.Kind == Look {
-		look := lookAt(key)
-		look.Options = r.options()
-		return func(c *coordinator.Coordinator) (ans answer) {
+	if r.Kind == Query {
+		look := queryAll(key)
+		look.Options = r.Options()
+		return func(c *coordinator.Coordinator) (res result) {
 			if r.batched() {
 				one := &coordinator.Request{Look: look}
 				c.Batch(context.Background(), []*coordinator.Request{one})
-				ans.looked, ans.err = one.Looked, one.Err
-				return ans
+				res.query, res.err = one.Looked, one.Err
+				return res
 			}
-			ans.looked, ans.err = c.Look(context.Background(), look)
-			return ans
+			res.query, res.err = c.Look(context.Background(), look)
+			return res
 		}
 	}
-	if r.Kind == Lay {
-		put := coordinator.Put{Key: key, Options: r.options(), WriteID: r.writeID, Value: strconv.AppendInt(nil, laid, 10)}
-		return func(c *coordinator.Coordinator) (ans answer) {
-			ans.done, ans.err = c.Put(context.Background(), put)
-			return ans
+	if r.Kind == PutNumber {
+		put := coordinator.Put{Key: key, Options: r.Options(), WriteID: r.WriteID, Value: strconv.AppendInt(nil, BaseNumber, 10)}
+		return func(c *coordinator.Coordinator) (res result) {
+			res.write, res.err = c.Put(context.Background(), put)
+			return res
 		}
 	}
-	op := map[Kind]coordinator.Op{
-		Count:  {Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1 << (2 * r.Slot)}},
-		Note:   {Verb: coordinator.VerbSet, Item: field(r.Slot), Value: r.value()},
-		Strike: {Verb: coordinator.VerbRemove, Item: field(r.Slot)},
+	op := map[OpKind]coordinator.Op{
+		AddToCounter: {Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1 << (2 * r.Slot)}},
+		SetField:     {Verb: coordinator.VerbSet, Item: hashField(r.Slot), Value: r.Value()},
+		RemoveField:  {Verb: coordinator.VerbRemove, Item: hashField(r.Slot)},
 
 		Increment: {Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true},
 	}[r.Kind]
-	edit := coordinator.Edit{Key: key, Options: r.options(), WriteID: r.writeID, Ops: []coordinator.Op{op}}
-	return func(c *coordinator.Coordinator) (ans answer) {
+	edit := coordinator.Edit{Key: key, Options: r.Options(), WriteID: r.WriteID, Ops: []coordinator.Op{op}}
+	return func(c *coordinator.Coordinator) (res result) {
 		if r.batched() {
 			edit.Premise = coordinator.PremiseAny
 			one := &coordinator.Request{Changes: true, Edit: edit}
 			c.Batch(context.Background(), []*coordinator.Request{one})
-			ans.done.Acked, ans.done.Ops, ans.err = one.Edited.Acked, one.Edited.Ops, one.Err
-			return ans
+			res.write.Acked, res.write.Ops, res.err = one.Edited.Acked, one.Edited.Ops, one.Err
+			return res
 		}
 		done, err := c.Edit(context.Background(), edit)
-		ans.done.Acked, ans.done.Ops, ans.err = done.Acked, done.Ops, err
-		return ans
+		res.write.Acked, res.write.Ops, res.err = done.Acked, done.Ops, err
+		return res
 	}
 }
 
 // batched reports whether an operation takes the way of several that come together.
-func (r *record) batched() bool { return r.ID%2 == 1 }
+func (r *Operation) batched() bool { return r.ID%2 == 1 }
 
-func field(i int) coordinator.Item {
+func hashField(i int) coordinator.Item {
 	return coordinator.Item{Kind: kv.ItemHash, Name: "f" + strconv.Itoa(i)}
 }
 
-func lookAt(key kv.Key) coordinator.Look {
+func queryAll(key kv.Key) coordinator.Look {
 	l := coordinator.Look{Key: key}
-	for i := range fields {
-		l.Items = append(l.Items, field(i))
+	for i := range HashFields {
+		l.Items = append(l.Items, hashField(i))
 	}
 	return l
 }
 
-func (a *attempt) acceptTyped(ans answer) {
-	w, r := a.client.w, a.record
-	if r.Kind == Look {
-		w.checkLooked(r, ans.looked)
+func (a *attempt) acceptTyped(res result) {
+	w, r := a.client.w, a.op
+	if r.Kind == Query {
+		w.checkQueryResult(r, res.query)
 		return
 	}
-	if r.Kind == Copy {
-		a.acceptCopy(ans.program)
+	if r.Kind == CopyField {
+		a.acceptCopy(res.procedure)
 		return
 	}
-	if ans.program == torn {
-		r.outcome = Failed
-		w.violations = append(w.violations, w.history.checkWhole(r)...)
+	if res.procedure == tornList {
+		r.Outcome = Failed
+		w.violations = append(w.violations, w.history.CheckTornList(r)...)
 		return
 	}
-	if r.Kind.takes() {
+	if r.Kind.TakesNumber() {
 		if r.Kind != Increment {
-			r.sum, _ = strconv.ParseUint(ans.program, 10, 64)
+			r.Number, _ = strconv.ParseUint(res.procedure, 10, 64)
 		} else {
-			r.sum = uint64(ans.done.Ops[0].Number.Whole)
+			r.Number = uint64(res.write.Ops[0].Number.Whole)
 		}
-		w.gate.notef("#%d was given %d", r.ID, r.sum)
-		w.violations = append(w.violations, w.history.checkTaken(r)...)
+		w.sched.Tracef("#%d was given %d", r.ID, r.Number)
+		w.violations = append(w.violations, w.history.CheckNumber(r)...)
 		return
 	}
-	r.acked = ans.done.Acked
+	r.Acked = res.write.Acked
 }
 
-// typedKey reports whether the operations on a key are typed.
-func (w *world) typedKey(k int) bool {
-	return slices.ContainsFunc(w.plan.Ops, func(o Op) bool { return o.Key == k && o.Kind.typed() })
+// isTypedKey reports whether the operations on a key are typed.
+func (w *world) isTypedKey(k int) bool {
+	return slices.ContainsFunc(w.plan.Ops, func(o Op) bool { return o.Key == k && o.Kind.IsTyped() })
 }
 
-// judgeTyped looks at a key through every node of a healed cluster.
-func (w *world) judgeTyped(k int) {
+// checkTypedKey looks at a key through every node of a healed cluster.
+func (w *world) checkTypedKey(k int) {
 	for _, m := range w.members() {
 		var got coordinator.Looked
 		var err error
 		done := false
 		w.requests.Go(func() {
-			l := lookAt(w.key(k))
+			l := queryAll(w.key(k))
 			l.R = coordinator.All
-			if w.lists(k) {
+			if w.isListKey(k) {
 				l.Items = []coordinator.Item{listItem(0)}
 			}
-			if got, err = m.process.Coordinator().Look(context.Background(), l); err == nil && w.lists(k) {
-				got, err = asNumber(got)
+			if got, err = m.process.Coordinator().Look(context.Background(), l); err == nil && w.isListKey(k) {
+				got, err = listHeadAsNumber(got)
 			}
-			w.gate.post(fmt.Sprintf("final look at k%d", k), func(uint64) { done = true })
+			w.sched.Post(fmt.Sprintf("final look at k%d", k), func(uint64) { done = true })
 		})
-		w.gate.run(func() bool { return done })
+		w.sched.Run(func() bool { return done })
 		if err != nil {
 			w.violatef("availability", "k%d: a look through %s on a healed cluster: %v", k, m.name, err)
 			continue
 		}
-		w.checkLooked(&record{Op: Op{Key: k, Kind: Look, N: 3, R: 3}, begin: w.history.moment()}, got)
+		w.checkQueryResult(&Operation{Op: Op{Key: k, Kind: Query, N: 3, R: 3}, Begin: w.history.NextSeq()}, got)
 	}
 }
 
-// checkLooked judges what a look shows.
-func (w *world) checkLooked(r *record, got coordinator.Looked) {
+// checkQueryResult judges what a look shows.
+func (w *world) checkQueryResult(r *Operation, got coordinator.Looked) {
 	h := w.history
 	if got.Own.There {
 		sum, err := strconv.ParseUint(string(got.Own.Data), 10, 64)
 		if err != nil {
 			w.violatef("set", "look #%d shows a counter of %q", r.ID, got.Own.Data)
 		}
-		r.sum = sum
+		r.Number = sum
 	}
-	if h.takes(r.Key) {
-		w.violations = append(w.violations, h.checkTaken(r)...)
+	if h.HasNumberRequests(r.Key) {
+		w.violations = append(w.violations, h.CheckNumber(r)...)
 		return
 	}
-	r.result = nil
+	r.Result = nil
 	for i, shown := range got.Items {
-		r.fields[i] = -1
+		r.Fields[i] = -1
 		if !shown.There {
 			continue
 		}
-		id, err := idOfValue(shown.Data)
-		if err != nil || h.at(id) == nil {
+		id, err := IDOfValue(shown.Data)
+		if err != nil || h.Op(id) == nil {
 			w.violatef("set", "look #%d shows a value that nobody wrote: %.40q", r.ID, shown.Data)
 			continue
 		}
-		r.fields[i], r.result = id, r.result.with(id)
+		r.Fields[i], r.Result = id, r.Result.With(id)
 	}
-	w.gate.notef("#%d looked: %x %v", r.ID, r.sum, r.fields)
-	w.violations = append(w.violations, h.checkQuery(r)...)
+	w.sched.Tracef("#%d looked: %x %v", r.ID, r.Number, r.Fields)
+	w.violations = append(w.violations, h.CheckQuery(r)...)
 }
 
 // CheckQuery checks the counter and the hash fields that a query has returned.
-func (h *history) checkQuery(r *record) []Violation {
-	out := h.checkCounted(r)
-	for i := range r.fields {
+func (h *History) CheckQuery(r *Operation) []Violation {
+	out := h.checkCounter(r)
+	for i := range r.Fields {
 		out = append(out, h.checkField(r, i)...)
 	}
 	return out
 }
 
-// sure reports whether a look must reflect a write.
-func (h *history) sure(w, r *record) bool {
-	return w.outcome == OK && w.end <= r.begin && !h.mayBeLost(w)
+// mustReflect reports whether a look must reflect a write.
+func (h *History) mustReflect(w, r *Operation) bool {
+	return w.Outcome == OK && w.End <= r.Begin && !h.MayBeLost(w)
 }
 
-// spared reports whether a write under an id may rightly have left what was there: by a
+// mayPrecedeValue reports whether a write under an id may rightly have left what was there: by a
 // clock that was ahead it was stamped after the id was issued.
-func (h *history) spared(w *record) bool {
-	return w.WriteID && slices.ContainsFunc(h.plan.Faults, func(f Fault) bool { return f.Kind == ClockJump || f.Kind == ClockDrift })
+func (h *History) mayPrecedeValue(w *Operation) bool {
+	return w.HasWriteID && slices.ContainsFunc(h.plan.Faults, func(f Fault) bool { return f.Kind == ClockJump || f.Kind == ClockDrift })
 }
 
-// checkCounted judges a counter: each increment counts once, if it was acknowledged, and
+// checkCounter judges a counter: each increment counts once, if it was acknowledged, and
 // never if it was reported as not applied.
-func (h *history) checkCounted(r *record) []Violation {
+func (h *History) checkCounter(r *Operation) []Violation {
 	var out []Violation
 	known := uint64(0)
-	for _, w := range h.records {
-		if w == nil || w.Key != r.Key || w.Kind != Count {
+	for _, w := range h.Ops {
+		if w == nil || w.Key != r.Key || w.Kind != AddToCounter {
 			continue
 		}
-		share := r.sum >> (2 * w.Slot) & 3
+		share := r.Number >> (2 * w.Slot) & 3
 		known |= 3 << (2 * w.Slot)
 		switch {
 		case share > 1:
-			out = append(out, violation("count", "look #%d counts #%d %d times", r.ID, w.ID, share))
-		case share == 1 && (w.begin == 0 || w.outcome == Failed):
-			out = append(out, violation("not applied", "look #%d counts #%d, which was reported as not applied", r.ID, w.ID))
-		case share == 0 && h.sure(w, r):
-			out = append(out, violation("count", "look #%d does not count #%d, which was acknowledged", r.ID, w.ID))
+			out = append(out, NewViolation("count", "look #%d counts #%d %d times", r.ID, w.ID, share))
+		case share == 1 && (w.Begin == 0 || w.Outcome == Failed):
+			out = append(out, NewViolation("not applied", "look #%d counts #%d, which was reported as not applied", r.ID, w.ID))
+		case share == 0 && h.mustReflect(w, r):
+			out = append(out, NewViolation("count", "look #%d does not count #%d, which was acknowledged", r.ID, w.ID))
 		}
 	}
-	if h.mayAddTo(r) {
-		known |= laid
+	if h.mayIncludeBase(r) {
+		known |= BaseNumber
 	}
-	if r.sum&^known != 0 {
-		out = append(out, violation("count", "look #%d shows %x, which nobody has added", r.ID, r.sum&^known))
+	if r.Number&^known != 0 {
+		out = append(out, NewViolation("count", "look #%d shows %x, which nobody has added", r.ID, r.Number&^known))
 	}
 	return out
 }
 
-// mayAddTo reports whether the counter that a look shows may have begun on a number that was
+// mayIncludeBase reports whether the counter that a look shows may have begun on a number that was
 // put there: unless an increment was acknowledged before, and all others had seen that one.
-func (h *history) mayAddTo(r *record) bool {
-	first, counts := h.laid(r.Key)
-	before := func(w *record) bool { return w.outcome == OK && w.end < first }
-	return first > 0 && !slices.ContainsFunc(counts, func(one *record) bool {
-		unseen := func(w *record) bool { return w != one && !before(w) && w.begin < one.end }
-		return before(one) && h.sure(one, r) && !slices.ContainsFunc(counts, unseen)
+func (h *History) mayIncludeBase(r *Operation) bool {
+	first, counts := h.firstPutNumber(r.Key)
+	before := func(w *Operation) bool { return w.Outcome == OK && w.End < first }
+	return first > 0 && !slices.ContainsFunc(counts, func(one *Operation) bool {
+		unseen := func(w *Operation) bool { return w != one && !before(w) && w.Begin < one.End }
+		return before(one) && h.mustReflect(one, r) && !slices.ContainsFunc(counts, unseen)
 	})
 }
 
-// laid returns the moment at which the first number was put beside a counter, 0 if none was,
+// firstPutNumber returns the moment at which the first number was put beside a counter, 0 if none was,
 // and the increments of the counter.
-func (h *history) laid(key int) (first int, counts []*record) {
-	for _, w := range h.records {
+func (h *History) firstPutNumber(key int) (first int, counts []*Operation) {
+	for _, w := range h.Ops {
 		switch {
-		case w == nil || w.Key != key || w.begin == 0 || w.outcome == Failed:
-		case w.Kind == Lay && (first == 0 || w.begin < first):
-			first = w.begin
-		case w.Kind == Count:
+		case w == nil || w.Key != key || w.Begin == 0 || w.Outcome == Failed:
+		case w.Kind == PutNumber && (first == 0 || w.Begin < first):
+			first = w.Begin
+		case w.Kind == AddToCounter:
 			counts = append(counts, w)
 		}
 	}
 	return first, counts
 }
 
-// changes are the operations on a field that were begun.
-func (h *history) changes(key, slot int) (all []*record) {
-	for _, w := range h.records {
-		if w != nil && w.Key == key && w.Slot == slot && (w.Kind == Note || w.Kind == Strike) && w.begin > 0 {
+// fieldWrites are the operations on a field that were begun.
+func (h *History) fieldWrites(key, slot int) (all []*Operation) {
+	for _, w := range h.Ops {
+		if w != nil && w.Key == key && w.Slot == slot && (w.Kind == SetField || w.Kind == RemoveField) && w.Begin > 0 {
 			all = append(all, w)
 		}
 	}
@@ -298,31 +298,31 @@ func (h *history) changes(key, slot int) (all []*record) {
 
 // checkField judges a field: what it shows was set, and no later write had seen it; and
 // if it shows nothing, something removed what was there.
-func (h *history) checkField(r *record, i int) []Violation {
-	id, changes := r.fields[i], h.changes(r.Key, i)
+func (h *History) checkField(r *Operation, i int) []Violation {
+	id, changes := r.Fields[i], h.fieldWrites(r.Key, i)
 	if id < 0 {
-		return h.checkNoField(r, i, changes)
+		return h.checkMissingField(r, i, changes)
 	}
-	shown := h.records[id]
-	if shown.begin == 0 || shown.outcome == Failed || shown.Kind != Note || shown.Slot != i {
-		return []Violation{violation("field", "look #%d shows #%d in field %d, which was not applied there", r.ID, id, i)}
+	shown := h.Ops[id]
+	if shown.Begin == 0 || shown.Outcome == Failed || shown.Kind != SetField || shown.Slot != i {
+		return []Violation{NewViolation("field", "look #%d shows #%d in field %d, which was not applied there", r.ID, id, i)}
 	}
 	for _, w := range changes {
-		if w != shown && shown.outcome == OK && w.begin > shown.end && h.sure(w, r) && !h.spared(w) {
-			return []Violation{violation("field", "look #%d shows #%d in field %d, which #%d had replaced", r.ID, id, i, w.ID)}
+		if w != shown && shown.Outcome == OK && w.Begin > shown.End && h.mustReflect(w, r) && !h.mayPrecedeValue(w) {
+			return []Violation{NewViolation("field", "look #%d shows #%d in field %d, which #%d had replaced", r.ID, id, i, w.ID)}
 		}
 	}
 	return nil
 }
 
-// checkNoField judges that a field is not there.
-func (h *history) checkNoField(r *record, i int, changes []*record) []Violation {
+// checkMissingField judges that a field is not there.
+func (h *History) checkMissingField(r *Operation, i int, changes []*Operation) []Violation {
 	for _, set := range changes {
-		removed := func(w *record) bool {
-			return w.Kind == Strike && w.outcome != Failed && (w.outcome != OK || w.end > set.begin || w.Retry)
+		removed := func(w *Operation) bool {
+			return w.Kind == RemoveField && w.Outcome != Failed && (w.Outcome != OK || w.End > set.Begin || w.Retry)
 		}
-		if set.Kind == Note && h.sure(set, r) && !slices.ContainsFunc(changes, removed) {
-			return []Violation{violation("field", "look #%d shows no field %d, and nothing had removed #%d", r.ID, i, set.ID)}
+		if set.Kind == SetField && h.mustReflect(set, r) && !slices.ContainsFunc(changes, removed) {
+			return []Violation{NewViolation("field", "look #%d shows no field %d, and nothing had removed #%d", r.ID, i, set.ID)}
 		}
 	}
 	return nil

@@ -12,27 +12,27 @@ import (
 	"github.com/starling-kv/starling/node"
 )
 
-// ask has a node do something for a client, and waits for it.
-func (w *world) ask(m *machine, do func(context.Context, *coordinator.Coordinator) error) (err error) {
+// callCoordinator has a node do something for a client, and waits for it.
+func (w *world) callCoordinator(m *machine, do func(context.Context, *coordinator.Coordinator) error) (err error) {
 	done := false
 	w.requests.Go(func() {
 		err = do(context.Background(), m.process.Coordinator())
-		w.gate.post("asked "+m.name, func(uint64) { done = true })
+		w.sched.Post("asked "+m.name, func(uint64) { done = true })
 	})
-	w.gate.run(func() bool { return done })
+	w.sched.Run(func() bool { return done })
 	return err
 }
 
-// TestEndsWithClocksApart has a key end while the clocks of its cluster are up to a second
+// TestExpiryWithClockSkew has a key end while the clocks of its cluster are up to a second
 // apart and one node is down. Once one client has found it gone, nobody is shown anything of
 // it, through whatever node; what is written from then on stays.
-func TestEndsWithClocksApart(t *testing.T) {
+func TestExpiryWithClockSkew(t *testing.T) {
 	for seed := range uint64(6) {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(Plan{Seed: seed, Nodes: 5, Keys: 1, Length: time.Second, Repairs: node.RepairOptions{Exchange: 10 * time.Second}})
 			defer w.stop()
-			w.begin()
-			rng := generator(seed, saltCounted)
+			w.start()
+			rng := NewRand(seed, SaltCounted)
 			for _, m := range w.machines {
 				m.clock.offset.Store(rng.Int64N(int64(time.Second)) - int64(time.Second/2))
 			}
@@ -46,7 +46,7 @@ func TestEndsWithClocksApart(t *testing.T) {
 			}
 			edit := func(op coordinator.Op) {
 				t.Helper()
-				err := w.ask(anyone(), func(ctx context.Context, c *coordinator.Coordinator) error {
+				err := w.callCoordinator(anyone(), func(ctx context.Context, c *coordinator.Coordinator) error {
 					_, err := c.Edit(ctx, coordinator.Edit{Key: key, Ops: []coordinator.Op{op}})
 					return err
 				})
@@ -56,8 +56,8 @@ func TestEndsWithClocksApart(t *testing.T) {
 			}
 			look := func(m *machine) (old, fresh bool, ends int64) {
 				t.Helper()
-				err := w.ask(m, func(ctx context.Context, c *coordinator.Coordinator) error {
-					got, err := c.Look(ctx, lookAt(key))
+				err := w.callCoordinator(m, func(ctx context.Context, c *coordinator.Coordinator) error {
+					got, err := c.Look(ctx, queryAll(key))
 					if err == nil {
 						old, fresh, ends = got.Items[0].There, got.Items[1].There, got.Ends
 					}
@@ -69,17 +69,17 @@ func TestEndsWithClocksApart(t *testing.T) {
 				return old, fresh, ends
 			}
 			set := func(i int) coordinator.Op {
-				return coordinator.Op{Verb: coordinator.VerbSet, Item: field(i), Value: []byte("v")}
+				return coordinator.Op{Verb: coordinator.VerbSet, Item: hashField(i), Value: []byte("v")}
 			}
 
 			edit(set(0))
-			away := w.machines[rng.IntN(len(w.machines))]
-			away.crash(loseNothing, true)
-			begun := w.gate.now()
+			unreachable := w.machines[rng.IntN(len(w.machines))]
+			unreachable.crash(loseNothing, true)
+			begun := w.sched.Now()
 			edit(coordinator.Op{Verb: coordinator.VerbExpire, Ends: time.Now().Add(3 * time.Second).UnixMilli()})
-			for gone := false; w.gate.now()-begun < 5*time.Second; w.wait(time.Duration(rng.IntN(60)) * time.Millisecond) {
+			for gone := false; w.sched.Now()-begun < 5*time.Second; w.wait(time.Duration(rng.IntN(60)) * time.Millisecond) {
 				old, fresh, _ := look(anyone())
-				at := w.gate.now() - begun
+				at := w.sched.Now() - begun
 				switch {
 				case old && gone:
 					t.Fatalf("seed %d: after %v shows again what a client had found gone", seed, at)
@@ -93,7 +93,7 @@ func TestEndsWithClocksApart(t *testing.T) {
 				}
 			}
 			w.wait(time.Minute)
-			if err := away.start(); err != nil {
+			if err := unreachable.start(); err != nil {
 				t.Fatal(err)
 			}
 			w.wait(time.Minute)
@@ -115,12 +115,12 @@ func TestValueKeepsItsOwnTTL(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := newWorld(Plan{Seed: 1, Nodes: 3, Keys: 1, Length: time.Second, Repairs: node.RepairOptions{Exchange: 10 * time.Second}})
 				defer w.stop()
-				w.begin()
+				w.start()
 				w.wait(5 * time.Second)
 				key := kv.Key{Bucket: "sessions", Name: "ann"}
 				must := func(at int, do func(context.Context, *coordinator.Coordinator) error) {
 					t.Helper()
-					if err := w.ask(w.machines[at], do); err != nil {
+					if err := w.callCoordinator(w.machines[at], do); err != nil {
 						t.Fatal(err)
 					}
 				}

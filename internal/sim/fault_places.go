@@ -4,40 +4,40 @@ import (
 	"time"
 )
 
-func (w *world) strikeNetwork(f Fault, m *machine) func() {
+func (w *world) injectNetworkFault(f Fault, m *machine) func() {
 	n := w.net
 	other := w.machines[f.Other]
 	switch f.Kind {
 	case Pause:
-		n.pause(m.id, f.For)
+		n.Pause(m.id, f.For)
 		return nil
 	case Cut:
-		return n.cutting(link{from: m.id, to: other.id}, link{from: other.id, to: m.id})
+		return n.Cut(Link{From: m.id, To: other.id}, Link{From: other.id, To: m.id})
 	case CutOneWay:
-		return n.cutting(link{from: m.id, to: other.id})
+		return n.Cut(Link{From: m.id, To: other.id})
 	case Isolate:
-		var links []link
+		var links []Link
 		for _, o := range w.machines {
 			if o != m {
-				links = append(links, link{from: m.id, to: o.id}, link{from: o.id, to: m.id})
+				links = append(links, Link{From: m.id, To: o.id}, Link{From: o.id, To: m.id})
 			}
 		}
-		return n.cutting(links...)
+		return n.Cut(links...)
 	case Flap:
-		return w.flapping(f, link{from: m.id, to: other.id}, link{from: other.id, to: m.id})
-	case Loss:
-		return n.addLoss(f.Size / 2)
+		return w.startFlapping(f, Link{From: m.id, To: other.id}, Link{From: other.id, To: m.id})
+	case MessageLoss:
+		return n.AddLoss(f.Size / 2)
 	case Duplication:
-		return n.addDuplication(f.Size)
+		return n.AddDuplication(f.Size)
 	case Lag:
-		return n.addLag(link{from: m.id, to: other.id}, time.Duration(f.Size*float64(longestLag)))
+		return n.AddLag(Link{From: m.id, To: other.id}, time.Duration(f.Size*float64(maxLag)))
 	default:
-		return n.addDelay(time.Duration(f.Size * float64(300*time.Millisecond)))
+		return n.AddDelay(time.Duration(f.Size * float64(300*time.Millisecond)))
 	}
 }
 
-// flapping cuts links and heals them, again and again.
-func (w *world) flapping(f Fault, links ...link) func() {
+// startFlapping cuts links and heals them, again and again.
+func (w *world) startFlapping(f Fault, links ...Link) func() {
 	period := f.For/8 + time.Millisecond
 	var heal func()
 	over := false
@@ -47,12 +47,12 @@ func (w *world) flapping(f Fault, links ...link) func() {
 		case over:
 			return
 		case heal == nil:
-			heal = w.net.cutting(links...)
+			heal = w.net.Cut(links...)
 		default:
 			heal()
 			heal = nil
 		}
-		w.gate.schedule(w.gate.now()+period, "flap "+f.String(), turn)
+		w.sched.Schedule(w.sched.Now()+period, "flap "+f.String(), turn)
 	}
 	turn()
 	return func() {
@@ -63,21 +63,21 @@ func (w *world) flapping(f Fault, links ...link) func() {
 	}
 }
 
-func (w *world) strikeDisk(f Fault, m *machine) func() {
+func (w *world) injectDiskFault(f Fault, m *machine) func() {
 	d := m.disk
 	switch f.Kind {
 	case CommitError:
-		d.FailCommit(1+int(f.Seed%3), errDisk)
+		d.FailCommit(1+int(f.Seed%3), ErrDisk)
 		return nil
-	case UnclearDisk:
-		d.unclear.Store(true)
+	case AmbiguousCommit:
+		d.FailAfterCommit.Store(true)
 		return nil
 	case SyncError:
-		m.shaky = true
-		d.FailSync(1+int(f.Seed%3), errDisk)
+		m.syncFailed = true
+		d.FailSync(1+int(f.Seed%3), ErrDisk)
 		return nil
-	case Rot:
-		w.rot(f, m)
+	case BitRot:
+		w.injectBitRot(f, m)
 		return nil
 	case FullDisk:
 		const vast = 1 << 40
@@ -87,7 +87,7 @@ func (w *world) strikeDisk(f Fault, m *machine) func() {
 		return func() { d.SetCapacity(0) }
 	default:
 		slow := int64(f.Size * float64(time.Second))
-		d.slow.Add(slow)
-		return func() { d.slow.Add(-min(slow, d.slow.Load())) }
+		d.CommitTime.Add(slow)
+		return func() { d.CommitTime.Add(-min(slow, d.CommitTime.Load())) }
 	}
 }

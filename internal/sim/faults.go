@@ -16,43 +16,43 @@ type FaultKind string
 
 // The kinds of fault.
 const (
-	Kill        FaultKind = "kill"         // kill -9; the disk keeps all it was given
-	PowerCut    FaultKind = "power cut"    // of one node: some of what was not synced is gone
-	Blackout    FaultKind = "blackout"     // a power cut of all nodes
-	Wipe        FaultKind = "wipe"         // a crash, then a start with an empty disk
-	Rollback    FaultKind = "rollback"     // a crash, then a start with an older disk
-	Pause       FaultKind = "pause"        // the node neither hears nor says anything
-	Cut         FaultKind = "cut"          // a link, both ways
-	CutOneWay   FaultKind = "one-way cut"  // a link, one way
-	Isolate     FaultKind = "isolate"      // a node from all others
-	Flap        FaultKind = "flap"         // a link, on and off
-	Loss        FaultKind = "loss"         // of some messages
-	Duplication FaultKind = "duplication"  // of some requests
-	SlowNet     FaultKind = "slow network" // and with it far more reordering
-	ClockJump   FaultKind = "clock jump"
-	ClockDrift  FaultKind = "clock drift"
-	CommitError FaultKind = "commit error" // nothing of a batch is done
-	UnclearDisk FaultKind = "unclear disk" // a batch is done and reported as failed
-	SyncError   FaultKind = "sync error"
-	FullDisk    FaultKind = "full disk"
-	SlowDisk    FaultKind = "slow disk"
-	Rot         FaultKind = "rot"     // one bit of what is on the disk is flipped
-	Lag         FaultKind = "lag"     // what one node says to another comes late
-	Replace     FaultKind = "replace" // an empty directory takes the place of a node's
-	Former      FaultKind = "former"  // the directory that was replaced is started too
-	Part        FaultKind = "part"    // some nodes are cut off from all others: the bits of the seed
-	Expel       FaultKind = "expel"   // a node is told to remove members for good: likewise
-	Visit       FaultKind = "visit"   // a new machine starts, and does not become a member
-	Impose      FaultKind = "impose"  // a member changes the layout, whoever agrees: the seed says how
-	Resize      FaultKind = "resize"  // a node gives the bucket another n: the other node's number and one
-	Save        FaultKind = "save"    // no fault: a backup is made of the key's partition
+	Kill            FaultKind = "kill"         // kill -9; the disk keeps all it was given
+	PowerCut        FaultKind = "power cut"    // of one node: some of what was not synced is gone
+	Blackout        FaultKind = "blackout"     // a power cut of all nodes
+	Wipe            FaultKind = "wipe"         // a crash, then a start with an empty disk
+	Rollback        FaultKind = "rollback"     // a crash, then a start with an older disk
+	Pause           FaultKind = "pause"        // the node neither hears nor says anything
+	Cut             FaultKind = "cut"          // a link, both ways
+	CutOneWay       FaultKind = "one-way cut"  // a link, one way
+	Isolate         FaultKind = "isolate"      // a node from all others
+	Flap            FaultKind = "flap"         // a link, on and off
+	MessageLoss     FaultKind = "loss"         // of some messages
+	Duplication     FaultKind = "duplication"  // of some requests
+	SlowNet         FaultKind = "slow network" // and with it far more reordering
+	ClockJump       FaultKind = "clock jump"
+	ClockDrift      FaultKind = "clock drift"
+	CommitError     FaultKind = "commit error" // nothing of a batch is done
+	AmbiguousCommit FaultKind = "unclear disk" // a batch is done and reported as failed
+	SyncError       FaultKind = "sync error"
+	FullDisk        FaultKind = "full disk"
+	SlowDisk        FaultKind = "slow disk"
+	BitRot          FaultKind = "rot"     // one bit of what is on the disk is flipped
+	Lag             FaultKind = "lag"     // what one node says to another comes late
+	ReplaceDisk     FaultKind = "replace" // an empty directory takes the place of a node's
+	StartReplaced   FaultKind = "former"  // the directory that was replaced is started too
+	SplitCluster    FaultKind = "part"    // some nodes are cut off from all others: the bits of the seed
+	ForceRemove     FaultKind = "expel"   // a node is told to remove members for good: likewise
+	StartGuest      FaultKind = "visit"   // a new machine starts, and does not become a member
+	ForceChange     FaultKind = "impose"  // a member changes the layout, whoever agrees: the seed says how
+	ChangeN         FaultKind = "resize"  // a node gives the bucket another n: the other node's number and one
+	Backup          FaultKind = "save"    // no fault: a backup is made of the key's partition
 )
 
 // FaultKinds lists those that are drawn: the last ones are only part of scenes.
 func FaultKinds() []FaultKind {
 	return []FaultKind{
-		Kill, PowerCut, Blackout, Wipe, Rollback, Pause, Cut, CutOneWay, Isolate, Flap, Loss, Duplication, SlowNet,
-		ClockJump, ClockDrift, CommitError, UnclearDisk, SyncError, FullDisk, SlowDisk, Rot,
+		Kill, PowerCut, Blackout, Wipe, Rollback, Pause, Cut, CutOneWay, Isolate, Flap, MessageLoss, Duplication, SlowNet,
+		ClockJump, ClockDrift, CommitError, AmbiguousCommit, SyncError, FullDisk, SlowDisk, BitRot,
 	}
 }
 
@@ -89,8 +89,8 @@ func drawFaults(rng *rand.Rand, p Plan, kinds map[FaultKind]bool) []Fault {
 		return nil
 	}
 	longest := p.Length / 2
-	if p.Ages {
-		longest = longestFault
+	if p.Aging {
+		longest = maxAgingFault
 	}
 	faults := make([]Fault, 0, count)
 	for range count {
@@ -102,20 +102,20 @@ func drawFaults(rng *rand.Rand, p Plan, kinds map[FaultKind]bool) []Fault {
 		f.Other = (f.Node + 1 + rng.IntN(max(1, p.Nodes-1))) % p.Nodes
 		faults = append(faults, f)
 	}
-	faults = append(faults, aimed(p, kinds, longest)...)
+	faults = append(faults, drawTargetedFaults(p, kinds, longest)...)
 	slices.SortStableFunc(faults, func(a, b Fault) int { return int(a.At - b.At) })
 	return faults
 }
 
-// aimed draws, for some plans, faults that belong together: one node misses what
+// drawTargetedFaults draws, for some plans, faults that belong together: one node misses what
 // is written, then a second one loses its disk, or part of it, while a third
 // cannot be reached. Who is left must not take what the first two make of it for
 // the truth.
-func aimed(p Plan, kinds map[FaultKind]bool, longest time.Duration) []Fault {
-	rng := generator(p.Seed, saltAim)
+func drawTargetedFaults(p Plan, kinds map[FaultKind]bool, longest time.Duration) []Fault {
+	rng := NewRand(p.Seed, SaltTargeted)
 	aims := rng.IntN(2) == 0
 	var losses []FaultKind
-	for _, k := range []FaultKind{PowerCut, Wipe, Rollback, Rot} {
+	for _, k := range []FaultKind{PowerCut, Wipe, Rollback, BitRot} {
 		if kinds[k] {
 			losses = append(losses, k)
 		}
@@ -123,25 +123,25 @@ func aimed(p Plan, kinds map[FaultKind]bool, longest time.Duration) []Fault {
 	if len(losses) == 0 || p.Nodes < 3 || !aims {
 		return nil
 	}
-	w, r, ok := pair(rng, p.Ops, p.Length/8, longest)
+	w, r, ok := drawWriteAndRead(rng, p.Ops, p.Length/8, longest)
 	if !ok {
 		return nil
 	}
 	at := w.At + (r.At-w.At)/3
-	victim, behind, away := cast(rng, p, w, r)
+	victim, behind, unreachable := drawRoles(rng, p, w, r)
 	fault := func(at, span time.Duration, kind FaultKind, node int) Fault {
 		at = max(at, 0)
-		return Fault{At: at, For: min(span, longest), Kind: kind, Node: node, Other: away, Size: rng.Float64(), Seed: rng.Uint64()}
+		return Fault{At: at, For: min(span, longest), Kind: kind, Node: node, Other: unreachable, Size: rng.Float64(), Seed: rng.Uint64()}
 	}
 	return []Fault{
 		fault(w.At-10*time.Millisecond, at-w.At+10*time.Millisecond, Isolate, behind),
-		fault(at, r.At-at+time.Second, Isolate, away),
+		fault(at, r.At-at+time.Second, Isolate, unreachable),
 		fault(at, time.Duration(rng.Int64N(int64(r.At-at)/4)), losses[rng.IntN(len(losses))], victim),
 	}
 }
 
-// pair draws a write and a read of its key, from least to most later.
-func pair(rng *rand.Rand, ops []Op, least, most time.Duration) (w, r Op, ok bool) {
+// drawWriteAndRead draws a write and a read of its key, from least to most later.
+func drawWriteAndRead(rng *rand.Rand, ops []Op, least, most time.Duration) (w, r Op, ok bool) {
 	for range 50 {
 		w, r = ops[rng.IntN(len(ops))], ops[rng.IntN(len(ops))]
 		if w.Kind != Read && r.Kind == Read && w.Key == r.Key && r.At > w.At+least && r.At < w.At+most {
@@ -151,10 +151,10 @@ func pair(rng *rand.Rand, ops []Op, least, most time.Duration) (w, r Op, ok bool
 	return w, r, false
 }
 
-// cast draws three owners of the key, so that neither the write nor the read is
+// drawRoles draws three owners of the key, so that neither the write nor the read is
 // asked of one that is cut off then. In a small cluster the second is the witness
 // of the first: with it alone that one can start.
-func cast(rng *rand.Rand, p Plan, w, r Op) (victim, behind, away int) {
+func drawRoles(rng *rand.Rand, p Plan, w, r Op) (victim, behind, unreachable int) {
 	if p.Nodes == 3 {
 		victim = r.Node
 		if w.Node == (r.Node+1)%3 {
@@ -162,88 +162,88 @@ func cast(rng *rand.Rand, p Plan, w, r Op) (victim, behind, away int) {
 		}
 		return victim, (victim + 1) % 3, (victim + 2) % 3
 	}
-	layout := viewOf(p.Nodes).Newest()
-	owners := slices.Clone(layout.Owners(layout.Partition(keyOf(w.Key).Hash()))[:3])
+	layout := initialView(p.Nodes).Newest()
+	owners := slices.Clone(layout.Owners(layout.Partition(DefaultKey(w.Key).Hash()))[:3])
 	for range 10 {
 		rng.Shuffle(3, func(i, j int) { owners[i], owners[j] = owners[j], owners[i] })
-		if victim, behind, away = int(owners[0])-1, int(owners[1])-1, int(owners[2])-1; behind != w.Node && away != r.Node {
+		if victim, behind, unreachable = int(owners[0])-1, int(owners[1])-1, int(owners[2])-1; behind != w.Node && unreachable != r.Node {
 			break
 		}
 	}
-	return victim, behind, away
+	return victim, behind, unreachable
 }
 
-// strike makes the fault happen and returns what ends it, nil if it ends by
+// injectFault makes the fault happen and returns what ends it, nil if it ends by
 // itself.
-func (w *world) strike(f Fault) (heal func()) {
+func (w *world) injectFault(f Fault) (heal func()) {
 	m := w.machines[f.Node]
 	switch f.Kind {
-	case Kill, PowerCut, Blackout, Wipe, Rollback, Replace:
-		return w.strikeProcess(f, m)
-	case Former:
-		return w.startFormer(m)
-	case Part:
-		return w.part(f)
-	case Visit:
-		w.arrive(m)
+	case Kill, PowerCut, Blackout, Wipe, Rollback, ReplaceDisk:
+		return w.injectCrash(f, m)
+	case StartReplaced:
+		return w.startReplaced(m)
+	case SplitCluster:
+		return w.splitCluster(f)
+	case StartGuest:
+		w.startNewMachine(m)
 		return nil
-	case Impose:
-		w.impose(f)
+	case ForceChange:
+		w.forceChange(f)
 		return nil
-	case Expel:
-		w.expel(f)
+	case ForceRemove:
+		w.forceRemove(f)
 		return nil
-	case Resize:
-		w.resize(f)
+	case ChangeN:
+		w.changeN(f)
 		return nil
-	case Save:
-		w.backUp(f.Key - 1)
+	case Backup:
+		w.takePartitionBackup(f.Key - 1)
 		return nil
-	case Home:
-		w.home(f)
+	case EnableHomes:
+		w.enableHomes(f)
 		return nil
-	case Cut, CutOneWay, Isolate, Flap, Loss, Duplication, SlowNet, Lag, Pause:
-		return w.strikeNetwork(f, m)
+	case Cut, CutOneWay, Isolate, Flap, MessageLoss, Duplication, SlowNet, Lag, Pause:
+		return w.injectNetworkFault(f, m)
 	case ClockJump:
-		m.clock.offset.Add(jump(f))
+		m.clock.offset.Add(clockJumpNanos(f))
 		return nil
 	case ClockDrift:
 		m.clock.drift.Store(int64((f.Size - 0.5) * 2e8)) // up to a tenth
 		return func() { m.clock.drift.Store(0) }
-	case CommitError, UnclearDisk, SyncError, FullDisk, SlowDisk, Rot:
-		return w.strikeDisk(f, m)
-	case Join, Leave, Remove, Substitute, Reweigh, Cancel, Hold:
-		return w.obey(f)
+	case CommitError, AmbiguousCommit, SyncError, FullDisk, SlowDisk, BitRot:
+		return w.injectDiskFault(f, m)
+	case Join, Leave, RemoveMember, ReplaceMember, SetWeight, CancelChange, PauseChange:
+		return w.startChange(f)
 	}
 	panic("unknown fault " + f.Kind)
 }
 
-// jump is how far the clock jumps, in nanoseconds: often seconds, at times years.
-func jump(f Fault) int64 {
+// clockJumpNanos is how far the clock jumps, in nanoseconds: often seconds, at times years.
+func clockJumpNanos(f Fault) int64 {
 	reach := []time.Duration{time.Second, time.Minute, 10 * time.Minute, 10 * 365 * 24 * time.Hour}[f.Seed%4]
 	return int64((f.Size*2 - 1) * float64(reach))
 }
 
-func (w *world) strikeProcess(f Fault, m *machine) func() {
+func (w *world) injectCrash(f Fault, m *machine) func() {
 	struck := []*machine{m}
 	if f.Kind == Blackout {
 		struck = w.machines
 	}
 	for _, m := range struck {
-		m.down++
-		w.end(f, m)
+		m.downFaults++
+		w.crashMachine(f, m)
 	}
 	return func() {
 		for _, m := range struck {
-			m.down--
-			w.revive(m)
+			m.downFaults--
+			w.restartMachine(m)
 		}
 	}
 }
 
-// end ends the process of a node in the way of the fault.
-func (w *world) end(f Fault, m *machine) {
-	if slices.Contains([]FaultKind{Wipe, Replace, Rollback}, f.Kind) && w.isLast(m) {
+// crashMachine ends the process of a node in the way of the fault.
+func (w *world) crashMachine(f Fault, m *machine) {
+	if slices.Contains([]FaultKind{Wipe, ReplaceDisk, Rollback}, f.Kind) && w.isLastMember(m) {
 		f.Kind = Kill // who removed all others and forgets it would wait for them for ever
 	}
 	switch f.Kind {
@@ -251,34 +251,34 @@ func (w *world) end(f Fault, m *machine) {
 		m.crash(loseNothing, true)
 	case PowerCut, Blackout:
 		m.reboots++
-		w.history.lossy(m.name, loss{unsynced: true})
+		w.history.RecordLoss(m.name, DiskLoss{Unsynced: true})
 		m.crash(memory.LoseSome(f.Seed), f.Size < 0.3)
 	case Wipe:
-		w.history.lossy(m.name, loss{owed: w.owed(m)})
+		w.history.RecordLoss(m.name, DiskLoss{Hinted: w.hintedWrites(m)})
 		m.crash(memory.LoseAll, true)
-		m.disk.Disk, m.backup = memory.New(), nil
-		m.arriving = m.former != nil // an empty directory is no later one unless it says so
-	case Replace:
-		w.replace(m)
+		m.disk.Disk, m.snapshot = memory.New(), nil
+		m.newDirectory = m.replaced != nil // an empty directory is no later one unless it says so
+	case ReplaceDisk:
+		w.replaceDisk(m)
 	default: // Rollback
-		if m.backup == nil {
+		if m.snapshot == nil {
 			m.crash(memory.LoseAll, true)
-			w.history.lossy(m.name, loss{unsynced: true})
+			w.history.RecordLoss(m.name, DiskLoss{Unsynced: true})
 			return
 		}
-		w.history.lossy(m.name, loss{silent: !w.noticeable(f), from: m.backed, owed: w.owed(m)})
+		w.history.RecordLoss(m.name, DiskLoss{Unnoticed: !w.isRollbackDetectable(f), SnapshotAt: m.snapshotAt, Hinted: w.hintedWrites(m)})
 		m.crash(memory.LoseAll, true)
-		m.disk.Disk, m.backup = m.backup, nil
+		m.disk.Disk, m.snapshot = m.snapshot, nil
 	}
 }
 
-// isLast reports whether there were other nodes, and all are gone for good.
-func (w *world) isLast(m *machine) bool {
+// isLastMember reports whether there were other nodes, and all are gone for good.
+func (w *world) isLastMember(m *machine) bool {
 	gone := 0
 	for _, o := range w.machines {
 		switch {
 		case o == m || o.starts == 0:
-		case !o.isGone():
+		case !o.isRemoved():
 			return false
 		default:
 			gone++
@@ -287,38 +287,38 @@ func (w *world) isLast(m *machine) bool {
 	return gone > 0
 }
 
-// longestSecret is how long a node may take to tell the others how far it has
+// maxProgressDelay is how long a node may take to tell the others how far it has
 // come: a chapter, a review of the keeper, and a call.
-const longestSecret = time.Second
+const maxProgressDelay = time.Second
 
-// noticeable reports whether a node must find out before it takes part that its
+// isRollbackDetectable reports whether a node must find out before it takes part that its
 // disk was set back: the backup is old enough for it to have told all others
 // since, and nothing has kept it from that.
-func (w *world) noticeable(f Fault) bool {
-	from := f.At - f.age()
-	return f.age() >= longestSecret && !slices.ContainsFunc(w.plan.Faults, func(o Fault) bool {
+func (w *world) isRollbackDetectable(f Fault) bool {
+	from := f.At - f.RollbackAge()
+	return f.RollbackAge() >= maxProgressDelay && !slices.ContainsFunc(w.plan.Faults, func(o Fault) bool {
 		return o != f && o.At <= f.At && o.At+o.For >= from
 	})
 }
 
-// age is how old the backup of a rollback is.
-func (f Fault) age() time.Duration { return f.At - time.Duration(float64(f.At)*f.Size) }
+// RollbackAge is how old the backup of a rollback is.
+func (f Fault) RollbackAge() time.Duration { return f.At - time.Duration(float64(f.At)*f.Size) }
 
-// revive starts a node that nothing keeps down. A disk that cannot be written
+// restartMachine starts a node that nothing keeps down. A disk that cannot be written
 // may keep it from starting; then it is tried again.
-func (w *world) revive(m *machine) {
-	if m.down > 0 || m.process != nil || m.awaited {
+func (w *world) restartMachine(m *machine) {
+	if m.downFaults > 0 || m.process != nil || m.notAdded {
 		return
 	}
-	m.lost = false // whatever kept it down, it is back
-	slow := m.disk.slow.Swap(0)
-	defer m.disk.slow.Store(slow)
+	m.writtenOff = false // whatever kept it down, it is back
+	slow := m.disk.CommitTime.Swap(0)
+	defer m.disk.CommitTime.Store(slow)
 	err := m.start()
 	if errors.Is(err, transport.ErrGone) {
-		m.lost = true // it would go on as a new node, if somebody wanted it back
+		m.writtenOff = true // it would go on as a new node, if somebody wanted it back
 		return
 	}
 	if err != nil {
-		w.gate.schedule(w.gate.now()+100*time.Millisecond, "start "+m.name, func() { w.revive(m) })
+		w.sched.Schedule(w.sched.Now()+100*time.Millisecond, "start "+m.name, func() { w.restartMachine(m) })
 	}
 }

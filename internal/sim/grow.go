@@ -8,42 +8,42 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// add starts new nodes, which know the cluster and are no members.
-func (w *world) add(nodes int) {
+// addNodes starts new nodes, which know the cluster and are no members.
+func (w *world) addNodes(nodes int) {
 	for range nodes {
 		m := newMachine(w, len(w.machines))
 		w.machines = append(w.machines, m)
-		w.must(m.start())
+		w.checkDiskError(m.start())
 	}
 }
 
-// propose has a node propose the layout in which the first so many machines are the
+// proposeLayout has a node propose the layout in which the first so many machines are the
 // members, and returns when it stands or was refused.
-func (w *world) propose(by *machine, members int) error {
-	next, err := by.process.Views().Current().Succeed(membersOf(members))
+func (w *world) proposeLayout(by *machine, members int) error {
+	next, err := by.process.Views().Current().Succeed(Members(members))
 	if err != nil {
 		return err
 	}
-	return w.call(fmt.Sprintf("%s proposes %d members", by.name, members), func(ctx context.Context) error {
+	return w.runCall(fmt.Sprintf("%s proposes %d members", by.name, members), func(ctx context.Context) error {
 		return by.process.Propose(ctx, ring.Prospect{Proposed: next}, false)
 	})
 }
 
-// call makes a call of a node and waits for its end.
-func (w *world) call(name string, do func(context.Context) error) (err error) {
+// runCall makes a call of a node and waits for its end.
+func (w *world) runCall(name string, do func(context.Context) error) (err error) {
 	over := false
 	w.requests.Go(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
 		err = do(ctx)
-		w.gate.post(name, func(uint64) { over = true })
+		w.sched.Post(name, func(uint64) { over = true })
 	})
-	w.gate.run(func() bool { return over })
+	w.sched.Run(func() bool { return over })
 	return err
 }
 
-// settled reports whether all machines know the same single layout of so many members.
-func (w *world) settled(members int) bool {
+// hasSingleLayout reports whether all machines know the same single layout of so many members.
+func (w *world) hasSingleLayout(members int) bool {
 	for _, m := range w.machines {
 		v := m.process.Views().Current()
 		if len(v.Active()) != 1 || len(v.Members()) != members {
@@ -54,14 +54,14 @@ func (w *world) settled(members int) bool {
 	return true
 }
 
-// changed waits until a change has come to its end, and returns how long that took.
-func (w *world) changed(members int) (time.Duration, bool) {
-	begun := w.gate.now()
-	for !w.settled(members) {
-		if w.gate.now()-begun > patience {
-			return patience, false
+// waitForLayout waits until a change has come to its end, and returns how long that took.
+func (w *world) waitForLayout(members int) (time.Duration, bool) {
+	begun := w.sched.Now()
+	for !w.hasSingleLayout(members) {
+		if w.sched.Now()-begun > healTimeout {
+			return healTimeout, false
 		}
 		w.wait(10 * time.Millisecond)
 	}
-	return w.gate.now() - begun, true
+	return w.sched.Now() - begun, true
 }

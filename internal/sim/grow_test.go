@@ -9,9 +9,9 @@ import (
 	"github.com/starling-kv/starling/node"
 )
 
-// growing is a plan for a cluster of one: clients write all the time, first with w=1,
+// growthPlan is a plan for a cluster of one: clients write all the time, first with w=1,
 // since there is nobody else.
-func growing(seed uint64) Plan {
+func growthPlan(seed uint64) Plan {
 	p := Plan{Seed: seed, Nodes: 1, Keys: 24, Length: 20 * time.Second, Repairs: node.RepairOptions{Exchange: 30 * time.Second}}
 	const every = 25 * time.Millisecond
 	for at := time.Duration(0); at < p.Length; at += every {
@@ -33,20 +33,20 @@ func growing(seed uint64) Plan {
 func TestGrowth(t *testing.T) {
 	for seed := range uint64(3) {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(growing(seed))
+			w := newWorld(growthPlan(seed))
 			if *logFlag {
-				w.gate.log = os.Stdout
+				w.sched.Log = os.Stdout
 			}
 			defer w.stop()
-			w.begin()
+			w.start()
 			for _, members := range []int{3, 5} {
 				w.wait(time.Second)
-				w.add(members - len(w.machines))
+				w.addNodes(members - len(w.machines))
 				w.wait(time.Second)
-				if err := w.propose(w.machines[0], members); err != nil {
+				if err := w.proposeLayout(w.machines[0], members); err != nil {
 					t.Fatal(err)
 				}
-				took, ok := w.changed(members)
+				took, ok := w.waitForLayout(members)
 				if !ok {
 					for _, m := range w.machines {
 						t.Logf("%s: %+v", m.name, m.process.Change())
@@ -55,14 +55,14 @@ func TestGrowth(t *testing.T) {
 				}
 				t.Logf("seed %d: %d members after %v", seed, members, took)
 			}
-			w.gate.run(func() bool { return w.busy == 0 })
+			w.sched.Run(func() bool { return w.activeClients == 0 })
 			for k := range w.plan.Keys {
 				for _, m := range w.machines {
-					shown, err := w.shown(k, m, 3, 2)
+					shown, err := w.readKey(k, m, 3, 2)
 					if err != nil {
 						t.Errorf("seed %d: k%d through %s: %v", seed, k, m.name, err)
 					}
-					for _, v := range w.history.checkFinal(k, shown) {
+					for _, v := range w.history.CheckFinal(k, shown) {
 						t.Errorf("seed %d: through %s: %v", seed, m.name, v)
 					}
 				}
@@ -70,9 +70,9 @@ func TestGrowth(t *testing.T) {
 			for _, v := range w.violations {
 				t.Errorf("seed %d: %v", seed, v)
 			}
-			for _, r := range w.history.records {
-				if r.outcome != OK {
-					t.Errorf("seed %d: #%d, begun after %v: %s %s", seed, r.ID, r.since, r.outcome, r.code)
+			for _, r := range w.history.Ops {
+				if r.Outcome != OK {
+					t.Errorf("seed %d: #%d, begun after %v: %s %s", seed, r.ID, r.BeginTime, r.Outcome, r.Code)
 				}
 			}
 		})

@@ -7,57 +7,57 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// counterpart is the process that another one takes for a node.
-type counterpart struct {
-	endpoint *endpoint
+// admittedPeer is the process that another one takes for a node.
+type admittedPeer struct {
+	endpoint *Endpoint
 	peer     transport.Peer // what it said of itself
 }
 
-// shake has two processes meet before the first word between them, as the real
+// performHandshake has two processes meet before the first word between them, as the real
 // transport does: each decides whether it admits the other.
-func shake(from, there *endpoint) error {
-	if from.core.Load() == nil || there.core.Load() == nil {
+func performHandshake(from, target *Endpoint) error {
+	if from.Core.Load() == nil || target.Core.Load() == nil {
 		return nil // a test of the transport alone
 	}
-	if err := there.greet(from, true); err != nil {
+	if err := target.admitPeer(from, true); err != nil {
 		return err
 	}
-	return from.greet(there, false)
+	return from.admitPeer(target, false)
 }
 
-// greet takes o for its node, unless another process is connected that it took for
+// admitPeer takes o for its node, unless another process is connected that it took for
 // it before. byOther says that o is the one that called. Whoever is admitted no longer
 // loses its connection, as by [transport.TCP.Review].
-func (e *endpoint) greet(o *endpoint, byOther bool) error {
-	known := e.greeted[o.id]
-	if known.endpoint == o && !e.disowns(o) {
+func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
+	known := e.peers[o.id]
+	if known.endpoint == o && !e.HasRemoved(o) {
 		return nil
 	}
-	hello := o.core.Load().Hello()
-	if err := e.core.Load().Admit(hello); err != nil {
+	hello := o.Core.Load().Hello()
+	if err := e.Core.Load().Admit(hello); err != nil {
 		refused := transport.Refusal(err)
 		refused.Remote, refused.Proven = byOther, true
 		return refused
 	}
-	if known.endpoint != nil && !known.endpoint.dead.Load() && !e.net.deaf(e.id, o.id) {
+	if known.endpoint != nil && !known.endpoint.dead.Load() && !e.net.IsKnownCut(e.id, o.id) {
 		return &transport.HandshakeError{Reason: transport.ReasonOtherProcess, Text: "another process is connected", Remote: byOther}
 	}
-	if e.greeted == nil {
-		e.greeted = make(map[kv.NodeID]counterpart)
+	if e.peers == nil {
+		e.peers = make(map[kv.NodeID]admittedPeer)
 	}
 	hello.Name = o.self.Name
-	e.greeted[o.id] = counterpart{o, hello.Peer()}
+	e.peers[o.id] = admittedPeer{o, hello.Peer()}
 	return nil
 }
 
-// disowns reports whether a process that is connected is of a node that is gone.
-func (e *endpoint) disowns(o *endpoint) bool {
-	return e.core.Load() != nil && o.core.Load() != nil && errors.Is(e.core.Load().Admit(o.core.Load().Hello()), transport.ErrGone)
+// HasRemoved reports whether a process that is connected is of a node that is gone.
+func (e *Endpoint) HasRemoved(o *Endpoint) bool {
+	return e.Core.Load() != nil && o.Core.Load() != nil && errors.Is(e.Core.Load().Admit(o.Core.Load().Hello()), transport.ErrGone)
 }
 
-// as returns what a process said of itself when it was greeted.
-func (e *endpoint) as(o *endpoint) transport.Peer {
-	if known, ok := e.greeted[o.id]; ok {
+// peerInfo returns what a process said of itself when it was greeted.
+func (e *Endpoint) peerInfo(o *Endpoint) transport.Peer {
+	if known, ok := e.peers[o.id]; ok {
 		return known.peer
 	}
 	return o.self

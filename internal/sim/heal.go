@@ -9,65 +9,65 @@ import (
 )
 
 const (
-	// settling is how much virtual time a healed cluster gets to finish what is
+	// settleTime is how much virtual time a healed cluster gets to finish what is
 	// under way: more than any request of a client may take.
-	settling = 10 * time.Second
-	// patience is how long a healed cluster may take to repair itself.
-	patience = 5 * time.Minute
+	settleTime = 10 * time.Second
+	// healTimeout is how long a healed cluster may take to repair itself.
+	healTimeout = 5 * time.Minute
 )
 
-// heal ends all faults, restarts what is down or has failed, and waits until
+// healCluster ends all faults, restarts what is down or has failed, and waits until
 // nothing is under way and the replicas have repaired themselves. It reports whether
 // the layout has come to rest: otherwise there is nothing to judge replicas by.
-func (w *world) heal() bool {
+func (w *world) healCluster() bool {
 	for _, h := range w.heals {
 		h.do()
 	}
-	w.net.clear()
+	w.net.Heal()
 	for _, m := range w.machines {
-		m.disk.heal()
+		m.disk.EndFaults()
 		m.clock.offset.Store(0)
 		m.clock.drift.Store(0)
-		w.revive(m)
+		w.restartMachine(m)
 	}
-	w.wait(settling)
+	w.wait(settleTime)
 	for _, m := range w.machines {
-		if m.failed() { // perhaps only now: a slow commit brings its error late
+		if m.hasDiskFailure() { // perhaps only now: a slow commit brings its error late
 			m.crash(loseNothing, true)
-			w.revive(m)
+			w.restartMachine(m)
 		}
 	}
-	w.wait(settling)
-	if !w.conclude() {
+	w.wait(settleTime)
+	if !w.finishChanges() {
 		return false
 	}
-	w.level()
-	w.converge()
+	w.waitForNewN()
+	w.waitForConvergence()
 	return true
 }
 
 // wait lets virtual time pass.
 func (w *world) wait(d time.Duration) {
 	end := false
-	w.gate.schedule(w.gate.now()+d, "waited", func() { end = true })
-	w.gate.run(func() bool { return end })
+	w.sched.Schedule(w.sched.Now()+d, "waited", func() { end = true })
+	w.sched.Run(func() bool { return end })
 }
 
-// converge waits until the replicas are the same, as long as they may take.
+// waitForConvergence waits until the replicas are the same, as long as they may take.
 // What is wrong then is for the checkers to say.
-func (w *world) converge() {
-	begun := w.gate.now()
-	for !w.agreed() && w.gate.now()-begun < patience {
+func (w *world) waitForConvergence() {
+	begun := w.sched.Now()
+	for !w.hasConverged() && w.sched.Now()-begun < healTimeout {
 		w.wait(time.Second)
 	}
-	w.converged = w.gate.now() - begun
+	w.convergeTime = w.sched.Now() - begun
 }
 
-// agreed reports whether all owners of every key hold the same bytes, the values
+// hasConverged reports whether all owners of every key hold the same bytes, the values
 // that they keep outside included, nobody holds anything for another, and every
 // node is in good standing.
-func (w *world) agreed() bool {
-	byKey, err := w.heldRecords()
+func (w *world) hasConverged() bool {
+	byKey, err := w.scanAllDisks()
 	if err != nil {
 		return false
 	}
@@ -84,10 +84,10 @@ func (w *world) agreed() bool {
 			return false
 		}
 	}
-	return w.standing() && !(w.valuesRot && slices.ContainsFunc(w.members(), func(m *machine) bool { return len(w.lostValues(m)) > 0 }))
+	return w.allInSync() && !(w.valuesCorrupted && slices.ContainsFunc(w.members(), func(m *machine) bool { return len(w.unreadableValues(m)) > 0 }))
 }
 
-// standing reports whether every node is in good standing.
-func (w *world) standing() bool {
-	return !slices.ContainsFunc(w.members(), func(m *machine) bool { return !m.standing() })
+// allInSync reports whether every node is in good standing.
+func (w *world) allInSync() bool {
+	return !slices.ContainsFunc(w.members(), func(m *machine) bool { return !m.isInSync() })
 }

@@ -14,47 +14,47 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// heldRecord is one record on one node: its own, or a hint for target.
-type heldRecord struct {
+// storedRecord is one record on one node: its own, or a hint for target.
+type storedRecord struct {
 	m      *machine
 	target kv.NodeID
 	record kv.Record
 }
 
-// judge runs the checks on a healed and quiet cluster.
-func (w *world) judge() {
-	w.violations = append(w.violations, w.history.checkReads()...)
-	byKey, err := w.heldRecords()
-	w.must(err)
+// checkFinalState runs the checks on a healed and quiet cluster.
+func (w *world) checkFinalState() {
+	w.violations = append(w.violations, w.history.RecheckReads()...)
+	byKey, err := w.scanAllDisks()
+	w.checkDiskError(err)
 	for k := range w.plan.Keys {
-		if w.typedKey(k) {
-			w.judgeTyped(k)
+		if w.isTypedKey(k) {
+			w.checkTypedKey(k)
 			continue
 		}
-		w.judgeKey(k, byKey[w.key(k)])
+		w.checkKey(k, byKey[w.key(k)])
 	}
 	for _, m := range w.members() {
 		w.checkTrees(m)
 		w.checkIndex(m)
-		for _, v := range w.lostValues(m) {
+		for _, v := range w.unreadableValues(m) {
 			w.violatef("disk", "%s: value %v of %v cannot be read", m.name, v.Dot, v.slot.Key)
 		}
 	}
 	for k := range w.plan.Keys { // time passes in these, and with it goes what expires
-		if merged := mergeAll(byKey[w.key(k)], nil); !merged.Absent() && !w.typedKey(k) {
-			w.checkAnswer(k, w.ownersOf(w.key(k), int(merged.NMax)), merged)
+		if merged := mergeAll(byKey[w.key(k)], nil); !merged.Absent() && !w.isTypedKey(k) {
+			w.checkFinalReads(k, w.ownersOf(w.key(k), int(merged.NMax)), merged)
 		}
 	}
-	w.countApart()
+	w.filterFalseSiblings()
 }
 
-// countApart takes out of the violations what is only a false sibling. A write
+// filterFalseSiblings takes out of the violations what is only a false sibling. A write
 // that was attempted at two nodes has two dots; a writer that has seen one of
 // them replaces both, but who knows of the other alone cannot tell until it
 // meets a record that knows of both. The final state is judged without mercy.
-func (w *world) countApart() {
+func (w *world) filterFalseSiblings() {
 	w.violations = slices.DeleteFunc(w.violations, func(v Violation) bool {
-		apart := v.again != nil && len(w.given[v.again.ID]) > 1
+		apart := v.Reappeared != nil && len(w.dotsByOp[v.Reappeared.ID]) > 1
 		if apart {
 			w.falseSiblings++
 		}
@@ -62,9 +62,9 @@ func (w *world) countApart() {
 	})
 }
 
-// heldRecords scans all disks, past all that reads or repairs.
-func (w *world) heldRecords() (map[kv.Key][]heldRecord, error) {
-	found := make(map[kv.Key][]heldRecord)
+// scanAllDisks scans all disks, past all that reads or repairs.
+func (w *world) scanAllDisks() (map[kv.Key][]storedRecord, error) {
+	found := make(map[kv.Key][]storedRecord)
 	var errs []error
 	for _, m := range w.members() {
 		store := m.process.Store()
@@ -73,15 +73,15 @@ func (w *world) heldRecords() (map[kv.Key][]heldRecord, error) {
 				errs = append(errs, fmt.Errorf("%s: %w", m.name, err))
 			}
 		}
-		for p := range uint16(partitions) {
+		for p := range uint16(Partitions) {
 			note(store.ScanPartition(p, func(k kv.Key, r kv.Record) error {
-				found[k] = append(found[k], heldRecord{m: m, record: r})
+				found[k] = append(found[k], storedRecord{m: m, record: r})
 				return nil
 			}))
 		}
 		for _, o := range w.members() {
 			note(store.ScanHints(o.id, func(s kv.Slot, r kv.Record) error {
-				found[s.Key] = append(found[s.Key], heldRecord{m: m, target: o.id, record: r})
+				found[s.Key] = append(found[s.Key], storedRecord{m: m, target: o.id, record: r})
 				return nil
 			}))
 		}
@@ -89,24 +89,24 @@ func (w *world) heldRecords() (map[kv.Key][]heldRecord, error) {
 	return found, errors.Join(errs...)
 }
 
-func (w *world) must(err error) {
+func (w *world) checkDiskError(err error) {
 	if err != nil {
 		w.violatef("disk", "%v", err)
 	}
 }
 
-func (w *world) judgeKey(k int, held []heldRecord) {
+func (w *world) checkKey(k int, held []storedRecord) {
 	for _, h := range held {
 		for _, v := range h.record.Live {
-			w.dot(k, v.Dot, v.Value, h.m.name)
+			w.checkDot(k, v.Dot, v.Value, h.m.name)
 		}
-		w.attempted(k, h.record)
+		w.noteAttempts(k, h.record)
 	}
 	merged := mergeAll(held, nil)
-	w.checkOrders(k, held, merged)
+	w.checkMergeOrders(k, held, merged)
 	live := w.liveIDs(k, merged)
-	w.gate.notef("k%d ends as %x", k, kv.AppendRecord(nil, merged))
-	w.violations = append(w.violations, w.history.checkFinal(k, live)...)
+	w.sched.Tracef("k%d ends as %x", k, kv.AppendRecord(nil, merged))
+	w.violations = append(w.violations, w.history.CheckFinal(k, live)...)
 	if merged.Absent() {
 		return
 	}
@@ -117,9 +117,9 @@ func (w *world) judgeKey(k int, held []heldRecord) {
 // checkTrees checks that the hash trees of a node are those of its records.
 func (w *world) checkTrees(m *machine) {
 	store := m.process.Store()
-	for p := range uint16(partitions) {
+	for p := range uint16(Partitions) {
 		want := make(map[uint8]merkle.Tree)
-		w.must(store.ScanPartition(p, func(k kv.Key, r kv.Record) error {
+		w.checkDiskError(store.ScanPartition(p, func(k kv.Key, r kv.Record) error {
 			t := want[r.NMax]
 			t.Apply(merkle.Delta{Leaf: k.Leaf(), Sum: kv.Digest(k, kv.AppendRecord(nil, r)), Count: 1})
 			want[r.NMax] = t
@@ -133,17 +133,17 @@ func (w *world) checkTrees(m *machine) {
 	}
 }
 
-// owed are the writes that stand-ins which are up hold for a node.
-func (w *world) owed(m *machine) ids {
-	var out ids
+// hintedWrites are the writes that stand-ins which are up hold for a node.
+func (w *world) hintedWrites(m *machine) IDSet {
+	var out IDSet
 	for _, o := range w.machines {
 		if o.process == nil {
 			continue
 		}
 		_ = o.process.Store().ScanHints(m.id, func(s kv.Slot, r kv.Record) error { // what cannot be read is not held
-			for _, write := range w.history.records {
-				if write != nil && w.key(write.Key) == s.Key && w.within(write, r) {
-					out = out.with(write.ID)
+			for _, write := range w.history.Ops {
+				if write != nil && w.key(write.Key) == s.Key && w.containsWrite(write, r) {
+					out = out.With(write.ID)
 				}
 			}
 			return nil
@@ -152,29 +152,29 @@ func (w *world) owed(m *machine) ids {
 	return out
 }
 
-// within reports whether a record of its key is known to contain a write.
-func (w *world) within(write *record, r kv.Record) bool {
-	for d := range w.given[write.ID] {
+// containsWrite reports whether a record of its key is known to contain a write.
+func (w *world) containsWrite(write *Operation, r kv.Record) bool {
+	for d := range w.dotsByOp[write.ID] {
 		if r.Clock.Covers(d) {
 			return true
 		}
 	}
-	return w.liveIDs(write.Key, r).has(write.ID)
+	return w.liveIDs(write.Key, r).Has(write.ID)
 }
 
-// lostValues are the values of a node's own records that its disk does not have
+// unreadableValues are the values of a node's own records that its disk does not have
 // as they were.
-func (w *world) lostValues(m *machine) []value {
-	return slices.DeleteFunc(w.values(m), m.delivers)
+func (w *world) unreadableValues(m *machine) []externalValue {
+	return slices.DeleteFunc(w.externalValues(m), m.canRead)
 }
 
-// attempted notes the dots that a record remembers of each write.
-func (w *world) attempted(k int, r kv.Record) {
+// noteAttempts notes the dots that a record remembers of each write.
+func (w *world) noteAttempts(k int, r kv.Record) {
 	for _, i := range r.IDs {
-		for _, rec := range w.history.records {
-			if rec != nil && rec.Key == k && rec.applied() && (rec.writeID == i.ID) {
+		for _, rec := range w.history.Ops {
+			if rec != nil && rec.Key == k && rec.MayBeApplied() && (rec.WriteID == i.ID) {
 				for _, d := range i.Dots {
-					w.give(rec, d)
+					w.addDot(rec, d)
 				}
 			}
 		}
@@ -182,7 +182,7 @@ func (w *world) attempted(k int, r kv.Record) {
 }
 
 // mergeAll merges records in the given order, or as they come.
-func mergeAll(held []heldRecord, order []int) kv.Record {
+func mergeAll(held []storedRecord, order []int) kv.Record {
 	var merged kv.Record
 	for i := range held {
 		if order != nil {
@@ -194,9 +194,9 @@ func mergeAll(held []heldRecord, order []int) kv.Record {
 	return merged
 }
 
-// checkOrders checks that the order in which replicas meet does not matter.
-func (w *world) checkOrders(k int, held []heldRecord, merged kv.Record) {
-	rng := generator(w.plan.Seed, saltExchange)
+// checkMergeOrders checks that the order in which replicas meet does not matter.
+func (w *world) checkMergeOrders(k int, held []storedRecord, merged kv.Record) {
+	rng := NewRand(w.plan.Seed, SaltFinalCheck)
 	want := kv.AppendRecord(nil, merged)
 	for range 4 {
 		order := rng.Perm(len(held))
@@ -208,30 +208,30 @@ func (w *world) checkOrders(k int, held []heldRecord, merged kv.Record) {
 }
 
 // liveIDs are the operations whose siblings are live in r.
-func (w *world) liveIDs(k int, r kv.Record) ids {
-	var live ids
+func (w *world) liveIDs(k int, r kv.Record) IDSet {
+	var live IDSet
 	for _, v := range r.Live {
-		id, ok := w.wrote(k, v.Value)
+		id, ok := w.writerOf(k, v.Value)
 		if !ok {
 			w.violatef("set", "k%d holds a value that nobody wrote, under %v", k, v.Dot)
 			continue
 		}
-		live = live.with(id)
+		live = live.With(id)
 	}
 	return live
 }
 
-// wrote returns the operation that wrote a sibling: values differ from one
+// writerOf returns the operation that wrote a sibling: values differ from one
 // another, and every delete has a write id.
-func (w *world) wrote(k int, s kv.Sibling) (int, bool) {
-	i := slices.IndexFunc(w.history.records, func(r *record) bool {
-		if r == nil || r.Key != k || r.begin == 0 {
+func (w *world) writerOf(k int, s kv.Sibling) (int, bool) {
+	i := slices.IndexFunc(w.history.Ops, func(r *Operation) bool {
+		if r == nil || r.Key != k || r.Begin == 0 {
 			return false
 		}
 		if s.Kind == kv.KindTombstone {
-			return r.Kind == Delete && r.writeID == s.WriteID
+			return r.Kind == Delete && r.WriteID == s.WriteID
 		}
-		return r.Kind == Write && kv.Checksum(r.value()) == s.Checksum
+		return r.Kind == Write && kv.Checksum(r.Value()) == s.Checksum
 	})
 	return i, i >= 0
 }
@@ -250,12 +250,12 @@ func (w *world) ownersOf(k kv.Key, n int) []*machine {
 //
 // While the judge reads, a round of reaping may be applied by one member after
 // the other: if they differ, they are looked at once more, and may then agree on
-// less than merged. Whether that is too little, checkAnswer finds.
+// less than merged. Whether that is too little, checkFinalReads finds.
 func (w *world) checkAgreement(k int, owners []*machine, merged kv.Record) {
 	if w.allHold(k, owners, merged) {
 		return
 	}
-	w.wait(settling)
+	w.wait(settleTime)
 	if w.allHold(k, owners, w.ownRecord(k, owners[0])) {
 		return
 	}
@@ -277,16 +277,16 @@ func (w *world) allHold(k int, owners []*machine, want kv.Record) bool {
 
 func (w *world) ownRecord(k int, m *machine) kv.Record {
 	own, _, err := m.process.Replica().Holds(w.key(k))
-	w.must(err)
+	w.checkDiskError(err)
 	return own
 }
 
-// checkAnswer reads from all owners, through a node that the seed draws, and
+// checkFinalReads reads from all owners, through a node that the seed draws, and
 // from one owner each.
-func (w *world) checkAnswer(k int, owners []*machine, live kv.Record) {
+func (w *world) checkFinalReads(k int, owners []*machine, live kv.Record) {
 	n := len(owners)
 	members := w.members()
-	asked := members[mix(w.plan.Seed, saltExchange)%uint64(len(members))]
+	asked := members[Mix(w.plan.Seed, SaltFinalCheck)%uint64(len(members))]
 	w.checkGet(k, asked, n, n, live)
 	for _, m := range owners {
 		w.checkGet(k, m, n, 1, live)
@@ -294,43 +294,43 @@ func (w *world) checkAnswer(k int, owners []*machine, live kv.Record) {
 }
 
 func (w *world) checkGet(k int, m *machine, n, r int, live kv.Record) {
-	before := w.visible(k, live)
-	shown, err := w.shown(k, m, n, r)
+	before := w.visibleWrites(k, live)
+	shown, err := w.readKey(k, m, n, r)
 	if err != nil {
 		w.violatef("availability", "k%d: r=%d of %d through %s on a healed cluster: %v", k, r, n, m.name, err)
 		return
 	}
-	if after := w.visible(k, live); !slices.Equal(shown.list(), before.list()) && !slices.Equal(shown.list(), after.list()) {
-		w.violatef("convergence", "k%d: r=%d of %d through %s shows %v, the replicas hold %v", k, r, n, m.name, shown.list(), after.list())
+	if after := w.visibleWrites(k, live); !slices.Equal(shown.List(), before.List()) && !slices.Equal(shown.List(), after.List()) {
+		w.violatef("convergence", "k%d: r=%d of %d through %s shows %v, the replicas hold %v", k, r, n, m.name, shown.List(), after.List())
 	}
 }
 
-// shown reads a key, and returns the writes whose values are shown.
-func (w *world) shown(k int, m *machine, n, r int) (shown ids, err error) {
+// readKey reads a key, and returns the writes whose values are shown.
+func (w *world) readKey(k int, m *machine, n, r int) (shown IDSet, err error) {
 	var got coordinator.Got
 	done := false
 	w.requests.Go(func() {
 		got, err = m.process.Coordinator().Get(context.Background(), coordinator.Get{
 			Key: w.key(k), Options: coordinator.Options{N: n, R: quorum.Exactly(r)},
 		})
-		w.gate.post(fmt.Sprintf("final read of k%d", k), func(uint64) { done = true })
+		w.sched.Post(fmt.Sprintf("final read of k%d", k), func(uint64) { done = true })
 	})
-	w.gate.run(func() bool { return done })
+	w.sched.Run(func() bool { return done })
 	for _, v := range got.Values {
-		if id, err := idOfValue(v.Data); err == nil {
-			shown = shown.with(id)
+		if id, err := IDOfValue(v.Data); err == nil {
+			shown = shown.With(id)
 		}
 	}
 	return shown, err
 }
 
-// visible are the writes whose values r shows at the moment.
-func (w *world) visible(k int, r kv.Record) ids {
-	var out ids
+// visibleWrites are the writes whose values r shows at the moment.
+func (w *world) visibleWrites(k int, r kv.Record) IDSet {
+	var out IDSet
 	values, _ := r.Visible(time.Now())
 	for _, v := range values {
-		if id, ok := w.wrote(k, v.Value); ok {
-			out = out.with(id)
+		if id, ok := w.writerOf(k, v.Value); ok {
+			out = out.With(id)
 		}
 	}
 	return out

@@ -50,14 +50,14 @@ func RunLinear(t *testing.T, seed uint64, cfg LinearConfig) LinearReport {
 	}
 	var r *linearRun
 	synctest.Test(t, func(*testing.T) {
-		r = newLinearRun(seed, cfg, pickOne(generator(seed, saltScene), scene.nodes...))
-		r.begin()
+		r = newLinearRun(seed, cfg, pickOne(NewRand(seed, SaltScene), scene.nodes...))
+		r.start()
 		scene.play(r)
 		r.auditAfterRecovery()
 		r.stop()
 		r.auditBackups()
 	})
-	report := LinearReport{Scene: scene.name, Trace: r.gate.traceHash(), Outcomes: make(map[linear.Outcome]int), Failure: r.check()}
+	report := LinearReport{Scene: scene.name, Trace: r.sched.TraceHash(), Outcomes: make(map[linear.Outcome]int), Failure: r.findViolation()}
 	for _, o := range r.objects {
 		for _, op := range o.history {
 			report.Outcomes[op.Outcome]++
@@ -106,18 +106,18 @@ const (
 )
 
 func newLinearRun(seed uint64, cfg LinearConfig, nodes int) *linearRun {
-	rng := generator(seed, saltLinear)
-	r := &linearRun{cfg: cfg, rng: rng, partition: uint16(rng.IntN(partitions)), homed: make(map[int]bool)}
+	rng := NewRand(seed, SaltLinear)
+	r := &linearRun{cfg: cfg, rng: rng, partition: uint16(rng.IntN(Partitions)), homed: make(map[int]bool)}
 	r.world = newWorld(Plan{Seed: seed, Nodes: nodes, Repairs: node.RepairOptions{
 		Exchange: r.between(time.Second, 20*time.Second), SecondLook: 200 * time.Millisecond, Scrub: time.Hour,
 		Chapter: r.between(200*time.Millisecond, 2*time.Second), ReapEvery: r.between(500*time.Millisecond, 3*time.Second),
 		Reap: reap.Rules{
-			After: r.between(time.Millisecond, 2*time.Second), Skew: 2 * linear.ExpiryTolerance, IDMemory: idMemory,
+			After: r.between(time.Millisecond, 2*time.Second), Skew: 2 * linear.ExpiryTolerance, IDMemory: IDMemory,
 			FoldEntries: 1 + rng.IntN(4), FoldTotals: 1, FoldQuiet: time.Second,
 		},
 	}})
 	if cfg.Log != nil {
-		r.gate.log = cfg.Log
+		r.sched.Log = cfg.Log
 	}
 	whole := r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: "whole" + n + kv.GroupAll, Name: "any"} })
 	tagged := pickOne(rng, kv.GroupTag, kv.GroupSlot)
@@ -168,16 +168,16 @@ func (r *linearRun) nextID() int {
 	return r.lastID
 }
 
-// after schedules a function.
-func (r *linearRun) after(delay time.Duration, name string, do func()) {
-	r.gate.schedule(r.gate.now()+delay, name+" "+strconv.Itoa(r.nextID()), do)
+// scheduleAfter schedules a function.
+func (r *linearRun) scheduleAfter(delay time.Duration, name string, do func()) {
+	r.sched.Schedule(r.sched.Now()+delay, name+" "+strconv.Itoa(r.nextID()), do)
 }
 
 // waitUntil runs the cluster until the condition holds, or the time limit has passed. It reports whether the condition holds.
 func (r *linearRun) waitUntil(limit time.Duration, condition func() bool) bool {
 	expired, holds := false, false
-	r.after(limit, "time limit", func() { expired = true })
-	r.gate.run(func() bool {
+	r.scheduleAfter(limit, "time limit", func() { expired = true })
+	r.sched.Run(func() bool {
 		holds = condition()
 		return holds || expired
 	})
@@ -188,12 +188,12 @@ func (r *linearRun) waitUntil(limit time.Duration, condition func() bool) bool {
 func (r *linearRun) runRequest(name string, request func(context.Context) error) (err error) {
 	done := false
 	r.requests.Go(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), orderTime)
+		ctx, cancel := context.WithTimeout(context.Background(), operatorTimeout)
 		defer cancel()
 		err = request(ctx)
-		r.gate.post(name, func(uint64) { done = true })
+		r.sched.Post(name, func(uint64) { done = true })
 	})
-	r.gate.run(func() bool { return done })
+	r.sched.Run(func() bool { return done })
 	return err
 }
 
@@ -203,7 +203,7 @@ func (r *linearRun) putBucket(database int, homes bool) {
 	if database == wideDB {
 		change.N = 5
 	}
-	for deadline := r.gate.now() + patience; r.gate.now() < deadline; r.wait(100 * time.Millisecond) {
+	for deadline := r.sched.Now() + healTimeout; r.sched.Now() < deadline; r.wait(100 * time.Millisecond) {
 		p := pickOne(r.rng, r.machines...).process
 		if p == nil {
 			continue
@@ -246,7 +246,7 @@ func (r *linearRun) addObject(kind objectKind, database int) *object {
 	case counterObject:
 		o.Workload = linear.Counter{Key: key}
 	case registerObject:
-		o.Workload = linear.Register{Counter: linear.Counter{Key: key}, MinTTL: shortestTTL}
+		o.Workload = linear.Register{Counter: linear.Counter{Key: key}, MinTTL: MinTTL}
 	case bankObject:
 		o.Workload = linear.GroupBank{Keys: [3]string{key + ":a", key + ":b", key + ":c"}}
 	case hashObject:
@@ -259,7 +259,7 @@ func (r *linearRun) addObject(kind objectKind, database int) *object {
 	case streamObject:
 		stream := &linear.Stream{Key: key}
 		o.Workload = stream
-		r.retry(o, r.owners[0], stream.CreateGroup)
+		r.retryCommand(o, r.owners[0], stream.CreateGroup)
 	}
 	return o
 }
@@ -274,20 +274,20 @@ func (r *linearRun) addRandomObject(databases ...int) *object {
 	return r.addObject(pickOne(r.rng, kinds...), database)
 }
 
-// send starts a command at a node, and calls then when it has ended.
-func (r *linearRun) send(o *object, m *machine, c linear.Command, then func()) *linear.Operation {
+// sendCommand starts a command at a node, and calls then when it has ended.
+func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then func()) *linear.Operation {
 	op := &linear.Operation{Command: c, Node: m.index}
 	name := "command " + strconv.Itoa(r.nextID())
 	r.running++
 	finish := func(outcome linear.Outcome, reply string) {
-		op.End, op.Done, op.Outcome, op.Reply = r.gate.now(), true, outcome, reply
-		r.gate.notef("%s: %s", name, op.Describe(r.zero))
+		op.End, op.Done, op.Outcome, op.Reply = r.sched.Now(), true, outcome, reply
+		r.sched.Tracef("%s: %s", name, op.Describe(r.zero))
 		r.running--
 		then()
 	}
-	r.after(r.between(time.Microsecond, 200*time.Microsecond), name, func() {
+	r.scheduleAfter(r.between(time.Microsecond, 200*time.Microsecond), name, func() {
 		p := m.process
-		op.Begin, op.AnyReply = r.gate.now(), !r.homed[o.database]
+		op.Begin, op.AnyReply = r.sched.Now(), !r.homed[o.database]
 		op.Weak = c.Access == linear.PlainRead && c.Args[0] == "GET" && isLogKey(r.databases[o.database], c.Args[1])
 		if p == nil {
 			finish(linear.Failed, "connection refused")
@@ -295,7 +295,7 @@ func (r *linearRun) send(o *object, m *machine, c linear.Command, then func()) *
 		}
 		o.history = append(o.history, op)
 		report := func(elements []string, err error) {
-			r.gate.post(name, func(uint64) {
+			r.sched.Post(name, func(uint64) {
 				switch {
 				case op.Done:
 				case err != nil || m.process != p:
@@ -306,7 +306,7 @@ func (r *linearRun) send(o *object, m *machine, c linear.Command, then func()) *
 			})
 		}
 		// The goroutines of a killed process go on, and race with its shutdown. The client must not wait for them.
-		stop := context.AfterFunc(p.endpoint.process, func() { report(nil, net.ErrClosed) })
+		stop := context.AfterFunc(p.endpoint.Lifetime, func() { report(nil, net.ErrClosed) })
 		r.requests.Go(func() {
 			defer stop()
 			report(p.redis.call(o.database, c.Args))
@@ -321,22 +321,22 @@ func isLogKey(bucket, name string) bool {
 	return key == key.Log()
 }
 
-// start starts a command without waiting for it.
-func (r *linearRun) start(o *object, m *machine, c linear.Command) *linear.Operation {
-	return r.send(o, m, c, func() {})
+// startCommand starts a command without waiting for it.
+func (r *linearRun) startCommand(o *object, m *machine, c linear.Command) *linear.Operation {
+	return r.sendCommand(o, m, c, func() {})
 }
 
-// call runs a command and waits for its outcome.
-func (r *linearRun) call(o *object, m *machine, c linear.Command) *linear.Operation {
-	op := r.start(o, m, c)
-	r.gate.run(func() bool { return op.Done })
+// runCommand runs a command and waits for its outcome.
+func (r *linearRun) runCommand(o *object, m *machine, c linear.Command) *linear.Operation {
+	op := r.startCommand(o, m, c)
+	r.sched.Run(func() bool { return op.Done })
 	return op
 }
 
-// retry sends commands until one succeeds, and reports whether one did. It gives up after a few, because they lengthen the history.
-func (r *linearRun) retry(o *object, m *machine, next func() linear.Command) bool {
+// retryCommand sends commands until one succeeds, and reports whether one did. It gives up after a few, because they lengthen the history.
+func (r *linearRun) retryCommand(o *object, m *machine, next func() linear.Command) bool {
 	for attempt := range 12 {
-		if op := r.call(o, m, next()); op.Outcome == linear.OK || op.Outcome == linear.Unknown && op.Access == linear.Write {
+		if op := r.runCommand(o, m, next()); op.Outcome == linear.OK || op.Outcome == linear.Unknown && op.Access == linear.Write {
 			return op.Outcome == linear.OK
 		}
 		r.wait(5 * time.Millisecond << attempt)
@@ -360,7 +360,7 @@ func (r *linearRun) startClients(clients, count int, period time.Duration, objec
 		if r.oneIn(4) { // bursts make commands overlap
 			pause = r.between(0, 8*period/time.Duration(count))
 		}
-		r.after(pause, "client", func() {
+		r.scheduleAfter(pause, "client", func() {
 			o := pickOne(r.rng, objects...)
 			c := o.Random(r.rng, r.nextID())
 			switch {
@@ -369,7 +369,7 @@ func (r *linearRun) startClients(clients, count int, period time.Duration, objec
 			case !r.homed[o.database]:
 				c = o.SmallChange(r.rng, r.nextID())
 			}
-			r.send(o, pickOne(r.rng, r.machines...), c, func() { next(left - 1) })
+			r.sendCommand(o, pickOne(r.rng, r.machines...), c, func() { next(left - 1) })
 		})
 	}
 	for range clients {
@@ -388,7 +388,7 @@ func (o *object) countUnknownWrites() (n int) {
 }
 
 // waitForClients waits until all commands have ended.
-func (r *linearRun) waitForClients() { r.gate.run(func() bool { return r.running == 0 }) }
+func (r *linearRun) waitForClients() { r.sched.Run(func() bool { return r.running == 0 }) }
 
 // auditAfterRecovery ends all faults, and reads every object three times: immediately, after all records have been
 // repaired, and without the home. Each may bring to light another record that only some replicas have.
@@ -397,7 +397,7 @@ func (r *linearRun) auditAfterRecovery() {
 	r.endFaults()
 	auditAll := func(m *machine) {
 		for _, o := range r.objects {
-			if !r.retry(o, m, o.Audit) {
+			if !r.retryCommand(o, m, o.Audit) {
 				r.violatef("availability", "%s cannot be read after the faults have ended: %s", o.name, o.history[len(o.history)-1].Reply)
 			}
 		}
@@ -405,32 +405,32 @@ func (r *linearRun) auditAfterRecovery() {
 	auditAll(pickOne(r.rng, r.machines...))
 	r.repairAll()
 	auditAll(pickOne(r.rng, r.machines...))
-	r.inject(Kill, r.owners[0], nil, patience)
+	r.startFault(Kill, r.owners[0], nil, healTimeout)
 	auditAll(r.owners[1])
 }
 
 // checkBudget limits the search for one history to about a minute. Histories are kept short, so that a check takes milliseconds.
 const checkBudget = 100_000_000
 
-// check returns a description of the first violation, or an empty string.
-func (r *linearRun) check() string {
+// findViolation returns a description of the first violation, or an empty string.
+func (r *linearRun) findViolation() string {
 	for _, o := range r.objects {
 		switch linear.Check(o.history, checkBudget) {
 		case linear.Illegal:
-			return "the history of " + o.name + " is not linearizable\n" + r.describe(o.history, linear.FirstViolation(o.history, checkBudget))
+			return "the history of " + o.name + " is not linearizable\n" + r.formatTimeline(o.history, linear.FirstViolation(o.history, checkBudget))
 		case linear.Undecided:
-			return "the check of " + o.name + " used up its budget: make the scene's history shorter\n" + r.describe(o.history, nil)
+			return "the check of " + o.name + " used up its budget: make the scene's history shorter\n" + r.formatTimeline(o.history, nil)
 		case linear.Legal:
 		}
 	}
 	if len(r.violations) > 0 {
-		return fmt.Sprintf("%v\n%s", r.violations[0], r.describe(nil, nil))
+		return fmt.Sprintf("%v\n%s", r.violations[0], r.formatTimeline(nil, nil))
 	}
 	return ""
 }
 
-// describe lists the faults and the operations in the order in which they began, up to the end of the culprit if there is one.
-func (r *linearRun) describe(history []*linear.Operation, culprit *linear.Operation) string {
+// formatTimeline lists the faults and the operations in the order in which they began, up to the end of the culprit if there is one.
+func (r *linearRun) formatTimeline(history []*linear.Operation, culprit *linear.Operation) string {
 	lines := slices.Clone(r.timeline)
 	for _, op := range history {
 		line := timelineEntry{op.Begin, op.Describe(r.zero)}

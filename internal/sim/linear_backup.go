@@ -25,7 +25,7 @@ func (r *linearRun) playBackup() {
 		if register, ok := o.Workload.(linear.Register); ok { // a TTL might run out before the restore
 			o.Workload = linear.Register{Counter: register.Counter}
 		}
-		r.write(o, r.owners[0])
+		r.runWrite(o, r.owners[0])
 	}
 	r.startClients(3, 10, 30*time.Millisecond, r.objects...)
 	r.wait(r.between(0, 30*time.Millisecond))
@@ -39,18 +39,18 @@ func (r *linearRun) playBackup() {
 	r.wait(r.between(0, 30*time.Millisecond))
 	switch r.rng.IntN(3) {
 	case 0: // the source misses writes, and repairs bring it some of their records
-		r.inject(Isolate, source, nil, patience)
+		r.startFault(Isolate, source, nil, healTimeout)
 		r.waitForClients()
 		for range r.rng.IntN(3) {
 			r.repairOne(r.pickOther(source), source)
 		}
 		r.waitForRepairs()
 	case 1: // the next home has not taken over yet
-		r.inject(pickOne(r.rng, Kill, Isolate), r.owners[0], nil, patience)
+		r.startFault(pickOne(r.rng, Kill, Isolate), r.owners[0], nil, healTimeout)
 		source = r.owners[1]
 	}
 	if err := r.takeBackup(source); err != nil { // the command would try again
-		r.notef("no backup at %s: %v", source.name, err)
+		r.logEventf("no backup at %s: %v", source.name, err)
 	}
 }
 
@@ -59,7 +59,7 @@ var errUnsettled = errors.New("the snapshot is not settled")
 // takeBackup makes the calls of the backup command at a replica, and stores each record slowly.
 func (r *linearRun) takeBackup(m *machine) error {
 	source, delay := m.process.Backups(), r.between(time.Millisecond, 10*time.Millisecond)
-	b := &linearBackup{begin: r.gate.now()}
+	b := &linearBackup{begin: r.sched.Now()}
 	store := func(sent []byte) error {
 		time.Sleep(delay)
 		framed, err := backup.NewReader(bytes.NewReader(sent)).NextSent()
@@ -79,7 +79,7 @@ func (r *linearRun) takeBackup(m *machine) error {
 		if looks[0].Unsettled {
 			return errUnsettled
 		}
-		for _, want := range backup.NewUpdate(backup.Index{}, partitions, looks).Wants {
+		for _, want := range backup.NewUpdate(backup.Index{}, Partitions, looks).Wants {
 			if err := source.Read(ctx, want, store); err != nil {
 				return err
 			}
@@ -87,7 +87,7 @@ func (r *linearRun) takeBackup(m *machine) error {
 		return nil
 	})
 	if err == nil {
-		b.end = r.gate.now()
+		b.end = r.sched.Now()
 		r.backups = append(r.backups, b)
 	}
 	return err
@@ -96,9 +96,9 @@ func (r *linearRun) takeBackup(m *machine) error {
 // auditBackups restores each backup into a cluster of its own, and adds what that holds to the objects' histories.
 func (r *linearRun) auditBackups() {
 	for i, b := range r.backups {
-		fresh := newLinearRun(mix(r.plan.Seed, uint64(i)), LinearConfig{NoFaults: true}, 3)
+		fresh := newLinearRun(Mix(r.plan.Seed, uint64(i)), LinearConfig{NoFaults: true}, 3)
 		fresh.databases = r.databases
-		fresh.begin()
+		fresh.start()
 		for _, o := range r.objects {
 			fresh.putBucket(o.database, true)
 		}
@@ -106,7 +106,7 @@ func (r *linearRun) auditBackups() {
 			r.violatef("backup", "the restore failed: %v", err)
 		}
 		for _, o := range r.objects {
-			audit := fresh.call(&object{database: o.database}, fresh.owners[0], o.Audit())
+			audit := fresh.runCommand(&object{database: o.database}, fresh.owners[0], o.Audit())
 			// Any reply counts, so that the model rejects an error. A backup may have a write that is not acknowledged yet.
 			audit.Begin, audit.End, audit.Outcome, audit.Weak = b.begin, b.end, linear.OK, true
 			audit.Label = "backup, restored and read by " + audit.Label

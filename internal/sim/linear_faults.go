@@ -37,22 +37,22 @@ type stepTrigger struct {
 	fire    func()
 }
 
-func (r *linearRun) notef(format string, args ...any) {
+func (r *linearRun) logEventf(format string, args ...any) {
 	text := fmt.Sprintf(format, args...)
-	r.timeline = append(r.timeline, timelineEntry{r.gate.now(), text})
-	r.gate.notef("%s", text)
+	r.timeline = append(r.timeline, timelineEntry{r.sched.Now(), text})
+	r.sched.Tracef("%s", text)
 }
 
 // watchSteps installs the hooks that count the steps of all nodes.
 func (r *linearRun) watchSteps() {
-	r.net.sent = func(from kv.NodeID) { r.countStep(r.machines[from-1]) }
+	r.net.OnSend = func(from kv.NodeID) { r.countStep(r.machines[from-1]) }
 	for _, m := range r.machines {
-		m.disk.committed = func() {
-			r.gate.post("disk write at "+m.name, func(uint64) {
+		m.disk.OnCommit = func() {
+			r.sched.Post("disk write at "+m.name, func(uint64) {
 				r.writes++
 				r.countStep(m)
 				if r.repairOdds > 0 && r.oneIn(r.repairOdds) {
-					r.after(r.between(10*time.Microsecond, time.Millisecond), "repair", func() { r.repairOne(m, r.pickOther(m)) })
+					r.scheduleAfter(r.between(10*time.Microsecond, time.Millisecond), "repair", func() { r.repairOne(m, r.pickOther(m)) })
 				}
 			})
 		}
@@ -65,7 +65,7 @@ func (r *linearRun) countStep(m *machine) {
 			continue
 		}
 		if t.left--; t.left == 0 {
-			r.triggers = remove(r.triggers, t)
+			r.triggers = without(r.triggers, t)
 			t.fire()
 		}
 	}
@@ -84,12 +84,12 @@ func (r *linearRun) pickOther(m *machine) *machine {
 	if r.oneIn(4) {
 		candidates = r.owners
 	}
-	return pickOne(r.rng, remove(candidates, m)...)
+	return pickOne(r.rng, without(candidates, m)...)
 }
 
-// inject starts a fault at m, or on its link to other. The fault ends after the duration, or when the returned
+// startFault starts a fault at m, or on its link to other. The fault ends after the duration, or when the returned
 // function is called. A pause always lasts for the whole duration.
-func (r *linearRun) inject(kind FaultKind, m, other *machine, duration time.Duration) (end func()) {
+func (r *linearRun) startFault(kind FaultKind, m, other *machine, duration time.Duration) (end func()) {
 	if r.cfg.NoFaults {
 		return func() {}
 	}
@@ -97,19 +97,19 @@ func (r *linearRun) inject(kind FaultKind, m, other *machine, duration time.Dura
 		kind = Kill
 	}
 	r.wiped = r.wiped || kind == Wipe
-	f := Fault{At: r.gate.now() - r.zero, For: duration, Kind: kind, Node: m.index, Size: r.rng.Float64(), Seed: r.rng.Uint64()}
+	f := Fault{At: r.sched.Now() - r.zero, For: duration, Kind: kind, Node: m.index, Size: r.rng.Float64(), Seed: r.rng.Uint64()}
 	name := string(kind) + " of " + m.name
 	if slices.Contains([]FaultKind{Cut, CutOneWay, Lag}, kind) {
 		f.Other, name = other.index, name+" to "+other.name
 	}
-	r.notef("FAULT %s", name)
-	heal := &faultEnd{heal: r.strike(f)}
+	r.logEventf("FAULT %s", name)
+	heal := &faultEnd{heal: r.injectFault(f)}
 	ending := &faultEnd{heal: func() {
-		r.notef("end of the %s", name)
+		r.logEventf("end of the %s", name)
 		heal.do()
 	}}
 	r.heals = append(r.heals, ending)
-	r.after(duration, "end of a fault", ending.do)
+	r.scheduleAfter(duration, "end of a fault", ending.do)
 	return ending.do
 }
 
@@ -118,10 +118,10 @@ func (r *linearRun) scheduleFaults(count int, period time.Duration) {
 	round := r.round
 	for range count {
 		kind := pickOne(r.rng, Kill, Kill, PowerCut, PowerCut, Blackout, Wipe, Pause, Pause, Isolate, Isolate, Cut, CutOneWay, Lag,
-			Loss, Duplication, SlowDisk)
+			MessageLoss, Duplication, SlowDisk)
 		m := pickOne(r.rng, r.owners[0], r.owners[0], r.owners[1], pickOne(r.rng, r.owners...))
-		fire := func() { r.inject(kind, m, r.pickOther(m), r.between(10*time.Millisecond, 1500*time.Millisecond)) }
-		r.after(r.between(0, period), "fault", func() {
+		fire := func() { r.startFault(kind, m, r.pickOther(m), r.between(10*time.Millisecond, 1500*time.Millisecond)) }
+		r.scheduleAfter(r.between(0, period), "fault", func() {
 			switch {
 			case r.round != round:
 			case r.oneIn(2):
@@ -140,34 +140,34 @@ func (r *linearRun) endFaults() {
 	for _, h := range r.heals {
 		h.do()
 	}
-	r.net.clear()
-	for deadline := r.gate.now() + patience; !r.standing(); r.wait(50 * time.Millisecond) {
-		if r.gate.now() > deadline {
-			r.violatef("availability", "the nodes are not in sync %v after the faults have ended", patience)
+	r.net.Heal()
+	for deadline := r.sched.Now() + healTimeout; !r.allInSync(); r.wait(50 * time.Millisecond) {
+		if r.sched.Now() > deadline {
+			r.violatef("availability", "the nodes are not in sync %v after the faults have ended", healTimeout)
 			return
 		}
 	}
 }
 
-// digests returns the digest of each record that a machine has in the run's partition, or nil if it is down.
-func (r *linearRun) digests(m *machine) map[kv.Key]uint64 {
+// recordDigestsOf returns the digest of each record that a machine has in the run's partition, or nil if it is down.
+func (r *linearRun) recordDigestsOf(m *machine) map[kv.Key]uint64 {
 	if m.process == nil {
 		return nil
 	}
 	found := make(map[kv.Key]uint64)
-	r.must(m.process.Store().ScanLeaves(r.partition, 0, 255, kv.Key{}, func(key kv.Key, _ kv.Record, digest uint64) error {
+	r.checkDiskError(m.process.Store().ScanLeaves(r.partition, 0, 255, kv.Key{}, func(key kv.Key, _ kv.Record, digest uint64) error {
 		found[key] = digest
 		return nil
 	}))
 	return found
 }
 
-// differences returns the keys of the records that from has, and that to should have but lacks or has in another version.
-func (r *linearRun) differences(from, to *machine) []kv.Key {
+// differingKeys returns the keys of the records that from has, and that to should have but lacks or has in another version.
+func (r *linearRun) differingKeys(from, to *machine) []kv.Key {
 	if r.cfg.NoFaults || from.process == nil || to.process == nil {
 		return nil
 	}
-	source, target := r.digests(from), r.digests(to)
+	source, target := r.recordDigestsOf(from), r.recordDigestsOf(to)
 	maps.DeleteFunc(source, func(key kv.Key, digest uint64) bool {
 		return target[key] == digest || key.Bucket != r.databases[wideDB] && !slices.Contains(r.owners[:3], to)
 	})
@@ -176,7 +176,7 @@ func (r *linearRun) differences(from, to *machine) []kv.Key {
 
 // repairOne copies one random record in which two replicas differ.
 func (r *linearRun) repairOne(from, to *machine) {
-	if keys := r.differences(from, to); len(keys) > 0 {
+	if keys := r.differingKeys(from, to); len(keys) > 0 {
 		r.repairRecord(from, to, pickOne(r.rng, keys...), pickOne(r.rng, 0, 0, r.between(0, 500*time.Millisecond)))
 	}
 }
@@ -188,10 +188,10 @@ func (r *linearRun) repairRecord(from, to *machine, key kv.Key, delay time.Durat
 	fence, name := r.view.Digest(), "repair "+strconv.Itoa(r.nextID())
 	delay += r.between(50*time.Microsecond, 100*time.Microsecond)
 	r.repairs++
-	r.notef("repair of %v from %s to %s, which takes %v", key, from.name, to.name, delay.Round(time.Millisecond))
+	r.logEventf("repair of %v from %s to %s, which takes %v", key, from.name, to.name, delay.Round(time.Millisecond))
 	r.requests.Go(func() {
-		defer r.gate.post(name, func(uint64) { r.repairs-- })
-		ctx, cancel := context.WithTimeout(context.Background(), settling)
+		defer r.sched.Post(name, func(uint64) { r.repairs-- })
+		ctx, cancel := context.WithTimeout(context.Background(), settleTime)
 		defer cancel()
 		parcels, _, err := source.Parcels(fence, []kv.Key{key}, false)
 		if err != nil {
@@ -205,13 +205,13 @@ func (r *linearRun) repairRecord(from, to *machine, key kv.Key, delay time.Durat
 	})
 }
 
-func (r *linearRun) waitForRepairs() { r.gate.run(func() bool { return r.repairs == 0 }) }
+func (r *linearRun) waitForRepairs() { r.sched.Run(func() bool { return r.repairs == 0 }) }
 
 // repairAll does the work of anti-entropy, without the cost of waiting for it.
 func (r *linearRun) repairAll() {
 	for _, from := range r.owners {
-		for _, to := range remove(r.owners, from) {
-			for _, key := range r.differences(from, to) {
+		for _, to := range without(r.owners, from) {
+			for _, key := range r.differingKeys(from, to) {
 				if from.process != nil && to.process != nil {
 					r.repairRecord(from, to, key, 0)
 					r.waitForRepairs()

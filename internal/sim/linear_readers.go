@@ -25,7 +25,7 @@ func (r *linearRun) playAcknowledged() {
 		defer watcher.stop()
 	}
 	for _, creates := range []bool{true, false, true} {
-		r.write(neighbor, home) // the home begins its term, and learns that it may reply early
+		r.runWrite(neighbor, home) // the home begins its term, and learns that it may reply early
 		r.wait(r.between(50*time.Millisecond, 300*time.Millisecond))
 		command := []string{"DEL", key.Name}
 		if creates {
@@ -35,8 +35,8 @@ func (r *linearRun) playAcknowledged() {
 		if _, ok := r.callDirectly(home, database, command...); !ok {
 			return
 		}
-		r.notef("%v is acknowledged", command)
-		r.inject(pickOne(r.rng, Kill, PowerCut, Isolate), home, nil, patience)
+		r.logEventf("%v is acknowledged", command)
+		r.startFault(pickOne(r.rng, Kill, PowerCut, Isolate), home, nil, healTimeout)
 		switch {
 		case watcher != nil:
 			// A watcher that is still in its first scan waits up to 20 s for a silent node.

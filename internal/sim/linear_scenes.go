@@ -50,15 +50,15 @@ func chooseLinearScene(seed uint64, name string) (linearScene, bool) {
 	return linearScene{}, false
 }
 
-// write runs one of the object's larger writes at a node, and retries it while it is refused.
-func (r *linearRun) write(o *object, m *machine) {
-	r.retry(o, m, func() linear.Command { return o.Change(r.rng, r.nextID()) })
+// runWrite runs one of the object's larger writes at a node, and retries it while it is refused.
+func (r *linearRun) runWrite(o *object, m *machine) {
+	r.retryCommand(o, m, func() linear.Command { return o.Change(r.rng, r.nextID()) })
 }
 
 // callRandom runs up to most random commands, each at one of the machines.
 func (r *linearRun) callRandom(o *object, most int, machines ...*machine) {
 	for range r.rng.IntN(most + 1) {
-		r.call(o, pickOne(r.rng, machines...), o.Random(r.rng, r.nextID()))
+		r.runCommand(o, pickOne(r.rng, machines...), o.Random(r.rng, r.nextID()))
 	}
 }
 
@@ -74,7 +74,7 @@ func (r *linearRun) playRandom() {
 	r.runRandomLoad(15)
 	if r.oneIn(4) { // continue when the deletes and expired values of the first part are being reaped
 		r.endFaults()
-		r.wait(idMemory - r.between(0, 3*time.Second))
+		r.wait(IDMemory - r.between(0, 3*time.Second))
 		r.runRandomLoad(10)
 	}
 }
@@ -93,10 +93,10 @@ func (r *linearRun) playInterrupted() {
 	o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
 	home, others := r.owners[0], r.owners[1:]
 	for range 3 {
-		r.write(o, home)
+		r.runWrite(o, home)
 		r.wait(r.between(time.Millisecond, 100*time.Millisecond))
 		if r.oneIn(3) { // the write can reach only one other replica
-			r.inject(CutOneWay, home, r.owners[1+r.rng.IntN(2)], patience)
+			r.startFault(CutOneWay, home, r.owners[1+r.rng.IntN(2)], healTimeout)
 		}
 		if r.oneIn(3) {
 			r.startClients(2, 3, 10*time.Millisecond, o)
@@ -107,13 +107,13 @@ func (r *linearRun) playInterrupted() {
 			r.wait(r.between(200*time.Microsecond, time.Millisecond))
 		}
 		if r.oneIn(2) {
-			r.inject(pickOne(r.rng, Kill, Kill, PowerCut, Wipe), home, nil, patience)
+			r.startFault(pickOne(r.rng, Kill, Kill, PowerCut, Wipe), home, nil, healTimeout)
 		}
 		if r.oneIn(3) {
 			r.interruptTakeover()
 		}
 		r.callRandom(o, 3, others...)
-		r.call(o, pickOne(r.rng, others...), o.Audit())
+		r.runCommand(o, pickOne(r.rng, others...), o.Audit())
 		r.endFaults()
 		r.callRandom(o, 2, r.owners...)
 		r.waitForClients()
@@ -125,12 +125,12 @@ func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind Fault
 	struck := false
 	strike := func() {
 		struck = true
-		r.inject(kind, r.owners[0], nil, patience)
+		r.startFault(kind, r.owners[0], nil, healTimeout)
 	}
 	trigger := r.afterSteps(r.owners[0], steps, strike)
-	r.start(o, at, o.Change(r.rng, r.nextID()))
+	r.startCommand(o, at, o.Change(r.rng, r.nextID()))
 	if !r.waitUntil(100*time.Millisecond, func() bool { return struck }) { // the write took fewer steps
-		r.triggers = remove(r.triggers, trigger)
+		r.triggers = without(r.triggers, trigger)
 		strike()
 	}
 	r.wait(r.between(100*time.Microsecond, 3*time.Millisecond)) // an isolated home finishes its disk write
@@ -140,8 +140,8 @@ func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind Fault
 func (r *linearRun) interruptTakeover() {
 	earlier := slices.Clone(r.heals)
 	r.afterSteps(r.owners[1], 1+r.rng.IntN(12), func() {
-		r.inject(pickOne(r.rng, Isolate, Kill, PowerCut), r.owners[1], nil, r.between(100*time.Millisecond, 2*time.Second))
-		r.after(r.between(time.Microsecond, time.Millisecond), "return of the first home", func() {
+		r.startFault(pickOne(r.rng, Isolate, Kill, PowerCut), r.owners[1], nil, r.between(100*time.Millisecond, 2*time.Second))
+		r.scheduleAfter(r.between(time.Microsecond, time.Millisecond), "return of the first home", func() {
 			for _, fault := range earlier {
 				fault.do()
 			}
@@ -155,23 +155,23 @@ func (r *linearRun) playOrphan() {
 	o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
 	home, second, third := r.owners[0], r.owners[1], r.owners[2]
 	for range 2 {
-		r.write(o, home)
-		r.write(o, home)
+		r.runWrite(o, home)
+		r.runWrite(o, home)
 		r.wait(r.between(50*time.Millisecond, 300*time.Millisecond))
 		r.interruptWrite(o, home, 1+r.rng.IntN(2), Isolate)
-		r.inject(Kill, home, nil, patience)
+		r.startFault(Kill, home, nil, healTimeout)
 		if !r.oneIn(4) {
-			r.inject(Pause, third, nil, r.between(200*time.Millisecond, 900*time.Millisecond))
+			r.startFault(Pause, third, nil, r.between(200*time.Millisecond, 900*time.Millisecond))
 		}
-		r.retry(o, second, o.Audit)
+		r.retryCommand(o, second, o.Audit)
 		for range 1 + r.rng.IntN(3) {
-			r.call(o, pickOne(r.rng, second, third), o.SmallChange(r.rng, r.nextID()))
+			r.runCommand(o, pickOne(r.rng, second, third), o.SmallChange(r.rng, r.nextID()))
 		}
 		r.endFaults()
 		if r.oneIn(2) {
 			r.repairAll()
 		}
-		r.retry(o, pickOne(r.rng, r.owners...), o.Audit)
+		r.retryCommand(o, pickOne(r.rng, r.owners...), o.Audit)
 	}
 }
 
@@ -181,11 +181,11 @@ func (r *linearRun) playSwitch() {
 	neighbor := r.addRandomObject(ungroupedDB, taggedDB)
 	counters := []*object{r.addObject(counterObject, switchedDB), r.addObject(counterObject, switchedDB)}
 	if !r.oneIn(4) {
-		r.write(neighbor, r.owners[0])
+		r.runWrite(neighbor, r.owners[0])
 	}
 	period := r.between(10*time.Millisecond, 200*time.Millisecond)
 	if r.oneIn(2) {
-		r.inject(pickOne(r.rng, Isolate, Pause, Lag), r.owners[0], r.owners[1], period/2)
+		r.startFault(pickOne(r.rng, Isolate, Pause, Lag), r.owners[0], r.owners[1], period/2)
 	}
 	if r.oneIn(4) {
 		r.repairOdds = 8
@@ -193,9 +193,9 @@ func (r *linearRun) playSwitch() {
 	}
 	r.startClients(4, 10, period, counters...)
 	r.wait(r.between(0, period/2))
-	r.notef("turning on homes")
+	r.logEventf("turning on homes")
 	r.putBucket(switchedDB, true)
-	r.notef("homes are on")
+	r.logEventf("homes are on")
 	r.startClients(1, 6, period, r.objects...)
 	r.waitForClients()
 }
@@ -207,15 +207,15 @@ func (r *linearRun) playOtherN() {
 		missed, first = first, missed
 	}
 	home := r.owners[0]
-	r.write(missed, home)
+	r.runWrite(missed, home)
 	for range 2 {
-		end := r.inject(pickOne(r.rng, Kill, Isolate), home, nil, patience)
+		end := r.startFault(pickOne(r.rng, Kill, Isolate), home, nil, healTimeout)
 		for range 1 + r.rng.IntN(3) {
-			r.write(missed, r.owners[1])
+			r.runWrite(missed, r.owners[1])
 		}
 		end()
-		r.write(first, home)
-		r.write(missed, home)
+		r.runWrite(first, home)
+		r.runWrite(missed, home)
 		r.callRandom(missed, 2, r.owners...)
 	}
 }
@@ -226,10 +226,10 @@ func (r *linearRun) playReaped() {
 	o := r.addObject(registerObject, pickOne(r.rng, ungroupedDB, ungroupedDB, taggedDB, wholeDB))
 	register, home := o.Workload.(linear.Register), r.owners[0] //nolint:forcetypeassert,errcheck // as requested above
 	for range 1 + r.rng.IntN(3) {
-		r.write(o, home)
+		r.runWrite(o, home)
 	}
-	r.call(o, home, pickOne(r.rng, register.Set(r.nextID(), false, shortestTTL), register.Delete()))
-	r.wait(idMemory - time.Second)
+	r.runCommand(o, home, pickOne(r.rng, register.Set(r.nextID(), false, MinTTL), register.Delete()))
+	r.wait(IDMemory - time.Second)
 	var behind *machine
 	for range 1 + r.rng.IntN(2) { // reaping a record may take two rounds
 		if m := r.waitForReaping(); m != nil {
@@ -239,22 +239,22 @@ func (r *linearRun) playReaped() {
 	if behind == nil {
 		behind = r.owners[2]
 	}
-	r.inject(pickOne(r.rng, Kill, Isolate), behind, nil, patience)
+	r.startFault(pickOne(r.rng, Kill, Isolate), behind, nil, healTimeout)
 	r.wait(r.between(50*time.Millisecond, 200*time.Millisecond))
-	others := remove(r.owners, behind)
-	r.call(o, pickOne(r.rng, others...), pickOne(r.rng, register.Set(r.nextID(), true, 0), o.Change(r.rng, r.nextID())))
+	others := without(r.owners, behind)
+	r.runCommand(o, pickOne(r.rng, others...), pickOne(r.rng, register.Set(r.nextID(), true, 0), o.Change(r.rng, r.nextID())))
 	r.callRandom(o, 1, others...)
 	r.endFaults()
 	r.repairAll()
-	r.call(o, pickOne(r.rng, r.owners...), register.Set(r.nextID(), true, 0))
+	r.runCommand(o, pickOne(r.rng, r.owners...), register.Set(r.nextID(), true, 0))
 }
 
 // waitForReaping waits until a record changes although no client writes. It returns a replica other than the home
 // that has not made the change yet, or nil.
 func (r *linearRun) waitForReaping() *machine {
 	r.wait(100 * time.Millisecond) // for the end of the previous round
-	before, seen := r.digests(r.owners[0]), r.writes
-	unchanged := func(m *machine) bool { return maps.Equal(r.digests(m), before) }
+	before, seen := r.recordDigestsOf(r.owners[0]), r.writes
+	unchanged := func(m *machine) bool { return maps.Equal(r.recordDigestsOf(m), before) }
 	changed := r.waitUntil(6*time.Second, func() bool {
 		if r.writes == seen {
 			return false
@@ -263,7 +263,7 @@ func (r *linearRun) waitForReaping() *machine {
 		return !unchanged(r.owners[0]) || !unchanged(r.owners[1]) || !unchanged(r.owners[2])
 	})
 	if behind := slices.DeleteFunc(slices.Clone(r.owners[1:]), func(m *machine) bool { return !unchanged(m) }); changed && len(behind) > 0 {
-		r.notef("a replica has reaped a record")
+		r.logEventf("a replica has reaped a record")
 		return pickOne(r.rng, behind...)
 	}
 	return nil

@@ -15,21 +15,21 @@ import (
 	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
-// Shift is a program: it pushes or pops at an end of a list, and is given the number of that change. The number says what
+// ChangeList is a program: it pushes or pops at an end of a list, and is given the number of that change. The number says what
 // the change is, so that each program can tell whether the list is what all changes before it have made.
-const Shift Kind = "shift"
+const ChangeList OpKind = "shift"
 
-// listed has clients of all nodes push and pop, while the owners of the list fail.
-func (s *stage) listed() {
-	s.Homed = s.key + 1
-	layout := viewOf(s.Nodes).Newest()
-	owners := layout.Owners(layout.Partition(s.Plan.key(s.key).Hash()))
-	s.Faults = append(s.Faults, Fault{At: s.from, For: 1, Kind: Home, Node: s.rng.IntN(s.Nodes)})
-	s.from += time.Second
+// buildListed has clients of all nodes push and pop, while the owners of the list fail.
+func (s *sceneBuilder) buildListed() {
+	s.HomedKey = s.key + 1
+	layout := initialView(s.Nodes).Newest()
+	owners := layout.Owners(layout.Partition(s.Plan.Key(s.key).Hash()))
+	s.Faults = append(s.Faults, Fault{At: s.start, For: 1, Kind: EnableHomes, Node: s.rng.IntN(s.Nodes)})
+	s.start += time.Second
 	shift := func(at time.Duration) {
 		for client := range 3 {
-			o := s.op(at+s.between(0, 8*time.Millisecond), Shift, s.rng.IntN(s.Nodes), 2)
-			o.Client, o.Context, o.Plain, o.Timeout = o.Client+client, NoContext, true, s.between(time.Second, 5*time.Second)|1
+			o := s.addOp(at+s.between(0, 8*time.Millisecond), ChangeList, s.rng.IntN(s.Nodes), 2)
+			o.Client, o.Context, o.BucketDefaults, o.Timeout = o.Client+client, NoContext, true, s.between(time.Second, 5*time.Second)|1
 		}
 	}
 	for range 6 + s.rng.IntN(10) {
@@ -39,17 +39,17 @@ func (s *stage) listed() {
 		at := s.between(0, 7*time.Second)
 		shift(at)
 		at += s.between(0, 12*time.Millisecond)
-		s.fault(at, at+s.between(time.Second, 6*time.Second), []FaultKind{Isolate, Kill}[s.rng.IntN(2)], int(owners[0])-1, int(owners[1])-1)
+		s.addFault(at, at+s.between(time.Second, 6*time.Second), []FaultKind{Isolate, Kill}[s.rng.IntN(2)], int(owners[0])-1, int(owners[1])-1)
 	}
-	s.failOwners(owners[:3])
+	s.addOwnerFaults(owners[:3])
 }
 
 // elementBytes has a chunk made of three elements.
 const elementBytes = 1000
 
-// shiftOf returns the change with a number: an element to push, or nil to pop.
-func shiftOf(number uint64) (end chunklist.End, element []byte) {
-	draw := mix(number)
+// listChange returns the change with a number: an element to push, or nil to pop.
+func listChange(number uint64) (end chunklist.End, element []byte) {
+	draw := Mix(number)
 	if draw>>1%8 < 5 {
 		element = fmt.Appendf(nil, "%-*d", elementBytes, number)
 	}
@@ -59,7 +59,7 @@ func shiftOf(number uint64) (end chunklist.End, element []byte) {
 // listAfter returns the list after so many changes.
 func listAfter(changes uint64) (list [][]byte) {
 	for number := range changes {
-		switch end, element := shiftOf(number + 1); {
+		switch end, element := listChange(number + 1); {
 		case element != nil && end == chunklist.Back:
 			list = append(list, element)
 		case element != nil:
@@ -79,8 +79,8 @@ func listItem(number uint64) coordinator.Item {
 	return coordinator.Item{Kind: kv.ItemList, Name: strconv.FormatUint(number, 16)}
 }
 
-// changesOf returns how many changes a list has had.
-func changesOf(c *chunklist.Chain) uint64 {
+// changeCount returns how many changes a list has had.
+func changeCount(c *chunklist.Chain) uint64 {
 	changes, _ := binary.Uvarint(c.Note)
 	return changes
 }
@@ -104,28 +104,28 @@ func openList(ctx context.Context, d *txn.Draft, key kv.Key) (*chunklist.Chain, 
 	return chunklist.Open(head[0], read)
 }
 
-// torn is the answer of a program that has found another list than the changes so far make.
-const torn = "torn"
+// tornList is the answer of a program that has found another list than the changes so far make.
+const tornList = "torn"
 
-// shift is the program.
-func shift(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
+// changeList is the program.
+func changeList(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
 	d := txn.New(t, t.Key, t.Clock)
 	c, err := openList(ctx, d, t.Key)
 	if err != nil {
 		return nil, err
 	}
-	number := changesOf(c) + 1
+	number := changeCount(c) + 1
 	all, err := c.Pop(chunklist.Front, c.Len())
 	if err != nil {
 		return nil, err
 	}
 	if !slices.EqualFunc(all, listAfter(number-1), bytes.Equal) {
-		return []byte(torn), nil
+		return []byte(tornList), nil
 	}
 	if c, err = openList(ctx, d, t.Key); err != nil {
 		return nil, err
 	}
-	if end, element := shiftOf(number); element != nil {
+	if end, element := listChange(number); element != nil {
 		err = c.Push(end, element)
 	} else {
 		_, err = c.Pop(end, 1)
@@ -153,21 +153,21 @@ func storeList(ctx context.Context, d *txn.Draft, key kv.Key, c *chunklist.Chain
 	return d.Commit(ctx)
 }
 
-// checkWhole judges the answer of a program that has found its list torn.
-func (h *history) checkWhole(r *record) []Violation {
-	if h.parted || h.homed == 0 || slices.ContainsFunc(h.takersOf(r.Key), h.forgets) {
+// CheckTornList judges the answer of a program that has found its list torn.
+func (h *History) CheckTornList(r *Operation) []Violation {
+	if h.SplitBrain || h.HomesEnabledAt == 0 || slices.ContainsFunc(h.numberRequests(r.Key), h.mayBeForgotten) {
 		return nil
 	}
-	return []Violation{violation("turns", "#%d has found a list that no order of the changes before it makes", r.ID)}
+	return []Violation{NewViolation("turns", "#%d has found a list that no order of the changes before it makes", r.ID)}
 }
 
-// lists reports whether a key has a list.
-func (w *world) lists(key int) bool {
-	return slices.ContainsFunc(w.plan.Ops, func(o Op) bool { return o.Key == key && o.Kind == Shift })
+// isListKey reports whether a key has a list.
+func (w *world) isListKey(key int) bool {
+	return slices.ContainsFunc(w.plan.Ops, func(o Op) bool { return o.Key == key && o.Kind == ChangeList })
 }
 
-// asNumber returns a look at the head of a list as one at the number of its changes.
-func asNumber(got coordinator.Looked) (coordinator.Looked, error) {
+// listHeadAsNumber returns a look at the head of a list as one at the number of its changes.
+func listHeadAsNumber(got coordinator.Looked) (coordinator.Looked, error) {
 	c, err := chunklist.Open(got.Items[0].Data, nil)
-	return coordinator.Looked{Own: coordinator.Shown{There: true, Data: strconv.AppendUint(nil, changesOf(c), 10)}}, err
+	return coordinator.Looked{Own: coordinator.Shown{There: true, Data: strconv.AppendUint(nil, changeCount(c), 10)}}, err
 }

@@ -19,20 +19,20 @@ import (
 // all nodes. The clock of one machine is minutes off from the start, and is set meanwhile; its
 // node starts anew. Nobody is given a lock that another client still has.
 func TestLocksWithWrongClocks(t *testing.T) {
-	const lasts, leeway = 3 * time.Second, time.Second // see Plan.leeway
+	const lasts, leeway = 3 * time.Second, time.Second // see Plan.ExpiryTolerance
 	for seed := range uint64(6) {
 		synctest.Test(t, func(t *testing.T) {
 			repairs := node.RepairOptions{Exchange: 10 * time.Second}
 			w := newWorld(Plan{Seed: seed, Nodes: 3 + int(seed%3), Keys: 1, Length: time.Second, Repairs: repairs})
 			defer w.stop()
-			rng := generator(seed, saltStepped)
+			rng := NewRand(seed, SaltStepped)
 			wrong := w.machines[rng.IntN(len(w.machines))]
 			set := func() { wrong.clock.offset.Store(rng.Int64N(int64(20*time.Minute)) - int64(10*time.Minute)) }
 			set()
-			w.begin()
+			w.start()
 			var taken, tried time.Duration // when the last one was given, and when one may have been
 			given := 0
-			for begun := w.gate.now(); w.gate.now()-begun < time.Minute; w.wait(time.Duration(rng.IntN(400)) * time.Millisecond) {
+			for begun := w.sched.Now(); w.sched.Now()-begun < time.Minute; w.wait(time.Duration(rng.IntN(400)) * time.Millisecond) {
 				switch rng.IntN(40) {
 				case 0:
 					set()
@@ -42,25 +42,25 @@ func TestLocksWithWrongClocks(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
-				at, asked := w.machines[rng.IntN(len(w.machines))], w.gate.now()
+				at, asked := w.machines[rng.IntN(len(w.machines))], w.sched.Now()
 				if !at.process.TakesPart() {
 					continue // it would refuse
 				}
-				err := w.ask(at, func(ctx context.Context, c *coordinator.Coordinator) error {
+				err := w.callCoordinator(at, func(ctx context.Context, c *coordinator.Coordinator) error {
 					lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte("ann"), Exclusive: true, Ends: c.Clock.EndAfter(lasts)}
 					_, err := c.Edit(ctx, coordinator.Edit{Key: w.key(0), Ops: []coordinator.Op{lock}})
 					return err
 				})
 				refusal, _ := errors.AsType[*kv.Error](err)
-				switch after := w.gate.now() - taken; {
+				switch after := w.sched.Now() - taken; {
 				case err == nil && given > 0 && after < lasts-leeway:
 					t.Fatalf("seed %d: lock %d was given %v after the one before", seed, given, after)
 				case err == nil:
-					taken, tried, given = asked, w.gate.now(), given+1
+					taken, tried, given = asked, w.sched.Now(), given+1
 				case refusal == nil || refusal.Code == kv.CodePrecondition && asked-tried > lasts+2*leeway:
 					t.Fatalf("seed %d: %v after the last attempt that may have succeeded: %v", seed, asked-tried, err)
 				case refusal.Outcome == kv.Unknown:
-					tried = w.gate.now()
+					tried = w.sched.Now()
 				}
 			}
 			if given < 10 {
@@ -80,14 +80,14 @@ func TestRetriedLocksHaveOneHolder(t *testing.T) {
 			repairs := node.RepairOptions{Exchange: time.Minute}
 			w := newWorld(Plan{Seed: seed, Nodes: 3 + 2*int(seed%2), Keys: 1, Length: time.Second, Repairs: repairs})
 			defer w.stop()
-			w.begin()
+			w.start()
 			w.wait(5 * time.Second)
 			held := 0
 			for race := range races {
 				key := kv.Key{Bucket: w.key(0).Bucket, Name: "lock" + strconv.Itoa(race)}
-				granted := w.raceForLock(key, generator(seed, uint64(race)))
+				granted := w.raceForLock(key, NewRand(seed, uint64(race)))
 				var shown []string
-				err := w.ask(w.machines[0], func(ctx context.Context, c *coordinator.Coordinator) error {
+				err := w.callCoordinator(w.machines[0], func(ctx context.Context, c *coordinator.Coordinator) error {
 					got, err := c.Get(ctx, coordinator.Get{Key: key, Options: coordinator.Options{R: coordinator.All}})
 					for _, v := range got.Values {
 						shown = append(shown, string(v.Data))
@@ -110,10 +110,10 @@ func TestRetriedLocksHaveOneHolder(t *testing.T) {
 // and returns the clients that were granted the lock.
 func (w *world) raceForLock(key kv.Key, rng *rand.Rand) (granted []string) {
 	running := 0
-	w.net.clear()
+	w.net.Heal()
 	for range len(w.machines) { // slow links let one attempt win while another is still losing
 		from, to := w.machines[rng.IntN(len(w.machines))], w.machines[rng.IntN(len(w.machines))]
-		w.net.addLag(link{from: from.id, to: to.id}, 30*time.Millisecond)
+		w.net.AddLag(Link{From: from.id, To: to.id}, 30*time.Millisecond)
 	}
 	for i, client := range []string{"ann", "bob"} {
 		lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(client), Exclusive: true}
@@ -121,10 +121,10 @@ func (w *world) raceForLock(key kv.Key, rng *rand.Rand) (granted []string) {
 		for attempt := range 3 - i {
 			running++
 			m, name := w.machines[rng.IntN(len(w.machines))], client+strconv.Itoa(attempt)
-			w.gate.schedule(w.gate.now()+time.Duration(rng.Int64N(int64(10*time.Millisecond))), "lock "+name, func() {
+			w.sched.Schedule(w.sched.Now()+time.Duration(rng.Int64N(int64(10*time.Millisecond))), "lock "+name, func() {
 				w.requests.Go(func() {
 					_, err := m.process.Coordinator().Edit(context.Background(), edit)
-					w.gate.post("locked "+name, func(uint64) {
+					w.sched.Post("locked "+name, func(uint64) {
 						if running--; err == nil && !slices.Contains(granted, client) {
 							granted = append(granted, client)
 						}
@@ -133,6 +133,6 @@ func (w *world) raceForLock(key kv.Key, rng *rand.Rand) (granted []string) {
 			})
 		}
 	}
-	w.gate.run(func() bool { return running == 0 })
+	w.sched.Run(func() bool { return running == 0 })
 	return granted
 }

@@ -20,8 +20,8 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// secret seals the tokens of every simulated cluster.
-var secret = []byte("a secret that all nodes of a simulated cluster share")
+// clusterSecret seals the tokens of every simulated cluster.
+var clusterSecret = []byte("a secret that all nodes of a simulated cluster share")
 
 // lowWater is the free space under which the nodes refuse writes. It leaves the
 // margin in which a node can still store what it needs to go on.
@@ -30,36 +30,36 @@ const lowWater = 4 << 10
 // machine is one node over all its starts: its disk, its clock, and the process
 // that runs on them, if any.
 type machine struct {
-	w      *world
-	index  int
-	id     kv.NodeID
-	name   string
-	disk   *disk
-	backup *memory.Disk // an earlier state of the disk
-	backed int          // the moment of it
-	shaky  bool         // a sync may have failed: a crash takes what it was for
-	bound  ring.ClusterID
-	starts int // of the process
+	w          *world
+	index      int
+	id         kv.NodeID
+	name       string
+	disk       *Disk
+	snapshot   *memory.Disk // an earlier state of the disk
+	snapshotAt int          // the moment of it
+	syncFailed bool         // a sync may have failed: a crash takes what it was for
+	bound      ring.ClusterID
+	starts     int // of the process
 	// reboots counts those of the operating system, which forgets what it had
 	// not written to the disk.
 	reboots int
 	clock   clock
 
-	former   *machine // with the directory that was replaced, if one was
-	arriving bool     // the disk takes the place of another, and has not started yet
-	tookPart bool     // the present directory has taken part
+	replaced        *machine // with the directory that was replaced, if one was
+	newDirectory    bool     // the disk takes the place of another, and has not started yet
+	hasParticipated bool     // the present directory has taken part
 
-	process *process // nil while the node is down
-	down    int      // faults that keep it from starting
-	awaited bool     // no order has brought the machine yet
-	lost    bool     // an operator counts on it no more
-	removed bool     // an operator ordered its removal: what it alone has is given up
+	process          *process // nil while the node is down
+	downFaults       int      // faults that keep it from starting
+	notAdded         bool     // no order has brought the machine yet
+	writtenOff       bool     // an operator counts on it no more
+	removalRequested bool     // an operator ordered its removal: what it alone has is given up
 }
 
 // process is one start of a node.
 type process struct {
 	*node.Core
-	endpoint *endpoint
+	endpoint *Endpoint
 	tokens   *vclock.Keyring
 	attempts map[*attempt]bool // of clients, under way
 	redis    *redisPort        // nil unless the world has Redis clients
@@ -68,31 +68,31 @@ type process struct {
 // clock is the wall clock of one node. It is set by the gate and read by the
 // node at any time.
 type clock struct {
-	begun   time.Time
-	offset  atomic.Int64 // nanoseconds
-	drift   atomic.Int64 // nanoseconds a second
-	jostled bool
+	start        time.Time
+	offset       atomic.Int64 // nanoseconds
+	drift        atomic.Int64 // nanoseconds a second
+	randomYields bool
 }
 
 func (c *clock) now() time.Time {
-	if c.jostled && rand.IntN(2) == 0 { // chance on purpose, not of the seed
+	if c.randomYields && rand.IntN(2) == 0 { // chance on purpose, not of the seed
 		runtime.Gosched()
 	}
-	elapsed := time.Since(c.begun)
+	elapsed := time.Since(c.start)
 	drifted := int64(elapsed.Seconds() * float64(c.drift.Load()))
-	return c.begun.Add(elapsed + time.Duration(c.offset.Load()+drifted))
+	return c.start.Add(elapsed + time.Duration(c.offset.Load()+drifted))
 }
 
 func newMachine(w *world, index int) *machine {
 	name := fmt.Sprintf("n%d", index)
-	m := &machine{w: w, index: index, name: name, id: idOf(index), disk: newDisk(mix(w.plan.Seed, saltDisk, uint64(index)))}
-	m.awaited = index >= w.plan.Nodes
-	m.clock.begun, m.clock.jostled = w.gate.begun, w.plan.Jostled
+	m := &machine{w: w, index: index, name: name, id: NodeID(index), disk: NewDisk(Mix(w.plan.Seed, SaltDisk, uint64(index)))}
+	m.notAdded = index >= w.plan.Nodes
+	m.clock.start, m.clock.randomYields = w.sched.Start, w.plan.RandomYields
 	return m
 }
 
-// idOf is the same in all runs, for the sake of readable traces.
-func idOf(index int) kv.NodeID { return kv.NodeID(index + 1) }
+// NodeID is the same in all runs, for the sake of readable traces.
+func NodeID(index int) kv.NodeID { return kv.NodeID(index + 1) }
 
 // Cluster and Bind implement [membership.Binder].
 func (m *machine) Cluster() (ring.ClusterID, bool) { return m.bound, m.bound != ring.ClusterID{} }
@@ -108,20 +108,20 @@ var _ membership.Binder = (*machine)(nil)
 // start runs the production constructor on the machine's disk.
 func (m *machine) start() error {
 	m.starts++
-	pause := m.disk.pausing(m.starts)
-	random := newStream(m.w.plan.Seed, saltNode, uint64(m.index), uint64(m.starts))
+	pause := m.disk.NewStoreDelay(m.starts)
+	stream := NewStream(m.w.plan.Seed, SaltNode, uint64(m.index), uint64(m.starts))
 	start := m.starts
 	world := node.World{
-		Engine: m.disk.open(), Binder: m, Now: m.clock.now, Random: random.next,
+		Engine: m.disk.OpenEngine(), Binder: m, Now: m.clock.now, Random: stream.Next,
 		OSBoot: fmt.Sprintf("%s boot %d", m.name, m.reboots), Log: zap.NewNop(),
-		Quit: func(why error) { m.quit(start, why) },
+		Quit: func(why error) { m.handleQuit(start, why) },
 	}
 	options := node.Options{
 		Storage: storage.Options{
-			Free: m.disk.Free, LowWater: lowWater, Gather: pause, Answered: pause, Cache: m.disk.newCache(m.starts),
+			Free: m.disk.Free, LowWater: lowWater, Gather: pause, Answered: pause, Cache: m.disk.NewCache(m.starts),
 		},
 		Defaults: coordinator.Defaults{N: 3, Timeout: 5 * time.Second}, Sync: true,
-		Repairs: m.w.plan.Repairs, Emptied: m.arriving, Runner: programs{}, Turn: turn,
+		Repairs: m.w.plan.Repairs, Emptied: m.newDirectory, Runner: procedureRunner{}, Turn: StaggerByPlace,
 	}
 	var redis *redisPort
 	if m.w.databases != nil {
@@ -131,21 +131,21 @@ func (m *machine) start() error {
 	if err != nil {
 		return err
 	}
-	m.arriving = false
+	m.newDirectory = false
 	p := &process{Core: core, attempts: make(map[*attempt]bool), redis: redis}
 	if err := core.Views().Learn(m.w.view); err != nil {
 		return fmt.Errorf("%w, then %w", err, core.Close())
 	}
 	err = core.Connect(m, func(h transport.Handler) (transport.Transport, error) {
-		p.endpoint = m.w.net.join(m.id, m.name, core.Store().Starts(), h)
-		p.endpoint.core.Store(core)
+		p.endpoint = m.w.net.Join(m.id, m.name, core.Store().Starts(), h)
+		p.endpoint.Core.Store(core)
 		return p.endpoint, nil
 	})
 	if err != nil {
 		return fmt.Errorf("%w, then %w", err, core.Close())
 	}
 	id := m.w.view.Cluster()
-	p.tokens = vclock.NewKeyring(secret, id[:], m.clock.now)
+	p.tokens = vclock.NewKeyring(clusterSecret, id[:], m.clock.now)
 	if redis != nil {
 		redis.serve(core, m.w.databases, options.Defaults)
 	}
@@ -155,7 +155,7 @@ func (m *machine) start() error {
 
 // Alive implements [node.Others]. It stands for what gossip would say: right, after a
 // while.
-func (m *machine) Alive(id kv.NodeID) bool { return m.w.net.up(id) && !m.w.net.deaf(m.id, id) }
+func (m *machine) Alive(id kv.NodeID) bool { return m.w.net.IsUp(id) && !m.w.net.IsKnownCut(m.id, id) }
 
 // Met implements [node.Others].
 func (m *machine) Met(ring.View) []ring.Member { return nil }
@@ -165,19 +165,19 @@ func (m *machine) Met(ring.View) []ring.Member { return nil }
 // system. The goroutines of the process end by themselves, out of reach of disk
 // and network.
 func (m *machine) crash(forgets memory.Loss, reset bool) {
-	if m.shaky {
-		m.w.history.lossy(m.name, loss{unsynced: true})
+	if m.syncFailed {
+		m.w.history.RecordLoss(m.name, DiskLoss{Unsynced: true})
 	}
 	m.disk.Crash(forgets)
 	p := m.process
 	if p == nil {
 		return
 	}
-	m.process, m.tookPart = nil, m.tookPart || p.TakesPart()
+	m.process, m.hasParticipated = nil, m.hasParticipated || p.TakesPart()
 	m.w.reaped += p.Reaping().Reaped
-	p.endpoint.kill(reset)
-	m.w.abandon(p)
-	m.w.zombies.Go(func() {
+	p.endpoint.Kill(reset)
+	m.w.failAttempts(p)
+	m.w.closing.Go(func() {
 		_ = p.Close() // its disk is gone, as it will say
 		if p.redis != nil {
 			p.redis.close()
@@ -187,8 +187,8 @@ func (m *machine) crash(forgets memory.Loss, reset bool) {
 
 func loseNothing(int, int) bool { return false }
 
-// standing reports whether the node counts for all that it owns.
-func (m *machine) standing() bool {
+// isInSync reports whether the node counts for all that it owns.
+func (m *machine) isInSync() bool {
 	if m.process == nil {
 		return false
 	}
@@ -196,7 +196,7 @@ func (m *machine) standing() bool {
 	return m.process.TakesPart() && s.Fallen == 0 && s.Doubted == 0 && !s.Pending
 }
 
-// failed reports whether the process refuses writes because its disk erred.
-func (m *machine) failed() bool {
+// hasDiskFailure reports whether the process refuses writes because its disk erred.
+func (m *machine) hasDiskFailure() bool {
 	return m.process != nil && m.process.Store().Stats().State == storage.StateFailed
 }

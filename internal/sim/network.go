@@ -10,45 +10,45 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// deafAfter is how long a link may be cut before its ends notice: the time after
+// DetectionTime is how long a link may be cut before its ends notice: the time after
 // which the real transport gives up a silent connection.
-const deafAfter = 5 * time.Second
+const DetectionTime = 5 * time.Second
 
-// network decides what becomes of messages. That is done by the gate's
+// Network decides what becomes of messages. That is done by the gate's
 // goroutine; nodes only read, whenever they like, who listens and what is cut.
-type network struct {
-	weather
+type Network struct {
+	linkFaults
 
-	gate *gate
-	seed uint64
+	sched *Scheduler
+	seed  uint64
 
-	endpoints sync.Map               // of *endpoint, by kv.NodeID: the last of each node
-	aside     sync.Map               // likewise: of a second process of a node, until the first ends
-	cuts      atomic.Pointer[[]*cut] // never changed, but replaced
-	ended     atomic.Pointer[[]link] // likewise: by nodes to which the caller is gone, see [world.review]
-	held      map[kv.NodeID]time.Duration
-	open      []*exchange // in the order of their admission
+	endpoints    sync.Map               // of *endpoint, by kv.NodeID: the last of each node
+	secondary    sync.Map               // likewise: of a second process of a node, until the first ends
+	cuts         atomic.Pointer[[]*cut] // never changed, but replaced
+	disconnected atomic.Pointer[[]Link] // likewise: by nodes to which the caller is gone, see [world.reviewConnections]
+	pausedUntil  map[kv.NodeID]time.Duration
+	open         []*call // in the order of their admission
 
-	// sent, if set, is called by the gate after a node has sent a request.
-	sent func(from kv.NodeID)
+	// OnSend, if set, is called by the gate after a node has sent a request.
+	OnSend func(from kv.NodeID)
 }
 
-// weather is what faults make of the links at the moment.
-type weather struct {
-	loss  []*float64
-	twice []*float64
-	slow  []*time.Duration
-	lags  []*lag
+// linkFaults is what faults make of the links at the moment.
+type linkFaults struct {
+	loss        []*float64
+	duplication []*float64
+	delays      []*time.Duration
+	lags        []*lag
 }
 
-// longestLag is how late a message may come that is held up by a link.
-const longestLag = 3 * time.Second
+// maxLag is how late a message may come that is held up by a link.
+const maxLag = 3 * time.Second
 
 // lag holds up all that goes over a link, for up to a time.
 type lag struct {
-	link
+	Link
 
-	longest time.Duration
+	maxDelay time.Duration
 }
 
 // cut keeps everything that one node sends from arriving at another.
@@ -57,135 +57,135 @@ type cut struct {
 	since    time.Duration
 }
 
-func newNetwork(g *gate, seed uint64) *network {
-	n := &network{gate: g, seed: seed, held: make(map[kv.NodeID]time.Duration)}
+func NewNetwork(g *Scheduler, seed uint64) *Network {
+	n := &Network{sched: g, seed: seed, pausedUntil: make(map[kv.NodeID]time.Duration)}
 	n.cuts.Store(new([]*cut))
 	return n
 }
 
-// remove takes p out of list.
-func remove[T any](list []*T, p *T) []*T {
+// without takes p out of list.
+func without[T any](list []*T, p *T) []*T {
 	return slices.DeleteFunc(slices.Clone(list), func(q *T) bool { return q == p })
 }
 
-func (n *network) isCut(from, to kv.NodeID) bool {
+func (n *Network) isCut(from, to kv.NodeID) bool {
 	return slices.ContainsFunc(*n.cuts.Load(), func(c *cut) bool { return c.from == from && c.to == to })
 }
 
-// deaf reports whether the link has been cut for so long that it is known.
-func (n *network) deaf(a, b kv.NodeID) bool {
-	now := n.gate.now()
+// IsKnownCut reports whether the link has been cut for so long that it is known.
+func (n *Network) IsKnownCut(a, b kv.NodeID) bool {
+	now := n.sched.Now()
 	return slices.ContainsFunc(*n.cuts.Load(), func(c *cut) bool {
-		return (c.from == a && c.to == b || c.from == b && c.to == a) && now-c.since > deafAfter
+		return (c.from == a && c.to == b || c.from == b && c.to == a) && now-c.since > DetectionTime
 	})
 }
 
-// disowned reports whether a node has lost its connection to one that knows it to be gone.
-func (n *network) disowned(from, to kv.NodeID) bool {
-	ended := n.ended.Load()
-	return ended != nil && slices.Contains(*ended, link{from: from, to: to})
+// isDisconnected reports whether a node has lost its connection to one that knows it to be gone.
+func (n *Network) isDisconnected(from, to kv.NodeID) bool {
+	ended := n.disconnected.Load()
+	return ended != nil && slices.Contains(*ended, Link{From: from, To: to})
 }
 
-// up reports whether a process listens at the node's address.
-func (n *network) up(id kv.NodeID) bool {
-	e := n.endpoint(id)
+// IsUp reports whether a process listens at the node's address.
+func (n *Network) IsUp(id kv.NodeID) bool {
+	e := n.endpointOf(id)
 	return e != nil && !e.dead.Load()
 }
 
-// endpoint returns that of the last start of a node, nil before the first.
-func (n *network) endpoint(id kv.NodeID) *endpoint {
+// endpointOf returns that of the last start of a node, nil before the first.
+func (n *Network) endpointOf(id kv.NodeID) *Endpoint {
 	first, ok := n.endpoints.Load(id)
 	if !ok {
 		return nil
 	}
-	e := first.(*endpoint) //nolint:forcetypeassert,errcheck // the map holds nothing else
-	if second, ok := n.aside.Load(id); ok && e.dead.Load() {
-		if s := second.(*endpoint); !s.dead.Load() { //nolint:forcetypeassert,errcheck // nor does this one
+	e := first.(*Endpoint) //nolint:forcetypeassert,errcheck // the map holds nothing else
+	if second, ok := n.secondary.Load(id); ok && e.dead.Load() {
+		if s := second.(*Endpoint); !s.dead.Load() { //nolint:forcetypeassert,errcheck // nor does this one
 			return s
 		}
 	}
 	return e
 }
 
-// lost reports whether the message is lost although no link is cut.
-func (n *network) lost(id uint64) bool { return n.chance(n.loss, id, saltLoss) }
+// isLost reports whether the message is lost although no link is cut.
+func (n *Network) isLost(id uint64) bool { return n.drawFault(n.loss, id, SaltLoss) }
 
-// doubled reports whether the message arrives twice.
-func (n *network) doubled(id uint64) bool { return n.chance(n.twice, id, saltCopy) }
+// isDuplicated reports whether the message arrives twice.
+func (n *Network) isDuplicated(id uint64) bool { return n.drawFault(n.duplication, id, SaltDuplicate) }
 
-func (n *network) chance(list []*float64, id, salt uint64) bool {
+func (n *Network) drawFault(list []*float64, id, salt uint64) bool {
 	p := 0.0
 	for _, q := range list {
 		p = max(p, *q)
 	}
-	return p > 0 && unit(mix(n.seed, salt, id)) < p
+	return p > 0 && Fraction(Mix(n.seed, salt, id)) < p
 }
 
-// delay is how long a message takes: mostly under two milliseconds, sometimes
+// drawDelay is how long a message takes: mostly under two milliseconds, sometimes
 // far longer, so that messages overtake one another.
-func (n *network) delay(from, to kv.NodeID, id uint64) time.Duration {
-	x := mix(n.seed, saltDelay, id)
+func (n *Network) drawDelay(from, to kv.NodeID, id uint64) time.Duration {
+	x := Mix(n.seed, SaltDelay, id)
 	longest := 2 * time.Millisecond
 	if x%16 == 0 {
 		longest = 40 * time.Millisecond
 	}
-	for _, d := range n.slow {
+	for _, d := range n.delays {
 		longest += *d
 	}
 	for _, l := range n.lags {
-		if l.link == (link{from: from, to: to}) {
-			longest += l.longest
+		if l.Link == (Link{From: from, To: to}) {
+			longest += l.maxDelay
 		}
 	}
-	return 100*time.Microsecond + time.Duration(unit(x)*float64(longest))
+	return 100*time.Microsecond + time.Duration(Fraction(x)*float64(longest))
 }
 
-// leaving is when a message that the node sends now goes out: once it is not
+// DepartureTime is when a message that the node sends now goes out: once it is not
 // paused.
-func (n *network) leaving(from kv.NodeID, id uint64) time.Duration {
-	if until, ok := n.paused(from); ok {
-		return until + n.jitter(id)
+func (n *Network) DepartureTime(from kv.NodeID, id uint64) time.Duration {
+	if until, ok := n.PausedUntil(from); ok {
+		return until + n.drawJitter(id)
 	}
-	return n.gate.now()
+	return n.sched.Now()
 }
 
-// jitter keeps what waited for one moment from happening at one moment: what a
+// drawJitter keeps what waited for one moment from happening at one moment: what a
 // node begins at the same time, it may end in any order.
-func (n *network) jitter(id uint64) time.Duration {
-	return time.Duration(mix(n.seed, saltDelay, id) % uint64(time.Millisecond))
+func (n *Network) drawJitter(id uint64) time.Duration {
+	return time.Duration(Mix(n.seed, SaltDelay, id) % uint64(time.Millisecond))
 }
 
-// paused reports until when the node does nothing, if it does.
-func (n *network) paused(id kv.NodeID) (time.Duration, bool) {
-	until := n.held[id]
-	return until, until > n.gate.now()
+// PausedUntil reports until when the node does nothing, if it does.
+func (n *Network) PausedUntil(id kv.NodeID) (time.Duration, bool) {
+	until := n.pausedUntil[id]
+	return until, until > n.sched.Now()
 }
 
-// drop ends all that a dead node took part in. Who called it learns of its end
+// dropCalls ends all that a dead node took part in. Who called it learns of its end
 // by a reset connection, or not at all where the power went.
-func (n *network) drop(e *endpoint, reset bool) {
+func (n *Network) dropCalls(e *Endpoint, reset bool) {
 	for _, x := range slices.Clone(n.open) {
 		switch {
 		case x.from == e:
-			x.finish(x.failed(true, transport.ErrLost))
+			x.finish(x.errorReply(true, transport.ErrLost))
 		case x.serving == e && reset && !n.isCut(e.id, x.from.id):
-			n.gate.schedule(n.gate.now()+n.delay(e.id, x.from.id, mix(x.id, saltReset)), "reset "+x.name, func() {
+			n.sched.Schedule(n.sched.Now()+n.drawDelay(e.id, x.from.id, Mix(x.id, SaltReset)), "reset "+x.name, func() {
 				if !n.isCut(e.id, x.from.id) {
-					x.finish(x.failed(true, transport.ErrLost))
+					x.finish(x.errorReply(true, transport.ErrLost))
 				}
 			})
 		}
 	}
 }
 
-// link is one direction between two nodes.
-type link struct{ from, to kv.NodeID }
+// Link is one direction between two nodes.
+type Link struct{ From, To kv.NodeID }
 
-// cutting cuts links and returns what heals them.
-func (n *network) cutting(links ...link) (heal func()) {
+// Cut cuts links and returns what heals them.
+func (n *Network) Cut(links ...Link) (heal func()) {
 	made := make([]*cut, len(links))
 	for i, l := range links {
-		made[i] = &cut{from: l.from, to: l.to, since: n.gate.now()}
+		made[i] = &cut{from: l.From, to: l.To, since: n.sched.Now()}
 	}
 	cuts := slices.Concat(*n.cuts.Load(), made)
 	n.cuts.Store(&cuts)
@@ -195,27 +195,29 @@ func (n *network) cutting(links ...link) (heal func()) {
 	}
 }
 
-// clear makes the weather fair.
-func (n *network) clear() {
-	clear(n.held)
-	n.weather = weather{}
+// Heal makes the weather fair.
+func (n *Network) Heal() {
+	clear(n.pausedUntil)
+	n.linkFaults = linkFaults{}
 	n.cuts.Store(new([]*cut))
 }
 
 // Pause keeps a node from sending and receiving for the duration d.
-func (n *network) pause(id kv.NodeID, d time.Duration) { n.held[id] = max(n.held[id], n.gate.now()+d) }
+func (n *Network) Pause(id kv.NodeID, d time.Duration) {
+	n.pausedUntil[id] = max(n.pausedUntil[id], n.sched.Now()+d)
+}
 
 // AddLoss drops messages with probability p until heal is called.
-func (n *network) addLoss(p float64) (heal func()) { return addFault(&n.loss, p) }
+func (n *Network) AddLoss(p float64) (heal func()) { return addFault(&n.loss, p) }
 
 // AddDuplication delivers requests twice with probability p until heal is called.
-func (n *network) addDuplication(p float64) (heal func()) { return addFault(&n.twice, p) }
+func (n *Network) AddDuplication(p float64) (heal func()) { return addFault(&n.duplication, p) }
 
 // AddDelay raises the maximum delay of all messages by d until heal is called.
-func (n *network) addDelay(d time.Duration) (heal func()) { return addFault(&n.slow, d) }
+func (n *Network) AddDelay(d time.Duration) (heal func()) { return addFault(&n.delays, d) }
 
 // AddLag raises the maximum delay on one link by d until heal is called.
-func (n *network) addLag(l link, d time.Duration) (heal func()) { return addFault(&n.lags, lag{l, d}) }
+func (n *Network) AddLag(l Link, d time.Duration) (heal func()) { return addFault(&n.lags, lag{l, d}) }
 
 // addFault appends a fault to a list, and returns a function that removes it again.
 func addFault[T any](list *[]*T, fault T) (heal func()) {
@@ -224,4 +226,4 @@ func addFault[T any](list *[]*T, fault T) (heal func()) {
 }
 
 // SetDisconnected replaces the set of links whose connections are closed because the receiver has removed the sender from the cluster.
-func (n *network) setDisconnected(links []link) { n.ended.Store(&links) }
+func (n *Network) SetDisconnected(links []Link) { n.disconnected.Store(&links) }

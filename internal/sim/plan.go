@@ -23,21 +23,21 @@ type Plan struct {
 	Length time.Duration // over which operations and faults are spread
 	// Repairs say when the nodes repair, and what they reap.
 	Repairs node.RepairOptions
-	// Ages says that values expire and that deletes are reaped while the plan is
+	// Aging says that values expire and that deletes are reaped while the plan is
 	// carried out. It takes long, and no clock is wrong in it: when something is
 	// gone depends on clocks.
-	Ages bool
-	// Jostled has the goroutines of the nodes let others run first, now and then.
+	Aging bool
+	// RandomYields has the goroutines of the nodes let others run first, now and then.
 	// That may change nothing.
-	Jostled bool
-	// Recovers says that at the end a backup of another cluster is restored.
-	Recovers bool
+	RandomYields bool
+	// RestoresForeign says that at the end a backup of another cluster is restored.
+	RestoresForeign bool
 	// Watched has a client watch the keys from the beginning to the end.
 	Watched bool
-	// Homed is the key whose bucket has homes: its number and one; 0: none.
-	Homed  int
-	Ops    []Op
-	Faults []Fault
+	// HomedKey is the key whose bucket has homes: its number and one; 0: none.
+	HomedKey int
+	Ops      []Op
+	Faults   []Fault
 }
 
 // Config narrows what is drawn. In the zero Config the seed decides it all.
@@ -77,7 +77,7 @@ func Workloads() []Workload {
 
 // Draw returns the plan of a seed.
 func Draw(seed uint64, cfg Config) Plan {
-	rng := generator(seed, saltPlan)
+	rng := NewRand(seed, SaltPlan)
 	p := Plan{
 		Seed: seed, Nodes: 3 + rng.IntN(3), Keys: 1 + rng.IntN(2),
 		Length: time.Duration(float64(100*time.Millisecond) * float64(uint(1)<<rng.IntN(7))),
@@ -94,52 +94,52 @@ func Draw(seed uint64, cfg Config) Plan {
 		},
 	}
 	ops := 5 + rng.IntN(26)
-	habits := chosen(rng, Workloads(), cfg.Workloads)
-	faults := chosen(rng, FaultKinds(), cfg.Faults)
-	if faults[Rot] = faults[Rot] && (cfg.Faults != nil || rng.IntN(2) == 0); faults[Rot] {
+	workloads := chooseSubset(rng, Workloads(), cfg.Workloads)
+	faults := chooseSubset(rng, FaultKinds(), cfg.Faults)
+	if faults[BitRot] = faults[BitRot] && (cfg.Faults != nil || rng.IntN(2) == 0); faults[BitRot] {
 		// Of what rots another owner has it; no other disk forgets that one.
 		faults[PowerCut], faults[Blackout], faults[Wipe], faults[Rollback], faults[SyncError] = false, false, false, false, false
 	}
-	ages := generator(seed, saltAges)
-	if p.Ages = ages.IntN(6) == 0 && cfg.Length == 0; p.Ages {
-		p = p.age(ages)
+	ages := NewRand(seed, SaltAging)
+	if p.Aging = ages.IntN(6) == 0 && cfg.Length == 0; p.Aging {
+		p = p.withAging(ages)
 		ops *= 3
-		habits[Deletes], faults[ClockJump], faults[ClockDrift] = true, false, false
+		workloads[Deletes], faults[ClockJump], faults[ClockDrift] = true, false, false
 	}
-	if generator(seed, saltAim).IntN(2) == 0 { // see aimed: a node takes a while to start again
+	if NewRand(seed, SaltTargeted).IntN(2) == 0 { // see aimed: a node takes a while to start again
 		p.Length = max(p.Length, 3*time.Second)
 	}
-	if p.ordered(cfg) { // a change takes a while, and requests are to meet all of its steps
+	if p.changesLayout(cfg) { // a change takes a while, and requests are to meet all of its steps
 		p.Length = max(p.Length, 5*time.Second)
 	}
 	p.Nodes = cmp.Or(cfg.Nodes, p.Nodes)
 	p.Watched = cfg.Watched
 	ops = cmp.Or(cfg.Ops, ops)
 	p.Length = cmp.Or(cfg.Length, p.Length)
-	if habits[ManyKeys] {
+	if workloads[ManyKeys] {
 		p.Keys = 3 + rng.IntN(max(1, ops/3))
 	}
-	d := opSource{rng: rng, plan: &p, habits: habits, clients: 1 + rng.IntN(4)}
+	d := opGenerator{rng: rng, plan: &p, workloads: workloads, clients: 1 + rng.IntN(4)}
 	for i := range ops {
-		p.Ops = append(p.Ops, d.op(i))
+		p.Ops = append(p.Ops, d.drawOp(i))
 	}
-	if p.Ages {
-		p.season(ages)
+	if p.Aging {
+		p.alignOpsWithReaping(ages)
 	}
 	p.Faults = drawFaults(rng, p, faults)
-	if p.Ages && faults[SlowNet] {
-		p.Faults = append(p.Faults, p.slowness(ages)...)
+	if p.Aging && faults[SlowNet] {
+		p.Faults = append(p.Faults, p.drawSlowPeriods(ages)...)
 		slices.SortStableFunc(p.Faults, func(a, b Fault) int { return int(a.At - b.At) })
 	}
-	p = p.play(cfg, faults[Rot]).order(cfg)
-	if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == Rot }) {
+	p = p.withScene(cfg, faults[BitRot]).withLayoutChanges(cfg)
+	if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == BitRot }) {
 		p.Repairs.Scrub = 5 * time.Second
 	}
 	return p
 }
 
-// chosen draws about half of all, or takes what was given.
-func chosen[T comparable](rng *rand.Rand, all, given []T) map[T]bool {
+// chooseSubset draws about half of all, or takes what was given.
+func chooseSubset[T comparable](rng *rand.Rand, all, given []T) map[T]bool {
 	set := make(map[T]bool)
 	for _, x := range all {
 		set[x] = rng.IntN(2) == 0
@@ -153,14 +153,14 @@ func chosen[T comparable](rng *rand.Rand, all, given []T) map[T]bool {
 	return set
 }
 
-// Kind is what an operation does.
-type Kind string
+// OpKind is what an operation does.
+type OpKind string
 
 // The kinds of operation.
 const (
-	Read   Kind = "read"
-	Write  Kind = "write"
-	Delete Kind = "delete"
+	Read   OpKind = "read"
+	Write  OpKind = "write"
+	Delete OpKind = "delete"
 )
 
 // Context says which token an operation sends.
@@ -187,27 +187,27 @@ const (
 // Op is one operation of one client. Its ID is its place in the whole plan and
 // names the value that it writes.
 type Op struct {
-	ID        int
-	At        time.Duration // not before this, nor before the client's last one ended
-	Client    int
-	Node      int // that is asked
-	Key       int
-	Kind      Kind
-	N, R, W   int
-	Zoned     coordinator.Count // by zones, in place of R and W, which say what it comes to at least
-	Sloppy    bool
-	Async     bool
-	HedgeAll  bool
-	Context   Context
-	Condition Condition
-	WriteID   bool
-	Retry     bool // on another node, under the same write id, while not acknowledged
-	Large     bool
-	TTL       time.Duration // of the value; 0: it stays
-	Timeout   time.Duration
-	Slot      int  // of kinds that are typed: the bits of a counter, or the field
-	Former    bool // asked of the process on the directory of Node that was replaced
-	Plain     bool // no n, r or w is chosen: they are those of the bucket
+	ID             int
+	At             time.Duration // not before this, nor before the client's last one ended
+	Client         int
+	Node           int // that is asked
+	Key            int
+	Kind           OpKind
+	N, R, W        int
+	ZoneQuorum     coordinator.Count // by zones, in place of R and W, which say what it comes to at least
+	Sloppy         bool
+	Async          bool
+	HedgeAll       bool
+	Context        Context
+	Condition      Condition
+	HasWriteID     bool
+	Retry          bool // on another node, under the same write id, while not acknowledged
+	Large          bool
+	TTL            time.Duration // of the value; 0: it stays
+	Timeout        time.Duration
+	Slot           int  // of kinds that are typed: the bits of a counter, or the field
+	AtReplaced     bool // asked of the process on the directory of Node that was replaced
+	BucketDefaults bool // no n, r or w is chosen: they are those of the bucket
 }
 
 // String is the line of a failure's report.
@@ -222,17 +222,17 @@ func (o Op) String() string {
 		on   bool
 		word string
 	}{
-		{o.Zoned != coordinator.Count{}, o.Zoned.String()},
+		{o.ZoneQuorum != coordinator.Count{}, o.ZoneQuorum.String()},
 		{o.Sloppy, "sloppy"},
 		{o.Async, "async"},
 		{o.HedgeAll, "hedge=all"},
-		{o.WriteID, "id"},
+		{o.HasWriteID, "id"},
 		{o.Retry, "retry"},
 		{o.Large, "large"},
 		{true, string(o.Context)},
 		{o.Condition != Always, string(o.Condition)},
-		{o.Former, "former"},
-		{o.Plain, "plain"},
+		{o.AtReplaced, "former"},
+		{o.BucketDefaults, "plain"},
 	} {
 		if flag.on {
 			words = append(words, flag.word)
@@ -244,77 +244,77 @@ func (o Op) String() string {
 	return strings.Join(append(words, "timeout="+o.Timeout.String()), " ")
 }
 
-// opSource draws operations one after the other.
-type opSource struct {
-	rng     *rand.Rand
-	plan    *Plan
-	habits  map[Workload]bool
-	clients int
+// opGenerator draws operations one after the other.
+type opGenerator struct {
+	rng       *rand.Rand
+	plan      *Plan
+	workloads map[Workload]bool
+	clients   int
 }
 
-func (d opSource) percent(p int) bool { return d.rng.IntN(100) < p }
+func (d opGenerator) withChance(p int) bool { return d.rng.IntN(100) < p }
 
-// sometimes is what a workload makes of one operation in so many percent.
-func (d opSource) sometimes(habit Workload, percent int) bool {
-	hit := d.percent(percent)
-	return hit && d.habits[habit]
+// appliesWorkload is what a workload makes of one operation in so many percent.
+func (d opGenerator) appliesWorkload(workload Workload, percent int) bool {
+	hit := d.withChance(percent)
+	return hit && d.workloads[workload]
 }
 
-func (d opSource) op(id int) Op {
+func (d opGenerator) drawOp(id int) Op {
 	rng := d.rng
 	o := Op{
 		ID: id, At: time.Duration(rng.Int64N(int64(d.plan.Length))), Client: rng.IntN(d.clients), Node: rng.IntN(d.plan.Nodes),
 		Key: rng.IntN(d.plan.Keys), N: min(3, d.plan.Nodes), R: 2, W: 2, Kind: Write, Context: NoContext,
-		Sloppy: d.sometimes(Sloppy, 50), Async: d.sometimes(Async, 40), HedgeAll: d.percent(10),
-		WriteID: d.percent(50), Large: d.sometimes(LargeValues, 25),
+		Sloppy: d.appliesWorkload(Sloppy, 50), Async: d.appliesWorkload(Async, 40), HedgeAll: d.withChance(10),
+		HasWriteID: d.withChance(50), Large: d.appliesWorkload(LargeValues, 25),
 		// Odd, so that no fraction of it meets another timer.
 		Timeout: time.Duration(rng.Int64N(int64(2*time.Second))+int64(50*time.Millisecond)) | 1,
 	}
-	if d.habits[SingleWriters] {
+	if d.workloads[SingleWriters] {
 		o.Key = o.Client % d.plan.Keys
 	}
-	if d.sometimes(Quorums, 60) {
+	if d.appliesWorkload(Quorums, 60) {
 		o.N = 1 + rng.IntN(d.plan.Nodes)
 		o.R, o.W = 1+rng.IntN(o.N), 1+rng.IntN(o.N)
 	}
 	switch {
-	case d.percent(40):
+	case d.withChance(40):
 		o.Kind = Read
-	case d.sometimes(Deletes, 30):
+	case d.appliesWorkload(Deletes, 30):
 		o.Kind = Delete
 	}
-	d.context(&o)
+	d.drawContext(&o)
 	if o.Kind != Read {
-		d.condition(&o)
-		o.Retry = d.sometimes(Retries, 70)
-		o.WriteID = o.WriteID || o.Retry || o.Kind == Delete // by its id a tombstone is known again
+		d.drawCondition(&o)
+		o.Retry = d.appliesWorkload(Retries, 70)
+		o.HasWriteID = o.HasWriteID || o.Retry || o.Kind == Delete // by its id a tombstone is known again
 	}
 	return o
 }
 
-func (d opSource) context(o *Op) {
+func (d opGenerator) drawContext(o *Op) {
 	share := 50
 	switch {
-	case d.habits[Contexts] && d.habits[Blind]:
-	case d.habits[Contexts]:
+	case d.workloads[Contexts] && d.workloads[Blind]:
+	case d.workloads[Contexts]:
 		share = 95
-	case d.habits[Blind]:
+	case d.workloads[Blind]:
 		share = 10
 	}
-	if o.Kind == Delete || d.percent(share) {
+	if o.Kind == Delete || d.withChance(share) {
 		o.Context = LastContext
-		if d.percent(15) {
+		if d.withChance(15) {
 			o.Context = OldContext
 		}
 	}
-	if o.Kind == Read && !d.habits[Floors] {
+	if o.Kind == Read && !d.workloads[Floors] {
 		o.Context = NoContext
 	}
 }
 
-func (d opSource) condition(o *Op) {
+func (d opGenerator) drawCondition(o *Op) {
 	c := []Condition{IfMatch, IfAbsent, Overwrite}[d.rng.IntN(3)]
-	if d.sometimes(Conditions, 40) && (o.Kind == Write || c == IfMatch) {
+	if d.appliesWorkload(Conditions, 40) && (o.Kind == Write || c == IfMatch) {
 		o.Condition = c
 	}
 }

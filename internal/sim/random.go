@@ -14,45 +14,45 @@ import (
 
 // What choices are about, so that no two kinds of them are alike.
 const (
-	saltPlan uint64 = iota + 1
-	saltNode
-	saltID
-	saltDelay
-	saltLoss
-	saltCopy
-	saltReset
-	saltDisk
-	saltExchange
-	saltAim
-	saltAges
-	saltScene
-	saltReplaced
-	saltZoned
-	saltOrders
-	saltMoved
-	saltParted
-	saltGuest
-	saltStuck
-	saltSurplus
-	saltForked
-	saltCounted
-	saltHidden
-	saltResized
-	saltTaken
-	saltCopied
-	saltSaved
-	saltRecovered
-	saltStepped
-	saltHomed
-	saltWatch
-	saltListed
-	saltRevived
-	saltLinear
+	SaltPlan uint64 = iota + 1
+	SaltNode
+	SaltID
+	SaltDelay
+	SaltLoss
+	SaltDuplicate
+	SaltReset
+	SaltDisk
+	SaltFinalCheck
+	SaltTargeted
+	SaltAging
+	SaltScene
+	SaltReplaced
+	SaltZoned
+	SaltChanges
+	SaltMoved
+	SaltParted
+	SaltGuest
+	SaltStuck
+	SaltSurplus
+	SaltForked
+	SaltCounted
+	SaltHidden
+	SaltResized
+	SaltTaken
+	SaltCopied
+	SaltSaved
+	SaltRecovered
+	SaltStepped
+	SaltHomed
+	SaltWatch
+	SaltListed
+	SaltRevived
+	SaltLinear
 )
 
-// mix returns 64 bits that depend on all parts (splitmix64, Steele and others
+// Mix returns 64 bits that depend on all parts (splitmix64, Steele and others
 // 2014, chained).
-func mix(parts ...uint64) uint64 {
+func Mix(parts ...uint64) uint64 {
 	var x uint64
 	for _, p := range parts {
 		x += p + 0x9e3779b97f4a7c15
@@ -63,23 +63,23 @@ func mix(parts ...uint64) uint64 {
 	return x
 }
 
-// unit maps a choice to [0, 1).
-func unit(x uint64) float64 { return float64(x>>11) / (1 << 53) }
+// Fraction maps a choice to [0, 1).
+func Fraction(x uint64) float64 { return float64(x>>11) / (1 << 53) }
 
-func hashOf(s string) uint64 { return xxhash.Sum64String(s) }
+func HashString(s string) uint64 { return xxhash.Sum64String(s) }
 
-// generator returns a source for what is drawn by one goroutine before a run.
-func generator(seed, salt uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, salt)) }
+// NewRand returns a source for what is drawn by one goroutine before a run.
+func NewRand(seed, salt uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, salt)) }
 
-// stream is randomness of one start of a node: its i-th draw is a function of
+// Stream is randomness of one start of a node: its i-th draw is a function of
 // what the stream was made of and of i. It is safe for concurrent use.
-type stream struct {
+type Stream struct {
 	seed  uint64
 	drawn atomic.Uint64
 }
 
-func newStream(parts ...uint64) *stream {
-	return &stream{seed: mix(parts...)}
+func NewStream(parts ...uint64) *Stream {
+	return &Stream{seed: Mix(parts...)}
 }
 
-func (s *stream) next() uint64 { return mix(s.seed, s.drawn.Add(1)) }
+func (s *Stream) Next() uint64 { return Mix(s.seed, s.drawn.Add(1)) }

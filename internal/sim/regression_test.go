@@ -8,7 +8,7 @@ import (
 // Plans that once broke a promise, by their seed and what was wrong. A change of
 // what seeds draw takes their meaning from them: then they are only seeds. They
 // are from before there were scenes, and run without.
-func TestSeedsThatOnceFailed(t *testing.T) {
+func TestRegressionSeeds(t *testing.T) {
 	for _, tt := range []struct {
 		seed uint64
 		why  string
@@ -56,7 +56,7 @@ func TestSeedsThatOnceFailed(t *testing.T) {
 		{1005391, nil, "reap: a wiped member alone knew of a round, its number was given again, and a backup brought back deletes"},
 		{2001471, nil, "sim: of three owners of a write with w=2 one left, and the disks of the others were set back"},
 		{3001771, nil, "quarantine: the receipt of an increment waited for a person, who could do nothing with it"},
-		{20047, []Scene{Folded}, "sim: three disks were set back, one of them unnoticed, and a clock had been folded"},
+		{20047, []Scene{SceneFolded}, "sim: three disks were set back, one of them unnoticed, and a clock had been folded"},
 	} {
 		if r := Run(t, tt.seed, Config{Scenes: tt.scenes}); r.Failed() {
 			t.Errorf("%s\n%s", tt.why, Explain(t, r))
@@ -88,7 +88,7 @@ func TestNoFalseAlarm(t *testing.T) {
 
 // A node that leaves keeps a record for one that was removed, and an owner does not take it
 // at the first try.
-func TestLeavingTakesNoMinutes(t *testing.T) {
+func TestLeaveFinishesWithinAMinute(t *testing.T) {
 	if r := Run(t, 832107, Config{}); r.Failed() || r.Changed > time.Minute {
 		t.Errorf("the layout changed for %v on a healed cluster\n%s", r.Changed, Explain(t, r))
 	}

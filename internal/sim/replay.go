@@ -20,9 +20,9 @@ const shrinkTime = 20 * time.Second
 // same promise.
 func Explain(t *testing.T, r Report) string {
 	t.Helper()
-	small := smallest(t, r)
+	small := shrinkFailure(t, r)
 	var b strings.Builder
-	fmt.Fprintf(&b, "seed %d breaks a promise, at commit %s\n", r.Plan.Seed, commit())
+	fmt.Fprintf(&b, "seed %d breaks a promise, at commit %s\n", r.Plan.Seed, buildCommit())
 	for _, v := range r.Violations {
 		fmt.Fprintf(&b, "  %v\n", v)
 	}
@@ -32,12 +32,12 @@ func Explain(t *testing.T, r Report) string {
 	return b.String() + small.String()
 }
 
-// smallest shrinks the plan of a failed run.
-func smallest(t *testing.T, r Report) Report {
+// shrinkFailure shrinks the plan of a failed run.
+func shrinkFailure(t *testing.T, r Report) Report {
 	t.Helper()
 	begun := time.Now()
 	best := r
-	shrink(r.Plan, func(p Plan) (fails, more bool) {
+	Shrink(r.Plan, func(p Plan) (fails, more bool) {
 		again := Execute(t, p)
 		if fails = sameFailure(r, again); fails {
 			best = again
@@ -52,8 +52,8 @@ func sameFailure(a, b Report) bool {
 	return b.Failed() && slices.Contains(b.Checkers(), a.Checkers()[0])
 }
 
-// commit is the commit that the running code was built from, as far as known.
-func commit() string {
+// buildCommit is the commit that the running code was built from, as far as known.
+func buildCommit() string {
 	if c := os.Getenv("STARLING_COMMIT"); c != "" {
 		return c
 	}

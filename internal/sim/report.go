@@ -29,42 +29,42 @@ type Report struct {
 	Operations []string      // each with its outcome
 }
 
-func (w *world) report() Report {
+func (w *world) buildReport() Report {
 	r := Report{
-		Plan: w.plan, Trace: w.gate.traceHash(), Events: w.gate.released, Virtual: w.gate.now(),
+		Plan: w.plan, Trace: w.sched.TraceHash(), Events: w.sched.Released, Virtual: w.sched.Now(),
 		Outcomes: make(map[Outcome]int), Violations: w.violations, FalseSiblings: w.falseSiblings,
-		Reaped: w.early, Converged: w.converged, Changed: w.changing, Restored: w.restored, Layouts: int(w.view.Newest().Version()) - 1,
+		Reaped: w.reapedBeforeHeal, Converged: w.convergeTime, Changed: w.changeTime, Restored: w.restored, Layouts: int(w.view.Newest().Version()) - 1,
 	}
 	for _, m := range w.members() {
 		r.Members |= 1 << m.index
 	}
-	for _, rec := range w.history.records {
+	for _, rec := range w.history.Ops {
 		if rec == nil {
 			continue
 		}
-		r.Outcomes[rec.outcome]++
-		r.Operations = append(r.Operations, rec.line())
+		r.Outcomes[rec.Outcome]++
+		r.Operations = append(r.Operations, rec.Describe())
 	}
 	return r
 }
 
-// line tells what became of an operation.
-func (r *record) line() string {
-	parts := []string{fmt.Sprintf("#%d %s %s", r.ID, r.Kind, r.outcome)}
-	if r.code != "" {
-		parts = append(parts, string(r.code))
+// Describe tells what became of an operation.
+func (r *Operation) Describe() string {
+	parts := []string{fmt.Sprintf("#%d %s %s", r.ID, r.Kind, r.Outcome)}
+	if r.Code != "" {
+		parts = append(parts, string(r.Code))
 	}
 	switch {
-	case r.Kind == Read && r.outcome == OK:
-		parts = append(parts, fmt.Sprintf("shows %v", r.result.list()))
-		if r.deleted {
+	case r.Kind == Read && r.Outcome == OK:
+		parts = append(parts, fmt.Sprintf("shows %v", r.Result.List()))
+		if r.Deleted {
 			parts = append(parts, "and a delete")
 		}
-	case r.outcome == OK:
-		parts = append(parts, fmt.Sprintf("by %v", r.acked))
+	case r.Outcome == OK:
+		parts = append(parts, fmt.Sprintf("by %v", r.Acked))
 	}
 	if r.Kind != Read {
-		parts = append(parts, fmt.Sprintf("having seen %v", r.must.list()))
+		parts = append(parts, fmt.Sprintf("having seen %v", r.Must.List()))
 	}
 	return strings.Join(parts, " ")
 }
@@ -73,10 +73,10 @@ func (r *record) line() string {
 func (r Report) Failed() bool { return len(r.Violations) > 0 }
 
 // Checkers lists the checkers that complained, each once, the first first.
-func (r Report) Checkers() []string { return checkers(r.Violations) }
+func (r Report) Checkers() []string { return Checkers(r.Violations) }
 
 // Checkers returns the names of the checkers that reported the violations, each once, in order of first appearance.
-func checkers(violations []Violation) (names []string) {
+func Checkers(violations []Violation) (names []string) {
 	for _, v := range violations {
 		if !slices.Contains(names, v.Checker) {
 			names = append(names, v.Checker)
@@ -136,7 +136,7 @@ func (s *totals) String() string {
 	ops := s.outcomes[OK] + s.outcomes[Failed] + s.outcomes[Unknown]
 	var kinds []string
 	count := 0
-	for _, k := range slices.Concat(FaultKinds(), OrderKinds()) {
+	for _, k := range slices.Concat(FaultKinds(), ChangeKinds()) {
 		if n := s.faults[k]; n > 0 {
 			kinds = append(kinds, fmt.Sprintf("%s %d", k, n))
 			count += n

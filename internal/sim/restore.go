@@ -13,43 +13,43 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// apart is a record that a node has in quarantine.
-type apart struct {
+// quarantinedRecord is a record that a node has in quarantine.
+type quarantinedRecord struct {
 	m      *machine
 	key    kv.Key
 	record kv.Record
 }
 
-// restore does what a person might do at last who wants nothing lost: all that is
+// restoreQuarantine does what a person might do at last who wants nothing lost: all that is
 // still in quarantine is restored, and what has nothing to restore discarded.
 // That replaces nothing, and shows nothing twice.
-func (w *world) restore() {
-	left := w.inQuarantine()
+func (w *world) restoreQuarantine() {
+	left := w.scanQuarantine()
 	if len(left) == 0 || len(w.violations) > 0 {
 		return
 	}
-	before, err := w.heldRecords()
-	w.must(err)
+	before, err := w.scanAllDisks()
+	w.checkDiskError(err)
 	given := make(map[kv.Key]kv.Record) // the values that were restored
 	judged := make(map[kv.Key]bool)     // keys of which the node itself judged a record meanwhile
 	for _, q := range left {
-		judged[q.key] = w.restoreOne(q, given) || judged[q.key]
+		judged[q.key] = w.restoreQuarantined(q, given) || judged[q.key]
 	}
-	if rest := w.inQuarantine(); len(rest) > 0 {
+	if rest := w.scanQuarantine(); len(rest) > 0 {
 		w.violatef("quarantine", "%d records are left of %d", len(rest), len(left))
 	}
-	w.converge()
-	after, err := w.heldRecords()
-	w.must(err)
+	w.waitForConvergence()
+	after, err := w.scanAllDisks()
+	w.checkDiskError(err)
 	for k := range w.plan.Keys {
-		if key := w.key(k); !judged[key] && !w.typedKey(k) { // the values of others name no operation
+		if key := w.key(k); !judged[key] && !w.isTypedKey(k) { // the values of others name no operation
 			w.checkRestored(k, mergeAll(before[key], nil), given[key], mergeAll(after[key], nil))
 		}
 	}
 	typed := w.typedKeys()
 	for _, key := range slices.SortedFunc(maps.Keys(after), kv.Key.Compare) {
 		if typed[key.Own()] && key.Kind != kv.ItemReceipt && !judged[key] {
-			w.checkSingle(key, shownOf(mergeAll(before[key], nil)), shownOf(given[key]), shownOf(mergeAll(after[key], nil)))
+			w.checkRestoredItem(key, formatSingleValue(mergeAll(before[key], nil)), formatSingleValue(given[key]), formatSingleValue(mergeAll(after[key], nil)))
 		}
 	}
 }
@@ -58,29 +58,29 @@ func (w *world) restore() {
 func (w *world) typedKeys() map[kv.Key]bool {
 	typed := make(map[kv.Key]bool)
 	for k := range w.plan.Keys {
-		typed[w.key(k)] = w.typedKey(k)
+		typed[w.key(k)] = w.isTypedKey(k)
 	}
 	return typed
 }
 
-// inQuarantine returns what the nodes have in quarantine, node by node.
-func (w *world) inQuarantine() (all []apart) {
+// scanQuarantine returns what the nodes have in quarantine, node by node.
+func (w *world) scanQuarantine() (all []quarantinedRecord) {
 	for _, m := range w.members() {
-		w.must(m.process.Store().ScanQuarantineAfter(0, kv.Key{}, func(slot kv.Slot, r kv.Record) error {
-			all = append(all, apart{m, slot.Key, r})
+		w.checkDiskError(m.process.Store().ScanQuarantineAfter(0, kv.Key{}, func(slot kv.Slot, r kv.Record) error {
+			all = append(all, quarantinedRecord{m, slot.Key, r})
 			return nil
 		}))
 	}
 	return all
 }
 
-// restoreOne restores a record, and adds to given what was written, or discards it if
+// restoreQuarantined restores a record, and adds to given what was written, or discards it if
 // it has nothing to restore. It reports whether the node was quicker and judged
 // the record by itself.
-func (w *world) restoreOne(q apart, given map[kv.Key]kv.Record) (judged bool) {
-	done, err := w.decide(q, "restore", q.m.process.Quarantine().Restore)
+func (w *world) restoreQuarantined(q quarantinedRecord, given map[kv.Key]kv.Record) (judged bool) {
+	done, err := w.resolveQuarantined(q, "restore", q.m.process.Quarantine().Restore)
 	if err != nil {
-		return isGone(err)
+		return isNotFound(err)
 	}
 	for i, v := range q.record.Live {
 		if done.Became[i] == quarantine.Restored {
@@ -91,31 +91,31 @@ func (w *world) restoreOne(q apart, given map[kv.Key]kv.Record) (judged bool) {
 		}
 	}
 	if !done.Removed {
-		_, err = w.decide(q, "discard", q.m.process.Quarantine().Discard)
+		_, err = w.resolveQuarantined(q, "discard", q.m.process.Quarantine().Discard)
 	}
-	return isGone(err)
+	return isNotFound(err)
 }
 
-func isGone(err error) bool {
+func isNotFound(err error) bool {
 	e, ok := errors.AsType[*kv.Error](err)
 	return ok && e.Code == kv.CodeNotFound
 }
 
-// decide has the node do what a person decided.
-func (w *world) decide(
-	q apart, what string, do func(context.Context, kv.Key, string) (quarantine.Outcome, error),
+// resolveQuarantined has the node do what a person decided.
+func (w *world) resolveQuarantined(
+	q quarantinedRecord, what string, do func(context.Context, kv.Key, string) (quarantine.Outcome, error),
 ) (done quarantine.Outcome, err error) {
 	over := false
 	name := fmt.Sprintf("%s %v in quarantine of %s", what, q.key, q.m.name)
 	w.requests.Go(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
 		done, err = do(ctx, q.key, q.record.Hash())
-		w.gate.post(name, func(uint64) { over = true })
+		w.sched.Post(name, func(uint64) { over = true })
 	})
-	w.gate.run(func() bool { return over })
-	w.gate.notef("%s: %v, removed=%v, %v", name, done.Became, done.Removed, err)
-	if err != nil && !isGone(err) {
+	w.sched.Run(func() bool { return over })
+	w.sched.Tracef("%s: %v, removed=%v, %v", name, done.Became, done.Removed, err)
+	if err != nil && !isNotFound(err) {
 		w.violatef("quarantine", "%s on a healed cluster: %v", name, err)
 	}
 	return done, err
@@ -125,21 +125,21 @@ func (w *world) decide(
 // before, and these, each once. What expires is left out: time has passed.
 func (w *world) checkRestored(k int, before, given, after kv.Record) {
 	values, _ := after.Visible(time.Now())
-	shown := w.visible(k, after)
-	if len(values) != len(shown.list()) {
-		w.violatef("quarantine", "k%d shows a value twice, after some were restored: %v", k, shown.list())
+	shown := w.visibleWrites(k, after)
+	if len(values) != len(shown.List()) {
+		w.violatef("quarantine", "k%d shows a value twice, after some were restored: %v", k, shown.List())
 	}
-	want := w.visible(k, before).union(w.visible(k, given))
-	expires := func(id int) bool { return w.history.records[id].TTL != 0 }
-	if !slices.Equal(slices.DeleteFunc(want.list(), expires), slices.DeleteFunc(shown.list(), expires)) {
+	want := w.visibleWrites(k, before).Union(w.visibleWrites(k, given))
+	expires := func(id int) bool { return w.history.Ops[id].TTL != 0 }
+	if !slices.Equal(slices.DeleteFunc(want.List(), expires), slices.DeleteFunc(shown.List(), expires)) {
 		w.violatef("quarantine", "k%d showed %v; %v were restored; it shows %v", k,
-			w.visible(k, before).list(), w.visible(k, given).list(), shown.list())
+			w.visibleWrites(k, before).List(), w.visibleWrites(k, given).List(), shown.List())
 	}
 }
 
-// shownOf is what a record shows that shows one value: an item, or a counter. No key ends
+// formatSingleValue is what a record shows that shows one value: an item, or a counter. No key ends
 // here that has any.
-func shownOf(r kv.Record) string {
+func formatSingleValue(r kv.Record) string {
 	if n, ok, err := r.Number(0); ok && err == nil {
 		return n.String()
 	}
@@ -147,10 +147,10 @@ func shownOf(r kv.Record) string {
 	return strconv.FormatUint(v.Value.Checksum, 16)
 }
 
-// checkSingle checks what an item or a counter shows once it could be restored: what it
+// checkRestoredItem checks what an item or a counter shows once it could be restored: what it
 // showed before, or what was restored where it showed nothing.
-func (w *world) checkSingle(key kv.Key, before, given, after string) {
-	want, nothing := before, shownOf(kv.Record{})
+func (w *world) checkRestoredItem(key kv.Key, before, given, after string) {
+	want, nothing := before, formatSingleValue(kv.Record{})
 	if given != nothing {
 		want = given
 		if before != nothing {

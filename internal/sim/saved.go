@@ -15,15 +15,15 @@ import (
 // saveEvery is after how many operations a key is saved.
 const saveEvery = 5
 
-// save keeps what an owner has of the key of an operation, as a backup would.
-func (w *world) save(r *record) {
-	if !w.plan.Ages || r.ID%saveEvery != 0 || w.typedKey(r.Key) {
+// saveRecord keeps what an owner has of the key of an operation, as a backup would.
+func (w *world) saveRecord(r *Operation) {
+	if !w.plan.Aging || r.ID%saveEvery != 0 || w.isTypedKey(r.Key) {
 		return
 	}
 	key := w.key(r.Key)
 	partition := uint16(w.view.Newest().Partition(key.Hash()))
 	for _, m := range w.ownersOf(key, 1) {
-		if m.process == nil || !m.process.TakesPart() || !m.standing() {
+		if m.process == nil || !m.process.TakesPart() || !m.isInSync() {
 			continue
 		}
 		number := m.process.Replica().Sent(partition) // before the record is read
@@ -42,34 +42,34 @@ func (w *world) save(r *record) {
 // restoreSaved restores all that was saved, each record at one of its owners. A side of a
 // cut that was given up had reap numbers of its own: what was saved there is left out.
 func (w *world) restoreSaved() {
-	if len(w.saved) == 0 || len(w.violations) > 0 || w.history.parted {
+	if len(w.saved) == 0 || len(w.violations) > 0 || w.history.SplitBrain {
 		return
 	}
 	restored := 0
 	for i, late := range w.saved {
 		owners := w.ownersOf(late.Key, int(late.Record.NMax))
-		if w.bringBack(owners[i%len(owners)], late).What == api.LateRestored {
+		if w.restoreRecord(owners[i%len(owners)], late).What == api.LateRestored {
 			restored++
 		}
 	}
 	if restored > 0 {
-		w.converge()
-		w.judge()
+		w.waitForConvergence()
+		w.checkFinalState()
 	}
 }
 
-// bringBack restores a record of a backup at one node.
-func (w *world) bringBack(m *machine, late api.Late) api.Fate {
+// restoreRecord restores a record of a backup at one node.
+func (w *world) restoreRecord(m *machine, late api.Late) api.Fate {
 	over := false
 	var fates []api.Fate
 	name := fmt.Sprintf("restore a backup of %v at %s", late.Key, m.name)
 	w.requests.Go(func() {
-		ctx, cancel := context.WithTimeout(context.Background(), patience)
+		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
 		fates = m.process.Backups().Restore(ctx, []api.Late{late}, false)
-		w.gate.post(name, func(uint64) { over = true })
+		w.sched.Post(name, func(uint64) { over = true })
 	})
-	w.gate.run(func() bool { return over })
-	w.gate.notef("%s: %v", name, fates[0])
+	w.sched.Run(func() bool { return over })
+	w.sched.Tracef("%s: %v", name, fates[0])
 	return fates[0]
 }

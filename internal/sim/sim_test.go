@@ -28,13 +28,13 @@ var (
 // which; without any it runs few enough for everybody's `go test`.
 func TestSim(t *testing.T) {
 	if *seedFlag >= 0 {
-		replay(t, uint64(*seedFlag))
+		replaySeed(t, uint64(*seedFlag))
 		return
 	}
 	begun, told := time.Now(), time.Now()
 	var sum totals
-	for seed := *fromFlag; more(seed, begun); seed++ {
-		r := Run(t, seed, config())
+	for seed := *fromFlag; hasMoreSeeds(seed, begun); seed++ {
+		r := Run(t, seed, configFromFlags())
 		sum.add(r)
 		if r.Failed() && *quietFlag {
 			t.Fatalf("caught by %v at seed %d, run %d", r.Checkers(), seed, sum.runs)
@@ -44,20 +44,20 @@ func TestSim(t *testing.T) {
 		}
 		if *forFlag > 0 && time.Since(told) > 10*time.Second {
 			told = time.Now()
-			progress(&sum, begun)
+			printProgress(&sum, begun)
 		}
 	}
 	_, _ = fmt.Fprint(os.Stdout, "figure: ") // for the scorecard
-	progress(&sum, begun)
-	if ops := sum.outcomes[OK] + sum.outcomes[Failed] + sum.outcomes[Unknown]; *forFlag > 0 && ops < promisedOps {
-		t.Logf("missed: a hundred million operations would take %.0f h", time.Since(begun).Hours()*promisedOps/float64(ops))
+	printProgress(&sum, begun)
+	if ops := sum.outcomes[OK] + sum.outcomes[Failed] + sum.outcomes[Unknown]; *forFlag > 0 && ops < targetOps {
+		t.Logf("missed: a hundred million operations would take %.0f h", time.Since(begun).Hours()*targetOps/float64(ops))
 	}
 }
 
-// promisedOps is the size of row 1 of the scorecard.
-const promisedOps = 100_000_000
+// targetOps is the size of row 1 of the scorecard.
+const targetOps = 100_000_000
 
-func config() Config {
+func configFromFlags() Config {
 	cfg := Config{Ops: *opsFlag, Watched: *watchFlag}
 	if *sceneFlag != "" {
 		cfg.Scenes = []Scene{Scene(*sceneFlag)}
@@ -65,32 +65,32 @@ func config() Config {
 	return cfg
 }
 
-func more(seed uint64, begun time.Time) bool {
+func hasMoreSeeds(seed uint64, begun time.Time) bool {
 	if *forFlag > 0 {
 		return time.Since(begun) < *forFlag
 	}
-	return seed < *fromFlag+seeds()
+	return seed < *fromFlag+seedCount()
 }
 
-func seeds() uint64 {
+func seedCount() uint64 {
 	if *seedsFlag > 0 {
 		return *seedsFlag
 	}
 	return trials.Of(300)
 }
 
-func progress(sum *totals, begun time.Time) {
+func printProgress(sum *totals, begun time.Time) {
 	_, _ = fmt.Fprintf(os.Stdout, "%v, %.0f seeds a second\n", sum, float64(sum.runs)/time.Since(begun).Seconds())
 }
 
-// replay runs one seed and prints its trace.
-func replay(t *testing.T, seed uint64) {
+// replaySeed runs one seed and prints its trace.
+func replaySeed(t *testing.T, seed uint64) {
 	t.Helper()
 	log := io.Discard
 	if *logFlag {
 		log = os.Stdout
 	}
-	r := ExecuteLogged(t, Draw(seed, config()), log)
+	r := ExecuteLogged(t, Draw(seed, configFromFlags()), log)
 	_, _ = fmt.Fprintf(os.Stdout, "seed %d trace %016x\n", seed, r.Trace)
 	if r.Failed() {
 		t.Fatalf("%s", Explain(t, r))

@@ -9,10 +9,10 @@ import (
 	"github.com/starling-kv/starling/node"
 )
 
-// TestSurplus: after a change former owners drop what they own no more, also what their
+// TestCleanupAfterLayoutChange: after a change former owners drop what they own no more, also what their
 // disks have damaged, one owner being away at first, and deletes are reaped: nothing is
 // left of them on any disk.
-func TestSurplus(t *testing.T) {
+func TestCleanupAfterLayoutChange(t *testing.T) {
 	for seed := range uint64(3) {
 		synctest.Test(t, func(t *testing.T) {
 			p := Plan{Seed: seed, Nodes: 3, Keys: 24, Length: 2 * time.Second, Repairs: node.RepairOptions{
@@ -27,34 +27,34 @@ func TestSurplus(t *testing.T) {
 			}
 			w := newWorld(p)
 			defer w.stop()
-			w.begin()
+			w.start()
 			w.wait(p.Length)
-			w.add(2)
+			w.addNodes(2)
 			w.wait(time.Second)
 			for k := range p.Keys / 2 {
-				w.rotRecord(Fault{Key: k + 1, Seed: 1<<32 + seed}, w.machines[k%3], 100)
+				w.corruptRecord(Fault{Key: k + 1, Seed: 1<<32 + seed}, w.machines[k%3], 100)
 			}
-			if err := w.propose(w.machines[0], 5); err != nil {
+			if err := w.proposeLayout(w.machines[0], 5); err != nil {
 				t.Fatal(err)
 			}
-			if took, ok := w.changed(5); !ok {
+			if took, ok := w.waitForLayout(5); !ok {
 				t.Fatalf("seed %d: no layout of 5 members after %v", seed, took)
 			}
-			away := w.machines[4]
-			away.crash(loseNothing, true)
+			unreachable := w.machines[4]
+			unreachable.crash(loseNothing, true)
 			w.wait(20 * time.Second)
-			if err := away.start(); err != nil {
+			if err := unreachable.start(); err != nil {
 				t.Fatal(err)
 			}
-			if w.converge(); !w.agreed() {
-				t.Errorf("seed %d: after %v records are not where they belong", seed, w.converged)
+			if w.waitForConvergence(); !w.hasConverged() {
+				t.Errorf("seed %d: after %v records are not where they belong", seed, w.convergeTime)
 			}
-			held, err := w.heldRecords()
+			held, err := w.scanAllDisks()
 			if err != nil || len(held) != p.Keys {
 				t.Errorf("seed %d: %d keys are held: %v", seed, len(held), err)
 			}
 			w.wait(10 * time.Minute)
-			held, err = w.heldRecords()
+			held, err = w.scanAllDisks()
 			if err != nil || len(held) > 0 {
 				t.Errorf("seed %d: deletes of %d keys are not reaped: %v", seed, len(held), err)
 			}

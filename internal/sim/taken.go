@@ -12,55 +12,55 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Take is a program: it is given the next number, which no other gets.
-const Take Kind = "take"
+// TakeNumber is a program: it is given the next number, which no other gets.
+const TakeNumber OpKind = "take"
 
-// takes reports whether a number is given to who asks so.
-func (k Kind) takes() bool { return k == Take || k == Increment || k == Shift }
+// TakesNumber reports whether a number is given to who asks so.
+func (k OpKind) TakesNumber() bool { return k == TakeNumber || k == Increment || k == ChangeList }
 
-// taken has clients take numbers at the same moments, while the first two owners of the key
+// buildTaken has clients take numbers at the same moments, while the first two owners of the key
 // cannot reach each other: then both run programs, and the third decides whose turn it is.
-func (s *stage) taken() {
-	layout := viewOf(s.Nodes).Newest()
-	owners := layout.Owners(layout.Partition(keyOf(s.key).Hash()))
+func (s *sceneBuilder) buildTaken() {
+	layout := initialView(s.Nodes).Newest()
+	owners := layout.Owners(layout.Partition(DefaultKey(s.key).Hash()))
 	first, second := int(owners[0])-1, int(owners[1])-1
-	s.unheard(9*time.Second, first)
-	s.unheard(13*time.Second, first)
+	s.addLostReply(9*time.Second, first)
+	s.addLostReply(13*time.Second, first)
 	for range 4 + s.rng.IntN(12) {
 		at := s.between(0, 6*time.Second)
 		for client, node := range []int{first, second, s.rng.IntN(s.Nodes)} {
-			o := s.op(at+s.between(0, 4*time.Millisecond), Take, node, 2)
+			o := s.addOp(at+s.between(0, 4*time.Millisecond), TakeNumber, node, 2)
 			o.Client += client
 			o.Context, o.Timeout = NoContext, s.between(time.Second, 5*time.Second)|1
 		}
 	}
-	s.fault(0, s.between(3*time.Second, 8*time.Second), Cut, first, second)
-	if s.flip() {
+	s.addFault(0, s.between(3*time.Second, 8*time.Second), Cut, first, second)
+	if s.flipCoin() {
 		from := s.between(0, 5*time.Second)
-		s.fault(from, from+s.between(100*time.Millisecond, 2*time.Second), []FaultKind{Kill, Pause}[s.rng.IntN(2)], int(owners[2])-1, first)
+		s.addFault(from, from+s.between(100*time.Millisecond, 2*time.Second), []FaultKind{Kill, Pause}[s.rng.IntN(2)], int(owners[2])-1, first)
 	}
 }
 
-// unheard has the first owner run a program whose sender does not hear the answer, and asks
+// addLostReply has the first owner run a program whose sender does not hear the answer, and asks
 // the next owner then.
-func (s *stage) unheard(at time.Duration, first int) {
+func (s *sceneBuilder) addLostReply(at time.Duration, first int) {
 	node := s.rng.IntN(s.Nodes)
-	o := s.op(at, Take, node, 2)
+	o := s.addOp(at, TakeNumber, node, 2)
 	o.Context, o.Timeout = NoContext, 5*time.Second|1
 	if node != first {
 		begun := at + s.between(200*time.Microsecond, 6*time.Millisecond)
-		s.fault(begun, begun+3500*time.Millisecond, Cut, first, node)
+		s.addFault(begun, begun+3500*time.Millisecond, Cut, first, node)
 	}
 }
 
-// programs are those that clients send, at all nodes.
-type programs struct{}
+// procedureRunner are those that clients send, at all nodes.
+type procedureRunner struct{}
 
 // Run implements [coordinator.Runner].
-func (programs) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) ([][]byte, error) {
-	do := next
-	if body := bodies[0]; string(body) == string(Shift) {
-		do = shift
+func (procedureRunner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) ([][]byte, error) {
+	do := takeNumber
+	if body := bodies[0]; string(body) == string(ChangeList) {
+		do = changeList
 	} else if len(body) > 0 {
 		do = func(ctx context.Context, t *coordinator.Turn) ([]byte, error) { return copyField(ctx, t, body[0] == 1) }
 	}
@@ -68,8 +68,8 @@ func (programs) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) (
 	return [][]byte{answer}, err
 }
 
-// next gives the next number. Two that ran at once would return the same.
-func next(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
+// takeNumber gives the next number. Two that ran at once would return the same.
+func takeNumber(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
 	got, err := t.Open(ctx)
 	if err != nil {
 		return nil, err
@@ -82,66 +82,68 @@ func next(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
 		coordinator.Seen{Ends: got.Own.End(), Stamps: []kv.HLC{own.Stamp}})
 }
 
-func (a *attempt) run() func(*coordinator.Coordinator) answer {
-	p := coordinator.Program{Options: a.record.options(), Key: a.put.Key}
-	if a.record.Kind == Copy {
-		p.Body = wire.AppendBool(nil, a.record.Large)
+func (a *attempt) buildProcedureRequest() func(*coordinator.Coordinator) result {
+	p := coordinator.Program{Options: a.op.Options(), Key: a.put.Key}
+	if a.op.Kind == CopyField {
+		p.Body = wire.AppendBool(nil, a.op.Large)
 	}
-	if a.record.Kind == Shift {
-		p.Body = []byte(Shift)
+	if a.op.Kind == ChangeList {
+		p.Body = []byte(ChangeList)
 	}
-	return func(c *coordinator.Coordinator) (ans answer) {
+	return func(c *coordinator.Coordinator) (res result) {
 		got, err := c.Run(context.Background(), p)
-		ans.program, ans.err = string(got), err
-		return ans
+		res.procedure, res.err = string(got), err
+		return res
 	}
 }
 
-// checkTaken judges a number that was given, or is shown in the end. What disks have
+// CheckNumber judges a number that was given, or is shown in the end. What disks have
 // forgotten may be given again.
-func (h *history) checkTaken(r *record) []Violation {
+func (h *History) CheckNumber(r *Operation) []Violation {
 	switch {
-	case h.parted:
+	case h.SplitBrain:
 		return nil
-	case r.Key == h.plan.Homed-1:
-		return h.checkHomed(r)
+	case r.Key == h.plan.HomedKey-1:
+		return h.checkNumberAtHome(r)
 	case len(h.losses) > 0:
 		return nil
 	}
 	possible := uint64(0)
-	for _, w := range h.records {
+	for _, w := range h.Ops {
 		if w == nil || w.Key != r.Key || !w.mayHaveTaken() {
 			continue
 		}
-		if w.outcome != OK || w.sum <= r.sum { // else it has got another number
+		if w.Outcome != OK || w.Number <= r.Number { // else it has got another number
 			possible++
 		}
-		if out := r.outOfTurn(w); out != nil {
+		if out := r.checkNumberOrder(w); out != nil {
 			return out
 		}
 	}
-	if r.sum > possible {
-		return []Violation{violation("turns", "#%d was given or shown %d, and %d at most were taken", r.ID, r.sum, possible)}
+	if r.Number > possible {
+		return []Violation{NewViolation("turns", "#%d was given or shown %d, and %d at most were taken", r.ID, r.Number, possible)}
 	}
 	return nil
 }
 
-// outOfTurn judges a number beside one that another has taken.
-func (r *record) outOfTurn(w *record) []Violation {
+// checkNumberOrder judges a number beside one that another has taken.
+func (r *Operation) checkNumberOrder(w *Operation) []Violation {
 	switch {
-	case w == r || w.outcome != OK:
-	case r.Kind.takes() && w.sum == r.sum:
-		return []Violation{violation("turns", "#%d and #%d were both given %d", w.ID, r.ID, r.sum)}
-	case w.end < r.begin && w.sum > r.sum:
-		return []Violation{violation("turns", "#%d was given or shown %d after #%d had got %d", r.ID, r.sum, w.ID, w.sum)}
+	case w == r || w.Outcome != OK:
+	case r.Kind.TakesNumber() && w.Number == r.Number:
+		return []Violation{NewViolation("turns", "#%d and #%d were both given %d", w.ID, r.ID, r.Number)}
+	case w.End < r.Begin && w.Number > r.Number:
+		return []Violation{NewViolation("turns", "#%d was given or shown %d after #%d had got %d", r.ID, r.Number, w.ID, w.Number)}
 	}
 	return nil
 }
 
 // mayHaveTaken reports whether a number may have been given to it.
-func (r *record) mayHaveTaken() bool { return r.Kind.takes() && r.begin != 0 && r.outcome != Failed }
+func (r *Operation) mayHaveTaken() bool {
+	return r.Kind.TakesNumber() && r.Begin != 0 && r.Outcome != Failed
+}
 
-// takes reports whether numbers are taken under a key.
-func (h *history) takes(key int) bool {
-	return slices.ContainsFunc(h.records, func(r *record) bool { return r != nil && r.Key == key && r.Kind.takes() })
+// HasNumberRequests reports whether numbers are taken under a key.
+func (h *History) HasNumberRequests(key int) bool {
+	return slices.ContainsFunc(h.Ops, func(r *Operation) bool { return r != nil && r.Key == key && r.Kind.TakesNumber() })
 }

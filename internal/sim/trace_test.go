@@ -13,20 +13,20 @@ import (
 
 var tracesFlag = flag.Bool("sim.traces", false, "print the traces of a few seeds and nothing else")
 
-// traced are the seeds of the trace proof.
-func traced() uint64 {
+// tracedSeeds are the seeds of the trace proof.
+func tracedSeeds() uint64 {
 	if testing.Short() {
 		return 20
 	}
 	return trials.Of(100)
 }
 
-func traces(t *testing.T, jostled bool) string {
+func collectTraces(t *testing.T, randomYields bool) string {
 	t.Helper()
 	var lines strings.Builder
-	for seed := range traced() {
+	for seed := range tracedSeeds() {
 		p := Draw(seed, Config{Watched: seed%2 == 0})
-		p.Jostled = jostled
+		p.RandomYields = randomYields
 		_, _ = fmt.Fprintf(&lines, "seed %d trace %016x\n", seed, Execute(t, p).Trace)
 	}
 	return lines.String()
@@ -37,14 +37,14 @@ func TestTraces(t *testing.T) {
 	if !*tracesFlag {
 		t.Skip("a part of TestOneSeedOneTrace")
 	}
-	_, _ = fmt.Fprint(os.Stdout, traces(t, true))
+	_, _ = fmt.Fprint(os.Stdout, collectTraces(t, true))
 }
 
 // One seed is one history: again in this process and in others, on one processor
 // and on many, whichever goroutine runs first, with the race detector or without.
 func TestOneSeedOneTrace(t *testing.T) {
-	want := traces(t, false)
-	if got := traces(t, true); got != want {
+	want := collectTraces(t, false)
+	if got := collectTraces(t, true); got != want {
 		for line := range strings.Lines(got) {
 			if !strings.Contains(want, line) {
 				t.Errorf("broken: a second run in one process gives another trace: %s", line)
@@ -70,7 +70,7 @@ func TestOneSeedOneTraceUnderRace(t *testing.T) {
 	if os.Getenv("STARLING_SIM_RACE") == "" {
 		t.Skip("set STARLING_SIM_RACE=1, as make sim-trace does; needs a C compiler")
 	}
-	want := traces(t, false)
+	want := collectTraces(t, false)
 	expectTraces(t, exec.Command("go", "test", "-v", "-race", "-count=1", "-run=^TestTraces$", ".", "-args", "-sim.traces"), want)
 }
 

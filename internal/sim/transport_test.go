@@ -13,32 +13,32 @@ import (
 func TestTransportConforms(t *testing.T) {
 	for _, c := range transporttest.Cases() {
 		t.Run(c.Name, func(t *testing.T) {
-			synctest.Test(t, func(t *testing.T) { conform(t, c) })
+			synctest.Test(t, func(t *testing.T) { runConformanceCase(t, c) })
 		})
 	}
 }
 
-func conform(t *testing.T, c transporttest.Case) {
+func runConformanceCase(t *testing.T, c transporttest.Case) {
 	t.Helper()
-	g := newGate()
-	n := newNetwork(g, 1)
+	g := NewScheduler()
+	n := NewNetwork(g, 1)
 	over := false
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
-		g.run(func() bool { return over })
+		g.Run(func() bool { return over })
 	}()
 	t.Cleanup(func() { // after those of the case, which closes its nodes
-		g.post("the end", func(uint64) { over = true })
+		g.Post("the end", func(uint64) { over = true })
 		<-ended
 	})
 	starts := make(map[kv.NodeID]uint64)
 	c.Run(t, func(id kv.NodeID, h transport.Handler) transport.Transport {
 		starts[id]++
-		var e *endpoint
+		var e *Endpoint
 		joined := make(chan struct{})
-		g.post("join", func(uint64) {
-			e = n.join(id, id.String(), starts[id], h)
+		g.Post("join", func(uint64) {
+			e = n.Join(id, id.String(), starts[id], h)
 			close(joined)
 		})
 		<-joined

@@ -16,40 +16,40 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// partitions of every simulated cluster: few, so that keys share them.
-const partitions = 8
+// Partitions of every simulated cluster: few, so that keys share them.
+const Partitions = 8
 
 // world is one run: nodes, network, clients, and what they saw.
 type world struct {
-	sightings
+	dotLog
 
 	plan     Plan
-	gate     *gate
-	net      *network
+	sched    *Scheduler
+	net      *Network
 	view     ring.View
 	machines []*machine
 	clients  []*client
 	watcher  *watcher
-	history  *history
+	history  *History
 
 	databases []string // the buckets behind the nodes' Redis ports; nil if the nodes have no such port
 
 	violations []Violation
 
-	zero     time.Duration  // when the plan begins: once all nodes are in good standing
-	busy     int            // clients that are not done
-	requests sync.WaitGroup // of clients, under way
-	zombies  sync.WaitGroup // processes that end
-	stopped  bool
-	reviews  bool // connections of nodes that are gone end
-	heals    []*faultEnd
+	zero          time.Duration  // when the plan begins: once all nodes are in good standing
+	activeClients int            // clients that are not done
+	requests      sync.WaitGroup // of clients, under way
+	closing       sync.WaitGroup // processes that end
+	stopped       bool
+	reviewing     bool // connections of nodes that are gone end
+	heals         []*faultEnd
 
-	converged time.Duration // what the healed replicas took to be the same
-	changing  time.Duration // what the last change of the layout took to end
-	reaped    uint64        // records that ended processes changed in rounds of reaping
-	early     uint64        // those that were reaped before all was healed
-	restored  int           // values that a person restored from quarantine
-	saved     []api.Late    // what backups have
+	convergeTime     time.Duration // what the healed replicas took to be the same
+	changeTime       time.Duration // what the last change of the layout took to end
+	reaped           uint64        // records that ended processes changed in rounds of reaping
+	reapedBeforeHeal uint64        // those that were reaped before all was healed
+	restored         int           // values that a person restored from quarantine
+	saved            []api.Late    // what backups have
 }
 
 // faultEnd is the end of one fault. It comes once.
@@ -85,22 +85,22 @@ func ExecuteLogged(t *testing.T, p Plan, log io.Writer) Report {
 	var report Report
 	synctest.Test(t, func(*testing.T) {
 		w := newWorld(p)
-		w.gate.log = log
+		w.sched.Log = log
 		report = w.run()
 	})
 	return report
 }
 
 func newWorld(p Plan) *world {
-	g := newGate()
-	w := &world{plan: p, gate: g, net: newNetwork(g, p.Seed), history: newHistory(p, g.now), sightings: newSightings()}
-	w.view = p.view()
-	for i := range p.newest() + 1 {
+	g := NewScheduler()
+	w := &world{plan: p, sched: g, net: NewNetwork(g, p.Seed), history: NewHistory(p, g.Now), dotLog: newDotLog()}
+	w.view = p.InitialView()
+	for i := range p.LastMachine() + 1 {
 		w.machines = append(w.machines, newMachine(w, i))
 	}
 	for _, o := range p.Ops {
 		for len(w.clients) <= o.Client {
-			w.clients = append(w.clients, &client{w: w, index: len(w.clients), held: make(map[int][]heldToken)})
+			w.clients = append(w.clients, &client{w: w, index: len(w.clients), tokens: make(map[int][]clientToken)})
 		}
 	}
 	byTime := slices.Clone(p.Ops)
@@ -112,18 +112,18 @@ func newWorld(p Plan) *world {
 	return w
 }
 
-// membersOf describes the first so many machines.
-func membersOf(nodes int) []ring.Member {
+// Members describes the first so many machines.
+func Members(nodes int) []ring.Member {
 	members := make([]ring.Member, nodes)
 	for i := range members {
-		members[i] = ring.Member{ID: idOf(i), Name: "n" + strconv.Itoa(i), Address: fmt.Sprintf("n%d:1", i), Weight: 1}
+		members[i] = ring.Member{ID: NodeID(i), Name: "n" + strconv.Itoa(i), Address: fmt.Sprintf("n%d:1", i), Weight: 1}
 	}
 	return members
 }
 
-// viewOf is the one layout of a cluster.
-func viewOf(nodes int) ring.View {
-	layout, err := ring.Compute(ring.ClusterID{1}, 1, membersOf(nodes), partitions, nil)
+// initialView is the one layout of a cluster.
+func initialView(nodes int) ring.View {
+	layout, err := ring.Compute(ring.ClusterID{1}, 1, Members(nodes), Partitions, nil)
 	if err != nil {
 		panic(err) // the members are right
 	}
@@ -134,56 +134,56 @@ func viewOf(nodes int) ring.View {
 	return view
 }
 
-func (w *world) key(k int) kv.Key { return w.plan.key(k) }
+func (w *world) key(k int) kv.Key { return w.plan.Key(k) }
 
-func (p Plan) key(k int) kv.Key {
-	key := keyOf(k)
-	if k == p.Homed-1 {
-		key.Bucket = homedBucket
+func (p Plan) Key(k int) kv.Key {
+	key := DefaultKey(k)
+	if k == p.HomedKey-1 {
+		key.Bucket = HomedBucket
 	}
 	return key
 }
 
-func keyOf(k int) kv.Key { return kv.Key{Bucket: "b", Name: "k" + strconv.Itoa(k)} }
+func DefaultKey(k int) kv.Key { return kv.Key{Bucket: "b", Name: "k" + strconv.Itoa(k)} }
 
-// begin starts the nodes and, once all are in good standing, the clients.
-func (w *world) begin() {
+// start starts the nodes and, once all are in good standing, the clients.
+func (w *world) start() {
 	for _, m := range w.members() {
 		if err := m.start(); err != nil {
 			panic(err) // nothing is wrong yet
 		}
 	}
-	for !w.standing() {
+	for !w.allInSync() {
 		w.wait(10 * time.Millisecond)
 	}
-	w.zero = w.gate.now()
-	w.busy = len(w.clients)
+	w.zero = w.sched.Now()
+	w.activeClients = len(w.clients)
 	for _, c := range w.clients {
-		c.next()
+		c.scheduleNext()
 	}
 	if w.plan.Watched {
-		w.watcher = w.watch()
+		w.watcher = w.startWatcher()
 	}
 }
 
 func (w *world) run() Report {
-	w.begin()
+	w.start()
 	for _, f := range w.plan.Faults {
-		w.plot(f)
+		w.scheduleFault(f)
 	}
 	end := false
-	w.gate.schedule(w.zero+w.plan.Length, "end of the plan", func() { end = true })
-	w.gate.run(func() bool { return end && w.busy == 0 })
-	w.early = w.reapedSoFar()
-	if w.heal() {
-		w.judgeWatcher()
-		w.judge()
+	w.sched.Schedule(w.zero+w.plan.Length, "end of the plan", func() { end = true })
+	w.sched.Run(func() bool { return end && w.activeClients == 0 })
+	w.reapedBeforeHeal = w.reapedSoFar()
+	if w.healCluster() {
+		w.checkWatcher()
+		w.checkFinalState()
 		w.restoreSaved()
-		w.restore()
-		w.recover()
+		w.restoreQuarantine()
+		w.restoreForeignBackup()
 	}
 	w.stop()
-	return w.report()
+	return w.buildReport()
 }
 
 // reapedSoFar counts the records that nodes changed in rounds that they drove.
@@ -197,20 +197,20 @@ func (w *world) reapedSoFar() uint64 {
 	return sum
 }
 
-// plot schedules a fault and its end.
-func (w *world) plot(f Fault) {
+// scheduleFault schedules a fault and its end.
+func (w *world) scheduleFault(f Fault) {
 	if f.Kind == Rollback {
 		m := w.machines[f.Node]
-		w.gate.schedule(w.zero+f.At-f.age(), "backup of "+m.name, func() {
-			if !m.arriving { // otherwise there is nothing yet
-				m.backup, m.backed = m.disk.Clone(), w.history.moment()
+		w.sched.Schedule(w.zero+f.At-f.RollbackAge(), "backup of "+m.name, func() {
+			if !m.newDirectory { // otherwise there is nothing yet
+				m.snapshot, m.snapshotAt = m.disk.Clone(), w.history.NextSeq()
 			}
 		})
 	}
-	w.gate.schedule(w.zero+f.At, f.String(), func() {
-		h := &faultEnd{heal: w.strike(f)}
+	w.sched.Schedule(w.zero+f.At, f.String(), func() {
+		h := &faultEnd{heal: w.injectFault(f)}
 		w.heals = append(w.heals, h)
-		w.gate.schedule(w.zero+f.At+f.For, "end of "+f.String(), h.do)
+		w.sched.Schedule(w.zero+f.At+f.For, "end of "+f.String(), h.do)
 	})
 }
 
@@ -219,60 +219,60 @@ func (w *world) stop() {
 	w.stopped = true
 	for _, m := range w.machines {
 		m.crash(loseNothing, true)
-		if m.former != nil {
-			m.former.crash(loseNothing, true)
+		if m.replaced != nil {
+			m.replaced.crash(loseNothing, true)
 		}
 	}
 	synctest.Wait()
-	w.zombies.Wait()
+	w.closing.Wait()
 	w.requests.Wait()
 }
 
-// abandon tells the clients of a process that it has ended.
-func (w *world) abandon(p *process) {
+// failAttempts tells the clients of a process that it has ended.
+func (w *world) failAttempts(p *process) {
 	orphans := make([]*attempt, 0, len(p.attempts))
 	for a := range p.attempts {
 		orphans = append(orphans, a)
 	}
-	slices.SortFunc(orphans, func(a, b *attempt) int { return a.record.ID - b.record.ID })
+	slices.SortFunc(orphans, func(a, b *attempt) int { return a.op.ID - b.op.ID })
 	for _, a := range orphans {
 		delete(p.attempts, a)
-		w.gate.schedule(w.gate.now(), fmt.Sprintf("#%d loses its node", a.record.ID), func() { a.finish(answer{err: errGone}) })
+		w.sched.Schedule(w.sched.Now(), fmt.Sprintf("#%d loses its node", a.op.ID), func() { a.finish(result{err: errConnectionLost}) })
 	}
 }
 
-// idle is called by each client once it is done.
-func (w *world) idle() { w.busy-- }
+// clientDone is called by each client once it is done.
+func (w *world) clientDone() { w.activeClients-- }
 
-// ended is called after each operation.
-func (w *world) ended(r *record) {
-	w.save(r)
-	if r.Kind == Read && r.outcome == OK && !w.astray(r) {
-		w.violations = append(w.violations, w.history.checkRead(r)...)
+// opDone is called after each operation.
+func (w *world) opDone(r *Operation) {
+	w.saveRecord(r)
+	if r.Kind == Read && r.Outcome == OK && !w.mayBeFromRemovedSide(r) {
+		w.violations = append(w.violations, w.history.CheckRead(r)...)
 	}
 }
 
 func (w *world) violatef(checker, format string, args ...any) {
-	w.violations = append(w.violations, violation(checker, format, args...))
+	w.violations = append(w.violations, NewViolation(checker, format, args...))
 }
 
-// sightings are the dots seen anywhere in a run, with what they stood for.
-type sightings struct {
-	byDot map[sightedDot]seenValue
-	given map[int]map[vclock.Dot]bool // by operation: the dots of its attempts
+// dotLog are the dots seen anywhere in a run, with what they stood for.
+type dotLog struct {
+	byDot    map[keyDot]seenValue
+	dotsByOp map[int]map[vclock.Dot]bool // by operation: the dots of its attempts
 
-	falseSiblings int
-	valuesRot     bool // some did
+	falseSiblings   int
+	valuesCorrupted bool // some did
 }
 
-func (s *sightings) give(r *record, d vclock.Dot) {
-	if s.given[r.ID] == nil {
-		s.given[r.ID] = make(map[vclock.Dot]bool)
+func (s *dotLog) addDot(r *Operation, d vclock.Dot) {
+	if s.dotsByOp[r.ID] == nil {
+		s.dotsByOp[r.ID] = make(map[vclock.Dot]bool)
 	}
-	s.given[r.ID][d] = true
+	s.dotsByOp[r.ID][d] = true
 }
 
-type sightedDot struct {
+type keyDot struct {
 	key int
 	dot vclock.Dot
 }
@@ -284,19 +284,19 @@ type seenValue struct {
 	where    string
 }
 
-func newSightings() sightings {
-	return sightings{byDot: make(map[sightedDot]seenValue), given: make(map[int]map[vclock.Dot]bool)}
+func newDotLog() dotLog {
+	return dotLog{byDot: make(map[keyDot]seenValue), dotsByOp: make(map[int]map[vclock.Dot]bool)}
 }
 
-// dot checks that one dot is one value, wherever and whenever it is seen.
-func (w *world) dot(key int, d vclock.Dot, s kv.Sibling, where string) {
+// checkDot checks that one dot is one value, wherever and whenever it is seen.
+func (w *world) checkDot(key int, d vclock.Dot, s kv.Sibling, where string) {
 	now := seenValue{checksum: s.Checksum, id: s.WriteID, kind: s.Kind, where: where}
-	if id, ok := w.wrote(key, s); ok {
-		w.give(w.history.records[id], d)
+	if id, ok := w.writerOf(key, s); ok {
+		w.addDot(w.history.Ops[id], d)
 	}
-	before, known := w.byDot[sightedDot{key, d}]
+	before, known := w.byDot[keyDot{key, d}]
 	if !known {
-		w.byDot[sightedDot{key, d}] = now
+		w.byDot[keyDot{key, d}] = now
 		return
 	}
 	if before.checksum != now.checksum || before.id != now.id || before.kind != now.kind {
