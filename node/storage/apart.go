@@ -133,7 +133,7 @@ func (ts *trees) endLeafScan(partition uint16, leaf uint8, hashes []uint64) {
 		}
 		hashes = append(hashes, k.hash)
 	}
-	ts.filtersOf(partition).replaceLeaf(leaf, hashes)
+	ts.filtersOf(partition).ReplaceLeaf(leaf, hashes)
 }
 
 // noteScannedKey notes new keys of leaves that are being read. mu is held.

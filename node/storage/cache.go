@@ -20,22 +20,22 @@ type Cache interface {
 	Reset()
 }
 
-// maxCached is the size in bytes of the largest encoded record that is cached:
+// MaxRecordBytes is the size in bytes of the largest encoded record that is cached:
 // larger ones would push out many that cost as much to find.
-const maxCached = 16 << 10
+const MaxRecordBytes = 16 << 10
 
-// recordCache keeps a [Cache] true to the engine: once a commit is answered, what
+// Coherent keeps a [Cache] true to the engine: once a commit is answered, what
 // is cached is no older. A commit replaces what is cached once the engine shows it.
 // Readers add what they found, unless a commit in the same stripe was under way
 // since they began to look: it may be older. They do not return it either if
 // something is cached by then, or who comes after them could be given less.
 //
 // Nothing is cached of what has parts elsewhere, nor that there is nothing.
-type recordCache struct {
-	cache   Cache // nil: nothing is cached
+type Coherent struct {
+	Backend Cache // nil: nothing is cached
 	stripes [numStripes]stripe
 
-	hits, misses, warmed atomic.Uint64
+	Hits, Misses, Warmed atomic.Uint64
 }
 
 // isCached reports whether what is stored under a key is cached: records, and how many
@@ -60,44 +60,44 @@ func (s *stripe) commitCount() (commits uint64) {
 // is held.
 func (s *stripe) isUnchanged(commits uint64) bool { return s.inFlight == 0 && s.commits == commits }
 
-func stripeOf(key []byte) uint64 { return xxhash.Sum64(key) % numStripes }
+func StripeOf(key []byte) uint64 { return xxhash.Sum64(key) % numStripes }
 
-func (c *recordCache) stripeFor(key []byte) *stripe { return &c.stripes[stripeOf(key)] }
+func (c *Coherent) stripeFor(key []byte) *stripe { return &c.stripes[StripeOf(key)] }
 
-func (c *recordCache) get(key []byte) ([]byte, bool) {
-	if c.cache == nil {
+func (c *Coherent) Get(key []byte) ([]byte, bool) {
+	if c.Backend == nil {
 		return nil, false
 	}
-	payload, ok := c.cache.HasGet(nil, key)
+	payload, ok := c.Backend.HasGet(nil, key)
 	if ok {
-		c.hits.Add(1)
+		c.Hits.Add(1)
 	} else {
-		c.misses.Add(1)
+		c.Misses.Add(1)
 	}
 	return payload, ok
 }
 
-// beginRead is to be called before the engine is asked for key, and what it returns
+// BeginRead is to be called before the engine is asked for key, and what it returns
 // given to found.
-func (c *recordCache) beginRead(key []byte) (commits uint64) {
-	if c.cache == nil {
+func (c *Coherent) BeginRead(key []byte) (commits uint64) {
+	if c.Backend == nil {
 		return 0
 	}
 	return c.stripeFor(key).commitCount()
 }
 
-// beginScan is look for all keys, by their stripes.
-func (c *recordCache) beginScan() (commits [numStripes]uint64) {
+// BeginScan is look for all keys, by their stripes.
+func (c *Coherent) BeginScan() (commits [numStripes]uint64) {
 	for i := range c.stripes {
 		commits[i] = c.stripes[i].commitCount()
 	}
 	return commits
 }
 
-// addIfCurrent adds what the engine holds under key, unless it may have been replaced
+// AddIfCurrent adds what the engine holds under key, unless it may have been replaced
 // since look returned commits. It reports whether it did.
-func (c *recordCache) addIfCurrent(key []byte, commits uint64, payload []byte, ref Reference) bool {
-	if c.cache == nil || payload == nil || !ref.IsZero() || len(payload) > maxCached {
+func (c *Coherent) AddIfCurrent(key []byte, commits uint64, payload []byte, ref Reference) bool {
+	if c.Backend == nil || payload == nil || !ref.IsZero() || len(payload) > MaxRecordBytes {
 		return false
 	}
 	s := c.stripeFor(key)
@@ -106,14 +106,14 @@ func (c *recordCache) addIfCurrent(key []byte, commits uint64, payload []byte, r
 	if !s.isUnchanged(commits) {
 		return false
 	}
-	c.cache.Set(key, payload)
+	c.Backend.Set(key, payload)
 	return true
 }
 
-// getIfNewer returns what is cached under key if a commit may have come between
+// GetIfNewer returns what is cached under key if a commit may have come between
 // since look returned commits.
-func (c *recordCache) getIfNewer(key []byte, commits uint64) (payload []byte, ok bool) {
-	if c.cache == nil {
+func (c *Coherent) GetIfNewer(key []byte, commits uint64) (payload []byte, ok bool) {
+	if c.Backend == nil {
 		return nil, false
 	}
 	s := c.stripeFor(key)
@@ -123,13 +123,13 @@ func (c *recordCache) getIfNewer(key []byte, commits uint64) (payload []byte, ok
 	if still {
 		return nil, false
 	}
-	return c.cache.HasGet(nil, key)
+	return c.Backend.HasGet(nil, key)
 }
 
-// beginCommit is called by the committing goroutine before the engine may show ops
+// BeginCommit is called by the committing goroutine before the engine may show ops
 // to readers, and committed after it.
-func (c *recordCache) beginCommit(ops []Op) {
-	if c.cache == nil {
+func (c *Coherent) BeginCommit(ops []Op) {
+	if c.Backend == nil {
 		return
 	}
 	for _, op := range ops {
@@ -142,12 +142,12 @@ func (c *recordCache) beginCommit(ops []Op) {
 	}
 }
 
-// endCommit follows a commit of the engine that showed ops to readers, or failed
+// EndCommit follows a commit of the engine that showed ops to readers, or failed
 // and may have done so. again says that there may be several on one key: readers
 // have been shown the last of them, and are never given the others. Only the
 // committing goroutine calls it, before it answers for any of them.
-func (c *recordCache) endCommit(ops []Op, hasDuplicates bool, err error) {
-	if c.cache == nil {
+func (c *Coherent) EndCommit(ops []Op, hasDuplicates bool, err error) {
+	if c.Backend == nil {
 		return
 	}
 	var last map[string]int
@@ -172,7 +172,7 @@ func lastOpByKey(ops []Op) map[string]int {
 
 // applyOp makes what is cached of a key what op made of it, unless the same commit
 // replaced that.
-func (c *recordCache) applyOp(op Op, replaced bool, err error) {
+func (c *Coherent) applyOp(op Op, replaced bool, err error) {
 	s := c.stripeFor(op.Key)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -183,23 +183,23 @@ func (c *recordCache) applyOp(op Op, replaced bool, err error) {
 	}
 	payload, cacheable := cacheablePayload(op)
 	if err != nil || !cacheable {
-		c.cache.Del(op.Key)
+		c.Backend.Del(op.Key)
 		return
 	}
-	c.cache.Set(op.Key, payload)
+	c.Backend.Set(op.Key, payload)
 }
 
 // cacheablePayload returns the record that an operation stores, if it is one to cache.
 func cacheablePayload(op Op) ([]byte, bool) {
-	if op.Delete || !IsWhole(op.Value) || len(op.Value) > EnvelopeBytes+maxCached {
+	if op.Delete || !IsWhole(op.Value) || len(op.Value) > EnvelopeBytes+MaxRecordBytes {
 		return nil, false
 	}
 	return op.Value[EnvelopeBytes:], true
 }
 
-// reset forgets everything. Only the committing goroutine calls it.
-func (c *recordCache) reset() {
-	if c.cache == nil {
+// Reset forgets everything. Only the committing goroutine calls it.
+func (c *Coherent) Reset() {
+	if c.Backend == nil {
 		return
 	}
 	for i := range c.stripes { // or who is reading could add what it found before
@@ -207,5 +207,5 @@ func (c *recordCache) reset() {
 		c.stripes[i].commits++
 		c.stripes[i].mu.Unlock()
 	}
-	c.cache.Reset()
+	c.Backend.Reset()
 }

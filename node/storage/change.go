@@ -99,6 +99,9 @@ func (p *writePlan) addChange(slot kv.Slot, key []byte, old entryState, c Change
 	return next, nil
 }
 
+// maxLocalHeaderBytes is the largest size of the node-local header that precedes a stored record.
+const maxLocalHeaderBytes = 25
+
 // encode returns an envelope with the record in it.
 func (c *Change) encode() []byte {
 	if c.Encoded == nil {

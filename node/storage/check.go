@@ -88,7 +88,7 @@ func (s *Store) emptyCache() error {
 	return s.runTask(task{run: func(r *round) (bool, error) {
 		r.flush(false)
 		r.written.reset()
-		s.cache.reset()
+		s.cache.Reset()
 		s.live.Reset()
 		return false, r.err
 	}})

@@ -32,8 +32,8 @@ func (s *Store) Collection(own kv.Slot, kind kv.ItemKind, scan bool) (items []It
 		return nil, true
 	}
 	key := collectionKey(own, kind)
-	if s.cache.cache != nil {
-		if b, cached := s.cache.cache.HasGet(nil, key); cached {
+	if s.cache.Backend != nil {
+		if b, cached := s.cache.Backend.HasGet(nil, key); cached {
 			if items, ok = decodeCollection(b, summary); ok {
 				return items, true
 			}
@@ -52,7 +52,7 @@ func (s *Store) scanCollection(own kv.Slot, kind kv.ItemKind, summary kv.Items, 
 	from, to := ItemsRange(own.Partition, own.Key, kind, "")
 	err := s.scanDigested(from, to, func(at Address, r digestedRecord) error {
 		found.Records, found.Sum = found.Records+1, found.Sum^r.digest(at.Slot.Key)
-		if r.record.Mine = (kv.Mine{}); len(encoded) <= maxCached {
+		if r.record.Mine = (kv.Mine{}); len(encoded) <= MaxRecordBytes {
 			encoded = wire.AppendBytes(wire.AppendString(encoded, at.Slot.Key.Item), r.canonical)
 		}
 		items = append(items, Item{at.Slot.Key.Item, r.record})
@@ -61,8 +61,8 @@ func (s *Store) scanCollection(own kv.Slot, kind kv.ItemKind, summary kv.Items, 
 	if err != nil || found.Sum != summary.Sum || found.Records != summary.Records {
 		return nil, false // it changed meanwhile, or the disk hides some
 	}
-	if len(encoded) <= maxCached && s.cache.cache != nil {
-		s.cache.cache.Set(key, encoded)
+	if len(encoded) <= MaxRecordBytes && s.cache.Backend != nil {
+		s.cache.Backend.Set(key, encoded)
 	}
 	return items, true
 }
@@ -87,7 +87,7 @@ func decodeCollection(b []byte, summary kv.Items) (items []Item, ok bool) {
 	items = make([]Item, 0, summary.Records)
 	for range summary.Records {
 		name := rd.String(kv.LongNameBytes)
-		r, err := kv.DecodeRecord(rd.Bytes(maxCached))
+		r, err := kv.DecodeRecord(rd.Bytes(MaxRecordBytes))
 		if err != nil {
 			return nil, false
 		}

@@ -30,7 +30,7 @@ func (s *Store) commitLoop() {
 		s.committing.stop()
 	}
 	s.closeErr = errors.Join(s.finalCheckpoint(), s.engine.Close())
-	s.cache.reset()
+	s.cache.Reset()
 }
 
 // commitTasks applies the tasks in their order and answers each.
@@ -294,11 +294,11 @@ func (r *round) flush(sync bool) {
 		r.batch.Add(s.index.mark.writeOp())
 	}
 	s.trees.addPending(r.newKeys)
-	s.cache.beginCommit(r.batch.Ops())
+	s.cache.BeginCommit(r.batch.Ops())
 	s.live.BeginCommit(r.batch.Ops())
 	begun := time.Now()
 	r.err = s.engine.Commit(&r.batch, sync)
-	s.cache.endCommit(r.batch.Ops(), r.written.hasDuplicates, r.err)
+	s.cache.EndCommit(r.batch.Ops(), r.written.hasDuplicates, r.err)
 	s.live.EndCommit(s.engine, r.batch.Ops(), r.err)
 	if r.err != nil {
 		return

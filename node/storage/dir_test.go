@@ -231,7 +231,7 @@ func TestDirKnowsItsEngine(t *testing.T) {
 	}
 	_, err = d.EnginePath("badger", "MANIFEST")
 	wantRefusal(t, err, storage.ErrIncomplete, "MANIFEST")
-	wantError(t, "its cause", err, fs.ErrNotExist)
+	wantRefusal(t, err, fs.ErrNotExist)
 }
 
 func TestDirSpace(t *testing.T) {

@@ -14,9 +14,8 @@ import (
 // The checksum covers the storage key too, so that a value that turns up under
 // another key, by a flipped bit in a key or a misdirected read, is refused.
 const (
-	envelopeFormat      = 1
-	EnvelopeBytes       = 10
-	maxLocalHeaderBytes = 25 // what [kv.AppendLocal] puts before a record, at most
+	envelopeFormat = 1
+	EnvelopeBytes  = 10
 )
 
 // payloadKind says what a payload is.

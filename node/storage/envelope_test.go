@@ -9,6 +9,8 @@ import (
 	"testing"
 
 	"pgregory.net/rapid"
+
+	"github.com/starling-kv/starling/internal/wire/wiretest"
 )
 
 func sealed(key, payload string) []byte {
@@ -199,4 +201,8 @@ func FuzzUnsealEntry(f *testing.F) {
 			t.Errorf("reference %q parsed as %+v", payload, ref)
 		}
 	})
+}
+
+func FuzzReference(f *testing.F) {
+	wiretest.Fuzz(f, wiretest.Of(parseReference, func(r Reference) []byte { return r.appendTo(nil) }))
 }

@@ -20,7 +20,6 @@ func FuzzPayloads(f *testing.F) {
 		wiretest.Decoder(decodeChange, kv.AppendLocal(nil, record)),
 		wiretest.Decoder(decodeDigested),
 		wiretest.Of(decodeSeq, encodeSeq, 300),
-		wiretest.Of(parseReference, func(r Reference) []byte { return r.appendTo(nil) }),
 		wiretest.Decoder(func(b []byte) (uint64, error) {
 			lastEntry, _, err := decodePage(b)
 			return lastEntry, err

@@ -144,9 +144,9 @@ func text(seed uint64, n int) []byte {
 	return b
 }
 
-// keys returns the number of storage keys that an engine holds, apart from the
+// countEntries returns the number of storage keys that an engine holds, apart from the
 // store's own and the trees.
-func keys(tb testing.TB, disk *memory.Disk) int {
+func countEntries(tb testing.TB, disk *memory.Disk) int {
 	tb.Helper()
 	n := 0
 	err := disk.Open().Scan(nil, nil, func(key, _ []byte) error {

@@ -11,46 +11,46 @@ import (
 	"github.com/starling-kv/starling/merkle"
 )
 
-// leafFilters tells of most keys which the leaves of a partition lack that they never had
+// Filters tells of most keys which the leaves of a partition lack that they never had
 // them. That takes no look at the disk, which may have lost a record. It is kept in memory: of a
 // leaf that held records when the store was opened nothing is known until [Store.CheckLeaf] has
 // found it in order. How many items a key has is stored under a key of its own, which is
 // known with the first of them.
-type leafFilters struct {
-	first [merkle.Leaves]uint64 // a filter of one word for each leaf
-	more  map[uint8][]keyFilter // those that follow it, each with room for as many keys as came before
+type Filters struct {
+	first [merkle.Leaves]uint64   // a filter of one word for each leaf
+	more  map[uint8][]bloomFilter // those that follow it, each with room for as many keys as came before
 }
 
 const (
 	numProbes       = 8
 	firstFilterKeys = 6    // that a word has room for
 	bitsPerKey      = 16   // of the filters that follow
-	largeLeaf       = 1024 // records; a leaf of more takes long to compare, so it should rarely have to be
+	LargeLeaf       = 1024 // records; a leaf of more takes long to compare, so it should rarely have to be
 	bitsPerKeyLarge = 32
-	matchAll        = ^uint64(0)
+	MatchAll        = ^uint64(0)
 )
 
-// keyFilter is a Bloom filter over the hashes of storage keys.
-type keyFilter []uint64
+// bloomFilter is a Bloom filter over the hashes of storage keys.
+type bloomFilter []uint64
 
-// newKeyFilter returns one with room for so many keys.
-func newKeyFilter(n int) keyFilter {
+// newBloomFilter returns one with room for so many keys.
+func newBloomFilter(n int) bloomFilter {
 	bits := bitsPerKey
-	if n > largeLeaf {
+	if n > LargeLeaf {
 		bits = bitsPerKeyLarge
 	}
-	return make(keyFilter, (n*bits+63)/64)
+	return make(bloomFilter, (n*bits+63)/64)
 }
 
 // capacity returns for how many keys it has room.
-func (f keyFilter) capacity() int {
-	if n := 64 * len(f) / bitsPerKey; n <= largeLeaf {
+func (f bloomFilter) capacity() int {
+	if n := 64 * len(f) / bitsPerKey; n <= LargeLeaf {
 		return n
 	}
 	return 64 * len(f) / bitsPerKeyLarge
 }
 
-func (f keyFilter) add(hash uint64) {
+func (f bloomFilter) addHash(hash uint64) {
 	step := hash>>32 | 1
 	for range numProbes {
 		f[hash>>6%uint64(len(f))] |= 1 << (hash % 64)
@@ -58,7 +58,7 @@ func (f keyFilter) add(hash uint64) {
 	}
 }
 
-func (f keyFilter) has(hash uint64) bool {
+func (f bloomFilter) mayContain(hash uint64) bool {
 	step := hash>>32 | 1
 	for range numProbes {
 		if f[hash>>6%uint64(len(f))]&(1<<(hash%64)) == 0 {
@@ -69,50 +69,50 @@ func (f keyFilter) has(hash uint64) bool {
 	return true
 }
 
-// newLeafFilters returns what is known of the keys of a partition: of a store that was never
+// NewFilters returns what is known of the keys of a partition: of a store that was never
 // closed, that there are none.
-func newLeafFilters(fresh bool) *leafFilters {
-	k := &leafFilters{more: make(map[uint8][]keyFilter)}
+func NewFilters(fresh bool) *Filters {
+	k := &Filters{more: make(map[uint8][]bloomFilter)}
 	for leaf := range k.first {
 		if !fresh {
-			k.first[leaf] = matchAll
+			k.first[leaf] = MatchAll
 		}
 	}
 	return k
 }
 
-// resetLeaf makes the first filter of a leaf the only one.
-func (k *leafFilters) resetLeaf(leaf uint8, first uint64) {
+// ResetLeaf makes the first filter of a leaf the only one.
+func (k *Filters) ResetLeaf(leaf uint8, first uint64) {
 	delete(k.more, leaf)
 	k.first[leaf] = first
 }
 
-func (k *leafFilters) has(leaf uint8, hash uint64) bool {
-	return keyFilter(k.first[leaf:int(leaf)+1]).has(hash) ||
-		slices.ContainsFunc(k.more[leaf], func(f keyFilter) bool { return f.has(hash) })
+func (k *Filters) Has(leaf uint8, hash uint64) bool {
+	return bloomFilter(k.first[leaf:int(leaf)+1]).mayContain(hash) ||
+		slices.ContainsFunc(k.more[leaf], func(f bloomFilter) bool { return f.mayContain(hash) })
 }
 
-// add adds a key to a leaf that has so many records with it.
-func (k *leafFilters) add(leaf uint8, hash uint64, records int) {
-	if k.has(leaf, hash) {
+// Add adds a key to a leaf that has so many records with it.
+func (k *Filters) Add(leaf uint8, hash uint64, records int) {
+	if k.Has(leaf, hash) {
 		return
 	}
-	last, capacity, more := keyFilter(k.first[leaf:int(leaf)+1]), firstFilterKeys, k.more[leaf]
+	last, capacity, more := bloomFilter(k.first[leaf:int(leaf)+1]), firstFilterKeys, k.more[leaf]
 	for _, last = range more {
 		capacity += last.capacity()
 	}
-	if records > capacity && k.first[leaf] != matchAll {
-		last = newKeyFilter(records)
+	if records > capacity && k.first[leaf] != MatchAll {
+		last = newBloomFilter(records)
 		k.more[leaf] = append(more, last)
 	}
-	last.add(hash)
+	last.addHash(hash)
 }
 
-// replaceLeaf makes the keys of a leaf all that are known.
-func (k *leafFilters) replaceLeaf(leaf uint8, hashes []uint64) {
-	k.resetLeaf(leaf, 0)
+// ReplaceLeaf makes the keys of a leaf all that are known.
+func (k *Filters) ReplaceLeaf(leaf uint8, hashes []uint64) {
+	k.ResetLeaf(leaf, 0)
 	for _, hash := range hashes {
-		k.add(leaf, hash, len(hashes))
+		k.Add(leaf, hash, len(hashes))
 	}
 }
 
@@ -141,20 +141,20 @@ func (ts *trees) addKeys(added []newKey) {
 		ts.noteScannedKey(k)
 		known := ts.filtersOf(k.partition)
 		if k.unknown {
-			known.resetLeaf(k.leaf, matchAll)
+			known.ResetLeaf(k.leaf, MatchAll)
 			continue
 		}
 		records, _ := ts.leafCountLocked(k.partition, k.leaf)
-		known.add(k.leaf, k.hash, records)
+		known.Add(k.leaf, k.hash, records)
 	}
 }
 
-func (ts *trees) filtersOf(partition uint16) *leafFilters {
+func (ts *trees) filtersOf(partition uint16) *Filters {
 	known := ts.filters[partition]
 	if known == nil {
-		known = newLeafFilters(ts.fresh)
+		known = NewFilters(ts.fresh)
 		if ts.filters == nil {
-			ts.filters = make(map[uint16]*leafFilters)
+			ts.filters = make(map[uint16]*Filters)
 		}
 		ts.filters[partition] = known
 	}
@@ -185,7 +185,7 @@ func (ts *trees) setLeafKeys(partition uint16, leaf uint8, was leafSet, hashes [
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
 	if maps.Equal(was, ts.getLeafLocked(partition, leaf)) {
-		ts.filtersOf(partition).replaceLeaf(leaf, hashes)
+		ts.filtersOf(partition).ReplaceLeaf(leaf, hashes)
 	}
 }
 
@@ -233,7 +233,7 @@ func (ts *trees) isAbsentLocked(partition uint16, leaf uint8, hash uint64) bool 
 // storage key. The caller holds mu.
 func (ts *trees) filterExcludes(partition uint16, leaf uint8, hash uint64) bool {
 	if known := ts.filters[partition]; known != nil {
-		return !known.has(leaf, hash)
+		return !known.Has(leaf, hash)
 	}
 	return ts.fresh
 }
@@ -260,7 +260,7 @@ func (r *round) loadSlotChecked(slot kv.Slot, key []byte, repair bool) (entrySta
 	switch {
 	case !may:
 		return found, nil
-	case records > largeLeaf:
+	case records > LargeLeaf:
 		r.s.reportSuspect(partition, leaf, false)
 		return found, nil
 	}

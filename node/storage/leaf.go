@@ -114,7 +114,7 @@ func (s *Store) LeafEmpty(partition uint16, leaf uint8) bool {
 // they interfere it begins in its turn among them, so that it must not be
 // called by the committing goroutine.
 func (s *Store) CheckLeaf(partition uint16, leaf uint8) error {
-	if s.trees.leafCount(partition, leaf) <= largeLeaf {
+	if s.trees.leafCount(partition, leaf) <= LargeLeaf {
 		// The trees follow a commit a moment after the engine shows it: what differs is
 		// looked at again.
 		if err := s.checkLeaf(partition, leaf); !errors.Is(err, ErrLeaf) {
@@ -194,7 +194,7 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 		// What was read from the cache may be what the disk has lost.
 		r.losses++
 		r.written.reset()
-		r.s.cache.reset()
+		r.s.cache.Reset()
 		r.s.live.Reset()
 	}
 	if err := r.reindexLeaves(leafID{partition, leaf}, leafID{partition, leaf}); err != nil || !lost {

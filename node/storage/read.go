@@ -78,18 +78,18 @@ func (s *Store) loadCached(at Address, key []byte) ([]byte, Reference, error) {
 	if at.Space == SpaceItems && isAbsent() { // of most keys
 		return nil, Reference{}, nil
 	}
-	if payload, ok := s.cache.get(key); ok {
+	if payload, ok := s.cache.Get(key); ok {
 		return payload, Reference{}, nil
 	}
 	if at.Space == SpaceRecord && isAbsent() {
 		return nil, Reference{}, nil
 	}
-	commits := s.cache.beginRead(key)
+	commits := s.cache.BeginRead(key)
 	payload, ref, err := s.loadPayload(at, key)
-	if err != nil || s.cache.addIfCurrent(key, commits, payload, ref) {
+	if err != nil || s.cache.AddIfCurrent(key, commits, payload, ref) {
 		return payload, ref, err
 	}
-	if payload, ok := s.cache.getIfNewer(key, commits); ok {
+	if payload, ok := s.cache.GetIfNewer(key, commits); ok {
 		return payload, Reference{}, nil
 	}
 	return payload, ref, nil

@@ -119,7 +119,7 @@ type Store struct {
 	counts    counters
 	syncTimes syncTimes
 	trees     trees
-	cache     recordCache
+	cache     Coherent
 	live      Registry
 	warmer    warmer
 	index     indexer
@@ -169,7 +169,7 @@ func open(eng Engine, o Options) (*Store, error) {
 		engine: eng,
 		opts:   o,
 		queue:  newQueue(o.QueueLen, o.QueueBytes),
-		cache:  recordCache{cache: o.Cache},
+		cache:  Coherent{Backend: o.Cache},
 		done:   make(chan struct{}),
 	}
 	s.warmer = warmer{backgroundJob: backgroundJob{s: s, stopped: make(chan struct{})}, remaining: o.Warm}
@@ -303,7 +303,7 @@ func (s *Store) Stats() Stats {
 		Bytes:     s.counts.bytes.Load(),
 		Corrupt:   s.counts.corrupt.Load(),
 		Rebuilt:   s.counts.rebuilt.Load(),
-		CacheHits: s.cache.hits.Load(), CacheMiss: s.cache.misses.Load(), CacheWarm: s.cache.warmed.Load(),
+		CacheHits: s.cache.Hits.Load(), CacheMiss: s.cache.Misses.Load(), CacheWarm: s.cache.Warmed.Load(),
 		Free: free, Sync: s.syncTimes.median(),
 	}
 	if c, ok := s.engine.(Checker); ok {

@@ -159,7 +159,7 @@ func TestMeta(t *testing.T) {
 			t.Errorf("fact of %d bytes read as %d bytes, %v", len(value), len(got), err)
 		}
 	}
-	if n := keys(t, disk); n != 2 {
+	if n := countEntries(t, disk); n != 2 {
 		t.Errorf("%d entries are left, want 2", n)
 	}
 }

@@ -16,7 +16,7 @@ type trees struct {
 	partitions [][]tree                  // by partition, which are numbered from 0, then by n_max
 	summaries  []atomic.Pointer[summary] // by partition: nil once it has changed
 	fresh      bool                      // this is the first start of the store, which had nothing
-	filters    map[uint16]*leafFilters
+	filters    map[uint16]*Filters
 	scans      map[leafID][]newKey // leaves that are being read: the keys that came since
 	pending    pendingKeys
 }

@@ -39,7 +39,7 @@ func TestReplacedValuesLeaveNothing(t *testing.T) {
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
-		if n := keys(t, disk); n != 1 {
+		if n := countEntries(t, disk); n != 1 {
 			t.Errorf("%d entries are left, want the record only", n)
 		}
 	}
@@ -59,7 +59,7 @@ func TestSiblingsKeepTheirValues(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if n := keys(t, disk); n != 0 {
+	if n := countEntries(t, disk); n != 0 {
 		t.Errorf("%d entries are left after the removal", n)
 	}
 }
@@ -121,7 +121,7 @@ func TestUselessBlobsAreIgnored(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if n := keys(t, disk); n != 1 {
+	if n := countEntries(t, disk); n != 1 {
 		t.Errorf("%d entries, want the record only", n)
 	}
 }
@@ -244,7 +244,7 @@ func TestLargeRecords(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if n := keys(t, disk); n != 0 {
+	if n := countEntries(t, disk); n != 0 {
 		t.Errorf("%d entries are left after the removal", n)
 	}
 }
@@ -264,7 +264,7 @@ func TestLargeRecordsOfOneRound(t *testing.T) {
 	if err := s.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if n := keys(t, disk); n != 0 {
+	if n := countEntries(t, disk); n != 0 {
 		t.Errorf("%d entries are left", n)
 	}
 }

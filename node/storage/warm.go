@@ -41,7 +41,7 @@ type backgroundJob struct {
 // partition first: nodes that hold the same records and are started together do
 // not all know the same part of them.
 func (w *warmer) start() {
-	if w.remaining <= 0 || w.s.cache.cache == nil {
+	if w.remaining <= 0 || w.s.cache.Backend == nil {
 		return
 	}
 	begin, end := SpaceRecord.Range()
@@ -93,7 +93,7 @@ func (b *backgroundJob) pauseBetweenSteps() bool {
 // if there are none.
 func (w *warmer) warmStep(from, to []byte) (next []byte, err error) {
 	cache, n := &w.s.cache, 0
-	commits := cache.beginScan()
+	commits := cache.BeginScan()
 	err = w.s.engine.Scan(from, to, func(key, envelope []byte) error {
 		if n == warmStepRecords || w.remaining <= 0 {
 			next = key
@@ -101,9 +101,9 @@ func (w *warmer) warmStep(from, to []byte) (next []byte, err error) {
 		}
 		n++
 		payload, ok := intactPayload(key, envelope)
-		if ok && cache.addIfCurrent(key, commits[stripeOf(key)], payload, Reference{}) {
+		if ok && cache.AddIfCurrent(key, commits[StripeOf(key)], payload, Reference{}) {
 			w.remaining -= len(key) + len(payload)
-			cache.warmed.Add(1)
+			cache.Warmed.Add(1)
 		}
 		return nil
 	})
