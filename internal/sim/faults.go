@@ -46,6 +46,7 @@ const (
 	ForceChange     FaultKind = "impose"  // a member changes the layout, whoever agrees: the seed says how
 	ChangeN         FaultKind = "resize"  // a node gives the bucket another n: the other node's number and one
 	Backup          FaultKind = "save"    // no fault: a backup is made of the key's partition
+	EnableHomes     FaultKind = "home"    // not a fault: a node turns on homes for HomedBucket
 )
 
 // FaultKinds lists those that are drawn: the last ones are only part of scenes.

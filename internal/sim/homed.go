@@ -9,12 +9,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-const (
-	// Increment adds one to a number, and is answered what that comes to.
-	Increment OpKind = "increment"
-	// EnableHomes is no fault: a node gives homes to the keys of the bucket that has one key.
-	EnableHomes FaultKind = "home"
-)
+// Increment adds one to a number, and is answered what that comes to.
+const Increment OpKind = "increment"
 
 // HomedBucket has the one key of scene homed.
 const HomedBucket = "homed"

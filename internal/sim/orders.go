@@ -30,8 +30,10 @@ func ChangeKinds() []FaultKind {
 	return []FaultKind{Join, Leave, RemoveMember, ReplaceMember, SetWeight, CancelChange, PauseChange}
 }
 
+// maxChanges is the maximum number of random layout changes in a plan.
+const maxChanges = 5
+
 const (
-	maxChanges = 5
 	// operatorTimeout is how long an operator waits for an answer.
 	operatorTimeout = 5 * time.Second
 	// changeAttempts is how often the operator gives an order that has to wait, in all.
