@@ -30,7 +30,6 @@ var oversized = map[string]size{
 	"node/api":     {files: 55, lines: 8900},
 	"node/resp":    {files: 77, lines: 15300},
 	"node/storage": {files: 55, lines: 8600},
-	"internal/sim": {files: 51, lines: 8600},
 }
 
 func TestPackageSizes(t *testing.T) {

@@ -5,10 +5,12 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/sim/check"
+	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -18,7 +20,7 @@ import (
 type client struct {
 	w      *world
 	index  int
-	ops    []Op
+	ops    []plan.Op
 	tokens map[int][]clientToken // by key, the oldest first
 }
 
@@ -26,14 +28,14 @@ type client struct {
 type clientToken struct {
 	text      string
 	etag      uint64
-	must, may IDSet
-	floor     IDSet // what an answer under this floor must reflect
+	must, may check.IDSet
+	floor     check.IDSet // what an answer under this floor must reflect
 }
 
 // attempt is one try of one operation at one node.
 type attempt struct {
 	client       *client
-	op           *Operation
+	op           *check.Operation
 	process      *process
 	tries        int
 	mayBeApplied bool // an earlier try may have been applied
@@ -107,7 +109,7 @@ func (a *attempt) send(m *machine) {
 		a.finish(result{err: errDown})
 		return
 	}
-	if r.Kind == Delete && a.sent.text == "" {
+	if r.Kind == plan.Delete && a.sent.text == "" {
 		a.finish(result{err: errNoToken})
 		return
 	}
@@ -147,52 +149,33 @@ func (a *attempt) prepareRequest() {
 	r, c := a.op, a.client
 	if held := c.tokens[r.Key]; len(held) > 0 {
 		switch r.Context {
-		case LastContext:
+		case plan.LastContext:
 			a.sent = held[len(held)-1]
-		case OldContext:
+		case plan.OldContext:
 			a.sent = held[r.ID%len(held)]
-		case NoContext:
+		case plan.NoContext:
 		}
 	}
 	r.Must, r.May, r.Floor = a.sent.must, a.sent.may, a.sent.floor
-	r.ReplacesAll = r.Condition != Always
+	r.ReplacesAll = r.Condition != plan.Always
 	a.put = coordinator.Put{
-		Key: c.w.key(r.Key), Options: r.Options(), Tombstone: r.Kind == Delete, Value: r.Value(), ContentType: "text/plain",
-		Overwrite: r.Condition == Overwrite, TTL: r.TTL,
+		Key: c.w.key(r.Key), Options: r.Options(), Tombstone: r.Kind == plan.Delete, Value: r.Value(), ContentType: "text/plain",
+		Overwrite: r.Condition == plan.Overwrite, TTL: r.TTL,
 	}
-	if r.Kind == Delete {
+	if r.Kind == plan.Delete {
 		a.put.Value, a.put.ContentType = nil, ""
 	}
 	switch r.Condition {
-	case IfMatch:
+	case plan.IfMatch:
 		a.put.Condition.IfMatch = []uint64{a.sent.etag}
-	case IfAbsent:
+	case plan.IfAbsent:
 		a.put.Condition.IfAbsent = true
-	case Always, Overwrite:
+	case plan.Always, plan.Overwrite:
 	}
 	if r.HasWriteID {
 		r.WriteID = r.NewWriteID(c.w.plan.Seed, time.Now())
 		a.put.WriteID = r.WriteID
 	}
-}
-
-func (o Op) Options() coordinator.Options {
-	out := coordinator.Options{
-		N: o.N, R: quorum.Exactly(o.R), W: quorum.Exactly(o.W), Sloppy: o.Sloppy, Timeout: o.Timeout,
-	}
-	if o.ZoneQuorum != (coordinator.Count{}) {
-		out.R, out.W = o.ZoneQuorum, o.ZoneQuorum
-	}
-	if o.BucketDefaults {
-		out.N, out.R, out.W = 0, coordinator.Count{}, coordinator.Count{}
-	}
-	if o.Async {
-		out.Durability = coordinator.DurabilityAsync
-	}
-	if o.HedgeAll {
-		out.Hedge = coordinator.HedgeAll
-	}
-	return out
 }
 
 // openToken opens the context that the client sends, at the node.
@@ -209,7 +192,7 @@ func (a *attempt) buildRequest(token vclock.Token) func(*coordinator.Coordinator
 	if r.Kind.IsTyped() {
 		return a.buildTypedRequest()
 	}
-	if r.Kind == Read {
+	if r.Kind == plan.Read {
 		get := coordinator.Get{Key: a.put.Key, Options: r.Options(), Floor: token.Floor, FloorReap: token.Reap}
 		return func(c *coordinator.Coordinator) (res result) {
 			res.read, res.err = c.Get(context.Background(), get)
@@ -233,17 +216,17 @@ func (a *attempt) finish(res result) {
 		delete(p.attempts, a)
 	}
 	outcome, code := classifyResult(r.Op, res.err)
-	a.mayBeApplied = a.mayBeApplied || outcome == Unknown
-	if r.Retry && outcome != OK && a.tries < 3 && res.err != errNoToken { //nolint:errorlint // never wrapped
+	a.mayBeApplied = a.mayBeApplied || outcome == check.Unknown
+	if r.Retry && outcome != check.OK && a.tries < 3 && res.err != errNoToken { //nolint:errorlint // never wrapped
 		a.tries++
 		a.client.scheduleAttempt(a, w.sched.Now()+50*time.Millisecond, (r.Node+a.tries)%len(w.machines))
 		return
 	}
-	if outcome == Failed && a.mayBeApplied {
-		outcome = Unknown
+	if outcome == check.Failed && a.mayBeApplied {
+		outcome = check.Unknown
 	}
 	r.Outcome, r.Code, r.End, r.EndTime = outcome, code, w.history.NextSeq(), w.sched.Now()
-	if outcome == OK {
+	if outcome == check.OK {
 		a.acceptResult(p, res)
 	}
 	w.sched.Tracef("#%d %s %s %v", r.ID, r.Outcome, r.Code, r.Result.List())
@@ -252,22 +235,22 @@ func (a *attempt) finish(res result) {
 }
 
 // classifyResult says what is known after an error.
-func classifyResult(o Op, err error) (Outcome, kv.Code) {
+func classifyResult(o plan.Op, err error) (check.Outcome, kv.Code) {
 	var e *kv.Error
 	switch {
 	case err == nil:
-		return OK, ""
+		return check.OK, ""
 	case errors.Is(err, errConnectionLost):
-		return Unknown, "lost"
+		return check.Unknown, "lost"
 	case errors.As(err, &e):
-		if o.Kind == Read || o.Kind == Query || e.Outcome == kv.NotApplied {
-			return Failed, e.Code
+		if o.Kind == plan.Read || o.Kind == plan.Query || e.Outcome == kv.NotApplied {
+			return check.Failed, e.Code
 		}
-		return Unknown, e.Code
+		return check.Unknown, e.Code
 	case slices.ContainsFunc(earlyErrors, func(r error) bool { return errors.Is(err, r) }):
-		return Failed, "refused"
+		return check.Failed, "refused"
 	}
-	return Unknown, "other"
+	return check.Unknown, "other"
 }
 
 // acceptResult notes what a good answer tells the client.
@@ -276,7 +259,7 @@ func (a *attempt) acceptResult(p *process, res result) {
 	case k.IsTyped():
 		a.acceptTyped(res)
 		return
-	case k == Read:
+	case k == plan.Read:
 		a.acceptRead(p, res.read)
 		return
 	}
@@ -286,7 +269,7 @@ func (a *attempt) acceptResult(p *process, res result) {
 func (a *attempt) acceptRead(p *process, got coordinator.Got) {
 	w, r := a.client.w, a.op
 	for _, v := range got.Values {
-		id, err := IDOfValue(v.Data)
+		id, err := plan.IDOfValue(v.Data)
 		if err != nil || id >= len(w.history.Ops) || w.history.Ops[id] == nil {
 			w.violatef("set", "#%d returned a value that nobody wrote: %.40q", r.ID, v.Data)
 			continue
@@ -305,8 +288,8 @@ func (a *attempt) acceptRead(p *process, got coordinator.Got) {
 
 // checkExpiry checks that a value is shown only while it lives, and that it lives for
 // as long as it was written for.
-func (w *world) checkExpiry(read, write *Operation, s kv.Sibling) {
-	leeway := w.plan.ExpiryTolerance() - Tick
+func (w *world) checkExpiry(read, write *check.Operation, s kv.Sibling) {
+	leeway := w.plan.ExpiryTolerance() - plan.Tick
 	began, wrote := w.sched.Start.Add(read.BeginTime-leeway).UnixMilli(), w.sched.Start.Add(write.BeginTime+write.TTL-leeway).UnixMilli()
 	switch {
 	case (s.Expires != 0) != (write.TTL != 0), s.Expires != 0 && w.plan.Aging && s.Expires < wrote:
@@ -335,20 +318,32 @@ func (a *attempt) acceptWrite(p *process, done coordinator.PutDone) {
 	if leftNoSiblings(r, done) && (!w.plan.Aging || done.Token.Seen.Covers(done.Dot)) {
 		// The token stands for the write and for all that it found, which only
 		// deletes can have been.
-		_, may := w.history.TokenBounds(r.Key, NewIDSet(r.ID), true)
+		_, may := w.history.TokenBounds(r.Key, check.NewIDSet(r.ID), true)
 		t.must, t.may = r.Must.With(r.ID), may.Union(r.May)
 	}
 	a.keepToken(p, done.Token, t)
 }
 
 // leftNoSiblings reports whether the write left no values of others beside its own.
-func leftNoSiblings(r *Operation, done coordinator.PutDone) bool {
+func leftNoSiblings(r *check.Operation, done coordinator.PutDone) bool {
 	own := kv.ETag([]kv.Version{{Dot: done.Dot, Value: kv.Sibling{WriteID: done.WriteID}}})
-	return done.Siblings == 0 || r.Kind == Write && done.Siblings == 1 && done.ETag == own
+	return done.Siblings == 0 || r.Kind == plan.Write && done.Siblings == 1 && done.ETag == own
 }
 
 func (a *attempt) keepToken(p *process, token vclock.Token, t clientToken) {
 	key := a.client.w.key(a.op.Key)
 	t.text = p.tokens.Seal(token, key.Bucket, key.Name)
 	a.client.tokens[a.op.Key] = append(a.client.tokens[a.op.Key], t)
+}
+
+// parseAcks are the nodes that an answer names: owners, and stand-ins, which are
+// named as "stand-in for owner", with the owners of these.
+func parseAcks(acked, hinted []string) (all []string, standIn map[string]string) {
+	all, standIn = slices.Clone(acked), make(map[string]string)
+	for _, s := range hinted {
+		name, owner, _ := strings.Cut(s, " for ")
+		all = append(all, name)
+		standIn[name] = owner
+	}
+	return all, standIn
 }

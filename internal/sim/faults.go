@@ -2,232 +2,88 @@ package sim
 
 import (
 	"errors"
-	"fmt"
-	"math/rand/v2"
 	"slices"
 	"time"
 
+	"github.com/starling-kv/starling/internal/sim/check"
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/internal/sim/random"
+	"github.com/starling-kv/starling/internal/sim/virtual"
 	"github.com/starling-kv/starling/node/storage/memory"
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// FaultKind is something that goes wrong.
-type FaultKind string
-
-// The kinds of fault.
-const (
-	Kill            FaultKind = "kill"         // kill -9; the disk keeps all it was given
-	PowerCut        FaultKind = "power cut"    // of one node: some of what was not synced is gone
-	Blackout        FaultKind = "blackout"     // a power cut of all nodes
-	Wipe            FaultKind = "wipe"         // a crash, then a start with an empty disk
-	Rollback        FaultKind = "rollback"     // a crash, then a start with an older disk
-	Pause           FaultKind = "pause"        // the node neither hears nor says anything
-	Cut             FaultKind = "cut"          // a link, both ways
-	CutOneWay       FaultKind = "one-way cut"  // a link, one way
-	Isolate         FaultKind = "isolate"      // a node from all others
-	Flap            FaultKind = "flap"         // a link, on and off
-	MessageLoss     FaultKind = "loss"         // of some messages
-	Duplication     FaultKind = "duplication"  // of some requests
-	SlowNet         FaultKind = "slow network" // and with it far more reordering
-	ClockJump       FaultKind = "clock jump"
-	ClockDrift      FaultKind = "clock drift"
-	CommitError     FaultKind = "commit error" // nothing of a batch is done
-	AmbiguousCommit FaultKind = "unclear disk" // a batch is done and reported as failed
-	SyncError       FaultKind = "sync error"
-	FullDisk        FaultKind = "full disk"
-	SlowDisk        FaultKind = "slow disk"
-	BitRot          FaultKind = "rot"     // one bit of what is on the disk is flipped
-	Lag             FaultKind = "lag"     // what one node says to another comes late
-	ReplaceDisk     FaultKind = "replace" // an empty directory takes the place of a node's
-	StartReplaced   FaultKind = "former"  // the directory that was replaced is started too
-	SplitCluster    FaultKind = "part"    // some nodes are cut off from all others: the bits of the seed
-	ForceRemove     FaultKind = "expel"   // a node is told to remove members for good: likewise
-	StartGuest      FaultKind = "visit"   // a new machine starts, and does not become a member
-	ForceChange     FaultKind = "impose"  // a member changes the layout, whoever agrees: the seed says how
-	ChangeN         FaultKind = "resize"  // a node gives the bucket another n: the other node's number and one
-	Backup          FaultKind = "save"    // no fault: a backup is made of the key's partition
-	EnableHomes     FaultKind = "home"    // not a fault: a node turns on homes for HomedBucket
-)
-
-// FaultKinds lists those that are drawn: the last ones are only part of scenes.
-func FaultKinds() []FaultKind {
-	return []FaultKind{
-		Kill, PowerCut, Blackout, Wipe, Rollback, Pause, Cut, CutOneWay, Isolate, Flap, MessageLoss, Duplication, SlowNet,
-		ClockJump, ClockDrift, CommitError, AmbiguousCommit, SyncError, FullDisk, SlowDisk, BitRot,
+// scheduleFault schedules a fault and its end.
+func (w *world) scheduleFault(f plan.Fault) {
+	if f.Kind == plan.Rollback {
+		m := w.machines[f.Node]
+		w.sched.Schedule(w.zero+f.At-f.RollbackAge(), "backup of "+m.name, func() {
+			if !m.newDirectory { // otherwise there is nothing yet
+				m.snapshot, m.snapshotAt = m.disk.Clone(), w.history.NextSeq()
+			}
+		})
 	}
-}
-
-// Fault is one thing that goes wrong, from At for the time For.
-type Fault struct {
-	At, For time.Duration
-	Kind    FaultKind
-	Node    int
-	Other   int     // the other end of a link
-	Key     int     // whose record rots: its number and one; 0: any
-	Size    float64 // how bad, from 0 to 1
-	Seed    uint64
-}
-
-// String is the line of a failure's report.
-func (f Fault) String() string {
-	line := fmt.Sprintf("%10v FAULT %s of n%d (n%d) for %v, size %.2f", f.At, f.Kind, f.Node, f.Other, f.For, f.Size)
-	if f.Key > 0 {
-		line += fmt.Sprintf(", k%d", f.Key-1)
-	}
-	return line
-}
-
-// drawFaults draws up to eight faults.
-func drawFaults(rng *rand.Rand, p Plan, kinds map[FaultKind]bool) []Fault {
-	var may []FaultKind
-	for _, k := range FaultKinds() {
-		if kinds[k] {
-			may = append(may, k)
-		}
-	}
-	count := rng.IntN(3 + len(p.Ops)/3)
-	if len(may) == 0 {
-		return nil
-	}
-	longest := p.Length / 2
-	if p.Aging {
-		longest = maxAgingFault
-	}
-	faults := make([]Fault, 0, count)
-	for range count {
-		f := Fault{
-			At:   time.Duration(rng.Int64N(int64(p.Length))),
-			For:  time.Duration(rng.Int64N(int64(longest)) + 1),
-			Kind: may[rng.IntN(len(may))], Node: rng.IntN(p.Nodes), Size: rng.Float64(), Seed: rng.Uint64(),
-		}
-		f.Other = (f.Node + 1 + rng.IntN(max(1, p.Nodes-1))) % p.Nodes
-		faults = append(faults, f)
-	}
-	faults = append(faults, drawTargetedFaults(p, kinds, longest)...)
-	slices.SortStableFunc(faults, func(a, b Fault) int { return int(a.At - b.At) })
-	return faults
-}
-
-// drawTargetedFaults draws, for some plans, faults that belong together: one node misses what
-// is written, then a second one loses its disk, or part of it, while a third
-// cannot be reached. Who is left must not take what the first two make of it for
-// the truth.
-func drawTargetedFaults(p Plan, kinds map[FaultKind]bool, longest time.Duration) []Fault {
-	rng := NewRand(p.Seed, SaltTargeted)
-	aims := rng.IntN(2) == 0
-	var losses []FaultKind
-	for _, k := range []FaultKind{PowerCut, Wipe, Rollback, BitRot} {
-		if kinds[k] {
-			losses = append(losses, k)
-		}
-	}
-	if len(losses) == 0 || p.Nodes < 3 || !aims {
-		return nil
-	}
-	w, r, ok := drawWriteAndRead(rng, p.Ops, p.Length/8, longest)
-	if !ok {
-		return nil
-	}
-	at := w.At + (r.At-w.At)/3
-	victim, behind, unreachable := drawRoles(rng, p, w, r)
-	fault := func(at, span time.Duration, kind FaultKind, node int) Fault {
-		at = max(at, 0)
-		return Fault{At: at, For: min(span, longest), Kind: kind, Node: node, Other: unreachable, Size: rng.Float64(), Seed: rng.Uint64()}
-	}
-	return []Fault{
-		fault(w.At-10*time.Millisecond, at-w.At+10*time.Millisecond, Isolate, behind),
-		fault(at, r.At-at+time.Second, Isolate, unreachable),
-		fault(at, time.Duration(rng.Int64N(int64(r.At-at)/4)), losses[rng.IntN(len(losses))], victim),
-	}
-}
-
-// drawWriteAndRead draws a write and a read of its key, from least to most later.
-func drawWriteAndRead(rng *rand.Rand, ops []Op, least, most time.Duration) (w, r Op, ok bool) {
-	for range 50 {
-		w, r = ops[rng.IntN(len(ops))], ops[rng.IntN(len(ops))]
-		if w.Kind != Read && r.Kind == Read && w.Key == r.Key && r.At > w.At+least && r.At < w.At+most {
-			return w, r, true
-		}
-	}
-	return w, r, false
-}
-
-// drawRoles draws three owners of the key, so that neither the write nor the read is
-// asked of one that is cut off then. In a small cluster the second is the witness
-// of the first: with it alone that one can start.
-func drawRoles(rng *rand.Rand, p Plan, w, r Op) (victim, behind, unreachable int) {
-	if p.Nodes == 3 {
-		victim = r.Node
-		if w.Node == (r.Node+1)%3 {
-			victim = (r.Node + 2) % 3
-		}
-		return victim, (victim + 1) % 3, (victim + 2) % 3
-	}
-	layout := initialView(p.Nodes).Newest()
-	owners := slices.Clone(layout.Owners(layout.Partition(DefaultKey(w.Key).Hash()))[:3])
-	for range 10 {
-		rng.Shuffle(3, func(i, j int) { owners[i], owners[j] = owners[j], owners[i] })
-		if victim, behind, unreachable = int(owners[0])-1, int(owners[1])-1, int(owners[2])-1; behind != w.Node && unreachable != r.Node {
-			break
-		}
-	}
-	return victim, behind, unreachable
+	w.sched.Schedule(w.zero+f.At, f.String(), func() {
+		h := &faultEnd{heal: w.injectFault(f)}
+		w.heals = append(w.heals, h)
+		w.sched.Schedule(w.zero+f.At+f.For, "end of "+f.String(), h.do)
+	})
 }
 
 // injectFault makes the fault happen and returns what ends it, nil if it ends by
 // itself.
-func (w *world) injectFault(f Fault) (heal func()) {
+func (w *world) injectFault(f plan.Fault) (heal func()) {
 	m := w.machines[f.Node]
 	switch f.Kind {
-	case Kill, PowerCut, Blackout, Wipe, Rollback, ReplaceDisk:
+	case plan.Kill, plan.PowerCut, plan.Blackout, plan.Wipe, plan.Rollback, plan.ReplaceDisk:
 		return w.injectCrash(f, m)
-	case StartReplaced:
+	case plan.StartReplaced:
 		return w.startReplaced(m)
-	case SplitCluster:
+	case plan.SplitCluster:
 		return w.splitCluster(f)
-	case StartGuest:
+	case plan.StartGuest:
 		w.startNewMachine(m)
 		return nil
-	case ForceChange:
+	case plan.ForceChange:
 		w.forceChange(f)
 		return nil
-	case ForceRemove:
+	case plan.ForceRemove:
 		w.forceRemove(f)
 		return nil
-	case ChangeN:
+	case plan.ChangeN:
 		w.changeN(f)
 		return nil
-	case Backup:
+	case plan.Backup:
 		w.takePartitionBackup(f.Key - 1)
 		return nil
-	case EnableHomes:
+	case plan.EnableHomes:
 		w.enableHomes(f)
 		return nil
-	case Cut, CutOneWay, Isolate, Flap, MessageLoss, Duplication, SlowNet, Lag, Pause:
+	case plan.Cut, plan.CutOneWay, plan.Isolate, plan.Flap, plan.MessageLoss, plan.Duplication, plan.SlowNet, plan.Lag, plan.Pause:
 		return w.injectNetworkFault(f, m)
-	case ClockJump:
+	case plan.ClockJump:
 		m.clock.offset.Add(clockJumpNanos(f))
 		return nil
-	case ClockDrift:
+	case plan.ClockDrift:
 		m.clock.drift.Store(int64((f.Size - 0.5) * 2e8)) // up to a tenth
 		return func() { m.clock.drift.Store(0) }
-	case CommitError, AmbiguousCommit, SyncError, FullDisk, SlowDisk, BitRot:
+	case plan.CommitError, plan.AmbiguousCommit, plan.SyncError, plan.FullDisk, plan.SlowDisk, plan.BitRot:
 		return w.injectDiskFault(f, m)
-	case Join, Leave, RemoveMember, ReplaceMember, SetWeight, CancelChange, PauseChange:
+	case plan.Join, plan.Leave, plan.RemoveMember, plan.ReplaceMember, plan.SetWeight, plan.CancelChange, plan.PauseChange:
 		return w.startChange(f)
 	}
 	panic("unknown fault " + f.Kind)
 }
 
 // clockJumpNanos is how far the clock jumps, in nanoseconds: often seconds, at times years.
-func clockJumpNanos(f Fault) int64 {
+func clockJumpNanos(f plan.Fault) int64 {
 	reach := []time.Duration{time.Second, time.Minute, 10 * time.Minute, 10 * 365 * 24 * time.Hour}[f.Seed%4]
 	return int64((f.Size*2 - 1) * float64(reach))
 }
 
-func (w *world) injectCrash(f Fault, m *machine) func() {
+func (w *world) injectCrash(f plan.Fault, m *machine) func() {
 	struck := []*machine{m}
-	if f.Kind == Blackout {
+	if f.Kind == plan.Blackout {
 		struck = w.machines
 	}
 	for _, m := range struck {
@@ -243,31 +99,31 @@ func (w *world) injectCrash(f Fault, m *machine) func() {
 }
 
 // crashMachine ends the process of a node in the way of the fault.
-func (w *world) crashMachine(f Fault, m *machine) {
-	if slices.Contains([]FaultKind{Wipe, ReplaceDisk, Rollback}, f.Kind) && w.isLastMember(m) {
-		f.Kind = Kill // who removed all others and forgets it would wait for them for ever
+func (w *world) crashMachine(f plan.Fault, m *machine) {
+	if slices.Contains([]plan.FaultKind{plan.Wipe, plan.ReplaceDisk, plan.Rollback}, f.Kind) && w.isLastMember(m) {
+		f.Kind = plan.Kill // who removed all others and forgets it would wait for them for ever
 	}
 	switch f.Kind {
-	case Kill:
+	case plan.Kill:
 		m.crash(loseNothing, true)
-	case PowerCut, Blackout:
+	case plan.PowerCut, plan.Blackout:
 		m.reboots++
-		w.history.RecordLoss(m.name, DiskLoss{Unsynced: true})
+		w.history.RecordLoss(m.name, check.DiskLoss{Unsynced: true})
 		m.crash(memory.LoseSome(f.Seed), f.Size < 0.3)
-	case Wipe:
-		w.history.RecordLoss(m.name, DiskLoss{Hinted: w.hintedWrites(m)})
+	case plan.Wipe:
+		w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 		m.crash(memory.LoseAll, true)
 		m.disk.Disk, m.snapshot = memory.New(), nil
 		m.newDirectory = m.replaced != nil // an empty directory is no later one unless it says so
-	case ReplaceDisk:
+	case plan.ReplaceDisk:
 		w.replaceDisk(m)
 	default: // Rollback
 		if m.snapshot == nil {
 			m.crash(memory.LoseAll, true)
-			w.history.RecordLoss(m.name, DiskLoss{Unsynced: true})
+			w.history.RecordLoss(m.name, check.DiskLoss{Unsynced: true})
 			return
 		}
-		w.history.RecordLoss(m.name, DiskLoss{Unnoticed: !w.isRollbackDetectable(f), SnapshotAt: m.snapshotAt, Hinted: w.hintedWrites(m)})
+		w.history.RecordLoss(m.name, check.DiskLoss{Unnoticed: !w.isRollbackDetectable(f), SnapshotAt: m.snapshotAt, Hinted: w.hintedWrites(m)})
 		m.crash(memory.LoseAll, true)
 		m.disk.Disk, m.snapshot = m.snapshot, nil
 	}
@@ -295,15 +151,12 @@ const maxProgressDelay = time.Second
 // isRollbackDetectable reports whether a node must find out before it takes part that its
 // disk was set back: the backup is old enough for it to have told all others
 // since, and nothing has kept it from that.
-func (w *world) isRollbackDetectable(f Fault) bool {
+func (w *world) isRollbackDetectable(f plan.Fault) bool {
 	from := f.At - f.RollbackAge()
-	return f.RollbackAge() >= maxProgressDelay && !slices.ContainsFunc(w.plan.Faults, func(o Fault) bool {
+	return f.RollbackAge() >= maxProgressDelay && !slices.ContainsFunc(w.plan.Faults, func(o plan.Fault) bool {
 		return o != f && o.At <= f.At && o.At+o.For >= from
 	})
 }
-
-// RollbackAge is how old the backup of a rollback is.
-func (f Fault) RollbackAge() time.Duration { return f.At - time.Duration(float64(f.At)*f.Size) }
 
 // restartMachine starts a node that nothing keeps down. A disk that cannot be written
 // may keep it from starting; then it is tried again.
@@ -322,4 +175,178 @@ func (w *world) restartMachine(m *machine) {
 	if err != nil {
 		w.sched.Schedule(w.sched.Now()+100*time.Millisecond, "start "+m.name, func() { w.restartMachine(m) })
 	}
+}
+
+// maxLag is how late a message may come that is held up by a link.
+const maxLag = 3 * time.Second
+
+func (w *world) injectNetworkFault(f plan.Fault, m *machine) func() {
+	n := w.net
+	other := w.machines[f.Other]
+	switch f.Kind {
+	case plan.Pause:
+		n.Pause(m.id, f.For)
+		return nil
+	case plan.Cut:
+		return n.Cut(virtual.Link{From: m.id, To: other.id}, virtual.Link{From: other.id, To: m.id})
+	case plan.CutOneWay:
+		return n.Cut(virtual.Link{From: m.id, To: other.id})
+	case plan.Isolate:
+		var links []virtual.Link
+		for _, o := range w.machines {
+			if o != m {
+				links = append(links, virtual.Link{From: m.id, To: o.id}, virtual.Link{From: o.id, To: m.id})
+			}
+		}
+		return n.Cut(links...)
+	case plan.Flap:
+		return w.startFlapping(f, virtual.Link{From: m.id, To: other.id}, virtual.Link{From: other.id, To: m.id})
+	case plan.MessageLoss:
+		return n.AddLoss(f.Size / 2)
+	case plan.Duplication:
+		return n.AddDuplication(f.Size)
+	case plan.Lag:
+		return n.AddLag(virtual.Link{From: m.id, To: other.id}, time.Duration(f.Size*float64(maxLag)))
+	default:
+		return n.AddDelay(time.Duration(f.Size * float64(300*time.Millisecond)))
+	}
+}
+
+// startFlapping cuts links and heals them, again and again.
+func (w *world) startFlapping(f plan.Fault, links ...virtual.Link) func() {
+	period := f.For/8 + time.Millisecond
+	var heal func()
+	over := false
+	var turn func()
+	turn = func() {
+		switch {
+		case over:
+			return
+		case heal == nil:
+			heal = w.net.Cut(links...)
+		default:
+			heal()
+			heal = nil
+		}
+		w.sched.Schedule(w.sched.Now()+period, "flap "+f.String(), turn)
+	}
+	turn()
+	return func() {
+		over = true
+		if heal != nil {
+			heal()
+		}
+	}
+}
+
+func (w *world) injectDiskFault(f plan.Fault, m *machine) func() {
+	d := m.disk
+	switch f.Kind {
+	case plan.CommitError:
+		d.FailCommit(1+int(f.Seed%3), virtual.ErrDisk)
+		return nil
+	case plan.AmbiguousCommit:
+		d.FailAfterCommit.Store(true)
+		return nil
+	case plan.SyncError:
+		m.syncFailed = true
+		d.FailSync(1+int(f.Seed%3), virtual.ErrDisk)
+		return nil
+	case plan.BitRot:
+		w.injectBitRot(f, m)
+		return nil
+	case plan.FullDisk:
+		const vast = 1 << 40
+		d.SetCapacity(vast)
+		free, _ := d.Free() // of a memory disk never fails
+		d.SetCapacity(vast - int(free) + int(f.Size*2*lowWater))
+		return func() { d.SetCapacity(0) }
+	default:
+		slow := int64(f.Size * float64(time.Second))
+		d.CommitTime.Add(slow)
+		return func() { d.CommitTime.Add(-min(slow, d.CommitTime.Load())) }
+	}
+}
+
+// replaceDisk gives a node an empty directory that takes the place of the old one,
+// and keeps that as a machine of its own.
+func (w *world) replaceDisk(m *machine) {
+	w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
+	m.crash(loseNothing, true)
+	former := &machine{
+		w: w, index: m.index, id: m.id, name: m.name + "'", disk: virtual.NewDisk(random.Mix(m.disk.Seed, 1)), bound: m.bound,
+		starts: m.starts + 1000, reboots: m.reboots,
+	}
+	former.clock.start = m.clock.start
+	former.disk.Disk, m.disk.Disk = m.disk.Disk, memory.New()
+	m.replaced, m.snapshot, m.newDirectory, m.hasParticipated = former, nil, true, false
+}
+
+// startReplaced starts the directory that was replaced, at another address. It must
+// never take part.
+func (w *world) startReplaced(m *machine) func() {
+	former := m.replaced
+	if former == nil || !m.hasParticipated && (m.process == nil || !m.process.TakesPart()) {
+		return nil // until the new one has taken part, nobody need have heard of it
+	}
+	former.disk.EndFaults()
+	w.checkDiskError(former.start())
+	over := false
+	var look func()
+	look = func() {
+		if over || former.process == nil {
+			return
+		}
+		if former.process.TakesPart() {
+			w.violatef("identity", "the directory of %s that was replaced takes part", m.name)
+			return
+		}
+		w.sched.Schedule(w.sched.Now()+20*time.Millisecond, "look at "+former.name, look)
+	}
+	look()
+	return func() {
+		over = true
+		former.crash(loseNothing, true)
+	}
+}
+
+// handleQuit ends a process that says that it must not go on.
+func (m *machine) handleQuit(start int, why error) {
+	m.w.sched.Post(m.name+" quits", func(uint64) {
+		m.w.sched.Schedule(m.w.sched.Now(), m.name+" quits", func() {
+			if m.process == nil || m.starts != start {
+				return
+			}
+			m.w.sched.Tracef("%s: %v", m.name, why)
+			gone := m.isRemoved()
+			w := m.w
+			if gone && (m.removalRequested || w.history.SplitBrain) { // it may have come back and taken writes since
+				w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
+			}
+			if gone && w.history.SplitBrain {
+				w.history.ReunitedAt = w.history.NextSeq()
+			}
+			m.crash(loseNothing, true)
+			if gone {
+				return
+			}
+			// Whose disk has failed cannot remember which directory is the later one.
+			if m.w.machines[m.index] == m && !slices.ContainsFunc(m.w.machines, (*machine).hasDiskFailure) {
+				m.w.violatef("identity", "%s had to end: %v", m.name, why)
+			}
+		})
+	})
+}
+
+// splitCluster cuts the nodes of the seed's bits off from all others.
+func (w *world) splitCluster(f plan.Fault) (heal func()) {
+	var links []virtual.Link
+	for _, a := range w.machines {
+		for _, b := range w.machines {
+			if f.Includes(a.index) != f.Includes(b.index) {
+				links = append(links, virtual.Link{From: a.id, To: b.id})
+			}
+		}
+	}
+	return w.net.Cut(links...)
 }

@@ -17,6 +17,8 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/internal/sim/random"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 )
@@ -50,7 +52,7 @@ func RunLinear(t *testing.T, seed uint64, cfg LinearConfig) LinearReport {
 	}
 	var r *linearRun
 	synctest.Test(t, func(*testing.T) {
-		r = newLinearRun(seed, cfg, pickOne(NewRand(seed, SaltScene), scene.nodes...))
+		r = newLinearRun(seed, cfg, pickOne(random.NewRand(seed, random.SaltScene), scene.nodes...))
 		r.start()
 		scene.play(r)
 		r.auditAfterRecovery()
@@ -106,13 +108,13 @@ const (
 )
 
 func newLinearRun(seed uint64, cfg LinearConfig, nodes int) *linearRun {
-	rng := NewRand(seed, SaltLinear)
-	r := &linearRun{cfg: cfg, rng: rng, partition: uint16(rng.IntN(Partitions)), homed: make(map[int]bool)}
-	r.world = newWorld(Plan{Seed: seed, Nodes: nodes, Repairs: node.RepairOptions{
+	rng := random.NewRand(seed, random.SaltLinear)
+	r := &linearRun{cfg: cfg, rng: rng, partition: uint16(rng.IntN(plan.Partitions)), homed: make(map[int]bool)}
+	r.world = newWorld(plan.Plan{Seed: seed, Nodes: nodes, Repairs: node.RepairOptions{
 		Exchange: r.between(time.Second, 20*time.Second), SecondLook: 200 * time.Millisecond, Scrub: time.Hour,
 		Chapter: r.between(200*time.Millisecond, 2*time.Second), ReapEvery: r.between(500*time.Millisecond, 3*time.Second),
 		Reap: reap.Rules{
-			After: r.between(time.Millisecond, 2*time.Second), Skew: 2 * linear.ExpiryTolerance, IDMemory: IDMemory,
+			After: r.between(time.Millisecond, 2*time.Second), Skew: 2 * linear.ExpiryTolerance, IDMemory: plan.IDMemory,
 			FoldEntries: 1 + rng.IntN(4), FoldTotals: 1, FoldQuiet: time.Second,
 		},
 	}})
@@ -246,7 +248,7 @@ func (r *linearRun) addObject(kind objectKind, database int) *object {
 	case counterObject:
 		o.Workload = linear.Counter{Key: key}
 	case registerObject:
-		o.Workload = linear.Register{Counter: linear.Counter{Key: key}, MinTTL: MinTTL}
+		o.Workload = linear.Register{Counter: linear.Counter{Key: key}, MinTTL: plan.MinTTL}
 	case bankObject:
 		o.Workload = linear.GroupBank{Keys: [3]string{key + ":a", key + ":b", key + ":c"}}
 	case hashObject:
@@ -405,7 +407,7 @@ func (r *linearRun) auditAfterRecovery() {
 	auditAll(pickOne(r.rng, r.machines...))
 	r.repairAll()
 	auditAll(pickOne(r.rng, r.machines...))
-	r.startFault(Kill, r.owners[0], nil, healTimeout)
+	r.startFault(plan.Kill, r.owners[0], nil, healTimeout)
 	auditAll(r.owners[1])
 }
 

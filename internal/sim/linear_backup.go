@@ -8,6 +8,8 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/internal/sim/random"
 	"github.com/starling-kv/starling/node/api"
 )
 
@@ -39,14 +41,14 @@ func (r *linearRun) playBackup() {
 	r.wait(r.between(0, 30*time.Millisecond))
 	switch r.rng.IntN(3) {
 	case 0: // the source misses writes, and repairs bring it some of their records
-		r.startFault(Isolate, source, nil, healTimeout)
+		r.startFault(plan.Isolate, source, nil, healTimeout)
 		r.waitForClients()
 		for range r.rng.IntN(3) {
 			r.repairOne(r.pickOther(source), source)
 		}
 		r.waitForRepairs()
 	case 1: // the next home has not taken over yet
-		r.startFault(pickOne(r.rng, Kill, Isolate), r.owners[0], nil, healTimeout)
+		r.startFault(pickOne(r.rng, plan.Kill, plan.Isolate), r.owners[0], nil, healTimeout)
 		source = r.owners[1]
 	}
 	if err := r.takeBackup(source); err != nil { // the command would try again
@@ -79,7 +81,7 @@ func (r *linearRun) takeBackup(m *machine) error {
 		if looks[0].Unsettled {
 			return errUnsettled
 		}
-		for _, want := range backup.NewUpdate(backup.Index{}, Partitions, looks).Wants {
+		for _, want := range backup.NewUpdate(backup.Index{}, plan.Partitions, looks).Wants {
 			if err := source.Read(ctx, want, store); err != nil {
 				return err
 			}
@@ -96,7 +98,7 @@ func (r *linearRun) takeBackup(m *machine) error {
 // auditBackups restores each backup into a cluster of its own, and adds what that holds to the objects' histories.
 func (r *linearRun) auditBackups() {
 	for i, b := range r.backups {
-		fresh := newLinearRun(Mix(r.plan.Seed, uint64(i)), LinearConfig{NoFaults: true}, 3)
+		fresh := newLinearRun(random.Mix(r.plan.Seed, uint64(i)), LinearConfig{NoFaults: true}, 3)
 		fresh.databases = r.databases
 		fresh.start()
 		for _, o := range r.objects {

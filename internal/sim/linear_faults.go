@@ -8,6 +8,7 @@ import (
 	"strconv"
 	"time"
 
+	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -89,17 +90,17 @@ func (r *linearRun) pickOther(m *machine) *machine {
 
 // startFault starts a fault at m, or on its link to other. The fault ends after the duration, or when the returned
 // function is called. A pause always lasts for the whole duration.
-func (r *linearRun) startFault(kind FaultKind, m, other *machine, duration time.Duration) (end func()) {
+func (r *linearRun) startFault(kind plan.FaultKind, m, other *machine, duration time.Duration) (end func()) {
 	if r.cfg.NoFaults {
 		return func() {}
 	}
-	if kind == Wipe && r.wiped {
-		kind = Kill
+	if kind == plan.Wipe && r.wiped {
+		kind = plan.Kill
 	}
-	r.wiped = r.wiped || kind == Wipe
-	f := Fault{At: r.sched.Now() - r.zero, For: duration, Kind: kind, Node: m.index, Size: r.rng.Float64(), Seed: r.rng.Uint64()}
+	r.wiped = r.wiped || kind == plan.Wipe
+	f := plan.Fault{At: r.sched.Now() - r.zero, For: duration, Kind: kind, Node: m.index, Size: r.rng.Float64(), Seed: r.rng.Uint64()}
 	name := string(kind) + " of " + m.name
-	if slices.Contains([]FaultKind{Cut, CutOneWay, Lag}, kind) {
+	if slices.Contains([]plan.FaultKind{plan.Cut, plan.CutOneWay, plan.Lag}, kind) {
 		f.Other, name = other.index, name+" to "+other.name
 	}
 	r.logEventf("FAULT %s", name)
@@ -117,8 +118,8 @@ func (r *linearRun) startFault(kind FaultKind, m, other *machine, duration time.
 func (r *linearRun) scheduleFaults(count int, period time.Duration) {
 	round := r.round
 	for range count {
-		kind := pickOne(r.rng, Kill, Kill, PowerCut, PowerCut, Blackout, Wipe, Pause, Pause, Isolate, Isolate, Cut, CutOneWay, Lag,
-			MessageLoss, Duplication, SlowDisk)
+		kind := pickOne(r.rng, plan.Kill, plan.Kill, plan.PowerCut, plan.PowerCut, plan.Blackout, plan.Wipe, plan.Pause, plan.Pause, plan.Isolate, plan.Isolate, plan.Cut, plan.CutOneWay, plan.Lag,
+			plan.MessageLoss, plan.Duplication, plan.SlowDisk)
 		m := pickOne(r.rng, r.owners[0], r.owners[0], r.owners[1], pickOne(r.rng, r.owners...))
 		fire := func() { r.startFault(kind, m, r.pickOther(m), r.between(10*time.Millisecond, 1500*time.Millisecond)) }
 		r.scheduleAfter(r.between(0, period), "fault", func() {

@@ -8,6 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 )
@@ -36,7 +37,7 @@ func (r *linearRun) playAcknowledged() {
 			return
 		}
 		r.logEventf("%v is acknowledged", command)
-		r.startFault(pickOne(r.rng, Kill, PowerCut, Isolate), home, nil, healTimeout)
+		r.startFault(pickOne(r.rng, plan.Kill, plan.PowerCut, plan.Isolate), home, nil, healTimeout)
 		switch {
 		case watcher != nil:
 			// A watcher that is still in its first scan waits up to 20 s for a silent node.

@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/linear"
+	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
 // linearScene is a family of schedules. Random faults alone rarely produce the ones that break a
@@ -74,7 +75,7 @@ func (r *linearRun) playRandom() {
 	r.runRandomLoad(15)
 	if r.oneIn(4) { // continue when the deletes and expired values of the first part are being reaped
 		r.endFaults()
-		r.wait(IDMemory - r.between(0, 3*time.Second))
+		r.wait(plan.IDMemory - r.between(0, 3*time.Second))
 		r.runRandomLoad(10)
 	}
 }
@@ -96,18 +97,18 @@ func (r *linearRun) playInterrupted() {
 		r.runWrite(o, home)
 		r.wait(r.between(time.Millisecond, 100*time.Millisecond))
 		if r.oneIn(3) { // the write can reach only one other replica
-			r.startFault(CutOneWay, home, r.owners[1+r.rng.IntN(2)], healTimeout)
+			r.startFault(plan.CutOneWay, home, r.owners[1+r.rng.IntN(2)], healTimeout)
 		}
 		if r.oneIn(3) {
 			r.startClients(2, 3, 10*time.Millisecond, o)
 		}
-		r.interruptWrite(o, pickOne(r.rng, r.owners...), 1+r.rng.IntN(9), pickOne(r.rng, Isolate, Isolate, Isolate, Kill, PowerCut))
+		r.interruptWrite(o, pickOne(r.rng, r.owners...), 1+r.rng.IntN(9), pickOne(r.rng, plan.Isolate, plan.Isolate, plan.Isolate, plan.Kill, plan.PowerCut))
 		for range r.rng.IntN(4) {
 			r.repairOne(pickOne(r.rng, home, home, r.pickOther(home)), r.owners[1+r.rng.IntN(2)])
 			r.wait(r.between(200*time.Microsecond, time.Millisecond))
 		}
 		if r.oneIn(2) {
-			r.startFault(pickOne(r.rng, Kill, Kill, PowerCut, Wipe), home, nil, healTimeout)
+			r.startFault(pickOne(r.rng, plan.Kill, plan.Kill, plan.PowerCut, plan.Wipe), home, nil, healTimeout)
 		}
 		if r.oneIn(3) {
 			r.interruptTakeover()
@@ -121,7 +122,7 @@ func (r *linearRun) playInterrupted() {
 }
 
 // interruptWrite starts a write at a node, and injects a fault at the home after so many of its steps. The fault lasts until endFaults.
-func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind FaultKind) {
+func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind plan.FaultKind) {
 	struck := false
 	strike := func() {
 		struck = true
@@ -140,7 +141,7 @@ func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind Fault
 func (r *linearRun) interruptTakeover() {
 	earlier := slices.Clone(r.heals)
 	r.afterSteps(r.owners[1], 1+r.rng.IntN(12), func() {
-		r.startFault(pickOne(r.rng, Isolate, Kill, PowerCut), r.owners[1], nil, r.between(100*time.Millisecond, 2*time.Second))
+		r.startFault(pickOne(r.rng, plan.Isolate, plan.Kill, plan.PowerCut), r.owners[1], nil, r.between(100*time.Millisecond, 2*time.Second))
 		r.scheduleAfter(r.between(time.Microsecond, time.Millisecond), "return of the first home", func() {
 			for _, fault := range earlier {
 				fault.do()
@@ -158,10 +159,10 @@ func (r *linearRun) playOrphan() {
 		r.runWrite(o, home)
 		r.runWrite(o, home)
 		r.wait(r.between(50*time.Millisecond, 300*time.Millisecond))
-		r.interruptWrite(o, home, 1+r.rng.IntN(2), Isolate)
-		r.startFault(Kill, home, nil, healTimeout)
+		r.interruptWrite(o, home, 1+r.rng.IntN(2), plan.Isolate)
+		r.startFault(plan.Kill, home, nil, healTimeout)
 		if !r.oneIn(4) {
-			r.startFault(Pause, third, nil, r.between(200*time.Millisecond, 900*time.Millisecond))
+			r.startFault(plan.Pause, third, nil, r.between(200*time.Millisecond, 900*time.Millisecond))
 		}
 		r.retryCommand(o, second, o.Audit)
 		for range 1 + r.rng.IntN(3) {
@@ -185,7 +186,7 @@ func (r *linearRun) playSwitch() {
 	}
 	period := r.between(10*time.Millisecond, 200*time.Millisecond)
 	if r.oneIn(2) {
-		r.startFault(pickOne(r.rng, Isolate, Pause, Lag), r.owners[0], r.owners[1], period/2)
+		r.startFault(pickOne(r.rng, plan.Isolate, plan.Pause, plan.Lag), r.owners[0], r.owners[1], period/2)
 	}
 	if r.oneIn(4) {
 		r.repairOdds = 8
@@ -209,7 +210,7 @@ func (r *linearRun) playOtherN() {
 	home := r.owners[0]
 	r.runWrite(missed, home)
 	for range 2 {
-		end := r.startFault(pickOne(r.rng, Kill, Isolate), home, nil, healTimeout)
+		end := r.startFault(pickOne(r.rng, plan.Kill, plan.Isolate), home, nil, healTimeout)
 		for range 1 + r.rng.IntN(3) {
 			r.runWrite(missed, r.owners[1])
 		}
@@ -228,8 +229,8 @@ func (r *linearRun) playReaped() {
 	for range 1 + r.rng.IntN(3) {
 		r.runWrite(o, home)
 	}
-	r.runCommand(o, home, pickOne(r.rng, register.Set(r.nextID(), false, MinTTL), register.Delete()))
-	r.wait(IDMemory - time.Second)
+	r.runCommand(o, home, pickOne(r.rng, register.Set(r.nextID(), false, plan.MinTTL), register.Delete()))
+	r.wait(plan.IDMemory - time.Second)
 	var behind *machine
 	for range 1 + r.rng.IntN(2) { // reaping a record may take two rounds
 		if m := r.waitForReaping(); m != nil {
@@ -239,7 +240,7 @@ func (r *linearRun) playReaped() {
 	if behind == nil {
 		behind = r.owners[2]
 	}
-	r.startFault(pickOne(r.rng, Kill, Isolate), behind, nil, healTimeout)
+	r.startFault(pickOne(r.rng, plan.Kill, plan.Isolate), behind, nil, healTimeout)
 	r.wait(r.between(50*time.Millisecond, 200*time.Millisecond))
 	others := without(r.owners, behind)
 	r.runCommand(o, pickOne(r.rng, others...), pickOne(r.rng, register.Set(r.nextID(), true, 0), o.Change(r.rng, r.nextID())))

@@ -11,6 +11,9 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/internal/sim/random"
+	"github.com/starling-kv/starling/internal/sim/virtual"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 )
@@ -23,9 +26,9 @@ func TestLocksWithWrongClocks(t *testing.T) {
 	for seed := range uint64(6) {
 		synctest.Test(t, func(t *testing.T) {
 			repairs := node.RepairOptions{Exchange: 10 * time.Second}
-			w := newWorld(Plan{Seed: seed, Nodes: 3 + int(seed%3), Keys: 1, Length: time.Second, Repairs: repairs})
+			w := newWorld(plan.Plan{Seed: seed, Nodes: 3 + int(seed%3), Keys: 1, Length: time.Second, Repairs: repairs})
 			defer w.stop()
-			rng := NewRand(seed, SaltStepped)
+			rng := random.NewRand(seed, random.SaltStepped)
 			wrong := w.machines[rng.IntN(len(w.machines))]
 			set := func() { wrong.clock.offset.Store(rng.Int64N(int64(20*time.Minute)) - int64(10*time.Minute)) }
 			set()
@@ -78,14 +81,14 @@ func TestRetriedLocksHaveOneHolder(t *testing.T) {
 	for seed := range uint64(4) {
 		synctest.Test(t, func(t *testing.T) {
 			repairs := node.RepairOptions{Exchange: time.Minute}
-			w := newWorld(Plan{Seed: seed, Nodes: 3 + 2*int(seed%2), Keys: 1, Length: time.Second, Repairs: repairs})
+			w := newWorld(plan.Plan{Seed: seed, Nodes: 3 + 2*int(seed%2), Keys: 1, Length: time.Second, Repairs: repairs})
 			defer w.stop()
 			w.start()
 			w.wait(5 * time.Second)
 			held := 0
 			for race := range races {
 				key := kv.Key{Bucket: w.key(0).Bucket, Name: "lock" + strconv.Itoa(race)}
-				granted := w.raceForLock(key, NewRand(seed, uint64(race)))
+				granted := w.raceForLock(key, random.NewRand(seed, uint64(race)))
 				var shown []string
 				err := w.callCoordinator(w.machines[0], func(ctx context.Context, c *coordinator.Coordinator) error {
 					got, err := c.Get(ctx, coordinator.Get{Key: key, Options: coordinator.Options{R: coordinator.All}})
@@ -113,7 +116,7 @@ func (w *world) raceForLock(key kv.Key, rng *rand.Rand) (granted []string) {
 	w.net.Heal()
 	for range len(w.machines) { // slow links let one attempt win while another is still losing
 		from, to := w.machines[rng.IntN(len(w.machines))], w.machines[rng.IntN(len(w.machines))]
-		w.net.AddLag(Link{From: from.id, To: to.id}, 30*time.Millisecond)
+		w.net.AddLag(virtual.Link{From: from.id, To: to.id}, 30*time.Millisecond)
 	}
 	for i, client := range []string{"ann", "bob"} {
 		lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(client), Exclusive: true}

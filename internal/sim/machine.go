@@ -10,6 +10,10 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/sim/check"
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/internal/sim/random"
+	"github.com/starling-kv/starling/internal/sim/virtual"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/membership"
@@ -34,7 +38,7 @@ type machine struct {
 	index      int
 	id         kv.NodeID
 	name       string
-	disk       *Disk
+	disk       *virtual.Disk
 	snapshot   *memory.Disk // an earlier state of the disk
 	snapshotAt int          // the moment of it
 	syncFailed bool         // a sync may have failed: a crash takes what it was for
@@ -59,7 +63,7 @@ type machine struct {
 // process is one start of a node.
 type process struct {
 	*node.Core
-	endpoint *Endpoint
+	endpoint *virtual.Endpoint
 	tokens   *vclock.Keyring
 	attempts map[*attempt]bool // of clients, under way
 	redis    *redisPort        // nil unless the world has Redis clients
@@ -85,14 +89,11 @@ func (c *clock) now() time.Time {
 
 func newMachine(w *world, index int) *machine {
 	name := fmt.Sprintf("n%d", index)
-	m := &machine{w: w, index: index, name: name, id: NodeID(index), disk: NewDisk(Mix(w.plan.Seed, SaltDisk, uint64(index)))}
+	m := &machine{w: w, index: index, name: name, id: plan.NodeID(index), disk: virtual.NewDisk(random.Mix(w.plan.Seed, random.SaltDisk, uint64(index)))}
 	m.notAdded = index >= w.plan.Nodes
 	m.clock.start, m.clock.randomYields = w.sched.Start, w.plan.RandomYields
 	return m
 }
-
-// NodeID is the same in all runs, for the sake of readable traces.
-func NodeID(index int) kv.NodeID { return kv.NodeID(index + 1) }
 
 // Cluster and Bind implement [membership.Binder].
 func (m *machine) Cluster() (ring.ClusterID, bool) { return m.bound, m.bound != ring.ClusterID{} }
@@ -109,7 +110,7 @@ var _ membership.Binder = (*machine)(nil)
 func (m *machine) start() error {
 	m.starts++
 	pause := m.disk.NewStoreDelay(m.starts)
-	stream := NewStream(m.w.plan.Seed, SaltNode, uint64(m.index), uint64(m.starts))
+	stream := random.NewStream(m.w.plan.Seed, random.SaltNode, uint64(m.index), uint64(m.starts))
 	start := m.starts
 	world := node.World{
 		Engine: m.disk.OpenEngine(), Binder: m, Now: m.clock.now, Random: stream.Next,
@@ -121,7 +122,7 @@ func (m *machine) start() error {
 			Free: m.disk.Free, LowWater: lowWater, Gather: pause, Answered: pause, Cache: m.disk.NewCache(m.starts),
 		},
 		Defaults: coordinator.Defaults{N: 3, Timeout: 5 * time.Second}, Sync: true,
-		Repairs: m.w.plan.Repairs, Emptied: m.newDirectory, Runner: procedureRunner{}, Turn: StaggerByPlace,
+		Repairs: m.w.plan.Repairs, Emptied: m.newDirectory, Runner: procedureRunner{}, Turn: virtual.StaggerByPlace,
 	}
 	var redis *redisPort
 	if m.w.databases != nil {
@@ -166,7 +167,7 @@ func (m *machine) Met(ring.View) []ring.Member { return nil }
 // and network.
 func (m *machine) crash(forgets memory.Loss, reset bool) {
 	if m.syncFailed {
-		m.w.history.RecordLoss(m.name, DiskLoss{Unsynced: true})
+		m.w.history.RecordLoss(m.name, check.DiskLoss{Unsynced: true})
 	}
 	m.disk.Crash(forgets)
 	p := m.process

@@ -2,7 +2,8 @@ package sim
 
 import (
 	"testing"
-	"time"
+
+	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
 // Plans that once broke a promise, by their seed and what was wrong. A change of
@@ -32,13 +33,13 @@ func TestRegressionSeeds(t *testing.T) {
 		{10617, "sim: a slow commit brought its error after the faults had ended"},
 		{23282, "sim: the disk that knew of two attempts of one write was wiped"},
 	} {
-		if r := Run(t, tt.seed, Config{Scenes: []Scene{}}); r.Failed() {
+		if r := Run(t, tt.seed, plan.Config{Scenes: []plan.Scene{}}); r.Failed() {
 			t.Errorf("%s\n%s", tt.why, Explain(t, r))
 		}
 	}
 	for _, tt := range []struct {
 		seed   uint64
-		scenes []Scene
+		scenes []plan.Scene
 		why    string
 	}{
 		{1795345725009255, nil, "sim: a node judged a record in quarantine while a person discarded it"},
@@ -56,40 +57,10 @@ func TestRegressionSeeds(t *testing.T) {
 		{1005391, nil, "reap: a wiped member alone knew of a round, its number was given again, and a backup brought back deletes"},
 		{2001471, nil, "sim: of three owners of a write with w=2 one left, and the disks of the others were set back"},
 		{3001771, nil, "quarantine: the receipt of an increment waited for a person, who could do nothing with it"},
-		{20047, []Scene{SceneFolded}, "sim: three disks were set back, one of them unnoticed, and a clock had been folded"},
+		{20047, []plan.Scene{plan.SceneFolded}, "sim: three disks were set back, one of them unnoticed, and a clock had been folded"},
 	} {
-		if r := Run(t, tt.seed, Config{Scenes: tt.scenes}); r.Failed() {
+		if r := Run(t, tt.seed, plan.Config{Scenes: tt.scenes}); r.Failed() {
 			t.Errorf("%s\n%s", tt.why, Explain(t, r))
 		}
-	}
-}
-
-// Without faults nothing may be reported, nor fail: the checkers raise no false
-// alarm in long runs, and a cluster that is well serves every request.
-func TestNoFalseAlarm(t *testing.T) {
-	runs := uint64(5)
-	switch {
-	case *cleanFlag:
-		runs = 100
-	case testing.Short():
-		runs = 2
-	}
-	for seed := range runs {
-		r := Run(t, seed, Config{Ops: 1000, Faults: []FaultKind{}})
-		if r.Failed() {
-			t.Fatalf("%s", Explain(t, r))
-		}
-		if r.Outcomes[OK] < 500 {
-			t.Errorf("seed %d: of 1000 operations without a fault only %d went well", seed, r.Outcomes[OK])
-		}
-	}
-	t.Logf("figure: no false alarm in %d clean runs", runs)
-}
-
-// A node that leaves keeps a record for one that was removed, and an owner does not take it
-// at the first try.
-func TestLeaveFinishesWithinAMinute(t *testing.T) {
-	if r := Run(t, 832107, Config{}); r.Failed() || r.Changed > time.Minute {
-		t.Errorf("the layout changed for %v on a healed cluster\n%s", r.Changed, Explain(t, r))
 	}
 }

@@ -1,20 +1,28 @@
 package sim
 
 import (
+	"context"
 	"fmt"
+	"os"
+	"os/exec"
+	"runtime/debug"
 	"slices"
 	"strings"
+	"testing"
 	"time"
+
+	"github.com/starling-kv/starling/internal/sim/check"
+	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
 // Report is what came of a run.
 type Report struct {
-	Plan       Plan
+	Plan       plan.Plan
 	Trace      uint64 // hash of all that happened, in its order
 	Events     int
 	Virtual    time.Duration // time that passed in the run
-	Outcomes   map[Outcome]int
-	Violations []Violation
+	Outcomes   map[check.Outcome]int
+	Violations []check.Violation
 	// FalseSiblings counts values that showed for a while after one of their
 	// attempts had been replaced; they are no broken promise.
 	FalseSiblings int
@@ -32,7 +40,7 @@ type Report struct {
 func (w *world) buildReport() Report {
 	r := Report{
 		Plan: w.plan, Trace: w.sched.TraceHash(), Events: w.sched.Released, Virtual: w.sched.Now(),
-		Outcomes: make(map[Outcome]int), Violations: w.violations, FalseSiblings: w.falseSiblings,
+		Outcomes: make(map[check.Outcome]int), Violations: w.violations, FalseSiblings: w.falseSiblings,
 		Reaped: w.reapedBeforeHeal, Converged: w.convergeTime, Changed: w.changeTime, Restored: w.restored, Layouts: int(w.view.Newest().Version()) - 1,
 	}
 	for _, m := range w.members() {
@@ -48,42 +56,11 @@ func (w *world) buildReport() Report {
 	return r
 }
 
-// Describe tells what became of an operation.
-func (r *Operation) Describe() string {
-	parts := []string{fmt.Sprintf("#%d %s %s", r.ID, r.Kind, r.Outcome)}
-	if r.Code != "" {
-		parts = append(parts, string(r.Code))
-	}
-	switch {
-	case r.Kind == Read && r.Outcome == OK:
-		parts = append(parts, fmt.Sprintf("shows %v", r.Result.List()))
-		if r.Deleted {
-			parts = append(parts, "and a delete")
-		}
-	case r.Outcome == OK:
-		parts = append(parts, fmt.Sprintf("by %v", r.Acked))
-	}
-	if r.Kind != Read {
-		parts = append(parts, fmt.Sprintf("having seen %v", r.Must.List()))
-	}
-	return strings.Join(parts, " ")
-}
-
 // Failed reports whether a promise was broken.
 func (r Report) Failed() bool { return len(r.Violations) > 0 }
 
 // Checkers lists the checkers that complained, each once, the first first.
-func (r Report) Checkers() []string { return Checkers(r.Violations) }
-
-// Checkers returns the names of the checkers that reported the violations, each once, in order of first appearance.
-func Checkers(violations []Violation) (names []string) {
-	for _, v := range violations {
-		if !slices.Contains(names, v.Checker) {
-			names = append(names, v.Checker)
-		}
-	}
-	return names
-}
+func (r Report) Checkers() []string { return check.Checkers(r.Violations) }
 
 // String is what a person needs to see of a failure.
 func (r Report) String() string {
@@ -99,51 +76,61 @@ func (r Report) String() string {
 	return b.String()
 }
 
-// totals sums up many runs.
-type totals struct {
-	runs     int
-	virtual  time.Duration
-	events   int
-	reaped   uint64
-	restored int
-	layouts  int
-	slowest  time.Duration // to converge
-	outcomes map[Outcome]int
-	faults   map[FaultKind]int
+// shrinkTime bounds how long a failure is shrunk, in real time.
+const shrinkTime = 20 * time.Second
+
+// Explain returns what a person needs to see of a run that failed: what broke,
+// the command that replays it, and the shortest history found that breaks the
+// same promise.
+func Explain(t *testing.T, r Report) string {
+	t.Helper()
+	small := shrinkFailure(t, r)
+	var b strings.Builder
+	fmt.Fprintf(&b, "seed %d breaks a promise, at commit %s\n", r.Plan.Seed, buildCommit())
+	for _, v := range r.Violations {
+		fmt.Fprintf(&b, "  %v\n", v)
+	}
+	fmt.Fprintf(&b, "replay it: make sim SEED=%d\n", r.Plan.Seed)
+	fmt.Fprintf(&b, "the shortest history found that fails, %d of %d operations and %d of %d faults:\n",
+		len(small.Plan.Ops), len(r.Plan.Ops), len(small.Plan.Faults), len(r.Plan.Faults))
+	return b.String() + small.String()
 }
 
-func (s *totals) add(r Report) {
-	if s.outcomes == nil {
-		s.outcomes, s.faults = make(map[Outcome]int), make(map[FaultKind]int)
-	}
-	s.runs++
-	s.virtual += r.Virtual
-	s.events += r.Events
-	s.reaped += r.Reaped
-	s.restored += r.Restored
-	s.layouts += r.Layouts
-	s.slowest = max(s.slowest, r.Converged)
-	for o, n := range r.Outcomes {
-		s.outcomes[o] += n
-	}
-	for _, f := range r.Plan.Faults {
-		s.faults[f.Kind]++
-	}
+// shrinkFailure shrinks the plan of a failed run.
+func shrinkFailure(t *testing.T, r Report) Report {
+	t.Helper()
+	begun := time.Now()
+	best := r
+	plan.Shrink(r.Plan, func(p plan.Plan) (fails, more bool) {
+		again := Execute(t, p)
+		if fails = sameFailure(r, again); fails {
+			best = again
+		}
+		return fails, time.Since(begun) < shrinkTime
+	})
+	return best
 }
 
-// String is one line: runs, simulated time, operations, faults by kind.
-func (s *totals) String() string {
-	ops := s.outcomes[OK] + s.outcomes[Failed] + s.outcomes[Unknown]
-	var kinds []string
-	count := 0
-	for _, k := range slices.Concat(FaultKinds(), ChangeKinds()) {
-		if n := s.faults[k]; n > 0 {
-			kinds = append(kinds, fmt.Sprintf("%s %d", k, n))
-			count += n
+// sameFailure reports whether b breaks what a broke first.
+func sameFailure(a, b Report) bool {
+	return b.Failed() && slices.Contains(b.Checkers(), a.Checkers()[0])
+}
+
+// buildCommit is the commit that the running code was built from, as far as known.
+func buildCommit() string {
+	if c := os.Getenv("STARLING_COMMIT"); c != "" {
+		return c
+	}
+	if info, ok := debug.ReadBuildInfo(); ok {
+		for _, s := range info.Settings {
+			if s.Key == "vcs.revision" {
+				return s.Value
+			}
 		}
 	}
-	return fmt.Sprintf("%d seeds, %v simulated, %d events, %d operations (%d ok, %d failed, %d unknown), %d faults (%s), "+
-		"%d new layouts, %d records reaped meanwhile, %d values restored, converged in %v at most",
-		s.runs, s.virtual.Round(time.Second), s.events, ops, s.outcomes[OK], s.outcomes[Failed], s.outcomes[Unknown],
-		count, strings.Join(kinds, ", "), s.layouts, s.reaped, s.restored, s.slowest)
+	out, err := exec.CommandContext(context.Background(), "git", "rev-parse", "--short", "HEAD").Output()
+	if err != nil {
+		return "unknown"
+	}
+	return strings.TrimSpace(string(out))
 }

@@ -5,9 +5,13 @@ import (
 	"fmt"
 	"io"
 	"os"
+	"slices"
+	"strings"
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/sim/check"
+	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/internal/trials"
 )
 
@@ -49,7 +53,7 @@ func TestSim(t *testing.T) {
 	}
 	_, _ = fmt.Fprint(os.Stdout, "figure: ") // for the scorecard
 	printProgress(&sum, begun)
-	if ops := sum.outcomes[OK] + sum.outcomes[Failed] + sum.outcomes[Unknown]; *forFlag > 0 && ops < targetOps {
+	if ops := sum.outcomes[check.OK] + sum.outcomes[check.Failed] + sum.outcomes[check.Unknown]; *forFlag > 0 && ops < targetOps {
 		t.Logf("missed: a hundred million operations would take %.0f h", time.Since(begun).Hours()*targetOps/float64(ops))
 	}
 }
@@ -57,10 +61,10 @@ func TestSim(t *testing.T) {
 // targetOps is the size of row 1 of the scorecard.
 const targetOps = 100_000_000
 
-func configFromFlags() Config {
-	cfg := Config{Ops: *opsFlag, Watched: *watchFlag}
+func configFromFlags() plan.Config {
+	cfg := plan.Config{Ops: *opsFlag, Watched: *watchFlag}
 	if *sceneFlag != "" {
-		cfg.Scenes = []Scene{Scene(*sceneFlag)}
+		cfg.Scenes = []plan.Scene{plan.Scene(*sceneFlag)}
 	}
 	return cfg
 }
@@ -90,7 +94,7 @@ func replaySeed(t *testing.T, seed uint64) {
 	if *logFlag {
 		log = os.Stdout
 	}
-	r := ExecuteLogged(t, Draw(seed, configFromFlags()), log)
+	r := ExecuteLogged(t, plan.Draw(seed, configFromFlags()), log)
 	_, _ = fmt.Fprintf(os.Stdout, "seed %d trace %016x\n", seed, r.Trace)
 	if r.Failed() {
 		t.Fatalf("%s", Explain(t, r))
@@ -98,4 +102,75 @@ func replaySeed(t *testing.T, seed uint64) {
 	if testing.Verbose() {
 		_, _ = fmt.Fprint(os.Stdout, r)
 	}
+}
+
+// totals sums up many runs.
+type totals struct {
+	runs     int
+	virtual  time.Duration
+	events   int
+	reaped   uint64
+	restored int
+	layouts  int
+	slowest  time.Duration // to converge
+	outcomes map[check.Outcome]int
+	faults   map[plan.FaultKind]int
+}
+
+func (s *totals) add(r Report) {
+	if s.outcomes == nil {
+		s.outcomes, s.faults = make(map[check.Outcome]int), make(map[plan.FaultKind]int)
+	}
+	s.runs++
+	s.virtual += r.Virtual
+	s.events += r.Events
+	s.reaped += r.Reaped
+	s.restored += r.Restored
+	s.layouts += r.Layouts
+	s.slowest = max(s.slowest, r.Converged)
+	for o, n := range r.Outcomes {
+		s.outcomes[o] += n
+	}
+	for _, f := range r.Plan.Faults {
+		s.faults[f.Kind]++
+	}
+}
+
+// String is one line: runs, simulated time, operations, faults by kind.
+func (s *totals) String() string {
+	ops := s.outcomes[check.OK] + s.outcomes[check.Failed] + s.outcomes[check.Unknown]
+	var kinds []string
+	count := 0
+	for _, k := range slices.Concat(plan.FaultKinds(), plan.ChangeKinds()) {
+		if n := s.faults[k]; n > 0 {
+			kinds = append(kinds, fmt.Sprintf("%s %d", k, n))
+			count += n
+		}
+	}
+	return fmt.Sprintf("%d seeds, %v simulated, %d events, %d operations (%d ok, %d failed, %d unknown), %d faults (%s), "+
+		"%d new layouts, %d records reaped meanwhile, %d values restored, converged in %v at most",
+		s.runs, s.virtual.Round(time.Second), s.events, ops, s.outcomes[check.OK], s.outcomes[check.Failed], s.outcomes[check.Unknown],
+		count, strings.Join(kinds, ", "), s.layouts, s.reaped, s.restored, s.slowest)
+}
+
+// Without faults nothing may be reported, nor fail: the checkers raise no false
+// alarm in long runs, and a cluster that is well serves every request.
+func TestNoFalseAlarm(t *testing.T) {
+	runs := uint64(5)
+	switch {
+	case *cleanFlag:
+		runs = 100
+	case testing.Short():
+		runs = 2
+	}
+	for seed := range runs {
+		r := Run(t, seed, plan.Config{Ops: 1000, Faults: []plan.FaultKind{}})
+		if r.Failed() {
+			t.Fatalf("%s", Explain(t, r))
+		}
+		if r.Outcomes[check.OK] < 500 {
+			t.Errorf("seed %d: of 1000 operations without a fault only %d went well", seed, r.Outcomes[check.OK])
+		}
+	}
+	t.Logf("figure: no false alarm in %d clean runs", runs)
 }

@@ -8,6 +8,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/internal/trials"
 )
 
@@ -25,7 +26,7 @@ func collectTraces(t *testing.T, randomYields bool) string {
 	t.Helper()
 	var lines strings.Builder
 	for seed := range tracedSeeds() {
-		p := Draw(seed, Config{Watched: seed%2 == 0})
+		p := plan.Draw(seed, plan.Config{Watched: seed%2 == 0})
 		p.RandomYields = randomYields
 		_, _ = fmt.Fprintf(&lines, "seed %d trace %016x\n", seed, Execute(t, p).Trace)
 	}

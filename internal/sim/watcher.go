@@ -7,6 +7,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/internal/sim/random"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 )
@@ -33,7 +35,7 @@ func (w *world) startWatcher() *watcher {
 
 // drawNumber returns a number for the present connection.
 func (v *watcher) drawNumber(about uint64) uint64 {
-	return Mix(v.w.plan.Seed, SaltWatch, uint64(v.connections), about)
+	return random.Mix(v.w.plan.Seed, random.SaltWatch, uint64(v.connections), about)
 }
 
 // connect watches at some node, for a while.
@@ -61,7 +63,7 @@ func (v *watcher) connect() {
 	}
 	from := v.cursor
 	w.requests.Go(func() {
-		err := p.Watch(ctx, watch.Query{Bucket: DefaultKey(0).Bucket}, from, receive)
+		err := p.Watch(ctx, watch.Query{Bucket: plan.DefaultKey(0).Bucket}, from, receive)
 		w.sched.Post("end of "+name, func(uint64) {
 			cancel()
 			w.sched.Tracef("end of %s: %v", name, err)
@@ -127,7 +129,7 @@ func (w *world) findWatcherMismatch() string {
 	w.checkDiskError(err)
 	for k := range w.plan.Keys {
 		key := w.key(k)
-		if w.isTypedKey(k) || key.Bucket != DefaultKey(0).Bucket || w.history.MayHaveLostWrites(k) {
+		if w.isTypedKey(k) || key.Bucket != plan.DefaultKey(0).Bucket || w.history.MayHaveLostWrites(k) {
 			continue
 		}
 		merged := mergeAll(byKey[key], nil)
@@ -157,12 +159,4 @@ func (w *world) writersOf(k int, checksums []uint64) (all []int) {
 		all = append(all, id)
 	}
 	return all
-}
-
-// MayHaveLostWrites reports whether disks may have lost what they had of a key.
-func (h *History) MayHaveLostWrites(k int) (loses bool) {
-	h.ForEachWrite(k, func(r *Operation) {
-		loses = loses || h.MayBeLost(r) || len(h.losses) > 0 && r.Outcome != OK
-	})
-	return loses
 }

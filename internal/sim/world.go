@@ -4,37 +4,35 @@ import (
 	"fmt"
 	"io"
 	"slices"
-	"strconv"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/starling-kv/starling/internal/sim/check"
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/internal/sim/virtual"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/ring"
-	"github.com/starling-kv/starling/vclock"
 )
-
-// Partitions of every simulated cluster: few, so that keys share them.
-const Partitions = 8
 
 // world is one run: nodes, network, clients, and what they saw.
 type world struct {
 	dotLog
 
-	plan     Plan
-	sched    *Scheduler
-	net      *Network
+	plan     plan.Plan
+	sched    *virtual.Scheduler
+	net      *virtual.Network
 	view     ring.View
 	machines []*machine
 	clients  []*client
 	watcher  *watcher
-	history  *History
+	history  *check.History
 
 	databases []string // the buckets behind the nodes' Redis ports; nil if the nodes have no such port
 
-	violations []Violation
+	violations []check.Violation
 
 	zero          time.Duration  // when the plan begins: once all nodes are in good standing
 	activeClients int            // clients that are not done
@@ -67,20 +65,20 @@ func (h *faultEnd) do() {
 // Run draws the plan of a seed and carries it out in virtual time. One seed is
 // one history: the report's trace is the same in every process, whatever the
 // machine does meanwhile.
-func Run(t *testing.T, seed uint64, cfg Config) Report {
+func Run(t *testing.T, seed uint64, cfg plan.Config) Report {
 	t.Helper()
-	return Execute(t, Draw(seed, cfg))
+	return Execute(t, plan.Draw(seed, cfg))
 }
 
 // Execute carries out a plan. It must not be called inside a bubble.
-func Execute(t *testing.T, p Plan) Report {
+func Execute(t *testing.T, p plan.Plan) Report {
 	t.Helper()
 	return ExecuteLogged(t, p, io.Discard)
 }
 
 // ExecuteLogged is [Execute]. It writes a line for everything that goes into
 // the trace to log.
-func ExecuteLogged(t *testing.T, p Plan, log io.Writer) Report {
+func ExecuteLogged(t *testing.T, p plan.Plan, log io.Writer) Report {
 	t.Helper()
 	var report Report
 	synctest.Test(t, func(*testing.T) {
@@ -91,9 +89,9 @@ func ExecuteLogged(t *testing.T, p Plan, log io.Writer) Report {
 	return report
 }
 
-func newWorld(p Plan) *world {
-	g := NewScheduler()
-	w := &world{plan: p, sched: g, net: NewNetwork(g, p.Seed), history: NewHistory(p, g.Now), dotLog: newDotLog()}
+func newWorld(p plan.Plan) *world {
+	g := virtual.NewScheduler()
+	w := &world{plan: p, sched: g, net: virtual.NewNetwork(g, p.Seed), history: check.NewHistory(p, g.Now), dotLog: newDotLog()}
 	w.view = p.InitialView()
 	for i := range p.LastMachine() + 1 {
 		w.machines = append(w.machines, newMachine(w, i))
@@ -104,7 +102,7 @@ func newWorld(p Plan) *world {
 		}
 	}
 	byTime := slices.Clone(p.Ops)
-	slices.SortStableFunc(byTime, func(a, b Op) int { return int(a.At - b.At) })
+	slices.SortStableFunc(byTime, func(a, b plan.Op) int { return int(a.At - b.At) })
 	for _, o := range byTime {
 		c := w.clients[o.Client]
 		c.ops = append(c.ops, o)
@@ -112,39 +110,7 @@ func newWorld(p Plan) *world {
 	return w
 }
 
-// Members describes the first so many machines.
-func Members(nodes int) []ring.Member {
-	members := make([]ring.Member, nodes)
-	for i := range members {
-		members[i] = ring.Member{ID: NodeID(i), Name: "n" + strconv.Itoa(i), Address: fmt.Sprintf("n%d:1", i), Weight: 1}
-	}
-	return members
-}
-
-// initialView is the one layout of a cluster.
-func initialView(nodes int) ring.View {
-	layout, err := ring.Compute(ring.ClusterID{1}, 1, Members(nodes), Partitions, nil)
-	if err != nil {
-		panic(err) // the members are right
-	}
-	view, err := ring.View{}.With(layout)
-	if err != nil {
-		panic(err) // an empty view takes any layout
-	}
-	return view
-}
-
 func (w *world) key(k int) kv.Key { return w.plan.Key(k) }
-
-func (p Plan) Key(k int) kv.Key {
-	key := DefaultKey(k)
-	if k == p.HomedKey-1 {
-		key.Bucket = HomedBucket
-	}
-	return key
-}
-
-func DefaultKey(k int) kv.Key { return kv.Key{Bucket: "b", Name: "k" + strconv.Itoa(k)} }
 
 // start starts the nodes and, once all are in good standing, the clients.
 func (w *world) start() {
@@ -197,21 +163,11 @@ func (w *world) reapedSoFar() uint64 {
 	return sum
 }
 
-// scheduleFault schedules a fault and its end.
-func (w *world) scheduleFault(f Fault) {
-	if f.Kind == Rollback {
-		m := w.machines[f.Node]
-		w.sched.Schedule(w.zero+f.At-f.RollbackAge(), "backup of "+m.name, func() {
-			if !m.newDirectory { // otherwise there is nothing yet
-				m.snapshot, m.snapshotAt = m.disk.Clone(), w.history.NextSeq()
-			}
-		})
-	}
-	w.sched.Schedule(w.zero+f.At, f.String(), func() {
-		h := &faultEnd{heal: w.injectFault(f)}
-		w.heals = append(w.heals, h)
-		w.sched.Schedule(w.zero+f.At+f.For, "end of "+f.String(), h.do)
-	})
+// wait lets virtual time pass.
+func (w *world) wait(d time.Duration) {
+	end := false
+	w.sched.Schedule(w.sched.Now()+d, "waited", func() { end = true })
+	w.sched.Run(func() bool { return end })
 }
 
 // stop ends all processes, and waits for everything that they began.
@@ -245,61 +201,18 @@ func (w *world) failAttempts(p *process) {
 func (w *world) clientDone() { w.activeClients-- }
 
 // opDone is called after each operation.
-func (w *world) opDone(r *Operation) {
+func (w *world) opDone(r *check.Operation) {
 	w.saveRecord(r)
-	if r.Kind == Read && r.Outcome == OK && !w.mayBeFromRemovedSide(r) {
+	if r.Kind == plan.Read && r.Outcome == check.OK && !w.mayBeFromRemovedSide(r) {
 		w.violations = append(w.violations, w.history.CheckRead(r)...)
 	}
 }
 
 func (w *world) violatef(checker, format string, args ...any) {
-	w.violations = append(w.violations, NewViolation(checker, format, args...))
+	w.violations = append(w.violations, check.NewViolation(checker, format, args...))
 }
 
-// dotLog are the dots seen anywhere in a run, with what they stood for.
-type dotLog struct {
-	byDot    map[keyDot]seenValue
-	dotsByOp map[int]map[vclock.Dot]bool // by operation: the dots of its attempts
-
-	falseSiblings   int
-	valuesCorrupted bool // some did
-}
-
-func (s *dotLog) addDot(r *Operation, d vclock.Dot) {
-	if s.dotsByOp[r.ID] == nil {
-		s.dotsByOp[r.ID] = make(map[vclock.Dot]bool)
-	}
-	s.dotsByOp[r.ID][d] = true
-}
-
-type keyDot struct {
-	key int
-	dot vclock.Dot
-}
-
-type seenValue struct {
-	checksum uint64
-	id       kv.WriteID
-	kind     kv.Kind
-	where    string
-}
-
-func newDotLog() dotLog {
-	return dotLog{byDot: make(map[keyDot]seenValue), dotsByOp: make(map[int]map[vclock.Dot]bool)}
-}
-
-// checkDot checks that one dot is one value, wherever and whenever it is seen.
-func (w *world) checkDot(key int, d vclock.Dot, s kv.Sibling, where string) {
-	now := seenValue{checksum: s.Checksum, id: s.WriteID, kind: s.Kind, where: where}
-	if id, ok := w.writerOf(key, s); ok {
-		w.addDot(w.history.Ops[id], d)
-	}
-	before, known := w.byDot[keyDot{key, d}]
-	if !known {
-		w.byDot[keyDot{key, d}] = now
-		return
-	}
-	if before.checksum != now.checksum || before.id != now.id || before.kind != now.kind {
-		w.violatef("dot uniqueness", "k%d: dot %v stands for one value in %s and for another in %s", key, d, before.where, where)
-	}
+// without takes p out of list.
+func without[T any](list []*T, p *T) []*T {
+	return slices.DeleteFunc(slices.Clone(list), func(q *T) bool { return q == p })
 }

@@ -1,0 +1,213 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/starling-kv/starling/internal/sim/check"
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/ring"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// takePartitionBackup makes a backup of the partition of a key, as the command does: its first owner
+// that is up is asked. It must have every write of the key that was acknowledged before,
+// unless it names as away who has it.
+func (w *world) takePartitionBackup(k int) {
+	up := slices.DeleteFunc(w.members(), func(m *machine) bool { return m.process == nil || !m.process.TakesPart() || !m.isInSync() })
+	var due []*check.Operation
+	w.history.ForEachWrite(k, func(r *check.Operation) {
+		if r.Outcome == check.OK {
+			due = append(due, r)
+		}
+	})
+	key, asked := w.key(k), make([]*process, len(up))
+	for i, m := range up {
+		asked[i] = m.process
+	}
+	partition := uint16(w.view.Newest().Partition(key.Hash()))
+	w.requests.Go(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
+		defer cancel()
+		for i, p := range asked {
+			looks, err := p.Backups().Look(ctx, []uint16{partition})
+			if err != nil || slices.ContainsFunc(looks[0].Before, func(name string) bool {
+				return slices.ContainsFunc(up, func(m *machine) bool { return m.name == name })
+			}) {
+				continue // the command asks another one
+			}
+			unreachable := slices.Concat(looks[0].Away, looks[0].Before)
+			r, err := p.Store().Get(kv.Slot{Partition: partition, Key: key})
+			name := fmt.Sprintf("back up k%d at %s", k, up[i].name)
+			w.sched.Post(name, func(uint64) {
+				w.sched.Tracef("%s: %v, away %v, %v", name, r, unreachable, err)
+				if err == nil {
+					w.checkBackup(up[i], due, r, unreachable)
+				}
+			})
+			return
+		}
+	})
+}
+
+// checkBackup checks that a backup has the writes that are due.
+func (w *world) checkBackup(m *machine, due []*check.Operation, r kv.Record, unreachable []string) {
+	for _, write := range due {
+		named := !slices.ContainsFunc(write.Acked, func(node string) bool {
+			return !slices.Contains(unreachable, node) && !slices.Contains(unreachable, write.Fallbacks[node])
+		})
+		if !named && !w.history.MayBeLost(write) && !w.history.MayHaveVanished(write) && !w.containsWrite(write, r) {
+			w.violatef("backup", "a backup at %s names %v as away and lacks #%d, which %v had acknowledged", m.name, unreachable, write.ID, write.Acked)
+		}
+	}
+}
+
+// What a backup has of some keys is restored at the end, however much was deleted and
+// reaped since. All that the judge asks for must hold after that, too.
+
+// saveEvery is after how many operations a key is saved.
+const saveEvery = 5
+
+// saveRecord keeps what an owner has of the key of an operation, as a backup would.
+func (w *world) saveRecord(r *check.Operation) {
+	if !w.plan.Aging || r.ID%saveEvery != 0 || w.isTypedKey(r.Key) {
+		return
+	}
+	key := w.key(r.Key)
+	partition := uint16(w.view.Newest().Partition(key.Hash()))
+	for _, m := range w.ownersOf(key, 1) {
+		if m.process == nil || !m.process.TakesPart() || !m.isInSync() {
+			continue
+		}
+		number := m.process.Replica().Sent(partition) // before the record is read
+		late := api.Late{Key: key, Reap: number}
+		var err error
+		if late.Record, err = m.process.Store().Get(kv.Slot{Partition: partition, Key: key}); err != nil || late.Record.Absent() {
+			continue
+		}
+		if !slices.ContainsFunc(late.Record.Live, func(v kv.Version) bool { return v.Value.External }) {
+			late.Record.Mine = kv.Mine{}
+			w.saved = append(w.saved, late)
+		}
+	}
+}
+
+// restoreSaved restores all that was saved, each record at one of its owners. A side of a
+// cut that was given up had reap numbers of its own: what was saved there is left out.
+func (w *world) restoreSaved() {
+	if len(w.saved) == 0 || len(w.violations) > 0 || w.history.SplitBrain {
+		return
+	}
+	restored := 0
+	for i, late := range w.saved {
+		owners := w.ownersOf(late.Key, int(late.Record.NMax))
+		if w.restoreRecord(owners[i%len(owners)], late).What == api.LateRestored {
+			restored++
+		}
+	}
+	if restored > 0 {
+		w.waitForConvergence()
+		w.checkFinalState()
+	}
+}
+
+// restoreRecord restores a record of a backup at one node.
+func (w *world) restoreRecord(m *machine, late api.Late) api.Fate {
+	over := false
+	var fates []api.Fate
+	name := fmt.Sprintf("restore a backup of %v at %s", late.Key, m.name)
+	w.requests.Go(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
+		defer cancel()
+		fates = m.process.Backups().Restore(ctx, []api.Late{late}, false)
+		w.sched.Post(name, func(uint64) { over = true })
+	})
+	w.sched.Run(func() bool { return over })
+	w.sched.Tracef("%s: %v", name, fates[0])
+	return fates[0]
+}
+
+// restoreForeignBackup restores a backup of another cluster, as the command does. It has deletes that are
+// due to be reaped as soon as they are there. All else must come back all the same, and no
+// delete may be undone by an older backup.
+func (w *world) restoreForeignBackup() {
+	fresh := w.findUnreapedPartition()
+	if !w.plan.RestoresForeign || len(w.violations) > 0 || w.history.SplitBrain || fresh < 0 {
+		return
+	}
+	keys := w.newKeys(ring.Partition(fresh), 8)
+	first := w.ownersOf(keys[0], 1)[0]
+	w.announceRestore(false)
+	for i, key := range keys { // in turn a delete and a value
+		if fate := w.restoreRecord(first, foreignRecord(key, i%2 == 0)); fate.What != api.LateRestored {
+			w.violatef("recovery", "%v, which nobody has deleted here, was not restored: %+v", key, fate)
+		}
+		w.wait(2 * w.plan.Repairs.ReapEvery)
+	}
+	w.announceRestore(true)
+	reaped := func() bool { return first.process.Replica().Number(uint16(fresh)) > 0 }
+	for begun := w.sched.Now(); !reaped() && w.sched.Now()-begun < time.Minute; {
+		w.wait(w.plan.Repairs.ReapEvery)
+	}
+	if !reaped() {
+		w.violatef("recovery", "the deletes of a backup stay for good")
+	}
+	if fate := w.restoreRecord(first, foreignRecord(keys[0], false)); fate.What == api.LateRestored {
+		w.violatef("recovery", "an older backup has undone the delete of %v", keys[0])
+	}
+}
+
+// findUnreapedPartition returns a partition in which nothing was ever reaped; -1: there is none.
+func (w *world) findUnreapedPartition() int {
+	for p := range plan.Partitions {
+		if !slices.ContainsFunc(w.members(), func(m *machine) bool { return m.process.Replica().Number(uint16(p)) > 0 }) {
+			return p
+		}
+	}
+	return -1
+}
+
+// newKeys returns keys of a partition that no operation has used.
+func (w *world) newKeys(p ring.Partition, count int) (keys []kv.Key) {
+	for i := 0; len(keys) < count; i++ {
+		if key := (kv.Key{Bucket: "b", Name: "foreign" + strconv.Itoa(i)}); w.view.Newest().Partition(key.Hash()) == p {
+			keys = append(keys, key)
+		}
+	}
+	return keys
+}
+
+// announceRestore tells all members that a restore is under way, or over.
+func (w *world) announceRestore(over bool) {
+	for _, m := range w.members() {
+		done, name := false, fmt.Sprintf("tell %s of a restore, over: %v", m.name, over)
+		w.requests.Go(func() {
+			err := m.process.Backups().Restoring(over)
+			w.sched.Post(name, func(uint64) {
+				w.checkDiskError(err)
+				done = true
+			})
+		})
+		w.sched.Run(func() bool { return done })
+	}
+}
+
+// foreignRecord returns a record of another cluster: a value, and what deleted it long ago if it is gone.
+func foreignRecord(key kv.Key, gone bool) api.Late {
+	value := []byte("v")
+	actor := func() vclock.Actor { return 1 << 40 }
+	stamp := kv.Instant(time.Now().Add(-48 * time.Hour).UnixMilli())
+	r, _ := kv.Record{}.Put(kv.Sibling{
+		Kind: kv.KindValue, N: 3, Length: 1, Checksum: kv.Checksum(value), Inline: value, Stamp: stamp,
+	}, nil, 1, actor, time.Time{})
+	if gone {
+		r, _ = r.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3, Stamp: stamp + 1}, r.Clock, 1, actor, time.Time{})
+	}
+	r.Mine = kv.Mine{}
+	return api.Late{Key: key, Record: r}
+}

@@ -1,0 +1,130 @@
+package sim
+
+import (
+	"encoding/binary"
+	"slices"
+
+	"github.com/starling-kv/starling/internal/sim/check"
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/kv"
+)
+
+// injectBitRot flips a bit on the disk: in the pages or the journal of the trees, or in a
+// record or an external value that another node holds in the same form. What
+// nobody else has would be lost, and a node's own facts are not looked after by
+// others.
+func (w *world) injectBitRot(f plan.Fault, m *machine) {
+	prefix, bit := []string{"t", "d", "r", "r", "v", "v"}[f.Seed%6], int(f.Seed>>16%(1<<16))
+	switch {
+	case f.Key != 0:
+		w.corruptRecord(f, m, bit)
+	case prefix == "v" && w.corruptValue(m, int(f.Seed>>8%8), bit):
+	case prefix == "v", prefix == "r":
+		w.corruptRecord(f, m, bit)
+	default:
+		m.disk.Flip(prefix, int(f.Seed>>8%8), bit)
+	}
+}
+
+// corruptRecord spoils one of the records that rot may spoil, or its key: that of the
+// key which is meant, if one is.
+func (w *world) corruptRecord(f plan.Fault, m *machine, bit int) {
+	own, flip := w.recordDigests(m), m.disk.Flip
+	if f.Seed>>32%3 == 0 {
+		flip = m.disk.Misplace
+	}
+	for i := range own {
+		n := (i + int(f.Seed>>8%8)) % len(own)
+		for _, o := range w.machines {
+			meant := f.Key == 0 || own[n].key == plan.DefaultKey(f.Key-1)
+			if meant && o != m && slices.Contains(w.recordDigests(o), own[n]) && flip("r", n, bit) {
+				w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
+				return
+			}
+		}
+	}
+}
+
+// corruptValue spoils one of the values that rot may spoil, the n-th first, and
+// reports whether there is one.
+func (w *world) corruptValue(m *machine, n, bit int) bool {
+	own := w.externalValues(m)
+	for i := range own {
+		v := own[(i+n)%len(own)]
+		held := slices.ContainsFunc(w.machines, func(o *machine) bool {
+			return o != m && slices.ContainsFunc(w.externalValues(o), func(other externalValue) bool { return other.isSame(v) && o.canRead(other) })
+		})
+		if held && m.disk.Flip(v.storagePrefix(), 0, bit) {
+			w.valuesCorrupted = true
+			return true
+		}
+	}
+	return false
+}
+
+// externalValue is an external value of a node's own record.
+type externalValue struct {
+	kv.Version
+
+	slot kv.Slot
+}
+
+func (v externalValue) isSame(o externalValue) bool { return v.slot == o.slot && v.Dot == o.Dot }
+
+// storagePrefix is that of the storage keys of its pieces: see package storage.
+func (v externalValue) storagePrefix() string {
+	b := binary.BigEndian.AppendUint16([]byte{'v'}, v.slot.Partition)
+	b = binary.BigEndian.AppendUint64(b, uint64(v.Dot.Actor))
+	return string(binary.BigEndian.AppendUint64(b, v.Dot.Counter))
+}
+
+// canRead reports whether the disk has the value as it was.
+func (m *machine) canRead(v externalValue) bool {
+	_, err := m.process.Store().Value(v.slot, v.Dot, v.Value.Length, v.Value.Checksum)
+	return err == nil
+}
+
+// externalValues lists the external values of a node's own records that can be read.
+func (w *world) externalValues(m *machine) []externalValue {
+	if m.process == nil {
+		return nil
+	}
+	var out []externalValue
+	for p := range uint16(plan.Partitions) {
+		_ = m.process.Store().ScanPartition(p, func(k kv.Key, r kv.Record) error { // of damaged ones nothing is known
+			for _, v := range r.Live {
+				if v.Value.External {
+					out = append(out, externalValue{v, kv.Slot{Partition: p, Key: k}})
+				}
+			}
+			return nil
+		})
+	}
+	return out
+}
+
+// keyDigest is a key with the digest of its record.
+type keyDigest struct {
+	key    kv.Key
+	digest uint64
+}
+
+// recordDigests lists what a node holds of its own, in the order of its disk, up to
+// what is damaged already.
+func (w *world) recordDigests(m *machine) []keyDigest {
+	if m.process == nil {
+		return nil
+	}
+	var out []keyDigest
+	for p := range uint16(plan.Partitions) {
+		before := len(out)
+		err := m.process.Store().ScanPartition(p, func(k kv.Key, r kv.Record) error {
+			out = append(out, keyDigest{k, kv.Digest(k, kv.AppendRecord(nil, r))})
+			return nil
+		})
+		if err != nil {
+			return out[:before]
+		}
+	}
+	return out
+}

@@ -1,0 +1,78 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/sim/plan"
+)
+
+// enableHomes gives the bucket its homes. It tries again until all members know.
+func (w *world) enableHomes(f plan.Fault) {
+	again := func() {
+		w.sched.Schedule(w.sched.Now()+200*time.Millisecond, "homes once more", func() { w.enableHomes(f) })
+	}
+	m := w.machines[f.Node]
+	if m.process == nil {
+		again()
+		return
+	}
+	core := m.process.Core
+	w.requests.Go(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), operatorTimeout)
+		defer cancel()
+		unheard, err := core.PutBucket(ctx, plan.HomedBucket, bucket.Change{Policy: bucket.LWW, Home: true})
+		w.sched.Post("homes at "+m.name, func(uint64) {
+			w.sched.Tracef("%s: homes, unheard %v, %v", m.name, unheard, err)
+			if err != nil || len(unheard) > 0 {
+				again()
+				return
+			}
+			w.history.HomesEnabledAt = w.history.NextSeq()
+		})
+	})
+}
+
+// changeN has a node change the n of the bucket.
+func (w *world) changeN(f plan.Fault) {
+	m := w.machines[f.Node]
+	if m.process == nil {
+		return
+	}
+	core, n := m.process.Core, 1+f.Other
+	w.requests.Go(func() {
+		ctx, cancel := context.WithTimeout(context.Background(), operatorTimeout)
+		defer cancel()
+		unheard, err := core.PutBucket(ctx, plan.DefaultKey(0).Bucket, bucket.Change{Properties: bucket.Properties{N: n}, Keep: true})
+		w.sched.Post("n changed at "+m.name, func(uint64) { w.sched.Tracef("%s: n=%d, unheard %v, %v", m.name, n, unheard, err) })
+	})
+}
+
+// waitForNewN waits until all values of the bucket have its last n.
+func (w *world) waitForNewN() {
+	for begun := w.sched.Now(); slices.ContainsFunc(w.members(), (*machine).hasMixedN); w.wait(time.Second) {
+		if w.sched.Now()-begun > healTimeout {
+			w.violatef("buckets", "values do not come to the last n of their bucket on a healed cluster: %s", w.describeBucket())
+			return
+		}
+	}
+}
+
+// hasMixedN reports whether the node knows of values with several n.
+func (m *machine) hasMixedN() bool { return m.process != nil && len(m.process.Buckets().Mixed()) > 0 }
+
+// describeBucket says what each node knows of the bucket.
+func (w *world) describeBucket() string {
+	var all []string
+	for _, m := range w.members() {
+		if m.process != nil {
+			e, _ := m.process.Buckets().Get(plan.DefaultKey(0).Bucket)
+			all = append(all, fmt.Sprintf("%s: %+v", m.name, e))
+		}
+	}
+	return strings.Join(all, "; ")
+}

@@ -1,0 +1,234 @@
+package check
+
+import (
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/internal/sim/plan"
+)
+
+// CheckQuery checks the counter and the hash fields that a query has returned.
+func (h *History) CheckQuery(r *Operation) []Violation {
+	out := h.checkCounter(r)
+	for i := range r.Fields {
+		out = append(out, h.checkField(r, i)...)
+	}
+	return out
+}
+
+// mustReflect reports whether a look must reflect a write.
+func (h *History) mustReflect(w, r *Operation) bool {
+	return w.Outcome == OK && w.End <= r.Begin && !h.MayBeLost(w)
+}
+
+// checkCounter judges a counter: each increment counts once, if it was acknowledged, and
+// never if it was reported as not applied.
+func (h *History) checkCounter(r *Operation) []Violation {
+	var out []Violation
+	known := uint64(0)
+	for _, w := range h.Ops {
+		if w == nil || w.Key != r.Key || w.Kind != plan.AddToCounter {
+			continue
+		}
+		share := r.Number >> (2 * w.Slot) & 3
+		known |= 3 << (2 * w.Slot)
+		switch {
+		case share > 1:
+			out = append(out, NewViolation("count", "look #%d counts #%d %d times", r.ID, w.ID, share))
+		case share == 1 && (w.Begin == 0 || w.Outcome == Failed):
+			out = append(out, NewViolation("not applied", "look #%d counts #%d, which was reported as not applied", r.ID, w.ID))
+		case share == 0 && h.mustReflect(w, r):
+			out = append(out, NewViolation("count", "look #%d does not count #%d, which was acknowledged", r.ID, w.ID))
+		}
+	}
+	if h.mayIncludeBase(r) {
+		known |= plan.BaseNumber
+	}
+	if r.Number&^known != 0 {
+		out = append(out, NewViolation("count", "look #%d shows %x, which nobody has added", r.ID, r.Number&^known))
+	}
+	return out
+}
+
+// mayIncludeBase reports whether the counter that a look shows may have begun on a number that was
+// put there: unless an increment was acknowledged before, and all others had seen that one.
+func (h *History) mayIncludeBase(r *Operation) bool {
+	first, counts := h.firstPutNumber(r.Key)
+	before := func(w *Operation) bool { return w.Outcome == OK && w.End < first }
+	return first > 0 && !slices.ContainsFunc(counts, func(one *Operation) bool {
+		unseen := func(w *Operation) bool { return w != one && !before(w) && w.Begin < one.End }
+		return before(one) && h.mustReflect(one, r) && !slices.ContainsFunc(counts, unseen)
+	})
+}
+
+// firstPutNumber returns the moment at which the first number was put beside a counter, 0 if none was,
+// and the increments of the counter.
+func (h *History) firstPutNumber(key int) (first int, counts []*Operation) {
+	for _, w := range h.Ops {
+		switch {
+		case w == nil || w.Key != key || w.Begin == 0 || w.Outcome == Failed:
+		case w.Kind == plan.PutNumber && (first == 0 || w.Begin < first):
+			first = w.Begin
+		case w.Kind == plan.AddToCounter:
+			counts = append(counts, w)
+		}
+	}
+	return first, counts
+}
+
+// fieldWrites are the operations on a field that were begun.
+func (h *History) fieldWrites(key, slot int) (all []*Operation) {
+	for _, w := range h.Ops {
+		if w != nil && w.Key == key && w.Slot == slot && (w.Kind == plan.SetField || w.Kind == plan.RemoveField) && w.Begin > 0 {
+			all = append(all, w)
+		}
+	}
+	return all
+}
+
+// checkField judges a field: what it shows was set, and no later write had seen it; and
+// if it shows nothing, something removed what was there.
+func (h *History) checkField(r *Operation, i int) []Violation {
+	id, changes := r.Fields[i], h.fieldWrites(r.Key, i)
+	if id < 0 {
+		return h.checkMissingField(r, i, changes)
+	}
+	shown := h.Ops[id]
+	if shown.Begin == 0 || shown.Outcome == Failed || shown.Kind != plan.SetField || shown.Slot != i {
+		return []Violation{NewViolation("field", "look #%d shows #%d in field %d, which was not applied there", r.ID, id, i)}
+	}
+	for _, w := range changes {
+		if w != shown && shown.Outcome == OK && w.Begin > shown.End && h.mustReflect(w, r) && !h.mayPrecedeValue(w) {
+			return []Violation{NewViolation("field", "look #%d shows #%d in field %d, which #%d had replaced", r.ID, id, i, w.ID)}
+		}
+	}
+	return nil
+}
+
+// mayPrecedeValue reports whether a write under an id may rightly have left what was there: by a
+// clock that was ahead it was stamped after the id was issued.
+func (h *History) mayPrecedeValue(w *Operation) bool {
+	return w.HasWriteID && slices.ContainsFunc(h.plan.Faults, func(f plan.Fault) bool { return f.Kind == plan.ClockJump || f.Kind == plan.ClockDrift })
+}
+
+// checkMissingField judges that a field is not there.
+func (h *History) checkMissingField(r *Operation, i int, changes []*Operation) []Violation {
+	for _, set := range changes {
+		removed := func(w *Operation) bool {
+			return w.Kind == plan.RemoveField && w.Outcome != Failed && (w.Outcome != OK || w.End > set.Begin || w.Retry)
+		}
+		if set.Kind == plan.SetField && h.mustReflect(set, r) && !slices.ContainsFunc(changes, removed) {
+			return []Violation{NewViolation("field", "look #%d shows no field %d, and nothing had removed #%d", r.ID, i, set.ID)}
+		}
+	}
+	return nil
+}
+
+// CheckCopy checks a procedure that read the value of write id (-1 for no value) and finished at the given virtual time.
+// No write that replaced this value may have been acknowledged before that time.
+func (h *History) CheckCopy(r *Operation, id int, finished time.Duration) []Violation {
+	for _, n := range h.fieldWrites(r.Key, 0) {
+		if n.Kind != plan.SetField || n.Outcome != OK || n.EndTime >= finished || n.ID == id || h.MayBeLost(n) {
+			continue
+		}
+		if id < 0 || h.Op(id).End > 0 && h.Op(id).End < n.Begin {
+			return []Violation{NewViolation("reads", "#%d wrote by what #%d had set, after #%d was acknowledged", r.ID, id, n.ID)}
+		}
+	}
+	return nil
+}
+
+// CheckNumber judges a number that was given, or is shown in the end. What disks have
+// forgotten may be given again.
+func (h *History) CheckNumber(r *Operation) []Violation {
+	switch {
+	case h.SplitBrain:
+		return nil
+	case r.Key == h.plan.HomedKey-1:
+		return h.checkNumberAtHome(r)
+	case len(h.losses) > 0:
+		return nil
+	}
+	possible := uint64(0)
+	for _, w := range h.Ops {
+		if w == nil || w.Key != r.Key || !w.mayHaveTaken() {
+			continue
+		}
+		if w.Outcome != OK || w.Number <= r.Number { // else it has got another number
+			possible++
+		}
+		if out := r.checkNumberOrder(w); out != nil {
+			return out
+		}
+	}
+	if r.Number > possible {
+		return []Violation{NewViolation("turns", "#%d was given or shown %d, and %d at most were taken", r.ID, r.Number, possible)}
+	}
+	return nil
+}
+
+// checkNumberAtHome judges a number that the home of a key gave, or that is shown in the end: each is
+// given once, in order, and one for each request that was answered before.
+func (h *History) checkNumberAtHome(r *Operation) []Violation {
+	if h.HomesEnabledAt == 0 || r.Begin < h.HomesEnabledAt {
+		return nil
+	}
+	before, possible, forgotten := uint64(0), uint64(0), false
+	for _, w := range h.numberRequests(r.Key) {
+		if h.mayBeForgotten(w) {
+			forgotten = true
+			continue
+		}
+		possible += countIf(w.Outcome != OK || w.Begin < h.HomesEnabledAt || w.Number <= r.Number)
+		before += countIf(w != r && w.Outcome == OK && w.End < r.Begin)
+		if out := r.checkNumberOrder(w); out != nil && w.Begin > h.HomesEnabledAt {
+			return out
+		}
+	}
+	if !forgotten && (r.Number > possible || r.Number < before) {
+		return []Violation{NewViolation("turns", "#%d was given or shown %d: %d were taken before, and %d at most", r.ID, r.Number, before, possible)}
+	}
+	return nil
+}
+
+// CheckTornList judges the answer of a program that has found its list torn.
+func (h *History) CheckTornList(r *Operation) []Violation {
+	if h.SplitBrain || h.HomesEnabledAt == 0 || slices.ContainsFunc(h.numberRequests(r.Key), h.mayBeForgotten) {
+		return nil
+	}
+	return []Violation{NewViolation("turns", "#%d has found a list that no order of the changes before it makes", r.ID)}
+}
+
+// checkNumberOrder judges a number beside one that another has taken.
+func (r *Operation) checkNumberOrder(w *Operation) []Violation {
+	switch {
+	case w == r || w.Outcome != OK:
+	case r.Kind.TakesNumber() && w.Number == r.Number:
+		return []Violation{NewViolation("turns", "#%d and #%d were both given %d", w.ID, r.ID, r.Number)}
+	case w.End < r.Begin && w.Number > r.Number:
+		return []Violation{NewViolation("turns", "#%d was given or shown %d after #%d had got %d", r.ID, r.Number, w.ID, w.Number)}
+	}
+	return nil
+}
+
+// mayHaveTaken reports whether a number may have been given to it.
+func (r *Operation) mayHaveTaken() bool {
+	return r.Kind.TakesNumber() && r.Begin != 0 && r.Outcome != Failed
+}
+
+// numberRequests returns the requests to which numbers of a key may have been given.
+func (h *History) numberRequests(key int) []*Operation {
+	return slices.DeleteFunc(slices.Clone(h.Ops), func(w *Operation) bool { return w == nil || w.Key != key || !w.mayHaveTaken() })
+}
+
+// HasNumberRequests reports whether numbers are taken under a key.
+func (h *History) HasNumberRequests(key int) bool {
+	return slices.ContainsFunc(h.Ops, func(r *Operation) bool { return r != nil && r.Key == key && r.Kind.TakesNumber() })
+}
+
+func countIf(counts bool) uint64 {
+	if counts {
+		return 1
+	}
+	return 0
+}

@@ -1,0 +1,205 @@
+package check
+
+import (
+	"cmp"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/internal/sim/plan"
+)
+
+// historyRow is a history written by hand: one operation a row, in the order in which
+// they ended, none beside another.
+type historyRow struct {
+	id       int
+	kind     plan.OpKind
+	outcome  Outcome
+	must     []int // of writes
+	shows    []int // of reads
+	deleted  bool
+	floor    []int
+	acked    []string
+	r, w, n  int // 0: 2, 2, 3
+	sloppy   bool
+	async    bool
+	replaces bool
+}
+
+func historyOf(rows []historyRow) *History {
+	ops := make([]plan.Op, len(rows))
+	for i, t := range rows {
+		ops[i] = plan.Op{ID: t.id, Kind: t.kind, N: cmp.Or(t.n, 3), R: cmp.Or(t.r, 2), W: cmp.Or(t.w, 2), Sloppy: t.sloppy, Async: t.async}
+	}
+	h := NewHistory(plan.Plan{Ops: ops}, func() time.Duration { return 0 })
+	for _, t := range rows {
+		r := h.Ops[t.id]
+		r.Begin, r.Outcome, r.Acked = h.NextSeq(), t.outcome, t.acked
+		r.Must, r.May, r.Result = NewIDSet(t.must...), NewIDSet(t.must...), NewIDSet(t.shows...)
+		r.Deleted, r.Floor, r.ReplacesAll = t.deleted, NewIDSet(t.floor...), t.replaces
+		r.End = h.NextSeq()
+		if r.Acked == nil {
+			r.Acked = []string{"n0", "n1"}
+		}
+	}
+	return h
+}
+
+// Each checker sees the violation that it is for, and nothing in a history that
+// is right.
+func TestCheckRead(t *testing.T) {
+	wrote := func(id int, must ...int) historyRow {
+		return historyRow{id: id, kind: plan.Write, outcome: OK, must: must}
+	}
+	for _, tt := range []struct {
+		name string
+		rows []historyRow // the last is the read
+		want []string
+	}{
+		{"the value that was written", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK, shows: []int{0}}}, nil},
+		{"siblings", []historyRow{wrote(0), wrote(1), {id: 2, kind: plan.Read, outcome: OK, shows: []int{0, 1}}}, nil},
+		{"a value replaced", []historyRow{wrote(0), wrote(1, 0), {id: 2, kind: plan.Read, outcome: OK, shows: []int{1}}}, nil},
+		{
+			"a value that was not applied",
+			[]historyRow{{id: 0, kind: plan.Write, outcome: Failed}, {id: 1, kind: plan.Read, outcome: OK, shows: []int{0}}},
+			[]string{"not applied"},
+		},
+		{"a value that nobody wrote", []historyRow{wrote(0), {id: 2, kind: plan.Read, outcome: OK, shows: []int{0, 1}}}, []string{"set"}},
+		{
+			"a value beside what replaced it",
+			[]historyRow{wrote(0), wrote(1, 0), {id: 2, kind: plan.Read, outcome: OK, shows: []int{0, 1}}},
+			[]string{"causal", "freshness"},
+		},
+		{"nothing after an acknowledgement", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK}}, []string{"freshness"}},
+		{"nothing after an unknown outcome", []historyRow{{id: 0, kind: plan.Write, outcome: Unknown}, {id: 1, kind: plan.Read, outcome: OK}}, nil},
+		{"nothing where quorums need not overlap", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK, r: 1}}, nil},
+		{"nothing at r=1 below the floor", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK, r: 1, floor: []int{0}}}, []string{"session"}},
+		{"a delete", []historyRow{wrote(0), {id: 1, kind: plan.Delete, outcome: OK, must: []int{0}}, {id: 2, kind: plan.Read, outcome: OK, deleted: true}}, nil},
+		{
+			"a value after its delete",
+			[]historyRow{wrote(0), {id: 1, kind: plan.Delete, outcome: OK, must: []int{0}}, {id: 2, kind: plan.Read, outcome: OK, shows: []int{0}}},
+			[]string{"freshness"},
+		},
+		{
+			"nothing after an overwrite that may have replaced it",
+			[]historyRow{wrote(0), {id: 1, kind: plan.Write, outcome: OK, replaces: true}, {id: 2, kind: plan.Read, outcome: OK, shows: []int{1}}},
+			nil,
+		},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			h := historyOf(tt.rows)
+			got := Checkers(h.CheckRead(h.Ops[tt.rows[len(tt.rows)-1].id]))
+			if !slices.Equal(got, tt.want) {
+				t.Errorf("complaints of %v, want %v", got, tt.want)
+			}
+		})
+	}
+}
+
+func TestCheckFinal(t *testing.T) {
+	for _, tt := range []struct {
+		name string
+		rows []historyRow
+		live []int
+		lose func(*History)
+		want []string
+	}{
+		{"all there", []historyRow{{id: 0, kind: plan.Write, outcome: OK}}, []int{0}, nil, nil},
+		{"a lost write", []historyRow{{id: 0, kind: plan.Write, outcome: OK}}, nil, nil, []string{"set"}},
+		{
+			"a write whose nodes were all wiped",
+			[]historyRow{{id: 0, kind: plan.Write, outcome: OK}},
+			nil, func(h *History) { h.RecordLoss("n0", DiskLoss{}); h.RecordLoss("n1", DiskLoss{}) }, nil,
+		},
+		{
+			"a synced write after power cuts",
+			[]historyRow{{id: 0, kind: plan.Write, outcome: OK}},
+			nil, func(h *History) {
+				h.RecordLoss("n0", DiskLoss{Unsynced: true})
+				h.RecordLoss("n1", DiskLoss{Unsynced: true})
+			},
+			[]string{"set"},
+		},
+		{
+			"an unsynced write after power cuts",
+			[]historyRow{{id: 0, kind: plan.Write, outcome: OK, async: true}},
+			nil, func(h *History) {
+				h.RecordLoss("n0", DiskLoss{Unsynced: true})
+				h.RecordLoss("n1", DiskLoss{Unsynced: true})
+			}, nil,
+		},
+		{
+			"a write that a stand-in had passed on to an owner that was wiped",
+			[]historyRow{{id: 0, kind: plan.Write, outcome: OK, acked: []string{"n1"}}},
+			nil, func(h *History) {
+				h.Ops[0].Fallbacks = map[string]string{"n1": "n0"}
+				h.RecordLoss("n0", DiskLoss{})
+			}, nil,
+		},
+		{
+			"a write that a stand-in still held when its owner was wiped",
+			[]historyRow{{id: 0, kind: plan.Write, outcome: OK, acked: []string{"n1"}}},
+			nil, func(h *History) {
+				h.Ops[0].Fallbacks = map[string]string{"n1": "n0"}
+				h.RecordLoss("n0", DiskLoss{Hinted: NewIDSet(0)})
+			},
+			[]string{"set"},
+		},
+		{
+			"a resurrection",
+			[]historyRow{{id: 0, kind: plan.Write, outcome: OK}, {id: 1, kind: plan.Delete, outcome: OK, must: []int{0}}},
+			[]int{0, 1},
+			nil,
+			[]string{"causal", "resurrection"},
+		},
+		{
+			"a value on a disk that was set back unnoticed",
+			[]historyRow{{id: 0, kind: plan.Write, outcome: OK}, {id: 1, kind: plan.Write, outcome: OK, must: []int{0}}},
+			[]int{0, 1},
+			func(h *History) {
+				h.aging = true
+				h.RecordLoss("n2", DiskLoss{Unnoticed: true, SnapshotAt: h.NextSeq()})
+			},
+			nil,
+		},
+		{
+			"a value that is not on the backup to which a disk was set back unnoticed",
+			[]historyRow{{id: 0, kind: plan.Write, outcome: OK}, {id: 1, kind: plan.Write, outcome: OK, must: []int{0}}},
+			[]int{0, 1},
+			func(h *History) {
+				h.aging = true
+				h.RecordLoss("n2", DiskLoss{Unnoticed: true, SnapshotAt: h.Ops[0].Begin - 1})
+			},
+			[]string{"causal", "resurrection"},
+		},
+		{
+			"a value on a disk that was set back unnoticed, where nothing is reaped",
+			[]historyRow{{id: 0, kind: plan.Write, outcome: OK}, {id: 1, kind: plan.Write, outcome: OK, must: []int{0}}},
+			[]int{0, 1},
+			func(h *History) { h.RecordLoss("n2", DiskLoss{Unnoticed: true, SnapshotAt: h.NextSeq()}) },
+			[]string{"causal", "resurrection"},
+		},
+		{
+			"a value on a disk that was set back",
+			[]historyRow{{id: 0, kind: plan.Write, outcome: OK}, {id: 1, kind: plan.Write, outcome: OK, must: []int{0}}},
+			[]int{0, 1},
+			func(h *History) { h.RecordLoss("n2", DiskLoss{}) },
+			[]string{"causal", "resurrection"},
+		},
+		{"a replaced tombstone", []historyRow{
+			{id: 0, kind: plan.Write, outcome: OK},
+			{id: 1, kind: plan.Delete, outcome: OK, must: []int{0}},
+			{id: 2, kind: plan.Write, outcome: OK, must: []int{0, 1}},
+		}, []int{2}, nil, nil},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			h := historyOf(tt.rows)
+			if tt.lose != nil {
+				tt.lose(h)
+			}
+			if got := Checkers(h.CheckFinal(0, NewIDSet(tt.live...))); !slices.Equal(got, tt.want) {
+				t.Errorf("complaints of %v, want %v", got, tt.want)
+			}
+		})
+	}
+}

@@ -1,0 +1,122 @@
+package plan
+
+import (
+	"slices"
+	"time"
+)
+
+// buildFolded has a clock folded soon after a write replaced another one, both without
+// a write id, which would be remembered, while some of what is said comes late.
+func (s *sceneBuilder) buildFolded() {
+	layout := initialView(s.Nodes).Newest()
+	owners := layout.Owners(layout.Partition(DefaultKey(s.key).Hash()))
+	reaper, others := int(owners[0])-1, make([]int, 0, s.Nodes)
+	for _, id := range owners[1:] {
+		others = append(others, int(id)-1)
+	}
+	slices.Sort(others) // the order in which they are asked to confirm
+	s.Repairs.ReapEvery = s.between(100*time.Millisecond, 400*time.Millisecond)
+	s.Repairs.Reap.FoldEntries, s.Repairs.Reap.FoldQuiet = 1, s.between(50*time.Millisecond, 300*time.Millisecond)
+	if s.rng.IntN(3) == 0 {
+		s.addWritesDuringRound(reaper, others)
+	} else {
+		s.addDelayedFirstWrite(reaper, others)
+	}
+}
+
+// addUpdate adds a write that knows what the client read or wrote last.
+func (s *sceneBuilder) addUpdate(at time.Duration, node int) {
+	o := s.addOp(at, Write, node, 1)
+	o.N, o.Timeout = s.Nodes, 5*time.Second|1
+}
+
+// addDelayedFirstWrite has the others hear late of the first write, of the member that is
+// asked last, and perhaps that one of the second and of the round. Or only the
+// first write comes late, and one of those that wait for it loses its disk, before
+// the last was asked or after it, and perhaps comes back without a word of the
+// reaper.
+func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
+	last, rest := others[len(others)-1], others[:len(others)-1]
+	wipes := !s.bitRot && s.flipCoin()
+	end, hears := 6*time.Second, 6*time.Second
+	if wipes {
+		hears = 250 * time.Millisecond
+	}
+	s.addUpdate(10*time.Millisecond, last)
+	s.addUpdate(s.between(20*time.Millisecond, 100*time.Millisecond), reaper)
+	for _, to := range rest {
+		s.addFault(0, hears, Lag, last, to).Size = (3 + s.rng.Float64()) / 4
+	}
+	if s.rng.IntN(4) > 0 {
+		s.addFault(0, end, Lag, reaper, last).Size = (1 + s.rng.Float64()) / 3 // up to one to two seconds
+	}
+	if !wipes {
+		return
+	}
+	victim, at := rest[s.rng.IntN(len(rest))], s.between(300*time.Millisecond, 1500*time.Millisecond)
+	back := at + s.between(time.Millisecond, 100*time.Millisecond)
+	s.addFault(at, back, Wipe, victim, reaper)
+	if s.flipCoin() {
+		s.addFault(at, back+s.between(100*time.Millisecond, time.Second), Cut, victim, reaper)
+	}
+}
+
+// addWritesDuringRound has all others hear late of the reaper, and makes two more writes, of
+// which the second does not reach the author of the first.
+func (s *sceneBuilder) addWritesDuringRound(reaper int, others []int) {
+	s.rng.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
+	s.addUpdate(10*time.Millisecond, others[0])
+	s.addUpdate(s.between(20*time.Millisecond, 100*time.Millisecond), reaper)
+	for _, to := range others {
+		s.addFault(0, 4*time.Second, Lag, reaper, to).Size = 0.3 * s.rng.Float64()
+	}
+	at := s.between(150*time.Millisecond, 3*time.Second)
+	cut := at + s.between(10*time.Millisecond, 50*time.Millisecond)
+	s.addUpdate(at, others[1])
+	s.addFault(cut, cut+s.between(500*time.Millisecond, 2*time.Second), Cut, others[0], others[1])
+	s.addUpdate(cut+s.between(time.Millisecond, 50*time.Millisecond), others[0])
+}
+
+// buildRevived deletes a value, waits until the delete is reaped, and sets an owner back to a disk that has the value. It
+// begins after all other faults: beside one, nothing is promised of a disk that was set back.
+func (s *sceneBuilder) buildRevived() {
+	if length := s.Length; !s.Aging {
+		*s.Plan = s.withAging(s.rng)
+		s.Aging, s.Length = true, length
+	}
+	for _, f := range s.Faults {
+		s.start = max(s.start, f.At+f.For+2*time.Second)
+	}
+	owners := s.shuffledOwners()
+	s.addOp(10*time.Millisecond, Write, owners[1], 3)
+	s.addOp(time.Second, Delete, owners[1], 3).HasWriteID = true
+	saved, at := s.between(300*time.Millisecond, 900*time.Millisecond), IDMemory+s.between(6*time.Second, 12*time.Second)
+	back := at + s.between(time.Millisecond, time.Second)
+	s.addFault(at, back, Rollback, owners[0], owners[1]).Size = float64(s.start+saved) / float64(s.start+at)
+	s.addOp(back+s.between(time.Second, 3*time.Second), Read, owners[0], 2).Context = NoContext
+}
+
+// networkFaults are the faults beside which values must last as long as they were written for.
+// Where all nodes are down at once, the first of them may start with the wrong clock alone.
+var networkFaults = []FaultKind{Pause, Cut, CutOneWay, Isolate, Flap, MessageLoss, Duplication, SlowNet, Lag}
+
+// buildStepped has the clock of one machine be wrong, and set, again and again, while values end
+// that are written and read through all nodes. Its node starts anew in between.
+func (s *sceneBuilder) buildStepped() {
+	s.Aging = true
+	s.Faults = slices.DeleteFunc(s.Faults, func(f Fault) bool { return !slices.Contains(networkFaults, f.Kind) })
+	owners := s.shuffledOwners()
+	wrong := owners[0]
+	for at := time.Duration(0); at < 12*time.Second; at += s.between(time.Second, 5*time.Second) {
+		s.addFault(at, at+1, ClockJump, wrong, wrong).Seed = uint64(s.rng.IntN(3)) // up to ten minutes either way
+	}
+	down := s.between(2*time.Second, 6*time.Second)
+	s.addFault(down, down+s.between(time.Millisecond, 500*time.Millisecond), Kill, wrong, wrong)
+	for at := s.between(0, time.Second); at < 14*time.Second; at += s.between(time.Second, 3*time.Second) {
+		write := s.addOp(at, Write, owners[s.rng.IntN(3)], 2)
+		write.TTL = MinTTL + s.between(0, 4*time.Second)
+		for read := at; read < at+write.TTL; read += s.between(100*time.Millisecond, 2*time.Second) {
+			s.addOp(read, Read, owners[s.rng.IntN(3)], 2)
+		}
+	}
+}

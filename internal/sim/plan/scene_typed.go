@@ -1,0 +1,152 @@
+package plan
+
+import (
+	"time"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// buildCounted has several clients change a counter and two fields through several nodes,
+// beside all other faults of the plan.
+func (s *sceneBuilder) buildCounted() {
+	counts := 0
+	for range 8 + s.rng.IntN(24) {
+		kind := []OpKind{AddToCounter, AddToCounter, SetField, SetField, RemoveField, Query, Query, Query}[s.rng.IntN(8)]
+		o := s.addOp(s.between(0, 3*time.Second), kind, s.rng.IntN(s.Nodes), 2)
+		o.Client += s.rng.IntN(3)
+		o.Context, o.Slot = NoContext, s.rng.IntN(HashFields)
+		if kind == AddToCounter {
+			o.Slot = counts % counterSlots
+			counts++
+		}
+		if kind != Query {
+			o.HasWriteID = s.flipCoin()
+			o.Retry = o.HasWriteID && s.flipCoin()
+		}
+	}
+	for range s.rng.IntN(3) {
+		o := s.addOp(s.between(0, 3*time.Second), PutNumber, s.rng.IntN(s.Nodes), 2)
+		o.Client, o.Context = o.Client+s.rng.IntN(3), NoContext
+	}
+}
+
+// buildCopied has clients set a field while programs read it, that write another field.
+func (s *sceneBuilder) buildCopied() {
+	for range 4 + s.rng.IntN(12) {
+		at := s.between(0, 6*time.Second)
+		for client := range 3 {
+			kind := []OpKind{SetField, CopyField, CopyField}[client]
+			o := s.addOp(at+s.between(0, 8*time.Millisecond), kind, s.rng.IntN(s.Nodes), 2)
+			o.Client += client
+			o.Context, o.Timeout = NoContext, s.between(time.Second, 5*time.Second)|1
+			if kind == CopyField {
+				o.Large = s.flipCoin() // it goes through all fields
+			}
+		}
+	}
+}
+
+// buildTaken has clients take numbers at the same moments, while the first two owners of the key
+// cannot reach each other: then both run programs, and the third decides whose turn it is.
+func (s *sceneBuilder) buildTaken() {
+	layout := initialView(s.Nodes).Newest()
+	owners := layout.Owners(layout.Partition(DefaultKey(s.key).Hash()))
+	first, second := int(owners[0])-1, int(owners[1])-1
+	s.addLostReply(9*time.Second, first)
+	s.addLostReply(13*time.Second, first)
+	for range 4 + s.rng.IntN(12) {
+		at := s.between(0, 6*time.Second)
+		for client, node := range []int{first, second, s.rng.IntN(s.Nodes)} {
+			o := s.addOp(at+s.between(0, 4*time.Millisecond), TakeNumber, node, 2)
+			o.Client += client
+			o.Context, o.Timeout = NoContext, s.between(time.Second, 5*time.Second)|1
+		}
+	}
+	s.addFault(0, s.between(3*time.Second, 8*time.Second), Cut, first, second)
+	if s.flipCoin() {
+		from := s.between(0, 5*time.Second)
+		s.addFault(from, from+s.between(100*time.Millisecond, 2*time.Second), []FaultKind{Kill, Pause}[s.rng.IntN(2)], int(owners[2])-1, first)
+	}
+}
+
+// addLostReply has the first owner run a program whose sender does not hear the answer, and asks
+// the next owner then.
+func (s *sceneBuilder) addLostReply(at time.Duration, first int) {
+	node := s.rng.IntN(s.Nodes)
+	o := s.addOp(at, TakeNumber, node, 2)
+	o.Context, o.Timeout = NoContext, 5*time.Second|1
+	if node != first {
+		begun := at + s.between(200*time.Microsecond, 6*time.Millisecond)
+		s.addFault(begun, begun+3500*time.Millisecond, Cut, first, node)
+	}
+}
+
+// buildHomed has clients of all nodes take numbers by programs and by increments, in a bucket with
+// homes, while the owners fail, the first one most. The bucket may have got its homes before, or
+// gets them while clients increment.
+func (s *sceneBuilder) buildHomed() {
+	s.HomedKey = s.key + 1
+	layout := initialView(s.Nodes).Newest()
+	owners := layout.Owners(layout.Partition(s.Plan.Key(s.key).Hash()))
+	change := Fault{For: 1, Kind: EnableHomes, Node: s.rng.IntN(s.Nodes)}
+	switched := s.rng.IntN(4) == 0
+	if switched {
+		change.At = s.start + s.between(0, 4*time.Second)
+	} else {
+		s.start += 100 * time.Millisecond
+	}
+	s.Faults = append(s.Faults, change)
+	for range 6 + s.rng.IntN(14) {
+		at := s.between(0, 8*time.Second)
+		for client := range 3 {
+			o := s.addOp(at+s.between(0, 8*time.Millisecond), Increment, s.rng.IntN(s.Nodes), 2)
+			o.Client, o.Context, o.BucketDefaults, o.Timeout = o.Client+client, NoContext, true, s.between(time.Second, 5*time.Second)|1
+			if !switched && s.flipCoin() { // a program would replace what increments add that it cannot see yet
+				o.Kind = TakeNumber
+				continue
+			}
+			o.HasWriteID = !switched && s.flipCoin() // homes know no ids from before them
+			o.Retry = o.HasWriteID && s.flipCoin()
+		}
+	}
+	s.addOwnerFaults(owners[:3])
+}
+
+// buildListed has clients of all nodes push and pop, while the owners of the list fail.
+func (s *sceneBuilder) buildListed() {
+	s.HomedKey = s.key + 1
+	layout := initialView(s.Nodes).Newest()
+	owners := layout.Owners(layout.Partition(s.Plan.Key(s.key).Hash()))
+	s.Faults = append(s.Faults, Fault{At: s.start, For: 1, Kind: EnableHomes, Node: s.rng.IntN(s.Nodes)})
+	s.start += time.Second
+	shift := func(at time.Duration) {
+		for client := range 3 {
+			o := s.addOp(at+s.between(0, 8*time.Millisecond), ChangeList, s.rng.IntN(s.Nodes), 2)
+			o.Client, o.Context, o.BucketDefaults, o.Timeout = o.Client+client, NoContext, true, s.between(time.Second, 5*time.Second)|1
+		}
+	}
+	for range 6 + s.rng.IntN(10) {
+		shift(s.between(0, 8*time.Second))
+	}
+	for range 2 { // the home is cut off in the middle of a change
+		at := s.between(0, 7*time.Second)
+		shift(at)
+		at += s.between(0, 12*time.Millisecond)
+		s.addFault(at, at+s.between(time.Second, 6*time.Second), []FaultKind{Isolate, Kill}[s.rng.IntN(2)], int(owners[0])-1, int(owners[1])-1)
+	}
+	s.addOwnerFaults(owners[:3])
+}
+
+// addOwnerFaults has owners of the key fail one after the other, or at once. One disk at most is lost.
+func (s *sceneBuilder) addOwnerFaults(owners []kv.NodeID) {
+	kinds := []FaultKind{Isolate, Cut, CutOneWay, Pause, Kill, Lag, SlowDisk, CommitError}
+	if !s.bitRot && s.flipCoin() {
+		at := s.between(0, 7*time.Second)
+		s.addFault(at, at+s.between(time.Millisecond, time.Second), Wipe, int(owners[s.rng.IntN(3)])-1, 0)
+	}
+	for range 1 + s.rng.IntN(6) {
+		at, victim := s.between(0, 7*time.Second), max(0, s.rng.IntN(5)-2)
+		other := (victim + 1 + s.rng.IntN(2)) % 3
+		s.addFault(at, at+s.between(20*time.Millisecond, 2*time.Second), kinds[s.rng.IntN(len(kinds))], int(owners[victim])-1, int(owners[other])-1)
+	}
+}

@@ -1,0 +1,232 @@
+package sim
+
+import (
+	"bytes"
+	"context"
+	"encoding/binary"
+	"fmt"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/txn"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/internal/sim/random"
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+)
+
+// procedureRunner are those that clients send, at all nodes.
+type procedureRunner struct{}
+
+// Run implements [coordinator.Runner].
+func (procedureRunner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]byte) ([][]byte, error) {
+	do := takeNumber
+	if body := bodies[0]; string(body) == string(plan.ChangeList) {
+		do = changeList
+	} else if len(body) > 0 {
+		do = func(ctx context.Context, t *coordinator.Turn) ([]byte, error) { return copyField(ctx, t, body[0] == 1) }
+	}
+	answer, err := do(ctx, t)
+	return [][]byte{answer}, err
+}
+
+// takeNumber gives the next number. Two that ran at once would return the same.
+func takeNumber(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
+	got, err := t.Open(ctx)
+	if err != nil {
+		return nil, err
+	}
+	own, _ := coordinator.ShownOf("", got.Own, bucket.LWW, 0)
+	last, _ := strconv.Atoi(string(own.Data))
+	number := strconv.AppendInt(nil, int64(last)+1, 10)
+	t.Answers = [][]byte{number}
+	return number, t.Edit(ctx, []coordinator.Op{{Verb: coordinator.VerbSet, Value: number}},
+		coordinator.Seen{Ends: got.Own.End(), Stamps: []kv.HLC{own.Stamp}})
+}
+
+func (a *attempt) buildProcedureRequest() func(*coordinator.Coordinator) result {
+	p := coordinator.Program{Options: a.op.Options(), Key: a.put.Key}
+	if a.op.Kind == plan.CopyField {
+		p.Body = wire.AppendBool(nil, a.op.Large)
+	}
+	if a.op.Kind == plan.ChangeList {
+		p.Body = []byte(plan.ChangeList)
+	}
+	return func(c *coordinator.Coordinator) (res result) {
+		got, err := c.Run(context.Background(), p)
+		res.procedure, res.err = string(got), err
+		return res
+	}
+}
+
+// copyField is the program. It answers what it has read, and when it had come to its end.
+func copyField(ctx context.Context, t *coordinator.Turn, listing bool) ([]byte, error) {
+	d := txn.New(t, t.Key, t.Clock)
+	look := coordinator.Look{Key: t.Key, Items: []coordinator.Item{hashField(0)}}
+	if listing {
+		look.Items, look.Ranges = nil, []coordinator.Range{{Kind: kv.ItemHash, Limit: plan.HashFields + 1}}
+	}
+	got, err := d.Look(ctx, look)
+	if err != nil {
+		return nil, err
+	}
+	if listing {
+		got.Items = got.Pages[0].Items
+	}
+	read := "none"
+	for _, i := range got.Items {
+		if i.There && i.Name == hashField(0).Name {
+			read = string(i.Data)
+		}
+	}
+	to := coordinator.Item{Kind: kv.ItemHash, Name: "copy"}
+	op := coordinator.Op{Verb: coordinator.VerbSet, Item: to, Value: []byte(read)}
+	if _, err = d.Edit(ctx, coordinator.Edit{Key: t.Key, Ops: []coordinator.Op{op}}); err != nil {
+		return nil, err
+	}
+	answer := fmt.Appendf(nil, "%d %s", time.Now().UnixNano(), read)
+	t.Answers = [][]byte{answer}
+	return answer, d.Commit(ctx)
+}
+
+// acceptCopy judges a program that was answered: what it has read must not have been replaced
+// before it had come to its end.
+func (a *attempt) acceptCopy(answer string) {
+	w, r := a.client.w, a.op
+	var at int64
+	var read string
+	if _, err := fmt.Sscan(answer, &at, &read); err != nil {
+		w.violatef("reads", "#%d was answered %q", r.ID, answer)
+		return
+	}
+	id, err := plan.IDOfValue([]byte(read))
+	if err != nil {
+		id = -1
+	}
+	w.sched.Tracef("#%d has read #%d", r.ID, id)
+	w.violations = append(w.violations, w.history.CheckCopy(r, id, time.Unix(0, at).Sub(w.sched.Start))...)
+}
+
+// elementBytes has a chunk made of three elements.
+const elementBytes = 1000
+
+// listChange returns the change with a number: an element to push, or nil to pop.
+func listChange(number uint64) (end chunklist.End, element []byte) {
+	draw := random.Mix(number)
+	if draw>>1%8 < 5 {
+		element = fmt.Appendf(nil, "%-*d", elementBytes, number)
+	}
+	return draw&1 == 0, element
+}
+
+// listAfter returns the list after so many changes.
+func listAfter(changes uint64) (list [][]byte) {
+	for number := range changes {
+		switch end, element := listChange(number + 1); {
+		case element != nil && end == chunklist.Back:
+			list = append(list, element)
+		case element != nil:
+			list = slices.Insert(list, 0, element)
+		case len(list) == 0:
+		case end == chunklist.Back:
+			list = list[:len(list)-1]
+		default:
+			list = list[1:]
+		}
+	}
+	return list
+}
+
+// listItem is the head of the list, or a chunk.
+func listItem(number uint64) coordinator.Item {
+	return coordinator.Item{Kind: kv.ItemList, Name: strconv.FormatUint(number, 16)}
+}
+
+// changeCount returns how many changes a list has had.
+func changeCount(c *chunklist.Chain) uint64 {
+	changes, _ := binary.Uvarint(c.Note)
+	return changes
+}
+
+func openList(ctx context.Context, d *txn.Draft, key kv.Key) (*chunklist.Chain, error) {
+	read := func(numbers []uint64) (records [][]byte, err error) {
+		look := coordinator.Look{Key: key}
+		for _, n := range numbers {
+			look.Items = append(look.Items, listItem(n))
+		}
+		got, err := d.Look(ctx, look)
+		for _, item := range got.Items {
+			records = append(records, item.Data)
+		}
+		return records, err
+	}
+	head, err := read([]uint64{0})
+	if err != nil {
+		return nil, err
+	}
+	return chunklist.Open(head[0], read)
+}
+
+// tornList is the answer of a program that has found another list than the changes so far make.
+const tornList = "torn"
+
+// changeList is the program.
+func changeList(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
+	d := txn.New(t, t.Key, t.Clock)
+	c, err := openList(ctx, d, t.Key)
+	if err != nil {
+		return nil, err
+	}
+	number := changeCount(c) + 1
+	all, err := c.Pop(chunklist.Front, c.Len())
+	if err != nil {
+		return nil, err
+	}
+	if !slices.EqualFunc(all, listAfter(number-1), bytes.Equal) {
+		return []byte(tornList), nil
+	}
+	if c, err = openList(ctx, d, t.Key); err != nil {
+		return nil, err
+	}
+	if end, element := listChange(number); element != nil {
+		err = c.Push(end, element)
+	} else {
+		_, err = c.Pop(end, 1)
+	}
+	if err != nil {
+		return nil, err
+	}
+	c.Note = binary.AppendUvarint(nil, number)
+	t.Answers = [][]byte{strconv.AppendUint(nil, number, 10)}
+	return t.Answers[0], storeList(ctx, d, t.Key, c)
+}
+
+func storeList(ctx context.Context, d *txn.Draft, key kv.Key, c *chunklist.Chain) error {
+	edit := coordinator.Edit{Key: key}
+	for _, r := range c.Changes() {
+		op := coordinator.Op{Verb: coordinator.VerbSet, Item: listItem(r.Number), Value: r.Data}
+		if r.Data == nil {
+			op.Verb = coordinator.VerbRemove
+		}
+		edit.Ops = append(edit.Ops, op)
+	}
+	if _, err := d.Edit(ctx, edit); err != nil {
+		return err
+	}
+	return d.Commit(ctx)
+}
+
+// isListKey reports whether a key has a list.
+func (w *world) isListKey(key int) bool {
+	return slices.ContainsFunc(w.plan.Ops, func(o plan.Op) bool { return o.Key == key && o.Kind == plan.ChangeList })
+}
+
+// listHeadAsNumber returns a look at the head of a list as one at the number of its changes.
+func listHeadAsNumber(got coordinator.Looked) (coordinator.Looked, error) {
+	c, err := chunklist.Open(got.Items[0].Data, nil)
+	return coordinator.Looked{Own: coordinator.Shown{There: true, Data: strconv.AppendUint(nil, changeCount(c), 10)}}, err
+}

@@ -1,0 +1,69 @@
+package sim
+
+import (
+	"maps"
+	"testing"
+	"testing/synctest"
+
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/kv"
+)
+
+// TestQuarantineRestoresEverything: a person who restores all that is in quarantine gets back what the
+// cluster showed before the disk of one node, or of all, was put away, items and counters too.
+func TestQuarantineRestoresEverything(t *testing.T) {
+	items := 0
+	for seed := range uint64(12) {
+		synctest.Test(t, func(t *testing.T) {
+			w := newWorld(plan.Draw(seed, plan.Config{Scenes: []plan.Scene{plan.SceneCounted}, Faults: []plan.FaultKind{}}))
+			defer w.stop()
+			w.start()
+			w.sched.Run(func() bool { return w.activeClients == 0 })
+			if !w.healCluster() {
+				t.Fatalf("seed %d: the cluster did not converge: %v", seed, w.violations)
+			}
+			shown := w.visibleTypedValues(t)
+			unreachable := w.members()
+			if seed%2 > 0 { // the others still make a quorum
+				unreachable = unreachable[:1]
+			}
+			for _, m := range unreachable {
+				if _, err := m.process.Quarantine().PutAway(t.Context()); err != nil {
+					t.Fatal(err)
+				}
+			}
+			if left := w.visibleTypedValues(t); seed%2 == 0 && len(left) > 0 {
+				t.Fatalf("seed %d: shown while all is in quarantine: %v", seed, left)
+			}
+			w.restoreQuarantine()
+			if again := w.visibleTypedValues(t); !maps.Equal(again, shown) || len(w.violations) > 0 {
+				t.Errorf("seed %d: shown at first: %v\nonce restored: %v\n%v", seed, shown, again, w.violations)
+			}
+			for key := range shown {
+				if key.Kind != 0 {
+					items++
+				}
+			}
+		})
+	}
+	if items == 0 {
+		t.Error("no item was restored")
+	}
+}
+
+// visibleTypedValues is what the disks of all nodes together show under typed keys.
+func (w *world) visibleTypedValues(t *testing.T) map[kv.Key]string {
+	t.Helper()
+	held, err := w.scanAllDisks()
+	if err != nil {
+		t.Fatal(err)
+	}
+	all := make(map[kv.Key]string)
+	typed := w.typedKeys()
+	for key := range held {
+		if r := mergeAll(held[key], nil); typed[key.Own()] && key.Kind != kv.ItemReceipt && r.Shows(0) {
+			all[key] = formatSingleValue(r)
+		}
+	}
+	return all
+}

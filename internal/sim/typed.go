@@ -1,0 +1,175 @@
+package sim
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/sim/check"
+	"github.com/starling-kv/starling/internal/sim/plan"
+	"github.com/starling-kv/starling/kv"
+)
+
+func (a *attempt) buildTypedRequest() func(*coordinator.Coordinator) result {
+	r, key := a.op, a.put.Key
+	if r.Kind == plan.TakeNumber || r.Kind == plan.CopyField || r.Kind == plan.ChangeList {
+		return a.buildProcedureRequest()
+	}
+	if r.Kind == plan.Query {
+		look := queryAll(key)
+		look.Options = r.Options()
+		return func(c *coordinator.Coordinator) (res result) {
+			if isBatched(r) {
+				one := &coordinator.Request{Look: look}
+				c.Batch(context.Background(), []*coordinator.Request{one})
+				res.query, res.err = one.Looked, one.Err
+				return res
+			}
+			res.query, res.err = c.Look(context.Background(), look)
+			return res
+		}
+	}
+	if r.Kind == plan.PutNumber {
+		put := coordinator.Put{Key: key, Options: r.Options(), WriteID: r.WriteID, Value: strconv.AppendInt(nil, plan.BaseNumber, 10)}
+		return func(c *coordinator.Coordinator) (res result) {
+			res.write, res.err = c.Put(context.Background(), put)
+			return res
+		}
+	}
+	op := map[plan.OpKind]coordinator.Op{
+		plan.AddToCounter: {Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1 << (2 * r.Slot)}},
+		plan.SetField:     {Verb: coordinator.VerbSet, Item: hashField(r.Slot), Value: r.Value()},
+		plan.RemoveField:  {Verb: coordinator.VerbRemove, Item: hashField(r.Slot)},
+
+		plan.Increment: {Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}, Whole: true},
+	}[r.Kind]
+	edit := coordinator.Edit{Key: key, Options: r.Options(), WriteID: r.WriteID, Ops: []coordinator.Op{op}}
+	return func(c *coordinator.Coordinator) (res result) {
+		if isBatched(r) {
+			edit.Premise = coordinator.PremiseAny
+			one := &coordinator.Request{Changes: true, Edit: edit}
+			c.Batch(context.Background(), []*coordinator.Request{one})
+			res.write.Acked, res.write.Ops, res.err = one.Edited.Acked, one.Edited.Ops, one.Err
+			return res
+		}
+		done, err := c.Edit(context.Background(), edit)
+		res.write.Acked, res.write.Ops, res.err = done.Acked, done.Ops, err
+		return res
+	}
+}
+
+// isBatched reports whether an operation takes the way of several that come together.
+func isBatched(r *check.Operation) bool { return r.ID%2 == 1 }
+
+func hashField(i int) coordinator.Item {
+	return coordinator.Item{Kind: kv.ItemHash, Name: "f" + strconv.Itoa(i)}
+}
+
+func queryAll(key kv.Key) coordinator.Look {
+	l := coordinator.Look{Key: key}
+	for i := range plan.HashFields {
+		l.Items = append(l.Items, hashField(i))
+	}
+	return l
+}
+
+func (a *attempt) acceptTyped(res result) {
+	w, r := a.client.w, a.op
+	if r.Kind == plan.Query {
+		w.checkQueryResult(r, res.query)
+		return
+	}
+	if r.Kind == plan.CopyField {
+		a.acceptCopy(res.procedure)
+		return
+	}
+	if res.procedure == tornList {
+		r.Outcome = check.Failed
+		w.violations = append(w.violations, w.history.CheckTornList(r)...)
+		return
+	}
+	if r.Kind.TakesNumber() {
+		if r.Kind != plan.Increment {
+			r.Number, _ = strconv.ParseUint(res.procedure, 10, 64)
+		} else {
+			r.Number = uint64(res.write.Ops[0].Number.Whole)
+		}
+		w.sched.Tracef("#%d was given %d", r.ID, r.Number)
+		w.violations = append(w.violations, w.history.CheckNumber(r)...)
+		return
+	}
+	r.Acked = res.write.Acked
+}
+
+// isTypedKey reports whether the operations on a key are typed.
+func (w *world) isTypedKey(k int) bool {
+	return slices.ContainsFunc(w.plan.Ops, func(o plan.Op) bool { return o.Key == k && o.Kind.IsTyped() })
+}
+
+// checkTypedKey looks at a key through every node of a healed cluster.
+func (w *world) checkTypedKey(k int) {
+	for _, m := range w.members() {
+		var got coordinator.Looked
+		var err error
+		done := false
+		w.requests.Go(func() {
+			l := queryAll(w.key(k))
+			l.R = coordinator.All
+			if w.isListKey(k) {
+				l.Items = []coordinator.Item{listItem(0)}
+			}
+			if got, err = m.process.Coordinator().Look(context.Background(), l); err == nil && w.isListKey(k) {
+				got, err = listHeadAsNumber(got)
+			}
+			w.sched.Post(fmt.Sprintf("final look at k%d", k), func(uint64) { done = true })
+		})
+		w.sched.Run(func() bool { return done })
+		if err != nil {
+			w.violatef("availability", "k%d: a look through %s on a healed cluster: %v", k, m.name, err)
+			continue
+		}
+		w.checkQueryResult(&check.Operation{Op: plan.Op{Key: k, Kind: plan.Query, N: 3, R: 3}, Begin: w.history.NextSeq()}, got)
+	}
+}
+
+// checkQueryResult judges what a look shows.
+func (w *world) checkQueryResult(r *check.Operation, got coordinator.Looked) {
+	h := w.history
+	if got.Own.There {
+		sum, err := strconv.ParseUint(string(got.Own.Data), 10, 64)
+		if err != nil {
+			w.violatef("set", "look #%d shows a counter of %q", r.ID, got.Own.Data)
+		}
+		r.Number = sum
+	}
+	if h.HasNumberRequests(r.Key) {
+		w.violations = append(w.violations, h.CheckNumber(r)...)
+		return
+	}
+	r.Result = nil
+	for i, shown := range got.Items {
+		r.Fields[i] = -1
+		if !shown.There {
+			continue
+		}
+		id, err := plan.IDOfValue(shown.Data)
+		if err != nil || h.Op(id) == nil {
+			w.violatef("set", "look #%d shows a value that nobody wrote: %.40q", r.ID, shown.Data)
+			continue
+		}
+		r.Fields[i], r.Result = id, r.Result.With(id)
+	}
+	w.sched.Tracef("#%d looked: %x %v", r.ID, r.Number, r.Fields)
+	w.violations = append(w.violations, h.CheckQuery(r)...)
+}
+
+// typedKeys are those on which operations are typed.
+func (w *world) typedKeys() map[kv.Key]bool {
+	typed := make(map[kv.Key]bool)
+	for k := range w.plan.Keys {
+		typed[w.key(k)] = w.isTypedKey(k)
+	}
+	return typed
+}

@@ -1,0 +1,372 @@
+package virtual
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/starling-kv/starling/internal/sim/random"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/transport"
+)
+
+// Endpoint is the transport of one start of a node. Nothing that is asked of it
+// is answered but by the gate.
+type Endpoint struct {
+	net     *Network
+	id      kv.NodeID
+	self    transport.Peer
+	handler transport.Handler
+	dead    atomic.Bool
+	served  sync.WaitGroup
+	Core    atomic.Pointer[node.Core]  // says hello, and admits others
+	peers   map[kv.NodeID]admittedPeer // of the gate's goroutine
+
+	Lifetime context.Context //nolint:containedctx // ends with the process
+	cancel   context.CancelFunc
+}
+
+var _ transport.Transport = (*Endpoint)(nil)
+
+// Join adds the transport of a node that starts.
+func (n *Network) Join(id kv.NodeID, name string, start uint64, h transport.Handler) *Endpoint {
+	e := &Endpoint{net: n, id: id, handler: h, self: transport.Peer{ID: id, Name: name, Start: start, Process: start}}
+	e.Lifetime, e.cancel = context.WithCancel(context.Background())
+	if n.IsUp(id) { // nobody takes the address of a node that is there
+		n.secondary.Store(id, e)
+		return e
+	}
+	n.endpoints.Store(id, e)
+	return e
+}
+
+// Kill ends the endpoint as the end of its process does.
+func (e *Endpoint) Kill(reset bool) {
+	e.dead.Store(true)
+	e.cancel()
+	e.net.dropCalls(e, reset)
+}
+
+// IsDead reports whether the endpoint's process has ended. It is safe for concurrent use.
+func (e *Endpoint) IsDead() bool { return e.dead.Load() }
+
+// call is one call on its way there and back.
+type call struct {
+	net         *Network
+	name        string
+	from        *Endpoint
+	to          kv.NodeID
+	method      transport.Method
+	body        []byte
+	ctx         context.Context //nolint:containedctx // of the caller
+	budget      time.Duration
+	connectOnly bool // asks for a connection only
+
+	done func(reply) // called once, by the gate
+
+	// Of the gate's goroutine:
+	id       uint64
+	finished bool
+	serving  *Endpoint // that was handed the request
+	cancel   context.CancelFunc
+}
+
+type reply struct {
+	body []byte
+	err  error
+}
+
+// Call implements [transport.Transport].
+func (e *Endpoint) Call(ctx context.Context, to kv.NodeID, m transport.Method, body []byte) ([]byte, error) {
+	x := &call{to: to, method: m, body: bytes.Clone(body)}
+	return x.sendAndWait(ctx, e)
+}
+
+// Go implements [transport.Transport].
+func (e *Endpoint) Go(ctx context.Context, to kv.NodeID, m transport.Method, body []byte, done func(reply []byte, err error)) {
+	x := &call{to: to, method: m, body: bytes.Clone(body)}
+	var expire func() bool
+	x.done = func(r reply) {
+		expire()
+		done(r.body, r.err)
+	}
+	if err := x.init(ctx, e); err != nil {
+		done(nil, err)
+		return
+	}
+	expire = context.AfterFunc(ctx, x.postGiveUp)
+	x.postRequest()
+}
+
+// Reachable implements [transport.Transport].
+func (e *Endpoint) Reachable(ctx context.Context, to kv.NodeID) error {
+	x := &call{to: to, connectOnly: true}
+	_, err := x.sendAndWait(ctx, e)
+	if callErr, ok := errors.AsType[*transport.CallError](err); ok {
+		callErr.MayHaveRun = false
+	}
+	return err
+}
+
+// sendAndWait makes the exchange and waits for its end.
+func (x *call) sendAndWait(ctx context.Context, from *Endpoint) ([]byte, error) {
+	result := make(chan reply, 1)
+	x.done = func(r reply) { result <- r }
+	if err := x.init(ctx, from); err != nil {
+		return nil, err
+	}
+	x.postRequest()
+	select {
+	case r := <-result:
+		return r.body, r.err
+	case <-ctx.Done():
+	}
+	x.postGiveUp()
+	r := <-result
+	return r.body, r.err
+}
+
+// init fills in what the exchange needs, or says why it cannot be made.
+func (x *call) init(ctx context.Context, from *Endpoint) error {
+	deadline, err := transport.CheckCall(ctx, x.to, x.body, transport.DefaultMaxBody)
+	if err != nil {
+		return err
+	}
+	if from.dead.Load() {
+		return &transport.CallError{Peer: x.to, Err: transport.ErrClosed}
+	}
+	x.net, x.from, x.ctx = from.net, from, ctx
+	x.budget = time.Until(deadline)
+	x.name = x.traceName(deadline.Sub(from.net.sched.Start))
+	return nil
+}
+
+func (x *call) postRequest() { x.net.sched.Post(x.name, x.sendRequest) }
+
+// postGiveUp gives the exchange up: its caller does not wait any more.
+func (x *call) postGiveUp() { x.net.sched.Post("give up "+x.name, x.giveUp) }
+
+// traceName names the exchange by all that tells it from others: operations start
+// at different moments, so that the deadline stands for the operation.
+func (x *call) traceName(deadline time.Duration) string {
+	what := "reach"
+	if !x.connectOnly {
+		what = "call " + strconv.Itoa(int(x.method)) + " " + strconv.FormatUint(random.HashString(string(x.body)), 36)
+	}
+	return x.from.self.Name + ">" + x.to.String() + " " + what + " by " + strconv.FormatInt(int64(deadline), 10)
+}
+
+// Connected implements [transport.Transport].
+func (e *Endpoint) Connected(to kv.NodeID) bool {
+	return !e.dead.Load() && e.net.IsUp(to) && !e.net.IsKnownCut(e.id, to) && !e.net.isDisconnected(e.id, to)
+}
+
+// Close implements [transport.Transport]. The gate need not run any more.
+func (e *Endpoint) Close() error {
+	if !e.dead.Swap(true) {
+		e.net.sched.Post("close "+e.self.Name, func(uint64) { e.Kill(true) })
+	}
+	e.cancel()
+	e.served.Wait()
+	return nil
+}
+
+func (x *call) sendRequest(id uint64) {
+	x.id = id
+	if x.from.dead.Load() {
+		x.finish(x.errorReply(false, transport.ErrClosed))
+		return
+	}
+	x.net.open = append(x.net.open, x)
+	if x.net.OnSend != nil && !x.connectOnly {
+		defer x.net.OnSend(x.from.id)
+	}
+	if x.net.isLost(id) {
+		return
+	}
+	x.net.sched.Schedule(x.net.DepartureTime(x.from.id, id)+x.net.drawDelay(x.from.id, x.to, id), x.name, func() { x.deliverRequest(true) })
+}
+
+// deliverRequest is the moment at which the request, or a second copy of it, is there.
+func (x *call) deliverRequest(first bool) {
+	n := x.net
+	if n.isCut(x.from.id, x.to) {
+		return
+	}
+	if until, ok := n.PausedUntil(x.to); ok {
+		n.sched.Schedule(until+n.drawJitter(x.id), x.name, func() { x.deliverRequest(first) })
+		return
+	}
+	target := n.endpointOf(x.to)
+	if !first {
+		if target != nil && !target.dead.Load() && target == x.serving { // a copy ends with its connection
+			x.serve(target, false)
+		}
+		return
+	}
+	switch why, err := x.checkAccepted(target); {
+	case err != nil:
+		x.sendReply(why, random.Mix(x.id, 1), x.errorReply(false, err))
+	case x.connectOnly:
+		x.sendReply("reached", random.Mix(x.id, 1), reply{})
+	default:
+		x.serve(target, true)
+	}
+}
+
+// checkAccepted returns why a node does not take the request, and a word for the trace.
+func (x *call) checkAccepted(target *Endpoint) (why string, err error) {
+	switch {
+	case target == nil:
+		return "unknown", transport.ErrUnknownPeer
+	case target.dead.Load():
+		return "refused", transport.ErrRefused
+	}
+	return "turned away", performHandshake(x.from, target)
+}
+
+// serve hands the request to its node. Nobody waits for the answer to a copy.
+func (x *call) serve(target *Endpoint, first bool) {
+	ctx, cancel := context.WithCancel(target.Lifetime)
+	answer := func([]byte, error) { cancel() }
+	if first {
+		x.serving, x.cancel = target, cancel
+		answer = func(body []byte, err error) { x.postReply(target, body, err) }
+		if x.net.isDuplicated(x.id) {
+			x.net.sched.Schedule(x.net.sched.Now()+x.net.drawDelay(x.from.id, x.to, random.Mix(x.id, 3)), "again "+x.name, func() { x.deliverRequest(false) })
+		}
+	}
+	req := transport.NewRequest(ctx, time.Now().Add(x.budget), target.peerInfo(x.from), x.method, bytes.Clone(x.body), answer)
+	target.served.Go(func() { req.Serve(target.handler) })
+}
+
+// postReply takes the answer from the node's goroutine.
+func (x *call) postReply(target *Endpoint, body []byte, err error) {
+	r := reply{body: body}
+	if len(body) == 0 {
+		r.body = nil
+	}
+	if err != nil {
+		r = x.errorReply(!errors.Is(err, transport.ErrBusy), err)
+	}
+	name := "answer " + x.name
+	x.net.sched.Post(name, func(id uint64) {
+		x.cancel()
+		if !target.dead.Load() && !x.net.isLost(id) {
+			x.sendReply("answer", id, r)
+		}
+	})
+}
+
+// sendReply sends r to the caller.
+func (x *call) sendReply(what string, id uint64, r reply) {
+	n := x.net
+	at := n.DepartureTime(x.to, id) + n.drawDelay(x.to, x.from.id, id)
+	x.deliverReply(at, what+" "+x.name, r)
+}
+
+func (x *call) deliverReply(at time.Duration, name string, r reply) {
+	n := x.net
+	n.sched.Schedule(at, name, func() {
+		if until, ok := n.PausedUntil(x.from.id); ok {
+			x.deliverReply(until+n.drawJitter(x.id), name, r)
+			return
+		}
+		if !n.isCut(x.to, x.from.id) {
+			x.finish(r)
+		}
+	})
+}
+
+// giveUp ends a call whose caller does not wait any more.
+func (x *call) giveUp(uint64) {
+	if x.finished { // a killed caller may notice either the end of the call or the end of its context first
+		return
+	}
+	n := x.net
+	n.sched.Schedule(n.sched.Now(), "give up "+x.name, func() {
+		if x.finished {
+			return
+		}
+		x.finish(x.errorReply(true, x.ctx.Err()))
+		if x.cancel != nil && errors.Is(x.ctx.Err(), context.Canceled) && !n.isCut(x.from.id, x.to) {
+			n.sched.Schedule(n.sched.Now()+n.drawDelay(x.from.id, x.to, random.Mix(x.id, 2)), "cancel "+x.name, x.cancel)
+		}
+	})
+}
+
+func (x *call) errorReply(mayHaveRun bool, err error) reply {
+	return reply{err: &transport.CallError{Peer: x.to, MayHaveRun: mayHaveRun, Err: err}}
+}
+
+// finish completes the call, once.
+func (x *call) finish(r reply) {
+	if x.finished {
+		return
+	}
+	x.finished = true
+	x.net.open = slices.DeleteFunc(x.net.open, func(y *call) bool { return y == x })
+	x.done(r)
+}
+
+// admittedPeer is the process that another one takes for a node.
+type admittedPeer struct {
+	endpoint *Endpoint
+	peer     transport.Peer // what it said of itself
+}
+
+// performHandshake has two processes meet before the first word between them, as the real
+// transport does: each decides whether it admits the other.
+func performHandshake(from, target *Endpoint) error {
+	if from.Core.Load() == nil || target.Core.Load() == nil {
+		return nil // a test of the transport alone
+	}
+	if err := target.admitPeer(from, true); err != nil {
+		return err
+	}
+	return from.admitPeer(target, false)
+}
+
+// admitPeer takes o for its node, unless another process is connected that it took for
+// it before. byOther says that o is the one that called. Whoever is admitted no longer
+// loses its connection, as by [transport.TCP.Review].
+func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
+	known := e.peers[o.id]
+	if known.endpoint == o && !e.HasRemoved(o) {
+		return nil
+	}
+	hello := o.Core.Load().Hello()
+	if err := e.Core.Load().Admit(hello); err != nil {
+		refused := transport.Refusal(err)
+		refused.Remote, refused.Proven = byOther, true
+		return refused
+	}
+	if known.endpoint != nil && !known.endpoint.dead.Load() && !e.net.IsKnownCut(e.id, o.id) {
+		return &transport.HandshakeError{Reason: transport.ReasonOtherProcess, Text: "another process is connected", Remote: byOther}
+	}
+	if e.peers == nil {
+		e.peers = make(map[kv.NodeID]admittedPeer)
+	}
+	hello.Name = o.self.Name
+	e.peers[o.id] = admittedPeer{o, hello.Peer()}
+	return nil
+}
+
+// HasRemoved reports whether a process that is connected is of a node that is gone.
+func (e *Endpoint) HasRemoved(o *Endpoint) bool {
+	return e.Core.Load() != nil && o.Core.Load() != nil && errors.Is(e.Core.Load().Admit(o.Core.Load().Hello()), transport.ErrGone)
+}
+
+// peerInfo returns what a process said of itself when it was greeted.
+func (e *Endpoint) peerInfo(o *Endpoint) transport.Peer {
+	if known, ok := e.peers[o.id]; ok {
+		return known.peer
+	}
+	return o.self
+}
