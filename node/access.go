@@ -1,10 +1,7 @@
 package node
 
 import (
-	"context"
-	"encoding/binary"
 	"net"
-	"slices"
 	"time"
 
 	"go.uber.org/zap"
@@ -13,68 +10,8 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/core"
 )
-
-// tokens are who has access. It implements [api.Access].
-type tokens struct{ spreading[access.Table] }
-
-func newTokens(c *Core) tokens {
-	return tokens{spreading[access.Table]{Core: c, what: "access tokens", held: c.access, send: c.client.TellAccess}}
-}
-
-const (
-	// insistTime bounds how long a change of access waits for all nodes that seem alive.
-	insistTime  = 8 * time.Second
-	insistPause = 100 * time.Millisecond
-)
-
-// Create implements [api.Access].
-func (t tokens) Create(ctx context.Context, g access.Grant) (text string, token access.Token, h schema.Hearing, err error) {
-	var random [access.RandomBytes]byte
-	for i := 0; i < len(random); i += 4 {
-		binary.LittleEndian.PutUint32(random[i:], uint32(t.world.Random()))
-	}
-	text = access.NewText(random)
-	hash, name := access.HashOf([]byte(text)), access.NameOf(text)
-	h, err = t.change(ctx, func(now access.Table) (access.Table, error) { return now.Create(hash, name, g, t.world.Now()) })
-	if err != nil {
-		return "", token, h, err
-	}
-	token, _ = t.held.Current().Get(hash)
-	return text, token, h, nil
-}
-
-// Revoke implements [api.Access].
-func (t tokens) Revoke(ctx context.Context, name string) (schema.Hearing, error) {
-	return t.change(ctx, func(now access.Table) (access.Table, error) { return now.Revoke(name, t.world.Now()) })
-}
-
-// Set implements [api.Access].
-func (t tokens) Set(ctx context.Context, closed bool) (schema.Hearing, error) {
-	return t.change(ctx, func(now access.Table) (access.Table, error) { return now.Set(closed, t.id, t.world.Now()), nil })
-}
-
-// change makes a change that goes on behind all that others know, and returns once all know
-// of it that are alive.
-func (t tokens) change(ctx context.Context, fn func(access.Table) (access.Table, error)) (out schema.Hearing, err error) {
-	_, err = t.current(ctx)
-	if err == nil {
-		err = t.held.Change(fn)
-	}
-	if err != nil {
-		return out, err
-	}
-	ctx, cancel := context.WithTimeout(ctx, insistTime)
-	defer cancel()
-	h := t.tell(ctx)
-	for ; h.late && ctx.Err() == nil; h = t.tell(ctx) {
-		_ = deadline.Sleep(ctx, insistPause)
-	}
-	out = schema.Hearing{Known: append([]string{t.NodeName(t.id)}, h.heard...), Unheard: h.unheard}
-	slices.Sort(out.Known)
-	return out, nil
-}
 
 // openGate makes the gate at which the ports of this node ask who comes.
 func (n *Node) openGate() {
@@ -122,4 +59,75 @@ func accessOf(g *access.Gate) string {
 		return "closed"
 	}
 	return "open"
+}
+
+// The table of access tokens that a node has stored may be old: it may have a token that was
+// revoked while the node was away, or say that a closed cluster is open. So the node goes by
+// its table only once members have told what they know, or if there is no member to tell.
+
+// word is what a node that has started knows of the others, and for how long it has waited.
+type word struct {
+	core.TableStatus
+
+	waited time.Duration
+}
+
+// goesBy reports whether a node for whose start too few members vouch may go by what it
+// knows. Who seems to be alive, and does not tell, may be out of reach: it is waited for, but
+// not for ever.
+func (w word) goesBy(patience time.Duration) bool {
+	const longest = 3
+	return w.Known && w.waited >= patience && (w.Synced || !w.OthersAlive || w.waited >= longest*patience)
+}
+
+// hasAccess returns who has access, as far as this node has heard.
+func (n *Node) hasAccess() (access.Table, access.Hearing) {
+	heard := access.Unheard
+	switch {
+	case n.heard.Load(), n.TakesPart():
+		heard = access.Heard
+	case n.Views().Current().Newest() == nil:
+		heard = access.Apart
+	case n.alone.Load():
+		heard = access.Heard
+	}
+	return n.AccessTable(), heard // in this order: what was told is in the table
+}
+
+// wordPoll is how often a node that starts looks whether it has heard.
+const wordPoll = 50 * time.Millisecond
+
+// awaitWord has the node go by what it knows if nobody tells more, until members have told
+// what they know.
+func (n *Node) awaitWord() {
+	began := time.Now()
+	for !n.TakesPart() {
+		if n.Views().Current().Newest() == nil { // there is nobody yet who would know
+			began = time.Now()
+		}
+		w := word{waited: time.Since(began), TableStatus: n.TableStatus()}
+		if goes := w.goesBy(n.cfg.Repairs.Patience); goes != n.alone.Load() {
+			n.alone.Store(goes)
+			if goes {
+				n.log.Warn("too few other nodes are there to tell who has access: this one goes by what it knew before it was away",
+					zap.String("access", accessOf(n.gate)))
+			}
+		}
+		if deadline.Sleep(n.running, wordPoll) != nil {
+			return
+		}
+	}
+	n.heard.Store(true)
+	n.alone.Store(false)
+}
+
+// hearing says whether this node knows who has access, and whether that is old.
+func (i inspector) hearing() (what string, old bool) {
+	switch {
+	case i.heard.Load():
+		return accessOf(i.gate), false
+	case i.alone.Load():
+		return accessOf(i.gate) + ", as this node knew before it was away: too few others are there to tell", true
+	}
+	return "this node waits for the others to tell who has access", false
 }

@@ -16,6 +16,7 @@ import (
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -107,7 +108,7 @@ func (n *Node) openLossDetector() error {
 	d.node, d.reports = n, make(map[kv.NodeID]sourceReport)
 	n.OnMerged(d.noteMerged)
 	n.ending(func() error { d.trySave(); return nil })
-	stored, err := n.Store().GetMeta(MetadataCopies)
+	stored, err := n.Store().GetMeta(core.MetadataCopies)
 	if d.stored = len(stored) > 0; err == nil && d.stored {
 		err = json.Unmarshal(stored, &d.record)
 	}
@@ -181,7 +182,7 @@ func (d *lossDetector) save() error {
 		return nil
 	}
 	// Encoding in the store's serial order keeps an older record from overwriting a newer one.
-	err := d.node.UpdateMetadata(MetadataCopies, func([]byte) ([]byte, error) {
+	err := d.node.UpdateMetadata(core.MetadataCopies, func([]byte) ([]byte, error) {
 		d.mu.Lock()
 		defer d.mu.Unlock()
 		d.unsaved = false
@@ -296,7 +297,7 @@ func (d *lossDetector) check(ctx context.Context) {
 		return
 	}
 	reports := make(map[kv.NodeID]*schema.RepairState)
-	for _, a := range CallOthers(ctx, n.Core, glanceTime, d.fetchReport) {
+	for _, a := range core.CallOthers(ctx, n.Core, glanceTime, d.fetchReport) {
 		reports[a.From.ID] = a.Value
 	}
 	d.update(func(r *copyRecord) bool {

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/ring"
 )
@@ -27,7 +28,7 @@ func (i inspector) Checks() []schema.Check {
 	certificate, good := i.shown.State()
 	secrets := i.Secrets()
 	access, stale := i.hearing()
-	clocks := DescribeClockOffsets(i.ClockOffsets())
+	clocks := core.DescribeClockOffsets(i.ClockOffsets())
 	return []schema.Check{
 		{Name: "layout", OK: joined, Detail: why},
 		{Name: "standing", OK: admitted, Detail: describeStanding(admitted, ledger)},
@@ -154,4 +155,20 @@ func (i inspector) awaitReady() {
 	i.log.Info(i.place()+id.String(), zap.Int("members", len(i.Views().Current().Newest().Members())),
 		zap.String("client", i.ClientURL()), zap.String("admin", i.AdminURL()))
 	i.warnOpen()
+}
+
+// place says what a node that is ready is to the cluster whose id follows.
+func (n *Node) place() string {
+	_, member := n.Views().Current().Member(n.ID())
+	switch {
+	case member:
+		return "ready, member of cluster "
+	case n.shared && n.Options().JoinManual:
+		return "ready, takes the place of the member of its name when an operator orders it: cluster "
+	case n.shared:
+		return "ready, takes the place of the member of its name once that is down: cluster "
+	case n.Options().JoinManual:
+		return "ready, joins when an operator orders it: cluster "
+	}
+	return "ready, joins once all members are up: cluster "
 }

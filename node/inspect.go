@@ -3,10 +3,13 @@ package node
 import (
 	"context"
 	"fmt"
+	"math"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/fdlimit"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/api/schema"
@@ -196,22 +199,35 @@ func (i inspector) held(slot kv.Slot, r kv.Record) api.Held {
 	return h
 }
 
-// NodeName returns the name of a member, or the id of who is none.
-func (c *Core) NodeName(id kv.NodeID) string {
-	for _, v := range []ring.View{c.views.Current(), c.prospects.Ahead()} {
-		if m, ok := v.Member(id); ok {
-			return m.Name
-		}
-	}
-	return id.String()
-}
-
-// PartitionOf returns the partition of a key, 0 before a layout is known.
-func (c *Core) PartitionOf(key kv.Key) ring.Partition {
-	return c.views.Current().Partition(key.Hash())
-}
-
 // Explain implements [api.Inspector].
 func (i inspector) Explain(ctx context.Context, key kv.Key, n int) (coordinator.Explanation, error) {
 	return i.Coordinator().Explain(ctx, key, n, 0)
+}
+
+// LeastFiles is how many open files a node should be allowed: one with 1 GB of data and 500
+// clients uses a quarter of them.
+const LeastFiles = 4096
+
+// usurpedFor is how long operators are told that another node came by the name of a member.
+const usurpedFor = time.Hour
+
+// machine returns how the machine is, and which members this node does not reach.
+func (n *Node) machine() *schema.Machine {
+	store := n.Store().Stats()
+	m := &schema.Machine{
+		Uptime:      time.Since(n.started).Seconds(),
+		FilesNeeded: max(LeastFiles, 2*uint64(n.Store().Tables())), // the other half is for clients and compactions
+		DiskFree:    store.Free, DiskLeast: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(),
+		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreached: n.links.unreached(),
+		Deaf: n.gossip.Deaf(), Usurped: n.gossip.Usurped(usurpedFor),
+	}
+	files, err := fdlimit.Get()
+	if err != nil {
+		files = math.MaxInt32 // the start has logged that nobody knows
+	}
+	m.OpenFiles = min(files, math.MaxInt32) // a program in JavaScript reads larger numbers wrong
+	if shown, err := n.shown.Get(nil); err == nil {
+		m.CertificateEnd = shown.Leaf.NotAfter
+	}
+	return m
 }

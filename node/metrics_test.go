@@ -23,6 +23,7 @@ import (
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/core"
 )
 
 var update = flag.Bool("update", false, "write the golden files")
@@ -133,7 +134,7 @@ func TestDebts(t *testing.T) {
 	amount := func(count int, age time.Duration) hints.Amount {
 		return hints.Amount{Count: count, Bytes: int64(100 * count), Oldest: now.Add(-age)}
 	}
-	s := repairSample{at: now, RepairStats: RepairStats{Hints: hints.Stats{Owed: []hints.Owed{
+	s := repairSample{at: now, RepairStats: core.RepairStats{Hints: hints.Stats{Owed: []hints.Owed{
 		{Target: 2, Missed: amount(3, time.Second), Kept: amount(1, 4*time.Second), Dropped: 7},
 		{Target: 8, Missed: amount(1, time.Second)},
 		{Target: 9, Kept: amount(2, 2*time.Second), Dropped: 1},
@@ -151,14 +152,14 @@ func TestAges(t *testing.T) {
 	at := time.Unix(50, 0)
 	for _, c := range []struct {
 		name  string
-		stats RepairStats
+		stats core.RepairStats
 		want  float64
 	}{
-		{"antientropy_oldest_clean_seconds", RepairStats{}, unknown},
-		{"antientropy_oldest_clean_seconds", RepairStats{AntiEntropy: antientropy.Stats{OldestClean: time.Unix(45, 0)}}, 5},
-		{"reap_waiting_seconds", RepairStats{}, 0},
-		{"reap_waiting_seconds", RepairStats{Reap: reap.Stats{Oldest: time.Unix(20, 0)}}, 30},
-		{"reap_waiting_seconds", RepairStats{Reap: reap.Stats{Oldest: time.Unix(60, 0)}}, 0}, // by another clock
+		{"antientropy_oldest_clean_seconds", core.RepairStats{}, unknown},
+		{"antientropy_oldest_clean_seconds", core.RepairStats{AntiEntropy: antientropy.Stats{OldestClean: time.Unix(45, 0)}}, 5},
+		{"reap_waiting_seconds", core.RepairStats{}, 0},
+		{"reap_waiting_seconds", core.RepairStats{Reap: reap.Stats{Oldest: time.Unix(20, 0)}}, 30},
+		{"reap_waiting_seconds", core.RepairStats{Reap: reap.Stats{Oldest: time.Unix(60, 0)}}, 0}, // by another clock
 	} {
 		got := unknown
 		repairSample{at: at, RepairStats: c.stats}.show(func(_ prometheus.ValueType, name, _ string, v float64, _ ...string) {

@@ -23,13 +23,18 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/netio/tlsport"
+	"github.com/starling-kv/starling/internal/notify"
+	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/transport"
+	"github.com/starling-kv/starling/ring"
 )
 
 // drainTime bounds how long a node that stops waits for requests under way.
@@ -37,7 +42,7 @@ const drainTime = 5 * time.Second
 
 // Node is one running node.
 type Node struct {
-	*Core
+	*core.Core
 
 	cfg     Config
 	log     *zap.Logger
@@ -311,4 +316,62 @@ func random() uint64 {
 	var b [8]byte
 	_, _ = rand.Read(b[:]) // never fails: it ends the process rather
 	return binary.LittleEndian.Uint64(b[:])
+}
+
+// neighbours are the nodes as gossip knows them. It implements [Others].
+type neighbours struct{ *membership.Gossip }
+
+// Met implements [Others].
+func (n neighbours) Met(v ring.View) (met []ring.Member) {
+	for _, p := range n.Peers() {
+		if _, member := v.Member(p.ID); member || p.State == membership.Alive && p.Cluster == v.Cluster() {
+			met = append(met, ring.Member{ID: p.ID, Name: p.Name, Address: p.PeerAddress, Zone: p.Zone, Weight: p.Weight})
+		}
+	}
+	return met
+}
+
+// resolve returns where a node listens. A node that is gone is called no more, unless it is
+// one of the [rivals]: another node may listen at its address.
+func (n *Node) resolve(id kv.NodeID) (address string, ok bool) {
+	if n.Prospects().Gone(id) && len(n.Prospects().RemovedBy(id)) == 0 {
+		return "", false
+	}
+	address, ok = n.gossip.Resolve(id)
+	// The member whose lost directory this node replaces is still known at this node's address.
+	return address, ok && address != n.peerAt
+}
+
+// farewell is how long a node that is gone for good has to hear of it, and to answer
+// what it was asked.
+const farewell = 2 * time.Second
+
+// partWithGone ends the connections of nodes that are gone for good. A node that has not
+// heard that it is gone learns it when it connects again.
+func (n *Node) partWithGone() {
+	more := make(chan struct{}, 1)
+	n.Prospects().OnChange(func() {
+		notify.Set(more)
+	})
+	for {
+		select {
+		case <-more:
+		case <-n.running.Done():
+			return
+		}
+		if deadline.Sleep(n.running, farewell) == nil {
+			n.tcp.Review()
+		}
+	}
+}
+
+// watches are those of the clients of a node. They end as soon as the node begins to stop.
+type watches struct{ *Node }
+
+// Watch implements [api.Watch].
+func (w watches) Watch(ctx context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(w.running, cancel)() //nolint:contextcheck // it also ends with the node
+	return w.Core.Watch(ctx, q, from, take)
 }

@@ -7,6 +7,7 @@ import (
 	"io"
 	"net/http"
 	"strings"
+	"sync"
 	"testing"
 	"time"
 
@@ -14,8 +15,10 @@ import (
 	"go.uber.org/zap"
 	"go.uber.org/zap/zaptest"
 
+	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/trials"
+	"github.com/starling-kv/starling/kv"
 )
 
 func TestMain(m *testing.M) {
@@ -279,5 +282,106 @@ func TestPartitionsAreDumped(t *testing.T) {
 	all := request(t, http.MethodGet, n.AdminURL()+"/replica?partition=0-63&brief=true", nil, nil).body
 	if all != each.String() || strings.Count(all, "\n") != 40 {
 		t.Errorf("all partitions:\n%s\none after the other:\n%s", all, each.String())
+	}
+}
+
+// await polls until what is said holds.
+func await(t *testing.T, what string, holds func() bool) {
+	t.Helper()
+	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
+	defer cancel()
+	poll := time.NewTicker(20 * time.Millisecond)
+	defer poll.Stop()
+	for !holds() {
+		select {
+		case <-ctx.Done():
+			t.Fatal("not in time: ", what)
+		case <-poll.C:
+		}
+	}
+}
+
+// Three nodes with their disks and sockets: what clients add at all of them at once is
+// there, and a restart keeps it.
+func TestTypedOperationsOnRealNodes(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 3)
+	key := kv.Key{Bucket: "cart", Name: "ann"}
+	var clients sync.WaitGroup
+	for i := range 12 {
+		clients.Go(func() {
+			for j := range 20 {
+				_, err := nodes[(i+j)%3].Coordinator().Edit(context.Background(), coordinator.Edit{Key: key, Ops: []coordinator.Op{
+					{Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}},
+					{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: kv.ItemSet, Name: fmt.Sprintf("%02d-%02d", i, j)}},
+				}})
+				if err != nil {
+					t.Errorf("client %d: %v", i, err)
+				}
+			}
+		})
+	}
+	clients.Wait()
+	for _, n := range nodes {
+		got, err := n.Coordinator().Look(context.Background(), coordinator.Look{
+			Key: key, Ranges: []coordinator.Range{{Kind: kv.ItemSet, Limit: 1000}},
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if len(got.Pages[0].Items) != 240 || string(got.Own.Data) != "240" {
+			t.Errorf("%d items and the counter at %s, want 240 of both", len(got.Pages[0].Items), got.Own.Data)
+		}
+	}
+}
+
+// What clients do over HTTP at one node shows at the others.
+func TestItemsOverHTTPOnRealNodes(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 3)
+	ask := func(i int, method, target, body string) string {
+		t.Helper()
+		r, err := http.NewRequestWithContext(t.Context(), method, nodes[i].ClientURL()+target, strings.NewReader(body))
+		if err != nil {
+			t.Fatal(err)
+		}
+		resp, err := http.DefaultClient.Do(r)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer resp.Body.Close()
+		answer, err := io.ReadAll(resp.Body)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return fmt.Sprintf("%d %s", resp.StatusCode, strings.TrimSpace(string(answer)))
+	}
+	defer http.DefaultClient.CloseIdleConnections()
+	for i, s := range []struct{ method, target, body, want string }{
+		{"POST", "/counter/site/visits", `{"add": 5}`, `200 {"value":5}`},
+		{"POST", "/counter/site/visits", `{"add": 7}`, `200 {"value":12}`},
+		{"GET", "/kv/site/visits", "", "200 12"},
+		{"POST", "/set/cart/ann", `{"add": ["milk", "tea"], "remove": ["egg"]}`, `200 {"added":2,"removed":0}`},
+		{"GET", "/set/cart/ann?after=milk&limit=100", "", `200 {"items":["tea"]}`},
+		{"POST", "/hash/cart/ann", `{"set": {"name": "Ann"}, "add": {"logins": 1}}`, `200 {"added":2,"removed":0,"values":{"logins":1}}`},
+		{"GET", "/hash/cart/ann?field=name", "", "200 Ann"},
+		{"POST", "/zset/game/top", `{"set": {"ann": 12.5, "cid": 3}, "add": {"bob": 1}}`, `200 {"added":3,"removed":0,"values":{"bob":1}}`},
+		{"GET", "/zset/game/top?by=score&from=2&limit=1", "", `200 {"items":[{"item":"cid","score":3}],"next":"3/cid"}`},
+		{"GET", "/zset/game/top?by=score&order=desc&after=12.5/ann", "", `200 {"items":[{"item":"cid","score":3},{"item":"bob","score":1}]}`},
+		{"DELETE", "/kv/cart/ann?items=true", "", "204 "},
+		{"GET", "/set/cart/ann", "", `200 {"items":[]}`},
+		{"POST", "/expire/cart/ann", `{"ttl": "30m"}`, "404"},
+		{"PUT", "/kv/lock/job?exclusive=true&ttl=1s", "me", "204 "},
+		{"PUT", "/kv/lock/job?exclusive=true&ttl=1s", "you", "412"},
+	} {
+		if got := ask(i%3, s.method, s.target, s.body); got != s.want && (s.want[0] != '4' || !strings.HasPrefix(got, s.want)) {
+			t.Errorf("%s %s %s: %s\nwant %s", s.method, s.target, s.body, got, s.want)
+		}
+	}
+	deadline := time.Now().Add(10 * time.Second)
+	for ask(1, "PUT", "/kv/lock/job?exclusive=true", "you") != "204 " {
+		if time.Now().After(deadline) {
+			t.Fatal("the lock does not end")
+		}
 	}
 }

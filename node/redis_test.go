@@ -1,9 +1,66 @@
 package node
 
 import (
+	"bufio"
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"strconv"
 	"strings"
+	"sync"
 	"testing"
+	"time"
+
+	client "github.com/redis/go-redis/v9"
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp"
 )
+
+// startRedis is startCluster with ports for clients of Redis.
+func startRedis(t *testing.T, k int) []*Node {
+	t.Helper()
+	nodes := make([]*Node, k)
+	seeds := make([]string, 0, k)
+	for i := range nodes {
+		cfg := configOf(t, i, k, seeds)
+		cfg.Redis = resp.Settings{Listen: "127.0.0.1:0"}
+		nodes[i] = startNode(t, cfg)
+		seeds = append(seeds, nodes[i].gossip.Address())
+	}
+	for _, n := range nodes {
+		waitReady(t, n)
+	}
+	return nodes
+}
+
+// redis asks a node for one command, as people type them, and returns the first line of the
+// answer; of a text, the text.
+func redis(t *testing.T, n *Node, format string, args ...any) string {
+	t.Helper()
+	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	if err := conn.SetDeadline(time.Now().Add(time.Minute)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := fmt.Fprintf(conn, format+"\r\n", args...); err != nil {
+		t.Fatal(err)
+	}
+	in := bufio.NewReader(conn)
+	line, err := in.ReadString('\n')
+	if strings.HasPrefix(line, "$") && line != "$-1\r\n" {
+		line, err = in.ReadString('\n')
+	}
+	if err != nil {
+		t.Fatal(err)
+	}
+	return strings.TrimSuffix(line, "\r\n")
+}
 
 // The Redis metrics count every command, but only the failures that the cluster caused.
 func TestRedisMetrics(t *testing.T) {
@@ -30,5 +87,282 @@ func TestRedisMetrics(t *testing.T) {
 		if strings.HasPrefix(line, "starling_redis_failures_total") && !strings.Contains(line, code) && !strings.HasSuffix(line, " 0\n") {
 			t.Errorf("unexpected failure: %s", line)
 		}
+	}
+}
+
+// Clients at all nodes add to one number by WATCH. None takes what another has written for its own.
+func TestWatchCounts(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	var clients sync.WaitGroup
+	for i := range 6 {
+		clients.Go(func() {
+			c := client.NewClient(&client.Options{Addr: nodes[i%3].RedisAddress()})
+			defer c.Close()
+			for done := 0; done < 20; {
+				err := c.Watch(t.Context(), func(tx *client.Tx) error { return addWatched(t.Context(), tx) }, "n")
+				if err == nil {
+					done++
+				} else if !errors.Is(err, client.TxFailedErr) {
+					t.Error(err)
+					return
+				}
+			}
+		})
+	}
+	clients.Wait()
+	if got := redis(t, nodes[1], "GET n"); got != "120" {
+		t.Errorf("120 transactions have counted to %s", got)
+	}
+}
+
+func addWatched(ctx context.Context, tx *client.Tx) error {
+	n, err := tx.Get(ctx, "n").Int()
+	if err != nil && !errors.Is(err, client.Nil) {
+		return err
+	}
+	_, err = tx.TxPipelined(ctx, func(p client.Pipeliner) error {
+		return p.Set(ctx, "n", strconv.Itoa(n+1), 0).Err()
+	})
+	return err
+}
+
+// The answer of a program is kept with the key, and must not outgrow it.
+func TestLargeValuesOfHomes(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	large := strings.Repeat("x", 100_000)
+	for _, n := range nodes { // one of them is the home
+		c := client.NewClient(&client.Options{Addr: n.RedisAddress(), ReadTimeout: time.Minute})
+		defer c.Close()
+		if err := c.Set(t.Context(), "large", large, 0).Err(); err != nil {
+			t.Fatal(err)
+		}
+		if was, err := c.SetArgs(t.Context(), "large", "small", client.SetArgs{Get: true}).Result(); was != large || err != nil {
+			t.Errorf("SET with GET: %d bytes, %v", len(was), err)
+		}
+		if got, err := c.Get(t.Context(), "large").Result(); got != "small" || err != nil {
+			t.Errorf("GET: %q, %v", got, err)
+		}
+		if testing.Short() { // under the race detector a step of 1000 items outlasts the patience with a home
+			continue
+		}
+		for i := range 3 {
+			all := make([]any, 1000)
+			for j := range all {
+				all[j] = i*len(all) + j
+			}
+			if err := c.SAdd(t.Context(), "many", all...).Err(); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if gone, err := c.Del(t.Context(), "many").Result(); gone != 1 || err != nil {
+			t.Errorf("DEL of 3000 members: %d, %v", gone, err)
+		}
+		if left, err := c.Exists(t.Context(), "many").Result(); left != 0 || err != nil {
+			t.Errorf("after DEL: %d, %v", left, err)
+		}
+	}
+}
+
+// waiting is a client that waits for an element of a list.
+type waiting struct {
+	net.Conn
+
+	in *bufio.Reader
+}
+
+// waitAt has a client of a node begin to wait, and returns once it does.
+func waitAt(t *testing.T, n *Node, list string) *waiting {
+	t.Helper()
+	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { conn.Close() })
+	c := &waiting{conn, bufio.NewReader(conn)}
+	if _, err := fmt.Fprintf(c, "CLIENT ID\r\nBLPOP %s 0\r\n", list); err != nil {
+		t.Fatal(err)
+	}
+	id, err := c.in.ReadString('\n')
+	if err != nil {
+		t.Fatal(err)
+	}
+	await(t, "the client waits", func() bool {
+		conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
+		if err != nil {
+			return false
+		}
+		defer conn.Close()
+		_, _ = fmt.Fprintf(conn, "CLIENT LIST ID %s\r\n", strings.Trim(id, ":\r\n"))
+		in := bufio.NewReader(conn)
+		_, _ = in.ReadString('\n')
+		line, _ := in.ReadString('\n')
+		return strings.Contains(line, "flags=b")
+	})
+	return c
+}
+
+// got returns what the client was served.
+func (c *waiting) got(t *testing.T) string {
+	t.Helper()
+	if err := c.SetReadDeadline(time.Now().Add(30 * time.Second)); err != nil {
+		t.Fatal(err)
+	}
+	var lines [5]string // an array of two texts
+	for i := range lines {
+		var err error
+		if lines[i], err = c.in.ReadString('\n'); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return strings.TrimSpace(lines[4])
+}
+
+// listAt returns the name of a list that has its home at a node.
+func listAt(t *testing.T, n *Node) string {
+	t.Helper()
+	for i := range 1000 {
+		if name := fmt.Sprint("jobs", i); n.Coordinator().HomeOf(kv.Key{Bucket: "redis-0" + kv.GroupSlot, Name: name}) == n.ID() {
+			return name
+		}
+	}
+	t.Fatal("the node is the home of nothing")
+	return ""
+}
+
+// Clients are served in the order in which they came, at whatever node they are.
+func TestWaitInLine(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	redis(t, nodes[0], "RPUSH first x")
+	list := listAt(t, nodes[1])
+	first, second, third := waitAt(t, nodes[0], list), waitAt(t, nodes[1], list), waitAt(t, nodes[2], list)
+	for i, c := range []*waiting{first, second, third} {
+		redis(t, nodes[i], "RPUSH %s %d", list, i)
+		if got := c.got(t); got != strconv.Itoa(i) {
+			t.Errorf("client %d got %s", i, got)
+		}
+	}
+}
+
+// A client that has gone takes no element along.
+func TestGoneClient(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	redis(t, nodes[0], "RPUSH first x")
+	list := listAt(t, nodes[1])
+	waitAt(t, nodes[0], list).Close()
+	if got := redis(t, nodes[2], "RPUSH %s a", list); got != ":1" {
+		t.Fatal(got)
+	}
+	if got := waitAtOnce(t, nodes[1], list); got != "a" {
+		t.Error("the next client got", got)
+	}
+}
+
+// A node that ends does not wait for those who wait there.
+func TestEndWhileClientsWait(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	redis(t, nodes[0], "RPUSH first x")
+	c := waitAt(t, nodes[0], "jobs")
+	begun := time.Now()
+	if err := nodes[0].Close(); err != nil {
+		t.Error(err)
+	}
+	if took := time.Since(begun); took > drainTime/2 {
+		t.Error("the node ended after", took)
+	}
+	if line, err := c.in.ReadString('\n'); err == nil {
+		t.Error("the client was answered", line)
+	}
+}
+
+// waitAtOnce is for a client that needs not wait.
+func waitAtOnce(t *testing.T, n *Node, list string) string {
+	t.Helper()
+	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	_, _ = fmt.Fprintf(conn, "BLPOP %s 0\r\n", list)
+	return (&waiting{conn, bufio.NewReader(conn)}).got(t)
+}
+
+// When a home ends, clients keep their places at the next one, and at the first when it is back.
+func TestWaitAtTheNextHome(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	redis(t, nodes[0], "RPUSH first x")
+	home := nodes[1]
+	list := listAt(t, home)
+	first, second, third := waitAt(t, nodes[0], list), waitAt(t, nodes[2], list), waitAt(t, nodes[0], list)
+	if err := home.Close(); err != nil {
+		t.Fatal(err)
+	}
+	await(t, "all wait at the next home", func() bool { return nodes[0].waits.Len()+nodes[2].waits.Len() == 3 })
+	redis(t, nodes[2], "RPUSH %s a", list)
+	if got := first.got(t); got != "a" {
+		t.Error("at the next home the first client got", got)
+	}
+	cfg := home.cfg
+	cfg.Seeds = []string{nodes[0].gossip.Address()}
+	again, err := Start(t.Context(), cfg, zap.NewNop())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer again.Close()
+	waitReady(t, again)
+	await(t, "the first home is the home again", func() bool {
+		return nodes[0].Coordinator().HomeOf(kv.Key{Bucket: "redis-0" + kv.GroupSlot, Name: list}) == again.ID()
+	})
+	for _, from := range []*Node{nodes[0], again} {
+		await(t, "the push is answered", func() bool { return redis(t, from, "RPUSH %s b", list)[0] == ':' })
+	}
+	if got := second.got(t) + third.got(t); got != "bb" {
+		t.Error("at the first home the clients got", got)
+	}
+}
+
+// unansweredCalls is a home whose calls to waiting clients never arrive, as when their nodes are paused.
+type unansweredCalls struct{ resp.Homes }
+
+func (unansweredCalls) Call(kv.NodeID, uint64, func(error)) {}
+
+// A blocking pop returns an element that is there for its whole wait, even if no call of the home reaches a client.
+func TestBlockingPopWithoutCalls(t *testing.T) {
+	t.Parallel()
+	nodes := startRedis(t, 3)
+	home := nodes[1]
+	home.waits.Connect(unansweredCalls{home.RedisHomes()})
+	redis(t, nodes[0], "RPUSH first x")
+	list := listAt(t, home)
+
+	conn, err := net.DialTimeout("tcp", nodes[2].RedisAddress(), 10*time.Second)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	in := bufio.NewReader(conn)
+	pop := func() string {
+		_, _ = fmt.Fprintf(conn, "BLMOVE %s %[1]s LEFT RIGHT 0.01\r\n", list)
+		line, _ := in.ReadString('\n')
+		return strings.TrimSpace(line)
+	}
+	if got := pop(); got != "*-1" {
+		t.Fatal("an empty list gave", got)
+	}
+	redis(t, home, "RPUSH %s job", list)
+	if got := pop(); got != "$3" {
+		t.Error("the client that kept its place in the line got", got)
+	}
+
+	redis(t, home, "DEL %s", list)
+	waitAt(t, nodes[0], list)
+	redis(t, home, "RPUSH %s job", list)
+	if got := redis(t, nodes[2], "BLPOP %s 0.01", list); got != "*2" {
+		t.Error("the client behind one that cannot be called got", got)
 	}
 }

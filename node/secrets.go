@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/internal/filewatch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -47,7 +48,7 @@ func (n *Node) secrets() secret.Set { return *n.known.ordered.Load() }
 
 // recallSecrets finds out which secret the node used before.
 func (n *Node) recallSecrets() error {
-	stored, err := n.Store().GetMeta(MetadataSecrets)
+	stored, err := n.Store().GetMeta(core.MetadataSecrets)
 	if err != nil {
 		return err
 	}
@@ -153,7 +154,7 @@ func (n *Node) goBy(listed secret.Set, known bool) error {
 	if next.Now != use.Now {
 		text, err := json.Marshal(next)
 		if err == nil {
-			err = n.UpdateMetadata(MetadataSecrets, func([]byte) ([]byte, error) { return text, nil })
+			err = n.UpdateMetadata(core.MetadataSecrets, func([]byte) ([]byte, error) { return text, nil })
 		}
 		if err != nil {
 			return err
@@ -190,11 +191,13 @@ func (n *Node) tryOtherSecrets(alone time.Duration) {
 
 // lacks reports whether another node does not say that it knows a secret.
 func (n *Node) lacks(one []byte) bool {
-	answers := CallOthers(n.running, n.Core, askTime, func(ctx context.Context, id kv.NodeID) (told schema.Secrets, err error) {
+	answers := core.CallOthers(n.running, n.Core, askTime, func(ctx context.Context, id kv.NodeID) (told schema.Secrets, err error) {
 		err = n.askOperators(ctx, id, http.MethodGet, "/secrets", &told)
 		return told, err
 	})
-	return slices.ContainsFunc(answers, func(a Reply[schema.Secrets]) bool { return a.Err != nil || !a.Value.Knows(secret.Fingerprint(one)) })
+	return slices.ContainsFunc(answers, func(a core.Reply[schema.Secrets]) bool {
+		return a.Err != nil || !a.Value.Knows(secret.Fingerprint(one))
+	})
 }
 
 // Secrets implements [api.Inspector].

@@ -10,12 +10,14 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/resp/lua"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/badgerengine"
 	"github.com/starling-kv/starling/node/storage/recordcache"
 	"github.com/starling-kv/starling/node/transport"
+	"github.com/starling-kv/starling/ring"
 )
 
 // openStore opens the data directory and the records in it.
@@ -56,8 +58,8 @@ func (n *Node) openCore(options badgerengine.Options, store storage.Options) err
 	if store.Cache, err = newCache(n.cfg.RecordCache); err != nil {
 		return errors.Join(err, engine.Close())
 	}
-	world := World{
-		Engine: engine, Binder: binder{n.dir}, Now: time.Now, Clock: NewClock(time.Now), Random: random, OSBoot: osBoot(), Log: n.log,
+	world := core.World{
+		Engine: engine, Binder: binder{n.dir}, Now: time.Now, Clock: core.NewClock(time.Now), Random: random, OSBoot: osBoot(), Log: n.log,
 	}
 	world.Strained, world.Late = n.strain.high, n.strain.average
 	world.Quit = n.yield
@@ -69,7 +71,7 @@ func (n *Node) openCore(options badgerengine.Options, store storage.Options) err
 	known := lua.NewCache()
 	n.hub, n.waits = resp.NewHub(), resp.NewWaits(identity.Node, world.Clock)
 	n.runner = resp.NewRunner(known, &n.waits.Lines, world.Clock, n.log.Named("redis"))
-	n.Core, err = OpenCore(identity.Node, world, Options{
+	n.Core, err = core.Open(identity.Node, world, core.Options{
 		Storage: store, Defaults: n.cfg.Defaults, Sync: !n.cfg.Async, Repairs: n.cfg.Repairs,
 		Emptied: identity.Emptied, Renewed: renewed, Closed: n.cfg.Closed, JoinManual: n.cfg.JoinManual || identity.Former != 0,
 		Runner: n.runner, Scripts: known, Hub: n.hub, Waits: n.waits,
@@ -115,3 +117,40 @@ func (n *Node) watermarks(disk, reserve uint64, o *storage.Options) {
 	}
 	o.HighWater = storage.HighWatermark(disk, o.LowWater)
 }
+
+// renew opens a data directory whose node is gone for good as that of a new one.
+func (n *Node) renew(options badgerengine.Options, store storage.Options) error {
+	former := n.dir.Identity().Node
+	if err := n.dir.Renew(random); err != nil {
+		return err
+	}
+	n.log.Warn("the data directory is of a node that is gone for good: it becomes that of a new one, and what it holds goes into quarantine",
+		zap.Stringer("former", former), zap.Stringer("id", n.dir.Identity().Node))
+	return n.openCore(options, store)
+}
+
+// memTable is the most that a table of the engine in memory takes, in bytes.
+// Buffers for flushes grow with it, and compactions use them again.
+const memTable = 8 << 20
+
+// memTableOf returns the size of a node's tables in memory, from three quarters
+// of the most. Replicas store the same writes: with tables of one size they
+// would all be full, flushed and compacted at the same moments, and none left to
+// answer in time.
+func memTableOf(id kv.NodeID) int64 {
+	const steps = 8
+	return memTable - int64(id%steps)*memTable/(4*steps)
+}
+
+// binder keeps the cluster in the marker of the data directory. It implements
+// membership.Binder.
+type binder struct{ dir *storage.Dir }
+
+// Cluster returns the cluster of the directory, if it has one.
+func (b binder) Cluster() (ring.ClusterID, bool) {
+	id := ring.ClusterID(b.dir.Identity().Cluster)
+	return id, id != ring.ClusterID{}
+}
+
+// Bind makes id the cluster of the directory, for ever.
+func (b binder) Bind(id ring.ClusterID) error { return b.dir.BindCluster(id) }

@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/badgerengine"
 	"github.com/starling-kv/starling/node/transport"
@@ -39,7 +39,7 @@ type cluster struct {
 }
 
 type member struct {
-	*node.Core
+	*core.Core
 	tcp *transport.TCP
 	ln  net.Listener
 	dir *storage.Dir
@@ -99,7 +99,7 @@ func (b *binder) Bind(to ring.ClusterID) error {
 	return nil
 }
 
-// everybody is believed to be alive, and nobody to be new. It implements [node.Others].
+// everybody is believed to be alive, and nobody to be new. It implements [core.Others].
 type everybody struct{}
 
 func (everybody) Alive(kv.NodeID) bool        { return true }
@@ -116,10 +116,10 @@ func (c *cluster) start(i int) time.Duration {
 	c.check(err)
 	engine, err := badgerengine.Open(m.dir, badgerengine.Options{MemTableSize: 16 << 20})
 	c.check(err)
-	world := node.World{Engine: engine, Binder: &binder{}, Now: time.Now, Random: random, OSBoot: "one", Log: zap.NewNop()}
-	m.Core, err = node.OpenCore(id(i), world, node.Options{
+	world := core.World{Engine: engine, Binder: &binder{}, Now: time.Now, Random: random, OSBoot: "one", Log: zap.NewNop()}
+	m.Core, err = core.Open(id(i), world, core.Options{
 		Defaults: coordinator.Defaults{N: nodes, Timeout: 5 * time.Second},
-		Repairs:  node.RepairOptions{Exchange: time.Hour, ReapEvery: time.Hour, Scrub: 1000 * time.Hour},
+		Repairs:  core.RepairOptions{Exchange: time.Hour, ReapEvery: time.Hour, Scrub: 1000 * time.Hour},
 	})
 	c.check(err)
 	c.check(m.Views().Learn(c.view))

@@ -81,7 +81,8 @@ var rooms = []room{
 	{path: "node/certificate", rank: 130},
 	{path: "node/resp", rank: 130},
 
-	{path: "internal/doctor", rank: 140, pure: true},
+	{path: "internal/doctor", rank: 135, pure: true},
+	{path: "node/core", rank: 138},
 	{path: "node", rank: 140},
 	{path: "client", rank: 140, only: []string{"kv", "internal/auth/secret", "internal/jsontext", "internal/auth/bearer", "client/clienttest"}},
 	{path: "client/clienttest", rank: 140},
@@ -103,7 +104,6 @@ var neighbours = []struct{ from, to, why string }{
 	{"cmd", "bench", "its command line: the one binary starts the cluster, the limits and the load"},
 	{"cmd", "chaos", "its command line: the one binary is both the harness and the nodes"},
 	{"chaos", "bench", "its timeline is drawn as the pictures of the benchmark are"},
-	{"node", "internal/doctor", "it says what is wrong with a machine in the same words"},
 	{"node/replica", "node/storage", "the replica is what its engine does with a request: it has no meaning without one"},
 	{"node/peer", "node/transport", "it is the protocol that the transport carries: its requests and replies are the transport's"},
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/internal/sim/random"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/core"
 )
 
 // callCoordinator has a node do something for a client, and waits for it.
@@ -31,7 +31,7 @@ func (w *world) callCoordinator(m *machine, do func(context.Context, *coordinato
 func TestExpiryWithClockSkew(t *testing.T) {
 	for seed := range uint64(6) {
 		synctest.Test(t, func(t *testing.T) {
-			w := newWorld(plan.Plan{Seed: seed, Nodes: 5, Keys: 1, Length: time.Second, Repairs: node.RepairOptions{Exchange: 10 * time.Second}})
+			w := newWorld(plan.Plan{Seed: seed, Nodes: 5, Keys: 1, Length: time.Second, Repairs: core.RepairOptions{Exchange: 10 * time.Second}})
 			defer w.stop()
 			w.start()
 			rng := random.NewRand(seed, random.SaltCounted)
@@ -115,7 +115,7 @@ func TestValueKeepsItsOwnTTL(t *testing.T) {
 	for _, policy := range []bucket.Policy{bucket.Siblings, bucket.LWW} {
 		for _, delay := range []time.Duration{time.Second, 2 * keyTTL} {
 			synctest.Test(t, func(t *testing.T) {
-				w := newWorld(plan.Plan{Seed: 1, Nodes: 3, Keys: 1, Length: time.Second, Repairs: node.RepairOptions{Exchange: 10 * time.Second}})
+				w := newWorld(plan.Plan{Seed: 1, Nodes: 3, Keys: 1, Length: time.Second, Repairs: core.RepairOptions{Exchange: 10 * time.Second}})
 				defer w.stop()
 				w.start()
 				w.wait(5 * time.Second)

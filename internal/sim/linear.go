@@ -20,7 +20,7 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/internal/sim/random"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/core"
 )
 
 // LinearConfig selects what [RunLinear] does. With the zero value, the seed decides everything.
@@ -110,7 +110,7 @@ const (
 func newLinearRun(seed uint64, cfg LinearConfig, nodes int) *linearRun {
 	rng := random.NewRand(seed, random.SaltLinear)
 	r := &linearRun{cfg: cfg, rng: rng, partition: uint16(rng.IntN(plan.Partitions)), homed: make(map[int]bool)}
-	r.world = newWorld(plan.Plan{Seed: seed, Nodes: nodes, Repairs: node.RepairOptions{
+	r.world = newWorld(plan.Plan{Seed: seed, Nodes: nodes, Repairs: core.RepairOptions{
 		Exchange: r.between(time.Second, 20*time.Second), SecondLook: 200 * time.Millisecond, Scrub: time.Hour,
 		Chapter: r.between(200*time.Millisecond, 2*time.Second), ReapEvery: r.between(500*time.Millisecond, 3*time.Second),
 		Reap: reap.Rules{

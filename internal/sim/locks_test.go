@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/sim/random"
 	"github.com/starling-kv/starling/internal/sim/virtual"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/core"
 )
 
 // TestLocksWithWrongClocks has clients take a lock for three seconds again and again, through
@@ -25,7 +25,7 @@ func TestLocksWithWrongClocks(t *testing.T) {
 	const lasts, leeway = 3 * time.Second, time.Second // see Plan.ExpiryTolerance
 	for seed := range uint64(6) {
 		synctest.Test(t, func(t *testing.T) {
-			repairs := node.RepairOptions{Exchange: 10 * time.Second}
+			repairs := core.RepairOptions{Exchange: 10 * time.Second}
 			w := newWorld(plan.Plan{Seed: seed, Nodes: 3 + int(seed%3), Keys: 1, Length: time.Second, Repairs: repairs})
 			defer w.stop()
 			rng := random.NewRand(seed, random.SaltStepped)
@@ -80,7 +80,7 @@ func TestRetriedLocksHaveOneHolder(t *testing.T) {
 	const races = 100
 	for seed := range uint64(4) {
 		synctest.Test(t, func(t *testing.T) {
-			repairs := node.RepairOptions{Exchange: time.Minute}
+			repairs := core.RepairOptions{Exchange: time.Minute}
 			w := newWorld(plan.Plan{Seed: seed, Nodes: 3 + 2*int(seed%2), Keys: 1, Length: time.Second, Repairs: repairs})
 			defer w.stop()
 			w.start()

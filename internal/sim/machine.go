@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/sim/random"
 	"github.com/starling-kv/starling/internal/sim/virtual"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/memory"
@@ -62,7 +62,7 @@ type machine struct {
 
 // process is one start of a node.
 type process struct {
-	*node.Core
+	*core.Core
 	endpoint *virtual.Endpoint
 	tokens   *vclock.Keyring
 	attempts map[*attempt]bool // of clients, under way
@@ -112,12 +112,12 @@ func (m *machine) start() error {
 	pause := m.disk.NewStoreDelay(m.starts)
 	stream := random.NewStream(m.w.plan.Seed, random.SaltNode, uint64(m.index), uint64(m.starts))
 	start := m.starts
-	world := node.World{
+	world := core.World{
 		Engine: m.disk.OpenEngine(), Binder: m, Now: m.clock.now, Random: stream.Next,
 		OSBoot: fmt.Sprintf("%s boot %d", m.name, m.reboots), Log: zap.NewNop(),
 		Quit: func(why error) { m.handleQuit(start, why) },
 	}
-	options := node.Options{
+	options := core.Options{
 		Storage: storage.Options{
 			Free: m.disk.Free, LowWater: lowWater, Gather: pause, Answered: pause, Cache: m.disk.NewCache(m.starts),
 		},
@@ -128,37 +128,37 @@ func (m *machine) start() error {
 	if m.w.databases != nil {
 		redis = newRedisPort(m.id, &world, &options)
 	}
-	core, err := node.OpenCore(m.id, world, options)
+	c, err := core.Open(m.id, world, options)
 	if err != nil {
 		return err
 	}
 	m.newDirectory = false
-	p := &process{Core: core, attempts: make(map[*attempt]bool), redis: redis}
-	if err := core.Views().Learn(m.w.view); err != nil {
-		return fmt.Errorf("%w, then %w", err, core.Close())
+	p := &process{Core: c, attempts: make(map[*attempt]bool), redis: redis}
+	if err := c.Views().Learn(m.w.view); err != nil {
+		return fmt.Errorf("%w, then %w", err, c.Close())
 	}
-	err = core.Connect(m, func(h transport.Handler) (transport.Transport, error) {
-		p.endpoint = m.w.net.Join(m.id, m.name, core.Store().Starts(), h)
-		p.endpoint.Core.Store(core)
+	err = c.Connect(m, func(h transport.Handler) (transport.Transport, error) {
+		p.endpoint = m.w.net.Join(m.id, m.name, c.Store().Starts(), h)
+		p.endpoint.Core.Store(c)
 		return p.endpoint, nil
 	})
 	if err != nil {
-		return fmt.Errorf("%w, then %w", err, core.Close())
+		return fmt.Errorf("%w, then %w", err, c.Close())
 	}
 	id := m.w.view.Cluster()
 	p.tokens = vclock.NewKeyring(clusterSecret, id[:], m.clock.now)
 	if redis != nil {
-		redis.serve(core, m.w.databases, options.Defaults)
+		redis.serve(c, m.w.databases, options.Defaults)
 	}
 	m.process = p
 	return nil
 }
 
-// Alive implements [node.Others]. It stands for what gossip would say: right, after a
+// Alive implements [core.Others]. It stands for what gossip would say: right, after a
 // while.
 func (m *machine) Alive(id kv.NodeID) bool { return m.w.net.IsUp(id) && !m.w.net.IsKnownCut(m.id, id) }
 
-// Met implements [node.Others].
+// Met implements [core.Others].
 func (m *machine) Met(ring.View) []ring.Member { return nil }
 
 // crash ends the process at this very moment. Of what was not synced forgets

@@ -11,14 +11,14 @@ import (
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/sim/check"
 	"github.com/starling-kv/starling/internal/sim/plan"
-	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/ring"
 )
 
 // growthPlan is a plan for a cluster of one: clients write all the time, first with w=1,
 // since there is nobody else.
 func growthPlan(seed uint64) plan.Plan {
-	p := plan.Plan{Seed: seed, Nodes: 1, Keys: 24, Length: 20 * time.Second, Repairs: node.RepairOptions{Exchange: 30 * time.Second}}
+	p := plan.Plan{Seed: seed, Nodes: 1, Keys: 24, Length: 20 * time.Second, Repairs: core.RepairOptions{Exchange: 30 * time.Second}}
 	const every = 25 * time.Millisecond
 	for at := time.Duration(0); at < p.Length; at += every {
 		id := len(p.Ops)
@@ -91,7 +91,7 @@ func TestGrowth(t *testing.T) {
 func TestCleanupAfterLayoutChange(t *testing.T) {
 	for seed := range uint64(3) {
 		synctest.Test(t, func(t *testing.T) {
-			p := plan.Plan{Seed: seed, Nodes: 3, Keys: 24, Length: 2 * time.Second, Repairs: node.RepairOptions{
+			p := plan.Plan{Seed: seed, Nodes: 3, Keys: 24, Length: 2 * time.Second, Repairs: core.RepairOptions{
 				Exchange: 30 * time.Second, ReapEvery: 5 * time.Second, Reap: reap.Rules{After: 2 * time.Minute},
 			}}
 			for k := range 2 * p.Keys {

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/resp/lua"
 )
@@ -31,8 +31,8 @@ type redisPort struct {
 }
 
 // newRedisPort changes the world and options of a node that is about to open, so that it runs Redis commands as a home.
-func newRedisPort(id kv.NodeID, w *node.World, o *node.Options) *redisPort {
-	w.Clock = node.NewClock(w.Now)
+func newRedisPort(id kv.NodeID, w *core.World, o *core.Options) *redisPort {
+	w.Clock = core.NewClock(w.Now)
 	p := &redisPort{
 		clock: w.Clock, scripts: lua.NewCache(), waits: resp.NewWaits(id, w.Clock),
 		listener: &pipeListener{conns: make(chan net.Conn), closed: make(chan struct{})},
@@ -42,7 +42,7 @@ func newRedisPort(id kv.NodeID, w *node.World, o *node.Options) *redisPort {
 }
 
 // serve starts the server. Database i is stored in the bucket databases[i].
-func (p *redisPort) serve(core *node.Core, databases []string, defaults coordinator.Defaults) {
+func (p *redisPort) serve(core *core.Core, databases []string, defaults coordinator.Defaults) {
 	settings, err := resp.Settings{Listen: p.listener.Addr().String(), Buckets: databases}.WithDefaults(defaults)
 	if err != nil {
 		panic(err) // the settings are constants of the simulation
@@ -81,7 +81,7 @@ func (p *redisPort) call(database int, args []string) ([]string, error) {
 }
 
 // coreBuckets implements [resp.Buckets].
-type coreBuckets struct{ core *node.Core }
+type coreBuckets struct{ core *core.Core }
 
 // Table implements [resp.Buckets].
 func (b coreBuckets) Table() bucket.Table { return b.core.Buckets() }

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/internal/sim/random"
-	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/core"
 )
 
 // Plan is everything that is to be done in a run, drawn from its seed before it
@@ -23,7 +23,7 @@ type Plan struct {
 	Keys   int
 	Length time.Duration // over which operations and faults are spread
 	// Repairs say when the nodes repair, and what they reap.
-	Repairs node.RepairOptions
+	Repairs core.RepairOptions
 	// Aging says that values expire and that deletes are reaped while the plan is
 	// carried out. It takes long, and no clock is wrong in it: when something is
 	// gone depends on clocks.
@@ -83,7 +83,7 @@ func Draw(seed uint64, cfg Config) Plan {
 		Seed: seed, Nodes: 3 + rng.IntN(3), Keys: 1 + rng.IntN(2),
 		Length: time.Duration(float64(100*time.Millisecond) * float64(uint(1)<<rng.IntN(7))),
 	}
-	p.Repairs = node.RepairOptions{
+	p.Repairs = core.RepairOptions{
 		Exchange: time.Duration(1+rng.IntN(20)) * time.Second, SecondLook: 200 * time.Millisecond,
 		Chapter: time.Duration(1+rng.IntN(200)) * time.Millisecond, Scrub: time.Hour,
 		ReapEvery: time.Duration(200+rng.IntN(3000)) * time.Millisecond,

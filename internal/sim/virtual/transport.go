@@ -12,7 +12,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/sim/random"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/transport"
 )
 
@@ -25,7 +25,7 @@ type Endpoint struct {
 	handler transport.Handler
 	dead    atomic.Bool
 	served  sync.WaitGroup
-	Core    atomic.Pointer[node.Core]  // says hello, and admits others
+	Core    atomic.Pointer[core.Core]  // says hello, and admits others
 	peers   map[kv.NodeID]admittedPeer // of the gate's goroutine
 
 	Lifetime context.Context //nolint:containedctx // ends with the process

@@ -1,0 +1,61 @@
+package node
+
+import (
+	"net/http"
+	"strings"
+	"testing"
+)
+
+// Any node answers operators for all others, whose admin ports it cannot reach.
+func TestOperatorsAskThroughAnyNode(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 2)
+	through := nodes[0].AdminURL() + "/node/"
+	for _, tt := range []struct {
+		method, path string
+		status       int
+		want         string
+	}{
+		{http.MethodGet, "n2/cluster", http.StatusOK, `{"node":"n2"`},
+		{http.MethodGet, "n1/cluster", http.StatusOK, `{"node":"n1"`},
+		{http.MethodHead, "n2/metrics", http.StatusOK, ""},
+		{http.MethodGet, "n2/replica?partition=0-63", http.StatusOK, ""},
+		{http.MethodPost, "n2/repair?partition=3", http.StatusAccepted, `"node":"n2"`},
+		{http.MethodPost, "n2/repair?partition=x", http.StatusBadRequest, `bad_request`},
+		{http.MethodGet, "n2/kv/b/none", http.StatusNotFound, `not_found`},
+		{http.MethodGet, "n9/cluster", http.StatusBadGateway, "no node of that name"},
+		{http.MethodGet, "n2", http.StatusBadRequest, "/node/n2/repairs"},
+	} {
+		if res := request(t, tt.method, through+tt.path, nil, nil); res.status != tt.status || !strings.Contains(res.body, tt.want) {
+			t.Errorf("%s %s: %d %s", tt.method, tt.path, res.status, res.body)
+		}
+	}
+	if res := request(t, http.MethodGet, nodes[0].ClientURL()+"/node/n2/cluster", nil, nil); res.status != http.StatusNotFound {
+		t.Errorf("clients ask for another node: %d %s", res.status, res.body)
+	}
+	if err := nodes[1].Close(); err != nil {
+		t.Fatal(err)
+	}
+	if res := request(t, http.MethodGet, through+"n2/cluster", nil, nil); res.status != http.StatusBadGateway {
+		t.Errorf("a node that is down: %d %s", res.status, res.body)
+	}
+}
+
+// What was tried once and never became a member is no part of the picture.
+func TestPassingNodeIsForgotten(t *testing.T) {
+	t.Parallel()
+	first := startNode(t, configOf(t, 0, 1, nil))
+	waitReady(t, first)
+	second := startNode(t, configOf(t, 1, 1, []string{first.gossip.Address()}))
+	shown := func(name string) bool {
+		return strings.Contains(request(t, http.MethodGet, first.ClientURL()+"/cluster", nil, nil).body, `"name":"`+name+`"`)
+	}
+	await(t, "the second node is seen", func() bool { return shown("n2") })
+	if err := second.Close(); err != nil {
+		t.Fatal(err)
+	}
+	await(t, "the second node is forgotten", func() bool { return !shown("n2") })
+	if !shown("n1") {
+		t.Error("the member is forgotten too")
+	}
+}

@@ -1,0 +1,155 @@
+package node
+
+import (
+	"bytes"
+	"fmt"
+	"net/http"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/vclock"
+)
+
+func putAt(t *testing.T, n *Node, path, value string) {
+	t.Helper()
+	if res := request(t, http.MethodPut, n.ClientURL()+"/kv/"+path, nil, strings.NewReader(value)); res.status != http.StatusNoContent {
+		t.Fatalf("put %s: %d %s", path, res.status, res.body)
+	}
+}
+
+// TestBackupWhileValuesAreReplaced: large values are stored apart from their records, and
+// may be gone when a backup comes to them. It takes what has replaced them.
+func TestBackupWhileValuesAreReplaced(t *testing.T) {
+	t.Parallel()
+	n := startCluster(t, 1)[0]
+	keys := make(map[int][]string) // by partition
+	for i := range 200 {
+		name := fmt.Sprint("k", i)
+		p := n.PartitionOf(kv.Key{Bucket: "b", Name: name})
+		keys[int(p)] = append(keys[int(p)], name)
+	}
+	want := backup.Want{Leaves: make([]uint8, merkle.Leaves)}
+	for i := range want.Leaves {
+		want.Leaves[i] = uint8(i)
+	}
+	for p, some := range keys {
+		if len(some) > len(keys[want.Partition]) {
+			want.Partition = p
+		}
+	}
+	write := func(value string) {
+		for _, name := range keys[want.Partition] {
+			putAt(t, n, "b/"+name+"?n=1&overwrite=true", strings.Repeat(value, 3*kv.InlineLimit))
+		}
+	}
+	write("a")
+	var sent []byte
+	err := n.Backups().Read(t.Context(), want, func(record []byte) error {
+		if sent == nil {
+			write("b")
+		}
+		sent = append(sent, record...)
+		return nil
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	records := backup.NewReader(bytes.NewReader(sent))
+	for i := range keys[want.Partition] {
+		told, err := records.NextSent()
+		if err != nil {
+			t.Fatalf("record %d: %v", i, err)
+		}
+		r, err := backup.NewReader(bytes.NewReader(told.Raw)).Next()
+		if err != nil || r.Digest != told.Digest || len(r.Blobs) != 1 || i > 0 && r.Blobs[0].Data[0] != 'b' {
+			t.Errorf("record %d, %v: %v, %d values", i, r.Key, err, len(r.Blobs))
+		}
+	}
+}
+
+// TestRewriteReplacesNothing: what may have been deleted comes back beside what was written
+// since; where one value alone is shown, that one stays.
+func TestRewriteReplacesNothing(t *testing.T) {
+	t.Parallel()
+	n := startCluster(t, 1)[0]
+	if _, err := n.BucketAdmin().Put(t.Context(), "latest", bucket.Change{Policy: bucket.LWW}); err != nil {
+		t.Fatal(err)
+	}
+	old := func(name string) api.Late {
+		value := []byte("old")
+		s := kv.Sibling{Kind: kv.KindValue, N: 1, Stamp: 1, Length: 3, Checksum: kv.Checksum(value), Inline: value}
+		r, _ := kv.Record{}.Put(s, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
+		r.Mine = kv.Mine{}
+		return api.Late{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99} // deletes were removed for good since
+	}
+	putAt(t, n, "latest/there?n=1", "new")
+	fates := n.Backups().Restore(t.Context(), []api.Late{old("there"), old("gone")}, true)
+	if fates[0].What != api.LateChanged || fates[1].What != api.LateRestored {
+		t.Errorf("%+v", fates)
+	}
+	for name, want := range map[string]string{"there": "new", "gone": "old"} {
+		if res := request(t, http.MethodGet, n.ClientURL()+"/kv/latest/"+name+"?n=1", nil, nil); res.body != want {
+			t.Errorf("%s: %d %s, want %s", name, res.status, res.body, want)
+		}
+	}
+}
+
+// TestRewriteLeavesOutWhatHadEnded: a value whose key had ended does not come back for ever.
+func TestRewriteLeavesOutWhatHadEnded(t *testing.T) {
+	t.Parallel()
+	n := startCluster(t, 1)[0]
+	value := []byte("old")
+	s := kv.Sibling{Kind: kv.KindValue, N: 1, Stamp: kv.Instant(1000), Length: 3, Checksum: kv.Checksum(value), Inline: value}
+	mint := func() vclock.Actor { return 7 }
+	r, _ := kv.Record{}.Put(s, nil, 1, mint, time.Time{})
+	r, _ = r.Expire(5000, kv.Author{N: 1, Stamp: kv.Instant(2000), Session: 1, Mint: mint})
+	r.Mine = kv.Mine{}
+	late := api.Late{Key: kv.Key{Bucket: "b", Name: "k"}, Record: r, Reap: 99}
+	if fates := n.Backups().Restore(t.Context(), []api.Late{late}, true); fates[0].What != api.LateExpired {
+		t.Errorf("%+v", fates)
+	}
+	if res := request(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=1", nil, nil); res.status != http.StatusNotFound {
+		t.Errorf("%d %s", res.status, res.body)
+	}
+}
+
+// TestLastBackupIsKept: a node knows the last backup after a start, too, and when the one before it
+// was made. One whose clock was ahead does not hide the later ones.
+func TestLastBackupIsKept(t *testing.T) {
+	t.Parallel()
+	cfg := configOf(t, 0, 1, nil)
+	n := startNode(t, cfg)
+	waitReady(t, n)
+	if last, err := n.LastBackup(); last != nil || err != nil {
+		t.Errorf("before the first: %+v, %v", last, err)
+	}
+	first := time.Now().Add(-24 * time.Hour).UTC()
+	for _, made := range []schema.BackupMade{
+		{Time: first, Whole: true}, {Time: first.Add(-time.Hour)}, {Time: time.Now().AddDate(1, 0, 0)},
+	} {
+		if err := n.Backups().Made(made); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if err := n.Close(); err != nil {
+		t.Fatal(err)
+	}
+	n = startNode(t, cfg)
+	last, err := n.LastBackup()
+	if err != nil || last == nil || last.Before == nil {
+		t.Fatalf("after a start: %+v, %v", last, err)
+	}
+	if last.Whole || time.Since(last.Time).Abs() > time.Minute || !last.Before.Equal(first) {
+		t.Errorf("after a start: %+v, %v", last, err)
+	}
+	if err := n.Close(); err != nil {
+		t.Fatal(err)
+	}
+}

@@ -1,0 +1,316 @@
+package core
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"iter"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/antientropy"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/ring"
+)
+
+// backups is what a node does for backups. It implements [api.Backups].
+type backups struct{ *Core }
+
+// errNotOwned says that another node is to be asked.
+var errNotOwned = &kv.Error{Code: kv.CodeNotReady, RetryAfter: time.Second, Message: "this node does not own the partition any more, " +
+	"or not yet: ask one that the layout names"}
+
+// owned reports whether this node is an owner of all partitions.
+func (b backups) owned(partitions []uint16) bool {
+	view := b.views.Current()
+	return !slices.ContainsFunc(partitions, func(p uint16) bool {
+		return int(p) >= view.Partitions() || !slices.Contains(view.Owners(ring.Partition(p), kv.MaxN), b.id)
+	})
+}
+
+// Look implements [api.Backups].
+func (b backups) Look(ctx context.Context, partitions []uint16) ([]backup.Look, error) {
+	if !b.owned(partitions) {
+		return nil, errNotOwned
+	}
+	missed, err := b.repairs.exchanger.Gather(ctx, partitions)
+	if errors.Is(err, antientropy.ErrUnregistered) {
+		err = &kv.Error{Code: kv.CodeNotReady, RetryAfter: time.Second, Message: err.Error()}
+	}
+	if err != nil {
+		return nil, err
+	}
+	out := make([]backup.Look, len(partitions))
+	for i, p := range partitions {
+		out[i] = backup.Look{Partition: int(p), Reap: b.replica.Sent(p)}
+		out[i].Tree = b.store.Tree(p, 0) // after the number
+		out[i].Away, out[i].Before = b.names(missed[p]), b.names(b.before(p))
+	}
+	return out, nil
+}
+
+func (b backups) names(ids []kv.NodeID) (out []string) {
+	for _, id := range ids {
+		out = append(out, b.NodeName(id))
+	}
+	return out
+}
+
+// before returns the owners of a partition that stand before this one, in the layout in
+// force that has it foremost.
+func (b backups) before(partition uint16) (out []kv.NodeID) {
+	found := false
+	for _, l := range b.views.Current().Active() {
+		owners := l.Owners(ring.Partition(partition))
+		if i := slices.Index(owners, b.id); i >= 0 && (!found || i < len(out)) {
+			out, found = owners[:i], true
+		}
+	}
+	return out
+}
+
+// Deletes implements [api.Backups].
+func (b backups) Deletes() map[string]uint64 {
+	out := make(map[string]uint64)
+	table := b.properties.Current()
+	for name, e := range table.All() {
+		if n := deletes(e); n > 0 {
+			out[name] = n
+		}
+	}
+	return out
+}
+
+// deletes counts how often a bucket was deleted.
+func deletes(e bucket.Entry) uint64 {
+	if e.Life == 0 || e.Deleted {
+		return e.Life
+	}
+	return e.Life - 1
+}
+
+// Read implements [api.Backups].
+func (b backups) Read(ctx context.Context, want backup.Want, fn func(record []byte) error) error {
+	if !b.owned([]uint16{uint16(want.Partition)}) {
+		return errNotOwned
+	}
+	scan := b.scanPresent
+	if want.Snapshot != 0 {
+		scan = b.scanSnapshot
+	}
+	var record, sent []byte
+	work := shift{core: b.Core, began: time.Now()}
+	for first, last := range leafRuns(want.Leaves) {
+		err := scan(ctx, want, first, last, func(key kv.Key, r kv.Record, digest uint64, values [][]byte) (err error) {
+			if record, err = backup.AppendRecord(record[:0], key, want.Partition, r, values); err != nil {
+				return err
+			}
+			sent = backup.AppendSent(sent[:0], key, digest, record)
+			if err := work.pause(ctx); err != nil {
+				return err
+			}
+			defer work.resume()
+			return fn(sent)
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// leafRuns yields the first and the last leaf of each run of consecutive leaves.
+func leafRuns(leaves []uint8) iter.Seq2[uint8, uint8] {
+	return func(yield func(first, last uint8) bool) {
+		for from, to := 0, 1; from < len(leaves); from, to = to, to+1 {
+			for to < len(leaves) && leaves[to] == leaves[to-1]+1 {
+				to++
+			}
+			if !yield(leaves[from], leaves[to-1]) {
+				return
+			}
+		}
+	}
+}
+
+// recordVisitor receives a record with its digest and the contents of its siblings.
+type recordVisitor = func(key kv.Key, r kv.Record, digest uint64, values [][]byte) error
+
+// scanPresent reads leaves without a snapshot, which is how the command of release 0.3 asks for them.
+func (b backups) scanPresent(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
+	return b.store.ScanLeaves(uint16(want.Partition), first, last, kv.Key{}, func(key kv.Key, r kv.Record, digest uint64) error {
+		values, err := b.values(ctx, key, r)
+		if errors.Is(err, errOverwritten) {
+			r, values, err = b.present(ctx, key)
+			digest = kv.Digest(key, kv.AppendRecord(nil, r))
+		}
+		if err != nil || r.Absent() {
+			return err
+		}
+		return visit(key, r, digest, values)
+	})
+}
+
+// errOverwritten says that a large value was replaced since its record was read.
+var errOverwritten = errors.New("the value was replaced")
+
+func (b backups) slot(key kv.Key) kv.Slot {
+	return kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key}
+}
+
+// present returns the record of a key as it is by now, with its values.
+func (b backups) present(ctx context.Context, key kv.Key) (r kv.Record, values [][]byte, err error) {
+	for {
+		if r, err = b.store.OnDisk(b.slot(key)); err != nil {
+			return r, nil, err
+		}
+		if values, err = b.values(ctx, key, r); !errors.Is(err, errOverwritten) || ctx.Err() != nil {
+			return r, values, err
+		}
+	}
+}
+
+// values returns the values of a record. What this disk has lost of them is fetched from
+// another owner.
+func (b backups) values(ctx context.Context, key kv.Key, r kv.Record) ([][]byte, error) {
+	out := make([][]byte, len(r.Live))
+	for i, v := range r.Live {
+		data, err := b.replica.ValueOf(key, 0, v)
+		if err != nil {
+			if now, read := b.store.OnDisk(b.slot(key)); read == nil && !now.Holds(v.Dot) {
+				return nil, errOverwritten
+			}
+		}
+		for _, owner := range b.views.Current().Owners(b.PartitionOf(key), int(r.NMax)) {
+			if err == nil {
+				break
+			}
+			if owner != b.id && b.client.PullValue(ctx, owner, key, v) == nil {
+				data, err = b.replica.ValueOf(key, 0, v)
+			}
+		}
+		if err != nil {
+			return nil, err
+		}
+		out[i] = data
+	}
+	return out, nil
+}
+
+// Made implements [api.Backups]. The clock that gave the time may be ahead: later backups would
+// seem older.
+func (b backups) Made(made schema.BackupMade) error {
+	if now := b.world.Now(); made.Time.After(now) {
+		made.Time = now.UTC()
+	}
+	return b.facts().change(factBackup, func(old []byte) ([]byte, error) {
+		last, err := readMade(old)
+		if err != nil {
+			return nil, err
+		}
+		if last != nil && !made.Time.After(last.Time) {
+			return old, nil
+		}
+		if last != nil {
+			made.Before = &last.Time
+		}
+		return json.Marshal(made)
+	})
+}
+
+// LastBackup returns the last backup that this node was told of, nil if it was of none.
+func (c *Core) LastBackup() (*schema.BackupMade, error) {
+	stored, err := c.store.GetMeta(factBackup)
+	if err != nil {
+		return nil, err
+	}
+	return readMade(stored)
+}
+
+func readMade(stored []byte) (*schema.BackupMade, error) {
+	if len(stored) == 0 {
+		return nil, nil //nolint:nilnil // none was made
+	}
+	made := new(schema.BackupMade)
+	if err := json.Unmarshal(stored, made); err != nil {
+		return nil, fmt.Errorf("what is stored of the last backup cannot be read: %w", err)
+	}
+	return made, nil
+}
+
+// Clients come first: while there are any, the work for backups rests between its pieces,
+// the longer the more they feel.
+const (
+	pieceTime = time.Millisecond // of work between two rests
+	// mostRest is how long a rest is at most, and with the first clients, in times of the
+	// work before. A record costs others several times as much as the node that reads it.
+	mostRest = 32
+	// longestRest ends what one long piece would ask for: who reads takes a node that is
+	// silent for minutes for a dead one.
+	longestRest = 10 * time.Second
+	restsTime   = 250 * time.Millisecond // for which one length of rests is tried
+	// Up to littleLate clients do not feel that nodes are busy, from muchLate on they do:
+	// how late timers are there.
+	littleLate, muchLate = 800 * time.Microsecond, 1200 * time.Microsecond
+)
+
+// pacer says how long the work for backups rests, that of all streams of a node together.
+// It is safe for concurrent use.
+type pacer struct {
+	mu    sync.Mutex
+	times int       // the rest after a piece of work, in times of it; 0: there are no clients
+	since time.Time // when that was chosen
+	next  time.Time // when the rests of all work so far are over
+}
+
+// rest returns how long to rest after a piece of work. late is how late timers are, 0 if
+// there are no clients.
+func (p *pacer) rest(now time.Time, worked, late time.Duration) time.Duration {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	switch {
+	case late == 0:
+		p.times, p.next = 0, now
+		return 0
+	case p.times == 0:
+		p.times, p.since = mostRest, now
+	case now.Sub(p.since) < restsTime:
+	case late > muchLate:
+		p.times, p.since = min(2*p.times, mostRest), now
+	case late < littleLate:
+		p.times, p.since = max(p.times/2, 1), now
+	}
+	if p.next.Before(now) {
+		p.next = now
+	}
+	rest := min(p.next.Sub(now)+time.Duration(p.times)*worked, longestRest)
+	p.next = now.Add(rest)
+	return rest
+}
+
+// shift is the work for one stream of a backup.
+type shift struct {
+	core   *Core
+	began  time.Time
+	worked time.Duration
+}
+
+// pause ends a stretch of work, and rests if it is time to.
+func (s *shift) pause(ctx context.Context) error {
+	now := time.Now()
+	if s.worked += now.Sub(s.began); s.worked < pieceTime {
+		return ctx.Err()
+	}
+	rest := s.core.saving.rest(now, s.worked, s.core.late())
+	s.worked = 0
+	return deadline.Sleep(ctx, rest)
+}
+
+// resume begins the next stretch.
+func (s *shift) resume() { s.began = time.Now() }

@@ -1,0 +1,68 @@
+package core
+
+import (
+	"math/rand/v2"
+	"testing"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/node/membership"
+	"github.com/starling-kv/starling/node/storage/memory"
+	"github.com/starling-kv/starling/ring"
+)
+
+// TestRestoreOutlastsAStart: a node that starts again while a backup is restored still removes no
+// deletes for good.
+func TestRestoreOutlastsAStart(t *testing.T) {
+	disk := memory.New()
+	withCore := func(fn func(c *Core)) {
+		t.Helper()
+		c, err := Open(1, World{Engine: disk.Open(), Binder: noCluster{}, Now: time.Now, Random: rand.Uint64, Log: zap.NewNop()}, Options{})
+		if err != nil {
+			t.Fatal(err)
+		}
+		fn(c)
+		if err := c.Close(); err != nil {
+			t.Fatal(err)
+		}
+	}
+	for _, over := range []bool{false, true} {
+		withCore(func(c *Core) {
+			if err := c.Backups().Restoring(over); err != nil {
+				t.Fatal(err)
+			}
+		})
+		withCore(func(c *Core) {
+			if got := (repairPorts{Core: c}).Restoring(); got == over {
+				t.Errorf("after a restart, Restoring() = %t, want %t", got, !over)
+			}
+		})
+	}
+}
+
+// noCluster is the [membership.Binder] of a node that has not joined a cluster.
+type noCluster struct{ membership.Binder }
+
+func (noCluster) Cluster() (ring.ClusterID, bool) { return ring.ClusterID{}, false }
+
+// TestRestoreEnds: a restore that never came to its end holds up nothing for ever, whatever
+// happened to the clock.
+func TestRestoreEnds(t *testing.T) {
+	var r restoreState
+	now := time.Now()
+	for _, c := range []struct {
+		heard time.Time
+		want  bool
+	}{
+		{now, true},
+		{now.Add(-time.Hour), true},
+		{now.Add(time.Hour), true},
+		{now.Add(-restoreLasts), false},
+		{now.AddDate(1, 0, 0), false},
+	} {
+		if r.heard.Store(c.heard.UnixMilli()); r.underWay(now) != c.want {
+			t.Errorf("heard %v from now: want %v", c.heard.Sub(now), c.want)
+		}
+	}
+}

@@ -1,0 +1,426 @@
+package core
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/resp"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// This file finds the records of a backup that were deleted since, and restores them.
+//
+// Merging such a record does not help: a tombstone covers its versions, or did so before it was
+// garbage-collected. So the data is written again through the coordinator, as a client would write
+// it. No tombstone covers the new versions, which is why no repair and no returning replica can
+// delete them again. The writes carry no causal context or are exclusive, so they replace nothing.
+
+const (
+	undeleteWorkers = 16 // keys that one request restores concurrently
+	// Limits on one write of items. Each replica stores them atomically while other writes wait.
+	undeleteItems = 250
+	undeleteBytes = coordinator.MaxEditBytes / 4
+	// undeleteAttempts limits how often items are read again because clients write the same ones.
+	undeleteAttempts = 5
+)
+
+// presentValues is what the cluster shows of one record.
+type presentValues struct {
+	values    []kv.Version
+	seen      vclock.Clock
+	tombstone bool
+}
+
+// compareValues compares the record of a backup with the present one. If the fate is
+// [api.LateDeleted], it also returns the values to write again.
+//
+// Under last write wins, a value is restored only if the key has none. With siblings, it is also
+// restored beside newer values, unless the cluster knows that it was overwritten. A counter is
+// never restored beside newer values, because increments would then go to only one of them.
+func compareValues(policy bucket.Policy, old kv.Record, present presentValues, now time.Time) (api.LateFate, []kv.Version) {
+	saved, _ := coordinator.VisibleValues(policy, old, now)
+	if len(saved) == 0 {
+		if old.Shows(0) {
+			return api.LateExpired, nil
+		}
+		return api.LateThere, nil
+	}
+	written := slices.ContainsFunc(present.values, func(v kv.Version) bool { return !containsValue(saved, v) })
+	untouched := !slices.ContainsFunc(present.values, func(v kv.Version) bool { return !old.Holds(v.Dot) })
+	fate := api.LateThere
+	var missing []kv.Version
+	// A counter is first among the visible values. It is written last, so that increments continue from it.
+	for _, v := range slices.Backward(saved) {
+		counter := !old.Holds(v.Dot)
+		deleted := untouched || present.tombstone || !present.seen.Covers(v.Dot)
+		switch {
+		case containsValue(present.values, v):
+		case len(present.values) == 0, policy == bucket.Siblings && deleted && (!counter || !written):
+			missing = append(missing, v)
+		default:
+			fate = api.LateChanged
+		}
+	}
+	if len(missing) > 0 {
+		return api.LateDeleted, missing
+	}
+	return fate, nil
+}
+
+// containsValue reports whether one of the values looks the same as v to a reader.
+func containsValue(values []kv.Version, v kv.Version) bool {
+	return slices.ContainsFunc(values, func(o kv.Version) bool {
+		a, b := &o.Value, &v.Value
+		return a.Length == b.Length && a.Checksum == b.Checksum && a.ContentType == b.ContentType && slices.Equal(a.Meta, b.Meta)
+	})
+}
+
+// classify compares a record that is not merged with this replica's copy of its key.
+func (b backups) classify(l *api.Late) (api.LateFate, error) {
+	if l.Key.Kind == kv.ItemReceipt { // it holds no data of the client
+		return api.LateThere, nil
+	}
+	own, err := b.readLocal(l.Key.Own())
+	if err != nil {
+		return api.LateFailed, err
+	}
+	now, policy, record := b.world.Clock.Time(), b.policy(l.Key.Bucket), own
+	since := own.Over(kv.Instant(now.UnixMilli()))
+	if l.Key.Kind != 0 {
+		if record, err = b.readLocal(l.Key); err != nil {
+			return api.LateFailed, err
+		}
+		policy, record = bucket.LWW, record.Before(since)
+	}
+	present := presentValues{seen: record.Clock}
+	present.values, present.tombstone = coordinator.VisibleValues(policy, record, now)
+	fate, _ := compareValues(policy, l.Record, present, now)
+	if !backup.IsChain(l.Key) || !l.Record.Shows(0) {
+		return fate, nil
+	}
+	// The records of a list or a stream refer to one another, so it is restored whole or not at all.
+	if value, ok := own.Latest(since); ok && value.Value.ContentType == resp.UnfinishedCopy {
+		return api.LateDeleted, nil
+	}
+	head, err := b.readLocal(l.Key.Of(l.Key.Kind, chunklist.HeadName))
+	if fate == api.LateDeleted && head.Shows(since) {
+		fate = api.LateChanged
+	}
+	return fate, err
+}
+
+// readLocal returns this replica's record of a key. A corrupt record counts as absent.
+func (b backups) readLocal(key kv.Key) (kv.Record, error) {
+	r, err := b.store.Get(b.slot(key))
+	if errors.Is(err, storage.ErrCorrupt) {
+		return kv.Record{}, nil
+	}
+	return r, err
+}
+
+func (b backups) policy(name string) bucket.Policy {
+	if b.latest(name) {
+		return bucket.LWW
+	}
+	return bucket.Siblings
+}
+
+// undelete restores the records whose fate is [api.LateDeleted], and updates their fates. If one
+// record of a batch fails, all fail, so that the sender repeats the batch as a whole.
+func (b backups) undelete(ctx context.Context, records []api.Late, fates []api.Fate) {
+	var workers errgroup.Group
+	workers.SetLimit(undeleteWorkers)
+	for from := 0; from < len(records); {
+		to := from + 1
+		for to < len(records) && records[to].Batch != nil && records[to].Batch == records[from].Batch {
+			to++
+		}
+		u := &keyUndelete{backups: b, key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to]}
+		workers.Go(func() error {
+			if err := u.run(ctx); err != nil {
+				for i := range u.fates {
+					u.fates[i] = api.Fate{What: api.LateFailed, Err: err}
+				}
+			}
+			return nil
+		})
+		from = to
+	}
+	_ = workers.Wait() // errors are in the fates
+}
+
+// keyUndelete restores one batch of records of a key.
+type keyUndelete struct {
+	backups
+
+	key     kv.Key
+	records []api.Late
+	fates   []api.Fate
+
+	batch   *backup.KeyBatch
+	options coordinator.Options
+	kinds   []kv.ItemKind // that the key holds in the cluster
+}
+
+var errChainWithoutBatch = errors.New("this starling command is too old to restore a deleted list or stream: " +
+	"use the same release as the nodes")
+
+func (u *keyUndelete) run(ctx context.Context) (err error) {
+	if i := slices.IndexFunc(u.fates, func(f api.Fate) bool { return f.What == api.LateFailed }); i >= 0 {
+		return u.fates[i].Err
+	}
+	if !slices.ContainsFunc(u.fates, func(f api.Fate) bool { return f.What == api.LateDeleted }) {
+		return nil
+	}
+	if u.batch = u.records[0].Batch; u.batch == nil { // release 0.3 does not describe the key
+		if backup.IsChain(u.records[0].Key) {
+			return errChainWithoutBatch
+		}
+		u.batch = &backup.KeyBatch{Kinds: 1 << u.records[0].Key.Kind}
+	}
+	if err := u.restoreChain(ctx); err != nil {
+		return err
+	}
+	for _, kind := range []kv.ItemKind{0, kv.ItemSet, kv.ItemHash, kv.ItemZSet} {
+		if err := u.restoreKind(ctx, kind); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// deleted returns the positions of the deleted records whose keys match.
+func (u *keyUndelete) deleted(match func(kv.Key) bool) (positions []int) {
+	for i := range u.records {
+		if u.fates[i].What == api.LateDeleted && match(u.records[i].Key) {
+			positions = append(positions, i)
+		}
+	}
+	return positions
+}
+
+func (u *keyUndelete) setFate(fate api.LateFate, positions ...int) {
+	for _, i := range positions {
+		u.fates[i].What = fate
+	}
+}
+
+// restoreChain restores the key's list or stream, if the key is empty.
+func (u *keyUndelete) restoreChain(ctx context.Context) error {
+	positions := u.deleted(backup.IsChain)
+	if len(positions) == 0 {
+		return nil
+	}
+	fill := resp.Fill{Expires: u.batch.Expires, Begun: u.batch.ChainBegun, Unfinished: u.batch.ChainUnfinished}
+	for _, i := range positions {
+		fill.Items = append(fill.Items, itemOp(&u.records[i]))
+	}
+	wrote, err := resp.Copier{Programs: u.coordinator}.Fill(ctx, u.key, fill)
+	if wrote {
+		u.setFate(api.LateRestored, positions...)
+	} else {
+		u.setFate(api.LateChanged, positions...)
+	}
+	return err
+}
+
+// restoreKind restores the key's value, or the items of one collection.
+func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err error) {
+	positions := u.deleted(func(k kv.Key) bool { return k.Kind == kind })
+	if len(positions) == 0 {
+		return nil
+	}
+	u.options = u.writeOptions(u.records[positions[0]].Record)
+	if u.kinds, err = u.coordinator.Stands(ctx, u.options, u.key); err != nil {
+		return err
+	}
+	// A Redis key that was created again with another type would end up with two types.
+	if !slices.Contains(u.kinds, kind) && slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return !u.batch.Held(k) }) {
+		u.setFate(api.LateChanged, positions...)
+		return nil
+	}
+	if kind == 0 {
+		u.fates[positions[0]].What, err = u.restoreValue(ctx, &u.records[positions[0]])
+		return err
+	}
+	for len(positions) > 0 {
+		n := u.countFitting(positions)
+		if err := u.restoreItems(ctx, positions[:n]); err != nil {
+			return err
+		}
+		positions = positions[n:]
+	}
+	return nil
+}
+
+// writeOptions asks for a durable quorum of the replicas that a record had, or of the bucket's
+// replicas if the bucket has homes or at least as many.
+func (u *keyUndelete) writeOptions(old kv.Record) coordinator.Options {
+	o := coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
+	if e, err := u.bucket(u.key.Bucket); err == nil && (e.Homed || e.N >= o.N) {
+		o.N = 0
+	}
+	return o
+}
+
+// restoreValue restores the missing values of the key's own record.
+func (u *keyUndelete) restoreValue(ctx context.Context, l *api.Late) (api.LateFate, error) {
+	got, err := u.coordinator.Get(ctx, coordinator.Get{Options: u.options, Key: u.key, NoValues: true})
+	if err != nil {
+		return api.LateFailed, err
+	}
+	present := presentValues{seen: got.Token.Seen, tombstone: got.Deleted}
+	for i := range got.Values {
+		present.values = append(present.values, got.Values[i].Version)
+	}
+	policy, now := u.policy(u.key.Bucket), u.world.Clock.Time()
+	fate, missing := compareValues(policy, l.Record, present, now)
+	if fate != api.LateDeleted {
+		return fate, nil
+	}
+	if policy == bucket.LWW {
+		return u.restoreOnlyValue(ctx, l, missing[0])
+	}
+	for _, v := range missing {
+		put := coordinator.Put{Options: u.options, Key: u.key, Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta}
+		if v.Value.Expires != 0 && !u.holdsItems() { // the items would expire with the value
+			put.TTL = min(max(time.UnixMilli(v.Value.Expires).Sub(now), coordinator.MinTTL), coordinator.MaxTTL)
+		}
+		if _, err := u.coordinator.Put(ctx, put); err != nil {
+			return api.LateFailed, err
+		}
+	}
+	return api.LateRestored, nil
+}
+
+// restoreOnlyValue restores a value under last write wins, unless a client writes the key first.
+func (u *keyUndelete) restoreOnlyValue(ctx context.Context, l *api.Late, v kv.Version) (api.LateFate, error) {
+	op := coordinator.Op{
+		Verb: coordinator.VerbSet, Exclusive: true,
+		Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta, Ends: v.Value.Expires,
+	}
+	premise := coordinator.PremiseValue
+	if u.holdsItems() { // they keep their expiry
+		got, err := u.coordinator.Look(ctx, coordinator.Look{Options: u.options, Key: u.key, NoValues: true})
+		if err != nil {
+			return api.LateFailed, err
+		}
+		op.Ends, premise = got.Ends, coordinator.PremiseNone
+	}
+	_, err := u.coordinator.Edit(ctx, coordinator.Edit{Options: u.options, Key: u.key, Ops: []coordinator.Op{op}, Premise: premise})
+	if wasRefused(err, kv.CodePrecondition) {
+		return api.LateChanged, nil
+	}
+	return api.LateRestored, err
+}
+
+func (u *keyUndelete) holdsItems() bool {
+	return slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return k != 0 })
+}
+
+// countFitting returns how many of the first records fit into one write.
+func (u *keyUndelete) countFitting(positions []int) int {
+	size := 0
+	for n, i := range positions {
+		size += len(u.records[i].Key.Item) + int(u.records[i].Record.Bytes())
+		if n == undeleteItems || n > 0 && size > undeleteBytes {
+			return n
+		}
+	}
+	return len(positions)
+}
+
+// restoreItems writes those of some items of one collection that the cluster lacks.
+func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
+	kind := u.records[positions[0]].Key.Kind
+	for range undeleteAttempts {
+		missing, ops, err := u.findMissingItems(ctx, positions)
+		if err != nil || len(missing) == 0 {
+			return err
+		}
+		edit := coordinator.Edit{Options: u.options, Key: u.key, Ops: ops}
+		if len(u.kinds) == 0 || slices.Contains(u.kinds, kind) {
+			edit.Premise = coordinator.PremiseKind
+		}
+		if len(u.kinds) == 0 && u.batch.Expires != 0 { // a key that still exists keeps its present expiry
+			edit.Ops = append(edit.Ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: u.batch.Expires})
+		}
+		switch _, err = u.coordinator.Edit(ctx, edit); {
+		case err == nil:
+			if u.setFate(api.LateRestored, missing...); !slices.Contains(u.kinds, kind) {
+				u.kinds = append(u.kinds, kind)
+			}
+			return nil
+		case wasRefused(err, kv.CodeWrongKind):
+			u.setFate(api.LateChanged, missing...)
+			return nil
+		case !wasRefused(err, kv.CodePrecondition):
+			return err
+		}
+	}
+	return &kv.Error{Code: kv.CodeOverloaded, Message: "clients keep writing the items that are being restored: run the restore again"}
+}
+
+// findMissingItems reads items from a quorum. It returns the positions of those that are missing,
+// with the operations that restore them, and sets the fate of the others.
+func (u *keyUndelete) findMissingItems(ctx context.Context, positions []int) (missing []int, ops []coordinator.Op, err error) {
+	look := coordinator.Look{Options: u.options, Key: u.key, NoValues: true}
+	for _, i := range positions {
+		look.Items = append(look.Items, coordinator.Item{Kind: u.records[i].Key.Kind, Name: u.records[i].Key.Item})
+	}
+	got, err := u.coordinator.Look(ctx, look)
+	if err != nil {
+		return nil, nil, err
+	}
+	for n, i := range positions {
+		switch op := itemOp(&u.records[i]); {
+		case !got.Items[n].There:
+			op.Exclusive = true
+			missing, ops = append(missing, i), append(ops, op)
+		case bytes.Equal(got.Items[n].Data, op.Value):
+			u.setFate(api.LateThere, i)
+		default:
+			u.setFate(api.LateChanged, i)
+		}
+	}
+	return missing, ops, nil
+}
+
+// itemOp returns the operation that gives an item the value that it has in the backup.
+func itemOp(l *api.Late) coordinator.Op {
+	shown, v := coordinator.ShownOf(l.Key.Item, l.Record, bucket.LWW, 0)
+	if v.Value.External {
+		shown.Data = valueBytes(l, v)
+	}
+	op := coordinator.Op{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: l.Key.Kind, Name: l.Key.Item}, Value: shown.Data}
+	if tail, ok := l.Record.NameTail(); ok {
+		op.NameTail = string(valueBytes(l, tail))
+	}
+	return op
+}
+
+// valueBytes returns the bytes of one of a record's values. Decoding has checked that the record has them.
+func valueBytes(l *api.Late, v kv.Version) []byte {
+	if i := slices.IndexFunc(l.Blobs, func(b kv.Blob) bool { return b.Dot == v.Dot }); i >= 0 {
+		return l.Blobs[i].Data
+	}
+	return v.Value.Inline
+}
+
+// wasRefused reports whether a write failed with the given code and changed nothing.
+func wasRefused(err error, code kv.Code) bool {
+	e, ok := errors.AsType[*kv.Error](err)
+	return ok && e.Code == code && e.Outcome == kv.NotApplied
+}

@@ -1,0 +1,536 @@
+package node
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"maps"
+	"net/http"
+	"net/url"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/internal/recovery"
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage"
+)
+
+// TestQuarantineIsListed: what a disk that was set back held can be seen, page by
+// page and value by value, and is counted.
+func TestQuarantineIsListed(t *testing.T) {
+	t.Parallel()
+	n := startCluster(t, 1)[0]
+	large := strings.Repeat("x", 2*kv.InlineLimit)
+	for i := range 3 {
+		target := fmt.Sprintf("%s/kv/b/k%d?n=1", n.ClientURL(), i)
+		if res := request(t, http.MethodPut, target, nil, strings.NewReader(large)); res.status != http.StatusNoContent {
+			t.Fatalf("%d %s", res.status, res.body)
+		}
+	}
+	if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 3 {
+		t.Fatalf("%d put away, %v", moved, err)
+	}
+	scrape(t, n, "starling_quarantine_records 3\n")
+
+	type record struct {
+		Key       string `json:"key"`
+		Why       string `json:"why"`
+		Since     string `json:"since"`
+		Partition uint16 `json:"partition"`
+	}
+	var page struct {
+		Total   int      `json:"total"`
+		Records []record `json:"records"`
+		Next    string   `json:"next"`
+	}
+	found := make(map[string]record)
+	for next, pages := "?limit=2", 0; next != ""; pages++ {
+		page.Next, page.Records = "", nil
+		res := request(t, http.MethodGet, n.AdminURL()+"/quarantine"+next, nil, nil)
+		if err := json.Unmarshal([]byte(res.body), &page); err != nil || page.Total != 3 || pages > 1 {
+			t.Fatalf("page %d: %v, %d %s", pages, err, res.status, res.body)
+		}
+		for _, r := range page.Records {
+			found[r.Key] = r
+		}
+		if next = ""; page.Next != "" {
+			next = "?limit=2&after=" + url.QueryEscape(page.Next)
+		}
+	}
+	if len(found) != 3 || found["k1"].Why != "waits" || found["k1"].Since == "" {
+		t.Fatalf("%+v", found)
+	}
+
+	p := found["k1"].Partition
+	if err := n.Replica().Recover(t.Context(), p, n.Replica().Number(p)+1); err != nil {
+		t.Fatal(err)
+	}
+	res := request(t, http.MethodGet, n.AdminURL()+"/quarantine", nil, nil)
+	if !strings.Contains(res.body, "maybe_deleted") {
+		t.Errorf("after a round of reaping: %s", res.body)
+	}
+	res = request(t, http.MethodGet, n.AdminURL()+"/replica/b/k1?values=true", nil, nil)
+	if !strings.Contains(res.body, `"record":null`) || !strings.Contains(res.body, `"quarantine":{`) || len(res.body) < len(large) {
+		t.Errorf("/replica shows %.500s", res.body)
+	}
+}
+
+// TestItemsComeOutOfQuarantine: what a disk that was set back held of collections can be
+// restored and discarded item by item, and replaces nothing.
+func TestItemsComeOutOfQuarantine(t *testing.T) {
+	t.Parallel()
+	n := startCluster(t, 1)[0]
+	ask := func(method, url, body string) string {
+		t.Helper()
+		res := request(t, method, url, nil, strings.NewReader(body))
+		if res.status >= http.StatusBadRequest {
+			t.Fatalf("%s %s: %d %s", method, url, res.status, res.body)
+		}
+		return strings.TrimSpace(res.body)
+	}
+	post := func(target, body string) { t.Helper(); ask(http.MethodPost, n.ClientURL()+target+"?n=1", body) }
+	get := func(target string) string { t.Helper(); return ask(http.MethodGet, n.ClientURL()+target+"?n=1", "") }
+	post("/set/cart/ann", `{"add": ["milk", "a/b c&d", {"base64": "/w=="}]}`)
+	post("/hash/cart/ann", `{"set": {"name": "Ann", "city": "Rome"}, "add": {"logins": 3}}`)
+	post("/set/cart/bob", `{"add": ["tea"]}`)
+	post("/expire/cart/bob", `{"ttl": "1h"}`)
+	ends := get("/expire/cart/bob")
+	post("/zset/game/top", `{"set": {"cid": 3}, "add": {"bob": 1.5}}`)
+	post("/counter/site/visits", `{"add": 5}`)
+	if _, err := n.Quarantine().PutAway(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	post("/hash/cart/ann", `{"set": {"city": "Oslo"}}`)
+
+	type record struct {
+		Bucket   string `json:"bucket"`
+		Key      string `json:"key"`
+		ItemKind string `json:"item_kind"`
+		Item     string `json:"item"`
+		Hash     string `json:"hash"`
+	}
+	listed := func() (all []record) {
+		t.Helper()
+		for after := ""; ; {
+			var page struct {
+				Records []record `json:"records"`
+				Next    string   `json:"next"`
+			}
+			body := ask(http.MethodGet, n.AdminURL()+"/quarantine?limit=1"+after, "")
+			if err := json.Unmarshal([]byte(body), &page); err != nil {
+				t.Fatal(err)
+			}
+			all = append(all, page.Records...)
+			if after = "&after=" + url.QueryEscape(page.Next); page.Next == "" {
+				return all
+			}
+		}
+	}
+	decide := func(what string, records []record) {
+		t.Helper()
+		for _, r := range records {
+			target := fmt.Sprintf("%s/quarantine/%s/%s/%s?hash=%s", n.AdminURL(), what, r.Bucket, r.Key, r.Hash)
+			if r.ItemKind != "" {
+				target += "&item_kind=" + r.ItemKind + "&item=" + r.Item
+			}
+			ask(http.MethodPost, target, "")
+		}
+	}
+	all := listed()
+	decide("restore", all)
+	left := listed()
+	if len(all) != 11 || len(left) != 2 || left[0].Item+left[1].Item != "city" || left[0].Key == left[1].Key {
+		t.Errorf("of %d records are left: %+v; want an end and a field that was set since", len(all), left)
+	}
+	decide("discard", left)
+	if left = listed(); len(left) > 0 {
+		t.Errorf("not discarded: %+v", left)
+	}
+	for target, want := range map[string]string{
+		"/set/cart/ann":        `{"items":["a/b c&d","milk",{"base64":"/w=="}]}`,
+		"/hash/cart/ann":       `{"items":{"city":"Oslo","logins":"3","name":"Ann"}}`,
+		"/set/cart/bob":        `{"items":["tea"]}`,
+		"/expire/cart/bob":     ends,
+		"/zset/game/top":       `{"items":[{"item":"bob","score":1.5},{"item":"cid","score":3}]}`,
+		"/counter/site/visits": `{"value":5}`,
+	} {
+		if got := get(target); got != want {
+			t.Errorf("%s: %s, want %s", target, got, want)
+		}
+	}
+}
+
+// listed is a record as /quarantine shows it.
+type listed struct {
+	Key  string `json:"key"`
+	Why  string `json:"why"`
+	Hash string `json:"hash"`
+}
+
+func listOf(t *testing.T, n *Node) map[string]listed {
+	t.Helper()
+	var page struct {
+		Records []listed `json:"records"`
+	}
+	res := request(t, http.MethodGet, n.AdminURL()+"/quarantine", nil, nil)
+	if err := json.Unmarshal([]byte(res.body), &page); err != nil {
+		t.Fatalf("%v: %d %s", err, res.status, res.body)
+	}
+	out := make(map[string]listed)
+	for _, r := range page.Records {
+		out[r.Key] = r
+	}
+	return out
+}
+
+// decide restores or discards a record, and returns what became of its siblings.
+func decide(t *testing.T, n *Node, what string, r listed) (became quarantine.Fate, removed bool) {
+	t.Helper()
+	var out struct {
+		Removed  bool `json:"removed"`
+		Siblings []struct {
+			Became string `json:"became"`
+		} `json:"siblings"`
+	}
+	res := request(t, http.MethodPost, n.AdminURL()+"/quarantine/"+what+"/b/"+r.Key+"?hash="+r.Hash, nil, nil)
+	if err := json.Unmarshal([]byte(res.body), &out); err != nil || res.status != http.StatusOK {
+		t.Fatalf("%s %s: %v, %d %s", what, r.Key, err, res.status, res.body)
+	}
+	parts := make([]string, len(out.Siblings))
+	for i, s := range out.Siblings {
+		parts[i] = s.Became
+	}
+	return quarantine.Fate(strings.Join(parts, " ")), out.Removed
+}
+
+// until waits for something that comes about by itself.
+func until(t *testing.T, what string, done func() bool) {
+	t.Helper()
+	poll := time.NewTicker(20 * time.Millisecond)
+	defer poll.Stop()
+	for end := time.After(30 * time.Second); !done(); {
+		select {
+		case <-poll.C:
+		case <-end:
+			t.Fatalf("after 30 s still not: %s", what)
+		}
+	}
+}
+
+// TestRestoreWhatADiskHeld sets the disk of a node back behind rounds of reaping.
+// What it held then goes into quarantine, and comes back as its restore promises.
+func TestRestoreWhatADiskHeld(t *testing.T) {
+	t.Parallel()
+	nodes, cfgs := startReaping(t, 3)
+	n1 := nodes[0]
+	const held, away = 1, 2 // the node whose disk is set back, and one that is down meanwhile
+	url := func(key, query string) string { return n1.ClientURL() + "/kv/b/" + key + query }
+	put := func(key, query, value string, header map[string]string) {
+		t.Helper()
+		if res := request(t, http.MethodPut, url(key, query), header, strings.NewReader(value)); res.status != http.StatusNoContent {
+			t.Fatalf("put %s: %d %s", key, res.status, res.body)
+		}
+	}
+	remove := func(key, w string) {
+		t.Helper()
+		if res := request(t, http.MethodDelete, url(key, "?overwrite=true&w="+w), nil, nil); res.status != http.StatusNoContent {
+			t.Fatalf("delete %s: %d %s", key, res.status, res.body)
+		}
+	}
+	reaped := func(key string) {
+		t.Helper()
+		until(t, key+" is reaped", func() bool {
+			return !slices.ContainsFunc(nodes, func(n *Node) bool {
+				return !strings.Contains(request(t, http.MethodGet, n.AdminURL()+"/replica/b/"+key, nil, nil).body, `"record":null`)
+			})
+		})
+	}
+
+	large := strings.Repeat("x", 3*kv.InlineLimit)
+	kind := map[string]string{"Content-Type": "image/x-cat", "X-Starling-Meta-Name": "Tom"}
+	put("only", "?w=3&ttl=1h", large, kind)
+	for _, key := range []string{"beside", "same", "unwanted"} {
+		put(key, "?w=3", "old", nil)
+	}
+	put("tombstone", "?w=3", "old", nil)
+	put("replaced", "?w=3", "old", nil)
+	expires := request(t, http.MethodGet, url("only", ""), nil, nil).header.Get("X-Starling-Expires")
+	// No tombstone is reaped while a member is down: the copy has this one.
+	if err := nodes[away].Close(); err != nil {
+		t.Fatal(err)
+	}
+	remove("tombstone", "2")
+	backup := setAside(t, nodes[held])
+	for _, i := range []int{held, away} { // both before either waits: it asks the other about its disk
+		nodes[i] = startNode(t, cfgs[i])
+	}
+	waitReady(t, nodes[held])
+	waitReady(t, nodes[away])
+	for _, key := range []string{"only", "beside", "same", "unwanted"} {
+		remove(key, "3")
+		reaped(key)
+	}
+	reaped("tombstone")
+	put("replaced", "?w=3&overwrite=true", "new", nil)
+	put("beside", "?w=3", "new", nil)
+	put("same", "?w=3", "old", nil)
+
+	setBack(t, nodes[held], backup)
+	nodes[held] = startNode(t, cfgs[held])
+	waitReady(t, nodes[held])
+	n2 := nodes[held]
+	until(t, "four records stay in quarantine, and no delete of what is gone", func() bool {
+		all := slices.Collect(maps.Values(listOf(t, n2)))
+		return len(all) == 4 && !slices.ContainsFunc(all, func(r listed) bool { return r.Why != string(quarantine.MaybeDeleted) })
+	})
+	all := listOf(t, n2)
+
+	if became, removed := decide(t, n2, "restore", all["only"]); became != quarantine.Restored || !removed {
+		t.Errorf("what nobody else has: %s, removed=%v", became, removed)
+	}
+	got := request(t, http.MethodGet, url("only", "?r=3"), nil, nil)
+	if got.body != large || got.header.Get("Content-Type") != "image/x-cat" || got.header.Get("X-Starling-Meta-Name") != "Tom" {
+		t.Errorf("restored: %d, %d bytes, %v", got.status, len(got.body), got.header)
+	}
+	was, _ := time.Parse(time.RFC3339, expires)
+	is, err := time.Parse(time.RFC3339, got.header.Get("X-Starling-Expires"))
+	if d := is.Sub(was).Abs(); err != nil || d > time.Second {
+		t.Errorf("it expired at %s, and restored at %s", expires, got.header.Get("X-Starling-Expires"))
+	}
+
+	if became, removed := decide(t, n2, "restore", all["beside"]); became != quarantine.Restored || !removed {
+		t.Errorf("beside another value: %s, removed=%v", became, removed)
+	}
+	two := request(t, http.MethodGet, url("beside", "?r=3"), nil, nil)
+	if two.status != http.StatusMultipleChoices || !strings.Contains(two.body, "old") || !strings.Contains(two.body, "new") {
+		t.Errorf("beside another value: %d %s", two.status, two.body)
+	}
+	if became, removed := decide(t, n2, "restore", all["same"]); became != quarantine.There || !removed {
+		t.Errorf("beside an equal value: %s, removed=%v", became, removed)
+	}
+	for key, want := range map[string]string{"same": "old", "replaced": "new"} {
+		if one := request(t, http.MethodGet, url(key, "?r=3"), nil, nil); one.status != http.StatusOK || one.body != want {
+			t.Errorf("%s: %d %q", key, one.status, one.body)
+		}
+	}
+	if became, removed := decide(t, n2, "discard", all["unwanted"]); became != quarantine.Discarded || !removed {
+		t.Errorf("what nobody wants: %s, removed=%v", became, removed)
+	}
+	if rest := listOf(t, n2); len(rest) > 0 {
+		t.Errorf("left in quarantine: %v", rest)
+	}
+	scrape(t, n2, "starling_quarantine_records 0\n")
+	until(t, "the partition is forgotten", func() bool {
+		note, err := n2.Store().GetMeta("standing/quarantine/0000")
+		return err == nil && note == nil
+	})
+}
+
+// startReaping starts nodes of one partition that remove deletes soon, at
+// addresses that stay theirs.
+func startReaping(t *testing.T, k int) (nodes []*Node, cfgs []Config) {
+	t.Helper()
+	// A delete that another node was asked to make has a write id, and stays as long as
+	// attempts are taken.
+	return startReapingBy(t, k, reap.Rules{After: time.Second, IDMemory: time.Second})
+}
+
+func startReapingBy(t *testing.T, k int, rules reap.Rules) (nodes []*Node, cfgs []Config) {
+	t.Helper()
+	seeds := make([]string, 0, k)
+	for i := range k {
+		cfg := configOf(t, i, k, seeds)
+		cfg.Partitions = 1
+		cfg.Repairs = RepairOptions{ReapEvery: 200 * time.Millisecond, Reap: rules}
+		n := startNode(t, cfg)
+		cfg.Listen, cfg.Admin, cfg.Peer = n.listeners.client.Addr().String(), n.listeners.admin.Addr().String(), n.listeners.peer.Addr().String()
+		cfg.Gossip = n.gossip.Address()
+		seeds = append(seeds, cfg.Gossip)
+		nodes, cfgs = append(nodes, n), append(cfgs, cfg)
+	}
+	for _, n := range nodes {
+		waitReady(t, n)
+	}
+	return nodes, cfgs
+}
+
+// setAside closes a node and returns a copy of its directory.
+func setAside(t *testing.T, n *Node) (backup string) {
+	t.Helper()
+	if err := n.Close(); err != nil {
+		t.Fatal(err)
+	}
+	backup = t.TempDir() + "/backup"
+	if err := os.CopyFS(backup, os.DirFS(n.cfg.Dir)); err != nil {
+		t.Fatal(err)
+	}
+	return backup
+}
+
+// setBack closes a node and puts a copy of an earlier state in place of its
+// directory.
+func setBack(t *testing.T, n *Node, backup string) {
+	t.Helper()
+	if err := n.Close(); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.RemoveAll(n.cfg.Dir); err != nil {
+		t.Fatal(err)
+	}
+	if err := os.CopyFS(n.cfg.Dir, os.DirFS(backup)); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// TestDecisionsRefused: nothing is restored or discarded that was not shown, or
+// that the node will judge by itself.
+func TestDecisionsRefused(t *testing.T) {
+	t.Parallel()
+	nodes := startCluster(t, 2)
+	n := nodes[0]
+	if res := request(t, http.MethodPut, n.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
+		t.Fatalf("%d %s", res.status, res.body)
+	}
+	if err := nodes[1].Close(); err != nil {
+		t.Fatal(err)
+	}
+	if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 1 {
+		t.Fatalf("%d put away, %v", moved, err)
+	}
+	k := listOf(t, n)["k"]
+	refused := func(why, key, hash string, status int, want string) {
+		t.Helper()
+		for _, what := range []string{"restore", "discard"} {
+			target := fmt.Sprintf("%s/quarantine/%s/b/%s?hash=%s", n.AdminURL(), what, key, hash)
+			if res := request(t, http.MethodPost, target, nil, nil); res.status != status || !strings.Contains(res.body, want) {
+				t.Errorf("%s %s: %d %s", what, why, res.status, res.body)
+			}
+		}
+		if again := listOf(t, n)["k"]; again.Hash != k.Hash {
+			t.Fatalf("%s: it changed", why)
+		}
+	}
+	refused("what is not there", "x", k.Hash, http.StatusNotFound, "see starling quarantine")
+	refused("another record", "k", "0123456789abcdef", http.StatusPreconditionFailed, "list it again")
+
+	target := n.AdminURL() + "/quarantine/restore/b/k?hash=" + k.Hash
+	res := request(t, http.MethodPost, target, nil, nil)
+	if res.status == http.StatusOK || !strings.Contains(res.body, "n2") || listOf(t, n)["k"] != k {
+		t.Errorf("without a quorum: %d %s", res.status, res.body)
+	}
+	if err := n.Standing().Fall(recovery.CauseSetBack); err != nil {
+		t.Fatal(err)
+	}
+	refused("what is judged later", "k", k.Hash, http.StatusServiceUnavailable, "n2 must be up")
+}
+
+// deafRequests get no answer while deaf is set.
+type deafRequests struct {
+	quarantine.Requests
+
+	deaf *atomic.Bool
+}
+
+func (d deafRequests) Get(ctx context.Context, req coordinator.Get) (coordinator.Got, error) {
+	if d.deaf.Load() {
+		return coordinator.Got{}, errors.New("nobody answers")
+	}
+	return d.Requests.Get(ctx, req)
+}
+
+// TestRestoreIsRepeated: a restore of which it is not known whether it wrote can
+// be tried again, and what two nodes have in quarantine is restored once.
+func TestRestoreIsRepeated(t *testing.T) {
+	t.Parallel()
+	first := configOf(t, 0, 2, nil)
+	first.Defaults = coordinator.Defaults{Timeout: time.Second}
+	n1 := startNode(t, first)
+	n2 := startNode(t, configOf(t, 1, 2, []string{n1.gossip.Address()}))
+	waitReady(t, n1)
+	waitReady(t, n2)
+	res := request(t, http.MethodPut, n1.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("milk"))
+	if res.status != http.StatusNoContent {
+		t.Fatalf("%d %s", res.status, res.body)
+	}
+	var deaf atomic.Bool // what one node puts away is known to the other, until that has done so too
+	deaf.Store(true)
+	for _, n := range []*Node{n1, n2} {
+		n.Quarantine().Requests = deafRequests{n.Quarantine().Requests, &deaf}
+	}
+	for _, n := range []*Node{n1, n2} {
+		if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 1 {
+			t.Fatalf("%d put away, %v", moved, err)
+		}
+	}
+	deaf.Store(false)
+	k := listOf(t, n1)["k"]
+	release := make(chan struct{})
+	var once sync.Once
+	free := func() { once.Do(func() { close(release) }) }
+	t.Cleanup(free)
+	busy := func(*storage.Tx) error { <-release; return nil }
+	if err := n2.Store().SubmitStep(storage.Step{Run: busy, Done: func(error) {}}); err != nil {
+		t.Fatal(err)
+	}
+	target := n1.AdminURL() + "/quarantine/restore/b/k?hash=" + k.Hash
+	if res = request(t, http.MethodPost, target, nil, nil); res.status == http.StatusOK || !strings.Contains(res.body, `"outcome":"unknown"`) {
+		t.Fatalf("while an owner stores nothing: %d %s", res.status, res.body)
+	}
+	if listOf(t, n1)["k"] != k {
+		t.Error("it was removed without a quorum")
+	}
+	free()
+	for _, n := range []*Node{n1, n2} {
+		if became, removed := decide(t, n, "restore", k); became != quarantine.There || !removed {
+			t.Errorf("%s: %s, removed=%v", n.cfg.Name, became, removed)
+		}
+	}
+	if got := request(t, http.MethodGet, n2.ClientURL()+"/kv/b/k?n=2&r=2", nil, nil); got.status != http.StatusOK || got.body != "milk" {
+		t.Errorf("%d %s", got.status, got.body)
+	}
+}
+
+// A key that has ended leaves nothing on any disk, whatever stood under it, and so does
+// one that was cleared.
+func TestEndedKeysLeaveNothing(t *testing.T) {
+	t.Parallel()
+	const moment = 200 * time.Millisecond
+	nodes, _ := startReapingBy(t, 3, reap.Rules{After: moment, Skew: moment, IDMemory: 5 * moment, FoldQuiet: moment})
+	under := func(name string) coordinator.Edit { return coordinator.Edit{Key: kv.Key{Bucket: "b", Name: name}} }
+	edit := func(name string, ops ...coordinator.Op) {
+		e := under(name)
+		e.Ops, e.WriteID = ops, kv.NewWriteID(time.Now(), random)
+		if _, err := nodes[0].Coordinator().Edit(t.Context(), e); err != nil {
+			t.Fatal(err)
+		}
+	}
+	milk := coordinator.Op{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: kv.ItemSet, Name: "milk"}}
+	logins := coordinator.Op{Verb: coordinator.VerbAdd, Item: coordinator.Item{Kind: kv.ItemHash, Name: "logins"}, Amount: kv.Number{Whole: 1}}
+	visits := coordinator.Op{Verb: coordinator.VerbAdd, Amount: kv.Number{Whole: 1}}
+	for _, name := range []string{"ends", "cleared"} {
+		edit(name, milk, logins)
+		edit(name, visits)
+	}
+	if _, err := nodes[1].Coordinator().Expire(t.Context(), under("ends"), time.Second); err != nil {
+		t.Fatal(err)
+	}
+	if n, err := nodes[2].Coordinator().Clear(t.Context(), under("cleared"), kv.ItemSet, kv.ItemHash, 0); err != nil || n != 3 {
+		t.Fatalf("cleared %d, %v", n, err)
+	}
+	for _, n := range nodes {
+		until(t, "nothing is left", func() bool {
+			left := 0
+			err := n.Store().ScanPartition(0, func(kv.Key, kv.Record) error { left++; return nil })
+			return err == nil && left == 0
+		})
+	}
+}

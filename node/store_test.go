@@ -1,0 +1,97 @@
+package node
+
+import (
+	"bytes"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"testing"
+
+	"go.uber.org/zap"
+	"go.uber.org/zap/zaptest/observer"
+
+	"github.com/starling-kv/starling/internal/recovery"
+	"github.com/starling-kv/starling/node/storage"
+)
+
+// What must stay free is never less than the engine needs; a node that was told
+// less starts with that little, and is told.
+func TestLittleMinFreeIsRaised(t *testing.T) {
+	const reserve = 100 << 20
+	least := storage.LeastFree(reserve)
+	for _, tt := range []struct {
+		asked, low, facts uint64
+		warned            int
+	}{
+		{asked: 60 << 20, low: least, facts: 30 << 20, warned: 1},
+		{asked: least, low: least},
+		{asked: 1 << 40, low: 1 << 40},
+	} {
+		core, logs := observer.New(zap.WarnLevel)
+		n := &Node{cfg: Config{MinFree: tt.asked}, log: zap.New(core)}
+		var o storage.Options
+		n.watermarks(1<<40, reserve, &o)
+		if o.LowWater != tt.low || o.FactWater != tt.facts || logs.Len() != tt.warned {
+			t.Errorf("asked for %d: low %d, facts %d, %d warnings; want %d, %d, %d",
+				tt.asked, o.LowWater, o.FactWater, logs.Len(), tt.low, tt.facts, tt.warned)
+		}
+	}
+}
+
+// A node whose disk damaged the log of a killed process does not count until it has
+// from the others what it had acknowledged; one that was only killed counts at once.
+func TestDamagedLog(t *testing.T) {
+	t.Parallel()
+	nodes, cfgs := startReaping(t, 3)
+	const keys = 200
+	for round, damaged := range []bool{false, true} {
+		for i := range keys {
+			url := nodes[0].ClientURL() + "/kv/b/" + strconv.Itoa(round*keys+i) + "?w=3"
+			if res := request(t, http.MethodPut, url, nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
+				t.Fatalf("put: %d %s", res.status, res.body)
+			}
+		}
+		killed := t.TempDir() + "/killed"
+		if err := os.CopyFS(killed, os.DirFS(cfgs[2].Dir)); err != nil {
+			t.Fatal(err)
+		}
+		if damaged {
+			damageLogs(t, killed)
+		}
+		setBack(t, nodes[2], killed)
+		nodes[2] = startNode(t, cfgs[2])
+		if fallen := nodes[2].Standing().Stats().Cause == recovery.CauseUnsynced; fallen != damaged {
+			t.Errorf("damaged: %v, fallen: %v", damaged, fallen)
+		}
+		waitReady(t, nodes[2])
+		until(t, "the node counts", func() bool { return nodes[2].Standing().Stats().Fallen == 0 })
+		for i := range (round + 1) * keys {
+			url := nodes[2].AdminURL() + "/replica/b/" + strconv.Itoa(i)
+			if res := request(t, http.MethodGet, url, nil, nil); strings.Contains(res.body, `"record":null`) {
+				t.Fatalf("damaged: %v: key %d is gone: %s", damaged, i, res.body)
+			}
+		}
+	}
+}
+
+// damageLogs overwrites some bytes of what each log got last.
+func damageLogs(t *testing.T, dir string) {
+	t.Helper()
+	logs, err := filepath.Glob(filepath.Join(dir, "engine", "*.mem"))
+	if err != nil || len(logs) == 0 {
+		t.Fatal(logs, err)
+	}
+	for _, path := range logs {
+		log, err := os.ReadFile(path)
+		if err != nil {
+			t.Fatal(err)
+		}
+		used := len(bytes.TrimRight(log, "\x00"))
+		copy(log[used*9/10:], "damaged by the disk")
+		if err := os.WriteFile(path, log, 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+}
