@@ -26,7 +26,7 @@ func (*trial) slowDisk(_ context.Context, in injection) (effect, error) {
 		return effect{}, err
 	}
 	const limit = "blkio.throttle.write_bps_device"
-	if err := errors.Join(group.Set(limit, device+" 1000000"), group.Add(h.pid())); err != nil {
+	if err := errors.Join(group.Set(limit, device+" 1000000"), group.Add(h.life.PID())); err != nil {
 		return effect{}, errors.Join(err, group.Close())
 	}
 	return effect{heal: func(context.Context) error { return errors.Join(group.Set(limit, device+" 0"), group.Close()) }}, nil
@@ -76,7 +76,7 @@ func (t *trial) failDisk(ctx context.Context, in injection) (effect, error) {
 	if err := t.noteOwners(ctx, in.episode); err != nil {
 		return effect{}, err
 	}
-	stop, err := rig.FailSyncs(ctx, h.pid())
+	stop, err := rig.FailSyncs(ctx, h.life.PID())
 	if err != nil {
 		return effect{}, err
 	}

@@ -38,9 +38,9 @@ func (t *trial) limitMemory(ctx context.Context, in injection) (effect, error) {
 func (t *trial) limitFiles(_ context.Context, in injection) (effect, error) {
 	h := in.victim()
 	in.notef("%s can open no file", h.name)
-	former, err := rig.LimitFiles(h.pid(), 3)
+	former, err := rig.LimitFiles(h.life.PID(), 3)
 	return effect{during: t.watchLiveness(in.episode, h), heal: func(context.Context) error {
-		_, _ = rig.LimitFiles(h.pid(), former) // the process may have crashed, which is noted elsewhere
+		_, _ = rig.LimitFiles(h.life.PID(), former) // the process may have crashed, which is noted elsewhere
 		return nil
 	}}, err
 }
@@ -52,7 +52,7 @@ func (t *trial) limitProcessor(_ context.Context, in injection) (effect, error) 
 	if err != nil {
 		return effect{}, err
 	}
-	if err := errors.Join(group.Set("cpu.cfs_period_us", "100000"), group.Set("cpu.cfs_quota_us", "3000"), group.Add(h.pid())); err != nil {
+	if err := errors.Join(group.Set("cpu.cfs_period_us", "100000"), group.Set("cpu.cfs_quota_us", "3000"), group.Add(h.life.PID())); err != nil {
 		return effect{}, errors.Join(err, group.Close())
 	}
 	return effect{during: t.watchLiveness(in.episode, h), heal: func(context.Context) error { return group.Close() }}, nil

@@ -28,17 +28,12 @@ func (t *trial) killAll(_ context.Context, in injection) (effect, error) {
 	return effect{heal: func(ctx context.Context) error { return t.startAll(ctx, in.members) }}, nil
 }
 
-// signal sends a signal to a node. A process that has ended is no error here: its crash is noted elsewhere.
-func (h *host) signal(s syscall.Signal) { _ = h.life.cmd.Process.Signal(s) }
-
-func (h *host) pid() int { return h.life.cmd.Process.Pid }
-
 func (*trial) suspend(_ context.Context, in injection) (effect, error) {
 	h := in.victim()
 	in.notef("%s paused", h.name)
-	h.signal(syscall.SIGSTOP)
+	h.life.Signal(syscall.SIGSTOP)
 	return effect{heal: func(context.Context) error {
-		h.signal(syscall.SIGCONT)
+		h.life.Signal(syscall.SIGCONT)
 		return nil
 	}}, nil
 }
@@ -61,9 +56,9 @@ func (t *trial) restartOld(ctx context.Context, in injection) (effect, error) {
 	var err error
 	if in.hold >= snapshotAge {
 		in.notef("%s returns to a snapshot", h.name)
-		h.signal(syscall.SIGSTOP)
+		h.life.Signal(syscall.SIGSTOP)
 		err = errors.Join(deadline.Sleep(ctx, pollEvery), rig.Copy(ctx, t.dataOf(h), backup)) // threads stop a moment later
-		h.signal(syscall.SIGCONT)
+		h.life.Signal(syscall.SIGCONT)
 	} else {
 		in.notef("%s returns to a backup", h.name)
 		kill(h)

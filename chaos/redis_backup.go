@@ -15,6 +15,7 @@ import (
 
 	"github.com/starling-kv/starling/chaos/history"
 	"github.com/starling-kv/starling/chaos/rig"
+	"github.com/starling-kv/starling/internal/devcluster"
 )
 
 const (
@@ -132,30 +133,18 @@ func (t *trial) runBackupCommand(ctx context.Context, timeout time.Duration, ver
 // Stop kills the node and removes its data.
 func (t *trial) startRestoreTarget(ctx context.Context) (h *host, stop func() error, err error) {
 	n, dir := t.restorePorts(), filepath.Join(t.Dir, "restored")
-	h = &host{name: "restored", url: "http://" + n.Listen, redis: n.Redis, place: n.Number - 1}
-	log, err := os.Create(t.logOf(h))
-	if err != nil {
+	n.Name = "restored"
+	h = &host{name: n.Name, url: "http://" + n.Listen, redis: n.Redis, place: n.Number - 1, life: new(life)}
+	if err := os.WriteFile(t.logOf(h), nil, 0o600); err != nil {
 		return nil, nil, err
 	}
-	args := slices.Concat([]string{
-		"serve", "--exit-with-stdin", "--bootstrap", "--expect=1", "--partitions=16", "--name=" + h.name, "--dir=" + dir,
-		"--secret-file=" + t.stage.home.Secret(), "--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
-	}, redisFlags(n.Redis))
-	cmd := exec.CommandContext(ctx, t.Program, args...) //nolint:gosec // our own program
-	cmd.Stderr, cmd.Env = log, t.Env
+	args := append(n.ServeArgs(dir, t.stage.home.Secret()), "--bootstrap", "--expect=1", "--partitions=16")
+	cmd := exec.CommandContext(ctx, t.Program, append(args, redisFlags(n.Redis)...)...) //nolint:gosec // our own program
+	cmd.Env = t.Env
 	rig.Leash(cmd)
-	if _, err = cmd.StdinPipe(); err == nil {
-		err = cmd.Start()
-	}
-	_ = log.Close() // only the node writes to it
-	if err != nil {
+	if h.life.Process, err = devcluster.StartProcess(cmd, t.logOf(h), nil); err != nil {
 		return nil, nil, err
 	}
-	h.life = &life{cmd: cmd, ended: make(chan struct{})}
-	go func(l *life) { // kill waits for it
-		defer close(l.ended)
-		_ = cmd.Wait() // the log says more
-	}(h.life)
 	stop = func() error {
 		kill(h)
 		return os.RemoveAll(dir)

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -40,9 +39,8 @@ type host struct {
 
 // life is one process of a node.
 type life struct {
-	cmd    *exec.Cmd
+	*devcluster.Process
 	doomed atomic.Bool // the end of the process is no crash
-	ended  chan struct{}
 }
 
 // stage is a cluster that the run has started.
@@ -103,10 +101,7 @@ func (t *trial) addHost(ctx context.Context, place int, disk bool) (err error) {
 func (t *trial) addresses(place int) devcluster.Node {
 	n := t.ports().Node(place + 1)
 	if t.stage.network != nil {
-		for _, address := range []*string{&n.Listen, &n.Admin, &n.Peer, &n.Gossip} {
-			_, port, _ := net.SplitHostPort(*address)
-			*address = net.JoinHostPort(t.stage.network.Address(place), port)
-		}
+		return n.OnHost(t.stage.network.Address(place))
 	}
 	return n
 }
@@ -124,39 +119,31 @@ func (t *trial) start(ctx context.Context, h *host, prefix []string, flags ...st
 	if t.stage.network != nil {
 		prefix = append(prefix, t.stage.network.Enter(h.place)...)
 	}
-	n := t.addresses(h.place)
 	var redis []string
 	if t.RedisRate > 0 {
 		redis = redisFlags(h.redis)
 	}
-	args := slices.Concat(prefix, []string{
-		t.Program, "serve", "--exit-with-stdin", "--name=" + h.name, "--dir=" + t.dataOf(h), "--secret-file=" + t.stage.home.Secret(),
-		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
-	}, redis, t.settings(), flags)
+	serve := t.addresses(h.place).ServeArgs(t.dataOf(h), t.stage.home.Secret())
+	args := slices.Concat(prefix, []string{t.Program}, serve, redis, t.settings(), flags)
 	for _, other := range t.members() {
 		if other != h {
 			args = append(args, "--seeds="+t.addresses(other.place).Gossip)
 		}
 	}
-	log, err := os.OpenFile(t.logOf(h), os.O_WRONLY|os.O_APPEND, 0o600)
-	if err != nil {
+	cmd := exec.Command(args[0], args[1:]...) //nolint:gosec,noctx // our own program; a frozen disk must thaw before its process is killed
+	cmd.Env = append(slices.Clone(t.Env), t.clockOf(h).Variable())
+	rig.Leash(cmd)
+	l := new(life)
+	l.doomed.Store(h.mayEnd)
+	h.serving.Store(true)
+	var err error
+	if l.Process, err = devcluster.StartProcess(cmd, t.logOf(h), func(state *os.ProcessState) { t.recordExit(h, l, state) }); err != nil {
+		h.serving.Store(false)
 		return err
 	}
-	//nolint:gosec,noctx // our own program; a frozen disk must thaw before its process is killed
-	l := &life{cmd: exec.Command(args[0], args[1:]...), ended: make(chan struct{})}
-	l.cmd.Stderr, l.cmd.Env = log, append(slices.Clone(t.Env), t.clockOf(h).Variable())
-	rig.Leash(l.cmd)
-	if _, err = l.cmd.StdinPipe(); err == nil {
-		err = l.cmd.Start()
-	}
-	if err == nil {
-		h.life = l
-		l.doomed.Store(h.mayEnd)
-		t.stage.starts++
-		h.serving.Store(true)
-		go t.await(h, l) // kill waits for it
-	}
-	return errors.Join(err, log.Close())
+	h.life = l
+	t.stage.starts++
+	return nil
 }
 
 func (t *trial) startAll(ctx context.Context, hosts []*host) error {
@@ -168,14 +155,12 @@ func (t *trial) startAll(ctx context.Context, hosts []*host) error {
 	return nil
 }
 
-// await waits for the end of a process, and notes a crash.
-func (t *trial) await(h *host, l *life) {
-	defer close(l.ended)
-	err := l.cmd.Wait()
+// recordExit takes an exited node out of the load, and records a violation if the exit was not expected.
+func (t *trial) recordExit(h *host, l *life, state *os.ProcessState) {
 	h.serving.Store(false)
 	if !l.doomed.Load() {
 		t.stage.crashes.Add(1)
-		t.breakf("%s ended by itself (%v): %s", h.name, err, t.lastWords(h))
+		t.breakf("%s exited unexpectedly (%v): %s", h.name, state, t.lastWords(h))
 	}
 }
 
@@ -196,12 +181,12 @@ func kill(hosts ...*host) {
 		if h.life != nil {
 			h.serving.Store(false)
 			h.life.doomed.Store(true)
-			_ = h.life.cmd.Process.Kill() // the process may have ended
+			h.life.Signal(os.Kill)
 		}
 	}
 	for _, h := range hosts {
 		if h.life != nil {
-			<-h.life.ended
+			h.life.Wait()
 			h.life = nil
 		}
 	}
@@ -223,17 +208,7 @@ func (t *trial) revive(ctx context.Context) error {
 	return nil
 }
 
-func (h *host) runs() bool {
-	if h.life == nil {
-		return false
-	}
-	select {
-	case <-h.life.ended:
-		return false
-	default:
-		return true
-	}
-}
+func (h *host) runs() bool { return h.life != nil && h.life.Running() }
 
 func (t *trial) closeStage(ctx context.Context) (err error) {
 	kill(t.hosts...)

@@ -2,12 +2,8 @@ package devcluster
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"io"
-	"os"
 	"os/exec"
-	"strings"
 	"time"
 )
 
@@ -29,11 +25,9 @@ type child struct {
 	state  state
 	starts int // counted, to tell late news of an earlier process
 
-	cmd   *exec.Cmd
-	stdin io.Closer          // open as long as this process lives: the child's leash
-	quiet context.CancelFunc // ends the probe
-	kill  *time.Timer        // ends the patience of a stop
-	logAt int64              // where in the log this start begins
+	process *Process
+	quiet   context.CancelFunc // ends the probe
+	kill    *time.Timer        // ends the patience of a stop
 
 	again   bool   // start when the process has ended
 	paused  bool   // the process is suspended
@@ -57,40 +51,21 @@ type news struct {
 // start runs the node's command, with a pipe as standard input that nobody
 // writes to: it ends with this process, however that ends.
 func (s *supervisor) start(ctx context.Context, c *child) error {
-	log, err := os.OpenFile(s.Home.Log(c.node.Name), os.O_WRONLY|os.O_CREATE|os.O_APPEND, 0o600)
-	if err != nil {
-		return err
-	}
-	defer log.Close() //nolint:errcheck // nothing was written through it
-	if c.logAt, err = log.Seek(0, io.SeekEnd); err != nil {
-		return err
-	}
 	cmd := exec.Command(s.Program, s.Args(c.node)...) //nolint:gosec,noctx // our own binary; ended by hand, politely
-	cmd.Stdout, cmd.Stderr = log, log
 	cmd.Env = s.Env
 	detach(cmd)
-	if c.stdin, err = cmd.StdinPipe(); err != nil {
-		return err
-	}
-	if err := cmd.Start(); err != nil {
+	process, err := StartProcess(cmd, s.Home.Log(c.node.Name), nil)
+	if err != nil {
 		return fmt.Errorf("start node %s: %w", c.node.Name, err)
 	}
-	c.cmd, c.state, c.again = cmd, stateStarting, false
+	c.process, c.state, c.again = process, stateStarting, false
 	c.starts++
 	probing, quiet := context.WithCancel(ctx)
 	c.quiet = quiet
-	s.watch(c, c.starts)
-	s.probe(probing, c, c.starts)
+	start := c.starts
+	s.helpers.Go(func() { s.news <- news{c, start, process.Wait().String()} })
+	s.probe(probing, c, start)
 	return nil
-}
-
-// watch waits for the process of this start and tells how it ended.
-func (s *supervisor) watch(c *child, start int) {
-	cmd := c.cmd
-	s.helpers.Go(func() {
-		_ = cmd.Wait() // ProcessState says more
-		s.news <- news{c, start, cmd.ProcessState.String()}
-	})
 }
 
 // probe asks the node whether it is ready until it is, and tells so.
@@ -120,7 +95,7 @@ func (s *supervisor) stop(c *child) {
 	}
 	c.state = stateStopping
 	c.quiet()
-	process := c.cmd.Process
+	process := c.process.cmd.Process
 	if err := terminate(process); err != nil {
 		_ = process.Kill() // gone, or as good as
 	}
@@ -135,7 +110,6 @@ func (s *supervisor) stop(c *child) {
 func (c *child) ended() {
 	c.state, c.paused = stateDown, false
 	c.quiet()
-	_ = c.stdin.Close()
 	if c.kill != nil {
 		c.kill.Stop()
 		c.kill = nil
@@ -147,7 +121,7 @@ func (c *child) pid() int {
 	if c.state == stateDown {
 		return 0
 	}
-	return c.cmd.Process.Pid
+	return c.process.PID()
 }
 
 func tell(waiting *[]done, err error) {
@@ -157,30 +131,5 @@ func tell(waiting *[]done, err error) {
 	*waiting = nil
 }
 
-const (
-	tailBytes = 8 << 10
-	tailLines = 10
-)
-
-// tail returns the last lines that the present process of c has logged.
-func (s *supervisor) tail(c *child) []string {
-	f, err := os.Open(s.Home.Log(c.node.Name))
-	if err != nil {
-		return nil
-	}
-	defer f.Close() //nolint:errcheck // only read
-	size, err := f.Seek(0, io.SeekEnd)
-	if err != nil {
-		return nil
-	}
-	from := max(c.logAt, size-tailBytes)
-	b := make([]byte, size-from)
-	if _, err := f.ReadAt(b, from); err != nil && !errors.Is(err, io.EOF) {
-		return nil
-	}
-	lines := strings.Split(strings.TrimRight(string(b), "\n"), "\n")
-	if from > c.logAt && len(lines) > 1 {
-		lines = lines[1:] // cut in the middle
-	}
-	return lines[max(0, len(lines)-tailLines):]
-}
+// tailLines is the number of log lines that events and errors quote.
+const tailLines = 10

@@ -136,7 +136,7 @@ func (s *supervisor) slay(c *child, d done) {
 	}
 	c.onExit = append(c.onExit, d)
 	c.state = stateStopping
-	_ = c.cmd.Process.Kill() // gone already, or dies now
+	c.process.Signal(os.Kill)
 }
 
 // pause suspends the process, or lets it go on.
@@ -153,7 +153,7 @@ func (c *child) pause(on bool) error {
 	if on {
 		act = Suspend
 	}
-	if err := act(c.cmd.Process.Pid); err != nil {
+	if err := act(c.process.PID()); err != nil {
 		return err
 	}
 	c.paused = on

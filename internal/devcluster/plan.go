@@ -84,6 +84,24 @@ func (p Plan) Node(number int) Node {
 	return n
 }
 
+// OnHost returns n with its client, admin, peer and gossip ports on another IP address. The Redis port stays on
+// the loopback interface.
+func (n Node) OnHost(ip string) Node {
+	for _, address := range []*string{&n.Listen, &n.Admin, &n.Peer, &n.Gossip} {
+		_, port, _ := net.SplitHostPort(*address)
+		*address = net.JoinHostPort(ip, port)
+	}
+	return n
+}
+
+// ServeArgs returns the arguments of starling that run n as a [Process]. The caller adds seeds and other flags.
+func (n Node) ServeArgs(dataDir, secretFile string) []string {
+	return []string{
+		"serve", "--exit-with-stdin", "--name=" + n.Name, "--dir=" + dataDir, "--secret-file=" + secretFile,
+		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
+	}
+}
+
 // CheckPorts reports the first port of nodes that is taken. What it finds free
 // may be taken a moment later; then the node that wanted it says so.
 func CheckPorts(ctx context.Context, nodes []Node) error {

@@ -162,7 +162,7 @@ func (s *supervisor) becameReady(c *child) {
 
 func (s *supervisor) processEnded(ctx context.Context, c *child, how string) error {
 	e := s.event(EventEnded, c)
-	e.How, e.Asked, e.Output = how, c.state == stateStopping || c.leaves, s.tail(c)
+	e.How, e.Asked, e.Output = how, c.state == stateStopping || c.leaves, c.process.LogTail(tailLines)
 	if c.drop {
 		if err := s.dropped(c); err != nil {
 			tell(&c.onExit, err)
@@ -198,7 +198,7 @@ func (s *supervisor) notReady() error {
 		}
 	}
 	return fmt.Errorf("not ready after %s: %s; the log %s ends with:\n%s",
-		s.ReadyTimeout, strings.Join(names, ", "), s.Home.Log(first.node.Name), strings.Join(s.tail(first), "\n"))
+		s.ReadyTimeout, strings.Join(names, ", "), s.Home.Log(first.node.Name), strings.Join(first.process.LogTail(tailLines), "\n"))
 }
 
 // shutdown ends all processes and the goroutines about them.
