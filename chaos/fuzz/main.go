@@ -126,7 +126,7 @@ func (c *campaign) fuzz(ctx context.Context, s suite) error {
 	defer func() { _ = os.RemoveAll(dir) }()
 	program := filepath.Join(dir, "fuzz.test")
 	//nolint:gosec // the package is one of this module
-	if out, err := exec.CommandContext(ctx, "go", "test", "-c", "-fuzz=.", "-o", program, s.path).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(ctx, "go", "test", "-tags=e2e", "-c", "-fuzz=.", "-o", program, s.path).CombinedOutput(); err != nil {
 		return fmt.Errorf("%w\n%s", err, out)
 	}
 	for _, name := range s.targets {

@@ -43,12 +43,16 @@ func choose(all []row, list string) ([]row, error) {
 	return chosen, nil
 }
 
-// goTest returns the command that runs tests of a package. The scorecard bounds its time.
-func goTest(pkg, tests string) string {
-	return fmt.Sprintf("go test %s -v -count=1 -timeout=0 -run '^(%s)$'", pkg, tests)
+// goTest returns the command that runs the named tests of a package. The names are separated by "|".
+func goTest(pkg, names string) string { return goTestMatching(pkg, "^("+names+")$") }
+
+// goTestMatching returns the command that runs the tests of a package whose names match pattern. It sets no timeout,
+// because the scorecard has its own.
+func goTestMatching(pkg, pattern string) string {
+	return fmt.Sprintf("go test -tags e2e %s -v -count=1 -timeout=0 -run '%s'", pkg, pattern)
 }
 
-// scripted returns the command of a test of package promises.
-func scripted(test string, size int) string {
-	return fmt.Sprintf("go test ./chaos/promises -v -count=1 -timeout=0 -run %s -size=%d", test, size)
+// promiseTest returns the command that runs a test of package promises at the given size.
+func promiseTest(name string, size int) string {
+	return fmt.Sprintf("%s -size=%d", goTest("./chaos/promises", "Test"+name), size)
 }

@@ -8,7 +8,7 @@ var inputRows = []row{
 		number:  24,
 		trial:   "slow headers, bodies and readers on 2,000 connections",
 		promise: "resident memory grows by at most 64 MB; p99 of other clients at most doubles",
-		short:   scripted("SlowClients", 2000),
+		short:   promiseTest("SlowClients", 2000),
 	},
 	{
 		number:  25,
@@ -20,15 +20,15 @@ var inputRows = []row{
 		number:  26,
 		trial:   "hostile keys: `..`, `//`, `%2f`, NUL, not UTF-8",
 		promise: "a million keys round-trip: no collision, no other route reached",
-		short:   hostileTargets + scripted("HostileKeys", 50000),
-		full:    hostileTargets + scripted("HostileKeys", 1000000),
+		short:   hostileTargets + promiseTest("HostileKeys", 50000),
+		full:    hostileTargets + promiseTest("HostileKeys", 1000000),
 		times:   20,
 	},
 	{
 		number:  27,
 		trial:   "oversized batches, contexts and compressed input",
 		promise: "memory at most twice the stated limit; 4xx within 50 ms",
-		short:   scripted("Oversized", 3),
+		short:   promiseTest("Oversized", 3),
 	},
 	{
 		number:  28,
@@ -46,11 +46,11 @@ var inputRows = []row{
 	},
 }
 
-const hostileTargets = "go test ./node/api -count=1 -run HostileKeys && "
+var hostileTargets = goTestMatching("./node/api", "HostileKeys") + " && "
 
 // strangers tries the nodes' own ports, then the arguments of Redis commands, then every parser.
 func strangers(messages, rounds int, fuzz string) string {
-	return fmt.Sprintf("go test ./node/transport -count=1 -run 'Handshake|Replayed|Middle|Downgrade|Frames' && %s && "+
-		"%s -hostile.rounds=%d && go run ./chaos/fuzz %s",
-		scripted("Strangers", messages), goTest("./node/resp/resptest", "TestHostileArguments"), rounds, fuzz)
+	return fmt.Sprintf("%s && %s && %s -hostile.rounds=%d && go run ./chaos/fuzz %s",
+		goTestMatching("./node/transport", "Handshake|Replayed|Middle|Downgrade|Frames"),
+		promiseTest("Strangers", messages), goTest("./node/resp/resptest", "TestHostileArguments"), rounds, fuzz)
 }

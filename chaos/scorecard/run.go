@@ -49,20 +49,25 @@ func run(ctx context.Context, r row, full bool, out io.Writer) result {
 	return res
 }
 
-// testNames matches the names in a command that goTest has built.
-var testNames = regexp.MustCompile(`-run '\^\((.+?)\)\$'`)
+// runFlag matches the -run flag in a command that goTestMatching has built. The first group is empty unless the
+// pattern lists complete test names.
+var runFlag = regexp.MustCompile(`-run '(\^\()?(.+?)(?:\)\$)?'`)
 
-// checkTestsRan returns an error if the command names a test that its output does not show.
+// checkTestsRan returns an error unless the output shows a test for every alternative of the command's -run patterns.
 // go test succeeds when -run matches nothing, so a renamed test would silently drop out of its row.
 func checkTestsRan(command, output string) error {
-	for _, match := range testNames.FindAllStringSubmatch(command, -1) {
-		for name := range strings.SplitSeq(match[1], "|") {
-			if !strings.Contains(output, "=== RUN   "+name+"\n") {
+	for _, match := range runFlag.FindAllStringSubmatch(command, -1) {
+		for name := range strings.SplitSeq(match[2], "|") {
+			pattern := `\w*` + regexp.QuoteMeta(name)
+			if match[1] != "" {
+				pattern = regexp.QuoteMeta(name) + "$"
+			}
+			if !regexp.MustCompile(`(?m)^=== RUN +` + pattern).MatchString(output) {
 				return fmt.Errorf("%s did not run: update the row's command", name)
 			}
 		}
 	}
-	if strings.Contains(output, "no tests to run") {
+	if strings.Contains(output, "no tests to run") || strings.Contains(output, "[no test files]") {
 		return errors.New("a -run pattern matches no test: update the row's command")
 	}
 	return nil

@@ -68,20 +68,6 @@ func TestVerdicts(t *testing.T) {
 	}
 }
 
-// TestRowFailsIfItsTestIsMissing runs the real go test, because the check relies on the wording of its output.
-func TestRowFailsIfItsTestIsMissing(t *testing.T) {
-	for command, want := range map[string]string{
-		goTest(".", "TestChoose"):             "reached",
-		goTest(".", "TestChoose|TestRenamed"): "TestRenamed did not run",
-		"go test . -count=1 -run Renamed":     "matches no test",
-	} {
-		res := run(t.Context(), row{short: command + " && echo figure: 1"}, false, io.Discard)
-		if !strings.Contains(res.verdict(), want) || res.failed() == (want == "reached") {
-			t.Errorf("%s: %s, want %q", command, res.verdict(), want)
-		}
-	}
-}
-
 func TestRunRewritesItsOwnLine(t *testing.T) {
 	all := []row{
 		{number: 1, trial: "t", promise: "p", short: "false"},

@@ -1,0 +1,26 @@
+//go:build e2e
+
+package main
+
+import (
+	"io"
+	"strings"
+	"testing"
+)
+
+// TestRowFailsIfItsTestIsMissing runs the real go test, because the check relies on the wording of its output.
+func TestRowFailsIfItsTestIsMissing(t *testing.T) {
+	for command, want := range map[string]string{
+		goTest(".", "TestChoose"):             "reached",
+		goTest(".", "TestChoose|TestRenamed"): "TestRenamed did not run",
+		goTestMatching(".", "Choose|Verdict"): "reached",
+		goTestMatching(".", "Choose|Renamed"): "Renamed did not run",
+		"go test ../fuzz -run Renamed":        "matches no test",
+		"go test . -count=1 -run Renamed":     "matches no test",
+	} {
+		res := run(t.Context(), row{short: command + " && echo figure: 1"}, false, io.Discard)
+		if !strings.Contains(res.verdict(), want) || res.failed() == (want == "reached") {
+			t.Errorf("%s: %s, want %q", command, res.verdict(), want)
+		}
+	}
+}
