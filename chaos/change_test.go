@@ -1,3 +1,5 @@
+//go:build e2e
+
 package chaos
 
 import (
@@ -9,6 +11,8 @@ import (
 	"slices"
 	"testing"
 	"time"
+
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // TestChange changes the layout again and again under load, twice and then three times
@@ -17,23 +21,21 @@ import (
 func TestChange(t *testing.T) {
 	t.Parallel()
 	rounds, rng := settings(t)
-	f := newFleet(t, rng)
+	f := gather(clustertest.New(t, founders, fleetPlaces), rng)
 	files := f.importFiles()
-	f.load = startRegisters(t, f.endpoints())
+	f.load = startRegisterLoad(t, f.Endpoints())
 	var deck []func()
 	for i := range 3*rounds - 1 {
 		if len(deck) == 0 {
 			deck = []func(){f.join, f.leave, f.set, f.remove, f.replace, f.cancel}
 			rng.Shuffle(len(deck), func(i, j int) { deck[i], deck[j] = deck[j], deck[i] })
 		}
-		f.load.pass(50)
+		f.load.awaitWrites(50)
 		begun := time.Now()
 		deck[0]()
 		deck = deck[1:]
 		t.Logf("change %d took %v", i+1, time.Since(begun).Round(time.Millisecond))
-		if out, err := f.tell(f.members[0].url, "verify", files); err != nil {
-			t.Fatalf("verify: %v\n%s", err, out)
-		}
+		f.MustCLI(f.members[0].URL, "verify", files)
 	}
 	f.load.stop()
 	f.awaitEqual()
@@ -42,109 +44,90 @@ func TestChange(t *testing.T) {
 
 // fleet is a cluster of three to five members, and room for one node that joins.
 type fleet struct {
-	*site
+	*clustertest.Cluster
 
 	rng     *rand.Rand
-	load    *registers
-	members []*process
-	free    []int // places
+	load    *registerLoad
+	members []*clustertest.Node
+	free    []int                     // places
+	weights map[*clustertest.Node]int // weights that the test has set; a missing entry means 1
 }
 
 // fleetPlaces is how many nodes a fleet has room for.
 const fleetPlaces = 6
 
-func newFleet(t *testing.T, rng *rand.Rand) *fleet {
-	t.Helper()
-	return gather(newSite(t, fleetPlaces), rng)
-}
-
 // gather starts the founders of a fleet.
-func gather(s *site, rng *rand.Rand) *fleet {
-	s.t.Helper()
-	f := &fleet{site: s, rng: rng}
-	for i := range s.places {
-		if i < founders {
-			f.members = append(f.members, f.launch(i))
-		} else {
-			f.free = append(f.free, i)
-		}
-	}
-	for _, p := range f.members {
-		p.awaitReady()
+func gather(c *clustertest.Cluster, rng *rand.Rand) *fleet {
+	c.T.Helper()
+	f := &fleet{Cluster: c, rng: rng, members: c.StartFounders(fleetFlags...), weights: make(map[*clustertest.Node]int)}
+	for slot := founders; slot < c.Slots; slot++ {
+		f.free = append(f.free, slot)
 	}
 	return f
 }
 
-// launch starts the node of a place, which compares replicas more often than others.
-func (f *fleet) launch(place int) *process {
-	return f.start(memberName(place), place, byOrder, "--exchange-every=2s", "--reap-after=10s", "--reap-every=2s")
-}
+// fleetFlags make anti-entropy and tombstone garbage collection run often enough to overlap the layout changes.
+var fleetFlags = []string{manualJoin, "--exchange-every=2s", "--reap-after=10s", "--reap-every=2s"}
 
 func (f *fleet) urls() []string {
 	urls := make([]string, len(f.members))
 	for i, p := range f.members {
-		urls[i] = p.url
+		urls[i] = p.URL
 	}
 	return urls
 }
 
 // newcomer starts a new node at a free place.
-func (f *fleet) newcomer() *process {
-	place := f.free[0]
+func (f *fleet) newcomer() *clustertest.Node {
+	p := f.NewNode(f.free[0], fleetFlags...)
 	f.free = f.free[1:]
-	if err := os.RemoveAll(f.data(memberName(place))); err != nil {
-		f.t.Fatal(err)
+	if err := os.RemoveAll(p.DataDir()); err != nil {
+		f.T.Fatal(err)
 	}
-	p := f.launch(place)
-	p.awaitReady()
+	clustertest.StartAll(p)
 	f.awaitKnown(p)
 	return p
 }
 
 // awaitKnown waits until all members know a new node. Those that took the last one of its
 // name for dead hear of it a little later.
-func (f *fleet) awaitKnown(p *process) {
-	f.t.Helper()
+func (f *fleet) awaitKnown(p *clustertest.Node) {
+	f.T.Helper()
 	for _, m := range f.members {
-		f.awaitAt("all members to know "+p.name, func() string { return m.url }, func(url string) (bool, string) {
-			out, err := f.tell(url, "cluster", "-o", "json")
+		f.awaitAt("all members to know "+p.Name, func() string { return m.URL }, func(url string) (bool, string) {
+			out, err := f.CLI(url, "cluster", "-o", "json")
 			var s struct {
 				Others []string `json:"others"`
 			}
-			return err == nil && json.Unmarshal([]byte(out), &s) == nil && slices.Contains(s.Others, p.name), out
+			return err == nil && json.Unmarshal([]byte(out), &s) == nil && slices.Contains(s.Others, p.Name), out
 		})
 	}
 }
 
 // drop takes a member off the list.
-func (f *fleet) drop(p *process) {
-	f.members = slices.DeleteFunc(f.members, func(m *process) bool { return m == p })
-	f.free = append(f.free, p.place)
+func (f *fleet) drop(p *clustertest.Node) {
+	f.members = slices.DeleteFunc(f.members, func(m *clustertest.Node) bool { return m == p })
+	f.free = append(f.free, p.Slot)
 }
 
 // again kills nodes and starts them again.
-func (f *fleet) again(nodes ...*process) {
+func (f *fleet) again(nodes ...*clustertest.Node) {
 	for _, p := range nodes {
-		p.kill()
+		p.Kill()
 	}
-	f.t.Logf("killed %d nodes", len(nodes))
-	for _, p := range nodes {
-		p.cmd = f.launch(p.place).cmd
-	}
-	for _, p := range nodes {
-		p.awaitReady()
-	}
+	f.T.Logf("killed %d nodes", len(nodes))
+	clustertest.StartAll(nodes...)
 }
 
-func (f *fleet) any() *process { return f.members[f.rng.IntN(len(f.members))] }
+func (f *fleet) any() *clustertest.Node { return f.members[f.rng.IntN(len(f.members))] }
 
 // during gives an order, and kills nodes while it is carried out: none, one member, all
 // members, or one that joins. Requests may fail only while all are down.
-func (f *fleet) during(joins *process, order ...string) {
-	f.t.Logf("%v", order)
+func (f *fleet) during(joins *clustertest.Node, order ...string) {
+	f.T.Logf("%v", order)
 	failed, _ := f.load.failures()
-	f.order(f.members[0].url, append(order, "--yes")...)
-	f.load.pass(f.rng.IntN(200))
+	f.MustCLI(f.members[0].URL, slices.Concat([]string{"cluster"}, order, []string{"--yes"})...)
+	f.load.awaitWrites(f.rng.IntN(200))
 	all := false
 	switch f.rng.IntN(4) {
 	case 0:
@@ -159,7 +142,7 @@ func (f *fleet) during(joins *process, order ...string) {
 	}
 	f.awaitRest()
 	if now, why := f.load.failures(); !all && now > failed {
-		f.t.Errorf("%d requests failed, the last with %v", now-failed, why)
+		f.T.Errorf("%d requests failed, the last with %v", now-failed, why)
 	}
 }
 
@@ -169,7 +152,7 @@ func (f *fleet) join() {
 		return
 	}
 	p := f.newcomer()
-	f.during(p, "join", p.name)
+	f.during(p, "join", p.Name)
 	f.members = append(f.members, p)
 }
 
@@ -179,15 +162,15 @@ func (f *fleet) leave() {
 		return
 	}
 	p := f.any()
-	f.during(nil, "leave", p.name)
-	p.awaitEnd()
+	f.during(nil, "leave", p.Name)
+	p.Wait()
 	f.drop(p)
 }
 
 func (f *fleet) set() {
 	p := f.any()
-	p.weight = p.weight%3 + 1
-	f.during(nil, "set", p.name, fmt.Sprintf("--weight=%d", p.weight))
+	f.weights[p] = max(f.weights[p], 1)%3 + 1
+	f.during(nil, "set", p.Name, fmt.Sprintf("--weight=%d", f.weights[p]))
 }
 
 // remove goes on without a member whose disk is lost.
@@ -196,27 +179,27 @@ func (f *fleet) remove() {
 		f.join()
 	}
 	p := f.any()
-	p.kill()
+	p.Kill()
 	f.drop(p)
-	f.t.Logf("remove %s", p.name)
-	f.order(f.members[0].url, "remove", p.name, "--yes="+p.name)
+	f.T.Logf("remove %s", p.Name)
+	f.MustCLI(f.members[0].URL, "cluster", "remove", p.Name, "--yes="+p.Name)
 	f.awaitRest()
 }
 
 // replace puts a new node in the place of a member, dead or alive.
 func (f *fleet) replace() {
 	old, p := f.any(), f.newcomer()
-	p.weight = old.weight
+	f.weights[p] = f.weights[old]
 	if f.rng.IntN(2) == 0 {
-		old.kill()
+		old.Kill()
 		f.drop(old)
-		f.t.Logf("replace the dead %s", old.name)
-		f.order(f.members[0].url, "replace", old.name, p.name, "--yes")
+		f.T.Logf("replace the dead %s", old.Name)
+		f.MustCLI(f.members[0].URL, "cluster", "replace", old.Name, p.Name, "--yes")
 		f.again(p)
 		f.awaitRest()
 	} else {
-		f.during(p, "replace", old.name, p.name)
-		old.awaitEnd()
+		f.during(p, "replace", old.Name, p.Name)
+		old.Wait()
 		f.drop(old)
 	}
 	f.members = append(f.members, p)
@@ -225,15 +208,15 @@ func (f *fleet) replace() {
 // cancel takes a join back half way, with the newcomer dead or alive.
 func (f *fleet) cancel() {
 	p := f.newcomer()
-	f.t.Logf("join %s, and cancel", p.name)
-	f.order(f.members[0].url, "join", p.name, "--yes")
-	f.load.pass(f.rng.IntN(200))
+	f.T.Logf("join %s, and cancel", p.Name)
+	f.MustCLI(f.members[0].URL, "cluster", "join", p.Name, "--yes")
+	f.load.awaitWrites(f.rng.IntN(200))
 	if f.rng.IntN(2) == 0 {
-		p.kill()
+		p.Kill()
 	}
-	if out, err := f.tell(f.members[0].url, "cluster", "cancel", "--yes"); err != nil {
-		f.t.Logf("the join was faster: %s", out)
-		if p.cmd.ProcessState != nil {
+	if out, err := f.CLI(f.members[0].URL, "cluster", "cancel", "--yes"); err != nil {
+		f.T.Logf("the join was faster: %s", out)
+		if !p.Running() {
 			f.again(p)
 		}
 		f.awaitRest()
@@ -241,15 +224,15 @@ func (f *fleet) cancel() {
 		return
 	}
 	f.awaitRest()
-	p.end(os.Interrupt)
-	f.free = append(f.free, p.place)
+	p.Stop()
+	f.free = append(f.free, p.Slot)
 }
 
 // awaitRest waits until no change is under way.
 func (f *fleet) awaitRest() {
-	f.t.Helper()
+	f.T.Helper()
 	f.await("the change to end", func(url string) (bool, string) {
-		out, err := f.tell(url, "cluster", "-o", "json")
+		out, err := f.CLI(url, "cluster", "-o", "json")
 		var s struct {
 			Change *struct{} `json:"change"`
 		}
@@ -259,9 +242,9 @@ func (f *fleet) awaitRest() {
 
 // awaitEqual waits until all replicas are equal, and nobody holds what it does not own.
 func (f *fleet) awaitEqual() {
-	f.t.Helper()
+	f.T.Helper()
 	f.await("equal replicas", func(url string) (bool, string) {
-		out, err := f.tell(url, "status", "--replicas", "-o", "json")
+		out, err := f.CLI(url, "status", "--replicas", "-o", "json")
 		var r struct {
 			Keys     int `json:"keys"`
 			Leftover int `json:"leftover"`
@@ -273,35 +256,71 @@ func (f *fleet) awaitEqual() {
 
 // await asks members again and again until what one says will do.
 func (f *fleet) await(what string, ask func(url string) (bool, string)) {
-	f.t.Helper()
-	f.awaitAt(what, func() string { return f.any().url }, ask)
+	f.T.Helper()
+	f.awaitAt(what, func() string { return f.any().URL }, ask)
 }
 
 func (f *fleet) awaitAt(what string, at func() string, ask func(url string) (bool, string)) {
-	f.t.Helper()
-	poll := time.NewTicker(200 * time.Millisecond)
-	defer poll.Stop()
-	for end := time.Now().Add(patience); ; <-poll.C {
-		ok, said := ask(at())
-		if ok {
-			return
-		}
-		if time.Now().After(end) {
-			f.t.Fatalf("waited %v for %s:\n%s", patience, what, said)
-		}
+	f.T.Helper()
+	var output string
+	if !clustertest.Poll(func() (ok bool) {
+		ok, output = ask(at())
+		return ok
+	}) {
+		f.T.Fatalf("timed out waiting for %s:\n%s", what, output)
 	}
 }
 
 // importFiles stores some files, and returns their directory.
 func (f *fleet) importFiles() string {
-	dir := f.t.TempDir()
+	dir := f.T.TempDir()
 	for i := range 100 {
-		if err := os.WriteFile(filepath.Join(dir, memberName(i)), value(memberName(i)), 0o600); err != nil {
-			f.t.Fatal(err)
+		name := fmt.Sprintf("n%d", i+1)
+		if err := os.WriteFile(filepath.Join(dir, name), value(name), 0o600); err != nil {
+			f.T.Fatal(err)
 		}
 	}
-	if out, err := f.tell(f.members[0].url, "import", dir); err != nil {
-		f.t.Fatalf("import: %v\n%s", err, out)
-	}
+	f.MustCLI(f.members[0].URL, "import", dir)
 	return dir
+}
+
+// TestReplaceAll replaces every member of a cluster, one after the other, under
+// load. The program knows the addresses of the first members alone, and no request
+// may fail.
+func TestReplaceAll(t *testing.T) {
+	t.Parallel()
+	const members = founders
+	s := clustertest.New(t, founders, 2*members)
+	nodes := s.StartFounders()
+	l := startKeyLoad(t, s.Endpoints()[:members])
+	for i, old := range nodes {
+		l.awaitWrites(100)
+		newcomer := s.NewNode(members+i, manualJoin)
+		clustertest.StartAll(newcomer)
+		s.MustCLI(newcomer.URL, "cluster", "replace", old.Name, newcomer.Name, "--yes", "--wait")
+		old.Wait() // by itself, since it is no member any more
+	}
+	l.awaitWrites(100)
+	l.stopAndCheck(s.Endpoints()[2*members-1:])
+}
+
+// TestMoveAll moves every node of a cluster to other addresses, one after the
+// other, under load. The program knows the first addresses alone, and no request
+// may fail.
+func TestMoveAll(t *testing.T) {
+	t.Parallel()
+	const members = founders
+	s := clustertest.New(t, founders, 2*members)
+	old := s.StartFounders()
+	l := startKeyLoad(t, s.Endpoints()[:members])
+	for i, p := range old {
+		l.awaitWrites(200)
+		p.Stop()
+		l.awaitWrites(200)
+		moved := s.NewNode(members + i)
+		moved.Name = p.Name
+		clustertest.StartAll(moved)
+	}
+	l.awaitWrites(200)
+	l.stopAndCheck(s.Endpoints()[2*members-1:])
 }

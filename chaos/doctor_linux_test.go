@@ -1,13 +1,9 @@
+//go:build e2e
+
 package chaos
 
 import (
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
-	"crypto/x509"
-	"encoding/pem"
 	"errors"
-	"math/big"
 	"net/http"
 	"os"
 	"os/exec"
@@ -20,6 +16,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/starling-kv/starling/chaos/rig"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // TestDoctor has a node of three suffer one fault after the other, and the doctor find each of
@@ -29,14 +26,8 @@ func TestDoctor(t *testing.T) { //nolint:tparallel // the faults share one clust
 	if testing.Short() {
 		t.Skip("takes minutes, most of which it waits")
 	}
-	s := newSite(t, founders)
-	c := &clinic{site: s, flags: []string{"--reap-after=1s", "--reap-every=1s"}}
-	for i := range founders {
-		c.nodes = append(c.nodes, s.start(memberName(i), i, c.flags...))
-	}
-	for _, n := range c.nodes {
-		n.awaitReady()
-	}
+	s := clustertest.New(t, founders, founders)
+	c := &clinic{Cluster: s, nodes: s.StartFounders("--reap-after=1s", "--reap-every=1s")}
 	c.well()
 	t.Run("down", c.down)
 	t.Run("poor machine", c.poor)
@@ -49,18 +40,17 @@ func TestDoctor(t *testing.T) { //nolint:tparallel // the faults share one clust
 
 // clinic is a cluster whose last node is ill now and then.
 type clinic struct {
-	*site
+	*clustertest.Cluster
 
-	nodes []*process
-	flags []string
+	nodes []*clustertest.Node
 }
 
 // again starts the patient once more.
-func (c *clinic) again(flags ...string) *process {
-	last := founders - 1
-	c.nodes[last].stop()
-	c.nodes[last] = c.start(memberName(last), last, append(c.flags, flags...)...)
-	return c.nodes[last]
+func (c *clinic) again(flags ...string) *clustertest.Node {
+	last := c.nodes[founders-1]
+	last.Stop()
+	last.Start(flags...)
+	return last
 }
 
 // finds waits until the doctor says all of these, and nothing more than that.
@@ -69,7 +59,7 @@ func (c *clinic) finds(t *testing.T, want ...string) {
 	begun, out := time.Now(), ""
 	for time.Since(begun) < 40*time.Second {
 		var err error
-		out, err = c.tell(c.nodes[0].url, "doctor")
+		out, err = c.CLI(c.nodes[0].URL, "doctor")
 		code := 0
 		if exit := new(exec.ExitError); errors.As(err, &exit) {
 			code = exit.ExitCode()
@@ -90,39 +80,41 @@ func (c *clinic) finds(t *testing.T, want ...string) {
 
 // well waits until nothing is wrong.
 func (c *clinic) well() {
-	c.t.Helper()
-	c.finds(c.t)
+	c.T.Helper()
+	c.finds(c.T)
 }
 
 func (c *clinic) down(t *testing.T) {
 	// Without a write id a delete can be removed for good at once.
-	w := &typedWorld{t: t, nodes: c.endpoints()[:1], http: &http.Client{Timeout: 5 * time.Second}}
+	w := &typedWorld{t: t, nodes: c.Endpoints()[:1], http: &http.Client{Timeout: 5 * time.Second}}
 	keys := strings.Fields("a b c d e f g h") // of some, the first owner is another node
 	for _, key := range keys {
 		w.must(http.MethodPut, "/kv/carts/"+key+"?overwrite=true", "milk")
 	}
-	c.nodes[founders-1].kill()
+	c.nodes[founders-1].Kill()
 	for _, key := range keys {
 		w.must(http.MethodDelete, "/kv/carts/"+key+"?overwrite=true", "")
 	}
 	c.finds(t, "FAIL  n3 is down, and deletes wait for it for ")
-	c.again().awaitReady()
+	c.again().AwaitReady()
 	c.well()
 }
 
 // poor has the machine allow few open files, and have little space on its disk; and its
 // certificate ends.
 func (c *clinic) poor(t *testing.T) {
-	c.enter = func(int) []string { return []string{"sh", "-c", `ulimit -n 1024; exec "$@"`, "sh"} }
-	cert, key := writeCertificate(t, time.Now().Add(24*time.Hour))
-	c.again("--tls-cert="+cert, "--tls-key="+key, "--min-free="+c.free(t, 0.5)).awaitReady()
-	c.enter = func(int) []string { return nil }
+	c.Prefix = func(int) []string { return []string{"sh", "-c", `ulimit -n 1024; exec "$@"`, "sh"} }
+	dir := t.TempDir()
+	cert, key := filepath.Join(dir, "cert.pem"), filepath.Join(dir, "key.pem")
+	writeCertificate(t, cert, key, 24*time.Hour)
+	c.again("--tls-cert="+cert, "--tls-key="+key, "--min-free="+c.free(t, 0.5)).AwaitReady()
+	c.Prefix = nil
 	c.finds(t, "WARN  n3 may open 1,024 files, and needs 4,096: LimitNOFILE=65536",
 		"WARN  the certificate of n3 ends in 23 h: write the next one to "+cert,
 		"WARN  the disk of n3 is nearly full: ")
 	c.again("--min-free=" + c.free(t, 1.3))
 	c.finds(t, "FAIL  n3 refuses writes: ")
-	c.again().awaitReady()
+	c.again().AwaitReady()
 	c.well()
 }
 
@@ -130,7 +122,7 @@ func (c *clinic) poor(t *testing.T) {
 func (c *clinic) free(t *testing.T, times float64) string {
 	t.Helper()
 	var disk unix.Statfs_t
-	if err := unix.Statfs(c.dir, &disk); err != nil {
+	if err := unix.Statfs(c.Dir, &disk); err != nil {
 		t.Fatal(err)
 	}
 	return strconv.FormatUint(uint64(times*float64(disk.Bavail*uint64(disk.Bsize))), 10)
@@ -139,7 +131,7 @@ func (c *clinic) free(t *testing.T, times float64) string {
 // slow runs a build whose syncs take 200 ms longer, on a machine whose clock is two minutes ahead.
 func (c *clinic) slow(t *testing.T) {
 	const ahead = "func() time.Time { return time.Now().Add(2*time.Minute) }"
-	c.program = buildWith(t, map[string][2]string{
+	c.Program = buildWith(t, map[string][2]string{
 		"../node/storage/badgerengine/datasync_linux.go": {
 			"func datasync(f *os.File) error {\n", "func datasync(f *os.File) error {\n\t_ = unix.Nanosleep(&unix.Timespec{Nsec: 200e6}, nil)\n",
 		},
@@ -148,10 +140,10 @@ func (c *clinic) slow(t *testing.T) {
 			"Now: " + ahead + ", Clock: NewClock(" + ahead + ")",
 		},
 	})
-	c.again().awaitReady()
-	c.program = binary
+	c.again().AwaitReady()
+	c.Program = clustertest.Binary
 	c.finds(t, "WARN  the clock of n3 is 2m0s ahead: set it", "WARN  writes are slow on n3: a sync of its disk takes 20")
-	c.again().awaitReady()
+	c.again().AwaitReady()
 	c.well()
 }
 
@@ -182,13 +174,13 @@ func buildWith(t *testing.T, changes map[string][2]string) string {
 // gossip is reached, as behind a port that is closed one way.
 func (c *clinic) hidden(t *testing.T) {
 	const elsewhere = "--advertise-host=127.0.0.2"
-	_, port, _ := strings.Cut(c.address(200, founders-1), ":")
+	_, port, _ := strings.Cut(c.nodes[founders-1].Peer, ":")
 	c.again(elsewhere)
 	c.finds(t, "FAIL  n3 cannot be reached by n1, n2 at 127.0.0.2:"+port+": open the port, or set --advertise-host")
-	_, gossip, _ := strings.Cut(c.address(300, founders-1), ":")
+	_, gossip, _ := strings.Cut(c.nodes[founders-1].Gossip, ":")
 	c.again(elsewhere, "--gossip=0.0.0.0:"+gossip)
 	c.finds(t, "FAIL  n3 cannot be reached by n1, n2 at 127.0.0.2:"+port+": open the port, or set --advertise-host")
-	c.again().awaitReady()
+	c.again().AwaitReady()
 	c.well()
 }
 
@@ -205,57 +197,29 @@ func (c *clinic) stranger(t *testing.T) {
 	c.finds(t, "FAIL  n3 has another secret than n1, n2: copy the secret file of n1 to n3")
 	give("5a")
 	c.well()
-	c.again().awaitReady()
+	c.again().AwaitReady()
 }
 
 func (c *clinic) emptied(t *testing.T) {
 	last := c.nodes[founders-1]
-	last.stop()
-	if err := os.RemoveAll(c.data(last.name)); err != nil {
+	last.Stop()
+	if err := os.RemoveAll(last.DataDir()); err != nil {
 		t.Fatal(err)
 	}
-	c.again().awaitEnd()
+	c.again().Wait()
 	c.finds(t, "FAIL  n3 is down: it came back without its data, and was refused: mount its disk")
-	c.again("--rejoin-empty").awaitReady()
+	c.again("--rejoin-empty").AwaitReady()
 	c.well()
 }
 
 // removed has the others remove the node while it is down: what it had goes into quarantine.
 func (c *clinic) removed(t *testing.T) {
-	w := &typedWorld{t: t, nodes: c.endpoints()[:1], http: &http.Client{Timeout: 5 * time.Second}}
+	w := &typedWorld{t: t, nodes: c.Endpoints()[:1], http: &http.Client{Timeout: 5 * time.Second}}
 	w.must(http.MethodPut, "/kv/carts/bob?overwrite=true&w=3", "milk")
-	c.nodes[founders-1].kill()
+	c.nodes[founders-1].Kill()
 	c.finds(t, "FAIL  n3 is down: start it; or, if its disk is lost: starling cluster remove n3")
-	c.order(c.nodes[0].url, "remove", "n3", "--yes=n3", "--wait")
-	c.again(byOrder).awaitEnd()
-	c.again(byOrder).awaitReady()
+	c.MustCLI(c.nodes[0].URL, "cluster", "remove", "n3", "--yes=n3", "--wait")
+	c.again(manualJoin).Wait()
+	c.again(manualJoin).AwaitReady()
 	c.finds(t, "WARN  n3 has 1 record in quarantine, which wait for a person: starling quarantine")
-}
-
-// writeCertificate writes a certificate that ends then, and its key.
-func writeCertificate(t *testing.T, end time.Time) (cert, key string) {
-	t.Helper()
-	private, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	template := &x509.Certificate{SerialNumber: big.NewInt(1), DNSNames: []string{"localhost"}, NotAfter: end}
-	signed, err := x509.CreateCertificate(rand.Reader, template, template, private.Public(), private)
-	if err != nil {
-		t.Fatal(err)
-	}
-	encoded, err := x509.MarshalPKCS8PrivateKey(private)
-	if err != nil {
-		t.Fatal(err)
-	}
-	dir := t.TempDir()
-	cert, key = filepath.Join(dir, "cert.pem"), filepath.Join(dir, "key.pem")
-	for file, block := range map[string]*pem.Block{
-		cert: {Type: "CERTIFICATE", Bytes: signed}, key: {Type: "PRIVATE KEY", Bytes: encoded},
-	} {
-		if err := os.WriteFile(file, pem.EncodeToMemory(block), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	return cert, key
 }

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package chaos
 
 import (
@@ -14,19 +16,20 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/chaos/rig"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // skew gives the nodes of a site clocks that are 200 ms apart, one from the next.
-func (s *site) skew() {
-	s.t.Helper()
+func skewClocks(s *clustertest.Cluster) {
+	s.T.Helper()
 	var err error
-	if s.program, err = rig.BuildSkewed(s.t.Context(), "..", s.t.TempDir()); err != nil {
-		s.t.Fatal(err)
+	if s.Program, err = rig.BuildSkewed(s.T.Context(), "..", s.T.TempDir()); err != nil {
+		s.T.Fatal(err)
 	}
-	s.enter = func(place int) []string {
-		clock := rig.Clock(filepath.Join(s.dir, memberName(place)+".clock"))
+	s.Prefix = func(place int) []string {
+		clock := rig.Clock(filepath.Join(s.Dir, s.Slot(place).Name+".clock"))
 		if err := clock.Set(time.Duration(place-2) * 200 * time.Millisecond); err != nil {
-			s.t.Fatal(err)
+			s.T.Fatal(err)
 		}
 		return []string{"env", clock.Variable()}
 	}
@@ -39,16 +42,10 @@ func TestEnds(t *testing.T) {
 	if os.Getenv("CHAOS_ROUNDS") == "" {
 		t.Skip("builds the standard library anew: set CHAOS_ROUNDS")
 	}
-	s := newSite(t, 5)
-	s.skew()
-	nodes := make([]*process, 5)
-	for i := range nodes {
-		nodes[i] = s.start(memberName(i), i)
-	}
-	for _, p := range nodes {
-		p.awaitReady()
-	}
-	w := &typedWorld{t: t, nodes: s.endpoints(), http: &http.Client{Timeout: 2 * time.Second}}
+	s := clustertest.New(t, 5, 5)
+	skewClocks(s)
+	nodes := s.StartFounders()
+	w := &typedWorld{t: t, nodes: s.Endpoints(), http: &http.Client{Timeout: 2 * time.Second}}
 	if d := w.clocksApart(); d < 200*time.Millisecond {
 		t.Fatalf("the clocks are %v apart", d)
 	}
@@ -61,15 +58,14 @@ func TestEnds(t *testing.T) {
 	for i := range keys {
 		w.must(http.MethodPost, fmt.Sprintf("/set/ends/%d", i), `{"add": ["old"]}`)
 	}
-	nodes[4].kill()
+	nodes[4].Kill()
 	alive := &typedWorld{t: t, nodes: w.nodes[:4], http: w.http}
 	var looks atomic.Int64
 	for i := range keys {
 		alive.clients.Go(func() { alive.outlive(i, &looks) })
 	}
 	alive.clients.Wait()
-	nodes[4] = s.start(nodes[4].name, 4)
-	nodes[4].awaitReady()
+	clustertest.StartAll(nodes[4])
 	cancel()
 	w.clients.Wait()
 	t.Logf("%d keys ended, over %d looks", keys, looks.Load())

@@ -1,6 +1,7 @@
 package chaos
 
 import (
+	"io"
 	"strings"
 	"testing"
 	"time"
@@ -8,6 +9,7 @@ import (
 	"github.com/starling-kv/starling/chaos/history"
 	"github.com/starling-kv/starling/chaos/schedule"
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -79,5 +81,21 @@ func TestValuesAreComparedWhole(t *testing.T) {
 func TestCommandLineIsQuoted(t *testing.T) {
 	if got := commandLine([]string{"chaos", "--report", "ann's dir"}, 7); got != `starling chaos --report 'ann'\''s dir' --seed 7` {
 		t.Error(got)
+	}
+}
+
+// A history for which the search gives up has not been shown to be correct.
+func TestUndecidedHistoryIsViolation(t *testing.T) {
+	l := newRedisWorkload(&trial{Options: &Options{Report: t.TempDir()}, Setup: Setup{Progress: io.Discard}})
+	o := l.active[0]
+	for i := range 10 {
+		o.history = append(o.history, &linear.Operation{Command: o.Audit(), End: time.Duration(i), Outcome: linear.OK, Reply: "nil"})
+	}
+	for budget, broken := range map[int]int{5: 1, 50: 0} {
+		var v history.Verdict
+		l.budget = budget
+		if l.checkHistory(&v, o, o.history); v.Broken != broken {
+			t.Errorf("budget %d: %+v", budget, v)
+		}
 	}
 }

@@ -1,9 +1,10 @@
+//go:build e2e
+
 package chaos
 
 import (
 	"context"
 	"errors"
-	"fmt"
 	"math/rand/v2"
 	"net"
 	"slices"
@@ -15,6 +16,8 @@ import (
 
 	"github.com/redis/go-redis/v9"
 	"github.com/redis/go-redis/v9/logging"
+
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // TestHomes has Redis clients of all nodes number orders and claim jobs, while one node after the
@@ -27,11 +30,13 @@ func TestHomes(t *testing.T) {
 	logging.Disable() // of the connections that nodes refuse while they are down
 	defer logging.Enable()
 	rounds, rng := settings(t)
-	c := startCluster(t)
-	nodes := make([]*redis.Client, 0, len(c.names()))
-	for i := range c.names() {
+	c := clustertest.New(t, 5, 5)
+	c.Redis = true
+	members := c.StartFounders()
+	nodes := make([]*redis.Client, 0, len(members))
+	for _, member := range members {
 		n := redis.NewClient(&redis.Options{
-			Addr: fmt.Sprintf("127.0.0.1:%d", c.base+redisPorts+i+1), MaxRetries: -1, DialerRetries: 1,
+			Addr: member.Redis, MaxRetries: -1, DialerRetries: 1,
 			DialTimeout: time.Second, ReadTimeout: 5 * time.Second, PoolSize: 64, DisableIdentity: true,
 		})
 		t.Cleanup(func() { _ = n.Close() })
@@ -48,12 +53,12 @@ func TestHomes(t *testing.T) {
 	pause(t, time.Second)
 	for range rounds {
 		for _, i := range rng.Perm(len(nodes)) { // one of them is the home of the orders
-			victim := fmt.Sprintf("n%d", i+1)
+			victim := members[i]
 			orders.longest.Store(0)
-			c.kill(victim)
+			victim.Kill()
 			pause(t, 2*time.Second)
-			t.Logf("%s killed: no order was numbered for %v at most", victim, time.Duration(orders.longest.Load()).Round(time.Millisecond))
-			c.restart(victim)
+			t.Logf("%s killed: no order was numbered for %v at most", victim.Name, time.Duration(orders.longest.Load()).Round(time.Millisecond))
+			clustertest.StartAll(victim)
 			pause(t, time.Second)
 		}
 	}
@@ -62,9 +67,6 @@ func TestHomes(t *testing.T) {
 	orders.check(t)
 	jobs.check()
 }
-
-// redisPorts is where the ports for Redis clients begin, after the first port of the cluster.
-const redisPorts = 50
 
 // orders are those, whose numbers clients take by INCR.
 type numberedOrders struct {

@@ -1,10 +1,14 @@
+//go:build e2e
+
 package chaos
 
 import (
+	"bytes"
 	"context"
 	"fmt"
+	"maps"
 	"math/rand/v2"
-	"os"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
@@ -13,42 +17,28 @@ import (
 	"golang.org/x/time/rate"
 
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
 
-// settings reads rounds and seed from the environment.
-func settings(t *testing.T) (rounds int, rng *rand.Rand) {
-	t.Helper()
-	number := func(name string, preset int64) int64 {
-		if v, err := strconv.ParseInt(os.Getenv(name), 10, 64); err == nil {
-			return v
-		}
-		return preset
-	}
-	seed := number("CHAOS_SEED", time.Now().UnixNano())
-	rounds = int(number("CHAOS_ROUNDS", 1))
-	t.Logf("repeat with: CHAOS_SEED=%d CHAOS_ROUNDS=%d go test ./chaos -run '^%s$'", seed, rounds, t.Name())
-	return rounds, rand.New(rand.NewPCG(uint64(seed), 0))
-}
-
-// load writes distinct keys from several writers until it is stopped, and
-// remembers the truth about each.
-type load struct {
-	t       *testing.T
-	client  *client.Client
-	cancel  context.CancelFunc
-	writers sync.WaitGroup
-	grown   chan struct{} // a token for each key that is done
-
-	mu      sync.Mutex
-	acked   []string
-	applied map[string]bool // false: reported as not applied
-	failed  int
-	failure error
-}
-
+// writers is the number of goroutines in a load.
 const writers = 8
+
+// load runs writers that share one Go client, and counts their requests. Unlike the harness's workload, the client
+// retries, fails over and discovers nodes, so a test can require that no request fails.
+type load struct {
+	t        *testing.T
+	client   *client.Client
+	cancel   context.CancelFunc
+	running  sync.WaitGroup
+	progress chan struct{} // signaled after each request
+
+	mu            sync.Mutex // also guards the fields of the keyLoad or registerLoad that embeds the load
+	reads, writes int        // number of successful requests
+	failed        int        // number of failed requests
+	lastFailure   error
+}
 
 // newPace bounds the turns of all writers of a load, unless TRIALS=all asks for full speed. At full speed the load takes both
 // processors, and stores more keys the longer a change takes.
@@ -59,47 +49,115 @@ func newPace() *rate.Limiter {
 	return rate.NewLimiter(80, writers)
 }
 
-func startLoad(t *testing.T, endpoints []string) *load {
+// start starts the writers. Each calls step repeatedly until the load is stopped or the test ends.
+func (l *load) start(t *testing.T, endpoints []string, step func(ctx context.Context, writer int)) {
 	t.Helper()
 	cl, err := client.New(endpoints, client.Config{})
 	if err != nil {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
-	l := &load{t: t, client: cl, cancel: cancel, grown: make(chan struct{}, 1), applied: make(map[string]bool)}
-	run, pace := rand.Uint64(), newPace()
-	for w := range writers {
-		l.writers.Go(func() {
-			for i := 0; pace.Wait(ctx) == nil; i++ {
-				l.write(ctx, fmt.Sprintf("%x-%d-%d", run, w, i))
+	l.t, l.client, l.cancel, l.progress = t, cl, cancel, make(chan struct{}, 1)
+	pace := newPace()
+	for writer := range writers {
+		l.running.Go(func() {
+			for pace.Wait(ctx) == nil {
+				step(ctx, writer)
 			}
 		})
 	}
 	t.Cleanup(l.stop)
+}
+
+func (l *load) stop() {
+	l.cancel()
+	l.running.Wait()
+}
+
+// countRequest adds a request to successes or to the failures. It ignores a request that stop has canceled.
+func (l *load) countRequest(ctx context.Context, err error, successes *int) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	switch {
+	case err == nil:
+		*successes++
+	case ctx.Err() == nil:
+		l.failed, l.lastFailure = l.failed+1, err
+	}
+	select {
+	case l.progress <- struct{}{}:
+	default:
+	}
+}
+
+// awaitWrites waits until count more writes have been acknowledged.
+func (l *load) awaitWrites(count int) {
+	l.t.Helper()
+	deadline := time.After(clustertest.Timeout)
+	for goal := l.acknowledged() + count; l.acknowledged() < goal; {
+		select {
+		case <-l.progress:
+		case <-deadline:
+			failed, err := l.failures()
+			l.t.Fatalf("fewer than %d writes succeeded in %v; %d requests failed, the last with %v", count, clustertest.Timeout, failed, err)
+		}
+	}
+}
+
+func (l *load) acknowledged() int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.writes
+}
+
+// failures returns the number of failed requests so far, and the error of the last one.
+func (l *load) failures() (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.failed, l.lastFailure
+}
+
+// forEachNode calls check once for each endpoint, with a client that uses only that node.
+func (l *load) forEachNode(endpoints []string, attempts int, check func(endpoint string, cl *client.Client)) {
+	l.t.Helper()
+	for _, endpoint := range endpoints {
+		cl, err := client.New([]string{endpoint}, client.Config{Attempts: attempts, Discovery: client.DiscoveryOff})
+		if err != nil {
+			l.t.Fatal(err)
+		}
+		check(endpoint, cl)
+		cl.Close()
+	}
+	l.t.Logf("%d writes acknowledged, %d reads, %d requests failed", l.writes, l.reads, l.failed)
+}
+
+// keyLoad writes each key once, and remembers which writes were acknowledged and which were rejected.
+type keyLoad struct {
+	load
+	acked      []string // keys that must exist
+	notApplied []string // keys that must not exist
+}
+
+func startKeyLoad(t *testing.T, endpoints []string) *keyLoad {
+	t.Helper()
+	l, run, sequence := new(keyLoad), rand.Uint64(), make([]int, writers)
+	l.start(t, endpoints, func(ctx context.Context, writer int) {
+		l.write(ctx, fmt.Sprintf("%x-%d-%d", run, writer, sequence[writer]))
+		sequence[writer]++
+	})
 	return l
 }
 
-func (l *load) write(ctx context.Context, name string) {
+func (l *keyLoad) write(ctx context.Context, name string) {
 	_, err := l.client.Put(ctx, key(name), client.Value{Data: value(name)}, client.Write{W: "2", Blind: true})
-	if err != nil && ctx.Err() != nil {
-		return // nobody knows, and nobody claims to
-	}
+	l.countRequest(ctx, err, &l.writes)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if err == nil {
+	switch {
+	case err == nil:
 		l.acked = append(l.acked, name)
-	} else {
-		l.failed++
-		if l.failure == nil {
-			l.failure = err
-		}
-		if client.OutcomeOf(err) == kv.NotApplied {
-			l.applied[name] = false
-		}
-	}
-	select {
-	case l.grown <- struct{}{}:
-	default:
+	case ctx.Err() == nil && client.OutcomeOf(err) == kv.NotApplied:
+		l.notApplied = append(l.notApplied, name)
 	}
 }
 
@@ -114,59 +172,210 @@ func value(name string) []byte {
 	return b
 }
 
-func (l *load) count() int {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return len(l.acked)
-}
-
-// until waits for the load to have so many writes acknowledged.
-func (l *load) until(acked int) {
+// stopAndCheck stops the load, and requires that no write has failed. It then reads all keys through each endpoint:
+// an acknowledged key must have exactly one value, and a rejected key must not exist.
+func (l *keyLoad) stopAndCheck(endpoints []string) {
 	l.t.Helper()
-	deadline := time.After(60 * time.Second)
-	for l.count() < acked {
-		select {
-		case <-l.grown:
-		case <-deadline:
-			l.mu.Lock()
-			defer l.mu.Unlock()
-			l.t.Fatalf("%d writes acknowledged, %d failed, after 60 s; the first failure: %v", len(l.acked), l.failed, l.failure)
-		}
+	if l.stop(); l.failed > 0 {
+		l.t.Errorf("broken: %d of %d writes failed, the last with %v", l.failed, l.failed+l.writes, l.lastFailure)
 	}
-}
-
-func (l *load) stop() {
-	l.cancel()
-	l.writers.Wait()
-}
-
-// check reads all that was acknowledged through every endpoint, and all that
-// was reported as not applied.
-func (l *load) check(endpoints []string, r client.Read) {
-	l.t.Helper()
-	for _, e := range endpoints {
-		cl, err := client.New([]string{e}, client.Config{Attempts: 5, Discovery: client.DiscoveryOff})
-		if err != nil {
-			l.t.Fatal(err)
-		}
+	read := client.Read{R: "2"}
+	l.forEachNode(endpoints, 5, func(endpoint string, cl *client.Client) {
 		lost := 0
 		for _, name := range l.acked {
-			got, err := cl.Get(l.t.Context(), key(name), r)
-			if err != nil || len(got.Siblings) != 1 || string(got.Siblings[0].Data) != string(value(name)) {
+			got, err := cl.Get(l.t.Context(), key(name), read)
+			if err != nil || len(got.Siblings) != 1 || !bytes.Equal(got.Siblings[0].Data, value(name)) {
 				if lost++; lost <= 3 {
-					l.t.Errorf("%s through %s: %d siblings, %v", name, e, len(got.Siblings), err)
+					l.t.Errorf("read %s through %s: %d siblings, error %v", name, endpoint, len(got.Siblings), err)
 				}
 			}
 		}
-		for name := range l.applied {
-			if _, err := cl.Get(l.t.Context(), key(name), r); !client.IsNotFound(err) {
-				l.t.Errorf("%s was reported as not applied, and is there through %s: %v", name, e, err)
+		for _, name := range l.notApplied {
+			if _, err := cl.Get(l.t.Context(), key(name), read); !client.IsNotFound(err) {
+				l.t.Errorf("%s was reported as not applied, but %s does not report it as missing: %v", name, endpoint, err)
 			}
 		}
 		if lost > 0 {
-			l.t.Errorf("%d of %d acknowledged writes are lost through %s", lost, len(l.acked), e)
+			l.t.Errorf("%d of %d acknowledged writes are missing through %s", lost, len(l.acked), endpoint)
 		}
-		cl.Close()
+	})
+}
+
+// registerLoad repeatedly reads, overwrites and deletes keys (registers) with n=3 and r=w=2. Each register has a
+// single writer that numbers its writes, so the load knows which values a read must and must not return.
+type registerLoad struct {
+	load
+	bucket   string
+	all      [][]*register // the registers of each writer
+	badReads int           // number of reads that returned a wrong result
+}
+
+// maxRegisters is the maximum number of registers per writer.
+const maxRegisters = 500
+
+func startRegisterLoad(t *testing.T, endpoints []string) *registerLoad {
+	t.Helper()
+	r := &registerLoad{bucket: fmt.Sprintf("registers-%x", rand.Uint32()), all: make([][]*register, writers)}
+	r.start(t, endpoints, r.turn)
+	return r
+}
+
+// turn reads a register of anybody, and then changes one of its own.
+func (r *registerLoad) turn(ctx context.Context, writer int) {
+	r.mu.Lock()
+	other := r.all[rand.IntN(writers)]
+	own := r.all[writer]
+	if n := len(own); n < maxRegisters && rand.IntN(2) == 0 || n == 0 {
+		own = append(own, &register{name: fmt.Sprintf("%d-%d", writer, n), replaced: make(map[int]int)})
+		r.all[writer] = own
 	}
-	l.t.Logf("%d writes acknowledged, %d failed, of which %d not applied", len(l.acked), l.failed, len(l.applied))
+	r.mu.Unlock()
+	if len(other) > 0 {
+		r.read(ctx, r.client, other[rand.IntN(len(other))])
+	}
+	reg := own[rand.IntN(len(own))]
+	if seen, ok := r.read(ctx, r.client, reg); ok {
+		r.write(ctx, reg, seen)
+	}
+}
+
+// read reads a register and judges what it shows.
+func (r *registerLoad) read(ctx context.Context, cl *client.Client, reg *register) (client.Object, bool) {
+	must := reg.look()
+	seen, err := cl.Get(ctx, client.Key{Bucket: r.bucket, Name: reg.name}, client.Read{N: 3, R: "2"})
+	if client.IsNotFound(err) {
+		seen, err = client.Object{Context: client.ContextOf(err)}, nil
+	}
+	if r.countRequest(ctx, err, &r.reads); err != nil {
+		return seen, false
+	}
+	if violation := reg.judge(must, numbers(seen)); violation != "" {
+		r.mu.Lock()
+		defer r.mu.Unlock()
+		if r.badReads++; r.badReads <= 10 {
+			r.t.Error(violation)
+		}
+	}
+	return seen, true
+}
+
+// write replaces what a register showed, or deletes it.
+func (r *registerLoad) write(ctx context.Context, reg *register, seen client.Object) {
+	old := numbers(seen)
+	remove := len(old) > 0 && rand.IntN(8) == 0
+	number := reg.begin(remove)
+	key, how := client.Key{Bucket: r.bucket, Name: reg.name}, client.Write{N: 3, W: "2", Context: seen.Context}
+	var err error
+	if remove {
+		_, err = r.client.Delete(ctx, key, how)
+	} else {
+		how.Blind = seen.Context == ""
+		_, err = r.client.Put(ctx, key, client.Value{Data: numbered(number)}, how)
+	}
+	if err == nil {
+		reg.end(number, remove, old)
+	}
+	r.countRequest(ctx, err, &r.writes)
+}
+
+// check reads all registers through each endpoint. The load must have been stopped.
+func (r *registerLoad) check(endpoints []string) {
+	r.t.Helper()
+	r.forEachNode(endpoints, 0, func(endpoint string, cl *client.Client) {
+		for _, own := range r.all {
+			r.running.Go(func() {
+				for _, reg := range own {
+					if _, ok := r.read(r.t.Context(), cl, reg); !ok {
+						_, err := r.failures()
+						r.t.Errorf("read %s through %s: %v", reg.name, endpoint, err)
+					}
+				}
+			})
+		}
+		r.running.Wait()
+	})
+}
+
+// register is what is known of a key.
+type register struct {
+	name string
+
+	mu       sync.Mutex
+	begun    int         // writes, deletes included
+	deleting int         // the last delete that was begun
+	acked    int         // the last write that was acknowledged
+	deleted  bool        // that was a delete
+	replaced map[int]int // by the number of a value: the acknowledged write that replaced it
+}
+
+// demand is what a read must show that begins now.
+type demand struct {
+	acked   int
+	deleted bool
+}
+
+func (r *register) look() demand {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return demand{r.acked, r.deleted}
+}
+
+func (r *register) begin(remove bool) int {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.begun++
+	if remove {
+		r.deleting = r.begun
+	}
+	return r.begun
+}
+
+// end notes that a write was acknowledged, which had seen some values.
+func (r *register) end(number int, remove bool, seen []int) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.acked, r.deleted = number, remove
+	for _, s := range seen {
+		r.replaced[s] = number
+	}
+}
+
+// judge says what is wrong with values that were read.
+func (r *register) judge(must demand, seen []int) string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	for _, s := range seen {
+		if by := r.replaced[s]; by != 0 && by <= must.acked {
+			return fmt.Sprintf("%s shows %v: write %d had replaced %d before", r.name, seen, by, s)
+		}
+	}
+	newest := 0
+	if len(seen) > 0 {
+		newest = slices.Max(seen)
+	}
+	if !must.deleted && newest < must.acked && r.deleting < must.acked {
+		return fmt.Sprintf("%s shows %v: write %d was acknowledged before", r.name, seen, must.acked)
+	}
+	return ""
+}
+
+// numbered is the value of a write. Some are long, so that they are stored beside their
+// record.
+func numbered(number int) []byte {
+	b := []byte(strconv.Itoa(number) + " ")
+	if number%8 == 0 {
+		b = append(b, bytes.Repeat([]byte("x"), 8<<10)...)
+	}
+	return b
+}
+
+// numbers returns the writes of the values that a read showed.
+func numbers(o client.Object) []int {
+	found := make(map[int]bool)
+	for _, s := range o.Siblings {
+		text, _, _ := bytes.Cut(s.Data, []byte(" "))
+		number, _ := strconv.Atoi(string(text))
+		found[number] = true
+	}
+	return slices.Sorted(maps.Keys(found))
 }

@@ -1,21 +1,96 @@
+//go:build e2e
+
 package chaos
 
 import (
 	"bytes"
 	"context"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	cryptorand "crypto/rand"
+	"crypto/x509"
 	"encoding/json"
+	"encoding/pem"
 	"fmt"
 	"io"
+	"math/big"
 	"math/rand/v2"
+	"net"
 	"net/http"
+	"os"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
 	"time"
 
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
+	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 )
+
+// founders is the number of initial members in most tests.
+const founders = 3
+
+// manualJoin makes a new node wait for starling cluster join, instead of joining by itself.
+const manualJoin = "--join=manual"
+
+func TestMain(m *testing.M) {
+	trials.AtOnce(3)
+	if trials.All() { // an unthrottled load leaves no CPU time for a second test
+		trials.AtOnce(1)
+	}
+	os.Exit(clustertest.Main(m, ".."))
+}
+
+// settings reads rounds and seed from the environment.
+func settings(t *testing.T) (rounds int, rng *rand.Rand) {
+	t.Helper()
+	number := func(name string, preset int64) int64 {
+		if v, err := strconv.ParseInt(os.Getenv(name), 10, 64); err == nil {
+			return v
+		}
+		return preset
+	}
+	seed := number("CHAOS_SEED", time.Now().UnixNano())
+	rounds = int(number("CHAOS_ROUNDS", 1))
+	t.Logf("repeat with: CHAOS_SEED=%d CHAOS_ROUNDS=%d go test -tags e2e ./chaos -run '^%s$'", seed, rounds, t.Name())
+	return rounds, rand.New(rand.NewPCG(uint64(seed), 0))
+}
+
+// writeCertificate writes a self-signed certificate for 127.0.0.1 and its private key, and returns the certificate.
+func writeCertificate(t *testing.T, certFile, keyFile string, lifetime time.Duration) *x509.Certificate {
+	t.Helper()
+	key, err := ecdsa.GenerateKey(elliptic.P256(), cryptorand.Reader)
+	if err != nil {
+		t.Fatal(err)
+	}
+	template := &x509.Certificate{
+		SerialNumber: big.NewInt(time.Now().UnixNano()), NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(lifetime),
+		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, IsCA: true, BasicConstraintsValid: true,
+	}
+	signed, err := x509.CreateCertificate(cryptorand.Reader, template, template, key.Public(), key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	private, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for path, block := range map[string]pem.Block{
+		certFile: {Type: "CERTIFICATE", Bytes: signed}, keyFile: {Type: "PRIVATE KEY", Bytes: private},
+	} {
+		if err := os.WriteFile(path, pem.EncodeToMemory(&block), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	made, err := x509.ParseCertificate(signed)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return made
+}
 
 func pause(t *testing.T, d time.Duration) {
 	t.Helper()

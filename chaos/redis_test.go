@@ -1,3 +1,5 @@
+//go:build e2e
+
 package chaos
 
 import (
@@ -11,9 +13,8 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
-	"github.com/starling-kv/starling/chaos/history"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 	"github.com/starling-kv/starling/internal/linear"
 )
 
@@ -31,10 +32,10 @@ func startRedisTrial(t *testing.T) *trial {
 	}
 	run := &trial{
 		Options: &Options{
-			Nodes: 1, Rate: 1, RedisRate: 1, Seed: 1, Report: t.TempDir(), PortBase: freePorts(t, 1+spareNodes+1),
+			Nodes: 1, Rate: 1, RedisRate: 1, Seed: 1, Report: t.TempDir(), PortBase: clustertest.FreePortBase(t, 1+spareNodes+1),
 			Set: map[string]string{"partitions": "16"},
 		},
-		Setup: Setup{Progress: t.Output(), Ask: get, Program: binary, Dir: t.TempDir(), Shared: errors.New("a test")},
+		Setup: Setup{Progress: t.Output(), Ask: get, Program: clustertest.Binary, Dir: t.TempDir(), Shared: errors.New("a test")},
 	}
 	t.Cleanup(func() { _ = run.close(context.WithoutCancel(t.Context())) })
 	if err := run.open(t.Context(), nil); err != nil {
@@ -157,28 +158,12 @@ func TestBackupCheckerFindsStaleBackup(t *testing.T) {
 		conn.close()
 	}
 	run.Program = filepath.Join(t.TempDir(), "starling")
-	if err := os.WriteFile(run.Program, []byte("#!/bin/sh\n[ \"$2\" = create ] || exec '"+binary+"' \"$@\"\n"), 0o700); err != nil {
+	if err := os.WriteFile(run.Program, []byte("#!/bin/sh\n[ \"$2\" = create ] || exec '"+clustertest.Binary+"' \"$@\"\n"), 0o700); err != nil {
 		t.Fatal(err)
 	}
 	l.checkBackup(t.Context())
 	verdicts := l.checkRest(t.Context())
 	if v := verdicts[len(redisKinds)]; v.Checked != 2*len(redisKinds) || v.Broken != len(redisKinds) {
 		t.Errorf("the first backup must pass and the second must fail for each kind: %+v", verdicts)
-	}
-}
-
-// A history for which the search gives up has not been shown to be correct.
-func TestUndecidedHistoryIsViolation(t *testing.T) {
-	l := newRedisWorkload(&trial{Options: &Options{Report: t.TempDir()}, Setup: Setup{Progress: io.Discard}})
-	o := l.active[0]
-	for i := range 10 {
-		o.history = append(o.history, &linear.Operation{Command: o.Audit(), End: time.Duration(i), Outcome: linear.OK, Reply: "nil"})
-	}
-	for budget, broken := range map[int]int{5: 1, 50: 0} {
-		var v history.Verdict
-		l.budget = budget
-		if l.checkHistory(&v, o, o.history); v.Broken != broken {
-			t.Errorf("budget %d: %+v", budget, v)
-		}
 	}
 }

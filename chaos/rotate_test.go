@@ -1,30 +1,26 @@
+//go:build e2e
+
 package chaos
 
 import (
 	"context"
-	"crypto/ecdsa"
-	"crypto/elliptic"
-	"crypto/rand"
 	"crypto/tls"
 	"crypto/x509"
 	"encoding/json"
-	"encoding/pem"
 	"fmt"
 	"io"
-	"math/big"
-	"net"
 	"net/http"
 	"os"
 	"path/filepath"
 	"strings"
 	"sync"
 	"sync/atomic"
-	"syscall"
 	"testing"
 	"time"
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // TestRotation replaces the secret of a running cluster, and the certificate that an operator
@@ -35,11 +31,11 @@ import (
 func TestRotation(t *testing.T) {
 	t.Parallel()
 	const members = founders
-	s := newSite(t, members)
+	s := clustertest.New(t, founders, members)
 	old, next := strings.Repeat("5a", 32), strings.Repeat("c3", 32)
 	files := make([]string, members)
 	for i := range files {
-		files[i] = filepath.Join(s.dir, memberName(i)+".secret")
+		files[i] = filepath.Join(s.Dir, s.Slot(i).Name+".secret")
 		writeSecrets(t, files[i], old)
 	}
 	both, err := secret.Parse(next + "\n" + old)
@@ -50,24 +46,24 @@ func TestRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	cert, key := filepath.Join(s.dir, "cert.pem"), filepath.Join(s.dir, "key.pem")
-	first := operatorPair(t, cert, key, roots)
-	second := operatorPair(t, cert+".next", key+".next", roots) // now: roots must not change while clients use them
+	cert, key := filepath.Join(s.Dir, "cert.pem"), filepath.Join(s.Dir, "key.pem")
+	first := writeCertificate(t, cert, key, 30*24*time.Hour)
+	second := writeCertificate(t, cert+".next", key+".next", 30*24*time.Hour)
+	roots.AddCert(first)
+	roots.AddCert(second) // the pool must not change once clients use it
 
-	nodes := make([]*process, members)
+	nodes := make([]*clustertest.Node, members)
 	for i := range nodes {
 		flags := []string{"--secret-file=" + files[i], "--access=closed"}
 		if i == 0 {
 			flags = append(flags, "--tls-cert="+cert, "--tls-key="+key)
 		}
-		nodes[i] = s.start(memberName(i), i, flags...)
+		nodes[i] = s.NewNode(i, flags...)
 	}
-	for _, p := range nodes {
-		p.awaitReady()
-	}
+	clustertest.StartAll(nodes...)
 	endpoints := make([]string, members)
 	for i := range endpoints {
-		endpoints[i] = s.address(0, i)
+		endpoints[i] = nodes[i].Listen
 	}
 	token := both.Admins().Token()
 	chains := startChains(t, endpoints, client.Config{Roots: roots, Token: token})
@@ -76,24 +72,24 @@ func TestRotation(t *testing.T) {
 	if err := os.WriteFile(key, []byte("half a k"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	awaitThat(t, "a broken pair shows in /readyz", func() bool {
-		return strings.Contains(page(t, nodes[0].url+"/readyz", token), "stays in use") && shown(t, endpoints[0], roots).Equal(first)
+	clustertest.Await(t, "a broken pair shows in /readyz", func() bool {
+		return strings.Contains(page(t, nodes[0].URL+"/readyz", token), "stays in use") && shown(t, endpoints[0], roots).Equal(first)
 	})
 	for _, path := range []string{cert, key} {
 		if err := os.Rename(path+".next", path); err != nil {
 			t.Fatal(err)
 		}
 	}
-	awaitThat(t, "the new pair is shown", func() bool { return shown(t, endpoints[0], roots).Equal(second) })
+	clustertest.Await(t, "the new pair is shown", func() bool { return shown(t, endpoints[0], roots).Equal(second) })
 
 	for _, file := range files {
 		chains.until(chains.count() + 500)
-		if used := s.secretInUse(nodes[1].url, files[0]); used != fingerprint(old) {
+		if used := secretInUse(s, nodes[1].URL, files[0]); used != fingerprint(old) {
 			t.Errorf("before all nodes know the next secret they use %s", used)
 		}
 		writeSecrets(t, file, next, old)
 	}
-	awaitThat(t, "all nodes use the next secret", func() bool { return s.secretInUse(nodes[1].url, files[0]) == fingerprint(next) })
+	clustertest.Await(t, "all nodes use the next secret", func() bool { return secretInUse(s, nodes[1].URL, files[0]) == fingerprint(next) })
 	chains.until(chains.count() + 1000)
 	chains.stop()
 	t.Logf("%d writes by HTTPS", chains.count())
@@ -105,18 +101,17 @@ func TestRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	awaitThat(t, "the old authority signs no more", func() bool { return shown(t, endpoints[1], onlyNext) != nil })
-	nodes[2].stop()
-	nodes[2] = s.start(memberName(2), 2, "--secret-file="+files[2])
-	nodes[2].awaitReady()
-	nodes[2].stop()
+	clustertest.Await(t, "the old authority signs no more", func() bool { return shown(t, endpoints[1], onlyNext) != nil })
+	nodes[2].Flags = []string{"--secret-file=" + files[2]}
+	nodes[2].Restart()
+	nodes[2].Stop()
 	writeSecrets(t, files[2], old)
-	nodes[2] = s.start(memberName(2), 2, "--secret-file="+files[2])
-	awaitThat(t, "a node with the old secret is turned away", func() bool {
-		return strings.Contains(page(t, nodes[2].url+"/readyz", token), "[-] members: 1 of 3 seem alive")
+	nodes[2].Start()
+	clustertest.Await(t, "a node with the old secret is turned away", func() bool {
+		return strings.Contains(page(t, nodes[2].URL+"/readyz", token), "[-] members: 1 of 3 seem alive")
 	})
-	if err := nodes[2].cmd.Process.Signal(syscall.Signal(0)); err != nil {
-		t.Errorf("it ended: %v", err)
+	if !nodes[2].Running() {
+		t.Errorf("the node with the old secret has exited:\n%s", nodes[2].Log())
 	}
 }
 
@@ -136,36 +131,21 @@ func fingerprint(text string) string {
 }
 
 // secretInUse returns the secret that all nodes use, empty if there is none.
-func (s *site) secretInUse(endpoint, secretFile string) string {
-	out, err := s.tell(endpoint, "secret", "status", "-o", "json", "--secret-file="+secretFile)
+func secretInUse(s *clustertest.Cluster, endpoint, secretFile string) string {
+	out, err := s.CLI(endpoint, "secret", "status", "-o", "json", "--secret-file="+secretFile)
 	var all []struct {
 		ID     string   `json:"id"`
 		UsedBy []string `json:"used_by"`
 	}
 	if err != nil || json.Unmarshal([]byte(out), &all) != nil {
-		s.t.Errorf("secret status: %v\n%s", err, out)
+		s.T.Errorf("secret status: %v\n%s", err, out)
 	}
 	for _, one := range all {
-		if len(one.UsedBy) == s.places {
+		if len(one.UsedBy) == s.Slots {
 			return one.ID
 		}
 	}
 	return ""
-}
-
-// awaitThat waits for something that the cluster is about to do.
-func awaitThat(t *testing.T, what string, holds func() bool) {
-	t.Helper()
-	deadline := time.After(patience)
-	poll := time.NewTicker(100 * time.Millisecond)
-	defer poll.Stop()
-	for !holds() {
-		select {
-		case <-poll.C:
-		case <-deadline:
-			t.Fatalf("it does not come about that %s", what)
-		}
-	}
 }
 
 // page returns what a node answers, whatever the status.
@@ -198,41 +178,6 @@ func shown(t *testing.T, endpoint string, roots *x509.CertPool) *x509.Certificat
 	defer conn.Close()
 	secured, _ := conn.(*tls.Conn)
 	return secured.ConnectionState().PeerCertificates[0]
-}
-
-// operatorPair writes a certificate as an operator would who has an authority of his own,
-// and adds it to the roots.
-func operatorPair(t *testing.T, certFile, keyFile string, roots *x509.CertPool) *x509.Certificate {
-	t.Helper()
-	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	if err != nil {
-		t.Fatal(err)
-	}
-	template := &x509.Certificate{
-		SerialNumber: big.NewInt(time.Now().UnixNano()), NotBefore: time.Now().Add(-time.Hour), NotAfter: time.Now().Add(30 * 24 * time.Hour),
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, IsCA: true, BasicConstraintsValid: true,
-	}
-	signed, err := x509.CreateCertificate(rand.Reader, template, template, key.Public(), key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	private, err := x509.MarshalPKCS8PrivateKey(key)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for path, block := range map[string]pem.Block{
-		certFile: {Type: "CERTIFICATE", Bytes: signed}, keyFile: {Type: "PRIVATE KEY", Bytes: private},
-	} {
-		if err := os.WriteFile(path, pem.EncodeToMemory(&block), 0o600); err != nil {
-			t.Fatal(err)
-		}
-	}
-	made, err := x509.ParseCertificate(signed)
-	if err != nil {
-		t.Fatal(err)
-	}
-	roots.AddCert(made)
-	return made
 }
 
 // chains are writers that read through one node and write through the next, so that each
@@ -289,7 +234,7 @@ func (c *chains) count() int64 { return c.done.Load() }
 
 func (c *chains) until(done int64) {
 	c.t.Helper()
-	awaitThat(c.t, fmt.Sprintf("%d writes are done", done), func() bool { return c.count() >= done || c.t.Failed() })
+	clustertest.Await(c.t, fmt.Sprintf("%d writes are done", done), func() bool { return c.count() >= done || c.t.Failed() })
 }
 
 func (c *chains) stop() {

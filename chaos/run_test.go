@@ -1,3 +1,5 @@
+//go:build e2e
+
 package chaos
 
 import (
@@ -18,13 +20,14 @@ import (
 
 	"github.com/starling-kv/starling/chaos/history"
 	"github.com/starling-kv/starling/chaos/rig"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // harness returns the command starling chaos, with its temporary files in dir.
 func harness(t *testing.T, dir string, flags ...string) *exec.Cmd {
 	t.Helper()
 	args := []string{"chaos", "--output=json", "--seed=1", "--rest=1s", "--rate=100", "--report=" + t.ArtifactDir()}
-	cmd := exec.CommandContext(t.Context(), binary, slices.Concat(args, flags)...)
+	cmd := exec.CommandContext(t.Context(), clustertest.Binary, slices.Concat(args, flags)...)
 	cmd.Env = append(os.Environ(), "TMPDIR="+dir)
 	return cmd
 }
@@ -32,7 +35,7 @@ func harness(t *testing.T, dir string, flags ...string) *exec.Cmd {
 // ownCluster returns the flags for a small cluster.
 func ownCluster(t *testing.T) []string {
 	t.Helper()
-	return []string{"--nodes=3", "--set=partitions=64", "--port-base=" + strconv.Itoa(freePorts(t, 3+spareNodes+1))}
+	return []string{"--nodes=3", "--set=partitions=64", "--port-base=" + strconv.Itoa(clustertest.FreePortBase(t, 3+spareNodes+1))}
 }
 
 func reportOf(t *testing.T, cmd *exec.Cmd, code int) (r Report, verdicts map[string]history.Verdict) {
@@ -78,15 +81,9 @@ func TestRun(t *testing.T) {
 // TestStaging points the harness at a running cluster, through a proxy that acknowledges some
 // writes and drops them. The harness must find them lost, and do only what its flags allow.
 func TestStaging(t *testing.T) {
-	s := newSite(t, founders)
-	nodes := make([]*process, founders)
-	for i := range nodes {
-		nodes[i] = s.start(memberName(i), i, "--partitions=64")
-	}
-	for _, p := range nodes {
-		p.awaitReady()
-	}
-	target, _ := url.Parse(nodes[0].url)
+	s := clustertest.New(t, founders, founders)
+	nodes := s.StartFounders("--partitions=64")
+	target, _ := url.Parse(nodes[0].URL)
 	proxy := &httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) { r.SetURL(target) }}
 	liar := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.Method == http.MethodPut && strings.HasSuffix(r.URL.Path, bareSuffix) {
@@ -140,7 +137,7 @@ func TestInterruption(t *testing.T) {
 	if len(held) < 3+5+1 {
 		t.Errorf("the run held only %v, and no processes, loop devices and files", held)
 	}
-	awaitThat(t, "nothing of the run remains", func() bool { return len(traces(dir)) == 0 })
+	clustertest.Await(t, "nothing of the run remains", func() bool { return len(traces(dir)) == 0 })
 }
 
 // traces returns the files in dir, and the processes and loop devices that use dir.

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package chaos
 
 import (
@@ -7,6 +9,8 @@ import (
 	"testing"
 
 	"github.com/redis/go-redis/v9"
+
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // releaseData is the data directory of a one-node cluster of release 0.3 that was stopped cleanly.
@@ -17,12 +21,13 @@ const releaseData = "../node/storage/badgerengine/testdata/release-3ea77b2.tar.g
 // as clients do, and continues to write where the previous release stopped.
 func TestServesDataOfPreviousRelease(t *testing.T) {
 	t.Parallel()
-	s := newSite(t, 1)
-	if out, err := s.run("tar", "-xzf", releaseData, "-C", s.dir); err != nil {
+	s := clustertest.New(t, 1, 1)
+	s.Redis = true
+	if out, err := s.Run("tar", "-xzf", releaseData, "-C", s.Dir); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
-	node := s.start("n1", 0, "--dir="+s.data("data"), "--redis="+s.address(redisPorts, 0), "--timeout=30s")
-	node.awaitReady()
+	node := s.StartFounders("--dir="+s.DataDir("data"), "--timeout=30s")[0]
+
 	large := strings.Repeat("large ", 350_000)
 
 	web := typedWorld{t: t, http: http.DefaultClient}
@@ -44,7 +49,7 @@ func TestServesDataOfPreviousRelease(t *testing.T) {
 		{"/buckets/redis-0~tag", http.StatusOK, []string{`"home":true`}},
 		{"/buckets/redis-8~one", http.StatusOK, []string{`"home":true`}},
 	} {
-		r := web.once(t.Context(), node.url, http.MethodGet, c.path, "", "")
+		r := web.once(t.Context(), node.URL, http.MethodGet, c.path, "", "")
 		if r.status != c.status {
 			t.Errorf("GET %s: status %d, want %d", c.path, r.status, c.status)
 		}
@@ -60,7 +65,7 @@ func TestServesDataOfPreviousRelease(t *testing.T) {
 		jobs = append(jobs, job)
 	}
 	for _, db := range []int{taggedDB, queueDB} {
-		r := redis.NewClient(&redis.Options{Addr: s.address(redisPorts, 0), DB: db, Protocol: 2, MaxRetries: -1, ReadTimeout: patience})
+		r := redis.NewClient(&redis.Options{Addr: node.Redis, DB: db, Protocol: 2, MaxRetries: -1, ReadTimeout: clustertest.Timeout})
 		t.Cleanup(func() { _ = r.Close() })
 		for _, c := range [][2]string{
 			{"MGET value counter expiring expired deleted", "[milk 5 tea <nil> <nil>]"},

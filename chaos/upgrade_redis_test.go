@@ -1,3 +1,5 @@
+//go:build e2e
+
 package chaos
 
 import (
@@ -16,6 +18,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // The Redis databases of the load, one for each way in which writes are ordered.
@@ -33,40 +36,22 @@ const (
 func TestUpgradeWithRedisClients(t *testing.T) {
 	previous := previousRelease(t)
 	cycles, _ := settings(t)
-	s := newSite(t, founders)
-	s.program = previous
-	nodes := make([]*process, founders)
-	start := func(i int) { // the long timeout keeps a busy machine from failing the test
-		nodes[i] = s.start(memberName(i), i, "--redis="+s.address(redisPorts, i), "--timeout=30s", "--partitions=64")
-	}
-	setBucket := func(args ...string) {
-		t.Helper()
-		if out, err := s.tell(nodes[0].url, append([]string{"bucket", "set"}, args...)...); err != nil {
-			t.Fatalf("%v: %s", err, out)
-		}
-	}
-	for i := range nodes {
-		start(i)
-	}
-	for _, p := range nodes {
-		p.awaitReady()
-	}
-	setBucket("redis-1", "--policy=lww") // a database uses this bucket if it exists
+	s := clustertest.New(t, founders, founders)
+	s.Program = previous
+	s.Redis = true
+	nodes := s.StartFounders("--timeout=30s", "--partitions=64")        // the long timeout keeps a busy machine from failing the test
+	s.MustCLI(nodes[0].URL, "bucket", "set", "redis-1", "--policy=lww") // a database uses this bucket if it exists
 	l := startRedisLoad(t, s)
 	l.run("before the upgrade", l.clients, func() {})
 	for range cycles {
-		for _, s.program = range []string{binary, previous} {
+		for _, s.Program = range []string{clustertest.Binary, previous} {
 			for i, p := range nodes {
-				restart := fmt.Sprintf("the restart of %s as %s", p.name, s.program)
-				l.run("during "+restart, slices.Delete(slices.Clone(l.clients), i, i+1), func() {
-					p.stop()
-					start(i)
-					nodes[i].awaitReady()
-				})
+				restart := fmt.Sprintf("the restart of %s as %s", p.Name, s.Program)
+				l.run("during "+restart, slices.Delete(slices.Clone(l.clients), i, i+1), p.Restart)
 				l.run("after "+restart, l.clients, func() {})
 			}
 			// The clients are idle here, because a write that overlaps this change may have an unknown outcome.
-			setBucket("redis-1", "--home")
+			s.MustCLI(nodes[0].URL, "bucket", "set", "redis-1", "--home")
 		}
 	}
 	t.Logf("figure: %d rounds of Redis commands, none failed, lost or repeated, no stale read", l.acked.Load())
@@ -92,14 +77,14 @@ type mixedClient struct {
 
 func (c *mixedClient) key(name string) string { return name + ":" + c.name }
 
-func startRedisLoad(t *testing.T, s *site) *redisLoad {
+func startRedisLoad(t *testing.T, s *clustertest.Cluster) *redisLoad {
 	t.Helper()
 	l := &redisLoad{t: t, events: make(chan struct{}, 1)}
-	for i, url := range s.endpoints() {
-		c := &mixedClient{t: t, name: memberName(i), url: url, dbs: make(map[int]*redis.Client)}
+	for i, url := range s.Endpoints() {
+		c := &mixedClient{t: t, name: s.Slot(i).Name, url: url, dbs: make(map[int]*redis.Client)}
 		for _, db := range []int{taggedDB, plainDB, queueDB} {
 			// A retry by the client would hide a failure, and could repeat a command.
-			c.dbs[db] = redis.NewClient(&redis.Options{Addr: s.address(redisPorts, i), DB: db, MaxRetries: -1, ReadTimeout: patience})
+			c.dbs[db] = redis.NewClient(&redis.Options{Addr: s.Slot(i).Redis, DB: db, MaxRetries: -1, ReadTimeout: clustertest.Timeout})
 			t.Cleanup(func() { _ = c.dbs[db].Close() })
 		}
 		l.clients = append(l.clients, c)
@@ -108,7 +93,7 @@ func startRedisLoad(t *testing.T, s *site) *redisLoad {
 	if err := l.clients[0].expect(t.Context(), "OK", "SET", "total", 0); err != nil {
 		t.Fatal(err)
 	}
-	cl, err := client.New(s.endpoints(), client.Config{})
+	cl, err := client.New(s.Endpoints(), client.Config{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -175,7 +160,7 @@ func (l *redisLoad) run(phase string, clients []*mixedClient, action func()) {
 	if l.t.Failed() {
 		l.t.FailNow()
 	}
-	deadline := time.After(patience)
+	deadline := time.After(clustertest.Timeout)
 	for _, c := range clients {
 		if err := c.expect(l.t.Context(), l.acked.Load(), "GET", "total"); err != nil {
 			l.t.Fatalf("broken: %s: %v", phase, err)

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package chaos
 
 import (
@@ -8,10 +10,10 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// previousRelease returns the path of the previous release's binary, and skips the test if there is none.
+// previousRelease returns the path of the previous release's clustertest.Binary, and skips the test if there is none.
 func previousRelease(t *testing.T) string {
 	t.Helper()
 	path := os.Getenv("CHAOS_LAST_RELEASE")
@@ -27,53 +29,41 @@ func previousRelease(t *testing.T) string {
 func TestUpgrade(t *testing.T) {
 	previous := previousRelease(t)
 	const members = founders
-	s := newSite(t, members+1)
-	s.program = previous
-	nodes := make([]*process, members)
-	for i := range nodes {
-		nodes[i] = s.start(memberName(i), i)
-	}
-	for _, p := range nodes {
-		p.awaitReady()
-	}
-	l := startLoad(t, s.endpoints()[:members])
-	typed := &typedWorld{t: t, nodes: s.endpoints()[:members], http: http.DefaultClient}
+	s := clustertest.New(t, founders, members+1)
+	s.Program = previous
+	nodes := s.StartFounders()
+	l := startKeyLoad(t, s.Endpoints()[:members])
+	typed := &typedWorld{t: t, nodes: s.Endpoints()[:members], http: http.DefaultClient}
 	added := 0
 	addEverywhere := func() {
 		t.Helper()
 		for _, p := range nodes {
-			if r := typed.once(t.Context(), p.url, http.MethodPost, "/counter/chaos/visits", `{"add": 1}`, ""); !r.ok() {
-				t.Errorf("a counter at %s: %d %s", p.name, r.status, r.body)
+			if r := typed.once(t.Context(), p.URL, http.MethodPost, "/counter/chaos/visits", `{"add": 1}`, ""); !r.ok() {
+				t.Errorf("a counter at %s: %d %s", p.Name, r.status, r.body)
 			}
 			added++
 		}
 	}
 	addEverywhere()
-	s.program = binary
+	s.Program = clustertest.Binary
 	for i, p := range nodes {
-		l.until(l.count() + 100)
-		p.stop()
-		nodes[i] = s.start(p.name, i)
-		nodes[i].awaitReady()
+		l.awaitWrites(100)
+		p.Restart()
 		addEverywhere()
 		if i == 0 { // most members are of the previous release
-			newcomer := s.start(memberName(members), members, byOrder)
-			newcomer.awaitReady()
-			s.order(nodes[members-1].url, "join", newcomer.name, "--yes", "--wait")
+			newcomer := s.NewNode(members, manualJoin)
+			clustertest.StartAll(newcomer)
+			s.MustCLI(nodes[members-1].URL, "cluster", "join", newcomer.Name, "--yes", "--wait")
 		}
 	}
-	l.until(l.count() + 100)
-	l.stop()
-	if l.failed > 0 {
-		t.Errorf("%d of %d writes failed, the first with %v", l.failed, l.failed+len(l.acked), l.failure)
-	}
+	l.awaitWrites(100)
 	for _, p := range nodes {
-		r := typed.once(t.Context(), p.url, http.MethodGet, "/counter/chaos/visits", "", "")
+		r := typed.once(t.Context(), p.URL, http.MethodGet, "/counter/chaos/visits", "", "")
 		if want := fmt.Sprintf(`{"value":%d}`, added); strings.Join(strings.Fields(string(r.body)), "") != want {
-			t.Errorf("the counter at %s: %s, want %s", p.name, r.body, want)
+			t.Errorf("the counter at %s: %s, want %s", p.Name, r.body, want)
 		}
 	}
-	l.check(s.endpoints(), client.Read{R: "2"})
+	l.stopAndCheck(s.Endpoints())
 }
 
 // TestUpgradeAndBack takes a cluster to this release and back to the previous one, node by node
@@ -84,32 +74,20 @@ func TestUpgradeAndBack(t *testing.T) {
 	if previous == "" || cycles == 0 {
 		t.Skip("a row of the scorecard: make chaos ROW=22")
 	}
-	s := newSite(t, founders)
-	s.program = previous
-	nodes := make([]*process, founders)
-	for i := range nodes {
-		nodes[i] = s.start(memberName(i), i)
-	}
-	for _, p := range nodes {
-		p.awaitReady()
-	}
-	l := startLoad(t, s.endpoints())
+	s := clustertest.New(t, founders, founders)
+	s.Program = previous
+	nodes := s.StartFounders()
+	l := startKeyLoad(t, s.Endpoints())
 	for range cycles {
-		for _, s.program = range []string{binary, previous} {
-			for i, p := range nodes {
-				l.until(l.count() + 100)
-				p.stop()
-				nodes[i] = s.start(p.name, i)
-				nodes[i].awaitReady()
+		for _, s.Program = range []string{clustertest.Binary, previous} {
+			for _, p := range nodes {
+				l.awaitWrites(100)
+				p.Restart()
 			}
 		}
 	}
-	l.until(l.count() + 100)
-	l.stop()
-	if l.failed > 0 {
-		t.Errorf("broken: %d of %d writes failed, the first with %v", l.failed, l.failed+len(l.acked), l.failure)
-	}
-	if l.check(s.endpoints()[:1], client.Read{R: "2"}); !t.Failed() {
+	l.awaitWrites(100)
+	if l.stopAndCheck(s.Endpoints()[:1]); !t.Failed() {
 		t.Logf("figure: %d cycles to this release and back, %d writes acknowledged, none failed, none lost", cycles, len(l.acked))
 	}
 }

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package chaos
 
 import (
@@ -20,6 +22,7 @@ import (
 	"github.com/redis/go-redis/v9"
 
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 const (
@@ -38,20 +41,22 @@ func isDoomed(key int) bool { return key >= hotKeys && key%10 == 0 }
 // cursor also disconnect in the middle of a batch, and resume at any node.
 func TestEveryWayToWatch(t *testing.T) {
 	t.Parallel()
-	c := startCluster(t)
+	c := clustertest.New(t, 5, 5)
+	c.Redis = true
+	nodes := c.StartFounders()
 	ctx, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer stop()
 	// Node 1 is never killed: a Redis subscriber loses the messages that are sent while it is disconnected.
 	w := &versionWriter{t: t, versions: make([]int, watchedKeys), redis: redis.NewClient(&redis.Options{
-		Addr: fmt.Sprintf("127.0.0.1:%d", c.base+redisPorts+1), ReadTimeout: time.Minute,
+		Addr: nodes[0].Redis, ReadTimeout: time.Minute,
 	})}
 	defer w.redis.Close()
 	w.write(0, watchedKeys)
 
 	views := make([]*watchView, 0, 4)
-	for name, connect := range map[string]func(context.Context, *cluster, *watchView){
+	for name, connect := range map[string]func(context.Context, *clustertest.Cluster, *watchView){
 		"server-sent events": watchStream, "long poll": watchPoll, "Go client": watchClient, "CLI": watchCommand,
 	} {
 		v := &watchView{t: t, name: name, versions: make([]int, watchedKeys), cursorFile: filepath.Join(t.TempDir(), "cursor")}
@@ -64,9 +69,9 @@ func TestEveryWayToWatch(t *testing.T) {
 		})
 	}
 	awaitViews(t, views, func(v *watchView) bool { return v.events > 0 })
-	c.kill("n2") // during the first listing
+	nodes[1].Kill() // during the first listing
 	awaitViews(t, views, func(v *watchView) bool { return slices.Equal(v.versions, w.versions) })
-	c.restart("n2")
+	clustertest.StartAll(nodes[1])
 
 	notified := &watchView{t: t, name: "Redis", versions: make([]int, watchedKeys)}
 	sub := w.redis.PSubscribe(ctx, "__keyspace@0__:*")
@@ -76,12 +81,12 @@ func TestEveryWayToWatch(t *testing.T) {
 		w.redis.Set(ctx, "0", w.versions[0], 0)
 		return v.events > 0
 	})
-	for i, victim := range []string{"n3", "n4"} {
+	for i, victim := range nodes[2:4] {
 		const half = watchedKeys / 2
 		w.write(i*half, i*half+half/3)
-		c.kill(victim)
+		victim.Kill()
 		w.write(i*half+half/3, i*half+2*half/3)
-		c.restart(victim)
+		clustertest.StartAll(victim)
 		w.write(i*half+2*half/3, (i+1)*half)
 	}
 	awaitViews(t, views, func(v *watchView) bool { return slices.Equal(v.versions, w.versions) })
@@ -216,11 +221,11 @@ func (e httpEvent) recordIn(v *watchView) {
 // eventsPerConnection returns after how many events a watcher disconnects.
 func eventsPerConnection() int { return 1 + rand.IntN(4000) }
 
-func (c *cluster) anyNode() string { return fmt.Sprintf("127.0.0.1:%d", c.base+1+rand.IntN(5)) }
+func randomAddress(c *clustertest.Cluster) string { return c.Slot(rand.IntN(c.Slots)).Listen }
 
 // getWatch sends a watch request to any node. It returns nil if that fails.
-func getWatch(ctx context.Context, c *cluster, query, lastID string) *http.Response {
-	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+c.anyNode()+"/watch/"+watchedBucket+query, nil)
+func getWatch(ctx context.Context, c *clustertest.Cluster, query, lastID string) *http.Response {
+	req, err := http.NewRequestWithContext(ctx, http.MethodGet, "http://"+randomAddress(c)+"/watch/"+watchedBucket+query, nil)
 	if err != nil {
 		return nil
 	}
@@ -232,7 +237,7 @@ func getWatch(ctx context.Context, c *cluster, query, lastID string) *http.Respo
 	return resp
 }
 
-func watchStream(ctx context.Context, c *cluster, v *watchView) {
+func watchStream(ctx context.Context, c *clustertest.Cluster, v *watchView) {
 	resp := getWatch(ctx, c, "", v.cursor)
 	if resp == nil {
 		return
@@ -256,7 +261,7 @@ func watchStream(ctx context.Context, c *cluster, v *watchView) {
 	}
 }
 
-func watchPoll(ctx context.Context, c *cluster, v *watchView) {
+func watchPoll(ctx context.Context, c *clustertest.Cluster, v *watchView) {
 	resp := getWatch(ctx, c, "?wait=10s&since="+v.cursor, "")
 	if resp == nil {
 		return
@@ -275,8 +280,8 @@ func watchPoll(ctx context.Context, c *cluster, v *watchView) {
 	v.cursor = page.Cursor
 }
 
-func watchClient(ctx context.Context, c *cluster, v *watchView) {
-	cl, err := client.New([]string{c.anyNode(), c.anyNode(), fmt.Sprintf("127.0.0.1:%d", c.base+1)}, client.Config{})
+func watchClient(ctx context.Context, c *clustertest.Cluster, v *watchView) {
+	cl, err := client.New([]string{randomAddress(c), randomAddress(c), c.Slot(0).Listen}, client.Config{})
 	if err != nil {
 		v.t.Error(err)
 		return
@@ -301,11 +306,11 @@ func watchClient(ctx context.Context, c *cluster, v *watchView) {
 	}
 }
 
-func watchCommand(ctx context.Context, c *cluster, v *watchView) {
+func watchCommand(ctx context.Context, c *clustertest.Cluster, v *watchView) {
 	ctx, kill := context.WithCancel(ctx)
 	defer kill()
-	endpoints := fmt.Sprintf("--endpoint=%s,127.0.0.1:%d", c.anyNode(), c.base+1)
-	cmd := exec.CommandContext(ctx, binary, "watch", watchedBucket, "-o", "json", "--cursor", v.cursorFile, endpoints)
+	endpoints := fmt.Sprintf("--endpoint=%s,%s", randomAddress(c), c.Slot(0).Listen)
+	cmd := exec.CommandContext(ctx, clustertest.Binary, "watch", watchedBucket, "-o", "json", "--cursor", v.cursorFile, endpoints)
 	out, err := cmd.StdoutPipe()
 	if err == nil {
 		err = cmd.Start()

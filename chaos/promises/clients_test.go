@@ -1,3 +1,5 @@
+//go:build e2e
+
 package promises
 
 import (
@@ -16,15 +18,17 @@ import (
 	"time"
 
 	"golang.org/x/sync/errgroup"
+
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // memory returns a line of the node's /proc/PID/status, in MB.
 func (n *node) memory(name string) float64 {
-	n.t.Helper()
-	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.cmd.Process.Pid))
+	n.T.Helper()
+	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.PID()))
 	m := regexp.MustCompile(name + `:\s+(\d+) kB`).FindSubmatch(text)
 	if m == nil {
-		n.t.Fatalf("broken: the node has ended, or this is not Linux: %v\n%s", err, n.log())
+		n.T.Fatalf("broken: the node has ended, or this is not Linux: %v\n%s", err, n.Log())
 	}
 	kib, _ := strconv.Atoi(string(m[1]))
 	return float64(kib<<10) / 1e6
@@ -32,10 +36,10 @@ func (n *node) memory(name string) float64 {
 
 // growth returns by how many MB the node's resident memory rose at its peak during do.
 func (n *node) growth(do func()) float64 {
-	n.t.Helper()
+	n.T.Helper()
 	const resetPeak = "5"
-	if err := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", n.cmd.Process.Pid), []byte(resetPeak), 0o600); err != nil {
-		n.t.Skip("skipped: the peak of memory needs Linux:", err)
+	if err := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", n.PID()), []byte(resetPeak), 0o600); err != nil {
+		n.T.Skip("skipped: the peak of memory needs Linux:", err)
 	}
 	before := n.memory("VmRSS")
 	do()
@@ -49,15 +53,15 @@ func dial(t *testing.T, network, address string) net.Conn {
 		t.Fatal("broken: the node takes no connection:", err)
 	}
 	t.Cleanup(func() { c.Close() })
-	_ = c.SetDeadline(time.Now().Add(patience))
+	_ = c.SetDeadline(time.Now().Add(clustertest.Timeout))
 	return c
 }
 
 func (n *node) mustAsk(want int, method, target, body string) string {
-	n.t.Helper()
-	status, text := ask(method, n.listen, target, body)
+	n.T.Helper()
+	status, text := clustertest.Send(method, n.Listen, target, body)
 	if status != want {
-		n.t.Fatalf("broken: %s %s is answered %d %.200s\n%s", method, target, status, text, n.log())
+		n.T.Fatalf("broken: %s %s is answered %d %.200s\n%s", method, target, status, text, n.Log())
 	}
 	return text
 }
@@ -79,7 +83,7 @@ func (n *node) p99(during time.Duration) time.Duration {
 // TestSlowClients has -size connections stall in their head, in their body, or before the answer.
 func TestSlowClients(t *testing.T) {
 	const phase = 4 * time.Second // less than the node waits for a head
-	n := startCluster(t, 1)[0]
+	n := startNodes(newCluster(t, 1))[0]
 	n.mustAsk(http.StatusNoContent, http.MethodPut, "/kv/b/small", "milk")
 	n.mustAsk(http.StatusNoContent, http.MethodPut, "/kv/b/large", strings.Repeat("x", 4<<20))
 	for _, crowd := range []struct{ name, sent string }{
@@ -87,13 +91,12 @@ func TestSlowClients(t *testing.T) {
 		{"bodies", "PUT /kv/b/k HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\nx"},
 		{"readers", "GET /kv/b/large HTTP/1.1\r\nHost: a\r\n\r\n"},
 	} {
-		n.stop() // so that this crowd does not reuse the memory of the last
-		restart(n)
+		n.Restart() // so that this crowd does not reuse the memory of the last
 		alone, beside := n.p99(phase), time.Duration(0)
 		conns := make([]net.Conn, *size)
 		grown := n.growth(func() {
 			for i := range conns {
-				conns[i] = dial(t, "tcp", n.listen)
+				conns[i] = dial(t, "tcp", n.Listen)
 				if _, err := io.WriteString(conns[i], crowd.sent); err != nil {
 					t.Fatal(err)
 				}
@@ -134,7 +137,7 @@ func hostileTargets(count int) []string {
 // TestHostileKeys writes -size keys blindly, so that two which collide would show as siblings.
 // It reads them after a restart, from the disk, and with slashes and dots encoded.
 func TestHostileKeys(t *testing.T) {
-	n := startCluster(t, 1, "--durability=async")[0]
+	n := startNodes(newCluster(t, 1), "--durability=async")[0]
 	names := hostileTargets(*size)
 	each := func(do func(name, value string) error) {
 		var clients errgroup.Group
@@ -147,16 +150,15 @@ func TestHostileKeys(t *testing.T) {
 		}
 	}
 	each(func(name, value string) error {
-		if status, text := ask(http.MethodPut, n.listen, "/kv/b/"+name, value); status != http.StatusNoContent {
+		if status, text := clustertest.Send(http.MethodPut, n.Listen, "/kv/b/"+name, value); status != http.StatusNoContent {
 			return fmt.Errorf("PUT of %s: %d %s", name, status, text)
 		}
 		return nil
 	})
-	n.stop()
-	restart(n)
+	n.Restart()
 	encoded := strings.NewReplacer("/", "%2F", ".", "%2e")
 	each(func(name, value string) error {
-		if status, text := ask(http.MethodGet, n.listen, "/kv/b/"+encoded.Replace(name), ""); status != http.StatusOK || text != value {
+		if status, text := clustertest.Send(http.MethodGet, n.Listen, "/kv/b/"+encoded.Replace(name), ""); status != http.StatusOK || text != value {
 			return fmt.Errorf("GET of %s: %d %q, want %s", name, status, text, value)
 		}
 		return nil

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package promises
 
 import (
@@ -7,6 +9,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 type request struct {
@@ -30,7 +34,7 @@ func get(i int) request { return request{Get: key(i)} }
 
 // each sends one request for each of the first keys, in batches, and returns the answers.
 func (n *node) each(keys int, query string, of func(i int) request) (all []answer) {
-	n.t.Helper()
+	n.T.Helper()
 	const together = 250
 	for first := 0; first < keys; first += together {
 		var list []request
@@ -39,14 +43,14 @@ func (n *node) each(keys int, query string, of func(i int) request) (all []answe
 		}
 		body, err := json.Marshal(map[string][]request{"requests": list})
 		if err != nil {
-			n.t.Fatal(err)
+			n.T.Fatal(err)
 		}
 		var out struct {
 			Answers []answer `json:"answers"`
 		}
-		status, text := ask(http.MethodPost, n.listen, "/batch?timeout=60s&"+query, string(body))
+		status, text := clustertest.Send(http.MethodPost, n.Listen, "/batch?timeout=60s&"+query, string(body))
 		if json.Unmarshal([]byte(text), &out) != nil || len(out.Answers) != len(list) {
-			n.t.Fatalf("broken: %s answered a batch with %d %.200s\n%s", n.name, status, text, n.log())
+			n.T.Fatalf("broken: %s answered a batch with %d %.200s\n%s", n.Name, status, text, n.Log())
 		}
 		all = append(all, out.Answers...)
 	}
@@ -55,17 +59,17 @@ func (n *node) each(keys int, query string, of func(i int) request) (all []answe
 
 // expect is each for requests that must all get one status.
 func (n *node) expect(status, keys int, query string, of func(i int) request) {
-	n.t.Helper()
+	n.T.Helper()
 	for i, a := range n.each(keys, query, of) {
 		if a.Status != status {
-			n.t.Fatalf("broken: %s answered %d, not %d, for %s with %s: %.40q %s", n.name, a.Status, status, key(i), query, a.Value, a.Error)
+			n.T.Fatalf("broken: %s answered %d, not %d, for %s with %s: %.40q %s", n.Name, a.Status, status, key(i), query, a.Value, a.Error)
 		}
 	}
 }
 
 // records returns a line with key and hash for each record of the node. It repairs nothing.
 func (n *node) records() (lines []string, ok bool) {
-	status, text := ask(http.MethodGet, n.admin, "/replica?partition=0-1023&brief=true", "")
+	status, text := clustertest.Send(http.MethodGet, n.Admin, "/replica?partition=0-1023&brief=true", "")
 	return slices.Sorted(strings.Lines(text)), status == http.StatusOK
 }
 
@@ -81,8 +85,8 @@ func alike(all []*node, records int) bool {
 // awaitPeers waits until the node reaches all owners: a write right after a restart may not.
 func (n *node) awaitPeers(t *testing.T) {
 	t.Helper()
-	await(t, n.name+" reaches all owners", func() bool {
-		status, _ := ask(http.MethodGet, n.listen, "/kv/b/none?r=all", "")
+	clustertest.Await(t, n.Name+" reaches all owners", func() bool {
+		status, _ := clustertest.Send(http.MethodGet, n.Listen, "/kv/b/none?r=all", "")
 		return status == http.StatusNotFound
 	})
 }

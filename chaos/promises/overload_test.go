@@ -1,3 +1,5 @@
+//go:build e2e
+
 package promises
 
 import (
@@ -7,12 +9,14 @@ import (
 	"os/exec"
 	"path/filepath"
 	"testing"
+
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // TestOverload runs starling bench overload with phases of -size seconds.
 func TestOverload(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "overload.json")
-	out, failure := exec.Command(program, "bench", "overload", fmt.Sprintf("--duration=%ds", *size), "--json="+file,
+	out, failure := exec.Command(clustertest.Binary, "bench", "overload", fmt.Sprintf("--duration=%ds", *size), "--json="+file,
 		"--port-base=32100", "--dir="+t.TempDir()).CombinedOutput()
 	t.Logf("%s", out)
 	var r struct {

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package promises
 
 import (
@@ -104,11 +106,11 @@ func redisCommand(args ...string) string {
 
 // TestOversized sends each request -size times to a node that has just started.
 func TestOversized(t *testing.T) {
-	n := startCluster(t, 1)[0]
+	n := startNodes(newCluster(t, 1))[0]
 	large := strings.Repeat("x", 4<<20)
 	n.mustAsk(http.StatusNoContent, http.MethodPut, "/kv/b/large", large)
 	for _, command := range [][]string{{"SET", "large", large}, {"SADD", "set", "a"}, {"HSET", "hash", "f", large[:400_000]}} {
-		if line, _ := exchange(dial(t, "tcp", n.redis), redisCommand(command...)); line != "+OK" && line != ":1" {
+		if line, _ := exchange(dial(t, "tcp", n.Redis), redisCommand(command...)); line != "+OK" && line != ":1" {
 			t.Fatalf("broken: %s: %s", command[0], line)
 		}
 	}
@@ -116,7 +118,7 @@ func TestOversized(t *testing.T) {
 		name, address string
 		memory        float64
 		requests      []oversized
-	}{{"HTTP", n.listen, httpMemory, oversizedHTTP()}, {"Redis", n.redis, redisMemory, oversizedRedis()}} {
+	}{{"HTTP", n.Listen, httpMemory, oversizedHTTP()}, {"Redis", n.Redis, redisMemory, oversizedRedis()}} {
 		var most float64
 		var slowest time.Duration
 		for _, r := range port.requests {
@@ -136,15 +138,14 @@ func TestOversized(t *testing.T) {
 
 // refuse returns the growth of memory in MB, and the median time until the answer.
 func (n *node) refuse(address string, r oversized) (grown float64, took time.Duration) {
-	n.t.Helper()
-	n.stop() // so that this request does not reuse the memory of the last
-	restart(n)
+	n.T.Helper()
+	n.Restart() // so that this request does not reuse the memory of the last
 	times := make([]time.Duration, *size)
 	for i := range times {
 		var line string
-		peak := n.growth(func() { line, times[i] = exchange(dial(n.t, "tcp", address), r.sent) })
+		peak := n.growth(func() { line, times[i] = exchange(dial(n.T, "tcp", address), r.sent) })
 		if grown = max(grown, peak); !strings.HasPrefix(line, r.answer) {
-			n.t.Errorf("broken: %s is answered %.200q, want %s", r.name, line, r.answer)
+			n.T.Errorf("broken: %s is answered %.200q, want %s", r.name, line, r.answer)
 		}
 	}
 	slices.Sort(times)

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package promises
 
 import (
@@ -7,6 +9,8 @@ import (
 	"time"
 
 	"github.com/dustin/go-humanize"
+
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 func comma(n int) string { return humanize.Comma(int64(n)) }
@@ -18,15 +22,15 @@ func putting(value string) func(int) request {
 // TestConvergence has one node write -size keys while the other two are down, and then the
 // reverse. Every replica then lacks a value of every key.
 func TestConvergence(t *testing.T) {
-	all := startCluster(t, 3)
-	all[0].kill()
-	all[1].kill()
+	all := startNodes(newCluster(t, 3))
+	all[0].Kill()
+	all[1].Kill()
 	all[2].expect(http.StatusNoContent, *size, "w=1", putting("few"))
-	all[2].kill()
-	restart(all[0], all[1])
+	all[2].Kill()
+	clustertest.StartAll(all[0].Node, all[1].Node)
 	all[0].expect(http.StatusNoContent, *size, "w=1", putting("many"))
-	restart(all[2])
-	took := await(t, "all replicas are equal", func() bool { return alike(all, *size) })
+	clustertest.StartAll(all[2].Node)
+	took := clustertest.Await(t, "all replicas are equal", func() bool { return alike(all, *size) })
 	for i, a := range all[2].each(*size, "r=1", get) {
 		if slices.Sort(a.Siblings); !slices.Equal(a.Siblings, []string{"few", "many"}) {
 			t.Fatalf("broken: %s has converged without both of its values: %+v", key(i), a)
@@ -39,16 +43,16 @@ func TestConvergence(t *testing.T) {
 // TestAbsentNode deletes -size keys while a node that holds them stays away for five lifetimes of a tombstone.
 func TestAbsentNode(t *testing.T) {
 	const lifetime = 2 * time.Second
-	all := startCluster(t, 3, "--reap-after="+lifetime.String(), "--reap-every=1s")
+	all := startNodes(newCluster(t, 3), "--reap-after="+lifetime.String(), "--reap-every=1s")
 	all[0].awaitPeers(t)
 	all[0].expect(http.StatusNoContent, *size, "w=all", putting("deleted"))
-	all[2].kill()
+	all[2].Kill()
 	all[0].expect(http.StatusNoContent, *size, "w=2", func(i int) request { return request{Delete: key(i), Overwrite: true} })
 	<-time.After(5 * lifetime)
-	restart(all[2])
+	clustertest.StartAll(all[2].Node)
 	// Reads repair, so most keys are left to the reaper and the background repairs.
 	all[2].expect(http.StatusNotFound, *size/10, "r=2", get)
-	took := await(t, "every tombstone is reaped", func() bool { return alike(all, 0) })
+	took := clustertest.Await(t, "every tombstone is reaped", func() bool { return alike(all, 0) })
 	for _, n := range all {
 		n.expect(http.StatusNotFound, *size, "r=1", get)
 	}

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package promises
 
 import (
@@ -13,6 +15,8 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // edition is the value of a key in a round. Some are long enough to be stored beside their record.
@@ -26,10 +30,10 @@ func edition(i, round int) string {
 
 // dataFiles returns the files of a node that hold anything, by their kind: a name or an extension.
 func (n *node) dataFiles() map[string][]string {
-	n.t.Helper()
+	n.T.Helper()
 	kinds := make(map[string][]string)
-	err := filepath.WalkDir(n.dir, func(path string, e fs.DirEntry, err error) error {
-		if err != nil || e.IsDir() || e.Name() == "LOCK" || len(used(n.t, path)) == 0 {
+	err := filepath.WalkDir(n.DataDir(), func(path string, e fs.DirEntry, err error) error {
+		if err != nil || e.IsDir() || e.Name() == "LOCK" || len(used(n.T, path)) == 0 {
 			return err
 		}
 		kind := e.Name()[max(0, strings.LastIndex(e.Name(), ".")):]
@@ -37,7 +41,7 @@ func (n *node) dataFiles() map[string][]string {
 		return nil
 	})
 	if err != nil {
-		n.t.Fatal(err)
+		n.T.Fatal(err)
 	}
 	return kinds
 }
@@ -69,7 +73,7 @@ func overwrite(t *testing.T, path string, at int, b ...byte) {
 // deletes MANIFEST at last. A node may refuse to start; the test then does as its message says.
 func TestFlippedBits(t *testing.T) {
 	const keys, rewritten = 2000, 200
-	all := startCluster(t, 3)
+	all := startNodes(newCluster(t, 3))
 	victim, random := all[2], rand.New(rand.NewPCG(18, 0))
 	newest, flips := make([]int, keys), make(map[string]int)
 	var refused int
@@ -80,25 +84,25 @@ func TestFlippedBits(t *testing.T) {
 			newest[i] = round
 			return request{Put: key(i), Value: new(edition(i, round)), Overwrite: true}
 		})
-		victim.end([]os.Signal{os.Interrupt, os.Kill}[round%2])
+		victim.StopWith([]os.Signal{os.Interrupt, os.Kill}[round%2])
 		what := "MANIFEST deleted"
 		if round < *size {
 			what = victim.flip(flips, random)
-		} else if err := os.Remove(filepath.Join(victim.dir, "engine", "MANIFEST")); err != nil {
+		} else if err := os.Remove(filepath.Join(victim.DataDir(), "engine", "MANIFEST")); err != nil {
 			t.Fatal(err)
 		}
 		t.Logf("round %d: %s", round, what)
 		begun := time.Now()
-		if victim.start(); !victim.awaitReady() {
+		if victim.Start(); !victim.BecomesReady() {
 			refused++
 			victim.rejoinEmpty(what)
 		}
 		for i, a := range victim.each(keys, "r=1", get) {
 			if a.Status < http.StatusInternalServerError && (a.Status != http.StatusOK || a.Value != edition(i, newest[i])) {
-				t.Fatalf("broken: %s: %s is answered %d %.40q, after edition %d\n%s", what, key(i), a.Status, a.Value, newest[i], victim.log())
+				t.Fatalf("broken: %s: %s is answered %d %.40q, after edition %d\n%s", what, key(i), a.Status, a.Value, newest[i], victim.Log())
 			}
 		}
-		await(t, "the node is repaired after "+what, func() bool { return alike(all, keys) })
+		clustertest.Await(t, "the node is repaired after "+what, func() bool { return alike(all, keys) })
 		slowest = max(slowest, time.Since(begun))
 	}
 	t.Logf("figure: %s flips in %s, and MANIFEST deleted: 0 wrong or falsely absent values; %d starts were refused and the node "+
@@ -113,41 +117,41 @@ func (n *node) flip(flips map[string]int, random *rand.Rand) string {
 	kind := slices.MinFunc(slices.Sorted(maps.Keys(files)), func(a, b string) int { return flips[a] - flips[b] })
 	flips[kind]++
 	path := files[kind][random.IntN(len(files[kind]))]
-	text := used(n.t, path)
+	text := used(n.T, path)
 	at, bit := random.IntN(len(text)), random.IntN(8)
-	overwrite(n.t, path, at, text[at]^1<<bit)
+	overwrite(n.T, path, at, text[at]^1<<bit)
 	return fmt.Sprintf("bit %d of byte %d of %d in %s", bit, at, len(text), filepath.Base(path))
 }
 
 // rejoinEmpty follows the advice of a node that has refused its directory.
 func (n *node) rejoinEmpty(after string) {
-	n.t.Helper()
-	if log := n.log(); !strings.Contains(log, "--rejoin-empty") {
-		n.t.Errorf("broken: after %s the node ends without naming the remedy: %s", after, log[max(0, len(log)-400):])
+	n.T.Helper()
+	if log := n.Log(); !strings.Contains(log, "--rejoin-empty") {
+		n.T.Errorf("broken: after %s the node ends without naming the remedy: %s", after, log[max(0, len(log)-400):])
 	}
-	if err := os.RemoveAll(n.dir); err != nil {
-		n.t.Fatal(err)
+	if err := os.RemoveAll(n.DataDir()); err != nil {
+		n.T.Fatal(err)
 	}
-	if n.start("--rejoin-empty"); !n.awaitReady() {
-		n.t.Fatalf("broken: after %s the node cannot rejoin\n%s", after, n.log())
+	if n.Start("--rejoin-empty"); !n.BecomesReady() {
+		n.T.Fatalf("broken: after %s the node cannot rejoin\n%s", after, n.Log())
 	}
 }
 
 // TestScrub overwrites parts of the tables of a running node with -size keys, which nobody reads.
 func TestScrub(t *testing.T) {
 	const cycle, spots, usualCycle = 20 * time.Second, 8, 24 * time.Hour
-	all := startCluster(t, 3)
+	all := startNodes(newCluster(t, 3))
 	victim := all[2]
 	all[0].awaitPeers(t)
 	all[0].expect(http.StatusNoContent, *size, "w=all", func(i int) request { return request{Put: key(i), Value: new(edition(i, 0))} })
-	victim.stop() // which moves the records from the log into tables
-	victim.command = append(victim.command, "--scrub-every="+cycle.String())
-	restart(victim)
+	victim.Stop() // which moves the records from the log into tables
+	victim.Flags = append(victim.Flags, "--scrub-every="+cycle.String())
+	clustertest.StartAll(victim.Node)
 
 	// A whole cycle first, so that the check at the start cannot be what finds the rot.
 	const leaves = 1024 * 256
 	before := victim.metric("process_cpu_seconds_total")
-	await(t, "the first cycle ends", func() bool {
+	clustertest.Await(t, "the first cycle ends", func() bool {
 		<-time.After(time.Second) // rendering the metrics must not count as the scrub's work
 		return victim.metric("starling_scrub_leaves_total") >= leaves
 	})
@@ -158,8 +162,8 @@ func TestScrub(t *testing.T) {
 	for i := range spots {
 		overwrite(t, table, length*(i+1)/(spots+2), bytes.Repeat([]byte{0xa5}, 24)...)
 	}
-	found := await(t, "all rot is found", func() bool { return victim.metric("starling_store_lost_blocks_total") >= spots })
-	healed := found + await(t, "the rot is repaired", func() bool { return alike(all, *size) })
+	found := clustertest.Await(t, "all rot is found", func() bool { return victim.metric("starling_store_lost_blocks_total") >= spots })
+	healed := found + clustertest.Await(t, "the rot is repaired", func() bool { return alike(all, *size) })
 	for i, a := range victim.each(*size, "r=1", get) {
 		if a.Value != edition(i, 0) {
 			t.Fatalf("broken: after the repair %s is answered %d %.40q", key(i), a.Status, a.Value)

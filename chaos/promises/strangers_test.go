@@ -1,3 +1,5 @@
+//go:build e2e
+
 package promises
 
 import (
@@ -10,9 +12,13 @@ import (
 	mathrand "math/rand/v2"
 	"net"
 	"net/http"
+	"os"
+	"path/filepath"
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 func foreignCertificate(t *testing.T) tls.Certificate {
@@ -33,21 +39,27 @@ func foreignCertificate(t *testing.T) tls.Certificate {
 // while a node with another secret asks to join. Repeated handshakes and frames need a
 // recording of two nodes, which the tests of node/transport make.
 func TestStrangers(t *testing.T) {
-	all := startCluster(t, 3)
+	cluster := newCluster(t, 3)
+	all := startNodes(cluster)
 	n := all[0]
 	n.awaitPeers(t)
 	n.expect(http.StatusNoContent, 100, "w=all", putting("before"))
-	stranger := newNode(t, "stranger", "a5", "--seeds="+n.gossip)
-	stranger.start()
+	otherSecret := filepath.Join(t.TempDir(), "secret")
+	if err := os.WriteFile(otherSecret, []byte(strings.Repeat("a5", 32)), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	stranger := cluster.NewNode(3, "--secret-file="+otherSecret)
+	stranger.Name = "stranger"
+	stranger.Start()
 	random := mathrand.NewChaCha8([32]byte{28})
 	foreign := &tls.Config{Certificates: []tls.Certificate{foreignCertificate(t)}, InsecureSkipVerify: true}
-	packets := dial(t, "udp", n.gossip)
+	packets := dial(t, "udp", n.Gossip)
 	for i := range *size {
 		garbage := make([]byte, 1+random.Uint64()%1400)
 		_, _ = random.Read(garbage)
 		garbage[0] = byte(i) // each kind of message in turn
 		_, _ = packets.Write(garbage)
-		for _, c := range []net.Conn{dial(t, "tcp", n.gossip), dial(t, "tcp", n.peer), tls.Client(dial(t, "tcp", n.peer), foreign)} {
+		for _, c := range []net.Conn{dial(t, "tcp", n.Gossip), dial(t, "tcp", n.Peer), tls.Client(dial(t, "tcp", n.Peer), foreign)} {
 			_, _ = c.Write(garbage)
 			if half, ok := c.(interface{ CloseWrite() error }); ok {
 				_ = half.CloseWrite()
@@ -58,14 +70,14 @@ func TestStrangers(t *testing.T) {
 			c.Close()
 		}
 	}
-	await(t, "the stranger has tried to join", func() bool { return strings.Contains(stranger.log(), "secret") })
+	clustertest.Await(t, "the stranger has tried to join", func() bool { return strings.Contains(stranger.Log(), "secret") })
 	for _, member := range all {
 		if text := member.mustAsk(http.StatusOK, http.MethodGet, "/cluster", ""); strings.Contains(text, "stranger") {
-			t.Fatalf("broken: %s knows the node with another secret", member.name)
+			t.Fatalf("broken: %s knows the node with another secret", member.Name)
 		}
 	}
 	n.expect(http.StatusOK, 100, "r=all", get)
-	if status, _ := ask(http.MethodGet, stranger.listen, "/kv/"+key(0), ""); status != http.StatusServiceUnavailable || !alike(all, 100) {
+	if status, _ := clustertest.Send(http.MethodGet, stranger.Listen, "/kv/"+key(0), ""); status != http.StatusServiceUnavailable || !alike(all, 100) {
 		t.Fatalf("broken: the stranger answers a read with %d, or the records have changed", status)
 	}
 	t.Logf("figure: a node with another secret stayed out; %s garbage messages to the gossip and peer ports, a quarter of them under a "+

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package promises
 
 import (
@@ -17,6 +19,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 var calm = flag.Bool("calm", false, "TestWatchers: no faults, watchers that stay, and 200 changes a second")
@@ -31,7 +34,8 @@ const (
 // TestWatchers makes -size changes while random nodes of five are killed and a sixth joins. Each watcher
 // moves to another node every few seconds, and must end with the last value of every key.
 func TestWatchers(t *testing.T) {
-	all := startCluster(t, 5)
+	cluster := newCluster(t, 5)
+	all := startNodes(cluster)
 	ctx, stop := context.WithCancel(t.Context())
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -42,11 +46,11 @@ func TestWatchers(t *testing.T) {
 		watchers[i] = &watcher{writes: w, knows: make([]atomic.Int64, watchedKeys)}
 		running.Go(func() { watchers[i].run(ctx, all) })
 	}
-	await(t, "all watchers have a cursor", func() bool {
+	clustertest.Await(t, "all watchers have a cursor", func() bool {
 		return !slices.ContainsFunc(watchers, func(v *watcher) bool { return v.cursor.Load() == nil })
 	})
-	kills := w.underFaults(t, all)
-	took := await(t, "every watcher knows every last value", func() bool { return !slices.ContainsFunc(watchers, (*watcher).lacks) })
+	kills := w.underFaults(t, all, cluster.NewNode(5, "--join=manual"))
+	took := clustertest.Await(t, "every watcher knows every last value", func() bool { return !slices.ContainsFunc(watchers, (*watcher).lacks) })
 	stop()
 	running.Wait()
 	var delays []time.Duration
@@ -71,9 +75,9 @@ type writes struct {
 }
 
 // underFaults makes all changes, and returns how many nodes it has killed meanwhile.
-func (w *writes) underFaults(t *testing.T, all []*node) (kills int) {
+func (w *writes) underFaults(t *testing.T, all []*node, spare *clustertest.Node) (kills int) {
 	t.Helper()
-	c, err := client.New([]string{all[0].listen, all[1].listen}, client.Config{})
+	c, err := client.New([]string{all[0].Listen, all[1].Listen}, client.Config{})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -87,27 +91,26 @@ func (w *writes) underFaults(t *testing.T, all []*node) (kills int) {
 	defer stop()
 	const rounds = 10
 	for round := 1; round < rounds && !*calm; round++ {
-		await(t, "the writers go on", func() bool { return int(w.next.Load()) > *size*round/rounds })
+		clustertest.Await(t, "the writers go on", func() bool { return int(w.next.Load()) > *size*round/rounds })
 		if round == rounds/2 {
-			join(t, all[0])
+			join(t, spare, all[0])
 		}
 		victim := all[rand.IntN(len(all))]
-		victim.kill()
+		victim.Kill()
 		kills++
-		await(t, "the writers go on", func() bool { return int(w.next.Load()) > *size*(2*round+1)/(2*rounds) })
-		restart(victim)
+		clustertest.Await(t, "the writers go on", func() bool { return int(w.next.Load()) > *size*(2*round+1)/(2*rounds) })
+		clustertest.StartAll(victim.Node)
 	}
 	writers.Wait()
 	return kills
 }
 
 // join adds a sixth member.
-func join(t *testing.T, member *node) {
+func join(t *testing.T, n *clustertest.Node, member *node) {
 	t.Helper()
-	n := newNode(t, "n6", "5a", "--seeds="+member.gossip, "--join=manual")
-	n.start()
-	await(t, "n6 joins", func() bool {
-		return exec.Command(program, "cluster", "join", "n6", "--yes", "--endpoint="+member.listen).Run() == nil
+	n.Start()
+	clustertest.Await(t, "n6 joins", func() bool {
+		return exec.Command(clustertest.Binary, "cluster", "join", "n6", "--yes", "--endpoint="+member.Listen).Run() == nil
 	})
 }
 
@@ -151,10 +154,10 @@ func (v *watcher) run(ctx context.Context, all []*node) {
 	for ctx.Err() == nil {
 		stay := rand.N(4 * time.Second)
 		if *calm {
-			stay = patience
+			stay = clustertest.Timeout
 		}
 		limited, cancel := context.WithTimeout(ctx, stay)
-		v.watch(limited, all[rand.IntN(len(all))].listen)
+		v.watch(limited, all[rand.IntN(len(all))].Listen)
 		cancel()
 		<-time.After(20 * time.Millisecond)
 	}
@@ -165,7 +168,7 @@ func (v *watcher) watch(ctx context.Context, address string) {
 	if cursor := v.cursor.Load(); cursor != nil {
 		req.Header.Set("Last-Event-ID", *cursor)
 	}
-	answer, err := web.Do(req)
+	answer, err := clustertest.HTTPClient.Do(req)
 	if err != nil {
 		return
 	}
