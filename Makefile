@@ -31,6 +31,7 @@ check: cross ## check formatting, vet, other platforms, layers and linters befor
 	@unformatted=$$("$$($(GO) env GOROOT)/bin/gofmt" -l .); \
 	if [ -n "$$unformatted" ]; then echo "run gofmt -w on:"; echo "$$unformatted"; exit 1; fi
 	$(GO) vet -tags e2e ./...
+	$(GO) vet -C internal/e2e -tags e2e ./...
 	$(GO) test -count=1 ./internal/layers
 	$(GOLANGCI) run
 
@@ -44,6 +45,11 @@ cross: ## type-check the node for macOS, FreeBSD and 32-bit ARM, and the client 
 .PHONY: test
 test: ## run all tests; TRIALS=all makes five times as many random runs
 	$(GO) test ./...
+
+.PHONY: e2e
+e2e: ## run all tests of both modules, including those that start processes, a browser or Helm
+	$(GO) test -tags e2e -timeout=30m ./...
+	$(GO) test -C internal/e2e -tags e2e -timeout=30m ./...
 
 # The power cut tests need an ext4 ioctl that QEMU does not pass on to the kernel.
 .PHONY: test-arm64

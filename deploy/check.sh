@@ -17,6 +17,12 @@ has() {
 	fi
 }
 
+# run_e2e FLAGS: runs tests of the module internal/e2e. It fails if -run matches no test, which go test alone accepts.
+run_e2e() {
+	go test -C internal/e2e -tags e2e -count=1 . "$@" | tee "$work/e2e.log"
+	! grep -qE 'no tests to run|no test files' "$work/e2e.log"
+}
+
 unit() {
 	sed "s|^ExecStart=[^ ]*|ExecStart=$(command -v true)|" deploy/starling.service >"$work/starling.service"
 	systemd-analyze verify "$work/starling.service"
@@ -39,7 +45,7 @@ pods() {
 		return
 	fi
 	CGO_ENABLED=0 go build -trimpath -o "$work/starling" ./cmd/starling
-	go test -count=1 -parallel=3 -run '^TestPods' ./deploy -args -starling="$work/starling"
+	run_e2e -parallel=3 -run '^TestPods' -args -starling="$work/starling"
 }
 
 # builder runs buildah with a store of its own.
@@ -89,7 +95,7 @@ fi
 if has systemd-analyze "systemd unit"; then unit; fi
 if has helm chart; then
 	helm lint --quiet deploy/chart
-	go test -count=1 ./deploy
+	run_e2e -run '^TestChart'
 	if has ip "the chart's pods"; then pods; fi
 fi
 if has buildah image; then image; fi

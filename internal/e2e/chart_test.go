@@ -1,5 +1,6 @@
-// Package deploy has only tests: they check the Helm chart, and run its pods without Kubernetes.
-package deploy
+//go:build e2e
+
+package e2e
 
 import (
 	"bytes"
@@ -14,6 +15,8 @@ import (
 	policy "k8s.io/api/policy/v1"
 	"sigs.k8s.io/yaml"
 )
+
+const chartDir = root + "/deploy/chart"
 
 // objects are what the chart makes.
 type objects struct {
@@ -30,7 +33,7 @@ func render(t *testing.T, args ...string) (o objects) {
 	if _, err := exec.LookPath("helm"); err != nil {
 		t.Skip("helm is missing")
 	}
-	out, err := exec.CommandContext(t.Context(), "helm", append([]string{"template", "shop", "chart"}, args...)...).CombinedOutput()
+	out, err := exec.CommandContext(t.Context(), "helm", append([]string{"template", "shop", chartDir}, args...)...).CombinedOutput()
 	if err != nil {
 		t.Fatalf("helm template: %v: %s", err, out)
 	}
@@ -104,7 +107,7 @@ func TestChart(t *testing.T) {
 }
 
 // Settings override the chart's defaults, even when they are false, and no variable overrides them in turn.
-func TestSettingsTakeEffect(t *testing.T) {
+func TestChartSettingsTakeEffect(t *testing.T) {
 	o := render(t, "--set=settings.rejoin-empty=false,settings.zone=east,settings.shutdown-delay=0s",
 		"--set=settings.listen=0.0.0.0:7000,settings.gossip=0.0.0.0:7001,settings.allowed-hosts={kv.example.org}")
 	text := o.settings.Data["shop-starling-1.toml"]
@@ -127,7 +130,7 @@ func TestSettingsTakeEffect(t *testing.T) {
 }
 
 // The hooks need the same registry and the same machines as the nodes.
-func TestSchedulingValuesReachEveryPod(t *testing.T) {
+func TestChartSchedulingValuesReachEveryPod(t *testing.T) {
 	o := render(t, "--set=imagePullSecrets[0].name=registry,tolerations[0].key=storage,nodeSelector.pool=fast,priorityClassName=high",
 		"--set=podAnnotations.team=shop")
 	specs := append(make([]core.PodSpec, 0, 1+len(o.hooks)), o.nodes.Spec.Template.Spec)
@@ -146,7 +149,7 @@ func TestSchedulingValuesReachEveryPod(t *testing.T) {
 }
 
 // The ok-to-stop hook must not block a rollback, or an upgrade of a cluster that can never spare a node.
-func TestOKToStopHookRunsOnlyWhereItCanPass(t *testing.T) {
+func TestChartOKToStopHookRunsOnlyWhereItCanPass(t *testing.T) {
 	for set, want := range map[string]string{"replicas=3": "pre-upgrade", "replicas=2": "", "settings.default-n=2": ""} {
 		var events string
 		for _, hook := range render(t, "--set="+set).hooks {
@@ -160,15 +163,15 @@ func TestOKToStopHookRunsOnlyWhereItCanPass(t *testing.T) {
 	}
 }
 
-// TestMistakes: values that no node could start with are refused before anything is made.
-func TestMistakes(t *testing.T) {
+// TestChartRejectsInvalidValues: values that no node could start with are refused before anything is made.
+func TestChartRejectsInvalidValues(t *testing.T) {
 	if _, err := exec.LookPath("helm"); err != nil {
 		t.Skip("helm is missing")
 	}
 	for _, set := range []string{
 		"replicas=0", "replica=5", "secretName=", "settings.seeds.a=b", "settings.name=n1", "settings.bootstrap=true",
 	} {
-		if out, err := exec.CommandContext(t.Context(), "helm", "template", "chart", "--set="+set).CombinedOutput(); err == nil {
+		if out, err := exec.CommandContext(t.Context(), "helm", "template", chartDir, "--set="+set).CombinedOutput(); err == nil {
 			t.Errorf("%s is taken: %s", set, out)
 		}
 	}

@@ -1,4 +1,6 @@
-package chaos
+//go:build e2e
+
+package e2e
 
 import (
 	"context"
@@ -9,6 +11,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"slices"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -16,6 +19,9 @@ import (
 	"github.com/chromedp/cdproto/emulation"
 	"github.com/chromedp/cdproto/network"
 	"github.com/chromedp/chromedp"
+
+	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // browsers are the names of Chromium and its kin.
@@ -27,8 +33,8 @@ var browsers = []string{"chromium", "chromium-browser", "google-chrome", "google
 func TestConsole(t *testing.T) {
 	t.Parallel()
 	skipWithoutBrowser(t)
-	c := startCluster(t)
-	home := fmt.Sprintf("http://127.0.0.1:%d/", c.base+101)
+	c := startDevCluster(t)
+	home := c.consoleURL()
 	p := openConsole(t, home)
 	p.await("the cluster is well", 20*time.Second,
 		`document.querySelector(".verdict.ok") && document.querySelectorAll("tr[data-level=ok]").length === 5`)
@@ -82,11 +88,11 @@ func TestConsole(t *testing.T) {
 func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 	t.Parallel()
 	skipWithoutBrowser(t)
-	c := startCluster(t)
-	p := openConsole(t, fmt.Sprintf("http://127.0.0.1:%d/", c.base+101))
+	c := startDevCluster(t)
+	p := openConsole(t, c.consoleURL())
 	stored := http.Header{"X-Starling-Meta-Author": {"Łukasz Zoë"}, "X-Starling-Meta-Latin1": {"Zo\xeb"}, "Content-Type": {"text/x-cart"}}
 	send := func(method, target, body string, header http.Header) (status int, got http.Header, text string) {
-		url := fmt.Sprintf("http://127.0.0.1:%d/kv/%s", c.base+1, target)
+		url := "http://" + c.plan.Node(1).Listen + "/kv/" + target
 		req, err := http.NewRequestWithContext(t.Context(), method, url, strings.NewReader(body))
 		if err != nil {
 			t.Fatal(err)
@@ -106,7 +112,7 @@ func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 			send(http.MethodPut, key+"?ttl=1h", value, stored)
 		}
 		expires := time.Now().Add(time.Hour)
-		p.do(chromedp.Navigate(fmt.Sprintf("http://127.0.0.1:%d/?%s#/siblings/%s", c.base+101, key, key)))
+		p.do(chromedp.Navigate(fmt.Sprintf("%s?%s#/siblings/%s", c.consoleURL(), key, key)))
 		p.await("both values are shown", 30*time.Second, `document.querySelectorAll(".values article").length === 2`)
 		p.click(button)
 		p.await("the page asks", 30*time.Second, `document.querySelector("dialog[open]")`)
@@ -134,15 +140,46 @@ func skipWithoutBrowser(t *testing.T) {
 	}
 }
 
-// put writes at a node without a context, as clients do that have read nothing.
-func (c *cluster) put(node int, key, value string) {
-	c.t.Helper()
-	c.ask(node, http.MethodPut, key, value, http.StatusNoContent)
+// devCluster is a cluster of five nodes under starling dev. The console can kill and start nodes only in such a cluster.
+type devCluster struct {
+	t    *testing.T
+	plan devcluster.Plan
 }
 
-func (c *cluster) get(node int, key string) string {
+func startDevCluster(t *testing.T) *devCluster {
+	t.Helper()
+	const nodes = 5
+	base := clustertest.FreePortBase(t, nodes)
+	cmd := exec.Command(clustertest.Binary, "dev", "--nodes="+strconv.Itoa(nodes), "--port-base="+strconv.Itoa(base), "--dir="+t.TempDir())
+	dev, err := devcluster.StartProcess(cmd, filepath.Join(t.ArtifactDir(), "dev.log"), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		dev.Signal(os.Interrupt)
+		dev.Wait()
+	})
+	clustertest.Await(t, "all nodes are ready", func() bool {
+		if !dev.Running() {
+			t.Fatalf("starling dev has exited:\n%s", strings.Join(dev.LogTail(40), "\n"))
+		}
+		all, err := devcluster.Ask(t.Context(), devcluster.SocketPath(base), devcluster.OpStatus, "")
+		return err == nil && !slices.ContainsFunc(all, func(s devcluster.Status) bool { return s.State != "ready" })
+	})
+	return &devCluster{t, devcluster.Plan{Nodes: nodes, PortBase: base}}
+}
+
+func (c *devCluster) consoleURL() string { return "http://" + c.plan.Node(1).Admin + "/" }
+
+// put writes at a node without a context, as clients do that have read nothing.
+func (c *devCluster) put(node int, key, value string) {
 	c.t.Helper()
-	return c.ask(node, http.MethodGet, key, "", http.StatusOK)
+	mustSend(c.t, http.MethodPut, c.plan.Node(node).Listen, "/kv/"+key, value, http.StatusNoContent)
+}
+
+func (c *devCluster) get(node int, key string) string {
+	c.t.Helper()
+	return mustSend(c.t, http.MethodGet, c.plan.Node(node).Listen, "/kv/"+key, "", http.StatusOK)
 }
 
 // console is a tab of a browser with the page for operators.

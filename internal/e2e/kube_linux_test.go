@@ -1,4 +1,6 @@
-package deploy
+//go:build e2e
+
+package e2e
 
 import (
 	"context"
@@ -19,6 +21,8 @@ import (
 	"time"
 
 	core "k8s.io/api/core/v1"
+
+	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
 // This file simulates the parts of Kubernetes that the chart relies on: the kubelet, cluster DNS and the client
@@ -51,7 +55,7 @@ func isolate(t *testing.T) bool {
 	}
 	t.Parallel()
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.v", "-test.run=^"+t.Name()+"$", "-starling="+*binary)
-	cmd.Env = append(os.Environ(), isolatedVariable+"=1")
+	cmd.Env = append(os.Environ(), isolatedVariable+"=1", clustertest.BinaryVariable+"="+*binary)
 	cmd.SysProcAttr = &syscall.SysProcAttr{
 		Cloneflags: syscall.CLONE_NEWUSER | syscall.CLONE_NEWNET, Pdeathsig: syscall.SIGKILL,
 		UidMappings: []syscall.SysProcIDMap{{HostID: os.Getuid(), Size: 1}},

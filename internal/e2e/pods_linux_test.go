@@ -1,4 +1,6 @@
-package deploy
+//go:build e2e
+
+package e2e
 
 import (
 	"bufio"

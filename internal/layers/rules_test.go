@@ -92,7 +92,6 @@ var rooms = []room{
 	{path: "internal/sim", rank: 150},
 	{path: "node/resp/resptest", rank: 150},
 	{path: "chaos", rank: 150},
-	{path: "deploy", rank: 150, only: []string{}},
 	{path: "internal/typecheck", rank: 150, only: []string{}},
 	{path: "internal/layers", rank: 150, only: []string{}},
 }

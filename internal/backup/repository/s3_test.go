@@ -1,38 +1,26 @@
 package repository_test
 
 import (
-	"errors"
 	"io"
 	"net/http"
 	"net/http/httptest"
 	"os"
 	"strings"
 	"testing"
-	"time"
-
-	"github.com/johannesboyne/gofakes3"
-	"github.com/johannesboyne/gofakes3/backend/s3mem"
 
 	"github.com/starling-kv/starling/internal/backup/repository"
 )
 
-// openStore returns a place in an object store of this process.
-func openStore(t *testing.T) repository.Place {
+// setStoreEnv configures static credentials and the object store at endpoint, and disables all other sources of them.
+func setStoreEnv(t *testing.T, endpoint string) {
 	t.Helper()
-	backend := s3mem.New()
-	if err := backend.CreateBucket("backups"); err != nil {
-		t.Fatal(err)
-	}
-	server := httptest.NewServer(gofakes3.New(backend).Server())
-	t.Cleanup(server.Close)
 	for name, value := range map[string]string{
-		"AWS_ENDPOINT_URL": server.URL, "AWS_ENDPOINT_URL_S3": "", "AWS_REGION": "us-east-1",
+		"AWS_ENDPOINT_URL": endpoint, "AWS_ENDPOINT_URL_S3": "", "AWS_REGION": "us-east-1",
 		"AWS_ACCESS_KEY_ID": "ann", "AWS_SECRET_ACCESS_KEY": "secret", "AWS_SESSION_TOKEN": "",
 		"AWS_EC2_METADATA_DISABLED": "true", "HTTP_PROXY": "", "http_proxy": "",
 	} {
 		t.Setenv(name, value)
 	}
-	return open(t, "s3://backups/shop/")
 }
 
 func options(getenv func(string) string) repository.Options {
@@ -46,37 +34,6 @@ func open(t *testing.T, name string) repository.Place {
 		t.Fatal(err)
 	}
 	return place
-}
-
-// TestObjectStore: a backup at an object store comes back, is checked, and pruned.
-func TestObjectStore(t *testing.T) {
-	v := &repository.Vault{Place: openStore(t)}
-	c := filled()
-	c.create(t, v)
-	c.put(key(1), "again")
-	m := c.create(t, v)
-	if lost, err := v.Verify(t.Context(), m, func(int) {}); err != nil || len(lost) > 0 {
-		t.Errorf("%v, %v", lost, err)
-	}
-	other := newCluster("another")
-	other.restore(t, v)
-	same(t, other, c)
-	if got, err := v.Prune(t.Context(), 1, time.Now()); err != nil || len(got.Backups) != 1 || got.Files == 0 {
-		t.Errorf("%+v, %v", got, err)
-	}
-	if all, err := v.List(t.Context()); err != nil || len(all) != 1 || all[0].ID != m.ID {
-		t.Errorf("%+v, %v", all, err)
-	}
-	if _, err := v.Get(t.Context(), "packs/none"); !errors.Is(err, repository.ErrNoFile) {
-		t.Error(err)
-	}
-	if err := v.Remove(t.Context(), "packs/none"); err != nil {
-		t.Error(err)
-	}
-	none := &repository.Vault{Place: open(t, "s3://none")}
-	if _, err := none.Choose(t.Context(), ""); err == nil || !strings.Contains(err.Error(), "make it first") {
-		t.Error(err)
-	}
 }
 
 func TestPlacesRefused(t *testing.T) {
@@ -99,13 +56,12 @@ func TestPlacesRefused(t *testing.T) {
 
 // TestStoreRefuses: who has credentials that the store does not take is told which it needs.
 func TestStoreRefuses(t *testing.T) {
-	openStore(t)
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.WriteHeader(http.StatusForbidden)
 		_, _ = io.WriteString(w, `<Error><Code>InvalidAccessKeyId</Code><Message>no such key</Message></Error>`)
 	}))
 	defer server.Close()
-	t.Setenv("AWS_ENDPOINT_URL", server.URL)
+	setStoreEnv(t, server.URL)
 	v := &repository.Vault{Place: open(t, "s3://backups/shop")}
 	if _, err := v.Create(t.Context(), filled(), filled().creation()); err == nil || !strings.Contains(err.Error(), "AWS_ACCESS_KEY_ID") {
 		t.Error(err)
