@@ -32,7 +32,7 @@ import (
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/resp"
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 )
@@ -48,7 +48,7 @@ type Node struct {
 	log     *zap.Logger
 	started time.Time // when the node began to look for the other members
 
-	dir      *storage.Dir
+	dir      *datadir.Dir
 	gossip   *membership.Gossip
 	tcp      *transport.TCP
 	peerAt   string // where the other nodes reach tcp

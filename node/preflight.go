@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/badgerengine"
+	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
 // Rehearse tries what the first start of a node needs: its certificate, ports and disk, and
@@ -29,7 +30,7 @@ func Rehearse(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Finding
 	n.known.ordered.Store(&cfg.Secrets)
 	n.running, n.halt = context.WithCancel(ctx)
 	var found []doctor.Finding
-	for _, step := range []func() error{n.certify, n.locate, n.listen, func() error { return storage.CheckDir(cfg.Dir, cfg.Name) }} {
+	for _, step := range []func() error{n.certify, n.locate, n.listen, func() error { return datadir.CheckDir(cfg.Dir, cfg.Name) }} {
 		if err := step(); err != nil {
 			found = append(found, cannotStart(err))
 		}
@@ -49,7 +50,7 @@ func cannotStart(err error) doctor.Finding {
 
 // rehearseDisk looks whether there is room.
 func (n *Node) rehearseDisk() []doctor.Finding {
-	free, total, err := storage.DiskSpace(storage.Nearest(n.cfg.Dir))
+	free, total, err := datadir.DiskSpace(datadir.Nearest(n.cfg.Dir))
 	if err != nil {
 		return []doctor.Finding{cannotStart(err)}
 	}

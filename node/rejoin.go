@@ -16,7 +16,7 @@ import (
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/membership"
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 )
@@ -74,7 +74,7 @@ func (n *Node) Rejoin(failed error) error {
 	case !goesOn:
 		over = &takeOverError{taken.HeldBy, "its name is too long for two nodes to share it"}
 	}
-	dir, err := storage.OpenDir(n.cfg.Dir, n.cfg.Name, random)
+	dir, err := datadir.OpenDir(n.cfg.Dir, n.cfg.Name, random)
 	if err != nil {
 		return err
 	}

@@ -15,14 +15,17 @@ import (
 	"github.com/starling-kv/starling/node/resp/lua"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/badgerengine"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/recordcache"
+	"github.com/starling-kv/starling/node/storage/watermark"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 )
 
 // openStore opens the data directory and the records in it.
 func (n *Node) openStore() (err error) {
-	if n.dir, err = storage.OpenDir(n.cfg.Dir, n.cfg.Name, random); err != nil {
+	if n.dir, err = datadir.OpenDir(n.cfg.Dir, n.cfg.Name, random); err != nil {
 		return err
 	}
 	n.ending(n.dir.Close)
@@ -76,11 +79,11 @@ func (n *Node) openCore(options badgerengine.Options, store storage.Options) err
 		Emptied: identity.Emptied, Renewed: renewed, Closed: n.cfg.Closed, JoinManual: n.cfg.JoinManual || identity.Former != 0,
 		Runner: n.runner, Scripts: known, Hub: n.hub, Waits: n.waits,
 	})
-	return storage.Advise(n.cfg.Dir, err)
+	return datadir.Advise(n.cfg.Dir, err)
 }
 
 // newCache returns a cache of so many bytes, nil for none.
-func newCache(size int) (storage.Cache, error) {
+func newCache(size int) (engine.Cache, error) {
 	if size == 0 {
 		return nil, nil //nolint:nilnil // a store without a cache is one of its settings
 	}
@@ -104,10 +107,10 @@ func osBoot() string {
 // need at once, a full disk would end the process, so less is raised to that. A node that was told
 // less starts with that little, as it did.
 func (n *Node) watermarks(disk, reserve uint64, o *storage.Options) {
-	asked, least := n.cfg.MinFree, storage.LeastFree(reserve)
+	asked, least := n.cfg.MinFree, watermark.LeastFree(reserve)
 	switch {
 	case asked == 0:
-		o.LowWater = storage.Watermark(disk, reserve)
+		o.LowWater = watermark.Watermark(disk, reserve)
 	case asked < least:
 		o.LowWater, o.FactWater = least, asked/2
 		n.log.Warn("min-free is raised: with less the storage engine can run out of space, which ends the process",
@@ -115,7 +118,7 @@ func (n *Node) watermarks(disk, reserve uint64, o *storage.Options) {
 	default:
 		o.LowWater = asked
 	}
-	o.HighWater = storage.HighWatermark(disk, o.LowWater)
+	o.HighWater = watermark.HighWatermark(disk, o.LowWater)
 }
 
 // renew opens a data directory whose node is gone for good as that of a new one.
@@ -144,7 +147,7 @@ func memTableOf(id kv.NodeID) int64 {
 
 // binder keeps the cluster in the marker of the data directory. It implements
 // membership.Binder.
-type binder struct{ dir *storage.Dir }
+type binder struct{ dir *datadir.Dir }
 
 // Cluster returns the cluster of the directory, if it has one.
 func (b binder) Cluster() (ring.ClusterID, bool) {

@@ -14,13 +14,14 @@ import (
 
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
 // What must stay free is never less than the engine needs; a node that was told
 // less starts with that little, and is told.
 func TestLittleMinFreeIsRaised(t *testing.T) {
 	const reserve = 100 << 20
-	least := storage.LeastFree(reserve)
+	least := watermark.LeastFree(reserve)
 	for _, tt := range []struct {
 		asked, low, facts uint64
 		warned            int

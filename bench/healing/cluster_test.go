@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/node/core"
 	"github.com/starling-kv/starling/node/storage"
 	"github.com/starling-kv/starling/node/storage/badgerengine"
+	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
@@ -42,7 +43,7 @@ type member struct {
 	*core.Core
 	tcp *transport.TCP
 	ln  net.Listener
-	dir *storage.Dir
+	dir *datadir.Dir
 	// life counts the directories of the node: a new one is empty.
 	life int
 }
@@ -112,7 +113,7 @@ func (c *cluster) start(i int) time.Duration {
 	m := c.nodes[i]
 	begun := time.Now()
 	var err error
-	m.dir, err = storage.OpenDir(filepath.Join(c.home, fmt.Sprintf("%s-%d", name(i), m.life)), name(i), random)
+	m.dir, err = datadir.OpenDir(filepath.Join(c.home, fmt.Sprintf("%s-%d", name(i), m.life)), name(i), random)
 	c.check(err)
 	engine, err := badgerengine.Open(m.dir, badgerengine.Options{MemTableSize: 16 << 20})
 	c.check(err)
@@ -171,7 +172,7 @@ func (c *cluster) stop(i int) {
 // else, on a new disk.
 func (c *cluster) plain(keys int) float64 {
 	c.tb.Helper()
-	dir, err := storage.OpenDir(filepath.Join(c.home, "plain"), "plain", random)
+	dir, err := datadir.OpenDir(filepath.Join(c.home, "plain"), "plain", random)
 	c.check(err)
 	engine, err := badgerengine.Open(dir, badgerengine.Options{MemTableSize: 16 << 20})
 	c.check(err)

@@ -17,7 +17,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/internal/auth/secret"
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -55,7 +55,7 @@ func (c *serveCmd) findPlace(getenv func(string) string, log *zap.Logger) error 
 	if c.Dir != "" {
 		dir = c.Dir
 	}
-	owner, inCluster, err := storage.Owner(dir)
+	owner, inCluster, err := datadir.Owner(dir)
 	if err != nil {
 		return err
 	}
@@ -109,7 +109,7 @@ func hostName() string {
 // makeSecret writes a new secret into the directory of a node, which is made if
 // it is not there. The lock of the directory keeps two nodes from making two.
 func makeSecret(dir, name, path string) error {
-	d, err := storage.OpenDir(dir, name, func() uint64 {
+	d, err := datadir.OpenDir(dir, name, func() uint64 {
 		var b [8]byte
 		_, _ = rand.Read(b[:]) // never fails
 		return binary.LittleEndian.Uint64(b[:])
@@ -122,7 +122,7 @@ func makeSecret(dir, name, path string) error {
 	}
 	made := make([]byte, secret.Least)
 	_, _ = rand.Read(made) // never fails
-	if err := storage.ReplaceFile(path, []byte(hex.EncodeToString(made)+"\n")); err != nil {
+	if err := datadir.ReplaceFile(path, []byte(hex.EncodeToString(made)+"\n")); err != nil {
 		return errors.Join(fmt.Errorf("store a new secret: %w", err), d.Close())
 	}
 	return d.Close()

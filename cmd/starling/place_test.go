@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
 // A node that is told nothing makes a cluster of its own, and is found again by
@@ -75,7 +75,7 @@ func TestServeMakesNoClusterOfItsOwn(t *testing.T) {
 // A secret that was lost is not replaced by another one: the cluster has it.
 func TestServeMakesNoSecondSecret(t *testing.T) {
 	t.Chdir(t.TempDir())
-	d, err := storage.OpenDir("starling-data", "n1", func() uint64 { return 7 })
+	d, err := datadir.OpenDir("starling-data", "n1", func() uint64 { return 7 })
 	if err != nil {
 		t.Fatal(err)
 	}

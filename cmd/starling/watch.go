@@ -14,7 +14,7 @@ import (
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/internal/jsontext"
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
 type watchCmd struct {
@@ -75,7 +75,7 @@ func (c *watchCmd) Run(ctx context.Context, w *world) error {
 		}
 		if c.Cursor != "" && e.Cursor != what.Cursor {
 			what.Cursor = e.Cursor
-			if err := storage.ReplaceFile(c.Cursor, []byte(e.Cursor+"\n")); err != nil {
+			if err := datadir.ReplaceFile(c.Cursor, []byte(e.Cursor+"\n")); err != nil {
 				return fmt.Errorf("keep the cursor: %w", err)
 			}
 		}

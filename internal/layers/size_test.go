@@ -28,7 +28,6 @@ var oversized = map[string]size{
 	"kv":           {files: 34, lines: 5000},
 	"node/api":     {files: 55, lines: 8900},
 	"node/resp":    {files: 77, lines: 15300},
-	"node/storage": {files: 55, lines: 8600},
 }
 
 func TestPackageSizes(t *testing.T) {

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/internal/recovery"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/replica"
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -214,8 +214,8 @@ func (c *Core) judgeEnd() error {
 	if err != nil {
 		return err
 	}
-	return c.store.Recover(func(end storage.End) error {
-		if end == storage.EndWhole || end == storage.EndGap && !sameBoot {
+	return c.store.Recover(func(end engine.End) error {
+		if end == engine.EndWhole || end == engine.EndGap && !sameBoot {
 			return nil
 		}
 		c.world.Log.Error("the disk lost what this node had stored last: it does not count for reads until it has that from the others",

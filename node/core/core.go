@@ -25,6 +25,7 @@ import (
 	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/node/resp/lua"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/transport"
 	"github.com/starling-kv/starling/ring"
 )
@@ -33,7 +34,7 @@ import (
 // put in place by a simulation.
 type World struct {
 	// Engine keeps the node's data. The core owns it from then on.
-	Engine storage.Engine
+	Engine engine.Engine
 	// Binder keeps the cluster that the data belong to.
 	Binder membership.Binder
 	// Now is the clock of the machine, which people may set at any time. Random returns 64

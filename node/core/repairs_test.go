@@ -19,6 +19,7 @@ import (
 	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/replica"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 	"github.com/starling-kv/starling/node/transport/transporttest"
 	"github.com/starling-kv/starling/ring"
@@ -30,7 +31,7 @@ type mender struct {
 	*replica.Replica
 
 	store  *storage.Store
-	engine storage.Engine
+	engine engine.Engine
 	client *peer.Client
 	doubts *doubts
 }
@@ -369,7 +370,7 @@ func TestPullValue(t *testing.T) {
 // lose removes all external values from a disk.
 func (m *menders) lose(at *mender) {
 	m.t.Helper()
-	var batch storage.Batch
+	var batch engine.Batch
 	err := at.engine.Scan([]byte{'v'}, []byte{'w'}, func(k, _ []byte) error {
 		batch.Delete(k)
 		return nil
@@ -382,7 +383,7 @@ func (m *menders) lose(at *mender) {
 // spoil flips a bit of the stored record of a key.
 func (m *menders) spoil(at *mender, key kv.Key) {
 	m.t.Helper()
-	var batch storage.Batch
+	var batch engine.Batch
 	err := at.engine.Scan([]byte{'r'}, []byte{'s'}, func(k, v []byte) error {
 		if bytes.HasSuffix(k, []byte(key.Bucket+key.Name)) {
 			v = bytes.Clone(v)

@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -195,7 +196,7 @@ func TestLeavesForAnOwner(t *testing.T) {
 // it no more, or it is not what was written.
 func (r *rig) rot(key kv.Key, hidden bool) {
 	r.tb.Helper()
-	var batch storage.Batch
+	var batch engine.Batch
 	err := r.engine.Scan([]byte{'r'}, []byte{'s'}, func(k, v []byte) error {
 		switch {
 		case !bytes.HasSuffix(k, []byte("b"+key.Name)):

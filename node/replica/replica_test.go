@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/coordinator/message"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
@@ -31,7 +32,7 @@ type rig struct {
 	*Replica
 	tb     testing.TB
 	disk   *memory.Disk
-	engine storage.Engine
+	engine engine.Engine
 	view   ring.View
 	ledger *ledger
 	// suspects are the partitions and leaves that were to be checked.

@@ -5,6 +5,8 @@ import (
 	"fmt"
 	"maps"
 	"sync"
+
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // A leaf that holds a large collection takes long to read: writes neither wait for that
@@ -69,7 +71,7 @@ func (s *Store) checkLeafConcurrently(partition uint16, leaf uint8) error {
 		go func() {
 			defer close(ended)
 			defer begin()
-			r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at Address) {
+			r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at keys.Address) {
 				begin()
 				r.hashes = appendHashes(r.hashes, at)
 			})

@@ -1,21 +1,17 @@
 package storage
 
-import "time"
+import (
+	"time"
 
-// Syncer is an engine that syncs beside later commits.
-type Syncer interface {
-	// BeginSync is called between two commits. What it returns makes all batches so far
-	// durable. Any goroutine calls that once, and it has returned before BeginSync is
-	// called again.
-	BeginSync() (sync func() error)
-}
+	"github.com/starling-kv/starling/node/storage/engine"
+)
 
 // While most updates ask for no sync, aside runs a sync beside later commits, and only the
 // updates that asked for it wait. Otherwise the committing goroutine syncs itself, and updates
 // that arrive meanwhile form the next round. aside belongs to that goroutine.
 type asyncSyncer struct {
-	engine         Syncer // nil: it cannot
-	unsyncedCredit int    // goes up with each update that asks for no sync, and down with each other
+	engine         engine.Syncer // nil: it cannot
+	unsyncedCredit int           // goes up with each update that asks for no sync, and down with each other
 	waiting        []func(error)
 	running        bool
 }

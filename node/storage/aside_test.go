@@ -7,19 +7,20 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
 // slowSync is an engine that takes a second to sync, beside commits or as a part of them.
 type slowSync struct {
-	storage.Engine
+	engine.Engine
 
 	syncs int
 	err   error
 	hang  time.Duration // added to that second
 }
 
-func (e *slowSync) Commit(b *storage.Batch, sync bool) error {
+func (e *slowSync) Commit(b *engine.Batch, sync bool) error {
 	if sync {
 		return e.BeginSync()()
 	}

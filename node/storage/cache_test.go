@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
@@ -30,7 +31,7 @@ func (c *cache) HasGet(dst, key []byte) ([]byte, bool) {
 	return c.Cache.HasGet(dst, key)
 }
 
-func cached(c storage.Cache) storage.Options {
+func cached(c engine.Cache) storage.Options {
 	o := options(1)
 	o.Cache = c
 	return o

@@ -8,6 +8,8 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -37,7 +39,7 @@ type MissingBlobError struct {
 }
 
 func (e *MissingBlobError) Error() string {
-	return fmt.Sprintf("%v: %v of %v", ErrMissingBlob, e.Dots, SlotAddress(e.Slot))
+	return fmt.Sprintf("%v: %v of %v", ErrMissingBlob, e.Dots, keys.SlotAddress(e.Slot))
 }
 
 // Unwrap returns [ErrMissingBlob].
@@ -47,9 +49,9 @@ func (e *MissingBlobError) Unwrap() error { return ErrMissingBlob }
 // no use.
 type writePlan struct {
 	// pieces are new and immutable. They must be durable no later than entry.
-	pieces []Op
+	pieces []engine.Op
 	// entry holds the record and the deletion of what it no longer refers to.
-	entry []Op
+	entry []engine.Op
 	// reusesPieces is set if the record refers to values that earlier commits wrote.
 	reusesPieces bool
 	// deltas are the changes of the trees that go with entry, keys what is new in them, and
@@ -73,17 +75,17 @@ func (p *writePlan) addChange(slot kv.Slot, key []byte, old entryState, c Change
 		return entryState{}, err
 	}
 	if !old.ref.IsZero() {
-		p.entry = append(p.entry, DeletePieces(PartAddress(old.ref.ID), old.ref.Length)...)
+		p.entry = append(p.entry, keys.DeletePieces(keys.PartAddress(old.ref.ID), old.ref.Length)...)
 	}
 	if c.Record.Absent() {
-		p.entry = append(p.entry, Op{Key: key, Delete: true})
+		p.entry = append(p.entry, engine.Op{Key: key, Delete: true})
 	} else {
 		envelope := c.encode()
 		next.record = c.Record
 		if slot.Target == 0 {
-			next.digest = kv.Digest(slot.Key, kv.Canonical(envelope[EnvelopeBytes:]))
+			next.digest = kv.Digest(slot.Key, kv.Canonical(envelope[keys.EnvelopeBytes:]))
 		}
-		parts, entry, ref := SealEntry(key, envelope, id)
+		parts, entry, ref := keys.SealEntry(key, envelope, id)
 		p.pieces, next.ref = append(p.pieces, parts...), ref
 		p.entry = append(p.entry, entry)
 	}
@@ -91,7 +93,7 @@ func (p *writePlan) addChange(slot kv.Slot, key []byte, old entryState, c Change
 		p.deltas = appendDeltas(p.deltas, slot, old, next)
 		p.addIndexChange(slot, old, next)
 		if old.record.Absent() && !next.record.Absent() {
-			for _, hash := range appendHashes(nil, SlotAddress(slot)) {
+			for _, hash := range appendHashes(nil, keys.SlotAddress(slot)) {
 				p.newKeys = append(p.newKeys, newKey{partition: slot.Partition, leaf: slot.Key.Leaf(), hash: hash})
 			}
 		}
@@ -105,9 +107,9 @@ const maxLocalHeaderBytes = 25
 // encode returns an envelope with the record in it.
 func (c *Change) encode() []byte {
 	if c.Encoded == nil {
-		return kv.AppendLocal(NewEnvelope(maxLocalHeaderBytes+kv.SizeHint(c.Record)), c.Record)
+		return kv.AppendLocal(keys.NewEnvelope(maxLocalHeaderBytes+kv.SizeHint(c.Record)), c.Record)
 	}
-	return append(kv.AppendMine(NewEnvelope(maxLocalHeaderBytes+len(c.Encoded)), c.Record.Mine), c.Encoded...)
+	return append(kv.AppendMine(keys.NewEnvelope(maxLocalHeaderBytes+len(c.Encoded)), c.Record.Mine), c.Encoded...)
 }
 
 // appendDeltas appends how the trees change when old in slot becomes next. There
@@ -138,9 +140,9 @@ func (p *writePlan) addValues(slot kv.Slot, old kv.Record, c Change) error {
 		case !v.Value.External:
 		case i >= 0:
 			if err := checkBlob(v, c.Blobs[i]); err != nil {
-				return fmt.Errorf("%v of %v: %w", v.Dot, SlotAddress(slot), err)
+				return fmt.Errorf("%v of %v: %w", v.Dot, keys.SlotAddress(slot), err)
 			}
-			p.pieces = append(p.pieces, SetPieces(ValueAddress(slot, v.Dot), c.Blobs[i].Data)...)
+			p.pieces = append(p.pieces, keys.SetPieces(keys.ValueAddress(slot, v.Dot), c.Blobs[i].Data)...)
 		case holdsExternal(old, v.Dot):
 			p.reusesPieces = true
 		default:
@@ -152,7 +154,7 @@ func (p *writePlan) addValues(slot kv.Slot, old kv.Record, c Change) error {
 	}
 	for _, v := range old.Live {
 		if v.Value.External && !holdsExternal(c.Record, v.Dot) {
-			p.entry = append(p.entry, DeletePieces(ValueAddress(slot, v.Dot), v.Value.Length)...)
+			p.entry = append(p.entry, keys.DeletePieces(keys.ValueAddress(slot, v.Dot), v.Value.Length)...)
 		}
 	}
 	return nil
@@ -163,7 +165,7 @@ func checkBlob(v kv.Version, b kv.Blob) error {
 		return fmt.Errorf("%w: %d bytes with checksum %016x, the record states %d with %016x",
 			ErrBadBlob, len(b.Data), xxhash.Sum64(b.Data), v.Value.Length, v.Value.Checksum)
 	}
-	if PieceCount(v.Value.Length) > MaxPieces {
+	if keys.PieceCount(v.Value.Length) > keys.MaxPieces {
 		return fmt.Errorf("%w: %d bytes", ErrTooLarge, v.Value.Length)
 	}
 	return nil
@@ -176,15 +178,15 @@ func holdsExternal(r kv.Record, d vclock.Dot) bool {
 
 // addMeta adds storing fact under key, or removing it if it is nil, and returns what
 // the entry holds then.
-func (p *writePlan) addMeta(key, value []byte, oldRef Reference, id func() uint64) (next entryState) {
+func (p *writePlan) addMeta(key, value []byte, oldRef keys.Reference, id func() uint64) (next entryState) {
 	if !oldRef.IsZero() {
-		p.entry = append(p.entry, DeletePieces(PartAddress(oldRef.ID), oldRef.Length)...)
+		p.entry = append(p.entry, keys.DeletePieces(keys.PartAddress(oldRef.ID), oldRef.Length)...)
 	}
 	if value == nil {
-		p.entry = append(p.entry, Op{Key: key, Delete: true})
+		p.entry = append(p.entry, engine.Op{Key: key, Delete: true})
 		return entryState{}
 	}
-	parts, entry, ref := SealEntry(key, append(NewEnvelope(len(value)), value...), id)
+	parts, entry, ref := keys.SealEntry(key, append(keys.NewEnvelope(len(value)), value...), id)
 	p.pieces, p.entry = append(p.pieces, parts...), append(p.entry, entry)
 	return entryState{payload: value, ref: ref}
 }

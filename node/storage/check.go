@@ -1,57 +1,18 @@
 package storage
 
 import (
-	"bytes"
 	"errors"
 	"time"
 
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
-
-// Checker is an engine that finds damage of its files by checksums, and repairs
-// what it can. All methods may be called by many goroutines at once.
-type Checker interface {
-	Engine
-
-	// Check reads whatever may hold keys from <= key < to, as [Engine.Scan] has them.
-	Check(from, to []byte) error
-	// Patrol reads what was last read longer ago than that, or part of it: it is to
-	// be called every second.
-	Patrol(every time.Duration) error
-	// Damage returns what was found since the engine was opened.
-	Damage() Damage
-	// Lost returns the ranges of keys of which entries were lost, each once.
-	Lost() []Range
-}
-
-// Damage counts what an engine has found and repaired in its files.
-type Damage struct {
-	Mended uint64 // parts that are again as they were written
-	Lost   uint64 // parts of which entries were lost
-}
-
-// Range is from <= key < To of storage keys; a nil To is the end of all keys.
-type Range struct{ From, To []byte }
-
-func (r Range) Overlaps(o Range) bool {
-	return (o.To == nil || bytes.Compare(r.From, o.To) < 0) && (r.To == nil || bytes.Compare(o.From, r.To) < 0)
-}
-
-// Irreplaceable reports whether a range may hold facts, which nobody else has. An
-// engine does not give up any part of it.
-func Irreplaceable(r Range) bool {
-	for _, s := range []Space{SpaceMeta, SpaceStore} {
-		if from, to := s.Range(); r.Overlaps(Range{from, to}) {
-			return true
-		}
-	}
-	return false
-}
 
 // tryRepair has the engine check what it keeps of a range in which a read met damage,
 // and reports whether the read is worth another try.
 func (s *Store) tryRepair(err error, from, to []byte) bool {
-	c, ok := s.engine.(Checker)
+	c, ok := s.engine.(engine.Checker)
 	return ok && errors.Is(err, ErrCorrupt) && c.Check(from, to) == nil
 }
 
@@ -59,7 +20,7 @@ func (s *Store) tryRepair(err error, from, to []byte) bool {
 // once in a time: it is to be called every second, by one goroutine. It calls lost
 // with each leaf of which the files have lost records, whenever that was found.
 func (s *Store) Patrol(every time.Duration, lost func(partition uint16, leaf uint8)) error {
-	c, ok := s.engine.(Checker)
+	c, ok := s.engine.(engine.Checker)
 	if !ok {
 		return nil
 	}
@@ -95,17 +56,17 @@ func (s *Store) emptyCache() error {
 }
 
 // leavesIn returns the leaves whose records a range of storage keys may hold.
-func (s *Store) leavesIn(r Range) []leafID {
+func (s *Store) leavesIn(r engine.Range) []leafID {
 	s.trees.mu.RLock()
 	partitions := len(s.trees.partitions)
 	s.trees.mu.RUnlock()
 	var ids []leafID
 	for partition := range partitions {
-		if from, to := PartitionRange(uint16(partition)); !r.Overlaps(Range{from, to}) {
+		if from, to := keys.PartitionRange(uint16(partition)); !r.Overlaps(engine.Range{from, to}) {
 			continue
 		}
 		for leaf := range merkle.Leaves {
-			if from, to := LeafRange(uint16(partition), uint8(leaf)); r.Overlaps(Range{from, to}) {
+			if from, to := keys.LeafRange(uint16(partition), uint8(leaf)); r.Overlaps(engine.Range{from, to}) {
 				ids = append(ids, leafID{uint16(partition), uint8(leaf)})
 			}
 		}
@@ -115,16 +76,16 @@ func (s *Store) leavesIn(r Range) []leafID {
 
 // markLostLeaves notes the leaves of which the engine lost records before the store was
 // opened. If it lost a part of the trees too, nothing tells whether it did.
-func (s *Store) markLostLeaves(lost []Range) error {
+func (s *Store) markLostLeaves(lost []engine.Range) error {
 	treesToo := overlapsTrees(lost)
-	var b Batch
+	var b engine.Batch
 	for _, r := range lost {
 		for _, id := range s.leavesIn(r) {
 			if !treesToo && !errors.Is(s.checkLeaf(id.partition, id.leaf), ErrLeaf) {
 				continue
 			}
 			key := damagedAddress(id.partition, id.leaf).Bytes()
-			b.Set(key, Seal(key, NewEnvelope(0)))
+			b.Set(key, keys.Seal(key, keys.NewEnvelope(0)))
 			if b.Size() > s.engine.MaxBatch()/2 {
 				if err := s.engine.Commit(&b, false); err != nil {
 					return err
@@ -141,17 +102,19 @@ func (s *Store) markLostLeaves(lost []Range) error {
 
 // overlapsTrees reports whether one of the ranges may hold a part of the trees or of
 // their journal.
-func overlapsTrees(lost []Range) bool { return overlapsAnySpace(lost, SpaceJournal, SpacePage) }
-
-// overlapsIndex reports whether one of the ranges may hold a part of the index of keys.
-func overlapsIndex(lost []Range) bool {
-	return overlapsAnySpace(lost, SpaceIndex, SpaceItems, SpaceScore)
+func overlapsTrees(lost []engine.Range) bool {
+	return overlapsAnySpace(lost, keys.SpaceJournal, keys.SpacePage)
 }
 
-func overlapsAnySpace(lost []Range, spaces ...Space) bool {
+// overlapsIndex reports whether one of the ranges may hold a part of the index of keys.
+func overlapsIndex(lost []engine.Range) bool {
+	return overlapsAnySpace(lost, keys.SpaceIndex, keys.SpaceItems, keys.SpaceScore)
+}
+
+func overlapsAnySpace(lost []engine.Range, spaces ...keys.Space) bool {
 	for _, r := range lost {
 		for _, sp := range spaces {
-			if from, to := sp.Range(); r.Overlaps(Range{from, to}) {
+			if from, to := sp.Range(); r.Overlaps(engine.Range{from, to}) {
 				return true
 			}
 		}

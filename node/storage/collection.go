@@ -5,6 +5,8 @@ import (
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/internal/readcache"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // A scan costs far more than a look at a record in memory. So the items of a small
@@ -49,10 +51,10 @@ func (s *Store) Collection(own kv.Slot, kind kv.ItemKind, scan bool) (items []It
 func (s *Store) scanCollection(own kv.Slot, kind kv.ItemKind, summary kv.Items, key []byte) (items []Item, ok bool) {
 	var found kv.Items
 	encoded := binary.AppendUvarint(binary.BigEndian.AppendUint64(nil, summary.Sum), summary.Records)
-	from, to := ItemsRange(own.Partition, own.Key, kind, "")
-	err := s.scanDigested(from, to, func(at Address, r digestedRecord) error {
+	from, to := keys.ItemsRange(own.Partition, own.Key, kind, "")
+	err := s.scanDigested(from, to, func(at keys.Address, r digestedRecord) error {
 		found.Records, found.Sum = found.Records+1, found.Sum^r.digest(at.Slot.Key)
-		if r.record.Mine = (kv.Mine{}); len(encoded) <= MaxRecordBytes {
+		if r.record.Mine = (kv.Mine{}); len(encoded) <= readcache.MaxRecordBytes {
 			encoded = wire.AppendBytes(wire.AppendString(encoded, at.Slot.Key.Item), r.canonical)
 		}
 		items = append(items, Item{at.Slot.Key.Item, r.record})
@@ -61,19 +63,19 @@ func (s *Store) scanCollection(own kv.Slot, kind kv.ItemKind, summary kv.Items, 
 	if err != nil || found.Sum != summary.Sum || found.Records != summary.Records {
 		return nil, false // it changed meanwhile, or the disk hides some
 	}
-	if len(encoded) <= MaxRecordBytes && s.cache.Backend != nil {
+	if len(encoded) <= readcache.MaxRecordBytes && s.cache.Backend != nil {
 		s.cache.Backend.Set(key, encoded)
 	}
 	return items, true
 }
 
-func (s *Store) scanDigested(from, to []byte, fn func(Address, digestedRecord) error) error {
+func (s *Store) scanDigested(from, to []byte, fn func(keys.Address, digestedRecord) error) error {
 	return scanEntries(s, from, to, decodeDigested, fn)
 }
 
 // collectionKey is a key of the cache that the engine has not.
 func collectionKey(own kv.Slot, kind kv.ItemKind) []byte {
-	key := ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")}).Bytes()
+	key := keys.ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")}).Bytes()
 	key[0] = 0
 	return key
 }
@@ -87,7 +89,7 @@ func decodeCollection(b []byte, summary kv.Items) (items []Item, ok bool) {
 	items = make([]Item, 0, summary.Records)
 	for range summary.Records {
 		name := rd.String(kv.LongNameBytes)
-		r, err := kv.DecodeRecord(rd.Bytes(MaxRecordBytes))
+		r, err := kv.DecodeRecord(rd.Bytes(readcache.MaxRecordBytes))
 		if err != nil {
 			return nil, false
 		}

@@ -8,6 +8,8 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // commitLoop is the goroutine that commits: while one round is on its way to the
@@ -86,7 +88,7 @@ type entryState struct {
 	record  kv.Record
 	digest  uint64 // of a record of the node's own that is not absent
 	payload []byte // of anything else
-	ref     Reference
+	ref     keys.Reference
 }
 
 // round is one turn of the committing goroutine. It is done after finish; its
@@ -94,7 +96,7 @@ type entryState struct {
 type round struct {
 	s             *Store
 	written       roundCache
-	batch         Batch          // not yet committed
+	batch         engine.Batch   // not yet committed
 	deltas        []merkle.Delta // of the trees, by exactly the records in batch
 	newKeys       []newKey       // that are new with them
 	changes       []kv.News      // what of the batch is to be told to who watches
@@ -172,7 +174,7 @@ func (r *round) loadSlot(slot kv.Slot, key []byte, repair bool) (entryState, err
 	if repair {
 		read = r.s.readRecord
 	}
-	record, payload, ref, err := read(SlotAddress(slot), key)
+	record, payload, ref, err := read(keys.SlotAddress(slot), key)
 	found := entryState{record: record, ref: ref}
 	if payload != nil && slot.Target == 0 {
 		found.digest = kv.Digest(slot.Key, kv.Canonical(payload))
@@ -193,7 +195,7 @@ func (r *round) recordWrite(slot kv.Slot, key []byte, state entryState) {
 
 // loadEntry returns what is stored at an address that holds no record, as the round
 // has made it so far.
-func (r *round) loadEntry(at Address, key []byte) (entryState, error) {
+func (r *round) loadEntry(at keys.Address, key []byte) (entryState, error) {
 	if known, ok := r.written.get(key); ok {
 		return known, nil
 	}
@@ -201,7 +203,7 @@ func (r *round) loadEntry(at Address, key []byte) (entryState, error) {
 	return entryState{payload: payload, ref: ref}, err
 }
 
-func (r *round) applyEntry(at Address, apply func([]byte) ([]byte, error)) (wrote bool, err error) {
+func (r *round) applyEntry(at keys.Address, apply func([]byte) ([]byte, error)) (wrote bool, err error) {
 	key := at.Bytes()
 	old, err := r.loadEntry(at, key)
 	if err != nil {
@@ -220,7 +222,7 @@ func (r *round) applyEntry(at Address, apply func([]byte) ([]byte, error)) (wrot
 
 // putEntry stores under key, or removes if it is nil, what is no record. old is
 // the reference of what was there.
-func (r *round) putEntry(key, value []byte, old Reference) error {
+func (r *round) putEntry(key, value []byte, old keys.Reference) error {
 	r.plan.reset()
 	next := r.plan.addMeta(key, value, old, r.s.opts.Random)
 	if err := r.addPlan(&r.plan); err != nil {
@@ -265,7 +267,7 @@ func (r *round) addPlan(p *writePlan) error {
 	return r.err
 }
 
-func opsSize(ops []Op) int {
+func opsSize(ops []engine.Op) int {
 	var n int
 	for _, op := range ops {
 		n += op.Size()

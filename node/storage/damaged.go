@@ -1,6 +1,10 @@
 package storage
 
-import "maps"
+import (
+	"maps"
+
+	"github.com/starling-kv/starling/node/storage/keys"
+)
 
 // damagedPrefix begins the names of the store's own facts that a leaf of the
 // trees was made anew: partition u16, leaf u8 follow. Such a fact goes with the
@@ -8,16 +12,16 @@ import "maps"
 // it, and what takes the place of a lost record need not be all that it held.
 const damagedPrefix = "damaged/"
 
-func damagedAddress(partition uint16, leaf uint8) Address {
-	return Address{Space: SpaceStore, Name: damagedPrefix + string([]byte{byte(partition >> 8), byte(partition), leaf})}
+func damagedAddress(partition uint16, leaf uint8) keys.Address {
+	return keys.Address{Space: keys.SpaceStore, Name: damagedPrefix + string([]byte{byte(partition >> 8), byte(partition), leaf})}
 }
 
 // Damaged calls fn with each leaf that was made anew from what could be read, in
 // this start or an earlier one, unless [Store.Trust] was called for it since.
 func (s *Store) Damaged(fn func(partition uint16, leaf uint8)) error {
-	from, to := PrefixRange(append([]byte{byte(SpaceStore)}, damagedPrefix...))
+	from, to := keys.PrefixRange(append([]byte{byte(keys.SpaceStore)}, damagedPrefix...))
 	identity := func(payload []byte) ([]byte, error) { return payload, nil }
-	return scanEntries(s, from, to, identity, func(at Address, _ []byte) error {
+	return scanEntries(s, from, to, identity, func(at keys.Address, _ []byte) error {
 		if name := at.Name[len(damagedPrefix):]; len(name) == 3 {
 			fn(uint16(name[0])<<8|uint16(name[1]), name[2])
 		}
@@ -62,7 +66,7 @@ func (r *round) isMarkedDamaged(partition uint16, leaf uint8) (bool, error) {
 func (r *round) markDamaged(partition uint16, leaf uint8) {
 	key := damagedAddress(partition, leaf).Bytes()
 	r.plan.reset()
-	next := r.plan.addMeta(key, []byte{}, Reference{}, r.s.opts.Random)
+	next := r.plan.addMeta(key, []byte{}, keys.Reference{}, r.s.opts.Random)
 	r.batch.Add(r.plan.entry...)
 	r.written.put(key, next)
 }

@@ -3,14 +3,9 @@ package storage
 import (
 	"errors"
 
-	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
-
-// DamageError is an error that other replicas can heal. It matches [kv.ErrDamaged].
-type DamageError string
-
-func (h DamageError) Error() string     { return string(h) }
-func (h DamageError) Is(err error) bool { return err == kv.ErrDamaged }
 
 // Errors that callers match with [errors.Is]. What is returned wraps them with
 // the particulars.
@@ -34,39 +29,17 @@ var (
 
 	// ErrLeaf: a leaf of the hash trees and the records beneath it differ, or a
 	// record is damaged. Only other replicas know what is missing here.
-	ErrLeaf error = DamageError("records and hash tree differ")
+	ErrLeaf error = engine.DamageError("records and hash tree differ")
 )
 
-// Errors of engines.
+// Errors of the lower layers that a [Store] passes on. They are repeated here so that callers need only this package.
 var (
-	// ErrNotFound: an engine holds no value under the key, or a chunk of an
-	// external value is missing: it was replaced meanwhile, so read the record
-	// again.
-	ErrNotFound = errors.New("not found")
-
-	// ErrCorrupt: what the disk returned is not what was written there. It says
-	// nothing about what the key holds; only other replicas know.
-	ErrCorrupt error = DamageError("stored data are damaged")
-
-	// ErrFormat: the data were written by a version of the program that this
-	// one does not know.
-	ErrFormat = errors.New("stored data are of an unknown format")
-
-	// ErrDiskFull: there is too little free space to write. Reads go on, and
-	// writes are taken again once space is freed.
-	ErrDiskFull = errors.New("the disk is full")
-
-	// ErrShort: the process has no open file or memory map left for the engine.
-	// Writes are taken again once it has.
-	ErrShort = errors.New("the node has no open files left for its storage")
-
-	// ErrClosed: the store or engine was closed.
-	ErrClosed = errors.New("storage is closed")
-
-	// ErrTooLarge: more bytes than one transaction of the engine takes.
-	ErrTooLarge = errors.New("too large for one transaction")
+	ErrNotFound = engine.ErrNotFound
+	ErrCorrupt  = engine.ErrCorrupt
+	ErrFormat   = engine.ErrFormat
+	ErrDiskFull = engine.ErrDiskFull
+	ErrShort    = engine.ErrShort
+	ErrClosed   = engine.ErrClosed
+	ErrTooLarge = engine.ErrTooLarge
+	ErrBadKey   = keys.ErrBadKey
 )
-
-// ErrBadKey: a key that cannot be stored: an empty or overlong bucket or
-// name.
-var ErrBadKey = errors.New("key cannot be stored")

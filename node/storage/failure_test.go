@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -340,7 +341,7 @@ func TestNoLossLeavesDanglingReferences(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			for lost := range 1 << 5 {
 				disk := memory.New()
-				disk.SetMaxBatch(storage.MinMaxBatch)
+				disk.SetMaxBatch(engine.MinMaxBatch)
 				if err := run(open(t, disk, options(1)), minter()); err != nil {
 					t.Fatal(err)
 				}
@@ -364,7 +365,7 @@ func crashOnce(t *testing.T, seed uint64) {
 	t.Helper()
 	random := rand.New(rand.NewPCG(seed, 1))
 	disk := memory.New()
-	disk.SetMaxBatch(storage.MinMaxBatch + random.IntN(1<<20)) // some updates fit into no transaction
+	disk.SetMaxBatch(engine.MinMaxBatch + random.IntN(1<<20)) // some updates fit into no transaction
 	mint, durable := minter(), map[string]vclock.Clock{}
 	for start := range uint64(3) {
 		o := options(seed*10 + start)

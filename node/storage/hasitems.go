@@ -7,6 +7,7 @@ import (
 	"strings"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // HasItems reports whether any slot holds, as the step has made it so far, an item of
@@ -31,7 +32,7 @@ func (tx *Tx) HasItems(partition uint16, key kv.Key, kind kv.ItemKind, prefix st
 		if !mayHave {
 			continue
 		}
-		first := SlotAddress(kv.Slot{Target: target, Partition: partition, Key: key.Of(kind, prefix)}).Bytes()
+		first := keys.SlotAddress(kv.Slot{Target: target, Partition: partition, Key: key.Of(kind, prefix)}).Bytes()
 		if found, err := tx.hasRecord(first); found || err != nil {
 			return found, err
 		}
@@ -49,7 +50,7 @@ func (tx *Tx) mayHaveHints(target kv.NodeID, partition uint16) (bool, error) {
 	if found, known := tx.hasHints[hints]; known {
 		return found, nil
 	}
-	prefix, _ := TargetRange(SpaceHint, target)
+	prefix, _ := keys.TargetRange(keys.SpaceHint, target)
 	found, err := tx.hasRecord(binary.BigEndian.AppendUint16(prefix, partition))
 	if err == nil {
 		if tx.hasHints == nil {
@@ -70,7 +71,7 @@ func (tx *Tx) hasRecord(prefix []byte) (bool, error) {
 			return true, nil
 		}
 	}
-	from, to := PrefixRange(prefix)
+	from, to := keys.PrefixRange(prefix)
 	err := tx.round.s.engine.Scan(from, to, func(key, _ []byte) error {
 		if tx.recordExists(key, true) {
 			return errFound

@@ -1,13 +1,11 @@
 package storage
 
 import (
-	"encoding/binary"
 	"errors"
-	"fmt"
-	"strings"
 
-	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // The index lists the keys of a bucket in the order of their names, whatever their
@@ -36,7 +34,7 @@ type Collection struct {
 // that others follow. A key that comes or goes meanwhile may be missed. While the index
 // is not complete, the error is an [IndexError].
 func (s *Store) List(bucket, prefix, after string, limit int) (entries []Listed, more bool, err error) {
-	if err := CheckKey(kv.Key{Bucket: bucket, Name: "-"}); err != nil {
+	if err := keys.CheckKey(kv.Key{Bucket: bucket, Name: "-"}); err != nil {
 		return nil, false, err
 	}
 	if err := s.index.readyError(); err != nil {
@@ -58,9 +56,9 @@ func (s *Store) List(bucket, prefix, after string, limit int) (entries []Listed,
 
 // scanIndex returns the entries of the first names, those of one name side by side.
 func (s *Store) scanIndex(bucket, prefix, after string, limit int) (found []kv.Slot, more bool, err error) {
-	from, to := IndexRange(bucket, prefix, after)
+	from, to := keys.IndexRange(bucket, prefix, after)
 	names := 0
-	err = scanEntries(s, from, to, skipPayload, func(at Address, _ struct{}) error {
+	err = scanEntries(s, from, to, skipPayload, func(at keys.Address, _ struct{}) error {
 		if len(found) == 0 || found[len(found)-1].Key.Name != at.Slot.Key.Name {
 			if names++; names > limit {
 				return errStopScan
@@ -91,7 +89,7 @@ func (s *Store) appendListEntry(entries *[]Listed, entry kv.Slot) error {
 		}
 		return err
 	}
-	slot := SlotAddress(own)
+	slot := keys.SlotAddress(own)
 	record, payload, _, err := s.getRecord(slot, slot.Bytes())
 	switch {
 	case errors.Is(err, ErrCorrupt):
@@ -113,11 +111,11 @@ func (s *Store) appendListEntry(entries *[]Listed, entry kv.Slot) error {
 func (s *Store) removeStaleIndexEntry(own kv.Slot) {
 	_ = s.queue.put(task{done: func(error) {}, run: func(r *round) (bool, error) {
 		r.flush(false) // so that trees and engine are of one moment
-		found, err := r.loadSlot(own, SlotAddress(own).Bytes(), true)
+		found, err := r.loadSlot(own, keys.SlotAddress(own).Bytes(), true)
 		if err != nil || !found.record.Absent() || s.checkLeaf(own.Partition, own.Key.Leaf()) != nil {
 			return false, nil //nolint:nilerr // who reads the record is told
 		}
-		r.batch.Delete(IndexAddress(own).Bytes())
+		r.batch.Delete(keys.IndexAddress(own).Bytes())
 		return true, nil
 	}})
 }
@@ -132,90 +130,13 @@ func (p *writePlan) addIndexChange(slot kv.Slot, old, next entryState) {
 			p.addScoreChange(slot, old.record, next.record)
 		}
 	case !is: // also if it was not there: a crash may have taken its creation, or an earlier removal
-		p.entry = append(p.entry, Op{Key: IndexAddress(slot).Bytes(), Delete: true})
+		p.entry = append(p.entry, engine.Op{Key: keys.IndexAddress(slot).Bytes(), Delete: true})
 	case !was:
 		p.entry = append(p.entry, indexOp(slot))
 	}
 }
 
-func IndexAddress(slot kv.Slot) Address {
-	return Address{Space: SpaceIndex, Slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
-}
-
-func indexOp(slot kv.Slot) Op {
-	key := IndexAddress(slot).Bytes()
-	return Op{Key: key, Value: Seal(key, NewEnvelope(0))}
-}
-
-// appendIndexName appends a bucket and the beginning of a name so that names sort.
-func appendIndexName(b []byte, bucket, name string) []byte {
-	b = append(append(b, byte(len(bucket))), bucket...)
-	for {
-		i := strings.IndexByte(name, 0)
-		if i < 0 {
-			return append(b, name...)
-		}
-		b = append(append(b, name[:i]...), 0, 0xff)
-		name = name[i+1:]
-	}
-}
-
-// readIndexKey reads the rest of a key of the index.
-func readIndexKey(r *wire.Reader) kv.Slot {
-	n := int(r.Byte())
-	rest := string(r.Rest())
-	if n > len(rest) {
-		r.Fail(wire.ErrShort)
-		return kv.Slot{}
-	}
-	k := kv.Key{Bucket: rest[:n]}
-	rest = rest[n:]
-	for {
-		i := strings.IndexByte(rest, 0)
-		if i < 0 || i+2 > len(rest) {
-			r.Fail(wire.ErrShort)
-			return kv.Slot{}
-		}
-		k.Name += rest[:i]
-		mark := rest[i+1]
-		if rest = rest[i+2:]; mark != 0xff {
-			if mark != 0 || len(rest) != 3 {
-				r.Fail(wire.ErrBadValue)
-				return kv.Slot{}
-			}
-			break
-		}
-		k.Name += "\x00"
-	}
-	k.Kind = kv.ItemKind(rest[2])
-	if err := keyValidator(k.Kind != 0)(k); err != nil {
-		r.Fail(err)
-	}
-	return kv.Slot{Partition: binary.BigEndian.Uint16([]byte(rest[:2])), Key: k}
-}
-
-// keyValidator returns what refuses keys that an address cannot hold: of a record, or of a
-// collection of items.
-func keyValidator(collection bool) func(kv.Key) error {
-	if collection {
-		return checkCollection
-	}
-	return CheckKey
-}
-
-// checkCollection refuses keys that name no collection of items.
-func checkCollection(k kv.Key) error {
-	if k.Kind == 0 || k.Item != "" {
-		return fmt.Errorf("%w: %v is no collection", ErrBadKey, k)
-	}
-	return CheckKey(k.Of(k.Kind, "-"))
-}
-
-// IndexRange returns the range of the key index entries of a bucket whose names begin with prefix and sort after the name after.
-func IndexRange(bucket, prefix, after string) (from, to []byte) {
-	from, to = PrefixRange(appendIndexName([]byte{byte(SpaceIndex)}, bucket, prefix))
-	if after != "" && after >= prefix {
-		from = append(appendIndexName([]byte{byte(SpaceIndex)}, bucket, after), 0, 1) // behind its own entries, before longer names
-	}
-	return from, to
+func indexOp(slot kv.Slot) engine.Op {
+	key := keys.IndexAddress(slot).Bytes()
+	return engine.Op{Key: key, Value: keys.Seal(key, keys.NewEnvelope(0))}
 }

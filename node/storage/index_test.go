@@ -15,6 +15,7 @@ import (
 	"github.com/starling-kv/starling/internal/trials"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -177,7 +178,7 @@ func TestIndexSurvivesCrashes(t *testing.T) {
 		t.Run(fmt.Sprint("seed ", seed), func(t *testing.T) {
 			random := rand.New(rand.NewPCG(seed, 11))
 			disk, mint := memory.New(), minter()
-			disk.SetMaxBatch(storage.MinMaxBatch + random.IntN(1<<20))
+			disk.SetMaxBatch(engine.MinMaxBatch + random.IntN(1<<20))
 			for start := range uint64(6) {
 				s, err := storage.Open(disk.Open(), treeOptions(seed*10+start, random))
 				if err != nil {
@@ -309,7 +310,7 @@ func awaitIndex(tb testing.TB, s *storage.Store) {
 func forgetIndex(tb testing.TB, disk *memory.Disk, all bool) {
 	tb.Helper()
 	eng := disk.Open()
-	var b storage.Batch
+	var b engine.Batch
 	removed := 0
 	for _, prefix := range []string{"c", "b", "sindex"} {
 		err := eng.Scan([]byte(prefix), []byte(prefix+"\xff"), func(key, _ []byte) error {
@@ -396,7 +397,7 @@ func TestCheckIndex(t *testing.T) {
 	}
 	for _, prefix := range []string{"b", "c"} {
 		eng := disk.Open()
-		var b storage.Batch
+		var b engine.Batch
 		_ = eng.Scan([]byte(prefix), []byte(prefix+"\xff"), func(key, _ []byte) error { b.Delete(key); return nil })
 		if err := errors.Join(eng.Commit(&b, true), eng.Close()); err != nil {
 			t.Fatal(err)

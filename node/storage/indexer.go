@@ -7,6 +7,9 @@ import (
 	"sync/atomic"
 
 	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
+	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
 const (
@@ -49,15 +52,15 @@ type indexMark struct {
 const indexFormat = 1
 
 // indexMarkBytes is what the mark counts towards a batch.
-const indexMarkBytes = OpOverhead + 64
+const indexMarkBytes = engine.OpOverhead + 64
 
-var indexMarkAddress = Address{Space: SpaceStore, Name: "index"}
+var indexMarkAddress = keys.Address{Space: keys.SpaceStore, Name: "index"}
 
-func (m indexMark) writeOp() Op {
+func (m indexMark) writeOp() engine.Op {
 	key := indexMarkAddress.Bytes()
-	b := binary.AppendUvarint(append(NewEnvelope(16), indexFormat), m.starts)
+	b := binary.AppendUvarint(append(keys.NewEnvelope(16), indexFormat), m.starts)
 	b = binary.BigEndian.AppendUint16(append(b, byte(m.phase)), m.next.partition)
-	return Op{Key: key, Value: Seal(key, append(b, m.next.leaf))}
+	return engine.Op{Key: key, Value: keys.Seal(key, append(b, m.next.leaf))}
 }
 
 func decodeIndexMark(payload []byte) (indexMark, bool) {
@@ -94,11 +97,11 @@ func (x *indexer) readyError() error {
 
 // loadMark reads what earlier starts left and returns how that is to be noted with the
 // count of this one.
-func (x *indexer) loadMark(starts uint64) (Op, error) {
+func (x *indexer) loadMark(starts uint64) (engine.Op, error) {
 	key := indexMarkAddress.Bytes()
 	payload, _, err := x.s.loadPayload(indexMarkAddress, key)
 	if err != nil && !errors.Is(err, ErrCorrupt) {
-		return Op{}, err
+		return engine.Op{}, err
 	}
 	m, ok := decodeIndexMark(payload)
 	if !ok || m.starts+1 != starts {
@@ -175,7 +178,7 @@ func (x *indexer) start() {
 
 // submitStep does one step between the updates.
 func (x *indexer) submitStep() error {
-	if err := x.s.space.Admit(ForRecords); err != nil {
+	if err := x.s.space.Admit(watermark.ForRecords); err != nil {
 		return err
 	}
 	return x.s.runTask(task{run: func(r *round) (bool, error) { return true, x.runStep(r) }})

@@ -7,6 +7,8 @@ import (
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 func decodeItems(payload []byte) (kv.Items, error) {
@@ -30,7 +32,7 @@ func (s *Store) ItemsOf(own kv.Slot, kind kv.ItemKind) (kv.Items, error) {
 	if err := s.index.readyError(); err != nil {
 		return kv.Items{}, err
 	}
-	at := ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")})
+	at := keys.ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")})
 	payload, _, err := s.loadCached(at, at.Bytes())
 	if err != nil {
 		return kv.Items{}, err
@@ -45,22 +47,18 @@ func (s *Store) KindsOf(own kv.Slot, kinds []kv.ItemKind) (found []kv.ItemKind, 
 		return nil, err
 	}
 	rows := s.Takes(kv.SchemaLists)
-	key := ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemSet, "")}).Bytes()
+	key := keys.ItemsAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemSet, "")}).Bytes()
 	s.trees.mu.RLock()
 	defer s.trees.mu.RUnlock()
 	for _, kind := range kinds {
 		if kind > kv.ItemReceipt && !rows {
 			continue
 		}
-		if SetKind(key, kind); !s.trees.isAbsentLocked(own.Partition, LeafOf(key), xxhash.Sum64(key)) {
+		if keys.SetKind(key, kind); !s.trees.isAbsentLocked(own.Partition, keys.LeafOf(key), xxhash.Sum64(key)) {
 			found = append(found, kind)
 		}
 	}
 	return found, nil
-}
-
-func ItemsAddress(slot kv.Slot) Address {
-	return Address{Space: SpaceItems, Slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
 }
 
 // itemsChange is how the items of one kind under a key change.
@@ -71,7 +69,7 @@ type itemsChange struct {
 
 // appendItems appends that an item of a slot was replaced.
 func appendItems(dst []itemsChange, slot kv.Slot, old, next kv.Items) []itemsChange {
-	slot = ItemsAddress(slot).Slot
+	slot = keys.ItemsAddress(slot).Slot
 	by := kv.Replaced(old, next)
 	if last := len(dst) - 1; last >= 0 && dst[last].slot == slot { // nearly always, if there are several
 		dst[last].delta = dst[last].delta.Plus(by)
@@ -90,7 +88,7 @@ type itemCount struct {
 }
 
 // itemCountBytes is what an entry counts towards a batch beside its keys, at most.
-const itemCountBytes = 2*(OpOverhead+EnvelopeBytes+16) + kv.MaxItemsBytes
+const itemCountBytes = 2*(engine.OpOverhead+keys.EnvelopeBytes+16) + kv.MaxItemsBytes
 
 // itemsSize returns what the entries for some changes count towards a batch, at most.
 func itemsSize(changes []itemsChange) (n int) {
@@ -121,7 +119,7 @@ func (r *round) itemCountFor(slot kv.Slot) *itemCount {
 		return r.itemCounts[i]
 	}
 	x := &itemCount{slot: slot}
-	at := ItemsAddress(slot)
+	at := keys.ItemsAddress(slot)
 	payload, _, err := r.s.loadCached(at, at.Bytes())
 	if err == nil {
 		x.Items, err = decodeItems(payload)
@@ -153,14 +151,14 @@ func (r *round) writeItemCounts() {
 			continue
 		}
 		x.changed = false
-		key := ItemsAddress(x.slot).Bytes()
+		key := keys.ItemsAddress(x.slot).Bytes()
 		if x.Records == 0 {
 			r.batch.Delete(key)
-			r.batch.Delete(IndexAddress(x.slot).Bytes())
+			r.batch.Delete(keys.IndexAddress(x.slot).Bytes())
 			x.stored = false
 			continue
 		}
-		r.batch.Set(key, Seal(key, kv.AppendItems(NewEnvelope(kv.MaxItemsBytes), x.Items)))
+		r.batch.Set(key, keys.Seal(key, kv.AppendItems(keys.NewEnvelope(kv.MaxItemsBytes), x.Items)))
 		if !x.stored {
 			r.batch.Add(indexOp(x.slot))
 			x.stored = true

@@ -7,6 +7,8 @@ import (
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // journal is how the trees survive. Each transaction that writes records of the
@@ -73,7 +75,7 @@ const maxEntryDeltas = 8 << 10
 
 // journalMarkAddress is where the number of the last entry is that pages made
 // superfluous.
-var journalMarkAddress = Address{Space: SpaceStore, Name: "trees"}
+var journalMarkAddress = keys.Address{Space: keys.SpaceStore, Name: "trees"}
 
 // deltasSize returns what the entry with n deltas counts towards a batch, at
 // most.
@@ -81,14 +83,14 @@ func deltasSize(n int) int {
 	if n == 0 {
 		return 0
 	}
-	return OpOverhead + 16 + EnvelopeBytes + merkle.MaxDeltasHeader + n*merkle.MaxDeltaBytes
+	return engine.OpOverhead + 16 + keys.EnvelopeBytes + merkle.MaxDeltasHeader + n*merkle.MaxDeltaBytes
 }
 
 // nextEntryOp returns the operation that writes the next entry.
-func (j *journal) nextEntryOp(deltas []merkle.Delta) Op {
-	key := JournalAddress(j.next).Bytes()
-	envelope := NewEnvelope(merkle.MaxDeltasHeader + len(deltas)*merkle.MaxDeltaBytes)
-	return Op{Key: key, Value: Seal(key, merkle.AppendDeltas(envelope, deltas))}
+func (j *journal) nextEntryOp(deltas []merkle.Delta) engine.Op {
+	key := keys.JournalAddress(j.next).Bytes()
+	envelope := keys.NewEnvelope(merkle.MaxDeltasHeader + len(deltas)*merkle.MaxDeltaBytes)
+	return engine.Op{Key: key, Value: keys.Seal(key, merkle.AppendDeltas(envelope, deltas))}
 }
 
 // entryCommitted notes that the next entry, with n deltas, is committed.
@@ -206,7 +208,7 @@ func (r *round) advanceCheckpoint() {
 // addPages adds some pages to the batch. What it returns is to be called once they are
 // committed.
 func (r *round) addPages(c *checkpoint) (done func()) {
-	var pages []Op
+	var pages []engine.Op
 	for n, limit := 0, pageBudget(r.batch.Size(), r.s.engine.MaxBatch()); n < limit && len(pages) < len(c.trees); {
 		page := c.trees[len(pages)].pageOp(c.lastEntry)
 		pages, n = append(pages, page), n+page.Size()
@@ -225,13 +227,13 @@ func (r *round) addPages(c *checkpoint) (done func()) {
 func (r *round) deleteEntries(c *checkpoint) (done func()) {
 	j := &r.s.journal
 	key := journalMarkAddress.Bytes()
-	ops := []Op{{Key: key, Value: Seal(key, binary.AppendUvarint(NewEnvelope(binary.MaxVarintLen64), c.lastEntry))}}
+	ops := []engine.Op{{Key: key, Value: keys.Seal(key, binary.AppendUvarint(keys.NewEnvelope(binary.MaxVarintLen64), c.lastEntry))}}
 	for _, damaged := range j.damagedKeys {
-		ops = append(ops, Op{Key: damaged, Delete: true})
+		ops = append(ops, engine.Op{Key: damaged, Delete: true})
 	}
 	to := min(j.first+checkpointDeletes, c.lastEntry+1)
 	for number := j.first; number < to; number++ {
-		ops = append(ops, Op{Key: JournalAddress(number).Bytes(), Delete: true})
+		ops = append(ops, engine.Op{Key: keys.JournalAddress(number).Bytes(), Delete: true})
 	}
 	r.makeRoom(opsSize(ops))
 	r.batch.Add(ops...)
@@ -250,10 +252,10 @@ type frozenTree struct {
 }
 
 // A pageOp is the number of the last entry that it contains, then the tree.
-func (f frozenTree) pageOp(lastEntry uint64) Op {
-	key := PageAddress(f.id).Bytes()
-	envelope := binary.AppendUvarint(NewEnvelope(4<<10), lastEntry)
-	return Op{Key: key, Value: Seal(key, merkle.AppendTree(envelope, f.leaves))}
+func (f frozenTree) pageOp(lastEntry uint64) engine.Op {
+	key := keys.PageAddress(f.id).Bytes()
+	envelope := binary.AppendUvarint(keys.NewEnvelope(4<<10), lastEntry)
+	return engine.Op{Key: key, Value: keys.Seal(key, merkle.AppendTree(envelope, f.leaves))}
 }
 
 func decodePage(payload []byte) (lastEntry uint64, t merkle.Tree, err error) {

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // Whatever a round writes, the pages that go along with it fit into one transaction.
@@ -14,7 +15,7 @@ func TestPagesFit(t *testing.T) {
 		full[i] = merkle.Leaf{Sum: math.MaxUint64, Count: math.MaxUint32}
 	}
 	largest := frozenTree{leaves: full}.pageOp(math.MaxUint64)
-	for _, limit := range []int{MinMaxBatch, 10 * MinMaxBatch} {
+	for _, limit := range []int{engine.MinMaxBatch, 10 * engine.MinMaxBatch} {
 		for _, batch := range []int{0, checkpointBytes, limit / 2, limit} {
 			if size := pageBudget(batch, limit) + largest.Size(); size > limit-indexMarkBytes {
 				t.Errorf("beside a batch of %d bytes come pages of %d, of %d at most", batch, size, limit)

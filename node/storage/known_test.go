@@ -8,6 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
@@ -168,7 +169,7 @@ func TestLostPagesHideNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	eng := disk.Open()
-	var b storage.Batch
+	var b engine.Batch
 	err := eng.Scan([]byte("t"), []byte("u"), func(key, _ []byte) error { b.Delete(key); return nil })
 	if err = errors.Join(err, eng.Commit(&b, true)); err != nil || b.Len() == 0 {
 		t.Fatal(b.Len(), err)
@@ -194,7 +195,7 @@ func TestLostStarts(t *testing.T) {
 		t.Fatal(err)
 	}
 	eng := disk.Open()
-	var b storage.Batch
+	var b engine.Batch
 	b.Delete([]byte("sstarts"))
 	if err := errors.Join(eng.Commit(&b, true), eng.Close()); err != nil {
 		t.Fatal(err)

@@ -8,6 +8,8 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage/internal/keyfilter"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // leafSet is one leaf of the trees of a partition, by n_max, without those that
@@ -61,15 +63,15 @@ type digestVisitor = func(key kv.Key, r kv.Record, digest uint64) error
 func (s *Store) scanLeaves(
 	partition uint16, first, last uint8, after kv.Key, decode func([]byte) (digestedRecord, error), fn digestVisitor,
 ) error {
-	from, _ := LeafRange(partition, first)
-	_, to := LeafRange(partition, last)
+	from, _ := keys.LeafRange(partition, first)
+	_, to := keys.LeafRange(partition, last)
 	if after != (kv.Key{}) {
-		if err := CheckKey(after); err != nil {
+		if err := keys.CheckKey(after); err != nil {
 			return err
 		}
-		from = append(SlotAddress(kv.Slot{Partition: partition, Key: after}).Bytes(), 0)
+		from = append(keys.SlotAddress(kv.Slot{Partition: partition, Key: after}).Bytes(), 0)
 	}
-	d, err := scanReadable(s, from, to, decode, func(at Address, r digestedRecord) error {
+	d, err := scanReadable(s, from, to, decode, func(at keys.Address, r digestedRecord) error {
 		return fn(at.Slot.Key, r.record, r.digest(at.Slot.Key))
 	})
 	if len(d.keys) == 0 {
@@ -77,7 +79,7 @@ func (s *Store) scanLeaves(
 	}
 	damaged := &leavesError{error: d.err()}
 	for _, key := range d.keys {
-		if leaf := LeafOf(key); !slices.Contains(damaged.leaves, leaf) {
+		if leaf := keys.LeafOf(key); !slices.Contains(damaged.leaves, leaf) {
 			damaged.leaves = append(damaged.leaves, leaf)
 		}
 	}
@@ -114,7 +116,7 @@ func (s *Store) LeafEmpty(partition uint16, leaf uint8) bool {
 // they interfere it begins in its turn among them, so that it must not be
 // called by the committing goroutine.
 func (s *Store) CheckLeaf(partition uint16, leaf uint8) error {
-	if s.trees.leafCount(partition, leaf) <= LargeLeaf {
+	if s.trees.leafCount(partition, leaf) <= keyfilter.LargeLeaf {
 		// The trees follow a commit a moment after the engine shows it: what differs is
 		// looked at again.
 		if err := s.checkLeaf(partition, leaf); !errors.Is(err, ErrLeaf) {
@@ -123,7 +125,7 @@ func (s *Store) CheckLeaf(partition uint16, leaf uint8) error {
 	}
 	return s.leafChecks.runShared(leafID{partition, leaf}, func() error {
 		err := s.checkLeafConcurrently(partition, leaf)
-		if from, to := LeafRange(partition, leaf); errors.Is(err, ErrLeaf) && s.tryRepair(ErrCorrupt, from, to) {
+		if from, to := keys.LeafRange(partition, leaf); errors.Is(err, ErrLeaf) && s.tryRepair(ErrCorrupt, from, to) {
 			return s.checkLeafConcurrently(partition, leaf)
 		}
 		return err
@@ -132,7 +134,7 @@ func (s *Store) CheckLeaf(partition uint16, leaf uint8) error {
 
 func (s *Store) checkLeaf(partition uint16, leaf uint8) error {
 	r := leafScan{want: s.trees.getLeaf(partition, leaf)}
-	r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at Address) { r.hashes = appendHashes(r.hashes, at) })
+	r.got, r.damage, r.err = s.readLeaf(partition, leaf, func(at keys.Address) { r.hashes = appendHashes(r.hashes, at) })
 	if err := r.verify(partition, leaf); err != nil {
 		return err
 	}
@@ -142,19 +144,19 @@ func (s *Store) checkLeaf(partition uint16, leaf uint8) error {
 
 // readLeaf makes a leaf of all trees of a partition from the records that can
 // be read, and calls met with each.
-func (s *Store) readLeaf(partition uint16, leaf uint8, visit func(Address)) (leafSet, scanDamage, error) {
-	from, to := LeafRange(partition, leaf)
+func (s *Store) readLeaf(partition uint16, leaf uint8, visit func(keys.Address)) (leafSet, scanDamage, error) {
+	from, to := keys.LeafRange(partition, leaf)
 	sets, d, err := s.readLeaves(from, to, visit)
 	return sets[leaf], d, err
 }
 
-func ignoreAddress(Address) {}
+func ignoreAddress(keys.Address) {}
 
 // readLeaves does so for all leaves in a range of storage keys that does not
 // leave a partition.
-func (s *Store) readLeaves(from, to []byte, visit func(Address)) (map[uint8]leafSet, scanDamage, error) {
+func (s *Store) readLeaves(from, to []byte, visit func(keys.Address)) (map[uint8]leafSet, scanDamage, error) {
 	sets := make(map[uint8]leafSet)
-	d, err := scanReadable(s, from, to, decodeDigested, func(at Address, r digestedRecord) error {
+	d, err := scanReadable(s, from, to, decodeDigested, func(at keys.Address, r digestedRecord) error {
 		visit(at)
 		leaf, nmax := at.Slot.Key.Leaf(), r.record.NMax
 		if sets[leaf] == nil {
@@ -201,7 +203,7 @@ func (r *round) rebuildLeaf(partition uint16, leaf uint8) error {
 		return err
 	}
 	for _, key := range d.keys {
-		if _, err := ParseAddress(key); err != nil {
+		if _, err := keys.ParseAddress(key); err != nil {
 			r.batch.Delete(key)
 		}
 	}

@@ -12,12 +12,13 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
 // scanCounter counts the entries that scans visit, and can run a function in the middle of the next scan.
 type scanCounter struct {
-	storage.Engine
+	engine.Engine
 
 	visited atomic.Int64
 	during  atomic.Pointer[func()]

@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // loadTrees makes the trees from their pages and the journal; from the records
@@ -75,7 +76,7 @@ func (l *treeLoader) readAll() error {
 	if err := l.readMark(); err != nil {
 		return err
 	}
-	if err := l.scanSpace(SpacePage, l.loadPage); err != nil {
+	if err := l.scanSpace(keys.SpacePage, l.loadPage); err != nil {
 		return err
 	}
 	j := &l.s.journal
@@ -84,7 +85,7 @@ func (l *treeLoader) readAll() error {
 		j.next = max(j.next, lastEntry+1)
 	}
 	j.first, l.expected = j.next, l.mark+1
-	return l.scanSpace(SpaceJournal, l.replayEntry)
+	return l.scanSpace(keys.SpaceJournal, l.replayEntry)
 }
 
 func (l *treeLoader) readMark() error {
@@ -104,16 +105,16 @@ func (l *treeLoader) readMark() error {
 
 // scanSpace calls fn with every entry of a space. What cannot be read, and what fn
 // returns an error for, is damage.
-func (l *treeLoader) scanSpace(space Space, fn func(Address, []byte) error) error {
+func (l *treeLoader) scanSpace(space keys.Space, fn func(keys.Address, []byte) error) error {
 	from, to := space.Range()
 	return l.s.engine.Scan(from, to, func(key, envelope []byte) error {
-		payload, err := Unseal(key, envelope)
+		payload, err := keys.Unseal(key, envelope)
 		if err != nil {
 			l.s.counts.corrupt.Add(1)
 			l.noteDamage(key, err)
 			return nil
 		}
-		at, err := ParseAddress(key)
+		at, err := keys.ParseAddress(key)
 		if err == nil {
 			err = fn(at, payload)
 		}
@@ -129,21 +130,21 @@ func (l *treeLoader) scanSpace(space Space, fn func(Address, []byte) error) erro
 // junk. Nothing in the key is relied on.
 func (l *treeLoader) noteDamage(key []byte, err error) {
 	l.damage = cmp.Or(l.damage, err)
-	if at, err := ParseAddress(key); err == nil && at.Space == SpacePage {
+	if at, err := keys.ParseAddress(key); err == nil && at.Space == keys.SpacePage {
 		l.s.trees.mutableTree(at.TreeID())
 		return
 	}
 	l.s.journal.damagedKeys = append(l.s.journal.damagedKeys, key)
 }
 
-func (l *treeLoader) loadPage(at Address, payload []byte) error {
+func (l *treeLoader) loadPage(at keys.Address, payload []byte) error {
 	lastEntry, leaves, err := decodePage(payload)
 	*l.s.trees.mutableTree(at.TreeID()).leaves, l.pageEntry[at.TreeID()] = leaves, lastEntry
 	return err
 }
 
 // replayEntry replays one journal entry. They come in the order of their numbers.
-func (l *treeLoader) replayEntry(at Address, payload []byte) error {
+func (l *treeLoader) replayEntry(at keys.Address, payload []byte) error {
 	j := &l.s.journal
 	j.first, j.next = min(j.first, at.ID), max(j.next, at.ID+1)
 	j.entries++
@@ -168,8 +169,8 @@ func (l *treeLoader) replayEntry(at Address, payload []byte) error {
 func (l *treeLoader) rebuildAll() error {
 	ts := &l.s.trees
 	ts.clear()
-	from, to := SpaceRecord.Range()
-	_, err := scanReadable(l.s, from, to, decodeDigested, func(at Address, r digestedRecord) error {
+	from, to := keys.SpaceRecord.Range()
+	_, err := scanReadable(l.s, from, to, decodeDigested, func(at keys.Address, r digestedRecord) error {
 		id := merkle.ID{Partition: at.Slot.Partition, NMax: r.record.NMax}
 		ts.applyDeltas([]merkle.Delta{merkle.Added(id, at.Slot.Key.Leaf(), r.digest(at.Slot.Key))})
 		return nil
@@ -220,8 +221,8 @@ func (l *treeLoader) scanGroupLen(ids []leafID) int {
 // rebuildLeaves makes leaves of one partition, in their order, by one scan.
 func (l *treeLoader) rebuildLeaves(ids []leafID) error {
 	partition := ids[0].partition
-	from, _ := LeafRange(partition, ids[0].leaf)
-	_, to := LeafRange(partition, ids[len(ids)-1].leaf)
+	from, _ := keys.LeafRange(partition, ids[0].leaf)
+	_, to := keys.LeafRange(partition, ids[len(ids)-1].leaf)
 	found, _, err := l.s.readLeaves(from, to, ignoreAddress)
 	if err != nil {
 		return err

@@ -10,6 +10,7 @@ import (
 	"github.com/starling-kv/starling/hints"
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // Missed notes that a node, an owner of a key, missed a write of it.
@@ -29,7 +30,7 @@ var (
 // [Store.Submit].
 func (s *Store) SubmitMissed(add, remove []Missed, done func(removed []bool, err error)) error {
 	for _, m := range slices.Concat(add, remove) {
-		if err := CheckKey(m.Key); err != nil {
+		if err := keys.CheckKey(m.Key); err != nil {
 			return err
 		}
 		if m.Target == 0 || m.Target == kv.Quarantine {
@@ -56,7 +57,7 @@ const missedBytes = 128
 func (r *round) applyMissed(add, remove []Missed) (wrote bool, removed []bool, err error) {
 	for _, m := range add {
 		m.Edition = r.s.opts.Random()
-		if err := r.putEntry(missedAddress(m).Bytes(), encodeMissed(m), Reference{}); err != nil {
+		if err := r.putEntry(missedAddress(m).Bytes(), encodeMissed(m), keys.Reference{}); err != nil {
 			return wrote, nil, err
 		}
 		wrote = true
@@ -81,11 +82,11 @@ func (r *round) removeMissed(m Missed) (removed bool, err error) {
 	case err != nil || now.Edition != m.Edition:
 		return false, err
 	}
-	return true, r.putEntry(key, nil, Reference{})
+	return true, r.putEntry(key, nil, keys.Reference{})
 }
 
 // loadMissed returns the entry at an address, the zero Missed if there is none.
-func (r *round) loadMissed(at Address, key []byte) (Missed, error) {
+func (r *round) loadMissed(at keys.Address, key []byte) (Missed, error) {
 	found, err := r.loadEntry(at, key)
 	if err != nil || found.payload == nil {
 		return Missed{}, err
@@ -111,8 +112,8 @@ func decodeMissed(payload []byte) (Missed, error) {
 // ScanMissed calls fn with every entry for a node, ordered by partition, leaf
 // and key, with the same promises as [Store.ScanPartition].
 func (s *Store) ScanMissed(target kv.NodeID, fn func(Missed) error) error {
-	from, to := TargetRange(SpaceMissed, target)
-	return scanEntries(s, from, to, decodeMissed, func(at Address, m Missed) error {
+	from, to := keys.TargetRange(keys.SpaceMissed, target)
+	return scanEntries(s, from, to, decodeMissed, func(at keys.Address, m Missed) error {
 		m.Target, m.Partition, m.Key = at.Slot.Target, at.Slot.Partition, at.Slot.Key
 		return fn(m)
 	})
@@ -120,12 +121,12 @@ func (s *Store) ScanMissed(target kv.NodeID, fn func(Missed) error) error {
 
 // MissedTargets returns, sorted, the nodes that missed a write. It seeks from
 // one to the next, whatever the number of entries.
-func (s *Store) MissedTargets() ([]kv.NodeID, error) { return s.seekTargets(SpaceMissed) }
+func (s *Store) MissedTargets() ([]kv.NodeID, error) { return s.seekTargets(keys.SpaceMissed) }
 
 // HintTargets returns, sorted, the nodes for which there are hints, and leaves
 // out [kv.Quarantine]. It seeks from one to the next, whatever the number of
 // hints.
-func (s *Store) HintTargets() ([]kv.NodeID, error) { return s.seekTargets(SpaceHint) }
+func (s *Store) HintTargets() ([]kv.NodeID, error) { return s.seekTargets(keys.SpaceHint) }
 
 // DropHint removes the hint in slot if its record still has that digest, and
 // else leaves it, unsynced. Of done and of the error the same holds as of
@@ -144,7 +145,7 @@ func (s *Store) KeptFor() []kv.NodeID { return *s.targets.Load() }
 
 // loadTargets notes for whom there are hints.
 func (s *Store) loadTargets() error {
-	targets, err := s.seekTargets(SpaceHint)
+	targets, err := s.seekTargets(keys.SpaceHint)
 	s.targets.Store(&targets)
 	return err
 }
@@ -163,14 +164,14 @@ func (s *Store) noteTarget(id kv.NodeID) {
 
 var errFoundTarget = errors.New("the first was enough")
 
-func (s *Store) seekTargets(space Space) ([]kv.NodeID, error) {
+func (s *Store) seekTargets(space keys.Space) ([]kv.NodeID, error) {
 	var targets []kv.NodeID
 	for next := kv.NodeID(1); next != kv.Quarantine; {
-		from, _ := TargetRange(space, next)
-		to, _ := TargetRange(space, kv.Quarantine)
+		from, _ := keys.TargetRange(space, next)
+		to, _ := keys.TargetRange(space, kv.Quarantine)
 		var found kv.NodeID
 		err := s.engine.Scan(from, to, func(key, _ []byte) error {
-			if found = TargetOf(key); found < next {
+			if found = keys.TargetOf(key); found < next {
 				return fmt.Errorf("%w: storage key %q", ErrCorrupt, key)
 			}
 			return errFoundTarget
@@ -187,9 +188,6 @@ func (s *Store) seekTargets(space Space) ([]kv.NodeID, error) {
 	return targets, nil
 }
 
-// TargetOf reads the target of a key in a space that is ordered by targets, also
-// if the rest of the key is damaged.
-func TargetOf(key []byte) kv.NodeID {
-	r := wire.NewReader(key[1:])
-	return kv.NodeID(r.Uint64())
+func missedAddress(m Missed) keys.Address {
+	return keys.Address{Space: keys.SpaceMissed, Slot: kv.Slot{Target: m.Target, Partition: m.Partition, Key: m.Key}}
 }

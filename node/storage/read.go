@@ -9,6 +9,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -16,10 +18,10 @@ import (
 // is none is what this disk says; whether it counts is for the caller to know.
 // Damage is [ErrCorrupt]. The record is the caller's.
 func (s *Store) Get(slot kv.Slot) (kv.Record, error) {
-	if err := CheckKey(slot.Key); err != nil {
+	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, err
 	}
-	at := SlotAddress(slot)
+	at := keys.SlotAddress(slot)
 	r, _, _, err := s.getRecord(at, at.Bytes())
 	return r, err
 }
@@ -27,10 +29,10 @@ func (s *Store) Get(slot kv.Slot) (kv.Record, error) {
 // GetUnless returns the record in slot and its digest by [kv.Digest]. If the digest is
 // known, the record is left out, which spares decoding it. Without a record both are zero.
 func (s *Store) GetUnless(slot kv.Slot, known uint64) (r kv.Record, digest uint64, err error) {
-	if err := CheckKey(slot.Key); err != nil {
+	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, 0, err
 	}
-	at := SlotAddress(slot)
+	at := keys.SlotAddress(slot)
 	payload, _, err := s.loadCached(at, at.Bytes())
 	if err != nil || payload == nil {
 		return kv.Record{}, 0, err
@@ -47,42 +49,42 @@ func (s *Store) GetUnless(slot kv.Slot, known uint64) (r kv.Record, digest uint6
 // OnDisk is [Store.Get] without the record cache, whose records may be a moment
 // behind the values that they refer to: for whoever looks for damage.
 func (s *Store) OnDisk(slot kv.Slot) (kv.Record, error) {
-	if err := CheckKey(slot.Key); err != nil {
+	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, err
 	}
-	at := SlotAddress(slot)
+	at := keys.SlotAddress(slot)
 	r, _, _, err := s.readRecord(at, at.Bytes())
 	return r, err
 }
 
 // getRecord returns the record stored at, whose key is given, its encoding as it is
 // stored, and, if it has parts, where they are. A copy of it will do.
-func (s *Store) getRecord(at Address, key []byte) (kv.Record, []byte, Reference, error) {
-	if at.Space != SpaceRecord {
+func (s *Store) getRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.Reference, error) {
+	if at.Space != keys.SpaceRecord {
 		return s.readRecord(at, key)
 	}
 	payload, ref, err := s.loadCached(at, key)
 	if err != nil || payload == nil {
-		return kv.Record{}, nil, Reference{}, err
+		return kv.Record{}, nil, keys.Reference{}, err
 	}
 	r, err := decodeRecord(payload)
 	if err != nil {
-		return kv.Record{}, nil, Reference{}, s.wrapReadError(at, err)
+		return kv.Record{}, nil, keys.Reference{}, s.wrapReadError(at, err)
 	}
 	return r, payload, ref, nil
 }
 
 // loadCached is load through the record cache, of a record or a number of items.
-func (s *Store) loadCached(at Address, key []byte) ([]byte, Reference, error) {
-	isAbsent := func() bool { return s.trees.isAbsent(at.Slot.Partition, LeafOf(key), xxhash.Sum64(key)) }
-	if at.Space == SpaceItems && isAbsent() { // of most keys
-		return nil, Reference{}, nil
+func (s *Store) loadCached(at keys.Address, key []byte) ([]byte, keys.Reference, error) {
+	isAbsent := func() bool { return s.trees.isAbsent(at.Slot.Partition, keys.LeafOf(key), xxhash.Sum64(key)) }
+	if at.Space == keys.SpaceItems && isAbsent() { // of most keys
+		return nil, keys.Reference{}, nil
 	}
 	if payload, ok := s.cache.Get(key); ok {
-		return payload, Reference{}, nil
+		return payload, keys.Reference{}, nil
 	}
-	if at.Space == SpaceRecord && isAbsent() {
-		return nil, Reference{}, nil
+	if at.Space == keys.SpaceRecord && isAbsent() {
+		return nil, keys.Reference{}, nil
 	}
 	commits := s.cache.BeginRead(key)
 	payload, ref, err := s.loadPayload(at, key)
@@ -90,20 +92,20 @@ func (s *Store) loadCached(at Address, key []byte) ([]byte, Reference, error) {
 		return payload, ref, err
 	}
 	if payload, ok := s.cache.GetIfNewer(key, commits); ok {
-		return payload, Reference{}, nil
+		return payload, keys.Reference{}, nil
 	}
 	return payload, ref, nil
 }
 
 // readRecord is record without the cache.
-func (s *Store) readRecord(at Address, key []byte) (kv.Record, []byte, Reference, error) {
+func (s *Store) readRecord(at keys.Address, key []byte) (kv.Record, []byte, keys.Reference, error) {
 	payload, ref, err := s.loadPayload(at, key)
 	if err != nil || payload == nil {
-		return kv.Record{}, nil, Reference{}, err
+		return kv.Record{}, nil, keys.Reference{}, err
 	}
 	r, err := decodeRecord(payload)
 	if err != nil {
-		return kv.Record{}, nil, Reference{}, s.wrapReadError(at, err)
+		return kv.Record{}, nil, keys.Reference{}, s.wrapReadError(at, err)
 	}
 	return r, payload, ref, nil
 }
@@ -122,7 +124,7 @@ func decodeRecord(payload []byte) (kv.Record, error) {
 // read it again. If the record still holds the value, its disk lost it. The
 // bytes are the caller's.
 func (s *Store) Value(slot kv.Slot, dot vclock.Dot, length, checksum uint64) ([]byte, error) {
-	at := ValueAddress(slot, dot)
+	at := keys.ValueAddress(slot, dot)
 	data, err := readValue(s.engine, at, length, checksum)
 	if err != nil && s.tryRepair(err, at.Bytes(), at.PiecesEnd()) {
 		data, err = readValue(s.engine, at, length, checksum)
@@ -133,8 +135,8 @@ func (s *Store) Value(slot kv.Slot, dot vclock.Dot, length, checksum uint64) ([]
 	return data, nil
 }
 
-func readValue(e Getter, at Address, length, checksum uint64) ([]byte, error) {
-	data, err := ReadPieces(e, at, length)
+func readValue(e engine.Getter, at keys.Address, length, checksum uint64) ([]byte, error) {
+	data, err := keys.ReadPieces(e, at, length)
 	if err == nil && xxhash.Sum64(data) != checksum {
 		err = fmt.Errorf("%w: checksum %016x where the record states %016x", ErrCorrupt, xxhash.Sum64(data), checksum)
 	}
@@ -147,16 +149,16 @@ func readValue(e Getter, at Address, length, checksum uint64) ([]byte, error) {
 // last call of fn is [ErrCorrupt]. An error of fn ends the scan and is returned
 // as it is. The record is fn's to keep.
 func (s *Store) ScanPartition(partition uint16, fn func(kv.Key, kv.Record) error) error {
-	from, to := PartitionRange(partition)
-	return scanEntries(s, from, to, decodeRecord, func(at Address, r kv.Record) error { return fn(at.Slot.Key, r) })
+	from, to := keys.PartitionRange(partition)
+	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key, r) })
 }
 
 // ScanItems calls fn with the items of one kind under a key, in the order of their
 // names, from first on, with the same promises as [Store.ScanPartition]. own is the
 // slot of the key's own record.
 func (s *Store) ScanItems(own kv.Slot, kind kv.ItemKind, first string, fn func(item string, r kv.Record) error) error {
-	from, to := ItemsRange(own.Partition, own.Key, kind, first)
-	return scanEntries(s, from, to, decodeRecord, func(at Address, r kv.Record) error { return fn(at.Slot.Key.Item, r) })
+	from, to := keys.ItemsRange(own.Partition, own.Key, kind, first)
+	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key.Item, r) })
 }
 
 // AnyItem returns the name of an item of one kind under a key, which a random number chooses
@@ -167,13 +169,13 @@ func (s *Store) AnyItem(own kv.Slot, kind kv.ItemKind, random uint32) (name stri
 		return "", err
 	}
 	skip := uint64(random) % items.Records
-	from, to := ItemsRange(own.Partition, own.Key, kind, "")
+	from, to := keys.ItemsRange(own.Partition, own.Key, kind, "")
 	err = s.engine.Scan(from, to, func(key, _ []byte) error {
 		if skip > 0 {
 			skip--
 			return nil
 		}
-		at, err := ParseAddress(key)
+		at, err := keys.ParseAddress(key)
 		if err == nil {
 			name, err = at.Slot.Key.Item, errStopScan
 		}
@@ -188,19 +190,19 @@ func (s *Store) AnyItem(own kv.Slot, kind kv.ItemKind, random uint32) (name stri
 // ScanHints calls fn with every hint that is held for a node, with the same
 // promises as [Store.ScanPartition].
 func (s *Store) ScanHints(target kv.NodeID, fn func(kv.Slot, kv.Record) error) error {
-	from, to := TargetRange(SpaceHint, target)
-	return scanEntries(s, from, to, decodeRecord, func(at Address, r kv.Record) error { return fn(at.Slot, r) })
+	from, to := keys.TargetRange(keys.SpaceHint, target)
+	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot, r) })
 }
 
 // ScanKept does so with the hints for a node of one partition, from behind a key on, and
 // with their digests.
 func (s *Store) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn digestVisitor) error {
-	first, _ := TargetRange(SpaceHint, target)
-	from, to := PrefixRange(binary.BigEndian.AppendUint16(first, partition))
+	first, _ := keys.TargetRange(keys.SpaceHint, target)
+	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(first, partition))
 	if after != (kv.Key{}) {
-		from = Successor(SlotAddress(kv.Slot{Target: target, Partition: partition, Key: after}).Bytes())
+		from = keys.Successor(keys.SlotAddress(kv.Slot{Target: target, Partition: partition, Key: after}).Bytes())
 	}
-	return s.scanDigested(from, to, func(at Address, r digestedRecord) error { return fn(at.Slot.Key, r.record, r.digest(at.Slot.Key)) })
+	return s.scanDigested(from, to, func(at keys.Address, r digestedRecord) error { return fn(at.Slot.Key, r.record, r.digest(at.Slot.Key)) })
 }
 
 // GetMeta returns the fact stored under name, nil if there is none. The bytes
@@ -210,35 +212,35 @@ func (s *Store) GetMeta(name string) ([]byte, error) {
 	return payload, err
 }
 
-func (s *Store) loadMeta(name string) ([]byte, Reference, error) {
-	at := MetaAddress(name)
+func (s *Store) loadMeta(name string) ([]byte, keys.Reference, error) {
+	at := keys.MetaAddress(name)
 	return s.loadPayload(at, at.Bytes())
 }
 
 // ScanMeta calls fn with every fact whose name begins with prefix, in the order
 // of names, with the same promises as [Store.ScanPartition].
 func (s *Store) ScanMeta(prefix string, fn func(name string, value []byte) error) error {
-	from, to := MetaRange(prefix)
+	from, to := keys.MetaRange(prefix)
 	identity := func(payload []byte) ([]byte, error) { return payload, nil }
-	return scanEntries(s, from, to, identity, func(at Address, value []byte) error { return fn(at.Name, value) })
+	return scanEntries(s, from, to, identity, func(at keys.Address, value []byte) error { return fn(at.Name, value) })
 }
 
 // loadPayload returns the payload stored at, nil if there is none. A part that is
 // missing was deleted by a writer that replaced the entry, which is then read
 // again; if the entry is still the same, it is damaged.
-func (s *Store) loadPayload(at Address, key []byte) ([]byte, Reference, error) {
+func (s *Store) loadPayload(at keys.Address, key []byte) ([]byte, keys.Reference, error) {
 	var before []byte
 	for repaired := false; ; {
 		envelope, err := s.engine.Get(key)
 		if errors.Is(err, ErrNotFound) {
-			return nil, Reference{}, nil
+			return nil, keys.Reference{}, nil
 		}
 		var payload []byte
-		var ref Reference
+		var ref keys.Reference
 		if err == nil {
-			payload, ref, err = UnsealEntry(s.engine, key, envelope)
+			payload, ref, err = keys.UnsealEntry(s.engine, key, envelope)
 		}
-		if err != nil && !repaired && s.tryRepair(err, key, Successor(key)) {
+		if err != nil && !repaired && s.tryRepair(err, key, keys.Successor(key)) {
 			repaired = true
 			continue
 		}
@@ -246,20 +248,17 @@ func (s *Store) loadPayload(at Address, key []byte) ([]byte, Reference, error) {
 		case err == nil:
 			return payload, ref, nil
 		case !errors.Is(err, ErrNotFound):
-			return nil, Reference{}, s.wrapReadError(at, err)
+			return nil, keys.Reference{}, s.wrapReadError(at, err)
 		case bytes.Equal(envelope, before):
-			return nil, Reference{}, s.wrapReadError(at, fmt.Errorf("%w: a part is missing", ErrCorrupt))
+			return nil, keys.Reference{}, s.wrapReadError(at, fmt.Errorf("%w: a part is missing", ErrCorrupt))
 		}
 		before = envelope
 	}
 }
 
-// Successor returns the key that comes next after a key.
-func Successor(key []byte) []byte { return append(bytes.Clone(key), 0) }
-
 // scanEntries calls fn with every entry between from and to that can be decoded. If
 // there are others, the error after the last call of fn is [ErrCorrupt].
-func scanEntries[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn func(Address, T) error) error {
+func scanEntries[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn func(keys.Address, T) error) error {
 	d, err := scanReadable(s, from, to, decode, fn)
 	if err != nil {
 		return err
@@ -282,7 +281,7 @@ func (d scanDamage) err() error {
 
 // scanReadable calls fn with every entry between from and to that can be
 // decoded and counts the others. An error says that the scan did not reach to.
-func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn func(Address, T) error) (scanDamage, error) {
+func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, error), fn func(keys.Address, T) error) (scanDamage, error) {
 	var d scanDamage
 	last := from
 	err := s.engine.Scan(from, to, func(key, envelope []byte) error {
@@ -313,13 +312,13 @@ func scanReadable[T any](s *Store, from, to []byte, decode func([]byte) (T, erro
 }
 
 // decodeEntry takes apart what a scan found under key.
-func (s *Store) decodeEntry(key, envelope []byte) (Address, []byte, error) {
-	at, err := ParseAddress(key)
+func (s *Store) decodeEntry(key, envelope []byte) (keys.Address, []byte, error) {
+	at, err := keys.ParseAddress(key)
 	if err != nil {
-		s.tryRepair(ErrCorrupt, key, Successor(key))
+		s.tryRepair(ErrCorrupt, key, keys.Successor(key))
 		return at, nil, s.wrapReadError(at, fmt.Errorf("%w: %w", ErrCorrupt, err))
 	}
-	payload, _, err := UnsealEntry(s.engine, key, envelope)
+	payload, _, err := keys.UnsealEntry(s.engine, key, envelope)
 	switch {
 	case errors.Is(err, ErrNotFound): // its parts were replaced since the scan began
 		payload, _, err = s.loadPayload(at, key)
@@ -337,7 +336,7 @@ func (s *Store) decodeEntry(key, envelope []byte) (Address, []byte, error) {
 }
 
 // wrapReadError names the address in an error and counts damage.
-func (s *Store) wrapReadError(at Address, err error) error {
+func (s *Store) wrapReadError(at keys.Address, err error) error {
 	if errors.Is(err, ErrCorrupt) || errors.Is(err, ErrFormat) {
 		s.counts.corrupt.Add(1)
 	}

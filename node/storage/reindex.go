@@ -8,6 +8,8 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // wipeIndex removes some entries of the index, and reports whether any may be left.
@@ -16,10 +18,10 @@ func (r *round) wipeIndex() (left bool, err error) {
 		return true, r.err
 	}
 	n, wiped := 0, r.s.index.wiped
-	for _, sp := range []Space{SpaceIndex, SpaceItems, SpaceScore} {
+	for _, sp := range []keys.Space{keys.SpaceIndex, keys.SpaceItems, keys.SpaceScore} {
 		from, to := sp.Range()
 		if bytes.Compare(wiped, from) > 0 {
-			from = Successor(wiped)
+			from = keys.Successor(wiped)
 		}
 		if bytes.Compare(from, to) >= 0 {
 			continue
@@ -28,7 +30,7 @@ func (r *round) wipeIndex() (left bool, err error) {
 			if n == wipeStepEntries {
 				return errStopScan
 			}
-			op := Op{Key: key, Delete: true}
+			op := engine.Op{Key: key, Delete: true}
 			r.makeRoom(op.Size())
 			r.batch.Add(op)
 			n, wiped = n+1, key
@@ -54,8 +56,8 @@ func (r *round) reindexLeaves(first, last leafID) error {
 	if err != nil {
 		return err
 	}
-	from, to := leavesRange(SpaceItems, first, last)
-	noted, err := scanReadable(r.s, from, to, skipPayload, func(at Address, _ struct{}) error {
+	from, to := leavesRange(keys.SpaceItems, first, last)
+	noted, err := scanReadable(r.s, from, to, skipPayload, func(at keys.Address, _ struct{}) error {
 		r.setItemCount(itemCount{slot: at.Slot}) // unless there are some
 		return r.err
 	})
@@ -84,13 +86,13 @@ type indexContents struct {
 
 type indexEntry struct {
 	slot kv.Slot
-	op   Op
+	op   engine.Op
 }
 
 // computeIndex returns what the records of the leaves from first to last make.
 func (s *Store) computeIndex(first, last leafID) (found indexContents, err error) {
-	from, to := leavesRange(SpaceRecord, first, last)
-	_, err = scanReadable(s, from, to, decodeDigested, func(at Address, d digestedRecord) error {
+	from, to := leavesRange(keys.SpaceRecord, first, last)
+	_, err = scanReadable(s, from, to, decodeDigested, func(at keys.Address, d digestedRecord) error {
 		if at.Slot.Key.Kind == 0 {
 			found.entries = append(found.entries, indexEntry{at.Slot, indexOp(at.Slot)})
 			return nil
@@ -99,7 +101,7 @@ func (s *Store) computeIndex(first, last leafID) (found indexContents, err error
 			last, _ := d.record.LastShown()
 			found.entries = append(found.entries, indexEntry{at.Slot, scoreOp(at.Slot, score, last)})
 		}
-		slot := ItemsAddress(at.Slot).Slot
+		slot := keys.ItemsAddress(at.Slot).Slot
 		if n := len(found.items); n == 0 || found.items[n-1].slot != slot { // those of one key and kind are side by side
 			found.items = append(found.items, itemCount{slot: slot})
 		}
@@ -126,7 +128,7 @@ func (s *Store) CheckIndex(partition uint16, leaf uint8) error {
 	}
 	for _, x := range want.items {
 		found, itemsErr := s.ItemsOf(x.slot, x.slot.Key.Kind)
-		if err = errors.Join(err, itemsErr, s.verifyEntry(IndexAddress(x.slot).Bytes())); err != nil || found.Sum != x.Sum {
+		if err = errors.Join(err, itemsErr, s.verifyEntry(keys.IndexAddress(x.slot).Bytes())); err != nil || found.Sum != x.Sum {
 			err = errors.Join(err, ErrCorrupt)
 			break
 		}
@@ -141,7 +143,7 @@ func (s *Store) CheckIndex(partition uint16, leaf uint8) error {
 func (s *Store) verifyEntry(key []byte) error {
 	envelope, err := s.engine.Get(key)
 	if err == nil {
-		_, err = Unseal(key, envelope)
+		_, err = keys.Unseal(key, envelope)
 	}
 	return err
 }
@@ -171,11 +173,11 @@ func (r *round) journalLeaf(slot kv.Slot) {
 
 // leavesRange returns the range of the leaves from first to last in a space that is
 // ordered by them.
-func leavesRange(s Space, first, last leafID) (from, to []byte) {
+func leavesRange(s keys.Space, first, last leafID) (from, to []byte) {
 	key := func(id leafID) []byte {
 		return append(binary.BigEndian.AppendUint16([]byte{byte(s)}, id.partition), id.leaf)
 	}
-	_, to = PrefixRange(key(last))
+	_, to = keys.PrefixRange(key(last))
 	return key(first), to
 }
 

@@ -3,11 +3,12 @@ package storage
 import (
 	"encoding/binary"
 	"errors"
-	"fmt"
-	"math"
 	"slices"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/liveindex"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // Members of sorted sets have a second entry in the index, at their score, which holds the
@@ -19,7 +20,7 @@ import (
 // nothing of since or later. own is the slot of the key's own record. With exact, q.Skip
 // counts no entry that a crash has left behind.
 func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (places []kv.Place, more bool, err error) {
-	list := func(x *Index) { places, more = x.Places(&q) }
+	list := func(x *liveindex.Index) { places, more = x.Places(&q) }
 	if s.live.Read(own, kv.ItemZSet, since, list) ||
 		(q.Skip > longWalk || s.HasManyRemoved(own, kv.ItemZSet, since)) && s.readLiveIndex(own, kv.ItemZSet, since, list) {
 		return places, more, nil
@@ -37,7 +38,7 @@ func (s *Store) Scores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (plac
 // CountScores returns how many members a range of a sorted set has, without those that show
 // nothing of since or later. With exact, it counts no entry that a crash has left behind.
 func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) (n uint64, err error) {
-	count := func(x *Index) {
+	count := func(x *liveindex.Index) {
 		from, to := x.ScoreBounds(&q)
 		n = uint64(to - from)
 	}
@@ -47,7 +48,7 @@ func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) 
 	if err := s.index.readyError(); err != nil {
 		return 0, err
 	}
-	err = s.scanScoreIndex(own, &q, since, exact, func(Address) error {
+	err = s.scanScoreIndex(own, &q, since, exact, func(keys.Address) error {
 		if n++; n == longWalk && s.readLiveIndex(own, kv.ItemZSet, since, count) {
 			return errStopScan
 		}
@@ -60,8 +61,8 @@ func (s *Store) CountScores(own kv.Slot, q kv.Scores, since kv.HLC, exact bool) 
 }
 
 // scanScoreIndex calls fn with the entries of a range. With verify, it leaves out those whose members have another score.
-func (s *Store) scanScoreIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool, fn func(Address) error) error {
-	from, to := ScoresRange(own, q)
+func (s *Store) scanScoreIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool, fn func(keys.Address) error) error {
+	from, to := keys.ScoresRange(own, q)
 	scan := s.engine.Scan
 	if q.Reverse {
 		scan = s.engine.ScanBack
@@ -85,7 +86,7 @@ func (s *Store) scanScoreIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify b
 // scoresFromIndex reads the index.
 func (s *Store) scoresFromIndex(own kv.Slot, q *kv.Scores, since kv.HLC, verify bool) (places []kv.Place, more bool, err error) {
 	passed := 0
-	err = s.scanScoreIndex(own, q, since, verify, func(at Address) error {
+	err = s.scanScoreIndex(own, q, since, verify, func(at keys.Address) error {
 		switch {
 		case passed < q.Skip:
 			passed++
@@ -127,7 +128,7 @@ func (p *writePlan) addScoreChange(slot kv.Slot, old, next kv.Record) {
 		return
 	}
 	if wasThere && (was != is || !isThere) {
-		p.entry = append(p.entry, Op{Key: ScoreAddress(slot, was).Bytes(), Delete: true})
+		p.entry = append(p.entry, engine.Op{Key: keys.ScoreAddress(slot, was).Bytes(), Delete: true})
 	}
 	if isThere {
 		p.entry = append(p.entry, scoreOp(slot, is, last))
@@ -137,60 +138,54 @@ func (p *writePlan) addScoreChange(slot kv.Slot, old, next kv.Record) {
 const stampBytes = 8
 
 // scoreOp enters a member whose latest stamp is given.
-func scoreOp(slot kv.Slot, score float64, last kv.HLC) Op {
-	key := ScoreAddress(slot, score).Bytes()
-	return Op{Key: key, Value: Seal(key, binary.BigEndian.AppendUint64(NewEnvelope(stampBytes), uint64(last)))}
+func scoreOp(slot kv.Slot, score float64, last kv.HLC) engine.Op {
+	key := keys.ScoreAddress(slot, score).Bytes()
+	return engine.Op{Key: key, Value: keys.Seal(key, binary.BigEndian.AppendUint64(keys.NewEnvelope(stampBytes), uint64(last)))}
 }
 
-func ScoreAddress(slot kv.Slot, score float64) Address {
-	return Address{Space: SpaceScore, Slot: slot, Score: score}
+const (
+	// manyRemoved is the number of removed items from which on it pays to skip them.
+	manyRemoved = 128
+	// longWalk is the number of items from which on it pays to find a position in memory.
+	longWalk = 1024
+)
+
+// readLiveIndex calls fn with the live index of a collection, which it builds if need be. It returns false if there is no room
+// for one, or another read is building it. It must not be called by the committing goroutine.
+func (s *Store) readLiveIndex(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn func(*liveindex.Index)) bool {
+	if s.live.Read(own, kind, since, fn) {
+		return true
+	}
+	betweenCommits := func(fn func()) error {
+		return s.runTask(task{run: func(*round) (bool, error) {
+			fn()
+			return false, nil
+		}})
+	}
+	scan := func(fn func(string, kv.Record) error) error { return s.ScanItems(own, kind, "", fn) }
+	return s.live.Build(own, kind, since, betweenCommits, scan) && s.live.Read(own, kind, since, fn)
 }
 
-// ScoresRange returns the range of storage keys that holds what is asked for.
-func ScoresRange(own kv.Slot, q *kv.Scores) (from, to []byte) {
-	at := func(p kv.Place) []byte {
-		return ScoreAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemZSet, p.Name)}, p.Score).Bytes()
-	}
-	from = at(kv.Place{Score: q.From})
-	_, to = PrefixRange(at(kv.Place{Score: q.To}))
-	switch {
-	case q.After == nil:
-	case q.Reverse:
-		to = slices.MinFunc([][]byte{to, at(*q.After)}, slices.Compare)
-	default:
-		from = slices.MaxFunc([][]byte{from, Successor(at(*q.After))}, slices.Compare)
-	}
-	return from, to
+// HasManyRemoved reports whether enough items of a collection are removed or expired to pay for a scan of all.
+func (s *Store) HasManyRemoved(own kv.Slot, kind kv.ItemKind, since kv.HLC) bool {
+	items, err := s.ItemsOf(own, kind)
+	shown, _ := items.Count(since) // 0 if some have expired
+	return err == nil && items.Records-shown >= max(manyRemoved, shown/16)
 }
 
-const scoreBytes = 8
-
-// appendScore appends a score so that the bytes are in the order of the numbers.
-func appendScore(b []byte, f float64) []byte {
-	bits := math.Float64bits(f + 0) // 0 for -0
-	if bits>>63 != 0 {
-		return binary.BigEndian.AppendUint64(b, ^bits)
-	}
-	return binary.BigEndian.AppendUint64(b, bits|1<<63)
+// LiveItems returns the names of up to limit items from first on, in order, without those that show nothing of since or
+// later. If ok is false, [Store.ScanItems] must tell: few items are removed, or there is no room for an index.
+func (s *Store) LiveItems(own kv.Slot, kind kv.ItemKind, first string, limit int, since kv.HLC) (names []string, ok bool) {
+	ok = s.HasManyRemoved(own, kind, since) && s.readLiveIndex(own, kind, since, func(x *liveindex.Index) { names = x.Names(first, limit) })
+	return names, ok
 }
 
-// cutScore returns the score before a name, and the name.
-func cutScore(b string) (float64, string) {
-	if len(b) < scoreBytes {
-		return 0, ""
+// AnyLiveItem is [Store.AnyItem], but in a large collection it chooses only among the items that show something of since
+// or later.
+func (s *Store) AnyLiveItem(own kv.Slot, kind kv.ItemKind, random uint32, since kv.HLC) (name string, err error) {
+	choose := func(x *liveindex.Index) { name = x.PickName(random) }
+	if items, err := s.ItemsOf(own, kind); err == nil && items.Records > longWalk && s.readLiveIndex(own, kind, since, choose) {
+		return name, nil
 	}
-	bits := binary.BigEndian.Uint64([]byte(b[:scoreBytes]))
-	if bits>>63 != 0 {
-		return math.Float64frombits(bits &^ (1 << 63)), b[scoreBytes:]
-	}
-	return math.Float64frombits(^bits), b[scoreBytes:]
-}
-
-// checkScoredMember refuses keys whose item is not a member of a sorted set behind its score.
-func checkScoredMember(k kv.Key) error {
-	if k.Kind != kv.ItemZSet || len(k.Item) < scoreBytes {
-		return fmt.Errorf("%w: %v has no score", ErrBadKey, k)
-	}
-	_, k.Item = cutScore(k.Item)
-	return CheckKey(k)
+	return s.AnyItem(own, kind, random)
 }

@@ -4,16 +4,17 @@ import (
 	"encoding/binary"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // ScanSlots calls fn with every slot that holds a record or a hint, damaged or
 // not, those in quarantine left out, as they were at one moment. An error of fn
 // ends the scan and is returned as it is.
 func (s *Store) ScanSlots(fn func(kv.Slot) error) error {
-	for _, sp := range []Space{SpaceRecord, SpaceHint} {
+	for _, sp := range []keys.Space{keys.SpaceRecord, keys.SpaceHint} {
 		from, to := sp.Range()
 		err := s.engine.Scan(from, to, func(key, _ []byte) error {
-			at, err := ParseAddress(key)
+			at, err := keys.ParseAddress(key)
 			if err != nil {
 				return s.wrapReadError(at, err)
 			}
@@ -32,9 +33,9 @@ func (s *Store) ScanSlots(fn func(kv.Slot) error) error {
 // ScanQuarantine calls fn with every record in quarantine of a partition, with
 // the same promises as [Store.ScanPartition].
 func (s *Store) ScanQuarantine(partition uint16, fn func(kv.Key, kv.Record) error) error {
-	prefix, _ := TargetRange(SpaceHint, kv.Quarantine)
-	from, to := PrefixRange(binary.BigEndian.AppendUint16(prefix, partition))
-	return scanEntries(s, from, to, decodeRecord, func(at Address, r kv.Record) error { return fn(at.Slot.Key, r) })
+	prefix, _ := keys.TargetRange(keys.SpaceHint, kv.Quarantine)
+	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(prefix, partition))
+	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key, r) })
 }
 
 // ScanQuarantineAfter calls fn with every record in quarantine of all
@@ -42,13 +43,13 @@ func (s *Store) ScanQuarantine(partition uint16, fn func(kv.Key, kv.Record) erro
 // this partition and key, from the first if the key is zero. It makes the same
 // promises.
 func (s *Store) ScanQuarantineAfter(partition uint16, key kv.Key, fn func(kv.Slot, kv.Record) error) error {
-	from, to := TargetRange(SpaceHint, kv.Quarantine)
+	from, to := keys.TargetRange(keys.SpaceHint, kv.Quarantine)
 	if key != (kv.Key{}) {
-		if err := CheckKey(key); err != nil {
+		if err := keys.CheckKey(key); err != nil {
 			return err
 		}
-		after := SlotAddress(kv.Slot{Target: kv.Quarantine, Partition: partition, Key: key})
+		after := keys.SlotAddress(kv.Slot{Target: kv.Quarantine, Partition: partition, Key: key})
 		from = append(after.Bytes(), 0)
 	}
-	return scanEntries(s, from, to, decodeRecord, func(at Address, r kv.Record) error { return fn(at.Slot, r) })
+	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot, r) })
 }

@@ -6,6 +6,8 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // Snapshot is a store's records and their values at one moment between two transactions. Writes
@@ -13,7 +15,7 @@ import (
 // concurrent use.
 type Snapshot struct {
 	store  *Store
-	engine EngineSnapshot
+	engine engine.EngineSnapshot
 }
 
 // Snapshot returns a snapshot, and the Merkle trees that some partitions have in it. It must not
@@ -43,10 +45,10 @@ func (s *Snapshot) Release() { s.engine.Release() }
 // ScanLeaves calls fn with the records of the leaves from first to last, and with their digests.
 // It stops with [ErrCorrupt] at a damaged record. An error of fn ends the scan and is returned.
 func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, fn digestVisitor) error {
-	from, _ := LeafRange(partition, first)
-	_, to := LeafRange(partition, last)
+	from, _ := keys.LeafRange(partition, first)
+	_, to := keys.LeafRange(partition, last)
 	err := s.engine.Scan(from, to, func(key, envelope []byte) error {
-		at, err := ParseAddress(key)
+		at, err := keys.ParseAddress(key)
 		if err != nil {
 			return s.store.wrapReadError(at, fmt.Errorf("%w: %w", ErrCorrupt, err))
 		}
@@ -62,7 +64,7 @@ func (s *Snapshot) ScanLeaves(partition uint16, first, last uint8, fn digestVisi
 
 // Digest returns the digest of the record in slot, or 0 if there is none.
 func (s *Snapshot) Digest(slot kv.Slot) (uint64, error) {
-	at := SlotAddress(slot)
+	at := keys.SlotAddress(slot)
 	envelope, err := s.engine.Get(at.Bytes())
 	if errors.Is(err, ErrNotFound) {
 		return 0, nil
@@ -74,8 +76,8 @@ func (s *Snapshot) Digest(slot kv.Slot) (uint64, error) {
 	return r.digest(slot.Key), err
 }
 
-func (s *Snapshot) decodeRecord(at Address, key, envelope []byte) (r digestedRecord, err error) {
-	payload, _, err := UnsealEntry(s.engine, key, envelope)
+func (s *Snapshot) decodeRecord(at keys.Address, key, envelope []byte) (r digestedRecord, err error) {
+	payload, _, err := keys.UnsealEntry(s.engine, key, envelope)
 	if errors.Is(err, ErrNotFound) {
 		err = fmt.Errorf("%w: a part is missing", ErrCorrupt)
 	}
@@ -93,5 +95,5 @@ func (s *Snapshot) Value(slot kv.Slot, v kv.Version) ([]byte, error) {
 	if !v.Value.External {
 		return v.Value.Inline, nil
 	}
-	return readValue(s.engine, ValueAddress(slot, v.Dot), v.Value.Length, v.Value.Checksum)
+	return readValue(s.engine, keys.ValueAddress(slot, v.Dot), v.Value.Length, v.Value.Checksum)
 }

@@ -7,10 +7,13 @@ import (
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
+	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
 // startsAddress is where the count of starts is kept, with the schema.
-var startsAddress = Address{Space: SpaceStore, Name: "starts"}
+var startsAddress = keys.Address{Space: keys.SpaceStore, Name: "starts"}
 
 // Starts returns how often the store was opened, this time included, or what
 // the count was raised to. It is durable: a store whose count falls was set
@@ -21,7 +24,7 @@ func (s *Store) Starts() uint64 { return s.starts.Load() }
 // on disk. A node whose disk was set back goes on beyond what its peers know.
 // It waits for its turn; the errors are those of [Store.Submit] and of a commit.
 func (s *Store) RaiseStarts(to uint64) error {
-	if err := s.space.Admit(ForMetadata); err != nil {
+	if err := s.space.Admit(watermark.ForMetadata); err != nil {
 		return err
 	}
 	raise := func(old []byte) ([]byte, error) {
@@ -61,7 +64,7 @@ func (s *Store) countStart() error {
 	case err != nil:
 		return err
 	default:
-		payload, err := Unseal(key, envelope)
+		payload, err := keys.Unseal(key, envelope)
 		if err != nil {
 			return fmt.Errorf("%v: %w", startsAddress, err)
 		}
@@ -73,8 +76,8 @@ func (s *Store) countStart() error {
 	}
 	s.starts.Add(1)
 	s.schema.Store(uint64(schema))
-	var b Batch
-	b.Set(key, Seal(key, appendStarts(NewEnvelope(16), schema, s.Starts())))
+	var b engine.Batch
+	b.Set(key, keys.Seal(key, appendStarts(keys.NewEnvelope(16), schema, s.Starts())))
 	mark, err := s.index.loadMark(s.Starts())
 	if err != nil {
 		return err

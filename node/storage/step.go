@@ -7,6 +7,8 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/keys"
+	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
 // Step is a read-modify-write of records, hints and facts: all of it, or nothing.
@@ -47,18 +49,18 @@ type Step struct {
 // [ErrShort], [ErrFailed] or [ErrClosed].
 func (s *Store) SubmitStep(step Step) error { return s.submitFor(step, purposeOf(step.Frees)) }
 
-func (s *Store) submitFor(step Step, u Purpose) error {
+func (s *Store) submitFor(step Step, u watermark.Purpose) error {
 	if err := s.space.Admit(u); err != nil {
 		return err
 	}
 	return s.queue.put(task{size: step.Size, sync: step.Sync, step: step.Run, done: step.Done})
 }
 
-func purposeOf(frees bool) Purpose {
+func purposeOf(frees bool) watermark.Purpose {
 	if frees {
-		return ForRemovals
+		return watermark.ForRemovals
 	}
-	return ForRecords
+	return watermark.ForRecords
 }
 
 // Tx is what the Run of a [Step] reads from and writes to. Its room serves one step after
@@ -127,10 +129,10 @@ func (tx *Tx) get(slot kv.Slot, repair bool) (kv.Record, error) {
 	if i >= 0 && tx.slots[i].isKnown() {
 		return tx.slots[i].currentRecord(), nil
 	}
-	if err := CheckKey(slot.Key); err != nil {
+	if err := keys.CheckKey(slot.Key); err != nil {
 		return kv.Record{}, err
 	}
-	key := SlotAddress(slot).Bytes()
+	key := keys.SlotAddress(slot).Bytes()
 	old, err := tx.round.loadSlotChecked(slot, key, repair)
 	damaged := repair && errors.Is(err, ErrCorrupt)
 	if err != nil && !damaged {
@@ -163,7 +165,7 @@ func (tx *Tx) stageMeta(name string) (*stagedMeta, error) {
 			return &tx.meta[i], nil
 		}
 	}
-	at := MetaAddress(name)
+	at := keys.MetaAddress(name)
 	key := at.Bytes()
 	old, err := tx.round.loadEntry(at, key)
 	if err != nil {
@@ -183,7 +185,7 @@ func (tx *Tx) HintTargets() []kv.NodeID { return tx.round.s.KeptFor() }
 func (tx *Tx) Put(slot kv.Slot, c Change) {
 	i := tx.findSlot(slot)
 	if i < 0 {
-		i = tx.stageSlot(stagedSlot{slot: slot, key: SlotAddress(slot).Bytes()})
+		i = tx.stageSlot(stagedSlot{slot: slot, key: keys.SlotAddress(slot).Bytes()})
 	}
 	x := &tx.slots[i]
 	if len(x.change.Blobs) > 0 {
@@ -196,7 +198,7 @@ func (tx *Tx) Put(slot kv.Slot, c Change) {
 func (tx *Tx) SetFact(name string, value []byte) {
 	x, err := tx.stageMeta(name)
 	if err == nil {
-		err = CheckMetaName(name)
+		err = keys.CheckMetaName(name)
 	}
 	if err != nil {
 		tx.err = err
@@ -208,7 +210,7 @@ func (tx *Tx) SetFact(name string, value []byte) {
 // findSlot returns the place of a slot among those staged, or -1.
 func (tx *Tx) findSlot(slot kv.Slot) int {
 	if tx.slotIndex != nil {
-		return tx.findKey(SlotAddress(slot).Bytes())
+		return tx.findKey(keys.SlotAddress(slot).Bytes())
 	}
 	for i := range tx.slots {
 		if tx.slots[i].slot == slot {
@@ -344,7 +346,7 @@ func (tx *Tx) prepareCommit() error {
 		if !x.changed || x.change.Same {
 			continue
 		}
-		if err := CheckKey(x.slot.Key); err != nil {
+		if err := keys.CheckKey(x.slot.Key); err != nil {
 			return err
 		}
 		if x.damaged && x.slot.Target == 0 {

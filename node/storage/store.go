@@ -10,6 +10,10 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/internal/liveindex"
+	"github.com/starling-kv/starling/node/storage/internal/readcache"
+	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
 // Options are what a [Store] is opened with. Random and Now are required; a
@@ -71,7 +75,7 @@ type Options struct {
 	JournalLen, JournalBytes int
 	// Cache is the record cache; the store owns it and empties it at the end.
 	// Nil: every read goes to the engine.
-	Cache Cache
+	Cache engine.Cache
 	// Warm is how many bytes of Cache are filled with records from the disk, in
 	// the background, once the store is open. 0: reads and writes fill it.
 	Warm int
@@ -110,17 +114,17 @@ func (o Options) validate() error {
 // Store keeps records, hints, external values and facts on an [Engine]. All
 // methods may be called by many goroutines at once.
 type Store struct {
-	engine    Engine
+	engine    engine.Engine
 	opts      Options
 	queue     *queue
-	space     *Guard
+	space     *watermark.Guard
 	starts    atomic.Uint64
 	session   atomic.Uint64
 	counts    counters
 	syncTimes syncTimes
 	trees     trees
-	cache     Coherent
-	live      Registry
+	cache     readcache.Coherent
+	live      liveindex.Registry
 	warmer    warmer
 	index     indexer
 	changes   changeTracker
@@ -129,7 +133,7 @@ type Store struct {
 	journal    journal
 	// lastDamage is what the engine had found by the last patrol, which alone
 	// touches it.
-	lastDamage Damage
+	lastDamage engine.Damage
 
 	// targets are the nodes for which there may be hints, sorted. The slice never
 	// changes: the committing goroutine stores another one.
@@ -149,7 +153,7 @@ type Store struct {
 
 // Open returns a store on engine, which it owns from then on: also if Open
 // fails, the engine is closed.
-func Open(eng Engine, o Options) (*Store, error) {
+func Open(eng engine.Engine, o Options) (*Store, error) {
 	s, err := open(eng, o)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("open store: %w", err), eng.Close())
@@ -160,7 +164,7 @@ func Open(eng Engine, o Options) (*Store, error) {
 	return s, nil
 }
 
-func open(eng Engine, o Options) (*Store, error) {
+func open(eng engine.Engine, o Options) (*Store, error) {
 	o = o.withDefaults()
 	if err := o.validate(); err != nil {
 		return nil, err
@@ -169,20 +173,20 @@ func open(eng Engine, o Options) (*Store, error) {
 		engine: eng,
 		opts:   o,
 		queue:  newQueue(o.QueueLen, o.QueueBytes),
-		cache:  Coherent{Backend: o.Cache},
+		cache:  readcache.Coherent{Backend: o.Cache},
 		done:   make(chan struct{}),
 	}
 	s.warmer = warmer{backgroundJob: backgroundJob{s: s, stopped: make(chan struct{})}, remaining: o.Warm}
 	s.index = indexer{backgroundJob: backgroundJob{s: s, stopped: make(chan struct{})}, wake: make(chan struct{}, 1)}
-	s.asyncSync.engine, _ = eng.(Syncer)
-	space := Config{
+	s.asyncSync.engine, _ = eng.(engine.Syncer)
+	space := watermark.Config{
 		Free: o.Free, Now: o.Now, Interval: o.SpaceEvery, Bytes: o.SpaceBytes, Low: o.LowWater, High: o.HighWater, Meta: o.FactWater,
 	}
-	if w, ok := eng.(Waiter); ok {
+	if w, ok := eng.(engine.Waiter); ok {
 		space.Shortage = w.Short
 	}
-	s.space = NewGuard(space)
-	if err := s.space.Admit(ForMetadata); err != nil {
+	s.space = watermark.NewGuard(space)
+	if err := s.space.Admit(watermark.ForMetadata); err != nil {
 		return nil, err
 	}
 	s.newSession()
@@ -195,8 +199,8 @@ func open(eng Engine, o Options) (*Store, error) {
 	if err := s.loadTargets(); err != nil {
 		return nil, err
 	}
-	var lost []Range
-	if c, ok := eng.(Checker); ok {
+	var lost []engine.Range
+	if c, ok := eng.(engine.Checker); ok {
 		lost = c.Lost()
 	}
 	if err := s.loadTrees(overlapsTrees(lost)); err != nil {
@@ -256,18 +260,18 @@ func (s State) String() string { return [...]string{"ok", "full", "failed", "sho
 // Stats is what a store has done since it was opened, and how it is.
 type Stats struct {
 	State     State
-	Updates   uint64 // turns of the serial order that were answered, whatever the answer
-	Commits   uint64 // transactions of the engine
-	Syncs     uint64 // of them with a sync
-	Bytes     uint64 // given to the engine, keys included
-	Corrupt   uint64 // damaged values met by reads
-	Disk      Damage // that the engine found in its files
-	CacheHits uint64 // reads of records that a copy in memory answered
-	CacheMiss uint64 // and those that none did
-	CacheWarm uint64 // records that were cached in the background after the start
-	Rebuilt   uint64 // leaves of hash trees that were made anew from records
-	QueueLen  int    // updates waiting
-	Free      uint64 // free space when last looked at, 0 if never
+	Updates   uint64        // turns of the serial order that were answered, whatever the answer
+	Commits   uint64        // transactions of the engine
+	Syncs     uint64        // of them with a sync
+	Bytes     uint64        // given to the engine, keys included
+	Corrupt   uint64        // damaged values met by reads
+	Disk      engine.Damage // that the engine found in its files
+	CacheHits uint64        // reads of records that a copy in memory answered
+	CacheMiss uint64        // and those that none did
+	CacheWarm uint64        // records that were cached in the background after the start
+	Rebuilt   uint64        // leaves of hash trees that were made anew from records
+	QueueLen  int           // updates waiting
+	Free      uint64        // free space when last looked at, 0 if never
 
 	Sync time.Duration // that most of the latest synced commits took, 0 before the first
 }
@@ -279,7 +283,7 @@ type counters struct {
 
 // Size returns what the data take on the disk, about; 0 if the engine does not know.
 func (s *Store) Size() uint64 {
-	if sized, ok := s.engine.(Sized); ok {
+	if sized, ok := s.engine.(engine.Sized); ok {
 		return sized.Size()
 	}
 	return 0
@@ -287,7 +291,7 @@ func (s *Store) Size() uint64 {
 
 // Tables returns how many open files the data take, about; 0 if the engine does not know.
 func (s *Store) Tables() int {
-	if sized, ok := s.engine.(Sized); ok {
+	if sized, ok := s.engine.(engine.Sized); ok {
 		return sized.Tables()
 	}
 	return 0
@@ -306,7 +310,7 @@ func (s *Store) Stats() Stats {
 		CacheHits: s.cache.Hits.Load(), CacheMiss: s.cache.Misses.Load(), CacheWarm: s.cache.Warmed.Load(),
 		Free: free, Sync: s.syncTimes.median(),
 	}
-	if c, ok := s.engine.(Checker); ok {
+	if c, ok := s.engine.(engine.Checker); ok {
 		st.Disk = c.Damage()
 	}
 	st.QueueLen, _ = s.queue.depth()
@@ -319,4 +323,17 @@ func (s *Store) Stats() Stats {
 		st.State = StateFull
 	}
 	return st
+}
+
+// Recover calls fn with how much there was of what the process before this one wrote
+// last. Until that has returned without an error, each start says it again.
+func (s *Store) Recover(fn func(engine.End) error) error {
+	r, ok := s.engine.(engine.Replayer)
+	if !ok {
+		return fn(engine.EndWhole)
+	}
+	if err := fn(r.End()); err != nil {
+		return err
+	}
+	return r.ForgetEnd()
 }

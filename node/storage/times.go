@@ -11,6 +11,8 @@ import (
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // changeTracker say when records changed on this disk, for watchers. Nothing is noted before [Store.Watched] is called
@@ -31,12 +33,12 @@ type changeTracker struct {
 }
 
 // floorAddress is where the floor is kept, and removedAddress what was forgotten of a partition.
-var floorAddress = Address{Space: SpaceStore, Name: "times"}
+var floorAddress = keys.Address{Space: keys.SpaceStore, Name: "times"}
 
 const removedPrefix = "forgot/"
 
-func removedAddress(partition uint16) Address {
-	return Address{Space: SpaceStore, Name: removedPrefix + string(binary.BigEndian.AppendUint16(nil, partition))}
+func removedAddress(partition uint16) keys.Address {
+	return keys.Address{Space: keys.SpaceStore, Name: removedPrefix + string(binary.BigEndian.AppendUint16(nil, partition))}
 }
 
 // loadChangeTracker reads what earlier starts have left.
@@ -57,8 +59,8 @@ func (s *Store) loadChangeTracker() error { //nolint:unparam // as all that is l
 	if err != nil {
 		return nil //nolint:nilerr // likewise
 	}
-	from, to := PrefixRange(Address{Space: SpaceStore, Name: removedPrefix}.Bytes())
-	err = scanEntries(s, from, to, decodeSeq, func(at Address, last kv.Moment) error {
+	from, to := keys.PrefixRange(keys.Address{Space: keys.SpaceStore, Name: removedPrefix}.Bytes())
+	err = scanEntries(s, from, to, decodeSeq, func(at keys.Address, last kv.Moment) error {
 		if name := at.Name[len(removedPrefix):]; len(name) == 2 {
 			t.removed[binary.BigEndian.Uint16([]byte(name))] = last
 		}
@@ -133,7 +135,7 @@ func (r *round) recordRemoval(partition uint16, was kv.Moment) {
 	}
 	t.removed[partition] = was
 	key := removedAddress(partition).Bytes()
-	r.plan.entry = append(r.plan.entry, Op{Key: key, Value: Seal(key, append(NewEnvelope(8), encodeSeq(was)...))})
+	r.plan.entry = append(r.plan.entry, engine.Op{Key: key, Value: keys.Seal(key, append(keys.NewEnvelope(8), encodeSeq(was)...))})
 }
 
 // queueChange notes a change that is in the batch now.
@@ -238,8 +240,8 @@ func (s *Store) ScanNews(partition uint16, leaf uint8, bucket, prefix string, si
 	floor, newest := t.floor, t.newestOf(partition, leaf)
 	t.mu.RUnlock()
 	last := kv.Moment(1)
-	from, to := LeafRange(partition, leaf)
-	d, err := scanReadable(s, from, to, decodeChange, func(at Address, n scannedChange) error {
+	from, to := keys.LeafRange(partition, leaf)
+	d, err := scanReadable(s, from, to, decodeChange, func(at keys.Address, n scannedChange) error {
 		last = max(last, n.At, floor)
 		if n.At = max(n.At, floor); n.At <= since {
 			return nil

@@ -6,6 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/storage/internal/keyfilter"
 )
 
 // trees are the hash trees over the records that are the node's own, one for
@@ -16,7 +17,7 @@ type trees struct {
 	partitions [][]tree                  // by partition, which are numbered from 0, then by n_max
 	summaries  []atomic.Pointer[summary] // by partition: nil once it has changed
 	fresh      bool                      // this is the first start of the store, which had nothing
-	filters    map[uint16]*Filters
+	filters    map[uint16]*keyfilter.Filters
 	scans      map[leafID][]newKey // leaves that are being read: the keys that came since
 	pending    pendingKeys
 }

@@ -13,6 +13,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -168,17 +169,17 @@ func TestTreesSurviveCrashes(t *testing.T) {
 }
 
 // besides is an engine that syncs beside commits.
-type besides struct{ storage.Engine }
+type besides struct{ engine.Engine }
 
 func (e besides) BeginSync() func() error {
-	return func() error { return e.Commit(new(storage.Batch), true) }
+	return func() error { return e.Commit(new(engine.Batch), true) }
 }
 
 func crashTrees(t *testing.T, seed uint64) (rebuilt uint64) {
 	t.Helper()
 	random := rand.New(rand.NewPCG(seed, 9))
 	disk, mint := memory.New(), minter()
-	disk.SetMaxBatch(storage.MinMaxBatch + random.IntN(1<<20))
+	disk.SetMaxBatch(engine.MinMaxBatch + random.IntN(1<<20))
 	for start := range uint64(6) {
 		eng := disk.Open()
 		if start%2 == 0 {
@@ -389,7 +390,7 @@ func TestDamagedTreesAreMadeAnew(t *testing.T) {
 func TestCrashWhileTreesAreMadeAnew(t *testing.T) {
 	for seed := range trials.Of(100) {
 		disk, mint, o := memory.New(), minter(), options(1)
-		disk.SetMaxBatch(storage.MinMaxBatch)
+		disk.SetMaxBatch(engine.MinMaxBatch)
 		o.JournalLen = 50
 		fill(t, open(t, disk, o), mint, 100)
 		disk.Crash(func(int, int) bool { return false })
@@ -561,7 +562,7 @@ func TestVanishedRecordIsNoticed(t *testing.T) {
 		t.Fatal(err)
 	}
 	eng := disk.Open()
-	var b storage.Batch
+	var b engine.Batch
 	if err := eng.Scan([]byte("r"), []byte("s"), func(key, _ []byte) error { b.Delete(key); return nil }); err != nil {
 		t.Fatal(err)
 	}

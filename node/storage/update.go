@@ -1,9 +1,9 @@
 package storage
 
 import (
-	"fmt"
-
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/keys"
+	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
 // Update is a [Step] that changes one record.
@@ -28,7 +28,7 @@ type Update struct {
 // Submit queues an update, as [Store.SubmitStep] queues a step. It also fails with
 // [ErrBadKey].
 func (s *Store) Submit(u Update) error {
-	if err := CheckKey(u.Slot.Key); err != nil {
+	if err := keys.CheckKey(u.Slot.Key); err != nil {
 		return err
 	}
 	return s.SubmitStep(Step{Sync: u.Sync, Size: u.Size, Frees: u.Frees, Done: u.Done, Run: func(tx *Tx) error {
@@ -48,7 +48,7 @@ func (s *Store) Submit(u Update) error {
 // there is no such fact, and removes the fact by returning nil. Facts are few and small:
 // they may use half of the space that the low watermark keeps free.
 func (s *Store) SubmitMeta(name string, apply func(old []byte) ([]byte, error), sync bool, done func(error)) error {
-	if err := CheckMetaName(name); err != nil {
+	if err := keys.CheckMetaName(name); err != nil {
 		return err
 	}
 	return s.submitFor(Step{Sync: sync, Done: done, Run: func(tx *Tx) error {
@@ -61,12 +61,5 @@ func (s *Store) SubmitMeta(name string, apply func(old []byte) ([]byte, error), 
 			tx.SetFact(name, next)
 		}
 		return err
-	}}, ForMetadata)
-}
-
-func CheckMetaName(name string) error {
-	if name == "" || len(name) > maxMetaName {
-		return fmt.Errorf("%w: the name of a fact has 1 to %d bytes, not %d", ErrBadKey, maxMetaName, len(name))
-	}
-	return nil
+	}}, watermark.ForMetadata)
 }

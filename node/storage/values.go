@@ -5,6 +5,7 @@ import (
 	"fmt"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // CheckValues reads the external values of the records of a leaf, and calls lost
@@ -46,7 +47,7 @@ func (s *Store) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.V
 // that was replaced since counts as held.
 func (s *Store) isValueIntact(slot kv.Slot, v kv.Version) (bool, error) {
 	_, err := s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum)
-	if at := ValueAddress(slot, v.Dot); errors.Is(err, ErrNotFound) && s.tryRepair(ErrCorrupt, at.Bytes(), at.PiecesEnd()) {
+	if at := keys.ValueAddress(slot, v.Dot); errors.Is(err, ErrNotFound) && s.tryRepair(ErrCorrupt, at.Bytes(), at.PiecesEnd()) {
 		_, err = s.Value(slot, v.Dot, v.Value.Length, v.Value.Checksum) // a damaged block may have hidden it
 	}
 	if err == nil || !errors.Is(err, ErrNotFound) && !errors.Is(err, ErrCorrupt) && !errors.Is(err, ErrFormat) {

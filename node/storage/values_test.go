@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -191,9 +192,9 @@ func TestCheckValues(t *testing.T) {
 }
 
 // hide removes the n-th entry that begins with prefix, as a damaged block does.
-func hide(t *testing.T, e storage.Engine, prefix string, n int) {
+func hide(t *testing.T, e engine.Engine, prefix string, n int) {
 	t.Helper()
-	var batch storage.Batch
+	var batch engine.Batch
 	err := e.Scan([]byte(prefix), nil, func(key, _ []byte) error {
 		if n--; n == -1 {
 			batch.Delete(key)

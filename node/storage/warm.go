@@ -4,6 +4,9 @@ import (
 	"errors"
 	"sync"
 	"time"
+
+	"github.com/starling-kv/starling/node/storage/internal/readcache"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 const (
@@ -44,8 +47,8 @@ func (w *warmer) start() {
 	if w.remaining <= 0 || w.s.cache.Backend == nil {
 		return
 	}
-	begin, end := SpaceRecord.Range()
-	first, _ := PartitionRange(uint16(w.s.opts.Random() % uint64(max(1, len(w.s.trees.partitions)))))
+	begin, end := keys.SpaceRecord.Range()
+	first, _ := keys.PartitionRange(uint16(w.s.opts.Random() % uint64(max(1, len(w.s.trees.partitions)))))
 	w.running.Go(func() {
 		if w.fillRange(first, end) {
 			w.fillRange(begin, first)
@@ -101,7 +104,7 @@ func (w *warmer) warmStep(from, to []byte) (next []byte, err error) {
 		}
 		n++
 		payload, ok := intactPayload(key, envelope)
-		if ok && cache.AddIfCurrent(key, commits[StripeOf(key)], payload, Reference{}) {
+		if ok && cache.AddIfCurrent(key, commits[readcache.StripeOf(key)], payload, keys.Reference{}) {
 			w.remaining -= len(key) + len(payload)
 			cache.Warmed.Add(1)
 		}
@@ -116,8 +119,8 @@ func (w *warmer) warmStep(from, to []byte) (next []byte, err error) {
 // intactPayload returns the encoded record that a scan found under key, if it is
 // undamaged and all in one piece.
 func intactPayload(key, envelope []byte) (payload []byte, ok bool) {
-	payload, err := Unseal(key, envelope)
-	if err != nil || !IsWhole(envelope) {
+	payload, err := keys.Unseal(key, envelope)
+	if err != nil || !keys.IsWhole(envelope) {
 		return nil, false
 	}
 	_, err = decodeRecord(payload)

@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
@@ -82,7 +83,7 @@ func TestWarmCacheIsBounded(t *testing.T) {
 // overtaken has writes committed after a scan has read records, and before
 // anybody is given what it found.
 type overtaken struct {
-	storage.Engine
+	engine.Engine
 
 	store atomic.Pointer[storage.Store] // nil: nothing is written
 	write func(*storage.Store)

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/sim/random"
-	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
@@ -27,7 +27,7 @@ type Disk struct {
 func NewDisk(seed uint64) *Disk { return &Disk{Disk: memory.New(), Seed: seed} }
 
 // OpenEngine returns an engine for the next start of the node.
-func (d *Disk) OpenEngine() storage.Engine { return &engine{Engine: d.Disk.Open(), disk: d} }
+func (d *Disk) OpenEngine() storageengine.Engine { return &engine{Engine: d.Disk.Open(), disk: d} }
 
 // NewStoreDelay returns what the store does in one start of the node before each round
 // and after each answer: it waits for a moment, in which everything comes to rest
@@ -54,7 +54,7 @@ func (d *Disk) EndFaults() {
 
 // engine adds to the memory engine what needs time.
 type engine struct {
-	storage.Engine
+	storageengine.Engine
 	disk *Disk
 }
 
@@ -67,7 +67,7 @@ const minReadTime = 20 * time.Microsecond
 // smallJitter is up to 4 us.
 func smallJitter(x uint64) time.Duration { return time.Duration(x % 4096) }
 
-// Get implements [storage.Engine].
+// Get implements [storageengine.Engine].
 func (e *engine) Get(key []byte) ([]byte, error) {
 	time.Sleep(e.disk.readTime(key))
 	return e.Engine.Get(key)
@@ -89,7 +89,7 @@ type cache struct {
 
 func (d *Disk) NewCache(start int) *cache { return &cache{disk: d, start: uint64(start)} }
 
-// HasGet implements [storage.Cache].
+// HasGet implements [storageengine.Cache].
 func (c *cache) HasGet(dst, key []byte) ([]byte, bool) {
 	tenth := uint64(time.Now().UnixMilli() / 100)
 	if random.Mix(c.disk.Seed, c.start, random.HashString(string(key)), tenth)%4 == 0 {
@@ -103,9 +103,9 @@ func (c *cache) HasGet(dst, key []byte) ([]byte, bool) {
 	return value, ok
 }
 
-// Commit implements [storage.Engine]. Half of a slow commit's time passes after
+// Commit implements [storageengine.Engine]. Half of a slow commit's time passes after
 // the batch is on the disk: a crash may come between that and its answer.
-func (e *engine) Commit(b *storage.Batch, sync bool) error {
+func (e *engine) Commit(b *storageengine.Batch, sync bool) error {
 	half := time.Duration(e.disk.CommitTime.Load()) / 2
 	if half > 0 {
 		time.Sleep(half)

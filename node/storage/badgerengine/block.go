@@ -7,7 +7,7 @@ import (
 	"math/bits"
 	"slices"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // How badger writes a table that is neither compressed nor encrypted
@@ -175,7 +175,7 @@ func readEntry(b, first []byte) (entry, bool) {
 	case meta&^metaTxn == metaDelete:
 		return e, len(stored) == 0
 	case meta&^metaTxn == 0:
-		return e, storage.Sealed(e.user(), stored)
+		return e, keys.Sealed(e.user(), stored)
 	}
 	return entry{}, false
 }

@@ -19,6 +19,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/enginetest"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -138,7 +139,7 @@ func readBack(s *storage.Store, n uint64) error {
 		return err
 	}
 	if len(r.Live) != 1 {
-		return fmt.Errorf("%w: write %d left %d siblings", storage.ErrNotFound, n, len(r.Live))
+		return fmt.Errorf("%w: write %d left %d siblings", storageengine.ErrNotFound, n, len(r.Live))
 	}
 	v := r.Live[0]
 	data := v.Value.Inline

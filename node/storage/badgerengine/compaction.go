@@ -18,7 +18,7 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // A compaction trusts what it reads: damage that hides a record would be made
@@ -130,8 +130,8 @@ func (e *engine) beforeCompaction(what string) error {
 	var errs []error
 	for _, t := range compacted(what, tables) {
 		began := time.Now()
-		err := e.inspector.check(t.id, storage.Range{})
-		if errors.Is(err, storage.ErrCorrupt) {
+		err := e.inspector.check(t.id, storageengine.Range{})
+		if errors.Is(err, storageengine.ErrCorrupt) {
 			return fmt.Errorf("%w: %w", errUnreadable, err)
 		}
 		errs = append(errs, err)

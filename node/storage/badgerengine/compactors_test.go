@@ -16,7 +16,7 @@ import (
 	"github.com/dgraph-io/badger/v4"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // Compactors rest while there is nothing to compact, work when there is, and rest
@@ -156,7 +156,7 @@ func TestCompactionsAreAnnounced(t *testing.T) {
 		if i > 10*levelZero*minMemTable/uint64(len(value)) {
 			t.Fatal("no compaction was announced")
 		}
-		var b storage.Batch
+		var b storageengine.Batch
 		b.Set(binary.BigEndian.AppendUint64(nil, i%100), value)
 		if err := e.Commit(&b, false); err != nil {
 			t.Fatal(err)

@@ -16,6 +16,9 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
 // mountTmpfs mounts a small file system, or skips the test.
@@ -85,7 +88,7 @@ func TestDiskFillsAtOnce(t *testing.T) {
 	}
 	defer os.Remove(other) //nolint:errcheck // the engine needs room to close
 	for i := range 100 {
-		var b storage.Batch
+		var b storageengine.Batch
 		b.Set([]byte{byte(i + 1)}, make([]byte, 8<<10))
 		if err := e.Commit(&b, true); err != nil {
 			t.Fatal(err)
@@ -101,8 +104,8 @@ func TestOverwritesOnASmallDisk(t *testing.T) {
 	d := &disk{path: filepath.Join(path, "data")}
 	e := d.Open(t)
 	o := testOptions()
-	o.Free, o.SpaceBytes, o.LowWater = d.live.dir.Free, 1<<20, storage.Watermark(size, small.Reserve(size))
-	o.HighWater = storage.HighWatermark(size, o.LowWater)
+	o.Free, o.SpaceBytes, o.LowWater = d.live.dir.Free, 1<<20, watermark.Watermark(size, small.Reserve(size))
+	o.HighWater = watermark.HighWatermark(size, o.LowWater)
 	s, err := storage.Open(e, o)
 	if err != nil {
 		t.Fatal(err)
@@ -121,7 +124,7 @@ func TestOverwritesOnASmallDisk(t *testing.T) {
 		}
 		eventually(t, "a compaction frees space", func() bool {
 			err = writeEdition(s, key, n, false)
-			return !errors.Is(err, storage.ErrDiskFull)
+			return !errors.Is(err, storageengine.ErrDiskFull)
 		})
 		if err != nil {
 			t.Fatalf("write %d: %v", n, err)
@@ -135,7 +138,7 @@ func fillUntilFull(t *testing.T, s *storage.Store, size uint64) (written []uint6
 	t.Helper()
 	for n := uint64(0); s.Stats().Bytes < size; n += 25 {
 		err := submit(s, n, n%16 == 0)
-		if errors.Is(err, storage.ErrDiskFull) {
+		if errors.Is(err, storageengine.ErrDiskFull) {
 			return written
 		}
 		if err != nil {
@@ -155,7 +158,7 @@ func writeOnceThereIsSpace(t *testing.T, s *storage.Store, n uint64) {
 	defer tick.Stop()
 	var err error
 	for range 1000 {
-		if err = submit(s, n, true); !errors.Is(err, storage.ErrDiskFull) {
+		if err = submit(s, n, true); !errors.Is(err, storageengine.ErrDiskFull) {
 			break
 		}
 		<-tick.C
@@ -173,14 +176,14 @@ func TestOpenOnAFullDisk(t *testing.T) {
 	fill(t, s, 0, 100)
 	closeStore(t, s)
 	other := filepath.Join(path, "other")
-	free, _, err := storage.DiskSpace(path)
+	free, _, err := datadir.DiskSpace(path)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := os.WriteFile(other, make([]byte, free-(1<<20)), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := d.open(small); !errors.Is(err, storage.ErrDiskFull) {
+	if _, err := d.open(small); !errors.Is(err, storageengine.ErrDiskFull) {
 		t.Errorf("open: %v, want ErrDiskFull", err)
 	}
 	if err := os.Remove(other); err != nil {
@@ -260,7 +263,7 @@ func TestPowerCut(t *testing.T) {
 		waitChild(t, child, lines)
 		l.restart(t)
 		s := openStore(t, d)
-		if d.engine(t).End() == storage.EndLost {
+		if d.engine(t).End() == storageengine.EndLost {
 			t.Error("writes that were not synced are taken for damage of the disk")
 		}
 		from := durable &^ (1<<32 - 1)
@@ -358,9 +361,9 @@ func TestSyncCoversOlderLogs(t *testing.T) {
 	}
 }
 
-func commit(t *testing.T, e storage.Engine, i int, sync bool) {
+func commit(t *testing.T, e storageengine.Engine, i int, sync bool) {
 	t.Helper()
-	var b storage.Batch
+	var b storageengine.Batch
 	b.Set(fmt.Appendf(nil, "%d", i), make([]byte, 200<<10))
 	if err := e.Commit(&b, sync); err != nil {
 		t.Fatal(err)
@@ -373,8 +376,8 @@ func TestOldVersions(t *testing.T) {
 	d := newDisk(t)
 	e := d.Open(t)
 	const keys, rounds = 300, 60
-	generation := func(n int) *storage.Batch {
-		var b storage.Batch
+	generation := func(n int) *storageengine.Batch {
+		var b storageengine.Batch
 		for i := range keys {
 			b.Set(fmt.Appendf(nil, "%04d", i), fmt.Appendf(make([]byte, 1000), "%d", n))
 		}

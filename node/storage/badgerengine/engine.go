@@ -15,21 +15,23 @@ import (
 	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 const kind = "badger"
 
 // Open opens the engine in a data directory. The error is
 // [storage.ErrDiskFull] if there is too little space to open, and
-// [storage.ErrCorrupt] or [storage.ErrIncomplete] if the files cannot be right.
-func Open(dir *storage.Dir, o Options) (storage.Engine, error) {
+// [storage.ErrCorrupt] or [datadir.ErrIncomplete] if the files cannot be right.
+func Open(dir *datadir.Dir, o Options) (storageengine.Engine, error) {
 	path, err := dir.EnginePath(kind, badger.ManifestFilename)
 	if err != nil {
-		return nil, storage.Advise(dir.Path(), err)
+		return nil, datadir.Advise(dir.Path(), err)
 	}
 	e, err := open(path, o)
 	if err != nil {
-		return nil, fmt.Errorf("open badger in %s: %w", path, storage.Advise(dir.Path(), err))
+		return nil, fmt.Errorf("open badger in %s: %w", path, datadir.Advise(dir.Path(), err))
 	}
 	if err := dir.EngineOpened(kind); err != nil {
 		return nil, errors.Join(err, e.Close())
@@ -48,7 +50,7 @@ func open(path string, o Options) (*engine, error) {
 	if o.stored, err = measure(path, o.Logger); err != nil {
 		return nil, err
 	}
-	if _, o.disk, err = storage.DiskSpace(path); err != nil {
+	if _, o.disk, err = datadir.DiskSpace(path); err != nil {
 		return nil, err
 	}
 	in := newInspector(path, o.Logger)
@@ -97,12 +99,12 @@ func guard(err *error) func() {
 	return func() {
 		debug.SetPanicOnFault(before)
 		if r := recover(); r != nil {
-			*err = fmt.Errorf("%w: badger gave up: %v", storage.ErrCorrupt, r)
+			*err = fmt.Errorf("%w: badger gave up: %v", storageengine.ErrCorrupt, r)
 		}
 	}
 }
 
-// engine implements [storage.Engine].
+// engine implements [storageengine.Engine].
 type engine struct {
 	path      string
 	db        *badger.DB
@@ -125,9 +127,9 @@ type engine struct {
 	unlooked int
 }
 
-var _ storage.Sized = (*engine)(nil)
+var _ storageengine.Sized = (*engine)(nil)
 
-// Size implements [storage.Sized]. What is still in memory is left out.
+// Size implements [storageengine.Sized]. What is still in memory is left out.
 func (e *engine) Size() (bytes uint64) {
 	for _, l := range e.db.Levels() {
 		bytes += uint64(l.Size)
@@ -135,7 +137,7 @@ func (e *engine) Size() (bytes uint64) {
 	return bytes
 }
 
-// Tables implements [storage.Sized].
+// Tables implements [storageengine.Sized].
 func (e *engine) Tables() (count int) {
 	for _, l := range e.db.Levels() {
 		count += l.NumTables
@@ -146,7 +148,7 @@ func (e *engine) Tables() (count int) {
 func (e *engine) Get(key []byte) ([]byte, error) {
 	version, ok := e.readers.enter()
 	if !ok {
-		return nil, storage.ErrClosed
+		return nil, storageengine.ErrClosed
 	}
 	defer e.readers.leave(version)
 	return e.getAt(version, key)
@@ -156,7 +158,7 @@ func (e *engine) Get(key []byte) ([]byte, error) {
 func (e *engine) getAt(version uint64, key []byte) ([]byte, error) {
 	value, err := get(e.db, version, key)
 	if errors.Is(err, badger.ErrKeyNotFound) {
-		return nil, storage.ErrNotFound
+		return nil, storageengine.ErrNotFound
 	}
 	if err != nil {
 		return nil, e.explain(err)
@@ -186,14 +188,14 @@ func get(db *badger.DB, version uint64, key []byte) (value []byte, err error) {
 
 // Commit shows b to reads once it is done, with sync once it is durable. After
 // an error b may turn up when the database is opened again.
-func (e *engine) Commit(b *storage.Batch, sync bool) error {
+func (e *engine) Commit(b *storageengine.Batch, sync bool) error {
 	version, ok := e.readers.enter()
 	if !ok {
-		return storage.ErrClosed
+		return storageengine.ErrClosed
 	}
 	defer e.readers.leave(version)
 	if b.Size() > e.maxBatch {
-		return fmt.Errorf("%w: %d bytes, at most %d", storage.ErrTooLarge, b.Size(), e.maxBatch)
+		return fmt.Errorf("%w: %d bytes, at most %d", storageengine.ErrTooLarge, b.Size(), e.maxBatch)
 	}
 	e.version++
 	if err := e.commit(b, sync); err != nil {
@@ -204,7 +206,7 @@ func (e *engine) Commit(b *storage.Batch, sync bool) error {
 	return nil
 }
 
-func (e *engine) commit(b *storage.Batch, sync bool) error {
+func (e *engine) commit(b *storageengine.Batch, sync bool) error {
 	if err := e.alarm.err(); err != nil {
 		return err
 	}
@@ -231,7 +233,7 @@ func (e *engine) commit(b *storage.Batch, sync bool) error {
 	return nil
 }
 
-// BeginSync implements [storage.Syncer].
+// BeginSync implements [storageengine.Syncer].
 func (e *engine) BeginSync() func() error {
 	sync := e.logs.begin()
 	return func() error {
@@ -243,7 +245,7 @@ func (e *engine) BeginSync() func() error {
 }
 
 // write hands b to the operating system as one transaction.
-func (e *engine) write(b *storage.Batch) (err error) {
+func (e *engine) write(b *storageengine.Batch) (err error) {
 	defer guard(&err)()
 	txn := e.db.NewTransactionAt(e.version-1, true)
 	defer txn.Discard()
@@ -264,7 +266,7 @@ func (e *engine) write(b *storage.Batch) (err error) {
 	}
 }
 
-func set(txn *badger.Txn, op storage.Op) error {
+func set(txn *badger.Txn, op storageengine.Op) error {
 	if op.Delete {
 		return txn.Delete(op.Key)
 	}

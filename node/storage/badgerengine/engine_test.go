@@ -10,7 +10,8 @@ import (
 
 	"go.uber.org/goleak"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/enginetest"
 )
 
@@ -33,8 +34,8 @@ type disk struct {
 
 // owned closes the directory with its engine.
 type owned struct {
-	storage.Checker
-	dir *storage.Dir
+	storageengine.Checker
+	dir *datadir.Dir
 }
 
 func (o *owned) Close() error { return errors.Join(o.Checker.Close(), o.dir.Close()) }
@@ -44,7 +45,7 @@ func newDisk(tb testing.TB) *disk {
 	return &disk{path: filepath.Join(tb.TempDir(), "data")}
 }
 
-func (d *disk) Open(tb testing.TB) storage.Engine {
+func (d *disk) Open(tb testing.TB) storageengine.Engine {
 	tb.Helper()
 	e, err := d.open(small)
 	if err != nil {
@@ -63,8 +64,8 @@ func (d *disk) engine(tb testing.TB) *engine {
 	return e
 }
 
-func (d *disk) open(o Options) (storage.Engine, error) {
-	dir, err := storage.OpenDir(d.path, "node", func() uint64 { return 1 })
+func (d *disk) open(o Options) (storageengine.Engine, error) {
+	dir, err := datadir.OpenDir(d.path, "node", func() uint64 { return 1 })
 	if err != nil {
 		return nil, err
 	}
@@ -72,7 +73,7 @@ func (d *disk) open(o Options) (storage.Engine, error) {
 	if err != nil {
 		return nil, errors.Join(err, dir.Close())
 	}
-	checker, ok := e.(storage.Checker)
+	checker, ok := e.(storageengine.Checker)
 	if !ok {
 		return nil, fmt.Errorf("engine of type %T", e)
 	}

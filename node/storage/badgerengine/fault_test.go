@@ -15,6 +15,8 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 func openStore(tb testing.TB, d *disk) *storage.Store {
@@ -63,7 +65,7 @@ func TestKillNine(t *testing.T) {
 		}
 		acked = append(acked, killChild(t, child, lines)...)
 		s := openStore(t, d)
-		if end := d.engine(t).End(); end != storage.EndWhole {
+		if end := d.engine(t).End(); end != storageengine.EndWhole {
 			t.Errorf("round %d: end %d of the log", round, end)
 		}
 		for _, line := range acked {
@@ -209,8 +211,8 @@ func TestManifestGone(t *testing.T) {
 	if err := os.Remove(d.file(badger.ManifestFilename)); err != nil {
 		t.Fatal(err)
 	}
-	d.refuses(t, "manifest gone", storage.ErrIncomplete, "MANIFEST")
-	if _, err := open(filepath.Dir(d.file("x")), small); !errors.Is(err, storage.ErrIncomplete) {
+	d.refuses(t, "manifest gone", datadir.ErrIncomplete, "MANIFEST")
+	if _, err := open(filepath.Dir(d.file("x")), small); !errors.Is(err, datadir.ErrIncomplete) {
 		t.Errorf("without the marker: %v, want ErrIncomplete", err)
 	}
 }
@@ -230,10 +232,10 @@ func TestManifestCutOrChanged(t *testing.T) {
 		replace(d, text[:n])
 		what := fmt.Sprintf("cut to %d of %d bytes", n, len(text))
 		if n < 8 {
-			d.refuses(t, what, storage.ErrCorrupt, "bad magic")
+			d.refuses(t, what, storageengine.ErrCorrupt, "bad magic")
 			continue
 		}
-		d.refuses(t, what, storage.ErrIncomplete, "MANIFEST was changed")
+		d.refuses(t, what, datadir.ErrIncomplete, "MANIFEST was changed")
 	}
 	for n := 0; n < len(text); n += 7 {
 		flipped := bytes.Clone(text)
@@ -261,7 +263,7 @@ func TestManifestCutAfterAKill(t *testing.T) {
 	if err := os.Truncate(d.file(badger.ManifestFilename), 16); err != nil {
 		t.Fatal(err)
 	}
-	d.refuses(t, "cut to the head", storage.ErrIncomplete, "MANIFEST names none of")
+	d.refuses(t, "cut to the head", datadir.ErrIncomplete, "MANIFEST names none of")
 }
 
 func TestTableGoneOrCut(t *testing.T) {
@@ -280,9 +282,9 @@ func TestTableGoneOrCut(t *testing.T) {
 		if err := spoil(tables[0]); err != nil {
 			t.Fatal(err)
 		}
-		kind := storage.ErrCorrupt
+		kind := storageengine.ErrCorrupt
 		if name == "gone" {
-			kind = storage.ErrIncomplete
+			kind = datadir.ErrIncomplete
 		}
 		d.refuses(t, name, kind, "table ")
 	}
@@ -314,13 +316,13 @@ func TestUnreadablePages(t *testing.T) {
 	damaged := 0
 	for n := range uint64(120) {
 		err := readBack(s, n)
-		if errors.Is(err, storage.ErrCorrupt) {
+		if errors.Is(err, storageengine.ErrCorrupt) {
 			damaged++
 		} else if err != nil {
 			t.Errorf("write %d: %v", n, err)
 		}
 	}
-	if err := s.ScanPartition(1, func(kv.Key, kv.Record) error { return nil }); !errors.Is(err, storage.ErrCorrupt) {
+	if err := s.ScanPartition(1, func(kv.Key, kv.Record) error { return nil }); !errors.Is(err, storageengine.ErrCorrupt) {
 		t.Errorf("scan: %v, want ErrCorrupt", err)
 	}
 	if damaged == 0 {

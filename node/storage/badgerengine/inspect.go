@@ -14,7 +14,7 @@ import (
 	"github.com/dgraph-io/badger/v4/table"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 const (
@@ -42,9 +42,9 @@ type inspector struct {
 	manifest fs.FileInfo
 	list     []tableInfo
 	read     map[uint64]time.Time // when tables were last read whole
-	damage   storage.Damage
-	lost     []storage.Range
-	end      storage.End // of the logs that were found
+	damage   storageengine.Damage
+	lost     []storageengine.Range
+	end      storageengine.End // of the logs that were found
 }
 
 func newInspector(dir string, log *zap.Logger) *inspector {
@@ -52,11 +52,11 @@ func newInspector(dir string, log *zap.Logger) *inspector {
 }
 
 // indexAlone is a part of a table that holds none of its keys.
-var indexAlone = storage.Range{From: []byte{}, To: []byte{}}
+var indexAlone = storageengine.Range{From: []byte{}, To: []byte{}}
 
 // check repairs the part of a table that may hold keys of a range. It is not an error
 // if a compaction deletes the table before or during the check.
-func (in *inspector) check(id uint64, part storage.Range) error {
+func (in *inspector) check(id uint64, part storageengine.Range) error {
 	path := table.NewFilename(id, in.dir)
 	f, err := checkFile(path, part)
 	in.mu.Lock()
@@ -103,7 +103,7 @@ func (in *inspector) start(manifest badger.Manifest) error {
 	for _, id := range ids {
 		var err error
 		if time.Since(in.opened) < startInspection {
-			err = in.check(id, storage.Range{})
+			err = in.check(id, storageengine.Range{})
 		} else {
 			in.read[id] = time.Time{} // the first patrols do
 		}
@@ -128,7 +128,7 @@ func (in *inspector) patrol(tables []tableInfo, every time.Duration) error {
 		if st, err := os.Stat(table.NewFilename(id, in.dir)); err == nil {
 			budget -= st.Size()
 		}
-		errs = append(errs, in.check(id, storage.Range{}))
+		errs = append(errs, in.check(id, storageengine.Range{}))
 	}
 	return errors.Join(errs...)
 }
@@ -155,7 +155,7 @@ func (in *inspector) due(tables []tableInfo, every time.Duration, now time.Time)
 }
 
 // within checks what tables hold of a range.
-func (in *inspector) within(tables []tableInfo, part storage.Range) error {
+func (in *inspector) within(tables []tableInfo, part storageengine.Range) error {
 	var errs []error
 	for _, t := range tables {
 		if t.keys.overlaps(part.From, part.To) {
@@ -166,14 +166,14 @@ func (in *inspector) within(tables []tableInfo, part storage.Range) error {
 }
 
 // found returns what was found so far.
-func (in *inspector) found() storage.Damage {
+func (in *inspector) found() storageengine.Damage {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	return in.damage
 }
 
 // takeLost returns where entries were lost since it was last called.
-func (in *inspector) takeLost() []storage.Range {
+func (in *inspector) takeLost() []storageengine.Range {
 	in.mu.Lock()
 	defer in.mu.Unlock()
 	lost := in.lost
@@ -181,12 +181,12 @@ func (in *inspector) takeLost() []storage.Range {
 	return lost
 }
 
-var _ storage.Checker = (*engine)(nil)
+var _ storageengine.Checker = (*engine)(nil)
 
 // Check implements [storage.Checker].
 func (e *engine) Check(from, to []byte) error {
 	return e.inspect(func(tables []tableInfo) error {
-		return e.inspector.within(tables, storage.Range{From: from, To: to})
+		return e.inspector.within(tables, storageengine.Range{From: from, To: to})
 	})
 }
 
@@ -198,7 +198,7 @@ func (e *engine) Patrol(every time.Duration) error {
 func (e *engine) inspect(fn func([]tableInfo) error) error {
 	version, ok := e.readers.enter()
 	if !ok {
-		return storage.ErrClosed
+		return storageengine.ErrClosed
 	}
 	defer e.readers.leave(version)
 	tables, err := e.inspector.tables()
@@ -209,7 +209,7 @@ func (e *engine) inspect(fn func([]tableInfo) error) error {
 }
 
 // Damage implements [storage.Checker].
-func (e *engine) Damage() storage.Damage { return e.inspector.found() }
+func (e *engine) Damage() storageengine.Damage { return e.inspector.found() }
 
 // Lost implements [storage.Checker].
-func (e *engine) Lost() []storage.Range { return e.inspector.takeLost() }
+func (e *engine) Lost() []storageengine.Range { return e.inspector.takeLost() }

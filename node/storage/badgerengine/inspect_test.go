@@ -13,7 +13,8 @@ import (
 	"go.uber.org/zap/zapcore"
 	"go.uber.org/zap/zaptest/observer"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // inspections are all the ways in which a running engine reads its table files.
@@ -83,7 +84,7 @@ func TestTablesDeletedDuringInspection(t *testing.T) {
 // The same states of a file are damage if the database still needs the table.
 func TestLiveTableEmptiedOrRemoved(t *testing.T) {
 	original := readFiles(t, filled(t).path)
-	want := map[string]error{"truncated": storage.ErrCorrupt, "removed": storage.ErrIncomplete}
+	want := map[string]error{"truncated": storageengine.ErrCorrupt, "removed": datadir.ErrIncomplete}
 	for name, inspect := range inspections {
 		for stage, reachStage := range deletionStages {
 			t.Run(name+"/"+stage, func(t *testing.T) {

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
 // TestLaterReleasesOpen opens data directories that releases 0.2 and 0.3 wrote. Both hold values, siblings,
@@ -30,7 +31,7 @@ func checkReleaseData(t *testing.T, name string) {
 	}
 	random := uint64(1)
 	draw := func() uint64 { random++; return random }
-	dir, err := storage.OpenDir(filepath.Join(path, "data"), "n1", draw)
+	dir, err := datadir.OpenDir(filepath.Join(path, "data"), "n1", draw)
 	if err != nil {
 		t.Fatal(err)
 	}

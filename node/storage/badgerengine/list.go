@@ -14,7 +14,7 @@ import (
 	"github.com/dgraph-io/ristretto/v2/z"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // tableInfo is a table of a database, on one of its levels.
@@ -104,7 +104,7 @@ func readKeys(path string) (keys keyRange, err error) {
 	defer guard(&err)()
 	t, err := table.OpenTable(file, table.Options{ReadOnly: true, ChkMode: options.NoVerification, Compression: options.None})
 	if err != nil {
-		return keyRange{}, fmt.Errorf("%w: %w", storage.ErrCorrupt, err)
+		return keyRange{}, fmt.Errorf("%w: %w", storageengine.ErrCorrupt, err)
 	}
 	return keyRange{user(t.Smallest()), user(t.Biggest())}, nil
 }

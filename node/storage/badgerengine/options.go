@@ -7,7 +7,7 @@ import (
 	"github.com/dgraph-io/badger/v4/options"
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/watermark"
 )
 
 // Options size an engine. The zero Options are the defaults.
@@ -84,7 +84,7 @@ func (o Options) compactionTrigger() int {
 	if o.disk == 0 {
 		return levelZero
 	}
-	available := o.disk - min(o.disk, storage.Watermark(o.disk, o.Reserve(o.disk)))
+	available := o.disk - min(o.disk, watermark.Watermark(o.disk, o.Reserve(o.disk)))
 	return int(min(max(available/4/uint64(o.memTable()), 2), levelZero))
 }
 

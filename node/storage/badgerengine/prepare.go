@@ -13,7 +13,8 @@ import (
 	"github.com/dgraph-io/badger/v4"
 	"golang.org/x/sys/unix"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 const (
@@ -79,12 +80,12 @@ func enoughSpace(dir string, o Options) error {
 		}
 		need += uint64(st.Blocks) * 512
 	}
-	free, _, err := storage.DiskSpace(dir)
+	free, _, err := datadir.DiskSpace(dir)
 	if err != nil {
 		return err
 	}
 	if free < need {
-		return fmt.Errorf("%w: %d bytes are free and opening needs %d", storage.ErrDiskFull, free, need)
+		return fmt.Errorf("%w: %d bytes are free and opening needs %d", storageengine.ErrDiskFull, free, need)
 	}
 	return nil
 }
@@ -124,7 +125,7 @@ func syncLogs(dir string) error {
 			return err
 		}
 	}
-	return storage.SyncDir(dir)
+	return datadir.SyncDir(dir)
 }
 
 // flushOutgrown makes tables of the logs in dir if a memtable of today may not
@@ -190,7 +191,7 @@ func checkManifest(dir string) (badger.Manifest, error) {
 	// tables of a compaction come only after some are recorded.
 	if len(manifest.Tables) == 0 && len(tables) > 1 {
 		return badger.Manifest{}, fmt.Errorf("%w: %s names none of %d tables",
-			storage.ErrIncomplete, badger.ManifestFilename, len(tables))
+			datadir.ErrIncomplete, badger.ManifestFilename, len(tables))
 	}
 	return manifest, nil
 }
@@ -198,7 +199,7 @@ func checkManifest(dir string) (badger.Manifest, error) {
 func readManifest(dir string) (badger.Manifest, error) {
 	f, err := os.Open(filepath.Join(dir, badger.ManifestFilename))
 	if errors.Is(err, fs.ErrNotExist) {
-		return badger.Manifest{}, fmt.Errorf("%w: %w", storage.ErrIncomplete, err)
+		return badger.Manifest{}, fmt.Errorf("%w: %w", datadir.ErrIncomplete, err)
 	}
 	if err != nil {
 		return badger.Manifest{}, err
@@ -209,7 +210,7 @@ func readManifest(dir string) (badger.Manifest, error) {
 		return err
 	})
 	if err := errors.Join(err, f.Close()); err != nil {
-		return badger.Manifest{}, fmt.Errorf("%w: %s: %w", storage.ErrCorrupt, badger.ManifestFilename, err)
+		return badger.Manifest{}, fmt.Errorf("%w: %s: %w", storageengine.ErrCorrupt, badger.ManifestFilename, err)
 	}
 	return manifest, nil
 }
@@ -242,7 +243,7 @@ func writeClosed(dir string) error {
 	if err != nil {
 		return err
 	}
-	return storage.ReplaceFile(filepath.Join(dir, closedName), []byte(text))
+	return datadir.ReplaceFile(filepath.Join(dir, closedName), []byte(text))
 }
 
 // checkClosed compares the manifest with the record of the last close. There is
@@ -258,7 +259,7 @@ func checkClosed(dir string) error {
 	got, err := describeManifest(dir)
 	if err == nil && got != string(want) {
 		err = fmt.Errorf("%w: %s was changed since the engine was closed: it is now %q and was %q",
-			storage.ErrIncomplete, badger.ManifestFilename, got, want)
+			datadir.ErrIncomplete, badger.ManifestFilename, got, want)
 	}
 	return err
 }

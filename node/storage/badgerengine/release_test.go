@@ -14,6 +14,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
 // TestReleaseOpens opens a data directory that the first release has written, and
@@ -28,7 +29,7 @@ func TestReleaseOpens(t *testing.T) {
 	}
 	random := uint64(1)
 	draw := func() uint64 { random++; return random }
-	dir, err := storage.OpenDir(filepath.Join(path, "data"), "n1", draw)
+	dir, err := datadir.OpenDir(filepath.Join(path, "data"), "n1", draw)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -11,7 +11,8 @@ import (
 
 	"go.uber.org/zap"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // How badger writes a log (memtable.go, encodeEntry), after a head that names the
@@ -43,11 +44,11 @@ func (in *inspector) mendLogs() error {
 		if mended > 0 {
 			in.log.Warn("the disk had changed single bits of a log; they are as they were: see to the disk",
 				zap.String("log", path), zap.Int("bits", mended))
-			if err := storage.ReplaceFile(path, text); err != nil {
+			if err := datadir.ReplaceFile(path, text); err != nil {
 				return err
 			}
 		}
-		if end == storage.EndLost {
+		if end == storageengine.EndLost {
 			in.log.Error("the disk has damaged a log, and what was written last is lost: see to the disk", zap.String("log", path))
 			in.damage.Lost++
 		}
@@ -57,17 +58,17 @@ func (in *inspector) mendLogs() error {
 	return err
 }
 
-var _ storage.Replayer = (*engine)(nil)
+var _ storageengine.Replayer = (*engine)(nil)
 
 // End implements [storage.Replayer].
-func (e *engine) End() storage.End { return e.inspector.end }
+func (e *engine) End() storageengine.End { return e.inspector.end }
 
 // ForgetEnd implements [storage.Replayer].
 func (e *engine) ForgetEnd() error {
-	if e.inspector.end == storage.EndWhole {
+	if e.inspector.end == storageengine.EndWhole {
 		return nil
 	}
-	return errors.Join(os.Remove(filepath.Join(e.path, damagedName)), storage.SyncDir(e.path))
+	return errors.Join(os.Remove(filepath.Join(e.path, damagedName)), datadir.SyncDir(e.path))
 }
 
 // keepEnd makes durable how the logs ended. What an earlier start found still counts,
@@ -77,21 +78,21 @@ func (in *inspector) keepEnd() error {
 	text, err := os.ReadFile(path)
 	switch {
 	case err == nil && len(text) == 1:
-		in.end = max(in.end, storage.End(text[0]-'0'))
+		in.end = max(in.end, storageengine.End(text[0]-'0'))
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return err
 	}
-	if in.end == storage.EndWhole {
+	if in.end == storageengine.EndWhole {
 		return nil
 	}
-	return storage.ReplaceFile(path, []byte{'0' + byte(in.end)})
+	return datadir.ReplaceFile(path, []byte{'0' + byte(in.end)})
 }
 
 // mendLog flips back what single bits of entries were flipped, and says how the log
 // ends.
-func mendLog(log []byte) (mended int, end storage.End) {
+func mendLog(log []byte) (mended int, end storageengine.End) {
 	if len(log) < logHead {
-		return 0, storage.EndWhole
+		return 0, storageengine.EndWhole
 	}
 	if bytes.Count(log[:8], []byte{0}) != 8 { // no encryption
 		clear(log[:8])
@@ -110,19 +111,19 @@ func mendLog(log []byte) (mended int, end storage.End) {
 		}
 		at += size
 	}
-	return mended, storage.EndWhole
+	return mended, storageengine.EndWhole
 }
 
 // endAt judges the first entry of a log that cannot be read. The rest of a new log is
 // zeros, and so is what never reached the disk: whole sectors, or what was added to one.
-func endAt(log []byte, at int) storage.End {
+func endAt(log []byte, at int) storageengine.End {
 	switch {
 	case !unwritten(log, at):
-		return storage.EndLost
+		return storageengine.EndLost
 	case holdsTransaction(log[at:]):
-		return storage.EndGap
+		return storageengine.EndGap
 	}
-	return storage.EndWhole
+	return storageengine.EndWhole
 }
 
 // unwritten reports whether a part of the entry at a place was never written: then

@@ -5,7 +5,7 @@ import (
 	"os"
 	"testing"
 
-	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // What a kill or a power cut leaves of a log is told from what the disk damaged
@@ -35,18 +35,18 @@ func TestEndOfALog(t *testing.T) {
 	for _, c := range []struct {
 		what  string
 		spoil func(log []byte)
-		want  storage.End
+		want  storageengine.End
 	}{
-		{"killed", func([]byte) {}, storage.EndWhole},
-		{"killed in an entry", func(log []byte) { clear(log[middle+40:]) }, storage.EndWhole},
-		{"killed in the head of an entry", func(log []byte) { clear(log[middle+2:]) }, storage.EndWhole},
-		{"killed before the checksum", func(log []byte) { clear(log[used-4:]) }, storage.EndWhole},
-		{"a page that was not synced", func(log []byte) { clear(log[8192:12288]) }, storage.EndGap},
-		{"the end of a page", func(log []byte) { clear(log[middle : middle&^4095+4096]) }, storage.EndGap},
-		{"damaged in the middle", func(log []byte) { garble(log[middle+10 : middle+14]) }, storage.EndLost},
-		{"damaged lengths", func(log []byte) { garble(log[middle : middle+4]) }, storage.EndLost},
-		{"the last entry damaged", func(log []byte) { garble(log[last+6 : last+9]) }, storage.EndLost},
-		{"its checksum damaged", func(log []byte) { garble(log[used-3 : used]) }, storage.EndLost},
+		{"killed", func([]byte) {}, storageengine.EndWhole},
+		{"killed in an entry", func(log []byte) { clear(log[middle+40:]) }, storageengine.EndWhole},
+		{"killed in the head of an entry", func(log []byte) { clear(log[middle+2:]) }, storageengine.EndWhole},
+		{"killed before the checksum", func(log []byte) { clear(log[used-4:]) }, storageengine.EndWhole},
+		{"a page that was not synced", func(log []byte) { clear(log[8192:12288]) }, storageengine.EndGap},
+		{"the end of a page", func(log []byte) { clear(log[middle : middle&^4095+4096]) }, storageengine.EndGap},
+		{"damaged in the middle", func(log []byte) { garble(log[middle+10 : middle+14]) }, storageengine.EndLost},
+		{"damaged lengths", func(log []byte) { garble(log[middle : middle+4]) }, storageengine.EndLost},
+		{"the last entry damaged", func(log []byte) { garble(log[last+6 : last+9]) }, storageengine.EndLost},
+		{"its checksum damaged", func(log []byte) { garble(log[used-3 : used]) }, storageengine.EndLost},
 	} {
 		log := bytes.Clone(text)
 		c.spoil(log)
@@ -57,7 +57,7 @@ func TestEndOfALog(t *testing.T) {
 	for at := 512; at < used; at += 512 { // a process is killed where it touches a new page
 		log := bytes.Clone(text)
 		clear(log[at:])
-		if _, got := mendLog(log); got != storage.EndWhole {
+		if _, got := mendLog(log); got != storageengine.EndWhole {
 			t.Errorf("killed at byte %d: end %d", at, got)
 		}
 	}
@@ -65,7 +65,7 @@ func TestEndOfALog(t *testing.T) {
 		log := bytes.Clone(text)
 		clear(log[at+entrySize(text[at:])/2:])
 		clear(log[at : at/32*32+32])
-		if _, got := mendLog(log); got != storage.EndWhole {
+		if _, got := mendLog(log); got != storageengine.EndWhole {
 			t.Errorf("killed before the first bytes of the entry at %d were there: end %d", at, got)
 		}
 	}
@@ -73,7 +73,7 @@ func TestEndOfALog(t *testing.T) {
 	for at := logHead; at < used; at += 97 {
 		log := bytes.Clone(text)
 		copy(log[at:], "damaged by the disk")
-		if _, got := mendLog(log); got == storage.EndWhole {
+		if _, got := mendLog(log); got == storageengine.EndWhole {
 			t.Errorf("damaged at byte %d of %d: end %d", at, used, got)
 		}
 	}
@@ -83,7 +83,7 @@ func TestEndOfALog(t *testing.T) {
 		t.Fatal(err)
 	}
 	// It is told again until somebody has made up for it.
-	for start, want := range []storage.End{storage.EndLost, storage.EndLost, storage.EndWhole} {
+	for start, want := range []storageengine.End{storageengine.EndLost, storageengine.EndLost, storageengine.EndWhole} {
 		s = openStore(t, d)
 		e := d.engine(t)
 		if got := e.End(); got != want {

@@ -20,6 +20,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -224,7 +225,7 @@ func survives(t *testing.T, d *disk, others []good, what string) (outcome string
 	h.checkIndex()
 	closeStore(t, s)
 	s = openStore(t, d)
-	if st := s.Stats(); st.Disk != (storage.Damage{}) || st.Corrupt != 0 {
+	if st := s.Stats(); st.Disk != (storageengine.Damage{}) || st.Corrupt != 0 {
 		t.Errorf("damage is left: %+v, %d entries", st.Disk, st.Corrupt)
 	}
 	h.s = s
@@ -308,7 +309,7 @@ func (h *healing) readAll() (outcome string) {
 		if errors.Is(h.s.CheckLeaf(at.partition, at.leaf), storage.ErrLeaf) {
 			h.doubted[at] = true
 		}
-		if !h.doubted[at] && !errors.Is(err, storage.ErrCorrupt) && !errors.Is(err, storage.ErrNotFound) {
+		if !h.doubted[at] && !errors.Is(err, storageengine.ErrCorrupt) && !errors.Is(err, storageengine.ErrNotFound) {
 			h.t.Errorf("key %d: %v, and nothing tells", key, err)
 		}
 	}

@@ -6,7 +6,7 @@ import (
 
 	"github.com/dgraph-io/badger/v4"
 
-	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 func (e *engine) Scan(from, to []byte, fn func(key, value []byte) error) error {
@@ -64,7 +64,7 @@ var errEnd = errors.New("end of the range")
 func (e *engine) scan(back bool, first []byte, fn func(key, value []byte) error) error {
 	version, ok := e.readers.enter()
 	if !ok {
-		return storage.ErrClosed
+		return storageengine.ErrClosed
 	}
 	defer e.readers.leave(version)
 	return e.scanAt(version, back, first, fn)

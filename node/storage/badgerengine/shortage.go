@@ -11,7 +11,8 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/starling-kv/starling/internal/fdlimit"
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // A process that has no file descriptor left, or no room for a map, has both again
@@ -24,7 +25,7 @@ import (
 // of a sync is never one of them: what was not written then is lost.
 var passing = []unix.Errno{unix.EMFILE, unix.ENFILE, unix.ENOMEM}
 
-func isPassing(err error) bool { return storage.Caused(err, passing...) }
+func isPassing(err error) bool { return datadir.Caused(err, passing...) }
 
 const (
 	// spareFiles is how many files can be opened before badger goes on: both
@@ -59,9 +60,9 @@ func measure(dir string, log *zap.Logger) (stored uint64, err error) {
 	}
 	switch count := uint64(len(tables)); {
 	case count >= limit:
-		return 0, fmt.Errorf("the store has %d tables, and only %d files may be open: %s", count, limit, storage.MoreFiles)
+		return 0, fmt.Errorf("the store has %d tables, and only %d files may be open: %s", count, limit, datadir.MoreFiles)
 	case count+filesBeside > limit:
-		log.Warn("the tables of the store leave few open files for clients, and writes may have to wait: "+storage.MoreFiles,
+		log.Warn("the tables of the store leave few open files for clients, and writes may have to wait: "+datadir.MoreFiles,
 			zap.Uint64("tables", count), zap.Uint64("open_files", limit))
 	}
 	return stored, nil
@@ -88,7 +89,7 @@ func (s *shortages) outlast(fn func() error) error {
 	s.waiting.Add(1)
 	defer s.waiting.Add(-1)
 	since := time.Now()
-	s.log.Error("writes wait for open files: "+storage.MoreFiles+", or end what uses them up", zap.Error(err))
+	s.log.Error("writes wait for open files: "+datadir.MoreFiles+", or end what uses them up", zap.Error(err))
 	for isPassing(err) {
 		select {
 		case <-s.ending:
@@ -105,7 +106,7 @@ func (s *shortages) outlast(fn func() error) error {
 // Short implements [storage.Waiter].
 func (e *engine) Short() error {
 	if e.shortages.waiting.Load() > 0 {
-		return storage.ErrShort
+		return storageengine.ErrShort
 	}
 	return nil
 }

@@ -9,6 +9,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // useUpFiles opens files until the process may open no more, under a limit that
@@ -58,7 +59,7 @@ func useUpFiles(t *testing.T) (release func()) {
 func TestOutlastsShortageOfFiles(t *testing.T) {
 	d := newDisk(t)
 	s := openStore(t, d)
-	waiter, ok := d.live.Checker.(storage.Waiter)
+	waiter, ok := d.live.Checker.(storageengine.Waiter)
 	if !ok {
 		t.Fatal("the engine does not say what it waits for")
 	}
@@ -72,7 +73,7 @@ func TestOutlastsShortageOfFiles(t *testing.T) {
 		case err := <-done:
 			done <- err
 		case <-time.After(waits): // so long is the shortage
-			if errors.Is(waiter.Short(), storage.ErrShort) {
+			if errors.Is(waiter.Short(), storageengine.ErrShort) {
 				short++
 				if reads(t, s, waits) {
 					served++

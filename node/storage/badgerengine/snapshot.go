@@ -1,6 +1,6 @@
 package badgerengine
 
-import "github.com/starling-kv/starling/node/storage"
+import storageengine "github.com/starling-kv/starling/node/storage/engine"
 
 // snapshot implements [storage.EngineSnapshot]. It is a version that compaction must keep.
 type snapshot struct {
@@ -8,17 +8,17 @@ type snapshot struct {
 	version uint64
 }
 
-func (e *engine) Snapshot() (storage.EngineSnapshot, error) {
+func (e *engine) Snapshot() (storageengine.EngineSnapshot, error) {
 	s := &snapshot{engine: e}
 	if !e.readers.pin(s) {
-		return nil, storage.ErrClosed
+		return nil, storageengine.ErrClosed
 	}
 	return s, nil
 }
 
 func (s *snapshot) Get(key []byte) ([]byte, error) {
 	if !s.engine.readers.enterPinned(s) {
-		return nil, storage.ErrClosed
+		return nil, storageengine.ErrClosed
 	}
 	defer s.engine.readers.leave(s.version)
 	return s.engine.getAt(s.version, key)
@@ -26,7 +26,7 @@ func (s *snapshot) Get(key []byte) ([]byte, error) {
 
 func (s *snapshot) Scan(from, to []byte, fn func(key, value []byte) error) error {
 	if !s.engine.readers.enterPinned(s) {
-		return storage.ErrClosed
+		return storageengine.ErrClosed
 	}
 	defer s.engine.readers.leave(s.version)
 	return s.engine.scanAt(s.version, false, from, stopAt(to, fn))

@@ -13,7 +13,9 @@ import (
 	"github.com/dgraph-io/ristretto/v2/z"
 	"golang.org/x/sys/unix"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // tableFile is a table whose checksums are looked after. Badger has its file mapped
@@ -25,20 +27,20 @@ type tableFile struct {
 
 // found is what a check of a table has come to.
 type found struct {
-	mended int             // single bits that were flipped back
-	lost   []storage.Range // where entries were lost
+	mended int                   // single bits that were flipped back
+	lost   []storageengine.Range // where entries were lost
 }
 
 // checkFile checks the blocks of a table that may hold keys of a range, and its
 // index, and repairs them in place. The error is [storage.ErrCorrupt] if something
 // cannot be repaired, and [storage.ErrIncomplete] if the file is missing.
-func checkFile(path string, in storage.Range) (f found, err error) {
+func checkFile(path string, in storageengine.Range) (f found, err error) {
 	file, err := z.OpenMmapFile(path, os.O_RDONLY, 0)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		return found{}, fmt.Errorf("%w: the file %s is missing", storage.ErrIncomplete, path)
+		return found{}, fmt.Errorf("%w: the file %s is missing", datadir.ErrIncomplete, path)
 	case errors.Is(err, unix.EINVAL): // nothing to map
-		return found{}, fmt.Errorf("%w: the file is empty", storage.ErrCorrupt)
+		return found{}, fmt.Errorf("%w: the file is empty", storageengine.ErrCorrupt)
 	case err != nil:
 		return found{}, err
 	}
@@ -48,7 +50,7 @@ func checkFile(path string, in storage.Range) (f found, err error) {
 	return f, err
 }
 
-func (t tableFile) check(in storage.Range, f *found) (err error) {
+func (t tableFile) check(in storageengine.Range, f *found) (err error) {
 	defer guard(&err)()
 	index, err := t.index(f)
 	if err != nil {
@@ -105,10 +107,10 @@ func (t tableFile) mend(b blockAt, next []byte, f *found) error {
 	if next == nil && len(entries) > 0 {
 		next = append(bytes.Clone(entries[len(entries)-1].user()), 0)
 	}
-	lost := storage.Range{From: bytes.Clone(user(b.first)), To: bytes.Clone(next)}
+	lost := storageengine.Range{From: bytes.Clone(user(b.first)), To: bytes.Clone(next)}
 	block := rebuild(len(old), entries, b.first)
-	if block == nil || storage.Irreplaceable(lost) {
-		return fmt.Errorf("%w: %s at byte %d", storage.ErrCorrupt, t.path, b.from)
+	if block == nil || keys.Irreplaceable(lost) {
+		return fmt.Errorf("%w: %s at byte %d", storageengine.ErrCorrupt, t.path, b.from)
 	}
 	f.lost = append(f.lost, lost)
 	return t.write(b.from, block)
@@ -142,7 +144,7 @@ func (t tableFile) index(f *found) ([]byte, error) {
 			return at, nil
 		}
 	}
-	return nil, fmt.Errorf("%w: the index of %s", storage.ErrCorrupt, t.path)
+	return nil, fmt.Errorf("%w: the index of %s", storageengine.ErrCorrupt, t.path)
 }
 
 // intactIndex returns the index of a table if it is as it was written.

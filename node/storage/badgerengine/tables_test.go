@@ -18,6 +18,7 @@ import (
 
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // Any one bit of a table is flipped back.
@@ -31,7 +32,7 @@ func TestOneBitOfATable(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if f, err := checkFile(path, storage.Range{}); err != nil || f.mended+len(f.lost) != 0 {
+	if f, err := checkFile(path, storageengine.Range{}); err != nil || f.mended+len(f.lost) != 0 {
 		t.Fatalf("untouched: %+v, %v", f, err)
 	}
 	flips := 300
@@ -49,7 +50,7 @@ func TestOneBitOfATable(t *testing.T) {
 		if err := os.WriteFile(path, flipped, 0o600); err != nil {
 			t.Fatal(err)
 		}
-		f, err := checkFile(path, storage.Range{})
+		f, err := checkFile(path, storageengine.Range{})
 		if err != nil || f.mended != 1 || len(f.lost) != 0 {
 			t.Fatalf("bit %d of %d: %+v, %v", bit, len(text)*8, f, err)
 		}
@@ -137,7 +138,7 @@ func TestCompactionsReadNoDamage(t *testing.T) {
 	if len(said) != 1 || !compaction.MatchString(said[0]) {
 		t.Errorf("badger says of its compactions %q", said)
 	}
-	if got, want := e.Damage(), (storage.Damage{Mended: uint64(3 * len(paths))}); got != want {
+	if got, want := e.Damage(), (storageengine.Damage{Mended: uint64(3 * len(paths))}); got != want {
 		t.Errorf("%+v, want %+v", got, want)
 	}
 	verify(t, s, 600)

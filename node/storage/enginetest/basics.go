@@ -6,7 +6,7 @@ import (
 	"slices"
 	"testing"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 func testGet(t *testing.T, d Disk) {
@@ -20,7 +20,7 @@ func testGet(t *testing.T, d Disk) {
 	}
 	Commit(t, e, true, "a", "2")
 	want(t, e, "a", "2")
-	var b storage.Batch
+	var b engine.Batch
 	b.Delete([]byte("a"))
 	b.Delete([]byte("never there"))
 	if err := e.Commit(&b, false); err != nil {
@@ -33,7 +33,7 @@ func testLastCounts(t *testing.T, d Disk) {
 	t.Helper()
 	e := d.Open(t)
 	defer closeEngine(t, e)
-	var b storage.Batch
+	var b engine.Batch
 	b.Set([]byte("a"), []byte("1"))
 	b.Set([]byte("a"), []byte("2"))
 	b.Set([]byte("b"), []byte("1"))
@@ -108,7 +108,7 @@ func testScanSnapshot(t *testing.T, d Disk) {
 	var got []string
 	err := e.Scan(nil, nil, func(key, value []byte) error {
 		got = append(got, string(key)+"="+string(value))
-		var b storage.Batch
+		var b engine.Batch
 		b.Set([]byte("b"), []byte("3"))
 		b.Set([]byte("bb"), []byte("3"))
 		b.Delete([]byte("c"))
@@ -147,11 +147,11 @@ func testSnapshots(t *testing.T, d Disk) {
 	if value, err := kept.Get([]byte("b")); err != nil || string(value) != "1" {
 		t.Errorf("Get returned %q, %v, want the old value", value, err)
 	}
-	if _, err := released.Get([]byte("b")); !errors.Is(err, storage.ErrClosed) {
+	if _, err := released.Get([]byte("b")); !errors.Is(err, engine.ErrClosed) {
 		t.Errorf("Get after Release: %v", err)
 	}
 	closeEngine(t, e) // must not wait for the snapshot
-	if _, err := kept.Get([]byte("b")); !errors.Is(err, storage.ErrClosed) {
+	if _, err := kept.Get([]byte("b")); !errors.Is(err, engine.ErrClosed) {
 		t.Errorf("Get after Close: %v", err)
 	}
 	kept.Release()
@@ -181,8 +181,8 @@ func testOwnership(t *testing.T, d Disk) {
 func testLargeBatch(t *testing.T, d Disk) {
 	t.Helper()
 	e := d.Open(t)
-	if e.MaxBatch() < storage.MinMaxBatch {
-		t.Fatalf("MaxBatch is %d, at least %d is promised", e.MaxBatch(), storage.MinMaxBatch)
+	if e.MaxBatch() < engine.MinMaxBatch {
+		t.Fatalf("MaxBatch is %d, at least %d is promised", e.MaxBatch(), engine.MinMaxBatch)
 	}
 	shapes := map[string]int{"few large": 200 << 10, "many small": 1}
 	for name, size := range shapes {
@@ -197,12 +197,12 @@ func testLargeBatch(t *testing.T, d Disk) {
 }
 
 // fill commits one batch as large as allowed, of values of size bytes.
-func fill(t *testing.T, e storage.Engine, prefix string, size int) (keys []string) {
+func fill(t *testing.T, e engine.Engine, prefix string, size int) (keys []string) {
 	t.Helper()
-	var b storage.Batch
+	var b engine.Batch
 	for {
 		key := fmt.Sprintf("%s %06d", prefix, len(keys))
-		op := storage.Batch{}
+		op := engine.Batch{}
 		op.Set([]byte(key), make([]byte, size))
 		if b.Size()+op.Size() > e.MaxBatch() {
 			break
@@ -220,11 +220,11 @@ func testOversized(t *testing.T, d Disk) {
 	t.Helper()
 	e := d.Open(t)
 	defer closeEngine(t, e)
-	var b storage.Batch
+	var b engine.Batch
 	for i := 0; b.Size() <= e.MaxBatch(); i++ {
 		b.Set(fmt.Appendf(nil, "%d", i), make([]byte, 64<<10))
 	}
-	if err := e.Commit(&b, true); !errors.Is(err, storage.ErrTooLarge) {
+	if err := e.Commit(&b, true); !errors.Is(err, engine.ErrTooLarge) {
 		t.Fatalf("commit of %d bytes where %d are allowed: %v, want ErrTooLarge", b.Size(), e.MaxBatch(), err)
 	}
 	if got := pairs(t, e, nil, nil); len(got) != 0 {

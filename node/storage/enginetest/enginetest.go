@@ -5,14 +5,14 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // Disk is where engines under test keep their data.
 type Disk interface {
 	// Open opens an engine on what earlier engines left. The suite closes it,
 	// unless it kills it.
-	Open(t testing.TB) storage.Engine
+	Open(t testing.TB) engine.Engine
 }
 
 // Killer is a Disk whose engine can be ended as kill -9 ends a process.
@@ -53,9 +53,9 @@ func Run(t *testing.T, newDisk func(testing.TB) Disk) {
 }
 
 // Commit commits pairs of keys and values and fails the test on an error.
-func Commit(tb testing.TB, e storage.Engine, sync bool, pairs ...string) {
+func Commit(tb testing.TB, e engine.Engine, sync bool, pairs ...string) {
 	tb.Helper()
-	var b storage.Batch
+	var b engine.Batch
 	for i := 0; i < len(pairs); i += 2 {
 		b.Set([]byte(pairs[i]), []byte(pairs[i+1]))
 	}
@@ -67,10 +67,10 @@ func Commit(tb testing.TB, e storage.Engine, sync bool, pairs ...string) {
 // none is what get and want say of a key that is not there.
 const none = "<none>"
 
-func get(tb testing.TB, e storage.Engine, key string) string {
+func get(tb testing.TB, e engine.Engine, key string) string {
 	tb.Helper()
 	value, err := e.Get([]byte(key))
-	if errors.Is(err, storage.ErrNotFound) {
+	if errors.Is(err, engine.ErrNotFound) {
 		return none
 	}
 	if err != nil {
@@ -79,7 +79,7 @@ func get(tb testing.TB, e storage.Engine, key string) string {
 	return string(value)
 }
 
-func want(tb testing.TB, e storage.Engine, key, value string) {
+func want(tb testing.TB, e engine.Engine, key, value string) {
 	tb.Helper()
 	if got := get(tb, e, key); got != value {
 		tb.Errorf("get %q = %.40q, want %.40q", key, got, value)
@@ -87,13 +87,13 @@ func want(tb testing.TB, e storage.Engine, key, value string) {
 }
 
 // pairs returns what a scan sees as key=value.
-func pairs(tb testing.TB, e storage.Engine, from, to []byte) []string {
+func pairs(tb testing.TB, e engine.Engine, from, to []byte) []string {
 	tb.Helper()
 	return scanned(tb, e.Scan, from, to)
 }
 
 // pairsBack returns what a scan back sees as key=value.
-func pairsBack(tb testing.TB, e storage.Engine, from, to []byte) []string {
+func pairsBack(tb testing.TB, e engine.Engine, from, to []byte) []string {
 	tb.Helper()
 	return scanned(tb, e.ScanBack, from, to)
 }
@@ -111,7 +111,7 @@ func scanned(tb testing.TB, scan func(from, to []byte, fn func(key, value []byte
 	return got
 }
 
-func closeEngine(tb testing.TB, e storage.Engine) {
+func closeEngine(tb testing.TB, e engine.Engine) {
 	tb.Helper()
 	if err := e.Close(); err != nil {
 		tb.Fatalf("close: %v", err)

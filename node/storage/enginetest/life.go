@@ -10,7 +10,7 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 func testClose(t *testing.T, d Disk) {
@@ -18,15 +18,15 @@ func testClose(t *testing.T, d Disk) {
 	e := d.Open(t)
 	closeEngine(t, e)
 	closeEngine(t, e)
-	if _, err := e.Get([]byte("a")); !errors.Is(err, storage.ErrClosed) {
+	if _, err := e.Get([]byte("a")); !errors.Is(err, engine.ErrClosed) {
 		t.Errorf("get after close: %v, want ErrClosed", err)
 	}
-	if err := e.Scan(nil, nil, func(_, _ []byte) error { return nil }); !errors.Is(err, storage.ErrClosed) {
+	if err := e.Scan(nil, nil, func(_, _ []byte) error { return nil }); !errors.Is(err, engine.ErrClosed) {
 		t.Errorf("scan after close: %v, want ErrClosed", err)
 	}
-	var b storage.Batch
+	var b engine.Batch
 	b.Set([]byte("a"), nil)
-	if err := e.Commit(&b, false); !errors.Is(err, storage.ErrClosed) {
+	if err := e.Commit(&b, false); !errors.Is(err, engine.ErrClosed) {
 		t.Errorf("commit after close: %v, want ErrClosed", err)
 	}
 }
@@ -193,8 +193,8 @@ func testModel(t *testing.T, newDisk func(testing.TB) Disk) {
 }
 
 // randomBatch returns a batch and does to model what it does.
-func randomBatch(random *rand.Rand, model map[string]string) *storage.Batch {
-	var b storage.Batch
+func randomBatch(random *rand.Rand, model map[string]string) *engine.Batch {
+	var b engine.Batch
 	for range random.IntN(8) {
 		key := string([]byte("ab\x00\xff")[random.IntN(4):][:1]) + strconv.Itoa(random.IntN(6))
 		if random.IntN(4) == 0 {
@@ -212,7 +212,7 @@ func randomBatch(random *rand.Rand, model map[string]string) *storage.Batch {
 	return &b
 }
 
-func compare(t *testing.T, e storage.Engine, model map[string]string) {
+func compare(t *testing.T, e engine.Engine, model map[string]string) {
 	t.Helper()
 	all := make([]string, 0, len(model))
 	for _, key := range slices.Sorted(maps.Keys(model)) {

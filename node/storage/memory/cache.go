@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"sync"
 
-	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // Cache is a [storage.Cache] that forgets nothing by itself, for tests and the
@@ -14,7 +14,7 @@ type Cache struct {
 	entries map[string][]byte
 }
 
-var _ storage.Cache = (*Cache)(nil)
+var _ storageengine.Cache = (*Cache)(nil)
 
 // HasGet implements [storage.Cache].
 func (c *Cache) HasGet(dst, key []byte) ([]byte, bool) {

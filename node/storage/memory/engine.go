@@ -6,7 +6,7 @@ import (
 	"slices"
 	"sync/atomic"
 
-	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // engine is one process's view of a disk.
@@ -18,7 +18,7 @@ type engine struct {
 
 func (e *engine) Get(key []byte) ([]byte, error) {
 	if e.closed.Load() {
-		return nil, storage.ErrClosed
+		return nil, storageengine.ErrClosed
 	}
 	e.disk.mu.Lock()
 	defer e.disk.mu.Unlock()
@@ -27,7 +27,7 @@ func (e *engine) Get(key []byte) ([]byte, error) {
 	}
 	value, ok := e.disk.current.get(key)
 	if !ok {
-		return nil, storage.ErrNotFound
+		return nil, storageengine.ErrNotFound
 	}
 	return bytes.Clone(value), nil
 }
@@ -60,7 +60,7 @@ func each(entries []entry, fn func(key, value []byte) error) error {
 
 func (e *engine) snapshot(from, to []byte) ([]entry, error) {
 	if e.closed.Load() {
-		return nil, storage.ErrClosed
+		return nil, storageengine.ErrClosed
 	}
 	e.disk.mu.Lock()
 	defer e.disk.mu.Unlock()
@@ -70,7 +70,7 @@ func (e *engine) snapshot(from, to []byte) ([]entry, error) {
 	return e.disk.current.between(from, to), nil
 }
 
-func (e *engine) Snapshot() (storage.EngineSnapshot, error) {
+func (e *engine) Snapshot() (storageengine.EngineSnapshot, error) {
 	entries, err := e.snapshot(nil, nil)
 	if err != nil {
 		return nil, err
@@ -87,7 +87,7 @@ type snapshot struct {
 
 func (s *snapshot) checkOpen() error {
 	if s.released.Load() || s.engine.closed.Load() {
-		return storage.ErrClosed
+		return storageengine.ErrClosed
 	}
 	s.engine.disk.mu.Lock()
 	defer s.engine.disk.mu.Unlock()
@@ -100,7 +100,7 @@ func (s *snapshot) Get(key []byte) ([]byte, error) {
 	}
 	value, ok := s.table.get(key)
 	if !ok {
-		return nil, storage.ErrNotFound
+		return nil, storageengine.ErrNotFound
 	}
 	return bytes.Clone(value), nil
 }
@@ -114,12 +114,12 @@ func (s *snapshot) Scan(from, to []byte, fn func(key, value []byte) error) error
 
 func (s *snapshot) Release() { s.released.Store(true) }
 
-func (e *engine) Commit(b *storage.Batch, sync bool) error {
+func (e *engine) Commit(b *storageengine.Batch, sync bool) error {
 	if e.closed.Load() {
-		return storage.ErrClosed
+		return storageengine.ErrClosed
 	}
 	if b.Size() > e.MaxBatch() {
-		return fmt.Errorf("%w: %d bytes, at most %d", storage.ErrTooLarge, b.Size(), e.MaxBatch())
+		return fmt.Errorf("%w: %d bytes, at most %d", storageengine.ErrTooLarge, b.Size(), e.MaxBatch())
 	}
 	return e.disk.commit(e.opening, b, sync)
 }
@@ -179,7 +179,7 @@ func (t *table) between(from, to []byte) []entry {
 	return slices.Clone(t.entries[i:max(i, j)])
 }
 
-func (t *table) apply(ops []storage.Op) {
+func (t *table) apply(ops []storageengine.Op) {
 	for _, op := range ops {
 		i, ok := t.find(op.Key)
 		if ok {

@@ -11,7 +11,7 @@ import (
 	"slices"
 	"sync"
 
-	"github.com/starling-kv/starling/node/storage"
+	storageengine "github.com/starling-kv/starling/node/storage/engine"
 )
 
 // writeback is how many unsynced bytes a disk keeps apart. Beyond it the oldest
@@ -33,7 +33,7 @@ type Disk struct {
 }
 
 type commit struct {
-	ops  []storage.Op
+	ops  []storageengine.Op
 	size int
 }
 
@@ -42,7 +42,7 @@ func New() *Disk { return &Disk{} }
 
 // Open returns an engine on the disk. The engine opened before is dead, as if
 // its process had been killed: what it committed is there, synced or not.
-func (d *Disk) Open() storage.Engine {
+func (d *Disk) Open() storageengine.Engine {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.opened++
@@ -179,7 +179,7 @@ func (d *Disk) Flip(prefix string, n, bit int) bool {
 	e := d.current.entries[n]
 	value := bytes.Clone(e.value)
 	value[bit/8%len(value)] ^= 1 << (bit % 8)
-	op := []storage.Op{{Key: e.key, Value: value}}
+	op := []storageengine.Op{{Key: e.key, Value: value}}
 	d.current.apply(op)
 	d.durable.apply(op)
 	return true
@@ -198,13 +198,13 @@ func (d *Disk) Misplace(prefix string, n, bit int) bool {
 	e := d.current.entries[n]
 	key := bytes.Clone(e.key)
 	key[len(prefix)+bit/8%(len(key)-len(prefix))] ^= 1 << (bit % 8)
-	ops := []storage.Op{{Key: e.key, Delete: true}, {Key: key, Value: e.value}}
+	ops := []storageengine.Op{{Key: e.key, Delete: true}, {Key: key, Value: e.value}}
 	d.current.apply(ops)
 	d.durable.apply(ops)
 	return true
 }
 
-func (d *Disk) commit(opening int, b *storage.Batch, sync bool) error {
+func (d *Disk) commit(opening int, b *storageengine.Batch, sync bool) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if err := d.alive(opening); err != nil {
@@ -215,7 +215,7 @@ func (d *Disk) commit(opening int, b *storage.Batch, sync bool) error {
 			return err
 		}
 		if d.capacity > 0 && d.current.bytes+b.Size() > d.capacity {
-			return storage.ErrDiskFull
+			return storageengine.ErrDiskFull
 		}
 		c := commit{ops: slices.Clone(b.Ops()), size: b.Size()}
 		d.current.apply(c.ops)
@@ -258,7 +258,7 @@ func (d *Disk) sync() {
 // alive returns why the engine of the given opening may not use the disk.
 func (d *Disk) alive(opening int) error {
 	if opening != d.opened {
-		return fmt.Errorf("memory engine: its process is dead: %w", storage.ErrClosed)
+		return fmt.Errorf("memory engine: its process is dead: %w", storageengine.ErrClosed)
 	}
 	return nil
 }

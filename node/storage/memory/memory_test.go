@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/enginetest"
 	"github.com/starling-kv/starling/node/storage/memory"
 )
@@ -14,7 +14,7 @@ import (
 // disk lets the suite end engines in every way.
 type disk struct{ *memory.Disk }
 
-func (d disk) Open(testing.TB) storage.Engine { return d.Disk.Open() }
+func (d disk) Open(testing.TB) engine.Engine { return d.Disk.Open() }
 
 func (disk) Kill(testing.TB) {} // the next Open ends the engine before
 
@@ -24,10 +24,10 @@ func TestEngine(t *testing.T) {
 	enginetest.Run(t, func(testing.TB) enginetest.Disk { return disk{memory.New()} })
 }
 
-func has(t *testing.T, e storage.Engine, key string) bool {
+func has(t *testing.T, e engine.Engine, key string) bool {
 	t.Helper()
 	_, err := e.Get([]byte(key))
-	if err != nil && !errors.Is(err, storage.ErrNotFound) {
+	if err != nil && !errors.Is(err, engine.ErrNotFound) {
 		t.Fatal(err)
 	}
 	return err == nil
@@ -52,7 +52,7 @@ func TestCrashChoosesWhatIsLost(t *testing.T) {
 				enginetest.Commit(t, e, key == "b", key, "1")
 			}
 			d.Crash(tt.loss)
-			if _, err := e.Get([]byte("a")); !errors.Is(err, storage.ErrClosed) {
+			if _, err := e.Get([]byte("a")); !errors.Is(err, engine.ErrClosed) {
 				t.Errorf("get after the crash: %v, want ErrClosed", err)
 			}
 			e = d.Open()
@@ -94,7 +94,7 @@ func TestFailedCommitChangesNothing(t *testing.T) {
 	e := d.Open()
 	d.FailCommit(2, errPlanned)
 	enginetest.Commit(t, e, false, "a", "1")
-	var b storage.Batch
+	var b engine.Batch
 	b.Set([]byte("b"), []byte("1"))
 	if err := e.Commit(&b, true); !errors.Is(err, errPlanned) {
 		t.Fatalf("second commit: %v", err)
@@ -111,7 +111,7 @@ func TestFailedSyncIsVisibleAndNeverDurable(t *testing.T) {
 	e := d.Open()
 	d.FailSync(1, errPlanned)
 	enginetest.Commit(t, e, false, "a", "1")
-	var b storage.Batch
+	var b engine.Batch
 	b.Set([]byte("b"), []byte("1"))
 	if err := e.Commit(&b, true); !errors.Is(err, errPlanned) {
 		t.Fatalf("sync: %v", err)
@@ -135,9 +135,9 @@ func TestCapacity(t *testing.T) {
 	if free, err := d.Free(); free != 98 || err != nil {
 		t.Errorf("free %d, %v, want 98", free, err)
 	}
-	var b storage.Batch
+	var b engine.Batch
 	b.Set([]byte("b"), make([]byte, 100))
-	if err := e.Commit(&b, false); !errors.Is(err, storage.ErrDiskFull) {
+	if err := e.Commit(&b, false); !errors.Is(err, engine.ErrDiskFull) {
 		t.Errorf("commit beyond the capacity: %v, want ErrDiskFull", err)
 	}
 	if has(t, e, "b") {

@@ -1,24 +1,14 @@
-package storage
+package readcache
 
 import (
 	"sync"
 	"sync/atomic"
 
 	"github.com/cespare/xxhash/v2"
-)
 
-// Cache keeps encoded records in memory, so that those in use need not be looked
-// for in the engine. It may forget anything at any moment, and is safe for
-// concurrent use. What it is given stays the caller's. Nodes use that of package
-// recordcache.
-type Cache interface {
-	// HasGet appends what is kept under key to dst.
-	HasGet(dst, key []byte) (value []byte, ok bool)
-	Set(key, value []byte)
-	Del(key []byte)
-	// Reset forgets everything and gives its memory back.
-	Reset()
-}
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
+)
 
 // MaxRecordBytes is the size in bytes of the largest encoded record that is cached:
 // larger ones would push out many that cost as much to find.
@@ -32,7 +22,7 @@ const MaxRecordBytes = 16 << 10
 //
 // Nothing is cached of what has parts elsewhere, nor that there is nothing.
 type Coherent struct {
-	Backend Cache // nil: nothing is cached
+	Backend engine.Cache // nil: nothing is cached
 	stripes [numStripes]stripe
 
 	Hits, Misses, Warmed atomic.Uint64
@@ -40,7 +30,9 @@ type Coherent struct {
 
 // isCached reports whether what is stored under a key is cached: records, and how many
 // items a key has.
-func isCached(key []byte) bool { return Space(key[0]) == SpaceRecord || Space(key[0]) == SpaceItems }
+func isCached(key []byte) bool {
+	return keys.Space(key[0]) == keys.SpaceRecord || keys.Space(key[0]) == keys.SpaceItems
+}
 
 const numStripes = 256
 
@@ -96,7 +88,7 @@ func (c *Coherent) BeginScan() (commits [numStripes]uint64) {
 
 // AddIfCurrent adds what the engine holds under key, unless it may have been replaced
 // since look returned commits. It reports whether it did.
-func (c *Coherent) AddIfCurrent(key []byte, commits uint64, payload []byte, ref Reference) bool {
+func (c *Coherent) AddIfCurrent(key []byte, commits uint64, payload []byte, ref keys.Reference) bool {
 	if c.Backend == nil || payload == nil || !ref.IsZero() || len(payload) > MaxRecordBytes {
 		return false
 	}
@@ -128,7 +120,7 @@ func (c *Coherent) GetIfNewer(key []byte, commits uint64) (payload []byte, ok bo
 
 // BeginCommit is called by the committing goroutine before the engine may show ops
 // to readers, and committed after it.
-func (c *Coherent) BeginCommit(ops []Op) {
+func (c *Coherent) BeginCommit(ops []engine.Op) {
 	if c.Backend == nil {
 		return
 	}
@@ -146,7 +138,7 @@ func (c *Coherent) BeginCommit(ops []Op) {
 // and may have done so. again says that there may be several on one key: readers
 // have been shown the last of them, and are never given the others. Only the
 // committing goroutine calls it, before it answers for any of them.
-func (c *Coherent) EndCommit(ops []Op, hasDuplicates bool, err error) {
+func (c *Coherent) EndCommit(ops []engine.Op, hasDuplicates bool, err error) {
 	if c.Backend == nil {
 		return
 	}
@@ -162,7 +154,7 @@ func (c *Coherent) EndCommit(ops []Op, hasDuplicates bool, err error) {
 }
 
 // lastOpByKey returns the place of the last operation on each key.
-func lastOpByKey(ops []Op) map[string]int {
+func lastOpByKey(ops []engine.Op) map[string]int {
 	last := make(map[string]int, len(ops))
 	for i, op := range ops {
 		last[string(op.Key)] = i
@@ -172,7 +164,7 @@ func lastOpByKey(ops []Op) map[string]int {
 
 // applyOp makes what is cached of a key what op made of it, unless the same commit
 // replaced that.
-func (c *Coherent) applyOp(op Op, replaced bool, err error) {
+func (c *Coherent) applyOp(op engine.Op, replaced bool, err error) {
 	s := c.stripeFor(op.Key)
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -190,11 +182,11 @@ func (c *Coherent) applyOp(op Op, replaced bool, err error) {
 }
 
 // cacheablePayload returns the record that an operation stores, if it is one to cache.
-func cacheablePayload(op Op) ([]byte, bool) {
-	if op.Delete || !IsWhole(op.Value) || len(op.Value) > EnvelopeBytes+MaxRecordBytes {
+func cacheablePayload(op engine.Op) ([]byte, bool) {
+	if op.Delete || !keys.IsWhole(op.Value) || len(op.Value) > keys.EnvelopeBytes+MaxRecordBytes {
 		return nil, false
 	}
-	return op.Value[EnvelopeBytes:], true
+	return op.Value[keys.EnvelopeBytes:], true
 }
 
 // Reset forgets everything. Only the committing goroutine calls it.

@@ -1,6 +1,6 @@
 //go:build unix && !linux
 
-package storage
+package datadir
 
 import "golang.org/x/sys/unix"
 

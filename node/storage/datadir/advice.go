@@ -1,4 +1,4 @@
-package storage
+package datadir
 
 import (
 	"errors"
@@ -10,6 +10,7 @@ import (
 	"syscall"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // MoreFiles tells operators what ends a shortage of open files.
@@ -41,11 +42,11 @@ func Advise(dir string, err error) error {
 		advice = "the file system lacks locks or other things that a node needs: use one on a local disk"
 	case Caused(err, syscall.EMFILE, syscall.ENFILE, syscall.ENOMEM):
 		advice = MoreFiles
-	case errors.Is(err, ErrDiskFull), Caused(err, syscall.ENOSPC, syscall.EDQUOT):
+	case errors.Is(err, engine.ErrDiskFull), Caused(err, syscall.ENOSPC, syscall.EDQUOT):
 		advice = "free some space outside of this directory, or give it a larger disk"
 	case errors.Is(err, ErrIncomplete):
 		advice = "mount all file systems of the directory, and put back files that were moved; if they are lost, " + kv.KeepDirectory
-	case errors.Is(err, ErrCorrupt):
+	case errors.Is(err, engine.ErrCorrupt):
 		advice = kv.KeepDirectory
 	default:
 		return err

@@ -1,4 +1,9 @@
-package storage
+package engine
+
+import (
+	"bytes"
+	"time"
+)
 
 // Engine is an ordered map of byte strings on a disk. Keys are ordered
 // bytewise. All methods but Commit may be called by many goroutines at once,
@@ -141,4 +146,80 @@ func (b *Batch) PayloadSize() int { return b.size - OpOverhead*len(b.ops) }
 func (b *Batch) Reset() {
 	clear(b.ops)
 	b.ops, b.size = b.ops[:0], 0
+}
+
+// Cache keeps encoded records in memory, so that those in use need not be looked
+// for in the engine. It may forget anything at any moment, and is safe for
+// concurrent use. What it is given stays the caller's. Nodes use that of package
+// recordcache.
+type Cache interface {
+	// HasGet appends what is kept under key to dst.
+	HasGet(dst, key []byte) (value []byte, ok bool)
+	Set(key, value []byte)
+	Del(key []byte)
+	// Reset forgets everything and gives its memory back.
+	Reset()
+}
+
+// Syncer is an engine that syncs beside later commits.
+type Syncer interface {
+	// BeginSync is called between two commits. What it returns makes all batches so far
+	// durable. Any goroutine calls that once, and it has returned before BeginSync is
+	// called again.
+	BeginSync() (sync func() error)
+}
+
+// Checker is an engine that finds damage of its files by checksums, and repairs
+// what it can. All methods may be called by many goroutines at once.
+type Checker interface {
+	Engine
+
+	// Check reads whatever may hold keys from <= key < to, as [Engine.Scan] has them.
+	Check(from, to []byte) error
+	// Patrol reads what was last read longer ago than that, or part of it: it is to
+	// be called every second.
+	Patrol(every time.Duration) error
+	// Damage returns what was found since the engine was opened.
+	Damage() Damage
+	// Lost returns the ranges of keys of which entries were lost, each once.
+	Lost() []Range
+}
+
+// Damage counts what an engine has found and repaired in its files.
+type Damage struct {
+	Mended uint64 // parts that are again as they were written
+	Lost   uint64 // parts of which entries were lost
+}
+
+// Range is from <= key < To of storage keys; a nil To is the end of all keys.
+type Range struct{ From, To []byte }
+
+func (r Range) Overlaps(o Range) bool {
+	return (o.To == nil || bytes.Compare(r.From, o.To) < 0) && (r.To == nil || bytes.Compare(o.From, r.To) < 0)
+}
+
+// End is how much a disk has of what was written last, by a process that was killed
+// or that ended with the operating system. A larger one is worse.
+type End uint8
+
+// The ends. What was being written when the process ended may be missing in all.
+const (
+	// EndWhole lacks nothing else.
+	EndWhole End = iota
+	// EndGap lacks something although later writes are there. That is usual where the
+	// operating system ended too: what it lacks was not synced.
+	EndGap
+	// EndLost lacks what was on the disk, and was damaged there.
+	EndLost
+)
+
+// Replayer is an engine that replays a log of what was written last when it is opened.
+type Replayer interface {
+	Engine
+
+	// End says how much there was, now and at earlier starts since the last ForgetEnd.
+	End() End
+	// ForgetEnd is called once the node has dealt with what End says: later starts
+	// need not be told of it again.
+	ForgetEnd() error
 }

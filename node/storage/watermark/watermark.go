@@ -1,9 +1,11 @@
-package storage
+package watermark
 
 import (
 	"fmt"
 	"sync"
 	"time"
+
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // Purpose is what an update takes space for.
@@ -114,7 +116,7 @@ func (w *Guard) Admit(u Purpose) error {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if !w.gauge.hasRoom(u) {
-		return fmt.Errorf("%w: %d bytes are free, writes need %d", ErrDiskFull, w.gauge.free, w.gauge.requiredFree(u))
+		return fmt.Errorf("%w: %d bytes are free, writes need %d", engine.ErrDiskFull, w.gauge.free, w.gauge.requiredFree(u))
 	}
 	return nil
 }

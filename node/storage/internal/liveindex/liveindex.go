@@ -1,8 +1,7 @@
-package storage
+package liveindex
 
 import (
 	"cmp"
-	"encoding/binary"
 	"errors"
 	"math"
 	"slices"
@@ -12,6 +11,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
+	"github.com/starling-kv/starling/node/storage/keys"
 )
 
 // On disk, a read must step over every removed item of a collection until that item is garbage-collected, and a count or
@@ -27,13 +28,6 @@ const (
 	idleTimeout = time.Minute
 	// indexOverhead is what an index takes beside its items.
 	indexOverhead = 1 << 10
-)
-
-const (
-	// manyRemoved is the number of removed items from which on it pays to skip them.
-	manyRemoved = 128
-	// longWalk is the number of items from which on it pays to find a position in memory.
-	longWalk = 1024
 )
 
 // Index lists the items of one collection that show something stamped at since or later.
@@ -155,33 +149,13 @@ type Registry struct {
 	touched []*Index // by the commit that is under way; only the committing goroutine uses it
 }
 
-func ItemsPrefix(own kv.Slot, kind kv.ItemKind) []byte {
-	return SlotAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")}).Bytes()
-}
-
-// CutItemName splits the storage key of an item before the item's name. ok is false for any other key.
-func CutItemName(key []byte) (prefix, name []byte, ok bool) {
-	const bucketAt = 9 // behind space, partition, leaf, kind, generation and the length of the bucket
-	if Space(key[0]) != SpaceRecord || len(key) < bucketAt || key[4] == 0 {
-		return nil, nil, false
-	}
-	end := bucketAt + int(key[bucketAt-1]) + 2
-	if end <= len(key) {
-		end += int(binary.BigEndian.Uint16(key[end-2:]))
-	}
-	if end > len(key) {
-		return nil, nil, false
-	}
-	return key[:end], key[end:], true
-}
-
 // Read calls fn with the index of a collection, and reports whether there is one. The index then has every commit that
 // the caller may have seen a part of.
 func (l *Registry) Read(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn func(*Index)) bool {
 	if !l.inUse.Load() {
 		return false
 	}
-	prefix := ItemsPrefix(own, kind)
+	prefix := keys.ItemsPrefix(own, kind)
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	x := l.byPrefix[string(prefix)]
@@ -248,14 +222,14 @@ func (l *Registry) Reset() {
 }
 
 // BeginCommit is called before the engine may show ops to readers, and committed after that.
-func (l *Registry) BeginCommit(ops []Op) {
+func (l *Registry) BeginCommit(ops []engine.Op) {
 	if !l.inUse.Load() {
 		return
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, op := range ops {
-		if prefix, _, ok := CutItemName(op.Key); ok {
+		if prefix, _, ok := keys.CutItemName(op.Key); ok {
 			if x := l.byPrefix[string(prefix)]; x != nil && x.committing == nil {
 				x.committing, l.touched = make(chan struct{}), append(l.touched, x)
 			}
@@ -264,14 +238,14 @@ func (l *Registry) BeginCommit(ops []Op) {
 }
 
 // EndCommit applies a commit of the engine, which has returned err, to the indexes.
-func (l *Registry) EndCommit(e Getter, ops []Op, err error) {
+func (l *Registry) EndCommit(e engine.Getter, ops []engine.Op, err error) {
 	if len(l.touched) == 0 {
 		return
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, op := range ops {
-		prefix, name, _ := CutItemName(op.Key)
+		prefix, name, _ := keys.CutItemName(op.Key)
 		if x := l.byPrefix[string(prefix)]; x != nil && x.state != stateTooLarge {
 			if r, unreadable := recordOf(e, op); err != nil || unreadable != nil {
 				l.dropIndex(x)
@@ -289,11 +263,11 @@ func (l *Registry) EndCommit(e Getter, ops []Op, err error) {
 }
 
 // recordOf returns the record that a committed operation has stored.
-func recordOf(e Getter, op Op) (kv.Record, error) {
+func recordOf(e engine.Getter, op engine.Op) (kv.Record, error) {
 	if op.Delete {
 		return kv.Record{}, nil
 	}
-	payload, _, err := UnsealEntry(e, op.Key, op.Value)
+	payload, _, err := keys.UnsealEntry(e, op.Key, op.Value)
 	if err != nil {
 		return kv.Record{}, err
 	}
@@ -372,29 +346,13 @@ func (l *Registry) finishBuild(x *Index, items []kv.Place, scanErr error) {
 
 var errTooLarge = errors.New("the live index does not fit into memory")
 
-// readLiveIndex calls fn with the live index of a collection, which it builds if need be. It returns false if there is no room
-// for one, or another read is building it. It must not be called by the committing goroutine.
-func (s *Store) readLiveIndex(own kv.Slot, kind kv.ItemKind, since kv.HLC, fn func(*Index)) bool {
-	if s.live.Read(own, kind, since, fn) {
-		return true
-	}
-	betweenCommits := func(fn func()) error {
-		return s.runTask(task{run: func(*round) (bool, error) {
-			fn()
-			return false, nil
-		}})
-	}
-	scan := func(fn func(string, kv.Record) error) error { return s.ScanItems(own, kind, "", fn) }
-	return s.live.Build(own, kind, since, betweenCommits, scan) && s.live.Read(own, kind, since, fn)
-}
-
 // Build tries to build the index of a collection. It returns false without scanning if there is no memory for the index, or if
 // another caller is building it. betweenCommits must run its argument while no commit is in progress, and scan must call its
 // argument with every item of the collection, in name order.
 func (l *Registry) Build(
 	own kv.Slot, kind kv.ItemKind, since kv.HLC, betweenCommits func(func()) error, scan func(func(string, kv.Record) error) error,
 ) bool {
-	x := &Index{prefix: string(ItemsPrefix(own, kind)), kind: kind, since: since}
+	x := &Index{prefix: string(keys.ItemsPrefix(own, kind)), kind: kind, since: since}
 	l.mu.Lock()
 	build := l.mayBuild(x)
 	l.mu.Unlock()
@@ -417,28 +375,4 @@ func (l *Registry) Build(
 	})
 	l.finishBuild(x, items, cmp.Or(queueErr, err))
 	return true
-}
-
-// HasManyRemoved reports whether enough items of a collection are removed or expired to pay for a scan of all.
-func (s *Store) HasManyRemoved(own kv.Slot, kind kv.ItemKind, since kv.HLC) bool {
-	items, err := s.ItemsOf(own, kind)
-	shown, _ := items.Count(since) // 0 if some have expired
-	return err == nil && items.Records-shown >= max(manyRemoved, shown/16)
-}
-
-// LiveItems returns the names of up to limit items from first on, in order, without those that show nothing of since or
-// later. If ok is false, [Store.ScanItems] must tell: few items are removed, or there is no room for an index.
-func (s *Store) LiveItems(own kv.Slot, kind kv.ItemKind, first string, limit int, since kv.HLC) (names []string, ok bool) {
-	ok = s.HasManyRemoved(own, kind, since) && s.readLiveIndex(own, kind, since, func(x *Index) { names = x.Names(first, limit) })
-	return names, ok
-}
-
-// AnyLiveItem is [Store.AnyItem], but in a large collection it chooses only among the items that show something of since
-// or later.
-func (s *Store) AnyLiveItem(own kv.Slot, kind kv.ItemKind, random uint32, since kv.HLC) (name string, err error) {
-	choose := func(x *Index) { name = x.PickName(random) }
-	if items, err := s.ItemsOf(own, kind); err == nil && items.Records > longWalk && s.readLiveIndex(own, kind, since, choose) {
-		return name, nil
-	}
-	return s.AnyItem(own, kind, random)
 }

@@ -1,10 +1,12 @@
-package storage
+package keys
 
 import (
 	"encoding/binary"
 	"fmt"
 
 	"github.com/cespare/xxhash/v2"
+
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // Every value that the store gives to an engine is sealed in an envelope:
@@ -54,13 +56,13 @@ func sealAs(k payloadKind, key, envelope []byte) []byte {
 // storage it shares. Errors are [ErrCorrupt] or [ErrFormat].
 func openEnvelope(key, envelope []byte) (payloadKind, []byte, error) {
 	if len(envelope) < EnvelopeBytes {
-		return 0, nil, fmt.Errorf("%w: envelope of %d bytes", ErrCorrupt, len(envelope))
+		return 0, nil, fmt.Errorf("%w: envelope of %d bytes", engine.ErrCorrupt, len(envelope))
 	}
 	if got, want := envelopeChecksum(key, envelope), binary.BigEndian.Uint64(envelope[2:]); got != want {
-		return 0, nil, fmt.Errorf("%w: checksum %016x where %016x is stored", ErrCorrupt, got, want)
+		return 0, nil, fmt.Errorf("%w: checksum %016x where %016x is stored", engine.ErrCorrupt, got, want)
 	}
 	if envelope[0] != envelopeFormat {
-		return 0, nil, fmt.Errorf("%w: envelope format %d", ErrFormat, envelope[0])
+		return 0, nil, fmt.Errorf("%w: envelope format %d", engine.ErrFormat, envelope[0])
 	}
 	return payloadKind(envelope[1]), envelope[EnvelopeBytes:], nil
 }

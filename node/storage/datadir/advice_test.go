@@ -1,4 +1,4 @@
-package storage_test
+package datadir_test
 
 import (
 	"errors"
@@ -10,7 +10,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // Each cause has its own cure, and only damage that was found speaks of another directory.
@@ -26,31 +27,31 @@ func TestAdvise(t *testing.T) {
 		says string
 	}{
 		{at(unix.EACCES), user},
-		{fmt.Errorf("%w: %w", storage.ErrCorrupt, at(unix.EACCES)), user},
+		{fmt.Errorf("%w: %w", engine.ErrCorrupt, at(unix.EACCES)), user},
 		{errors.New("badger: open 000001.sst: permission denied"), user},
 		{at(unix.EROFS), "mount the file system for writing"},
 		{at(unix.EIO), "see dmesg"},
-		{fmt.Errorf("%w: %w", storage.ErrCorrupt, at(unix.EIO)), "see dmesg"},
+		{fmt.Errorf("%w: %w", engine.ErrCorrupt, at(unix.EIO)), "see dmesg"},
 		{at(unix.ENOTCONN), "mount it again"},
 		{at(unix.ENOLCK), "local disk"},
 		{at(unix.EMFILE), "ulimit -n"},
 		{at(unix.ENOSPC), "free some space"},
-		{storage.ErrDiskFull, "free some space"},
-		{storage.ErrIncomplete, "mount all file systems"},
-		{storage.ErrIncomplete, "keep the data directory"},
-		{storage.ErrCorrupt, "keep the data directory"},
-		{storage.ErrInUse, storage.ErrInUse.Error()},
+		{engine.ErrDiskFull, "free some space"},
+		{datadir.ErrIncomplete, "mount all file systems"},
+		{datadir.ErrIncomplete, "keep the data directory"},
+		{engine.ErrCorrupt, "keep the data directory"},
+		{datadir.ErrInUse, datadir.ErrInUse.Error()},
 	} {
-		got := storage.Advise(dir, c.err)
+		got := datadir.Advise(dir, c.err)
 		if !errors.Is(got, c.err) || !strings.Contains(got.Error(), c.says) {
 			t.Errorf("%v: %v, want %q", c.err, got, c.says)
 		}
-		damaged := errors.Is(c.err, storage.ErrIncomplete) || c.err == storage.ErrCorrupt //nolint:errorlint // and nothing beside it
+		damaged := errors.Is(c.err, datadir.ErrIncomplete) || c.err == engine.ErrCorrupt //nolint:errorlint // and nothing beside it
 		if strings.Contains(got.Error(), "empty") != damaged {
 			t.Errorf("advice on a whole directory speaks of an empty one, or that on a damaged one does not: %v", got)
 		}
 	}
-	if err := storage.Advise(dir, nil); err != nil {
+	if err := datadir.Advise(dir, nil); err != nil {
 		t.Error(err)
 	}
 }

@@ -1,4 +1,4 @@
-package storage
+package keys
 
 import (
 	"encoding/binary"
@@ -7,6 +7,7 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 // What is too large for one entry is stored in pieces of pieceBytes, the last
@@ -23,35 +24,35 @@ const (
 func PieceCount(length uint64) uint64 { return (length + pieceBytes - 1) / pieceBytes }
 
 // SetPieces returns the operations that write data in pieces from first on.
-func SetPieces(first Address, data []byte) []Op {
-	ops := make([]Op, 0, PieceCount(uint64(len(data))))
+func SetPieces(first Address, data []byte) []engine.Op {
+	ops := make([]engine.Op, 0, PieceCount(uint64(len(data))))
 	for i := 0; len(data) > 0; i++ {
 		n := min(len(data), pieceBytes)
 		key := first.withPiece(i).Bytes()
-		ops = append(ops, Op{Key: key, Value: Seal(key, append(NewEnvelope(n), data[:n]...))})
+		ops = append(ops, engine.Op{Key: key, Value: Seal(key, append(NewEnvelope(n), data[:n]...))})
 		data = data[n:]
 	}
 	return ops
 }
 
 // DeletePieces returns the operations that delete what SetPieces wrote.
-func DeletePieces(first Address, length uint64) []Op {
-	ops := make([]Op, 0, PieceCount(length))
+func DeletePieces(first Address, length uint64) []engine.Op {
+	ops := make([]engine.Op, 0, PieceCount(length))
 	for i := range int(PieceCount(length)) {
-		ops = append(ops, Op{Key: first.withPiece(i).Bytes(), Delete: true})
+		ops = append(ops, engine.Op{Key: first.withPiece(i).Bytes(), Delete: true})
 	}
 	return ops
 }
 
 // ReadPieces reads length bytes from the pieces from first on. It returns
 // [ErrNotFound] if a piece is missing.
-func ReadPieces(e Getter, first Address, length uint64) ([]byte, error) {
+func ReadPieces(e engine.Getter, first Address, length uint64) ([]byte, error) {
 	count := PieceCount(length)
 	if count > MaxPieces {
-		return nil, fmt.Errorf("%w: a length of %d bytes", ErrCorrupt, length)
+		return nil, fmt.Errorf("%w: a length of %d bytes", engine.ErrCorrupt, length)
 	}
 	data := make([]byte, 0, min(length, 16<<20))
-	if viewer, ok := e.(Viewer); ok && count >= minViewedPieces {
+	if viewer, ok := e.(engine.Viewer); ok && count >= minViewedPieces {
 		data = viewPieces(viewer, first, length, data)
 	}
 	for i := int(PieceCount(uint64(len(data)))); i < int(count); i++ {
@@ -61,7 +62,7 @@ func ReadPieces(e Getter, first Address, length uint64) ([]byte, error) {
 			return nil, fmt.Errorf("piece %d: %w", i, err)
 		}
 		if uint64(len(piece)) != want {
-			return nil, fmt.Errorf("%w: piece %d has %d bytes instead of %d", ErrCorrupt, i, len(piece), want)
+			return nil, fmt.Errorf("%w: piece %d has %d bytes instead of %d", engine.ErrCorrupt, i, len(piece), want)
 		}
 		data = append(data, piece...)
 	}
@@ -73,7 +74,7 @@ const minViewedPieces = 3
 
 // viewPieces appends pieces to the empty data, from the first one up to one that is missing or damaged. Badger's Get
 // copies a piece three times, so that the garbage of a few large reads would exceed the memory set aside for responses.
-func viewPieces(e Viewer, first Address, length uint64, data []byte) []byte {
+func viewPieces(e engine.Viewer, first Address, length uint64, data []byte) []byte {
 	prefix := first.withPiece(0).Bytes()
 	prefix = prefix[:len(prefix)-2] // without the number of the piece
 	e.View(prefix, func(envelope []byte) bool {
@@ -87,7 +88,7 @@ func viewPieces(e Viewer, first Address, length uint64, data []byte) []byte {
 	return data
 }
 
-func readPiece(e Getter, key []byte) ([]byte, error) {
+func readPiece(e engine.Getter, key []byte) ([]byte, error) {
 	envelope, err := e.Get(key)
 	if err != nil {
 		return nil, err
@@ -116,7 +117,7 @@ func parseReference(b []byte) (Reference, error) {
 	r := wire.NewReader(b)
 	ref := Reference{ID: r.Uint64(), Length: r.Uvarint(), Checksum: r.Uint64()}
 	if err := r.Close(); err != nil {
-		return Reference{}, fmt.Errorf("%w: reference to parts: %w", ErrCorrupt, err)
+		return Reference{}, fmt.Errorf("%w: reference to parts: %w", engine.ErrCorrupt, err)
 	}
 	return ref, nil
 }
@@ -124,18 +125,18 @@ func parseReference(b []byte) (Reference, error) {
 // SealEntry returns the operations that store under key what follows the header
 // of envelope: the entry itself, and before it the parts, if it needs any, and
 // the reference to them. The id is used only in that case.
-func SealEntry(key, envelope []byte, id func() uint64) (parts []Op, entry Op, ref Reference) {
+func SealEntry(key, envelope []byte, id func() uint64) (parts []engine.Op, entry engine.Op, ref Reference) {
 	payload := envelope[EnvelopeBytes:]
 	if len(payload) <= pieceBytes {
-		return nil, Op{Key: key, Value: Seal(key, envelope)}, Reference{}
+		return nil, engine.Op{Key: key, Value: Seal(key, envelope)}, Reference{}
 	}
 	ref = Reference{ID: id(), Length: uint64(len(payload)), Checksum: xxhash.Sum64(payload)}
-	return SetPieces(PartAddress(ref.ID), payload), Op{Key: key, Value: sealAs(kindParts, key, ref.appendTo(NewEnvelope(32)))}, ref
+	return SetPieces(PartAddress(ref.ID), payload), engine.Op{Key: key, Value: sealAs(kindParts, key, ref.appendTo(NewEnvelope(32)))}, ref
 }
 
 // UnsealEntry returns the payload of an entry found under key, reading its
 // parts if it has any. It returns [ErrNotFound] if a part is missing.
-func UnsealEntry(e Getter, key, envelope []byte) ([]byte, Reference, error) {
+func UnsealEntry(e engine.Getter, key, envelope []byte) ([]byte, Reference, error) {
 	k, payload, err := openEnvelope(key, envelope)
 	switch {
 	case err != nil:
@@ -143,7 +144,7 @@ func UnsealEntry(e Getter, key, envelope []byte) ([]byte, Reference, error) {
 	case k == kindWhole:
 		return payload, Reference{}, nil
 	case k != kindParts:
-		return nil, Reference{}, fmt.Errorf("%w: payload of kind %d", ErrFormat, k)
+		return nil, Reference{}, fmt.Errorf("%w: payload of kind %d", engine.ErrFormat, k)
 	}
 	ref, err := parseReference(payload)
 	if err != nil {
@@ -154,7 +155,7 @@ func UnsealEntry(e Getter, key, envelope []byte) ([]byte, Reference, error) {
 		return nil, Reference{}, err
 	}
 	if xxhash.Sum64(complete) != ref.Checksum {
-		return nil, Reference{}, fmt.Errorf("%w: the parts do not make the whole", ErrCorrupt)
+		return nil, Reference{}, fmt.Errorf("%w: the parts do not make the whole", engine.ErrCorrupt)
 	}
 	return complete, ref, nil
 }

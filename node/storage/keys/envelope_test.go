@@ -1,4 +1,4 @@
-package storage
+package keys
 
 import (
 	"bytes"
@@ -11,6 +11,7 @@ import (
 	"pgregory.net/rapid"
 
 	"github.com/starling-kv/starling/internal/wire/wiretest"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 func sealed(key, payload string) []byte {
@@ -32,7 +33,7 @@ func TestEnvelopeNoticesEveryFlippedBit(t *testing.T) {
 	for bit := range len(envelope) * 8 {
 		damaged := bytes.Clone(envelope)
 		damaged[bit/8] ^= 1 << (bit % 8)
-		if _, _, err := openEnvelope([]byte("key"), damaged); !errors.Is(err, ErrCorrupt) {
+		if _, _, err := openEnvelope([]byte("key"), damaged); !errors.Is(err, engine.ErrCorrupt) {
 			t.Errorf("bit %d: %v, want ErrCorrupt", bit, err)
 		}
 	}
@@ -40,7 +41,7 @@ func TestEnvelopeNoticesEveryFlippedBit(t *testing.T) {
 
 // A byte must not be able to move between the key and the payload.
 func TestEnvelopeIsBoundToItsKey(t *testing.T) {
-	if _, _, err := openEnvelope([]byte("another"), sealed("key", "payload")); !errors.Is(err, ErrCorrupt) {
+	if _, _, err := openEnvelope([]byte("another"), sealed("key", "payload")); !errors.Is(err, engine.ErrCorrupt) {
 		t.Errorf("under another key: %v, want ErrCorrupt", err)
 	}
 	if bytes.Equal(sealed("ab", "c")[2:EnvelopeBytes], sealed("a", "bc")[2:EnvelopeBytes]) {
@@ -55,7 +56,7 @@ func TestEnvelopeOfAnotherFormat(t *testing.T) {
 	for i := range 8 {
 		envelope[2+i] = byte(sum >> (56 - 8*i))
 	}
-	if _, _, err := openEnvelope([]byte("key"), envelope); !errors.Is(err, ErrFormat) {
+	if _, _, err := openEnvelope([]byte("key"), envelope); !errors.Is(err, engine.ErrFormat) {
 		t.Errorf("format %d: %v, want ErrFormat", envelope[0], err)
 	}
 }
@@ -67,10 +68,10 @@ func (m mapEngine) Get(key []byte) ([]byte, error) {
 	if v, ok := m[string(key)]; ok {
 		return bytes.Clone(v), nil
 	}
-	return nil, ErrNotFound
+	return nil, engine.ErrNotFound
 }
 
-func (m mapEngine) apply(ops ...Op) {
+func (m mapEngine) apply(ops ...engine.Op) {
 	for _, op := range ops {
 		if op.Delete {
 			delete(m, string(op.Key))
@@ -80,12 +81,17 @@ func (m mapEngine) apply(ops ...Op) {
 	}
 }
 
-func (mapEngine) Scan([]byte, []byte, func(_, _ []byte) error) error     { return ErrClosed }
-func (mapEngine) ScanBack([]byte, []byte, func(_, _ []byte) error) error { return ErrClosed }
-func (mapEngine) Snapshot() (EngineSnapshot, error)                      { return nil, ErrClosed }
-func (mapEngine) Commit(*Batch, bool) error                              { return ErrClosed }
-func (mapEngine) MaxBatch() int                                          { return MinMaxBatch }
-func (mapEngine) Close() error                                           { return nil }
+func (mapEngine) Scan([]byte, []byte, func(_, _ []byte) error) error { return engine.ErrClosed }
+
+func (mapEngine) ScanBack([]byte, []byte, func(_, _ []byte) error) error { return engine.ErrClosed }
+
+func (mapEngine) Snapshot() (engine.EngineSnapshot, error) { return nil, engine.ErrClosed }
+
+func (mapEngine) Commit(*engine.Batch, bool) error { return engine.ErrClosed }
+
+func (mapEngine) MaxBatch() int { return engine.MinMaxBatch }
+
+func (mapEngine) Close() error { return nil }
 
 func randomBytes(seed uint64, n int) []byte {
 	random := rand.New(rand.NewPCG(seed, 0))
@@ -107,7 +113,7 @@ func TestPiecesOfAllLengths(t *testing.T) {
 			if _, err := ReadPieces(e, PartAddress(1), uint64(n)+1); err == nil {
 				t.Errorf("%d bytes: one more was read", n)
 			}
-			if _, err := ReadPieces(e, PartAddress(2), uint64(n)); !errors.Is(err, ErrNotFound) {
+			if _, err := ReadPieces(e, PartAddress(2), uint64(n)); !errors.Is(err, engine.ErrNotFound) {
 				t.Errorf("%d bytes under another id: %v, want ErrNotFound", n, err)
 			}
 		}
@@ -135,7 +141,7 @@ func (e viewingEngine) View(prefix []byte, fn func(value []byte) bool) {
 
 func TestViewedPieces(t *testing.T) {
 	data := randomBytes(1, 4*pieceBytes+5)
-	read := func(e Engine) ([]byte, error) { return ReadPieces(e, PartAddress(1), uint64(len(data))) }
+	read := func(e engine.Engine) ([]byte, error) { return ReadPieces(e, PartAddress(1), uint64(len(data))) }
 	for _, limit := range []int{0, 2, 5} {
 		e := viewingEngine{mapEngine{}, limit}
 		e.apply(SetPieces(PartAddress(1), data)...)
@@ -144,11 +150,11 @@ func TestViewedPieces(t *testing.T) {
 		}
 		second := string(PartAddress(1).withPiece(1).Bytes())
 		e.mapEngine[second][100] ^= 1
-		if _, err := read(e); !errors.Is(err, ErrCorrupt) {
+		if _, err := read(e); !errors.Is(err, engine.ErrCorrupt) {
 			t.Errorf("View shows %d pieces, one is damaged: %v, want ErrCorrupt", limit, err)
 		}
 		delete(e.mapEngine, second)
-		if _, err := read(e); !errors.Is(err, ErrNotFound) {
+		if _, err := read(e); !errors.Is(err, engine.ErrNotFound) {
 			t.Errorf("View shows %d pieces, one is missing: %v, want ErrNotFound", limit, err)
 		}
 	}
@@ -179,7 +185,7 @@ func TestPartsMustMakeTheWhole(t *testing.T) {
 		e.apply(parts[seed])
 		e.apply(entry)
 	}
-	if _, _, err := UnsealEntry(e, at.Bytes(), e[string(at.Bytes())]); !errors.Is(err, ErrCorrupt) {
+	if _, _, err := UnsealEntry(e, at.Bytes(), e[string(at.Bytes())]); !errors.Is(err, engine.ErrCorrupt) {
 		t.Errorf("parts of two writes: %v, want ErrCorrupt", err)
 	}
 }

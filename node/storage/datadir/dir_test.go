@@ -1,4 +1,4 @@
-package storage_test
+package datadir_test
 
 import (
 	"bytes"
@@ -11,16 +11,17 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/starling-kv/starling/node/storage"
+	"github.com/starling-kv/starling/node/storage/datadir"
+	"github.com/starling-kv/starling/node/storage/engine"
 	"github.com/starling-kv/starling/node/storage/enginetest"
 )
 
 func fixed(id uint64) func() uint64 { return func() uint64 { return id } }
 
 // mustOpenDir opens a directory of node anna.
-func mustOpenDir(t *testing.T, path string, random func() uint64) *storage.Dir {
+func mustOpenDir(t *testing.T, path string, random func() uint64) *datadir.Dir {
 	t.Helper()
-	d, err := storage.OpenDir(path, "anna", random)
+	d, err := datadir.OpenDir(path, "anna", random)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -32,7 +33,7 @@ func mustOpenDir(t *testing.T, path string, random func() uint64) *storage.Dir {
 	return d
 }
 
-func mustClose(t *testing.T, d *storage.Dir) {
+func mustClose(t *testing.T, d *datadir.Dir) {
 	t.Helper()
 	if err := d.Close(); err != nil {
 		t.Fatal(err)
@@ -56,7 +57,7 @@ func TestDirKeepsItsIdentity(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "deep", "data")
 	draws := []uint64{0, 42}
 	d := mustOpenDir(t, path, func() uint64 { x := draws[0]; draws = draws[1:]; return x })
-	want := storage.Identity{Node: 42, Name: "anna"}
+	want := datadir.Identity{Node: 42, Name: "anna"}
 	if got := d.Identity(); got != want {
 		t.Errorf("new directory of %+v, want %+v", got, want)
 	}
@@ -79,7 +80,7 @@ func TestDirRefusesAnotherCluster(t *testing.T) {
 	if err := d.BindCluster([16]byte{1}); err != nil {
 		t.Fatal(err)
 	}
-	wantRefusal(t, d.BindCluster([16]byte{2}), storage.ErrForeign, "belongs to cluster 01", "another directory")
+	wantRefusal(t, d.BindCluster([16]byte{2}), datadir.ErrForeign, "belongs to cluster 01", "another directory")
 	if err := d.BindCluster([16]byte{}); err == nil {
 		t.Error("bound to no cluster")
 	}
@@ -91,9 +92,9 @@ func TestDirRefusesAnotherCluster(t *testing.T) {
 func TestDirRefusesAnotherName(t *testing.T) {
 	path := t.TempDir()
 	mustClose(t, mustOpenDir(t, path, fixed(1)))
-	_, err := storage.OpenDir(path, "bert", fixed(1))
-	wantRefusal(t, err, storage.ErrForeign, `"anna"`, `"bert"`, "another directory or name")
-	if _, err := storage.OpenDir(path, "", fixed(1)); err == nil {
+	_, err := datadir.OpenDir(path, "bert", fixed(1))
+	wantRefusal(t, err, datadir.ErrForeign, `"anna"`, `"bert"`, "another directory or name")
+	if _, err := datadir.OpenDir(path, "", fixed(1)); err == nil {
 		t.Error("opened without a name")
 	}
 }
@@ -103,8 +104,8 @@ func TestDirRefusesForeignFiles(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(path, "photo.jpg"), nil, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	_, err := storage.OpenDir(path, "anna", fixed(1))
-	wantRefusal(t, err, storage.ErrForeign, `"photo.jpg"`, "empty directory")
+	_, err := datadir.OpenDir(path, "anna", fixed(1))
+	wantRefusal(t, err, datadir.ErrForeign, `"photo.jpg"`, "empty directory")
 	left, err := os.ReadDir(path)
 	if err != nil || len(left) != 1 {
 		t.Errorf("%d files in somebody else's directory, %v, want its own only", len(left), err)
@@ -137,10 +138,10 @@ func TestDirWithAMarkerThatCannotBe(t *testing.T) {
 		kind           error
 		words          []string
 	}{
-		{"cut", "}", "", storage.ErrCorrupt, []string{"backup"}},
-		{"no node", `"00000000000000ff"`, `"0000000000000000"`, storage.ErrCorrupt, []string{"it names no node"}},
-		{"bad id", `"00000000000000ff"`, `"xy"`, storage.ErrCorrupt, []string{"16 hexadecimal digits"}},
-		{"later format", `"format": 1`, `"format": 3`, storage.ErrFormat, []string{"format 3", "start the version that wrote it"}},
+		{"cut", "}", "", engine.ErrCorrupt, []string{"backup"}},
+		{"no node", `"00000000000000ff"`, `"0000000000000000"`, engine.ErrCorrupt, []string{"it names no node"}},
+		{"bad id", `"00000000000000ff"`, `"xy"`, engine.ErrCorrupt, []string{"16 hexadecimal digits"}},
+		{"later format", `"format": 1`, `"format": 3`, engine.ErrFormat, []string{"format 3", "start the version that wrote it"}},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -158,7 +159,7 @@ func TestDirWithAMarkerThatCannotBe(t *testing.T) {
 			if err := os.WriteFile(file, changed, 0o600); err != nil {
 				t.Fatal(err)
 			}
-			_, err = storage.OpenDir(path, "anna", fixed(1))
+			_, err = datadir.OpenDir(path, "anna", fixed(1))
 			wantRefusal(t, err, tt.kind, append(tt.words, file)...)
 		})
 	}
@@ -167,8 +168,8 @@ func TestDirWithAMarkerThatCannotBe(t *testing.T) {
 func TestDirInUse(t *testing.T) {
 	path := t.TempDir()
 	d := mustOpenDir(t, path, fixed(1))
-	_, err := storage.OpenDir(path, "anna", fixed(1))
-	wantRefusal(t, err, storage.ErrInUse, fmt.Sprint("process ", os.Getpid()))
+	_, err := datadir.OpenDir(path, "anna", fixed(1))
+	wantRefusal(t, err, datadir.ErrInUse, fmt.Sprint("process ", os.Getpid()))
 	mustClose(t, d)
 	mustOpenDir(t, path, fixed(1))
 }
@@ -188,8 +189,8 @@ func TestDirOfAKilledProcess(t *testing.T) {
 	if _, err := out.Read(make([]byte, 1)); err != nil {
 		t.Fatal(err)
 	}
-	_, err = storage.OpenDir(path, "anna", fixed(1))
-	wantRefusal(t, err, storage.ErrInUse, "process "+strconv.Itoa(child.Process.Pid))
+	_, err = datadir.OpenDir(path, "anna", fixed(1))
+	wantRefusal(t, err, datadir.ErrInUse, "process "+strconv.Itoa(child.Process.Pid))
 	if err := child.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
@@ -225,12 +226,12 @@ func TestDirKnowsItsEngine(t *testing.T) {
 		t.Error(err)
 	}
 	_, err = d.EnginePath("other", "MANIFEST")
-	wantRefusal(t, err, storage.ErrForeign, `"badger"`)
+	wantRefusal(t, err, datadir.ErrForeign, `"badger"`)
 	if err := os.Remove(sentinel); err != nil {
 		t.Fatal(err)
 	}
 	_, err = d.EnginePath("badger", "MANIFEST")
-	wantRefusal(t, err, storage.ErrIncomplete, "MANIFEST")
+	wantRefusal(t, err, datadir.ErrIncomplete, "MANIFEST")
 	wantRefusal(t, err, fs.ErrNotExist)
 }
 
@@ -248,28 +249,28 @@ func TestDirSpace(t *testing.T) {
 func TestReplaceFile(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "file")
 	for _, text := range []string{"one", "a longer one", ""} {
-		if err := storage.ReplaceFile(path, []byte(text)); err != nil {
+		if err := datadir.ReplaceFile(path, []byte(text)); err != nil {
 			t.Fatal(err)
 		}
 		if got, err := os.ReadFile(path); err != nil || string(got) != text {
 			t.Errorf("file holds %q, %v, want %q", got, err, text)
 		}
 	}
-	if err := storage.ReplaceFile(filepath.Join(path, "no", "folder"), nil); err == nil {
+	if err := datadir.ReplaceFile(filepath.Join(path, "no", "folder"), nil); err == nil {
 		t.Error("replaced a file in a folder that is not there")
 	}
 }
 
 func TestDirTakeOver(t *testing.T) {
 	path := t.TempDir()
-	d, err := storage.OpenDir(path, "n1", func() uint64 { return 7 })
+	d, err := datadir.OpenDir(path, "n1", func() uint64 { return 7 })
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := errors.Join(d.TakeOver(9), d.Close()); err != nil {
 		t.Fatal(err)
 	}
-	if d, err = storage.OpenDir(path, "n1", func() uint64 { return 7 }); err != nil {
+	if d, err = datadir.OpenDir(path, "n1", func() uint64 { return 7 }); err != nil {
 		t.Fatal(err)
 	}
 	defer d.Close()
@@ -302,7 +303,7 @@ func TestDirRenew(t *testing.T) {
 	mustClose(t, d)
 	formatIs("2")
 	d = mustOpenDir(t, path, fixed(8))
-	want := storage.Identity{Node: 9, Name: "anna", Cluster: [16]byte{1}, Former: 7, Renewed: true}
+	want := datadir.Identity{Node: 9, Name: "anna", Cluster: [16]byte{1}, Former: 7, Renewed: true}
 	if got := d.Identity(); got != want {
 		t.Errorf("identity %+v, want %+v", got, want)
 	}
@@ -315,7 +316,7 @@ func TestDirRenew(t *testing.T) {
 	}
 	mustClose(t, d)
 	// The name may be another node's by now.
-	d, err := storage.OpenDir(path, "bert", fixed(8))
+	d, err := datadir.OpenDir(path, "bert", fixed(8))
 	if err != nil {
 		t.Fatal(err)
 	}

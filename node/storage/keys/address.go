@@ -1,8 +1,11 @@
-package storage
+package keys
 
 import (
 	"encoding/binary"
+	"errors"
 	"fmt"
+	"math"
+	"strings"
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
@@ -98,10 +101,6 @@ func ValueAddress(s kv.Slot, d vclock.Dot) Address {
 		a.Space = SpaceHintValue
 	}
 	return a
-}
-
-func missedAddress(m Missed) Address {
-	return Address{Space: SpaceMissed, Slot: kv.Slot{Target: m.Target, Partition: m.Partition, Key: m.Key}}
 }
 
 func PartAddress(id uint64) Address { return Address{Space: SpacePart, ID: id} }
@@ -293,51 +292,154 @@ func (a Address) String() string {
 	return "unknown entry"
 }
 
-// Range returns the range of all keys in the space.
-func (s Space) Range() (from, to []byte) { return PrefixRange([]byte{byte(s)}) }
-
-// PartitionRange returns the range of the records of a partition.
-func PartitionRange(partition uint16) (from, to []byte) {
-	return PrefixRange(binary.BigEndian.AppendUint16([]byte{byte(SpaceRecord)}, partition))
-}
-
-// LeafRange returns the range of the records of one leaf of a partition.
-func LeafRange(partition uint16, leaf uint8) (from, to []byte) {
-	return PrefixRange(append(binary.BigEndian.AppendUint16([]byte{byte(SpaceRecord)}, partition), leaf))
-}
-
 // LeafOf returns the leaf in whose range a key lies.
 func LeafOf(key []byte) uint8 { return key[3] }
 
 // SetKind makes the storage key that of items of another kind.
 func SetKind(key []byte, kind kv.ItemKind) { key[4] = byte(kind) }
 
-// ItemsRange returns the range of the items of one kind under a key, from the one
-// named from on.
-func ItemsRange(partition uint16, key kv.Key, kind kv.ItemKind, first string) (from, to []byte) {
-	at := SlotAddress(kv.Slot{Partition: partition, Key: key.Of(kind, "")}).Bytes()
-	_, to = PrefixRange(at)
-	return append(at, first...), to
+// ErrBadKey: a key that cannot be stored: an empty or overlong bucket or
+// name.
+var ErrBadKey = errors.New("key cannot be stored")
+
+func IndexAddress(slot kv.Slot) Address {
+	return Address{Space: SpaceIndex, Slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
 }
 
-// TargetRange returns the range of what a space that is ordered by targets
-// holds for a node.
-func TargetRange(s Space, target kv.NodeID) (from, to []byte) {
-	return PrefixRange(binary.BigEndian.AppendUint64([]byte{byte(s)}, uint64(target)))
+func ItemsAddress(slot kv.Slot) Address {
+	return Address{Space: SpaceItems, Slot: kv.Slot{Partition: slot.Partition, Key: slot.Key.Of(slot.Key.Kind, "")}}
 }
 
-// MetaRange returns the range of the facts whose names begin with prefix.
-func MetaRange(prefix string) (from, to []byte) {
-	return PrefixRange(append([]byte{byte(SpaceMeta)}, prefix...))
+func ScoreAddress(slot kv.Slot, score float64) Address {
+	return Address{Space: SpaceScore, Slot: slot, Score: score}
 }
 
-// PrefixRange returns the range of all keys that begin with prefix, whose first
-// byte is a space and so never the last byte value.
-func PrefixRange(prefix []byte) (from, to []byte) {
-	to = append([]byte(nil), prefix...)
-	for to[len(to)-1] == 0xff {
-		to = to[:len(to)-1]
+// appendIndexName appends a bucket and the beginning of a name so that names sort.
+func appendIndexName(b []byte, bucket, name string) []byte {
+	b = append(append(b, byte(len(bucket))), bucket...)
+	for {
+		i := strings.IndexByte(name, 0)
+		if i < 0 {
+			return append(b, name...)
+		}
+		b = append(append(b, name[:i]...), 0, 0xff)
+		name = name[i+1:]
 	}
-	to[len(to)-1]++
-	return prefix, to
+}
+
+// readIndexKey reads the rest of a key of the index.
+func readIndexKey(r *wire.Reader) kv.Slot {
+	n := int(r.Byte())
+	rest := string(r.Rest())
+	if n > len(rest) {
+		r.Fail(wire.ErrShort)
+		return kv.Slot{}
+	}
+	k := kv.Key{Bucket: rest[:n]}
+	rest = rest[n:]
+	for {
+		i := strings.IndexByte(rest, 0)
+		if i < 0 || i+2 > len(rest) {
+			r.Fail(wire.ErrShort)
+			return kv.Slot{}
+		}
+		k.Name += rest[:i]
+		mark := rest[i+1]
+		if rest = rest[i+2:]; mark != 0xff {
+			if mark != 0 || len(rest) != 3 {
+				r.Fail(wire.ErrBadValue)
+				return kv.Slot{}
+			}
+			break
+		}
+		k.Name += "\x00"
+	}
+	k.Kind = kv.ItemKind(rest[2])
+	if err := keyValidator(k.Kind != 0)(k); err != nil {
+		r.Fail(err)
+	}
+	return kv.Slot{Partition: binary.BigEndian.Uint16([]byte(rest[:2])), Key: k}
+}
+
+// keyValidator returns what refuses keys that an address cannot hold: of a record, or of a
+// collection of items.
+func keyValidator(collection bool) func(kv.Key) error {
+	if collection {
+		return checkCollection
+	}
+	return CheckKey
+}
+
+// checkCollection refuses keys that name no collection of items.
+func checkCollection(k kv.Key) error {
+	if k.Kind == 0 || k.Item != "" {
+		return fmt.Errorf("%w: %v is no collection", ErrBadKey, k)
+	}
+	return CheckKey(k.Of(k.Kind, "-"))
+}
+
+const scoreBytes = 8
+
+// appendScore appends a score so that the bytes are in the order of the numbers.
+func appendScore(b []byte, f float64) []byte {
+	bits := math.Float64bits(f + 0) // 0 for -0
+	if bits>>63 != 0 {
+		return binary.BigEndian.AppendUint64(b, ^bits)
+	}
+	return binary.BigEndian.AppendUint64(b, bits|1<<63)
+}
+
+// cutScore returns the score before a name, and the name.
+func cutScore(b string) (float64, string) {
+	if len(b) < scoreBytes {
+		return 0, ""
+	}
+	bits := binary.BigEndian.Uint64([]byte(b[:scoreBytes]))
+	if bits>>63 != 0 {
+		return math.Float64frombits(bits &^ (1 << 63)), b[scoreBytes:]
+	}
+	return math.Float64frombits(^bits), b[scoreBytes:]
+}
+
+// checkScoredMember refuses keys whose item is not a member of a sorted set behind its score.
+func checkScoredMember(k kv.Key) error {
+	if k.Kind != kv.ItemZSet || len(k.Item) < scoreBytes {
+		return fmt.Errorf("%w: %v has no score", ErrBadKey, k)
+	}
+	_, k.Item = cutScore(k.Item)
+	return CheckKey(k)
+}
+
+func CheckMetaName(name string) error {
+	if name == "" || len(name) > maxMetaName {
+		return fmt.Errorf("%w: the name of a fact has 1 to %d bytes, not %d", ErrBadKey, maxMetaName, len(name))
+	}
+	return nil
+}
+
+// TargetOf reads the target of a key in a space that is ordered by targets, also
+// if the rest of the key is damaged.
+func TargetOf(key []byte) kv.NodeID {
+	r := wire.NewReader(key[1:])
+	return kv.NodeID(r.Uint64())
+}
+
+func ItemsPrefix(own kv.Slot, kind kv.ItemKind) []byte {
+	return SlotAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kind, "")}).Bytes()
+}
+
+// CutItemName splits the storage key of an item before the item's name. ok is false for any other key.
+func CutItemName(key []byte) (prefix, name []byte, ok bool) {
+	const bucketAt = 9 // behind space, partition, leaf, kind, generation and the length of the bucket
+	if Space(key[0]) != SpaceRecord || len(key) < bucketAt || key[4] == 0 {
+		return nil, nil, false
+	}
+	end := bucketAt + int(key[bucketAt-1]) + 2
+	if end <= len(key) {
+		end += int(binary.BigEndian.Uint16(key[end-2:]))
+	}
+	if end > len(key) {
+		return nil, nil, false
+	}
+	return key[:end], key[end:], true
 }

@@ -1,4 +1,4 @@
-package storage
+package datadir
 
 import (
 	"encoding/hex"
@@ -10,6 +10,7 @@ import (
 	"path/filepath"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
 )
 
 const (
@@ -75,7 +76,7 @@ func readMarker(dir string) (marker, error) {
 	}
 	m, err := parseMarker(text)
 	switch {
-	case errors.Is(err, ErrFormat):
+	case errors.Is(err, engine.ErrFormat):
 		return marker{}, fmt.Errorf("%s: %w: start the version that wrote it", path, err)
 	case err != nil:
 		return marker{}, fmt.Errorf("%s: %w", path, err)
@@ -86,13 +87,13 @@ func readMarker(dir string) (marker, error) {
 func parseMarker(text []byte) (marker, error) {
 	var m marker
 	if err := json.Unmarshal(text, &m); err != nil {
-		return marker{}, fmt.Errorf("%w: %w", ErrCorrupt, err)
+		return marker{}, fmt.Errorf("%w: %w", engine.ErrCorrupt, err)
 	}
 	switch {
 	case m.Format != markerFormat && m.Format != renewedFormat:
-		return marker{}, fmt.Errorf("%w: format %d, this version knows %d", ErrFormat, m.Format, renewedFormat)
+		return marker{}, fmt.Errorf("%w: format %d, this version knows %d", engine.ErrFormat, m.Format, renewedFormat)
 	case m.NodeID == 0 || m.Node == "":
-		return marker{}, fmt.Errorf("%w: it names no node", ErrCorrupt)
+		return marker{}, fmt.Errorf("%w: it names no node", engine.ErrCorrupt)
 	}
 	return m, nil
 }

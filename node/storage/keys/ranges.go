@@ -1,0 +1,93 @@
+package keys
+
+import (
+	"bytes"
+	"encoding/binary"
+	"slices"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/storage/engine"
+)
+
+// Range returns the range of all keys in the space.
+func (s Space) Range() (from, to []byte) { return PrefixRange([]byte{byte(s)}) }
+
+// PartitionRange returns the range of the records of a partition.
+func PartitionRange(partition uint16) (from, to []byte) {
+	return PrefixRange(binary.BigEndian.AppendUint16([]byte{byte(SpaceRecord)}, partition))
+}
+
+// LeafRange returns the range of the records of one leaf of a partition.
+func LeafRange(partition uint16, leaf uint8) (from, to []byte) {
+	return PrefixRange(append(binary.BigEndian.AppendUint16([]byte{byte(SpaceRecord)}, partition), leaf))
+}
+
+// ItemsRange returns the range of the items of one kind under a key, from the one
+// named from on.
+func ItemsRange(partition uint16, key kv.Key, kind kv.ItemKind, first string) (from, to []byte) {
+	at := SlotAddress(kv.Slot{Partition: partition, Key: key.Of(kind, "")}).Bytes()
+	_, to = PrefixRange(at)
+	return append(at, first...), to
+}
+
+// TargetRange returns the range of what a space that is ordered by targets
+// holds for a node.
+func TargetRange(s Space, target kv.NodeID) (from, to []byte) {
+	return PrefixRange(binary.BigEndian.AppendUint64([]byte{byte(s)}, uint64(target)))
+}
+
+// MetaRange returns the range of the facts whose names begin with prefix.
+func MetaRange(prefix string) (from, to []byte) {
+	return PrefixRange(append([]byte{byte(SpaceMeta)}, prefix...))
+}
+
+// IndexRange returns the range of the key index entries of a bucket whose names begin with prefix and sort after the name after.
+func IndexRange(bucket, prefix, after string) (from, to []byte) {
+	from, to = PrefixRange(appendIndexName([]byte{byte(SpaceIndex)}, bucket, prefix))
+	if after != "" && after >= prefix {
+		from = append(appendIndexName([]byte{byte(SpaceIndex)}, bucket, after), 0, 1) // behind its own entries, before longer names
+	}
+	return from, to
+}
+
+// ScoresRange returns the range of storage keys that holds what is asked for.
+func ScoresRange(own kv.Slot, q *kv.Scores) (from, to []byte) {
+	at := func(p kv.Place) []byte {
+		return ScoreAddress(kv.Slot{Partition: own.Partition, Key: own.Key.Of(kv.ItemZSet, p.Name)}, p.Score).Bytes()
+	}
+	from = at(kv.Place{Score: q.From})
+	_, to = PrefixRange(at(kv.Place{Score: q.To}))
+	switch {
+	case q.After == nil:
+	case q.Reverse:
+		to = slices.MinFunc([][]byte{to, at(*q.After)}, slices.Compare)
+	default:
+		from = slices.MaxFunc([][]byte{from, Successor(at(*q.After))}, slices.Compare)
+	}
+	return from, to
+}
+
+// PrefixRange returns the range of all keys that begin with prefix, whose first
+// byte is a space and so never the last byte value.
+func PrefixRange(prefix []byte) (from, to []byte) {
+	to = append([]byte(nil), prefix...)
+	for to[len(to)-1] == 0xff {
+		to = to[:len(to)-1]
+	}
+	to[len(to)-1]++
+	return prefix, to
+}
+
+// Successor returns the key that comes next after a key.
+func Successor(key []byte) []byte { return append(bytes.Clone(key), 0) }
+
+// Irreplaceable reports whether a range may hold facts, which nobody else has. An
+// engine does not give up any part of it.
+func Irreplaceable(r engine.Range) bool {
+	for _, s := range []Space{SpaceMeta, SpaceStore} {
+		if from, to := s.Range(); r.Overlaps(engine.Range{from, to}) {
+			return true
+		}
+	}
+	return false
+}
