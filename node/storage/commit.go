@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/cespare/xxhash/v2"
+
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
 	"github.com/starling-kv/starling/node/storage/engine"
@@ -359,4 +361,136 @@ func (s *Store) handleCommitError(err error) error {
 		s.opts.Failed(err)
 	}
 	return err
+}
+
+// roundCache are what a round has made of entries so far, by storage key. They are
+// large for the values of a map, and their room serves one round after the other.
+type roundCache struct {
+	byHash        map[uint64]int // of the newest in list whose key has that hash
+	list          []cachedEntry
+	hasDuplicates bool // one was kept twice: a commit may hold several operations on it
+}
+
+// cachedEntry is what a round has made of the entry under key.
+type cachedEntry struct {
+	entryState
+	key  []byte
+	prev int // the place of one whose key has the same hash, or -1
+}
+
+// maxRetainedEntries is the number of results of which a round may leave the room behind.
+const maxRetainedEntries = 512
+
+func newRoundCache() roundCache { return roundCache{byHash: make(map[uint64]int)} }
+
+func (rs *roundCache) get(key []byte) (entryState, bool) {
+	i, ok := rs.findIndex(xxhash.Sum64(key), key)
+	if !ok {
+		return entryState{}, false
+	}
+	return rs.list[i].entryState, true
+}
+
+// findIndex returns the index of key in list. If the key is not there, ok is false, and i is the
+// index of the newest entry with the same hash, or -1.
+func (rs *roundCache) findIndex(hash uint64, key []byte) (i int, ok bool) {
+	newest, ok := rs.byHash[hash]
+	if !ok {
+		return -1, false
+	}
+	for i = newest; i >= 0; i = rs.list[i].prev {
+		if bytes.Equal(rs.list[i].key, key) {
+			return i, true
+		}
+	}
+	return newest, false
+}
+
+// put notes what became of an entry. It keeps the key.
+func (rs *roundCache) put(key []byte, now entryState) {
+	hash := xxhash.Sum64(key)
+	i, ok := rs.findIndex(hash, key)
+	if ok {
+		rs.list[i].entryState, rs.hasDuplicates = now, true
+		return
+	}
+	rs.byHash[hash] = len(rs.list)
+	rs.list = append(rs.list, cachedEntry{key: key, entryState: now, prev: i})
+}
+
+// reset empties them.
+func (rs *roundCache) reset() {
+	if len(rs.list) > maxRetainedEntries {
+		*rs = newRoundCache()
+		return
+	}
+	clear(rs.byHash)
+	clear(rs.list)
+	rs.list, rs.hasDuplicates = rs.list[:0], false
+}
+
+// While most updates ask for no sync, aside runs a sync beside later commits, and only the
+// updates that asked for it wait. Otherwise the committing goroutine syncs itself, and updates
+// that arrive meanwhile form the next round. aside belongs to that goroutine.
+type asyncSyncer struct {
+	engine         engine.Syncer // nil: it cannot
+	unsyncedCredit int           // goes up with each update that asks for no sync, and down with each other
+	waiting        []func(error)
+	running        bool
+}
+
+// maxUnsyncedCredit is how many updates in a row have to ask for a sync before all wait for it.
+const maxUnsyncedCredit = 256
+
+// observeUpdate notes whether an update asks for a sync, and reports whether that is to run aside.
+func (a *asyncSyncer) observeUpdate(sync bool) bool {
+	async := sync && a.engine != nil && a.unsyncedCredit > 0
+	if sync {
+		a.unsyncedCredit = max(a.unsyncedCredit-1, 0)
+	} else {
+		a.unsyncedCredit = min(a.unsyncedCredit+1, maxUnsyncedCredit)
+	}
+	return async
+}
+
+// startAsyncSync begins a sync if somebody waits for one and none runs. That it has ended is a
+// task like others, for which the committing goroutine waits in any case.
+func (s *Store) startAsyncSync() {
+	a := &s.asyncSync
+	switch {
+	case len(a.waiting) == 0 || a.running:
+		return
+	case s.counts.failed.Load():
+		s.completeAll(a.waiting, ErrFailed)
+		a.waiting = nil
+		return
+	}
+	waiting, sync, commits := a.waiting, a.engine.BeginSync(), s.counts.commits.Load()
+	a.waiting, a.running = nil, true
+	ended := func(err error) {
+		a.running = false
+		if err == nil {
+			s.counts.syncs.Add(1)
+			s.unsynced = s.unsynced && s.counts.commits.Load() != commits
+		}
+		s.completeAll(waiting, err)
+	}
+	s.queue.expectTask()
+	go func() {
+		begun := time.Now()
+		s.syncing.start()
+		err := sync()
+		s.syncing.stop()
+		s.syncTimes.add(time.Since(begun))
+		s.queue.putExpected(task{done: ended, run: func(r *round) (bool, error) {
+			r.err = err
+			return false, nil
+		}})
+	}()
+}
+
+func (s *Store) completeAll(waiting []func(error), err error) {
+	for _, done := range waiting {
+		s.completeTask(done, err)
+	}
 }

@@ -1,8 +1,10 @@
 package storage_test
 
 import (
+	"bytes"
 	"context"
 	"math/rand/v2"
+	"slices"
 	"strconv"
 	"sync"
 	"testing"
@@ -42,7 +44,8 @@ func (a *away) Nudge(_ context.Context, _, _ kv.NodeID, keys []kv.Key, _ bool) (
 }
 
 func (a *away) Owners(uint16, int) []kv.NodeID { return []kv.NodeID{1, 9} }
-func (a *away) Digest() uint64                 { return 1 }
+
+func (a *away) Digest() uint64 { return 1 }
 
 // replaying runs the hints of node 1 over a store, until stop is called.
 func replaying(t *testing.T, s *storage.Store, a *away) (l *hints.Log, r *hints.Replayer, stop func()) {
@@ -104,4 +107,123 @@ func TestHintsOverTheStore(t *testing.T) {
 			}
 		}
 	})
+}
+
+// editMissed edits entries, and checks which of them that removes.
+func editMissed(tb testing.TB, s *storage.Store, add, remove []storage.Missed, want ...bool) {
+	tb.Helper()
+	done := make(chan error, 1)
+	var got []bool
+	if err := s.SubmitMissed(add, remove, func(removed []bool, err error) { got = removed; done <- err }); err != nil {
+		tb.Fatal(err)
+	}
+	if err := <-done; err != nil {
+		tb.Fatal(err)
+	}
+	if !slices.Equal(got, want) {
+		tb.Errorf("edits of %v and %v removed %v, want %v", add, remove, got, want)
+	}
+}
+
+func missedOf(tb testing.TB, s *storage.Store, target kv.NodeID) []storage.Missed {
+	tb.Helper()
+	var all []storage.Missed
+	if err := s.ScanMissed(target, func(m storage.Missed) error { all = append(all, m); return nil }); err != nil {
+		tb.Fatal(err)
+	}
+	return all
+}
+
+func TestMissed(t *testing.T) {
+	s := open(t, memory.New(), options(1))
+	missed := func(target kv.NodeID, name string, since int64) storage.Missed {
+		return storage.Missed{Target: target, Partition: 3, Key: slot(name).Key, Since: time.UnixMilli(since)}
+	}
+	editMissed(t, s, []storage.Missed{missed(9, "a", 20), missed(2, "a", 10), missed(9, "a", 30)}, nil)
+	seen := missedOf(t, s, 9)
+	if len(seen) != 1 || seen[0].Since.UnixMilli() != 30 || seen[0].Key != slot("a").Key {
+		t.Fatalf("missed %+v", seen)
+	}
+	if targets, err := s.MissedTargets(); err != nil || len(targets) != 2 || targets[0] != 2 || targets[1] != 9 {
+		t.Errorf("targets %v, %v, want 2 and 9", targets, err)
+	}
+	editMissed(t, s, []storage.Missed{missed(9, "a", 30)}, nil)
+	editMissed(t, s, nil, seen, false)
+	if left := missedOf(t, s, 9); len(left) != 1 || left[0].Edition == seen[0].Edition {
+		t.Errorf("a removal took along what was missed since: %+v", left)
+	}
+	editMissed(t, s, nil, append(missedOf(t, s, 9), seen...), true, false)
+	seen = missedOf(t, s, 2)
+	editMissed(t, s, []storage.Missed{missed(2, "a", 10)}, append(seen, seen...), false, false)
+	editMissed(t, s, nil, missedOf(t, s, 2), true)
+	if targets, err := s.MissedTargets(); err != nil || len(targets) != 0 {
+		t.Errorf("targets %v, %v, want none", targets, err)
+	}
+	for _, target := range []kv.NodeID{0, kv.Quarantine} {
+		err := s.SubmitMissed([]storage.Missed{missed(target, "a", 1)}, nil, func([]bool, error) {})
+		wantError(t, "submit", err, storage.ErrBadKey)
+	}
+}
+
+// A hint is dropped as it was seen, and no other.
+func TestDropHint(t *testing.T) {
+	s, mint := open(t, memory.New(), options(1)), minter()
+	at := hint(5, "a")
+	big := bytes.Repeat([]byte("x"), 2*kv.InlineLimit)
+	mustSubmit(t, s, at, false, put(mint, big, all))
+	drop := func(r kv.Record) kv.Record {
+		done := make(chan error, 1)
+		if err := s.DropHint(at, kv.Digest(at.Key, kv.AppendRecord(nil, r)), func(err error) { done <- err }); err != nil {
+			t.Fatal(err)
+		}
+		if err := <-done; err != nil {
+			t.Fatal(err)
+		}
+		left, err := s.Get(at)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return left
+	}
+	before, err := s.Get(at)
+	if err != nil {
+		t.Fatal(err)
+	}
+	mustSubmit(t, s, at, false, put(mint, big, all))
+	after := drop(before)
+	if after.Absent() {
+		t.Error("it was dropped although it had changed")
+	}
+	if left := drop(after); !left.Absent() {
+		t.Errorf("left is %+v", left)
+	}
+	drop(kv.Record{})
+	if targets, err := s.HintTargets(); err != nil || len(targets) != 0 {
+		t.Errorf("targets %v, %v, want none", targets, err)
+	}
+}
+
+func TestHintTargets(t *testing.T) {
+	s, mint := open(t, memory.New(), options(1)), minter()
+	for _, target := range []kv.NodeID{5, 1, kv.Quarantine, 1 << 63, kv.Quarantine - 1} {
+		for _, name := range []string{"a", "b"} {
+			mustSubmit(t, s, hint(target, name), false, put(mint, []byte("x"), all))
+		}
+	}
+	got, err := s.HintTargets()
+	if want := []kv.NodeID{1, 5, 1 << 63, kv.Quarantine - 1}; err != nil || !slices.Equal(got, want) {
+		t.Errorf("targets %v, %v, want %v", got, err, want)
+	}
+}
+
+func TestScanHints(t *testing.T) {
+	s, mint := open(t, memory.New(), options(1)), minter()
+	for _, at := range []kv.Slot{hint(7, "b"), hint(8, "a"), hint(7, "a"), slot("c")} {
+		mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
+	}
+	var got []kv.Slot
+	err := s.ScanHints(7, func(at kv.Slot, _ kv.Record) error { got = append(got, at); return nil })
+	if want := []kv.Slot{hint(7, "a"), hint(7, "b")}; err != nil || !slices.Equal(got, want) {
+		t.Errorf("hints %+v, %v, want %+v", got, err, want)
+	}
 }

@@ -247,22 +247,6 @@ func TestScores(t *testing.T) {
 	}
 }
 
-func TestAnyItem(t *testing.T) {
-	s, mint := open(t, memory.New(), options(1)), minter()
-	own := place(kv.Key{Bucket: "a", Name: "cart"})
-	if name, err := s.AnyItem(own, kv.ItemSet, 7); err != nil || name != "" {
-		t.Errorf("%q of nothing, %v", name, err)
-	}
-	for i := range 5 {
-		mustSubmit(t, s, place(own.Key.Of(kv.ItemSet, strconv.Itoa(i))), false, put(mint, []byte("x"), all))
-	}
-	for i := range uint32(10) {
-		if name, err := s.AnyItem(own, kv.ItemSet, i); err != nil || name != strconv.Itoa(int(i)%5) {
-			t.Errorf("%d: %q, %v", i, name, err)
-		}
-	}
-}
-
 func TestListByPrefix(t *testing.T) {
 	s, mint := open(t, memory.New(), options(1)), minter()
 	for _, name := range indexNames {

@@ -153,58 +153,6 @@ func (s *Store) ScanPartition(partition uint16, fn func(kv.Key, kv.Record) error
 	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key, r) })
 }
 
-// ScanItems calls fn with the items of one kind under a key, in the order of their
-// names, from first on, with the same promises as [Store.ScanPartition]. own is the
-// slot of the key's own record.
-func (s *Store) ScanItems(own kv.Slot, kind kv.ItemKind, first string, fn func(item string, r kv.Record) error) error {
-	from, to := keys.ItemsRange(own.Partition, own.Key, kind, first)
-	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key.Item, r) })
-}
-
-// AnyItem returns the name of an item of one kind under a key, which a random number chooses
-// among all that have a record, removed ones too; empty if there is none.
-func (s *Store) AnyItem(own kv.Slot, kind kv.ItemKind, random uint32) (name string, err error) {
-	items, err := s.ItemsOf(own, kind)
-	if err != nil || items.Records == 0 {
-		return "", err
-	}
-	skip := uint64(random) % items.Records
-	from, to := keys.ItemsRange(own.Partition, own.Key, kind, "")
-	err = s.engine.Scan(from, to, func(key, _ []byte) error {
-		if skip > 0 {
-			skip--
-			return nil
-		}
-		at, err := keys.ParseAddress(key)
-		if err == nil {
-			name, err = at.Slot.Key.Item, errStopScan
-		}
-		return err
-	})
-	if errors.Is(err, errStopScan) {
-		err = nil
-	}
-	return name, err
-}
-
-// ScanHints calls fn with every hint that is held for a node, with the same
-// promises as [Store.ScanPartition].
-func (s *Store) ScanHints(target kv.NodeID, fn func(kv.Slot, kv.Record) error) error {
-	from, to := keys.TargetRange(keys.SpaceHint, target)
-	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot, r) })
-}
-
-// ScanKept does so with the hints for a node of one partition, from behind a key on, and
-// with their digests.
-func (s *Store) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn digestVisitor) error {
-	first, _ := keys.TargetRange(keys.SpaceHint, target)
-	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(first, partition))
-	if after != (kv.Key{}) {
-		from = keys.Successor(keys.SlotAddress(kv.Slot{Target: target, Partition: partition, Key: after}).Bytes())
-	}
-	return s.scanDigested(from, to, func(at keys.Address, r digestedRecord) error { return fn(at.Slot.Key, r.record, r.digest(at.Slot.Key)) })
-}
-
 // GetMeta returns the fact stored under name, nil if there is none. The bytes
 // are the caller's.
 func (s *Store) GetMeta(name string) ([]byte, error) {
@@ -341,4 +289,69 @@ func (s *Store) wrapReadError(at keys.Address, err error) error {
 		s.counts.corrupt.Add(1)
 	}
 	return fmt.Errorf("%v: %w", at, err)
+}
+
+// errNotEmpty ends a scan that has found what it was for.
+var errNotEmpty = errors.New("there is an entry")
+
+// Empty reports whether the store holds no record and no hint.
+func (s *Store) Empty() (bool, error) {
+	for _, sp := range []keys.Space{keys.SpaceRecord, keys.SpaceHint} {
+		from, to := sp.Range()
+		err := s.engine.Scan(from, to, func(_, _ []byte) error { return errNotEmpty })
+		if errors.Is(err, errNotEmpty) {
+			return false, nil
+		}
+		if err != nil {
+			return false, err
+		}
+	}
+	return true, nil
+}
+
+// ScanSlots calls fn with every slot that holds a record or a hint, damaged or
+// not, those in quarantine left out, as they were at one moment. An error of fn
+// ends the scan and is returned as it is.
+func (s *Store) ScanSlots(fn func(kv.Slot) error) error {
+	for _, sp := range []keys.Space{keys.SpaceRecord, keys.SpaceHint} {
+		from, to := sp.Range()
+		err := s.engine.Scan(from, to, func(key, _ []byte) error {
+			at, err := keys.ParseAddress(key)
+			if err != nil {
+				return s.wrapReadError(at, err)
+			}
+			if at.Slot.Target == kv.Quarantine {
+				return nil
+			}
+			return fn(at.Slot)
+		})
+		if err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// ScanQuarantine calls fn with every record in quarantine of a partition, with
+// the same promises as [Store.ScanPartition].
+func (s *Store) ScanQuarantine(partition uint16, fn func(kv.Key, kv.Record) error) error {
+	prefix, _ := keys.TargetRange(keys.SpaceHint, kv.Quarantine)
+	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(prefix, partition))
+	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot.Key, r) })
+}
+
+// ScanQuarantineAfter calls fn with every record in quarantine of all
+// partitions, ordered as in [Store.ScanPartition], that comes after the one of
+// this partition and key, from the first if the key is zero. It makes the same
+// promises.
+func (s *Store) ScanQuarantineAfter(partition uint16, key kv.Key, fn func(kv.Slot, kv.Record) error) error {
+	from, to := keys.TargetRange(keys.SpaceHint, kv.Quarantine)
+	if key != (kv.Key{}) {
+		if err := keys.CheckKey(key); err != nil {
+			return err
+		}
+		after := keys.SlotAddress(kv.Slot{Target: kv.Quarantine, Partition: partition, Key: key})
+		from = append(after.Bytes(), 0)
+	}
+	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot, r) })
 }

@@ -111,18 +111,6 @@ func TestScanPartition(t *testing.T) {
 	wantError(t, "scan", s.ScanPartition(3, func(kv.Key, kv.Record) error { return enough }), enough)
 }
 
-func TestScanHints(t *testing.T) {
-	s, mint := open(t, memory.New(), options(1)), minter()
-	for _, at := range []kv.Slot{hint(7, "b"), hint(8, "a"), hint(7, "a"), slot("c")} {
-		mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
-	}
-	var got []kv.Slot
-	err := s.ScanHints(7, func(at kv.Slot, _ kv.Record) error { got = append(got, at); return nil })
-	if want := []kv.Slot{hint(7, "a"), hint(7, "b")}; err != nil || !slices.Equal(got, want) {
-		t.Errorf("hints %+v, %v, want %+v", got, err, want)
-	}
-}
-
 func meta(s *storage.Store, name string, sync bool, fn func([]byte) ([]byte, error)) error {
 	done := make(chan error, 1)
 	if err := s.SubmitMeta(name, fn, sync, func(err error) { done <- err }); err != nil {
@@ -409,4 +397,34 @@ func TestInVirtualTime(t *testing.T) {
 			t.Error(err)
 		}
 	})
+}
+
+// What is in quarantine is read on from any place.
+func TestScanQuarantineAfter(t *testing.T) {
+	s, mint := open(t, memory.New(), options(1)), minter()
+	for _, at := range []kv.Slot{
+		{Target: kv.Quarantine - 1, Partition: 1, Key: kv.Key{Bucket: "b", Name: "hint"}},
+		{Target: kv.Quarantine, Partition: 1, Key: kv.Key{Bucket: "b", Name: "first"}},
+		{Target: kv.Quarantine, Partition: 2, Key: kv.Key{Bucket: "b", Name: "k"}},
+		{Target: kv.Quarantine, Partition: 2, Key: kv.Key{Bucket: "b", Name: "k\x00"}},
+		{Target: kv.Quarantine, Partition: 0xffff, Key: kv.Key{Bucket: "b", Name: "last"}},
+	} {
+		mustSubmit(t, s, at, false, put(mint, []byte("x"), all))
+	}
+	var slots []kv.Slot
+	note := func(slot kv.Slot, _ kv.Record) error {
+		slots = append(slots, slot)
+		return nil
+	}
+	if err := s.ScanQuarantineAfter(0, kv.Key{}, note); err != nil || len(slots) != 4 {
+		t.Fatalf("%v, %v", slots, err)
+	}
+	complete := slots
+	for i, at := range complete {
+		slots = nil
+		if err := s.ScanQuarantineAfter(at.Partition, at.Key, note); err != nil || !slices.Equal(slots, complete[i+1:]) {
+			t.Errorf("after %v: %v, %v", at, slots, err)
+		}
+	}
+	wantError(t, "after no key", s.ScanQuarantineAfter(1, kv.Key{Bucket: "b"}, note), storage.ErrBadKey)
 }

@@ -1,6 +1,8 @@
 package storage
 
 import (
+	"cmp"
+	"math"
 	"slices"
 	"sync"
 	"sync/atomic"
@@ -241,4 +243,52 @@ func (ts *trees) clear() {
 		}
 	}
 	clear(ts.summaries)
+}
+
+type leafID struct {
+	partition uint16
+	leaf      uint8
+}
+
+func (id leafID) compare(o leafID) int {
+	return cmp.Or(cmp.Compare(id.partition, o.partition), cmp.Compare(id.leaf, o.leaf))
+}
+
+// next returns the next leaf. There is none after the last one of the last partition.
+func (id leafID) next() leafID {
+	if id.leaf++; id.leaf == 0 {
+		id.partition++
+	}
+	return id
+}
+
+// recordCount returns how many there are in all trees.
+func (ts *trees) recordCount() (n uint64) {
+	ts.mu.RLock()
+	defer ts.mu.RUnlock()
+	for _, list := range ts.partitions {
+		for _, t := range list {
+			n += t.leaves.Count()
+		}
+	}
+	return n
+}
+
+// nextSpan returns the last leaf up to which those from first on hold about so many records,
+// and whether there may be records behind it.
+func (ts *trees) nextSpan(first leafID, limit uint64) (last leafID, records uint64, more bool) {
+	ts.mu.RLock()
+	defer ts.mu.RUnlock()
+	for last = first; int(last.partition) < len(ts.partitions); last = last.next() {
+		for _, t := range ts.partitions[last.partition] {
+			records += uint64(t.leaves[last.leaf].Count)
+		}
+		if records >= limit {
+			return last, records, true
+		}
+		if last == (leafID{math.MaxUint16, merkle.Leaves - 1}) {
+			break
+		}
+	}
+	return leafID{math.MaxUint16, merkle.Leaves - 1}, records, false
 }

@@ -33,13 +33,6 @@ type warmer struct {
 	remaining int // bytes that are still to be filled
 }
 
-// backgroundJob is what a store does beside its requests, and for which it gives way.
-type backgroundJob struct {
-	s       *Store
-	stopped chan struct{} // closed when the store ends
-	running sync.WaitGroup
-}
-
 // start begins to fill the cache in the background, with the records of a random
 // partition first: nodes that hold the same records and are started together do
 // not all know the same part of them.
@@ -56,12 +49,6 @@ func (w *warmer) start() {
 	})
 }
 
-// stop waits until nothing more is done.
-func (b *backgroundJob) stop() {
-	close(b.stopped)
-	b.running.Wait()
-}
-
 // fillRange adds the records of a range and reports whether there is room for more.
 func (w *warmer) fillRange(from, to []byte) bool {
 	for from != nil {
@@ -74,22 +61,6 @@ func (w *warmer) fillRange(from, to []byte) bool {
 		}
 	}
 	return true
-}
-
-// pauseBetweenSteps leaves the machine to others for a while, and reports whether to go on.
-func (b *backgroundJob) pauseBetweenSteps() bool {
-	pause := stepPause
-	if waiting, _ := b.s.queue.depth(); waiting > 0 || b.s.opts.Strained != nil && b.s.opts.Strained() {
-		pause = busyStepPause
-	}
-	timer := time.NewTimer(pause)
-	defer timer.Stop()
-	select {
-	case <-b.stopped:
-		return false
-	case <-timer.C:
-		return true
-	}
 }
 
 // warmStep adds the first records of a range and returns where the others begin, nil
@@ -125,4 +96,33 @@ func intactPayload(key, envelope []byte) (payload []byte, ok bool) {
 	}
 	_, err = decodeRecord(payload)
 	return payload, err == nil
+}
+
+// backgroundJob is what a store does beside its requests, and for which it gives way.
+type backgroundJob struct {
+	s       *Store
+	stopped chan struct{} // closed when the store ends
+	running sync.WaitGroup
+}
+
+// stop waits until nothing more is done.
+func (b *backgroundJob) stop() {
+	close(b.stopped)
+	b.running.Wait()
+}
+
+// pauseBetweenSteps leaves the machine to others for a while, and reports whether to go on.
+func (b *backgroundJob) pauseBetweenSteps() bool {
+	pause := stepPause
+	if waiting, _ := b.s.queue.depth(); waiting > 0 || b.s.opts.Strained != nil && b.s.opts.Strained() {
+		pause = busyStepPause
+	}
+	timer := time.NewTimer(pause)
+	defer timer.Stop()
+	select {
+	case <-b.stopped:
+		return false
+	case <-timer.C:
+		return true
+	}
 }

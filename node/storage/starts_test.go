@@ -66,3 +66,20 @@ func TestSchemaRisesWithWhatNeedsIt(t *testing.T) {
 		})
 	}
 }
+
+func TestRaiseStarts(t *testing.T) {
+	disk := memory.New()
+	s := open(t, disk, options(1))
+	for _, to := range []uint64{10, 4} {
+		if err := s.RaiseStarts(to); err != nil {
+			t.Fatal(err)
+		}
+		if s.Starts() != 10 {
+			t.Errorf("%d starts after raising them to %d", s.Starts(), to)
+		}
+	}
+	disk.Crash(memory.LoseAll)
+	if s = open(t, disk, options(2)); s.Starts() != 11 {
+		t.Errorf("%d starts after a power cut, want 11", s.Starts())
+	}
+}

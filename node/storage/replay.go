@@ -63,15 +63,6 @@ type treeLoader struct {
 	suspect  map[leafID]struct{}
 }
 
-type leafID struct {
-	partition uint16
-	leaf      uint8
-}
-
-func (id leafID) compare(o leafID) int {
-	return cmp.Or(cmp.Compare(id.partition, o.partition), cmp.Compare(id.leaf, o.leaf))
-}
-
 func (l *treeLoader) readAll() error {
 	if err := l.readMark(); err != nil {
 		return err

@@ -191,3 +191,21 @@ func (s *Store) seekTargets(space keys.Space) ([]kv.NodeID, error) {
 func missedAddress(m Missed) keys.Address {
 	return keys.Address{Space: keys.SpaceMissed, Slot: kv.Slot{Target: m.Target, Partition: m.Partition, Key: m.Key}}
 }
+
+// ScanHints calls fn with every hint that is held for a node, with the same
+// promises as [Store.ScanPartition].
+func (s *Store) ScanHints(target kv.NodeID, fn func(kv.Slot, kv.Record) error) error {
+	from, to := keys.TargetRange(keys.SpaceHint, target)
+	return scanEntries(s, from, to, decodeRecord, func(at keys.Address, r kv.Record) error { return fn(at.Slot, r) })
+}
+
+// ScanKept does so with the hints for a node of one partition, from behind a key on, and
+// with their digests.
+func (s *Store) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn digestVisitor) error {
+	first, _ := keys.TargetRange(keys.SpaceHint, target)
+	from, to := keys.PrefixRange(binary.BigEndian.AppendUint16(first, partition))
+	if after != (kv.Key{}) {
+		from = keys.Successor(keys.SlotAddress(kv.Slot{Target: target, Partition: partition, Key: after}).Bytes())
+	}
+	return s.scanDigested(from, to, func(at keys.Address, r digestedRecord) error { return fn(at.Slot.Key, r.record, r.digest(at.Slot.Key)) })
+}
