@@ -33,7 +33,7 @@ type Access interface {
 const codeInsecure kv.Code = "https_required"
 
 // admit lets a request through to what needs a role, or says why not.
-func (s *Server) admit(x *exchange, needs access.Role, of scope) error {
+func (s *Server) admit(x *Exchange, needs access.Role, of Scope) error {
 	err := s.judge(x, needs, of)
 	if err != nil && !access.Passes(err) {
 		s.audit.Refused(x.conn.visitor.Name(), x.conn.RemoteAddr(), x.asked(), err)
@@ -42,56 +42,56 @@ func (s *Server) admit(x *exchange, needs access.Role, of scope) error {
 		x.conn.belongs = true
 		x.conn.guest.Belongs()
 	}
-	return refused(err)
+	return AccessError(err)
 }
 
-func (s *Server) judge(x *exchange, needs access.Role, of scope) (err error) {
-	if needs == access.None || of != proven && s.gate.LetsAll(needs) {
+func (s *Server) judge(x *Exchange, needs access.Role, of Scope) (err error) {
+	if needs == access.None || of != ScopeAuthenticated && s.gate.LetsAll(needs) {
 		return nil
 	}
-	if (of == proven || s.gate.Closed()) && !x.conn.secure() {
+	if (of == ScopeAuthenticated || s.gate.Closed()) && !x.conn.secure() {
 		return insecure(x)
 	}
 	bucket := ""
-	if of == oneBucket {
-		name, _, _ := bytes.Cut(x.path, []byte("/"))
-		if bucket, err = unescape(string(name)); err != nil {
+	if of == ScopeBucket {
+		name, _, _ := bytes.Cut(x.Path, []byte("/"))
+		if bucket, err = Unescape(string(name)); err != nil {
 			return err
 		}
 	}
 	x.identify()
 	switch of {
-	case proven:
+	case ScopeAuthenticated:
 		return x.conn.visitor.Proves(needs, bucket)
-	case later:
+	case ScopeDeferred:
 		return x.conn.visitor.Known()
-	case everything, oneBucket:
+	case ScopeCluster, ScopeBucket:
 	}
 	return x.conn.visitor.May(needs, bucket)
 }
 
-func insecure(x *exchange) error {
-	return &httpError{status: fasthttp.StatusForbidden, code: codeInsecure, message: fmt.Sprintf(
-		"from other machines this needs HTTPS: https://%s%s", x.request.Host(), x.target())}
+func insecure(x *Exchange) error {
+	return &Error{Status: fasthttp.StatusForbidden, Code: codeInsecure, Message: fmt.Sprintf(
+		"from other machines this needs HTTPS: https://%s%s", x.Header.Host(), x.Target())}
 }
 
 // identify has the visitor show what the request does.
-func (x *exchange) identify() {
-	x.conn.visitor.Show(bearer(x.request.Peek(fasthttp.HeaderAuthorization)))
+func (x *Exchange) identify() {
+	x.conn.visitor.Show(bearer(x.Header.Peek(fasthttp.HeaderAuthorization)))
 }
 
 // asked says what the request is for, without its parameters, which may hold anything.
-func (x *exchange) asked() string {
-	path, _, _ := bytes.Cut(x.target(), []byte("?"))
-	return string(x.method()) + " " + string(path)
+func (x *Exchange) asked() string {
+	path, _, _ := bytes.Cut(x.Target(), []byte("?"))
+	return string(x.Method()) + " " + string(path)
 }
 
 // note logs what an operator did.
-func (s *Server) note(x *exchange, err error) {
+func (s *Server) note(x *Exchange, err error) {
 	x.identify()
 	what := x.asked()
 	if err == nil { // so its parameters are those that are known
-		what = string(x.method()) + " " + string(x.target()) + x.noted
+		what = string(x.Method()) + " " + string(x.Target()) + x.AuditDetail
 	}
 	s.audit.Done(x.conn.visitor.Name(), x.conn.RemoteAddr(), what, err)
 }
@@ -105,8 +105,8 @@ func bearer(field []byte) []byte {
 	return bytes.TrimSpace(token)
 }
 
-// refused says in HTTP why the gate let somebody not through.
-func refused(err error) error {
+// AccessError says in HTTP why the gate let somebody not through.
+func AccessError(err error) error {
 	r, ok := errors.AsType[*access.RefusedError](err)
 	if !ok {
 		return err
@@ -150,51 +150,51 @@ const (
 )
 
 // setAccess opens or closes the cluster.
-func (s *Server) setAccess(x *exchange) error {
+func (s *Server) setAccess(x *Exchange) error {
 	var in schema.AccessState
-	if err := x.readObject(&in, accessExample); err != nil {
+	if err := readObject(x, &in, accessExample); err != nil {
 		return err
 	}
 	if in.Closed == nil {
-		return badRequest("say whether the cluster is to be closed: " + accessExample)
+		return BadRequest("say whether the cluster is to be closed: " + accessExample)
 	}
-	ctx, cancel := x.context(accessTime)
+	ctx, cancel := x.WithTimeout(accessTime)
 	defer cancel()
 	h, err := s.access.Set(ctx, *in.Closed)
 	if err != nil {
-		return x.refusedAccess(err)
+		return accessChangeError(x, err)
 	}
-	x.noted = fmt.Sprintf(" closed=%t", *in.Closed)
-	x.answerJSON(fasthttp.StatusOK, schema.AccessState{Hearing: h, Closed: in.Closed})
+	x.AuditDetail = fmt.Sprintf(" closed=%t", *in.Closed)
+	x.RespondJSON(fasthttp.StatusOK, schema.AccessState{Hearing: h, Closed: in.Closed})
 	return nil
 }
 
-// refusedAccess says in HTTP why who has access was not changed.
-func (x *exchange) refusedAccess(err error) error {
+// accessChangeError says in HTTP why who has access was not changed.
+func accessChangeError(x *Exchange, err error) error {
 	switch {
 	case errors.Is(err, access.ErrUnknown):
 		return &kv.Error{Code: kv.CodeNotFound, Message: err.Error()}
 	case errors.Is(err, access.ErrRefused):
-		return &httpError{status: fasthttp.StatusConflict, code: codeRefused, message: err.Error()}
+		return &Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: err.Error()}
 	}
-	x.attempted = true // it may be stored, and others may hear of it
+	x.Attempted = true // it may be stored, and others may hear of it
 	return err
 }
 
 // readObject reads a short body. example shows what it may be.
-func (x *exchange) readObject(into any, example string) error {
-	if _, err := parseQuery[struct{}](x.query, nil); err != nil {
+func readObject(x *Exchange, into any, example string) error {
+	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
 	if x.requestHead.length > maxGrant {
-		return tooLarge(fmt.Sprintf("the body has at most %d bytes", maxGrant))
+		return TooLarge(fmt.Sprintf("the body has at most %d bytes", maxGrant))
 	}
-	body, err := x.readBody(maxGrant)
+	body, err := x.ReadBody(maxGrant)
 	if err != nil {
 		return err
 	}
-	if err := decodeJSON(body, into); err != nil {
-		return badRequest(fmt.Sprintf("the body is not as it should be: %s; send JSON such as %s", wrongJSON(err), example))
+	if err := JSON(body, into); err != nil {
+		return BadRequest(fmt.Sprintf("the body is not as it should be: %s; send JSON such as %s", DescribeJSONError(err), example))
 	}
 	return nil
 }

@@ -161,27 +161,27 @@ func TestAccess(t *testing.T) {
 	}
 	asked := 0
 	for _, r := range routes {
-		if _, ruled := needs[r.path]; !ruled {
-			t.Errorf("say in the table needs who may use %s", r.path)
+		if _, ruled := needs[r.Path]; !ruled {
+			t.Errorf("say in the table needs who may use %s", r.Path)
 		}
-		for _, p := range []port{dataPort, adminPort} {
-			for _, v := range r.verbs {
-				if r.ports&p == 0 {
+		for _, p := range []Port{DataPort, AdminPort} {
+			for _, v := range r.Methods {
+				if r.Ports&p == 0 {
 					continue
 				}
-				safe := v.method == http.MethodGet || v.method == http.MethodHead
-				need := needs[r.path][1]
+				safe := v.Name == http.MethodGet || v.Name == http.MethodHead
+				need := needs[r.Path][1]
 				if safe {
-					need = needs[r.path][0]
+					need = needs[r.Path][0]
 				}
 				for who, field := range fields {
 					asked++
 					table.shut() // a request may have opened the cluster
 					may := who == "secret" || slices.Contains(strings.Fields(lets[need]), who)
-					a := do(t, map[port]string{dataPort: n.data, adminPort: n.admin}[p], v.method, target(r.path, v.method), body(r.path, v.method), field)
+					a := do(t, map[Port]string{DataPort: n.data, AdminPort: n.admin}[p], v.Name, target(r.Path, v.Name), body(r.Path, v.Name), field)
 					want := map[bool]int{true: 401, false: 403}[who == "nobody"]
 					if got := a.status; may != (got != 401 && got != 403) || !may && got != want || got >= 500 {
-						t.Errorf("%s %s on port %d, which needs %q, by %s: %d %s", v.method, r.path, p, need, who, got, a.body)
+						t.Errorf("%s %s on port %d, which needs %q, by %s: %d %s", v.Name, r.Path, p, need, who, got, a.body)
 					}
 				}
 			}
@@ -332,7 +332,7 @@ func TestHTTPSWanted(t *testing.T) {
 	defer s.Close(t.Context())
 	from := func(conn func(net.Conn) net.Conn, passed bool, target, field string) answer {
 		here, there := net.Pipe()
-		s.open(conn(there), dataPort, passed)
+		s.ServeConn(conn(there), DataPort, passed)
 		w := &wire{Conn: here, t: t, in: bufio.NewReader(here)}
 		defer w.Close()
 		w.send(request("GET", target, field))

@@ -30,26 +30,26 @@ type replicaParams struct {
 	values bool
 }
 
-var knownReplicaParams = []param[replicaParams]{
-	{"values", func(p *replicaParams, v string) (err error) { p.values, err = parseBool(v); return err }},
+var knownReplicaParams = []Param[replicaParams]{
+	{"values", func(p *replicaParams, v string) (err error) { p.values, err = Bool(v); return err }},
 	{paramItemKind, func(p *replicaParams, v string) error { p.kind = v; return nil }},
 	{paramItem, func(p *replicaParams, v string) error { p.item = v; return nil }},
 }
 
 // replica answers with what this node alone holds of a key.
-func (s *Server) replica(x *exchange) error {
-	key, err := parseKey(x.path)
+func (s *Server) replica(x *Exchange) error {
+	key, err := Key(x.Path)
 	if err != nil {
 		return err
 	}
-	params, err := parseQuery(x.query, knownReplicaParams)
+	params, err := Query(x.Query, knownReplicaParams)
 	if err == nil {
 		key, err = params.of(key)
 	}
 	if err != nil {
 		return err
 	}
-	ctx, cancel := x.context(inspectTimeout)
+	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
 	held, err := s.inspector.Replica(ctx, key, params.values)
 	if err != nil {
@@ -67,7 +67,7 @@ func (s *Server) replica(x *exchange) error {
 			out.Hints = append(out.Hints, j)
 		}
 	}
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
@@ -82,14 +82,14 @@ type partitionParams struct {
 	brief       bool
 }
 
-var knownPartitionParams = []param[partitionParams]{
+var knownPartitionParams = []Param[partitionParams]{
 	{paramPartition, func(p *partitionParams, v string) (err error) {
 		p.given = true
 		p.first, p.last, err = parsePartitions(v)
 		return err
 	}},
-	{"hints", func(p *partitionParams, v string) (err error) { p.hints, err = parseBool(v); return err }},
-	{"brief", func(p *partitionParams, v string) (err error) { p.brief, err = parseBool(v); return err }},
+	{"hints", func(p *partitionParams, v string) (err error) { p.hints, err = Bool(v); return err }},
+	{"brief", func(p *partitionParams, v string) (err error) { p.brief, err = Bool(v); return err }},
 }
 
 // parsePartitions reads the number of a partition, or those of the first and the
@@ -112,25 +112,25 @@ func parsePartitions(v string) (first, last int, err error) {
 // partition answers with all records of some partitions that this node alone
 // holds, partition by partition, one JSON object a line, sent as they are read;
 // or with all hints for them, by the node that they are for.
-func (s *Server) partition(x *exchange) error {
-	p, err := parseQuery(x.query, knownPartitionParams)
+func (s *Server) partition(x *Exchange) error {
+	p, err := Query(x.Query, knownPartitionParams)
 	if err != nil {
 		return err
 	}
 	layout := s.inspector.Cluster().Layout
 	switch {
 	case layout == nil:
-		return notReady("this node knows no layout yet, and so no partitions")
+		return NotReady("this node knows no layout yet, and so no partitions")
 	case !p.given || p.last >= len(layout.Partitions):
-		return badRequest(fmt.Sprintf("name a partition: partition=0 to partition=%d", len(layout.Partitions)-1))
+		return BadRequest(fmt.Sprintf("name a partition: partition=0 to partition=%d", len(layout.Partitions)-1))
 	}
-	x.answerWith(fasthttp.StatusOK, typeNDJSON, chunkedLength, func(w io.Writer) error {
+	x.RespondStream(fasthttp.StatusOK, typeNDJSON, ChunkedLength, func(w io.Writer) error {
 		var line []byte
 		return s.inspector.Partitions(s.base, p.first, p.last, p.hints, func(h Held) error {
 			if p.brief {
-				line = appendJSON(line[:0], newBriefJSON(h))
+				line = AppendJSON(line[:0], newBriefJSON(h))
 			} else {
-				line = appendJSON(line[:0], newHeldJSON(h))
+				line = AppendJSON(line[:0], newHeldJSON(h))
 			}
 			_, err := w.Write(line)
 			return err
@@ -142,22 +142,22 @@ func (s *Server) partition(x *exchange) error {
 // explainParams are those of /explain/{bucket}/{key}.
 type explainParams struct{ n int }
 
-var knownExplainParams = []param[explainParams]{
-	{"n", func(p *explainParams, v string) (err error) { p.n, err = parseN(v); return err }},
+var knownExplainParams = []Param[explainParams]{
+	{"n", func(p *explainParams, v string) (err error) { p.n, err = ReplicaCount(v); return err }},
 }
 
 // explainKey answers with the preference list of a key, and what each node of
 // it holds.
-func (s *Server) explainKey(x *exchange) error {
-	key, err := parseKey(x.path)
+func (s *Server) explainKey(x *Exchange) error {
+	key, err := Key(x.Path)
 	if err != nil {
 		return err
 	}
-	params, err := parseQuery(x.query, knownExplainParams)
+	params, err := Query(x.Query, knownExplainParams)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := x.context(inspectTimeout)
+	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
 	e, err := s.inspector.Explain(ctx, key, params.n)
 	if err != nil {
@@ -170,7 +170,7 @@ func (s *Server) explainKey(x *exchange) error {
 	for i, h := range e.Holdings {
 		out.Preference[i] = newHoldingJSON(h)
 	}
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
@@ -201,39 +201,39 @@ var profiles = map[string]http.HandlerFunc{
 }
 
 // profile answers with what the Go runtime tells about the process.
-func (s *Server) profile(x *exchange) error {
-	name := string(x.path)
+func (s *Server) profile(x *Exchange) error {
+	name := string(x.Path)
 	if show := profiles[name]; show != nil {
-		x.answerBy(show)
+		x.RespondWithHandler(show)
 		return nil
 	}
 	if runtimepprof.Lookup(name) == nil {
-		return &httpError{status: fasthttp.StatusNotFound, code: schema.CodeNoRoute, message: "there is no such profile: see /debug/pprof/"}
+		return &Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "there is no such profile: see /debug/pprof/"}
 	}
-	x.answerBy(pprof.Handler(name))
+	x.RespondWithHandler(pprof.Handler(name))
 	return nil
 }
 
 // metricsPage answers with the metrics of the node, as Prometheus reads them.
-func (s *Server) metricsPage(x *exchange) error {
-	x.answerBy(s.scrape)
+func (s *Server) metricsPage(x *Exchange) error {
+	x.RespondWithHandler(s.scrape)
 	return nil
 }
 
-// answerBy lets a handler of net/http answer. Its context ends with the server.
-func (x *exchange) answerBy(h http.Handler) {
+// RespondWithHandler lets a handler of net/http answer. Its context ends with the server.
+func (x *Exchange) RespondWithHandler(h http.Handler) {
 	base := x.server.base
 	var ctx fasthttp.RequestCtx
 	ctx.Init2(x.conn, logger{x.server.log}, false)
-	x.request.CopyTo(&ctx.Request.Header)
+	x.Header.CopyTo(&ctx.Request.Header)
 	fasthttpadaptor.NewFastHTTPHandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		h.ServeHTTP(w, r.WithContext(base))
 	})(&ctx)
 	answer := &ctx.Response
-	x.answerBytes(answer.StatusCode(), string(answer.Header.ContentType()), answer.Body())
+	x.RespondBytes(answer.StatusCode(), string(answer.Header.ContentType()), answer.Body())
 	for name, value := range answer.Header.All() {
 		if n := string(name); n != fasthttp.HeaderContentType && n != fasthttp.HeaderContentLength {
-			x.addHeaderBytes(n, value)
+			x.AddHeaderBytes(n, value)
 		}
 	}
 }

@@ -99,36 +99,36 @@ type wantParams struct {
 	snapshot bool
 }
 
-var knownWantParams = []param[wantParams]{
+var knownWantParams = []Param[wantParams]{
 	{paramPartition, func(p *wantParams, v string) (err error) { p.wants, err = schema.ParseWants(v); return err }},
 }
 
-var knownLookParams = append([]param[wantParams]{
-	{"snapshot", func(p *wantParams, v string) (err error) { p.snapshot, err = parseBool(v); return err }},
+var knownLookParams = append([]Param[wantParams]{
+	{"snapshot", func(p *wantParams, v string) (err error) { p.snapshot, err = Bool(v); return err }},
 }, knownWantParams...)
 
-func (s *Server) parseWantParams(x *exchange, known []param[wantParams]) (wantParams, error) {
-	p, err := parseQuery(x.query, known)
+func (s *Server) parseWantParams(x *Exchange, known []Param[wantParams]) (wantParams, error) {
+	p, err := Query(x.Query, known)
 	if err != nil {
 		return p, err
 	}
 	layout := s.inspector.Cluster().Layout
 	if layout == nil {
-		return p, notReady("this node knows no layout yet, and so no partitions")
+		return p, NotReady("this node knows no layout yet, and so no partitions")
 	}
 	for _, w := range p.wants {
 		if w.Partition >= len(layout.Partitions) {
-			return p, badRequest(fmt.Sprintf("there is no partition %d: the last one is %d", w.Partition, len(layout.Partitions)-1))
+			return p, BadRequest(fmt.Sprintf("there is no partition %d: the last one is %d", w.Partition, len(layout.Partitions)-1))
 		}
 	}
 	if len(p.wants) == 0 {
-		return p, badRequest("name partitions, as partition=3,17")
+		return p, BadRequest("name partitions, as partition=3,17")
 	}
 	return p, nil
 }
 
 // backupLook answers with what this node has of partitions, after merging them.
-func (s *Server) backupLook(x *exchange) error {
+func (s *Server) backupLook(x *Exchange) error {
 	params, err := s.parseWantParams(x, knownLookParams)
 	if err != nil {
 		return err
@@ -137,7 +137,7 @@ func (s *Server) backupLook(x *exchange) error {
 	for i, w := range params.wants {
 		partitions[i] = uint16(w.Partition)
 	}
-	ctx, cancel := x.context(lookTime)
+	ctx, cancel := x.WithTimeout(lookTime)
 	defer cancel()
 	out := schema.LookJSON{Node: s.inspector.Cluster().Node, Hashes: merkle.HashVersion, Deletes: s.backups.Deletes()}
 	look := s.backups.Look
@@ -154,12 +154,12 @@ func (s *Server) backupLook(x *exchange) error {
 			Snapshot: l.Snapshot, Unsettled: l.Unsettled, NoQuorum: l.NoQuorum,
 		})
 	}
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
 // backupRelease frees the snapshots that the partitions name.
-func (s *Server) backupRelease(x *exchange) error {
+func (s *Server) backupRelease(x *Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
 		return err
@@ -167,7 +167,7 @@ func (s *Server) backupRelease(x *exchange) error {
 	for _, w := range params.wants {
 		s.backups.Release(w.Snapshot)
 	}
-	x.answerJSON(fasthttp.StatusOK, struct{}{})
+	x.RespondJSON(fasthttp.StatusOK, struct{}{})
 	return nil
 }
 
@@ -175,12 +175,12 @@ func (s *Server) backupRelease(x *exchange) error {
 const typeRecords = "application/octet-stream"
 
 // backupRecords answers with records, each behind a line that names it.
-func (s *Server) backupRecords(x *exchange) error {
+func (s *Server) backupRecords(x *Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
 		return err
 	}
-	x.answerWith(fasthttp.StatusOK, typeRecords, chunkedLength, func(w io.Writer) error {
+	x.RespondStream(fasthttp.StatusOK, typeRecords, ChunkedLength, func(w io.Writer) error {
 		for _, want := range params.wants {
 			if err := s.backups.Read(s.base, want, func(record []byte) error { _, err := w.Write(record); return err }); err != nil {
 				return err
@@ -192,41 +192,41 @@ func (s *Server) backupRecords(x *exchange) error {
 }
 
 // backupMade takes note of a backup that is complete.
-func (s *Server) backupMade(x *exchange) error {
+func (s *Server) backupMade(x *Exchange) error {
 	var made schema.BackupMade
-	if err := x.readObject(&made, madeExample); err != nil {
+	if err := readObject(x, &made, madeExample); err != nil {
 		return err
 	}
 	if made.Time.IsZero() {
-		return badRequest("say when the backup was made: " + madeExample)
+		return BadRequest("say when the backup was made: " + madeExample)
 	}
 	made.Before = nil // which the node knows
 	if err := s.backups.Made(made); err != nil {
 		return err
 	}
-	x.answerJSON(fasthttp.StatusOK, made)
+	x.RespondJSON(fasthttp.StatusOK, made)
 	return nil
 }
 
 const madeExample = `{"time": "2026-12-20T03:00:00Z", "whole": true}`
 
 // restoreRecords merges records of a backup.
-func (s *Server) restoreRecords(x *exchange) error {
-	if _, err := parseQuery[struct{}](x.query, nil); err != nil {
+func (s *Server) restoreRecords(x *Exchange) error {
+	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
-	body, err := x.readBody(s.limits.HeldBytes)
+	body, err := x.ReadBody(s.limits.HeldBytes)
 	if err != nil {
 		return err
 	}
 	head, late, err := parseLate(body)
 	if err != nil {
-		return badRequest("the body is none of a backup: " + err.Error())
+		return BadRequest("the body is none of a backup: " + err.Error())
 	}
 	if err := s.backups.Restoring(head.Over); err != nil { // before anything is merged
 		return err
 	}
-	ctx, cancel := x.context(restoreTime)
+	ctx, cancel := x.WithTimeout(restoreTime)
 	defer cancel()
 	out := schema.RestoredJSON{Changed: []schema.RestoreKeyJSON{}}
 	for i, f := range s.backups.Restore(ctx, late, head.Deleted || len(head.Undelete) > 0) {
@@ -245,7 +245,7 @@ func (s *Server) restoreRecords(x *exchange) error {
 			out.Failed = append(out.Failed, newRestoreKey(late[i].Key, f.Err))
 		}
 	}
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 

@@ -30,7 +30,7 @@ type batchRequest struct {
 
 	Value       *jsontext.Text `json:"value"`
 	ContentType string         `json:"content_type"`
-	TTL         *ttlJSON       `json:"ttl"`
+	TTL         *JSONTTL       `json:"ttl"`
 	Context     string         `json:"context"`
 	Overwrite   bool           `json:"overwrite"`
 	WriteID     string         `json:"write_id"`
@@ -47,21 +47,21 @@ type batchAnswer struct {
 	values    []coordinator.Value // written as "value" if there is one, and as "siblings" if there are several
 	err       error
 	read      bool
-	attempted bool // see [exchange]
+	attempted bool // see [Exchange]
 }
 
 // batch answers several requests on values at once, each for itself.
-func (s *Server) batch(x *exchange) error {
-	params, err := parseKeyParams(x.query, commonParams)
+func (s *Server) batch(x *Exchange) error {
+	params, err := parseKeyParams(x.Query, commonParams)
 	if err != nil {
 		return err
 	}
 	c := call{params: params, keyring: s.keyring(), visitor: x.conn.visitor, from: x.conn.RemoteAddr()}
-	if c.fields, err = readFields(&x.request, true); err != nil {
+	if c.fields, err = readFields(&x.Header, true); err != nil {
 		return err
 	}
 	if c.keyring == nil {
-		return notReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
+		return NotReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
 	}
 	var body struct {
 		Requests []json.RawMessage `json:"requests"`
@@ -70,7 +70,7 @@ func (s *Server) batch(x *exchange) error {
 		return err
 	}
 	if n := len(body.Requests); n == 0 || n > maxBatch {
-		return badRequest(fmt.Sprintf("a batch has 1 to %d requests, this one has %d: send JSON such as %s", maxBatch, n, batchExample))
+		return BadRequest(fmt.Sprintf("a batch has 1 to %d requests, this one has %d: send JSON such as %s", maxBatch, n, batchExample))
 	}
 	answers := make([]batchAnswer, len(body.Requests))
 	var open sync.WaitGroup
@@ -85,30 +85,30 @@ func (s *Server) batch(x *exchange) error {
 	open.Wait()
 	for i := range answers {
 		if err := answers[i].err; err != nil {
-			x.attempted = answers[i].attempted
-			status, e := s.explain(x, err)
+			x.Attempted = answers[i].attempted
+			status, e := s.DescribeError(x, err)
 			if answers[i].read {
 				e.Outcome = "" // only writes have one
 			}
 			answers[i] = batchAnswer{Status: status, Context: e.Context, Error: &e}
 		}
 	}
-	x.attempted = true
+	x.Attempted = true
 	return room.answer(answers)
 }
 
 // batched answers one request of a batch.
 func (s *Server) batched(c call, raw json.RawMessage, room *batchRoom) batchAnswer {
 	var r batchRequest
-	if err := decodeJSON(raw, &r); err != nil {
-		return batchAnswer{err: badRequest(wrongJSON(err) + "; " + batchFields), read: r.Get != ""}
+	if err := JSON(raw, &r); err != nil {
+		return batchAnswer{err: BadRequest(DescribeJSONError(err) + "; " + batchFields), read: r.Get != ""}
 	}
 	err := c.take(&r)
 	if err == nil {
 		if err = c.visitor.May(r.needs(), c.key.Bucket); err != nil {
 			s.audit.Refused(c.visitor.Name(), c.from, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
 		}
-		err = refused(err)
+		err = AccessError(err)
 	}
 	if err == nil {
 		err = s.enter(&c)
@@ -127,7 +127,7 @@ func (s *Server) batched(c call, raw json.RawMessage, room *batchRoom) batchAnsw
 		put.Value, put.ContentType = []byte(*r.Value), r.ContentType
 	}
 	if r.TTL != nil {
-		put.TTL = r.TTL.after
+		put.TTL = r.TTL.Duration
 	}
 	if put.Tombstone && len(c.token.Seen) == 0 && !r.Overwrite && !s.showsLatest(c.key.Bucket) {
 		return batchAnswer{err: &kv.Error{
@@ -170,21 +170,21 @@ func (r *batchRequest) needs() access.Role {
 func (c *call) take(r *batchRequest) (err error) {
 	named := slices.DeleteFunc([]string{r.Get, r.Put, r.Delete}, func(s string) bool { return s == "" })
 	if len(named) != 1 {
-		return badRequest(`each request has one of "get", "put" and "delete", with a key such as "carts/ann"`)
+		return BadRequest(`each request has one of "get", "put" and "delete", with a key such as "carts/ann"`)
 	}
 	switch {
 	case r.Put != "" && r.Value == nil:
-		return badRequest(`a "put" needs a "value": send "" for an empty one`)
+		return BadRequest(`a "put" needs a "value": send "" for an empty one`)
 	case r.Put == "" && (r.Value != nil || r.TTL != nil || r.ContentType != ""):
-		return badRequest(`"value", "ttl" and "content_type" are for "put" alone`)
+		return BadRequest(`"value", "ttl" and "content_type" are for "put" alone`)
 	}
-	if c.key, err = parseKey([]byte(named[0])); err != nil {
+	if c.key, err = Key([]byte(named[0])); err != nil {
 		return err
 	}
 	c.writeID = kv.WriteID{}
 	if r.WriteID != "" {
 		if c.writeID, err = kv.ParseWriteID(r.WriteID); err != nil {
-			return badRequest("write_id: " + err.Error())
+			return BadRequest("write_id: " + err.Error())
 		}
 	}
 	if r.Context != "" {

@@ -17,7 +17,7 @@ import (
 // they arrive: a thousand reads could otherwise collect gigabytes.
 type batchRoom struct {
 	mu   sync.Mutex
-	x    *exchange
+	x    *Exchange
 	held int
 }
 
@@ -33,7 +33,7 @@ func (s *batchShare) Reserve(n int) error {
 	defer s.room.mu.Unlock()
 	more := max(0, n-s.held)
 	if s.room.x.Reserve(s.room.held+more) != nil {
-		return overloaded("the values read so far fill the memory set aside for answers: read this key in another batch")
+		return Overloaded("the values read so far fill the memory set aside for answers: read this key in another batch")
 	}
 	s.held += more
 	s.room.held += more
@@ -57,15 +57,15 @@ func (r *batchRoom) answer(answers []batchAnswer) error {
 		const usualFields = 128 // bytes of an answer without its values
 		out := bytes.NewBuffer(make([]byte, 0, r.held+usualFields*len(answers)))
 		err := writeBatchAnswers(out, answers)
-		r.x.answerBytes(http.StatusOK, typeJSON, out.Bytes())
+		r.x.RespondBytes(http.StatusOK, TypeJSON, out.Bytes())
 		return err
 	}
 	length := &pacedWriter{to: io.Discard}
 	if err := writeBatchAnswers(length, answers); err != nil {
 		return err
 	}
-	r.x.answerWith(http.StatusOK, typeJSON, length.written, func(w io.Writer) error {
-		return writeBatchAnswers(&pacedWriter{to: w, until: time.Now().Add(r.x.server.limits.transfer(length.written))}, answers)
+	r.x.RespondStream(http.StatusOK, TypeJSON, length.written, func(w io.Writer) error {
+		return writeBatchAnswers(&pacedWriter{to: w, until: time.Now().Add(r.x.server.limits.TransferTime(length.written))}, answers)
 	})
 	return nil
 }

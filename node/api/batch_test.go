@@ -90,7 +90,7 @@ func TestBatchCountsSiblings(t *testing.T) {
 		alone, batched := make([]string, 0, 3), make([]string, 0, 3)
 		for k := range 3 {
 			a := n.do(write.method, fmt.Sprintf("/kv/carts/%d?overwrite=true", k), "")
-			alone = append(alone, cmp.Or(a.Header.Get(headerSiblings), "0"))
+			alone = append(alone, cmp.Or(a.Header.Get(HeaderSiblings), "0"))
 			a = n.do("POST", "/batch", `{"requests": [{`+fmt.Sprintf(write.field, k)+`}]}`)
 			var out struct {
 				Answers []batchAnswer `json:"answers"`

@@ -32,7 +32,7 @@ func BenchmarkServer(b *testing.B) {
 	sealed := testKeyring().Seal(token(7, 9), "b", "key:0123456789")
 	for _, c := range []struct{ name, request string }{
 		{"get", request("GET", "/kv/b/key:0123456789")},
-		{"get with options", request("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", headerContext+": "+sealed)},
+		{"get with options", request("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", HeaderContext+": "+sealed)},
 		{"put 100 B", request("PUT", "/kv/b/key:0123456789", "Content-Length: 100") + strings.Repeat("x", 100)},
 		{"put 1 MiB", request("PUT", "/kv/b/key:0123456789", "Content-Length: 1048576") + strings.Repeat("x", 1<<20)},
 		{"livez", request("GET", "/livez")},
@@ -69,7 +69,7 @@ func BenchmarkExchange(b *testing.B) {
 	for _, c := range []struct{ name, request string }{
 		{"get", request("GET", "/kv/b/key:0123456789", usual...)},
 		{"get with a token", request("GET", "/kv/b/key:0123456789", append(usual, "Authorization: Bearer "+tokenText(0))...)},
-		{"get with options", request("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", append(usual, headerContext+": "+sealed)...)},
+		{"get with options", request("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", append(usual, HeaderContext+": "+sealed)...)},
 		{"put 100 B", request("PUT", "/kv/b/key:0123456789", append(usual, "Content-Length: 100")...) + strings.Repeat("x", 100)},
 	} {
 		b.Run(c.name, func(b *testing.B) {
@@ -81,8 +81,8 @@ func BenchmarkExchange(b *testing.B) {
 			client := &repeating{request: []byte(c.request), left: b.N}
 			b.ReportAllocs()
 			b.ResetTimer()
-			conn := newConn(s, client, dataPort)
-			conn.in, conn.guest = smallReader(client), s.conns.Enter(conn, client, &s.ports[dataPort], false)
+			conn := newConn(s, client, DataPort)
+			conn.in, conn.guest = smallReader(client), s.conns.Enter(conn, client, &s.ports[DataPort], false)
 			defer s.forget(conn)
 			for more := true; more; {
 				more = conn.awaitRequest() && conn.exchange()

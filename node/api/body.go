@@ -11,9 +11,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// readBody reads the whole body of the request, at most limit bytes, into
+// ReadBody reads the whole body of the request, at most limit bytes, into
 // memory that belongs to the caller from then on.
-func (x *exchange) readBody(limit int) ([]byte, error) {
+func (x *Exchange) ReadBody(limit int) ([]byte, error) {
 	length := x.requestHead.length
 	if length > int64(limit) {
 		return nil, valueTooLarge(limit)
@@ -21,7 +21,7 @@ func (x *exchange) readBody(limit int) ([]byte, error) {
 	if err := x.invite(); err != nil {
 		return nil, err
 	}
-	if length == chunkedLength {
+	if length == ChunkedLength {
 		return x.readChunks(limit)
 	}
 	// Room is made for what has come, and a little more: to promise much and to
@@ -37,24 +37,24 @@ func (x *exchange) readBody(limit int) ([]byte, error) {
 
 // readNothing reads the body of a request that has none: some clients send it in
 // chunks, of which the first is the last.
-func (x *exchange) readNothing() error {
-	if x.requestHead.length != chunkedLength {
-		return badRequest("a " + string(x.method()) + " has no body")
+func (x *Exchange) readNothing() error {
+	if x.requestHead.length != ChunkedLength {
+		return BadRequest("a " + string(x.Method()) + " has no body")
 	}
-	_, err := x.readBody(0)
+	_, err := x.ReadBody(0)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
-		return badRequest("a " + string(x.method()) + " has no body")
+		return BadRequest("a " + string(x.Method()) + " has no body")
 	}
 	return err
 }
 
-// bodyIsHere reports whether all of the body has been received.
-func (x *exchange) bodyIsHere() bool {
+// IsBodyBuffered reports whether all of the body has been received.
+func (x *Exchange) IsBodyBuffered() bool {
 	return x.requestHead.length >= 0 && x.requestHead.length <= int64(x.conn.in.Buffered())
 }
 
 // invite tells a client that waits for it to send the body.
-func (x *exchange) invite() error {
+func (x *Exchange) invite() error {
 	if !x.requestHead.expect || x.conn.in.Buffered() > 0 {
 		return nil
 	}
@@ -66,7 +66,7 @@ func (x *exchange) invite() error {
 
 // readChunks reads a body in chunks. Trailers are not expected by anything
 // here, and refused.
-func (x *exchange) readChunks(limit int) ([]byte, error) {
+func (x *Exchange) readChunks(limit int) ([]byte, error) {
 	b, err := x.collect(httputil.NewChunkedReader(x.conn.in), min(freeBytes, limit+1), limit+1)
 	if err != nil {
 		return nil, err
@@ -88,7 +88,7 @@ func (x *exchange) readChunks(limit int) ([]byte, error) {
 // collect reads from r until its end or until most bytes have come, beginning
 // with room for first. The client must keep up the least rate; what is held
 // counts against the budget.
-func (x *exchange) collect(r io.Reader, first, most int) ([]byte, error) {
+func (x *Exchange) collect(r io.Reader, first, most int) ([]byte, error) {
 	if err := x.hold(first); err != nil {
 		return nil, err
 	}
@@ -103,7 +103,7 @@ func (x *exchange) collect(r io.Reader, first, most int) ([]byte, error) {
 			b = append(make([]byte, 0, grown), b...)
 		}
 		if x.conn.in.Buffered() < cap(b)-len(b) {
-			if err := x.conn.SetReadDeadline(began.Add(x.server.limits.transfer(len(b)))); err != nil {
+			if err := x.conn.SetReadDeadline(began.Add(x.server.limits.TransferTime(len(b)))); err != nil {
 				return nil, errHangup
 			}
 		}
@@ -136,5 +136,5 @@ func readError(err error) error {
 }
 
 func valueTooLarge(limit int) error {
-	return tooLarge(fmt.Sprintf("a value has at most %d bytes here: part it over several keys, or raise the limit of the nodes", limit))
+	return TooLarge(fmt.Sprintf("a value has at most %d bytes here: part it over several keys, or raise the limit of the nodes", limit))
 }

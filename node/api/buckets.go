@@ -40,8 +40,8 @@ const (
 )
 
 // listBuckets answers with the buckets that have properties, and that the client may read.
-func (s *Server) listBuckets(x *exchange) error {
-	if _, err := parseQuery[struct{}](x.query, nil); err != nil {
+func (s *Server) listBuckets(x *Exchange) error {
+	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
 	table := s.buckets.Table()
@@ -53,30 +53,30 @@ func (s *Server) listBuckets(x *exchange) error {
 			out.Buckets = append(out.Buckets, s.bucketJSON(name, e))
 		}
 	}
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
 // getBucket answers with the properties of a bucket.
-func (s *Server) getBucket(x *exchange) error {
-	name, err := parseBucket(x.path)
+func (s *Server) getBucket(x *Exchange) error {
+	name, err := parseBucket(x.Path)
 	if err != nil {
 		return err
 	}
-	if _, err := parseQuery[struct{}](x.query, nil); err != nil {
+	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
 	return s.answerBucket(x, name, nil)
 }
 
-func (s *Server) answerBucket(x *exchange, name string, unheard []string) error {
+func (s *Server) answerBucket(x *Exchange, name string, unheard []string) error {
 	e, known := s.buckets.Table().Get(name)
 	if !known || e.Deleted {
 		return &kv.Error{Code: kv.CodeNotFound, Message: bucket.ErrUnknown.Error()}
 	}
 	out := s.bucketJSON(name, e)
 	out.Unheard = unheard
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
@@ -104,18 +104,18 @@ func shortDuration(d time.Duration) schema.NumberOrString {
 }
 
 // putBucket creates a bucket, or changes all its properties.
-func (s *Server) putBucket(x *exchange) error {
-	name, err := parseBucket(x.path)
+func (s *Server) putBucket(x *Exchange) error {
+	name, err := parseBucket(x.Path)
 	if err != nil {
 		return err
 	}
-	if _, err := parseQuery[struct{}](x.query, nil); err != nil {
+	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
 	if x.requestHead.length > maxProperties {
-		return tooLarge(fmt.Sprintf("the properties of a bucket have at most %d bytes", maxProperties))
+		return TooLarge(fmt.Sprintf("the properties of a bucket have at most %d bytes", maxProperties))
 	}
-	body, err := x.readBody(maxProperties)
+	body, err := x.ReadBody(maxProperties)
 	if err != nil {
 		return err
 	}
@@ -123,15 +123,15 @@ func (s *Server) putBucket(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := x.context(bucketTime)
+	ctx, cancel := x.WithTimeout(bucketTime)
 	defer cancel()
 	unheard, err := s.buckets.Put(ctx, name, change)
 	if err != nil {
-		return x.refusedBucket(err)
+		return bucketChangeError(x, err)
 	}
 	if e, _ := s.buckets.Table().Get(name); !change.Keep && e.Policy() != change.Policy {
-		x.attempted = true // the other properties may be in force
-		return &httpError{status: fasthttp.StatusConflict, code: codeRefused, message: fmt.Sprintf(
+		x.Attempted = true // the other properties may be in force
+		return &Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: fmt.Sprintf(
 			"the bucket was created elsewhere at the same moment with policy=%v, which it keeps: see what it has now with GET", e.Policy())}
 	}
 	return s.answerBucket(x, name, unheard)
@@ -143,30 +143,30 @@ func (s *Server) parseProperties(name string, body []byte) (c bucket.Change, err
 	decoder := json.NewDecoder(bytes.NewReader(body))
 	decoder.DisallowUnknownFields()
 	if err := decoder.Decode(&in); len(bytes.TrimSpace(body)) > 0 && (err != nil || decoder.More()) {
-		return c, badRequest(fmt.Sprintf("the body is no JSON object of properties: %v: known are policy, n, r, w, ttl, max_value, "+
+		return c, BadRequest(fmt.Sprintf("the body is no JSON object of properties: %v: known are policy, n, r, w, ttl, max_value, "+
 			`max_siblings and home, as {"n": 5, "ttl": "36h"}`, orMore(err)))
 	}
 	if in.Bucket != "" && in.Bucket != name {
-		return c, badRequest(fmt.Sprintf("the body is of bucket %s, and the path names %s", in.Bucket, name))
+		return c, BadRequest(fmt.Sprintf("the body is of bucket %s, and the path names %s", in.Bucket, name))
 	}
 	c.Properties = bucket.Properties{N: in.N, R: string(in.R), W: string(in.W), MaxValue: in.MaxValue, MaxSiblings: in.MaxSiblings}
 	if c.Keep = in.Policy == ""; !c.Keep {
 		if c.Policy, err = bucket.ParsePolicy(in.Policy); err != nil {
-			return c, badRequest(err.Error())
+			return c, BadRequest(err.Error())
 		}
 	}
 	if c.Home = in.Home != nil && *in.Home; in.Home != nil && !c.Home {
 		if e, _ := s.buckets.Table().Get(name); e.Homed {
-			return c, badRequest("home=false: the records of the bucket name their homes, and it keeps them for good: use another bucket")
+			return c, BadRequest("home=false: the records of the bucket name their homes, and it keeps them for good: use another bucket")
 		}
 	}
 	if in.TTL != "" {
-		if c.TTL, err = parseTTL(string(in.TTL)); err != nil {
-			return c, badRequest("ttl: " + err.Error())
+		if c.TTL, err = TTL(string(in.TTL)); err != nil {
+			return c, BadRequest("ttl: " + err.Error())
 		}
 	}
 	if c.MaxValue > s.limits.ValueBytes {
-		return c, badRequest(fmt.Sprintf("max_value=%d: the nodes take values of at most %d bytes: raise max-value of the nodes first",
+		return c, BadRequest(fmt.Sprintf("max_value=%d: the nodes take values of at most %d bytes: raise max-value of the nodes first",
 			c.MaxValue, s.limits.ValueBytes))
 	}
 	_, err = s.defaults.CheckBucket(c.Properties)
@@ -183,27 +183,27 @@ func orMore(err error) error {
 // deleteParams are those of DELETE /buckets/{bucket}.
 type deleteParams struct{ keepKeys bool }
 
-var knownDeleteParams = []param[deleteParams]{
-	{"keep_keys", func(p *deleteParams, v string) (err error) { p.keepKeys, err = parseBool(v); return err }},
+var knownDeleteParams = []Param[deleteParams]{
+	{"keep_keys", func(p *deleteParams, v string) (err error) { p.keepKeys, err = Bool(v); return err }},
 }
 
 // deleteBucket takes the properties of a bucket away.
-func (s *Server) deleteBucket(x *exchange) error {
-	name, err := parseBucket(x.path)
+func (s *Server) deleteBucket(x *Exchange) error {
+	name, err := parseBucket(x.Path)
 	if err != nil {
 		return err
 	}
-	params, err := parseQuery(x.query, knownDeleteParams)
+	params, err := Query(x.Query, knownDeleteParams)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := x.context(bucketTime)
+	ctx, cancel := x.WithTimeout(bucketTime)
 	defer cancel()
 	unheard, err := s.buckets.Delete(ctx, name, params.keepKeys)
 	if err != nil {
-		return x.refusedBucket(err)
+		return bucketChangeError(x, err)
 	}
-	x.answerJSON(fasthttp.StatusOK, struct {
+	x.RespondJSON(fasthttp.StatusOK, struct {
 		Bucket  string   `json:"bucket"`
 		Deleted bool     `json:"deleted"`
 		Unheard []string `json:"unheard,omitempty"`
@@ -211,29 +211,29 @@ func (s *Server) deleteBucket(x *exchange) error {
 	return nil
 }
 
-// refusedBucket says in HTTP why a bucket was not changed.
-func (x *exchange) refusedBucket(err error) error {
+// bucketChangeError says in HTTP why a bucket was not changed.
+func bucketChangeError(x *Exchange, err error) error {
 	switch {
 	case errors.Is(err, bucket.ErrUnknown):
 		return &kv.Error{Code: kv.CodeNotFound, Message: err.Error()}
 	case errors.Is(err, bucket.ErrRefused):
-		return &httpError{status: fasthttp.StatusConflict, code: codeRefused, message: err.Error()}
+		return &Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: err.Error()}
 	}
-	x.attempted = true // it may be stored, and others may hear of it
+	x.Attempted = true // it may be stored, and others may hear of it
 	return err
 }
 
 // parseBucket reads the name of a bucket, which is all of the path.
 func parseBucket(path []byte) (string, error) {
-	name, err := unescape(string(path))
+	name, err := Unescape(string(path))
 	if err != nil {
 		return "", err
 	}
 	if strings.Contains(name, "/") {
-		return "", badRequest("the path names more than a bucket: keys are under /kv/{bucket}/{key}")
+		return "", BadRequest("the path names more than a bucket: keys are under /kv/{bucket}/{key}")
 	}
 	if err := (kv.Key{Bucket: name, Name: "any"}).Validate(); err != nil {
-		return "", badRequest(err.Error())
+		return "", BadRequest(err.Error())
 	}
 	return name, nil
 }

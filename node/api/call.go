@@ -26,19 +26,19 @@ type call struct {
 }
 
 // newCall reads all of a request on a key but its body.
-func (s *Server) newCall(x *exchange, known []param[keyParams]) (c call, err error) {
-	if c.key, err = parseKey(x.path); err != nil {
+func (s *Server) newCall(x *Exchange, known []Param[keyParams]) (c call, err error) {
+	if c.key, err = Key(x.Path); err != nil {
 		return c, err
 	}
-	if c.params, err = parseKeyParams(x.query, known); err != nil {
+	if c.params, err = parseKeyParams(x.Query, known); err != nil {
 		return c, err
 	}
-	if c.fields, err = readFields(&x.request, x.isWrite()); err != nil {
+	if c.fields, err = readFields(&x.Header, x.IsWrite()); err != nil {
 		return c, err
 	}
-	x.writeID = c.writeID
+	x.WriteID = c.writeID
 	if c.keyring = s.keyring(); c.keyring == nil {
-		return c, notReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
+		return c, NotReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
 	}
 	if c.hasContext {
 		c.token, err = c.keyring.Open(c.context, c.key.Bucket, c.key.Name)
@@ -74,10 +74,10 @@ func (c *call) appendSealed(dst []byte, t vclock.Token) []byte {
 
 func (c *call) seal(t vclock.Token) string { return string(c.appendSealed(nil, t)) }
 
-func (c *call) addContext(x *exchange, t vclock.Token) {
+func (c *call) addContext(x *Exchange, t vclock.Token) {
 	var buf [256]byte // a usual token is shorter
 	if text := c.appendSealed(buf[:0], t); len(text) > 0 {
-		x.addHeaderBytes(headerContext, text)
+		x.AddHeaderBytes(HeaderContext, text)
 	}
 }
 
@@ -105,21 +105,21 @@ func (s *Server) Enter() error { return s.enter(new(call)) }
 // Leave counts out what Enter has let in.
 func (s *Server) Leave() { s.leave() }
 
-var errTooMany = overloaded("as many requests are under way as this node keeps up with")
+var errTooMany = Overloaded("as many requests are under way as this node keeps up with")
 
 // read asks the coordinator for the key of the call.
-func (s *Server) read(x *exchange, c *call) (coordinator.Got, error) {
+func (s *Server) read(x *Exchange, c *call) (coordinator.Got, error) {
 	return s.kv.Get(s.base, coordinator.Get{
 		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Monotonic: c.params.monotonic,
-		Exact: c.params.exact, NoValues: x.isHead(),
+		Exact: c.params.exact, NoValues: x.IsHead(),
 		Room: x,
 	})
 }
 
 // write hands a write to the coordinator.
-func (s *Server) write(x *exchange, c *call, p coordinator.Put) (coordinator.PutDone, error) {
+func (s *Server) write(x *Exchange, c *call, p coordinator.Put) (coordinator.PutDone, error) {
 	p.Key, p.Options, p.Token, p.Overwrite = c.key, c.params.Options, c.token, c.params.overwrite
 	p.WriteID, p.First, p.Condition = c.writeID, c.first, c.condition()
-	x.attempted = true
+	x.Attempted = true
 	return s.kv.Put(s.base, p)
 }

@@ -46,7 +46,7 @@ type changeParams struct {
 	basis string
 }
 
-var knownChangeParams = []param[changeParams]{
+var knownChangeParams = []Param[changeParams]{
 	{"order", func(p *changeParams, v string) error { p.Kind = rebalance.Kind(v); return nil }},
 	{"nodes", func(p *changeParams, v string) error { p.Nodes = strings.Split(v, ","); return nil }},
 	{"weight", func(p *changeParams, v string) error {
@@ -59,34 +59,34 @@ var knownChangeParams = []param[changeParams]{
 		return nil
 	}},
 	{"zone", func(p *changeParams, v string) error { p.Zone = &v; return nil }},
-	{"minority", func(p *changeParams, v string) (err error) { p.Minority, err = parseBool(v); return err }},
+	{"minority", func(p *changeParams, v string) (err error) { p.Minority, err = Bool(v); return err }},
 	{"basis", func(p *changeParams, v string) error { p.basis = v; return nil }},
 }
 
 // planChange answers with what an order would do.
-func (s *Server) planChange(x *exchange) error {
+func (s *Server) planChange(x *Exchange) error {
 	return s.order(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) { return s.orders.Plan(ctx, p.Order) })
 }
 
 // obey carries an order out, and answers with its plan.
-func (s *Server) obey(x *exchange) error {
+func (s *Server) obey(x *Exchange) error {
 	return s.order(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
 		return s.orders.Obey(ctx, p.Order, p.basis)
 	})
 }
 
-func (s *Server) order(x *exchange, do func(context.Context, changeParams) (rebalance.Plan, error)) error {
-	p, err := parseQuery(x.query, knownChangeParams)
+func (s *Server) order(x *Exchange, do func(context.Context, changeParams) (rebalance.Plan, error)) error {
+	p, err := Query(x.Query, knownChangeParams)
 	if err != nil {
 		return err
 	}
-	ctx, cancel := x.context(changeTime)
+	ctx, cancel := x.WithTimeout(changeTime)
 	defer cancel()
 	plan, err := do(ctx, p)
 	if err != nil {
 		return refusedOrder(err)
 	}
-	x.answerJSON(fasthttp.StatusOK, plan)
+	x.RespondJSON(fasthttp.StatusOK, plan)
 	return nil
 }
 
@@ -95,11 +95,11 @@ func refusedOrder(err error) error {
 	refused, ok := errors.AsType[*rebalance.RefusedError](err)
 	switch {
 	case ok && refused.Mistaken:
-		return badRequest(err.Error())
+		return BadRequest(err.Error())
 	case ok:
-		return &httpError{status: fasthttp.StatusConflict, code: codeRefused, message: err.Error()}
+		return &Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: err.Error()}
 	case errors.Is(err, ErrReplanned):
-		return &httpError{status: fasthttp.StatusConflict, code: codeReplanned, message: err.Error()}
+		return &Error{Status: fasthttp.StatusConflict, Code: codeReplanned, Message: err.Error()}
 	}
 	return err
 }

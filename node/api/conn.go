@@ -30,7 +30,7 @@ type conn struct {
 
 	raw     net.Conn // what is at the bottom: other goroutines close that
 	server  *Server
-	port    port
+	port    Port
 	passed  bool // another node passes on what it was asked
 	visitor access.Visitor
 	date    []byte // of the last answer, as HTTP writes it
@@ -55,7 +55,7 @@ var (
 	writers = sync.Pool{New: func() any { return bufio.NewWriterSize(nil, writeBuffer) }}
 )
 
-func newConn(s *Server, nc net.Conn, p port) *conn {
+func newConn(s *Server, nc net.Conn, p Port) *conn {
 	return &conn{server: s, Conn: nc, raw: nc, port: p, visitor: s.gate.Visitor()}
 }
 
@@ -69,7 +69,7 @@ func (c *conn) appendDate(dst []byte, now time.Time) []byte {
 
 // Write gives the client time in proportion to what it must take.
 func (c *conn) Write(b []byte) (int, error) {
-	if err := c.SetWriteDeadline(time.Now().Add(c.server.limits.transfer(len(b)))); err != nil {
+	if err := c.SetWriteDeadline(time.Now().Add(c.server.limits.TransferTime(len(b)))); err != nil {
 		return 0, err
 	}
 	n, err := c.Conn.Write(b)
@@ -174,7 +174,7 @@ func (c *conn) exchange() bool {
 		// Where this request ends is not known, whatever was read of it.
 		x.requestHead = requestHead{last: true}
 		c.server.fail(x, err)
-		c.server.metrics.answered(noRoute, otherMethod, x, time.Since(x.began))
+		c.server.metrics.answered(noRoute, otherMethod, x, time.Since(x.Began))
 	}
 	c.refused = x.status() == fasthttp.StatusServiceUnavailable
 	return !x.gone && c.answer(x)
@@ -182,7 +182,7 @@ func (c *conn) exchange() bool {
 
 // readHead reads the head of the next request twice: strictly, for where the
 // request ends, and by fasthttp, for what it says. The two must agree.
-func (c *conn) readHead(x *exchange) error {
+func (c *conn) readHead(x *Exchange) error {
 	head, err := c.awaitHead(x)
 	if err != nil {
 		return err
@@ -190,10 +190,10 @@ func (c *conn) readHead(x *exchange) error {
 	if x.requestHead, err = parseHead(head); err != nil {
 		return err
 	}
-	if err := takeHead(&x.request, c.in, head, x.requestHead); err != nil {
+	if err := takeHead(&x.Header, c.in, head, x.requestHead); err != nil {
 		return badHead("the head of the request is malformed")
 	}
-	if bodyLength(&x.request) != x.requestHead.length {
+	if bodyLength(&x.Header) != x.requestHead.length {
 		return badHead("the length of the body is not certain")
 	}
 	x.synced = x.requestHead.length == 0
@@ -213,7 +213,7 @@ const noLength = -2
 
 // awaitHead returns the bytes of a head once all of them have come. They stay
 // in the buffer.
-func (c *conn) awaitHead(x *exchange) ([]byte, error) {
+func (c *conn) awaitHead(x *Exchange) ([]byte, error) {
 	var scan headScanner
 	for waited := false; ; waited = true {
 		b, _ := c.in.Peek(c.in.Buffered())
@@ -239,7 +239,7 @@ func (c *conn) awaitHead(x *exchange) ([]byte, error) {
 }
 
 // grow doubles the buffer, which is full of an unfinished head.
-func (c *conn) grow(x *exchange, b []byte) error {
+func (c *conn) grow(x *Exchange, b []byte) error {
 	size := min(2*len(b), maxHeadBytes)
 	if size == len(b) {
 		return headTooLarge("shorten the key, the context or the metadata")
@@ -250,7 +250,7 @@ func (c *conn) grow(x *exchange, b []byte) error {
 	}
 	if !c.server.held.takeWithin(int64(size-len(b)), limit) {
 		c.server.metrics.shed("bytes")
-		return overloaded("too many large requests are being received")
+		return Overloaded("too many large requests are being received")
 	}
 	c.in = bufio.NewReaderSize(io.MultiReader(bytes.NewReader(bytes.Clone(b)), c.Conn), size)
 	x.large = true
@@ -274,11 +274,11 @@ func smallReader(r io.Reader) *bufio.Reader {
 
 // answer sends the answer of the exchange and reports whether the connection
 // can go on.
-func (c *conn) answer(x *exchange) bool {
+func (c *conn) answer(x *Exchange) bool {
 	synced := x.skipBody()
 	last := x.requestHead.last || !synced || c.server.conns.Closing()
 	if last {
-		x.addHeader(fasthttp.HeaderConnection, "close")
+		x.AddHeader(fasthttp.HeaderConnection, "close")
 	}
 	w, _ := writers.Get().(*bufio.Writer)
 	w.Reset(c)

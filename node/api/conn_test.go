@@ -26,7 +26,7 @@ type tape struct {
 }
 
 // play sends the bytes to a port of the server, and returns the answers once the server has closed the connection.
-func play(s *Server, p port, sent []byte) []byte {
+func play(s *Server, p Port, sent []byte) []byte {
 	wire := &tape{sent: bytes.NewReader(sent), closed: make(chan struct{})}
 	c := newConn(s, wire, p)
 	c.guest = s.conns.Enter(c, wire, &s.ports[p], false)
@@ -94,7 +94,7 @@ func FuzzConnection(f *testing.F) {
 	s := newServer(f, store)
 	f.Fuzz(func(t *testing.T, sent []byte) {
 		store.t = t
-		answers := play(s, dataPort, sent)
+		answers := play(s, DataPort, sent)
 		if s.held.used.Load() != 0 || s.requests.underWay() != 0 {
 			t.Error("something was not given back")
 		}

@@ -34,34 +34,34 @@ type copyParams struct {
 	missing, exact bool
 }
 
-var knownCopyParams = []param[copyParams]{
+var knownCopyParams = []Param[copyParams]{
 	{paramFrom, func(p *copyParams, v string) error { p.from = v; return nil }},
 	{paramAfter, func(p *copyParams, v string) error { p.after = v; return nil }},
-	{"missing", func(p *copyParams, v string) (err error) { p.missing, err = parseBool(v); return err }},
-	{"delete", func(p *copyParams, v string) (err error) { p.exact, err = parseBool(v); return err }},
+	{"missing", func(p *copyParams, v string) (err error) { p.missing, err = Bool(v); return err }},
+	{"delete", func(p *copyParams, v string) (err error) { p.exact, err = Bool(v); return err }},
 }
 
 // copyKeys copies a page of the keys of one bucket to another.
-func (s *Server) copyKeys(x *exchange) error {
-	to, err := parseBucket(x.path)
+func (s *Server) copyKeys(x *Exchange) error {
+	to, err := parseBucket(x.Path)
 	if err != nil {
 		return err
 	}
-	p, err := parseQuery(x.query, knownCopyParams)
+	p, err := Query(x.Query, knownCopyParams)
 	if err != nil {
 		return err
 	}
 	if err := s.checkCopy(p, to); err != nil {
 		return err
 	}
-	if err := refused(x.conn.visitor.May(access.Read, p.from)); err != nil {
+	if err := AccessError(x.conn.visitor.May(access.Read, p.from)); err != nil {
 		return err
 	}
 	if err := s.Enter(); err != nil {
 		return err
 	}
 	defer s.Leave()
-	ctx, cancel := x.context(schema.CopyTime)
+	ctx, cancel := x.WithTimeout(schema.CopyTime)
 	defer cancel()
 	keys, next, err := s.keysToCopy(ctx, p, to)
 	if err != nil {
@@ -69,20 +69,20 @@ func (s *Server) copyKeys(x *exchange) error {
 	}
 	out := s.copyAll(ctx, keys, p, to)
 	out.Next = jsontext.Text(next)
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
 // checkCopy returns why keys of one bucket cannot be copied to another.
 func (s *Server) checkCopy(p copyParams, to string) error {
 	if err := (kv.Key{Bucket: p.from, Name: "-"}).Validate(); err != nil {
-		return badRequest("parameter from: " + err.Error())
+		return BadRequest("parameter from: " + err.Error())
 	}
 	if p.from == to {
-		return badRequest("a bucket cannot be copied to itself: name another one")
+		return BadRequest("a bucket cannot be copied to itself: name another one")
 	}
 	if p.missing && p.exact {
-		return badRequest("missing=true changes no keys that are there, and delete=true deletes some: choose one of them")
+		return BadRequest("missing=true changes no keys that are there, and delete=true deletes some: choose one of them")
 	}
 	if e, known := s.buckets.Table().Get(to); !known || e.Deleted {
 		return &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf(

@@ -11,11 +11,11 @@ const preflightSeconds = "600"
 
 // welcomes reports whether the request is of a page that may use this port. What
 // operators do is for no page.
-func (s *Server) welcomes(x *exchange) bool {
-	if len(s.web.Origins) == 0 || x.conn.port != dataPort {
+func (s *Server) welcomes(x *Exchange) bool {
+	if len(s.web.Origins) == 0 || x.conn.port != DataPort {
 		return false
 	}
-	origin := string(x.request.Peek(fasthttp.HeaderOrigin))
+	origin := string(x.Header.Peek(fasthttp.HeaderOrigin))
 	for _, allowed := range s.web.Origins {
 		if origin != "" && (allowed == "*" || strings.EqualFold(allowed, origin)) {
 			return true
@@ -25,26 +25,26 @@ func (s *Server) welcomes(x *exchange) bool {
 }
 
 // share has the browser show the answer, whatever it is, to a page that may see it.
-func (s *Server) share(x *exchange) {
+func (s *Server) share(x *Exchange) {
 	if !s.welcomes(x) {
 		return
 	}
-	x.addHeaderBytes(fasthttp.HeaderAccessControlAllowOrigin, x.request.Peek(fasthttp.HeaderOrigin))
-	x.addHeader(fasthttp.HeaderAccessControlExposeHeaders, "*")
-	x.addHeader(fasthttp.HeaderVary, fasthttp.HeaderOrigin)
+	x.AddHeaderBytes(fasthttp.HeaderAccessControlAllowOrigin, x.Header.Peek(fasthttp.HeaderOrigin))
+	x.AddHeader(fasthttp.HeaderAccessControlExposeHeaders, "*")
+	x.AddHeader(fasthttp.HeaderVary, fasthttp.HeaderOrigin)
 }
 
 // isPreflight reports whether a browser asks what a page may send.
-func (s *Server) isPreflight(x *exchange) bool {
-	return x.request.IsOptions() && len(x.request.Peek(fasthttp.HeaderAccessControlRequestMethod)) > 0 && s.welcomes(x)
+func (s *Server) isPreflight(x *Exchange) bool {
+	return x.Header.IsOptions() && len(x.Header.Peek(fasthttp.HeaderAccessControlRequestMethod)) > 0 && s.welcomes(x)
 }
 
 // preflight answers that all is allowed that the route knows.
-func (r *route) preflight(x *exchange) {
-	x.setStatus(fasthttp.StatusNoContent)
-	x.addHeader(fasthttp.HeaderAccessControlAllowMethods, r.methods())
-	if names := x.request.Peek(fasthttp.HeaderAccessControlRequestHeaders); len(names) > 0 {
-		x.addHeaderBytes(fasthttp.HeaderAccessControlAllowHeaders, names)
+func (r *Route) preflight(x *Exchange) {
+	x.SetStatus(fasthttp.StatusNoContent)
+	x.AddHeader(fasthttp.HeaderAccessControlAllowMethods, r.allowedMethods())
+	if names := x.Header.Peek(fasthttp.HeaderAccessControlRequestHeaders); len(names) > 0 {
+		x.AddHeaderBytes(fasthttp.HeaderAccessControlAllowHeaders, names)
 	}
-	x.addHeader(fasthttp.HeaderAccessControlMaxAge, preflightSeconds)
+	x.AddHeader(fasthttp.HeaderAccessControlMaxAge, preflightSeconds)
 }

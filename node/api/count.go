@@ -7,8 +7,8 @@ import (
 )
 
 // countParam asks how many items there are, in place of the items.
-var countParam = param[keyParams]{"count", func(p *keyParams, v string) (err error) {
-	p.of().count, err = parseBool(v)
+var countParam = Param[keyParams]{"count", func(p *keyParams, v string) (err error) {
+	p.of().count, err = Bool(v)
 	return err
 }}
 
@@ -18,9 +18,9 @@ type countJSON struct {
 }
 
 // countItems answers with the number of items of a kind under the key of the call.
-func (s *Server) countItems(x *exchange, c *call, kind kv.ItemKind) error {
+func (s *Server) countItems(x *Exchange, c *call, kind kv.ItemKind) error {
 	if asked := c.params.of(); len(asked.names) > 0 || asked.after != nil || asked.limit != 0 || asked.byScore {
-		return badRequest("count=true counts all items: leave out what chooses among them")
+		return BadRequest("count=true counts all items: leave out what chooses among them")
 	}
 	if err := s.enter(c); err != nil {
 		return err
@@ -30,6 +30,6 @@ func (s *Server) countItems(x *exchange, c *call, kind kv.ItemKind) error {
 	if err != nil {
 		return err
 	}
-	x.answerJSON(fasthttp.StatusOK, countJSON{n})
+	x.RespondJSON(fasthttp.StatusOK, countJSON{n})
 	return nil
 }

@@ -21,16 +21,16 @@ import (
 var editParams = commonParams
 
 // newEdit reads all of a request on what stands under a key but its body.
-func (s *Server) newEdit(x *exchange, known []param[keyParams]) (call, error) {
+func (s *Server) newEdit(x *Exchange, known []Param[keyParams]) (call, error) {
 	c, err := s.newCall(x, known)
 	switch {
 	case err != nil:
 	case c.hasContext:
-		err = badRequest(headerContext + " is for requests under /kv/: here changes merge, and nothing needs to be read before")
+		err = BadRequest(HeaderContext + " is for requests under /kv/: here changes merge, and nothing needs to be read before")
 	case c.ifMatch.given || c.ifNoneMatch.given:
-		err = badRequest("If-Match and If-None-Match are for requests under /kv/")
-	case len(c.meta) > 0 && x.isWrite():
-		err = badRequest("metadata and encodings are for requests under /kv/: send plain JSON")
+		err = BadRequest("If-Match and If-None-Match are for requests under /kv/")
+	case len(c.meta) > 0 && x.IsWrite():
+		err = BadRequest("metadata and encodings are for requests under /kv/: send plain JSON")
 	}
 	return c, err
 }
@@ -42,15 +42,15 @@ func (c *call) edit(ops []coordinator.Op) coordinator.Edit {
 
 // change hands operations to the coordinator. example shows what could be asked where
 // nothing is.
-func (s *Server) change(x *exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
+func (s *Server) change(x *Exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
 	if len(ops) == 0 {
-		return coordinator.Edited{}, badRequest("the body asks for nothing: send JSON such as " + example)
+		return coordinator.Edited{}, BadRequest("the body asks for nothing: send JSON such as " + example)
 	}
 	if err := s.enter(c); err != nil {
 		return coordinator.Edited{}, err
 	}
 	defer s.leave()
-	x.attempted = true
+	x.Attempted = true
 	done, err := s.kv.Edit(s.base, c.edit(ops))
 	if err == nil {
 		c.addWritten(x, done.Acked, nil)
@@ -61,7 +61,7 @@ func (s *Server) change(x *exchange, c *call, ops []coordinator.Op, example stri
 const counterExample = `{"add": 5}`
 
 // editCounter answers POST of a counter.
-func (s *Server) editCounter(x *exchange) error {
+func (s *Server) editCounter(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -76,7 +76,7 @@ func (s *Server) editCounter(x *exchange) error {
 	var ops []coordinator.Op
 	switch {
 	case body.Add != nil && body.Set != nil:
-		return badRequest("a request either adds to a counter or sets it: send " + counterExample + ` or {"set": 0}`)
+		return BadRequest("a request either adds to a counter or sets it: send " + counterExample + ` or {"set": 0}`)
 	case body.Add != nil:
 		ops = []coordinator.Op{{Verb: coordinator.VerbAdd, Amount: *body.Add}}
 	case body.Set != nil:
@@ -90,7 +90,7 @@ func (s *Server) editCounter(x *exchange) error {
 	if body.Set != nil {
 		value = *body.Set
 	}
-	return x.answerItems(counterJSON{value})
+	return respondItems(x, counterJSON{value})
 }
 
 // typeNumber is the content type of numbers that are read as values.
@@ -108,7 +108,7 @@ type changedJSON struct {
 }
 
 // changeItems changes a collection and says how many items that added and removed.
-func (s *Server) changeItems(x *exchange, c *call, ops []coordinator.Op, example string) error {
+func (s *Server) changeItems(x *Exchange, c *call, ops []coordinator.Op, example string) error {
 	done, err := s.change(x, c, ops, example)
 	if err != nil {
 		return err
@@ -128,13 +128,13 @@ func (s *Server) changeItems(x *exchange, c *call, ops []coordinator.Op, example
 			out.Values[jsontext.Name(kv.FullName(ops[i].Item.Name, ops[i].NameTail)).JSON()] = op.Number
 		}
 	}
-	return x.answerItems(out)
+	return respondItems(x, out)
 }
 
 const setExample = `{"add": ["milk", "tea"], "remove": ["egg"]}`
 
 // editSet answers POST of a set.
-func (s *Server) editSet(x *exchange) error {
+func (s *Server) editSet(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -172,7 +172,7 @@ func appendAdditions(ops []coordinator.Op, kind kv.ItemKind, amounts map[jsontex
 const hashExample = `{"set": {"name": "Ann"}, "add": {"logins": 1}, "remove": ["mail"]}`
 
 // editHash answers POST of a hash.
-func (s *Server) editHash(x *exchange) error {
+func (s *Server) editHash(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -196,7 +196,7 @@ func (s *Server) editHash(x *exchange) error {
 const zsetExample = `{"set": {"ann": 12.5}, "add": {"bob": 1}, "remove": ["cid"]}`
 
 // editZSet answers POST of a sorted set.
-func (s *Server) editZSet(x *exchange) error {
+func (s *Server) editZSet(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -218,8 +218,8 @@ func (s *Server) editZSet(x *exchange) error {
 }
 
 // removeKind answers DELETE of what stands under a key in one kind.
-func removeKind(kind kv.ItemKind) handler {
-	return func(s *Server, x *exchange) error {
+func removeKind(kind kv.ItemKind) Handler {
+	return func(s *Server, x *Exchange) error {
 		c, err := s.newEdit(x, editParams)
 		if err != nil {
 			return err
@@ -233,7 +233,7 @@ func removeKind(kind kv.ItemKind) handler {
 		if err != nil {
 			return err
 		}
-		return x.answerItems(struct {
+		return respondItems(x, struct {
 			Removed int `json:"removed"`
 		}{removed})
 	}
@@ -241,15 +241,15 @@ func removeKind(kind kv.ItemKind) handler {
 
 // clear removes what stands under the key of the call, however much that is. The timeout
 // of the request is for all of it.
-func (s *Server) clear(x *exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
+func (s *Server) clear(x *Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
 	if err := s.enter(c); err != nil {
 		return 0, err
 	}
 	defer s.leave()
-	ctx, cancel := x.context(cmp.Or(c.params.Timeout, coordinator.MaxTimeout))
+	ctx, cancel := x.WithTimeout(cmp.Or(c.params.Timeout, coordinator.MaxTimeout))
 	defer cancel()
 	c.params.Timeout = 0
-	x.attempted = true
+	x.Attempted = true
 	removed, err = s.kv.Clear(ctx, c.edit(nil), kinds...)
 	if err == nil {
 		c.addWritten(x, nil, nil)
@@ -257,18 +257,18 @@ func (s *Server) clear(x *exchange, c *call, kinds ...kv.ItemKind) (removed int,
 	return removed, err
 }
 
-// ttlJSON is a time to live: a number of seconds, a duration or "never".
-type ttlJSON struct {
-	after time.Duration // 0: never
+// JSONTTL is a time to live: a number of seconds, a duration or "never".
+type JSONTTL struct {
+	Duration time.Duration // 0: never
 }
 
 // UnmarshalJSON implements [json.Unmarshaler].
-func (t *ttlJSON) UnmarshalJSON(b []byte) (err error) {
+func (t *JSONTTL) UnmarshalJSON(b []byte) (err error) {
 	text := strings.Trim(string(b), `"`)
 	if text == "never" {
 		return nil
 	}
-	if t.after, err = parseTTL(text); err != nil {
+	if t.Duration, err = TTL(text); err != nil {
 		return errors.New(err.Error() + ", or never")
 	}
 	return nil
@@ -277,31 +277,31 @@ func (t *ttlJSON) UnmarshalJSON(b []byte) (err error) {
 const expireExample = `{"ttl": "30m"}`
 
 // expire answers POST of the end of a key.
-func (s *Server) expire(x *exchange) error {
+func (s *Server) expire(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
 	}
 	var body struct {
-		TTL *ttlJSON `json:"ttl"`
+		TTL *JSONTTL `json:"ttl"`
 	}
 	if err := s.readJSON(x, &c, &body, expireExample); err != nil {
 		return err
 	}
 	if body.TTL == nil {
-		return badRequest("ttl is not given: send JSON such as " + expireExample + ` or {"ttl": "never"}`)
+		return BadRequest("ttl is not given: send JSON such as " + expireExample + ` or {"ttl": "never"}`)
 	}
 	if err := s.enter(&c); err != nil {
 		return err
 	}
 	defer s.leave()
-	x.attempted = true
-	ends, err := s.kv.Expire(s.base, c.edit(nil), body.TTL.after)
+	x.Attempted = true
+	ends, err := s.kv.Expire(s.base, c.edit(nil), body.TTL.Duration)
 	if err != nil {
 		return err
 	}
 	c.addWritten(x, nil, nil)
-	return x.answerItems(expiresJSON(s.clock.DayOf(ends)))
+	return respondItems(x, expiresJSON(s.clock.DayOf(ends)))
 }
 
 // expiresJSON says when a key ends, in Unix milliseconds of the time of day.
@@ -317,12 +317,12 @@ func expiresJSON(ends int64) any {
 }
 
 // putExclusive answers PUT of a value that may only be written where none is.
-func (s *Server) putExclusive(x *exchange, c *call, value []byte) error {
+func (s *Server) putExclusive(x *Exchange, c *call, value []byte) error {
 	op := coordinator.Op{Verb: coordinator.VerbSet, Value: value, ContentType: c.contentType, Meta: c.meta, Exclusive: true}
 	if c.params.ttl != 0 {
 		op.Ends = s.clock.EndAfter(c.params.ttl)
 	}
-	x.attempted = true
+	x.Attempted = true
 	done, err := s.kv.Edit(s.base, c.edit([]coordinator.Op{op}))
 	if err != nil {
 		return err
@@ -334,19 +334,19 @@ func (s *Server) putExclusive(x *exchange, c *call, value []byte) error {
 // checkExclusive refuses what contradicts exclusive=true.
 func (c *call) checkExclusive() error {
 	if c.params.exclusive && (c.hasContext || c.ifMatch.given || c.ifNoneMatch.given || c.params.overwrite) {
-		return badRequest("exclusive=true writes only where no value is: leave out the context, conditions and overwrite")
+		return BadRequest("exclusive=true writes only where no value is: leave out the context, conditions and overwrite")
 	}
 	return nil
 }
 
 // removeAll answers DELETE of a key with all its items.
-func (s *Server) removeAll(x *exchange, c *call) error {
+func (s *Server) removeAll(x *Exchange, c *call) error {
 	if c.hasContext || c.ifMatch.given || c.ifNoneMatch.given {
-		return badRequest("items=true deletes whatever stands under the key: leave out the context and conditions")
+		return BadRequest("items=true deletes whatever stands under the key: leave out the context and conditions")
 	}
 	if _, err := s.clear(x, c, kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream, 0); err != nil {
 		return err
 	}
-	x.setStatus(fasthttp.StatusNoContent)
+	x.SetStatus(fasthttp.StatusNoContent)
 	return nil
 }

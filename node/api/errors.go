@@ -27,51 +27,51 @@ const (
 	codeForeign    kv.Code = "foreign_page"       // a web page from elsewhere had a browser send the request
 )
 
-// httpError is a refusal by this package whose status its code does not imply.
-type httpError struct {
-	status  int
-	code    kv.Code
-	message string
+// Error is a refusal by this package whose status its code does not imply.
+type Error struct {
+	Status  int
+	Code    kv.Code
+	Message string
 	allow   string // the methods of the path, for a 405
 }
 
-func (e *httpError) Error() string { return string(e.code) + ": " + e.message }
+func (e *Error) Error() string { return string(e.Code) + ": " + e.Message }
 
-func badRequest(message string) error { return &kv.Error{Code: kv.CodeBadRequest, Message: message} }
+func BadRequest(message string) error { return &kv.Error{Code: kv.CodeBadRequest, Message: message} }
 
 // badHead refuses a request whose end is not certain: the connection is closed
 // after the answer.
 func badHead(message string) error {
-	return &httpError{status: fasthttp.StatusBadRequest, code: codeBadRequest, message: message}
+	return &Error{Status: fasthttp.StatusBadRequest, Code: codeBadRequest, Message: message}
 }
 
 func headTooLarge(message string) error {
-	return &httpError{
-		status: fasthttp.StatusRequestHeaderFieldsTooLarge, code: kv.CodeTooLarge,
-		message: "the head of the request is too large: " + message,
+	return &Error{
+		Status: fasthttp.StatusRequestHeaderFieldsTooLarge, Code: kv.CodeTooLarge,
+		Message: "the head of the request is too large: " + message,
 	}
 }
 
-func tooLarge(message string) error { return &kv.Error{Code: kv.CodeTooLarge, Message: message} }
+func TooLarge(message string) error { return &kv.Error{Code: kv.CodeTooLarge, Message: message} }
 
-func notReady(message string) error {
+func NotReady(message string) error {
 	return &kv.Error{Code: kv.CodeNotReady, Message: message, RetryAfter: time.Second}
 }
 
-func overloaded(message string) error {
+func Overloaded(message string) error {
 	return &kv.Error{Code: kv.CodeOverloaded, Message: message + ": try again later", RetryAfter: time.Second}
 }
 
-var errTooSlow = &httpError{
-	status: fasthttp.StatusRequestTimeout, code: codeTooSlow, message: "the request came in too slowly",
+var errTooSlow = &Error{
+	Status: fasthttp.StatusRequestTimeout, Code: codeTooSlow, Message: "the request came in too slowly",
 }
 
 // errNoLength refuses a write that may have a body and does not say where it ends:
 // an empty value would be stored in its place. Nobody who writes an empty value on
 // purpose, as curl -X PUT does, names a type or speaks HTTP/1.0.
-var errNoLength = &httpError{
-	status: fasthttp.StatusLengthRequired, code: codeNoLength,
-	message: "the length of the value is not known: send Content-Length, which is 0 for an empty value, or the body in chunks",
+var errNoLength = &Error{
+	Status: fasthttp.StatusLengthRequired, Code: codeNoLength,
+	Message: "the length of the value is not known: send Content-Length, which is 0 for an empty value, or the body in chunks",
 }
 
 // statuses maps what a client is told to the status that says it in HTTP.
@@ -101,44 +101,44 @@ var statuses = map[kv.Code]int{
 }
 
 // fail answers the exchange with err, in place of anything answered so far.
-func (s *Server) fail(x *exchange, err error) {
-	status, e := s.explain(x, err)
+func (s *Server) fail(x *Exchange, err error) {
+	status, e := s.DescribeError(x, err)
 	x.resetAnswer()
 	if x.retriesStream(status, &e) {
 		return
 	}
-	if h := (*httpError)(nil); errors.As(err, &h) && h.allow != "" {
-		x.addHeader(fasthttp.HeaderAllow, h.allow)
+	if h := (*Error)(nil); errors.As(err, &h) && h.allow != "" {
+		x.AddHeader(fasthttp.HeaderAllow, h.allow)
 	}
 	if status == fasthttp.StatusUnauthorized {
-		x.addHeader(fasthttp.HeaderWWWAuthenticate, "Bearer")
+		x.AddHeader(fasthttp.HeaderWWWAuthenticate, "Bearer")
 	}
 	if e.Context != "" {
-		x.addHeader(headerContext, e.Context)
+		x.AddHeader(HeaderContext, e.Context)
 	}
 	if e.WriteID != "" {
-		x.addHeader(headerWriteID, e.WriteID)
+		x.AddHeader(HeaderWriteID, e.WriteID)
 	}
 	if status == fasthttp.StatusServiceUnavailable && e.RetryAfter == 0 {
 		e.RetryAfter = time.Second
 	}
 	if e.RetryAfter > 0 {
-		x.addHeader(fasthttp.HeaderRetryAfter, strconv.Itoa(int(math.Ceil(e.RetryAfter.Seconds()))))
+		x.AddHeader(fasthttp.HeaderRetryAfter, strconv.Itoa(int(math.Ceil(e.RetryAfter.Seconds()))))
 	}
-	x.answerJSON(status, e)
+	x.RespondJSON(status, e)
 }
 
-// explain turns any error into a status and what the client is told, which is
+// DescribeError turns any error into a status and what the client is told, which is
 // a copy that may be changed.
-func (s *Server) explain(x *exchange, err error) (int, kv.Error) {
+func (s *Server) DescribeError(x *Exchange, err error) (int, kv.Error) {
 	var e kv.Error
 	var status int
-	known, protocol := (*kv.Error)(nil), (*httpError)(nil)
+	known, protocol := (*kv.Error)(nil), (*Error)(nil)
 	switch {
 	case errors.As(err, &known):
 		e, status = *known, statuses[known.Code]
 	case errors.As(err, &protocol):
-		e, status = kv.Error{Code: protocol.code, Message: protocol.message}, protocol.status
+		e, status = kv.Error{Code: protocol.Code, Message: protocol.Message}, protocol.Status
 	case errors.Is(err, context.DeadlineExceeded):
 		e = kv.Error{Code: kv.CodeTimeout, Message: "the time given ran out"}
 	case errors.Is(err, context.Canceled):
@@ -153,13 +153,13 @@ func (s *Server) explain(x *exchange, err error) (int, kv.Error) {
 		status = fasthttp.StatusInternalServerError
 	}
 	if slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeStale, kv.CodeQuorumUnreached, kv.CodeOverloaded}, e.Code) {
-		e.Message += unitHint(x.query)
+		e.Message += unitHint(x.Query)
 	}
-	if x.isWrite() && e.Outcome == "" {
+	if x.IsWrite() && e.Outcome == "" {
 		e.Outcome = x.outcome()
 	}
-	if e.WriteID == "" && !x.writeID.IsZero() {
-		e.WriteID = x.writeID.String()
+	if e.WriteID == "" && !x.WriteID.IsZero() {
+		e.WriteID = x.WriteID.String()
 	}
 	return status, e
 }
@@ -178,16 +178,16 @@ func unitHint(query []byte) string {
 
 // logFault logs an error that is nobody's but ours, under a number by which
 // the client's report and the log find each other.
-func (s *Server) logFault(x *exchange, err error) string {
+func (s *Server) logFault(x *Exchange, err error) string {
 	id := strconv.FormatUint(s.faults.Add(1), 10)
 	s.log.Error("request failed",
-		zap.String("request", id), zap.ByteString("method", x.method()),
-		zap.ByteString("target", x.target()), zap.Error(err))
+		zap.String("request", id), zap.ByteString("method", x.Method()),
+		zap.ByteString("target", x.Target()), zap.Error(err))
 	return id
 }
 
-// appendJSON appends v as one line. What is encoded here always can be.
-func appendJSON(dst []byte, v any) []byte {
+// AppendJSON appends v as one line. What is encoded here always can be.
+func AppendJSON(dst []byte, v any) []byte {
 	b, err := json.Marshal(v)
 	if err != nil {
 		panic(err)

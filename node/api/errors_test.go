@@ -25,7 +25,7 @@ func (a answer) error(t *testing.T) kv.Error {
 	if err := json.Unmarshal([]byte(a.body), &e); err != nil {
 		t.Fatalf("%d %q: %v", a.status, a.body, err)
 	}
-	if a.Header.Get("Content-Type") != typeJSON {
+	if a.Header.Get("Content-Type") != TypeJSON {
 		t.Errorf("content type %q", a.Header.Get("Content-Type"))
 	}
 	return e
@@ -106,15 +106,15 @@ func TestFailures(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := start(t, failing(c.err))
-			a := n.do(c.method, target("/kv/", c.method), "", headerWriteID+": "+testID)
+			a := n.do(c.method, target("/kv/", c.method), "", HeaderWriteID+": "+testID)
 			if a.status != c.status || !strings.Contains(a.body, c.body) {
 				t.Errorf("%d %s", a.status, a.body)
 			}
 			if got := a.Header.Get("Retry-After"); got != c.retryAfter {
 				t.Errorf("Retry-After %q, want %q", got, c.retryAfter)
 			}
-			if a.Header.Get(headerWriteID) != testID || a.error(t).WriteID != testID {
-				t.Errorf("write id %q, want %q", a.Header.Get(headerWriteID), testID)
+			if a.Header.Get(HeaderWriteID) != testID || a.error(t).WriteID != testID {
+				t.Errorf("write id %q, want %q", a.Header.Get(HeaderWriteID), testID)
 			}
 			if full.WriteID != "" {
 				t.Error("the coordinator's error was changed")

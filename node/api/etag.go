@@ -37,28 +37,28 @@ func (e *etags) add(value []byte, weak bool) error {
 	if bytes.Equal(rest, []byte("*")) {
 		e.any = true
 		if !first {
-			return badRequest("'*' stands alone in If-Match and If-None-Match")
+			return BadRequest("'*' stands alone in If-Match and If-None-Match")
 		}
 		return nil
 	}
 	rest = skipEmpty(rest)
 	if e.any || len(rest) == 0 {
-		return badRequest("If-Match and If-None-Match hold either '*' or a list of quoted tags")
+		return BadRequest("If-Match and If-None-Match hold either '*' or a list of quoted tags")
 	}
 	for {
 		tag, isWeak, after, ok := cutTag(rest)
 		if !ok {
-			return badRequest("If-Match and If-None-Match hold '*', or tags in quotes between commas, as ETag gives them")
+			return BadRequest("If-Match and If-None-Match hold '*', or tags in quotes between commas, as ETag gives them")
 		}
 		if weak || !isWeak {
 			e.note(tag)
 		}
 		if len(e.list)+len(e.parts) > mostTags {
-			return badRequest("If-Match and If-None-Match hold at most " + strconv.Itoa(mostTags) + " tags")
+			return BadRequest("If-Match and If-None-Match hold at most " + strconv.Itoa(mostTags) + " tags")
 		}
 		rest = skipSpace(after)
 		if len(rest) > 0 && rest[0] != ',' {
-			return badRequest("tags in If-Match and If-None-Match stand between commas")
+			return BadRequest("tags in If-Match and If-None-Match stand between commas")
 		}
 		if rest = skipEmpty(rest); len(rest) == 0 {
 			return nil

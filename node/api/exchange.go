@@ -16,63 +16,63 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-var _ coordinator.Room = (*exchange)(nil)
+var _ coordinator.Room = (*Exchange)(nil)
 
-// An exchange is one request and its answer. Handlers may not keep it, nor
+// An Exchange is one request and its answer. Handlers may not keep it, nor
 // anything that points into it: it is used again for the next request.
-type exchange struct {
+type Exchange struct {
 	server      *Server
 	conn        *conn
-	request     fasthttp.RequestHeader
+	Header      fasthttp.RequestHeader
 	requestHead requestHead
-	began       time.Time
+	Began       time.Time
 
-	path  []byte // of the target, after the path of the route
-	query []byte // of the target, raw
+	Path  []byte // of the target, after the path of the route
+	Query []byte // of the target, raw
 
 	// synced says that the body has been read to its end: the next byte belongs
 	// to the next request.
 	synced bool
 	large  bool // the head was large, and so are the buffers of request now
 	gone   bool // the client hung up
-	// attempted says that the request went to the coordinator, which alone
+	// Attempted says that the request went to the coordinator, which alone
 	// knows from then on what became of it.
-	attempted bool
-	edits     bool // it is a POST that changes keys
-	writeID   kv.WriteID
-	taken     int            // bytes held, given back at the end
-	reserved  int            // of these, for values of the answer
-	shared    []*sharedValue // values of the answer, released at the end
-	noted     string         // what the audit line says beside the target
+	Attempted   bool
+	edits       bool // it is a POST that changes keys
+	WriteID     kv.WriteID
+	taken       int            // bytes held, given back at the end
+	reserved    int            // of these, for values of the answer
+	shared      []*sharedValue // values of the answer, released at the end
+	AuditDetail string         // what the audit line says beside the target
 
 	code        int    // the status of the answer
 	contentType string // of its body; empty: there is none
 	fields      []byte // its other header fields, as they are sent
 
 	// The body of the answer is value or, if set, what body writes: bodyLength
-	// bytes, or an unknown number if that is chunkedLength. An error cuts the
+	// bytes, or an unknown number if that is ChunkedLength. An error cuts the
 	// connection.
 	value      []byte
 	body       func(w io.Writer) error
 	bodyLength int
-	flush      func() error // sends what body has written so far
+	Flush      func() error // sends what body has written so far
 }
 
 var exchanges = sync.Pool{New: func() any {
-	x := new(exchange)
+	x := new(Exchange)
 	x.resetAnswer()
 	return x
 }}
 
-func (s *Server) newExchange(c *conn) *exchange {
-	x, _ := exchanges.Get().(*exchange)
-	x.server, x.conn, x.began = s, c, time.Now()
+func (s *Server) newExchange(c *conn) *Exchange {
+	x, _ := exchanges.Get().(*Exchange)
+	x.server, x.conn, x.Began = s, c, time.Now()
 	return x
 }
 
 // recycle gives back what the exchange holds. Large buffers go to the garbage
 // collector, so that one large request does not make all later ones large.
-func (x *exchange) recycle() {
+func (x *Exchange) recycle() {
 	x.server.held.give(int64(max(0, x.taken-freeBytes)))
 	for _, v := range x.shared {
 		x.server.shared.release(v)
@@ -81,12 +81,12 @@ func (x *exchange) recycle() {
 	if x.large {
 		return
 	}
-	x.request.Reset()
+	x.Header.Reset()
 	x.resetAnswer()
 	x.server, x.conn = nil, nil
-	x.path, x.query = nil, nil
-	x.requestHead, x.writeID = requestHead{}, kv.WriteID{}
-	x.synced, x.gone, x.attempted, x.edits, x.noted = false, false, false, false, ""
+	x.Path, x.Query = nil, nil
+	x.requestHead, x.WriteID = requestHead{}, kv.WriteID{}
+	x.synced, x.gone, x.Attempted, x.edits, x.AuditDetail = false, false, false, false, ""
 	x.taken, x.reserved = 0, 0
 	exchanges.Put(x)
 }
@@ -97,18 +97,18 @@ func (x *exchange) recycle() {
 const freeBytes = 8 << 10
 
 // hold counts n more bytes of bodies as held until the end of the exchange.
-func (x *exchange) hold(n int) error {
+func (x *Exchange) hold(n int) error {
 	more := max(0, x.taken+n-freeBytes) - max(0, x.taken-freeBytes)
 	if more > 0 && !x.server.held.take(int64(more)) {
 		x.server.metrics.shed("bytes")
-		return overloaded("the bodies on their way fill the memory set aside for them")
+		return Overloaded("the bodies on their way fill the memory set aside for them")
 	}
 	x.taken += n
 	return nil
 }
 
 // Reserve implements [coordinator.Room].
-func (x *exchange) Reserve(n int) error {
+func (x *Exchange) Reserve(n int) error {
 	if n <= x.reserved {
 		return nil
 	}
@@ -121,33 +121,33 @@ func (x *exchange) Reserve(n int) error {
 
 // The request.
 
-func (x *exchange) method() []byte { return x.request.Method() }
+func (x *Exchange) Method() []byte { return x.Header.Method() }
 
-func (x *exchange) target() []byte { return x.request.RequestURI() }
+func (x *Exchange) Target() []byte { return x.Header.RequestURI() }
 
-func (x *exchange) isHead() bool { return x.request.IsHead() }
+func (x *Exchange) IsHead() bool { return x.Header.IsHead() }
 
-func (x *exchange) isWrite() bool { return x.request.IsPut() || x.request.IsDelete() || x.edits }
+func (x *Exchange) IsWrite() bool { return x.Header.IsPut() || x.Header.IsDelete() || x.edits }
 
 // isSafe reports whether the method changes nothing.
-func (x *exchange) isSafe() bool { return x.request.IsGet() || x.request.IsHead() }
+func (x *Exchange) isSafe() bool { return x.Header.IsGet() || x.Header.IsHead() }
 
 // outcome is what became of a write that failed, as far as this package knows.
-func (x *exchange) outcome() kv.Outcome {
-	if x.attempted {
+func (x *Exchange) outcome() kv.Outcome {
+	if x.Attempted {
 		return kv.Unknown
 	}
 	return kv.NotApplied
 }
 
-// context returns the context in which the node is asked about itself.
-func (x *exchange) context(timeout time.Duration) (context.Context, context.CancelFunc) {
+// WithTimeout returns the context in which the node is asked about itself.
+func (x *Exchange) WithTimeout(timeout time.Duration) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(x.server.base, timeout)
 }
 
 // skipBody passes over a body that nobody read, if all of it has come, and
 // reports whether the next byte belongs to the next request.
-func (x *exchange) skipBody() bool {
+func (x *Exchange) skipBody() bool {
 	n := x.requestHead.length
 	if !x.synced && n > 0 && n <= int64(x.conn.in.Buffered()) {
 		_, err := x.conn.in.Discard(int(n))
@@ -158,15 +158,15 @@ func (x *exchange) skipBody() bool {
 
 // The answer.
 
-func (x *exchange) setStatus(status int) { x.code = status }
+func (x *Exchange) SetStatus(status int) { x.code = status }
 
-func (x *exchange) status() int { return x.code }
+func (x *Exchange) status() int { return x.code }
 
-// addHeader adds a field in the form in which it is sent, which has no line breaks.
+// AddHeader adds a field in the form in which it is sent, which has no line breaks.
 // Type and length of the body are not added but set.
-func (x *exchange) addHeader(name, value string) { x.fields = appendField(x.fields, name, value) }
+func (x *Exchange) AddHeader(name, value string) { x.fields = appendField(x.fields, name, value) }
 
-func (x *exchange) addHeaderBytes(name string, value []byte) {
+func (x *Exchange) AddHeaderBytes(name string, value []byte) {
 	x.fields = appendField(x.fields, name, value)
 }
 
@@ -176,39 +176,39 @@ func appendField[T string | []byte](dst []byte, name string, value T) []byte {
 
 // resetAnswer forgets what was answered so far. Whatever the answer will be, no
 // cache on the way may give it again without asking: it would undo r + w > n.
-func (x *exchange) resetAnswer() {
+func (x *Exchange) resetAnswer() {
 	x.code, x.contentType = fasthttp.StatusOK, ""
 	x.fields = appendField(x.fields[:0], fasthttp.HeaderCacheControl, "no-cache")
-	x.value, x.body, x.bodyLength, x.flush = nil, nil, 0, nil
+	x.value, x.body, x.bodyLength, x.Flush = nil, nil, 0, nil
 }
 
-// answerBytes answers with b, which must not change until it is sent.
-func (x *exchange) answerBytes(status int, contentType string, b []byte) {
-	x.answerWith(status, contentType, len(b), nil)
+// RespondBytes answers with b, which must not change until it is sent.
+func (x *Exchange) RespondBytes(status int, contentType string, b []byte) {
+	x.RespondStream(status, contentType, len(b), nil)
 	x.value = b
 }
 
-const typeJSON = "application/json"
+const TypeJSON = "application/json"
 
-func (x *exchange) answerJSON(status int, v any) {
-	x.answerBytes(status, typeJSON, appendJSON(nil, v))
+func (x *Exchange) RespondJSON(status int, v any) {
+	x.RespondBytes(status, TypeJSON, AppendJSON(nil, v))
 }
 
-// answerWith answers with the length bytes that write will write.
-func (x *exchange) answerWith(status int, contentType string, length int, write func(w io.Writer) error) {
+// RespondStream answers with the length bytes that write will write.
+func (x *Exchange) RespondStream(status int, contentType string, length int, write func(w io.Writer) error) {
 	x.code, x.contentType = status, contentType
 	x.body, x.bodyLength = write, length
 }
 
 // writeAnswer sends status, header fields and body.
-func (x *exchange) writeAnswer(w *bufio.Writer) error {
+func (x *Exchange) writeAnswer(w *bufio.Writer) error {
 	// A body of unknown length ends with the connection if the client does not
 	// know chunks.
-	chunked := x.bodyLength == chunkedLength && !x.requestHead.old
+	chunked := x.bodyLength == ChunkedLength && !x.requestHead.old
 	if _, err := w.Write(append(append(x.appendHead(w.AvailableBuffer(), chunked), x.fields...), crlf...)); err != nil {
 		return err
 	}
-	if !x.isHead() {
+	if !x.IsHead() {
 		if err := x.writeBody(w, chunked); err != nil {
 			return err
 		}
@@ -218,34 +218,34 @@ func (x *exchange) writeAnswer(w *bufio.Writer) error {
 
 // appendHead appends the status and the fields that most answers have. fasthttp could write
 // them, but starts a goroutine for the date that never ends.
-func (x *exchange) appendHead(dst []byte, chunked bool) []byte {
+func (x *Exchange) appendHead(dst []byte, chunked bool) []byte {
 	dst = append(strconv.AppendInt(append(dst, "HTTP/1.1 "...), int64(x.code), 10), ' ')
 	dst = append(append(dst, fasthttp.StatusMessage(x.code)...), crlf...)
-	dst = x.conn.appendDate(dst, x.began)
+	dst = x.conn.appendDate(dst, x.Began)
 	if x.contentType != "" {
 		dst = appendField(dst, fasthttp.HeaderContentType, x.contentType)
 	}
 	switch {
 	case chunked:
 		dst = appendField(dst, fasthttp.HeaderTransferEncoding, "chunked")
-	case x.bodyLength != chunkedLength && x.code != fasthttp.StatusNoContent && x.code != fasthttp.StatusNotModified:
+	case x.bodyLength != ChunkedLength && x.code != fasthttp.StatusNoContent && x.code != fasthttp.StatusNotModified:
 		dst = append(strconv.AppendInt(append(dst, "Content-Length: "...), int64(x.bodyLength), 10), crlf...)
 	}
 	return dst
 }
 
-func (x *exchange) writeBody(w *bufio.Writer, chunked bool) error {
+func (x *Exchange) writeBody(w *bufio.Writer, chunked bool) error {
 	if x.body == nil {
 		_, err := w.Write(x.value)
 		return err
 	}
-	x.flush = w.Flush
+	x.Flush = w.Flush
 	if !chunked {
 		return x.body(w)
 	}
 	chunks := httputil.NewChunkedWriter(w)
 	buffered := bufio.NewWriterSize(chunks, writeBuffer)
-	x.flush = func() error { return errors.Join(buffered.Flush(), w.Flush()) }
+	x.Flush = func() error { return errors.Join(buffered.Flush(), w.Flush()) }
 	if err := x.body(buffered); err != nil {
 		return err
 	}

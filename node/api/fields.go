@@ -17,18 +17,18 @@ import (
 // of metadata fields; one that carries another of this family is refused,
 // because a misspelt context would be a write without one.
 const (
-	headerContext  = "X-Starling-Context"
-	headerWriteID  = "X-Starling-Write-Id"
-	headerAttempt  = "X-Starling-Attempt"
-	headerMeta     = "X-Starling-Meta-"
-	headerFamily   = "X-Starling-"
-	headerSiblings = "X-Starling-Siblings"
-	headerAcked    = "X-Starling-Acked"
-	headerHinted   = "X-Starling-Hinted"
-	headerChecksum = "X-Starling-Checksum"
-	headerExpires  = "X-Starling-Expires"
-	headerDot      = "X-Starling-Dot"
-	headerSibling  = "X-Starling-Sibling"
+	HeaderContext    = "X-Starling-Context"
+	HeaderWriteID    = "X-Starling-Write-Id"
+	HeaderAttempt    = "X-Starling-Attempt"
+	HeaderMetaPrefix = "X-Starling-Meta-"
+	HeaderPrefix     = "X-Starling-"
+	HeaderSiblings   = "X-Starling-Siblings"
+	HeaderAcked      = "X-Starling-Acked"
+	HeaderHinted     = "X-Starling-Hinted"
+	HeaderChecksum   = "X-Starling-Checksum"
+	HeaderExpires    = "X-Starling-Expires"
+	HeaderDot        = "X-Starling-Dot"
+	HeaderSibling    = "X-Starling-Sibling"
 )
 
 // Limits of what a client may store beside a value, in bytes.
@@ -46,7 +46,7 @@ func metaHeader(name string) string {
 	if name == metaEncoding {
 		return fasthttp.HeaderContentEncoding
 	}
-	return headerMeta + name
+	return HeaderMetaPrefix + name
 }
 
 // fields are the header fields of a request on a key.
@@ -92,7 +92,7 @@ func (f *fields) read(name, value []byte, write bool) error {
 			return f.entity(string(name), value)
 		}
 	default:
-		if bytes.HasPrefix(name, []byte(headerFamily)) {
+		if bytes.HasPrefix(name, []byte(HeaderPrefix)) {
 			return f.own(name, value)
 		}
 	}
@@ -108,12 +108,12 @@ func (f *fields) entity(name string, value []byte) error {
 		}
 		f.encoding += string(value)
 	case fasthttp.HeaderContentRange:
-		return badRequest("a value is written whole: Content-Range is not known here")
+		return BadRequest("a value is written whole: Content-Range is not known here")
 	case fasthttp.HeaderIfUnmodifiedSince:
-		return badRequest("a date is too coarse to guard a write: use If-Match with an ETag, or the context of a read")
+		return BadRequest("a date is too coarse to guard a write: use If-Match with an ETag, or the context of a read")
 	case fasthttp.HeaderContentType:
 		if len(value) > maxContentType {
-			return tooLarge(fmt.Sprintf("Content-Type has at most %d bytes", maxContentType))
+			return TooLarge(fmt.Sprintf("Content-Type has at most %d bytes", maxContentType))
 		}
 		f.contentType = string(value)
 	}
@@ -122,40 +122,40 @@ func (f *fields) entity(name string, value []byte) error {
 
 // own takes in a field of Starling's own.
 func (f *fields) own(name, value []byte) error {
-	if meta, ok := bytes.CutPrefix(name, []byte(headerMeta)); ok {
+	if meta, ok := bytes.CutPrefix(name, []byte(HeaderMetaPrefix)); ok {
 		if len(meta) == 0 {
-			return badRequest("a metadata field needs a name after " + headerMeta)
+			return BadRequest("a metadata field needs a name after " + HeaderMetaPrefix)
 		}
 		f.meta = append(f.meta, kv.Meta{Name: strings.ToLower(string(meta)), Value: string(value)})
 		return nil
 	}
 	switch string(name) {
-	case headerContext:
+	case HeaderContext:
 		if f.hasContext {
-			return badRequest(headerContext + " is given twice")
+			return BadRequest(HeaderContext + " is given twice")
 		}
 		f.context, f.hasContext = string(value), true
-	case headerWriteID:
+	case HeaderWriteID:
 		return f.setWriteID(value)
-	case headerAttempt:
+	case HeaderAttempt:
 		n, err := strconv.Atoi(string(value))
 		if f.first = n == 1; err != nil || n < 1 {
-			return badRequest(headerAttempt + " counts the attempts under one write id: 1, 2 and so on")
+			return BadRequest(HeaderAttempt + " counts the attempts under one write id: 1, 2 and so on")
 		}
 	default:
-		return badRequest(fmt.Sprintf("unknown header %s: known in requests are %s, %s, %s and %s*",
-			name, headerContext, headerWriteID, headerAttempt, headerMeta))
+		return BadRequest(fmt.Sprintf("unknown header %s: known in requests are %s, %s, %s and %s*",
+			name, HeaderContext, HeaderWriteID, HeaderAttempt, HeaderMetaPrefix))
 	}
 	return nil
 }
 
 func (f *fields) setWriteID(value []byte) error {
 	if !f.writeID.IsZero() {
-		return badRequest(headerWriteID + " is given twice")
+		return BadRequest(HeaderWriteID + " is given twice")
 	}
 	id, err := kv.ParseWriteID(string(value))
 	if err != nil {
-		return badRequest(headerWriteID + ": " + err.Error())
+		return BadRequest(HeaderWriteID + ": " + err.Error())
 	}
 	f.writeID = id
 	return nil
@@ -170,12 +170,12 @@ func (f *fields) checkMeta() error {
 	size := 0
 	for i, m := range f.meta {
 		if i > 0 && f.meta[i-1].Name == m.Name {
-			return badRequest(headerMeta + m.Name + " is given twice")
+			return BadRequest(HeaderMetaPrefix + m.Name + " is given twice")
 		}
 		size += len(m.Name) + len(m.Value)
 	}
 	if size > maxMetaBytes {
-		return tooLarge(fmt.Sprintf("metadata has at most %d bytes, names and values together, this has %d", maxMetaBytes, size))
+		return TooLarge(fmt.Sprintf("metadata has at most %d bytes, names and values together, this has %d", maxMetaBytes, size))
 	}
 	return nil
 }

@@ -27,8 +27,8 @@ func filesForClients() int {
 }
 
 // crowded reports whether there are too many open files for one more connection.
-func (l Limits) crowded(nc net.Conn, p port) bool {
-	if p == adminPort {
+func (l Limits) crowded(nc net.Conn, p Port) bool {
+	if p == AdminPort {
 		return openFiles(nc) >= l.Files+operatorFiles
 	}
 	return openFiles(nc) >= l.Files

@@ -21,39 +21,39 @@ const forwardTime = 10 * time.Minute
 
 // forward has another node answer, as if the operator had asked that one:
 // /node/n2/repairs here is /repairs there.
-func (s *Server) forward(x *exchange) error {
-	name, path, found := bytes.Cut(x.path, []byte("/"))
+func (s *Server) forward(x *Exchange) error {
+	name, path, found := bytes.Cut(x.Path, []byte("/"))
 	if !found || len(name) == 0 || s.reach == nil {
-		return badRequest("write it as /node/{name}/{path}, such as /node/n2/repairs")
+		return BadRequest("write it as /node/{name}/{path}, such as /node/n2/repairs")
 	}
 	if bytes.HasPrefix(path, []byte("node/")) { // each would hold a connection to the next
-		return badRequest("a node is asked by way of one other, not of several: write it as /node/{name}/{path}")
+		return BadRequest("a node is asked by way of one other, not of several: write it as /node/{name}/{path}")
 	}
 	var body []byte
-	if x.request.IsPut() {
+	if x.Header.IsPut() {
 		var err error
-		if body, err = x.readBody(s.limits.HeldBytes); err != nil {
+		if body, err = x.ReadBody(s.limits.HeldBytes); err != nil {
 			return err
 		}
 	}
 	// The context ends the connection, whatever becomes of the client.
-	ctx, cancel := x.context(forwardTime)
+	ctx, cancel := x.WithTimeout(forwardTime)
 	conn, err := s.reach(ctx, string(name))
 	if err != nil {
 		cancel()
 		return unreached(string(name), err)
 	}
 	context.AfterFunc(ctx, func() { _ = conn.Close() })
-	request := append([]byte(nil), x.method()...)
+	request := append([]byte(nil), x.Method()...)
 	request = append(append(request, " /"...), path...)
-	if len(x.query) > 0 {
-		request = append(append(request, '?'), x.query...)
+	if len(x.Query) > 0 {
+		request = append(append(request, '?'), x.Query...)
 	}
 	request = append(request, " HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"...)
-	if shown := x.request.Peek(fasthttp.HeaderAuthorization); len(shown) > 0 {
+	if shown := x.Header.Peek(fasthttp.HeaderAuthorization); len(shown) > 0 {
 		request = appendField(request, fasthttp.HeaderAuthorization, shown)
 	}
-	if x.request.IsPut() {
+	if x.Header.IsPut() {
 		request = fmt.Appendf(request, "Content-Length: %d\r\n", len(body))
 	}
 	request = append(request, crlf...)
@@ -61,17 +61,17 @@ func (s *Server) forward(x *exchange) error {
 		cancel()
 		return unreached(string(name), err)
 	}
-	answer, err := http.ReadResponse(bufio.NewReader(conn), &http.Request{Method: string(x.method())})
+	answer, err := http.ReadResponse(bufio.NewReader(conn), &http.Request{Method: string(x.Method())})
 	if err != nil {
 		cancel()
 		return unreached(string(name), err)
 	}
-	x.answerWith(answer.StatusCode, answer.Header.Get(fasthttp.HeaderContentType), int(answer.ContentLength), func(w io.Writer) error {
+	x.RespondStream(answer.StatusCode, answer.Header.Get(fasthttp.HeaderContentType), int(answer.ContentLength), func(w io.Writer) error {
 		defer cancel()
 		_, err := io.Copy(w, answer.Body)
 		return err
 	})
-	if x.isHead() {
+	if x.IsHead() {
 		cancel()
 	}
 	return nil
@@ -81,8 +81,8 @@ func unreached(name string, err error) error {
 	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
 		err = errors.New("it takes no operators from other nodes, as releases before this one, or was just stopped")
 	}
-	return &httpError{
-		status: fasthttp.StatusBadGateway, code: schema.CodeUnreached,
-		message: fmt.Sprintf("node %s does not answer this one: %v", name, err),
+	return &Error{
+		Status: fasthttp.StatusBadGateway, Code: schema.CodeUnreached,
+		Message: fmt.Sprintf("node %s does not answer this one: %v", name, err),
 	}
 }

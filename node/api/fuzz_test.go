@@ -14,17 +14,17 @@ func FuzzRoutes(f *testing.F) {
 	var all []entrance
 	waiting := []string{"/watch/", "/debug/pprof/", "/node/", "/dev", "/dev/", "/access"} // or reaching other nodes, or closing this one
 	for _, r := range routes {
-		for _, v := range r.verbs {
-			if v.method == "HEAD" || slices.Contains(waiting, r.path) {
+		for _, v := range r.Methods {
+			if v.Name == "HEAD" || slices.Contains(waiting, r.Path) {
 				continue
 			}
-			path, query, _ := strings.Cut(target(r.path, v.method), "?")
-			f.Add(uint8(len(all)), query, body(r.path, v.method))
-			if v.method == "GET" || r.path == "/buckets/" {
+			path, query, _ := strings.Cut(target(r.Path, v.Name), "?")
+			f.Add(uint8(len(all)), query, body(r.Path, v.Name))
+			if v.Name == "GET" || r.Path == "/buckets/" {
 				f.Add(uint8(len(all)), "limit=2&from=1&to=5&after=a&prefix=a&by=score&reverse=true", "")
 				f.Add(uint8(len(all)), "", `{"n": 3, "w": "quorum", "conflicts": "last_write_wins", "ttl": "1h", "home": true}`)
 			}
-			all = append(all, entrance{v.method, path})
+			all = append(all, entrance{v.Name, path})
 		}
 	}
 	store := new(validating)
@@ -36,6 +36,6 @@ func FuzzRoutes(f *testing.F) {
 		store.t, store.held, store.asked = t, nil, nil
 		e := all[int(route)%len(all)]
 		head := request(e.method, e.path+"?"+query, adminField, fmt.Sprintf("Content-Length: %d", len(body)))
-		checkAnswers(t, play(s, adminPort, []byte(head+body)))
+		checkAnswers(t, play(s, AdminPort, []byte(head+body)))
 	})
 }

@@ -14,8 +14,8 @@ const typeUnknown = "application/octet-stream"
 
 // get answers GET and HEAD of a key: its value, all its siblings, or 404; and of a bucket:
 // its keys.
-func (s *Server) get(x *exchange) error {
-	if namesBucket(x.path) {
+func (s *Server) get(x *Exchange) error {
+	if namesBucket(x.Path) {
 		return s.list(x)
 	}
 	c, err := s.newCall(x, readParams)
@@ -40,13 +40,13 @@ func (s *Server) get(x *exchange) error {
 	several := len(got.Values) > 1
 	asParts := several && !prefersJSON(c.accept)
 	if several {
-		x.addHeader(fasthttp.HeaderVary, fasthttp.HeaderAccept)
+		x.AddHeader(fasthttp.HeaderVary, fasthttp.HeaderAccept)
 	}
 	switch {
 	case len(got.Values) == 0:
 		return c.absent(got)
 	case c.ifNoneMatch.matchesForm(got.ETag, asParts):
-		x.setStatus(fasthttp.StatusNotModified)
+		x.SetStatus(fasthttp.StatusNotModified)
 	case several:
 		answerSiblings(x, got.Values, asParts)
 	default:
@@ -54,7 +54,7 @@ func (s *Server) get(x *exchange) error {
 	}
 	c.addContext(x, got.Token)
 	if asParts {
-		x.addHeader(fasthttp.HeaderETag, `"`+hexWord(got.ETag)+partsSuffix+`"`)
+		x.AddHeader(fasthttp.HeaderETag, `"`+hexWord(got.ETag)+partsSuffix+`"`)
 	} else {
 		addETag(x, got.ETag)
 	}
@@ -101,20 +101,20 @@ func heldBy(got coordinator.Got) (n int) {
 // timeMillis is RFC 3339 with milliseconds.
 const timeMillis = "2006-01-02T15:04:05.000Z07:00"
 
-func answerValue(x *exchange, v coordinator.Value) {
+func answerValue(x *Exchange, v coordinator.Value) {
 	s := v.Value
-	x.answerBytes(fasthttp.StatusOK, contentType(s), v.Data)
-	if x.isHead() {
+	x.RespondBytes(fasthttp.StatusOK, contentType(s), v.Data)
+	if x.IsHead() {
 		x.bodyLength = int(s.Length)
 	}
 	var buf [64]byte
-	x.addHeaderBytes(headerChecksum, appendChecksum(buf[:0], s.Checksum))
-	x.addHeaderBytes(fasthttp.HeaderLastModified, appendModified(buf[:0], s, x.began))
+	x.AddHeaderBytes(HeaderChecksum, appendChecksum(buf[:0], s.Checksum))
+	x.AddHeaderBytes(fasthttp.HeaderLastModified, appendModified(buf[:0], s, x.Began))
 	if s.Expires != 0 {
-		x.addHeaderBytes(headerExpires, time.UnixMilli(s.Expires).UTC().AppendFormat(buf[:0], timeMillis))
+		x.AddHeaderBytes(HeaderExpires, time.UnixMilli(s.Expires).UTC().AppendFormat(buf[:0], timeMillis))
 	}
 	for _, m := range s.Meta {
-		x.addHeader(metaHeader(m.Name), m.Value)
+		x.AddHeader(metaHeader(m.Name), m.Value)
 	}
 }
 
@@ -135,9 +135,9 @@ func contentType(s kv.Sibling) string {
 	return s.ContentType
 }
 
-func addETag(x *exchange, id uint64) {
+func addETag(x *Exchange, id uint64) {
 	var buf [etagDigits + 2]byte
-	x.addHeaderBytes(fasthttp.HeaderETag, appendETag(buf[:0], id))
+	x.AddHeaderBytes(fasthttp.HeaderETag, appendETag(buf[:0], id))
 }
 
 // appendChecksum appends the checksum of a value as header fields give it.

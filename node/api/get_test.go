@@ -73,12 +73,12 @@ func TestGetAnswers(t *testing.T) {
 		want         map[string]string
 	}{
 		{"value", "GET", milk, nil, 200, "milk", map[string]string{
-			"Content-Type": "text/plain", "X-Starling-Meta-Shelf": "3 \xff", "Etag": tag, headerContext: sealed, "Content-Length": "4",
-			headerChecksum: "xxh64:" + hexWord(kv.Checksum([]byte("milk"))), "Last-Modified": "Sun, 22 Nov 2026 10:00:00 GMT",
+			"Content-Type": "text/plain", "X-Starling-Meta-Shelf": "3 \xff", "Etag": tag, HeaderContext: sealed, "Content-Length": "4",
+			HeaderChecksum: "xxh64:" + hexWord(kv.Checksum([]byte("milk"))), "Last-Modified": "Sun, 22 Nov 2026 10:00:00 GMT",
 			"Cache-Control": "no-cache", "Connection": "", "Server": "", "Transfer-Encoding": "",
 		}},
 		{"expiring", "GET", got(value(1, "milk", func(s *kv.Sibling) { s.Expires = 1795341600125 })), nil, 200, "milk", map[string]string{
-			headerExpires: "2026-11-22T10:00:00.125Z",
+			HeaderExpires: "2026-11-22T10:00:00.125Z",
 		}},
 		{"encoded", "GET", got(value(1, "milk", withMeta(kv.Meta{Name: metaEncoding, Value: "gzip"}))), nil, 200, "milk", map[string]string{
 			"Content-Encoding": "gzip", "X-Starling-Meta-Content-Encoding": "",
@@ -87,27 +87,27 @@ func TestGetAnswers(t *testing.T) {
 		{"empty value", "GET", got(value(1, "")), nil, 200, "", map[string]string{"Content-Length": "0", "Content-Type": typeUnknown}},
 		{"tombstone beside", "GET", func() coordinator.Got { g := milk; g.Deleted = true; return g }(), nil, 200, "milk", nil},
 		{"head", "HEAD", large, nil, 200, "", map[string]string{
-			"Content-Length": "5000", "Content-Type": typeUnknown, headerContext: sealed,
+			"Content-Length": "5000", "Content-Type": typeUnknown, HeaderContext: sealed,
 		}},
 		{"head of nothing stored", "HEAD", got(value(1, "")), nil, 200, "", map[string]string{"Content-Length": "0"}},
 
 		{"never heard of", "GET", empty, nil, 404, "the key has no value", map[string]string{
-			headerContext: "", "Etag": "", "Cache-Control": "no-cache",
+			HeaderContext: "", "Etag": "", "Cache-Control": "no-cache",
 		}},
-		{"deleted", "GET", deleted, nil, 404, "the key was deleted", map[string]string{headerContext: sealed}},
-		{"deleted, head", "HEAD", deleted, nil, 404, "", map[string]string{headerContext: sealed}},
+		{"deleted", "GET", deleted, nil, 404, "the key was deleted", map[string]string{HeaderContext: sealed}},
+		{"deleted, head", "HEAD", deleted, nil, 404, "", map[string]string{HeaderContext: sealed}},
 
 		{"known already", "GET", milk, []string{"If-None-Match: " + tag}, 304, "", map[string]string{
-			"Etag": tag, headerContext: sealed, "Content-Length": "",
+			"Etag": tag, HeaderContext: sealed, "Content-Length": "",
 		}},
 		{"known weakly", "GET", milk, []string{`If-None-Match: "x", W/` + tag}, 304, "", nil},
 		{"known already, head", "HEAD", milk, []string{"If-None-Match: *"}, 304, "", nil},
 		{"another known", "GET", milk, []string{`If-None-Match: "00000000000000aa"`}, 200, "milk", nil},
 		{"nothing to know", "GET", deleted, []string{"If-None-Match: *"}, 404, "deleted", nil},
 		{"as expected", "GET", milk, []string{"If-Match: " + tag}, 200, "milk", nil},
-		{"not as expected", "GET", milk, []string{`If-Match: "00000000000000aa"`}, 412, "precondition", map[string]string{headerContext: sealed}},
+		{"not as expected", "GET", milk, []string{`If-Match: "00000000000000aa"`}, 412, "precondition", map[string]string{HeaderContext: sealed}},
 		{"strong comparison", "GET", milk, []string{"If-Match: W/" + tag}, 412, "precondition", nil},
-		{"any expected, none there", "GET", deleted, []string{"If-Match: *"}, 412, "precondition", map[string]string{headerContext: sealed}},
+		{"any expected, none there", "GET", deleted, []string{"If-Match: *"}, 412, "precondition", map[string]string{HeaderContext: sealed}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := start(t, answering(c.got))
@@ -147,7 +147,7 @@ func TestContextGoesRound(t *testing.T) {
 	store := new(scripted)
 	n := start(t, store)
 	a := n.do("GET", "/kv/b/k", "")
-	n.do("PUT", "/kv/b/k", "bread", headerContext+": "+a.Header.Get(headerContext))
+	n.do("PUT", "/kv/b/k", "bread", HeaderContext+": "+a.Header.Get(HeaderContext))
 	if want := token(7, 9); !reflect.DeepEqual(store.puts[0].Token, want) {
 		t.Errorf("token %+v, want %+v", store.puts[0].Token, want)
 	}
@@ -169,7 +169,7 @@ func TestLargestContext(t *testing.T) {
 	}
 	w := n.dial()
 	for range 2 {
-		w.send(request("PUT", "/kv/b/"+strings.Repeat("%FF", kv.MaxKeyBytes), headerContext+": "+sealed,
+		w.send(request("PUT", "/kv/b/"+strings.Repeat("%FF", kv.MaxKeyBytes), HeaderContext+": "+sealed,
 			"X-Starling-Meta-A: "+strings.Repeat("m", maxMetaBytes-1), "Content-Length: 4") + "milk")
 		if a := w.read("PUT"); a.status != 204 {
 			t.Fatalf("%d %s", a.status, a.body)

@@ -46,11 +46,11 @@ const (
 // guard refuses what a web page from elsewhere has the browser of a person send,
 // who may reach this node where the author of the page cannot. Programs send none of
 // the fields that it goes by; it is called if there is one of them.
-func (s *Server) guard(x *exchange) error {
-	h := &x.request
+func (s *Server) guard(x *Exchange) error {
+	h := &x.Header
 	if !x.isSafe() && !fromHere(h) && !s.welcomes(x) {
 		remedy := "send the request from a program"
-		if x.conn.port == dataPort {
+		if x.conn.port == DataPort {
 			remedy += ", or allow the origin by --cors-origins"
 		}
 		return foreignPage("a page of another origin may not change anything here: " + remedy)
@@ -63,7 +63,7 @@ func (s *Server) guard(x *exchange) error {
 }
 
 func foreignPage(message string) error {
-	return &httpError{status: fasthttp.StatusForbidden, code: codeForeign, message: message}
+	return &Error{Status: fasthttp.StatusForbidden, Code: codeForeign, Message: message}
 }
 
 // fromHere reports whether no page had the request sent, or one that this address

@@ -21,15 +21,15 @@ const (
 	maxMethod    = 16
 )
 
-// chunkedLength is the length of a body that comes in chunks.
-const chunkedLength = -1
+// ChunkedLength is the length of a body that comes in chunks.
+const ChunkedLength = -1
 
 // requestHead is what a head says about where its request ends and the next may
 // begin. The two sides of a connection must never disagree about it, so a head
 // that other software could read differently is refused, whatever the RFCs
 // would let a server make of it. What else is seen in passing stands there too.
 type requestHead struct {
-	length int64 // of the body in bytes, or chunkedLength
+	length int64 // of the body in bytes, or ChunkedLength
 	sized  bool  // the head gives that length, or says that the body comes in chunks
 	expect bool  // the client waits for "100 Continue" before it sends the body
 	last   bool  // the client wants the connection closed after the answer
@@ -106,7 +106,7 @@ func parseRequestLine(line []byte) (requestHead, error) {
 	case string(version) == "HTTP/1.0":
 		return requestHead{old: true, last: true}, nil
 	case isVersion(version):
-		return requestHead{}, &httpError{status: fasthttp.StatusHTTPVersionNotSupported, code: codeBadRequest, message: "use HTTP/1.1"}
+		return requestHead{}, &Error{Status: fasthttp.StatusHTTPVersionNotSupported, Code: codeBadRequest, Message: "use HTTP/1.1"}
 	}
 	return requestHead{}, badHead("a request line is a method, a target and HTTP/1.1, with one space between them")
 }
@@ -197,9 +197,9 @@ func (p *headParser) transferEncoding(value []byte) error {
 
 func (p *headParser) expectation(value []byte) error {
 	if p.hasExpect || !bytes.EqualFold(value, []byte("100-continue")) {
-		return &httpError{
-			status: fasthttp.StatusExpectationFailed, code: codeBadRequest,
-			message: "the only expectation that can be met is one 100-continue",
+		return &Error{
+			Status: fasthttp.StatusExpectationFailed, Code: codeBadRequest,
+			Message: "the only expectation that can be met is one 100-continue",
 		}
 	}
 	p.hasExpect = true
@@ -214,7 +214,7 @@ func (p *headParser) finish() (requestHead, error) {
 		return requestHead{}, badHead("HTTP/1.1 asks for a Host header")
 	}
 	if p.isChunked {
-		p.length = chunkedLength
+		p.length = ChunkedLength
 	}
 	p.sized = p.hasLength || p.isChunked
 	p.expect = p.hasExpect && !p.old && p.length != 0

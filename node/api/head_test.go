@@ -21,7 +21,7 @@ func TestParseHead(t *testing.T) {
 		{"get", "GET /kv/b/k HTTP/1.1\r\nHost: a\r\n\r\n", requestHead{}},
 		{"length", "PUT /kv/b/k HTTP/1.1\r\nHost: a\r\nContent-Length: 12\r\n\r\n", requestHead{sized: true, length: 12}},
 		{"leading zeros", "PUT / HTTP/1.1\r\nHost: a\r\ncontent-length: 007\r\n\r\n", requestHead{sized: true, length: 7}},
-		{"chunks", "PUT / HTTP/1.1\r\nhost: a\r\nTRANSFER-ENCODING: \tChunked \r\n\r\n", requestHead{sized: true, length: chunkedLength}},
+		{"chunks", "PUT / HTTP/1.1\r\nhost: a\r\nTRANSFER-ENCODING: \tChunked \r\n\r\n", requestHead{sized: true, length: ChunkedLength}},
 		{"close", "GET / HTTP/1.1\r\nHost: a\r\nConnection: keep-alive, Close\r\n\r\n", requestHead{last: true}},
 		{"close in either of two", "GET / HTTP/1.1\r\nHost: a\r\nConnection: close\r\nConnection: te\r\n\r\n", requestHead{last: true}},
 		{"old", "GET / HTTP/1.0\r\n\r\n", requestHead{old: true, last: true}},

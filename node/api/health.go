@@ -12,17 +12,17 @@ import (
 const typeText = "text/plain; charset=utf-8"
 
 // livez answers as long as the process can answer at all.
-func (s *Server) livez(x *exchange) error {
-	if _, err := parseQuery(x.query, []param[struct{}](nil)); err != nil {
+func (s *Server) livez(x *Exchange) error {
+	if _, err := Query(x.Query, []Param[struct{}](nil)); err != nil {
 		return err
 	}
-	x.answerBytes(fasthttp.StatusOK, typeText, []byte("ok\n"))
+	x.RespondBytes(fasthttp.StatusOK, typeText, []byte("ok\n"))
 	return nil
 }
 
 type readyParams struct{ verbose, synced bool }
 
-var knownReadyParams = []param[readyParams]{
+var knownReadyParams = []Param[readyParams]{
 	{"verbose", func(p *readyParams, v string) (err error) { p.verbose, err = parseSwitch(v); return err }},
 	{schema.CheckSynced, func(p *readyParams, v string) (err error) { p.synced, err = parseSwitch(v); return err }},
 }
@@ -32,18 +32,18 @@ func parseSwitch(v string) (bool, error) {
 	if v == "" {
 		return true, nil
 	}
-	return parseBool(v)
+	return Bool(v)
 }
 
 // readyz responds with 200 if the node should be sent requests, and otherwise with 503 and, if the
 // caller may see them, the reasons. With ?synced the node must also have its own data.
-func (s *Server) readyz(x *exchange) error {
-	params, err := parseQuery(x.query, knownReadyParams)
+func (s *Server) readyz(x *Exchange) error {
+	params, err := Query(x.Query, knownReadyParams)
 	if err != nil {
 		return err
 	}
 	var lines []byte
-	ready, tells := true, s.judge(x, access.Any, everything) == nil
+	ready, tells := true, s.judge(x, access.Any, ScopeCluster) == nil
 	for _, c := range s.inspector.Checks() {
 		if params.synced && c.Name == schema.CheckSynced && c.Warning {
 			c.OK = false
@@ -57,7 +57,7 @@ func (s *Server) readyz(x *exchange) error {
 	if !ready {
 		status, verdict = fasthttp.StatusServiceUnavailable, "not ready\n"
 	}
-	x.answerBytes(status, typeText, append(lines, verdict...))
+	x.RespondBytes(status, typeText, append(lines, verdict...))
 	return nil
 }
 
@@ -81,15 +81,15 @@ const minimal = "return=minimal"
 
 // cluster answers with what this node knows of its cluster. The layout is by far
 // the most of it.
-func (s *Server) cluster(x *exchange) error {
-	if _, err := parseQuery(x.query, []param[struct{}](nil)); err != nil {
+func (s *Server) cluster(x *Exchange) error {
+	if _, err := Query(x.Query, []Param[struct{}](nil)); err != nil {
 		return err
 	}
 	c := s.inspector.Cluster()
-	if string(x.request.Peek("Prefer")) == minimal {
+	if string(x.Header.Peek("Prefer")) == minimal {
 		c.Layout = nil
-		x.addHeader("Preference-Applied", minimal)
+		x.AddHeader("Preference-Applied", minimal)
 	}
-	x.answerJSON(fasthttp.StatusOK, c)
+	x.RespondJSON(fasthttp.StatusOK, c)
 	return nil
 }

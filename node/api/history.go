@@ -23,7 +23,7 @@ type Load struct {
 	Refused       uint32 // requests on keys that failed for a reason on the side of the cluster
 }
 
-var knownHistoryParams = append(slices.Clip(knownSelfParams), param[selfParams]{
+var knownHistoryParams = append(slices.Clip(knownSelfParams), Param[selfParams]{
 	paramAfter, func(p *selfParams, v string) (err error) {
 		if p.after, err = strconv.ParseInt(v, 10, 64); err != nil {
 			return fmt.Errorf("%q: use the time of the last sample that is known", v)
@@ -33,25 +33,25 @@ var knownHistoryParams = append(slices.Clip(knownSelfParams), param[selfParams]{
 })
 
 // history answers with the last hour of all nodes.
-func (s *Server) history(x *exchange) error {
-	p, err := parseQuery(x.query, knownHistoryParams)
+func (s *Server) history(x *Exchange) error {
+	p, err := Query(x.Query, knownHistoryParams)
 	if err != nil {
 		return err
 	}
 	own := s.overview.History(p.after)
 	if p.self {
-		x.answerJSON(fasthttp.StatusOK, own)
+		x.RespondJSON(fasthttp.StatusOK, own)
 		return nil
 	}
 	all := map[string]any{s.inspector.Cluster().Node: own}
-	ctx, cancel := x.context(inspectTimeout)
+	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
 	for name, told := range s.overview.Ask(ctx, "/history?self=true&after="+strconv.FormatInt(p.after, 10)) {
 		if told.Silent == "" && json.Valid(told.Answer) {
 			all[name] = told.Answer
 		}
 	}
-	x.answerJSON(fasthttp.StatusOK, map[string]any{"nodes": all})
+	x.RespondJSON(fasthttp.StatusOK, map[string]any{"nodes": all})
 	return nil
 }
 

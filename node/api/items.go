@@ -29,9 +29,9 @@ func (c *content) UnmarshalJSON(b []byte) error {
 	return (*jsontext.Text)(c).UnmarshalJSON(b)
 }
 
-// decodeJSON reads one JSON document and refuses fields that are not known: a misspelt
+// JSON reads one JSON document and refuses fields that are not known: a misspelt
 // one must not pass for none.
-func decodeJSON(b []byte, into any) error {
+func JSON(b []byte, into any) error {
 	d := json.NewDecoder(bytes.NewReader(b))
 	d.DisallowUnknownFields()
 	if err := d.Decode(into); err != nil {
@@ -43,8 +43,8 @@ func decodeJSON(b []byte, into any) error {
 	return nil
 }
 
-// wrongJSON tells clients what decodeJSON found wrong, in their words.
-func wrongJSON(err error) string {
+// DescribeJSONError tells clients what JSON found wrong, in their words.
+func DescribeJSONError(err error) string {
 	if errors.Is(err, io.EOF) {
 		return "it is empty"
 	}
@@ -62,22 +62,22 @@ func wrongJSON(err error) string {
 const maxEditJSON = 6*coordinator.MaxEditBytes + 64<<10
 
 // readJSON reads the body of the request into an object. example shows what it may be.
-func (s *Server) readJSON(x *exchange, c *call, into any, example string) error {
+func (s *Server) readJSON(x *Exchange, c *call, into any, example string) error {
 	body, err := s.receive(x, c, maxEditJSON)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
-		return tooLarge(fmt.Sprintf("a request has at most %d bytes of names and values: send several", coordinator.MaxEditBytes))
+		return TooLarge(fmt.Sprintf("a request has at most %d bytes of names and values: send several", coordinator.MaxEditBytes))
 	}
 	if err != nil {
 		return err
 	}
 	if !utf8.Valid(body) {
-		return badRequest(`the body is not UTF-8: write other bytes in base64, as {"base64": "/w=="}`)
+		return BadRequest(`the body is not UTF-8: write other bytes in base64, as {"base64": "/w=="}`)
 	}
 	if hasTooManyElements(body) {
-		return badRequest(fmt.Sprintf("a request has 1 to %d operations, this one has far more: send several requests", coordinator.MaxOps))
+		return BadRequest(fmt.Sprintf("a request has 1 to %d operations, this one has far more: send several requests", coordinator.MaxOps))
 	}
-	if err := decodeJSON(body, into); err != nil {
-		return badRequest(fmt.Sprintf("the body is not as it should be: %s; send JSON such as %s", wrongJSON(err), example))
+	if err := JSON(body, into); err != nil {
+		return BadRequest(fmt.Sprintf("the body is not as it should be: %s; send JSON such as %s", DescribeJSONError(err), example))
 	}
 	return nil
 }
@@ -105,8 +105,8 @@ func hasTooManyElements(body []byte) bool {
 	return commas == maxElements
 }
 
-// answerItems answers with a JSON object in which texts stand as they are.
-func (x *exchange) answerItems(v any) error {
+// respondItems answers with a JSON object in which texts stand as they are.
+func respondItems(x *Exchange, v any) error {
 	var out bytes.Buffer
 	encoder := json.NewEncoder(&out)
 	encoder.SetEscapeHTML(false)
@@ -116,6 +116,6 @@ func (x *exchange) answerItems(v any) error {
 	if err := x.Reserve(out.Len()); err != nil {
 		return err
 	}
-	x.answerBytes(fasthttp.StatusOK, typeJSON, out.Bytes())
+	x.RespondBytes(fasthttp.StatusOK, TypeJSON, out.Bytes())
 	return nil
 }

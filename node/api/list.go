@@ -21,7 +21,7 @@ type listPage struct {
 	Next jsontext.Text   `json:"next,omitempty"`
 }
 
-var listParameters = []param[coordinator.List]{
+var listParameters = []Param[coordinator.List]{
 	{"prefix", func(l *coordinator.List, v string) error { l.Prefix = v; return nil }},
 	{paramAfter, func(l *coordinator.List, v string) error { l.After = v; return nil }},
 	{paramLimit, func(l *coordinator.List, v string) (err error) {
@@ -30,26 +30,26 @@ var listParameters = []param[coordinator.List]{
 		}
 		return nil
 	}},
-	{"siblings", func(l *coordinator.List, v string) (err error) { l.Siblings, err = parseBool(v); return err }},
-	{"n", func(l *coordinator.List, v string) (err error) { l.N, err = parseN(v); return err }},
+	{"siblings", func(l *coordinator.List, v string) (err error) { l.Siblings, err = Bool(v); return err }},
+	{"n", func(l *coordinator.List, v string) (err error) { l.N, err = ReplicaCount(v); return err }},
 	{"r", func(l *coordinator.List, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
-	{"timeout", func(l *coordinator.List, v string) (err error) { l.Timeout, err = parseTimeout(v); return err }},
+	{"timeout", func(l *coordinator.List, v string) (err error) { l.Timeout, err = Timeout(v); return err }},
 }
 
 // namesBucket reports whether the path of a request on keys names a bucket alone.
 func namesBucket(path []byte) bool { return len(path) > 0 && bytes.IndexByte(path, '/') < 0 }
 
 // list answers with a page of the keys of a bucket.
-func (s *Server) list(x *exchange) error {
-	l, err := parseQuery(x.query, listParameters)
+func (s *Server) list(x *Exchange) error {
+	l, err := Query(x.Query, listParameters)
 	if err != nil {
 		return err
 	}
-	if l.Bucket, err = unescape(string(x.path)); err != nil {
+	if l.Bucket, err = Unescape(string(x.Path)); err != nil {
 		return err
 	}
 	if err := (kv.Key{Bucket: l.Bucket, Name: "-"}).Validate(); err != nil { // any name will do
-		return badRequest(err.Error())
+		return BadRequest(err.Error())
 	}
 	c := call{params: keyParams{Options: l.Options}}
 	if err := s.enter(&c); err != nil {
@@ -69,6 +69,6 @@ func (s *Server) list(x *exchange) error {
 	if err := x.Reserve(size); err != nil {
 		return err
 	}
-	x.answerJSON(fasthttp.StatusOK, page)
+	x.RespondJSON(fasthttp.StatusOK, page)
 	return nil
 }

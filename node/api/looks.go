@@ -41,22 +41,22 @@ func (p *keyParams) of() *span {
 }
 
 var (
-	pageParams = []param[keyParams]{
+	pageParams = []Param[keyParams]{
 		{paramAfter, func(p *keyParams, v string) error {
 			p.of().after = &v
 			return nil
 		}},
 		{paramLimit, func(p *keyParams, v string) (err error) { p.of().limit, err = parseLimit(v); return err }},
 	}
-	itemParam = param[keyParams]{"item", func(p *keyParams, v string) error {
+	itemParam = Param[keyParams]{"item", func(p *keyParams, v string) error {
 		p.of().names = append(p.of().names, v)
 		return nil
 	}}
-	fieldParam = param[keyParams]{"field", itemParam.set}
+	fieldParam = Param[keyParams]{"field", itemParam.Set}
 
-	setParams  = slices.Concat(commonParams, pageParams, []param[keyParams]{itemParam, countParam})
-	hashParams = slices.Concat(commonParams, pageParams, []param[keyParams]{fieldParam, countParam})
-	zsetParams = slices.Concat(setParams, []param[keyParams]{
+	setParams  = slices.Concat(commonParams, pageParams, []Param[keyParams]{itemParam, countParam})
+	hashParams = slices.Concat(commonParams, pageParams, []Param[keyParams]{fieldParam, countParam})
+	zsetParams = slices.Concat(setParams, []Param[keyParams]{
 		{"by", func(p *keyParams, v string) error {
 			if p.of().byScore = v == "score"; v != "score" && v != "name" {
 				return fmt.Errorf("%q: use name or score", v)
@@ -76,7 +76,7 @@ var (
 )
 
 // repeats reports whether a parameter may be given several times: it names an item.
-func repeats(name string) bool { return name == itemParam.name || name == fieldParam.name }
+func repeats(name string) bool { return name == itemParam.Name || name == fieldParam.Name }
 
 func parseLimit(v string) (int, error) {
 	n, err := strconv.Atoi(v)
@@ -98,18 +98,18 @@ func (s *span) score(v string) (*float64, error) {
 func (s *span) check() error {
 	switch {
 	case len(s.names) > 0 && (s.after != nil || s.limit != 0 || s.byScore || s.scores):
-		return badRequest("item and field look up what they name: leave out the parameters of ranges")
+		return BadRequest("item and field look up what they name: leave out the parameters of ranges")
 	case s.scores && !s.byScore:
-		return badRequest("from, to and order are for scores: add by=score")
+		return BadRequest("from, to and order are for scores: add by=score")
 	}
 	return nil
 }
 
 // look reads what stands under the key of the call: with a kind, the items of it that are
 // asked for.
-func (s *Server) look(x *exchange, c *call, kind kv.ItemKind) (coordinator.Looked, error) {
+func (s *Server) look(x *Exchange, c *call, kind kv.ItemKind) (coordinator.Looked, error) {
 	asked := c.params.of()
-	l := coordinator.Look{Options: c.params.Options, Key: c.key, NoValues: x.isHead(), Room: x}
+	l := coordinator.Look{Options: c.params.Options, Key: c.key, NoValues: x.IsHead(), Room: x}
 	switch {
 	case kind == 0:
 	case len(asked.names) > 0:
@@ -137,7 +137,7 @@ func (s *Server) look(x *exchange, c *call, kind kv.ItemKind) (coordinator.Looke
 		}
 	}
 	if err == nil && got.Ends != 0 {
-		x.addHeader(headerExpires, time.UnixMilli(s.clock.DayOf(got.Ends)).UTC().Format(timeMillis))
+		x.AddHeader(HeaderExpires, time.UnixMilli(s.clock.DayOf(got.Ends)).UTC().Format(timeMillis))
 	}
 	return got, err
 }
@@ -154,21 +154,21 @@ func storedCursor(after string) string {
 func fullName(item *coordinator.Shown) string { return kv.FullName(item.Name, item.NameTail) }
 
 // newLook reads a request for items.
-func (s *Server) newLook(x *exchange, known []param[keyParams]) (call, error) {
+func (s *Server) newLook(x *Exchange, known []Param[keyParams]) (call, error) {
 	c, err := s.newEdit(x, known)
 	if err != nil {
 		return c, err
 	}
 	for _, n := range c.params.of().names {
 		if err := (kv.Key{Bucket: c.key.Bucket, Name: c.key.Name, Kind: kv.ItemSet, Item: kv.StoredName(n)}).Validate(); err != nil {
-			return c, badRequest(err.Error())
+			return c, BadRequest(err.Error())
 		}
 	}
 	return c, c.params.of().check()
 }
 
 // count returns the number of the counter, 0 if there is none.
-func (s *Server) count(x *exchange, c *call) (n kv.Number, err error) {
+func (s *Server) count(x *Exchange, c *call) (n kv.Number, err error) {
 	got, err := s.look(x, c, 0)
 	if err != nil || !got.Own.There {
 		return n, err
@@ -180,7 +180,7 @@ func (s *Server) count(x *exchange, c *call) (n kv.Number, err error) {
 }
 
 // getCounter answers GET of a counter.
-func (s *Server) getCounter(x *exchange) error {
+func (s *Server) getCounter(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -189,7 +189,7 @@ func (s *Server) getCounter(x *exchange) error {
 	if err != nil {
 		return err
 	}
-	return x.answerItems(counterJSON{n})
+	return respondItems(x, counterJSON{n})
 }
 
 // found returns the items that are there, and what goes on behind them.
@@ -222,7 +222,7 @@ type itemsJSON struct {
 }
 
 // getSet answers GET of a set.
-func (s *Server) getSet(x *exchange) error {
+func (s *Server) getSet(x *Exchange) error {
 	c, err := s.newLook(x, setParams)
 	if err != nil {
 		return err
@@ -242,11 +242,11 @@ func (s *Server) getSet(x *exchange) error {
 	for i := range items {
 		names[i] = jsontext.Text(fullName(&items[i]))
 	}
-	return x.answerItems(itemsJSON{names, next})
+	return respondItems(x, itemsJSON{names, next})
 }
 
 // getHash answers GET of a hash, or of one field, whose value comes as it is.
-func (s *Server) getHash(x *exchange) error {
+func (s *Server) getHash(x *Exchange) error {
 	c, err := s.newLook(x, hashParams)
 	if err != nil {
 		return err
@@ -259,20 +259,20 @@ func (s *Server) getHash(x *exchange) error {
 		return err
 	}
 	if field, err := c.one(got); err != nil || field != nil {
-		return x.answerItem(typeUnknown, field, err)
+		return respondItem(x, typeUnknown, field, err)
 	}
 	items, next := found(got)
 	fields := make(map[string]jsontext.Text, len(items))
 	for i := range items {
 		fields[jsontext.Name(fullName(&items[i])).JSON()] = jsontext.Text(items[i].Data)
 	}
-	return x.answerItems(itemsJSON{fields, next})
+	return respondItems(x, itemsJSON{fields, next})
 }
 
-// answerItem answers with the value of one item.
-func (x *exchange) answerItem(contentType string, item *coordinator.Shown, err error) error {
+// respondItem answers with the value of one item.
+func respondItem(x *Exchange, contentType string, item *coordinator.Shown, err error) error {
 	if err == nil {
-		x.answerBytes(fasthttp.StatusOK, contentType, item.Data)
+		x.RespondBytes(fasthttp.StatusOK, contentType, item.Data)
 	}
 	return err
 }
@@ -284,7 +284,7 @@ type scoredJSON struct {
 }
 
 // getZSet answers GET of a sorted set, or of the score of one member.
-func (s *Server) getZSet(x *exchange) error {
+func (s *Server) getZSet(x *Exchange) error {
 	c, err := s.newLook(x, zsetParams)
 	if err != nil {
 		return err
@@ -300,7 +300,7 @@ func (s *Server) getZSet(x *exchange) error {
 		return err
 	}
 	if member, err := c.one(got); err != nil || member != nil {
-		return x.answerItem(typeNumber, member, err)
+		return respondItem(x, typeNumber, member, err)
 	}
 	items, next := found(got)
 	members := make([]scoredJSON, len(items))
@@ -311,10 +311,10 @@ func (s *Server) getZSet(x *exchange) error {
 		}
 		members[i] = scoredJSON{jsontext.Text(fullName(&items[i])), score}
 	}
-	return x.answerItems(itemsJSON{members, next})
+	return respondItems(x, itemsJSON{members, next})
 }
 
-func (s *Server) getByScore(x *exchange, c *call) error {
+func (s *Server) getByScore(x *Exchange, c *call) error {
 	asked := c.params.of()
 	q := coordinator.ByScore{
 		Options: c.params.Options, Key: c.key,
@@ -332,7 +332,7 @@ func (s *Server) getByScore(x *exchange, c *call) error {
 	if asked.after != nil {
 		var err error
 		if q.After, err = parseScore(*asked.after); err != nil {
-			return badRequest("parameter after: " + err.Error())
+			return BadRequest("parameter after: " + err.Error())
 		}
 	}
 	if err := s.enter(c); err != nil {
@@ -352,7 +352,7 @@ func (s *Server) getByScore(x *exchange, c *call) error {
 		last := found[len(found)-1]
 		out.Next = jsontext.Text(strconv.FormatFloat(last.Score.Float(), 'g', -1, 64) + "/" + last.Name)
 	}
-	return x.answerItems(out)
+	return respondItems(x, out)
 }
 
 // parseScore reads the place of a member among the scores, as next gives it.
@@ -366,7 +366,7 @@ func parseScore(v string) (*kv.Place, error) {
 }
 
 // expiry answers GET of the end of a key.
-func (s *Server) expiry(x *exchange) error {
+func (s *Server) expiry(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -386,5 +386,5 @@ func (s *Server) expiry(x *exchange) error {
 	if !got.Own.There && !slices.ContainsFunc(got.Pages, func(p coordinator.Shelf) bool { return len(p.Items) > 0 }) {
 		return &kv.Error{Code: kv.CodeNotFound, Message: "nothing stands under the key"}
 	}
-	return x.answerItems(expiresJSON(s.clock.DayOf(got.Ends)))
+	return respondItems(x, expiresJSON(s.clock.DayOf(got.Ends)))
 }

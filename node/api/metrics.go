@@ -93,7 +93,7 @@ func (*metrics) showLimit(reg prometheus.Registerer, l *limiter) error {
 }
 
 // answered counts an exchange whose answer is ready.
-func (m *metrics) answered(route, method string, x *exchange, took time.Duration) {
+func (m *metrics) answered(route, method string, x *Exchange, took time.Duration) {
 	c := m.of(kind{route, method, x.status()})
 	c.requests.Inc()
 	c.seconds.Observe(took.Seconds())

@@ -44,22 +44,22 @@ type selfParams struct {
 
 const paramSelf = "self"
 
-var knownSelfParams = []param[selfParams]{
-	{paramSelf, func(p *selfParams, v string) (err error) { p.self, err = parseBool(v); return err }},
+var knownSelfParams = []Param[selfParams]{
+	{paramSelf, func(p *selfParams, v string) (err error) { p.self, err = Bool(v); return err }},
 }
 
 // nodes answers with the state of all nodes.
-func (s *Server) nodes(x *exchange) error {
-	p, err := parseQuery(x.query, knownSelfParams)
+func (s *Server) nodes(x *Exchange) error {
+	p, err := Query(x.Query, knownSelfParams)
 	if err != nil {
 		return err
 	}
 	known := s.inspector.Cluster()
 	if p.self {
-		x.answerJSON(fasthttp.StatusOK, s.ownState(known))
+		x.RespondJSON(fasthttp.StatusOK, s.ownState(known))
 		return nil
 	}
-	ctx, cancel := x.context(inspectTimeout)
+	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
 	out := schema.Nodes{
 		Node: known.Node, ID: known.ID, Access: known.Access, Dev: s.devSocket != "", N: s.defaults.N, Change: known.Change,
@@ -69,7 +69,7 @@ func (s *Server) nodes(x *exchange) error {
 		out.Layout, out.Copies = known.Layout.Version, countCopies(known.Layout.Partitions, out.Nodes, s.defaults.N)
 	}
 	out.Findings = s.overview.Examine(splitStates(known, out.Nodes))
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
@@ -166,14 +166,14 @@ func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
 const mostSeveral = 1000
 
 // several answers with the keys that have several values, the latest first.
-func (s *Server) several(x *exchange) error {
-	p, err := parseQuery(x.query, knownSelfParams)
+func (s *Server) several(x *Exchange) error {
+	p, err := Query(x.Query, knownSelfParams)
 	if err != nil {
 		return err
 	}
 	all := s.overview.Several()
 	if !p.self {
-		ctx, cancel := x.context(inspectTimeout)
+		ctx, cancel := x.WithTimeout(inspectTimeout)
 		defer cancel()
 		for _, told := range s.overview.Ask(ctx, "/siblings?self=true") {
 			var more struct {
@@ -185,7 +185,7 @@ func (s *Server) several(x *exchange) error {
 		}
 	}
 	all = slices.DeleteFunc(all, func(k schema.Several) bool { return !x.conn.visitor.Sees(k.Bucket) })
-	x.answerJSON(fasthttp.StatusOK, map[string][]schema.Several{"siblings": latest(all)})
+	x.RespondJSON(fasthttp.StatusOK, map[string][]schema.Several{"siblings": latest(all)})
 	return nil
 }
 

@@ -134,8 +134,8 @@ func (l Limits) withDefaults() (Limits, error) {
 	return l, nil
 }
 
-// transfer is how long n bytes of a body may take on the wire.
-func (l Limits) transfer(n int) time.Duration {
+// TransferTime is how long n bytes of a body may take on the wire.
+func (l Limits) TransferTime(n int) time.Duration {
 	return l.Grace + time.Duration(n)*time.Second/time.Duration(l.MinRate)
 }
 

@@ -21,15 +21,15 @@ const (
 	paramFrom  = "from"
 )
 
-// A param is one query parameter that a route knows, and how it is read into T.
-type param[T any] struct {
-	name string
-	set  func(into *T, value string) error
+// A Param is one query parameter that a route knows, and how it is read into T.
+type Param[T any] struct {
+	Name string
+	Set  func(into *T, value string) error
 }
 
-// parseQuery reads a raw query. Parameters that are unknown or given twice are
+// Query reads a raw query. Parameters that are unknown or given twice are
 // refused: a misspelt w=3 must not pass for the default.
-func parseQuery[T any](query []byte, known []param[T]) (T, error) {
+func Query[T any](query []byte, known []Param[T]) (T, error) {
 	if len(query) == 0 { // as most are: the T below is allocated
 		return *new(T), nil
 	}
@@ -39,45 +39,45 @@ func parseQuery[T any](query []byte, known []param[T]) (T, error) {
 		var piece string
 		piece, rest, _ = strings.Cut(rest, "&")
 		rawName, rawValue, _ := strings.Cut(piece, "=")
-		name, err := unescape(rawName)
+		name, err := Unescape(rawName)
 		if err != nil {
 			return into, err
 		}
-		value, err := unescape(rawValue)
+		value, err := Unescape(rawValue)
 		if err != nil {
 			return into, err
 		}
 		i := indexParam(known, name)
 		switch {
 		case i < 0:
-			return into, badRequest(fmt.Sprintf("unknown parameter %q: %s", name, listParams(known)))
+			return into, BadRequest(fmt.Sprintf("unknown parameter %q: %s", name, listParams(known)))
 		case seen&(1<<i) != 0 && !repeats(name):
-			return into, badRequest(fmt.Sprintf("parameter %s is given twice", name))
+			return into, BadRequest(fmt.Sprintf("parameter %s is given twice", name))
 		}
 		seen |= 1 << i
-		if err := known[i].set(&into, value); err != nil {
-			return into, badRequest(fmt.Sprintf("parameter %s: %v", name, err))
+		if err := known[i].Set(&into, value); err != nil {
+			return into, BadRequest(fmt.Sprintf("parameter %s: %v", name, err))
 		}
 	}
 	return into, nil
 }
 
-func indexParam[T any](known []param[T], name string) int {
+func indexParam[T any](known []Param[T], name string) int {
 	for i := range known {
-		if known[i].name == name {
+		if known[i].Name == name {
 			return i
 		}
 	}
 	return -1
 }
 
-func listParams[T any](known []param[T]) string {
+func listParams[T any](known []Param[T]) string {
 	if len(known) == 0 {
 		return "there are none here"
 	}
 	names := make([]string, len(known))
 	for i, p := range known {
-		names[i] = p.name
+		names[i] = p.Name
 	}
 	return "known here are " + strings.Join(names, ", ")
 }
@@ -96,50 +96,50 @@ type keyParams struct {
 // read it, and writeParams to those that change it, of which putParams and
 // removeParams know one more each.
 var (
-	commonParams = []param[keyParams]{
-		{"n", func(p *keyParams, v string) (err error) { p.N, err = parseN(v); return err }},
+	commonParams = []Param[keyParams]{
+		{"n", func(p *keyParams, v string) (err error) { p.N, err = ReplicaCount(v); return err }},
 		{"r", func(p *keyParams, v string) (err error) { p.R, err = quorum.ParseCount(v); return err }},
 		{"w", func(p *keyParams, v string) (err error) { p.W, err = quorum.ParseCount(v); return err }},
-		{"sloppy", func(p *keyParams, v string) (err error) { p.Sloppy, err = parseBool(v); return err }},
-		{"timeout", func(p *keyParams, v string) (err error) { p.Timeout, err = parseTimeout(v); return err }},
+		{"sloppy", func(p *keyParams, v string) (err error) { p.Sloppy, err = Bool(v); return err }},
+		{"timeout", func(p *keyParams, v string) (err error) { p.Timeout, err = Timeout(v); return err }},
 		{"sync", func(p *keyParams, v string) (err error) { p.Durability, err = parseSync(v); return err }},
 		{"hedge", func(p *keyParams, v string) (err error) { p.Hedge, err = message.ParseHedge(v); return err }},
 	}
-	readParams = append(slices.Clip(commonParams), param[keyParams]{
-		"exact", func(p *keyParams, v string) (err error) { p.exact, err = parseBool(v); return err },
-	}, param[keyParams]{
-		"monotonic", func(p *keyParams, v string) (err error) { p.monotonic, err = parseBool(v); return err },
+	readParams = append(slices.Clip(commonParams), Param[keyParams]{
+		"exact", func(p *keyParams, v string) (err error) { p.exact, err = Bool(v); return err },
+	}, Param[keyParams]{
+		"monotonic", func(p *keyParams, v string) (err error) { p.monotonic, err = Bool(v); return err },
 	})
-	writeParams = append(slices.Clip(commonParams), param[keyParams]{
-		"overwrite", func(p *keyParams, v string) (err error) { p.overwrite, err = parseBool(v); return err },
-	}, param[keyParams]{
-		"ttl", func(p *keyParams, v string) (err error) { p.ttl, err = parseTTL(v); return err },
+	writeParams = append(slices.Clip(commonParams), Param[keyParams]{
+		"overwrite", func(p *keyParams, v string) (err error) { p.overwrite, err = Bool(v); return err },
+	}, Param[keyParams]{
+		"ttl", func(p *keyParams, v string) (err error) { p.ttl, err = TTL(v); return err },
 	})
-	putParams = append(slices.Clip(writeParams), param[keyParams]{
-		"exclusive", func(p *keyParams, v string) (err error) { p.exclusive, err = parseBool(v); return err },
+	putParams = append(slices.Clip(writeParams), Param[keyParams]{
+		"exclusive", func(p *keyParams, v string) (err error) { p.exclusive, err = Bool(v); return err },
 	})
-	removeParams = append(slices.Clip(writeParams), param[keyParams]{
-		"items", func(p *keyParams, v string) (err error) { p.items, err = parseBool(v); return err },
+	removeParams = append(slices.Clip(writeParams), Param[keyParams]{
+		"items", func(p *keyParams, v string) (err error) { p.items, err = Bool(v); return err },
 	})
 )
 
 // parseKeyParams reads the parameters of a request on a key and checks what
 // can be checked before the defaults are known.
-func parseKeyParams(query []byte, known []param[keyParams]) (keyParams, error) {
-	p, err := parseQuery(query, known)
+func parseKeyParams(query []byte, known []Param[keyParams]) (keyParams, error) {
+	p, err := Query(query, known)
 	if err != nil || p.N == 0 {
 		return p, err
 	}
 	if w := p.W.Of(p.N); w > p.N {
-		return p, badRequest(fmt.Sprintf("w=%d is more than n=%d: raise n, or lower w, to what can be reached", w, p.N))
+		return p, BadRequest(fmt.Sprintf("w=%d is more than n=%d: raise n, or lower w, to what can be reached", w, p.N))
 	}
 	if r := p.R.Of(p.N); r > p.N {
-		return p, badRequest(fmt.Sprintf("r=%d is more than n=%d: raise n, or lower r, to what can be reached", r, p.N))
+		return p, BadRequest(fmt.Sprintf("r=%d is more than n=%d: raise n, or lower r, to what can be reached", r, p.N))
 	}
 	return p, nil
 }
 
-func parseN(v string) (int, error) {
+func ReplicaCount(v string) (int, error) {
 	n, err := strconv.Atoi(v)
 	if err != nil || n < 1 || n > kv.MaxN {
 		return 0, fmt.Errorf("%q: use 1 to %d replicas", v, kv.MaxN)
@@ -147,7 +147,7 @@ func parseN(v string) (int, error) {
 	return n, nil
 }
 
-func parseBool(v string) (bool, error) {
+func Bool(v string) (bool, error) {
 	switch v {
 	case "true":
 		return true, nil
@@ -158,7 +158,7 @@ func parseBool(v string) (bool, error) {
 }
 
 func parseSync(v string) (coordinator.Durability, error) {
-	sync, err := parseBool(v)
+	sync, err := Bool(v)
 	switch {
 	case err != nil:
 		return coordinator.DurabilityDefault, err
@@ -168,8 +168,8 @@ func parseSync(v string) (coordinator.Durability, error) {
 	return coordinator.DurabilityAsync, nil
 }
 
-// parseTimeout reads a duration of Go, or a whole number of milliseconds.
-func parseTimeout(v string) (time.Duration, error) {
+// Timeout reads a duration of Go, or a whole number of milliseconds.
+func Timeout(v string) (time.Duration, error) {
 	d, err := parseDuration(v, time.Millisecond)
 	if err != nil || d < time.Millisecond || d > coordinator.MaxTimeout {
 		return 0, fmt.Errorf("%q: use a duration from 1ms to %v, such as 250ms or 2s", v, coordinator.MaxTimeout)
@@ -177,8 +177,8 @@ func parseTimeout(v string) (time.Duration, error) {
 	return d, nil
 }
 
-// parseTTL reads a duration of Go, or a whole number of seconds.
-func parseTTL(v string) (time.Duration, error) {
+// TTL reads a duration of Go, or a whole number of seconds.
+func TTL(v string) (time.Duration, error) {
 	d, err := parseDuration(v, time.Second)
 	if err != nil || d < coordinator.MinTTL || d > coordinator.MaxTTL {
 		return 0, fmt.Errorf("%q: use seconds, or a duration such as 90s or 36h, from %v to 10 years", v, coordinator.MinTTL)

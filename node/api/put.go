@@ -11,7 +11,7 @@ import (
 )
 
 // put answers PUT of a key.
-func (s *Server) put(x *exchange) error {
+func (s *Server) put(x *Exchange) error {
 	c, err := s.newCall(x, putParams)
 	if err != nil {
 		return err
@@ -39,20 +39,20 @@ func (s *Server) put(x *exchange) error {
 }
 
 // receive reads the body of a write, of at most limit bytes.
-func (s *Server) receive(x *exchange, c *call, limit int) ([]byte, error) {
+func (s *Server) receive(x *Exchange, c *call, limit int) ([]byte, error) {
 	if !x.requestHead.sized && (x.requestHead.old || c.contentType != "" || c.encoding != "") {
 		x.synced = false // what follows may be the body, and is no request
 		return nil, errNoLength
 	}
 	// A body that has not come yet is taken in once there is room, but takes none:
 	// it may be slow.
-	if !x.bodyIsHere() {
+	if !x.IsBodyBuffered() {
 		if err := s.enter(c); err != nil {
 			return nil, err
 		}
 		s.leave()
 	}
-	body, err := x.readBody(limit)
+	body, err := x.ReadBody(limit)
 	if err == nil {
 		s.metrics.received.Add(float64(len(body)))
 	}
@@ -64,13 +64,13 @@ func (s *Server) receive(x *exchange, c *call, limit int) ([]byte, error) {
 // context would silently leave siblings. So
 // would one with the context of a write that went beside values which its author
 // had not read: that has seen nothing.
-func (s *Server) remove(x *exchange) error {
+func (s *Server) remove(x *Exchange) error {
 	c, err := s.newCall(x, removeParams)
 	if err != nil {
 		return err
 	}
 	if c.params.ttl != 0 {
-		return badRequest("parameter ttl: a delete does not expire: put a value with a ttl")
+		return BadRequest("parameter ttl: a delete does not expire: put a value with a ttl")
 	}
 	if c.params.items {
 		return s.removeAll(x, &c)
@@ -78,7 +78,7 @@ func (s *Server) remove(x *exchange) error {
 	if len(c.token.Seen) == 0 && !c.params.overwrite && !c.ifMatch.given && !s.showsLatest(c.key.Bucket) {
 		return &kv.Error{
 			Code: kv.CodeContextRequired,
-			Message: "a delete needs to know what it deletes: read the key and send the " + headerContext +
+			Message: "a delete needs to know what it deletes: read the key and send the " + HeaderContext +
 				" of that answer, name the value by If-Match, or say overwrite=true to delete whatever is there",
 		}
 	}
@@ -96,14 +96,14 @@ func (s *Server) remove(x *exchange) error {
 
 // answerWrite answers a write that reached its count: 204, with the context
 // for the client's next request on the key.
-func (c *call) answerWrite(x *exchange, done coordinator.PutDone) {
-	x.setStatus(fasthttp.StatusNoContent)
+func (c *call) answerWrite(x *Exchange, done coordinator.PutDone) {
+	x.SetStatus(fasthttp.StatusNoContent)
 	c.addContext(x, done.Token)
 	if done.ETag != 0 { // the client knows all that the key holds
 		addETag(x, done.ETag)
 	}
-	if k := siblingsAfter(done, x.request.IsDelete()); k > 0 {
-		x.addHeader(headerSiblings, strconv.Itoa(k))
+	if k := siblingsAfter(done, x.Header.IsDelete()); k > 0 {
+		x.AddHeader(HeaderSiblings, strconv.Itoa(k))
 	}
 	c.addWritten(x, done.Acked, done.Hinted)
 }
@@ -118,14 +118,14 @@ func siblingsAfter(done coordinator.PutDone, deleted bool) int {
 }
 
 // addWritten names the write and the nodes that have it.
-func (c *call) addWritten(x *exchange, acked, hinted []string) {
+func (c *call) addWritten(x *Exchange, acked, hinted []string) {
 	if !c.writeID.IsZero() {
-		x.addHeader(headerWriteID, c.writeID.String())
+		x.AddHeader(HeaderWriteID, c.writeID.String())
 	}
 	if len(acked) > 0 {
-		x.addHeader(headerAcked, strings.Join(acked, ", "))
+		x.AddHeader(HeaderAcked, strings.Join(acked, ", "))
 	}
 	if len(hinted) > 0 {
-		x.addHeader(headerHinted, strings.Join(hinted, ", "))
+		x.AddHeader(HeaderHinted, strings.Join(hinted, ", "))
 	}
 }

@@ -16,7 +16,7 @@ import (
 
 // contextHeader is the header line that carries a token for b/k.
 func contextHeader(t vclock.Token) string {
-	return headerContext + ": " + testKeyring().Seal(t, "b", "k")
+	return HeaderContext + ": " + testKeyring().Seal(t, "b", "k")
 }
 
 func mustWriteID(t *testing.T, text string) kv.WriteID {
@@ -125,20 +125,20 @@ func TestPutAnswers(t *testing.T) {
 			name: "sole value",
 			done: coordinator.PutDone{Token: token(1, 2), ETag: 0xaa, Siblings: 1, Acked: []string{"n1", "n3"}},
 			want: map[string]string{
-				headerContext: testKeyring().Seal(token(1, 2), "b", "k"), "Etag": `"00000000000000aa"`,
-				headerAcked: "n1, n3", headerSiblings: "", headerWriteID: "", headerHinted: "", "Content-Length": "", "Content-Type": "",
+				HeaderContext: testKeyring().Seal(token(1, 2), "b", "k"), "Etag": `"00000000000000aa"`,
+				HeaderAcked: "n1, n3", HeaderSiblings: "", HeaderWriteID: "", HeaderHinted: "", "Content-Length": "", "Content-Type": "",
 			},
 		},
 		{
 			name:   "beside others, with a stand-in, under an id",
 			done:   coordinator.PutDone{Token: token(1, 2), Siblings: 3, Acked: []string{"n1"}, Hinted: []string{"n4 for n2"}},
-			header: []string{headerWriteID + ": " + testID},
-			want:   map[string]string{headerSiblings: "3", "Etag": "", headerHinted: "n4 for n2", headerWriteID: testID},
+			header: []string{HeaderWriteID + ": " + testID},
+			want:   map[string]string{HeaderSiblings: "3", "Etag": "", HeaderHinted: "n4 for n2", HeaderWriteID: testID},
 		},
 		{
 			name: "nothing left",
 			done: coordinator.PutDone{Token: token(1, 2), Siblings: 0},
-			want: map[string]string{"Etag": "", headerSiblings: "", headerAcked: ""},
+			want: map[string]string{"Etag": "", HeaderSiblings: "", HeaderAcked: ""},
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -181,12 +181,12 @@ func TestPutOutlivesTheRequest(t *testing.T) {
 // TestWritesRefused: what is wrong with a write is said before anything is
 // stored, as not_applied, with what to do about it.
 func TestWritesRefused(t *testing.T) {
-	other := headerContext + ": " + testKeyring().Seal(token(1, 1), "b", "other")
+	other := HeaderContext + ": " + testKeyring().Seal(token(1, 1), "b", "other")
 	sealed := testKeyring().Seal(token(1, 1), "b", "k")
 	foreign := keyringOf("elsewhere", epoch).Seal(token(1, 1), "b", "k")
 	old := keyringOf("cluster", epoch.AddDate(0, -4, 0)).Seal(token(1, 1), "b", "k")
 	long := strings.Repeat("m", 8192)
-	id := headerWriteID + ": " + testID
+	id := HeaderWriteID + ": " + testID
 	date := "Sat, 29 Oct 1994 19:43:31 GMT"
 	short := sealed[:len(sealed)-4]
 	blind := contextHeader(vclock.Token{Floor: clock(1, 1)}) // of a write that had read nothing
@@ -216,14 +216,14 @@ func TestWritesRefused(t *testing.T) {
 		{"metadata twice", "PUT", "/kv/b/k", []string{"X-Starling-Meta-A: x", "x-starling-meta-a: y"}, 400, "bad_request", "given twice"},
 		{"unknown header", "PUT", "/kv/b/k", []string{"X-Starling-Contxt: x"}, 400, "bad_request", "unknown header X-Starling-Contxt"},
 		{"context twice", "PUT", "/kv/b/k", []string{contextHeader(token(1, 1)), contextHeader(token(1, 1))}, 400, "bad_request", "given twice"},
-		{"context empty", "PUT", "/kv/b/k", []string{headerContext + ":"}, 400, "bad_context", "malformed"},
-		{"context garbage", "PUT", "/kv/b/k", []string{headerContext + ": !!"}, 400, "bad_context", "read the key again"},
-		{"context truncated", "PUT", "/kv/b/k", []string{headerContext + ": " + short}, 400, "bad_context", "read the key again"},
-		{"context forged", "PUT", "/kv/b/k", []string{headerContext + ": " + string(forged)}, 400, "bad_context", "read the key again"},
+		{"context empty", "PUT", "/kv/b/k", []string{HeaderContext + ":"}, 400, "bad_context", "malformed"},
+		{"context garbage", "PUT", "/kv/b/k", []string{HeaderContext + ": !!"}, 400, "bad_context", "read the key again"},
+		{"context truncated", "PUT", "/kv/b/k", []string{HeaderContext + ": " + short}, 400, "bad_context", "read the key again"},
+		{"context forged", "PUT", "/kv/b/k", []string{HeaderContext + ": " + string(forged)}, 400, "bad_context", "read the key again"},
 		{"context of another key", "PUT", "/kv/b/k", []string{other}, 400, "bad_context", "another key"},
-		{"context of another cluster", "PUT", "/kv/b/k", []string{headerContext + ": " + foreign}, 400, "bad_context", "read the key again"},
-		{"context expired", "PUT", "/kv/b/k", []string{headerContext + ": " + old}, 400, "context_expired", "read the key again"},
-		{"write id no UUID", "PUT", "/kv/b/k", []string{headerWriteID + ": 7"}, 400, "bad_request", "UUID of version 7"},
+		{"context of another cluster", "PUT", "/kv/b/k", []string{HeaderContext + ": " + foreign}, 400, "bad_context", "read the key again"},
+		{"context expired", "PUT", "/kv/b/k", []string{HeaderContext + ": " + old}, 400, "context_expired", "read the key again"},
+		{"write id no UUID", "PUT", "/kv/b/k", []string{HeaderWriteID + ": 7"}, 400, "bad_request", "UUID of version 7"},
 		{"write id twice", "PUT", "/kv/b/k", []string{id, id}, 400, "bad_request", "given twice"},
 		{"bad condition", "PUT", "/kv/b/k", []string{"If-Match: abc"}, 400, "bad_request", "If-Match"},
 		{"condition by date", "PUT", "/kv/b/k", []string{"If-Unmodified-Since: " + date}, 400, "bad_request", "use If-Match"},

@@ -43,7 +43,7 @@ func (p *itemParams) of(own kv.Key) (kv.Key, error) {
 	}
 	key, err := itemOf(own, p.kind, p.item)
 	if err != nil {
-		return key, badRequest(fmt.Sprintf("parameters %s and %s: %v: use both as /quarantine shows them", paramItemKind, paramItem, err))
+		return key, BadRequest(fmt.Sprintf("parameters %s and %s: %v: use both as /quarantine shows them", paramItemKind, paramItem, err))
 	}
 	return key, nil
 }
@@ -53,7 +53,7 @@ type quarantineParams struct {
 	limit int
 }
 
-var knownQuarantineParams = []param[quarantineParams]{
+var knownQuarantineParams = []Param[quarantineParams]{
 	{paramAfter, func(p *quarantineParams, v string) (err error) { p.after, err = parsePlace(v); return err }},
 	{paramLimit, func(p *quarantineParams, v string) (err error) {
 		if p.limit, err = strconv.Atoi(v); err != nil || p.limit < 1 || p.limit > maxPage {
@@ -64,8 +64,8 @@ var knownQuarantineParams = []param[quarantineParams]{
 }
 
 // quarantine answers with a page of what is in quarantine on this node.
-func (s *Server) quarantine(x *exchange) error {
-	p, err := parseQuery(x.query, knownQuarantineParams)
+func (s *Server) quarantine(x *Exchange) error {
+	p, err := Query(x.Query, knownQuarantineParams)
 	if err != nil {
 		return err
 	}
@@ -73,7 +73,7 @@ func (s *Server) quarantine(x *exchange) error {
 		p.limit = defaultPage
 	}
 	state := s.repairs.Repairs()
-	ctx, cancel := x.context(inspectTimeout)
+	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
 	records, more, err := s.repairs.Quarantine(ctx, p.after, p.limit)
 	if err != nil {
@@ -86,7 +86,7 @@ func (s *Server) quarantine(x *exchange) error {
 	if more && len(records) > 0 {
 		page.Next = formatPlace(records[len(records)-1].Slot)
 	}
-	x.answerJSON(fasthttp.StatusOK, page)
+	x.RespondJSON(fasthttp.StatusOK, page)
 	return nil
 }
 
@@ -131,10 +131,10 @@ func parsePlace(v string) (kv.Slot, error) {
 		return kv.Slot{}, fmt.Errorf("%q: use what next says in the page before", v)
 	}
 	path, item, isItem := strings.Cut(path, "?")
-	key, err := parseKey([]byte(path))
+	key, err := Key([]byte(path))
 	if err == nil && isItem {
 		kind, name, _ := strings.Cut(item, "/")
-		if name, err = unescape(name); err == nil {
+		if name, err = Unescape(name); err == nil {
 			key, err = itemOf(key, kind, name)
 		}
 	}

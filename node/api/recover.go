@@ -3,22 +3,22 @@ package api
 import "github.com/valyala/fasthttp"
 
 // acknowledgeLoss ends this node's report of lost partitions, and responds with the node's state.
-func (s *Server) acknowledgeLoss(x *exchange) error {
+func (s *Server) acknowledgeLoss(x *Exchange) error {
 	return s.applyDecision(x, s.repairs.AcknowledgeLoss)
 }
 
 // confirmStart lets this node take part without the confirmation of the members that are down, and
 // responds with the node's state. The node may need a moment before it reports that it takes part.
-func (s *Server) confirmStart(x *exchange) error { return s.applyDecision(x, s.repairs.ConfirmStart) }
+func (s *Server) confirmStart(x *Exchange) error { return s.applyDecision(x, s.repairs.ConfirmStart) }
 
 // applyDecision applies an operator's decision, which has no parameters.
-func (s *Server) applyDecision(x *exchange, apply func() error) error {
-	if _, err := parseQuery(x.query, []param[struct{}](nil)); err != nil {
+func (s *Server) applyDecision(x *Exchange, apply func() error) error {
+	if _, err := Query(x.Query, []Param[struct{}](nil)); err != nil {
 		return err
 	}
 	if err := apply(); err != nil {
 		return err
 	}
-	x.answerJSON(fasthttp.StatusOK, s.repairs.Repairs())
+	x.RespondJSON(fasthttp.StatusOK, s.repairs.Repairs())
 	return nil
 }

@@ -39,12 +39,12 @@ type Selection struct {
 }
 
 // repairState answers with the state of all repairs.
-func (s *Server) repairState(x *exchange) error {
-	x.answerJSON(fasthttp.StatusOK, s.repairs.Repairs())
+func (s *Server) repairState(x *Exchange) error {
+	x.RespondJSON(fasthttp.StatusOK, s.repairs.Repairs())
 	return nil
 }
 
-var knownRepairParams = []param[Selection]{
+var knownRepairParams = []Param[Selection]{
 	{"bucket", func(p *Selection, v string) error {
 		p.Bucket = v
 		return kv.Key{Bucket: v, Name: "any"}.Validate()
@@ -65,14 +65,14 @@ var knownRepairParams = []param[Selection]{
 
 // repair begins a repair and answers with the state, from which progress can be
 // read by asking again.
-func (s *Server) repair(x *exchange) error {
-	what, err := parseQuery(x.query, knownRepairParams)
+func (s *Server) repair(x *Exchange) error {
+	what, err := Query(x.Query, knownRepairParams)
 	if err != nil {
 		return err
 	}
 	if err := s.repairs.Repair(what); err != nil {
 		return err
 	}
-	x.answerJSON(fasthttp.StatusAccepted, s.repairs.Repairs())
+	x.RespondJSON(fasthttp.StatusAccepted, s.repairs.Repairs())
 	return nil
 }

@@ -22,7 +22,7 @@ type decideParams struct {
 	hash string
 }
 
-var knownDecideParams = []param[decideParams]{
+var knownDecideParams = []Param[decideParams]{
 	{"hash", func(p *decideParams, v string) error {
 		if len(v) != 16 {
 			return fmt.Errorf("%q: use the hash that /quarantine shows", v)
@@ -38,21 +38,21 @@ var knownDecideParams = []param[decideParams]{
 type decider func(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error)
 
 // restore writes again what a record in quarantine holds.
-func (s *Server) restore(x *exchange) error { return s.decide(x, s.repairs.Restore) }
+func (s *Server) restore(x *Exchange) error { return s.decide(x, s.repairs.Restore) }
 
 // discard removes a record from quarantine.
-func (s *Server) discard(x *exchange) error { return s.decide(x, s.repairs.Discard) }
+func (s *Server) discard(x *Exchange) error { return s.decide(x, s.repairs.Discard) }
 
 // decide does with a record in quarantine what a person decided. It is named by
 // key, item and hash, so that nobody decides on what was not shown.
-func (s *Server) decide(x *exchange, do decider) error {
-	key, err := parseKey(x.path)
+func (s *Server) decide(x *Exchange, do decider) error {
+	key, err := Key(x.Path)
 	if err != nil {
 		return err
 	}
-	p, err := parseQuery(x.query, knownDecideParams)
+	p, err := Query(x.Query, knownDecideParams)
 	if err == nil && p.hash == "" {
-		err = badRequest("parameter hash: say which record is meant, by the hash that /quarantine shows")
+		err = BadRequest("parameter hash: say which record is meant, by the hash that /quarantine shows")
 	}
 	if err == nil {
 		key, err = p.of(key)
@@ -60,7 +60,7 @@ func (s *Server) decide(x *exchange, do decider) error {
 	if err != nil {
 		return err
 	}
-	ctx, cancel := x.context(decideTimeout)
+	ctx, cancel := x.WithTimeout(decideTimeout)
 	defer cancel()
 	done, err := do(ctx, key, p.hash)
 	if err != nil {
@@ -74,6 +74,6 @@ func (s *Server) decide(x *exchange, do decider) error {
 	for i, v := range done.Record.Live {
 		out.Siblings[i] = schema.SiblingResult{QuarantinedSibling: newQuarantinedSiblingJSON(v), Became: string(done.Became[i])}
 	}
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }

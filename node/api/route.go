@@ -17,152 +17,152 @@ import (
 	"github.com/starling-kv/starling/node/console"
 )
 
-// A handler answers an exchange, or returns why it cannot.
-type handler func(s *Server, x *exchange) error
+// A Handler answers an exchange, or returns why it cannot.
+type Handler func(s *Server, x *Exchange) error
 
-// port says which listener a connection came in by, as a set of one.
-type port uint8
+// Port says which listener a connection came in by, as a set of one.
+type Port uint8
 
 const (
-	dataPort port = 1 << iota
-	adminPort
+	DataPort Port = 1 << iota
+	AdminPort
 )
 
-// A route is what is served under a path: that path alone or, if it ends in a
+// A Route is what is served under a path: that path alone or, if it ends in a
 // slash, all beneath it, "/" excepted. Paths are compared with the raw request target, byte
 // for byte; nothing is decoded or tidied before a route is chosen.
-type route struct {
-	path  string
-	ports port
-	scope scope
-	verbs []verb
+type Route struct {
+	Path    string
+	Ports   Port
+	scope   Scope
+	Methods []Method
 }
 
-// A scope says which buckets a request on a route concerns.
-type scope uint8
+// A Scope says which buckets a request on a route concerns.
+type Scope uint8
 
 const (
-	// everything is no bucket alone.
-	everything scope = iota
-	// oneBucket is named by the path, up to its next slash.
-	oneBucket
-	// later is found out, judged and counted later: here any token in force will do.
-	later
-	// proven is everything, and nobody may do it who shows no token, also where the cluster
+	// ScopeCluster is no bucket alone.
+	ScopeCluster Scope = iota
+	// ScopeBucket is named by the path, up to its next slash.
+	ScopeBucket
+	// ScopeDeferred is found out, judged and counted later: here any token in force will do.
+	ScopeDeferred
+	// ScopeAuthenticated is everything, and nobody may do it who shows no token, also where the cluster
 	// is open.
-	proven
+	ScopeAuthenticated
 )
 
-// A verb is a method of a route, and the role that it needs.
-type verb struct {
-	method string
-	needs  access.Role
-	handle handler
+// A Method is a method of a route, and the role that it needs.
+type Method struct {
+	Name    string
+	role    access.Role
+	handler Handler
 }
 
 // get is the verbs of what can only be looked at.
-func get(needs access.Role, h handler) []verb {
-	return []verb{{fasthttp.MethodGet, needs, h}, {fasthttp.MethodHead, needs, h}}
+func get(needs access.Role, h Handler) []Method {
+	return []Method{{fasthttp.MethodGet, needs, h}, {fasthttp.MethodHead, needs, h}}
 }
 
 // items is the verbs of what stands under keys.
-func items(look, edit, remove handler) []verb {
+func items(look, edit, remove Handler) []Method {
 	return append(get(access.Read, look),
-		verb{fasthttp.MethodPost, access.Write, edit}, verb{fasthttp.MethodDelete, access.Write, remove})
+		Method{fasthttp.MethodPost, access.Write, edit}, Method{fasthttp.MethodDelete, access.Write, remove})
 }
 
 // routes is all that is served, where, and to whom.
-var routes = []route{
-	{"/kv/", dataPort | adminPort, oneBucket, []verb{
+var routes = []Route{
+	{"/kv/", DataPort | AdminPort, ScopeBucket, []Method{
 		{fasthttp.MethodGet, access.Read, (*Server).get},
 		{fasthttp.MethodHead, access.Read, (*Server).get},
 		{fasthttp.MethodPut, access.Write, (*Server).put},
 		{fasthttp.MethodDelete, access.Write, (*Server).remove},
 	}},
 	// Each request of a batch is judged by itself, and lists leave out what may not be read.
-	{"/batch", dataPort | adminPort, later, []verb{{fasthttp.MethodPost, access.Any, (*Server).batch}}},
-	{"/buckets", dataPort | adminPort, everything, get(access.Any, (*Server).listBuckets)},
-	{"/buckets/", dataPort | adminPort, oneBucket, []verb{
+	{"/batch", DataPort | AdminPort, ScopeDeferred, []Method{{fasthttp.MethodPost, access.Any, (*Server).batch}}},
+	{"/buckets", DataPort | AdminPort, ScopeCluster, get(access.Any, (*Server).listBuckets)},
+	{"/buckets/", DataPort | AdminPort, ScopeBucket, []Method{
 		{fasthttp.MethodGet, access.Read, (*Server).getBucket},
 		{fasthttp.MethodHead, access.Read, (*Server).getBucket},
 		{fasthttp.MethodPut, access.Admin, (*Server).putBucket},
 		{fasthttp.MethodDelete, access.Admin, (*Server).deleteBucket},
 	}},
-	{"/counter/", dataPort | adminPort, oneBucket, items((*Server).getCounter, (*Server).editCounter, removeKind(0))},
-	{"/set/", dataPort | adminPort, oneBucket, items((*Server).getSet, (*Server).editSet, removeKind(kv.ItemSet))},
-	{"/hash/", dataPort | adminPort, oneBucket, items((*Server).getHash, (*Server).editHash, removeKind(kv.ItemHash))},
-	{"/zset/", dataPort | adminPort, oneBucket, items((*Server).getZSet, (*Server).editZSet, removeKind(kv.ItemZSet))},
-	{"/expire/", dataPort | adminPort, oneBucket, append(get(access.Read, (*Server).expiry),
-		verb{fasthttp.MethodPost, access.Write, (*Server).expire})},
-	{"/copy/", adminPort, oneBucket, []verb{{fasthttp.MethodPost, access.Write, (*Server).copyKeys}}},
-	{"/watch/", dataPort | adminPort, oneBucket, []verb{{fasthttp.MethodGet, access.Read, (*Server).watch}}},
-	{"/livez", dataPort | adminPort, everything, get(access.None, (*Server).livez)},
-	{"/readyz", dataPort | adminPort, everything, get(access.None, (*Server).readyz)},
-	{"/ok-to-stop", dataPort | adminPort, everything, get(access.None, (*Server).serveOKToStop)},
-	{"/cluster", dataPort | adminPort, everything, get(access.Any, (*Server).cluster)},
-	{"/access", dataPort | adminPort, proven, []verb{{fasthttp.MethodPut, access.Admin, (*Server).setAccess}}},
-	{"/tokens", dataPort | adminPort, proven, append(get(access.Admin, (*Server).listTokens),
-		verb{fasthttp.MethodPost, access.Admin, (*Server).createToken})},
-	{"/tokens/", dataPort | adminPort, proven, []verb{{fasthttp.MethodDelete, access.Admin, (*Server).revokeToken}}},
-	{"/secrets", adminPort, everything, get(access.Admin, (*Server).secrets)},
-	{"/metrics", adminPort, everything, get(access.Metrics, (*Server).metricsPage)},
-	{"/replica", adminPort, everything, get(access.Admin, (*Server).partition)},
-	{"/replica/", adminPort, oneBucket, get(access.Admin, (*Server).replica)},
-	{"/explain/", adminPort, oneBucket, get(access.Read, (*Server).explainKey)},
-	{"/quarantine", adminPort, everything, get(access.Admin, (*Server).quarantine)},
-	{"/quarantine/restore/", adminPort, oneBucket, []verb{{fasthttp.MethodPost, access.Admin, (*Server).restore}}},
-	{"/quarantine/discard/", adminPort, oneBucket, []verb{{fasthttp.MethodPost, access.Admin, (*Server).discard}}},
-	{"/repairs", adminPort, everything, get(access.Any, (*Server).repairState)},
-	{"/repair", adminPort, everything, []verb{{fasthttp.MethodPost, access.Admin, (*Server).repair}}},
-	{"/acknowledge-loss", adminPort, everything, []verb{{fasthttp.MethodPost, access.Admin, (*Server).acknowledgeLoss}}},
-	{"/confirm-start", adminPort, everything, []verb{{fasthttp.MethodPost, access.Admin, (*Server).confirmStart}}},
-	{"/backup/look", adminPort, everything, get(access.Admin, (*Server).backupLook)},
-	{"/backup/release", adminPort, everything, []verb{{fasthttp.MethodPost, access.Admin, (*Server).backupRelease}}},
-	{"/backup/records", adminPort, everything, append(get(access.Admin, (*Server).backupRecords),
-		verb{fasthttp.MethodPut, access.Admin, (*Server).restoreRecords})},
-	{"/backup/made", adminPort, everything, []verb{{fasthttp.MethodPut, access.Admin, (*Server).backupMade}}},
-	{"/change", adminPort, everything, []verb{
+	{"/counter/", DataPort | AdminPort, ScopeBucket, items((*Server).getCounter, (*Server).editCounter, removeKind(0))},
+	{"/set/", DataPort | AdminPort, ScopeBucket, items((*Server).getSet, (*Server).editSet, removeKind(kv.ItemSet))},
+	{"/hash/", DataPort | AdminPort, ScopeBucket, items((*Server).getHash, (*Server).editHash, removeKind(kv.ItemHash))},
+	{"/zset/", DataPort | AdminPort, ScopeBucket, items((*Server).getZSet, (*Server).editZSet, removeKind(kv.ItemZSet))},
+	{"/expire/", DataPort | AdminPort, ScopeBucket, append(get(access.Read, (*Server).expiry),
+		Method{fasthttp.MethodPost, access.Write, (*Server).expire})},
+	{"/copy/", AdminPort, ScopeBucket, []Method{{fasthttp.MethodPost, access.Write, (*Server).copyKeys}}},
+	{"/watch/", DataPort | AdminPort, ScopeBucket, []Method{{fasthttp.MethodGet, access.Read, (*Server).watch}}},
+	{"/livez", DataPort | AdminPort, ScopeCluster, get(access.None, (*Server).livez)},
+	{"/readyz", DataPort | AdminPort, ScopeCluster, get(access.None, (*Server).readyz)},
+	{"/ok-to-stop", DataPort | AdminPort, ScopeCluster, get(access.None, (*Server).serveOKToStop)},
+	{"/cluster", DataPort | AdminPort, ScopeCluster, get(access.Any, (*Server).cluster)},
+	{"/access", DataPort | AdminPort, ScopeAuthenticated, []Method{{fasthttp.MethodPut, access.Admin, (*Server).setAccess}}},
+	{"/tokens", DataPort | AdminPort, ScopeAuthenticated, append(get(access.Admin, (*Server).listTokens),
+		Method{fasthttp.MethodPost, access.Admin, (*Server).createToken})},
+	{"/tokens/", DataPort | AdminPort, ScopeAuthenticated, []Method{{fasthttp.MethodDelete, access.Admin, (*Server).revokeToken}}},
+	{"/secrets", AdminPort, ScopeCluster, get(access.Admin, (*Server).secrets)},
+	{"/metrics", AdminPort, ScopeCluster, get(access.Metrics, (*Server).metricsPage)},
+	{"/replica", AdminPort, ScopeCluster, get(access.Admin, (*Server).partition)},
+	{"/replica/", AdminPort, ScopeBucket, get(access.Admin, (*Server).replica)},
+	{"/explain/", AdminPort, ScopeBucket, get(access.Read, (*Server).explainKey)},
+	{"/quarantine", AdminPort, ScopeCluster, get(access.Admin, (*Server).quarantine)},
+	{"/quarantine/restore/", AdminPort, ScopeBucket, []Method{{fasthttp.MethodPost, access.Admin, (*Server).restore}}},
+	{"/quarantine/discard/", AdminPort, ScopeBucket, []Method{{fasthttp.MethodPost, access.Admin, (*Server).discard}}},
+	{"/repairs", AdminPort, ScopeCluster, get(access.Any, (*Server).repairState)},
+	{"/repair", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPost, access.Admin, (*Server).repair}}},
+	{"/acknowledge-loss", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPost, access.Admin, (*Server).acknowledgeLoss}}},
+	{"/confirm-start", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPost, access.Admin, (*Server).confirmStart}}},
+	{"/backup/look", AdminPort, ScopeCluster, get(access.Admin, (*Server).backupLook)},
+	{"/backup/release", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPost, access.Admin, (*Server).backupRelease}}},
+	{"/backup/records", AdminPort, ScopeCluster, append(get(access.Admin, (*Server).backupRecords),
+		Method{fasthttp.MethodPut, access.Admin, (*Server).restoreRecords})},
+	{"/backup/made", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPut, access.Admin, (*Server).backupMade}}},
+	{"/change", AdminPort, ScopeCluster, []Method{
 		{fasthttp.MethodGet, access.Admin, (*Server).planChange},
 		{fasthttp.MethodHead, access.Admin, (*Server).planChange},
 		{fasthttp.MethodPost, access.Admin, (*Server).obey},
 	}},
 	// The other node judges what it is asked.
-	{"/node/", adminPort, later, []verb{
+	{"/node/", AdminPort, ScopeDeferred, []Method{
 		{fasthttp.MethodGet, access.Any, (*Server).forward},
 		{fasthttp.MethodHead, access.Any, (*Server).forward},
 		{fasthttp.MethodPost, access.Any, (*Server).forward},
 		{fasthttp.MethodPut, access.Any, (*Server).forward},
 	}},
-	{"/debug/pprof/", adminPort, everything, get(access.Admin, (*Server).profile)},
-	{"/nodes", adminPort, everything, get(access.Any, (*Server).nodes)},
-	{"/history", adminPort, everything, get(access.Metrics, (*Server).history)},
-	{"/whatif/", adminPort, oneBucket, get(access.Read, (*Server).whatIf)},
-	{"/whatif", adminPort, everything, get(access.Metrics, (*Server).whatIfAll)},
-	{"/samples", adminPort, everything, get(access.Admin, (*Server).samples)},
+	{"/debug/pprof/", AdminPort, ScopeCluster, get(access.Admin, (*Server).profile)},
+	{"/nodes", AdminPort, ScopeCluster, get(access.Any, (*Server).nodes)},
+	{"/history", AdminPort, ScopeCluster, get(access.Metrics, (*Server).history)},
+	{"/whatif/", AdminPort, ScopeBucket, get(access.Read, (*Server).whatIf)},
+	{"/whatif", AdminPort, ScopeCluster, get(access.Metrics, (*Server).whatIfAll)},
+	{"/samples", AdminPort, ScopeCluster, get(access.Admin, (*Server).samples)},
 	// It leaves out the buckets that may not be read.
-	{"/siblings", adminPort, later, get(access.Any, (*Server).several)},
-	{"/dev", adminPort, everything, get(access.Admin, (*Server).devStatus)},
-	{"/dev/", adminPort, everything, []verb{{fasthttp.MethodPost, access.Admin, (*Server).devOrder}}},
+	{"/siblings", AdminPort, ScopeDeferred, get(access.Any, (*Server).several)},
+	{"/dev", AdminPort, ScopeCluster, get(access.Admin, (*Server).devStatus)},
+	{"/dev/", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPost, access.Admin, (*Server).devOrder}}},
 	// The page holds nothing of the cluster: it asks the routes above, with the token of its reader.
-	{"/", adminPort, everything, get(access.None, (*Server).console)},
-	{console.Path, adminPort, everything, get(access.None, (*Server).console)},
+	{"/", AdminPort, ScopeCluster, get(access.None, (*Server).console)},
+	{console.Path, AdminPort, ScopeCluster, get(access.None, (*Server).console)},
 }
 
-func (r *route) matches(path []byte, p port) bool {
-	if r.ports&p == 0 {
+func (r *Route) matches(path []byte, p Port) bool {
+	if r.Ports&p == 0 {
 		return false
 	}
-	if strings.HasSuffix(r.path, "/") && r.path != "/" {
-		return bytes.HasPrefix(path, []byte(r.path))
+	if strings.HasSuffix(r.Path, "/") && r.Path != "/" {
+		return bytes.HasPrefix(path, []byte(r.Path))
 	}
-	return string(path) == r.path
+	return string(path) == r.Path
 }
 
-// methods lists the methods of the route as Allow does.
-func (r *route) methods() string {
-	names := make([]string, len(r.verbs))
-	for i, v := range r.verbs {
-		names[i] = v.method
+// allowedMethods lists the methods of the route as Allow does.
+func (r *Route) allowedMethods() string {
+	names := make([]string, len(r.Methods))
+	for i, v := range r.Methods {
+		names[i] = v.Name
 	}
 	return strings.Join(names, ", ")
 }
@@ -171,7 +171,7 @@ func (r *route) methods() string {
 const noRoute = "none"
 
 // dispatch has the exchange answered.
-func (s *Server) dispatch(x *exchange) {
+func (s *Server) dispatch(x *Exchange) {
 	label := noRoute
 	s.metrics.inFlight.Inc()
 	defer func() {
@@ -184,16 +184,16 @@ func (s *Server) dispatch(x *exchange) {
 			x.confine(label)
 		}
 		s.metrics.inFlight.Dec()
-		s.metrics.answered(label, knownMethod(x.method()), x, time.Since(x.began))
+		s.metrics.answered(label, knownMethod(x.Method()), x, time.Since(x.Began))
 	}()
 	r, err := s.route(x)
 	if r != nil {
-		label = r.path
+		label = r.Path
 	}
 	switch {
 	case errors.Is(err, errHangup):
 		x.gone = true
-		x.setStatus(statusHangup)
+		x.SetStatus(statusHangup)
 	case err != nil:
 		s.fail(x, err)
 	}
@@ -202,37 +202,37 @@ func (s *Server) dispatch(x *exchange) {
 // statusHangup is how metrics count requests whose client hung up.
 const statusHangup = 499
 
-// noRouteMessage begins the answer to a path without a route, in previous releases too.
-const noRouteMessage = "nothing is served under this path"
+// NoRouteMessage begins the answer to a path without a route, in previous releases too.
+const NoRouteMessage = "nothing is served under this path"
 
 // route finds who answers and lets them.
-func (s *Server) route(x *exchange) (*route, error) {
-	path, query, err := splitTarget(x.target())
+func (s *Server) route(x *Exchange) (*Route, error) {
+	path, query, err := Target(x.Target())
 	if err != nil {
 		return nil, err
 	}
 	for i := range routes {
 		if r := &routes[i]; r.matches(path, x.conn.port) {
-			x.path, x.query = path[len(r.path):], query
+			x.Path, x.Query = path[len(r.Path):], query
 			return r, r.serve(s, x)
 		}
 	}
-	return nil, &httpError{
-		status: fasthttp.StatusNotFound, code: schema.CodeNoRoute,
-		message: noRouteMessage + ": keys are under /kv/{bucket}/{key}, data types under /counter/, /set/, /hash/ and /zset/",
+	return nil, &Error{
+		Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute,
+		Message: NoRouteMessage + ": keys are under /kv/{bucket}/{key}, data types under /counter/, /set/, /hash/ and /zset/",
 	}
 }
 
-func (r *route) serve(s *Server, x *exchange) error {
-	for _, v := range r.verbs {
-		if v.method != string(x.method()) {
+func (r *Route) serve(s *Server, x *Exchange) error {
+	for _, v := range r.Methods {
+		if v.Name != string(x.Method()) {
 			continue
 		}
 		if err := r.begin(s, x, v); err != nil {
 			return err
 		}
-		err := v.handle(s, x)
-		if v.needs == access.Admin && !x.isSafe() {
+		err := v.handler(s, x)
+		if v.role == access.Admin && !x.isSafe() {
 			s.note(x, err)
 		}
 		return err
@@ -241,9 +241,9 @@ func (r *route) serve(s *Server, x *exchange) error {
 		r.preflight(x)
 		return nil
 	}
-	return &httpError{
-		status: fasthttp.StatusMethodNotAllowed, code: codeMethod, allow: r.methods(),
-		message: "this path is served with " + r.methods(),
+	return &Error{
+		Status: fasthttp.StatusMethodNotAllowed, Code: codeMethod, allow: r.allowedMethods(),
+		Message: "this path is served with " + r.allowedMethods(),
 	}
 }
 
@@ -254,24 +254,24 @@ func passesProof(target []byte) bool {
 	name, passed := bytes.CutPrefix(path, []byte("/node/"))
 	_, path, _ = bytes.Cut(name, []byte("/"))
 	path = append([]byte("/"), path...)
-	return passed && slices.ContainsFunc(routes, func(r route) bool { return r.scope == proven && r.matches(path, adminPort) })
+	return passed && slices.ContainsFunc(routes, func(r Route) bool { return r.scope == ScopeAuthenticated && r.matches(path, AdminPort) })
 }
 
 // begin does what comes before the handler, or says why that has nothing to do.
-func (r *route) begin(s *Server, x *exchange, v verb) error {
-	x.edits = v.method == fasthttp.MethodPost && r.ports&dataPort != 0 // what operators order has no body
+func (r *Route) begin(s *Server, x *Exchange, v Method) error {
+	x.edits = v.Name == fasthttp.MethodPost && r.Ports&DataPort != 0 // what operators order has no body
 	if x.requestHead.web {
 		if err := s.guard(x); err != nil {
 			return err
 		}
 	}
-	if !x.conn.secure() && passesProof(x.target()) {
+	if !x.conn.secure() && passesProof(x.Target()) {
 		return insecure(x)
 	}
-	if err := s.admit(x, v.needs, r.scope); err != nil {
+	if err := s.admit(x, v.role, r.scope); err != nil {
 		return err
 	}
-	if x.requestHead.length != 0 && v.method != fasthttp.MethodPut && !x.edits {
+	if x.requestHead.length != 0 && v.Name != fasthttp.MethodPut && !x.edits {
 		return x.readNothing()
 	}
 	return nil

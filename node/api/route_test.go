@@ -35,13 +35,13 @@ func TestEveryRouteOnEveryPort(t *testing.T) {
 		}
 	})
 	for _, r := range routes {
-		for _, p := range []port{dataPort, adminPort} {
-			served := p == adminPort || !slices.Contains(adminOnly, r.path)
-			if served != (r.ports&p != 0) {
-				t.Errorf("%s on port %d: served=%v", r.path, p, !served)
+		for _, p := range []Port{DataPort, AdminPort} {
+			served := p == AdminPort || !slices.Contains(adminOnly, r.Path)
+			if served != (r.Ports&p != 0) {
+				t.Errorf("%s on port %d: served=%v", r.Path, p, !served)
 			}
 			for _, method := range methods {
-				t.Run(fmt.Sprintf("%s %s on %d", method, r.path, p), func(t *testing.T) {
+				t.Run(fmt.Sprintf("%s %s on %d", method, r.Path, p), func(t *testing.T) {
 					table.begin()
 					checkRoute(t, n, r, p, method)
 				})
@@ -50,18 +50,18 @@ func TestEveryRouteOnEveryPort(t *testing.T) {
 	}
 }
 
-func checkRoute(t *testing.T, n *node, r route, p port, method string) {
+func checkRoute(t *testing.T, n *node, r Route, p Port, method string) {
 	t.Helper()
-	addr := map[port]string{dataPort: n.data, adminPort: n.admin}[p]
-	a := do(t, addr, method, target(r.path, method), body(r.path, method), adminField)
-	allowed := slices.ContainsFunc(r.verbs, func(v verb) bool { return v.method == method })
+	addr := map[Port]string{DataPort: n.data, AdminPort: n.admin}[p]
+	a := do(t, addr, method, target(r.Path, method), body(r.Path, method), adminField)
+	allowed := slices.ContainsFunc(r.Methods, func(v Method) bool { return v.Name == method })
 	switch {
-	case r.ports&p == 0:
+	case r.Ports&p == 0:
 		if a.status != 404 || method != "HEAD" && a.error(t).Code != schema.CodeNoRoute {
 			t.Errorf("out of reach, and answered %d %s", a.status, a.body)
 		}
 	case !allowed:
-		if a.status != 405 || a.Header.Get("Allow") != r.methods() || method != "HEAD" && a.error(t).Code != codeMethod {
+		if a.status != 405 || a.Header.Get("Allow") != r.allowedMethods() || method != "HEAD" && a.error(t).Code != codeMethod {
 			t.Errorf("not allowed, and answered %d %v %s", a.status, a.Header, a.body)
 		}
 	case a.status/100 != 2:

@@ -2,10 +2,10 @@ package api
 
 import "github.com/valyala/fasthttp"
 
-func (s *Server) secrets(x *exchange) error {
-	if _, err := parseQuery(x.query, []param[struct{}](nil)); err != nil {
+func (s *Server) secrets(x *Exchange) error {
+	if _, err := Query(x.Query, []Param[struct{}](nil)); err != nil {
 		return err
 	}
-	x.answerJSON(fasthttp.StatusOK, s.inspector.Secrets())
+	x.RespondJSON(fasthttp.StatusOK, s.inspector.Secrets())
 	return nil
 }

@@ -57,7 +57,7 @@ type Server struct {
 
 	base  context.Context // the parent of all requests
 	conns *listener.Conns[*conn]
-	ports [adminPort + 1]listener.Port
+	ports [AdminPort + 1]listener.Port
 }
 
 // New returns a server without listeners. Close it to end what it serves.
@@ -86,7 +86,7 @@ func New(o Options) (*Server, error) {
 		conns:    listener.New[*conn](o.Log),
 	}
 	s.base = s.conns.Base
-	for _, p := range []port{dataPort, adminPort} {
+	for _, p := range []Port{DataPort, AdminPort} {
 		s.ports[p] = listener.Port{Most: limits.Connections, Strangers: o.TLS.Lobby(limits.Connections)}
 	}
 	return s, m.showLimit(o.Registry, s.requests)
@@ -94,22 +94,22 @@ func New(o Options) (*Server, error) {
 
 // Serve answers clients who connect to ln until the server is closed, and then
 // returns nil; or until ln fails, and then returns why. It closes ln.
-func (s *Server) Serve(ln net.Listener) error { return s.serve(ln, dataPort, false) }
+func (s *Server) Serve(ln net.Listener) error { return s.serve(ln, DataPort, false) }
 
 // ServeAdmin does as [Server.Serve] does, and answers what only the operator
 // should reach too.
-func (s *Server) ServeAdmin(ln net.Listener) error { return s.serve(ln, adminPort, false) }
+func (s *Server) ServeAdmin(ln net.Listener) error { return s.serve(ln, AdminPort, false) }
 
 // ServePassed does as [Server.ServeAdmin] does for operators who ask another node about
 // this one.
-func (s *Server) ServePassed(ln net.Listener) error { return s.serve(ln, adminPort, true) }
+func (s *Server) ServePassed(ln net.Listener) error { return s.serve(ln, AdminPort, true) }
 
-func (s *Server) serve(ln net.Listener, p port, passed bool) error {
-	return s.conns.Serve(ln, func(nc net.Conn) { s.open(nc, p, passed) })
+func (s *Server) serve(ln net.Listener, p Port, passed bool) error {
+	return s.conns.Serve(ln, func(nc net.Conn) { s.ServeConn(nc, p, passed) })
 }
 
-// open starts to serve a connection, or refuses it if there are too many.
-func (s *Server) open(nc net.Conn, p port, passed bool) {
+// ServeConn starts to serve a connection, or refuses it if there are too many.
+func (s *Server) ServeConn(nc net.Conn, p Port, passed bool) {
 	c, crowded := newConn(s, nc, p), s.limits.crowded(nc, p)
 	c.passed = passed
 	c.guest = s.conns.Enter(c, nc, &s.ports[p], crowded)

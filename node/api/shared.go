@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-var _ coordinator.SharingRoom = (*exchange)(nil)
+var _ coordinator.SharingRoom = (*Exchange)(nil)
 
 // sharedValues are the large values that responses are sending. Clients that download the same version at the same time
 // share one copy, which is dropped with the last of their responses. This is not a cache: every request still asks the
@@ -65,7 +65,7 @@ func (s *sharedValues) release(v *sharedValue) {
 const sharePatience = 250 * time.Millisecond
 
 // Share implements [coordinator.SharingRoom].
-func (x *exchange) Share(ctx context.Context, key kv.Key, version kv.Version, fetch func() ([]byte, error)) ([]byte, error) {
+func (x *Exchange) Share(ctx context.Context, key kv.Key, version kv.Version, fetch func() ([]byte, error)) ([]byte, error) {
 	v, isNew := x.server.shared.acquire(valueID{key, version.Dot, version.Value.Length, version.Value.Checksum})
 	x.shared = append(x.shared, v)
 	if isNew {

@@ -11,7 +11,7 @@ import (
 
 func TestResponsesShareOneCopyOfAVersion(t *testing.T) {
 	s, fetches := new(Server), 0
-	share := func(x *exchange, counter uint64, failure error) (string, error) {
+	share := func(x *Exchange, counter uint64, failure error) (string, error) {
 		data, err := x.Share(t.Context(), kv.Key{Bucket: "b", Name: "k"}, kv.Version{Dot: vclock.Dot{Actor: 1, Counter: counter}},
 			func() ([]byte, error) {
 				fetches++
@@ -19,7 +19,7 @@ func TestResponsesShareOneCopyOfAVersion(t *testing.T) {
 			})
 		return string(data), err
 	}
-	open := make([]*exchange, 0, 5)
+	open := make([]*Exchange, 0, 5)
 	for i, tt := range []struct {
 		version uint64
 		failure error

@@ -19,10 +19,10 @@ import (
 )
 
 // answerSiblings answers 300 with every value of the key, as multipart/mixed or as JSON.
-func answerSiblings(x *exchange, values []coordinator.Value, asParts bool) {
-	x.addHeader(headerSiblings, strconv.Itoa(len(values)))
+func answerSiblings(x *Exchange, values []coordinator.Value, asParts bool) {
+	x.AddHeader(HeaderSiblings, strconv.Itoa(len(values)))
 	if !asParts {
-		x.answerWith(fasthttp.StatusMultipleChoices, typeJSON, chunkedLength, func(w io.Writer) error {
+		x.RespondStream(fasthttp.StatusMultipleChoices, TypeJSON, ChunkedLength, func(w io.Writer) error {
 			return writeJSONSiblings(w, values)
 		})
 		return
@@ -31,13 +31,13 @@ func answerSiblings(x *exchange, values []coordinator.Value, asParts bool) {
 	heads := make([][]byte, len(values))
 	length := len(closing(boundary))
 	for i, v := range values {
-		heads[i] = partHead(boundary, v, x.began)
+		heads[i] = partHead(boundary, v, x.Began)
 		length += len(heads[i]) + len(v.Data) + len(crlf)
 	}
-	if x.isHead() {
-		length = chunkedLength // the values were not fetched
+	if x.IsHead() {
+		length = ChunkedLength // the values were not fetched
 	}
-	x.answerWith(fasthttp.StatusMultipleChoices, "multipart/mixed; boundary="+boundary, length, func(w io.Writer) error {
+	x.RespondStream(fasthttp.StatusMultipleChoices, "multipart/mixed; boundary="+boundary, length, func(w io.Writer) error {
 		return writeParts(w, heads, values, boundary)
 	})
 }
@@ -76,14 +76,14 @@ func boundaryFor(values []coordinator.Value) string {
 func partHead(boundary string, v coordinator.Value, now time.Time) []byte {
 	s := v.Value
 	b := fmt.Appendf(nil, "--%s\r\nContent-Type: %s\r\nContent-Length: %d\r\n", boundary, contentType(s), len(v.Data))
-	b = fmt.Appendf(b, "%s: %v\r\n%s: %016x\r\n", headerDot, v.Dot, headerSibling, siblingID(v))
-	b = append(appendChecksum(append(b, headerChecksum+": "...), s.Checksum), crlf...)
+	b = fmt.Appendf(b, "%s: %v\r\n%s: %016x\r\n", HeaderDot, v.Dot, HeaderSibling, siblingID(v))
+	b = append(appendChecksum(append(b, HeaderChecksum+": "...), s.Checksum), crlf...)
 	b = append(appendModified(append(b, "Last-Modified: "...), s, now), crlf...)
 	if !s.WriteID.IsZero() {
-		b = fmt.Appendf(b, "%s: %v\r\n", headerWriteID, s.WriteID)
+		b = fmt.Appendf(b, "%s: %v\r\n", HeaderWriteID, s.WriteID)
 	}
 	if s.Expires != 0 {
-		b = fmt.Appendf(b, "%s: %s\r\n", headerExpires, formatExpiry(s))
+		b = fmt.Appendf(b, "%s: %s\r\n", HeaderExpires, formatExpiry(s))
 	}
 	for _, m := range s.Meta {
 		b = fmt.Appendf(b, "%s: %s\r\n", metaHeader(m.Name), m.Value)
@@ -127,7 +127,7 @@ func writeJSONSiblings(w io.Writer, values []coordinator.Value) error {
 		meta := kvjson.MetaMap(s.Meta)
 		encoding := meta[metaEncoding]
 		delete(meta, metaEncoding)
-		line := appendJSON([]byte(separator), jsonSibling{
+		line := AppendJSON([]byte(separator), jsonSibling{
 			Sibling: fmt.Sprintf("%016x", siblingID(v)), Dot: v.Dot.String(), WriteID: kvjson.Optional(s.WriteID),
 			Modified: s.Stamp.Time().UTC(), Expires: formatExpiry(s), ContentType: s.ContentType, Encoding: encoding, Meta: meta,
 			Length: s.Length, Checksum: string(appendChecksum(nil, s.Checksum)), Value: v.Data,

@@ -24,7 +24,7 @@ func cart(t *testing.T) coordinator.Got {
 	t.Helper()
 	id := mustWriteID(t, testID)
 	return got(
-		value(1, `["milk"]`, typed(typeJSON), withMeta(kv.Meta{Name: "device", Value: "phone"}), func(s *kv.Sibling) { s.WriteID = id }),
+		value(1, `["milk"]`, typed(TypeJSON), withMeta(kv.Meta{Name: "device", Value: "phone"}), func(s *kv.Sibling) { s.WriteID = id }),
 		value(2, ""),
 		value(3, "\xff\r\n--sibling--\r\n"),
 	)
@@ -51,7 +51,7 @@ func TestSiblings(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			n := start(t, answering(cart(t)))
 			a := n.do(c.method, "/kv/b/k", "", "Accept: "+c.accept)
-			if a.status != 300 || a.Header.Get(headerSiblings) != "3" || a.Header.Get("Vary") != "Accept" {
+			if a.status != 300 || a.Header.Get(HeaderSiblings) != "3" || a.Header.Get("Vary") != "Accept" {
 				t.Errorf("%d %v", a.status, a.Header)
 			}
 			golden(t, c.name, dump(t, a))
@@ -64,7 +64,7 @@ func TestSiblingsShowTheirExpiry(t *testing.T) {
 	expiring := value(1, "milk")
 	expiring.Value.Expires = 4_102_444_800_500
 	for accept, want := range map[string]string{
-		"application/json": `"expires":"2100-01-01T00:00:00.500Z"`, "multipart/mixed": headerExpires + ": 2100-01-01T00:00:00.500Z\r\n",
+		"application/json": `"expires":"2100-01-01T00:00:00.500Z"`, "multipart/mixed": HeaderExpires + ": 2100-01-01T00:00:00.500Z\r\n",
 	} {
 		a := start(t, answering(got(expiring, value(2, "eggs")))).do("GET", "/kv/b/k", "", "Accept: "+accept)
 		if !strings.Contains(a.body, want) || strings.Count(strings.ToLower(a.body), "expires") != 1 {
@@ -91,7 +91,7 @@ func TestMultipartIsRead(t *testing.T) {
 		if err != nil || !bytes.Equal(body, v.Data) {
 			t.Errorf("%q, %v, want %q", body, err, v.Data)
 		}
-		if part.Header.Get(headerDot) != v.Dot.String() || part.Header.Get("Content-Type") != contentType(v.Value) {
+		if part.Header.Get(HeaderDot) != v.Dot.String() || part.Header.Get("Content-Type") != contentType(v.Value) {
 			t.Errorf("%v", part.Header)
 		}
 	}

@@ -61,7 +61,7 @@ func TestSteadyBody(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if got := l.transfer(5000); got != 6*time.Second {
+	if got := l.TransferTime(5000); got != 6*time.Second {
 		t.Errorf("5000 bytes may take %v", got)
 	}
 }

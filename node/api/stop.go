@@ -11,19 +11,19 @@ import (
 
 // serveOKToStop responds with 200 if this node may be stopped now, and with 503 otherwise. As
 // with /readyz, a caller that needs a token and has none gets the status but not the reasons.
-func (s *Server) serveOKToStop(x *exchange) error {
-	if _, err := parseQuery(x.query, []param[struct{}](nil)); err != nil {
+func (s *Server) serveOKToStop(x *Exchange) error {
+	if _, err := Query(x.Query, []Param[struct{}](nil)); err != nil {
 		return err
 	}
 	verdict := s.checkStop()
-	if s.judge(x, access.Any, everything) != nil {
+	if s.judge(x, access.Any, ScopeCluster) != nil {
 		verdict = schema.StopVerdict{OK: verdict.OK, Reasons: []schema.StopReason{}}
 	}
 	status := fasthttp.StatusOK
 	if !verdict.OK {
 		status = fasthttp.StatusServiceUnavailable
 	}
-	x.answerJSON(status, verdict)
+	x.RespondJSON(status, verdict)
 	return nil
 }
 

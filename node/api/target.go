@@ -8,45 +8,45 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// splitTarget parts a raw request target into path and query. Neither is
+// Target parts a raw request target into path and query. Neither is
 // decoded or tidied: a path is what the client sent.
-func splitTarget(raw []byte) (path, query []byte, err error) {
+func Target(raw []byte) (path, query []byte, err error) {
 	if bytes.IndexByte(raw, '#') >= 0 {
-		return nil, nil, badRequest("the request target holds a '#': percent-encode it as %23")
+		return nil, nil, BadRequest("the request target holds a '#': percent-encode it as %23")
 	}
 	path, query, _ = bytes.Cut(raw, []byte("?"))
 	return path, query, nil
 }
 
-// parseKey reads bucket/key, where the key is all that follows the first slash,
+// Key reads bucket/key, where the key is all that follows the first slash,
 // dots and slashes included. Both are percent-decoded exactly once, so that two
 // paths name one key only if they decode to the same bytes. What needs no decoding
 // is a part of one copy of the path.
-func parseKey(path []byte) (kv.Key, error) {
+func Key(path []byte) (kv.Key, error) {
 	rawBucket, rawName, found := strings.Cut(string(path), "/")
 	if !found {
-		return kv.Key{}, badRequest("the path names no key: it ends in {bucket}/{key}")
+		return kv.Key{}, BadRequest("the path names no key: it ends in {bucket}/{key}")
 	}
-	bucket, err := unescape(rawBucket)
+	bucket, err := Unescape(rawBucket)
 	if err != nil {
 		return kv.Key{}, err
 	}
-	name, err := unescape(rawName)
+	name, err := Unescape(rawName)
 	if err != nil {
 		return kv.Key{}, err
 	}
 	key := kv.Key{Bucket: bucket, Name: name}
 	if err := key.Validate(); err != nil {
 		if len(name) > kv.MaxKeyBytes {
-			return kv.Key{}, tooLarge(err.Error())
+			return kv.Key{}, TooLarge(err.Error())
 		}
-		return kv.Key{}, badRequest(err.Error())
+		return kv.Key{}, BadRequest(err.Error())
 	}
 	return key, nil
 }
 
-// unescape decodes %XX once and takes everything else, a plus too, for itself.
-func unescape(s string) (string, error) {
+// Unescape decodes %XX once and takes everything else, a plus too, for itself.
+func Unescape(s string) (string, error) {
 	if strings.IndexByte(s, '%') < 0 {
 		return s, nil
 	}
@@ -59,7 +59,7 @@ func unescape(s string) (string, error) {
 		}
 		high, low := hexDigit(s, i+1), hexDigit(s, i+2)
 		if high < 0 || low < 0 {
-			return "", badRequest(fmt.Sprintf(
+			return "", BadRequest(fmt.Sprintf(
 				"bad percent-encoding %q: '%%' is followed by two hexadecimal digits, and a '%%' itself is written %%25",
 				s[i:min(i+3, len(s))]))
 		}
@@ -85,5 +85,5 @@ func hexDigit(s string, i int) int {
 	return -1
 }
 
-// escape writes the name of a key as [parseKey] reads it: see [kv.EscapeName].
+// escape writes the name of a key as [Key] reads it: see [kv.EscapeName].
 func escape(name string) string { return kv.EscapeName(name) }

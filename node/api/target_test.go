@@ -35,7 +35,7 @@ func TestParseKey(t *testing.T) {
 		{"%62/k", "b", "k"},
 		{"b/" + strings.Repeat("%41", kv.MaxKeyBytes), "b", strings.Repeat("A", kv.MaxKeyBytes)},
 	} {
-		got, err := parseKey([]byte(c.path))
+		got, err := Key([]byte(c.path))
 		if want := (kv.Key{Bucket: c.bucket, Name: c.name}); err != nil || got != want {
 			t.Errorf("%.40q: got %.40q, %v", c.path, got, err)
 		}
@@ -60,7 +60,7 @@ func TestParseKeyRefuses(t *testing.T) {
 		{"b/%u0041", "bad percent-encoding \"%u0\""},
 		{"b/" + strings.Repeat("x", kv.MaxKeyBytes+1), "at most 2048 bytes"},
 	} {
-		if _, err := parseKey([]byte(c.path)); err == nil || !strings.Contains(err.Error(), c.message) {
+		if _, err := Key([]byte(c.path)); err == nil || !strings.Contains(err.Error(), c.message) {
 			t.Errorf("%.40q: %v, want %q", c.path, err, c.message)
 		}
 	}
@@ -107,12 +107,12 @@ func TestEveryKeyRoundTrips(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		name := string(rapid.SliceOfN(rapid.Byte(), 1, 40).Draw(t, "name"))
 		target := "/kv/b/" + encode(name, func(n int) int { return rapid.IntRange(0, n-1).Draw(t, "format") }) + "?n=3"
-		path, query, err := splitTarget([]byte(target))
+		path, query, err := Target([]byte(target))
 		if err != nil || string(query) != "n=3" {
 			t.Fatalf("%q: query %q, %v", target, query, err)
 		}
 		for _, path := range []string{strings.TrimPrefix(string(path), "/kv/"), "b/" + escape(name)} {
-			if got, err := parseKey([]byte(path)); err != nil || got != (kv.Key{Bucket: "b", Name: name}) {
+			if got, err := Key([]byte(path)); err != nil || got != (kv.Key{Bucket: "b", Name: name}) {
 				t.Fatalf("%q: got %q, %v, want %q", path, got, err, name)
 			}
 		}
@@ -134,7 +134,7 @@ func TestMillionHostileKeys(t *testing.T) {
 	for range 1_000_000 {
 		name := hostileKey(rnd)
 		path := "b/" + encode(name, rnd.IntN)
-		got, err := parseKey([]byte(path))
+		got, err := Key([]byte(path))
 		if err != nil || got != (kv.Key{Bucket: "b", Name: name}) {
 			t.Fatalf("seed %d: %q: got %q, %v, want %q", seed, path, got, err, name)
 		}
@@ -208,14 +208,14 @@ func FuzzParseKey(f *testing.F) {
 		f.Add([]byte(seed))
 	}
 	f.Fuzz(func(t *testing.T, path []byte) {
-		key, err := parseKey(path)
+		key, err := Key(path)
 		if err != nil {
 			return
 		}
 		if err := key.Validate(); err != nil {
 			t.Fatalf("%q became the invalid key %q: %v", path, key, err)
 		}
-		if again, err := parseKey([]byte(key.Bucket + "/" + escape(key.Name))); err != nil || again != key {
+		if again, err := Key([]byte(key.Bucket + "/" + escape(key.Name))); err != nil || again != key {
 			t.Fatalf("%q: %q became %q, %v", path, key, again, err)
 		}
 	})

@@ -21,8 +21,8 @@ func newTokenJSON(t access.Token) schema.AccessToken {
 }
 
 // listTokens answers with the tokens in force.
-func (s *Server) listTokens(x *exchange) error {
-	if _, err := parseQuery[struct{}](x.query, nil); err != nil {
+func (s *Server) listTokens(x *Exchange) error {
+	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
 	out := struct {
@@ -31,67 +31,67 @@ func (s *Server) listTokens(x *exchange) error {
 	for _, t := range s.access.Table().Tokens(time.Now()) {
 		out.Tokens = append(out.Tokens, newTokenJSON(t))
 	}
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
 // createToken makes a token, and answers with its text.
-func (s *Server) createToken(x *exchange) error {
+func (s *Server) createToken(x *Exchange) error {
 	var in struct {
 		Role    string   `json:"role"`
 		Buckets []string `json:"buckets"`
-		TTL     *ttlJSON `json:"ttl"`
+		TTL     *JSONTTL `json:"ttl"`
 		Rate    uint32   `json:"rate"`
 	}
-	if err := x.readObject(&in, tokenExample); err != nil {
+	if err := readObject(x, &in, tokenExample); err != nil {
 		return err
 	}
 	role, err := access.ParseRole(in.Role)
 	if err != nil {
-		return badRequest(err.Error())
+		return BadRequest(err.Error())
 	}
 	g := access.Grant{Role: role, Buckets: in.Buckets, Rate: in.Rate}
 	switch now := time.Now(); {
 	case in.TTL == nil:
 		g.Until = now.Add(tokenLife)
-	case in.TTL.after > 0:
-		g.Until = now.Add(in.TTL.after)
+	case in.TTL.Duration > 0:
+		g.Until = now.Add(in.TTL.Duration)
 	}
 	if _, err := g.Checked(time.Now()); err != nil {
-		return badRequest(err.Error())
+		return BadRequest(err.Error())
 	}
-	ctx, cancel := x.context(accessTime)
+	ctx, cancel := x.WithTimeout(accessTime)
 	defer cancel()
 	text, token, h, err := s.access.Create(ctx, g)
 	if err != nil {
-		return x.refusedAccess(err)
+		return accessChangeError(x, err)
 	}
-	x.noted = " " + token.Name + ", " + token.Grant.String()
+	x.AuditDetail = " " + token.Name + ", " + token.Grant.String()
 	out := struct {
 		schema.AccessToken
 		schema.Hearing
 	}{newTokenJSON(token), h}
 	out.Token = text
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
 // revokeToken takes a token out of force.
-func (s *Server) revokeToken(x *exchange) error {
-	if _, err := parseQuery[struct{}](x.query, nil); err != nil {
+func (s *Server) revokeToken(x *Exchange) error {
+	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
-	name := string(x.path)
+	name := string(x.Path)
 	if !access.IsName(name) {
-		return badRequest("name the token by its first 11 characters, as in the list of GET /tokens")
+		return BadRequest("name the token by its first 11 characters, as in the list of GET /tokens")
 	}
-	ctx, cancel := x.context(accessTime)
+	ctx, cancel := x.WithTimeout(accessTime)
 	defer cancel()
 	h, err := s.access.Revoke(ctx, name)
 	if err != nil {
-		return x.refusedAccess(err)
+		return accessChangeError(x, err)
 	}
-	x.answerJSON(fasthttp.StatusOK, struct {
+	x.RespondJSON(fasthttp.StatusOK, struct {
 		Name    string   `json:"name"`
 		Revoked bool     `json:"revoked"`
 		Known   []string `json:"known"`

@@ -42,7 +42,7 @@ const (
 	pollBytes = 1 << 20
 )
 
-var watchParameters = []param[watching]{
+var watchParameters = []Param[watching]{
 	{"prefix", func(w *watching, v string) error { w.Prefix = v; return nil }},
 	{"since", func(w *watching, v string) error { w.since = v; return nil }},
 	{paramFrom, func(w *watching, v string) error {
@@ -60,37 +60,37 @@ var watchParameters = []param[watching]{
 }
 
 const (
-	typeEvents        = "text/event-stream"
+	TypeEventStream   = "text/event-stream"
 	headerLastEventID = "Last-Event-ID"
-	retryField        = "retry: 1000\n\n" // milliseconds until a browser connects again
+	EventStreamRetry  = "retry: 1000\n\n" // milliseconds until a browser connects again
 	// headerProxyBuffering controls whether nginx buffers a response, which it does by default.
 	headerProxyBuffering = "X-Accel-Buffering"
 )
 
 // watch answers GET of what changes in a bucket: a stream, or what there is within a time.
-func (s *Server) watch(x *exchange) error {
-	w, err := parseQuery(x.query, watchParameters)
+func (s *Server) watch(x *Exchange) error {
+	w, err := Query(x.Query, watchParameters)
 	if err != nil {
 		return err
 	}
-	if w.Bucket, err = unescape(string(x.path)); err != nil {
+	if w.Bucket, err = Unescape(string(x.Path)); err != nil {
 		return err
 	}
 	if err := (kv.Key{Bucket: w.Bucket, Name: "-"}).Validate(); err != nil { // any name will do
-		return badRequest(err.Error())
+		return BadRequest(err.Error())
 	}
 	v := &viewer{server: s, exchange: x, watching: w, keyring: s.keyring()}
 	if v.keyring == nil {
-		return notReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
+		return NotReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
 	}
-	cursor := cmp.Or(string(x.request.Peek(headerLastEventID)), w.since)
+	cursor := cmp.Or(string(x.Header.Peek(headerLastEventID)), w.since)
 	from, begins, err := v.open(cursor)
 	if err != nil {
 		return err
 	}
 	// Clients repeat from=now with every request. It must not apply to the cursor of a reset, which asks for all keys.
 	v.Now = v.Now && cursor == ""
-	ctx, cancel := x.context(longestWait)
+	ctx, cancel := x.WithTimeout(longestWait)
 	defer cancel()
 	if err := s.watches.CanWatch(ctx); err != nil {
 		return err
@@ -98,21 +98,21 @@ func (s *Server) watch(x *exchange) error {
 	if w.wait > 0 {
 		return v.answer(from, begins)
 	}
-	x.addHeader(headerProxyBuffering, "no")
-	x.addHeader(fasthttp.HeaderCacheControl, "no-cache, no-transform") // a proxy that compresses also buffers
-	x.answerWith(fasthttp.StatusOK, typeEvents, chunkedLength, func(out io.Writer) error { return v.stream(out, from, begins) })
+	x.AddHeader(headerProxyBuffering, "no")
+	x.AddHeader(fasthttp.HeaderCacheControl, "no-cache, no-transform") // a proxy that compresses also buffers
+	x.RespondStream(fasthttp.StatusOK, TypeEventStream, ChunkedLength, func(out io.Writer) error { return v.stream(out, from, begins) })
 	return nil
 }
 
 // retriesStream answers a browser's EventSource with an empty stream in place of a failure that passes,
 // and reports whether it did. After any status but 200, such as that of a node that has just started,
 // the browser would never connect again.
-func (x *exchange) retriesStream(status int, e *kv.Error) bool {
+func (x *Exchange) retriesStream(status int, e *kv.Error) bool {
 	passes := status >= fasthttp.StatusInternalServerError || status == fasthttp.StatusTooManyRequests
-	if !passes || string(x.request.Peek(fasthttp.HeaderAccept)) != typeEvents || !bytes.HasPrefix(x.target(), []byte("/watch/")) {
+	if !passes || string(x.Header.Peek(fasthttp.HeaderAccept)) != TypeEventStream || !bytes.HasPrefix(x.Target(), []byte("/watch/")) {
 		return false
 	}
-	x.answerBytes(fasthttp.StatusOK, typeEvents, fmt.Appendf(nil, ": %s %q\n%s", e.Code, e.Message, retryField))
+	x.RespondBytes(fasthttp.StatusOK, TypeEventStream, fmt.Appendf(nil, ": %s %q\n%s", e.Code, e.Message, EventStreamRetry))
 	return true
 }
 
@@ -121,7 +121,7 @@ type viewer struct {
 	watching
 
 	server   *Server
-	exchange *exchange
+	exchange *Exchange
 	keyring  *vclock.Keyring
 }
 
@@ -169,10 +169,10 @@ func (v *viewer) follow(ctx context.Context, from watch.Cursor, begins bool, tak
 
 // stream sends events as they come, until the client or the node ends.
 func (v *viewer) stream(out io.Writer, from watch.Cursor, begins bool) error {
-	if _, err := io.WriteString(out, retryField); err != nil {
+	if _, err := io.WriteString(out, EventStreamRetry); err != nil {
 		return err
 	}
-	if err := v.exchange.flush(); err != nil {
+	if err := v.exchange.Flush(); err != nil {
 		return err
 	}
 	id, sentAt := v.seal(from), time.Time{}
@@ -185,7 +185,7 @@ func (v *viewer) stream(out io.Writer, from watch.Cursor, begins bool) error {
 		if _, err := out.Write(v.appendBatch(nil, events, before, id)); err != nil {
 			return err
 		}
-		return v.exchange.flush()
+		return v.exchange.Flush()
 	})
 	v.exchange.requestHead.last = true
 	return err
@@ -202,7 +202,7 @@ func (v *viewer) appendBatch(dst []byte, events []*watch.Event, before, after st
 		if i == len(events)-1 {
 			id = after
 		}
-		dst = fmt.Appendf(dst, "id: %s\ndata: %s\n", id, appendJSON(nil, v.event(e))) // the JSON ends with a line break
+		dst = fmt.Appendf(dst, "id: %s\ndata: %s\n", id, AppendJSON(nil, v.event(e))) // the JSON ends with a line break
 	}
 	return dst
 }
@@ -224,13 +224,13 @@ var errEnough = errors.New("the client has its answer")
 // get the same events again. A client that begins with from=now gets its first cursor immediately: if this node failed
 // during the wait, "now" would be later at the next node, and the changes in between would be lost.
 func (v *viewer) answer(from watch.Cursor, begins bool) error {
-	ctx, cancel := v.exchange.context(v.wait)
+	ctx, cancel := v.exchange.WithTimeout(v.wait)
 	defer cancel()
 	out, last, size := watchedJSON{Events: []rawJSON{}}, from, 0
 	err := v.follow(ctx, from, begins, func(events []*watch.Event, c watch.Cursor) error {
 		last = c
 		for _, e := range events {
-			text := appendJSON(nil, v.event(e))
+			text := AppendJSON(nil, v.event(e))
 			out.Events, size = append(out.Events, text), size+len(text)
 		}
 		if (v.Now || size > 0) && !c.Partial || size >= pollBytes && !c.Equal(from) {
@@ -242,7 +242,7 @@ func (v *viewer) answer(from watch.Cursor, begins bool) error {
 	if !errors.Is(err, errEnough) && !errors.Is(err, context.DeadlineExceeded) {
 		return err
 	}
-	v.exchange.answerJSON(fasthttp.StatusOK, out)
+	v.exchange.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 

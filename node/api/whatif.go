@@ -20,8 +20,8 @@ type whatIfParams struct {
 	self   bool
 }
 
-var knownWhatIfParams = []param[whatIfParams]{
-	{paramSelf, func(p *whatIfParams, v string) (err error) { p.self, err = parseBool(v); return err }},
+var knownWhatIfParams = []Param[whatIfParams]{
+	{paramSelf, func(p *whatIfParams, v string) (err error) { p.self, err = Bool(v); return err }},
 	{"period", func(p *whatIfParams, v string) error {
 		if p.period = whatif.Period(v); p.period != whatif.LastHour && p.period != whatif.Today {
 			return fmt.Errorf("%q: use %s or %s", v, whatif.LastHour, whatif.Today)
@@ -30,23 +30,23 @@ var knownWhatIfParams = []param[whatIfParams]{
 	}},
 }
 
-func parseWhatIf(x *exchange) (whatIfParams, error) {
-	p, err := parseQuery(x.query, knownWhatIfParams)
+func parseWhatIf(x *Exchange) (whatIfParams, error) {
+	p, err := Query(x.Query, knownWhatIfParams)
 	p.period = cmp.Or(p.period, whatif.LastHour)
 	return p, err
 }
 
 // samples answers with this node's counts, for the node that adds up those of all.
-func (s *Server) samples(x *exchange) error {
+func (s *Server) samples(x *Exchange) error {
 	p, err := parseWhatIf(x)
 	if err == nil {
-		x.answerJSON(fasthttp.StatusOK, s.overview.WhatIf(p.period))
+		x.RespondJSON(fasthttp.StatusOK, s.overview.WhatIf(p.period))
 	}
 	return err
 }
 
 // whatIfAll answers with the estimate for all buckets together.
-func (s *Server) whatIfAll(x *exchange) error {
+func (s *Server) whatIfAll(x *Exchange) error {
 	out, buckets, err := s.gatherSamples(x)
 	if err != nil {
 		return err
@@ -54,18 +54,18 @@ func (s *Server) whatIfAll(x *exchange) error {
 	out.Report = whatif.Estimate(buckets)
 	maps.DeleteFunc(buckets, func(name string, _ *whatif.Counts) bool { return !x.conn.visitor.Sees(name) })
 	out.Busiest = buckets.Busiest()
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
 // whatIf answers with the estimate for one bucket.
-func (s *Server) whatIf(x *exchange) error {
-	name, err := unescape(string(x.path))
+func (s *Server) whatIf(x *Exchange) error {
+	name, err := Unescape(string(x.Path))
 	if err != nil {
 		return err
 	}
 	if err := (kv.Key{Bucket: name, Name: "-"}).Validate(); err != nil { // any name will do
-		return badRequest(err.Error())
+		return BadRequest(err.Error())
 	}
 	out, buckets, err := s.gatherSamples(x)
 	if err != nil {
@@ -74,12 +74,12 @@ func (s *Server) whatIf(x *exchange) error {
 	maps.DeleteFunc(buckets, func(other string, _ *whatif.Counts) bool { return other != name })
 	out.Report = whatif.Estimate(buckets)
 	out.Bucket = name
-	x.answerJSON(fasthttp.StatusOK, out)
+	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
 // gatherSamples adds up the counts of all nodes that answer, or returns this node's if the request asks for them alone.
-func (s *Server) gatherSamples(x *exchange) (out schema.WhatIf, all whatif.Buckets, err error) {
+func (s *Server) gatherSamples(x *Exchange) (out schema.WhatIf, all whatif.Buckets, err error) {
 	p, err := parseWhatIf(x)
 	if err != nil {
 		return out, nil, err
@@ -88,13 +88,13 @@ func (s *Server) gatherSamples(x *exchange) (out schema.WhatIf, all whatif.Bucke
 	if all = s.overview.WhatIf(p.period); p.self {
 		return out, all, nil
 	}
-	ctx, cancel := x.context(inspectTimeout)
+	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
 	told := s.overview.Ask(ctx, "/samples?period="+string(p.period))
 	for _, node := range slices.Sorted(maps.Keys(told)) {
 		var more whatif.Buckets
 		switch t := told[node]; {
-		case strings.HasPrefix(t.Silent, noRouteMessage):
+		case strings.HasPrefix(t.Silent, NoRouteMessage):
 			out.Silent[node] = "it runs a previous release, which takes no samples"
 		case t.Silent != "":
 			out.Silent[node] = t.Silent

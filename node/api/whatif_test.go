@@ -28,7 +28,7 @@ func TestWhatIfAddsUpAllNodes(t *testing.T) {
 	}
 	own, table := sampled("b"), new(accessTable)
 	own.told = map[string]Told{
-		"n2": {Answer: theirs}, "n3": {Silent: "does not answer"}, "n4": {Silent: noRouteMessage + ": keys are under /kv/"},
+		"n2": {Answer: theirs}, "n3": {Silent: "does not answer"}, "n4": {Silent: NoRouteMessage + ": keys are under /kv/"},
 		"n5": {Answer: json.RawMessage(`[]`)}, "n6": {Answer: json.RawMessage(`{"b":null}`)},
 	}
 	n := start(t, new(scripted), withAccess(table), func(o *Options) { o.Overview = own })
