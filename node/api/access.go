@@ -33,7 +33,7 @@ type Access interface {
 const codeInsecure kv.Code = "https_required"
 
 // admit lets a request through to what needs a role, or says why not.
-func (s *Server) admit(x *Exchange, needs access.Role, of Scope) error {
+func (s *HTTPServer) admit(x *Exchange, needs access.Role, of Scope) error {
 	err := s.judge(x, needs, of)
 	if err != nil && !access.Passes(err) {
 		s.audit.Refused(x.conn.visitor.Name(), x.conn.RemoteAddr(), x.asked(), err)
@@ -45,7 +45,7 @@ func (s *Server) admit(x *Exchange, needs access.Role, of Scope) error {
 	return AccessError(err)
 }
 
-func (s *Server) judge(x *Exchange, needs access.Role, of Scope) (err error) {
+func (s *HTTPServer) judge(x *Exchange, needs access.Role, of Scope) (err error) {
 	if needs == access.None || of != ScopeAuthenticated && s.gate.LetsAll(needs) {
 		return nil
 	}
@@ -87,7 +87,7 @@ func (x *Exchange) asked() string {
 }
 
 // note logs what an operator did.
-func (s *Server) note(x *Exchange, err error) {
+func (s *HTTPServer) note(x *Exchange, err error) {
 	x.identify()
 	what := x.asked()
 	if err == nil { // so its parameters are those that are known
@@ -149,52 +149,14 @@ const (
 	tokenExample  = `{"role": "write", "buckets": ["carts"], "ttl": "720h", "rate": 100}` //nolint:gosec // no credential
 )
 
-// setAccess opens or closes the cluster.
-func (s *Server) setAccess(x *Exchange) error {
-	var in schema.AccessState
-	if err := readObject(x, &in, accessExample); err != nil {
-		return err
-	}
-	if in.Closed == nil {
-		return BadRequest("say whether the cluster is to be closed: " + accessExample)
-	}
-	ctx, cancel := x.WithTimeout(accessTime)
-	defer cancel()
-	h, err := s.access.Set(ctx, *in.Closed)
-	if err != nil {
-		return accessChangeError(x, err)
-	}
-	x.AuditDetail = fmt.Sprintf(" closed=%t", *in.Closed)
-	x.RespondJSON(fasthttp.StatusOK, schema.AccessState{Hearing: h, Closed: in.Closed})
-	return nil
-}
+// Visitor returns the client's identity, for handlers that check access to individual buckets.
+func (x *Exchange) Visitor() *access.Visitor { return &x.conn.visitor }
 
-// accessChangeError says in HTTP why who has access was not changed.
-func accessChangeError(x *Exchange, err error) error {
-	switch {
-	case errors.Is(err, access.ErrUnknown):
-		return &kv.Error{Code: kv.CodeNotFound, Message: err.Error()}
-	case errors.Is(err, access.ErrRefused):
-		return &Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: err.Error()}
-	}
-	x.Attempted = true // it may be stored, and others may hear of it
-	return err
-}
+// RemoteAddr returns the address of the client.
+func (x *Exchange) RemoteAddr() net.Addr { return x.conn.RemoteAddr() }
 
-// readObject reads a short body. example shows what it may be.
-func readObject(x *Exchange, into any, example string) error {
-	if _, err := Query[struct{}](x.Query, nil); err != nil {
-		return err
-	}
-	if x.requestHead.length > maxGrant {
-		return TooLarge(fmt.Sprintf("the body has at most %d bytes", maxGrant))
-	}
-	body, err := x.ReadBody(maxGrant)
-	if err != nil {
-		return err
-	}
-	if err := JSON(body, into); err != nil {
-		return BadRequest(fmt.Sprintf("the body is not as it should be: %s; send JSON such as %s", DescribeJSONError(err), example))
-	}
-	return nil
+// IsAuthorized reports whether the client has a role for the whole cluster. Routes that need no token use it to decide
+// how much detail to show.
+func (x *Exchange) IsAuthorized(role access.Role) bool {
+	return x.server.judge(x, role, ScopeCluster) == nil
 }

@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/http"
 	"slices"
+	"strconv"
 	"strings"
 	"sync"
 	"testing"
@@ -160,7 +161,7 @@ func TestAccess(t *testing.T) {
 		fields[who] = "Authorization: Bearer " + text
 	}
 	asked := 0
-	for _, r := range routes {
+	for _, r := range n.routes {
 		if _, ruled := needs[r.Path]; !ruled {
 			t.Errorf("say in the table needs who may use %s", r.Path)
 		}
@@ -188,7 +189,7 @@ func TestAccess(t *testing.T) {
 		}
 	}
 	t.Logf("figure: %d routes, %d kinds of caller, %d requests; %d routes are out of reach on the data port",
-		len(routes), len(fields), asked, len(adminOnly))
+		len(n.routes), len(fields), asked, len(adminOnly))
 }
 
 // What is refused says what would help.
@@ -331,8 +332,12 @@ func TestHTTPSWanted(t *testing.T) {
 	})
 	defer s.Close(t.Context())
 	from := func(conn func(net.Conn) net.Conn, passed bool, target, field string) answer {
+		port := DataPort
+		if strings.HasPrefix(target, ForwardPath) {
+			port = AdminPort
+		}
 		here, there := net.Pipe()
-		s.ServeConn(conn(there), DataPort, passed)
+		s.server.ServeConn(conn(there), port, passed)
 		w := &wire{Conn: here, t: t, in: bufio.NewReader(here)}
 		defer w.Close()
 		w.send(request("GET", target, field))
@@ -347,11 +352,11 @@ func TestHTTPSWanted(t *testing.T) {
 	if a := ask(false, "/tokens", adminField); a.status != 403 {
 		t.Errorf("the tokens of an open cluster: %d %s", a.status, a.body)
 	}
-	for path, passes := range map[string]bool{
-		"/tokens": false, "/node/n2/repairs": false, "/node/n2/tokens": true, "/node/n2/access?x": true, "/node/n2/tokens/st_1": true,
+	for path, needsHTTPS := range map[string]bool{
+		"/node/n2/repairs": false, "/node/n2/tokens": true, "/node/n2/access?x": true, "/node/n2/tokens/st_1": true,
 	} {
-		if got := passesProof([]byte(path)); got != passes {
-			t.Errorf("%s asks another node for what needs a token: %t", path, got)
+		if a := ask(false, path, adminField); strings.Contains(a.body, "https_required") != needsHTTPS {
+			t.Errorf("%s: got %d %s, want HTTPS to be required: %t", path, a.status, a.body, needsHTTPS)
 		}
 	}
 	table.shut()
@@ -376,7 +381,7 @@ func TestHTTPSWanted(t *testing.T) {
 func TestTokenRequests(t *testing.T) {
 	table := new(accessTable)
 	n := start(t, new(scripted), withAccess(table))
-	a := n.do("POST", "/tokens", tokenExample, adminField)
+	a := n.do("POST", "/tokens", tokenBody, adminField)
 	for _, want := range []string{
 		`"token":"st_`, `"role":"write"`, `"buckets":["carts"]`, `"rate":100`, `"until":"`, `"known":["n1"]`, `"unheard":["n2"]`,
 	} {
@@ -388,7 +393,7 @@ func TestTokenRequests(t *testing.T) {
 		`{}`: "use read, write", `{"role": "king"}`: "use read, write", `{"role": "read", "bucket": "b"}`: "send JSON such as",
 		`{"role": "read", "buckets": ["a/b"]}`: "letters, digits", `{"role": "read", "ttl": "1"} x`: "more behind", "": "it is empty",
 	} {
-		a := n.do("POST", "/tokens", body, adminField, "Content-Length: "+itoa(len(body)))
+		a := n.do("POST", "/tokens", body, adminField, "Content-Length: "+strconv.Itoa(len(body)))
 		if a.status != 400 || !strings.Contains(a.body, says) {
 			t.Errorf("%s: %d %s, want %s", body, a.status, a.body, says)
 		}
@@ -400,7 +405,7 @@ func TestTokenRequests(t *testing.T) {
 		t.Errorf("revoked a bad name: %d %s", a.status, a.body)
 	}
 	table.refused = fmt.Errorf("%w: upgrade n2 first", access.ErrRefused)
-	if a := n.do("POST", "/tokens", tokenExample, adminField); a.status != 409 || !strings.Contains(a.body, "upgrade n2 first") {
+	if a := n.do("POST", "/tokens", tokenBody, adminField); a.status != 409 || !strings.Contains(a.body, "upgrade n2 first") {
 		t.Errorf("refused: %d %s", a.status, a.body)
 	}
 	if a := n.do("PUT", "/access", "{}", adminField); a.status != 400 {

@@ -14,6 +14,7 @@ import (
 	"github.com/valyala/fasthttp/fasthttpadaptor"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
 	"github.com/starling-kv/starling/node/api/schema"
 )
@@ -31,13 +32,13 @@ type replicaParams struct {
 }
 
 var knownReplicaParams = []Param[replicaParams]{
-	{"values", func(p *replicaParams, v string) (err error) { p.values, err = Bool(v); return err }},
-	{paramItemKind, func(p *replicaParams, v string) error { p.kind = v; return nil }},
-	{paramItem, func(p *replicaParams, v string) error { p.item = v; return nil }},
+	{Name: "values", Set: func(p *replicaParams, v string) (err error) { p.values, err = Bool(v); return err }},
+	{Name: paramItemKind, Set: func(p *replicaParams, v string) error { p.kind = v; return nil }},
+	{Name: paramItem, Set: func(p *replicaParams, v string) error { p.item = v; return nil }},
 }
 
 // replica answers with what this node alone holds of a key.
-func (s *Server) replica(x *Exchange) error {
+func (s *AdminService) replica(x *Exchange) error {
 	key, err := Key(x.Path)
 	if err != nil {
 		return err
@@ -51,11 +52,11 @@ func (s *Server) replica(x *Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
-	held, err := s.inspector.Replica(ctx, key, params.values)
+	held, err := s.Inspector.Replica(ctx, key, params.values)
 	if err != nil {
 		return err
 	}
-	out := schema.Replica{Node: s.inspector.Cluster().Node, Bucket: key.Bucket, Key: escape(key.Name), Hints: []*kvjson.Record{}}
+	out := schema.Replica{Node: s.Inspector.Cluster().Node, Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Hints: []*kvjson.Record{}}
 	for _, h := range held {
 		j := newHeldJSON(h)
 		switch {
@@ -83,13 +84,13 @@ type partitionParams struct {
 }
 
 var knownPartitionParams = []Param[partitionParams]{
-	{paramPartition, func(p *partitionParams, v string) (err error) {
+	{Name: paramPartition, Set: func(p *partitionParams, v string) (err error) {
 		p.given = true
 		p.first, p.last, err = parsePartitions(v)
 		return err
 	}},
-	{"hints", func(p *partitionParams, v string) (err error) { p.hints, err = Bool(v); return err }},
-	{"brief", func(p *partitionParams, v string) (err error) { p.brief, err = Bool(v); return err }},
+	{Name: "hints", Set: func(p *partitionParams, v string) (err error) { p.hints, err = Bool(v); return err }},
+	{Name: "brief", Set: func(p *partitionParams, v string) (err error) { p.brief, err = Bool(v); return err }},
 }
 
 // parsePartitions reads the number of a partition, or those of the first and the
@@ -112,12 +113,12 @@ func parsePartitions(v string) (first, last int, err error) {
 // partition answers with all records of some partitions that this node alone
 // holds, partition by partition, one JSON object a line, sent as they are read;
 // or with all hints for them, by the node that they are for.
-func (s *Server) partition(x *Exchange) error {
+func (s *AdminService) partition(x *Exchange) error {
 	p, err := Query(x.Query, knownPartitionParams)
 	if err != nil {
 		return err
 	}
-	layout := s.inspector.Cluster().Layout
+	layout := s.Inspector.Cluster().Layout
 	switch {
 	case layout == nil:
 		return NotReady("this node knows no layout yet, and so no partitions")
@@ -126,7 +127,7 @@ func (s *Server) partition(x *Exchange) error {
 	}
 	x.RespondStream(fasthttp.StatusOK, typeNDJSON, ChunkedLength, func(w io.Writer) error {
 		var line []byte
-		return s.inspector.Partitions(s.base, p.first, p.last, p.hints, func(h Held) error {
+		return s.Inspector.Partitions(s.Server.BaseContext(), p.first, p.last, p.hints, func(h Held) error {
 			if p.brief {
 				line = AppendJSON(line[:0], newBriefJSON(h))
 			} else {
@@ -143,12 +144,12 @@ func (s *Server) partition(x *Exchange) error {
 type explainParams struct{ n int }
 
 var knownExplainParams = []Param[explainParams]{
-	{"n", func(p *explainParams, v string) (err error) { p.n, err = ReplicaCount(v); return err }},
+	{Name: "n", Set: func(p *explainParams, v string) (err error) { p.n, err = ReplicaCount(v); return err }},
 }
 
 // explainKey answers with the preference list of a key, and what each node of
 // it holds.
-func (s *Server) explainKey(x *Exchange) error {
+func (s *AdminService) explainKey(x *Exchange) error {
 	key, err := Key(x.Path)
 	if err != nil {
 		return err
@@ -159,12 +160,12 @@ func (s *Server) explainKey(x *Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
-	e, err := s.inspector.Explain(ctx, key, params.n)
+	e, err := s.Inspector.Explain(ctx, key, params.n)
 	if err != nil {
 		return err
 	}
 	out := schema.Explanation{
-		Node: s.inspector.Cluster().Node, Bucket: key.Bucket, Key: escape(key.Name), KeyHash: hexWord(key.Hash()),
+		Node: s.Inspector.Cluster().Node, Bucket: key.Bucket, Key: kv.EscapeName(key.Name), KeyHash: fmt.Sprintf("%016x", key.Hash()),
 		Partition: int(e.Partition), N: e.N, Preference: make([]schema.ReplicaState, len(e.Holdings)),
 	}
 	for i, h := range e.Holdings {
@@ -185,7 +186,7 @@ func newHoldingJSON(h coordinator.Holding) schema.ReplicaState {
 	for _, v := range h.Record.Live {
 		out.Siblings = append(out.Siblings, schema.SiblingSummary{
 			Dot: v.Dot.String(), Kind: kvjson.KindName(v.Value.Kind), N: v.Value.N, Length: v.Value.Length,
-			Checksum: string(appendChecksum(nil, v.Value.Checksum)),
+			Checksum: formatChecksum(v.Value.Checksum),
 		})
 	}
 	return out
@@ -201,7 +202,7 @@ var profiles = map[string]http.HandlerFunc{
 }
 
 // profile answers with what the Go runtime tells about the process.
-func (s *Server) profile(x *Exchange) error {
+func (s *AdminService) profile(x *Exchange) error {
 	name := string(x.Path)
 	if show := profiles[name]; show != nil {
 		x.RespondWithHandler(show)
@@ -215,8 +216,8 @@ func (s *Server) profile(x *Exchange) error {
 }
 
 // metricsPage answers with the metrics of the node, as Prometheus reads them.
-func (s *Server) metricsPage(x *Exchange) error {
-	x.RespondWithHandler(s.scrape)
+func (s *AdminService) metricsPage(x *Exchange) error {
+	x.RespondWithHandler(s.Metrics)
 	return nil
 }
 
@@ -237,3 +238,6 @@ func (x *Exchange) RespondWithHandler(h http.Handler) {
 		}
 	}
 }
+
+// formatChecksum formats the checksum of a value in the same way as the header X-Starling-Checksum.
+func formatChecksum(sum uint64) string { return fmt.Sprintf("xxh64:%016x", sum) }

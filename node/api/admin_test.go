@@ -57,7 +57,7 @@ func inspecting(i *inspector) func(*Options) { return func(o *Options) { o.Inspe
 
 func TestReplica(t *testing.T) {
 	n := start(t, new(scripted), inspecting(&inspector{held: heldRecords(t)}))
-	a := n.adminGet("/replica/b/" + escape(hostileName) + "?values=true")
+	a := n.adminGet("/replica/b/" + kv.EscapeName(hostileName) + "?values=true")
 	if a.status != 200 || !json.Valid([]byte(a.body)) {
 		t.Fatalf("%d %s", a.status, a.body)
 	}
@@ -100,7 +100,7 @@ func TestPartition(t *testing.T) {
 		"/replica?partition=1": "", "/replica?partition=1&hints=true": "n3", "/replica?partition=0-1&brief=true": "",
 	} {
 		a := n.adminGet(target)
-		if a.status != 200 || a.Header.Get("Content-Type") != typeNDJSON {
+		if a.status != 200 || a.Header.Get("Content-Type") != "application/x-ndjson" {
 			t.Fatalf("%d %s", a.status, a.body)
 		}
 		var lines []kvjson.Record
@@ -111,7 +111,7 @@ func TestPartition(t *testing.T) {
 			}
 			lines = append(lines, h)
 		}
-		if len(lines) != 1 || lines[0].Target != want || lines[0].Key != escape(hostileName) {
+		if len(lines) != 1 || lines[0].Target != want || lines[0].Key != kv.EscapeName(hostileName) {
 			t.Errorf("%s: %s", target, a.body)
 		}
 	}
@@ -166,7 +166,7 @@ func TestExplain(t *testing.T) {
 		{Node: 0xa3, Name: "n3", Owner: true, Err: errors.New("connection refused")},
 		{Node: 0xa4, Name: "n4", Alive: true, Standing: true},
 	}}}))
-	a := n.adminGet("/explain/b/" + escape(hostileName) + "?n=4")
+	a := n.adminGet("/explain/b/" + kv.EscapeName(hostileName) + "?n=4")
 	if a.status != 200 {
 		t.Fatalf("%d %s", a.status, a.body)
 	}

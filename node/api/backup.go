@@ -100,19 +100,19 @@ type wantParams struct {
 }
 
 var knownWantParams = []Param[wantParams]{
-	{paramPartition, func(p *wantParams, v string) (err error) { p.wants, err = schema.ParseWants(v); return err }},
+	{Name: paramPartition, Set: func(p *wantParams, v string) (err error) { p.wants, err = schema.ParseWants(v); return err }},
 }
 
 var knownLookParams = append([]Param[wantParams]{
-	{"snapshot", func(p *wantParams, v string) (err error) { p.snapshot, err = Bool(v); return err }},
+	{Name: "snapshot", Set: func(p *wantParams, v string) (err error) { p.snapshot, err = Bool(v); return err }},
 }, knownWantParams...)
 
-func (s *Server) parseWantParams(x *Exchange, known []Param[wantParams]) (wantParams, error) {
+func (s *AdminService) parseWantParams(x *Exchange, known []Param[wantParams]) (wantParams, error) {
 	p, err := Query(x.Query, known)
 	if err != nil {
 		return p, err
 	}
-	layout := s.inspector.Cluster().Layout
+	layout := s.Inspector.Cluster().Layout
 	if layout == nil {
 		return p, NotReady("this node knows no layout yet, and so no partitions")
 	}
@@ -128,7 +128,7 @@ func (s *Server) parseWantParams(x *Exchange, known []Param[wantParams]) (wantPa
 }
 
 // backupLook answers with what this node has of partitions, after merging them.
-func (s *Server) backupLook(x *Exchange) error {
+func (s *AdminService) backupLook(x *Exchange) error {
 	params, err := s.parseWantParams(x, knownLookParams)
 	if err != nil {
 		return err
@@ -139,10 +139,10 @@ func (s *Server) backupLook(x *Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(lookTime)
 	defer cancel()
-	out := schema.LookJSON{Node: s.inspector.Cluster().Node, Hashes: merkle.HashVersion, Deletes: s.backups.Deletes()}
-	look := s.backups.Look
+	out := schema.LookJSON{Node: s.Inspector.Cluster().Node, Hashes: merkle.HashVersion, Deletes: s.Backups.Deletes()}
+	look := s.Backups.Look
 	if params.snapshot {
-		look = s.backups.Snapshot
+		look = s.Backups.Snapshot
 	}
 	looks, err := look(ctx, partitions)
 	if err != nil {
@@ -159,13 +159,13 @@ func (s *Server) backupLook(x *Exchange) error {
 }
 
 // backupRelease frees the snapshots that the partitions name.
-func (s *Server) backupRelease(x *Exchange) error {
+func (s *AdminService) backupRelease(x *Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
 		return err
 	}
 	for _, w := range params.wants {
-		s.backups.Release(w.Snapshot)
+		s.Backups.Release(w.Snapshot)
 	}
 	x.RespondJSON(fasthttp.StatusOK, struct{}{})
 	return nil
@@ -175,14 +175,14 @@ func (s *Server) backupRelease(x *Exchange) error {
 const typeRecords = "application/octet-stream"
 
 // backupRecords answers with records, each behind a line that names it.
-func (s *Server) backupRecords(x *Exchange) error {
+func (s *AdminService) backupRecords(x *Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
 		return err
 	}
 	x.RespondStream(fasthttp.StatusOK, typeRecords, ChunkedLength, func(w io.Writer) error {
 		for _, want := range params.wants {
-			if err := s.backups.Read(s.base, want, func(record []byte) error { _, err := w.Write(record); return err }); err != nil {
+			if err := s.Backups.Read(s.Server.BaseContext(), want, func(record []byte) error { _, err := w.Write(record); return err }); err != nil {
 				return err
 			}
 		}
@@ -192,7 +192,7 @@ func (s *Server) backupRecords(x *Exchange) error {
 }
 
 // backupMade takes note of a backup that is complete.
-func (s *Server) backupMade(x *Exchange) error {
+func (s *AdminService) backupMade(x *Exchange) error {
 	var made schema.BackupMade
 	if err := readObject(x, &made, madeExample); err != nil {
 		return err
@@ -201,7 +201,7 @@ func (s *Server) backupMade(x *Exchange) error {
 		return BadRequest("say when the backup was made: " + madeExample)
 	}
 	made.Before = nil // which the node knows
-	if err := s.backups.Made(made); err != nil {
+	if err := s.Backups.Made(made); err != nil {
 		return err
 	}
 	x.RespondJSON(fasthttp.StatusOK, made)
@@ -211,11 +211,11 @@ func (s *Server) backupMade(x *Exchange) error {
 const madeExample = `{"time": "2026-12-20T03:00:00Z", "whole": true}`
 
 // restoreRecords merges records of a backup.
-func (s *Server) restoreRecords(x *Exchange) error {
+func (s *AdminService) restoreRecords(x *Exchange) error {
 	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
-	body, err := x.ReadBody(s.limits.HeldBytes)
+	body, err := x.ReadBody(s.Server.Limits().HeldBytes)
 	if err != nil {
 		return err
 	}
@@ -223,13 +223,13 @@ func (s *Server) restoreRecords(x *Exchange) error {
 	if err != nil {
 		return BadRequest("the body is none of a backup: " + err.Error())
 	}
-	if err := s.backups.Restoring(head.Over); err != nil { // before anything is merged
+	if err := s.Backups.Restoring(head.Over); err != nil { // before anything is merged
 		return err
 	}
 	ctx, cancel := x.WithTimeout(restoreTime)
 	defer cancel()
 	out := schema.RestoredJSON{Changed: []schema.RestoreKeyJSON{}}
-	for i, f := range s.backups.Restore(ctx, late, head.Deleted || len(head.Undelete) > 0) {
+	for i, f := range s.Backups.Restore(ctx, late, head.Deleted || len(head.Undelete) > 0) {
 		switch f.What {
 		case LateRestored:
 			out.Restored++

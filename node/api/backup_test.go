@@ -78,7 +78,7 @@ func TestBackupMade(t *testing.T) {
 			t.Errorf("%q: %d %s", bad, a.status, a.body)
 		}
 	}
-	if a := do(t, n.admin, "PUT", "/backup/made", madeExample); a.status != 200 {
+	if a := do(t, n.admin, "PUT", "/backup/made", madeBody); a.status != 200 {
 		t.Errorf("%d %s", a.status, a.body)
 	}
 	if want := (schema.BackupMade{Time: time.Date(2026, 12, 20, 3, 0, 0, 0, time.UTC), Whole: true}); !slices.Equal(b.made, []schema.BackupMade{want}) {

@@ -51,12 +51,12 @@ type batchAnswer struct {
 }
 
 // batch answers several requests on values at once, each for itself.
-func (s *Server) batch(x *Exchange) error {
+func (s *DataService) batch(x *Exchange) error {
 	params, err := parseKeyParams(x.Query, commonParams)
 	if err != nil {
 		return err
 	}
-	c := call{params: params, keyring: s.keyring(), visitor: x.conn.visitor, from: x.conn.RemoteAddr()}
+	c := call{params: params, keyring: s.Keyring(), visitor: *x.Visitor(), from: x.RemoteAddr()}
 	if c.fields, err = readFields(&x.Header, true); err != nil {
 		return err
 	}
@@ -74,7 +74,7 @@ func (s *Server) batch(x *Exchange) error {
 	}
 	answers := make([]batchAnswer, len(body.Requests))
 	var open sync.WaitGroup
-	places, room := make(chan struct{}, batchAtOnce), &batchRoom{x: x}
+	places, room := make(chan struct{}, batchAtOnce), &batchRoom{x: x, server: s.Server}
 	for i, raw := range body.Requests {
 		places <- struct{}{}
 		open.Go(func() {
@@ -86,7 +86,7 @@ func (s *Server) batch(x *Exchange) error {
 	for i := range answers {
 		if err := answers[i].err; err != nil {
 			x.Attempted = answers[i].attempted
-			status, e := s.DescribeError(x, err)
+			status, e := s.Server.DescribeError(x, err)
 			if answers[i].read {
 				e.Outcome = "" // only writes have one
 			}
@@ -98,7 +98,7 @@ func (s *Server) batch(x *Exchange) error {
 }
 
 // batched answers one request of a batch.
-func (s *Server) batched(c call, raw json.RawMessage, room *batchRoom) batchAnswer {
+func (s *DataService) batched(c call, raw json.RawMessage, room *batchRoom) batchAnswer {
 	var r batchRequest
 	if err := JSON(raw, &r); err != nil {
 		return batchAnswer{err: BadRequest(DescribeJSONError(err) + "; " + batchFields), read: r.Get != ""}
@@ -106,7 +106,7 @@ func (s *Server) batched(c call, raw json.RawMessage, room *batchRoom) batchAnsw
 	err := c.take(&r)
 	if err == nil {
 		if err = c.visitor.May(r.needs(), c.key.Bucket); err != nil {
-			s.audit.Refused(c.visitor.Name(), c.from, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
+			s.Audit.Refused(c.visitor.Name(), c.from, fmt.Sprintf("a request on %v in POST /batch", c.key), err)
 		}
 		err = AccessError(err)
 	}
@@ -116,7 +116,7 @@ func (s *Server) batched(c call, raw json.RawMessage, room *batchRoom) batchAnsw
 	if err != nil {
 		return batchAnswer{err: err, read: r.Get != ""}
 	}
-	defer s.leave()
+	defer s.Server.Leave()
 	if r.Get != "" {
 		return s.batchedRead(&c, &batchShare{room: room})
 	}
@@ -135,14 +135,14 @@ func (s *Server) batched(c call, raw json.RawMessage, room *batchRoom) batchAnsw
 			Message: `a delete needs to know what it deletes: send the context of a read, or "overwrite": true to delete whatever is there`,
 		}}
 	}
-	done, err := s.kv.Put(s.base, put)
+	done, err := s.KV.Put(s.Server.BaseContext(), put)
 	return batchAnswer{
 		Status: http.StatusNoContent, Context: c.seal(done.Token), Count: siblingsAfter(done, put.Tombstone), err: err, attempted: true,
 	}
 }
 
-func (s *Server) batchedRead(c *call, share *batchShare) batchAnswer {
-	got, err := s.kv.Get(s.base, coordinator.Get{
+func (s *DataService) batchedRead(c *call, share *batchShare) batchAnswer {
+	got, err := s.KV.Get(s.Server.BaseContext(), coordinator.Get{
 		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Room: share,
 	})
 	if err == nil {

@@ -16,9 +16,10 @@ import (
 // A batchRoom counts the values that a batch reads against the node's budget as
 // they arrive: a thousand reads could otherwise collect gigabytes.
 type batchRoom struct {
-	mu   sync.Mutex
-	x    *Exchange
-	held int
+	mu     sync.Mutex
+	x      *Exchange
+	server *HTTPServer
+	held   int
 }
 
 // A batchShare is the part of the room that one read holds.
@@ -65,7 +66,7 @@ func (r *batchRoom) answer(answers []batchAnswer) error {
 		return err
 	}
 	r.x.RespondStream(http.StatusOK, TypeJSON, length.written, func(w io.Writer) error {
-		return writeBatchAnswers(&pacedWriter{to: w, until: time.Now().Add(r.x.server.limits.TransferTime(length.written))}, answers)
+		return writeBatchAnswers(&pacedWriter{to: w, until: time.Now().Add(r.server.Limits().TransferTime(length.written))}, answers)
 	})
 	return nil
 }
@@ -95,8 +96,11 @@ func (w *pacedWriter) WriteString(s string) (int, error) {
 	return io.WriteString(w.to, s)
 }
 
+// clockCheckBytes is the number of bytes that a pacedWriter writes between two checks of its deadline.
+const clockCheckBytes = 8 << 10
+
 func (w *pacedWriter) count(n int) error {
-	if w.written += n; w.until.IsZero() || w.written-w.checked < writeBuffer {
+	if w.written += n; w.until.IsZero() || w.written-w.checked < clockCheckBytes {
 		return nil
 	}
 	if time.Now().After(w.until) {

@@ -93,7 +93,7 @@ func TestBatchCountsSiblings(t *testing.T) {
 			alone = append(alone, cmp.Or(a.Header.Get(HeaderSiblings), "0"))
 			a = n.do("POST", "/batch", `{"requests": [{`+fmt.Sprintf(write.field, k)+`}]}`)
 			var out struct {
-				Answers []batchAnswer `json:"answers"`
+				Answers []batchEntry `json:"answers"`
 			}
 			if err := json.Unmarshal([]byte(a.body), &out); err != nil || len(out.Answers) != 1 {
 				t.Fatalf("%d %s, %v", a.status, a.body, err)
@@ -140,7 +140,7 @@ func TestBatchReadsAreBounded(t *testing.T) {
 		a := n.do("POST", "/batch", `{"requests": [`+strings.Repeat(`{"get": "a/b"},`, 40)+`{"put": "a/b", "value": "v"}]}`)
 		var out struct {
 			Answers []struct {
-				batchAnswer
+				batchEntry
 
 				Value *string `json:"value"`
 			} `json:"answers"`
@@ -179,4 +179,11 @@ func TestManyElementsAreNotDecoded(t *testing.T) {
 	if a := n.do("POST", "/batch", commas); a.status != 200 {
 		t.Errorf("commas within a text: %d %s", a.status, a.body)
 	}
+}
+
+// batchEntry is one entry of the response to a batch, without its values.
+type batchEntry struct {
+	Status int       `json:"status"`
+	Count  int       `json:"sibling_count"`
+	Error  *kv.Error `json:"error"`
 }

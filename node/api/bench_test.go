@@ -78,15 +78,11 @@ func BenchmarkExchange(b *testing.B) {
 			if strings.Contains(c.request, tokenText(0)) {
 				table.shut()
 			}
-			client := &repeating{request: []byte(c.request), left: b.N}
+			client := &repeating{request: []byte(c.request), left: b.N, closed: make(chan struct{})}
 			b.ReportAllocs()
 			b.ResetTimer()
-			conn := newConn(s, client, DataPort)
-			conn.in, conn.guest = smallReader(client), s.conns.Enter(conn, client, &s.ports[DataPort], false)
-			defer s.forget(conn)
-			for more := true; more; {
-				more = conn.awaitRequest() && conn.exchange()
-			}
+			s.server.ServeConn(client, DataPort, false)
+			<-client.closed
 			if client.answers != b.N {
 				b.Errorf("%d answers to %d requests", client.answers, b.N)
 			}
@@ -100,6 +96,7 @@ type repeating struct {
 
 	request       []byte
 	left, answers int
+	closed        chan struct{}
 }
 
 func (r *repeating) Read(b []byte) (int, error) {
@@ -115,6 +112,7 @@ func (r *repeating) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
+func (r *repeating) Close() error                   { close(r.closed); return nil }
 func (*repeating) RemoteAddr() net.Addr             { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)} }
 func (*repeating) SetDeadline(time.Time) error      { return nil }
 func (*repeating) SetReadDeadline(time.Time) error  { return nil }

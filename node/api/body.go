@@ -138,3 +138,16 @@ func readError(err error) error {
 func valueTooLarge(limit int) error {
 	return TooLarge(fmt.Sprintf("a value has at most %d bytes here: part it over several keys, or raise the limit of the nodes", limit))
 }
+
+// RequireLength refuses a write that may have a body but gives no length for it. A body is likely if the request uses
+// HTTP/1.0, or if describesBody says that it has a Content-Type or Content-Encoding.
+func (x *Exchange) RequireLength(describesBody bool) error {
+	if !x.requestHead.sized && (x.requestHead.old || describesBody) {
+		x.synced = false // The next bytes may be the body, so they must not be parsed as a request.
+		return errNoLength
+	}
+	return nil
+}
+
+// ContentLength returns the announced length of the request body in bytes, or [ChunkedLength].
+func (x *Exchange) ContentLength() int64 { return x.requestHead.length }

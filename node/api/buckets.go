@@ -40,16 +40,16 @@ const (
 )
 
 // listBuckets answers with the buckets that have properties, and that the client may read.
-func (s *Server) listBuckets(x *Exchange) error {
+func (s *AdminService) listBuckets(x *Exchange) error {
 	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
-	table := s.buckets.Table()
+	table := s.Buckets.Table()
 	out := struct {
 		Buckets []schema.Bucket `json:"buckets"`
 	}{Buckets: []schema.Bucket{}}
 	for _, name := range table.Names() {
-		if e, _ := table.Get(name); x.conn.visitor.Sees(name) {
+		if e, _ := table.Get(name); x.Visitor().Sees(name) {
 			out.Buckets = append(out.Buckets, s.bucketJSON(name, e))
 		}
 	}
@@ -58,7 +58,7 @@ func (s *Server) listBuckets(x *Exchange) error {
 }
 
 // getBucket answers with the properties of a bucket.
-func (s *Server) getBucket(x *Exchange) error {
+func (s *AdminService) getBucket(x *Exchange) error {
 	name, err := parseBucket(x.Path)
 	if err != nil {
 		return err
@@ -69,8 +69,8 @@ func (s *Server) getBucket(x *Exchange) error {
 	return s.answerBucket(x, name, nil)
 }
 
-func (s *Server) answerBucket(x *Exchange, name string, unheard []string) error {
-	e, known := s.buckets.Table().Get(name)
+func (s *AdminService) answerBucket(x *Exchange, name string, unheard []string) error {
+	e, known := s.Buckets.Table().Get(name)
 	if !known || e.Deleted {
 		return &kv.Error{Code: kv.CodeNotFound, Message: bucket.ErrUnknown.Error()}
 	}
@@ -80,7 +80,7 @@ func (s *Server) answerBucket(x *Exchange, name string, unheard []string) error 
 	return nil
 }
 
-func (s *Server) bucketJSON(name string, e bucket.Entry) schema.Bucket {
+func (s *AdminService) bucketJSON(name string, e bucket.Entry) schema.Bucket {
 	out := schema.Bucket{
 		Bucket: name, Policy: e.Policy().String(), N: e.N, R: schema.NumberOrString(e.R), W: schema.NumberOrString(e.W),
 		MaxValue: e.MaxValue, MaxSiblings: e.MaxSiblings, Modified: e.Last.At.Time().UTC(),
@@ -92,9 +92,9 @@ func (s *Server) bucketJSON(name string, e bucket.Entry) schema.Bucket {
 		out.Home = &e.Homed
 	}
 	if all := e.Widths.All(); len(all) > 1 {
-		out.NInUse, out.NPending = all, s.buckets.Pending(e)
+		out.NInUse, out.NPending = all, s.Buckets.Pending(e)
 	}
-	out.Strict, _ = s.defaults.CheckBucket(e.Properties) // they were checked, maybe by another release
+	out.Strict, _ = s.Defaults.CheckBucket(e.Properties) // they were checked, maybe by another release
 	return out
 }
 
@@ -104,7 +104,7 @@ func shortDuration(d time.Duration) schema.NumberOrString {
 }
 
 // putBucket creates a bucket, or changes all its properties.
-func (s *Server) putBucket(x *Exchange) error {
+func (s *AdminService) putBucket(x *Exchange) error {
 	name, err := parseBucket(x.Path)
 	if err != nil {
 		return err
@@ -112,7 +112,7 @@ func (s *Server) putBucket(x *Exchange) error {
 	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
-	if x.requestHead.length > maxProperties {
+	if x.ContentLength() > maxProperties {
 		return TooLarge(fmt.Sprintf("the properties of a bucket have at most %d bytes", maxProperties))
 	}
 	body, err := x.ReadBody(maxProperties)
@@ -125,20 +125,20 @@ func (s *Server) putBucket(x *Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(bucketTime)
 	defer cancel()
-	unheard, err := s.buckets.Put(ctx, name, change)
+	unheard, err := s.Buckets.Put(ctx, name, change)
 	if err != nil {
 		return bucketChangeError(x, err)
 	}
-	if e, _ := s.buckets.Table().Get(name); !change.Keep && e.Policy() != change.Policy {
+	if e, _ := s.Buckets.Table().Get(name); !change.Keep && e.Policy() != change.Policy {
 		x.Attempted = true // the other properties may be in force
-		return &Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: fmt.Sprintf(
-			"the bucket was created elsewhere at the same moment with policy=%v, which it keeps: see what it has now with GET", e.Policy())}
+		return refusal(fmt.Sprintf(
+			"the bucket was created elsewhere at the same moment with policy=%v, which it keeps: see what it has now with GET", e.Policy()))
 	}
 	return s.answerBucket(x, name, unheard)
 }
 
 // parseProperties reads the body of a PUT, in which nothing stands for all defaults.
-func (s *Server) parseProperties(name string, body []byte) (c bucket.Change, err error) {
+func (s *AdminService) parseProperties(name string, body []byte) (c bucket.Change, err error) {
 	var in schema.Bucket
 	decoder := json.NewDecoder(bytes.NewReader(body))
 	decoder.DisallowUnknownFields()
@@ -156,7 +156,7 @@ func (s *Server) parseProperties(name string, body []byte) (c bucket.Change, err
 		}
 	}
 	if c.Home = in.Home != nil && *in.Home; in.Home != nil && !c.Home {
-		if e, _ := s.buckets.Table().Get(name); e.Homed {
+		if e, _ := s.Buckets.Table().Get(name); e.Homed {
 			return c, BadRequest("home=false: the records of the bucket name their homes, and it keeps them for good: use another bucket")
 		}
 	}
@@ -165,11 +165,11 @@ func (s *Server) parseProperties(name string, body []byte) (c bucket.Change, err
 			return c, BadRequest("ttl: " + err.Error())
 		}
 	}
-	if c.MaxValue > s.limits.ValueBytes {
+	if c.MaxValue > s.Server.Limits().ValueBytes {
 		return c, BadRequest(fmt.Sprintf("max_value=%d: the nodes take values of at most %d bytes: raise max-value of the nodes first",
-			c.MaxValue, s.limits.ValueBytes))
+			c.MaxValue, s.Server.Limits().ValueBytes))
 	}
-	_, err = s.defaults.CheckBucket(c.Properties)
+	_, err = s.Defaults.CheckBucket(c.Properties)
 	return c, err
 }
 
@@ -184,11 +184,11 @@ func orMore(err error) error {
 type deleteParams struct{ keepKeys bool }
 
 var knownDeleteParams = []Param[deleteParams]{
-	{"keep_keys", func(p *deleteParams, v string) (err error) { p.keepKeys, err = Bool(v); return err }},
+	{Name: "keep_keys", Set: func(p *deleteParams, v string) (err error) { p.keepKeys, err = Bool(v); return err }},
 }
 
 // deleteBucket takes the properties of a bucket away.
-func (s *Server) deleteBucket(x *Exchange) error {
+func (s *AdminService) deleteBucket(x *Exchange) error {
 	name, err := parseBucket(x.Path)
 	if err != nil {
 		return err
@@ -199,7 +199,7 @@ func (s *Server) deleteBucket(x *Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(bucketTime)
 	defer cancel()
-	unheard, err := s.buckets.Delete(ctx, name, params.keepKeys)
+	unheard, err := s.Buckets.Delete(ctx, name, params.keepKeys)
 	if err != nil {
 		return bucketChangeError(x, err)
 	}
@@ -217,7 +217,7 @@ func bucketChangeError(x *Exchange, err error) error {
 	case errors.Is(err, bucket.ErrUnknown):
 		return &kv.Error{Code: kv.CodeNotFound, Message: err.Error()}
 	case errors.Is(err, bucket.ErrRefused):
-		return &Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: err.Error()}
+		return refusal(err.Error())
 	}
 	x.Attempted = true // it may be stored, and others may hear of it
 	return err
@@ -236,10 +236,4 @@ func parseBucket(path []byte) (string, error) {
 		return "", BadRequest(err.Error())
 	}
 	return name, nil
-}
-
-// showsLatest reports whether a bucket shows the latest value of a key alone.
-func (s *Server) showsLatest(name string) bool {
-	e, _ := s.buckets.Table().Get(name)
-	return e.Policy() == bucket.LWW
 }

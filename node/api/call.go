@@ -1,11 +1,9 @@
 package api
 
 import (
-	"cmp"
 	"errors"
 	"fmt"
 	"net"
-	"time"
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
@@ -26,7 +24,7 @@ type call struct {
 }
 
 // newCall reads all of a request on a key but its body.
-func (s *Server) newCall(x *Exchange, known []Param[keyParams]) (c call, err error) {
+func (s *DataService) newCall(x *Exchange, known []Param[keyParams]) (c call, err error) {
 	if c.key, err = Key(x.Path); err != nil {
 		return c, err
 	}
@@ -37,7 +35,7 @@ func (s *Server) newCall(x *Exchange, known []Param[keyParams]) (c call, err err
 		return c, err
 	}
 	x.WriteID = c.writeID
-	if c.keyring = s.keyring(); c.keyring == nil {
+	if c.keyring = s.Keyring(); c.keyring == nil {
 		return c, NotReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
 	}
 	if c.hasContext {
@@ -81,35 +79,11 @@ func (c *call) addContext(x *Exchange, t vclock.Token) {
 	}
 }
 
-// enter counts a request on a key in once there is room, before the coordinator hears
-// of it; leave counts it out. What it waits is part of its timeout.
-func (s *Server) enter(c *call) error {
-	timeout := cmp.Or(c.params.Timeout, s.timeout)
-	waited, ok := s.requests.take(min(timeout, longestWait), s.base.Done())
-	if !ok {
-		s.metrics.shed("requests")
-		return errTooMany
-	}
-	if waited > 0 {
-		c.params.Timeout = max(time.Nanosecond, timeout-waited)
-	}
-	return nil
-}
-
-func (s *Server) leave() { s.requests.give() }
-
-// Enter counts a request in that has come by another door, once there is room. Leave
-// counts it out.
-func (s *Server) Enter() error { return s.enter(new(call)) }
-
-// Leave counts out what Enter has let in.
-func (s *Server) Leave() { s.leave() }
-
 var errTooMany = Overloaded("as many requests are under way as this node keeps up with")
 
 // read asks the coordinator for the key of the call.
-func (s *Server) read(x *Exchange, c *call) (coordinator.Got, error) {
-	return s.kv.Get(s.base, coordinator.Get{
+func (s *DataService) read(x *Exchange, c *call) (coordinator.Got, error) {
+	return s.KV.Get(s.Server.BaseContext(), coordinator.Get{
 		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Monotonic: c.params.monotonic,
 		Exact: c.params.exact, NoValues: x.IsHead(),
 		Room: x,
@@ -117,9 +91,16 @@ func (s *Server) read(x *Exchange, c *call) (coordinator.Got, error) {
 }
 
 // write hands a write to the coordinator.
-func (s *Server) write(x *Exchange, c *call, p coordinator.Put) (coordinator.PutDone, error) {
+func (s *DataService) write(x *Exchange, c *call, p coordinator.Put) (coordinator.PutDone, error) {
 	p.Key, p.Options, p.Token, p.Overwrite = c.key, c.params.Options, c.token, c.params.overwrite
 	p.WriteID, p.First, p.Condition = c.writeID, c.first, c.condition()
 	x.Attempted = true
-	return s.kv.Put(s.base, p)
+	return s.KV.Put(s.Server.BaseContext(), p)
+}
+
+// enter waits until the server admits the call, and subtracts the wait from the call's timeout. If it returns nil, the
+// caller must call the server's Leave.
+func (s *DataService) enter(c *call) (err error) {
+	c.params.Timeout, err = s.Server.Enter(c.params.Timeout)
+	return err
 }

@@ -47,9 +47,9 @@ type changeParams struct {
 }
 
 var knownChangeParams = []Param[changeParams]{
-	{"order", func(p *changeParams, v string) error { p.Kind = rebalance.Kind(v); return nil }},
-	{"nodes", func(p *changeParams, v string) error { p.Nodes = strings.Split(v, ","); return nil }},
-	{"weight", func(p *changeParams, v string) error {
+	{Name: "order", Set: func(p *changeParams, v string) error { p.Kind = rebalance.Kind(v); return nil }},
+	{Name: "nodes", Set: func(p *changeParams, v string) error { p.Nodes = strings.Split(v, ","); return nil }},
+	{Name: "weight", Set: func(p *changeParams, v string) error {
 		weight, err := strconv.ParseUint(v, 10, 32)
 		if err != nil {
 			return fmt.Errorf("%q: use a number from 0 on", v)
@@ -58,24 +58,24 @@ var knownChangeParams = []Param[changeParams]{
 		p.Weight = &w
 		return nil
 	}},
-	{"zone", func(p *changeParams, v string) error { p.Zone = &v; return nil }},
-	{"minority", func(p *changeParams, v string) (err error) { p.Minority, err = Bool(v); return err }},
-	{"basis", func(p *changeParams, v string) error { p.basis = v; return nil }},
+	{Name: "zone", Set: func(p *changeParams, v string) error { p.Zone = &v; return nil }},
+	{Name: "minority", Set: func(p *changeParams, v string) (err error) { p.Minority, err = Bool(v); return err }},
+	{Name: "basis", Set: func(p *changeParams, v string) error { p.basis = v; return nil }},
 }
 
 // planChange answers with what an order would do.
-func (s *Server) planChange(x *Exchange) error {
-	return s.order(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) { return s.orders.Plan(ctx, p.Order) })
+func (s *AdminService) planChange(x *Exchange) error {
+	return s.order(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) { return s.Orders.Plan(ctx, p.Order) })
 }
 
 // obey carries an order out, and answers with its plan.
-func (s *Server) obey(x *Exchange) error {
+func (s *AdminService) obey(x *Exchange) error {
 	return s.order(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
-		return s.orders.Obey(ctx, p.Order, p.basis)
+		return s.Orders.Obey(ctx, p.Order, p.basis)
 	})
 }
 
-func (s *Server) order(x *Exchange, do func(context.Context, changeParams) (rebalance.Plan, error)) error {
+func (s *AdminService) order(x *Exchange, do func(context.Context, changeParams) (rebalance.Plan, error)) error {
 	p, err := Query(x.Query, knownChangeParams)
 	if err != nil {
 		return err
@@ -97,7 +97,7 @@ func refusedOrder(err error) error {
 	case ok && refused.Mistaken:
 		return BadRequest(err.Error())
 	case ok:
-		return &Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: err.Error()}
+		return refusal(err.Error())
 	case errors.Is(err, ErrReplanned):
 		return &Error{Status: fasthttp.StatusConflict, Code: codeReplanned, Message: err.Error()}
 	}

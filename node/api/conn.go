@@ -7,6 +7,7 @@ import (
 	"io"
 	"net"
 	"os"
+	"strconv"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -29,7 +30,7 @@ type conn struct {
 	net.Conn // TLS, once the client has begun it
 
 	raw     net.Conn // what is at the bottom: other goroutines close that
-	server  *Server
+	server  *HTTPServer
 	port    Port
 	passed  bool // another node passes on what it was asked
 	visitor access.Visitor
@@ -55,7 +56,7 @@ var (
 	writers = sync.Pool{New: func() any { return bufio.NewWriterSize(nil, writeBuffer) }}
 )
 
-func newConn(s *Server, nc net.Conn, p Port) *conn {
+func newConn(s *HTTPServer, nc net.Conn, p Port) *conn {
 	return &conn{server: s, Conn: nc, raw: nc, port: p, visitor: s.gate.Visitor()}
 }
 
@@ -325,6 +326,6 @@ func (c *conn) turnAway() {
 	const body = `{"code":"overloaded","message":"too many connections: try again later"}` + "\n"
 	_ = c.SetDeadline(time.Now().Add(10 * time.Millisecond))
 	_, _ = io.WriteString(c.Conn, "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\n"+
-		"Retry-After: 1\r\nConnection: close\r\nContent-Length: "+itoa(len(body))+"\r\n\r\n"+body)
+		"Retry-After: 1\r\nConnection: close\r\nContent-Length: "+strconv.Itoa(len(body))+"\r\n\r\n"+body)
 	_ = c.Conn.Close()
 }

@@ -28,9 +28,7 @@ type tape struct {
 // play sends the bytes to a port of the server, and returns the answers once the server has closed the connection.
 func play(s *Server, p Port, sent []byte) []byte {
 	wire := &tape{sent: bytes.NewReader(sent), closed: make(chan struct{})}
-	c := newConn(s, wire, p)
-	c.guest = s.conns.Enter(c, wire, &s.ports[p], false)
-	c.serve()
+	s.server.ServeConn(wire, p, false)
 	<-wire.closed
 	return wire.got.Bytes()
 }
@@ -95,7 +93,7 @@ func FuzzConnection(f *testing.F) {
 	f.Fuzz(func(t *testing.T, sent []byte) {
 		store.t = t
 		answers := play(s, DataPort, sent)
-		if s.held.used.Load() != 0 || s.requests.underWay() != 0 {
+		if s.server.Usage().HeldBytes != 0 || s.server.Usage().Requests != 0 {
 			t.Error("something was not given back")
 		}
 		checkAnswers(t, answers)

@@ -12,21 +12,15 @@ import (
 	"github.com/starling-kv/starling/node/console"
 )
 
-// Fields that tell a browser what an answer may do.
-const (
-	headerPolicy   = "Content-Security-Policy"
-	headerSniffing = "X-Content-Type-Options"
-)
-
 // console answers with a file of the page for operators.
-func (*Server) console(x *Exchange) error {
+func (*AdminService) console(x *Exchange) error {
 	path, _, _ := Target(x.Target()) // it was split before
 	file, found := console.Find(string(path))
 	if !found {
 		return &Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "the page has no such file: it is at /"}
 	}
-	x.AddHeader(headerPolicy, console.Policy)
-	x.AddHeader(headerSniffing, "nosniff")
+	x.AddHeader(fasthttp.HeaderContentSecurityPolicy, console.Policy)
+	x.AddHeader(fasthttp.HeaderXContentTypeOptions, "nosniff")
 	x.AddHeader("Referrer-Policy", "no-referrer")
 	x.AddHeader("Cross-Origin-Opener-Policy", "same-origin")
 	x.AddHeader(fasthttp.HeaderETag, `"`+file.ETag+`"`)
@@ -42,8 +36,8 @@ func (*Server) console(x *Exchange) error {
 // value that a client has stored as HTML could read the token of an operator who opens it.
 func (x *Exchange) confine(route string) {
 	if x.conn.port == AdminPort && route != "/" && route != console.Path {
-		x.AddHeader(headerPolicy, "sandbox")
-		x.AddHeader(headerSniffing, "nosniff")
+		x.AddHeader(fasthttp.HeaderContentSecurityPolicy, "sandbox")
+		x.AddHeader(fasthttp.HeaderXContentTypeOptions, "nosniff")
 	}
 }
 
@@ -53,10 +47,10 @@ var errNoDev = &Error{
 }
 
 // devStatus answers with the processes of the dev cluster.
-func (s *Server) devStatus(x *Exchange) error { return s.askDev(x, devcluster.OpStatus, "") }
+func (s *AdminService) devStatus(x *Exchange) error { return s.askDev(x, devcluster.OpStatus, "") }
 
 // devOrder kills, pauses or restarts a node of the dev cluster: /dev/kill/n2.
-func (s *Server) devOrder(x *Exchange) error {
+func (s *AdminService) devOrder(x *Exchange) error {
 	op, name, _ := strings.Cut(string(x.Path), "/")
 	switch o := devcluster.Op(op); o {
 	case devcluster.OpKill, devcluster.OpPause, devcluster.OpResume, devcluster.OpRestart:
@@ -66,15 +60,15 @@ func (s *Server) devOrder(x *Exchange) error {
 	}
 }
 
-func (s *Server) askDev(x *Exchange, op devcluster.Op, name string) error {
-	if s.devSocket == "" {
+func (s *AdminService) askDev(x *Exchange, op devcluster.Op, name string) error {
+	if s.DevSocket == "" {
 		return errNoDev
 	}
 	ctx, cancel := x.WithTimeout(devcluster.OrderTimeout)
 	defer cancel()
-	list, err := devcluster.Ask(ctx, s.devSocket, op, name)
+	list, err := devcluster.Ask(ctx, s.DevSocket, op, name)
 	if err != nil && ctx.Err() == nil {
-		return &Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: err.Error()}
+		return refusal(err.Error())
 	}
 	if err != nil {
 		return context.Cause(ctx)

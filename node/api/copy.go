@@ -35,14 +35,14 @@ type copyParams struct {
 }
 
 var knownCopyParams = []Param[copyParams]{
-	{paramFrom, func(p *copyParams, v string) error { p.from = v; return nil }},
-	{paramAfter, func(p *copyParams, v string) error { p.after = v; return nil }},
-	{"missing", func(p *copyParams, v string) (err error) { p.missing, err = Bool(v); return err }},
-	{"delete", func(p *copyParams, v string) (err error) { p.exact, err = Bool(v); return err }},
+	{Name: "from", Set: func(p *copyParams, v string) error { p.from = v; return nil }},
+	{Name: adminParamAfter, Set: func(p *copyParams, v string) error { p.after = v; return nil }},
+	{Name: "missing", Set: func(p *copyParams, v string) (err error) { p.missing, err = Bool(v); return err }},
+	{Name: "delete", Set: func(p *copyParams, v string) (err error) { p.exact, err = Bool(v); return err }},
 }
 
 // copyKeys copies a page of the keys of one bucket to another.
-func (s *Server) copyKeys(x *Exchange) error {
+func (s *AdminService) copyKeys(x *Exchange) error {
 	to, err := parseBucket(x.Path)
 	if err != nil {
 		return err
@@ -54,13 +54,13 @@ func (s *Server) copyKeys(x *Exchange) error {
 	if err := s.checkCopy(p, to); err != nil {
 		return err
 	}
-	if err := AccessError(x.conn.visitor.May(access.Read, p.from)); err != nil {
+	if err := AccessError(x.Visitor().May(access.Read, p.from)); err != nil {
 		return err
 	}
-	if err := s.Enter(); err != nil {
+	if _, err := s.Server.Enter(0); err != nil {
 		return err
 	}
-	defer s.Leave()
+	defer s.Server.Leave()
 	ctx, cancel := x.WithTimeout(schema.CopyTime)
 	defer cancel()
 	keys, next, err := s.keysToCopy(ctx, p, to)
@@ -74,7 +74,7 @@ func (s *Server) copyKeys(x *Exchange) error {
 }
 
 // checkCopy returns why keys of one bucket cannot be copied to another.
-func (s *Server) checkCopy(p copyParams, to string) error {
+func (s *AdminService) checkCopy(p copyParams, to string) error {
 	if err := (kv.Key{Bucket: p.from, Name: "-"}).Validate(); err != nil {
 		return BadRequest("parameter from: " + err.Error())
 	}
@@ -84,7 +84,7 @@ func (s *Server) checkCopy(p copyParams, to string) error {
 	if p.missing && p.exact {
 		return BadRequest("missing=true changes no keys that are there, and delete=true deletes some: choose one of them")
 	}
-	if e, known := s.buckets.Table().Get(to); !known || e.Deleted {
+	if e, known := s.Buckets.Table().Get(to); !known || e.Deleted {
 		return &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf(
 			"there is no bucket %s to copy to: make it first, for clients of Redis by starling bucket set %s --policy lww --home", to, to)}
 	}
@@ -100,18 +100,18 @@ type keyToCopy struct {
 }
 
 // keysToCopy lists a page of keys, in the order of their names.
-func (s *Server) keysToCopy(ctx context.Context, p copyParams, to string) (keys []keyToCopy, next string, err error) {
-	from, err := s.kv.List(ctx, coordinator.List{Bucket: p.from, After: p.after, Limit: copyPage})
+func (s *AdminService) keysToCopy(ctx context.Context, p copyParams, to string) (keys []keyToCopy, next string, err error) {
+	from, err := s.List(ctx, coordinator.List{Bucket: p.from, After: p.after, Limit: copyPage})
 	if err != nil {
 		return nil, "", err
 	}
-	if e, known := s.buckets.Table().Get(p.from); p.after == "" && from.Next == "" && len(from.Keys) == 0 && (!known || e.Deleted) {
+	if e, known := s.Buckets.Table().Get(p.from); p.after == "" && from.Next == "" && len(from.Keys) == 0 && (!known || e.Deleted) {
 		return nil, "", &kv.Error{Code: kv.CodeNotFound, Message: fmt.Sprintf(
 			"there is no bucket %s, nor any key in it: starling bucket list shows those that there are", p.from)}
 	}
 	var has coordinator.Listed
 	if p.missing || p.exact {
-		if has, err = s.kv.List(ctx, coordinator.List{Bucket: to, After: p.after, Limit: copyPage}); err != nil {
+		if has, err = s.List(ctx, coordinator.List{Bucket: to, After: p.after, Limit: copyPage}); err != nil {
 			return nil, "", err
 		}
 	}
@@ -144,9 +144,9 @@ func mergeToCopy(from, has coordinator.Listed, exact bool) (keys []keyToCopy, ne
 }
 
 // copyKey copies one key, and tries again where its home has gone or has much to do.
-func (s *Server) copyKey(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
+func (s *AdminService) copyKey(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
 	for range copyTries {
-		changed, err = s.copy(ctx, from, to, missing)
+		changed, err = s.Copy(ctx, from, to, missing)
 		told, ours := errors.AsType[*kv.Error](err)
 		passes := ours && slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeQuorumUnreached, kv.CodeOverloaded}, told.Code)
 		if !passes || deadline.Sleep(ctx, copyRest) != nil {
@@ -156,7 +156,7 @@ func (s *Server) copyKey(ctx context.Context, from, to kv.Key, missing bool) (ch
 	return changed, err
 }
 
-func (s *Server) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopiedJSON {
+func (s *AdminService) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopiedJSON {
 	changed, errs := make([]bool, len(keys)), make([]error, len(keys))
 	var all errgroup.Group
 	all.SetLimit(copyAtOnce)

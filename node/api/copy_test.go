@@ -49,7 +49,9 @@ func TestCopiedPages(t *testing.T) {
 // A copy needs a token that may read one bucket and write the other.
 func TestCopying(t *testing.T) {
 	table := new(accessTable)
-	store := &scripted{list: func(context.Context, coordinator.List) (coordinator.Listed, error) { return listed("a b", "b"), nil }}
+	store := &scripted{list: func(context.Context, coordinator.List) (coordinator.Listed, error) {
+		return coordinator.Listed{Keys: []coordinator.ListedKey{{Name: "a"}, {Name: "b"}}, Next: "b"}, nil
+	}}
 	var once sync.Once
 	n := start(t, store, withAccess(table), func(o *Options) {
 		o.Copy = func(_ context.Context, from, to kv.Key, _ bool) (_ bool, err error) {

@@ -11,7 +11,7 @@ const preflightSeconds = "600"
 
 // welcomes reports whether the request is of a page that may use this port. What
 // operators do is for no page.
-func (s *Server) welcomes(x *Exchange) bool {
+func (s *HTTPServer) welcomes(x *Exchange) bool {
 	if len(s.web.Origins) == 0 || x.conn.port != DataPort {
 		return false
 	}
@@ -25,7 +25,7 @@ func (s *Server) welcomes(x *Exchange) bool {
 }
 
 // share has the browser show the answer, whatever it is, to a page that may see it.
-func (s *Server) share(x *Exchange) {
+func (s *HTTPServer) share(x *Exchange) {
 	if !s.welcomes(x) {
 		return
 	}
@@ -35,7 +35,7 @@ func (s *Server) share(x *Exchange) {
 }
 
 // isPreflight reports whether a browser asks what a page may send.
-func (s *Server) isPreflight(x *Exchange) bool {
+func (s *HTTPServer) isPreflight(x *Exchange) bool {
 	return x.Header.IsOptions() && len(x.Header.Peek(fasthttp.HeaderAccessControlRequestMethod)) > 0 && s.welcomes(x)
 }
 

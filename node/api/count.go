@@ -7,7 +7,7 @@ import (
 )
 
 // countParam asks how many items there are, in place of the items.
-var countParam = Param[keyParams]{"count", func(p *keyParams, v string) (err error) {
+var countParam = Param[keyParams]{Name: "count", Set: func(p *keyParams, v string) (err error) {
 	p.of().count, err = Bool(v)
 	return err
 }}
@@ -18,15 +18,15 @@ type countJSON struct {
 }
 
 // countItems answers with the number of items of a kind under the key of the call.
-func (s *Server) countItems(x *Exchange, c *call, kind kv.ItemKind) error {
+func (s *DataService) countItems(x *Exchange, c *call, kind kv.ItemKind) error {
 	if asked := c.params.of(); len(asked.names) > 0 || asked.after != nil || asked.limit != 0 || asked.byScore {
 		return BadRequest("count=true counts all items: leave out what chooses among them")
 	}
 	if err := s.enter(c); err != nil {
 		return err
 	}
-	defer s.leave()
-	n, err := s.kv.Count(s.base, c.params.Options, c.key, kind)
+	defer s.Server.Leave()
+	n, err := s.KV.Count(s.Server.BaseContext(), c.params.Options, c.key, kind)
 	if err != nil {
 		return err
 	}

@@ -21,7 +21,7 @@ import (
 var editParams = commonParams
 
 // newEdit reads all of a request on what stands under a key but its body.
-func (s *Server) newEdit(x *Exchange, known []Param[keyParams]) (call, error) {
+func (s *DataService) newEdit(x *Exchange, known []Param[keyParams]) (call, error) {
 	c, err := s.newCall(x, known)
 	switch {
 	case err != nil:
@@ -42,16 +42,16 @@ func (c *call) edit(ops []coordinator.Op) coordinator.Edit {
 
 // change hands operations to the coordinator. example shows what could be asked where
 // nothing is.
-func (s *Server) change(x *Exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
+func (s *DataService) change(x *Exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
 	if len(ops) == 0 {
 		return coordinator.Edited{}, BadRequest("the body asks for nothing: send JSON such as " + example)
 	}
 	if err := s.enter(c); err != nil {
 		return coordinator.Edited{}, err
 	}
-	defer s.leave()
+	defer s.Server.Leave()
 	x.Attempted = true
-	done, err := s.kv.Edit(s.base, c.edit(ops))
+	done, err := s.KV.Edit(s.Server.BaseContext(), c.edit(ops))
 	if err == nil {
 		c.addWritten(x, done.Acked, nil)
 	}
@@ -61,7 +61,7 @@ func (s *Server) change(x *Exchange, c *call, ops []coordinator.Op, example stri
 const counterExample = `{"add": 5}`
 
 // editCounter answers POST of a counter.
-func (s *Server) editCounter(x *Exchange) error {
+func (s *DataService) editCounter(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -108,7 +108,7 @@ type changedJSON struct {
 }
 
 // changeItems changes a collection and says how many items that added and removed.
-func (s *Server) changeItems(x *Exchange, c *call, ops []coordinator.Op, example string) error {
+func (s *DataService) changeItems(x *Exchange, c *call, ops []coordinator.Op, example string) error {
 	done, err := s.change(x, c, ops, example)
 	if err != nil {
 		return err
@@ -134,7 +134,7 @@ func (s *Server) changeItems(x *Exchange, c *call, ops []coordinator.Op, example
 const setExample = `{"add": ["milk", "tea"], "remove": ["egg"]}`
 
 // editSet answers POST of a set.
-func (s *Server) editSet(x *Exchange) error {
+func (s *DataService) editSet(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -172,7 +172,7 @@ func appendAdditions(ops []coordinator.Op, kind kv.ItemKind, amounts map[jsontex
 const hashExample = `{"set": {"name": "Ann"}, "add": {"logins": 1}, "remove": ["mail"]}`
 
 // editHash answers POST of a hash.
-func (s *Server) editHash(x *Exchange) error {
+func (s *DataService) editHash(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -196,7 +196,7 @@ func (s *Server) editHash(x *Exchange) error {
 const zsetExample = `{"set": {"ann": 12.5}, "add": {"bob": 1}, "remove": ["cid"]}`
 
 // editZSet answers POST of a sorted set.
-func (s *Server) editZSet(x *Exchange) error {
+func (s *DataService) editZSet(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -218,8 +218,8 @@ func (s *Server) editZSet(x *Exchange) error {
 }
 
 // removeKind answers DELETE of what stands under a key in one kind.
-func removeKind(kind kv.ItemKind) Handler {
-	return func(s *Server, x *Exchange) error {
+func (s *DataService) removeKind(kind kv.ItemKind) Handler {
+	return func(x *Exchange) error {
 		c, err := s.newEdit(x, editParams)
 		if err != nil {
 			return err
@@ -241,16 +241,16 @@ func removeKind(kind kv.ItemKind) Handler {
 
 // clear removes what stands under the key of the call, however much that is. The timeout
 // of the request is for all of it.
-func (s *Server) clear(x *Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
+func (s *DataService) clear(x *Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
 	if err := s.enter(c); err != nil {
 		return 0, err
 	}
-	defer s.leave()
+	defer s.Server.Leave()
 	ctx, cancel := x.WithTimeout(cmp.Or(c.params.Timeout, coordinator.MaxTimeout))
 	defer cancel()
 	c.params.Timeout = 0
 	x.Attempted = true
-	removed, err = s.kv.Clear(ctx, c.edit(nil), kinds...)
+	removed, err = s.KV.Clear(ctx, c.edit(nil), kinds...)
 	if err == nil {
 		c.addWritten(x, nil, nil)
 	}
@@ -277,7 +277,7 @@ func (t *JSONTTL) UnmarshalJSON(b []byte) (err error) {
 const expireExample = `{"ttl": "30m"}`
 
 // expire answers POST of the end of a key.
-func (s *Server) expire(x *Exchange) error {
+func (s *DataService) expire(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -294,14 +294,14 @@ func (s *Server) expire(x *Exchange) error {
 	if err := s.enter(&c); err != nil {
 		return err
 	}
-	defer s.leave()
+	defer s.Server.Leave()
 	x.Attempted = true
-	ends, err := s.kv.Expire(s.base, c.edit(nil), body.TTL.Duration)
+	ends, err := s.KV.Expire(s.Server.BaseContext(), c.edit(nil), body.TTL.Duration)
 	if err != nil {
 		return err
 	}
 	c.addWritten(x, nil, nil)
-	return respondItems(x, expiresJSON(s.clock.DayOf(ends)))
+	return respondItems(x, expiresJSON(s.Clock.DayOf(ends)))
 }
 
 // expiresJSON says when a key ends, in Unix milliseconds of the time of day.
@@ -317,13 +317,13 @@ func expiresJSON(ends int64) any {
 }
 
 // putExclusive answers PUT of a value that may only be written where none is.
-func (s *Server) putExclusive(x *Exchange, c *call, value []byte) error {
+func (s *DataService) putExclusive(x *Exchange, c *call, value []byte) error {
 	op := coordinator.Op{Verb: coordinator.VerbSet, Value: value, ContentType: c.contentType, Meta: c.meta, Exclusive: true}
 	if c.params.ttl != 0 {
-		op.Ends = s.clock.EndAfter(c.params.ttl)
+		op.Ends = s.Clock.EndAfter(c.params.ttl)
 	}
 	x.Attempted = true
-	done, err := s.kv.Edit(s.base, c.edit([]coordinator.Op{op}))
+	done, err := s.KV.Edit(s.Server.BaseContext(), c.edit([]coordinator.Op{op}))
 	if err != nil {
 		return err
 	}
@@ -340,7 +340,7 @@ func (c *call) checkExclusive() error {
 }
 
 // removeAll answers DELETE of a key with all its items.
-func (s *Server) removeAll(x *Exchange, c *call) error {
+func (s *DataService) removeAll(x *Exchange, c *call) error {
 	if c.hasContext || c.ifMatch.given || c.ifNoneMatch.given {
 		return BadRequest("items=true deletes whatever stands under the key: leave out the context and conditions")
 	}

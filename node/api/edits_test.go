@@ -231,7 +231,7 @@ func TestEditsRefused(t *testing.T) {
 		{"POST", "/set/a/b", `{"add": [5]}`, 400, `put it in quotes`},
 		{"POST", "/set/a/b", `{"add": [{"base64": "?"}]}`, 400, `is no text`},
 		{"POST", "/set/a/b", `{"add": [{"base32": "x"}]}`, 400, `is no text`},
-		{"POST", "/set/a/b", `{"add": ["` + strings.Repeat("x", maxEditJSON) + `"]}`, 413, `send several`},
+		{"POST", "/set/a/b", `{"add": ["` + strings.Repeat("x", mutationLimit) + `"]}`, 413, `send several`},
 		{"POST", "/hash/a/b", `{"set": {"base64:?": "x"}}`, 400, `not in base64`},
 		{"POST", "/hash/a/b", `{"set": {"x": true}}`, 400, `put it in quotes`},
 		{"POST", "/zset/a/b", `{"set": {"x": "much"}}`, 400, `is no number`},
@@ -253,7 +253,7 @@ func TestEditsRefused(t *testing.T) {
 		{"DELETE", "/kv/a/b?exclusive=true", "", 400, `unknown parameter`},
 	})
 	for _, header := range []string{contextHeader(token(1, 1)), "If-Match: *", "X-Starling-Meta-A: b", "X-Starling-Attempt: 0"} {
-		a := n.do("POST", "/set/b/k", setExample, header)
+		a := n.do("POST", "/set/b/k", setBody, header)
 		if e := a.error(t); a.status != 400 || e.Outcome != kv.NotApplied {
 			t.Errorf("%s: %d %s", header, a.status, a.body)
 		}
@@ -320,7 +320,7 @@ func TestEditsFail(t *testing.T) {
 		{errors.New("on fire"), 500, kv.Unknown},
 	} {
 		store.err = c.err
-		for path, example := range map[string]string{"/counter": counterExample, "/set": setExample, "/expire": expireExample} {
+		for path, example := range map[string]string{"/counter": counterBody, "/set": setBody, "/expire": expireBody} {
 			a := n.do("POST", path+"/b/k", example)
 			if e := a.error(t); a.status != c.status || e.Outcome != c.outcome {
 				t.Errorf("%s, %v: %d %s", path, c.err, a.status, a.body)

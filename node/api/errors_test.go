@@ -40,7 +40,7 @@ func failing(err error) *scripted {
 
 // TestEveryCodeHasAStatus reads the codes out of package kv.
 func TestEveryCodeHasAStatus(t *testing.T) {
-	file, err := parser.ParseFile(gotoken.NewFileSet(), "../../kv/errors.go", nil, 0)
+	file, err := parser.ParseFile(gotoken.NewFileSet(), "../../../kv/errors.go", nil, 0)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -21,7 +21,7 @@ var _ coordinator.Room = (*Exchange)(nil)
 // An Exchange is one request and its answer. Handlers may not keep it, nor
 // anything that points into it: it is used again for the next request.
 type Exchange struct {
-	server      *Server
+	server      *HTTPServer
 	conn        *conn
 	Header      fasthttp.RequestHeader
 	requestHead requestHead
@@ -64,7 +64,7 @@ var exchanges = sync.Pool{New: func() any {
 	return x
 }}
 
-func (s *Server) newExchange(c *conn) *Exchange {
+func (s *HTTPServer) newExchange(c *conn) *Exchange {
 	x, _ := exchanges.Get().(*Exchange)
 	x.server, x.conn, x.Began = s, c, time.Now()
 	return x
@@ -258,5 +258,3 @@ func (x *Exchange) writeBody(w *bufio.Writer, chunked bool) error {
 	_, err := w.Write(crlf)
 	return err
 }
-
-func itoa(n int) string { return strconv.Itoa(n) }

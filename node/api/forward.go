@@ -21,9 +21,9 @@ const forwardTime = 10 * time.Minute
 
 // forward has another node answer, as if the operator had asked that one:
 // /node/n2/repairs here is /repairs there.
-func (s *Server) forward(x *Exchange) error {
+func (s *AdminService) forward(x *Exchange) error {
 	name, path, found := bytes.Cut(x.Path, []byte("/"))
-	if !found || len(name) == 0 || s.reach == nil {
+	if !found || len(name) == 0 || s.Reach == nil {
 		return BadRequest("write it as /node/{name}/{path}, such as /node/n2/repairs")
 	}
 	if bytes.HasPrefix(path, []byte("node/")) { // each would hold a connection to the next
@@ -32,13 +32,13 @@ func (s *Server) forward(x *Exchange) error {
 	var body []byte
 	if x.Header.IsPut() {
 		var err error
-		if body, err = x.ReadBody(s.limits.HeldBytes); err != nil {
+		if body, err = x.ReadBody(s.Server.Limits().HeldBytes); err != nil {
 			return err
 		}
 	}
 	// The context ends the connection, whatever becomes of the client.
 	ctx, cancel := x.WithTimeout(forwardTime)
-	conn, err := s.reach(ctx, string(name))
+	conn, err := s.Reach(ctx, string(name))
 	if err != nil {
 		cancel()
 		return unreached(string(name), err)
@@ -51,12 +51,12 @@ func (s *Server) forward(x *Exchange) error {
 	}
 	request = append(request, " HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"...)
 	if shown := x.Header.Peek(fasthttp.HeaderAuthorization); len(shown) > 0 {
-		request = appendField(request, fasthttp.HeaderAuthorization, shown)
+		request = fmt.Appendf(request, "Authorization: %s\r\n", shown)
 	}
 	if x.Header.IsPut() {
 		request = fmt.Appendf(request, "Content-Length: %d\r\n", len(body))
 	}
-	request = append(request, crlf...)
+	request = append(request, "\r\n"...)
 	if _, err := (&net.Buffers{request, body}).WriteTo(conn); err != nil {
 		cancel()
 		return unreached(string(name), err)

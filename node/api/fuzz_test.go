@@ -12,8 +12,10 @@ import (
 func FuzzRoutes(f *testing.F) {
 	type entrance struct{ method, path string }
 	var all []entrance
+	store := new(validating)
+	s := newServer(f, store)
 	waiting := []string{"/watch/", "/debug/pprof/", "/node/", "/dev", "/dev/", "/access"} // or reaching other nodes, or closing this one
-	for _, r := range routes {
+	for _, r := range s.routes {
 		for _, v := range r.Methods {
 			if v.Name == "HEAD" || slices.Contains(waiting, r.Path) {
 				continue
@@ -27,8 +29,6 @@ func FuzzRoutes(f *testing.F) {
 			all = append(all, entrance{v.Name, path})
 		}
 	}
-	store := new(validating)
-	s := newServer(f, store)
 	f.Fuzz(func(t *testing.T, route uint8, query, body string) {
 		if strings.ContainsAny(query, " \r\n") {
 			return // FuzzConnection covers the framing

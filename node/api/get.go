@@ -6,6 +6,7 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -14,7 +15,7 @@ const typeUnknown = "application/octet-stream"
 
 // get answers GET and HEAD of a key: its value, all its siblings, or 404; and of a bucket:
 // its keys.
-func (s *Server) get(x *Exchange) error {
+func (s *DataService) get(x *Exchange) error {
 	if namesBucket(x.Path) {
 		return s.list(x)
 	}
@@ -25,7 +26,7 @@ func (s *Server) get(x *Exchange) error {
 	if err := s.enter(&c); err != nil {
 		return err
 	}
-	defer s.leave()
+	defer s.Server.Leave()
 	got, err := s.read(x, &c)
 	if err != nil {
 		return err
@@ -62,11 +63,11 @@ func (s *Server) get(x *Exchange) error {
 }
 
 // date puts the time of day in the place of hybrid time.
-func (s *Server) date(values []coordinator.Value) {
+func (s *DataService) date(values []coordinator.Value) {
 	for i := range values {
 		v := &values[i].Value
-		v.Expires = s.clock.DayOf(v.Expires)
-		v.Stamp = kv.Instant(s.clock.DayOf(v.Stamp.Time().UnixMilli()))
+		v.Expires = s.Clock.DayOf(v.Expires)
+		v.Stamp = kv.Instant(s.Clock.DayOf(v.Stamp.Time().UnixMilli()))
 	}
 }
 
@@ -103,9 +104,10 @@ const timeMillis = "2006-01-02T15:04:05.000Z07:00"
 
 func answerValue(x *Exchange, v coordinator.Value) {
 	s := v.Value
-	x.RespondBytes(fasthttp.StatusOK, contentType(s), v.Data)
 	if x.IsHead() {
-		x.bodyLength = int(s.Length)
+		x.RespondStream(fasthttp.StatusOK, contentType(s), int(s.Length), nil)
+	} else {
+		x.RespondBytes(fasthttp.StatusOK, contentType(s), v.Data)
 	}
 	var buf [64]byte
 	x.AddHeaderBytes(HeaderChecksum, appendChecksum(buf[:0], s.Checksum))
@@ -143,4 +145,10 @@ func addETag(x *Exchange, id uint64) {
 // appendChecksum appends the checksum of a value as header fields give it.
 func appendChecksum(dst []byte, sum uint64) []byte {
 	return appendHex(append(dst, "xxh64:"...), sum)
+}
+
+// showsLatest reports whether a bucket shows the latest value of a key alone.
+func (s *DataService) showsLatest(name string) bool {
+	e, _ := s.Buckets().Get(name)
+	return e.Policy() == bucket.LWW
 }

@@ -2,6 +2,7 @@ package api
 
 import (
 	"context"
+	"fmt"
 	"net/http"
 	"reflect"
 	"strings"
@@ -55,7 +56,7 @@ func TestGetTranslates(t *testing.T) {
 
 func TestGetAnswers(t *testing.T) {
 	milk := got(value(1, "milk", typed("text/plain"), withMeta(kv.Meta{Name: "shelf", Value: "3 \xff"})))
-	tag := `"` + hexWord(milk.ETag) + `"`
+	tag := fmt.Sprintf(`"%016x"`, milk.ETag)
 	sealed := testKeyring().Seal(milk.Token, "b", "k")
 	empty := coordinator.Got{}
 	deleted := coordinator.Got{Deleted: true, Token: token(7, 9)}
@@ -74,20 +75,20 @@ func TestGetAnswers(t *testing.T) {
 	}{
 		{"value", "GET", milk, nil, 200, "milk", map[string]string{
 			"Content-Type": "text/plain", "X-Starling-Meta-Shelf": "3 \xff", "Etag": tag, HeaderContext: sealed, "Content-Length": "4",
-			HeaderChecksum: "xxh64:" + hexWord(kv.Checksum([]byte("milk"))), "Last-Modified": "Sun, 22 Nov 2026 10:00:00 GMT",
+			HeaderChecksum: fmt.Sprintf("xxh64:%016x", kv.Checksum([]byte("milk"))), "Last-Modified": "Sun, 22 Nov 2026 10:00:00 GMT",
 			"Cache-Control": "no-cache", "Connection": "", "Server": "", "Transfer-Encoding": "",
 		}},
 		{"expiring", "GET", got(value(1, "milk", func(s *kv.Sibling) { s.Expires = 1795341600125 })), nil, 200, "milk", map[string]string{
 			HeaderExpires: "2026-11-22T10:00:00.125Z",
 		}},
-		{"encoded", "GET", got(value(1, "milk", withMeta(kv.Meta{Name: metaEncoding, Value: "gzip"}))), nil, 200, "milk", map[string]string{
+		{"encoded", "GET", got(value(1, "milk", withMeta(kv.Meta{Name: "Content-Encoding", Value: "gzip"}))), nil, 200, "milk", map[string]string{
 			"Content-Encoding": "gzip", "X-Starling-Meta-Content-Encoding": "",
 		}},
 		{"untyped", "GET", got(value(1, "milk")), nil, 200, "milk", map[string]string{"Content-Type": "application/octet-stream"}},
-		{"empty value", "GET", got(value(1, "")), nil, 200, "", map[string]string{"Content-Length": "0", "Content-Type": typeUnknown}},
+		{"empty value", "GET", got(value(1, "")), nil, 200, "", map[string]string{"Content-Length": "0", "Content-Type": "application/octet-stream"}},
 		{"tombstone beside", "GET", func() coordinator.Got { g := milk; g.Deleted = true; return g }(), nil, 200, "milk", nil},
 		{"head", "HEAD", large, nil, 200, "", map[string]string{
-			"Content-Length": "5000", "Content-Type": typeUnknown, HeaderContext: sealed,
+			"Content-Length": "5000", "Content-Type": "application/octet-stream", HeaderContext: sealed,
 		}},
 		{"head of nothing stored", "HEAD", got(value(1, "")), nil, 200, "", map[string]string{"Content-Length": "0"}},
 
@@ -170,7 +171,7 @@ func TestLargestContext(t *testing.T) {
 	w := n.dial()
 	for range 2 {
 		w.send(request("PUT", "/kv/b/"+strings.Repeat("%FF", kv.MaxKeyBytes), HeaderContext+": "+sealed,
-			"X-Starling-Meta-A: "+strings.Repeat("m", maxMetaBytes-1), "Content-Length: 4") + "milk")
+			"X-Starling-Meta-A: "+strings.Repeat("m", metaLimit-1), "Content-Length: 4") + "milk")
 		if a := w.read("PUT"); a.status != 204 {
 			t.Fatalf("%d %s", a.status, a.body)
 		}
@@ -178,7 +179,7 @@ func TestLargestContext(t *testing.T) {
 	if !reflect.DeepEqual(store.puts[1].Token, big) || string(store.puts[1].Value) != "milk" {
 		t.Error("the token came out changed")
 	}
-	w.send("GET /" + strings.Repeat("x", maxHeadBytes))
+	w.send("GET /" + strings.Repeat("x", headLimit))
 	if a := w.read("GET"); a.status != 431 {
 		t.Errorf("over the limit: %d", a.status)
 	}

@@ -46,7 +46,7 @@ const (
 // guard refuses what a web page from elsewhere has the browser of a person send,
 // who may reach this node where the author of the page cannot. Programs send none of
 // the fields that it goes by; it is called if there is one of them.
-func (s *Server) guard(x *Exchange) error {
+func (s *HTTPServer) guard(x *Exchange) error {
 	h := &x.Header
 	if !x.isSafe() && !fromHere(h) && !s.welcomes(x) {
 		remedy := "send the request from a program"

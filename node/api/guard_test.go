@@ -77,7 +77,7 @@ func TestForeignPages(t *testing.T) {
 					}
 					continue
 				}
-				if e := a.error(t); a.status != 403 || e.Code != codeForeign || !strings.Contains(e.Message, c.refused) {
+				if e := a.error(t); a.status != 403 || e.Code != "foreign_page" || !strings.Contains(e.Message, c.refused) {
 					t.Errorf("%s: %d %s", path, a.status, a.body)
 				} else if method != "GET" && method != "POST" && e.Outcome != kv.NotApplied {
 					t.Errorf("outcome %q", e.Outcome)

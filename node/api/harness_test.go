@@ -206,10 +206,10 @@ func start(t *testing.T, store KV, change ...func(*Options)) *node {
 			t.Error("close:", err)
 		}
 		serving.Wait()
-		if used := s.held.used.Load(); used != 0 {
+		if used := s.server.Usage().HeldBytes; used != 0 {
 			t.Errorf("%d bytes of the budget were never given back", used)
 		}
-		if used := s.requests.underWay(); used != 0 {
+		if used := s.server.Usage().Requests; used != 0 {
 			t.Errorf("%d requests were never counted out", used)
 		}
 	})
@@ -459,3 +459,12 @@ func (b *backups) Made(made schema.BackupMade) error {
 func (*backups) Restore(_ context.Context, records []Late, _ bool) []Fate {
 	return make([]Fate, len(records))
 }
+
+// Limits of the API in bytes. The tests repeat them, because clients depend on them.
+const (
+	metaLimit      = 8 << 10                             // metadata of one value
+	headLimit      = 96 << 10                            // request line and headers
+	headBuffer     = 4 << 10                             // initial read buffer of a connection
+	uncountedBytes = 8 << 10                             // part of each body that does not count against the memory budget
+	mutationLimit  = 6*coordinator.MaxEditBytes + 64<<10 // JSON body of a request on a data type
+)

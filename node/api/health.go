@@ -12,7 +12,7 @@ import (
 const typeText = "text/plain; charset=utf-8"
 
 // livez answers as long as the process can answer at all.
-func (s *Server) livez(x *Exchange) error {
+func (s *AdminService) livez(x *Exchange) error {
 	if _, err := Query(x.Query, []Param[struct{}](nil)); err != nil {
 		return err
 	}
@@ -23,8 +23,8 @@ func (s *Server) livez(x *Exchange) error {
 type readyParams struct{ verbose, synced bool }
 
 var knownReadyParams = []Param[readyParams]{
-	{"verbose", func(p *readyParams, v string) (err error) { p.verbose, err = parseSwitch(v); return err }},
-	{schema.CheckSynced, func(p *readyParams, v string) (err error) { p.synced, err = parseSwitch(v); return err }},
+	{Name: "verbose", Set: func(p *readyParams, v string) (err error) { p.verbose, err = parseSwitch(v); return err }},
+	{Name: schema.CheckSynced, Set: func(p *readyParams, v string) (err error) { p.synced, err = parseSwitch(v); return err }},
 }
 
 // parseSwitch parses a boolean parameter that is true if it is given without a value.
@@ -37,14 +37,14 @@ func parseSwitch(v string) (bool, error) {
 
 // readyz responds with 200 if the node should be sent requests, and otherwise with 503 and, if the
 // caller may see them, the reasons. With ?synced the node must also have its own data.
-func (s *Server) readyz(x *Exchange) error {
+func (s *AdminService) readyz(x *Exchange) error {
 	params, err := Query(x.Query, knownReadyParams)
 	if err != nil {
 		return err
 	}
 	var lines []byte
-	ready, tells := true, s.judge(x, access.Any, ScopeCluster) == nil
-	for _, c := range s.inspector.Checks() {
+	ready, tells := true, x.IsAuthorized(access.Any)
+	for _, c := range s.Inspector.Checks() {
 		if params.synced && c.Name == schema.CheckSynced && c.Warning {
 			c.OK = false
 		}
@@ -81,11 +81,11 @@ const minimal = "return=minimal"
 
 // cluster answers with what this node knows of its cluster. The layout is by far
 // the most of it.
-func (s *Server) cluster(x *Exchange) error {
+func (s *AdminService) cluster(x *Exchange) error {
 	if _, err := Query(x.Query, []Param[struct{}](nil)); err != nil {
 		return err
 	}
-	c := s.inspector.Cluster()
+	c := s.Inspector.Cluster()
 	if string(x.Header.Peek("Prefer")) == minimal {
 		c.Layout = nil
 		x.AddHeader("Preference-Applied", minimal)

@@ -1,17 +1,18 @@
 package api
 
 import (
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
 func newBriefJSON(h Held) schema.RecordDigest {
 	brief := schema.RecordDigest{
-		Bucket: h.Key.Bucket, Key: escape(h.Key.Name), Partition: h.Partition, Target: h.Target,
+		Bucket: h.Key.Bucket, Key: kv.EscapeName(h.Key.Name), Partition: h.Partition, Target: h.Target,
 		Hash: h.Record.Hash(), NMax: h.Record.NMax,
 	}
 	if h.Key.Kind != 0 {
-		brief.Kind, brief.Item = h.Key.Kind.String(), escape(h.Key.Item)
+		brief.Kind, brief.Item = h.Key.Kind.String(), kv.EscapeName(h.Key.Item)
 	}
 	return brief
 }

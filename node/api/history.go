@@ -24,7 +24,7 @@ type Load struct {
 }
 
 var knownHistoryParams = append(slices.Clip(knownSelfParams), Param[selfParams]{
-	paramAfter, func(p *selfParams, v string) (err error) {
+	Name: adminParamAfter, Set: func(p *selfParams, v string) (err error) {
 		if p.after, err = strconv.ParseInt(v, 10, 64); err != nil {
 			return fmt.Errorf("%q: use the time of the last sample that is known", v)
 		}
@@ -33,55 +33,26 @@ var knownHistoryParams = append(slices.Clip(knownSelfParams), Param[selfParams]{
 })
 
 // history answers with the last hour of all nodes.
-func (s *Server) history(x *Exchange) error {
+func (s *AdminService) history(x *Exchange) error {
 	p, err := Query(x.Query, knownHistoryParams)
 	if err != nil {
 		return err
 	}
-	own := s.overview.History(p.after)
+	own := s.Overview.History(p.after)
 	if p.self {
 		x.RespondJSON(fasthttp.StatusOK, own)
 		return nil
 	}
-	all := map[string]any{s.inspector.Cluster().Node: own}
+	all := map[string]any{s.Inspector.Cluster().Node: own}
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
-	for name, told := range s.overview.Ask(ctx, "/history?self=true&after="+strconv.FormatInt(p.after, 10)) {
+	for name, told := range s.Overview.Ask(ctx, "/history?self=true&after="+strconv.FormatInt(p.after, 10)) {
 		if told.Silent == "" && json.Valid(told.Answer) {
 			all[name] = told.Answer
 		}
 	}
 	x.RespondJSON(fasthttp.StatusOK, map[string]any{"nodes": all})
 	return nil
-}
-
-// keyRoutes begin the requests on keys.
-var keyRoutes = []string{"/kv/", "/batch", "/counter/", "/set/", "/hash/", "/zset/", "/expire/"}
-
-// Load returns what clients have asked.
-func (s *Server) Load() (out Load) {
-	seen := make(map[kind]bool)
-	for k, c := range *s.metrics.kinds.Load() {
-		if !slices.Contains(keyRoutes, k.route) {
-			continue
-		}
-		if k.status >= fasthttp.StatusInternalServerError || k.status == fasthttp.StatusTooManyRequests {
-			out.Refused += uint32(read(c.requests).GetCounter().GetValue())
-		}
-		of := kind{route: k.route, method: k.method} // which have one histogram for all statuses
-		if seen[of] {
-			continue
-		}
-		seen[of] = true
-		into := &out.Writes
-		if k.method == fasthttp.MethodGet || k.method == fasthttp.MethodHead {
-			into = &out.Reads
-		}
-		if h, ok := c.seconds.(prometheus.Metric); ok {
-			into.add(read(h).GetHistogram())
-		}
-	}
-	return out
 }
 
 func read(m prometheus.Metric) *dto.Metric {

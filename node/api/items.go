@@ -62,7 +62,7 @@ func DescribeJSONError(err error) string {
 const maxEditJSON = 6*coordinator.MaxEditBytes + 64<<10
 
 // readJSON reads the body of the request into an object. example shows what it may be.
-func (s *Server) readJSON(x *Exchange, c *call, into any, example string) error {
+func (s *DataService) readJSON(x *Exchange, c *call, into any, example string) error {
 	body, err := s.receive(x, c, maxEditJSON)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
 		return TooLarge(fmt.Sprintf("a request has at most %d bytes of names and values: send several", coordinator.MaxEditBytes))

@@ -1,6 +1,7 @@
 package api
 
 import (
+	"cmp"
 	"container/list"
 	"sync"
 	"time"
@@ -194,3 +195,24 @@ func (l *limiter) after(limit, used int, late time.Duration) int {
 	}
 	return limit
 }
+
+// Enter waits until the concurrency limit admits one more request on keys. If it returns no error, the caller must call
+// [Server.Leave] when the request is done.
+//
+// The wait counts against the request's timeout, so Enter returns the time that remains. A timeout of zero stands for
+// [Config.Timeout], and is returned unchanged if the request did not wait.
+func (s *HTTPServer) Enter(timeout time.Duration) (remaining time.Duration, err error) {
+	total := cmp.Or(timeout, s.timeout)
+	waited, ok := s.requests.take(min(total, longestWait), s.base.Done())
+	if !ok {
+		s.metrics.shed("requests")
+		return timeout, errTooMany
+	}
+	if waited > 0 {
+		return max(time.Nanosecond, total-waited), nil
+	}
+	return timeout, nil
+}
+
+// Leave ends a request that [Server.Enter] has admitted.
+func (s *HTTPServer) Leave() { s.requests.give() }

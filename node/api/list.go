@@ -22,25 +22,25 @@ type listPage struct {
 }
 
 var listParameters = []Param[coordinator.List]{
-	{"prefix", func(l *coordinator.List, v string) error { l.Prefix = v; return nil }},
-	{paramAfter, func(l *coordinator.List, v string) error { l.After = v; return nil }},
-	{paramLimit, func(l *coordinator.List, v string) (err error) {
+	{Name: "prefix", Set: func(l *coordinator.List, v string) error { l.Prefix = v; return nil }},
+	{Name: paramAfter, Set: func(l *coordinator.List, v string) error { l.After = v; return nil }},
+	{Name: paramLimit, Set: func(l *coordinator.List, v string) (err error) {
 		if l.Limit, err = strconv.Atoi(v); err != nil || l.Limit < 1 || l.Limit > coordinator.MaxList {
 			return fmt.Errorf("%q: use 1 to %d keys", v, coordinator.MaxList)
 		}
 		return nil
 	}},
-	{"siblings", func(l *coordinator.List, v string) (err error) { l.Siblings, err = Bool(v); return err }},
-	{"n", func(l *coordinator.List, v string) (err error) { l.N, err = ReplicaCount(v); return err }},
-	{"r", func(l *coordinator.List, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
-	{"timeout", func(l *coordinator.List, v string) (err error) { l.Timeout, err = Timeout(v); return err }},
+	{Name: "siblings", Set: func(l *coordinator.List, v string) (err error) { l.Siblings, err = Bool(v); return err }},
+	{Name: "n", Set: func(l *coordinator.List, v string) (err error) { l.N, err = ReplicaCount(v); return err }},
+	{Name: "r", Set: func(l *coordinator.List, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
+	{Name: "timeout", Set: func(l *coordinator.List, v string) (err error) { l.Timeout, err = Timeout(v); return err }},
 }
 
 // namesBucket reports whether the path of a request on keys names a bucket alone.
 func namesBucket(path []byte) bool { return len(path) > 0 && bytes.IndexByte(path, '/') < 0 }
 
 // list answers with a page of the keys of a bucket.
-func (s *Server) list(x *Exchange) error {
+func (s *DataService) list(x *Exchange) error {
 	l, err := Query(x.Query, listParameters)
 	if err != nil {
 		return err
@@ -55,9 +55,9 @@ func (s *Server) list(x *Exchange) error {
 	if err := s.enter(&c); err != nil {
 		return err
 	}
-	defer s.leave()
+	defer s.Server.Leave()
 	l.Timeout = cmp.Or(c.params.Timeout, l.Timeout)
-	found, err := s.kv.List(s.base, l)
+	found, err := s.KV.List(s.Server.BaseContext(), l)
 	if err != nil {
 		return err
 	}

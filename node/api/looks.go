@@ -42,30 +42,30 @@ func (p *keyParams) of() *span {
 
 var (
 	pageParams = []Param[keyParams]{
-		{paramAfter, func(p *keyParams, v string) error {
+		{Name: paramAfter, Set: func(p *keyParams, v string) error {
 			p.of().after = &v
 			return nil
 		}},
-		{paramLimit, func(p *keyParams, v string) (err error) { p.of().limit, err = parseLimit(v); return err }},
+		{Name: paramLimit, Set: func(p *keyParams, v string) (err error) { p.of().limit, err = parseLimit(v); return err }},
 	}
-	itemParam = Param[keyParams]{"item", func(p *keyParams, v string) error {
+	itemParam = Param[keyParams]{Name: "item", Set: func(p *keyParams, v string) error {
 		p.of().names = append(p.of().names, v)
 		return nil
 	}}
-	fieldParam = Param[keyParams]{"field", itemParam.Set}
+	fieldParam = Param[keyParams]{Name: "field", Set: itemParam.Set}
 
 	setParams  = slices.Concat(commonParams, pageParams, []Param[keyParams]{itemParam, countParam})
 	hashParams = slices.Concat(commonParams, pageParams, []Param[keyParams]{fieldParam, countParam})
 	zsetParams = slices.Concat(setParams, []Param[keyParams]{
-		{"by", func(p *keyParams, v string) error {
+		{Name: "by", Set: func(p *keyParams, v string) error {
 			if p.of().byScore = v == "score"; v != "score" && v != "name" {
 				return fmt.Errorf("%q: use name or score", v)
 			}
 			return nil
 		}},
-		{paramFrom, func(p *keyParams, v string) (err error) { p.of().from, err = p.of().score(v); return err }},
-		{"to", func(p *keyParams, v string) (err error) { p.of().to, err = p.of().score(v); return err }},
-		{"order", func(p *keyParams, v string) error {
+		{Name: paramFrom, Set: func(p *keyParams, v string) (err error) { p.of().from, err = p.of().score(v); return err }},
+		{Name: "to", Set: func(p *keyParams, v string) (err error) { p.of().to, err = p.of().score(v); return err }},
+		{Name: "order", Set: func(p *keyParams, v string) error {
 			p.of().scores, p.of().reverse = true, v == "desc"
 			if v != "desc" && v != "asc" {
 				return fmt.Errorf("%q: use asc or desc", v)
@@ -76,7 +76,7 @@ var (
 )
 
 // repeats reports whether a parameter may be given several times: it names an item.
-func repeats(name string) bool { return name == itemParam.Name || name == fieldParam.Name }
+func repeats(name string) bool { return name == "item" || name == "field" }
 
 func parseLimit(v string) (int, error) {
 	n, err := strconv.Atoi(v)
@@ -107,7 +107,7 @@ func (s *span) check() error {
 
 // look reads what stands under the key of the call: with a kind, the items of it that are
 // asked for.
-func (s *Server) look(x *Exchange, c *call, kind kv.ItemKind) (coordinator.Looked, error) {
+func (s *DataService) look(x *Exchange, c *call, kind kv.ItemKind) (coordinator.Looked, error) {
 	asked := c.params.of()
 	l := coordinator.Look{Options: c.params.Options, Key: c.key, NoValues: x.IsHead(), Room: x}
 	switch {
@@ -129,15 +129,15 @@ func (s *Server) look(x *Exchange, c *call, kind kv.ItemKind) (coordinator.Looke
 	if err := s.enter(c); err != nil {
 		return coordinator.Looked{}, err
 	}
-	defer s.leave()
-	got, err := s.kv.Look(s.base, l)
+	defer s.Server.Leave()
+	got, err := s.KV.Look(s.Server.BaseContext(), l)
 	for i := range got.Items { // the tails of long names were not read
 		if got.Items[i].NameTail = ""; i < len(asked.names) && len(asked.names[i]) > kv.MaxItemBytes {
 			got.Items[i].NameTail = asked.names[i][kv.MaxItemBytes:]
 		}
 	}
 	if err == nil && got.Ends != 0 {
-		x.AddHeader(HeaderExpires, time.UnixMilli(s.clock.DayOf(got.Ends)).UTC().Format(timeMillis))
+		x.AddHeader(HeaderExpires, time.UnixMilli(s.Clock.DayOf(got.Ends)).UTC().Format(timeMillis))
 	}
 	return got, err
 }
@@ -154,7 +154,7 @@ func storedCursor(after string) string {
 func fullName(item *coordinator.Shown) string { return kv.FullName(item.Name, item.NameTail) }
 
 // newLook reads a request for items.
-func (s *Server) newLook(x *Exchange, known []Param[keyParams]) (call, error) {
+func (s *DataService) newLook(x *Exchange, known []Param[keyParams]) (call, error) {
 	c, err := s.newEdit(x, known)
 	if err != nil {
 		return c, err
@@ -168,7 +168,7 @@ func (s *Server) newLook(x *Exchange, known []Param[keyParams]) (call, error) {
 }
 
 // count returns the number of the counter, 0 if there is none.
-func (s *Server) count(x *Exchange, c *call) (n kv.Number, err error) {
+func (s *DataService) count(x *Exchange, c *call) (n kv.Number, err error) {
 	got, err := s.look(x, c, 0)
 	if err != nil || !got.Own.There {
 		return n, err
@@ -180,7 +180,7 @@ func (s *Server) count(x *Exchange, c *call) (n kv.Number, err error) {
 }
 
 // getCounter answers GET of a counter.
-func (s *Server) getCounter(x *Exchange) error {
+func (s *DataService) getCounter(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -222,7 +222,7 @@ type itemsJSON struct {
 }
 
 // getSet answers GET of a set.
-func (s *Server) getSet(x *Exchange) error {
+func (s *DataService) getSet(x *Exchange) error {
 	c, err := s.newLook(x, setParams)
 	if err != nil {
 		return err
@@ -246,7 +246,7 @@ func (s *Server) getSet(x *Exchange) error {
 }
 
 // getHash answers GET of a hash, or of one field, whose value comes as it is.
-func (s *Server) getHash(x *Exchange) error {
+func (s *DataService) getHash(x *Exchange) error {
 	c, err := s.newLook(x, hashParams)
 	if err != nil {
 		return err
@@ -284,7 +284,7 @@ type scoredJSON struct {
 }
 
 // getZSet answers GET of a sorted set, or of the score of one member.
-func (s *Server) getZSet(x *Exchange) error {
+func (s *DataService) getZSet(x *Exchange) error {
 	c, err := s.newLook(x, zsetParams)
 	if err != nil {
 		return err
@@ -314,7 +314,7 @@ func (s *Server) getZSet(x *Exchange) error {
 	return respondItems(x, itemsJSON{members, next})
 }
 
-func (s *Server) getByScore(x *Exchange, c *call) error {
+func (s *DataService) getByScore(x *Exchange, c *call) error {
 	asked := c.params.of()
 	q := coordinator.ByScore{
 		Options: c.params.Options, Key: c.key,
@@ -338,8 +338,8 @@ func (s *Server) getByScore(x *Exchange, c *call) error {
 	if err := s.enter(c); err != nil {
 		return err
 	}
-	defer s.leave()
-	found, more, err := s.kv.ByScore(s.base, q)
+	defer s.Server.Leave()
+	found, more, err := s.KV.ByScore(s.Server.BaseContext(), q)
 	if err != nil {
 		return err
 	}
@@ -366,7 +366,7 @@ func parseScore(v string) (*kv.Place, error) {
 }
 
 // expiry answers GET of the end of a key.
-func (s *Server) expiry(x *Exchange) error {
+func (s *DataService) expiry(x *Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -378,13 +378,13 @@ func (s *Server) expiry(x *Exchange) error {
 	if err := s.enter(&c); err != nil {
 		return err
 	}
-	defer s.leave()
-	got, err := s.kv.Look(s.base, l)
+	defer s.Server.Leave()
+	got, err := s.KV.Look(s.Server.BaseContext(), l)
 	if err != nil {
 		return err
 	}
 	if !got.Own.There && !slices.ContainsFunc(got.Pages, func(p coordinator.Shelf) bool { return len(p.Items) > 0 }) {
 		return &kv.Error{Code: kv.CodeNotFound, Message: "nothing stands under the key"}
 	}
-	return respondItems(x, expiresJSON(s.clock.DayOf(got.Ends)))
+	return respondItems(x, expiresJSON(s.Clock.DayOf(got.Ends)))
 }

@@ -2,6 +2,7 @@ package api
 
 import (
 	"maps"
+	"slices"
 	"strconv"
 	"sync"
 	"sync/atomic"
@@ -135,3 +136,32 @@ const otherMethod = "other"
 type logger struct{ *zap.Logger }
 
 func (l logger) Printf(format string, args ...any) { l.Sugar().Infof(format, args...) }
+
+// Load returns what clients have asked.
+func (s *HTTPServer) Load(routes []string) (out Load) {
+	seen := make(map[kind]bool)
+	for k, c := range *s.metrics.kinds.Load() {
+		if !slices.Contains(routes, k.route) {
+			continue
+		}
+		if k.status >= fasthttp.StatusInternalServerError || k.status == fasthttp.StatusTooManyRequests {
+			out.Refused += uint32(read(c.requests).GetCounter().GetValue())
+		}
+		of := kind{route: k.route, method: k.method} // which have one histogram for all statuses
+		if seen[of] {
+			continue
+		}
+		seen[of] = true
+		into := &out.Writes
+		if k.method == fasthttp.MethodGet || k.method == fasthttp.MethodHead {
+			into = &out.Reads
+		}
+		if h, ok := c.seconds.(prometheus.Metric); ok {
+			into.add(read(h).GetHistogram())
+		}
+	}
+	return out
+}
+
+// CountReceived adds n bytes to the metric of received request bodies.
+func (s *HTTPServer) CountReceived(n int) { s.metrics.received.Add(float64(n)) }

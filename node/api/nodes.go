@@ -45,16 +45,16 @@ type selfParams struct {
 const paramSelf = "self"
 
 var knownSelfParams = []Param[selfParams]{
-	{paramSelf, func(p *selfParams, v string) (err error) { p.self, err = Bool(v); return err }},
+	{Name: paramSelf, Set: func(p *selfParams, v string) (err error) { p.self, err = Bool(v); return err }},
 }
 
 // nodes answers with the state of all nodes.
-func (s *Server) nodes(x *Exchange) error {
+func (s *AdminService) nodes(x *Exchange) error {
 	p, err := Query(x.Query, knownSelfParams)
 	if err != nil {
 		return err
 	}
-	known := s.inspector.Cluster()
+	known := s.Inspector.Cluster()
 	if p.self {
 		x.RespondJSON(fasthttp.StatusOK, s.ownState(known))
 		return nil
@@ -62,20 +62,20 @@ func (s *Server) nodes(x *Exchange) error {
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
 	out := schema.Nodes{
-		Node: known.Node, ID: known.ID, Access: known.Access, Dev: s.devSocket != "", N: s.defaults.N, Change: known.Change,
+		Node: known.Node, ID: known.ID, Access: known.Access, Dev: s.DevSocket != "", N: s.Defaults.N, Change: known.Change,
 		Nodes: s.gatherStates(ctx, known),
 	}
 	if known.Layout != nil {
-		out.Layout, out.Copies = known.Layout.Version, countCopies(known.Layout.Partitions, out.Nodes, s.defaults.N)
+		out.Layout, out.Copies = known.Layout.Version, countCopies(known.Layout.Partitions, out.Nodes, s.Defaults.N)
 	}
-	out.Findings = s.overview.Examine(splitStates(known, out.Nodes))
+	out.Findings = s.Overview.Examine(splitStates(known, out.Nodes))
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
 // gatherStates asks the other nodes for their state, and returns one entry for each of known.Nodes.
-func (s *Server) gatherStates(ctx context.Context, known schema.Cluster) []schema.NodeState {
-	own, told := s.ownState(known), s.overview.Ask(ctx, "/nodes?self=true")
+func (s *AdminService) gatherStates(ctx context.Context, known schema.Cluster) []schema.NodeState {
+	own, told := s.ownState(known), s.Overview.Ask(ctx, "/nodes?self=true")
 	states := make([]schema.NodeState, len(known.Nodes))
 	for i, n := range known.Nodes {
 		if n.Name == known.Node && n.ID == own.ID {
@@ -102,19 +102,19 @@ func splitStates(known schema.Cluster, nodes []schema.NodeState) (schema.Cluster
 	return known, repairs, silent
 }
 
-func (s *Server) ownState(known schema.Cluster) schema.NodeState {
+func (s *AdminService) ownState(known schema.Cluster) schema.NodeState {
 	var own schema.NodeState
 	for _, n := range known.Nodes {
 		if n.Name == known.Node && n.AdminAddr != "" { // which a node tells of itself alone
 			own.Node = n
 		}
 	}
-	for _, c := range s.inspector.Checks() {
+	for _, c := range s.Inspector.Checks() {
 		if c.OK && c.Warning {
 			own.Warnings = append(own.Warnings, c.Name+": "+c.Detail)
 		}
 	}
-	repairs := s.repairs.Repairs()
+	repairs := s.Repairs.Repairs()
 	own.Repairs = &repairs
 	return own
 }
@@ -166,16 +166,16 @@ func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
 const mostSeveral = 1000
 
 // several answers with the keys that have several values, the latest first.
-func (s *Server) several(x *Exchange) error {
+func (s *AdminService) several(x *Exchange) error {
 	p, err := Query(x.Query, knownSelfParams)
 	if err != nil {
 		return err
 	}
-	all := s.overview.Several()
+	all := s.Overview.Several()
 	if !p.self {
 		ctx, cancel := x.WithTimeout(inspectTimeout)
 		defer cancel()
-		for _, told := range s.overview.Ask(ctx, "/siblings?self=true") {
+		for _, told := range s.Overview.Ask(ctx, "/siblings?self=true") {
 			var more struct {
 				Siblings []schema.Several `json:"siblings"`
 			}
@@ -184,7 +184,7 @@ func (s *Server) several(x *Exchange) error {
 			}
 		}
 	}
-	all = slices.DeleteFunc(all, func(k schema.Several) bool { return !x.conn.visitor.Sees(k.Bucket) })
+	all = slices.DeleteFunc(all, func(k schema.Several) bool { return !x.Visitor().Sees(k.Bucket) })
 	x.RespondJSON(fasthttp.StatusOK, map[string][]schema.Several{"siblings": latest(all)})
 	return nil
 }

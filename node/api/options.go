@@ -163,5 +163,5 @@ func (o Options) check() error {
 			return fmt.Errorf("api: Options.%s is not set", needed.name)
 		}
 	}
-	return o.Web.Validate()
+	return nil
 }

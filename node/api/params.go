@@ -13,11 +13,10 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// paramLimit bounds how much one answer lists.
-const paramLimit = "limit"
-
+// Names of query parameters that several routes share.
 const (
-	paramAfter = "after" // where a list goes on
+	paramLimit = "limit" // largest number of entries in a page
+	paramAfter = "after" // position after which a page starts
 	paramFrom  = "from"
 )
 
@@ -25,41 +24,6 @@ const (
 type Param[T any] struct {
 	Name string
 	Set  func(into *T, value string) error
-}
-
-// Query reads a raw query. Parameters that are unknown or given twice are
-// refused: a misspelt w=3 must not pass for the default.
-func Query[T any](query []byte, known []Param[T]) (T, error) {
-	if len(query) == 0 { // as most are: the T below is allocated
-		return *new(T), nil
-	}
-	var into T
-	seen := 0
-	for rest := string(query); rest != ""; {
-		var piece string
-		piece, rest, _ = strings.Cut(rest, "&")
-		rawName, rawValue, _ := strings.Cut(piece, "=")
-		name, err := Unescape(rawName)
-		if err != nil {
-			return into, err
-		}
-		value, err := Unescape(rawValue)
-		if err != nil {
-			return into, err
-		}
-		i := indexParam(known, name)
-		switch {
-		case i < 0:
-			return into, BadRequest(fmt.Sprintf("unknown parameter %q: %s", name, listParams(known)))
-		case seen&(1<<i) != 0 && !repeats(name):
-			return into, BadRequest(fmt.Sprintf("parameter %s is given twice", name))
-		}
-		seen |= 1 << i
-		if err := known[i].Set(&into, value); err != nil {
-			return into, BadRequest(fmt.Sprintf("parameter %s: %v", name, err))
-		}
-	}
-	return into, nil
 }
 
 func indexParam[T any](known []Param[T], name string) int {
@@ -97,29 +61,29 @@ type keyParams struct {
 // removeParams know one more each.
 var (
 	commonParams = []Param[keyParams]{
-		{"n", func(p *keyParams, v string) (err error) { p.N, err = ReplicaCount(v); return err }},
-		{"r", func(p *keyParams, v string) (err error) { p.R, err = quorum.ParseCount(v); return err }},
-		{"w", func(p *keyParams, v string) (err error) { p.W, err = quorum.ParseCount(v); return err }},
-		{"sloppy", func(p *keyParams, v string) (err error) { p.Sloppy, err = Bool(v); return err }},
-		{"timeout", func(p *keyParams, v string) (err error) { p.Timeout, err = Timeout(v); return err }},
-		{"sync", func(p *keyParams, v string) (err error) { p.Durability, err = parseSync(v); return err }},
-		{"hedge", func(p *keyParams, v string) (err error) { p.Hedge, err = message.ParseHedge(v); return err }},
+		{Name: "n", Set: func(p *keyParams, v string) (err error) { p.N, err = ReplicaCount(v); return err }},
+		{Name: "r", Set: func(p *keyParams, v string) (err error) { p.R, err = quorum.ParseCount(v); return err }},
+		{Name: "w", Set: func(p *keyParams, v string) (err error) { p.W, err = quorum.ParseCount(v); return err }},
+		{Name: "sloppy", Set: func(p *keyParams, v string) (err error) { p.Sloppy, err = Bool(v); return err }},
+		{Name: "timeout", Set: func(p *keyParams, v string) (err error) { p.Timeout, err = Timeout(v); return err }},
+		{Name: "sync", Set: func(p *keyParams, v string) (err error) { p.Durability, err = parseSync(v); return err }},
+		{Name: "hedge", Set: func(p *keyParams, v string) (err error) { p.Hedge, err = message.ParseHedge(v); return err }},
 	}
 	readParams = append(slices.Clip(commonParams), Param[keyParams]{
-		"exact", func(p *keyParams, v string) (err error) { p.exact, err = Bool(v); return err },
+		Name: "exact", Set: func(p *keyParams, v string) (err error) { p.exact, err = Bool(v); return err },
 	}, Param[keyParams]{
-		"monotonic", func(p *keyParams, v string) (err error) { p.monotonic, err = Bool(v); return err },
+		Name: "monotonic", Set: func(p *keyParams, v string) (err error) { p.monotonic, err = Bool(v); return err },
 	})
 	writeParams = append(slices.Clip(commonParams), Param[keyParams]{
-		"overwrite", func(p *keyParams, v string) (err error) { p.overwrite, err = Bool(v); return err },
+		Name: "overwrite", Set: func(p *keyParams, v string) (err error) { p.overwrite, err = Bool(v); return err },
 	}, Param[keyParams]{
-		"ttl", func(p *keyParams, v string) (err error) { p.ttl, err = TTL(v); return err },
+		Name: "ttl", Set: func(p *keyParams, v string) (err error) { p.ttl, err = TTL(v); return err },
 	})
 	putParams = append(slices.Clip(writeParams), Param[keyParams]{
-		"exclusive", func(p *keyParams, v string) (err error) { p.exclusive, err = Bool(v); return err },
+		Name: "exclusive", Set: func(p *keyParams, v string) (err error) { p.exclusive, err = Bool(v); return err },
 	})
 	removeParams = append(slices.Clip(writeParams), Param[keyParams]{
-		"items", func(p *keyParams, v string) (err error) { p.items, err = Bool(v); return err },
+		Name: "items", Set: func(p *keyParams, v string) (err error) { p.items, err = Bool(v); return err },
 	})
 )
 

@@ -11,7 +11,7 @@ import (
 )
 
 // put answers PUT of a key.
-func (s *Server) put(x *Exchange) error {
+func (s *DataService) put(x *Exchange) error {
 	c, err := s.newCall(x, putParams)
 	if err != nil {
 		return err
@@ -19,14 +19,14 @@ func (s *Server) put(x *Exchange) error {
 	if err := c.checkExclusive(); err != nil {
 		return err
 	}
-	value, err := s.receive(x, &c, s.limits.ValueBytes)
+	value, err := s.receive(x, &c, s.Server.Limits().ValueBytes)
 	if err != nil {
 		return err
 	}
 	if err := s.enter(&c); err != nil {
 		return err
 	}
-	defer s.leave()
+	defer s.Server.Leave()
 	if c.params.exclusive {
 		return s.putExclusive(x, &c, value)
 	}
@@ -39,10 +39,9 @@ func (s *Server) put(x *Exchange) error {
 }
 
 // receive reads the body of a write, of at most limit bytes.
-func (s *Server) receive(x *Exchange, c *call, limit int) ([]byte, error) {
-	if !x.requestHead.sized && (x.requestHead.old || c.contentType != "" || c.encoding != "") {
-		x.synced = false // what follows may be the body, and is no request
-		return nil, errNoLength
+func (s *DataService) receive(x *Exchange, c *call, limit int) ([]byte, error) {
+	if err := x.RequireLength(c.contentType != "" || c.encoding != ""); err != nil {
+		return nil, err
 	}
 	// A body that has not come yet is taken in once there is room, but takes none:
 	// it may be slow.
@@ -50,11 +49,11 @@ func (s *Server) receive(x *Exchange, c *call, limit int) ([]byte, error) {
 		if err := s.enter(c); err != nil {
 			return nil, err
 		}
-		s.leave()
+		s.Server.Leave()
 	}
 	body, err := x.ReadBody(limit)
 	if err == nil {
-		s.metrics.received.Add(float64(len(body)))
+		s.Server.CountReceived(len(body))
 	}
 	return body, err
 }
@@ -64,7 +63,7 @@ func (s *Server) receive(x *Exchange, c *call, limit int) ([]byte, error) {
 // context would silently leave siblings. So
 // would one with the context of a write that went beside values which its author
 // had not read: that has seen nothing.
-func (s *Server) remove(x *Exchange) error {
+func (s *DataService) remove(x *Exchange) error {
 	c, err := s.newCall(x, removeParams)
 	if err != nil {
 		return err
@@ -85,7 +84,7 @@ func (s *Server) remove(x *Exchange) error {
 	if err := s.enter(&c); err != nil {
 		return err
 	}
-	defer s.leave()
+	defer s.Server.Leave()
 	done, err := s.write(x, &c, coordinator.Put{Tombstone: true})
 	if err != nil {
 		return err

@@ -255,7 +255,7 @@ func TestWritesRefused(t *testing.T) {
 // TestMetadataFits: the limit counts names and values, and nothing else.
 func TestMetadataFits(t *testing.T) {
 	n := start(t, new(scripted))
-	for size, status := range map[int]int{maxMetaBytes: 204, maxMetaBytes + 1: 413} {
+	for size, status := range map[int]int{metaLimit: 204, metaLimit + 1: 413} {
 		header := []string{"X-Starling-Meta-A: " + strings.Repeat("m", 4095), "X-Starling-Meta-B: " + strings.Repeat("m", size-4097)}
 		if a := n.do("PUT", "/kv/b/k", "", header...); a.status != status {
 			t.Errorf("%d bytes: %d %s", size, a.status, a.body)

@@ -25,7 +25,7 @@ func nameItem(key kv.Key) (kind, item string) {
 	if key.Kind == 0 {
 		return "", ""
 	}
-	return key.Kind.String(), escape(key.Item)
+	return key.Kind.String(), kv.EscapeName(key.Item)
 }
 
 // The parameters that name an item under the key of the path, as /quarantine does.
@@ -54,8 +54,8 @@ type quarantineParams struct {
 }
 
 var knownQuarantineParams = []Param[quarantineParams]{
-	{paramAfter, func(p *quarantineParams, v string) (err error) { p.after, err = parsePlace(v); return err }},
-	{paramLimit, func(p *quarantineParams, v string) (err error) {
+	{Name: adminParamAfter, Set: func(p *quarantineParams, v string) (err error) { p.after, err = parsePlace(v); return err }},
+	{Name: adminParamLimit, Set: func(p *quarantineParams, v string) (err error) {
 		if p.limit, err = strconv.Atoi(v); err != nil || p.limit < 1 || p.limit > maxPage {
 			return fmt.Errorf("%q: use 1 to %d records", v, maxPage)
 		}
@@ -64,7 +64,7 @@ var knownQuarantineParams = []Param[quarantineParams]{
 }
 
 // quarantine answers with a page of what is in quarantine on this node.
-func (s *Server) quarantine(x *Exchange) error {
+func (s *AdminService) quarantine(x *Exchange) error {
 	p, err := Query(x.Query, knownQuarantineParams)
 	if err != nil {
 		return err
@@ -72,10 +72,10 @@ func (s *Server) quarantine(x *Exchange) error {
 	if p.limit == 0 {
 		p.limit = defaultPage
 	}
-	state := s.repairs.Repairs()
+	state := s.Repairs.Repairs()
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
-	records, more, err := s.repairs.Quarantine(ctx, p.after, p.limit)
+	records, more, err := s.Repairs.Quarantine(ctx, p.after, p.limit)
 	if err != nil {
 		return err
 	}
@@ -92,7 +92,7 @@ func (s *Server) quarantine(x *Exchange) error {
 
 func newQuarantinedJSON(q quarantine.Entry) schema.QuarantinedRecord {
 	out := schema.QuarantinedRecord{
-		Bucket: q.Key.Bucket, Key: escape(q.Key.Name), Partition: int(q.Partition), Why: string(q.Why), Hash: q.Record.Hash(),
+		Bucket: q.Key.Bucket, Key: kv.EscapeName(q.Key.Name), Partition: int(q.Partition), Why: string(q.Why), Hash: q.Record.Hash(),
 		Siblings: make([]schema.QuarantinedSibling, len(q.Record.Live)),
 	}
 	out.ItemKind, out.Item = nameItem(q.Key)
@@ -109,7 +109,7 @@ func newQuarantinedJSON(q quarantine.Entry) schema.QuarantinedRecord {
 func newQuarantinedSiblingJSON(v kv.Version) schema.QuarantinedSibling {
 	return schema.QuarantinedSibling{
 		Dot: v.Dot.String(), Kind: kvjson.KindName(v.Value.Kind), Modified: v.Value.Stamp.Time().UTC(),
-		Length: v.Value.Length, Checksum: string(appendChecksum(nil, v.Value.Checksum)),
+		Length: v.Value.Length, Checksum: formatChecksum(v.Value.Checksum),
 	}
 }
 
@@ -117,9 +117,9 @@ func newQuarantinedSiblingJSON(v kv.Version) schema.QuarantinedSibling {
 // partition/bucket/key, the key percent-encoded. The place of an item goes on with its
 // kind and its name: ?kind/item.
 func formatPlace(at kv.Slot) string {
-	place := strconv.Itoa(int(at.Partition)) + "/" + at.Key.Bucket + "/" + escape(at.Key.Name)
+	place := strconv.Itoa(int(at.Partition)) + "/" + at.Key.Bucket + "/" + kv.EscapeName(at.Key.Name)
 	if at.Key.Kind != 0 {
-		place += "?" + at.Key.Kind.String() + "/" + escape(at.Key.Item)
+		place += "?" + at.Key.Kind.String() + "/" + kv.EscapeName(at.Key.Item)
 	}
 	return place
 }

@@ -87,7 +87,7 @@ func TestQuarantineRefused(t *testing.T) {
 func TestDecide(t *testing.T) {
 	all := &repairs{quarantined: quarantined(t)}
 	n := start(t, new(scripted), func(o *Options) { o.Repairs = all })
-	target := "b/" + escape(hostileName) + "?hash=" + all.quarantined[0].Record.Hash()
+	target := "b/" + kv.EscapeName(hostileName) + "?hash=" + all.quarantined[0].Record.Hash()
 	a := do(t, n.admin, "POST", "/quarantine/restore/"+target, "")
 	if a.status != 200 {
 		t.Fatalf("%d %s", a.status, a.body)
@@ -154,7 +154,7 @@ func TestReplicaInQuarantine(t *testing.T) {
 	held[0].Quarantined = true
 	n := start(t, new(scripted), inspecting(&inspector{held: held}))
 	var out schema.Replica
-	a := n.adminGet("/replica/b/" + escape(hostileName) + "?values=true")
+	a := n.adminGet("/replica/b/" + kv.EscapeName(hostileName) + "?values=true")
 	if err := json.Unmarshal([]byte(a.body), &out); err != nil || out.Record != nil || out.Quarantine == nil {
 		t.Fatalf("%v: %d %s", err, a.status, a.body)
 	}

@@ -39,17 +39,17 @@ type Selection struct {
 }
 
 // repairState answers with the state of all repairs.
-func (s *Server) repairState(x *Exchange) error {
-	x.RespondJSON(fasthttp.StatusOK, s.repairs.Repairs())
+func (s *AdminService) repairState(x *Exchange) error {
+	x.RespondJSON(fasthttp.StatusOK, s.Repairs.Repairs())
 	return nil
 }
 
 var knownRepairParams = []Param[Selection]{
-	{"bucket", func(p *Selection, v string) error {
+	{Name: "bucket", Set: func(p *Selection, v string) error {
 		p.Bucket = v
 		return kv.Key{Bucket: v, Name: "any"}.Validate()
 	}},
-	{paramPartition, func(p *Selection, v string) error {
+	{Name: paramPartition, Set: func(p *Selection, v string) error {
 		partition, err := strconv.Atoi(v)
 		if err != nil || partition < 0 {
 			return fmt.Errorf("%q: use the number of a partition, as status --key shows it", v)
@@ -57,7 +57,7 @@ var knownRepairParams = []Param[Selection]{
 		p.Partition = &partition
 		return nil
 	}},
-	{"node", func(p *Selection, v string) error {
+	{Name: "node", Set: func(p *Selection, v string) error {
 		p.Node = v
 		return nil
 	}},
@@ -65,14 +65,14 @@ var knownRepairParams = []Param[Selection]{
 
 // repair begins a repair and answers with the state, from which progress can be
 // read by asking again.
-func (s *Server) repair(x *Exchange) error {
+func (s *AdminService) repair(x *Exchange) error {
 	what, err := Query(x.Query, knownRepairParams)
 	if err != nil {
 		return err
 	}
-	if err := s.repairs.Repair(what); err != nil {
+	if err := s.Repairs.Repair(what); err != nil {
 		return err
 	}
-	x.RespondJSON(fasthttp.StatusAccepted, s.repairs.Repairs())
+	x.RespondJSON(fasthttp.StatusAccepted, s.Repairs.Repairs())
 	return nil
 }

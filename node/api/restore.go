@@ -23,29 +23,29 @@ type decideParams struct {
 }
 
 var knownDecideParams = []Param[decideParams]{
-	{"hash", func(p *decideParams, v string) error {
+	{Name: "hash", Set: func(p *decideParams, v string) error {
 		if len(v) != 16 {
 			return fmt.Errorf("%q: use the hash that /quarantine shows", v)
 		}
 		p.hash = v
 		return nil
 	}},
-	{paramItemKind, func(p *decideParams, v string) error { p.kind = v; return nil }},
-	{paramItem, func(p *decideParams, v string) error { p.item = v; return nil }},
+	{Name: paramItemKind, Set: func(p *decideParams, v string) error { p.kind = v; return nil }},
+	{Name: paramItem, Set: func(p *decideParams, v string) error { p.item = v; return nil }},
 }
 
 // decider is a method of [Repairs] that restores or discards a record.
 type decider func(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error)
 
 // restore writes again what a record in quarantine holds.
-func (s *Server) restore(x *Exchange) error { return s.decide(x, s.repairs.Restore) }
+func (s *AdminService) restore(x *Exchange) error { return s.decide(x, s.Repairs.Restore) }
 
 // discard removes a record from quarantine.
-func (s *Server) discard(x *Exchange) error { return s.decide(x, s.repairs.Discard) }
+func (s *AdminService) discard(x *Exchange) error { return s.decide(x, s.Repairs.Discard) }
 
 // decide does with a record in quarantine what a person decided. It is named by
 // key, item and hash, so that nobody decides on what was not shown.
-func (s *Server) decide(x *Exchange, do decider) error {
+func (s *AdminService) decide(x *Exchange, do decider) error {
 	key, err := Key(x.Path)
 	if err != nil {
 		return err
@@ -67,7 +67,7 @@ func (s *Server) decide(x *Exchange, do decider) error {
 		return err
 	}
 	out := schema.QuarantineResult{
-		Node: s.inspector.Cluster().Node, Bucket: key.Bucket, Key: escape(key.Name), Hash: p.hash, Removed: done.Removed,
+		Node: s.Inspector.Cluster().Node, Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Hash: p.hash, Removed: done.Removed,
 		Siblings: make([]schema.SiblingResult, len(done.Became)),
 	}
 	out.ItemKind, out.Item = nameItem(key)

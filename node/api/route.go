@@ -12,13 +12,11 @@ import (
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
-	"github.com/starling-kv/starling/node/console"
 )
 
 // A Handler answers an exchange, or returns why it cannot.
-type Handler func(s *Server, x *Exchange) error
+type Handler func(x *Exchange) error
 
 // Port says which listener a connection came in by, as a set of one.
 type Port uint8
@@ -26,6 +24,8 @@ type Port uint8
 const (
 	DataPort Port = 1 << iota
 	AdminPort
+
+	AllPorts = DataPort | AdminPort
 )
 
 // A Route is what is served under a path: that path alone or, if it ends in a
@@ -60,94 +60,6 @@ type Method struct {
 	handler Handler
 }
 
-// get is the verbs of what can only be looked at.
-func get(needs access.Role, h Handler) []Method {
-	return []Method{{fasthttp.MethodGet, needs, h}, {fasthttp.MethodHead, needs, h}}
-}
-
-// items is the verbs of what stands under keys.
-func items(look, edit, remove Handler) []Method {
-	return append(get(access.Read, look),
-		Method{fasthttp.MethodPost, access.Write, edit}, Method{fasthttp.MethodDelete, access.Write, remove})
-}
-
-// routes is all that is served, where, and to whom.
-var routes = []Route{
-	{"/kv/", DataPort | AdminPort, ScopeBucket, []Method{
-		{fasthttp.MethodGet, access.Read, (*Server).get},
-		{fasthttp.MethodHead, access.Read, (*Server).get},
-		{fasthttp.MethodPut, access.Write, (*Server).put},
-		{fasthttp.MethodDelete, access.Write, (*Server).remove},
-	}},
-	// Each request of a batch is judged by itself, and lists leave out what may not be read.
-	{"/batch", DataPort | AdminPort, ScopeDeferred, []Method{{fasthttp.MethodPost, access.Any, (*Server).batch}}},
-	{"/buckets", DataPort | AdminPort, ScopeCluster, get(access.Any, (*Server).listBuckets)},
-	{"/buckets/", DataPort | AdminPort, ScopeBucket, []Method{
-		{fasthttp.MethodGet, access.Read, (*Server).getBucket},
-		{fasthttp.MethodHead, access.Read, (*Server).getBucket},
-		{fasthttp.MethodPut, access.Admin, (*Server).putBucket},
-		{fasthttp.MethodDelete, access.Admin, (*Server).deleteBucket},
-	}},
-	{"/counter/", DataPort | AdminPort, ScopeBucket, items((*Server).getCounter, (*Server).editCounter, removeKind(0))},
-	{"/set/", DataPort | AdminPort, ScopeBucket, items((*Server).getSet, (*Server).editSet, removeKind(kv.ItemSet))},
-	{"/hash/", DataPort | AdminPort, ScopeBucket, items((*Server).getHash, (*Server).editHash, removeKind(kv.ItemHash))},
-	{"/zset/", DataPort | AdminPort, ScopeBucket, items((*Server).getZSet, (*Server).editZSet, removeKind(kv.ItemZSet))},
-	{"/expire/", DataPort | AdminPort, ScopeBucket, append(get(access.Read, (*Server).expiry),
-		Method{fasthttp.MethodPost, access.Write, (*Server).expire})},
-	{"/copy/", AdminPort, ScopeBucket, []Method{{fasthttp.MethodPost, access.Write, (*Server).copyKeys}}},
-	{"/watch/", DataPort | AdminPort, ScopeBucket, []Method{{fasthttp.MethodGet, access.Read, (*Server).watch}}},
-	{"/livez", DataPort | AdminPort, ScopeCluster, get(access.None, (*Server).livez)},
-	{"/readyz", DataPort | AdminPort, ScopeCluster, get(access.None, (*Server).readyz)},
-	{"/ok-to-stop", DataPort | AdminPort, ScopeCluster, get(access.None, (*Server).serveOKToStop)},
-	{"/cluster", DataPort | AdminPort, ScopeCluster, get(access.Any, (*Server).cluster)},
-	{"/access", DataPort | AdminPort, ScopeAuthenticated, []Method{{fasthttp.MethodPut, access.Admin, (*Server).setAccess}}},
-	{"/tokens", DataPort | AdminPort, ScopeAuthenticated, append(get(access.Admin, (*Server).listTokens),
-		Method{fasthttp.MethodPost, access.Admin, (*Server).createToken})},
-	{"/tokens/", DataPort | AdminPort, ScopeAuthenticated, []Method{{fasthttp.MethodDelete, access.Admin, (*Server).revokeToken}}},
-	{"/secrets", AdminPort, ScopeCluster, get(access.Admin, (*Server).secrets)},
-	{"/metrics", AdminPort, ScopeCluster, get(access.Metrics, (*Server).metricsPage)},
-	{"/replica", AdminPort, ScopeCluster, get(access.Admin, (*Server).partition)},
-	{"/replica/", AdminPort, ScopeBucket, get(access.Admin, (*Server).replica)},
-	{"/explain/", AdminPort, ScopeBucket, get(access.Read, (*Server).explainKey)},
-	{"/quarantine", AdminPort, ScopeCluster, get(access.Admin, (*Server).quarantine)},
-	{"/quarantine/restore/", AdminPort, ScopeBucket, []Method{{fasthttp.MethodPost, access.Admin, (*Server).restore}}},
-	{"/quarantine/discard/", AdminPort, ScopeBucket, []Method{{fasthttp.MethodPost, access.Admin, (*Server).discard}}},
-	{"/repairs", AdminPort, ScopeCluster, get(access.Any, (*Server).repairState)},
-	{"/repair", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPost, access.Admin, (*Server).repair}}},
-	{"/acknowledge-loss", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPost, access.Admin, (*Server).acknowledgeLoss}}},
-	{"/confirm-start", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPost, access.Admin, (*Server).confirmStart}}},
-	{"/backup/look", AdminPort, ScopeCluster, get(access.Admin, (*Server).backupLook)},
-	{"/backup/release", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPost, access.Admin, (*Server).backupRelease}}},
-	{"/backup/records", AdminPort, ScopeCluster, append(get(access.Admin, (*Server).backupRecords),
-		Method{fasthttp.MethodPut, access.Admin, (*Server).restoreRecords})},
-	{"/backup/made", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPut, access.Admin, (*Server).backupMade}}},
-	{"/change", AdminPort, ScopeCluster, []Method{
-		{fasthttp.MethodGet, access.Admin, (*Server).planChange},
-		{fasthttp.MethodHead, access.Admin, (*Server).planChange},
-		{fasthttp.MethodPost, access.Admin, (*Server).obey},
-	}},
-	// The other node judges what it is asked.
-	{"/node/", AdminPort, ScopeDeferred, []Method{
-		{fasthttp.MethodGet, access.Any, (*Server).forward},
-		{fasthttp.MethodHead, access.Any, (*Server).forward},
-		{fasthttp.MethodPost, access.Any, (*Server).forward},
-		{fasthttp.MethodPut, access.Any, (*Server).forward},
-	}},
-	{"/debug/pprof/", AdminPort, ScopeCluster, get(access.Admin, (*Server).profile)},
-	{"/nodes", AdminPort, ScopeCluster, get(access.Any, (*Server).nodes)},
-	{"/history", AdminPort, ScopeCluster, get(access.Metrics, (*Server).history)},
-	{"/whatif/", AdminPort, ScopeBucket, get(access.Read, (*Server).whatIf)},
-	{"/whatif", AdminPort, ScopeCluster, get(access.Metrics, (*Server).whatIfAll)},
-	{"/samples", AdminPort, ScopeCluster, get(access.Admin, (*Server).samples)},
-	// It leaves out the buckets that may not be read.
-	{"/siblings", AdminPort, ScopeDeferred, get(access.Any, (*Server).several)},
-	{"/dev", AdminPort, ScopeCluster, get(access.Admin, (*Server).devStatus)},
-	{"/dev/", AdminPort, ScopeCluster, []Method{{fasthttp.MethodPost, access.Admin, (*Server).devOrder}}},
-	// The page holds nothing of the cluster: it asks the routes above, with the token of its reader.
-	{"/", AdminPort, ScopeCluster, get(access.None, (*Server).console)},
-	{console.Path, AdminPort, ScopeCluster, get(access.None, (*Server).console)},
-}
-
 func (r *Route) matches(path []byte, p Port) bool {
 	if r.Ports&p == 0 {
 		return false
@@ -171,7 +83,7 @@ func (r *Route) allowedMethods() string {
 const noRoute = "none"
 
 // dispatch has the exchange answered.
-func (s *Server) dispatch(x *Exchange) {
+func (s *HTTPServer) dispatch(x *Exchange) {
 	label := noRoute
 	s.metrics.inFlight.Inc()
 	defer func() {
@@ -206,13 +118,13 @@ const statusHangup = 499
 const NoRouteMessage = "nothing is served under this path"
 
 // route finds who answers and lets them.
-func (s *Server) route(x *Exchange) (*Route, error) {
+func (s *HTTPServer) route(x *Exchange) (*Route, error) {
 	path, query, err := Target(x.Target())
 	if err != nil {
 		return nil, err
 	}
-	for i := range routes {
-		if r := &routes[i]; r.matches(path, x.conn.port) {
+	for _, r := range s.routes {
+		if r.matches(path, x.conn.port) {
 			x.Path, x.Query = path[len(r.Path):], query
 			return r, r.serve(s, x)
 		}
@@ -223,7 +135,7 @@ func (s *Server) route(x *Exchange) (*Route, error) {
 	}
 }
 
-func (r *Route) serve(s *Server, x *Exchange) error {
+func (r *Route) serve(s *HTTPServer, x *Exchange) error {
 	for _, v := range r.Methods {
 		if v.Name != string(x.Method()) {
 			continue
@@ -231,7 +143,7 @@ func (r *Route) serve(s *Server, x *Exchange) error {
 		if err := r.begin(s, x, v); err != nil {
 			return err
 		}
-		err := v.handler(s, x)
+		err := v.handler(x)
 		if v.role == access.Admin && !x.isSafe() {
 			s.note(x, err)
 		}
@@ -249,23 +161,23 @@ func (r *Route) serve(s *Server, x *Exchange) error {
 
 // passesProof reports whether a request asks another node, by way of this one, for what needs
 // a token everywhere: that node trusts this one in how the token came.
-func passesProof(target []byte) bool {
+func (s *HTTPServer) passesProof(target []byte) bool {
 	path, _, _ := bytes.Cut(target, []byte("?"))
-	name, passed := bytes.CutPrefix(path, []byte("/node/"))
+	name, passed := bytes.CutPrefix(path, []byte(ForwardPath))
 	_, path, _ = bytes.Cut(name, []byte("/"))
 	path = append([]byte("/"), path...)
-	return passed && slices.ContainsFunc(routes, func(r Route) bool { return r.scope == ScopeAuthenticated && r.matches(path, AdminPort) })
+	return passed && slices.ContainsFunc(s.routes, func(r *Route) bool { return r.scope == ScopeAuthenticated && r.matches(path, AdminPort) })
 }
 
 // begin does what comes before the handler, or says why that has nothing to do.
-func (r *Route) begin(s *Server, x *Exchange, v Method) error {
+func (r *Route) begin(s *HTTPServer, x *Exchange, v Method) error {
 	x.edits = v.Name == fasthttp.MethodPost && r.Ports&DataPort != 0 // what operators order has no body
 	if x.requestHead.web {
 		if err := s.guard(x); err != nil {
 			return err
 		}
 	}
-	if !x.conn.secure() && passesProof(x.Target()) {
+	if !x.conn.secure() && s.passesProof(x.Target()) {
 		return insecure(x)
 	}
 	if err := s.admit(x, v.role, r.scope); err != nil {
@@ -275,4 +187,41 @@ func (r *Route) begin(s *Server, x *Exchange, v Method) error {
 		return x.readNothing()
 	}
 	return nil
+}
+
+// The paths of two routes that the server itself must recognize.
+const (
+	// WatchPath serves event streams, which report temporary failures with status 200.
+	WatchPath = "/watch/"
+	// ForwardPath forwards requests to another node, which relies on this node to insist on HTTPS.
+	ForwardPath = "/node/"
+)
+
+// NewRoute returns a route without methods.
+func NewRoute(path string, ports Port, scope Scope) *Route {
+	return &Route{Path: path, Ports: ports, scope: scope}
+}
+
+// Handle adds an HTTP method, with the role that a client needs for it, and returns r.
+func (r *Route) Handle(method string, role access.Role, h Handler) *Route {
+	r.Methods = append(r.Methods, Method{method, role, h})
+	return r
+}
+
+// Get adds the methods GET and HEAD, and returns r.
+func (r *Route) Get(role access.Role, h Handler) *Route {
+	return r.Handle(fasthttp.MethodGet, role, h).Handle(fasthttp.MethodHead, role, h)
+}
+
+// Put adds the method PUT, and returns r.
+func (r *Route) Put(role access.Role, h Handler) *Route { return r.Handle(fasthttp.MethodPut, role, h) }
+
+// Post adds the method POST, and returns r.
+func (r *Route) Post(role access.Role, h Handler) *Route {
+	return r.Handle(fasthttp.MethodPost, role, h)
+}
+
+// Delete adds the method DELETE, and returns r.
+func (r *Route) Delete(role access.Role, h Handler) *Route {
+	return r.Handle(fasthttp.MethodDelete, role, h)
 }

@@ -34,7 +34,7 @@ func TestEveryRouteOnEveryPort(t *testing.T) {
 			return new(net.Dialer).DialContext(ctx, "tcp", n.admin)
 		}
 	})
-	for _, r := range routes {
+	for _, r := range n.routes {
 		for _, p := range []Port{DataPort, AdminPort} {
 			served := p == AdminPort || !slices.Contains(adminOnly, r.Path)
 			if served != (r.Ports&p != 0) {
@@ -50,18 +50,21 @@ func TestEveryRouteOnEveryPort(t *testing.T) {
 	}
 }
 
-func checkRoute(t *testing.T, n *node, r Route, p Port, method string) {
+func checkRoute(t *testing.T, n *node, r *Route, p Port, method string) {
 	t.Helper()
 	addr := map[Port]string{DataPort: n.data, AdminPort: n.admin}[p]
 	a := do(t, addr, method, target(r.Path, method), body(r.Path, method), adminField)
-	allowed := slices.ContainsFunc(r.Methods, func(v Method) bool { return v.Name == method })
+	allow := make([]string, len(r.Methods))
+	for i, m := range r.Methods {
+		allow[i] = m.Name
+	}
 	switch {
 	case r.Ports&p == 0:
 		if a.status != 404 || method != "HEAD" && a.error(t).Code != schema.CodeNoRoute {
 			t.Errorf("out of reach, and answered %d %s", a.status, a.body)
 		}
-	case !allowed:
-		if a.status != 405 || a.Header.Get("Allow") != r.allowedMethods() || method != "HEAD" && a.error(t).Code != codeMethod {
+	case !slices.Contains(allow, method):
+		if a.status != 405 || a.Header.Get("Allow") != strings.Join(allow, ", ") || method != "HEAD" && a.error(t).Code != "method_not_allowed" {
 			t.Errorf("not allowed, and answered %d %v %s", a.status, a.Header, a.body)
 		}
 	case a.status/100 != 2:
@@ -118,9 +121,9 @@ func body(path, method string) string {
 		return ""
 	}
 	return map[string]string{
-		"/counter/": counterExample, "/set/": setExample, "/hash/": hashExample, "/zset/": zsetExample, "/expire/": expireExample,
-		"/batch": batchExample, "/tokens": tokenExample, "/access": `{"closed": false}`,
-		"/backup/made": madeExample,
+		"/counter/": counterBody, "/set/": setBody, "/hash/": hashBody, "/zset/": zsetBody, "/expire/": expireBody,
+		"/batch": batchBody, "/tokens": tokenBody, "/access": `{"closed": false}`,
+		"/backup/made": madeBody,
 	}[path]
 }
 
@@ -143,6 +146,32 @@ func TestNoOtherPath(t *testing.T) {
 	for _, path := range []string{"/kv/../livez", "/kv/b%2f..%2f..%2flivez", "/kv//livez", "/kv/%2e%2e/metrics"} {
 		if a := n.do("GET", path, ""); a.status != 400 || !strings.Contains(a.body, "bucket") && !strings.Contains(a.body, "no key") {
 			t.Errorf("%s: %d %s", path, a.status, a.body)
+		}
+	}
+}
+
+// Valid request bodies. The error messages of the routes show the same ones as examples.
+const (
+	counterBody = `{"add": 5}`
+	setBody     = `{"add": ["milk", "tea"], "remove": ["egg"]}`
+	hashBody    = `{"set": {"name": "Ann"}, "add": {"logins": 1}, "remove": ["mail"]}`
+	zsetBody    = `{"set": {"ann": 12.5}, "add": {"bob": 1}, "remove": ["cid"]}`
+	expireBody  = `{"ttl": "30m"}`
+	batchBody   = `{"requests": [{"put": "carts/ann", "value": "milk"}, {"get": "carts/bob"}]}`
+	tokenBody   = `{"role": "write", "buckets": ["carts"], "ttl": "720h", "rate": 100}`
+	madeBody    = `{"time": "2026-12-20T03:00:00Z", "whole": true}`
+)
+
+// The example in the error for malformed JSON is a body that the route accepts in TestEveryRouteOnEveryPort.
+func TestErrorsShowValidExamples(t *testing.T) {
+	n := start(t, new(scripted))
+	for _, route := range []string{
+		"POST /counter/", "POST /set/", "POST /hash/", "POST /zset/", "POST /expire/", "POST /batch", "POST /tokens", "PUT /backup/made",
+	} {
+		method, path, _ := strings.Cut(route, " ")
+		e := do(t, n.admin, method, target(path, method), "[", adminField).error(t)
+		if want := body(path, method); !strings.HasSuffix(e.Message, want) {
+			t.Errorf("%s: got the message %q, want the example %s", route, e.Message, want)
 		}
 	}
 }

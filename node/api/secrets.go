@@ -2,10 +2,10 @@ package api
 
 import "github.com/valyala/fasthttp"
 
-func (s *Server) secrets(x *Exchange) error {
+func (s *AdminService) secrets(x *Exchange) error {
 	if _, err := Query(x.Query, []Param[struct{}](nil)); err != nil {
 		return err
 	}
-	x.RespondJSON(fasthttp.StatusOK, s.inspector.Secrets())
+	x.RespondJSON(fasthttp.StatusOK, s.Inspector.Secrets())
 	return nil
 }

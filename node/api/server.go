@@ -3,115 +3,28 @@ package api
 import (
 	"context"
 	"net"
-	"net/http"
 	"sync/atomic"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus/promhttp"
+	"github.com/prometheus/client_golang/prometheus"
 	"go.uber.org/zap"
-	"golang.org/x/sync/singleflight"
 
-	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/netio/listener"
 	"github.com/starling-kv/starling/internal/netio/tlsport"
-	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/vclock"
 )
 
-// Server answers the clients of one node on its data port, and its operator on
-// its admin port. It is safe for concurrent use.
-type Server struct {
-	kv        KV
-	watches   Watch
-	clock     *kv.Clock
-	inspector Inspector
-	repairs   Repairs
-	orders    Orders
-	backups   Backups
-	buckets   Buckets
-	access    Access
-	overview  Overview
-	copy      Copier
-	devSocket string
-	gate      *access.Gate
-	audit     *audit.Log
-	defaults  coordinator.Defaults
-	reach     func(ctx context.Context, node string) (net.Conn, error)
-	keyring   func() *vclock.Keyring
-	metrics   *metrics
-	scrape    http.Handler // answers /metrics
-	log       *zap.Logger
-	web       Web
-	limits    Limits
-	timeout   time.Duration // of requests that choose none
-	tls       *tlsport.Port // nil: HTTPS is not served
-
-	requests *limiter // requests on keys under way
-	held     budget   // bytes of bodies and heads
-	shared   sharedValues
-	faults   atomic.Uint64
-
-	stopChecks singleflight.Group // see checkStop
-
-	base  context.Context // the parent of all requests
-	conns *listener.Conns[*conn]
-	ports [AdminPort + 1]listener.Port
-}
-
-// New returns a server without listeners. Close it to end what it serves.
-func New(o Options) (*Server, error) {
-	if err := o.check(); err != nil {
-		return nil, err
-	}
-	limits, err := o.Limits.withDefaults()
-	if err != nil {
-		return nil, err
-	}
-	m, err := newMetrics(o.Registry)
-	if err != nil {
-		return nil, err
-	}
-	s := &Server{
-		kv: o.KV, watches: o.Watch, clock: o.Clock, inspector: o.Inspector, repairs: o.Repairs, orders: o.Orders, backups: o.Backups,
-		buckets: o.Buckets, defaults: o.Defaults,
-		overview: o.Overview, copy: o.Copy, devSocket: o.DevSocket,
-		access: o.Access, gate: o.Gate, audit: o.Audit,
-		reach: o.Reach, keyring: o.Keyring, log: o.Log, limits: limits, timeout: o.Timeout, web: o.Web,
-		metrics: m, scrape: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),
-		tls:      o.TLS,
-		requests: newLimiter(limits.Requests, o.Late),
-		held:     budget{limit: int64(limits.HeldBytes)},
-		conns:    listener.New[*conn](o.Log),
-	}
-	s.base = s.conns.Base
-	for _, p := range []Port{DataPort, AdminPort} {
-		s.ports[p] = listener.Port{Most: limits.Connections, Strangers: o.TLS.Lobby(limits.Connections)}
-	}
-	return s, m.showLimit(o.Registry, s.requests)
-}
-
-// Serve answers clients who connect to ln until the server is closed, and then
-// returns nil; or until ln fails, and then returns why. It closes ln.
-func (s *Server) Serve(ln net.Listener) error { return s.serve(ln, DataPort, false) }
-
-// ServeAdmin does as [Server.Serve] does, and answers what only the operator
-// should reach too.
-func (s *Server) ServeAdmin(ln net.Listener) error { return s.serve(ln, AdminPort, false) }
-
-// ServePassed does as [Server.ServeAdmin] does for operators who ask another node about
-// this one.
-func (s *Server) ServePassed(ln net.Listener) error { return s.serve(ln, AdminPort, true) }
-
-func (s *Server) serve(ln net.Listener, p Port, passed bool) error {
-	return s.conns.Serve(ln, func(nc net.Conn) { s.ServeConn(nc, p, passed) })
+// Serve accepts connections on ln for port p. It returns nil when the server is closed, or the listener's error, and
+// closes ln in either case. If forwarded is true, the connections come from other nodes and count as encrypted.
+func (s *HTTPServer) Serve(ln net.Listener, p Port, forwarded bool) error {
+	return s.conns.Serve(ln, func(nc net.Conn) { s.ServeConn(nc, p, forwarded) })
 }
 
 // ServeConn starts to serve a connection, or refuses it if there are too many.
-func (s *Server) ServeConn(nc net.Conn, p Port, passed bool) {
+func (s *HTTPServer) ServeConn(nc net.Conn, p Port, forwarded bool) {
 	c, crowded := newConn(s, nc, p), s.limits.crowded(nc, p)
-	c.passed = passed
+	c.passed = forwarded
 	c.guest = s.conns.Enter(c, nc, &s.ports[p], crowded)
 	switch {
 	case c.guest != nil:
@@ -129,7 +42,7 @@ func (s *Server) ServeConn(nc net.Conn, p Port, passed bool) {
 }
 
 // forget is called by a connection when it has ended.
-func (s *Server) forget(c *conn) {
+func (s *HTTPServer) forget(c *conn) {
 	c.guest.Leave()
 	s.metrics.connections.Dec()
 	s.conns.Leave(c)
@@ -139,7 +52,95 @@ func (s *Server) forget(c *conn) {
 // closes their connections. When ctx ends first, it ends the contexts of the
 // requests, cuts their connections, and returns the reason of ctx. It may be
 // called again, and then waits likewise.
-func (s *Server) Close(ctx context.Context) error {
+func (s *HTTPServer) Close(ctx context.Context) error {
 	_, err := s.conns.Close(ctx)
 	return err
+}
+
+// HTTPConfig configures a [Server]. TLS, Web, Limits and SchedulerLag are optional.
+type HTTPConfig struct {
+	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
+	Gate  *access.Gate
+	Audit *audit.Log
+	// Registry receives the server's metrics.
+	Registry prometheus.Registerer
+	Log      *zap.Logger
+	// TLS serves the clients that start with a TLS handshake, on the same ports as plain HTTP. If nil, they are refused.
+	TLS    *tlsport.Port
+	Web    Web
+	Limits Limits
+	// Timeout is the default timeout of requests on keys. It includes the wait in [Server.Enter].
+	Timeout time.Duration
+	// SchedulerLag returns the current average delay of timers. Above one millisecond, the server lowers its concurrency
+	// limit. The function is called often.
+	SchedulerLag func() time.Duration
+}
+
+// HTTPServer serves HTTP/1.1 on a node's data port and admin port. It is safe for concurrent use.
+type HTTPServer struct {
+	routes  []*Route
+	gate    *access.Gate
+	audit   *audit.Log
+	metrics *metrics
+	log     *zap.Logger
+	web     Web
+	limits  Limits
+	timeout time.Duration // default timeout of requests on keys
+	tls     *tlsport.Port // nil if the node serves no HTTPS
+
+	requests *limiter // limits the concurrent requests on keys
+	held     budget   // bytes of memory that bodies and request heads occupy
+	shared   sharedValues
+	faults   atomic.Uint64 // number of internal errors so far, which identifies each one in the log
+
+	base  context.Context // parent of the contexts of all requests
+	conns *listener.Conns[*conn]
+	ports [AdminPort + 1]listener.Port
+}
+
+// NewHTTPServer returns a server without routes or listeners.
+func NewHTTPServer(cfg HTTPConfig) (*HTTPServer, error) {
+	if err := cfg.Web.Validate(); err != nil {
+		return nil, err
+	}
+	limits, err := cfg.Limits.withDefaults()
+	if err != nil {
+		return nil, err
+	}
+	m, err := newMetrics(cfg.Registry)
+	if err != nil {
+		return nil, err
+	}
+	s := &HTTPServer{
+		gate: cfg.Gate, audit: cfg.Audit, metrics: m, log: cfg.Log, web: cfg.Web, limits: limits, timeout: cfg.Timeout, tls: cfg.TLS,
+		requests: newLimiter(limits.Requests, cfg.SchedulerLag),
+		held:     budget{limit: int64(limits.HeldBytes)},
+		conns:    listener.New[*conn](cfg.Log),
+	}
+	s.base = s.conns.Base
+	for _, p := range []Port{DataPort, AdminPort} {
+		s.ports[p] = listener.Port{Most: limits.Connections, Strangers: cfg.TLS.Lobby(limits.Connections)}
+	}
+	return s, m.showLimit(cfg.Registry, s.requests)
+}
+
+// SetRoutes sets the route table, which is searched in order. It must be called before the first connection is served.
+func (s *HTTPServer) SetRoutes(routes []*Route) { s.routes = routes }
+
+// Limits returns the server's limits, with the defaults filled in.
+func (s *HTTPServer) Limits() Limits { return s.limits }
+
+// BaseContext returns the context in which requests run. It is canceled when [Server.Close] stops waiting for them.
+func (s *HTTPServer) BaseContext() context.Context { return s.base }
+
+// Usage is the amount of limited resources that a server has in use.
+type Usage struct {
+	Connections int   // open connections on all ports
+	Requests    int   // admitted requests on keys
+	HeldBytes   int64 // memory that counts against [Limits.HeldBytes]
+}
+
+// Usage returns the resources that are in use. All figures return to zero when the last connection has closed.
+func (s *HTTPServer) Usage() Usage {
+	return Usage{Connections: len(s.conns.All()), Requests: s.requests.underWay(), HeldBytes: s.held.used.Load()}
 }

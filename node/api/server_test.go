@@ -6,6 +6,7 @@ import (
 	"net"
 	"os"
 	"runtime"
+	"strconv"
 	"strings"
 	"sync"
 	"sync/atomic"
@@ -258,21 +259,27 @@ func TestTimeoutWithoutUnitAtAQuorum(t *testing.T) {
 // What a request waits for room is taken from its timeout, also where it names none.
 func TestWaitIsPartOfTheTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := newServer(t, new(scripted), limits(Limits{Requests: 1}))
+		server, err := NewHTTPServer(HTTPConfig{
+			Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Limits: Limits{Requests: 1}, Timeout: time.Minute,
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		s := &DataService{Server: server}
 		for chosen, left := range map[time.Duration]time.Duration{
-			0:                      s.timeout - 300*time.Millisecond,
+			0:                      time.Minute - 300*time.Millisecond,
 			500 * time.Millisecond: 200 * time.Millisecond,
 		} {
 			if err := s.enter(new(call)); err != nil {
 				t.Fatal(err)
 			}
-			time.AfterFunc(300*time.Millisecond, s.leave)
+			time.AfterFunc(300*time.Millisecond, server.Leave)
 			var c call
 			c.params.Timeout = chosen
 			if err := s.enter(&c); err != nil || c.params.Timeout != left {
 				t.Errorf("of %v there are %v left, not %v: %v", chosen, c.params.Timeout, left, err)
 			}
-			s.leave()
+			server.Leave()
 		}
 	})
 }
@@ -329,7 +336,7 @@ func TestCrampedNode(t *testing.T) {
 		w := n.dial()
 		clients.Go(func() {
 			for range 50 {
-				w.send(request("PUT", "/kv/b/"+itoa(i)+"?timeout=1ms", "Content-Length: 4") + "milk")
+				w.send(request("PUT", "/kv/b/"+strconv.Itoa(i)+"?timeout=1ms", "Content-Length: 4") + "milk")
 				switch a := w.read("PUT"); a.status {
 				case 204:
 					done.Add(1)
@@ -454,7 +461,7 @@ func TestAnswerBeforeReset(t *testing.T) {
 	}
 	// Many clients send all before they read.
 	w, body := n.dial(), strings.Repeat("x", 20<<20)
-	w.send(request("PUT", "/kv/b/k", "Content-Length: "+itoa(len(body))) + body)
+	w.send(request("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(len(body))) + body)
 	if a := w.read("PUT"); a.status != 413 {
 		t.Errorf("%d", a.status)
 	}
@@ -467,7 +474,7 @@ func TestManyRequestsAtOnce(t *testing.T) {
 	go func() {
 		for i := range 200 {
 			body := strings.Repeat("x", i*50)
-			_, _ = w.Write([]byte(request("PUT", "/kv/b/k", "Content-Length: "+itoa(len(body))) + body + request("GET", "/kv/b/k")))
+			_, _ = w.Write([]byte(request("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(len(body))) + body + request("GET", "/kv/b/k")))
 		}
 	}()
 	for i := range 200 {
@@ -486,11 +493,11 @@ func TestLoad(t *testing.T) {
 	var clients sync.WaitGroup
 	for i := range 20 {
 		w := n.dial()
-		key := "/kv/b/" + itoa(i)
+		key := "/kv/b/" + strconv.Itoa(i)
 		clients.Go(func() {
 			for j := range 50 {
-				body := strings.Repeat(itoa(j%10), j*200)
-				w.send(request("PUT", key, "Content-Length: "+itoa(len(body))) + body)
+				body := strings.Repeat(strconv.Itoa(j%10), j*200)
+				w.send(request("PUT", key, "Content-Length: "+strconv.Itoa(len(body))) + body)
 				w.read("PUT")
 				w.send(request("GET", key))
 				if a := w.read("GET"); a.body != body {

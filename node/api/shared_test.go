@@ -2,6 +2,7 @@ package api
 
 import (
 	"errors"
+	"strconv"
 	"testing"
 	"testing/synctest"
 
@@ -10,12 +11,12 @@ import (
 )
 
 func TestResponsesShareOneCopyOfAVersion(t *testing.T) {
-	s, fetches := new(Server), 0
+	s, fetches := new(HTTPServer), 0
 	share := func(x *Exchange, counter uint64, failure error) (string, error) {
 		data, err := x.Share(t.Context(), kv.Key{Bucket: "b", Name: "k"}, kv.Version{Dot: vclock.Dot{Actor: 1, Counter: counter}},
 			func() ([]byte, error) {
 				fetches++
-				return []byte(itoa(int(counter))), failure
+				return []byte(strconv.Itoa(int(counter))), failure
 			})
 		return string(data), err
 	}
@@ -33,7 +34,7 @@ func TestResponsesShareOneCopyOfAVersion(t *testing.T) {
 	} {
 		open = append(open, s.newExchange(nil))
 		got, err := share(open[i], tt.version, tt.failure)
-		if !errors.Is(err, tt.failure) || got != itoa(int(tt.version)) || fetches != tt.fetches {
+		if !errors.Is(err, tt.failure) || got != strconv.Itoa(int(tt.version)) || fetches != tt.fetches {
 			t.Errorf("request %d: got %q, %v after %d fetches, want %d fetches", i, got, err, fetches, tt.fetches)
 		}
 	}
@@ -47,7 +48,7 @@ func TestResponsesShareOneCopyOfAVersion(t *testing.T) {
 
 func TestRequestDoesNotWaitForAFetchThatHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, hang := new(Server), make(chan struct{})
+		s, hang := new(HTTPServer), make(chan struct{})
 		defer close(hang)
 		go func() {
 			_, _ = s.newExchange(nil).Share(t.Context(), kv.Key{}, kv.Version{}, func() ([]byte, error) {

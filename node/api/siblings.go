@@ -32,7 +32,7 @@ func answerSiblings(x *Exchange, values []coordinator.Value, asParts bool) {
 	length := len(closing(boundary))
 	for i, v := range values {
 		heads[i] = partHead(boundary, v, x.Began)
-		length += len(heads[i]) + len(v.Data) + len(crlf)
+		length += len(heads[i]) + len(v.Data) + len(partEnd)
 	}
 	if x.IsHead() {
 		length = ChunkedLength // the values were not fetched
@@ -44,7 +44,7 @@ func answerSiblings(x *Exchange, values []coordinator.Value, asParts bool) {
 
 func writeParts(w io.Writer, heads [][]byte, values []coordinator.Value, boundary string) error {
 	for i, v := range values {
-		for _, b := range [][]byte{heads[i], v.Data, crlf} {
+		for _, b := range [][]byte{heads[i], v.Data, partEnd} {
 			if _, err := w.Write(b); err != nil {
 				return err
 			}
@@ -77,8 +77,8 @@ func partHead(boundary string, v coordinator.Value, now time.Time) []byte {
 	s := v.Value
 	b := fmt.Appendf(nil, "--%s\r\nContent-Type: %s\r\nContent-Length: %d\r\n", boundary, contentType(s), len(v.Data))
 	b = fmt.Appendf(b, "%s: %v\r\n%s: %016x\r\n", HeaderDot, v.Dot, HeaderSibling, siblingID(v))
-	b = append(appendChecksum(append(b, HeaderChecksum+": "...), s.Checksum), crlf...)
-	b = append(appendModified(append(b, "Last-Modified: "...), s, now), crlf...)
+	b = append(appendChecksum(append(b, HeaderChecksum+": "...), s.Checksum), partEnd...)
+	b = append(appendModified(append(b, "Last-Modified: "...), s, now), partEnd...)
 	if !s.WriteID.IsZero() {
 		b = fmt.Appendf(b, "%s: %v\r\n", HeaderWriteID, s.WriteID)
 	}
@@ -88,7 +88,7 @@ func partHead(boundary string, v coordinator.Value, now time.Time) []byte {
 	for _, m := range s.Meta {
 		b = fmt.Appendf(b, "%s: %s\r\n", metaHeader(m.Name), m.Value)
 	}
-	return append(b, crlf...)
+	return append(b, partEnd...)
 }
 
 // formatExpiry returns when a sibling expires, or "" if it does not.
@@ -190,3 +190,6 @@ func quality(params []byte) float64 {
 	}
 	return 1
 }
+
+// partEnd ends each header line and each body in a multipart response.
+var partEnd = []byte("\r\n")

@@ -2,6 +2,7 @@ package api
 
 import (
 	"bytes"
+	"cmp"
 	"encoding/json"
 	"fmt"
 	"io"
@@ -91,7 +92,8 @@ func TestMultipartIsRead(t *testing.T) {
 		if err != nil || !bytes.Equal(body, v.Data) {
 			t.Errorf("%q, %v, want %q", body, err, v.Data)
 		}
-		if part.Header.Get(HeaderDot) != v.Dot.String() || part.Header.Get("Content-Type") != contentType(v.Value) {
+		wantType := cmp.Or(v.Value.ContentType, "application/octet-stream")
+		if part.Header.Get(HeaderDot) != v.Dot.String() || part.Header.Get("Content-Type") != wantType {
 			t.Errorf("%v", part.Header)
 		}
 	}
@@ -104,7 +106,10 @@ func TestJSONIsRead(t *testing.T) {
 	want := cart(t)
 	a := start(t, answering(want)).do("GET", "/kv/b/k", "", "Accept: application/json")
 	var read struct {
-		Siblings []jsonSibling `json:"siblings"`
+		Siblings []struct {
+			Dot   string `json:"dot"`
+			Value []byte `json:"value"`
+		} `json:"siblings"`
 	}
 	if err := json.Unmarshal([]byte(a.body), &read); err != nil || len(read.Siblings) != 3 {
 		t.Fatalf("%v: %s", err, a.body)
@@ -120,7 +125,10 @@ func TestJSONIsRead(t *testing.T) {
 // have been chosen first.
 func TestBoundaryOccursNowhere(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		values := []coordinator.Value{value(1, "a"), value(2, "b"), value(3, "c")}
+		values := make([]coordinator.Value, 3)
+		for i, data := range []string{"a", "b", "c"} {
+			values[i].Value, values[i].Data = kv.ValueOf([]byte(data)), []byte(data)
+		}
 		first := boundaryFor(values)
 		at := rapid.IntRange(0, 2).Draw(t, "at")
 		// The checksum stays, as if somebody had found a value that fits.

@@ -6,6 +6,7 @@ import (
 	"net"
 	"runtime"
 	"runtime/debug"
+	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -21,10 +22,10 @@ var impatient = limits(Limits{IdleTimeout: moment, HeadTimeout: moment, Grace: m
 
 func TestSlowHead(t *testing.T) {
 	n := start(t, new(scripted), impatient)
-	for _, sent := range []string{"G", "GET /kv/b/k HTTP/1.1\r\nHo", "GET / HTTP/1.1\r\nX: " + strings.Repeat("x", 3*firstHead)} {
+	for _, sent := range []string{"G", "GET /kv/b/k HTTP/1.1\r\nHo", "GET / HTTP/1.1\r\nX: " + strings.Repeat("x", 3*headBuffer)} {
 		w := n.dial()
 		w.send(sent)
-		if a := w.read("GET"); a.status != 408 || a.error(t).Code != codeTooSlow {
+		if a := w.read("GET"); a.status != 408 || a.error(t).Code != "too_slow" {
 			t.Errorf("%d %s", a.status, a.body)
 		}
 		w.closed()
@@ -82,8 +83,8 @@ func TestSlowReader(t *testing.T) {
 	n := start(t, answering(big), limits(Limits{Grace: moment, MinRate: 1 << 30}))
 	w := n.dial()
 	w.send(request("GET", "/kv/b/k"))
-	n.await("the answer to begin", func() bool { return n.held.used.Load() > 0 })
-	n.await("the end of patience", func() bool { return n.held.used.Load() == 0 })
+	n.await("the answer to begin", func() bool { return n.server.Usage().HeldBytes > 0 })
+	n.await("the end of patience", func() bool { return n.server.Usage().HeldBytes == 0 })
 	if _, err := io.Copy(io.Discard, w.in); err == nil {
 		if a, _ := w.tryRead("GET"); len(a.body) == 8<<20 {
 			t.Error("everything was sent")
@@ -142,7 +143,7 @@ func TestSlowCrowds(t *testing.T) {
 			before := heapInUse()
 			leave := n.crowd(count, c.sent)
 			defer leave()
-			n.await("the crowd", func() bool { return len(n.conns.All()) >= count })
+			n.await("the crowd", func() bool { return n.server.Usage().Connections >= count })
 			for range 20 {
 				if a := n.do("PUT", "/kv/b/k", "bread"); a.status != 204 {
 					t.Fatalf("others: %d %s", a.status, a.body)
@@ -177,7 +178,7 @@ func TestStalledClientsKeepSmallStacks(t *testing.T) {
 	n := start(t, &scripted{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
 		useStack(200)
 		if g.Key.Name == "refused" {
-			return coordinator.Got{}, errTooMany
+			return coordinator.Got{}, Overloaded("busy")
 		}
 		return got(value(1, "milk")), nil
 	}})
@@ -206,9 +207,9 @@ func TestHeldBytesAreBounded(t *testing.T) {
 	n := start(t, store, limits(Limits{ValueBytes: size, HeldBytes: 4 * size}))
 	slow := []*wire{n.dial(), n.dial(), n.dial(), n.dial()}
 	for _, w := range slow {
-		w.send(request("PUT", "/kv/b/k", "Content-Length: "+itoa(size)) + large[1:])
+		w.send(request("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(size)) + large[1:])
 	}
-	n.await("full budget", func() bool { return n.held.used.Load() == 4*(size-freeBytes) })
+	n.await("full budget", func() bool { return n.server.Usage().HeldBytes == 4*(size-uncountedBytes) })
 
 	a := n.do("PUT", "/kv/b/k", large)
 	if e := a.error(t); a.status != 503 || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied {
@@ -229,7 +230,7 @@ func TestHeldBytesAreBounded(t *testing.T) {
 	if a := slow[0].read("PUT"); a.status != 204 {
 		t.Errorf("%d %s", a.status, a.body)
 	}
-	n.await("room", func() bool { return n.held.used.Load() == 3*(size-freeBytes) })
+	n.await("room", func() bool { return n.server.Usage().HeldBytes == 3*(size-uncountedBytes) })
 	if a := n.do("GET", "/kv/b/k", ""); len(a.body) != size {
 		t.Errorf("large GET, with room: %d", a.status)
 	}

@@ -11,12 +11,12 @@ import (
 
 // serveOKToStop responds with 200 if this node may be stopped now, and with 503 otherwise. As
 // with /readyz, a caller that needs a token and has none gets the status but not the reasons.
-func (s *Server) serveOKToStop(x *Exchange) error {
+func (s *AdminService) serveOKToStop(x *Exchange) error {
 	if _, err := Query(x.Query, []Param[struct{}](nil)); err != nil {
 		return err
 	}
 	verdict := s.checkStop()
-	if s.judge(x, access.Any, ScopeCluster) != nil {
+	if !x.IsAuthorized(access.Any) {
 		verdict = schema.StopVerdict{OK: verdict.OK, Reasons: []schema.StopReason{}}
 	}
 	status := fasthttp.StatusOK
@@ -29,15 +29,15 @@ func (s *Server) serveOKToStop(x *Exchange) error {
 
 // checkStop asks all nodes for their state, and decides whether this one may be stopped. The route
 // needs no token, so concurrent callers share one check instead of multiplying the traffic.
-func (s *Server) checkStop() schema.StopVerdict {
+func (s *AdminService) checkStop() schema.StopVerdict {
 	shared, _, _ := s.stopChecks.Do("", func() (any, error) {
-		ctx, cancel := context.WithTimeout(s.base, inspectTimeout)
+		ctx, cancel := context.WithTimeout(s.Server.BaseContext(), inspectTimeout)
 		defer cancel()
-		known := s.inspector.Cluster()
+		known := s.Inspector.Cluster()
 		if known.Layout == nil {
 			return schema.StopVerdict{Node: known.Node, Reasons: []schema.StopReason{schema.ExplainNoCluster(known.Node)}}, nil
 		}
-		return s.overview.CheckStop(splitStates(known, s.gatherStates(ctx, known))), nil
+		return s.Overview.CheckStop(splitStates(known, s.gatherStates(ctx, known))), nil
 	})
 	verdict, _ := shared.(schema.StopVerdict)
 	return verdict

@@ -12,7 +12,7 @@ import (
 // decoded or tidied: a path is what the client sent.
 func Target(raw []byte) (path, query []byte, err error) {
 	if bytes.IndexByte(raw, '#') >= 0 {
-		return nil, nil, BadRequest("the request target holds a '#': percent-encode it as %23")
+		return nil, nil, parseBadRequest("the request target holds a '#': percent-encode it as %23")
 	}
 	path, query, _ = bytes.Cut(raw, []byte("?"))
 	return path, query, nil
@@ -25,7 +25,7 @@ func Target(raw []byte) (path, query []byte, err error) {
 func Key(path []byte) (kv.Key, error) {
 	rawBucket, rawName, found := strings.Cut(string(path), "/")
 	if !found {
-		return kv.Key{}, BadRequest("the path names no key: it ends in {bucket}/{key}")
+		return kv.Key{}, parseBadRequest("the path names no key: it ends in {bucket}/{key}")
 	}
 	bucket, err := Unescape(rawBucket)
 	if err != nil {
@@ -38,9 +38,9 @@ func Key(path []byte) (kv.Key, error) {
 	key := kv.Key{Bucket: bucket, Name: name}
 	if err := key.Validate(); err != nil {
 		if len(name) > kv.MaxKeyBytes {
-			return kv.Key{}, TooLarge(err.Error())
+			return kv.Key{}, &kv.Error{Code: kv.CodeTooLarge, Message: err.Error()}
 		}
-		return kv.Key{}, BadRequest(err.Error())
+		return kv.Key{}, parseBadRequest(err.Error())
 	}
 	return key, nil
 }
@@ -59,7 +59,7 @@ func Unescape(s string) (string, error) {
 		}
 		high, low := hexDigit(s, i+1), hexDigit(s, i+2)
 		if high < 0 || low < 0 {
-			return "", BadRequest(fmt.Sprintf(
+			return "", parseBadRequest(fmt.Sprintf(
 				"bad percent-encoding %q: '%%' is followed by two hexadecimal digits, and a '%%' itself is written %%25",
 				s[i:min(i+3, len(s))]))
 		}
@@ -85,5 +85,41 @@ func hexDigit(s string, i int) int {
 	return -1
 }
 
-// escape writes the name of a key as [Key] reads it: see [kv.EscapeName].
-func escape(name string) string { return kv.EscapeName(name) }
+// Query reads a raw query. Parameters that are unknown or given twice are
+// refused: a misspelt w=3 must not pass for the default.
+func Query[T any](query []byte, known []Param[T]) (T, error) {
+	if len(query) == 0 { // as most are: the T below is allocated
+		return *new(T), nil
+	}
+	var into T
+	seen := 0
+	for rest := string(query); rest != ""; {
+		var piece string
+		piece, rest, _ = strings.Cut(rest, "&")
+		rawName, rawValue, _ := strings.Cut(piece, "=")
+		name, err := Unescape(rawName)
+		if err != nil {
+			return into, err
+		}
+		value, err := Unescape(rawValue)
+		if err != nil {
+			return into, err
+		}
+		i := indexParam(known, name)
+		switch {
+		case i < 0:
+			return into, parseBadRequest(fmt.Sprintf("unknown parameter %q: %s", name, listParams(known)))
+		case seen&(1<<i) != 0 && !repeats(name):
+			return into, parseBadRequest(fmt.Sprintf("parameter %s is given twice", name))
+		}
+		seen |= 1 << i
+		if err := known[i].Set(&into, value); err != nil {
+			return into, parseBadRequest(fmt.Sprintf("parameter %s: %v", name, err))
+		}
+	}
+	return into, nil
+}
+
+func parseBadRequest(message string) error {
+	return &kv.Error{Code: kv.CodeBadRequest, Message: message}
+}

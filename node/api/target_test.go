@@ -78,7 +78,7 @@ func TestEscape(t *testing.T) {
 		"a/":      "a%2F",
 		"..a/b..": "..a/b..",
 	} {
-		if got := escape(name); got != want {
+		if got := kv.EscapeName(name); got != want {
 			t.Errorf("%q: %q, want %q", name, got, want)
 		}
 	}
@@ -111,7 +111,7 @@ func TestEveryKeyRoundTrips(t *testing.T) {
 		if err != nil || string(query) != "n=3" {
 			t.Fatalf("%q: query %q, %v", target, query, err)
 		}
-		for _, path := range []string{strings.TrimPrefix(string(path), "/kv/"), "b/" + escape(name)} {
+		for _, path := range []string{strings.TrimPrefix(string(path), "/kv/"), "b/" + kv.EscapeName(name)} {
 			if got, err := Key([]byte(path)); err != nil || got != (kv.Key{Bucket: "b", Name: name}) {
 				t.Fatalf("%q: got %q, %v, want %q", path, got, err, name)
 			}
@@ -215,7 +215,7 @@ func FuzzParseKey(f *testing.F) {
 		if err := key.Validate(); err != nil {
 			t.Fatalf("%q became the invalid key %q: %v", path, key, err)
 		}
-		if again, err := Key([]byte(key.Bucket + "/" + escape(key.Name))); err != nil || again != key {
+		if again, err := Key([]byte(key.Bucket + "/" + kv.EscapeName(key.Name))); err != nil || again != key {
 			t.Fatalf("%q: %q became %q, %v", path, key, again, err)
 		}
 	})

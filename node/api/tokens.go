@@ -1,11 +1,14 @@
 package api
 
 import (
+	"errors"
+	"fmt"
 	"time"
 
 	"github.com/valyala/fasthttp"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -21,14 +24,14 @@ func newTokenJSON(t access.Token) schema.AccessToken {
 }
 
 // listTokens answers with the tokens in force.
-func (s *Server) listTokens(x *Exchange) error {
+func (s *AdminService) listTokens(x *Exchange) error {
 	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
 	out := struct {
 		Tokens []schema.AccessToken `json:"tokens"`
 	}{Tokens: []schema.AccessToken{}}
-	for _, t := range s.access.Table().Tokens(time.Now()) {
+	for _, t := range s.Access.Table().Tokens(time.Now()) {
 		out.Tokens = append(out.Tokens, newTokenJSON(t))
 	}
 	x.RespondJSON(fasthttp.StatusOK, out)
@@ -36,7 +39,7 @@ func (s *Server) listTokens(x *Exchange) error {
 }
 
 // createToken makes a token, and answers with its text.
-func (s *Server) createToken(x *Exchange) error {
+func (s *AdminService) createToken(x *Exchange) error {
 	var in struct {
 		Role    string   `json:"role"`
 		Buckets []string `json:"buckets"`
@@ -62,7 +65,7 @@ func (s *Server) createToken(x *Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(accessTime)
 	defer cancel()
-	text, token, h, err := s.access.Create(ctx, g)
+	text, token, h, err := s.Access.Create(ctx, g)
 	if err != nil {
 		return accessChangeError(x, err)
 	}
@@ -77,7 +80,7 @@ func (s *Server) createToken(x *Exchange) error {
 }
 
 // revokeToken takes a token out of force.
-func (s *Server) revokeToken(x *Exchange) error {
+func (s *AdminService) revokeToken(x *Exchange) error {
 	if _, err := Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
@@ -87,7 +90,7 @@ func (s *Server) revokeToken(x *Exchange) error {
 	}
 	ctx, cancel := x.WithTimeout(accessTime)
 	defer cancel()
-	h, err := s.access.Revoke(ctx, name)
+	h, err := s.Access.Revoke(ctx, name)
 	if err != nil {
 		return accessChangeError(x, err)
 	}
@@ -98,4 +101,54 @@ func (s *Server) revokeToken(x *Exchange) error {
 		Unheard []string `json:"unheard,omitempty"`
 	}{name, true, h.Known, h.Unheard})
 	return nil
+}
+
+// setAccess opens or closes the cluster.
+func (s *AdminService) setAccess(x *Exchange) error {
+	var in schema.AccessState
+	if err := readObject(x, &in, accessExample); err != nil {
+		return err
+	}
+	if in.Closed == nil {
+		return BadRequest("say whether the cluster is to be closed: " + accessExample)
+	}
+	ctx, cancel := x.WithTimeout(accessTime)
+	defer cancel()
+	h, err := s.Access.Set(ctx, *in.Closed)
+	if err != nil {
+		return accessChangeError(x, err)
+	}
+	x.AuditDetail = fmt.Sprintf(" closed=%t", *in.Closed)
+	x.RespondJSON(fasthttp.StatusOK, schema.AccessState{Hearing: h, Closed: in.Closed})
+	return nil
+}
+
+// readObject reads a short body. example shows what it may be.
+func readObject(x *Exchange, into any, example string) error {
+	if _, err := Query[struct{}](x.Query, nil); err != nil {
+		return err
+	}
+	if x.ContentLength() > maxGrant {
+		return TooLarge(fmt.Sprintf("the body has at most %d bytes", maxGrant))
+	}
+	body, err := x.ReadBody(maxGrant)
+	if err != nil {
+		return err
+	}
+	if err := JSON(body, into); err != nil {
+		return BadRequest(fmt.Sprintf("the body is not as it should be: %s; send JSON such as %s", DescribeJSONError(err), example))
+	}
+	return nil
+}
+
+// accessChangeError says in HTTP why who has access was not changed.
+func accessChangeError(x *Exchange, err error) error {
+	switch {
+	case errors.Is(err, access.ErrUnknown):
+		return &kv.Error{Code: kv.CodeNotFound, Message: err.Error()}
+	case errors.Is(err, access.ErrRefused):
+		return refusal(err.Error())
+	}
+	x.Attempted = true // it may be stored, and others may hear of it
+	return err
 }

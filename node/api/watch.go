@@ -36,22 +36,23 @@ type watching struct {
 }
 
 const (
-	longestWatch = 5 * time.Minute // that one answer may take
-	cursorEvery  = time.Second     // without an event
+	longestWatch    = 5 * time.Minute // that one answer may take
+	cursorEvery     = time.Second     // without an event
+	canWatchTimeout = time.Second     // time limit of the check whether the cluster can serve a watch
 	// pollBytes is the size from which a long poll ends at the next opportunity, although more events are ready.
 	pollBytes = 1 << 20
 )
 
 var watchParameters = []Param[watching]{
-	{"prefix", func(w *watching, v string) error { w.Prefix = v; return nil }},
-	{"since", func(w *watching, v string) error { w.since = v; return nil }},
-	{paramFrom, func(w *watching, v string) error {
+	{Name: "prefix", Set: func(w *watching, v string) error { w.Prefix = v; return nil }},
+	{Name: "since", Set: func(w *watching, v string) error { w.since = v; return nil }},
+	{Name: paramFrom, Set: func(w *watching, v string) error {
 		if w.Now = v == "now"; !w.Now {
 			return fmt.Errorf("%q: use now, or leave it out to be told first what there is", v)
 		}
 		return nil
 	}},
-	{"wait", func(w *watching, v string) (err error) {
+	{Name: "wait", Set: func(w *watching, v string) (err error) {
 		if w.wait, err = time.ParseDuration(v); err != nil || w.wait <= 0 || w.wait > longestWatch {
 			return fmt.Errorf("%q: use a duration up to %v, such as 30s", v, longestWatch)
 		}
@@ -60,15 +61,13 @@ var watchParameters = []Param[watching]{
 }
 
 const (
-	TypeEventStream   = "text/event-stream"
 	headerLastEventID = "Last-Event-ID"
-	EventStreamRetry  = "retry: 1000\n\n" // milliseconds until a browser connects again
 	// headerProxyBuffering controls whether nginx buffers a response, which it does by default.
 	headerProxyBuffering = "X-Accel-Buffering"
 )
 
 // watch answers GET of what changes in a bucket: a stream, or what there is within a time.
-func (s *Server) watch(x *Exchange) error {
+func (s *DataService) watch(x *Exchange) error {
 	w, err := Query(x.Query, watchParameters)
 	if err != nil {
 		return err
@@ -79,7 +78,7 @@ func (s *Server) watch(x *Exchange) error {
 	if err := (kv.Key{Bucket: w.Bucket, Name: "-"}).Validate(); err != nil { // any name will do
 		return BadRequest(err.Error())
 	}
-	v := &viewer{server: s, exchange: x, watching: w, keyring: s.keyring()}
+	v := &viewer{server: s, exchange: x, watching: w, keyring: s.Keyring()}
 	if v.keyring == nil {
 		return NotReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
 	}
@@ -90,9 +89,9 @@ func (s *Server) watch(x *Exchange) error {
 	}
 	// Clients repeat from=now with every request. It must not apply to the cursor of a reset, which asks for all keys.
 	v.Now = v.Now && cursor == ""
-	ctx, cancel := x.WithTimeout(longestWait)
+	ctx, cancel := x.WithTimeout(canWatchTimeout)
 	defer cancel()
-	if err := s.watches.CanWatch(ctx); err != nil {
+	if err := s.Watches.CanWatch(ctx); err != nil {
 		return err
 	}
 	if w.wait > 0 {
@@ -109,7 +108,7 @@ func (s *Server) watch(x *Exchange) error {
 // the browser would never connect again.
 func (x *Exchange) retriesStream(status int, e *kv.Error) bool {
 	passes := status >= fasthttp.StatusInternalServerError || status == fasthttp.StatusTooManyRequests
-	if !passes || string(x.Header.Peek(fasthttp.HeaderAccept)) != TypeEventStream || !bytes.HasPrefix(x.Target(), []byte("/watch/")) {
+	if !passes || string(x.Header.Peek(fasthttp.HeaderAccept)) != TypeEventStream || !bytes.HasPrefix(x.Target(), []byte(WatchPath)) {
 		return false
 	}
 	x.RespondBytes(fasthttp.StatusOK, TypeEventStream, fmt.Appendf(nil, ": %s %q\n%s", e.Code, e.Message, EventStreamRetry))
@@ -120,7 +119,7 @@ func (x *Exchange) retriesStream(status int, e *kv.Error) bool {
 type viewer struct {
 	watching
 
-	server   *Server
+	server   *DataService
 	exchange *Exchange
 	keyring  *vclock.Keyring
 }
@@ -154,7 +153,7 @@ func (v *viewer) open(text string) (c watch.Cursor, begins bool, err error) {
 // follow calls take with each batch of events and the cursor that follows it. A batch may be empty.
 func (v *viewer) follow(ctx context.Context, from watch.Cursor, begins bool, take func([]*watch.Event, watch.Cursor) error) error {
 	send := func(events []*watch.Event, c watch.Cursor) error {
-		if !v.exchange.conn.visitor.Sees(v.Bucket) {
+		if !v.exchange.Visitor().Sees(v.Bucket) {
 			return &access.RefusedError{Why: access.Lacks, Needs: access.Read, Bucket: v.Bucket}
 		}
 		return take(events, c)
@@ -164,7 +163,7 @@ func (v *viewer) follow(ctx context.Context, from watch.Cursor, begins bool, tak
 			return err
 		}
 	}
-	return v.server.watches.Watch(ctx, v.Query, from, send)
+	return v.server.Watches.Watch(ctx, v.Query, from, send)
 }
 
 // stream sends events as they come, until the client or the node ends.
@@ -176,7 +175,7 @@ func (v *viewer) stream(out io.Writer, from watch.Cursor, begins bool) error {
 		return err
 	}
 	id, sentAt := v.seal(from), time.Time{}
-	err := v.follow(v.server.base, from, begins, func(events []*watch.Event, c watch.Cursor) error {
+	return v.follow(v.server.Server.BaseContext(), from, begins, func(events []*watch.Event, c watch.Cursor) error {
 		before := id
 		if id = v.seal(c); len(events) == 0 && time.Since(sentAt) < cursorEvery {
 			return nil
@@ -187,8 +186,6 @@ func (v *viewer) stream(out io.Writer, from watch.Cursor, begins bool) error {
 		}
 		return v.exchange.Flush()
 	})
-	v.exchange.requestHead.last = true
-	return err
 }
 
 // appendBatch appends server-sent events. Only the last one has the id after the batch, so that a client that is cut off
@@ -280,7 +277,7 @@ func (v *viewer) event(e *watch.Event) eventJSON {
 			value.Data = new(jsontext.Text(shown.Data))
 		}
 		if at := shown.Value.Expires; at != 0 {
-			value.Expires = new(time.UnixMilli(v.server.clock.DayOf(at)).UTC())
+			value.Expires = new(time.UnixMilli(v.server.Clock.DayOf(at)).UTC())
 		}
 		out.Values = append(out.Values, value)
 	}

@@ -50,7 +50,7 @@ func getWatch(t *testing.T, s *node, query, last string) *http.Response {
 		t.Fatal(err)
 	}
 	if last != "" {
-		req.Header.Set(headerLastEventID, last)
+		req.Header.Set("Last-Event-ID", last)
 	}
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {

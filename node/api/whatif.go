@@ -21,8 +21,8 @@ type whatIfParams struct {
 }
 
 var knownWhatIfParams = []Param[whatIfParams]{
-	{paramSelf, func(p *whatIfParams, v string) (err error) { p.self, err = Bool(v); return err }},
-	{"period", func(p *whatIfParams, v string) error {
+	{Name: paramSelf, Set: func(p *whatIfParams, v string) (err error) { p.self, err = Bool(v); return err }},
+	{Name: "period", Set: func(p *whatIfParams, v string) error {
 		if p.period = whatif.Period(v); p.period != whatif.LastHour && p.period != whatif.Today {
 			return fmt.Errorf("%q: use %s or %s", v, whatif.LastHour, whatif.Today)
 		}
@@ -37,29 +37,29 @@ func parseWhatIf(x *Exchange) (whatIfParams, error) {
 }
 
 // samples answers with this node's counts, for the node that adds up those of all.
-func (s *Server) samples(x *Exchange) error {
+func (s *AdminService) samples(x *Exchange) error {
 	p, err := parseWhatIf(x)
 	if err == nil {
-		x.RespondJSON(fasthttp.StatusOK, s.overview.WhatIf(p.period))
+		x.RespondJSON(fasthttp.StatusOK, s.Overview.WhatIf(p.period))
 	}
 	return err
 }
 
 // whatIfAll answers with the estimate for all buckets together.
-func (s *Server) whatIfAll(x *Exchange) error {
+func (s *AdminService) whatIfAll(x *Exchange) error {
 	out, buckets, err := s.gatherSamples(x)
 	if err != nil {
 		return err
 	}
 	out.Report = whatif.Estimate(buckets)
-	maps.DeleteFunc(buckets, func(name string, _ *whatif.Counts) bool { return !x.conn.visitor.Sees(name) })
+	maps.DeleteFunc(buckets, func(name string, _ *whatif.Counts) bool { return !x.Visitor().Sees(name) })
 	out.Busiest = buckets.Busiest()
 	x.RespondJSON(fasthttp.StatusOK, out)
 	return nil
 }
 
 // whatIf answers with the estimate for one bucket.
-func (s *Server) whatIf(x *Exchange) error {
+func (s *AdminService) whatIf(x *Exchange) error {
 	name, err := Unescape(string(x.Path))
 	if err != nil {
 		return err
@@ -79,18 +79,18 @@ func (s *Server) whatIf(x *Exchange) error {
 }
 
 // gatherSamples adds up the counts of all nodes that answer, or returns this node's if the request asks for them alone.
-func (s *Server) gatherSamples(x *Exchange) (out schema.WhatIf, all whatif.Buckets, err error) {
+func (s *AdminService) gatherSamples(x *Exchange) (out schema.WhatIf, all whatif.Buckets, err error) {
 	p, err := parseWhatIf(x)
 	if err != nil {
 		return out, nil, err
 	}
-	out = schema.WhatIf{Period: p.period, Nodes: []string{s.inspector.Cluster().Node}, Silent: make(map[string]string)}
-	if all = s.overview.WhatIf(p.period); p.self {
+	out = schema.WhatIf{Period: p.period, Nodes: []string{s.Inspector.Cluster().Node}, Silent: make(map[string]string)}
+	if all = s.Overview.WhatIf(p.period); p.self {
 		return out, all, nil
 	}
 	ctx, cancel := x.WithTimeout(inspectTimeout)
 	defer cancel()
-	told := s.overview.Ask(ctx, "/samples?period="+string(p.period))
+	told := s.Overview.Ask(ctx, "/samples?period="+string(p.period))
 	for _, node := range slices.Sorted(maps.Keys(told)) {
 		var more whatif.Buckets
 		switch t := told[node]; {
