@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/merkle"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -82,16 +82,16 @@ func TestRewriteReplacesNothing(t *testing.T) {
 	if _, err := n.BucketAdmin().Put(t.Context(), "latest", bucket.Change{Policy: bucket.LWW}); err != nil {
 		t.Fatal(err)
 	}
-	old := func(name string) api.Late {
+	old := func(name string) admin.Late {
 		value := []byte("old")
 		s := kv.Sibling{Kind: kv.KindValue, N: 1, Stamp: 1, Length: 3, Checksum: kv.Checksum(value), Inline: value}
 		r, _ := kv.Record{}.Put(s, nil, 1, func() vclock.Actor { return 7 }, time.Time{})
 		r.Mine = kv.Mine{}
-		return api.Late{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99} // deletes were removed for good since
+		return admin.Late{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99} // deletes were removed for good since
 	}
 	putAt(t, n, "latest/there?n=1", "new")
-	fates := n.Backups().Restore(t.Context(), []api.Late{old("there"), old("gone")}, true)
-	if fates[0].What != api.LateChanged || fates[1].What != api.LateRestored {
+	fates := n.Backups().Restore(t.Context(), []admin.Late{old("there"), old("gone")}, true)
+	if fates[0].What != admin.LateChanged || fates[1].What != admin.LateRestored {
 		t.Errorf("%+v", fates)
 	}
 	for name, want := range map[string]string{"there": "new", "gone": "old"} {
@@ -111,8 +111,8 @@ func TestRewriteLeavesOutWhatHadEnded(t *testing.T) {
 	r, _ := kv.Record{}.Put(s, nil, 1, mint, time.Time{})
 	r, _ = r.Expire(5000, kv.Author{N: 1, Stamp: kv.Instant(2000), Session: 1, Mint: mint})
 	r.Mine = kv.Mine{}
-	late := api.Late{Key: kv.Key{Bucket: "b", Name: "k"}, Record: r, Reap: 99}
-	if fates := n.Backups().Restore(t.Context(), []api.Late{late}, true); fates[0].What != api.LateExpired {
+	late := admin.Late{Key: kv.Key{Bucket: "b", Name: "k"}, Record: r, Reap: 99}
+	if fates := n.Backups().Restore(t.Context(), []admin.Late{late}, true); fates[0].What != admin.LateExpired {
 		t.Errorf("%+v", fates)
 	}
 	if res := request(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=1", nil, nil); res.status != http.StatusNotFound {

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/whatif"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/core"
 )
@@ -32,13 +33,13 @@ const (
 )
 
 // Ask implements [api.Overview].
-func (o overview) Ask(ctx context.Context, target string) map[string]api.Told {
-	told := make(map[string]api.Told)
+func (o overview) Ask(ctx context.Context, target string) map[string]admin.Told {
+	told := make(map[string]admin.Told)
 	for _, a := range core.CallOthers(ctx, o.Core, glanceTime, func(ctx context.Context, id kv.NodeID) (said json.RawMessage, err error) {
 		err = o.askOperators(ctx, id, http.MethodGet, target, &said)
 		return said, err
 	}) {
-		t := api.Told{Answer: a.Value}
+		t := admin.Told{Answer: a.Value}
 		if a.Err != nil {
 			t.Silent = a.Err.Error()
 		}

@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/fdlimit"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/ring"
@@ -105,7 +105,7 @@ func (n *Node) copies(l *ring.Layout) schema.Copies {
 }
 
 // Replica implements [api.Inspector].
-func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]api.Held, error) {
+func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]admin.Held, error) {
 	own, hints, err := i.Core.Replica().Holds(key)
 	if err != nil {
 		return nil, err
@@ -115,7 +115,7 @@ func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]api.He
 		return nil, err
 	}
 	hints[0], hints[kv.Quarantine] = own, apart
-	var out []api.Held
+	var out []admin.Held
 	for target, r := range hints {
 		if r.Absent() {
 			continue
@@ -128,7 +128,7 @@ func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]api.He
 		}
 		out = append(out, h)
 	}
-	slices.SortFunc(out, func(a, b api.Held) int { return strings.Compare(a.Target, b.Target) })
+	slices.SortFunc(out, func(a, b admin.Held) int { return strings.Compare(a.Target, b.Target) })
 	return out, nil
 }
 
@@ -146,7 +146,7 @@ func (i inspector) values(key kv.Key, target kv.NodeID, r kv.Record) ([][]byte, 
 }
 
 // Partitions implements [api.Inspector].
-func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, fn func(api.Held) error) error {
+func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, fn func(admin.Held) error) error {
 	emit := func(slot kv.Slot, r kv.Record) error {
 		if err := ctx.Err(); err != nil {
 			return err
@@ -187,8 +187,8 @@ func (i inspector) hints(first, last uint16, fn func(kv.Slot, kv.Record) error) 
 	return nil
 }
 
-func (i inspector) held(slot kv.Slot, r kv.Record) api.Held {
-	h := api.Held{Key: slot.Key, Partition: int(slot.Partition), Record: r}
+func (i inspector) held(slot kv.Slot, r kv.Record) admin.Held {
+	h := admin.Held{Key: slot.Key, Partition: int(slot.Partition), Record: r}
 	switch slot.Target {
 	case 0:
 	case kv.Quarantine:

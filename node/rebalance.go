@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/rebalance"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -71,7 +71,7 @@ func (o orders) Obey(ctx context.Context, order rebalance.Order, basis string) (
 	case err != nil:
 		return plan, err
 	case basis != "" && basis != plan.Basis:
-		return plan, api.ErrReplanned
+		return plan, admin.ErrReplanned
 	}
 	if err := o.Carry(ctx, plan); err != nil {
 		return plan, &rebalance.RefusedError{Reasons: []string{err.Error()}}

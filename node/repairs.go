@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/antientropy"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -121,7 +121,7 @@ func (m *repairAPI) reaping() schema.ReapState {
 }
 
 // Repair implements [api.Repairs]. One repair runs at a time.
-func (m *repairAPI) Repair(s api.Selection) error {
+func (m *repairAPI) Repair(s admin.Selection) error {
 	sel, err := m.selection(s)
 	if err != nil {
 		return err
@@ -136,7 +136,7 @@ func (m *repairAPI) Repair(s api.Selection) error {
 	return nil
 }
 
-func (m *repairAPI) selection(s api.Selection) (antientropy.Selection, error) {
+func (m *repairAPI) selection(s admin.Selection) (antientropy.Selection, error) {
 	sel := antientropy.Selection{Bucket: s.Bucket}
 	if s.Partition != nil {
 		p := uint16(*s.Partition)

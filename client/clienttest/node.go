@@ -18,6 +18,7 @@ import (
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/replica"
@@ -82,7 +83,7 @@ func startNode(now func() time.Time, refusal func(method string, key kv.Key) err
 
 // serve answers clients on a port of this machine.
 func (n *node) serve(d *door, now func() time.Time, log *zap.Logger) (err error) {
-	type repairs = api.Repairs // which has a method of its own name
+	type repairs = admin.Repairs // which has a method of its own name
 	keyring := vclock.NewKeyring([]byte("clienttest"), nil, time.Now)
 	n.api, err = api.New(api.Options{
 		KV: d, Watch: n, Clock: kv.NewClock(now), // shows ends by the clock of the cluster, not by the time of day
@@ -93,8 +94,8 @@ func (n *node) serve(d *door, now func() time.Time, log *zap.Logger) (err error)
 			Admin: func(string) bool { return false }, Now: time.Now,
 		}),
 		// Only the admin port, which this node lacks, uses these.
-		Repairs: struct{ repairs }{}, Orders: struct{ api.Orders }{}, Backups: struct{ api.Backups }{}, Access: struct{ api.Access }{},
-		Overview: struct{ api.Overview }{},
+		Repairs: struct{ repairs }{}, Orders: struct{ admin.Orders }{}, Backups: struct{ admin.Backups }{}, Access: struct{ admin.Access }{},
+		Overview: struct{ admin.Overview }{},
 	})
 	if err != nil {
 		return err
@@ -116,7 +117,7 @@ func (n *node) close() {
 
 // inspector lists no nodes, so that a client stays with the address that a test gives it.
 // It implements the methods of [api.Inspector] that clients need.
-type inspector struct{ api.Inspector }
+type inspector struct{ admin.Inspector }
 
 func (inspector) Cluster() schema.Cluster { return schema.Cluster{Node: "n1"} }
 func (inspector) Checks() []schema.Check  { return nil }

@@ -10,7 +10,7 @@ import (
 	"github.com/starling-kv/starling/internal/sim/check"
 	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/ring"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -85,7 +85,7 @@ func (w *world) saveRecord(r *check.Operation) {
 			continue
 		}
 		number := m.process.Replica().Sent(partition) // before the record is read
-		late := api.Late{Key: key, Reap: number}
+		late := admin.Late{Key: key, Reap: number}
 		var err error
 		if late.Record, err = m.process.Store().Get(kv.Slot{Partition: partition, Key: key}); err != nil || late.Record.Absent() {
 			continue
@@ -106,7 +106,7 @@ func (w *world) restoreSaved() {
 	restored := 0
 	for i, late := range w.saved {
 		owners := w.ownersOf(late.Key, int(late.Record.NMax))
-		if w.restoreRecord(owners[i%len(owners)], late).What == api.LateRestored {
+		if w.restoreRecord(owners[i%len(owners)], late).What == admin.LateRestored {
 			restored++
 		}
 	}
@@ -117,14 +117,14 @@ func (w *world) restoreSaved() {
 }
 
 // restoreRecord restores a record of a backup at one node.
-func (w *world) restoreRecord(m *machine, late api.Late) api.Fate {
+func (w *world) restoreRecord(m *machine, late admin.Late) admin.Fate {
 	over := false
-	var fates []api.Fate
+	var fates []admin.Fate
 	name := fmt.Sprintf("restore a backup of %v at %s", late.Key, m.name)
 	w.requests.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
-		fates = m.process.Backups().Restore(ctx, []api.Late{late}, false)
+		fates = m.process.Backups().Restore(ctx, []admin.Late{late}, false)
 		w.sched.Post(name, func(uint64) { over = true })
 	})
 	w.sched.Run(func() bool { return over })
@@ -144,7 +144,7 @@ func (w *world) restoreForeignBackup() {
 	first := w.ownersOf(keys[0], 1)[0]
 	w.announceRestore(false)
 	for i, key := range keys { // in turn a delete and a value
-		if fate := w.restoreRecord(first, foreignRecord(key, i%2 == 0)); fate.What != api.LateRestored {
+		if fate := w.restoreRecord(first, foreignRecord(key, i%2 == 0)); fate.What != admin.LateRestored {
 			w.violatef("recovery", "%v, which nobody has deleted here, was not restored: %+v", key, fate)
 		}
 		w.wait(2 * w.plan.Repairs.ReapEvery)
@@ -157,7 +157,7 @@ func (w *world) restoreForeignBackup() {
 	if !reaped() {
 		w.violatef("recovery", "the deletes of a backup stay for good")
 	}
-	if fate := w.restoreRecord(first, foreignRecord(keys[0], false)); fate.What == api.LateRestored {
+	if fate := w.restoreRecord(first, foreignRecord(keys[0], false)); fate.What == admin.LateRestored {
 		w.violatef("recovery", "an older backup has undone the delete of %v", keys[0])
 	}
 }
@@ -198,7 +198,7 @@ func (w *world) announceRestore(over bool) {
 }
 
 // foreignRecord returns a record of another cluster: a value, and what deleted it long ago if it is gone.
-func foreignRecord(key kv.Key, gone bool) api.Late {
+func foreignRecord(key kv.Key, gone bool) admin.Late {
 	value := []byte("v")
 	actor := func() vclock.Actor { return 1 << 40 }
 	stamp := kv.Instant(time.Now().Add(-48 * time.Hour).UnixMilli())
@@ -209,5 +209,5 @@ func foreignRecord(key kv.Key, gone bool) api.Late {
 		r, _ = r.Put(kv.Sibling{Kind: kv.KindTombstone, N: 3, Stamp: stamp + 1}, r.Clock, 1, actor, time.Time{})
 	}
 	r.Mine = kv.Mine{}
-	return api.Late{Key: key, Record: r}
+	return admin.Late{Key: key, Record: r}
 }

@@ -10,14 +10,14 @@ import (
 	"github.com/starling-kv/starling/internal/linear"
 	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/internal/sim/random"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 )
 
 // linearBackup is a backup of the run's partition. It counts as a read of every object, which lasts as long as
 // the backup took. The reply is what an audit finds after the backup has been restored into a new cluster.
 type linearBackup struct {
 	begin, end time.Duration
-	records    []api.Late
+	records    []admin.Late
 }
 
 // playBackup takes backups while clients write: one at the home without faults, and one at any replica with faults.
@@ -69,7 +69,7 @@ func (r *linearRun) takeBackup(m *machine) error {
 			return err
 		}
 		record, err := backup.NewReader(bytes.NewReader(framed.Raw)).Next()
-		b.records = append(b.records, api.Late{Key: record.Key, Record: record.Record, Blobs: record.Blobs})
+		b.records = append(b.records, admin.Late{Key: record.Key, Record: record.Record, Blobs: record.Blobs})
 		return err
 	}
 	err := r.runRequest("backup", func(ctx context.Context) error {
@@ -125,7 +125,7 @@ func (r *linearRun) restoreBackup(b *linearBackup) error {
 	target := r.ownersOf(b.records[0].Key, 1)[0].process.Backups()
 	return r.runRequest("restore", func(ctx context.Context) error {
 		for _, fate := range target.Restore(ctx, b.records, false) {
-			if fate.What == api.LateFailed {
+			if fate.What == admin.LateFailed {
 				return fate.Err
 			}
 		}

@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 	"github.com/starling-kv/starling/internal/sim/virtual"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/ring"
 )
 
@@ -47,7 +47,7 @@ type world struct {
 	reaped           uint64        // records that ended processes changed in rounds of reaping
 	reapedBeforeHeal uint64        // those that were reaped before all was healed
 	restored         int           // values that a person restored from quarantine
-	saved            []api.Late    // what backups have
+	saved            []admin.Late  // what backups have
 }
 
 // faultEnd is the end of one fault. It comes once.

@@ -20,6 +20,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -165,7 +166,7 @@ func TestAccess(t *testing.T) {
 		if _, ruled := needs[r.Path]; !ruled {
 			t.Errorf("say in the table needs who may use %s", r.Path)
 		}
-		for _, p := range []Port{DataPort, AdminPort} {
+		for _, p := range []httpd.Port{httpd.DataPort, httpd.AdminPort} {
 			for _, v := range r.Methods {
 				if r.Ports&p == 0 {
 					continue
@@ -179,7 +180,7 @@ func TestAccess(t *testing.T) {
 					asked++
 					table.shut() // a request may have opened the cluster
 					may := who == "secret" || slices.Contains(strings.Fields(lets[need]), who)
-					a := do(t, map[Port]string{DataPort: n.data, AdminPort: n.admin}[p], v.Name, target(r.Path, v.Name), body(r.Path, v.Name), field)
+					a := do(t, map[httpd.Port]string{httpd.DataPort: n.data, httpd.AdminPort: n.admin}[p], v.Name, target(r.Path, v.Name), body(r.Path, v.Name), field)
 					want := map[bool]int{true: 401, false: 403}[who == "nobody"]
 					if got := a.status; may != (got != 401 && got != 403) || !may && got != want || got >= 500 {
 						t.Errorf("%s %s on port %d, which needs %q, by %s: %d %s", v.Name, r.Path, p, need, who, got, a.body)
@@ -332,9 +333,9 @@ func TestHTTPSWanted(t *testing.T) {
 	})
 	defer s.Close(t.Context())
 	from := func(conn func(net.Conn) net.Conn, passed bool, target, field string) answer {
-		port := DataPort
-		if strings.HasPrefix(target, ForwardPath) {
-			port = AdminPort
+		port := httpd.DataPort
+		if strings.HasPrefix(target, httpd.ForwardPath) {
+			port = httpd.AdminPort
 		}
 		here, there := net.Pipe()
 		s.server.ServeConn(conn(there), port, passed)

@@ -14,6 +14,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/kv/kvjson"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -37,12 +38,12 @@ func twoSiblings(t *testing.T) kv.Record {
 	}
 }
 
-func heldRecords(t *testing.T) []Held {
+func heldRecords(t *testing.T) []admin.Held {
 	t.Helper()
 	key := kv.Key{Bucket: "b", Name: hostileName}
 	hint := twoSiblings(t)
 	hint.Live = hint.Live[:1]
-	return []Held{
+	return []admin.Held{
 		{Key: key, Partition: 17, Record: twoSiblings(t), Values: [][]byte{nil, nil, []byte("12345")}},
 		{Key: key, Partition: 17, Target: "n3", Record: hint},
 	}

@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -18,7 +19,7 @@ import (
 type lateBackups struct {
 	backups
 
-	late []Late
+	late []admin.Late
 	over []bool
 }
 
@@ -27,12 +28,12 @@ func (b *lateBackups) Restoring(over bool) error {
 	return nil
 }
 
-func (b *lateBackups) Restore(_ context.Context, records []Late, _ bool) []Fate {
+func (b *lateBackups) Restore(_ context.Context, records []admin.Late, _ bool) []admin.Fate {
 	b.late = records
 	if len(records) == 0 {
 		return nil
 	}
-	return []Fate{{What: LateRestored}, {What: LateThere}, {What: LateDeleted}, {Err: errors.New("no room")}}
+	return []admin.Fate{{What: admin.LateRestored}, {What: admin.LateThere}, {What: admin.LateDeleted}, {Err: errors.New("no room")}}
 }
 
 func TestRestoreRecords(t *testing.T) {

@@ -13,6 +13,8 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // Each request of a batch is answered as it would be alone, in its place.
@@ -90,7 +92,7 @@ func TestBatchCountsSiblings(t *testing.T) {
 		alone, batched := make([]string, 0, 3), make([]string, 0, 3)
 		for k := range 3 {
 			a := n.do(write.method, fmt.Sprintf("/kv/carts/%d?overwrite=true", k), "")
-			alone = append(alone, cmp.Or(a.Header.Get(HeaderSiblings), "0"))
+			alone = append(alone, cmp.Or(a.Header.Get(schema.HeaderSiblings), "0"))
 			a = n.do("POST", "/batch", `{"requests": [{`+fmt.Sprintf(write.field, k)+`}]}`)
 			var out struct {
 				Answers []batchEntry `json:"answers"`
@@ -136,7 +138,7 @@ func TestBatchReadsAreBounded(t *testing.T) {
 				return large, nil
 			}
 			return large, g.Room.Reserve(size)
-		}}, limits(Limits{HeldBytes: budget}))
+		}}, limits(httpd.Limits{HeldBytes: budget}))
 		a := n.do("POST", "/batch", `{"requests": [`+strings.Repeat(`{"get": "a/b"},`, 40)+`{"put": "a/b", "value": "v"}]}`)
 		var out struct {
 			Answers []struct {

@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // ready is a KV that costs nothing.
@@ -32,7 +34,7 @@ func BenchmarkServer(b *testing.B) {
 	sealed := testKeyring().Seal(token(7, 9), "b", "key:0123456789")
 	for _, c := range []struct{ name, request string }{
 		{"get", request("GET", "/kv/b/key:0123456789")},
-		{"get with options", request("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", HeaderContext+": "+sealed)},
+		{"get with options", request("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", schema.HeaderContext+": "+sealed)},
 		{"put 100 B", request("PUT", "/kv/b/key:0123456789", "Content-Length: 100") + strings.Repeat("x", 100)},
 		{"put 1 MiB", request("PUT", "/kv/b/key:0123456789", "Content-Length: 1048576") + strings.Repeat("x", 1<<20)},
 		{"livez", request("GET", "/livez")},
@@ -69,7 +71,7 @@ func BenchmarkExchange(b *testing.B) {
 	for _, c := range []struct{ name, request string }{
 		{"get", request("GET", "/kv/b/key:0123456789", usual...)},
 		{"get with a token", request("GET", "/kv/b/key:0123456789", append(usual, "Authorization: Bearer "+tokenText(0))...)},
-		{"get with options", request("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", append(usual, HeaderContext+": "+sealed)...)},
+		{"get with options", request("GET", "/kv/b/key:0123456789?n=3&r=2&timeout=500ms", append(usual, schema.HeaderContext+": "+sealed)...)},
 		{"put 100 B", request("PUT", "/kv/b/key:0123456789", append(usual, "Content-Length: 100")...) + strings.Repeat("x", 100)},
 	} {
 		b.Run(c.name, func(b *testing.B) {
@@ -81,7 +83,7 @@ func BenchmarkExchange(b *testing.B) {
 			client := &repeating{request: []byte(c.request), left: b.N, closed: make(chan struct{})}
 			b.ReportAllocs()
 			b.ResetTimer()
-			s.server.ServeConn(client, DataPort, false)
+			s.server.ServeConn(client, httpd.DataPort, false)
 			<-client.closed
 			if client.answers != b.N {
 				b.Errorf("%d answers to %d requests", client.answers, b.N)
@@ -112,10 +114,14 @@ func (r *repeating) Write(b []byte) (int, error) {
 	return len(b), nil
 }
 
-func (r *repeating) Close() error                   { close(r.closed); return nil }
-func (*repeating) RemoteAddr() net.Addr             { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)} }
-func (*repeating) SetDeadline(time.Time) error      { return nil }
-func (*repeating) SetReadDeadline(time.Time) error  { return nil }
+func (r *repeating) Close() error { close(r.closed); return nil }
+
+func (*repeating) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)} }
+
+func (*repeating) SetDeadline(time.Time) error { return nil }
+
+func (*repeating) SetReadDeadline(time.Time) error { return nil }
+
 func (*repeating) SetWriteDeadline(time.Time) error { return nil }
 
 func benchmarked(b *testing.B) string {

@@ -7,6 +7,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/node/api/admin"
 )
 
 // orders notes what it is asked, and answers with refused.
@@ -48,7 +49,7 @@ func TestOrders(t *testing.T) {
 	}{
 		{&rebalance.RefusedError{Reasons: []string{"no"}}, 409, "refused"},
 		{&rebalance.RefusedError{Reasons: []string{"no"}, Mistaken: true}, 400, "bad_request"},
-		{ErrReplanned, 409, "replanned"},
+		{admin.ErrReplanned, 409, "replanned"},
 	} {
 		asked.refused = c.refused
 		if a := do(t, n.admin, "POST", "/change?order=join&nodes=n4", ""); a.status != c.status || !strings.Contains(a.body, c.code) {

@@ -14,6 +14,7 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
 )
 
 // tape is a connection whose client has sent everything and hung up.
@@ -26,21 +27,28 @@ type tape struct {
 }
 
 // play sends the bytes to a port of the server, and returns the answers once the server has closed the connection.
-func play(s *Server, p Port, sent []byte) []byte {
+func play(s *Server, p httpd.Port, sent []byte) []byte {
 	wire := &tape{sent: bytes.NewReader(sent), closed: make(chan struct{})}
 	s.server.ServeConn(wire, p, false)
 	<-wire.closed
 	return wire.got.Bytes()
 }
 
-func (t *tape) Read(b []byte) (int, error)       { return t.sent.Read(b) }
-func (t *tape) Write(b []byte) (int, error)      { return t.got.Write(b) }
-func (t *tape) Close() error                     { close(t.closed); return nil }
-func (t *tape) SetDeadline(time.Time) error      { return nil }
-func (t *tape) SetReadDeadline(time.Time) error  { return nil }
+func (t *tape) Read(b []byte) (int, error) { return t.sent.Read(b) }
+
+func (t *tape) Write(b []byte) (int, error) { return t.got.Write(b) }
+
+func (t *tape) Close() error { close(t.closed); return nil }
+
+func (t *tape) SetDeadline(time.Time) error { return nil }
+
+func (t *tape) SetReadDeadline(time.Time) error { return nil }
+
 func (t *tape) SetWriteDeadline(time.Time) error { return nil }
-func (t *tape) RemoteAddr() net.Addr             { return &net.TCPAddr{} }
-func (t *tape) LocalAddr() net.Addr              { return &net.TCPAddr{} }
+
+func (t *tape) RemoteAddr() net.Addr { return &net.TCPAddr{} }
+
+func (t *tape) LocalAddr() net.Addr { return &net.TCPAddr{} }
 
 // validating is a KV that refuses what the door should have refused.
 type validating struct {
@@ -92,7 +100,7 @@ func FuzzConnection(f *testing.F) {
 	s := newServer(f, store)
 	f.Fuzz(func(t *testing.T, sent []byte) {
 		store.t = t
-		answers := play(s, DataPort, sent)
+		answers := play(s, httpd.DataPort, sent)
 		if s.server.Usage().HeldBytes != 0 || s.server.Usage().Requests != 0 {
 			t.Error("something was not given back")
 		}

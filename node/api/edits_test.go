@@ -18,6 +18,8 @@ import (
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/jsontext"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // editing is the part of a KV that holds items: one server's, in memory.
@@ -274,14 +276,14 @@ func TestEditsTranslate(t *testing.T) {
 	store := new(scripted)
 	n := start(t, store)
 	key, id := kv.Key{Bucket: "b", Name: "k"}, mustWriteID(t, testID)
-	first := HeaderWriteID + ": " + testID + "\r\n" + HeaderAttempt + ": 1"
+	first := schema.HeaderWriteID + ": " + testID + "\r\n" + schema.HeaderAttempt + ": 1"
 	options := coordinator.Options{N: 5, W: coordinator.All, Timeout: 2 * time.Second, Durability: coordinator.DurabilitySync}
 	a := n.do("POST", "/set/b/k?n=5&w=all&timeout=2s&sync=true", `{"add": ["x"]}`, first)
-	if a.status != 200 || a.Header.Get(HeaderWriteID) != testID || a.Header.Get(HeaderAcked) != "n1, n2" {
+	if a.status != 200 || a.Header.Get(schema.HeaderWriteID) != testID || a.Header.Get(schema.HeaderAcked) != "n1, n2" {
 		t.Errorf("%d %v %s", a.status, a.Header, a.body)
 	}
 	a = n.do("PUT", "/kv/b/k?exclusive=true", "v", first, "Content-Type: text/plain", "X-Starling-Meta-A: b")
-	if a.status != 204 || a.Header.Get(HeaderContext) != testKeyring().Seal(token(7, 10), "b", "k") {
+	if a.status != 204 || a.Header.Get(schema.HeaderContext) != testKeyring().Seal(token(7, 10), "b", "k") {
 		t.Errorf("%d %v", a.status, a.Header)
 	}
 	n.do("PUT", "/kv/b/k", "v", first)
@@ -341,7 +343,7 @@ func TestPagesOfItems(t *testing.T) {
 	n := start(t, store)
 	names := []string{"\x00", "a", "a\x00", "a/b&c=d", "b\xff", "é"}
 	for _, item := range names {
-		if a := n.do("POST", "/set/b/k", fmt.Sprintf(`{"add": [%s]}`, AppendJSON(nil, jsontext.Text(item)))); a.status != 200 {
+		if a := n.do("POST", "/set/b/k", fmt.Sprintf(`{"add": [%s]}`, httpd.AppendJSON(nil, jsontext.Text(item)))); a.status != 200 {
 			t.Fatalf("%q: %s", item, a.body)
 		}
 	}

@@ -3,10 +3,6 @@ package api
 import (
 	"context"
 	"encoding/json"
-	"go/ast"
-	"go/parser"
-	gotoken "go/token"
-	"strconv"
 	"strings"
 	"testing"
 	"time"
@@ -16,6 +12,8 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // error reads the body of a failure.
@@ -25,7 +23,7 @@ func (a answer) error(t *testing.T) kv.Error {
 	if err := json.Unmarshal([]byte(a.body), &e); err != nil {
 		t.Fatalf("%d %q: %v", a.status, a.body, err)
 	}
-	if a.Header.Get("Content-Type") != TypeJSON {
+	if a.Header.Get("Content-Type") != httpd.TypeJSON {
 		t.Errorf("content type %q", a.Header.Get("Content-Type"))
 	}
 	return e
@@ -35,39 +33,6 @@ func failing(err error) *scripted {
 	return &scripted{
 		get: func(context.Context, coordinator.Get) (coordinator.Got, error) { return coordinator.Got{}, err },
 		put: func(context.Context, coordinator.Put) (coordinator.PutDone, error) { return coordinator.PutDone{}, err },
-	}
-}
-
-// TestEveryCodeHasAStatus reads the codes out of package kv.
-func TestEveryCodeHasAStatus(t *testing.T) {
-	file, err := parser.ParseFile(gotoken.NewFileSet(), "../../../kv/errors.go", nil, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	found := 0
-	ast.Inspect(file, func(n ast.Node) bool {
-		spec, ok := n.(*ast.ValueSpec)
-		if !ok {
-			return true
-		}
-		if typ, ok := spec.Type.(*ast.Ident); !ok || typ.Name != "Code" {
-			return true
-		}
-		literal, ok := spec.Values[0].(*ast.BasicLit)
-		if !ok {
-			t.Fatalf("%s is no literal", spec.Names[0])
-		}
-		text, err := strconv.Unquote(literal.Value)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if found++; statuses[kv.Code(text)] == 0 {
-			t.Errorf("%s (%q) has no status", spec.Names[0], text)
-		}
-		return true
-	})
-	if found < 15 {
-		t.Errorf("only %d codes found", found)
 	}
 }
 
@@ -106,15 +71,15 @@ func TestFailures(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := start(t, failing(c.err))
-			a := n.do(c.method, target("/kv/", c.method), "", HeaderWriteID+": "+testID)
+			a := n.do(c.method, target("/kv/", c.method), "", schema.HeaderWriteID+": "+testID)
 			if a.status != c.status || !strings.Contains(a.body, c.body) {
 				t.Errorf("%d %s", a.status, a.body)
 			}
 			if got := a.Header.Get("Retry-After"); got != c.retryAfter {
 				t.Errorf("Retry-After %q, want %q", got, c.retryAfter)
 			}
-			if a.Header.Get(HeaderWriteID) != testID || a.error(t).WriteID != testID {
-				t.Errorf("write id %q, want %q", a.Header.Get(HeaderWriteID), testID)
+			if a.Header.Get(schema.HeaderWriteID) != testID || a.error(t).WriteID != testID {
+				t.Errorf("write id %q, want %q", a.Header.Get(schema.HeaderWriteID), testID)
 			}
 			if full.WriteID != "" {
 				t.Error("the coordinator's error was changed")

@@ -5,6 +5,8 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/starling-kv/starling/node/api/httpd"
 )
 
 // FuzzRoutes sends any query and any body to the routes that parse them: no
@@ -36,6 +38,6 @@ func FuzzRoutes(f *testing.F) {
 		store.t, store.held, store.asked = t, nil, nil
 		e := all[int(route)%len(all)]
 		head := request(e.method, e.path+"?"+query, adminField, fmt.Sprintf("Content-Length: %d", len(body)))
-		checkAnswers(t, play(s, AdminPort, []byte(head+body)))
+		checkAnswers(t, play(s, httpd.AdminPort, []byte(head+body)))
 	})
 }

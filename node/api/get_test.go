@@ -12,6 +12,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -74,12 +75,12 @@ func TestGetAnswers(t *testing.T) {
 		want         map[string]string
 	}{
 		{"value", "GET", milk, nil, 200, "milk", map[string]string{
-			"Content-Type": "text/plain", "X-Starling-Meta-Shelf": "3 \xff", "Etag": tag, HeaderContext: sealed, "Content-Length": "4",
-			HeaderChecksum: fmt.Sprintf("xxh64:%016x", kv.Checksum([]byte("milk"))), "Last-Modified": "Sun, 22 Nov 2026 10:00:00 GMT",
+			"Content-Type": "text/plain", "X-Starling-Meta-Shelf": "3 \xff", "Etag": tag, schema.HeaderContext: sealed, "Content-Length": "4",
+			schema.HeaderChecksum: fmt.Sprintf("xxh64:%016x", kv.Checksum([]byte("milk"))), "Last-Modified": "Sun, 22 Nov 2026 10:00:00 GMT",
 			"Cache-Control": "no-cache", "Connection": "", "Server": "", "Transfer-Encoding": "",
 		}},
 		{"expiring", "GET", got(value(1, "milk", func(s *kv.Sibling) { s.Expires = 1795341600125 })), nil, 200, "milk", map[string]string{
-			HeaderExpires: "2026-11-22T10:00:00.125Z",
+			schema.HeaderExpires: "2026-11-22T10:00:00.125Z",
 		}},
 		{"encoded", "GET", got(value(1, "milk", withMeta(kv.Meta{Name: "Content-Encoding", Value: "gzip"}))), nil, 200, "milk", map[string]string{
 			"Content-Encoding": "gzip", "X-Starling-Meta-Content-Encoding": "",
@@ -88,27 +89,27 @@ func TestGetAnswers(t *testing.T) {
 		{"empty value", "GET", got(value(1, "")), nil, 200, "", map[string]string{"Content-Length": "0", "Content-Type": "application/octet-stream"}},
 		{"tombstone beside", "GET", func() coordinator.Got { g := milk; g.Deleted = true; return g }(), nil, 200, "milk", nil},
 		{"head", "HEAD", large, nil, 200, "", map[string]string{
-			"Content-Length": "5000", "Content-Type": "application/octet-stream", HeaderContext: sealed,
+			"Content-Length": "5000", "Content-Type": "application/octet-stream", schema.HeaderContext: sealed,
 		}},
 		{"head of nothing stored", "HEAD", got(value(1, "")), nil, 200, "", map[string]string{"Content-Length": "0"}},
 
 		{"never heard of", "GET", empty, nil, 404, "the key has no value", map[string]string{
-			HeaderContext: "", "Etag": "", "Cache-Control": "no-cache",
+			schema.HeaderContext: "", "Etag": "", "Cache-Control": "no-cache",
 		}},
-		{"deleted", "GET", deleted, nil, 404, "the key was deleted", map[string]string{HeaderContext: sealed}},
-		{"deleted, head", "HEAD", deleted, nil, 404, "", map[string]string{HeaderContext: sealed}},
+		{"deleted", "GET", deleted, nil, 404, "the key was deleted", map[string]string{schema.HeaderContext: sealed}},
+		{"deleted, head", "HEAD", deleted, nil, 404, "", map[string]string{schema.HeaderContext: sealed}},
 
 		{"known already", "GET", milk, []string{"If-None-Match: " + tag}, 304, "", map[string]string{
-			"Etag": tag, HeaderContext: sealed, "Content-Length": "",
+			"Etag": tag, schema.HeaderContext: sealed, "Content-Length": "",
 		}},
 		{"known weakly", "GET", milk, []string{`If-None-Match: "x", W/` + tag}, 304, "", nil},
 		{"known already, head", "HEAD", milk, []string{"If-None-Match: *"}, 304, "", nil},
 		{"another known", "GET", milk, []string{`If-None-Match: "00000000000000aa"`}, 200, "milk", nil},
 		{"nothing to know", "GET", deleted, []string{"If-None-Match: *"}, 404, "deleted", nil},
 		{"as expected", "GET", milk, []string{"If-Match: " + tag}, 200, "milk", nil},
-		{"not as expected", "GET", milk, []string{`If-Match: "00000000000000aa"`}, 412, "precondition", map[string]string{HeaderContext: sealed}},
+		{"not as expected", "GET", milk, []string{`If-Match: "00000000000000aa"`}, 412, "precondition", map[string]string{schema.HeaderContext: sealed}},
 		{"strong comparison", "GET", milk, []string{"If-Match: W/" + tag}, 412, "precondition", nil},
-		{"any expected, none there", "GET", deleted, []string{"If-Match: *"}, 412, "precondition", map[string]string{HeaderContext: sealed}},
+		{"any expected, none there", "GET", deleted, []string{"If-Match: *"}, 412, "precondition", map[string]string{schema.HeaderContext: sealed}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			n := start(t, answering(c.got))
@@ -148,7 +149,7 @@ func TestContextGoesRound(t *testing.T) {
 	store := new(scripted)
 	n := start(t, store)
 	a := n.do("GET", "/kv/b/k", "")
-	n.do("PUT", "/kv/b/k", "bread", HeaderContext+": "+a.Header.Get(HeaderContext))
+	n.do("PUT", "/kv/b/k", "bread", schema.HeaderContext+": "+a.Header.Get(schema.HeaderContext))
 	if want := token(7, 9); !reflect.DeepEqual(store.puts[0].Token, want) {
 		t.Errorf("token %+v, want %+v", store.puts[0].Token, want)
 	}
@@ -170,7 +171,7 @@ func TestLargestContext(t *testing.T) {
 	}
 	w := n.dial()
 	for range 2 {
-		w.send(request("PUT", "/kv/b/"+strings.Repeat("%FF", kv.MaxKeyBytes), HeaderContext+": "+sealed,
+		w.send(request("PUT", "/kv/b/"+strings.Repeat("%FF", kv.MaxKeyBytes), schema.HeaderContext+": "+sealed,
 			"X-Starling-Meta-A: "+strings.Repeat("m", metaLimit-1), "Content-Length: 4") + "milk")
 		if a := w.read("PUT"); a.status != 204 {
 			t.Fatalf("%d %s", a.status, a.body)

@@ -27,6 +27,9 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/admin"
+	"github.com/starling-kv/starling/node/api/data"
+	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
@@ -156,7 +159,7 @@ type node struct {
 	data, admin string
 }
 
-func newServer(tb testing.TB, store KV, change ...func(*Options)) *Server {
+func newServer(tb testing.TB, store data.KV, change ...func(*Options)) *Server {
 	tb.Helper()
 	keyring := testKeyring()
 	o := Options{
@@ -179,7 +182,7 @@ func newServer(tb testing.TB, store KV, change ...func(*Options)) *Server {
 	return s
 }
 
-func start(t *testing.T, store KV, change ...func(*Options)) *node {
+func start(t *testing.T, store data.KV, change ...func(*Options)) *node {
 	t.Helper()
 	s := newServer(t, store, change...)
 	n := &node{Server: s, t: t}
@@ -216,7 +219,7 @@ func start(t *testing.T, store KV, change ...func(*Options)) *node {
 	return n
 }
 
-func limits(l Limits) func(*Options) { return func(o *Options) { o.Limits = l } }
+func limits(l httpd.Limits) func(*Options) { return func(o *Options) { o.Limits = l } }
 
 // wire is a raw connection to a node.
 type wire struct {
@@ -334,7 +337,7 @@ func noKeyring() *vclock.Keyring { return nil }
 type inspector struct {
 	noLayout bool
 	checks   []schema.Check
-	held     []Held
+	held     []admin.Held
 	explain  coordinator.Explanation
 	err      error
 }
@@ -363,9 +366,11 @@ func (*inspector) Secrets() schema.Secrets {
 	return schema.Secrets{Node: "n1", Secrets: []schema.Secret{{ID: "3f2a9c01", Used: true}}}
 }
 
-func (i *inspector) Replica(context.Context, kv.Key, bool) ([]Held, error) { return i.held, i.err }
+func (i *inspector) Replica(context.Context, kv.Key, bool) ([]admin.Held, error) {
+	return i.held, i.err
+}
 
-func (i *inspector) Partitions(_ context.Context, _, _ int, hints bool, fn func(Held) error) error {
+func (i *inspector) Partitions(_ context.Context, _, _ int, hints bool, fn func(admin.Held) error) error {
 	for _, h := range i.held {
 		if (h.Target != "") != hints {
 			continue
@@ -383,7 +388,7 @@ func (i *inspector) Explain(context.Context, kv.Key, int) (coordinator.Explanati
 
 // repairs are Repairs that note what they were asked.
 type repairs struct {
-	asked       []Selection
+	asked       []admin.Selection
 	quarantined []quarantine.Entry
 	decided     []string // what was done, to which key and hash
 	err         error
@@ -402,7 +407,7 @@ func (r *repairs) Repairs() schema.RepairState {
 	}
 }
 
-func (r *repairs) Repair(s Selection) error {
+func (r *repairs) Repair(s admin.Selection) error {
 	r.asked = append(r.asked, s)
 	return r.err
 }
@@ -456,8 +461,8 @@ func (b *backups) Made(made schema.BackupMade) error {
 	return nil
 }
 
-func (*backups) Restore(_ context.Context, records []Late, _ bool) []Fate {
-	return make([]Fate, len(records))
+func (*backups) Restore(_ context.Context, records []admin.Late, _ bool) []admin.Fate {
+	return make([]admin.Fate, len(records))
 }
 
 // Limits of the API in bytes. The tests repeat them, because clients depend on them.

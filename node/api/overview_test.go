@@ -15,18 +15,19 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // overview is an Overview with fixed answers.
 type overview struct {
-	told    map[string]Told
+	told    map[string]admin.Told
 	several []schema.Several
 	history schema.History
 	ledger  whatif.Ledger
 }
 
-func (o *overview) Ask(context.Context, string) map[string]Told { return o.told }
+func (o *overview) Ask(context.Context, string) map[string]admin.Told { return o.told }
 
 func (o *overview) History(int64) schema.History { return o.history }
 
@@ -80,21 +81,21 @@ func TestDevOrders(t *testing.T) {
 
 func TestNodes(t *testing.T) {
 	for name, c := range map[string]struct {
-		told   Told
+		told   admin.Told
 		copies string
 		want   string
 	}{
 		"another node answers": {
-			Told{Answer: json.RawMessage(`{"id":"00000000000000a2","repairs":{"standing":{"registered":true,"fallen_partitions":[1]}}}`)},
+			admin.Told{Answer: json.RawMessage(`{"id":"00000000000000a2","repairs":{"standing":{"registered":true,"fallen_partitions":[1]}}}`)},
 			`"copies":[0,1,1,0]`, `"findings":"2 tell, 0 are silent"`,
 		},
-		"none answers": {Told{Silent: "does not answer"}, `"copies":[0,2,0,0]`, `"silent":"does not answer"`},
+		"none answers": {admin.Told{Silent: "does not answer"}, `"copies":[0,2,0,0]`, `"silent":"does not answer"`},
 		"another one answers": {
-			Told{Answer: json.RawMessage(`{"id":"00000000000000a3"}`)}, `"copies":[0,2,0,0]`, `"silent":"another node answers there"`,
+			admin.Told{Answer: json.RawMessage(`{"id":"00000000000000a3"}`)}, `"copies":[0,2,0,0]`, `"silent":"another node answers there"`,
 		},
-		"an earlier release": {Told{Answer: json.RawMessage(`[]`)}, `"copies":[0,2,0,0]`, `"silent":"`},
+		"an earlier release": {admin.Told{Answer: json.RawMessage(`[]`)}, `"copies":[0,2,0,0]`, `"silent":"`},
 	} {
-		n := start(t, new(scripted), func(o *Options) { o.Overview = &overview{told: map[string]Told{"n2": c.told}} })
+		n := start(t, new(scripted), func(o *Options) { o.Overview = &overview{told: map[string]admin.Told{"n2": c.told}} })
 		if a := do(t, n.admin, "GET", "/nodes", ""); !strings.Contains(a.body, c.copies) || !strings.Contains(a.body, c.want) {
 			t.Errorf("%s: %s", name, a.body)
 		}
@@ -112,7 +113,7 @@ func TestSeveralAreThoseThatMayBeRead(t *testing.T) {
 	}
 	table := new(accessTable)
 	n := start(t, new(scripted), withAccess(table), func(o *Options) {
-		o.Overview = &overview{several: []schema.Several{key("b", "k1", 1), key("b", "k2", 4)}, told: map[string]Told{"n2": {Answer: more}}}
+		o.Overview = &overview{several: []schema.Several{key("b", "k1", 1), key("b", "k2", 4)}, told: map[string]admin.Told{"n2": {Answer: more}}}
 	})
 	text, _, err := table.give(access.Grant{Role: access.Read, Buckets: []string{"b"}})
 	if err != nil {

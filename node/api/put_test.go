@@ -11,12 +11,14 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/schema"
 	"github.com/starling-kv/starling/vclock"
 )
 
 // contextHeader is the header line that carries a token for b/k.
 func contextHeader(t vclock.Token) string {
-	return HeaderContext + ": " + testKeyring().Seal(t, "b", "k")
+	return schema.HeaderContext + ": " + testKeyring().Seal(t, "b", "k")
 }
 
 func mustWriteID(t *testing.T, text string) kv.WriteID {
@@ -125,20 +127,20 @@ func TestPutAnswers(t *testing.T) {
 			name: "sole value",
 			done: coordinator.PutDone{Token: token(1, 2), ETag: 0xaa, Siblings: 1, Acked: []string{"n1", "n3"}},
 			want: map[string]string{
-				HeaderContext: testKeyring().Seal(token(1, 2), "b", "k"), "Etag": `"00000000000000aa"`,
-				HeaderAcked: "n1, n3", HeaderSiblings: "", HeaderWriteID: "", HeaderHinted: "", "Content-Length": "", "Content-Type": "",
+				schema.HeaderContext: testKeyring().Seal(token(1, 2), "b", "k"), "Etag": `"00000000000000aa"`,
+				schema.HeaderAcked: "n1, n3", schema.HeaderSiblings: "", schema.HeaderWriteID: "", schema.HeaderHinted: "", "Content-Length": "", "Content-Type": "",
 			},
 		},
 		{
 			name:   "beside others, with a stand-in, under an id",
 			done:   coordinator.PutDone{Token: token(1, 2), Siblings: 3, Acked: []string{"n1"}, Hinted: []string{"n4 for n2"}},
-			header: []string{HeaderWriteID + ": " + testID},
-			want:   map[string]string{HeaderSiblings: "3", "Etag": "", HeaderHinted: "n4 for n2", HeaderWriteID: testID},
+			header: []string{schema.HeaderWriteID + ": " + testID},
+			want:   map[string]string{schema.HeaderSiblings: "3", "Etag": "", schema.HeaderHinted: "n4 for n2", schema.HeaderWriteID: testID},
 		},
 		{
 			name: "nothing left",
 			done: coordinator.PutDone{Token: token(1, 2), Siblings: 0},
-			want: map[string]string{"Etag": "", HeaderSiblings: "", HeaderAcked: ""},
+			want: map[string]string{"Etag": "", schema.HeaderSiblings: "", schema.HeaderAcked: ""},
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
@@ -181,12 +183,12 @@ func TestPutOutlivesTheRequest(t *testing.T) {
 // TestWritesRefused: what is wrong with a write is said before anything is
 // stored, as not_applied, with what to do about it.
 func TestWritesRefused(t *testing.T) {
-	other := HeaderContext + ": " + testKeyring().Seal(token(1, 1), "b", "other")
+	other := schema.HeaderContext + ": " + testKeyring().Seal(token(1, 1), "b", "other")
 	sealed := testKeyring().Seal(token(1, 1), "b", "k")
 	foreign := keyringOf("elsewhere", epoch).Seal(token(1, 1), "b", "k")
 	old := keyringOf("cluster", epoch.AddDate(0, -4, 0)).Seal(token(1, 1), "b", "k")
 	long := strings.Repeat("m", 8192)
-	id := HeaderWriteID + ": " + testID
+	id := schema.HeaderWriteID + ": " + testID
 	date := "Sat, 29 Oct 1994 19:43:31 GMT"
 	short := sealed[:len(sealed)-4]
 	blind := contextHeader(vclock.Token{Floor: clock(1, 1)}) // of a write that had read nothing
@@ -216,14 +218,14 @@ func TestWritesRefused(t *testing.T) {
 		{"metadata twice", "PUT", "/kv/b/k", []string{"X-Starling-Meta-A: x", "x-starling-meta-a: y"}, 400, "bad_request", "given twice"},
 		{"unknown header", "PUT", "/kv/b/k", []string{"X-Starling-Contxt: x"}, 400, "bad_request", "unknown header X-Starling-Contxt"},
 		{"context twice", "PUT", "/kv/b/k", []string{contextHeader(token(1, 1)), contextHeader(token(1, 1))}, 400, "bad_request", "given twice"},
-		{"context empty", "PUT", "/kv/b/k", []string{HeaderContext + ":"}, 400, "bad_context", "malformed"},
-		{"context garbage", "PUT", "/kv/b/k", []string{HeaderContext + ": !!"}, 400, "bad_context", "read the key again"},
-		{"context truncated", "PUT", "/kv/b/k", []string{HeaderContext + ": " + short}, 400, "bad_context", "read the key again"},
-		{"context forged", "PUT", "/kv/b/k", []string{HeaderContext + ": " + string(forged)}, 400, "bad_context", "read the key again"},
+		{"context empty", "PUT", "/kv/b/k", []string{schema.HeaderContext + ":"}, 400, "bad_context", "malformed"},
+		{"context garbage", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": !!"}, 400, "bad_context", "read the key again"},
+		{"context truncated", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": " + short}, 400, "bad_context", "read the key again"},
+		{"context forged", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": " + string(forged)}, 400, "bad_context", "read the key again"},
 		{"context of another key", "PUT", "/kv/b/k", []string{other}, 400, "bad_context", "another key"},
-		{"context of another cluster", "PUT", "/kv/b/k", []string{HeaderContext + ": " + foreign}, 400, "bad_context", "read the key again"},
-		{"context expired", "PUT", "/kv/b/k", []string{HeaderContext + ": " + old}, 400, "context_expired", "read the key again"},
-		{"write id no UUID", "PUT", "/kv/b/k", []string{HeaderWriteID + ": 7"}, 400, "bad_request", "UUID of version 7"},
+		{"context of another cluster", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": " + foreign}, 400, "bad_context", "read the key again"},
+		{"context expired", "PUT", "/kv/b/k", []string{schema.HeaderContext + ": " + old}, 400, "context_expired", "read the key again"},
+		{"write id no UUID", "PUT", "/kv/b/k", []string{schema.HeaderWriteID + ": 7"}, 400, "bad_request", "UUID of version 7"},
 		{"write id twice", "PUT", "/kv/b/k", []string{id, id}, 400, "bad_request", "given twice"},
 		{"bad condition", "PUT", "/kv/b/k", []string{"If-Match: abc"}, 400, "bad_request", "If-Match"},
 		{"condition by date", "PUT", "/kv/b/k", []string{"If-Unmodified-Since: " + date}, 400, "bad_request", "use If-Match"},
@@ -266,7 +268,7 @@ func TestMetadataFits(t *testing.T) {
 // TestValueLimit: by its length a value is refused at once, by chunks as soon
 // as it is too long.
 func TestValueLimit(t *testing.T) {
-	n := start(t, new(scripted), limits(Limits{ValueBytes: 100_000}))
+	n := start(t, new(scripted), limits(httpd.Limits{ValueBytes: 100_000}))
 	for size, status := range map[int]int{99_999: 204, 100_000: 204, 100_001: 413} {
 		body := strings.Repeat("v", size)
 		if a := n.do("PUT", "/kv/b/k", body); a.status != status {

@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/admin"
 )
 
 func TestRepairState(t *testing.T) {
@@ -39,7 +40,7 @@ func TestRepairIsAsked(t *testing.T) {
 		t.Errorf("%d %s", a.status, a.body)
 	}
 	if len(asked.asked) != 2 || asked.asked[0].Bucket != "carts" || *asked.asked[0].Partition != 7 || asked.asked[0].Node != "n2" ||
-		asked.asked[1] != (Selection{}) {
+		asked.asked[1] != (admin.Selection{}) {
 		t.Errorf("asked %+v", asked.asked)
 	}
 	asked.err = &kv.Error{Code: kv.CodeOverloaded, Message: "a repair is under way"}

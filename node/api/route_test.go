@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -35,8 +36,8 @@ func TestEveryRouteOnEveryPort(t *testing.T) {
 		}
 	})
 	for _, r := range n.routes {
-		for _, p := range []Port{DataPort, AdminPort} {
-			served := p == AdminPort || !slices.Contains(adminOnly, r.Path)
+		for _, p := range []httpd.Port{httpd.DataPort, httpd.AdminPort} {
+			served := p == httpd.AdminPort || !slices.Contains(adminOnly, r.Path)
 			if served != (r.Ports&p != 0) {
 				t.Errorf("%s on port %d: served=%v", r.Path, p, !served)
 			}
@@ -50,9 +51,9 @@ func TestEveryRouteOnEveryPort(t *testing.T) {
 	}
 }
 
-func checkRoute(t *testing.T, n *node, r *Route, p Port, method string) {
+func checkRoute(t *testing.T, n *node, r *httpd.Route, p httpd.Port, method string) {
 	t.Helper()
-	addr := map[Port]string{DataPort: n.data, AdminPort: n.admin}[p]
+	addr := map[httpd.Port]string{httpd.DataPort: n.data, httpd.AdminPort: n.admin}[p]
 	a := do(t, addr, method, target(r.Path, method), body(r.Path, method), adminField)
 	allow := make([]string, len(r.Methods))
 	for i, m := range r.Methods {

@@ -12,7 +12,6 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
-	"testing/synctest"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -21,6 +20,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
 )
 
 func TestOptionsRefused(t *testing.T) {
@@ -45,10 +45,10 @@ func TestOptionsRefused(t *testing.T) {
 		"Log is not set":       func(o *Options) { o.Log = nil },
 		"Timeout is not set":   func(o *Options) { o.Timeout = 0 },
 		"limit is negative":    func(o *Options) { o.Limits.MinRate = -1 },
-		"set it to 67108864":   func(o *Options) { o.Limits = Limits{ValueBytes: 32 << 20, HeldBytes: 48 << 20} },
+		"set it to 67108864":   func(o *Options) { o.Limits = httpd.Limits{ValueBytes: 32 << 20, HeldBytes: 48 << 20} },
 		"as browsers do":       func(o *Options) { o.Web.Origins = []string{"https://shop.example.com/"} },
 		"without scheme":       func(o *Options) { o.Web.AllowedHosts = []string{"http://db"} },
-		"set it to 16777216":   func(o *Options) { o.Limits = Limits{ValueBytes: 1, HeldBytes: 2} },
+		"set it to 16777216":   func(o *Options) { o.Limits = httpd.Limits{ValueBytes: 1, HeldBytes: 2} },
 	} {
 		o := good
 		change(&o)
@@ -256,39 +256,11 @@ func TestTimeoutWithoutUnitAtAQuorum(t *testing.T) {
 	}
 }
 
-// What a request waits for room is taken from its timeout, also where it names none.
-func TestWaitIsPartOfTheTimeout(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		server, err := NewHTTPServer(HTTPConfig{
-			Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Limits: Limits{Requests: 1}, Timeout: time.Minute,
-		})
-		if err != nil {
-			t.Fatal(err)
-		}
-		s := &DataService{Server: server}
-		for chosen, left := range map[time.Duration]time.Duration{
-			0:                      time.Minute - 300*time.Millisecond,
-			500 * time.Millisecond: 200 * time.Millisecond,
-		} {
-			if err := s.enter(new(call)); err != nil {
-				t.Fatal(err)
-			}
-			time.AfterFunc(300*time.Millisecond, server.Leave)
-			var c call
-			c.params.Timeout = chosen
-			if err := s.enter(&c); err != nil || c.params.Timeout != left {
-				t.Errorf("of %v there are %v left, not %v: %v", chosen, c.params.Timeout, left, err)
-			}
-			server.Leave()
-		}
-	})
-}
-
 // TestRequestsAreBounded: a request for which there is no room in time is refused
 // before its body is read, and the connection goes on.
 func TestRequestsAreBounded(t *testing.T) {
 	store := newBlocking()
-	n := start(t, store, limits(Limits{Requests: 2}))
+	n := start(t, store, limits(httpd.Limits{Requests: 2}))
 	busy := []*wire{n.dial(), n.dial()}
 	for _, w := range busy {
 		w.send(request("GET", "/kv/b/k"))
@@ -329,7 +301,7 @@ func TestRequestsAreBounded(t *testing.T) {
 // start checks.
 func TestCrampedNode(t *testing.T) {
 	store := &lastWrite{values: map[kv.Key]string{}}
-	n := start(t, store, limits(Limits{Requests: 1}))
+	n := start(t, store, limits(httpd.Limits{Requests: 1}))
 	var done, refused atomic.Int64
 	var clients sync.WaitGroup
 	for i := range 20 {
@@ -356,7 +328,7 @@ func TestCrampedNode(t *testing.T) {
 }
 
 func TestConnectionsAreBounded(t *testing.T) {
-	n := start(t, new(scripted), limits(Limits{Connections: 2}))
+	n := start(t, new(scripted), limits(httpd.Limits{Connections: 2}))
 	first, second := n.dial(), n.dial()
 	for _, w := range []*wire{first, second} {
 		w.send(request("GET", "/kv/b/k")) // who asks for nothing gives way
@@ -393,7 +365,7 @@ func TestClientsLeaveFiles(t *testing.T) {
 	}
 	most := int(probe.Fd())
 	_ = probe.Close()
-	n := start(t, new(scripted), limits(Limits{Files: most}))
+	n := start(t, new(scripted), limits(httpd.Limits{Files: most}))
 	a := n.dial().read("GET")
 	if e := a.error(t); a.status != 503 || e.Code != kv.CodeOverloaded {
 		t.Errorf("%d %+v", a.status, e)
@@ -451,7 +423,7 @@ func TestExpectContinue(t *testing.T) {
 // TestAnswerBeforeReset: a client that is refused in the middle of a large body
 // reads why.
 func TestAnswerBeforeReset(t *testing.T) {
-	n := start(t, new(scripted), limits(Limits{ValueBytes: 1000}))
+	n := start(t, new(scripted), limits(httpd.Limits{ValueBytes: 1000}))
 	for range 20 {
 		w := n.dial()
 		w.send(request("PUT", "/kv/b/k", "Transfer-Encoding: chunked") + "40000\r\n" + strings.Repeat("x", 0x40000))

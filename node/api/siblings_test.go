@@ -13,10 +13,10 @@ import (
 	"strings"
 	"testing"
 
-	"pgregory.net/rapid"
-
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // cart is a key with three siblings: one with all that a sibling can have, one
@@ -25,7 +25,7 @@ func cart(t *testing.T) coordinator.Got {
 	t.Helper()
 	id := mustWriteID(t, testID)
 	return got(
-		value(1, `["milk"]`, typed(TypeJSON), withMeta(kv.Meta{Name: "device", Value: "phone"}), func(s *kv.Sibling) { s.WriteID = id }),
+		value(1, `["milk"]`, typed(httpd.TypeJSON), withMeta(kv.Meta{Name: "device", Value: "phone"}), func(s *kv.Sibling) { s.WriteID = id }),
 		value(2, ""),
 		value(3, "\xff\r\n--sibling--\r\n"),
 	)
@@ -52,7 +52,7 @@ func TestSiblings(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			n := start(t, answering(cart(t)))
 			a := n.do(c.method, "/kv/b/k", "", "Accept: "+c.accept)
-			if a.status != 300 || a.Header.Get(HeaderSiblings) != "3" || a.Header.Get("Vary") != "Accept" {
+			if a.status != 300 || a.Header.Get(schema.HeaderSiblings) != "3" || a.Header.Get("Vary") != "Accept" {
 				t.Errorf("%d %v", a.status, a.Header)
 			}
 			golden(t, c.name, dump(t, a))
@@ -65,7 +65,7 @@ func TestSiblingsShowTheirExpiry(t *testing.T) {
 	expiring := value(1, "milk")
 	expiring.Value.Expires = 4_102_444_800_500
 	for accept, want := range map[string]string{
-		"application/json": `"expires":"2100-01-01T00:00:00.500Z"`, "multipart/mixed": HeaderExpires + ": 2100-01-01T00:00:00.500Z\r\n",
+		"application/json": `"expires":"2100-01-01T00:00:00.500Z"`, "multipart/mixed": schema.HeaderExpires + ": 2100-01-01T00:00:00.500Z\r\n",
 	} {
 		a := start(t, answering(got(expiring, value(2, "eggs")))).do("GET", "/kv/b/k", "", "Accept: "+accept)
 		if !strings.Contains(a.body, want) || strings.Count(strings.ToLower(a.body), "expires") != 1 {
@@ -93,7 +93,7 @@ func TestMultipartIsRead(t *testing.T) {
 			t.Errorf("%q, %v, want %q", body, err, v.Data)
 		}
 		wantType := cmp.Or(v.Value.ContentType, "application/octet-stream")
-		if part.Header.Get(HeaderDot) != v.Dot.String() || part.Header.Get("Content-Type") != wantType {
+		if part.Header.Get(schema.HeaderDot) != v.Dot.String() || part.Header.Get("Content-Type") != wantType {
 			t.Errorf("%v", part.Header)
 		}
 	}
@@ -119,25 +119,6 @@ func TestJSONIsRead(t *testing.T) {
 			t.Errorf("%d: %+v", i, s)
 		}
 	}
-}
-
-// TestBoundaryOccursNowhere: also not if a value holds the boundary that would
-// have been chosen first.
-func TestBoundaryOccursNowhere(t *testing.T) {
-	rapid.Check(t, func(t *rapid.T) {
-		values := make([]coordinator.Value, 3)
-		for i, data := range []string{"a", "b", "c"} {
-			values[i].Value, values[i].Data = kv.ValueOf([]byte(data)), []byte(data)
-		}
-		first := boundaryFor(values)
-		at := rapid.IntRange(0, 2).Draw(t, "at")
-		// The checksum stays, as if somebody had found a value that fits.
-		values[at].Data = []byte(rapid.StringN(0, 9, -1).Draw(t, "before") + first + rapid.StringN(0, 9, -1).Draw(t, "after"))
-		second := boundaryFor(values)
-		if first == second || bytes.Contains(values[at].Data, []byte(second)) {
-			t.Fatalf("%q, then %q for %q", first, second, values[at].Data)
-		}
-	})
 }
 
 // TestFormsOfSiblings: a client that knows one form does not know the other, and a write
@@ -169,35 +150,6 @@ func TestFormsOfSiblings(t *testing.T) {
 	}
 	if len(store.puts) != 2 {
 		t.Errorf("%d writes", len(store.puts))
-	}
-}
-
-func TestPrefersJSON(t *testing.T) {
-	for accept, want := range map[string]bool{
-		"":                      false,
-		"*/*":                   false,
-		"application/*":         true,
-		"multipart/*":           false,
-		"application/*, */*":    true,
-		"application/json, */*": true,
-		"multipart/mixed;q=0":   true,
-		"*/*, multipart/*;q=0":  true,
-		"application/json;q=0.2, application/*, multipart/mixed;q=0.5": false,
-		"application/json":                        true,
-		"APPLICATION/JSON":                        true,
-		"application/json;q=0":                    false,
-		"application/json; q=0.5":                 true,
-		"application/json;q=0.5, multipart/mixed": false,
-		"application/json, multipart/mixed":       false,
-		"multipart/mixed;q=0.1,application/json":  true,
-		"text/html, application/json;v=1;q=0.3":   true,
-		"application/json;q=x":                    false,
-		"application/json;q=NaN":                  false,
-		"application/jsonp":                       false,
-	} {
-		if got := prefersJSON([]byte(accept)); got != want {
-			t.Errorf("%q: %v", accept, got)
-		}
 	}
 }
 

@@ -13,12 +13,13 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
 )
 
 const moment = 50 * time.Millisecond
 
 // impatient are limits that a client meets who stops in the middle.
-var impatient = limits(Limits{IdleTimeout: moment, HeadTimeout: moment, Grace: moment, MinRate: 100 << 20})
+var impatient = limits(httpd.Limits{IdleTimeout: moment, HeadTimeout: moment, Grace: moment, MinRate: 100 << 20})
 
 func TestSlowHead(t *testing.T) {
 	n := start(t, new(scripted), impatient)
@@ -55,18 +56,6 @@ func TestSlowBody(t *testing.T) {
 	}
 }
 
-// TestSteadyBody: a client that sends slowly, but at the rate that is asked
-// for, may take longer than any fixed timeout.
-func TestSteadyBody(t *testing.T) {
-	l, err := Limits{Grace: time.Second, MinRate: 1000}.withDefaults()
-	if err != nil {
-		t.Fatal(err)
-	}
-	if got := l.TransferTime(5000); got != 6*time.Second {
-		t.Errorf("5000 bytes may take %v", got)
-	}
-}
-
 func TestIdle(t *testing.T) {
 	n := start(t, new(scripted), impatient)
 	n.dial().closed()
@@ -80,7 +69,7 @@ func TestIdle(t *testing.T) {
 // was held for it is given back, which start checks.
 func TestSlowReader(t *testing.T) {
 	big := got(value(1, strings.Repeat("x", 8<<20)))
-	n := start(t, answering(big), limits(Limits{Grace: moment, MinRate: 1 << 30}))
+	n := start(t, answering(big), limits(httpd.Limits{Grace: moment, MinRate: 1 << 30}))
 	w := n.dial()
 	w.send(request("GET", "/kv/b/k"))
 	n.await("the answer to begin", func() bool { return n.server.Usage().HeldBytes > 0 })
@@ -178,7 +167,7 @@ func TestStalledClientsKeepSmallStacks(t *testing.T) {
 	n := start(t, &scripted{get: func(_ context.Context, g coordinator.Get) (coordinator.Got, error) {
 		useStack(200)
 		if g.Key.Name == "refused" {
-			return coordinator.Got{}, Overloaded("busy")
+			return coordinator.Got{}, httpd.Overloaded("busy")
 		}
 		return got(value(1, "milk")), nil
 	}})
@@ -204,7 +193,7 @@ func TestHeldBytesAreBounded(t *testing.T) {
 	const size = 4 << 20
 	large := strings.Repeat("x", size)
 	store := new(scripted)
-	n := start(t, store, limits(Limits{ValueBytes: size, HeldBytes: 4 * size}))
+	n := start(t, store, limits(httpd.Limits{ValueBytes: size, HeldBytes: 4 * size}))
 	slow := []*wire{n.dial(), n.dial(), n.dial(), n.dial()}
 	for _, w := range slow {
 		w.send(request("PUT", "/kv/b/k", "Content-Length: "+strconv.Itoa(size)) + large[1:])
@@ -238,7 +227,7 @@ func TestHeldBytesAreBounded(t *testing.T) {
 
 // Connections that ask for nothing give way to clients, however many there are.
 func TestSilentCrowd(t *testing.T) {
-	n := start(t, new(scripted), limits(Limits{Connections: 3}))
+	n := start(t, new(scripted), limits(httpd.Limits{Connections: 3}))
 	client := n.dial()
 	client.send(request("GET", "/kv/b/k"))
 	if a := client.read("GET"); a.status != 200 {

@@ -18,6 +18,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/netio/tlsport"
+	"github.com/starling-kv/starling/node/api/httpd"
 )
 
 // clusterSecret is that of the node whose certificate withTLS has a server show.
@@ -122,7 +123,7 @@ func TestSilentHandshakes(t *testing.T) {
 }
 
 func TestHandshakeHasADeadline(t *testing.T) {
-	n := start(t, &scripted{}, withTLS, limits(Limits{HeadTimeout: 20 * time.Millisecond}))
+	n := start(t, &scripted{}, withTLS, limits(httpd.Limits{HeadTimeout: 20 * time.Millisecond}))
 	w := dial(t, n.data)
 	w.send("\x16\x03\x01")
 	w.closed()
@@ -153,6 +154,9 @@ func (r *recorder) Write(b []byte) (int, error) {
 	r.sent = append(r.sent, b...)
 	return len(b), nil
 }
-func (*recorder) Read([]byte) (int, error)         { return 0, io.EOF }
-func (*recorder) Close() error                     { return nil }
+
+func (*recorder) Read([]byte) (int, error) { return 0, io.EOF }
+
+func (*recorder) Close() error { return nil }
+
 func (*recorder) SetWriteDeadline(time.Time) error { return nil }

@@ -11,6 +11,7 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/vclock"
 )
 
@@ -66,7 +67,7 @@ func TestWatchStream(t *testing.T) {
 	read := func(last string) (id, data string) {
 		t.Helper()
 		resp := getWatch(t, s, "", last) //nolint:bodyclose // the test closes it
-		if kind := resp.Header.Get("Content-Type"); kind != TypeEventStream {
+		if kind := resp.Header.Get("Content-Type"); kind != httpd.TypeEventStream {
 			t.Fatalf("Content-Type: %s", kind)
 		}
 		text := make([]byte, 0, 4096)
@@ -138,10 +139,10 @@ func TestWatchFromNowGetsItsCursorAtOnce(t *testing.T) {
 
 // An EventSource gives up for good at any status but 200.
 func TestBrowserRetriesANodeThatIsNotReady(t *testing.T) {
-	s := start(t, new(scripted), func(o *Options) { o.Watch = idleBucket{NotReady("just\nstarted")} })
-	const accept = "Accept: " + TypeEventStream
+	s := start(t, new(scripted), func(o *Options) { o.Watch = idleBucket{httpd.NotReady("just\nstarted")} })
+	const accept = "Accept: " + httpd.TypeEventStream
 	a := do(t, s.data, "GET", "/watch/b", "", accept)
-	if a.status != http.StatusOK || a.Header.Get("Content-Type") != TypeEventStream || a.body != `: not_ready "just\nstarted"`+"\n"+EventStreamRetry {
+	if a.status != http.StatusOK || a.Header.Get("Content-Type") != httpd.TypeEventStream || a.body != `: not_ready "just\nstarted"`+"\n"+httpd.EventStreamRetry {
 		t.Errorf("a browser: %d %q", a.status, a.body)
 	}
 	if a := do(t, s.data, "GET", "/watch/b", ""); a.status != http.StatusServiceUnavailable {

@@ -9,6 +9,8 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/node/api/admin"
+	"github.com/starling-kv/starling/node/api/httpd"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -27,8 +29,8 @@ func TestWhatIfAddsUpAllNodes(t *testing.T) {
 		t.Fatal(err)
 	}
 	own, table := sampled("b"), new(accessTable)
-	own.told = map[string]Told{
-		"n2": {Answer: theirs}, "n3": {Silent: "does not answer"}, "n4": {Silent: NoRouteMessage + ": keys are under /kv/"},
+	own.told = map[string]admin.Told{
+		"n2": {Answer: theirs}, "n3": {Silent: "does not answer"}, "n4": {Silent: httpd.NoRouteMessage + ": keys are under /kv/"},
 		"n5": {Answer: json.RawMessage(`[]`)}, "n6": {Answer: json.RawMessage(`{"b":null}`)},
 	}
 	n := start(t, new(scripted), withAccess(table), func(o *Options) { o.Overview = own })

@@ -8,7 +8,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/deadline"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -23,7 +23,7 @@ func newTokens(c *Core) tokens {
 func (c *Core) AccessTable() access.Table { return c.access.Current() }
 
 // AccessAdmin returns the operations that manage access tokens. It must be called after Connect.
-func (c *Core) AccessAdmin() api.Access { return newTokens(c) }
+func (c *Core) AccessAdmin() admin.Access { return newTokens(c) }
 
 const (
 	// insistTime bounds how long a change of access waits for all nodes that seem alive.

@@ -7,7 +7,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 )
 
 // buckets are the properties of buckets. It implements [api.Buckets].
@@ -123,7 +123,7 @@ func (b buckets) change(ctx context.Context, fn func(bucket.Table) (bucket.Table
 }
 
 // BucketAdmin returns the operations that create, change and delete buckets. It must be called after Connect.
-func (c *Core) BucketAdmin() api.Buckets { return newBuckets(c) }
+func (c *Core) BucketAdmin() admin.Buckets { return newBuckets(c) }
 
 // latest reports whether a bucket shows the latest value alone.
 func (c *Core) latest(name string) bool {

@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/internal/watch"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/membership"
 	"github.com/starling-kv/starling/node/peer"
 	"github.com/starling-kv/starling/node/replica"
@@ -327,7 +327,7 @@ func (c *Core) Change() rebalance.Status { return layouts{c}.status() }
 func (c *Core) Quarantine() *quarantine.Quarantine { return c.repairs.quarantine }
 
 // Backups reads what the node owns for backups, and restores them. It is there after Connect.
-func (c *Core) Backups() api.Backups { return backups{c} }
+func (c *Core) Backups() admin.Backups { return backups{c} }
 
 // TakesPart reports whether the node takes records: it does once enough members
 // know of its start.

@@ -16,12 +16,12 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/replica"
 )
 
 // Restore implements [api.Backups].
-func (b backups) Restore(ctx context.Context, records []api.Late, deleted bool) []api.Fate {
+func (b backups) Restore(ctx context.Context, records []admin.Late, deleted bool) []admin.Fate {
 	fates := b.restore(ctx, records)
 	if deleted {
 		b.undelete(ctx, records, fates)
@@ -29,23 +29,23 @@ func (b backups) Restore(ctx context.Context, records []api.Late, deleted bool) 
 	return fates
 }
 
-func (b backups) restore(ctx context.Context, records []api.Late) []api.Fate {
-	fates := make([]api.Fate, len(records))
+func (b backups) restore(ctx context.Context, records []admin.Late) []admin.Fate {
+	fates := make([]admin.Fate, len(records))
 	if err := b.raiseEpochs(ctx, records); err != nil {
 		for i := range fates {
-			fates[i] = api.Fate{What: api.LateFailed, Err: err}
+			fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
 		}
 		return fates
 	}
 	var merged []int
 	for i := range records {
 		fates[i] = b.judge(records[i], records[i].Reap)
-		if fates[i].What == api.LateRestored {
+		if fates[i].What == admin.LateRestored {
 			if err := b.dropOutdatedWrites(&records[i]); err != nil {
-				fates[i] = api.Fate{What: api.LateFailed, Err: err}
+				fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
 			}
 		}
-		if fates[i].What == api.LateRestored {
+		if fates[i].What == admin.LateRestored {
 			merged = append(merged, i)
 		}
 	}
@@ -59,7 +59,7 @@ func (b backups) restore(ctx context.Context, records []api.Late) []api.Fate {
 	}
 	if err != nil {
 		for _, i := range merged {
-			fates[i] = api.Fate{What: api.LateFailed, Err: err}
+			fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
 		}
 		return fates
 	}
@@ -68,7 +68,7 @@ func (b backups) restore(ctx context.Context, records []api.Late) []api.Fate {
 }
 
 // judge says what is to become of a record, beside what this owner has of its key.
-func (b backups) judge(l api.Late, then uint64) api.Fate {
+func (b backups) judge(l admin.Late, then uint64) admin.Fate {
 	partition := uint16(b.PartitionOf(l.Key))
 	now := b.replica.Number(partition)
 	if e, _ := b.properties.Current().Get(l.Key.Bucket); deletes(e) > l.Deletes {
@@ -76,24 +76,24 @@ func (b backups) judge(l api.Late, then uint64) api.Fate {
 	}
 	present, err := b.readLocal(l.Key)
 	if err != nil {
-		return api.Fate{What: api.LateFailed, Err: err}
+		return admin.Fate{What: admin.LateFailed, Err: err}
 	}
 	// A merge cannot bring back a value that this replica has seen deleted, even if it would add
 	// other details of the record.
 	deleted := l.Record.Shows(0) && !present.Shows(0) && present.Clock.Dominates(l.Record.Clock)
 	if !deleted && !mustKeep(present, l.Record) && reap.Judge(l.Key, l.Record, present, then, now) == reap.Restore {
-		return api.Fate{What: api.LateRestored}
+		return admin.Fate{What: admin.LateRestored}
 	}
 	fate, err := b.classify(&l)
 	if err != nil {
-		return api.Fate{What: api.LateFailed, Err: err}
+		return admin.Fate{What: admin.LateFailed, Err: err}
 	}
-	return api.Fate{What: fate}
+	return admin.Fate{What: fate}
 }
 
 // merge merges the records at some places as any that come late, and has the other owners
 // fetch them.
-func (b backups) merge(ctx context.Context, records []api.Late, fates []api.Fate, places []int) {
+func (b backups) merge(ctx context.Context, records []admin.Late, fates []admin.Fate, places []int) {
 	parcels := make([]kv.Parcel, len(places))
 	for n, i := range places {
 		l := &records[i]
@@ -112,10 +112,10 @@ func (b backups) merge(ctx context.Context, records []api.Late, fates []api.Fate
 		case reaped:
 			fates[i] = b.judge(records[i], stale.Number+1) // any other number than the present one
 		case errors.Is(err, message.ErrNotOwner):
-			fates[i] = api.Fate{What: api.LateFailed, Err: fmt.Errorf("an owner that keeps it for n=%d is away: restore again once all are up",
+			fates[i] = admin.Fate{What: admin.LateFailed, Err: fmt.Errorf("an owner that keeps it for n=%d is away: restore again once all are up",
 				records[i].Record.NMax)}
 		case err != nil:
-			fates[i] = api.Fate{What: api.LateFailed, Err: err}
+			fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
 		default:
 			done = append(done, i)
 		}
@@ -124,7 +124,7 @@ func (b backups) merge(ctx context.Context, records []api.Late, fates []api.Fate
 }
 
 // valuesIn returns the external values of records.
-func valuesIn(records []api.Late) replica.Values {
+func valuesIn(records []admin.Late) replica.Values {
 	return func(_ context.Context, key kv.Key, v kv.Version) ([]byte, error) {
 		for i := range records {
 			if records[i].Key != key {
@@ -142,7 +142,7 @@ func valuesIn(records []api.Late) replica.Values {
 
 // spread has the other owners of records that were merged fetch them, and notes of which
 // too few hold them.
-func (b backups) spread(ctx context.Context, records []api.Late, fates []api.Fate, merged []int) {
+func (b backups) spread(ctx context.Context, records []admin.Late, fates []admin.Fate, merged []int) {
 	held := make([]int, len(records))
 	owners := make([][]kv.NodeID, len(records))
 	lacking := make(map[kv.NodeID][]int)
@@ -152,7 +152,7 @@ func (b backups) spread(ctx context.Context, records []api.Late, fates []api.Fat
 		// The present record may have more owners than the one of the backup.
 		r, err := b.store.Get(kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key})
 		if err != nil {
-			fates[i] = api.Fate{What: api.LateFailed, Err: err}
+			fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
 			continue
 		}
 		owners[i] = b.views.Current().Owners(b.PartitionOf(key), int(r.NMax))
@@ -179,7 +179,7 @@ func (b backups) spread(ctx context.Context, records []api.Late, fates []api.Fat
 	running.Wait()
 	for _, i := range merged {
 		if 2*held[i] <= len(owners[i]) {
-			fates[i] = api.Fate{What: api.LateFailed, Err: fmt.Errorf(
+			fates[i] = admin.Fate{What: admin.LateFailed, Err: fmt.Errorf(
 				"%d of %d owners have it yet, and reads may miss it: see starling status, and restore again", held[i], len(owners[i]))}
 		}
 	}
@@ -187,7 +187,7 @@ func (b backups) spread(ctx context.Context, records []api.Late, fates []api.Fat
 
 // give has another owner fetch records from this one, and returns the places of those that
 // it does not hold by the end of ctx. It is reminded of them.
-func (b backups) give(ctx context.Context, owner kv.NodeID, records []api.Late, places []int) (left []int) {
+func (b backups) give(ctx context.Context, owner kv.NodeID, records []admin.Late, places []int) (left []int) {
 	left = slices.Clone(places)
 	for len(left) > 0 && b.client.Connected(owner) && ctx.Err() == nil {
 		some := left[:min(len(left), givenAtOnce)]
@@ -230,7 +230,7 @@ const (
 
 // raiseEpochs raises this node's epochs to those of the records, and waits for the writes that its store has
 // accepted. A client's write is then either visible to [mustKeep], or has a higher epoch than the backup.
-func (b backups) raiseEpochs(ctx context.Context, records []api.Late) error {
+func (b backups) raiseEpochs(ctx context.Context, records []admin.Late) error {
 	epochs := make(map[uint16]uint64)
 	for i := range records {
 		if epoch := records[i].Record.HomeNumber(); epoch != 0 {
@@ -256,7 +256,7 @@ func mustKeep(present, saved kv.Record) bool {
 
 // dropOutdatedWrites removes the pending writes from a saved log record that would replace newer data when a home
 // applies them.
-func (b backups) dropOutdatedWrites(l *api.Late) error {
+func (b backups) dropOutdatedWrites(l *admin.Late) error {
 	if len(l.Record.Pending()) == 0 {
 		return nil
 	}

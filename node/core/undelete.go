@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/internal/backup"
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/api/admin"
 	"github.com/starling-kv/starling/node/resp"
 	"github.com/starling-kv/starling/node/resp/chunklist"
 	"github.com/starling-kv/starling/node/storage"
@@ -49,17 +49,17 @@ type presentValues struct {
 // Under last write wins, a value is restored only if the key has none. With siblings, it is also
 // restored beside newer values, unless the cluster knows that it was overwritten. A counter is
 // never restored beside newer values, because increments would then go to only one of them.
-func compareValues(policy bucket.Policy, old kv.Record, present presentValues, now time.Time) (api.LateFate, []kv.Version) {
+func compareValues(policy bucket.Policy, old kv.Record, present presentValues, now time.Time) (admin.LateFate, []kv.Version) {
 	saved, _ := coordinator.VisibleValues(policy, old, now)
 	if len(saved) == 0 {
 		if old.Shows(0) {
-			return api.LateExpired, nil
+			return admin.LateExpired, nil
 		}
-		return api.LateThere, nil
+		return admin.LateThere, nil
 	}
 	written := slices.ContainsFunc(present.values, func(v kv.Version) bool { return !containsValue(saved, v) })
 	untouched := !slices.ContainsFunc(present.values, func(v kv.Version) bool { return !old.Holds(v.Dot) })
-	fate := api.LateThere
+	fate := admin.LateThere
 	var missing []kv.Version
 	// A counter is first among the visible values. It is written last, so that increments continue from it.
 	for _, v := range slices.Backward(saved) {
@@ -70,11 +70,11 @@ func compareValues(policy bucket.Policy, old kv.Record, present presentValues, n
 		case len(present.values) == 0, policy == bucket.Siblings && deleted && (!counter || !written):
 			missing = append(missing, v)
 		default:
-			fate = api.LateChanged
+			fate = admin.LateChanged
 		}
 	}
 	if len(missing) > 0 {
-		return api.LateDeleted, missing
+		return admin.LateDeleted, missing
 	}
 	return fate, nil
 }
@@ -88,19 +88,19 @@ func containsValue(values []kv.Version, v kv.Version) bool {
 }
 
 // classify compares a record that is not merged with this replica's copy of its key.
-func (b backups) classify(l *api.Late) (api.LateFate, error) {
+func (b backups) classify(l *admin.Late) (admin.LateFate, error) {
 	if l.Key.Kind == kv.ItemReceipt { // it holds no data of the client
-		return api.LateThere, nil
+		return admin.LateThere, nil
 	}
 	own, err := b.readLocal(l.Key.Own())
 	if err != nil {
-		return api.LateFailed, err
+		return admin.LateFailed, err
 	}
 	now, policy, record := b.world.Clock.Time(), b.policy(l.Key.Bucket), own
 	since := own.Over(kv.Instant(now.UnixMilli()))
 	if l.Key.Kind != 0 {
 		if record, err = b.readLocal(l.Key); err != nil {
-			return api.LateFailed, err
+			return admin.LateFailed, err
 		}
 		policy, record = bucket.LWW, record.Before(since)
 	}
@@ -112,11 +112,11 @@ func (b backups) classify(l *api.Late) (api.LateFate, error) {
 	}
 	// The records of a list or a stream refer to one another, so it is restored whole or not at all.
 	if value, ok := own.Latest(since); ok && value.Value.ContentType == resp.UnfinishedCopy {
-		return api.LateDeleted, nil
+		return admin.LateDeleted, nil
 	}
 	head, err := b.readLocal(l.Key.Of(l.Key.Kind, chunklist.HeadName))
-	if fate == api.LateDeleted && head.Shows(since) {
-		fate = api.LateChanged
+	if fate == admin.LateDeleted && head.Shows(since) {
+		fate = admin.LateChanged
 	}
 	return fate, err
 }
@@ -139,7 +139,7 @@ func (b backups) policy(name string) bucket.Policy {
 
 // undelete restores the records whose fate is [api.LateDeleted], and updates their fates. If one
 // record of a batch fails, all fail, so that the sender repeats the batch as a whole.
-func (b backups) undelete(ctx context.Context, records []api.Late, fates []api.Fate) {
+func (b backups) undelete(ctx context.Context, records []admin.Late, fates []admin.Fate) {
 	var workers errgroup.Group
 	workers.SetLimit(undeleteWorkers)
 	for from := 0; from < len(records); {
@@ -151,7 +151,7 @@ func (b backups) undelete(ctx context.Context, records []api.Late, fates []api.F
 		workers.Go(func() error {
 			if err := u.run(ctx); err != nil {
 				for i := range u.fates {
-					u.fates[i] = api.Fate{What: api.LateFailed, Err: err}
+					u.fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
 				}
 			}
 			return nil
@@ -166,8 +166,8 @@ type keyUndelete struct {
 	backups
 
 	key     kv.Key
-	records []api.Late
-	fates   []api.Fate
+	records []admin.Late
+	fates   []admin.Fate
 
 	batch   *backup.KeyBatch
 	options coordinator.Options
@@ -178,10 +178,10 @@ var errChainWithoutBatch = errors.New("this starling command is too old to resto
 	"use the same release as the nodes")
 
 func (u *keyUndelete) run(ctx context.Context) (err error) {
-	if i := slices.IndexFunc(u.fates, func(f api.Fate) bool { return f.What == api.LateFailed }); i >= 0 {
+	if i := slices.IndexFunc(u.fates, func(f admin.Fate) bool { return f.What == admin.LateFailed }); i >= 0 {
 		return u.fates[i].Err
 	}
-	if !slices.ContainsFunc(u.fates, func(f api.Fate) bool { return f.What == api.LateDeleted }) {
+	if !slices.ContainsFunc(u.fates, func(f admin.Fate) bool { return f.What == admin.LateDeleted }) {
 		return nil
 	}
 	if u.batch = u.records[0].Batch; u.batch == nil { // release 0.3 does not describe the key
@@ -204,14 +204,14 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 // deleted returns the positions of the deleted records whose keys match.
 func (u *keyUndelete) deleted(match func(kv.Key) bool) (positions []int) {
 	for i := range u.records {
-		if u.fates[i].What == api.LateDeleted && match(u.records[i].Key) {
+		if u.fates[i].What == admin.LateDeleted && match(u.records[i].Key) {
 			positions = append(positions, i)
 		}
 	}
 	return positions
 }
 
-func (u *keyUndelete) setFate(fate api.LateFate, positions ...int) {
+func (u *keyUndelete) setFate(fate admin.LateFate, positions ...int) {
 	for _, i := range positions {
 		u.fates[i].What = fate
 	}
@@ -229,9 +229,9 @@ func (u *keyUndelete) restoreChain(ctx context.Context) error {
 	}
 	wrote, err := resp.Copier{Programs: u.coordinator}.Fill(ctx, u.key, fill)
 	if wrote {
-		u.setFate(api.LateRestored, positions...)
+		u.setFate(admin.LateRestored, positions...)
 	} else {
-		u.setFate(api.LateChanged, positions...)
+		u.setFate(admin.LateChanged, positions...)
 	}
 	return err
 }
@@ -248,7 +248,7 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 	}
 	// A Redis key that was created again with another type would end up with two types.
 	if !slices.Contains(u.kinds, kind) && slices.ContainsFunc(u.kinds, func(k kv.ItemKind) bool { return !u.batch.Held(k) }) {
-		u.setFate(api.LateChanged, positions...)
+		u.setFate(admin.LateChanged, positions...)
 		return nil
 	}
 	if kind == 0 {
@@ -276,10 +276,10 @@ func (u *keyUndelete) writeOptions(old kv.Record) coordinator.Options {
 }
 
 // restoreValue restores the missing values of the key's own record.
-func (u *keyUndelete) restoreValue(ctx context.Context, l *api.Late) (api.LateFate, error) {
+func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.Late) (admin.LateFate, error) {
 	got, err := u.coordinator.Get(ctx, coordinator.Get{Options: u.options, Key: u.key, NoValues: true})
 	if err != nil {
-		return api.LateFailed, err
+		return admin.LateFailed, err
 	}
 	present := presentValues{seen: got.Token.Seen, tombstone: got.Deleted}
 	for i := range got.Values {
@@ -287,7 +287,7 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *api.Late) (api.LateFa
 	}
 	policy, now := u.policy(u.key.Bucket), u.world.Clock.Time()
 	fate, missing := compareValues(policy, l.Record, present, now)
-	if fate != api.LateDeleted {
+	if fate != admin.LateDeleted {
 		return fate, nil
 	}
 	if policy == bucket.LWW {
@@ -299,14 +299,14 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *api.Late) (api.LateFa
 			put.TTL = min(max(time.UnixMilli(v.Value.Expires).Sub(now), coordinator.MinTTL), coordinator.MaxTTL)
 		}
 		if _, err := u.coordinator.Put(ctx, put); err != nil {
-			return api.LateFailed, err
+			return admin.LateFailed, err
 		}
 	}
-	return api.LateRestored, nil
+	return admin.LateRestored, nil
 }
 
 // restoreOnlyValue restores a value under last write wins, unless a client writes the key first.
-func (u *keyUndelete) restoreOnlyValue(ctx context.Context, l *api.Late, v kv.Version) (api.LateFate, error) {
+func (u *keyUndelete) restoreOnlyValue(ctx context.Context, l *admin.Late, v kv.Version) (admin.LateFate, error) {
 	op := coordinator.Op{
 		Verb: coordinator.VerbSet, Exclusive: true,
 		Value: valueBytes(l, v), ContentType: v.Value.ContentType, Meta: v.Value.Meta, Ends: v.Value.Expires,
@@ -315,15 +315,15 @@ func (u *keyUndelete) restoreOnlyValue(ctx context.Context, l *api.Late, v kv.Ve
 	if u.holdsItems() { // they keep their expiry
 		got, err := u.coordinator.Look(ctx, coordinator.Look{Options: u.options, Key: u.key, NoValues: true})
 		if err != nil {
-			return api.LateFailed, err
+			return admin.LateFailed, err
 		}
 		op.Ends, premise = got.Ends, coordinator.PremiseNone
 	}
 	_, err := u.coordinator.Edit(ctx, coordinator.Edit{Options: u.options, Key: u.key, Ops: []coordinator.Op{op}, Premise: premise})
 	if wasRefused(err, kv.CodePrecondition) {
-		return api.LateChanged, nil
+		return admin.LateChanged, nil
 	}
-	return api.LateRestored, err
+	return admin.LateRestored, err
 }
 
 func (u *keyUndelete) holdsItems() bool {
@@ -359,12 +359,12 @@ func (u *keyUndelete) restoreItems(ctx context.Context, positions []int) error {
 		}
 		switch _, err = u.coordinator.Edit(ctx, edit); {
 		case err == nil:
-			if u.setFate(api.LateRestored, missing...); !slices.Contains(u.kinds, kind) {
+			if u.setFate(admin.LateRestored, missing...); !slices.Contains(u.kinds, kind) {
 				u.kinds = append(u.kinds, kind)
 			}
 			return nil
 		case wasRefused(err, kv.CodeWrongKind):
-			u.setFate(api.LateChanged, missing...)
+			u.setFate(admin.LateChanged, missing...)
 			return nil
 		case !wasRefused(err, kv.CodePrecondition):
 			return err
@@ -390,16 +390,16 @@ func (u *keyUndelete) findMissingItems(ctx context.Context, positions []int) (mi
 			op.Exclusive = true
 			missing, ops = append(missing, i), append(ops, op)
 		case bytes.Equal(got.Items[n].Data, op.Value):
-			u.setFate(api.LateThere, i)
+			u.setFate(admin.LateThere, i)
 		default:
-			u.setFate(api.LateChanged, i)
+			u.setFate(admin.LateChanged, i)
 		}
 	}
 	return missing, ops, nil
 }
 
 // itemOp returns the operation that gives an item the value that it has in the backup.
-func itemOp(l *api.Late) coordinator.Op {
+func itemOp(l *admin.Late) coordinator.Op {
 	shown, v := coordinator.ShownOf(l.Key.Item, l.Record, bucket.LWW, 0)
 	if v.Value.External {
 		shown.Data = valueBytes(l, v)
@@ -412,7 +412,7 @@ func itemOp(l *api.Late) coordinator.Op {
 }
 
 // valueBytes returns the bytes of one of a record's values. Decoding has checked that the record has them.
-func valueBytes(l *api.Late, v kv.Version) []byte {
+func valueBytes(l *admin.Late, v kv.Version) []byte {
 	if i := slices.IndexFunc(l.Blobs, func(b kv.Blob) bool { return b.Dot == v.Dot }); i >= 0 {
 		return l.Blobs[i].Data
 	}

@@ -1,0 +1,241 @@
+package admin
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// Buckets are the properties of buckets, as all nodes know them.
+type Buckets interface {
+	// Table returns what this node knows, at once.
+	Table() bucket.Table
+	// Put creates a bucket, or changes all its properties, and returns once all nodes that
+	// are alive have stored that. unheard are those that have not. The error may match
+	// [bucket.ErrRefused].
+	Put(ctx context.Context, name string, c bucket.Change) (unheard []string, err error)
+	// Delete takes the properties of a bucket away, in the same way: of one that holds keys
+	// only with keepKeys. The error may match [bucket.ErrUnknown], too.
+	Delete(ctx context.Context, name string, keepKeys bool) (unheard []string, err error)
+	// Pending returns the names of the members that have not brought the values which they
+	// hold of a bucket to its present n; none if there is no other one.
+	Pending(e bucket.Entry) []string
+}
+
+const (
+	// bucketTime bounds a change of a bucket: all nodes are asked twice.
+	bucketTime = 10 * time.Second
+	// maxProperties is the longest form of the properties of a bucket, in bytes.
+	maxProperties = 64 << 10
+)
+
+// listBuckets answers with the buckets that have properties, and that the client may read.
+func (s *AdminService) listBuckets(x *httpd.Exchange) error {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+		return err
+	}
+	table := s.Buckets.Table()
+	out := struct {
+		Buckets []schema.Bucket `json:"buckets"`
+	}{Buckets: []schema.Bucket{}}
+	for _, name := range table.Names() {
+		if e, _ := table.Get(name); x.Visitor().Sees(name) {
+			out.Buckets = append(out.Buckets, s.bucketJSON(name, e))
+		}
+	}
+	x.RespondJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+// getBucket answers with the properties of a bucket.
+func (s *AdminService) getBucket(x *httpd.Exchange) error {
+	name, err := parseBucket(x.Path)
+	if err != nil {
+		return err
+	}
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+		return err
+	}
+	return s.answerBucket(x, name, nil)
+}
+
+func (s *AdminService) answerBucket(x *httpd.Exchange, name string, unheard []string) error {
+	e, known := s.Buckets.Table().Get(name)
+	if !known || e.Deleted {
+		return &kv.Error{Code: kv.CodeNotFound, Message: bucket.ErrUnknown.Error()}
+	}
+	out := s.bucketJSON(name, e)
+	out.Unheard = unheard
+	x.RespondJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+func (s *AdminService) bucketJSON(name string, e bucket.Entry) schema.Bucket {
+	out := schema.Bucket{
+		Bucket: name, Policy: e.Policy().String(), N: e.N, R: schema.NumberOrString(e.R), W: schema.NumberOrString(e.W),
+		MaxValue: e.MaxValue, MaxSiblings: e.MaxSiblings, Modified: e.Last.At.Time().UTC(),
+	}
+	if e.TTL != 0 {
+		out.TTL = shortDuration(e.TTL)
+	}
+	if e.Homed {
+		out.Home = &e.Homed
+	}
+	if all := e.Widths.All(); len(all) > 1 {
+		out.NInUse, out.NPending = all, s.Buckets.Pending(e)
+	}
+	out.Strict, _ = s.Defaults.CheckBucket(e.Properties) // they were checked, maybe by another release
+	return out
+}
+
+// shortDuration writes 36h where [time.Duration.String] writes 36h0m0s.
+func shortDuration(d time.Duration) schema.NumberOrString {
+	return schema.NumberOrString(strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(d.String()))
+}
+
+// putBucket creates a bucket, or changes all its properties.
+func (s *AdminService) putBucket(x *httpd.Exchange) error {
+	name, err := parseBucket(x.Path)
+	if err != nil {
+		return err
+	}
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+		return err
+	}
+	if x.ContentLength() > maxProperties {
+		return httpd.TooLarge(fmt.Sprintf("the properties of a bucket have at most %d bytes", maxProperties))
+	}
+	body, err := x.ReadBody(maxProperties)
+	if err != nil {
+		return err
+	}
+	change, err := s.parseProperties(name, body)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := x.WithTimeout(bucketTime)
+	defer cancel()
+	unheard, err := s.Buckets.Put(ctx, name, change)
+	if err != nil {
+		return bucketChangeError(x, err)
+	}
+	if e, _ := s.Buckets.Table().Get(name); !change.Keep && e.Policy() != change.Policy {
+		x.Attempted = true // the other properties may be in force
+		return refusal(fmt.Sprintf(
+			"the bucket was created elsewhere at the same moment with policy=%v, which it keeps: see what it has now with GET", e.Policy()))
+	}
+	return s.answerBucket(x, name, unheard)
+}
+
+// parseProperties reads the body of a PUT, in which nothing stands for all defaults.
+func (s *AdminService) parseProperties(name string, body []byte) (c bucket.Change, err error) {
+	var in schema.Bucket
+	decoder := json.NewDecoder(bytes.NewReader(body))
+	decoder.DisallowUnknownFields()
+	if err := decoder.Decode(&in); len(bytes.TrimSpace(body)) > 0 && (err != nil || decoder.More()) {
+		return c, httpd.BadRequest(fmt.Sprintf("the body is no JSON object of properties: %v: known are policy, n, r, w, ttl, max_value, "+
+			`max_siblings and home, as {"n": 5, "ttl": "36h"}`, orMore(err)))
+	}
+	if in.Bucket != "" && in.Bucket != name {
+		return c, httpd.BadRequest(fmt.Sprintf("the body is of bucket %s, and the path names %s", in.Bucket, name))
+	}
+	c.Properties = bucket.Properties{N: in.N, R: string(in.R), W: string(in.W), MaxValue: in.MaxValue, MaxSiblings: in.MaxSiblings}
+	if c.Keep = in.Policy == ""; !c.Keep {
+		if c.Policy, err = bucket.ParsePolicy(in.Policy); err != nil {
+			return c, httpd.BadRequest(err.Error())
+		}
+	}
+	if c.Home = in.Home != nil && *in.Home; in.Home != nil && !c.Home {
+		if e, _ := s.Buckets.Table().Get(name); e.Homed {
+			return c, httpd.BadRequest("home=false: the records of the bucket name their homes, and it keeps them for good: use another bucket")
+		}
+	}
+	if in.TTL != "" {
+		if c.TTL, err = parse.TTL(string(in.TTL)); err != nil {
+			return c, httpd.BadRequest("ttl: " + err.Error())
+		}
+	}
+	if c.MaxValue > s.Server.Limits().ValueBytes {
+		return c, httpd.BadRequest(fmt.Sprintf("max_value=%d: the nodes take values of at most %d bytes: raise max-value of the nodes first",
+			c.MaxValue, s.Server.Limits().ValueBytes))
+	}
+	_, err = s.Defaults.CheckBucket(c.Properties)
+	return c, err
+}
+
+func orMore(err error) error {
+	if err == nil {
+		return errors.New("there is more behind it")
+	}
+	return err
+}
+
+// deleteParams are those of DELETE /buckets/{bucket}.
+type deleteParams struct{ keepKeys bool }
+
+var knownDeleteParams = []parse.Param[deleteParams]{
+	{Name: "keep_keys", Set: func(p *deleteParams, v string) (err error) { p.keepKeys, err = parse.Bool(v); return err }},
+}
+
+// deleteBucket takes the properties of a bucket away.
+func (s *AdminService) deleteBucket(x *httpd.Exchange) error {
+	name, err := parseBucket(x.Path)
+	if err != nil {
+		return err
+	}
+	params, err := parse.Query(x.Query, knownDeleteParams)
+	if err != nil {
+		return err
+	}
+	ctx, cancel := x.WithTimeout(bucketTime)
+	defer cancel()
+	unheard, err := s.Buckets.Delete(ctx, name, params.keepKeys)
+	if err != nil {
+		return bucketChangeError(x, err)
+	}
+	x.RespondJSON(fasthttp.StatusOK, struct {
+		Bucket  string   `json:"bucket"`
+		Deleted bool     `json:"deleted"`
+		Unheard []string `json:"unheard,omitempty"`
+	}{name, true, unheard})
+	return nil
+}
+
+// bucketChangeError says in HTTP why a bucket was not changed.
+func bucketChangeError(x *httpd.Exchange, err error) error {
+	switch {
+	case errors.Is(err, bucket.ErrUnknown):
+		return &kv.Error{Code: kv.CodeNotFound, Message: err.Error()}
+	case errors.Is(err, bucket.ErrRefused):
+		return refusal(err.Error())
+	}
+	x.Attempted = true // it may be stored, and others may hear of it
+	return err
+}
+
+// parseBucket reads the name of a bucket, which is all of the path.
+func parseBucket(path []byte) (string, error) {
+	name, err := parse.Unescape(string(path))
+	if err != nil {
+		return "", err
+	}
+	if strings.Contains(name, "/") {
+		return "", httpd.BadRequest("the path names more than a bucket: keys are under /kv/{bucket}/{key}")
+	}
+	if err := (kv.Key{Bucket: name, Name: "any"}).Validate(); err != nil {
+		return "", httpd.BadRequest(err.Error())
+	}
+	return name, nil
+}

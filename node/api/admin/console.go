@@ -1,0 +1,73 @@
+package admin
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/console"
+)
+
+// console answers with a file of the page for operators.
+func (*AdminService) console(x *httpd.Exchange) error {
+	path, _, _ := parse.Target(x.Target()) // it was split before
+	file, found := console.Find(string(path))
+	if !found {
+		return &httpd.Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "the page has no such file: it is at /"}
+	}
+	x.AddHeader(fasthttp.HeaderContentSecurityPolicy, console.Policy)
+	x.AddHeader(fasthttp.HeaderXContentTypeOptions, "nosniff")
+	x.AddHeader("Referrer-Policy", "no-referrer")
+	x.AddHeader("Cross-Origin-Opener-Policy", "same-origin")
+	x.AddHeader(fasthttp.HeaderETag, `"`+file.ETag+`"`)
+	if string(x.Header.Peek(fasthttp.HeaderIfNoneMatch)) == `"`+file.ETag+`"` {
+		x.SetStatus(fasthttp.StatusNotModified)
+		return nil
+	}
+	x.RespondBytes(fasthttp.StatusOK, file.Type, file.Body)
+	return nil
+}
+
+// errNoDev says that there is nothing that could start and end nodes.
+var errNoDev = &httpd.Error{
+	Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "starling dev did not start this node: its own tools start and end it",
+}
+
+// devStatus answers with the processes of the dev cluster.
+func (s *AdminService) devStatus(x *httpd.Exchange) error {
+	return s.askDev(x, devcluster.OpStatus, "")
+}
+
+// devOrder kills, pauses or restarts a node of the dev cluster: /dev/kill/n2.
+func (s *AdminService) devOrder(x *httpd.Exchange) error {
+	op, name, _ := strings.Cut(string(x.Path), "/")
+	switch o := devcluster.Op(op); o {
+	case devcluster.OpKill, devcluster.OpPause, devcluster.OpResume, devcluster.OpRestart:
+		return s.askDev(x, o, name)
+	default: // the others are for who started the cluster
+		return httpd.BadRequest(fmt.Sprintf("%q: write it as /dev/kill/{name}, with kill, pause, resume or restart", x.Path))
+	}
+}
+
+func (s *AdminService) askDev(x *httpd.Exchange, op devcluster.Op, name string) error {
+	if s.DevSocket == "" {
+		return errNoDev
+	}
+	ctx, cancel := x.WithTimeout(devcluster.OrderTimeout)
+	defer cancel()
+	list, err := devcluster.Ask(ctx, s.DevSocket, op, name)
+	if err != nil && ctx.Err() == nil {
+		return refusal(err.Error())
+	}
+	if err != nil {
+		return context.Cause(ctx)
+	}
+	x.RespondJSON(fasthttp.StatusOK, list)
+	return nil
+}

@@ -1,0 +1,89 @@
+package admin
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"time"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// forwardTime bounds what is forwarded: a dump of a large node takes a while.
+const forwardTime = 10 * time.Minute
+
+// forward has another node answer, as if the operator had asked that one:
+// /node/n2/repairs here is /repairs there.
+func (s *AdminService) forward(x *httpd.Exchange) error {
+	name, path, found := bytes.Cut(x.Path, []byte("/"))
+	if !found || len(name) == 0 || s.Reach == nil {
+		return httpd.BadRequest("write it as /node/{name}/{path}, such as /node/n2/repairs")
+	}
+	if bytes.HasPrefix(path, []byte("node/")) { // each would hold a connection to the next
+		return httpd.BadRequest("a node is asked by way of one other, not of several: write it as /node/{name}/{path}")
+	}
+	var body []byte
+	if x.Header.IsPut() {
+		var err error
+		if body, err = x.ReadBody(s.Server.Limits().HeldBytes); err != nil {
+			return err
+		}
+	}
+	// The context ends the connection, whatever becomes of the client.
+	ctx, cancel := x.WithTimeout(forwardTime)
+	conn, err := s.Reach(ctx, string(name))
+	if err != nil {
+		cancel()
+		return unreached(string(name), err)
+	}
+	context.AfterFunc(ctx, func() { _ = conn.Close() })
+	request := append([]byte(nil), x.Method()...)
+	request = append(append(request, " /"...), path...)
+	if len(x.Query) > 0 {
+		request = append(append(request, '?'), x.Query...)
+	}
+	request = append(request, " HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n"...)
+	if shown := x.Header.Peek(fasthttp.HeaderAuthorization); len(shown) > 0 {
+		request = fmt.Appendf(request, "Authorization: %s\r\n", shown)
+	}
+	if x.Header.IsPut() {
+		request = fmt.Appendf(request, "Content-Length: %d\r\n", len(body))
+	}
+	request = append(request, "\r\n"...)
+	if _, err := (&net.Buffers{request, body}).WriteTo(conn); err != nil {
+		cancel()
+		return unreached(string(name), err)
+	}
+	answer, err := http.ReadResponse(bufio.NewReader(conn), &http.Request{Method: string(x.Method())})
+	if err != nil {
+		cancel()
+		return unreached(string(name), err)
+	}
+	x.RespondStream(answer.StatusCode, answer.Header.Get(fasthttp.HeaderContentType), int(answer.ContentLength), func(w io.Writer) error {
+		defer cancel()
+		_, err := io.Copy(w, answer.Body)
+		return err
+	})
+	if x.IsHead() {
+		cancel()
+	}
+	return nil
+}
+
+func unreached(name string, err error) error {
+	if errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF) {
+		err = errors.New("it takes no operators from other nodes, as releases before this one, or was just stopped")
+	}
+	return &httpd.Error{
+		Status: fasthttp.StatusBadGateway, Code: schema.CodeUnreached,
+		Message: fmt.Sprintf("node %s does not answer this one: %v", name, err),
+	}
+}

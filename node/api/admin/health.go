@@ -1,0 +1,172 @@
+package admin
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/http/pprof"
+	runtimepprof "runtime/pprof"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+const typeText = "text/plain; charset=utf-8"
+
+// livez answers as long as the process can answer at all.
+func (s *AdminService) livez(x *httpd.Exchange) error {
+	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
+		return err
+	}
+	x.RespondBytes(fasthttp.StatusOK, typeText, []byte("ok\n"))
+	return nil
+}
+
+type readyParams struct{ verbose, synced bool }
+
+var knownReadyParams = []parse.Param[readyParams]{
+	{Name: "verbose", Set: func(p *readyParams, v string) (err error) { p.verbose, err = parseSwitch(v); return err }},
+	{Name: schema.CheckSynced, Set: func(p *readyParams, v string) (err error) { p.synced, err = parseSwitch(v); return err }},
+}
+
+// parseSwitch parses a boolean parameter that is true if it is given without a value.
+func parseSwitch(v string) (bool, error) {
+	if v == "" {
+		return true, nil
+	}
+	return parse.Bool(v)
+}
+
+// readyz responds with 200 if the node should be sent requests, and otherwise with 503 and, if the
+// caller may see them, the reasons. With ?synced the node must also have its own data.
+func (s *AdminService) readyz(x *httpd.Exchange) error {
+	params, err := parse.Query(x.Query, knownReadyParams)
+	if err != nil {
+		return err
+	}
+	var lines []byte
+	ready, tells := true, x.IsAuthorized(access.Any)
+	for _, c := range s.Inspector.Checks() {
+		if params.synced && c.Name == schema.CheckSynced && c.Warning {
+			c.OK = false
+		}
+		ready = ready && c.OK
+		if tells && (params.verbose || !c.OK || c.Warning) {
+			lines = appendCheck(lines, c)
+		}
+	}
+	status, verdict := fasthttp.StatusOK, "ready\n"
+	if !ready {
+		status, verdict = fasthttp.StatusServiceUnavailable, "not ready\n"
+	}
+	x.RespondBytes(status, typeText, append(lines, verdict...))
+	return nil
+}
+
+func appendCheck(dst []byte, c schema.Check) []byte {
+	mark := '+'
+	switch {
+	case !c.OK:
+		mark = '-'
+	case c.Warning:
+		mark = '!'
+	}
+	dst = fmt.Appendf(dst, "[%c] %s", mark, c.Name)
+	if c.Detail != "" {
+		dst = fmt.Appendf(dst, ": %s", c.Detail)
+	}
+	return append(dst, '\n')
+}
+
+// minimal is what clients prefer (RFC 7240) that look for nodes alone.
+const minimal = "return=minimal"
+
+// cluster answers with what this node knows of its cluster. The layout is by far
+// the most of it.
+func (s *AdminService) cluster(x *httpd.Exchange) error {
+	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
+		return err
+	}
+	c := s.Inspector.Cluster()
+	if string(x.Header.Peek("Prefer")) == minimal {
+		c.Layout = nil
+		x.AddHeader("Preference-Applied", minimal)
+	}
+	x.RespondJSON(fasthttp.StatusOK, c)
+	return nil
+}
+
+// serveOKToStop responds with 200 if this node may be stopped now, and with 503 otherwise. As
+// with /readyz, a caller that needs a token and has none gets the status but not the reasons.
+func (s *AdminService) serveOKToStop(x *httpd.Exchange) error {
+	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
+		return err
+	}
+	verdict := s.checkStop()
+	if !x.IsAuthorized(access.Any) {
+		verdict = schema.StopVerdict{OK: verdict.OK, Reasons: []schema.StopReason{}}
+	}
+	status := fasthttp.StatusOK
+	if !verdict.OK {
+		status = fasthttp.StatusServiceUnavailable
+	}
+	x.RespondJSON(status, verdict)
+	return nil
+}
+
+// checkStop asks all nodes for their state, and decides whether this one may be stopped. The route
+// needs no token, so concurrent callers share one check instead of multiplying the traffic.
+func (s *AdminService) checkStop() schema.StopVerdict {
+	shared, _, _ := s.stopChecks.Do("", func() (any, error) {
+		ctx, cancel := context.WithTimeout(s.Server.BaseContext(), inspectTimeout)
+		defer cancel()
+		known := s.Inspector.Cluster()
+		if known.Layout == nil {
+			return schema.StopVerdict{Node: known.Node, Reasons: []schema.StopReason{schema.ExplainNoCluster(known.Node)}}, nil
+		}
+		return s.Overview.CheckStop(splitStates(known, s.gatherStates(ctx, known))), nil
+	})
+	verdict, _ := shared.(schema.StopVerdict)
+	return verdict
+}
+
+func (s *AdminService) secrets(x *httpd.Exchange) error {
+	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
+		return err
+	}
+	x.RespondJSON(fasthttp.StatusOK, s.Inspector.Secrets())
+	return nil
+}
+
+// profiles are those of the Go runtime that are more than a name.
+var profiles = map[string]http.HandlerFunc{
+	"":        pprof.Index,
+	"cmdline": pprof.Cmdline,
+	"profile": pprof.Profile,
+	"symbol":  pprof.Symbol,
+	"trace":   pprof.Trace,
+}
+
+// profile answers with what the Go runtime tells about the process.
+func (s *AdminService) profile(x *httpd.Exchange) error {
+	name := string(x.Path)
+	if show := profiles[name]; show != nil {
+		x.RespondWithHandler(show)
+		return nil
+	}
+	if runtimepprof.Lookup(name) == nil {
+		return &httpd.Error{Status: fasthttp.StatusNotFound, Code: schema.CodeNoRoute, Message: "there is no such profile: see /debug/pprof/"}
+	}
+	x.RespondWithHandler(pprof.Handler(name))
+	return nil
+}
+
+// metricsPage answers with the metrics of the node, as Prometheus reads them.
+func (s *AdminService) metricsPage(x *httpd.Exchange) error {
+	x.RespondWithHandler(s.Metrics)
+	return nil
+}

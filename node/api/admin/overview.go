@@ -1,0 +1,343 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/internal/whatif"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// Overview is what this node has seen of late, and a way to ask all other nodes the same.
+type Overview interface {
+	// Ask asks the other nodes, all at once, as an admin does, and returns what became of that by the
+	// name of the node. A node that does not answer at once is not waited for.
+	Ask(ctx context.Context, target string) map[string]Told
+	// History returns the samples of this node after a time in Unix seconds.
+	History(after int64) schema.History
+	// Examine returns what is wrong with the cluster and what to do about it, as starling doctor -o json
+	// prints it. The maps go by the names of nodes: what those say that answer, and why the others are silent.
+	Examine(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any
+	// CheckStop decides whether this node may be stopped now. It takes the same arguments as Examine.
+	CheckStop(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) schema.StopVerdict
+	// Several returns the keys of this node that have had several values since its start, and have them still.
+	Several() []schema.Several
+	// WhatIf returns a copy of the counts of this node's samples.
+	WhatIf(p whatif.Period) whatif.Buckets
+}
+
+// Told is the answer of another node, or why there is none.
+type Told struct {
+	Answer json.RawMessage
+	Silent string
+}
+
+// selfParams are those of the routes that answer for all nodes, or for this one alone.
+type selfParams struct {
+	self  bool
+	after int64
+}
+
+const paramSelf = "self"
+
+var knownSelfParams = []parse.Param[selfParams]{
+	{Name: paramSelf, Set: func(p *selfParams, v string) (err error) { p.self, err = parse.Bool(v); return err }},
+}
+
+// nodes answers with the state of all nodes.
+func (s *AdminService) nodes(x *httpd.Exchange) error {
+	p, err := parse.Query(x.Query, knownSelfParams)
+	if err != nil {
+		return err
+	}
+	known := s.Inspector.Cluster()
+	if p.self {
+		x.RespondJSON(fasthttp.StatusOK, s.ownState(known))
+		return nil
+	}
+	ctx, cancel := x.WithTimeout(inspectTimeout)
+	defer cancel()
+	out := schema.Nodes{
+		Node: known.Node, ID: known.ID, Access: known.Access, Dev: s.DevSocket != "", N: s.Defaults.N, Change: known.Change,
+		Nodes: s.gatherStates(ctx, known),
+	}
+	if known.Layout != nil {
+		out.Layout, out.Copies = known.Layout.Version, countCopies(known.Layout.Partitions, out.Nodes, s.Defaults.N)
+	}
+	out.Findings = s.Overview.Examine(splitStates(known, out.Nodes))
+	x.RespondJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+// gatherStates asks the other nodes for their state, and returns one entry for each of known.Nodes.
+func (s *AdminService) gatherStates(ctx context.Context, known schema.Cluster) []schema.NodeState {
+	own, told := s.ownState(known), s.Overview.Ask(ctx, "/nodes?self=true")
+	states := make([]schema.NodeState, len(known.Nodes))
+	for i, n := range known.Nodes {
+		if n.Name == known.Node && n.ID == own.ID {
+			states[i] = own
+			continue
+		}
+		states[i] = stateOf(n, told[n.Name])
+	}
+	return states
+}
+
+// splitStates converts the states of the nodes to the arguments of [Overview.Examine].
+func splitStates(known schema.Cluster, nodes []schema.NodeState) (schema.Cluster, map[string]schema.RepairState, map[string]string) {
+	repairs, silent := make(map[string]schema.RepairState), make(map[string]string)
+	known.Nodes = make([]schema.Node, len(nodes))
+	for i, n := range nodes {
+		known.Nodes[i] = n.Node
+		if n.Repairs != nil {
+			repairs[n.Name] = *n.Repairs
+		} else {
+			silent[n.Name] = n.Silent
+		}
+	}
+	return known, repairs, silent
+}
+
+func (s *AdminService) ownState(known schema.Cluster) schema.NodeState {
+	var own schema.NodeState
+	for _, n := range known.Nodes {
+		if n.Name == known.Node && n.AdminAddr != "" { // which a node tells of itself alone
+			own.Node = n
+		}
+	}
+	for _, c := range s.Inspector.Checks() {
+		if c.OK && c.Warning {
+			own.Warnings = append(own.Warnings, c.Name+": "+c.Detail)
+		}
+	}
+	repairs := s.Repairs.Repairs()
+	own.Repairs = &repairs
+	return own
+}
+
+// stateOf joins what the others know of a node with what the node says of itself.
+func stateOf(known schema.Node, told Told) schema.NodeState {
+	out := schema.NodeState{Node: known, Silent: told.Silent}
+	if out.Silent != "" {
+		return out
+	}
+	var self schema.NodeState
+	if err := json.Unmarshal(told.Answer, &self); err != nil {
+		out.Silent = "its answer is not understood: " + err.Error()
+		return out
+	}
+	if self.ID != known.ID { // a member that is gone, and the new node of its name
+		out.Silent = "another node answers there"
+		return out
+	}
+	known.AdminAddr, known.Version, known.Store, known.Problems = self.AdminAddr, self.Version, self.Store, self.Problems
+	self.Node = known
+	return self
+}
+
+// countCopies counts the partitions by how many of their first n owners count for reads.
+func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
+	counts := make([]int, n+1)
+	standing := make(map[string]*schema.RepairState)
+	for i := range nodes {
+		if r := nodes[i].Repairs; r != nil && nodes[i].Member && r.Standing.Registered {
+			standing[nodes[i].Name] = r
+		}
+	}
+	for p, owners := range partitions {
+		good := 0
+		for _, name := range owners[:min(n, len(owners))] {
+			if r := standing[name]; r != nil {
+				if _, fallen := slices.BinarySearch(r.Standing.FallenIn, p); !fallen {
+					good++
+				}
+			}
+		}
+		counts[good]++
+	}
+	return counts
+}
+
+// mostSeveral bounds the keys that are told.
+const mostSeveral = 1000
+
+// several answers with the keys that have several values, the latest first.
+func (s *AdminService) several(x *httpd.Exchange) error {
+	p, err := parse.Query(x.Query, knownSelfParams)
+	if err != nil {
+		return err
+	}
+	all := s.Overview.Several()
+	if !p.self {
+		ctx, cancel := x.WithTimeout(inspectTimeout)
+		defer cancel()
+		for _, told := range s.Overview.Ask(ctx, "/siblings?self=true") {
+			var more struct {
+				Siblings []schema.Several `json:"siblings"`
+			}
+			if told.Silent == "" && json.Unmarshal(told.Answer, &more) == nil {
+				all = append(all, more.Siblings...)
+			}
+		}
+	}
+	all = slices.DeleteFunc(all, func(k schema.Several) bool { return !x.Visitor().Sees(k.Bucket) })
+	x.RespondJSON(fasthttp.StatusOK, map[string][]schema.Several{"siblings": latest(all)})
+	return nil
+}
+
+// latest returns each key once, as the node that saw it change last tells of it, the latest first.
+func latest(all []schema.Several) []schema.Several {
+	slices.SortFunc(all, func(a, b schema.Several) int {
+		if c := b.Since.Compare(a.Since); c != 0 {
+			return c
+		}
+		return strings.Compare(a.Bucket+"/"+a.Key, b.Bucket+"/"+b.Key)
+	})
+	known, out := make(map[[2]string]bool), make([]schema.Several, 0, min(len(all), mostSeveral))
+	for _, k := range all {
+		if name := [2]string{k.Bucket, k.Key}; !known[name] && len(out) < mostSeveral {
+			known[name] = true
+			out = append(out, k)
+		}
+	}
+	return out
+}
+
+var knownHistoryParams = append(slices.Clip(knownSelfParams), parse.Param[selfParams]{
+	Name: adminParamAfter, Set: func(p *selfParams, v string) (err error) {
+		if p.after, err = strconv.ParseInt(v, 10, 64); err != nil {
+			return fmt.Errorf("%q: use the time of the last sample that is known", v)
+		}
+		return nil
+	},
+})
+
+// history answers with the last hour of all nodes.
+func (s *AdminService) history(x *httpd.Exchange) error {
+	p, err := parse.Query(x.Query, knownHistoryParams)
+	if err != nil {
+		return err
+	}
+	own := s.Overview.History(p.after)
+	if p.self {
+		x.RespondJSON(fasthttp.StatusOK, own)
+		return nil
+	}
+	all := map[string]any{s.Inspector.Cluster().Node: own}
+	ctx, cancel := x.WithTimeout(inspectTimeout)
+	defer cancel()
+	for name, told := range s.Overview.Ask(ctx, "/history?self=true&after="+strconv.FormatInt(p.after, 10)) {
+		if told.Silent == "" && json.Valid(told.Answer) {
+			all[name] = told.Answer
+		}
+	}
+	x.RespondJSON(fasthttp.StatusOK, map[string]any{"nodes": all})
+	return nil
+}
+
+type whatIfParams struct {
+	period whatif.Period
+	self   bool
+}
+
+var knownWhatIfParams = []parse.Param[whatIfParams]{
+	{Name: paramSelf, Set: func(p *whatIfParams, v string) (err error) { p.self, err = parse.Bool(v); return err }},
+	{Name: "period", Set: func(p *whatIfParams, v string) error {
+		if p.period = whatif.Period(v); p.period != whatif.LastHour && p.period != whatif.Today {
+			return fmt.Errorf("%q: use %s or %s", v, whatif.LastHour, whatif.Today)
+		}
+		return nil
+	}},
+}
+
+func parseWhatIf(x *httpd.Exchange) (whatIfParams, error) {
+	p, err := parse.Query(x.Query, knownWhatIfParams)
+	p.period = cmp.Or(p.period, whatif.LastHour)
+	return p, err
+}
+
+// samples answers with this node's counts, for the node that adds up those of all.
+func (s *AdminService) samples(x *httpd.Exchange) error {
+	p, err := parseWhatIf(x)
+	if err == nil {
+		x.RespondJSON(fasthttp.StatusOK, s.Overview.WhatIf(p.period))
+	}
+	return err
+}
+
+// whatIfAll answers with the estimate for all buckets together.
+func (s *AdminService) whatIfAll(x *httpd.Exchange) error {
+	out, buckets, err := s.gatherSamples(x)
+	if err != nil {
+		return err
+	}
+	out.Report = whatif.Estimate(buckets)
+	maps.DeleteFunc(buckets, func(name string, _ *whatif.Counts) bool { return !x.Visitor().Sees(name) })
+	out.Busiest = buckets.Busiest()
+	x.RespondJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+// whatIf answers with the estimate for one bucket.
+func (s *AdminService) whatIf(x *httpd.Exchange) error {
+	name, err := parse.Unescape(string(x.Path))
+	if err != nil {
+		return err
+	}
+	if err := (kv.Key{Bucket: name, Name: "-"}).Validate(); err != nil { // any name will do
+		return httpd.BadRequest(err.Error())
+	}
+	out, buckets, err := s.gatherSamples(x)
+	if err != nil {
+		return err
+	}
+	maps.DeleteFunc(buckets, func(other string, _ *whatif.Counts) bool { return other != name })
+	out.Report = whatif.Estimate(buckets)
+	out.Bucket = name
+	x.RespondJSON(fasthttp.StatusOK, out)
+	return nil
+}
+
+// gatherSamples adds up the counts of all nodes that answer, or returns this node's if the request asks for them alone.
+func (s *AdminService) gatherSamples(x *httpd.Exchange) (out schema.WhatIf, all whatif.Buckets, err error) {
+	p, err := parseWhatIf(x)
+	if err != nil {
+		return out, nil, err
+	}
+	out = schema.WhatIf{Period: p.period, Nodes: []string{s.Inspector.Cluster().Node}, Silent: make(map[string]string)}
+	if all = s.Overview.WhatIf(p.period); p.self {
+		return out, all, nil
+	}
+	ctx, cancel := x.WithTimeout(inspectTimeout)
+	defer cancel()
+	told := s.Overview.Ask(ctx, "/samples?period="+string(p.period))
+	for _, node := range slices.Sorted(maps.Keys(told)) {
+		var more whatif.Buckets
+		switch t := told[node]; {
+		case strings.HasPrefix(t.Silent, httpd.NoRouteMessage):
+			out.Silent[node] = "it runs a previous release, which takes no samples"
+		case t.Silent != "":
+			out.Silent[node] = t.Silent
+		case json.Unmarshal(t.Answer, &more) != nil:
+			out.Silent[node] = "its answer is not understood"
+		default:
+			out.Nodes = append(out.Nodes, node)
+			for name, counts := range more {
+				all.Add(name, counts)
+			}
+		}
+	}
+	slices.Sort(out.Nodes)
+	return out, all, nil
+}

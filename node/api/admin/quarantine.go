@@ -1,0 +1,222 @@
+package admin
+
+import (
+	"context"
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/kv/kvjson"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// The records of a page of /quarantine.
+const (
+	defaultPage = 100
+	maxPage     = 1000
+)
+
+// nameItem returns the kind and the name of an item as JSON has them; nothing of a key's own
+// record.
+func nameItem(key kv.Key) (kind, item string) {
+	if key.Kind == 0 {
+		return "", ""
+	}
+	return key.Kind.String(), kv.EscapeName(key.Item)
+}
+
+// The parameters that name an item under the key of the path, as /quarantine does.
+const (
+	paramItemKind = "item_kind"
+	paramItem     = "item"
+)
+
+type itemParams struct{ kind, item string }
+
+// of returns which record is meant: the key's own, unless an item is named.
+func (p *itemParams) of(own kv.Key) (kv.Key, error) {
+	if p.kind == "" && p.item == "" {
+		return own, nil
+	}
+	key, err := itemOf(own, p.kind, p.item)
+	if err != nil {
+		return key, httpd.BadRequest(fmt.Sprintf("parameters %s and %s: %v: use both as /quarantine shows them", paramItemKind, paramItem, err))
+	}
+	return key, nil
+}
+
+type quarantineParams struct {
+	after kv.Slot
+	limit int
+}
+
+var knownQuarantineParams = []parse.Param[quarantineParams]{
+	{Name: adminParamAfter, Set: func(p *quarantineParams, v string) (err error) { p.after, err = parsePlace(v); return err }},
+	{Name: adminParamLimit, Set: func(p *quarantineParams, v string) (err error) {
+		if p.limit, err = strconv.Atoi(v); err != nil || p.limit < 1 || p.limit > maxPage {
+			return fmt.Errorf("%q: use 1 to %d records", v, maxPage)
+		}
+		return nil
+	}},
+}
+
+// quarantine answers with a page of what is in quarantine on this node.
+func (s *AdminService) quarantine(x *httpd.Exchange) error {
+	p, err := parse.Query(x.Query, knownQuarantineParams)
+	if err != nil {
+		return err
+	}
+	if p.limit == 0 {
+		p.limit = defaultPage
+	}
+	state := s.Repairs.Repairs()
+	ctx, cancel := x.WithTimeout(inspectTimeout)
+	defer cancel()
+	records, more, err := s.Repairs.Quarantine(ctx, p.after, p.limit)
+	if err != nil {
+		return err
+	}
+	page := schema.QuarantinePage{Node: state.Node, Total: state.Quarantined, Records: make([]schema.QuarantinedRecord, len(records))}
+	for i, r := range records {
+		page.Records[i] = newQuarantinedJSON(r)
+	}
+	if more && len(records) > 0 {
+		page.Next = formatPlace(records[len(records)-1].Slot)
+	}
+	x.RespondJSON(fasthttp.StatusOK, page)
+	return nil
+}
+
+func newQuarantinedJSON(q quarantine.Entry) schema.QuarantinedRecord {
+	out := schema.QuarantinedRecord{
+		Bucket: q.Key.Bucket, Key: kv.EscapeName(q.Key.Name), Partition: int(q.Partition), Why: string(q.Why), Hash: q.Record.Hash(),
+		Siblings: make([]schema.QuarantinedSibling, len(q.Record.Live)),
+	}
+	out.ItemKind, out.Item = nameItem(q.Key)
+	if !q.Since.IsZero() {
+		at := q.Since.UTC()
+		out.Since = &at
+	}
+	for i, v := range q.Record.Live {
+		out.Siblings[i] = newQuarantinedSiblingJSON(v)
+	}
+	return out
+}
+
+func newQuarantinedSiblingJSON(v kv.Version) schema.QuarantinedSibling {
+	return schema.QuarantinedSibling{
+		Dot: v.Dot.String(), Kind: kvjson.KindName(v.Value.Kind), Modified: v.Value.Stamp.Time().UTC(),
+		Length: v.Value.Length, Checksum: formatChecksum(v.Value.Checksum),
+	}
+}
+
+// formatPlace writes a place in quarantine as the parameter after has it:
+// partition/bucket/key, the key percent-encoded. The place of an item goes on with its
+// kind and its name: ?kind/item.
+func formatPlace(at kv.Slot) string {
+	place := strconv.Itoa(int(at.Partition)) + "/" + at.Key.Bucket + "/" + kv.EscapeName(at.Key.Name)
+	if at.Key.Kind != 0 {
+		place += "?" + at.Key.Kind.String() + "/" + kv.EscapeName(at.Key.Item)
+	}
+	return place
+}
+
+func parsePlace(v string) (kv.Slot, error) {
+	number, path, _ := strings.Cut(v, "/")
+	partition, err := strconv.ParseUint(number, 10, 16)
+	if err != nil {
+		return kv.Slot{}, fmt.Errorf("%q: use what next says in the page before", v)
+	}
+	path, item, isItem := strings.Cut(path, "?")
+	key, err := parse.Key([]byte(path))
+	if err == nil && isItem {
+		kind, name, _ := strings.Cut(item, "/")
+		if name, err = parse.Unescape(name); err == nil {
+			key, err = itemOf(key, kind, name)
+		}
+	}
+	return kv.Slot{Target: kv.Quarantine, Partition: uint16(partition), Key: key}, err
+}
+
+// itemOf returns the key of an item, whose kind is given by name.
+func itemOf(key kv.Key, kind, item string) (kv.Key, error) {
+	k, err := kv.ParseItemKind(kind)
+	if err != nil {
+		return kv.Key{}, err
+	}
+	key = key.Of(k, item)
+	return key, key.CheckItem()
+}
+
+// decideTimeout bounds what restores one record, values and all.
+const decideTimeout = 30 * time.Second
+
+// decideParams are those of /quarantine/restore/ and /quarantine/discard/.
+type decideParams struct {
+	itemParams
+
+	hash string
+}
+
+var knownDecideParams = []parse.Param[decideParams]{
+	{Name: "hash", Set: func(p *decideParams, v string) error {
+		if len(v) != 16 {
+			return fmt.Errorf("%q: use the hash that /quarantine shows", v)
+		}
+		p.hash = v
+		return nil
+	}},
+	{Name: paramItemKind, Set: func(p *decideParams, v string) error { p.kind = v; return nil }},
+	{Name: paramItem, Set: func(p *decideParams, v string) error { p.item = v; return nil }},
+}
+
+// decider is a method of [Repairs] that restores or discards a record.
+type decider func(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error)
+
+// restore writes again what a record in quarantine holds.
+func (s *AdminService) restore(x *httpd.Exchange) error { return s.decide(x, s.Repairs.Restore) }
+
+// discard removes a record from quarantine.
+func (s *AdminService) discard(x *httpd.Exchange) error { return s.decide(x, s.Repairs.Discard) }
+
+// decide does with a record in quarantine what a person decided. It is named by
+// key, item and hash, so that nobody decides on what was not shown.
+func (s *AdminService) decide(x *httpd.Exchange, do decider) error {
+	key, err := parse.Key(x.Path)
+	if err != nil {
+		return err
+	}
+	p, err := parse.Query(x.Query, knownDecideParams)
+	if err == nil && p.hash == "" {
+		err = httpd.BadRequest("parameter hash: say which record is meant, by the hash that /quarantine shows")
+	}
+	if err == nil {
+		key, err = p.of(key)
+	}
+	if err != nil {
+		return err
+	}
+	ctx, cancel := x.WithTimeout(decideTimeout)
+	defer cancel()
+	done, err := do(ctx, key, p.hash)
+	if err != nil {
+		return err
+	}
+	out := schema.QuarantineResult{
+		Node: s.Inspector.Cluster().Node, Bucket: key.Bucket, Key: kv.EscapeName(key.Name), Hash: p.hash, Removed: done.Removed,
+		Siblings: make([]schema.SiblingResult, len(done.Became)),
+	}
+	out.ItemKind, out.Item = nameItem(key)
+	for i, v := range done.Record.Live {
+		out.Siblings[i] = schema.SiblingResult{QuarantinedSibling: newQuarantinedSiblingJSON(v), Became: string(done.Became[i])}
+	}
+	x.RespondJSON(fasthttp.StatusOK, out)
+	return nil
+}

@@ -1,0 +1,19 @@
+package admin
+
+import "testing"
+
+func FuzzPlace(f *testing.F) {
+	f.Add("7/b/k")
+	f.Add("0/b/%2F%00")
+	f.Add("/b/k")
+	f.Add("7/b/k?set/a%2F%3F")
+	f.Fuzz(func(t *testing.T, text string) {
+		p, err := parsePlace(text)
+		if err != nil {
+			return
+		}
+		if again, err := parsePlace(formatPlace(p)); err != nil || again != p {
+			t.Errorf("%q is %+v, which is written %q and read %+v, %v", text, p, formatPlace(p), again, err)
+		}
+	})
+}

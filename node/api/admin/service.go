@@ -1,0 +1,152 @@
+package admin
+
+import (
+	"context"
+	"fmt"
+	"net"
+	"net/http"
+
+	"github.com/valyala/fasthttp"
+	"golang.org/x/sync/singleflight"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/console"
+)
+
+// AdminService handles the requests of operators and their tools. Its fields must not change once it serves requests.
+// All are required unless their comment says otherwise.
+type AdminService struct {
+	Server    *httpd.HTTPServer
+	Inspector Inspector
+	Repairs   Repairs
+	Orders    Orders
+	Backups   Backups
+	Buckets   Buckets
+	Access    Access
+	Overview  Overview
+	// List returns a page of the keys of a bucket, and Copy copies one key. Only /copy/ uses them.
+	List func(context.Context, coordinator.List) (coordinator.Listed, error)
+	Copy Copier
+	// Reach opens a connection to the admin API of another node. It is nil if there are no other nodes.
+	Reach func(ctx context.Context, node string) (net.Conn, error)
+	// DevSocket is the control socket of "starling dev". It is empty if that command did not start the node.
+	DevSocket string
+	// Defaults are the cluster's settings for buckets that do not override them.
+	Defaults coordinator.Defaults
+	// Metrics serves /metrics.
+	Metrics http.Handler
+
+	stopChecks singleflight.Group // merges concurrent calls of checkStop
+}
+
+// Routes returns the routes that the service handles, with the role that each method requires.
+func (s *AdminService) Routes() []*httpd.Route {
+	return append(s.sharedRoutes(), s.adminPortRoutes()...)
+}
+
+// sharedRoutes returns the routes that are served on the data port as well as on the admin port.
+func (s *AdminService) sharedRoutes() []*httpd.Route {
+	return []*httpd.Route{
+		httpd.NewRoute("/livez", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.livez),
+		httpd.NewRoute("/readyz", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.readyz),
+		httpd.NewRoute("/ok-to-stop", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.serveOKToStop),
+		httpd.NewRoute("/cluster", httpd.AllPorts, httpd.ScopeCluster).Get(access.Any, s.cluster),
+		// The handler omits the buckets that the client may not read.
+		httpd.NewRoute("/buckets", httpd.AllPorts, httpd.ScopeCluster).Get(access.Any, s.listBuckets),
+		httpd.NewRoute("/buckets/", httpd.AllPorts, httpd.ScopeBucket).
+			Get(access.Read, s.getBucket).
+			Put(access.Admin, s.putBucket).
+			Delete(access.Admin, s.deleteBucket),
+		httpd.NewRoute("/access", httpd.AllPorts, httpd.ScopeAuthenticated).Put(access.Admin, s.setAccess),
+		httpd.NewRoute("/tokens", httpd.AllPorts, httpd.ScopeAuthenticated).
+			Get(access.Admin, s.listTokens).
+			Post(access.Admin, s.createToken),
+		httpd.NewRoute("/tokens/", httpd.AllPorts, httpd.ScopeAuthenticated).Delete(access.Admin, s.revokeToken),
+	}
+}
+
+// adminPortRoutes returns the routes that are served only on the admin port.
+func (s *AdminService) adminPortRoutes() []*httpd.Route {
+	return []*httpd.Route{
+		httpd.NewRoute("/copy/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Write, s.copyKeys),
+		httpd.NewRoute("/secrets", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.secrets),
+		httpd.NewRoute("/metrics", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.metricsPage),
+		httpd.NewRoute("/replica", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.partition),
+		httpd.NewRoute("/replica/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Admin, s.replica),
+		httpd.NewRoute("/explain/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Read, s.explainKey),
+		httpd.NewRoute("/quarantine", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.quarantine),
+		httpd.NewRoute("/quarantine/restore/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Admin, s.restore),
+		httpd.NewRoute("/quarantine/discard/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Admin, s.discard),
+		httpd.NewRoute("/repairs", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.repairState),
+		httpd.NewRoute("/repair", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.repair),
+		httpd.NewRoute("/acknowledge-loss", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.acknowledgeLoss),
+		httpd.NewRoute("/confirm-start", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.confirmStart),
+		httpd.NewRoute("/backup/look", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.backupLook),
+		httpd.NewRoute("/backup/release", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.backupRelease),
+		httpd.NewRoute("/backup/records", httpd.AdminPort, httpd.ScopeCluster).
+			Get(access.Admin, s.backupRecords).
+			Put(access.Admin, s.restoreRecords),
+		httpd.NewRoute("/backup/made", httpd.AdminPort, httpd.ScopeCluster).Put(access.Admin, s.backupMade),
+		httpd.NewRoute("/change", httpd.AdminPort, httpd.ScopeCluster).
+			Get(access.Admin, s.planChange).
+			Post(access.Admin, s.obey),
+		// The node that receives the forwarded request checks the role.
+		httpd.NewRoute(httpd.ForwardPath, httpd.AdminPort, httpd.ScopeDeferred).
+			Get(access.Any, s.forward).
+			Post(access.Any, s.forward).
+			Put(access.Any, s.forward),
+		httpd.NewRoute("/debug/pprof/", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.profile),
+		httpd.NewRoute("/nodes", httpd.AdminPort, httpd.ScopeCluster).Get(access.Any, s.nodes),
+		httpd.NewRoute("/history", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.history),
+		httpd.NewRoute("/whatif/", httpd.AdminPort, httpd.ScopeBucket).Get(access.Read, s.whatIf),
+		httpd.NewRoute("/whatif", httpd.AdminPort, httpd.ScopeCluster).Get(access.Metrics, s.whatIfAll),
+		httpd.NewRoute("/samples", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.samples),
+		// The handler omits the buckets that the client may not read.
+		httpd.NewRoute("/siblings", httpd.AdminPort, httpd.ScopeDeferred).Get(access.Any, s.several),
+		httpd.NewRoute("/dev", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.devStatus),
+		httpd.NewRoute("/dev/", httpd.AdminPort, httpd.ScopeCluster).Post(access.Admin, s.devOrder),
+		// The console's files contain no cluster data. The page fetches that from the routes above, with its user's token.
+		httpd.NewRoute("/", httpd.AdminPort, httpd.ScopeCluster).Get(access.None, s.console),
+		httpd.NewRoute(console.Path, httpd.AdminPort, httpd.ScopeCluster).Get(access.None, s.console),
+	}
+}
+
+// Names of the query parameters for paging.
+const (
+	adminParamLimit = "limit" // largest number of entries in a page
+	adminParamAfter = "after" // position after which a page starts
+)
+
+// refusal returns the error for a valid request that the cluster cannot carry out in its current state.
+func refusal(message string) error {
+	return &httpd.Error{Status: fasthttp.StatusConflict, Code: codeRefused, Message: message}
+}
+
+const (
+	// codeRefused says that an order makes sense, but cannot be carried out now.
+	codeRefused kv.Code = "refused"
+	// codeReplanned goes with [ErrReplanned].
+	codeReplanned kv.Code = "replanned"
+)
+
+// readObject reads a short body. example shows what it may be.
+func readObject(x *httpd.Exchange, into any, example string) error {
+	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
+		return err
+	}
+	if x.ContentLength() > maxGrant {
+		return httpd.TooLarge(fmt.Sprintf("the body has at most %d bytes", maxGrant))
+	}
+	body, err := x.ReadBody(maxGrant)
+	if err != nil {
+		return err
+	}
+	if err := parse.JSON(body, into); err != nil {
+		return httpd.BadRequest(fmt.Sprintf("the body is not as it should be: %s; send JSON such as %s", parse.DescribeJSONError(err), example))
+	}
+	return nil
+}

@@ -1,0 +1,186 @@
+package data
+
+import (
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/message"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// A call is a request on a key, understood.
+type call struct {
+	fields
+
+	key     kv.Key
+	params  keyParams
+	keyring *vclock.Keyring
+	token   vclock.Token
+	visitor access.Visitor // of a batch
+	from    net.Addr       // of a batch
+}
+
+// newCall reads all of a request on a key but its body.
+func (s *DataService) newCall(x *httpd.Exchange, known []parse.Param[keyParams]) (c call, err error) {
+	if c.key, err = parse.Key(x.Path); err != nil {
+		return c, err
+	}
+	if c.params, err = parseKeyParams(x.Query, known); err != nil {
+		return c, err
+	}
+	if c.fields, err = readFields(&x.Header, x.IsWrite()); err != nil {
+		return c, err
+	}
+	x.WriteID = c.writeID
+	if c.keyring = s.Keyring(); c.keyring == nil {
+		return c, httpd.NotReady("this node does not belong to a cluster yet: ask another, or see /readyz?verbose")
+	}
+	if c.hasContext {
+		c.token, err = c.keyring.Open(c.context, c.key.Bucket, c.key.Name)
+	}
+	return c, contextError(err)
+}
+
+// contextError puts what is wrong with a token into words for the client.
+func contextError(err error) error {
+	switch {
+	case err == nil:
+		return nil
+	case errors.Is(err, vclock.ErrTokenExpired):
+		return &kv.Error{
+			Code:    kv.CodeContextExpired,
+			Message: "the context is too old to be verified: read the key again and use the context of that answer",
+		}
+	}
+	return &kv.Error{
+		Code:    kv.CodeBadContext,
+		Message: fmt.Sprintf("%v: read the key again and use the context of that answer, for that key alone", err),
+	}
+}
+
+// appendSealed appends the text of a token for the key of the call, or nothing for
+// a token that says nothing.
+func (c *call) appendSealed(dst []byte, t vclock.Token) []byte {
+	if len(t.Seen) == 0 && len(t.Floor) == 0 {
+		return dst
+	}
+	return c.keyring.AppendSeal(dst, t, c.key.Bucket, c.key.Name)
+}
+
+func (c *call) seal(t vclock.Token) string { return string(c.appendSealed(nil, t)) }
+
+func (c *call) addContext(x *httpd.Exchange, t vclock.Token) {
+	var buf [256]byte // a usual token is shorter
+	if text := c.appendSealed(buf[:0], t); len(text) > 0 {
+		x.AddHeaderBytes(schema.HeaderContext, text)
+	}
+}
+
+// read asks the coordinator for the key of the call.
+func (s *DataService) read(x *httpd.Exchange, c *call) (coordinator.Got, error) {
+	return s.KV.Get(s.Server.BaseContext(), coordinator.Get{
+		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Monotonic: c.params.monotonic,
+		Exact: c.params.exact, NoValues: x.IsHead(),
+		Room: x,
+	})
+}
+
+// write hands a write to the coordinator.
+func (s *DataService) write(x *httpd.Exchange, c *call, p coordinator.Put) (coordinator.PutDone, error) {
+	p.Key, p.Options, p.Token, p.Overwrite = c.key, c.params.Options, c.token, c.params.overwrite
+	p.WriteID, p.First, p.Condition = c.writeID, c.first, c.condition()
+	x.Attempted = true
+	return s.KV.Put(s.Server.BaseContext(), p)
+}
+
+// enter waits until the server admits the call, and subtracts the wait from the call's timeout. If it returns nil, the
+// caller must call the server's Leave.
+func (s *DataService) enter(c *call) (err error) {
+	c.params.Timeout, err = s.Server.Enter(c.params.Timeout)
+	return err
+}
+
+// Names of query parameters that several routes share.
+const (
+	paramLimit = "limit" // largest number of entries in a page
+	paramAfter = "after" // position after which a page starts
+	paramFrom  = "from"
+)
+
+// keyParams are what a request on a key may choose.
+type keyParams struct {
+	coordinator.Options
+
+	overwrite, monotonic, exact bool
+	exclusive, items            bool
+	ttl                         time.Duration
+	span                        *span // of a read of items
+}
+
+// commonParams are known to every request on a key, readParams to those that
+// read it, and writeParams to those that change it, of which putParams and
+// removeParams know one more each.
+var (
+	commonParams = []parse.Param[keyParams]{
+		{Name: "n", Set: func(p *keyParams, v string) (err error) { p.N, err = parse.ReplicaCount(v); return err }},
+		{Name: "r", Set: func(p *keyParams, v string) (err error) { p.R, err = quorum.ParseCount(v); return err }},
+		{Name: "w", Set: func(p *keyParams, v string) (err error) { p.W, err = quorum.ParseCount(v); return err }},
+		{Name: "sloppy", Set: func(p *keyParams, v string) (err error) { p.Sloppy, err = parse.Bool(v); return err }},
+		{Name: "timeout", Set: func(p *keyParams, v string) (err error) { p.Timeout, err = parse.Timeout(v); return err }},
+		{Name: "sync", Set: func(p *keyParams, v string) (err error) { p.Durability, err = parseSync(v); return err }},
+		{Name: "hedge", Set: func(p *keyParams, v string) (err error) { p.Hedge, err = message.ParseHedge(v); return err }},
+	}
+	readParams = append(slices.Clip(commonParams), parse.Param[keyParams]{
+		Name: "exact", Set: func(p *keyParams, v string) (err error) { p.exact, err = parse.Bool(v); return err },
+	}, parse.Param[keyParams]{
+		Name: "monotonic", Set: func(p *keyParams, v string) (err error) { p.monotonic, err = parse.Bool(v); return err },
+	})
+	writeParams = append(slices.Clip(commonParams), parse.Param[keyParams]{
+		Name: "overwrite", Set: func(p *keyParams, v string) (err error) { p.overwrite, err = parse.Bool(v); return err },
+	}, parse.Param[keyParams]{
+		Name: "ttl", Set: func(p *keyParams, v string) (err error) { p.ttl, err = parse.TTL(v); return err },
+	})
+	putParams = append(slices.Clip(writeParams), parse.Param[keyParams]{
+		Name: "exclusive", Set: func(p *keyParams, v string) (err error) { p.exclusive, err = parse.Bool(v); return err },
+	})
+	removeParams = append(slices.Clip(writeParams), parse.Param[keyParams]{
+		Name: "items", Set: func(p *keyParams, v string) (err error) { p.items, err = parse.Bool(v); return err },
+	})
+)
+
+// parseKeyParams reads the parameters of a request on a key and checks what
+// can be checked before the defaults are known.
+func parseKeyParams(query []byte, known []parse.Param[keyParams]) (keyParams, error) {
+	p, err := parse.Query(query, known)
+	if err != nil || p.N == 0 {
+		return p, err
+	}
+	if w := p.W.Of(p.N); w > p.N {
+		return p, httpd.BadRequest(fmt.Sprintf("w=%d is more than n=%d: raise n, or lower w, to what can be reached", w, p.N))
+	}
+	if r := p.R.Of(p.N); r > p.N {
+		return p, httpd.BadRequest(fmt.Sprintf("r=%d is more than n=%d: raise n, or lower r, to what can be reached", r, p.N))
+	}
+	return p, nil
+}
+
+func parseSync(v string) (coordinator.Durability, error) {
+	sync, err := parse.Bool(v)
+	switch {
+	case err != nil:
+		return coordinator.DurabilityDefault, err
+	case sync:
+		return coordinator.DurabilitySync, nil
+	}
+	return coordinator.DurabilityAsync, nil
+}

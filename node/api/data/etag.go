@@ -1,0 +1,144 @@
+package data
+
+import (
+	"bytes"
+	"slices"
+	"strconv"
+
+	"github.com/starling-kv/starling/node/api/httpd"
+)
+
+// etags is the value of If-Match or If-None-Match: any value at all, or a list.
+// Tags that no answer of ours ever carried are read and forgotten: they match
+// nothing.
+type etags struct {
+	given bool
+	any   bool
+	list  []uint64 // not nil if given
+	parts []uint64 // those of siblings as multipart/mixed
+}
+
+const (
+	etagDigits = 16
+	mostTags   = 1 << 10 // what one node hands another with a write
+)
+
+// partsSuffix ends the tags of siblings as multipart/mixed: other bytes than as JSON,
+// and so another tag.
+const partsSuffix = "-parts"
+
+// add reads one header line: '*', or entity tags between commas (RFC 9110,
+// section 13.1). A weak tag counts only where comparison may be weak.
+func (e *etags) add(value []byte, weak bool) error {
+	if e.list == nil {
+		e.list = []uint64{}
+	}
+	first := !e.given
+	e.given = true
+	rest := bytes.Trim(value, " \t")
+	if bytes.Equal(rest, []byte("*")) {
+		e.any = true
+		if !first {
+			return httpd.BadRequest("'*' stands alone in If-Match and If-None-Match")
+		}
+		return nil
+	}
+	rest = skipEmpty(rest)
+	if e.any || len(rest) == 0 {
+		return httpd.BadRequest("If-Match and If-None-Match hold either '*' or a list of quoted tags")
+	}
+	for {
+		tag, isWeak, after, ok := cutTag(rest)
+		if !ok {
+			return httpd.BadRequest("If-Match and If-None-Match hold '*', or tags in quotes between commas, as ETag gives them")
+		}
+		if weak || !isWeak {
+			e.note(tag)
+		}
+		if len(e.list)+len(e.parts) > mostTags {
+			return httpd.BadRequest("If-Match and If-None-Match hold at most " + strconv.Itoa(mostTags) + " tags")
+		}
+		rest = skipSpace(after)
+		if len(rest) > 0 && rest[0] != ',' {
+			return httpd.BadRequest("tags in If-Match and If-None-Match stand between commas")
+		}
+		if rest = skipEmpty(rest); len(rest) == 0 {
+			return nil
+		}
+	}
+}
+
+// note adds a tag, if it is one that this cluster gives.
+func (e *etags) note(tag []byte) {
+	tag, asParts := bytes.CutSuffix(tag, []byte(partsSuffix))
+	switch id, ok := parseTag(tag); {
+	case !ok:
+	case asParts:
+		e.parts = append(e.parts, id)
+	default:
+		e.list = append(e.list, id)
+	}
+}
+
+// matches reports whether what a key holds is among what is named, in whichever form.
+func (e *etags) matches(tag uint64, exists bool) bool {
+	return exists && (e.any || slices.Contains(e.list, tag) || slices.Contains(e.parts, tag))
+}
+
+// matchesForm reports whether what a key holds is named in the form in which it is to
+// be sent.
+func (e *etags) matchesForm(tag uint64, asParts bool) bool {
+	if asParts {
+		return e.any || slices.Contains(e.parts, tag)
+	}
+	return e.any || slices.Contains(e.list, tag)
+}
+
+// all returns the tags for one who does not care about forms.
+func (e *etags) all() []uint64 {
+	if len(e.parts) == 0 {
+		return e.list
+	}
+	return slices.Concat(e.list, e.parts)
+}
+
+// cutTag takes one entity tag off the front of b.
+func cutTag(b []byte) (tag []byte, weak bool, rest []byte, ok bool) {
+	if b, weak = bytes.CutPrefix(b, []byte("W/")); len(b) == 0 || b[0] != '"' {
+		return nil, false, nil, false
+	}
+	tag, rest, ok = bytes.Cut(b[1:], []byte{'"'})
+	if bytes.ContainsAny(tag, " \t") {
+		return nil, false, nil, false
+	}
+	return tag, weak, rest, ok
+}
+
+func parseTag(b []byte) (uint64, bool) {
+	if len(b) != etagDigits || bytes.ContainsAny(b, "ABCDEF") {
+		return 0, false
+	}
+	id, err := strconv.ParseUint(string(b), 16, 64)
+	return id, err == nil
+}
+
+// appendETag appends a strong entity tag.
+func appendETag(dst []byte, id uint64) []byte {
+	return append(appendHex(append(dst, '"'), id), '"')
+}
+
+// appendHex appends sixteen hexadecimal digits.
+func appendHex(dst []byte, v uint64) []byte {
+	const digits = "0123456789abcdef"
+	for shift := 60; shift >= 0; shift -= 4 {
+		dst = append(dst, digits[v>>shift&15])
+	}
+	return dst
+}
+
+func hexWord(v uint64) string { return string(appendHex(nil, v)) }
+
+func skipSpace(b []byte) []byte { return bytes.TrimLeft(b, " \t") }
+
+// skipEmpty passes over the empty elements of a list, which RFC 9110 has us ignore.
+func skipEmpty(b []byte) []byte { return bytes.TrimLeft(b, " \t,") }

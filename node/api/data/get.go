@@ -1,0 +1,215 @@
+package data
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"strconv"
+	"time"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// typeUnknown is the content type of values that were given none.
+const typeUnknown = "application/octet-stream"
+
+// get answers GET and HEAD of a key: its value, all its siblings, or 404; and of a bucket:
+// its keys.
+func (s *DataService) get(x *httpd.Exchange) error {
+	if namesBucket(x.Path) {
+		return s.list(x)
+	}
+	c, err := s.newCall(x, readParams)
+	if err != nil {
+		return err
+	}
+	if err := s.enter(&c); err != nil {
+		return err
+	}
+	defer s.Server.Leave()
+	got, err := s.read(x, &c)
+	if err != nil {
+		return err
+	}
+	s.date(got.Values)
+	if err := c.preconditions(got); err != nil {
+		return err
+	}
+	if err := x.Reserve(heldBy(got)); err != nil {
+		return err
+	}
+	several := len(got.Values) > 1
+	asParts := several && !prefersJSON(c.accept)
+	if several {
+		x.AddHeader(fasthttp.HeaderVary, fasthttp.HeaderAccept)
+	}
+	switch {
+	case len(got.Values) == 0:
+		return c.absent(got)
+	case c.ifNoneMatch.matchesForm(got.ETag, asParts):
+		x.SetStatus(fasthttp.StatusNotModified)
+	case several:
+		answerSiblings(x, got.Values, asParts)
+	default:
+		answerValue(x, got.Values[0])
+	}
+	c.addContext(x, got.Token)
+	if asParts {
+		x.AddHeader(fasthttp.HeaderETag, `"`+hexWord(got.ETag)+partsSuffix+`"`)
+	} else {
+		addETag(x, got.ETag)
+	}
+	return nil
+}
+
+// date puts the time of day in the place of hybrid time.
+func (s *DataService) date(values []coordinator.Value) {
+	for i := range values {
+		v := &values[i].Value
+		v.Expires = s.Clock.DayOf(v.Expires)
+		v.Stamp = kv.Instant(s.Clock.DayOf(v.Stamp.Time().UnixMilli()))
+	}
+}
+
+// preconditions judges If-Match of a read.
+func (c *call) preconditions(got coordinator.Got) error {
+	if !c.ifMatch.given || c.ifMatch.matches(got.ETag, len(got.Values) > 0) {
+		return nil
+	}
+	return &kv.Error{
+		Code: kv.CodePrecondition, Message: "the key holds something else than If-Match names", Context: c.seal(got.Token),
+	}
+}
+
+// absent tells of a key without a value. What is known of it goes along: a
+// write that carries the context replaces the delete.
+func (c *call) absent(got coordinator.Got) error {
+	e := &kv.Error{Code: kv.CodeNotFound, Message: "the key has no value", Context: c.seal(got.Token)}
+	if got.Deleted {
+		e.Message = "the key was deleted"
+	}
+	return e
+}
+
+// heldBy is the memory that the values take until they are sent.
+func heldBy(got coordinator.Got) (n int) {
+	for _, v := range got.Values {
+		n += len(v.Data)
+	}
+	return n
+}
+
+// timeMillis is RFC 3339 with milliseconds.
+const timeMillis = "2006-01-02T15:04:05.000Z07:00"
+
+func answerValue(x *httpd.Exchange, v coordinator.Value) {
+	s := v.Value
+	if x.IsHead() {
+		x.RespondStream(fasthttp.StatusOK, contentType(s), int(s.Length), nil)
+	} else {
+		x.RespondBytes(fasthttp.StatusOK, contentType(s), v.Data)
+	}
+	var buf [64]byte
+	x.AddHeaderBytes(schema.HeaderChecksum, appendChecksum(buf[:0], s.Checksum))
+	x.AddHeaderBytes(fasthttp.HeaderLastModified, appendModified(buf[:0], s, x.Began))
+	if s.Expires != 0 {
+		x.AddHeaderBytes(schema.HeaderExpires, time.UnixMilli(s.Expires).UTC().AppendFormat(buf[:0], timeMillis))
+	}
+	for _, m := range s.Meta {
+		x.AddHeader(metaHeader(m.Name), m.Value)
+	}
+}
+
+// appendModified appends when a value was written, but nothing later than the Date of
+// an answer at now: clocks differ.
+func appendModified(dst []byte, s kv.Sibling, now time.Time) []byte {
+	at := s.Stamp.Time()
+	if at.After(now) {
+		at = now
+	}
+	return fasthttp.AppendHTTPDate(dst, at)
+}
+
+func contentType(s kv.Sibling) string {
+	if s.ContentType == "" {
+		return typeUnknown
+	}
+	return s.ContentType
+}
+
+func addETag(x *httpd.Exchange, id uint64) {
+	var buf [etagDigits + 2]byte
+	x.AddHeaderBytes(fasthttp.HeaderETag, appendETag(buf[:0], id))
+}
+
+// appendChecksum appends the checksum of a value as header fields give it.
+func appendChecksum(dst []byte, sum uint64) []byte {
+	return appendHex(append(dst, "xxh64:"...), sum)
+}
+
+// listPage is a part of the keys of a bucket. Next, if there may be more, is the
+// parameter after of the page that follows.
+type listPage struct {
+	Keys []jsontext.Text `json:"keys"`
+	Next jsontext.Text   `json:"next,omitempty"`
+}
+
+var listParameters = []parse.Param[coordinator.List]{
+	{Name: "prefix", Set: func(l *coordinator.List, v string) error { l.Prefix = v; return nil }},
+	{Name: paramAfter, Set: func(l *coordinator.List, v string) error { l.After = v; return nil }},
+	{Name: paramLimit, Set: func(l *coordinator.List, v string) (err error) {
+		if l.Limit, err = strconv.Atoi(v); err != nil || l.Limit < 1 || l.Limit > coordinator.MaxList {
+			return fmt.Errorf("%q: use 1 to %d keys", v, coordinator.MaxList)
+		}
+		return nil
+	}},
+	{Name: "siblings", Set: func(l *coordinator.List, v string) (err error) { l.Siblings, err = parse.Bool(v); return err }},
+	{Name: "n", Set: func(l *coordinator.List, v string) (err error) { l.N, err = parse.ReplicaCount(v); return err }},
+	{Name: "r", Set: func(l *coordinator.List, v string) (err error) { l.R, err = quorum.ParseCount(v); return err }},
+	{Name: "timeout", Set: func(l *coordinator.List, v string) (err error) { l.Timeout, err = parse.Timeout(v); return err }},
+}
+
+// namesBucket reports whether the path of a request on keys names a bucket alone.
+func namesBucket(path []byte) bool { return len(path) > 0 && bytes.IndexByte(path, '/') < 0 }
+
+// list answers with a page of the keys of a bucket.
+func (s *DataService) list(x *httpd.Exchange) error {
+	l, err := parse.Query(x.Query, listParameters)
+	if err != nil {
+		return err
+	}
+	if l.Bucket, err = parse.Unescape(string(x.Path)); err != nil {
+		return err
+	}
+	if err := (kv.Key{Bucket: l.Bucket, Name: "-"}).Validate(); err != nil { // any name will do
+		return httpd.BadRequest(err.Error())
+	}
+	c := call{params: keyParams{Options: l.Options}}
+	if err := s.enter(&c); err != nil {
+		return err
+	}
+	defer s.Server.Leave()
+	l.Timeout = cmp.Or(c.params.Timeout, l.Timeout)
+	found, err := s.KV.List(s.Server.BaseContext(), l)
+	if err != nil {
+		return err
+	}
+	page, size := listPage{Keys: make([]jsontext.Text, len(found.Keys)), Next: jsontext.Text(found.Next)}, 0
+	for i, k := range found.Keys {
+		page.Keys[i] = jsontext.Text(k.Name)
+		size += len(k.Name)
+	}
+	if err := x.Reserve(size); err != nil {
+		return err
+	}
+	x.RespondJSON(fasthttp.StatusOK, page)
+	return nil
+}

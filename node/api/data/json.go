@@ -1,0 +1,91 @@
+package data
+
+import (
+	"bytes"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"unicode/utf8"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+)
+
+// content is the value of a field: a text, or a number as it is written.
+type content string
+
+// UnmarshalJSON implements [json.Unmarshaler].
+func (c *content) UnmarshalJSON(b []byte) error {
+	if b[0] == '-' || '0' <= b[0] && b[0] <= '9' {
+		*c = content(b)
+		return nil
+	}
+	return (*jsontext.Text)(c).UnmarshalJSON(b)
+}
+
+// maxEditJSON is the longest body of an edit: JSON takes up to six bytes for one.
+const maxEditJSON = 6*coordinator.MaxEditBytes + 64<<10
+
+// readJSON reads the body of the request into an object. example shows what it may be.
+func (s *DataService) readJSON(x *httpd.Exchange, c *call, into any, example string) error {
+	body, err := s.receive(x, c, maxEditJSON)
+	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
+		return httpd.TooLarge(fmt.Sprintf("a request has at most %d bytes of names and values: send several", coordinator.MaxEditBytes))
+	}
+	if err != nil {
+		return err
+	}
+	if !utf8.Valid(body) {
+		return httpd.BadRequest(`the body is not UTF-8: write other bytes in base64, as {"base64": "/w=="}`)
+	}
+	if hasTooManyElements(body) {
+		return httpd.BadRequest(fmt.Sprintf("a request has 1 to %d operations, this one has far more: send several requests", coordinator.MaxOps))
+	}
+	if err := parse.JSON(body, into); err != nil {
+		return httpd.BadRequest(fmt.Sprintf("the body is not as it should be: %s; send JSON such as %s", parse.DescribeJSONError(err), example))
+	}
+	return nil
+}
+
+// maxElements is above the number of fields in the largest batch.
+const maxElements = 16 * maxBatch
+
+// hasTooManyElements counts the commas outside texts. Decoding must not find that
+// out: an empty element takes three bytes to send, and hundreds in memory.
+func hasTooManyElements(body []byte) bool {
+	if bytes.Count(body, []byte(",")) < maxElements {
+		return false
+	}
+	commas, quoted := 0, false
+	for i := 0; i < len(body) && commas < maxElements; i++ {
+		switch c := body[i]; {
+		case c == '\\':
+			i++
+		case c == '"':
+			quoted = !quoted
+		case c == ',' && !quoted:
+			commas++
+		}
+	}
+	return commas == maxElements
+}
+
+// respondItems answers with a JSON object in which texts stand as they are.
+func respondItems(x *httpd.Exchange, v any) error {
+	var out bytes.Buffer
+	encoder := json.NewEncoder(&out)
+	encoder.SetEscapeHTML(false)
+	if err := encoder.Encode(v); err != nil {
+		return err
+	}
+	if err := x.Reserve(out.Len()); err != nil {
+		return err
+	}
+	x.RespondBytes(fasthttp.StatusOK, httpd.TypeJSON, out.Bytes())
+	return nil
+}

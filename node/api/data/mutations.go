@@ -1,0 +1,299 @@
+package data
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/parse"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// This file answers what changes counters, sets, hashes and sorted sets.
+
+// editParams are known to requests on what stands under a key.
+var editParams = commonParams
+
+// newEdit reads all of a request on what stands under a key but its body.
+func (s *DataService) newEdit(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
+	c, err := s.newCall(x, known)
+	switch {
+	case err != nil:
+	case c.hasContext:
+		err = httpd.BadRequest(schema.HeaderContext + " is for requests under /kv/: here changes merge, and nothing needs to be read before")
+	case c.ifMatch.given || c.ifNoneMatch.given:
+		err = httpd.BadRequest("If-Match and If-None-Match are for requests under /kv/")
+	case len(c.meta) > 0 && x.IsWrite():
+		err = httpd.BadRequest("metadata and encodings are for requests under /kv/: send plain JSON")
+	}
+	return c, err
+}
+
+// edit is what the coordinator is asked.
+func (c *call) edit(ops []coordinator.Op) coordinator.Edit {
+	return coordinator.Edit{Options: c.params.Options, Key: c.key, Ops: ops, WriteID: c.writeID, First: c.first}
+}
+
+// change hands operations to the coordinator. example shows what could be asked where
+// nothing is.
+func (s *DataService) change(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
+	if len(ops) == 0 {
+		return coordinator.Edited{}, httpd.BadRequest("the body asks for nothing: send JSON such as " + example)
+	}
+	if err := s.enter(c); err != nil {
+		return coordinator.Edited{}, err
+	}
+	defer s.Server.Leave()
+	x.Attempted = true
+	done, err := s.KV.Edit(s.Server.BaseContext(), c.edit(ops))
+	if err == nil {
+		c.addWritten(x, done.Acked, nil)
+	}
+	return done, err
+}
+
+const counterExample = `{"add": 5}`
+
+// editCounter answers POST of a counter.
+func (s *DataService) editCounter(x *httpd.Exchange) error {
+	c, err := s.newEdit(x, editParams)
+	if err != nil {
+		return err
+	}
+	var body struct {
+		Add *kv.Number `json:"add"`
+		Set *kv.Number `json:"set"`
+	}
+	if err := s.readJSON(x, &c, &body, counterExample); err != nil {
+		return err
+	}
+	var ops []coordinator.Op
+	switch {
+	case body.Add != nil && body.Set != nil:
+		return httpd.BadRequest("a request either adds to a counter or sets it: send " + counterExample + ` or {"set": 0}`)
+	case body.Add != nil:
+		ops = []coordinator.Op{{Verb: coordinator.VerbAdd, Amount: *body.Add}}
+	case body.Set != nil:
+		ops = []coordinator.Op{{Verb: coordinator.VerbSet, Value: []byte(body.Set.String()), ContentType: typeNumber}}
+	}
+	done, err := s.change(x, &c, ops, counterExample)
+	if err != nil {
+		return err
+	}
+	value := done.Ops[0].Number
+	if body.Set != nil {
+		value = *body.Set
+	}
+	return respondItems(x, counterJSON{value})
+}
+
+// typeNumber is the content type of numbers that are read as values.
+const typeNumber = "text/plain; charset=utf-8"
+
+type counterJSON struct {
+	Value kv.Number `json:"value"`
+}
+
+// changedJSON is the answer to a change of a collection.
+type changedJSON struct {
+	Added   int                  `json:"added"`
+	Removed int                  `json:"removed"`
+	Values  map[string]kv.Number `json:"values,omitempty"` // after what was added to them
+}
+
+// changeItems changes a collection and says how many items that added and removed.
+func (s *DataService) changeItems(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) error {
+	done, err := s.change(x, c, ops, example)
+	if err != nil {
+		return err
+	}
+	var out changedJSON
+	for i, op := range done.Ops {
+		switch verb := ops[i].Verb; {
+		case verb == coordinator.VerbRemove && op.Was:
+			out.Removed++
+		case verb != coordinator.VerbRemove && !op.Was:
+			out.Added++
+		}
+		if ops[i].Verb == coordinator.VerbAdd {
+			if out.Values == nil {
+				out.Values = map[string]kv.Number{}
+			}
+			out.Values[jsontext.Name(kv.FullName(ops[i].Item.Name, ops[i].NameTail)).JSON()] = op.Number
+		}
+	}
+	return respondItems(x, out)
+}
+
+const setExample = `{"add": ["milk", "tea"], "remove": ["egg"]}`
+
+// editSet answers POST of a set.
+func (s *DataService) editSet(x *httpd.Exchange) error {
+	c, err := s.newEdit(x, editParams)
+	if err != nil {
+		return err
+	}
+	var body struct {
+		Add    []jsontext.Text `json:"add"`
+		Remove []jsontext.Text `json:"remove"`
+	}
+	if err := s.readJSON(x, &c, &body, setExample); err != nil {
+		return err
+	}
+	ops := make([]coordinator.Op, 0, len(body.Add)+len(body.Remove))
+	for _, item := range body.Add {
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet}.Named(kv.ItemSet, string(item)))
+	}
+	return s.changeItems(x, &c, appendRemovals(ops, kv.ItemSet, body.Remove), setExample)
+}
+
+func appendRemovals(ops []coordinator.Op, kind kv.ItemKind, names []jsontext.Text) []coordinator.Op {
+	for _, item := range names {
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove}.Named(kind, string(item)))
+	}
+	return ops
+}
+
+// appendAdditions appends increments in the order of their names, so that all attempts at
+// a request are alike.
+func appendAdditions(ops []coordinator.Op, kind kv.ItemKind, amounts map[jsontext.Name]kv.Number) []coordinator.Op {
+	for _, item := range slices.Sorted(maps.Keys(amounts)) {
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbAdd, Amount: amounts[item]}.Named(kind, string(item)))
+	}
+	return ops
+}
+
+const hashExample = `{"set": {"name": "Ann"}, "add": {"logins": 1}, "remove": ["mail"]}`
+
+// editHash answers POST of a hash.
+func (s *DataService) editHash(x *httpd.Exchange) error {
+	c, err := s.newEdit(x, editParams)
+	if err != nil {
+		return err
+	}
+	var body struct {
+		Set    map[jsontext.Name]content   `json:"set"`
+		Add    map[jsontext.Name]kv.Number `json:"add"`
+		Remove []jsontext.Text             `json:"remove"`
+	}
+	if err := s.readJSON(x, &c, &body, hashExample); err != nil {
+		return err
+	}
+	ops := make([]coordinator.Op, 0, len(body.Set)+len(body.Add)+len(body.Remove))
+	for _, field := range slices.Sorted(maps.Keys(body.Set)) {
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(body.Set[field])}.Named(kv.ItemHash, string(field)))
+	}
+	ops = appendAdditions(ops, kv.ItemHash, body.Add)
+	return s.changeItems(x, &c, appendRemovals(ops, kv.ItemHash, body.Remove), hashExample)
+}
+
+const zsetExample = `{"set": {"ann": 12.5}, "add": {"bob": 1}, "remove": ["cid"]}`
+
+// editZSet answers POST of a sorted set.
+func (s *DataService) editZSet(x *httpd.Exchange) error {
+	c, err := s.newEdit(x, editParams)
+	if err != nil {
+		return err
+	}
+	var body struct {
+		Set    map[jsontext.Name]kv.Number `json:"set"`
+		Add    map[jsontext.Name]kv.Number `json:"add"`
+		Remove []jsontext.Text             `json:"remove"`
+	}
+	if err := s.readJSON(x, &c, &body, zsetExample); err != nil {
+		return err
+	}
+	ops := make([]coordinator.Op, 0, len(body.Set)+len(body.Add)+len(body.Remove))
+	for _, item := range slices.Sorted(maps.Keys(body.Set)) {
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(body.Set[item].String())}.Named(kv.ItemZSet, string(item)))
+	}
+	ops = appendAdditions(ops, kv.ItemZSet, body.Add)
+	return s.changeItems(x, &c, appendRemovals(ops, kv.ItemZSet, body.Remove), zsetExample)
+}
+
+// removeKind answers DELETE of what stands under a key in one kind.
+func (s *DataService) removeKind(kind kv.ItemKind) httpd.Handler {
+	return func(x *httpd.Exchange) error {
+		c, err := s.newEdit(x, editParams)
+		if err != nil {
+			return err
+		}
+		if kind == 0 {
+			if _, err := s.count(x, &c); err != nil {
+				return err
+			}
+		}
+		removed, err := s.clear(x, &c, kind)
+		if err != nil {
+			return err
+		}
+		return respondItems(x, struct {
+			Removed int `json:"removed"`
+		}{removed})
+	}
+}
+
+// clear removes what stands under the key of the call, however much that is. The timeout
+// of the request is for all of it.
+func (s *DataService) clear(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
+	if err := s.enter(c); err != nil {
+		return 0, err
+	}
+	defer s.Server.Leave()
+	ctx, cancel := x.WithTimeout(cmp.Or(c.params.Timeout, coordinator.MaxTimeout))
+	defer cancel()
+	c.params.Timeout = 0
+	x.Attempted = true
+	removed, err = s.KV.Clear(ctx, c.edit(nil), kinds...)
+	if err == nil {
+		c.addWritten(x, nil, nil)
+	}
+	return removed, err
+}
+
+const expireExample = `{"ttl": "30m"}`
+
+// expire answers POST of the end of a key.
+func (s *DataService) expire(x *httpd.Exchange) error {
+	c, err := s.newEdit(x, editParams)
+	if err != nil {
+		return err
+	}
+	var body struct {
+		TTL *parse.JSONTTL `json:"ttl"`
+	}
+	if err := s.readJSON(x, &c, &body, expireExample); err != nil {
+		return err
+	}
+	if body.TTL == nil {
+		return httpd.BadRequest("ttl is not given: send JSON such as " + expireExample + ` or {"ttl": "never"}`)
+	}
+	if err := s.enter(&c); err != nil {
+		return err
+	}
+	defer s.Server.Leave()
+	x.Attempted = true
+	ends, err := s.KV.Expire(s.Server.BaseContext(), c.edit(nil), body.TTL.Duration)
+	if err != nil {
+		return err
+	}
+	c.addWritten(x, nil, nil)
+	return respondItems(x, expiresJSON(s.Clock.DayOf(ends)))
+}
+
+// expiresJSON says when a key ends, in Unix milliseconds of the time of day.
+func expiresJSON(ends int64) any {
+	out := struct {
+		Expires *time.Time `json:"expires"` // nil: never
+	}{}
+	if ends != 0 {
+		at := time.UnixMilli(ends).UTC()
+		out.Expires = &at
+	}
+	return out
+}

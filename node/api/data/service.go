@@ -1,0 +1,82 @@
+package data
+
+import (
+	"context"
+	"time"
+
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/bucket"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// KV carries requests out. Their errors are [kv.Error] values, which the client
+// is told as they are; any other error is reported as internal and logged.
+//
+// A context ends when the server is closed; the timeout of the request, or the
+// default, is the implementation's to keep. It may go on using what a request
+// points to after it has returned, but for the Room of a Get.
+type KV interface {
+	Get(ctx context.Context, g coordinator.Get) (coordinator.Got, error)
+	Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error)
+
+	Edit(ctx context.Context, e coordinator.Edit) (coordinator.Edited, error)
+	Clear(ctx context.Context, e coordinator.Edit, kinds ...kv.ItemKind) (removed int, err error)
+	Expire(ctx context.Context, e coordinator.Edit, after time.Duration) (ends int64, err error)
+	Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error)
+	ByScore(ctx context.Context, q coordinator.ByScore) (found []coordinator.Scored, more bool, err error)
+	Count(ctx context.Context, o coordinator.Options, key kv.Key, kind kv.ItemKind) (uint64, error)
+	List(ctx context.Context, l coordinator.List) (coordinator.Listed, error)
+}
+
+// DataService handles the requests on keys. All fields are required and must not change once it serves requests.
+type DataService struct {
+	Server  *httpd.HTTPServer
+	KV      KV
+	Watches Watch
+	// Clock converts expiry times between the cluster's hybrid clock and the wall clock.
+	Clock *kv.Clock
+	// Buckets returns this node's current table of bucket properties.
+	Buckets func() bucket.Table
+	// Keyring returns the keys that sign context tokens. It returns nil until the node has joined a cluster.
+	Keyring func() *vclock.Keyring
+	// Audit logs the requests in a batch that are denied access.
+	Audit *audit.Log
+}
+
+// Routes returns the routes that the service handles, with the role that each method requires.
+func (s *DataService) Routes() []*httpd.Route {
+	return []*httpd.Route{
+		httpd.NewRoute("/kv/", httpd.AllPorts, httpd.ScopeBucket).
+			Get(access.Read, s.get).
+			Put(access.Write, s.put).
+			Delete(access.Write, s.remove),
+		// The handler checks access for each request of the batch separately.
+		httpd.NewRoute("/batch", httpd.AllPorts, httpd.ScopeDeferred).Post(access.Any, s.batch),
+		httpd.NewRoute("/counter/", httpd.AllPorts, httpd.ScopeBucket).
+			Get(access.Read, s.getCounter).
+			Post(access.Write, s.editCounter).
+			Delete(access.Write, s.removeKind(0)),
+		httpd.NewRoute("/set/", httpd.AllPorts, httpd.ScopeBucket).
+			Get(access.Read, s.getSet).
+			Post(access.Write, s.editSet).
+			Delete(access.Write, s.removeKind(kv.ItemSet)),
+		httpd.NewRoute("/hash/", httpd.AllPorts, httpd.ScopeBucket).
+			Get(access.Read, s.getHash).
+			Post(access.Write, s.editHash).
+			Delete(access.Write, s.removeKind(kv.ItemHash)),
+		httpd.NewRoute("/zset/", httpd.AllPorts, httpd.ScopeBucket).
+			Get(access.Read, s.getZSet).
+			Post(access.Write, s.editZSet).
+			Delete(access.Write, s.removeKind(kv.ItemZSet)),
+		httpd.NewRoute("/expire/", httpd.AllPorts, httpd.ScopeBucket).
+			Get(access.Read, s.expiry).
+			Post(access.Write, s.expire),
+		httpd.NewRoute(httpd.WatchPath, httpd.AllPorts, httpd.ScopeBucket).Handle(fasthttp.MethodGet, access.Read, s.watch),
+	}
+}

@@ -1,0 +1,197 @@
+package data
+
+import (
+	"bytes"
+	"encoding/binary"
+	"fmt"
+	"io"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/valyala/fasthttp"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/kv/kvjson"
+	"github.com/starling-kv/starling/node/api/httpd"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// answerSiblings answers 300 with every value of the key, as multipart/mixed or as JSON.
+func answerSiblings(x *httpd.Exchange, values []coordinator.Value, asParts bool) {
+	x.AddHeader(schema.HeaderSiblings, strconv.Itoa(len(values)))
+	if !asParts {
+		x.RespondStream(fasthttp.StatusMultipleChoices, httpd.TypeJSON, httpd.ChunkedLength, func(w io.Writer) error {
+			return writeJSONSiblings(w, values)
+		})
+		return
+	}
+	boundary := boundaryFor(values)
+	heads := make([][]byte, len(values))
+	length := len(closing(boundary))
+	for i, v := range values {
+		heads[i] = partHead(boundary, v, x.Began)
+		length += len(heads[i]) + len(v.Data) + len(partEnd)
+	}
+	if x.IsHead() {
+		length = httpd.ChunkedLength // the values were not fetched
+	}
+	x.RespondStream(fasthttp.StatusMultipleChoices, "multipart/mixed; boundary="+boundary, length, func(w io.Writer) error {
+		return writeParts(w, heads, values, boundary)
+	})
+}
+
+func writeParts(w io.Writer, heads [][]byte, values []coordinator.Value, boundary string) error {
+	for i, v := range values {
+		for _, b := range [][]byte{heads[i], v.Data, partEnd} {
+			if _, err := w.Write(b); err != nil {
+				return err
+			}
+		}
+	}
+	_, err := io.WriteString(w, closing(boundary))
+	return err
+}
+
+func closing(boundary string) string { return "--" + boundary + "--\r\n" }
+
+// boundaryFor returns a boundary that occurs in none of the values, whoever
+// wrote them. It depends on all of them, so that nobody finds it to put it in.
+func boundaryFor(values []coordinator.Value) string {
+	var sums []byte
+	for _, v := range values {
+		sums = binary.BigEndian.AppendUint64(sums, v.Value.Checksum)
+	}
+	for {
+		boundary := "sibling-" + string(appendHex(nil, xxhash.Sum64(sums)))
+		if !slices.ContainsFunc(values, func(v coordinator.Value) bool { return bytes.Contains(v.Data, []byte(boundary)) }) {
+			return boundary
+		}
+		sums = append(sums, 0)
+	}
+}
+
+// partHead returns what stands before the bytes of one sibling.
+func partHead(boundary string, v coordinator.Value, now time.Time) []byte {
+	s := v.Value
+	b := fmt.Appendf(nil, "--%s\r\nContent-Type: %s\r\nContent-Length: %d\r\n", boundary, contentType(s), len(v.Data))
+	b = fmt.Appendf(b, "%s: %v\r\n%s: %016x\r\n", schema.HeaderDot, v.Dot, schema.HeaderSibling, siblingID(v))
+	b = append(appendChecksum(append(b, schema.HeaderChecksum+": "...), s.Checksum), partEnd...)
+	b = append(appendModified(append(b, "Last-Modified: "...), s, now), partEnd...)
+	if !s.WriteID.IsZero() {
+		b = fmt.Appendf(b, "%s: %v\r\n", schema.HeaderWriteID, s.WriteID)
+	}
+	if s.Expires != 0 {
+		b = fmt.Appendf(b, "%s: %s\r\n", schema.HeaderExpires, formatExpiry(s))
+	}
+	for _, m := range s.Meta {
+		b = fmt.Appendf(b, "%s: %s\r\n", metaHeader(m.Name), m.Value)
+	}
+	return append(b, partEnd...)
+}
+
+// formatExpiry returns when a sibling expires, or "" if it does not.
+func formatExpiry(s kv.Sibling) string {
+	if s.Expires == 0 {
+		return ""
+	}
+	return time.UnixMilli(s.Expires).UTC().Format(timeMillis)
+}
+
+// siblingID names a sibling: the ETag that the key would have if it were the
+// only value.
+func siblingID(v coordinator.Value) uint64 { return kv.ETag([]kv.Version{v.Version}) }
+
+// jsonSibling is a sibling in the JSON form of a 300.
+type jsonSibling struct {
+	Sibling     string            `json:"sibling"`
+	Dot         string            `json:"dot"`
+	WriteID     string            `json:"write_id,omitempty"`
+	Modified    time.Time         `json:"modified"`
+	Expires     string            `json:"expires,omitempty"`
+	ContentType string            `json:"content_type,omitempty"`
+	Encoding    string            `json:"content_encoding,omitempty"`
+	Meta        map[string]string `json:"meta,omitempty"`
+	Length      uint64            `json:"length"`
+	Checksum    string            `json:"checksum"`
+	Value       []byte            `json:"value"` // base64
+}
+
+// writeJSONSiblings writes one sibling after the other, so that only one is in
+// memory in its longer form.
+func writeJSONSiblings(w io.Writer, values []coordinator.Value) error {
+	separator := `{"siblings":[`
+	for _, v := range values {
+		s := v.Value
+		meta := kvjson.MetaMap(s.Meta)
+		encoding := meta[metaEncoding]
+		delete(meta, metaEncoding)
+		line := httpd.AppendJSON([]byte(separator), jsonSibling{
+			Sibling: fmt.Sprintf("%016x", siblingID(v)), Dot: v.Dot.String(), WriteID: kvjson.Optional(s.WriteID),
+			Modified: s.Stamp.Time().UTC(), Expires: formatExpiry(s), ContentType: s.ContentType, Encoding: encoding, Meta: meta,
+			Length: s.Length, Checksum: string(appendChecksum(nil, s.Checksum)), Value: v.Data,
+		})
+		if _, err := w.Write(line); err != nil {
+			return err
+		}
+		separator = ","
+	}
+	_, err := io.WriteString(w, "]}\n")
+	return err
+}
+
+// prefersJSON reports whether a client would rather have application/json than
+// multipart/mixed. Of two that it rates alike it prefers what it names more exactly, and
+// what it refuses (q=0) comes after what it does not mention.
+func prefersJSON(accept []byte) bool {
+	asJSON, exactJSON := preference(accept, "application", "json")
+	asParts, exactParts := preference(accept, "multipart", "mixed")
+	return asJSON > asParts || asJSON == asParts && exactJSON > exactParts
+}
+
+// preference returns how much a media type is wanted, by the range that names it most
+// exactly, and how exact that is: 3 for the type itself, 0 if none does.
+func preference(accept []byte, kind, format string) (weight float64, exact int) {
+	for item := range bytes.SplitSeq(accept, []byte(",")) {
+		name, params, _ := bytes.Cut(item, []byte(";"))
+		inKind, inFormat, _ := strings.Cut(strings.ToLower(string(bytes.Trim(name, " \t"))), "/")
+		found := 0
+		switch {
+		case inKind == kind && inFormat == format:
+			found = 3
+		case inKind == kind && inFormat == "*":
+			found = 2
+		case inKind == "*" && inFormat == "*":
+			found = 1
+		}
+		if found > exact {
+			exact = found
+			if weight = quality(params); weight == 0 {
+				weight = -1
+			}
+		}
+	}
+	return weight, exact
+}
+
+// quality reads the weight among the parameters of a media range.
+func quality(params []byte) float64 {
+	for p := range bytes.SplitSeq(params, []byte(";")) {
+		name, value, _ := bytes.Cut(bytes.Trim(p, " \t"), []byte("="))
+		if !bytes.EqualFold(name, []byte("q")) {
+			continue
+		}
+		q, err := strconv.ParseFloat(string(value), 64)
+		if err != nil || !(q >= 0 && q <= 1) {
+			return 0
+		}
+		return q
+	}
+	return 1
+}
+
+// partEnd ends each header line and each body in a multipart response.
+var partEnd = []byte("\r\n")

@@ -1,0 +1,351 @@
+package httpd
+
+import (
+	"bufio"
+	"bytes"
+	"errors"
+	"io"
+	"net"
+	"os"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/valyala/fasthttp"
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/netio/preauth"
+)
+
+// Sizes of the buffers of a connection, in bytes. Most heads are far smaller
+// than firstHead; a larger one grows the buffer up to maxHeadBytes.
+const (
+	firstHead   = 4 << 10
+	writeBuffer = 8 << 10
+)
+
+// A conn serves the requests of one client, one after the other.
+type conn struct {
+	net.Conn // TLS, once the client has begun it
+
+	raw     net.Conn // what is at the bottom: other goroutines close that
+	server  *HTTPServer
+	port    Port
+	passed  bool // another node passes on what it was asked
+	visitor access.Visitor
+	date    []byte // of the last answer, as HTTP writes it
+	second  int64  // of date, in Unix time
+	guest   *preauth.Guest
+	belongs bool // it has left the lobby
+	refused bool // the last response was a 503
+	in      *bufio.Reader
+	state   atomic.Int32
+}
+
+// The states of a connection. A server that closes may take an idle one from
+// its goroutine; a busy one ends by itself after its answer.
+const (
+	busy int32 = iota
+	idle
+	taken
+)
+
+var (
+	readers = sync.Pool{New: func() any { return bufio.NewReaderSize(nil, firstHead) }}
+	writers = sync.Pool{New: func() any { return bufio.NewWriterSize(nil, writeBuffer) }}
+)
+
+func newConn(s *HTTPServer, nc net.Conn, p Port) *conn {
+	return &conn{server: s, Conn: nc, raw: nc, port: p, visitor: s.gate.Visitor()}
+}
+
+// appendDate appends the Date field, whose text it formats once a second.
+func (c *conn) appendDate(dst []byte, now time.Time) []byte {
+	if s := now.Unix(); s != c.second {
+		c.second, c.date = s, fasthttp.AppendHTTPDate(c.date[:0], now)
+	}
+	return appendField(dst, fasthttp.HeaderDate, c.date)
+}
+
+// Write gives the client time in proportion to what it must take.
+func (c *conn) Write(b []byte) (int, error) {
+	if err := c.SetWriteDeadline(time.Now().Add(c.server.limits.TransferTime(len(b)))); err != nil {
+		return 0, err
+	}
+	n, err := c.Conn.Write(b)
+	c.server.metrics.sent.Add(float64(n))
+	return n, err
+}
+
+func (c *conn) serve() {
+	c.in = smallReader(c.Conn)
+	if c.awaitRequest() && c.greet() && c.exchange() {
+		go c.serveNext()
+		return
+	}
+	c.end()
+}
+
+// serveNext serves the requests after the first one, or after a refusal for overload. It starts on a new goroutine because
+// a request grows the stack to 32 KiB, and Go shrinks stacks only at a garbage collection. Thousands of clients that send
+// one request and stall would otherwise keep more memory than all bodies may.
+func (c *conn) serveNext() {
+	for c.refused = false; c.awaitRequest() && c.exchange(); {
+		if c.refused {
+			go c.serveNext()
+			return
+		}
+	}
+	c.end()
+}
+
+// end closes the connection, and releases what it holds.
+func (c *conn) end() {
+	c.shrink()
+	c.in.Reset(nil)
+	readers.Put(c.in)
+	_ = c.Conn.Close()
+	c.server.forget(c)
+}
+
+// awaitRequest waits for the first byte of a request.
+func (c *conn) awaitRequest() bool {
+	if c.in.Buffered() == 0 {
+		c.shrink()
+	}
+	c.state.Store(idle)
+	// A server that began to close before the line above has not seen this
+	// connection idle; one that begins after it has.
+	if c.server.conns.Closing() {
+		return false
+	}
+	if c.waitUntil(time.Now().Add(c.server.limits.IdleTimeout)) != nil {
+		return false
+	}
+	first, err := c.in.Peek(1)
+	if err == nil && first[0] == '\r' {
+		err = c.skipEmptyLine()
+	}
+	return err == nil && c.state.CompareAndSwap(idle, busy)
+}
+
+// waitUntil bounds the wait for a request.
+func (c *conn) waitUntil(end time.Time) error {
+	if c.Conn == c.raw {
+		return c.SetReadDeadline(end)
+	}
+	return c.SetDeadline(end) // TLS may have to answer what it reads
+}
+
+// skipEmptyLine discards one empty line and waits for the first byte behind it. Some clients
+// send such a line after a body (RFC 9112, section 2.2).
+func (c *conn) skipEmptyLine() error {
+	if line, err := c.in.Peek(len(crlf)); err != nil || !bytes.Equal(line, crlf) {
+		return err
+	}
+	if _, err := c.in.Discard(len(crlf)); err != nil {
+		return err
+	}
+	_, err := c.in.Peek(1)
+	return err
+}
+
+// Finish implements [inbound.Conn]: it ends a connection that waits for a request. Others end
+// after their answer.
+func (c *conn) Finish() {
+	if c.state.CompareAndSwap(idle, taken) {
+		_ = c.raw.Close()
+	}
+}
+
+// Cut implements [inbound.Conn].
+func (c *conn) Cut() { _ = c.raw.Close() }
+
+// exchange reads a request, answers it, and reports whether another may follow.
+func (c *conn) exchange() bool {
+	x := c.server.newExchange(c)
+	defer x.recycle()
+	switch err := c.readHead(x); {
+	case err == nil:
+		c.server.dispatch(x)
+	case errors.Is(err, errHangup):
+		return false
+	default:
+		// Where this request ends is not known, whatever was read of it.
+		x.requestHead = requestHead{last: true}
+		c.server.fail(x, err)
+		c.server.metrics.answered(noRoute, otherMethod, x, time.Since(x.Began))
+	}
+	c.refused = x.status() == fasthttp.StatusServiceUnavailable
+	return !x.gone && c.answer(x)
+}
+
+// readHead reads the head of the next request twice: strictly, for where the
+// request ends, and by fasthttp, for what it says. The two must agree.
+func (c *conn) readHead(x *Exchange) error {
+	head, err := c.awaitHead(x)
+	if err != nil {
+		return err
+	}
+	if x.requestHead, err = parseHead(head); err != nil {
+		return err
+	}
+	if err := takeHead(&x.Header, c.in, head, x.requestHead); err != nil {
+		return badHead("the head of the request is malformed")
+	}
+	if bodyLength(&x.Header) != x.requestHead.length {
+		return badHead("the length of the body is not certain")
+	}
+	x.synced = x.requestHead.length == 0
+	return nil
+}
+
+// bodyLength is what fasthttp takes for the length of the body.
+func bodyLength(header *fasthttp.RequestHeader) int64 {
+	if n := header.ContentLength(); n != noLength {
+		return int64(n)
+	}
+	return 0
+}
+
+// noLength is how fasthttp says that a head announces no body.
+const noLength = -2
+
+// awaitHead returns the bytes of a head once all of them have come. They stay
+// in the buffer.
+func (c *conn) awaitHead(x *Exchange) ([]byte, error) {
+	var scan headScanner
+	for waited := false; ; waited = true {
+		b, _ := c.in.Peek(c.in.Buffered())
+		if n, err := scan.end(b); n > 0 || err != nil {
+			return b[:n], err
+		}
+		if len(b) == c.in.Size() {
+			if err := c.grow(x, b); err != nil {
+				return nil, err
+			}
+		}
+		if !waited {
+			if err := c.SetReadDeadline(time.Now().Add(c.server.limits.HeadTimeout)); err != nil {
+				return nil, errHangup
+			}
+		}
+		if _, err := c.in.Peek(len(b) + 1); errors.Is(err, os.ErrDeadlineExceeded) {
+			return nil, errTooSlow
+		} else if err != nil {
+			return nil, errHangup
+		}
+	}
+}
+
+// grow doubles the buffer, which is full of an unfinished head.
+func (c *conn) grow(x *Exchange, b []byte) error {
+	size := min(2*len(b), maxHeadBytes)
+	if size == len(b) {
+		return headTooLarge("shorten the key, the context or the metadata")
+	}
+	limit := c.server.held.limit
+	if !c.belongs { // strangers leave room for clients
+		limit /= 2
+	}
+	if !c.server.held.takeWithin(int64(size-len(b)), limit) {
+		c.server.metrics.shed("bytes")
+		return Overloaded("too many large requests are being received")
+	}
+	c.in = bufio.NewReaderSize(io.MultiReader(bytes.NewReader(bytes.Clone(b)), c.Conn), size)
+	x.large = true
+	_, err := c.in.Peek(len(b))
+	return err
+}
+
+// shrink returns to a small buffer, which must hold nothing that is needed.
+func (c *conn) shrink() {
+	if size := c.in.Size(); size > firstHead {
+		c.in = smallReader(c.Conn)
+		c.server.held.give(int64(size - firstHead))
+	}
+}
+
+func smallReader(r io.Reader) *bufio.Reader {
+	b, _ := readers.Get().(*bufio.Reader)
+	b.Reset(r)
+	return b
+}
+
+// answer sends the answer of the exchange and reports whether the connection
+// can go on.
+func (c *conn) answer(x *Exchange) bool {
+	synced := x.skipBody()
+	last := x.requestHead.last || !synced || c.server.conns.Closing()
+	if last {
+		x.AddHeader(fasthttp.HeaderConnection, "close")
+	}
+	w, _ := writers.Get().(*bufio.Writer)
+	w.Reset(c)
+	err := x.writeAnswer(w)
+	w.Reset(nil)
+	writers.Put(w)
+	if err == nil && last {
+		c.linger()
+	}
+	return err == nil && !last
+}
+
+// Bounds of lingering: how long the client may pause, and in all. Once the server
+// closes, there is one pause.
+const (
+	lingerPause = time.Second
+	lingerTime  = 30 * time.Second
+	lingerBytes = 64 << 20
+	lingerStep  = 64 << 10 // that must come before a pause is over
+)
+
+// linger waits for the client to close, and takes in what it is still sending: to
+// close with unread bytes resets the connection, and a reset can overtake the answer.
+// Many clients read no answer before they have sent all.
+func (c *conn) linger() {
+	half, ok := c.Conn.(interface{ CloseWrite() error })
+	if !ok || half.CloseWrite() != nil {
+		return
+	}
+	began := time.Now()
+	for taken := int64(0); taken < lingerBytes && time.Since(began) < lingerTime; {
+		if c.SetReadDeadline(time.Now().Add(lingerPause)) != nil {
+			return
+		}
+		n, err := io.CopyN(io.Discard, c.Conn, lingerStep)
+		if taken += n; err != nil || c.server.conns.Closing() {
+			return
+		}
+	}
+}
+
+// turnAway refuses a connection that is one too many.
+func (c *conn) turnAway() {
+	const body = `{"code":"overloaded","message":"too many connections: try again later"}` + "\n"
+	_ = c.SetDeadline(time.Now().Add(10 * time.Millisecond))
+	_, _ = io.WriteString(c.Conn, "HTTP/1.1 503 Service Unavailable\r\nContent-Type: application/json\r\n"+
+		"Retry-After: 1\r\nConnection: close\r\nContent-Length: "+strconv.Itoa(len(body))+"\r\n\r\n"+body)
+	_ = c.Conn.Close()
+}
+
+// greet makes the TLS handshake if the client begins one, and returns once there is a
+// request. The client has as long for it as for the head of a request.
+func (c *conn) greet() bool {
+	if c.server.tls == nil {
+		return true
+	}
+	opened, err := c.server.tls.Open(c.Conn, c.in, c.server.limits.HeadTimeout)
+	if err != nil {
+		c.server.metrics.handshakesFailed.Inc()
+		c.server.log.Debug("connection not secured", zap.Stringer("from", c.RemoteAddr()), zap.Error(err))
+		return false
+	}
+	if opened == c.Conn {
+		return true
+	}
+	c.Conn = opened
+	return c.awaitRequest()
+}

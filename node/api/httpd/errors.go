@@ -1,0 +1,216 @@
+package httpd
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/valyala/fasthttp"
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// Codes of faults that HTTP itself can have, beside those of package kv.
+const (
+	codeBadRequest         = kv.CodeBadRequest
+	codeMethod     kv.Code = "method_not_allowed" // the path is served, but not with this method
+	codeTooSlow    kv.Code = "too_slow"           // the client sends or takes its bytes too slowly
+	codeNoLength   kv.Code = "length_required"    // a body may follow that was not announced
+	codeForeign    kv.Code = "foreign_page"       // a web page from elsewhere had a browser send the request
+)
+
+// Error is a refusal by this package whose status its code does not imply.
+type Error struct {
+	Status  int
+	Code    kv.Code
+	Message string
+	allow   string // the methods of the path, for a 405
+}
+
+func (e *Error) Error() string { return string(e.Code) + ": " + e.Message }
+
+func BadRequest(message string) error { return &kv.Error{Code: kv.CodeBadRequest, Message: message} }
+
+// badHead refuses a request whose end is not certain: the connection is closed
+// after the answer.
+func badHead(message string) error {
+	return &Error{Status: fasthttp.StatusBadRequest, Code: codeBadRequest, Message: message}
+}
+
+func headTooLarge(message string) error {
+	return &Error{
+		Status: fasthttp.StatusRequestHeaderFieldsTooLarge, Code: kv.CodeTooLarge,
+		Message: "the head of the request is too large: " + message,
+	}
+}
+
+func TooLarge(message string) error { return &kv.Error{Code: kv.CodeTooLarge, Message: message} }
+
+func NotReady(message string) error {
+	return &kv.Error{Code: kv.CodeNotReady, Message: message, RetryAfter: time.Second}
+}
+
+func Overloaded(message string) error {
+	return &kv.Error{Code: kv.CodeOverloaded, Message: message + ": try again later", RetryAfter: time.Second}
+}
+
+var errTooSlow = &Error{
+	Status: fasthttp.StatusRequestTimeout, Code: codeTooSlow, Message: "the request came in too slowly",
+}
+
+// errNoLength refuses a write that may have a body and does not say where it ends:
+// an empty value would be stored in its place. Nobody who writes an empty value on
+// purpose, as curl -X PUT does, names a type or speaks HTTP/1.0.
+var errNoLength = &Error{
+	Status: fasthttp.StatusLengthRequired, Code: codeNoLength,
+	Message: "the length of the value is not known: send Content-Length, which is 0 for an empty value, or the body in chunks",
+}
+
+// statuses maps what a client is told to the status that says it in HTTP.
+var statuses = map[kv.Code]int{
+	kv.CodeBadRequest:      fasthttp.StatusBadRequest,
+	kv.CodeBadContext:      fasthttp.StatusBadRequest,
+	kv.CodeContextExpired:  fasthttp.StatusBadRequest,
+	kv.CodeNotFound:        fasthttp.StatusNotFound,
+	kv.CodePrecondition:    fasthttp.StatusPreconditionFailed,
+	kv.CodeNotNumber:       fasthttp.StatusConflict,
+	kv.CodeWrongKind:       fasthttp.StatusConflict,
+	kv.CodeContextRequired: fasthttp.StatusPreconditionRequired,
+	kv.CodeTooLarge:        fasthttp.StatusRequestEntityTooLarge,
+	kv.CodeTooManySiblings: fasthttp.StatusConflict,
+	kv.CodeWriteIDExpired:  fasthttp.StatusConflict,
+	kv.CodeWriteIDReused:   fasthttp.StatusConflict,
+	kv.CodeOverloaded:      fasthttp.StatusServiceUnavailable,
+	kv.CodeQuorumUnreached: fasthttp.StatusServiceUnavailable,
+	kv.CodeNotReady:        fasthttp.StatusServiceUnavailable,
+	kv.CodeTimeout:         fasthttp.StatusGatewayTimeout,
+	kv.CodeStale:           fasthttp.StatusGatewayTimeout,
+	kv.CodeDiskFull:        fasthttp.StatusInsufficientStorage,
+	kv.CodeNoAccess:        fasthttp.StatusUnauthorized,
+	kv.CodeLacksRole:       fasthttp.StatusForbidden,
+	kv.CodeOverRate:        fasthttp.StatusTooManyRequests,
+	kv.CodeInternal:        fasthttp.StatusInternalServerError,
+}
+
+// fail answers the exchange with err, in place of anything answered so far.
+func (s *HTTPServer) fail(x *Exchange, err error) {
+	status, e := s.DescribeError(x, err)
+	x.resetAnswer()
+	if x.retriesStream(status, &e) {
+		return
+	}
+	if h := (*Error)(nil); errors.As(err, &h) && h.allow != "" {
+		x.AddHeader(fasthttp.HeaderAllow, h.allow)
+	}
+	if status == fasthttp.StatusUnauthorized {
+		x.AddHeader(fasthttp.HeaderWWWAuthenticate, "Bearer")
+	}
+	if e.Context != "" {
+		x.AddHeader(schema.HeaderContext, e.Context)
+	}
+	if e.WriteID != "" {
+		x.AddHeader(schema.HeaderWriteID, e.WriteID)
+	}
+	if status == fasthttp.StatusServiceUnavailable && e.RetryAfter == 0 {
+		e.RetryAfter = time.Second
+	}
+	if e.RetryAfter > 0 {
+		x.AddHeader(fasthttp.HeaderRetryAfter, strconv.Itoa(int(math.Ceil(e.RetryAfter.Seconds()))))
+	}
+	x.RespondJSON(status, e)
+}
+
+// DescribeError turns any error into a status and what the client is told, which is
+// a copy that may be changed.
+func (s *HTTPServer) DescribeError(x *Exchange, err error) (int, kv.Error) {
+	var e kv.Error
+	var status int
+	known, protocol := (*kv.Error)(nil), (*Error)(nil)
+	switch {
+	case errors.As(err, &known):
+		e, status = *known, statuses[known.Code]
+	case errors.As(err, &protocol):
+		e, status = kv.Error{Code: protocol.Code, Message: protocol.Message}, protocol.Status
+	case errors.Is(err, context.DeadlineExceeded):
+		e = kv.Error{Code: kv.CodeTimeout, Message: "the time given ran out"}
+	case errors.Is(err, context.Canceled):
+		e = kv.Error{Code: kv.CodeNotReady, Message: "the node is shutting down: ask another"}
+	default:
+		e = kv.Error{Code: kv.CodeInternal, Message: "an internal error, logged as request " + s.logFault(x, err)}
+	}
+	if status == 0 {
+		status = statuses[e.Code]
+	}
+	if status == 0 {
+		status = fasthttp.StatusInternalServerError
+	}
+	if slices.Contains([]kv.Code{kv.CodeTimeout, kv.CodeStale, kv.CodeQuorumUnreached, kv.CodeOverloaded}, e.Code) {
+		e.Message += unitHint(x.Query)
+	}
+	if x.IsWrite() && e.Outcome == "" {
+		e.Outcome = x.outcome()
+	}
+	if e.WriteID == "" && !x.WriteID.IsZero() {
+		e.WriteID = x.WriteID.String()
+	}
+	return status, e
+}
+
+// unitHint returns what to add to the failure of a request that may have had too little
+// time: a timeout without a unit means milliseconds, and its author may have meant seconds.
+func unitHint(query []byte) string {
+	for piece := range bytes.SplitSeq(query, []byte("&")) {
+		text, _ := bytes.CutPrefix(piece, []byte("timeout="))
+		if n, err := strconv.Atoi(string(text)); err == nil && time.Duration(n)*time.Second <= coordinator.MaxTimeout && len(text) < len(piece) {
+			return fmt.Sprintf("; %d ms were asked for: timeout=%ds for seconds", n, n)
+		}
+	}
+	return ""
+}
+
+// logFault logs an error that is nobody's but ours, under a number by which
+// the client's report and the log find each other.
+func (s *HTTPServer) logFault(x *Exchange, err error) string {
+	id := strconv.FormatUint(s.faults.Add(1), 10)
+	s.log.Error("request failed",
+		zap.String("request", id), zap.ByteString("method", x.Method()),
+		zap.ByteString("target", x.Target()), zap.Error(err))
+	return id
+}
+
+// AppendJSON appends v as one line. What is encoded here always can be.
+func AppendJSON(dst []byte, v any) []byte {
+	b, err := json.Marshal(v)
+	if err != nil {
+		panic(err)
+	}
+	return append(append(dst, b...), '\n')
+}
+
+const (
+	// TypeEventStream is the content type of server-sent events.
+	TypeEventStream = "text/event-stream"
+	// EventStreamRetry is the field of an event stream that tells a browser to reconnect after 1000 ms.
+	EventStreamRetry = "retry: 1000\n\n"
+)
+
+// retriesStream answers a browser's EventSource with an empty stream in place of a failure that passes,
+// and reports whether it did. After any status but 200, such as that of a node that has just started,
+// the browser would never connect again.
+func (x *Exchange) retriesStream(status int, e *kv.Error) bool {
+	passes := status >= fasthttp.StatusInternalServerError || status == fasthttp.StatusTooManyRequests
+	if !passes || string(x.Header.Peek(fasthttp.HeaderAccept)) != TypeEventStream || !bytes.HasPrefix(x.Target(), []byte(WatchPath)) {
+		return false
+	}
+	x.RespondBytes(fasthttp.StatusOK, TypeEventStream, fmt.Appendf(nil, ": %s %q\n%s", e.Code, e.Message, EventStreamRetry))
+	return true
+}

@@ -1,0 +1,145 @@
+package httpd
+
+import (
+	"context"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/vclock"
+)
+
+// A budget bounds how much of something is in use at once. What does not fit
+// is refused at once: a queue here would only move the wait into memory. What
+// alone is over the limit fits while nothing else is in use, or it never would.
+type budget struct {
+	limit int64
+	used  atomic.Int64
+}
+
+// take reports whether n more fit, and counts them if they do.
+func (b *budget) take(n int64) bool { return b.takeWithin(n, b.limit) }
+
+// takeWithin is take for who may use less than all of it.
+func (b *budget) takeWithin(n, limit int64) bool {
+	if used := b.used.Add(n); used > limit && used != n {
+		b.used.Add(-n)
+		return false
+	}
+	return true
+}
+
+// give returns n of what was taken.
+func (b *budget) give(n int64) { b.used.Add(-n) }
+
+// freeBytes is what every exchange may hold without asking: small requests must
+// get through while large ones fill the budget. It is bounded by the number of
+// connections.
+const freeBytes = 8 << 10
+
+// hold counts n more bytes of bodies as held until the end of the exchange.
+func (x *Exchange) hold(n int) error {
+	more := max(0, x.taken+n-freeBytes) - max(0, x.taken-freeBytes)
+	if more > 0 && !x.server.held.take(int64(more)) {
+		x.server.metrics.shed("bytes")
+		return Overloaded("the bodies on their way fill the memory set aside for them")
+	}
+	x.taken += n
+	return nil
+}
+
+// Reserve implements [coordinator.Room].
+func (x *Exchange) Reserve(n int) error {
+	if n <= x.reserved {
+		return nil
+	}
+	if err := x.hold(n - x.reserved); err != nil {
+		return err
+	}
+	x.reserved = n
+	return nil
+}
+
+var _ coordinator.SharingRoom = (*Exchange)(nil)
+
+// sharedValues are the large values that responses are sending. Clients that download the same version at the same time
+// share one copy, which is dropped with the last of their responses. This is not a cache: every request still asks the
+// replicas which version is current. Each response counts the whole value against [Limits.HeldBytes], which thereby also
+// limits what slow clients can keep in socket buffers.
+//
+// The zero value is ready, and safe for concurrent use.
+type sharedValues struct {
+	mu   sync.Mutex
+	byID map[valueID]*sharedValue
+}
+
+// valueID identifies bytes that never change.
+type valueID struct {
+	key              kv.Key
+	dot              vclock.Dot
+	length, checksum uint64
+}
+
+type sharedValue struct {
+	id      valueID
+	users   int           // guarded by sharedValues.mu
+	fetched chan struct{} // closed once data is final
+	data    []byte        // nil: the fetch failed
+}
+
+// acquire returns the entry of a value, and reports whether it is new. The caller must fetch a new entry's value.
+func (s *sharedValues) acquire(id valueID) (v *sharedValue, isNew bool) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if v = s.byID[id]; v == nil {
+		if s.byID == nil {
+			s.byID = map[valueID]*sharedValue{}
+		}
+		v, isNew = &sharedValue{id: id, fetched: make(chan struct{})}, true
+		s.byID[id] = v
+	}
+	v.users++
+	return v, isNew
+}
+
+func (s *sharedValues) release(v *sharedValue) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if v.users--; v.users == 0 {
+		delete(s.byID, v.id)
+	}
+}
+
+// sharePatience is how long a request waits for another request's fetch before it starts its own. The other request may
+// have a longer timeout, and be waiting for a replica that hangs.
+const sharePatience = 250 * time.Millisecond
+
+// Share implements [coordinator.SharingRoom].
+func (x *Exchange) Share(ctx context.Context, key kv.Key, version kv.Version, fetch func() ([]byte, error)) ([]byte, error) {
+	v, isNew := x.server.shared.acquire(valueID{key, version.Dot, version.Value.Length, version.Value.Checksum})
+	x.shared = append(x.shared, v)
+	if isNew {
+		defer close(v.fetched)
+		data, err := fetch()
+		if err == nil {
+			v.data = data
+		}
+		return data, err
+	}
+	patience := sharePatience
+	if deadline, ok := ctx.Deadline(); ok {
+		patience = min(patience, time.Until(deadline)/2)
+	}
+	timer := time.NewTimer(patience)
+	defer timer.Stop()
+	select {
+	case <-v.fetched:
+		if v.data != nil {
+			return v.data, nil
+		}
+	case <-timer.C:
+	}
+	return fetch()
+}

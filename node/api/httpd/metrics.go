@@ -1,0 +1,203 @@
+package httpd
+
+import (
+	"maps"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	dto "github.com/prometheus/client_model/go"
+	"github.com/valyala/fasthttp"
+)
+
+// metrics are what the server counts about itself.
+type metrics struct {
+	requests    *prometheus.CounterVec   // by route, method, status
+	seconds     *prometheus.HistogramVec // by route, method
+	received    prometheus.Counter
+	sent        prometheus.Counter
+	inFlight    prometheus.Gauge
+	connections prometheus.Gauge
+	refused     *prometheus.CounterVec // by what was exhausted
+
+	handshakesFailed prometheus.Counter
+
+	// kinds is replaced, with mu held, when a kind of answers is given for the
+	// first time.
+	kinds atomic.Pointer[map[kind]answerCounter]
+	mu    sync.Mutex
+}
+
+// kind is what answers are counted by.
+type kind struct {
+	route, method string
+	status        int
+}
+
+// answerCounter counts the answers of one kind.
+type answerCounter struct {
+	requests prometheus.Counter
+	seconds  prometheus.Observer
+}
+
+// buckets reach from 128 µs to 67 s, each twice the one before.
+var buckets = prometheus.ExponentialBuckets(128e-6, 2, latencyBuckets)
+
+// namespace and subsystem are part of the names of all metrics.
+const namespace, subsystem = "starling", "http"
+
+func newMetrics(reg prometheus.Registerer) (*metrics, error) {
+	opts := func(name, help string) prometheus.Opts {
+		return prometheus.Opts{Namespace: namespace, Subsystem: subsystem, Name: name, Help: help}
+	}
+	m := &metrics{
+		requests: prometheus.NewCounterVec(prometheus.CounterOpts(
+			opts("requests_total", "Requests answered.")), []string{"route", "method", "code"}),
+		seconds: prometheus.NewHistogramVec(prometheus.HistogramOpts{
+			Namespace: namespace, Subsystem: subsystem, Name: "request_seconds",
+			Help: "Time from the first byte of a request to its answer, before that is sent.", Buckets: buckets,
+		}, []string{"route", "method"}),
+		received: prometheus.NewCounter(prometheus.CounterOpts(
+			opts("received_bytes_total", "Bytes of the bodies of requests."))),
+		sent: prometheus.NewCounter(prometheus.CounterOpts(
+			opts("sent_bytes_total", "Bytes sent to clients."))),
+		inFlight: prometheus.NewGauge(prometheus.GaugeOpts(
+			opts("requests_in_flight", "Requests that are being answered."))),
+		connections: prometheus.NewGauge(prometheus.GaugeOpts(
+			opts("connections", "Connections of clients."))),
+		refused: prometheus.NewCounterVec(prometheus.CounterOpts(
+			opts("refused_total", "Requests and connections refused because the node was at a limit.")), []string{"limit"}),
+		handshakesFailed: prometheus.NewCounter(prometheus.CounterOpts(
+			opts("tls_handshakes_failed_total", "Connections that began TLS and did not come to a request."))),
+	}
+	m.kinds.Store(&map[kind]answerCounter{})
+	for _, c := range []prometheus.Collector{
+		m.requests, m.seconds, m.received, m.sent, m.inFlight, m.connections, m.refused,
+		m.handshakesFailed,
+	} {
+		if err := reg.Register(c); err != nil {
+			return nil, err
+		}
+	}
+	return m, nil
+}
+
+// showLimit shows how many requests are let in.
+func (*metrics) showLimit(reg prometheus.Registerer, l *limiter) error {
+	return reg.Register(prometheus.NewGaugeFunc(prometheus.GaugeOpts{
+		Namespace: namespace, Subsystem: subsystem, Name: "requests_limit",
+		Help: "Requests on keys that may be under way at once: fewer while the machine does not keep up.",
+	}, func() float64 { return float64(l.bound()) }))
+}
+
+// answered counts an exchange whose answer is ready.
+func (m *metrics) answered(route, method string, x *Exchange, took time.Duration) {
+	c := m.of(kind{route, method, x.status()})
+	c.requests.Inc()
+	c.seconds.Observe(took.Seconds())
+}
+
+// of returns what counts a kind of answers. It is looked up by its labels once:
+// that costs as much as all the rest of counting.
+func (m *metrics) of(k kind) answerCounter {
+	if c, ok := (*m.kinds.Load())[k]; ok {
+		return c
+	}
+	c := answerCounter{
+		m.requests.WithLabelValues(k.route, k.method, strconv.Itoa(k.status)), m.seconds.WithLabelValues(k.route, k.method),
+	}
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	kinds := maps.Clone(*m.kinds.Load())
+	kinds[k] = c
+	m.kinds.Store(&kinds)
+	return c
+}
+
+// shed counts a refusal at a limit: "requests", "bytes", "connections" or "files".
+func (m *metrics) shed(limit string) { m.refused.WithLabelValues(limit).Inc() }
+
+// knownMethod keeps the number of label values small, whatever clients send.
+func knownMethod(method []byte) string {
+	for _, known := range []string{fasthttp.MethodGet, fasthttp.MethodHead, fasthttp.MethodPut, fasthttp.MethodDelete, fasthttp.MethodPost} {
+		if string(method) == known {
+			return known
+		}
+	}
+	return otherMethod
+}
+
+const otherMethod = "other"
+
+// CountReceived adds n bytes to the metric of received request bodies.
+func (s *HTTPServer) CountReceived(n int) { s.metrics.received.Add(float64(n)) }
+
+// Latencies counts requests by how long they took: the first count is of those below 128 µs, each
+// further one of those below twice as much, the last one of all others.
+type Latencies [latencyBuckets + 1]uint32
+
+// add adds the counts of a histogram, whose buckets each hold those before them.
+func (l *Latencies) add(h *dto.Histogram) {
+	below := uint64(0)
+	for i, b := range h.GetBucket() {
+		l[i] += uint32(b.GetCumulativeCount() - below)
+		below = b.GetCumulativeCount()
+	}
+	l[latencyBuckets] += uint32(h.GetSampleCount() - below)
+}
+
+// Since returns what was counted since an earlier moment, without the zeros at the end.
+func (l *Latencies) Since(before Latencies) []uint32 {
+	out := make([]uint32, 0, len(l))
+	used := 0
+	for i := range l {
+		out = append(out, l[i]-before[i])
+		if out[i] != 0 {
+			used = i + 1
+		}
+	}
+	return out[:used]
+}
+
+const latencyBuckets = 20
+
+// Load is what clients have asked of the node by HTTP since its start.
+type Load struct {
+	Reads, Writes Latencies
+	Refused       uint32 // requests on keys that failed for a reason on the side of the cluster
+}
+
+// Load returns what clients have asked.
+func (s *HTTPServer) Load(routes []string) (out Load) {
+	seen := make(map[kind]bool)
+	for k, c := range *s.metrics.kinds.Load() {
+		if !slices.Contains(routes, k.route) {
+			continue
+		}
+		if k.status >= fasthttp.StatusInternalServerError || k.status == fasthttp.StatusTooManyRequests {
+			out.Refused += uint32(read(c.requests).GetCounter().GetValue())
+		}
+		of := kind{route: k.route, method: k.method} // which have one histogram for all statuses
+		if seen[of] {
+			continue
+		}
+		seen[of] = true
+		into := &out.Writes
+		if k.method == fasthttp.MethodGet || k.method == fasthttp.MethodHead {
+			into = &out.Reads
+		}
+		if h, ok := c.seconds.(prometheus.Metric); ok {
+			into.add(read(h).GetHistogram())
+		}
+	}
+	return out
+}
+
+func read(m prometheus.Metric) *dto.Metric {
+	var out dto.Metric
+	_ = m.Write(&out) // fails for metrics alone that were never valid
+	return &out
+}

@@ -1,0 +1,146 @@
+package httpd
+
+import (
+	"context"
+	"net"
+	"sync/atomic"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/auth/audit"
+	"github.com/starling-kv/starling/internal/netio/listener"
+	"github.com/starling-kv/starling/internal/netio/tlsport"
+)
+
+// HTTPConfig configures a [Server]. TLS, Web, Limits and SchedulerLag are optional.
+type HTTPConfig struct {
+	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
+	Gate  *access.Gate
+	Audit *audit.Log
+	// Registry receives the server's metrics.
+	Registry prometheus.Registerer
+	Log      *zap.Logger
+	// TLS serves the clients that start with a TLS handshake, on the same ports as plain HTTP. If nil, they are refused.
+	TLS    *tlsport.Port
+	Web    Web
+	Limits Limits
+	// Timeout is the default timeout of requests on keys. It includes the wait in [Server.Enter].
+	Timeout time.Duration
+	// SchedulerLag returns the current average delay of timers. Above one millisecond, the server lowers its concurrency
+	// limit. The function is called often.
+	SchedulerLag func() time.Duration
+}
+
+// HTTPServer serves HTTP/1.1 on a node's data port and admin port. It is safe for concurrent use.
+type HTTPServer struct {
+	routes  []*Route
+	gate    *access.Gate
+	audit   *audit.Log
+	metrics *metrics
+	log     *zap.Logger
+	web     Web
+	limits  Limits
+	timeout time.Duration // default timeout of requests on keys
+	tls     *tlsport.Port // nil if the node serves no HTTPS
+
+	requests *limiter // limits the concurrent requests on keys
+	held     budget   // bytes of memory that bodies and request heads occupy
+	shared   sharedValues
+	faults   atomic.Uint64 // number of internal errors so far, which identifies each one in the log
+
+	base  context.Context // parent of the contexts of all requests
+	conns *listener.Conns[*conn]
+	ports [AdminPort + 1]listener.Port
+}
+
+// NewHTTPServer returns a server without routes or listeners.
+func NewHTTPServer(cfg HTTPConfig) (*HTTPServer, error) {
+	if err := cfg.Web.Validate(); err != nil {
+		return nil, err
+	}
+	limits, err := cfg.Limits.withDefaults()
+	if err != nil {
+		return nil, err
+	}
+	m, err := newMetrics(cfg.Registry)
+	if err != nil {
+		return nil, err
+	}
+	s := &HTTPServer{
+		gate: cfg.Gate, audit: cfg.Audit, metrics: m, log: cfg.Log, web: cfg.Web, limits: limits, timeout: cfg.Timeout, tls: cfg.TLS,
+		requests: newLimiter(limits.Requests, cfg.SchedulerLag),
+		held:     budget{limit: int64(limits.HeldBytes)},
+		conns:    listener.New[*conn](cfg.Log),
+	}
+	s.base = s.conns.Base
+	for _, p := range []Port{DataPort, AdminPort} {
+		s.ports[p] = listener.Port{Most: limits.Connections, Strangers: cfg.TLS.Lobby(limits.Connections)}
+	}
+	return s, m.showLimit(cfg.Registry, s.requests)
+}
+
+// SetRoutes sets the route table, which is searched in order. It must be called before the first connection is served.
+func (s *HTTPServer) SetRoutes(routes []*Route) { s.routes = routes }
+
+// Serve accepts connections on ln for port p. It returns nil when the server is closed, or the listener's error, and
+// closes ln in either case. If forwarded is true, the connections come from other nodes and count as encrypted.
+func (s *HTTPServer) Serve(ln net.Listener, p Port, forwarded bool) error {
+	return s.conns.Serve(ln, func(nc net.Conn) { s.ServeConn(nc, p, forwarded) })
+}
+
+// ServeConn starts to serve a connection, or refuses it if there are too many.
+func (s *HTTPServer) ServeConn(nc net.Conn, p Port, forwarded bool) {
+	c, crowded := newConn(s, nc, p), s.limits.crowded(nc, p)
+	c.passed = forwarded
+	c.guest = s.conns.Enter(c, nc, &s.ports[p], crowded)
+	switch {
+	case c.guest != nil:
+		s.metrics.connections.Inc()
+		go c.serve()
+	case s.conns.Closing():
+		_ = nc.Close()
+	case crowded:
+		s.metrics.shed("files")
+		c.turnAway()
+	default:
+		s.metrics.shed("connections")
+		c.turnAway()
+	}
+}
+
+// forget is called by a connection when it has ended.
+func (s *HTTPServer) forget(c *conn) {
+	c.guest.Leave()
+	s.metrics.connections.Dec()
+	s.conns.Leave(c)
+}
+
+// Close stops listening, lets the requests that have come in be answered, and
+// closes their connections. When ctx ends first, it ends the contexts of the
+// requests, cuts their connections, and returns the reason of ctx. It may be
+// called again, and then waits likewise.
+func (s *HTTPServer) Close(ctx context.Context) error {
+	_, err := s.conns.Close(ctx)
+	return err
+}
+
+// Limits returns the server's limits, with the defaults filled in.
+func (s *HTTPServer) Limits() Limits { return s.limits }
+
+// BaseContext returns the context in which requests run. It is canceled when [Server.Close] stops waiting for them.
+func (s *HTTPServer) BaseContext() context.Context { return s.base }
+
+// Usage is the amount of limited resources that a server has in use.
+type Usage struct {
+	Connections int   // open connections on all ports
+	Requests    int   // admitted requests on keys
+	HeldBytes   int64 // memory that counts against [Limits.HeldBytes]
+}
+
+// Usage returns the resources that are in use. All figures return to zero when the last connection has closed.
+func (s *HTTPServer) Usage() Usage {
+	return Usage{Connections: len(s.conns.All()), Requests: s.requests.underWay(), HeldBytes: s.held.used.Load()}
+}

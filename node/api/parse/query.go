@@ -1,0 +1,120 @@
+package parse
+
+import (
+	"fmt"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+)
+
+// A Param is one query parameter that a route knows, and how it is read into T.
+type Param[T any] struct {
+	Name string
+	Set  func(into *T, value string) error
+}
+
+// Query reads a raw query. Parameters that are unknown or given twice are
+// refused: a misspelt w=3 must not pass for the default.
+func Query[T any](query []byte, known []Param[T]) (T, error) {
+	if len(query) == 0 { // as most are: the T below is allocated
+		return *new(T), nil
+	}
+	var into T
+	seen := 0
+	for rest := string(query); rest != ""; {
+		var piece string
+		piece, rest, _ = strings.Cut(rest, "&")
+		rawName, rawValue, _ := strings.Cut(piece, "=")
+		name, err := Unescape(rawName)
+		if err != nil {
+			return into, err
+		}
+		value, err := Unescape(rawValue)
+		if err != nil {
+			return into, err
+		}
+		i := indexParam(known, name)
+		switch {
+		case i < 0:
+			return into, parseBadRequest(fmt.Sprintf("unknown parameter %q: %s", name, listParams(known)))
+		case seen&(1<<i) != 0 && !repeats(name):
+			return into, parseBadRequest(fmt.Sprintf("parameter %s is given twice", name))
+		}
+		seen |= 1 << i
+		if err := known[i].Set(&into, value); err != nil {
+			return into, parseBadRequest(fmt.Sprintf("parameter %s: %v", name, err))
+		}
+	}
+	return into, nil
+}
+
+// repeats reports whether a parameter may be given several times: it names an item.
+func repeats(name string) bool { return name == "item" || name == "field" }
+
+func indexParam[T any](known []Param[T], name string) int {
+	for i := range known {
+		if known[i].Name == name {
+			return i
+		}
+	}
+	return -1
+}
+
+func listParams[T any](known []Param[T]) string {
+	if len(known) == 0 {
+		return "there are none here"
+	}
+	names := make([]string, len(known))
+	for i, p := range known {
+		names[i] = p.Name
+	}
+	return "known here are " + strings.Join(names, ", ")
+}
+
+func Bool(v string) (bool, error) {
+	switch v {
+	case "true":
+		return true, nil
+	case "false":
+		return false, nil
+	}
+	return false, fmt.Errorf("%q: use true or false", v)
+}
+
+func ReplicaCount(v string) (int, error) {
+	n, err := strconv.Atoi(v)
+	if err != nil || n < 1 || n > kv.MaxN {
+		return 0, fmt.Errorf("%q: use 1 to %d replicas", v, kv.MaxN)
+	}
+	return n, nil
+}
+
+// Timeout reads a duration of Go, or a whole number of milliseconds.
+func Timeout(v string) (time.Duration, error) {
+	d, err := parseDuration(v, time.Millisecond)
+	if err != nil || d < time.Millisecond || d > coordinator.MaxTimeout {
+		return 0, fmt.Errorf("%q: use a duration from 1ms to %v, such as 250ms or 2s", v, coordinator.MaxTimeout)
+	}
+	return d, nil
+}
+
+// TTL reads a duration of Go, or a whole number of seconds.
+func TTL(v string) (time.Duration, error) {
+	d, err := parseDuration(v, time.Second)
+	if err != nil || d < coordinator.MinTTL || d > coordinator.MaxTTL {
+		return 0, fmt.Errorf("%q: use seconds, or a duration such as 90s or 36h, from %v to 10 years", v, coordinator.MinTTL)
+	}
+	return d, nil
+}
+
+// parseDuration reads a duration of Go, or a whole number of units.
+func parseDuration(v string, unit time.Duration) (time.Duration, error) {
+	if d, err := time.ParseDuration(v); err == nil {
+		return d, nil
+	}
+	n, err := strconv.ParseUint(v, 10, 32)
+	return time.Duration(n) * unit, err
+}

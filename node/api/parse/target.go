@@ -1,0 +1,90 @@
+package parse
+
+import (
+	"bytes"
+	"fmt"
+	"strings"
+
+	"github.com/starling-kv/starling/kv"
+)
+
+// Target parts a raw request target into path and query. Neither is
+// decoded or tidied: a path is what the client sent.
+func Target(raw []byte) (path, query []byte, err error) {
+	if bytes.IndexByte(raw, '#') >= 0 {
+		return nil, nil, parseBadRequest("the request target holds a '#': percent-encode it as %23")
+	}
+	path, query, _ = bytes.Cut(raw, []byte("?"))
+	return path, query, nil
+}
+
+// Key reads bucket/key, where the key is all that follows the first slash,
+// dots and slashes included. Both are percent-decoded exactly once, so that two
+// paths name one key only if they decode to the same bytes. What needs no decoding
+// is a part of one copy of the path.
+func Key(path []byte) (kv.Key, error) {
+	rawBucket, rawName, found := strings.Cut(string(path), "/")
+	if !found {
+		return kv.Key{}, parseBadRequest("the path names no key: it ends in {bucket}/{key}")
+	}
+	bucket, err := Unescape(rawBucket)
+	if err != nil {
+		return kv.Key{}, err
+	}
+	name, err := Unescape(rawName)
+	if err != nil {
+		return kv.Key{}, err
+	}
+	key := kv.Key{Bucket: bucket, Name: name}
+	if err := key.Validate(); err != nil {
+		if len(name) > kv.MaxKeyBytes {
+			return kv.Key{}, &kv.Error{Code: kv.CodeTooLarge, Message: err.Error()}
+		}
+		return kv.Key{}, parseBadRequest(err.Error())
+	}
+	return key, nil
+}
+
+// Unescape decodes %XX once and takes everything else, a plus too, for itself.
+func Unescape(s string) (string, error) {
+	if strings.IndexByte(s, '%') < 0 {
+		return s, nil
+	}
+	var out strings.Builder
+	out.Grow(len(s))
+	for i := 0; i < len(s); i++ {
+		if s[i] != '%' {
+			out.WriteByte(s[i])
+			continue
+		}
+		high, low := hexDigit(s, i+1), hexDigit(s, i+2)
+		if high < 0 || low < 0 {
+			return "", parseBadRequest(fmt.Sprintf(
+				"bad percent-encoding %q: '%%' is followed by two hexadecimal digits, and a '%%' itself is written %%25",
+				s[i:min(i+3, len(s))]))
+		}
+		out.WriteByte(byte(high<<4 | low))
+		i += 2
+	}
+	return out.String(), nil
+}
+
+// hexDigit returns the value of the digit at s[i], or -1.
+func hexDigit(s string, i int) int {
+	if i >= len(s) {
+		return -1
+	}
+	switch c := s[i]; {
+	case '0' <= c && c <= '9':
+		return int(c - '0')
+	case 'a' <= c && c <= 'f':
+		return int(c-'a') + 10
+	case 'A' <= c && c <= 'F':
+		return int(c-'A') + 10
+	}
+	return -1
+}
+
+func parseBadRequest(message string) error {
+	return &kv.Error{Code: kv.CodeBadRequest, Message: message}
+}
