@@ -107,7 +107,7 @@ func (o Options) check() error {
 // Server is the HTTP API of one node. It serves clients on the data port and operators on the admin port, and is safe for
 // concurrent use.
 type Server struct {
-	server *httpd.HTTPServer
+	server *httpd.Server
 	routes []*httpd.Route
 }
 
@@ -116,17 +116,17 @@ func New(o Options) (*Server, error) {
 	if err := o.check(); err != nil {
 		return nil, err
 	}
-	server, err := httpd.NewHTTPServer(httpd.HTTPConfig{
+	server, err := httpd.New(httpd.Config{
 		Gate: o.Gate, Audit: o.Audit, Registry: o.Registry, Log: o.Log, TLS: o.TLS, Web: o.Web, Limits: o.Limits,
 		Timeout: o.Timeout, SchedulerLag: o.Late,
 	})
 	if err != nil {
 		return nil, err
 	}
-	dataService := &data.DataService{
+	dataService := &data.Service{
 		Server: server, KV: o.KV, Watches: o.Watch, Clock: o.Clock, Buckets: o.Buckets.Table, Keyring: o.Keyring, Audit: o.Audit,
 	}
-	adminService := &admin.AdminService{
+	adminService := &admin.Service{
 		Server: server, Inspector: o.Inspector, Repairs: o.Repairs, Orders: o.Orders, Backups: o.Backups, Buckets: o.Buckets,
 		Access: o.Access, Overview: o.Overview, List: o.KV.List, Copy: o.Copy, Reach: o.Reach, DevSocket: o.DevSocket,
 		Defaults: o.Defaults, Metrics: promhttp.HandlerFor(o.Registry, promhttp.HandlerOpts{}),

@@ -109,7 +109,7 @@ var knownLookParams = append([]parse.Param[wantParams]{
 	{Name: "snapshot", Set: func(p *wantParams, v string) (err error) { p.snapshot, err = parse.Bool(v); return err }},
 }, knownWantParams...)
 
-func (s *AdminService) parseWantParams(x *httpd.Exchange, known []parse.Param[wantParams]) (wantParams, error) {
+func (s *Service) parseWantParams(x *httpd.Exchange, known []parse.Param[wantParams]) (wantParams, error) {
 	p, err := parse.Query(x.Query, known)
 	if err != nil {
 		return p, err
@@ -130,7 +130,7 @@ func (s *AdminService) parseWantParams(x *httpd.Exchange, known []parse.Param[wa
 }
 
 // backupLook answers with what this node has of partitions, after merging them.
-func (s *AdminService) backupLook(x *httpd.Exchange) error {
+func (s *Service) backupLook(x *httpd.Exchange) error {
 	params, err := s.parseWantParams(x, knownLookParams)
 	if err != nil {
 		return err
@@ -161,7 +161,7 @@ func (s *AdminService) backupLook(x *httpd.Exchange) error {
 }
 
 // backupRelease frees the snapshots that the partitions name.
-func (s *AdminService) backupRelease(x *httpd.Exchange) error {
+func (s *Service) backupRelease(x *httpd.Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
 		return err
@@ -177,7 +177,7 @@ func (s *AdminService) backupRelease(x *httpd.Exchange) error {
 const typeRecords = "application/octet-stream"
 
 // backupRecords answers with records, each behind a line that names it.
-func (s *AdminService) backupRecords(x *httpd.Exchange) error {
+func (s *Service) backupRecords(x *httpd.Exchange) error {
 	params, err := s.parseWantParams(x, knownWantParams)
 	if err != nil {
 		return err
@@ -194,7 +194,7 @@ func (s *AdminService) backupRecords(x *httpd.Exchange) error {
 }
 
 // backupMade takes note of a backup that is complete.
-func (s *AdminService) backupMade(x *httpd.Exchange) error {
+func (s *Service) backupMade(x *httpd.Exchange) error {
 	var made schema.BackupMade
 	if err := readObject(x, &made, madeExample); err != nil {
 		return err
@@ -213,7 +213,7 @@ func (s *AdminService) backupMade(x *httpd.Exchange) error {
 const madeExample = `{"time": "2026-12-20T03:00:00Z", "whole": true}`
 
 // restoreRecords merges records of a backup.
-func (s *AdminService) restoreRecords(x *httpd.Exchange) error {
+func (s *Service) restoreRecords(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}

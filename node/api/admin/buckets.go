@@ -42,7 +42,7 @@ const (
 )
 
 // listBuckets answers with the buckets that have properties, and that the client may read.
-func (s *AdminService) listBuckets(x *httpd.Exchange) error {
+func (s *Service) listBuckets(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
@@ -60,7 +60,7 @@ func (s *AdminService) listBuckets(x *httpd.Exchange) error {
 }
 
 // getBucket answers with the properties of a bucket.
-func (s *AdminService) getBucket(x *httpd.Exchange) error {
+func (s *Service) getBucket(x *httpd.Exchange) error {
 	name, err := parseBucket(x.Path)
 	if err != nil {
 		return err
@@ -71,7 +71,7 @@ func (s *AdminService) getBucket(x *httpd.Exchange) error {
 	return s.answerBucket(x, name, nil)
 }
 
-func (s *AdminService) answerBucket(x *httpd.Exchange, name string, unheard []string) error {
+func (s *Service) answerBucket(x *httpd.Exchange, name string, unheard []string) error {
 	e, known := s.Buckets.Table().Get(name)
 	if !known || e.Deleted {
 		return &kv.Error{Code: kv.CodeNotFound, Message: bucket.ErrUnknown.Error()}
@@ -82,7 +82,7 @@ func (s *AdminService) answerBucket(x *httpd.Exchange, name string, unheard []st
 	return nil
 }
 
-func (s *AdminService) bucketJSON(name string, e bucket.Entry) schema.Bucket {
+func (s *Service) bucketJSON(name string, e bucket.Entry) schema.Bucket {
 	out := schema.Bucket{
 		Bucket: name, Policy: e.Policy().String(), N: e.N, R: schema.NumberOrString(e.R), W: schema.NumberOrString(e.W),
 		MaxValue: e.MaxValue, MaxSiblings: e.MaxSiblings, Modified: e.Last.At.Time().UTC(),
@@ -106,7 +106,7 @@ func shortDuration(d time.Duration) schema.NumberOrString {
 }
 
 // putBucket creates a bucket, or changes all its properties.
-func (s *AdminService) putBucket(x *httpd.Exchange) error {
+func (s *Service) putBucket(x *httpd.Exchange) error {
 	name, err := parseBucket(x.Path)
 	if err != nil {
 		return err
@@ -140,7 +140,7 @@ func (s *AdminService) putBucket(x *httpd.Exchange) error {
 }
 
 // parseProperties reads the body of a PUT, in which nothing stands for all defaults.
-func (s *AdminService) parseProperties(name string, body []byte) (c bucket.Change, err error) {
+func (s *Service) parseProperties(name string, body []byte) (c bucket.Change, err error) {
 	var in schema.Bucket
 	decoder := json.NewDecoder(bytes.NewReader(body))
 	decoder.DisallowUnknownFields()
@@ -190,7 +190,7 @@ var knownDeleteParams = []parse.Param[deleteParams]{
 }
 
 // deleteBucket takes the properties of a bucket away.
-func (s *AdminService) deleteBucket(x *httpd.Exchange) error {
+func (s *Service) deleteBucket(x *httpd.Exchange) error {
 	name, err := parseBucket(x.Path)
 	if err != nil {
 		return err

@@ -15,7 +15,7 @@ import (
 )
 
 // console answers with a file of the page for operators.
-func (*AdminService) console(x *httpd.Exchange) error {
+func (*Service) console(x *httpd.Exchange) error {
 	path, _, _ := parse.Target(x.Target()) // it was split before
 	file, found := console.Find(string(path))
 	if !found {
@@ -40,12 +40,12 @@ var errNoDev = &httpd.Error{
 }
 
 // devStatus answers with the processes of the dev cluster.
-func (s *AdminService) devStatus(x *httpd.Exchange) error {
+func (s *Service) devStatus(x *httpd.Exchange) error {
 	return s.askDev(x, devcluster.OpStatus, "")
 }
 
 // devOrder kills, pauses or restarts a node of the dev cluster: /dev/kill/n2.
-func (s *AdminService) devOrder(x *httpd.Exchange) error {
+func (s *Service) devOrder(x *httpd.Exchange) error {
 	op, name, _ := strings.Cut(string(x.Path), "/")
 	switch o := devcluster.Op(op); o {
 	case devcluster.OpKill, devcluster.OpPause, devcluster.OpResume, devcluster.OpRestart:
@@ -55,7 +55,7 @@ func (s *AdminService) devOrder(x *httpd.Exchange) error {
 	}
 }
 
-func (s *AdminService) askDev(x *httpd.Exchange, op devcluster.Op, name string) error {
+func (s *Service) askDev(x *httpd.Exchange, op devcluster.Op, name string) error {
 	if s.DevSocket == "" {
 		return errNoDev
 	}

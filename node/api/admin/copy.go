@@ -38,13 +38,13 @@ type copyParams struct {
 
 var knownCopyParams = []parse.Param[copyParams]{
 	{Name: "from", Set: func(p *copyParams, v string) error { p.from = v; return nil }},
-	{Name: adminParamAfter, Set: func(p *copyParams, v string) error { p.after = v; return nil }},
+	{Name: paramAfter, Set: func(p *copyParams, v string) error { p.after = v; return nil }},
 	{Name: "missing", Set: func(p *copyParams, v string) (err error) { p.missing, err = parse.Bool(v); return err }},
 	{Name: "delete", Set: func(p *copyParams, v string) (err error) { p.exact, err = parse.Bool(v); return err }},
 }
 
 // copyKeys copies a page of the keys of one bucket to another.
-func (s *AdminService) copyKeys(x *httpd.Exchange) error {
+func (s *Service) copyKeys(x *httpd.Exchange) error {
 	to, err := parseBucket(x.Path)
 	if err != nil {
 		return err
@@ -76,7 +76,7 @@ func (s *AdminService) copyKeys(x *httpd.Exchange) error {
 }
 
 // checkCopy returns why keys of one bucket cannot be copied to another.
-func (s *AdminService) checkCopy(p copyParams, to string) error {
+func (s *Service) checkCopy(p copyParams, to string) error {
 	if err := (kv.Key{Bucket: p.from, Name: "-"}).Validate(); err != nil {
 		return httpd.BadRequest("parameter from: " + err.Error())
 	}
@@ -102,7 +102,7 @@ type keyToCopy struct {
 }
 
 // keysToCopy lists a page of keys, in the order of their names.
-func (s *AdminService) keysToCopy(ctx context.Context, p copyParams, to string) (keys []keyToCopy, next string, err error) {
+func (s *Service) keysToCopy(ctx context.Context, p copyParams, to string) (keys []keyToCopy, next string, err error) {
 	from, err := s.List(ctx, coordinator.List{Bucket: p.from, After: p.after, Limit: copyPage})
 	if err != nil {
 		return nil, "", err
@@ -146,7 +146,7 @@ func mergeToCopy(from, has coordinator.Listed, exact bool) (keys []keyToCopy, ne
 }
 
 // copyKey copies one key, and tries again where its home has gone or has much to do.
-func (s *AdminService) copyKey(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
+func (s *Service) copyKey(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
 	for range copyTries {
 		changed, err = s.Copy(ctx, from, to, missing)
 		told, ours := errors.AsType[*kv.Error](err)
@@ -158,7 +158,7 @@ func (s *AdminService) copyKey(ctx context.Context, from, to kv.Key, missing boo
 	return changed, err
 }
 
-func (s *AdminService) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopiedJSON {
+func (s *Service) copyAll(ctx context.Context, keys []keyToCopy, p copyParams, to string) schema.CopiedJSON {
 	changed, errs := make([]bool, len(keys)), make([]error, len(keys))
 	var all errgroup.Group
 	all.SetLimit(copyAtOnce)

@@ -22,7 +22,7 @@ const forwardTime = 10 * time.Minute
 
 // forward has another node answer, as if the operator had asked that one:
 // /node/n2/repairs here is /repairs there.
-func (s *AdminService) forward(x *httpd.Exchange) error {
+func (s *Service) forward(x *httpd.Exchange) error {
 	name, path, found := bytes.Cut(x.Path, []byte("/"))
 	if !found || len(name) == 0 || s.Reach == nil {
 		return httpd.BadRequest("write it as /node/{name}/{path}, such as /node/n2/repairs")

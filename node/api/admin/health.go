@@ -18,7 +18,7 @@ import (
 const typeText = "text/plain; charset=utf-8"
 
 // livez answers as long as the process can answer at all.
-func (s *AdminService) livez(x *httpd.Exchange) error {
+func (s *Service) livez(x *httpd.Exchange) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err
 	}
@@ -43,7 +43,7 @@ func parseSwitch(v string) (bool, error) {
 
 // readyz responds with 200 if the node should be sent requests, and otherwise with 503 and, if the
 // caller may see them, the reasons. With ?synced the node must also have its own data.
-func (s *AdminService) readyz(x *httpd.Exchange) error {
+func (s *Service) readyz(x *httpd.Exchange) error {
 	params, err := parse.Query(x.Query, knownReadyParams)
 	if err != nil {
 		return err
@@ -87,7 +87,7 @@ const minimal = "return=minimal"
 
 // cluster answers with what this node knows of its cluster. The layout is by far
 // the most of it.
-func (s *AdminService) cluster(x *httpd.Exchange) error {
+func (s *Service) cluster(x *httpd.Exchange) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err
 	}
@@ -102,7 +102,7 @@ func (s *AdminService) cluster(x *httpd.Exchange) error {
 
 // serveOKToStop responds with 200 if this node may be stopped now, and with 503 otherwise. As
 // with /readyz, a caller that needs a token and has none gets the status but not the reasons.
-func (s *AdminService) serveOKToStop(x *httpd.Exchange) error {
+func (s *Service) serveOKToStop(x *httpd.Exchange) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err
 	}
@@ -120,7 +120,7 @@ func (s *AdminService) serveOKToStop(x *httpd.Exchange) error {
 
 // checkStop asks all nodes for their state, and decides whether this one may be stopped. The route
 // needs no token, so concurrent callers share one check instead of multiplying the traffic.
-func (s *AdminService) checkStop() schema.StopVerdict {
+func (s *Service) checkStop() schema.StopVerdict {
 	shared, _, _ := s.stopChecks.Do("", func() (any, error) {
 		ctx, cancel := context.WithTimeout(s.Server.BaseContext(), inspectTimeout)
 		defer cancel()
@@ -134,7 +134,7 @@ func (s *AdminService) checkStop() schema.StopVerdict {
 	return verdict
 }
 
-func (s *AdminService) secrets(x *httpd.Exchange) error {
+func (s *Service) secrets(x *httpd.Exchange) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err
 	}
@@ -152,7 +152,7 @@ var profiles = map[string]http.HandlerFunc{
 }
 
 // profile answers with what the Go runtime tells about the process.
-func (s *AdminService) profile(x *httpd.Exchange) error {
+func (s *Service) profile(x *httpd.Exchange) error {
 	name := string(x.Path)
 	if show := profiles[name]; show != nil {
 		x.RespondWithHandler(show)
@@ -166,7 +166,7 @@ func (s *AdminService) profile(x *httpd.Exchange) error {
 }
 
 // metricsPage answers with the metrics of the node, as Prometheus reads them.
-func (s *AdminService) metricsPage(x *httpd.Exchange) error {
+func (s *Service) metricsPage(x *httpd.Exchange) error {
 	x.RespondWithHandler(s.Metrics)
 	return nil
 }

@@ -75,7 +75,7 @@ var knownReplicaParams = []parse.Param[replicaParams]{
 }
 
 // replica answers with what this node alone holds of a key.
-func (s *AdminService) replica(x *httpd.Exchange) error {
+func (s *Service) replica(x *httpd.Exchange) error {
 	key, err := parse.Key(x.Path)
 	if err != nil {
 		return err
@@ -150,7 +150,7 @@ func parsePartitions(v string) (first, last int, err error) {
 // partition answers with all records of some partitions that this node alone
 // holds, partition by partition, one JSON object a line, sent as they are read;
 // or with all hints for them, by the node that they are for.
-func (s *AdminService) partition(x *httpd.Exchange) error {
+func (s *Service) partition(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownPartitionParams)
 	if err != nil {
 		return err
@@ -186,7 +186,7 @@ var knownExplainParams = []parse.Param[explainParams]{
 
 // explainKey answers with the preference list of a key, and what each node of
 // it holds.
-func (s *AdminService) explainKey(x *httpd.Exchange) error {
+func (s *Service) explainKey(x *httpd.Exchange) error {
 	key, err := parse.Key(x.Path)
 	if err != nil {
 		return err

@@ -56,7 +56,7 @@ var knownSelfParams = []parse.Param[selfParams]{
 }
 
 // nodes answers with the state of all nodes.
-func (s *AdminService) nodes(x *httpd.Exchange) error {
+func (s *Service) nodes(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownSelfParams)
 	if err != nil {
 		return err
@@ -81,7 +81,7 @@ func (s *AdminService) nodes(x *httpd.Exchange) error {
 }
 
 // gatherStates asks the other nodes for their state, and returns one entry for each of known.Nodes.
-func (s *AdminService) gatherStates(ctx context.Context, known schema.Cluster) []schema.NodeState {
+func (s *Service) gatherStates(ctx context.Context, known schema.Cluster) []schema.NodeState {
 	own, told := s.ownState(known), s.Overview.Ask(ctx, "/nodes?self=true")
 	states := make([]schema.NodeState, len(known.Nodes))
 	for i, n := range known.Nodes {
@@ -109,7 +109,7 @@ func splitStates(known schema.Cluster, nodes []schema.NodeState) (schema.Cluster
 	return known, repairs, silent
 }
 
-func (s *AdminService) ownState(known schema.Cluster) schema.NodeState {
+func (s *Service) ownState(known schema.Cluster) schema.NodeState {
 	var own schema.NodeState
 	for _, n := range known.Nodes {
 		if n.Name == known.Node && n.AdminAddr != "" { // which a node tells of itself alone
@@ -173,7 +173,7 @@ func countCopies(partitions [][]string, nodes []schema.NodeState, n int) []int {
 const mostSeveral = 1000
 
 // several answers with the keys that have several values, the latest first.
-func (s *AdminService) several(x *httpd.Exchange) error {
+func (s *Service) several(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownSelfParams)
 	if err != nil {
 		return err
@@ -215,7 +215,7 @@ func latest(all []schema.Several) []schema.Several {
 }
 
 var knownHistoryParams = append(slices.Clip(knownSelfParams), parse.Param[selfParams]{
-	Name: adminParamAfter, Set: func(p *selfParams, v string) (err error) {
+	Name: paramAfter, Set: func(p *selfParams, v string) (err error) {
 		if p.after, err = strconv.ParseInt(v, 10, 64); err != nil {
 			return fmt.Errorf("%q: use the time of the last sample that is known", v)
 		}
@@ -224,7 +224,7 @@ var knownHistoryParams = append(slices.Clip(knownSelfParams), parse.Param[selfPa
 })
 
 // history answers with the last hour of all nodes.
-func (s *AdminService) history(x *httpd.Exchange) error {
+func (s *Service) history(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownHistoryParams)
 	if err != nil {
 		return err
@@ -268,7 +268,7 @@ func parseWhatIf(x *httpd.Exchange) (whatIfParams, error) {
 }
 
 // samples answers with this node's counts, for the node that adds up those of all.
-func (s *AdminService) samples(x *httpd.Exchange) error {
+func (s *Service) samples(x *httpd.Exchange) error {
 	p, err := parseWhatIf(x)
 	if err == nil {
 		x.RespondJSON(fasthttp.StatusOK, s.Overview.WhatIf(p.period))
@@ -277,7 +277,7 @@ func (s *AdminService) samples(x *httpd.Exchange) error {
 }
 
 // whatIfAll answers with the estimate for all buckets together.
-func (s *AdminService) whatIfAll(x *httpd.Exchange) error {
+func (s *Service) whatIfAll(x *httpd.Exchange) error {
 	out, buckets, err := s.gatherSamples(x)
 	if err != nil {
 		return err
@@ -290,7 +290,7 @@ func (s *AdminService) whatIfAll(x *httpd.Exchange) error {
 }
 
 // whatIf answers with the estimate for one bucket.
-func (s *AdminService) whatIf(x *httpd.Exchange) error {
+func (s *Service) whatIf(x *httpd.Exchange) error {
 	name, err := parse.Unescape(string(x.Path))
 	if err != nil {
 		return err
@@ -310,7 +310,7 @@ func (s *AdminService) whatIf(x *httpd.Exchange) error {
 }
 
 // gatherSamples adds up the counts of all nodes that answer, or returns this node's if the request asks for them alone.
-func (s *AdminService) gatherSamples(x *httpd.Exchange) (out schema.WhatIf, all whatif.Buckets, err error) {
+func (s *Service) gatherSamples(x *httpd.Exchange) (out schema.WhatIf, all whatif.Buckets, err error) {
 	p, err := parseWhatIf(x)
 	if err != nil {
 		return out, nil, err

@@ -58,8 +58,8 @@ type quarantineParams struct {
 }
 
 var knownQuarantineParams = []parse.Param[quarantineParams]{
-	{Name: adminParamAfter, Set: func(p *quarantineParams, v string) (err error) { p.after, err = parsePlace(v); return err }},
-	{Name: adminParamLimit, Set: func(p *quarantineParams, v string) (err error) {
+	{Name: paramAfter, Set: func(p *quarantineParams, v string) (err error) { p.after, err = parsePlace(v); return err }},
+	{Name: paramLimit, Set: func(p *quarantineParams, v string) (err error) {
 		if p.limit, err = strconv.Atoi(v); err != nil || p.limit < 1 || p.limit > maxPage {
 			return fmt.Errorf("%q: use 1 to %d records", v, maxPage)
 		}
@@ -68,7 +68,7 @@ var knownQuarantineParams = []parse.Param[quarantineParams]{
 }
 
 // quarantine answers with a page of what is in quarantine on this node.
-func (s *AdminService) quarantine(x *httpd.Exchange) error {
+func (s *Service) quarantine(x *httpd.Exchange) error {
 	p, err := parse.Query(x.Query, knownQuarantineParams)
 	if err != nil {
 		return err
@@ -181,14 +181,14 @@ var knownDecideParams = []parse.Param[decideParams]{
 type decider func(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error)
 
 // restore writes again what a record in quarantine holds.
-func (s *AdminService) restore(x *httpd.Exchange) error { return s.decide(x, s.Repairs.Restore) }
+func (s *Service) restore(x *httpd.Exchange) error { return s.decide(x, s.Repairs.Restore) }
 
 // discard removes a record from quarantine.
-func (s *AdminService) discard(x *httpd.Exchange) error { return s.decide(x, s.Repairs.Discard) }
+func (s *Service) discard(x *httpd.Exchange) error { return s.decide(x, s.Repairs.Discard) }
 
 // decide does with a record in quarantine what a person decided. It is named by
 // key, item and hash, so that nobody decides on what was not shown.
-func (s *AdminService) decide(x *httpd.Exchange, do decider) error {
+func (s *Service) decide(x *httpd.Exchange, do decider) error {
 	key, err := parse.Key(x.Path)
 	if err != nil {
 		return err

@@ -58,18 +58,18 @@ var knownChangeParams = []parse.Param[changeParams]{
 }
 
 // planChange answers with what an order would do.
-func (s *AdminService) planChange(x *httpd.Exchange) error {
+func (s *Service) planChange(x *httpd.Exchange) error {
 	return s.order(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) { return s.Orders.Plan(ctx, p.Order) })
 }
 
 // obey carries an order out, and answers with its plan.
-func (s *AdminService) obey(x *httpd.Exchange) error {
+func (s *Service) obey(x *httpd.Exchange) error {
 	return s.order(x, func(ctx context.Context, p changeParams) (rebalance.Plan, error) {
 		return s.Orders.Obey(ctx, p.Order, p.basis)
 	})
 }
 
-func (s *AdminService) order(x *httpd.Exchange, do func(context.Context, changeParams) (rebalance.Plan, error)) error {
+func (s *Service) order(x *httpd.Exchange, do func(context.Context, changeParams) (rebalance.Plan, error)) error {
 	p, err := parse.Query(x.Query, knownChangeParams)
 	if err != nil {
 		return err

@@ -41,7 +41,7 @@ type Selection struct {
 }
 
 // repairState answers with the state of all repairs.
-func (s *AdminService) repairState(x *httpd.Exchange) error {
+func (s *Service) repairState(x *httpd.Exchange) error {
 	x.RespondJSON(fasthttp.StatusOK, s.Repairs.Repairs())
 	return nil
 }
@@ -67,7 +67,7 @@ var knownRepairParams = []parse.Param[Selection]{
 
 // repair begins a repair and answers with the state, from which progress can be
 // read by asking again.
-func (s *AdminService) repair(x *httpd.Exchange) error {
+func (s *Service) repair(x *httpd.Exchange) error {
 	what, err := parse.Query(x.Query, knownRepairParams)
 	if err != nil {
 		return err
@@ -80,18 +80,18 @@ func (s *AdminService) repair(x *httpd.Exchange) error {
 }
 
 // acknowledgeLoss ends this node's report of lost partitions, and responds with the node's state.
-func (s *AdminService) acknowledgeLoss(x *httpd.Exchange) error {
+func (s *Service) acknowledgeLoss(x *httpd.Exchange) error {
 	return s.applyDecision(x, s.Repairs.AcknowledgeLoss)
 }
 
 // confirmStart lets this node take part without the confirmation of the members that are down, and
 // responds with the node's state. The node may need a moment before it reports that it takes part.
-func (s *AdminService) confirmStart(x *httpd.Exchange) error {
+func (s *Service) confirmStart(x *httpd.Exchange) error {
 	return s.applyDecision(x, s.Repairs.ConfirmStart)
 }
 
 // applyDecision applies an operator's decision, which has no parameters.
-func (s *AdminService) applyDecision(x *httpd.Exchange, apply func() error) error {
+func (s *Service) applyDecision(x *httpd.Exchange, apply func() error) error {
 	if _, err := parse.Query(x.Query, []parse.Param[struct{}](nil)); err != nil {
 		return err
 	}

@@ -17,10 +17,10 @@ import (
 	"github.com/starling-kv/starling/node/console"
 )
 
-// AdminService handles the requests of operators and their tools. Its fields must not change once it serves requests.
+// Service handles the requests of operators and their tools. Its fields must not change once it serves requests.
 // All are required unless their comment says otherwise.
-type AdminService struct {
-	Server    *httpd.HTTPServer
+type Service struct {
+	Server    *httpd.Server
 	Inspector Inspector
 	Repairs   Repairs
 	Orders    Orders
@@ -44,12 +44,12 @@ type AdminService struct {
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.
-func (s *AdminService) Routes() []*httpd.Route {
+func (s *Service) Routes() []*httpd.Route {
 	return append(s.sharedRoutes(), s.adminPortRoutes()...)
 }
 
 // sharedRoutes returns the routes that are served on the data port as well as on the admin port.
-func (s *AdminService) sharedRoutes() []*httpd.Route {
+func (s *Service) sharedRoutes() []*httpd.Route {
 	return []*httpd.Route{
 		httpd.NewRoute("/livez", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.livez),
 		httpd.NewRoute("/readyz", httpd.AllPorts, httpd.ScopeCluster).Get(access.None, s.readyz),
@@ -70,7 +70,7 @@ func (s *AdminService) sharedRoutes() []*httpd.Route {
 }
 
 // adminPortRoutes returns the routes that are served only on the admin port.
-func (s *AdminService) adminPortRoutes() []*httpd.Route {
+func (s *Service) adminPortRoutes() []*httpd.Route {
 	return []*httpd.Route{
 		httpd.NewRoute("/copy/", httpd.AdminPort, httpd.ScopeBucket).Post(access.Write, s.copyKeys),
 		httpd.NewRoute("/secrets", httpd.AdminPort, httpd.ScopeCluster).Get(access.Admin, s.secrets),
@@ -117,8 +117,8 @@ func (s *AdminService) adminPortRoutes() []*httpd.Route {
 
 // Names of the query parameters for paging.
 const (
-	adminParamLimit = "limit" // largest number of entries in a page
-	adminParamAfter = "after" // position after which a page starts
+	paramLimit = "limit" // largest number of entries in a page
+	paramAfter = "after" // position after which a page starts
 )
 
 // refusal returns the error for a valid request that the cluster cannot carry out in its current state.

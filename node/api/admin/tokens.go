@@ -50,7 +50,7 @@ func newTokenJSON(t access.Token) schema.AccessToken {
 }
 
 // listTokens answers with the tokens in force.
-func (s *AdminService) listTokens(x *httpd.Exchange) error {
+func (s *Service) listTokens(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
@@ -65,7 +65,7 @@ func (s *AdminService) listTokens(x *httpd.Exchange) error {
 }
 
 // createToken makes a token, and answers with its text.
-func (s *AdminService) createToken(x *httpd.Exchange) error {
+func (s *Service) createToken(x *httpd.Exchange) error {
 	var in struct {
 		Role    string         `json:"role"`
 		Buckets []string       `json:"buckets"`
@@ -106,7 +106,7 @@ func (s *AdminService) createToken(x *httpd.Exchange) error {
 }
 
 // revokeToken takes a token out of force.
-func (s *AdminService) revokeToken(x *httpd.Exchange) error {
+func (s *Service) revokeToken(x *httpd.Exchange) error {
 	if _, err := parse.Query[struct{}](x.Query, nil); err != nil {
 		return err
 	}
@@ -130,7 +130,7 @@ func (s *AdminService) revokeToken(x *httpd.Exchange) error {
 }
 
 // setAccess opens or closes the cluster.
-func (s *AdminService) setAccess(x *httpd.Exchange) error {
+func (s *Service) setAccess(x *httpd.Exchange) error {
 	var in schema.AccessState
 	if err := readObject(x, &in, accessExample); err != nil {
 		return err

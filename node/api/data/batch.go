@@ -57,7 +57,7 @@ type batchAnswer struct {
 }
 
 // batch answers several requests on values at once, each for itself.
-func (s *DataService) batch(x *httpd.Exchange) error {
+func (s *Service) batch(x *httpd.Exchange) error {
 	params, err := parseKeyParams(x.Query, commonParams)
 	if err != nil {
 		return err
@@ -104,7 +104,7 @@ func (s *DataService) batch(x *httpd.Exchange) error {
 }
 
 // batched answers one request of a batch.
-func (s *DataService) batched(c call, raw json.RawMessage, room *batchRoom) batchAnswer {
+func (s *Service) batched(c call, raw json.RawMessage, room *batchRoom) batchAnswer {
 	var r batchRequest
 	if err := parse.JSON(raw, &r); err != nil {
 		return batchAnswer{err: httpd.BadRequest(parse.DescribeJSONError(err) + "; " + batchFields), read: r.Get != ""}
@@ -147,7 +147,7 @@ func (s *DataService) batched(c call, raw json.RawMessage, room *batchRoom) batc
 	}
 }
 
-func (s *DataService) batchedRead(c *call, share *batchShare) batchAnswer {
+func (s *Service) batchedRead(c *call, share *batchShare) batchAnswer {
 	got, err := s.KV.Get(s.Server.BaseContext(), coordinator.Get{
 		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Room: share,
 	})
@@ -217,7 +217,7 @@ func (c *call) batchedValue(got coordinator.Got) batchAnswer {
 type batchRoom struct {
 	mu     sync.Mutex
 	x      *httpd.Exchange
-	server *httpd.HTTPServer
+	server *httpd.Server
 	held   int
 }
 

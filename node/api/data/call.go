@@ -31,7 +31,7 @@ type call struct {
 }
 
 // newCall reads all of a request on a key but its body.
-func (s *DataService) newCall(x *httpd.Exchange, known []parse.Param[keyParams]) (c call, err error) {
+func (s *Service) newCall(x *httpd.Exchange, known []parse.Param[keyParams]) (c call, err error) {
 	if c.key, err = parse.Key(x.Path); err != nil {
 		return c, err
 	}
@@ -87,7 +87,7 @@ func (c *call) addContext(x *httpd.Exchange, t vclock.Token) {
 }
 
 // read asks the coordinator for the key of the call.
-func (s *DataService) read(x *httpd.Exchange, c *call) (coordinator.Got, error) {
+func (s *Service) read(x *httpd.Exchange, c *call) (coordinator.Got, error) {
 	return s.KV.Get(s.Server.BaseContext(), coordinator.Get{
 		Key: c.key, Options: c.params.Options, Floor: c.token.Floor, FloorReap: c.token.Reap, Monotonic: c.params.monotonic,
 		Exact: c.params.exact, NoValues: x.IsHead(),
@@ -96,7 +96,7 @@ func (s *DataService) read(x *httpd.Exchange, c *call) (coordinator.Got, error) 
 }
 
 // write hands a write to the coordinator.
-func (s *DataService) write(x *httpd.Exchange, c *call, p coordinator.Put) (coordinator.PutDone, error) {
+func (s *Service) write(x *httpd.Exchange, c *call, p coordinator.Put) (coordinator.PutDone, error) {
 	p.Key, p.Options, p.Token, p.Overwrite = c.key, c.params.Options, c.token, c.params.overwrite
 	p.WriteID, p.First, p.Condition = c.writeID, c.first, c.condition()
 	x.Attempted = true
@@ -105,7 +105,7 @@ func (s *DataService) write(x *httpd.Exchange, c *call, p coordinator.Put) (coor
 
 // enter waits until the server admits the call, and subtracts the wait from the call's timeout. If it returns nil, the
 // caller must call the server's Leave.
-func (s *DataService) enter(c *call) (err error) {
+func (s *Service) enter(c *call) (err error) {
 	c.params.Timeout, err = s.Server.Enter(c.params.Timeout)
 	return err
 }

@@ -119,13 +119,13 @@ func FuzzQuery(f *testing.F) {
 // What a request waits for room is taken from its timeout, also where it names none.
 func TestWaitIsPartOfTheTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		server, err := httpd.NewHTTPServer(httpd.HTTPConfig{
+		server, err := httpd.New(httpd.Config{
 			Registry: prometheus.NewRegistry(), Log: zap.NewNop(), Limits: httpd.Limits{Requests: 1}, Timeout: time.Minute,
 		})
 		if err != nil {
 			t.Fatal(err)
 		}
-		s := &DataService{Server: server}
+		s := &Service{Server: server}
 		for chosen, left := range map[time.Duration]time.Duration{
 			0:                      time.Minute - 300*time.Millisecond,
 			500 * time.Millisecond: 200 * time.Millisecond,

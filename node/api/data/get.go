@@ -23,7 +23,7 @@ const typeUnknown = "application/octet-stream"
 
 // get answers GET and HEAD of a key: its value, all its siblings, or 404; and of a bucket:
 // its keys.
-func (s *DataService) get(x *httpd.Exchange) error {
+func (s *Service) get(x *httpd.Exchange) error {
 	if namesBucket(x.Path) {
 		return s.list(x)
 	}
@@ -71,7 +71,7 @@ func (s *DataService) get(x *httpd.Exchange) error {
 }
 
 // date puts the time of day in the place of hybrid time.
-func (s *DataService) date(values []coordinator.Value) {
+func (s *Service) date(values []coordinator.Value) {
 	for i := range values {
 		v := &values[i].Value
 		v.Expires = s.Clock.DayOf(v.Expires)
@@ -181,7 +181,7 @@ var listParameters = []parse.Param[coordinator.List]{
 func namesBucket(path []byte) bool { return len(path) > 0 && bytes.IndexByte(path, '/') < 0 }
 
 // list answers with a page of the keys of a bucket.
-func (s *DataService) list(x *httpd.Exchange) error {
+func (s *Service) list(x *httpd.Exchange) error {
 	l, err := parse.Query(x.Query, listParameters)
 	if err != nil {
 		return err

@@ -32,7 +32,7 @@ func (c *content) UnmarshalJSON(b []byte) error {
 const maxEditJSON = 6*coordinator.MaxEditBytes + 64<<10
 
 // readJSON reads the body of the request into an object. example shows what it may be.
-func (s *DataService) readJSON(x *httpd.Exchange, c *call, into any, example string) error {
+func (s *Service) readJSON(x *httpd.Exchange, c *call, into any, example string) error {
 	body, err := s.receive(x, c, maxEditJSON)
 	if e := (*kv.Error)(nil); errors.As(err, &e) && e.Code == kv.CodeTooLarge {
 		return httpd.TooLarge(fmt.Sprintf("a request has at most %d bytes of names and values: send several", coordinator.MaxEditBytes))

@@ -20,7 +20,7 @@ import (
 var editParams = commonParams
 
 // newEdit reads all of a request on what stands under a key but its body.
-func (s *DataService) newEdit(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
+func (s *Service) newEdit(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
 	c, err := s.newCall(x, known)
 	switch {
 	case err != nil:
@@ -41,7 +41,7 @@ func (c *call) edit(ops []coordinator.Op) coordinator.Edit {
 
 // change hands operations to the coordinator. example shows what could be asked where
 // nothing is.
-func (s *DataService) change(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
+func (s *Service) change(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) (coordinator.Edited, error) {
 	if len(ops) == 0 {
 		return coordinator.Edited{}, httpd.BadRequest("the body asks for nothing: send JSON such as " + example)
 	}
@@ -60,7 +60,7 @@ func (s *DataService) change(x *httpd.Exchange, c *call, ops []coordinator.Op, e
 const counterExample = `{"add": 5}`
 
 // editCounter answers POST of a counter.
-func (s *DataService) editCounter(x *httpd.Exchange) error {
+func (s *Service) editCounter(x *httpd.Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -107,7 +107,7 @@ type changedJSON struct {
 }
 
 // changeItems changes a collection and says how many items that added and removed.
-func (s *DataService) changeItems(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) error {
+func (s *Service) changeItems(x *httpd.Exchange, c *call, ops []coordinator.Op, example string) error {
 	done, err := s.change(x, c, ops, example)
 	if err != nil {
 		return err
@@ -133,7 +133,7 @@ func (s *DataService) changeItems(x *httpd.Exchange, c *call, ops []coordinator.
 const setExample = `{"add": ["milk", "tea"], "remove": ["egg"]}`
 
 // editSet answers POST of a set.
-func (s *DataService) editSet(x *httpd.Exchange) error {
+func (s *Service) editSet(x *httpd.Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -171,7 +171,7 @@ func appendAdditions(ops []coordinator.Op, kind kv.ItemKind, amounts map[jsontex
 const hashExample = `{"set": {"name": "Ann"}, "add": {"logins": 1}, "remove": ["mail"]}`
 
 // editHash answers POST of a hash.
-func (s *DataService) editHash(x *httpd.Exchange) error {
+func (s *Service) editHash(x *httpd.Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -195,7 +195,7 @@ func (s *DataService) editHash(x *httpd.Exchange) error {
 const zsetExample = `{"set": {"ann": 12.5}, "add": {"bob": 1}, "remove": ["cid"]}`
 
 // editZSet answers POST of a sorted set.
-func (s *DataService) editZSet(x *httpd.Exchange) error {
+func (s *Service) editZSet(x *httpd.Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -217,7 +217,7 @@ func (s *DataService) editZSet(x *httpd.Exchange) error {
 }
 
 // removeKind answers DELETE of what stands under a key in one kind.
-func (s *DataService) removeKind(kind kv.ItemKind) httpd.Handler {
+func (s *Service) removeKind(kind kv.ItemKind) httpd.Handler {
 	return func(x *httpd.Exchange) error {
 		c, err := s.newEdit(x, editParams)
 		if err != nil {
@@ -240,7 +240,7 @@ func (s *DataService) removeKind(kind kv.ItemKind) httpd.Handler {
 
 // clear removes what stands under the key of the call, however much that is. The timeout
 // of the request is for all of it.
-func (s *DataService) clear(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
+func (s *Service) clear(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (removed int, err error) {
 	if err := s.enter(c); err != nil {
 		return 0, err
 	}
@@ -259,7 +259,7 @@ func (s *DataService) clear(x *httpd.Exchange, c *call, kinds ...kv.ItemKind) (r
 const expireExample = `{"ttl": "30m"}`
 
 // expire answers POST of the end of a key.
-func (s *DataService) expire(x *httpd.Exchange) error {
+func (s *Service) expire(x *httpd.Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err

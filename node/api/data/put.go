@@ -14,7 +14,7 @@ import (
 )
 
 // put answers PUT of a key.
-func (s *DataService) put(x *httpd.Exchange) error {
+func (s *Service) put(x *httpd.Exchange) error {
 	c, err := s.newCall(x, putParams)
 	if err != nil {
 		return err
@@ -42,7 +42,7 @@ func (s *DataService) put(x *httpd.Exchange) error {
 }
 
 // receive reads the body of a write, of at most limit bytes.
-func (s *DataService) receive(x *httpd.Exchange, c *call, limit int) ([]byte, error) {
+func (s *Service) receive(x *httpd.Exchange, c *call, limit int) ([]byte, error) {
 	if err := x.RequireLength(c.contentType != "" || c.encoding != ""); err != nil {
 		return nil, err
 	}
@@ -66,7 +66,7 @@ func (s *DataService) receive(x *httpd.Exchange, c *call, limit int) ([]byte, er
 // context would silently leave siblings. So
 // would one with the context of a write that went beside values which its author
 // had not read: that has seen nothing.
-func (s *DataService) remove(x *httpd.Exchange) error {
+func (s *Service) remove(x *httpd.Exchange) error {
 	c, err := s.newCall(x, removeParams)
 	if err != nil {
 		return err
@@ -133,7 +133,7 @@ func (c *call) addWritten(x *httpd.Exchange, acked, hinted []string) {
 }
 
 // putExclusive answers PUT of a value that may only be written where none is.
-func (s *DataService) putExclusive(x *httpd.Exchange, c *call, value []byte) error {
+func (s *Service) putExclusive(x *httpd.Exchange, c *call, value []byte) error {
 	op := coordinator.Op{Verb: coordinator.VerbSet, Value: value, ContentType: c.contentType, Meta: c.meta, Exclusive: true}
 	if c.params.ttl != 0 {
 		op.Ends = s.Clock.EndAfter(c.params.ttl)
@@ -156,7 +156,7 @@ func (c *call) checkExclusive() error {
 }
 
 // removeAll answers DELETE of a key with all its items.
-func (s *DataService) removeAll(x *httpd.Exchange, c *call) error {
+func (s *Service) removeAll(x *httpd.Exchange, c *call) error {
 	if c.hasContext || c.ifMatch.given || c.ifNoneMatch.given {
 		return httpd.BadRequest("items=true deletes whatever stands under the key: leave out the context and conditions")
 	}
@@ -168,7 +168,7 @@ func (s *DataService) removeAll(x *httpd.Exchange, c *call) error {
 }
 
 // showsLatest reports whether a bucket shows the latest value of a key alone.
-func (s *DataService) showsLatest(name string) bool {
+func (s *Service) showsLatest(name string) bool {
 	e, _ := s.Buckets().Get(name)
 	return e.Policy() == bucket.LWW
 }

@@ -107,7 +107,7 @@ func (s *span) check() error {
 
 // look reads what stands under the key of the call: with a kind, the items of it that are
 // asked for.
-func (s *DataService) look(x *httpd.Exchange, c *call, kind kv.ItemKind) (coordinator.Looked, error) {
+func (s *Service) look(x *httpd.Exchange, c *call, kind kv.ItemKind) (coordinator.Looked, error) {
 	asked := c.params.of()
 	l := coordinator.Look{Options: c.params.Options, Key: c.key, NoValues: x.IsHead(), Room: x}
 	switch {
@@ -154,7 +154,7 @@ func storedCursor(after string) string {
 func fullName(item *coordinator.Shown) string { return kv.FullName(item.Name, item.NameTail) }
 
 // newLook reads a request for items.
-func (s *DataService) newLook(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
+func (s *Service) newLook(x *httpd.Exchange, known []parse.Param[keyParams]) (call, error) {
 	c, err := s.newEdit(x, known)
 	if err != nil {
 		return c, err
@@ -168,7 +168,7 @@ func (s *DataService) newLook(x *httpd.Exchange, known []parse.Param[keyParams])
 }
 
 // count returns the number of the counter, 0 if there is none.
-func (s *DataService) count(x *httpd.Exchange, c *call) (n kv.Number, err error) {
+func (s *Service) count(x *httpd.Exchange, c *call) (n kv.Number, err error) {
 	got, err := s.look(x, c, 0)
 	if err != nil || !got.Own.There {
 		return n, err
@@ -180,7 +180,7 @@ func (s *DataService) count(x *httpd.Exchange, c *call) (n kv.Number, err error)
 }
 
 // getCounter answers GET of a counter.
-func (s *DataService) getCounter(x *httpd.Exchange) error {
+func (s *Service) getCounter(x *httpd.Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -222,7 +222,7 @@ type itemsJSON struct {
 }
 
 // getSet answers GET of a set.
-func (s *DataService) getSet(x *httpd.Exchange) error {
+func (s *Service) getSet(x *httpd.Exchange) error {
 	c, err := s.newLook(x, setParams)
 	if err != nil {
 		return err
@@ -246,7 +246,7 @@ func (s *DataService) getSet(x *httpd.Exchange) error {
 }
 
 // getHash answers GET of a hash, or of one field, whose value comes as it is.
-func (s *DataService) getHash(x *httpd.Exchange) error {
+func (s *Service) getHash(x *httpd.Exchange) error {
 	c, err := s.newLook(x, hashParams)
 	if err != nil {
 		return err
@@ -284,7 +284,7 @@ type scoredJSON struct {
 }
 
 // getZSet answers GET of a sorted set, or of the score of one member.
-func (s *DataService) getZSet(x *httpd.Exchange) error {
+func (s *Service) getZSet(x *httpd.Exchange) error {
 	c, err := s.newLook(x, zsetParams)
 	if err != nil {
 		return err
@@ -314,7 +314,7 @@ func (s *DataService) getZSet(x *httpd.Exchange) error {
 	return respondItems(x, itemsJSON{members, next})
 }
 
-func (s *DataService) getByScore(x *httpd.Exchange, c *call) error {
+func (s *Service) getByScore(x *httpd.Exchange, c *call) error {
 	asked := c.params.of()
 	q := coordinator.ByScore{
 		Options: c.params.Options, Key: c.key,
@@ -366,7 +366,7 @@ func parseScore(v string) (*kv.Place, error) {
 }
 
 // expiry answers GET of the end of a key.
-func (s *DataService) expiry(x *httpd.Exchange) error {
+func (s *Service) expiry(x *httpd.Exchange) error {
 	c, err := s.newEdit(x, editParams)
 	if err != nil {
 		return err
@@ -401,7 +401,7 @@ type countJSON struct {
 }
 
 // countItems answers with the number of items of a kind under the key of the call.
-func (s *DataService) countItems(x *httpd.Exchange, c *call, kind kv.ItemKind) error {
+func (s *Service) countItems(x *httpd.Exchange, c *call, kind kv.ItemKind) error {
 	if asked := c.params.of(); len(asked.names) > 0 || asked.after != nil || asked.limit != 0 || asked.byScore {
 		return httpd.BadRequest("count=true counts all items: leave out what chooses among them")
 	}

@@ -34,9 +34,9 @@ type KV interface {
 	List(ctx context.Context, l coordinator.List) (coordinator.Listed, error)
 }
 
-// DataService handles the requests on keys. All fields are required and must not change once it serves requests.
-type DataService struct {
-	Server  *httpd.HTTPServer
+// Service handles the requests on keys. All fields are required and must not change once it serves requests.
+type Service struct {
+	Server  *httpd.Server
 	KV      KV
 	Watches Watch
 	// Clock converts expiry times between the cluster's hybrid clock and the wall clock.
@@ -50,7 +50,7 @@ type DataService struct {
 }
 
 // Routes returns the routes that the service handles, with the role that each method requires.
-func (s *DataService) Routes() []*httpd.Route {
+func (s *Service) Routes() []*httpd.Route {
 	return []*httpd.Route{
 		httpd.NewRoute("/kv/", httpd.AllPorts, httpd.ScopeBucket).
 			Get(access.Read, s.get).

@@ -68,7 +68,7 @@ const (
 )
 
 // watch answers GET of what changes in a bucket: a stream, or what there is within a time.
-func (s *DataService) watch(x *httpd.Exchange) error {
+func (s *Service) watch(x *httpd.Exchange) error {
 	w, err := parse.Query(x.Query, watchParameters)
 	if err != nil {
 		return err
@@ -108,7 +108,7 @@ func (s *DataService) watch(x *httpd.Exchange) error {
 type viewer struct {
 	watching
 
-	server   *DataService
+	server   *Service
 	exchange *httpd.Exchange
 	keyring  *vclock.Keyring
 }

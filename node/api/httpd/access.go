@@ -18,7 +18,7 @@ import (
 const codeInsecure kv.Code = "https_required"
 
 // admit lets a request through to what needs a role, or says why not.
-func (s *HTTPServer) admit(x *Exchange, needs access.Role, of Scope) error {
+func (s *Server) admit(x *Exchange, needs access.Role, of Scope) error {
 	err := s.judge(x, needs, of)
 	if err != nil && !access.Passes(err) {
 		s.audit.Refused(x.conn.visitor.Name(), x.conn.RemoteAddr(), x.asked(), err)
@@ -30,7 +30,7 @@ func (s *HTTPServer) admit(x *Exchange, needs access.Role, of Scope) error {
 	return AccessError(err)
 }
 
-func (s *HTTPServer) judge(x *Exchange, needs access.Role, of Scope) (err error) {
+func (s *Server) judge(x *Exchange, needs access.Role, of Scope) (err error) {
 	if needs == access.None || of != ScopeAuthenticated && s.gate.LetsAll(needs) {
 		return nil
 	}
@@ -72,7 +72,7 @@ func (x *Exchange) asked() string {
 }
 
 // note logs what an operator did.
-func (s *HTTPServer) note(x *Exchange, err error) {
+func (s *Server) note(x *Exchange, err error) {
 	x.identify()
 	what := x.asked()
 	if err == nil { // so its parameters are those that are known

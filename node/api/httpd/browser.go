@@ -48,7 +48,7 @@ const (
 // guard refuses what a web page from elsewhere has the browser of a person send,
 // who may reach this node where the author of the page cannot. Programs send none of
 // the fields that it goes by; it is called if there is one of them.
-func (s *HTTPServer) guard(x *Exchange) error {
+func (s *Server) guard(x *Exchange) error {
 	h := &x.Header
 	if !x.isSafe() && !fromHere(h) && !s.welcomes(x) {
 		remedy := "send the request from a program"
@@ -128,7 +128,7 @@ const preflightSeconds = "600"
 
 // welcomes reports whether the request is of a page that may use this port. What
 // operators do is for no page.
-func (s *HTTPServer) welcomes(x *Exchange) bool {
+func (s *Server) welcomes(x *Exchange) bool {
 	if len(s.web.Origins) == 0 || x.conn.port != DataPort {
 		return false
 	}
@@ -142,7 +142,7 @@ func (s *HTTPServer) welcomes(x *Exchange) bool {
 }
 
 // share has the browser show the answer, whatever it is, to a page that may see it.
-func (s *HTTPServer) share(x *Exchange) {
+func (s *Server) share(x *Exchange) {
 	if !s.welcomes(x) {
 		return
 	}
@@ -152,7 +152,7 @@ func (s *HTTPServer) share(x *Exchange) {
 }
 
 // isPreflight reports whether a browser asks what a page may send.
-func (s *HTTPServer) isPreflight(x *Exchange) bool {
+func (s *Server) isPreflight(x *Exchange) bool {
 	return x.Header.IsOptions() && len(x.Header.Peek(fasthttp.HeaderAccessControlRequestMethod)) > 0 && s.welcomes(x)
 }
 

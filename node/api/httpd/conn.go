@@ -31,7 +31,7 @@ type conn struct {
 	net.Conn // TLS, once the client has begun it
 
 	raw     net.Conn // what is at the bottom: other goroutines close that
-	server  *HTTPServer
+	server  *Server
 	port    Port
 	passed  bool // another node passes on what it was asked
 	visitor access.Visitor
@@ -57,7 +57,7 @@ var (
 	writers = sync.Pool{New: func() any { return bufio.NewWriterSize(nil, writeBuffer) }}
 )
 
-func newConn(s *HTTPServer, nc net.Conn, p Port) *conn {
+func newConn(s *Server, nc net.Conn, p Port) *conn {
 	return &conn{server: s, Conn: nc, raw: nc, port: p, visitor: s.gate.Visitor()}
 }
 

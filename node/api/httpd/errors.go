@@ -102,7 +102,7 @@ var statuses = map[kv.Code]int{
 }
 
 // fail answers the exchange with err, in place of anything answered so far.
-func (s *HTTPServer) fail(x *Exchange, err error) {
+func (s *Server) fail(x *Exchange, err error) {
 	status, e := s.DescribeError(x, err)
 	x.resetAnswer()
 	if x.retriesStream(status, &e) {
@@ -131,7 +131,7 @@ func (s *HTTPServer) fail(x *Exchange, err error) {
 
 // DescribeError turns any error into a status and what the client is told, which is
 // a copy that may be changed.
-func (s *HTTPServer) DescribeError(x *Exchange, err error) (int, kv.Error) {
+func (s *Server) DescribeError(x *Exchange, err error) (int, kv.Error) {
 	var e kv.Error
 	var status int
 	known, protocol := (*kv.Error)(nil), (*Error)(nil)
@@ -179,7 +179,7 @@ func unitHint(query []byte) string {
 
 // logFault logs an error that is nobody's but ours, under a number by which
 // the client's report and the log find each other.
-func (s *HTTPServer) logFault(x *Exchange, err error) string {
+func (s *Server) logFault(x *Exchange, err error) string {
 	id := strconv.FormatUint(s.faults.Add(1), 10)
 	s.log.Error("request failed",
 		zap.String("request", id), zap.ByteString("method", x.Method()),

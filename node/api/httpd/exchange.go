@@ -24,7 +24,7 @@ var _ coordinator.Room = (*Exchange)(nil)
 // An Exchange is one request and its answer. Handlers may not keep it, nor
 // anything that points into it: it is used again for the next request.
 type Exchange struct {
-	server      *HTTPServer
+	server      *Server
 	conn        *conn
 	Header      fasthttp.RequestHeader
 	requestHead requestHead
@@ -67,7 +67,7 @@ var exchanges = sync.Pool{New: func() any {
 	return x
 }}
 
-func (s *HTTPServer) newExchange(c *conn) *Exchange {
+func (s *Server) newExchange(c *conn) *Exchange {
 	x, _ := exchanges.Get().(*Exchange)
 	x.server, x.conn, x.Began = s, c, time.Now()
 	return x

@@ -201,7 +201,7 @@ func (l *limiter) after(limit, used int, late time.Duration) int {
 //
 // The wait counts against the request's timeout, so Enter returns the time that remains. A timeout of zero stands for
 // [Config.Timeout], and is returned unchanged if the request did not wait.
-func (s *HTTPServer) Enter(timeout time.Duration) (remaining time.Duration, err error) {
+func (s *Server) Enter(timeout time.Duration) (remaining time.Duration, err error) {
 	total := cmp.Or(timeout, s.timeout)
 	waited, ok := s.requests.take(min(total, longestWait), s.base.Done())
 	if !ok {
@@ -215,6 +215,6 @@ func (s *HTTPServer) Enter(timeout time.Duration) (remaining time.Duration, err 
 }
 
 // Leave ends a request that [Server.Enter] has admitted.
-func (s *HTTPServer) Leave() { s.requests.give() }
+func (s *Server) Leave() { s.requests.give() }
 
 var errTooMany = Overloaded("as many requests are under way as this node keeps up with")

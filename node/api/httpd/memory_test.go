@@ -24,7 +24,7 @@ func TestStrangersLeaveRoom(t *testing.T) {
 }
 
 func TestResponsesShareOneCopyOfAVersion(t *testing.T) {
-	s, fetches := new(HTTPServer), 0
+	s, fetches := new(Server), 0
 	share := func(x *Exchange, counter uint64, failure error) (string, error) {
 		data, err := x.Share(t.Context(), kv.Key{Bucket: "b", Name: "k"}, kv.Version{Dot: vclock.Dot{Actor: 1, Counter: counter}},
 			func() ([]byte, error) {
@@ -61,7 +61,7 @@ func TestResponsesShareOneCopyOfAVersion(t *testing.T) {
 
 func TestRequestDoesNotWaitForAFetchThatHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s, hang := new(HTTPServer), make(chan struct{})
+		s, hang := new(Server), make(chan struct{})
 		defer close(hang)
 		go func() {
 			_, _ = s.newExchange(nil).Share(t.Context(), kv.Key{}, kv.Version{}, func() ([]byte, error) {

@@ -133,7 +133,7 @@ func knownMethod(method []byte) string {
 const otherMethod = "other"
 
 // CountReceived adds n bytes to the metric of received request bodies.
-func (s *HTTPServer) CountReceived(n int) { s.metrics.received.Add(float64(n)) }
+func (s *Server) CountReceived(n int) { s.metrics.received.Add(float64(n)) }
 
 // Latencies counts requests by how long they took: the first count is of those below 128 µs, each
 // further one of those below twice as much, the last one of all others.
@@ -171,7 +171,7 @@ type Load struct {
 }
 
 // Load returns what clients have asked.
-func (s *HTTPServer) Load(routes []string) (out Load) {
+func (s *Server) Load(routes []string) (out Load) {
 	seen := make(map[kind]bool)
 	for k, c := range *s.metrics.kinds.Load() {
 		if !slices.Contains(routes, k.route) {

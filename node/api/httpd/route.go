@@ -121,7 +121,7 @@ func (r *Route) allowedMethods() string {
 const noRoute = "none"
 
 // dispatch has the exchange answered.
-func (s *HTTPServer) dispatch(x *Exchange) {
+func (s *Server) dispatch(x *Exchange) {
 	label := noRoute
 	s.metrics.inFlight.Inc()
 	defer func() {
@@ -156,7 +156,7 @@ const statusHangup = 499
 const NoRouteMessage = "nothing is served under this path"
 
 // route finds who answers and lets them.
-func (s *HTTPServer) route(x *Exchange) (*Route, error) {
+func (s *Server) route(x *Exchange) (*Route, error) {
 	path, query, err := parse.Target(x.Target())
 	if err != nil {
 		return nil, err
@@ -173,7 +173,7 @@ func (s *HTTPServer) route(x *Exchange) (*Route, error) {
 	}
 }
 
-func (r *Route) serve(s *HTTPServer, x *Exchange) error {
+func (r *Route) serve(s *Server, x *Exchange) error {
 	for _, v := range r.Methods {
 		if v.Name != string(x.Method()) {
 			continue
@@ -199,7 +199,7 @@ func (r *Route) serve(s *HTTPServer, x *Exchange) error {
 
 // passesProof reports whether a request asks another node, by way of this one, for what needs
 // a token everywhere: that node trusts this one in how the token came.
-func (s *HTTPServer) passesProof(target []byte) bool {
+func (s *Server) passesProof(target []byte) bool {
 	path, _, _ := bytes.Cut(target, []byte("?"))
 	name, passed := bytes.CutPrefix(path, []byte(ForwardPath))
 	_, path, _ = bytes.Cut(name, []byte("/"))
@@ -208,7 +208,7 @@ func (s *HTTPServer) passesProof(target []byte) bool {
 }
 
 // begin does what comes before the handler, or says why that has nothing to do.
-func (r *Route) begin(s *HTTPServer, x *Exchange, v Method) error {
+func (r *Route) begin(s *Server, x *Exchange, v Method) error {
 	x.edits = v.Name == fasthttp.MethodPost && r.Ports&DataPort != 0 // what operators order has no body
 	if x.requestHead.web {
 		if err := s.guard(x); err != nil {

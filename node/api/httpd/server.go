@@ -15,8 +15,8 @@ import (
 	"github.com/starling-kv/starling/internal/netio/tlsport"
 )
 
-// HTTPConfig configures a [Server]. TLS, Web, Limits and SchedulerLag are optional.
-type HTTPConfig struct {
+// Config configures a [Server]. TLS, Web, Limits and SchedulerLag are optional.
+type Config struct {
 	// Gate authorizes requests. Audit logs denied requests and the changes that admins make.
 	Gate  *access.Gate
 	Audit *audit.Log
@@ -34,8 +34,8 @@ type HTTPConfig struct {
 	SchedulerLag func() time.Duration
 }
 
-// HTTPServer serves HTTP/1.1 on a node's data port and admin port. It is safe for concurrent use.
-type HTTPServer struct {
+// Server serves HTTP/1.1 on a node's data port and admin port. It is safe for concurrent use.
+type Server struct {
 	routes  []*Route
 	gate    *access.Gate
 	audit   *audit.Log
@@ -56,8 +56,8 @@ type HTTPServer struct {
 	ports [AdminPort + 1]listener.Port
 }
 
-// NewHTTPServer returns a server without routes or listeners.
-func NewHTTPServer(cfg HTTPConfig) (*HTTPServer, error) {
+// New returns a server without routes or listeners.
+func New(cfg Config) (*Server, error) {
 	if err := cfg.Web.Validate(); err != nil {
 		return nil, err
 	}
@@ -69,7 +69,7 @@ func NewHTTPServer(cfg HTTPConfig) (*HTTPServer, error) {
 	if err != nil {
 		return nil, err
 	}
-	s := &HTTPServer{
+	s := &Server{
 		gate: cfg.Gate, audit: cfg.Audit, metrics: m, log: cfg.Log, web: cfg.Web, limits: limits, timeout: cfg.Timeout, tls: cfg.TLS,
 		requests: newLimiter(limits.Requests, cfg.SchedulerLag),
 		held:     budget{limit: int64(limits.HeldBytes)},
@@ -83,16 +83,16 @@ func NewHTTPServer(cfg HTTPConfig) (*HTTPServer, error) {
 }
 
 // SetRoutes sets the route table, which is searched in order. It must be called before the first connection is served.
-func (s *HTTPServer) SetRoutes(routes []*Route) { s.routes = routes }
+func (s *Server) SetRoutes(routes []*Route) { s.routes = routes }
 
 // Serve accepts connections on ln for port p. It returns nil when the server is closed, or the listener's error, and
 // closes ln in either case. If forwarded is true, the connections come from other nodes and count as encrypted.
-func (s *HTTPServer) Serve(ln net.Listener, p Port, forwarded bool) error {
+func (s *Server) Serve(ln net.Listener, p Port, forwarded bool) error {
 	return s.conns.Serve(ln, func(nc net.Conn) { s.ServeConn(nc, p, forwarded) })
 }
 
 // ServeConn starts to serve a connection, or refuses it if there are too many.
-func (s *HTTPServer) ServeConn(nc net.Conn, p Port, forwarded bool) {
+func (s *Server) ServeConn(nc net.Conn, p Port, forwarded bool) {
 	c, crowded := newConn(s, nc, p), s.limits.crowded(nc, p)
 	c.passed = forwarded
 	c.guest = s.conns.Enter(c, nc, &s.ports[p], crowded)
@@ -112,7 +112,7 @@ func (s *HTTPServer) ServeConn(nc net.Conn, p Port, forwarded bool) {
 }
 
 // forget is called by a connection when it has ended.
-func (s *HTTPServer) forget(c *conn) {
+func (s *Server) forget(c *conn) {
 	c.guest.Leave()
 	s.metrics.connections.Dec()
 	s.conns.Leave(c)
@@ -122,16 +122,16 @@ func (s *HTTPServer) forget(c *conn) {
 // closes their connections. When ctx ends first, it ends the contexts of the
 // requests, cuts their connections, and returns the reason of ctx. It may be
 // called again, and then waits likewise.
-func (s *HTTPServer) Close(ctx context.Context) error {
+func (s *Server) Close(ctx context.Context) error {
 	_, err := s.conns.Close(ctx)
 	return err
 }
 
 // Limits returns the server's limits, with the defaults filled in.
-func (s *HTTPServer) Limits() Limits { return s.limits }
+func (s *Server) Limits() Limits { return s.limits }
 
 // BaseContext returns the context in which requests run. It is canceled when [Server.Close] stops waiting for them.
-func (s *HTTPServer) BaseContext() context.Context { return s.base }
+func (s *Server) BaseContext() context.Context { return s.base }
 
 // Usage is the amount of limited resources that a server has in use.
 type Usage struct {
@@ -141,6 +141,6 @@ type Usage struct {
 }
 
 // Usage returns the resources that are in use. All figures return to zero when the last connection has closed.
-func (s *HTTPServer) Usage() Usage {
+func (s *Server) Usage() Usage {
 	return Usage{Connections: len(s.conns.All()), Requests: s.requests.underWay(), HeldBytes: s.held.used.Load()}
 }

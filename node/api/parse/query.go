@@ -39,13 +39,13 @@ func Query[T any](query []byte, known []Param[T]) (T, error) {
 		i := indexParam(known, name)
 		switch {
 		case i < 0:
-			return into, parseBadRequest(fmt.Sprintf("unknown parameter %q: %s", name, listParams(known)))
+			return into, badRequest(fmt.Sprintf("unknown parameter %q: %s", name, listParams(known)))
 		case seen&(1<<i) != 0 && !repeats(name):
-			return into, parseBadRequest(fmt.Sprintf("parameter %s is given twice", name))
+			return into, badRequest(fmt.Sprintf("parameter %s is given twice", name))
 		}
 		seen |= 1 << i
 		if err := known[i].Set(&into, value); err != nil {
-			return into, parseBadRequest(fmt.Sprintf("parameter %s: %v", name, err))
+			return into, badRequest(fmt.Sprintf("parameter %s: %v", name, err))
 		}
 	}
 	return into, nil

@@ -12,7 +12,7 @@ import (
 // decoded or tidied: a path is what the client sent.
 func Target(raw []byte) (path, query []byte, err error) {
 	if bytes.IndexByte(raw, '#') >= 0 {
-		return nil, nil, parseBadRequest("the request target holds a '#': percent-encode it as %23")
+		return nil, nil, badRequest("the request target holds a '#': percent-encode it as %23")
 	}
 	path, query, _ = bytes.Cut(raw, []byte("?"))
 	return path, query, nil
@@ -25,7 +25,7 @@ func Target(raw []byte) (path, query []byte, err error) {
 func Key(path []byte) (kv.Key, error) {
 	rawBucket, rawName, found := strings.Cut(string(path), "/")
 	if !found {
-		return kv.Key{}, parseBadRequest("the path names no key: it ends in {bucket}/{key}")
+		return kv.Key{}, badRequest("the path names no key: it ends in {bucket}/{key}")
 	}
 	bucket, err := Unescape(rawBucket)
 	if err != nil {
@@ -40,7 +40,7 @@ func Key(path []byte) (kv.Key, error) {
 		if len(name) > kv.MaxKeyBytes {
 			return kv.Key{}, &kv.Error{Code: kv.CodeTooLarge, Message: err.Error()}
 		}
-		return kv.Key{}, parseBadRequest(err.Error())
+		return kv.Key{}, badRequest(err.Error())
 	}
 	return key, nil
 }
@@ -59,7 +59,7 @@ func Unescape(s string) (string, error) {
 		}
 		high, low := hexDigit(s, i+1), hexDigit(s, i+2)
 		if high < 0 || low < 0 {
-			return "", parseBadRequest(fmt.Sprintf(
+			return "", badRequest(fmt.Sprintf(
 				"bad percent-encoding %q: '%%' is followed by two hexadecimal digits, and a '%%' itself is written %%25",
 				s[i:min(i+3, len(s))]))
 		}
@@ -85,6 +85,6 @@ func hexDigit(s string, i int) int {
 	return -1
 }
 
-func parseBadRequest(message string) error {
+func badRequest(message string) error {
 	return &kv.Error{Code: kv.CodeBadRequest, Message: message}
 }
