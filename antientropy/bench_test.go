@@ -25,33 +25,33 @@ const (
 	costRecord     = 200
 )
 
-// ledgerOfNone is that of a node in good standing.
-type ledgerOfNone struct{}
+// healthyNode is that of a node in good standing.
+type healthyNode struct{}
 
-func (ledgerOfNone) Registered() bool { return true }
+func (healthyNode) Registered() bool { return true }
 
-func (ledgerOfNone) Sources(uint16, []kv.NodeID) ([]kv.NodeID, uint64)     { return nil, 0 }
-func (ledgerOfNone) Merged(uint16, kv.NodeID, uint64, uint64) error        { return nil }
-func (ledgerOfNone) Heed(context.Context, kv.NodeID, []uint16) error       { return nil }
-func (ledgerOfNone) CheckLeaf(uint16, uint8) error                         { return nil }
-func (ledgerOfNone) Patrol(time.Duration, func(uint16, uint8)) error       { return nil }
-func (ledgerOfNone) RebuildLeaf(_ uint16, _ uint8, done func(error)) error { done(nil); return nil }
+func (healthyNode) Sources(uint16, []kv.NodeID) ([]kv.NodeID, uint64)     { return nil, 0 }
+func (healthyNode) Merged(uint16, kv.NodeID, uint64, uint64) error        { return nil }
+func (healthyNode) Heed(context.Context, kv.NodeID, []uint16) error       { return nil }
+func (healthyNode) CheckLeaf(uint16, uint8) error                         { return nil }
+func (healthyNode) Patrol(time.Duration, func(uint16, uint8)) error       { return nil }
+func (healthyNode) RebuildLeaf(_ uint16, _ uint8, done func(error)) error { done(nil); return nil }
 
-func (ledgerOfNone) CheckValues(uint16, uint8, func(kv.Key, kv.Version)) (int, error) { return 0, nil }
-func (ledgerOfNone) PullValue(context.Context, kv.NodeID, kv.Key, kv.Version) error   { return nil }
-func (ledgerOfNone) Doubt(uint16, uint8)                                              {}
-func (ledgerOfNone) Trust(uint16, uint8)                                              {}
-func (ledgerOfNone) Doubted(uint16, uint8) bool                                       { return false }
+func (healthyNode) CheckValues(uint16, uint8, func(kv.Key, kv.Version)) (int, error) { return 0, nil }
+func (healthyNode) PullValue(context.Context, kv.NodeID, kv.Key, kv.Version) error   { return nil }
+func (healthyNode) Doubt(uint16, uint8)                                              {}
+func (healthyNode) Trust(uint16, uint8)                                              {}
+func (healthyNode) Doubted(uint16, uint8) bool                                       { return false }
 
-// numbers is a node that holds the same keys as all others, and of each a
+// benchNode is a node that holds the same keys as all others, and of each a
 // digest.
-type numbers struct {
-	ledgerOfNone
+type benchNode struct {
+	healthyNode
 
 	id        kv.NodeID
 	view      ring.View
 	keys      [][]kv.Key // by partition and leaf
-	others    map[kv.NodeID]*numbers
+	others    map[kv.NodeID]*benchNode
 	responder *Responder
 	x         *Exchanger
 
@@ -61,20 +61,20 @@ type numbers struct {
 	moved   int // bytes
 }
 
-func usual(k kv.Key) uint64 { return k.Hash() * 0x9e3779b97f4a7c15 }
+func defaultDigest(k kv.Key) uint64 { return k.Hash() * 0x9e3779b97f4a7c15 }
 
-func (n *numbers) digest(k kv.Key) uint64 {
+func (n *benchNode) digest(k kv.Key) uint64 {
 	if d, ok := n.digests[k]; ok {
 		return d
 	}
-	return usual(k)
+	return defaultDigest(k)
 }
 
-func (n *numbers) at(k kv.Key) (partition uint16, leaf uint8) {
+func (n *benchNode) at(k kv.Key) (partition uint16, leaf uint8) {
 	return uint16(n.view.Active()[0].Partition(k.Hash())), k.Leaf()
 }
 
-func (n *numbers) set(k kv.Key, digest uint64) {
+func (n *benchNode) set(k kv.Key, digest uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	p, leaf := n.at(k)
@@ -82,18 +82,18 @@ func (n *numbers) set(k kv.Key, digest uint64) {
 	n.digests[k] = digest
 }
 
-func (n *numbers) Tree(partition uint16, _ uint8) merkle.Tree {
+func (n *benchNode) Tree(partition uint16, _ uint8) merkle.Tree {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return n.trees[partition]
 }
 
-func (n *numbers) Summary(partition uint16, least uint8) (merkle.Summary, uint64) {
+func (n *benchNode) Summary(partition uint16, least uint8) (merkle.Summary, uint64) {
 	all := n.Tree(partition, least)
 	return all.Inner(), all.Count()
 }
 
-func (n *numbers) ScanOutlines(partition uint16, first, last uint8, fn func(kv.Key, kv.Record, uint64) error) error {
+func (n *benchNode) ScanOutlines(partition uint16, first, last uint8, fn func(kv.Key, kv.Record, uint64) error) error {
 	from := int(partition) * merkle.Leaves
 	for _, k := range slices.Concat(n.keys[from+int(first) : from+int(last)+1]...) {
 		r, d, _ := n.Lookup(partition, k)
@@ -105,16 +105,16 @@ func (n *numbers) ScanOutlines(partition uint16, first, last uint8, fn func(kv.K
 }
 
 // Lookup implements [Local].
-func (n *numbers) Lookup(_ uint16, k kv.Key) (kv.Record, uint64, error) {
+func (n *benchNode) Lookup(_ uint16, k kv.Key) (kv.Record, uint64, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	d := n.digest(k)
 	r := kv.Record{NMax: 3}
-	r.Clock = vclock.Clock{{Actor: 1, Counter: 1 + d - usual(k)}}
+	r.Clock = vclock.Clock{{Actor: 1, Counter: 1 + d - defaultDigest(k)}}
 	return r, d, nil
 }
 
-func direct[Q, A message](
+func callDirectly[Q, A message](
 	from kv.NodeID, req Q, decodeQ func([]byte) (Q, error), serve func(kv.NodeID, Q) (A, error), decodeA func([]byte) (A, error),
 ) (A, error) {
 	got, err := decodeQ(req.Append(nil))
@@ -128,27 +128,27 @@ func direct[Q, A message](
 	return decodeA(reply.Append(nil))
 }
 
-func (n *numbers) Compare(_ context.Context, to kv.NodeID, req CompareRequest) (CompareReply, error) {
-	return direct(n.id, req, DecodeCompareRequest, n.others[to].responder.Compare, DecodeCompareReply)
+func (n *benchNode) Compare(_ context.Context, to kv.NodeID, req CompareRequest) (CompareReply, error) {
+	return callDirectly(n.id, req, DecodeCompareRequest, n.others[to].responder.Compare, DecodeCompareReply)
 }
 
-func (n *numbers) Children(_ context.Context, to kv.NodeID, req ChildrenRequest) (ChildrenReply, error) {
-	return direct(n.id, req, DecodeChildrenRequest, n.others[to].responder.Children, DecodeChildrenReply)
+func (n *benchNode) Children(_ context.Context, to kv.NodeID, req ChildrenRequest) (ChildrenReply, error) {
+	return callDirectly(n.id, req, DecodeChildrenRequest, n.others[to].responder.Children, DecodeChildrenReply)
 }
 
-func (n *numbers) Keys(_ context.Context, to kv.NodeID, req KeysRequest) (KeysReply, error) {
-	return direct(n.id, req, DecodeKeysRequest, n.others[to].responder.Keys, DecodeKeysReply)
+func (n *benchNode) Keys(_ context.Context, to kv.NodeID, req KeysRequest) (KeysReply, error) {
+	return callDirectly(n.id, req, DecodeKeysRequest, n.others[to].responder.Keys, DecodeKeysReply)
 }
 
-func (n *numbers) Slices(_ context.Context, to kv.NodeID, req SlicesRequest) (SlicesReply, error) {
-	return direct(n.id, req, DecodeSlicesRequest, n.others[to].responder.Slices, DecodeSlicesReply)
+func (n *benchNode) Slices(_ context.Context, to kv.NodeID, req SlicesRequest) (SlicesReply, error) {
+	return callDirectly(n.id, req, DecodeSlicesRequest, n.others[to].responder.Slices, DecodeSlicesReply)
 }
 
-func (*numbers) Late(context.Context, kv.NodeID) (time.Duration, error) { return 0, nil }
+func (*benchNode) Late(context.Context, kv.NodeID) (time.Duration, error) { return 0, nil }
 
-func (n *numbers) Connected(kv.NodeID) bool { return true }
+func (n *benchNode) Connected(kv.NodeID) bool { return true }
 
-func (n *numbers) Pull(_ context.Context, from kv.NodeID, keys []kv.Key, _ bool) ([]bool, error) {
+func (n *benchNode) Pull(_ context.Context, from kv.NodeID, keys []kv.Key, _ bool) ([]bool, error) {
 	for _, k := range keys {
 		other := n.others[from]
 		other.mu.Lock()
@@ -160,16 +160,16 @@ func (n *numbers) Pull(_ context.Context, from kv.NodeID, keys []kv.Key, _ bool)
 	return slices.Repeat([]bool{true}, len(keys)), nil
 }
 
-func (n *numbers) PullLeaves(context.Context, kv.NodeID, uint16, []uint8) (int, int, error) {
+func (n *benchNode) PullLeaves(context.Context, kv.NodeID, uint16, []uint8) (int, int, error) {
 	return 0, 0, nil
 }
 
-func (n *numbers) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
+func (n *benchNode) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, _ bool) ([]bool, int, time.Duration, error) {
 	held, err := n.others[to].Pull(ctx, from, keys, false)
 	return held, 256, 0, err
 }
 
-func numbered(b *testing.B) []*numbers {
+func newBenchNodes(b *testing.B) []*benchNode {
 	b.Helper()
 	view := viewOf(b, layoutOf(b, 1, nil, costPartitions, 3))
 	keys := make([][]kv.Key, costPartitions*merkle.Leaves)
@@ -178,14 +178,14 @@ func numbered(b *testing.B) []*numbers {
 		at := int(view.Active()[0].Partition(k.Hash()))*merkle.Leaves + int(k.Leaf())
 		keys[at] = append(keys[at], k)
 	}
-	others := make(map[kv.NodeID]*numbers)
-	var list []*numbers
+	others := make(map[kv.NodeID]*benchNode)
+	var list []*benchNode
 	for id := kv.NodeID(1); id <= 3; id++ {
-		n := &numbers{id: id, view: view, keys: keys, others: others, digests: make(map[kv.Key]uint64)}
+		n := &benchNode{id: id, view: view, keys: keys, others: others, digests: make(map[kv.Key]uint64)}
 		n.trees = make([]merkle.Tree, costPartitions)
 		for at, leaf := range keys {
 			for _, k := range leaf {
-				n.trees[at/merkle.Leaves].Apply(merkle.Added(merkle.ID{}, uint8(at%merkle.Leaves), usual(k)))
+				n.trees[at/merkle.Leaves].Apply(merkle.Added(merkle.ID{}, uint8(at%merkle.Leaves), defaultDigest(k)))
 			}
 		}
 		viewNow := func() ring.View { return view }
@@ -203,15 +203,15 @@ func numbered(b *testing.B) []*numbers {
 	return list
 }
 
-// cycle has every node exchange once with every other, and returns the bytes of
+// runCycle has every node exchange once with every other, and returns the bytes of
 // messages and of records moved.
-func cycle(b *testing.B, nodes []*numbers) (compared, moved int) {
+func runCycle(b *testing.B, nodes []*benchNode) (compared, moved int) {
 	b.Helper()
 	for _, n := range nodes {
 		before := n.x.Stats().ComparedBytes
-		for _, peer := range n.x.surveyor.territory(n.view).peers {
-			e := &exchange{Exchanger: n.x, peer: peer.id, land: n.x.surveyor.territory(n.view), shares: peer.shares, window: 1}
-			if err := n.x.converse(b.Context(), e); err != nil {
+		for _, peer := range n.x.ownerships.forView(n.view).peers {
+			e := &exchange{Exchanger: n.x, peer: peer.id, ownership: n.x.ownerships.forView(n.view), shares: peer.shares, window: 1}
+			if err := n.x.runExchange(b.Context(), e); err != nil {
 				b.Fatal(err)
 			}
 		}
@@ -228,7 +228,7 @@ func cycle(b *testing.B, nodes []*numbers) (compared, moved int) {
 // three nodes that hold 1,000,000 keys each, both ways. ns/op is CPU time: no
 // call waits.
 func BenchmarkCycle(b *testing.B) {
-	nodes := numbered(b)
+	nodes := newBenchNodes(b)
 	for _, differ := range []int{0, 100, 10_000} {
 		b.Run(map[int]string{0: "identical", 100: "100 keys differ", 10_000: "10000 keys differ"}[differ], func(b *testing.B) {
 			var compared, moved int
@@ -236,10 +236,10 @@ func BenchmarkCycle(b *testing.B) {
 				b.StopTimer()
 				for j := range differ {
 					k := keyAt(j * (costKeys / max(1, differ)))
-					nodes[(i+j)%3].set(k, max(nodes[0].digest(k), usual(k))+1)
+					nodes[(i+j)%3].set(k, max(nodes[0].digest(k), defaultDigest(k))+1)
 				}
 				b.StartTimer()
-				compared, moved = cycle(b, nodes)
+				compared, moved = runCycle(b, nodes)
 			}
 			b.ReportMetric(float64(compared), "compared-B")
 			b.ReportMetric(float64(moved), "moved-B")
@@ -247,12 +247,12 @@ func BenchmarkCycle(b *testing.B) {
 	}
 }
 
-func (*numbers) KeptFor() []kv.NodeID { return nil }
+func (*benchNode) KeptFor() []kv.NodeID { return nil }
 
-func (*numbers) ScanKept(kv.NodeID, uint16, kv.Key, func(kv.Key, kv.Record, uint64) error) error {
+func (*benchNode) ScanKept(kv.NodeID, uint16, kv.Key, func(kv.Key, kv.Record, uint64) error) error {
 	return nil
 }
 
-func (*numbers) Kept(context.Context, kv.NodeID, KeptRequest) (KeptReply, error) {
+func (*benchNode) Kept(context.Context, kv.NodeID, KeptRequest) (KeptReply, error) {
 	return KeptReply{}, nil
 }

@@ -16,12 +16,12 @@ const messageVersion = 1
 
 // Bounds of messages. What is sent stays far below them.
 const (
-	maxPartitions = 1 << 12 // that one request compares
-	maxSummaries  = 1 << 13 // that one request asks for: 1 MiB
-	maxParts      = 1 << 12 // of one request
-	maxDigests    = 1 << 16 // of one part
-	maxBits       = 24      // of a part: 2^24 slices of a leaf
-	maxClock      = 16      // actors of a clock that travels with a key
+	maxPartitions  = 1 << 12 // that one request compares
+	maxSummaries   = 1 << 13 // that one request asks for: 1 MiB
+	maxParts       = 1 << 12 // of one request
+	maxDigests     = 1 << 16 // of one part
+	maxBits        = 24      // of a part: 2^24 slices of a leaf
+	maxClockActors = 16      // actors of a clock that travels with a key
 )
 
 // Append appends the encoding of r. Partitions are told by their distance; those
@@ -31,7 +31,7 @@ func (r CompareRequest) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(r.Roots)))
 	next := uint64(0)
 	for _, root := range r.Roots {
-		dst = appendStep(dst, &next, root.Partition, root.Node != 0)
+		dst = appendPartitionGap(dst, &next, root.Partition, root.Node != 0)
 		if root.Node != 0 {
 			dst = binary.BigEndian.AppendUint64(dst, uint64(root.Node))
 		}
@@ -48,7 +48,7 @@ func DecodeCompareRequest(b []byte) (CompareRequest, error) {
 	for range cap(r.Roots) {
 		var root Root
 		var filled bool
-		if root.Partition, filled = readStep(rd, &next); filled {
+		if root.Partition, filled = readPartitionGap(rd, &next); filled {
 			if root.Node = merkle.Node(rd.Uint64()); root.Node == 0 {
 				rd.Fail(wire.ErrBadValue)
 			}
@@ -58,9 +58,9 @@ func DecodeCompareRequest(b []byte) (CompareRequest, error) {
 	return r, closeMessage(rd, "compare request")
 }
 
-// appendStep appends how far a partition is from the least that may be next, and
+// appendPartitionGap appends how far a partition is from the least that may be next, and
 // a flag.
-func appendStep(dst []byte, next *uint64, partition uint16, flag bool) []byte {
+func appendPartitionGap(dst []byte, next *uint64, partition uint16, flag bool) []byte {
 	step := (uint64(partition) - *next) << 1
 	if flag {
 		step |= 1
@@ -69,7 +69,7 @@ func appendStep(dst []byte, next *uint64, partition uint16, flag bool) []byte {
 	return binary.AppendUvarint(dst, step)
 }
 
-func readStep(rd *wire.Reader, next *uint64) (partition uint16, flag bool) {
+func readPartitionGap(rd *wire.Reader, next *uint64) (partition uint16, flag bool) {
 	step := rd.Uvarint()
 	p := *next + step>>1
 	if p > math.MaxUint16 {
@@ -81,16 +81,16 @@ func readStep(rd *wire.Reader, next *uint64) (partition uint16, flag bool) {
 
 // Append appends the encoding of r.
 func (r CompareReply) Append(dst []byte) []byte {
-	dst = append(appendReplyHead(dst, r.Refusal, r.Starts), byte(r.Window))
+	dst = append(appendReplyHeader(dst, r.Refusal, r.Starts), byte(r.Window))
 	dst = binary.AppendUvarint(dst, uint64(len(r.Behind)))
 	next := uint64(0)
 	for _, p := range r.Behind {
-		dst = appendStep(dst, &next, p, false)
+		dst = appendPartitionGap(dst, &next, p, false)
 	}
 	dst = binary.AppendUvarint(dst, uint64(len(r.Differ)))
 	next = 0
 	for _, d := range r.Differ {
-		dst = appendStep(dst, &next, d.Partition, d.Count > 0)
+		dst = appendPartitionGap(dst, &next, d.Partition, d.Count > 0)
 		if d.Count == 0 {
 			continue
 		}
@@ -104,28 +104,28 @@ func (r CompareReply) Append(dst []byte) []byte {
 func DecodeCompareReply(b []byte) (CompareReply, error) {
 	rd := wire.NewReader(b)
 	var r CompareReply
-	r.Refusal, r.Starts = readReplyHead(rd)
+	r.Refusal, r.Starts = readReplyHeader(rd)
 	r.Window = readWindow(rd)
 	r.Behind = make([]uint16, 0, rd.Count(1, maxPartitions))
 	next := uint64(0)
 	for range cap(r.Behind) {
-		p, flag := readStep(rd, &next)
+		p, flag := readPartitionGap(rd, &next)
 		if flag {
 			rd.Fail(wire.ErrBadValue)
 		}
 		r.Behind = append(r.Behind, p)
 	}
-	r.Differ = make([]Difference, 0, rd.Count(1, maxPartitions))
+	r.Differ = make([]PartitionDiff, 0, rd.Count(1, maxPartitions))
 	next = 0
 	for range cap(r.Differ) {
-		r.Differ = append(r.Differ, readDifference(rd, &next, r.Window))
+		r.Differ = append(r.Differ, readPartitionDiff(rd, &next, r.Window))
 	}
 	return r, closeMessage(rd, "compare reply")
 }
 
-func readDifference(rd *wire.Reader, next *uint64, w Window) Difference {
-	p, filled := readStep(rd, next)
-	d := Difference{Partition: p}
+func readPartitionDiff(rd *wire.Reader, next *uint64, w Window) PartitionDiff {
+	p, filled := readPartitionGap(rd, next)
+	d := PartitionDiff{Partition: p}
 	if filled {
 		if d.Count, d.Inner = rd.Uvarint(), readSummary(rd, w); d.Count == 0 {
 			rd.Fail(wire.ErrBadValue)
@@ -140,8 +140,8 @@ func (r ChildrenRequest) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(dst, uint64(len(r.Trees)))
 	next := uint64(0)
 	for _, t := range r.Trees {
-		dst = appendStep(dst, &next, t.Partition, false)
-		dst = binary.BigEndian.AppendUint16(dst, placesMask(t.Inner))
+		dst = appendPartitionGap(dst, &next, t.Partition, false)
+		dst = binary.BigEndian.AppendUint16(dst, indexesToMask(t.Inner))
 	}
 	return dst
 }
@@ -153,8 +153,8 @@ func DecodeChildrenRequest(b []byte) (ChildrenRequest, error) {
 	r.Trees = make([]InnerNodes, 0, rd.Count(3, maxPartitions))
 	asked, next := 0, uint64(0)
 	for range cap(r.Trees) {
-		p, flag := readStep(rd, &next)
-		t := InnerNodes{p, maskPlaces(rd.Uint16())}
+		p, flag := readPartitionGap(rd, &next)
+		t := InnerNodes{p, maskToIndexes(rd.Uint16())}
 		if asked += len(t.Inner); flag || len(t.Inner) == 0 || asked > maxSummaries {
 			rd.Fail(wire.ErrBadValue)
 		}
@@ -165,7 +165,7 @@ func DecodeChildrenRequest(b []byte) (ChildrenRequest, error) {
 
 // Append appends the encoding of r.
 func (r ChildrenReply) Append(dst []byte) []byte {
-	dst = append(appendReplyHead(dst, r.Refusal, r.Starts), byte(r.Window))
+	dst = append(appendReplyHeader(dst, r.Refusal, r.Starts), byte(r.Window))
 	dst = binary.AppendUvarint(dst, uint64(len(r.Children)))
 	for _, s := range r.Children {
 		dst = appendSummary(dst, s, r.Window)
@@ -177,7 +177,7 @@ func (r ChildrenReply) Append(dst []byte) []byte {
 func DecodeChildrenReply(b []byte) (ChildrenReply, error) {
 	rd := wire.NewReader(b)
 	var r ChildrenReply
-	r.Refusal, r.Starts = readReplyHead(rd)
+	r.Refusal, r.Starts = readReplyHeader(rd)
 	r.Window = readWindow(rd)
 	r.Children = make([]merkle.Summary, 0, rd.Count(2, maxSummaries))
 	for range cap(r.Children) {
@@ -222,14 +222,14 @@ func DecodeKeysRequest(b []byte) (KeysRequest, error) {
 
 // Append appends the encoding of r.
 func (r KeysReply) Append(dst []byte) []byte {
-	dst = appendReplyHead(dst, r.Refusal, r.Starts)
+	dst = appendReplyHeader(dst, r.Refusal, r.Starts)
 	dst = binary.AppendUvarint(dst, uint64(len(r.Parts)))
 	for _, c := range r.Parts {
 		dst = binary.AppendUvarint(dst, uint64(len(c.Unknown)))
 		for _, i := range c.Unknown {
 			dst = binary.AppendUvarint(dst, uint64(i))
 		}
-		dst = wire.AppendBool(dst, c.Cut)
+		dst = wire.AppendBool(dst, c.Truncated)
 		dst = binary.AppendUvarint(dst, uint64(len(c.Extra)))
 		for _, e := range c.Extra {
 			dst = appendEntry(dst, e)
@@ -242,16 +242,16 @@ func (r KeysReply) Append(dst []byte) []byte {
 func DecodeKeysReply(b []byte) (KeysReply, error) {
 	rd := wire.NewReader(b)
 	var r KeysReply
-	r.Refusal, r.Starts = readReplyHead(rd)
-	r.Parts = make([]Contrast, 0, rd.Count(3, maxParts))
+	r.Refusal, r.Starts = readReplyHeader(rd)
+	r.Parts = make([]PartDiff, 0, rd.Count(3, maxParts))
 	for range cap(r.Parts) {
-		r.Parts = append(r.Parts, readContrast(rd))
+		r.Parts = append(r.Parts, readPartDiff(rd))
 	}
 	return r, closeMessage(rd, "keys reply")
 }
 
-func readContrast(rd *wire.Reader) Contrast {
-	c := Contrast{Unknown: make([]uint32, 0, rd.Count(1, maxDigests))}
+func readPartDiff(rd *wire.Reader) PartDiff {
+	c := PartDiff{Unknown: make([]uint32, 0, rd.Count(1, maxDigests))}
 	for range cap(c.Unknown) {
 		place := rd.Uvarint()
 		if n := len(c.Unknown); place >= maxDigests || n > 0 && uint32(place) <= c.Unknown[n-1] {
@@ -259,7 +259,7 @@ func readContrast(rd *wire.Reader) Contrast {
 		}
 		c.Unknown = append(c.Unknown, uint32(place))
 	}
-	c.Cut = rd.Bool()
+	c.Truncated = rd.Bool()
 	c.Extra = make([]Entry, 0, rd.Count(entryOverhead, maxExtraBytes))
 	for range cap(c.Extra) {
 		c.Extra = append(c.Extra, readEntry(rd))
@@ -288,7 +288,7 @@ func DecodeSlicesRequest(b []byte) (SlicesRequest, error) {
 
 // Append appends the encoding of r.
 func (r SlicesReply) Append(dst []byte) []byte {
-	dst = binary.AppendUvarint(appendReplyHead(dst, r.Refusal, r.Starts), uint64(len(r.Sums)))
+	dst = binary.AppendUvarint(appendReplyHeader(dst, r.Refusal, r.Starts), uint64(len(r.Sums)))
 	for _, s := range r.Sums {
 		dst = binary.BigEndian.AppendUint64(dst, s)
 	}
@@ -299,7 +299,7 @@ func (r SlicesReply) Append(dst []byte) []byte {
 func DecodeSlicesReply(b []byte) (SlicesReply, error) {
 	rd := wire.NewReader(b)
 	var r SlicesReply
-	r.Refusal, r.Starts = readReplyHead(rd)
+	r.Refusal, r.Starts = readReplyHeader(rd)
 	r.Sums = make([]uint64, 0, rd.Count(8, 1<<maxSummedBits))
 	for range cap(r.Sums) {
 		r.Sums = append(r.Sums, rd.Uint64())
@@ -307,16 +307,16 @@ func DecodeSlicesReply(b []byte) (SlicesReply, error) {
 	return r, closeMessage(rd, "slices reply")
 }
 
-// keptOverhead is the least that a kept record takes in a message beside its key: the
+// fallbackOverhead is the least that a kept record takes in a message beside its key: the
 // target, the partition, n_max and the digest.
-const keptOverhead = 8 + 2 + 1 + 8
+const fallbackOverhead = 8 + 2 + 1 + 8
 
 // Append appends the encoding of r.
 func (r KeptRequest) Append(dst []byte) []byte {
 	dst = binary.AppendUvarint(append(dst, messageVersion), uint64(len(r.Partitions)))
 	next := uint64(0)
 	for _, p := range r.Partitions {
-		dst = appendStep(dst, &next, p, false)
+		dst = appendPartitionGap(dst, &next, p, false)
 	}
 	pages := r.After != kv.Slot{}
 	if dst = wire.AppendBool(dst, pages); pages {
@@ -332,7 +332,7 @@ func DecodeKeptRequest(b []byte) (KeptRequest, error) {
 	r := KeptRequest{Partitions: make([]uint16, 0, rd.Count(1, 1<<16))}
 	next := uint64(0)
 	for range cap(r.Partitions) {
-		p, flag := readStep(rd, &next)
+		p, flag := readPartitionGap(rd, &next)
 		if flag {
 			rd.Fail(wire.ErrBadValue)
 		}
@@ -359,16 +359,16 @@ func DecodeKeptReply(b []byte) (KeptReply, error) {
 	rd := wire.NewReader(b)
 	readMessageVersion(rd)
 	r := KeptReply{More: rd.Bool(), Damaged: rd.Bool()}
-	r.Records = make([]KeptRecord, 0, rd.Count(keptOverhead, 2*keptBytes))
+	r.Records = make([]FallbackRecord, 0, rd.Count(fallbackOverhead, 2*fallbackPageBytes))
 	for i := 0; i < cap(r.Records) && rd.Err() == nil; i++ {
-		r.Records = append(r.Records, KeptRecord{Slot: readSlot(rd), NMax: rd.Byte(), Digest: rd.Uint64()})
+		r.Records = append(r.Records, FallbackRecord{Slot: readSlot(rd), NMax: rd.Byte(), Digest: rd.Uint64()})
 	}
 	return r, closeMessage(rd, "list of kept records")
 }
 
 func appendEntry(dst []byte, e Entry) []byte {
 	dst = binary.BigEndian.AppendUint64(kv.AppendKey(dst, e.Key), e.Digest)
-	if len(e.Clock) > maxClock {
+	if len(e.Clock) > maxClockActors {
 		e.Clock = nil
 	}
 	return vclock.AppendClock(dst, e.Clock)
@@ -377,7 +377,7 @@ func appendEntry(dst []byte, e Entry) []byte {
 func readEntry(rd *wire.Reader) Entry {
 	e := Entry{Key: kv.ReadKey(rd), Digest: rd.Uint64()}
 	e.Clock = vclock.ReadClock(rd)
-	if len(e.Clock) > maxClock {
+	if len(e.Clock) > maxClockActors {
 		rd.Fail(wire.ErrTooLarge)
 	}
 	return e
@@ -393,11 +393,11 @@ func readFence(rd *wire.Reader) Fence {
 	return Fence{View: rd.Uint64(), HashVersion: rd.Byte()}
 }
 
-func appendReplyHead(dst []byte, r Refusal, starts uint64) []byte {
+func appendReplyHeader(dst []byte, r Refusal, starts uint64) []byte {
 	return binary.AppendUvarint(append(dst, messageVersion, byte(r)), starts)
 }
 
-func readReplyHead(rd *wire.Reader) (Refusal, uint64) {
+func readReplyHeader(rd *wire.Reader) (Refusal, uint64) {
 	readMessageVersion(rd)
 	r := Refusal(rd.Byte())
 	if r > lastRefusal {
@@ -429,23 +429,23 @@ func readPart(rd *wire.Reader) Part {
 
 func readWindow(rd *wire.Reader) Window {
 	w := Window(rd.Byte())
-	if w > windows {
+	if w > windowCount {
 		rd.Fail(wire.ErrBadValue)
-		return Whole
+		return AllBits
 	}
 	return w
 }
 
 // appendSummary leaves out the nodes that are zero.
 func appendSummary(dst []byte, s merkle.Summary, w Window) []byte {
-	dst = binary.BigEndian.AppendUint16(dst, placesMask(s.Diff(merkle.Summary{})))
+	dst = binary.BigEndian.AppendUint16(dst, indexesToMask(s.Diff(merkle.Summary{})))
 	for _, n := range s {
 		switch {
 		case n == 0:
-		case w == Whole:
+		case w == AllBits:
 			dst = binary.BigEndian.AppendUint64(dst, uint64(n))
 		default:
-			dst = binary.BigEndian.AppendUint16(dst, uint16(n>>w.shift()))
+			dst = binary.BigEndian.AppendUint16(dst, uint16(n>>w.bitOffset()))
 		}
 	}
 	return dst
@@ -453,11 +453,11 @@ func appendSummary(dst []byte, s merkle.Summary, w Window) []byte {
 
 func readSummary(rd *wire.Reader, w Window) merkle.Summary {
 	var s merkle.Summary
-	for _, i := range maskPlaces(rd.Uint16()) {
-		if w == Whole {
+	for _, i := range maskToIndexes(rd.Uint16()) {
+		if w == AllBits {
 			s[i] = merkle.Node(rd.Uint64())
 		} else {
-			s[i] = merkle.Node(rd.Uint16()) << w.shift()
+			s[i] = merkle.Node(rd.Uint16()) << w.bitOffset()
 		}
 		if s[i] == 0 {
 			rd.Fail(wire.ErrBadValue)
@@ -466,7 +466,7 @@ func readSummary(rd *wire.Reader, w Window) merkle.Summary {
 	return s
 }
 
-func placesMask(places []uint8) uint16 {
+func indexesToMask(places []uint8) uint16 {
 	var mask uint16
 	for _, i := range places {
 		mask |= 1 << i
@@ -474,7 +474,7 @@ func placesMask(places []uint8) uint16 {
 	return mask
 }
 
-func maskPlaces(mask uint16) []uint8 {
+func maskToIndexes(mask uint16) []uint8 {
 	var places []uint8
 	for i := range uint8(merkle.Fanout) {
 		if mask&(1<<i) != 0 {

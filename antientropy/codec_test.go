@@ -50,7 +50,7 @@ var samples = map[string]message{
 	"compare-reply": CompareReply{
 		Starts: 300,
 		Behind: []uint16{7, 1023},
-		Differ: []Difference{
+		Differ: []PartitionDiff{
 			{Partition: 0, Count: 1000, Inner: merkle.Summary{0: 1, 15: 0x99}},
 			{Partition: 2},
 		},
@@ -74,18 +74,18 @@ var samples = map[string]message{
 	"kept-request": KeptRequest{
 		Partitions: []uint16{3, 1000}, After: kv.Slot{Target: 5, Partition: 3, Key: kv.Key{Bucket: "b", Name: "k"}},
 	},
-	"kept-reply": KeptReply{More: true, Records: []KeptRecord{
+	"kept-reply": KeptReply{More: true, Records: []FallbackRecord{
 		{Slot: kv.Slot{Target: 6, Partition: 1000, Key: kv.Key{Bucket: "b", Name: "l"}}, NMax: 3, Digest: 1 << 60},
 	}},
 	"slices-reply": SlicesReply{Starts: 2, Sums: []uint64{0, 1 << 63}},
 	"keys-reply": KeysReply{
 		Refusal: RefusedView,
 		Starts:  2,
-		Parts: []Contrast{
+		Parts: []PartDiff{
 			{Unknown: []uint32{0, 500}, Extra: []Entry{
 				{Key: kv.Key{Bucket: "b", Name: "a\x00key"}, Digest: 9, Clock: vclock.Clock{{Actor: 7, Counter: 300}}},
 			}},
-			{Unknown: []uint32{}, Extra: []Entry{}, Cut: true},
+			{Unknown: []uint32{}, Extra: []Entry{}, Truncated: true},
 		},
 	},
 }
@@ -114,7 +114,7 @@ func TestMessagesAreEncodedAsBefore(t *testing.T) {
 	}
 }
 
-func TestCutMessagesAreRefused(t *testing.T) {
+func TestTruncatedMessagesAreRejected(t *testing.T) {
 	for _, name := range sortedNames() {
 		encoded := samples[name].Append(nil)
 		for i := range encoded {
@@ -128,18 +128,18 @@ func TestCutMessagesAreRefused(t *testing.T) {
 	}
 }
 
-func TestSenselessMessagesAreRefused(t *testing.T) {
+func TestInvalidMessagesAreRejected(t *testing.T) {
 	for name, m := range map[string]struct {
 		kind string
 		msg  message
 	}{
 		"partitions fall":  {"compare-request", CompareRequest{Roots: []Root{{2, 1}, {1, 1}}}},
 		"partition twice":  {"compare-request", CompareRequest{Roots: []Root{{2, 1}, {2, 1}}}},
-		"unknown window":   {"compare-request", CompareRequest{Window: windows + 1}},
+		"unknown window":   {"compare-request", CompareRequest{Window: windowCount + 1}},
 		"a clock too long": {"keys-reply", longClock{}},
 		"unknown refusal":  {"compare-reply", CompareReply{Refusal: lastRefusal + 1}},
 		"behind twice":     {"compare-reply", CompareReply{Behind: []uint16{4, 4}}},
-		"difference twice": {"compare-reply", CompareReply{Differ: []Difference{{Partition: 4}, {Partition: 4}}}},
+		"difference twice": {"compare-reply", CompareReply{Differ: []PartitionDiff{{Partition: 4}, {Partition: 4}}}},
 		"no inner nodes":   {"children-request", ChildrenRequest{Trees: []InnerNodes{{Partition: 1}}}},
 		"inner tree twice": {"children-request", ChildrenRequest{Trees: []InnerNodes{{1, []uint8{1}}, {1, []uint8{2}}}}},
 		"digests fall":     {"keys-request", KeysRequest{Parts: []Listing{{Digests: []uint64{2, 1}}}}},
@@ -147,9 +147,9 @@ func TestSenselessMessagesAreRefused(t *testing.T) {
 			Parts: []Listing{{Part: Part{Bits: 1, Index: 2}}},
 		}},
 		"too many slices": {"keys-request", KeysRequest{Parts: []Listing{{Part: Part{Bits: maxBits + 1}}}}},
-		"places fall":     {"keys-reply", KeysReply{Parts: []Contrast{{Unknown: []uint32{2, 1}}}}},
+		"places fall":     {"keys-reply", KeysReply{Parts: []PartDiff{{Unknown: []uint32{2, 1}}}}},
 		"a key that is none": {"keys-reply", KeysReply{
-			Parts: []Contrast{{Extra: []Entry{{Key: kv.Key{Bucket: "b/c", Name: "k"}}}}},
+			Parts: []PartDiff{{Extra: []Entry{{Key: kv.Key{Bucket: "b/c", Name: "k"}}}}},
 		}},
 	} {
 		if got, err := decoders[m.kind](m.msg.Append(nil)); err == nil {
@@ -177,11 +177,11 @@ func TestLargestMessagesPass(t *testing.T) {
 type longClock struct{}
 
 func (longClock) Append(dst []byte) []byte {
-	c := make(vclock.Clock, maxClock+1)
+	c := make(vclock.Clock, maxClockActors+1)
 	for i := range c {
 		c[i] = vclock.Dot{Actor: vclock.Actor(i + 1), Counter: 1}
 	}
-	reply := KeysReply{Parts: []Contrast{{Extra: []Entry{{Key: keyAt(1), Clock: c}}}}}.Append(dst)
+	reply := KeysReply{Parts: []PartDiff{{Extra: []Entry{{Key: keyAt(1), Clock: c}}}}}.Append(dst)
 	return vclock.AppendClock(reply[:len(reply)-1], c) // in place of the clock that Append left out
 }
 

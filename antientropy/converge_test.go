@@ -58,12 +58,12 @@ func randomRun(t *testing.T, seed uint64) (trace string) {
 	t.Helper()
 	r := rand.New(rand.NewPCG(seed, 0))
 	size := 2 + r.IntN(5)
-	lives(t, seed, size, 1<<(1+r.IntN(5)), func(c *cluster) {
+	withCluster(t, seed, size, 1<<(1+r.IntN(5)), func(c *cluster) {
 		h := history{cluster: c, Rand: r}
 		if r.IntN(2) == 0 {
 			h.addLayout()
 		}
-		c.setFaults(trouble{
+		c.setFaults(faultRates{
 			refused: 20 * r.Uint64N(2), lostRequest: 40 * r.Uint64N(2), lostReply: 40 * r.Uint64N(2), busy: 15 * r.Uint64N(2),
 			partial: 10 * r.Uint64N(2),
 		})
@@ -71,15 +71,15 @@ func randomRun(t *testing.T, seed uint64) (trace string) {
 			h.step()
 			c.wait(time.Duration(r.IntN(1e9))) // hardly ever to the tick of a node
 		}
-		h.heal()
+		h.clearFaults()
 		c.wait(2*(30+8)*time.Second + 10*time.Second) // two cycles, and what was put off before
 		c.mustAgree("two cycles after the faults ended")
 		for _, n := range c.nodes {
-			if n.owing() > 0 || n.doubts() > 0 {
-				t.Errorf("node %v has not merged %d partitions, and doubts %d leaves", n.id, n.owing(), n.doubts())
+			if n.pendingPartitions() > 0 || n.suspectCount() > 0 {
+				t.Errorf("node %v has not merged %d partitions, and doubts %d leaves", n.id, n.pendingPartitions(), n.suspectCount())
 			}
 		}
-		trace = c.traced()
+		trace = c.sortedTrace()
 	})
 	return trace
 }
@@ -89,7 +89,7 @@ type history struct {
 	*cluster
 	*rand.Rand
 
-	late []func() // copies that are still on their way
+	delayed []func() // copies that are still on their way
 }
 
 func (h *history) addLayout() {
@@ -111,44 +111,44 @@ func (h *history) addLayout() {
 	}
 }
 
-func (h *history) any() *node { return h.nodes[h.IntN(len(h.nodes))] }
+func (h *history) randomNode() *node { return h.nodes[h.IntN(len(h.nodes))] }
 
 func (h *history) step() {
 	switch h.IntN(40) {
 	case 0:
-		n := h.any()
-		n.setCut(!n.isCut())
+		n := h.randomNode()
+		n.setIsolated(!n.isIsolated())
 	case 1:
-		h.fall()
+		h.wipeRandomNode()
 	case 2:
-		h.any().x.Mark(h.any().id, uint16(h.IntN(40)))
+		h.randomNode().x.Mark(h.randomNode().id, uint16(h.IntN(40)))
 	case 3:
-		h.rot()
+		h.corruptRandomRecord()
 	default:
 		h.write()
 	}
-	if len(h.late) > 0 && h.IntN(2) == 0 {
-		h.late[0]()
-		h.late = h.late[1:]
+	if len(h.delayed) > 0 && h.IntN(2) == 0 {
+		h.delayed[0]()
+		h.delayed = h.delayed[1:]
 	}
 }
 
-// fall empties a node, if all others are whole: what only it held is lost then
+// wipeRandomNode empties a node, if all others are whole: what only it held is lost then
 // to the whole cluster, which is no divergence.
-func (h *history) fall() {
+func (h *history) wipeRandomNode() {
 	for _, n := range h.nodes {
-		if n.owing() > 0 {
+		if n.pendingPartitions() > 0 {
 			return
 		}
 	}
-	h.any().fall()
+	h.randomNode().wipeDisk()
 }
 
-// rot takes a record away behind the back of the node.
-func (h *history) rot() {
-	n, k := h.any(), keyAt(h.IntN(100))
-	if !n.get(k).Absent() && n.owing() == 0 {
-		n.rot(k, h.IntN(2) == 0)
+// corruptRandomRecord takes a record away behind the back of the node.
+func (h *history) corruptRandomRecord() {
+	n, k := h.randomNode(), keyAt(h.IntN(100))
+	if !n.get(k).Absent() && n.pendingPartitions() == 0 {
+		n.corruptRecord(k, h.IntN(2) == 0)
 		n.x.Suspect(n.partition(k), k.Leaf())
 	}
 }
@@ -162,28 +162,28 @@ func (h *history) write() {
 	for _, o := range owners {
 		switch lives := o.starts; h.IntN(4) {
 		case 0, 1:
-			o.take(k, r)
+			o.receiveWrite(k, r)
 		case 2:
-			h.late = append(h.late, func() {
+			h.delayed = append(h.delayed, func() {
 				if o.Starts() == lives {
-					o.take(k, r)
+					o.receiveWrite(k, r)
 				}
 			})
 		}
 	}
 }
 
-// take merges what a coordinator sends, unless the record there is damaged: a
+// receiveWrite merges what a coordinator sends, unless the record there is damaged: a
 // store takes no update of that but by repair.
-func (n *node) take(k kv.Key, r kv.Record) {
+func (n *node) receiveWrite(k kv.Key, r kv.Record) {
 	if !n.isDamaged(k) {
 		n.merge(k, r)
 	}
 }
 
-func (h *history) heal() {
-	h.setFaults(trouble{})
+func (h *history) clearFaults() {
+	h.setFaults(faultRates{})
 	for _, n := range h.nodes {
-		n.setCut(false)
+		n.setIsolated(false)
 	}
 }

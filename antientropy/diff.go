@@ -13,73 +13,73 @@ import (
 // Everything here is pure: from what two nodes said of their trees and leaves,
 // where they differ.
 
-// site is a leaf in which the trees of this node and its peer differ.
-type site struct {
-	share
+// leafDiff is a leaf in which the trees of this node and its peer differ.
+type leafDiff struct {
+	sharedPartition
 
-	leaf  uint8
-	here  int // records here, when the site was found
-	there int // about as many are at the peer
+	leaf        uint8
+	localCount  int // records here, when the site was found
+	remoteCount int // about as many are at the peer
 }
 
 // partRecords is how many records a listing holds at most, if their number is
 // as it was when the site was found; four times as many fit into a message.
 const partRecords = maxDigests / 4
 
-// places cuts the site into what can be listed at once.
-func (s site) places() []place {
-	records := max(s.here, s.there)
+// splitIntoRanges cuts the site into what can be listed at once.
+func (s leafDiff) splitIntoRanges() []keyRange {
+	records := max(s.localCount, s.remoteCount)
 	slicing := uint8(0)
 	if records > partRecords {
 		slicing = min(maxBits, uint8(bits.Len(uint(records/partRecords))))
 	}
-	out := make([]place, 1<<slicing)
+	out := make([]keyRange, 1<<slicing)
 	for i := range out {
 		part := Part{Partition: s.partition, Leaf: s.leaf, Bits: slicing, Index: uint32(i)}
-		out[i] = place{part: part, least: s.least, records: records >> slicing}
+		out[i] = keyRange{part: part, minN: s.minN, records: records >> slicing}
 	}
 	return out
 }
 
-// canvass is one partition on its way down the trees.
-type canvass struct {
-	share
+// treeDiff is one partition on its way down the trees.
+type treeDiff struct {
+	sharedPartition
 
 	window Window
 	count  uint64         // of the peer's records
-	mine   merkle.Tree    // of this node, as of when the peer was compared with
-	theirs merkle.Summary // the nodes beneath the peer's root
+	local  merkle.Tree    // of this node, as of when the peer was compared with
+	remote merkle.Summary // the nodes beneath the peer's root
 	inner  []uint8        // where they differ from this node's
 }
 
-// newCanvass compares the nodes beneath the roots.
-func newCanvass(s share, w Window, mine merkle.Tree, d Difference) *canvass {
-	return &canvass{share: s, window: w, count: d.Count, mine: mine, theirs: d.Inner, inner: w.of(mine.Inner()).Diff(d.Inner)}
+// newTreeDiff compares the nodes beneath the roots.
+func newTreeDiff(s sharedPartition, w Window, mine merkle.Tree, d PartitionDiff) *treeDiff {
+	return &treeDiff{sharedPartition: s, window: w, count: d.Count, local: mine, remote: d.Inner, inner: w.applyMask(mine.Inner()).Diff(d.Inner)}
 }
 
-// filled returns the leaves, rising, that are not empty at the peer, as far as
+// nonEmptyLeaves returns the leaves, rising, that are not empty at the peer, as far as
 // the inner nodes tell, as if all were empty here.
-func (c *canvass) filled() []site {
-	var sites []site
+func (c *treeDiff) nonEmptyLeaves() []leafDiff {
+	var diffs []leafDiff
 	for leaf := range merkle.Leaves {
-		if c.theirs[leaf/merkle.Fanout] != 0 {
-			sites = append(sites, site{share: c.share, leaf: uint8(leaf), there: c.perLeaf()})
+		if c.remote[leaf/merkle.Fanout] != 0 {
+			diffs = append(diffs, leafDiff{sharedPartition: c.sharedPartition, leaf: uint8(leaf), remoteCount: c.recordsPerLeaf()})
 		}
 	}
-	return sites
+	return diffs
 }
 
-// perLeaf is how many records the peer has in a leaf, about.
-func (c *canvass) perLeaf() int { return int((c.count + merkle.Leaves - 1) / merkle.Leaves) }
+// recordsPerLeaf is how many records the peer has in a leaf, about.
+func (c *treeDiff) recordsPerLeaf() int { return int((c.count + merkle.Leaves - 1) / merkle.Leaves) }
 
-// sites returns the leaves that differ, rising, given the peer's children of
+// differingLeaves returns the leaves that differ, rising, given the peer's children of
 // the inner nodes that differ, in their order.
-func (c *canvass) sites(children []merkle.Summary) []site {
-	var out []site
+func (c *treeDiff) differingLeaves(children []merkle.Summary) []leafDiff {
+	var out []leafDiff
 	for n, i := range c.inner {
-		for _, at := range c.window.of(c.mine.Children(i)).Diff(children[n]) {
+		for _, at := range c.window.applyMask(c.local.Children(i)).Diff(children[n]) {
 			leaf := i*merkle.Fanout + at
-			out = append(out, site{c.share, leaf, int(c.mine[leaf].Count), c.perLeaf()})
+			out = append(out, leafDiff{c.sharedPartition, leaf, int(c.local[leaf].Count), c.recordsPerLeaf()})
 		}
 	}
 	return out
@@ -87,10 +87,10 @@ func (c *canvass) sites(children []merkle.Summary) []site {
 
 // batchOfTrees returns of how many of the partitions one message asks for the
 // leaves: at least one.
-func batchOfTrees(list []*canvass) int {
+func batchOfTrees(list []*treeDiff) int {
 	asked := 0
 	for i, c := range list {
-		if asked += len(c.inner); i > 0 && asked > childrenAsked {
+		if asked += len(c.inner); i > 0 && asked > childrenBatch {
 			return i
 		}
 	}
@@ -99,31 +99,31 @@ func batchOfTrees(list []*canvass) int {
 
 // batchOfLeaves returns how many of the sites one call streams, which is to bring so many
 // records: at least one.
-func batchOfLeaves(sites []site, most int) int {
+func batchOfLeaves(diffs []leafDiff, most int) int {
 	records := 0
-	for i, s := range sites {
-		if records += s.there; i > 0 && records > most {
+	for i, s := range diffs {
+		if records += s.remoteCount; i > 0 && records > most {
 			return i
 		}
 	}
-	return len(sites)
+	return len(diffs)
 }
 
-// samePartition returns how many of the sites, from the first on, are in its
+// countSamePartition returns how many of the sites, from the first on, are in its
 // partition.
-func samePartition(sites []site) int {
-	for i, s := range sites {
-		if s.partition != sites[0].partition {
+func countSamePartition(diffs []leafDiff) int {
+	for i, s := range diffs {
+		if s.partition != diffs[0].partition {
 			return i
 		}
 	}
-	return len(sites)
+	return len(diffs)
 }
 
-// listing is what is told of entries, which are sorted. One that has outgrown a
+// newListing is what is told of entries, which are sorted. One that has outgrown a
 // message is cut: what is not told of seems to differ, is pulled, and is found
 // to be held.
-func listing(p Part, own []Entry) Listing {
+func newListing(p Part, own []Entry) Listing {
 	own = own[:min(len(own), maxDigests)]
 	l := Listing{Part: p, Digests: make([]uint64, len(own))}
 	for i, e := range own {
@@ -136,48 +136,48 @@ func compareEntries(a, b Entry) int {
 	return cmp.Or(cmp.Compare(a.Digest, b.Digest), a.Key.Compare(b.Key))
 }
 
-// discord is a key whose records differ.
-type discord struct {
-	at    place // where its digests were compared
-	key   kv.Key
-	here  uint64 // digest of this node's record; zero: it has none
-	there uint64 // of the peer's; zero: it has none, or did not say
+// keyDiff is a key whose records differ.
+type keyDiff struct {
+	at           keyRange // where its digests were compared
+	key          kv.Key
+	localDigest  uint64 // digest of this node's record; zero: it has none
+	remoteDigest uint64 // of the peer's; zero: it has none, or did not say
 
-	mine, theirs vclock.Clock // none: not known
+	localClock, remoteClock vclock.Clock // none: not known
 
-	taken bool // this node holds all that the peer does
-	given bool // the peer holds all that this node does
+	pulled bool // this node holds all that the peer does
+	pushed bool // the peer holds all that this node does
 }
 
-// place is a part in which keys are compared.
-type place struct {
+// keyRange is a part in which keys are compared.
+type keyRange struct {
 	part    Part
-	least   uint8 // the smallest n_max that is compared
+	minN    uint8 // the smallest n_max that is compared
 	records int   // how many it held, about, on the side that has more
 }
 
-// discords returns the keys in which own, sorted by digest, differs from what
+// newKeyDiffs returns the keys in which own, sorted by digest, differs from what
 // the peer says of its records, sorted by key.
-func discords(at place, own []Entry, c Contrast) []discord {
-	out := make([]discord, 0, len(c.Unknown)+len(c.Extra))
+func newKeyDiffs(at keyRange, own []Entry, c PartDiff) []keyDiff {
+	out := make([]keyDiff, 0, len(c.Unknown)+len(c.Extra))
 	for _, i := range c.Unknown {
 		if int(i) < len(own) {
-			out = append(out, discord{at: at, key: own[i].Key, here: own[i].Digest, mine: own[i].Clock})
+			out = append(out, keyDiff{at: at, key: own[i].Key, localDigest: own[i].Digest, localClock: own[i].Clock})
 		}
 	}
 	for _, e := range c.Extra {
-		out = append(out, discord{at: at, key: e.Key, there: e.Digest, theirs: e.Clock})
+		out = append(out, keyDiff{at: at, key: e.Key, remoteDigest: e.Digest, remoteClock: e.Clock})
 	}
-	slices.SortStableFunc(out, func(a, b discord) int { return a.key.Compare(b.key) })
-	return joined(out)
+	slices.SortStableFunc(out, func(a, b keyDiff) int { return a.key.Compare(b.key) })
+	return combineSameKeys(out)
 }
 
-// joined makes one of two neighbours that speak of one key.
-func joined(list []discord) []discord {
+// combineSameKeys makes one of two neighbours that speak of one key.
+func combineSameKeys(list []keyDiff) []keyDiff {
 	out := list[:0]
 	for _, d := range list {
 		if n := len(out); n > 0 && out[n-1].key == d.key {
-			out[n-1] = out[n-1].with(d)
+			out[n-1] = out[n-1].combineWith(d)
 			continue
 		}
 		out = append(out, d)
@@ -185,67 +185,67 @@ func joined(list []discord) []discord {
 	return out
 }
 
-// with returns what d and e, one from each side, say of the key together.
-func (d discord) with(e discord) discord {
-	if e.here != 0 {
-		d.here, d.mine = e.here, e.mine
+// combineWith returns what d and e, one from each side, say of the key together.
+func (d keyDiff) combineWith(e keyDiff) keyDiff {
+	if e.localDigest != 0 {
+		d.localDigest, d.localClock = e.localDigest, e.localClock
 	}
-	if e.there != 0 {
-		d.there, d.theirs = e.there, e.theirs
+	if e.remoteDigest != 0 {
+		d.remoteDigest, d.remoteClock = e.remoteDigest, e.remoteClock
 	}
 	return d
 }
 
-// behind reports that the peer has, by the clocks, seen nothing that this node
+// peerIsBehind reports that the peer has, by the clocks, seen nothing that this node
 // has not: there is nothing to take. Should it hold more all the same, as a
 // larger n_max, its record differs still when it was given this node's.
-func (d discord) behind() bool {
-	return len(d.theirs) > 0 && d.mine.Dominates(d.theirs) && !d.theirs.Dominates(d.mine)
+func (d keyDiff) peerIsBehind() bool {
+	return len(d.remoteClock) > 0 && d.localClock.Dominates(d.remoteClock) && !d.remoteClock.Dominates(d.localClock)
 }
 
-// batch returns how many of the places fit into one message, which is to list so many
+// batchOfRanges returns how many of the places fit into one message, which is to list so many
 // records: at least one.
-func batch(list []place, most int) int {
+func batchOfRanges(list []keyRange, most int) int {
 	records := 0
 	for i, p := range list {
-		if records += p.records; i > 0 && (i == min(looksParts, most) || records > most) {
+		if records += p.records; i > 0 && (i == min(listParts, most) || records > most) {
 			return i
 		}
 	}
 	return len(list)
 }
 
-// holding returns the discord as it is when this node holds that record of the key.
-func (d discord) holding(r kv.Record, digest uint64) discord {
-	d.here, d.mine = digest, r.Clock
-	if r.Absent() || r.NMax < d.at.least {
-		d.here, d.mine = 0, nil
+// withLocalRecord returns the discord as it is when this node holds that record of the key.
+func (d keyDiff) withLocalRecord(r kv.Record, digest uint64) keyDiff {
+	d.localDigest, d.localClock = digest, r.Clock
+	if r.Absent() || r.NMax < d.at.minN {
+		d.localDigest, d.localClock = 0, nil
 	}
-	d.given = d.here == d.there
+	d.pushed = d.localDigest == d.remoteDigest
 	return d
 }
 
-// lookUpCost is what it costs to look up one record, in records that are scanned.
-const lookUpCost = 16
+// lookupCost is what it costs to look up one record, in records that are scanned.
+const lookupCost = 16
 
-// fewInLeaf returns how many discords, from the first on, are in its leaf, if that is
+// batchForLookup returns how many discords, from the first on, are in its leaf, if that is
 // so large that it is cheaper to look them up than to scan it, and else zero.
-func fewInLeaf(list []discord) int {
+func batchForLookup(list []keyDiff) int {
 	at, n := list[0].at, 1
 	for n < len(list) && list[n].at.part.Partition == at.part.Partition && list[n].at.part.Leaf == at.part.Leaf {
 		n++
 	}
-	if n*lookUpCost > at.records<<at.part.Bits {
+	if n*lookupCost > at.records<<at.part.Bits {
 		return 0
 	}
 	return n
 }
 
-// scannedTogether returns how many of the discords are looked up by one scan: all of some
+// batchForScan returns how many of the discords are looked up by one scan: all of some
 // places.
-func scannedTogether(list []discord) int {
-	places := placesOf(list[:batchOfDiscords(list)])
-	last := places[batch(places, looksRecords)-1]
+func batchForScan(list []keyDiff) int {
+	places := rangesOf(list[:batchOfKeyDiffs(list)])
+	last := places[batchOfRanges(places, listRecords)-1]
 	n := 1
 	for n < len(list) && (list[n].at == last || list[n-1].at != last) {
 		n++
@@ -253,19 +253,19 @@ func scannedTogether(list []discord) int {
 	return n
 }
 
-// lasts reports whether the records differ still, when d.here is what this node
+// stillDiffers reports whether the records differ still, when d.here is what this node
 // holds by now and held tells of digests whether the peer holds them: it holds
 // what it held before, and not what is here.
-func (d discord) lasts(held func(uint64) bool) bool {
-	if d.here == 0 && d.there == 0 || d.here == d.there {
+func (d keyDiff) stillDiffers(held func(uint64) bool) bool {
+	if d.localDigest == 0 && d.remoteDigest == 0 || d.localDigest == d.remoteDigest {
 		return false
 	}
-	return (d.there == 0 || held(d.there)) && (d.here == 0 || !held(d.here))
+	return (d.remoteDigest == 0 || held(d.remoteDigest)) && (d.localDigest == 0 || !held(d.localDigest))
 }
 
-// placesOf returns where the discords are, in their order.
-func placesOf(list []discord) []place {
-	var out []place
+// rangesOf returns where the discords are, in their order.
+func rangesOf(list []keyDiff) []keyRange {
+	var out []keyRange
 	for i, d := range list {
 		if i == 0 || list[i-1].at != d.at {
 			out = append(out, d.at)
@@ -274,15 +274,15 @@ func placesOf(list []discord) []place {
 	return out
 }
 
-// listings returns the digests of both sides, place by place.
-func listings(list []discord) []Listing {
+// probeListings returns the digests of both sides, place by place.
+func probeListings(list []keyDiff) []Listing {
 	var out []Listing
 	for i, d := range list {
 		if i == 0 || list[i-1].at != d.at {
 			out = append(out, Listing{Part: d.at.part})
 		}
 		l := &out[len(out)-1]
-		for _, digest := range []uint64{d.here, d.there} {
+		for _, digest := range []uint64{d.localDigest, d.remoteDigest} {
 			if digest != 0 {
 				l.Digests = append(l.Digests, digest)
 			}
@@ -294,15 +294,15 @@ func listings(list []discord) []Listing {
 	return out
 }
 
-// batchOfDiscords returns how many of the discords one message asks about again:
+// batchOfKeyDiffs returns how many of the discords one message asks about again:
 // all of some places, and at least those of one.
-func batchOfDiscords(list []discord) int {
+func batchOfKeyDiffs(list []keyDiff) int {
 	places := 1
 	for i := 1; i < len(list); i++ {
 		if list[i].at == list[i-1].at {
 			continue
 		}
-		if places++; places > looksParts || i > looksRecords {
+		if places++; places > listParts || i > listRecords {
 			return i
 		}
 	}

@@ -33,24 +33,24 @@ func (l leafOfKeys) Lookup(_ uint16, k kv.Key) (kv.Record, uint64, error) {
 }
 
 func (l leafOfKeys) entries(p Part) []Entry {
-	held, _ := scanTogether(l, []place{{part: p, least: 3}})
+	held, _ := scanAdjacent(l, []keyRange{{part: p, minN: 3}})
 	out := held[0]
 	slices.SortFunc(out, compareEntries)
 	return out
 }
 
-func leavesOfKeys(t *rapid.T, name string) leafOfKeys {
+func drawLeaf(t *rapid.T, name string) leafOfKeys {
 	return rapid.MapOf(
 		rapid.Custom(func(t *rapid.T) kv.Key { return keyAt(rapid.IntRange(0, 40).Draw(t, "key")) }),
 		rapid.Uint64Range(1, 3), // digests of different keys may be equal here: the worst case
 	).Draw(t, name)
 }
 
-// TestDiscordsAreWhatDiffers has two leaves compared as an exchange does, in
+// TestKeyDiffsMatchLeaves has two leaves compared as an exchange does, in
 // any number of slices, and holds the result against the leaves themselves.
-func TestDiscordsAreWhatDiffers(t *testing.T) {
+func TestKeyDiffsMatchLeaves(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		mine, theirs := leavesOfKeys(t, "mine"), leavesOfKeys(t, "theirs")
+		mine, theirs := drawLeaf(t, "mine"), drawLeaf(t, "theirs")
 		for k := range mine { // each digest speaks of its key, as real ones do
 			mine[k] += 10 * uint64(len(k.Name)) * k.Hash()
 		}
@@ -58,16 +58,16 @@ func TestDiscordsAreWhatDiffers(t *testing.T) {
 			theirs[k] += 10 * uint64(len(k.Name)) * k.Hash()
 		}
 		slicing := rapid.Uint8Range(0, 3).Draw(t, "bits")
-		got := make(map[kv.Key]discord)
+		got := make(map[kv.Key]keyDiff)
 		for i := range uint32(1) << slicing {
 			p := Part{Bits: slicing, Index: i}
 			own := mine.entries(p)
 			room := maxExtraBytes
-			c := contrast(listing(p, own), theirs.entries(p), &room, false)
-			if c.Cut {
+			c := diffPart(newListing(p, own), theirs.entries(p), &room, false)
+			if c.Truncated {
 				t.Fatal(c)
 			}
-			for _, d := range discords(place{part: p}, own, c) {
+			for _, d := range newKeyDiffs(keyRange{part: p}, own, c) {
 				if _, twice := got[d.key]; twice {
 					t.Fatalf("%v is in two slices", d.key)
 				}
@@ -78,7 +78,7 @@ func TestDiscordsAreWhatDiffers(t *testing.T) {
 		for i := range 41 {
 			if k := keyAt(i); mine[k] != theirs[k] {
 				want[k] = true
-				if d := got[k]; d.here != mine[k] || d.there != theirs[k] {
+				if d := got[k]; d.localDigest != mine[k] || d.remoteDigest != theirs[k] {
 					t.Fatalf("%v differs: %x here, %x there; found as %+v", k, mine[k], theirs[k], d)
 				}
 			}
@@ -89,23 +89,23 @@ func TestDiscordsAreWhatDiffers(t *testing.T) {
 	})
 }
 
-func TestContrastIsCutWhereTheMessageEnds(t *testing.T) {
+func TestPartDiffIsTruncated(t *testing.T) {
 	theirs := make(leafOfKeys)
 	for i := range 100 {
 		theirs[keyAt(i)] = uint64(i + 1)
 	}
 	held := theirs.entries(Part{})
 	room := 10 * (entryOverhead + len("b") + len("key10"))
-	c := contrast(Listing{Digests: []uint64{1000}}, held, &room, false)
-	if !c.Cut || len(c.Extra) < 9 || len(c.Extra) > 10 || !slices.Equal(c.Unknown, []uint32{0}) {
-		t.Errorf("%d entries, cut: %v, unknown: %v", len(c.Extra), c.Cut, c.Unknown)
+	c := diffPart(Listing{Digests: []uint64{1000}}, held, &room, false)
+	if !c.Truncated || len(c.Extra) < 9 || len(c.Extra) > 10 || !slices.Equal(c.Unknown, []uint32{0}) {
+		t.Errorf("%d entries, cut: %v, unknown: %v", len(c.Extra), c.Truncated, c.Unknown)
 	}
-	if c = contrast(Listing{Part: Part{Leaf: 1}}, held, &room, false); !c.Cut || len(c.Extra) > 0 {
+	if c = diffPart(Listing{Part: Part{Leaf: 1}}, held, &room, false); !c.Truncated || len(c.Extra) > 0 {
 		t.Errorf("the next part of a full message: %+v", c)
 	}
 }
 
-func TestDiscordsThatLast(t *testing.T) {
+func TestStillDiffers(t *testing.T) {
 	for _, c := range []struct {
 		what        string
 		here, there uint64
@@ -122,25 +122,25 @@ func TestDiscordsThatLast(t *testing.T) {
 		{"this node lacks what the peer replaced", 0, 2, nil, false},
 		{"gone on both sides", 0, 0, nil, false},
 	} {
-		d := discord{here: c.here, there: c.there}
-		if got := d.lasts(func(digest uint64) bool { return slices.Contains(c.held, digest) }); got != c.lasts {
+		d := keyDiff{localDigest: c.here, remoteDigest: c.there}
+		if got := d.stillDiffers(func(digest uint64) bool { return slices.Contains(c.held, digest) }); got != c.lasts {
 			t.Errorf("%s: lasts is %v", c.what, got)
 		}
 	}
 }
 
-func TestListingsOfDiscords(t *testing.T) {
-	at := func(leaf uint8) place { return place{part: Part{Leaf: leaf}} }
-	list := []discord{{at: at(1), here: 9, there: 4}, {at: at(1), there: 6}, {at: at(2), here: 1}}
+func TestProbeListings(t *testing.T) {
+	at := func(leaf uint8) keyRange { return keyRange{part: Part{Leaf: leaf}} }
+	list := []keyDiff{{at: at(1), localDigest: 9, remoteDigest: 4}, {at: at(1), remoteDigest: 6}, {at: at(2), localDigest: 1}}
 	want := []Listing{{at(1).part, []uint64{4, 6, 9}}, {at(2).part, []uint64{1}}}
-	if got := listings(list); !reflect.DeepEqual(got, want) {
+	if got := probeListings(list); !reflect.DeepEqual(got, want) {
 		t.Errorf("%v is asked about as %v", list, got)
 	}
-	many := slices.Repeat(list, looksParts)
-	if n := batchOfDiscords(many); len(listings(many[:n])) != looksParts || many[n-1].at == many[n].at {
+	many := slices.Repeat(list, listParts)
+	if n := batchOfKeyDiffs(many); len(probeListings(many[:n])) != listParts || many[n-1].at == many[n].at {
 		t.Errorf("a message asks about %d of %d discords", n, len(many))
 	}
-	if n := batchOfDiscords(list); n != len(list) {
+	if n := batchOfKeyDiffs(list); n != len(list) {
 		t.Errorf("%d of %d discords in a message", n, len(list))
 	}
 }
@@ -149,12 +149,12 @@ func TestLargeLeavesAreSliced(t *testing.T) {
 	for records, slicing := range map[int]uint8{
 		0: 0, 1000: 0, partRecords: 0, partRecords + 1: 1, 10 * partRecords: 4, 1000 * partRecords: 10,
 	} {
-		list := site{share: share{partition: 5, least: 2}, leaf: 9, here: records, there: 3}.places()
+		list := leafDiff{sharedPartition: sharedPartition{partition: 5, minN: 2}, leaf: 9, localCount: records, remoteCount: 3}.splitIntoRanges()
 		if len(list) != 1<<slicing {
 			t.Errorf("%d records are listed in %d parts", records, len(list))
 		}
 		for i, p := range list {
-			if p.part != (Part{5, 9, slicing, uint32(i)}) || p.least != 2 || p.records > partRecords {
+			if p.part != (Part{5, 9, slicing, uint32(i)}) || p.minN != 2 || p.records > partRecords {
 				t.Errorf("part %d of %d records: %+v", i, records, p)
 			}
 		}
@@ -162,21 +162,21 @@ func TestLargeLeavesAreSliced(t *testing.T) {
 }
 
 func TestMessagesAreFilled(t *testing.T) {
-	list := make([]place, 3*looksParts)
-	if n := batch(list, looksRecords); n != looksParts {
+	list := make([]keyRange, 3*listParts)
+	if n := batchOfRanges(list, listRecords); n != listParts {
 		t.Errorf("%d empty parts in a message", n)
 	}
 	for i := range list {
-		list[i].records = looksRecords/2 + 1
+		list[i].records = listRecords/2 + 1
 	}
-	if n := batch(list, looksRecords); n != 1 {
+	if n := batchOfRanges(list, listRecords); n != 1 {
 		t.Errorf("%d parts in a message, each of more than half of what it holds", n)
 	}
-	sites := []site{{there: streamRecords}, {there: 1}, {there: 1}}
-	if n := batchOfLeaves(sites, streamRecords); n != 1 {
+	diffs := []leafDiff{{remoteCount: streamRecords}, {remoteCount: 1}, {remoteCount: 1}}
+	if n := batchOfLeaves(diffs, streamRecords); n != 1 {
 		t.Errorf("%d leaves in a stream of which the first fills it", n)
 	}
-	if n := batchOfLeaves(sites[1:], streamRecords); n != 2 {
+	if n := batchOfLeaves(diffs[1:], streamRecords); n != 2 {
 		t.Errorf("%d of two small leaves in a stream", n)
 	}
 }

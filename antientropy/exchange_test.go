@@ -10,11 +10,11 @@ import (
 
 // One item of a large collection differs: the nodes do not list the others to find it.
 func TestLargeLeavesAreNotListed(t *testing.T) {
-	lives(t, 1, 3, 8, func(c *cluster) {
+	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}
 		const items = 20_000
 		for i := range items {
-			c.spread(cart.Of(kv.ItemSet, fmt.Sprintf("item %d", i)), 3)
+			c.writeReplicated(cart.Of(kv.ItemSet, fmt.Sprintf("item %d", i)), 3)
 		}
 		c.wait(3 * 40 * time.Second)
 		c.mustAgree("at first")
@@ -39,11 +39,11 @@ func TestLargeLeavesAreNotListed(t *testing.T) {
 
 // Many items of a large collection differ: the leaf is not read once for each of its slices.
 func TestLargeLeavesAreReadOnce(t *testing.T) {
-	lives(t, 1, 3, 8, func(c *cluster) {
+	withCluster(t, 1, 3, 8, func(c *cluster) {
 		cart := kv.Key{Bucket: "cart", Name: "ann"}
 		const items = 20_000
 		for i := range items {
-			c.spread(cart.Of(kv.ItemSet, fmt.Sprintf("item %d", i)), 3)
+			c.writeReplicated(cart.Of(kv.ItemSet, fmt.Sprintf("item %d", i)), 3)
 		}
 		c.wait(3 * 40 * time.Second)
 		owners := c.ownersOf(cart, 3)

@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-func TestMissedWritesAreHealed(t *testing.T) {
-	lives(t, 1, 3, 16, func(c *cluster) {
+func TestMissedWritesAreRepaired(t *testing.T) {
+	withCluster(t, 1, 3, 16, func(c *cluster) {
 		keys := c.load(200, 3)
 		time.Sleep(5 * time.Second) // the first exchanges find nothing
 		if n := c.count("children"); n > 0 {
@@ -34,8 +34,8 @@ func TestMissedWritesAreHealed(t *testing.T) {
 	})
 }
 
-func TestWritesUnderWayAreLeftAlone(t *testing.T) {
-	lives(t, 1, 3, 16, func(c *cluster) {
+func TestWritesInFlightAreNotRepaired(t *testing.T) {
+	withCluster(t, 1, 3, 16, func(c *cluster) {
 		keys := c.load(200, 3)
 		for range 200 { // each write takes half a second to get to the last owner
 			time.Sleep(time.Second)
@@ -56,17 +56,17 @@ func TestWritesUnderWayAreLeftAlone(t *testing.T) {
 }
 
 func TestEmptiedNodeIsStreamed(t *testing.T) {
-	lives(t, 1, 3, 64, func(c *cluster) {
+	withCluster(t, 1, 3, 64, func(c *cluster) {
 		c.load(2000, 3)
 		time.Sleep(10 * time.Second)
 		keys := c.count("keys")
-		c.nodes[0].fall()
-		c.nodes[0].setCut(true)
+		c.nodes[0].wipeDisk()
+		c.nodes[0].setIsolated(true)
 		time.Sleep(time.Second)
-		c.nodes[0].setCut(false)
+		c.nodes[0].setIsolated(false)
 		time.Sleep(10 * time.Second)
 		c.mustAgree("ten seconds after it came back")
-		if n := c.nodes[0].owing(); n > 0 {
+		if n := c.nodes[0].pendingPartitions(); n > 0 {
 			t.Errorf("%d partitions are not in good standing", n)
 		}
 		if n := c.count("keys") - keys; n > 0 {
@@ -81,15 +81,15 @@ func TestEmptiedNodeIsStreamed(t *testing.T) {
 
 // However busy the others are, a node becomes whole.
 func TestCopyingEndsUnderLoad(t *testing.T) {
-	lives(t, 1, 3, 64, func(c *cluster) {
+	withCluster(t, 1, 3, 64, func(c *cluster) {
 		c.load(2000, 3)
 		time.Sleep(10 * time.Second)
 		n := c.nodes[0]
-		n.late = time.Second
-		n.fall()
+		n.lag = time.Second
+		n.wipeDisk()
 		time.Sleep(time.Minute)
 		c.mustAgree("a minute after it fell")
-		if owing := n.owing(); owing > 0 {
+		if owing := n.pendingPartitions(); owing > 0 {
 			t.Errorf("%d partitions are not in good standing", owing)
 		}
 		if speed := n.x.throttle.regulator.speed; speed != 0 {
@@ -99,48 +99,48 @@ func TestCopyingEndsUnderLoad(t *testing.T) {
 }
 
 func TestPeerThatCatchesUpIsLeftAlone(t *testing.T) {
-	lives(t, 1, 2, 4, func(c *cluster) {
+	withCluster(t, 1, 2, 4, func(c *cluster) {
 		c.load(100, 2)
 		time.Sleep(5 * time.Second)
-		c.nodes[0].fall() // and will notice in a moment
+		c.nodes[0].wipeDisk() // and will notice in a moment
 		e := &exchange{Exchanger: c.nodes[1].x, peer: 1}
-		e.land = e.surveyor.territory(c.nodes[1].View())
-		e.shares = e.land.shares(1)
-		if err := c.nodes[1].x.converse(c.t.Context(), e); err != nil {
+		e.ownership = e.ownerships.forView(c.nodes[1].View())
+		e.shares = e.ownership.sharedWith(1)
+		if err := c.nodes[1].x.runExchange(c.t.Context(), e); err != nil {
 			t.Fatal(err)
 		}
-		if n := c.count("children") + c.count("keys") + c.count("nudge"); n > 0 || slices.Max(e.verdicts) != left {
-			t.Errorf("%d messages to a node that is about to pull all, verdicts %v", n, e.verdicts)
+		if n := c.count("children") + c.count("keys") + c.count("nudge"); n > 0 || slices.Max(e.results) != resultSkipped {
+			t.Errorf("%d messages to a node that is about to pull all, verdicts %v", n, e.results)
 		}
 	})
 }
 
-func TestStandingIsNotReachedWithoutAllSources(t *testing.T) {
-	lives(t, 1, 3, 16, func(c *cluster) {
+func TestCatchUpNeedsAllSources(t *testing.T) {
+	withCluster(t, 1, 3, 16, func(c *cluster) {
 		c.load(200, 3)
-		c.nodes[2].setCut(true)
-		c.nodes[0].fall()
+		c.nodes[2].setIsolated(true)
+		c.nodes[0].wipeDisk()
 		time.Sleep(time.Minute)
-		if n := c.nodes[0].owing(); n != 16 {
+		if n := c.nodes[0].pendingPartitions(); n != 16 {
 			t.Errorf("%d of 16 partitions are known not to be merged from a dead owner", n)
 		}
 		if s := c.nodes[0].x.Stats().CatchUp; s.Done != 0 || s.Records != 200 {
 			t.Errorf("%+v with one source of two", s)
 		}
-		c.nodes[2].setCut(false)
+		c.nodes[2].setIsolated(false)
 		time.Sleep(5 * time.Second)
-		if n := c.nodes[0].owing(); n != 0 {
+		if n := c.nodes[0].pendingPartitions(); n != 0 {
 			t.Errorf("%d partitions are not merged though all owners are there", n)
 		}
 	})
 }
 
-func TestAllNodesFallen(t *testing.T) {
-	lives(t, 1, 3, 16, func(c *cluster) {
+func TestAllNodesLoseData(t *testing.T) {
+	withCluster(t, 1, 3, 16, func(c *cluster) {
 		keys := c.load(200, 3)
 		for _, n := range c.nodes { // each keeps what it has, as after a power cut
 			records := n.snapshot()
-			n.fall()
+			n.wipeDisk()
 			for i, k := range keys {
 				if i%3 != int(n.id-1) {
 					n.merge(k, records[k])
@@ -148,12 +148,12 @@ func TestAllNodesFallen(t *testing.T) {
 			}
 		}
 		for _, n := range c.nodes {
-			n.promise()
+			n.snapshotSources()
 		}
 		time.Sleep(10 * time.Second)
 		c.mustAgree("ten seconds later")
 		for _, n := range c.nodes {
-			if n.owing() > 0 {
+			if n.pendingPartitions() > 0 {
 				t.Errorf("node %v is not in good standing", n.id)
 			}
 		}
@@ -161,16 +161,16 @@ func TestAllNodesFallen(t *testing.T) {
 }
 
 func TestMarksAreServedAtOnce(t *testing.T) {
-	lives(t, 1, 3, 16, func(c *cluster) {
+	withCluster(t, 1, 3, 16, func(c *cluster) {
 		keys := c.load(50, 3)
 		time.Sleep(10 * time.Second)
 		k := keys[0]
 		c.nodes[0].write(k, 3, nil)
-		c.nodes[1].setCut(true)
+		c.nodes[1].setIsolated(true)
 		c.nodes[0].x.Mark(2, c.nodes[0].partition(k))
 		time.Sleep(2 * time.Second)
 		if !c.nodes[1].get(k).Covers(c.nodes[0].get(k)) {
-			c.nodes[1].setCut(false)
+			c.nodes[1].setIsolated(false)
 		} else {
 			t.Fatal("a node that nobody reaches was healed")
 		}
@@ -189,8 +189,8 @@ func TestMarksAreServedAtOnce(t *testing.T) {
 	})
 }
 
-func TestPeersThatKnowOtherLayoutsArePutOff(t *testing.T) {
-	lives(t, 1, 3, 16, func(c *cluster) {
+func TestViewMismatchPostponesExchange(t *testing.T) {
+	withCluster(t, 1, 3, 16, func(c *cluster) {
 		keys := c.load(50, 3)
 		before := c.nodes[0].View()
 		after := viewOf(t, before.Active()[0], layoutOf(t, 2, before.Active()[0], 16, 3))
@@ -211,22 +211,22 @@ func TestPeersThatKnowOtherLayoutsArePutOff(t *testing.T) {
 }
 
 func TestUnregisteredNodesTakeNoPart(t *testing.T) {
-	lives(t, 1, 2, 4, func(c *cluster) {
+	withCluster(t, 1, 2, 4, func(c *cluster) {
 		n := c.nodes[0]
 		n.mu.Lock()
-		n.absent = true
+		n.unregistered = true
 		n.mu.Unlock()
 		k := keyAt(1)
 		c.nodes[1].write(k, 2, nil)
 		time.Sleep(time.Minute)
-		if n.holds() > 0 {
+		if n.recordCount() > 0 {
 			t.Error("a node that does not know whether its disk is its own took records")
 		}
 		if err := n.x.Repair(c.t.Context(), Selection{}, func(Progress) {}); !errors.Is(err, ErrUnregistered) {
 			t.Errorf("repair: %v", err)
 		}
 		n.mu.Lock()
-		n.absent = false
+		n.unregistered = false
 		n.mu.Unlock()
 		time.Sleep(40 * time.Second)
 		c.mustAgree("a cycle after it was registered")
@@ -234,8 +234,8 @@ func TestUnregisteredNodesTakeNoPart(t *testing.T) {
 }
 
 func TestBusyPeersAreGivenTime(t *testing.T) {
-	lives(t, 1, 2, 16, func(c *cluster) {
-		c.nodes[1].setCut(true)
+	withCluster(t, 1, 2, 16, func(c *cluster) {
+		c.nodes[1].setIsolated(true)
 		for i := range 500 {
 			c.nodes[0].write(keyAt(i), 2, nil)
 			if i%2 == 0 {
@@ -246,13 +246,13 @@ func TestBusyPeersAreGivenTime(t *testing.T) {
 			c.nodes[1].write(keyAt(i), 2, nil)
 		}
 		refusals := 0
-		c.nodes[1].setRoom(func() (int, time.Duration) {
+		c.nodes[1].setCapacity(func() (int, time.Duration) {
 			if refusals++; refusals%4 != 0 {
 				return 0, 100 * time.Millisecond
 			}
 			return 20, 0
 		})
-		c.nodes[1].setCut(false)
+		c.nodes[1].setIsolated(false)
 		time.Sleep(time.Minute)
 		c.mustAgree("a minute later")
 		if refusals < 8 {
@@ -261,10 +261,10 @@ func TestBusyPeersAreGivenTime(t *testing.T) {
 	})
 }
 
-func TestPeerThatStaysBusyIsPutOff(t *testing.T) {
-	lives(t, 1, 2, 4, func(c *cluster) {
+func TestBusyPeerPostponesExchange(t *testing.T) {
+	withCluster(t, 1, 2, 4, func(c *cluster) {
 		for _, n := range c.nodes {
-			n.setRoom(func() (int, time.Duration) { return 0, time.Second })
+			n.setCapacity(func() (int, time.Duration) { return 0, time.Second })
 		}
 		c.load(40, 2)
 		k := keyAt(1)
@@ -279,16 +279,16 @@ func TestPeerThatStaysBusyIsPutOff(t *testing.T) {
 	})
 }
 
-func TestRepairsGiveWayToClients(t *testing.T) {
-	lives(t, 1, 2, 4, func(c *cluster) {
+func TestRepairsYieldToClients(t *testing.T) {
+	withCluster(t, 1, 2, 4, func(c *cluster) {
 		pressed := 0
 		c.nodes[0].x.Pressure = func() bool { pressed++; return true }
-		c.nodes[1].setCut(true) // its own exchanges would heal it
+		c.nodes[1].setIsolated(true) // its own exchanges would heal it
 		c.load(10, 2)
 		c.nodes[1].write(keyAt(1), 2, nil)
 		e := &exchange{Exchanger: c.nodes[0].x}
 		began := time.Now()
-		if err := e.giveWay(c.t.Context()); err != nil || time.Since(began) != time.Second {
+		if err := e.yieldToClients(c.t.Context()); err != nil || time.Since(began) != time.Second {
 			t.Errorf("gave way for %v, %v", time.Since(began), err)
 		}
 	})
@@ -299,7 +299,7 @@ func TestRepairsGiveWayToClients(t *testing.T) {
 func TestHintsAreWaitedFor(t *testing.T) {
 	for name, lasting := range map[string]time.Duration{"for a while": 3 * time.Second, "without end": time.Hour} {
 		t.Run(name, func(t *testing.T) {
-			lives(t, 1, 2, 4, func(c *cluster) {
+			withCluster(t, 1, 2, 4, func(c *cluster) {
 				c.load(100, 2)
 				time.Sleep(5 * time.Second)
 				missed := make(map[kv.Key]kv.Record)
@@ -315,9 +315,9 @@ func TestHintsAreWaitedFor(t *testing.T) {
 					}
 				})
 				e := &exchange{Exchanger: c.nodes[0].x, peer: 2}
-				e.land = e.surveyor.territory(c.nodes[0].View())
-				e.shares = e.land.shares(2)
-				if err := c.nodes[0].x.converse(c.t.Context(), e); err != nil {
+				e.ownership = e.ownerships.forView(c.nodes[0].View())
+				e.shares = e.ownership.sharedWith(2)
+				if err := c.nodes[0].x.runExchange(c.t.Context(), e); err != nil {
 					t.Fatal(err)
 				}
 				took := time.Since(began)
@@ -330,47 +330,47 @@ func TestHintsAreWaitedFor(t *testing.T) {
 }
 
 func TestSourceThatRestartsIsNotMerged(t *testing.T) {
-	lives(t, 1, 2, 4, func(c *cluster) {
+	withCluster(t, 1, 2, 4, func(c *cluster) {
 		c.load(100, 2)
 		time.Sleep(10 * time.Second)
 		n, source := c.nodes[0], c.nodes[1]
-		n.fall()
-		land := n.x.surveyor.territory(n.View())
-		e := &exchange{Exchanger: n.x, peer: 2, land: land, shares: land.shares(2), eager: true}
-		e.meetsAfter(source)
-		if err := n.x.converse(c.t.Context(), e); !errors.Is(err, errRestarted) {
+		n.wipeDisk()
+		ownership := n.x.ownerships.forView(n.View())
+		e := &exchange{Exchanger: n.x, peer: 2, ownership: ownership, shares: ownership.sharedWith(2), catchUp: true}
+		e.simulateRestartOf(source)
+		if err := n.x.runExchange(c.t.Context(), e); !errors.Is(err, errRestarted) {
 			t.Errorf("an exchange with a source that fell meanwhile: %v", err)
 		}
 	})
 }
 
 func TestSourceThatRestartsAmidAStreamIsNotMerged(t *testing.T) {
-	lives(t, 1, 2, 4, func(c *cluster) {
+	withCluster(t, 1, 2, 4, func(c *cluster) {
 		c.load(100, 2)
 		time.Sleep(10 * time.Second)
 		n, source := c.nodes[0], c.nodes[1]
-		n.fall()
-		c.hook("stream", source.fall)
-		land := n.x.surveyor.territory(n.View())
-		e := &exchange{Exchanger: n.x, peer: 2, land: land, shares: land.shares(2), eager: true}
-		if err := n.x.converse(c.t.Context(), e); !errors.Is(err, errRestarted) {
+		n.wipeDisk()
+		c.hook("stream", source.wipeDisk)
+		ownership := n.x.ownerships.forView(n.View())
+		e := &exchange{Exchanger: n.x, peer: 2, ownership: ownership, shares: ownership.sharedWith(2), catchUp: true}
+		if err := n.x.runExchange(c.t.Context(), e); !errors.Is(err, errRestarted) {
 			t.Errorf("a stream from a source that was emptied meanwhile: %v", err)
 		}
 	})
 }
 
 func TestEmptyLeavesAreStreamed(t *testing.T) {
-	lives(t, 1, 2, 1, func(c *cluster) {
+	withCluster(t, 1, 2, 1, func(c *cluster) {
 		c.load(20, 2)
 		time.Sleep(5 * time.Second)
 		for i := range 60 {
 			c.nodes[1].write(keyAt(100+i), 2, nil)
 		}
 		e := &exchange{Exchanger: c.nodes[0].x, peer: 2}
-		e.land = e.surveyor.territory(c.nodes[0].View())
-		e.shares = e.land.shares(2)
+		e.ownership = e.ownerships.forView(c.nodes[0].View())
+		e.shares = e.ownership.sharedWith(2)
 		began := time.Now()
-		if err := c.nodes[0].x.converse(c.t.Context(), e); err != nil {
+		if err := c.nodes[0].x.runExchange(c.t.Context(), e); err != nil {
 			t.Fatal(err)
 		}
 		if n := c.nodes[0].streamed; n < 40 || n > 60 {
@@ -385,53 +385,55 @@ func TestEmptyLeavesAreStreamed(t *testing.T) {
 
 // TestMergeIsNotCutShort has a source tell more keys than a message holds.
 func TestMergeIsNotCutShort(t *testing.T) {
-	lives(t, 1, 2, 1, func(c *cluster) {
+	withCluster(t, 1, 2, 1, func(c *cluster) {
 		c.load(1500, 2)
 		kept := c.nodes[0].snapshot()
 		long := strings.Repeat("x", 2000)
 		for i := range 2500 {
 			c.nodes[1].write(kv.Key{Bucket: "b", Name: fmt.Sprint(i, long)}, 2, nil)
 		}
-		c.nodes[0].fall() // which has most of it on its disk still
+		c.nodes[0].wipeDisk() // which has most of it on its disk still
 		for i := range 1500 {
 			c.nodes[0].merge(keyAt(i), kept[keyAt(i)])
 		}
 		time.Sleep(20 * time.Second) // a merge that is claimed is checked
-		if c.nodes[0].owing() > 0 {
+		if c.nodes[0].pendingPartitions() > 0 {
 			t.Error("the merge did not come to an end")
 		}
 		c.mustAgree("then")
 	})
 }
 
-func TestNudgesEndInTime(t *testing.T) {
-	lives(t, 1, 2, 1, func(c *cluster) {
+func TestRepairRequestsGiveUpOnBusyPeer(t *testing.T) {
+	withCluster(t, 1, 2, 1, func(c *cluster) {
 		c.load(300, 2)
 		time.Sleep(5 * time.Second)
-		c.nodes[1].setRoom(func() (int, time.Duration) { return 0, time.Second })
+		c.nodes[1].setCapacity(func() (int, time.Duration) { return 0, time.Second })
 		c.nodes[0].write(keyAt(1), 2, nil)
 		e := &exchange{Exchanger: c.nodes[0].x, peer: 2}
-		e.land = e.surveyor.territory(c.nodes[0].View())
-		e.shares = e.land.shares(2)
+		e.ownership = e.ownerships.forView(c.nodes[0].View())
+		e.shares = e.ownership.sharedWith(2)
 		began := time.Now()
-		if err := c.nodes[0].x.converse(c.t.Context(), e); !errors.Is(err, errBusy) || time.Since(began) > 20*time.Second {
+		if err := c.nodes[0].x.runExchange(c.t.Context(), e); !errors.Is(err, errBusy) || time.Since(began) > 20*time.Second {
 			t.Errorf("a peer that never has room: %v after %v", err, time.Since(began))
 		}
 	})
 }
 
-// meetsAfter has the exchange believe that it began before the peer's last start.
-func (e *exchange) meetsAfter(peer *node) { e.starts, e.met = peer.Starts()-1, true }
+// simulateRestartOf has the exchange believe that it began before the peer's last start.
+func (e *exchange) simulateRestartOf(peer *node) {
+	e.peerStarts, e.hasPeerStarts = peer.Starts()-1, true
+}
 
-func TestDamageIsHealedAndTrusted(t *testing.T) {
+func TestDamagedLeafIsRepaired(t *testing.T) {
 	for name, lost := range map[string]bool{"a record cannot be read": false, "a record is gone": true} {
 		t.Run(name, func(t *testing.T) {
-			lives(t, 1, 3, 4, func(c *cluster) {
+			withCluster(t, 1, 3, 4, func(c *cluster) {
 				keys := c.load(100, 3)
 				time.Sleep(5 * time.Second)
 				n := c.nodes[0]
-				n.rot(keys[5], lost)
-				n.rot(keys[6], lost)
+				n.corruptRecord(keys[5], lost)
+				n.corruptRecord(keys[6], lost)
 				n.x.Suspect(n.partition(keys[5]), keys[5].Leaf())
 				time.Sleep(time.Second)
 				if n.get(keys[5]).Absent() {
@@ -440,8 +442,8 @@ func TestDamageIsHealedAndTrusted(t *testing.T) {
 				time.Sleep(2 * time.Hour) // two walks
 				c.mustAgree("after the scrub")
 				s := n.x.Stats().Scrub
-				if n.doubts() > 0 || n.rebuilt < 2 || s.Damaged < 2 || s.Leaves < 2*4*256 {
-					t.Errorf("%d leaves are doubted, %d were rebuilt, %+v", n.doubts(), n.rebuilt, s)
+				if n.suspectCount() > 0 || n.rebuilt < 2 || s.Damaged < 2 || s.Leaves < 2*4*256 {
+					t.Errorf("%d leaves are doubted, %d were rebuilt, %+v", n.suspectCount(), n.rebuilt, s)
 				}
 			})
 		})
@@ -451,7 +453,7 @@ func TestDamageIsHealedAndTrusted(t *testing.T) {
 // What is lost of values is fetched from whoever has it, at once where a read
 // noticed; what nobody can give now is tried again.
 func TestLostValuesAreFetched(t *testing.T) {
-	lives(t, 1, 3, 4, func(c *cluster) {
+	withCluster(t, 1, 3, 4, func(c *cluster) {
 		keys := c.load(100, 3)
 		n := c.nodes[0]
 		for _, other := range c.nodes[1:] { // of the last one nobody has the value
@@ -476,37 +478,37 @@ func TestLostValuesAreFetched(t *testing.T) {
 		}
 		c.nodes[2].setLost(keys[7], false)
 		time.Sleep(2 * time.Minute)
-		if n.lacksValue(keys[7]) || n.doubts() > 0 {
+		if n.lacksValue(keys[7]) || n.suspectCount() > 0 {
 			t.Error("what somebody can give now was not fetched")
 		}
 	})
 }
 
-func TestDoubtLastsWhileAnOwnerIsAway(t *testing.T) {
-	lives(t, 1, 3, 4, func(c *cluster) {
+func TestLeafStaysSuspectWhileReplicaIsDown(t *testing.T) {
+	withCluster(t, 1, 3, 4, func(c *cluster) {
 		keys := c.load(100, 3)
 		n := c.nodes[0]
-		c.nodes[2].setCut(true)
-		n.rot(keys[5], true)
+		c.nodes[2].setIsolated(true)
+		n.corruptRecord(keys[5], true)
 		n.x.Suspect(n.partition(keys[5]), keys[5].Leaf())
 		time.Sleep(time.Minute)
-		if n.get(keys[5]).Absent() || n.doubts() != 1 {
-			t.Errorf("%d leaves are doubted with one owner away", n.doubts())
+		if n.get(keys[5]).Absent() || n.suspectCount() != 1 {
+			t.Errorf("%d leaves are doubted with one owner away", n.suspectCount())
 		}
-		c.nodes[2].setCut(false)
+		c.nodes[2].setIsolated(false)
 		time.Sleep(10 * time.Second)
-		if n.doubts() != 0 {
+		if n.suspectCount() != 0 {
 			t.Error("the leaf was merged from all owners and is doubted still")
 		}
 	})
 }
 
-func TestDamageThatNobodyCanHealDoesNotSpin(t *testing.T) {
-	lives(t, 1, 2, 4, func(c *cluster) {
+func TestUnrepairableDamageDoesNotSpin(t *testing.T) {
+	withCluster(t, 1, 2, 4, func(c *cluster) {
 		c.load(20, 2)
 		k := keyAt(100)
 		c.nodes[0].write(k, 2, nil)
-		c.nodes[0].rot(k, false)
+		c.nodes[0].corruptRecord(k, false)
 		time.Sleep(10 * time.Minute)
 		if n := c.nodes[0].rebuilt; n > 10 {
 			t.Errorf("a leaf was rebuilt %d times in ten minutes", n)
@@ -515,7 +517,7 @@ func TestDamageThatNobodyCanHealDoesNotSpin(t *testing.T) {
 }
 
 func TestOldestClean(t *testing.T) {
-	lives(t, 1, 3, 8, func(c *cluster) {
+	withCluster(t, 1, 3, 8, func(c *cluster) {
 		began := time.Now()
 		c.load(50, 3)
 		time.Sleep(5 * time.Minute)
@@ -524,7 +526,7 @@ func TestOldestClean(t *testing.T) {
 			t.Errorf("the oldest clean exchange was %v ago", age)
 		}
 		cutAt := time.Now()
-		c.nodes[1].setCut(true)
+		c.nodes[1].setIsolated(true)
 		time.Sleep(10 * time.Minute)
 		if at := n.x.Stats().OldestClean; at.Before(began) || at.After(cutAt) {
 			t.Errorf("with a peer away since %v the oldest clean exchange was at %v", cutAt, at)
@@ -532,23 +534,23 @@ func TestOldestClean(t *testing.T) {
 	})
 }
 
-func TestCleanIsWhatWasFoundTheSame(t *testing.T) {
-	var c counts
+func TestOnlyEqualPartitionsCountAsClean(t *testing.T) {
+	var c statsCollector
 	began := time.Unix(1e9, 0)
-	land := &territory{peers: []neighbor{{id: 2, shares: []share{{partition: 0}, {partition: 1}, {partition: 2}, {partition: 3}}}}}
-	c.survey(began, land)
+	ownership := &ownershipMap{peers: []peerShares{{id: 2, shares: []sharedPartition{{partition: 0}, {partition: 1}, {partition: 2}, {partition: 3}}}}}
+	c.updateOwnership(began, ownership)
 	later := began.Add(time.Minute)
-	e := &exchange{peer: 2, shares: land.peers[0].shares, verdicts: []verdict{same, healed, left, unfinished}}
-	c.add(e, later)
-	e.eager = true
-	c.add(e, later.Add(time.Minute))
+	e := &exchange{peer: 2, shares: ownership.peers[0].shares, results: []syncResult{resultEqual, resultRepaired, resultSkipped, resultUnfinished}}
+	c.addExchange(e, later)
+	e.catchUp = true
+	c.addExchange(e, later.Add(time.Minute))
 	for p, want := range []time.Time{later, began, began, began} {
-		if got := c.clean[pair{2, uint16(p)}]; !got.Equal(want) {
-			t.Errorf("after %v: clean at %v, not at %v", e.verdicts[p], got, want)
+		if got := c.clean[peerPartition{2, uint16(p)}]; !got.Equal(want) {
+			t.Errorf("after %v: clean at %v, not at %v", e.results[p], got, want)
 		}
 	}
-	land.peers[0].shares = land.peers[0].shares[:1]
-	if c.survey(later, land); len(c.clean) != 1 || !c.clean[pair{2, 0}].Equal(later) {
+	ownership.peers[0].shares = ownership.peers[0].shares[:1]
+	if c.updateOwnership(later, ownership); len(c.clean) != 1 || !c.clean[peerPartition{2, 0}].Equal(later) {
 		t.Errorf("after a change of layouts: %v", c.clean)
 	}
 	if s := c.stats; s.Exchanges != 6 || s.Clean != 1 || s.PutOff != 2 {
@@ -556,10 +558,10 @@ func TestCleanIsWhatWasFoundTheSame(t *testing.T) {
 	}
 }
 
-func TestRunEndsWhatItBegan(t *testing.T) {
-	lives(t, 1, 3, 16, func(c *cluster) {
+func TestRunStopsItsGoroutines(t *testing.T) {
+	withCluster(t, 1, 3, 16, func(c *cluster) {
 		c.load(300, 3)
-		c.nodes[0].fall()
+		c.nodes[0].wipeDisk()
 		time.Sleep(1003 * time.Millisecond) // amid everything
 		ended := make(chan struct{})
 		go func() {
@@ -577,7 +579,7 @@ func TestRunEndsWhatItBegan(t *testing.T) {
 }
 
 func TestRepairNow(t *testing.T) {
-	lives(t, 1, 3, 16, func(c *cluster) {
+	withCluster(t, 1, 3, 16, func(c *cluster) {
 		keys := c.load(100, 3)
 		time.Sleep(5 * time.Second)
 		for i, n := range c.nodes {
@@ -595,7 +597,7 @@ func TestRepairNow(t *testing.T) {
 }
 
 func TestRepairOfASelection(t *testing.T) {
-	lives(t, 1, 3, 16, func(c *cluster) {
+	withCluster(t, 1, 3, 16, func(c *cluster) {
 		c.load(100, 3)
 		time.Sleep(5 * time.Second)
 		n := c.nodes[0]
@@ -626,7 +628,7 @@ func TestRepairOfASelection(t *testing.T) {
 		if err := repair(Selection{Partition: &none}); !errors.Is(err, ErrNothingSelected) {
 			t.Errorf("repair of a partition that is not there: %v", err)
 		}
-		c.nodes[1].setCut(true)
+		c.nodes[1].setIsolated(true)
 		err := repair(Selection{Node: 2})
 		failed, _ := errors.AsType[*RepairError](err)
 		if !errors.Is(err, errRefused) || failed == nil || len(failed.Peers) != 1 || failed.Peers[0].Peer != 2 || failed.Peers[0].Partitions < 1 {

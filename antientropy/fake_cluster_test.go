@@ -39,7 +39,7 @@ type cluster struct {
 	ended sync.WaitGroup
 
 	mu    sync.Mutex
-	fault trouble
+	fault faultRates
 	seen  map[string]uint64 // messages so far, by what they are
 	trace []string
 	calls map[string]int // by kind
@@ -48,9 +48,9 @@ type cluster struct {
 	scanned atomic.Int64 // records, by all nodes
 }
 
-// trouble is what is wrong with the network, each as one of so many messages;
+// faultRates is what is wrong with the network, each as one of so many messages;
 // zero: never.
-type trouble struct {
+type faultRates struct {
 	refused, lostRequest, lostReply, busy uint64
 	partial                               uint64 // of some keys nothing can be had
 }
@@ -64,8 +64,8 @@ func busyError(pause time.Duration) error {
 	return &kv.Error{Code: kv.CodeOverloaded, Message: "busy", RetryAfter: pause}
 }
 
-// lives runs fn on a cluster of so many nodes in a bubble of virtual time.
-func lives(t *testing.T, seed uint64, size, partitions int, fn func(c *cluster)) {
+// withCluster runs fn on a cluster of so many nodes in a bubble of virtual time.
+func withCluster(t *testing.T, seed uint64, size, partitions int, fn func(c *cluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, seed, size, partitions)
@@ -139,36 +139,36 @@ func (c *cluster) unhook(kind string) func() {
 	return func() {}
 }
 
-func (c *cluster) setFaults(f trouble) {
+func (c *cluster) setFaults(f faultRates) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.fault = f
 }
 
-func (n *node) setCut(cut bool) {
+func (n *node) setIsolated(cut bool) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.cut = cut
+	n.isolated = cut
 }
 
-func (n *node) isCut() bool {
+func (n *node) isIsolated() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.cut
+	return n.isolated
 }
 
 // Connected implements [Peers].
-func (n *node) Connected(id kv.NodeID) bool { return !n.isCut() && !n.c.node(id).isCut() }
+func (n *node) Connected(id kv.NodeID) bool { return !n.isIsolated() && !n.c.node(id).isIsolated() }
 
-// fate is what becomes of one message.
-type fate struct {
-	trouble
+// messagePlan is what becomes of one message.
+type messagePlan struct {
+	faultRates
 
 	delay, back time.Duration
 }
 
-// fateOf depends on nothing but the seed, the message, and how often it was sent.
-func (c *cluster) fateOf(from, to kv.NodeID, kind string, body []byte) fate {
+// planMessage depends on nothing but the seed, the message, and how often it was sent.
+func (c *cluster) planMessage(from, to kv.NodeID, kind string, body []byte) messagePlan {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	name := fmt.Sprintf("%v>%v %s %016x", from, to, kind, xxhash.Sum64(body))
@@ -186,8 +186,8 @@ func (c *cluster) fateOf(from, to kv.NodeID, kind string, body []byte) fate {
 		}
 		return 0
 	}
-	return fate{
-		trouble: trouble{
+	return messagePlan{
+		faultRates: faultRates{
 			refused: happens(c.fault.refused), lostRequest: happens(c.fault.lostRequest),
 			lostReply: happens(c.fault.lostReply), busy: happens(c.fault.busy), partial: happens(c.fault.partial),
 		},
@@ -198,18 +198,18 @@ func (c *cluster) fateOf(from, to kv.NodeID, kind string, body []byte) fate {
 
 // call has serve run on the other node, if the message gets there.
 func (n *node) call(ctx context.Context, to kv.NodeID, kind string, body []byte, serve func(*node) error) error {
-	return n.callWith(ctx, to, kind, body, new(fate), serve)
+	return n.callWith(ctx, to, kind, body, new(messagePlan), serve)
 }
 
 // callWith does so, and tells serve what else is to happen.
 func (n *node) callWith(
-	ctx context.Context, to kv.NodeID, kind string, body []byte, f *fate, serve func(*node) error,
+	ctx context.Context, to kv.NodeID, kind string, body []byte, f *messagePlan, serve func(*node) error,
 ) error {
 	if _, ok := ctx.Deadline(); !ok {
 		n.c.t.Errorf("%s without a deadline", kind)
 	}
 	other := n.c.node(to)
-	*f = n.c.fateOf(n.id, to, kind, body)
+	*f = n.c.planMessage(n.id, to, kind, body)
 	if f.refused == 1 || !n.Connected(to) {
 		return errRefused
 	}
@@ -236,8 +236,8 @@ func (n *node) callWith(
 	return nil
 }
 
-// exchangeOf carries a message that compares, encoded both ways.
-func exchangeOf[Q, A message](
+// roundTrip carries a message that compares, encoded both ways.
+func roundTrip[Q, A message](
 	ctx context.Context, n *node, to kv.NodeID, kind string, req Q,
 	decodeQ func([]byte) (Q, error), serve func(*Responder, kv.NodeID, Q) (A, error), decodeA func([]byte) (A, error),
 ) (A, error) {
@@ -262,39 +262,39 @@ func exchangeOf[Q, A message](
 type peers struct{ *node }
 
 func (n peers) Compare(ctx context.Context, to kv.NodeID, req CompareRequest) (CompareReply, error) {
-	return exchangeOf(ctx, n.node, to, "compare", req, DecodeCompareRequest, (*Responder).Compare, DecodeCompareReply)
+	return roundTrip(ctx, n.node, to, "compare", req, DecodeCompareRequest, (*Responder).Compare, DecodeCompareReply)
 }
 
 func (n peers) Children(ctx context.Context, to kv.NodeID, req ChildrenRequest) (ChildrenReply, error) {
-	return exchangeOf(ctx, n.node, to, "children", req, DecodeChildrenRequest, (*Responder).Children, DecodeChildrenReply)
+	return roundTrip(ctx, n.node, to, "children", req, DecodeChildrenRequest, (*Responder).Children, DecodeChildrenReply)
 }
 
 func (n peers) Keys(ctx context.Context, to kv.NodeID, req KeysRequest) (KeysReply, error) {
-	return exchangeOf(ctx, n.node, to, "keys", req, DecodeKeysRequest, (*Responder).Keys, DecodeKeysReply)
+	return roundTrip(ctx, n.node, to, "keys", req, DecodeKeysRequest, (*Responder).Keys, DecodeKeysReply)
 }
 
 func (n peers) Slices(ctx context.Context, to kv.NodeID, req SlicesRequest) (SlicesReply, error) {
-	return exchangeOf(ctx, n.node, to, "slices", req, DecodeSlicesRequest, (*Responder).Slices, DecodeSlicesReply)
+	return roundTrip(ctx, n.node, to, "slices", req, DecodeSlicesRequest, (*Responder).Slices, DecodeSlicesReply)
 }
 
 func (n peers) Kept(ctx context.Context, to kv.NodeID, req KeptRequest) (KeptReply, error) {
-	return exchangeOf(ctx, n.node, to, "kept", req, DecodeKeptRequest, (*Responder).Kept, DecodeKeptReply)
+	return roundTrip(ctx, n.node, to, "kept", req, DecodeKeptRequest, (*Responder).Kept, DecodeKeptReply)
 }
 
-func (n peers) Late(context.Context, kv.NodeID) (time.Duration, error) { return n.late, nil }
+func (n peers) Late(context.Context, kv.NodeID) (time.Duration, error) { return n.lag, nil }
 
 // Pull implements [Mover].
-func (n *node) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, standIn bool) ([]bool, error) {
+func (n *node) Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) ([]bool, error) {
 	got := make([]kv.Record, len(keys))
 	held := make([]bool, len(keys))
-	var f fate
+	var f messagePlan
 	err := n.callWith(ctx, from, "pull", fmt.Append(nil, keys), &f, func(other *node) error {
 		for i, k := range keys {
 			if got[i], held[i] = other.get(k), f.partial == 0 || i%2 == 0; other.isDamaged(k) {
 				held[i] = false
 			}
-			if standIn {
-				got[i] = got[i].Merge(other.kept(k))
+			if fallback {
+				got[i] = got[i].Merge(other.fallbackRecord(k))
 			}
 		}
 		return nil
@@ -349,7 +349,7 @@ func (n *node) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, _ b
 	var room int
 	var pause time.Duration
 	err := n.call(ctx, to, "nudge", fmt.Append(nil, keys), func(other *node) error {
-		if room, pause = other.roomNow(); room == 0 {
+		if room, pause = other.currentCapacity(); room == 0 {
 			return nil
 		}
 		var err error
@@ -369,17 +369,17 @@ func (c *cluster) count(kind string) int {
 	return c.calls[kind]
 }
 
-// traced returns what was sent, in the order of time and then of names.
-func (c *cluster) traced() string {
+// sortedTrace returns what was sent, in the order of time and then of names.
+func (c *cluster) sortedTrace() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	slices.Sort(c.trace)
 	return strings.Join(c.trace, "\n")
 }
 
-// divergent returns the keys that an owner lacks or holds otherwise than
+// divergentKeys returns the keys that an owner lacks or holds otherwise than
 // another.
-func (c *cluster) divergent() []string {
+func (c *cluster) divergentKeys() []string {
 	whole := make(map[kv.Key]kv.Record)
 	for _, n := range c.nodes {
 		for k, r := range n.snapshot() {
@@ -404,7 +404,7 @@ func (c *cluster) divergent() []string {
 
 func (c *cluster) mustAgree(when string) {
 	c.t.Helper()
-	if d := c.divergent(); len(d) > 0 {
+	if d := c.divergentKeys(); len(d) > 0 {
 		c.t.Errorf("%s %d replicas differ: %s", when, len(d), strings.Join(d[:min(len(d), 10)], "; "))
 	}
 }
@@ -420,13 +420,13 @@ func (c *cluster) load(keys, n int) []kv.Key {
 	for i := range keys {
 		k := keyAt(i)
 		list = append(list, k)
-		c.spread(k, uint8(n))
+		c.writeReplicated(k, uint8(n))
 	}
 	return list
 }
 
-// spread writes the key at its first owner and gives it to all the others.
-func (c *cluster) spread(k kv.Key, n uint8) {
+// writeReplicated writes the key at its first owner and gives it to all the others.
+func (c *cluster) writeReplicated(k kv.Key, n uint8) {
 	owners := c.ownersOf(k, n)
 	r := owners[0].write(k, n, nil)
 	for _, o := range owners[1:] {

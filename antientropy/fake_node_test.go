@@ -26,34 +26,34 @@ type node struct {
 	x      *Exchanger
 	random *rand.Rand // of the test's goroutine
 
-	mu         sync.Mutex
-	view       ring.View
-	cut        bool // nobody reaches it, and it reaches nobody
-	absent     bool // not registered
-	starts     uint64
-	session    uint64
-	records    map[kv.Key]kv.Record
-	leaves     map[leafID][]kv.Key // sorted
-	trees      map[merkle.ID]*merkle.Tree
-	damaged    map[kv.Key]bool
-	valueless  map[kv.Key]bool // the values of these are lost
-	doubted    map[leafID]bool
-	sources    map[uint16][]kv.NodeID             // still to be merged
-	promised   map[kv.NodeID]map[kv.Key]kv.Record // what the others held when this node fell
-	rebuilt    int
-	room       func() (room int, pause time.Duration) // for nudges
-	pulledKeys int
-	streamed   int
-	late       time.Duration // of the others
-	shelf      map[kv.Slot]kv.Record
+	mu           sync.Mutex
+	view         ring.View
+	isolated     bool // nobody reaches it, and it reaches nobody
+	unregistered bool // not registered
+	starts       uint64
+	session      uint64
+	records      map[kv.Key]kv.Record
+	leaves       map[leafID][]kv.Key // sorted
+	trees        map[merkle.ID]*merkle.Tree
+	damaged      map[kv.Key]bool
+	valueless    map[kv.Key]bool // the values of these are lost
+	suspects     map[leafID]bool
+	sources      map[uint16][]kv.NodeID             // still to be merged
+	expected     map[kv.NodeID]map[kv.Key]kv.Record // what the others held when this node fell
+	rebuilt      int
+	capacity     func() (room int, pause time.Duration) // for nudges
+	pulledKeys   int
+	streamed     int
+	lag          time.Duration // of the others
+	fallback     map[kv.Slot]kv.Record
 }
 
 func newNode(c *cluster, id kv.NodeID, view ring.View) *node {
 	n := &node{c: c, id: id, view: view, starts: 1, random: rand.New(rand.NewPCG(c.seed, uint64(id)))}
-	n.doubted = make(map[leafID]bool)
+	n.suspects = make(map[leafID]bool)
 	n.sources = make(map[uint16][]kv.NodeID)
-	n.room = func() (int, time.Duration) { return 64, 0 }
-	n.empty()
+	n.capacity = func() (int, time.Duration) { return 64, 0 }
+	n.resetStore()
 	n.x = New(Config{
 		Self: id, View: n.View, Node: n, Doubts: n, Peers: peers{n}, Mover: n,
 		Now: time.Now, Random: n.random.Uint64, Log: zap.NewNop(), Scrub: time.Hour,
@@ -89,7 +89,7 @@ func owns(v ring.View, k kv.Key, nmax uint8, id kv.NodeID) bool {
 
 // What the node holds.
 
-func (n *node) empty() {
+func (n *node) resetStore() {
 	n.records = make(map[kv.Key]kv.Record)
 	n.leaves = make(map[leafID][]kv.Key)
 	n.trees = make(map[merkle.ID]*merkle.Tree)
@@ -167,7 +167,7 @@ func (n *node) isDamaged(k kv.Key) bool {
 	return n.damaged[k]
 }
 
-func (n *node) holds() int {
+func (n *node) recordCount() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	return len(n.records) - len(n.damaged)
@@ -235,33 +235,33 @@ func (n *node) Lookup(_ uint16, k kv.Key) (kv.Record, uint64, error) {
 	return n.records[k], digestOf(k, n.records[k]), nil
 }
 
-// keep puts a record on the shelf for an owner.
-func (n *node) keep(target kv.NodeID, k kv.Key, r kv.Record) {
+// storeFallback puts a record on the shelf for an owner.
+func (n *node) storeFallback(target kv.NodeID, k kv.Key, r kv.Record) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if n.shelf == nil {
-		n.shelf = make(map[kv.Slot]kv.Record)
+	if n.fallback == nil {
+		n.fallback = make(map[kv.Slot]kv.Record)
 	}
-	n.shelf[kv.Slot{Target: target, Partition: n.partition(k), Key: k}] = r
+	n.fallback[kv.Slot{Target: target, Partition: n.partition(k), Key: k}] = r
 }
 
-// KeptFor implements [Shelf].
+// KeptFor implements [FallbackStore].
 func (n *node) KeptFor() []kv.NodeID {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	out := make([]kv.NodeID, 0, len(n.shelf))
-	for slot := range n.shelf {
+	out := make([]kv.NodeID, 0, len(n.fallback))
+	for slot := range n.fallback {
 		out = append(out, slot.Target)
 	}
 	slices.Sort(out)
 	return slices.Compact(out)
 }
 
-// ScanKept implements [Shelf].
+// ScanKept implements [FallbackStore].
 func (n *node) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn func(kv.Key, kv.Record, uint64) error) error {
 	n.mu.Lock()
 	var keys []kv.Key
-	for slot := range n.shelf {
+	for slot := range n.fallback {
 		if slot.Target == target && slot.Partition == partition && slot.Key.Compare(after) > 0 {
 			keys = append(keys, slot.Key)
 		}
@@ -269,7 +269,7 @@ func (n *node) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn fun
 	n.mu.Unlock()
 	slices.SortFunc(keys, kv.Key.Compare)
 	for _, k := range keys {
-		r := n.kept(k)
+		r := n.fallbackRecord(k)
 		if err := fn(k, r, digestOf(k, r)); err != nil {
 			return err
 		}
@@ -277,11 +277,11 @@ func (n *node) ScanKept(target kv.NodeID, partition uint16, after kv.Key, fn fun
 	return nil
 }
 
-// kept returns what the node keeps of a key for others.
-func (n *node) kept(k kv.Key) (r kv.Record) {
+// fallbackRecord returns what the node keeps of a key for others.
+func (n *node) fallbackRecord(k kv.Key) (r kv.Record) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for slot, kept := range n.shelf {
+	for slot, kept := range n.fallback {
 		if slot.Key == k {
 			r = r.Merge(kept)
 		}
@@ -289,11 +289,11 @@ func (n *node) kept(k kv.Key) (r kv.Record) {
 	return r
 }
 
-// rot damages a record, or loses it without a trace in the trees.
-func (n *node) rot(k kv.Key, lost bool) {
+// corruptRecord damages a record, or loses it without a trace in the trees.
+func (n *node) corruptRecord(k kv.Key, lost bool) {
 	for _, o := range n.c.nodes { // nobody can get it from here any more
 		o.mu.Lock()
-		delete(o.promised[n.id], k)
+		delete(o.expected[n.id], k)
 		o.mu.Unlock()
 	}
 	n.mu.Lock()
@@ -319,7 +319,7 @@ func (n *node) leaf(id leafID, nmax uint8) merkle.Leaf {
 	return l
 }
 
-// CheckLeaf implements [Leaves].
+// CheckLeaf implements [LeafChecker].
 func (n *node) CheckLeaf(partition uint16, leaf uint8) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -335,10 +335,10 @@ func (n *node) CheckLeaf(partition uint16, leaf uint8) error {
 	return nil
 }
 
-// Patrol implements [Leaves].
+// Patrol implements [LeafChecker].
 func (n *node) Patrol(time.Duration, func(uint16, uint8)) error { return nil }
 
-// RebuildLeaf implements [Leaves].
+// RebuildLeaf implements [LeafChecker].
 func (n *node) RebuildLeaf(partition uint16, leaf uint8, done func(error)) error {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -352,7 +352,7 @@ func (n *node) RebuildLeaf(partition uint16, leaf uint8, done func(error)) error
 	return nil
 }
 
-// CheckValues implements [Values]. Every record has one value outside.
+// CheckValues implements [ValueChecker]. Every record has one value outside.
 func (n *node) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.Version)) (int, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -365,7 +365,7 @@ func (n *node) CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.Ve
 	return len(keys), nil
 }
 
-// PullValue implements [Values].
+// PullValue implements [ValueChecker].
 func (n *node) PullValue(ctx context.Context, from kv.NodeID, key kv.Key, _ kv.Version) error {
 	err := n.call(ctx, from, "value", []byte(key.Name), func(other *node) error {
 		if other.lacksValue(key) {
@@ -393,31 +393,31 @@ func (n *node) lacksValue(k kv.Key) bool {
 	return n.valueless[k] || n.records[k].Absent()
 }
 
-// Doubt implements [Doubts].
+// Doubt implements [SuspectLeaves].
 func (n *node) Doubt(partition uint16, leaf uint8) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.doubted[leafID{partition, leaf}] = true
+	n.suspects[leafID{partition, leaf}] = true
 }
 
-// Doubted implements [Doubts].
+// Doubted implements [SuspectLeaves].
 func (n *node) Doubted(partition uint16, leaf uint8) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.doubted[leafID{partition, leaf}]
+	return n.suspects[leafID{partition, leaf}]
 }
 
-// Trust implements [Doubts].
+// Trust implements [SuspectLeaves].
 func (n *node) Trust(partition uint16, leaf uint8) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	delete(n.doubted, leafID{partition, leaf})
+	delete(n.suspects, leafID{partition, leaf})
 }
 
-func (n *node) doubts() int {
+func (n *node) suspectCount() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return len(n.doubted)
+	return len(n.suspects)
 }
 
 // Starts implements the count of starts.
@@ -427,14 +427,14 @@ func (n *node) Starts() uint64 {
 	return n.starts
 }
 
-// Registered implements [Ledger].
+// Registered implements [SyncTracker].
 func (n *node) Registered() bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return !n.absent
+	return !n.unregistered
 }
 
-// Sources implements [Ledger].
+// Sources implements [SyncTracker].
 func (n *node) Sources(partition uint16, owners []kv.NodeID) ([]kv.NodeID, uint64) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -442,7 +442,7 @@ func (n *node) Sources(partition uint16, owners []kv.NodeID) ([]kv.NodeID, uint6
 	return left, n.starts
 }
 
-// Merged implements [Ledger]. It checks that it is true.
+// Merged implements [SyncTracker]. It checks that it is true.
 func (n *node) Heed(context.Context, kv.NodeID, []uint16) error { return nil }
 
 func (n *node) Merged(partition uint16, source kv.NodeID, starts, epoch uint64) error {
@@ -454,7 +454,7 @@ func (n *node) Merged(partition uint16, source kv.NodeID, starts, epoch uint64) 
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	for k, r := range n.promised[source] {
+	for k, r := range n.expected[source] {
 		if n.partition(k) == partition && owns(n.view, k, r.NMax, n.id) && !n.records[k].Covers(r) {
 			n.c.t.Errorf("node %v merged partition %d from %v, but not %v", n.id, partition, source, k)
 		}
@@ -463,42 +463,42 @@ func (n *node) Merged(partition uint16, source kv.NodeID, starts, epoch uint64) 
 	return nil
 }
 
-// promise remembers what all nodes hold now: of each source the node will have
+// snapshotSources remembers what all nodes hold now: of each source the node will have
 // to hold as much when it says that it merged from it.
-func (n *node) promise() {
+func (n *node) snapshotSources() {
 	promised := make(map[kv.NodeID]map[kv.Key]kv.Record)
 	for _, o := range n.c.nodes {
 		promised[o.id] = o.snapshot()
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.promised = promised
+	n.expected = promised
 }
 
-// setRoom says how a node answers to nudges.
-func (n *node) setRoom(room func() (keys int, pause time.Duration)) {
+// setCapacity says how a node answers to nudges.
+func (n *node) setCapacity(room func() (keys int, pause time.Duration)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.room = room
+	n.capacity = room
 }
 
-func (n *node) roomNow() (keys int, pause time.Duration) {
+func (n *node) currentCapacity() (keys int, pause time.Duration) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	return n.room()
+	return n.capacity()
 }
 
-// fall empties the node, which knows that and has to merge all again.
-func (n *node) fall() {
-	n.promise()
+// wipeDisk empties the node, which knows that and has to merge all again.
+func (n *node) wipeDisk() {
+	n.snapshotSources()
 	for _, o := range n.c.nodes { // nobody can get it from here any more
 		o.mu.Lock()
-		delete(o.promised, n.id)
+		delete(o.expected, n.id)
 		o.mu.Unlock()
 	}
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.empty()
+	n.resetStore()
 	n.starts++
 	for p := range n.view.Partitions() {
 		owners := n.view.Owners(ring.Partition(p), kv.MaxN)
@@ -508,7 +508,7 @@ func (n *node) fall() {
 	}
 }
 
-func (n *node) owing() int {
+func (n *node) pendingPartitions() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	open := 0

@@ -14,8 +14,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// fedNode is a feeder of a node with two members, to which a third one comes.
-type fedNode struct {
+// feederHarness is a feeder of a node with two members, to which a third one comes.
+type feederHarness struct {
 	*Feeder
 
 	t       *testing.T
@@ -24,16 +24,16 @@ type fedNode struct {
 	err     error
 }
 
-func feeds(t *testing.T, fn func(n *fedNode, two, proposed, three ring.View)) {
+func withFeeder(t *testing.T, fn func(n *feederHarness, two, proposed, three ring.View)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		two := viewOf(t, layoutOf(t, 1, nil, 8, 2))
-		next := following(t, two, 3)
+		next := nextLayout(t, two, 3)
 		three, err := two.With(next)
 		if err != nil {
 			t.Fatal(err)
 		}
-		n := &fedNode{t: t}
+		n := &feederHarness{t: t}
 		n.now.Store(&two)
 		n.Feeder = NewFeeder(func() ring.View { return *n.now.Load() }, func(_ context.Context, to kv.NodeID, keys []kv.Key) error {
 			if to != 3 {
@@ -54,18 +54,18 @@ func feeds(t *testing.T, fn func(n *fedNode, two, proposed, three ring.View)) {
 }
 
 // write changes numbered keys of a partition, and waits until they have been told.
-func (n *fedNode) write(partition uint16, from, to int) {
+func (n *feederHarness) write(partition uint16, from, to int) {
 	for i := from; i < to; i++ {
 		n.Changed(partition, kv.Key{Name: strconv.Itoa(i)})
 	}
-	_ = deadline.Sleep(n.t.Context(), 2*feedEvery)
+	_ = deadline.Sleep(n.t.Context(), 2*feedInterval)
 	synctest.Wait()
 }
 
 // TestFeeder: who copies hears of what is written to what it copies, each key once in a
 // while, and of nothing once the layout is one.
 func TestFeeder(t *testing.T) {
-	feeds(t, func(n *fedNode, _, proposed, three ring.View) {
+	withFeeder(t, func(n *feederHarness, _, proposed, three ring.View) {
 		n.write(0, 0, 5)
 		n.Copies(3, 0)
 		n.write(0, 0, 5)
@@ -84,20 +84,20 @@ func TestFeeder(t *testing.T) {
 		n.now.Store(&three)
 		n.write(0, 0, 5)
 		n.write(0, 0, 5)
-		if n.Told() != 2 || n.busy.Load() {
-			t.Errorf("%d keys told, and it goes on after the change: %t", n.Told(), n.busy.Load())
+		if n.Told() != 2 || n.active.Load() {
+			t.Errorf("%d keys told, and it goes on after the change: %t", n.Told(), n.active.Load())
 		}
 	})
 }
 
 // TestFeederIsBounded: what a node does not take is forgotten, comparisons find it.
 func TestFeederIsBounded(t *testing.T) {
-	feeds(t, func(n *fedNode, _, proposed, _ ring.View) {
+	withFeeder(t, func(n *feederHarness, _, proposed, _ ring.View) {
 		n.now.Store(&proposed)
 		n.Copies(3, 0)
-		n.write(0, 0, 2*mostNews)
-		if len(n.fetched) != mostNews {
-			t.Errorf("%d keys told, want %d", len(n.fetched), mostNews)
+		n.write(0, 0, 2*maxQueuedKeys)
+		if len(n.fetched) != maxQueuedKeys {
+			t.Errorf("%d keys told, want %d", len(n.fetched), maxQueuedKeys)
 		}
 		n.err = errors.New("away")
 		n.write(0, 0, 5)

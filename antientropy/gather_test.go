@@ -9,29 +9,29 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// hand has a write of a key be held by a stand-in alone, and returns it.
-func (c *cluster) hand(k kv.Key, by *node, n uint8) kv.Record {
+// writeToFallback has a write of a key be held by a stand-in alone, and returns it.
+func (c *cluster) writeToFallback(k kv.Key, by *node, n uint8) kv.Record {
 	owners := c.ownersOf(k, n)
 	r := owners[0].write(k, n, nil)
-	by.keep(owners[0].id, k, r)
+	by.storeFallback(owners[0].id, k, r)
 	owners[0].mu.Lock()
 	defer owners[0].mu.Unlock()
 	owners[0].set(k, kv.Record{NMax: n}) // as if it had never heard of it
 	return r
 }
 
-// standIn returns a node that does not own the key.
-func (c *cluster) standIn(k kv.Key) *node {
+// fallbackFor returns a node that does not own the key.
+func (c *cluster) fallbackFor(k kv.Key) *node {
 	owners := c.ownersOf(k, 3)
 	return c.nodes[slices.IndexFunc(c.nodes, func(n *node) bool { return !slices.Contains(owners, n) })]
 }
 
-func TestGatherTakesWhatStandInsKeep(t *testing.T) {
-	lives(t, 1, 5, 8, func(c *cluster) {
+func TestMergeFromAllIncludesFallbackRecords(t *testing.T) {
+	withCluster(t, 1, 5, 8, func(c *cluster) {
 		for i := range 50 {
 			k := keyAt(i)
-			by := c.standIn(k)
-			r := c.hand(k, by, 3)
+			by := c.fallbackFor(k)
+			r := c.writeToFallback(k, by, 3)
 			second := c.ownersOf(k, 3)[1]
 			missed, err := second.x.Gather(c.t.Context(), []uint16{second.partition(k)})
 			if err != nil || len(missed) > 0 {
@@ -44,12 +44,12 @@ func TestGatherTakesWhatStandInsKeep(t *testing.T) {
 	})
 }
 
-func TestGatherNamesWhoCouldNotBeAsked(t *testing.T) {
-	lives(t, 1, 5, 8, func(c *cluster) {
+func TestMergeFromAllReportsUnreachableNodes(t *testing.T) {
+	withCluster(t, 1, 5, 8, func(c *cluster) {
 		k := keyAt(1)
-		by, owner := c.standIn(k), c.ownersOf(k, 3)[0]
+		by, owner := c.fallbackFor(k), c.ownersOf(k, 3)[0]
 		by.mu.Lock()
-		by.cut = true
+		by.isolated = true
 		by.mu.Unlock()
 		p := owner.partition(k)
 		missed, err := owner.x.Gather(c.t.Context(), []uint16{p})
@@ -59,9 +59,9 @@ func TestGatherNamesWhoCouldNotBeAsked(t *testing.T) {
 	})
 }
 
-// TestGatherWaitsForAnAgreement: for a moment nodes know other layouts. Nobody is away then.
-func TestGatherWaitsForAnAgreement(t *testing.T) {
-	lives(t, 1, 3, 8, func(c *cluster) {
+// TestMergeFromAllWaitsForMatchingViews: for a moment nodes know other layouts. Nobody is away then.
+func TestMergeFromAllWaitsForMatchingViews(t *testing.T) {
+	withCluster(t, 1, 3, 8, func(c *cluster) {
 		k := keyAt(1)
 		owners := c.ownersOf(k, 3)
 		r := owners[1].write(k, 3, nil)
@@ -82,21 +82,21 @@ func TestGatherWaitsForAnAgreement(t *testing.T) {
 	})
 }
 
-// TestKeptPages: what does not fit into one message comes with the next.
-func TestKeptPages(t *testing.T) {
-	lives(t, 1, 5, 8, func(c *cluster) {
+// TestFallbackPagination: what does not fit into one message comes with the next.
+func TestFallbackPagination(t *testing.T) {
+	withCluster(t, 1, 5, 8, func(c *cluster) {
 		n := c.nodes[0]
 		want := 0
 		for i := range 400 {
 			k := kv.Key{Bucket: "b", Name: fmt.Sprintf("%05d%s", i, make([]byte, 8000))}
 			for target := kv.NodeID(2); target < 4; target++ {
-				n.keep(target, k, kv.Record{NMax: 3})
+				n.storeFallback(target, k, kv.Record{NMax: 3})
 				want++
 			}
 		}
 		seen, pages := make(map[kv.Slot]bool), 0
 		for req := (KeptRequest{Partitions: []uint16{0, 1, 2, 3, 4, 5, 6, 7}}); ; pages++ {
-			reply, err := kept(n, req)
+			reply, err := listFallback(n, req)
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -31,14 +31,14 @@ type Local interface {
 // Node is the node whose replicas an [Exchanger] keeps like those of others.
 type Node interface {
 	Local
-	Shelf
-	Leaves
-	Values
-	Ledger
+	FallbackStore
+	LeafChecker
+	ValueChecker
+	SyncTracker
 }
 
-// Leaves checks the trees of this node against its records.
-type Leaves interface {
+// LeafChecker checks the trees of this node against its records.
+type LeafChecker interface {
 	// CheckLeaf reads a leaf and compares it with its trees: nil, [kv.ErrDamaged],
 	// or another error that says nothing about the leaf.
 	CheckLeaf(partition uint16, leaf uint8) error
@@ -51,9 +51,9 @@ type Leaves interface {
 	Patrol(every time.Duration, lost func(partition uint16, leaf uint8)) error
 }
 
-// Values looks after what the records of this node keep outside: a record says
+// ValueChecker looks after what the records of this node keep outside: a record says
 // of such a value what it must be, and so whether it can be read well.
-type Values interface {
+type ValueChecker interface {
 	// CheckValues reads the values of the records of a leaf, and calls lost with
 	// those that are damaged or missing; checked is how many it read.
 	CheckValues(partition uint16, leaf uint8, lost func(kv.Key, kv.Version)) (checked int, err error)
@@ -62,10 +62,10 @@ type Values interface {
 	PullValue(ctx context.Context, from kv.NodeID, key kv.Key, v kv.Version) error
 }
 
-// Doubts are the leaves of this disk of which records may be missing: that a
+// SuspectLeaves are the leaves of this disk of which records may be missing: that a
 // key of theirs is not found here proves nothing. They are forgotten when the
 // process ends.
-type Doubts interface {
+type SuspectLeaves interface {
 	Doubt(partition uint16, leaf uint8)
 	// Doubted reports whether a leaf is doubted, whoever said so.
 	Doubted(partition uint16, leaf uint8) bool
@@ -73,8 +73,8 @@ type Doubts interface {
 	Trust(partition uint16, leaf uint8)
 }
 
-// Ledger knows what this node has still to merge before it is in good standing.
-type Ledger interface {
+// SyncTracker knows what this node has still to merge before it is in good standing.
+type SyncTracker interface {
 	// Registered reports whether enough peers know of this start of the node; before
 	// that nothing is merged into it.
 	Registered() bool
@@ -114,18 +114,18 @@ type Mover interface {
 	// Pull merges the records of keys that another node holds into this one's,
 	// and says of each key whether this node now holds durably all that the
 	// other does.
-	Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, standIn bool) (held []bool, err error)
+	Pull(ctx context.Context, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, err error)
 	// PullLeaves does so with all records of some leaves that this node owns;
 	// without an error all of them are held durably.
 	PullLeaves(ctx context.Context, from kv.NodeID, partition uint16, leaves []uint8) (records, bytes int, err error)
 	// Nudge asks the node to, to pull the keys from the node from: held as for
 	// Pull; room is how many keys it would take next, none until pause is over.
-	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, standIn bool) (held []bool, room int, pause time.Duration, err error)
+	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (held []bool, room int, pause time.Duration, err error)
 }
 
-// Shelf are the records that a node keeps as the stand-in of owners. It is safe for
+// FallbackStore are the records that a node keeps as the stand-in of owners. It is safe for
 // concurrent use.
-type Shelf interface {
+type FallbackStore interface {
 	// KeptFor returns, sorted, the owners for which there may be some; at once.
 	KeptFor() []kv.NodeID
 	// ScanKept calls fn with those of a partition for one owner, in the same order each

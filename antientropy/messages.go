@@ -21,24 +21,24 @@ type Fence struct {
 // window costs a third, and by the fourth time it has seen every difference.
 type Window uint8
 
-// Whole is the window of all bits; 1 to 4 are the others, the low bits first.
+// AllBits is the window of all bits; 1 to 4 are the others, the low bits first.
 const (
-	Whole Window = 0
+	AllBits Window = 0
 
-	windows = 4
+	windowCount = 4
 )
 
-// of returns what is seen of the nodes.
-func (w Window) of(s merkle.Summary) merkle.Summary {
-	if w != Whole {
+// applyMask returns what is seen of the nodes.
+func (w Window) applyMask(s merkle.Summary) merkle.Summary {
+	if w != AllBits {
 		for i := range s {
-			s[i] &= 0xffff << w.shift()
+			s[i] &= 0xffff << w.bitOffset()
 		}
 	}
 	return s
 }
 
-func (w Window) shift() int { return 16 * (int(w) - 1) }
+func (w Window) bitOffset() int { return 16 * (int(w) - 1) }
 
 // Refusal is why a node does not take part in an exchange, zero if it does.
 // Nothing is broken: the exchange is put off.
@@ -99,11 +99,11 @@ type CompareReply struct {
 	// It will come for them, so that they need no pushing.
 	Behind []uint16
 	// Differ are the partitions that differ, by number.
-	Differ []Difference
+	Differ []PartitionDiff
 }
 
-// Difference is a partition as the answering node has it.
-type Difference struct {
+// PartitionDiff is a partition as the answering node has it.
+type PartitionDiff struct {
 	Partition uint16
 	Count     uint64         // records
 	Inner     merkle.Summary // the nodes beneath the root, through the window
@@ -140,11 +140,11 @@ type Part struct {
 	Index     uint32
 }
 
-// has reports whether a key of the leaf belongs to the part. Partition and leaf
+// containsKey reports whether a key of the leaf belongs to the part. Partition and leaf
 // take the two ends of a hash, the slice the middle of [kv.Key.Spread], so that the
 // items of one key fall into all slices.
-func (p Part) has(k kv.Key) bool {
-	return p.Bits == 0 || p.slice(k) == p.Index
+func (p Part) containsKey(k kv.Key) bool {
+	return p.Bits == 0 || p.sliceIndex(k) == p.Index
 }
 
 // KeysRequest asks which keys differ in parts of the key space.
@@ -167,19 +167,19 @@ type Listing struct {
 type KeysReply struct {
 	Refusal Refusal
 	Starts  uint64
-	Parts   []Contrast
+	Parts   []PartDiff
 }
 
-// Contrast is how the answering node's part differs from the listing.
-type Contrast struct {
+// PartDiff is how the answering node's part differs from the listing.
+type PartDiff struct {
 	// Unknown are the places, rising, in the listing of digests of which the
 	// answering node holds no record.
 	Unknown []uint32
 	// Extra are the records of the answering node whose digests are not in the
 	// listing, if they were asked for.
 	Extra []Entry
-	// Cut says that there are more of them than the message holds.
-	Cut bool
+	// Truncated says that there are more of them than the message holds.
+	Truncated bool
 }
 
 // Entry is a key and what its record is known by.
@@ -187,7 +187,7 @@ type Entry struct {
 	Key    kv.Key
 	Digest uint64
 	// Clock tells which of two records is newer. It is left out, and both sides
-	// take what the other has, if it has more than [maxClock] actors.
+	// take what the other has, if it has more than [maxClockActors] actors.
 	Clock vclock.Clock
 }
 
@@ -217,17 +217,17 @@ type KeptRequest struct {
 
 // KeptReply is a page of them.
 type KeptReply struct {
-	Records []KeptRecord
+	Records []FallbackRecord
 	More    bool // there are some behind the last one
 	Damaged bool // some cannot be read
 }
 
-// KeptRecord is what a kept record is known by.
-type KeptRecord struct {
+// FallbackRecord is what a kept record is known by.
+type FallbackRecord struct {
 	Slot   kv.Slot
 	NMax   uint8
 	Digest uint64
 }
 
-// slice returns the index of the slice that a key of the part's leaf lies in.
-func (p Part) slice(k kv.Key) uint32 { return uint32(k.Spread()>>8) & (1<<p.Bits - 1) }
+// sliceIndex returns the index of the slice that a key of the part's leaf lies in.
+func (p Part) sliceIndex(k kv.Key) uint32 { return uint32(k.Spread()>>8) & (1<<p.Bits - 1) }

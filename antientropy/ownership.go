@@ -13,9 +13,9 @@ import (
 // every active layout. So two nodes share all trees of a partition from some
 // n_max on, and none below: that of the one who stands further back.
 
-// rank returns the first place, from 0, that the node has among the owners of
+// ownerRank returns the first place, from 0, that the node has among the owners of
 // a partition in any active layout.
-func rank(v ring.View, p ring.Partition, id kv.NodeID) (int, bool) {
+func ownerRank(v ring.View, p ring.Partition, id kv.NodeID) (int, bool) {
 	first := -1
 	for _, l := range v.Active() {
 		if i := slices.Index(l.Owners(p), id); i >= 0 && (first < 0 || i < first) {
@@ -25,9 +25,9 @@ func rank(v ring.View, p ring.Partition, id kv.NodeID) (int, bool) {
 	return first, first >= 0
 }
 
-// gains reports whether a node comes to own records of a partition by the layout that is
+// gainsRecords reports whether a node comes to own records of a partition by the layout that is
 // proposed, else by the newest one.
-func gains(v ring.View, p ring.Partition, id kv.NodeID) bool {
+func gainsRecords(v ring.View, p ring.Partition, id kv.NodeID) bool {
 	newest := cmp.Or(v.Proposed(), v.Newest())
 	next := slices.Index(newest.Owners(p), id)
 	return next >= 0 && !slices.ContainsFunc(v.Active(), func(l *ring.Layout) bool {
@@ -36,18 +36,18 @@ func gains(v ring.View, p ring.Partition, id kv.NodeID) bool {
 	})
 }
 
-// sharedFrom returns the smallest n_max of which both nodes hold the records of
+// minSharedNInView returns the smallest n_max of which both nodes hold the records of
 // a partition; they hold those of every larger one, too.
-func sharedFrom(v ring.View, p ring.Partition, a, b kv.NodeID) (uint8, bool) {
-	i, mine := rank(v, p, a)
-	j, theirs := rank(v, p, b)
+func minSharedNInView(v ring.View, p ring.Partition, a, b kv.NodeID) (uint8, bool) {
+	i, mine := ownerRank(v, p, a)
+	j, theirs := ownerRank(v, p, b)
 	return uint8(max(i, j) + 1), mine && theirs && a != b
 }
 
-// share is a partition that this node shares with a peer.
-type share struct {
+// sharedPartition is a partition that this node shares with a peer.
+type sharedPartition struct {
 	partition uint16
-	least     uint8 // the smallest n_max whose records both hold
+	minN      uint8 // the smallest n_max whose records both hold
 }
 
 // ownedPartition is a partition that this node owns.
@@ -56,22 +56,22 @@ type ownedPartition struct {
 	owners    []kv.NodeID // of all active layouts, the newest first, no node twice
 }
 
-// territory is what follows from a view for one node. It never changes.
-type territory struct {
+// ownershipMap is what follows from a view for one node. It never changes.
+type ownershipMap struct {
 	self   kv.NodeID
 	digest uint64
 	owned  []ownedPartition // by partition
-	peers  []neighbor       // by id
+	peers  []peerShares     // by id
 }
 
-// neighbor is a node with which this one shares partitions.
-type neighbor struct {
+// peerShares is a node with which this one shares partitions.
+type peerShares struct {
 	id     kv.NodeID
-	shares []share // by partition
+	shares []sharedPartition // by partition
 }
 
-func newTerritory(v ring.View, self kv.NodeID) *territory {
-	t := &territory{self: self, digest: v.Digest()}
+func newOwnershipMap(v ring.View, self kv.NodeID) *ownershipMap {
+	t := &ownershipMap{self: self, digest: v.Digest()}
 	for p := range v.Partitions() {
 		owners := v.Owners(ring.Partition(p), kv.MaxN)
 		if !slices.Contains(owners, self) {
@@ -79,51 +79,51 @@ func newTerritory(v ring.View, self kv.NodeID) *territory {
 		}
 		t.owned = append(t.owned, ownedPartition{uint16(p), owners})
 		for _, id := range owners {
-			if least, ok := sharedFrom(v, ring.Partition(p), self, id); ok {
-				t.add(id, share{uint16(p), least})
+			if least, ok := minSharedNInView(v, ring.Partition(p), self, id); ok {
+				t.addShare(id, sharedPartition{uint16(p), least})
 			}
 		}
 	}
 	return t
 }
 
-func (t *territory) add(id kv.NodeID, s share) {
-	i, known := t.find(id)
+func (t *ownershipMap) addShare(id kv.NodeID, s sharedPartition) {
+	i, known := t.findPeer(id)
 	if !known {
-		t.peers = slices.Insert(t.peers, i, neighbor{id: id})
+		t.peers = slices.Insert(t.peers, i, peerShares{id: id})
 	}
 	t.peers[i].shares = append(t.peers[i].shares, s)
 }
 
-func (t *territory) find(id kv.NodeID) (int, bool) {
-	return slices.BinarySearchFunc(t.peers, id, func(n neighbor, id kv.NodeID) int { return cmp.Compare(n.id, id) })
+func (t *ownershipMap) findPeer(id kv.NodeID) (int, bool) {
+	return slices.BinarySearchFunc(t.peers, id, func(n peerShares, id kv.NodeID) int { return cmp.Compare(n.id, id) })
 }
 
-// shares returns what this node shares with the peer, by partition.
-func (t *territory) shares(id kv.NodeID) []share {
-	if i, ok := t.find(id); ok {
+// sharedWith returns what this node shares with the peer, by partition.
+func (t *ownershipMap) sharedWith(id kv.NodeID) []sharedPartition {
+	if i, ok := t.findPeer(id); ok {
 		return t.peers[i].shares
 	}
 	return nil
 }
 
-// least returns the smallest n_max of which this node shares the records of a
+// minSharedN returns the smallest n_max of which this node shares the records of a
 // partition with the peer.
-func (t *territory) least(id kv.NodeID, partition uint16) (uint8, bool) {
-	shares := t.shares(id)
+func (t *ownershipMap) minSharedN(id kv.NodeID, partition uint16) (uint8, bool) {
+	shares := t.sharedWith(id)
 	i, ok := findShare(shares, partition)
 	if !ok {
 		return 0, false
 	}
-	return shares[i].least, true
+	return shares[i].minN, true
 }
 
-func findShare(shares []share, partition uint16) (int, bool) {
-	return slices.BinarySearchFunc(shares, partition, func(s share, p uint16) int { return cmp.Compare(s.partition, p) })
+func findShare(shares []sharedPartition, partition uint16) (int, bool) {
+	return slices.BinarySearchFunc(shares, partition, func(s sharedPartition, p uint16) int { return cmp.Compare(s.partition, p) })
 }
 
-// owners returns the owners of a partition that this node owns, else none.
-func (t *territory) owners(partition uint16) []kv.NodeID {
+// ownersOf returns the owners of a partition that this node owns, else none.
+func (t *ownershipMap) ownersOf(partition uint16) []kv.NodeID {
 	i, ok := slices.BinarySearchFunc(t.owned, partition, func(h ownedPartition, p uint16) int { return cmp.Compare(h.partition, p) })
 	if !ok {
 		return nil
@@ -131,17 +131,17 @@ func (t *territory) owners(partition uint16) []kv.NodeID {
 	return t.owned[i].owners
 }
 
-// surveyor keeps the territory of the last view that it was asked about.
-type surveyor struct {
+// ownershipCache keeps the territory of the last view that it was asked about.
+type ownershipCache struct {
 	self kv.NodeID
-	last atomic.Pointer[territory]
+	last atomic.Pointer[ownershipMap]
 }
 
-func (s *surveyor) territory(v ring.View) *territory {
+func (s *ownershipCache) forView(v ring.View) *ownershipMap {
 	if t := s.last.Load(); t != nil && t.digest == v.Digest() {
 		return t
 	}
-	t := newTerritory(v, s.self)
+	t := newOwnershipMap(v, s.self)
 	s.last.Store(t)
 	return t
 }

@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// views draws one or two active layouts of up to eight nodes.
-func views(t *rapid.T) ring.View {
+// drawView draws one or two active layouts of up to eight nodes.
+func drawView(t *rapid.T) ring.View {
 	var v ring.View
 	var prev *ring.Layout
 	for version := range rapid.Uint64Range(1, 2).Draw(t, "layouts") {
@@ -45,15 +45,15 @@ func ownsPartition(v ring.View, p ring.Partition, nmax int, id kv.NodeID) bool {
 // partition, pair of nodes and n_max.
 func TestSharesAreWhatBothOwn(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		v := views(t)
+		v := drawView(t)
 		self := kv.NodeID(rapid.Uint64Range(1, 8).Draw(t, "self"))
-		land := newTerritory(v, self)
+		ownership := newOwnershipMap(v, self)
 		for p := range ring.Partition(8) {
-			if owns := ownsPartition(v, p, kv.MaxN, self); owns != (len(land.owners(uint16(p))) > 0) {
-				t.Fatalf("node %v owns partition %d: %v, but its owners are %v", self, p, owns, land.owners(uint16(p)))
+			if owns := ownsPartition(v, p, kv.MaxN, self); owns != (len(ownership.ownersOf(uint16(p))) > 0) {
+				t.Fatalf("node %v owns partition %d: %v, but its owners are %v", self, p, owns, ownership.ownersOf(uint16(p)))
 			}
 			for id := kv.NodeID(1); id <= 8; id++ {
-				least, shared := land.least(id, uint16(p))
+				least, shared := ownership.minSharedN(id, uint16(p))
 				for nmax := 1; nmax <= kv.MaxN; nmax++ {
 					want := id != self && ownsPartition(v, p, nmax, self) && ownsPartition(v, p, nmax, id)
 					if got := shared && nmax >= int(least); got != want {
@@ -68,10 +68,10 @@ func TestSharesAreWhatBothOwn(t *testing.T) {
 // TestSharesAreMutual holds that both sides of an exchange see the same shares.
 func TestSharesAreMutual(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
-		v := views(t)
+		v := drawView(t)
 		for a := kv.NodeID(1); a <= 8; a++ {
-			for _, n := range newTerritory(v, a).peers {
-				if back := newTerritory(v, n.id).shares(a); !slices.Equal(back, n.shares) {
+			for _, n := range newOwnershipMap(v, a).peers {
+				if back := newOwnershipMap(v, n.id).sharedWith(a); !slices.Equal(back, n.shares) {
 					t.Fatalf("%v shares %v with %v, which shares %v with it", a, n.shares, n.id, back)
 				}
 			}
@@ -80,8 +80,8 @@ func TestSharesAreMutual(t *testing.T) {
 }
 
 func TestNobodyOwnsAnythingWithoutLayouts(t *testing.T) {
-	land := newTerritory(ring.View{}, 1)
-	if len(land.owned) > 0 || len(land.peers) > 0 || land.shares(2) != nil || land.owners(0) != nil {
-		t.Errorf("%+v", land)
+	ownership := newOwnershipMap(ring.View{}, 1)
+	if len(ownership.owned) > 0 || len(ownership.peers) > 0 || ownership.sharedWith(2) != nil || ownership.ownersOf(0) != nil {
+		t.Errorf("%+v", ownership)
 	}
 }

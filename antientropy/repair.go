@@ -67,49 +67,49 @@ func (e *PeerError) Unwrap() error { return e.Err }
 // each step. Only one repair runs at a time; others wait.
 func (x *Exchanger) Repair(ctx context.Context, sel Selection, progress func(Progress)) error {
 	select {
-	case x.repairing <- struct{}{}:
-		defer func() { <-x.repairing }()
+	case x.repairLock <- struct{}{}:
+		defer func() { <-x.repairLock }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
 	if !x.Node.Registered() {
 		return ErrUnregistered
 	}
-	r := &repair{Exchanger: x, land: x.surveyor.territory(x.View()), bucket: sel.Bucket, progress: progress}
-	list := selected(r.land, sel)
+	r := &manualRepair{Exchanger: x, ownership: x.ownerships.forView(x.View()), bucket: sel.Bucket, progress: progress}
+	list := selectShares(r.ownership, sel)
 	if len(list) == 0 {
 		return ErrNothingSelected
 	}
-	r.round(ctx, list, 1)
+	r.runRound(ctx, list, 1)
 	r.failed = nil // what failed in the first round is tried again
-	r.round(ctx, r.again(list), Whole)
+	r.runRound(ctx, r.changedShares(list), AllBits)
 	if len(r.failed) > 0 {
 		return &RepairError{r.failed}
 	}
 	return nil
 }
 
-// repair is one call of Repair.
-type repair struct {
+// manualRepair is one call of Repair.
+type manualRepair struct {
 	*Exchanger
 
-	land     *territory
-	bucket   string
-	progress func(Progress)
-	so       Progress
-	changed  []uint16    // rising: where not all was the same
-	failed   []PeerError // each peer once
+	ownership *ownershipMap
+	bucket    string
+	progress  func(Progress)
+	status    Progress
+	changed   []uint16    // rising: where not all was the same
+	failed    []PeerError // each peer once
 }
 
-// selected returns the shares to exchange, by peer.
-func selected(land *territory, sel Selection) []neighbor {
-	var out []neighbor
-	for _, n := range land.peers {
+// selectShares returns the shares to exchange, by peer.
+func selectShares(ownership *ownershipMap, sel Selection) []peerShares {
+	var out []peerShares
+	for _, n := range ownership.peers {
 		if sel.Node != 0 && n.id != sel.Node {
 			continue
 		}
 		if sel.Partition != nil {
-			n.shares = pick(n.shares, []uint16{*sel.Partition})
+			n.shares = pickShares(n.shares, []uint16{*sel.Partition})
 		}
 		if len(n.shares) > 0 {
 			out = append(out, n)
@@ -118,39 +118,39 @@ func selected(land *territory, sel Selection) []neighbor {
 	return out
 }
 
-// again returns those of the shares where something differed with some peer.
-func (r *repair) again(list []neighbor) []neighbor {
-	var out []neighbor
+// changedShares returns those of the shares where something differed with some peer.
+func (r *manualRepair) changedShares(list []peerShares) []peerShares {
+	var out []peerShares
 	for _, n := range list {
-		if n.shares = pick(n.shares, r.changed); len(n.shares) > 0 {
+		if n.shares = pickShares(n.shares, r.changed); len(n.shares) > 0 {
 			out = append(out, n)
 		}
 	}
 	return out
 }
 
-func (r *repair) round(ctx context.Context, list []neighbor, w Window) {
+func (r *manualRepair) runRound(ctx context.Context, list []peerShares, w Window) {
 	for _, n := range list {
-		r.so.Total += len(n.shares)
+		r.status.Total += len(n.shares)
 	}
 	for _, n := range list {
-		r.so.Peer = n.id
-		for shares := range slices.Chunk(n.shares, compareShares) {
-			r.exchange(ctx, n.id, shares, w)
+		r.status.Peer = n.id
+		for shares := range slices.Chunk(n.shares, compareBatch) {
+			r.exchangeWith(ctx, n.id, shares, w)
 		}
 	}
 }
 
-func (r *repair) exchange(ctx context.Context, peer kv.NodeID, shares []share, w Window) {
-	e := &exchange{Exchanger: r.Exchanger, peer: peer, land: r.land, shares: shares, bucket: r.bucket, window: w}
-	err := r.converse(ctx, e)
+func (r *manualRepair) exchangeWith(ctx context.Context, peer kv.NodeID, shares []sharedPartition, w Window) {
+	e := &exchange{Exchanger: r.Exchanger, peer: peer, ownership: r.ownership, shares: shares, bucket: r.bucket, window: w}
+	err := r.runExchange(ctx, e)
 	for _, p := range e.differed { // also where nothing was seen through the window
-		r.changed = insert(r.changed, p)
+		r.changed = insertSorted(r.changed, p)
 	}
 	open := 0
-	for i, v := range e.verdicts {
-		if v == unfinished {
-			r.changed = insert(r.changed, shares[i].partition)
+	for i, v := range e.results {
+		if v == resultUnfinished {
+			r.changed = insertSorted(r.changed, shares[i].partition)
 			open++
 		}
 	}
@@ -158,17 +158,17 @@ func (r *repair) exchange(ctx context.Context, peer kv.NodeID, shares []share, w
 		err = errors.New("they differ still: repair again")
 	}
 	if err != nil {
-		r.fail(peer, open, err)
+		r.recordFailure(peer, open, err)
 	}
-	r.so.Done += len(shares) - open
-	r.so.Differ += e.tally.differ
-	r.so.Healed += e.tally.healed
-	r.so.Streamed += e.tally.records
-	r.progress(r.so)
+	r.status.Done += len(shares) - open
+	r.status.Differ += e.stats.differ
+	r.status.Healed += e.stats.repaired
+	r.status.Streamed += e.stats.records
+	r.progress(r.status)
 }
 
-// fail notes the first error with a peer.
-func (r *repair) fail(peer kv.NodeID, partitions int, err error) {
+// recordFailure notes the first error with a peer.
+func (r *manualRepair) recordFailure(peer kv.NodeID, partitions int, err error) {
 	if last := len(r.failed) - 1; last >= 0 && r.failed[last].Peer == peer {
 		r.failed[last].Partitions += partitions
 		return

@@ -21,8 +21,8 @@ type ResponderConfig struct {
 	Self   kv.NodeID
 	View   func() ring.View
 	Local  Local
-	Shelf  Shelf
-	Ledger Ledger
+	Shelf  FallbackStore
+	Ledger SyncTracker
 	// Starts is the count of starts under which this node is registered.
 	Starts func() uint64
 	// Lacks reports whether this node has still to merge a partition from an owner
@@ -38,17 +38,17 @@ type ResponderConfig struct {
 type Responder struct {
 	ResponderConfig
 
-	surveyor surveyor
+	ownerships ownershipCache
 }
 
 // NewResponder returns the responder of a node.
 func NewResponder(c ResponderConfig) *Responder {
-	return &Responder{ResponderConfig: c, surveyor: surveyor{self: c.Self}}
+	return &Responder{ResponderConfig: c, ownerships: ownershipCache{self: c.Self}}
 }
 
-// admit returns what this node shares with others under the view of the fence,
+// checkFence returns what this node shares with others under the view of the fence,
 // or why it does not take part.
-func (r *Responder) admit(f Fence) (*territory, Refusal) {
+func (r *Responder) checkFence(f Fence) (*ownershipMap, Refusal) {
 	v := r.View()
 	switch {
 	case f.HashVersion != merkle.HashVersion:
@@ -58,13 +58,13 @@ func (r *Responder) admit(f Fence) (*territory, Refusal) {
 	case !r.Ledger.Registered():
 		return nil, RefusedUnregistered
 	}
-	return r.surveyor.territory(v), 0
+	return r.ownerships.forView(v), 0
 }
 
 // Compare answers in which partitions the records differ that this node shares
 // with the asking one.
 func (r *Responder) Compare(from kv.NodeID, req CompareRequest) (CompareReply, error) {
-	land, refusal := r.admit(req.Fence)
+	ownership, refusal := r.checkFence(req.Fence)
 	reply := CompareReply{Refusal: refusal, Starts: r.Starts(), Window: req.Window}
 	if refusal != 0 {
 		return reply, nil
@@ -73,16 +73,16 @@ func (r *Responder) Compare(from kv.NodeID, req CompareRequest) (CompareReply, e
 		if i%yieldEvery == 0 {
 			runtime.Gosched()
 		}
-		least, ok := land.least(from, asked.Partition)
+		least, ok := ownership.minSharedN(from, asked.Partition)
 		if !ok {
 			return CompareReply{}, notShared(from, asked.Partition)
 		}
-		sources, _ := r.Ledger.Sources(asked.Partition, land.owners(asked.Partition))
-		if slices.Contains(sources, from) || r.Lacks(land.digest, asked.Partition, from) {
+		sources, _ := r.Ledger.Sources(asked.Partition, ownership.ownersOf(asked.Partition))
+		if slices.Contains(sources, from) || r.Lacks(ownership.digest, asked.Partition, from) {
 			reply.Behind = append(reply.Behind, asked.Partition)
 		}
 		if inner, count := r.Local.Summary(asked.Partition, least); inner.Node() != asked.Node {
-			reply.Differ = append(reply.Differ, Difference{asked.Partition, count, req.Window.of(inner)})
+			reply.Differ = append(reply.Differ, PartitionDiff{asked.Partition, count, req.Window.applyMask(inner)})
 		}
 	}
 	return reply, nil
@@ -94,19 +94,19 @@ func notShared(from kv.NodeID, partition uint16) error {
 
 // Children answers with the leaves beneath inner nodes.
 func (r *Responder) Children(from kv.NodeID, req ChildrenRequest) (ChildrenReply, error) {
-	land, refusal := r.admit(req.Fence)
+	ownership, refusal := r.checkFence(req.Fence)
 	reply := ChildrenReply{Refusal: refusal, Starts: r.Starts(), Window: req.Window}
 	if refusal != 0 {
 		return reply, nil
 	}
 	for _, asked := range req.Trees {
-		least, ok := land.least(from, asked.Partition)
+		least, ok := ownership.minSharedN(from, asked.Partition)
 		if !ok {
 			return ChildrenReply{}, notShared(from, asked.Partition)
 		}
 		tree := r.Local.Tree(asked.Partition, least)
 		for _, i := range asked.Inner {
-			reply.Children = append(reply.Children, req.Window.of(tree.Children(i)))
+			reply.Children = append(reply.Children, req.Window.applyMask(tree.Children(i)))
 		}
 	}
 	return reply, nil
@@ -114,30 +114,30 @@ func (r *Responder) Children(from kv.NodeID, req ChildrenRequest) (ChildrenReply
 
 // Keys answers how the records of this node differ from those listed.
 func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
-	land, refusal := r.admit(req.Fence)
+	ownership, refusal := r.checkFence(req.Fence)
 	reply := KeysReply{Refusal: refusal, Starts: r.Starts()}
 	if refusal != 0 {
 		return reply, nil
 	}
-	list := make([]place, len(req.Parts))
+	list := make([]keyRange, len(req.Parts))
 	for i, l := range req.Parts {
-		least, ok := land.least(from, l.Part.Partition)
+		least, ok := ownership.minSharedN(from, l.Part.Partition)
 		if req.Held {
 			least = 0 // whoever gives up records that it does not own asks, too
 		} else if !ok {
 			return KeysReply{}, notShared(from, l.Part.Partition)
 		}
-		list[i] = place{part: l.Part, least: least}
+		list[i] = keyRange{part: l.Part, minN: least}
 	}
 	room := maxExtraBytes
 	var failed error
-	scanPlaces(r.Local, list, func(i int, held []Entry, err error) {
+	scanRanges(r.Local, list, func(i int, held []Entry, err error) {
 		if errors.Is(err, kv.ErrDamaged) {
 			r.Suspect(list[i].part.Partition, list[i].part.Leaf) // the rest of the leaf can be compared all the same
 			err = nil
 		}
 		failed = cmp.Or(failed, err)
-		reply.Parts = append(reply.Parts, contrast(req.Parts[i], held, &room, req.Held))
+		reply.Parts = append(reply.Parts, diffPart(req.Parts[i], held, &room, req.Held))
 	})
 	if failed != nil {
 		return KeysReply{}, failed
@@ -145,26 +145,26 @@ func (r *Responder) Keys(from kv.NodeID, req KeysRequest) (KeysReply, error) {
 	return reply, nil
 }
 
-// contrast compares what is held of a part with a listing of it; room is how many bytes
+// diffPart compares what is held of a part with a listing of it; room is how many bytes
 // of entries the reply has left. known: what is not listed is not asked for.
-func contrast(l Listing, held []Entry, room *int, known bool) Contrast {
-	var c Contrast
-	met := make([]bool, len(l.Digests))
+func diffPart(l Listing, held []Entry, bytesLeft *int, probeOnly bool) PartDiff {
+	var c PartDiff
+	found := make([]bool, len(l.Digests))
 	for _, e := range held {
 		if i, ok := slices.BinarySearch(l.Digests, e.Digest); ok {
-			met[i] = true
+			found[i] = true
 			continue
 		}
-		if known {
+		if probeOnly {
 			continue
 		}
-		if *room -= entryOverhead + e.Key.Size(); *room < 0 {
-			c.Cut = true
+		if *bytesLeft -= entryOverhead + e.Key.Size(); *bytesLeft < 0 {
+			c.Truncated = true
 			continue
 		}
 		c.Extra = append(c.Extra, e)
 	}
-	for i, ok := range met {
+	for i, ok := range found {
 		if !ok {
 			c.Unknown = append(c.Unknown, uint32(i))
 		}
@@ -174,31 +174,33 @@ func contrast(l Listing, held []Entry, room *int, known bool) Contrast {
 
 // Slices answers with the sums of the slices of a leaf.
 func (r *Responder) Slices(from kv.NodeID, req SlicesRequest) (SlicesReply, error) {
-	land, refusal := r.admit(req.Fence)
+	ownership, refusal := r.checkFence(req.Fence)
 	reply := SlicesReply{Refusal: refusal, Starts: r.Starts()}
 	if refusal != 0 {
 		return reply, nil
 	}
-	least, ok := land.least(from, req.Part.Partition)
+	least, ok := ownership.minSharedN(from, req.Part.Partition)
 	if !ok {
 		return SlicesReply{}, notShared(from, req.Part.Partition)
 	}
 	var err error
-	if reply.Sums, err = sums(r.Local, req.Part, least); err != nil {
+	if reply.Sums, err = sumSlices(r.Local, req.Part, least); err != nil {
 		r.Suspect(req.Part.Partition, req.Part.Leaf) // what can be read is compared all the same
 	}
 	return reply, nil
 }
 
-// keptBytes is about how many bytes of keys one [KeptReply] has.
-const keptBytes = 1 << 20
+// fallbackPageBytes is about how many bytes of keys one [KeptReply] has.
+const fallbackPageBytes = 1 << 20
 
-var errPage = errors.New("the page is full")
+var errPageFull = errors.New("the page is full")
 
 // Kept answers which records this node keeps for others.
-func (r *Responder) Kept(_ kv.NodeID, req KeptRequest) (KeptReply, error) { return kept(r.Shelf, req) }
+func (r *Responder) Kept(_ kv.NodeID, req KeptRequest) (KeptReply, error) {
+	return listFallback(r.Shelf, req)
+}
 
-func kept(s Shelf, req KeptRequest) (reply KeptReply, err error) {
+func listFallback(s FallbackStore, req KeptRequest) (reply KeptReply, err error) {
 	size := 0
 	for _, target := range s.KeptFor() {
 		for _, p := range req.Partitions {
@@ -210,14 +212,14 @@ func kept(s Shelf, req KeptRequest) (reply KeptReply, err error) {
 				past = after.Key
 			}
 			err := s.ScanKept(target, p, past, func(key kv.Key, r kv.Record, digest uint64) error {
-				if size += key.Size() + keptOverhead; size > keptBytes && len(reply.Records) > 0 {
-					return errPage
+				if size += key.Size() + fallbackOverhead; size > fallbackPageBytes && len(reply.Records) > 0 {
+					return errPageFull
 				}
-				reply.Records = append(reply.Records, KeptRecord{kv.Slot{Target: target, Partition: p, Key: key}, r.NMax, digest})
+				reply.Records = append(reply.Records, FallbackRecord{kv.Slot{Target: target, Partition: p, Key: key}, r.NMax, digest})
 				return nil
 			})
 			switch {
-			case errors.Is(err, errPage):
+			case errors.Is(err, errPageFull):
 				reply.More = true
 				return reply, nil
 			case errors.Is(err, kv.ErrDamaged):

@@ -10,8 +10,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// following returns the view with a layout of members that follows all others.
-func following(t *testing.T, v ring.View, members int) *ring.Layout {
+// nextLayout returns the view with a layout of members that follows all others.
+func nextLayout(t *testing.T, v ring.View, members int) *ring.Layout {
 	t.Helper()
 	next, err := v.Succeed(layoutOf(t, 1, nil, v.Partitions(), members).Members())
 	if err != nil {
@@ -21,10 +21,10 @@ func following(t *testing.T, v ring.View, members int) *ring.Layout {
 }
 
 // mergeAll notes that a node has merged all from some of the others.
-func (r *rounds) mergeAll(now time.Time, land *territory, from ...kv.NodeID) {
-	for _, o := range land.owned {
+func (r *mergeRounds) mergeAll(now time.Time, ownership *ownershipMap, from ...kv.NodeID) {
+	for _, o := range ownership.owned {
 		for _, id := range from {
-			r.merged(now, land.digest, o.partition, id)
+			r.recordMerge(now, ownership.digest, o.partition, id)
 		}
 	}
 }
@@ -33,23 +33,23 @@ func TestRounds(t *testing.T) {
 	now := time.Now()
 	after := now.Add
 	two := viewOf(t, layoutOf(t, 1, nil, 8, 2))
-	next := following(t, two, 3)
+	next := nextLayout(t, two, 3)
 	proposed := two.Ahead(ring.Prospect{Proposed: next})
 	adopted, err := two.With(next)
 	if err != nil {
 		t.Fatal(err)
 	}
-	var r rounds
+	var r mergeRounds
 	expect := func(what string, want bool) {
 		t.Helper()
 		if r.synced != want {
 			t.Fatalf("%s: synced %t", what, r.synced)
 		}
 	}
-	begin := func(at time.Time, v ring.View, self kv.NodeID) *territory {
-		land := newTerritory(v, self)
-		r.survey(at, v, land)
-		return land
+	begin := func(at time.Time, v ring.View, self kv.NodeID) *ownershipMap {
+		ownership := newOwnershipMap(v, self)
+		r.updateView(at, v, ownership)
+		return ownership
 	}
 
 	begin(now, two, 1)
@@ -57,44 +57,44 @@ func TestRounds(t *testing.T) {
 	begin(now, proposed, 1)
 	expect("a proposal by which it comes to own nothing", true)
 
-	r = rounds{}
-	land := begin(now, proposed, 3)
+	r = mergeRounds{}
+	ownership := begin(now, proposed, 3)
 	expect("a proposal", false)
-	r.mergeAll(after(time.Minute), land, 1)
+	r.mergeAll(after(time.Minute), ownership, 1)
 	expect("after a minute, in which much was written", false)
 	begin(after(time.Minute), proposed, 3)
-	r.mergeAll(after(time.Minute+20*time.Second), land, 1, 2)
+	r.mergeAll(after(time.Minute+20*time.Second), ownership, 1, 2)
 	expect("after a third of that", false)
 	begin(after(time.Minute+20*time.Second), proposed, 3)
-	r.mergeAll(after(time.Minute+35*time.Second), land, 1, 2)
+	r.mergeAll(after(time.Minute+35*time.Second), ownership, 1, 2)
 	expect("after hardly less: it gets no better", true)
 	begin(after(2*time.Minute), proposed, 3)
-	if r.sources(0) == nil {
+	if r.pendingSources(0) == nil {
 		t.Error("it is not compared again while the layout is proposed")
 	}
-	r.mergeAll(after(2*time.Minute+time.Second), land, 1, 2)
+	r.mergeAll(after(2*time.Minute+time.Second), ownership, 1, 2)
 	expect("after a second", true)
 
-	before := land
-	land = begin(after(2*time.Minute), adopted, 1)
+	before := ownership
+	ownership = begin(after(2*time.Minute), adopted, 1)
 	r.mergeAll(after(2*time.Minute), before, 2, 3)
 	expect("merged under the view before", false)
-	if !r.lacks(land.digest, 0, 3) || r.lacks(before.digest, 0, 3) {
+	if !r.needsMerge(ownership.digest, 0, 3) || r.needsMerge(before.digest, 0, 3) {
 		t.Error("it does not say from whom it lacks something")
 	}
-	r.mergeAll(after(2*time.Minute), land, 2)
+	r.mergeAll(after(2*time.Minute), ownership, 2)
 	expect("without one of the owners", false)
-	r.mergeAll(after(3*time.Minute), land, 3)
+	r.mergeAll(after(3*time.Minute), ownership, 3)
 	expect("all, however long it took", true)
 	begin(after(time.Hour), adopted, 1)
-	if r.sources(0) != nil {
+	if r.pendingSources(0) != nil {
 		t.Error("what is complete is compared again")
 	}
 
-	third := adopted.Ahead(ring.Prospect{Proposed: following(t, adopted, 2)})
-	land = begin(after(time.Hour), third, 3)
+	third := adopted.Ahead(ring.Prospect{Proposed: nextLayout(t, adopted, 2)})
+	ownership = begin(after(time.Hour), third, 3)
 	expect("a layout that waits to retire, and a proposal by which it comes to own nothing", false)
-	r.mergeAll(after(2*time.Hour), land, 1, 2)
+	r.mergeAll(after(2*time.Hour), ownership, 1, 2)
 	expect("all", true)
 
 	alone := adopted.Ahead(ring.Prospect{Gone: []kv.NodeID{2, 3}})
@@ -104,24 +104,24 @@ func TestRounds(t *testing.T) {
 
 // Who had a partition before merges it last from those who come to own it: they catch up
 // with it first.
-func TestLateOwnersAreMergedLast(t *testing.T) {
+func TestNewOwnersAreMergedLast(t *testing.T) {
 	two := viewOf(t, layoutOf(t, 1, nil, 8, 2))
-	adopted, err := two.With(following(t, two, 4))
+	adopted, err := two.With(nextLayout(t, two, 4))
 	if err != nil {
 		t.Fatal(err)
 	}
 	for self := kv.NodeID(1); self <= 4; self++ {
-		var r rounds
-		land := newTerritory(adopted, self)
-		r.survey(time.Now(), adopted, land)
-		for _, o := range land.owned {
-			sources, late := r.sources(o.partition), 0
+		var r mergeRounds
+		ownership := newOwnershipMap(adopted, self)
+		r.updateView(time.Now(), adopted, ownership)
+		for _, o := range ownership.owned {
+			sources, late := r.pendingSources(o.partition), 0
 			if len(sources) != len(o.owners)-1 {
 				t.Fatalf("node %v merges partition %d from %v", self, o.partition, sources)
 			}
 			for _, id := range sources {
-				isLate := r.isLate(o.partition, id)
-				if want := !gains(adopted, ring.Partition(o.partition), self) && gains(adopted, ring.Partition(o.partition), id); isLate != want {
+				isLate := r.isNewOwner(o.partition, id)
+				if want := !gainsRecords(adopted, ring.Partition(o.partition), self) && gainsRecords(adopted, ring.Partition(o.partition), id); isLate != want {
 					t.Errorf("to node %v, %v came late to partition %d: %t", self, id, o.partition, isLate)
 				}
 				if isLate {
@@ -141,16 +141,16 @@ func TestSyncedIsTrue(t *testing.T) {
 	for seed := range trials.Of(60) {
 		r := rand.New(rand.NewPCG(seed, 1))
 		size := 2 + r.IntN(4)
-		lives(t, seed, size, 4, func(c *cluster) {
+		withCluster(t, seed, size, 4, func(c *cluster) {
 			before := viewOf(c.t, layoutOf(c.t, 1, nil, 4, 1+r.IntN(size)))
 			for _, n := range c.nodes {
 				n.setView(before)
 			}
-			after, err := before.With(following(c.t, before, size))
+			after, err := before.With(nextLayout(c.t, before, size))
 			if err != nil {
 				c.t.Fatal(err)
 			}
-			c.setFaults(trouble{refused: 10 * r.Uint64N(2), lostRequest: 20 * r.Uint64N(2), lostReply: 20 * r.Uint64N(2)})
+			c.setFaults(faultRates{refused: 10 * r.Uint64N(2), lostRequest: 20 * r.Uint64N(2), lostReply: 20 * r.Uint64N(2)})
 			held := make(map[kv.NodeID]map[kv.Key]kv.Record)
 			for len(held) < size {
 				n, k, nmax := c.nodes[r.IntN(size)], keyAt(r.IntN(100)), uint8(1+r.IntN(size))
@@ -168,7 +168,7 @@ func TestSyncedIsTrue(t *testing.T) {
 				c.wait(time.Duration(r.IntN(1e8)))
 				c.checkSynced(seed, after, held)
 			}
-			c.setFaults(trouble{})
+			c.setFaults(faultRates{})
 			c.wait(2 * time.Minute) // a call that was lost just before takes 30 s to fail, and the next try comes as much later
 			if synced := c.checkSynced(seed, after, held); synced != size {
 				c.t.Errorf("seed %d: %d of %d nodes are synced in the end", seed, synced, size)

@@ -10,29 +10,29 @@ import (
 )
 
 const (
-	// passedOver is how many records a scan rather reads in vain than to be followed by
+	// maxScanGap is how many records a scan rather reads in vain than to be followed by
 	// another one: to begin one costs as much.
-	passedOver = 16
-	// scannedAtOnce bounds what is read of several leaves, in records.
-	scannedAtOnce = 4096
+	maxScanGap = 16
+	// maxScanRecords bounds what is read of several leaves, in records.
+	maxScanRecords = 4096
 	// yieldEvery is how many records are read, or trees compared, before others get the
 	// processor: a request changes hands some ten times, and each time it would wait for as
 	// long as this goes on.
 	yieldEvery = 32
 )
 
-// scanPlaces calls fn with what this node holds at each place, in their order. An error
+// scanRanges calls fn with what this node holds at each place, in their order. An error
 // says that records were left out. Leaves that lie close together are read by one scan.
-func scanPlaces(local Local, list []place, fn func(i int, held []Entry, err error)) {
+func scanRanges(local Local, list []keyRange, fn func(i int, held []Entry, err error)) {
 	for i := 0; i < len(list); {
 		n := 1
 		if i+1 < len(list) && list[i+1].part.Partition == list[i].part.Partition {
-			n = closeTogether(list[i:], local.Tree(list[i].part.Partition, 0))
+			n = countAdjacent(list[i:], local.Tree(list[i].part.Partition, 0))
 		}
-		held, err := scanTogether(local, list[i:i+n])
+		held, err := scanAdjacent(local, list[i:i+n])
 		for at := range held {
 			if err != nil && n > 1 && list[i].part.Bits == 0 { // alone, each tells whether it is the damaged one
-				alone, err := scanTogether(local, list[i+at:i+at+1])
+				alone, err := scanAdjacent(local, list[i+at:i+at+1])
 				fn(i+at, alone[0], err)
 				continue
 			}
@@ -42,9 +42,9 @@ func scanPlaces(local Local, list []place, fn func(i int, held []Entry, err erro
 	}
 }
 
-// scanTogether returns what this node holds at each place; if there are several, they are
+// scanAdjacent returns what this node holds at each place; if there are several, they are
 // whole leaves of one partition, or slices of one leaf, rising.
-func scanTogether(local Local, list []place) (held [][]Entry, err error) {
+func scanAdjacent(local Local, list []keyRange) (held [][]Entry, err error) {
 	held = make([][]Entry, len(list))
 	first, last := list[0].part, list[len(list)-1].part
 	runtime.Gosched()
@@ -56,11 +56,11 @@ func scanTogether(local Local, list []place) (held [][]Entry, err error) {
 		i, ok := 0, true
 		switch {
 		case len(list) > 1 && first.Bits > 0:
-			i, ok = slices.BinarySearchFunc(list, first.slice(key), func(p place, slice uint32) int { return cmp.Compare(p.part.Index, slice) })
+			i, ok = slices.BinarySearchFunc(list, first.sliceIndex(key), func(p keyRange, slice uint32) int { return cmp.Compare(p.part.Index, slice) })
 		case len(list) > 1:
-			i, ok = slices.BinarySearchFunc(list, key.Leaf(), func(p place, leaf uint8) int { return cmp.Compare(p.part.Leaf, leaf) })
+			i, ok = slices.BinarySearchFunc(list, key.Leaf(), func(p keyRange, leaf uint8) int { return cmp.Compare(p.part.Leaf, leaf) })
 		}
-		if ok && r.NMax >= list[i].least && list[i].part.has(key) {
+		if ok && r.NMax >= list[i].minN && list[i].part.containsKey(key) {
 			held[i] = append(held[i], Entry{key, digest, r.Clock})
 		}
 		return nil
@@ -68,11 +68,11 @@ func scanTogether(local Local, list []place) (held [][]Entry, err error) {
 	return held, err
 }
 
-// closeTogether returns how many of the places one scan reads: whole leaves of one
+// countAdjacent returns how many of the places one scan reads: whole leaves of one
 // partition, rising, with few records between them, or slices of one leaf.
-func closeTogether(list []place, tree merkle.Tree) int {
+func countAdjacent(list []keyRange, tree merkle.Tree) int {
 	if list[0].part.Bits > 0 {
-		return slicesTogether(list)
+		return countAdjacentSlices(list)
 	}
 	n, all := 1, int(tree[list[0].part.Leaf].Count)
 	for ; n < len(list); n++ {
@@ -85,15 +85,15 @@ func closeTogether(list []place, tree merkle.Tree) int {
 			between += int(tree[leaf].Count)
 		}
 		all += between + int(tree[next.part.Leaf].Count)
-		if between > passedOver || all > scannedAtOnce {
+		if between > maxScanGap || all > maxScanRecords {
 			break
 		}
 	}
 	return n
 }
 
-// slicesTogether returns how many of the places are rising slices of one leaf.
-func slicesTogether(list []place) int {
+// countAdjacentSlices returns how many of the places are rising slices of one leaf.
+func countAdjacentSlices(list []keyRange) int {
 	n := 1
 	for ; n < len(list); n++ {
 		before, next := list[n-1].part, list[n].part
@@ -104,8 +104,8 @@ func slicesTogether(list []place) int {
 	return n
 }
 
-// sums returns the XOR of the digests in each slice of a leaf.
-func sums(local Local, part Part, least uint8) ([]uint64, error) {
+// sumSlices returns the XOR of the digests in each slice of a leaf.
+func sumSlices(local Local, part Part, least uint8) ([]uint64, error) {
 	out := make([]uint64, 1<<part.Bits)
 	read := 0
 	err := local.ScanOutlines(part.Partition, part.Leaf, part.Leaf, func(key kv.Key, r kv.Record, digest uint64) error {
@@ -113,7 +113,7 @@ func sums(local Local, part Part, least uint8) ([]uint64, error) {
 			runtime.Gosched()
 		}
 		if r.NMax >= least {
-			out[part.slice(key)] ^= digest
+			out[part.sliceIndex(key)] ^= digest
 		}
 		return nil
 	})

@@ -10,35 +10,35 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// scans counts those of a node.
-type scans struct {
+// scanCounter counts those of a node.
+type scanCounter struct {
 	*node
 
 	count int
 }
 
-func (s *scans) ScanOutlines(partition uint16, first, last uint8, fn func(kv.Key, kv.Record, uint64) error) error {
+func (s *scanCounter) ScanOutlines(partition uint16, first, last uint8, fn func(kv.Key, kv.Record, uint64) error) error {
 	s.count++
 	return s.node.ScanOutlines(partition, first, last, fn)
 }
 
 // However many leaves one scan reads, each place gets what is its own.
-func TestPlacesAreScannedTogether(t *testing.T) {
-	lives(t, 1, 3, 8, func(c *cluster) {
+func TestAdjacentRangesShareAScan(t *testing.T) {
+	withCluster(t, 1, 3, 8, func(c *cluster) {
 		c.load(4000, 3)
-		local := &scans{node: c.nodes[0]}
-		var list []place
+		local := &scanCounter{node: c.nodes[0]}
+		var list []keyRange
 		for partition := range uint16(8) {
 			for leaf := range 256 {
 				if rand.IntN(3) > 0 {
-					list = append(list, place{part: Part{Partition: partition, Leaf: uint8(leaf)}, least: 3})
+					list = append(list, keyRange{part: Part{Partition: partition, Leaf: uint8(leaf)}, minN: 3})
 				}
 			}
 		}
 		compare := func() (damaged int) {
 			t.Helper()
-			scanPlaces(local, list, func(i int, held []Entry, err error) {
-				alone, same := scanTogether(c.nodes[0], list[i:i+1])
+			scanRanges(local, list, func(i int, held []Entry, err error) {
+				alone, same := scanAdjacent(c.nodes[0], list[i:i+1])
 				if !reflect.DeepEqual(held, alone[0]) || errors.Is(err, kv.ErrDamaged) != errors.Is(same, kv.ErrDamaged) {
 					t.Errorf("%d records at %+v, %v; alone %d, %v", len(held), list[i], err, len(alone[0]), same)
 				}
@@ -53,8 +53,8 @@ func TestPlacesAreScannedTogether(t *testing.T) {
 		}
 		for k := range c.nodes[0].records {
 			at := Part{Partition: c.nodes[0].partition(k), Leaf: k.Leaf()}
-			if slices.ContainsFunc(list, func(p place) bool { return p.part == at }) {
-				c.nodes[0].rot(k, false)
+			if slices.ContainsFunc(list, func(p keyRange) bool { return p.part == at }) {
+				c.nodes[0].corruptRecord(k, false)
 				break
 			}
 		}

@@ -12,54 +12,54 @@ import (
 // schedule decides with whom to exchange what, and when. It is pure: the time
 // and what is known of the peers are given, and one goroutine uses it.
 type schedule struct {
-	every, soon time.Duration
-	parallel    int
-	seed        uint64
+	interval, shortInterval time.Duration
+	parallel                int
+	seed                    uint64
 
-	land    *territory
-	peers   []*peerPlan // as in land
-	doubts  []*doubt
-	running int // ordinary exchanges
-	feeding int // those by which this node becomes whole
+	ownership  *ownershipMap
+	peers      []*peerPlan // as in land
+	suspects   []*suspectLeaf
+	running    int // ordinary exchanges
+	catchingUp int // those by which this node becomes whole
 }
 
 // peerPlan is what is due with one peer.
 type peerPlan struct {
-	neighbor
+	peerShares
 
 	connected bool
-	// ordinary exchanges give way to requests, and take long on a busy node. Those by
+	// regular exchanges give way to requests, and take long on a busy node. Those by
 	// which this node becomes whole have a pace of their own, so that they never wait
 	// for the others.
-	ordinary, eager pace
+	regular, catchUp backoffState
 
-	due     time.Time // of the next exchange of all shares
-	marks   []uint16  // rising: to be exchanged at once
-	again   []uint16  // rising: to be looked at again
-	againAt time.Time
-	rounds  int    // of looking again, in a row
-	looks   int    // how often it was compared with
-	random  uint64 // its own, so that the order of events among peers does not matter
+	due       time.Time // of the next exchange of all shares
+	marks     []uint16  // rising: to be exchanged at once
+	recheck   []uint16  // rising: to be looked at again
+	recheckAt time.Time
+	rechecks  int    // of looking again, in a row
+	exchanges int    // how often it was compared with
+	random    uint64 // its own, so that the order of events among peers does not matter
 }
 
-// pace is how exchanges of one kind with a peer follow one another.
-type pace struct {
+// backoffState is how exchanges of one kind with a peer follow one another.
+type backoffState struct {
 	running   bool
 	failures  int       // in a row
 	waits     int       // in a row, for a peer that copies from here first
 	notBefore time.Time // while it fails, or waits
 }
 
-func (p *pace) ready(now time.Time) bool { return !now.Before(p.notBefore) }
+func (p *backoffState) isReady(now time.Time) bool { return !now.Before(p.notBefore) }
 
-// awaits reports whether it was put off because the peer copies from this node first.
-func (p *pace) awaits(now time.Time) bool { return p.waits > 0 && !p.ready(now) }
+// isWaitingForPeer reports whether it was put off because the peer copies from this node first.
+func (p *backoffState) isWaitingForPeer(now time.Time) bool { return p.waits > 0 && !p.isReady(now) }
 
-// renew forgets failures.
-func (p *pace) renew(now time.Time) { p.failures, p.waits, p.notBefore = 0, 0, now }
+// resetBackoff forgets failures.
+func (p *backoffState) resetBackoff(now time.Time) { p.failures, p.waits, p.notBefore = 0, 0, now }
 
-// jitter returns a random time from three to five quarters of the one given.
-func (p *peerPlan) jitter(d time.Duration) time.Duration {
+// addJitter returns a random time from three to five quarters of the one given.
+func (p *peerPlan) addJitter(d time.Duration) time.Duration {
 	p.random += 0x9e3779b97f4a7c15
 	x := p.random // the finalizer of splitmix64 (Steele and others, 2014)
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
@@ -68,104 +68,104 @@ func (p *peerPlan) jitter(d time.Duration) time.Duration {
 	return d - d/4 + time.Duration(x%uint64(d/2+1))
 }
 
-// doubt is a leaf of this disk that has lost records, and the owners from which
+// suspectLeaf is a leaf of this disk that has lost records, and the owners from which
 // it was not merged since.
-type doubt struct {
+type suspectLeaf struct {
 	partition uint16
 	leaf      uint8
 	from      []kv.NodeID
 }
 
-// survey makes the schedule follow the layouts and reports whether they changed.
-func (s *schedule) survey(now time.Time, land *territory) bool {
-	if s.land != nil && s.land.digest == land.digest {
+// updateOwnership makes the schedule follow the layouts and reports whether they changed.
+func (s *schedule) updateOwnership(now time.Time, ownership *ownershipMap) bool {
+	if s.ownership != nil && s.ownership.digest == ownership.digest {
 		return false
 	}
 	before := s.peers
-	s.land, s.peers = land, nil
-	for _, n := range land.peers {
+	s.ownership, s.peers = ownership, nil
+	for _, n := range ownership.peers {
 		i := slices.IndexFunc(before, func(p *peerPlan) bool { return p.id == n.id })
 		if i < 0 {
-			s.peers = append(s.peers, &peerPlan{neighbor: n, random: s.seed ^ uint64(n.id)})
+			s.peers = append(s.peers, &peerPlan{peerShares: n, random: s.seed ^ uint64(n.id)})
 			continue
 		}
-		before[i].neighbor = n
-		before[i].due = now.Add(before[i].jitter(s.soon))
-		before[i].renew(now)
+		before[i].peerShares = n
+		before[i].due = now.Add(before[i].addJitter(s.shortInterval))
+		before[i].resetBackoff(now)
 		s.peers = append(s.peers, before[i])
 	}
-	for _, d := range s.doubts {
-		owners := land.owners(d.partition)
+	for _, d := range s.suspects {
+		owners := ownership.ownersOf(d.partition)
 		d.from = slices.DeleteFunc(d.from, func(id kv.NodeID) bool { return !slices.Contains(owners, id) })
 	}
 	return true
 }
 
-// plan returns the peer's plan, nil if nothing is shared with it any more.
-func (s *schedule) plan(id kv.NodeID) *peerPlan {
-	i, ok := s.land.find(id)
+// planFor returns the peer's plan, nil if nothing is shared with it any more.
+func (s *schedule) planFor(id kv.NodeID) *peerPlan {
+	i, ok := s.ownership.findPeer(id)
 	if !ok {
 		return nil
 	}
 	return s.peers[i]
 }
 
-// mark asks for an exchange of partitions as soon as the peer can be reached.
-func (s *schedule) mark(id kv.NodeID, partitions []uint16) {
-	p := s.plan(id)
+// markDivergent asks for an exchange of partitions as soon as the peer can be reached.
+func (s *schedule) markDivergent(id kv.NodeID, partitions []uint16) {
+	p := s.planFor(id)
 	if p == nil {
 		return
 	}
-	for _, s := range pick(p.shares, partitions) {
-		p.marks = insert(p.marks, s.partition)
+	for _, s := range pickShares(p.shares, partitions) {
+		p.marks = insertSorted(p.marks, s.partition)
 	}
 }
 
-// doubt asks that the leaf be merged from every other owner.
-func (s *schedule) doubt(self kv.NodeID, partition uint16, leaf uint8) {
-	from := slices.DeleteFunc(slices.Clone(s.land.owners(partition)), func(id kv.NodeID) bool { return id == self })
-	s.doubts = append(s.doubts, &doubt{partition, leaf, from})
+// addSuspect asks that the leaf be merged from every other owner.
+func (s *schedule) addSuspect(self kv.NodeID, partition uint16, leaf uint8) {
+	from := slices.DeleteFunc(slices.Clone(s.ownership.ownersOf(partition)), func(id kv.NodeID) bool { return id == self })
+	s.suspects = append(s.suspects, &suspectLeaf{partition, leaf, from})
 }
 
-// dropEndedDoubts forgets the doubts that are ended, and returns the leaves that
+// takeRepairedSuspects forgets the doubts that are ended, and returns the leaves that
 // nobody doubts any longer.
-func (s *schedule) dropEndedDoubts() []leafID {
+func (s *schedule) takeRepairedSuspects() []leafID {
 	var over []leafID
-	s.doubts = slices.DeleteFunc(s.doubts, func(d *doubt) bool {
+	s.suspects = slices.DeleteFunc(s.suspects, func(d *suspectLeaf) bool {
 		if len(d.from) == 0 {
 			over = append(over, leafID{d.partition, d.leaf})
 		}
 		return len(d.from) == 0
 	})
 	return slices.DeleteFunc(over, func(id leafID) bool {
-		return slices.ContainsFunc(s.doubts, func(d *doubt) bool { return d.partition == id.partition && d.leaf == id.leaf })
+		return slices.ContainsFunc(s.suspects, func(d *suspectLeaf) bool { return d.partition == id.partition && d.leaf == id.leaf })
 	})
 }
 
-// next returns the tasks to begin now, the most urgent first. sources says from
+// nextTasks returns the tasks to begin now, the most urgent first. sources says from
 // which owners a partition has still to be merged.
-func (s *schedule) next(now time.Time, connected func(kv.NodeID) bool, sources func(ownedPartition) []kv.NodeID) []task {
+func (s *schedule) nextTasks(now time.Time, connected func(kv.NodeID) bool, sources func(ownedPartition) []kv.NodeID) []task {
 	for _, p := range s.peers {
-		p.meet(now, connected(p.id), s.soon)
+		p.setConnected(now, connected(p.id), s.shortInterval)
 	}
-	wanted := s.hunger(now, sources)
+	wanted := s.assignSources(now, sources)
 	byUrgency := slices.Clone(s.peers)
 	slices.SortStableFunc(byUrgency, func(a, b *peerPlan) int {
-		return cmp.Or(cmp.Compare(a.urgency(wanted), b.urgency(wanted)), a.due.Compare(b.due))
+		return cmp.Or(cmp.Compare(a.priorityRank(wanted), b.priorityRank(wanted)), a.due.Compare(b.due))
 	})
-	tasks, fed := s.feed(now, byUrgency, wanted)
-	if fed {
+	tasks, catchingUp := s.catchUpTasks(now, byUrgency, wanted)
+	if catchingUp {
 		return tasks // others would move the same records
 	}
 	for _, p := range byUrgency {
 		if s.running >= s.parallel {
 			break
 		}
-		if !p.connected || p.ordinary.running || !p.ordinary.ready(now) {
+		if !p.connected || p.regular.running || !p.regular.isReady(now) {
 			continue
 		}
 		if t, ok := s.taskFor(now, p); ok {
-			p.ordinary.running = true
+			p.regular.running = true
 			s.running++
 			tasks = append(tasks, t)
 		}
@@ -173,38 +173,38 @@ func (s *schedule) next(now time.Time, connected func(kv.NodeID) bool, sources f
 	return tasks
 }
 
-// feed returns the tasks by which this node becomes whole, and whether a peer gives what
+// catchUpTasks returns the tasks by which this node becomes whole, and whether a peer gives what
 // is wanted, or does so once it has copied from here.
-func (s *schedule) feed(now time.Time, peers []*peerPlan, wanted map[kv.NodeID][]share) (tasks []task, fed bool) {
+func (s *schedule) catchUpTasks(now time.Time, peers []*peerPlan, wanted map[kv.NodeID][]sharedPartition) (tasks []task, inProgress bool) {
 	for _, p := range peers {
 		shares := wanted[p.id]
-		fed = fed || len(shares) > 0 && p.eager.failures == 0 || p.connected && p.eager.awaits(now)
-		if len(shares) > 0 && !p.eager.running && s.feeding < s.parallel {
-			p.eager.running = true
-			s.feeding++
-			tasks = append(tasks, task{peer: p.id, land: s.land, shares: shares, eager: true, doubts: s.doubtsOf(p.id, shares)})
+		inProgress = inProgress || len(shares) > 0 && p.catchUp.failures == 0 || p.connected && p.catchUp.isWaitingForPeer(now)
+		if len(shares) > 0 && !p.catchUp.running && s.catchingUp < s.parallel {
+			p.catchUp.running = true
+			s.catchingUp++
+			tasks = append(tasks, task{peer: p.id, ownership: s.ownership, shares: shares, catchUp: true, suspects: s.suspectsFor(p.id, shares)})
 		}
 	}
-	return tasks, fed
+	return tasks, inProgress
 }
 
-// meet notes whether the peer is connected. One that was away missed writes:
+// setConnected notes whether the peer is connected. One that was away missed writes:
 // it is met soon.
-func (p *peerPlan) meet(now time.Time, connected bool, soon time.Duration) {
+func (p *peerPlan) setConnected(now time.Time, connected bool, soon time.Duration) {
 	if connected && !p.connected {
-		p.due = now.Add(p.jitter(soon))
-		p.renew(now)
+		p.due = now.Add(p.addJitter(soon))
+		p.resetBackoff(now)
 	}
 	p.connected = connected
 }
 
-func (p *peerPlan) renew(now time.Time) {
-	p.ordinary.renew(now)
-	p.eager.renew(now)
+func (p *peerPlan) resetBackoff(now time.Time) {
+	p.regular.resetBackoff(now)
+	p.catchUp.resetBackoff(now)
 }
 
-// urgency orders peers: first whom this node needs to be whole, then marks.
-func (p *peerPlan) urgency(wanted map[kv.NodeID][]share) int {
+// priorityRank orders peers: first whom this node needs to be whole, then marks.
+func (p *peerPlan) priorityRank(wanted map[kv.NodeID][]sharedPartition) int {
 	switch {
 	case len(wanted[p.id]) > 0:
 		return 0
@@ -214,21 +214,21 @@ func (p *peerPlan) urgency(wanted map[kv.NodeID][]share) int {
 	return 2
 }
 
-// hunger returns what this node needs to become whole, by the peer to take it
+// assignSources returns what this node needs to become whole, by the peer to take it
 // from: each partition from one source at a time, the first in the order of
 // owners that can be reached.
-func (s *schedule) hunger(now time.Time, sources func(ownedPartition) []kv.NodeID) map[kv.NodeID][]share {
-	wanted := make(map[kv.NodeID][]share) // looked up only, never walked
-	for _, h := range s.land.owned {
+func (s *schedule) assignSources(now time.Time, sources func(ownedPartition) []kv.NodeID) map[kv.NodeID][]sharedPartition {
+	wanted := make(map[kv.NodeID][]sharedPartition) // looked up only, never walked
+	for _, h := range s.ownership.owned {
 		left := sources(h)
-		for _, d := range s.doubts {
+		for _, d := range s.suspects {
 			if d.partition == h.partition {
-				left = unite(left, d.from)
+				left = appendMissing(left, d.from)
 			}
 		}
 		for _, id := range left {
-			p := s.plan(id)
-			if p == nil || !p.connected || !p.eager.ready(now) {
+			p := s.planFor(id)
+			if p == nil || !p.connected || !p.catchUp.isReady(now) {
 				continue
 			}
 			if i, ok := findShare(p.shares, h.partition); ok {
@@ -242,27 +242,27 @@ func (s *schedule) hunger(now time.Time, sources func(ownedPartition) []kv.NodeI
 
 // taskFor returns what is due with a peer now, besides what this node needs.
 func (s *schedule) taskFor(now time.Time, p *peerPlan) (task, bool) {
-	t := task{peer: p.id, land: s.land}
+	t := task{peer: p.id, ownership: s.ownership}
 	switch {
 	case !now.Before(p.due):
-		t.shares, p.due = p.shares, now.Add(p.jitter(s.every))
+		t.shares, p.due = p.shares, now.Add(p.addJitter(s.interval))
 	case len(p.marks) > 0:
-		t.shares = pick(p.shares, p.marks)
-	case len(p.again) > 0 && !now.Before(p.againAt):
-		t.shares, t.again = pick(p.shares, p.again), true
+		t.shares = pickShares(p.shares, p.marks)
+	case len(p.recheck) > 0 && !now.Before(p.recheckAt):
+		t.shares, t.isRecheck = pickShares(p.shares, p.recheck), true
 	}
 	if len(t.shares) == 0 {
 		return task{}, false
 	}
-	p.marks, p.again = nil, nil
-	t.window = 1 + Window(p.looks%windows)
-	p.looks++
+	p.marks, p.recheck = nil, nil
+	t.window = 1 + Window(p.exchanges%windowCount)
+	p.exchanges++
 	return t, true
 }
 
-func (s *schedule) doubtsOf(id kv.NodeID, shares []share) []*doubt {
-	var out []*doubt
-	for _, d := range s.doubts {
+func (s *schedule) suspectsFor(id kv.NodeID, shares []sharedPartition) []*suspectLeaf {
+	var out []*suspectLeaf
+	for _, d := range s.suspects {
 		if _, ok := findShare(shares, d.partition); ok && slices.Contains(d.from, id) {
 			out = append(out, d)
 		}
@@ -270,101 +270,101 @@ func (s *schedule) doubtsOf(id kv.NodeID, shares []share) []*doubt {
 	return out
 }
 
-// calm reports whether nothing is due but the regular exchanges.
-func (s *schedule) calm() bool {
-	return s.running+s.feeding == 0 && len(s.doubts) == 0 && !slices.ContainsFunc(s.peers, func(p *peerPlan) bool {
-		return !p.connected || p.ordinary.failures+p.eager.failures > 0 || len(p.marks) > 0 || len(p.again) > 0
+// isIdle reports whether nothing is due but the regular exchanges.
+func (s *schedule) isIdle() bool {
+	return s.running+s.catchingUp == 0 && len(s.suspects) == 0 && !slices.ContainsFunc(s.peers, func(p *peerPlan) bool {
+		return !p.connected || p.regular.failures+p.catchUp.failures > 0 || len(p.marks) > 0 || len(p.recheck) > 0
 	})
 }
 
-// finish notes how a task ended.
-func (s *schedule) finish(now time.Time, o outcome) {
-	if o.eager {
-		s.feeding--
+// finishTask notes how a task ended.
+func (s *schedule) finishTask(now time.Time, o outcome) {
+	if o.catchUp {
+		s.catchingUp--
 	} else {
 		s.running--
 	}
-	p := s.plan(o.peer)
+	p := s.planFor(o.peer)
 	if p == nil {
 		return
 	}
-	for _, d := range o.doubts {
-		if i, ok := findShare(o.shares, d.partition); ok && o.verdicts[i] <= healed {
+	for _, d := range o.suspects {
+		if i, ok := findShare(o.shares, d.partition); ok && o.results[i] <= resultRepaired {
 			d.from = slices.DeleteFunc(d.from, func(id kv.NodeID) bool { return id == o.peer })
 		}
 	}
-	if o.eager {
-		p.eager.running = false
-		p.finishEager(now, s, o)
+	if o.catchUp {
+		p.catchUp.running = false
+		p.finishCatchUp(now, s, o)
 		return
 	}
-	p.ordinary.running = false
-	unsettled := o.with(healed, unfinished)
+	p.regular.running = false
+	unsettled := o.partitionsWith(resultRepaired, resultUnfinished)
 	switch {
-	case o.land.digest != s.land.digest: // all is compared soon, see survey
+	case o.ownership.digest != s.ownership.digest: // all is compared soon, see survey
 	case o.err != nil:
-		p.ordinary.fail(now, p.jitter, s)
+		p.regular.backOff(now, p.addJitter, s)
 		for _, m := range unsettled {
-			p.marks = insert(p.marks, m)
+			p.marks = insertSorted(p.marks, m)
 		}
 	case len(unsettled) == 0:
-		p.ordinary.failures, p.rounds = 0, 0
+		p.regular.failures, p.rechecks = 0, 0
 	default:
-		p.ordinary.failures = 0
-		p.lookAgain(now, s, unsettled)
+		p.regular.failures = 0
+		p.scheduleRecheck(now, s, unsettled)
 	}
 }
 
-// finishEager notes how a task ended by which this node was to become whole.
-func (p *peerPlan) finishEager(now time.Time, s *schedule, o outcome) {
+// finishCatchUp notes how a task ended by which this node was to become whole.
+func (p *peerPlan) finishCatchUp(now time.Time, s *schedule, o outcome) {
 	switch {
-	case o.land.digest != s.land.digest: // it may begin anew
+	case o.ownership.digest != s.ownership.digest: // it may begin anew
 	case errors.Is(o.err, ErrView): // the peer hears of the change in a moment
-		p.eager.notBefore = now.Add(p.jitter(s.soon / 4))
-	case o.err != nil || len(o.with(unfinished)) > 0:
-		p.eager.fail(now, p.jitter, s) // its sources are asked about again
+		p.catchUp.notBefore = now.Add(p.addJitter(s.shortInterval / 4))
+	case o.err != nil || len(o.partitionsWith(resultUnfinished)) > 0:
+		p.catchUp.backOff(now, p.addJitter, s) // its sources are asked about again
 	default:
-		p.eager.failures = 0
-		if len(o.with(left)) == 0 {
-			p.eager.waits = 0
+		p.catchUp.failures = 0
+		if len(o.partitionsWith(resultSkipped)) == 0 {
+			p.catchUp.waits = 0
 			return
 		}
-		p.eager.notBefore = now.Add(p.jitter(s.soon >> max(2-p.eager.waits/4, 0)))
-		p.eager.waits++
+		p.catchUp.notBefore = now.Add(p.addJitter(s.shortInterval >> max(2-p.catchUp.waits/4, 0)))
+		p.catchUp.waits++
 	}
 }
 
-// with returns the partitions of one of the verdicts, rising.
-func (o outcome) with(verdicts ...verdict) []uint16 {
+// partitionsWith returns the partitions of one of the verdicts, rising.
+func (o outcome) partitionsWith(results ...syncResult) []uint16 {
 	var out []uint16
-	for i, v := range o.verdicts {
-		if slices.Contains(verdicts, v) {
+	for i, v := range o.results {
+		if slices.Contains(results, v) {
 			out = append(out, o.shares[i].partition)
 		}
 	}
 	return out
 }
 
-// fail puts off what is due with the peer, longer after each failure.
-func (p *pace) fail(now time.Time, jitter func(time.Duration) time.Duration, s *schedule) {
-	p.notBefore = now.Add(jitter(min(s.soon<<min(p.failures, 16), s.every)))
+// backOff puts off what is due with the peer, longer after each failure.
+func (p *backoffState) backOff(now time.Time, jitter func(time.Duration) time.Duration, s *schedule) {
+	p.notBefore = now.Add(jitter(min(s.shortInterval<<min(p.failures, 16), s.interval)))
 	p.failures++
 }
 
-// lookAgain has what was healed compared again soon, and less soon each time:
+// scheduleRecheck has what was healed compared again soon, and less soon each time:
 // until nothing differs, or until it is time for all shares anyway.
-func (p *peerPlan) lookAgain(now time.Time, s *schedule, partitions []uint16) {
-	wait := s.soon << min(p.rounds, 16)
-	if wait >= s.every {
-		p.rounds = 0
+func (p *peerPlan) scheduleRecheck(now time.Time, s *schedule, partitions []uint16) {
+	wait := s.shortInterval << min(p.rechecks, 16)
+	if wait >= s.interval {
+		p.rechecks = 0
 		return
 	}
-	p.rounds++
-	p.again, p.againAt = partitions, now.Add(p.jitter(wait))
+	p.rechecks++
+	p.recheck, p.recheckAt = partitions, now.Add(p.addJitter(wait))
 }
 
-// insert adds a partition to a rising list that may hold it.
-func insert(list []uint16, partition uint16) []uint16 {
+// insertSorted adds a partition to a rising list that may hold it.
+func insertSorted(list []uint16, partition uint16) []uint16 {
 	i, ok := slices.BinarySearch(list, partition)
 	if ok {
 		return list
@@ -372,9 +372,9 @@ func insert(list []uint16, partition uint16) []uint16 {
 	return slices.Insert(list, i, partition)
 }
 
-// pick returns the shares of the partitions; both are rising.
-func pick(shares []share, partitions []uint16) []share {
-	out := make([]share, 0, len(partitions))
+// pickShares returns the shares of the partitions; both are rising.
+func pickShares(shares []sharedPartition, partitions []uint16) []sharedPartition {
+	out := make([]sharedPartition, 0, len(partitions))
 	for _, partition := range partitions {
 		if i, ok := findShare(shares, partition); ok {
 			out = append(out, shares[i])
@@ -383,8 +383,8 @@ func pick(shares []share, partitions []uint16) []share {
 	return out
 }
 
-// unite returns list and those ids of more that list does not have. It never changes list.
-func unite(list, more []kv.NodeID) []kv.NodeID {
+// appendMissing returns list and those ids of more that list does not have. It never changes list.
+func appendMissing(list, more []kv.NodeID) []kv.NodeID {
 	list = slices.Clip(list)
 	for _, id := range more {
 		if !slices.Contains(list, id) {
@@ -396,42 +396,42 @@ func unite(list, more []kv.NodeID) []kv.NodeID {
 
 // task is an exchange that is due.
 type task struct {
-	peer   kv.NodeID
-	land   *territory // of the view under which they are shared
-	shares []share
-	eager  bool     // see exchange
-	sifted bool     // the shares are known to differ
-	again  bool     // it looks whether what was healed is
-	window Window   // what it looks through
-	doubts []*doubt // the doubts that it ends, as far as this peer goes
+	peer          kv.NodeID
+	ownership     *ownershipMap // of the view under which they are shared
+	shares        []sharedPartition
+	catchUp       bool           // see exchange
+	knownToDiffer bool           // the shares are known to differ
+	isRecheck     bool           // it looks whether what was healed is
+	window        Window         // what it looks through
+	suspects      []*suspectLeaf // the doubts that it ends, as far as this peer goes
 }
 
 // outcome is how a task ended.
 type outcome struct {
 	task
 
-	verdicts []verdict // of the shares
-	err      error
+	results []syncResult // of the shares
+	err     error
 }
 
-// index returns the place of a partition among the shares.
-func (o outcome) index(partition uint16) int {
+// shareIndex returns the place of a partition among the shares.
+func (o outcome) shareIndex(partition uint16) int {
 	i, _ := findShare(o.shares, partition)
 	return i
 }
 
-// rank orders outcomes of one peer that come together.
-func (o outcome) rank() int {
-	if o.eager {
+// sortOrder orders outcomes of one peer that come together.
+func (o outcome) sortOrder() int {
+	if o.catchUp {
 		return 0
 	}
 	return 1
 }
 
 func newOutcome(t task) outcome {
-	o := outcome{task: t, verdicts: make([]verdict, len(t.shares))}
-	for i := range o.verdicts {
-		o.verdicts[i] = unfinished
+	o := outcome{task: t, results: make([]syncResult, len(t.shares))}
+	for i := range o.results {
+		o.results[i] = resultUnfinished
 	}
 	return o
 }

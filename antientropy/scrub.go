@@ -16,9 +16,9 @@ import (
 
 // Bounds of the scrub.
 const (
-	scrubTick    = time.Second // leaves that are due are checked together
-	suspectPause = time.Minute // between two checks of a leaf under suspicion
-	maxSuspects  = 1 << 12     // that wait; what is dropped is met by the walk
+	scrubTick        = time.Second // leaves that are due are checked together
+	minCheckInterval = time.Minute // between two checks of a leaf under suspicion
+	maxQueuedChecks  = 1 << 12     // that wait; what is dropped is met by the walk
 )
 
 // leafID names a leaf of all trees of a partition.
@@ -32,9 +32,9 @@ type leafID struct {
 type scrubber struct {
 	wake chan struct{} // holds a token while there are suspects
 
-	mu       sync.Mutex
-	suspects []leafID             // in the order in which they came, each once
-	checked  map[leafID]time.Time // suspects that were, in the last minute
+	mu      sync.Mutex
+	queue   []leafID             // in the order in which they came, each once
+	checked map[leafID]time.Time // suspects that were, in the last minute
 }
 
 // Suspect has a leaf checked soon of which a record, or a value that a record
@@ -46,24 +46,24 @@ func (x *Exchanger) Suspect(partition uint16, leaf uint8) {
 	s, id := &x.scrubber, leafID{partition, leaf}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if len(s.suspects) < maxSuspects && !slices.Contains(s.suspects, id) {
-		s.suspects = append(s.suspects, id)
+	if len(s.queue) < maxQueuedChecks && !slices.Contains(s.queue, id) {
+		s.queue = append(s.queue, id)
 	}
 	notify.Set(s.wake)
 }
 
-// takeSuspects returns the suspects to check now.
-func (s *scrubber) takeSuspects(now time.Time) []leafID {
+// takeDueChecks returns the suspects to check now.
+func (s *scrubber) takeDueChecks(now time.Time) []leafID {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	recent := make(map[leafID]time.Time)
 	for id, at := range s.checked { // each by itself
-		if now.Sub(at) < suspectPause {
+		if now.Sub(at) < minCheckInterval {
 			recent[id] = at
 		}
 	}
 	var due, wait []leafID
-	for _, id := range s.suspects {
+	for _, id := range s.queue {
 		if _, ok := recent[id]; ok {
 			wait = append(wait, id)
 			continue
@@ -71,37 +71,37 @@ func (s *scrubber) takeSuspects(now time.Time) []leafID {
 		recent[id] = now
 		due = append(due, id)
 	}
-	s.suspects, s.checked = wait, recent
+	s.queue, s.checked = wait, recent
 	return due
 }
 
-// scrub walks over all leaves of this node, evenly over the time that one walk
+// runScrub walks over all leaves of this node, evenly over the time that one walk
 // may take, and checks suspects in between, and the files beneath.
-func (x *Exchanger) scrub(ctx context.Context) {
-	walk := walk{began: x.Now(), period: x.Scrub}
+func (x *Exchanger) runScrub(ctx context.Context) {
+	walk := scrubWalk{began: x.Now(), period: x.Scrub}
 	for ctx.Err() == nil {
 		if err := x.Node.Patrol(x.Scrub, x.Suspect); err != nil {
 			x.Log.Error("files of the disk are damaged or cannot be read: see to the disk", zap.Error(err))
 		}
-		for _, id := range x.scrubber.takeSuspects(x.Now()) {
+		for _, id := range x.scrubber.takeDueChecks(x.Now()) {
 			x.checkLeaf(ctx, id)
 		}
-		for _, id := range walk.due(x.Now(), x.surveyor.territory(x.View()).owned) {
+		for _, id := range walk.dueLeaves(x.Now(), x.ownerships.forView(x.View()).owned) {
 			x.checkLeaf(ctx, id)
 		}
 		waitFor(ctx, x.scrubber.wake, scrubTick)
 	}
 }
 
-// walk is how far the scrub has come. It is pure.
-type walk struct {
+// scrubWalk is how far the scrub has come. It is pure.
+type scrubWalk struct {
 	began  time.Time
 	period time.Duration
 	done   int // leaves of this round
 }
 
-// due returns the leaves to check by now.
-func (w *walk) due(now time.Time, holdings []ownedPartition) []leafID {
+// dueLeaves returns the leaves to check by now.
+func (w *scrubWalk) dueLeaves(now time.Time, holdings []ownedPartition) []leafID {
 	all := len(holdings) * merkle.Leaves
 	share := float64(now.Sub(w.began)) / float64(w.period)
 	want := min(all, int(share*float64(all)))
@@ -124,11 +124,11 @@ func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 		return
 	}
 	err := x.Node.CheckLeaf(id.partition, id.leaf)
-	x.counts.scrubbed(errors.Is(err, kv.ErrDamaged))
+	x.collector.addScrubbedLeaf(errors.Is(err, kv.ErrDamaged))
 	where := []zap.Field{zap.Uint16("partition", id.partition), zap.Uint8("leaf", id.leaf), zap.Error(err)}
 	switch {
 	case err == nil && x.Doubts.Doubted(id.partition, id.leaf):
-		x.post(func(in *inbox) { in.doubts = append(in.doubts, id) })
+		x.postToInbox(func(in *inbox) { in.suspects = append(in.suspects, id) })
 		return
 	case err == nil:
 		x.checkValues(ctx, id)
@@ -139,15 +139,15 @@ func (x *Exchanger) checkLeaf(ctx context.Context, id leafID) {
 	}
 	x.Log.Error("the disk has damaged or lost records; they are fetched from the other owners: see to the disk", where...)
 	x.Doubts.Doubt(id.partition, id.leaf)
-	if err := x.rebuild(ctx, id); err != nil {
+	if err := x.rebuildLeaf(ctx, id); err != nil {
 		x.Log.Error("the hash tree of damaged records could not be rebuilt", append(where, zap.NamedError("rebuild", err))...)
 	}
-	x.post(func(in *inbox) { in.doubts = append(in.doubts, id) })
+	x.postToInbox(func(in *inbox) { in.suspects = append(in.suspects, id) })
 }
 
-// rebuild makes the trees say what can be read: only then an exchange finds
+// rebuildLeaf makes the trees say what can be read: only then an exchange finds
 // what is missing.
-func (x *Exchanger) rebuild(ctx context.Context, id leafID) error {
+func (x *Exchanger) rebuildLeaf(ctx context.Context, id leafID) error {
 	done := make(chan error, 1)
 	if err := x.Node.RebuildLeaf(id.partition, id.leaf, func(err error) { done <- err }); err != nil {
 		return err
@@ -177,7 +177,7 @@ func (x *Exchanger) checkValues(ctx context.Context, id leafID) {
 	if err != nil {
 		x.Log.Warn("the values of a leaf could not be checked", append(where, zap.Error(err))...)
 	}
-	healed := 0
+	repaired := 0
 	for _, v := range lost {
 		about := append(slices.Clone(where), zap.Stringer("key", v.key), zap.Stringer("dot", v.version.Dot))
 		if err := x.fetchValue(ctx, id.partition, v); err != nil {
@@ -185,11 +185,11 @@ func (x *Exchanger) checkValues(ctx context.Context, id leafID) {
 				append(about, zap.Error(err))...)
 			continue
 		}
-		healed++
+		repaired++
 		x.Log.Warn("the disk had lost a value; it was fetched from another owner: see to the disk", about...)
 	}
-	x.counts.values(checked, len(lost), healed)
-	if healed < len(lost) && ctx.Err() == nil {
+	x.collector.addScrubbedValues(checked, len(lost), repaired)
+	if repaired < len(lost) && ctx.Err() == nil {
 		x.Suspect(id.partition, id.leaf)
 	}
 }
@@ -200,7 +200,7 @@ var errNoOwner = errors.New("no other owner is connected")
 // fetchValue asks the other owners, one after the other, until one gives it.
 func (x *Exchanger) fetchValue(ctx context.Context, partition uint16, v lostValue) error {
 	err := errNoOwner
-	for _, id := range x.surveyor.territory(x.View()).owners(partition) {
+	for _, id := range x.ownerships.forView(x.View()).ownersOf(partition) {
 		if id == x.Self || !x.Peers.Connected(id) {
 			continue
 		}
@@ -212,7 +212,7 @@ func (x *Exchanger) fetchValue(ctx context.Context, partition uint16, v lostValu
 }
 
 func (x *Exchanger) pullValue(ctx context.Context, from kv.NodeID, v lostValue) error {
-	ctx, cancel := context.WithTimeout(ctx, moveTimeouts*x.Timeout)
+	ctx, cancel := context.WithTimeout(ctx, transferTimeoutFactor*x.Timeout)
 	defer cancel()
 	return x.Node.PullValue(ctx, from, v.key, v.version)
 }

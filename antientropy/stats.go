@@ -48,41 +48,41 @@ type ScrubStats struct {
 	Values, ValuesLost, ValuesHealed uint64
 }
 
-// counts collects the Stats.
-type counts struct {
+// statsCollector collects the Stats.
+type statsCollector struct {
 	mu    sync.Mutex
 	stats Stats
-	clean map[pair]time.Time
+	clean map[peerPartition]time.Time
 }
 
-// pair is a partition that this node shares with a peer.
-type pair struct {
+// peerPartition is a partition that this node shares with a peer.
+type peerPartition struct {
 	peer      kv.NodeID
 	partition uint16
 }
 
-// add counts an exchange that began at a moment and may have failed.
-func (c *counts) add(e *exchange, began time.Time) {
+// addExchange counts an exchange that began at a moment and may have failed.
+func (c *statsCollector) addExchange(e *exchange, began time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := &c.stats
-	s.KeysDiffer += e.tally.differ
-	s.KeysHealed += e.tally.healed
-	s.StreamedRecords += e.tally.records
-	s.StreamedBytes += e.tally.bytes
-	s.ComparedBytes += e.tally.compared
-	if e.eager {
-		s.CatchUp.Records += e.tally.records
-		s.CatchUp.Bytes += e.tally.bytes
+	s.KeysDiffer += e.stats.differ
+	s.KeysHealed += e.stats.repaired
+	s.StreamedRecords += e.stats.records
+	s.StreamedBytes += e.stats.bytes
+	s.ComparedBytes += e.stats.comparedBytes
+	if e.catchUp {
+		s.CatchUp.Records += e.stats.records
+		s.CatchUp.Bytes += e.stats.bytes
 	}
-	for i, v := range e.verdicts {
+	for i, v := range e.results {
 		switch {
-		case v == unfinished:
+		case v == resultUnfinished:
 			s.PutOff++
 			continue
-		case v == same && !e.eager: // an eager one does not look at what the peer lacks
+		case v == resultEqual && !e.catchUp: // an eager one does not look at what the peer lacks
 			s.Clean++
-			if p := (pair{e.peer, e.shares[i].partition}); !c.clean[p].IsZero() { // still shared
+			if p := (peerPartition{e.peer, e.shares[i].partition}); !c.clean[p].IsZero() { // still shared
 				c.clean[p] = began
 			}
 		}
@@ -90,14 +90,14 @@ func (c *counts) add(e *exchange, began time.Time) {
 	}
 }
 
-// progress notes of how many partitions something has still to be merged.
-func (c *counts) progress(owned, behind int) {
+// setCatchUpProgress notes of how many partitions something has still to be merged.
+func (c *statsCollector) setCatchUpProgress(owned, behind int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stats.CatchUp.Partitions, c.stats.CatchUp.Done = owned, owned-behind
 }
 
-func (c *counts) scrubbed(damaged bool) {
+func (c *statsCollector) addScrubbedLeaf(damaged bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stats.Scrub.Leaves++
@@ -106,23 +106,23 @@ func (c *counts) scrubbed(damaged bool) {
 	}
 }
 
-func (c *counts) values(checked, lost, healed int) {
+func (c *statsCollector) addScrubbedValues(checked, lost, repaired int) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.stats.Scrub.Values += uint64(checked)
 	c.stats.Scrub.ValuesLost += uint64(lost)
-	c.stats.Scrub.ValuesHealed += uint64(healed)
+	c.stats.Scrub.ValuesHealed += uint64(repaired)
 }
 
-// survey drops the pairs that are not shared any more and begins to count for
+// updateOwnership drops the pairs that are not shared any more and begins to count for
 // those that are new.
-func (c *counts) survey(now time.Time, land *territory) {
+func (c *statsCollector) updateOwnership(now time.Time, ownership *ownershipMap) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	clean := make(map[pair]time.Time)
-	for _, n := range land.peers {
+	clean := make(map[peerPartition]time.Time)
+	for _, n := range ownership.peers {
 		for _, s := range n.shares {
-			p := pair{n.id, s.partition}
+			p := peerPartition{n.id, s.partition}
 			clean[p] = now
 			if at, ok := c.clean[p]; ok {
 				clean[p] = at
@@ -134,7 +134,7 @@ func (c *counts) survey(now time.Time, land *territory) {
 
 // Stats returns the counts as of now.
 func (x *Exchanger) Stats() Stats {
-	c := &x.counts
+	c := &x.collector
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	s := c.stats

@@ -5,13 +5,13 @@ import (
 	"time"
 )
 
-func TestSpeedFollowsWhatClientsFeel(t *testing.T) {
+func TestSpeedFollowsSchedulerLag(t *testing.T) {
 	now := time.Now()
 	r := regulator{speed: fullSpeed}
 	tell := func(times int, late time.Duration) {
 		for range times {
-			now = now.Add(speedTime)
-			r.hear(now, late)
+			now = now.Add(speedInterval)
+			r.observeLag(now, late)
 		}
 	}
 	expect := func(what string, speed int) {
@@ -22,68 +22,68 @@ func TestSpeedFollowsWhatClientsFeel(t *testing.T) {
 	}
 	tell(9, 0)
 	expect("no clients", fullSpeed)
-	r.hear(now, 1)
+	r.observeLag(now, 1)
 	expect("the first clients, who feel nothing", firstSpeed)
-	tell(2, littleLate/2)
+	tell(2, lowLag/2)
 	expect("they still feel nothing", firstSpeed+2)
-	tell(3, (littleLate+muchLate)/2)
+	tell(3, (lowLag+highLag)/2)
 	expect("they feel little", firstSpeed+2)
-	tell(1, 2*muchLate)
+	tell(1, 2*highLag)
 	expect("they feel much", firstSpeed+1)
-	r.hear(now.Add(speedTime/2), 2*muchLate)
+	r.observeLag(now.Add(speedInterval/2), 2*highLag)
 	expect("a speed is given time", firstSpeed+1)
 	tell(1, 0)
 	expect("one node has clients, the other has none", firstSpeed)
-	tell(99, 2*muchLate)
+	tell(99, 2*highLag)
 	expect("the floor", 0)
 	tell(99, 1)
 	expect("the ceiling", fullSpeed)
-	tell(1, 2*muchLate)
+	tell(1, 2*highLag)
 	expect("from the ceiling", fullSpeed-1)
 	tell(1, 0)
 	expect("the clients have gone", fullSpeed)
 }
 
-func TestPiecesTakeTurns(t *testing.T) {
+func TestThrottleLimitsConcurrency(t *testing.T) {
 	now := time.Now()
 	throttle := newThrottle()
 	for range 100 {
-		if _, ended := throttle.begin(now, 0); ended != nil {
+		if _, ended := throttle.tryAcquire(now, 0); ended != nil {
 			t.Fatal("a piece waits although there are no clients")
 		}
 	}
 	for range 100 {
-		throttle.end(now, now)
+		throttle.release(now, now)
 	}
-	if n := throttle.streams(8); n != 8 {
+	if n := throttle.streamLimit(8); n != 8 {
 		t.Errorf("%d streams without clients", n)
 	}
 	throttle.regulator = regulator{speed: 0, clients: true}
-	if n := throttle.streams(8); n != busyStreams {
+	if n := throttle.streamLimit(8); n != busyStreams {
 		t.Errorf("%d streams with clients", n)
 	}
-	if _, ended := throttle.begin(now, 0); ended != nil {
+	if _, ended := throttle.tryAcquire(now, 0); ended != nil {
 		t.Fatal("the first piece waits")
 	}
-	_, ended := throttle.begin(now, 0)
+	_, ended := throttle.tryAcquire(now, 0)
 	if ended == nil {
 		t.Fatal("two pieces at once")
 	}
 	later := now.Add(10 * time.Millisecond)
-	throttle.end(now, later)
+	throttle.release(now, later)
 	select {
 	case <-ended:
 	default:
 		t.Error("nobody is told that a piece has ended")
 	}
-	if wait, ended := throttle.begin(later, 0); ended == nil || wait != 10*time.Millisecond {
+	if wait, ended := throttle.tryAcquire(later, 0); ended == nil || wait != 10*time.Millisecond {
 		t.Errorf("a rest of %v after a piece of 10 ms", wait)
 	}
-	if _, ended := throttle.begin(later.Add(10*time.Millisecond), 0); ended != nil {
+	if _, ended := throttle.tryAcquire(later.Add(10*time.Millisecond), 0); ended != nil {
 		t.Error("it rests for longer")
 	}
-	throttle.end(now, now.Add(time.Hour))
-	if wait, _ := throttle.begin(now.Add(time.Hour), 0); wait != longestRest {
+	throttle.release(now, now.Add(time.Hour))
+	if wait, _ := throttle.tryAcquire(now.Add(time.Hour), 0); wait != maxRest {
 		t.Errorf("a rest of %v", wait)
 	}
 }

@@ -29,46 +29,46 @@ type world struct {
 	replay *Replayer
 	ended  sync.WaitGroup
 
-	mu     sync.Mutex
-	missed map[debtor]Missed
-	slots  map[kv.Slot]kv.Record
-	owners map[uint16][]kv.NodeID
-	places uint64
-	peers  map[kv.NodeID]*peer
-	marks  []mark
-	busy   error         // of every submission
-	failed error         // of every commit
-	disk   time.Duration // of every commit
-	scans  int
-	nudges []nudge
-	seed   uint64
-	edits  uint64 // entries written
-	edited uint64 // of these, at the last look
+	mu           sync.Mutex
+	missed       map[entryKey]Missed
+	slots        map[kv.Slot]kv.Record
+	owners       map[uint16][]kv.NodeID
+	ownersDigest uint64
+	peers        map[kv.NodeID]*peer
+	marks        []mark
+	busy         error         // of every submission
+	failed       error         // of every commit
+	disk         time.Duration // of every commit
+	scans        int
+	requests     []sentRequest
+	seed         uint64
+	edits        uint64 // entries written
+	edited       uint64 // of these, at the last look
 }
 
 // peer is what another node is like.
 type peer struct {
-	away   bool
-	err    error
-	room   int               // 0: no limit
-	pause  time.Duration     // if set, it is busy
-	slow   time.Duration     // every nudge takes so long
-	refuse func(kv.Key) bool // keys that it cannot take
-	holds  map[kv.Key]uint64 // what it has fetched: the digest of the record
-	onPull func(key kv.Key)  // before a key is fetched
+	down     bool
+	err      error
+	capacity int               // 0: no limit
+	pause    time.Duration     // if set, it is busy
+	slow     time.Duration     // every nudge takes so long
+	refuse   func(kv.Key) bool // keys that it cannot take
+	holds    map[kv.Key]uint64 // what it has fetched: the digest of the record
+	onPull   func(key kv.Key)  // before a key is fetched
 }
 
-type nudge struct {
-	at      time.Duration // since the begin of the test
-	to      kv.NodeID
-	keys    int
-	standIn bool
+type sentRequest struct {
+	at       time.Duration // since the begin of the test
+	to       kv.NodeID
+	keys     int
+	fallback bool
 }
 
 var epoch = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC) // of synctest bubbles
 
-// lives runs fn beside a running log and replayer.
-func lives(t *testing.T, fn func(w *world)) {
+// withWorld runs fn beside a running log and replayer.
+func withWorld(t *testing.T, fn func(w *world)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
@@ -81,10 +81,10 @@ func lives(t *testing.T, fn func(w *world)) {
 func newWorld(t *testing.T) *world {
 	t.Helper()
 	w := &world{
-		t: t, missed: make(map[debtor]Missed), slots: make(map[kv.Slot]kv.Record),
-		owners: make(map[uint16][]kv.NodeID), peers: make(map[kv.NodeID]*peer), places: 1,
+		t: t, missed: make(map[entryKey]Missed), slots: make(map[kv.Slot]kv.Record),
+		owners: make(map[uint16][]kv.NodeID), peers: make(map[kv.NodeID]*peer), ownersDigest: 1,
 	}
-	w.moved(1, 2, 3)
+	w.setOwners(1, 2, 3)
 	for i := range 6 {
 		w.peers[kv.NodeID(i+1)] = &peer{holds: make(map[kv.Key]uint64)}
 	}
@@ -143,18 +143,18 @@ func (w *world) miss(target kv.NodeID, k kv.Key) {
 	w.log.Missed(target, partition(k), k)
 }
 
-// held is the digest of what this node would give to whoever asks for k.
-func (w *world) held(k kv.Key, standIn bool) uint64 {
+// localDigest is the digest of what this node would give to whoever asks for k.
+func (w *world) localDigest(k kv.Key, fallback bool) uint64 {
 	var r kv.Record
 	for _, target := range []kv.NodeID{0, 2, 3, 4, 5, 6} {
-		if target == 0 || standIn {
+		if target == 0 || fallback {
 			r = r.Merge(w.slots[kv.Slot{Target: target, Partition: partition(k), Key: k}])
 		}
 	}
 	return kv.Digest(k, kv.AppendRecord(nil, r))
 }
 
-func (w *world) owed(target kv.NodeID) Owed {
+func (w *world) backlog(target kv.NodeID) Owed {
 	for _, o := range w.replay.Stats().Owed {
 		if o.Target == target {
 			return o
@@ -163,8 +163,8 @@ func (w *world) owed(target kv.NodeID) Owed {
 	return Owed{Target: target}
 }
 
-// limits sets those of the log.
-func (w *world) limits(target, total int64) {
+// setLimits sets those of the log.
+func (w *world) setLimits(target, total int64) {
 	w.log.mu.Lock()
 	defer w.log.mu.Unlock()
 	w.log.cfg.TargetBytes, w.log.cfg.TotalBytes = target, total
@@ -175,49 +175,49 @@ func (w *world) slowDisk(d time.Duration) {
 	w.disk = d
 }
 
-// moved gives all partitions other owners.
-func (w *world) moved(owners ...kv.NodeID) {
+// setOwners gives all partitions other owners.
+func (w *world) setOwners(owners ...kv.NodeID) {
 	defer w.lock()()
 	for p := range uint16(4) {
 		w.owners[p] = owners
 	}
-	w.places++
+	w.ownersDigest++
 }
 
-// scanned is how many scans there were since the last look.
-func (w *world) scanned() int {
+// takeScans is how many scans there were since the last look.
+func (w *world) takeScans() int {
 	defer w.lock()()
 	n := w.scans
 	w.scans = 0
 	return n
 }
 
-// written is how many entries were written since the last look.
-func (w *world) written() uint64 {
+// takeWrites is how many entries were written since the last look.
+func (w *world) takeWrites() uint64 {
 	defer w.lock()()
 	n := w.edits - w.edited
 	w.edited = w.edits
 	return n
 }
 
-// sent are the nudges since the last look.
-func (w *world) sent() []nudge {
+// takeRequests are the nudges since the last look.
+func (w *world) takeRequests() []sentRequest {
 	defer w.lock()()
-	list := w.nudges
-	w.nudges = nil
+	list := w.requests
+	w.requests = nil
 	return list
 }
 
-// marked are the marks since the last look.
-func (w *world) marked() []mark {
+// takeMarks are the marks since the last look.
+func (w *world) takeMarks() []mark {
 	defer w.lock()()
 	list := w.marks
 	w.marks = nil
 	return list
 }
 
-// kept is how many records are kept for owners.
-func (w *world) kept() (n int) {
+// fallbackCount is how many records are kept for owners.
+func (w *world) fallbackCount() (n int) {
 	defer w.lock()()
 	for slot := range w.slots {
 		if slot.Target != 0 {
@@ -264,11 +264,11 @@ func (w *world) SubmitMissed(add, remove []Missed, done func([]bool, error)) err
 		for _, m := range add {
 			w.edits++
 			m.Edition = w.edits
-			w.missed[debtor{m.Target, m.Key}] = m
+			w.missed[entryKey{m.Target, m.Key}] = m
 		}
 		for i, m := range remove {
-			if now, there := w.missed[debtor{m.Target, m.Key}]; there && now.Edition == m.Edition {
-				delete(w.missed, debtor{m.Target, m.Key})
+			if now, there := w.missed[entryKey{m.Target, m.Key}]; there && now.Edition == m.Edition {
+				delete(w.missed, entryKey{m.Target, m.Key})
 				removed[i] = true
 			}
 		}
@@ -351,19 +351,19 @@ func (w *world) DropHint(slot kv.Slot, digest uint64, done func(error)) error {
 
 func (w *world) Connected(id kv.NodeID) bool {
 	defer w.lock()()
-	return !w.peers[id].away
+	return !w.peers[id].down
 }
 
-func (w *world) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, standIn bool) ([]bool, int, time.Duration, error) {
+func (w *world) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) ([]bool, int, time.Duration, error) {
 	w.mu.Lock()
 	p := *w.peers[to]
-	w.nudges = append(w.nudges, nudge{time.Since(epoch), to, len(keys), standIn})
+	w.requests = append(w.requests, sentRequest{time.Since(epoch), to, len(keys), fallback})
 	w.mu.Unlock()
 	time.Sleep(p.slow)
 	switch {
 	case from != self:
 		return nil, 0, 0, errors.New("from whom?")
-	case ctx.Err() != nil || p.away:
+	case ctx.Err() != nil || p.down:
 		return nil, 0, 0, cmp.Or(ctx.Err(), errors.New("connection lost"))
 	case p.err != nil:
 		return nil, 0, 0, p.err
@@ -377,11 +377,11 @@ func (w *world) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, st
 				p.onPull(k)
 			}
 			w.mu.Lock()
-			w.peers[to].holds[k] = w.held(k, standIn)
+			w.peers[to].holds[k] = w.localDigest(k, fallback)
 			w.mu.Unlock()
 		}
 	}
-	return held, cmp.Or(p.room, 1<<20), 0, nil
+	return held, cmp.Or(p.capacity, 1<<20), 0, nil
 }
 
 func (w *world) Owners(partition uint16, n int) []kv.NodeID {
@@ -392,5 +392,5 @@ func (w *world) Owners(partition uint16, n int) []kv.NodeID {
 
 func (w *world) Digest() uint64 {
 	defer w.lock()()
-	return w.places
+	return w.ownersDigest
 }

@@ -85,12 +85,12 @@ type Peers interface {
 	// each key whether it holds it then, durably; room is how many keys it would
 	// take next, and pause when, if that is none. That it is busy is a
 	// [*kv.Error] of [kv.CodeOverloaded] with a pause.
-	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, standIn bool) (
-		held []bool, room int, pause time.Duration, err error)
+	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
+		held []bool, capacity int, pause time.Duration, err error)
 }
 
-// Places tells who owns what at present.
-type Places interface {
+// Ownership tells who owns what at present.
+type Ownership interface {
 	// Owners returns the first n owners of a partition in every active layout,
 	// each once. n may exceed their number.
 	Owners(partition uint16, n int) []kv.NodeID

@@ -11,7 +11,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-func TestStandIns(t *testing.T) {
+func TestFallbackNodes(t *testing.T) {
 	preference := []kv.NodeID{5, 3, 9, 1, 7}
 	for name, c := range map[string]struct {
 		excluded []kv.NodeID

@@ -17,9 +17,9 @@ import (
 )
 
 const (
-	flushEvery = 50 * time.Millisecond
-	flushLen   = 1000    // as many entries are flushed at once, and without waiting
-	queueLen   = 1 << 14 // entries in memory
+	flushInterval = 50 * time.Millisecond
+	flushLen      = 1000    // as many entries are flushed at once, and without waiting
+	queueLen      = 1 << 14 // entries in memory
 )
 
 // The limits of a [Log] that is given none.
@@ -54,35 +54,35 @@ type LogConfig struct {
 // written again only while a replay may remove it, having read it before such a
 // write.
 type Log struct {
-	cfg     LogConfig
-	wake    chan struct{} // there is something to flush
-	full    chan struct{} // so much that it does not wait for more
-	owing   chan struct{} // a target is owed something that was owed nothing
-	counted chan struct{} // closed once what the store holds is counted
-	seed    maphash.Seed  // of ids
+	cfg       LogConfig
+	wake      chan struct{} // there is something to flush
+	full      chan struct{} // so much that it does not wait for more
+	newTarget chan struct{} // a target is owed something that was owed nothing
+	loaded    chan struct{} // closed once what the store holds is counted
+	seed      maphash.Seed  // of ids
 
-	mu      sync.Mutex
-	queued  map[id]struct{} // the entries of queue
-	queue   []Missed        // in the order of their arrival, each once
-	growth  account         // what queue will add to stored, at most
-	stored  account
-	since   map[id]int64           // of each entry that the store holds, in Unix milliseconds
-	replays map[kv.NodeID]struct{} // the targets whose entries a replay may remove
-	dropped map[kv.NodeID]uint64
-	marks   map[mark]struct{}
-	failing error // of the store, when it was given entries last
+	mu        sync.Mutex
+	queued    map[entryID]struct{} // the entries of queue
+	queue     []Missed             // in the order of their arrival, each once
+	unflushed usageTable           // what queue will add to stored, at most
+	stored    usageTable
+	since     map[entryID]int64      // of each entry that the store holds, in Unix milliseconds
+	replays   map[kv.NodeID]struct{} // the targets whose entries a replay may remove
+	dropped   map[kv.NodeID]uint64
+	marks     map[mark]struct{}
+	storeErr  error // of the store, when it was given entries last
 }
 
-// id names an entry: a hash of target and key. Two entries with one id, which no
+// entryID names an entry: a hash of target and key. Two entries with one id, which no
 // client can arrange, would be taken for one, and the second left to
 // anti-entropy.
-type id uint64
+type entryID uint64
 
-func (l *Log) id(target kv.NodeID, key kv.Key) id {
-	return id(maphash.Comparable(l.seed, debtor{target, key}))
+func (l *Log) idOf(target kv.NodeID, key kv.Key) entryID {
+	return entryID(maphash.Comparable(l.seed, entryKey{target, key}))
 }
 
-type debtor struct {
+type entryKey struct {
 	target kv.NodeID
 	key    kv.Key
 }
@@ -97,9 +97,9 @@ func NewLog(cfg LogConfig) *Log {
 	cfg.TargetBytes = cmp.Or(cfg.TargetBytes, DefaultTargetBytes)
 	cfg.TotalBytes = cmp.Or(cfg.TotalBytes, DefaultTotalBytes)
 	return &Log{
-		cfg: cfg, wake: make(chan struct{}, 1), full: make(chan struct{}, 1), owing: make(chan struct{}, 1),
-		counted: make(chan struct{}), seed: maphash.MakeSeed(),
-		queued: make(map[id]struct{}), since: make(map[id]int64), replays: make(map[kv.NodeID]struct{}),
+		cfg: cfg, wake: make(chan struct{}, 1), full: make(chan struct{}, 1), newTarget: make(chan struct{}, 1),
+		loaded: make(chan struct{}), seed: maphash.MakeSeed(),
+		queued: make(map[entryID]struct{}), since: make(map[entryID]int64), replays: make(map[kv.NodeID]struct{}),
 		dropped: make(map[kv.NodeID]uint64), marks: make(map[mark]struct{}),
 	}
 }
@@ -107,28 +107,28 @@ func NewLog(cfg LogConfig) *Log {
 // Missed notes that target has not confirmed a write of the key. It returns at
 // once.
 func (l *Log) Missed(target kv.NodeID, partition uint16, key kv.Key) {
-	at := l.id(target, key)
+	at := l.idOf(target, key)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.noted(at, target) {
+	if l.isCovered(at, target) {
 		return
 	}
 	m := Missed{Target: target, Partition: partition, Key: key, Since: l.cfg.Now().Truncate(time.Millisecond)}
-	if len(l.queue) >= queueLen || !l.fits(m) {
-		l.drop(m)
+	if len(l.queue) >= queueLen || !l.hasCapacity(m) {
+		l.dropEntry(m)
 		return
 	}
 	l.queued[at] = struct{}{}
 	l.queue = append(l.queue, m)
-	l.growth.add(m)
+	l.unflushed.addEntry(m)
 	notify.Set(l.wake)
 	if len(l.queue) == flushLen {
 		notify.Set(l.full)
 	}
 }
 
-// noted reports whether an entry is there, or will be, that no replay has read.
-func (l *Log) noted(at id, target kv.NodeID) bool {
+// isCovered reports whether an entry is there, or will be, that no replay has read.
+func (l *Log) isCovered(at entryID, target kv.NodeID) bool {
 	if _, queued := l.queued[at]; queued {
 		return true
 	}
@@ -137,15 +137,15 @@ func (l *Log) noted(at id, target kv.NodeID) bool {
 	return stored && !replayed
 }
 
-// fits reports whether there is room for m. Until the store confirms them,
+// hasCapacity reports whether there is room for m. Until the store confirms them,
 // entries count as new, also where they coalesce with older ones.
-func (l *Log) fits(m Missed) bool {
-	n := size(m.Key)
-	return l.stored.amounts[m.Target].Bytes+l.growth.amounts[m.Target].Bytes+n <= l.cfg.TargetBytes &&
-		l.stored.total+l.growth.total+n <= l.cfg.TotalBytes
+func (l *Log) hasCapacity(m Missed) bool {
+	n := entrySize(m.Key)
+	return l.stored.byTarget[m.Target].Bytes+l.unflushed.byTarget[m.Target].Bytes+n <= l.cfg.TargetBytes &&
+		l.stored.total+l.unflushed.total+n <= l.cfg.TotalBytes
 }
 
-func (l *Log) drop(m Missed) {
+func (l *Log) dropEntry(m Missed) {
 	l.dropped[m.Target]++
 	l.marks[mark{m.Target, m.Partition}] = struct{}{}
 	notify.Set(l.wake)
@@ -154,22 +154,22 @@ func (l *Log) drop(m Missed) {
 // Run gives the entries to the store until ctx ends, and then those that are
 // left.
 func (l *Log) Run(ctx context.Context) {
-	l.count(ctx)
+	l.loadUsage(ctx)
 	for ctx.Err() == nil {
 		select {
 		case <-l.wake:
-			l.gather(ctx)
+			l.awaitBatch(ctx)
 		case <-ctx.Done():
 		}
 		l.flush()
-		l.tell()
+		l.reportMarks()
 	}
 	l.flush()
 }
 
-// gather waits for more entries to flush with the first.
-func (l *Log) gather(ctx context.Context) {
-	timer := time.NewTimer(flushEvery)
+// awaitBatch waits for more entries to flush with the first.
+func (l *Log) awaitBatch(ctx context.Context) {
+	timer := time.NewTimer(flushInterval)
 	defer timer.Stop()
 	select {
 	case <-timer.C:
@@ -178,16 +178,16 @@ func (l *Log) gather(ctx context.Context) {
 	}
 }
 
-// count learns how much the store holds.
-func (l *Log) count(ctx context.Context) {
-	defer close(l.counted)
-	var found account
-	since := make(map[id]int64)
+// loadUsage learns how much the store holds.
+func (l *Log) loadUsage(ctx context.Context) {
+	defer close(l.loaded)
+	var found usageTable
+	since := make(map[entryID]int64)
 	targets, err := l.cfg.Store.MissedTargets()
 	for _, target := range targets {
 		err = errors.Join(err, l.cfg.Store.ScanMissed(target, func(m Missed) error {
-			found.add(m)
-			since[l.id(m.Target, m.Key)] = m.Since.UnixMilli()
+			found.addEntry(m)
+			since[l.idOf(m.Target, m.Key)] = m.Since.UnixMilli()
 			return ctx.Err()
 		}))
 	}
@@ -203,27 +203,27 @@ func (l *Log) count(ctx context.Context) {
 func (l *Log) flush() {
 	for more := true; more; {
 		var batch []Missed
-		if batch, more = l.take(); len(batch) == 0 {
+		if batch, more = l.takeBatch(); len(batch) == 0 {
 			return
 		}
-		if err := l.submit(batch, nil); err != nil {
-			l.putBack(batch, err)
+		if err := l.submitAndWait(batch, nil); err != nil {
+			l.requeueBatch(batch, err)
 			return
 		}
 	}
 }
 
-// take takes the first entries out of the queue: who misses another write from
+// takeBatch takes the first entries out of the queue: who misses another write from
 // now on is noted again, for these may be replayed before that is committed. Of
 // an entry that is in the store the time stays.
-func (l *Log) take() (batch []Missed, more bool) {
+func (l *Log) takeBatch() (batch []Missed, more bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	n := min(len(l.queue), flushLen)
 	batch = slices.Clone(l.queue[:n])
 	l.queue = slices.Delete(l.queue, 0, n)
 	for i, m := range batch {
-		at := l.id(m.Target, m.Key)
+		at := l.idOf(m.Target, m.Key)
 		delete(l.queued, at)
 		if since, stored := l.since[at]; stored {
 			batch[i].Since = time.UnixMilli(since)
@@ -239,20 +239,20 @@ func compareMissed(a, b Missed) int {
 	)
 }
 
-// putBack queues again what the store did not take. The queue is bounded by
+// requeueBatch queues again what the store did not take. The queue is bounded by
 // itself: while the store takes nothing, it fills.
-func (l *Log) putBack(batch []Missed, err error) {
+func (l *Log) requeueBatch(batch []Missed, err error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.failing == nil {
+	if l.storeErr == nil {
 		l.cfg.Log.Warn("the store takes no hints; they wait in memory", zap.Error(err))
 	}
-	l.failing = err
+	l.storeErr = err
 	notify.Set(l.wake)
 	for _, m := range batch {
-		at := l.id(m.Target, m.Key)
+		at := l.idOf(m.Target, m.Key)
 		if _, again := l.queued[at]; again {
-			l.growth.remove(m)
+			l.unflushed.removeEntry(m)
 			continue
 		}
 		l.queued[at] = struct{}{}
@@ -260,13 +260,13 @@ func (l *Log) putBack(batch []Missed, err error) {
 	}
 }
 
-// submit has the store add and remove entries, and returns once that is done.
+// submitAndWait has the store add and remove entries, and returns once that is done.
 // What is added was counted as growth before.
-func (l *Log) submit(add, remove []Missed) error {
+func (l *Log) submitAndWait(add, remove []Missed) error {
 	done := make(chan error, 1)
 	err := l.cfg.Store.SubmitMissed(add, remove, func(removed []bool, err error) {
 		if err == nil {
-			l.book(add, remove, removed)
+			l.recordCommit(add, remove, removed)
 		}
 		done <- err
 	})
@@ -276,72 +276,72 @@ func (l *Log) submit(add, remove []Missed) error {
 	return <-done
 }
 
-// book counts what the store has changed. It is called in the order of the
+// recordCommit counts what the store has changed. It is called in the order of the
 // changes.
-func (l *Log) book(add, remove []Missed, removed []bool) {
+func (l *Log) recordCommit(add, remove []Missed, removed []bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.failing = nil
+	l.storeErr = nil
 	for _, m := range add {
-		l.growth.remove(m)
-		at := l.id(m.Target, m.Key)
+		l.unflushed.removeEntry(m)
+		at := l.idOf(m.Target, m.Key)
 		if _, stored := l.since[at]; !stored {
-			if l.stored.amounts[m.Target].Count == 0 {
-				notify.Set(l.owing)
+			if l.stored.byTarget[m.Target].Count == 0 {
+				notify.Set(l.newTarget)
 			}
-			l.stored.add(m)
+			l.stored.addEntry(m)
 		}
 		l.since[at] = m.Since.UnixMilli()
 	}
 	for i, m := range remove {
-		at := l.id(m.Target, m.Key)
+		at := l.idOf(m.Target, m.Key)
 		if _, stored := l.since[at]; stored && removed[i] {
-			l.stored.remove(m)
+			l.stored.removeEntry(m)
 			delete(l.since, at)
 		}
 	}
 }
 
-// replaying marks the target of a replay before its entries are read, and rests takes the mark
+// beginReplay marks the target of a replay before its entries are read, and rests takes the mark
 // away once the replay removes no more of them. Meanwhile a missed write gets a new entry even
 // if the store has one: the replay may remove the old one.
-func (l *Log) replaying(target kv.NodeID) {
+func (l *Log) beginReplay(target kv.NodeID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.replays[target] = struct{}{}
 }
 
-func (l *Log) rests(target kv.NodeID) {
+func (l *Log) endReplay(target kv.NodeID) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.replays, target)
 }
 
-// replace removes entries that are no longer owed, and adds those that take the
+// replaceEntries removes entries that are no longer owed, and adds those that take the
 // place of some. These are under no limit.
-func (l *Log) replace(add, remove []Missed) error {
-	l.grow(add)
-	err := l.submit(add, remove)
+func (l *Log) replaceEntries(add, remove []Missed) error {
+	l.addUnflushed(add)
+	err := l.submitAndWait(add, remove)
 	if err != nil {
 		l.mu.Lock()
 		defer l.mu.Unlock()
 		for _, m := range add {
-			l.growth.remove(m)
+			l.unflushed.removeEntry(m)
 		}
 	}
 	return err
 }
 
-func (l *Log) grow(add []Missed) {
+func (l *Log) addUnflushed(add []Missed) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	for _, m := range add {
-		l.growth.add(m)
+		l.unflushed.addEntry(m)
 	}
 }
 
-// tell has the partitions compared of which hints were dropped.
-func (l *Log) tell() {
+// reportMarks has the partitions compared of which hints were dropped.
+func (l *Log) reportMarks() {
 	l.mu.Lock()
 	marks := slices.SortedFunc(maps.Keys(l.marks), func(a, b mark) int {
 		return cmp.Or(cmp.Compare(a.target, b.target), cmp.Compare(a.partition, b.partition))
@@ -355,28 +355,28 @@ func (l *Log) tell() {
 
 // Owed returns, for each target, how much it has missed, and Dropped how many
 // hints for it were dropped since the start.
-func (l *Log) owed() (owed map[kv.NodeID]Amount, dropped map[kv.NodeID]uint64) {
+func (l *Log) snapshotUsage() (usage map[kv.NodeID]Amount, dropped map[kv.NodeID]uint64) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return maps.Clone(l.stored.amounts), maps.Clone(l.dropped)
+	return maps.Clone(l.stored.byTarget), maps.Clone(l.dropped)
 }
 
-// aged corrects the time of the target's oldest entry, after a pass that began
+// setOldest corrects the time of the target's oldest entry, after a pass that began
 // at begun and left nothing older than oldest, which is zero if it left nothing.
-func (l *Log) aged(target kv.NodeID, oldest, begun time.Time) {
+func (l *Log) setOldest(target kv.NodeID, oldest, begun time.Time) {
 	if oldest.IsZero() || begun.Before(oldest) {
 		oldest = begun
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.stored.aged(target, oldest)
+	l.stored.setOldest(target, oldest)
 }
 
-// targets lists whoever is owed something, sorted.
-func (l *Log) targets() []kv.NodeID {
+// sortedTargets lists whoever is owed something, sorted.
+func (l *Log) sortedTargets() []kv.NodeID {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.stored.targets()
+	return l.stored.sortedTargets()
 }
 
 // Amount is how much of something a node keeps for a target.
@@ -389,10 +389,10 @@ type Amount struct {
 // entryOverhead is about what the store needs for an entry beside its key.
 const entryOverhead = 64
 
-// size is about how many bytes an entry takes in the store.
-func size(key kv.Key) int64 { return int64(key.Size() + entryOverhead) }
+// entrySize is about how many bytes an entry takes in the store.
+func entrySize(key kv.Key) int64 { return int64(key.Size() + entryOverhead) }
 
-func (a *Amount) add(bytes int64, since time.Time) {
+func (a *Amount) addEntry(bytes int64, since time.Time) {
 	a.Count++
 	a.Bytes += bytes
 	if a.Oldest.IsZero() || since.Before(a.Oldest) {
@@ -400,42 +400,42 @@ func (a *Amount) add(bytes int64, since time.Time) {
 	}
 }
 
-// account is how much each target is owed. Its zero value is empty.
-type account struct {
-	amounts map[kv.NodeID]Amount
-	total   int64 // bytes
+// usageTable is how much each target is owed. Its zero value is empty.
+type usageTable struct {
+	byTarget map[kv.NodeID]Amount
+	total    int64 // bytes
 }
 
-func (a *account) add(m Missed) {
-	if a.amounts == nil {
-		a.amounts = make(map[kv.NodeID]Amount)
+func (a *usageTable) addEntry(m Missed) {
+	if a.byTarget == nil {
+		a.byTarget = make(map[kv.NodeID]Amount)
 	}
-	amount := a.amounts[m.Target]
-	amount.add(size(m.Key), m.Since)
-	a.amounts[m.Target] = amount
-	a.total += size(m.Key)
+	amount := a.byTarget[m.Target]
+	amount.addEntry(entrySize(m.Key), m.Since)
+	a.byTarget[m.Target] = amount
+	a.total += entrySize(m.Key)
 }
 
-// remove takes out one of the entries that were added.
-func (a *account) remove(m Missed) {
-	amount := a.amounts[m.Target]
+// removeEntry takes out one of the entries that were added.
+func (a *usageTable) removeEntry(m Missed) {
+	amount := a.byTarget[m.Target]
 	amount.Count--
-	amount.Bytes -= size(m.Key)
-	a.total -= size(m.Key)
+	amount.Bytes -= entrySize(m.Key)
+	a.total -= entrySize(m.Key)
 	if amount.Count > 0 {
-		a.amounts[m.Target] = amount
+		a.byTarget[m.Target] = amount
 		return
 	}
-	delete(a.amounts, m.Target)
+	delete(a.byTarget, m.Target)
 }
 
-// aged corrects the time of the oldest entry of a target.
-func (a *account) aged(target kv.NodeID, oldest time.Time) {
-	if amount, ok := a.amounts[target]; ok {
+// setOldest corrects the time of the oldest entry of a target.
+func (a *usageTable) setOldest(target kv.NodeID, oldest time.Time) {
+	if amount, ok := a.byTarget[target]; ok {
 		amount.Oldest = oldest
-		a.amounts[target] = amount
+		a.byTarget[target] = amount
 	}
 }
 
-// targets lists whoever is owed something, sorted.
-func (a *account) targets() []kv.NodeID { return slices.Sorted(maps.Keys(a.amounts)) }
+// sortedTargets lists whoever is owed something, sorted.
+func (a *usageTable) sortedTargets() []kv.NodeID { return slices.Sorted(maps.Keys(a.byTarget)) }

@@ -14,31 +14,31 @@ import (
 
 // What was missed is in the store soon, once for each key and target, and with
 // the time of the first. It is written again only while a replay may remove it.
-func TestLogKeeps(t *testing.T) {
-	lives(t, func(w *world) {
-		w.peer(2, func(p *peer) { p.away = true })
-		w.peer(3, func(p *peer) { p.away = true })
+func TestLogStoresEachHintOnce(t *testing.T) {
+	withWorld(t, func(w *world) {
+		w.peer(2, func(p *peer) { p.down = true })
+		w.peer(3, func(p *peer) { p.down = true })
 		begun := time.Now()
 		for range 3 {
 			w.miss(2, key(1))
 			w.miss(3, key(1))
 			w.miss(2, key(2))
-			time.Sleep(2 * flushEvery)
+			time.Sleep(2 * flushInterval)
 		}
-		if n := w.written(); n != 3 {
+		if n := w.takeWrites(); n != 3 {
 			t.Errorf("%d entries were written", n)
 		}
-		w.log.replaying(2)
+		w.log.beginReplay(2)
 		w.miss(2, key(1))
-		time.Sleep(2 * flushEvery)
-		w.log.rests(2)
-		if n := w.written(); n != 1 {
+		time.Sleep(2 * flushInterval)
+		w.log.endReplay(2)
+		if n := w.takeWrites(); n != 1 {
 			t.Errorf("%d entries were written under a replay", n)
 		}
 		if got := w.entries(2); len(got) != 2 || !got[0].Since.Equal(begun) || !got[1].Since.Equal(begun) {
 			t.Errorf("the store has %+v", got)
 		}
-		if o := w.owed(2); o.Missed != (Amount{Count: 2, Bytes: size(key(1)) + size(key(2)), Oldest: begun}) || o.Dropped != 0 {
+		if o := w.backlog(2); o.Missed != (Amount{Count: 2, Bytes: entrySize(key(1)) + entrySize(key(2)), Oldest: begun}) || o.Dropped != 0 {
 			t.Errorf("owed %+v", o)
 		}
 	})
@@ -46,8 +46,8 @@ func TestLogKeeps(t *testing.T) {
 
 // Many entries do not wait for the tick, nor does the end.
 func TestLogFlushes(t *testing.T) {
-	lives(t, func(w *world) {
-		w.peer(2, func(p *peer) { p.away = true })
+	withWorld(t, func(w *world) {
+		w.peer(2, func(p *peer) { p.down = true })
 		synctest.Wait()
 		for i := range flushLen + 1 {
 			w.miss(2, key(i))
@@ -59,7 +59,7 @@ func TestLogFlushes(t *testing.T) {
 	})
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
-		w.peer(2, func(p *peer) { p.away = true })
+		w.peer(2, func(p *peer) { p.down = true })
 		stop := w.start()
 		w.miss(2, key(1))
 		stop()
@@ -73,9 +73,9 @@ func TestLogFlushes(t *testing.T) {
 // newest are dropped, and their partitions marked. The caller never waits.
 func TestLogWithoutStore(t *testing.T) {
 	for _, refusal := range []bool{true, false} {
-		lives(t, func(w *world) {
-			w.peer(2, func(p *peer) { p.away = true })
-			w.limits(1<<30, 1<<30)
+		withWorld(t, func(w *world) {
+			w.peer(2, func(p *peer) { p.down = true })
+			w.setLimits(1<<30, 1<<30)
 			w.mu.Lock()
 			if refusal {
 				w.busy = errors.New("busy")
@@ -91,20 +91,20 @@ func TestLogWithoutStore(t *testing.T) {
 				t.Errorf("took %v", took)
 			}
 			time.Sleep(time.Second)
-			if o := w.owed(2); o.Dropped < 1 || o.Dropped > 3 || o.Missed.Count > 0 || len(w.marked()) == 0 {
+			if o := w.backlog(2); o.Dropped < 1 || o.Dropped > 3 || o.Missed.Count > 0 || len(w.takeMarks()) == 0 {
 				t.Errorf("%+v", o)
 			}
 			w.mu.Lock()
 			w.busy, w.failed = nil, nil
 			w.mu.Unlock()
 			time.Sleep(time.Second)
-			if n := len(w.entries(2)); n < queueLen || n != w.owed(2).Missed.Count {
-				t.Errorf("%d stored later, %+v", n, w.owed(2))
+			if n := len(w.entries(2)); n < queueLen || n != w.backlog(2).Missed.Count {
+				t.Errorf("%d stored later, %+v", n, w.backlog(2))
 			}
 			w.log.mu.Lock()
 			defer w.log.mu.Unlock()
-			if w.log.growth.total != 0 {
-				t.Errorf("%d bytes are thought to be on their way", w.log.growth.total)
+			if w.log.unflushed.total != 0 {
+				t.Errorf("%d bytes are thought to be on their way", w.log.unflushed.total)
 			}
 		})
 	}
@@ -113,37 +113,37 @@ func TestLogWithoutStore(t *testing.T) {
 // At a limit hints are dropped, counted, and their partitions marked once a
 // round; room comes back as they are replayed.
 func TestLogLimits(t *testing.T) {
-	lives(t, func(w *world) {
+	withWorld(t, func(w *world) {
 		for _, id := range []kv.NodeID{2, 3, 4} {
-			w.peer(id, func(p *peer) { p.away = true })
+			w.peer(id, func(p *peer) { p.down = true })
 		}
-		time.Sleep(flushEvery / 2)
-		each := size(key(100))
+		time.Sleep(flushInterval / 2)
+		each := entrySize(key(100))
 		fill := func(target kv.NodeID, n int) {
 			for i := range n {
 				w.miss(target, key(100+i))
 			}
-			time.Sleep(2 * flushEvery) // and so, again, to between two flushes
+			time.Sleep(2 * flushInterval) // and so, again, to between two flushes
 		}
 		most := int(w.log.cfg.TargetBytes / each)
 		fill(2, 900)
 		fill(2, 900) // the same
-		if o := w.owed(2); o.Missed.Count != 900 || o.Dropped != 0 {
+		if o := w.backlog(2); o.Missed.Count != 900 || o.Dropped != 0 {
 			t.Errorf("coalescing: %+v", o)
 		}
 		fill(2, most+1)
-		if o := w.owed(2); o.Missed.Count > most || o.Missed.Count < most-20 || o.Dropped != uint64(most+1-o.Missed.Count) {
+		if o := w.backlog(2); o.Missed.Count > most || o.Missed.Count < most-20 || o.Dropped != uint64(most+1-o.Missed.Count) {
 			t.Errorf("%+v of at most %d", o, most)
 		}
-		w.marked()
+		w.takeMarks()
 		fill(3, most)
-		o := w.owed(3)
-		if rest := int((w.log.cfg.TotalBytes - w.owed(2).Missed.Bytes) / each); o.Missed.Count > rest || o.Missed.Count < rest-20 {
+		o := w.backlog(3)
+		if rest := int((w.log.cfg.TotalBytes - w.backlog(2).Missed.Bytes) / each); o.Missed.Count > rest || o.Missed.Count < rest-20 {
 			t.Errorf("%+v, want about %d", o, rest)
 		}
 		// The log flushes while it is filled, once for each flushLen entries at most, beside
 		// the last time and a look at what a flush before has taken already.
-		marks, rounds := w.marked(), 1
+		marks, rounds := w.takeMarks(), 1
 		for i := 1; i < len(marks); i++ {
 			if marks[i].partition <= marks[i-1].partition {
 				rounds++
@@ -153,13 +153,13 @@ func TestLogLimits(t *testing.T) {
 			t.Errorf("marked %v", marks)
 		}
 		before := o.Dropped
-		w.peer(2, func(p *peer) { p.away = false })
+		w.peer(2, func(p *peer) { p.down = false })
 		time.Sleep(5 * time.Second)
 		fill(3, most)
-		if o := w.owed(3); o.Dropped != before && o.Missed.Count <= 600 {
+		if o := w.backlog(3); o.Dropped != before && o.Missed.Count <= 600 {
 			t.Errorf("there was no room again: %+v", o)
 		}
-		if o := w.owed(2); o.Missed.Count > 0 {
+		if o := w.backlog(2); o.Missed.Count > 0 {
 			t.Errorf("%+v is still owed", o)
 		}
 	})
@@ -174,43 +174,43 @@ func TestLogModel(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			w := newWorld(t)
 			for _, p := range w.peers {
-				p.away = true
+				p.down = true
 			}
-			w.moved(1, 2, 3, 4)
+			w.setOwners(1, 2, 3, 4)
 			stop := w.start()
-			model := make(map[debtor]bool)
+			model := make(map[entryKey]bool)
 			for _, op := range ops {
 				target, k := kv.NodeID(2+op%3), key(op/3%7)
 				switch {
 				case op < 60:
 					w.miss(target, k)
-					model[debtor{target, k}] = true
+					model[entryKey{target, k}] = true
 				case op < 70:
-					time.Sleep(flushEvery * 2)
+					time.Sleep(flushInterval * 2)
 				case op < 85:
-					time.Sleep(flushEvery * 2)
-					w.log.replaying(target)
-					if err := w.log.replace(nil, w.entries(target)); err != nil {
+					time.Sleep(flushInterval * 2)
+					w.log.beginReplay(target)
+					if err := w.log.replaceEntries(nil, w.entries(target)); err != nil {
 						rt.Fatal(err)
 					}
-					w.log.rests(target)
+					w.log.endReplay(target)
 					for i := range 7 {
-						delete(model, debtor{target, key(i)})
+						delete(model, entryKey{target, key(i)})
 					}
 				case op < 90: // an entry of which more was missed since is not removed
-					time.Sleep(flushEvery * 2)
-					w.log.replaying(target)
+					time.Sleep(flushInterval * 2)
+					w.log.beginReplay(target)
 					seen := w.entries(target)
 					w.miss(target, k)
-					model[debtor{target, k}] = true
-					time.Sleep(flushEvery * 2)
-					if err := w.log.replace(nil, seen); err != nil {
+					model[entryKey{target, k}] = true
+					time.Sleep(flushInterval * 2)
+					if err := w.log.replaceEntries(nil, seen); err != nil {
 						rt.Fatal(err)
 					}
-					w.log.rests(target)
+					w.log.endReplay(target)
 					for _, m := range seen {
 						if m.Key != k {
-							delete(model, debtor{target, m.Key})
+							delete(model, entryKey{target, m.Key})
 						}
 					}
 				default:
@@ -218,18 +218,18 @@ func TestLogModel(t *testing.T) {
 					stop = w.start()
 				}
 			}
-			time.Sleep(flushEvery * 2)
+			time.Sleep(flushInterval * 2)
 			for target := kv.NodeID(2); target < 5; target++ {
 				entries := w.entries(target)
 				var want Amount
 				for _, m := range entries {
-					want.add(size(m.Key), m.Since)
-					if !model[debtor{target, m.Key}] {
+					want.addEntry(entrySize(m.Key), m.Since)
+					if !model[entryKey{target, m.Key}] {
 						rt.Errorf("%v of %v is in the store", m.Key, target)
 					}
-					delete(model, debtor{target, m.Key})
+					delete(model, entryKey{target, m.Key})
 				}
-				got := w.owed(target).Missed
+				got := w.backlog(target).Missed
 				if got.Count != want.Count || got.Bytes != want.Bytes || got.Oldest.After(want.Oldest) {
 					rt.Errorf("owed to %v: %+v, in the store %+v", target, got, want)
 				}
@@ -255,9 +255,9 @@ func BenchmarkMissed(b *testing.B) {
 		l.Missed(2, uint16(i%256), keys[i%queueLen])
 		if len(l.queue) == flushLen {
 			b.StopTimer()
-			batch, _ := l.take()
+			batch, _ := l.takeBatch()
 			for _, m := range batch {
-				l.growth.remove(m)
+				l.unflushed.removeEntry(m)
 			}
 			b.StartTimer()
 		}

@@ -16,12 +16,12 @@ import (
 )
 
 const (
-	sweepEvery  = 500 * time.Millisecond // between looks for who is owed something
-	keptEvery   = 5 * time.Second        // between looks for whom records are kept
-	routeEvery  = 5 * time.Minute        // between looks for what a target away owns no longer
-	backoff     = 250 * time.Millisecond // after the first failure; doubles
-	mostBackoff = 15 * time.Second
-	workers     = 8 // targets served at a time
+	sweepInterval        = 500 * time.Millisecond // between looks for who is owed something
+	fallbackScanInterval = 5 * time.Second        // between looks for whom records are kept
+	rerouteInterval      = 5 * time.Minute        // between looks for what a target away owns no longer
+	minBackoff           = 250 * time.Millisecond // after the first failure; doubles
+	maxBackoff           = 15 * time.Second
+	workers              = 8 // targets served at a time
 )
 
 // ReplayConfig says what a [Replayer] works with. All fields are needed.
@@ -31,7 +31,7 @@ type ReplayConfig struct {
 	Store  Store
 	Kept   KeptRecords
 	Peers  Peers
-	Places Places
+	Places Ownership
 	Now    func() time.Time
 	Random func() uint64 // called by one goroutine
 	Log    *zap.Logger
@@ -44,15 +44,15 @@ type ReplayConfig struct {
 type Replayer struct {
 	cfg                          ReplayConfig
 	replayed, redirected, failed atomic.Uint64
-	turned                       atomic.Int64 // when a turn made progress, in nanoseconds of Unix time
+	lastProgress                 atomic.Int64 // when a turn made progress, in nanoseconds of Unix time
 
-	mu   sync.Mutex
-	kept map[kv.NodeID]Amount // as of the last look
+	mu            sync.Mutex
+	fallbackUsage map[kv.NodeID]Amount // as of the last look
 }
 
 // NewReplayer returns a replayer. Run it.
 func NewReplayer(cfg ReplayConfig) *Replayer {
-	return &Replayer{cfg: cfg, kept: make(map[kv.NodeID]Amount)}
+	return &Replayer{cfg: cfg, fallbackUsage: make(map[kv.NodeID]Amount)}
 }
 
 // Owed is what this node keeps for another.
@@ -73,30 +73,30 @@ type Stats struct {
 
 // Stats returns what is owed at the moment.
 func (r *Replayer) Stats() Stats {
-	missed, dropped := r.cfg.Hints.owed()
+	missed, dropped := r.cfg.Hints.snapshotUsage()
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	s := Stats{Replayed: r.replayed.Load(), Redirected: r.redirected.Load(), Failed: r.failed.Load()}
-	targets := slices.Concat(slices.Collect(maps.Keys(missed)), slices.Collect(maps.Keys(dropped)), slices.Collect(maps.Keys(r.kept)))
+	targets := slices.Concat(slices.Collect(maps.Keys(missed)), slices.Collect(maps.Keys(dropped)), slices.Collect(maps.Keys(r.fallbackUsage)))
 	slices.Sort(targets)
 	for _, id := range slices.Compact(targets) {
-		s.Owed = append(s.Owed, Owed{Target: id, Missed: missed[id], Kept: r.kept[id], Dropped: dropped[id]})
+		s.Owed = append(s.Owed, Owed{Target: id, Missed: missed[id], Kept: r.fallbackUsage[id], Dropped: dropped[id]})
 	}
 	return s
 }
 
 // Progress returns when a target last took something that it is owed; zero Unix
 // time if none has since the start.
-func (r *Replayer) Progress() time.Time { return time.Unix(0, r.turned.Load()) }
+func (r *Replayer) Progress() time.Time { return time.Unix(0, r.lastProgress.Load()) }
 
 // Run serves the targets until ctx ends, and what it began has ended.
 func (r *Replayer) Run(ctx context.Context) {
 	select {
-	case <-r.cfg.Hints.counted:
+	case <-r.cfg.Hints.loaded:
 	case <-ctx.Done():
 		return
 	}
-	s := &schedule{Replayer: r, targets: make(map[kv.NodeID]*target), ends: make(chan *target, workers)}
+	s := &schedule{Replayer: r, targets: make(map[kv.NodeID]*target), finished: make(chan *target, workers)}
 	defer s.running.Wait()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
@@ -104,32 +104,32 @@ func (r *Replayer) Run(ctx context.Context) {
 		select {
 		case <-ctx.Done():
 			return
-		case t := <-s.ends:
-			s.end(t)
-		case <-r.cfg.Hints.owing:
+		case t := <-s.finished:
+			s.finishStep(t)
+		case <-r.cfg.Hints.newTarget:
 			s.sweepSoon(time.Now())
 		case <-timer.C:
 		}
 		now := time.Now()
-		s.sweep(now)
-		s.begin(ctx, now)
-		timer.Reset(max(0, s.next().Sub(now)))
+		s.sweepTargets(now)
+		s.startDueSteps(ctx, now)
+		timer.Reset(max(0, s.nextWakeup().Sub(now)))
 	}
 }
 
 // target is whoever is owed something.
 type target struct {
-	id      kv.NodeID
-	due     time.Time // of the next turn
-	busy    bool      // a turn is under way
-	away    bool      // cannot be reached
-	pass    *pass     // nil between two
-	stages  []bool    // passes that are still to be made; true: over kept records
-	stuck   bool      // something stayed
-	lacks   bool      // of that, something that another node owns
-	backoff time.Duration
-	result  outcome
-	random  *rand.Rand // its own, so that the order of turns that end at once does not matter
+	id            kv.NodeID
+	due           time.Time // of the next turn
+	busy          bool      // a turn is under way
+	down          bool      // cannot be reached
+	pass          *pass     // nil between two
+	pendingPasses []bool    // passes that are still to be made; true: over kept records
+	stuck         bool      // something stayed
+	undelivered   bool      // of that, something that another node owns
+	backoff       time.Duration
+	result        stepResult
+	random        *rand.Rand // its own, so that the order of turns that end at once does not matter
 
 	routed   uint64 // the digest of the places that the last pass without it went by
 	routedAt time.Time
@@ -139,185 +139,187 @@ type target struct {
 type schedule struct {
 	*Replayer
 
-	targets map[kv.NodeID]*target
-	keptFor []kv.NodeID // as of the last look
-	sweepAt time.Time
-	soon    bool // sweepAt was set for somebody who is owed something
-	keptAt  time.Time
-	open    int // turns under way
-	ends    chan *target
-	running sync.WaitGroup
+	targets         map[kv.NodeID]*target
+	fallbackTargets []kv.NodeID // as of the last look
+	sweepAt         time.Time
+	sweepScheduled  bool // sweepAt was set for somebody who is owed something
+	fallbackScanAt  time.Time
+	active          int // turns under way
+	finished        chan *target
+	running         sync.WaitGroup
 }
 
-// around returns a time between half of d and one and a half.
-func around(d time.Duration, random uint64) time.Duration {
+// withJitter returns a time between half of d and one and a half.
+func withJitter(d time.Duration, random uint64) time.Duration {
 	return d/2 + time.Duration(random%uint64(d))
 }
 
-// wait leaves the target alone for about d.
-func (t *target) wait(now time.Time, d time.Duration) { t.due = now.Add(around(d, t.random.Uint64())) }
-
-// retreat leaves the target alone for a while, and longer each time.
-func (t *target) retreat(now time.Time, most time.Duration) {
-	t.backoff = min(max(2*t.backoff, backoff), most)
-	t.wait(now, t.backoff)
+// delayBy leaves the target alone for about d.
+func (t *target) delayBy(now time.Time, d time.Duration) {
+	t.due = now.Add(withJitter(d, t.random.Uint64()))
 }
 
-// sweep looks for new targets, when it is time.
-func (s *schedule) sweep(now time.Time) {
+// backOff leaves the target alone for a while, and longer each time.
+func (t *target) backOff(now time.Time, limit time.Duration) {
+	t.backoff = min(max(2*t.backoff, minBackoff), limit)
+	t.delayBy(now, t.backoff)
+}
+
+// sweepTargets looks for new targets, when it is time.
+func (s *schedule) sweepTargets(now time.Time) {
 	if now.Before(s.sweepAt) {
 		return
 	}
-	s.soon = false
-	if !now.Before(s.keptAt) {
-		s.keptAt = now.Add(keptEvery)
+	s.sweepScheduled = false
+	if !now.Before(s.fallbackScanAt) {
+		s.fallbackScanAt = now.Add(fallbackScanInterval)
 		if ids, err := s.cfg.Kept.HintTargets(); err == nil {
-			s.keptFor = ids
+			s.fallbackTargets = ids
 		}
 	}
-	for _, id := range slices.Concat(s.cfg.Hints.targets(), s.keptFor) {
+	for _, id := range slices.Concat(s.cfg.Hints.sortedTargets(), s.fallbackTargets) {
 		if s.targets[id] == nil {
 			t := &target{id: id, random: rand.New(rand.NewPCG(s.cfg.Random(), uint64(id)))}
-			t.wait(now, sweepEvery)
+			t.delayBy(now, sweepInterval)
 			s.targets[id] = t
 		}
 	}
-	s.sweepAt = s.keptAt // while nobody is owed anything
+	s.sweepAt = s.fallbackScanAt // while nobody is owed anything
 	if len(s.targets) > 0 {
 		s.sweepSoon(now)
 	}
 }
 
-// sweepSoon has targets looked for in about sweepEvery, once for all that is owed
+// sweepSoon has targets looked for in about sweepInterval, once for all that is owed
 // until then: what is drawn must not depend on how many wake-ups that took.
 func (s *schedule) sweepSoon(now time.Time) {
-	if s.soon {
+	if s.sweepScheduled {
 		return
 	}
-	s.soon = true
-	if at := now.Add(around(sweepEvery, s.cfg.Random())); at.Before(s.sweepAt) {
+	s.sweepScheduled = true
+	if at := now.Add(withJitter(sweepInterval, s.cfg.Random())); at.Before(s.sweepAt) {
 		s.sweepAt = at
 	}
 }
 
-// inOrder lists the targets, those that waited longest first.
-func (s *schedule) inOrder() []*target {
+// targetsByDue lists the targets, those that waited longest first.
+func (s *schedule) targetsByDue() []*target {
 	return slices.SortedFunc(maps.Values(s.targets), func(a, b *target) int {
 		return cmp.Or(a.due.Compare(b.due), cmp.Compare(a.id, b.id))
 	})
 }
 
-// begin begins the turns that are due.
-func (s *schedule) begin(ctx context.Context, now time.Time) {
-	for _, t := range s.inOrder() {
-		if t.busy || t.due.After(now) || s.open == workers || !s.prepare(t, now) {
+// startDueSteps begins the turns that are due.
+func (s *schedule) startDueSteps(ctx context.Context, now time.Time) {
+	for _, t := range s.targetsByDue() {
+		if t.busy || t.due.After(now) || s.active == workers || !s.prepareStep(t, now) {
 			continue
 		}
 		t.busy = true
-		s.open++
+		s.active++
 		s.running.Go(func() {
-			t.result = t.pass.turn(ctx)
-			s.ends <- t
+			t.result = t.pass.runStep(ctx)
+			s.finished <- t
 		})
 	}
 }
 
-// prepare reports whether there is something to do for t, which is then set up.
-func (s *schedule) prepare(t *target, now time.Time) bool {
-	away := !s.cfg.Peers.Connected(t.id)
-	if t.away != away {
+// prepareStep reports whether there is something to do for t, which is then set up.
+func (s *schedule) prepareStep(t *target, now time.Time) bool {
+	down := !s.cfg.Peers.Connected(t.id)
+	if t.down != down {
 		if t.pass != nil {
-			t.pass.end()
+			t.pass.releasePage()
 		}
-		t.away, t.pass, t.stages, t.backoff = away, nil, nil, 0
+		t.down, t.pass, t.pendingPasses, t.backoff = down, nil, nil, 0
 	}
-	if t.pass == nil && len(t.stages) == 0 && !s.plan(t, now) {
+	if t.pass == nil && len(t.pendingPasses) == 0 && !s.planPasses(t, now) {
 		return false
 	}
 	if t.pass == nil {
-		t.pass, t.stages = s.newPass(t.id, t.stages[0], away), t.stages[1:]
+		t.pass, t.pendingPasses = s.newPass(t.id, t.pendingPasses[0], down), t.pendingPasses[1:]
 	}
 	return true
 }
 
-// plan chooses the passes to be made for t, if it is time for any.
-func (s *schedule) plan(t *target, now time.Time) bool {
-	places := s.cfg.Places.Digest()
-	if t.away && t.routed == places && now.Sub(t.routedAt) < routeEvery {
-		t.wait(now, sweepEvery)
+// planPasses chooses the passes to be made for t, if it is time for any.
+func (s *schedule) planPasses(t *target, now time.Time) bool {
+	digest := s.cfg.Places.Digest()
+	if t.down && t.routed == digest && now.Sub(t.routedAt) < rerouteInterval {
+		t.delayBy(now, sweepInterval)
 		return false
 	}
-	if t.away {
-		t.routed, t.routedAt = places, now
+	if t.down {
+		t.routed, t.routedAt = digest, now
 	}
-	t.stages, t.stuck, t.lacks = s.stages(t.id), false, false
-	if len(t.stages) == 0 {
+	t.pendingPasses, t.stuck, t.undelivered = s.passesFor(t.id), false, false
+	if len(t.pendingPasses) == 0 {
 		delete(s.targets, t.id)
 	}
-	return len(t.stages) > 0
+	return len(t.pendingPasses) > 0
 }
 
-// stages are the passes to be made for a target: kept records are data and go
+// passesFor are the passes to be made for a target: kept records are data and go
 // first.
-func (s *schedule) stages(id kv.NodeID) (stages []bool) {
-	if slices.Contains(s.keptFor, id) {
+func (s *schedule) passesFor(id kv.NodeID) (stages []bool) {
+	if slices.Contains(s.fallbackTargets, id) {
 		stages = append(stages, true)
 	}
-	if slices.Contains(s.cfg.Hints.targets(), id) {
+	if slices.Contains(s.cfg.Hints.sortedTargets(), id) {
 		stages = append(stages, false)
 	}
 	return stages
 }
 
-// end takes the outcome of a turn.
-func (s *schedule) end(t *target) {
+// finishStep takes the outcome of a turn.
+func (s *schedule) finishStep(t *target) {
 	t.busy = false
-	s.open--
+	s.active--
 	now := time.Now()
 	if t.result.progress {
 		t.backoff = 0
-		s.turned.Store(now.UnixNano())
+		s.lastProgress.Store(now.UnixNano())
 	}
 	switch r := t.result; {
 	case r.err != nil:
 		s.failed.Add(1)
 		s.cfg.Log.Debug("a node did not take what it is owed", zap.Stringer("node", t.id), zap.Error(r.err))
-		t.retreat(now, mostBackoff)
-	case !r.over:
+		t.backOff(now, maxBackoff)
+	case !r.passDone:
 		t.due = now.Add(r.wait)
 	default:
-		s.over(t, now)
+		s.finishPass(t, now)
 	}
 }
 
-// over ends a pass.
-func (s *schedule) over(t *target, now time.Time) {
-	left := t.pass.stay.Count > 0 || t.pass.damaged
-	if t.pass.kept && !left {
-		s.keptFor = slices.DeleteFunc(s.keptFor, func(id kv.NodeID) bool { return id == t.id })
+// finishPass ends a pass.
+func (s *schedule) finishPass(t *target, now time.Time) {
+	left := t.pass.remaining.Count > 0 || t.pass.damaged
+	if t.pass.fallback && !left {
+		s.fallbackTargets = slices.DeleteFunc(s.fallbackTargets, func(id kv.NodeID) bool { return id == t.id })
 	}
-	t.lacks = t.lacks || t.pass.lacks
+	t.undelivered = t.undelivered || t.pass.undelivered
 	t.pass, t.stuck = nil, t.stuck || left
 	switch {
-	case len(t.stages) > 0:
+	case len(t.pendingPasses) > 0:
 		t.due = now
-	case t.away && t.lacks: // a change of the layout may wait for it
+	case t.down && t.undelivered: // a change of the layout may wait for it
 		t.routedAt = time.Time{}
-		t.retreat(now, routeEvery)
-	case t.away && t.stuck:
-		t.wait(now, sweepEvery)
+		t.backOff(now, rerouteInterval)
+	case t.down && t.stuck:
+		t.delayBy(now, sweepInterval)
 	case t.stuck:
-		t.retreat(now, mostBackoff)
+		t.backOff(now, maxBackoff)
 	default:
 		delete(s.targets, t.id)
 	}
 }
 
-// next is when there is something to do that no turn announces.
-func (s *schedule) next() time.Time {
+// nextWakeup is when there is something to do that no turn announces.
+func (s *schedule) nextWakeup() time.Time {
 	next := s.sweepAt
-	for _, t := range s.inOrder() {
-		if !t.busy && s.open < workers && t.due.Before(next) {
+	for _, t := range s.targetsByDue() {
+		if !t.busy && s.active < workers && t.due.Before(next) {
 			next = t.due
 		}
 	}

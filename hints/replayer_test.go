@@ -17,7 +17,7 @@ import (
 func (w *world) converged(id kv.NodeID, keys int) bool {
 	defer w.lock()()
 	for i := range keys {
-		if w.peers[id].holds[key(i)] != w.held(key(i), true) {
+		if w.peers[id].holds[key(i)] != w.localDigest(key(i), true) {
 			return false
 		}
 	}
@@ -26,29 +26,29 @@ func (w *world) converged(id kv.NodeID, keys int) bool {
 
 // A target that comes back soon has all that it missed, and nothing is owed.
 func TestReplay(t *testing.T) {
-	lives(t, func(w *world) {
-		w.peer(2, func(p *peer) { p.away = true })
+	withWorld(t, func(w *world) {
+		w.peer(2, func(p *peer) { p.down = true })
 		const keys = 900
 		for i := range keys {
 			w.miss(2, key(i))
 		}
 		time.Sleep(10 * time.Second)
-		if n := w.sent(); len(n) > 0 {
+		if n := w.takeRequests(); len(n) > 0 {
 			t.Errorf("a node that is away was asked: %v", n)
 		}
-		w.peer(2, func(p *peer) { p.away = false })
-		time.Sleep(2 * sweepEvery)
+		w.peer(2, func(p *peer) { p.down = false })
+		time.Sleep(2 * sweepInterval)
 		if !w.converged(2, keys) {
 			t.Error("it has not fetched all")
 		}
-		if o := w.owed(2); o != (Owed{Target: 2}) || len(w.entries(2)) > 0 {
+		if o := w.backlog(2); o != (Owed{Target: 2}) || len(w.entries(2)) > 0 {
 			t.Errorf("%+v is still owed", o)
 		}
 		if s := w.replay.Stats(); s.Replayed != keys || s.Failed > 0 {
 			t.Errorf("%+v", s)
 		}
-		for i, n := range w.sent() {
-			if limit := []int{firstRoom, mostRoom}[min(i, 1)]; n.to != 2 || n.standIn || n.keys > limit {
+		for i, n := range w.takeRequests() {
+			if limit := []int{firstBatchKeys, maxBatchKeys}[min(i, 1)]; n.to != 2 || n.fallback || n.keys > limit {
 				t.Errorf("nudge %d: %+v", i, n)
 			}
 		}
@@ -62,20 +62,20 @@ func TestReplayIsPaced(t *testing.T) {
 		"by its refusal": func(p *peer) { p.err = &kv.Error{Code: kv.CodeOverloaded, RetryAfter: time.Second} },
 	} {
 		t.Run(name, func(t *testing.T) {
-			lives(t, func(w *world) {
-				w.peer(2, func(p *peer) { p.away, p.room = true, 10 })
+			withWorld(t, func(w *world) {
+				w.peer(2, func(p *peer) { p.down, p.capacity = true, 10 })
 				for i := range 200 {
 					w.miss(2, key(i))
 				}
 				time.Sleep(time.Second)
-				w.peer(2, func(p *peer) { p.away = false; busy(p) })
+				w.peer(2, func(p *peer) { p.down = false; busy(p) })
 				time.Sleep(10 * time.Second)
-				if n := len(w.sent()); n < 9 || n > 11 {
+				if n := len(w.takeRequests()); n < 9 || n > 11 {
 					t.Errorf("a busy node was asked %d times in 10 s", n)
 				}
 				w.peer(2, func(p *peer) { p.pause, p.err = 0, nil })
 				time.Sleep(1100 * time.Millisecond)
-				if n := len(w.sent()); n != 1+(200-firstRoom+9)/10 || !w.converged(2, 200) {
+				if n := len(w.takeRequests()); n != 1+(200-firstBatchKeys+9)/10 || !w.converged(2, 200) {
 					t.Errorf("%d nudges for 200 keys", n)
 				}
 				if f := w.replay.Stats().Failed; f > 0 {
@@ -88,17 +88,17 @@ func TestReplayIsPaced(t *testing.T) {
 
 // A write that is missed while its key is being fetched stays owed, however the
 // moments fall.
-func TestMissedMeanwhile(t *testing.T) {
-	lives(t, func(w *world) {
+func TestWriteMissedDuringReplay(t *testing.T) {
+	withWorld(t, func(w *world) {
 		w.slowDisk(3 * time.Millisecond)
-		w.peer(2, func(p *peer) { p.away = true })
+		w.peer(2, func(p *peer) { p.down = true })
 		for i := range 5 {
 			w.miss(2, key(i))
 		}
 		var again atomic.Int64
 		again.Store(40)
 		w.peer(2, func(p *peer) {
-			p.away, p.slow = false, time.Millisecond
+			p.down, p.slow = false, time.Millisecond
 			p.onPull = func(k kv.Key) {
 				if left := again.Add(-1); left > 0 {
 					time.AfterFunc(time.Duration(left)*time.Millisecond/2, func() { w.miss(2, k) })
@@ -106,15 +106,15 @@ func TestMissedMeanwhile(t *testing.T) {
 			}
 		})
 		time.Sleep(20 * time.Second)
-		if again.Load() > 0 || !w.converged(2, 5) || w.owed(2).Missed.Count > 0 {
-			t.Errorf("%d to come, %+v", again.Load(), w.owed(2))
+		if again.Load() > 0 || !w.converged(2, 5) || w.backlog(2).Missed.Count > 0 {
+			t.Errorf("%d to come, %+v", again.Load(), w.backlog(2))
 		}
 	})
 }
 
 // Between two replays, however the last one ended, a key that is missed again is
 // not written again.
-func TestMissedBetween(t *testing.T) {
+func TestWriteMissedBetweenReplays(t *testing.T) {
 	for name, last := range map[string]struct {
 		is   func(p *peer)
 		away bool // afterwards
@@ -124,19 +124,19 @@ func TestMissedBetween(t *testing.T) {
 		"was cut short":    {func(p *peer) { p.pause = time.Minute }, true},
 	} {
 		t.Run(name, func(t *testing.T) {
-			lives(t, func(w *world) {
-				w.peer(2, func(p *peer) { p.away = true })
+			withWorld(t, func(w *world) {
+				w.peer(2, func(p *peer) { p.down = true })
 				w.miss(2, key(1))
 				time.Sleep(5 * time.Second)
-				w.peer(2, func(p *peer) { p.away = false; last.is(p) })
+				w.peer(2, func(p *peer) { p.down = false; last.is(p) })
 				time.Sleep(5 * time.Second)
-				w.peer(2, func(p *peer) { p.away = last.away })
+				w.peer(2, func(p *peer) { p.down = last.away })
 				time.Sleep(2 * time.Minute)
-				w.written()
+				w.takeWrites()
 				w.miss(2, key(1))
-				time.Sleep(2 * flushEvery)
-				if n := w.written(); n > 0 || len(w.sent()) == 0 || w.owed(2).Missed.Count != 1 {
-					t.Errorf("%d entries were written, %+v", n, w.owed(2))
+				time.Sleep(2 * flushInterval)
+				if n := w.takeWrites(); n > 0 || len(w.takeRequests()) == 0 || w.backlog(2).Missed.Count != 1 {
+					t.Errorf("%d entries were written, %+v", n, w.backlog(2))
 				}
 			})
 		})
@@ -146,7 +146,7 @@ func TestMissedBetween(t *testing.T) {
 // Targets do not wait for one another, and one that fails is left alone for
 // longer and longer.
 func TestTargetsAreIndependent(t *testing.T) {
-	lives(t, func(w *world) {
+	withWorld(t, func(w *world) {
 		w.peer(2, func(p *peer) { p.slow = time.Minute })
 		w.peer(3, func(p *peer) { p.err = errors.New("not registered") })
 		for _, id := range []kv.NodeID{2, 3} {
@@ -164,9 +164,9 @@ func TestTargetsAreIndependent(t *testing.T) {
 		for i := range 10 {
 			w.miss(3, key(i))
 		}
-		w.sent()
+		w.takeRequests()
 		time.Sleep(3 * time.Minute)
-		if n := len(w.sent()); n < 10 || n > 40 {
+		if n := len(w.takeRequests()); n < 10 || n > 40 {
 			t.Errorf("%d nudges of failing nodes in 3 minutes", n)
 		}
 	})
@@ -174,53 +174,53 @@ func TestTargetsAreIndependent(t *testing.T) {
 
 // Keys that a target cannot take do not keep it from the others, and are tried
 // again now and then.
-func TestKeysThatStay(t *testing.T) {
-	lives(t, func(w *world) {
+func TestRejectedKeysAreRetried(t *testing.T) {
+	withWorld(t, func(w *world) {
 		bad := func(k kv.Key) bool { return len(k.Name) == 2 } // k0 to k9
-		w.peer(2, func(p *peer) { p.away, p.refuse, p.room = true, bad, 7 })
+		w.peer(2, func(p *peer) { p.down, p.refuse, p.capacity = true, bad, 7 })
 		const keys = 500
 		for i := range keys {
 			w.miss(2, key(i))
 		}
 		time.Sleep(time.Second)
-		w.peer(2, func(p *peer) { p.away = false })
+		w.peer(2, func(p *peer) { p.down = false })
 		time.Sleep(5 * time.Second)
-		if o := w.owed(2); o.Missed.Count != 10 || w.converged(2, 10) {
+		if o := w.backlog(2); o.Missed.Count != 10 || w.converged(2, 10) {
 			t.Errorf("%+v is owed", o)
 		}
-		w.sent()
+		w.takeRequests()
 		time.Sleep(10 * time.Minute)
-		if n := len(w.sent()); n < 20 || n > 200 {
+		if n := len(w.takeRequests()); n < 20 || n > 200 {
 			t.Errorf("keys that stay were tried %d times in 10 minutes", n)
 		}
 		w.peer(2, func(p *peer) { p.refuse = nil })
 		time.Sleep(time.Minute)
-		if !w.converged(2, keys) || w.owed(2).Missed.Count > 0 {
-			t.Errorf("%+v is owed", w.owed(2))
+		if !w.converged(2, keys) || w.backlog(2).Missed.Count > 0 {
+			t.Errorf("%+v is owed", w.backlog(2))
 		}
 	})
 }
 
 // More than fits a page.
 func TestPages(t *testing.T) {
-	lives(t, func(w *world) {
-		w.limits(1<<30, 1<<30)
-		w.peer(2, func(p *peer) { p.away = true; p.refuse = func(k kv.Key) bool { return k.Hash()%100 == 0 } })
+	withWorld(t, func(w *world) {
+		w.setLimits(1<<30, 1<<30)
+		w.peer(2, func(p *peer) { p.down = true; p.refuse = func(k kv.Key) bool { return k.Hash()%100 == 0 } })
 		const keys = 2*pageLen + 10
 		for i := range keys {
 			w.miss(2, key(i))
 			if i%1000 == 0 {
-				time.Sleep(flushEvery)
+				time.Sleep(flushInterval)
 			}
 		}
 		time.Sleep(time.Second)
-		w.scanned()
-		w.peer(2, func(p *peer) { p.away = false })
+		w.takeScans()
+		w.peer(2, func(p *peer) { p.down = false })
 		time.Sleep(2 * time.Second)
-		if o := w.owed(2); o.Missed.Count == 0 || o.Missed.Count > keys/50 || o.Dropped > 0 {
+		if o := w.backlog(2); o.Missed.Count == 0 || o.Missed.Count > keys/50 || o.Dropped > 0 {
 			t.Errorf("%+v", o)
 		}
-		if n := w.scanned(); n > 10 {
+		if n := w.takeScans(); n > 10 {
 			t.Errorf("%d scans", n)
 		}
 	})
@@ -231,7 +231,7 @@ func TestReplayAfterRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newWorld(t)
 		stop := w.start()
-		w.peer(2, func(p *peer) { p.away = true })
+		w.peer(2, func(p *peer) { p.down = true })
 		for i := range 100 {
 			w.miss(2, key(i))
 		}
@@ -239,16 +239,16 @@ func TestReplayAfterRestart(t *testing.T) {
 		stop()
 		stop = w.start()
 		time.Sleep(6 * time.Second)
-		if o := w.owed(2); o.Missed.Count != 100 || !o.Missed.Oldest.Equal(epoch) || o.Kept.Count != 1 {
+		if o := w.backlog(2); o.Missed.Count != 100 || !o.Missed.Oldest.Equal(epoch) || o.Kept.Count != 1 {
 			t.Errorf("%+v", o)
 		}
-		w.peer(2, func(p *peer) { p.away, p.slow = false, 100*time.Millisecond })
-		time.Sleep(sweepEvery)
+		w.peer(2, func(p *peer) { p.down, p.slow = false, 100*time.Millisecond })
+		time.Sleep(sweepInterval)
 		stop() // in the middle of it
 		stop = w.start()
 		time.Sleep(10 * time.Second)
-		if !w.converged(2, 100) || len(w.fetched(2)) != 101 || w.owed(2) != (Owed{Target: 2}) {
-			t.Errorf("%+v", w.owed(2))
+		if !w.converged(2, 100) || len(w.fetched(2)) != 101 || w.backlog(2) != (Owed{Target: 2}) {
+			t.Errorf("%+v", w.backlog(2))
 		}
 		stop()
 	})
@@ -258,15 +258,15 @@ func TestReplayAfterRestart(t *testing.T) {
 // owners, also if it is away; what this node has nothing of is forgotten.
 func TestRedirected(t *testing.T) {
 	for _, away := range []bool{true, false} {
-		lives(t, func(w *world) {
-			w.peer(3, func(p *peer) { p.away = true })
+		withWorld(t, func(w *world) {
+			w.peer(3, func(p *peer) { p.down = true })
 			for i := range 20 {
 				w.miss(3, key(i))
 			}
 			w.log.Missed(3, partition(key(20)), key(20)) // nobody has it here
 			time.Sleep(time.Second)
-			w.moved(1, 2, 4, 5)
-			w.peer(3, func(p *peer) { p.away = away })
+			w.setOwners(1, 2, 4, 5)
+			w.peer(3, func(p *peer) { p.down = away })
 			time.Sleep(5 * time.Second)
 			for _, id := range []kv.NodeID{2, 4} {
 				if !w.converged(id, 20) {
@@ -285,9 +285,9 @@ func TestRedirected(t *testing.T) {
 
 // A target on the wide list that does not own the key is told by the record.
 func TestRedirectedBeyondN(t *testing.T) {
-	lives(t, func(w *world) {
+	withWorld(t, func(w *world) {
 		w.peer(4, func(p *peer) { p.refuse = func(kv.Key) bool { return true } })
-		w.moved(1, 2, 3, 4)
+		w.setOwners(1, 2, 3, 4)
 		w.miss(4, key(0))
 		time.Sleep(5 * time.Second)
 		if !w.converged(2, 1) || !w.converged(3, 1) || len(w.replay.Stats().Owed) > 0 {
@@ -297,28 +297,28 @@ func TestRedirectedBeyondN(t *testing.T) {
 }
 
 // A kept record goes once its owner holds it, and no earlier.
-func TestKeptRecords(t *testing.T) {
-	lives(t, func(w *world) {
-		w.peer(2, func(p *peer) { p.away = true })
+func TestFallbackRecords(t *testing.T) {
+	withWorld(t, func(w *world) {
+		w.peer(2, func(p *peer) { p.down = true })
 		for i := range 100 {
 			w.write(2, key(i))
 		}
 		time.Sleep(10 * time.Second)
-		if o := w.owed(2); o.Kept.Count != 100 || o.Kept.Bytes < 100*entryOverhead || len(w.sent()) > 0 {
+		if o := w.backlog(2); o.Kept.Count != 100 || o.Kept.Bytes < 100*entryOverhead || len(w.takeRequests()) > 0 {
 			t.Errorf("%+v", o)
 		}
-		w.peer(2, func(p *peer) { p.away = false; p.refuse = func(k kv.Key) bool { return k == key(7) } })
-		time.Sleep(2 * keptEvery)
-		if o := w.owed(2); o.Kept.Count != 1 || w.kept() != 1 {
-			t.Errorf("%+v, %d copies", o, w.kept())
+		w.peer(2, func(p *peer) { p.down = false; p.refuse = func(k kv.Key) bool { return k == key(7) } })
+		time.Sleep(2 * fallbackScanInterval)
+		if o := w.backlog(2); o.Kept.Count != 1 || w.fallbackCount() != 1 {
+			t.Errorf("%+v, %d copies", o, w.fallbackCount())
 		}
 		w.peer(2, func(p *peer) { p.refuse = nil })
 		time.Sleep(time.Minute)
-		if len(w.fetched(2)) != 100 || w.kept() > 0 || len(w.replay.Stats().Owed) > 0 {
-			t.Errorf("%+v, %d copies", w.replay.Stats(), w.kept())
+		if len(w.fetched(2)) != 100 || w.fallbackCount() > 0 || len(w.replay.Stats().Owed) > 0 {
+			t.Errorf("%+v, %d copies", w.replay.Stats(), w.fallbackCount())
 		}
-		for _, n := range w.sent() {
-			if !n.standIn {
+		for _, n := range w.takeRequests() {
+			if !n.fallback {
 				t.Error("the kept records were not asked for")
 			}
 		}
@@ -327,8 +327,8 @@ func TestKeptRecords(t *testing.T) {
 
 // A kept record that changed while it was handed over stays until that is handed over,
 // too.
-func TestKeptRecordThatChanges(t *testing.T) {
-	lives(t, func(w *world) {
+func TestFallbackRecordThatChanges(t *testing.T) {
+	withWorld(t, func(w *world) {
 		w.write(2, key(0))
 		changes := 5
 		w.peer(2, func(p *peer) {
@@ -342,14 +342,14 @@ func TestKeptRecordThatChanges(t *testing.T) {
 		w.slowDisk(time.Millisecond)
 		var last uint64
 		for range 600 {
-			if w.kept() > 0 {
+			if w.fallbackCount() > 0 {
 				unlock := w.lock()
-				last = w.held(key(0), true)
+				last = w.localDigest(key(0), true)
 				unlock()
 			}
 			time.Sleep(100 * time.Millisecond)
 		}
-		if w.kept() > 0 || w.fetched(2)[key(0)] != last {
+		if w.fallbackCount() > 0 || w.fetched(2)[key(0)] != last {
 			t.Error("it was dropped before it was held")
 		}
 	})
@@ -357,26 +357,26 @@ func TestKeptRecordThatChanges(t *testing.T) {
 
 // Records kept for a node that owns their keys no longer go to all present owners, and
 // stay until all hold them; this node may be one.
-func TestKeptRecordsRedirected(t *testing.T) {
+func TestFallbackRecordsRedirected(t *testing.T) {
 	for _, away := range []bool{true, false} {
-		lives(t, func(w *world) {
-			w.peer(3, func(p *peer) { p.away = true })
+		withWorld(t, func(w *world) {
+			w.peer(3, func(p *peer) { p.down = true })
 			for i := range 20 {
 				w.write(3, key(i))
 			}
-			w.peer(4, func(p *peer) { p.away = true })
+			w.peer(4, func(p *peer) { p.down = true })
 			time.Sleep(time.Second)
-			w.moved(1, 2, 4, 5)
-			w.peer(3, func(p *peer) { p.away = away })
+			w.setOwners(1, 2, 4, 5)
+			w.peer(3, func(p *peer) { p.down = away })
 			time.Sleep(time.Minute)
-			if w.kept() != 20 {
-				t.Errorf("away %v: %d copies are left while an owner lacks them", away, w.kept())
+			if w.fallbackCount() != 20 {
+				t.Errorf("away %v: %d copies are left while an owner lacks them", away, w.fallbackCount())
 			}
 			want := w.fetched(2)[key(3)]
-			w.peer(4, func(p *peer) { p.away = false })
+			w.peer(4, func(p *peer) { p.down = false })
 			time.Sleep(2 * time.Minute) // about as long as it was away
-			if w.kept() > 0 || len(w.replay.Stats().Owed) > 0 {
-				t.Errorf("away %v: %+v, %d copies", away, w.replay.Stats(), w.kept())
+			if w.fallbackCount() > 0 || len(w.replay.Stats().Owed) > 0 {
+				t.Errorf("away %v: %+v, %d copies", away, w.replay.Stats(), w.fallbackCount())
 			}
 			for _, id := range []kv.NodeID{self, 2, 4} {
 				if got := w.fetched(id); len(got) != 20 || got[key(3)] != want {
@@ -389,19 +389,19 @@ func TestKeptRecordsRedirected(t *testing.T) {
 
 // What is kept for an owner that is gone stays while no layout names another one: it may
 // be the only copy.
-func TestKeptRecordsWithoutOwner(t *testing.T) {
-	lives(t, func(w *world) {
-		w.peer(3, func(p *peer) { p.away = true })
+func TestFallbackRecordsWithoutOwner(t *testing.T) {
+	withWorld(t, func(w *world) {
+		w.peer(3, func(p *peer) { p.down = true })
 		w.write(3, key(0))
-		w.moved()
+		w.setOwners()
 		time.Sleep(time.Minute)
-		if w.kept() != 1 {
+		if w.fallbackCount() != 1 {
 			t.Error("it was dropped, and nobody has it")
 		}
-		w.moved(2)
-		time.Sleep(2 * routeEvery)
-		if w.kept() > 0 || len(w.fetched(2)) != 1 {
-			t.Errorf("%d copies are left, the new owner has %d", w.kept(), len(w.fetched(2)))
+		w.setOwners(2)
+		time.Sleep(2 * rerouteInterval)
+		if w.fallbackCount() > 0 || len(w.fetched(2)) != 1 {
+			t.Errorf("%d copies are left, the new owner has %d", w.fallbackCount(), len(w.fetched(2)))
 		}
 	})
 }
@@ -411,7 +411,7 @@ func TestKeptRecordsWithoutOwner(t *testing.T) {
 func TestReplayModel(t *testing.T) {
 	rapid.Check(t, func(rt *rapid.T) {
 		ops := rapid.SliceOfN(rapid.IntRange(0, 999), 1, 80).Draw(rt, "ops")
-		run := func() (nudges []nudge) {
+		run := func() (nudges []sentRequest) {
 			synctest.Test(t, func(t *testing.T) {
 				w := newWorld(t)
 				w.slowDisk(time.Millisecond)
@@ -425,13 +425,13 @@ func TestReplayModel(t *testing.T) {
 					case 3:
 						w.write(target, k)
 					case 4:
-						w.peer(target, func(p *peer) { p.away = !p.away })
+						w.peer(target, func(p *peer) { p.down = !p.down })
 					case 5:
 						w.peer(target, func(p *peer) { p.pause = time.Duration(op%3) * time.Second })
 					case 6:
 						w.peer(target, func(p *peer) { p.refuse = func(other kv.Key) bool { return other == k } })
 					case 7:
-						w.peer(target, func(p *peer) { p.room, p.slow = op%5, time.Duration(op%7)*time.Millisecond })
+						w.peer(target, func(p *peer) { p.capacity, p.slow = op%5, time.Duration(op%7)*time.Millisecond })
 					case 8:
 						time.Sleep(time.Duration(op) * time.Millisecond)
 					default:
@@ -441,15 +441,15 @@ func TestReplayModel(t *testing.T) {
 					synctest.Wait() // else it is chance what the next one meets
 				}
 				for id := kv.NodeID(2); id < 4; id++ {
-					w.peer(id, func(p *peer) { p.away, p.pause, p.refuse = false, 0, nil })
+					w.peer(id, func(p *peer) { p.down, p.pause, p.refuse = false, 0, nil })
 				}
 				time.Sleep(2 * time.Minute)
-				left := len(w.entries(2)) + len(w.entries(3)) + w.kept()
+				left := len(w.entries(2)) + len(w.entries(3)) + w.fallbackCount()
 				if s := w.replay.Stats(); len(s.Owed) > 0 || left > 0 {
 					rt.Errorf("%+v, %d in the store", s, left)
 				}
 				stop()
-				nudges = w.sent()
+				nudges = w.takeRequests()
 			})
 			return nudges
 		}

@@ -28,11 +28,11 @@ func (l Leaf) Node() Node {
 	if l == (Leaf{}) {
 		return 0
 	}
-	return occupied(mix(mix(l.Sum) + uint64(l.Count)))
+	return nonZeroNode(mixBits(mixBits(l.Sum) + uint64(l.Count)))
 }
 
-// mix is the finalizer of splitmix64 (Steele and others, 2014), a permutation.
-func mix(x uint64) uint64 {
+// mixBits is the finalizer of splitmix64 (Steele and others, 2014), a permutation.
+func mixBits(x uint64) uint64 {
 	x += 0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
 	x = (x ^ x>>27) * 0x94d049bb133111eb
@@ -43,7 +43,7 @@ func mix(x uint64) uint64 {
 // if and only if there is nothing beneath.
 type Node uint64
 
-func occupied(hash uint64) Node { return Node(max(1, hash)) }
+func nonZeroNode(hash uint64) Node { return Node(max(1, hash)) }
 
 // Summary holds the nodes of the children of one node, in their order.
 type Summary [Fanout]Node
@@ -57,7 +57,7 @@ func (s Summary) Node() Node {
 	for i, n := range s {
 		binary.BigEndian.PutUint64(b[8*i:], uint64(n))
 	}
-	return occupied(xxhash.Sum64(b[:]))
+	return nonZeroNode(xxhash.Sum64(b[:]))
 }
 
 // Diff returns the places, ascending, at which the summaries differ.

@@ -122,14 +122,14 @@ func TestNodesTellApart(t *testing.T) {
 	}
 	for leaf := range Leaves {
 		for _, l := range []Leaf{{Sum: 1}, {Count: 1}, {Sum: 1, Count: 1}, {Sum: 2}, {Count: 2}, {Sum: 1 << 63}} {
-			note(one(leaf, l))
+			note(treeWithLeaf(leaf, l))
 		}
 	}
 	note(Tree{0: {Sum: 1}, 1: {Sum: 1}})
 	note(Tree{0: {Sum: 1}, 16: {Sum: 1}})
 }
 
-func one(leaf int, l Leaf) Tree {
+func treeWithLeaf(leaf int, l Leaf) Tree {
 	var tree Tree
 	tree[leaf] = l
 	return tree

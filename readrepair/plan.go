@@ -18,40 +18,40 @@ type Reply struct {
 
 // Repair says that an owner lacks what others hold.
 type Repair struct {
-	Behind  kv.NodeID
+	Target  kv.NodeID
 	Sources []kv.NodeID // from which it gets all, in this order
 }
 
-// plan says who is behind, in the order of the replies, and from whom each gets
+// planRepairs says who is behind, in the order of the replies, and from whom each gets
 // what it lacks: from one that has it all, if there is one. replies are of
 // different owners.
-func plan(replies []Reply) []Repair {
-	replies = slices.DeleteFunc(slices.Clone(replies), outdated(replies))
+func planRepairs(replies []Reply) []Repair {
+	replies = slices.DeleteFunc(slices.Clone(replies), maybeRolledBack(replies))
 	var merged kv.Record
 	for _, r := range replies {
 		merged = merged.Merge(r.Record)
 	}
-	whole := slices.DeleteFunc(slices.Clone(replies), func(r Reply) bool { return !r.Record.Covers(merged) })
+	complete := slices.DeleteFunc(slices.Clone(replies), func(r Reply) bool { return !r.Record.Covers(merged) })
 	var repairs []Repair
 	for _, r := range replies {
 		if r.Record.Covers(merged) {
 			continue
 		}
-		if len(whole) > 0 {
+		if len(complete) > 0 {
 			// Those that are behind are spread over those that have it all.
-			from := whole[len(repairs)%len(whole)]
-			repairs = append(repairs, Repair{Behind: r.From, Sources: []kv.NodeID{from.From}})
+			from := complete[len(repairs)%len(complete)]
+			repairs = append(repairs, Repair{Target: r.From, Sources: []kv.NodeID{from.From}})
 			continue
 		}
-		repairs = append(repairs, Repair{Behind: r.From, Sources: sources(r, replies)})
+		repairs = append(repairs, Repair{Target: r.From, Sources: pickSources(r, replies)})
 	}
 	return repairs
 }
 
-// outdated tells the replies that may be of a disk that was set back: of an owner
+// maybeRolledBack tells the replies that may be of a disk that was set back: of an owner
 // that is not in good standing and knows of fewer rounds of reaping than one
 // that is. They may hold what was reaped.
-func outdated(replies []Reply) func(Reply) bool {
+func maybeRolledBack(replies []Reply) func(Reply) bool {
 	var highest uint64
 	for _, r := range replies {
 		if r.Standing {
@@ -61,9 +61,9 @@ func outdated(replies []Reply) func(Reply) bool {
 	return func(r Reply) bool { return !r.Standing && r.Reap < highest }
 }
 
-// sources are replies that together hold what r lacks, each something that those
+// pickSources are replies that together hold what r lacks, each something that those
 // before it do not.
-func sources(r Reply, replies []Reply) (from []kv.NodeID) {
+func pickSources(r Reply, replies []Reply) (from []kv.NodeID) {
 	known := r.Record
 	for _, other := range replies {
 		if !known.Covers(other.Record) {

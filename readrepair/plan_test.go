@@ -12,9 +12,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// wrote is a record that has seen the writes of some actors, none of which had
+// recordOf is a record that has seen the writes of some actors, none of which had
 // seen another.
-func wrote(actors ...vclock.Actor) (r kv.Record) {
+func recordOf(actors ...vclock.Actor) (r kv.Record) {
 	for _, a := range actors {
 		var one kv.Record
 		one, _ = one.Put(kv.Sibling{Kind: kv.KindValue, N: 3}, nil, 1, func() vclock.Actor { return a }, time.Time{})
@@ -24,10 +24,10 @@ func wrote(actors ...vclock.Actor) (r kv.Record) {
 }
 
 func reply(from kv.NodeID, reap uint64, actors ...vclock.Actor) Reply {
-	return Reply{From: from, Record: wrote(actors...), Standing: true, Reap: reap}
+	return Reply{From: from, Record: recordOf(actors...), Standing: true, Reap: reap}
 }
 
-func fallen(r Reply) Reply {
+func outOfSync(r Reply) Reply {
 	r.Standing = false
 	return r
 }
@@ -35,7 +35,7 @@ func fallen(r Reply) Reply {
 func TestPlan(t *testing.T) {
 	wide := reply(1, 0, 1)
 	wide.Record.NMax = 5
-	from := func(behind kv.NodeID, sources ...kv.NodeID) Repair { return Repair{Behind: behind, Sources: sources} }
+	from := func(behind kv.NodeID, sources ...kv.NodeID) Repair { return Repair{Target: behind, Sources: sources} }
 	for name, c := range map[string]struct {
 		replies []Reply
 		want    []Repair
@@ -52,12 +52,12 @@ func TestPlan(t *testing.T) {
 		"a part is in another": {[]Reply{reply(1, 0, 1), reply(2, 0, 2, 3), reply(3, 0, 3)}, []Repair{from(1, 2), from(2, 1), from(3, 1, 2)}},
 		"a larger n":           {[]Reply{wide, reply(2, 0, 1)}, []Repair{from(2, 1)}},
 		"rounds of reaping":    {[]Reply{reply(1, 7), reply(2, 6, 1)}, []Repair{from(1, 2)}},
-		"a disk set back":      {[]Reply{reply(1, 7), fallen(reply(2, 6, 1)), reply(3, 7, 2)}, []Repair{from(1, 3)}},
-		"catching up":          {[]Reply{reply(1, 7), fallen(reply(2, 7, 1))}, []Repair{from(1, 2)}},
-		"all catching up":      {[]Reply{fallen(reply(1, 7)), fallen(reply(2, 6, 1))}, []Repair{from(1, 2)}},
+		"a disk set back":      {[]Reply{reply(1, 7), outOfSync(reply(2, 6, 1)), reply(3, 7, 2)}, []Repair{from(1, 3)}},
+		"catching up":          {[]Reply{reply(1, 7), outOfSync(reply(2, 7, 1))}, []Repair{from(1, 2)}},
+		"all catching up":      {[]Reply{outOfSync(reply(1, 7)), outOfSync(reply(2, 6, 1))}, []Repair{from(1, 2)}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			if got := plan(c.replies); !reflect.DeepEqual(got, c.want) {
+			if got := planRepairs(c.replies); !reflect.DeepEqual(got, c.want) {
 				t.Errorf("got %v, want %v", got, c.want)
 			}
 		})
@@ -75,22 +75,22 @@ func TestPlanIsEnough(t *testing.T) {
 			actors := rapid.SliceOfNDistinct(rapid.IntRange(1, 6), 0, 4, rapid.ID[int]).Draw(t, "writes")
 			r := Reply{From: kv.NodeID(i + 1), Standing: true}
 			for _, a := range actors {
-				r.Record = r.Record.Merge(wrote(vclock.Actor(a)))
+				r.Record = r.Record.Merge(recordOf(vclock.Actor(a)))
 			}
 			replies = append(replies, r)
 			merged = merged.Merge(r.Record)
 		}
-		repairs := plan(replies)
+		repairs := planRepairs(replies)
 		held := func(id kv.NodeID) *kv.Record {
 			return &replies[slices.IndexFunc(replies, func(r Reply) bool { return r.From == id })].Record
 		}
 		before := slices.Clone(replies)
 		for _, p := range rapid.Permutation(repairs).Draw(t, "order") {
-			record := held(p.Behind)
+			record := held(p.Target)
 			for _, from := range p.Sources {
 				i := slices.IndexFunc(before, func(r Reply) bool { return r.From == from })
-				if from == p.Behind || record.Covers(before[i].Record) {
-					t.Errorf("%v fetches from %v without need", p.Behind, from)
+				if from == p.Target || record.Covers(before[i].Record) {
+					t.Errorf("%v fetches from %v without need", p.Target, from)
 				}
 				*record = record.Merge(before[i].Record)
 			}

@@ -15,11 +15,11 @@ import (
 )
 
 const (
-	recheckDelay = 100 * time.Millisecond // for writes that the read overtook
-	queueLen     = 4096
-	workers      = 8 // keys repaired at a time
-	askTime      = 2 * time.Second
-	nudgeTime    = 5 * time.Second
+	recheckDelay  = 100 * time.Millisecond // for writes that the read overtook
+	queueLen      = 4096
+	workers       = 8 // keys repaired at a time
+	surveyTimeout = 2 * time.Second
+	repairTimeout = 5 * time.Second
 )
 
 // Owners tells what the owners of a key hold.
@@ -34,7 +34,7 @@ type Peers interface {
 	// Nudge asks one node to fetch keys from another and to merge them into what
 	// it holds. held says of each key whether it holds it then, durably. A node
 	// that is busy has no room, or refuses.
-	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, standIn bool) (
+	Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) (
 		held []bool, room int, pause time.Duration, err error)
 }
 
@@ -52,20 +52,20 @@ type Repairer struct {
 	wake chan struct{}
 
 	mu    sync.Mutex
-	queue []suspect // in the order in which they are due
-	keys  map[kv.Key]*state
+	queue []queuedKey // in the order in which they are due
+	keys  map[kv.Key]*keyState
 
-	dropped, surveys, behind, healed, failed atomic.Uint64
+	dropped, surveys, behind, repaired, failed atomic.Uint64
 }
 
-// suspect is a key that is to be looked at.
-type suspect struct {
+// queuedKey is a key that is to be looked at.
+type queuedKey struct {
 	key kv.Key
 	due time.Time
 }
 
-// state is that of a key which is in the queue, under repair, or both.
-type state struct {
+// keyState is that of a key which is in the queue, under repair, or both.
+type keyState struct {
 	n      int // the most owners of a read that differed, since the last look
 	queued bool
 	busy   bool
@@ -83,7 +83,7 @@ type Stats struct {
 
 // New returns a repairer. Run it.
 func New(cfg Config) *Repairer {
-	return &Repairer{cfg: cfg, wake: make(chan struct{}, 1), keys: make(map[kv.Key]*state)}
+	return &Repairer{cfg: cfg, wake: make(chan struct{}, 1), keys: make(map[kv.Key]*keyState)}
 }
 
 // Stats returns the counts so far.
@@ -92,7 +92,7 @@ func (r *Repairer) Stats() Stats {
 	defer r.mu.Unlock()
 	return Stats{
 		Waiting: len(r.queue), Dropped: r.dropped.Load(), Surveys: r.surveys.Load(),
-		Behind: r.behind.Load(), Healed: r.healed.Load(), Failed: r.failed.Load(),
+		Behind: r.behind.Load(), Healed: r.repaired.Load(), Failed: r.failed.Load(),
 	}
 }
 
@@ -111,17 +111,17 @@ func (r *Repairer) Behind(key kv.Key, n int) {
 		return
 	}
 	if s == nil {
-		s = new(state)
+		s = new(keyState)
 		r.keys[key] = s
 	}
 	s.n, s.queued = n, true
-	r.queue = append(r.queue, suspect{key: key, due: time.Now().Add(recheckDelay)})
+	r.queue = append(r.queue, queuedKey{key: key, due: time.Now().Add(recheckDelay)})
 	if len(r.queue) == 1 {
-		r.notify()
+		r.wakeUp()
 	}
 }
 
-func (r *Repairer) notify() { notify.Set(r.wake) }
+func (r *Repairer) wakeUp() { notify.Set(r.wake) }
 
 // Run repairs until ctx ends, and what it began has ended.
 func (r *Repairer) Run(ctx context.Context) {
@@ -138,7 +138,7 @@ func (r *Repairer) Run(ctx context.Context) {
 		case <-timer.C:
 		}
 		for {
-			key, n, wait := r.next(time.Now())
+			key, n, wait := r.nextDue(time.Now())
 			if n == 0 {
 				timer.Reset(wait)
 				break
@@ -149,20 +149,20 @@ func (r *Repairer) Run(ctx context.Context) {
 				return
 			}
 			running.Go(func() {
-				r.repair(ctx, key, n)
-				r.done(key)
+				r.repairKey(ctx, key, n)
+				r.finishKey(key)
 				<-slots
 			})
 		}
 	}
 }
 
-// idle is the pause when nothing is due: news wake the repairer.
-const idle = time.Minute
+// idleWait is the pause when nothing is due: news wake the repairer.
+const idleWait = time.Minute
 
-// next takes the next key out of the queue if one is due; else n is 0, and the
+// nextDue takes the next key out of the queue if one is due; else n is 0, and the
 // next will be due after wait. One that is under repair waits once more.
-func (r *Repairer) next(now time.Time) (key kv.Key, n int, wait time.Duration) {
+func (r *Repairer) nextDue(now time.Time) (key kv.Key, n int, wait time.Duration) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for len(r.queue) > 0 {
@@ -173,16 +173,16 @@ func (r *Repairer) next(now time.Time) (key kv.Key, n int, wait time.Duration) {
 		r.queue = r.queue[1:]
 		s := r.keys[first.key]
 		if s.busy {
-			r.queue = append(r.queue, suspect{key: first.key, due: now.Add(recheckDelay)})
+			r.queue = append(r.queue, queuedKey{key: first.key, due: now.Add(recheckDelay)})
 			continue
 		}
 		s.queued, s.busy = false, true
 		return first.key, s.n, 0
 	}
-	return kv.Key{}, 0, idle
+	return kv.Key{}, 0, idleWait
 }
 
-func (r *Repairer) done(key kv.Key) {
+func (r *Repairer) finishKey(key kv.Key) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if s := r.keys[key]; s.queued {
@@ -192,31 +192,31 @@ func (r *Repairer) done(key kv.Key) {
 	delete(r.keys, key)
 }
 
-// repair asks the owners of a key, and has those that are behind fetch what they
+// repairKey asks the owners of a key, and has those that are behind fetch what they
 // lack.
-func (r *Repairer) repair(ctx context.Context, key kv.Key, n int) {
-	replies, err := r.survey(ctx, key, n)
+func (r *Repairer) repairKey(ctx context.Context, key kv.Key, n int) {
+	replies, err := r.surveyReplicas(ctx, key, n)
 	if err != nil {
 		r.failed.Add(1)
 		r.cfg.Log.Debug("the owners of a key that differs cannot be asked", zap.Stringer("key", key), zap.Error(err))
 		return
 	}
-	for _, p := range plan(replies) {
+	for _, p := range planRepairs(replies) {
 		r.behind.Add(1)
-		if err := r.heal(ctx, key, p); err != nil {
+		if err := r.repairReplica(ctx, key, p); err != nil {
 			r.failed.Add(1)
 			r.cfg.Log.Debug("a replica that is behind was not repaired",
-				zap.Stringer("key", key), zap.Stringer("node", p.Behind), zap.Error(err))
+				zap.Stringer("key", key), zap.Stringer("node", p.Target), zap.Error(err))
 			continue
 		}
-		r.healed.Add(1)
+		r.repaired.Add(1)
 	}
 }
 
-// survey asks n owners, and more if the record is for more.
-func (r *Repairer) survey(ctx context.Context, key kv.Key, n int) (replies []Reply, err error) {
+// surveyReplicas asks n owners, and more if the record is for more.
+func (r *Repairer) surveyReplicas(ctx context.Context, key kv.Key, n int) (replies []Reply, err error) {
 	r.surveys.Add(1)
-	ctx, cancel := context.WithTimeout(ctx, askTime)
+	ctx, cancel := context.WithTimeout(ctx, surveyTimeout)
 	defer cancel()
 	for wide := n; wide > 0; {
 		if replies, err = r.cfg.Owners.Survey(ctx, key, wide); err != nil {
@@ -233,14 +233,14 @@ func (r *Repairer) survey(ctx context.Context, key kv.Key, n int) (replies []Rep
 	return replies, nil
 }
 
-// heal has one owner fetch a key from each source.
-func (r *Repairer) heal(ctx context.Context, key kv.Key, p Repair) error {
-	ctx, cancel := context.WithTimeout(ctx, nudgeTime)
+// repairReplica has one owner fetch a key from each source.
+func (r *Repairer) repairReplica(ctx context.Context, key kv.Key, p Repair) error {
+	ctx, cancel := context.WithTimeout(ctx, repairTimeout)
 	defer cancel()
 	for _, from := range p.Sources {
-		held, _, _, err := r.cfg.Peers.Nudge(ctx, p.Behind, from, []kv.Key{key}, false)
+		held, _, _, err := r.cfg.Peers.Nudge(ctx, p.Target, from, []kv.Key{key}, false)
 		if err == nil && (len(held) != 1 || !held[0]) {
-			err = errNotHeld
+			err = errNotStored
 		}
 		if err != nil {
 			return fmt.Errorf("fetch from %v: %w", from, err)
@@ -249,4 +249,4 @@ func (r *Repairer) heal(ctx context.Context, key kv.Key, p Repair) error {
 	return nil
 }
 
-var errNotHeld = errors.New("the node did not take it")
+var errNotStored = errors.New("the node did not take it")

@@ -21,14 +21,14 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 type world struct {
 	*Repairer
 
-	mu      sync.Mutex
-	holds   map[kv.NodeID]map[kv.Key]kv.Record
-	surveys []survey
-	flying  map[kv.Key]int // surveys and nudges under way
-	most    int            // keys at once
-	slow    time.Duration  // every call
-	failing error          // of surveys
-	busy    kv.NodeID      // takes nothing
+	mu          sync.Mutex
+	holds       map[kv.NodeID]map[kv.Key]kv.Record
+	surveys     []survey
+	inFlight    map[kv.Key]int // surveys and nudges under way
+	maxInFlight int            // keys at once
+	slow        time.Duration  // every call
+	failing     error          // of surveys
+	busy        kv.NodeID      // takes nothing
 }
 
 type survey struct {
@@ -39,10 +39,10 @@ type survey struct {
 
 var begin = time.Date(2000, 1, 1, 0, 0, 0, 0, time.UTC)
 
-func lives(t *testing.T, fn func(w *world)) {
+func withRepairer(t *testing.T, fn func(w *world)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{holds: make(map[kv.NodeID]map[kv.Key]kv.Record), flying: make(map[kv.Key]int)}
+		w := &world{holds: make(map[kv.NodeID]map[kv.Key]kv.Record), inFlight: make(map[kv.Key]int)}
 		for id := kv.NodeID(1); id < 6; id++ {
 			w.holds[id] = make(map[kv.Key]kv.Record)
 		}
@@ -61,31 +61,31 @@ func lives(t *testing.T, fn func(w *world)) {
 
 func key(i int) kv.Key { return kv.Key{Bucket: "b", Name: fmt.Sprintf("k%d", i)} }
 
-// change does fn while nobody looks.
-func (w *world) change(fn func()) {
+// locked does fn while nobody looks.
+func (w *world) locked(fn func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	fn()
 }
 
-// fly counts what is under way.
-func (w *world) fly(k kv.Key) (land func()) {
-	w.change(func() {
-		w.flying[k]++
-		w.most = max(w.most, len(w.flying))
-		if w.flying[k] > 1 {
+// beginCall counts what is under way.
+func (w *world) beginCall(k kv.Key) (endCall func()) {
+	w.locked(func() {
+		w.inFlight[k]++
+		w.maxInFlight = max(w.maxInFlight, len(w.inFlight))
+		if w.inFlight[k] > 1 {
 			panic("two repairs of one key at once")
 		}
 	})
 	time.Sleep(w.slow)
-	return func() { w.change(func() { delete(w.flying, k) }) }
+	return func() { w.locked(func() { delete(w.inFlight, k) }) }
 }
 
 func (w *world) Survey(ctx context.Context, k kv.Key, n int) ([]Reply, error) {
 	if _, ok := ctx.Deadline(); !ok {
 		return nil, errors.New("no deadline")
 	}
-	defer w.fly(k)()
+	defer w.beginCall(k)()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.surveys = append(w.surveys, survey{k, n, time.Since(begin)})
@@ -99,11 +99,11 @@ func (w *world) Survey(ctx context.Context, k kv.Key, n int) ([]Reply, error) {
 	return replies, nil
 }
 
-func (w *world) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, standIn bool) ([]bool, int, time.Duration, error) {
-	if _, ok := ctx.Deadline(); !ok || standIn || len(keys) != 1 {
+func (w *world) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, fallback bool) ([]bool, int, time.Duration, error) {
+	if _, ok := ctx.Deadline(); !ok || fallback || len(keys) != 1 {
 		return nil, 0, 0, errors.New("a strange request")
 	}
-	defer w.fly(keys[0])()
+	defer w.beginCall(keys[0])()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if to == w.busy {
@@ -113,7 +113,7 @@ func (w *world) Nudge(ctx context.Context, to, from kv.NodeID, keys []kv.Key, st
 	return []bool{true}, 10, 0, nil
 }
 
-func (w *world) surveyed() []survey {
+func (w *world) takeSurveys() []survey {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	list := w.surveys
@@ -131,25 +131,25 @@ func (w *world) expect(t *testing.T, want Stats) {
 // A key is looked at a while after the read, once for all reads that come till
 // then, and healed wherever it is behind.
 func TestRepair(t *testing.T) {
-	lives(t, func(w *world) {
-		w.change(func() {
-			w.holds[1][key(1)] = wrote(1)
-			w.holds[3][key(1)] = wrote(2)
+	withRepairer(t, func(w *world) {
+		w.locked(func() {
+			w.holds[1][key(1)] = recordOf(1)
+			w.holds[3][key(1)] = recordOf(2)
 		})
 		for range 10 {
 			w.Behind(key(1), 3)
 			time.Sleep(recheckDelay / 20)
 		}
-		if len(w.surveyed()) > 0 {
+		if len(w.takeSurveys()) > 0 {
 			t.Error("the owners were asked while writes may be under way")
 		}
 		time.Sleep(recheckDelay)
-		if got := w.surveyed(); len(got) != 1 || got[0] != (survey{key(1), 3, recheckDelay}) {
+		if got := w.takeSurveys(); len(got) != 1 || got[0] != (survey{key(1), 3, recheckDelay}) {
 			t.Errorf("asked %v", got)
 		}
 		synctest.Wait()
 		for id := kv.NodeID(1); id < 4; id++ {
-			if !w.holds[id][key(1)].Covers(wrote(1, 2)) {
+			if !w.holds[id][key(1)].Covers(recordOf(1, 2)) {
 				t.Errorf("node %d is behind", id)
 			}
 		}
@@ -162,9 +162,9 @@ func TestRepair(t *testing.T) {
 
 // A record that is for more owners than the read asked is repaired on all.
 func TestRepairOfWideRecord(t *testing.T) {
-	lives(t, func(w *world) {
-		w.change(func() {
-			r := wrote(1)
+	withRepairer(t, func(w *world) {
+		w.locked(func() {
+			r := recordOf(1)
 			r.NMax = 5
 			w.holds[2][key(1)] = r
 		})
@@ -172,7 +172,7 @@ func TestRepairOfWideRecord(t *testing.T) {
 		w.Behind(key(1), 3)
 		w.Behind(key(1), 1)
 		time.Sleep(time.Second)
-		if got := w.surveyed(); len(got) != 2 || got[0].n != 3 || got[1].n != 5 {
+		if got := w.takeSurveys(); len(got) != 2 || got[0].n != 3 || got[1].n != 5 {
 			t.Errorf("asked %v", got)
 		}
 		w.expect(t, Stats{Surveys: 1, Behind: 4, Healed: 4})
@@ -182,8 +182,8 @@ func TestRepairOfWideRecord(t *testing.T) {
 // A key of which more is heard while it is repaired is looked at once more
 // afterwards, and never twice at once; some keys are repaired at a time.
 func TestSingleFlight(t *testing.T) {
-	lives(t, func(w *world) {
-		w.change(func() { w.slow = time.Second })
+	withRepairer(t, func(w *world) {
+		w.locked(func() { w.slow = time.Second })
 		for range 20 {
 			for i := range 2 * workers {
 				w.Behind(key(i), 3)
@@ -192,8 +192,8 @@ func TestSingleFlight(t *testing.T) {
 		}
 		time.Sleep(time.Minute)
 		synctest.Wait()
-		if n := len(w.surveyed()); n < 2*workers || n > 6*workers || w.most != workers {
-			t.Errorf("%d surveys of %d keys, %d at once", n, 2*workers, w.most)
+		if n := len(w.takeSurveys()); n < 2*workers || n > 6*workers || w.maxInFlight != workers {
+			t.Errorf("%d surveys of %d keys, %d at once", n, 2*workers, w.maxInFlight)
 		}
 		if len(w.keys) > 0 {
 			t.Errorf("%d keys are remembered", len(w.keys))
@@ -203,7 +203,7 @@ func TestSingleFlight(t *testing.T) {
 
 // What is too much is dropped; the reader never waits.
 func TestQueueIsBounded(t *testing.T) {
-	lives(t, func(w *world) {
+	withRepairer(t, func(w *world) {
 		for i := range queueLen + 5 {
 			w.Behind(key(i), 3)
 		}
@@ -218,14 +218,14 @@ func TestQueueIsBounded(t *testing.T) {
 
 // What fails is counted, and left to the next read.
 func TestRepairFails(t *testing.T) {
-	lives(t, func(w *world) {
-		w.change(func() { w.failing = errors.New("no layout") })
+	withRepairer(t, func(w *world) {
+		w.locked(func() { w.failing = errors.New("no layout") })
 		w.Behind(key(1), 3)
 		time.Sleep(time.Second)
 		w.expect(t, Stats{Surveys: 1, Failed: 1})
-		w.change(func() {
+		w.locked(func() {
 			w.failing, w.busy = nil, 2
-			w.holds[1][key(1)] = wrote(1)
+			w.holds[1][key(1)] = recordOf(1)
 		})
 		w.Behind(key(1), 3)
 		time.Sleep(time.Second)
@@ -235,8 +235,8 @@ func TestRepairFails(t *testing.T) {
 
 // The end waits for what is under way, which it cuts short.
 func TestRepairEnds(t *testing.T) {
-	lives(t, func(w *world) {
-		w.change(func() { w.slow = time.Minute })
+	withRepairer(t, func(w *world) {
+		w.locked(func() { w.slow = time.Minute })
 		for i := range 2 * workers {
 			w.Behind(key(i), 3)
 		}

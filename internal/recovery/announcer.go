@@ -19,15 +19,15 @@ const (
 	announceTimeout = 2 * time.Second
 	// maxAnnouncing bounds the announcements under way.
 	maxAnnouncing = 16
-	// retryFirst and retryMost bound the pause after an attempt that failed. It
+	// minRetryDelay and maxRetryDelay bound the pause after an attempt that failed. It
 	// doubles each time, less up to a half by chance.
-	retryFirst, retryMost = 50 * time.Millisecond, 2 * time.Second
-	// reviewEvery is how soon a change of the layouts is noticed that nobody told
+	minRetryDelay, maxRetryDelay = 50 * time.Millisecond, 2 * time.Second
+	// reviewInterval is how soon a change of the layouts is noticed that nobody told
 	// of by [Ledger.Review], and the first write after a rest.
-	reviewEvery = time.Second
-	// lingering is how long a member may go on taking a process that has vanished
+	reviewInterval = time.Second
+	// rivalTimeout is how long a member may go on taking a process that has vanished
 	// with its host for this node, and more.
-	lingering = 8 * time.Second
+	rivalTimeout = 8 * time.Second
 )
 
 // Errors of [KeeperConfig].Announce by which a member turns this process away.
@@ -66,7 +66,7 @@ type KeeperConfig struct {
 	Chapter      time.Duration
 	Acknowledged func() uint64
 	// Patience is how long a node that has started waits for enough members to
-	// be sure that its disk was not set back, see [Registered], before [Most] of
+	// be sure that its disk was not set back, see [HasStartQuorum], before [HasMajority] of
 	// them suffice. Zero: for ever.
 	Patience time.Duration
 	// Random returns 64 random bits. It is called once, by NewKeeper.
@@ -79,23 +79,23 @@ type KeeperConfig struct {
 type Keeper struct {
 	KeeperConfig
 
-	salt    uint64
-	digest  uint64 // of the view that the members are of
-	ids     []kv.NodeID
-	members map[kv.NodeID]*member // by those ids
-	busy    int
-	answers chan answer // has room for all that are under way
-	calls   sync.WaitGroup
+	salt     uint64
+	digest   uint64 // of the view that the members are of
+	ids      []kv.NodeID
+	members  map[kv.NodeID]*member // by those ids
+	inFlight int
+	results  chan announceResult // has room for all that are under way
+	calls    sync.WaitGroup
 
-	lost     Position // the furthest that the disk is known to have lost
-	setbacks int      // attempts at putting the disk's records away that failed
-	retry    time.Time
+	lost               Position // the furthest that the disk is known to have lost
+	quarantineFailures int      // attempts at putting the disk's records away that failed
+	retryAt            time.Time
 
 	began        time.Time // when the start did, as far as others can tell
-	turned       time.Time // when the chapter began
+	checkpointAt time.Time // when the chapter began
 	acknowledged uint64    // then
 	failing      bool      // the ledger cannot be written
-	outlasted    error     // another process outlasts this one, in the words of a member
+	rivalErr     error     // another process outlasts this one, in the words of a member
 }
 
 // member is what the keeper knows of another node.
@@ -105,24 +105,24 @@ type member struct {
 	// remembers says that it knew of a position that is surely past, or was lost.
 	// Who did not has never heard of this node, or its own disk was emptied since.
 	remembers bool
-	// taken is since when the member takes another process for this node, without
+	// rivalSince is since when the member takes another process for this node, without
 	// a break; zero: it does not.
-	taken    time.Time
-	calling  bool
-	failures int // in a row
-	next     time.Time
+	rivalSince time.Time
+	inFlight   bool
+	failures   int // in a row
+	next       time.Time
 }
 
-type answer struct {
-	from  kv.NodeID
-	told  History
-	known Known
-	err   error
+type announceResult struct {
+	from      kv.NodeID
+	announced History
+	reply     Known
+	err       error
 }
 
 // NewKeeper returns a keeper that does nothing before Run.
 func NewKeeper(c KeeperConfig) *Keeper {
-	return &Keeper{KeeperConfig: c, salt: c.Random(), members: make(map[kv.NodeID]*member), answers: make(chan answer, maxAnnouncing)}
+	return &Keeper{KeeperConfig: c, salt: c.Random(), members: make(map[kv.NodeID]*member), results: make(chan announceResult, maxAnnouncing)}
 }
 
 // Run keeps the node registered until ctx ends and everything that it began has
@@ -134,130 +134,130 @@ func (k *Keeper) Run(ctx context.Context) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer k.calls.Wait()
 	defer cancel()
-	k.began, k.turned, k.acknowledged = time.Now(), time.Now(), k.Acknowledged()
+	k.began, k.checkpointAt, k.acknowledged = time.Now(), time.Now(), k.Acknowledged()
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 	for ctx.Err() == nil {
 		now := time.Now()
-		if k.whole(ctx, now) {
-			k.review(now)
-			k.announce(ctx, now)
+		if k.ensureQuarantined(ctx, now) {
+			k.updateRegistration(now)
+			k.announceToMembers(ctx, now)
 		}
-		if len(k.answers) > 0 { // a select would choose at random, and a simulation could not repeat its runs
-			k.take(<-k.answers)
+		if len(k.results) > 0 { // a select would choose at random, and a simulation could not repeat its runs
+			k.handleResult(<-k.results)
 			continue
 		}
-		timer.Reset(k.wake(now).Sub(now))
+		timer.Reset(k.nextWakeup(now).Sub(now))
 		select {
 		case <-ctx.Done():
 		case <-timer.C:
-		case <-k.Ledger.heard:
-			time.Sleep(lull)
-		case a := <-k.answers:
-			k.take(a)
+		case <-k.Ledger.wake:
+			time.Sleep(wakeDelay)
+		case a := <-k.results:
+			k.handleResult(a)
 		}
 	}
 }
 
-// lull is how long the keeper leaves the store to whoever woke it up: what belongs to one
+// wakeDelay is how long the keeper leaves the store to whoever woke it up: what belongs to one
 // piece of news is stored together.
-const lull = 500 * time.Microsecond
+const wakeDelay = 500 * time.Microsecond
 
-// whole reports whether the disk is one to go on with: if it was set back, once
+// ensureQuarantined reports whether the disk is one to go on with: if it was set back, once
 // what it held is in quarantine.
-func (k *Keeper) whole(ctx context.Context, now time.Time) bool {
-	if !k.Ledger.pending() {
+func (k *Keeper) ensureQuarantined(ctx context.Context, now time.Time) bool {
+	if !k.Ledger.isQuarantinePending() {
 		return true
 	}
-	if now.Before(k.retry) {
+	if now.Before(k.retryAt) {
 		return false
 	}
-	err := k.atone(ctx)
+	err := k.quarantineDisk(ctx)
 	if err != nil {
 		k.Log.Error("what the disk held when it was set back could not be put into quarantine, the node stays out until it can",
 			zap.Error(err))
-		k.retry = time.Now().Add(k.pause(0, k.setbacks))
-		k.setbacks++
+		k.retryAt = time.Now().Add(k.retryDelay(0, k.quarantineFailures))
+		k.quarantineFailures++
 		return false
 	}
-	k.setbacks, k.lost, k.began = 0, Position{}, now
+	k.quarantineFailures, k.lost, k.began = 0, Position{}, now
 	return true
 }
 
-func (k *Keeper) atone(ctx context.Context) error {
+func (k *Keeper) quarantineDisk(ctx context.Context) error {
 	starts, err := k.OnSetBack(ctx, max(k.lost.Start.Number, k.Ledger.Start().Number))
 	if err != nil {
 		return err
 	}
-	return k.Ledger.resume(k.lost, starts)
+	return k.Ledger.resumeAfterRollback(k.lost, starts)
 }
 
-// review brings the members, the chapter and the registration up to date.
-func (k *Keeper) review(now time.Time) {
-	view, ahead := k.Ledger.config.View(), k.Ledger.config.Ahead()
-	if ahead.Digest() != k.digest {
-		k.digest = ahead.Digest()
-		k.join(everyone(ahead, k.Ledger.config.Self)) // newcomers know of the starts before they count
+// updateRegistration brings the members, the chapter and the registration up to date.
+func (k *Keeper) updateRegistration(now time.Time) {
+	view, pendingView := k.Ledger.config.View(), k.Ledger.config.Ahead()
+	if pendingView.Digest() != k.digest {
+		k.digest = pendingView.Digest()
+		k.setMembers(otherMembers(pendingView, k.Ledger.config.Self)) // newcomers know of the starts before they count
 	}
-	start, was := k.Ledger.Start(), k.Ledger.Registered()
-	sure := k.registered(view, start, now)
-	is := sure || k.isConfirmed(start)
-	if !is && k.outlasted != nil {
-		k.Quit(k.outlasted)
+	start, wasRegistered := k.Ledger.Start(), k.Ledger.Registered()
+	byQuorum := k.hasQuorum(view, start, now)
+	registered := byQuorum || k.isConfirmed(start)
+	if !registered && k.rivalErr != nil {
+		k.Quit(k.rivalErr)
 	}
-	k.outlasted = nil
+	k.rivalErr = nil
 	var settled uint64
-	if is && Registered(ahead, k.Ledger.config.Self, k.stored(start)) {
+	if registered && HasStartQuorum(pendingView, k.Ledger.config.Self, k.storedBy(start)) {
 		settled = k.digest
 	}
 	k.Ledger.settled.Store(settled)
-	k.recordProgress(now, start, was, is, sure)
+	k.recordProgress(now, start, wasRegistered, registered, byQuorum)
 }
 
 // recordProgress stores a change of the registration, or else begins a chapter if one is due. was and
 // is say whether the node took part and whether it may now. sure is false if only an operator says so.
-func (k *Keeper) recordProgress(now time.Time, start Start, was, is, sure bool) {
+func (k *Keeper) recordProgress(now time.Time, start Start, wasRegistered, registered, byQuorum bool) {
 	switch {
-	case is && !was && !sure:
+	case registered && !wasRegistered && !byQuorum:
 		k.Ledger.registered.Store(true)
 		k.Log.Warn("an operator confirmed this start: the node takes part, although too few members are up to rule out a rollback of its disk",
 			zap.Uint64("starts", start.Number))
-	case is != was || sure && len(k.Ledger.past().Since) > 0:
-		k.report(k.Ledger.register(is))
-		says := "too few members know of this start of the node: it takes no part"
-		if is {
-			says = "enough members know of this start of the node: it takes part"
+	case registered != wasRegistered || byQuorum && len(k.Ledger.currentHistory().Recent) > 0:
+		k.logStoreError(k.Ledger.setRegistered(registered))
+		msg := "too few members know of this start of the node: it takes no part"
+		if registered {
+			msg = "enough members know of this start of the node: it takes part"
 		}
-		k.Log.Info(says, zap.Bool("registered", k.Ledger.Registered()), zap.Uint64("starts", start.Number))
-	case is && now.Sub(k.turned) >= k.Chapter && k.acknowledged != k.Acknowledged():
-		k.turned, k.acknowledged = now, k.Acknowledged()
-		k.report(k.Ledger.turn())
+		k.Log.Info(msg, zap.Bool("registered", k.Ledger.Registered()), zap.Uint64("starts", start.Number))
+	case registered && now.Sub(k.checkpointAt) >= k.Chapter && k.acknowledged != k.Acknowledged():
+		k.checkpointAt, k.acknowledged = now, k.Acknowledged()
+		k.logStoreError(k.Ledger.addCheckpoint())
 	}
 }
 
-// stored returns who is known to have stored a start.
-func (k *Keeper) stored(start Start) func(kv.NodeID) bool {
+// storedBy returns who is known to have stored a start.
+func (k *Keeper) storedBy(start Start) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool {
 		m := k.members[id]
 		return m != nil && m.stored.Start == start
 	}
 }
 
-// registered reports whether enough members know of this start.
-func (k *Keeper) registered(view ring.View, start Start, now time.Time) bool {
-	self, was, stored := k.Ledger.config.Self, k.Ledger.Registered(), k.stored(start)
+// hasQuorum reports whether enough members know of this start.
+func (k *Keeper) hasQuorum(view ring.View, start Start, now time.Time) bool {
+	self, wasRegistered, stored := k.Ledger.config.Self, k.Ledger.Registered(), k.storedBy(start)
 	vouched := func(id kv.NodeID) bool { return stored(id) && k.members[id].remembers }
-	all := view.Newest() != nil && !slices.ContainsFunc(everyone(view, self), not(stored))
-	if all || Registered(view, self, vouched) {
+	all := view.Newest() != nil && !slices.ContainsFunc(otherMembers(view, self), not(stored))
+	if all || HasStartQuorum(view, self, vouched) {
 		return true
 	}
-	if was && Remains(view, self, stored) {
+	if wasRegistered && KeepsStartQuorum(view, self, stored) {
 		return true // it is known for this start that the disk was not set back
 	}
-	if k.contested() || k.Patience == 0 || now.Sub(k.began) < k.Patience || !Most(view, self, stored) {
+	if k.hasRival() || k.Patience == 0 || now.Sub(k.began) < k.Patience || !HasMajority(view, self, stored) {
 		return false
 	}
-	if !was {
+	if !wasRegistered {
 		k.Log.Warn("the node takes part although members are away that would know if its disk had been set back")
 	}
 	return true
@@ -266,7 +266,7 @@ func (k *Keeper) registered(view ring.View, start Start, now time.Time) bool {
 // isConfirmed reports whether the node may take part because an operator confirmed this start. The
 // operator speaks only for the members that cannot be reached: all others must have stored it.
 func (k *Keeper) isConfirmed(start Start) bool {
-	if k.Ledger.confirmed.Load() != start.Number || k.contested() {
+	if k.Ledger.confirmed.Load() != start.Number || k.hasRival() {
 		return false
 	}
 	return k.Ledger.Registered() || !slices.ContainsFunc(k.ids, func(id kv.NodeID) bool {
@@ -275,17 +275,17 @@ func (k *Keeper) isConfirmed(start Start) bool {
 	})
 }
 
-// contested reports whether a member takes another process for this node.
-func (k *Keeper) contested() bool {
-	return slices.ContainsFunc(k.ids, func(id kv.NodeID) bool { return !k.members[id].taken.IsZero() })
+// hasRival reports whether a member takes another process for this node.
+func (k *Keeper) hasRival() bool {
+	return slices.ContainsFunc(k.ids, func(id kv.NodeID) bool { return !k.members[id].rivalSince.IsZero() })
 }
 
 func not(is func(kv.NodeID) bool) func(kv.NodeID) bool {
 	return func(id kv.NodeID) bool { return !is(id) }
 }
 
-// join makes ids, in ascending order, the members.
-func (k *Keeper) join(ids []kv.NodeID) {
+// setMembers makes ids, in ascending order, the members.
+func (k *Keeper) setMembers(ids []kv.NodeID) {
 	old := k.members
 	k.ids, k.members = ids, make(map[kv.NodeID]*member, len(ids))
 	for _, id := range ids {
@@ -295,91 +295,91 @@ func (k *Keeper) join(ids []kv.NodeID) {
 	}
 }
 
-// report logs the first of a row of failures. Whatever failed is tried again at
+// logStoreError logs the first of a row of failures. Whatever failed is tried again at
 // the next turn.
-func (k *Keeper) report(err error) {
+func (k *Keeper) logStoreError(err error) {
 	if err != nil && !k.failing {
 		k.Log.Error("the node's own history could not be stored; trying again", zap.Error(err))
 	}
 	k.failing = err != nil
 }
 
-// announce tells those members that do not know of the tip of the history.
-func (k *Keeper) announce(ctx context.Context, now time.Time) {
+// announceToMembers tells those members that do not know of the tip of the history.
+func (k *Keeper) announceToMembers(ctx context.Context, now time.Time) {
 	for _, id := range k.ids {
-		if m := k.members[id]; k.busy < maxAnnouncing && !m.calling && k.wants(id) && !now.Before(m.next) {
-			m.calling = true
-			k.busy++
-			k.call(ctx, id)
+		if m := k.members[id]; k.inFlight < maxAnnouncing && !m.inFlight && k.needsAnnouncement(id) && !now.Before(m.next) {
+			m.inFlight = true
+			k.inFlight++
+			k.sendAnnouncement(ctx, id)
 		}
 	}
 }
 
-// wants reports whether a member is to be told: it has not stored the tip of the
+// needsAnnouncement reports whether a member is to be told: it has not stored the tip of the
 // history, or it has started again since, perhaps with an empty disk, or it was
 // out of reach.
-func (k *Keeper) wants(id kv.NodeID) bool {
+func (k *Keeper) needsAnnouncement(id kv.NodeID) bool {
 	m := k.members[id]
-	return m.stored != k.Ledger.past().Tip() || k.Ledger.heardOf(id) > m.by.Number || !k.Connected(id)
+	return m.stored != k.Ledger.currentHistory().Tip() || k.Ledger.startsOf(id) > m.by.Number || !k.Connected(id)
 }
 
-func (k *Keeper) call(ctx context.Context, id kv.NodeID) {
-	told := k.Ledger.past()
+func (k *Keeper) sendAnnouncement(ctx context.Context, id kv.NodeID) {
+	announced := k.Ledger.currentHistory()
 	k.calls.Go(func() {
 		ctx, cancel := context.WithTimeout(ctx, announceTimeout)
 		defer cancel()
-		known, err := k.Announce(ctx, id, Announcement{From: k.Ledger.config.Self, History: told})
-		k.answers <- answer{from: id, told: told, known: known, err: err}
+		reply, err := k.Announce(ctx, id, Announcement{From: k.Ledger.config.Self, History: announced})
+		k.results <- announceResult{from: id, announced: announced, reply: reply, err: err}
 	})
 }
 
-// take draws the consequences of an answer.
-func (k *Keeper) take(a answer) {
-	k.busy--
+// handleResult draws the consequences of an answer.
+func (k *Keeper) handleResult(a announceResult) {
+	k.inFlight--
 	m := k.members[a.from]
 	if m == nil {
 		return // a member no longer
 	}
-	m.calling = false
-	k.compete(m, a)
+	m.inFlight = false
+	k.trackRival(m, a)
 	switch {
 	case errors.Is(a.err, ErrReplaced):
 		k.Quit(a.err)
-	case a.err == nil && a.known.Stored:
-		m.failures, m.next = 0, time.Now().Add(retryFirst)
-		m.stored, m.by = a.told.Tip(), a.known.By
-		m.remembers = m.remembers || a.told.IsSure(a.known.Remembered)
+	case a.err == nil && a.reply.Stored:
+		m.failures, m.next = 0, time.Now().Add(minRetryDelay)
+		m.stored, m.by = a.announced.Tip(), a.reply.By
+		m.remembers = m.remembers || a.announced.InBase(a.reply.Remembered)
 		return
-	case a.err == nil && !k.Ledger.past().Contains(a.known.Remembered):
+	case a.err == nil && !k.Ledger.currentHistory().Contains(a.reply.Remembered):
 		m.remembers = true
-		k.fall(a)
+		k.handleRollback(a)
 	}
-	m.next = time.Now().Add(k.pause(a.from, m.failures))
+	m.next = time.Now().Add(k.retryDelay(a.from, m.failures))
 	m.failures++
 }
 
-// compete notes whether a member takes another process for this node. Any two
+// trackRival notes whether a member takes another process for this node. Any two
 // processes need a member in common to be registered, and that takes only one of
 // them at a time: the one that is not registered ends, once the other has outlasted
 // all that a member could take for it by mistake.
-func (k *Keeper) compete(m *member, a answer) {
+func (k *Keeper) trackRival(m *member, a announceResult) {
 	switch {
 	case !errors.Is(a.err, ErrOtherProcess):
-		m.taken = time.Time{}
-	case m.taken.IsZero():
-		m.taken, m.stored = time.Now(), Position{}
+		m.rivalSince = time.Time{}
+	case m.rivalSince.IsZero():
+		m.rivalSince, m.stored = time.Now(), Position{}
 		k.Log.Warn("a member takes another process for this node: one of the two will end", zap.Stringer("member", a.from), zap.Error(a.err))
-	case time.Since(m.taken) >= lingering:
-		k.outlasted = a.err
+	case time.Since(m.rivalSince) >= rivalTimeout:
+		k.rivalErr = a.err
 	}
 }
 
-// fall is called when a member remembers what the disk does not.
-func (k *Keeper) fall(a answer) {
-	if a.known.Remembered.compare(k.lost) > 0 {
-		k.lost = a.known.Remembered
+// handleRollback is called when a member remembers what the disk does not.
+func (k *Keeper) handleRollback(a announceResult) {
+	if a.reply.Remembered.compare(k.lost) > 0 {
+		k.lost = a.reply.Remembered
 	}
-	if k.Ledger.pending() {
+	if k.Ledger.isQuarantinePending() {
 		return
 	}
 	level, text := zap.ErrorLevel, "the disk of this node was emptied or set back, or another process runs on a copy of it: "+
@@ -387,33 +387,33 @@ func (k *Keeper) fall(a answer) {
 	if st := k.Ledger.Stats(); st.Cause == CauseSetBack && st.Fallen == st.Partitions {
 		level, text = zap.InfoLevel, "the others remember what was lost with the disk: the node merges it from them before it counts again"
 	}
-	k.Log.Log(level, text, zap.Stringer("member", a.from), zap.Uint64("remembers starts", a.known.Remembered.Start.Number),
-		zap.Uint64("remembers chapter", a.known.Remembered.Chapter), zap.Uint64("starts", a.told.Tip().Start.Number))
-	k.report(k.Ledger.setBack())
+	k.Log.Log(level, text, zap.Stringer("member", a.from), zap.Uint64("remembers starts", a.reply.Remembered.Start.Number),
+		zap.Uint64("remembers chapter", a.reply.Remembered.Checkpoint), zap.Uint64("starts", a.announced.Tip().Start.Number))
+	k.logStoreError(k.Ledger.recordRollback())
 }
 
-// wake returns when there is something to do if nothing happens.
-func (k *Keeper) wake(now time.Time) time.Time {
-	next := now.Add(reviewEvery)
-	if k.Ledger.pending() {
-		return k.retry
+// nextWakeup returns when there is something to do if nothing happens.
+func (k *Keeper) nextWakeup(now time.Time) time.Time {
+	next := now.Add(reviewInterval)
+	if k.Ledger.isQuarantinePending() {
+		return k.retryAt
 	}
-	for _, at := range []time.Time{k.turned.Add(k.Chapter), k.began.Add(k.Patience)} {
+	for _, at := range []time.Time{k.checkpointAt.Add(k.Chapter), k.began.Add(k.Patience)} {
 		if at.After(now) && at.Before(next) {
 			next = at
 		}
 	}
 	for _, id := range k.ids {
-		if m := k.members[id]; !m.calling && k.busy < maxAnnouncing && k.wants(id) && m.next.Before(next) {
+		if m := k.members[id]; !m.inFlight && k.inFlight < maxAnnouncing && k.needsAnnouncement(id) && m.next.Before(next) {
 			next = m.next
 		}
 	}
 	return next
 }
 
-// pause returns how long to wait after so many failures. It is a function of
+// retryDelay returns how long to wait after so many failures. It is a function of
 // its arguments, so that no order of answers changes it.
-func (k *Keeper) pause(id kv.NodeID, failures int) time.Duration {
-	most := min(retryFirst<<min(failures, 10), retryMost)
-	return most - time.Duration(rand.NewPCG(k.salt^uint64(id), uint64(failures)).Uint64()%uint64(most/2))
+func (k *Keeper) retryDelay(id kv.NodeID, failures int) time.Duration {
+	limit := min(minRetryDelay<<min(failures, 10), maxRetryDelay)
+	return limit - time.Duration(rand.NewPCG(k.salt^uint64(id), uint64(failures)).Uint64()%uint64(limit/2))
 }

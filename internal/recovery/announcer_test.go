@@ -21,10 +21,10 @@ import (
 var errDown = errors.New("connection refused")
 
 const (
-	latency = time.Millisecond
-	chapter = 10 * time.Second
+	latency            = time.Millisecond
+	checkpointInterval = 10 * time.Second
 	// soon is enough for a node to register with members that are up.
-	soon = reviewEvery + retryMost + 10*latency
+	soon = reviewInterval + maxRetryDelay + 10*latency
 )
 
 // cluster is a number of keepers in a bubble, without anything else.
@@ -34,12 +34,12 @@ type cluster struct {
 	ahead atomic.Pointer[ring.View] // nil: the same
 	nodes map[kv.NodeID]*machine
 
-	mu    sync.Mutex
-	cut   map[[2]kv.NodeID]bool
-	trace []string
-	busy  map[kv.NodeID]int // announcements under way
-	most  int
-	takes map[kv.NodeID]*machine // which process of node 1 a member talks to; nil: any
+	mu          sync.Mutex
+	blocked     map[[2]kv.NodeID]bool
+	trace       []string
+	busy        map[kv.NodeID]int // announcements under way
+	maxInFlight int
+	accepts     map[kv.NodeID]*machine // which process of node 1 a member talks to; nil: any
 }
 
 // machine is a node over all its starts.
@@ -51,14 +51,14 @@ type machine struct {
 	starts uint64
 	stop   func()
 
-	setBack  func(beyond uint64) (uint64, error)
-	setBacks atomic.Int64
-	quits    atomic.Int64
+	onRollback func(beyond uint64) (uint64, error)
+	rollbacks  atomic.Int64
+	quits      atomic.Int64
 }
 
 func newCluster(t *testing.T, n int) *cluster {
 	t.Helper()
-	c := &cluster{t: t, nodes: make(map[kv.NodeID]*machine), cut: make(map[[2]kv.NodeID]bool), busy: make(map[kv.NodeID]int)}
+	c := &cluster{t: t, nodes: make(map[kv.NodeID]*machine), blocked: make(map[[2]kv.NodeID]bool), busy: make(map[kv.NodeID]int)}
 	c.learn(viewOf(t, upTo(n)))
 	c.add(n)
 	return c
@@ -66,8 +66,8 @@ func newCluster(t *testing.T, n int) *cluster {
 
 func (c *cluster) learn(v ring.View) { c.view.Store(&v) }
 
-// viewAhead is the view in force, unless a change of it is under way.
-func (c *cluster) viewAhead() ring.View {
+// pendingView is the view in force, unless a change of it is under way.
+func (c *cluster) pendingView() ring.View {
 	if ahead := c.ahead.Load(); ahead != nil {
 		return *ahead
 	}
@@ -80,7 +80,7 @@ func (c *cluster) add(n int) {
 	defer c.mu.Unlock()
 	for _, id := range upTo(n)[len(c.nodes):] {
 		m := &machine{id: id, disk: newDisk()}
-		m.setBack = m.raise
+		m.onRollback = m.raiseStarts
 		c.nodes[id] = m
 	}
 }
@@ -96,21 +96,24 @@ func (c *cluster) startOne(m *machine) {
 	m.disk.raiseStarts(m.disk.starts() + 1)
 	l, err := Open(LedgerConfig{
 		Self: m.id, Facts: m.disk, Start: Start{Number: m.disk.starts(), Nonce: uint64(m.id)<<32 + m.starts}, OSBoot: "boot",
-		View: func() ring.View { return *c.view.Load() }, Ahead: c.viewAhead, Now: time.Now,
+		View: func() ring.View { return *c.view.Load() }, Ahead: c.pendingView, Now: time.Now,
 	})
 	noError(c.t, err)
 	m.up.Store(l)
 	k := NewKeeper(KeeperConfig{
-		Ledger: l, Chapter: chapter, Acknowledged: m.acked.Load, Log: zap.NewNop(), Random: func() uint64 { return uint64(m.id) },
+		Ledger: l, Chapter: checkpointInterval, Acknowledged: m.acked.Load, Log: zap.NewNop(), Random: func() uint64 { return uint64(m.id) },
 		Announce: func(ctx context.Context, to kv.NodeID, a Announcement) (Known, error) {
-			if c.turnsAway(to, m) {
+			if c.rejectsProcess(to, m) {
 				time.Sleep(2 * latency)
 				return Known{}, ErrOtherProcess
 			}
 			return c.announce(ctx, m.id, to, a)
 		},
-		Connected: func(to kv.NodeID) bool { return !c.turnsAway(to, m) && c.connected(m.id, to) }, Quit: func(error) { m.quits.Add(1) },
-		OnSetBack: func(_ context.Context, beyond uint64) (uint64, error) { m.setBacks.Add(1); return m.setBack(beyond) },
+		Connected: func(to kv.NodeID) bool { return !c.rejectsProcess(to, m) && c.connected(m.id, to) }, Quit: func(error) { m.quits.Add(1) },
+		OnSetBack: func(_ context.Context, beyond uint64) (uint64, error) {
+			m.rollbacks.Add(1)
+			return m.onRollback(beyond)
+		},
 	})
 	ctx, cancel := context.WithCancel(c.t.Context())
 	done := make(chan struct{})
@@ -125,8 +128,8 @@ func (c *cluster) startOne(m *machine) {
 	}
 }
 
-// raise is what a node with nothing to put away does about a set-back.
-func (m *machine) raise(beyond uint64) (uint64, error) {
+// raiseStarts is what a node with nothing to put away does about a set-back.
+func (m *machine) raiseStarts(beyond uint64) (uint64, error) {
 	m.disk.raiseStarts(beyond + 1)
 	return beyond + 1, nil
 }
@@ -145,11 +148,11 @@ func (c *cluster) stop() {
 	}
 }
 
-func (c *cluster) setCut(cut bool, links ...[2]kv.NodeID) {
+func (c *cluster) setBlocked(cut bool, links ...[2]kv.NodeID) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for _, l := range links {
-		c.cut[l], c.cut[[2]kv.NodeID{l[1], l[0]}] = cut, cut
+		c.blocked[l], c.blocked[[2]kv.NodeID{l[1], l[0]}] = cut, cut
 	}
 }
 
@@ -158,8 +161,8 @@ func (c *cluster) announce(ctx context.Context, from, to kv.NodeID, a Announceme
 	c.mu.Lock()
 	c.trace = append(c.trace, fmt.Sprintf("%v %d->%d %v", time.Now().UnixMicro(), from, to, a.History.Tip()))
 	c.busy[from]++
-	c.most = max(c.most, c.busy[from])
-	cut := c.cut[[2]kv.NodeID{from, to}]
+	c.maxInFlight = max(c.maxInFlight, c.busy[from])
+	cut := c.blocked[[2]kv.NodeID{from, to}]
 	c.mu.Unlock()
 	defer func() {
 		c.mu.Lock()
@@ -182,17 +185,17 @@ func (c *cluster) announce(ctx context.Context, from, to kv.NodeID, a Announceme
 	return known, err
 }
 
-func (c *cluster) turnsAway(member kv.NodeID, m *machine) bool {
+func (c *cluster) rejectsProcess(member kv.NodeID, m *machine) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	taken := c.takes[member]
+	taken := c.accepts[member]
 	return taken != nil && m.id == 1 && taken != m
 }
 
 func (c *cluster) connected(from, to kv.NodeID) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return c.nodes[to].up.Load() != nil && !c.cut[[2]kv.NodeID{from, to}]
+	return c.nodes[to].up.Load() != nil && !c.blocked[[2]kv.NodeID{from, to}]
 }
 
 // traced returns the announcements so far whose line in the trace holds part.
@@ -207,8 +210,8 @@ func (c *cluster) traced(part string) (lines []string) {
 	return lines
 }
 
-// registered checks who is.
-func (c *cluster) registered(want ...kv.NodeID) {
+// expectRegistered checks who is.
+func (c *cluster) expectRegistered(want ...kv.NodeID) {
 	c.t.Helper()
 	var got []kv.NodeID
 	for _, id := range upTo(len(c.nodes)) {
@@ -221,12 +224,12 @@ func (c *cluster) registered(want ...kv.NodeID) {
 	}
 }
 
-// agreed checks that all nodes remember of all what these say of themselves.
-func (c *cluster) agreed() {
+// expectAgreement checks that all nodes remember of all what these say of themselves.
+func (c *cluster) expectAgreement() {
 	c.t.Helper()
 	for _, id := range upTo(len(c.nodes)) {
 		for _, of := range upTo(len(c.nodes)) {
-			l, tip := c.nodes[id].up.Load(), c.nodes[of].up.Load().past().Tip()
+			l, tip := c.nodes[id].up.Load(), c.nodes[of].up.Load().currentHistory().Tip()
 			l.mu.RLock()
 			got := l.others[of]
 			l.mu.RUnlock()
@@ -237,30 +240,30 @@ func (c *cluster) agreed() {
 	}
 }
 
-// bubble runs a story of n nodes that are all registered at its beginning.
-func bubble(t *testing.T, n int, story func(*cluster)) {
+// withCluster runs a story of n nodes that are all registered at its beginning.
+func withCluster(t *testing.T, n int, story func(*cluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, n)
 		defer c.stop()
 		c.start(upTo(n)...)
 		time.Sleep(soon)
-		c.registered(upTo(n)...)
+		c.expectRegistered(upTo(n)...)
 		story(c)
 	})
 }
 
 func TestAClusterStarts(t *testing.T) {
 	for _, n := range []int{1, 2, 3, 5, 20} {
-		bubble(t, n, func(c *cluster) {
-			c.agreed()
-			if c.most > maxAnnouncing {
-				t.Errorf("%d nodes: %d announcements under way at once", n, c.most)
+		withCluster(t, n, func(c *cluster) {
+			c.expectAgreement()
+			if c.maxInFlight > maxAnnouncing {
+				t.Errorf("%d nodes: %d announcements under way at once", n, c.maxInFlight)
 			}
 			c.stop() // a blackout
 			c.start(upTo(n)...)
 			time.Sleep(20 * latency)
-			c.registered(upTo(n)...)
+			c.expectRegistered(upTo(n)...)
 			for id, m := range c.nodes {
 				if s := m.up.Load().Stats(); s.Falls != 0 || s.Start.Number != 2 {
 					t.Errorf("%d: %+v", id, s)
@@ -270,9 +273,9 @@ func TestAClusterStarts(t *testing.T) {
 	}
 }
 
-// TestNotWithoutEnough: a node waits for members that are out of reach, silent
+// TestRegistrationWaitsForQuorum: a node waits for members that are out of reach, silent
 // or down, and registers soon after enough of them are back.
-func TestNotWithoutEnough(t *testing.T) {
+func TestRegistrationWaitsForQuorum(t *testing.T) {
 	for name, keep := range map[string]func(c *cluster, away bool){
 		"down": func(c *cluster, away bool) {
 			if away {
@@ -281,10 +284,10 @@ func TestNotWithoutEnough(t *testing.T) {
 				c.start(2)
 			}
 		},
-		"silent": func(c *cluster, away bool) { c.setCut(away, [2]kv.NodeID{1, 2}) },
+		"silent": func(c *cluster, away bool) { c.setBlocked(away, [2]kv.NodeID{1, 2}) },
 	} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, 3, func(c *cluster) {
+			withCluster(t, 3, func(c *cluster) {
 				keep(c, true)
 				c.kill(1)
 				c.start(1)
@@ -294,8 +297,8 @@ func TestNotWithoutEnough(t *testing.T) {
 				}
 				keep(c, false)
 				time.Sleep(soon + announceTimeout)
-				c.registered(1, 2, 3)
-				c.agreed()
+				c.expectRegistered(1, 2, 3)
+				c.expectAgreement()
 			})
 		})
 	}
@@ -303,11 +306,11 @@ func TestNotWithoutEnough(t *testing.T) {
 
 // TestTheWitnessIsEnough: of three nodes one may be down.
 func TestTheWitnessIsEnough(t *testing.T) {
-	bubble(t, 3, func(c *cluster) {
+	withCluster(t, 3, func(c *cluster) {
 		c.kill(1, 3)
 		c.start(1)
 		time.Sleep(20 * latency)
-		c.registered(1, 2)
+		c.expectRegistered(1, 2)
 	})
 }
 
@@ -320,19 +323,19 @@ func TestLayouts(t *testing.T) {
 		c.learn(ring.View{})
 		c.start(1, 2, 3)
 		time.Sleep(time.Minute)
-		c.registered()
+		c.expectRegistered()
 		c.learn(viewOf(t, upTo(3)))
 		time.Sleep(soon)
-		c.registered(1, 2, 3)
+		c.expectRegistered(1, 2, 3)
 
 		c.add(6)
 		c.learn(viewOf(t, upTo(3), upTo(6)))
-		time.Sleep(2 * reviewEvery)
-		c.registered() // two of five others
+		time.Sleep(2 * reviewInterval)
+		c.expectRegistered() // two of five others
 		c.start(4, 5, 6)
 		time.Sleep(soon)
-		c.registered(upTo(6)...)
-		c.agreed()
+		c.expectRegistered(upTo(6)...)
+		c.expectAgreement()
 	})
 }
 
@@ -340,25 +343,25 @@ func TestLayouts(t *testing.T) {
 // proposed nor once it is in force. No older layout may retire before they know of the
 // node's start.
 func TestDeadNewcomers(t *testing.T) {
-	bubble(t, 1, func(c *cluster) {
-		settled := func() bool { return c.nodes[1].up.Load().Settled(c.viewAhead().Digest()) }
+	withCluster(t, 1, func(c *cluster) {
+		settled := func() bool { return c.nodes[1].up.Load().Settled(c.pendingView().Digest()) }
 		if !settled() {
 			t.Error("alone, and not settled")
 		}
 		c.add(3)
 		alone := *c.view.Load()
-		next := following(t, alone, upTo(3))
+		next := nextLayout(t, alone, upTo(3))
 		ahead := alone.Ahead(ring.Prospect{Proposed: next})
 		c.ahead.Store(&ahead)
 		c.start(2, 3)
 		time.Sleep(soon)
-		c.registered(upTo(3)...)
+		c.expectRegistered(upTo(3)...)
 		if !settled() {
 			t.Error("all know of the start, and it is not settled")
 		}
 
 		c.kill(2, 3)
-		c.learn(with(t, alone, next))
+		c.learn(withLayout(t, alone, next))
 		c.ahead.Store(nil)
 		c.kill(1)
 		c.start(1)
@@ -368,45 +371,45 @@ func TestDeadNewcomers(t *testing.T) {
 		}
 		c.start(2)
 		time.Sleep(soon)
-		c.registered(1) // whose witness it is, and not the other way round
+		c.expectRegistered(1) // whose witness it is, and not the other way round
 		c.kill(2)
 		time.Sleep(time.Minute)
-		c.registered(1)
+		c.expectRegistered(1)
 	})
 }
 
 // TestMembersThatLeft are told nothing more.
 func TestMembersThatLeft(t *testing.T) {
-	bubble(t, 3, func(c *cluster) {
+	withCluster(t, 3, func(c *cluster) {
 		c.kill(3)
 		c.nodes[1].acked.Add(1)
-		time.Sleep(2 * chapter) // 3 is told in vain, again and again
+		time.Sleep(2 * checkpointInterval) // 3 is told in vain, again and again
 		two, err := c.view.Load().With(viewOf(t, upTo(3), upTo(2)).Active()[0])
 		noError(t, err)
 		two, err = two.Retire(c.view.Load().Active()[0].Hash())
 		noError(t, err)
 		c.learn(two)
-		time.Sleep(2 * reviewEvery)
+		time.Sleep(2 * reviewInterval)
 		before := len(c.traced("->3"))
 		time.Sleep(time.Minute)
 		if got := len(c.traced("->3")); got != before {
 			t.Errorf("told %d times after it left", got-before)
 		}
-		c.registered(1, 2)
+		c.expectRegistered(1, 2)
 	})
 }
 
-// TestPauses double up to the most, and differ from node to node.
-func TestPauses(t *testing.T) {
+// TestRetryDelay double up to the most, and differ from node to node.
+func TestRetryDelay(t *testing.T) {
 	k := NewKeeper(KeeperConfig{Random: func() uint64 { return 77 }})
 	seen := make(map[time.Duration]bool)
-	for failures, most := 0, retryFirst; failures < 100; failures, most = failures+1, min(2*most, retryMost) {
+	for failures, most := 0, minRetryDelay; failures < 100; failures, most = failures+1, min(2*most, maxRetryDelay) {
 		for _, id := range upTo(20) {
-			got := k.pause(id, failures)
+			got := k.retryDelay(id, failures)
 			if got > most || got < most/2 {
 				t.Errorf("%v after %d failures, want %v to %v", got, failures, most/2, most)
 			}
-			if got != k.pause(id, failures) {
+			if got != k.retryDelay(id, failures) {
 				t.Error("the pause depends on when it is asked for")
 			}
 			seen[got] = true
@@ -417,9 +420,9 @@ func TestPauses(t *testing.T) {
 	}
 }
 
-// TestSetBack: a disk that was emptied or holds an earlier start is noticed, and
+// TestRollbackIsDetected: a disk that was emptied or holds an earlier start is noticed, and
 // the node goes on as one that has fallen and started more often.
-func TestSetBack(t *testing.T) {
+func TestRollbackIsDetected(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		prepare func(*cluster) *disk // what the disk of 1 will be
@@ -435,75 +438,75 @@ func TestSetBack(t *testing.T) {
 		{"an earlier chapter", func(c *cluster) *disk {
 			old := c.nodes[1].disk.clone()
 			c.nodes[1].acked.Add(1)
-			time.Sleep(chapter + soon)
+			time.Sleep(checkpointInterval + soon)
 			return old
 		}},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			bubble(t, 3, func(cl *cluster) {
+			withCluster(t, 3, func(cl *cluster) {
 				m, old := cl.nodes[1], c.prepare(cl)
 				before := m.up.Load().Start()
 				cl.kill(1)
 				m.disk = old
-				m.setBack = func(beyond uint64) (uint64, error) {
+				m.onRollback = func(beyond uint64) (uint64, error) {
 					if s := m.up.Load().Stats(); s.Registered || !s.Pending || s.Fallen != partitions {
 						t.Errorf("while its records are put away: %+v", s)
 					}
-					return m.raise(beyond)
+					return m.raiseStarts(beyond)
 				}
 				cl.start(1)
 				time.Sleep(soon)
-				cl.registered(1, 2, 3)
-				cl.agreed()
+				cl.expectRegistered(1, 2, 3)
+				cl.expectAgreement()
 				s := m.up.Load().Stats()
 				want := Stats{
 					Registered: true, Start: m.up.Load().Start(), Falls: 1, Cause: CauseSetBack, Since: s.Since,
 					Partitions: partitions, Fallen: partitions,
 				}
-				if s != want || s.Start.Number <= before.Number || m.setBacks.Load() != 1 {
-					t.Errorf("%+v after %v, %d set-backs", s, before, m.setBacks.Load())
+				if s != want || s.Start.Number <= before.Number || m.rollbacks.Load() != 1 {
+					t.Errorf("%+v after %v, %d set-backs", s, before, m.rollbacks.Load())
 				}
 				cl.kill(1)
 				cl.start(1)
 				time.Sleep(soon)
-				if s := m.up.Load().Stats(); !s.Registered || s.Falls != 1 || m.setBacks.Load() != 1 {
-					t.Errorf("another start: %+v, %d set-backs", s, m.setBacks.Load())
+				if s := m.up.Load().Stats(); !s.Registered || s.Falls != 1 || m.rollbacks.Load() != 1 {
+					t.Errorf("another start: %+v, %d set-backs", s, m.rollbacks.Load())
 				}
 			})
 		})
 	}
 }
 
-// TestSetBackWithinAChapter is what cannot be seen: see DESIGN.md.
-func TestSetBackWithinAChapter(t *testing.T) {
-	bubble(t, 3, func(c *cluster) {
+// TestRollbackSinceLastCheckpoint is what cannot be seen: see DESIGN.md.
+func TestRollbackSinceLastCheckpoint(t *testing.T) {
+	withCluster(t, 3, func(c *cluster) {
 		old := c.nodes[1].disk.clone()
 		c.nodes[1].acked.Add(1)
-		time.Sleep(chapter / 2)
+		time.Sleep(checkpointInterval / 2)
 		c.kill(1)
 		c.nodes[1].disk = old
 		c.start(1)
 		time.Sleep(soon)
-		c.registered(1, 2, 3)
+		c.expectRegistered(1, 2, 3)
 	})
 }
 
-// TestStartsThatNobodyHeardOf do not hide that the disk was set back.
-func TestStartsThatNobodyHeardOf(t *testing.T) {
-	bubble(t, 3, func(c *cluster) {
+// TestUnannouncedStartsHideNoRollback do not hide that the disk was set back.
+func TestUnannouncedStartsHideNoRollback(t *testing.T) {
+	withCluster(t, 3, func(c *cluster) {
 		m, old := c.nodes[1], c.nodes[1].disk.clone()
 		c.kill(1)
 		c.start(1)
 		time.Sleep(soon)
 		c.kill(1)
 		m.disk = old
-		c.setCut(true, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 3})
+		c.setBlocked(true, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 3})
 		for range 5 {
 			c.start(1)
 			time.Sleep(soon)
 			c.kill(1)
 		}
-		c.setCut(false, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 3})
+		c.setBlocked(false, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 3})
 		c.start(1)
 		time.Sleep(soon)
 		if s := m.up.Load().Stats(); !s.Registered || s.Falls != 1 {
@@ -512,31 +515,31 @@ func TestStartsThatNobodyHeardOf(t *testing.T) {
 	})
 }
 
-// TestPuttingAwayIsFinished: if it fails it is tried again, and if the node ends
+// TestQuarantineIsRetried: if it fails it is tried again, and if the node ends
 // meanwhile the next start does it before it tells anybody of itself.
-func TestPuttingAwayIsFinished(t *testing.T) {
-	bubble(t, 3, func(c *cluster) {
+func TestQuarantineIsRetried(t *testing.T) {
+	withCluster(t, 3, func(c *cluster) {
 		m := c.nodes[1]
 		c.kill(1)
-		m.disk, m.setBack = newDisk(), func(uint64) (uint64, error) { return 0, errDisk }
+		m.disk, m.onRollback = newDisk(), func(uint64) (uint64, error) { return 0, errDisk }
 		c.start(1)
 		time.Sleep(time.Minute)
-		tries := m.setBacks.Load()
-		if s := m.up.Load().Stats(); s.Registered || !s.Pending || tries < int64(time.Minute/retryMost) || tries > 100 {
+		tries := m.rollbacks.Load()
+		if s := m.up.Load().Stats(); s.Registered || !s.Pending || tries < int64(time.Minute/maxRetryDelay) || tries > 100 {
 			t.Fatalf("%+v after %d attempts", s, tries)
 		}
 		c.kill(1)
 		before := len(c.traced(" 1->"))
-		m.setBack = func(beyond uint64) (uint64, error) {
+		m.onRollback = func(beyond uint64) (uint64, error) {
 			if early := c.traced(" 1->")[before:]; len(early) > 0 {
 				t.Errorf("announced before it was whole: %q", early)
 			}
-			m.setBack = m.raise // once more, when the others say again what was lost
-			return m.raise(beyond)
+			m.onRollback = m.raiseStarts // once more, when the others say again what was lost
+			return m.raiseStarts(beyond)
 		}
 		c.start(1)
 		time.Sleep(soon)
-		c.registered(1, 2, 3)
+		c.expectRegistered(1, 2, 3)
 		if s := m.up.Load().Stats(); s.Pending || s.Cause != CauseSetBack {
 			t.Errorf("%+v", s)
 		}
@@ -545,13 +548,13 @@ func TestPuttingAwayIsFinished(t *testing.T) {
 
 // TestAMemberThatForgot is told again: by nodes that have long registered.
 func TestAMemberThatForgot(t *testing.T) {
-	bubble(t, 3, func(c *cluster) {
+	withCluster(t, 3, func(c *cluster) {
 		c.kill(2)
 		c.nodes[2].disk = newDisk()
 		c.start(2)
 		time.Sleep(soon)
-		c.registered(1, 2, 3)
-		c.agreed()
+		c.expectRegistered(1, 2, 3)
+		c.expectAgreement()
 	})
 }
 
@@ -559,46 +562,46 @@ func TestAMemberThatForgot(t *testing.T) {
 // node since, cannot say that the node's disk is as it was, though it is the
 // witness. The other member can.
 func TestAWitnessThatForgot(t *testing.T) {
-	bubble(t, 3, func(c *cluster) {
+	withCluster(t, 3, func(c *cluster) {
 		c.kill(1, 2)
 		c.nodes[1].disk, c.nodes[2].disk = newDisk(), newDisk()
 		c.start(2)
 		time.Sleep(soon) // it falls, and registers with 3
-		c.setCut(true, [2]kv.NodeID{1, 3})
+		c.setBlocked(true, [2]kv.NodeID{1, 3})
 		c.start(1)
 		time.Sleep(time.Minute)
-		c.registered(2, 3)
-		c.setCut(false, [2]kv.NodeID{1, 3})
+		c.expectRegistered(2, 3)
+		c.setBlocked(false, [2]kv.NodeID{1, 3})
 		time.Sleep(2 * soon)
-		c.registered(1, 2, 3)
+		c.expectRegistered(1, 2, 3)
 		if s := c.nodes[1].up.Load().Stats(); s.Cause != CauseSetBack {
 			t.Errorf("%+v", s)
 		}
 	})
 }
 
-// TestChapters begin while something is acknowledged, and not otherwise.
-func TestChapters(t *testing.T) {
-	bubble(t, 3, func(c *cluster) {
+// TestCheckpoints begin while something is acknowledged, and not otherwise.
+func TestCheckpoints(t *testing.T) {
+	withCluster(t, 3, func(c *cluster) {
 		at := func(want uint64) {
 			t.Helper()
-			c.agreed()
-			if got := c.nodes[1].up.Load().past().Tip().Chapter; got != want {
+			c.expectAgreement()
+			if got := c.nodes[1].up.Load().currentHistory().Tip().Checkpoint; got != want {
 				t.Errorf("chapter %d, want %d", got, want)
 			}
 		}
 		before := len(c.traced(""))
-		time.Sleep(10 * chapter)
+		time.Sleep(10 * checkpointInterval)
 		at(0)
 		if more := c.traced("")[before:]; len(more) > 0 {
 			t.Errorf("announced while nothing happened: %q", more)
 		}
 		for i := range uint64(5) {
 			c.nodes[1].acked.Add(1)
-			time.Sleep(chapter + soon)
+			time.Sleep(checkpointInterval + soon)
 			at(i + 1)
 		}
-		c.registered(1, 2, 3)
+		c.expectRegistered(1, 2, 3)
 	})
 }
 
@@ -608,23 +611,23 @@ func TestADiskThatFails(t *testing.T) {
 		c := newCluster(t, 3)
 		defer c.stop()
 		c.start(1, 2, 3)
-		c.nodes[1].disk.breakDown("history")
-		c.nodes[3].disk.breakDown("lives")
+		c.nodes[1].disk.failUpdates("history")
+		c.nodes[3].disk.failUpdates("lives")
 		time.Sleep(time.Minute)
-		c.registered(3) // 2 has 3 for its witness, which cannot remember it
-		c.nodes[1].disk.breakDown("")
-		c.nodes[3].disk.breakDown("")
+		c.expectRegistered(3) // 2 has 3 for its witness, which cannot remember it
+		c.nodes[1].disk.failUpdates("")
+		c.nodes[3].disk.failUpdates("")
 		time.Sleep(soon)
-		c.registered(1, 2, 3)
+		c.expectRegistered(1, 2, 3)
 	})
 }
 
-// TestKeepersReplay: the same story gives the same announcements at the same
+// TestAnnouncersAreDeterministic: the same story gives the same announcements at the same
 // times.
-func TestKeepersReplay(t *testing.T) {
+func TestAnnouncersAreDeterministic(t *testing.T) {
 	run := func() (trace []string) {
-		bubble(t, 5, func(c *cluster) {
-			c.setCut(true, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 4}, [2]kv.NodeID{3, 5})
+		withCluster(t, 5, func(c *cluster) {
+			c.setBlocked(true, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 4}, [2]kv.NodeID{3, 5})
 			c.kill(1, 3)
 			c.start(3, 1)
 			time.Sleep(time.Minute)
@@ -648,25 +651,25 @@ func TestKeepersReplay(t *testing.T) {
 // TestOperatorConfirmsAStart: with half of the members down, a restarted node takes part only once
 // an operator confirms that start. The members that return find nothing wrong with it.
 func TestOperatorConfirmsAStart(t *testing.T) {
-	bubble(t, 6, func(c *cluster) {
+	withCluster(t, 6, func(c *cluster) {
 		c.kill(4, 5, 6)
 		for range 2 {
 			c.kill(1)
 			c.start(1)
 			time.Sleep(time.Minute)
-			c.registered(2, 3)
+			c.expectRegistered(2, 3)
 			c.nodes[1].up.Load().ConfirmStart()
 			time.Sleep(soon)
-			c.registered(1, 2, 3)
+			c.expectRegistered(1, 2, 3)
 			c.nodes[1].acked.Add(1)
-			time.Sleep(chapter + soon)
+			time.Sleep(checkpointInterval + soon)
 		}
 		c.start(4, 5, 6)
 		time.Sleep(soon)
-		c.registered(upTo(6)...)
-		c.agreed()
-		if l := c.nodes[1].up.Load(); l.Stats().Falls != 0 || len(l.past().Since) > 0 || l.past().Sure.Chapter != 1 {
-			t.Errorf("%+v, history %+v", l.Stats(), l.past())
+		c.expectRegistered(upTo(6)...)
+		c.expectAgreement()
+		if l := c.nodes[1].up.Load(); l.Stats().Falls != 0 || len(l.currentHistory().Recent) > 0 || l.currentHistory().Sure.Checkpoint != 1 {
+			t.Errorf("%+v, history %+v", l.Stats(), l.currentHistory())
 		}
 	})
 }
@@ -676,15 +679,15 @@ func TestOperatorConfirmsAStart(t *testing.T) {
 func TestConfirmationHidesNoRollback(t *testing.T) {
 	for name, knownNearby := range map[string]bool{"a reachable member knows": true, "only the other zone knows": false} {
 		t.Run(name, func(t *testing.T) {
-			bubble(t, 6, func(c *cluster) {
+			withCluster(t, 6, func(c *cluster) {
 				m := c.nodes[1]
 				old := m.disk.clone()
-				c.setCut(!knownNearby, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 3})
+				c.setBlocked(!knownNearby, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 3})
 				c.kill(1)
 				c.start(1)
 				time.Sleep(soon)
 				c.kill(1, 4, 5, 6)
-				c.setCut(false, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 3})
+				c.setBlocked(false, [2]kv.NodeID{1, 2}, [2]kv.NodeID{1, 3})
 				m.disk = old
 				c.start(1)
 				m.up.Load().ConfirmStart()
@@ -693,7 +696,7 @@ func TestConfirmationHidesNoRollback(t *testing.T) {
 					t.Errorf("after the confirmation: %+v", s)
 				}
 				m.acked.Add(1)
-				time.Sleep(chapter + soon)
+				time.Sleep(checkpointInterval + soon)
 				c.start(4, 5, 6)
 				time.Sleep(2 * soon)
 				if s := m.up.Load().Stats(); s.Falls != 1 || s.Cause != CauseSetBack || !s.Registered {

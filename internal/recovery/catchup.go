@@ -11,10 +11,10 @@ import (
 // is a value: operations return new ones.
 type catchup struct {
 	epoch uint64 // of the fall that it makes up for
-	// whole is set once the partition was merged from all owners that it had in
+	// complete is set once the partition was merged from all owners that it had in
 	// any active layout: then no owner of later is needed. Others are forgotten.
-	whole  bool
-	merged []source // by ascending id
+	complete bool
+	merged   []source // by ascending id
 }
 
 // source is an owner whose records of the partition were merged.
@@ -26,8 +26,8 @@ type source struct {
 	final bool
 }
 
-// add returns c with a source merged.
-func (c catchup) add(id kv.NodeID, starts uint64) catchup {
+// withSource returns c with a source merged.
+func (c catchup) withSource(id kv.NodeID, starts uint64) catchup {
 	c.merged = slices.Clone(c.merged)
 	i, found := slices.BinarySearchFunc(c.merged, id, bySource)
 	switch {
@@ -39,21 +39,21 @@ func (c catchup) add(id kv.NodeID, starts uint64) catchup {
 	return c
 }
 
-// missing returns those of owners other than self that are still to be merged:
+// pendingSources returns those of owners other than self that are still to be merged:
 // never merged, or merged before they started again, since when their disk may be
 // another. starts tells how often a node is known to have started.
-func (c catchup) missing(self kv.NodeID, owners []kv.NodeID, starts func(kv.NodeID) uint64) []kv.NodeID {
+func (c catchup) pendingSources(self kv.NodeID, owners []kv.NodeID, starts func(kv.NodeID) uint64) []kv.NodeID {
 	var out []kv.NodeID
 	for _, id := range owners {
-		if id != self && !c.has(id, starts) {
+		if id != self && !c.hasMerged(id, starts) {
 			out = append(out, id)
 		}
 	}
 	return out
 }
 
-func (c catchup) has(id kv.NodeID, starts func(kv.NodeID) uint64) bool {
-	if c.whole {
+func (c catchup) hasMerged(id kv.NodeID, starts func(kv.NodeID) uint64) bool {
+	if c.complete {
 		return true
 	}
 	i, found := slices.BinarySearchFunc(c.merged, id, bySource)
@@ -72,21 +72,21 @@ func (c catchup) markFinal(self kv.NodeID, owners [][]kv.NodeID, starts func(kv.
 	c.merged = slices.Clone(c.merged)
 	for n := range most {
 		for _, list := range owners {
-			if n < len(list) && list[n] != self && !c.has(list[n], starts) {
+			if n < len(list) && list[n] != self && !c.hasMerged(list[n], starts) {
 				return c
 			}
 		}
 		for _, list := range owners {
-			c.finish(list[:min(n+1, len(list))])
+			c.setFinal(list[:min(n+1, len(list))])
 		}
 	}
 	if most > 0 {
-		return catchup{epoch: c.epoch, whole: true}
+		return catchup{epoch: c.epoch, complete: true}
 	}
 	return c
 }
 
-func (c catchup) finish(ids []kv.NodeID) {
+func (c catchup) setFinal(ids []kv.NodeID) {
 	for i := range c.merged {
 		if slices.Contains(ids, c.merged[i].id) {
 			c.merged[i].final = true
@@ -94,18 +94,18 @@ func (c catchup) finish(ids []kv.NodeID) {
 	}
 }
 
-// union returns what either has recorded of one epoch; of two, the later one.
-func (c catchup) union(o catchup) catchup {
+// mergeWith returns what either has recorded of one epoch; of two, the later one.
+func (c catchup) mergeWith(o catchup) catchup {
 	switch {
-	case c.epoch > o.epoch || c.epoch == o.epoch && c.whole:
+	case c.epoch > o.epoch || c.epoch == o.epoch && c.complete:
 		return c
-	case c.epoch < o.epoch || o.whole:
+	case c.epoch < o.epoch || o.complete:
 		return o
 	}
 	for _, s := range o.merged {
-		c = c.add(s.id, s.starts)
+		c = c.withSource(s.id, s.starts)
 		if s.final {
-			c.finish([]kv.NodeID{s.id})
+			c.setFinal([]kv.NodeID{s.id})
 		}
 	}
 	return c

@@ -20,7 +20,7 @@ func TestCatchup(t *testing.T) {
 		t.Helper()
 		var got []int
 		for n := 1; n <= 5; n++ {
-			if c.missing(1, owners[:n], starts) == nil {
+			if c.pendingSources(1, owners[:n], starts) == nil {
 				got = append(got, n)
 			}
 		}
@@ -28,7 +28,7 @@ func TestCatchup(t *testing.T) {
 			t.Fatalf("counts for n in %v, want %v", got, want)
 		}
 	}
-	merge := func(id kv.NodeID, at uint64) { c = c.add(id, at).markFinal(1, [][]kv.NodeID{owners}, starts) }
+	merge := func(id kv.NodeID, at uint64) { c = c.withSource(id, at).markFinal(1, [][]kv.NodeID{owners}, starts) }
 
 	counts(1) // there is no other owner
 	merge(3, 1)
@@ -46,7 +46,7 @@ func TestCatchup(t *testing.T) {
 	counts(1, 2, 3)
 	merge(4, 0)
 	counts(1, 2, 3, 4, 5)
-	if !c.whole || c.missing(1, []kv.NodeID{1, 8, 9}, starts) != nil {
+	if !c.complete || c.pendingSources(1, []kv.NodeID{1, 8, 9}, starts) != nil {
 		t.Error("later owners are asked for, though it was merged from all there were")
 	}
 }
@@ -55,15 +55,15 @@ func TestCatchup(t *testing.T) {
 func TestCatchupNeedsAllLayouts(t *testing.T) {
 	none := func(kv.NodeID) uint64 { return 0 }
 	layouts := [][]kv.NodeID{{1, 2, 3}, {4, 1, 2}}
-	c := catchup{epoch: 1}.add(2, 1).markFinal(1, layouts, none)
+	c := catchup{epoch: 1}.withSource(2, 1).markFinal(1, layouts, none)
 	if slices.ContainsFunc(c.merged, func(s source) bool { return s.final }) {
 		t.Errorf("final without an owner of the other layout: %+v", c)
 	}
-	c = c.add(4, 1).markFinal(1, layouts, none)
-	if want := []source{{2, 1, true}, {4, 1, true}}; !slices.Equal(c.merged, want) || c.whole {
+	c = c.withSource(4, 1).markFinal(1, layouts, none)
+	if want := []source{{2, 1, true}, {4, 1, true}}; !slices.Equal(c.merged, want) || c.complete {
 		t.Errorf("%+v, want %v final", c, want)
 	}
-	if c = c.add(3, 1).markFinal(1, layouts, none); !c.whole {
+	if c = c.withSource(3, 1).markFinal(1, layouts, none); !c.complete {
 		t.Errorf("%+v, want all of it", c)
 	}
 }
@@ -87,14 +87,14 @@ func TestCatchupIsLatched(t *testing.T) {
 			default:
 				late := min(heard[id], rapid.Uint64Range(0, 1).Draw(t, "late"))
 				good[id] = good[id] || late == 0
-				c = c.union(c.add(id, heard[id]-late).markFinal(1, [][]kv.NodeID{owners}, starts))
+				c = c.mergeWith(c.withSource(id, heard[id]-late).markFinal(1, [][]kv.NodeID{owners}, starts))
 			}
 			for n := range owners {
 				all := !slices.ContainsFunc(owners[:n+1], bad)
 				for _, id := range owners[:n+1] {
 					final[id] = final[id] || all
 				}
-				if got := c.missing(1, owners[:n+1], starts) == nil; got != all {
+				if got := c.pendingSources(1, owners[:n+1], starts) == nil; got != all {
 					t.Fatalf("counts for n = %d: %v, want %v: %+v", n+1, got, all, c)
 				}
 			}
@@ -102,20 +102,20 @@ func TestCatchupIsLatched(t *testing.T) {
 	})
 }
 
-func TestUnion(t *testing.T) {
-	old, whole := catchup{epoch: 1}.add(2, 1), catchup{epoch: 2, whole: true}
+func TestCatchupMergeWith(t *testing.T) {
+	old, whole := catchup{epoch: 1}.withSource(2, 1), catchup{epoch: 2, complete: true}
 	for _, c := range []struct {
 		name       string
 		a, b, want catchup
 	}{
-		{"of two epochs the later", old, catchup{epoch: 2}.add(3, 1), catchup{epoch: 2}.add(3, 1)},
-		{"whole stays", whole, catchup{epoch: 2}.add(3, 1), whole},
-		{"sources", old, catchup{epoch: 1}.add(3, 4), catchup{epoch: 1}.add(2, 1).add(3, 4)},
-		{"the later starts", old, catchup{epoch: 1}.add(2, 7), catchup{epoch: 1}.add(2, 7)},
+		{"of two epochs the later", old, catchup{epoch: 2}.withSource(3, 1), catchup{epoch: 2}.withSource(3, 1)},
+		{"whole stays", whole, catchup{epoch: 2}.withSource(3, 1), whole},
+		{"sources", old, catchup{epoch: 1}.withSource(3, 4), catchup{epoch: 1}.withSource(2, 1).withSource(3, 4)},
+		{"the later starts", old, catchup{epoch: 1}.withSource(2, 7), catchup{epoch: 1}.withSource(2, 7)},
 		{"final", old, catchup{epoch: 1, merged: []source{{2, 1, true}}}, catchup{epoch: 1, merged: []source{{2, 1, true}}}},
 	} {
-		for _, got := range []catchup{c.a.union(c.b), c.b.union(c.a)} {
-			if got.epoch != c.want.epoch || got.whole != c.want.whole || !slices.Equal(got.merged, c.want.merged) {
+		for _, got := range []catchup{c.a.mergeWith(c.b), c.b.mergeWith(c.a)} {
+			if got.epoch != c.want.epoch || got.complete != c.want.complete || !slices.Equal(got.merged, c.want.merged) {
 				t.Errorf("%s: %+v, want %+v", c.name, got, c.want)
 			}
 		}

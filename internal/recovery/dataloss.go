@@ -32,8 +32,8 @@ const (
 	CauseUnsynced Cause = 2 // acknowledged writes are gone: not synced before a power cut, or in a damaged log
 )
 
-// fall is the last fall of a node; the zero fall is that of one that never fell.
-type fall struct {
+// dataLoss is the last fall of a node; the zero fall is that of one that never fell.
+type dataLoss struct {
 	epoch uint64 // counts the falls
 	cause Cause
 	since time.Time
@@ -41,31 +41,31 @@ type fall struct {
 	pending bool
 }
 
-// ErrFallen is matched by the error of [Ledger.Merged] for a merge that began
+// ErrStaleMerge is matched by the error of [Ledger.Merged] for a merge that began
 // before the last fall: what it brought may be in quarantine now.
-var ErrFallen = errors.New("the node fell since the merge began: merge again")
+var ErrStaleMerge = errors.New("the node fell since the merge began: merge again")
 
 // Fall records durably that the disk may have forgotten what the node had
 // acknowledged: from now on it counts in no partition until it has merged it
 // anew. Merges that are under way will not count.
-func (l *Ledger) Fall(cause Cause) error { return l.fallFor(cause, false) }
+func (l *Ledger) Fall(cause Cause) error { return l.recordDataLoss(cause, false) }
 
-func (l *Ledger) fallFor(cause Cause, pending bool) error {
+func (l *Ledger) recordDataLoss(cause Cause, pending bool) error {
 	l.mu.Lock()
-	next := fall{epoch: l.fall.epoch + 1, cause: cause, since: l.config.Now(), pending: pending || l.fall.pending}
-	l.fall, l.catchup = next, make(map[uint16]catchup)
+	next := dataLoss{epoch: l.lastLoss.epoch + 1, cause: cause, since: l.config.Now(), pending: pending || l.lastLoss.pending}
+	l.lastLoss, l.catchup = next, make(map[uint16]catchup)
 	l.mu.Unlock()
-	l.fallen.Store(true)
-	return l.storeFall(next)
+	l.hasLostData.Store(true)
+	return l.storeDataLoss(next)
 }
 
-func (l *Ledger) storeFall(next fall) error {
-	err := l.config.Facts.Update(factFall, func(old []byte) ([]byte, error) {
-		stored, err := parse(factFall, old, decodeFall)
+func (l *Ledger) storeDataLoss(next dataLoss) error {
+	err := l.config.Facts.Update(keyDataLoss, func(old []byte) ([]byte, error) {
+		stored, err := decodeValue(keyDataLoss, old, decodeDataLoss)
 		if stored.epoch > next.epoch {
 			return old, err // a later fall was faster
 		}
-		return encodeFall(next), err
+		return encodeDataLoss(next), err
 	})
 	if err != nil {
 		return fmt.Errorf("store the fall of the node: %w", err)
@@ -77,23 +77,23 @@ func (l *Ledger) storeFall(next fall) error {
 // that ask these owners: the first n of each active layout. For who is gone nobody
 // waits. It has nothing to do with [Ledger.Registered], which a read asks beside it.
 func (l *Ledger) Standing(partition uint16, owners []kv.NodeID) bool {
-	if !l.fallen.Load() {
+	if !l.hasLostData.Load() {
 		return true
 	}
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return l.stands(partition, owners)
+	return l.inSyncLocked(partition, owners)
 }
 
-// stands is Standing for a node that fell. The caller holds mu.
-func (l *Ledger) stands(partition uint16, owners []kv.NodeID) bool {
-	return len(l.missing(partition, owners)) == 0
+// inSyncLocked is Standing for a node that fell. The caller holds mu.
+func (l *Ledger) inSyncLocked(partition uint16, owners []kv.NodeID) bool {
+	return len(l.pendingSourcesLocked(partition, owners)) == 0
 }
 
-// missing returns which of owners are still to be merged. The caller holds mu.
-func (l *Ledger) missing(partition uint16, owners []kv.NodeID) []kv.NodeID {
+// pendingSourcesLocked returns which of owners are still to be merged. The caller holds mu.
+func (l *Ledger) pendingSourcesLocked(partition uint16, owners []kv.NodeID) []kv.NodeID {
 	view := l.config.View()
-	return slices.DeleteFunc(l.catchup[partition].missing(l.config.Self, owners, l.starts), func(id kv.NodeID) bool {
+	return slices.DeleteFunc(l.catchup[partition].pendingSources(l.config.Self, owners, l.startsOfLocked), func(id kv.NodeID) bool {
 		_, present := view.Member(id)
 		return !present
 	})
@@ -103,40 +103,40 @@ func (l *Ledger) missing(partition uint16, owners []kv.NodeID) []kv.NodeID {
 // counts for reads that ask them, in their order, and the number of the fall
 // that this makes up for, which [Ledger.Merged] wants to know.
 func (l *Ledger) Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64) {
-	if !l.fallen.Load() {
+	if !l.hasLostData.Load() {
 		return nil, 0
 	}
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return l.missing(partition, owners), l.fall.epoch
+	return l.pendingSourcesLocked(partition, owners), l.lastLoss.epoch
 }
 
 // Merged records durably that everything which a source held of a partition was
 // merged, by a merge that began when Sources returned epoch and the source had
 // started so often. Once the node has merged what suffices for some n, it counts
 // for that n for good, whatever becomes of its sources. The error matches
-// [ErrFallen] if the merge does not count.
+// [ErrStaleMerge] if the merge does not count.
 func (l *Ledger) Merged(partition uint16, from kv.NodeID, starts, epoch uint64) error {
 	if epoch == 0 {
 		return nil // it had not fallen
 	}
-	name := partitionFact(prefixMerged, partition)
-	owners := l.owners(partition)
+	name := partitionKey(prefixMerged, partition)
+	owners := l.ownersByLayout(partition)
 	var next catchup
 	err := l.config.Facts.Update(name, func(old []byte) ([]byte, error) {
-		c, err := parse(name, old, decodeCatchup)
+		c, err := decodeValue(name, old, decodeCatchup)
 		if err != nil {
 			return nil, err
 		}
 		l.mu.RLock()
 		defer l.mu.RUnlock()
-		if l.fall.epoch != epoch {
-			return nil, ErrFallen
+		if l.lastLoss.epoch != epoch {
+			return nil, ErrStaleMerge
 		}
 		if c.epoch != epoch {
 			c = catchup{epoch: epoch}
 		}
-		next = c.add(from, starts).markFinal(l.config.Self, owners, l.starts)
+		next = c.withSource(from, starts).markFinal(l.config.Self, owners, l.startsOfLocked)
 		return encodeCatchup(next), nil
 	})
 	if err != nil {
@@ -144,15 +144,15 @@ func (l *Ledger) Merged(partition uint16, from kv.NodeID, starts, epoch uint64) 
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.fall.epoch != epoch {
-		return fmt.Errorf("partition %d from node %v: %w", partition, from, ErrFallen)
+	if l.lastLoss.epoch != epoch {
+		return fmt.Errorf("partition %d from node %v: %w", partition, from, ErrStaleMerge)
 	}
-	l.catchup[partition] = l.catchup[partition].union(next)
+	l.catchup[partition] = l.catchup[partition].mergeWith(next)
 	return nil
 }
 
-// owners returns the owners of a partition in each active layout.
-func (l *Ledger) owners(partition uint16) [][]kv.NodeID {
+// ownersByLayout returns the owners of a partition in each active layout.
+func (l *Ledger) ownersByLayout(partition uint16) [][]kv.NodeID {
 	v := l.config.View()
 	if int(partition) >= v.Partitions() {
 		return nil
@@ -160,47 +160,47 @@ func (l *Ledger) owners(partition uint16) [][]kv.NodeID {
 	return v.OwnersByLayout(ring.Partition(partition), kv.MaxN)
 }
 
-// setBack lets the node fall because its disk was set back. It is registered no
+// recordRollback lets the node fall because its disk was set back. It is registered no
 // longer, and will be pending until resume.
-func (l *Ledger) setBack() error {
+func (l *Ledger) recordRollback() error {
 	l.registered.Store(false)
-	return l.fallFor(CauseSetBack, true)
+	return l.recordDataLoss(CauseSetBack, true)
 }
 
-// pending reports whether the disk was set back and not all that it holds is in
+// isQuarantinePending reports whether the disk was set back and not all that it holds is in
 // quarantine yet.
-func (l *Ledger) pending() bool {
+func (l *Ledger) isQuarantinePending() bool {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return l.fall.pending
+	return l.lastLoss.pending
 }
 
-// resume goes on with a disk that was set back once all that it held is in
+// resumeAfterRollback goes on with a disk that was set back once all that it held is in
 // quarantine: as one that was emptied, and with a start of a higher number than the
 // one that was lost.
-func (l *Ledger) resume(lost Position, starts uint64) error {
+func (l *Ledger) resumeAfterRollback(lost Position, starts uint64) error {
 	start := Start{Number: starts, Nonce: l.config.Start.Nonce}
 	err := l.updateHistory(func(h History) (History, error) {
 		if starts <= h.Tip().Start.Number || starts <= lost.Start.Number {
 			return h, fmt.Errorf("the starts of a disk that was set back must be raised beyond %d, they are %d",
 				max(h.Tip().Start.Number, lost.Start.Number), starts)
 		}
-		return h.atone(lost, start), nil
+		return h.withRollback(lost, start), nil
 	})
 	if err != nil {
 		return err
 	}
 	l.mu.RLock()
-	next := l.fall
+	next := l.lastLoss
 	l.mu.RUnlock()
 	next.pending = false
-	if err := l.storeFall(next); err != nil {
+	if err := l.storeDataLoss(next); err != nil {
 		return err
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.fall.epoch == next.epoch {
-		l.fall = next
+	if l.lastLoss.epoch == next.epoch {
+		l.lastLoss = next
 	}
 	return nil
 }
@@ -212,31 +212,31 @@ func (l *Ledger) resume(lost Position, starts uint64) error {
 func (l *Ledger) Doubt(partition uint16, number uint8) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.doubts[leaf{partition, number}] = struct{}{}
-	l.doubted.Store(int64(len(l.doubts)))
+	l.suspects[leaf{partition, number}] = struct{}{}
+	l.suspectCount.Store(int64(len(l.suspects)))
 }
 
 // Trust ends a doubt, once the leaf was compared with all other owners.
 func (l *Ledger) Trust(partition uint16, number uint8) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	delete(l.doubts, leaf{partition, number})
-	l.doubted.Store(int64(len(l.doubts)))
+	delete(l.suspects, leaf{partition, number})
+	l.suspectCount.Store(int64(len(l.suspects)))
 }
 
 // Doubted reports whether a leaf is in doubt.
 func (l *Ledger) Doubted(partition uint16, number uint8) bool {
-	if l.doubted.Load() == 0 {
+	if l.suspectCount.Load() == 0 {
 		return false
 	}
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	_, found := l.doubts[leaf{partition, number}]
+	_, found := l.suspects[leaf{partition, number}]
 	return found
 }
 
 // Doubts returns how many leaves are in doubt.
-func (l *Ledger) Doubts() int { return int(l.doubted.Load()) }
+func (l *Ledger) Doubts() int { return int(l.suspectCount.Load()) }
 
 // Stats is the standing of a node, for metrics.
 type Stats struct {
@@ -254,34 +254,34 @@ type Stats struct {
 
 // Stats returns the standing of the node. It walks over all partitions.
 func (l *Ledger) Stats() Stats {
-	owned, fallen := l.countPartitions()
+	owned, outOfSync := l.countPartitions()
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return Stats{
 		Registered: l.Registered(), Start: l.history.Tip().Start,
-		Falls: l.fall.epoch, Cause: l.fall.cause, Since: l.fall.since, Pending: l.fall.pending,
-		Partitions: owned, Fallen: len(fallen), Doubted: len(l.doubts),
+		Falls: l.lastLoss.epoch, Cause: l.lastLoss.cause, Since: l.lastLoss.since, Pending: l.lastLoss.pending,
+		Partitions: owned, Fallen: len(outOfSync), Doubted: len(l.suspects),
 	}
 }
 
 // LastFall returns how often the disk was found to lack data, and the cause of the last time.
 // Unlike [Ledger.Stats] it takes constant time.
-func (l *Ledger) LastFall() (falls uint64, cause Cause) {
+func (l *Ledger) LastFall() (count uint64, cause Cause) {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return l.fall.epoch, l.fall.cause
+	return l.lastLoss.epoch, l.lastLoss.cause
 }
 
 // FallenIn returns the partitions that [Stats.Fallen] counts, in order.
 func (l *Ledger) FallenIn() []int {
-	if !l.fallen.Load() {
+	if !l.hasLostData.Load() {
 		return nil
 	}
-	_, fallen := l.countPartitions()
-	return fallen
+	_, outOfSync := l.countPartitions()
+	return outOfSync
 }
 
-func (l *Ledger) countPartitions() (owned int, fallen []int) {
+func (l *Ledger) countPartitions() (owned int, outOfSync []int) {
 	v := l.config.View()
 	l.mu.RLock()
 	defer l.mu.RUnlock()
@@ -290,9 +290,9 @@ func (l *Ledger) countPartitions() (owned int, fallen []int) {
 		if !slices.Contains(owners, l.config.Self) {
 			continue
 		}
-		if owned++; l.fallen.Load() && !l.stands(uint16(p), owners) {
-			fallen = append(fallen, p)
+		if owned++; l.hasLostData.Load() && !l.inSyncLocked(uint16(p), owners) {
+			outOfSync = append(outOfSync, p)
 		}
 	}
-	return owned, fallen
+	return owned, outOfSync
 }

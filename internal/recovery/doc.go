@@ -3,8 +3,8 @@
 //
 // A node that starts tells the others its [History]. Those remember how far
 // they have heard of it; one that remembers more than the node itself shows
-// that the node's disk was emptied or set back, see [Remember]. Until enough
-// others have stored the history, see [Registered], the node takes part in
+// that the node's disk was emptied or set back, see [CheckHistory]. Until enough
+// others have stored the history, see [HasStartQuorum], the node takes part in
 // nothing. A node whose disk forgot something has fallen: it does not count in
 // a partition until it has merged the partition from the other owners.
 //

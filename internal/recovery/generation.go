@@ -15,14 +15,14 @@ import (
 // one. Whoever has heard of a later tenure has nothing to do with an earlier one.
 type Tenure uint64
 
-// Arriving is the tenure of a directory that takes the place of another, until it
+// PendingGeneration is the tenure of a directory that takes the place of another, until it
 // has registered: it comes after all that anybody has heard of.
-const Arriving Tenure = math.MaxUint64
+const PendingGeneration Tenure = math.MaxUint64
 
 // Succeed says that the directory, which is empty, takes the place of the node's
 // former one: what that held is lost, and it never counts again.
 func (l *Ledger) Succeed() error {
-	if err := l.storeTenure(Arriving); err != nil {
+	if err := l.storeGeneration(PendingGeneration); err != nil {
 		return err
 	}
 	return l.Fall(CauseSetBack)
@@ -30,40 +30,40 @@ func (l *Ledger) Succeed() error {
 
 // Renew says that the directory was that of another node, which is gone for good: all
 // that it holds goes into quarantine before this node takes part in anything.
-func (l *Ledger) Renew() error { return l.setBack() }
+func (l *Ledger) Renew() error { return l.recordRollback() }
 
-// storeTenure is called before the ledger is in use.
-func (l *Ledger) storeTenure(t Tenure) error {
-	err := l.config.Facts.Update(factTenure, func([]byte) ([]byte, error) { return encodeTenure(t), nil })
+// storeGeneration is called before the ledger is in use.
+func (l *Ledger) storeGeneration(t Tenure) error {
+	err := l.config.Facts.Update(keyGeneration, func([]byte) ([]byte, error) { return encodeGeneration(t), nil })
 	if err != nil {
 		return fmt.Errorf("store the tenure of the data directory: %w", err)
 	}
-	l.tenure = t
+	l.generation = t
 	return nil
 }
 
-// loadTenure fixes the tenure of a directory that came with an earlier start and has
+// loadGeneration fixes the tenure of a directory that came with an earlier start and has
 // registered: it is the highest number of a start that others can have heard of.
-func (l *Ledger) loadTenure() (err error) {
-	if l.tenure, err = get(l.config.Facts, factTenure, decodeTenure); err != nil || l.tenure != Arriving {
+func (l *Ledger) loadGeneration() (err error) {
+	if l.generation, err = loadValue(l.config.Facts, keyGeneration, decodeGeneration); err != nil || l.generation != PendingGeneration {
 		return err
 	}
-	h, err := get(l.config.Facts, factHistory, decodeHistory)
+	h, err := loadValue(l.config.Facts, keyHistory, decodeHistory)
 	if err != nil || h.Sure == (Position{}) {
 		return err
 	}
-	return l.storeTenure(Tenure(h.Tip().Start.Number))
+	return l.storeGeneration(Tenure(h.Tip().Start.Number))
 }
 
 // Tenure returns that of the node's data directory.
 func (l *Ledger) Tenure() Tenure {
-	if l.tenure != Arriving {
-		return l.tenure
+	if l.generation != PendingGeneration {
+		return l.generation
 	}
-	if h := l.past(); h.Sure != (Position{}) {
+	if h := l.currentHistory(); h.Sure != (Position{}) {
 		return Tenure(h.Tip().Start.Number)
 	}
-	return Arriving
+	return PendingGeneration
 }
 
 // Replaced reports whether another directory has taken the place of the one with
@@ -71,53 +71,53 @@ func (l *Ledger) Tenure() Tenure {
 func (l *Ledger) Replaced(id kv.NodeID, t Tenure) bool {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return t < l.tenures[id]
+	return t < l.generations[id]
 }
 
-// noteTenure remembers, durably, which directory a node has now.
-func (l *Ledger) noteTenure(a Announcement) error {
+// recordGeneration remembers, durably, which directory a node has now.
+func (l *Ledger) recordGeneration(a Announcement) error {
 	t := a.Tenure
-	if t == Arriving {
+	if t == PendingGeneration {
 		t = Tenure(a.History.Tip().Start.Number)
 	}
 	l.mu.RLock()
-	known := l.tenures[a.From]
+	known := l.generations[a.From]
 	l.mu.RUnlock()
 	if t <= known {
 		return nil
 	}
-	name := tenureFact(a.From)
+	name := generationKey(a.From)
 	err := l.config.Facts.Update(name, func(old []byte) ([]byte, error) {
-		stored, err := parse(name, old, decodeTenure)
+		stored, err := decodeValue(name, old, decodeGeneration)
 		t = max(t, stored)
-		return encodeTenure(t), err
+		return encodeGeneration(t), err
 	})
 	if err != nil {
 		return fmt.Errorf("remember which directory node %v has: %w", a.From, err)
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.tenures[a.From] = max(t, l.tenures[a.From])
+	l.generations[a.From] = max(t, l.generations[a.From])
 	return nil
 }
 
-func (l *Ledger) loadTenures() error {
-	return l.config.Facts.Scan(prefixTenures, func(name string, value []byte) error {
-		id, err := kv.ParseNodeID(name[len(prefixTenures):])
+func (l *Ledger) loadGenerations() error {
+	return l.config.Facts.Scan(prefixGenerations, func(name string, value []byte) error {
+		id, err := kv.ParseNodeID(name[len(prefixGenerations):])
 		if err != nil {
 			return fmt.Errorf("fact %q: %w", name, err)
 		}
-		l.tenures[id], err = parse(name, value, decodeTenure)
+		l.generations[id], err = decodeValue(name, value, decodeGeneration)
 		return err
 	})
 }
 
 // The encoding of a tenure: version, and 8 bytes.
-func encodeTenure(t Tenure) []byte {
-	return binary.BigEndian.AppendUint64([]byte{encoding}, uint64(t))
+func encodeGeneration(t Tenure) []byte {
+	return binary.BigEndian.AppendUint64([]byte{encodingVersion}, uint64(t))
 }
 
-func decodeTenure(b []byte) (Tenure, error) {
+func decodeGeneration(b []byte) (Tenure, error) {
 	r := newReader(b)
 	t := Tenure(r.Uint64())
 	if t == 0 {

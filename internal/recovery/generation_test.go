@@ -9,35 +9,35 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// told has one node hear of another, over a connection made now.
-func told(t *testing.T, to, from *Ledger) (Known, error) {
+// announceTo has one node hear of another, over a connection made now.
+func announceTo(t *testing.T, to, from *Ledger) (Known, error) {
 	t.Helper()
-	return to.Announced(Announcement{From: from.config.Self, History: from.past(), Tenure: from.Tenure()})
+	return to.Announced(Announcement{From: from.config.Self, History: from.currentHistory(), Tenure: from.Tenure()})
 }
 
-// takeOver has an empty directory take the place of a node's and register with the
+// replaceDirectory has an empty directory take the place of a node's and register with the
 // others, which has it go on beyond the starts of the one before.
-func takeOver(t *testing.T, d *disk, nonce uint64, others ...*Ledger) *Ledger {
+func replaceDirectory(t *testing.T, d *disk, nonce uint64, others ...*Ledger) *Ledger {
 	t.Helper()
-	l := open(t, d, 1, viewOf(t, upTo(3)), nonce, "")
+	l := openTracker(t, d, 1, viewOf(t, upTo(3)), nonce, "")
 	noError(t, l.Succeed())
-	if l.Tenure() != Arriving {
+	if l.Tenure() != PendingGeneration {
 		t.Fatalf("a directory that arrives has tenure %d", l.Tenure())
 	}
 	for _, o := range others {
-		known, err := told(t, o, l)
+		known, err := announceTo(t, o, l)
 		noError(t, err)
 		if known.Stored {
 			continue
 		}
-		noError(t, l.setBack())
+		noError(t, l.recordRollback())
 		d.raiseStarts(known.Remembered.Start.Number + 1)
-		noError(t, l.resume(known.Remembered, d.starts()))
-		if known, err = told(t, o, l); err != nil || !known.Stored {
+		noError(t, l.resumeAfterRollback(known.Remembered, d.starts()))
+		if known, err = announceTo(t, o, l); err != nil || !known.Stored {
 			t.Fatalf("%+v, %v", known, err)
 		}
 	}
-	noError(t, l.register(true))
+	noError(t, l.setRegistered(true))
 	return l
 }
 
@@ -48,96 +48,96 @@ func TestReplacedForEver(t *testing.T) {
 	view := viewOf(t, upTo(3))
 	disks := []*disk{newDisk(), newDisk(), newDisk()} // of node 1, one after the other
 	memory := []*disk{newDisk(), newDisk()}           // of nodes 2 and 3
-	others := []*Ledger{open(t, memory[0], 2, view, 21, ""), open(t, memory[1], 3, view, 31, "")}
+	others := []*Ledger{openTracker(t, memory[0], 2, view, 21, ""), openTracker(t, memory[1], 3, view, 31, "")}
 
-	first := open(t, disks[0], 1, view, 11, "")
-	if _, err := told(t, others[0], first); err != nil || first.Tenure() != 0 {
+	first := openTracker(t, disks[0], 1, view, 11, "")
+	if _, err := announceTo(t, others[0], first); err != nil || first.Tenure() != 0 {
 		t.Fatalf("the first directory: tenure %d, %v", first.Tenure(), err)
 	}
-	second := takeOver(t, disks[1], 12, others[0]) // 3 is away
+	second := replaceDirectory(t, disks[1], 12, others[0]) // 3 is away
 	backup := disks[1].clone()
-	third := takeOver(t, disks[2], 13, others...)
-	if second.Tenure() <= 0 || third.Tenure() <= second.Tenure() || third.Tenure() >= Arriving {
+	third := replaceDirectory(t, disks[2], 13, others...)
+	if second.Tenure() <= 0 || third.Tenure() <= second.Tenure() || third.Tenure() >= PendingGeneration {
 		t.Fatalf("tenures 0, %d, %d", second.Tenure(), third.Tenure())
 	}
 	for _, start := range []string{"in the same start", "after all have started again"} {
 		for i, d := range disks {
-			again := open(t, d, 1, view, 50+uint64(i), "")
+			again := openTracker(t, d, 1, view, 50+uint64(i), "")
 			for _, o := range others {
-				_, err := told(t, o, again)
+				_, err := announceTo(t, o, again)
 				if replaced := i < 2; errors.Is(err, ErrReplaced) != replaced || o.Replaced(1, again.Tenure()) != replaced {
 					t.Errorf("%s, directory %d told node %v: %v", start, i, o.config.Self, err)
 				}
 			}
 		}
-		others = []*Ledger{open(t, memory[0], 2, view, 22, ""), open(t, memory[1], 3, view, 32, "")}
+		others = []*Ledger{openTracker(t, memory[0], 2, view, 22, ""), openTracker(t, memory[1], 3, view, 32, "")}
 	}
 
-	third = open(t, disks[2], 1, view, 60, "")
-	noError(t, third.register(true))
-	restored := open(t, disks[2].clone(), 1, view, 61, "")
-	if _, err := told(t, others[0], restored); err != nil {
+	third = openTracker(t, disks[2], 1, view, 60, "")
+	noError(t, third.setRegistered(true))
+	restored := openTracker(t, disks[2].clone(), 1, view, 61, "")
+	if _, err := announceTo(t, others[0], restored); err != nil {
 		t.Errorf("a backup of the last directory: %v", err)
 	}
-	if _, err := told(t, others[0], open(t, backup, 1, view, 62, "")); !errors.Is(err, ErrReplaced) {
+	if _, err := announceTo(t, others[0], openTracker(t, backup, 1, view, 62, "")); !errors.Is(err, ErrReplaced) {
 		t.Errorf("a backup of the one before: %v", err)
 	}
 }
 
 // TestTenureStaysWithTheFacts: whatever of this cannot be stored is no answer.
-func TestTenureIsDurableFirst(t *testing.T) {
+func TestGenerationIsDurableFirst(t *testing.T) {
 	view := viewOf(t, upTo(2))
-	l, d := open(t, newDisk(), 1, view, 1, ""), newDisk()
+	l, d := openTracker(t, newDisk(), 1, view, 1, ""), newDisk()
 	noError(t, l.Succeed())
-	o := open(t, d, 2, view, 2, "")
-	d.breakDown(prefixTenures)
-	if known, err := told(t, o, l); err == nil || known.Stored {
+	o := openTracker(t, d, 2, view, 2, "")
+	d.failUpdates(prefixGenerations)
+	if known, err := announceTo(t, o, l); err == nil || known.Stored {
 		t.Fatalf("stored without the tenure: %+v", known)
 	}
-	d.breakDown("")
-	if known, err := told(t, o, l); err != nil || !known.Stored || !o.Replaced(1, 0) {
+	d.failUpdates("")
+	if known, err := announceTo(t, o, l); err != nil || !known.Stored || !o.Replaced(1, 0) {
 		t.Fatalf("told again: %+v, %v", known, err)
 	}
 }
 
-// rivals starts a second process of node 1, while members take the first one for
+// startRival starts a second process of node 1, while members take the first one for
 // the node. Members of first talk to that one, all others to the second.
-func rivals(t *testing.T, c *cluster, first ...kv.NodeID) (one, two *machine) {
+func startRival(t *testing.T, c *cluster, first ...kv.NodeID) (one, two *machine) {
 	t.Helper()
 	one = c.nodes[1]
 	two = &machine{id: 1, disk: one.disk.clone(), starts: 100}
-	two.setBack = two.raise
+	two.onRollback = two.raiseStarts
 	c.mu.Lock()
-	c.takes = make(map[kv.NodeID]*machine)
+	c.accepts = make(map[kv.NodeID]*machine)
 	for _, id := range upTo(len(c.nodes))[1:] {
-		c.takes[id] = two
+		c.accepts[id] = two
 	}
 	for _, id := range first {
-		c.takes[id] = one
+		c.accepts[id] = one
 	}
 	c.mu.Unlock()
 	c.startOne(two)
 	return one, two
 }
 
-// TestTheLaterProcessEnds: of two processes of one node the one that runs stays,
+// TestTheLaterProcessExits: of two processes of one node the one that runs stays,
 // and takes no notice.
-func TestTheLaterProcessEnds(t *testing.T) {
+func TestTheLaterProcessExits(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, 3)
 		defer c.stop()
 		c.start(1, 2, 3)
 		time.Sleep(soon)
-		one, two := rivals(t, c, 2, 3)
+		one, two := startRival(t, c, 2, 3)
 		defer func() { two.stop() }()
-		time.Sleep(lingering - time.Second)
+		time.Sleep(rivalTimeout - time.Second)
 		if two.quits.Load() != 0 {
 			t.Error("it did not wait for what a vanished host leaves behind")
 		}
-		time.Sleep(time.Second + 2*retryMost)
-		if two.quits.Load() == 0 || two.up.Load().Registered() || two.setBacks.Load() != 0 {
+		time.Sleep(time.Second + 2*maxRetryDelay)
+		if two.quits.Load() == 0 || two.up.Load().Registered() || two.rollbacks.Load() != 0 {
 			t.Errorf("the second process: quits=%d registered=%v set back %d times",
-				two.quits.Load(), two.up.Load().Registered(), two.setBacks.Load())
+				two.quits.Load(), two.up.Load().Registered(), two.rollbacks.Load())
 		}
 		if one.quits.Load() != 0 || !one.up.Load().Registered() {
 			t.Error("the first process did not stay")
@@ -158,9 +158,9 @@ func TestOneOfTwoStays(t *testing.T) {
 			if !witness {
 				first = 3
 			}
-			one, two := rivals(t, c, first)
+			one, two := startRival(t, c, first)
 			defer func() { two.stop() }()
-			time.Sleep(lingering + 4*retryMost)
+			time.Sleep(rivalTimeout + 4*maxRetryDelay)
 			if (one.quits.Load() == 0) != witness || (two.quits.Load() == 0) == witness {
 				t.Errorf("the first has the witness: %v; ends: %d and %d", witness, one.quits.Load(), two.quits.Load())
 			}

@@ -24,20 +24,20 @@ func (s Start) compare(t Start) int {
 // chapters, from 0, so that a disk which is set back to an earlier moment of the
 // same start is noticed too. The zero Position is that of a node never heard of.
 type Position struct {
-	Start   Start
-	Chapter uint64
+	Start      Start
+	Checkpoint uint64
 }
 
 // compare orders the positions of one past: by start, then by chapter.
 func (p Position) compare(q Position) int {
-	return cmp.Or(cmp.Compare(p.Start.Number, q.Start.Number), cmp.Compare(p.Chapter, q.Chapter))
+	return cmp.Or(cmp.Compare(p.Start.Number, q.Start.Number), cmp.Compare(p.Checkpoint, q.Checkpoint))
 }
 
-// maxSince bounds the positions in a history since the last start that
+// maxRecent bounds the positions in a history since the last start that
 // registered. Beyond it the oldest is forgotten; if another node still remembers
 // that one, this node is taken for one that was set back, which costs it a
 // catch-up.
-const maxSince = 64
+const maxRecent = 64
 
 // History is the past that a disk remembers. Every position in it was durable
 // on the disk before another node heard of it. So a position of which another
@@ -49,16 +49,16 @@ type History struct {
 	// before it is past, whoever remembers it: what had registered, the members
 	// that were enough for Sure had found out.
 	Sure Position
-	// Since are the starts after it, which are not known to have registered, and
+	// Recent are the starts after it, which are not known to have registered, and
 	// the positions that the disk lost and has answered for by falling. They are in
 	// the order of their starts; the last one is the present start.
-	Since []Position
+	Recent []Position
 }
 
 // Tip returns the last position, which is that of the present start.
 func (h History) Tip() Position {
-	if n := len(h.Since); n > 0 {
-		return h.Since[n-1]
+	if n := len(h.Recent); n > 0 {
+		return h.Recent[n-1]
 	}
 	return h.Sure
 }
@@ -66,60 +66,60 @@ func (h History) Tip() Position {
 // Contains reports whether p is in the past of the disk.
 func (h History) Contains(p Position) bool {
 	return p.compare(h.Sure) <= 0 ||
-		slices.ContainsFunc(h.Since, func(s Position) bool { return s.Start == p.Start && s.Chapter >= p.Chapter })
+		slices.ContainsFunc(h.Recent, func(s Position) bool { return s.Start == p.Start && s.Checkpoint >= p.Checkpoint })
 }
 
-// IsSure reports whether p is a position up to which the past is sure.
-func (h History) IsSure(p Position) bool { return p != (Position{}) && p.compare(h.Sure) <= 0 }
+// InBase reports whether p is a position up to which the past is sure.
+func (h History) InBase(p Position) bool { return p != (Position{}) && p.compare(h.Sure) <= 0 }
 
-// begin returns the history with a new start.
-func (h History) begin(s Start) History { return h.with(Position{Start: s}) }
+// withStart returns the history with a new start.
+func (h History) withStart(s Start) History { return h.withPosition(Position{Start: s}) }
 
-// register returns the history once its last start has registered.
-func (h History) register() History { return History{Sure: h.Tip()} }
+// withRegistration returns the history once its last start has registered.
+func (h History) withRegistration() History { return History{Sure: h.Tip()} }
 
-// turn returns the history with a new chapter of its last start.
-func (h History) turn() History {
-	if n := len(h.Since); n > 0 {
-		h.Since = slices.Clone(h.Since)
-		h.Since[n-1].Chapter++
+// withCheckpoint returns the history with a new chapter of its last start.
+func (h History) withCheckpoint() History {
+	if n := len(h.Recent); n > 0 {
+		h.Recent = slices.Clone(h.Recent)
+		h.Recent[n-1].Checkpoint++
 		return h
 	}
-	h.Sure.Chapter++
+	h.Sure.Checkpoint++
 	return h
 }
 
-// atone returns the history of a disk that lost lost, has been emptied for it,
+// withRollback returns the history of a disk that lost lost, has been emptied for it,
 // and goes on as s, whose number is higher than that of lost. What else it lost is
 // not answered for with it: that may be from another copy of the disk, which has
 // started less often.
-func (h History) atone(lost Position, s Start) History {
+func (h History) withRollback(lost Position, s Start) History {
 	if !h.Contains(lost) {
-		h = h.with(lost)
+		h = h.withPosition(lost)
 	}
-	return h.begin(s)
+	return h.withStart(s)
 }
 
-func (h History) with(p Position) History {
-	since := slices.Clone(h.Since)
+func (h History) withPosition(p Position) History {
+	since := slices.Clone(h.Recent)
 	i, found := slices.BinarySearchFunc(since, p, func(p, q Position) int { return p.Start.compare(q.Start) })
 	if found {
 		since[i] = p
 	} else {
 		since = slices.Insert(since, i, p)
 	}
-	return History{Sure: h.Sure, Since: since[max(0, len(since)-maxSince):]}
+	return History{Sure: h.Sure, Recent: since[max(0, len(since)-maxRecent):]}
 }
 
-// Remember compares the position that this node remembers of another node with the history
+// CheckHistory compares the position that this node remembers of another node with the history
 // that the other node sends. If the history contains the position, Remember returns the newest
 // position of the history and true. Otherwise the other node's disk was emptied, set back or
 // copied: Remember returns the old position and false. The position stays as it is until the
 // other node has fallen and answered for it: to forget it before would destroy the evidence if
 // the answer were lost.
-func Remember(remembered Position, told History) (Position, bool) {
-	if !told.Contains(remembered) {
+func CheckHistory(remembered Position, announced History) (Position, bool) {
+	if !announced.Contains(remembered) {
 		return remembered, false
 	}
-	return told.Tip(), true
+	return announced.Tip(), true
 }

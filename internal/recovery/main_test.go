@@ -34,56 +34,56 @@ var errDisk = errors.New("no such luck")
 // disk keeps facts in memory.
 type disk struct {
 	mu     sync.Mutex
-	facts  map[string][]byte
+	values map[string][]byte
 	broken string // updates of facts whose names begin with it fail; all if "*"
 	writes int
 }
 
-func newDisk() *disk { return &disk{facts: make(map[string][]byte)} }
+func newDisk() *disk { return &disk{values: make(map[string][]byte)} }
 
 // clone returns a copy of the disk as it is.
 func (d *disk) clone() *disk {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return &disk{facts: maps.Clone(d.facts)}
+	return &disk{values: maps.Clone(d.values)}
 }
 
-func (d *disk) breakDown(prefix string) {
+func (d *disk) failUpdates(prefix string) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	d.broken = prefix
 }
 
-// Get implements [Facts].
+// Get implements [MetadataStore].
 func (d *disk) Get(name string) ([]byte, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return bytes.Clone(d.facts[name]), nil
+	return bytes.Clone(d.values[name]), nil
 }
 
-// Update implements [Facts].
+// Update implements [MetadataStore].
 func (d *disk) Update(name string, fn func([]byte) ([]byte, error)) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	next, err := fn(bytes.Clone(d.facts[name]))
+	next, err := fn(bytes.Clone(d.values[name]))
 	switch {
 	case err != nil:
 		return err
 	case d.broken == "*" || d.broken != "" && strings.HasPrefix(name, d.broken):
 		return errDisk
 	case next == nil:
-		delete(d.facts, name)
+		delete(d.values, name)
 	default:
-		d.facts[name] = bytes.Clone(next)
+		d.values[name] = bytes.Clone(next)
 	}
 	d.writes++
 	return nil
 }
 
-// Scan implements [Facts].
+// Scan implements [MetadataStore].
 func (d *disk) Scan(prefix string, fn func(string, []byte) error) error {
 	d.mu.Lock()
-	all := maps.Clone(d.facts)
+	all := maps.Clone(d.values)
 	d.mu.Unlock()
 	for _, name := range slices.Sorted(maps.Keys(all)) {
 		if strings.HasPrefix(name, prefix) {
@@ -132,8 +132,8 @@ func membersOf(ids []kv.NodeID) []ring.Member {
 	return members
 }
 
-// following returns the layout of some members that follows all active ones of v.
-func following(t rapid.TB, v ring.View, ids []kv.NodeID) *ring.Layout {
+// nextLayout returns the layout of some members that follows all active ones of v.
+func nextLayout(t rapid.TB, v ring.View, ids []kv.NodeID) *ring.Layout {
 	t.Helper()
 	l, err := v.Succeed(membersOf(ids))
 	if err != nil {
@@ -142,8 +142,8 @@ func following(t rapid.TB, v ring.View, ids []kv.NodeID) *ring.Layout {
 	return l
 }
 
-// with returns v with another active layout.
-func with(t rapid.TB, v ring.View, l *ring.Layout) ring.View {
+// withLayout returns v with another active layout.
+func withLayout(t rapid.TB, v ring.View, l *ring.Layout) ring.View {
 	t.Helper()
 	next, err := v.With(l)
 	if err != nil {
@@ -161,8 +161,8 @@ func upTo(n int) []kv.NodeID {
 	return ids
 }
 
-// open begins a start of node id on d.
-func open(t rapid.TB, d *disk, id kv.NodeID, v ring.View, nonce uint64, boot string) *Ledger {
+// openTracker begins a start of node id on d.
+func openTracker(t rapid.TB, d *disk, id kv.NodeID, v ring.View, nonce uint64, boot string) *Ledger {
 	t.Helper()
 	d.raiseStarts(d.starts() + 1)
 	l, err := Open(LedgerConfig{

@@ -32,7 +32,7 @@ type Known struct {
 }
 
 // The encodings of messages and facts begin with their version.
-const encoding = 1
+const encodingVersion = 1
 
 // Append appends the encoding of the announcement to dst:
 //
@@ -40,7 +40,7 @@ const encoding = 1
 //	8 bytes  From
 //	history
 func (a Announcement) Append(dst []byte) []byte {
-	dst = append(dst, encoding)
+	dst = append(dst, encodingVersion)
 	dst = binary.BigEndian.AppendUint64(dst, uint64(a.From))
 	return appendHistory(dst, a.History)
 }
@@ -65,7 +65,7 @@ func DecodeAnnouncement(b []byte) (Announcement, error) {
 //	position  Remembered
 //	start      By
 func (k Known) Append(dst []byte) []byte {
-	dst = wire.AppendBool(append(dst, encoding), k.Stored)
+	dst = wire.AppendBool(append(dst, encodingVersion), k.Stored)
 	return appendStart(appendPosition(dst, k.Remembered), k.By)
 }
 
@@ -82,8 +82,8 @@ func DecodeKnown(b []byte) (Known, error) {
 // newReader returns a reader of what follows the version.
 func newReader(b []byte) *wire.Reader {
 	r := wire.NewReader(b)
-	if v := r.Byte(); v != encoding && r.Err() == nil {
-		r.Fail(fmt.Errorf("%w: version %d, this node knows %d: start the version that wrote it", wire.ErrBadValue, v, encoding))
+	if v := r.Byte(); v != encodingVersion && r.Err() == nil {
+		r.Fail(fmt.Errorf("%w: version %d, this node knows %d: start the version that wrote it", wire.ErrBadValue, v, encodingVersion))
 	}
 	return r
 }
@@ -91,8 +91,8 @@ func newReader(b []byte) *wire.Reader {
 // appendHistory appends Sure, and then a varint count of positions and each.
 func appendHistory(dst []byte, h History) []byte {
 	dst = appendPosition(dst, h.Sure)
-	dst = binary.AppendUvarint(dst, uint64(len(h.Since)))
-	for _, p := range h.Since {
+	dst = binary.AppendUvarint(dst, uint64(len(h.Recent)))
+	for _, p := range h.Recent {
 		dst = appendPosition(dst, p)
 	}
 	return dst
@@ -101,13 +101,13 @@ func appendHistory(dst []byte, h History) []byte {
 func readHistory(r *wire.Reader) History {
 	h := History{Sure: readPosition(r)}
 	var last Start
-	for range r.Count(positionBytes, maxSince) {
+	for range r.Count(positionBytes, maxRecent) {
 		p := readPosition(r)
 		if p.Start.compare(last) <= 0 {
 			r.Fail(wire.ErrBadValue)
 		}
 		last = p.Start
-		h.Since = append(h.Since, p)
+		h.Recent = append(h.Recent, p)
 	}
 	if h.Tip().compare(h.Sure) < 0 {
 		r.Fail(wire.ErrBadValue)
@@ -117,12 +117,12 @@ func readHistory(r *wire.Reader) History {
 
 // appendPosition appends the start, and then the chapter as a varint.
 func appendPosition(dst []byte, p Position) []byte {
-	return binary.AppendUvarint(appendStart(dst, p.Start), p.Chapter)
+	return binary.AppendUvarint(appendStart(dst, p.Start), p.Checkpoint)
 }
 
 func readPosition(r *wire.Reader) Position {
-	p := Position{Start: readStart(r), Chapter: readCount(r)}
-	if p.Start == (Start{}) && p.Chapter != 0 {
+	p := Position{Start: readStart(r), Checkpoint: readCount(r)}
+	if p.Start == (Start{}) && p.Checkpoint != 0 {
 		r.Fail(wire.ErrBadValue)
 	}
 	return p

@@ -13,12 +13,12 @@ import (
 )
 
 var announcements = []Announcement{
-	{From: 1, History: History{Since: []Position{at(1, 0, 0)}}},
+	{From: 1, History: History{Recent: []Position{at(1, 0, 0)}}},
 	{From: 2, History: History{Sure: at(3, 30, 300)}},
-	{From: 3, History: History{Sure: at(3, 30, 0), Since: []Position{at(3, 30, 9), at(4, 40, 0), at(6, math.MaxUint64, 0)}}},
+	{From: 3, History: History{Sure: at(3, 30, 0), Recent: []Position{at(3, 30, 9), at(4, 40, 0), at(6, math.MaxUint64, 0)}}},
 }
 
-var answers = []Known{
+var replies = []Known{
 	{},
 	{Stored: true, By: Start{1, 2}},
 	{Remembered: at(4, 40, 4), By: Start{math.MaxInt64, 7}},
@@ -30,7 +30,7 @@ func TestMessagesSurviveTheWire(t *testing.T) {
 			t.Errorf("%v became %v, %v", a, got, err)
 		}
 	}
-	for _, k := range answers {
+	for _, k := range replies {
 		if got, err := DecodeKnown(k.Append(nil)); err != nil || got != k {
 			t.Errorf("%v became %v, %v", k, got, err)
 		}
@@ -48,16 +48,16 @@ func TestDecodersRefuse(t *testing.T) {
 	good := announcements[2].Append(nil)
 	for name, b := range map[string][]byte{
 		"nothing":               {},
-		"another version":       append([]byte{encoding + 1}, good[1:]...),
-		"no sender":             Announcement{History: History{Since: []Position{at(1, 1, 0)}}}.Append(nil),
-		"the quarantine":        Announcement{From: kv.Quarantine, History: History{Since: []Position{at(1, 1, 0)}}}.Append(nil),
+		"another version":       append([]byte{encodingVersion + 1}, good[1:]...),
+		"no sender":             Announcement{History: History{Recent: []Position{at(1, 1, 0)}}}.Append(nil),
+		"the quarantine":        Announcement{From: kv.Quarantine, History: History{Recent: []Position{at(1, 1, 0)}}}.Append(nil),
 		"no history":            Announcement{From: 1}.Append(nil),
-		"starts out of order":   Announcement{From: 1, History: History{Since: []Position{at(2, 2, 0), at(2, 1, 0)}}}.Append(nil),
-		"an end before sure":    Announcement{From: 1, History: History{Sure: at(5, 1, 1), Since: []Position{at(5, 2, 0)}}}.Append(nil),
-		"a nonce without start": Announcement{From: 1, History: History{Sure: at(0, 1, 0), Since: []Position{at(5, 2, 0)}}}.Append(nil),
-		"a chapter of no start": Announcement{From: 1, History: History{Sure: at(0, 0, 1), Since: []Position{at(5, 2, 0)}}}.Append(nil),
+		"starts out of order":   Announcement{From: 1, History: History{Recent: []Position{at(2, 2, 0), at(2, 1, 0)}}}.Append(nil),
+		"an end before sure":    Announcement{From: 1, History: History{Sure: at(5, 1, 1), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
+		"a nonce without start": Announcement{From: 1, History: History{Sure: at(0, 1, 0), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
+		"a chapter of no start": Announcement{From: 1, History: History{Sure: at(0, 0, 1), Recent: []Position{at(5, 2, 0)}}}.Append(nil),
 		"starts out of reach":   Announcement{From: 1, History: History{Sure: at(math.MaxUint64, 0, 0)}}.Append(nil),
-		"too many starts":       Announcement{From: 1, History: History{Since: manyStarts(maxSince + 1)}}.Append(nil),
+		"too many starts":       Announcement{From: 1, History: History{Recent: manyStarts(maxRecent + 1)}}.Append(nil),
 		"bytes after the end":   append(bytes.Clone(good), 0),
 		"a truncated announced": good[:len(good)-1],
 	} {
@@ -65,7 +65,7 @@ func TestDecodersRefuse(t *testing.T) {
 			t.Errorf("%s: became %v", name, a)
 		}
 	}
-	if k, err := DecodeKnown(append(answers[1].Append(nil), 0)); !errors.Is(err, wire.ErrTrailing) {
+	if k, err := DecodeKnown(append(replies[1].Append(nil), 0)); !errors.Is(err, wire.ErrTrailing) {
 		t.Errorf("bytes after the answer: %v, %v", k, err)
 	}
 }
@@ -81,8 +81,8 @@ func FuzzDecodeAnnouncement(f *testing.F) {
 	})
 }
 
-func FuzzDecodeKnown(f *testing.F) {
-	for _, k := range answers {
+func FuzzDecodeAnnounceReply(f *testing.F) {
+	for _, k := range replies {
 		f.Add(k.Append(nil))
 	}
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -92,14 +92,14 @@ func FuzzDecodeKnown(f *testing.F) {
 	})
 }
 
-// FuzzDecodeFacts gives the same bytes to the decoders of all facts.
-func FuzzDecodeFacts(f *testing.F) {
+// FuzzDecodeMetadata gives the same bytes to the decoders of all facts.
+func FuzzDecodeMetadata(f *testing.F) {
 	for _, a := range announcements {
 		f.Add(encodeHistory(a.History))
 	}
 	f.Add(encodePosition(at(4, 40, 4)))
-	f.Add(encodeFall(fall{epoch: 3, cause: CauseSetBack, since: time.UnixMilli(1 << 40), pending: true}))
-	f.Add(encodeCatchup(catchup{epoch: 3, whole: true}))
+	f.Add(encodeDataLoss(dataLoss{epoch: 3, cause: CauseSetBack, since: time.UnixMilli(1 << 40), pending: true}))
+	f.Add(encodeCatchup(catchup{epoch: 3, complete: true}))
 	f.Add(encodeCatchup(catchup{epoch: 3, merged: []source{{id: 2, starts: 9, final: true}, {id: 5, starts: 1}}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		same := func(err error, again []byte) {
@@ -112,8 +112,8 @@ func FuzzDecodeFacts(f *testing.F) {
 		same(err, encodeHistory(h))
 		p, err := decodePosition(b)
 		same(err, encodePosition(p))
-		fallen, err := decodeFall(b)
-		same(err, encodeFall(fallen))
+		fallen, err := decodeDataLoss(b)
+		same(err, encodeDataLoss(fallen))
 		c, err := decodeCatchup(b)
 		same(err, encodeCatchup(c))
 	})

@@ -12,9 +12,9 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Facts keeps small values durable beside the records of a node, in one order
+// MetadataStore keeps small values durable beside the records of a node, in one order
 // with its writes. It is safe for concurrent use.
-type Facts interface {
+type MetadataStore interface {
 	// Get returns the fact of the given name, nil if there is none.
 	Get(name string) ([]byte, error)
 	// Update calls fn at most once, alone of all updates, with the fact as it
@@ -29,18 +29,18 @@ type Facts interface {
 
 // The names of the facts.
 const (
-	factHistory  = "history"  // the node's own past
-	factFall     = "fall"     // the last fall
-	factUnsynced = "unsynced" // the operating-system boot in which unsynced writes were acknowledged
-	factBoot     = "boot"     // the operating-system boot in which the node last started
-	factTenure   = "tenure"   // of this directory; none: it is the node's first
+	keyHistory    = "history"  // the node's own past
+	keyDataLoss   = "fall"     // the last fall
+	keyUnsynced   = "unsynced" // the operating-system boot in which unsynced writes were acknowledged
+	keyBoot       = "boot"     // the operating-system boot in which the node last started
+	keyGeneration = "tenure"   // of this directory; none: it is the node's first
 
-	prefixMerged  = "merged/"  // and the partition: what was merged of it since the last fall
-	prefixOthers  = "lives/"   // and a node: how far that one was heard of
-	prefixTenures = "tenures/" // and a node: which of its directories was heard of last
+	prefixMerged      = "merged/"  // and the partition: what was merged of it since the last fall
+	prefixOthers      = "lives/"   // and a node: how far that one was heard of
+	prefixGenerations = "tenures/" // and a node: which of its directories was heard of last
 )
 
-func partitionFact(prefix string, partition uint16) string {
+func partitionKey(prefix string, partition uint16) string {
 	return fmt.Sprintf("%s%04x", prefix, partition)
 }
 
@@ -49,21 +49,21 @@ func partitionOf(prefix, name string) (uint16, error) {
 	return uint16(p), err
 }
 
-func otherFact(id kv.NodeID) string { return prefixOthers + id.String() }
+func positionKey(id kv.NodeID) string { return prefixOthers + id.String() }
 
-func tenureFact(id kv.NodeID) string { return prefixTenures + id.String() }
+func generationKey(id kv.NodeID) string { return prefixGenerations + id.String() }
 
 // The encoding of a fall: version, epoch as a varint, byte cause, Unix
 // milliseconds in 8 bytes, bool pending.
-func encodeFall(f fall) []byte {
-	dst := binary.AppendUvarint([]byte{encoding}, f.epoch)
+func encodeDataLoss(f dataLoss) []byte {
+	dst := binary.AppendUvarint([]byte{encodingVersion}, f.epoch)
 	dst = binary.BigEndian.AppendUint64(append(dst, byte(f.cause)), uint64(f.since.UnixMilli()))
 	return wire.AppendBool(dst, f.pending)
 }
 
-func decodeFall(b []byte) (fall, error) {
+func decodeDataLoss(b []byte) (dataLoss, error) {
 	r := newReader(b)
-	f := fall{epoch: readCount(r), cause: Cause(r.Byte()), since: time.UnixMilli(int64(r.Uint64())), pending: r.Bool()}
+	f := dataLoss{epoch: readCount(r), cause: Cause(r.Byte()), since: time.UnixMilli(int64(r.Uint64())), pending: r.Bool()}
 	if f.epoch == 0 || f.cause != CauseSetBack && f.cause != CauseUnsynced {
 		r.Fail(wire.ErrBadValue)
 	}
@@ -73,8 +73,8 @@ func decodeFall(b []byte) (fall, error) {
 // The encoding of a catchup: version, epoch as a varint, bool whole, varint
 // count of sources, and each: id in 8 bytes, starts as a varint, bool final.
 func encodeCatchup(c catchup) []byte {
-	dst := binary.AppendUvarint([]byte{encoding}, c.epoch)
-	dst = binary.AppendUvarint(wire.AppendBool(dst, c.whole), uint64(len(c.merged)))
+	dst := binary.AppendUvarint([]byte{encodingVersion}, c.epoch)
+	dst = binary.AppendUvarint(wire.AppendBool(dst, c.complete), uint64(len(c.merged)))
 	for _, s := range c.merged {
 		dst = binary.BigEndian.AppendUint64(dst, uint64(s.id))
 		dst = wire.AppendBool(binary.AppendUvarint(dst, s.starts), s.final)
@@ -87,7 +87,7 @@ const maxSources = ring.MaxOwners * ring.MaxActive
 
 func decodeCatchup(b []byte) (catchup, error) {
 	r := newReader(b)
-	c := catchup{epoch: readCount(r), whole: r.Bool()}
+	c := catchup{epoch: readCount(r), complete: r.Bool()}
 	for range r.Count(10, maxSources) {
 		s := source{id: readID(r), starts: readCount(r), final: r.Bool()}
 		if n := len(c.merged); n > 0 && c.merged[n-1].id >= s.id {
@@ -95,13 +95,13 @@ func decodeCatchup(b []byte) (catchup, error) {
 		}
 		c.merged = append(c.merged, s)
 	}
-	if c.epoch == 0 || c.whole && c.merged != nil {
+	if c.epoch == 0 || c.complete && c.merged != nil {
 		r.Fail(wire.ErrBadValue)
 	}
 	return c, r.Close()
 }
 
-func encodeHistory(h History) []byte { return appendHistory([]byte{encoding}, h) }
+func encodeHistory(h History) []byte { return appendHistory([]byte{encodingVersion}, h) }
 
 func decodeHistory(b []byte) (History, error) {
 	r := newReader(b)
@@ -109,7 +109,7 @@ func decodeHistory(b []byte) (History, error) {
 	return h, r.Close()
 }
 
-func encodePosition(p Position) []byte { return appendPosition([]byte{encoding}, p) }
+func encodePosition(p Position) []byte { return appendPosition([]byte{encodingVersion}, p) }
 
 func decodePosition(b []byte) (Position, error) {
 	r := newReader(b)
@@ -117,18 +117,18 @@ func decodePosition(b []byte) (Position, error) {
 	return p, r.Close()
 }
 
-// get returns a fact, the zero T if there is none.
-func get[T any](f Facts, name string, decode func([]byte) (T, error)) (T, error) {
+// loadValue returns a fact, the zero T if there is none.
+func loadValue[T any](f MetadataStore, name string, decode func([]byte) (T, error)) (T, error) {
 	var zero T
 	b, err := f.Get(name)
 	if err != nil {
 		return zero, err
 	}
-	return parse(name, b, decode)
+	return decodeValue(name, b, decode)
 }
 
-// parse returns the fact that b encodes, the zero T if b is nil.
-func parse[T any](name string, b []byte, decode func([]byte) (T, error)) (T, error) {
+// decodeValue returns the fact that b encodes, the zero T if b is nil.
+func decodeValue[T any](name string, b []byte, decode func([]byte) (T, error)) (T, error) {
 	var zero T
 	if b == nil {
 		return zero, nil

@@ -44,10 +44,10 @@ type snapshot struct {
 	lost bool
 }
 
-// TestNoSetBackGoesUnnoticed: a disk that is set back to before enough members
+// TestNoRollbackGoesUnnoticed: a disk that is set back to before enough members
 // had stored a position does not register before the node has fallen for it, and
 // a node does not fall for where its disk has been.
-func TestNoSetBackGoesUnnoticed(t *testing.T) {
+func TestNoRollbackGoesUnnoticed(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, rapid.IntRange(1, 6).Draw(t, "members"))
 		step := func(do func()) func(*rapid.T) {
@@ -61,12 +61,12 @@ func TestNoSetBackGoesUnnoticed(t *testing.T) {
 			"announce":       step(m.announce),
 			"announce again": step(m.announce), // twice as often
 			"repeat":         step(m.repeat),
-			"other starts":   step(func() { m.startOther(m.anyone()) }),
-			"turn":           step(m.turn),
-			"confirmed turn": step(m.turnConfirmed),
+			"other starts":   step(func() { m.startOther(m.drawOther()) }),
+			"turn":           step(m.checkpoint),
+			"confirmed turn": step(m.checkpointConfirmed),
 			"snapshot":       step(m.snapshot),
-			"set back":       step(m.setBack),
-			"new layout":     step(m.succeed),
+			"set back":       step(m.rollBack),
+			"new layout":     step(m.addRandomLayout),
 			"retire":         step(m.retire),
 		})
 	})
@@ -79,13 +79,13 @@ func TestLastMemberIsAlone(t *testing.T) {
 	rapid.Check(t, func(t *rapid.T) {
 		m := newModel(t, 2)
 		m.clock++ // since the snapshot
-		m.follow([]kv.NodeID{1})
-		m.tell(2, true)
+		m.addLayout([]kv.NodeID{1})
+		m.announceTo(2, true)
 		m.retire()
-		m.tell(2, false)
-		m.follow([]kv.NodeID{1, 3})
+		m.announceTo(2, false)
+		m.addLayout([]kv.NodeID{1, 3})
 		m.restore(m.snapshots[0])
-		m.tell(3, true)
+		m.announceTo(3, true)
 		if !m.ledger.Registered() {
 			t.Fatal("the node waits for somebody")
 		}
@@ -122,29 +122,29 @@ func (m *model) nonce() uint64 {
 const modelNodes = 7
 
 func (m *model) start() {
-	m.ledger = open(m, m.disk, 1, m.view, m.nonce(), "")
+	m.ledger = openTracker(m, m.disk, 1, m.view, m.nonce(), "")
 	clear(m.stored)
 	m.alone = false
 	b, err := m.disk.Get("view")
 	m.check(err)
 	if m.known, err = ring.DecodeView(b); err != nil { // it has none, and hears of one from somebody
 		m.known = ring.View{}
-		m.learn(m.viewOf(m.anyone()))
+		m.learn(m.viewOf(m.drawOther()))
 	}
-	m.been()
-	if m.ledger.pending() {
+	m.recordPosition()
+	if m.ledger.isQuarantinePending() {
 		m.resume(Position{})
 	}
 	m.register()
 }
 
-// been keeps on the disk that it came to the tip of its history.
-func (m *model) been() {
-	m.check(m.disk.Update("been", func(old []byte) ([]byte, error) { return appendPosition(old, m.ledger.past().Tip()), nil }))
+// recordPosition keeps on the disk that it came to the tip of its history.
+func (m *model) recordPosition() {
+	m.check(m.disk.Update("been", func(old []byte) ([]byte, error) { return appendPosition(old, m.ledger.currentHistory().Tip()), nil }))
 }
 
-// noted returns where the disk has been. That is more than a history keeps.
-func (m *model) noted() (all []Position) {
+// pastPositions returns where the disk has been. That is more than a history keeps.
+func (m *model) pastPositions() (all []Position) {
 	b, err := m.disk.Get("been")
 	m.check(err)
 	for r := wire.NewReader(b); r.Len() > 0; {
@@ -153,8 +153,8 @@ func (m *model) noted() (all []Position) {
 	return all
 }
 
-// anyone draws one of the others.
-func (m *model) anyone() kv.NodeID {
+// drawOther draws one of the others.
+func (m *model) drawOther() kv.NodeID {
 	return kv.NodeID(rapid.IntRange(2, modelNodes).Draw(m.T, "whom"))
 }
 
@@ -174,8 +174,8 @@ func (m *model) learn(v ring.View) {
 	m.check(m.disk.Update("view", func([]byte) ([]byte, error) { return m.known.Append(nil), nil }))
 }
 
-// succeed makes another layout, in which the node stays and others come and go.
-func (m *model) succeed() {
+// addRandomLayout makes another layout, in which the node stays and others come and go.
+func (m *model) addRandomLayout() {
 	if len(m.view.Active()) > 2 {
 		m.Skip("enough layouts")
 	}
@@ -185,18 +185,18 @@ func (m *model) succeed() {
 			members = append(members, id)
 		}
 	}
-	m.follow(members)
+	m.addLayout(members)
 }
 
-func (m *model) follow(members []kv.NodeID) {
-	m.view = with(m, m.view, following(m, m.view, members))
+func (m *model) addLayout(members []kv.NodeID) {
+	m.view = withLayout(m, m.view, nextLayout(m, m.view, members))
 }
 
 // retire retires all layouts but the newest, if the node says that it is settled. Who is
 // a member no longer need not hear of it.
 func (m *model) retire() {
 	start := m.ledger.Start()
-	if m.known.Digest() != m.view.Digest() || !m.ledger.Registered() || !Registered(m.view, 1, m.hasStored(start)) {
+	if m.known.Digest() != m.view.Digest() || !m.ledger.Registered() || !HasStartQuorum(m.view, 1, m.hasStored(start)) {
 		m.Skip("not settled")
 	}
 	before := m.view
@@ -213,8 +213,8 @@ func (m *model) retire() {
 	switch {
 	case len(m.view.Members()) == 1:
 		m.enough, m.enoughAt = Position{}, 0 // nobody is left who would know
-	case m.enough.Chapter > 0 && !Registered(m.view, 1, m.remembers(m.enough)):
-		m.enough.Chapter = 0 // a chapter waits for nobody
+	case m.enough.Checkpoint > 0 && !HasStartQuorum(m.view, 1, m.remembers(m.enough)):
+		m.enough.Checkpoint = 0 // a chapter waits for nobody
 	}
 }
 
@@ -229,20 +229,20 @@ func (m *model) remembers(p Position) func(kv.NodeID) bool {
 }
 
 func (m *model) startOther(id kv.NodeID) {
-	m.others[id] = open(m, m.disks[id], id, m.view, m.nonce(), "")
+	m.others[id] = openTracker(m, m.disks[id], id, m.view, m.nonce(), "")
 }
 
 func (m *model) announce() {
-	to := m.anyone()
+	to := m.drawOther()
 	if _, member := m.known.Member(to); !member {
 		m.Skip("no member")
 	}
-	m.tell(to, rapid.IntRange(0, 3).Draw(m.T, "answer lost if 0") > 0)
+	m.announceTo(to, rapid.IntRange(0, 3).Draw(m.T, "answer lost if 0") > 0)
 }
 
-// tell announces the node to a member, whose answer it hears or not.
-func (m *model) tell(to kv.NodeID, hears bool) {
-	a := Announcement{From: 1, History: m.ledger.past()}
+// announceTo announces the node to a member, whose answer it hears or not.
+func (m *model) announceTo(to kv.NodeID, hears bool) {
+	a := Announcement{From: 1, History: m.ledger.currentHistory()}
 	m.sent = append(m.sent, a)
 	known, err := m.others[to].Announced(a)
 	m.check(err)
@@ -254,7 +254,7 @@ func (m *model) tell(to kv.NodeID, hears bool) {
 		m.stored[to] = a.History.Tip()
 		m.register()
 	default:
-		m.fall(known.Remembered)
+		m.handleRollback(known.Remembered)
 	}
 }
 
@@ -262,7 +262,7 @@ func (m *model) tell(to kv.NodeID, hears bool) {
 // whether or not it has heard of it: enough by all that it would know then. Who is a
 // member no longer will not be asked.
 func (m *model) noteEnough() {
-	tip := m.ledger.past().Tip()
+	tip := m.ledger.currentHistory().Tip()
 	view := m.known
 	stored := func(id kv.NodeID) bool {
 		_, left := m.former[id]
@@ -275,14 +275,14 @@ func (m *model) noteEnough() {
 			m.check(err)
 		}
 	}
-	if tip != m.enough && Registered(view, 1, stored) {
+	if tip != m.enough && HasStartQuorum(view, 1, stored) {
 		m.enough, m.enoughAt = tip, m.clock
 	}
 }
 
 // repeat delivers a late copy of an announcement, whose answer nobody awaits.
 func (m *model) repeat() {
-	to := m.anyone()
+	to := m.drawOther()
 	if len(m.sent) > 0 {
 		_, err := m.others[to].Announced(rapid.SampledFrom(m.sent).Draw(m.T, "copy"))
 		m.check(err)
@@ -292,24 +292,24 @@ func (m *model) repeat() {
 func (m *model) register() {
 	start := m.ledger.Start()
 	stored := m.hasStored(start)
-	enough := Registered(m.known, 1, stored) || m.ledger.Registered() && Remains(m.known, 1, stored)
+	enough := HasStartQuorum(m.known, 1, stored) || m.ledger.Registered() && KeepsStartQuorum(m.known, 1, stored)
 	m.alone = enough && (m.alone || len(m.known.Members()) == 1)
-	m.check(m.ledger.register(enough))
+	m.check(m.ledger.setRegistered(enough))
 	if enough && m.lost && !m.alone {
-		m.Fatalf("registered at %v, but the disk was set back and the node did not fall", m.ledger.past().Tip())
+		m.Fatalf("registered at %v, but the disk was set back and the node did not fall", m.ledger.currentHistory().Tip())
 	}
 }
 
-// fall is what the keeper does about an answer. The node may crash before it
+// handleRollback is what the keeper does about an answer. The node may crash before it
 // has answered for all.
-func (m *model) fall(lost Position) {
-	if m.ledger.past().Contains(lost) {
+func (m *model) handleRollback(lost Position) {
+	if m.ledger.currentHistory().Contains(lost) {
 		return
 	}
-	if slices.Contains(m.noted(), lost) {
-		m.Fatalf("the node fell for %v, where its disk has been; its history is %v", lost, m.ledger.past())
+	if slices.Contains(m.pastPositions(), lost) {
+		m.Fatalf("the node fell for %v, where its disk has been; its history is %v", lost, m.ledger.currentHistory())
 	}
-	m.check(m.ledger.setBack())
+	m.check(m.ledger.recordRollback())
 	clear(m.stored)
 	m.lost = false
 	if rapid.IntRange(0, 3).Draw(m.T, "crash if 0") == 0 {
@@ -321,21 +321,21 @@ func (m *model) fall(lost Position) {
 
 func (m *model) resume(lost Position) {
 	m.disk.raiseStarts(max(lost.Start.Number, m.disk.starts()) + 1)
-	m.check(m.ledger.resume(lost, m.disk.starts()))
-	m.been()
+	m.check(m.ledger.resumeAfterRollback(lost, m.disk.starts()))
+	m.recordPosition()
 }
 
-// turnConfirmed begins a chapter as a node does that takes part only on an operator's confirmation,
+// checkpointConfirmed begins a chapter as a node does that takes part only on an operator's confirmation,
 // be that right or wrong. It must neither hide a rollback nor look like one.
-func (m *model) turnConfirmed() {
-	m.check(m.ledger.turn())
-	m.been()
+func (m *model) checkpointConfirmed() {
+	m.check(m.ledger.addCheckpoint())
+	m.recordPosition()
 }
 
-func (m *model) turn() {
+func (m *model) checkpoint() {
 	if m.ledger.Registered() {
-		m.check(m.ledger.turn())
-		m.been()
+		m.check(m.ledger.addCheckpoint())
+		m.recordPosition()
 	}
 }
 
@@ -343,11 +343,11 @@ func (m *model) snapshot() {
 	m.snapshots = append(m.snapshots, snapshot{disk: m.disk.clone(), at: m.clock, lost: m.lost})
 }
 
-func (m *model) setBack() { m.restore(rapid.SampledFrom(m.snapshots).Draw(m.T, "snapshot")) }
+func (m *model) rollBack() { m.restore(rapid.SampledFrom(m.snapshots).Draw(m.T, "snapshot")) }
 
 // restore makes the disk what it was.
 func (m *model) restore(s snapshot) {
 	m.disk = s.disk.clone()
-	m.lost = s.lost || m.enoughAt > s.at && !slices.Contains(m.noted(), m.enough)
+	m.lost = s.lost || m.enoughAt > s.at && !slices.Contains(m.pastPositions(), m.enough)
 	m.start()
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Registered reports whether enough members have stored the present start of
+// HasStartQuorum reports whether enough members have stored the present start of
 // self, in each of the active layouts of v; never if there is none. stored says
 // which members have, and remembered an earlier one: a member that was emptied
 // itself, or is new, cannot tell a node that was set back from a new one.
@@ -16,24 +16,24 @@ import (
 // have a member in common, so whoever was enough for a start that registered has
 // one among those that are asked after it. Self cannot be that one: it is its
 // memory that is in doubt. If the others are even in number, half of them are
-// enough too if [witness] is among them; of two halves, only one has it.
-func Registered(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
-	return inEach(v, v.Active(), func(members []kv.NodeID) bool { return registered(members, self, stored) })
+// enough too if [witnessOf] is among them; of two halves, only one has it.
+func HasStartQuorum(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
+	return inEachLayout(v, v.Active(), func(members []kv.NodeID) bool { return hasQuorumOf(members, self, stored) })
 }
 
-// Remains reports whether a start that has registered still counts: enough members
+// KeepsStartQuorum reports whether a start that has registered still counts: enough members
 // know of it in each layout from which the others descend. A layout that was made
 // since may name members that are away, and takes nothing from a healthy node.
-func Remains(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
-	return inEach(v, v.Roots(), func(members []kv.NodeID) bool { return registered(members, self, stored) })
+func KeepsStartQuorum(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
+	return inEachLayout(v, v.Roots(), func(members []kv.NodeID) bool { return hasQuorumOf(members, self, stored) })
 }
 
-// Most reports whether self and the members that have stored its present start
+// HasMajority reports whether self and the members that have stored its present start
 // are more than half of all, in each layout from which the others descend. It is what
-// a node goes by that waits in vain for [Registered]: the members that would know
+// a node goes by that waits in vain for [HasStartQuorum]: the members that would know
 // of another start may all be among those that it cannot reach.
-func Most(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
-	return inEach(v, v.Roots(), func(members []kv.NodeID) bool {
+func HasMajority(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
+	return inEachLayout(v, v.Roots(), func(members []kv.NodeID) bool {
 		know := 0
 		for _, id := range members {
 			if id == self || stored(id) {
@@ -44,9 +44,9 @@ func Most(v ring.View, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	})
 }
 
-// inEach reports whether holds does of the members of each layout of v, by ascending
+// inEachLayout reports whether holds does of the members of each layout of v, by ascending
 // id and without those that are gone; never if there is no layout.
-func inEach(v ring.View, layouts []*ring.Layout, holds func([]kv.NodeID) bool) bool {
+func inEachLayout(v ring.View, layouts []*ring.Layout, holds func([]kv.NodeID) bool) bool {
 	for _, l := range layouts {
 		var members []kv.NodeID
 		for _, m := range l.Members() {
@@ -61,8 +61,8 @@ func inEach(v ring.View, layouts []*ring.Layout, holds func([]kv.NodeID) bool) b
 	return len(layouts) > 0
 }
 
-// registered is the rule for one layout, whose members come by ascending id.
-func registered(members []kv.NodeID, self kv.NodeID, stored func(kv.NodeID) bool) bool {
+// hasQuorumOf is the rule for one layout, whose members come by ascending id.
+func hasQuorumOf(members []kv.NodeID, self kv.NodeID, stored func(kv.NodeID) bool) bool {
 	others, yes := 0, 0
 	for _, id := range members {
 		switch {
@@ -73,13 +73,13 @@ func registered(members []kv.NodeID, self kv.NodeID, stored func(kv.NodeID) bool
 			others++
 		}
 	}
-	return 2*yes > others || 2*yes == others && (others == 0 || stored(witness(members, self)))
+	return 2*yes > others || 2*yes == others && (others == 0 || stored(witnessOf(members, self)))
 }
 
-// witness returns the member that breaks a tie between the others of self: the
+// witnessOf returns the member that breaks a tie between the others of self: the
 // one with the next larger id, after the largest the smallest. Ids are random,
 // so that no node is the witness of many.
-func witness(members []kv.NodeID, self kv.NodeID) kv.NodeID {
+func witnessOf(members []kv.NodeID, self kv.NodeID) kv.NodeID {
 	i, found := slices.BinarySearch(members, self)
 	if found {
 		i++
@@ -87,8 +87,8 @@ func witness(members []kv.NodeID, self kv.NodeID) kv.NodeID {
 	return members[i%len(members)]
 }
 
-// everyone returns the members of all active layouts but self, by ascending id.
-func everyone(v ring.View, self kv.NodeID) []kv.NodeID {
+// otherMembers returns the members of all active layouts but self, by ascending id.
+func otherMembers(v ring.View, self kv.NodeID) []kv.NodeID {
 	var ids []kv.NodeID
 	for _, m := range v.Members() {
 		if m.ID != self {

@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-func TestMost(t *testing.T) {
+func TestHasMajority(t *testing.T) {
 	for _, c := range []struct {
 		name    string
 		layouts [][]kv.NodeID
@@ -30,14 +30,14 @@ func TestMost(t *testing.T) {
 			if c.layouts != nil {
 				v = viewOf(t, c.layouts...)
 			}
-			if got := Most(v, 1, func(id kv.NodeID) bool { return slices.Contains(c.stored, id) }); got != c.want {
+			if got := HasMajority(v, 1, func(id kv.NodeID) bool { return slices.Contains(c.stored, id) }); got != c.want {
 				t.Errorf("got %v, want %v", got, c.want)
 			}
 		})
 	}
 }
 
-func TestRegistered(t *testing.T) {
+func TestHasStartQuorum(t *testing.T) {
 	// The witness of 1 is 2, that of 2 is 3, and that of the largest is 1.
 	for _, c := range []struct {
 		name    string
@@ -71,18 +71,18 @@ func TestRegistered(t *testing.T) {
 			if c.layouts != nil {
 				v = viewOf(t, c.layouts...)
 			}
-			if got := Registered(v, c.self, func(id kv.NodeID) bool { return slices.Contains(c.stored, id) }); got != c.want {
+			if got := HasStartQuorum(v, c.self, func(id kv.NodeID) bool { return slices.Contains(c.stored, id) }); got != c.want {
 				t.Errorf("registered: %v", got)
 			}
 		})
 	}
 }
 
-// TestRemains: once registered, a node goes by the layouts from which the others
+// TestKeepsStartQuorum: once registered, a node goes by the layouts from which the others
 // descend, and by no one who is gone.
-func TestRemains(t *testing.T) {
+func TestKeepsStartQuorum(t *testing.T) {
 	alone := viewOf(t, []kv.NodeID{1})
-	joined := with(t, alone, following(t, alone, upTo(3)))
+	joined := withLayout(t, alone, nextLayout(t, alone, upTo(3)))
 	five := viewOf(t, upTo(5))
 	for _, c := range []struct {
 		name       string
@@ -103,24 +103,24 @@ func TestRemains(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			v := c.view.Ahead(ring.Prospect{Gone: c.gone})
 			stored := func(id kv.NodeID) bool { return slices.Contains(c.stored, id) }
-			if got := Registered(v, 1, stored); got != c.registered {
+			if got := HasStartQuorum(v, 1, stored); got != c.registered {
 				t.Errorf("registered: %v", got)
 			}
-			if got := Remains(v, 1, stored); got != c.remains {
+			if got := KeepsStartQuorum(v, 1, stored); got != c.remains {
 				t.Errorf("remains: %v", got)
 			}
 		})
 	}
 }
 
-// TestEnoughMeetsEnough: of any two sets of members that are enough, there is
+// TestStartQuorumsIntersect: of any two sets of members that are enough, there is
 // one in both, and it is not the node itself. And all of the others are enough.
-func TestEnoughMeetsEnough(t *testing.T) {
+func TestStartQuorumsIntersect(t *testing.T) {
 	for size := 1; size <= 8; size++ {
 		members := upTo(size)
 		for _, self := range members {
 			enough := func(set int) bool {
-				return registered(members, self, func(id kv.NodeID) bool { return set>>(id-1)&1 == 1 })
+				return hasQuorumOf(members, self, func(id kv.NodeID) bool { return set>>(id-1)&1 == 1 })
 			}
 			others := 1<<size - 1 - 1<<(self-1)
 			if !enough(others) {
@@ -133,19 +133,19 @@ func TestEnoughMeetsEnough(t *testing.T) {
 					}
 				}
 			}
-			if most := bits.OnesCount(uint(others)); size > 2 && !enough(others&^(1<<(witness(members, self)-1))) && most > 2 {
+			if most := bits.OnesCount(uint(others)); size > 2 && !enough(others&^(1<<(witnessOf(members, self)-1))) && most > 2 {
 				t.Fatalf("%d members: %d needs its witness", size, self)
 			}
 		}
 	}
 }
 
-func TestEveryone(t *testing.T) {
+func TestOtherMembers(t *testing.T) {
 	v := viewOf(t, []kv.NodeID{5, 1, 3}, []kv.NodeID{3, 4, 1})
-	if got, want := everyone(v, 3), []kv.NodeID{1, 4, 5}; !slices.Equal(got, want) {
+	if got, want := otherMembers(v, 3), []kv.NodeID{1, 4, 5}; !slices.Equal(got, want) {
 		t.Errorf("%v, want %v", got, want)
 	}
-	if got := everyone(ring.View{}, 3); len(got) != 0 {
+	if got := otherMembers(ring.View{}, 3); len(got) != 0 {
 		t.Errorf("%v in no layout", got)
 	}
 }

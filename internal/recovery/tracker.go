@@ -20,7 +20,7 @@ import (
 // excepted.
 type LedgerConfig struct {
 	Self  kv.NodeID
-	Facts Facts
+	Facts MetadataStore
 	// Start is that of this process: its count of starts is durable already.
 	Start Start
 	// OSBoot names this boot of the operating system. Empty: unknown, and then
@@ -43,22 +43,22 @@ type LedgerConfig struct {
 type Ledger struct {
 	config LedgerConfig
 
-	registered atomic.Bool
-	confirmed  atomic.Uint64 // the number of the start that an operator confirmed
-	settled    atomic.Uint64 // digest of the view ahead in which enough know of this start
-	fallen     atomic.Bool   // ever
-	doubted    atomic.Int64  // the size of doubts
-	unsynced   atomic.Bool   // the fact is stored
-	heard      chan struct{}
-	tenure     Tenure // as stored; it changes only before the ledger is in use
+	registered   atomic.Bool
+	confirmed    atomic.Uint64 // the number of the start that an operator confirmed
+	settled      atomic.Uint64 // digest of the view ahead in which enough know of this start
+	hasLostData  atomic.Bool   // ever
+	suspectCount atomic.Int64  // the size of doubts
+	unsynced     atomic.Bool   // the fact is stored
+	wake         chan struct{}
+	generation   Tenure // as stored; it changes only before the ledger is in use
 
-	mu      sync.RWMutex // held for moments only, never over a wait
-	history History
-	fall    fall
-	catchup map[uint16]catchup     // of the fall's epoch
-	others  map[kv.NodeID]Position // how far the others were heard of
-	tenures map[kv.NodeID]Tenure   // which of their directories was heard of last
-	doubts  map[leaf]struct{}
+	mu          sync.RWMutex // held for moments only, never over a wait
+	history     History
+	lastLoss    dataLoss
+	catchup     map[uint16]catchup     // of the fall's epoch
+	others      map[kv.NodeID]Position // how far the others were heard of
+	generations map[kv.NodeID]Tenure   // which of their directories was heard of last
+	suspects    map[leaf]struct{}
 }
 
 // leaf is one leaf of a partition's trees.
@@ -73,12 +73,12 @@ type leaf struct {
 // cannot be stored.
 func Open(c LedgerConfig) (*Ledger, error) {
 	l := &Ledger{
-		config: c, heard: make(chan struct{}, 1),
-		catchup: make(map[uint16]catchup), others: make(map[kv.NodeID]Position), tenures: make(map[kv.NodeID]Tenure),
-		doubts: make(map[leaf]struct{}),
+		config: c, wake: make(chan struct{}, 1),
+		catchup: make(map[uint16]catchup), others: make(map[kv.NodeID]Position), generations: make(map[kv.NodeID]Tenure),
+		suspects: make(map[leaf]struct{}),
 	}
 	for _, step := range []func() error{
-		l.loadFall, l.loadOthers, l.loadTenures, l.loadCatchup, l.loadTenure, l.checkUnsynced, l.recordStart,
+		l.loadDataLoss, l.loadOthers, l.loadGenerations, l.loadCatchup, l.loadGeneration, l.checkUnsynced, l.recordStart,
 	} {
 		if err := step(); err != nil {
 			return nil, fmt.Errorf("open the ledger of standing: %w", err)
@@ -87,9 +87,9 @@ func Open(c LedgerConfig) (*Ledger, error) {
 	return l, nil
 }
 
-func (l *Ledger) loadFall() (err error) {
-	l.fall, err = get(l.config.Facts, factFall, decodeFall)
-	l.fallen.Store(l.fall.epoch > 0)
+func (l *Ledger) loadDataLoss() (err error) {
+	l.lastLoss, err = loadValue(l.config.Facts, keyDataLoss, decodeDataLoss)
+	l.hasLostData.Store(l.lastLoss.epoch > 0)
 	return err
 }
 
@@ -99,7 +99,7 @@ func (l *Ledger) loadOthers() error {
 		if err != nil {
 			return fmt.Errorf("fact %q: %w", name, err)
 		}
-		l.others[id], err = parse(name, value, decodePosition)
+		l.others[id], err = decodeValue(name, value, decodePosition)
 		return err
 	})
 }
@@ -110,8 +110,8 @@ func (l *Ledger) loadCatchup() error {
 		if err != nil {
 			return fmt.Errorf("fact %q: %w", name, err)
 		}
-		c, err := parse(name, value, decodeCatchup)
-		if c.epoch == l.fall.epoch {
+		c, err := decodeValue(name, value, decodeCatchup)
+		if c.epoch == l.lastLoss.epoch {
 			l.catchup[p] = c
 		}
 		return err
@@ -124,15 +124,15 @@ func (l *Ledger) recordStart() error {
 			return h, fmt.Errorf("this is start %d of the disk, whose history ends with start %d: the store and its facts are not of one disk",
 				l.config.Start.Number, h.Tip().Start.Number)
 		}
-		return h.begin(l.config.Start), nil
+		return h.withStart(l.config.Start), nil
 	})
 }
 
 // updateHistory changes the history. Only one goroutine at a time does.
 func (l *Ledger) updateHistory(change func(History) (History, error)) error {
 	var next History
-	err := l.config.Facts.Update(factHistory, func(old []byte) ([]byte, error) {
-		h, err := parse(factHistory, old, decodeHistory)
+	err := l.config.Facts.Update(keyHistory, func(old []byte) ([]byte, error) {
+		h, err := decodeValue(keyHistory, old, decodeHistory)
 		if err != nil {
 			return nil, err
 		}
@@ -151,10 +151,10 @@ func (l *Ledger) updateHistory(change func(History) (History, error)) error {
 }
 
 // Start returns the present start of the node.
-func (l *Ledger) Start() Start { return l.past().Tip().Start }
+func (l *Ledger) Start() Start { return l.currentHistory().Tip().Start }
 
 // Registered reports whether enough members know of this start, see the function
-// [Registered]. Until then the node must take no record and confirm nothing.
+// [HasStartQuorum]. Until then the node must take no record and confirm nothing.
 func (l *Ledger) Registered() bool { return l.registered.Load() }
 
 // Settled reports whether enough members know of this start in each layout of the view
@@ -164,18 +164,18 @@ func (l *Ledger) Settled(digest uint64) bool {
 	return digest != 0 && l.Registered() && l.settled.Load() == digest
 }
 
-// past returns the history of the node.
-func (l *Ledger) past() History {
+// currentHistory returns the history of the node.
+func (l *Ledger) currentHistory() History {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
 	return l.history
 }
 
-// register says whether enough members know of this start. The first time after
+// setRegistered says whether enough members know of this start. The first time after
 // each start, that is durable before it is seen, so that the history does not grow.
-func (l *Ledger) register(enough bool) error {
-	if enough && len(l.past().Since) > 0 {
-		if err := l.updateHistory(func(h History) (History, error) { return h.register(), nil }); err != nil {
+func (l *Ledger) setRegistered(enough bool) error {
+	if enough && len(l.currentHistory().Recent) > 0 {
+		if err := l.updateHistory(func(h History) (History, error) { return h.withRegistration(), nil }); err != nil {
 			return err
 		}
 	}
@@ -183,9 +183,9 @@ func (l *Ledger) register(enough bool) error {
 	return nil
 }
 
-// turn begins a new chapter of the present start.
-func (l *Ledger) turn() error {
-	return l.updateHistory(func(h History) (History, error) { return h.turn(), nil })
+// addCheckpoint begins a new chapter of the present start.
+func (l *Ledger) addCheckpoint() error {
+	return l.updateHistory(func(h History) (History, error) { return h.withCheckpoint(), nil })
 }
 
 // ConfirmStart records an operator's statement that the disk was not rolled back, so that the node
@@ -204,7 +204,7 @@ func (l *Ledger) StartsDigest(ids []kv.NodeID) uint64 {
 	defer l.mu.RUnlock()
 	b := make([]byte, 0, 16*len(ids))
 	for _, id := range ids {
-		starts := l.starts(id)
+		starts := l.startsOfLocked(id)
 		if id == l.config.Self {
 			starts = l.history.Tip().Start.Number
 		}
@@ -213,11 +213,11 @@ func (l *Ledger) StartsDigest(ids []kv.NodeID) uint64 {
 	return xxhash.Sum64(b)
 }
 
-// heardOf returns how often a node is known to have started.
-func (l *Ledger) heardOf(id kv.NodeID) uint64 {
+// startsOf returns how often a node is known to have started.
+func (l *Ledger) startsOf(id kv.NodeID) uint64 {
 	l.mu.RLock()
 	defer l.mu.RUnlock()
-	return l.starts(id)
+	return l.startsOfLocked(id)
 }
 
 // Announced remembers how far another node has come, durably, and answers with
@@ -232,11 +232,11 @@ func (l *Ledger) Announced(a Announcement) (Known, error) {
 	}
 	var before, after Position
 	var stored bool
-	err := l.config.Facts.Update(otherFact(a.From), func(old []byte) (_ []byte, err error) {
-		if before, err = parse(otherFact(a.From), old, decodePosition); err != nil {
+	err := l.config.Facts.Update(positionKey(a.From), func(old []byte) (_ []byte, err error) {
+		if before, err = decodeValue(positionKey(a.From), old, decodePosition); err != nil {
 			return nil, err
 		}
-		if after, stored = Remember(before, a.History); after == before {
+		if after, stored = CheckHistory(before, a.History); after == before {
 			return old, nil
 		}
 		return encodePosition(after), nil
@@ -245,17 +245,17 @@ func (l *Ledger) Announced(a Announcement) (Known, error) {
 		return Known{}, fmt.Errorf("remember the start of node %v: %w", a.From, err)
 	}
 	if stored {
-		if err := l.noteTenure(a); err != nil {
+		if err := l.recordGeneration(a); err != nil {
 			return Known{}, err
 		}
 	}
-	l.hear(a.From, after) // last: the keeper, once awake, may store something too
+	l.cachePosition(a.From, after) // last: the keeper, once awake, may store something too
 	return Known{Stored: stored, Remembered: before, By: l.Start()}, nil
 }
 
-// hear notes what is durably remembered of a node, and wakes the keeper if that
+// cachePosition notes what is durably remembered of a node, and wakes the keeper if that
 // one started again.
-func (l *Ledger) hear(id kv.NodeID, p Position) {
+func (l *Ledger) cachePosition(id kv.NodeID, p Position) {
 	l.mu.Lock()
 	old := l.others[id]
 	if p.compare(old) > 0 {
@@ -268,10 +268,10 @@ func (l *Ledger) hear(id kv.NodeID, p Position) {
 }
 
 // Review wakes the keeper: a node started again, or the layouts changed.
-func (l *Ledger) Review() { notify.Set(l.heard) }
+func (l *Ledger) Review() { notify.Set(l.wake) }
 
-// starts returns how often a node is known to have started. The caller holds mu.
-func (l *Ledger) starts(id kv.NodeID) uint64 { return l.others[id].Start.Number }
+// startsOfLocked returns how often a node is known to have started. The caller holds mu.
+func (l *Ledger) startsOfLocked(id kv.NodeID) uint64 { return l.others[id].Start.Number }
 
 // BeforeUnsynced must have returned without an error before a write is
 // acknowledged that is not synced. It waits for the disk the first time after
@@ -280,8 +280,8 @@ func (l *Ledger) BeforeUnsynced() error {
 	if l.unsynced.Load() {
 		return nil
 	}
-	err := l.config.Facts.Update(factUnsynced, func([]byte) ([]byte, error) {
-		return append([]byte{encoding}, l.config.OSBoot...), nil
+	err := l.config.Facts.Update(keyUnsynced, func([]byte) ([]byte, error) {
+		return append([]byte{encodingVersion}, l.config.OSBoot...), nil
 	})
 	if err != nil {
 		return fmt.Errorf("note that unsynced writes are acknowledged: %w", err)
@@ -303,19 +303,19 @@ func (l *Ledger) CleanClose() error {
 }
 
 func (l *Ledger) forgetUnsynced() error {
-	return l.config.Facts.Update(factUnsynced, func([]byte) ([]byte, error) { return nil, nil })
+	return l.config.Facts.Update(keyUnsynced, func([]byte) ([]byte, error) { return nil, nil })
 }
 
 // checkUnsynced lets the node fall if it acknowledged unsynced writes after an
 // earlier start, and the operating system has been booted since. What the disk
 // still has is good, so nothing is put into quarantine.
 func (l *Ledger) checkUnsynced() error {
-	b, err := l.config.Facts.Get(factUnsynced)
+	b, err := l.config.Facts.Get(keyUnsynced)
 	switch {
 	case err != nil || b == nil:
 		return err
-	case b[0] != encoding:
-		return fmt.Errorf("the fact %q has version %d, this node knows %d: start the version that wrote it", factUnsynced, b[0], encoding)
+	case b[0] != encodingVersion:
+		return fmt.Errorf("the fact %q has version %d, this node knows %d: start the version that wrote it", keyUnsynced, b[0], encodingVersion)
 	case l.config.OSBoot != "" && string(b[1:]) == l.config.OSBoot:
 		l.unsynced.Store(true) // they may be unsynced still
 		return nil
@@ -331,12 +331,12 @@ func (l *Ledger) SameBoot() (bool, error) {
 	if l.config.OSBoot == "" {
 		return false, nil
 	}
-	boot := append([]byte{encoding}, l.config.OSBoot...)
-	last, err := l.config.Facts.Get(factBoot)
+	boot := append([]byte{encodingVersion}, l.config.OSBoot...)
+	last, err := l.config.Facts.Get(keyBoot)
 	if err != nil || bytes.Equal(last, boot) {
 		return err == nil, err
 	}
-	if err := l.config.Facts.Update(factBoot, func([]byte) ([]byte, error) { return boot, nil }); err != nil {
+	if err := l.config.Facts.Update(keyBoot, func([]byte) ([]byte, error) { return boot, nil }); err != nil {
 		return false, fmt.Errorf("note the boot of the operating system: %w", err)
 	}
 	return false, nil

@@ -15,30 +15,30 @@ import (
 // TestAnnouncedIsRemembered: what a member has answered survives its restart.
 func TestAnnouncedIsRemembered(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
-	l := open(t, d, 1, v, 11, "")
-	told := func(h History, want Known) {
+	l := openTracker(t, d, 1, v, 11, "")
+	announced := func(h History, want Known) {
 		t.Helper()
 		want.By = l.Start()
 		if got, err := l.Announced(Announcement{From: 2, History: h}); err != nil || got != want {
 			t.Errorf("answered %+v, %v; want %+v", got, err, want)
 		}
 	}
-	told(History{Since: []Position{at(1, 21, 0)}}, Known{Stored: true})
-	told(History{Sure: at(1, 21, 3)}, Known{Stored: true, Remembered: at(1, 21, 0)})
-	l = open(t, d, 1, v, 12, "")
-	told(History{Sure: at(1, 21, 3)}, Known{Stored: true, Remembered: at(1, 21, 3)})
-	told(History{Since: []Position{at(1, 22, 0)}}, Known{Remembered: at(1, 21, 3)})
-	told(History{Since: []Position{at(1, 21, 3), at(2, 22, 0)}}, Known{Stored: true, Remembered: at(1, 21, 3)})
+	announced(History{Recent: []Position{at(1, 21, 0)}}, Known{Stored: true})
+	announced(History{Sure: at(1, 21, 3)}, Known{Stored: true, Remembered: at(1, 21, 0)})
+	l = openTracker(t, d, 1, v, 12, "")
+	announced(History{Sure: at(1, 21, 3)}, Known{Stored: true, Remembered: at(1, 21, 3)})
+	announced(History{Recent: []Position{at(1, 22, 0)}}, Known{Remembered: at(1, 21, 3)})
+	announced(History{Recent: []Position{at(1, 21, 3), at(2, 22, 0)}}, Known{Stored: true, Remembered: at(1, 21, 3)})
 }
 
 // TestStartsDigest: nodes agree on the starts of all once each has heard of the others, and
 // not while one has not.
 func TestStartsDigest(t *testing.T) {
 	v, ids := viewOf(t, upTo(2)), []kv.NodeID{1, 2}
-	one, two := open(t, newDisk(), 1, v, 11, ""), open(t, newDisk(), 2, v, 21, "")
+	one, two := openTracker(t, newDisk(), 1, v, 11, ""), openTracker(t, newDisk(), 2, v, 21, "")
 	tell := func(from kv.NodeID, l, to *Ledger) {
 		t.Helper()
-		if _, err := to.Announced(Announcement{From: from, History: l.past()}); err != nil {
+		if _, err := to.Announced(Announcement{From: from, History: l.currentHistory()}); err != nil {
 			t.Error(err)
 		}
 	}
@@ -54,13 +54,13 @@ func TestStartsDigest(t *testing.T) {
 
 func TestAnnouncedNeedsTheDisk(t *testing.T) {
 	d := newDisk()
-	l := open(t, d, 1, viewOf(t, upTo(2)), 11, "")
-	a := Announcement{From: 2, History: History{Since: []Position{at(1, 21, 0)}}}
-	d.breakDown("lives/")
+	l := openTracker(t, d, 1, viewOf(t, upTo(2)), 11, "")
+	a := Announcement{From: 2, History: History{Recent: []Position{at(1, 21, 0)}}}
+	d.failUpdates("lives/")
 	if _, err := l.Announced(a); !errors.Is(err, errDisk) {
 		t.Errorf("answered without having stored it: %v", err)
 	}
-	if l.heardOf(2) != 0 {
+	if l.startsOf(2) != 0 {
 		t.Error("takes for known what is not stored")
 	}
 	a.From = 1
@@ -69,11 +69,11 @@ func TestAnnouncedNeedsTheDisk(t *testing.T) {
 	}
 }
 
-// TestFallAndCatchUp: a fallen node counts for n again once it has merged from
+// TestDataLossAndCatchUp: a fallen node counts for n again once it has merged from
 // the first n owners, also after a restart.
-func TestFallAndCatchUp(t *testing.T) {
+func TestDataLossAndCatchUp(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(3))
-	l := open(t, d, 1, v, 11, "")
+	l := openTracker(t, d, 1, v, 11, "")
 	owners := v.Active()[0].Owners(5)
 	others := slices.DeleteFunc(slices.Clone(owners), func(id kv.NodeID) bool { return id == 1 })
 	counts := func(want bool) {
@@ -101,11 +101,11 @@ func TestFallAndCatchUp(t *testing.T) {
 		counts(false)
 		noError(t, l.Merged(5, id, 1, epoch))
 		if i == 0 {
-			l = open(t, d, 1, v, 12, "") // remembers the fall and the first source
+			l = openTracker(t, d, 1, v, 12, "") // remembers the fall and the first source
 		}
 	}
 	counts(true)
-	l = open(t, d, 1, v, 13, "")
+	l = openTracker(t, d, 1, v, 13, "")
 	counts(true)
 	if l.Standing(4, v.Active()[0].Owners(4)) {
 		t.Error("another partition counts too")
@@ -122,14 +122,14 @@ func TestFallAndCatchUp(t *testing.T) {
 	}
 }
 
-// TestMergesFromBeforeAFallDoNotCount: what they brought was put away.
-func TestMergesFromBeforeAFallDoNotCount(t *testing.T) {
+// TestMergesFromBeforeDataLossDoNotCount: what they brought was put away.
+func TestMergesFromBeforeDataLossDoNotCount(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
-	l := open(t, d, 1, v, 11, "")
+	l := openTracker(t, d, 1, v, 11, "")
 	noError(t, l.Fall(CauseUnsynced))
 	_, epoch := l.Sources(0, upTo(2))
-	noError(t, l.setBack())
-	if err := l.Merged(0, 2, 1, epoch); !errors.Is(err, ErrFallen) {
+	noError(t, l.recordRollback())
+	if err := l.Merged(0, 2, 1, epoch); !errors.Is(err, ErrStaleMerge) {
 		t.Errorf("merged for an earlier fall: %v", err)
 	}
 	if l.Standing(0, upTo(2)) {
@@ -137,12 +137,12 @@ func TestMergesFromBeforeAFallDoNotCount(t *testing.T) {
 	}
 }
 
-// TestFallIsSeenAtOnce: if it cannot be stored, the node does not count all the
+// TestDataLossTakesEffectImmediately: if it cannot be stored, the node does not count all the
 // same.
-func TestFallIsSeenAtOnce(t *testing.T) {
+func TestDataLossTakesEffectImmediately(t *testing.T) {
 	d := newDisk()
-	l := open(t, d, 1, viewOf(t, upTo(2)), 11, "")
-	d.breakDown("fall")
+	l := openTracker(t, d, 1, viewOf(t, upTo(2)), 11, "")
+	d.failUpdates("fall")
 	if err := l.Fall(CauseUnsynced); !errors.Is(err, errDisk) {
 		t.Errorf("fell: %v", err)
 	}
@@ -155,7 +155,7 @@ func TestFallIsSeenAtOnce(t *testing.T) {
 // the partition counted, and not if it did so later.
 func TestSourcesThatStartAgain(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(3))
-	l := open(t, d, 1, v, 11, "")
+	l := openTracker(t, d, 1, v, 11, "")
 	var p uint16 // a partition in which 2 is of no use without 3
 	for slices.Index(v.Active()[0].Owners(ring.Partition(p)), 2) < slices.Index(v.Active()[0].Owners(ring.Partition(p)), 3) {
 		p++
@@ -208,7 +208,7 @@ func TestUnsyncedWrites(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			d, v := newDisk(), viewOf(t, upTo(2))
-			l := open(t, d, 1, v, 11, c.first)
+			l := openTracker(t, d, 1, v, 11, c.first)
 			if c.unsynced {
 				noError(t, l.BeforeUnsynced())
 			}
@@ -216,7 +216,7 @@ func TestUnsyncedWrites(t *testing.T) {
 				noError(t, l.CleanClose())
 			}
 			for range 2 { // the second time nothing new happened
-				l = open(t, d, 1, v, 12, c.then)
+				l = openTracker(t, d, 1, v, 12, c.then)
 			}
 			if got := l.Stats(); (got.Falls == 1) != c.falls || c.falls && (got.Cause != CauseUnsynced || got.Pending) {
 				t.Errorf("%+v", got)
@@ -229,7 +229,7 @@ func TestUnsyncedWrites(t *testing.T) {
 // one update, and a kill leaves the note for the next start.
 func TestUnsyncedIsNotedOnce(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
-	l := open(t, d, 1, v, 11, "a")
+	l := openTracker(t, d, 1, v, 11, "a")
 	writes := d.writes
 	for range 5 {
 		noError(t, l.BeforeUnsynced())
@@ -237,38 +237,38 @@ func TestUnsyncedIsNotedOnce(t *testing.T) {
 	if d.writes != writes+1 {
 		t.Errorf("%d updates", d.writes-writes)
 	}
-	open(t, d, 1, v, 12, "a")
-	if l = open(t, d, 1, v, 13, "b"); l.Stats().Falls != 1 {
+	openTracker(t, d, 1, v, 12, "a")
+	if l = openTracker(t, d, 1, v, 13, "b"); l.Stats().Falls != 1 {
 		t.Error("two kills later the power cut went unnoticed")
 	}
-	d.breakDown("unsynced")
+	d.failUpdates("unsynced")
 	if err := l.BeforeUnsynced(); !errors.Is(err, errDisk) {
 		t.Errorf("noted: %v", err)
 	}
 }
 
-func TestDoubts(t *testing.T) {
-	l := open(t, newDisk(), 1, viewOf(t, upTo(2)), 11, "")
+func TestSuspectLeaves(t *testing.T) {
+	l := openTracker(t, newDisk(), 1, viewOf(t, upTo(2)), 11, "")
 	l.Doubt(3, 200)
 	l.Doubt(3, 200)
 	l.Doubt(3, 201)
 	if !l.Doubted(3, 200) || !l.Doubted(3, 201) || l.Doubted(4, 200) || l.Stats().Doubted != 2 {
-		t.Errorf("%+v", l.doubts)
+		t.Errorf("%+v", l.suspects)
 	}
 	l.Trust(3, 200)
 	if l.Doubted(3, 200) || !l.Doubted(3, 201) {
-		t.Errorf("%+v", l.doubts)
+		t.Errorf("%+v", l.suspects)
 	}
 	l.Trust(3, 201)
-	if l.Doubted(3, 201) || l.doubted.Load() != 0 {
-		t.Errorf("%+v", l.doubts)
+	if l.Doubted(3, 201) || l.suspectCount.Load() != 0 {
+		t.Errorf("%+v", l.suspects)
 	}
 }
 
 // TestOpenRefuses damaged facts, naming them, and starts that do not fit.
 func TestOpenRefuses(t *testing.T) {
 	d, v := newDisk(), viewOf(t, upTo(2))
-	l := open(t, d, 1, v, 11, "")
+	l := openTracker(t, d, 1, v, 11, "")
 	noError(t, l.Fall(CauseUnsynced))
 	noError(t, l.Merged(0, 2, 1, 1))
 	noError(t, l.BeforeUnsynced())
@@ -277,7 +277,7 @@ func TestOpenRefuses(t *testing.T) {
 	}
 	view := func() ring.View { return v }
 	config := LedgerConfig{Self: 1, Start: Start{Number: 9, Nonce: 12}, View: view, Ahead: view, Now: time.Now}
-	for _, name := range slices.Sorted(maps.Keys(d.facts)) {
+	for _, name := range slices.Sorted(maps.Keys(d.values)) {
 		if name == "starts" {
 			continue
 		}
@@ -292,7 +292,7 @@ func TestOpenRefuses(t *testing.T) {
 		t.Error("opened with a count of starts that is not of this disk")
 	}
 	config.Start.Number = 2
-	d.breakDown("history")
+	d.failUpdates("history")
 	if _, err := Open(config); !errors.Is(err, errDisk) {
 		t.Errorf("opened without having stored the start: %v", err)
 	}

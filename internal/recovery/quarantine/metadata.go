@@ -11,9 +11,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Facts keeps small values durable beside the records of a node, in one order
+// MetadataStore keeps small values durable beside the records of a node, in one order
 // with its writes. It is safe for concurrent use.
-type Facts interface {
+type MetadataStore interface {
 	// Get returns the fact of the given name, nil if there is none.
 	Get(name string) ([]byte, error)
 	// Update calls fn at most once, alone of all updates, with the fact as it
@@ -25,69 +25,69 @@ type Facts interface {
 	Scan(prefix string, fn func(name string, value []byte) error) error
 }
 
-// note is what is known of the records in quarantine of a partition.
-type note struct {
-	// number is the reap number that the partition had when records were put
+// partitionInfo is what is known of the records in quarantine of a partition.
+type partitionInfo struct {
+	// reapNumber is the reap number that the partition had when records were put
 	// away, the lowest if that was at several times.
-	number uint64
+	reapNumber uint64
 	// since is when the first of them were; zero: unknown.
 	since time.Time
 }
 
-// factPrefix begins the names of the facts that keep notes: the partition follows
+// keyPrefix begins the names of the facts that keep notes: the partition follows
 // as four hexadecimal digits.
-const factPrefix = "quarantine/"
+const keyPrefix = "quarantine/"
 
-func factOf(partition uint16) string { return fmt.Sprintf("%s%04x", factPrefix, partition) }
+func metadataKey(partition uint16) string { return fmt.Sprintf("%s%04x", keyPrefix, partition) }
 
-// noteOf returns the note of a partition, and whether there is one.
-func noteOf(f Facts, partition uint16) (n note, ok bool, err error) {
-	name := factOf(partition)
+// loadPartitionInfo returns the note of a partition, and whether there is one.
+func loadPartitionInfo(f MetadataStore, partition uint16) (n partitionInfo, ok bool, err error) {
+	name := metadataKey(partition)
 	b, err := f.Get(name)
 	if err != nil || b == nil {
 		return n, false, err
 	}
-	n, err = decodeNote(b)
-	return n, true, damaged(name, err)
+	n, err = decodePartitionInfo(b)
+	return n, true, wrapDamaged(name, err)
 }
 
-func damaged(name string, err error) error {
+func wrapDamaged(name string, err error) error {
 	if err == nil {
 		return nil
 	}
 	return fmt.Errorf("the fact %q is damaged (%w): %s", name, err, kv.KeepDirectory)
 }
 
-// partitions returns those that have a note, by ascending number.
-func partitions(f Facts) ([]uint16, error) {
+// listPartitions returns those that have a note, by ascending number.
+func listPartitions(f MetadataStore) ([]uint16, error) {
 	var out []uint16
-	err := f.Scan(factPrefix, func(name string, _ []byte) error {
-		p, err := strconv.ParseUint(strings.TrimPrefix(name, factPrefix), 16, 16)
+	err := f.Scan(keyPrefix, func(name string, _ []byte) error {
+		p, err := strconv.ParseUint(strings.TrimPrefix(name, keyPrefix), 16, 16)
 		out = append(out, uint16(p))
 		return err
 	})
 	return out, err
 }
 
-// encoding is the version of the format of a note: the version, the reap number
+// encodingVersion is the version of the format of a note: the version, the reap number
 // as a varint, and Unix milliseconds in 8 bytes, which are left out where the
 // time is not known.
-const encoding = 1
+const encodingVersion = 1
 
-func encodeNote(n note) []byte {
-	dst := binary.AppendUvarint([]byte{encoding}, n.number)
+func encodePartitionInfo(n partitionInfo) []byte {
+	dst := binary.AppendUvarint([]byte{encodingVersion}, n.reapNumber)
 	if n.since.IsZero() {
 		return dst
 	}
 	return binary.BigEndian.AppendUint64(dst, uint64(n.since.UnixMilli()))
 }
 
-func decodeNote(b []byte) (note, error) {
+func decodePartitionInfo(b []byte) (partitionInfo, error) {
 	r := wire.NewReader(b)
-	if v := r.Byte(); v != encoding && r.Err() == nil {
-		r.Fail(fmt.Errorf("%w: version %d, this node knows %d: start the version that wrote it", wire.ErrBadValue, v, encoding))
+	if v := r.Byte(); v != encodingVersion && r.Err() == nil {
+		r.Fail(fmt.Errorf("%w: version %d, this node knows %d: start the version that wrote it", wire.ErrBadValue, v, encodingVersion))
 	}
-	n := note{number: r.Uvarint()}
+	n := partitionInfo{reapNumber: r.Uvarint()}
 	if r.Len() > 0 {
 		if n.since = time.UnixMilli(int64(r.Uint64())); n.since.IsZero() {
 			r.Fail(wire.ErrBadValue)

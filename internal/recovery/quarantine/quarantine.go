@@ -41,7 +41,7 @@ type Records interface {
 	// It calls judge with the place of a key among keys, again if a step is repeated. It
 	// returns what was carried out: what the disk cannot read is kept.
 	Decide(
-		ctx context.Context, partition uint16, keys []kv.Key, judge func(i int, quarantined, present kv.Record, number uint64) Verdict,
+		ctx context.Context, partition uint16, keys []kv.Key, decide func(i int, quarantined, present kv.Record, number uint64) Verdict,
 	) ([]Verdict, error)
 	// Discard removes a record from quarantine if it still has that digest.
 	// Otherwise the error matches [ErrChanged].
@@ -56,13 +56,13 @@ var (
 	ErrChanged = errors.New("another record is in quarantine")
 )
 
-// Standing says what a node has merged since its disk was set back.
-type Standing interface {
+// SyncTracker says what a node has merged since its disk was set back.
+type SyncTracker interface {
 	// Registered reports whether the node takes part in its cluster.
 	Registered() bool
 	// Sources returns which owners of a partition are still to be merged, and the
 	// number of the fall that this makes up for.
-	Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, fall uint64)
+	Sources(partition uint16, owners []kv.NodeID) (missing []kv.NodeID, epoch uint64)
 }
 
 // Requests are those of a client of the cluster.
@@ -77,8 +77,8 @@ type Requests interface {
 type Config struct {
 	Self     kv.NodeID
 	Records  Records
-	Facts    Facts
-	Standing Standing
+	Facts    MetadataStore
+	Standing SyncTracker
 	Requests Requests
 	// Partition returns the partition of a key, and Owners its first n owners in
 	// every active layout.
@@ -100,24 +100,24 @@ type Config struct {
 type Quarantine struct {
 	Config
 
-	woken chan struct{} // holds a token when there may be something new to judge
+	wake  chan struct{} // holds a token when there may be something new to judge
 	moves atomic.Uint64 // how often all of the disk was put away
 	held  atomic.Uint64 // records in quarantine
 
-	mu    sync.Mutex
-	fewer map[uint16]struct{} // partitions from which records were taken since they were counted
+	mu           sync.Mutex
+	needsRecount map[uint16]struct{} // partitions from which records were taken since they were counted
 
-	turn chan struct{} // held by who restores or discards a record, one at a time
-	// unsure are the write ids of restores that may have written something, by the
+	operatorLock chan struct{} // held by who restores or discards a record, one at a time
+	// retryIDs are the write ids of restores that may have written something, by the
 	// digests of their records: what is tried again soon is the same write.
-	unsure map[uint64]kv.WriteID
+	retryIDs map[uint64]kv.WriteID
 }
 
 // New returns the quarantine of a node.
 func New(c Config) *Quarantine {
 	return &Quarantine{
-		Config: c, woken: make(chan struct{}, 1), fewer: make(map[uint16]struct{}),
-		turn: make(chan struct{}, 1), unsure: make(map[uint64]kv.WriteID),
+		Config: c, wake: make(chan struct{}, 1), needsRecount: make(map[uint16]struct{}),
+		operatorLock: make(chan struct{}, 1), retryIDs: make(map[uint64]kv.WriteID),
 	}
 }
 
@@ -147,7 +147,7 @@ func (q *Quarantine) PutAway(ctx context.Context) (moved int, err error) {
 	}
 	err = q.Records.Held(func(slot kv.Slot) error {
 		if !noted[slot.Partition] {
-			if err := q.note(slot.Partition); err != nil {
+			if err := q.recordPartitionInfo(slot.Partition); err != nil {
 				return err
 			}
 			noted[slot.Partition] = true
@@ -168,20 +168,20 @@ func (q *Quarantine) PutAway(ctx context.Context) (moved int, err error) {
 	return moved, nil
 }
 
-// note keeps the reap number of a partition, and the time, for what is put away. If the
+// recordPartitionInfo keeps the reap number of a partition, and the time, for what is put away. If the
 // partition has a note already, the lower reap number is kept. A lower number makes the
 // quarantine keep more records, never fewer.
-func (q *Quarantine) note(partition uint16) error {
-	name, now := factOf(partition), note{number: q.Records.Number(partition), since: q.Now()}
+func (q *Quarantine) recordPartitionInfo(partition uint16) error {
+	name, now := metadataKey(partition), partitionInfo{reapNumber: q.Records.Number(partition), since: q.Now()}
 	return q.Facts.Update(name, func(old []byte) ([]byte, error) {
 		if old != nil {
-			before, err := decodeNote(old)
+			before, err := decodePartitionInfo(old)
 			if err != nil {
-				return nil, damaged(name, err)
+				return nil, wrapDamaged(name, err)
 			}
-			now.number, now.since = min(now.number, before.number), before.since
+			now.reapNumber, now.since = min(now.reapNumber, before.reapNumber), before.since
 		}
-		return encodeNote(now), nil
+		return encodePartitionInfo(now), nil
 	})
 }
 
@@ -222,7 +222,7 @@ func (q *Quarantine) List(ctx context.Context, after kv.Slot, limit int) (page [
 		if len(page) == limit {
 			return errPageFull
 		}
-		e, err := q.entry(slot, r)
+		e, err := q.newEntry(slot, r)
 		if err == nil {
 			page = append(page, e)
 		}
@@ -234,9 +234,9 @@ func (q *Quarantine) List(ctx context.Context, after kv.Slot, limit int) (page [
 	return page, false, err
 }
 
-func (q *Quarantine) entry(slot kv.Slot, r kv.Record) (Entry, error) {
+func (q *Quarantine) newEntry(slot kv.Slot, r kv.Record) (Entry, error) {
 	e := Entry{Slot: slot, Record: r}
-	noted, _, err := noteOf(q.Facts, slot.Partition)
+	noted, _, err := loadPartitionInfo(q.Facts, slot.Partition)
 	if err != nil {
 		return e, err
 	}
@@ -244,21 +244,21 @@ func (q *Quarantine) entry(slot kv.Slot, r kv.Record) (Entry, error) {
 	if err != nil {
 		return e, err
 	}
-	e.Since, e.Why = noted.since, q.reason(slot, r, present, noted.number)
+	e.Since, e.Why = noted.since, q.reasonFor(slot, r, present, noted.reapNumber)
 	return e, nil
 }
 
-// reason says why a record is in quarantine still, beside the present one of its
+// reasonFor says why a record is in quarantine still, beside the present one of its
 // key and with the reap number of the partition when it was put away.
-func (q *Quarantine) reason(slot kv.Slot, quarantined, present kv.Record, then uint64) Reason {
-	missing, _ := q.missing(slot.Partition)
+func (q *Quarantine) reasonFor(slot kv.Slot, quarantined, present kv.Record, oldReapNumber uint64) Reason {
+	missing, _ := q.pendingSources(slot.Partition)
 	now := q.Records.Number(slot.Partition)
 	switch {
-	case !q.owns(slot.Partition):
+	case !q.ownsPartition(slot.Partition):
 		return NotOwner
-	case len(missing) > 0 || q.judge(slot.Partition, slot.Key, quarantined, present, then, now) != Keep:
+	case len(missing) > 0 || q.decideLocally(slot.Partition, slot.Key, quarantined, present, oldReapNumber, now) != Keep:
 		return Waits
-	case then != now:
+	case oldReapNumber != now:
 		return MaybeDeleted
 	}
 	return NotOwner

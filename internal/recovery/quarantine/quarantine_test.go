@@ -33,17 +33,17 @@ func record(count int, n uint8) (r kv.Record) {
 // errDisk is that of a disk that broke down.
 var errDisk = errors.New("the disk broke down")
 
-// facts are those of a disk in memory; it breaks down while broken is set.
-type facts struct {
+// fakeMetadata are those of a disk in memory; it breaks down while broken is set.
+type fakeMetadata struct {
 	of     map[string][]byte
 	broken bool
 }
 
-// Get implements [Facts].
-func (f *facts) Get(name string) ([]byte, error) { return f.of[name], nil }
+// Get implements [MetadataStore].
+func (f *fakeMetadata) Get(name string) ([]byte, error) { return f.of[name], nil }
 
-// Update implements [Facts].
-func (f *facts) Update(name string, fn func([]byte) ([]byte, error)) error {
+// Update implements [MetadataStore].
+func (f *fakeMetadata) Update(name string, fn func([]byte) ([]byte, error)) error {
 	next, err := fn(f.of[name])
 	switch {
 	case err != nil:
@@ -58,8 +58,8 @@ func (f *facts) Update(name string, fn func([]byte) ([]byte, error)) error {
 	return nil
 }
 
-// Scan implements [Facts].
-func (f *facts) Scan(prefix string, fn func(string, []byte) error) error {
+// Scan implements [MetadataStore].
+func (f *fakeMetadata) Scan(prefix string, fn func(string, []byte) error) error {
 	for _, name := range slices.Sorted(maps.Keys(f.of)) {
 		if !strings.HasPrefix(name, prefix) {
 			continue
@@ -71,20 +71,20 @@ func (f *facts) Scan(prefix string, fn func(string, []byte) error) error {
 	return nil
 }
 
-// shelves are records in memory. They implement [Records].
-type shelves struct {
+// fakeRecords are records in memory. They implement [Records].
+type fakeRecords struct {
 	records map[kv.Slot]kv.Record
 	numbers map[uint16]uint64
 	batches []int
 	fail    int // PutAway fails once so many batches are put away
 }
 
-func newShelves() *shelves {
-	return &shelves{records: make(map[kv.Slot]kv.Record), numbers: make(map[uint16]uint64), fail: -1}
+func newFakeRecords() *fakeRecords {
+	return &fakeRecords{records: make(map[kv.Slot]kv.Record), numbers: make(map[uint16]uint64), fail: -1}
 }
 
 // slots returns those for which want holds, in the order of a disk.
-func (s *shelves) slots(want func(kv.Slot) bool) []kv.Slot {
+func (s *fakeRecords) slots(want func(kv.Slot) bool) []kv.Slot {
 	all := slices.DeleteFunc(slices.Collect(maps.Keys(s.records)), func(slot kv.Slot) bool { return !want(slot) })
 	slices.SortFunc(all, func(a, b kv.Slot) int {
 		return cmp.Or(cmp.Compare(a.Target, b.Target), cmp.Compare(a.Partition, b.Partition), cmp.Compare(a.Key.Name, b.Key.Name))
@@ -93,7 +93,7 @@ func (s *shelves) slots(want func(kv.Slot) bool) []kv.Slot {
 }
 
 // Held implements [Records].
-func (s *shelves) Held(fn func(kv.Slot) error) error {
+func (s *fakeRecords) Held(fn func(kv.Slot) error) error {
 	for _, slot := range s.slots(func(slot kv.Slot) bool { return slot.Target != kv.Quarantine }) {
 		if err := fn(slot); err != nil {
 			return err
@@ -103,7 +103,7 @@ func (s *shelves) Held(fn func(kv.Slot) error) error {
 }
 
 // PutAway implements [Records].
-func (s *shelves) PutAway(_ context.Context, slots []kv.Slot) error {
+func (s *fakeRecords) PutAway(_ context.Context, slots []kv.Slot) error {
 	if len(s.batches) == s.fail {
 		return errDisk
 	}
@@ -118,13 +118,13 @@ func (s *shelves) PutAway(_ context.Context, slots []kv.Slot) error {
 }
 
 // Get implements [Records].
-func (s *shelves) Get(slot kv.Slot) (kv.Record, error) { return s.records[slot], nil }
+func (s *fakeRecords) Get(slot kv.Slot) (kv.Record, error) { return s.records[slot], nil }
 
 // Value implements [Records].
-func (*shelves) Value(_ kv.Slot, v kv.Version) ([]byte, error) { return v.Value.Inline, nil }
+func (*fakeRecords) Value(_ kv.Slot, v kv.Version) ([]byte, error) { return v.Value.Inline, nil }
 
 // Scan implements [Records].
-func (s *shelves) Scan(partition uint16, fn func(kv.Key, kv.Record) error) error {
+func (s *fakeRecords) Scan(partition uint16, fn func(kv.Key, kv.Record) error) error {
 	return s.ScanAfter(kv.Slot{}, func(slot kv.Slot, r kv.Record) error {
 		if slot.Partition != partition {
 			return nil
@@ -134,7 +134,7 @@ func (s *shelves) Scan(partition uint16, fn func(kv.Key, kv.Record) error) error
 }
 
 // ScanAfter implements [Records], from the first record alone.
-func (s *shelves) ScanAfter(_ kv.Slot, fn func(kv.Slot, kv.Record) error) error {
+func (s *fakeRecords) ScanAfter(_ kv.Slot, fn func(kv.Slot, kv.Record) error) error {
 	for _, slot := range s.slots(func(slot kv.Slot) bool { return slot.Target == kv.Quarantine }) {
 		if err := fn(slot, s.records[slot]); err != nil {
 			return err
@@ -144,20 +144,20 @@ func (s *shelves) ScanAfter(_ kv.Slot, fn func(kv.Slot, kv.Record) error) error 
 }
 
 // Discard implements [Records].
-func (s *shelves) Discard(_ context.Context, slot kv.Slot, _ uint64) error {
+func (s *fakeRecords) Discard(_ context.Context, slot kv.Slot, _ uint64) error {
 	delete(s.records, slot)
 	return nil
 }
 
 // Decide implements [Records].
-func (s *shelves) Decide(
-	_ context.Context, partition uint16, keys []kv.Key, judge func(_ int, _, _ kv.Record, _ uint64) Verdict,
+func (s *fakeRecords) Decide(
+	_ context.Context, partition uint16, keys []kv.Key, decide func(_ int, _, _ kv.Record, _ uint64) Verdict,
 ) ([]Verdict, error) {
 	verdicts := make([]Verdict, len(keys))
 	for i, key := range keys {
 		own := kv.Slot{Partition: partition, Key: key}
 		away := kv.Slot{Target: kv.Quarantine, Partition: partition, Key: key}
-		verdicts[i] = judge(i, s.records[away], s.records[own], s.numbers[partition])
+		verdicts[i] = decide(i, s.records[away], s.records[own], s.numbers[partition])
 		if verdicts[i] == Restore {
 			s.records[own] = s.records[own].Merge(s.records[away])
 		}
@@ -169,15 +169,15 @@ func (s *shelves) Decide(
 }
 
 // Number implements [Records].
-func (s *shelves) Number(partition uint16) uint64 { return s.numbers[partition] }
+func (s *fakeRecords) Number(partition uint16) uint64 { return s.numbers[partition] }
 
 // put stores a record that was written count times.
-func (s *shelves) put(target kv.NodeID, partition uint16, name string, count int, n uint8) {
+func (s *fakeRecords) put(target kv.NodeID, partition uint16, name string, count int, n uint8) {
 	s.records[kv.Slot{Target: target, Partition: partition, Key: kv.Key{Bucket: "b", Name: name}}] = record(count, n)
 }
 
-// holds checks where the records of a key are.
-func (s *shelves) holds(t *testing.T, name string, targets ...kv.NodeID) {
+// expectSlots checks where the records of a key are.
+func (s *fakeRecords) expectSlots(t *testing.T, name string, targets ...kv.NodeID) {
 	t.Helper()
 	got := s.slots(func(slot kv.Slot) bool { return slot.Key.Name == name })
 	if !slices.EqualFunc(got, targets, func(slot kv.Slot, id kv.NodeID) bool { return slot.Target == id }) {
@@ -185,31 +185,31 @@ func (s *shelves) holds(t *testing.T, name string, targets ...kv.NodeID) {
 	}
 }
 
-// merged is a node that has merged everything since its only fall.
-type merged struct{}
+// syncedTracker is a node that has merged everything since its only fall.
+type syncedTracker struct{}
 
-// Registered implements [Standing].
-func (merged) Registered() bool { return true }
+// Registered implements [SyncTracker].
+func (syncedTracker) Registered() bool { return true }
 
-// Sources implements [Standing].
-func (merged) Sources(uint16, []kv.NodeID) (missing []kv.NodeID, fall uint64) { return nil, 1 }
+// Sources implements [SyncTracker].
+func (syncedTracker) Sources(uint16, []kv.NodeID) (missing []kv.NodeID, epoch uint64) { return nil, 1 }
 
-// open returns the quarantine of node 1, which is the last of three owners of
+// newTestQuarantine returns the quarantine of node 1, which is the last of three owners of
 // every partition.
-func open(s *shelves) (*Quarantine, *facts) {
-	f := &facts{of: make(map[string][]byte)}
+func newTestQuarantine(s *fakeRecords) (*Quarantine, *fakeMetadata) {
+	f := &fakeMetadata{of: make(map[string][]byte)}
 	return New(Config{
-		Self: 1, Records: s, Facts: f, Standing: merged{}, Now: time.Now, Log: zap.NewNop(),
+		Self: 1, Records: s, Facts: f, Standing: syncedTracker{}, Now: time.Now, Log: zap.NewNop(),
 		Latest: func(string) bool { return false },
 		Owners: func(_ uint16, n int) []kv.NodeID { return []kv.NodeID{3, 2, 1}[:min(n, 3)] },
 	}), f
 }
 
-// TestPutAwayAndRelease puts away what a disk holds, hints too, and releases a
+// TestQuarantineAndRelease puts away what a disk holds, hints too, and releases a
 // partition after others have told what they know.
-func TestPutAwayAndRelease(t *testing.T) {
-	s := newShelves()
-	q, f := open(s)
+func TestQuarantineAndRelease(t *testing.T) {
+	s := newFakeRecords()
+	q, f := newTestQuarantine(s)
 	const last, other = 4, 5
 	s.numbers = map[uint16]uint64{last: 5, other: 6}
 	for i := range 3 * batchLen {
@@ -228,26 +228,26 @@ func TestPutAwayAndRelease(t *testing.T) {
 	if left := s.slots(func(slot kv.Slot) bool { return slot.Target != kv.Quarantine }); len(left) > 0 {
 		t.Fatalf("left where it was: %v", left)
 	}
-	if got, err := partitions(f); err != nil || !slices.Equal(got, []uint16{last, other}) {
+	if got, err := listPartitions(f); err != nil || !slices.Equal(got, []uint16{last, other}) {
 		t.Errorf("in quarantine are records of %v, %v", got, err)
 	}
 
 	s.put(0, last, "seen", 3, 3)
 	s.put(0, last, "replaced here", 1, 3)
-	got, err := q.release(t.Context(), last)
+	got, err := q.releasePartition(t.Context(), last)
 	if want := (releaseCount{dropped: 2, restored: 1, kept: 1}); err != nil || got != want {
 		t.Errorf("released %+v, %v; want %+v", got, err, want)
 	}
-	s.holds(t, "seen", 0)
-	s.holds(t, "replaced here", 0)
-	s.holds(t, "new", 0)
-	s.holds(t, "held for another", kv.Quarantine)
+	s.expectSlots(t, "seen", 0)
+	s.expectSlots(t, "replaced here", 0)
+	s.expectSlots(t, "new", 0)
+	s.expectSlots(t, "held for another", kv.Quarantine)
 	if r := s.records[kv.Slot{Partition: last, Key: kv.Key{Bucket: "b", Name: "new"}}]; len(r.Live) != 1 || r.Live[0].Dot.Counter != 3 {
 		t.Errorf("restored %+v, want record and hint merged", r)
 	}
 
 	s.numbers[other]++ // something was reaped meanwhile
-	got, err = q.release(t.Context(), other)
+	got, err = q.releasePartition(t.Context(), other)
 	if want := (releaseCount{kept: 3 * batchLen}); err != nil || got != want {
 		t.Errorf("released %+v, %v; want %+v", got, err, want)
 	}
@@ -255,28 +255,28 @@ func TestPutAwayAndRelease(t *testing.T) {
 
 // TestReleaseEnds: once nothing is left, nothing is asked again.
 func TestReleaseEnds(t *testing.T) {
-	s := newShelves()
-	q, f := open(s)
+	s := newFakeRecords()
+	q, f := newTestQuarantine(s)
 	s.put(0, 4, "k", 1, 3)
 	if _, err := q.PutAway(t.Context()); err != nil {
 		t.Fatal(err)
 	}
 	for _, want := range []releaseCount{{restored: 1}, {}} {
-		if got, err := q.release(t.Context(), 4); err != nil || got != want {
+		if got, err := q.releasePartition(t.Context(), 4); err != nil || got != want {
 			t.Errorf("released %+v, %v; want %+v", got, err, want)
 		}
-		if got, err := partitions(f); err != nil || len(got) > 0 {
+		if got, err := listPartitions(f); err != nil || len(got) > 0 {
 			t.Errorf("still in quarantine: %v, %v", got, err)
 		}
 	}
 }
 
-// TestPuttingAwayTwice: after an interruption the rest follows, and of two
+// TestQuarantineAllTwice: after an interruption the rest follows, and of two
 // numbers the lower one stays, so that nothing comes back which was reaped
 // between them.
-func TestPuttingAwayTwice(t *testing.T) {
-	s := newShelves()
-	q, f := open(s)
+func TestQuarantineAllTwice(t *testing.T) {
+	s := newFakeRecords()
+	q, f := newTestQuarantine(s)
 	for i := range 2 * batchLen {
 		s.put(0, 4, strconv.Itoa(i), 1, 3)
 	}
@@ -284,8 +284,8 @@ func TestPuttingAwayTwice(t *testing.T) {
 	if moved, err := q.PutAway(t.Context()); !errors.Is(err, errDisk) || moved != batchLen {
 		t.Fatalf("moved %d, %v", moved, err)
 	}
-	began, _, _ := noteOf(f, 4)
-	if began.number != 5 || time.Since(began.since) > time.Minute {
+	began, _, _ := loadPartitionInfo(f, 4)
+	if began.reapNumber != 5 || time.Since(began.since) > time.Minute {
 		t.Errorf("noted %+v", began)
 	}
 	q.Now = func() time.Time { return began.since.Add(time.Hour) }
@@ -293,15 +293,15 @@ func TestPuttingAwayTwice(t *testing.T) {
 	if moved, err := q.PutAway(t.Context()); err != nil || moved != batchLen {
 		t.Fatalf("moved %d, %v", moved, err)
 	}
-	if got, _, err := noteOf(f, 4); err != nil || got != began {
+	if got, _, err := loadPartitionInfo(f, 4); err != nil || got != began {
 		t.Errorf("noted %+v, %v, want %+v still", got, err, began)
 	}
-	if got, err := q.release(t.Context(), 4); err != nil || got.kept != 2*batchLen {
+	if got, err := q.releasePartition(t.Context(), 4); err != nil || got.kept != 2*batchLen {
 		t.Errorf("released %+v, %v", got, err)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := q.release(ctx, 4); !errors.Is(err, context.Canceled) {
+	if _, err := q.releasePartition(ctx, 4); !errors.Is(err, context.Canceled) {
 		t.Errorf("released after the end: %v", err)
 	}
 	f.broken = true
@@ -313,8 +313,8 @@ func TestPuttingAwayTwice(t *testing.T) {
 
 // TestOneDecisionAtATime: while a record is restored or discarded, others wait.
 func TestOneDecisionAtATime(t *testing.T) {
-	q, _ := open(newShelves())
-	q.turn <- struct{}{}
+	q, _ := newTestQuarantine(newFakeRecords())
+	q.operatorLock <- struct{}{}
 	for what, decide := range map[string]func(context.Context, kv.Key, string) (Outcome, error){"restore": q.Restore, "discard": q.Discard} {
 		_, err := decide(t.Context(), kv.Key{Bucket: "b", Name: "k"}, "0123456789abcdef")
 		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Code != kv.CodeOverloaded || e.RetryAfter == 0 {
@@ -323,9 +323,9 @@ func TestOneDecisionAtATime(t *testing.T) {
 	}
 }
 
-// requests are those of a cluster that has nothing but some values of each key, and answers
+// fakeRequests are those of a cluster that has nothing but some values of each key, and answers
 // writes with errs, one after the other.
-type requests struct {
+type fakeRequests struct {
 	values []coordinator.Value
 	got    coordinator.Got // with these values
 	errs   []error
@@ -336,14 +336,14 @@ type requests struct {
 }
 
 // Get implements [Requests].
-func (r *requests) Get(context.Context, coordinator.Get) (coordinator.Got, error) {
+func (r *fakeRequests) Get(context.Context, coordinator.Get) (coordinator.Got, error) {
 	got := r.got
 	got.Values = r.values
 	return got, nil
 }
 
 // Put implements [Requests].
-func (r *requests) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
+func (r *fakeRequests) Put(_ context.Context, p coordinator.Put) (coordinator.PutDone, error) {
 	r.ids, r.ttl = append(r.ids, p.WriteID), p.TTL
 	err := r.errs[0]
 	r.errs = r.errs[1:]
@@ -351,12 +351,12 @@ func (r *requests) Put(_ context.Context, p coordinator.Put) (coordinator.PutDon
 }
 
 // Look implements [Requests].
-func (r *requests) Look(context.Context, coordinator.Look) (coordinator.Looked, error) {
+func (r *fakeRequests) Look(context.Context, coordinator.Look) (coordinator.Looked, error) {
 	return r.looked, nil
 }
 
 // Edit implements [Requests].
-func (r *requests) Edit(_ context.Context, e coordinator.Edit) (coordinator.Edited, error) {
+func (r *fakeRequests) Edit(_ context.Context, e coordinator.Edit) (coordinator.Edited, error) {
 	r.edits = append(r.edits, e)
 	return coordinator.Edited{}, r.errs[0]
 }
@@ -364,29 +364,29 @@ func (r *requests) Edit(_ context.Context, e coordinator.Edit) (coordinator.Edit
 // TestRestoreIsOneWrite: a restore of which it is not known whether it wrote is
 // the same write when it is tried again.
 func TestRestoreIsOneWrite(t *testing.T) {
-	s := newShelves()
-	q, _ := open(s)
-	asked := &requests{errs: []error{&kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown}, nil}}
+	s := newFakeRecords()
+	q, _ := newTestQuarantine(s)
+	asked := &fakeRequests{errs: []error{&kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown}, nil}}
 	q.Requests, q.Random = asked, rand.Uint64
 	q.Partition = func(kv.Key) uint16 { return 4 }
 	s.put(kv.Quarantine, 4, "k", 1, 3)
 	key := kv.Key{Bucket: "b", Name: "k"}
 	hash := s.records[kv.Slot{Target: kv.Quarantine, Partition: 4, Key: key}].Hash()
-	if out, err := q.Restore(t.Context(), key, hash); err == nil || out.Removed || len(q.unsure) != 1 {
-		t.Fatalf("%+v, %v; write ids kept: %v", out, err, q.unsure)
+	if out, err := q.Restore(t.Context(), key, hash); err == nil || out.Removed || len(q.retryIDs) != 1 {
+		t.Fatalf("%+v, %v; write ids kept: %v", out, err, q.retryIDs)
 	}
 	out, err := q.Restore(t.Context(), key, hash)
-	if err != nil || !out.Removed || !slices.Equal(out.Became, []Fate{Restored}) || len(q.unsure) != 0 {
-		t.Fatalf("%+v, %v; write ids kept: %v", out, err, q.unsure)
+	if err != nil || !out.Removed || !slices.Equal(out.Became, []Fate{Restored}) || len(q.retryIDs) != 0 {
+		t.Fatalf("%+v, %v; write ids kept: %v", out, err, q.retryIDs)
 	}
 	if len(asked.ids) != 2 || asked.ids[0] != asked.ids[1] || asked.ids[0].IsZero() {
 		t.Errorf("written under %v, want one write id", asked.ids)
 	}
 }
 
-// TestLatestStays: where the latest value alone is shown, a restored one would take the place
+// TestRestoreKeepsLastWrite: where the latest value alone is shown, a restored one would take the place
 // of what was written since.
-func TestLatestStays(t *testing.T) {
+func TestRestoreKeepsLastWrite(t *testing.T) {
 	at := func(stamp kv.HLC) kv.Version {
 		return kv.Version{Dot: vclock.Dot{Actor: vclock.Actor(stamp), Counter: 1}, Value: kv.Sibling{Kind: kv.KindValue, Stamp: stamp}}
 	}
@@ -405,11 +405,11 @@ func TestLatestStays(t *testing.T) {
 		{nil, met, true, []Fate{Replaced, Replaced}}, // written since it was read
 		{[]kv.HLC{9}, nil, false, []Fate{Restored, Restored}},
 	} {
-		asked := &requests{errs: []error{tt.err, tt.err}}
+		asked := &fakeRequests{errs: []error{tt.err, tt.err}}
 		for _, stamp := range tt.there {
 			asked.values = append(asked.values, coordinator.Value{Version: at(stamp), Data: []byte("new")})
 		}
-		w := Writer{Requests: asked, Now: time.Now, Latest: tt.latest}
+		w := Writer{Requests: asked, Now: time.Now, LastWriteWins: tt.latest}
 		valueOf := func(v kv.Version) ([]byte, error) { return []byte(fmt.Sprint("old", v.Value.Stamp)), nil }
 		got, err := w.Write(t.Context(), kv.Key{Bucket: "b", Name: "k"}, old, kv.NewWriteID(time.Now(), rand.Uint64), valueOf)
 		if err != nil || !slices.Equal(got, tt.want) {
@@ -418,12 +418,12 @@ func TestLatestStays(t *testing.T) {
 	}
 }
 
-// TestAskOwners: what a node has in quarantine goes once a quorum of the owners of its key
+// TestCheckWithOwners: what a node has in quarantine goes once a quorum of the owners of its key
 // has seen it, and stays if they cannot be asked. Those of one partition do not hold up
 // the others.
-func TestAskOwners(t *testing.T) {
-	s := newShelves()
-	q, _ := open(s)
+func TestCheckWithOwners(t *testing.T) {
+	s := newFakeRecords()
+	q, _ := newTestQuarantine(s)
 	q.Member = func() bool { return true }
 	s.put(0, 4, "seen", 1, 2) // of n = 2, the node is no owner
 	s.put(0, 4, "unseen", 3, 2)
@@ -435,29 +435,29 @@ func TestAskOwners(t *testing.T) {
 	}
 	known := map[uint16]progress{4: {records: 3}, 5: {records: 1}, 6: {records: 1}}
 	q.held.Store(5)
-	cluster := owners{seen: record(2, 2).Clock, away: "away"}
+	cluster := fakeOwners{seen: record(2, 2).Clock, failingKey: "away"}
 	for i := range 2 {
 		q.Requests = cluster
-		asked, err := q.askOwners(t.Context(), known)
+		asked, err := q.checkWithOwners(t.Context(), known)
 		if !asked || !errors.Is(err, errDisk) || known[4].records != 1 || known[5].records != 1 || q.Len() != 2 {
 			t.Errorf("%d: asked=%t, %v, %+v", i, asked, err, known)
 		}
 		cluster.seen = nil // only the one that failed is asked again
 	}
-	s.holds(t, "unseen", kv.Quarantine)
-	s.holds(t, "away", kv.Quarantine)
-	forgetAsked(known)
-	q.Requests = owners{seen: record(3, 2).Clock}
-	if _, err := q.askOwners(t.Context(), known); err != nil || q.Len() != 0 {
+	s.expectSlots(t, "unseen", kv.Quarantine)
+	s.expectSlots(t, "away", kv.Quarantine)
+	resetOwnerChecks(known)
+	q.Requests = fakeOwners{seen: record(3, 2).Clock}
+	if _, err := q.checkWithOwners(t.Context(), known); err != nil || q.Len() != 0 {
 		t.Errorf("%v, %+v", err, known)
 	}
 }
 
-// TestOwnedSinceJudged: a key that the node came to own after it had judged the partition
+// TestKeyOwnedAfterReview: a key that the node came to own after it had judged the partition
 // leaves the quarantine as any other does.
-func TestOwnedSinceJudged(t *testing.T) {
-	s := newShelves()
-	q, f := open(s)
+func TestKeyOwnedAfterReview(t *testing.T) {
+	s := newFakeRecords()
+	q, f := newTestQuarantine(s)
 	q.Member = func() bool { return true }
 	order := []kv.NodeID{2, 3, 1}
 	q.Owners = func(_ uint16, n int) []kv.NodeID { return order[:min(n, 3)] }
@@ -467,12 +467,12 @@ func TestOwnedSinceJudged(t *testing.T) {
 		t.Fatal(err)
 	}
 	known := make(map[uint16]progress)
-	q.Requests = owners{err: errDisk}
+	q.Requests = fakeOwners{err: errDisk}
 	look := func() {
 		if err := q.releaseAll(t.Context(), known); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := q.askOwners(t.Context(), known); err != nil && !errors.Is(err, errDisk) {
+		if _, err := q.checkWithOwners(t.Context(), known); err != nil && !errors.Is(err, errDisk) {
 			t.Fatal(err)
 		}
 	}
@@ -483,50 +483,50 @@ func TestOwnedSinceJudged(t *testing.T) {
 	order = []kv.NodeID{1, 2, 3}
 	s.put(0, 4, "known", 2, 2)
 	look()
-	s.holds(t, "known", 0)
-	s.holds(t, "lost", 0) // nothing was reaped
-	if left, err := partitions(f); err != nil || len(left) > 0 || q.Len() != 0 {
+	s.expectSlots(t, "known", 0)
+	s.expectSlots(t, "lost", 0) // nothing was reaped
+	if left, err := listPartitions(f); err != nil || len(left) > 0 || q.Len() != 0 {
 		t.Errorf("%v are noted still, %v; %d records", left, err, q.Len())
 	}
 }
 
-// owners are those of a cluster that has seen some writes of each key.
-type owners struct {
-	seen vclock.Clock
-	err  error
-	away string // nobody answers for this key
+// fakeOwners are those of a cluster that has seen some writes of each key.
+type fakeOwners struct {
+	seen       vclock.Clock
+	err        error
+	failingKey string // nobody answers for this key
 }
 
 // Get implements [Requests].
-func (o owners) Get(_ context.Context, req coordinator.Get) (coordinator.Got, error) {
-	if req.Key.Name == o.away {
+func (o fakeOwners) Get(_ context.Context, req coordinator.Get) (coordinator.Got, error) {
+	if req.Key.Name == o.failingKey {
 		return coordinator.Got{}, errDisk
 	}
 	return coordinator.Got{Token: vclock.Token{Seen: o.seen}}, o.err
 }
 
 // Put implements [Requests].
-func (owners) Put(context.Context, coordinator.Put) (coordinator.PutDone, error) {
+func (fakeOwners) Put(context.Context, coordinator.Put) (coordinator.PutDone, error) {
 	return coordinator.PutDone{}, errDisk
 }
 
 // Look implements [Requests].
-func (owners) Look(context.Context, coordinator.Look) (coordinator.Looked, error) {
+func (fakeOwners) Look(context.Context, coordinator.Look) (coordinator.Looked, error) {
 	return coordinator.Looked{}, errDisk
 }
 
 // Edit implements [Requests].
-func (owners) Edit(context.Context, coordinator.Edit) (coordinator.Edited, error) {
+func (fakeOwners) Edit(context.Context, coordinator.Edit) (coordinator.Edited, error) {
 	return coordinator.Edited{}, errDisk
 }
 
-// FuzzNote: what decodes is encoded to the same bytes.
-func FuzzNote(f *testing.F) {
-	f.Add(encodeNote(note{number: 77}))
-	f.Add(encodeNote(note{number: 77, since: time.UnixMilli(1 << 40)}))
+// FuzzPartitionInfo: what decodes is encoded to the same bytes.
+func FuzzPartitionInfo(f *testing.F) {
+	f.Add(encodePartitionInfo(partitionInfo{reapNumber: 77}))
+	f.Add(encodePartitionInfo(partitionInfo{reapNumber: 77, since: time.UnixMilli(1 << 40)}))
 	f.Fuzz(func(t *testing.T, b []byte) {
-		if n, err := decodeNote(b); err == nil && !bytes.Equal(encodeNote(n), b) {
-			t.Errorf("%x decodes to %+v, which encodes to %x", b, n, encodeNote(n))
+		if n, err := decodePartitionInfo(b); err == nil && !bytes.Equal(encodePartitionInfo(n), b) {
+			t.Errorf("%x decodes to %+v, which encodes to %x", b, n, encodePartitionInfo(n))
 		}
 	})
 }

@@ -21,8 +21,8 @@ type Outcome struct {
 	Removed bool
 }
 
-// chosen is the record that a person chose.
-type chosen struct {
+// selection is the record that a person chose.
+type selection struct {
 	kv.Record
 
 	slot   kv.Slot
@@ -40,8 +40,8 @@ type chosen struct {
 // and let dots live that reaping rests on being gone.
 func (q *Quarantine) Restore(ctx context.Context, key kv.Key, hash string) (Outcome, error) {
 	var out Outcome
-	err := q.choose(key, hash, func(c chosen) (err error) {
-		out, err = q.restore(ctx, c)
+	err := q.withRecord(key, hash, func(c selection) (err error) {
+		out, err = q.restoreRecord(ctx, c)
 		return err
 	})
 	return out, err
@@ -51,25 +51,25 @@ func (q *Quarantine) Restore(ctx context.Context, key kv.Key, hash string) (Outc
 // [kv.Record.Hash], values and all. A [kv.Error] says why it did not.
 func (q *Quarantine) Discard(ctx context.Context, key kv.Key, hash string) (Outcome, error) {
 	var out Outcome
-	err := q.choose(key, hash, func(c chosen) error {
+	err := q.withRecord(key, hash, func(c selection) error {
 		out = Outcome{Record: c.Record, Became: slices.Repeat([]Fate{Discarded}, len(c.Live)), Removed: true}
-		return q.remove(ctx, c)
+		return q.removeRecord(ctx, c)
 	})
 	return out, err
 }
 
-// choose calls fn with the record that is meant, alone of all such calls.
-func (q *Quarantine) choose(key kv.Key, hash string, fn func(chosen) error) error {
+// withRecord calls fn with the record that is meant, alone of all such calls.
+func (q *Quarantine) withRecord(key kv.Key, hash string, fn func(selection) error) error {
 	select {
-	case q.turn <- struct{}{}:
-		defer func() { <-q.turn }()
+	case q.operatorLock <- struct{}{}:
+		defer func() { <-q.operatorLock }()
 	default:
 		return &kv.Error{
 			Code: kv.CodeOverloaded, RetryAfter: time.Second,
 			Message: "another record is restored or discarded on this node: try again when that is done",
 		}
 	}
-	c, err := q.find(key, hash)
+	c, err := q.findRecord(key, hash)
 	if err == nil {
 		err = fn(c)
 	}
@@ -81,16 +81,16 @@ func (q *Quarantine) choose(key kv.Key, hash string, fn func(chosen) error) erro
 	return err
 }
 
-// find returns the record that is meant. One that the node will judge by itself
+// findRecord returns the record that is meant. One that the node will judge by itself
 // is not to be touched: what it holds may come back from other owners.
-func (q *Quarantine) find(key kv.Key, hash string) (chosen, error) {
-	c := chosen{slot: kv.Slot{Target: kv.Quarantine, Partition: q.Partition(key), Key: key}}
+func (q *Quarantine) findRecord(key kv.Key, hash string) (selection, error) {
+	c := selection{slot: kv.Slot{Target: kv.Quarantine, Partition: q.Partition(key), Key: key}}
 	var err error
 	if c.Record, err = q.Records.Get(c.slot); err != nil {
 		return c, err
 	}
 	c.digest = kv.Digest(key, kv.AppendRecord(nil, c.Record))
-	missing, _ := q.missing(c.slot.Partition)
+	missing, _ := q.pendingSources(c.slot.Partition)
 	switch {
 	case c.Absent():
 		return c, &kv.Error{Code: kv.CodeNotFound, Message: "nothing of the key is in quarantine here: see starling quarantine"}
@@ -99,22 +99,22 @@ func (q *Quarantine) find(key kv.Key, hash string) (chosen, error) {
 	case len(missing) > 0 || !q.Standing.Registered():
 		return c, &kv.Error{
 			Code: kv.CodeNotReady, RetryAfter: time.Second,
-			Message: "it waits: first the node merges what other owners hold of the partition, " + q.names(missing) +
+			Message: "it waits: first the node merges what other owners hold of the partition, " + q.describeSources(missing) +
 				"; what is needed then comes back by itself",
 		}
 	}
 	return c, nil
 }
 
-// restore writes the values of c that do not live, and removes c once any does.
-func (q *Quarantine) restore(ctx context.Context, c chosen) (Outcome, error) {
-	out, id := Outcome{Record: c.Record}, q.idOf(c)
+// restoreRecord writes the values of c that do not live, and removes c once any does.
+func (q *Quarantine) restoreRecord(ctx context.Context, c selection) (Outcome, error) {
+	out, id := Outcome{Record: c.Record}, q.writeIDFor(c)
 	var err error
-	w := Writer{Requests: q.Requests, Now: q.Now, Latest: q.Latest(c.slot.Key.Bucket)}
+	w := Writer{Requests: q.Requests, Now: q.Now, LastWriteWins: q.Latest(c.slot.Key.Bucket)}
 	if c.slot.Key.Kind != 0 {
 		own := c.slot
 		own.Key = own.Key.Own()
-		if w.Own, err = q.Records.Get(own); err != nil {
+		if w.KeyRecord, err = q.Records.Get(own); err != nil {
 			return out, err
 		}
 	}
@@ -122,39 +122,39 @@ func (q *Quarantine) restore(ctx context.Context, c chosen) (Outcome, error) {
 		return q.Records.Value(c.slot, v)
 	})
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
-		q.unsure[c.digest] = id
+		q.retryIDs[c.digest] = id
 	}
 	if err != nil {
 		return out, err
 	}
-	return out, q.finish(ctx, c, &out)
+	return out, q.removeIfRestored(ctx, c, &out)
 }
 
-// idOf returns the write id of a restore of c: that of the last one, if it may
+// writeIDFor returns the write id of a restore of c: that of the last one, if it may
 // have written something and its id is good for long enough.
-func (q *Quarantine) idOf(c chosen) kv.WriteID {
+func (q *Quarantine) writeIDFor(c selection) kv.WriteID {
 	now := q.Now()
-	maps.DeleteFunc(q.unsure, func(_ uint64, id kv.WriteID) bool { return now.Sub(id.Issued()) > coordinator.WriteIDWindow/2 })
-	if id, ok := q.unsure[c.digest]; ok {
+	maps.DeleteFunc(q.retryIDs, func(_ uint64, id kv.WriteID) bool { return now.Sub(id.Issued()) > coordinator.WriteIDWindow/2 })
+	if id, ok := q.retryIDs[c.digest]; ok {
 		return id
 	}
 	return kv.NewWriteID(now, q.Random)
 }
 
-// finish removes c if any of its values lives, and it holds no other that nobody has.
-func (q *Quarantine) finish(ctx context.Context, c chosen, out *Outcome) error {
+// removeIfRestored removes c if any of its values lives, and it holds no other that nobody has.
+func (q *Quarantine) removeIfRestored(ctx context.Context, c selection, out *Outcome) error {
 	lives := slices.ContainsFunc(out.Became, func(f Fate) bool { return f == Restored || f == There })
 	if !lives || slices.Contains(out.Became, Damaged) || slices.Contains(out.Became, Beside) {
 		return nil
 	}
-	err := q.remove(ctx, c)
+	err := q.removeRecord(ctx, c)
 	out.Removed = err == nil
 	return err
 }
 
-// remove removes c from quarantine if it is still what it was. The node may have judged it
+// removeRecord removes c from quarantine if it is still what it was. The node may have judged it
 // meanwhile, and removed it.
-func (q *Quarantine) remove(ctx context.Context, c chosen) error {
+func (q *Quarantine) removeRecord(ctx context.Context, c selection) error {
 	err := q.Records.Discard(ctx, c.slot, c.digest)
 	if errors.Is(err, ErrChanged) {
 		if left, failed := q.Records.Get(c.slot); failed == nil && left.Absent() {
@@ -162,14 +162,14 @@ func (q *Quarantine) remove(ctx context.Context, c chosen) error {
 		}
 	}
 	if err == nil {
-		delete(q.unsure, c.digest)
-		q.taken(c.slot.Partition)
+		delete(q.retryIDs, c.digest)
+		q.markForRecount(c.slot.Partition)
 	}
 	return err
 }
 
-// names lists members by their names.
-func (q *Quarantine) names(ids []kv.NodeID) string {
+// describeSources lists members by their names.
+func (q *Quarantine) describeSources(ids []kv.NodeID) string {
 	if len(ids) == 0 {
 		return "once enough of them know of its start"
 	}

@@ -7,9 +7,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestJudgeElsewhere: what the owners do not know stays, but for receipts: no person is
+// TestDecideByOwners: what the owners do not know stays, but for receipts: no person is
 // asked about them.
-func TestJudgeElsewhere(t *testing.T) {
+func TestDecideByOwners(t *testing.T) {
 	now := time.UnixMilli(1 << 40)
 	value := kv.Key{Bucket: "b", Name: "k"}
 	issued := func(ago time.Duration) kv.Key {
@@ -24,12 +24,12 @@ func TestJudgeElsewhere(t *testing.T) {
 		"a value that is not":                    {value, record(1, 3), Keep},
 		"an item that is not":                    {value.Of(kv.ItemSet, "milk"), kv.Record{}, Keep},
 		"a receipt that is known":                {issued(0), record(2, 3), Drop},
-		"a receipt that an attempt may ask for":  {issued(refusedAfter), kv.Record{}, Keep},
-		"a receipt whose write id is refused":    {issued(refusedAfter + time.Millisecond), kv.Record{}, Drop},
+		"a receipt that an attempt may ask for":  {issued(writeIDMaxAge), kv.Record{}, Keep},
+		"a receipt whose write id is refused":    {issued(writeIDMaxAge + time.Millisecond), kv.Record{}, Drop},
 		"a receipt of a clock that runs ahead":   {issued(-time.Minute), kv.Record{}, Keep},
 		"a receipt, refused, of which some know": {issued(time.Hour), record(1, 3), Drop},
 	} {
-		if got := judgeElsewhere(c.key, record(2, 3), c.present, now); got != c.want {
+		if got := decideByOwners(c.key, record(2, 3), c.present, now); got != c.want {
 			t.Errorf("%s: verdict %d, want %d", name, got, c.want)
 		}
 	}

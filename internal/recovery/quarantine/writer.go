@@ -41,9 +41,9 @@ const (
 	Discarded Fate = "discarded"
 )
 
-// fate says what restoring makes of a sibling of old, beside what a quorum holds
+// classifySibling says what restoring makes of a sibling of old, beside what a quorum holds
 // of its key. A value that nobody holds and nobody has seen is to be restored.
-func fate(old kv.Record, v kv.Version, got coordinator.Got, now time.Time) Fate {
+func classifySibling(old kv.Record, v kv.Version, got coordinator.Got, now time.Time) Fate {
 	lives := func(o coordinator.Value) bool {
 		return o.Dot == v.Dot || !v.Value.WriteID.IsZero() && o.Value.WriteID == v.Value.WriteID
 	}
@@ -63,9 +63,9 @@ func fate(old kv.Record, v kv.Version, got coordinator.Got, now time.Time) Fate 
 	return Restored
 }
 
-// stands reports whether v need not be restored beside o, a present value of the key:
+// isEquivalent reports whether v need not be restored beside o, a present value of the key:
 // readers see the same in both, and o expires no earlier, differences of clocks apart.
-func stands(o, v coordinator.Value) bool {
+func isEquivalent(o, v coordinator.Value) bool {
 	lasts := o.Value.Expires == 0 || v.Value.Expires != 0 && v.Value.Expires-o.Value.Expires <= coordinator.MinTTL.Milliseconds()
 	return lasts && o.Value.ContentType == v.Value.ContentType && slices.Equal(o.Value.Meta, v.Value.Meta) && bytes.Equal(o.Data, v.Data)
 }
@@ -76,12 +76,12 @@ func timeLeft(s kv.Sibling, now time.Time) time.Duration { return time.UnixMilli
 type Writer struct {
 	Requests Requests
 	Now      func() time.Time
-	// Latest says that of a key the latest value alone is shown: then none is written that is
+	// LastWriteWins says that of a key the latest value alone is shown: then none is written that is
 	// older than what is there, for it would take its place.
-	Latest bool
-	// Own is the old record of the key itself, if an item is to be written: it may say when
+	LastWriteWins bool
+	// KeyRecord is the old record of the key itself, if an item is to be written: it may say when
 	// the key ends.
-	Own kv.Record
+	KeyRecord kv.Record
 }
 
 // Write writes the values of an old record of a key that do not live, as writes that have
@@ -90,45 +90,45 @@ type Writer struct {
 func (w Writer) Write(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, value func(kv.Version) ([]byte, error),
 ) ([]Fate, error) {
-	if single(key, old) {
+	if isSingleValued(key, old) {
 		return w.writeSingle(ctx, key, old, id, value)
 	}
-	old = endingWithKey(old)
+	old = applyKeyExpiry(old)
 	got, err := w.Requests.Get(ctx, coordinator.Get{Options: optionsOf(old), Key: key})
 	if err != nil {
 		return nil, err
 	}
-	became := make([]Fate, len(old.Live))
+	results := make([]Fate, len(old.Live))
 	for i, v := range old.Live {
-		became[i] = fate(old, v, got, w.Now())
-		if became[i] != Restored {
+		results[i] = classifySibling(old, v, got, w.Now())
+		if results[i] != Restored {
 			continue
 		}
 		data, err := value(v)
 		if errors.Is(err, ErrDamaged) {
-			became[i] = Damaged
+			results[i] = Damaged
 			continue
 		}
 		if err != nil {
-			return became, err
+			return results, err
 		}
-		there := coordinator.Value{Version: v, Data: data}
-		if became[i], err = w.restore(ctx, key, old, there, id, got); err != nil {
-			return became, err
+		candidate := coordinator.Value{Version: v, Data: data}
+		if results[i], err = w.restoreValue(ctx, key, old, candidate, id, got); err != nil {
+			return results, err
 		}
-		if became[i] == Restored {
-			got.Values = append(got.Values, there)
+		if results[i] == Restored {
+			got.Values = append(got.Values, candidate)
 		}
 	}
-	if slices.Contains(became, There) {
-		err = w.hold(ctx, key, old, got)
+	if slices.Contains(results, There) {
+		err = w.ensureOnQuorum(ctx, key, old, got)
 	}
-	return became, err
+	return results, err
 }
 
-// endingWithKey returns the old record of a key with values that end when the key was told
+// applyKeyExpiry returns the old record of a key with values that end when the key was told
 // to.
-func endingWithKey(old kv.Record) kv.Record {
+func applyKeyExpiry(old kv.Record) kv.Record {
 	if old.Told() == 0 {
 		return old
 	}
@@ -142,35 +142,35 @@ func endingWithKey(old kv.Record) kv.Record {
 	return old
 }
 
-// restore writes a value that neither lives nor was seen, beside what a read returned, unless
+// restoreValue writes a value that neither lives nor was seen, beside what a read returned, unless
 // an equal one is there, or one that would be hidden.
-func (w Writer) restore(
+func (w Writer) restoreValue(
 	ctx context.Context, key kv.Key, old kv.Record, v coordinator.Value, id kv.WriteID, got coordinator.Got,
 ) (Fate, error) {
 	switch {
-	case slices.ContainsFunc(got.Values, func(o coordinator.Value) bool { return stands(o, v) }):
+	case slices.ContainsFunc(got.Values, func(o coordinator.Value) bool { return isEquivalent(o, v) }):
 		return There, nil
-	case w.Latest && outdated(old, v.Version, got):
+	case w.LastWriteWins && hasNewerValue(old, v.Version, got):
 		return Replaced, nil
 	}
-	err := w.write(ctx, key, old, v, id, w.condition(got))
-	told, _ := errors.AsType[*kv.Error](err)
-	if w.Latest && told != nil && told.Code == kv.CodePrecondition && told.Outcome == kv.NotApplied {
+	err := w.putValue(ctx, key, old, v, id, w.writeCondition(got))
+	kvErr, _ := errors.AsType[*kv.Error](err)
+	if w.LastWriteWins && kvErr != nil && kvErr.Code == kv.CodePrecondition && kvErr.Outcome == kv.NotApplied {
 		return Replaced, nil // meanwhile
 	}
 	return Restored, err
 }
 
-// outdated reports whether a later value than v is there, or in the old record.
-func outdated(old kv.Record, v kv.Version, got coordinator.Got) bool {
+// hasNewerValue reports whether a later value than v is there, or in the old record.
+func hasNewerValue(old kv.Record, v kv.Version, got coordinator.Got) bool {
 	last, _ := old.Latest(0)
 	return last.Dot != v.Dot || slices.ContainsFunc(got.Values, func(o coordinator.Value) bool { return o.Value.Stamp >= v.Value.Stamp })
 }
 
-// condition has a write that is to replace nothing later meet what was read.
-func (w Writer) condition(got coordinator.Got) coordinator.Condition {
+// writeCondition has a write that is to replace nothing later meet what was read.
+func (w Writer) writeCondition(got coordinator.Got) coordinator.Condition {
 	switch {
-	case !w.Latest:
+	case !w.LastWriteWins:
 		return coordinator.Condition{}
 	case len(got.Values) == 0:
 		return coordinator.Condition{IfAbsent: true}
@@ -178,10 +178,10 @@ func (w Writer) condition(got coordinator.Got) coordinator.Condition {
 	return coordinator.Condition{IfMatch: []uint64{got.ETag}}
 }
 
-// hold returns once a quorum of the owners holds the values that a read has returned:
+// ensureOnQuorum returns once a quorum of the owners holds the values that a read has returned:
 // they may be of a write that was never acknowledged. The old record may have asked for
 // more owners than the key has now.
-func (w Writer) hold(ctx context.Context, key kv.Key, old kv.Record, got coordinator.Got) error {
+func (w Writer) ensureOnQuorum(ctx context.Context, key kv.Key, old kv.Record, got coordinator.Got) error {
 	o := optionsOf(old)
 	o.N = 1
 	if len(got.Values) == 0 { // it is a counter
@@ -202,8 +202,8 @@ func optionsOf(old kv.Record) coordinator.Options {
 	return coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
 }
 
-// write writes v as a value that has seen nothing.
-func (w Writer) write(ctx context.Context, key kv.Key, old kv.Record, v coordinator.Value, id kv.WriteID, c coordinator.Condition) error {
+// putValue writes v as a value that has seen nothing.
+func (w Writer) putValue(ctx context.Context, key kv.Key, old kv.Record, v coordinator.Value, id kv.WriteID, c coordinator.Condition) error {
 	put := coordinator.Put{
 		Options: optionsOf(old), Key: key, Value: v.Data, ContentType: v.Value.ContentType, Meta: v.Value.Meta,
 		WriteID: writeIDOf(id, v.Dot), Condition: c,
@@ -224,22 +224,22 @@ func writeIDOf(restore kv.WriteID, dot vclock.Dot) kv.WriteID {
 // An item shows one value, and so does a counter: a second one beside it would take its
 // place, or be added to it. So what an old record shows is written only where nothing is.
 
-// single reports whether a record shows one value at most, whatever its bucket says: that of
+// isSingleValued reports whether a record shows one value at most, whatever its bucket says: that of
 // an item, or of a counter.
-func single(key kv.Key, old kv.Record) bool {
+func isSingleValued(key kv.Key, old kv.Record) bool {
 	return key.Kind != 0 || slices.ContainsFunc(old.Live, func(v kv.Version) bool { return v.Value.Kind == kv.KindTotal })
 }
 
-// spot is where the value of an old record is to be written again, as a quorum shows it.
-type spot struct {
-	got   coordinator.Got // of the one record
-	shown coordinator.Shown
-	over  kv.HLC // what was stamped before has ended
-	free  bool   // nothing at all stands under the key
+// targetState is where the value of an old record is to be written again, as a quorum shows it.
+type targetState struct {
+	got           coordinator.Got // of the one record
+	current       coordinator.Shown
+	expiredBefore kv.HLC // what was stamped before has ended
+	keyEmpty      bool   // nothing at all stands under the key
 }
 
-// look asks a quorum for the place of a record.
-func (w Writer) look(ctx context.Context, key kv.Key, old kv.Record) (at spot, err error) {
+// readTarget asks a quorum for the place of a record.
+func (w Writer) readTarget(ctx context.Context, key kv.Key, old kv.Record) (at targetState, err error) {
 	l := coordinator.Look{Options: optionsOf(old), Key: key.Own(), Kinds: true}
 	if key.Kind != 0 {
 		l.Items = []coordinator.Item{{Kind: key.Kind, Name: key.Item}}
@@ -253,55 +253,55 @@ func (w Writer) look(ctx context.Context, key kv.Key, old kv.Record) (at spot, e
 		return at, err
 	}
 	own := old
-	if at.shown = looked.Own; key.Kind != 0 {
-		at.shown, own = looked.Items[0], w.Own
+	if at.current = looked.Own; key.Kind != 0 {
+		at.current, own = looked.Items[0], w.KeyRecord
 	}
-	at.over = max(looked.Over, own.Over(kv.Instant(w.Now().UnixMilli())))
-	at.free = !looked.Own.There && !at.shown.There && len(looked.Kinds) == 0
+	at.expiredBefore = max(looked.Over, own.Over(kv.Instant(w.Now().UnixMilli())))
+	at.keyEmpty = !looked.Own.There && !at.current.There && len(looked.Kinds) == 0
 	return at, nil
 }
 
-// fate says what restoring makes of a sibling of old in this place. id is that of the
+// classifySibling says what restoring makes of a sibling of old in this place. id is that of the
 // restore.
-func (at spot) fate(old kv.Record, v kv.Version, id kv.WriteID) Fate {
-	latest, _ := old.Latest(at.over)
+func (at targetState) classifySibling(old kv.Record, v kv.Version, id kv.WriteID) Fate {
+	latest, _ := old.Latest(at.expiredBefore)
 	value := v.Value.Kind == kv.KindValue
 	switch {
 	case v.Value.Kind == kv.KindTombstone:
 		return Deletion
 	case !value && v.Value.Kind != kv.KindTotal:
 		return Nothing
-	case at.holds(v, id):
+	case at.containsValue(v, id):
 		return There
-	case at.knows(old, v):
+	case at.hasSeen(old, v):
 		return Replaced
-	case v.Value.Stamp < at.over:
+	case v.Value.Stamp < at.expiredBefore:
 		return Expired
 	case value && v.Dot != latest.Dot:
 		return Replaced
-	case !at.shown.There:
+	case !at.current.There:
 		return Restored
-	case value && at.shown.Stamp >= v.Value.Stamp:
+	case value && at.current.Stamp >= v.Value.Stamp:
 		return Replaced
 	}
 	return Beside
 }
 
-// knows reports whether v, a sibling of old, or another attempt at its write was seen there.
-func (at spot) knows(old kv.Record, v kv.Version) bool {
+// hasSeen reports whether v, a sibling of old, or another attempt at its write was seen there.
+func (at targetState) hasSeen(old kv.Record, v kv.Version) bool {
 	seen := at.got.Token.Seen.Covers
 	return seen(v.Dot) || slices.ContainsFunc(old.Attempts(v.Value.WriteID), seen)
 }
 
-// holds reports whether v is part of what is shown there: itself, by an earlier attempt at
+// containsValue reports whether v is part of what is shown there: itself, by an earlier attempt at
 // the restore, as an equal value, or in a total that went on from it. An equal number may be
 // the sum of other increments.
-func (at spot) holds(v kv.Version, id kv.WriteID) bool {
+func (at targetState) containsValue(v kv.Version, id kv.WriteID) bool {
 	if v.Value.Kind == kv.KindTotal {
-		if at.shown.There && at.got.Token.Seen.Covers(v.Dot) {
+		if at.current.There && at.got.Token.Seen.Covers(v.Dot) {
 			return true
 		}
-	} else if s := at.shown; s.There && kv.Checksum(s.Data) == v.Value.Checksum && uint64(len(s.Data)) == v.Value.Length &&
+	} else if s := at.current; s.There && kv.Checksum(s.Data) == v.Value.Checksum && uint64(len(s.Data)) == v.Value.Length &&
 		s.ContentType == v.Value.ContentType && slices.Equal(s.Meta, v.Value.Meta) {
 		return true
 	}
@@ -312,46 +312,46 @@ func (at spot) holds(v kv.Version, id kv.WriteID) bool {
 func (w Writer) writeSingle(
 	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, value func(kv.Version) ([]byte, error),
 ) ([]Fate, error) {
-	at, err := w.look(ctx, key, old)
+	at, err := w.readTarget(ctx, key, old)
 	if err != nil {
 		return nil, err
 	}
-	became := make([]Fate, len(old.Live))
+	results := make([]Fate, len(old.Live))
 	for i, v := range old.Live {
-		became[i] = at.fate(old, v, id)
+		results[i] = at.classifySibling(old, v, id)
 	}
-	if slices.Contains(became, Restored) {
-		instead, err := w.fill(ctx, key, lost(old, became), id, at, value)
-		for i := range became {
-			if became[i] == Restored {
-				became[i] = instead
+	if slices.Contains(results, Restored) {
+		instead, err := w.writeIfAbsent(ctx, key, siblingsToRestore(old, results), id, at, value)
+		for i := range results {
+			if results[i] == Restored {
+				results[i] = instead
 			}
 		}
 		if err != nil {
-			return became, err
+			return results, err
 		}
 	}
-	if slices.Contains(became, There) {
-		err = w.hold(ctx, key, old, at.got)
+	if slices.Contains(results, There) {
+		err = w.ensureOnQuorum(ctx, key, old, at.got)
 	}
-	return became, err
+	return results, err
 }
 
-// lost returns of an old record the siblings that are to be restored.
-func lost(old kv.Record, became []Fate) kv.Record {
+// siblingsToRestore returns of an old record the siblings that are to be restored.
+func siblingsToRestore(old kv.Record, results []Fate) kv.Record {
 	return old.Replace(func(v kv.Version) bool {
 		i := slices.IndexFunc(old.Live, func(o kv.Version) bool { return o.Dot == v.Dot })
-		return became[i] != Restored && !kv.IsNameTail(v)
+		return results[i] != Restored && !kv.IsNameTail(v)
 	})
 }
 
-// fill writes what an old record shows where nothing is, and returns what became of it. The
+// writeIfAbsent writes what an old record shows where nothing is, and returns what became of it. The
 // first item under a key brings back when the key ends.
-func (w Writer) fill(
-	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, at spot, value func(kv.Version) ([]byte, error),
+func (w Writer) writeIfAbsent(
+	ctx context.Context, key kv.Key, old kv.Record, id kv.WriteID, at targetState, value func(kv.Version) ([]byte, error),
 ) (Fate, error) {
 	op := coordinator.Op{Verb: coordinator.VerbSet, Item: coordinator.Item{Kind: key.Kind, Name: key.Item}, Exclusive: true}
-	if v, ok := old.Latest(at.over); ok {
+	if v, ok := old.Latest(at.expiredBefore); ok {
 		data, err := value(v)
 		if errors.Is(err, ErrDamaged) {
 			return Damaged, nil
@@ -371,19 +371,19 @@ func (w Writer) fill(
 		}
 		op.NameTail = string(tail)
 	}
-	if _, added := old.Added(at.over); added {
-		if n, _, err := old.Number(at.over); err == nil { // else what was added does not show
+	if _, added := old.Added(at.expiredBefore); added {
+		if n, _, err := old.Number(at.expiredBefore); err == nil { // else what was added does not show
 			op.Value = []byte(n.String())
 		}
 	}
 	ops := []coordinator.Op{op}
-	if end := w.Own.End(); key.Kind == 0 {
+	if end := w.KeyRecord.End(); key.Kind == 0 {
 		ops[0].Ends = old.End()
-	} else if at.free && end != 0 {
+	} else if at.keyEmpty && end != 0 {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbExpire, Ends: end})
 	}
 	_, err := w.Requests.Edit(ctx, coordinator.Edit{Options: optionsOf(old), Key: key.Own(), Ops: ops, WriteID: id})
-	if told, ok := errors.AsType[*kv.Error](err); ok && told.Code == kv.CodePrecondition && told.Outcome == kv.NotApplied {
+	if kvErr, ok := errors.AsType[*kv.Error](err); ok && kvErr.Code == kv.CodePrecondition && kvErr.Outcome == kv.NotApplied {
 		return Beside, nil // since it was looked for
 	}
 	return Restored, err

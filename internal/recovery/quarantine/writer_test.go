@@ -12,9 +12,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// TestFate: what a restore makes of a value follows from what lives, from what
+// TestClassifySibling: what a restore makes of a value follows from what lives, from what
 // has been seen, and from the clock.
-func TestFate(t *testing.T) {
+func TestClassifySibling(t *testing.T) {
 	now := time.UnixMilli(1_000_000)
 	first, second, other := vclock.Dot{Actor: 1, Counter: 1}, vclock.Dot{Actor: 2, Counter: 1}, vclock.Dot{Actor: 3, Counter: 1}
 	id := kv.NewWriteID(now, func() uint64 { return 7 })
@@ -52,15 +52,15 @@ func TestFate(t *testing.T) {
 		"about to expire":            {sibling: expires(coordinator.MinTTL - 1), want: Expired},
 		"expires later":              {sibling: expires(coordinator.MinTTL), want: Restored},
 	} {
-		if got := fate(c.quarantined, kv.Version{Dot: first, Value: c.sibling}, c.got, now); got != c.want {
+		if got := classifySibling(c.quarantined, kv.Version{Dot: first, Value: c.sibling}, c.got, now); got != c.want {
 			t.Errorf("%s: %s, want %s", name, got, c.want)
 		}
 	}
 }
 
-// TestStands: only what a reader cannot tell from a value, and is shown for as
+// TestIsEquivalent: only what a reader cannot tell from a value, and is shown for as
 // long, stands for it.
-func TestStands(t *testing.T) {
+func TestIsEquivalent(t *testing.T) {
 	value := func(change func(*coordinator.Value)) coordinator.Value {
 		v := coordinator.Value{Data: []byte("milk")}
 		v.Value = kv.Sibling{ContentType: "text/plain", Meta: []kv.Meta{{Name: "a", Value: "b"}}, Expires: 100_000}
@@ -82,12 +82,12 @@ func TestStands(t *testing.T) {
 		"other metadata":        {func(v *coordinator.Value) { v.Value.Meta = nil }, false},
 		"another write, though": {func(v *coordinator.Value) { v.Dot.Actor = 9 }, true},
 	} {
-		if got := stands(value(c.change), same); got != c.want {
+		if got := isEquivalent(value(c.change), same); got != c.want {
 			t.Errorf("%s: %v", name, got)
 		}
 	}
 	forever := value(func(v *coordinator.Value) { v.Value.Expires = 0 })
-	if stands(same, forever) {
+	if isEquivalent(same, forever) {
 		t.Error("what expires stands for what does not")
 	}
 }
@@ -107,8 +107,8 @@ func TestWriteIDsOfARestore(t *testing.T) {
 	}
 }
 
-// by returns who writes at a stamp, as an actor of that number.
-func by(stamp kv.HLC) kv.Author {
+// authorAt returns who writes at a stamp, as an actor of that number.
+func authorAt(stamp kv.HLC) kv.Author {
 	return kv.Author{N: 3, Stamp: stamp, Session: uint64(stamp), Mint: func() vclock.Actor { return vclock.Actor(stamp) }}
 }
 
@@ -116,7 +116,7 @@ func by(stamp kv.HLC) kv.Author {
 func field(stamp kv.HLC, value string) kv.Record {
 	s := kv.Sibling{Kind: kv.KindValue, N: 3, Stamp: stamp, Length: uint64(len(value)), Inline: []byte(value)}
 	s.Checksum = kv.Checksum(s.Inline)
-	r, _ := kv.Record{}.Put(s, nil, uint64(stamp), by(stamp).Mint, time.Time{})
+	r, _ := kv.Record{}.Put(s, nil, uint64(stamp), authorAt(stamp).Mint, time.Time{})
 	return r
 }
 
@@ -125,12 +125,12 @@ func field(stamp kv.HLC, value string) kv.Record {
 func TestWriteSingle(t *testing.T) {
 	key := kv.Key{Bucket: "b", Name: "k"}
 	item := key.Of(kv.ItemHash, "f")
-	counter, _, _ := kv.Record{}.Add(kv.Number{Whole: 5}, by(5))
-	counter, _, _ = counter.Add(kv.Number{Whole: 7}, by(6))
+	counter, _, _ := kv.Record{}.Add(kv.Number{Whole: 5}, authorAt(5))
+	counter, _, _ = counter.Add(kv.Number{Whole: 7}, authorAt(6))
 	both := field(5, "old").Merge(field(6, "late"))
-	added, _, _ := field(5, "10").Add(kv.Number{Whole: 7}, by(6))
-	ended, _ := kv.Record{}.Expire(1<<41, by(4))
-	over, _ := kv.Record{}.Expire(1000, by(4))
+	added, _, _ := field(5, "10").Add(kv.Number{Whole: 7}, authorAt(6))
+	ended, _ := kv.Record{}.Expire(1<<41, authorAt(4))
+	over, _ := kv.Record{}.Expire(1000, authorAt(4))
 	shown := func(stamp kv.HLC, value string) coordinator.Shown {
 		return coordinator.Shown{There: true, Data: []byte(value), Stamp: stamp}
 	}
@@ -163,11 +163,11 @@ func TestWriteSingle(t *testing.T) {
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
-			asked := &requests{got: coordinator.Got{Token: vclock.Token{Seen: c.seen}}, errs: []error{c.err}}
+			asked := &fakeRequests{got: coordinator.Got{Token: vclock.Token{Seen: c.seen}}, errs: []error{c.err}}
 			if asked.looked.Own = c.shown; c.key.Kind != 0 {
 				asked.looked = coordinator.Looked{Items: []coordinator.Shown{c.shown}}
 			}
-			w := Writer{Requests: asked, Now: time.Now, Own: c.own}
+			w := Writer{Requests: asked, Now: time.Now, KeyRecord: c.own}
 			got, err := w.Write(t.Context(), c.key, c.old, kv.NewWriteID(time.Now(), rand.Uint64),
 				func(v kv.Version) ([]byte, error) { return v.Value.Inline, nil })
 			if err != nil || !slices.Equal(got, c.want) {
@@ -186,10 +186,10 @@ func TestWriteSingle(t *testing.T) {
 	}
 }
 
-// TestSingleStays: what could not be read, or not be written for sure, is not given up.
-func TestSingleStays(t *testing.T) {
+// TestWriteSingleFailures: what could not be read, or not be written for sure, is not given up.
+func TestWriteSingleFailures(t *testing.T) {
 	item := kv.Key{Bucket: "b", Name: "k"}.Of(kv.ItemHash, "f")
-	asked := &requests{errs: []error{&kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown}}}
+	asked := &fakeRequests{errs: []error{&kv.Error{Code: kv.CodeTimeout, Outcome: kv.Unknown}}}
 	asked.looked.Items = make([]coordinator.Shown, 1)
 	w := Writer{Requests: asked, Now: time.Now}
 	for _, c := range []struct {
@@ -205,16 +205,16 @@ func TestSingleStays(t *testing.T) {
 	}
 }
 
-// TestValueEndsWithItsKey: what was said of the end of a key holds for the value that comes
+// TestValueExpiresWithItsKey: what was said of the end of a key holds for the value that comes
 // back, and no longer for one that has ended.
-func TestValueEndsWithItsKey(t *testing.T) {
+func TestValueExpiresWithItsKey(t *testing.T) {
 	now := time.UnixMilli(1 << 40)
 	for _, c := range []struct {
 		left time.Duration
 		want []Fate
 	}{{time.Hour, []Fate{Restored, Nothing}}, {-time.Hour, []Fate{Expired, Nothing}}} {
-		old, _ := field(5, "old").Expire(now.Add(c.left).UnixMilli(), by(6))
-		asked := &requests{errs: []error{nil}}
+		old, _ := field(5, "old").Expire(now.Add(c.left).UnixMilli(), authorAt(6))
+		asked := &fakeRequests{errs: []error{nil}}
 		w := Writer{Requests: asked, Now: func() time.Time { return now }}
 		got, err := w.Write(t.Context(), kv.Key{Bucket: "b", Name: "k"}, old, kv.NewWriteID(now, rand.Uint64),
 			func(v kv.Version) ([]byte, error) { return v.Value.Inline, nil })
