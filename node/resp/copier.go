@@ -193,11 +193,8 @@ func (c Copier) run(ctx context.Context, key kv.Key, name string, words ...[]byt
 	if err == nil {
 		answer, _, _, err = opened(answer)
 	}
-	if err == nil && (len(answer) == 0 || answer[0] > 1) { // it is that to an unknown command
-		err = &kv.Error{
-			Code: kv.CodeNotReady, Outcome: kv.NotApplied,
-			Message: "an owner of the key runs the previous release, which copies none: upgrade all members first, see starling status",
-		}
+	if err == nil && len(answer) == 0 {
+		err = wire.ErrBadValue
 	}
 	return answer, err
 }

@@ -12,12 +12,17 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
+// limitedPrograms allows 16 concurrent procedures per key, and cannot run any.
+type limitedPrograms struct{ Programs }
+
+func (limitedPrograms) ProgramsPerKey() int { return 16 }
+
 // Whoever waits for a busy key takes no place from others, and is refused in good time.
 func TestTurns(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var counted atomic.Int32
 		s := &Server{Options: Options{Enter: func() error { counted.Add(1); return nil }, Leave: func() { counted.Add(-1) }}, base: t.Context()}
-		s.Programs = outdated{}
+		s.Programs = limitedPrograms{}
 		end := make(chan struct{})
 		run := func(key string, entered bool, send func() error) error {
 			c := &call{server: s, ctx: t.Context(), entered: entered}
@@ -58,7 +63,7 @@ func TestTurns(t *testing.T) {
 // Commands that came with others count all the while: few of them may wait.
 func TestTurnsOfManyCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := &Server{Options: Options{Programs: outdated{}}, base: t.Context()}
+		s := &Server{Options: Options{Programs: limitedPrograms{}}, base: t.Context()}
 		ctx, stop := context.WithCancel(t.Context())
 		var all sync.WaitGroup
 		var refused atomic.Int32
