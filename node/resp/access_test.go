@@ -225,7 +225,7 @@ func TestRightsOfCommands(t *testing.T) {
 			of.give(t, text, g)
 			c := &client{server: s, raw: near{}, bucket: s.Buckets[0], visitor: s.Gate.Visitor()}
 			c.visitor.Show([]byte(text))
-			if err := (&call{client: c, server: s, args: [][]byte{[]byte(name)}}).may(cmd, c.bucket); (err == nil) != g.May(need, bucket) {
+			if err := newTestCall(c, []byte(name)).may(cmd, c.bucket); (err == nil) != g.May(need, bucket) {
 				t.Errorf("%s by %v: %v", name, g, err)
 			}
 		}

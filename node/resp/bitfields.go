@@ -17,7 +17,7 @@ type field struct {
 const errFieldType = failure("ERR Invalid bitfield type. Use something like i16 u8. Note that u64 is not supported but i64 is.")
 
 // fieldAt reads a type and an offset.
-func (c *call) fieldAt(i int) (f field, err error) {
+func (c *Call) fieldAt(i int) (f field, err error) {
 	kind := lower(c.args[i])
 	width, err := parseInteger([]byte(strings.TrimLeft(kind, "iu")))
 	if f.signed = strings.HasPrefix(kind, "i"); len(kind) < 2 || err != nil || width < 1 || width > 64 || width == 64 && !f.signed ||
@@ -90,7 +90,7 @@ func (op fieldOp) fits() (n int64, ok bool) {
 }
 
 //nolint:gocognit // it reads one word after the other
-func (c *call) fieldOps() (ops []fieldOp, err error) {
+func (c *Call) fieldOps() (ops []fieldOp, err error) {
 	overflow := "wrap"
 	for i := 2; i < len(c.args); {
 		op := fieldOp{verb: lower(c.args[i]), overflow: overflow}
@@ -124,7 +124,7 @@ func (c *call) fieldOps() (ops []fieldOp, err error) {
 	return ops, nil
 }
 
-func bitField(c *call) error {
+func bitField(c *Call) error {
 	ops, err := c.fieldOps()
 	if err != nil {
 		return err
@@ -139,7 +139,7 @@ func bitField(c *call) error {
 }
 
 // fields answers the operations, and returns what they make of the value.
-func (c *call) fields(ops []fieldOp, value []byte) []byte {
+func (c *Call) fields(ops []fieldOp, value []byte) []byte {
 	var written int64 // the end of the last field that is written, in bits
 	for _, op := range ops {
 		if op.verb != "get" {

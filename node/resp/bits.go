@@ -46,7 +46,7 @@ const (
 	maxBit       = 1<<32 - 1
 )
 
-func (c *call) valueOf(i int) ([]byte, error) {
+func (c *Call) valueOf(i int) ([]byte, error) {
 	got, err := c.look(coordinator.Look{Key: c.key(i)}, 0)
 	return got.Own.Data, err
 }
@@ -77,7 +77,7 @@ func putBits(value []byte, offset int64, width int, n uint64) {
 	}
 }
 
-func (c *call) bitOffset(i int) (int64, error) {
+func (c *Call) bitOffset(i int) (int64, error) {
 	offset, err := c.integer(i)
 	if err != nil || offset < 0 || offset > maxBit {
 		return 0, errBitOffset
@@ -85,7 +85,7 @@ func (c *call) bitOffset(i int) (int64, error) {
 	return offset, nil
 }
 
-func getBit(c *call) error {
+func getBit(c *Call) error {
 	offset, err := c.bitOffset(2)
 	if err != nil {
 		return err
@@ -95,7 +95,7 @@ func getBit(c *call) error {
 	return err
 }
 
-func setBit(c *call) error {
+func setBit(c *Call) error {
 	offset, err := c.bitOffset(2)
 	if err != nil {
 		return err
@@ -119,7 +119,7 @@ func setBit(c *call) error {
 }
 
 // stretch reads from the i-th word on which bits are meant: from first up to end.
-func (c *call) stretch(i int, value []byte) (first, end int64, err error) {
+func (c *Call) stretch(i int, value []byte) (first, end int64, err error) {
 	unit, places := int64(8), len(value)
 	if i+2 < len(c.args) {
 		switch {
@@ -146,7 +146,7 @@ func (c *call) stretch(i int, value []byte) (first, end int64, err error) {
 	return from * unit, max(from, to+1) * unit, err
 }
 
-func countBits(c *call) error {
+func countBits(c *Call) error {
 	if len(c.args) == 3 {
 		return errSyntax
 	}
@@ -163,7 +163,7 @@ func countBits(c *call) error {
 	return err
 }
 
-func findBit(c *call) error {
+func findBit(c *Call) error {
 	bit, err := c.integer(2)
 	if err != nil || bit != 0 && bit != 1 {
 		return failf("The bit argument must be 1 or 0.")
@@ -194,7 +194,7 @@ func findBit(c *call) error {
 	return nil
 }
 
-func bitOp(c *call) error {
+func bitOp(c *Call) error {
 	op, sources := lower(c.args[1]), c.args[3:]
 	if !slices.Contains([]string{"and", "or", "xor", "not"}, op) {
 		return errSyntax

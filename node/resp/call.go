@@ -9,9 +9,10 @@ import (
 	"strconv"
 	"strings"
 
+	"go.uber.org/zap"
+
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // KV carries the operations out that commands are made of. That of a connection is the
@@ -28,45 +29,92 @@ type KV interface {
 	List(ctx context.Context, l coordinator.List) (coordinator.Listed, error)
 }
 
-// call is one command under way. Its handler answers by the methods of reply, or returns
-// an error: what it has answered before does not count then.
-type call struct {
+// Session is the environment in which a command runs: either a client's connection, or a procedure at the key's
+// home (the replica that orders the key's writes). Handlers use only this interface, so the same handler serves both.
+type Session interface {
+	Storage
+
+	// Bucket returns the bucket that holds the selected database.
+	Bucket() string
+	// options returns the quorum and durability options for requests to the bucket.
+	options() coordinator.Options
+	// homed reports whether commands can be forwarded to the homes of the bucket's keys. It is false in a procedure.
+	homed() bool
+	// hasOldMember reports whether a cluster member runs release 0.3. It is false in a procedure.
+	hasOldMember() bool
+	// Reserve accounts for n bytes of memory until the reply is sent. It returns an error if that exceeds the limit.
+	Reserve(n int) error
+	// runAtOwner runs a command as a procedure at the key's home and returns the encoded reply. In a bucket without
+	// homes, a replica runs the procedure under a lease. It must not be called from a procedure.
+	runAtOwner(key kv.Key, args ...[]byte) ([]byte, error)
+	// each calls do for each i below n, concurrently if the session allows that, and returns the first error. The
+	// function must use the Call that it is given for its requests, and must not write a reply.
+	each(n int, do func(one *Call, i int) error) error
+	// publish sends pub/sub messages, given as alternating channels and payloads, and returns the number of receivers.
+	// A procedure defers its messages until its writes are stored, and returns 0.
+	publish(messages [][]byte) int64
+	// Eval runs the current command, which must be EVAL or one of its variants.
+	Eval() error
+}
+
+// Storage is the part of a [Session] that reads and writes keys.
+type Storage interface {
+	// data returns the store, for requests that are not batched with those of other commands.
+	data() KV
+	// askLook reads a key. On a connection, the request may be batched with those of other pipelined commands.
+	askLook(query coordinator.Look) (coordinator.Looked, error)
+	// askEdit changes a key atomically. On a connection, the request may be batched with those of other pipelined commands.
+	askEdit(mutation coordinator.Edit) (coordinator.Edited, error)
+	// clear removes all collection items of a key, and returns a positive count if there were any. Outside a procedure
+	// this takes several writes and is not atomic.
+	clear(key kv.Key) (removed int, err error)
+}
+
+// Env holds the dependencies that all commands of a server or an executor share.
+type Env struct {
+	Table    *table
+	Clock    *kv.Clock
+	Log      *zap.Logger
+	MaxValue int // size limit of a value, in bytes
+	// ListOptions are the quorum options for listing the keys of a bucket.
+	ListOptions coordinator.Options
+	// EnsureBucket creates a bucket unless it exists. It must not be called from a procedure.
+	EnsureBucket func(ctx context.Context, name string) error
+}
+
+// Call is one command in progress. Its handler either writes a reply or returns an error. An error replaces
+// anything that the handler has already written.
+type Call struct {
 	*reply
+	Session
 
-	ctx context.Context //nolint:containedctx // of the one command
-	kv  KV
-	// args are the words of the command, its name too. They are gone when the handler has
-	// returned: what outlives it is copied, as key, word and value do.
-	args    [][]byte
-	server  *Server
-	client  *client
-	entered bool       // it may be done, and was counted in: see [Options.Enter]
-	outside bool       // it was counted out again: see [call.awaitTurn]
-	queued  bool       // it waited for EXEC, and waits for nothing else
-	failed  error      // why it was not done
-	begun   int64      // see now
-	strand  *strand    // on which it runs; nil: on a goroutine
-	runner  *execution // nil, unless this is an owner of the key, and kv a draft of it
+	Env *Env
+	ctx context.Context
+	// args holds the command name and its arguments. The bytes are valid only until the handler returns.
+	args [][]byte
+	// InProcedure reports whether the command runs in a procedure. It then has exclusive access to its keys, and its
+	// writes are buffered and stored atomically.
+	InProcedure bool
 
-	scripts []*lua.Script // see [call.noteScripts]
+	begun int64 // time of the command in Unix milliseconds; 0 until it is first needed
 }
 
 // key returns the key that the i-th word names.
-func (c *call) key(i int) kv.Key { return kv.Key{Bucket: c.client.bucket, Name: string(c.args[i])} }
+func (c *Call) key(i int) kv.Key { return kv.Key{Bucket: c.Bucket(), Name: string(c.args[i])} }
 
 // word returns the i-th word.
-func (c *call) word(i int) string { return string(c.args[i]) }
+func (c *Call) word(i int) string { return string(c.args[i]) }
 
 // value returns a copy of the i-th word.
-func (c *call) value(i int) []byte { return bytes.Clone(c.args[i]) }
+func (c *Call) value(i int) []byte { return bytes.Clone(c.args[i]) }
 
 // is reports whether the i-th word is an option, in whatever case.
-func (c *call) is(i int, option string) bool {
+func (c *Call) is(i int, option string) bool {
 	return i < len(c.args) && len(c.args[i]) == len(option) && strings.EqualFold(string(c.args[i]), option)
 }
 
 // integer reads the i-th word.
-func (c *call) integer(i int) (int64, error) { return parseInteger(c.args[i]) }
+func (c *Call) integer(i int) (int64, error) { return parseInteger(c.args[i]) }
 
 // parseInteger reads a whole number in the one form that a Redis takes: without a plus or a zero
 // before its digits.
@@ -80,7 +128,7 @@ func parseInteger(word []byte) (int64, error) {
 }
 
 // float reads the i-th word.
-func (c *call) float(i int) (float64, error) { return parseFloat(c.args[i]) }
+func (c *Call) float(i int) (float64, error) { return parseFloat(c.args[i]) }
 
 func parseFloat(word []byte) (float64, error) {
 	text := string(word)
@@ -95,7 +143,7 @@ func parseFloat(word []byte) (float64, error) {
 }
 
 // fraction reads the i-th word, which is added to a number.
-func (c *call) fraction(i int) (float64, error) {
+func (c *Call) fraction(i int) (float64, error) {
 	f, err := c.float(i)
 	if math.IsInf(f, 0) {
 		err = errInfinite
@@ -103,41 +151,19 @@ func (c *call) fraction(i int) (float64, error) {
 	return f, err
 }
 
-// options are those of all requests of the port, but for what the bucket of the database says
-// itself. One with homes has one n, and stores with a quorum.
-func (c *call) options() coordinator.Options {
-	o := c.server.options
-	if c.server.Properties == nil { // an owner has been told by who sent the program
-		return o
-	}
-	e, _ := c.server.Properties.Table().Get(c.client.bucket)
-	if e.N != 0 || e.Homed {
-		o.N = 0
-	}
-	if e.R != "" {
-		o.R = coordinator.Count{}
-	}
-	if e.W != "" {
-		o.W = coordinator.Count{}
-	} else if e.Homed {
-		o.W = c.server.writesHomed(&e)
-	}
-	return o
-}
-
 // look reads what stands under a key. If nothing of what is asked for shows, and the key
 // has other kinds alone, that is an error.
-func (c *call) look(l coordinator.Look, kind kv.ItemKind) (coordinator.Looked, error) {
-	return c.lookWithin(l, kind, &room{client: c.client})
+func (c *Call) look(l coordinator.Look, kind kv.ItemKind) (coordinator.Looked, error) {
+	return c.lookWithin(l, kind, &room{Session: c.Session})
 }
 
 // lookWithin is look with the room that counts the memory of the values.
-func (c *call) lookWithin(l coordinator.Look, kind kv.ItemKind, held *room) (coordinator.Looked, error) {
+func (c *Call) lookWithin(l coordinator.Look, kind kv.ItemKind, held *room) (coordinator.Looked, error) {
 	l.Options, l.Kinds = c.options(), true
 	if len(l.Ranges) == 0 { // pages are bounded, and counted by who reads them
 		l.Room = held
 	}
-	got, err := c.askLook(&l)
+	got, err := c.askLook(l)
 	if err == nil {
 		err = held.Reserve(valuesOf(&got))
 	}
@@ -153,8 +179,8 @@ func (c *call) lookWithin(l coordinator.Look, kind kv.ItemKind, held *room) (coo
 // room holds the bytes of the values that one look reads until the answers are sent. It is
 // asked before large ones are read.
 type room struct {
-	client *client
-	held   int
+	Session Session
+	held    int
 	// smallOnly refuses a large value with a [largeValueError].
 	smallOnly bool
 }
@@ -167,7 +193,7 @@ func (r *room) Reserve(n int) error {
 	if r.smallOnly && n >= largeValue {
 		return largeValueError(n)
 	}
-	if err := r.client.hold(n - r.held); err != nil {
+	if err := r.Session.Reserve(n - r.held); err != nil {
 		return err
 	}
 	r.held = n

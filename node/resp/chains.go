@@ -21,7 +21,7 @@ const headName = "head"
 type row struct {
 	*chunklist.Chain
 
-	call  *call
+	call  *Call
 	key   kv.Key
 	kind  kv.ItemKind
 	there bool // in the cluster
@@ -38,7 +38,7 @@ func (r *row) item(number uint64) coordinator.Item {
 }
 
 // row opens the chain under a key, which is empty if there is none.
-func (c *call) row(key kv.Key, kind kv.ItemKind) (*row, error) {
+func (c *Call) row(key kv.Key, kind kv.ItemKind) (*row, error) {
 	got, err := c.look(coordinator.Look{Key: key, Items: []coordinator.Item{{Kind: kind, Name: headName}}}, kind)
 	if err != nil {
 		return nil, err
@@ -86,7 +86,7 @@ const clearsOn = "more"
 
 // clearAtHome has the home of a key remove all that stands under it. Long lists and streams are empty
 // after the first step, and gone after some.
-func (c *call) clearAtHome(key kv.Key) (removed int, err error) {
+func (c *Call) clearAtHome(key kv.Key) (removed int, err error) {
 	for {
 		answer, err := c.runAtOwner(key, []byte(programClear), []byte(key.Name))
 		if err == nil && isError(answer) { // the key is too large for one step
@@ -103,24 +103,30 @@ func (c *call) clearAtHome(key kv.Key) (removed int, err error) {
 
 // clear does a step of [call.clearAtHome].
 func (e *execution) clear(ctx context.Context, name []byte) (answer []byte, failed bool, err error) {
-	e.steps, e.rests = true, false
-	defer func() { e.steps = false }()
+	e.clearing = &ClearProgress{}
+	defer func() { e.clearing = nil }()
 	answer, failed, err = e.do(ctx, program{args: [][]byte{[]byte("del"), name}})
-	if err == nil && !failed && e.rests {
+	if err == nil && !failed && e.clearing.Unfinished {
 		answer = []byte(clearsOn)
 	}
 	return answer, failed, err
 }
 
-// clearHere removes the items under a key, at its home.
-func (c *call) clearHere(key kv.Key) (removed int, err error) {
+// ClearProgress tracks one round of a DEL that may remove a long list or stream in several atomic rounds.
+type ClearProgress struct {
+	Unfinished bool // chunks remain, so another round is needed
+}
+
+// ClearItems removes all collection items of a key from within a procedure. If progress is not nil, it may leave part
+// of a long list or stream for a later round, and records that in progress.
+func ClearItems(c *Call, key kv.Key, progress *ClearProgress) (removed int, err error) {
 	for _, kind := range []kv.ItemKind{kv.ItemList, kv.ItemStream} {
 		r, err := c.row(key, kind)
 		if errors.Is(err, errWrongType) || err == nil && !r.there {
 			continue
 		}
 		if err == nil {
-			err = r.clear()
+			err = r.clear(progress)
 		}
 		if err != nil {
 			return removed, err
@@ -133,27 +139,29 @@ func (c *call) clearHere(key kv.Key) (removed int, err error) {
 
 // clear removes the chain. A DEL of its own removes a long one in several steps. The consumer groups of a stream go first:
 // without the head of the stream, no later step would find them.
-func (r *row) clear() (err error) {
-	runner, swept := r.call.runner, 0
+func (r *row) clear(progress *ClearProgress) (err error) {
+	swept := 0
 	if r.kind == kv.ItemStream {
 		if swept, err = r.sweep(groupsPrefix); err != nil {
 			return err
 		}
 	}
 	long := swept == chunklist.MostGone || swept+r.Chunks() > chunklist.MostGone
-	if long && !runner.steps {
+	if long && progress == nil {
 		_, err = r.call.data().Clear(r.call.ctx, coordinator.Edit{Options: r.call.options(), Key: r.key}, r.kind)
 		return err
 	}
 	if long && swept > 0 {
-		runner.rests = true
+		progress.Unfinished = true
 		return nil
 	}
 	r.Note = nil
 	if err = r.Trim(0, 0); err == nil {
 		err = r.store()
 	}
-	runner.rests = runner.rests || r.Rests()
+	if progress != nil && r.Rests() {
+		progress.Unfinished = true
+	}
 	return err
 }
 

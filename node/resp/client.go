@@ -147,12 +147,6 @@ const errProgramMemory = failure("OOM a command or transaction that runs at the 
 
 // hold makes room for so many bytes until the answers are sent.
 func (c *client) hold(n int) error {
-	if c.conn == nil {
-		if c.held.Add(int64(n)) > heldByProgram {
-			return errProgramMemory
-		}
-		return nil
-	}
 	err := c.server.reserve(n)
 	if err == nil {
 		c.held.Add(int64(n))

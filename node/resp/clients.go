@@ -261,7 +261,7 @@ func (c *client) wants() bool {
 }
 
 // accept answers that all is done where there is nothing to do.
-func accept(c *call) error {
+func accept(c *Call) error {
 	c.ok()
 	return nil
 }

@@ -25,7 +25,7 @@ type combining struct {
 }
 
 // combining reads the words. Only where scores are combined may the words say how.
-func (c *call) combining(scores bool) (a combining, err error) {
+func (c *Call) combining(scores bool) (a combining, err error) {
 	i, err := c.combined(&a)
 	if err != nil {
 		return a, err
@@ -57,7 +57,7 @@ func (c *call) combining(scores bool) (a combining, err error) {
 }
 
 // combined reads which sets are combined, and where the answer goes. It returns where the options begin.
-func (c *call) combined(a *combining) (rest int, err error) {
+func (c *Call) combined(a *combining) (rest int, err error) {
 	count := 1
 	if strings.HasSuffix(lower(c.args[0]), "store") {
 		into := c.key(1)
@@ -70,8 +70,8 @@ func (c *call) combined(a *combining) (rest int, err error) {
 var aggregates = map[string]func(a, b float64) float64{"sum": sum, "min": math.Min, "max": math.Max}
 
 // scoresOf returns the members of a sorted set or a set, with their scores.
-func (c *call) scoresOf(name []byte) (map[string]float64, error) {
-	key := kv.Key{Bucket: c.client.bucket, Name: string(name)}
+func (c *Call) scoresOf(name []byte) (map[string]float64, error) {
+	key := kv.Key{Bucket: c.Bucket(), Name: string(name)}
 	members, err := c.list(key, coordinator.Range{Kind: kv.ItemZSet}, false)
 	score := scoreOf
 	if errors.Is(err, errWrongType) {
@@ -86,7 +86,7 @@ func (c *call) scoresOf(name []byte) (map[string]float64, error) {
 }
 
 // weighed returns the scores of each set, times its weight.
-func (c *call) weighed(a *combining) ([]map[string]float64, error) {
+func (c *Call) weighed(a *combining) ([]map[string]float64, error) {
 	sets := make([]map[string]float64, len(a.names))
 	for i, name := range a.names {
 		var err error
@@ -102,9 +102,9 @@ func (c *call) weighed(a *combining) ([]map[string]float64, error) {
 	return sets, nil
 }
 
-func zunion(c *call) error { return c.answerCombined(true, uniteScores) }
-func zinter(c *call) error { return c.answerCombined(true, intersectScores) }
-func zdiff(c *call) error  { return c.answerCombined(false, subtractScores) }
+func zunion(c *Call) error { return c.answerCombined(true, uniteScores) }
+func zinter(c *Call) error { return c.answerCombined(true, intersectScores) }
+func zdiff(c *Call) error  { return c.answerCombined(false, subtractScores) }
 
 // scoreMerger merges a sorted set into the result so far, which it may change. Its cost depends only on the size of other.
 type scoreMerger func(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64
@@ -143,7 +143,7 @@ func has(set map[string]float64, member string) bool {
 
 // answerCombined answers the first set, into which all others are taken one after the other. The
 // command may store that in place of a key.
-func (c *call) answerCombined(scores bool, merge scoreMerger) error {
+func (c *Call) answerCombined(scores bool, merge scoreMerger) error {
 	a, err := c.combining(scores)
 	if err != nil {
 		return err
@@ -172,7 +172,7 @@ func (c *call) answerCombined(scores bool, merge scoreMerger) error {
 	return nil
 }
 
-func zintercard(c *call) error {
+func zintercard(c *Call) error {
 	names, rest, err := c.counted(1)
 	if err != nil {
 		return err

@@ -9,32 +9,32 @@ import (
 
 var connectionCommands = []command{
 	{
-		name: "auth", syntax: "[username] password", arity: -2, flags: fast | noAuth | noScript, run: authenticate,
+		name: "auth", syntax: "[username] password", arity: -2, flags: fast | noAuth | noScript, run: onConnection(authenticate),
 		summary: "Says who the client is.", differs: "The password is a token of the cluster. The user name means nothing.",
 	},
 	{
 		name: "client", arity: -2, summary: "Is about connections.",
 		subs: []command{
-			{name: "getname", arity: 2, flags: noScript, run: clientName, summary: "Returns the name of the connection."},
-			{name: "id", arity: 2, flags: noScript, run: clientID, summary: "Returns the number of the connection."},
+			{name: "getname", arity: 2, flags: noScript, run: onConnection(clientName), summary: "Returns the name of the connection."},
+			{name: "id", arity: 2, flags: noScript, run: onConnection(clientID), summary: "Returns the number of the connection."},
 			helpSub(),
-			{name: "info", arity: 2, flags: noScript, run: clientInfo, summary: "Describes the connection."},
+			{name: "info", arity: 2, flags: noScript, run: onConnection(clientInfo), summary: "Describes the connection."},
 			{
 				name: "kill", syntax: "ip:port | [ID client-id] [ADDR ip:port] [LADDR ip:port] [SKIPME YES | NO]", arity: -3,
-				flags: noScript | admin, run: kill,
+				flags: noScript | admin, run: onConnection(kill),
 				summary: "Closes connections of the node.",
 			},
 			{
-				name: "list", syntax: "[TYPE type] [ID client-id [client-id ...]]", arity: -2, flags: noScript | admin, run: listClients,
+				name: "list", syntax: "[TYPE type] [ID client-id [client-id ...]]", arity: -2, flags: noScript | admin, run: onConnection(listClients),
 				summary: "Describes the connections of the node.",
 			},
 			{name: "no-evict", syntax: "ON | OFF", arity: 3, flags: noScript, run: accept, summary: "Does nothing: nobody is evicted."},
 			{name: "no-touch", syntax: "ON | OFF", arity: 3, flags: noScript, run: accept, summary: "Does nothing: nothing is evicted."},
-			{name: "reply", syntax: "ON | OFF | SKIP", arity: 3, flags: noScript, run: silence, summary: "Says whether commands are answered."},
-			{name: "setinfo", syntax: "LIB-NAME name | LIB-VER version", arity: 4, flags: noScript, run: setLibrary, summary: "Names the library."},
-			{name: "setname", syntax: "name", arity: 3, flags: noScript, run: setName, summary: "Names the connection."},
+			{name: "reply", syntax: "ON | OFF | SKIP", arity: 3, flags: noScript, run: onConnection(silence), summary: "Says whether commands are answered."},
+			{name: "setinfo", syntax: "LIB-NAME name | LIB-VER version", arity: 4, flags: noScript, run: onConnection(setLibrary), summary: "Names the library."},
+			{name: "setname", syntax: "name", arity: 3, flags: noScript, run: onConnection(setName), summary: "Names the connection."},
 			{
-				name: "unblock", syntax: "client-id [TIMEOUT | ERROR]", arity: -3, flags: noScript | admin, run: unblock,
+				name: "unblock", syntax: "client-id [TIMEOUT | ERROR]", arity: -3, flags: noScript | admin, run: onConnection(unblock),
 				summary: "Has a client of the node wait no more.",
 			},
 		},
@@ -45,7 +45,7 @@ var connectionCommands = []command{
 	},
 	{
 		name: "hello", syntax: "[protover [AUTH username password] [SETNAME clientname]]", arity: -1,
-		flags: fast | noAuth | noScript, run: hello,
+		flags: fast | noAuth | noScript, run: onConnection(hello),
 		summary: "Chooses the protocol, and tells of the server.",
 	},
 	{
@@ -53,15 +53,15 @@ var connectionCommands = []command{
 		summary: "Answers PONG, or the message.",
 	},
 	{
-		name: "quit", arity: -1, flags: fast | noAuth | noScript | noMulti, run: quit,
+		name: "quit", arity: -1, flags: fast | noAuth | noScript | noMulti, run: onConnection(quit),
 		summary: "Closes the connection.",
 	},
 	{
-		name: "reset", arity: 1, flags: fast | noAuth | noScript | noMulti, run: reset,
+		name: "reset", arity: 1, flags: fast | noAuth | noScript | noMulti, run: onConnection(reset),
 		summary: "Makes the connection as it was at its beginning.",
 	},
 	{
-		name: "select", syntax: "index", arity: 2, flags: fast | session, run: selectDB,
+		name: "select", syntax: "index", arity: 2, flags: fast | session, run: onConnection(selectDB),
 		summary: "Chooses the database, which is a bucket.",
 	},
 }
@@ -154,8 +154,8 @@ func (c *call) welcome() {
 	c.array(0)
 }
 
-func ping(c *call) error {
-	if !c.resp3 && c.client.listening() > 0 && len(c.args) < 3 { // it awaits messages
+func ping(c *Call) error {
+	if own, ok := c.Session.(*call); ok && !c.resp3 && own.client.listening() > 0 && len(c.args) < 3 { // it awaits messages
 		c.texts([]string{"pong", string(slices.Concat(c.args[1:]...))})
 		return nil
 	}
@@ -170,7 +170,7 @@ func ping(c *call) error {
 	return nil
 }
 
-func echo(c *call) error {
+func echo(c *Call) error {
 	c.bulk(c.args[1])
 	return nil
 }

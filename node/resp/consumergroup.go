@@ -148,7 +148,7 @@ func (g *consumerGroup) holdOwnerNames(entries []pending) error {
 	for i := range entries {
 		size += len(g.owner(&entries[i]).name)
 	}
-	return g.call.client.hold(size)
+	return g.call.Reserve(size)
 }
 
 // pendingByConsumer returns the oldest pending entries of each consumer, up to limit each, by consumer number. It walks

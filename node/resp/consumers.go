@@ -72,7 +72,7 @@ func noKeyOrGroup(key kv.Key, name string) failure {
 }
 
 // namedGroup opens the stream at position i, and the group whose name follows. The group is nil if it does not exist.
-func (c *call) namedGroup(i int) (*stream, *consumerGroup, error) {
+func (c *Call) namedGroup(i int) (*stream, *consumerGroup, error) {
 	s, err := c.stream(c.key(i))
 	if err != nil {
 		return nil, nil, err
@@ -82,7 +82,7 @@ func (c *call) namedGroup(i int) (*stream, *consumerGroup, error) {
 }
 
 // group opens the group of a command such as XCLAIM.
-func (c *call) group() (*consumerGroup, error) {
+func (c *Call) group() (*consumerGroup, error) {
 	s, g, err := c.namedGroup(1)
 	if err == nil && g == nil {
 		err = noKeyOrGroup(s.key, c.word(2))
@@ -91,7 +91,7 @@ func (c *call) group() (*consumerGroup, error) {
 }
 
 // subGroup opens the group of a subcommand. noKey is the error if the stream does not exist.
-func (c *call) subGroup(noKey error) (*consumerGroup, error) {
+func (c *Call) subGroup(noKey error) (*consumerGroup, error) {
 	s, g, err := c.namedGroup(2)
 	switch {
 	case err != nil || g != nil:
@@ -103,12 +103,12 @@ func (c *call) subGroup(noKey error) (*consumerGroup, error) {
 }
 
 // subSyntax is the error for options that a subcommand does not take.
-func (c *call) subSyntax(parent string) error {
+func (c *Call) subSyntax(parent string) error {
 	return failf("unknown subcommand or wrong number of arguments for '%.128s'. Try %s HELP.", c.args[1], parent)
 }
 
 // groupOptions reads the options of XGROUP CREATE and SETID.
-func (c *call) groupOptions() (counted int64, makes bool, err error) {
+func (c *Call) groupOptions() (counted int64, makes bool, err error) {
 	counted = unknownCount
 	for i := 5; i < len(c.args) && err == nil; i++ {
 		switch {
@@ -139,7 +139,7 @@ func (s *stream) position(word []byte) (streamID, error) {
 	return parseStreamID(word, 0)
 }
 
-func createGroup(c *call) error {
+func createGroup(c *Call) error {
 	counted, makes, err := c.groupOptions()
 	if err != nil {
 		return err
@@ -172,7 +172,7 @@ func createGroup(c *call) error {
 	return c.moveGroup(g, counted)
 }
 
-func setGroupID(c *call) error {
+func setGroupID(c *Call) error {
 	counted, _, err := c.groupOptions()
 	if err != nil {
 		return err
@@ -184,7 +184,7 @@ func setGroupID(c *call) error {
 	return c.moveGroup(g, counted)
 }
 
-func (c *call) moveGroup(g *consumerGroup, counted int64) (err error) {
+func (c *Call) moveGroup(g *consumerGroup, counted int64) (err error) {
 	if g.delivered, err = g.stream.position(c.args[4]); err != nil {
 		return err
 	}
@@ -194,7 +194,7 @@ func (c *call) moveGroup(g *consumerGroup, counted int64) (err error) {
 }
 
 // destroyGroup removes as many records of the group as one step takes. No head refers to the rest, which goes with the key.
-func destroyGroup(c *call) error {
+func destroyGroup(c *Call) error {
 	s, g, err := c.namedGroup(2)
 	if err == nil && !s.there() {
 		err = errGroupNeedsKey
@@ -209,7 +209,7 @@ func destroyGroup(c *call) error {
 	return s.store()
 }
 
-func createConsumer(c *call) error {
+func createConsumer(c *Call) error {
 	g, err := c.subGroup(errGroupNeedsKey)
 	if err != nil {
 		return err
@@ -224,7 +224,7 @@ func createConsumer(c *call) error {
 	return g.store()
 }
 
-func deleteConsumer(c *call) error {
+func deleteConsumer(c *Call) error {
 	g, err := c.subGroup(errGroupNeedsKey)
 	if err != nil {
 		return err
@@ -246,7 +246,7 @@ func deleteConsumer(c *call) error {
 	return g.store()
 }
 
-func xack(c *call) error {
+func xack(c *Call) error {
 	_, g, err := c.namedGroup(1)
 	if err != nil || g == nil {
 		c.int(0)
@@ -263,7 +263,7 @@ func xack(c *call) error {
 	return g.store()
 }
 
-func xpending(c *call) error {
+func xpending(c *Call) error {
 	if len(c.args) == 3 {
 		return c.pendingSummary()
 	}
@@ -295,7 +295,7 @@ func xpending(c *call) error {
 }
 
 // pendingOptions reads the long form of XPENDING. name is the position of the consumer, if the command has one.
-func (c *call) pendingOptions() (s selector, name int, err error) {
+func (c *Call) pendingOptions() (s selector, name int, err error) {
 	i := 3
 	if c.is(i, "IDLE") {
 		i += 2
@@ -315,7 +315,7 @@ func (c *call) pendingOptions() (s selector, name int, err error) {
 	return s, i + 3, err
 }
 
-func (c *call) pendingSummary() error {
+func (c *Call) pendingSummary() error {
 	g, err := c.group()
 	if err != nil {
 		return err

@@ -18,7 +18,7 @@ const mostRead = 8 << 20
 
 // gather returns the operations that make another key as this one is, from an item on. Once they have
 // most bytes, next is where the rest begins. A key without any does not exist.
-func (c *call) gather(key kv.Key, from coordinator.Item, most int) (ops []coordinator.Op, next coordinator.Item, err error) {
+func (c *Call) gather(key kv.Key, from coordinator.Item, most int) (ops []coordinator.Op, next coordinator.Item, err error) {
 	kinds, err := c.data().Stands(c.ctx, c.options(), key)
 	if err != nil || len(kinds) == 0 {
 		return nil, next, err
@@ -52,7 +52,7 @@ func (c *call) gather(key kv.Key, from coordinator.Item, most int) (ops []coordi
 }
 
 // gatherItems is gather for the items of one kind. It takes what they need from room.
-func (c *call) gatherItems(key kv.Key, from coordinator.Item, room *int) (ops []coordinator.Op, next coordinator.Item, err error) {
+func (c *Call) gatherItems(key kv.Key, from coordinator.Item, room *int) (ops []coordinator.Op, next coordinator.Item, err error) {
 	for more := true; more; more = from.Name != "" {
 		if *room <= 0 {
 			return ops, from, nil

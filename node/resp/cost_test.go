@@ -47,8 +47,8 @@ func numberedScores(n int) map[string]float64 {
 // would not notice a quadratic cost. Each does its step for an input of size n.
 var searchingSteps = map[string]func(n int){
 	"keys of BLPOP, sent twice": func(n int) {
-		s := &Server{table: newTable(), Options: Options{Waits: NewWaits(1, kv.NewClock(time.Now))}}
-		c := &call{args: slices.Concat([][]byte{[]byte("blpop")}, numberedWords(n), [][]byte{{'0'}}), client: &client{server: s}}
+		s := &Server{table: newTable(families()), Options: Options{Waits: NewWaits(1, kv.NewClock(time.Now))}}
+		c := newTestCall(&client{server: s}, slices.Concat([][]byte{[]byte("blpop")}, numberedWords(n), [][]byte{{'0'}})...)
 		parts, _ := c.parts(s.table.find(c.args))
 		s.Waits.begin(c.client, kv.ItemList, parts)
 		s.Waits.begin(c.client, kv.ItemList, parts)

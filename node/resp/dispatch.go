@@ -2,16 +2,15 @@ package resp
 
 import (
 	"slices"
-	"strings"
-
-	"go.uber.org/zap"
 
 	"github.com/starling-kv/starling/kv"
 )
 
 // do answers one command of a connection.
 func (c *client) do(args [][]byte) {
-	called := &call{reply: &c.reply, ctx: c.server.base, kv: c.server.KV, args: args, server: c.server, client: c}
+	called := new(call)
+	called.init(c, args)
+	called.reply = &c.reply
 	called.answer()
 }
 
@@ -29,26 +28,13 @@ func (c *call) answer() {
 	}
 }
 
-// guarded does a part of the command. If that panics, the command fails, and the node goes
-// on.
-func (c *call) guarded(do func() error) (err error) {
-	defer func() {
-		if p := recover(); p != nil {
-			c.server.Log.Error("a command of a Redis client panicked",
-				zap.String("command", lower(c.args[0])), zap.Any("panic", p), zap.Stack("stack"))
-			err = failf("the node failed at this command: its log says where")
-		}
-	}()
-	return do()
-}
-
 // run does the command, or has it wait for EXEC.
 func (c *call) run() error {
 	cmd, err := c.command()
 	waits := c.client.transaction != nil
 	switch {
 	case err != nil && waits:
-		if _, known := instead(c.named()); known { // it fails for itself, as a command that does not fit its key
+		if c.IsUnsupported() { // it fails for itself, as a command that does not fit its key
 			return c.queue()
 		}
 		c.client.transaction.broken = true
@@ -63,12 +49,10 @@ func (c *call) run() error {
 
 // command finds the command in the table, if the client may do it.
 func (c *call) command() (*command, error) {
-	cmd := c.server.table.find(c.args)
+	cmd, err := c.Lookup()
 	switch {
-	case cmd == nil:
-		return nil, c.unknown()
-	case !cmd.takes(len(c.args)):
-		return nil, wrongArity(c.spelled(cmd))
+	case err != nil:
+		return nil, err
 	case cmd.flags&noAuth == 0 && !c.client.known:
 		return nil, c.client.stranger()
 	case !c.resp3 && c.client.listening() > 0 && !slices.Contains(whileListening, cmd.name):
@@ -90,7 +74,7 @@ func (c *call) carryOut(cmd *command) error {
 		}
 	}
 	if cmd.flags&(reads|writes) == 0 {
-		return cmd.run(c)
+		return cmd.run(&c.Call)
 	}
 	if _, waits := cmd.wait.place(c.args); waits && !c.queued {
 		return c.wait(cmd)
@@ -112,7 +96,7 @@ func (c *call) carryOut(cmd *command) error {
 				return err
 			}
 		}
-		return cmd.run(c)
+		return cmd.run(&c.Call)
 	})
 }
 
@@ -133,46 +117,4 @@ func (c *call) admitted(do func() error) error {
 		return err
 	}
 	return do()
-}
-
-// spelled is the name of a command as errors write it.
-func (c *call) spelled(cmd *command) string {
-	if name := lower(c.args[0]); name != cmd.name {
-		return name + "|" + cmd.name
-	}
-	return cmd.name
-}
-
-// named is the name of the command that the client wants, be it there or not: that of a
-// subcommand has a stroke.
-func (c *call) named() string {
-	name := lower(c.args[0])
-	if parent := c.server.table.byName[name]; parent != nil && len(parent.subs) > 0 && len(c.args) > 1 {
-		name += "|" + lower(c.args[1])
-	}
-	return name
-}
-
-// ofClusters are commands that clients send to clusters of Redis.
-var ofClusters = []string{"cluster", "asking", "readonly", "readwrite"}
-
-// unknown is the error for a command that there is not.
-func (c *call) unknown() error {
-	if way, known := instead(c.named()); known {
-		return failf("unknown command '%s': %s", c.named(), way)
-	}
-	if parent := c.server.table.byName[lower(c.args[0])]; parent != nil {
-		return failf("unknown subcommand '%.128s'. Try %s HELP.", c.args[1], strings.ToUpper(parent.name))
-	}
-	if slices.Contains(ofClusters, lower(c.args[0])) {
-		return failf("This instance has cluster support disabled")
-	}
-	var some strings.Builder
-	for _, a := range c.args[1:] {
-		if some.Len() > 128 {
-			break
-		}
-		some.WriteString("'" + string(a[:min(len(a), 128)]) + "' ")
-	}
-	return failf("unknown command '%.128s', with args beginning with: %s", c.args[0], some.String())
 }

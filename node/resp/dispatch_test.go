@@ -12,21 +12,46 @@ import (
 	"github.com/starling-kv/starling/node/resp/lua"
 )
 
-// One command must not end the node, wherever it panics.
-func TestPanic(t *testing.T) {
-	r := NewRunner(lua.NewCache(), new(Lines), kv.NewClock(time.Now), zap.NewNop())
-	for name, run := range map[string]func(*call) error{
-		"here":  func(*call) error { panic("no") },
-		"aside": func(c *call) error { return c.each(2, func(*call, int) error { panic(errors.New("no")) }) },
+// newTestCall returns a call of the given client with an empty reply.
+func newTestCall(client *client, args ...[]byte) *call {
+	c := new(call)
+	c.init(client, args)
+	c.reply = new(reply)
+	return c
+}
+
+// A handler that panics fails its own command and does not crash the node.
+func TestHandlerPanicFailsOnlyTheCommand(t *testing.T) {
+	for name, run := range map[string]func(*Call) error{
+		"in the handler":     func(*Call) error { panic("no") },
+		"in a parallel part": func(c *Call) error { return c.each(2, func(*Call, int) error { panic(errors.New("no")) }) },
 	} {
-		r.server.table.byName["bad"] = &command{name: "bad", arity: 1, run: run}
-		c := &call{reply: new(reply), args: [][]byte{[]byte("BAD")}, server: r.server, client: &client{server: r.server, known: true}}
+		s := newPanicServer(t, newTable([]family{{commands: []command{{name: "bad", arity: 1, run: run}}}}))
+		c := newTestCall(&client{server: s, known: true}, []byte("BAD"))
 		if c.answer(); !strings.HasPrefix(string(c.b), "-ERR the node failed") {
-			t.Errorf("%s: %q", name, c.b)
+			t.Errorf("panic %s: reply = %q, want an internal error", name, c.b)
 		}
-		answer, failed, err := (&execution{Runner: r}).do(t.Context(), program{args: c.args})
+	}
+}
+
+func newPanicServer(t *testing.T, commands *table) *Server {
+	t.Helper()
+	s := &Server{table: commands, env: Env{Table: commands, Log: zap.NewNop()}}
+	t.Cleanup(s.strands.close)
+	return s
+}
+
+// A handler that panics in a procedure fails its own command and does not crash the home.
+func TestHandlerPanicInProcedure(t *testing.T) {
+	for name, run := range map[string]func(*Call) error{
+		"in the handler":     func(*Call) error { panic("no") },
+		"in a parallel part": func(c *Call) error { return c.each(2, func(*Call, int) error { panic(errors.New("no")) }) },
+	} {
+		commands := newTable([]family{{commands: []command{{name: "bad", arity: 1, run: run}}}})
+		r := NewExecutor(commands, lua.NewCache(), new(Lines), kv.NewClock(time.Now), zap.NewNop())
+		answer, failed, err := (&execution{Runner: r}).do(t.Context(), program{args: [][]byte{[]byte("BAD")}})
 		if !failed || err != nil || !strings.HasPrefix(string(answer), "-ERR the node failed") {
-			t.Errorf("%s, at an owner: %q, %v, %v", name, answer, failed, err)
+			t.Errorf("panic %s: got %q, failed=%v, error %v; want an internal error as the reply", name, answer, failed, err)
 		}
 	}
 }

@@ -2,7 +2,6 @@ package resp
 
 import (
 	"bytes"
-	"cmp"
 	"errors"
 	"fmt"
 	"slices"
@@ -15,7 +14,7 @@ import (
 
 // edit changes what stands under a key in one kind. If the key has others alone, that is
 // an error. More operations than one step takes are done in several.
-func (c *call) edit(key kv.Key, ops ...coordinator.Op) (done []coordinator.OpDone, err error) {
+func (c *Call) edit(key kv.Key, ops ...coordinator.Op) (done []coordinator.OpDone, err error) {
 	for len(ops) > 0 {
 		n := step(ops)
 		some, err := c.change(key, coordinator.PremiseKind, ops[:n]...)
@@ -35,8 +34,8 @@ var errCommandTooLarge = &kv.Error{
 // runBulkAtHome has the key's home run a command whose items, of so many words each, do not fit into one edit. The
 // command is then atomic. If done is false, the caller changes the items itself, in several edits if need be: the key
 // has no home, or not all members are known to be upgraded.
-func (c *call) runBulkAtHome(wordsPerItem int) (done bool, err error) {
-	if c.runner != nil {
+func (c *Call) runBulkAtHome(wordsPerItem int) (done bool, err error) {
+	if c.InProcedure {
 		return false, nil
 	}
 	items, size := (len(c.args)-2)/wordsPerItem, totalLength(c.args[2:])
@@ -51,25 +50,9 @@ func (c *call) runBulkAtHome(wordsPerItem int) (done bool, err error) {
 	return e == nil || e.Code != kv.CodeTooLarge || e.RetryAfter == 0, err
 }
 
-// hasOldMember reports whether a member runs release 0.3.
-func (c *call) hasOldMember() bool {
-	if c.server.HasOldMember == nil {
-		return false
-	}
-	c.strand.leave()
-	return c.server.HasOldMember(c.ctx)
-}
-
 // change is one step of an edit.
-func (c *call) change(key kv.Key, premise coordinator.Premise, ops ...coordinator.Op) (coordinator.Edited, error) {
-	if slices.ContainsFunc(ops, func(op coordinator.Op) bool { return op.Item.HasLongName() }) {
-		c.strand.leave() // a batch does not check that all members can store long names
-	}
-	done, err := c.askEdit(&coordinator.Edit{Options: c.options(), Key: key, Premise: premise, Ops: ops})
-	if len(done.Acked) > 0 {
-		c.client.confirmed.Store(int32(len(done.Acked)))
-	}
-	return done, err
+func (c *Call) change(key kv.Key, premise coordinator.Premise, ops ...coordinator.Op) (coordinator.Edited, error) {
+	return c.askEdit(coordinator.Edit{Options: c.options(), Key: key, Premise: premise, Ops: ops})
 }
 
 // step returns how many of the operations are done at once.
@@ -85,7 +68,7 @@ func step(ops []coordinator.Op) int {
 
 // replace writes a value in place of all that stands under a key; if it is exclusive, only
 // where nothing does. It reports whether it was written.
-func (c *call) replace(key kv.Key, op coordinator.Op) (bool, error) {
+func (c *Call) replace(key kv.Key, op coordinator.Op) (bool, error) {
 	_, err := c.alone(key, op)
 	if hasCode(err, kv.CodePrecondition) {
 		return false, nil
@@ -95,18 +78,18 @@ func (c *call) replace(key kv.Key, op coordinator.Op) (bool, error) {
 
 // alone does an operation on the value of a key where no items stand under it. Those that
 // do are removed, unless the operation is exclusive.
-func (c *call) alone(key kv.Key, op coordinator.Op) (was bool, err error) {
+func (c *Call) alone(key kv.Key, op coordinator.Op) (was bool, err error) {
 	op.Item = coordinator.Item{}
 	done, err := c.change(key, coordinator.PremiseValue, op)
 	if !hasCode(err, kv.CodePrecondition) || op.Exclusive {
 		return err == nil && done.Ops[0].Was, err
 	}
-	if c.runner == nil && c.homed() {
+	if !c.InProcedure && c.homed() {
 		if was, err = c.replaceAtHome(key, op); !isTooMuch(err) {
 			return was, err
 		}
 	}
-	if c.runner == nil && op.Verb == coordinator.VerbSet { // the value goes first, so that the key exists at all times
+	if !c.InProcedure && op.Verb == coordinator.VerbSet { // the value goes first, so that the key exists at all times
 		if _, err = c.change(key, coordinator.PremiseAny, op); err == nil {
 			_, err = c.clear(key)
 		}
@@ -121,7 +104,7 @@ func (c *call) alone(key kv.Key, op coordinator.Op) (was bool, err error) {
 }
 
 // replaceAtHome has the home of a key remove its items and set or remove its value, atomically.
-func (c *call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error) {
+func (c *Call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error) {
 	if op.Verb != coordinator.VerbSet {
 		removed, err := c.clearAtHome(key)
 		return removed > 0, err
@@ -140,28 +123,19 @@ func (c *call) replaceAtHome(key kv.Key, op coordinator.Op) (was bool, err error
 // isError reports whether a reply is an error.
 func isError(answer []byte) bool { return bytes.HasPrefix(answer, []byte("-")) }
 
-// clear removes the items under a key. Away from its home that takes several steps.
-func (c *call) clear(key kv.Key) (removed int, err error) {
-	if c.runner != nil {
-		return c.clearHere(key)
-	}
-	all := []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
-	return c.data().Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, all...)
-}
-
 // isTooMuch reports whether a program was refused because it changes more than one step takes.
 func isTooMuch(err error) bool {
 	return hasCode(err, kv.CodeBadRequest) || hasCode(err, kv.CodeTooLarge)
 }
 
 // remove removes all that stands under a key, and reports whether there was anything.
-func (c *call) remove(key kv.Key) (bool, error) {
+func (c *Call) remove(key kv.Key) (bool, error) {
 	return c.alone(key, coordinator.Op{Verb: coordinator.VerbRemove})
 }
 
 // update makes a new value of the old one, which is nil if there is none, and stores it unless it
 // is nil. The key ends as it did. It is for commands that run at an owner.
-func (c *call) update(key kv.Key, next func(old []byte) ([]byte, error)) ([]byte, error) {
+func (c *Call) update(key kv.Key, next func(old []byte) ([]byte, error)) ([]byte, error) {
 	old, err := c.look(coordinator.Look{Key: key}, 0)
 	if err != nil {
 		return nil, err
@@ -174,38 +148,15 @@ func (c *call) update(key kv.Key, next func(old []byte) ([]byte, error)) ([]byte
 	return value, err
 }
 
-// each calls do with the numbers up to n and with a call for it, which must not answer. These go at once, as the
-// commands of a pipeline do. At an owner, whose draft is for one goroutine, they come one after the other.
-func (c *call) each(n int, do func(one *call, i int) error) (err error) {
-	if n == 1 || c.runner != nil {
-		for i := 0; i < n && err == nil; i++ {
-			err = do(c, i)
-		}
-		return err
-	}
-	c.strand.leave()
-	for from := 0; from < n && err == nil; from += maxAtOnce {
-		errs := make([]error, min(n-from, maxAtOnce))
-		c.server.atOnce(len(errs), func(on *strand, i int) {
-			one := *c
-			one.strand = on
-			one.entered = true // or several would count the request out while they wait for their turn
-			errs[i] = one.guarded(func() error { return do(&one, from+i) })
-		})
-		err = cmp.Or(errs...)
-	}
-	return err
-}
-
 // eachKey calls do with the keys that the words from the first on name, each once, and
 // returns how often it said yes.
-func (c *call) eachKey(first int, do func(*call, kv.Key) (bool, error)) (yes int64, err error) {
+func (c *Call) eachKey(first int, do func(*Call, kv.Key) (bool, error)) (yes int64, err error) {
 	names := slices.Clone(c.args[first:])
 	slices.SortFunc(names, bytes.Compare)
 	names = slices.CompactFunc(names, bytes.Equal)
 	said := make([]bool, len(names))
-	err = c.each(len(names), func(one *call, i int) (err error) {
-		said[i], err = do(one, kv.Key{Bucket: c.client.bucket, Name: string(names[i])})
+	err = c.each(len(names), func(one *Call, i int) (err error) {
+		said[i], err = do(one, kv.Key{Bucket: c.Bucket(), Name: string(names[i])})
 		return err
 	})
 	for _, s := range said {

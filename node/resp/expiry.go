@@ -20,7 +20,7 @@ type unit struct {
 var units = map[string]unit{"EX": {1000, false}, "PX": {1, false}, "EXAT": {1000, true}, "PXAT": {1, true}}
 
 // unit reads an option that says when a key ends.
-func (c *call) unit(i int) (unit, bool) {
+func (c *Call) unit(i int) (unit, bool) {
 	for name, u := range units {
 		if c.is(i, name) {
 			return u, true
@@ -30,7 +30,7 @@ func (c *call) unit(i int) (unit, bool) {
 }
 
 // ends reads when a key that is written is to end.
-func (c *call) ends(i int, u unit) (int64, error) {
+func (c *Call) ends(i int, u unit) (int64, error) {
 	n, err := c.integer(i)
 	if err != nil {
 		return 0, err
@@ -41,7 +41,7 @@ func (c *call) ends(i int, u unit) (int64, error) {
 	return 0, c.wrongTime()
 }
 
-func (c *call) wrongTime() error {
+func (c *Call) wrongTime() error {
 	return failf("invalid expire time in '%s' command", lower(c.args[0]))
 }
 
@@ -50,12 +50,12 @@ func (c *call) wrongTime() error {
 const latestEnd = 1 << 47
 
 // from returns the end that a number means, unless it is out of bounds.
-func (c *call) from(u unit, n int64) (int64, bool) {
+func (c *Call) from(u unit, n int64) (int64, bool) {
 	if n > math.MaxInt64/u.millis || n < math.MinInt64/u.millis {
 		return 0, false
 	}
 	if n *= u.millis; u.at {
-		n = c.server.Clock.EndAt(min(max(n, 1), latestEnd))
+		n = c.Env.Clock.EndAt(min(max(n, 1), latestEnd))
 	} else if n > math.MaxInt64-c.now() {
 		return 0, false
 	} else {
@@ -65,9 +65,9 @@ func (c *call) from(u unit, n int64) (int64, bool) {
 }
 
 // now returns the time, which stands still within a command.
-func (c *call) now() int64 {
+func (c *Call) now() int64 {
 	if c.begun == 0 {
-		c.begun = c.server.Clock.EndAfter(0)
+		c.begun = c.Env.Clock.EndAfter(0)
 	}
 	return c.begun
 }
@@ -76,11 +76,11 @@ func (c *call) now() int64 {
 func expiring(name, argument, u, summary string) command {
 	return command{
 		name: name, syntax: "key " + argument + " [NX | XX | GT | LT]", arity: -3, flags: writes | fast, keys: oneKey,
-		run: func(c *call) error { return expire(c, units[u]) }, summary: summary,
+		run: func(c *Call) error { return expire(c, units[u]) }, summary: summary,
 	}
 }
 
-func expire(c *call, u unit) error {
+func expire(c *Call, u unit) error {
 	n, err := c.integer(2)
 	if err != nil {
 		return err
@@ -89,7 +89,7 @@ func expire(c *call, u unit) error {
 	if !ok {
 		return c.wrongTime()
 	}
-	if len(c.args) > 3 && c.runner == nil {
+	if len(c.args) > 3 && !c.InProcedure {
 		return c.atOwner(c.key(1))
 	}
 	may, err := c.mayEnd(ends)
@@ -103,7 +103,7 @@ func expire(c *call, u unit) error {
 // conditions are those of EXPIRE.
 type conditions struct{ absent, present, later, earlier bool }
 
-func (c *call) conditions() (when conditions, err error) {
+func (c *Call) conditions() (when conditions, err error) {
 	flags := map[string]*bool{"nx": &when.absent, "xx": &when.present, "gt": &when.later, "lt": &when.earlier}
 	for _, word := range c.args[3:] {
 		f := flags[lower(word)]
@@ -130,7 +130,7 @@ func (when conditions) allow(old, next int64) bool {
 }
 
 // mayEnd asks whether the conditions of EXPIRE hold.
-func (c *call) mayEnd(ends int64) (bool, error) {
+func (c *Call) mayEnd(ends int64) (bool, error) {
 	when, err := c.conditions()
 	if err != nil || when == (conditions{}) {
 		return err == nil, err
@@ -141,7 +141,7 @@ func (c *call) mayEnd(ends int64) (bool, error) {
 
 // end lets a key end; 0: never. It reports whether there is anything
 // that can.
-func (c *call) end(key kv.Key, ends int64) (bool, error) {
+func (c *Call) end(key kv.Key, ends int64) (bool, error) {
 	if ends != 0 && ends <= c.now() {
 		return c.remove(key)
 	}
@@ -152,7 +152,7 @@ func (c *call) end(key kv.Key, ends int64) (bool, error) {
 	return err == nil, err
 }
 
-func persist(c *call) error {
+func persist(c *Call) error {
 	got, there, err := c.standing(c.key(1))
 	if there = there && got.Ends != 0; there && err == nil {
 		there, err = c.end(c.key(1), 0)
@@ -162,8 +162,8 @@ func persist(c *call) error {
 }
 
 // tellEnd answers TTL and its kin.
-func tellEnd(millis int64, at bool) func(*call) error {
-	return func(c *call) error {
+func tellEnd(millis int64, at bool) func(*Call) error {
+	return func(c *Call) error {
 		got, there, err := c.standing(c.key(1))
 		switch {
 		case !there:
@@ -171,9 +171,9 @@ func tellEnd(millis int64, at bool) func(*call) error {
 		case got.Ends == 0:
 			c.int(-1)
 		case at:
-			c.int(c.server.Clock.DayOf(got.Ends) / millis)
+			c.int(c.Env.Clock.DayOf(got.Ends) / millis)
 		default:
-			c.int((max(0, got.Ends-c.server.Clock.EndAfter(0)) + millis/2) / millis)
+			c.int((max(0, got.Ends-c.Env.Clock.EndAfter(0)) + millis/2) / millis)
 		}
 		return err
 	}

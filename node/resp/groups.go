@@ -14,8 +14,8 @@ const errApart = failure("ERR these keys are not in one group, and so do not cha
 
 // common returns the key at whose home all the named keys can be changed in one step: the only one,
 // or that of their group.
-func (c *call) common(names [][]byte) (kv.Key, error) {
-	key := func(name []byte) kv.Key { return kv.Key{Bucket: c.client.bucket, Name: string(name)} }
+func (c *client) common(names [][]byte) (kv.Key, error) {
+	key := func(name []byte) kv.Key { return kv.Key{Bucket: c.bucket, Name: string(name)} }
 	site := key(names[0])
 	group, grouped := site.Group()
 	for _, name := range names[1:] {
@@ -32,7 +32,7 @@ func (c *call) common(names [][]byte) (kv.Key, error) {
 
 // wide is common for what may also want other keys of the group.
 func (c *call) wide(names [][]byte) (kv.Key, error) {
-	site, err := c.common(names)
+	site, err := c.client.common(names)
 	if group, ok := site.Group(); ok {
 		site = group
 	}
@@ -53,7 +53,7 @@ func (c *call) decided(cmd *command) (site kv.Key, yes bool, err error) {
 	if len(names) == 0 || cmd.flags&noScript != 0 {
 		return site, false, nil
 	}
-	site, err = c.common(names)
+	site, err = c.client.common(names)
 	if cmd.flags&decides != 0 {
 		return site, true, err
 	}

@@ -8,7 +8,7 @@ import (
 var hashCommands = []command{
 	{
 		name: "hdel", syntax: "key field [field ...]", arity: -3, flags: writes | fast, keys: oneKey,
-		run:     func(c *call) error { return c.dropNamed(kv.ItemHash) },
+		run:     func(c *Call) error { return c.dropNamed(kv.ItemHash) },
 		summary: "Removes fields, and returns how many there were.",
 	},
 	{
@@ -40,7 +40,7 @@ var hashCommands = []command{
 	},
 	{
 		name: "hlen", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey,
-		run:     func(c *call) error { return c.size(kv.ItemHash) },
+		run:     func(c *Call) error { return c.size(kv.ItemHash) },
 		summary: "Returns how many fields there are.",
 	},
 	{
@@ -79,12 +79,12 @@ var hashCommands = []command{
 }
 
 // onField returns op as an operation on the field that the i-th word names.
-func (c *call) onField(i int, op coordinator.Op) coordinator.Op {
+func (c *Call) onField(i int, op coordinator.Op) coordinator.Op {
 	return onItem(op, kv.ItemHash, c.word(i))
 }
 
 // fieldShown returns the field that the third word names.
-func (c *call) fieldShown() (coordinator.Shown, error) {
+func (c *Call) fieldShown() (coordinator.Shown, error) {
 	found, err := c.lookUp(c.key(1), kv.ItemHash, c.args[2])
 	if err != nil {
 		return coordinator.Shown{}, err
@@ -92,25 +92,25 @@ func (c *call) fieldShown() (coordinator.Shown, error) {
 	return found[0], nil
 }
 
-func hexists(c *call) error {
+func hexists(c *Call) error {
 	field, err := c.fieldShown()
 	c.yes(field.There)
 	return err
 }
 
-func hget(c *call) error {
+func hget(c *Call) error {
 	field, err := c.fieldShown()
 	c.shown(field)
 	return err
 }
 
-func hstrlen(c *call) error {
+func hstrlen(c *Call) error {
 	field, err := c.fieldShown()
 	c.int(int64(len(field.Data)))
 	return err
 }
 
-func hmget(c *call) error {
+func hmget(c *Call) error {
 	fields, err := c.lookUp(c.key(1), kv.ItemHash, c.args[2:]...)
 	if err != nil {
 		return err
@@ -122,7 +122,7 @@ func hmget(c *call) error {
 	return nil
 }
 
-func hgetall(c *call) error {
+func hgetall(c *Call) error {
 	fields, err := c.list(c.key(1), coordinator.Range{Kind: kv.ItemHash}, false)
 	if err != nil {
 		return err
@@ -135,7 +135,7 @@ func hgetall(c *call) error {
 	return nil
 }
 
-func hkeys(c *call) error {
+func hkeys(c *Call) error {
 	fields, err := c.list(c.key(1), coordinator.Range{Kind: kv.ItemHash}, true)
 	if err != nil {
 		return err
@@ -145,7 +145,7 @@ func hkeys(c *call) error {
 	return nil
 }
 
-func hvals(c *call) error {
+func hvals(c *Call) error {
 	fields, err := c.list(c.key(1), coordinator.Range{Kind: kv.ItemHash}, false)
 	if err != nil {
 		return err
@@ -157,14 +157,14 @@ func hvals(c *call) error {
 	return nil
 }
 
-func hscan(c *call) error {
+func hscan(c *Call) error {
 	return c.scanItems(kv.ItemHash, 2, func(f coordinator.Shown) {
 		c.text(f.Name)
 		c.bulk(f.Data)
 	})
 }
 
-func hrandfield(c *call) error {
+func hrandfield(c *Call) error {
 	withValues := c.is(3, "WITHVALUES")
 	if len(c.args) > 4 || len(c.args) == 4 && !withValues {
 		return errSyntax
@@ -194,7 +194,7 @@ func hrandfield(c *call) error {
 }
 
 // setFields sets those that the words name, and returns how many are new.
-func (c *call) setFields() (int64, error) {
+func (c *Call) setFields() (int64, error) {
 	if len(c.args)%2 != 0 {
 		return 0, wrongArity(lower(c.args[0]))
 	}
@@ -206,7 +206,7 @@ func (c *call) setFields() (int64, error) {
 	return int64(len(done) - count(done)), err
 }
 
-func hset(c *call) error {
+func hset(c *Call) error {
 	if done, err := c.runBulkAtHome(2); done {
 		return err
 	}
@@ -215,7 +215,7 @@ func hset(c *call) error {
 	return err
 }
 
-func hmset(c *call) error {
+func hmset(c *Call) error {
 	if done, err := c.runBulkAtHome(2); done {
 		return err
 	}
@@ -224,7 +224,7 @@ func hmset(c *call) error {
 	return err
 }
 
-func hsetnx(c *call) error {
+func hsetnx(c *Call) error {
 	op := c.onField(2, coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(3), Exclusive: true})
 	_, err := c.edit(c.key(1), op)
 	written := err == nil
@@ -240,7 +240,7 @@ const (
 	errFieldNotFloat   = failure("ERR hash value is not a float")
 )
 
-func hincrby(c *call) error {
+func hincrby(c *Call) error {
 	by, err := c.integer(3)
 	if err != nil {
 		return err
@@ -248,7 +248,7 @@ func hincrby(c *call) error {
 	return c.addTo(c.onField(2, coordinator.Op{Amount: kv.Number{Whole: by}, Whole: true}), errFieldNotInteger)
 }
 
-func hincrbyfloat(c *call) error {
+func hincrbyfloat(c *Call) error {
 	by, err := c.fraction(3)
 	if err != nil {
 		return err

@@ -12,15 +12,6 @@ import (
 
 // This file says which databases have keys with homes.
 
-// homed reports whether the keys of the database have homes.
-func (c *call) homed() bool {
-	if c.server.Properties == nil {
-		return false
-	}
-	e, _ := c.server.Properties.Table().Get(c.client.bucket)
-	return e.Homed
-}
-
 // homeless is the error for what needs homes where there are none.
 func (c *call) homeless(what string) error {
 	return failf("%s keys with homes: an admin gives them to this database, for good, by starling bucket set %s --home",

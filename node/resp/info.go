@@ -9,9 +9,6 @@ import (
 	"strconv"
 	"strings"
 	"time"
-
-	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/kv"
 )
 
 // helpSub is the subcommand that lists the others.
@@ -28,28 +25,14 @@ var serverCommands = []command{
 			helpSub(),
 		},
 	},
-	{
-		name: "command", arity: -1, run: describeAll, summary: "Lists the commands.",
-		differs: "The answer has no key specifications.",
-		subs: []command{
-			{name: "count", arity: 2, run: countCommands, summary: "Counts the commands."},
-			{name: "docs", syntax: "[command ...]", arity: -2, run: document, summary: "Returns what commands do."},
-			{name: "getkeys", syntax: "command [arg ...]", arity: -3, run: keysOf, summary: "Returns the keys of a command."},
-			{name: "info", syntax: "[command ...]", arity: -2, run: describeSome, summary: "Describes commands for programs."},
-			{
-				name: "list", syntax: "[FILTERBY MODULE module-name | ACLCAT category | PATTERN pattern]", arity: -2, run: nameCommands,
-				summary: "Lists the names of commands.",
-			},
-			helpSub(),
-		},
-	},
+	IntrospectionCommand,
 	{
 		name: "config", arity: -2, summary: "Is about settings.",
 		subs: []command{
-			{name: "get", syntax: "parameter [parameter ...]", arity: -3, flags: noScript, run: getConfig, summary: "Returns settings."},
+			{name: "get", syntax: "parameter [parameter ...]", arity: -3, flags: noScript, run: onConnection(getConfig), summary: "Returns settings."},
 			{name: "resetstat", arity: 2, flags: noScript, run: accept, summary: "Does nothing: counters are in the metrics."},
 			{
-				name: "set", syntax: "parameter value [parameter value ...]", arity: -4, flags: noScript, run: setConfig,
+				name: "set", syntax: "parameter value [parameter value ...]", arity: -4, flags: noScript, run: onConnection(setConfig),
 				summary: "Accepts the sizes of encodings, which mean nothing here.",
 			},
 			helpSub(),
@@ -64,37 +47,15 @@ var serverCommands = []command{
 		},
 	},
 	{
-		name: "info", syntax: "[section [section ...]]", arity: -1, run: info,
+		name: "info", syntax: "[section [section ...]]", arity: -1, run: onConnection(info),
 		summary: "Describes the node.", differs: "At most 1000 keys of each database are counted.",
 	},
-	{
-		name: "memory", arity: -2, summary: "Is about memory.",
-		subs: []command{
-			{
-				name: "usage", syntax: "key [SAMPLES count]", arity: -3, flags: reads, keys: keys{first: 2, last: 2, step: 1}, run: memoryUsage,
-				summary: "Returns about how many bytes a key takes.",
-			},
-			helpSub(),
-		},
-	},
+	MemoryCommand,
 	{
 		name: "module", arity: -2, summary: "Is about modules, of which there are none.",
 		subs: []command{{name: "list", arity: 2, flags: noScript, run: nothing, summary: "Returns none."}, helpSub()},
 	},
-	{
-		name: "object", arity: -2, summary: "Is about how keys are stored.",
-		subs: []command{
-			{
-				name: "encoding", syntax: "key", arity: 3, flags: reads, keys: keys{first: 2, last: 2, step: 1}, run: encoding,
-				summary: "Returns how a Redis would store the key.",
-			},
-			{
-				name: "refcount", syntax: "key", arity: 3, flags: reads, keys: keys{first: 2, last: 2, step: 1}, run: countReferences,
-				summary: "Returns 1 if the key exists.",
-			},
-			helpSub(),
-		},
-	},
+	ObjectCommand,
 	{
 		name: "role", arity: 1, flags: fast | noScript, run: tellRole,
 		summary: "Returns that the node takes writes.",
@@ -104,38 +65,24 @@ var serverCommands = []command{
 		summary: "Returns the time of the node.",
 	},
 	{
-		name: "wait", syntax: "numreplicas timeout", arity: 3, flags: noScript, run: wait,
+		name: "wait", syntax: "numreplicas timeout", arity: 3, flags: noScript, run: onConnection(wait),
 		summary: "Returns how many nodes beyond the first have confirmed the last write.",
 		differs: "The command does not wait: a write is answered once `redis-w` nodes have it.",
 	},
 }
 
-func nothing(c *call) error {
+func nothing(c *Call) error {
 	c.array(0)
 	return nil
 }
 
-func help(c *call) error {
-	parent := c.server.table.byName[lower(c.args[0])]
-	lines := make([]string, 1, 1+2*len(parent.subs))
-	lines[0] = strings.ToUpper(parent.name) + " <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"
-	for _, s := range parent.subs {
-		lines = append(lines, strings.TrimSpace(strings.ToUpper(s.name)+" "+s.syntax), "    "+s.summary)
-	}
-	c.array(len(lines))
-	for _, l := range lines {
-		c.status(l)
-	}
-	return nil
-}
-
-func whoAmI(c *call) error {
+func whoAmI(c *Call) error {
 	c.text("default")
 	return nil
 }
 
 // tellRole answers what a Redis without replicas does: clients of sentinels go by it.
-func tellRole(c *call) error {
+func tellRole(c *Call) error {
 	c.array(3)
 	c.text("master")
 	c.int(0)
@@ -143,7 +90,7 @@ func tellRole(c *call) error {
 	return nil
 }
 
-func tellTime(c *call) error {
+func tellTime(c *Call) error {
 	now := time.Now()
 	c.texts([]string{strconv.FormatInt(now.Unix(), 10), strconv.Itoa(now.Nanosecond() / 1000)})
 	return nil
@@ -274,81 +221,6 @@ func (c *call) infoKeys() string {
 
 // overhead is about what the cluster keeps of a value beside it, in bytes.
 const overhead = 64
-
-func memoryUsage(c *call) error {
-	key := c.key(2)
-	l := coordinator.Look{Options: c.options(), Key: key, NoValues: true}
-	for _, t := range typeNames[1:] {
-		l.Ranges = append(l.Ranges, coordinator.Range{Kind: t.kind, Limit: leastScan})
-	}
-	got, err := c.data().Look(c.ctx, l)
-	if err != nil {
-		return err
-	}
-	size, there := int64(overhead+len(key.Name)), got.Own.There
-	if there {
-		value, err := c.data().Look(c.ctx, coordinator.Look{Options: c.options(), Key: key})
-		if err != nil {
-			return err
-		}
-		size += int64(len(value.Own.Data))
-	}
-	for i, p := range got.Pages {
-		if len(p.Items) == 0 {
-			continue
-		}
-		there = true
-		items, err := c.data().Count(c.ctx, c.options(), key, l.Ranges[i].Kind)
-		if err != nil {
-			return err
-		}
-		some := 0
-		for _, item := range p.Items {
-			some += overhead + len(item.Name) + len(item.Data)
-		}
-		size += int64(some) * int64(items) / int64(len(p.Items))
-	}
-	if there {
-		c.int(size)
-	} else {
-		c.null()
-	}
-	return nil
-}
-
-func encoding(c *call) error {
-	kinds, err := c.data().Stands(c.ctx, c.options(), c.key(2))
-	if err != nil {
-		return err
-	}
-	kind := typeOf(func(k kv.ItemKind) bool { return slices.Contains(kinds, k) })
-	switch kind {
-	case "none":
-		c.null()
-		return nil
-	case "string":
-		got, err := c.look(coordinator.Look{Key: c.key(2)}, 0)
-		c.text(encodingOf(got.Own.Data))
-		return err
-	case "list":
-		c.text("quicklist")
-	case "stream":
-		c.text("stream")
-	default:
-		c.text("listpack")
-	}
-	return nil
-}
-
-func countReferences(c *call) error {
-	kinds, err := c.data().Stands(c.ctx, c.options(), c.key(2))
-	if len(kinds) == 0 {
-		c.null()
-		return err
-	}
-	c.int(1)
-	return err
-}
 
 // longestEmbedded is up to which length a Redis keeps a string with its key.
 const longestEmbedded = 44

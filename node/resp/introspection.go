@@ -7,28 +7,28 @@ import (
 	"strings"
 )
 
-func describeAll(c *call) error {
-	names := c.server.table.names()
+func describeAll(c *Call) error {
+	names := c.Env.Table.names()
 	c.array(len(names))
 	for _, n := range names {
-		c.describe(c.server.table.byName[n], n)
+		c.describe(c.Env.Table.byName[n], n)
 	}
 	return nil
 }
 
-func describeSome(c *call) error {
+func describeSome(c *Call) error {
 	if len(c.args) == 2 {
 		return describeAll(c)
 	}
 	c.array(len(c.args) - 2)
 	for _, name := range c.args[2:] {
 		begun := len(c.b)
-		if cmd := c.server.table.byName[lower(name)]; cmd != nil {
+		if cmd := c.Env.Table.byName[lower(name)]; cmd != nil {
 			c.describe(cmd, cmd.name)
 		} else {
 			c.nullArray()
 		}
-		if err := c.client.hold(len(c.b) - begun); err != nil { // one may be named often
+		if err := c.Reserve(len(c.b) - begun); err != nil { // one may be named often
 			return err
 		}
 	}
@@ -37,7 +37,7 @@ func describeSome(c *call) error {
 
 // describe answers what COMMAND INFO does of a command. Names of subcommands are joined
 // to that of their parent.
-func (c *call) describe(cmd *command, name string) {
+func (c *Call) describe(cmd *command, name string) {
 	c.array(10)
 	c.text(name)
 	c.int(int64(cmd.arity))
@@ -57,7 +57,7 @@ func (c *call) describe(cmd *command, name string) {
 	c.int(int64(cmd.keys.first))
 	c.int(int64(cmd.keys.last))
 	c.int(int64(cmd.keys.step))
-	c.statuses(c.server.table.categories(cmd, name))
+	c.statuses(c.Env.Table.categories(cmd, name))
 	c.array(0)
 	c.array(0)
 	c.array(len(cmd.subs))
@@ -66,7 +66,7 @@ func (c *call) describe(cmd *command, name string) {
 	}
 }
 
-func (c *call) statuses(list []string) {
+func (c *Call) statuses(list []string) {
 	c.set(len(list))
 	for _, s := range list {
 		c.status(s)
@@ -106,18 +106,18 @@ func (t *table) categories(cmd *command, name string) []string {
 var emptyCategories = []string{"list", "bitmap", "hyperloglog", "geo", "stream"}
 
 // listCategory answers ACL CAT.
-func listCategory(c *call) error {
+func listCategory(c *Call) error {
 	if len(c.args) > 3 {
 		return wrongArity("acl|cat")
 	}
 	members := map[string][]string{}
 	add := func(cmd *command, name string) {
-		for _, of := range c.server.table.categories(cmd, name) {
+		for _, of := range c.Env.Table.categories(cmd, name) {
 			members[of[1:]] = append(members[of[1:]], name)
 		}
 	}
-	for _, name := range c.server.table.names() {
-		cmd := c.server.table.byName[name]
+	for _, name := range c.Env.Table.names() {
+		cmd := c.Env.Table.byName[name]
 		if len(cmd.subs) == 0 {
 			add(cmd, name)
 		}
@@ -137,12 +137,12 @@ func listCategory(c *call) error {
 	return nil
 }
 
-func countCommands(c *call) error {
-	c.int(int64(len(c.server.table.byName)))
+func countCommands(c *Call) error {
+	c.int(int64(len(c.Env.Table.byName)))
 	return nil
 }
 
-func nameCommands(c *call) error {
+func nameCommands(c *Call) error {
 	wanted := func(string) bool { return true }
 	switch {
 	case len(c.args) == 2:
@@ -153,23 +153,23 @@ func nameCommands(c *call) error {
 	case c.is(3, "ACLCAT"):
 		of := "@" + lower(c.args[4])
 		wanted = func(name string) bool {
-			return slices.Contains(c.server.table.categories(c.server.table.byName[name], name), of)
+			return slices.Contains(c.Env.Table.categories(c.Env.Table.byName[name], name), of)
 		}
 	case c.is(3, "MODULE"):
 		wanted = func(string) bool { return false }
 	default:
 		return errSyntax
 	}
-	c.texts(slices.DeleteFunc(c.server.table.names(), func(name string) bool { return !wanted(name) }))
+	c.texts(slices.DeleteFunc(c.Env.Table.names(), func(name string) bool { return !wanted(name) }))
 	return nil
 }
 
-func document(c *call) error {
-	names := c.server.table.names()
+func document(c *Call) error {
+	names := c.Env.Table.names()
 	if len(c.args) > 2 {
 		names = nil
 		for i := 2; i < len(c.args); i++ {
-			if c.server.table.byName[lower(c.args[i])] != nil {
+			if c.Env.Table.byName[lower(c.args[i])] != nil {
 				names = append(names, lower(c.args[i]))
 			}
 		}
@@ -178,8 +178,8 @@ func document(c *call) error {
 	for _, n := range names {
 		begun := len(c.b)
 		c.text(n)
-		c.document(c.server.table.byName[n], n)
-		if err := c.client.hold(len(c.b) - begun); err != nil {
+		c.document(c.Env.Table.byName[n], n)
+		if err := c.Reserve(len(c.b) - begun); err != nil {
 			return err
 		}
 	}
@@ -188,7 +188,7 @@ func document(c *call) error {
 
 // document answers what COMMAND DOCS does of a command: redis-cli shows it while somebody
 // types.
-func (c *call) document(cmd *command, name string) {
+func (c *Call) document(cmd *command, name string) {
 	parent, _, _ := strings.Cut(name, "|")
 	words := arguments(cmd.syntax)
 	parts := 2
@@ -202,7 +202,7 @@ func (c *call) document(cmd *command, name string) {
 	c.text("summary")
 	c.text(strings.TrimSuffix(cmd.summary, "."))
 	c.text("group")
-	c.text(c.server.table.group[parent])
+	c.text(c.Env.Table.group[parent])
 	if len(words) > 0 {
 		c.text("arguments")
 		c.array(len(words))
@@ -221,7 +221,7 @@ func (c *call) document(cmd *command, name string) {
 	}
 }
 
-func (c *call) argument(word string) {
+func (c *Call) argument(word string) {
 	inner, optional := strings.CutPrefix(word, "[")
 	if optional {
 		inner = strings.TrimSuffix(inner, "]")
@@ -261,9 +261,9 @@ func arguments(syntax string) (words []string) {
 	return words
 }
 
-func keysOf(c *call) error {
+func keysOf(c *Call) error {
 	args := c.args[2:]
-	cmd := c.server.table.find(args)
+	cmd := c.Env.Table.find(args)
 	if cmd == nil {
 		return failf("Invalid command specified")
 	}

@@ -68,7 +68,7 @@ func renamed(items []coordinator.Shown) []coordinator.Shown {
 }
 
 // lookUp returns the items that words name, in their order.
-func (c *call) lookUp(key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordinator.Shown, error) {
+func (c *Call) lookUp(key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordinator.Shown, error) {
 	found := make([]coordinator.Shown, len(names))
 	items, at := make([]coordinator.Item, 0, len(names)), make([]int, 0, len(names))
 	repeats := findRepeats(names)
@@ -100,7 +100,7 @@ func (c *call) lookUp(key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordina
 		found[i] = found[first]
 		size += len(found[i].Data)
 	}
-	return found, c.client.hold(size)
+	return found, c.Reserve(size)
 }
 
 // findRepeats maps the position of each repeated name to the position of its first occurrence, so that a large item is
@@ -122,7 +122,7 @@ func findRepeats(names [][]byte) map[int]int {
 }
 
 // suits returns an error if other kinds alone stand under a key.
-func (c *call) suits(key kv.Key, kind kv.ItemKind) error {
+func (c *Call) suits(key kv.Key, kind kv.ItemKind) error {
 	kinds, err := c.data().Stands(c.ctx, c.options(), key)
 	if err == nil && len(kinds) > 0 && !slices.Contains(kinds, kind) {
 		err = errWrongType
@@ -131,7 +131,7 @@ func (c *call) suits(key kv.Key, kind kv.ItemKind) error {
 }
 
 // size answers how many items of a kind stand under the key of the call.
-func (c *call) size(kind kv.ItemKind) error {
+func (c *Call) size(kind kv.ItemKind) error {
 	n, err := c.data().Count(c.ctx, c.options(), c.key(1), kind)
 	if err == nil && n == 0 {
 		err = c.suits(c.key(1), kind)
@@ -153,7 +153,7 @@ func sizeOf(items []coordinator.Shown) (size int) {
 
 // list returns the first items of a range: as many as its limit says, all if that is 0. It
 // reads them page by page. Large values may be left out.
-func (c *call) list(key kv.Key, r coordinator.Range, noValues bool) (all []coordinator.Shown, err error) {
+func (c *Call) list(key kv.Key, r coordinator.Range, noValues bool) (all []coordinator.Shown, err error) {
 	most := r.Limit
 	for {
 		r.Limit = coordinator.MaxRange
@@ -165,7 +165,7 @@ func (c *call) list(key kv.Key, r coordinator.Range, noValues bool) (all []coord
 			return nil, err
 		}
 		page := got.Pages[0]
-		if err := c.client.hold(sizeOf(page.Items)); err != nil {
+		if err := c.Reserve(sizeOf(page.Items)); err != nil {
 			return nil, err
 		}
 		all = append(all, renamed(page.Items)...)
@@ -184,7 +184,7 @@ const maxDrawn = 1 << 20
 
 // many reads the third word, which says how many items are meant. Without it that is one,
 // which is answered by itself.
-func (c *call) many() (n int64, single bool, err error) {
+func (c *Call) many() (n int64, single bool, err error) {
 	if len(c.args) == 2 {
 		return 1, true, nil
 	}
@@ -195,7 +195,7 @@ func (c *call) many() (n int64, single bool, err error) {
 const errNotPositive = failure("ERR value is out of range, must be positive")
 
 // taken is many for commands that remove items.
-func (c *call) taken() (n int64, single bool, err error) {
+func (c *Call) taken() (n int64, single bool, err error) {
 	if len(c.args) > 3 {
 		return 0, false, errSyntax
 	}
@@ -206,7 +206,7 @@ func (c *call) taken() (n int64, single bool, err error) {
 }
 
 // drawn chooses items at random: see draw. Few of many are not chosen from the list of all.
-func (c *call) drawn(kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Shown, error) {
+func (c *Call) drawn(kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Shown, error) {
 	if n > -maxPicked && n <= maxPicked {
 		size, err := c.data().Count(c.ctx, c.options(), c.key(1), kind)
 		if err != nil {
@@ -227,7 +227,7 @@ func (c *call) drawn(kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.S
 		for i := range items {
 			size += len(items[i].Name) + len(items[i].Data)
 		}
-		err = c.client.hold(size)
+		err = c.Reserve(size)
 	}
 	return items, err
 }
@@ -242,7 +242,7 @@ func pointersTo(items []coordinator.Shown) []*coordinator.Shown {
 }
 
 // drawnNames replies with the names of items that were chosen at random.
-func (c *call) drawnNames(items []*coordinator.Shown) {
+func (c *Call) drawnNames(items []*coordinator.Shown) {
 	for _, item := range items {
 		c.text(item.Name)
 	}
@@ -253,7 +253,7 @@ const maxPicked = 100
 
 // picked has the owners choose items of a large collection, and looks them up. There are
 // fewer if it is emptied meanwhile.
-func (c *call) picked(kind kv.ItemKind, n int64) (items []coordinator.Shown, err error) {
+func (c *Call) picked(kind kv.ItemKind, n int64) (items []coordinator.Shown, err error) {
 	want, met := int(max(n, -n)), map[string]bool{}
 	for tries := 0; len(items) < want && tries < maxPicked; tries++ {
 		ranges := make([]coordinator.Range, min(want-len(items), picksAtOnce))
@@ -308,7 +308,7 @@ func draw[T any](all []T, count int64) ([]T, error) {
 }
 
 // drop removes items, and returns how many were there.
-func (c *call) drop(key kv.Key, kind kv.ItemKind, names ...string) (int, error) {
+func (c *Call) drop(key kv.Key, kind kv.ItemKind, names ...string) (int, error) {
 	ops := make([]coordinator.Op, 0, len(names))
 	for _, name := range names {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: named(kind, name)})
@@ -319,7 +319,7 @@ func (c *call) drop(key kv.Key, kind kv.ItemKind, names ...string) (int, error) 
 
 // dropNamed removes the items that the words from the third on name, and answers how many
 // were there.
-func (c *call) dropNamed(kind kv.ItemKind) error {
+func (c *Call) dropNamed(kind kv.ItemKind) error {
 	if done, err := c.runBulkAtHome(1); done {
 		return err
 	}
@@ -339,7 +339,7 @@ func (c *call) dropNamed(kind kv.ItemKind) error {
 }
 
 // scanItems answers a page of items, each by one or two values.
-func (c *call) scanItems(kind kv.ItemKind, values int, show func(coordinator.Shown)) error {
+func (c *Call) scanItems(kind kv.ItemKind, values int, show func(coordinator.Shown)) error {
 	s, err := c.scanning(3)
 	if err != nil {
 		return err
@@ -364,14 +364,14 @@ func (c *call) scanItems(kind kv.ItemKind, values int, show func(coordinator.Sho
 
 // scanned returns what a cursor, the third word, has next of a range, and the cursor for
 // what follows. Cursors are for clients: a script is shown all at once.
-func (c *call) scanned(r coordinator.Range, noValues bool) (items []coordinator.Shown, next uint64, err error) {
+func (c *Call) scanned(r coordinator.Range, noValues bool) (items []coordinator.Shown, next uint64, err error) {
 	key := c.key(1)
 	of := key.Bucket + "\x00" + r.Kind.String() + "\x00" + key.Name
 	from, err := c.behind(2, of)
 	if err != nil {
 		return nil, 0, err
 	}
-	if c.runner != nil {
+	if c.InProcedure {
 		r.Limit = 0
 		items, err = c.list(key, r, noValues)
 		return items, 0, err
@@ -379,7 +379,7 @@ func (c *call) scanned(r coordinator.Range, noValues bool) (items []coordinator.
 	r.From = max(r.From, from)
 	got, err := c.look(coordinator.Look{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
 	if err == nil {
-		err = c.client.hold(sizeOf(got.Pages[0].Items))
+		err = c.Reserve(sizeOf(got.Pages[0].Items))
 	}
 	if err != nil {
 		return nil, 0, err
@@ -402,7 +402,7 @@ func within(prefix string) coordinator.Range {
 }
 
 // names answers those of items.
-func (c *call) names(items []coordinator.Shown) {
+func (c *Call) names(items []coordinator.Shown) {
 	for i := range items {
 		c.text(items[i].Name)
 	}

@@ -33,14 +33,6 @@ var keyCommands = []command{
 		summary: "Returns when a key ends, in Unix seconds.", differs: latestYear,
 	},
 	{
-		name: "flushall", syntax: "[ASYNC | SYNC]", arity: -1, flags: writes | scans | noScript, run: flushAll,
-		summary: "Deletes all keys of all databases.", differs: goesThrough,
-	},
-	{
-		name: "flushdb", syntax: "[ASYNC | SYNC]", arity: -1, flags: writes | scans, run: flushOne,
-		summary: "Deletes all keys of the database.", differs: goesThrough,
-	},
-	{
 		name: "keys", syntax: "pattern", arity: 2, flags: reads | scans, run: listKeys,
 		summary: "Lists the keys that match a pattern.",
 	},
@@ -85,16 +77,16 @@ var keyCommands = []command{
 	},
 }
 
-func del(c *call) error {
-	removed, err := c.eachKey(1, (*call).remove)
+func del(c *Call) error {
+	removed, err := c.eachKey(1, (*Call).remove)
 	c.int(removed)
 	return err
 }
 
-func exists(c *call) error {
+func exists(c *Call) error {
 	there := make([]bool, len(c.args)-1)
-	err := c.each(len(there), func(one *call, i int) error {
-		got, err := one.kv.Look(c.ctx, coordinator.Look{Options: c.options(), Key: c.key(i + 1), Kinds: true, NoValues: true})
+	err := c.each(len(there), func(one *Call, i int) error {
+		got, err := one.askLook(coordinator.Look{Options: c.options(), Key: c.key(i + 1), Kinds: true, NoValues: true})
 		there[i] = got.Own.There || len(got.Kinds) > 0
 		return err
 	})
@@ -124,14 +116,14 @@ func typeOf(has func(kv.ItemKind) bool) string {
 	return "none"
 }
 
-func kindOf(c *call) error {
+func kindOf(c *Call) error {
 	kinds, err := c.data().Stands(c.ctx, c.options(), c.key(1))
 	c.status(typeOf(func(k kv.ItemKind) bool { return slices.Contains(kinds, k) }))
 	return err
 }
 
 // standing reads all of a key but its values. there reports whether it exists.
-func (c *call) standing(key kv.Key) (got coordinator.Looked, there bool, err error) {
+func (c *Call) standing(key kv.Key) (got coordinator.Looked, there bool, err error) {
 	got, err = c.look(coordinator.Look{Key: key, NoValues: true}, 0)
 	if errors.Is(err, errWrongType) {
 		err = nil

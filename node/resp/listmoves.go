@@ -24,7 +24,7 @@ var listMoveCommands = []command{
 }
 
 // side reads the i-th word, which names an end of a list.
-func (c *call) side(i int) (chunklist.End, error) {
+func (c *Call) side(i int) (chunklist.End, error) {
 	switch {
 	case c.is(i, "LEFT"):
 		return chunklist.Front, nil
@@ -34,7 +34,7 @@ func (c *call) side(i int) (chunklist.End, error) {
 	return chunklist.Front, errSyntax
 }
 
-func lmove(c *call) error {
+func lmove(c *Call) error {
 	from, err := c.side(3)
 	if err != nil {
 		return err
@@ -46,10 +46,10 @@ func lmove(c *call) error {
 	return c.move(from, to)
 }
 
-func rpoplpush(c *call) error { return c.move(chunklist.Back, chunklist.Front) }
+func rpoplpush(c *Call) error { return c.move(chunklist.Back, chunklist.Front) }
 
 // move moves one element from the first key to the second, and answers it.
-func (c *call) move(from, to chunklist.End) error {
+func (c *Call) move(from, to chunklist.End) error {
 	source, err := c.row(c.key(1), kv.ItemList)
 	if err != nil || source.Len() == 0 {
 		c.null()
@@ -78,8 +78,8 @@ func (c *call) move(from, to chunklist.End) error {
 }
 
 // lmpop is LMPOP, and BLMPOP. The i-th word says how many keys there are.
-func lmpop(i int) func(*call) error {
-	return func(c *call) error {
+func lmpop(i int) func(*Call) error {
+	return func(c *Call) error {
 		m, err := c.multiple(i, "LEFT", "RIGHT")
 		if err != nil {
 			return err
@@ -112,7 +112,7 @@ type multiple struct {
 
 // multiple reads that from the i-th word on, which says how many keys there are. A word before it is a
 // time.
-func (c *call) multiple(i int, low, high string) (m multiple, err error) {
+func (c *Call) multiple(i int, low, high string) (m multiple, err error) {
 	n, err := c.integer(i)
 	if err != nil || n < 1 {
 		return m, failf("numkeys should be greater than 0")

@@ -11,7 +11,7 @@ import (
 // This file has the commands that go through a list.
 
 // rangeOf reads the third and the fourth word, which say what is meant of a list, and opens that.
-func (c *call) rangeOf() (l *row, first, end int, err error) {
+func (c *Call) rangeOf() (l *row, first, end int, err error) {
 	from, err := c.integer(2)
 	if err != nil {
 		return nil, 0, 0, err
@@ -27,7 +27,7 @@ func (c *call) rangeOf() (l *row, first, end int, err error) {
 	return l, first, end, nil
 }
 
-func lrange(c *call) error {
+func lrange(c *Call) error {
 	l, first, end, err := c.rangeOf()
 	if err != nil {
 		return err
@@ -37,7 +37,7 @@ func lrange(c *call) error {
 	return err
 }
 
-func ltrim(c *call) error {
+func ltrim(c *Call) error {
 	l, first, end, err := c.rangeOf()
 	if err != nil {
 		return err
@@ -55,7 +55,7 @@ func ltrim(c *call) error {
 	return l.store()
 }
 
-func lrem(c *call) error {
+func lrem(c *Call) error {
 	n, err := c.integer(2)
 	if err != nil {
 		return err
@@ -79,7 +79,7 @@ func lrem(c *call) error {
 	return err
 }
 
-func linsert(c *call) error {
+func linsert(c *Call) error {
 	after := c.is(2, "AFTER")
 	if !after && !c.is(2, "BEFORE") {
 		return errSyntax
@@ -123,7 +123,7 @@ type search struct {
 	most    int64 // elements that are compared; 0: all
 }
 
-func (c *call) search() (s search, err error) {
+func (c *Call) search() (s search, err error) {
 	s = search{rank: 1, count: 1}
 	for i := 3; i < len(c.args); i += 2 {
 		if i+1 == len(c.args) {
@@ -151,7 +151,7 @@ func (c *call) search() (s search, err error) {
 }
 
 // natural reads the i-th word, which belongs to an option and is no negative number.
-func (c *call) natural(i int, option string) (int64, error) {
+func (c *Call) natural(i int, option string) (int64, error) {
 	n, err := c.integer(i)
 	if err != nil || n < 0 {
 		err = failf("%s can't be negative", option)
@@ -159,7 +159,7 @@ func (c *call) natural(i int, option string) (int64, error) {
 	return n, err
 }
 
-func lpos(c *call) error {
+func lpos(c *Call) error {
 	s, err := c.search()
 	if err != nil {
 		return err

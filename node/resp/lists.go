@@ -75,9 +75,9 @@ var listCommands = []command{
 	},
 }
 
-func push(end chunklist.End, makes bool) func(*call) error {
-	return func(c *call) error {
-		if c.runner == nil {
+func push(end chunklist.End, makes bool) func(*Call) error {
+	return func(c *Call) error {
+		if !c.InProcedure {
 			if done, err := c.runBulkAtHome(1); done {
 				return err
 			}
@@ -97,8 +97,8 @@ func push(end chunklist.End, makes bool) func(*call) error {
 	}
 }
 
-func pop(end chunklist.End) func(*call) error {
-	return func(c *call) error {
+func pop(end chunklist.End) func(*Call) error {
+	return func(c *Call) error {
 		if len(c.args) > 3 {
 			return wrongArity(lower(c.args[0]))
 		}
@@ -138,7 +138,7 @@ const (
 )
 
 // pushAll has the home of a list add elements in several steps if they are too large for a home of release 0.3.
-func (c *call) pushAll(key kv.Key) error {
+func (c *Call) pushAll(key kv.Key) error {
 	args := c.args
 	for from := 2; from < len(args); {
 		size, end := len(args[from]), from+1
@@ -168,7 +168,7 @@ func (r *row) take(end chunklist.End, n int64) ([][]byte, error) {
 	return gone, err
 }
 
-func llen(c *call) error {
+func llen(c *Call) error {
 	l, err := c.row(c.key(1), kv.ItemList)
 	if err == nil {
 		c.int(int64(l.Len()))
@@ -185,7 +185,7 @@ func (r *row) place(word []byte) (i int, there bool, err error) {
 	return int(at), at >= 0 && at < int64(r.Len()), err
 }
 
-func lindex(c *call) error {
+func lindex(c *Call) error {
 	l, err := c.row(c.key(1), kv.ItemList)
 	if err != nil || l.Len() == 0 {
 		c.null()
@@ -203,7 +203,7 @@ func lindex(c *call) error {
 	return err
 }
 
-func lset(c *call) error {
+func lset(c *Call) error {
 	l, err := c.row(c.key(1), kv.ItemList)
 	if err != nil {
 		return err

@@ -38,8 +38,8 @@ var listWaitCommands = []command{
 	},
 }
 
-func bpop(end chunklist.End) func(*call) error {
-	return func(c *call) error {
+func bpop(end chunklist.End) func(*Call) error {
+	return func(c *Call) error {
 		if _, err := c.until(-1); err != nil {
 			return err
 		}
@@ -64,7 +64,7 @@ func bpop(end chunklist.End) func(*call) error {
 	}
 }
 
-func blmove(c *call) error {
+func blmove(c *Call) error {
 	from, err := c.side(3)
 	if err != nil {
 		return err
@@ -79,7 +79,7 @@ func blmove(c *call) error {
 	return c.move(from, to)
 }
 
-func brpoplpush(c *call) error {
+func brpoplpush(c *Call) error {
 	if _, err := c.until(3); err != nil {
 		return err
 	}

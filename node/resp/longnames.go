@@ -23,10 +23,10 @@ func tieRange(name string) coordinator.Range {
 
 // mayExist reports whether an item can have the name. No long name exists while a member runs release 0.3, and such a
 // member would fail the request.
-func (c *call) mayExist(name []byte) bool { return len(name) <= kv.MaxItemBytes || !c.hasOldMember() }
+func (c *Call) mayExist(name []byte) bool { return len(name) <= kv.MaxItemBytes || !c.hasOldMember() }
 
 // readTie returns the members that tie with m and follow it in the given direction.
-func (c *call) readTie(key kv.Key, m coordinator.Scored, reverse bool) (tied []coordinator.Scored, err error) {
+func (c *Call) readTie(key kv.Key, m coordinator.Scored, reverse bool) (tied []coordinator.Scored, err error) {
 	if !isLong(m.Name) {
 		return nil, nil
 	}
@@ -35,7 +35,7 @@ func (c *call) readTie(key kv.Key, m coordinator.Scored, reverse bool) (tied []c
 		if err != nil || !isLong(next.Name) || next.Name[:kv.MaxItemBytes] != m.Name[:kv.MaxItemBytes] {
 			return tied, err
 		}
-		if err := c.client.hold(scoredBytes(next)); err != nil {
+		if err := c.Reserve(scoredBytes(next)); err != nil {
 			return nil, err
 		}
 		tied = append(tied, next)
@@ -45,7 +45,7 @@ func (c *call) readTie(key kv.Key, m coordinator.Scored, reverse bool) (tied []c
 
 // inRedisOrder takes consecutive members in stored order, and returns those that have the same ranks in Redis, under the
 // names that clients gave them. skipped and cut say whether members before and behind them were left out.
-func (c *call) inRedisOrder(key kv.Key, q kv.Scores, found []coordinator.Scored, skipped, cut bool) ([]coordinator.Scored, error) {
+func (c *Call) inRedisOrder(key kv.Key, q kv.Scores, found []coordinator.Scored, skipped, cut bool) ([]coordinator.Scored, error) {
 	if !slices.ContainsFunc(found, func(m coordinator.Scored) bool { return isLong(m.Name) }) {
 		return withGivenNames(found), nil
 	}
@@ -74,7 +74,7 @@ func withGivenNames(members []coordinator.Scored) []coordinator.Scored {
 }
 
 // rankCorrection returns by how much a member's rank in Redis exceeds its rank in stored order.
-func (c *call) rankCorrection(key kv.Key, name string, score float64, reverse bool) (int, error) {
+func (c *Call) rankCorrection(key kv.Key, name string, score float64, reverse bool) (int, error) {
 	if !isLong(kept(name)) {
 		return 0, nil
 	}
@@ -94,7 +94,7 @@ func (c *call) rankCorrection(key kv.Key, name string, score float64, reverse bo
 }
 
 // listByName is [call.list] for a range whose bounds are full names.
-func (c *call) listByName(key kv.Key, r coordinator.Range) (items []coordinator.Shown, err error) {
+func (c *Call) listByName(key kv.Key, r coordinator.Range) (items []coordinator.Shown, err error) {
 	stored := r
 	if isLong(r.To) {
 		stored.To = tieRange(r.To).To
@@ -123,7 +123,7 @@ func (c *call) listByName(key kv.Key, r coordinator.Range) (items []coordinator.
 }
 
 // listTie returns all items that tie with a long name.
-func (c *call) listTie(key kv.Key, kind kv.ItemKind, name string) ([]coordinator.Shown, error) {
+func (c *Call) listTie(key kv.Key, kind kv.ItemKind, name string) ([]coordinator.Shown, error) {
 	tie := tieRange(name)
 	tie.Kind = kind
 	return c.list(key, tie, false)

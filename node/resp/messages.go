@@ -10,7 +10,7 @@ import (
 
 var messageCommands = []command{
 	{
-		name: "psubscribe", syntax: "pattern [pattern ...]", arity: -2, flags: pubsub | noScript, run: subscribe(true),
+		name: "psubscribe", syntax: "pattern [pattern ...]", arity: -2, flags: pubsub | noScript, run: onConnection(subscribe(true)),
 		summary: "Has messages come of all channels that match.",
 	},
 	{
@@ -23,26 +23,26 @@ var messageCommands = []command{
 		name: "pubsub", arity: -2, summary: "Tells who listens.",
 		subs: []command{
 			{
-				name: "channels", syntax: "[pattern]", arity: -2, flags: pubsub, run: listChannels,
+				name: "channels", syntax: "[pattern]", arity: -2, flags: pubsub, run: onConnection(listChannels),
 				summary: "Lists the channels to which clients of all nodes listen.",
 			},
-			{name: "numpat", arity: 2, flags: pubsub, run: countPatterns, summary: "Counts the patterns of the clients of all nodes."},
+			{name: "numpat", arity: 2, flags: pubsub, run: onConnection(countPatterns), summary: "Counts the patterns of the clients of all nodes."},
 			{
-				name: "numsub", syntax: "[channel [channel ...]]", arity: -2, flags: pubsub, run: countListeners,
+				name: "numsub", syntax: "[channel [channel ...]]", arity: -2, flags: pubsub, run: onConnection(countListeners),
 				summary: "Counts the clients of all nodes that listen to channels.",
 			},
 		},
 	},
 	{
-		name: "punsubscribe", syntax: "[pattern [pattern ...]]", arity: -1, flags: pubsub | noScript, run: unsubscribe(true),
+		name: "punsubscribe", syntax: "[pattern [pattern ...]]", arity: -1, flags: pubsub | noScript, run: onConnection(unsubscribe(true)),
 		summary: "Ends what PSUBSCRIBE began.",
 	},
 	{
-		name: "subscribe", syntax: "channel [channel ...]", arity: -2, flags: pubsub | noScript, run: subscribe(false),
+		name: "subscribe", syntax: "channel [channel ...]", arity: -2, flags: pubsub | noScript, run: onConnection(subscribe(false)),
 		summary: "Has the messages of channels come.",
 	},
 	{
-		name: "unsubscribe", syntax: "[channel [channel ...]]", arity: -1, flags: pubsub | noScript, run: unsubscribe(false),
+		name: "unsubscribe", syntax: "[channel [channel ...]]", arity: -1, flags: pubsub | noScript, run: onConnection(unsubscribe(false)),
 		summary: "Ends what SUBSCRIBE began.",
 	},
 }
@@ -214,7 +214,7 @@ func subscribe(patterns bool) func(*call) error {
 		if err := c.reserveSubscriptions(patterns); err != nil {
 			return err
 		}
-		c.server.heed(c.ctx, c.args[1:], patterns)
+		c.server.notices.heed(c.ctx, c.args[1:], patterns)
 		// No message comes before the answer.
 		return c.client.together(func() {
 			for i := 1; i < len(c.args); i++ {
@@ -317,14 +317,8 @@ func (c *client) deaf() {
 	}
 }
 
-func publish(c *call) error {
-	message := [][]byte{c.value(1), c.value(2)}
-	if c.runner != nil {
-		c.runner.sends = append(c.runner.sends, message...)
-		c.int(0)
-		return nil
-	}
-	c.int(c.publish(message))
+func publish(c *Call) error {
+	c.int(c.publish([][]byte{c.value(1), c.value(2)}))
 	return nil
 }
 

@@ -64,7 +64,7 @@ var moveCommands = []command{
 }
 
 // take has one key become as another is, and reports whether that is there.
-func (c *call) take(to, from kv.Key) (there bool, err error) {
+func (c *Call) take(to, from kv.Key) (there bool, err error) {
 	ops, _, err := c.gather(from, coordinator.Item{}, math.MaxInt)
 	if err != nil || len(ops) == 0 {
 		return false, err
@@ -73,7 +73,7 @@ func (c *call) take(to, from kv.Key) (there bool, err error) {
 }
 
 // become puts what the operations make in the place of all that stands under a key.
-func (c *call) become(key kv.Key, ops []coordinator.Op) error {
+func (c *Call) become(key kv.Key, ops []coordinator.Op) error {
 	if _, err := c.remove(key); err != nil || len(ops) == 0 {
 		return err
 	}
@@ -81,7 +81,7 @@ func (c *call) become(key kv.Key, ops []coordinator.Op) error {
 	return err
 }
 
-func rename(c *call) error {
+func rename(c *Call) error {
 	from, to, onlyNew := c.key(1), c.key(2), lower(c.args[0]) == "renamenx"
 	_, there, err := c.standing(from)
 	if err != nil {
@@ -107,7 +107,7 @@ func rename(c *call) error {
 	return err
 }
 
-func copyKey(c *call) error {
+func copyKey(c *Call) error {
 	from, to, replaces := c.key(1), c.key(2), false
 	for i := 3; i < len(c.args); i++ {
 		if !c.is(i, "REPLACE") {
@@ -128,7 +128,7 @@ func copyKey(c *call) error {
 	return err
 }
 
-func setManyNew(c *call) error {
+func setManyNew(c *Call) error {
 	if len(c.args)%2 == 0 {
 		return wrongArity("msetnx")
 	}
@@ -144,7 +144,7 @@ func setManyNew(c *call) error {
 	return err
 }
 
-func moveMember(c *call) error {
+func moveMember(c *Call) error {
 	from, to, member := c.key(1), c.key(2), c.args[3]
 	_, there, err := c.standing(from)
 	if err != nil || !there {
@@ -169,8 +169,8 @@ func moveMember(c *call) error {
 }
 
 // storeSets stores what is made of the sets that the words from the third on name.
-func storeSets(combine func([][]string) []string) func(*call) error {
-	return func(c *call) error {
+func storeSets(combine func([][]string) []string) func(*Call) error {
+	return func(c *Call) error {
 		sets, err := c.sets(c.args[2:])
 		if err != nil {
 			return err
@@ -185,7 +185,7 @@ func storeSets(combine func([][]string) []string) func(*call) error {
 }
 
 // storeScores stores a sorted set, and answers how many members it has.
-func (c *call) storeScores(into kv.Key, scores map[string]float64) error {
+func (c *Call) storeScores(into kv.Key, scores map[string]float64) error {
 	ops := make([]coordinator.Op, 0, len(scores))
 	for name, score := range scores {
 		ops = append(ops, scored(name, score))
@@ -194,7 +194,7 @@ func (c *call) storeScores(into kv.Key, scores map[string]float64) error {
 	return c.become(into, ops)
 }
 
-func storeRange(c *call) error {
+func storeRange(c *Call) error {
 	one := *c
 	one.args = slices.Concat([][]byte{[]byte("zrange")}, c.args[2:])
 	s, err := one.selection(selection{})

@@ -38,6 +38,18 @@ func noticeChannels(db int) [2]string {
 
 // notices watch databases. The zero notices are ready.
 type notices struct {
+	Ctx       context.Context // canceled when the server stops
+	Watcher   Watcher         // nil disables notifications
+	Clock     *kv.Clock
+	Databases int // number of databases
+	// Bucket returns the bucket that currently holds a database.
+	Bucket func(db int) string
+	// Deliver sends a message to the local subscribers of the channel, and of the matching patterns that begin with
+	// patternPrefix.
+	Deliver func(bucket string, channel, message []byte, patternPrefix string) int
+	// HasSubscribers reports whether a local client has subscribed to notifications for a database.
+	HasSubscribers func(db int) bool
+
 	mu        sync.Mutex
 	notifiers map[int]*notifier // by database
 	running   sync.WaitGroup
@@ -45,7 +57,7 @@ type notices struct {
 
 // notifier turns the events of one database into keyspace notifications.
 type notifier struct {
-	server *Server
+	parent *notices
 	db     int
 	began  chan struct{} // closed once the database is watched
 	wanted time.Time     // when a client last subscribed; guarded by notices.mu
@@ -95,16 +107,16 @@ func concerns(name string, pattern bool, db int) bool {
 }
 
 // heed has the databases watched of which a client begins to hear, and waits until they are.
-func (s *Server) heed(ctx context.Context, names [][]byte, pattern bool) {
+func (n *notices) heed(ctx context.Context, names [][]byte, pattern bool) {
 	ctx, cancel := context.WithTimeout(ctx, noticeTime)
 	defer cancel()
-	for db := range s.Buckets {
+	for db := range n.Databases {
 		for _, name := range names {
-			if s.Watcher == nil || !concerns(string(name), pattern, db) {
+			if n.Watcher == nil || !concerns(string(name), pattern, db) {
 				continue
 			}
 			select {
-			case <-s.notices.begin(s, db):
+			case <-n.begin(db):
 			case <-ctx.Done():
 			}
 			break
@@ -113,18 +125,18 @@ func (s *Server) heed(ctx context.Context, names [][]byte, pattern bool) {
 }
 
 // begin makes sure that a database is watched. The channel is closed once it is.
-func (n *notices) begin(s *Server, db int) <-chan struct{} {
+func (n *notices) begin(db int) <-chan struct{} {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	r := n.notifiers[db]
 	if r == nil {
-		if s.base.Err() != nil {
+		if n.Ctx.Err() != nil {
 			return nil
 		}
 		if n.notifiers == nil {
 			n.notifiers = make(map[int]*notifier)
 		}
-		r = &notifier{server: s, db: db, began: make(chan struct{}), expired: expiryFilter{start: s.Clock.Time().UnixMilli()}}
+		r = &notifier{parent: n, db: db, began: make(chan struct{}), expired: expiryFilter{start: n.Clock.Time().UnixMilli()}}
 		n.notifiers[db] = r
 		n.running.Go(r.run)
 	}
@@ -137,7 +149,7 @@ func (n *notices) begin(s *Server, db int) <-chan struct{} {
 func (n *notices) stopIfUnused(r *notifier) bool {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if time.Since(r.wanted) < 2*noticeTime || r.server.Hub.heeds(r.db) {
+	if time.Since(r.wanted) < 2*noticeTime || n.HasSubscribers(r.db) {
 		return false
 	}
 	delete(n.notifiers, r.db)
@@ -151,26 +163,22 @@ var (
 
 // run watches the database while clients listen.
 func (r *notifier) run() {
-	s, began := r.server, sync.OnceFunc(func() { close(r.began) })
+	n, began := r.parent, sync.OnceFunc(func() { close(r.began) })
 	defer began()
-	for s.base.Err() == nil {
-		r.bucket = r.currentBucket()
+	for n.Ctx.Err() == nil {
+		r.bucket = r.parent.Bucket(r.db)
 		q := watching.Query{Bucket: r.bucket, Now: true}
-		err := s.Watcher.Watch(s.base, q, watching.Cursor{}, func(events []*watching.Event, _ watching.Cursor) error {
+		err := n.Watcher.Watch(n.Ctx, q, watching.Cursor{}, func(events []*watching.Event, _ watching.Cursor) error {
 			began()
 			return r.notify(events)
 		})
 		switch {
-		case errors.Is(err, errUnheard), s.notices.stopIfUnused(r):
+		case errors.Is(err, errUnheard), n.stopIfUnused(r):
 			return
 		case !errors.Is(err, errWatchAgain):
-			_ = deadline.Sleep(s.base, noticePause)
+			_ = deadline.Sleep(n.Ctx, noticePause)
 		}
 	}
-}
-
-func (r *notifier) currentBucket() string {
-	return r.server.database(r.server.Properties.Table(), r.db)
 }
 
 // notify sends the two messages of each event.
@@ -184,13 +192,13 @@ func (r *notifier) notify(events []*watching.Event) error {
 			continue
 		}
 		what := noticeOf(e)
-		r.server.Hub.deliver(r.bucket, []byte(channels[0]+e.Key), []byte(what), noticeMark)
-		r.server.Hub.deliver(r.bucket, []byte(channels[1]+what), []byte(e.Key), noticeMark)
+		r.parent.Deliver(r.bucket, []byte(channels[0]+e.Key), []byte(what), noticeMark)
+		r.parent.Deliver(r.bucket, []byte(channels[1]+what), []byte(e.Key), noticeMark)
 	}
 	switch {
-	case r.server.notices.stopIfUnused(r):
+	case r.parent.stopIfUnused(r):
 		return errUnheard
-	case r.currentBucket() != r.bucket:
+	case r.parent.Bucket(r.db) != r.bucket:
 		return errWatchAgain
 	}
 	return nil
@@ -226,3 +234,6 @@ func noticeOf(e *watching.Event) string {
 	}
 	return "del"
 }
+
+// Wait blocks until all watches have ended. They end when Ctx is canceled.
+func (n *notices) Wait() { n.running.Wait() }

@@ -8,8 +8,8 @@ import (
 )
 
 // addWhole answers INCR and its kin.
-func addWhole(sign int64, given bool) func(*call) error {
-	return func(c *call) error {
+func addWhole(sign int64, given bool) func(*Call) error {
+	return func(c *Call) error {
 		by := int64(1)
 		if given {
 			var err error
@@ -21,7 +21,7 @@ func addWhole(sign int64, given bool) func(*call) error {
 	}
 }
 
-func addFraction(c *call) error {
+func addFraction(c *Call) error {
 	by, err := c.fraction(2)
 	if err != nil {
 		return err
@@ -30,10 +30,10 @@ func addFraction(c *call) error {
 }
 
 // addTo adds to a number of the key, and answers the sum. otherwise is the error if it is none.
-func (c *call) addTo(op coordinator.Op, otherwise error) error {
+func (c *Call) addTo(op coordinator.Op, otherwise error) error {
 	n, err := c.add(op)
 	if hasCode(err, kv.CodeNotNumber) {
-		if c.runner == nil {
+		if !c.InProcedure {
 			return c.atOwner(c.key(1))
 		}
 		n, err = c.addToText(op, otherwise)
@@ -50,7 +50,7 @@ func (c *call) addTo(op coordinator.Op, otherwise error) error {
 }
 
 // add adds to what op names under the key of the call, and returns the sum.
-func (c *call) add(op coordinator.Op) (kv.Number, error) {
+func (c *Call) add(op coordinator.Op) (kv.Number, error) {
 	if op.Amount.Check() != nil {
 		return kv.Number{}, errOverflow
 	}
@@ -64,7 +64,7 @@ func (c *call) add(op coordinator.Op) (kv.Number, error) {
 
 // addToText adds to a number in a form that only clients of Redis know, such as 07 or .5. It is
 // for an owner of the key.
-func (c *call) addToText(op coordinator.Op, otherwise error) (kv.Number, error) {
+func (c *Call) addToText(op coordinator.Op, otherwise error) (kv.Number, error) {
 	look := coordinator.Look{Key: c.key(1)}
 	if op.Item.Kind != 0 {
 		look.Items = []coordinator.Item{op.Item}

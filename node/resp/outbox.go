@@ -19,12 +19,24 @@ type Batch struct {
 	Parts  [][]byte // each channel, followed by its message
 }
 
+// LocalSubscribers delivers pub/sub messages to the clients of this node.
+type LocalSubscribers interface {
+	// DeliverOnce delivers the parts of a [Batch], unless a batch with that id was delivered recently.
+	DeliverOnce(id uint64, bucket string, parts [][]byte)
+}
+
+// RemoteSubscribers delivers pub/sub messages to the clients of the other live nodes.
+type RemoteSubscribers interface {
+	// PublishBatches has the nodes deliver the batches in order, and returns when they have replied or timed out.
+	PublishBatches(ctx context.Context, batches []Batch)
+}
+
 // outbox sends batches to the subscribers of all nodes, in the order in which they were added. It has no goroutine:
 // the request that has added a batch also waits for it, and sends whatever is queued when no other request does. So the
 // limits on requests bound the queue.
 type outbox struct {
-	hub      *Hub
-	messages Messages
+	hub      LocalSubscribers
+	messages RemoteSubscribers
 	sending  chan struct{} // holds a token while a request sends
 
 	mu    sync.Mutex
@@ -99,7 +111,8 @@ func (c *call) publishReturned(b Batch) {
 	publishBatches(c.ctx, c.server.Hub, c.server.Messages, []Batch{b})
 }
 
-func publishBatches(ctx context.Context, hub *Hub, others Messages, batches []Batch) {
+// publishBatches delivers batches first to the subscribers on this node and then to those on other nodes.
+func publishBatches(ctx context.Context, hub LocalSubscribers, others RemoteSubscribers, batches []Batch) {
 	for _, b := range batches {
 		hub.DeliverOnce(b.ID, b.Bucket, b.Parts)
 	}

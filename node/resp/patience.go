@@ -36,22 +36,6 @@ func (w *waits) place(args [][]byte) (at int, asked bool) {
 	return at + 1, at > 0
 }
 
-// until reads from a word how long the command waits; zero: for ever. A negative place is counted from
-// the last word on.
-func (c *call) until(at int) (time.Time, error) {
-	if at < 0 {
-		at += len(c.args)
-	}
-	seconds, err := c.float(at)
-	return endAfter(math.Ceil(seconds*1000), err, "a float")
-}
-
-// untilMS is until for milliseconds.
-func (c *call) untilMS(at int) (time.Time, error) {
-	ms, err := c.integer(at)
-	return endAfter(float64(ms), err, "an integer")
-}
-
 func endAfter(ms float64, err error, number string) (end time.Time, _ error) {
 	switch {
 	case err != nil:
@@ -75,7 +59,7 @@ type part struct {
 // each occurrence has its own ID.
 func (c *call) parts(cmd *command) (all []part, err error) {
 	if cmd.wait.moves {
-		site, err := c.common(c.keyNames(cmd))
+		site, err := c.client.common(c.keyNames(cmd))
 		return []part{{c.key(1), site, c.args}}, err
 	}
 	at := cmd.keys.in(c.args)
@@ -84,11 +68,9 @@ func (c *call) parts(cmd *command) (all []part, err error) {
 		before[cmd.keys.counted] = []byte("1")
 	}
 	if cmd.keys.streams {
-		options, err := c.reading()
-		if err != nil {
+		if before, err = ReadCommandPrefix(&c.Call); err != nil {
 			return nil, err
 		}
-		before = options.words(c)
 	}
 	seen, size := make(map[kv.Key]bool), 0
 	for i, position := range at {
@@ -118,9 +100,10 @@ func totalLength(words [][]byte) (n int) {
 
 // understood returns what is wrong with the words of a command.
 func (c *call) understood(cmd *command) error {
-	one := *c
+	var one call
+	one.copyFrom(c)
 	one.reply, one.kv, one.strand = new(reply), new(unnamed), nil
-	if err := cmd.run(&one); !errors.Is(err, errUnnamed) { // it would ask for a key
+	if err := cmd.run(&one.Call); !errors.Is(err, errUnnamed) { // it would ask for a key
 		return err
 	}
 	return nil
@@ -131,7 +114,7 @@ func (c *call) takeNow(cmd *command) error {
 	if err := c.understood(cmd); err != nil {
 		return err
 	}
-	if site, err := c.common(c.keyNames(cmd)); err == nil {
+	if site, err := c.client.common(c.keyNames(cmd)); err == nil {
 		return c.atOwner(site)
 	}
 	all, err := c.parts(cmd)
@@ -166,10 +149,7 @@ func (c *call) checkConsumerGroups(all []part) (refused bool, err error) {
 	}
 	for _, p := range all {
 		words := slices.Clone(p.args)
-		id := &words[len(words)-1]
-		if _, err := parseStreamID(*id, 0); err == nil || string(*id) == ">" {
-			*id = []byte(lastID.String())
-		}
+		words[len(words)-1] = ProbeID(words[len(words)-1])
 		answer, err := c.runAtOwner(p.site, words...)
 		if err != nil {
 			return false, err

@@ -67,7 +67,7 @@ func (c *client) apart(n int, words func(i int) [][]byte) int {
 	if known, err := c.server.suits(c.bucket); !known || err != nil { // the first command may choose another bucket
 		return 0
 	}
-	of, loads := call{client: c}, false // a script, which those behind may name
+	loads := false // a script, which those behind may name
 	for i := range min(n, maxAtOnce) {
 		args := words(i)
 		if args == nil {
@@ -81,7 +81,7 @@ func (c *client) apart(n int, words func(i int) [][]byte) int {
 			return i
 		}
 		if len(names) > 1 {
-			if _, err := of.common(names); err != nil {
+			if _, err := c.common(names); err != nil {
 				return i
 			}
 		}
@@ -123,12 +123,12 @@ func (t *table) onKeys(args [][]byte) (cmd *command, names [][]byte) {
 func (c *client) answerPipelined(batch []asked) {
 	calls := make([]call, len(batch))
 	for i, a := range batch {
-		calls[i] = call{ctx: c.server.base, kv: c.server.KV, args: a.args, server: c.server, client: c}
+		calls[i].init(c, a.args)
 	}
 	c.answerTogether(calls)
 	for i := range calls {
 		if errors.Is(calls[i].failed, errFull) && c.server.table.find(calls[i].args).flags&writes == 0 {
-			c.answerAgain(calls[i])
+			c.answerAgain(&calls[i])
 			continue
 		}
 		c.reply.b = append(c.reply.b, calls[i].b...)
@@ -157,7 +157,7 @@ func (c *client) answerTogether(calls []call) {
 		calls[i].entered, calls[i].failed = true, cmp.Or(calls[i].failed, err)
 	}
 	lanes := c.lanes(calls)
-	c.server.atOnce(len(lanes), func(on *strand, i int) { lanes[i].answer(on) })
+	c.server.strands.atOnce(len(lanes), func(on *strand, i int) { lanes[i].answer(on) })
 }
 
 // lane has commands that are done one after the other.
@@ -214,7 +214,7 @@ func (l lane) answer(on *strand) {
 
 // answerAgain does a command for whose answer those beside it have left no room: they are
 // sent first.
-func (c *client) answerAgain(one call) {
+func (c *client) answerAgain(one *call) {
 	if c.quits = c.quits || c.flush() != nil; !c.quits {
 		one.reply, one.failed, one.strand = &c.reply, nil, nil
 		one.answer()

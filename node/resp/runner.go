@@ -19,7 +19,7 @@ import (
 // Runner does commands at an owner of their key, as programs: alone, and all that they
 // change in one step. All nodes have one, whether they have a port for clients or not.
 type Runner struct {
-	server  *Server // without a port, and without a cluster: there is the draft
+	env     *Env
 	scripts *lua.Cache
 	lines   *Lines  // the clients that are blocked on this node's keys
 	outbox  *outbox // nil: the nodes of the clients send the messages
@@ -30,16 +30,18 @@ var _ coordinator.Runner = (*Runner)(nil)
 // longestValue is what a program may make of a value, whatever the node of the client takes.
 const longestValue = 16 << 20
 
-// NewRunner returns a runner, which keeps scripts in a cache.
+// NewRunner returns the executor of a node's procedures. It keeps compiled scripts in the given cache.
 func NewRunner(scripts *lua.Cache, lines *Lines, clock *kv.Clock, log *zap.Logger) *Runner {
-	return &Runner{
-		server:  &Server{table: newTable(), Options: Options{MaxValue: longestValue, Clock: clock, Log: log}},
-		scripts: scripts, lines: lines,
-	}
+	return NewExecutor(newTable(families()), scripts, lines, clock, log)
+}
+
+// NewExecutor returns a Runner for the commands in table. It keeps compiled scripts in the given cache.
+func NewExecutor(commands *table, scripts *lua.Cache, lines *Lines, clock *kv.Clock, log *zap.Logger) *Runner {
+	return &Runner{env: &Env{Table: commands, MaxValue: longestValue, Clock: clock, Log: log}, scripts: scripts, lines: lines}
 }
 
 // Connect has the runner send the messages of scripts itself, in order. It must be called before any program runs.
-func (r *Runner) Connect(hub *Hub, others Messages) {
+func (r *Runner) Connect(hub LocalSubscribers, others RemoteSubscribers) {
 	r.outbox = &outbox{hub: hub, messages: others, sending: make(chan struct{}, 1)}
 }
 
@@ -193,17 +195,16 @@ func draftOf(t *coordinator.Turn) changes {
 type execution struct {
 	*Runner
 
-	turn    *coordinator.Turn
-	begun   time.Time
-	client  *client // of all commands
-	bucket  string
-	kv      changes
-	done    []done
-	sends   [][]byte // of the present program: see [done]
-	replied int      // bytes of replies and messages so far in the current transaction; they count towards heldByProgram
-	changed bool     // it is a series, and has kept changes
-	steps   bool     // it may remove a long list in several
-	rests   bool     // and something is left of it
+	turn     *coordinator.Turn
+	begun    time.Time
+	bucket   string
+	kv       changes
+	done     []done
+	sends    [][]byte       // of the present program: see [done]
+	replied  int            // bytes of replies and messages so far in the current transaction; they count towards heldByProgram
+	changed  bool           // it is a series, and has kept changes
+	reserved int            // bytes that the current command has reserved, plus those of earlier replies in its transaction
+	clearing *ClearProgress // non-nil while a DEL may remove a long list or stream in several rounds
 }
 
 // done is what a program has come to.
@@ -278,28 +279,22 @@ func (e *execution) carryOut(ctx context.Context, p program) (answer []byte, fai
 	return e.do(ctx, p)
 }
 
-func (e *execution) call(ctx context.Context, p program) *call {
-	if e.client == nil {
-		e.client = &client{server: e.server, bucket: e.bucket, known: true}
-	}
-	e.client.held.Store(int64(e.replied))
-	return &call{reply: &reply{resp3: p.resp3}, ctx: ctx, kv: e.kv, args: p.args, server: e.server, client: e.client, runner: e}
+// call returns the Call for one command of a procedure.
+func (e *execution) call(ctx context.Context, p program) *Call {
+	e.reserved = e.replied
+	s := &procedureSession{exec: e}
+	s.call = Call{reply: &reply{resp3: p.resp3}, Session: s, Env: e.env, ctx: ctx, args: p.args, InProcedure: true}
+	return &s.call
 }
 
 // do does one command. If it failed, the answer says why; an error is returned
 // only if that is the cluster's fault.
 func (e *execution) do(ctx context.Context, p program) (answer []byte, failed bool, err error) {
 	c := e.call(ctx, p)
-	cmd := e.server.table.find(p.args)
-	if cmd == nil {
-		c.fail(c.unknown())
-		return c.b, true, nil
+	cmd, err := c.Lookup()
+	if err == nil {
+		err = c.guarded(func() error { return cmd.run(c) })
 	}
-	if !cmd.takes(len(p.args)) {
-		c.fail(wrongArity(c.spelled(cmd)))
-		return c.b, true, nil
-	}
-	err = c.guarded(func() error { return cmd.run(c) })
 	if err == nil {
 		return c.b, false, nil
 	}

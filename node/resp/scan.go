@@ -10,8 +10,6 @@ import (
 	"github.com/cespare/xxhash/v2"
 
 	"github.com/starling-kv/starling/coordinator"
-	"github.com/starling-kv/starling/internal/auth/access"
-	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -30,13 +28,13 @@ const (
 
 // cursor returns the number of a place where a scan goes on, 0 for the end. of is what is
 // scanned.
-func (c *call) cursor(of, behind string) (uint64, error) {
+func (c *Call) cursor(of, behind string) (uint64, error) {
 	if behind == "" {
 		return 0, nil
 	}
 	place := strconv.Itoa(len(of)) + ":" + of + behind
 	n := max(1, xxhash.Sum64String(place)>>(64-cursorBits))
-	if err := c.server.make(c.ctx, cursorBucket); err != nil {
+	if err := c.Env.EnsureBucket(c.ctx, cursorBucket); err != nil {
 		return 0, err
 	}
 	_, err := c.data().Put(c.ctx, coordinator.Put{Key: cursorKey(n), Value: []byte(place), TTL: cursorLife, Overwrite: true})
@@ -49,7 +47,7 @@ func cursorKey(n uint64) kv.Key {
 
 // behind reads the cursor that is the i-th word, and returns the place where the scan goes
 // on.
-func (c *call) behind(i int, of string) (string, error) {
+func (c *Call) behind(i int, of string) (string, error) {
 	n, err := strconv.ParseUint(c.word(i), 10, 64)
 	if err != nil {
 		return "", failf("invalid cursor")
@@ -57,7 +55,7 @@ func (c *call) behind(i int, of string) (string, error) {
 	if n == 0 {
 		return "", nil
 	}
-	if c.runner != nil {
+	if c.InProcedure {
 		return "", failf("invalid cursor: a script is shown all at once, by the cursor 0")
 	}
 	got, err := c.data().Look(c.ctx, coordinator.Look{Key: cursorKey(n)})
@@ -79,7 +77,7 @@ type scanning struct {
 }
 
 // scanning reads options from the i-th word on.
-func (c *call) scanning(i int) (s scanning, err error) {
+func (c *Call) scanning(i int) (s scanning, err error) {
 	s.count = leastScan
 	for ; i < len(c.args); i += 2 {
 		switch {
@@ -105,8 +103,8 @@ func (c *call) scanning(i int) (s scanning, err error) {
 	return s, checkPattern(s.pattern)
 }
 
-func scan(c *call) error {
-	after, err := c.behind(1, c.client.bucket)
+func scan(c *Call) error {
+	after, err := c.behind(1, c.Bucket())
 	if err != nil {
 		return err
 	}
@@ -118,7 +116,7 @@ func scan(c *call) error {
 	collect := func(keys []listed) (err error) {
 		for _, k := range keys {
 			if err == nil && (s.kind == "" || typeOf(k.holds) == s.kind) {
-				names, err = append(names, k.Name), c.client.hold(len(k.Name)+nameOverhead)
+				names, err = append(names, k.Name), c.Reserve(len(k.Name)+nameOverhead)
 			}
 		}
 		return err
@@ -135,9 +133,9 @@ const nameOverhead = 64
 
 // scanKeys calls visit with the next page of a scan, and returns the cursor for the rest. A script gets all
 // pages, because it cannot store a cursor.
-func (c *call) scanKeys(after string, s scanning, visit func([]listed) error) (next uint64, err error) {
-	of := c.client.bucket
-	if c.runner != nil {
+func (c *Call) scanKeys(after string, s scanning, visit func([]listed) error) (next uint64, err error) {
+	of := c.Bucket()
+	if c.InProcedure {
 		return 0, c.through(of, s.pattern, visit)
 	}
 	page, err := c.page(of, s.pattern, after, s.count)
@@ -167,10 +165,10 @@ type names struct {
 }
 
 // page lists keys of a bucket that match a pattern.
-func (c *call) page(of string, pattern []byte, after string, limit int) (names, error) {
+func (c *Call) page(of string, pattern []byte, after string, limit int) (names, error) {
 	begin := literal(pattern)
 	got, err := c.data().List(c.ctx, coordinator.List{
-		Options: coordinator.Options{N: c.server.N, R: c.server.R}, Bucket: of, Prefix: begin, After: after, Limit: limit,
+		Options: c.Env.ListOptions, Bucket: of, Prefix: begin, After: after, Limit: limit,
 	})
 	page := names{Next: got.Next}
 	for _, k := range got.Keys {
@@ -182,7 +180,7 @@ func (c *call) page(of string, pattern []byte, after string, limit int) (names, 
 }
 
 // through calls visit with all pages of keys of a bucket.
-func (c *call) through(of string, pattern []byte, visit func([]listed) error) error {
+func (c *Call) through(of string, pattern []byte, visit func([]listed) error) error {
 	for after := ""; ; {
 		page, err := c.page(of, pattern, after, mostScan)
 		if err == nil {
@@ -195,12 +193,12 @@ func (c *call) through(of string, pattern []byte, visit func([]listed) error) er
 }
 
 // canScanAtHome reports whether the home of a bucket can run a command on all of its keys atomically.
-func (c *call) canScanAtHome(of string) bool {
-	return c.runner == nil && kv.IsOneGroup(of) && !c.hasOldMember()
+func (c *Call) canScanAtHome(of string) bool {
+	return !c.InProcedure && kv.IsOneGroup(of) && !c.hasOldMember()
 }
 
 // fitsOnePage reports whether so few keys can match a pattern that listing them at the home holds up no other client for long.
-func (c *call) fitsOnePage(of string, pattern []byte) (bool, error) {
+func (c *Call) fitsOnePage(of string, pattern []byte) (bool, error) {
 	page, err := c.page(of, pattern, "", mostScan)
 	return page.Next == "", err
 }
@@ -210,8 +208,8 @@ func groupKey(of string) kv.Key { return kv.Key{Bucket: of}.Log() }
 
 // listAtHome has the home run a command that lists keys, if it can. A listing from the replicas could show a key that
 // is renamed meanwhile twice, or not at all. If done is false, the caller lists the keys itself.
-func (c *call) listAtHome(pattern []byte) (done bool, err error) {
-	of := c.client.bucket
+func (c *Call) listAtHome(pattern []byte) (done bool, err error) {
+	of := c.Bucket()
 	if !c.canScanAtHome(of) {
 		return false, nil
 	}
@@ -222,12 +220,12 @@ func (c *call) listAtHome(pattern []byte) (done bool, err error) {
 	return !hasCode(err, kv.CodeDiskFull), err // reads must go on when the home cannot take over
 }
 
-func countKeys(c *call) error {
+func countKeys(c *Call) error {
 	if done, err := c.listAtHome(nil); done {
 		return err
 	}
 	n := 0
-	err := c.through(c.client.bucket, nil, func(keys []listed) error {
+	err := c.through(c.Bucket(), nil, func(keys []listed) error {
 		n += len(keys)
 		return nil
 	})
@@ -235,7 +233,7 @@ func countKeys(c *call) error {
 	return err
 }
 
-func listKeys(c *call) error {
+func listKeys(c *Call) error {
 	if err := checkPattern(c.args[1]); err != nil {
 		return err
 	}
@@ -243,9 +241,9 @@ func listKeys(c *call) error {
 		return err
 	}
 	var names []string
-	err := c.through(c.client.bucket, c.args[1], func(keys []listed) error {
+	err := c.through(c.Bucket(), c.args[1], func(keys []listed) error {
 		for _, k := range keys {
-			if err := c.client.hold(len(k.Name) + nameOverhead); err != nil {
+			if err := c.Reserve(len(k.Name) + nameOverhead); err != nil {
 				return err
 			}
 			names = append(names, k.Name)
@@ -257,11 +255,11 @@ func listKeys(c *call) error {
 }
 
 // randomKey looks behind a random name, so that it needs not read all.
-func randomKey(c *call) error {
+func randomKey(c *Call) error {
 	after := strconv.FormatUint(rand.Uint64(), 36)
 	for _, from := range []string{after, ""} {
 		for more := true; more; more = from != "" { // a page may be empty and not be the last
-			page, err := c.page(c.client.bucket, nil, from, mostScan)
+			page, err := c.page(c.Bucket(), nil, from, mostScan)
 			if err != nil {
 				return err
 			}
@@ -276,39 +274,9 @@ func randomKey(c *call) error {
 	return nil
 }
 
-func flushOne(c *call) error { return c.flush(c.client.bucket) }
-
-func flushAll(c *call) error { return c.flush(c.server.databases(c.server.Properties.Table())...) }
-
-// flush deletes all keys of buckets.
-func (c *call) flush(buckets ...string) error {
-	if len(c.args) > 2 || len(c.args) == 2 && !c.is(1, "ASYNC") && !c.is(1, "SYNC") {
-		return errSyntax
-	}
-	if c.runner != nil { // the script may write its database
-		c.ok()
-		return c.removeKeys(c.client.bucket)
-	}
-	for _, of := range buckets { // all, before the first is emptied
-		if err := c.allows(access.Write, of); err != nil {
-			return err
-		}
-	}
-	for _, of := range buckets {
-		if e, known := c.server.Properties.Table().Get(of); !known || e.Policy() != bucket.LWW {
-			continue // it was never used
-		}
-		if err := c.emptyBucket(of); err != nil {
-			return err
-		}
-	}
-	c.ok()
-	return nil
-}
-
 // emptyBucket deletes all keys of a bucket. In a bucket that is one group it does so atomically, unless that is too much
 // for one step. It then deletes them one by one, and ends with a step for the keys that were renamed or moved meanwhile.
-func (c *call) emptyBucket(of string) error {
+func (c *Call) emptyBucket(of string) error {
 	if !c.canScanAtHome(of) {
 		return c.removeKeys(of)
 	}
@@ -332,7 +300,7 @@ func (c *call) emptyBucket(of string) error {
 
 // flushAtHome deletes all keys of a group atomically. If refused is true, nothing was deleted, because the change is too
 // large or the disk is full.
-func (c *call) flushAtHome(of string) (refused bool, err error) {
+func (c *Call) flushAtHome(of string) (refused bool, err error) {
 	reply, err := c.runAtOwner(groupKey(of), []byte("flushdb"))
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
 		return false, err // an earlier attempt may still run, and would delete keys that are written after a reply of OK
@@ -341,9 +309,9 @@ func (c *call) flushAtHome(of string) (refused bool, err error) {
 }
 
 // removeKeys deletes all keys of a bucket.
-func (c *call) removeKeys(of string) error {
+func (c *Call) removeKeys(of string) error {
 	return c.through(of, nil, func(keys []listed) error {
-		return c.each(len(keys), func(one *call, i int) error {
+		return c.each(len(keys), func(one *Call, i int) error {
 			_, err := one.remove(kv.Key{Bucket: of, Name: keys[i].Name})
 			return err
 		})

@@ -21,34 +21,34 @@ const (
 
 var scriptCommands = []command{
 	{
-		name: nameEval, syntax: evalSyntax, arity: -3, flags: writes | noScript, keys: scriptKey, run: eval,
+		name: nameEval, syntax: evalSyntax, arity: -3, flags: writes | noScript, keys: scriptKey, run: (*Call).Eval,
 		summary: "Runs a Lua script.", differs: evalDiffers,
 	},
 	{
 		name: "evalsha", syntax: "sha1 numkeys [key [key ...]] [arg [arg ...]]", arity: -3, flags: writes | noScript,
-		keys: scriptKey, run: eval, summary: "Runs a script that was loaded.",
+		keys: scriptKey, run: (*Call).Eval, summary: "Runs a script that was loaded.",
 	},
 	{
-		name: nameEvalRO, syntax: evalSyntax, arity: -3, flags: reads | noScript, keys: scriptKey, run: eval,
+		name: nameEvalRO, syntax: evalSyntax, arity: -3, flags: reads | noScript, keys: scriptKey, run: (*Call).Eval,
 		summary: "Runs a script that only reads.",
 	},
 	{
 		name: "evalsha_ro", syntax: "sha1 numkeys [key [key ...]] [arg [arg ...]]", arity: -3, flags: reads | noScript,
-		keys: scriptKey, run: eval, summary: "Runs a script that was loaded and only reads.",
+		keys: scriptKey, run: (*Call).Eval, summary: "Runs a script that was loaded and only reads.",
 	},
 	{
 		name: "script", syntax: "subcommand", arity: -2, flags: noScript, summary: "Keeps scripts, for EVALSHA.",
 		subs: []command{
 			{
-				name: "load", syntax: "script", arity: 3, flags: noScript | asReader, run: scriptLoad,
+				name: "load", syntax: "script", arity: 3, flags: noScript | asReader, run: onConnection(scriptLoad),
 				summary: "Keeps a script at all nodes, and returns the name by which EVALSHA runs it.",
 			},
 			{
-				name: "exists", syntax: "sha1 [sha1 ...]", arity: -3, flags: noScript | asReader, run: scriptExists,
+				name: "exists", syntax: "sha1 [sha1 ...]", arity: -3, flags: noScript | asReader, run: onConnection(scriptExists),
 				summary: "Says which scripts a live node knows.",
 			},
 			{
-				name: "flush", syntax: "[ASYNC | SYNC]", arity: -2, flags: noScript | everywhere, run: scriptFlush,
+				name: "flush", syntax: "[ASYNC | SYNC]", arity: -2, flags: noScript | everywhere, run: onConnection(scriptFlush),
 				summary: "Has all nodes forget their scripts.",
 			},
 			{
@@ -90,22 +90,20 @@ type evaluation struct {
 	readsOnly bool
 }
 
-func eval(c *call) error {
+// Eval implements [Session]. It forwards the script to the home of its keys.
+func (c *call) Eval() error {
 	e, err := c.evaluation()
 	switch {
 	case err != nil:
 		return err
-	case c.runner != nil && c.runner.replied > heldByProgram:
-		return errProgramMemory
-	case c.runner != nil: // this is an owner
-		return c.evaluate(e)
 	case len(e.keys) == 0:
 		return c.evalWithoutKey(e)
 	}
 	return c.evalAtOwner(e, e.keys)
 }
 
-func (c *call) evaluation() (e evaluation, err error) {
+// ParseEval parses the arguments of EVAL or one of its variants. The caller must fill in the script.
+func ParseEval(c *Call) (e evaluation, err error) {
 	name := lower(c.args[0])
 	e.readsOnly = name == nameEvalRO || name == "evalsha_ro"
 	n, err := c.integer(2)
@@ -118,12 +116,18 @@ func (c *call) evaluation() (e evaluation, err error) {
 		return e, failf("Number of keys can't be greater than number of args")
 	}
 	e.keys, e.args = c.args[3:3+n], c.args[3+n:]
-	switch {
-	case c.runner != nil:
-		e.script, err = c.runner.scripts.Load(c.word(1))
-	case name == nameEval || name == nameEvalRO:
+	return e, nil
+}
+
+// evaluation parses EVAL or one of its variants, and compiles or looks up the script.
+func (c *call) evaluation() (evaluation, error) {
+	e, err := ParseEval(&c.Call)
+	if err != nil {
+		return e, err
+	}
+	if name := lower(c.args[0]); name == nameEval || name == nameEvalRO {
 		e.script, err = c.server.Scripts.Keep(c.word(1))
-	default:
+	} else {
 		c.strand.leave() // other nodes may be asked for it
 		e.script = c.server.Scripts.Find(c.ctx, c.word(1))
 		if e.script == nil {
@@ -155,13 +159,6 @@ func (e *evaluation) words() [][]byte {
 	}
 	args := [][]byte{[]byte(name), []byte(e.script.Source), strconv.AppendInt(nil, int64(len(e.keys)), 10)}
 	return slices.Concat(args, e.keys, e.args)
-}
-
-// atOwner has an owner of a key do the command, while no other program runs on the key.
-func (c *call) atOwner(key kv.Key) error {
-	answer, err := c.runAtOwner(key, c.args...)
-	c.b = append(c.b, answer...)
-	return err
 }
 
 func (c *call) runAtOwner(key kv.Key, args ...[]byte) (answer []byte, err error) {
@@ -198,27 +195,37 @@ func (c *call) evalWithoutKey(e evaluation) error {
 	if err := c.client.checkOverdraft(); err != nil {
 		return err
 	}
-	used, begun := new(unnamed), len(c.b)
-	c.runner, c.kv = &execution{Runner: &Runner{server: c.server}, bucket: c.client.bucket, kv: used}, used
-	err := c.evaluate(e)
-	if used.key == (kv.Key{}) {
+	begun := len(c.b)
+	key, messages, err := EvalWithoutKeys(&c.Call, e)
+	if key == (kv.Key{}) {
 		c.client.holdReply(c.b[begun:])
-		c.publish(c.runner.sends)
+		c.publish(messages)
 		return err
 	}
-	return c.evalAtOwner(e, [][]byte{[]byte(used.key.Name)})
+	return c.evalAtOwner(e, [][]byte{[]byte(key.Name)})
 }
 
-// evaluate runs the script here.
-func (c *call) evaluate(e evaluation) error {
-	in := lua.Input{Commands: &commands{call: c, readsOnly: e.readsOnly}, RESP3: c.resp3, Limits: lua.DefaultLimits, Memory: memory}
-	for _, k := range e.keys {
+// EvalWithoutKeys runs a script on the client's node, without access to any data, and returns the messages that the
+// script published. If the script uses a key, it is aborted and that key is returned, so that the caller can run the
+// script again at the key's home.
+func EvalWithoutKeys(c *Call, e evaluation) (key kv.Key, messages [][]byte, err error) {
+	probe := new(unnamed)
+	exec := &execution{Runner: &Runner{env: c.Env}, bucket: c.Bucket(), kv: probe}
+	err = exec.evaluate(c, e)
+	return probe.key, exec.sends, err
+}
+
+// evaluate runs a script against the execution's write buffer and appends the script's reply to that of c.
+func (e *execution) evaluate(c *Call, eval evaluation) error {
+	host := &commands{call: c, exec: e, readsOnly: eval.readsOnly}
+	in := lua.Input{Commands: host, RESP3: c.resp3, Limits: lua.DefaultLimits, Memory: memory}
+	for _, k := range eval.keys {
 		in.Keys = append(in.Keys, string(k))
 	}
-	for _, a := range e.args {
+	for _, a := range eval.args {
 		in.Args = append(in.Args, string(a))
 	}
-	answer, err := e.script.Run(c.ctx, in)
+	answer, err := eval.script.Run(c.ctx, in)
 	if _, ok := errors.AsType[lua.RunError](err); ok {
 		return failure(err.Error())
 	}
@@ -234,7 +241,8 @@ var memory = lua.NewMemory(256 << 20)
 
 // commands are those that a script calls.
 type commands struct {
-	*call
+	call *Call
+	exec *execution
 
 	readsOnly bool
 }
@@ -249,7 +257,7 @@ func (c *commands) Call(args [][]byte, resp3 bool) ([]byte, error) {
 		r.fail(failf(format, args...))
 		return r.b, nil
 	}
-	cmd := c.server.table.find(args)
+	cmd := c.call.Env.Table.find(args)
 	switch {
 	case cmd == nil:
 		return refuse("Unknown Redis command called from script")
@@ -262,13 +270,13 @@ func (c *commands) Call(args [][]byte, resp3 bool) ([]byte, error) {
 	if _, waits := cmd.wait.place(args); waits {
 		return refuse("%s command is not allowed with BLOCK option from scripts", args[0])
 	}
-	answer, _, err := c.runner.do(c.ctx, program{resp3: resp3, args: args})
+	answer, _, err := c.exec.do(c.call.ctx, program{resp3: resp3, args: args})
 	return answer, err
 }
 
 // Allows implements [script.Commands].
 func (c *commands) Allows(args [][]byte) (known, allowed bool) {
-	cmd := c.server.table.find(args)
+	cmd := c.call.Env.Table.find(args)
 	return cmd != nil, cmd != nil && c.refuses(cmd) == ""
 }
 
@@ -279,7 +287,7 @@ func (c *commands) refuses(cmd *command) string {
 		return "This Redis command is not allowed from script"
 	case cmd.flags&writes != 0 && c.readsOnly:
 		return "Write commands are not allowed from read-only scripts."
-	case cmd.flags&scans != 0 && !kv.IsOneGroup(c.client.bucket):
+	case cmd.flags&scans != 0 && !kv.IsOneGroup(c.exec.bucket):
 		return "a script can list keys only if they are all one group: use a database from 8 on (redis://HOST:PORT/8)"
 	}
 	return ""
@@ -317,6 +325,6 @@ func scriptFlush(c *call) error {
 	return nil
 }
 
-func scriptKill(*call) error {
+func scriptKill(*Call) error {
 	return failure("NOTBUSY No scripts in execution right now.")
 }

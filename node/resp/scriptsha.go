@@ -31,11 +31,9 @@ const (
 )
 
 // noteScripts records scripts whose sources are in the program that c will send.
-func (c *call) noteScripts(scripts ...*lua.Script) {
-	for _, s := range scripts {
-		if len(s.Source) >= minShortenedSource && len(c.scripts) < maxShortenedScripts && !slices.Contains(c.scripts, s) {
-			c.scripts = append(c.scripts, s)
-		}
+func (c *call) noteScripts(s *lua.Script) {
+	if s != nil && len(s.Source) >= minShortenedSource && len(c.scripts) < maxShortenedScripts && !slices.Contains(c.scripts, s) {
+		c.scripts = append(c.scripts, s)
 	}
 }
 

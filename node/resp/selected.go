@@ -18,7 +18,7 @@ func placeOf(m coordinator.Scored) kv.Place { return kv.Place{Score: m.Score.Flo
 func scoredBytes(m coordinator.Scored) int { return shownBytes + len(m.Name) + len(m.NameTail) }
 
 // ranked reads members in the order of their scores and stored names. About so many are needed.
-func (c *call) ranked(key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinator.Scored, error] {
+func (c *Call) ranked(key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinator.Scored, error] {
 	return func(yield func(coordinator.Scored, error) bool) {
 		q.Limit = int(max(1, min(about, coordinator.MaxRange)))
 		for {
@@ -45,7 +45,7 @@ func (c *call) ranked(key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinato
 }
 
 // selected returns the members that are meant, in its order.
-func (c *call) selected(key kv.Key, s selection) ([]coordinator.Scored, error) {
+func (c *Call) selected(key kv.Key, s selection) ([]coordinator.Scored, error) {
 	switch s.by {
 	case byRank:
 		return c.selectedByRank(key, s)
@@ -57,7 +57,7 @@ func (c *call) selected(key kv.Key, s selection) ([]coordinator.Scored, error) {
 }
 
 // part returns most members of a range of scores behind the first ones; all, if most < 0.
-func (c *call) part(key kv.Key, q kv.Scores, offset, most int64) (found []coordinator.Scored, err error) {
+func (c *Call) part(key kv.Key, q kv.Scores, offset, most int64) (found []coordinator.Scored, err error) {
 	if offset < 0 || most == 0 {
 		return nil, c.suits(key, kv.ItemZSet)
 	}
@@ -73,7 +73,7 @@ func (c *call) part(key kv.Key, q kv.Scores, offset, most int64) (found []coordi
 		if err != nil {
 			return nil, err
 		}
-		if err := c.client.hold(scoredBytes(m)); err != nil {
+		if err := c.Reserve(scoredBytes(m)); err != nil {
 			return nil, err
 		}
 		if found = append(found, m); int64(len(found)) == most {
@@ -85,7 +85,7 @@ func (c *call) part(key kv.Key, q kv.Scores, offset, most int64) (found []coordi
 
 // whole returns all members. To list them by name and to sort them here takes one question to
 // the owners, not two.
-func (c *call) whole(key kv.Key, q kv.Scores) ([]coordinator.Scored, error) {
+func (c *Call) whole(key kv.Key, q kv.Scores) ([]coordinator.Scored, error) {
 	items, err := c.list(key, coordinator.Range{Kind: kv.ItemZSet}, false)
 	if err != nil {
 		return nil, err
@@ -101,7 +101,7 @@ func (c *call) whole(key kv.Key, q kv.Scores) ([]coordinator.Scored, error) {
 }
 
 // selectedByRank counts ranks from the last member if both do.
-func (c *call) selectedByRank(key kv.Key, s selection) ([]coordinator.Scored, error) {
+func (c *Call) selectedByRank(key kv.Key, s selection) ([]coordinator.Scored, error) {
 	first, last := s.first, s.last
 	if first < 0 != (last < 0) && last != -1 {
 		n, err := c.data().Count(c.ctx, c.options(), key, kv.ItemZSet)
@@ -132,7 +132,7 @@ func (c *call) selectedByRank(key kv.Key, s selection) ([]coordinator.Scored, er
 	return found, err
 }
 
-func (c *call) selectedByName(key kv.Key, s selection) ([]coordinator.Scored, error) {
+func (c *Call) selectedByName(key kv.Key, s selection) ([]coordinator.Scored, error) {
 	if s.none || s.offset < 0 || s.most == 0 {
 		return nil, c.suits(key, kv.ItemZSet)
 	}
@@ -159,8 +159,8 @@ func (c *call) selectedByName(key kv.Key, s selection) ([]coordinator.Scored, er
 }
 
 // showSelected answers the members that a command of this form asks for.
-func showSelected(form selection) func(*call) error {
-	return func(c *call) error {
+func showSelected(form selection) func(*Call) error {
+	return func(c *Call) error {
 		s, err := c.selection(form)
 		if err != nil {
 			return err
@@ -175,7 +175,7 @@ func showSelected(form selection) func(*call) error {
 }
 
 // members answers members of a sorted set, with their scores or without.
-func (c *call) members(found []coordinator.Scored, withScores bool) {
+func (c *Call) members(found []coordinator.Scored, withScores bool) {
 	if withScores {
 		c.couples(len(found), func(i int) {
 			c.text(found[i].Name)
@@ -189,8 +189,8 @@ func (c *call) members(found []coordinator.Scored, withScores bool) {
 	}
 }
 
-func countSelected(by order) func(*call) error {
-	return func(c *call) error {
+func countSelected(by order) func(*Call) error {
+	return func(c *Call) error {
 		s, err := c.selection(selection{by: by})
 		if err != nil {
 			return err
@@ -205,7 +205,7 @@ func countSelected(by order) func(*call) error {
 }
 
 // answerCount answers how many members are in a range of scores.
-func (c *call) answerCount(q kv.Scores) error {
+func (c *Call) answerCount(q kv.Scores) error {
 	n, err := c.data().CountScores(c.ctx, coordinator.ByScore{Options: c.options(), Key: c.key(1), Scores: q})
 	if err == nil && n == 0 {
 		err = c.suits(c.key(1), kv.ItemZSet)
@@ -216,9 +216,9 @@ func (c *call) answerCount(q kv.Scores) error {
 
 // dropSelected removes the members in a range. A home finds and removes them in one step, unless they
 // are too many for that.
-func dropSelected(by order) func(*call) error {
-	return func(c *call) error {
-		if c.runner == nil && c.homed() {
+func dropSelected(by order) func(*Call) error {
+	return func(c *Call) error {
+		if !c.InProcedure && c.homed() {
 			if err := c.atOwner(c.key(1)); !isTooMuch(err) {
 				return err
 			}
@@ -238,7 +238,7 @@ func dropSelected(by order) func(*call) error {
 }
 
 // dropScored removes members, and returns how many were there.
-func (c *call) dropScored(key kv.Key, found []coordinator.Scored) (int, error) {
+func (c *Call) dropScored(key kv.Key, found []coordinator.Scored) (int, error) {
 	names := make([]string, len(found))
 	for i, m := range found {
 		names[i] = m.Name
@@ -246,8 +246,8 @@ func (c *call) dropScored(key kv.Key, found []coordinator.Scored) (int, error) {
 	return c.drop(key, kv.ItemZSet, names...)
 }
 
-func zpop(highest bool) func(*call) error {
-	return func(c *call) error {
+func zpop(highest bool) func(*Call) error {
+	return func(c *Call) error {
 		n, single, err := c.taken()
 		if err != nil {
 			return err
@@ -271,8 +271,8 @@ func zpop(highest bool) func(*call) error {
 }
 
 // zrank answers how many members come before one.
-func zrank(reverse bool) func(*call) error {
-	return func(c *call) error {
+func zrank(reverse bool) func(*Call) error {
+	return func(c *Call) error {
 		found, err := c.lookUp(c.key(1), kv.ItemZSet, c.args[2])
 		if err != nil {
 			return err

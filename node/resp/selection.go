@@ -34,7 +34,7 @@ const (
 )
 
 // selection completes s by what the words from the third on say.
-func (c *call) selection(s selection) (selection, error) {
+func (c *Call) selection(s selection) (selection, error) {
 	s.most = -1
 	if err := c.selectionOptions(&s); err != nil {
 		return s, err
@@ -62,7 +62,7 @@ func (c *call) selection(s selection) (selection, error) {
 
 // selectionOptions reads what stands behind the range. Only ZRANGE says there what it goes
 // by.
-func (c *call) selectionOptions(s *selection) error {
+func (c *Call) selectionOptions(s *selection) error {
 	var scores, names bool
 	options, limits := map[string]*bool{"withscores": &s.withScores}, s.by != byRank
 	if lower(c.args[0]) == "zrange" {
@@ -94,7 +94,7 @@ func (c *call) selectionOptions(s *selection) error {
 	return s.check()
 }
 
-func (c *call) limits(s *selection, i int) (err error) {
+func (c *Call) limits(s *selection, i int) (err error) {
 	s.limited = true
 	if s.offset, err = c.integer(i); err == nil {
 		s.most, err = c.integer(i + 1)

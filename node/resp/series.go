@@ -9,6 +9,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // Commands of one lane go to the home as one program, a series, and are stored in one step. One at a time, each command
@@ -32,18 +33,21 @@ func (l lane) series() (all []program) {
 	}
 	size, changes := 0, false
 	for _, c := range l.calls[:min(len(l.calls), longestSeries)] {
-		cmd, one := c.server.table.find(c.args), *c
-		if c.failed != nil || cmd.flags&(writes|fast) == 0 || one.guarded(func() error { return one.forOwner(cmd) }) != nil {
+		var args [][]byte
+		var script *lua.Script
+		cmd := c.server.table.find(c.args)
+		prepare := func() (err error) {
+			args, script, err = c.forOwner(cmd)
+			return err
+		}
+		if c.failed != nil || cmd.flags&(writes|fast) == 0 || c.guarded(prepare) != nil {
 			break
 		}
-		for _, word := range c.args {
-			size += len(word)
-		}
-		if size > mostSeriesBytes {
+		if size += totalLength(c.args); size > mostSeriesBytes {
 			break
 		}
-		all, changes = append(all, program{resp3: c.resp3, args: one.args}), changes || cmd.flags&writes != 0
-		l.calls[0].noteScripts(one.scripts...)
+		all, changes = append(all, program{resp3: c.resp3, args: args}), changes || cmd.flags&writes != 0
+		l.calls[0].noteScripts(script)
 	}
 	if len(all) < 2 || !changes {
 		return nil
@@ -150,7 +154,7 @@ func (e *execution) inSeries(ctx context.Context, p program, before int) (answer
 		return nil, true, err
 	}
 	// A longer answer would not be kept for the next home, nor does the client's node count its memory.
-	if before+len(answer) >= kv.MaxAnswerBytes/2 && (before > 0 || e.server.table.find(p.args).flags&writes == 0) {
+	if before+len(answer) >= kv.MaxAnswerBytes/2 && (before > 0 || e.env.Table.find(p.args).flags&writes == 0) {
 		return nil, true, nil
 	}
 	if leads := before == 0 && len(e.done) == 0; !leads && (!e.hasRoom() || time.Since(e.begun) > seriesTime) {

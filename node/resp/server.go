@@ -19,6 +19,7 @@ type Server struct {
 
 	options  coordinator.Options // of all requests
 	table    *table
+	env      Env
 	held     atomic.Int64 // bytes, see Settings.HeldBytes
 	ids      atomic.Int64 // of clients
 	commands atomic.Int64 // that were answered
@@ -39,11 +40,20 @@ type Server struct {
 // New returns a server without listeners. Close it to end what it serves.
 func New(o Options) *Server {
 	s := &Server{
-		Options: o, table: newTable(), started: time.Now(), making: make(chan struct{}, 1),
+		Options: o, table: newTable(families()), started: time.Now(), making: make(chan struct{}, 1),
 		options: coordinator.Options{N: o.N, R: o.R, W: o.W, Durability: o.Durability},
 		conns:   listener.New[*client](o.Log), port: listener.Port{Most: o.Connections, Strangers: o.TLS.Lobby(o.Connections)}, crew: workerpool.New(),
 	}
 	s.base = s.conns.Base
+	s.env = Env{
+		Table: s.table, Clock: o.Clock, Log: o.Log, MaxValue: o.MaxValue,
+		ListOptions: coordinator.Options{N: o.N, R: o.R}, EnsureBucket: s.make,
+	}
+	s.strands = strands{Go: s.crew.Do, Batch: func(requests []*coordinator.Request) { s.KV.Batch(s.base, requests) }}
+	s.notices = notices{
+		Ctx: s.base, Watcher: o.Watcher, Clock: o.Clock, Databases: len(o.Buckets), Deliver: o.Hub.deliver, HasSubscribers: o.Hub.heeds,
+		Bucket: func(db int) string { return s.database(s.Properties.Table(), db) },
+	}
 	return s
 }
 
@@ -78,7 +88,7 @@ func (s *Server) all() []*client {
 // connections. When ctx ends first, it cuts them, and returns the reason of ctx.
 func (s *Server) Close(ctx context.Context) error {
 	ended, err := s.conns.Close(ctx)
-	s.notices.running.Wait()
+	s.notices.Wait()
 	if ended { // nobody asks the crew for anything any more
 		s.crew.Close()
 		s.strands.close()

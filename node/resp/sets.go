@@ -17,7 +17,7 @@ var setCommands = []command{
 	},
 	{
 		name: "scard", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey,
-		run:     func(c *call) error { return c.size(kv.ItemSet) },
+		run:     func(c *Call) error { return c.size(kv.ItemSet) },
 		summary: "Returns how many members there are.",
 	},
 	{
@@ -55,7 +55,7 @@ var setCommands = []command{
 	},
 	{
 		name: "srem", syntax: "key member [member ...]", arity: -3, flags: writes | fast, keys: oneKey,
-		run:     func(c *call) error { return c.dropNamed(kv.ItemSet) },
+		run:     func(c *Call) error { return c.dropNamed(kv.ItemSet) },
 		summary: "Removes members, and returns how many there were.",
 	},
 	{
@@ -68,7 +68,7 @@ var setCommands = []command{
 	},
 }
 
-func sadd(c *call) error {
+func sadd(c *Call) error {
 	if done, err := c.runBulkAtHome(1); done {
 		return err
 	}
@@ -81,7 +81,7 @@ func sadd(c *call) error {
 	return err
 }
 
-func sismember(c *call) error {
+func sismember(c *Call) error {
 	found, err := c.lookUp(c.key(1), kv.ItemSet, c.args[2])
 	if err != nil {
 		return err
@@ -90,7 +90,7 @@ func sismember(c *call) error {
 	return nil
 }
 
-func smismember(c *call) error {
+func smismember(c *Call) error {
 	found, err := c.lookUp(c.key(1), kv.ItemSet, c.args[2:]...)
 	if err != nil {
 		return err
@@ -102,7 +102,7 @@ func smismember(c *call) error {
 	return nil
 }
 
-func smembers(c *call) error {
+func smembers(c *Call) error {
 	members, err := c.list(c.key(1), coordinator.Range{Kind: kv.ItemSet}, true)
 	if err != nil {
 		return err
@@ -112,11 +112,11 @@ func smembers(c *call) error {
 	return nil
 }
 
-func sscan(c *call) error {
+func sscan(c *Call) error {
 	return c.scanItems(kv.ItemSet, 1, func(m coordinator.Shown) { c.text(m.Name) })
 }
 
-func srandmember(c *call) error {
+func srandmember(c *Call) error {
 	if len(c.args) > 3 {
 		return errSyntax
 	}
@@ -139,7 +139,7 @@ func srandmember(c *call) error {
 	return nil
 }
 
-func spop(c *call) error {
+func spop(c *Call) error {
 	n, single, err := c.taken()
 	if err != nil {
 		return err
@@ -168,10 +168,10 @@ func spop(c *call) error {
 }
 
 // sets returns the names in sets, each set in bytewise order.
-func (c *call) sets(names [][]byte) ([][]string, error) {
+func (c *Call) sets(names [][]byte) ([][]string, error) {
 	sets := make([][]string, len(names))
 	for i, name := range names {
-		all, err := c.list(kv.Key{Bucket: c.client.bucket, Name: string(name)}, coordinator.Range{Kind: kv.ItemSet}, true)
+		all, err := c.list(kv.Key{Bucket: c.Bucket(), Name: string(name)}, coordinator.Range{Kind: kv.ItemSet}, true)
 		if err != nil {
 			return nil, err
 		}
@@ -183,8 +183,8 @@ func (c *call) sets(names [][]byte) ([][]string, error) {
 }
 
 // combined answers what is made of the sets that the words name.
-func combined(combine func([][]string) []string) func(*call) error {
-	return func(c *call) error {
+func combined(combine func([][]string) []string) func(*Call) error {
+	return func(c *Call) error {
 		sets, err := c.sets(c.args[1:])
 		if err != nil {
 			return err
@@ -226,7 +226,7 @@ func difference(sets [][]string) []string {
 
 // counted returns the words that are keys, of which the i-th one says the number, and where
 // the rest begins.
-func (c *call) counted(i int) (names [][]byte, rest int, err error) {
+func (c *Call) counted(i int) (names [][]byte, rest int, err error) {
 	n, err := c.integer(i)
 	if err != nil || n < 1 {
 		return nil, 0, failf("numkeys should be greater than 0")
@@ -238,7 +238,7 @@ func (c *call) counted(i int) (names [][]byte, rest int, err error) {
 	return c.args[i+1 : rest], rest, nil
 }
 
-func sintercard(c *call) error {
+func sintercard(c *Call) error {
 	names, rest, err := c.counted(1)
 	if err != nil {
 		return err
@@ -256,7 +256,7 @@ func sintercard(c *call) error {
 }
 
 // limited reads LIMIT, which may be the last option, of a command that counts.
-func (c *call) limited(i int) (int64, error) {
+func (c *Call) limited(i int) (int64, error) {
 	if i == len(c.args) {
 		return math.MaxInt64, nil
 	}

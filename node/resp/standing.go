@@ -70,7 +70,7 @@ func (e *execution) serve(ctx context.Context, p program) (answer []byte, failed
 		return nil, true, err
 	}
 	p.args = p.args[2:]
-	cmd := e.server.table.find(p.args)
+	cmd := e.env.Table.find(p.args)
 	at := kv.Key{Bucket: e.bucket, Name: string(p.args[cmd.keys.in(p.args)[0]]), Kind: cmd.wait.kind}
 	look := e.take
 	if at.Kind == kv.ItemStream {
@@ -132,11 +132,7 @@ func (e *execution) read(ctx context.Context, at kv.Key, p program, _ int, waite
 	o.answer, o.failed, err = e.do(ctx, p)
 	o.rests = isNothing(o.answer) || waited && isWrongType(o.answer)
 	if err == nil && o.rests && string(p.args[len(p.args)-1]) == "$" {
-		s, err := e.call(ctx, p).stream(at.Own())
-		if err != nil {
-			return o, err
-		}
-		o.last = s.last.String()
+		o.last, err = LastStreamID(e.call(ctx, p), at.Own())
 	}
 	return o, err
 }
@@ -147,18 +143,10 @@ func (e *execution) consume(ctx context.Context, at kv.Key, p program, _ int, wa
 	if o.rests = isNothing(o.answer); err != nil || o.rests || o.failed && !waited {
 		return o, err
 	}
-	s, err := e.call(ctx, p).stream(at.Own())
-	if errors.Is(err, errWrongType) || err == nil && !s.there() {
-		return outcome{answer: said(failure("UNBLOCKED the stream key no longer exists")), failed: true}, nil
+	o.left, err = HasUndelivered(e.call(ctx, p), at.Own(), string(p.args[readOption(p.args, "group")+1]))
+	if errors.Is(err, ErrStreamGone) || errors.Is(err, ErrGroupGone) {
+		return outcome{answer: said(err), failed: true}, nil
 	}
-	if err != nil {
-		return o, err
-	}
-	g, err := s.consumerGroup(string(p.args[readOption(p.args, "group")+1]))
-	if g == nil {
-		return outcome{answer: said(failure("NOGROUP the consumer group this client was blocked on no longer exists")), failed: true}, err
-	}
-	o.left = g.delivered.compare(s.last) < 0
 	return o, err
 }
 

@@ -57,11 +57,25 @@ func newStrand() *strand {
 // joins reports whether the next request may join the batch. A nil strand is a goroutine.
 func (s *strand) joins() bool { return s != nil && s.state == strandBegun }
 
-// ask stops until the request is answered.
-func (s *strand) ask() *coordinator.Request {
+// Query adds a read to the batch and suspends the coroutine until the batch is complete.
+// [strand.joins] must have returned true.
+func (s *strand) Query(query *coordinator.Look) (coordinator.Looked, error) {
+	s.request.Look = *query
+	s.awaitBatch()
+	return s.request.Looked, s.request.Err
+}
+
+// Mutate adds a write to the batch and suspends the coroutine until the batch is complete.
+// [strand.joins] must have returned true.
+func (s *strand) Mutate(mutation *coordinator.Edit) (coordinator.Edited, error) {
+	s.request.Changes, s.request.Edit = true, *mutation
+	s.awaitBatch()
+	return s.request.Edited, s.request.Err
+}
+
+func (s *strand) awaitBatch() {
 	s.state = strandAsks
 	s.yield(struct{}{})
-	return &s.request
 }
 
 // leave is called before anything else that waits: the other strands would wait, too.
@@ -77,6 +91,11 @@ const maxIdleStrands = 2048
 
 // strands are those without work. The zero strands is ready, and safe for concurrent use.
 type strands struct {
+	// Batch sends the requests to the cluster and fills in their results.
+	Batch func(requests []*coordinator.Request)
+	// Go calls a function on another goroutine.
+	Go func(func())
+
 	mu   sync.Mutex
 	idle []*strand
 }
@@ -117,7 +136,7 @@ func (p *strands) close() {
 }
 
 // atOnce calls work with the numbers up to n, each on a strand of its own, and waits for all.
-func (s *Server) atOnce(n int, work func(on *strand, i int)) {
+func (p *strands) atOnce(n int, work func(on *strand, i int)) {
 	var alone sync.WaitGroup
 	asking, requests := make([]*strand, 0, n), make([]*coordinator.Request, 0, n)
 	run := func(on *strand) {
@@ -126,52 +145,26 @@ func (s *Server) atOnce(n int, work func(on *strand, i int)) {
 			asking, requests = append(asking, on), append(requests, &on.request)
 		case strandAlone:
 			alone.Add(1)
-			s.crew.Do(func() {
+			p.Go(func() {
 				defer alone.Done()
 				on.resume()
-				s.strands.keep(on)
+				p.keep(on)
 			})
 		default:
-			s.strands.keep(on)
+			p.keep(on)
 		}
 	}
 	for i := range n {
-		on := s.strands.take()
+		on := p.take()
 		on.state, on.work, on.number = strandBegun, work, i
 		run(on)
 	}
 	if len(requests) > 0 {
-		s.KV.Batch(s.base, requests)
+		p.Batch(requests)
 	}
 	for _, on := range asking {
 		on.state = strandAnswered
 		run(on)
 	}
 	alone.Wait()
-}
-
-// data returns the KV for a request that joins no batch.
-func (c *call) data() KV {
-	c.strand.leave()
-	return c.kv
-}
-
-// askLook is [KV.Look], in the batch if it can be.
-func (c *call) askLook(l *coordinator.Look) (coordinator.Looked, error) {
-	if !c.strand.joins() {
-		return c.data().Look(c.ctx, *l)
-	}
-	c.strand.request.Look = *l
-	r := c.strand.ask()
-	return r.Looked, r.Err
-}
-
-// askEdit is [KV.Edit], in the batch if it can be.
-func (c *call) askEdit(e *coordinator.Edit) (coordinator.Edited, error) {
-	if !c.strand.joins() {
-		return c.data().Edit(c.ctx, *e)
-	}
-	c.strand.request.Changes, c.strand.request.Edit = true, *e
-	r := c.strand.ask()
-	return r.Edited, r.Err
 }

@@ -41,7 +41,7 @@ type addition struct {
 }
 
 // addition reads the options of XADD, or of XTRIM, which has no ID.
-func (c *call) addition(adds bool) (a addition, err error) {
+func (c *Call) addition(adds bool) (a addition, err error) {
 	limited := false
 	for i := 2; i < len(c.args) && a.fields == 0 && err == nil; i++ {
 		more := i+1 < len(c.args)
@@ -67,7 +67,7 @@ func (c *call) addition(adds bool) (a addition, err error) {
 }
 
 // bound reads the i-th word, which belongs to an option.
-func (c *call) bound(i int, option string) (int64, error) {
+func (c *Call) bound(i int, option string) (int64, error) {
 	n, err := c.integer(i)
 	if err == nil && n < 0 {
 		err = failf("The %s argument must be >= 0.", option)
@@ -76,7 +76,7 @@ func (c *call) bound(i int, option string) (int64, error) {
 }
 
 // threshold reads MAXLEN or MINID, and returns the place of its last word.
-func (c *call) threshold(i int, t *trimming) (int, error) {
+func (c *Call) threshold(i int, t *trimming) (int, error) {
 	if t.by != byNothing {
 		return i, failf("syntax error, MAXLEN and MINID options at the same time are not compatible")
 	}
@@ -126,7 +126,7 @@ func (a *addition) name(word []byte) (err error) {
 	return err
 }
 
-func xadd(c *call) error {
+func xadd(c *Call) error {
 	a, err := c.addition(true)
 	if err != nil {
 		return err
@@ -185,7 +185,7 @@ func (s *stream) following(a *addition, now uint64) (streamID, error) {
 	return id, nil
 }
 
-func xtrim(c *call) error {
+func xtrim(c *Call) error {
 	a, err := c.addition(false)
 	if err != nil {
 		return err

@@ -21,7 +21,7 @@ type takeover struct {
 	changed  bool
 }
 
-func (c *call) takeover() (t *takeover, err error) {
+func (c *Call) takeover() (t *takeover, err error) {
 	t = &takeover{at: c.now(), deliveries: -1}
 	if t.idle, err = c.integer(4); err != nil {
 		return nil, failf("Invalid min-idle-time argument for %s", strings.ToUpper(c.word(0)))
@@ -82,7 +82,7 @@ func (t *takeover) finish() (err error) {
 	return t.store()
 }
 
-func xclaim(c *call) error {
+func xclaim(c *Call) error {
 	g, err := c.group()
 	if err != nil {
 		return err
@@ -143,7 +143,7 @@ func (t *takeover) option(i int) (last int, err error) {
 // attemptsPerClaim is how many pending entries XAUTOCLAIM examines for each entry that it may claim.
 const attemptsPerClaim = 10
 
-func xautoclaim(c *call) error {
+func xautoclaim(c *Call) error {
 	t, first, most, err := c.autoClaimOptions()
 	if err != nil {
 		return err
@@ -169,7 +169,7 @@ func xautoclaim(c *call) error {
 	return err
 }
 
-func (c *call) autoClaimOptions() (t *takeover, first streamID, most int64, err error) {
+func (c *Call) autoClaimOptions() (t *takeover, first streamID, most int64, err error) {
 	if t, err = c.takeover(); err == nil {
 		first, _, err = streamRange(c.args[5], []byte("+"))
 	}

@@ -34,7 +34,7 @@ func (r *reply) values(values ...any) {
 }
 
 // describedStream opens the stream of XINFO, with its groups and its first ID.
-func (c *call) describedStream() (s *stream, groups []*consumerGroup, first streamID, err error) {
+func (c *Call) describedStream() (s *stream, groups []*consumerGroup, first streamID, err error) {
 	if s, err = c.stream(c.key(2)); err != nil {
 		return nil, nil, first, err
 	}
@@ -54,7 +54,7 @@ func (c *call) describedStream() (s *stream, groups []*consumerGroup, first stre
 	return s, groups, first, err
 }
 
-func xinfoStream(c *call) error {
+func xinfoStream(c *Call) error {
 	full, most, err := c.fullInfo()
 	if err != nil {
 		return err
@@ -87,7 +87,7 @@ func xinfoStream(c *call) error {
 }
 
 // fullInfo reads the options of XINFO STREAM.
-func (c *call) fullInfo() (full bool, most int64, err error) {
+func (c *Call) fullInfo() (full bool, most int64, err error) {
 	switch n := len(c.args); {
 	case n == 3:
 		return false, 0, nil
@@ -105,7 +105,7 @@ func (c *call) fullInfo() (full bool, most int64, err error) {
 }
 
 // outerEntries answers the first and the last entry of a stream.
-func (c *call) outerEntries(s *stream) error {
+func (c *Call) outerEntries(s *stream) error {
 	for i, end := range []chunklist.End{chunklist.Front, chunklist.Back} {
 		c.text([]string{"first-entry", "last-entry"}[i])
 		entry, err := s.outermost(end)
@@ -122,7 +122,7 @@ func (c *call) outerEntries(s *stream) error {
 }
 
 // progress answers three pairs: how far a group has read, and how many entries it has yet to deliver.
-func (c *call) progress(g *consumerGroup, first streamID) {
+func (c *Call) progress(g *consumerGroup, first streamID) {
 	var counted, lag any
 	if g.counted != unknownCount {
 		counted = g.counted
@@ -137,7 +137,7 @@ func (c *call) progress(g *consumerGroup, first streamID) {
 	c.sequence("last-delivered-id", g.delivered, "entries-read", counted, "lag", lag)
 }
 
-func (c *call) fullGroup(g *consumerGroup, first streamID, most int64) error {
+func (c *Call) fullGroup(g *consumerGroup, first streamID, most int64) error {
 	all, err := g.selected(selector{last: lastID, most: most})
 	if err == nil {
 		err = g.holdOwnerNames(all)
@@ -171,7 +171,7 @@ func (c *call) fullGroup(g *consumerGroup, first streamID, most int64) error {
 	return nil
 }
 
-func xinfoGroups(c *call) error {
+func xinfoGroups(c *Call) error {
 	_, groups, first, err := c.describedStream()
 	c.array(len(groups))
 	for _, g := range groups {
@@ -182,7 +182,7 @@ func xinfoGroups(c *call) error {
 	return err
 }
 
-func xinfoConsumers(c *call) error {
+func xinfoConsumers(c *Call) error {
 	g, err := c.subGroup(errNoKey)
 	if err != nil {
 		return err

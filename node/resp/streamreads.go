@@ -1,17 +1,20 @@
 package resp
 
 import (
+	"cmp"
+	"errors"
 	"math"
 	"slices"
 	"strconv"
 	"strings"
 
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
 // xrange answers a range of a stream, from one end or from the other.
-func xrange(to chunklist.End) func(*call) error {
-	return func(c *call) error {
+func xrange(to chunklist.End) func(*Call) error {
+	return func(c *Call) error {
 		low, high := 2, 3
 		if to == chunklist.Front {
 			low, high = 3, 2
@@ -92,7 +95,7 @@ type reading struct {
 	noAck bool
 }
 
-func (c *call) reading() (r reading, err error) {
+func (c *Call) reading() (r reading, err error) {
 	for i := 1; i < len(c.args) && r.keys == 0 && err == nil; i++ {
 		i, err = r.option(c, i)
 	}
@@ -112,7 +115,7 @@ func (c *call) reading() (r reading, err error) {
 }
 
 // option reads the option at position i, and returns the position of its last word.
-func (r *reading) option(c *call, i int) (last int, err error) {
+func (r *reading) option(c *Call, i int) (last int, err error) {
 	switch rest := len(c.args) - i - 1; {
 	case rest > 0 && c.is(i, "BLOCK"):
 		_, err = c.untilMS(i + 1)
@@ -136,9 +139,13 @@ func (r *reading) option(c *call, i int) (last int, err error) {
 	return last, err
 }
 
-// words returns the command up to its first key with each option at most once, however often the client has repeated it.
-// It leaves out BLOCK, which concerns only the client's node.
-func (r *reading) words(c *call) [][]byte {
+// ReadCommandPrefix returns the arguments of XREAD or XREADGROUP that precede the first key, with each option at most
+// once, however often the client repeated it. It omits BLOCK, which concerns only the client's node.
+func ReadCommandPrefix(c *Call) ([][]byte, error) {
+	r, err := c.reading()
+	if err != nil {
+		return nil, err
+	}
 	words := [][]byte{c.args[0]}
 	if r.group > 0 {
 		words = append(words, c.args[r.group-1:r.group+2]...)
@@ -149,7 +156,48 @@ func (r *reading) words(c *call) [][]byte {
 	if r.noAck {
 		words = append(words, []byte("NOACK"))
 	}
-	return append(words, c.args[r.keys-1])
+	return append(words, c.args[r.keys-1]), nil
+}
+
+// ProbeID returns a replacement for an ID argument of XREADGROUP with which the command performs all of its checks but
+// delivers nothing. An invalid ID is returned unchanged, so that the command still fails.
+func ProbeID(id []byte) []byte {
+	if _, err := parseStreamID(id, 0); err == nil || string(id) == ">" {
+		return []byte(lastID.String())
+	}
+	return id
+}
+
+// LastStreamID returns the highest ID that was ever added to a stream.
+func LastStreamID(c *Call, key kv.Key) (string, error) {
+	s, err := c.stream(key)
+	if err != nil {
+		return "", err
+	}
+	return s.last.String(), nil
+}
+
+// Errors for a client that is blocked in XREADGROUP.
+const (
+	ErrStreamGone = failure("UNBLOCKED the stream key no longer exists")
+	ErrGroupGone  = failure("NOGROUP the consumer group this client was blocked on no longer exists")
+)
+
+// HasUndelivered reports whether a stream has entries after the last one that a consumer group delivered. It returns
+// [ErrStreamGone] or [ErrGroupGone] if the stream or the group does not exist.
+func HasUndelivered(c *Call, key kv.Key, group string) (bool, error) {
+	s, err := c.stream(key)
+	if errors.Is(err, errWrongType) || err == nil && !s.there() {
+		return false, ErrStreamGone
+	}
+	if err != nil {
+		return false, err
+	}
+	g, err := s.consumerGroup(group)
+	if g == nil {
+		return false, cmp.Or[error](err, ErrGroupGone)
+	}
+	return g.delivered.compare(s.last) < 0, err
 }
 
 // news are the entries of a stream behind an ID.
@@ -165,7 +213,7 @@ type news struct {
 
 // xread is XREAD and XREADGROUP. It stores the consumer groups last, so that a command that fails changes nothing,
 // also in a transaction or a script that goes on after the error.
-func xread(c *call) error {
+func xread(c *Call) error {
 	asked, err := c.reading()
 	if err != nil {
 		return err
@@ -194,7 +242,7 @@ func xread(c *call) error {
 }
 
 // openNews opens the stream whose key is at position i, and its consumer group.
-func (c *call) openNews(asked *reading, i int) (n news, err error) {
+func (c *Call) openNews(asked *reading, i int) (n news, err error) {
 	if n.stream, err = c.stream(c.key(i)); err != nil || asked.group == 0 {
 		return n, err
 	}
@@ -206,7 +254,7 @@ func (c *call) openNews(asked *reading, i int) (n news, err error) {
 
 // news returns the stream whose key is at position i, with the ID that belongs to it. opened has the streams by name, so
 // that a stream that is named twice sees its earlier deliveries.
-func (c *call) news(asked *reading, i int, opened map[string]news) (n news, err error) {
+func (c *Call) news(asked *reading, i int, opened map[string]news) (n news, err error) {
 	n, again := opened[c.word(i)]
 	if !again {
 		if n, err = c.openNews(asked, i); err != nil {
@@ -254,7 +302,7 @@ func (n *news) read(asked *reading) (err error) {
 }
 
 // allNews answers the entries of several streams.
-func (c *call) allNews(all []news) error {
+func (c *Call) allNews(all []news) error {
 	switch {
 	case len(all) == 0:
 		c.nullArray()

@@ -74,7 +74,7 @@ type stream struct {
 }
 
 // stream opens the stream under a key. One without entries may be there, or not: see there.
-func (c *call) stream(key kv.Key) (*stream, error) {
+func (c *Call) stream(key kv.Key) (*stream, error) {
 	r, err := c.row(key, kv.ItemStream)
 	if err != nil {
 		return nil, err
@@ -155,7 +155,7 @@ func (s *stream) between(first, last streamID, to chunklist.End, most int64) (en
 }
 
 // entries answers entries.
-func (c *call) entries(entries [][]byte) error {
+func (c *Call) entries(entries [][]byte) error {
 	c.array(len(entries))
 	for _, e := range entries {
 		if err := c.entry(e); err != nil {
@@ -165,7 +165,7 @@ func (c *call) entries(entries [][]byte) error {
 	return nil
 }
 
-func (c *call) entry(entry []byte) error {
+func (c *Call) entry(entry []byte) error {
 	rd := wire.NewReader(entry)
 	c.array(2)
 	c.text(readStreamID(rd).String())
@@ -181,7 +181,7 @@ func (c *call) entry(entry []byte) error {
 	return rd.Close()
 }
 
-func xlen(c *call) error {
+func xlen(c *Call) error {
 	s, err := c.stream(c.key(1))
 	if err == nil {
 		c.int(int64(s.Len()))
@@ -189,7 +189,7 @@ func xlen(c *call) error {
 	return err
 }
 
-func xdel(c *call) error {
+func xdel(c *Call) error {
 	s, err := c.stream(c.key(1))
 	if err != nil || !s.there() {
 		c.int(0)
@@ -228,7 +228,7 @@ func (s *stream) delete(id streamID) (there bool, err error) {
 	return true, s.Splice(at, 1)
 }
 
-func xsetid(c *call) error {
+func xsetid(c *Call) error {
 	id, err := parseStreamID(c.args[2], 0)
 	if err != nil {
 		return err
@@ -254,7 +254,7 @@ func xsetid(c *call) error {
 	return c.setID(id, added, deleted)
 }
 
-func (c *call) setID(id streamID, added int64, deleted streamID) error {
+func (c *Call) setID(id streamID, added int64, deleted streamID) error {
 	s, err := c.stream(c.key(1))
 	if err != nil {
 		return err

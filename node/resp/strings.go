@@ -98,7 +98,7 @@ var stringCommands = []command{
 	},
 }
 
-func get(c *call) error {
+func get(c *Call) error {
 	got, err := c.look(coordinator.Look{Key: c.key(1)}, 0)
 	if err != nil {
 		return err
@@ -108,7 +108,7 @@ func get(c *call) error {
 }
 
 // shown answers a value, or that there is none.
-func (c *call) shown(s coordinator.Shown) {
+func (c *Call) shown(s coordinator.Shown) {
 	if !s.There {
 		c.null()
 		return
@@ -124,12 +124,12 @@ type setting struct {
 	ends            int64
 }
 
-func set(c *call) error {
+func set(c *Call) error {
 	s, err := parseSetting(c)
 	if err != nil {
 		return err
 	}
-	if (s.absent || s.present || s.get || s.keep) && c.runner == nil {
+	if (s.absent || s.present || s.get || s.keep) && !c.InProcedure {
 		return c.atOwner(c.key(1))
 	}
 	old, err := c.before(&s)
@@ -155,7 +155,7 @@ func set(c *call) error {
 }
 
 // before reads what the key holds, if SET must know it.
-func (c *call) before(s *setting) (old coordinator.Looked, err error) {
+func (c *Call) before(s *setting) (old coordinator.Looked, err error) {
 	if !s.present && !s.get && !s.keep {
 		return old, nil
 	}
@@ -169,7 +169,7 @@ func (c *call) before(s *setting) (old coordinator.Looked, err error) {
 	return old, err
 }
 
-func parseSetting(c *call) (s setting, err error) {
+func parseSetting(c *Call) (s setting, err error) {
 	for i := 3; i < len(c.args); i++ {
 		unit, timed := c.unit(i)
 		switch {
@@ -194,8 +194,8 @@ func parseSetting(c *call) (s setting, err error) {
 }
 
 // setFor answers SETEX and PSETEX.
-func setFor(unit string) func(*call) error {
-	return func(c *call) error {
+func setFor(unit string) func(*Call) error {
+	return func(c *Call) error {
 		ends, err := c.ends(2, units[unit])
 		if err != nil {
 			return err
@@ -206,20 +206,20 @@ func setFor(unit string) func(*call) error {
 	}
 }
 
-func setIfNew(c *call) error {
+func setIfNew(c *Call) error {
 	written, err := c.replace(c.key(1), coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(2), Exclusive: true})
 	c.yes(written)
 	return err
 }
 
-func getAndSet(c *call) error {
+func getAndSet(c *Call) error {
 	return c.exchange(coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(2)})
 }
 
-func getAndDelete(c *call) error { return c.exchange(coordinator.Op{Verb: coordinator.VerbRemove}) }
+func getAndDelete(c *Call) error { return c.exchange(coordinator.Op{Verb: coordinator.VerbRemove}) }
 
 // exchange answers the value of a key, and does what op says in its place.
-func (c *call) exchange(op coordinator.Op) error {
+func (c *Call) exchange(op coordinator.Op) error {
 	old, err := c.look(coordinator.Look{Key: c.key(1)}, 0)
 	if err == nil && (old.Own.There || op.Verb == coordinator.VerbSet) {
 		_, err = c.change(c.key(1), coordinator.PremiseKind, op)
@@ -228,7 +228,7 @@ func (c *call) exchange(op coordinator.Op) error {
 	return err
 }
 
-func getAndExpire(c *call) error {
+func getAndExpire(c *Call) error {
 	var ends int64
 	if len(c.args) > 2 && !c.is(2, "PERSIST") {
 		unit, timed := c.unit(2)
@@ -242,7 +242,7 @@ func getAndExpire(c *call) error {
 	} else if len(c.args) > 3 {
 		return errSyntax
 	}
-	if len(c.args) > 2 && c.runner == nil {
+	if len(c.args) > 2 && !c.InProcedure {
 		return c.atOwner(c.key(1))
 	}
 	got, err := c.look(coordinator.Look{Key: c.key(1)}, 0)
@@ -268,9 +268,9 @@ type largeValueError int
 func (e largeValueError) Error() string { return "the value has " + strconv.Itoa(int(e)) + " bytes" }
 
 // getMany is MGET. It reads large values last, so that a reply that does not fit is refused before they are read.
-func getMany(c *call) error {
+func getMany(c *Call) error {
 	values := make([]optionalValue, len(c.args)-1)
-	read := func(one *call, i int, held *room) error {
+	read := func(one *Call, i int, held *room) error {
 		got, err := one.lookWithin(coordinator.Look{Key: c.key(i + 1)}, 0, held)
 		values[i] = optionalValue{data: got.Own.Data, there: got.Own.There}
 		if err == nil || errors.Is(err, errWrongType) {
@@ -278,12 +278,14 @@ func getMany(c *call) error {
 		}
 		if size, large := errors.AsType[largeValueError](err); large {
 			values[i].reserved = int(size)
-			return c.client.hold(int(size))
+			return c.Reserve(int(size))
 		}
 		return err
 	}
 	// At the home of a group, values are loaded whole in any case.
-	err := c.each(len(values), func(one *call, i int) error { return read(one, i, &room{client: c.client, smallOnly: c.runner == nil}) })
+	err := c.each(len(values), func(one *Call, i int) error {
+		return read(one, i, &room{Session: c.Session, smallOnly: !c.InProcedure})
+	})
 	var large []int
 	for i, v := range values {
 		if v.reserved > 0 {
@@ -291,8 +293,8 @@ func getMany(c *call) error {
 		}
 	}
 	if err == nil && len(large) > 0 {
-		err = c.each(len(large), func(one *call, i int) error {
-			return read(one, large[i], &room{client: c.client, held: values[large[i]].reserved})
+		err = c.each(len(large), func(one *Call, i int) error {
+			return read(one, large[i], &room{Session: c.Session, held: values[large[i]].reserved})
 		})
 	}
 	if err != nil {
@@ -327,7 +329,7 @@ func (r *reply) optionalValues(values []optionalValue) {
 	}
 }
 
-func setMany(c *call) error {
+func setMany(c *Call) error {
 	if len(c.args)%2 == 0 {
 		return wrongArity("mset")
 	}
@@ -340,7 +342,7 @@ func setMany(c *call) error {
 		places = append(places, i)
 	}
 	slices.Sort(places)
-	err := c.each(len(places), func(one *call, i int) error {
+	err := c.each(len(places), func(one *Call, i int) error {
 		_, err := one.replace(c.key(places[i]), coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(places[i] + 1)})
 		return err
 	})
@@ -348,7 +350,7 @@ func setMany(c *call) error {
 	return err
 }
 
-func appendTo(c *call) error {
+func appendTo(c *Call) error {
 	more := c.args[2]
 	value, err := c.update(c.key(1), func(old []byte) ([]byte, error) {
 		return append(append([]byte{}, old...), more...), c.fits(int64(len(old)), len(more))
@@ -357,7 +359,7 @@ func appendTo(c *call) error {
 	return err
 }
 
-func setRange(c *call) error {
+func setRange(c *Call) error {
 	offset, err := c.integer(2)
 	if err != nil {
 		return err
@@ -369,7 +371,7 @@ func setRange(c *call) error {
 	if err := c.fits(offset, len(part)); err != nil {
 		return err
 	}
-	if c.runner == nil {
+	if !c.InProcedure {
 		return c.atOwner(c.key(1))
 	}
 	value, err := c.update(c.key(1), func(old []byte) ([]byte, error) {
@@ -386,14 +388,14 @@ func setRange(c *call) error {
 }
 
 // fits refuses a value that would be too long, unless nothing is added to it.
-func (c *call) fits(before int64, added int) error {
-	if added == 0 || before <= int64(c.server.MaxValue-added) {
+func (c *Call) fits(before int64, added int) error {
+	if added == 0 || before <= int64(c.Env.MaxValue-added) {
 		return nil
 	}
-	return failf("string exceeds maximum allowed size: max-value is %d bytes", c.server.MaxValue)
+	return failf("string exceeds maximum allowed size: max-value is %d bytes", c.Env.MaxValue)
 }
 
-func getRange(c *call) error {
+func getRange(c *Call) error {
 	from, err := c.integer(2)
 	if err != nil {
 		return err
@@ -411,7 +413,7 @@ func getRange(c *call) error {
 	return nil
 }
 
-func length(c *call) error {
+func length(c *Call) error {
 	got, err := c.look(coordinator.Look{Key: c.key(1)}, 0)
 	c.int(int64(len(got.Own.Data)))
 	return err

@@ -18,7 +18,7 @@ type command struct {
 	summary string
 	// differs says what is not as with a single Redis, in a sentence of the page.
 	differs string
-	run     func(*call) error
+	run     func(*Call) error
 	// wait says for what the command waits. Nil: it does not.
 	wait *waits
 	// subs are commands of two words, such as CLIENT ID. Their arity counts both.
@@ -115,34 +115,34 @@ type family struct {
 // families are all of them, in the order of the page.
 func families() []family {
 	return []family{
-		{"string", "Strings", stringCommands},
-		{"bitmap", "Bits", bitCommands},
-		{"generic", "Keys", keyCommands},
-		{"hash", "Hashes", hashCommands},
-		{"set", "Sets", setCommands},
-		{"sorted-set", "Sorted sets", slices.Concat(zsetCommands, zsetPopCommands)},
-		{"list", "Lists", slices.Concat(listCommands, listMoveCommands, listWaitCommands)},
-		{"stream", "Streams", streamCommands},
-		{"stream", "Consumer groups", consumerCommands},
-		{"generic", "Several keys in one step", moveCommands},
-		{"scripting", "Scripts", scriptCommands},
-		{"transactions", "Transactions", transactionCommands},
-		{"pubsub", "Messages", messageCommands},
-		{"connection", "Connection", connectionCommands},
-		{"server", "Server", serverCommands},
+		{name: "string", title: "Strings", commands: stringCommands},
+		{name: "bitmap", title: "Bits", commands: bitCommands},
+		{name: "generic", title: "Keys", commands: slices.Concat(keyCommands, flushCommands)},
+		{name: "hash", title: "Hashes", commands: hashCommands},
+		{name: "set", title: "Sets", commands: setCommands},
+		{name: "sorted-set", title: "Sorted sets", commands: slices.Concat(zsetCommands, zsetPopCommands)},
+		{name: "list", title: "Lists", commands: slices.Concat(listCommands, listMoveCommands, listWaitCommands)},
+		{name: "stream", title: "Streams", commands: streamCommands},
+		{name: "stream", title: "Consumer groups", commands: consumerCommands},
+		{name: "generic", title: "Several keys in one step", commands: moveCommands},
+		{name: "scripting", title: "Scripts", commands: scriptCommands},
+		{name: "transactions", title: "Transactions", commands: transactionCommands},
+		{name: "pubsub", title: "Messages", commands: messageCommands},
+		{name: "connection", title: "Connection", commands: connectionCommands},
+		{name: "server", title: "Server", commands: serverCommands},
 	}
 }
 
 // table finds commands.
 type table struct {
-	families []family
-	byName   map[string]*command
-	group    map[string]string // of a command
+	byName map[string]*command
+	group  map[string]string // of a command
 }
 
-func newTable() *table {
-	t := &table{families: families(), byName: map[string]*command{}, group: map[string]string{}}
-	for _, f := range t.families {
+// newTable returns a table of the commands in the given families.
+func newTable(all []family) *table {
+	t := &table{byName: map[string]*command{}, group: map[string]string{}}
+	for _, f := range all {
 		for i := range f.commands {
 			t.byName[f.commands[i].name], t.group[f.commands[i].name] = &f.commands[i], f.name
 		}

@@ -9,24 +9,24 @@ import (
 
 var transactionCommands = []command{
 	{
-		name: "discard", arity: 1, flags: fast | noScript | noMulti, run: discard,
+		name: "discard", arity: 1, flags: fast | noScript | noMulti, run: onConnection(discard),
 		summary: "Forgets the commands since MULTI.",
 	},
 	{
-		name: "exec", arity: 1, flags: noScript | noMulti, run: exec,
+		name: "exec", arity: 1, flags: noScript | noMulti, run: onConnection(exec),
 		summary: "Does the commands since MULTI.",
 		differs: "Commands on one key, or on keys of one group, are done in one step; other commands are done as those of a pipeline.",
 	},
 	{
-		name: "multi", arity: 1, flags: fast | noScript | noMulti, run: multi,
+		name: "multi", arity: 1, flags: fast | noScript | noMulti, run: onConnection(multi),
 		summary: "Begins a transaction: commands wait for EXEC.",
 	},
 	{
-		name: "unwatch", arity: 1, flags: fast | noScript, run: unwatch,
+		name: "unwatch", arity: 1, flags: fast | noScript, run: onConnection(unwatch),
 		summary: "Forgets which keys are watched.",
 	},
 	{
-		name: "watch", syntax: "key [key ...]", arity: -2, flags: fast | noScript | noMulti | asReader, keys: allKeys, run: watch,
+		name: "watch", syntax: "key [key ...]", arity: -2, flags: fast | noScript | noMulti | asReader, keys: allKeys, run: onConnection(watch),
 		summary: "Has EXEC do nothing if one of the keys has changed until then.", differs: "The keys must belong to one group.",
 	},
 }
@@ -98,7 +98,7 @@ func exec(c *call) error {
 	}
 	calls := make([]call, len(t.commands))
 	for i := range calls {
-		calls[i] = *c
+		calls[i].copyFrom(c)
 		calls[i].args, calls[i].queued = t.commands[i], true
 	}
 	site, err := c.siteOf(t)
@@ -139,7 +139,7 @@ func (c *call) siteOf(t *transaction) (kv.Key, error) {
 	case runs:
 		return c.wide(names)
 	}
-	return c.common(names)
+	return c.client.common(names)
 }
 
 const errTransactionReply = failure("OOM command skipped: the replies of this transaction exceed redis-memory, split it")

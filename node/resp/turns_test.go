@@ -25,7 +25,8 @@ func TestTurns(t *testing.T) {
 		s.Programs = limitedPrograms{}
 		end := make(chan struct{})
 		run := func(key string, entered bool, send func() error) error {
-			c := &call{server: s, ctx: t.Context(), entered: entered}
+			c := newTestCall(&client{server: s})
+			c.entered = entered
 			_ = s.enter()
 			err := c.inTurn(kv.Key{Bucket: "b", Name: key}, send)
 			if !c.outside {
@@ -69,7 +70,8 @@ func TestTurnsOfManyCommands(t *testing.T) {
 		var refused atomic.Int32
 		for i := range 2 * mostInside {
 			all.Go(func() {
-				c := &call{server: s, ctx: ctx, entered: true, args: [][]byte{strconv.AppendInt(nil, int64(i), 10)}}
+				c := newTestCall(&client{server: s}, strconv.AppendInt(nil, int64(i), 10))
+				c.ctx, c.entered = ctx, true
 				err := c.inTurn(kv.Key{Bucket: "b", Name: "busy"}, func() error { <-ctx.Done(); return nil })
 				if _, ok := errors.AsType[*kv.Error](err); ok {
 					refused.Add(1)

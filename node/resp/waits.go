@@ -245,7 +245,7 @@ func (w *Waits) isUnblocked(one *waiter) bool {
 
 // words are the program by which a client looks at a place.
 func (w *Waits) words(p *place) [][]byte {
-	who := claim{waitqueue.Ticket{Node: w.self, Number: p.number}, p.since}
+	who := claim{Ticket: waitqueue.Ticket{Node: w.self, Number: p.number}, since: p.since}
 	return append([][]byte{[]byte(programWait), who.encode()}, p.args...)
 }
 

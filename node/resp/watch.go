@@ -10,6 +10,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/lua"
 )
 
 // Where keys have homes, the commands of a transaction on one key, or on keys of one group, are one
@@ -90,12 +91,12 @@ func (c *call) watch(names [][]byte) error {
 	if !c.homed() {
 		return c.homeless("WATCH needs")
 	}
-	site, err := c.common(names)
+	site, err := c.client.common(names)
 	w := c.client.watched
 	if w == nil {
 		w = &watched{bucket: c.client.bucket, index: map[string]bool{}}
 	} else if err == nil { // the earlier keys are one group already, so one of them represents all
-		_, err = c.common([][]byte{w.names[0], names[0]})
+		_, err = c.client.common([][]byte{w.names[0], names[0]})
 	}
 	if err != nil {
 		return err
@@ -147,14 +148,16 @@ func (c *call) execAt(site kv.Key, calls []call, w *watched) error {
 		if len(names) == 0 {
 			continue
 		}
+		var script *lua.Script
 		if one.failed = one.may(cmd, site.Bucket); one.failed == nil {
-			one.failed = one.forOwner(cmd)
+			one.args, script, one.failed = one.forOwner(cmd)
+			one.noteScripts(script)
 		}
 		// Beyond the limit nothing is sent. Encoding on would copy the source of a script for every EVALSHA.
 		if one.entered = one.failed == nil; one.entered && size <= longestValue {
 			words = append(words, program{resp3: c.resp3, args: one.args}.encode())
 			size += len(words[len(words)-1])
-			c.noteScripts(one.scripts...)
+			c.noteScripts(script)
 		}
 	}
 	if w == nil && len(words) == 2 { // all are refused: not even the bucket is made
@@ -200,18 +203,17 @@ func (c *call) execAtHome(calls []call, key kv.Key, words [][]byte) error {
 	return rd.Err()
 }
 
-// forOwner makes the words of the command such that an owner can do it, who may not know a script
-// by its name.
-func (c *call) forOwner(cmd *command) error {
+// forOwner returns the command's arguments in the form in which a home can run them. For EVALSHA they contain the
+// script's source, which the home may not know. The script is nil unless the command is EVAL or one of its variants.
+func (c *call) forOwner(cmd *command) ([][]byte, *lua.Script, error) {
 	if !strings.HasPrefix(cmd.name, nameEval) {
-		return nil
+		return c.args, nil, nil
 	}
 	e, err := c.evaluation()
-	if err == nil {
-		c.args = e.words()
-		c.noteScripts(e.script)
+	if err != nil {
+		return c.args, nil, err
 	}
-	return err
+	return e.words(), e.script, nil
 }
 
 // states returns what stands for each of the keys.

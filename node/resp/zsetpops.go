@@ -35,7 +35,7 @@ var zsetPopCommands = []command{
 }
 
 // takeFirst removes most members of the first key that has some, from an end.
-func (c *call) takeFirst(all []kv.Key, highest bool, most int64) (from kv.Key, taken []coordinator.Scored, err error) {
+func (c *Call) takeFirst(all []kv.Key, highest bool, most int64) (from kv.Key, taken []coordinator.Scored, err error) {
 	for _, from = range all {
 		taken, err = c.part(from, kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: highest}, 0, most)
 		if err == nil && len(taken) > 0 {
@@ -48,8 +48,8 @@ func (c *call) takeFirst(all []kv.Key, highest bool, most int64) (from kv.Key, t
 	return from, nil, nil
 }
 
-func bzpop(highest bool) func(*call) error {
-	return func(c *call) error {
+func bzpop(highest bool) func(*Call) error {
+	return func(c *Call) error {
 		if _, err := c.until(-1); err != nil {
 			return err
 		}
@@ -74,8 +74,8 @@ func bzpop(highest bool) func(*call) error {
 }
 
 // zmpop is ZMPOP, and BZMPOP. The i-th word says how many keys there are.
-func zmpop(i int) func(*call) error {
-	return func(c *call) error {
+func zmpop(i int) func(*Call) error {
+	return func(c *Call) error {
 		m, err := c.multiple(i, "MIN", "MAX")
 		if err != nil {
 			return err

@@ -21,7 +21,7 @@ var zsetCommands = []command{
 	},
 	{
 		name: "zcard", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey,
-		run:     func(c *call) error { return c.size(kv.ItemZSet) },
+		run:     func(c *Call) error { return c.size(kv.ItemZSet) },
 		summary: "Returns how many members there are.",
 	},
 	{
@@ -85,7 +85,7 @@ var zsetCommands = []command{
 	},
 	{
 		name: "zrem", syntax: "key member [member ...]", arity: -3, flags: writes | fast, keys: oneKey,
-		run:     func(c *call) error { return c.dropNamed(kv.ItemZSet) },
+		run:     func(c *Call) error { return c.dropNamed(kv.ItemZSet) },
 		summary: "Removes members, and returns how many there were.",
 	},
 	{
@@ -140,7 +140,7 @@ type adding struct {
 	elements int // where they begin
 }
 
-func (c *call) adding() (a adding, err error) {
+func (c *Call) adding() (a adding, err error) {
 	options := map[string]*bool{
 		"nx": &a.absent, "xx": &a.present, "gt": &a.greater, "lt": &a.less, "ch": &a.changes, "incr": &a.increment,
 	}
@@ -177,7 +177,7 @@ func (a *adding) takes(old coordinator.Shown, score float64) bool {
 // conditional reports whether it must be known what is there.
 func (a *adding) conditional() bool { return a.absent || a.present || a.greater || a.less || a.changes }
 
-func zadd(c *call) error {
+func zadd(c *Call) error {
 	a, err := c.adding()
 	if err != nil {
 		return err
@@ -195,7 +195,7 @@ func zadd(c *call) error {
 	}
 	old := make([]coordinator.Shown, len(members))
 	if a.conditional() {
-		if c.runner == nil {
+		if !c.InProcedure {
 			return c.atOwner(c.key(1))
 		}
 		if old, err = c.lookUp(c.key(1), kv.ItemZSet, members...); err != nil {
@@ -209,7 +209,7 @@ func zadd(c *call) error {
 }
 
 // setScores answers how many members are new, and with CH how many have changed.
-func (c *call) setScores(a *adding, old []coordinator.Shown, members [][]byte, scores []float64) error {
+func (c *Call) setScores(a *adding, old []coordinator.Shown, members [][]byte, scores []float64) error {
 	set := newLastOfEach(len(members))
 	now := make(map[string]coordinator.Shown, len(members)) // one may be named again
 	changed := int64(0)
@@ -245,7 +245,7 @@ func scored(member string, score float64) coordinator.Op {
 }
 
 // addScore answers ZADD with INCR.
-func (c *call) addScore(a *adding, old coordinator.Shown, member string, by float64) error {
+func (c *Call) addScore(a *adding, old coordinator.Shown, member string, by float64) error {
 	if a.conditional() && !a.takes(old, scoreOf(old)+by) {
 		c.null()
 		return nil
@@ -253,7 +253,7 @@ func (c *call) addScore(a *adding, old coordinator.Shown, member string, by floa
 	return c.incrementScore(member, by)
 }
 
-func (c *call) incrementScore(member string, by float64) error {
+func (c *Call) incrementScore(member string, by float64) error {
 	if math.IsInf(by, 0) {
 		return c.makeInfinite(member, by)
 	}
@@ -263,8 +263,8 @@ func (c *call) incrementScore(member string, by float64) error {
 }
 
 // makeInfinite adds an infinite number to a score. Since that is no sum, it is for an owner.
-func (c *call) makeInfinite(member string, score float64) error {
-	if c.runner == nil {
+func (c *Call) makeInfinite(member string, score float64) error {
+	if !c.InProcedure {
 		return c.atOwner(c.key(1))
 	}
 	old, err := c.lookUp(c.key(1), kv.ItemZSet, []byte(member))
@@ -278,7 +278,7 @@ func (c *call) makeInfinite(member string, score float64) error {
 	return err
 }
 
-func zincrby(c *call) error {
+func zincrby(c *Call) error {
 	by, err := c.float(2)
 	if err != nil {
 		return err
@@ -295,7 +295,7 @@ func scoreOf(m coordinator.Shown) float64 {
 	return givenScore(n.Float())
 }
 
-func (c *call) score(m coordinator.Shown) {
+func (c *Call) score(m coordinator.Shown) {
 	if !m.There {
 		c.null()
 		return
@@ -303,7 +303,7 @@ func (c *call) score(m coordinator.Shown) {
 	c.double(scoreOf(m))
 }
 
-func zscore(c *call) error {
+func zscore(c *Call) error {
 	found, err := c.lookUp(c.key(1), kv.ItemZSet, c.args[2])
 	if err != nil {
 		return err
@@ -312,7 +312,7 @@ func zscore(c *call) error {
 	return nil
 }
 
-func zmscore(c *call) error {
+func zmscore(c *Call) error {
 	found, err := c.lookUp(c.key(1), kv.ItemZSet, c.args[2:]...)
 	if err != nil {
 		return err
@@ -324,14 +324,14 @@ func zmscore(c *call) error {
 	return nil
 }
 
-func zscan(c *call) error {
+func zscan(c *Call) error {
 	return c.scanItems(kv.ItemZSet, 2, func(m coordinator.Shown) {
 		c.text(m.Name)
 		c.text(formatDouble(scoreOf(m)))
 	})
 }
 
-func zrandmember(c *call) error {
+func zrandmember(c *Call) error {
 	withScores := c.is(3, "WITHSCORES")
 	if len(c.args) > 4 || len(c.args) == 4 && !withScores {
 		return errSyntax
