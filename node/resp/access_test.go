@@ -25,37 +25,37 @@ import (
 	"github.com/starling-kv/starling/internal/netio/tlsport"
 )
 
-// distant is a connection from another machine.
-type distant struct{ net.Conn }
+// remoteConn is a connection from another machine.
+type remoteConn struct{ net.Conn }
 
-func (distant) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 7} }
+func (remoteConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(192, 0, 2, 1), Port: 7} }
 
-// near is one from the node's own.
-type near struct{ net.Conn }
+// localConn is one from the node's own.
+type localConn struct{ net.Conn }
 
-func (near) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 7} }
+func (localConn) RemoteAddr() net.Addr { return &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1), Port: 7} }
 
-// cluster is what a server knows of who has access.
-type cluster struct {
+// fakeAccess is what a server knows of who has access.
+type fakeAccess struct {
 	mu      sync.Mutex
 	table   access.Table
 	hearing access.Hearing
 }
 
-func (c *cluster) now() (access.Table, access.Hearing) {
+func (c *fakeAccess) snapshot() (access.Table, access.Hearing) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return c.table, c.hearing
 }
 
-func (c *cluster) set(closed bool) {
+func (c *fakeAccess) setAuthentication(closed bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.table, c.hearing = c.table.Set(closed, 1, time.Now()), access.Heard
 }
 
-// give has a token be in force.
-func (c *cluster) give(t *testing.T, text string, g access.Grant) {
+// addToken has a token be in force.
+func (c *fakeAccess) addToken(t *testing.T, text string, g access.Grant) {
 	t.Helper()
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -70,7 +70,7 @@ func (c *cluster) give(t *testing.T, text string, g access.Grant) {
 	c.table = next
 }
 
-func serving(t *testing.T, of *cluster) *Server {
+func newTestServer(t *testing.T, of *fakeAccess) *Server {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -86,8 +86,8 @@ func serving(t *testing.T, of *cluster) *Server {
 		t.Fatal(err)
 	}
 	s := New(Options{
-		Settings: settings, MaxValue: 1 << 20, Hub: NewHub(), Properties: known{}, Log: zap.NewNop(), Audit: audit.New(zap.NewNop()),
-		Gate: access.NewGate(access.Config{Table: of.now, Admin: func(token string) bool { return token == "sa_x" }, Now: time.Now}),
+		Settings: settings, MaxValue: 1 << 20, Hub: NewHub(), Properties: fixedBuckets{}, Log: zap.NewNop(), Audit: audit.New(zap.NewNop()),
+		Gate: access.NewGate(access.Config{Table: of.snapshot, Admin: func(token string) bool { return token == "sa_x" }, Now: time.Now}),
 		TLS:  tlsport.New(&tls.Config{Certificates: []tls.Certificate{{Certificate: [][]byte{signed}, PrivateKey: key}}}),
 	})
 	t.Cleanup(func() {
@@ -98,8 +98,8 @@ func serving(t *testing.T, of *cluster) *Server {
 	return s
 }
 
-// talk sends a line and returns that of the answer, or "closed".
-func talk(t *testing.T, c net.Conn, line string) string {
+// roundTrip sends a line and returns that of the answer, or "closed".
+func roundTrip(t *testing.T, c net.Conn, line string) string {
 	t.Helper()
 	if _, err := io.WriteString(c, line+"\r\n"); err != nil {
 		return "closed"
@@ -111,21 +111,21 @@ func talk(t *testing.T, c net.Conn, line string) string {
 	return strings.TrimSpace(got)
 }
 
-// large is a command that only who may do something can send.
-var large = fmt.Sprintf("*2\r\n$4\r\nECHO\r\n$%d\r\n%s", strangerArgument+1, strings.Repeat("x", strangerArgument+1))
+// largeCommand is a command that only who may do something can send.
+var largeCommand = fmt.Sprintf("*2\r\n$4\r\nECHO\r\n$%d\r\n%s", unauthenticatedMaxArgBytes+1, strings.Repeat("x", unauthenticatedMaxArgBytes+1))
 
 // Opening and closing a cluster means the same for connections that stand as for new ones.
-func TestOpenedAndClosedWhileConnected(t *testing.T) {
-	of := new(cluster)
-	of.set(true)
-	s := serving(t, of)
+func TestAuthenticationChangesApplyToOpenConnections(t *testing.T) {
+	of := new(fakeAccess)
+	of.setAuthentication(true)
+	s := newTestServer(t, of)
 	join := func(from func(net.Conn) net.Conn) net.Conn {
 		here, there := net.Pipe()
-		s.open(from(there))
+		s.acceptClient(from(there))
 		return here
 	}
-	local := join(func(c net.Conn) net.Conn { return near{c} })
-	remote := tls.Client(join(func(c net.Conn) net.Conn { return distant{c} }), &tls.Config{InsecureSkipVerify: true})
+	local := join(func(c net.Conn) net.Conn { return localConn{c} })
+	remote := tls.Client(join(func(c net.Conn) net.Conn { return remoteConn{c} }), &tls.Config{InsecureSkipVerify: true})
 	for _, step := range []struct {
 		of         net.Conn
 		line, want string
@@ -136,42 +136,42 @@ func TestOpenedAndClosedWhileConnected(t *testing.T) {
 		{remote, "AUTH sa_x", "+OK"},
 		{remote, "PING", "+PONG"},
 	} {
-		if got := talk(t, step.of, step.line); !strings.HasPrefix(got, step.want) {
+		if got := roundTrip(t, step.of, step.line); !strings.HasPrefix(got, step.want) {
 			t.Errorf("closed: %s: %s, want %s", step.line, got, step.want)
 		}
 	}
-	of.set(false)
-	if got := talk(t, local, "PING"); got != "+PONG" {
+	of.setAuthentication(false)
+	if got := roundTrip(t, local, "PING"); got != "+PONG" {
 		t.Errorf("opened, from the node's machine: %s", got)
 	}
-	if got := talk(t, remote, "PING"); !strings.HasPrefix(got, "-DENIED ") {
+	if got := roundTrip(t, remote, "PING"); !strings.HasPrefix(got, "-DENIED ") {
 		t.Errorf("opened, from another machine: %s", got)
 	}
-	if got := talk(t, remote, "PING"); got != "closed" {
+	if got := roundTrip(t, remote, "PING"); got != "closed" {
 		t.Errorf("and then: %s", got)
 	}
-	of.set(true)
-	if got := talk(t, local, "PING"); !strings.HasPrefix(got, "-NOAUTH ") {
+	of.setAuthentication(true)
+	if got := roundTrip(t, local, "PING"); !strings.HasPrefix(got, "-NOAUTH ") {
 		t.Errorf("closed again: %s", got)
 	}
-	if got := talk(t, local, large); !strings.Contains(got, "at most") {
+	if got := roundTrip(t, local, largeCommand); !strings.Contains(got, "at most") {
 		t.Errorf("who may do nothing sends much: %s", got)
 	}
 }
 
 // While a node has just started, clients are told to come again.
-func TestUnheard(t *testing.T) {
-	of := new(cluster)
-	s := serving(t, of)
+func TestLoadingUntilAccessTableIsKnown(t *testing.T) {
+	of := new(fakeAccess)
+	s := newTestServer(t, of)
 	here, there := net.Pipe()
-	s.open(near{there})
-	for _, line := range []string{"PING", "HELLO", "HELLO 3", "AUTH sa_y", large} {
-		if got := talk(t, here, line); !strings.HasPrefix(got, "-LOADING ") {
+	s.acceptClient(localConn{there})
+	for _, line := range []string{"PING", "HELLO", "HELLO 3", "AUTH sa_y", largeCommand} {
+		if got := roundTrip(t, here, line); !strings.HasPrefix(got, "-LOADING ") {
 			t.Errorf("%.10s: %s", line, got)
 		}
 	}
-	of.set(false)
-	if got := talk(t, here, "PING"); got != "+PONG" {
+	of.setAuthentication(false)
+	if got := roundTrip(t, here, "PING"); got != "+PONG" {
 		t.Errorf("once it has heard: %s", got)
 	}
 }
@@ -188,10 +188,10 @@ var forAnyToken = []string{
 }
 
 // Every command asks for what it does, in the bucket of the connection.
-func TestRightsOfCommands(t *testing.T) {
-	of := new(cluster)
-	of.set(true)
-	s := serving(t, of)
+func TestCommandPermissions(t *testing.T) {
+	of := new(fakeAccess)
+	of.setAuthentication(true)
+	s := newTestServer(t, of)
 	grants := []access.Grant{
 		{Role: access.Read},
 		{Role: access.Write},
@@ -200,43 +200,43 @@ func TestRightsOfCommands(t *testing.T) {
 		{Role: access.Write, Buckets: []string{s.Buckets[0]}},
 		{Role: access.Admin, Buckets: []string{"elsewhere"}},
 	}
-	each := func(name string, cmd *command) {
+	each := func(name string, cmd *Spec) {
 		need, bucket := access.Read, s.Buckets[0]
 		switch {
-		case cmd.flags&noAuth != 0:
+		case cmd.Flags&NoAuth != 0:
 			need = access.None
-		case cmd.flags&admin != 0:
+		case cmd.Flags&Admin != 0:
 			need, bucket = access.Admin, ""
-		case cmd.flags&everywhere != 0:
+		case cmd.Flags&NeedsWriteAll != 0:
 			need, bucket = access.Write, ""
-		case cmd.flags&(writes|asWriter) != 0:
+		case cmd.Flags&(Writes|NeedsWrite) != 0:
 			need = access.Write
-		case cmd.flags&(reads|pubsub|asReader) != 0:
+		case cmd.Flags&(Reads|PubSub|NeedsRead) != 0:
 		case slices.Contains(forAnyToken, name):
 			need = access.Any
 		default:
 			t.Errorf("%s: say by its flags what it does, or here that it is for any token", name)
 		}
-		if cmd.keys != (keys{}) && need != access.Read && need != access.Write {
+		if cmd.Keys != (KeySpec{}) && need != access.Read && need != access.Write {
 			t.Errorf("%s has keys, and neither reads nor writes", name)
 		}
 		for i, g := range grants {
 			text := access.NewText([access.RandomBytes]byte{byte(i)})
-			of.give(t, text, g)
-			c := &client{server: s, raw: near{}, bucket: s.Buckets[0], visitor: s.Gate.Visitor()}
+			of.addToken(t, text, g)
+			c := &client{server: s, raw: localConn{}, bucket: s.Buckets[0], visitor: s.Gate.Visitor()}
 			c.visitor.Show([]byte(text))
-			if err := newTestCall(c, []byte(name)).may(cmd, c.bucket); (err == nil) != g.May(need, bucket) {
+			if err := newTestCall(c, []byte(name)).authorizeCommand(cmd, c.bucket); (err == nil) != g.May(need, bucket) {
 				t.Errorf("%s by %v: %v", name, g, err)
 			}
 		}
 	}
-	for _, f := range families() {
-		for _, cmd := range f.commands {
-			if cmd.run != nil {
-				each(cmd.name, &cmd)
+	for _, f := range commandFamilies() {
+		for _, cmd := range f.Commands {
+			if cmd.Run != nil {
+				each(cmd.Name, &cmd)
 			}
-			for _, sub := range cmd.subs {
-				each(cmd.name+"|"+sub.name, &sub)
+			for _, sub := range cmd.Subcommands {
+				each(cmd.Name+"|"+sub.Name, &sub)
 			}
 		}
 	}

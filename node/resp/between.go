@@ -1,8 +1,8 @@
 package resp
 
-// between returns the places that a range means, of which negative ends count from the
+// ResolveRange returns the places that a range means, of which negative ends count from the
 // last: places[first:end], which may be none.
-func between(from, to int64, places int) (first, end int) {
+func ResolveRange(from, to int64, places int) (first, end int) {
 	n := int64(places)
 	if from < 0 {
 		from = max(0, n+from)

@@ -20,88 +20,88 @@ import (
 // [waiting.Most] tickets there, which all clients share.
 const maxBlockingKeys = 65_536
 
-// wait does a command that waits if there is nothing for it.
-func (c *call) wait(cmd *command) error {
-	err := c.understood(cmd)
+// runBlocking does a command that waits if there is nothing for it.
+func (c *call) runBlocking(cmd *Spec) error {
+	err := c.validateArgs(cmd)
 	if err == nil {
-		err = c.client.ready(c.ctx) // which may choose the bucket
+		err = c.client.ensureDatabase(c.Ctx) // which may choose the bucket
 	}
 	if err != nil {
 		return err
 	}
-	all, err := c.parts(cmd)
+	all, err := c.splitByKey(cmd)
 	if err != nil {
 		return err
 	}
 	if len(all) > maxBlockingKeys {
-		return failf("a blocking command can wait for at most %d keys, but this one names %d: spread them over several connections",
+		return Errorf("a blocking command can wait for at most %d keys, but this one names %d: spread them over several connections",
 			maxBlockingKeys, len(all))
 	}
-	at, _ := cmd.wait.place(c.args)
-	until, _ := c.until(at) // it is understood
-	if cmd.wait.patience == 0 {
-		until, _ = c.untilMS(at)
+	at, _ := cmd.Blocking.TimeoutPosition(c.Args)
+	until, _ := c.ParseTimeout(at) // it is understood
+	if cmd.Blocking.TimeoutAt == 0 {
+		until, _ = c.ParseTimeoutMillis(at)
 	}
-	if cmd.wait.kind == kv.ItemStream && len(all) > 1 {
+	if cmd.Blocking.Kind == kv.ItemStream && len(all) > 1 {
 		// In the lines each stream is read separately, which is not atomic and is not undone if another stream fails.
-		if replied, err := c.tryWithoutWaiting(cmd, all[0].site, isNothing); replied || err != nil {
+		if replied, err := c.tryWithoutWaiting(cmd, all[0].homeKey, IsNull); replied || err != nil {
 			return err
 		}
 	}
-	return c.block(cmd, all, until)
+	return c.blockOnKeys(cmd, all, until)
 }
 
-// block has the client wait in the lines of its keys until it is served or its time is up.
-func (c *call) block(cmd *command, all []part, until time.Time) error {
-	one := c.server.Waits.begin(c.client, cmd.wait.kind, all)
-	err := c.waitInLine(one, until)
-	if errors.Is(err, errTimeIsUp) && cmd.wait.kind != kv.ItemStream && !c.server.Waits.isUnblocked(one) {
-		err = c.popAtTimeout(cmd, all[0].site)
+// blockOnKeys has the client wait in the lines of its keys until it is served or its time is up.
+func (c *call) blockOnKeys(cmd *Spec, all []keyCommand, until time.Time) error {
+	one := c.server.Waits.beginWait(c.client, cmd.Blocking.Kind, all)
+	err := c.waitUntilServed(one, until)
+	if errors.Is(err, errWaitTimeout) && cmd.Blocking.Kind != kv.ItemStream && !c.server.Waits.isUnblocked(one) {
+		err = c.popAtTimeout(cmd, all[0].homeKey)
 	}
-	c.server.Waits.end(one, errors.Is(err, errTimeIsUp) && !c.server.Waits.isUnblocked(one))
-	if errors.Is(err, errTimeIsUp) {
-		c.nullArray()
+	c.server.Waits.endWait(one, errors.Is(err, errWaitTimeout) && !c.server.Waits.isUnblocked(one))
+	if errors.Is(err, errWaitTimeout) {
+		c.WriteNullArray()
 		return nil
 	}
-	if errors.Is(err, errLeft) {
-		c.client.quits = true
+	if errors.Is(err, errDisconnected) {
+		c.client.closing = true
 		return nil
 	}
 	return err
 }
 
-// popAtTimeout pops once more, without regard to the line, and returns errTimeIsUp if there is nothing. Silence does not
+// popAtTimeout pops once more, without regard to the line, and returns errWaitTimeout if there is nothing. Silence does not
 // prove that the keys are empty: the home may be paused or deposed, or may keep an element for a client whose node is paused.
-func (c *call) popAtTimeout(cmd *command, site kv.Key) error {
-	if !c.client.stands() {
-		return errLeft
+func (c *call) popAtTimeout(cmd *Spec, site kv.Key) error {
+	if !c.client.isConnected() {
+		return errDisconnected
 	}
 	replied, err := c.tryWithoutWaiting(cmd, site, func(answer []byte) bool {
-		return isNothing(answer) || isWrongType(answer) // as in Redis, a key that changes its type wakes nobody
+		return IsNull(answer) || IsWrongType(answer) // as in Redis, a key that changes its type wakes nobody
 	})
 	if err == nil && !replied {
-		return errTimeIsUp
+		return errWaitTimeout
 	}
 	return err
 }
 
 // tryWithoutWaiting runs a blocking command as in a transaction, and replies unless isEmpty holds for the reply.
-func (c *call) tryWithoutWaiting(cmd *command, site kv.Key, isEmpty func(answer []byte) bool) (replied bool, err error) {
-	begun := len(c.b)
-	err = c.requestForWaiter(site, func() error { return c.takeNow(cmd) })
-	if replied = err == nil && !isEmpty(c.b[begun:]); !replied {
-		c.b = c.b[:begun]
+func (c *call) tryWithoutWaiting(cmd *Spec, site kv.Key, isEmpty func(answer []byte) bool) (replied bool, err error) {
+	begun := len(c.Buf)
+	err = c.requestForWaiter(site, func() error { return c.runWithoutBlocking(cmd) })
+	if replied = err == nil && !isEmpty(c.Buf[begun:]); !replied {
+		c.Buf = c.Buf[:begun]
 	}
 	return replied, err
 }
 
 // requestForWaiter runs a request of a blocked client, once few other blocked clients have one under way for the key.
 func (c *call) requestForWaiter(site kv.Key, request func() error) error {
-	c.outside = false
-	return c.server.Waits.looks.patiently(c.ctx, site, func() error {
-		return c.admitted(func() error {
-			if !c.homed() {
-				return c.homeless("who waits needs")
+	c.leftAdmission = false
+	return c.server.Waits.attempts.limitAttempt(c.Ctx, site, func() error {
+		return c.withAdmission(func() error {
+			if !c.HasHomes() {
+				return c.noHomesError("who waits needs")
 			}
 			return request()
 		})
@@ -110,64 +110,64 @@ func (c *call) requestForWaiter(site kv.Key, request func() error) error {
 
 // Why a client waits no more.
 var (
-	errTimeIsUp = errors.New("the time is up")
-	errLeft     = errors.New("the connection has ended")
+	errWaitTimeout  = errors.New("the time is up")
+	errDisconnected = errors.New("the connection has ended")
 )
 
-// lookAgain is when a client looks again after that has failed.
-const lookAgain = 500 * time.Millisecond
+// blockingRetryDelay is when a client looks again after that has failed.
+const blockingRetryDelay = 500 * time.Millisecond
 
-// waitInLine has the client look for something whenever there may be something.
-func (c *call) waitInLine(one *waiter, until time.Time) error {
+// waitUntilServed has the client look for something whenever there may be something.
+func (c *call) waitUntilServed(one *waiter, until time.Time) error {
 	for first := true; ; first = false {
-		err := c.lookWhereDue(one, first)
-		if len(one.got) > 0 {
-			c.combine(one.got)
+		err := c.retryDueKeys(one, first)
+		if len(one.replies) > 0 {
+			c.writeCombined(one.replies)
 			return nil
 		}
-		if err != nil && (first || !passes(err)) {
+		if err != nil && (first || !isTransient(err)) {
 			return err
 		}
 		over := func(at time.Time) bool { return !until.IsZero() && !at.Before(until) }
 		if over(time.Now()) {
-			return errTimeIsUp
+			return errWaitTimeout
 		}
 		pause := until
-		if again := time.Now().Add(lookAgain); err != nil && !over(again) {
+		if again := time.Now().Add(blockingRetryDelay); err != nil && !over(again) {
 			pause = again
 		}
-		if err := c.client.pause(one, pause); err != nil {
+		if err := c.client.waitForWakeup(one, pause); err != nil {
 			return err
 		}
 	}
 }
 
-// lookWhereDue has the client look where it is due.
-func (c *call) lookWhereDue(one *waiter, first bool) error {
-	due, looked, unblocked := c.server.Waits.due(one)
-	defer tell(looked)
+// retryDueKeys has the client look where it is due.
+func (c *call) retryDueKeys(one *waiter, first bool) error {
+	due, looked, unblocked := c.server.Waits.takeDueEntries(one)
+	defer runCallbacks(looked)
 	switch {
 	case unblocked != nil || len(due) == 0:
 		return unblocked
-	case !first && !c.client.stands():
-		return errLeft
+	case !first && !c.client.isConnected():
+		return errDisconnected
 	}
-	return c.lookAt(due)
+	return c.tryKeys(due)
 }
 
-// passes reports whether an error says that nothing was done, and may be over soon.
-func passes(err error) bool {
+// isTransient reports whether an error says that nothing was done, and may be over soon.
+func isTransient(err error) bool {
 	e, ours := errors.AsType[*kv.Error](err)
-	return ours && e.Outcome == kv.NotApplied && !slices.Contains(ofRequest, e.Code)
+	return ours && e.Outcome == kv.NotApplied && !slices.Contains(RequestErrorCodes, e.Code)
 }
 
-// lookAt asks the homes of keys for something, one after the other. Where there is nothing, the client
+// tryKeys asks the homes of keys for something, one after the other. Where there is nothing, the client
 // stands in line from then on.
-func (c *call) lookAt(places []*place) error {
+func (c *call) tryKeys(places []*waitEntry) error {
 	for i, p := range places {
-		err := c.requestForWaiter(p.site, func() error { return c.lookAtOne(p) })
+		err := c.requestForWaiter(p.homeKey, func() error { return c.tryKey(p) })
 		if err != nil {
-			c.server.Waits.again(places[i:])
+			c.server.Waits.markDueAgain(places[i:])
 		}
 		if err != nil || p.served && p.waiter.kind != kv.ItemStream {
 			return err
@@ -176,55 +176,55 @@ func (c *call) lookAt(places []*place) error {
 	return nil
 }
 
-func (c *call) lookAtOne(p *place) error {
-	answer, err := c.runAtOwner(p.site, c.server.Waits.words(p)...)
+func (c *call) tryKey(p *waitEntry) error {
+	answer, err := c.RunAtHome(p.homeKey, c.server.Waits.procedureArgs(p)...)
 	if err != nil {
 		return err
 	}
-	if at, stands := decodeStand(answer); stands {
-		c.server.Waits.stands(p, at)
+	if at, stands := DecodeWaitStatus(answer); stands {
+		c.server.Waits.recordStatus(p, at)
 		return nil
 	}
 	p.served = true
-	p.waiter.got.add(answer, p.waiter.kind)
+	p.waiter.replies.addReply(answer, p.waiter.kind)
 	return nil
 }
 
-// pause waits until the client is due somewhere, or until a time; zero: for ever. Commands that the client sends
+// waitForWakeup waits until the client is due somewhere, or until a time; zero: for ever. Commands that the client sends
 // meanwhile are kept for later. The error says that it waits no more.
-func (c *client) pause(one *waiter, until time.Time) error {
+func (c *client) waitForWakeup(one *waiter, until time.Time) error {
 	if c.flush() != nil {
-		return errLeft
+		return errDisconnected
 	}
-	if cap(c.reply.b) > smallest {
-		c.reply.b = nil
+	if cap(c.reply.Buf) > minBufferSize {
+		c.reply.Buf = nil
 	}
 	for {
-		if err := c.grow(); err != nil {
+		if err := c.growBuffer(); err != nil {
 			return err
 		}
 		if c.conn.SetReadDeadline(until) != nil || c.server.conns.Closing() {
-			return errLeft
+			return errDisconnected
 		}
 		if c.server.Waits.isDue(one) {
 			return nil
 		}
-		err := c.read()
+		err := c.readInput()
 		late := errors.Is(err, os.ErrDeadlineExceeded)
 		switch {
 		case late && !until.IsZero() && !time.Now().Before(until):
 			return nil
 		case err != nil && !late:
-			return errLeft
+			return errDisconnected
 		}
 	}
 }
 
-// interrupt has a client that pauses see that it is due.
-func (c *client) interrupt() { _ = c.raw.SetReadDeadline(time.Unix(1, 0)) }
+// interruptRead has a client that pauses see that it is due.
+func (c *client) interruptRead() { _ = c.raw.SetReadDeadline(time.Unix(1, 0)) }
 
-// stands reports whether the client has not closed its connection, which it may have done just now.
-func (c *client) stands() bool {
+// isConnected reports whether the client has not closed its connection, which it may have done just now.
+func (c *client) isConnected() bool {
 	socket, ok := c.raw.(syscall.Conn)
 	if !ok {
 		return true

@@ -15,9 +15,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// KV carries the operations out that commands are made of. That of a connection is the
+// Store carries the operations out that commands are made of. That of a connection is the
 // cluster; a script has one of its own, which shows it what it has written.
-type KV interface {
+type Store interface {
 	Look(ctx context.Context, l coordinator.Look) (coordinator.Looked, error)
 	Edit(ctx context.Context, e coordinator.Edit) (coordinator.Edited, error)
 	Put(ctx context.Context, p coordinator.Put) (coordinator.PutDone, error)
@@ -36,43 +36,43 @@ type Session interface {
 
 	// Bucket returns the bucket that holds the selected database.
 	Bucket() string
-	// options returns the quorum and durability options for requests to the bucket.
-	options() coordinator.Options
-	// homed reports whether commands can be forwarded to the homes of the bucket's keys. It is false in a procedure.
-	homed() bool
-	// hasOldMember reports whether a cluster member runs release 0.3. It is false in a procedure.
-	hasOldMember() bool
+	// Options returns the quorum and durability options for requests to the bucket.
+	Options() coordinator.Options
+	// HasHomes reports whether commands can be forwarded to the homes of the bucket's keys. It is false in a procedure.
+	HasHomes() bool
+	// HasOldMember reports whether a cluster member runs release 0.3. It is false in a procedure.
+	HasOldMember() bool
 	// Reserve accounts for n bytes of memory until the reply is sent. It returns an error if that exceeds the limit.
 	Reserve(n int) error
-	// runAtOwner runs a command as a procedure at the key's home and returns the encoded reply. In a bucket without
+	// RunAtHome runs a command as a procedure at the key's home and returns the encoded reply. In a bucket without
 	// homes, a replica runs the procedure under a lease. It must not be called from a procedure.
-	runAtOwner(key kv.Key, args ...[]byte) ([]byte, error)
-	// each calls do for each i below n, concurrently if the session allows that, and returns the first error. The
+	RunAtHome(key kv.Key, args ...[]byte) ([]byte, error)
+	// Parallel calls do for each i below n, concurrently if the session allows that, and returns the first error. The
 	// function must use the Call that it is given for its requests, and must not write a reply.
-	each(n int, do func(one *Call, i int) error) error
-	// publish sends pub/sub messages, given as alternating channels and payloads, and returns the number of receivers.
+	Parallel(n int, do func(one *Call, i int) error) error
+	// Publish sends pub/sub messages, given as alternating channels and payloads, and returns the number of receivers.
 	// A procedure defers its messages until its writes are stored, and returns 0.
-	publish(messages [][]byte) int64
+	Publish(messages [][]byte) int64
 	// Eval runs the current command, which must be EVAL or one of its variants.
 	Eval() error
 }
 
 // Storage is the part of a [Session] that reads and writes keys.
 type Storage interface {
-	// data returns the store, for requests that are not batched with those of other commands.
-	data() KV
-	// askLook reads a key. On a connection, the request may be batched with those of other pipelined commands.
-	askLook(query coordinator.Look) (coordinator.Looked, error)
-	// askEdit changes a key atomically. On a connection, the request may be batched with those of other pipelined commands.
-	askEdit(mutation coordinator.Edit) (coordinator.Edited, error)
-	// clear removes all collection items of a key, and returns a positive count if there were any. Outside a procedure
+	// Store returns the store, for requests that are not batched with those of other commands.
+	Store() Store
+	// Query reads a key. On a connection, the request may be batched with those of other pipelined commands.
+	Query(query coordinator.Look) (coordinator.Looked, error)
+	// Mutate changes a key atomically. On a connection, the request may be batched with those of other pipelined commands.
+	Mutate(mutation coordinator.Edit) (coordinator.Edited, error)
+	// ClearItems removes all collection items of a key, and returns a positive count if there were any. Outside a procedure
 	// this takes several writes and is not atomic.
-	clear(key kv.Key) (removed int, err error)
+	ClearItems(key kv.Key) (removed int, err error)
 }
 
 // Env holds the dependencies that all commands of a server or an executor share.
 type Env struct {
-	Table    *table
+	Table    *Table
 	Clock    *kv.Clock
 	Log      *zap.Logger
 	MaxValue int // size limit of a value, in bytes
@@ -85,123 +85,123 @@ type Env struct {
 // Call is one command in progress. Its handler either writes a reply or returns an error. An error replaces
 // anything that the handler has already written.
 type Call struct {
-	*reply
+	*Reply
 	Session
 
 	Env *Env
-	ctx context.Context
-	// args holds the command name and its arguments. The bytes are valid only until the handler returns.
-	args [][]byte
+	Ctx context.Context
+	// Args holds the command name and its arguments. The bytes are valid only until the handler returns.
+	Args [][]byte
 	// InProcedure reports whether the command runs in a procedure. It then has exclusive access to its keys, and its
 	// writes are buffered and stored atomically.
 	InProcedure bool
 
-	begun int64 // time of the command in Unix milliseconds; 0 until it is first needed
+	nowMillis int64 // time of the command in Unix milliseconds; 0 until it is first needed
 }
 
-// key returns the key that the i-th word names.
-func (c *Call) key(i int) kv.Key { return kv.Key{Bucket: c.Bucket(), Name: string(c.args[i])} }
+// Key returns the key that the i-th word names.
+func (c *Call) Key(i int) kv.Key { return kv.Key{Bucket: c.Bucket(), Name: string(c.Args[i])} }
 
-// word returns the i-th word.
-func (c *Call) word(i int) string { return string(c.args[i]) }
+// Text returns the i-th word.
+func (c *Call) Text(i int) string { return string(c.Args[i]) }
 
-// value returns a copy of the i-th word.
-func (c *Call) value(i int) []byte { return bytes.Clone(c.args[i]) }
+// CopyArg returns a copy of the i-th word.
+func (c *Call) CopyArg(i int) []byte { return bytes.Clone(c.Args[i]) }
 
-// is reports whether the i-th word is an option, in whatever case.
-func (c *Call) is(i int, option string) bool {
-	return i < len(c.args) && len(c.args[i]) == len(option) && strings.EqualFold(string(c.args[i]), option)
+// IsOption reports whether the i-th word is an option, in whatever case.
+func (c *Call) IsOption(i int, option string) bool {
+	return i < len(c.Args) && len(c.Args[i]) == len(option) && strings.EqualFold(string(c.Args[i]), option)
 }
 
-// integer reads the i-th word.
-func (c *Call) integer(i int) (int64, error) { return parseInteger(c.args[i]) }
+// Int reads the i-th word.
+func (c *Call) Int(i int) (int64, error) { return ParseInteger(c.Args[i]) }
 
-// parseInteger reads a whole number in the one form that a Redis takes: without a plus or a zero
+// ParseInteger reads a whole number in the one form that a Redis takes: without a plus or a zero
 // before its digits.
-func parseInteger(word []byte) (int64, error) {
+func ParseInteger(word []byte) (int64, error) {
 	n, err := strconv.ParseInt(string(word), 10, 64)
 	digits := bytes.TrimPrefix(word, []byte("-"))
 	if err != nil || word[0] == '+' || digits[0] == '0' && len(word) > 1 {
-		return 0, errNotInteger
+		return 0, ErrNotInteger
 	}
 	return n, nil
 }
 
-// float reads the i-th word.
-func (c *Call) float(i int) (float64, error) { return parseFloat(c.args[i]) }
+// Float reads the i-th word.
+func (c *Call) Float(i int) (float64, error) { return ParseFloat(c.Args[i]) }
 
-func parseFloat(word []byte) (float64, error) {
+func ParseFloat(word []byte) (float64, error) {
 	text := string(word)
 	if bytes.ContainsAny(word, "xX") && !bytes.ContainsAny(word, "pP") {
 		text += "p0" // C does not ask for the exponent of 0x10
 	}
 	f, err := strconv.ParseFloat(text, 64)
 	if err != nil || math.IsNaN(f) || bytes.ContainsRune(word, '_') {
-		return 0, errNotFloat
+		return 0, ErrNotFloat
 	}
 	return f, nil
 }
 
-// fraction reads the i-th word, which is added to a number.
-func (c *Call) fraction(i int) (float64, error) {
-	f, err := c.float(i)
+// FiniteFloat reads the i-th word, which is added to a number.
+func (c *Call) FiniteFloat(i int) (float64, error) {
+	f, err := c.Float(i)
 	if math.IsInf(f, 0) {
-		err = errInfinite
+		err = ErrInfinite
 	}
 	return f, err
 }
 
-// look reads what stands under a key. If nothing of what is asked for shows, and the key
+// Read reads what stands under a key. If nothing of what is asked for shows, and the key
 // has other kinds alone, that is an error.
-func (c *Call) look(l coordinator.Look, kind kv.ItemKind) (coordinator.Looked, error) {
-	return c.lookWithin(l, kind, &room{Session: c.Session})
+func (c *Call) Read(l coordinator.Look, kind kv.ItemKind) (coordinator.Looked, error) {
+	return c.ReadReserving(l, kind, &Reservation{Session: c.Session})
 }
 
-// lookWithin is look with the room that counts the memory of the values.
-func (c *Call) lookWithin(l coordinator.Look, kind kv.ItemKind, held *room) (coordinator.Looked, error) {
-	l.Options, l.Kinds = c.options(), true
+// ReadReserving is look with the room that counts the memory of the values.
+func (c *Call) ReadReserving(l coordinator.Look, kind kv.ItemKind, held *Reservation) (coordinator.Looked, error) {
+	l.Options, l.Kinds = c.Options(), true
 	if len(l.Ranges) == 0 { // pages are bounded, and counted by who reads them
 		l.Room = held
 	}
-	got, err := c.askLook(l)
+	got, err := c.Query(l)
 	if err == nil {
-		err = held.Reserve(valuesOf(&got))
+		err = held.Reserve(namedValueBytes(&got))
 	}
 	if err != nil {
 		return coordinator.Looked{}, err
 	}
-	if !got.Shows() && others(got.Own.There, got.Kinds, kind) {
-		return got, errWrongType
+	if !got.Shows() && holdsOnlyOtherTypes(got.Own.There, got.Kinds, kind) {
+		return got, ErrWrongType
 	}
 	return got, nil
 }
 
-// room holds the bytes of the values that one look reads until the answers are sent. It is
+// Reservation holds the bytes of the values that one look reads until the answers are sent. It is
 // asked before large ones are read.
-type room struct {
+type Reservation struct {
 	Session Session
-	held    int
-	// smallOnly refuses a large value with a [largeValueError].
-	smallOnly bool
+	Bytes   int
+	// SmallOnly refuses a large value with a [LargeValueError].
+	SmallOnly bool
 }
 
 // Reserve implements [coordinator.Room].
-func (r *room) Reserve(n int) error {
-	if n <= r.held {
+func (r *Reservation) Reserve(n int) error {
+	if n <= r.Bytes {
 		return nil
 	}
-	if r.smallOnly && n >= largeValue {
-		return largeValueError(n)
+	if r.SmallOnly && n >= largeValueBytes {
+		return LargeValueError(n)
 	}
-	if err := r.Session.Reserve(n - r.held); err != nil {
+	if err := r.Session.Reserve(n - r.Bytes); err != nil {
 		return err
 	}
-	r.held = n
+	r.Bytes = n
 	return nil
 }
 
-// valuesOf is how many bytes the answer has of values that were asked for by name.
-func valuesOf(got *coordinator.Looked) int {
+// namedValueBytes is how many bytes the answer has of values that were asked for by name.
+func namedValueBytes(got *coordinator.Looked) int {
 	n := len(got.Own.Data)
 	for i := range got.Items {
 		n += len(got.Items[i].Data)
@@ -209,15 +209,15 @@ func valuesOf(got *coordinator.Looked) int {
 	return n
 }
 
-// others reports whether under a key stand other kinds than one, but not that one.
-func others(value bool, items []kv.ItemKind, kind kv.ItemKind) bool {
+// holdsOnlyOtherTypes reports whether under a key stand other kinds than one, but not that one.
+func holdsOnlyOtherTypes(value bool, items []kv.ItemKind, kind kv.ItemKind) bool {
 	if kind == 0 {
 		return !value && len(items) > 0
 	}
 	return !slices.Contains(items, kind) && (value || len(items) > 0)
 }
 
-// wrongArity is the error for too few or too many words.
-func wrongArity(name string) error {
-	return failure(fmt.Sprintf("ERR wrong number of arguments for '%s' command", name))
+// WrongArity is the error for too few or too many words.
+func WrongArity(name string) error {
+	return Error(fmt.Sprintf("ERR wrong number of arguments for '%s' command", name))
 }

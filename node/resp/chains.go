@@ -14,52 +14,52 @@ import (
 // Lists and streams are chains: their records are items of the key. The commands run at its home,
 // which changes the records in one step.
 
-// headName is the item that has the head of a chain. The names of chunks have 8 bytes.
-const headName = "head"
+// HeadName is the item that has the head of a chain. The names of chunks have 8 bytes.
+const HeadName = "head"
 
-// row is the chain under a key.
-type row struct {
+// storedList is the chain under a key.
+type storedList struct {
 	*chunklist.Chain
 
-	call  *Call
-	key   kv.Key
-	kind  kv.ItemKind
-	there bool // in the cluster
+	call    *Call
+	key     kv.Key
+	kind    kv.ItemKind
+	hasHead bool // in the cluster
 	// prefix begins the names of the records. A stream has one more chain for each consumer group.
 	prefix string
 }
 
-// item returns the item that stores a chunk, or the head if number is 0.
-func (r *row) item(number uint64) coordinator.Item {
+// chunkItem returns the item that stores a chunk, or the head if number is 0.
+func (r *storedList) chunkItem(number uint64) coordinator.Item {
 	if number == 0 {
-		return coordinator.Item{Kind: r.kind, Name: r.prefix + headName}
+		return coordinator.Item{Kind: r.kind, Name: r.prefix + HeadName}
 	}
 	return coordinator.Item{Kind: r.kind, Name: string(binary.BigEndian.AppendUint64([]byte(r.prefix), number))}
 }
 
-// row opens the chain under a key, which is empty if there is none.
-func (c *Call) row(key kv.Key, kind kv.ItemKind) (*row, error) {
-	got, err := c.look(coordinator.Look{Key: key, Items: []coordinator.Item{{Kind: kind, Name: headName}}}, kind)
+// openChunkList opens the chain under a key, which is empty if there is none.
+func (c *Call) openChunkList(key kv.Key, kind kv.ItemKind) (*storedList, error) {
+	got, err := c.Read(coordinator.Look{Key: key, Items: []coordinator.Item{{Kind: kind, Name: HeadName}}}, kind)
 	if err != nil {
 		return nil, err
 	}
 	head := got.Items[0]
 	if !head.There && slices.Contains(got.Kinds, kind) { // chunks are left by who was removing them one by one
-		if _, err := c.data().Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, kind); err != nil {
+		if _, err := c.Store().Clear(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key}, kind); err != nil {
 			return nil, err
 		}
 	}
-	r := &row{call: c, key: key, kind: kind, there: head.There}
-	r.Chain, err = chunklist.Open(head.Data, r.read)
+	r := &storedList{call: c, key: key, kind: kind, hasHead: head.There}
+	r.Chain, err = chunklist.Open(head.Data, r.readChunks)
 	return r, err
 }
 
-func (r *row) read(numbers []uint64) ([][]byte, error) {
+func (r *storedList) readChunks(numbers []uint64) ([][]byte, error) {
 	items := make([]coordinator.Item, len(numbers))
 	for i, n := range numbers {
-		items[i] = r.item(n)
+		items[i] = r.chunkItem(n)
 	}
-	got, err := r.call.look(coordinator.Look{Key: r.key, Items: items}, r.kind)
+	got, err := r.call.Read(coordinator.Look{Key: r.key, Items: items}, r.kind)
 	chunks := make([][]byte, len(got.Items))
 	for i := range got.Items {
 		chunks[i] = got.Items[i].Data
@@ -67,47 +67,47 @@ func (r *row) read(numbers []uint64) ([][]byte, error) {
 	return chunks, err
 }
 
-// store stores what has changed.
-func (r *row) store() error {
+// saveChunks stores what has changed.
+func (r *storedList) saveChunks() error {
 	changes := r.Changes()
 	ops := make([]coordinator.Op, len(changes))
 	for i, change := range changes {
-		ops[i] = coordinator.Op{Verb: coordinator.VerbSet, Item: r.item(change.Number), Value: change.Data}
+		ops[i] = coordinator.Op{Verb: coordinator.VerbSet, Item: r.chunkItem(change.Number), Value: change.Data}
 		if change.Data == nil {
 			ops[i].Verb = coordinator.VerbRemove
 		}
 	}
-	_, err := r.call.edit(r.key, ops...)
+	_, err := r.call.Apply(r.key, ops...)
 	return err
 }
 
-// clearsOn is answered by a program that clears a key if it must run again.
-const clearsOn = "more"
+// ClearAgain is answered by a program that clears a key if it must run again.
+const ClearAgain = "more"
 
 // clearAtHome has the home of a key remove all that stands under it. Long lists and streams are empty
 // after the first step, and gone after some.
 func (c *Call) clearAtHome(key kv.Key) (removed int, err error) {
 	for {
-		answer, err := c.runAtOwner(key, []byte(programClear), []byte(key.Name))
-		if err == nil && isError(answer) { // the key is too large for one step
+		answer, err := c.RunAtHome(key, []byte(ProcClear), []byte(key.Name))
+		if err == nil && IsError(answer) { // the key is too large for one step
 			return removed, errCommandTooLarge
 		}
 		if err == nil && string(answer) != ":0\r\n" {
 			removed = 1
 		}
-		if err != nil || string(answer) != clearsOn {
+		if err != nil || string(answer) != ClearAgain {
 			return removed, err
 		}
 	}
 }
 
-// clear does a step of [call.clearAtHome].
-func (e *execution) clear(ctx context.Context, name []byte) (answer []byte, failed bool, err error) {
+// runClear does a step of [call.clearAtHome].
+func (e *execution) runClear(ctx context.Context, name []byte) (answer []byte, failed bool, err error) {
 	e.clearing = &ClearProgress{}
 	defer func() { e.clearing = nil }()
-	answer, failed, err = e.do(ctx, program{args: [][]byte{[]byte("del"), name}})
+	answer, failed, err = e.runCommand(ctx, Procedure{Args: [][]byte{[]byte("del"), name}})
 	if err == nil && !failed && e.clearing.Unfinished {
-		answer = []byte(clearsOn)
+		answer = []byte(ClearAgain)
 	}
 	return answer, failed, err
 }
@@ -121,34 +121,34 @@ type ClearProgress struct {
 // of a long list or stream for a later round, and records that in progress.
 func ClearItems(c *Call, key kv.Key, progress *ClearProgress) (removed int, err error) {
 	for _, kind := range []kv.ItemKind{kv.ItemList, kv.ItemStream} {
-		r, err := c.row(key, kind)
-		if errors.Is(err, errWrongType) || err == nil && !r.there {
+		r, err := c.openChunkList(key, kind)
+		if errors.Is(err, ErrWrongType) || err == nil && !r.hasHead {
 			continue
 		}
 		if err == nil {
-			err = r.clear(progress)
+			err = r.removeAll(progress)
 		}
 		if err != nil {
 			return removed, err
 		}
 		removed++
 	}
-	others, err := c.data().Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, kv.ItemSet, kv.ItemHash, kv.ItemZSet)
+	others, err := c.Store().Clear(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key}, kv.ItemSet, kv.ItemHash, kv.ItemZSet)
 	return removed + others, err
 }
 
-// clear removes the chain. A DEL of its own removes a long one in several steps. The consumer groups of a stream go first:
+// removeAll removes the chain. A DEL of its own removes a long one in several steps. The consumer groups of a stream go first:
 // without the head of the stream, no later step would find them.
-func (r *row) clear(progress *ClearProgress) (err error) {
+func (r *storedList) removeAll(progress *ClearProgress) (err error) {
 	swept := 0
 	if r.kind == kv.ItemStream {
-		if swept, err = r.sweep(groupsPrefix); err != nil {
+		if swept, err = r.removeByPrefix(groupsPrefix); err != nil {
 			return err
 		}
 	}
 	long := swept == chunklist.MostGone || swept+r.Chunks() > chunklist.MostGone
 	if long && progress == nil {
-		_, err = r.call.data().Clear(r.call.ctx, coordinator.Edit{Options: r.call.options(), Key: r.key}, r.kind)
+		_, err = r.call.Store().Clear(r.call.Ctx, coordinator.Edit{Options: r.call.Options(), Key: r.key}, r.kind)
 		return err
 	}
 	if long && swept > 0 {
@@ -157,7 +157,7 @@ func (r *row) clear(progress *ClearProgress) (err error) {
 	}
 	r.Note = nil
 	if err = r.Trim(0, 0); err == nil {
-		err = r.store()
+		err = r.saveChunks()
 	}
 	if progress != nil && r.Rests() {
 		progress.Unfinished = true
@@ -165,12 +165,12 @@ func (r *row) clear(progress *ClearProgress) (err error) {
 	return err
 }
 
-// sweep removes up to [chain.MostGone] items whose names begin with prefix, and returns their number.
-func (r *row) sweep(prefix string) (int, error) {
+// removeByPrefix removes up to [chain.MostGone] items whose names begin with prefix, and returns their number.
+func (r *storedList) removeByPrefix(prefix string) (int, error) {
 	all := coordinator.Range{Kind: r.kind, From: prefix, To: prefix + "\xff", Limit: chunklist.MostGone}
 	var ops []coordinator.Op
 	for more := true; more && all.Limit > 0; more = all.From != "" {
-		got, err := r.call.look(coordinator.Look{Key: r.key, Ranges: []coordinator.Range{all}}, r.kind)
+		got, err := r.call.Read(coordinator.Look{Key: r.key, Ranges: []coordinator.Range{all}}, r.kind)
 		if err != nil {
 			return 0, err
 		}
@@ -179,6 +179,6 @@ func (r *row) sweep(prefix string) (int, error) {
 		}
 		all.From, all.Limit = got.Pages[0].Next, chunklist.MostGone-len(ops)
 	}
-	_, err := r.call.edit(r.key, ops...)
+	_, err := r.call.Apply(r.key, ops...)
 	return len(ops), err
 }

@@ -15,67 +15,67 @@ import (
 // This file answers what is made of several sorted sets. Members of sets take part, too, with
 // a score of 1.
 
-// combining is what ZUNION and its like are asked.
-type combining struct {
-	names      [][]byte
-	weights    []float64
-	combine    func(a, b float64) float64
-	withScores bool
-	into       *kv.Key // which takes the answer; nil: the client does
+// combineArgs is what ZUNION and its like are asked.
+type combineArgs struct {
+	keys        [][]byte
+	weights     []float64
+	combine     func(a, b float64) float64
+	withScores  bool
+	destination *kv.Key // which takes the answer; nil: the client does
 }
 
-// combining reads the words. Only where scores are combined may the words say how.
-func (c *Call) combining(scores bool) (a combining, err error) {
-	i, err := c.combined(&a)
+// parseCombineArgs reads the words. Only where scores are combined may the words say how.
+func (c *Call) parseCombineArgs(scores bool) (a combineArgs, err error) {
+	i, err := c.parseCombineKeys(&a)
 	if err != nil {
 		return a, err
 	}
-	a.combine = sum
-	for ; i < len(c.args); i++ {
+	a.combine = sumScores
+	for ; i < len(c.Args); i++ {
 		switch {
-		case a.into == nil && c.is(i, "WITHSCORES"):
+		case a.destination == nil && c.IsOption(i, "WITHSCORES"):
 			a.withScores = true
-		case scores && c.is(i, "AGGREGATE") && i+1 < len(c.args):
+		case scores && c.IsOption(i, "AGGREGATE") && i+1 < len(c.Args):
 			i++
-			if a.combine = aggregates[lower(c.args[i])]; a.combine == nil {
-				return a, errSyntax
+			if a.combine = aggregates[Lower(c.Args[i])]; a.combine == nil {
+				return a, ErrSyntax
 			}
-		case scores && c.is(i, "WEIGHTS") && i+len(a.names) < len(c.args):
-			for range a.names {
+		case scores && c.IsOption(i, "WEIGHTS") && i+len(a.keys) < len(c.Args):
+			for range a.keys {
 				i++
-				w, err := c.float(i)
+				w, err := c.Float(i)
 				if err != nil {
-					return a, failf("weight value is not a float")
+					return a, Errorf("weight value is not a float")
 				}
 				a.weights = append(a.weights, w)
 			}
 		default:
-			return a, errSyntax
+			return a, ErrSyntax
 		}
 	}
 	return a, nil
 }
 
-// combined reads which sets are combined, and where the answer goes. It returns where the options begin.
-func (c *Call) combined(a *combining) (rest int, err error) {
+// parseCombineKeys reads which sets are combined, and where the answer goes. It returns where the options begin.
+func (c *Call) parseCombineKeys(a *combineArgs) (rest int, err error) {
 	count := 1
-	if strings.HasSuffix(lower(c.args[0]), "store") {
-		into := c.key(1)
-		a.into, count = &into, 2
+	if strings.HasSuffix(Lower(c.Args[0]), "store") {
+		into := c.Key(1)
+		a.destination, count = &into, 2
 	}
-	a.names, rest, err = c.counted(count)
+	a.keys, rest, err = c.parseCountedKeys(count)
 	return rest, err
 }
 
-var aggregates = map[string]func(a, b float64) float64{"sum": sum, "min": math.Min, "max": math.Max}
+var aggregates = map[string]func(a, b float64) float64{"sum": sumScores, "min": math.Min, "max": math.Max}
 
-// scoresOf returns the members of a sorted set or a set, with their scores.
-func (c *Call) scoresOf(name []byte) (map[string]float64, error) {
+// readScores returns the members of a sorted set or a set, with their scores.
+func (c *Call) readScores(name []byte) (map[string]float64, error) {
 	key := kv.Key{Bucket: c.Bucket(), Name: string(name)}
-	members, err := c.list(key, coordinator.Range{Kind: kv.ItemZSet}, false)
+	members, err := c.listItems(key, coordinator.Range{Kind: kv.ItemZSet}, false)
 	score := scoreOf
-	if errors.Is(err, errWrongType) {
-		members, err = c.list(key, coordinator.Range{Kind: kv.ItemSet}, true)
+	if errors.Is(err, ErrWrongType) {
+		members, err = c.listItems(key, coordinator.Range{Kind: kv.ItemSet}, true)
 		score = func(coordinator.Shown) float64 { return 1 }
 	}
 	scores := make(map[string]float64, len(members))
@@ -85,26 +85,26 @@ func (c *Call) scoresOf(name []byte) (map[string]float64, error) {
 	return scores, err
 }
 
-// weighed returns the scores of each set, times its weight.
-func (c *Call) weighed(a *combining) ([]map[string]float64, error) {
-	sets := make([]map[string]float64, len(a.names))
-	for i, name := range a.names {
+// readWeightedSets returns the scores of each set, times its weight.
+func (c *Call) readWeightedSets(a *combineArgs) ([]map[string]float64, error) {
+	sets := make([]map[string]float64, len(a.keys))
+	for i, name := range a.keys {
 		var err error
-		if sets[i], err = c.scoresOf(name); err != nil {
+		if sets[i], err = c.readScores(name); err != nil {
 			return nil, err
 		}
 		for m := range sets[i] {
 			if a.weights != nil {
-				sets[i][m] = orZero(sets[i][m] * a.weights[i])
+				sets[i][m] = zeroIfNaN(sets[i][m] * a.weights[i])
 			}
 		}
 	}
 	return sets, nil
 }
 
-func zunion(c *Call) error { return c.answerCombined(true, uniteScores) }
-func zinter(c *Call) error { return c.answerCombined(true, intersectScores) }
-func zdiff(c *Call) error  { return c.answerCombined(false, subtractScores) }
+func handleZUnion(c *Call) error { return c.combineSortedSets(true, uniteScores) }
+func handleZInter(c *Call) error { return c.combineSortedSets(true, intersectScores) }
+func handleZDiff(c *Call) error  { return c.combineSortedSets(false, subtractScores) }
 
 // scoreMerger merges a sorted set into the result so far, which it may change. Its cost depends only on the size of other.
 type scoreMerger func(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64
@@ -136,61 +136,61 @@ func subtractScores(result, other map[string]float64, _ func(a, b float64) float
 	return result
 }
 
-func has(set map[string]float64, member string) bool {
+func hasMember(set map[string]float64, member string) bool {
 	_, there := set[member]
 	return there
 }
 
-// answerCombined answers the first set, into which all others are taken one after the other. The
+// combineSortedSets answers the first set, into which all others are taken one after the other. The
 // command may store that in place of a key.
-func (c *Call) answerCombined(scores bool, merge scoreMerger) error {
-	a, err := c.combining(scores)
+func (c *Call) combineSortedSets(scores bool, merge scoreMerger) error {
+	a, err := c.parseCombineArgs(scores)
 	if err != nil {
 		return err
 	}
-	sets, err := c.weighed(&a)
+	sets, err := c.readWeightedSets(&a)
 	if err != nil {
 		return err
 	}
 	for _, other := range sets[1:] {
 		sets[0] = merge(sets[0], other, a.combine)
 	}
-	if a.into != nil {
-		return c.storeScores(*a.into, sets[0])
+	if a.destination != nil {
+		return c.storeScores(*a.destination, sets[0])
 	}
 	members := slices.SortedFunc(maps.Keys(sets[0]), func(m, n string) int {
 		return cmp.Or(cmp.Compare(sets[0][m], sets[0][n]), cmp.Compare(m, n))
 	})
 	if a.withScores {
-		c.couples(len(members), func(i int) {
-			c.text(members[i])
-			c.double(sets[0][members[i]])
+		c.WritePairs(len(members), func(i int) {
+			c.WriteText(members[i])
+			c.WriteDouble(sets[0][members[i]])
 		})
 		return nil
 	}
-	c.texts(members)
+	c.WriteTexts(members)
 	return nil
 }
 
-func zintercard(c *Call) error {
-	names, rest, err := c.counted(1)
+func handleZInterCard(c *Call) error {
+	names, rest, err := c.parseCountedKeys(1)
 	if err != nil {
 		return err
 	}
-	limit, err := c.limited(rest)
+	limit, err := c.parseCardLimit(rest)
 	if err != nil {
 		return err
 	}
-	sets, err := c.weighed(&combining{names: names})
+	sets, err := c.readWeightedSets(&combineArgs{keys: names})
 	if err != nil {
 		return err
 	}
 	n := int64(0)
 	for m := range sets[0] {
-		if !slices.ContainsFunc(sets[1:], func(other map[string]float64) bool { return !has(other, m) }) {
+		if !slices.ContainsFunc(sets[1:], func(other map[string]float64) bool { return !hasMember(other, m) }) {
 			n++
 		}
 	}
-	c.int(min(n, limit))
+	c.WriteInt(min(n, limit))
 	return nil
 }

@@ -7,195 +7,195 @@ import (
 	"github.com/starling-kv/starling/node/resp/lua"
 )
 
-var connectionCommands = []command{
+var connectionCommands = []Spec{
 	{
-		name: "auth", syntax: "[username] password", arity: -2, flags: fast | noAuth | noScript, run: onConnection(authenticate),
-		summary: "Says who the client is.", differs: "The password is a token of the cluster. The user name means nothing.",
+		Name: "auth", Syntax: "[username] password", Arity: -2, Flags: Fast | NoAuth | NoScript, Run: onConnection(handleAuth),
+		Summary: "Says who the client is.", Differs: "The password is a token of the cluster. The user name means nothing.",
 	},
 	{
-		name: "client", arity: -2, summary: "Is about connections.",
-		subs: []command{
-			{name: "getname", arity: 2, flags: noScript, run: onConnection(clientName), summary: "Returns the name of the connection."},
-			{name: "id", arity: 2, flags: noScript, run: onConnection(clientID), summary: "Returns the number of the connection."},
-			helpSub(),
-			{name: "info", arity: 2, flags: noScript, run: onConnection(clientInfo), summary: "Describes the connection."},
+		Name: "client", Arity: -2, Summary: "Is about connections.",
+		Subcommands: []Spec{
+			{Name: "getname", Arity: 2, Flags: NoScript, Run: onConnection(handleClientGetName), Summary: "Returns the name of the connection."},
+			{Name: "id", Arity: 2, Flags: NoScript, Run: onConnection(handleClientID), Summary: "Returns the number of the connection."},
+			HelpSubcommand(),
+			{Name: "info", Arity: 2, Flags: NoScript, Run: onConnection(handleClientInfo), Summary: "Describes the connection."},
 			{
-				name: "kill", syntax: "ip:port | [ID client-id] [ADDR ip:port] [LADDR ip:port] [SKIPME YES | NO]", arity: -3,
-				flags: noScript | admin, run: onConnection(kill),
-				summary: "Closes connections of the node.",
+				Name: "kill", Syntax: "ip:port | [ID client-id] [ADDR ip:port] [LADDR ip:port] [SKIPME YES | NO]", Arity: -3,
+				Flags: NoScript | Admin, Run: onConnection(handleClientKill),
+				Summary: "Closes connections of the node.",
 			},
 			{
-				name: "list", syntax: "[TYPE type] [ID client-id [client-id ...]]", arity: -2, flags: noScript | admin, run: onConnection(listClients),
-				summary: "Describes the connections of the node.",
+				Name: "list", Syntax: "[TYPE type] [ID client-id [client-id ...]]", Arity: -2, Flags: NoScript | Admin, Run: onConnection(handleClientList),
+				Summary: "Describes the connections of the node.",
 			},
-			{name: "no-evict", syntax: "ON | OFF", arity: 3, flags: noScript, run: accept, summary: "Does nothing: nobody is evicted."},
-			{name: "no-touch", syntax: "ON | OFF", arity: 3, flags: noScript, run: accept, summary: "Does nothing: nothing is evicted."},
-			{name: "reply", syntax: "ON | OFF | SKIP", arity: 3, flags: noScript, run: onConnection(silence), summary: "Says whether commands are answered."},
-			{name: "setinfo", syntax: "LIB-NAME name | LIB-VER version", arity: 4, flags: noScript, run: onConnection(setLibrary), summary: "Names the library."},
-			{name: "setname", syntax: "name", arity: 3, flags: noScript, run: onConnection(setName), summary: "Names the connection."},
+			{Name: "no-evict", Syntax: "ON | OFF", Arity: 3, Flags: NoScript, Run: replyOK, Summary: "Does nothing: nobody is evicted."},
+			{Name: "no-touch", Syntax: "ON | OFF", Arity: 3, Flags: NoScript, Run: replyOK, Summary: "Does nothing: nothing is evicted."},
+			{Name: "reply", Syntax: "ON | OFF | SKIP", Arity: 3, Flags: NoScript, Run: onConnection(handleClientReply), Summary: "Says whether commands are answered."},
+			{Name: "setinfo", Syntax: "LIB-NAME name | LIB-VER version", Arity: 4, Flags: NoScript, Run: onConnection(handleClientSetInfo), Summary: "Names the library."},
+			{Name: "setname", Syntax: "name", Arity: 3, Flags: NoScript, Run: onConnection(handleClientSetName), Summary: "Names the connection."},
 			{
-				name: "unblock", syntax: "client-id [TIMEOUT | ERROR]", arity: -3, flags: noScript | admin, run: onConnection(unblock),
-				summary: "Has a client of the node wait no more.",
+				Name: "unblock", Syntax: "client-id [TIMEOUT | ERROR]", Arity: -3, Flags: NoScript | Admin, Run: onConnection(handleClientUnblock),
+				Summary: "Has a client of the node wait no more.",
 			},
 		},
 	},
 	{
-		name: "echo", syntax: "message", arity: 2, flags: fast, run: echo,
-		summary: "Answers the message.",
+		Name: "echo", Syntax: "message", Arity: 2, Flags: Fast, Run: handleEcho,
+		Summary: "Answers the message.",
 	},
 	{
-		name: "hello", syntax: "[protover [AUTH username password] [SETNAME clientname]]", arity: -1,
-		flags: fast | noAuth | noScript, run: onConnection(hello),
-		summary: "Chooses the protocol, and tells of the server.",
+		Name: "hello", Syntax: "[protover [AUTH username password] [SETNAME clientname]]", Arity: -1,
+		Flags: Fast | NoAuth | NoScript, Run: onConnection(handleHello),
+		Summary: "Chooses the protocol, and tells of the server.",
 	},
 	{
-		name: "ping", syntax: "[message]", arity: -1, flags: fast, run: ping,
-		summary: "Answers PONG, or the message.",
+		Name: "ping", Syntax: "[message]", Arity: -1, Flags: Fast, Run: handlePing,
+		Summary: "Answers PONG, or the message.",
 	},
 	{
-		name: "quit", arity: -1, flags: fast | noAuth | noScript | noMulti, run: onConnection(quit),
-		summary: "Closes the connection.",
+		Name: "quit", Arity: -1, Flags: Fast | NoAuth | NoScript | NoMulti, Run: onConnection(handleQuit),
+		Summary: "Closes the connection.",
 	},
 	{
-		name: "reset", arity: 1, flags: fast | noAuth | noScript | noMulti, run: onConnection(reset),
-		summary: "Makes the connection as it was at its beginning.",
+		Name: "reset", Arity: 1, Flags: Fast | NoAuth | NoScript | NoMulti, Run: onConnection(handleReset),
+		Summary: "Makes the connection as it was at its beginning.",
 	},
 	{
-		name: "select", syntax: "index", arity: 2, flags: fast | session, run: onConnection(selectDB),
-		summary: "Chooses the database, which is a bucket.",
+		Name: "select", Syntax: "index", Arity: 2, Flags: Fast | ChangesSession, Run: onConnection(handleSelect),
+		Summary: "Chooses the database, which is a bucket.",
 	},
 }
 
 // redisVersion is that of the Redis whose commands these are: clients go by it.
 const redisVersion = lua.Version
 
-// authenticate answers AUTH. Who needs no token may show one all the same.
-func authenticate(c *call) error {
-	if len(c.args) > 3 {
-		return errSyntax
+// handleAuth answers AUTH. Who needs no token may show one all the same.
+func handleAuth(c *call) error {
+	if len(c.Args) > 3 {
+		return ErrSyntax
 	}
-	if err := c.client.show(c.args[len(c.args)-1]); err != nil {
+	if err := c.client.authenticateWith(c.Args[len(c.Args)-1]); err != nil {
 		return err
 	}
-	c.ok()
+	c.WriteOK()
 	return nil
 }
 
-func hello(c *call) error {
-	resp3 := c.resp3
-	if len(c.args) > 1 {
-		n, err := c.integer(1)
+func handleHello(c *call) error {
+	resp3 := c.RESP3
+	if len(c.Args) > 1 {
+		n, err := c.Int(1)
 		if err != nil {
-			return failf("Protocol version is not an integer or out of range")
+			return Errorf("Protocol version is not an integer or out of range")
 		}
 		if n != 2 && n != 3 {
-			return failure("NOPROTO unsupported protocol version")
+			return Error("NOPROTO unsupported protocol version")
 		}
 		resp3 = n == 3
 	}
-	if err := c.introduced(); err != nil {
+	if err := c.applyHelloOptions(); err != nil {
 		return err
 	}
-	c.client.speak(resp3)
-	c.welcome()
+	c.client.setProtocol(resp3)
+	c.writeServerInfo()
 	return nil
 }
 
-// introduced reads what HELLO says of the client.
-func (c *call) introduced() error {
+// applyHelloOptions reads what HELLO says of the client.
+func (c *call) applyHelloOptions() error {
 	var named []byte
-	for i := 2; i < len(c.args); i++ {
+	for i := 2; i < len(c.Args); i++ {
 		switch {
-		case c.is(i, "AUTH") && i+2 < len(c.args):
+		case c.IsOption(i, "AUTH") && i+2 < len(c.Args):
 			i += 2
-			if err := c.client.show(c.args[i]); err != nil {
+			if err := c.client.authenticateWith(c.Args[i]); err != nil {
 				return err
 			}
-		case c.is(i, "SETNAME") && i+1 < len(c.args):
+		case c.IsOption(i, "SETNAME") && i+1 < len(c.Args):
 			i++
-			named = c.args[i]
+			named = c.Args[i]
 		default:
-			return failf("Syntax error in HELLO option '%.128s'", c.args[i])
+			return Errorf("Syntax error in HELLO option '%.128s'", c.Args[i])
 		}
 	}
 	if err := c.client.visitor.Known(); access.Passes(err) { // the node has not heard yet who has access
 		return err
 	}
-	if !c.client.known {
-		return failure("NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> " +
+	if !c.client.authenticated {
+		return Error("NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> " +
 			"option can be used to authenticate the client and select the RESP protocol version at the same time")
 	}
 	if named != nil {
-		return c.client.call(named)
+		return c.client.setName(named)
 	}
 	return nil
 }
 
-// welcome answers what the server is.
-func (c *call) welcome() {
+// writeServerInfo answers what the server is.
+func (c *call) writeServerInfo() {
 	version := int64(2)
-	if c.resp3 {
+	if c.RESP3 {
 		version = 3
 	}
-	c.pairs(7)
-	c.text("server")
-	c.text("redis")
-	c.text("version")
-	c.text(redisVersion)
-	c.text("proto")
-	c.int(version)
-	c.text("id")
-	c.int(c.client.id)
-	c.text("mode")
-	c.text("standalone")
-	c.text("role")
-	c.text("master")
-	c.text("modules")
-	c.array(0)
+	c.WriteMap(7)
+	c.WriteText("server")
+	c.WriteText("redis")
+	c.WriteText("version")
+	c.WriteText(redisVersion)
+	c.WriteText("proto")
+	c.WriteInt(version)
+	c.WriteText("id")
+	c.WriteInt(c.client.id)
+	c.WriteText("mode")
+	c.WriteText("standalone")
+	c.WriteText("role")
+	c.WriteText("master")
+	c.WriteText("modules")
+	c.WriteArray(0)
 }
 
-func ping(c *Call) error {
-	if own, ok := c.Session.(*call); ok && !c.resp3 && own.client.listening() > 0 && len(c.args) < 3 { // it awaits messages
-		c.texts([]string{"pong", string(slices.Concat(c.args[1:]...))})
+func handlePing(c *Call) error {
+	if own, ok := c.Session.(*call); ok && !c.RESP3 && own.client.subscriptionCount() > 0 && len(c.Args) < 3 { // it awaits messages
+		c.WriteTexts([]string{"pong", string(slices.Concat(c.Args[1:]...))})
 		return nil
 	}
-	switch len(c.args) {
+	switch len(c.Args) {
 	case 1:
-		c.status("PONG")
+		c.WriteStatus("PONG")
 	case 2:
-		c.bulk(c.args[1])
+		c.WriteBulk(c.Args[1])
 	default:
-		return wrongArity("ping")
+		return WrongArity("ping")
 	}
 	return nil
 }
 
-func echo(c *Call) error {
-	c.bulk(c.args[1])
+func handleEcho(c *Call) error {
+	c.WriteBulk(c.Args[1])
 	return nil
 }
 
-func quit(c *call) error {
-	c.client.quits = true
-	c.ok()
+func handleQuit(c *call) error {
+	c.client.closing = true
+	c.WriteOK()
 	return nil
 }
 
-func reset(c *call) error {
+func handleReset(c *call) error {
 	c.client.reset()
-	c.status("RESET")
+	c.WriteStatus("RESET")
 	return nil
 }
 
-func selectDB(c *call) error {
-	n, err := c.integer(1)
+func handleSelect(c *call) error {
+	n, err := c.Int(1)
 	if err != nil {
 		return err
 	}
 	if n < 0 || n >= int64(len(c.server.Buckets)) {
-		return failf("DB index is out of range: redis-buckets names %d", len(c.server.Buckets))
+		return Errorf("DB index is out of range: redis-buckets names %d", len(c.server.Buckets))
 	}
-	c.client.choose(int(n))
-	c.ok()
+	c.client.selectDatabase(int(n))
+	c.WriteOK()
 	return nil
 }

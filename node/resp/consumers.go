@@ -10,155 +10,155 @@ import (
 	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
-var consumerCommands = []command{
+var ConsumerGroupCommands = []Spec{
 	{
-		name: "xack", syntax: "key group id [id ...]", arity: -4, flags: listWrites | fast, keys: oneKey, run: xack,
-		summary: "Acknowledges pending entries, and returns their number.",
+		Name: "xack", Syntax: "key group id [id ...]", Arity: -4, Flags: writeFlags | Fast, Keys: OneKey, Run: handleXAck,
+		Summary: "Acknowledges pending entries, and returns their number.",
 	},
 	{
-		name: "xautoclaim", syntax: "key group consumer min-idle-time start [COUNT count] [JUSTID]", arity: -6, flags: listWrites | fast,
-		keys: oneKey, run: xautoclaim, summary: "Gives idle pending entries to a consumer.", differs: inPortions,
+		Name: "xautoclaim", Syntax: "key group consumer min-idle-time start [COUNT count] [JUSTID]", Arity: -6, Flags: writeFlags | Fast,
+		Keys: OneKey, Run: handleXAutoClaim, Summary: "Gives idle pending entries to a consumer.", Differs: noteDeliveryLimit,
 	},
 	{
-		name: "xclaim", arity: -6, flags: listWrites | fast, keys: oneKey, run: xclaim,
-		syntax:  "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-ms] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
-		summary: "Gives the named pending entries to a consumer.",
+		Name: "xclaim", Arity: -6, Flags: writeFlags | Fast, Keys: OneKey, Run: handleXClaim,
+		Syntax:  "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-ms] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
+		Summary: "Gives the named pending entries to a consumer.",
 	},
 	{
-		name: "xgroup", syntax: "subcommand", arity: -2, summary: "Manages consumer groups.",
-		differs: "The name of a group has 1000 bytes at most, and all consumers of a group take 128 KiB at most.",
-		subs: []command{
+		Name: "xgroup", Syntax: "subcommand", Arity: -2, Summary: "Manages consumer groups.",
+		Differs: "The name of a group has 1000 bytes at most, and all consumers of a group take 128 KiB at most.",
+		Subcommands: []Spec{
 			{
-				name: "create", syntax: "key group id | $ [MKSTREAM] [ENTRIESREAD entries-read]", arity: -5, flags: listWrites, keys: secondKey,
-				run: createGroup, summary: "Creates a consumer group.",
+				Name: "create", Syntax: "key group id | $ [MKSTREAM] [ENTRIESREAD entries-read]", Arity: -5, Flags: writeFlags, Keys: SecondKey,
+				Run: handleXGroupCreate, Summary: "Creates a consumer group.",
 			},
 			{
-				name: "createconsumer", syntax: "key group consumer", arity: 5, flags: listWrites, keys: secondKey, run: createConsumer,
-				summary: "Creates a consumer.",
+				Name: "createconsumer", Syntax: "key group consumer", Arity: 5, Flags: writeFlags, Keys: SecondKey, Run: handleXGroupCreateConsumer,
+				Summary: "Creates a consumer.",
 			},
 			{
-				name: "delconsumer", syntax: "key group consumer", arity: 5, flags: listWrites, keys: secondKey, run: deleteConsumer,
-				summary: "Removes a consumer with its pending entries, and returns their number.",
+				Name: "delconsumer", Syntax: "key group consumer", Arity: 5, Flags: writeFlags, Keys: SecondKey, Run: handleXGroupDelConsumer,
+				Summary: "Removes a consumer with its pending entries, and returns their number.",
 			},
 			{
-				name: "destroy", syntax: "key group", arity: 4, flags: listWrites, keys: secondKey, run: destroyGroup,
-				summary: "Removes a consumer group.",
+				Name: "destroy", Syntax: "key group", Arity: 4, Flags: writeFlags, Keys: SecondKey, Run: handleXGroupDestroy,
+				Summary: "Removes a consumer group.",
 			},
-			helpSub(),
+			HelpSubcommand(),
 			{
-				name: "setid", syntax: "key group id | $ [ENTRIESREAD entries-read]", arity: -5, flags: listWrites, keys: secondKey, run: setGroupID,
-				summary: "Sets the ID after which a consumer group delivers entries.",
+				Name: "setid", Syntax: "key group id | $ [ENTRIESREAD entries-read]", Arity: -5, Flags: writeFlags, Keys: SecondKey, Run: handleXGroupSetID,
+				Summary: "Sets the ID after which a consumer group delivers entries.",
 			},
 		},
 	},
 	{
-		name: "xpending", syntax: "key group [[IDLE min-idle-time] start end count [consumer]]", arity: -3, flags: listReads, keys: oneKey,
-		run: xpending, summary: "Returns the entries that were delivered and not acknowledged.",
+		Name: "xpending", Syntax: "key group [[IDLE min-idle-time] start end count [consumer]]", Arity: -3, Flags: readFlags, Keys: OneKey,
+		Run: handleXPending, Summary: "Returns the entries that were delivered and not acknowledged.",
 	},
 	{
-		name: "xreadgroup", syntax: "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]",
-		arity: -7, flags: listWrites, keys: streamKeys, run: xread, wait: &waits{kind: kv.ItemStream},
-		summary: "Delivers new entries to a consumer, or its pending ones again. With BLOCK it waits for new entries.", differs: inPortions,
+		Name: "xreadgroup", Syntax: "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]",
+		Arity: -7, Flags: writeFlags, Keys: StreamKeys, Run: handleXRead, Blocking: &Blocking{Kind: kv.ItemStream},
+		Summary: "Delivers new entries to a consumer, or its pending ones again. With BLOCK it waits for new entries.", Differs: noteDeliveryLimit,
 	},
 }
 
-const inPortions = "One command returns 10,000 entries of a stream at most. See [below](#consumer-groups)."
+const noteDeliveryLimit = "One command returns 10,000 entries of a stream at most. See [below](#consumer-groups)."
 
-const errGroupNeedsKey = failure("ERR The XGROUP subcommand requires the key to exist. " +
+const errGroupNeedsKey = Error("ERR The XGROUP subcommand requires the key to exist. " +
 	"Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically.")
 
-func noKeyOrGroup(key kv.Key, name string) failure {
-	return failure(fmt.Sprintf("NOGROUP No such key '%s' or consumer group '%s'", key.Name, name))
+func noKeyOrGroup(key kv.Key, name string) Error {
+	return Error(fmt.Sprintf("NOGROUP No such key '%s' or consumer group '%s'", key.Name, name))
 }
 
-// namedGroup opens the stream at position i, and the group whose name follows. The group is nil if it does not exist.
-func (c *Call) namedGroup(i int) (*stream, *consumerGroup, error) {
-	s, err := c.stream(c.key(i))
+// openStreamAndGroup opens the stream at position i, and the group whose name follows. The group is nil if it does not exist.
+func (c *Call) openStreamAndGroup(i int) (*stream, *consumerGroup, error) {
+	s, err := c.openStream(c.Key(i))
 	if err != nil {
 		return nil, nil, err
 	}
-	g, err := s.consumerGroup(c.word(i + 1))
+	g, err := s.openGroup(c.Text(i + 1))
 	return s, g, err
 }
 
-// group opens the group of a command such as XCLAIM.
-func (c *Call) group() (*consumerGroup, error) {
-	s, g, err := c.namedGroup(1)
+// requireGroup opens the group of a command such as XCLAIM.
+func (c *Call) requireGroup() (*consumerGroup, error) {
+	s, g, err := c.openStreamAndGroup(1)
 	if err == nil && g == nil {
-		err = noKeyOrGroup(s.key, c.word(2))
+		err = noKeyOrGroup(s.key, c.Text(2))
 	}
 	return g, err
 }
 
-// subGroup opens the group of a subcommand. noKey is the error if the stream does not exist.
-func (c *Call) subGroup(noKey error) (*consumerGroup, error) {
-	s, g, err := c.namedGroup(2)
+// requireSubcommandGroup opens the group of a subcommand. noKey is the error if the stream does not exist.
+func (c *Call) requireSubcommandGroup(noKey error) (*consumerGroup, error) {
+	s, g, err := c.openStreamAndGroup(2)
 	switch {
 	case err != nil || g != nil:
 		return g, err
-	case !s.there():
+	case !s.exists():
 		return nil, noKey
 	}
-	return nil, failure(fmt.Sprintf("NOGROUP No such consumer group '%s' for key name '%s'", c.args[3], c.args[2]))
+	return nil, Error(fmt.Sprintf("NOGROUP No such consumer group '%s' for key name '%s'", c.Args[3], c.Args[2]))
 }
 
-// subSyntax is the error for options that a subcommand does not take.
-func (c *Call) subSyntax(parent string) error {
-	return failf("unknown subcommand or wrong number of arguments for '%.128s'. Try %s HELP.", c.args[1], parent)
+// subcommandSyntaxError is the error for options that a subcommand does not take.
+func (c *Call) subcommandSyntaxError(parent string) error {
+	return Errorf("unknown subcommand or wrong number of arguments for '%.128s'. Try %s HELP.", c.Args[1], parent)
 }
 
-// groupOptions reads the options of XGROUP CREATE and SETID.
-func (c *Call) groupOptions() (counted int64, makes bool, err error) {
+// parseGroupOptions reads the options of XGROUP CREATE and SETID.
+func (c *Call) parseGroupOptions() (counted int64, makes bool, err error) {
 	counted = unknownCount
-	for i := 5; i < len(c.args) && err == nil; i++ {
+	for i := 5; i < len(c.Args) && err == nil; i++ {
 		switch {
-		case c.is(i, "MKSTREAM") && c.is(1, "CREATE"):
+		case c.IsOption(i, "MKSTREAM") && c.IsOption(1, "CREATE"):
 			makes = true
-		case c.is(i, "ENTRIESREAD") && i+1 < len(c.args):
+		case c.IsOption(i, "ENTRIESREAD") && i+1 < len(c.Args):
 			i++
-			if counted, err = c.integer(i); counted < unknownCount {
-				err = failf("value for ENTRIESREAD must be positive or -1")
+			if counted, err = c.Int(i); counted < unknownCount {
+				err = Errorf("value for ENTRIESREAD must be positive or -1")
 			}
 		default:
-			err = c.subSyntax("XGROUP")
+			err = c.subcommandSyntaxError("XGROUP")
 		}
 	}
 	return counted, makes, err
 }
 
-// position reads the ID of XGROUP CREATE or SETID.
-func (s *stream) position(word []byte) (streamID, error) {
+// parseGroupID reads the ID of XGROUP CREATE or SETID.
+func (s *stream) parseGroupID(word []byte) (streamID, error) {
 	switch string(word) {
 	case "$":
-		return s.last, nil
+		return s.lastID, nil
 	case "-":
 		return streamID{}, nil
 	case "+":
-		return lastID, nil
+		return maxStreamID, nil
 	}
 	return parseStreamID(word, 0)
 }
 
-func createGroup(c *Call) error {
-	counted, makes, err := c.groupOptions()
+func handleXGroupCreate(c *Call) error {
+	counted, makes, err := c.parseGroupOptions()
 	if err != nil {
 		return err
 	}
-	name := c.word(3)
-	s, g, err := c.namedGroup(2)
+	name := c.Text(3)
+	s, g, err := c.openStreamAndGroup(2)
 	switch {
 	case err != nil:
 		return err
-	case !s.there() && !makes:
+	case !s.exists() && !makes:
 		return errGroupNeedsKey
 	}
-	switch _, err = s.position(c.args[4]); { // before the stream is stored: a transaction goes on after an error
+	switch _, err = s.parseGroupID(c.Args[4]); { // before the stream is stored: a transaction goes on after an error
 	case err != nil:
 		return err
 	case g != nil:
-		return failure("BUSYGROUP Consumer Group name already exists")
-	case len(name) > longestGroupName:
-		return failf("the name of a consumer group has %d bytes at most", longestGroupName)
+		return Error("BUSYGROUP Consumer Group name already exists")
+	case len(name) > maxGroupName:
+		return Errorf("the name of a consumer group has %d bytes at most", maxGroupName)
 	}
 	if g, err = s.newGroup(name, nil); err != nil {
 		return err
@@ -166,18 +166,18 @@ func createGroup(c *Call) error {
 	if i, listed := slices.BinarySearch(s.groups, name); !listed {
 		s.groups = slices.Insert(s.groups, i, name)
 	}
-	if err = s.store(); err != nil {
+	if err = s.saveStream(); err != nil {
 		return err
 	}
 	return c.moveGroup(g, counted)
 }
 
-func setGroupID(c *Call) error {
-	counted, _, err := c.groupOptions()
+func handleXGroupSetID(c *Call) error {
+	counted, _, err := c.parseGroupOptions()
 	if err != nil {
 		return err
 	}
-	g, err := c.subGroup(errGroupNeedsKey)
+	g, err := c.requireSubcommandGroup(errGroupNeedsKey)
 	if err != nil {
 		return err
 	}
@@ -185,160 +185,160 @@ func setGroupID(c *Call) error {
 }
 
 func (c *Call) moveGroup(g *consumerGroup, counted int64) (err error) {
-	if g.delivered, err = g.stream.position(c.args[4]); err != nil {
+	if g.lastDelivered, err = g.stream.parseGroupID(c.Args[4]); err != nil {
 		return err
 	}
-	g.counted = counted
-	c.ok()
-	return g.store()
+	g.entriesRead = counted
+	c.WriteOK()
+	return g.saveGroup()
 }
 
-// destroyGroup removes as many records of the group as one step takes. No head refers to the rest, which goes with the key.
-func destroyGroup(c *Call) error {
-	s, g, err := c.namedGroup(2)
-	if err == nil && !s.there() {
+// handleXGroupDestroy removes as many records of the group as one step takes. No head refers to the rest, which goes with the key.
+func handleXGroupDestroy(c *Call) error {
+	s, g, err := c.openStreamAndGroup(2)
+	if err == nil && !s.exists() {
 		err = errGroupNeedsKey
 	}
-	if c.yes(g != nil); err != nil || g == nil {
+	if c.WriteBool(g != nil); err != nil || g == nil {
 		return err
 	}
-	if _, err = s.sweep(g.prefix); err != nil {
+	if _, err = s.removeByPrefix(g.prefix); err != nil {
 		return err
 	}
 	s.groups = slices.DeleteFunc(s.groups, func(name string) bool { return name == g.name })
-	return s.store()
+	return s.saveStream()
 }
 
-func createConsumer(c *Call) error {
-	g, err := c.subGroup(errGroupNeedsKey)
+func handleXGroupCreateConsumer(c *Call) error {
+	g, err := c.requireSubcommandGroup(errGroupNeedsKey)
 	if err != nil {
 		return err
 	}
-	_, who := g.find(c.word(4))
-	if c.yes(who == nil); who != nil {
+	_, who := g.findConsumer(c.Text(4))
+	if c.WriteBool(who == nil); who != nil {
 		return nil
 	}
-	if _, err = g.meet(c.word(4)); err != nil {
+	if _, err = g.touchConsumer(c.Text(4)); err != nil {
 		return err
 	}
-	return g.store()
+	return g.saveGroup()
 }
 
-func deleteConsumer(c *Call) error {
-	g, err := c.subGroup(errGroupNeedsKey)
+func handleXGroupDelConsumer(c *Call) error {
+	g, err := c.requireSubcommandGroup(errGroupNeedsKey)
 	if err != nil {
 		return err
 	}
-	i, who := g.find(c.word(4))
+	i, who := g.findConsumer(c.Text(4))
 	if who == nil {
-		c.int(0)
+		c.WriteInt(0)
 		return nil
 	}
-	c.int(who.pending)
-	all, err := g.selected(selector{last: lastID, most: math.MaxInt64, of: who})
+	c.WriteInt(who.pending)
+	all, err := g.selectPending(pendingFilter{last: maxStreamID, limit: math.MaxInt64, consumer: who})
 	for n := 0; n < len(all) && err == nil; n++ {
-		err = g.acknowledge(all[n].id)
+		err = g.removePending(all[n].id)
 	}
 	if err != nil {
 		return err
 	}
 	g.consumers = slices.Delete(g.consumers, i, i+1)
-	return g.store()
+	return g.saveGroup()
 }
 
-func xack(c *Call) error {
-	_, g, err := c.namedGroup(1)
+func handleXAck(c *Call) error {
+	_, g, err := c.openStreamAndGroup(1)
 	if err != nil || g == nil {
-		c.int(0)
+		c.WriteInt(0)
 		return err
 	}
 	before := g.Len()
-	ids, err := parseStreamIDs(c.args[3:])
+	ids, err := parseStreamIDs(c.Args[3:])
 	for i := 0; i < len(ids) && err == nil; i++ {
-		err = g.acknowledge(ids[i])
+		err = g.removePending(ids[i])
 	}
-	if c.int(int64(before - g.Len())); err != nil || g.Len() == before {
+	if c.WriteInt(int64(before - g.Len())); err != nil || g.Len() == before {
 		return err
 	}
-	return g.store()
+	return g.saveGroup()
 }
 
-func xpending(c *Call) error {
-	if len(c.args) == 3 {
-		return c.pendingSummary()
+func handleXPending(c *Call) error {
+	if len(c.Args) == 3 {
+		return c.writePendingSummary()
 	}
-	asked, name, err := c.pendingOptions()
+	asked, name, err := c.parsePendingOptions()
 	if err != nil {
 		return err
 	}
-	g, err := c.group()
+	g, err := c.requireGroup()
 	if err != nil {
 		return err
 	}
-	if name < len(c.args) {
-		if _, asked.of = g.find(c.word(name)); asked.of == nil {
-			asked.most = 0
+	if name < len(c.Args) {
+		if _, asked.consumer = g.findConsumer(c.Text(name)); asked.consumer == nil {
+			asked.limit = 0
 		}
 	}
-	all, err := g.selected(asked)
+	all, err := g.selectPending(asked)
 	if err == nil {
-		err = g.holdOwnerNames(all)
+		err = g.reserveConsumerNames(all)
 	}
 	if err != nil {
 		return err
 	}
-	c.array(len(all))
+	c.WriteArray(len(all))
 	for _, p := range all {
-		c.values(p.id, g.owner(&p).name, g.idle(&p), p.deliveries)
+		c.writeValueArray(p.id, g.consumerOf(&p).name, g.idleMillis(&p), p.deliveries)
 	}
 	return nil
 }
 
-// pendingOptions reads the long form of XPENDING. name is the position of the consumer, if the command has one.
-func (c *Call) pendingOptions() (s selector, name int, err error) {
+// parsePendingOptions reads the long form of XPENDING. name is the position of the consumer, if the command has one.
+func (c *Call) parsePendingOptions() (s pendingFilter, name int, err error) {
 	i := 3
-	if c.is(i, "IDLE") {
+	if c.IsOption(i, "IDLE") {
 		i += 2
 	}
-	if len(c.args) < i+3 || len(c.args) > 9 {
-		return s, 0, errSyntax
+	if len(c.Args) < i+3 || len(c.Args) > 9 {
+		return s, 0, ErrSyntax
 	}
 	if i > 3 {
-		s.idle, err = c.integer(4)
+		s.minIdle, err = c.Int(4)
 	}
 	if err == nil {
-		s.most, err = c.integer(i + 2)
+		s.limit, err = c.Int(i + 2)
 	}
 	if err == nil {
-		s.first, s.last, err = streamRange(c.args[i], c.args[i+1])
+		s.first, s.last, err = parseStreamRange(c.Args[i], c.Args[i+1])
 	}
 	return s, i + 3, err
 }
 
-func (c *Call) pendingSummary() error {
-	g, err := c.group()
+func (c *Call) writePendingSummary() error {
+	g, err := c.requireGroup()
 	if err != nil {
 		return err
 	}
-	c.array(4)
-	c.int(int64(g.Len()))
+	c.WriteArray(4)
+	c.WriteInt(int64(g.Len()))
 	if g.Len() == 0 {
-		c.null()
-		c.null()
-		c.nullArray()
+		c.WriteNull()
+		c.WriteNull()
+		c.WriteNullArray()
 		return nil
 	}
 	for _, end := range []chunklist.End{chunklist.Front, chunklist.Back} {
-		element, err := g.outermost(end)
+		element, err := g.elementAtEnd(end)
 		if err != nil {
 			return err
 		}
-		c.text(idOf(element).String())
+		c.WriteText(entryID(element).String())
 	}
 	busy := slices.DeleteFunc(g.consumers, func(who *consumer) bool { return who.pending == 0 })
-	c.array(len(busy))
+	c.WriteArray(len(busy))
 	for _, who := range busy {
-		c.values(who.name, strconv.FormatInt(who.pending, 10))
+		c.writeValueArray(who.name, strconv.FormatInt(who.pending, 10))
 	}
 	return nil
 }

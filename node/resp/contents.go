@@ -12,18 +12,18 @@ import (
 
 // This file has the home of a key read and write all that stands under it, for a [Copier].
 
-// mostRead is after how many bytes the contents of a key go on in another answer, which a message
+// maxReadBytes is after how many bytes the contents of a key go on in another answer, which a message
 // between nodes has room for beside the largest value.
-const mostRead = 8 << 20
+const maxReadBytes = 8 << 20
 
-// gather returns the operations that make another key as this one is, from an item on. Once they have
+// ReadContents returns the operations that make another key as this one is, from an item on. Once they have
 // most bytes, next is where the rest begins. A key without any does not exist.
-func (c *Call) gather(key kv.Key, from coordinator.Item, most int) (ops []coordinator.Op, next coordinator.Item, err error) {
-	kinds, err := c.data().Stands(c.ctx, c.options(), key)
+func (c *Call) ReadContents(key kv.Key, from coordinator.Item, most int) (ops []coordinator.Op, next coordinator.Item, err error) {
+	kinds, err := c.Store().Stands(c.Ctx, c.Options(), key)
 	if err != nil || len(kinds) == 0 {
 		return nil, next, err
 	}
-	own, err := c.data().Look(c.ctx, coordinator.Look{Options: c.options(), Key: key, NoValues: from.Kind != 0})
+	own, err := c.Store().Look(c.Ctx, coordinator.Look{Options: c.Options(), Key: key, NoValues: from.Kind != 0})
 	if err != nil {
 		return nil, next, err
 	}
@@ -40,7 +40,7 @@ func (c *Call) gather(key kv.Key, from coordinator.Item, most int) (ops []coordi
 		if kind == from.Kind {
 			at = from
 		}
-		some, next, err := c.gatherItems(key, at, &most)
+		some, next, err := c.readItemContents(key, at, &most)
 		if ops = append(ops, some...); err != nil || next.Kind != 0 {
 			return ops, next, err
 		}
@@ -51,14 +51,14 @@ func (c *Call) gather(key kv.Key, from coordinator.Item, most int) (ops []coordi
 	return ops, next, nil
 }
 
-// gatherItems is gather for the items of one kind. It takes what they need from room.
-func (c *Call) gatherItems(key kv.Key, from coordinator.Item, room *int) (ops []coordinator.Op, next coordinator.Item, err error) {
+// readItemContents is gather for the items of one kind. It takes what they need from room.
+func (c *Call) readItemContents(key kv.Key, from coordinator.Item, room *int) (ops []coordinator.Op, next coordinator.Item, err error) {
 	for more := true; more; more = from.Name != "" {
 		if *room <= 0 {
 			return ops, from, nil
 		}
 		r := coordinator.Range{Kind: from.Kind, From: from.Name, Limit: coordinator.MaxRange}
-		got, err := c.data().Look(c.ctx, coordinator.Look{Options: c.options(), Key: key, Ranges: []coordinator.Range{r}})
+		got, err := c.Store().Look(c.Ctx, coordinator.Look{Options: c.Options(), Key: key, Ranges: []coordinator.Range{r}})
 		if err != nil {
 			return nil, next, err
 		}
@@ -72,17 +72,17 @@ func (c *Call) gatherItems(key kv.Key, from coordinator.Item, room *int) (ops []
 	return ops, next, nil
 }
 
-// contents answers with what [call.gather] returns of a key, behind its state: whoever goes on at an item
+// runRead answers with what [call.gather] returns of a key, behind its state: whoever goes on at an item
 // finds another state if the key has changed since.
-func (e *execution) contents(ctx context.Context, words [][]byte) (answer []byte, err error) {
+func (e *execution) runRead(ctx context.Context, words [][]byte) (answer []byte, err error) {
 	key, from := kv.Key{Bucket: e.bucket, Name: string(words[0])}, coordinator.Item{Kind: kv.ItemKind(words[1][0]), Name: string(words[2])}
-	ops, next, err := e.call(ctx, program{args: words}).gather(key, from, mostRead)
+	ops, next, err := e.newCall(ctx, Procedure{Args: words}).ReadContents(key, from, maxReadBytes)
 	if err != nil {
 		return nil, err
 	}
 	state := make([]byte, 8)
 	if from.Kind != 0 || next.Kind != 0 {
-		if state, err = e.states(ctx, words[:1]); err != nil {
+		if state, err = e.keyStates(ctx, words[:1]); err != nil {
 			return nil, err
 		}
 	}
@@ -98,27 +98,27 @@ const (
 	writeNext   = "next"
 )
 
-// unfinished is the type of the value under a key of which a part is still to be copied.
-const unfinished = "application/x-starling-unfinished-copy"
+// unfinishedType is the type of the value under a key of which a part is still to be copied.
+const unfinishedType = "application/x-starling-unfinished-copy"
 
-// write does operations on a key, and answers whether it has. It leaves alone what clients have written
+// runWrite does operations on a key, and answers whether it has. It leaves alone what clients have written
 // where the bucket lacked the key.
-func (e *execution) write(ctx context.Context, words [][]byte) (answer []byte, err error) {
+func (e *execution) runWrite(ctx context.Context, words [][]byte) (answer []byte, err error) {
 	key := kv.Key{Bucket: e.bucket, Name: string(words[0])}
 	ops, err := message.DecodeOps(words[2])
 	if when := string(words[1]); err == nil && when != writeAlways {
-		ops, err = e.lacking(ctx, key, ops, when == writeFirst)
+		ops, err = e.missingItemOps(ctx, key, ops, when == writeFirst)
 	}
 	if err != nil || len(ops) == 0 {
 		return wire.AppendBool(nil, false), err
 	}
-	_, err = e.kv.Edit(ctx, coordinator.Edit{Key: key, Ops: ops})
+	_, err = e.buffer.Edit(ctx, coordinator.Edit{Key: key, Ops: ops})
 	return wire.AppendBool(nil, true), err
 }
 
-// lacking returns those of the operations whose items are not there; none, if the key is a client's.
-func (e *execution) lacking(ctx context.Context, key kv.Key, ops []coordinator.Op, first bool) ([]coordinator.Op, error) {
-	kinds, err := e.kv.Stands(ctx, coordinator.Options{}, key)
+// missingItemOps returns those of the operations whose items are not there; none, if the key is a client's.
+func (e *execution) missingItemOps(ctx context.Context, key kv.Key, ops []coordinator.Op, first bool) ([]coordinator.Op, error) {
+	kinds, err := e.buffer.Stands(ctx, coordinator.Options{}, key)
 	if err != nil {
 		return nil, err
 	}
@@ -126,11 +126,11 @@ func (e *execution) lacking(ctx context.Context, key kv.Key, ops []coordinator.O
 	for _, op := range ops {
 		l.Items = append(l.Items, op.Item)
 	}
-	got, err := e.kv.Look(ctx, l)
+	got, err := e.buffer.Look(ctx, l)
 	if err != nil {
 		return nil, err
 	}
-	begun := got.Own.There && got.Own.ContentType == unfinished
+	begun := got.Own.There && got.Own.ContentType == unfinishedType
 	if !begun && (len(kinds) > 0 || !first) {
 		return nil, nil
 	}

@@ -19,31 +19,31 @@ type Copier struct{ Programs }
 // Copy has one key become as another is, and reports whether it was not. With missing, it changes no key
 // that is there. Homes read a key at one moment, and change it in one step if one edit has room for that.
 func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (changed bool, err error) {
-	wanted, err := c.read(ctx, from)
+	wanted, err := c.readConsistent(ctx, from)
 	if err != nil {
 		return false, err
 	}
-	has := noContents()
+	has := emptyContents()
 	if !missing {
-		has, err = c.read(ctx, to)
+		has, err = c.readConsistent(ctx, to)
 	}
-	if err != nil || wanted.alike(has) {
+	if err != nil || wanted.equal(has) {
 		return false, err
 	}
-	ops := wanted.changes(has)
+	ops := wanted.diffOps(has)
 	for when := writeFirst; ; when = writeNext {
-		n := min(step(ops), coordinator.MaxOps-1) // the end comes along, or the mark of what is unfinished
+		n := min(OpsPerStep(ops), coordinator.MaxOps-1) // the end comes along, or the mark of what is unfinished
 		some := slices.Clip(ops[:n])
 		ops = ops[n:]
 		if len(ops) > 0 {
-			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinished})
-		} else if wanted.stands() && (wanted.ends != 0 || len(wanted.own.Value) <= coordinator.MaxEditBytes) { // a larger value is alone
-			some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: wanted.ends})
+			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
+		} else if wanted.exists() && (wanted.expiry != 0 || len(wanted.value.Value) <= coordinator.MaxEditBytes) { // a larger value is alone
+			some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: wanted.expiry})
 		}
 		if !missing {
 			when = writeAlways
 		}
-		answer, err := c.run(ctx, to, programWrite, []byte(when), message.AppendOps(nil, some))
+		answer, err := c.runProcedure(ctx, to, procWrite, []byte(when), message.AppendOps(nil, some))
 		if wrote := err == nil && answer[0] == 1; !wrote || len(ops) == 0 {
 			return wrote, err
 		}
@@ -51,7 +51,7 @@ func (c Copier) Copy(ctx context.Context, from, to kv.Key, missing bool) (change
 }
 
 // UnfinishedCopy is the content type of the value that marks a key as only partly written.
-const UnfinishedCopy = unfinished
+const UnfinishedCopy = unfinishedType
 
 // Fill holds items for [Copier.Fill]. The head of a list or a stream must come first.
 type Fill struct {
@@ -69,17 +69,17 @@ func (c Copier) Fill(ctx context.Context, key kv.Key, f Fill) (wrote bool, err e
 		when = writeNext
 	}
 	for ops := f.Items; len(ops) > 0; when = writeNext {
-		n := min(step(ops), coordinator.MaxOps-2) // leaves room for the mark and the expiry
+		n := min(OpsPerStep(ops), coordinator.MaxOps-2) // leaves room for the mark and the expiry
 		some := slices.Clip(ops[:n])
 		if ops = ops[n:]; len(ops) > 0 || f.Unfinished {
-			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinished})
+			some = append(some, coordinator.Op{Verb: coordinator.VerbSet, ContentType: unfinishedType})
 		} else {
 			some = append(some, coordinator.Op{Verb: coordinator.VerbRemove})
 			if f.Expires != 0 {
 				some = append(some, coordinator.Op{Verb: coordinator.VerbExpire, Ends: f.Expires})
 			}
 		}
-		answer, err := c.run(ctx, key, programWrite, []byte(when), message.AppendOps(nil, some))
+		answer, err := c.runProcedure(ctx, key, procWrite, []byte(when), message.AppendOps(nil, some))
 		if err != nil || answer[0] != 1 {
 			return false, err
 		}
@@ -89,33 +89,33 @@ func (c Copier) Fill(ctx context.Context, key kv.Key, f Fill) (wrote bool, err e
 
 // contents are what stands under a key.
 type contents struct {
-	items []coordinator.Op
-	own   coordinator.Op // sets the key's value, or removes it if there is none
-	ends  int64
+	items  []coordinator.Op
+	value  coordinator.Op // sets the key's value, or removes it if there is none
+	expiry int64
 }
 
-func noContents() contents { return contents{own: coordinator.Op{Verb: coordinator.VerbRemove}} }
+func emptyContents() contents { return contents{value: coordinator.Op{Verb: coordinator.VerbRemove}} }
 
-func (k *contents) stands() bool { return len(k.items) > 0 || k.own.Verb == coordinator.VerbSet }
+func (k *contents) exists() bool { return len(k.items) > 0 || k.value.Verb == coordinator.VerbSet }
 
-func (k *contents) alike(o contents) bool {
-	return slices.EqualFunc(k.items, o.items, alikeOps) && alikeOps(k.own, o.own) && k.ends == o.ends
+func (k *contents) equal(o contents) bool {
+	return slices.EqualFunc(k.items, o.items, equalOps) && equalOps(k.value, o.value) && k.expiry == o.expiry
 }
 
-func alikeOps(a, b coordinator.Op) bool {
+func equalOps(a, b coordinator.Op) bool {
 	return a.Verb == b.Verb && a.Item == b.Item && bytes.Equal(a.Value, b.Value) &&
 		a.ContentType == b.ContentType && slices.Equal(a.Meta, b.Meta)
 }
 
-// changes returns the operations that make k of a key with other contents, but for its end. The heads of lists
+// diffOps returns the operations that make k of a key with other contents, but for its end. The heads of lists
 // and streams come first: clients can add to such a key before all of it is there. The value comes last.
-func (k *contents) changes(has contents) (ops []coordinator.Op) {
+func (k *contents) diffOps(has contents) (ops []coordinator.Op) {
 	left := make(map[coordinator.Item]coordinator.Op, len(has.items))
 	for _, op := range has.items {
 		left[op.Item] = op
 	}
 	for _, op := range k.items {
-		if was, there := left[op.Item]; !there || !alikeOps(was, op) {
+		if was, there := left[op.Item]; !there || !equalOps(was, op) {
 			ops = append(ops, op)
 		}
 		delete(left, op.Item)
@@ -124,39 +124,39 @@ func (k *contents) changes(has contents) (ops []coordinator.Op) {
 		ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: item})
 	}
 	isHead := func(op coordinator.Op) int {
-		if op.Item.Kind > kv.ItemReceipt && op.Item.Name == headName {
+		if op.Item.Kind > kv.ItemReceipt && op.Item.Name == HeadName {
 			return 0
 		}
 		return 1
 	}
 	slices.SortStableFunc(ops, func(a, b coordinator.Op) int { return cmp.Compare(isHead(a), isHead(b)) })
-	if several := min(step(ops), coordinator.MaxOps-1) < len(ops); several || !alikeOps(k.own, has.own) {
-		ops = append(ops, k.own)
+	if several := min(OpsPerStep(ops), coordinator.MaxOps-1) < len(ops); several || !equalOps(k.value, has.value) {
+		ops = append(ops, k.value)
 	}
 	return ops
 }
 
-// mostReads is how often a key is read that changes between the answers that hold it.
-const mostReads = 10
+// maxReadAttempts is how often a key is read that changes between the answers that hold it.
+const maxReadAttempts = 10
 
-// read reads a key as it is at one moment.
-func (c Copier) read(ctx context.Context, key kv.Key) (k contents, err error) {
-	for range mostReads {
+// readConsistent reads a key as it is at one moment.
+func (c Copier) readConsistent(ctx context.Context, key kv.Key) (k contents, err error) {
+	for range maxReadAttempts {
 		k, same, err := c.readOnce(ctx, key)
 		if err != nil || same {
 			return k, err
 		}
 	}
 	return k, &kv.Error{Code: kv.CodeOverloaded, Message: fmt.Sprintf(
-		"%v is read in parts, being larger than %d MiB, and changed each time in between: copy it when clients write less", key, mostRead>>20)}
+		"%v is read in parts, being larger than %d MiB, and changed each time in between: copy it when clients write less", key, maxReadBytes>>20)}
 }
 
 // readOnce reports whether the key was the same while it was read.
 func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool, err error) {
-	k = noContents()
+	k = emptyContents()
 	var state uint64
 	for from := (coordinator.Item{}); ; {
-		answer, err := c.run(ctx, key, programRead, []byte{byte(from.Kind)}, []byte(from.Name))
+		answer, err := c.runProcedure(ctx, key, procRead, []byte{byte(from.Kind)}, []byte(from.Name))
 		if err != nil {
 			return k, false, err
 		}
@@ -172,9 +172,9 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool
 		for _, op := range ops {
 			switch {
 			case op.Verb == coordinator.VerbExpire:
-				k.ends = op.Ends
+				k.expiry = op.Ends
 			case op.Item.Kind == 0:
-				k.own = op
+				k.value = op
 			default:
 				k.items = append(k.items, op)
 			}
@@ -186,12 +186,12 @@ func (c Copier) readOnce(ctx context.Context, key kv.Key) (k contents, same bool
 	}
 }
 
-// run has the home of a key run a program that begins with the key's name.
-func (c Copier) run(ctx context.Context, key kv.Key, name string, words ...[]byte) ([]byte, error) {
-	p := program{args: append([][]byte{[]byte(name), []byte(key.Name)}, words...)}
-	answer, err := c.Run(ctx, coordinator.Program{Key: key, Body: p.encode()})
+// runProcedure has the home of a key run a program that begins with the key's name.
+func (c Copier) runProcedure(ctx context.Context, key kv.Key, name string, words ...[]byte) ([]byte, error) {
+	p := Procedure{Args: append([][]byte{[]byte(name), []byte(key.Name)}, words...)}
+	answer, err := c.Run(ctx, coordinator.Program{Key: key, Body: p.Encode()})
 	if err == nil {
-		answer, _, _, err = opened(answer)
+		answer, _, _, err = DecodeResult(answer)
 	}
 	if err == nil && len(answer) == 0 {
 		err = wire.ErrBadValue

@@ -43,21 +43,21 @@ func numberedScores(n int) map[string]float64 {
 	return scores
 }
 
-// searchingSteps are the steps of commands that search without allocating, so that TestAllocationsAreLinear in resptest
+// linearSteps are the steps of commands that search without allocating, so that TestAllocationsAreLinear in resptest
 // would not notice a quadratic cost. Each does its step for an input of size n.
-var searchingSteps = map[string]func(n int){
+var linearSteps = map[string]func(n int){
 	"keys of BLPOP, sent twice": func(n int) {
-		s := &Server{table: newTable(families()), Options: Options{Waits: NewWaits(1, kv.NewClock(time.Now))}}
+		s := &Server{table: NewTable(commandFamilies()), Options: Options{Waits: NewWaits(1, kv.NewClock(time.Now))}}
 		c := newTestCall(&client{server: s}, slices.Concat([][]byte{[]byte("blpop")}, numberedWords(n), [][]byte{{'0'}})...)
-		parts, _ := c.parts(s.table.find(c.args))
-		s.Waits.begin(c.client, kv.ItemList, parts)
-		s.Waits.begin(c.client, kv.ItemList, parts)
+		parts, _ := c.splitByKey(s.table.Find(c.Args))
+		s.Waits.beginWait(c.client, kv.ItemList, parts)
+		s.Waits.beginWait(c.client, kv.ItemList, parts)
 	},
 	"keys of WATCH": func(n int) {
-		w := &watched{index: map[string]bool{}}
+		w := &watchSet{index: map[string]bool{}}
 		for _, name := range numberedWords(n) {
-			if !w.has(name) {
-				w.add([][]byte{name}, nil)
+			if !w.hasKey(name) {
+				w.addKeys([][]byte{name}, nil)
 			}
 		}
 	},
@@ -65,13 +65,13 @@ var searchingSteps = map[string]func(n int){
 	"SDIFF with empty sets": func(n int) {
 		sets := make([][]string, n)
 		sets[0] = strings.Fields(string(bytes.Join(numberedWords(n), []byte(" "))))
-		difference(sets)
+		subtractSets(sets)
 	},
 	"ZDIFF, ZUNION and ZINTER with small sets": func(n int) {
 		for _, merge := range []scoreMerger{subtractScores, uniteScores, intersectScores} {
 			result, small := numberedScores(n), numberedScores(1)
 			for range n {
-				result = merge(result, small, sum)
+				result = merge(result, small, sumScores)
 			}
 		}
 	},
@@ -81,13 +81,13 @@ var searchingSteps = map[string]func(n int){
 			g.consumers = append(g.consumers, &consumer{number: uint64(i)})
 		}
 		for i := range n {
-			g.owner(&pending{consumer: uint64(i)})
+			g.consumerOf(&pendingEntry{consumer: uint64(i)})
 		}
 	},
 	"patterns that nearly match": func(n int) {
 		name, near := bytes.Repeat([]byte("a"), 8*n), strings.Repeat("a", n/2)+"b"
 		for _, pattern := range []string{"*" + near, "*" + near + "*", "*?" + near, "*[" + near + "]b", strings.Repeat("*a", n/4) + "b"} {
-			match([]byte(pattern), name)
+			Match([]byte(pattern), name)
 		}
 	},
 }
@@ -96,7 +96,7 @@ var searchingSteps = map[string]func(n int){
 // up to 64 times as long for the large one.
 func TestSearchesAreLinear(t *testing.T) {
 	const small, factor, tolerated = 400, 64, 8
-	for name, step := range searchingSteps {
+	for name, step := range linearSteps {
 		var inParts, whole time.Duration
 		for range 3 { // a garbage collection may spoil a measurement
 			inParts = processorTime(t, func() {

@@ -12,19 +12,19 @@ import (
 // databases 0 to 7 are grouped by their {tags}, and those of each database from 8 on are one group.
 // A database keeps the bucket that an earlier release has created for it, because the name decides placement.
 
-// firstWhole is the first database whose keys are one group.
-const firstWhole = 8
+// firstSingleGroupDB is the first database whose keys are one group.
+const firstSingleGroupDB = 8
 
-// database returns the bucket of a database: the oldest kind that exists, or the one that is to be created.
-func (s Settings) database(t bucket.Table, db int) string {
+// bucketOf returns the bucket of a database: the oldest kind that exists, or the one that is to be created.
+func (s Settings) bucketOf(t bucket.Table, db int) string {
 	exists := func(name string) bool {
 		e, known := t.Get(name)
 		return known && !e.Deleted
 	}
 	switch name := s.Buckets[db]; {
-	case !s.grouped || exists(name) || s.againstHomes(name, bucket.Properties{}) != "":
+	case !s.grouped || exists(name) || s.obstacleToHomes(name, bucket.Properties{}) != "":
 		return name
-	case db >= firstWhole:
+	case db >= firstSingleGroupDB:
 		return name + kv.GroupAll
 	case exists(name + kv.GroupTag):
 		return name + kv.GroupTag
@@ -33,46 +33,46 @@ func (s Settings) database(t bucket.Table, db int) string {
 	}
 }
 
-func (s Settings) databases(t bucket.Table) []string {
+func (s Settings) allBuckets(t bucket.Table) []string {
 	names := make([]string, len(s.Buckets))
 	for db := range names {
-		names[db] = s.database(t, db)
+		names[db] = s.bucketOf(t, db)
 	}
 	return names
 }
 
-// ready creates the bucket of the client's database if it is missing, because reads and writes follow its policy.
+// ensureDatabase creates the bucket of the client's database if it is missing, because reads and writes follow its policy.
 // A bucket's groups and homes are permanent, so a temporary failure must not create one without them.
-func (c *client) ready(ctx context.Context) error {
+func (c *client) ensureDatabase(ctx context.Context) error {
 	s := c.server
-	if known, err := s.suits(c.bucket); known {
+	if known, err := s.checkBucket(c.bucket); known {
 		return err
 	}
 	select {
-	case s.making <- struct{}{}:
-		defer func() { <-s.making }()
+	case s.creating <- struct{}{}:
+		defer func() { <-s.creating }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	c.bucket = s.database(s.Properties.Table(), c.db)
+	c.bucket = s.bucketOf(s.Properties.Table(), c.db)
 	var err error
 	if s.grouped && kv.HasSlots(c.bucket) {
-		err = c.createTagged(ctx)
+		err = c.createTaggedBucket(ctx)
 	} else {
-		err = s.make(ctx, c.bucket)
+		err = s.ensureBucket(ctx, c.bucket)
 	}
-	if hasCode(err, kv.CodeBadRequest) && kv.Grouped(c.bucket) && s.grouped {
+	if HasCode(err, kv.CodeBadRequest) && kv.Grouped(c.bucket) && s.grouped {
 		c.bucket = s.Buckets[c.db] // the cluster's default w rules out homes, and groups need them
-		err = s.make(ctx, c.bucket)
+		err = s.ensureBucket(ctx, c.bucket)
 	}
 	return err
 }
 
-// createTagged creates the bucket of a database whose keys are grouped by tags. While a member runs release 0.3, it
+// createTaggedBucket creates the bucket of a database whose keys are grouped by tags. While a member runs release 0.3, it
 // creates the bucket that such a member would. Another node may have created either one without this node's knowledge.
-func (c *client) createTagged(ctx context.Context) error {
+func (c *client) createTaggedBucket(ctx context.Context) error {
 	s := c.server
-	if known, err := s.suits(c.bucket); known {
+	if known, err := s.checkBucket(c.bucket); known {
 		return err
 	}
 	slots, tags := c.bucket, s.Buckets[c.db]+kv.GroupTag
@@ -80,18 +80,18 @@ func (c *client) createTagged(ctx context.Context) error {
 	if errors.Is(err, bucket.ErrOldMember) {
 		_, err = s.Properties.Put(ctx, tags, bucket.Change{Policy: bucket.LWW, Home: true, Unless: slots})
 	}
-	c.bucket = s.database(s.Properties.Table(), c.db)
+	c.bucket = s.bucketOf(s.Properties.Table(), c.db)
 	return err
 }
 
-// make makes a bucket unless it is there. Groups of keys need homes.
-func (s *Server) make(ctx context.Context, name string) error {
-	if known, err := s.suits(name); known {
+// ensureBucket makes a bucket unless it is there. Groups of keys need homes.
+func (s *Server) ensureBucket(ctx context.Context, name string) error {
+	if known, err := s.checkBucket(name); known {
 		return err
 	}
-	made := bucket.Change{Policy: bucket.LWW, Home: kv.Grouped(name) || s.againstHomes(name, bucket.Properties{}) == ""}
+	made := bucket.Change{Policy: bucket.LWW, Home: kv.Grouped(name) || s.obstacleToHomes(name, bucket.Properties{}) == ""}
 	_, err := s.Properties.Put(ctx, name, made)
-	if hasCode(err, kv.CodeBadRequest) && made.Home && !kv.Grouped(name) { // the cluster's default w rules out homes
+	if HasCode(err, kv.CodeBadRequest) && made.Home && !kv.Grouped(name) { // the cluster's default w rules out homes
 		made.Home = false
 		_, err = s.Properties.Put(ctx, name, made)
 	}

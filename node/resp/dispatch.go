@@ -6,114 +6,114 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// do answers one command of a connection.
-func (c *client) do(args [][]byte) {
+// runCommand answers one command of a connection.
+func (c *client) runCommand(args [][]byte) {
 	called := new(call)
 	called.init(c, args)
-	called.reply = &c.reply
-	called.answer()
+	called.Reply = &c.reply
+	called.runAndReply()
 }
 
-// answer has the command done and answers its error, if there is one.
-func (c *call) answer() {
+// runAndReply has the command done and answers its error, if there is one.
+func (c *call) runAndReply() {
 	c.server.commands.Add(1)
-	begun := len(c.b)
-	if c.failed == nil {
-		c.failed = c.guarded(c.run)
+	begun := len(c.Buf)
+	if c.err == nil {
+		c.err = c.Guard(c.runOrQueue)
 	}
-	if c.failed != nil {
-		c.b = c.b[:min(begun, len(c.b))] // the answers before are sent if the client has waited
-		c.fail(c.failed)
-		c.server.countFailure(c.failed)
+	if c.err != nil {
+		c.Buf = c.Buf[:min(begun, len(c.Buf))] // the answers before are sent if the client has waited
+		c.WriteError(c.err)
+		c.server.countFailure(c.err)
 	}
 }
 
-// run does the command, or has it wait for EXEC.
-func (c *call) run() error {
-	cmd, err := c.command()
+// runOrQueue does the command, or has it wait for EXEC.
+func (c *call) runOrQueue() error {
+	cmd, err := c.resolveCommand()
 	waits := c.client.transaction != nil
 	switch {
 	case err != nil && waits:
 		if c.IsUnsupported() { // it fails for itself, as a command that does not fit its key
-			return c.queue()
+			return c.queueCommand()
 		}
-		c.client.transaction.broken = true
+		c.client.transaction.aborted = true
 		return err
 	case err != nil:
 		return err
-	case waits && cmd.flags&noMulti == 0:
-		return c.queue()
+	case waits && cmd.Flags&NoMulti == 0:
+		return c.queueCommand()
 	}
-	return c.carryOut(cmd)
+	return c.routeCommand(cmd)
 }
 
-// command finds the command in the table, if the client may do it.
-func (c *call) command() (*command, error) {
+// resolveCommand finds the command in the table, if the client may do it.
+func (c *call) resolveCommand() (*Spec, error) {
 	cmd, err := c.Lookup()
 	switch {
 	case err != nil:
 		return nil, err
-	case cmd.flags&noAuth == 0 && !c.client.known:
-		return nil, c.client.stranger()
-	case !c.resp3 && c.client.listening() > 0 && !slices.Contains(whileListening, cmd.name):
-		return nil, failf("Can't execute '%s': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "+
-			"are allowed in this context", cmd.name)
+	case cmd.Flags&NoAuth == 0 && !c.client.authenticated:
+		return nil, c.client.unauthenticatedError()
+	case !c.RESP3 && c.client.subscriptionCount() > 0 && !slices.Contains(subscriberCommands, cmd.Name):
+		return nil, Errorf("Can't execute '%s': only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET "+
+			"are allowed in this context", cmd.Name)
 	}
 	return cmd, nil
 }
 
-// whileListening are the commands of a client of RESP2 that listens to channels: it could
+// subscriberCommands are the commands of a client of RESP2 that listens to channels: it could
 // not tell other answers from messages.
-var whileListening = []string{"subscribe", "unsubscribe", "psubscribe", "punsubscribe", "ping", "quit", "reset"}
+var subscriberCommands = []string{"subscribe", "unsubscribe", "psubscribe", "punsubscribe", "ping", "quit", "reset"}
 
-// carryOut does a command that may be done.
-func (c *call) carryOut(cmd *command) error {
-	if !c.entered {
-		if err := c.may(cmd, c.client.bucket); err != nil {
+// routeCommand does a command that may be done.
+func (c *call) routeCommand(cmd *Spec) error {
+	if !c.admitted {
+		if err := c.authorizeCommand(cmd, c.client.bucket); err != nil {
 			return err
 		}
 	}
-	if cmd.flags&(reads|writes) == 0 {
-		return cmd.run(&c.Call)
+	if cmd.Flags&(Reads|Writes) == 0 {
+		return cmd.Run(&c.Call)
 	}
-	if _, waits := cmd.wait.place(c.args); waits && !c.queued {
-		return c.wait(cmd)
+	if _, waits := cmd.Blocking.TimeoutPosition(c.Args); waits && !c.queued {
+		return c.runBlocking(cmd)
 	}
-	return c.admitted(func() error {
-		if cmd.flags&ordered != 0 && !c.homed() {
-			return c.homeless("lists and streams need")
+	return c.withAdmission(func() error {
+		if cmd.Flags&NeedsHome != 0 && !c.HasHomes() {
+			return c.noHomesError("lists and streams need")
 		}
-		if cmd.wait != nil {
-			return c.takeNow(cmd)
+		if cmd.Blocking != nil {
+			return c.runWithoutBlocking(cmd)
 		}
-		site, decided, err := c.decided(cmd)
+		site, decided, err := c.chooseHome(cmd)
 		if err != nil {
 			return err
 		}
 		if decided {
 			// A home with a full disk cannot take over the group, and reads must go on.
-			if err := c.atOwner(site); cmd.flags&(writes|decides) != 0 || !hasCode(err, kv.CodeDiskFull) {
+			if err := c.ForwardToHome(site); cmd.Flags&(Writes|RunsAtHome) != 0 || !HasCode(err, kv.CodeDiskFull) {
 				return err
 			}
 		}
-		return cmd.run(&c.Call)
+		return cmd.Run(&c.Call)
 	})
 }
 
-// admitted does what concerns keys, once there is room for a request.
-func (c *call) admitted(do func() error) error {
-	if c.entered { // with others, whose bucket is ready
+// withAdmission does what concerns keys, once there is room for a request.
+func (c *call) withAdmission(do func() error) error {
+	if c.admitted { // with others, whose bucket is ready
 		return do()
 	}
-	if err := c.server.enter(); err != nil {
+	if err := c.server.awaitAdmission(); err != nil {
 		return err
 	}
 	defer func() {
-		if !c.outside {
+		if !c.leftAdmission {
 			c.server.Leave()
 		}
 	}()
-	if err := c.client.ready(c.ctx); err != nil {
+	if err := c.client.ensureDatabase(c.Ctx); err != nil {
 		return err
 	}
 	return do()

@@ -16,7 +16,7 @@ import (
 func newTestCall(client *client, args ...[]byte) *call {
 	c := new(call)
 	c.init(client, args)
-	c.reply = new(reply)
+	c.Reply = new(Reply)
 	return c
 }
 
@@ -24,20 +24,20 @@ func newTestCall(client *client, args ...[]byte) *call {
 func TestHandlerPanicFailsOnlyTheCommand(t *testing.T) {
 	for name, run := range map[string]func(*Call) error{
 		"in the handler":     func(*Call) error { panic("no") },
-		"in a parallel part": func(c *Call) error { return c.each(2, func(*Call, int) error { panic(errors.New("no")) }) },
+		"in a parallel part": func(c *Call) error { return c.Parallel(2, func(*Call, int) error { panic(errors.New("no")) }) },
 	} {
-		s := newPanicServer(t, newTable([]family{{commands: []command{{name: "bad", arity: 1, run: run}}}}))
-		c := newTestCall(&client{server: s, known: true}, []byte("BAD"))
-		if c.answer(); !strings.HasPrefix(string(c.b), "-ERR the node failed") {
-			t.Errorf("panic %s: reply = %q, want an internal error", name, c.b)
+		s := newPanicServer(t, NewTable([]Family{{Commands: []Spec{{Name: "bad", Arity: 1, Run: run}}}}))
+		c := newTestCall(&client{server: s, authenticated: true}, []byte("BAD"))
+		if c.runAndReply(); !strings.HasPrefix(string(c.Buf), "-ERR the node failed") {
+			t.Errorf("panic %s: reply = %q, want an internal error", name, c.Buf)
 		}
 	}
 }
 
-func newPanicServer(t *testing.T, commands *table) *Server {
+func newPanicServer(t *testing.T, commands *Table) *Server {
 	t.Helper()
 	s := &Server{table: commands, env: Env{Table: commands, Log: zap.NewNop()}}
-	t.Cleanup(s.strands.close)
+	t.Cleanup(s.coroutines.Close)
 	return s
 }
 
@@ -45,11 +45,11 @@ func newPanicServer(t *testing.T, commands *table) *Server {
 func TestHandlerPanicInProcedure(t *testing.T) {
 	for name, run := range map[string]func(*Call) error{
 		"in the handler":     func(*Call) error { panic("no") },
-		"in a parallel part": func(c *Call) error { return c.each(2, func(*Call, int) error { panic(errors.New("no")) }) },
+		"in a parallel part": func(c *Call) error { return c.Parallel(2, func(*Call, int) error { panic(errors.New("no")) }) },
 	} {
-		commands := newTable([]family{{commands: []command{{name: "bad", arity: 1, run: run}}}})
+		commands := NewTable([]Family{{Commands: []Spec{{Name: "bad", Arity: 1, Run: run}}}})
 		r := NewExecutor(commands, lua.NewCache(), new(Lines), kv.NewClock(time.Now), zap.NewNop())
-		answer, failed, err := (&execution{Runner: r}).do(t.Context(), program{args: [][]byte{[]byte("BAD")}})
+		answer, failed, err := (&execution{Runner: r}).runCommand(t.Context(), Procedure{Args: [][]byte{[]byte("BAD")}})
 		if !failed || err != nil || !strings.HasPrefix(string(answer), "-ERR the node failed") {
 			t.Errorf("panic %s: got %q, failed=%v, error %v; want an internal error as the reply", name, answer, failed, err)
 		}

@@ -15,7 +15,7 @@
 // docs/redis.md come from it.
 //
 //	{
-//		name: "hget", syntax: "key field", arity: 3, flags: reads | fast, keys: oneKey, run: hget,
+//		name: "hget", syntax: "key field", arity: 3, flags: reads | fast, keys: OneKey, run: hget,
 //		summary: "Returns the value of a field.",
 //	},
 //
@@ -35,7 +35,7 @@
 //
 //	  - look and edit see to WRONGTYPE: a command works on its own kind if the key has it, and
 //	    fails only if the key has others alone.
-//	  - items.go has what hashes, sets and sorted sets share: lookUp, list, drawn, drop. Names
+//	  - items.go has what hashes, sets and sorted sets share: readItems, list, drawn, drop. Names
 //	    of items are kept otherwise than they are given: named sees to that.
 //	  - A handler returns errors. Those that clients know are in errors.go, failf makes
 //	    others, and errors of the cluster find their words by themselves. What was answered

@@ -5,44 +5,46 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 )
 
-var flushCommands = []command{
+var flushCommands = []Spec{
 	{
-		name: "flushall", syntax: "[ASYNC | SYNC]", arity: -1, flags: writes | scans | noScript, run: onConnection(flushAll),
-		summary: "Deletes all keys of all databases.", differs: goesThrough,
+		Name: "flushall", Syntax: "[ASYNC | SYNC]", Arity: -1, Flags: Writes | ScansKeys | NoScript, Run: onConnection(handleFlushAll),
+		Summary: "Deletes all keys of all databases.", Differs: ScansAllKeysNote,
 	},
 	{
-		name: "flushdb", syntax: "[ASYNC | SYNC]", arity: -1, flags: writes | scans, run: flushOne,
-		summary: "Deletes all keys of the database.", differs: goesThrough,
+		Name: "flushdb", Syntax: "[ASYNC | SYNC]", Arity: -1, Flags: Writes | ScansKeys, Run: handleFlushDB,
+		Summary: "Deletes all keys of the database.", Differs: ScansAllKeysNote,
 	},
 }
 
-func flushOne(c *Call) error {
+func handleFlushDB(c *Call) error {
 	if own, ok := c.Session.(*call); ok {
-		return own.flush(c.Bucket())
+		return own.flushBuckets(c.Bucket())
 	}
 	if err := checkFlushArgs(c); err != nil {
 		return err
 	}
-	c.ok()
-	return c.removeKeys(c.Bucket()) // the client's node has already checked the permission to write
+	c.WriteOK()
+	return c.DeleteAllKeys(c.Bucket()) // the client's node has already checked the permission to write
 }
 
-func flushAll(c *call) error { return c.flush(c.server.databases(c.server.Properties.Table())...) }
+func handleFlushAll(c *call) error {
+	return c.flushBuckets(c.server.allBuckets(c.server.Properties.Table())...)
+}
 
 func checkFlushArgs(c *Call) error {
-	if len(c.args) > 2 || len(c.args) == 2 && !c.is(1, "ASYNC") && !c.is(1, "SYNC") {
-		return errSyntax
+	if len(c.Args) > 2 || len(c.Args) == 2 && !c.IsOption(1, "ASYNC") && !c.IsOption(1, "SYNC") {
+		return ErrSyntax
 	}
 	return nil
 }
 
-// flush deletes all keys of the given buckets.
-func (c *call) flush(buckets ...string) error {
+// flushBuckets deletes all keys of the given buckets.
+func (c *call) flushBuckets(buckets ...string) error {
 	if err := checkFlushArgs(&c.Call); err != nil {
 		return err
 	}
 	for _, of := range buckets { // check all permissions before the first bucket is emptied
-		if err := c.allows(access.Write, of); err != nil {
+		if err := c.requireRole(access.Write, of); err != nil {
 			return err
 		}
 	}
@@ -50,10 +52,10 @@ func (c *call) flush(buckets ...string) error {
 		if e, known := c.server.Properties.Table().Get(of); !known || e.Policy() != bucket.LWW {
 			continue // no Redis command has ever written to this bucket
 		}
-		if err := c.emptyBucket(of); err != nil {
+		if err := c.EmptyBucket(of); err != nil {
 			return err
 		}
 	}
-	c.ok()
+	c.WriteOK()
 	return nil
 }

@@ -11,13 +11,13 @@ import (
 // FuzzMessages covers the formats in which nodes pass commands on to each other.
 func FuzzMessages(f *testing.F) {
 	wiretest.Fuzz(f,
-		wiretest.Of(decodeProgram, program.encode, program{resp3: true, args: [][]byte{[]byte("incr"), []byte("n")}}),
-		wiretest.Of(decodeClaim, claim.encode, claim{Ticket: waitqueue.Ticket{Node: 1, Number: 300}, since: 5}),
-		wiretest.Decoder(decodeAudience, audience{"b": {"news": 2}}.encode()),
-		wiretest.Decoder(func(b []byte) (stand, error) {
-			s, _ := decodeStand(b)
+		wiretest.Of(DecodeProcedure, Procedure.Encode, Procedure{RESP3: true, Args: [][]byte{[]byte("incr"), []byte("n")}}),
+		wiretest.Of(decodeClaim, Claim.Encode, Claim{Ticket: waitqueue.Ticket{Node: 1, Number: 300}, Since: 5}),
+		wiretest.Decoder(decodeSubscriberCounts, subscriberCounts{"b": {"news": 2}}.encode()),
+		wiretest.Decoder(func(b []byte) (WaitStatus, error) {
+			s, _ := DecodeWaitStatus(b)
 			return s, nil
-		}, stand{home: 1, visit: 2, since: 3, last: "1-1"}.encode()),
+		}, WaitStatus{Home: 1, Visit: 2, Since: 3, LastID: "1-1"}.encode()),
 	)
 }
 
@@ -28,8 +28,8 @@ func FuzzGlob(f *testing.F) {
 		f.Add([]byte(pattern), []byte("user:1"))
 	}
 	f.Fuzz(func(t *testing.T, pattern, name []byte) {
-		if match(pattern, name) && !bytes.HasPrefix(name, []byte(literal(pattern))) {
-			t.Fatalf("%q matches %q without the prefix %q", name, pattern, literal(pattern))
+		if Match(pattern, name) && !bytes.HasPrefix(name, []byte(LiteralPrefix(pattern))) {
+			t.Fatalf("%q matches %q without the prefix %q", name, pattern, LiteralPrefix(pattern))
 		}
 	})
 }

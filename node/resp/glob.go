@@ -9,28 +9,28 @@ const (
 	maxInnerPattern = 256
 )
 
-// checkPattern returns an error if matching the pattern could take too long.
-func checkPattern(pattern []byte) error {
+// CheckPattern returns an error if matching the pattern could take too long.
+func CheckPattern(pattern []byte) error {
 	if len(pattern) > maxPattern {
-		return failf("the pattern is too long: use at most %d bytes", maxPattern)
+		return Errorf("the pattern is too long: use at most %d bytes", maxPattern)
 	}
 	for first, more := true, true; more; first = false {
 		var part globPart
 		if part, pattern, more = cutGlobPart(pattern); more && !first && !part.plain && len(part.text) > maxInnerPattern {
-			return failf(`the pattern is too complex: between two stars, use at most %d bytes if they contain ?, [ or \`, maxInnerPattern)
+			return Errorf(`the pattern is too complex: between two stars, use at most %d bytes if they contain ?, [ or \`, maxInnerPattern)
 		}
 	}
 	return nil
 }
 
-// match reports whether a name matches a glob pattern of Redis: * stands for any bytes, ? for one byte, [a-c] for one of
-// these, [^a] for any other, and \ escapes the next character. See [checkPattern] for the cost.
-func match(pattern, name []byte) bool {
+// Match reports whether a name matches a glob pattern of Redis: * stands for any bytes, ? for one byte, [a-c] for one of
+// these, [^a] for any other, and \ escapes the next character. See [CheckPattern] for the cost.
+func Match(pattern, name []byte) bool {
 	for len(pattern) > 0 && pattern[0] != '*' {
 		if len(name) == 0 {
 			return false
 		}
-		width, ok := matchOne(pattern, name[0])
+		width, ok := matchElement(pattern, name[0])
 		if !ok {
 			return false
 		}
@@ -45,7 +45,7 @@ func match(pattern, name []byte) bool {
 		if !more {
 			return len(name) >= part.length && part.matchesStart(name[len(name)-part.length:])
 		}
-		at := part.index(name)
+		at := part.indexIn(name)
 		if at < 0 {
 			return false
 		}
@@ -65,7 +65,7 @@ func cutGlobPart(pattern []byte) (part globPart, rest []byte, found bool) {
 	end := 0
 	for part.plain = true; end < len(pattern) && pattern[end] != '*'; part.length++ {
 		c := pattern[end]
-		width, _ := matchOne(pattern[end:], 0)
+		width, _ := matchElement(pattern[end:], 0)
 		end, part.plain = end+width, part.plain && c != '?' && c != '[' && c != '\\'
 	}
 	part.text = pattern[:end]
@@ -76,7 +76,7 @@ func cutGlobPart(pattern []byte) (part globPart, rest []byte, found bool) {
 func (p globPart) matchesStart(name []byte) bool {
 	text := p.text
 	for _, b := range name[:p.length] {
-		width, ok := matchOne(text, b)
+		width, ok := matchElement(text, b)
 		if !ok {
 			return false
 		}
@@ -85,8 +85,8 @@ func (p globPart) matchesStart(name []byte) bool {
 	return true
 }
 
-// index returns the position of the part's first match in a name, or -1.
-func (p globPart) index(name []byte) int {
+// indexIn returns the position of the part's first match in a name, or -1.
+func (p globPart) indexIn(name []byte) int {
 	if p.plain {
 		return bytes.Index(name, p.text)
 	}
@@ -98,8 +98,8 @@ func (p globPart) index(name []byte) int {
 	return -1
 }
 
-// matchOne holds a byte against the beginning of a pattern, of which it returns the width.
-func matchOne(pattern []byte, b byte) (width int, ok bool) {
+// matchElement holds a byte against the beginning of a pattern, of which it returns the width.
+func matchElement(pattern []byte, b byte) (width int, ok bool) {
 	if len(pattern) == 0 {
 		return 0, false
 	}
@@ -135,8 +135,8 @@ func matchClass(pattern []byte, b byte) (width int, ok bool) {
 	return min(i+1, len(pattern)), ok != not
 }
 
-// literal is how all names begin that match a pattern.
-func literal(pattern []byte) string {
+// LiteralPrefix is how all names begin that match a pattern.
+func LiteralPrefix(pattern []byte) string {
 	var begin []byte
 	for i := 0; i < len(pattern); i++ {
 		switch pattern[i] {

@@ -32,14 +32,14 @@ func TestMatch(t *testing.T) {
 		{`a\`, `a\`, true},
 		{"a/b*", "a/b/c", true},
 	} {
-		if got := match([]byte(tt.pattern), []byte(tt.name)); got != tt.want {
+		if got := Match([]byte(tt.pattern), []byte(tt.name)); got != tt.want {
 			t.Errorf("%q, %q: %v", tt.pattern, tt.name, got)
 		}
-		if begin := literal([]byte(tt.pattern)); tt.want && !strings.HasPrefix(tt.name, begin) {
+		if begin := LiteralPrefix([]byte(tt.pattern)); tt.want && !strings.HasPrefix(tt.name, begin) {
 			t.Errorf("%q begins with %q", tt.pattern, begin)
 		}
 	}
-	if got := literal([]byte(`user:\*:*`)); got != "user:*:" {
+	if got := LiteralPrefix([]byte(`user:\*:*`)); got != "user:*:" {
 		t.Errorf("%q", got)
 	}
 }
@@ -54,7 +54,7 @@ func matchByDefinition(pattern, name []byte) bool {
 	case len(name) == 0:
 		return false
 	}
-	width, ok := matchOne(pattern, name[0])
+	width, ok := matchElement(pattern, name[0])
 	return ok && matchByDefinition(pattern[width:], name[1:])
 }
 
@@ -69,7 +69,7 @@ func TestMatchAgreesWithDefinition(t *testing.T) {
 	}
 	for range 200_000 {
 		pattern, name := word(`aaab***?[]^-\`), word("aaab*]")
-		if got := match(pattern, name); got != matchByDefinition(pattern, name) {
+		if got := Match(pattern, name); got != matchByDefinition(pattern, name) {
 			t.Fatalf("match(%q, %q) = %v", pattern, name, got)
 		}
 	}
@@ -78,7 +78,7 @@ func TestMatchAgreesWithDefinition(t *testing.T) {
 func TestCheckPatternAllowsLongPatternsThatAreCheap(t *testing.T) {
 	long := strings.Repeat("[ab]", 1000)
 	for _, pattern := range []string{long, long + "*", "*" + long, "*" + strings.Repeat("a", 4000) + "*"} {
-		if err := checkPattern([]byte(pattern)); err != nil {
+		if err := CheckPattern([]byte(pattern)); err != nil {
 			t.Errorf("%.20s: %v", pattern, err)
 		}
 	}

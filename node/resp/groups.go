@@ -9,12 +9,12 @@ import (
 // This file says where commands are done that concern several keys. Keys of one group have one
 // home, which does the command in one step.
 
-const errApart = failure("ERR these keys are not in one group, and so do not change in one step: use a database from 8 on, " +
+const errCrossGroup = Error("ERR these keys are not in one group, and so do not change in one step: use a database from 8 on, " +
 	"whose keys are all one group (redis://HOST:PORT/8), or give the keys one {tag} in their names")
 
-// common returns the key at whose home all the named keys can be changed in one step: the only one,
+// commonHomeKey returns the key at whose home all the named keys can be changed in one step: the only one,
 // or that of their group.
-func (c *client) common(names [][]byte) (kv.Key, error) {
+func (c *client) commonHomeKey(names [][]byte) (kv.Key, error) {
 	key := func(name []byte) kv.Key { return kv.Key{Bucket: c.bucket, Name: string(name)} }
 	site := key(names[0])
 	group, grouped := site.Group()
@@ -23,16 +23,16 @@ func (c *client) common(names [][]byte) (kv.Key, error) {
 			continue
 		}
 		if of, ok := key(name).Group(); !grouped || !ok || of != group {
-			return kv.Key{}, errApart
+			return kv.Key{}, errCrossGroup
 		}
 		site = group
 	}
 	return site, nil
 }
 
-// wide is common for what may also want other keys of the group.
-func (c *call) wide(names [][]byte) (kv.Key, error) {
-	site, err := c.client.common(names)
+// groupHomeKey is common for what may also want other keys of the group.
+func (c *call) groupHomeKey(names [][]byte) (kv.Key, error) {
+	site, err := c.client.commonHomeKey(names)
 	if group, ok := site.Group(); ok {
 		site = group
 	}
@@ -43,27 +43,27 @@ func (c *call) wide(names [][]byte) (kv.Key, error) {
 // might not end within the deadline of one request, so it reads each key separately.
 const maxAtomicRead = 10_000
 
-// decided returns the key at whose home the command is to be done, if one decides about it. Commands
+// chooseHome returns the key at whose home the command is to be done, if one decides about it. Commands
 // that read or write several keys are atomic if these are one group.
-func (c *call) decided(cmd *command) (site kv.Key, yes bool, err error) {
-	if cmd.keys == oneKey {
-		return c.key(1), cmd.flags&decides != 0 || c.readsWatched(), nil
+func (c *call) chooseHome(cmd *Spec) (site kv.Key, yes bool, err error) {
+	if cmd.Keys == OneKey {
+		return c.Key(1), cmd.Flags&RunsAtHome != 0 || c.readsWatched(), nil
 	}
 	names := c.keyNames(cmd)
-	if len(names) == 0 || cmd.flags&noScript != 0 {
+	if len(names) == 0 || cmd.Flags&NoScript != 0 {
 		return site, false, nil
 	}
-	site, err = c.client.common(names)
-	if cmd.flags&decides != 0 {
+	site, err = c.client.commonHomeKey(names)
+	if cmd.Flags&RunsAtHome != 0 {
 		return site, true, err
 	}
-	return site, err == nil && len(names) > 1 && (cmd.flags&writes != 0 || len(names) <= maxAtomicRead && c.homed()), nil
+	return site, err == nil && len(names) > 1 && (cmd.Flags&Writes != 0 || len(names) <= maxAtomicRead && c.HasHomes()), nil
 }
 
 // keyNames returns the words that are keys.
-func (c *call) keyNames(cmd *command) (names [][]byte) {
-	for _, at := range cmd.keys.in(c.args) {
-		names = append(names, c.args[at])
+func (c *call) keyNames(cmd *Spec) (names [][]byte) {
+	for _, at := range cmd.Keys.Positions(c.Args) {
+		names = append(names, c.Args[at])
 	}
 	return names
 }

@@ -5,253 +5,253 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-var hashCommands = []command{
+var HashCommands = []Spec{
 	{
-		name: "hdel", syntax: "key field [field ...]", arity: -3, flags: writes | fast, keys: oneKey,
-		run:     func(c *Call) error { return c.dropNamed(kv.ItemHash) },
-		summary: "Removes fields, and returns how many there were.",
+		Name: "hdel", Syntax: "key field [field ...]", Arity: -3, Flags: Writes | Fast, Keys: OneKey,
+		Run:     func(c *Call) error { return c.removeNamedItems(kv.ItemHash) },
+		Summary: "Removes fields, and returns how many there were.",
 	},
 	{
-		name: "hexists", syntax: "key field", arity: 3, flags: reads | fast, keys: oneKey, run: hexists,
-		summary: "Returns whether there is a field.",
+		Name: "hexists", Syntax: "key field", Arity: 3, Flags: Reads | Fast, Keys: OneKey, Run: handleHExists,
+		Summary: "Returns whether there is a field.",
 	},
 	{
-		name: "hget", syntax: "key field", arity: 3, flags: reads | fast, keys: oneKey, run: hget,
-		summary: "Returns the value of a field.",
+		Name: "hget", Syntax: "key field", Arity: 3, Flags: Reads | Fast, Keys: OneKey, Run: handleHGet,
+		Summary: "Returns the value of a field.",
 	},
 	{
-		name: "hgetall", syntax: "key", arity: 2, flags: reads, keys: oneKey, run: hgetall,
-		summary: "Returns all fields with their values.",
-		differs: inSteps,
+		Name: "hgetall", Syntax: "key", Arity: 2, Flags: Reads, Keys: OneKey, Run: handleHGetAll,
+		Summary: "Returns all fields with their values.",
+		Differs: notePaged,
 	},
 	{
-		name: "hincrby", syntax: "key field increment", arity: 4, flags: writes | fast, keys: oneKey, run: hincrby,
-		summary: "Adds to the whole number of a field.",
-		differs: wholeNumbers,
+		Name: "hincrby", Syntax: "key field increment", Arity: 4, Flags: Writes | Fast, Keys: OneKey, Run: handleHIncrBy,
+		Summary: "Adds to the whole number of a field.",
+		Differs: noteIntegerRange,
 	},
 	{
-		name: "hincrbyfloat", syntax: "key field increment", arity: 4, flags: writes | fast, keys: oneKey, run: hincrbyfloat,
-		summary: "Adds to the number of a field.",
-		differs: fractions,
+		Name: "hincrbyfloat", Syntax: "key field increment", Arity: 4, Flags: Writes | Fast, Keys: OneKey, Run: handleHIncrByFloat,
+		Summary: "Adds to the number of a field.",
+		Differs: noteFloats,
 	},
 	{
-		name: "hkeys", syntax: "key", arity: 2, flags: reads, keys: oneKey, run: hkeys,
-		summary: "Returns the names of all fields.", differs: inSteps,
+		Name: "hkeys", Syntax: "key", Arity: 2, Flags: Reads, Keys: OneKey, Run: handleHKeys,
+		Summary: "Returns the names of all fields.", Differs: notePaged,
 	},
 	{
-		name: "hlen", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey,
-		run:     func(c *Call) error { return c.size(kv.ItemHash) },
-		summary: "Returns how many fields there are.",
+		Name: "hlen", Syntax: "key", Arity: 2, Flags: Reads | Fast, Keys: OneKey,
+		Run:     func(c *Call) error { return c.writeItemCount(kv.ItemHash) },
+		Summary: "Returns how many fields there are.",
 	},
 	{
-		name: "hmget", syntax: "key field [field ...]", arity: -3, flags: reads | fast, keys: oneKey, run: hmget,
-		summary: "Returns the values of fields.",
+		Name: "hmget", Syntax: "key field [field ...]", Arity: -3, Flags: Reads | Fast, Keys: OneKey, Run: handleHMGet,
+		Summary: "Returns the values of fields.",
 	},
 	{
-		name: "hmset", syntax: "key field value [field value ...]", arity: -4, flags: writes | fast, keys: oneKey, run: hmset,
-		summary: "Sets fields.",
+		Name: "hmset", Syntax: "key field value [field value ...]", Arity: -4, Flags: Writes | Fast, Keys: OneKey, Run: handleHMSet,
+		Summary: "Sets fields.",
 	},
 	{
-		name: "hrandfield", syntax: "key [count [WITHVALUES]]", arity: -2, flags: reads, keys: oneKey, run: hrandfield,
-		summary: "Returns fields chosen at random.",
-		differs: readsNames,
+		Name: "hrandfield", Syntax: "key [count [WITHVALUES]]", Arity: -2, Flags: Reads, Keys: OneKey, Run: handleHRandField,
+		Summary: "Returns fields chosen at random.",
+		Differs: noteLinearTime,
 	},
 	{
-		name: "hscan", syntax: "key cursor [MATCH pattern] [COUNT count]", arity: -3, flags: reads, keys: oneKey, run: hscan,
-		summary: "Returns some fields, and a cursor for the next.",
+		Name: "hscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: Reads, Keys: OneKey, Run: handleHScan,
+		Summary: "Returns some fields, and a cursor for the next.",
 	},
 	{
-		name: "hset", syntax: "key field value [field value ...]", arity: -4, flags: writes | fast, keys: oneKey, run: hset,
-		summary: "Sets fields, and returns how many are new.",
+		Name: "hset", Syntax: "key field value [field value ...]", Arity: -4, Flags: Writes | Fast, Keys: OneKey, Run: handleHSet,
+		Summary: "Sets fields, and returns how many are new.",
 	},
 	{
-		name: "hsetnx", syntax: "key field value", arity: 4, flags: writes | fast | decides, keys: oneKey, run: hsetnx,
-		summary: "Sets a field that does not exist.",
+		Name: "hsetnx", Syntax: "key field value", Arity: 4, Flags: Writes | Fast | RunsAtHome, Keys: OneKey, Run: handleHSetNX,
+		Summary: "Sets a field that does not exist.",
 	},
 	{
-		name: "hstrlen", syntax: "key field", arity: 3, flags: reads | fast, keys: oneKey, run: hstrlen,
-		summary: "Returns the length of the value of a field.",
+		Name: "hstrlen", Syntax: "key field", Arity: 3, Flags: Reads | Fast, Keys: OneKey, Run: handleHStrLen,
+		Summary: "Returns the length of the value of a field.",
 	},
 	{
-		name: "hvals", syntax: "key", arity: 2, flags: reads, keys: oneKey, run: hvals,
-		summary: "Returns the values of all fields.", differs: inSteps,
+		Name: "hvals", Syntax: "key", Arity: 2, Flags: Reads, Keys: OneKey, Run: handleHVals,
+		Summary: "Returns the values of all fields.", Differs: notePaged,
 	},
 }
 
-// onField returns op as an operation on the field that the i-th word names.
-func (c *Call) onField(i int, op coordinator.Op) coordinator.Op {
-	return onItem(op, kv.ItemHash, c.word(i))
+// fieldOpAt returns op as an operation on the field that the i-th word names.
+func (c *Call) fieldOpAt(i int, op coordinator.Op) coordinator.Op {
+	return itemOp(op, kv.ItemHash, c.Text(i))
 }
 
-// fieldShown returns the field that the third word names.
-func (c *Call) fieldShown() (coordinator.Shown, error) {
-	found, err := c.lookUp(c.key(1), kv.ItemHash, c.args[2])
+// readField returns the field that the third word names.
+func (c *Call) readField() (coordinator.Shown, error) {
+	found, err := c.readItems(c.Key(1), kv.ItemHash, c.Args[2])
 	if err != nil {
 		return coordinator.Shown{}, err
 	}
 	return found[0], nil
 }
 
-func hexists(c *Call) error {
-	field, err := c.fieldShown()
-	c.yes(field.There)
+func handleHExists(c *Call) error {
+	field, err := c.readField()
+	c.WriteBool(field.There)
 	return err
 }
 
-func hget(c *Call) error {
-	field, err := c.fieldShown()
-	c.shown(field)
+func handleHGet(c *Call) error {
+	field, err := c.readField()
+	c.writeEntry(field)
 	return err
 }
 
-func hstrlen(c *Call) error {
-	field, err := c.fieldShown()
-	c.int(int64(len(field.Data)))
+func handleHStrLen(c *Call) error {
+	field, err := c.readField()
+	c.WriteInt(int64(len(field.Data)))
 	return err
 }
 
-func hmget(c *Call) error {
-	fields, err := c.lookUp(c.key(1), kv.ItemHash, c.args[2:]...)
+func handleHMGet(c *Call) error {
+	fields, err := c.readItems(c.Key(1), kv.ItemHash, c.Args[2:]...)
 	if err != nil {
 		return err
 	}
-	c.array(len(fields))
+	c.WriteArray(len(fields))
 	for _, f := range fields {
-		c.shown(f)
+		c.writeEntry(f)
 	}
 	return nil
 }
 
-func hgetall(c *Call) error {
-	fields, err := c.list(c.key(1), coordinator.Range{Kind: kv.ItemHash}, false)
+func handleHGetAll(c *Call) error {
+	fields, err := c.listItems(c.Key(1), coordinator.Range{Kind: kv.ItemHash}, false)
 	if err != nil {
 		return err
 	}
-	c.pairs(len(fields))
+	c.WriteMap(len(fields))
 	for _, f := range fields {
-		c.text(f.Name)
-		c.bulk(f.Data)
+		c.WriteText(f.Name)
+		c.WriteBulk(f.Data)
 	}
 	return nil
 }
 
-func hkeys(c *Call) error {
-	fields, err := c.list(c.key(1), coordinator.Range{Kind: kv.ItemHash}, true)
+func handleHKeys(c *Call) error {
+	fields, err := c.listItems(c.Key(1), coordinator.Range{Kind: kv.ItemHash}, true)
 	if err != nil {
 		return err
 	}
-	c.array(len(fields))
-	c.names(fields)
+	c.WriteArray(len(fields))
+	c.writeNames(fields)
 	return nil
 }
 
-func hvals(c *Call) error {
-	fields, err := c.list(c.key(1), coordinator.Range{Kind: kv.ItemHash}, false)
+func handleHVals(c *Call) error {
+	fields, err := c.listItems(c.Key(1), coordinator.Range{Kind: kv.ItemHash}, false)
 	if err != nil {
 		return err
 	}
-	c.array(len(fields))
+	c.WriteArray(len(fields))
 	for _, f := range fields {
-		c.bulk(f.Data)
+		c.WriteBulk(f.Data)
 	}
 	return nil
 }
 
-func hscan(c *Call) error {
+func handleHScan(c *Call) error {
 	return c.scanItems(kv.ItemHash, 2, func(f coordinator.Shown) {
-		c.text(f.Name)
-		c.bulk(f.Data)
+		c.WriteText(f.Name)
+		c.WriteBulk(f.Data)
 	})
 }
 
-func hrandfield(c *Call) error {
-	withValues := c.is(3, "WITHVALUES")
-	if len(c.args) > 4 || len(c.args) == 4 && !withValues {
-		return errSyntax
+func handleHRandField(c *Call) error {
+	withValues := c.IsOption(3, "WITHVALUES")
+	if len(c.Args) > 4 || len(c.Args) == 4 && !withValues {
+		return ErrSyntax
 	}
-	n, single, err := c.many()
+	n, single, err := c.ParseCount()
 	if err != nil {
 		return err
 	}
-	fields, err := c.drawn(kv.ItemHash, n, !withValues)
+	fields, err := c.sampleItems(kv.ItemHash, n, !withValues)
 	switch {
 	case err != nil:
 		return err
 	case single && len(fields) == 0:
-		c.null()
+		c.WriteNull()
 	case single:
-		c.text(fields[0].Name)
+		c.WriteText(fields[0].Name)
 	case withValues:
-		c.couples(len(fields), func(i int) {
-			c.text(fields[i].Name)
-			c.bulk(fields[i].Data)
+		c.WritePairs(len(fields), func(i int) {
+			c.WriteText(fields[i].Name)
+			c.WriteBulk(fields[i].Data)
 		})
 	default:
-		c.array(len(fields))
-		c.drawnNames(fields)
+		c.WriteArray(len(fields))
+		c.writeSampleNames(fields)
 	}
 	return nil
 }
 
 // setFields sets those that the words name, and returns how many are new.
 func (c *Call) setFields() (int64, error) {
-	if len(c.args)%2 != 0 {
-		return 0, wrongArity(lower(c.args[0]))
+	if len(c.Args)%2 != 0 {
+		return 0, WrongArity(Lower(c.Args[0]))
 	}
-	set := newLastOfEach(len(c.args)/2 - 1)
-	for i := 2; i < len(c.args); i += 2 {
-		set.add(c.onField(i, coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(i + 1)}))
+	set := newOpSet(len(c.Args)/2 - 1)
+	for i := 2; i < len(c.Args); i += 2 {
+		set.putOp(c.fieldOpAt(i, coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(i + 1)}))
 	}
-	done, err := c.edit(c.key(1), set.ops...)
-	return int64(len(done) - count(done)), err
+	done, err := c.Apply(c.Key(1), set.ops...)
+	return int64(len(done) - countExisting(done)), err
 }
 
-func hset(c *Call) error {
-	if done, err := c.runBulkAtHome(2); done {
+func handleHSet(c *Call) error {
+	if done, err := c.ForwardIfLarge(2); done {
 		return err
 	}
 	created, err := c.setFields()
-	c.int(created)
+	c.WriteInt(created)
 	return err
 }
 
-func hmset(c *Call) error {
-	if done, err := c.runBulkAtHome(2); done {
+func handleHMSet(c *Call) error {
+	if done, err := c.ForwardIfLarge(2); done {
 		return err
 	}
 	_, err := c.setFields()
-	c.ok()
+	c.WriteOK()
 	return err
 }
 
-func hsetnx(c *Call) error {
-	op := c.onField(2, coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(3), Exclusive: true})
-	_, err := c.edit(c.key(1), op)
+func handleHSetNX(c *Call) error {
+	op := c.fieldOpAt(2, coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(3), Exclusive: true})
+	_, err := c.Apply(c.Key(1), op)
 	written := err == nil
-	if hasCode(err, kv.CodePrecondition) {
+	if HasCode(err, kv.CodePrecondition) {
 		err = nil
 	}
-	c.yes(written)
+	c.WriteBool(written)
 	return err
 }
 
 const (
-	errFieldNotInteger = failure("ERR hash value is not an integer")
-	errFieldNotFloat   = failure("ERR hash value is not a float")
+	errFieldNotInteger = Error("ERR hash value is not an integer")
+	errFieldNotFloat   = Error("ERR hash value is not a float")
 )
 
-func hincrby(c *Call) error {
-	by, err := c.integer(3)
+func handleHIncrBy(c *Call) error {
+	by, err := c.Int(3)
 	if err != nil {
 		return err
 	}
-	return c.addTo(c.onField(2, coordinator.Op{Amount: kv.Number{Whole: by}, Whole: true}), errFieldNotInteger)
+	return c.incrementAndReply(c.fieldOpAt(2, coordinator.Op{Amount: kv.Number{Whole: by}, Whole: true}), errFieldNotInteger)
 }
 
-func hincrbyfloat(c *Call) error {
-	by, err := c.fraction(3)
+func handleHIncrByFloat(c *Call) error {
+	by, err := c.FiniteFloat(3)
 	if err != nil {
 		return err
 	}
-	return c.addTo(c.onField(2, coordinator.Op{Amount: kv.NumberOf(by)}), errFieldNotFloat)
+	return c.incrementAndReply(c.fieldOpAt(2, coordinator.Op{Amount: kv.NumberOf(by)}), errFieldNotFloat)
 }

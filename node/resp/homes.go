@@ -12,9 +12,9 @@ import (
 
 // This file says which databases have keys with homes.
 
-// homeless is the error for what needs homes where there are none.
-func (c *call) homeless(what string) error {
-	return failf("%s keys with homes: an admin gives them to this database, for good, by starling bucket set %s --home",
+// noHomesError is the error for what needs homes where there are none.
+func (c *call) noHomesError(what string) error {
+	return Errorf("%s keys with homes: an admin gives them to this database, for good, by starling bucket set %s --home",
 		what, c.client.bucket)
 }
 
@@ -22,32 +22,32 @@ func (c *call) homeless(what string) error {
 // speaks against homes; empty: nothing does.
 func (s Settings) Homeless(t bucket.Table) map[string]string {
 	all := make(map[string]string)
-	for _, name := range s.databases(t) {
+	for _, name := range s.allBuckets(t) {
 		if e, known := t.Get(name); known && !e.Deleted && !e.Homed {
-			all[name] = s.againstHomes(name, e.Properties)
+			all[name] = s.obstacleToHomes(name, e.Properties)
 		}
 	}
 	return all
 }
 
-func (s Settings) againstHomes(name string, p bucket.Properties) string {
-	if s.N != 0 && s.N != s.otherwise.N && p.N == 0 {
+func (s Settings) obstacleToHomes(name string, p bucket.Properties) string {
+	if s.N != 0 && s.N != s.defaults.N && p.N == 0 {
 		return fmt.Sprintf("redis-n=%d is not known to other ports: starling bucket set %s --n %d first", s.N, name, s.N)
 	}
 	if p.W == "" {
-		p.W = cmp.Or(s.W, s.otherwise.W).String()
+		p.W = cmp.Or(s.W, s.defaults.W).String()
 	}
-	err := s.otherwise.CheckHome(p)
+	err := s.defaults.CheckHome(p)
 	if e, ok := errors.AsType[*kv.Error](err); ok {
 		return e.Message
 	}
 	return ""
 }
 
-// writesHomed is the count of the port's writes in a bucket with homes: a quorum if the settings ask
+// writeQuorumWithHomes is the count of the port's writes in a bucket with homes: a quorum if the settings ask
 // for less.
-func (s Settings) writesHomed(e *bucket.Entry) coordinator.Count {
-	if s.W != (coordinator.Count{}) && s.otherwise.CheckHome(bucket.Properties{N: e.N, W: s.W.String()}) != nil {
+func (s Settings) writeQuorumWithHomes(e *bucket.Entry) coordinator.Count {
+	if s.W != (coordinator.Count{}) && s.defaults.CheckHome(bucket.Properties{N: e.N, W: s.W.String()}) != nil {
 		return coordinator.Quorum
 	}
 	return s.W

@@ -11,12 +11,12 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 )
 
-// known are the properties of buckets, as a node knows them.
-type known bucket.Table
+// fixedBuckets are the properties of buckets, as a node knows them.
+type fixedBuckets bucket.Table
 
-func (k known) Table() bucket.Table { return bucket.Table(k) }
+func (k fixedBuckets) Table() bucket.Table { return bucket.Table(k) }
 
-func (known) Put(context.Context, string, bucket.Change) ([]string, error) { return nil, nil }
+func (fixedBuckets) Put(context.Context, string, bucket.Change) ([]string, error) { return nil, nil }
 
 func tableWith(t *testing.T, name string, c bucket.Change) bucket.Table {
 	t.Helper()
@@ -29,7 +29,7 @@ func tableWith(t *testing.T, name string, c bucket.Change) bucket.Table {
 }
 
 // Properties of the bucket go before settings of the port, and homes before both.
-func TestOptionsOfADatabase(t *testing.T) {
+func TestDatabaseOptions(t *testing.T) {
 	two, all, one := quorum.Exactly(2), coordinator.All, coordinator.One
 	wAll, nR := bucket.Properties{W: "all"}, bucket.Properties{N: 3, R: "2"}
 	for name, c := range map[string]struct {
@@ -49,8 +49,8 @@ func TestOptionsOfADatabase(t *testing.T) {
 		if err != nil {
 			t.Fatal(name, err)
 		}
-		s := New(Options{Settings: settings, Properties: known(tableWith(t, "redis-0", c.of))})
-		if got := (&call{server: s, client: &client{bucket: "redis-0"}}).options(); got != c.want {
+		s := New(Options{Settings: settings, Properties: fixedBuckets(tableWith(t, "redis-0", c.of))})
+		if got := (&call{server: s, client: &client{bucket: "redis-0"}}).Options(); got != c.want {
 			t.Errorf("%s: %+v, want %+v", name, got, c.want)
 		}
 	}

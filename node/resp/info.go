@@ -11,105 +11,105 @@ import (
 	"time"
 )
 
-// helpSub is the subcommand that lists the others.
-func helpSub() command {
-	return command{name: "help", arity: 2, run: help, summary: "Lists the subcommands."}
+// HelpSubcommand is the subcommand that lists the others.
+func HelpSubcommand() Spec {
+	return Spec{Name: "help", Arity: 2, Run: handleHelp, Summary: "Lists the subcommands."}
 }
 
-var serverCommands = []command{
+var serverCommands = []Spec{
 	{
-		name: "acl", arity: -2, summary: "Is about access.",
-		subs: []command{
-			{name: "cat", syntax: "[category]", arity: -2, run: listCategory, summary: "Lists groups of commands, or the commands of a group."},
-			{name: "whoami", arity: 2, run: whoAmI, summary: "Returns who the client is."},
-			helpSub(),
+		Name: "acl", Arity: -2, Summary: "Is about access.",
+		Subcommands: []Spec{
+			{Name: "cat", Syntax: "[category]", Arity: -2, Run: HandleACLCat, Summary: "Lists groups of commands, or the commands of a group."},
+			{Name: "whoami", Arity: 2, Run: handleACLWhoAmI, Summary: "Returns who the client is."},
+			HelpSubcommand(),
 		},
 	},
 	IntrospectionCommand,
 	{
-		name: "config", arity: -2, summary: "Is about settings.",
-		subs: []command{
-			{name: "get", syntax: "parameter [parameter ...]", arity: -3, flags: noScript, run: onConnection(getConfig), summary: "Returns settings."},
-			{name: "resetstat", arity: 2, flags: noScript, run: accept, summary: "Does nothing: counters are in the metrics."},
+		Name: "config", Arity: -2, Summary: "Is about settings.",
+		Subcommands: []Spec{
+			{Name: "get", Syntax: "parameter [parameter ...]", Arity: -3, Flags: NoScript, Run: onConnection(handleConfigGet), Summary: "Returns settings."},
+			{Name: "resetstat", Arity: 2, Flags: NoScript, Run: replyOK, Summary: "Does nothing: counters are in the metrics."},
 			{
-				name: "set", syntax: "parameter value [parameter value ...]", arity: -4, flags: noScript, run: onConnection(setConfig),
-				summary: "Accepts the sizes of encodings, which mean nothing here.",
+				Name: "set", Syntax: "parameter value [parameter value ...]", Arity: -4, Flags: NoScript, Run: onConnection(handleConfigSet),
+				Summary: "Accepts the sizes of encodings, which mean nothing here.",
 			},
-			helpSub(),
+			HelpSubcommand(),
 		},
 	},
 	{
-		name: "function", arity: -2, summary: "Is about functions, of which there are none.",
-		subs: []command{
-			{name: "flush", syntax: "[ASYNC | SYNC]", arity: -2, flags: noScript, run: accept, summary: "Does nothing: there are none."},
-			{name: "list", arity: -2, flags: noScript, run: nothing, summary: "Returns none."},
-			helpSub(),
+		Name: "function", Arity: -2, Summary: "Is about functions, of which there are none.",
+		Subcommands: []Spec{
+			{Name: "flush", Syntax: "[ASYNC | SYNC]", Arity: -2, Flags: NoScript, Run: replyOK, Summary: "Does nothing: there are none."},
+			{Name: "list", Arity: -2, Flags: NoScript, Run: replyEmptyArray, Summary: "Returns none."},
+			HelpSubcommand(),
 		},
 	},
 	{
-		name: "info", syntax: "[section [section ...]]", arity: -1, run: onConnection(info),
-		summary: "Describes the node.", differs: "At most 1000 keys of each database are counted.",
+		Name: "info", Syntax: "[section [section ...]]", Arity: -1, Run: onConnection(handleInfo),
+		Summary: "Describes the node.", Differs: "At most 1000 keys of each database are counted.",
 	},
 	MemoryCommand,
 	{
-		name: "module", arity: -2, summary: "Is about modules, of which there are none.",
-		subs: []command{{name: "list", arity: 2, flags: noScript, run: nothing, summary: "Returns none."}, helpSub()},
+		Name: "module", Arity: -2, Summary: "Is about modules, of which there are none.",
+		Subcommands: []Spec{{Name: "list", Arity: 2, Flags: NoScript, Run: replyEmptyArray, Summary: "Returns none."}, HelpSubcommand()},
 	},
 	ObjectCommand,
 	{
-		name: "role", arity: 1, flags: fast | noScript, run: tellRole,
-		summary: "Returns that the node takes writes.",
+		Name: "role", Arity: 1, Flags: Fast | NoScript, Run: handleRole,
+		Summary: "Returns that the node takes writes.",
 	},
 	{
-		name: "time", arity: 1, flags: fast, run: tellTime,
-		summary: "Returns the time of the node.",
+		Name: "time", Arity: 1, Flags: Fast, Run: handleTime,
+		Summary: "Returns the time of the node.",
 	},
 	{
-		name: "wait", syntax: "numreplicas timeout", arity: 3, flags: noScript, run: onConnection(wait),
-		summary: "Returns how many nodes beyond the first have confirmed the last write.",
-		differs: "The command does not wait: a write is answered once `redis-w` nodes have it.",
+		Name: "wait", Syntax: "numreplicas timeout", Arity: 3, Flags: NoScript, Run: onConnection(handleWait),
+		Summary: "Returns how many nodes beyond the first have confirmed the last write.",
+		Differs: "The command does not wait: a write is answered once `redis-w` nodes have it.",
 	},
 }
 
-func nothing(c *Call) error {
-	c.array(0)
+func replyEmptyArray(c *Call) error {
+	c.WriteArray(0)
 	return nil
 }
 
-func whoAmI(c *Call) error {
-	c.text("default")
+func handleACLWhoAmI(c *Call) error {
+	c.WriteText("default")
 	return nil
 }
 
-// tellRole answers what a Redis without replicas does: clients of sentinels go by it.
-func tellRole(c *Call) error {
-	c.array(3)
-	c.text("master")
-	c.int(0)
-	c.array(0)
+// handleRole answers what a Redis without replicas does: clients of sentinels go by it.
+func handleRole(c *Call) error {
+	c.WriteArray(3)
+	c.WriteText("master")
+	c.WriteInt(0)
+	c.WriteArray(0)
 	return nil
 }
 
-func tellTime(c *Call) error {
+func handleTime(c *Call) error {
 	now := time.Now()
-	c.texts([]string{strconv.FormatInt(now.Unix(), 10), strconv.Itoa(now.Nanosecond() / 1000)})
+	c.WriteTexts([]string{strconv.FormatInt(now.Unix(), 10), strconv.Itoa(now.Nanosecond() / 1000)})
 	return nil
 }
 
-func wait(c *call) error {
+func handleWait(c *call) error {
 	for i := 1; i < 3; i++ {
-		if n, err := c.integer(i); err != nil {
+		if n, err := c.Int(i); err != nil {
 			return err
 		} else if n < 0 {
-			return failf("timeout is negative")
+			return Errorf("timeout is negative")
 		}
 	}
-	c.int(int64(max(0, c.client.confirmed.Load()-1)))
+	c.WriteInt(int64(max(0, c.client.lastAcks.Load()-1)))
 	return nil
 }
 
-// settings are those that clients of Redis ask for.
-func (c *call) settings() [][2]string {
+// configValues are those that clients of Redis ask for.
+func (c *call) configValues() [][2]string {
 	return [][2]string{
 		{"appendonly", "yes"},
 		{"databases", strconv.Itoa(len(c.server.Buckets))},
@@ -128,36 +128,36 @@ func (c *call) settings() [][2]string {
 	}
 }
 
-func getConfig(c *call) error {
-	found := slices.DeleteFunc(c.settings(), func(s [2]string) bool {
-		return !slices.ContainsFunc(c.args[2:], func(pattern []byte) bool { return match(bytes.ToLower(pattern), []byte(s[0])) })
+func handleConfigGet(c *call) error {
+	found := slices.DeleteFunc(c.configValues(), func(s [2]string) bool {
+		return !slices.ContainsFunc(c.Args[2:], func(pattern []byte) bool { return Match(bytes.ToLower(pattern), []byte(s[0])) })
 	})
-	c.pairs(len(found))
+	c.WriteMap(len(found))
 	for _, s := range found {
-		c.text(s[0])
-		c.text(s[1])
+		c.WriteText(s[0])
+		c.WriteText(s[1])
 	}
 	return nil
 }
 
-func setConfig(c *call) error {
-	for i := 2; i < len(c.args); i += 2 {
-		name := strings.ToLower(c.word(i))
-		if i+1 == len(c.args) {
-			return wrongArity("config|set")
+func handleConfigSet(c *call) error {
+	for i := 2; i < len(c.Args); i += 2 {
+		name := strings.ToLower(c.Text(i))
+		if i+1 == len(c.Args) {
+			return WrongArity("config|set")
 		}
 		if name == "notify-keyspace-events" { // who listens is told
 			continue
 		}
 		if !strings.Contains(name, "-max-") || strings.HasPrefix(name, "proto-") {
-			return failf("CONFIG SET failed (possibly related to argument '%.128s') - settings are given to starling serve: see its --help", name)
+			return Errorf("CONFIG SET failed (possibly related to argument '%.128s') - settings are given to starling serve: see its --help", name)
 		}
 	}
-	c.ok()
+	c.WriteOK()
 	return nil
 }
 
-func info(c *call) error {
+func handleInfo(c *call) error {
 	sections := []struct {
 		name string
 		text func() string
@@ -165,7 +165,7 @@ func info(c *call) error {
 		{"Server", c.infoServer},
 		{"Clients", func() string {
 			return fmt.Sprintf("connected_clients:%d\nmaxclients:%d\nblocked_clients:%d\n",
-				len(c.server.all()), c.server.Connections, c.server.Waits.count())
+				len(c.server.sortedClients()), c.server.Connections, c.server.Waits.countBlocked())
 		}},
 		{"Memory", infoMemory},
 		{"Persistence", func() string { return "loading:0\naof_enabled:1\n" }},
@@ -179,14 +179,14 @@ func info(c *call) error {
 	}
 	var out strings.Builder
 	for _, s := range sections {
-		wanted := len(c.args) == 1 || slices.ContainsFunc(c.args[1:], func(a []byte) bool {
-			return slices.Contains([]string{strings.ToLower(s.name), "all", "default", "everything"}, lower(a))
+		wanted := len(c.Args) == 1 || slices.ContainsFunc(c.Args[1:], func(a []byte) bool {
+			return slices.Contains([]string{strings.ToLower(s.name), "all", "default", "everything"}, Lower(a))
 		})
 		if wanted {
 			fmt.Fprintf(&out, "# %s\n%s\n", s.name, s.text())
 		}
 	}
-	c.verbatim(strings.ReplaceAll(out.String(), "\n", "\r\n"))
+	c.WriteVerbatim(strings.ReplaceAll(out.String(), "\n", "\r\n"))
 	return nil
 }
 
@@ -207,11 +207,11 @@ func infoMemory() string {
 
 func (c *call) infoKeys() string {
 	var out strings.Builder
-	for db, of := range c.server.databases(c.server.Properties.Table()) {
+	for db, of := range c.server.allBuckets(c.server.Properties.Table()) {
 		if _, known := c.server.Properties.Table().Get(of); !known || !c.client.visitor.Sees(of) {
 			continue
 		}
-		page, err := c.page(of, nil, "", mostScan)
+		page, err := c.ListKeys(of, nil, "", MaxScanCount)
 		if err == nil && len(page.Keys) > 0 {
 			fmt.Fprintf(&out, "db%d:keys=%d,expires=0,avg_ttl=0\n", db, len(page.Keys))
 		}
@@ -219,18 +219,18 @@ func (c *call) infoKeys() string {
 	return out.String()
 }
 
-// overhead is about what the cluster keeps of a value beside it, in bytes.
-const overhead = 64
+// recordOverhead is about what the cluster keeps of a value beside it, in bytes.
+const recordOverhead = 64
 
-// longestEmbedded is up to which length a Redis keeps a string with its key.
-const longestEmbedded = 44
+// maxEmbeddedLength is up to which length a Redis keeps a string with its key.
+const maxEmbeddedLength = 44
 
-func encodingOf(value []byte) string {
+func stringEncoding(value []byte) string {
 	n, err := strconv.ParseInt(string(value), 10, 64)
 	switch {
 	case err == nil && strconv.FormatInt(n, 10) == string(value):
 		return "int"
-	case len(value) <= longestEmbedded:
+	case len(value) <= maxEmbeddedLength:
 		return "embstr"
 	}
 	return "raw"

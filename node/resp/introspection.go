@@ -7,96 +7,96 @@ import (
 	"strings"
 )
 
-func describeAll(c *Call) error {
-	names := c.Env.Table.names()
-	c.array(len(names))
+func handleCommand(c *Call) error {
+	names := c.Env.Table.sortedNames()
+	c.WriteArray(len(names))
 	for _, n := range names {
-		c.describe(c.Env.Table.byName[n], n)
+		c.writeCommandInfo(c.Env.Table.byName[n], n)
 	}
 	return nil
 }
 
-func describeSome(c *Call) error {
-	if len(c.args) == 2 {
-		return describeAll(c)
+func handleCommandInfo(c *Call) error {
+	if len(c.Args) == 2 {
+		return handleCommand(c)
 	}
-	c.array(len(c.args) - 2)
-	for _, name := range c.args[2:] {
-		begun := len(c.b)
-		if cmd := c.Env.Table.byName[lower(name)]; cmd != nil {
-			c.describe(cmd, cmd.name)
+	c.WriteArray(len(c.Args) - 2)
+	for _, name := range c.Args[2:] {
+		begun := len(c.Buf)
+		if cmd := c.Env.Table.byName[Lower(name)]; cmd != nil {
+			c.writeCommandInfo(cmd, cmd.Name)
 		} else {
-			c.nullArray()
+			c.WriteNullArray()
 		}
-		if err := c.Reserve(len(c.b) - begun); err != nil { // one may be named often
+		if err := c.Reserve(len(c.Buf) - begun); err != nil { // one may be named often
 			return err
 		}
 	}
 	return nil
 }
 
-// describe answers what COMMAND INFO does of a command. Names of subcommands are joined
+// writeCommandInfo answers what COMMAND INFO does of a command. Names of subcommands are joined
 // to that of their parent.
-func (c *Call) describe(cmd *command, name string) {
-	c.array(10)
-	c.text(name)
-	c.int(int64(cmd.arity))
+func (c *Call) writeCommandInfo(cmd *Spec, name string) {
+	c.WriteArray(10)
+	c.WriteText(name)
+	c.WriteInt(int64(cmd.Arity))
 	var is []string
 	for _, f := range flagNames {
-		if cmd.flags&f.flag != 0 {
+		if cmd.Flags&f.flag != 0 {
 			is = append(is, f.name)
 		}
 	}
-	if cmd.wait != nil {
+	if cmd.Blocking != nil {
 		is = append(is, "blocking")
 	}
-	if cmd.keys.counted > 0 {
+	if cmd.Keys.CountAt > 0 {
 		is = append(is, "movablekeys")
 	}
-	c.statuses(is)
-	c.int(int64(cmd.keys.first))
-	c.int(int64(cmd.keys.last))
-	c.int(int64(cmd.keys.step))
-	c.statuses(c.Env.Table.categories(cmd, name))
-	c.array(0)
-	c.array(0)
-	c.array(len(cmd.subs))
-	for i := range cmd.subs {
-		c.describe(&cmd.subs[i], name+"|"+cmd.subs[i].name)
+	c.writeStatusSet(is)
+	c.WriteInt(int64(cmd.Keys.First))
+	c.WriteInt(int64(cmd.Keys.Last))
+	c.WriteInt(int64(cmd.Keys.Step))
+	c.writeStatusSet(c.Env.Table.aclCategories(cmd, name))
+	c.WriteArray(0)
+	c.WriteArray(0)
+	c.WriteArray(len(cmd.Subcommands))
+	for i := range cmd.Subcommands {
+		c.writeCommandInfo(&cmd.Subcommands[i], name+"|"+cmd.Subcommands[i].Name)
 	}
 }
 
-func (c *Call) statuses(list []string) {
-	c.set(len(list))
+func (c *Call) writeStatusSet(list []string) {
+	c.WriteSet(len(list))
 	for _, s := range list {
-		c.status(s)
+		c.WriteStatus(s)
 	}
 }
 
-// categoryOf are the groups of [families] that access lists name otherwise.
-var categoryOf = map[string]string{"generic": "keyspace", "sorted-set": "sortedset", "transactions": "transaction", "server": "connection"}
+// categoryByFamily are the groups of [commandFamilies] that access lists name otherwise.
+var categoryByFamily = map[string]string{"generic": "keyspace", "sorted-set": "sortedset", "transactions": "transaction", "server": "connection"}
 
-// categories are the groups by which access lists name a command.
-func (t *table) categories(cmd *command, name string) []string {
+// aclCategories are the groups by which access lists name a command.
+func (t *Table) aclCategories(cmd *Spec, name string) []string {
 	parent, _, _ := strings.Cut(name, "|")
-	group := t.group[parent]
-	list := []string{"@" + cmp.Or(categoryOf[group], group), "@slow"}
-	if cmd.flags&fast != 0 {
+	group := t.familyOf[parent]
+	list := []string{"@" + cmp.Or(categoryByFamily[group], group), "@slow"}
+	if cmd.Flags&Fast != 0 {
 		list[1] = "@fast"
 	}
-	if cmd.flags&admin != 0 {
+	if cmd.Flags&Admin != 0 {
 		list = append(list, "@admin", "@dangerous")
 	}
-	if cmd.flags&scans != 0 && (cmd.flags&writes != 0 || cmd.name == "keys") { // it may take long, or leave nothing
+	if cmd.Flags&ScansKeys != 0 && (cmd.Flags&Writes != 0 || cmd.Name == "keys") { // it may take long, or leave nothing
 		list = append(list, "@dangerous")
 	}
-	if cmd.flags&reads != 0 {
+	if cmd.Flags&Reads != 0 {
 		list = append(list, "@read")
 	}
-	if cmd.flags&writes != 0 {
+	if cmd.Flags&Writes != 0 {
 		list = append(list, "@write")
 	}
-	if cmd.wait != nil {
+	if cmd.Blocking != nil {
 		list = append(list, "@blocking")
 	}
 	return list
@@ -105,145 +105,145 @@ func (t *table) categories(cmd *command, name string) []string {
 // emptyCategories are those of a Redis that have no command here.
 var emptyCategories = []string{"list", "bitmap", "hyperloglog", "geo", "stream"}
 
-// listCategory answers ACL CAT.
-func listCategory(c *Call) error {
-	if len(c.args) > 3 {
-		return wrongArity("acl|cat")
+// HandleACLCat answers ACL CAT.
+func HandleACLCat(c *Call) error {
+	if len(c.Args) > 3 {
+		return WrongArity("acl|cat")
 	}
 	members := map[string][]string{}
-	add := func(cmd *command, name string) {
-		for _, of := range c.Env.Table.categories(cmd, name) {
+	add := func(cmd *Spec, name string) {
+		for _, of := range c.Env.Table.aclCategories(cmd, name) {
 			members[of[1:]] = append(members[of[1:]], name)
 		}
 	}
-	for _, name := range c.Env.Table.names() {
+	for _, name := range c.Env.Table.sortedNames() {
 		cmd := c.Env.Table.byName[name]
-		if len(cmd.subs) == 0 {
+		if len(cmd.Subcommands) == 0 {
 			add(cmd, name)
 		}
-		for i := range cmd.subs {
-			add(&cmd.subs[i], name+"|"+cmd.subs[i].name)
+		for i := range cmd.Subcommands {
+			add(&cmd.Subcommands[i], name+"|"+cmd.Subcommands[i].Name)
 		}
 	}
-	if len(c.args) == 2 {
-		c.texts(slices.Sorted(maps.Keys(members)))
+	if len(c.Args) == 2 {
+		c.WriteTexts(slices.Sorted(maps.Keys(members)))
 		return nil
 	}
-	of := members[lower(c.args[2])]
-	if of == nil && !slices.Contains(emptyCategories, lower(c.args[2])) {
-		return failf("Unknown category '%.128s'", c.args[2])
+	of := members[Lower(c.Args[2])]
+	if of == nil && !slices.Contains(emptyCategories, Lower(c.Args[2])) {
+		return Errorf("Unknown category '%.128s'", c.Args[2])
 	}
-	c.texts(of)
+	c.WriteTexts(of)
 	return nil
 }
 
-func countCommands(c *Call) error {
-	c.int(int64(len(c.Env.Table.byName)))
+func handleCommandCount(c *Call) error {
+	c.WriteInt(int64(len(c.Env.Table.byName)))
 	return nil
 }
 
-func nameCommands(c *Call) error {
+func handleCommandList(c *Call) error {
 	wanted := func(string) bool { return true }
 	switch {
-	case len(c.args) == 2:
-	case len(c.args) != 5 || !c.is(2, "FILTERBY"):
-		return errSyntax
-	case c.is(3, "PATTERN"):
-		wanted = func(name string) bool { return match(c.args[4], []byte(name)) }
-	case c.is(3, "ACLCAT"):
-		of := "@" + lower(c.args[4])
+	case len(c.Args) == 2:
+	case len(c.Args) != 5 || !c.IsOption(2, "FILTERBY"):
+		return ErrSyntax
+	case c.IsOption(3, "PATTERN"):
+		wanted = func(name string) bool { return Match(c.Args[4], []byte(name)) }
+	case c.IsOption(3, "ACLCAT"):
+		of := "@" + Lower(c.Args[4])
 		wanted = func(name string) bool {
-			return slices.Contains(c.Env.Table.categories(c.Env.Table.byName[name], name), of)
+			return slices.Contains(c.Env.Table.aclCategories(c.Env.Table.byName[name], name), of)
 		}
-	case c.is(3, "MODULE"):
+	case c.IsOption(3, "MODULE"):
 		wanted = func(string) bool { return false }
 	default:
-		return errSyntax
+		return ErrSyntax
 	}
-	c.texts(slices.DeleteFunc(c.Env.Table.names(), func(name string) bool { return !wanted(name) }))
+	c.WriteTexts(slices.DeleteFunc(c.Env.Table.sortedNames(), func(name string) bool { return !wanted(name) }))
 	return nil
 }
 
-func document(c *Call) error {
-	names := c.Env.Table.names()
-	if len(c.args) > 2 {
+func handleCommandDocs(c *Call) error {
+	names := c.Env.Table.sortedNames()
+	if len(c.Args) > 2 {
 		names = nil
-		for i := 2; i < len(c.args); i++ {
-			if c.Env.Table.byName[lower(c.args[i])] != nil {
-				names = append(names, lower(c.args[i]))
+		for i := 2; i < len(c.Args); i++ {
+			if c.Env.Table.byName[Lower(c.Args[i])] != nil {
+				names = append(names, Lower(c.Args[i]))
 			}
 		}
 	}
-	c.pairs(len(names))
+	c.WriteMap(len(names))
 	for _, n := range names {
-		begun := len(c.b)
-		c.text(n)
-		c.document(c.Env.Table.byName[n], n)
-		if err := c.Reserve(len(c.b) - begun); err != nil {
+		begun := len(c.Buf)
+		c.WriteText(n)
+		c.writeCommandDocs(c.Env.Table.byName[n], n)
+		if err := c.Reserve(len(c.Buf) - begun); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// document answers what COMMAND DOCS does of a command: redis-cli shows it while somebody
+// writeCommandDocs answers what COMMAND DOCS does of a command: redis-cli shows it while somebody
 // types.
-func (c *Call) document(cmd *command, name string) {
+func (c *Call) writeCommandDocs(cmd *Spec, name string) {
 	parent, _, _ := strings.Cut(name, "|")
-	words := arguments(cmd.syntax)
+	words := splitSyntax(cmd.Syntax)
 	parts := 2
 	if len(words) > 0 {
 		parts++
 	}
-	if len(cmd.subs) > 0 {
+	if len(cmd.Subcommands) > 0 {
 		parts++
 	}
-	c.pairs(parts)
-	c.text("summary")
-	c.text(strings.TrimSuffix(cmd.summary, "."))
-	c.text("group")
-	c.text(c.Env.Table.group[parent])
+	c.WriteMap(parts)
+	c.WriteText("summary")
+	c.WriteText(strings.TrimSuffix(cmd.Summary, "."))
+	c.WriteText("group")
+	c.WriteText(c.Env.Table.familyOf[parent])
 	if len(words) > 0 {
-		c.text("arguments")
-		c.array(len(words))
+		c.WriteText("arguments")
+		c.WriteArray(len(words))
 		for _, w := range words {
-			c.argument(w)
+			c.writeArgumentDocs(w)
 		}
 	}
-	if len(cmd.subs) > 0 {
-		c.text("subcommands")
-		c.pairs(len(cmd.subs))
-		for i := range cmd.subs {
-			full := name + "|" + cmd.subs[i].name
-			c.text(full)
-			c.document(&cmd.subs[i], full)
+	if len(cmd.Subcommands) > 0 {
+		c.WriteText("subcommands")
+		c.WriteMap(len(cmd.Subcommands))
+		for i := range cmd.Subcommands {
+			full := name + "|" + cmd.Subcommands[i].Name
+			c.WriteText(full)
+			c.writeCommandDocs(&cmd.Subcommands[i], full)
 		}
 	}
 }
 
-func (c *Call) argument(word string) {
+func (c *Call) writeArgumentDocs(word string) {
 	inner, optional := strings.CutPrefix(word, "[")
 	if optional {
 		inner = strings.TrimSuffix(inner, "]")
-		c.pairs(4)
+		c.WriteMap(4)
 	} else {
-		c.pairs(3)
+		c.WriteMap(3)
 	}
-	c.text("name")
-	c.text(inner)
-	c.text("type")
-	c.text("string")
-	c.text("display_text")
-	c.text(inner)
+	c.WriteText("name")
+	c.WriteText(inner)
+	c.WriteText("type")
+	c.WriteText("string")
+	c.WriteText("display_text")
+	c.WriteText(inner)
 	if optional {
-		c.text("flags")
-		c.array(1)
-		c.status("optional")
+		c.WriteText("flags")
+		c.WriteArray(1)
+		c.WriteStatus("optional")
 	}
 }
 
-// arguments parts a syntax into its words; what is in brackets is one.
-func arguments(syntax string) (words []string) {
+// splitSyntax parts a syntax into its words; what is in brackets is one.
+func splitSyntax(syntax string) (words []string) {
 	depth, from := 0, 0
 	for i, r := range syntax + " " {
 		switch {
@@ -261,22 +261,22 @@ func arguments(syntax string) (words []string) {
 	return words
 }
 
-func keysOf(c *Call) error {
-	args := c.args[2:]
-	cmd := c.Env.Table.find(args)
+func handleCommandGetKeys(c *Call) error {
+	args := c.Args[2:]
+	cmd := c.Env.Table.Find(args)
 	if cmd == nil {
-		return failf("Invalid command specified")
+		return Errorf("Invalid command specified")
 	}
-	if !cmd.takes(len(args)) {
-		return failf("Invalid number of arguments specified for command")
+	if !cmd.AcceptsArgCount(len(args)) {
+		return Errorf("Invalid number of arguments specified for command")
 	}
-	at := cmd.keys.in(args)
+	at := cmd.Keys.Positions(args)
 	if len(at) == 0 {
-		return failf("The command has no key arguments")
+		return Errorf("The command has no key arguments")
 	}
-	c.array(len(at))
+	c.WriteArray(len(at))
 	for _, i := range at {
-		c.bulk(args[i])
+		c.WriteBulk(args[i])
 	}
 	return nil
 }

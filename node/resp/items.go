@@ -16,77 +16,77 @@ import (
 
 // What is other than with a single Redis.
 const (
-	inSteps      = "Items are sorted by name. More than 1000 are read in steps, between which clients may write."
-	readsNames   = "The time grows with the number of items."
-	wholeNumbers = "Whole numbers go to 2^59 either way."
-	fractions    = "Fractions are 64-bit floats: 1.1 and 2.2 make 3.3000000000000003."
+	notePaged        = "Items are sorted by name. More than 1000 are read in steps, between which clients may write."
+	noteLinearTime   = "The time grows with the number of items."
+	noteIntegerRange = "Whole numbers go to 2^59 either way."
+	noteFloats       = "Fractions are 64-bit floats: 1.1 and 2.2 make 3.3000000000000003."
 )
 
-// named names an item of a client.
-func named(kind kv.ItemKind, name string) coordinator.Item {
-	return coordinator.Item{Kind: kind, Name: kv.StoredName(kept(name))}
+// storedItem names an item of a client.
+func storedItem(kind kv.ItemKind, name string) coordinator.Item {
+	return coordinator.Item{Kind: kind, Name: kv.StoredName(escapeName(name))}
 }
 
-// onItem returns op as an operation on an item of a client.
-func onItem(op coordinator.Op, kind kv.ItemKind, name string) coordinator.Op {
-	return op.Named(kind, kept(name))
+// itemOp returns op as an operation on an item of a client.
+func itemOp(op coordinator.Op, kind kv.ItemKind, name string) coordinator.Op {
+	return op.Named(kind, escapeName(name))
 }
 
-// addMember returns the operation that adds a member to a set.
-func addMember(name string) coordinator.Op {
-	return onItem(coordinator.Op{Verb: coordinator.VerbSet}, kv.ItemSet, name)
+// addMemberOp returns the operation that adds a member to a set.
+func addMemberOp(name string) coordinator.Op {
+	return itemOp(coordinator.Op{Verb: coordinator.VerbSet}, kv.ItemSet, name)
 }
 
-// kept is the name under which an item is kept: never an empty one, in the same order. Names
+// escapeName is the name under which an item is kept: never an empty one, in the same order. Names
 // of nothing but NUL have one more.
-func kept(name string) string {
+func escapeName(name string) string {
 	if strings.Trim(name, "\x00") == "" {
 		return name + "\x00"
 	}
 	return name
 }
 
-// given is the name that the client gave to an item that is kept.
-func given(name string) string {
+// unescapeName is the name that the client gave to an item that is kept.
+func unescapeName(name string) string {
 	if strings.Trim(name, "\x00") == "" {
 		return strings.TrimSuffix(name, "\x00")
 	}
 	return name
 }
 
-// renamed returns items by the names that the client gave them. A draft may give the same items again, so they are
+// withClientNames returns items by the names that the client gave them. A draft may give the same items again, so they are
 // copied.
-func renamed(items []coordinator.Shown) []coordinator.Shown {
-	if !slices.ContainsFunc(items, func(i coordinator.Shown) bool { return isLong(i.Name) || given(i.Name) != i.Name }) {
+func withClientNames(items []coordinator.Shown) []coordinator.Shown {
+	if !slices.ContainsFunc(items, func(i coordinator.Shown) bool { return isLongName(i.Name) || unescapeName(i.Name) != i.Name }) {
 		return items
 	}
 	items = slices.Clone(items)
 	for i := range items {
-		items[i].Name, items[i].NameTail = given(kv.FullName(items[i].Name, items[i].NameTail)), ""
+		items[i].Name, items[i].NameTail = unescapeName(kv.FullName(items[i].Name, items[i].NameTail)), ""
 	}
 	return items
 }
 
-// lookUp returns the items that words name, in their order.
-func (c *Call) lookUp(key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordinator.Shown, error) {
+// readItems returns the items that words name, in their order.
+func (c *Call) readItems(key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordinator.Shown, error) {
 	found := make([]coordinator.Shown, len(names))
 	items, at := make([]coordinator.Item, 0, len(names)), make([]int, 0, len(names))
 	repeats := findRepeats(names)
 	for i, name := range names {
 		if _, repeated := repeats[i]; !repeated && c.mayExist(name) {
-			items, at = append(items, named(kind, string(name))), append(at, i)
+			items, at = append(items, storedItem(kind, string(name))), append(at, i)
 		}
 	}
 	if len(items) == 0 {
-		return found, c.suits(key, kind)
+		return found, c.checkType(key, kind)
 	}
 	for some := range slices.Chunk(items, coordinator.MaxOps) {
-		got, err := c.look(coordinator.Look{Key: key, Items: some}, kind)
+		got, err := c.Read(coordinator.Look{Key: key, Items: some}, kind)
 		if err != nil {
 			return nil, err
 		}
-		for i, item := range renamed(got.Items) {
-			if found[at[i]] = item; isLong(some[i].Name) { // its tail was not read
+		for i, item := range withClientNames(got.Items) {
+			if found[at[i]] = item; isLongName(some[i].Name) { // its tail was not read
 				found[at[i]].Name = string(names[at[i]])
 			}
 		}
@@ -121,107 +121,107 @@ func findRepeats(names [][]byte) map[int]int {
 	return repeats
 }
 
-// suits returns an error if other kinds alone stand under a key.
-func (c *Call) suits(key kv.Key, kind kv.ItemKind) error {
-	kinds, err := c.data().Stands(c.ctx, c.options(), key)
+// checkType returns an error if other kinds alone stand under a key.
+func (c *Call) checkType(key kv.Key, kind kv.ItemKind) error {
+	kinds, err := c.Store().Stands(c.Ctx, c.Options(), key)
 	if err == nil && len(kinds) > 0 && !slices.Contains(kinds, kind) {
-		err = errWrongType
+		err = ErrWrongType
 	}
 	return err
 }
 
-// size answers how many items of a kind stand under the key of the call.
-func (c *Call) size(kind kv.ItemKind) error {
-	n, err := c.data().Count(c.ctx, c.options(), c.key(1), kind)
+// writeItemCount answers how many items of a kind stand under the key of the call.
+func (c *Call) writeItemCount(kind kv.ItemKind) error {
+	n, err := c.Store().Count(c.Ctx, c.Options(), c.Key(1), kind)
 	if err == nil && n == 0 {
-		err = c.suits(c.key(1), kind)
+		err = c.checkType(c.Key(1), kind)
 	}
-	c.int(int64(n))
+	c.WriteInt(int64(n))
 	return err
 }
 
-// shownBytes is about what an item takes, apart from its name and value.
-const shownBytes = 128
+// itemOverhead is about what an item takes, apart from its name and value.
+const itemOverhead = 128
 
-// sizeOf is about what items take: what was read, and the answer.
-func sizeOf(items []coordinator.Shown) (size int) {
+// itemsMemory is about what items take: what was read, and the answer.
+func itemsMemory(items []coordinator.Shown) (size int) {
 	for i := range items {
-		size += shownBytes + 2*(len(items[i].Name)+len(items[i].NameTail)+len(items[i].Data))
+		size += itemOverhead + 2*(len(items[i].Name)+len(items[i].NameTail)+len(items[i].Data))
 	}
 	return size
 }
 
-// list returns the first items of a range: as many as its limit says, all if that is 0. It
+// listItems returns the first items of a range: as many as its limit says, all if that is 0. It
 // reads them page by page. Large values may be left out.
-func (c *Call) list(key kv.Key, r coordinator.Range, noValues bool) (all []coordinator.Shown, err error) {
+func (c *Call) listItems(key kv.Key, r coordinator.Range, noValues bool) (all []coordinator.Shown, err error) {
 	most := r.Limit
 	for {
 		r.Limit = coordinator.MaxRange
 		if most > 0 {
 			r.Limit = min(r.Limit, most-len(all))
 		}
-		got, err := c.look(coordinator.Look{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
+		got, err := c.Read(coordinator.Look{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
 		if err != nil {
 			return nil, err
 		}
 		page := got.Pages[0]
-		if err := c.Reserve(sizeOf(page.Items)); err != nil {
+		if err := c.Reserve(itemsMemory(page.Items)); err != nil {
 			return nil, err
 		}
-		all = append(all, renamed(page.Items)...)
+		all = append(all, withClientNames(page.Items)...)
 		if r.From = page.Next; r.From == "" || len(all) == most {
 			break
 		}
 	}
-	if slices.ContainsFunc(all, func(i coordinator.Shown) bool { return isLong(i.Name) }) { // see longnames.go
+	if slices.ContainsFunc(all, func(i coordinator.Shown) bool { return isLongName(i.Name) }) { // see longnames.go
 		slices.SortFunc(all, func(a, b coordinator.Shown) int { return strings.Compare(a.Name, b.Name) })
 	}
 	return all, nil
 }
 
-// maxDrawn bounds how many items are chosen at random with repetitions.
-const maxDrawn = 1 << 20
+// maxSampleSize bounds how many items are chosen at random with repetitions.
+const maxSampleSize = 1 << 20
 
-// many reads the third word, which says how many items are meant. Without it that is one,
+// ParseCount reads the third word, which says how many items are meant. Without it that is one,
 // which is answered by itself.
-func (c *Call) many() (n int64, single bool, err error) {
-	if len(c.args) == 2 {
+func (c *Call) ParseCount() (n int64, single bool, err error) {
+	if len(c.Args) == 2 {
 		return 1, true, nil
 	}
-	n, err = c.integer(2)
+	n, err = c.Int(2)
 	return n, false, err
 }
 
-const errNotPositive = failure("ERR value is out of range, must be positive")
+const errNotPositive = Error("ERR value is out of range, must be positive")
 
-// taken is many for commands that remove items.
-func (c *Call) taken() (n int64, single bool, err error) {
-	if len(c.args) > 3 {
-		return 0, false, errSyntax
+// ParsePopCount is many for commands that remove items.
+func (c *Call) ParsePopCount() (n int64, single bool, err error) {
+	if len(c.Args) > 3 {
+		return 0, false, ErrSyntax
 	}
-	if n, single, err = c.many(); err != nil || n < 0 {
+	if n, single, err = c.ParseCount(); err != nil || n < 0 {
 		err = errNotPositive
 	}
 	return n, single, err
 }
 
-// drawn chooses items at random: see draw. Few of many are not chosen from the list of all.
-func (c *Call) drawn(kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Shown, error) {
-	if n > -maxPicked && n <= maxPicked {
-		size, err := c.data().Count(c.ctx, c.options(), c.key(1), kind)
+// sampleItems chooses items at random: see draw. Few of many are not chosen from the list of all.
+func (c *Call) sampleItems(kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Shown, error) {
+	if n > -maxRemoteSample && n <= maxRemoteSample {
+		size, err := c.Store().Count(c.Ctx, c.Options(), c.Key(1), kind)
 		if err != nil {
 			return nil, err
 		}
-		if size > 10*maxPicked {
-			items, err := c.picked(kind, n)
+		if size > 10*maxRemoteSample {
+			items, err := c.sampleAtReplicas(kind, n)
 			return pointersTo(items), err
 		}
 	}
-	all, err := c.list(c.key(1), coordinator.Range{Kind: kind}, noValues)
+	all, err := c.listItems(c.Key(1), coordinator.Range{Kind: kind}, noValues)
 	if err != nil {
 		return nil, err
 	}
-	items, err := draw(pointersTo(all), n)
+	items, err := sampleSlice(pointersTo(all), n)
 	if err == nil && n < 0 { // the answer may have one many times
 		size := 0
 		for i := range items {
@@ -241,38 +241,38 @@ func pointersTo(items []coordinator.Shown) []*coordinator.Shown {
 	return pointers
 }
 
-// drawnNames replies with the names of items that were chosen at random.
-func (c *Call) drawnNames(items []*coordinator.Shown) {
+// writeSampleNames replies with the names of items that were chosen at random.
+func (c *Call) writeSampleNames(items []*coordinator.Shown) {
 	for _, item := range items {
-		c.text(item.Name)
+		c.WriteText(item.Name)
 	}
 }
 
-// maxPicked is how many items are picked one by one at most.
-const maxPicked = 100
+// maxRemoteSample is how many items are picked one by one at most.
+const maxRemoteSample = 100
 
-// picked has the owners choose items of a large collection, and looks them up. There are
+// sampleAtReplicas has the owners choose items of a large collection, and looks them up. There are
 // fewer if it is emptied meanwhile.
-func (c *Call) picked(kind kv.ItemKind, n int64) (items []coordinator.Shown, err error) {
+func (c *Call) sampleAtReplicas(kind kv.ItemKind, n int64) (items []coordinator.Shown, err error) {
 	want, met := int(max(n, -n)), map[string]bool{}
-	for tries := 0; len(items) < want && tries < maxPicked; tries++ {
-		ranges := make([]coordinator.Range, min(want-len(items), picksAtOnce))
+	for tries := 0; len(items) < want && tries < maxRemoteSample; tries++ {
+		ranges := make([]coordinator.Range, min(want-len(items), samplesPerRequest))
 		for i := range ranges {
 			ranges[i] = coordinator.Range{Kind: kind, Any: 1 + rand.Uint32N(math.MaxUint32), Limit: 1}
 		}
-		got, err := c.look(coordinator.Look{Key: c.key(1), Ranges: ranges, NoValues: true}, kind)
+		got, err := c.Read(coordinator.Look{Key: c.Key(1), Ranges: ranges, NoValues: true}, kind)
 		if err != nil {
 			return nil, err
 		}
 		var names [][]byte
 		for _, page := range got.Pages {
-			for _, item := range renamed(page.Items) {
+			for _, item := range withClientNames(page.Items) {
 				if n < 0 || !met[item.Name] {
 					names, met[item.Name] = append(names, []byte(item.Name)), true
 				}
 			}
 		}
-		found, err := c.lookUp(c.key(1), kind, names...)
+		found, err := c.readItems(c.Key(1), kind, names...)
 		if err != nil {
 			return nil, err
 		}
@@ -281,15 +281,15 @@ func (c *Call) picked(kind kv.ItemKind, n int64) (items []coordinator.Shown, err
 	return items, nil
 }
 
-// picksAtOnce is how many ranges are looked at together.
-const picksAtOnce = 8
+// samplesPerRequest is how many ranges are looked at together.
+const samplesPerRequest = 8
 
-// draw chooses items at random: so many different ones, or, if count is negative, as many
+// sampleSlice chooses items at random: so many different ones, or, if count is negative, as many
 // that may repeat.
-func draw[T any](all []T, count int64) ([]T, error) {
+func sampleSlice[T any](all []T, count int64) ([]T, error) {
 	switch {
-	case count < -maxDrawn:
-		return nil, failf("value is out of range: at most %d at once", maxDrawn)
+	case count < -maxSampleSize:
+		return nil, Errorf("value is out of range: at most %d at once", maxSampleSize)
 	case len(all) == 0:
 		return nil, nil
 	case count < 0:
@@ -307,89 +307,89 @@ func draw[T any](all []T, count int64) ([]T, error) {
 	return all[:n], nil
 }
 
-// drop removes items, and returns how many were there.
-func (c *Call) drop(key kv.Key, kind kv.ItemKind, names ...string) (int, error) {
+// removeItems removes items, and returns how many were there.
+func (c *Call) removeItems(key kv.Key, kind kv.ItemKind, names ...string) (int, error) {
 	ops := make([]coordinator.Op, 0, len(names))
 	for _, name := range names {
-		ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: named(kind, name)})
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: storedItem(kind, name)})
 	}
-	done, err := c.edit(key, ops...)
-	return count(done), err
+	done, err := c.Apply(key, ops...)
+	return countExisting(done), err
 }
 
-// dropNamed removes the items that the words from the third on name, and answers how many
+// removeNamedItems removes the items that the words from the third on name, and answers how many
 // were there.
-func (c *Call) dropNamed(kind kv.ItemKind) error {
-	if done, err := c.runBulkAtHome(1); done {
+func (c *Call) removeNamedItems(kind kv.ItemKind) error {
+	if done, err := c.ForwardIfLarge(1); done {
 		return err
 	}
 	var names []string
-	for _, name := range c.args[2:] {
+	for _, name := range c.Args[2:] {
 		if c.mayExist(name) {
 			names = append(names, string(name))
 		}
 	}
 	slices.Sort(names)
-	gone, err := c.drop(c.key(1), kind, slices.Compact(names)...)
+	gone, err := c.removeItems(c.Key(1), kind, slices.Compact(names)...)
 	if err != nil {
 		return err
 	}
-	c.int(int64(gone))
+	c.WriteInt(int64(gone))
 	return nil
 }
 
 // scanItems answers a page of items, each by one or two values.
 func (c *Call) scanItems(kind kv.ItemKind, values int, show func(coordinator.Shown)) error {
-	s, err := c.scanning(3)
+	s, err := c.parseScanOptions(3)
 	if err != nil {
 		return err
 	}
-	r := within(literal(s.pattern))
+	r := prefixRange(LiteralPrefix(s.pattern))
 	r.Kind, r.Limit = kind, min(s.count, coordinator.MaxRange)
-	items, next, err := c.scanned(r, values == 1)
+	items, next, err := c.scanItemPage(r, values == 1)
 	if err != nil {
 		return err
 	}
 	if s.pattern != nil {
-		items = slices.DeleteFunc(items, func(i coordinator.Shown) bool { return !match(s.pattern, []byte(i.Name)) })
+		items = slices.DeleteFunc(items, func(i coordinator.Shown) bool { return !Match(s.pattern, []byte(i.Name)) })
 	}
-	c.array(2)
-	c.text(strconv.FormatUint(next, 10))
-	c.array(values * len(items))
+	c.WriteArray(2)
+	c.WriteText(strconv.FormatUint(next, 10))
+	c.WriteArray(values * len(items))
 	for _, item := range items {
 		show(item)
 	}
 	return nil
 }
 
-// scanned returns what a cursor, the third word, has next of a range, and the cursor for
+// scanItemPage returns what a cursor, the third word, has next of a range, and the cursor for
 // what follows. Cursors are for clients: a script is shown all at once.
-func (c *Call) scanned(r coordinator.Range, noValues bool) (items []coordinator.Shown, next uint64, err error) {
-	key := c.key(1)
+func (c *Call) scanItemPage(r coordinator.Range, noValues bool) (items []coordinator.Shown, next uint64, err error) {
+	key := c.Key(1)
 	of := key.Bucket + "\x00" + r.Kind.String() + "\x00" + key.Name
-	from, err := c.behind(2, of)
+	from, err := c.loadCursor(2, of)
 	if err != nil {
 		return nil, 0, err
 	}
 	if c.InProcedure {
 		r.Limit = 0
-		items, err = c.list(key, r, noValues)
+		items, err = c.listItems(key, r, noValues)
 		return items, 0, err
 	}
 	r.From = max(r.From, from)
-	got, err := c.look(coordinator.Look{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
+	got, err := c.Read(coordinator.Look{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
 	if err == nil {
-		err = c.Reserve(sizeOf(got.Pages[0].Items))
+		err = c.Reserve(itemsMemory(got.Pages[0].Items))
 	}
 	if err != nil {
 		return nil, 0, err
 	}
-	next, err = c.cursor(of, got.Pages[0].Next)
-	return renamed(got.Pages[0].Items), next, err
+	next, err = c.saveCursor(of, got.Pages[0].Next)
+	return withClientNames(got.Pages[0].Items), next, err
 }
 
-// within is the range of names that begin with a text.
-func within(prefix string) coordinator.Range {
+// prefixRange is the range of names that begin with a text.
+func prefixRange(prefix string) coordinator.Range {
 	prefix = prefix[:min(len(prefix), kv.MaxItemBytes)]
 	end := []byte(prefix)
 	for len(end) > 0 && end[len(end)-1] == 0xff {
@@ -401,15 +401,15 @@ func within(prefix string) coordinator.Range {
 	return coordinator.Range{From: prefix, To: string(end)}
 }
 
-// names answers those of items.
-func (c *Call) names(items []coordinator.Shown) {
+// writeNames answers those of items.
+func (c *Call) writeNames(items []coordinator.Shown) {
 	for i := range items {
-		c.text(items[i].Name)
+		c.WriteText(items[i].Name)
 	}
 }
 
-// count returns how many of the items that were changed had been there.
-func count(done []coordinator.OpDone) (was int) {
+// countExisting returns how many of the items that were changed had been there.
+func countExisting(done []coordinator.OpDone) (was int) {
 	for _, d := range done {
 		if d.Was {
 			was++
@@ -418,24 +418,24 @@ func count(done []coordinator.OpDone) (was int) {
 	return was
 }
 
-// lastOfEach gathers operations. The last one on an item takes the place of those before:
+// opSet gathers operations. The last one on an item takes the place of those before:
 // an edit names each item once.
-type lastOfEach struct {
-	ops []coordinator.Op
-	at  map[coordinator.Item]int
+type opSet struct {
+	ops   []coordinator.Op
+	index map[coordinator.Item]int
 }
 
-// newLastOfEach returns one with room for n operations.
-func newLastOfEach(n int) lastOfEach { return lastOfEach{ops: make([]coordinator.Op, 0, n)} }
+// newOpSet returns one with room for n operations.
+func newOpSet(n int) opSet { return opSet{ops: make([]coordinator.Op, 0, n)} }
 
-func (l *lastOfEach) add(op coordinator.Op) {
-	if i, again := l.at[op.Item]; again {
+func (l *opSet) putOp(op coordinator.Op) {
+	if i, again := l.index[op.Item]; again {
 		l.ops[i] = op
 		return
 	}
-	if l.at == nil {
-		l.at = map[coordinator.Item]int{}
+	if l.index == nil {
+		l.index = map[coordinator.Item]int{}
 	}
-	l.at[op.Item] = len(l.ops)
+	l.index[op.Item] = len(l.ops)
 	l.ops = append(l.ops, op)
 }

@@ -9,84 +9,84 @@ import (
 )
 
 const (
-	goesThrough = "The command reads all keys of the database."
-	latestYear  = "Keys expire in the year 6429 at the latest."
+	ScansAllKeysNote = "The command reads all keys of the database."
+	noteMaxExpiry    = "Keys expire in the year 6429 at the latest."
 )
 
-var keyCommands = []command{
+var KeyCommands = []Spec{
 	{
-		name: "dbsize", arity: 1, flags: reads | scans, run: countKeys,
-		summary: "Counts the keys.", differs: goesThrough,
+		Name: "dbsize", Arity: 1, Flags: Reads | ScansKeys, Run: handleDBSize,
+		Summary: "Counts the keys.", Differs: ScansAllKeysNote,
 	},
 	{
-		name: "del", syntax: "key [key ...]", arity: -2, flags: writes, keys: allKeys, run: del,
-		summary: "Deletes keys, with all that stands under them.",
+		Name: "del", Syntax: "key [key ...]", Arity: -2, Flags: Writes, Keys: AllKeys, Run: handleDel,
+		Summary: "Deletes keys, with all that stands under them.",
 	},
 	{
-		name: "exists", syntax: "key [key ...]", arity: -2, flags: reads | fast, keys: allKeys, run: exists,
-		summary: "Counts those of the keys that exist.",
+		Name: "exists", Syntax: "key [key ...]", Arity: -2, Flags: Reads | Fast, Keys: AllKeys, Run: handleExists,
+		Summary: "Counts those of the keys that exist.",
 	},
-	expiring("expire", "seconds", "EX", "Lets a key end after some time."),
-	expiring("expireat", "unix-time-seconds", "EXAT", "Lets a key end at a time."),
+	expireCommand("expire", "seconds", "EX", "Lets a key end after some time."),
+	expireCommand("expireat", "unix-time-seconds", "EXAT", "Lets a key end at a time."),
 	{
-		name: "expiretime", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey, run: tellEnd(1000, true),
-		summary: "Returns when a key ends, in Unix seconds.", differs: latestYear,
-	},
-	{
-		name: "keys", syntax: "pattern", arity: 2, flags: reads | scans, run: listKeys,
-		summary: "Lists the keys that match a pattern.",
+		Name: "expiretime", Syntax: "key", Arity: 2, Flags: Reads | Fast, Keys: OneKey, Run: ttlHandler(1000, true),
+		Summary: "Returns when a key ends, in Unix seconds.", Differs: noteMaxExpiry,
 	},
 	{
-		name: "persist", syntax: "key", arity: 2, flags: writes | fast | decides, keys: oneKey, run: persist,
-		summary: "Takes the end of a key away.",
-	},
-	expiring("pexpire", "milliseconds", "PX", "Lets a key end after some time."),
-	expiring("pexpireat", "unix-time-milliseconds", "PXAT", "Lets a key end at a time."),
-	{
-		name: "pexpiretime", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey, run: tellEnd(1, true),
-		summary: "Returns when a key ends, in Unix milliseconds.", differs: latestYear,
+		Name: "keys", Syntax: "pattern", Arity: 2, Flags: Reads | ScansKeys, Run: handleKeys,
+		Summary: "Lists the keys that match a pattern.",
 	},
 	{
-		name: "pttl", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey, run: tellEnd(1, false),
-		summary: "Returns how many milliseconds a key has left.",
+		Name: "persist", Syntax: "key", Arity: 2, Flags: Writes | Fast | RunsAtHome, Keys: OneKey, Run: handlePersist,
+		Summary: "Takes the end of a key away.",
+	},
+	expireCommand("pexpire", "milliseconds", "PX", "Lets a key end after some time."),
+	expireCommand("pexpireat", "unix-time-milliseconds", "PXAT", "Lets a key end at a time."),
+	{
+		Name: "pexpiretime", Syntax: "key", Arity: 2, Flags: Reads | Fast, Keys: OneKey, Run: ttlHandler(1, true),
+		Summary: "Returns when a key ends, in Unix milliseconds.", Differs: noteMaxExpiry,
 	},
 	{
-		name: "randomkey", arity: 1, flags: reads | scans, run: randomKey,
-		summary: "Returns a key.", differs: "Some keys are likelier than others.",
+		Name: "pttl", Syntax: "key", Arity: 2, Flags: Reads | Fast, Keys: OneKey, Run: ttlHandler(1, false),
+		Summary: "Returns how many milliseconds a key has left.",
 	},
 	{
-		name: "scan", syntax: "cursor [MATCH pattern] [COUNT count] [TYPE type]", arity: -2, flags: reads | scans, run: scan,
-		summary: "Lists the keys step by step.", differs: "A cursor is valid at every node, for an hour.",
+		Name: "randomkey", Arity: 1, Flags: Reads | ScansKeys, Run: handleRandomKey,
+		Summary: "Returns a key.", Differs: "Some keys are likelier than others.",
 	},
 	{
-		name: "touch", syntax: "key [key ...]", arity: -2, flags: reads | fast, keys: allKeys, run: exists,
-		summary: "Counts those of the keys that exist.",
+		Name: "scan", Syntax: "cursor [MATCH pattern] [COUNT count] [TYPE type]", Arity: -2, Flags: Reads | ScansKeys, Run: handleScan,
+		Summary: "Lists the keys step by step.", Differs: "A cursor is valid at every node, for an hour.",
 	},
 	{
-		name: "ttl", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey, run: tellEnd(1000, false),
-		summary: "Returns how many seconds a key has left.",
+		Name: "touch", Syntax: "key [key ...]", Arity: -2, Flags: Reads | Fast, Keys: AllKeys, Run: handleExists,
+		Summary: "Counts those of the keys that exist.",
 	},
 	{
-		name: "type", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey, run: kindOf,
-		summary: "Returns the type of a key.",
-		differs: "A key can hold several types: each command sees its own, and TYPE names the first of string, hash, set, zset, list and stream.",
+		Name: "ttl", Syntax: "key", Arity: 2, Flags: Reads | Fast, Keys: OneKey, Run: ttlHandler(1000, false),
+		Summary: "Returns how many seconds a key has left.",
 	},
 	{
-		name: "unlink", syntax: "key [key ...]", arity: -2, flags: writes, keys: allKeys, run: del,
-		summary: "Deletes keys, with all that stands under them.",
+		Name: "type", Syntax: "key", Arity: 2, Flags: Reads | Fast, Keys: OneKey, Run: handleType,
+		Summary: "Returns the type of a key.",
+		Differs: "A key can hold several types: each command sees its own, and TYPE names the first of string, hash, set, zset, list and stream.",
+	},
+	{
+		Name: "unlink", Syntax: "key [key ...]", Arity: -2, Flags: Writes, Keys: AllKeys, Run: handleDel,
+		Summary: "Deletes keys, with all that stands under them.",
 	},
 }
 
-func del(c *Call) error {
-	removed, err := c.eachKey(1, (*Call).remove)
-	c.int(removed)
+func handleDel(c *Call) error {
+	removed, err := c.countKeysWhere(1, (*Call).DeleteKey)
+	c.WriteInt(removed)
 	return err
 }
 
-func exists(c *Call) error {
-	there := make([]bool, len(c.args)-1)
-	err := c.each(len(there), func(one *Call, i int) error {
-		got, err := one.askLook(coordinator.Look{Options: c.options(), Key: c.key(i + 1), Kinds: true, NoValues: true})
+func handleExists(c *Call) error {
+	there := make([]bool, len(c.Args)-1)
+	err := c.Parallel(len(there), func(one *Call, i int) error {
+		got, err := one.Query(coordinator.Look{Options: c.Options(), Key: c.Key(i + 1), Kinds: true, NoValues: true})
 		there[i] = got.Own.There || len(got.Kinds) > 0
 		return err
 	})
@@ -96,7 +96,7 @@ func exists(c *Call) error {
 			n++
 		}
 	}
-	c.int(n)
+	c.WriteInt(n)
 	return err
 }
 
@@ -106,8 +106,8 @@ var typeNames = []struct {
 	name string
 }{{0, "string"}, {kv.ItemHash, "hash"}, {kv.ItemSet, "set"}, {kv.ItemZSet, "zset"}, {kv.ItemList, "list"}, {kv.ItemStream, "stream"}}
 
-// typeOf returns the name of the first kind that has holds of.
-func typeOf(has func(kv.ItemKind) bool) string {
+// typeName returns the name of the first kind that has holds of.
+func typeName(has func(kv.ItemKind) bool) string {
 	for _, t := range typeNames {
 		if has(t.kind) {
 			return t.name
@@ -116,16 +116,16 @@ func typeOf(has func(kv.ItemKind) bool) string {
 	return "none"
 }
 
-func kindOf(c *Call) error {
-	kinds, err := c.data().Stands(c.ctx, c.options(), c.key(1))
-	c.status(typeOf(func(k kv.ItemKind) bool { return slices.Contains(kinds, k) }))
+func handleType(c *Call) error {
+	kinds, err := c.Store().Stands(c.Ctx, c.Options(), c.Key(1))
+	c.WriteStatus(typeName(func(k kv.ItemKind) bool { return slices.Contains(kinds, k) }))
 	return err
 }
 
-// standing reads all of a key but its values. there reports whether it exists.
-func (c *Call) standing(key kv.Key) (got coordinator.Looked, there bool, err error) {
-	got, err = c.look(coordinator.Look{Key: key, NoValues: true}, 0)
-	if errors.Is(err, errWrongType) {
+// readKeyInfo reads all of a key but its values. there reports whether it exists.
+func (c *Call) readKeyInfo(key kv.Key) (got coordinator.Looked, there bool, err error) {
+	got, err = c.Read(coordinator.Look{Key: key, NoValues: true}, 0)
+	if errors.Is(err, ErrWrongType) {
 		err = nil
 	}
 	return got, got.Own.There || len(got.Kinds) > 0, err

@@ -7,57 +7,57 @@ import (
 
 // This file has the commands on several lists.
 
-var listMoveCommands = []command{
+var ListMoveCommands = []Spec{
 	{
-		name: "lmove", syntax: "source destination LEFT | RIGHT LEFT | RIGHT", arity: 5, flags: listWrites,
-		keys: keys{first: 1, last: 2, step: 1}, run: lmove,
-		summary: "Moves an element from an end of a list to an end of another, or of the same.",
+		Name: "lmove", Syntax: "source destination LEFT | RIGHT LEFT | RIGHT", Arity: 5, Flags: writeFlags,
+		Keys: KeySpec{First: 1, Last: 2, Step: 1}, Run: handleLMove,
+		Summary: "Moves an element from an end of a list to an end of another, or of the same.",
 	},
 	{
-		name: "lmpop", syntax: "numkeys key [key ...] LEFT | RIGHT [COUNT count]", arity: -4, flags: listWrites, keys: countedKeys, run: lmpop(1),
-		summary: "Removes elements from an end of the first list that has some, and returns them.",
+		Name: "lmpop", Syntax: "numkeys key [key ...] LEFT | RIGHT [COUNT count]", Arity: -4, Flags: writeFlags, Keys: CountedKeys, Run: lmpopHandler(1),
+		Summary: "Removes elements from an end of the first list that has some, and returns them.",
 	},
 	{
-		name: "rpoplpush", syntax: "source destination", arity: 3, flags: listWrites, keys: keys{first: 1, last: 2, step: 1}, run: rpoplpush,
-		summary: "Moves the last element of a list before the first of another, or of the same.",
+		Name: "rpoplpush", Syntax: "source destination", Arity: 3, Flags: writeFlags, Keys: KeySpec{First: 1, Last: 2, Step: 1}, Run: handleRPopLPush,
+		Summary: "Moves the last element of a list before the first of another, or of the same.",
 	},
 }
 
-// side reads the i-th word, which names an end of a list.
-func (c *Call) side(i int) (chunklist.End, error) {
+// parseListEnd reads the i-th word, which names an end of a list.
+func (c *Call) parseListEnd(i int) (chunklist.End, error) {
 	switch {
-	case c.is(i, "LEFT"):
+	case c.IsOption(i, "LEFT"):
 		return chunklist.Front, nil
-	case c.is(i, "RIGHT"):
+	case c.IsOption(i, "RIGHT"):
 		return chunklist.Back, nil
 	}
-	return chunklist.Front, errSyntax
+	return chunklist.Front, ErrSyntax
 }
 
-func lmove(c *Call) error {
-	from, err := c.side(3)
+func handleLMove(c *Call) error {
+	from, err := c.parseListEnd(3)
 	if err != nil {
 		return err
 	}
-	to, err := c.side(4)
+	to, err := c.parseListEnd(4)
 	if err != nil {
 		return err
 	}
-	return c.move(from, to)
+	return c.moveElement(from, to)
 }
 
-func rpoplpush(c *Call) error { return c.move(chunklist.Back, chunklist.Front) }
+func handleRPopLPush(c *Call) error { return c.moveElement(chunklist.Back, chunklist.Front) }
 
-// move moves one element from the first key to the second, and answers it.
-func (c *Call) move(from, to chunklist.End) error {
-	source, err := c.row(c.key(1), kv.ItemList)
+// moveElement moves one element from the first key to the second, and answers it.
+func (c *Call) moveElement(from, to chunklist.End) error {
+	source, err := c.openChunkList(c.Key(1), kv.ItemList)
 	if err != nil || source.Len() == 0 {
-		c.null()
+		c.WriteNull()
 		return err
 	}
 	target := source
-	if c.key(2) != source.key {
-		if target, err = c.row(c.key(2), kv.ItemList); err != nil {
+	if c.Key(2) != source.key {
+		if target, err = c.openChunkList(c.Key(2), kv.ItemList); err != nil {
 			return err
 		}
 	}
@@ -66,82 +66,82 @@ func (c *Call) move(from, to chunklist.End) error {
 		err = target.Push(to, gone...)
 	}
 	if err == nil && target != source {
-		err = source.store()
+		err = source.saveChunks()
 	}
 	if err == nil {
-		err = target.store()
+		err = target.saveChunks()
 	}
 	if err == nil {
-		c.bulk(gone[0])
+		c.WriteBulk(gone[0])
 	}
 	return err
 }
 
-// lmpop is LMPOP, and BLMPOP. The i-th word says how many keys there are.
-func lmpop(i int) func(*Call) error {
+// lmpopHandler is LMPOP, and BLMPOP. The i-th word says how many keys there are.
+func lmpopHandler(i int) func(*Call) error {
 	return func(c *Call) error {
-		m, err := c.multiple(i, "LEFT", "RIGHT")
+		m, err := c.ParseMultiPop(i, "LEFT", "RIGHT")
 		if err != nil {
 			return err
 		}
-		for _, key := range m.keys {
-			l, err := c.row(key, kv.ItemList)
+		for _, key := range m.Keys {
+			l, err := c.openChunkList(key, kv.ItemList)
 			if err != nil {
 				return err
 			}
 			if l.Len() == 0 {
 				continue
 			}
-			gone, err := l.take(chunklist.End(m.high), m.most)
-			c.array(2)
-			c.text(key.Name)
-			c.bulks(gone)
+			gone, err := l.popAndSave(chunklist.End(m.FromSecondEnd), m.Count)
+			c.WriteArray(2)
+			c.WriteText(key.Name)
+			c.WriteBulks(gone)
 			return err
 		}
-		c.nullArray()
+		c.WriteNullArray()
 		return nil
 	}
 }
 
-// multiple is what a command is asked that takes items of the first of several keys that has some.
-type multiple struct {
-	keys []kv.Key
-	high bool // it takes them from the end that is named last
-	most int64
+// MultiPop is what a command is asked that takes items of the first of several keys that has some.
+type MultiPop struct {
+	Keys          []kv.Key
+	FromSecondEnd bool // it takes them from the end that is named last
+	Count         int64
 }
 
-// multiple reads that from the i-th word on, which says how many keys there are. A word before it is a
+// ParseMultiPop reads that from the i-th word on, which says how many keys there are. A word before it is a
 // time.
-func (c *Call) multiple(i int, low, high string) (m multiple, err error) {
-	n, err := c.integer(i)
+func (c *Call) ParseMultiPop(i int, low, high string) (m MultiPop, err error) {
+	n, err := c.Int(i)
 	if err != nil || n < 1 {
-		return m, failf("numkeys should be greater than 0")
+		return m, Errorf("numkeys should be greater than 0")
 	}
-	at := i + 1 + int(min(n, int64(len(c.args))))
+	at := i + 1 + int(min(n, int64(len(c.Args))))
 	switch {
-	case c.is(at, high):
-		m.high = true
-	case !c.is(at, low):
-		return m, errSyntax
+	case c.IsOption(at, high):
+		m.FromSecondEnd = true
+	case !c.IsOption(at, low):
+		return m, ErrSyntax
 	}
 	for j := i + 1; j < at; j++ {
-		m.keys = append(m.keys, c.key(j))
+		m.Keys = append(m.Keys, c.Key(j))
 	}
-	m.most = 1
+	m.Count = 1
 	switch {
-	case len(c.args) == at+1:
-	case len(c.args) < at+3 || !c.is(at+1, "COUNT"):
-		return m, errSyntax
+	case len(c.Args) == at+1:
+	case len(c.Args) < at+3 || !c.IsOption(at+1, "COUNT"):
+		return m, ErrSyntax
 	default:
-		if m.most, err = c.integer(at + 2); err != nil || m.most < 1 {
-			return m, failf("count should be greater than 0")
+		if m.Count, err = c.Int(at + 2); err != nil || m.Count < 1 {
+			return m, Errorf("count should be greater than 0")
 		}
-		if len(c.args) > at+3 {
-			return m, errSyntax
+		if len(c.Args) > at+3 {
+			return m, ErrSyntax
 		}
 	}
 	if i > 1 {
-		_, err = c.until(i - 1)
+		_, err = c.ParseTimeout(i - 1)
 	}
 	return m, err
 }

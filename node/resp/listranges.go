@@ -10,39 +10,39 @@ import (
 
 // This file has the commands that go through a list.
 
-// rangeOf reads the third and the fourth word, which say what is meant of a list, and opens that.
-func (c *Call) rangeOf() (l *row, first, end int, err error) {
-	from, err := c.integer(2)
+// openListRange reads the third and the fourth word, which say what is meant of a list, and opens that.
+func (c *Call) openListRange() (l *storedList, first, end int, err error) {
+	from, err := c.Int(2)
 	if err != nil {
 		return nil, 0, 0, err
 	}
-	to, err := c.integer(3)
+	to, err := c.Int(3)
 	if err != nil {
 		return nil, 0, 0, err
 	}
-	if l, err = c.row(c.key(1), kv.ItemList); err != nil {
+	if l, err = c.openChunkList(c.Key(1), kv.ItemList); err != nil {
 		return nil, 0, 0, err
 	}
-	first, end = between(from, to, l.Len())
+	first, end = ResolveRange(from, to, l.Len())
 	return l, first, end, nil
 }
 
-func lrange(c *Call) error {
-	l, first, end, err := c.rangeOf()
+func handleLRange(c *Call) error {
+	l, first, end, err := c.openListRange()
 	if err != nil {
 		return err
 	}
 	got, err := l.Range(first, end)
-	c.bulks(got)
+	c.WriteBulks(got)
 	return err
 }
 
-func ltrim(c *Call) error {
-	l, first, end, err := c.rangeOf()
+func handleLTrim(c *Call) error {
+	l, first, end, err := c.openListRange()
 	if err != nil {
 		return err
 	}
-	c.ok()
+	c.WriteOK()
 	if end-first == l.Len() {
 		return nil
 	}
@@ -52,15 +52,15 @@ func ltrim(c *Call) error {
 	if _, err := l.Pop(chunklist.Front, first); err != nil {
 		return err
 	}
-	return l.store()
+	return l.saveChunks()
 }
 
-func lrem(c *Call) error {
-	n, err := c.integer(2)
+func handleLRem(c *Call) error {
+	n, err := c.Int(2)
 	if err != nil {
 		return err
 	}
-	l, err := c.row(c.key(1), kv.ItemList)
+	l, err := c.openChunkList(c.Key(1), kv.ItemList)
 	if err != nil {
 		return err
 	}
@@ -71,77 +71,77 @@ func lrem(c *Call) error {
 	if n <= 0 { // none given; or the lowest number, which has no positive one
 		n = math.MaxInt64
 	}
-	removed, err := l.Remove(from, c.args[3], int(n))
+	removed, err := l.Remove(from, c.Args[3], int(n))
 	if err == nil && removed > 0 {
-		err = l.store()
+		err = l.saveChunks()
 	}
-	c.int(int64(removed))
+	c.WriteInt(int64(removed))
 	return err
 }
 
-func linsert(c *Call) error {
-	after := c.is(2, "AFTER")
-	if !after && !c.is(2, "BEFORE") {
-		return errSyntax
+func handleLInsert(c *Call) error {
+	after := c.IsOption(2, "AFTER")
+	if !after && !c.IsOption(2, "BEFORE") {
+		return ErrSyntax
 	}
-	l, err := c.row(c.key(1), kv.ItemList)
+	l, err := c.openChunkList(c.Key(1), kv.ItemList)
 	if err != nil || l.Len() == 0 {
-		c.int(0)
+		c.WriteInt(0)
 		return err
 	}
 	at := -1
 	err = l.Each(0, chunklist.Back, func(i int, e []byte) bool {
-		if bytes.Equal(e, c.args[3]) {
+		if bytes.Equal(e, c.Args[3]) {
 			at = i
 		}
 		return at < 0
 	})
 	if err != nil || at < 0 {
-		c.int(-1)
+		c.WriteInt(-1)
 		return err
 	}
 	if after {
 		at++
 	}
 	if at == l.Len() {
-		err = l.Push(chunklist.Back, c.args[4])
+		err = l.Push(chunklist.Back, c.Args[4])
 	} else {
-		err = l.Insert(at, c.args[4])
+		err = l.Insert(at, c.Args[4])
 	}
 	if err == nil {
-		err = l.store()
+		err = l.saveChunks()
 	}
-	c.int(int64(l.Len()))
+	c.WriteInt(int64(l.Len()))
 	return err
 }
 
-// search says which elements LPOS looks for.
-type search struct {
-	rank    int64 // the first one counted; negative: from the last on
-	count   int64 // 0: all
-	counted bool  // COUNT is given
-	most    int64 // elements that are compared; 0: all
+// lposOptions says which elements LPOS looks for.
+type lposOptions struct {
+	rank     int64 // the first one counted; negative: from the last on
+	count    int64 // 0: all
+	hasCount bool  // COUNT is given
+	maxLen   int64 // elements that are compared; 0: all
 }
 
-func (c *Call) search() (s search, err error) {
-	s = search{rank: 1, count: 1}
-	for i := 3; i < len(c.args); i += 2 {
-		if i+1 == len(c.args) {
-			return s, errSyntax
+func (c *Call) parseLPosOptions() (s lposOptions, err error) {
+	s = lposOptions{rank: 1, count: 1}
+	for i := 3; i < len(c.Args); i += 2 {
+		if i+1 == len(c.Args) {
+			return s, ErrSyntax
 		}
 		switch {
-		case c.is(i, "RANK"):
-			if s.rank, err = c.integer(i + 1); err == nil && s.rank == 0 {
-				err = failf("RANK can't be zero: use 1 to start from the first match, 2 from the second ... " +
+		case c.IsOption(i, "RANK"):
+			if s.rank, err = c.Int(i + 1); err == nil && s.rank == 0 {
+				err = Errorf("RANK can't be zero: use 1 to start from the first match, 2 from the second ... " +
 					"or use negative to start from the end of the list")
 			}
-		case c.is(i, "COUNT"):
-			s.counted = true
-			s.count, err = c.natural(i+1, "COUNT")
-		case c.is(i, "MAXLEN"):
-			s.most, err = c.natural(i+1, "MAXLEN")
+		case c.IsOption(i, "COUNT"):
+			s.hasCount = true
+			s.count, err = c.parseNonNegative(i+1, "COUNT")
+		case c.IsOption(i, "MAXLEN"):
+			s.maxLen, err = c.parseNonNegative(i+1, "MAXLEN")
 		default:
-			err = errSyntax
+			err = ErrSyntax
 		}
 		if err != nil {
 			return s, err
@@ -150,43 +150,43 @@ func (c *Call) search() (s search, err error) {
 	return s, nil
 }
 
-// natural reads the i-th word, which belongs to an option and is no negative number.
-func (c *Call) natural(i int, option string) (int64, error) {
-	n, err := c.integer(i)
+// parseNonNegative reads the i-th word, which belongs to an option and is no negative number.
+func (c *Call) parseNonNegative(i int, option string) (int64, error) {
+	n, err := c.Int(i)
 	if err != nil || n < 0 {
-		err = failf("%s can't be negative", option)
+		err = Errorf("%s can't be negative", option)
 	}
 	return n, err
 }
 
-func lpos(c *Call) error {
-	s, err := c.search()
+func handleLPos(c *Call) error {
+	s, err := c.parseLPosOptions()
 	if err != nil {
 		return err
 	}
-	l, err := c.row(c.key(1), kv.ItemList)
+	l, err := c.openChunkList(c.Key(1), kv.ItemList)
 	if err != nil {
 		return err
 	}
-	found, err := s.in(l, c.args[2])
+	found, err := s.findPositions(l, c.Args[2])
 	switch {
 	case err != nil:
 		return err
-	case s.counted:
-		c.array(len(found))
+	case s.hasCount:
+		c.WriteArray(len(found))
 		for _, i := range found {
-			c.int(int64(i))
+			c.WriteInt(int64(i))
 		}
 	case len(found) == 0:
-		c.null()
+		c.WriteNull()
 	default:
-		c.int(int64(found[0]))
+		c.WriteInt(int64(found[0]))
 	}
 	return nil
 }
 
-// in returns the places of an element in a list.
-func (s search) in(l *row, element []byte) (found []int, err error) {
+// findPositions returns the places of an element in a list.
+func (s lposOptions) findPositions(l *storedList, element []byte) (found []int, err error) {
 	if l.Len() == 0 {
 		return nil, nil
 	}
@@ -200,8 +200,8 @@ func (s search) in(l *row, element []byte) (found []int, err error) {
 				found = append(found, i)
 			}
 		}
-		s.most--
-		return s.most != 0 && (s.count == 0 || len(found) < int(s.count))
+		s.maxLen--
+		return s.maxLen != 0 && (s.count == 0 || len(found) < int(s.count))
 	})
 	return found, err
 }

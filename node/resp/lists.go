@@ -10,145 +10,145 @@ import (
 )
 
 const (
-	listReads  = reads | decides | ordered
-	listWrites = writes | decides | ordered
-	listAdds   = writes | fast | ordered // the handler sends them to the home
+	readFlags  = Reads | RunsAtHome | NeedsHome
+	writeFlags = Writes | RunsAtHome | NeedsHome
+	pushFlags  = Writes | Fast | NeedsHome // the handler sends them to the home
 
 )
 
-var listCommands = []command{
+var ListCommands = []Spec{
 	{
-		name: "lindex", syntax: "key index", arity: 3, flags: listReads, keys: oneKey, run: lindex,
-		summary: "Returns the element at a place.",
+		Name: "lindex", Syntax: "key index", Arity: 3, Flags: readFlags, Keys: OneKey, Run: handleLIndex,
+		Summary: "Returns the element at a place.",
 	},
 	{
-		name: "linsert", syntax: "key BEFORE | AFTER pivot element", arity: 5, flags: listWrites, keys: oneKey, run: linsert,
-		summary: "Puts an element beside another.",
+		Name: "linsert", Syntax: "key BEFORE | AFTER pivot element", Arity: 5, Flags: writeFlags, Keys: OneKey, Run: handleLInsert,
+		Summary: "Puts an element beside another.",
 	},
 	{
-		name: "llen", syntax: "key", arity: 2, flags: listReads | fast, keys: oneKey, run: llen,
-		summary: "Returns how many elements there are.",
+		Name: "llen", Syntax: "key", Arity: 2, Flags: readFlags | Fast, Keys: OneKey, Run: handleLLen,
+		Summary: "Returns how many elements there are.",
 	},
 	{
-		name: "lpop", syntax: "key [count]", arity: -2, flags: listWrites | fast, keys: oneKey, run: pop(chunklist.Front),
-		summary: "Removes the first elements, and returns them.",
+		Name: "lpop", Syntax: "key [count]", Arity: -2, Flags: writeFlags | Fast, Keys: OneKey, Run: popHandler(chunklist.Front),
+		Summary: "Removes the first elements, and returns them.",
 	},
 	{
-		name: "lpos", syntax: "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", arity: -3, flags: listReads, keys: oneKey, run: lpos,
-		summary: "Returns where an element is.",
+		Name: "lpos", Syntax: "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", Arity: -3, Flags: readFlags, Keys: OneKey, Run: handleLPos,
+		Summary: "Returns where an element is.",
 	},
 	{
-		name: "lpush", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chunklist.Front, true),
-		summary: "Adds elements before the first.",
+		Name: "lpush", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: OneKey, Run: pushHandler(chunklist.Front, true),
+		Summary: "Adds elements before the first.",
 	},
 	{
-		name: "lpushx", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chunklist.Front, false),
-		summary: "Adds elements before the first, if there is a list.",
+		Name: "lpushx", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: OneKey, Run: pushHandler(chunklist.Front, false),
+		Summary: "Adds elements before the first, if there is a list.",
 	},
 	{
-		name: "lrange", syntax: "key start stop", arity: 4, flags: listReads, keys: oneKey, run: lrange,
-		summary: "Returns the elements between two places.",
+		Name: "lrange", Syntax: "key start stop", Arity: 4, Flags: readFlags, Keys: OneKey, Run: handleLRange,
+		Summary: "Returns the elements between two places.",
 	},
 	{
-		name: "lrem", syntax: "key count element", arity: 4, flags: listWrites, keys: oneKey, run: lrem,
-		summary: "Removes elements that equal one.",
+		Name: "lrem", Syntax: "key count element", Arity: 4, Flags: writeFlags, Keys: OneKey, Run: handleLRem,
+		Summary: "Removes elements that equal one.",
 	},
 	{
-		name: "lset", syntax: "key index element", arity: 4, flags: listWrites, keys: oneKey, run: lset,
-		summary: "Replaces the element at a place.",
+		Name: "lset", Syntax: "key index element", Arity: 4, Flags: writeFlags, Keys: OneKey, Run: handleLSet,
+		Summary: "Replaces the element at a place.",
 	},
 	{
-		name: "ltrim", syntax: "key start stop", arity: 4, flags: listWrites, keys: oneKey, run: ltrim,
-		summary: "Removes all elements but those between two places.",
+		Name: "ltrim", Syntax: "key start stop", Arity: 4, Flags: writeFlags, Keys: OneKey, Run: handleLTrim,
+		Summary: "Removes all elements but those between two places.",
 	},
 	{
-		name: "rpop", syntax: "key [count]", arity: -2, flags: listWrites | fast, keys: oneKey, run: pop(chunklist.Back),
-		summary: "Removes the last elements, and returns them.",
+		Name: "rpop", Syntax: "key [count]", Arity: -2, Flags: writeFlags | Fast, Keys: OneKey, Run: popHandler(chunklist.Back),
+		Summary: "Removes the last elements, and returns them.",
 	},
 	{
-		name: "rpush", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chunklist.Back, true),
-		summary: "Adds elements behind the last.",
+		Name: "rpush", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: OneKey, Run: pushHandler(chunklist.Back, true),
+		Summary: "Adds elements behind the last.",
 	},
 	{
-		name: "rpushx", syntax: "key element [element ...]", arity: -3, flags: listAdds, keys: oneKey, run: push(chunklist.Back, false),
-		summary: "Adds elements behind the last, if there is a list.",
+		Name: "rpushx", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: OneKey, Run: pushHandler(chunklist.Back, false),
+		Summary: "Adds elements behind the last, if there is a list.",
 	},
 }
 
-func push(end chunklist.End, makes bool) func(*Call) error {
+func pushHandler(end chunklist.End, makes bool) func(*Call) error {
 	return func(c *Call) error {
 		if !c.InProcedure {
-			if done, err := c.runBulkAtHome(1); done {
+			if done, err := c.ForwardIfLarge(1); done {
 				return err
 			}
-			return c.pushAll(c.key(1))
+			return c.pushInParts(c.Key(1))
 		}
-		l, err := c.row(c.key(1), kv.ItemList)
+		l, err := c.openChunkList(c.Key(1), kv.ItemList)
 		if err != nil {
 			return err
 		}
 		if l.Len() > 0 || makes {
-			if err = l.Push(end, c.args[2:]...); err == nil {
-				err = l.store()
+			if err = l.Push(end, c.Args[2:]...); err == nil {
+				err = l.saveChunks()
 			}
 		}
-		c.int(int64(l.Len()))
+		c.WriteInt(int64(l.Len()))
 		return err
 	}
 }
 
-func pop(end chunklist.End) func(*Call) error {
+func popHandler(end chunklist.End) func(*Call) error {
 	return func(c *Call) error {
-		if len(c.args) > 3 {
-			return wrongArity(lower(c.args[0]))
+		if len(c.Args) > 3 {
+			return WrongArity(Lower(c.Args[0]))
 		}
-		n, single, err := c.taken()
+		n, single, err := c.ParsePopCount()
 		if err != nil {
 			return err
 		}
-		l, err := c.row(c.key(1), kv.ItemList)
+		l, err := c.openChunkList(c.Key(1), kv.ItemList)
 		if err != nil {
 			return err
 		}
 		if l.Len() == 0 {
 			if single {
-				c.null()
+				c.WriteNull()
 			} else {
-				c.nullArray()
+				c.WriteNullArray()
 			}
 			return nil
 		}
-		gone, err := l.take(end, n)
+		gone, err := l.popAndSave(end, n)
 		if err != nil {
 			return err
 		}
 		if single {
-			c.bulk(gone[0])
+			c.WriteBulk(gone[0])
 			return nil
 		}
-		c.bulks(gone)
+		c.WriteBulks(gone)
 		return nil
 	}
 }
 
 // Bounds of the elements that a home of release 0.3 adds atomically.
 const (
-	mostPushed      = 30_000
-	mostPushedBytes = coordinator.MaxEditBytes * 3 / 4
+	maxPushElements = 30_000
+	maxPushBytes    = coordinator.MaxEditBytes * 3 / 4
 )
 
-// pushAll has the home of a list add elements in several steps if they are too large for a home of release 0.3.
-func (c *Call) pushAll(key kv.Key) error {
-	args := c.args
+// pushInParts has the home of a list add elements in several steps if they are too large for a home of release 0.3.
+func (c *Call) pushInParts(key kv.Key) error {
+	args := c.Args
 	for from := 2; from < len(args); {
 		size, end := len(args[from]), from+1
-		for end < len(args) && end-from < mostPushed && size+len(args[end]) <= mostPushedBytes {
+		for end < len(args) && end-from < maxPushElements && size+len(args[end]) <= maxPushBytes {
 			size += len(args[end])
 			end++
 		}
-		answer, err := c.runAtOwner(key, slices.Concat(args[:2], args[from:end])...)
+		answer, err := c.RunAtHome(key, slices.Concat(args[:2], args[from:end])...)
 		if err != nil || end == len(args) || answer[0] == '-' {
-			c.b = append(c.b, answer...)
+			c.Buf = append(c.Buf, answer...)
 			return err
 		}
 		from = end
@@ -156,71 +156,71 @@ func (c *Call) pushAll(key kv.Key) error {
 	return nil
 }
 
-// take removes elements from an end and returns them.
-func (r *row) take(end chunklist.End, n int64) ([][]byte, error) {
+// popAndSave removes elements from an end and returns them.
+func (r *storedList) popAndSave(end chunklist.End, n int64) ([][]byte, error) {
 	if n == 0 {
 		return nil, nil
 	}
 	gone, err := r.Pop(end, int(min(n, math.MaxInt32)))
 	if err == nil {
-		err = r.store()
+		err = r.saveChunks()
 	}
 	return gone, err
 }
 
-func llen(c *Call) error {
-	l, err := c.row(c.key(1), kv.ItemList)
+func handleLLen(c *Call) error {
+	l, err := c.openChunkList(c.Key(1), kv.ItemList)
 	if err == nil {
-		c.int(int64(l.Len()))
+		c.WriteInt(int64(l.Len()))
 	}
 	return err
 }
 
-// place returns the place that a word means, of which negative ones count from the last.
-func (r *row) place(word []byte) (i int, there bool, err error) {
-	at, err := parseInteger(word)
+// parseIndex returns the place that a word means, of which negative ones count from the last.
+func (r *storedList) parseIndex(word []byte) (i int, there bool, err error) {
+	at, err := ParseInteger(word)
 	if at < 0 {
 		at += int64(r.Len())
 	}
 	return int(at), at >= 0 && at < int64(r.Len()), err
 }
 
-func lindex(c *Call) error {
-	l, err := c.row(c.key(1), kv.ItemList)
+func handleLIndex(c *Call) error {
+	l, err := c.openChunkList(c.Key(1), kv.ItemList)
 	if err != nil || l.Len() == 0 {
-		c.null()
+		c.WriteNull()
 		return err
 	}
-	i, there, err := l.place(c.args[2])
+	i, there, err := l.parseIndex(c.Args[2])
 	if err != nil || !there {
-		c.null()
+		c.WriteNull()
 		return err
 	}
 	got, err := l.Range(i, i+1)
 	if err == nil {
-		c.bulk(got[0])
+		c.WriteBulk(got[0])
 	}
 	return err
 }
 
-func lset(c *Call) error {
-	l, err := c.row(c.key(1), kv.ItemList)
+func handleLSet(c *Call) error {
+	l, err := c.openChunkList(c.Key(1), kv.ItemList)
 	if err != nil {
 		return err
 	}
 	if l.Len() == 0 {
-		return errNoKey
+		return ErrNoSuchKey
 	}
-	i, there, err := l.place(c.args[2])
+	i, there, err := l.parseIndex(c.Args[2])
 	if err != nil {
 		return err
 	}
 	if !there {
-		return failf("index out of range")
+		return Errorf("index out of range")
 	}
-	if err = l.Set(i, c.args[3]); err == nil {
-		err = l.store()
+	if err = l.Set(i, c.Args[3]); err == nil {
+		err = l.saveChunks()
 	}
-	c.ok()
+	c.WriteOK()
 	return err
 }

@@ -5,83 +5,83 @@ import (
 	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
-// waitsInLine is what is other than with a single Redis.
-const waitsInLine = "See [below](#clients-that-wait)."
+// BlockingNote is what is other than with a single Redis.
+const BlockingNote = "See [below](#clients-that-wait)."
 
-const listWaits = writes | noScript | decides | ordered
+const blockingFlags = Writes | NoScript | RunsAtHome | NeedsHome
 
-var listWaitCommands = []command{
+var BlockingListCommands = []Spec{
 	{
-		name: "blmove", syntax: "source destination LEFT | RIGHT LEFT | RIGHT timeout", arity: 6, flags: listWaits,
-		keys: keys{first: 1, last: 2, step: 1}, run: blmove, wait: &waits{kind: kv.ItemList, patience: 5, moves: true},
-		summary: "Moves an element from an end of a list to an end of another, or of the same. Waits if there is none.", differs: waitsInLine,
+		Name: "blmove", Syntax: "source destination LEFT | RIGHT LEFT | RIGHT timeout", Arity: 6, Flags: blockingFlags,
+		Keys: KeySpec{First: 1, Last: 2, Step: 1}, Run: handleBLMove, Blocking: &Blocking{Kind: kv.ItemList, TimeoutAt: 5, Moves: true},
+		Summary: "Moves an element from an end of a list to an end of another, or of the same. Waits if there is none.", Differs: BlockingNote,
 	},
 	{
-		name: "blmpop", syntax: "timeout numkeys key [key ...] LEFT | RIGHT [COUNT count]", arity: -5, flags: listWaits,
-		keys: keys{counted: 2}, run: lmpop(2), wait: &waits{kind: kv.ItemList, patience: 1},
-		summary: "Removes elements from an end of the first list that has some, and returns them. Waits if none has.", differs: waitsInLine,
+		Name: "blmpop", Syntax: "timeout numkeys key [key ...] LEFT | RIGHT [COUNT count]", Arity: -5, Flags: blockingFlags,
+		Keys: KeySpec{CountAt: 2}, Run: lmpopHandler(2), Blocking: &Blocking{Kind: kv.ItemList, TimeoutAt: 1},
+		Summary: "Removes elements from an end of the first list that has some, and returns them. Waits if none has.", Differs: BlockingNote,
 	},
 	{
-		name: "blpop", syntax: "key [key ...] timeout", arity: -3, flags: listWaits, keys: butLast, run: bpop(chunklist.Front),
-		wait:    &waits{kind: kv.ItemList, patience: -1},
-		summary: "Removes the first element of the first list that has some, and returns it. Waits if none has.", differs: waitsInLine,
+		Name: "blpop", Syntax: "key [key ...] timeout", Arity: -3, Flags: blockingFlags, Keys: AllButLast, Run: bpopHandler(chunklist.Front),
+		Blocking: &Blocking{Kind: kv.ItemList, TimeoutAt: -1},
+		Summary:  "Removes the first element of the first list that has some, and returns it. Waits if none has.", Differs: BlockingNote,
 	},
 	{
-		name: "brpop", syntax: "key [key ...] timeout", arity: -3, flags: listWaits, keys: butLast, run: bpop(chunklist.Back),
-		wait:    &waits{kind: kv.ItemList, patience: -1},
-		summary: "Removes the last element of the first list that has some, and returns it. Waits if none has.", differs: waitsInLine,
+		Name: "brpop", Syntax: "key [key ...] timeout", Arity: -3, Flags: blockingFlags, Keys: AllButLast, Run: bpopHandler(chunklist.Back),
+		Blocking: &Blocking{Kind: kv.ItemList, TimeoutAt: -1},
+		Summary:  "Removes the last element of the first list that has some, and returns it. Waits if none has.", Differs: BlockingNote,
 	},
 	{
-		name: "brpoplpush", syntax: "source destination timeout", arity: 4, flags: listWaits,
-		keys: keys{first: 1, last: 2, step: 1}, run: brpoplpush, wait: &waits{kind: kv.ItemList, patience: 3, moves: true},
-		summary: "Moves the last element of a list before the first of another, or of the same. Waits if there is none.", differs: waitsInLine,
+		Name: "brpoplpush", Syntax: "source destination timeout", Arity: 4, Flags: blockingFlags,
+		Keys: KeySpec{First: 1, Last: 2, Step: 1}, Run: handleBRPopLPush, Blocking: &Blocking{Kind: kv.ItemList, TimeoutAt: 3, Moves: true},
+		Summary: "Moves the last element of a list before the first of another, or of the same. Waits if there is none.", Differs: BlockingNote,
 	},
 }
 
-func bpop(end chunklist.End) func(*Call) error {
+func bpopHandler(end chunklist.End) func(*Call) error {
 	return func(c *Call) error {
-		if _, err := c.until(-1); err != nil {
+		if _, err := c.ParseTimeout(-1); err != nil {
 			return err
 		}
-		for _, at := range butLast.in(c.args) {
-			l, err := c.row(c.key(at), kv.ItemList)
+		for _, at := range AllButLast.Positions(c.Args) {
+			l, err := c.openChunkList(c.Key(at), kv.ItemList)
 			if err != nil {
 				return err
 			}
 			if l.Len() == 0 {
 				continue
 			}
-			gone, err := l.take(end, 1)
+			gone, err := l.popAndSave(end, 1)
 			if err == nil {
-				c.array(2)
-				c.bulk(c.args[at])
-				c.bulk(gone[0])
+				c.WriteArray(2)
+				c.WriteBulk(c.Args[at])
+				c.WriteBulk(gone[0])
 			}
 			return err
 		}
-		c.nullArray()
+		c.WriteNullArray()
 		return nil
 	}
 }
 
-func blmove(c *Call) error {
-	from, err := c.side(3)
+func handleBLMove(c *Call) error {
+	from, err := c.parseListEnd(3)
 	if err != nil {
 		return err
 	}
-	to, err := c.side(4)
+	to, err := c.parseListEnd(4)
 	if err == nil {
-		_, err = c.until(5)
+		_, err = c.ParseTimeout(5)
 	}
 	if err != nil {
 		return err
 	}
-	return c.move(from, to)
+	return c.moveElement(from, to)
 }
 
-func brpoplpush(c *Call) error {
-	if _, err := c.until(3); err != nil {
+func handleBRPopLPush(c *Call) error {
+	if _, err := c.ParseTimeout(3); err != nil {
 		return err
 	}
-	return c.move(chunklist.Back, chunklist.Front)
+	return c.moveElement(chunklist.Back, chunklist.Front)
 }

@@ -12,8 +12,8 @@ import (
 // tie: long names that begin with the same 2 KiB and, in a listing by score, have the same score. This file restores
 // Redis' order. It reads the rest of a tie at either end of a selection, and sorts by full names.
 
-// isLong reports whether a stored or a full name is, or stands for, a long name.
-func isLong(name string) bool { return len(name) > kv.MaxItemBytes }
+// isLongName reports whether a stored or a full name is, or stands for, a long name.
+func isLongName(name string) bool { return len(name) > kv.MaxItemBytes }
 
 // tieRange returns the range of the stored names that tie with a long name.
 func tieRange(name string) coordinator.Range {
@@ -23,16 +23,16 @@ func tieRange(name string) coordinator.Range {
 
 // mayExist reports whether an item can have the name. No long name exists while a member runs release 0.3, and such a
 // member would fail the request.
-func (c *Call) mayExist(name []byte) bool { return len(name) <= kv.MaxItemBytes || !c.hasOldMember() }
+func (c *Call) mayExist(name []byte) bool { return len(name) <= kv.MaxItemBytes || !c.HasOldMember() }
 
 // readTie returns the members that tie with m and follow it in the given direction.
 func (c *Call) readTie(key kv.Key, m coordinator.Scored, reverse bool) (tied []coordinator.Scored, err error) {
-	if !isLong(m.Name) {
+	if !isLongName(m.Name) {
 		return nil, nil
 	}
-	place := placeOf(m)
-	for next, err := range c.ranked(key, kv.Scores{From: place.Score, To: place.Score, Reverse: reverse, After: &place}, 1) {
-		if err != nil || !isLong(next.Name) || next.Name[:kv.MaxItemBytes] != m.Name[:kv.MaxItemBytes] {
+	place := positionOf(m)
+	for next, err := range c.membersByScore(key, kv.Scores{From: place.Score, To: place.Score, Reverse: reverse, After: &place}, 1) {
+		if err != nil || !isLongName(next.Name) || next.Name[:kv.MaxItemBytes] != m.Name[:kv.MaxItemBytes] {
 			return tied, err
 		}
 		if err := c.Reserve(scoredBytes(next)); err != nil {
@@ -46,7 +46,7 @@ func (c *Call) readTie(key kv.Key, m coordinator.Scored, reverse bool) (tied []c
 // inRedisOrder takes consecutive members in stored order, and returns those that have the same ranks in Redis, under the
 // names that clients gave them. skipped and cut say whether members before and behind them were left out.
 func (c *Call) inRedisOrder(key kv.Key, q kv.Scores, found []coordinator.Scored, skipped, cut bool) ([]coordinator.Scored, error) {
-	if !slices.ContainsFunc(found, func(m coordinator.Scored) bool { return isLong(m.Name) }) {
+	if !slices.ContainsFunc(found, func(m coordinator.Scored) bool { return isLongName(m.Name) }) {
 		return withGivenNames(found), nil
 	}
 	var before, behind []coordinator.Scored
@@ -61,24 +61,24 @@ func (c *Call) inRedisOrder(key kv.Key, q kv.Scores, found []coordinator.Scored,
 		return nil, err
 	}
 	all := withGivenNames(slices.Concat(before, found, behind))
-	slices.SortFunc(all, func(a, b coordinator.Scored) int { return q.Order(placeOf(a), placeOf(b)) })
+	slices.SortFunc(all, func(a, b coordinator.Scored) int { return q.Order(positionOf(a), positionOf(b)) })
 	return all[len(before):][:len(found)], nil
 }
 
 // withGivenNames replaces the stored names of members by those that clients gave them.
 func withGivenNames(members []coordinator.Scored) []coordinator.Scored {
 	for i, m := range members {
-		members[i] = coordinator.Scored{Name: given(kv.FullName(m.Name, m.NameTail)), Score: m.Score}
+		members[i] = coordinator.Scored{Name: unescapeName(kv.FullName(m.Name, m.NameTail)), Score: m.Score}
 	}
 	return members
 }
 
 // rankCorrection returns by how much a member's rank in Redis exceeds its rank in stored order.
 func (c *Call) rankCorrection(key kv.Key, name string, score float64, reverse bool) (int, error) {
-	if !isLong(kept(name)) {
+	if !isLongName(escapeName(name)) {
 		return 0, nil
 	}
-	m := coordinator.Scored{Name: kv.StoredName(kept(name)), Score: kv.NumberOf(score)}
+	m := coordinator.Scored{Name: kv.StoredName(escapeName(name)), Score: kv.NumberOf(score)}
 	before, err := c.readTie(key, m, !reverse)
 	if err != nil {
 		return 0, err
@@ -96,10 +96,10 @@ func (c *Call) rankCorrection(key kv.Key, name string, score float64, reverse bo
 // listByName is [call.list] for a range whose bounds are full names.
 func (c *Call) listByName(key kv.Key, r coordinator.Range) (items []coordinator.Shown, err error) {
 	stored := r
-	if isLong(r.To) {
+	if isLongName(r.To) {
 		stored.To = tieRange(r.To).To
 	}
-	if isLong(r.From) {
+	if isLongName(r.From) {
 		if items, err = c.listTie(key, r.Kind, r.From); err != nil {
 			return nil, err
 		}
@@ -107,17 +107,19 @@ func (c *Call) listByName(key kv.Key, r coordinator.Range) (items []coordinator.
 	}
 	var rest []coordinator.Shown
 	if stored.To == "" || stored.From < stored.To {
-		rest, err = c.list(key, stored, false)
+		rest, err = c.listItems(key, stored, false)
 	}
-	if n := len(rest); n > 0 && n == r.Limit && isLong(kept(rest[n-1].Name)) { // the limit may have cut a tie
-		last := kept(rest[n-1].Name)
+	if n := len(rest); n > 0 && n == r.Limit && isLongName(escapeName(rest[n-1].Name)) { // the limit may have cut a tie
+		last := escapeName(rest[n-1].Name)
 		first := tieRange(last).From
-		items = append(items, slices.DeleteFunc(rest, func(i coordinator.Shown) bool { return kept(i.Name) >= first })...)
+		items = append(items, slices.DeleteFunc(rest, func(i coordinator.Shown) bool { return escapeName(i.Name) >= first })...)
 		rest, err = c.listTie(key, r.Kind, last)
 	}
 	items = append(items, rest...)
-	if isLong(r.From) || isLong(r.To) {
-		items = slices.DeleteFunc(items, func(i coordinator.Shown) bool { return kept(i.Name) < r.From || r.To != "" && kept(i.Name) >= r.To })
+	if isLongName(r.From) || isLongName(r.To) {
+		items = slices.DeleteFunc(items, func(i coordinator.Shown) bool {
+			return escapeName(i.Name) < r.From || r.To != "" && escapeName(i.Name) >= r.To
+		})
 	}
 	return items, err
 }
@@ -126,5 +128,5 @@ func (c *Call) listByName(key kv.Key, r coordinator.Range) (items []coordinator.
 func (c *Call) listTie(key kv.Key, kind kv.ItemKind, name string) ([]coordinator.Shown, error) {
 	tie := tieRange(name)
 	tie.Kind = kind
-	return c.list(key, tie, false)
+	return c.listItems(key, tie, false)
 }

@@ -14,128 +14,128 @@ import (
 
 // Lookup returns the table entry of the command. It returns an error if the command is unknown or has the wrong number
 // of arguments.
-func (c *Call) Lookup() (*command, error) {
-	cmd := c.Env.Table.find(c.args)
+func (c *Call) Lookup() (*Spec, error) {
+	cmd := c.Env.Table.Find(c.Args)
 	switch {
 	case cmd == nil:
-		return nil, c.unknown()
-	case !cmd.takes(len(c.args)):
-		return nil, wrongArity(c.spelled(cmd))
+		return nil, c.unknownCommandError()
+	case !cmd.AcceptsArgCount(len(c.Args)):
+		return nil, WrongArity(c.fullName(cmd))
 	}
 	return cmd, nil
 }
 
 // IsUnsupported reports whether the command is one that Redis has and that Starling deliberately lacks.
 func (c *Call) IsUnsupported() bool {
-	_, known := instead(c.named())
+	_, known := alternativeTo(c.requestedName())
 	return known
 }
 
-// guarded does a part of the command. If that panics, the command fails, and the node goes
+// Guard does a part of the command. If that panics, the command fails, and the node goes
 // on.
-func (c *Call) guarded(do func() error) (err error) {
+func (c *Call) Guard(do func() error) (err error) {
 	defer func() {
 		if p := recover(); p != nil {
 			c.Env.Log.Error("a command of a Redis client panicked",
-				zap.String("command", lower(c.args[0])), zap.Any("panic", p), zap.Stack("stack"))
-			err = failf("the node failed at this command: its log says where")
+				zap.String("command", Lower(c.Args[0])), zap.Any("panic", p), zap.Stack("stack"))
+			err = Errorf("the node failed at this command: its log says where")
 		}
 	}()
 	return do()
 }
 
-// spelled is the name of a command as errors write it.
-func (c *Call) spelled(cmd *command) string {
-	if name := lower(c.args[0]); name != cmd.name {
-		return name + "|" + cmd.name
+// fullName is the name of a command as errors write it.
+func (c *Call) fullName(cmd *Spec) string {
+	if name := Lower(c.Args[0]); name != cmd.Name {
+		return name + "|" + cmd.Name
 	}
-	return cmd.name
+	return cmd.Name
 }
 
-// named is the name of the command that the client wants, be it there or not: that of a
+// requestedName is the name of the command that the client wants, be it there or not: that of a
 // subcommand has a stroke.
-func (c *Call) named() string {
-	name := lower(c.args[0])
-	if parent := c.Env.Table.byName[name]; parent != nil && len(parent.subs) > 0 && len(c.args) > 1 {
-		name += "|" + lower(c.args[1])
+func (c *Call) requestedName() string {
+	name := Lower(c.Args[0])
+	if parent := c.Env.Table.byName[name]; parent != nil && len(parent.Subcommands) > 0 && len(c.Args) > 1 {
+		name += "|" + Lower(c.Args[1])
 	}
 	return name
 }
 
-// ofClusters are commands that clients send to clusters of Redis.
-var ofClusters = []string{"cluster", "asking", "readonly", "readwrite"}
+// clusterCommands are commands that clients send to clusters of Redis.
+var clusterCommands = []string{"cluster", "asking", "readonly", "readwrite"}
 
-// unknown is the error for a command that there is not.
-func (c *Call) unknown() error {
-	if way, known := instead(c.named()); known {
-		return failf("unknown command '%s': %s", c.named(), way)
+// unknownCommandError is the error for a command that there is not.
+func (c *Call) unknownCommandError() error {
+	if way, known := alternativeTo(c.requestedName()); known {
+		return Errorf("unknown command '%s': %s", c.requestedName(), way)
 	}
-	if parent := c.Env.Table.byName[lower(c.args[0])]; parent != nil {
-		return failf("unknown subcommand '%.128s'. Try %s HELP.", c.args[1], strings.ToUpper(parent.name))
+	if parent := c.Env.Table.byName[Lower(c.Args[0])]; parent != nil {
+		return Errorf("unknown subcommand '%.128s'. Try %s HELP.", c.Args[1], strings.ToUpper(parent.Name))
 	}
-	if slices.Contains(ofClusters, lower(c.args[0])) {
-		return failf("This instance has cluster support disabled")
+	if slices.Contains(clusterCommands, Lower(c.Args[0])) {
+		return Errorf("This instance has cluster support disabled")
 	}
 	var some strings.Builder
-	for _, a := range c.args[1:] {
+	for _, a := range c.Args[1:] {
 		if some.Len() > 128 {
 			break
 		}
 		some.WriteString("'" + string(a[:min(len(a), 128)]) + "' ")
 	}
-	return failf("unknown command '%.128s', with args beginning with: %s", c.args[0], some.String())
+	return Errorf("unknown command '%.128s', with args beginning with: %s", c.Args[0], some.String())
 }
 
-// until reads from a word how long the command waits; zero: for ever. A negative place is counted from
+// ParseTimeout reads from a word how long the command waits; zero: for ever. A negative place is counted from
 // the last word on.
-func (c *Call) until(at int) (time.Time, error) {
+func (c *Call) ParseTimeout(at int) (time.Time, error) {
 	if at < 0 {
-		at += len(c.args)
+		at += len(c.Args)
 	}
-	seconds, err := c.float(at)
-	return endAfter(math.Ceil(seconds*1000), err, "a float")
+	seconds, err := c.Float(at)
+	return deadlineAfter(math.Ceil(seconds*1000), err, "a float")
 }
 
-// untilMS is until for milliseconds.
-func (c *Call) untilMS(at int) (time.Time, error) {
-	ms, err := c.integer(at)
-	return endAfter(float64(ms), err, "an integer")
+// ParseTimeoutMillis is until for milliseconds.
+func (c *Call) ParseTimeoutMillis(at int) (time.Time, error) {
+	ms, err := c.Int(at)
+	return deadlineAfter(float64(ms), err, "an integer")
 }
 
-// atOwner has an owner of a key do the command, while no other program runs on the key.
-func (c *Call) atOwner(key kv.Key) error {
-	answer, err := c.runAtOwner(key, c.args...)
-	c.b = append(c.b, answer...)
+// ForwardToHome has an owner of a key do the command, while no other program runs on the key.
+func (c *Call) ForwardToHome(key kv.Key) error {
+	answer, err := c.RunAtHome(key, c.Args...)
+	c.Buf = append(c.Buf, answer...)
 	return err
 }
 
-func help(c *Call) error {
-	parent := c.Env.Table.byName[lower(c.args[0])]
-	lines := make([]string, 1, 1+2*len(parent.subs))
-	lines[0] = strings.ToUpper(parent.name) + " <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"
-	for _, s := range parent.subs {
-		lines = append(lines, strings.TrimSpace(strings.ToUpper(s.name)+" "+s.syntax), "    "+s.summary)
+func handleHelp(c *Call) error {
+	parent := c.Env.Table.byName[Lower(c.Args[0])]
+	lines := make([]string, 1, 1+2*len(parent.Subcommands))
+	lines[0] = strings.ToUpper(parent.Name) + " <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"
+	for _, s := range parent.Subcommands {
+		lines = append(lines, strings.TrimSpace(strings.ToUpper(s.Name)+" "+s.Syntax), "    "+s.Summary)
 	}
-	c.array(len(lines))
+	c.WriteArray(len(lines))
 	for _, l := range lines {
-		c.status(l)
+		c.WriteStatus(l)
 	}
 	return nil
 }
 
-func memoryUsage(c *Call) error {
-	key := c.key(2)
-	l := coordinator.Look{Options: c.options(), Key: key, NoValues: true}
+func handleMemoryUsage(c *Call) error {
+	key := c.Key(2)
+	l := coordinator.Look{Options: c.Options(), Key: key, NoValues: true}
 	for _, t := range typeNames[1:] {
-		l.Ranges = append(l.Ranges, coordinator.Range{Kind: t.kind, Limit: leastScan})
+		l.Ranges = append(l.Ranges, coordinator.Range{Kind: t.kind, Limit: minScanCount})
 	}
-	got, err := c.data().Look(c.ctx, l)
+	got, err := c.Store().Look(c.Ctx, l)
 	if err != nil {
 		return err
 	}
-	size, there := int64(overhead+len(key.Name)), got.Own.There
+	size, there := int64(recordOverhead+len(key.Name)), got.Own.There
 	if there {
-		value, err := c.data().Look(c.ctx, coordinator.Look{Options: c.options(), Key: key})
+		value, err := c.Store().Look(c.Ctx, coordinator.Look{Options: c.Options(), Key: key})
 		if err != nil {
 			return err
 		}
@@ -146,99 +146,99 @@ func memoryUsage(c *Call) error {
 			continue
 		}
 		there = true
-		items, err := c.data().Count(c.ctx, c.options(), key, l.Ranges[i].Kind)
+		items, err := c.Store().Count(c.Ctx, c.Options(), key, l.Ranges[i].Kind)
 		if err != nil {
 			return err
 		}
 		some := 0
 		for _, item := range p.Items {
-			some += overhead + len(item.Name) + len(item.Data)
+			some += recordOverhead + len(item.Name) + len(item.Data)
 		}
 		size += int64(some) * int64(items) / int64(len(p.Items))
 	}
 	if there {
-		c.int(size)
+		c.WriteInt(size)
 	} else {
-		c.null()
+		c.WriteNull()
 	}
 	return nil
 }
 
-func encoding(c *Call) error {
-	kinds, err := c.data().Stands(c.ctx, c.options(), c.key(2))
+func handleObjectEncoding(c *Call) error {
+	kinds, err := c.Store().Stands(c.Ctx, c.Options(), c.Key(2))
 	if err != nil {
 		return err
 	}
-	kind := typeOf(func(k kv.ItemKind) bool { return slices.Contains(kinds, k) })
+	kind := typeName(func(k kv.ItemKind) bool { return slices.Contains(kinds, k) })
 	switch kind {
 	case "none":
-		c.null()
+		c.WriteNull()
 		return nil
 	case "string":
-		got, err := c.look(coordinator.Look{Key: c.key(2)}, 0)
-		c.text(encodingOf(got.Own.Data))
+		got, err := c.Read(coordinator.Look{Key: c.Key(2)}, 0)
+		c.WriteText(stringEncoding(got.Own.Data))
 		return err
 	case "list":
-		c.text("quicklist")
+		c.WriteText("quicklist")
 	case "stream":
-		c.text("stream")
+		c.WriteText("stream")
 	default:
-		c.text("listpack")
+		c.WriteText("listpack")
 	}
 	return nil
 }
 
-func countReferences(c *Call) error {
-	kinds, err := c.data().Stands(c.ctx, c.options(), c.key(2))
+func handleObjectRefCount(c *Call) error {
+	kinds, err := c.Store().Stands(c.Ctx, c.Options(), c.Key(2))
 	if len(kinds) == 0 {
-		c.null()
+		c.WriteNull()
 		return err
 	}
-	c.int(1)
+	c.WriteInt(1)
 	return err
 }
 
 // IntrospectionCommand is the table entry of COMMAND, which describes the command table to clients.
-var IntrospectionCommand = command{
-	name: "command", arity: -1, run: describeAll, summary: "Lists the commands.",
-	differs: "The answer has no key specifications.",
-	subs: []command{
-		{name: "count", arity: 2, run: countCommands, summary: "Counts the commands."},
-		{name: "docs", syntax: "[command ...]", arity: -2, run: document, summary: "Returns what commands do."},
-		{name: "getkeys", syntax: "command [arg ...]", arity: -3, run: keysOf, summary: "Returns the keys of a command."},
-		{name: "info", syntax: "[command ...]", arity: -2, run: describeSome, summary: "Describes commands for programs."},
+var IntrospectionCommand = Spec{
+	Name: "command", Arity: -1, Run: handleCommand, Summary: "Lists the commands.",
+	Differs: "The answer has no key specifications.",
+	Subcommands: []Spec{
+		{Name: "count", Arity: 2, Run: handleCommandCount, Summary: "Counts the commands."},
+		{Name: "docs", Syntax: "[command ...]", Arity: -2, Run: handleCommandDocs, Summary: "Returns what commands do."},
+		{Name: "getkeys", Syntax: "command [arg ...]", Arity: -3, Run: handleCommandGetKeys, Summary: "Returns the keys of a command."},
+		{Name: "info", Syntax: "[command ...]", Arity: -2, Run: handleCommandInfo, Summary: "Describes commands for programs."},
 		{
-			name: "list", syntax: "[FILTERBY MODULE module-name | ACLCAT category | PATTERN pattern]", arity: -2, run: nameCommands,
-			summary: "Lists the names of commands.",
+			Name: "list", Syntax: "[FILTERBY MODULE module-name | ACLCAT category | PATTERN pattern]", Arity: -2, Run: handleCommandList,
+			Summary: "Lists the names of commands.",
 		},
-		helpSub(),
+		HelpSubcommand(),
 	},
 }
 
 // MemoryCommand is the table entry of MEMORY.
-var MemoryCommand = command{
-	name: "memory", arity: -2, summary: "Is about memory.",
-	subs: []command{
+var MemoryCommand = Spec{
+	Name: "memory", Arity: -2, Summary: "Is about memory.",
+	Subcommands: []Spec{
 		{
-			name: "usage", syntax: "key [SAMPLES count]", arity: -3, flags: reads, keys: keys{first: 2, last: 2, step: 1}, run: memoryUsage,
-			summary: "Returns about how many bytes a key takes.",
+			Name: "usage", Syntax: "key [SAMPLES count]", Arity: -3, Flags: Reads, Keys: KeySpec{First: 2, Last: 2, Step: 1}, Run: handleMemoryUsage,
+			Summary: "Returns about how many bytes a key takes.",
 		},
-		helpSub(),
+		HelpSubcommand(),
 	},
 }
 
 // ObjectCommand is the table entry of OBJECT.
-var ObjectCommand = command{
-	name: "object", arity: -2, summary: "Is about how keys are stored.",
-	subs: []command{
+var ObjectCommand = Spec{
+	Name: "object", Arity: -2, Summary: "Is about how keys are stored.",
+	Subcommands: []Spec{
 		{
-			name: "encoding", syntax: "key", arity: 3, flags: reads, keys: keys{first: 2, last: 2, step: 1}, run: encoding,
-			summary: "Returns how a Redis would store the key.",
+			Name: "encoding", Syntax: "key", Arity: 3, Flags: Reads, Keys: KeySpec{First: 2, Last: 2, Step: 1}, Run: handleObjectEncoding,
+			Summary: "Returns how a Redis would store the key.",
 		},
 		{
-			name: "refcount", syntax: "key", arity: 3, flags: reads, keys: keys{first: 2, last: 2, step: 1}, run: countReferences,
-			summary: "Returns 1 if the key exists.",
+			Name: "refcount", Syntax: "key", Arity: 3, Flags: Reads, Keys: KeySpec{First: 2, Last: 2, Step: 1}, Run: handleObjectRefCount,
+			Summary: "Returns 1 if the key exists.",
 		},
-		helpSub(),
+		HelpSubcommand(),
 	},
 }

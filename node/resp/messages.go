@@ -8,42 +8,42 @@ import (
 	"sync"
 )
 
-var messageCommands = []command{
+var pubSubCommands = []Spec{
 	{
-		name: "psubscribe", syntax: "pattern [pattern ...]", arity: -2, flags: pubsub | noScript, run: onConnection(subscribe(true)),
-		summary: "Has messages come of all channels that match.",
+		Name: "psubscribe", Syntax: "pattern [pattern ...]", Arity: -2, Flags: PubSub | NoScript, Run: onConnection(subscribeHandler(true)),
+		Summary: "Has messages come of all channels that match.",
 	},
 	{
-		name: "publish", syntax: "channel message", arity: 3, flags: pubsub | fast | asWriter, run: publish,
-		summary: "Sends a message to all who listen to a channel.",
-		differs: "A message reaches clients of all live nodes, each once at most, if their token may read the database on which it is sent. " +
+		Name: "publish", Syntax: "channel message", Arity: 3, Flags: PubSub | Fast | NeedsWrite, Run: handlePublish,
+		Summary: "Sends a message to all who listen to a channel.",
+		Differs: "A message reaches clients of all live nodes, each once at most, if their token may read the database on which it is sent. " +
 			"Scripts send theirs once their changes are stored, and are answered 0.",
 	},
 	{
-		name: "pubsub", arity: -2, summary: "Tells who listens.",
-		subs: []command{
+		Name: "pubsub", Arity: -2, Summary: "Tells who listens.",
+		Subcommands: []Spec{
 			{
-				name: "channels", syntax: "[pattern]", arity: -2, flags: pubsub, run: onConnection(listChannels),
-				summary: "Lists the channels to which clients of all nodes listen.",
+				Name: "channels", Syntax: "[pattern]", Arity: -2, Flags: PubSub, Run: onConnection(handlePubSubChannels),
+				Summary: "Lists the channels to which clients of all nodes listen.",
 			},
-			{name: "numpat", arity: 2, flags: pubsub, run: onConnection(countPatterns), summary: "Counts the patterns of the clients of all nodes."},
+			{Name: "numpat", Arity: 2, Flags: PubSub, Run: onConnection(handlePubSubNumPat), Summary: "Counts the patterns of the clients of all nodes."},
 			{
-				name: "numsub", syntax: "[channel [channel ...]]", arity: -2, flags: pubsub, run: onConnection(countListeners),
-				summary: "Counts the clients of all nodes that listen to channels.",
+				Name: "numsub", Syntax: "[channel [channel ...]]", Arity: -2, Flags: PubSub, Run: onConnection(handlePubSubNumSub),
+				Summary: "Counts the clients of all nodes that listen to channels.",
 			},
 		},
 	},
 	{
-		name: "punsubscribe", syntax: "[pattern [pattern ...]]", arity: -1, flags: pubsub | noScript, run: onConnection(unsubscribe(true)),
-		summary: "Ends what PSUBSCRIBE began.",
+		Name: "punsubscribe", Syntax: "[pattern [pattern ...]]", Arity: -1, Flags: PubSub | NoScript, Run: onConnection(unsubscribeHandler(true)),
+		Summary: "Ends what PSUBSCRIBE began.",
 	},
 	{
-		name: "subscribe", syntax: "channel [channel ...]", arity: -2, flags: pubsub | noScript, run: onConnection(subscribe(false)),
-		summary: "Has the messages of channels come.",
+		Name: "subscribe", Syntax: "channel [channel ...]", Arity: -2, Flags: PubSub | NoScript, Run: onConnection(subscribeHandler(false)),
+		Summary: "Has the messages of channels come.",
 	},
 	{
-		name: "unsubscribe", syntax: "[channel [channel ...]]", arity: -1, flags: pubsub | noScript, run: onConnection(unsubscribe(false)),
-		summary: "Ends what SUBSCRIBE began.",
+		Name: "unsubscribe", Syntax: "[channel [channel ...]]", Arity: -1, Flags: PubSub | NoScript, Run: onConnection(unsubscribeHandler(false)),
+		Summary: "Ends what SUBSCRIBE began.",
 	},
 }
 
@@ -61,110 +61,110 @@ type Messages interface {
 // Hub knows which clients of a node listen to which channels. It is safe for concurrent
 // use.
 type Hub struct {
-	mu        sync.Mutex
-	listeners [2]map[string]map[*client]struct{} // of channels, and of patterns
+	mu          sync.Mutex
+	subscribers [2]map[string]map[*client]struct{} // of channels, and of patterns
 
 	delivered recentIDs // of batches
 }
 
 // NewHub returns a hub to which nobody listens.
 func NewHub() *Hub {
-	return &Hub{listeners: [2]map[string]map[*client]struct{}{{}, {}}}
+	return &Hub{subscribers: [2]map[string]map[*client]struct{}{{}, {}}}
 }
 
 // Deliver gives a message to the clients of this node who listen and may read the bucket, and
 // returns how many they are.
 func (h *Hub) Deliver(bucket string, channel, message []byte) (receivers int) {
-	return h.deliver(bucket, channel, message, "")
+	return h.deliverMatching(bucket, channel, message, "")
 }
 
-// deliver is [Hub.Deliver] for channels, and for the patterns that begin with patternPrefix.
-func (h *Hub) deliver(bucket string, channel, message []byte, patternPrefix string) (receivers int) {
+// deliverMatching is [Hub.Deliver] for channels, and for the patterns that begin with patternPrefix.
+func (h *Hub) deliverMatching(bucket string, channel, message []byte, patternPrefix string) (receivers int) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	m := &mail{bucket: bucket, channel: channel, message: message, letters: map[form]*letter{}}
-	defer m.done()
-	for c := range h.listeners[0][string(channel)] {
-		receivers += m.to(c, form{})
+	m := &delivery{bucket: bucket, channel: channel, message: message, encoded: map[messageFormat]*sharedMessage{}}
+	defer m.releaseAll()
+	for c := range h.subscribers[0][string(channel)] {
+		receivers += m.sendTo(c, messageFormat{})
 	}
-	for pattern, listeners := range h.listeners[1] {
-		if !strings.HasPrefix(pattern, patternPrefix) || !match([]byte(pattern), channel) {
+	for pattern, listeners := range h.subscribers[1] {
+		if !strings.HasPrefix(pattern, patternPrefix) || !Match([]byte(pattern), channel) {
 			continue
 		}
 		for c := range listeners {
-			receivers += m.to(c, form{pattern: pattern, matched: true})
+			receivers += m.sendTo(c, messageFormat{pattern: pattern, matched: true})
 		}
 	}
 	return receivers
 }
 
-// mail is a message on its way to several clients.
-type mail struct {
+// delivery is a message on its way to several clients.
+type delivery struct {
 	bucket           string
 	channel, message []byte
-	letters          map[form]*letter // nil: there is no room for it
+	encoded          map[messageFormat]*sharedMessage // nil: there is no room for it
 }
 
-// form is what makes a message differ from client to client.
-type form struct {
+// messageFormat is what makes a message differ from client to client.
+type messageFormat struct {
 	resp3   bool
 	matched bool // the client listens to a pattern
 	pattern string
 }
 
-// to sends the message to a client, and returns 1 if it will get it.
-func (m *mail) to(c *client, f form) int {
-	if !c.hears(m.bucket) || c.isCutOff() { // a client with many patterns would cost a copy of the message for each
+// sendTo sends the message to a client, and returns 1 if it will get it.
+func (m *delivery) sendTo(c *client, f messageFormat) int {
+	if !c.mayReceive(m.bucket) || c.isCutOff() { // a client with many patterns would cost a copy of the message for each
 		return 0
 	}
-	f.resp3 = c.told.Load().resp3
-	l, made := m.letters[f]
+	f.resp3 = c.info.Load().resp3
+	l, made := m.encoded[f]
 	if !made {
-		l = c.server.newLetter(m.written(f))
-		m.letters[f] = l
+		l = c.server.newSharedMessage(m.encode(f))
+		m.encoded[f] = l
 	}
 	if l == nil {
 		c.pushes.mu.Lock()
 		defer c.pushes.mu.Unlock()
-		c.cut()
+		c.dropSubscriber()
 		return 0
 	}
-	if !c.push(l) {
+	if !c.enqueuePush(l) {
 		return 0
 	}
 	return 1
 }
 
-func (m *mail) written(f form) []byte {
-	r := reply{resp3: f.resp3}
+func (m *delivery) encode(f messageFormat) []byte {
+	r := Reply{RESP3: f.resp3}
 	if f.matched {
-		r.push(4)
-		r.text("pmessage")
-		r.text(f.pattern)
+		r.WritePush(4)
+		r.WriteText("pmessage")
+		r.WriteText(f.pattern)
 	} else {
-		r.push(3)
-		r.text("message")
+		r.WritePush(3)
+		r.WriteText("message")
 	}
-	r.bulk(m.channel)
-	r.bulk(m.message)
-	return r.b
+	r.WriteBulk(m.channel)
+	r.WriteBulk(m.message)
+	return r.Buf
 }
 
-func (m *mail) done() {
-	for _, l := range m.letters {
+func (m *delivery) releaseAll() {
+	for _, l := range m.encoded {
 		if l != nil {
-			l.done()
+			l.release()
 		}
 	}
 }
 
-func (h *Hub) change(c *client, kind int, name string, listens bool) {
+func (h *Hub) setSubscribed(c *client, kind int, name string, listens bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	all := h.listeners[kind]
-	c.listener = c.visitor
+	all := h.subscribers[kind]
+	c.hubVisitor = c.visitor
 	if listens {
-		c.listensIn = c.bucket
+		c.subscriptionBucket = c.bucket
 		if all[name] == nil {
 			all[name] = map[*client]struct{}{}
 		}
@@ -177,25 +177,25 @@ func (h *Hub) change(c *client, kind int, name string, listens bool) {
 	}
 }
 
-// recognize has the hub go by the token that a client shows now.
-func (h *Hub) recognize(c *client) {
+// updateVisitor has the hub go by the token that a client shows now.
+func (h *Hub) updateVisitor(c *client) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	c.listener = c.visitor
+	c.hubVisitor = c.visitor
 }
 
-// hears reports whether a client may hear messages of a bucket. It cuts off one that could not
+// mayReceive reports whether a client may hear messages of a bucket. It cuts off one that could not
 // begin to listen any more: it may send nothing by which that would be noticed. It is called with
 // the hub's lock held.
-func (c *client) hears(bucket string) bool {
-	if (c.here || c.welcomed() == nil) && c.listener.Sees(c.listensIn) {
-		return c.listener.Sees(bucket)
+func (c *client) mayReceive(bucket string) bool {
+	if (c.isLocal || c.checkRemoteAccess() == nil) && c.hubVisitor.Sees(c.subscriptionBucket) {
+		return c.hubVisitor.Sees(bucket)
 	}
 	_ = c.raw.Close()
 	return false
 }
 
-func kindOfChannel(patterns bool) int {
+func subscriptionKind(patterns bool) int {
 	if patterns {
 		return 1
 	}
@@ -205,29 +205,29 @@ func kindOfChannel(patterns bool) int {
 // maxChannels bounds to how much a client listens.
 const maxChannels = 10_000
 
-func subscribe(patterns bool) func(*call) error {
-	kind, word := kindOfChannel(patterns), []string{"subscribe", "psubscribe"}[kindOfChannel(patterns)]
+func subscribeHandler(patterns bool) func(*call) error {
+	kind, word := subscriptionKind(patterns), []string{"subscribe", "psubscribe"}[subscriptionKind(patterns)]
 	return func(c *call) error {
-		if len(c.client.listens[0])+len(c.client.listens[1])+len(c.args) > maxChannels {
-			return failf("a connection listens to at most %d channels: use PSUBSCRIBE", maxChannels)
+		if len(c.client.subscriptions[0])+len(c.client.subscriptions[1])+len(c.Args) > maxChannels {
+			return Errorf("a connection listens to at most %d channels: use PSUBSCRIBE", maxChannels)
 		}
 		if err := c.reserveSubscriptions(patterns); err != nil {
 			return err
 		}
-		c.server.notices.heed(c.ctx, c.args[1:], patterns)
+		c.server.notifier.Subscribe(c.Ctx, c.Args[1:], patterns)
 		// No message comes before the answer.
-		return c.client.together(func() {
-			for i := 1; i < len(c.args); i++ {
-				name := c.word(i)
-				if c.client.listens[kind] == nil {
-					c.client.listens[kind] = map[string]struct{}{}
+		return c.client.flushBeforePushes(func() {
+			for i := 1; i < len(c.Args); i++ {
+				name := c.Text(i)
+				if c.client.subscriptions[kind] == nil {
+					c.client.subscriptions[kind] = map[string]struct{}{}
 				}
-				if _, again := c.client.listens[kind][name]; again {
-					c.server.release(subscriptionBytes(name))
+				if _, again := c.client.subscriptions[kind][name]; again {
+					c.server.releaseMemory(subscriptionBytes(name))
 				}
-				c.client.listens[kind][name] = struct{}{}
-				c.server.Hub.change(c.client, kind, name, true)
-				c.listening(word, name)
+				c.client.subscriptions[kind][name] = struct{}{}
+				c.server.Hub.setSubscribed(c.client, kind, name, true)
+				c.writeSubscriptionReply(word, name)
 			}
 		})
 	}
@@ -243,90 +243,92 @@ func subscriptionBytes[Name string | []byte](name Name) int {
 // reserveSubscriptions checks the channels or patterns that the command names, and reserves memory for each.
 func (c *call) reserveSubscriptions(patterns bool) error {
 	size := 0
-	for _, name := range c.args[1:] {
+	for _, name := range c.Args[1:] {
 		if size += subscriptionBytes(name); !patterns {
 			continue
 		}
-		if err := checkPattern(name); err != nil {
+		if err := CheckPattern(name); err != nil {
 			return err
 		}
 	}
 	if size == 0 {
 		return nil
 	}
-	return c.server.reserve(size)
+	return c.server.reserveMemory(size)
 }
 
-// unsubscribe ends one subscription, if the client has it.
-func (c *client) unsubscribe(kind int, name string) {
-	if _, has := c.listens[kind][name]; has {
-		c.server.release(subscriptionBytes(name))
+// removeSubscription ends one subscription, if the client has it.
+func (c *client) removeSubscription(kind int, name string) {
+	if _, has := c.subscriptions[kind][name]; has {
+		c.server.releaseMemory(subscriptionBytes(name))
 	}
-	delete(c.listens[kind], name)
-	c.server.Hub.change(c, kind, name, false)
+	delete(c.subscriptions[kind], name)
+	c.server.Hub.setSubscribed(c, kind, name, false)
 }
 
 // isCutOff reports whether the client was disconnected because it fell behind with its messages.
 func (c *client) isCutOff() bool {
 	c.pushes.mu.Lock()
 	defer c.pushes.mu.Unlock()
-	return c.pushes.over
+	return c.pushes.closed
 }
 
-func unsubscribe(patterns bool) func(*call) error {
-	kind, word := kindOfChannel(patterns), []string{"unsubscribe", "punsubscribe"}[kindOfChannel(patterns)]
+func unsubscribeHandler(patterns bool) func(*call) error {
+	kind, word := subscriptionKind(patterns), []string{"unsubscribe", "punsubscribe"}[subscriptionKind(patterns)]
 	return func(c *call) error {
 		var names []string
-		for i := 1; i < len(c.args); i++ {
-			names = append(names, c.word(i))
+		for i := 1; i < len(c.Args); i++ {
+			names = append(names, c.Text(i))
 		}
-		if len(c.args) == 1 {
-			names = slices.Sorted(maps.Keys(c.client.listens[kind]))
+		if len(c.Args) == 1 {
+			names = slices.Sorted(maps.Keys(c.client.subscriptions[kind]))
 		}
 		for _, name := range names {
-			c.client.unsubscribe(kind, name)
-			c.listening(word, name)
+			c.client.removeSubscription(kind, name)
+			c.writeSubscriptionReply(word, name)
 		}
 		if len(names) == 0 {
-			c.push(3)
-			c.text(word)
-			c.null()
-			c.int(c.client.listening())
+			c.WritePush(3)
+			c.WriteText(word)
+			c.WriteNull()
+			c.WriteInt(c.client.subscriptionCount())
 		}
 		return nil
 	}
 }
 
-func (c *call) listening(word, name string) {
-	c.push(3)
-	c.text(word)
-	c.text(name)
-	c.int(c.client.listening())
+func (c *call) writeSubscriptionReply(word, name string) {
+	c.WritePush(3)
+	c.WriteText(word)
+	c.WriteText(name)
+	c.WriteInt(c.client.subscriptionCount())
 }
 
-// listening is to how many channels and patterns the client listens.
-func (c *client) listening() int64 { return int64(len(c.listens[0]) + len(c.listens[1])) }
+// subscriptionCount is to how many channels and patterns the client listens.
+func (c *client) subscriptionCount() int64 {
+	return int64(len(c.subscriptions[0]) + len(c.subscriptions[1]))
+}
 
-// deaf ends all that the client listens to.
-func (c *client) deaf() {
-	for kind, names := range c.listens {
+// unsubscribeAll ends all that the client listens to.
+func (c *client) unsubscribeAll() {
+	for kind, names := range c.subscriptions {
 		for name := range names {
-			c.unsubscribe(kind, name)
+			c.removeSubscription(kind, name)
 		}
-		c.listens[kind] = nil
+		c.subscriptions[kind] = nil
 	}
 }
 
-func publish(c *Call) error {
-	c.int(c.publish([][]byte{c.value(1), c.value(2)}))
+func handlePublish(c *Call) error {
+	c.WriteInt(c.Publish([][]byte{c.CopyArg(1), c.CopyArg(2)}))
 	return nil
 }
 
-// publish sends messages, each behind its channel, and returns how many clients got them.
-func (c *call) publish(messages [][]byte) (receivers int64) {
+// Publish sends messages, each behind its channel, and returns how many clients got them.
+func (c *call) Publish(messages [][]byte) (receivers int64) {
 	for m := range slices.Chunk(messages, 2) {
 		here := c.server.Hub.Deliver(c.client.bucket, m[0], m[1])
-		receivers += int64(here + c.server.Messages.Publish(c.ctx, c.client.bucket, m[0], m[1]))
+		receivers += int64(here + c.server.Messages.Publish(c.Ctx, c.client.bucket, m[0], m[1]))
 	}
 	return receivers
 }

@@ -10,177 +10,177 @@ import (
 
 // This file has commands that make one key of others. They are done at the home of all of them.
 
-const storesSets = writes | decides
+const storeFlags = Writes | RunsAtHome
 
-var moveCommands = []command{
+var MultiKeyCommands = []Spec{
 	{
-		name: "copy", syntax: "source destination [REPLACE]", arity: -3, flags: writes | decides, keys: twoKeys, run: copyKey,
-		summary: "Copies a key, with all that stands under it.",
+		Name: "copy", Syntax: "source destination [REPLACE]", Arity: -3, Flags: Writes | RunsAtHome, Keys: TwoKeys, Run: handleCopy,
+		Summary: "Copies a key, with all that stands under it.",
 	},
 	{
-		name: "msetnx", syntax: "key value [key value ...]", arity: -3, flags: writes | decides, keys: keys{first: 1, last: -1, step: 2},
-		run: setManyNew, summary: "Sets values of several keys, if none of them exists.",
+		Name: "msetnx", Syntax: "key value [key value ...]", Arity: -3, Flags: Writes | RunsAtHome, Keys: KeySpec{First: 1, Last: -1, Step: 2},
+		Run: handleMSetNX, Summary: "Sets values of several keys, if none of them exists.",
 	},
 	{
-		name: "rename", syntax: "key newkey", arity: 3, flags: writes | decides, keys: twoKeys, run: rename,
-		summary: "Gives a key another name, in place of what had that.",
+		Name: "rename", Syntax: "key newkey", Arity: 3, Flags: Writes | RunsAtHome, Keys: TwoKeys, Run: handleRename,
+		Summary: "Gives a key another name, in place of what had that.",
 	},
 	{
-		name: "renamenx", syntax: "key newkey", arity: 3, flags: writes | decides | fast, keys: twoKeys, run: rename,
-		summary: "Gives a key another name that no key has.",
+		Name: "renamenx", Syntax: "key newkey", Arity: 3, Flags: Writes | RunsAtHome | Fast, Keys: TwoKeys, Run: handleRename,
+		Summary: "Gives a key another name that no key has.",
 	},
 	{
-		name: "sdiffstore", syntax: "destination key [key ...]", arity: -3, flags: storesSets, keys: allKeys, run: storeSets(difference),
-		summary: "Stores the members of the first set that are in no other.",
+		Name: "sdiffstore", Syntax: "destination key [key ...]", Arity: -3, Flags: storeFlags, Keys: AllKeys, Run: setStoreHandler(subtractSets),
+		Summary: "Stores the members of the first set that are in no other.",
 	},
 	{
-		name: "sinterstore", syntax: "destination key [key ...]", arity: -3, flags: storesSets, keys: allKeys, run: storeSets(intersection),
-		summary: "Stores the members that are in all sets.",
+		Name: "sinterstore", Syntax: "destination key [key ...]", Arity: -3, Flags: storeFlags, Keys: AllKeys, Run: setStoreHandler(intersectSets),
+		Summary: "Stores the members that are in all sets.",
 	},
 	{
-		name: "smove", syntax: "source destination member", arity: 4, flags: writes | decides | fast, keys: twoKeys, run: moveMember,
-		summary: "Moves a member from one set to another.",
+		Name: "smove", Syntax: "source destination member", Arity: 4, Flags: Writes | RunsAtHome | Fast, Keys: TwoKeys, Run: handleSMove,
+		Summary: "Moves a member from one set to another.",
 	},
 	{
-		name: "sunionstore", syntax: "destination key [key ...]", arity: -3, flags: storesSets, keys: allKeys, run: storeSets(union),
-		summary: "Stores the members that are in any set.",
+		Name: "sunionstore", Syntax: "destination key [key ...]", Arity: -3, Flags: storeFlags, Keys: AllKeys, Run: setStoreHandler(uniteSets),
+		Summary: "Stores the members that are in any set.",
 	},
 	{
-		name: "zdiffstore", syntax: "destination numkeys key [key ...]", arity: -4, flags: storesSets, keys: storedKeys, run: zdiff,
-		summary: "Stores the members of the first sorted set that are in no other.",
+		Name: "zdiffstore", Syntax: "destination numkeys key [key ...]", Arity: -4, Flags: storeFlags, Keys: DestAndCountedKeys, Run: handleZDiff,
+		Summary: "Stores the members of the first sorted set that are in no other.",
 	},
 	{
-		name: "zinterstore", syntax: "destination " + combinedSyntax, arity: -4, flags: storesSets, keys: storedKeys, run: zinter,
-		summary: "Stores the members that are in all sorted sets.",
+		Name: "zinterstore", Syntax: "destination " + combinedSyntax, Arity: -4, Flags: storeFlags, Keys: DestAndCountedKeys, Run: handleZInter,
+		Summary: "Stores the members that are in all sorted sets.",
 	},
 	{
-		name: "zrangestore", syntax: "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]", arity: -5, flags: storesSets, keys: twoKeys,
-		run: storeRange, summary: "Stores the members in a range.",
+		Name: "zrangestore", Syntax: "dst src min max [BYSCORE | BYLEX] [REV] [LIMIT offset count]", Arity: -5, Flags: storeFlags, Keys: TwoKeys,
+		Run: handleZRangeStore, Summary: "Stores the members in a range.",
 	},
 	{
-		name: "zunionstore", syntax: "destination " + combinedSyntax, arity: -4, flags: storesSets, keys: storedKeys, run: zunion,
-		summary: "Stores the members that are in any sorted set.",
+		Name: "zunionstore", Syntax: "destination " + combinedSyntax, Arity: -4, Flags: storeFlags, Keys: DestAndCountedKeys, Run: handleZUnion,
+		Summary: "Stores the members that are in any sorted set.",
 	},
 }
 
-// take has one key become as another is, and reports whether that is there.
-func (c *Call) take(to, from kv.Key) (there bool, err error) {
-	ops, _, err := c.gather(from, coordinator.Item{}, math.MaxInt)
+// copyContents has one key become as another is, and reports whether that is there.
+func (c *Call) copyContents(to, from kv.Key) (there bool, err error) {
+	ops, _, err := c.ReadContents(from, coordinator.Item{}, math.MaxInt)
 	if err != nil || len(ops) == 0 {
 		return false, err
 	}
-	return true, c.become(to, ops)
+	return true, c.replaceContents(to, ops)
 }
 
-// become puts what the operations make in the place of all that stands under a key.
-func (c *Call) become(key kv.Key, ops []coordinator.Op) error {
-	if _, err := c.remove(key); err != nil || len(ops) == 0 {
+// replaceContents puts what the operations make in the place of all that stands under a key.
+func (c *Call) replaceContents(key kv.Key, ops []coordinator.Op) error {
+	if _, err := c.DeleteKey(key); err != nil || len(ops) == 0 {
 		return err
 	}
-	_, err := c.data().Edit(c.ctx, coordinator.Edit{Options: c.options(), Key: key, Ops: ops})
+	_, err := c.Store().Edit(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key, Ops: ops})
 	return err
 }
 
-func rename(c *Call) error {
-	from, to, onlyNew := c.key(1), c.key(2), lower(c.args[0]) == "renamenx"
-	_, there, err := c.standing(from)
+func handleRename(c *Call) error {
+	from, to, onlyNew := c.Key(1), c.Key(2), Lower(c.Args[0]) == "renamenx"
+	_, there, err := c.readKeyInfo(from)
 	if err != nil {
 		return err
 	}
 	if !there {
-		return errNoKey
+		return ErrNoSuchKey
 	}
-	_, taken, err := c.standing(to)
+	_, taken, err := c.readKeyInfo(to)
 	if err != nil {
 		return err
 	}
 	if stays := from == to || onlyNew && taken; !stays {
-		if _, err = c.take(to, from); err == nil {
-			_, err = c.remove(from)
+		if _, err = c.copyContents(to, from); err == nil {
+			_, err = c.DeleteKey(from)
 		}
 	}
 	if onlyNew {
-		c.yes(!taken)
+		c.WriteBool(!taken)
 	} else {
-		c.ok()
+		c.WriteOK()
 	}
 	return err
 }
 
-func copyKey(c *Call) error {
-	from, to, replaces := c.key(1), c.key(2), false
-	for i := 3; i < len(c.args); i++ {
-		if !c.is(i, "REPLACE") {
-			return errSyntax
+func handleCopy(c *Call) error {
+	from, to, replaces := c.Key(1), c.Key(2), false
+	for i := 3; i < len(c.Args); i++ {
+		if !c.IsOption(i, "REPLACE") {
+			return ErrSyntax
 		}
 		replaces = true
 	}
 	if from == to {
-		return failf("source and destination objects are the same")
+		return Errorf("source and destination objects are the same")
 	}
-	_, taken, err := c.standing(to)
+	_, taken, err := c.readKeyInfo(to)
 	if err != nil || taken && !replaces {
-		c.yes(false)
+		c.WriteBool(false)
 		return err
 	}
-	there, err := c.take(to, from)
-	c.yes(there)
+	there, err := c.copyContents(to, from)
+	c.WriteBool(there)
 	return err
 }
 
-func setManyNew(c *Call) error {
-	if len(c.args)%2 == 0 {
-		return wrongArity("msetnx")
+func handleMSetNX(c *Call) error {
+	if len(c.Args)%2 == 0 {
+		return WrongArity("msetnx")
 	}
-	for i := 1; i < len(c.args); i += 2 {
-		if _, there, err := c.standing(c.key(i)); err != nil || there {
-			c.yes(false)
+	for i := 1; i < len(c.Args); i += 2 {
+		if _, there, err := c.readKeyInfo(c.Key(i)); err != nil || there {
+			c.WriteBool(false)
 			return err
 		}
 	}
-	err := setMany(c)
-	c.b = c.b[:0]
-	c.yes(true)
+	err := handleMSet(c)
+	c.Buf = c.Buf[:0]
+	c.WriteBool(true)
 	return err
 }
 
-func moveMember(c *Call) error {
-	from, to, member := c.key(1), c.key(2), c.args[3]
-	_, there, err := c.standing(from)
+func handleSMove(c *Call) error {
+	from, to, member := c.Key(1), c.Key(2), c.Args[3]
+	_, there, err := c.readKeyInfo(from)
 	if err != nil || !there {
-		c.yes(false)
+		c.WriteBool(false)
 		return err
 	}
-	found, err := c.lookUp(from, kv.ItemSet, member)
+	found, err := c.readItems(from, kv.ItemSet, member)
 	if err == nil {
-		err = c.suits(to, kv.ItemSet)
+		err = c.checkType(to, kv.ItemSet)
 	}
 	if err != nil || !found[0].There {
-		c.yes(false)
+		c.WriteBool(false)
 		return err
 	}
 	if from != to {
-		if _, err = c.drop(from, kv.ItemSet, string(member)); err == nil {
-			_, err = c.edit(to, addMember(string(member)))
+		if _, err = c.removeItems(from, kv.ItemSet, string(member)); err == nil {
+			_, err = c.Apply(to, addMemberOp(string(member)))
 		}
 	}
-	c.yes(true)
+	c.WriteBool(true)
 	return err
 }
 
-// storeSets stores what is made of the sets that the words from the third on name.
-func storeSets(combine func([][]string) []string) func(*Call) error {
+// setStoreHandler stores what is made of the sets that the words from the third on name.
+func setStoreHandler(combine func([][]string) []string) func(*Call) error {
 	return func(c *Call) error {
-		sets, err := c.sets(c.args[2:])
+		sets, err := c.readSets(c.Args[2:])
 		if err != nil {
 			return err
 		}
 		var ops []coordinator.Op
 		for _, name := range combine(sets) {
-			ops = append(ops, addMember(name))
+			ops = append(ops, addMemberOp(name))
 		}
-		c.int(int64(len(ops)))
-		return c.become(c.key(1), ops)
+		c.WriteInt(int64(len(ops)))
+		return c.replaceContents(c.Key(1), ops)
 	}
 }
 
@@ -188,20 +188,20 @@ func storeSets(combine func([][]string) []string) func(*Call) error {
 func (c *Call) storeScores(into kv.Key, scores map[string]float64) error {
 	ops := make([]coordinator.Op, 0, len(scores))
 	for name, score := range scores {
-		ops = append(ops, scored(name, score))
+		ops = append(ops, setScoreOp(name, score))
 	}
-	c.int(int64(len(ops)))
-	return c.become(into, ops)
+	c.WriteInt(int64(len(ops)))
+	return c.replaceContents(into, ops)
 }
 
-func storeRange(c *Call) error {
+func handleZRangeStore(c *Call) error {
 	one := *c
-	one.args = slices.Concat([][]byte{[]byte("zrange")}, c.args[2:])
-	s, err := one.selection(selection{})
+	one.Args = slices.Concat([][]byte{[]byte("zrange")}, c.Args[2:])
+	s, err := one.parseSelection(selection{})
 	if err != nil {
 		return err
 	}
-	found, err := one.selected(c.key(2), s)
+	found, err := one.selectMembers(c.Key(2), s)
 	if err != nil {
 		return err
 	}
@@ -211,12 +211,12 @@ func storeRange(c *Call) error {
 	}
 	if s.by == byName { // which looks at no scores
 		for name := range scores {
-			item, err := c.lookUp(c.key(2), kv.ItemZSet, []byte(name))
+			item, err := c.readItems(c.Key(2), kv.ItemZSet, []byte(name))
 			if err != nil {
 				return err
 			}
 			scores[name] = scoreOf(item[0])
 		}
 	}
-	return c.storeScores(c.key(1), scores)
+	return c.storeScores(c.Key(1), scores)
 }

@@ -36,19 +36,19 @@ type Settings struct {
 	// beside what each connection always has. Default 64 MiB.
 	HeldBytes int
 
-	grouped   bool                 // nobody has named the buckets
-	otherwise coordinator.Defaults // what the cluster does
+	grouped  bool                 // nobody has named the buckets
+	defaults coordinator.Defaults // what the cluster does
 }
 
-// databases is how many there are unless the operator names them.
-const databases = 16
+// defaultDatabases is how many there are unless the operator names them.
+const defaultDatabases = 16
 
 // WithDefaults returns complete settings, or says what is wrong with them. otherwise is
 // what the cluster does.
 func (s Settings) WithDefaults(otherwise coordinator.Defaults) (Settings, error) {
 	if len(s.Buckets) == 0 {
 		s.grouped = true
-		for i := range databases {
+		for i := range defaultDatabases {
 			s.Buckets = append(s.Buckets, fmt.Sprintf("redis-%d", i))
 		}
 	}
@@ -60,7 +60,7 @@ func (s Settings) WithDefaults(otherwise coordinator.Defaults) (Settings, error)
 			return s, fmt.Errorf("redis-buckets: %s is named twice: each database has one of its own", name)
 		}
 	}
-	s.otherwise = otherwise
+	s.defaults = otherwise
 	s.Connections, s.HeldBytes = cmp.Or(s.Connections, 10000), cmp.Or(s.HeldBytes, 64<<20)
 	if s.Connections < 0 || s.HeldBytes < 0 {
 		return s, errors.New("redis-connections, redis-memory: a limit cannot be negative")
@@ -68,12 +68,12 @@ func (s Settings) WithDefaults(otherwise coordinator.Defaults) (Settings, error)
 	if _, _, err := net.SplitHostPort(s.Listen); err != nil {
 		return s, fmt.Errorf("redis address %q: write a host and a port, such as 127.0.0.1:6379", s.Listen)
 	}
-	return s, s.check()
+	return s, s.checkQuorums()
 }
 
-// check refuses counts with which a read could miss a write.
-func (s Settings) check() error {
-	otherwise := s.otherwise
+// checkQuorums refuses counts with which a read could miss a write.
+func (s Settings) checkQuorums() error {
+	otherwise := s.defaults
 	n, r, w := cmp.Or(s.N, otherwise.N), cmp.Or(s.R, otherwise.R, coordinator.Quorum), cmp.Or(s.W, otherwise.W, coordinator.Quorum)
 	p := bucket.Properties{N: n, R: r.String(), W: w.String()}
 	strict, err := otherwise.CheckBucket(p)
@@ -125,15 +125,17 @@ type Options struct {
 
 // Limits of a command before the client has said who it is.
 const (
-	strangerArgs     = 10
-	strangerArgument = 16 << 10
+	unauthenticatedMaxArgs     = 10
+	unauthenticatedMaxArgBytes = 16 << 10
 )
 
 // Times that a client has to send the rest of a command, or to take answers: some seconds
 // and what the bytes take at a slow rate.
 const (
-	grace   = 10 * time.Second
-	minRate = 64 << 10 // bytes a second
+	transferGrace   = 10 * time.Second
+	minTransferRate = 64 << 10 // bytes a second
 )
 
-func transfer(n int) time.Duration { return grace + time.Duration(n)*time.Second/minRate }
+func transferTimeout(n int) time.Duration {
+	return transferGrace + time.Duration(n)*time.Second/minTransferRate
+}

@@ -35,9 +35,9 @@ type RemoteSubscribers interface {
 // the request that has added a batch also waits for it, and sends whatever is queued when no other request does. So the
 // limits on requests bound the queue.
 type outbox struct {
-	hub      LocalSubscribers
-	messages RemoteSubscribers
-	sending  chan struct{} // holds a token while a request sends
+	local   LocalSubscribers
+	remote  RemoteSubscribers
+	sending chan struct{} // holds a token while a request sends
 
 	mu    sync.Mutex
 	queue []queuedBatch
@@ -52,8 +52,8 @@ type queuedBatch struct {
 // outboxBytes bounds the batches that are sent together, unless the first one is larger.
 const outboxBytes = 1 << 20
 
-// effect returns the effect of a program that has published a batch.
-func (o *outbox) effect(b Batch) coordinator.Effect {
+// newEffect returns the effect of a program that has published a batch.
+func (o *outbox) newEffect(b Batch) coordinator.Effect {
 	return func() func(context.Context) {
 		sent := make(chan struct{})
 		o.mu.Lock()
@@ -87,7 +87,7 @@ func (o *outbox) sendNext(ctx context.Context) {
 	o.mu.Lock()
 	size := 0
 	for _, q := range o.queue {
-		if size += totalLength(q.Parts) + len(q.Parts); size > outboxBytes && len(batches) > 0 {
+		if size += TotalLength(q.Parts) + len(q.Parts); size > outboxBytes && len(batches) > 0 {
 			break
 		}
 		batches = append(batches, q.Batch)
@@ -95,7 +95,7 @@ func (o *outbox) sendNext(ctx context.Context) {
 	taken := slices.Clone(o.queue[:len(batches)])
 	o.queue = slices.Delete(o.queue, 0, len(batches))
 	o.mu.Unlock()
-	publishBatches(ctx, o.hub, o.messages, batches)
+	PublishBatches(ctx, o.local, o.remote, batches)
 	for _, q := range taken {
 		close(q.sent)
 	}
@@ -104,15 +104,15 @@ func (o *outbox) sendNext(ctx context.Context) {
 // publishReturned sends the messages that have come with the reply of a program.
 func (c *call) publishReturned(b Batch) {
 	if b.ID == 0 { // there is no home, or it runs release 0.3
-		c.publish(b.Parts)
+		c.Publish(b.Parts)
 		return
 	}
 	b.Bucket = c.client.bucket
-	publishBatches(c.ctx, c.server.Hub, c.server.Messages, []Batch{b})
+	PublishBatches(c.Ctx, c.server.Hub, c.server.Messages, []Batch{b})
 }
 
-// publishBatches delivers batches first to the subscribers on this node and then to those on other nodes.
-func publishBatches(ctx context.Context, hub LocalSubscribers, others RemoteSubscribers, batches []Batch) {
+// PublishBatches delivers batches first to the subscribers on this node and then to those on other nodes.
+func PublishBatches(ctx context.Context, hub LocalSubscribers, others RemoteSubscribers, batches []Batch) {
 	for _, b := range batches {
 		hub.DeliverOnce(b.ID, b.Bucket, b.Parts)
 	}
@@ -121,7 +121,7 @@ func publishBatches(ctx context.Context, hub LocalSubscribers, others RemoteSubs
 
 // DeliverOnce is [Hub.Deliver] for the parts of a [Batch], unless the hub has recently delivered a batch with that id.
 func (h *Hub) DeliverOnce(id uint64, bucket string, parts [][]byte) {
-	if !h.delivered.add(id) {
+	if !h.delivered.addIfNew(id) {
 		return
 	}
 	for m := range slices.Chunk(parts, 2) {
@@ -138,8 +138,8 @@ type recentIDs struct {
 // maxRecentIDs is more batches than a cluster publishes while one request is retried.
 const maxRecentIDs = 1 << 16
 
-// add reports whether the id is new.
-func (r *recentIDs) add(id uint64) bool {
+// addIfNew reports whether the id is new.
+func (r *recentIDs) addIfNew(id uint64) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	_, newer := r.newer[id]

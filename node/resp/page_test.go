@@ -12,14 +12,14 @@ import (
 var update = flag.Bool("update", false, "write the table of docs/redis.md anew")
 
 const (
-	page       = "../../docs/redis.md"
+	docsPath   = "../../docs/redis.md"
 	tableBegin = "<!-- The table is made by: go test ./node/resp -run TestPage -update -->\n"
 	tableEnd   = "<!-- end of the table -->\n"
 )
 
 // TestPage holds the table of the manual against that of the program.
 func TestPage(t *testing.T) {
-	b, err := os.ReadFile(page)
+	b, err := os.ReadFile(docsPath)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -28,9 +28,9 @@ func TestPage(t *testing.T) {
 	if !found || !ended {
 		t.Fatal("the marks of the table are missing")
 	}
-	want := head + tableBegin + "\n" + pageTable() + skippedTable(t) + "\n" + tableEnd + tail
+	want := head + tableBegin + "\n" + commandsTable() + skippedTable(t) + "\n" + tableEnd + tail
 	if *update {
-		if err := os.WriteFile(page, []byte(want), 0o600); err != nil {
+		if err := os.WriteFile(docsPath, []byte(want), 0o600); err != nil {
 			t.Fatal(err)
 		}
 		return
@@ -40,28 +40,28 @@ func TestPage(t *testing.T) {
 	}
 }
 
-func pageTable() string {
+func commandsTable() string {
 	var out strings.Builder
 	out.WriteString("| | commands | differences from a single Redis |\n|---|---|---|\n")
-	for _, f := range families() {
+	for _, f := range commandFamilies() {
 		var names, differs []string
 		of := map[string][]string{} // the commands that differ in one way
-		for _, c := range f.commands {
-			name := strings.ToUpper(c.name)
+		for _, c := range f.Commands {
+			name := strings.ToUpper(c.Name)
 			names = append(names, name)
-			if c.differs != "" && of[c.differs] == nil {
-				differs = append(differs, c.differs)
+			if c.Differs != "" && of[c.Differs] == nil {
+				differs = append(differs, c.Differs)
 			}
-			of[c.differs] = append(of[c.differs], name)
+			of[c.Differs] = append(of[c.Differs], name)
 		}
 		for i, d := range differs {
 			differs[i] = strings.Join(of[d], ", ") + ": " + d
 		}
-		fmt.Fprintf(&out, "| %s | %s | %s |\n", f.title, strings.Join(names, " "), strings.Join(differs, "<br>"))
+		fmt.Fprintf(&out, "| %s | %s | %s |\n", f.Title, strings.Join(names, " "), strings.Join(differs, "<br>"))
 	}
 	out.WriteString("\nNodes refuse these commands of Redis, and the error gives the same advice:\n\n" +
 		"| commands | advice |\n|---|---|\n")
-	for _, r := range refused {
+	for _, r := range Unsupported {
 		fmt.Fprintf(&out, "| %s | %s |\n", strings.ReplaceAll(strings.ToUpper(r.names), "|", `\|`), r.instead)
 	}
 	return out.String()
@@ -91,15 +91,15 @@ func skippedTable(t *testing.T) string {
 var hasKeys = regexp.MustCompile("key|destination|dst")
 
 // Every command says what it does, and where its keys are if it has any.
-func TestTable(t *testing.T) {
-	for _, f := range families() {
-		for _, c := range f.commands {
-			for _, sub := range append(c.subs, c) {
-				if sub.summary == "" || sub.run == nil && len(sub.subs) == 0 || sub.name != strings.ToLower(sub.name) || sub.arity == 0 {
-					t.Errorf("%s %s is not complete", c.name, sub.name)
+func TestCommandSpecsAreComplete(t *testing.T) {
+	for _, f := range commandFamilies() {
+		for _, c := range f.Commands {
+			for _, sub := range append(c.Subcommands, c) {
+				if sub.Summary == "" || sub.Run == nil && len(sub.Subcommands) == 0 || sub.Name != strings.ToLower(sub.Name) || sub.Arity == 0 {
+					t.Errorf("%s %s is not complete", c.Name, sub.Name)
 				}
-				if hasKeys.MatchString(sub.syntax) != (sub.keys != keys{}) {
-					t.Errorf("%s: keys %v, syntax %q", sub.name, sub.keys, sub.syntax)
+				if hasKeys.MatchString(sub.Syntax) != (sub.Keys != KeySpec{}) {
+					t.Errorf("%s: keys %v, syntax %q", sub.Name, sub.Keys, sub.Syntax)
 				}
 			}
 		}

@@ -8,16 +8,16 @@ import (
 	"testing"
 )
 
-var roomy = bounds{args: 1 << 20, argument: 1 << 20, command: 2 << 20}
+var generousLimits = Limits{Args: 1 << 20, ArgBytes: 1 << 20, CommandBytes: 2 << 20}
 
-// parse feeds text to a parser in pieces of a size, and returns the commands as text, with
+// parseInPieces feeds text to a parser in pieces of a size, and returns the commands as text, with
 // what ended the connection.
-func parse(text string, piece int, within bounds) (got []string) {
-	p := parser{bounds: within}
-	p.begin()
+func parseInPieces(text string, piece int, within Limits) (got []string) {
+	p := Parser{Limits: within}
+	p.StartCommand()
 	var b []byte
 	for {
-		done, err := p.next(b)
+		done, err := p.Next(b)
 		if err != nil {
 			return append(got, err.Error())
 		}
@@ -29,42 +29,42 @@ func parse(text string, piece int, within bounds) (got []string) {
 			b, text = append(b, text[:n]...), text[n:]
 			continue
 		}
-		if p.excess != nil {
-			got = append(got, p.excess.Error())
+		if p.Rejection != nil {
+			got = append(got, p.Rejection.Error())
 		} else {
 			var words []string
-			for _, at := range p.args {
-				words = append(words, fmt.Sprintf("%q", b[at.from:at.to]))
+			for _, at := range p.Spans {
+				words = append(words, fmt.Sprintf("%q", b[at.From:at.To]))
 			}
 			got = append(got, strings.Join(words, " "))
 		}
-		p.begin()
-		used := p.kept()
+		p.StartCommand()
+		used := p.Consumed()
 		b = b[used:]
-		p.moved(used)
+		p.Shift(used)
 	}
 }
 
 func TestParser(t *testing.T) {
-	few := bounds{args: 3, argument: 4, command: 6}
+	few := Limits{Args: 3, ArgBytes: 4, CommandBytes: 6}
 	for _, tt := range []struct {
 		name, text string
-		within     bounds
+		within     Limits
 		want       []string
 	}{
-		{"two commands", "*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1\r\n$4\r\nPING\r\n", roomy, []string{`"GET" "a"`, `"PING"`}},
-		{"any bytes", "*1\r\n$4\r\n\r\n\x00*\r\n", roomy, []string{`"\r\n\x00*"`}},
-		{"nothing asked", "*0\r\n*-1\r\n\r\n*1\r\n$0\r\n\r\n", roomy, []string{`""`}},
-		{"typed by hand", "set a \"b c\" 'd'\r\n  PING  \n", roomy, []string{`"set" "a" "b c" "d"`, `"PING"`}},
-		{"unbalanced quotes", "set a \"b\r\n", roomy, []string{"Protocol error: unbalanced quotes in request"}},
-		{"an endless line", strings.Repeat("a", maxLine+2), roomy, []string{"Protocol error: too big a request line"}},
-		{"no length", "*x\r\n", roomy, []string{"Protocol error: invalid multibulk length"}},
-		{"a huge count", "*9223372036854775807\r\n", roomy, []string{"Protocol error: invalid multibulk length"}},
-		{"many arguments", "*1048577\r\n", roomy, []string{"Protocol error: invalid multibulk length"}},
-		{"a huge length", "*1\r\n$9223372036854775807\r\n", roomy, []string{"Protocol error: invalid bulk length"}},
-		{"a negative length", "*1\r\n$-1\r\n", roomy, []string{"Protocol error: invalid bulk length"}},
-		{"no argument", "*1\r\n:1\r\n", roomy, []string{"Protocol error: expected '$', got ':'"}},
-		{"longer than its length", "*1\r\n$1\r\nabc\r\n", roomy, []string{"Protocol error: an argument is longer than its length"}},
+		{"two commands", "*2\r\n$3\r\nGET\r\n$1\r\na\r\n*1\r\n$4\r\nPING\r\n", generousLimits, []string{`"GET" "a"`, `"PING"`}},
+		{"any bytes", "*1\r\n$4\r\n\r\n\x00*\r\n", generousLimits, []string{`"\r\n\x00*"`}},
+		{"nothing asked", "*0\r\n*-1\r\n\r\n*1\r\n$0\r\n\r\n", generousLimits, []string{`""`}},
+		{"typed by hand", "set a \"b c\" 'd'\r\n  PING  \n", generousLimits, []string{`"set" "a" "b c" "d"`, `"PING"`}},
+		{"unbalanced quotes", "set a \"b\r\n", generousLimits, []string{"Protocol error: unbalanced quotes in request"}},
+		{"an endless line", strings.Repeat("a", maxLine+2), generousLimits, []string{"Protocol error: too big a request line"}},
+		{"no length", "*x\r\n", generousLimits, []string{"Protocol error: invalid multibulk length"}},
+		{"a huge count", "*9223372036854775807\r\n", generousLimits, []string{"Protocol error: invalid multibulk length"}},
+		{"many arguments", "*1048577\r\n", generousLimits, []string{"Protocol error: invalid multibulk length"}},
+		{"a huge length", "*1\r\n$9223372036854775807\r\n", generousLimits, []string{"Protocol error: invalid bulk length"}},
+		{"a negative length", "*1\r\n$-1\r\n", generousLimits, []string{"Protocol error: invalid bulk length"}},
+		{"no argument", "*1\r\n:1\r\n", generousLimits, []string{"Protocol error: expected '$', got ':'"}},
+		{"longer than its length", "*1\r\n$1\r\nabc\r\n", generousLimits, []string{"Protocol error: an argument is longer than its length"}},
 		{
 			"too long an argument", "*2\r\n$3\r\nGET\r\n$5\r\nabcde\r\n*1\r\n$4\r\nPING\r\n", few,
 			[]string{"ERR an argument has at most 4 bytes here, and a command 6: part the value over several keys", `"PING"`},
@@ -75,14 +75,14 @@ func TestParser(t *testing.T) {
 		},
 	} {
 		for _, piece := range []int{1, 2, 7, 1 << 20} {
-			if got := parse(tt.text, piece, tt.within); !equal(got, tt.want) {
+			if got := parseInPieces(tt.text, piece, tt.within); !equalStrings(got, tt.want) {
 				t.Errorf("%s, in pieces of %d: %q, want %q", tt.name, piece, got, tt.want)
 			}
 		}
 	}
 }
 
-func equal(a, b []string) bool { return fmt.Sprint(len(a), a) == fmt.Sprint(len(b), b) }
+func equalStrings(a, b []string) bool { return fmt.Sprint(len(a), a) == fmt.Sprint(len(b), b) }
 
 // Whatever comes, a parser neither fails nor reads a command otherwise when it comes in
 // pieces.
@@ -90,8 +90,8 @@ func FuzzParser(f *testing.F) {
 	f.Add([]byte("*2\r\n$3\r\nGET\r\n$1\r\na\r\nPING\r\n"), 3)
 	f.Add([]byte("*2\r\n$30\r\nGET\r\n$1\r\na\r\n"), 1)
 	f.Fuzz(func(t *testing.T, text []byte, piece int) {
-		whole := parse(string(text), len(text)+1, roomy)
-		if parts := parse(string(text), max(1, piece), roomy); !equal(whole, parts) {
+		whole := parseInPieces(string(text), len(text)+1, generousLimits)
+		if parts := parseInPieces(string(text), max(1, piece), generousLimits); !equalStrings(whole, parts) {
 			t.Errorf("whole %q, in parts %q", whole, parts)
 		}
 	})
@@ -99,11 +99,11 @@ func FuzzParser(f *testing.F) {
 
 func TestParserDoesNotAllocate(t *testing.T) {
 	b := []byte("*3\r\n$3\r\nSET\r\n$1\r\na\r\n$4\r\nmilk\r\n")
-	p := parser{bounds: roomy}
+	p := Parser{Limits: generousLimits}
 	n := testing.AllocsPerRun(100, func() {
-		p.at = 0
-		p.begin()
-		if done, err := p.next(b); !done || err != nil {
+		p.Pos = 0
+		p.StartCommand()
+		if done, err := p.Next(b); !done || err != nil {
 			t.Fatal(done, err)
 		}
 	})
@@ -113,9 +113,9 @@ func TestParserDoesNotAllocate(t *testing.T) {
 }
 
 func TestRepliesStayOneLine(t *testing.T) {
-	var r reply
-	r.fail(errors.New("two\r\nlines"))
-	if !bytes.Equal(r.b, []byte("-ERR two  lines\r\n")) {
-		t.Errorf("%q", r.b)
+	var r Reply
+	r.WriteError(errors.New("two\r\nlines"))
+	if !bytes.Equal(r.Buf, []byte("-ERR two  lines\r\n")) {
+		t.Errorf("%q", r.Buf)
 	}
 }

@@ -11,106 +11,106 @@ import (
 // Commands that have come together are done at once: each key, or group of keys, has a lane, in which its commands
 // keep their order. All commands are answered in the order in which they came.
 
-// maxAtOnce bounds how many commands of a connection are under way.
-const maxAtOnce = 128
+// maxConcurrent bounds how many commands of a connection are under way.
+const maxConcurrent = 128
 
-// answer does what was asked.
-func (c *client) answer() {
-	for batch := c.batch; len(batch) > 0 && c.goesOn(); {
+// runBatch does what was asked.
+func (c *client) runBatch() {
+	for batch := c.batch; len(batch) > 0 && c.flushIfFull(); {
 		n := 0
-		if c.pipelines() {
-			n = c.apart(len(batch), func(i int) [][]byte { return batch[i].args })
+		if c.canPipeline() {
+			n = c.concurrentPrefix(len(batch), func(i int) [][]byte { return batch[i].args })
 		}
 		if n < 2 {
-			c.answerOne(batch[0])
+			c.runSingle(batch[0])
 			batch = batch[1:]
 			continue
 		}
-		c.answerPipelined(batch[:n])
+		c.runPipelined(batch[:n])
 		batch = batch[n:]
 	}
 }
 
-// goesOn reports whether there is more to do for the client. Many answers are sent before.
-func (c *client) goesOn() bool {
-	if !c.quits && len(c.reply.b) >= fullReply && c.flush() != nil {
-		c.quits = true
+// flushIfFull reports whether there is more to do for the client. Many answers are sent before.
+func (c *client) flushIfFull() bool {
+	if !c.closing && len(c.reply.Buf) >= flushThreshold && c.flush() != nil {
+		c.closing = true
 	}
-	return !c.quits
+	return !c.closing
 }
 
-func (c *client) answerOne(a asked) {
+func (c *client) runSingle(a parsedCommand) {
 	if a.err != nil {
 		if c.transaction != nil {
-			c.transaction.broken = true
+			c.transaction.aborted = true
 		}
-		c.reply.fail(a.err)
+		c.reply.WriteError(a.err)
 		return
 	}
-	begun := len(c.reply.b)
-	c.do(a.args)
-	if !c.wants() {
-		c.reply.b = c.reply.b[:min(begun, len(c.reply.b))]
+	begun := len(c.reply.Buf)
+	c.runCommand(a.args)
+	if !c.shouldReply() {
+		c.reply.Buf = c.reply.Buf[:min(begun, len(c.reply.Buf))]
 	}
 }
 
-// pipelines reports whether the state of the connection allows several commands to be under way.
-func (c *client) pipelines() bool {
-	return c.transaction == nil && c.watched == nil && c.silent == heard && c.known && c.listening() == 0
+// canPipeline reports whether the state of the connection allows several commands to be under way.
+func (c *client) canPipeline() bool {
+	return c.transaction == nil && c.watched == nil && c.replyMode == replyOn && c.authenticated && c.subscriptionCount() == 0
 }
 
-// apart returns how many of the next n commands can be done at once.
-func (c *client) apart(n int, words func(i int) [][]byte) int {
+// concurrentPrefix returns how many of the next n commands can be done at once.
+func (c *client) concurrentPrefix(n int, words func(i int) [][]byte) int {
 	if n < 2 {
 		return 0
 	}
-	if known, err := c.server.suits(c.bucket); !known || err != nil { // the first command may choose another bucket
+	if known, err := c.server.checkBucket(c.bucket); !known || err != nil { // the first command may choose another bucket
 		return 0
 	}
 	loads := false // a script, which those behind may name
-	for i := range min(n, maxAtOnce) {
+	for i := range min(n, maxConcurrent) {
 		args := words(i)
 		if args == nil {
 			return i
 		}
-		cmd, names := c.server.table.onKeys(args)
-		if len(names) == 0 || loads && strings.HasPrefix(cmd.name, "evalsha") {
+		cmd, names := c.server.table.FindWithKeys(args)
+		if len(names) == 0 || loads && strings.HasPrefix(cmd.Name, "evalsha") {
 			return i
 		}
-		if _, waits := cmd.wait.place(args); waits {
+		if _, waits := cmd.Blocking.TimeoutPosition(args); waits {
 			return i
 		}
 		if len(names) > 1 {
-			if _, err := c.common(names); err != nil {
+			if _, err := c.commonHomeKey(names); err != nil {
 				return i
 			}
 		}
-		loads = loads || cmd.name == nameEval || cmd.name == nameEvalRO
+		loads = loads || cmd.Name == NameEval || cmd.Name == NameEvalRO
 	}
-	return min(n, maxAtOnce)
+	return min(n, maxConcurrent)
 }
 
-// onlyKey returns a command that concerns one key and nothing else, with the key; nil for
+// FindWithOneKey returns a command that concerns one key and nothing else, with the key; nil for
 // all others.
-func (t *table) onlyKey(args [][]byte) (*command, []byte) {
-	cmd, names := t.onKeys(args)
+func (t *Table) FindWithOneKey(args [][]byte) (*Spec, []byte) {
+	cmd, names := t.FindWithKeys(args)
 	if len(names) != 1 {
 		return nil, nil
 	}
 	return cmd, names[0]
 }
 
-// onKeys returns a command that concerns keys that it names, or none, and nothing else, with their
+// FindWithKeys returns a command that concerns keys that it names, or none, and nothing else, with their
 // names; nil for all others.
-func (t *table) onKeys(args [][]byte) (cmd *command, names [][]byte) {
-	cmd = t.find(args)
-	if cmd == nil || cmd.flags&(session|scans|noMulti) != 0 || !cmd.takes(len(args)) {
+func (t *Table) FindWithKeys(args [][]byte) (cmd *Spec, names [][]byte) {
+	cmd = t.Find(args)
+	if cmd == nil || cmd.Flags&(ChangesSession|ScansKeys|NoMulti) != 0 || !cmd.AcceptsArgCount(len(args)) {
 		return nil, nil
 	}
-	if cmd.flags&(reads|writes) == 0 {
+	if cmd.Flags&(Reads|Writes) == 0 {
 		return cmd, nil
 	}
-	for _, at := range cmd.keys.in(args) {
+	for _, at := range cmd.Keys.Positions(args) {
 		names = append(names, args[at])
 	}
 	if len(names) == 0 { // a script finds out what it wants
@@ -119,62 +119,62 @@ func (t *table) onKeys(args [][]byte) (cmd *command, names [][]byte) {
 	return cmd, names
 }
 
-// answerPipelined answers commands that can be done at once.
-func (c *client) answerPipelined(batch []asked) {
+// runPipelined answers commands that can be done at once.
+func (c *client) runPipelined(batch []parsedCommand) {
 	calls := make([]call, len(batch))
 	for i, a := range batch {
 		calls[i].init(c, a.args)
 	}
-	c.answerTogether(calls)
+	c.runConcurrently(calls)
 	for i := range calls {
-		if errors.Is(calls[i].failed, errFull) && c.server.table.find(calls[i].args).flags&writes == 0 {
-			c.answerAgain(&calls[i])
+		if errors.Is(calls[i].err, ErrOutOfMemory) && c.server.table.Find(calls[i].Args).Flags&Writes == 0 {
+			c.retryAfterFlush(&calls[i])
 			continue
 		}
-		c.reply.b = append(c.reply.b, calls[i].b...)
+		c.reply.Buf = append(c.reply.Buf, calls[i].Buf...)
 	}
 }
 
-// answerTogether does commands at once, each with a reply of its own. They count as one request: a client that sends
+// runConcurrently does commands at once, each with a reply of its own. They count as one request: a client that sends
 // many together should not be refused some.
-func (c *client) answerTogether(calls []call) {
-	replies, enters := make([]reply, len(calls)), false
+func (c *client) runConcurrently(calls []call) {
+	replies, enters := make([]Reply, len(calls)), false
 	for i := range calls {
 		one := &calls[i]
-		one.reply, replies[i].resp3 = &replies[i], c.reply.resp3
-		if !one.entered && one.failed == nil {
-			one.failed = one.may(c.server.table.find(one.args), c.bucket) // which counts requests, and so is asked once
-			enters = enters || one.failed == nil
+		one.Reply, replies[i].RESP3 = &replies[i], c.reply.RESP3
+		if !one.admitted && one.err == nil {
+			one.err = one.authorizeCommand(c.server.table.Find(one.Args), c.bucket) // which counts requests, and so is asked once
+			enters = enters || one.err == nil
 		}
 	}
 	var err error
 	if enters {
-		if err = c.server.enter(); err == nil {
+		if err = c.server.awaitAdmission(); err == nil {
 			defer c.server.Leave()
 		}
 	}
 	for i := range calls {
-		calls[i].entered, calls[i].failed = true, cmp.Or(calls[i].failed, err)
+		calls[i].admitted, calls[i].err = true, cmp.Or(calls[i].err, err)
 	}
-	lanes := c.lanes(calls)
-	c.server.strands.atOnce(len(lanes), func(on *strand, i int) { lanes[i].answer(on) })
+	lanes := c.assignLanes(calls)
+	c.server.coroutines.Run(len(lanes), func(on *Coroutine, i int) { lanes[i].runCommands(on) })
 }
 
 // lane has commands that are done one after the other.
 type lane struct {
-	site  kv.Key // their key, or that of their group
-	calls []*call
+	homeKey kv.Key // their key, or that of their group
+	calls   []*call
 }
 
-// lanes parts commands by their keys. All commands on a group share a lane unless they only read one key each: a worker
+// assignLanes parts commands by their keys. All commands on a group share a lane unless they only read one key each: a worker
 // that finds the id of a job in a list must find the job that was written before.
-func (c *client) lanes(calls []call) []lane {
+func (c *client) assignLanes(calls []call) []lane {
 	sites := make([]kv.Key, len(calls))
 	var whole map[string]bool // by the names of groups
 	for i := range calls {
-		cmd, names := c.server.table.onKeys(calls[i].args)
+		cmd, names := c.server.table.FindWithKeys(calls[i].Args)
 		sites[i] = kv.Key{Bucket: c.bucket, Name: string(names[0])}
-		if cmd.flags&writes == 0 && len(names) == 1 && !strings.HasPrefix(cmd.name, nameEval) {
+		if cmd.Flags&Writes == 0 && len(names) == 1 && !strings.HasPrefix(cmd.Name, NameEval) {
 			continue
 		}
 		if group, ok := sites[i].Group(); ok {
@@ -190,7 +190,7 @@ func (c *client) lanes(calls []call) []lane {
 			site = group
 		}
 		if _, ok := at[site.Name]; !ok {
-			at[site.Name], all = len(all), append(all, lane{site: site})
+			at[site.Name], all = len(all), append(all, lane{homeKey: site})
 		}
 		l := &all[at[site.Name]]
 		l.calls = append(l.calls, &calls[i])
@@ -198,25 +198,25 @@ func (c *client) lanes(calls []call) []lane {
 	return all
 }
 
-func (l lane) answer(on *strand) {
+func (l lane) runCommands(on *Coroutine) {
 	for _, c := range l.calls {
-		c.strand = on
+		c.coroutine = on
 	}
 	for len(l.calls) > 0 {
-		n := l.answerSeries()
+		n := l.runSeries()
 		if n == 0 {
-			l.calls[0].answer()
+			l.calls[0].runAndReply()
 			n = 1
 		}
 		l.calls = l.calls[n:]
 	}
 }
 
-// answerAgain does a command for whose answer those beside it have left no room: they are
+// retryAfterFlush does a command for whose answer those beside it have left no room: they are
 // sent first.
-func (c *client) answerAgain(one *call) {
-	if c.quits = c.quits || c.flush() != nil; !c.quits {
-		one.reply, one.failed, one.strand = &c.reply, nil, nil
-		one.answer()
+func (c *client) retryAfterFlush(one *call) {
+	if c.closing = c.closing || c.flush() != nil; !c.closing {
+		one.Reply, one.err, one.coroutine = &c.reply, nil, nil
+		one.runAndReply()
 	}
 }

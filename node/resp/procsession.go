@@ -19,45 +19,45 @@ var errNestedProcedure = errors.New("a procedure cannot forward a command to ano
 // The following methods implement [Session].
 
 func (s *procedureSession) Bucket() string     { return s.exec.bucket }
-func (s *procedureSession) homed() bool        { return false }
-func (s *procedureSession) hasOldMember() bool { return false }
-func (s *procedureSession) data() KV           { return s.exec.kv }
+func (s *procedureSession) HasHomes() bool     { return false }
+func (s *procedureSession) HasOldMember() bool { return false }
+func (s *procedureSession) Store() Store       { return s.exec.buffer }
 
-// options returns the zero value, because the quorum options arrive with the procedure and apply to it as a whole.
-func (s *procedureSession) options() coordinator.Options { return coordinator.Options{} }
+// Options returns the zero value, because the quorum options arrive with the procedure and apply to it as a whole.
+func (s *procedureSession) Options() coordinator.Options { return coordinator.Options{} }
 
 func (s *procedureSession) Reserve(n int) error {
-	if s.exec.reserved += n; s.exec.reserved > heldByProgram {
-		return errProgramMemory
+	if s.exec.reserved += n; s.exec.reserved > MaxProcedureMemory {
+		return ErrProcedureMemory
 	}
 	return nil
 }
 
-func (s *procedureSession) runAtOwner(kv.Key, ...[]byte) ([]byte, error) {
+func (s *procedureSession) RunAtHome(kv.Key, ...[]byte) ([]byte, error) {
 	return nil, errNestedProcedure
 }
 
-func (s *procedureSession) each(n int, do func(one *Call, i int) error) (err error) {
+func (s *procedureSession) Parallel(n int, do func(one *Call, i int) error) (err error) {
 	for i := 0; i < n && err == nil; i++ {
 		err = do(&s.call, i)
 	}
 	return err
 }
 
-func (s *procedureSession) publish(messages [][]byte) int64 {
-	s.exec.sends = append(s.exec.sends, messages...)
+func (s *procedureSession) Publish(messages [][]byte) int64 {
+	s.exec.messages = append(s.exec.messages, messages...)
 	return 0
 }
 
-func (s *procedureSession) askLook(query coordinator.Look) (coordinator.Looked, error) {
-	return s.exec.kv.Look(s.call.ctx, query)
+func (s *procedureSession) Query(query coordinator.Look) (coordinator.Looked, error) {
+	return s.exec.buffer.Look(s.call.Ctx, query)
 }
 
-func (s *procedureSession) askEdit(mutation coordinator.Edit) (coordinator.Edited, error) {
-	return s.exec.kv.Edit(s.call.ctx, mutation)
+func (s *procedureSession) Mutate(mutation coordinator.Edit) (coordinator.Edited, error) {
+	return s.exec.buffer.Edit(s.call.Ctx, mutation)
 }
 
-func (s *procedureSession) clear(key kv.Key) (int, error) {
+func (s *procedureSession) ClearItems(key kv.Key) (int, error) {
 	return ClearItems(&s.call, key, s.exec.clearing)
 }
 
@@ -66,11 +66,11 @@ func (s *procedureSession) Eval() error {
 	if err != nil {
 		return err
 	}
-	if e.script, err = s.exec.scripts.Load(s.call.word(1)); err != nil {
-		return failf("Error compiling script: %v", err)
+	if e.Script, err = s.exec.scripts.Load(s.call.Text(1)); err != nil {
+		return Errorf("Error compiling script: %v", err)
 	}
-	if s.exec.replied > heldByProgram {
-		return errProgramMemory
+	if s.exec.replied > MaxProcedureMemory {
+		return ErrProcedureMemory
 	}
-	return s.exec.evaluate(&s.call, e)
+	return s.exec.runScript(&s.call, e)
 }

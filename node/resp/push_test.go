@@ -17,22 +17,22 @@ import (
 )
 
 // Clients that do not take their messages make way for others, and nobody else is cut off.
-func TestSlowListeners(t *testing.T) {
+func TestSlowSubscribersAreDropped(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		open := func() (access.Table, access.Hearing) { return access.Table{}, access.Heard }
 		s := &Server{
 			Options: Options{
-				Settings: Settings{HeldBytes: 4 << 20, Buckets: []string{"b"}}, Hub: NewHub(), Log: zap.NewNop(), Properties: known{},
+				Settings: Settings{HeldBytes: 4 << 20, Buckets: []string{"b"}}, Hub: NewHub(), Log: zap.NewNop(), Properties: fixedBuckets{},
 				Gate: access.NewGate(access.Config{Table: open, Now: time.Now}),
 			},
-			conns: listener.New[*client](zap.NewNop()), port: listener.Port{Most: 100, Strangers: preauth.New(100, new(preauth.Known))}, crew: workerpool.New(),
+			conns: listener.New[*client](zap.NewNop()), port: listener.Port{Most: 100, Strangers: preauth.New(100, new(preauth.Known))}, workers: workerpool.New(),
 		}
 		listen := func(channel string) (c *client, far net.Conn) {
 			near, far := net.Pipe()
 			c = newClient(s, near)
-			c.here = true
+			c.isLocal = true
 			c.guest = s.conns.Enter(c, near, &s.port, false)
-			s.Hub.change(c, 0, channel, true)
+			s.Hub.setSubscribed(c, 0, channel, true)
 			return c, far
 		}
 		good, far := listen("good")
@@ -63,7 +63,7 @@ func TestSlowListeners(t *testing.T) {
 		isCut := func(c *client) bool {
 			c.pushes.mu.Lock()
 			defer c.pushes.mu.Unlock()
-			return c.pushes.over
+			return c.pushes.closed
 		}
 		over := func() (n int) {
 			for _, c := range deaf {
@@ -76,25 +76,25 @@ func TestSlowListeners(t *testing.T) {
 		if over() != 1 {
 			t.Errorf("%d clients were closed", over())
 		}
-		if err := s.reserve(2 << 20); err != nil || over() < 2 || over() == len(deaf) {
+		if err := s.reserveMemory(2 << 20); err != nil || over() < 2 || over() == len(deaf) {
 			t.Errorf("a command that needs room: %v, and %d clients were closed", err, over())
 		}
 		before := over()
-		if err := s.reserve(4 << 20); err == nil || over() != before {
+		if err := s.reserveMemory(4 << 20); err == nil || over() != before {
 			t.Errorf("one that needs too much: %v, and %d clients were closed for it", err, over()-before)
 		}
-		s.release(2 << 20)
+		s.releaseMemory(2 << 20)
 		if n := tell("good", 50); n != 50 || isCut(good) {
 			t.Errorf("who reads got %d of 50 messages", n)
 		}
 		for _, c := range s.conns.All() {
 			_ = c.raw.Close()
 		}
-		s.crew.Close()
+		s.workers.Close()
 		if n := <-got; n < int64(50*len(message)) {
 			t.Errorf("who reads got %d bytes", n)
 		}
-		if n := s.held.Load(); n != 0 {
+		if n := s.reserved.Load(); n != 0 {
 			t.Errorf("%d bytes are held in the end", n)
 		}
 	})

@@ -2,9 +2,9 @@ package resp
 
 import "strings"
 
-// refused are commands that a single Redis has and a cluster has not, with the way out. Those
+// Unsupported are commands that a single Redis has and a cluster has not, with the way out. Those
 // of two words are written with a stroke.
-var refused = []struct{ names, instead string }{
+var Unsupported = []struct{ names, instead string }{
 	{"move", "another database is another bucket: read the key there, then write it here"},
 	{"sort sort_ro", "read the members, and sort them"},
 	{"lcs", "read both values, and compare them"},
@@ -40,9 +40,9 @@ var refused = []struct{ names, instead string }{
 	},
 }
 
-// instead returns what to do in place of a command that is refused.
-func instead(name string) (string, bool) {
-	for _, r := range refused {
+// alternativeTo returns what to do in place of a command that is refused.
+func alternativeTo(name string) (string, bool) {
+	for _, r := range Unsupported {
 		for n := range strings.FieldsSeq(r.names) {
 			if n == name {
 				return r.instead, true

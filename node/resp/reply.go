@@ -5,91 +5,91 @@ import (
 	"strconv"
 )
 
-// A reply is what a command answers, in the client's protocol. Families of commands call
+// A Reply is what a command answers, in the client's protocol. Families of commands call
 // one method for each value, and first say how many follow: array(2), text("a"), int(1).
-type reply struct {
-	b     []byte
-	resp3 bool
+type Reply struct {
+	Buf   []byte
+	RESP3 bool
 }
 
-func (r *reply) line(kind byte, s string) {
-	r.b = append(append(append(r.b, kind), s...), '\r', '\n')
+func (r *Reply) writeLine(kind byte, s string) {
+	r.Buf = append(append(append(r.Buf, kind), s...), '\r', '\n')
 }
 
-func (r *reply) number(kind byte, n int64) {
-	r.b = append(strconv.AppendInt(append(r.b, kind), n, 10), '\r', '\n')
+func (r *Reply) writeNumber(kind byte, n int64) {
+	r.Buf = append(strconv.AppendInt(append(r.Buf, kind), n, 10), '\r', '\n')
 }
 
-// ok answers that all is done.
-func (r *reply) ok() { r.line('+', "OK") }
+// WriteOK answers that all is done.
+func (r *Reply) WriteOK() { r.writeLine('+', "OK") }
 
-// status answers a word that is no data, such as PONG.
-func (r *reply) status(s string) { r.line('+', s) }
+// WriteStatus answers a word that is no data, such as PONG.
+func (r *Reply) WriteStatus(s string) { r.writeLine('+', s) }
 
-func (r *reply) int(n int64) { r.number(':', n) }
+func (r *Reply) WriteInt(n int64) { r.writeNumber(':', n) }
 
-// yes answers 1 or 0, which nearly all commands do in place of true and false.
-func (r *reply) yes(b bool) {
+// WriteBool answers 1 or 0, which nearly all commands do in place of true and false.
+func (r *Reply) WriteBool(b bool) {
 	if b {
-		r.int(1)
+		r.WriteInt(1)
 		return
 	}
-	r.int(0)
+	r.WriteInt(0)
 }
 
-func (r *reply) bulk(b []byte) {
-	r.number('$', int64(len(b)))
-	r.b = append(append(r.b, b...), '\r', '\n')
+func (r *Reply) WriteBulk(b []byte) {
+	r.writeNumber('$', int64(len(b)))
+	r.Buf = append(append(r.Buf, b...), '\r', '\n')
 }
 
-func (r *reply) text(s string) {
-	r.number('$', int64(len(s)))
-	r.b = append(append(r.b, s...), '\r', '\n')
+func (r *Reply) WriteText(s string) {
+	r.writeNumber('$', int64(len(s)))
+	r.Buf = append(append(r.Buf, s...), '\r', '\n')
 }
 
-func (r *reply) bulks(all [][]byte) {
-	r.array(len(all))
+func (r *Reply) WriteBulks(all [][]byte) {
+	r.WriteArray(len(all))
 	for _, b := range all {
-		r.bulk(b)
+		r.WriteBulk(b)
 	}
 }
 
-func (r *reply) texts(all []string) {
-	r.array(len(all))
+func (r *Reply) WriteTexts(all []string) {
+	r.WriteArray(len(all))
 	for _, s := range all {
-		r.text(s)
+		r.WriteText(s)
 	}
 }
 
-// null answers that there is no value.
-func (r *reply) null() {
-	if r.resp3 {
-		r.line('_', "")
+// WriteNull answers that there is no value.
+func (r *Reply) WriteNull() {
+	if r.RESP3 {
+		r.writeLine('_', "")
 		return
 	}
-	r.line('$', "-1")
+	r.writeLine('$', "-1")
 }
 
-// nullArray answers that there is none where an array would be.
-func (r *reply) nullArray() {
-	if r.resp3 {
-		r.line('_', "")
+// WriteNullArray answers that there is none where an array would be.
+func (r *Reply) WriteNullArray() {
+	if r.RESP3 {
+		r.writeLine('_', "")
 		return
 	}
-	r.line('*', "-1")
+	r.writeLine('*', "-1")
 }
 
-// double answers a score. It is text in RESP2.
-func (r *reply) double(f float64) {
-	if r.resp3 {
-		r.line(',', formatDouble(f))
+// WriteDouble answers a score. It is text in RESP2.
+func (r *Reply) WriteDouble(f float64) {
+	if r.RESP3 {
+		r.writeLine(',', FormatDouble(f))
 		return
 	}
-	r.text(formatDouble(f))
+	r.WriteText(FormatDouble(f))
 }
 
-// formatDouble writes a score as C does by %.17g.
-func formatDouble(f float64) string {
+// FormatDouble writes a score as C does by %.17g.
+func FormatDouble(f float64) string {
 	switch {
 	case math.IsInf(f, 1):
 		return "inf"
@@ -99,71 +99,71 @@ func formatDouble(f float64) string {
 	return strconv.FormatFloat(f, 'g', 17, 64)
 }
 
-// verbatim answers a text for people.
-func (r *reply) verbatim(s string) {
-	if r.resp3 {
-		r.number('=', int64(len(s)+4))
-		r.b = append(append(append(r.b, "txt:"...), s...), '\r', '\n')
+// WriteVerbatim answers a text for people.
+func (r *Reply) WriteVerbatim(s string) {
+	if r.RESP3 {
+		r.writeNumber('=', int64(len(s)+4))
+		r.Buf = append(append(append(r.Buf, "txt:"...), s...), '\r', '\n')
 		return
 	}
-	r.text(s)
+	r.WriteText(s)
 }
 
-// array says that n values follow.
-func (r *reply) array(n int) { r.number('*', int64(n)) }
+// WriteArray says that n values follow.
+func (r *Reply) WriteArray(n int) { r.writeNumber('*', int64(n)) }
 
-// set says that n values follow whose order means nothing.
-func (r *reply) set(n int) {
-	if r.resp3 {
-		r.number('~', int64(n))
+// WriteSet says that n values follow whose order means nothing.
+func (r *Reply) WriteSet(n int) {
+	if r.RESP3 {
+		r.writeNumber('~', int64(n))
 		return
 	}
-	r.array(n)
+	r.WriteArray(n)
 }
 
-// pairs says that n names follow, each with its value.
-func (r *reply) pairs(n int) {
-	if r.resp3 {
-		r.number('%', int64(n))
+// WriteMap says that n names follow, each with its value.
+func (r *Reply) WriteMap(n int) {
+	if r.RESP3 {
+		r.writeNumber('%', int64(n))
 		return
 	}
-	r.array(2 * n)
+	r.WriteArray(2 * n)
 }
 
-// couples answers n names, each with its value, in an order that means something.
-func (r *reply) couples(n int, show func(i int)) {
-	if !r.resp3 {
-		r.array(2 * n)
+// WritePairs answers n names, each with its value, in an order that means something.
+func (r *Reply) WritePairs(n int, show func(i int)) {
+	if !r.RESP3 {
+		r.WriteArray(2 * n)
 	} else {
-		r.array(n)
+		r.WriteArray(n)
 	}
 	for i := range n {
-		if r.resp3 {
-			r.array(2)
+		if r.RESP3 {
+			r.WriteArray(2)
 		}
 		show(i)
 	}
 }
 
-// push says that n values follow for which the client has not asked.
-func (r *reply) push(n int) {
-	if r.resp3 {
-		r.number('>', int64(n))
+// WritePush says that n values follow for which the client has not asked.
+func (r *Reply) WritePush(n int) {
+	if r.RESP3 {
+		r.writeNumber('>', int64(n))
 		return
 	}
-	r.array(n)
+	r.WriteArray(n)
 }
 
-// fail answers an error, in one line.
-func (r *reply) fail(err error) {
-	r.b = append(r.b, '-')
-	text := explain(err)
+// WriteError answers an error, in one line.
+func (r *Reply) WriteError(err error) {
+	r.Buf = append(r.Buf, '-')
+	text := errorText(err)
 	for i := range len(text) {
 		if c := text[i]; c == '\r' || c == '\n' {
-			r.b = append(r.b, ' ')
+			r.Buf = append(r.Buf, ' ')
 		} else {
-			r.b = append(r.b, c)
+			r.Buf = append(r.Buf, c)
 		}
 	}
-	r.b = append(r.b, '\r', '\n')
+	r.Buf = append(r.Buf, '\r', '\n')
 }

@@ -18,26 +18,26 @@ import (
 // died. The number is made of that place: who scans again finds it stored already.
 const (
 	cursorBucket = "redis-cursors"
-	cursorLife   = time.Hour
+	cursorTTL    = time.Hour
 	// cursorBits is how long a cursor is: some clients read it as a floating-point number.
 	cursorBits = 53
-	// leastScan and mostScan bound what a step lists, however much is asked for.
-	leastScan = 100
-	mostScan  = coordinator.MaxList
+	// minScanCount and MaxScanCount bound what a step lists, however much is asked for.
+	minScanCount = 100
+	MaxScanCount = coordinator.MaxList
 )
 
-// cursor returns the number of a place where a scan goes on, 0 for the end. of is what is
+// saveCursor returns the number of a place where a scan goes on, 0 for the end. of is what is
 // scanned.
-func (c *Call) cursor(of, behind string) (uint64, error) {
+func (c *Call) saveCursor(of, behind string) (uint64, error) {
 	if behind == "" {
 		return 0, nil
 	}
 	place := strconv.Itoa(len(of)) + ":" + of + behind
 	n := max(1, xxhash.Sum64String(place)>>(64-cursorBits))
-	if err := c.Env.EnsureBucket(c.ctx, cursorBucket); err != nil {
+	if err := c.Env.EnsureBucket(c.Ctx, cursorBucket); err != nil {
 		return 0, err
 	}
-	_, err := c.data().Put(c.ctx, coordinator.Put{Key: cursorKey(n), Value: []byte(place), TTL: cursorLife, Overwrite: true})
+	_, err := c.Store().Put(c.Ctx, coordinator.Put{Key: cursorKey(n), Value: []byte(place), TTL: cursorTTL, Overwrite: true})
 	return n, err
 }
 
@@ -45,20 +45,20 @@ func cursorKey(n uint64) kv.Key {
 	return kv.Key{Bucket: cursorBucket, Name: string(binary.BigEndian.AppendUint64(nil, n))}
 }
 
-// behind reads the cursor that is the i-th word, and returns the place where the scan goes
+// loadCursor reads the cursor that is the i-th word, and returns the place where the scan goes
 // on.
-func (c *Call) behind(i int, of string) (string, error) {
-	n, err := strconv.ParseUint(c.word(i), 10, 64)
+func (c *Call) loadCursor(i int, of string) (string, error) {
+	n, err := strconv.ParseUint(c.Text(i), 10, 64)
 	if err != nil {
-		return "", failf("invalid cursor")
+		return "", Errorf("invalid cursor")
 	}
 	if n == 0 {
 		return "", nil
 	}
 	if c.InProcedure {
-		return "", failf("invalid cursor: a script is shown all at once, by the cursor 0")
+		return "", Errorf("invalid cursor: a script is shown all at once, by the cursor 0")
 	}
-	got, err := c.data().Look(c.ctx, coordinator.Look{Key: cursorKey(n)})
+	got, err := c.Store().Look(c.Ctx, coordinator.Look{Key: cursorKey(n)})
 	if err != nil {
 		return "", err
 	}
@@ -66,65 +66,65 @@ func (c *Call) behind(i int, of string) (string, error) {
 	if place := string(got.Own.Data); got.Own.There && len(place) > len(begin) && place[:len(begin)] == begin {
 		return place[len(begin):], nil
 	}
-	return "", failf("invalid cursor: it is of another scan, or older than an hour: begin again with 0")
+	return "", Errorf("invalid cursor: it is of another scan, or older than an hour: begin again with 0")
 }
 
-// scanning is what SCAN and its kin are asked.
-type scanning struct {
-	pattern []byte // nil: all
-	count   int
-	kind    string // of SCAN
+// scanOptions is what SCAN and its kin are asked.
+type scanOptions struct {
+	pattern  []byte // nil: all
+	count    int
+	typeName string // of SCAN
 }
 
-// scanning reads options from the i-th word on.
-func (c *Call) scanning(i int) (s scanning, err error) {
-	s.count = leastScan
-	for ; i < len(c.args); i += 2 {
+// parseScanOptions reads options from the i-th word on.
+func (c *Call) parseScanOptions(i int) (s scanOptions, err error) {
+	s.count = minScanCount
+	for ; i < len(c.Args); i += 2 {
 		switch {
-		case i+1 == len(c.args):
-			return s, errSyntax
-		case c.is(i, "MATCH"):
-			s.pattern = c.args[i+1]
-		case c.is(i, "COUNT"):
-			n, err := c.integer(i + 1)
+		case i+1 == len(c.Args):
+			return s, ErrSyntax
+		case c.IsOption(i, "MATCH"):
+			s.pattern = c.Args[i+1]
+		case c.IsOption(i, "COUNT"):
+			n, err := c.Int(i + 1)
 			if err != nil {
 				return s, err
 			}
 			if n < 1 {
-				return s, errSyntax
+				return s, ErrSyntax
 			}
-			s.count = int(min(mostScan, max(leastScan, n)))
-		case c.is(i, "TYPE"):
-			s.kind = lower(c.args[i+1])
+			s.count = int(min(MaxScanCount, max(minScanCount, n)))
+		case c.IsOption(i, "TYPE"):
+			s.typeName = Lower(c.Args[i+1])
 		default:
-			return s, errSyntax
+			return s, ErrSyntax
 		}
 	}
-	return s, checkPattern(s.pattern)
+	return s, CheckPattern(s.pattern)
 }
 
-func scan(c *Call) error {
-	after, err := c.behind(1, c.Bucket())
+func handleScan(c *Call) error {
+	after, err := c.loadCursor(1, c.Bucket())
 	if err != nil {
 		return err
 	}
-	s, err := c.scanning(2)
+	s, err := c.parseScanOptions(2)
 	if err != nil {
 		return err
 	}
 	var names []string
-	collect := func(keys []listed) (err error) {
+	collect := func(keys []ListedKey) (err error) {
 		for _, k := range keys {
-			if err == nil && (s.kind == "" || typeOf(k.holds) == s.kind) {
+			if err == nil && (s.typeName == "" || typeName(k.hasType) == s.typeName) {
 				names, err = append(names, k.Name), c.Reserve(len(k.Name)+nameOverhead)
 			}
 		}
 		return err
 	}
 	next, err := c.scanKeys(after, s, collect)
-	c.array(2)
-	c.text(strconv.FormatUint(next, 10))
-	c.texts(names)
+	c.WriteArray(2)
+	c.WriteText(strconv.FormatUint(next, 10))
+	c.WriteTexts(names)
 	return err
 }
 
@@ -133,56 +133,56 @@ const nameOverhead = 64
 
 // scanKeys calls visit with the next page of a scan, and returns the cursor for the rest. A script gets all
 // pages, because it cannot store a cursor.
-func (c *Call) scanKeys(after string, s scanning, visit func([]listed) error) (next uint64, err error) {
+func (c *Call) scanKeys(after string, s scanOptions, visit func([]ListedKey) error) (next uint64, err error) {
 	of := c.Bucket()
 	if c.InProcedure {
-		return 0, c.through(of, s.pattern, visit)
+		return 0, c.forEachKeyPage(of, s.pattern, visit)
 	}
-	page, err := c.page(of, s.pattern, after, s.count)
+	page, err := c.ListKeys(of, s.pattern, after, s.count)
 	if err == nil {
 		err = visit(page.Keys)
 	}
 	if err != nil {
 		return 0, err
 	}
-	return c.cursor(of, page.Next)
+	return c.saveCursor(of, page.Next)
 }
 
-// listed is a key of a page.
-type listed struct{ coordinator.ListedKey }
+// ListedKey is a key of a page.
+type ListedKey struct{ coordinator.ListedKey }
 
-func (k listed) holds(kind kv.ItemKind) bool {
+func (k ListedKey) hasType(kind kv.ItemKind) bool {
 	if kind == 0 {
 		return k.Values > 0
 	}
 	return k.Has(kind)
 }
 
-// names is a page of keys.
-type names struct {
-	Keys []listed
+// KeyPage is a page of keys.
+type KeyPage struct {
+	Keys []ListedKey
 	Next string
 }
 
-// page lists keys of a bucket that match a pattern.
-func (c *Call) page(of string, pattern []byte, after string, limit int) (names, error) {
-	begin := literal(pattern)
-	got, err := c.data().List(c.ctx, coordinator.List{
+// ListKeys lists keys of a bucket that match a pattern.
+func (c *Call) ListKeys(of string, pattern []byte, after string, limit int) (KeyPage, error) {
+	begin := LiteralPrefix(pattern)
+	got, err := c.Store().List(c.Ctx, coordinator.List{
 		Options: c.Env.ListOptions, Bucket: of, Prefix: begin, After: after, Limit: limit,
 	})
-	page := names{Next: got.Next}
+	page := KeyPage{Next: got.Next}
 	for _, k := range got.Keys {
-		if pattern == nil || match(pattern, []byte(k.Name)) {
-			page.Keys = append(page.Keys, listed{k})
+		if pattern == nil || Match(pattern, []byte(k.Name)) {
+			page.Keys = append(page.Keys, ListedKey{k})
 		}
 	}
 	return page, err
 }
 
-// through calls visit with all pages of keys of a bucket.
-func (c *Call) through(of string, pattern []byte, visit func([]listed) error) error {
+// forEachKeyPage calls visit with all pages of keys of a bucket.
+func (c *Call) forEachKeyPage(of string, pattern []byte, visit func([]ListedKey) error) error {
 	for after := ""; ; {
-		page, err := c.page(of, pattern, after, mostScan)
+		page, err := c.ListKeys(of, pattern, after, MaxScanCount)
 		if err == nil {
 			err = visit(page.Keys)
 		}
@@ -194,12 +194,12 @@ func (c *Call) through(of string, pattern []byte, visit func([]listed) error) er
 
 // canScanAtHome reports whether the home of a bucket can run a command on all of its keys atomically.
 func (c *Call) canScanAtHome(of string) bool {
-	return !c.InProcedure && kv.IsOneGroup(of) && !c.hasOldMember()
+	return !c.InProcedure && kv.IsOneGroup(of) && !c.HasOldMember()
 }
 
 // fitsOnePage reports whether so few keys can match a pattern that listing them at the home holds up no other client for long.
 func (c *Call) fitsOnePage(of string, pattern []byte) (bool, error) {
-	page, err := c.page(of, pattern, "", mostScan)
+	page, err := c.ListKeys(of, pattern, "", MaxScanCount)
 	return page.Next == "", err
 }
 
@@ -216,32 +216,32 @@ func (c *Call) listAtHome(pattern []byte) (done bool, err error) {
 	if fits, err := c.fitsOnePage(of, pattern); !fits || err != nil {
 		return err != nil, err
 	}
-	err = c.atOwner(groupKey(of))
-	return !hasCode(err, kv.CodeDiskFull), err // reads must go on when the home cannot take over
+	err = c.ForwardToHome(groupKey(of))
+	return !HasCode(err, kv.CodeDiskFull), err // reads must go on when the home cannot take over
 }
 
-func countKeys(c *Call) error {
+func handleDBSize(c *Call) error {
 	if done, err := c.listAtHome(nil); done {
 		return err
 	}
 	n := 0
-	err := c.through(c.Bucket(), nil, func(keys []listed) error {
+	err := c.forEachKeyPage(c.Bucket(), nil, func(keys []ListedKey) error {
 		n += len(keys)
 		return nil
 	})
-	c.int(int64(n))
+	c.WriteInt(int64(n))
 	return err
 }
 
-func listKeys(c *Call) error {
-	if err := checkPattern(c.args[1]); err != nil {
+func handleKeys(c *Call) error {
+	if err := CheckPattern(c.Args[1]); err != nil {
 		return err
 	}
-	if done, err := c.listAtHome(c.args[1]); done {
+	if done, err := c.listAtHome(c.Args[1]); done {
 		return err
 	}
 	var names []string
-	err := c.through(c.Bucket(), c.args[1], func(keys []listed) error {
+	err := c.forEachKeyPage(c.Bucket(), c.Args[1], func(keys []ListedKey) error {
 		for _, k := range keys {
 			if err := c.Reserve(len(k.Name) + nameOverhead); err != nil {
 				return err
@@ -250,35 +250,35 @@ func listKeys(c *Call) error {
 		}
 		return nil
 	})
-	c.texts(names)
+	c.WriteTexts(names)
 	return err
 }
 
-// randomKey looks behind a random name, so that it needs not read all.
-func randomKey(c *Call) error {
+// handleRandomKey looks behind a random name, so that it needs not read all.
+func handleRandomKey(c *Call) error {
 	after := strconv.FormatUint(rand.Uint64(), 36)
 	for _, from := range []string{after, ""} {
 		for more := true; more; more = from != "" { // a page may be empty and not be the last
-			page, err := c.page(c.Bucket(), nil, from, mostScan)
+			page, err := c.ListKeys(c.Bucket(), nil, from, MaxScanCount)
 			if err != nil {
 				return err
 			}
 			if n := len(page.Keys); n > 0 {
-				c.text(page.Keys[rand.IntN(n)].Name)
+				c.WriteText(page.Keys[rand.IntN(n)].Name)
 				return nil
 			}
 			from = page.Next
 		}
 	}
-	c.null()
+	c.WriteNull()
 	return nil
 }
 
-// emptyBucket deletes all keys of a bucket. In a bucket that is one group it does so atomically, unless that is too much
+// EmptyBucket deletes all keys of a bucket. In a bucket that is one group it does so atomically, unless that is too much
 // for one step. It then deletes them one by one, and ends with a step for the keys that were renamed or moved meanwhile.
-func (c *Call) emptyBucket(of string) error {
+func (c *Call) EmptyBucket(of string) error {
 	if !c.canScanAtHome(of) {
-		return c.removeKeys(of)
+		return c.DeleteAllKeys(of)
 	}
 	fits, err := c.fitsOnePage(of, nil)
 	if err != nil {
@@ -289,7 +289,7 @@ func (c *Call) emptyBucket(of string) error {
 			return err
 		}
 	}
-	if err := c.removeKeys(of); err != nil {
+	if err := c.DeleteAllKeys(of); err != nil {
 		return err
 	}
 	if refused, err := c.flushAtHome(of); !refused {
@@ -301,18 +301,18 @@ func (c *Call) emptyBucket(of string) error {
 // flushAtHome deletes all keys of a group atomically. If refused is true, nothing was deleted, because the change is too
 // large or the disk is full.
 func (c *Call) flushAtHome(of string) (refused bool, err error) {
-	reply, err := c.runAtOwner(groupKey(of), []byte("flushdb"))
+	reply, err := c.RunAtHome(groupKey(of), []byte("flushdb"))
 	if e, ok := errors.AsType[*kv.Error](err); ok && e.Outcome == kv.Unknown {
 		return false, err // an earlier attempt may still run, and would delete keys that are written after a reply of OK
 	}
-	return len(reply) > 0 && reply[0] == '-' || isTooMuch(err) || hasCode(err, kv.CodeDiskFull), err
+	return len(reply) > 0 && reply[0] == '-' || IsTooLarge(err) || HasCode(err, kv.CodeDiskFull), err
 }
 
-// removeKeys deletes all keys of a bucket.
-func (c *Call) removeKeys(of string) error {
-	return c.through(of, nil, func(keys []listed) error {
-		return c.each(len(keys), func(one *Call, i int) error {
-			_, err := one.remove(kv.Key{Bucket: of, Name: keys[i].Name})
+// DeleteAllKeys deletes all keys of a bucket.
+func (c *Call) DeleteAllKeys(of string) error {
+	return c.forEachKeyPage(of, nil, func(keys []ListedKey) error {
+		return c.Parallel(len(keys), func(one *Call, i int) error {
+			_, err := one.DeleteKey(kv.Key{Bucket: of, Name: keys[i].Name})
 			return err
 		})
 	})

@@ -14,53 +14,53 @@ import (
 )
 
 const (
-	nameEval, nameEvalRO = "eval", "eval_ro"
+	NameEval, NameEvalRO = "eval", "eval_ro"
 	evalSyntax           = "script numkeys [key [key ...]] [arg [arg ...]]"
 	evalDiffers          = "The keys must belong to one group: see [below](#scripts)."
 )
 
-var scriptCommands = []command{
+var scriptCommands = []Spec{
 	{
-		name: nameEval, syntax: evalSyntax, arity: -3, flags: writes | noScript, keys: scriptKey, run: (*Call).Eval,
-		summary: "Runs a Lua script.", differs: evalDiffers,
+		Name: NameEval, Syntax: evalSyntax, Arity: -3, Flags: Writes | NoScript, Keys: scriptKeys, Run: (*Call).Eval,
+		Summary: "Runs a Lua script.", Differs: evalDiffers,
 	},
 	{
-		name: "evalsha", syntax: "sha1 numkeys [key [key ...]] [arg [arg ...]]", arity: -3, flags: writes | noScript,
-		keys: scriptKey, run: (*Call).Eval, summary: "Runs a script that was loaded.",
+		Name: "evalsha", Syntax: "sha1 numkeys [key [key ...]] [arg [arg ...]]", Arity: -3, Flags: Writes | NoScript,
+		Keys: scriptKeys, Run: (*Call).Eval, Summary: "Runs a script that was loaded.",
 	},
 	{
-		name: nameEvalRO, syntax: evalSyntax, arity: -3, flags: reads | noScript, keys: scriptKey, run: (*Call).Eval,
-		summary: "Runs a script that only reads.",
+		Name: NameEvalRO, Syntax: evalSyntax, Arity: -3, Flags: Reads | NoScript, Keys: scriptKeys, Run: (*Call).Eval,
+		Summary: "Runs a script that only reads.",
 	},
 	{
-		name: "evalsha_ro", syntax: "sha1 numkeys [key [key ...]] [arg [arg ...]]", arity: -3, flags: reads | noScript,
-		keys: scriptKey, run: (*Call).Eval, summary: "Runs a script that was loaded and only reads.",
+		Name: "evalsha_ro", Syntax: "sha1 numkeys [key [key ...]] [arg [arg ...]]", Arity: -3, Flags: Reads | NoScript,
+		Keys: scriptKeys, Run: (*Call).Eval, Summary: "Runs a script that was loaded and only reads.",
 	},
 	{
-		name: "script", syntax: "subcommand", arity: -2, flags: noScript, summary: "Keeps scripts, for EVALSHA.",
-		subs: []command{
+		Name: "script", Syntax: "subcommand", Arity: -2, Flags: NoScript, Summary: "Keeps scripts, for EVALSHA.",
+		Subcommands: []Spec{
 			{
-				name: "load", syntax: "script", arity: 3, flags: noScript | asReader, run: onConnection(scriptLoad),
-				summary: "Keeps a script at all nodes, and returns the name by which EVALSHA runs it.",
+				Name: "load", Syntax: "script", Arity: 3, Flags: NoScript | NeedsRead, Run: onConnection(handleScriptLoad),
+				Summary: "Keeps a script at all nodes, and returns the name by which EVALSHA runs it.",
 			},
 			{
-				name: "exists", syntax: "sha1 [sha1 ...]", arity: -3, flags: noScript | asReader, run: onConnection(scriptExists),
-				summary: "Says which scripts a live node knows.",
+				Name: "exists", Syntax: "sha1 [sha1 ...]", Arity: -3, Flags: NoScript | NeedsRead, Run: onConnection(handleScriptExists),
+				Summary: "Says which scripts a live node knows.",
 			},
 			{
-				name: "flush", syntax: "[ASYNC | SYNC]", arity: -2, flags: noScript | everywhere, run: onConnection(scriptFlush),
-				summary: "Has all nodes forget their scripts.",
+				Name: "flush", Syntax: "[ASYNC | SYNC]", Arity: -2, Flags: NoScript | NeedsWriteAll, Run: onConnection(handleScriptFlush),
+				Summary: "Has all nodes forget their scripts.",
 			},
 			{
-				name: "kill", arity: 2, flags: noScript, run: scriptKill, summary: "There is nothing to end.",
-				differs: "Scripts end by themselves: their time is bounded.",
+				Name: "kill", Arity: 2, Flags: NoScript, Run: handleScriptKill, Summary: "There is nothing to end.",
+				Differs: "Scripts end by themselves: their time is bounded.",
 			},
 		},
 	},
 }
 
-// scriptKey is where scripts have their key.
-var scriptKey = keys{counted: 2}
+// scriptKeys is where scripts have their key.
+var scriptKeys = KeySpec{CountAt: 2}
 
 // Scripts keeps scripts at all nodes. Its methods are safe for concurrent use.
 type Scripts interface {
@@ -82,108 +82,108 @@ type Programs interface {
 	ProgramsPerKey() int
 }
 
-// evaluation is what EVAL and its kin are asked.
-type evaluation struct {
-	script    *lua.Script
-	keys      [][]byte
-	args      [][]byte
-	readsOnly bool
+// EvalRequest is what EVAL and its kin are asked.
+type EvalRequest struct {
+	Script   *lua.Script
+	Keys     [][]byte
+	args     [][]byte
+	readOnly bool
 }
 
 // Eval implements [Session]. It forwards the script to the home of its keys.
 func (c *call) Eval() error {
-	e, err := c.evaluation()
+	e, err := c.resolveScript()
 	switch {
 	case err != nil:
 		return err
-	case len(e.keys) == 0:
+	case len(e.Keys) == 0:
 		return c.evalWithoutKey(e)
 	}
-	return c.evalAtOwner(e, e.keys)
+	return c.evalAtHome(e, e.Keys)
 }
 
 // ParseEval parses the arguments of EVAL or one of its variants. The caller must fill in the script.
-func ParseEval(c *Call) (e evaluation, err error) {
-	name := lower(c.args[0])
-	e.readsOnly = name == nameEvalRO || name == "evalsha_ro"
-	n, err := c.integer(2)
+func ParseEval(c *Call) (e EvalRequest, err error) {
+	name := Lower(c.Args[0])
+	e.readOnly = name == NameEvalRO || name == "evalsha_ro"
+	n, err := c.Int(2)
 	switch {
 	case err != nil:
 		return e, err
 	case n < 0:
-		return e, failf("Number of keys can't be negative")
-	case n > int64(len(c.args)-3):
-		return e, failf("Number of keys can't be greater than number of args")
+		return e, Errorf("Number of keys can't be negative")
+	case n > int64(len(c.Args)-3):
+		return e, Errorf("Number of keys can't be greater than number of args")
 	}
-	e.keys, e.args = c.args[3:3+n], c.args[3+n:]
+	e.Keys, e.args = c.Args[3:3+n], c.Args[3+n:]
 	return e, nil
 }
 
-// evaluation parses EVAL or one of its variants, and compiles or looks up the script.
-func (c *call) evaluation() (evaluation, error) {
+// resolveScript parses EVAL or one of its variants, and compiles or looks up the script.
+func (c *call) resolveScript() (EvalRequest, error) {
 	e, err := ParseEval(&c.Call)
 	if err != nil {
 		return e, err
 	}
-	if name := lower(c.args[0]); name == nameEval || name == nameEvalRO {
-		e.script, err = c.server.Scripts.Keep(c.word(1))
+	if name := Lower(c.Args[0]); name == NameEval || name == NameEvalRO {
+		e.Script, err = c.server.Scripts.Keep(c.Text(1))
 	} else {
-		c.strand.leave() // other nodes may be asked for it
-		e.script = c.server.Scripts.Find(c.ctx, c.word(1))
-		if e.script == nil {
-			return e, failure("NOSCRIPT No matching script. Please use EVAL.")
+		c.coroutine.Detach() // other nodes may be asked for it
+		e.Script = c.server.Scripts.Find(c.Ctx, c.Text(1))
+		if e.Script == nil {
+			return e, Error("NOSCRIPT No matching script. Please use EVAL.")
 		}
 	}
 	if err != nil {
-		return e, failf("Error compiling script: %v", err)
+		return e, Errorf("Error compiling script: %v", err)
 	}
 	return e, nil
 }
 
-// evalAtOwner sends the script to an owner of the keys. It may use others of their group, too.
-func (c *call) evalAtOwner(e evaluation, names [][]byte) error {
-	site, err := c.wide(names)
+// evalAtHome sends the script to an owner of the keys. It may use others of their group, too.
+func (c *call) evalAtHome(e EvalRequest, names [][]byte) error {
+	site, err := c.groupHomeKey(names)
 	if err != nil {
 		return err
 	}
-	c.args = e.words()
-	c.noteScripts(e.script)
-	return c.atOwner(site)
+	c.Args = e.ArgsWithSource()
+	c.noteScript(e.Script)
+	return c.ForwardToHome(site)
 }
 
-// words are the command as an owner does it, which may not know the script.
-func (e *evaluation) words() [][]byte {
-	name := nameEval
-	if e.readsOnly {
-		name = nameEvalRO
+// ArgsWithSource are the command as an owner does it, which may not know the script.
+func (e *EvalRequest) ArgsWithSource() [][]byte {
+	name := NameEval
+	if e.readOnly {
+		name = NameEvalRO
 	}
-	args := [][]byte{[]byte(name), []byte(e.script.Source), strconv.AppendInt(nil, int64(len(e.keys)), 10)}
-	return slices.Concat(args, e.keys, e.args)
+	args := [][]byte{[]byte(name), []byte(e.Script.Source), strconv.AppendInt(nil, int64(len(e.Keys)), 10)}
+	return slices.Concat(args, e.Keys, e.args)
 }
 
-func (c *call) runAtOwner(key kv.Key, args ...[]byte) (answer []byte, err error) {
+func (c *call) RunAtHome(key kv.Key, args ...[]byte) (answer []byte, err error) {
 	if err := c.client.checkOverdraft(); err != nil {
 		return nil, err
 	}
-	c.strand.leave()
-	p := program{resp3: c.resp3, args: args}
-	err = c.inTurn(key, func() (err error) {
-		answer, err = c.server.sender.send(p.encode(), c.scripts, func(body []byte) ([]byte, error) {
-			return c.server.Programs.Run(c.ctx, coordinator.Program{Options: c.options(), Key: key, Body: body})
+	c.coroutine.Detach()
+	p := Procedure{RESP3: c.RESP3, Args: args}
+	err = c.withKeyPermit(key, func() (err error) {
+		answer, err = c.server.sender.Send(p.Encode(), c.scripts, func(body []byte) ([]byte, error) {
+			return c.server.Programs.Run(c.Ctx, coordinator.Program{Options: c.Options(), Key: key, Body: body})
 		})
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	text, acked, sends, err := opened(answer)
-	if !c.client.holdReply(text) {
-		if cmd := c.server.table.find(args); cmd != nil && cmd.flags&writes == 0 {
-			return nil, errFull
+	text, acked, sends, err := DecodeResult(answer)
+	if !c.client.reserveReply(text) {
+		if cmd := c.server.table.Find(args); cmd != nil && cmd.Flags&Writes == 0 {
+			return nil, ErrOutOfMemory
 		}
 	}
 	if acked > 0 {
-		c.client.confirmed.Store(int32(acked))
+		c.client.lastAcks.Store(int32(acked))
 	}
 	c.publishReturned(sends)
 	return text, err
@@ -191,140 +191,140 @@ func (c *call) runAtOwner(key kv.Key, args ...[]byte) (answer []byte, err error)
 
 // evalWithoutKey runs a script that declares no key. If it turns out to use one all the
 // same, it is run there.
-func (c *call) evalWithoutKey(e evaluation) error {
+func (c *call) evalWithoutKey(e EvalRequest) error {
 	if err := c.client.checkOverdraft(); err != nil {
 		return err
 	}
-	begun := len(c.b)
+	begun := len(c.Buf)
 	key, messages, err := EvalWithoutKeys(&c.Call, e)
 	if key == (kv.Key{}) {
-		c.client.holdReply(c.b[begun:])
-		c.publish(messages)
+		c.client.reserveReply(c.Buf[begun:])
+		c.Publish(messages)
 		return err
 	}
-	return c.evalAtOwner(e, [][]byte{[]byte(key.Name)})
+	return c.evalAtHome(e, [][]byte{[]byte(key.Name)})
 }
 
 // EvalWithoutKeys runs a script on the client's node, without access to any data, and returns the messages that the
 // script published. If the script uses a key, it is aborted and that key is returned, so that the caller can run the
 // script again at the key's home.
-func EvalWithoutKeys(c *Call, e evaluation) (key kv.Key, messages [][]byte, err error) {
-	probe := new(unnamed)
-	exec := &execution{Runner: &Runner{env: c.Env}, bucket: c.Bucket(), kv: probe}
-	err = exec.evaluate(c, e)
-	return probe.key, exec.sends, err
+func EvalWithoutKeys(c *Call, e EvalRequest) (key kv.Key, messages [][]byte, err error) {
+	probe := new(KeyProbe)
+	exec := &execution{Runner: &Runner{env: c.Env}, bucket: c.Bucket(), buffer: probe}
+	err = exec.runScript(c, e)
+	return probe.Key, exec.messages, err
 }
 
-// evaluate runs a script against the execution's write buffer and appends the script's reply to that of c.
-func (e *execution) evaluate(c *Call, eval evaluation) error {
-	host := &commands{call: c, exec: e, readsOnly: eval.readsOnly}
-	in := lua.Input{Commands: host, RESP3: c.resp3, Limits: lua.DefaultLimits, Memory: memory}
-	for _, k := range eval.keys {
+// runScript runs a script against the execution's write buffer and appends the script's reply to that of c.
+func (e *execution) runScript(c *Call, eval EvalRequest) error {
+	host := &scriptHost{call: c, exec: e, readOnly: eval.readOnly}
+	in := lua.Input{Commands: host, RESP3: c.RESP3, Limits: lua.DefaultLimits, Memory: scriptMemory}
+	for _, k := range eval.Keys {
 		in.Keys = append(in.Keys, string(k))
 	}
 	for _, a := range eval.args {
 		in.Args = append(in.Args, string(a))
 	}
-	answer, err := eval.script.Run(c.ctx, in)
+	answer, err := eval.Script.Run(c.Ctx, in)
 	if _, ok := errors.AsType[lua.RunError](err); ok {
-		return failure(err.Error())
+		return Error(err.Error())
 	}
 	if errors.Is(err, lua.ErrMemory) {
-		return failure("TRYAGAIN " + err.Error())
+		return Error("TRYAGAIN " + err.Error())
 	}
-	c.b = append(c.b, answer...)
+	c.Buf = append(c.Buf, answer...)
 	return err
 }
 
-// memory is what all scripts of the process take together at most.
-var memory = lua.NewMemory(256 << 20)
+// scriptMemory is what all scripts of the process take together at most.
+var scriptMemory = lua.NewMemory(256 << 20)
 
-// commands are those that a script calls.
-type commands struct {
+// scriptHost are those that a script calls.
+type scriptHost struct {
 	call *Call
 	exec *execution
 
-	readsOnly bool
+	readOnly bool
 }
 
-// harmless are commands that scripts may call though they concern no key.
-var harmless = []string{"ping", "echo", "time", "publish"}
+// keylessScriptCommands are commands that scripts may call though they concern no key.
+var keylessScriptCommands = []string{"ping", "echo", "time", "publish"}
 
 // Call implements [script.Commands].
-func (c *commands) Call(args [][]byte, resp3 bool) ([]byte, error) {
+func (c *scriptHost) Call(args [][]byte, resp3 bool) ([]byte, error) {
 	refuse := func(format string, args ...any) ([]byte, error) {
-		r := new(reply)
-		r.fail(failf(format, args...))
-		return r.b, nil
+		r := new(Reply)
+		r.WriteError(Errorf(format, args...))
+		return r.Buf, nil
 	}
-	cmd := c.call.Env.Table.find(args)
+	cmd := c.call.Env.Table.Find(args)
 	switch {
 	case cmd == nil:
 		return refuse("Unknown Redis command called from script")
-	case !cmd.takes(len(args)):
+	case !cmd.AcceptsArgCount(len(args)):
 		return refuse("Wrong number of args calling Redis command from script")
 	}
-	if why := c.refuses(cmd); why != "" {
+	if why := c.rejectionReason(cmd); why != "" {
 		return refuse("%s", why)
 	}
-	if _, waits := cmd.wait.place(args); waits {
+	if _, waits := cmd.Blocking.TimeoutPosition(args); waits {
 		return refuse("%s command is not allowed with BLOCK option from scripts", args[0])
 	}
-	answer, _, err := c.exec.do(c.call.ctx, program{resp3: resp3, args: args})
+	answer, _, err := c.exec.runCommand(c.call.Ctx, Procedure{RESP3: resp3, Args: args})
 	return answer, err
 }
 
 // Allows implements [script.Commands].
-func (c *commands) Allows(args [][]byte) (known, allowed bool) {
-	cmd := c.call.Env.Table.find(args)
-	return cmd != nil, cmd != nil && c.refuses(cmd) == ""
+func (c *scriptHost) Allows(args [][]byte) (known, allowed bool) {
+	cmd := c.call.Env.Table.Find(args)
+	return cmd != nil, cmd != nil && c.rejectionReason(cmd) == ""
 }
 
-// refuses says why a script may not call a command, if it may not.
-func (c *commands) refuses(cmd *command) string {
+// rejectionReason says why a script may not call a command, if it may not.
+func (c *scriptHost) rejectionReason(cmd *Spec) string {
 	switch {
-	case cmd.flags&(noScript|session) != 0 || cmd.flags&(reads|writes) == 0 && !slices.Contains(harmless, cmd.name):
+	case cmd.Flags&(NoScript|ChangesSession) != 0 || cmd.Flags&(Reads|Writes) == 0 && !slices.Contains(keylessScriptCommands, cmd.Name):
 		return "This Redis command is not allowed from script"
-	case cmd.flags&writes != 0 && c.readsOnly:
+	case cmd.Flags&Writes != 0 && c.readOnly:
 		return "Write commands are not allowed from read-only scripts."
-	case cmd.flags&scans != 0 && !kv.IsOneGroup(c.exec.bucket):
+	case cmd.Flags&ScansKeys != 0 && !kv.IsOneGroup(c.exec.bucket):
 		return "a script can list keys only if they are all one group: use a database from 8 on (redis://HOST:PORT/8)"
 	}
 	return ""
 }
 
-func scriptLoad(c *call) error {
-	s, err := c.server.Scripts.Load(c.ctx, c.word(2))
+func handleScriptLoad(c *call) error {
+	s, err := c.server.Scripts.Load(c.Ctx, c.Text(2))
 	if err != nil {
-		return failf("Error compiling script: %v", err)
+		return Errorf("Error compiling script: %v", err)
 	}
-	c.text(s.SHA)
+	c.WriteText(s.SHA)
 	return nil
 }
 
-func scriptExists(c *call) error {
-	shas := make([]string, len(c.args)-2)
+func handleScriptExists(c *call) error {
+	shas := make([]string, len(c.Args)-2)
 	for i := range shas {
-		shas[i] = strings.ToLower(c.word(i + 2))
+		shas[i] = strings.ToLower(c.Text(i + 2))
 	}
-	c.array(len(shas))
-	for _, known := range c.server.Scripts.Known(c.ctx, shas) {
-		c.yes(known)
+	c.WriteArray(len(shas))
+	for _, known := range c.server.Scripts.Known(c.Ctx, shas) {
+		c.WriteBool(known)
 	}
 	return nil
 }
 
-func scriptFlush(c *call) error {
-	if len(c.args) > 3 || len(c.args) == 3 && !c.is(2, "ASYNC") && !c.is(2, "SYNC") {
-		return failf("SCRIPT FLUSH only support SYNC|ASYNC option")
+func handleScriptFlush(c *call) error {
+	if len(c.Args) > 3 || len(c.Args) == 3 && !c.IsOption(2, "ASYNC") && !c.IsOption(2, "SYNC") {
+		return Errorf("SCRIPT FLUSH only support SYNC|ASYNC option")
 	}
-	if err := c.server.Scripts.Flush(c.ctx); err != nil {
+	if err := c.server.Scripts.Flush(c.Ctx); err != nil {
 		return fmt.Errorf("not all nodes have forgotten their scripts: %w", err)
 	}
-	c.ok()
+	c.WriteOK()
 	return nil
 }
 
-func scriptKill(*Call) error {
-	return failure("NOTBUSY No scripts in execution right now.")
+func handleScriptKill(*Call) error {
+	return Error("NOTBUSY No scripts in execution right now.")
 }

@@ -14,31 +14,31 @@ import (
 // runs, and the sender repeats the program with the sources, which the home then caches.
 
 const (
-	// programBySHA is followed by the pieces of an encoded program. A SHA stands between every two pieces.
-	programBySHA = "\x00sha"
-	// minShortenedSource is the length from which a script is worth the risk of a second round trip.
-	minShortenedSource = 512
-	// maxShortenedScripts bounds the different scripts that a program is searched for.
-	maxShortenedScripts = 32
-	// sourcesFor is how long a node sends sources after it has met a home of release 0.3.
-	sourcesFor = time.Minute
+	// procBySHA is followed by the pieces of an encoded program. A SHA stands between every two pieces.
+	procBySHA = "\x00sha"
+	// MinShortenedSource is the length from which a script is worth the risk of a second round trip.
+	MinShortenedSource = 512
+	// MaxShortenedScripts bounds the different scripts that a program is searched for.
+	MaxShortenedScripts = 32
+	// sendSourcesPeriod is how long a node sends sources after it has met a home of release 0.3.
+	sendSourcesPeriod = time.Minute
 )
 
-// The first byte of the reply to a programBySHA. Release 0.3 replies with an error, which begins with a minus sign.
+// The first byte of the reply to a procBySHA. Release 0.3 replies with an error, which begins with a minus sign.
 const (
 	scriptsMissing = 0
 	scriptsFound   = 1
 )
 
-// noteScripts records scripts whose sources are in the program that c will send.
-func (c *call) noteScripts(s *lua.Script) {
-	if s != nil && len(s.Source) >= minShortenedSource && len(c.scripts) < maxShortenedScripts && !slices.Contains(c.scripts, s) {
+// noteScript records scripts whose sources are in the program that c will send.
+func (c *call) noteScript(s *lua.Script) {
+	if s != nil && len(s.Source) >= MinShortenedSource && len(c.scripts) < MaxShortenedScripts && !slices.Contains(c.scripts, s) {
 		c.scripts = append(c.scripts, s)
 	}
 }
 
-// removeSources returns the programBySHA for an encoded program.
-func removeSources(body []byte, scripts []*lua.Script) program {
+// removeSources returns the procBySHA for an encoded program.
+func removeSources(body []byte, scripts []*lua.Script) Procedure {
 	words := [][]byte{body}
 	for _, s := range scripts {
 		source, sha := []byte(s.Source), []byte(s.SHA)
@@ -54,43 +54,43 @@ func removeSources(body []byte, scripts []*lua.Script) program {
 		}
 		words = split
 	}
-	return program{args: slices.Insert(words, 0, []byte(programBySHA))}
+	return Procedure{Args: slices.Insert(words, 0, []byte(procBySHA))}
 }
 
 // restoreSources returns the program that [removeSources] was given. If this node lacks one of the scripts, or p
-// is not a programBySHA, it returns p.
-func (r *Runner) restoreSources(p program) (program, error) {
-	if string(p.args[0]) != programBySHA {
+// is not a procBySHA, it returns p.
+func (r *Runner) restoreSources(p Procedure) (Procedure, error) {
+	if string(p.Args[0]) != procBySHA {
 		return p, nil
 	}
 	var body []byte
-	for i, word := range p.args[1:] {
+	for i, word := range p.Args[1:] {
 		if i%2 == 0 {
 			body = append(body, word...)
 			continue
 		}
 		s := r.scripts.Find(string(word))
-		if s == nil || len(body) > maxProgramBytes {
+		if s == nil || len(body) > MaxProcedureBytes {
 			return p, nil
 		}
 		body = append(body, s.Source...)
 	}
-	whole, err := decodeProgram(body)
+	whole, err := DecodeProcedure(body)
 	whole.restored = true
 	return whole, err
 }
 
-// scriptSender sends programs that may contain scripts. The zero value is ready, and safe for concurrent use.
-type scriptSender struct {
-	metOldHome atomic.Pointer[time.Time] // when a home last did not know programBySHA
+// ScriptSender sends programs that may contain scripts. The zero value is ready, and safe for concurrent use.
+type ScriptSender struct {
+	metOldHome atomic.Pointer[time.Time] // when a home last did not know procBySHA
 }
 
-// send runs a program by run, if possible without the sources of its scripts, and returns the reply.
-func (s *scriptSender) send(body []byte, scripts []*lua.Script, run func(body []byte) ([]byte, error)) ([]byte, error) {
-	if met := s.metOldHome.Load(); len(scripts) == 0 || met != nil && time.Since(*met) < sourcesFor {
+// Send runs a program by run, if possible without the sources of its scripts, and returns the reply.
+func (s *ScriptSender) Send(body []byte, scripts []*lua.Script, run func(body []byte) ([]byte, error)) ([]byte, error) {
+	if met := s.metOldHome.Load(); len(scripts) == 0 || met != nil && time.Since(*met) < sendSourcesPeriod {
 		return run(body)
 	}
-	answer, err := run(removeSources(body, scripts).encode())
+	answer, err := run(removeSources(body, scripts).Encode())
 	if answer, found := bytes.CutPrefix(answer, []byte{scriptsFound}); found || err != nil {
 		return answer, err
 	}

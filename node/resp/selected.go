@@ -12,19 +12,19 @@ import (
 // This file reads members of sorted sets in the order of their scores, or by name, and does
 // what commands ask to be done with them.
 
-func placeOf(m coordinator.Scored) kv.Place { return kv.Place{Score: m.Score.Float(), Name: m.Name} }
+func positionOf(m coordinator.Scored) kv.Place { return kv.Place{Score: m.Score.Float(), Name: m.Name} }
 
 // scoredBytes is about how much memory a member takes.
-func scoredBytes(m coordinator.Scored) int { return shownBytes + len(m.Name) + len(m.NameTail) }
+func scoredBytes(m coordinator.Scored) int { return itemOverhead + len(m.Name) + len(m.NameTail) }
 
-// ranked reads members in the order of their scores and stored names. About so many are needed.
-func (c *Call) ranked(key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinator.Scored, error] {
+// membersByScore reads members in the order of their scores and stored names. About so many are needed.
+func (c *Call) membersByScore(key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinator.Scored, error] {
 	return func(yield func(coordinator.Scored, error) bool) {
 		q.Limit = int(max(1, min(about, coordinator.MaxRange)))
 		for {
-			found, more, err := c.data().ByScore(c.ctx, coordinator.ByScore{Options: c.options(), Key: key, Scores: q})
+			found, more, err := c.Store().ByScore(c.Ctx, coordinator.ByScore{Options: c.Options(), Key: key, Scores: q})
 			if err == nil && len(found) == 0 && q.After == nil {
-				err = c.suits(key, kv.ItemZSet)
+				err = c.checkType(key, kv.ItemZSet)
 			}
 			if err != nil {
 				yield(coordinator.Scored{}, err)
@@ -38,38 +38,38 @@ func (c *Call) ranked(key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinato
 			if !more {
 				return
 			}
-			last := placeOf(found[len(found)-1])
+			last := positionOf(found[len(found)-1])
 			q.After, q.Skip, q.Limit = &last, 0, min(4*q.Limit, coordinator.MaxRange)
 		}
 	}
 }
 
-// selected returns the members that are meant, in its order.
-func (c *Call) selected(key kv.Key, s selection) ([]coordinator.Scored, error) {
+// selectMembers returns the members that are meant, in its order.
+func (c *Call) selectMembers(key kv.Key, s selection) ([]coordinator.Scored, error) {
 	switch s.by {
 	case byRank:
-		return c.selectedByRank(key, s)
+		return c.selectByRank(key, s)
 	case byScore:
-		return c.part(key, s.scores, s.offset, s.most)
+		return c.selectByScore(key, s.scores, s.offset, s.limit)
 	default:
-		return c.selectedByName(key, s)
+		return c.selectByName(key, s)
 	}
 }
 
-// part returns most members of a range of scores behind the first ones; all, if most < 0.
-func (c *Call) part(key kv.Key, q kv.Scores, offset, most int64) (found []coordinator.Scored, err error) {
+// selectByScore returns most members of a range of scores behind the first ones; all, if most < 0.
+func (c *Call) selectByScore(key kv.Key, q kv.Scores, offset, most int64) (found []coordinator.Scored, err error) {
 	if offset < 0 || most == 0 {
-		return nil, c.suits(key, kv.ItemZSet)
+		return nil, c.checkType(key, kv.ItemZSet)
 	}
 	if offset == 0 && most < 0 && math.IsInf(q.From, -1) && math.IsInf(q.To, 1) {
-		return c.whole(key, q)
+		return c.selectAll(key, q)
 	}
 	q.Skip = int(min(offset, math.MaxInt32))
 	about := int64(coordinator.MaxRange)
 	if most > 0 {
 		about = most
 	}
-	for m, err := range c.ranked(key, q, about) {
+	for m, err := range c.membersByScore(key, q, about) {
 		if err != nil {
 			return nil, err
 		}
@@ -83,10 +83,10 @@ func (c *Call) part(key kv.Key, q kv.Scores, offset, most int64) (found []coordi
 	return c.inRedisOrder(key, q, found, offset > 0, int64(len(found)) == most)
 }
 
-// whole returns all members. To list them by name and to sort them here takes one question to
+// selectAll returns all members. To list them by name and to sort them here takes one question to
 // the owners, not two.
-func (c *Call) whole(key kv.Key, q kv.Scores) ([]coordinator.Scored, error) {
-	items, err := c.list(key, coordinator.Range{Kind: kv.ItemZSet}, false)
+func (c *Call) selectAll(key kv.Key, q kv.Scores) ([]coordinator.Scored, error) {
+	items, err := c.listItems(key, coordinator.Range{Kind: kv.ItemZSet}, false)
 	if err != nil {
 		return nil, err
 	}
@@ -96,15 +96,15 @@ func (c *Call) whole(key kv.Key, q kv.Scores) ([]coordinator.Scored, error) {
 			found = append(found, coordinator.Scored{Name: m.Name, Score: score})
 		}
 	}
-	slices.SortFunc(found, func(a, b coordinator.Scored) int { return q.Order(placeOf(a), placeOf(b)) })
+	slices.SortFunc(found, func(a, b coordinator.Scored) int { return q.Order(positionOf(a), positionOf(b)) })
 	return found, nil
 }
 
-// selectedByRank counts ranks from the last member if both do.
-func (c *Call) selectedByRank(key kv.Key, s selection) ([]coordinator.Scored, error) {
+// selectByRank counts ranks from the last member if both do.
+func (c *Call) selectByRank(key kv.Key, s selection) ([]coordinator.Scored, error) {
 	first, last := s.first, s.last
 	if first < 0 != (last < 0) && last != -1 {
-		n, err := c.data().Count(c.ctx, c.options(), key, kv.ItemZSet)
+		n, err := c.Store().Count(c.Ctx, c.Options(), key, kv.ItemZSet)
 		if err != nil {
 			return nil, err
 		}
@@ -120,25 +120,25 @@ func (c *Call) selectedByRank(key kv.Key, s selection) ([]coordinator.Scored, er
 	q := kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: s.reverse}
 	switch {
 	case last == -1 && first >= 0:
-		return c.part(key, q, first, -1)
+		return c.selectByScore(key, q, first, -1)
 	case first > last:
-		return c.part(key, q, 0, 0)
+		return c.selectByScore(key, q, 0, 0)
 	case first >= 0:
-		return c.part(key, q, first, last-first+1)
+		return c.selectByScore(key, q, first, last-first+1)
 	}
 	q.Reverse = !q.Reverse // both count from the other end
-	found, err := c.part(key, q, -last-1, last-first+1)
+	found, err := c.selectByScore(key, q, -last-1, last-first+1)
 	slices.Reverse(found)
 	return found, err
 }
 
-func (c *Call) selectedByName(key kv.Key, s selection) ([]coordinator.Scored, error) {
-	if s.none || s.offset < 0 || s.most == 0 {
-		return nil, c.suits(key, kv.ItemZSet)
+func (c *Call) selectByName(key kv.Key, s selection) ([]coordinator.Scored, error) {
+	if s.empty || s.offset < 0 || s.limit == 0 {
+		return nil, c.checkType(key, kv.ItemZSet)
 	}
 	s.names.Kind = kv.ItemZSet
-	if s.most > 0 && !s.reverse {
-		s.names.Limit = int(min(s.offset+s.most, math.MaxInt32))
+	if s.limit > 0 && !s.reverse {
+		s.names.Limit = int(min(s.offset+s.limit, math.MaxInt32))
 	}
 	items, err := c.listByName(key, s.names)
 	if err != nil {
@@ -148,8 +148,8 @@ func (c *Call) selectedByName(key kv.Key, s selection) ([]coordinator.Scored, er
 		slices.Reverse(items)
 	}
 	items = items[min(s.offset, int64(len(items))):]
-	if s.most > 0 {
-		items = items[:min(s.most, int64(len(items)))]
+	if s.limit > 0 {
+		items = items[:min(s.limit, int64(len(items)))]
 	}
 	found := make([]coordinator.Scored, len(items))
 	for i, m := range items {
@@ -158,138 +158,138 @@ func (c *Call) selectedByName(key kv.Key, s selection) ([]coordinator.Scored, er
 	return found, nil
 }
 
-// showSelected answers the members that a command of this form asks for.
-func showSelected(form selection) func(*Call) error {
+// zrangeHandler answers the members that a command of this form asks for.
+func zrangeHandler(form selection) func(*Call) error {
 	return func(c *Call) error {
-		s, err := c.selection(form)
+		s, err := c.parseSelection(form)
 		if err != nil {
 			return err
 		}
-		found, err := c.selected(c.key(1), s)
+		found, err := c.selectMembers(c.Key(1), s)
 		if err != nil {
 			return err
 		}
-		c.members(found, s.withScores)
+		c.writeMembers(found, s.withScores)
 		return nil
 	}
 }
 
-// members answers members of a sorted set, with their scores or without.
-func (c *Call) members(found []coordinator.Scored, withScores bool) {
+// writeMembers answers members of a sorted set, with their scores or without.
+func (c *Call) writeMembers(found []coordinator.Scored, withScores bool) {
 	if withScores {
-		c.couples(len(found), func(i int) {
-			c.text(found[i].Name)
-			c.double(givenScore(found[i].Score.Float()))
+		c.WritePairs(len(found), func(i int) {
+			c.WriteText(found[i].Name)
+			c.WriteDouble(clientScore(found[i].Score.Float()))
 		})
 		return
 	}
-	c.array(len(found))
+	c.WriteArray(len(found))
 	for _, m := range found {
-		c.text(m.Name)
+		c.WriteText(m.Name)
 	}
 }
 
-func countSelected(by order) func(*Call) error {
+func zcountHandler(by rangeKind) func(*Call) error {
 	return func(c *Call) error {
-		s, err := c.selection(selection{by: by})
+		s, err := c.parseSelection(selection{by: by})
 		if err != nil {
 			return err
 		}
 		if by == byScore {
-			return c.answerCount(s.scores)
+			return c.writeScoreCount(s.scores)
 		}
-		found, err := c.selected(c.key(1), s)
-		c.int(int64(len(found)))
+		found, err := c.selectMembers(c.Key(1), s)
+		c.WriteInt(int64(len(found)))
 		return err
 	}
 }
 
-// answerCount answers how many members are in a range of scores.
-func (c *Call) answerCount(q kv.Scores) error {
-	n, err := c.data().CountScores(c.ctx, coordinator.ByScore{Options: c.options(), Key: c.key(1), Scores: q})
+// writeScoreCount answers how many members are in a range of scores.
+func (c *Call) writeScoreCount(q kv.Scores) error {
+	n, err := c.Store().CountScores(c.Ctx, coordinator.ByScore{Options: c.Options(), Key: c.Key(1), Scores: q})
 	if err == nil && n == 0 {
-		err = c.suits(c.key(1), kv.ItemZSet)
+		err = c.checkType(c.Key(1), kv.ItemZSet)
 	}
-	c.int(int64(n))
+	c.WriteInt(int64(n))
 	return err
 }
 
-// dropSelected removes the members in a range. A home finds and removes them in one step, unless they
+// zremRangeHandler removes the members in a range. A home finds and removes them in one step, unless they
 // are too many for that.
-func dropSelected(by order) func(*Call) error {
+func zremRangeHandler(by rangeKind) func(*Call) error {
 	return func(c *Call) error {
-		if !c.InProcedure && c.homed() {
-			if err := c.atOwner(c.key(1)); !isTooMuch(err) {
+		if !c.InProcedure && c.HasHomes() {
+			if err := c.ForwardToHome(c.Key(1)); !IsTooLarge(err) {
 				return err
 			}
 		}
-		s, err := c.selection(selection{by: by})
+		s, err := c.parseSelection(selection{by: by})
 		if err != nil {
 			return err
 		}
-		found, err := c.selected(c.key(1), s)
+		found, err := c.selectMembers(c.Key(1), s)
 		if err != nil {
 			return err
 		}
-		gone, err := c.dropScored(c.key(1), found)
-		c.int(int64(gone))
+		gone, err := c.removeMembers(c.Key(1), found)
+		c.WriteInt(int64(gone))
 		return err
 	}
 }
 
-// dropScored removes members, and returns how many were there.
-func (c *Call) dropScored(key kv.Key, found []coordinator.Scored) (int, error) {
+// removeMembers removes members, and returns how many were there.
+func (c *Call) removeMembers(key kv.Key, found []coordinator.Scored) (int, error) {
 	names := make([]string, len(found))
 	for i, m := range found {
 		names[i] = m.Name
 	}
-	return c.drop(key, kv.ItemZSet, names...)
+	return c.removeItems(key, kv.ItemZSet, names...)
 }
 
-func zpop(highest bool) func(*Call) error {
+func zpopHandler(highest bool) func(*Call) error {
 	return func(c *Call) error {
-		n, single, err := c.taken()
+		n, single, err := c.ParsePopCount()
 		if err != nil {
 			return err
 		}
-		found, err := c.part(c.key(1), kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: highest}, 0, n)
+		found, err := c.selectByScore(c.Key(1), kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: highest}, 0, n)
 		if err == nil {
-			_, err = c.dropScored(c.key(1), found)
+			_, err = c.removeMembers(c.Key(1), found)
 		}
 		if err != nil {
 			return err
 		}
 		if single && len(found) == 1 {
-			c.array(2)
-			c.text(found[0].Name)
-			c.double(givenScore(found[0].Score.Float()))
+			c.WriteArray(2)
+			c.WriteText(found[0].Name)
+			c.WriteDouble(clientScore(found[0].Score.Float()))
 			return nil
 		}
-		c.members(found, true)
+		c.writeMembers(found, true)
 		return nil
 	}
 }
 
-// zrank answers how many members come before one.
-func zrank(reverse bool) func(*Call) error {
+// zrankHandler answers how many members come before one.
+func zrankHandler(reverse bool) func(*Call) error {
 	return func(c *Call) error {
-		found, err := c.lookUp(c.key(1), kv.ItemZSet, c.args[2])
+		found, err := c.readItems(c.Key(1), kv.ItemZSet, c.Args[2])
 		if err != nil {
 			return err
 		}
 		if !found[0].There {
-			c.null()
+			c.WriteNull()
 			return nil
 		}
 		before := kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: !reverse}
 		score := storedScore(scoreOf(found[0]))
-		before.After = &kv.Place{Score: score, Name: named(kv.ItemZSet, found[0].Name).Name}
-		n, err := c.data().CountScores(c.ctx, coordinator.ByScore{Options: c.options(), Key: c.key(1), Scores: before})
+		before.After = &kv.Place{Score: score, Name: storedItem(kv.ItemZSet, found[0].Name).Name}
+		n, err := c.Store().CountScores(c.Ctx, coordinator.ByScore{Options: c.Options(), Key: c.Key(1), Scores: before})
 		if err != nil {
 			return err
 		}
-		correction, err := c.rankCorrection(c.key(1), found[0].Name, score, reverse)
-		c.int(int64(n) + int64(correction))
+		correction, err := c.rankCorrection(c.Key(1), found[0].Name, score, reverse)
+		c.WriteInt(int64(n) + int64(correction))
 		return err
 	}
 }

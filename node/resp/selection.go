@@ -11,32 +11,32 @@ import (
 
 // selection says which members are meant.
 type selection struct {
-	by      order
+	by      rangeKind
 	reverse bool // the highest comes first
 
 	first, last int64 // ranks
 	scores      kv.Scores
 	names       coordinator.Range
-	none        bool // no name can be in the range
+	empty       bool // no name can be in the range
 
-	withScores   bool
-	limited      bool
-	offset, most int64 // of what is in the range; most < 0: all
+	withScores    bool
+	limited       bool
+	offset, limit int64 // of what is in the range; most < 0: all
 }
 
-// order is that in which members are counted.
-type order uint8
+// rangeKind is that in which members are counted.
+type rangeKind uint8
 
 const (
-	byRank order = iota
+	byRank rangeKind = iota
 	byScore
 	byName
 )
 
-// selection completes s by what the words from the third on say.
-func (c *Call) selection(s selection) (selection, error) {
-	s.most = -1
-	if err := c.selectionOptions(&s); err != nil {
+// parseSelection completes s by what the words from the third on say.
+func (c *Call) parseSelection(s selection) (selection, error) {
+	s.limit = -1
+	if err := c.parseSelectionOptions(&s); err != nil {
 		return s, err
 	}
 	low, high := 2, 3
@@ -46,82 +46,82 @@ func (c *Call) selection(s selection) (selection, error) {
 	var err error
 	switch s.by {
 	case byRank:
-		if s.first, err = c.integer(2); err == nil {
-			s.last, err = c.integer(3)
+		if s.first, err = c.Int(2); err == nil {
+			s.last, err = c.Int(3)
 		}
 	case byScore:
 		s.scores.Reverse = s.reverse
-		if s.scores.From, err = scoreBound(c.args[low], math.Inf(1)); err == nil {
-			s.scores.To, err = scoreBound(c.args[high], math.Inf(-1))
+		if s.scores.From, err = parseScoreBound(c.Args[low], math.Inf(1)); err == nil {
+			s.scores.To, err = parseScoreBound(c.Args[high], math.Inf(-1))
 		}
 	case byName:
-		s.names, s.none, err = nameBounds(c.args[low], c.args[high])
+		s.names, s.empty, err = parseNameBounds(c.Args[low], c.Args[high])
 	}
 	return s, err
 }
 
-// selectionOptions reads what stands behind the range. Only ZRANGE says there what it goes
+// parseSelectionOptions reads what stands behind the range. Only ZRANGE says there what it goes
 // by.
-func (c *Call) selectionOptions(s *selection) error {
+func (c *Call) parseSelectionOptions(s *selection) error {
 	var scores, names bool
 	options, limits := map[string]*bool{"withscores": &s.withScores}, s.by != byRank
-	if lower(c.args[0]) == "zrange" {
+	if Lower(c.Args[0]) == "zrange" {
 		options["byscore"], options["bylex"], options["rev"], limits = &scores, &names, &s.reverse, true
 	} else if s.by == byName {
 		options = nil
 	}
-	for i := 4; i < len(c.args); i++ {
-		if option := options[lower(c.args[i])]; option != nil {
+	for i := 4; i < len(c.Args); i++ {
+		if option := options[Lower(c.Args[i])]; option != nil {
 			*option = true
 			continue
 		}
-		if !limits || !c.is(i, "LIMIT") || i+2 >= len(c.args) {
-			return errSyntax
+		if !limits || !c.IsOption(i, "LIMIT") || i+2 >= len(c.Args) {
+			return ErrSyntax
 		}
-		if err := c.limits(s, i+1); err != nil {
+		if err := c.parseLimitOption(s, i+1); err != nil {
 			return err
 		}
 		i += 2
 	}
 	switch {
 	case scores && names:
-		return errSyntax
+		return ErrSyntax
 	case scores:
 		s.by = byScore
 	case names:
 		s.by = byName
 	}
-	return s.check()
+	return s.checkOptions()
 }
 
-func (c *Call) limits(s *selection, i int) (err error) {
+func (c *Call) parseLimitOption(s *selection, i int) (err error) {
 	s.limited = true
-	if s.offset, err = c.integer(i); err == nil {
-		s.most, err = c.integer(i + 1)
+	if s.offset, err = c.Int(i); err == nil {
+		s.limit, err = c.Int(i + 1)
 	}
 	return err
 }
 
-func (s *selection) check() error {
+func (s *selection) checkOptions() error {
 	switch {
 	case s.limited && s.by == byRank:
-		return failf("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+		return Errorf("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
 	case s.withScores && s.by == byName:
-		return failf("syntax error, WITHSCORES not supported in combination with BYLEX")
+		return Errorf("syntax error, WITHSCORES not supported in combination with BYLEX")
 	}
 	return nil
 }
 
-// scoreBound reads an end of a range of scores. One that is excluded gives way to its
+// parseScoreBound reads an end of a range of scores. One that is excluded gives way to its
 // neighbour inward.
-func scoreBound(word []byte, inward float64) (float64, error) {
+func parseScoreBound(word []byte, inward float64) (float64, error) {
 	excluded := len(word) > 0 && word[0] == '('
 	if excluded {
 		word = word[1:]
 	}
-	f, err := parseFloat(word)
+	f, err := ParseFloat(word)
 	if err != nil {
-		return 0, failf("min or max is not a float")
+		return 0, Errorf("min or max is not a float")
 	}
 	switch {
 	case excluded:
@@ -132,13 +132,13 @@ func scoreBound(word []byte, inward float64) (float64, error) {
 	return f, nil
 }
 
-// nameBounds reads the ends of a range of names: [a, (a, - or +.
-func nameBounds(low, high []byte) (r coordinator.Range, none bool, err error) {
-	from, first, err := nameBound(low, '(')
+// parseNameBounds reads the ends of a range of names: [a, (a, - or +.
+func parseNameBounds(low, high []byte) (r coordinator.Range, none bool, err error) {
+	from, first, err := parseNameBound(low, '(')
 	if err != nil {
 		return r, false, err
 	}
-	to, last, err := nameBound(high, '[')
+	to, last, err := parseNameBound(high, '[')
 	if err != nil {
 		return r, false, err
 	}
@@ -148,16 +148,16 @@ func nameBounds(low, high []byte) (r coordinator.Range, none bool, err error) {
 	return coordinator.Range{From: from, To: to}, false, nil
 }
 
-// nameBound returns the first name that is not before an end of a range, or, if it begins
+// parseNameBound returns the first name that is not before an end of a range, or, if it begins
 // with behind, the first after it.
-func nameBound(word []byte, behind byte) (name string, kind byte, err error) {
+func parseNameBound(word []byte, behind byte) (name string, kind byte, err error) {
 	switch {
 	case len(word) == 1 && (word[0] == '-' || word[0] == '+'):
 		return "", word[0], nil
 	case len(word) == 0 || word[0] != '[' && word[0] != '(':
-		return "", 0, failf("min or max not valid string range item")
+		return "", 0, Errorf("min or max not valid string range item")
 	}
-	name = kept(string(word[1:]))
+	name = escapeName(string(word[1:]))
 	if word[0] == behind {
 		name += "\x00"
 	}

@@ -15,23 +15,23 @@ import (
 type call struct {
 	Call
 
-	server *Server
-	client *client
-	kv     KV
-	strand *strand // coroutine that runs the command; nil on an ordinary goroutine
+	server    *Server
+	client    *client
+	store     Store
+	coroutine *Coroutine // coroutine that runs the command; nil on an ordinary goroutine
 
-	// entered means that the command is authorized and was admitted together with other commands, as one request.
-	entered bool
-	outside bool          // the command gave up its admission while it waited for a busy key
-	queued  bool          // the command is part of a transaction, so it must not block
-	failed  error         // reason why the command failed
-	scripts []*lua.Script // scripts whose sources may be replaced by their SHA when the command is forwarded
+	// admitted means that the command is authorized and was admitted together with other commands, as one request.
+	admitted      bool
+	leftAdmission bool          // the command gave up its admission while it waited for a busy key
+	queued        bool          // the command is part of a transaction, so it must not block
+	err           error         // reason why the command failed
+	scripts       []*lua.Script // scripts whose sources may be replaced by their SHA when the command is forwarded
 }
 
 // init prepares c to run a command of the given client. The caller must set the reply.
 func (c *call) init(client *client, args [][]byte) {
 	s := client.server
-	*c = call{Call: Call{Session: c, Env: &s.env, ctx: s.base, args: args}, server: s, client: client, kv: s.KV}
+	*c = call{Call: Call{Session: c, Env: &s.env, Ctx: s.base, Args: args}, server: s, client: client, store: s.KV}
 }
 
 // copyFrom makes c a copy of other.
@@ -45,7 +45,7 @@ func onConnection(handler func(*call) error) func(*Call) error {
 	return func(c *Call) error {
 		own, ok := c.Session.(*call)
 		if !ok {
-			return failf("This Redis command is not allowed from script")
+			return Errorf("This Redis command is not allowed from script")
 		}
 		return handler(own)
 	}
@@ -55,11 +55,11 @@ func onConnection(handler func(*call) error) func(*Call) error {
 func (c *call) Bucket() string { return c.client.bucket }
 
 // Reserve implements [Session].
-func (c *call) Reserve(n int) error { return c.client.hold(n) }
+func (c *call) Reserve(n int) error { return c.client.reserveMemory(n) }
 
-// options are those of all requests of the port, but for what the bucket of the database says
+// Options are those of all requests of the port, but for what the bucket of the database says
 // itself. One with homes has one n, and stores with a quorum.
-func (c *call) options() coordinator.Options {
+func (c *call) Options() coordinator.Options {
 	o := c.server.options
 	e, _ := c.server.Properties.Table().Get(c.client.bucket)
 	if e.N != 0 || e.Homed {
@@ -71,74 +71,74 @@ func (c *call) options() coordinator.Options {
 	if e.W != "" {
 		o.W = coordinator.Count{}
 	} else if e.Homed {
-		o.W = c.server.writesHomed(&e)
+		o.W = c.server.writeQuorumWithHomes(&e)
 	}
 	return o
 }
 
-// homed reports whether the keys of the database have homes.
-func (c *call) homed() bool {
+// HasHomes reports whether the keys of the database have homes.
+func (c *call) HasHomes() bool {
 	e, _ := c.server.Properties.Table().Get(c.client.bucket)
 	return e.Homed
 }
 
-// hasOldMember reports whether a member runs release 0.3.
-func (c *call) hasOldMember() bool {
+// HasOldMember reports whether a member runs release 0.3.
+func (c *call) HasOldMember() bool {
 	if c.server.HasOldMember == nil {
 		return false
 	}
-	c.strand.leave()
-	return c.server.HasOldMember(c.ctx)
+	c.coroutine.Detach()
+	return c.server.HasOldMember(c.Ctx)
 }
 
-// data implements [Storage].
-func (c *call) data() KV {
-	c.strand.leave()
-	return c.kv
+// Store implements [Storage].
+func (c *call) Store() Store {
+	c.coroutine.Detach()
+	return c.store
 }
 
-// askLook implements [Storage].
-func (c *call) askLook(query coordinator.Look) (coordinator.Looked, error) {
-	if c.strand.joins() {
-		return c.strand.Query(&query)
+// Query implements [Storage].
+func (c *call) Query(query coordinator.Look) (coordinator.Looked, error) {
+	if c.coroutine.CanBatch() {
+		return c.coroutine.Query(&query)
 	}
-	return c.data().Look(c.ctx, query)
+	return c.Store().Look(c.Ctx, query)
 }
 
-// askEdit implements [Storage]. It also records how many replicas acknowledged the write, for WAIT.
-func (c *call) askEdit(mutation coordinator.Edit) (result coordinator.Edited, err error) {
+// Mutate implements [Storage]. It also records how many replicas acknowledged the write, for WAIT.
+func (c *call) Mutate(mutation coordinator.Edit) (result coordinator.Edited, err error) {
 	// A batch does not check that all members can store long item names.
-	if c.strand.joins() && !slices.ContainsFunc(mutation.Ops, func(op coordinator.Op) bool { return op.Item.HasLongName() }) {
-		result, err = c.strand.Mutate(&mutation)
+	if c.coroutine.CanBatch() && !slices.ContainsFunc(mutation.Ops, func(op coordinator.Op) bool { return op.Item.HasLongName() }) {
+		result, err = c.coroutine.Mutate(&mutation)
 	} else {
-		result, err = c.data().Edit(c.ctx, mutation)
+		result, err = c.Store().Edit(c.Ctx, mutation)
 	}
 	if len(result.Acked) > 0 {
-		c.client.confirmed.Store(int32(len(result.Acked)))
+		c.client.lastAcks.Store(int32(len(result.Acked)))
 	}
 	return result, err
 }
 
-// clear implements [Storage].
-func (c *call) clear(key kv.Key) (removed int, err error) {
+// ClearItems implements [Storage].
+func (c *call) ClearItems(key kv.Key) (removed int, err error) {
 	all := []kv.ItemKind{kv.ItemSet, kv.ItemHash, kv.ItemZSet, kv.ItemList, kv.ItemStream}
-	return c.data().Clear(c.ctx, coordinator.Edit{Options: c.options(), Key: key}, all...)
+	return c.Store().Clear(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key}, all...)
 }
 
-// each implements [Session]. The calls run concurrently, like the commands of a pipeline.
-func (c *call) each(n int, do func(one *Call, i int) error) (err error) {
+// Parallel implements [Session]. The calls run concurrently, like the commands of a pipeline.
+func (c *call) Parallel(n int, do func(one *Call, i int) error) (err error) {
 	if n == 1 {
 		return do(&c.Call, 0)
 	}
-	c.strand.leave()
-	for from := 0; from < n && err == nil; from += maxAtOnce {
-		errs := make([]error, min(n-from, maxAtOnce))
-		c.server.strands.atOnce(len(errs), func(on *strand, i int) {
+	c.coroutine.Detach()
+	for from := 0; from < n && err == nil; from += maxConcurrent {
+		errs := make([]error, min(n-from, maxConcurrent))
+		c.server.coroutines.Run(len(errs), func(on *Coroutine, i int) {
 			var one call
 			one.copyFrom(c)
-			one.strand = on
-			one.entered = true // otherwise each copy would give up the same admission while it waits for a busy key
-			errs[i] = one.guarded(func() error { return do(&one.Call, from+i) })
+			one.coroutine = on
+			one.admitted = true // otherwise each copy would give up the same admission while it waits for a busy key
+			errs[i] = one.Guard(func() error { return do(&one.Call, from+i) })
 		})
 		err = cmp.Or(errs...)
 	}

@@ -8,143 +8,143 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-const readsSets = "The command reads all members."
+const noteReadsAllMembers = "The command reads all members."
 
-var setCommands = []command{
+var SetCommands = []Spec{
 	{
-		name: "sadd", syntax: "key member [member ...]", arity: -3, flags: writes | fast, keys: oneKey, run: sadd,
-		summary: "Adds members, and returns how many are new.",
+		Name: "sadd", Syntax: "key member [member ...]", Arity: -3, Flags: Writes | Fast, Keys: OneKey, Run: handleSAdd,
+		Summary: "Adds members, and returns how many are new.",
 	},
 	{
-		name: "scard", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey,
-		run:     func(c *Call) error { return c.size(kv.ItemSet) },
-		summary: "Returns how many members there are.",
+		Name: "scard", Syntax: "key", Arity: 2, Flags: Reads | Fast, Keys: OneKey,
+		Run:     func(c *Call) error { return c.writeItemCount(kv.ItemSet) },
+		Summary: "Returns how many members there are.",
 	},
 	{
-		name: "sdiff", syntax: "key [key ...]", arity: -2, flags: reads, keys: allKeys, run: combined(difference),
-		summary: "Returns the members of the first set that are in none of the others.",
-		differs: readsSets,
+		Name: "sdiff", Syntax: "key [key ...]", Arity: -2, Flags: Reads, Keys: AllKeys, Run: setCombineHandler(subtractSets),
+		Summary: "Returns the members of the first set that are in none of the others.",
+		Differs: noteReadsAllMembers,
 	},
 	{
-		name: "sinter", syntax: "key [key ...]", arity: -2, flags: reads, keys: allKeys, run: combined(intersection),
-		summary: "Returns the members that are in all sets.", differs: readsSets,
+		Name: "sinter", Syntax: "key [key ...]", Arity: -2, Flags: Reads, Keys: AllKeys, Run: setCombineHandler(intersectSets),
+		Summary: "Returns the members that are in all sets.", Differs: noteReadsAllMembers,
 	},
 	{
-		name: "sintercard", syntax: "numkeys key [key ...] [LIMIT limit]", arity: -3, flags: reads, keys: countedKeys, run: sintercard,
-		summary: "Returns how many members are in all sets.", differs: readsSets,
+		Name: "sintercard", Syntax: "numkeys key [key ...] [LIMIT limit]", Arity: -3, Flags: Reads, Keys: CountedKeys, Run: handleSInterCard,
+		Summary: "Returns how many members are in all sets.", Differs: noteReadsAllMembers,
 	},
 	{
-		name: "sismember", syntax: "key member", arity: 3, flags: reads | fast, keys: oneKey, run: sismember,
-		summary: "Returns whether there is a member.",
+		Name: "sismember", Syntax: "key member", Arity: 3, Flags: Reads | Fast, Keys: OneKey, Run: handleSIsMember,
+		Summary: "Returns whether there is a member.",
 	},
 	{
-		name: "smembers", syntax: "key", arity: 2, flags: reads, keys: oneKey, run: smembers,
-		summary: "Returns all members.", differs: inSteps,
+		Name: "smembers", Syntax: "key", Arity: 2, Flags: Reads, Keys: OneKey, Run: handleSMembers,
+		Summary: "Returns all members.", Differs: notePaged,
 	},
 	{
-		name: "smismember", syntax: "key member [member ...]", arity: -3, flags: reads | fast, keys: oneKey, run: smismember,
-		summary: "Returns for each member whether it is there.",
+		Name: "smismember", Syntax: "key member [member ...]", Arity: -3, Flags: Reads | Fast, Keys: OneKey, Run: handleSMIsMember,
+		Summary: "Returns for each member whether it is there.",
 	},
 	{
-		name: "spop", syntax: "key [count]", arity: -2, flags: writes | decides, keys: oneKey, run: spop,
-		summary: "Removes members chosen at random, and returns them.", differs: readsNames,
+		Name: "spop", Syntax: "key [count]", Arity: -2, Flags: Writes | RunsAtHome, Keys: OneKey, Run: handleSPop,
+		Summary: "Removes members chosen at random, and returns them.", Differs: noteLinearTime,
 	},
 	{
-		name: "srandmember", syntax: "key [count]", arity: -2, flags: reads, keys: oneKey, run: srandmember,
-		summary: "Returns members chosen at random.", differs: readsNames,
+		Name: "srandmember", Syntax: "key [count]", Arity: -2, Flags: Reads, Keys: OneKey, Run: handleSRandMember,
+		Summary: "Returns members chosen at random.", Differs: noteLinearTime,
 	},
 	{
-		name: "srem", syntax: "key member [member ...]", arity: -3, flags: writes | fast, keys: oneKey,
-		run:     func(c *Call) error { return c.dropNamed(kv.ItemSet) },
-		summary: "Removes members, and returns how many there were.",
+		Name: "srem", Syntax: "key member [member ...]", Arity: -3, Flags: Writes | Fast, Keys: OneKey,
+		Run:     func(c *Call) error { return c.removeNamedItems(kv.ItemSet) },
+		Summary: "Removes members, and returns how many there were.",
 	},
 	{
-		name: "sscan", syntax: "key cursor [MATCH pattern] [COUNT count]", arity: -3, flags: reads, keys: oneKey, run: sscan,
-		summary: "Returns some members, and a cursor for the next.",
+		Name: "sscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: Reads, Keys: OneKey, Run: handleSScan,
+		Summary: "Returns some members, and a cursor for the next.",
 	},
 	{
-		name: "sunion", syntax: "key [key ...]", arity: -2, flags: reads, keys: allKeys, run: combined(union),
-		summary: "Returns the members that are in any set.", differs: readsSets,
+		Name: "sunion", Syntax: "key [key ...]", Arity: -2, Flags: Reads, Keys: AllKeys, Run: setCombineHandler(uniteSets),
+		Summary: "Returns the members that are in any set.", Differs: noteReadsAllMembers,
 	},
 }
 
-func sadd(c *Call) error {
-	if done, err := c.runBulkAtHome(1); done {
+func handleSAdd(c *Call) error {
+	if done, err := c.ForwardIfLarge(1); done {
 		return err
 	}
-	add := newLastOfEach(len(c.args) - 2)
-	for i := 2; i < len(c.args); i++ {
-		add.add(addMember(c.word(i)))
+	add := newOpSet(len(c.Args) - 2)
+	for i := 2; i < len(c.Args); i++ {
+		add.putOp(addMemberOp(c.Text(i)))
 	}
-	done, err := c.edit(c.key(1), add.ops...)
-	c.int(int64(len(done) - count(done)))
+	done, err := c.Apply(c.Key(1), add.ops...)
+	c.WriteInt(int64(len(done) - countExisting(done)))
 	return err
 }
 
-func sismember(c *Call) error {
-	found, err := c.lookUp(c.key(1), kv.ItemSet, c.args[2])
+func handleSIsMember(c *Call) error {
+	found, err := c.readItems(c.Key(1), kv.ItemSet, c.Args[2])
 	if err != nil {
 		return err
 	}
-	c.yes(found[0].There)
+	c.WriteBool(found[0].There)
 	return nil
 }
 
-func smismember(c *Call) error {
-	found, err := c.lookUp(c.key(1), kv.ItemSet, c.args[2:]...)
+func handleSMIsMember(c *Call) error {
+	found, err := c.readItems(c.Key(1), kv.ItemSet, c.Args[2:]...)
 	if err != nil {
 		return err
 	}
-	c.array(len(found))
+	c.WriteArray(len(found))
 	for _, m := range found {
-		c.yes(m.There)
+		c.WriteBool(m.There)
 	}
 	return nil
 }
 
-func smembers(c *Call) error {
-	members, err := c.list(c.key(1), coordinator.Range{Kind: kv.ItemSet}, true)
+func handleSMembers(c *Call) error {
+	members, err := c.listItems(c.Key(1), coordinator.Range{Kind: kv.ItemSet}, true)
 	if err != nil {
 		return err
 	}
-	c.set(len(members))
-	c.names(members)
+	c.WriteSet(len(members))
+	c.writeNames(members)
 	return nil
 }
 
-func sscan(c *Call) error {
-	return c.scanItems(kv.ItemSet, 1, func(m coordinator.Shown) { c.text(m.Name) })
+func handleSScan(c *Call) error {
+	return c.scanItems(kv.ItemSet, 1, func(m coordinator.Shown) { c.WriteText(m.Name) })
 }
 
-func srandmember(c *Call) error {
-	if len(c.args) > 3 {
-		return errSyntax
+func handleSRandMember(c *Call) error {
+	if len(c.Args) > 3 {
+		return ErrSyntax
 	}
-	n, single, err := c.many()
+	n, single, err := c.ParseCount()
 	if err != nil {
 		return err
 	}
-	members, err := c.drawn(kv.ItemSet, n, true)
+	members, err := c.sampleItems(kv.ItemSet, n, true)
 	switch {
 	case err != nil:
 		return err
 	case !single:
-		c.array(len(members))
-		c.drawnNames(members)
+		c.WriteArray(len(members))
+		c.writeSampleNames(members)
 	case len(members) == 0:
-		c.null()
+		c.WriteNull()
 	default:
-		c.text(members[0].Name)
+		c.WriteText(members[0].Name)
 	}
 	return nil
 }
 
-func spop(c *Call) error {
-	n, single, err := c.taken()
+func handleSPop(c *Call) error {
+	n, single, err := c.ParsePopCount()
 	if err != nil {
 		return err
 	}
-	members, err := c.drawn(kv.ItemSet, n, true)
+	members, err := c.sampleItems(kv.ItemSet, n, true)
 	if err != nil {
 		return err
 	}
@@ -152,26 +152,26 @@ func spop(c *Call) error {
 	for i, m := range members {
 		names[i] = m.Name
 	}
-	if _, err := c.drop(c.key(1), kv.ItemSet, names...); err != nil {
+	if _, err := c.removeItems(c.Key(1), kv.ItemSet, names...); err != nil {
 		return err
 	}
 	switch {
 	case !single:
-		c.set(len(names))
-		c.drawnNames(members)
+		c.WriteSet(len(names))
+		c.writeSampleNames(members)
 	case len(names) == 0:
-		c.null()
+		c.WriteNull()
 	default:
-		c.text(names[0])
+		c.WriteText(names[0])
 	}
 	return nil
 }
 
-// sets returns the names in sets, each set in bytewise order.
-func (c *Call) sets(names [][]byte) ([][]string, error) {
+// readSets returns the names in sets, each set in bytewise order.
+func (c *Call) readSets(names [][]byte) ([][]string, error) {
 	sets := make([][]string, len(names))
 	for i, name := range names {
-		all, err := c.list(kv.Key{Bucket: c.Bucket(), Name: string(name)}, coordinator.Range{Kind: kv.ItemSet}, true)
+		all, err := c.listItems(kv.Key{Bucket: c.Bucket(), Name: string(name)}, coordinator.Range{Kind: kv.ItemSet}, true)
 		if err != nil {
 			return nil, err
 		}
@@ -182,30 +182,30 @@ func (c *Call) sets(names [][]byte) ([][]string, error) {
 	return sets, nil
 }
 
-// combined answers what is made of the sets that the words name.
-func combined(combine func([][]string) []string) func(*Call) error {
+// setCombineHandler answers what is made of the sets that the words name.
+func setCombineHandler(combine func([][]string) []string) func(*Call) error {
 	return func(c *Call) error {
-		sets, err := c.sets(c.args[1:])
+		sets, err := c.readSets(c.Args[1:])
 		if err != nil {
 			return err
 		}
 		all := combine(sets)
-		c.set(len(all))
+		c.WriteSet(len(all))
 		for _, name := range all {
-			c.text(name)
+			c.WriteText(name)
 		}
 		return nil
 	}
 }
 
-func union(sets [][]string) []string {
+func uniteSets(sets [][]string) []string {
 	all := slices.Concat(sets...)
 	slices.Sort(all)
 	return slices.Compact(all)
 }
 
-// intersection returns the members that are in all sets. A member costs one search more than there are sets that have it.
-func intersection(sets [][]string) []string {
+// intersectSets returns the members that are in all sets. A member costs one search more than there are sets that have it.
+func intersectSets(sets [][]string) []string {
 	return slices.DeleteFunc(sets[0], func(name string) bool {
 		return slices.ContainsFunc(sets[1:], func(other []string) bool {
 			_, there := slices.BinarySearch(other, name)
@@ -214,58 +214,58 @@ func intersection(sets [][]string) []string {
 	})
 }
 
-// difference returns the members of the first set that are in no other. It searches one merged set, because a member
+// subtractSets returns the members of the first set that are in no other. It searches one merged set, because a member
 // that stays would otherwise cost a search in every set.
-func difference(sets [][]string) []string {
-	others := union(sets[1:])
+func subtractSets(sets [][]string) []string {
+	others := uniteSets(sets[1:])
 	return slices.DeleteFunc(sets[0], func(name string) bool {
 		_, there := slices.BinarySearch(others, name)
 		return there
 	})
 }
 
-// counted returns the words that are keys, of which the i-th one says the number, and where
+// parseCountedKeys returns the words that are keys, of which the i-th one says the number, and where
 // the rest begins.
-func (c *Call) counted(i int) (names [][]byte, rest int, err error) {
-	n, err := c.integer(i)
+func (c *Call) parseCountedKeys(i int) (names [][]byte, rest int, err error) {
+	n, err := c.Int(i)
 	if err != nil || n < 1 {
-		return nil, 0, failf("numkeys should be greater than 0")
+		return nil, 0, Errorf("numkeys should be greater than 0")
 	}
-	if n > int64(len(c.args)-i-1) {
-		return nil, 0, failf("Number of keys can't be greater than number of args")
+	if n > int64(len(c.Args)-i-1) {
+		return nil, 0, Errorf("Number of keys can't be greater than number of args")
 	}
 	rest = i + 1 + int(n)
-	return c.args[i+1 : rest], rest, nil
+	return c.Args[i+1 : rest], rest, nil
 }
 
-func sintercard(c *Call) error {
-	names, rest, err := c.counted(1)
+func handleSInterCard(c *Call) error {
+	names, rest, err := c.parseCountedKeys(1)
 	if err != nil {
 		return err
 	}
-	limit, err := c.limited(rest)
+	limit, err := c.parseCardLimit(rest)
 	if err != nil {
 		return err
 	}
-	sets, err := c.sets(names)
+	sets, err := c.readSets(names)
 	if err != nil {
 		return err
 	}
-	c.int(min(int64(len(intersection(sets))), limit))
+	c.WriteInt(min(int64(len(intersectSets(sets))), limit))
 	return nil
 }
 
-// limited reads LIMIT, which may be the last option, of a command that counts.
-func (c *Call) limited(i int) (int64, error) {
-	if i == len(c.args) {
+// parseCardLimit reads LIMIT, which may be the last option, of a command that counts.
+func (c *Call) parseCardLimit(i int) (int64, error) {
+	if i == len(c.Args) {
 		return math.MaxInt64, nil
 	}
-	if !c.is(i, "LIMIT") || i+2 != len(c.args) {
-		return 0, errSyntax
+	if !c.IsOption(i, "LIMIT") || i+2 != len(c.Args) {
+		return 0, ErrSyntax
 	}
-	n, err := c.integer(i + 1)
+	n, err := c.Int(i + 1)
 	if err != nil || n < 0 {
-		return 0, failf("LIMIT can't be negative")
+		return 0, Errorf("LIMIT can't be negative")
 	}
 	if n == 0 {
 		n = math.MaxInt64

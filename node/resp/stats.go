@@ -18,7 +18,7 @@ func (s *Server) countFailure(err error) {
 	if !ok {
 		return
 	}
-	code, _, _ := strings.Cut(prefixes(e), " ")
+	code, _, _ := strings.Cut(ErrorPrefix(e), " ")
 	if i := slices.Index(FailureCodes[:], code); i >= 0 {
 		s.failures[i].Add(1)
 	}

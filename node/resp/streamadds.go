@@ -9,221 +9,221 @@ import (
 
 // This file has what adds entries to streams, and removes the oldest.
 
-// trimming says which of the oldest entries go.
-type trimming struct {
-	by     trimBy
-	length int64 // that may stay
-	first  streamID
-	about  bool  // whole chunks alone
-	limit  int64 // of entries that go; 0: none
+// trimOptions says which of the oldest entries go.
+type trimOptions struct {
+	by          trimStrategy
+	maxLen      int64 // that may stay
+	minID       streamID
+	approximate bool  // whole chunks alone
+	limit       int64 // of entries that go; 0: none
 }
 
-type trimBy uint8
+type trimStrategy uint8
 
 const (
-	byNothing trimBy = iota
-	byLength
-	byID
+	noTrim trimStrategy = iota
+	trimByLength
+	trimByID
 )
 
-// leastLimit is how many entries go at most where the client leaves that open.
-const leastLimit = 10_000
+// defaultTrimLimit is how many entries go at most where the client leaves that open.
+const defaultTrimLimit = 10_000
 
-// addition is what XADD is asked.
-type addition struct {
-	trimming
+// xaddOptions is what XADD is asked.
+type xaddOptions struct {
+	trimOptions
 
-	id       streamID
-	given    bool // the time of the ID
-	numbered bool // and its number
-	onlyOld  bool // no stream is made
-	fields   int  // where they begin
+	id          streamID
+	hasTime     bool // the time of the ID
+	hasSequence bool // and its number
+	noCreate    bool // no stream is made
+	firstField  int  // where they begin
 }
 
-// addition reads the options of XADD, or of XTRIM, which has no ID.
-func (c *Call) addition(adds bool) (a addition, err error) {
+// parseAddOptions reads the options of XADD, or of XTRIM, which has no ID.
+func (c *Call) parseAddOptions(adds bool) (a xaddOptions, err error) {
 	limited := false
-	for i := 2; i < len(c.args) && a.fields == 0 && err == nil; i++ {
-		more := i+1 < len(c.args)
+	for i := 2; i < len(c.Args) && a.firstField == 0 && err == nil; i++ {
+		more := i+1 < len(c.Args)
 		switch {
-		case more && (c.is(i, "MAXLEN") || c.is(i, "MINID")):
-			i, err = c.threshold(i, &a.trimming)
-		case more && c.is(i, "LIMIT"):
+		case more && (c.IsOption(i, "MAXLEN") || c.IsOption(i, "MINID")):
+			i, err = c.parseThreshold(i, &a.trimOptions)
+		case more && c.IsOption(i, "LIMIT"):
 			i, limited = i+1, true
-			a.limit, err = c.bound(i, "LIMIT")
+			a.limit, err = c.parseTrimNumber(i, "LIMIT")
 		case !adds:
-			err = errSyntax
-		case c.is(i, "NOMKSTREAM"):
-			a.onlyOld = true
+			err = ErrSyntax
+		case c.IsOption(i, "NOMKSTREAM"):
+			a.noCreate = true
 		default:
-			a.fields = i + 1
-			err = a.name(c.args[i])
+			a.firstField = i + 1
+			err = a.parseID(c.Args[i])
 		}
 	}
 	if err == nil {
-		err = a.check(limited, adds)
+		err = a.checkOptions(limited, adds)
 	}
 	return a, err
 }
 
-// bound reads the i-th word, which belongs to an option.
-func (c *Call) bound(i int, option string) (int64, error) {
-	n, err := c.integer(i)
+// parseTrimNumber reads the i-th word, which belongs to an option.
+func (c *Call) parseTrimNumber(i int, option string) (int64, error) {
+	n, err := c.Int(i)
 	if err == nil && n < 0 {
-		err = failf("The %s argument must be >= 0.", option)
+		err = Errorf("The %s argument must be >= 0.", option)
 	}
 	return n, err
 }
 
-// threshold reads MAXLEN or MINID, and returns the place of its last word.
-func (c *Call) threshold(i int, t *trimming) (int, error) {
-	if t.by != byNothing {
-		return i, failf("syntax error, MAXLEN and MINID options at the same time are not compatible")
+// parseThreshold reads MAXLEN or MINID, and returns the place of its last word.
+func (c *Call) parseThreshold(i int, t *trimOptions) (int, error) {
+	if t.by != noTrim {
+		return i, Errorf("syntax error, MAXLEN and MINID options at the same time are not compatible")
 	}
-	if t.by = byLength; c.is(i, "MINID") {
-		t.by = byID
+	if t.by = trimByLength; c.IsOption(i, "MINID") {
+		t.by = trimByID
 	}
 	i++
-	t.about = c.is(i, "~")
-	if i+1 < len(c.args) && (t.about || c.is(i, "=")) {
+	t.approximate = c.IsOption(i, "~")
+	if i+1 < len(c.Args) && (t.approximate || c.IsOption(i, "=")) {
 		i++
 	}
 	var err error
-	if t.by == byID {
-		t.first, err = parseStreamID(c.args[i], 0)
+	if t.by == trimByID {
+		t.minID, err = parseStreamID(c.Args[i], 0)
 	} else {
-		t.length, err = c.bound(i, "MAXLEN")
+		t.maxLen, err = c.parseTrimNumber(i, "MAXLEN")
 	}
 	return i, err
 }
 
-func (t *trimming) check(limited, adds bool) error {
+func (t *trimOptions) checkOptions(limited, adds bool) error {
 	switch {
-	case t.limit > 0 && t.by == byNothing:
-		return failf("syntax error, LIMIT cannot be used without specifying a trimming strategy")
-	case !adds && t.by == byNothing:
-		return failf("syntax error, XTRIM must be called with a trimming strategy")
-	case limited && !t.about:
-		return failf("syntax error, LIMIT cannot be used without the special ~ option")
-	case !limited && t.about:
-		t.limit = leastLimit
+	case t.limit > 0 && t.by == noTrim:
+		return Errorf("syntax error, LIMIT cannot be used without specifying a trimming strategy")
+	case !adds && t.by == noTrim:
+		return Errorf("syntax error, XTRIM must be called with a trimming strategy")
+	case limited && !t.approximate:
+		return Errorf("syntax error, LIMIT cannot be used without the special ~ option")
+	case !limited && t.approximate:
+		t.limit = defaultTrimLimit
 	}
 	return nil
 }
 
-// name reads the ID of the entry, which may be left to the stream as a whole, or its number.
-func (a *addition) name(word []byte) (err error) {
+// parseID reads the ID of the entry, which may be left to the stream as a whole, or its number.
+func (a *xaddOptions) parseID(word []byte) (err error) {
 	if string(word) == "*" {
 		return nil
 	}
-	a.given = true
+	a.hasTime = true
 	if n := len(word); n > 2 && string(word[n-2:]) == "-*" {
-		a.id.time, err = parseNatural(word[:n-2])
+		a.id.time, err = parseIDPart(word[:n-2])
 		return err
 	}
-	a.numbered = true
+	a.hasSequence = true
 	a.id, err = parseStreamID(word, 0)
 	return err
 }
 
-func xadd(c *Call) error {
-	a, err := c.addition(true)
+func handleXAdd(c *Call) error {
+	a, err := c.parseAddOptions(true)
 	if err != nil {
 		return err
 	}
-	if fields := len(c.args) - a.fields; a.fields == 0 || fields < 2 || fields%2 == 1 {
-		return wrongArity("xadd")
+	if fields := len(c.Args) - a.firstField; a.firstField == 0 || fields < 2 || fields%2 == 1 {
+		return WrongArity("xadd")
 	}
-	if a.numbered && a.id == (streamID{}) {
-		return failf("The ID specified in XADD must be greater than 0-0")
+	if a.hasSequence && a.id == (streamID{}) {
+		return Errorf("The ID specified in XADD must be greater than 0-0")
 	}
-	s, err := c.stream(c.key(1))
+	s, err := c.openStream(c.Key(1))
 	if err != nil {
 		return err
 	}
-	if a.onlyOld && !s.there() {
-		c.null()
+	if a.noCreate && !s.exists() {
+		c.WriteNull()
 		return nil
 	}
-	id, err := s.following(&a, uint64(c.now()))
+	id, err := s.nextEntryID(&a, uint64(c.Now()))
 	if err != nil {
 		return err
 	}
-	entry := binary.AppendUvarint(id.append(nil), uint64(len(c.args)-a.fields))
-	for _, word := range c.args[a.fields:] {
+	entry := binary.AppendUvarint(id.appendTo(nil), uint64(len(c.Args)-a.firstField))
+	for _, word := range c.Args[a.firstField:] {
 		entry = wire.AppendBytes(entry, word)
 	}
-	s.last, s.added = id, s.added+1
+	s.lastID, s.added = id, s.added+1
 	if err = s.Push(chunklist.Back, entry); err == nil {
-		_, err = s.trim(&a.trimming)
+		_, err = s.trimOldest(&a.trimOptions)
 	}
 	if err == nil {
-		err = s.store()
+		err = s.saveStream()
 	}
-	c.text(id.String())
+	c.WriteText(id.String())
 	return err
 }
 
-// following returns the ID that the next entry gets.
-func (s *stream) following(a *addition, now uint64) (streamID, error) {
-	if s.last == lastID {
-		return s.last, failf("The stream has exhausted the last possible ID, unable to add more items")
+// nextEntryID returns the ID that the next entry gets.
+func (s *stream) nextEntryID(a *xaddOptions, now uint64) (streamID, error) {
+	if s.lastID == maxStreamID {
+		return s.lastID, Errorf("The stream has exhausted the last possible ID, unable to add more items")
 	}
 	id, fits := a.id, true
 	switch {
-	case !a.given && now > s.last.time:
+	case !a.hasTime && now > s.lastID.time:
 		return streamID{now, 0}, nil
-	case !a.given:
-		id, fits = s.last.next()
-	case !a.numbered && id.time == s.last.time:
-		id, fits = s.last.next()
-		fits = fits && id.time == s.last.time
+	case !a.hasTime:
+		id, fits = s.lastID.next()
+	case !a.hasSequence && id.time == s.lastID.time:
+		id, fits = s.lastID.next()
+		fits = fits && id.time == s.lastID.time
 	}
-	if !fits || id.compare(s.last) <= 0 {
-		return id, failf("The ID specified in XADD is equal or smaller than the target stream top item")
+	if !fits || id.compare(s.lastID) <= 0 {
+		return id, Errorf("The ID specified in XADD is equal or smaller than the target stream top item")
 	}
 	return id, nil
 }
 
-func xtrim(c *Call) error {
-	a, err := c.addition(false)
+func handleXTrim(c *Call) error {
+	a, err := c.parseAddOptions(false)
 	if err != nil {
 		return err
 	}
-	s, err := c.stream(c.key(1))
+	s, err := c.openStream(c.Key(1))
 	if err != nil {
 		return err
 	}
-	gone, err := s.trim(&a.trimming)
+	gone, err := s.trimOldest(&a.trimOptions)
 	if err == nil && gone > 0 {
-		err = s.store()
+		err = s.saveStream()
 	}
-	c.int(int64(gone))
+	c.WriteInt(int64(gone))
 	return err
 }
 
-// trim removes the oldest entries, and returns how many.
-func (s *stream) trim(t *trimming) (gone int, err error) {
-	if t.by == byNothing || t.by == byLength && int64(s.Len()) <= t.length {
+// trimOldest removes the oldest entries, and returns how many.
+func (s *stream) trimOldest(t *trimOptions) (gone int, err error) {
+	if t.by == noTrim || t.by == trimByLength && int64(s.Len()) <= t.maxLen {
 		return 0, nil
 	}
 	left := int64(s.Len())
 	gone, err = s.Shed(func(entries int, last []byte) bool {
 		n := int64(entries)
-		if t.limit > 0 && int64(s.Len())+t.limit < left+n || t.by == byLength && int64(s.Len())-n < t.length {
+		if t.limit > 0 && int64(s.Len())+t.limit < left+n || t.by == trimByLength && int64(s.Len())-n < t.maxLen {
 			return false
 		}
-		return t.by == byLength || idOf(last).compare(t.first) < 0
+		return t.by == trimByLength || entryID(last).compare(t.minID) < 0
 	})
-	if err != nil || t.about {
+	if err != nil || t.approximate {
 		return gone, err
 	}
 	more := 0
-	if t.by == byLength {
-		more = int(int64(s.Len()) - t.length)
+	if t.by == trimByLength {
+		more = int(int64(s.Len()) - t.maxLen)
 	} else {
 		err = s.EachFrom(chunklist.Begin(), chunklist.Back, func(_ chunklist.Place, entry []byte) bool {
-			old := idOf(entry).compare(t.first) < 0
+			old := entryID(entry).compare(t.minID) < 0
 			if old {
 				more++
 			}

@@ -5,15 +5,15 @@ import (
 	"strings"
 )
 
-// takeover is an XCLAIM or XAUTOCLAIM under way.
-type takeover struct {
+// claimRequest is an XCLAIM or XAUTOCLAIM under way.
+type claimRequest struct {
 	*consumerGroup
 
-	idle       int64 // the least milliseconds since the last delivery
-	at         int64 // the time of delivery to store
-	deliveries int64 // the count to store; negative: the count goes on
-	force      bool  // claims entries that are not pending
-	justID     bool
+	minIdle      int64 // the least milliseconds since the last delivery
+	deliveryTime int64 // the time of delivery to store
+	deliveries   int64 // the count to store; negative: the count goes on
+	force        bool  // claims entries that are not pending
+	justID       bool
 
 	claimant *consumer // nil until an entry is claimed
 	claimed  [][]byte
@@ -21,97 +21,97 @@ type takeover struct {
 	changed  bool
 }
 
-func (c *Call) takeover() (t *takeover, err error) {
-	t = &takeover{at: c.now(), deliveries: -1}
-	if t.idle, err = c.integer(4); err != nil {
-		return nil, failf("Invalid min-idle-time argument for %s", strings.ToUpper(c.word(0)))
+func (c *Call) newClaimRequest() (t *claimRequest, err error) {
+	t = &claimRequest{deliveryTime: c.Now(), deliveries: -1}
+	if t.minIdle, err = c.Int(4); err != nil {
+		return nil, Errorf("Invalid min-idle-time argument for %s", strings.ToUpper(c.Text(0)))
 	}
 	return t, nil
 }
 
-// claim gives an entry to the consumer if the entry has been idle for long enough.
-func (t *takeover) claim(id streamID) error {
-	_, old, err := t.seek(id)
+// claimEntry gives an entry to the consumer if the entry has been idle for long enough.
+func (t *claimRequest) claimEntry(id streamID) error {
+	_, old, err := t.seekID(id)
 	if err != nil || old == nil && !t.force {
 		return err
 	}
-	_, entry, err := t.stream.seek(id)
+	_, entry, err := t.stream.seekID(id)
 	if err != nil {
 		return err
 	}
 	if entry == nil {
 		t.deleted, t.changed = append(t.deleted, id), true
-		return t.acknowledge(id)
+		return t.removePending(id)
 	}
-	p := pending{id: id, deliveries: 1}
+	p := pendingEntry{id: id, deliveries: 1}
 	if old != nil {
-		if p = decodePending(old); t.consumerGroup.idle(&p) < t.idle {
+		if p = decodePending(old); t.consumerGroup.idleMillis(&p) < t.minIdle {
 			return nil
 		}
 	}
-	if p.delivered = t.at; t.deliveries >= 0 {
+	if p.delivered = t.deliveryTime; t.deliveries >= 0 {
 		p.deliveries = t.deliveries
 	} else if !t.justID {
 		p.deliveries++
 	}
 	if t.claimant == nil {
-		if t.claimant, err = t.meet(t.call.word(3)); err != nil {
+		if t.claimant, err = t.touchConsumer(t.call.Text(3)); err != nil {
 			return err
 		}
 	}
 	t.claimed, t.changed = append(t.claimed, entry), true
-	return t.assign(t.claimant, p)
+	return t.assignPending(t.claimant, p)
 }
 
-// finish answers the claimed entries, and stores the group if it has changed.
-func (t *takeover) finish() (err error) {
-	if !t.justID && totalLength(t.claimed) > heldByProgram { // XCLAIM may name one large entry many times
-		return errProgramMemory
+// replyAndSave answers the claimed entries, and stores the group if it has changed.
+func (t *claimRequest) replyAndSave() (err error) {
+	if !t.justID && TotalLength(t.claimed) > MaxProcedureMemory { // XCLAIM may name one large entry many times
+		return ErrProcedureMemory
 	}
 	if t.justID {
-		t.call.array(len(t.claimed))
+		t.call.WriteArray(len(t.claimed))
 		for _, entry := range t.claimed {
-			t.call.text(idOf(entry).String())
+			t.call.WriteText(entryID(entry).String())
 		}
 	} else {
-		err = t.call.entries(t.claimed)
+		err = t.call.writeStreamEntries(t.claimed)
 	}
 	if err != nil || !t.changed {
 		return err
 	}
-	return t.store()
+	return t.saveGroup()
 }
 
-func xclaim(c *Call) error {
-	g, err := c.group()
+func handleXClaim(c *Call) error {
+	g, err := c.requireGroup()
 	if err != nil {
 		return err
 	}
-	t, err := c.takeover()
+	t, err := c.newClaimRequest()
 	if err != nil {
 		return err
 	}
 	t.consumerGroup = g
-	ids, _ := parseStreamIDs(c.args[5:]) // the first word that is no ID is an option
-	for i := 5 + len(ids); i < len(c.args) && err == nil; i++ {
-		i, err = t.option(i)
+	ids, _ := parseStreamIDs(c.Args[5:]) // the first word that is no ID is an option
+	for i := 5 + len(ids); i < len(c.Args) && err == nil; i++ {
+		i, err = t.parseOption(i)
 	}
-	if t.at < 0 || t.at > c.now() {
-		t.at = c.now()
+	if t.deliveryTime < 0 || t.deliveryTime > c.Now() {
+		t.deliveryTime = c.Now()
 	}
 	for i := 0; i < len(ids) && err == nil; i++ {
-		err = t.claim(ids[i])
+		err = t.claimEntry(ids[i])
 	}
 	if err != nil {
 		return err
 	}
-	return t.finish()
+	return t.replyAndSave()
 }
 
-// option reads the option of XCLAIM at position i, and returns the position of its last word.
-func (t *takeover) option(i int) (last int, err error) {
+// parseOption reads the option of XCLAIM at position i, and returns the position of its last word.
+func (t *claimRequest) parseOption(i int) (last int, err error) {
 	c := t.call
-	switch name, more := strings.ToUpper(c.word(i)), i+1 < len(c.args); {
+	switch name, more := strings.ToUpper(c.Text(i)), i+1 < len(c.Args); {
 	case name == "FORCE":
 		t.force = true
 		return i, nil
@@ -119,23 +119,23 @@ func (t *takeover) option(i int) (last int, err error) {
 		t.justID = true
 		return i, nil
 	case more && name == "LASTID":
-		id, err := parseStreamID(c.args[i+1], 0)
-		if id.compare(t.delivered) > 0 {
-			t.delivered, t.changed = id, true
+		id, err := parseStreamID(c.Args[i+1], 0)
+		if id.compare(t.lastDelivered) > 0 {
+			t.lastDelivered, t.changed = id, true
 		}
 		return i + 1, err
 	case more && name == "IDLE":
-		t.at, err = c.integer(i + 1)
-		t.at = c.now() - t.at
+		t.deliveryTime, err = c.Int(i + 1)
+		t.deliveryTime = c.Now() - t.deliveryTime
 	case more && name == "TIME":
-		t.at, err = c.integer(i + 1)
+		t.deliveryTime, err = c.Int(i + 1)
 	case more && name == "RETRYCOUNT":
-		t.deliveries, err = c.integer(i + 1)
+		t.deliveries, err = c.Int(i + 1)
 	default:
-		return i, failf("Unrecognized XCLAIM option '%s'", c.args[i])
+		return i, Errorf("Unrecognized XCLAIM option '%s'", c.Args[i])
 	}
 	if err != nil {
-		err = failf("Invalid %s option argument for XCLAIM", strings.ToUpper(c.word(i)))
+		err = Errorf("Invalid %s option argument for XCLAIM", strings.ToUpper(c.Text(i)))
 	}
 	return i + 1, err
 }
@@ -143,49 +143,49 @@ func (t *takeover) option(i int) (last int, err error) {
 // attemptsPerClaim is how many pending entries XAUTOCLAIM examines for each entry that it may claim.
 const attemptsPerClaim = 10
 
-func xautoclaim(c *Call) error {
-	t, first, most, err := c.autoClaimOptions()
+func handleXAutoClaim(c *Call) error {
+	t, first, most, err := c.parseAutoClaimOptions()
 	if err != nil {
 		return err
 	}
-	if t.consumerGroup, err = c.group(); err != nil {
+	if t.consumerGroup, err = c.requireGroup(); err != nil {
 		return err
 	}
 	attempts := most * attemptsPerClaim
-	all, err := t.selected(selector{first: first, last: lastID, most: attempts + 1}) // the one more is the cursor
+	all, err := t.selectPending(pendingFilter{first: first, last: maxStreamID, limit: attempts + 1}) // the one more is the cursor
 	for ; len(all) > 0 && attempts > 0 && int64(len(t.claimed)+len(t.deleted)) < most && err == nil; attempts-- {
-		err, all = t.claim(all[0].id), all[1:]
+		err, all = t.claimEntry(all[0].id), all[1:]
 	}
 	if err != nil {
 		return err
 	}
-	c.array(3)
-	c.text(append(all, pending{})[0].id.String())
-	err = t.finish()
-	c.array(len(t.deleted))
+	c.WriteArray(3)
+	c.WriteText(append(all, pendingEntry{})[0].id.String())
+	err = t.replyAndSave()
+	c.WriteArray(len(t.deleted))
 	for _, id := range t.deleted {
-		c.text(id.String())
+		c.WriteText(id.String())
 	}
 	return err
 }
 
-func (c *Call) autoClaimOptions() (t *takeover, first streamID, most int64, err error) {
-	if t, err = c.takeover(); err == nil {
-		first, _, err = streamRange(c.args[5], []byte("+"))
+func (c *Call) parseAutoClaimOptions() (t *claimRequest, first streamID, most int64, err error) {
+	if t, err = c.newClaimRequest(); err == nil {
+		first, _, err = parseStreamRange(c.Args[5], []byte("+"))
 	}
 	most = 100
-	for i := 6; i < len(c.args) && err == nil; i++ {
+	for i := 6; i < len(c.Args) && err == nil; i++ {
 		switch {
-		case c.is(i, "JUSTID"):
+		case c.IsOption(i, "JUSTID"):
 			t.justID = true
-		case c.is(i, "COUNT") && i+1 < len(c.args):
+		case c.IsOption(i, "COUNT") && i+1 < len(c.Args):
 			i++
-			if most, err = c.integer(i); err != nil || most < 1 || most > math.MaxInt64/16 { // the bound of Redis
-				err = failf("COUNT must be > 0")
+			if most, err = c.Int(i); err != nil || most < 1 || most > math.MaxInt64/16 { // the bound of Redis
+				err = Errorf("COUNT must be > 0")
 			}
 		default:
-			err = errSyntax
+			err = ErrSyntax
 		}
 	}
-	return t, first, min(most, mostDelivered), err
+	return t, first, min(most, maxDelivered), err
 }

@@ -11,44 +11,44 @@ import (
 )
 
 // streamID names an entry of a stream: a time in Unix milliseconds, and a number within it.
-type streamID struct{ time, number uint64 }
+type streamID struct{ time, sequence uint64 }
 
-var lastID = streamID{math.MaxUint64, math.MaxUint64}
+var maxStreamID = streamID{math.MaxUint64, math.MaxUint64}
 
-const errStreamID = failure("ERR Invalid stream ID specified as stream command argument")
+const errStreamID = Error("ERR Invalid stream ID specified as stream command argument")
 
 func (id streamID) compare(o streamID) int {
-	return cmp.Or(cmp.Compare(id.time, o.time), cmp.Compare(id.number, o.number))
+	return cmp.Or(cmp.Compare(id.time, o.time), cmp.Compare(id.sequence, o.sequence))
 }
 
 // next returns the ID behind id. Behind the last one is none.
 func (id streamID) next() (streamID, bool) {
 	switch {
-	case id == lastID:
+	case id == maxStreamID:
 		return streamID{}, false
-	case id.number == math.MaxUint64:
+	case id.sequence == math.MaxUint64:
 		return streamID{id.time + 1, 0}, true
 	}
-	return streamID{id.time, id.number + 1}, true
+	return streamID{id.time, id.sequence + 1}, true
 }
 
-// before returns the ID before id. Before the first one is none.
-func (id streamID) before() (streamID, bool) {
+// prev returns the ID before id. Before the first one is none.
+func (id streamID) prev() (streamID, bool) {
 	switch {
 	case id == streamID{}:
-		return lastID, false
-	case id.number == 0:
+		return maxStreamID, false
+	case id.sequence == 0:
 		return streamID{id.time - 1, math.MaxUint64}, true
 	}
-	return streamID{id.time, id.number - 1}, true
+	return streamID{id.time, id.sequence - 1}, true
 }
 
 func (id streamID) String() string {
-	return strconv.FormatUint(id.time, 10) + "-" + strconv.FormatUint(id.number, 10)
+	return strconv.FormatUint(id.time, 10) + "-" + strconv.FormatUint(id.sequence, 10)
 }
 
-func (id streamID) append(dst []byte) []byte {
-	return binary.AppendUvarint(binary.AppendUvarint(dst, id.time), id.number)
+func (id streamID) appendTo(dst []byte) []byte {
+	return binary.AppendUvarint(binary.AppendUvarint(dst, id.time), id.sequence)
 }
 
 func readStreamID(rd *wire.Reader) streamID { return streamID{rd.Uvarint(), rd.Uvarint()} }
@@ -56,10 +56,10 @@ func readStreamID(rd *wire.Reader) streamID { return streamID{rd.Uvarint(), rd.U
 // parseStreamID reads an ID, whose number may be left out.
 func parseStreamID(word []byte, number uint64) (id streamID, err error) {
 	first, second, both := bytes.Cut(word, []byte("-"))
-	if id.time, err = parseNatural(first); err == nil && both {
-		number, err = parseNatural(second)
+	if id.time, err = parseIDPart(first); err == nil && both {
+		number, err = parseIDPart(second)
 	}
-	id.number = number
+	id.sequence = number
 	return id, err
 }
 
@@ -75,8 +75,8 @@ func parseStreamIDs(words [][]byte) (ids []streamID, err error) {
 	return ids, nil
 }
 
-// parseNatural reads a part of an ID.
-func parseNatural(word []byte) (uint64, error) {
+// parseIDPart reads a part of an ID.
+func parseIDPart(word []byte) (uint64, error) {
 	n, err := strconv.ParseUint(string(word), 10, 64)
 	if err != nil {
 		return 0, errStreamID
@@ -90,7 +90,7 @@ func parseBound(word []byte, number uint64) (id streamID, out bool, err error) {
 	case string(word) == "-":
 		return streamID{}, false, nil
 	case string(word) == "+":
-		return lastID, false, nil
+		return maxStreamID, false, nil
 	case len(word) > 1 && word[0] == '(':
 		word, out = word[1:], true
 	}

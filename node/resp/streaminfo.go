@@ -9,40 +9,40 @@ import (
 
 // This file answers XINFO.
 
-const errNoKey = failure("ERR no such key")
+const ErrNoSuchKey = Error("ERR no such key")
 
-// sequence answers values one after the other: nil, text, IDs and whole numbers.
-func (r *reply) sequence(values ...any) {
+// writeValues answers values one after the other: nil, text, IDs and whole numbers.
+func (r *Reply) writeValues(values ...any) {
 	for _, value := range values {
 		switch v := value.(type) {
 		case nil:
-			r.null()
+			r.WriteNull()
 		case string:
-			r.text(v)
+			r.WriteText(v)
 		case streamID:
-			r.text(v.String())
+			r.WriteText(v.String())
 		default:
-			r.line(':', fmt.Sprint(v))
+			r.writeLine(':', fmt.Sprint(v))
 		}
 	}
 }
 
-// values answers an array.
-func (r *reply) values(values ...any) {
-	r.array(len(values))
-	r.sequence(values...)
+// writeValueArray answers an array.
+func (r *Reply) writeValueArray(values ...any) {
+	r.WriteArray(len(values))
+	r.writeValues(values...)
 }
 
-// describedStream opens the stream of XINFO, with its groups and its first ID.
-func (c *Call) describedStream() (s *stream, groups []*consumerGroup, first streamID, err error) {
-	if s, err = c.stream(c.key(2)); err != nil {
+// openStreamForInfo opens the stream of XINFO, with its groups and its first ID.
+func (c *Call) openStreamForInfo() (s *stream, groups []*consumerGroup, first streamID, err error) {
+	if s, err = c.openStream(c.Key(2)); err != nil {
 		return nil, nil, first, err
 	}
-	if !s.there() {
-		return nil, nil, first, errNoKey
+	if !s.exists() {
+		return nil, nil, first, ErrNoSuchKey
 	}
 	for _, name := range s.groups {
-		g, err := s.consumerGroup(name)
+		g, err := s.openGroup(name)
 		if err != nil {
 			return nil, nil, first, err
 		}
@@ -54,49 +54,49 @@ func (c *Call) describedStream() (s *stream, groups []*consumerGroup, first stre
 	return s, groups, first, err
 }
 
-func xinfoStream(c *Call) error {
-	full, most, err := c.fullInfo()
+func handleXInfoStream(c *Call) error {
+	full, most, err := c.parseXInfoOptions()
 	if err != nil {
 		return err
 	}
-	s, groups, first, err := c.describedStream()
+	s, groups, first, err := c.openStreamForInfo()
 	if err != nil {
 		return err
 	}
 	if full {
-		c.pairs(9)
+		c.WriteMap(9)
 	} else {
-		c.pairs(10)
+		c.WriteMap(10)
 	}
-	c.sequence("length", s.Len(), "radix-tree-keys", s.Chunks(), "radix-tree-nodes", s.Chunks()+1, "last-generated-id", s.last,
-		"max-deleted-entry-id", s.deleted, "entries-added", s.added, "recorded-first-entry-id", first)
+	c.writeValues("length", s.Len(), "radix-tree-keys", s.Chunks(), "radix-tree-nodes", s.Chunks()+1, "last-generated-id", s.lastID,
+		"max-deleted-entry-id", s.maxDeletedID, "entries-added", s.added, "recorded-first-entry-id", first)
 	if !full {
-		c.sequence("groups", len(groups))
-		return c.outerEntries(s)
+		c.writeValues("groups", len(groups))
+		return c.writeFirstAndLast(s)
 	}
-	entries, err := s.between(streamID{}, lastID, chunklist.Back, most)
-	if c.text("entries"); err == nil {
-		err = c.entries(entries)
+	entries, err := s.readRange(streamID{}, maxStreamID, chunklist.Back, most)
+	if c.WriteText("entries"); err == nil {
+		err = c.writeStreamEntries(entries)
 	}
-	c.text("groups")
-	c.array(len(groups))
+	c.WriteText("groups")
+	c.WriteArray(len(groups))
 	for i := 0; i < len(groups) && err == nil; i++ {
-		err = c.fullGroup(groups[i], first, most)
+		err = c.writeGroupDetails(groups[i], first, most)
 	}
 	return err
 }
 
-// fullInfo reads the options of XINFO STREAM.
-func (c *Call) fullInfo() (full bool, most int64, err error) {
-	switch n := len(c.args); {
+// parseXInfoOptions reads the options of XINFO STREAM.
+func (c *Call) parseXInfoOptions() (full bool, most int64, err error) {
+	switch n := len(c.Args); {
 	case n == 3:
 		return false, 0, nil
-	case !c.is(3, "FULL"), n != 4 && (n != 6 || !c.is(4, "COUNT")):
-		return false, 0, c.subSyntax("XINFO")
+	case !c.IsOption(3, "FULL"), n != 4 && (n != 6 || !c.IsOption(4, "COUNT")):
+		return false, 0, c.subcommandSyntaxError("XINFO")
 	case n == 4:
 		return true, 10, nil
 	}
-	if most, err = c.integer(5); most < 0 {
+	if most, err = c.Int(5); most < 0 {
 		most = 10
 	} else if most == 0 {
 		most = math.MaxInt64
@@ -104,15 +104,15 @@ func (c *Call) fullInfo() (full bool, most int64, err error) {
 	return true, most, err
 }
 
-// outerEntries answers the first and the last entry of a stream.
-func (c *Call) outerEntries(s *stream) error {
+// writeFirstAndLast answers the first and the last entry of a stream.
+func (c *Call) writeFirstAndLast(s *stream) error {
 	for i, end := range []chunklist.End{chunklist.Front, chunklist.Back} {
-		c.text([]string{"first-entry", "last-entry"}[i])
-		entry, err := s.outermost(end)
+		c.WriteText([]string{"first-entry", "last-entry"}[i])
+		entry, err := s.elementAtEnd(end)
 		if entry == nil {
-			c.null()
+			c.WriteNull()
 		} else {
-			err = c.entry(entry)
+			err = c.writeStreamEntry(entry)
 		}
 		if err != nil {
 			return err
@@ -121,26 +121,26 @@ func (c *Call) outerEntries(s *stream) error {
 	return nil
 }
 
-// progress answers three pairs: how far a group has read, and how many entries it has yet to deliver.
-func (c *Call) progress(g *consumerGroup, first streamID) {
+// writeGroupProgress answers three pairs: how far a group has read, and how many entries it has yet to deliver.
+func (c *Call) writeGroupProgress(g *consumerGroup, first streamID) {
 	var counted, lag any
-	if g.counted != unknownCount {
-		counted = g.counted
+	if g.entriesRead != unknownCount {
+		counted = g.entriesRead
 	}
-	n := g.counted
-	if g.stream.added == 0 || !g.counts(first) {
-		n = g.stream.countUpTo(g.delivered, first)
+	n := g.entriesRead
+	if g.stream.added == 0 || !g.hasExactCount(first) {
+		n = g.stream.countUpTo(g.lastDelivered, first)
 	}
 	if n != unknownCount {
 		lag = int64(g.stream.added) - n
 	}
-	c.sequence("last-delivered-id", g.delivered, "entries-read", counted, "lag", lag)
+	c.writeValues("last-delivered-id", g.lastDelivered, "entries-read", counted, "lag", lag)
 }
 
-func (c *Call) fullGroup(g *consumerGroup, first streamID, most int64) error {
-	all, err := g.selected(selector{last: lastID, most: most})
+func (c *Call) writeGroupDetails(g *consumerGroup, first streamID, most int64) error {
+	all, err := g.selectPending(pendingFilter{last: maxStreamID, limit: most})
 	if err == nil {
-		err = g.holdOwnerNames(all)
+		err = g.reserveConsumerNames(all)
 	}
 	if err != nil {
 		return err
@@ -149,48 +149,48 @@ func (c *Call) fullGroup(g *consumerGroup, first streamID, most int64) error {
 	if err != nil {
 		return err
 	}
-	c.pairs(7)
-	c.sequence("name", g.name)
-	c.progress(g, first)
-	c.sequence("pel-count", g.Len(), "pending")
-	c.array(len(all))
+	c.WriteMap(7)
+	c.writeValues("name", g.name)
+	c.writeGroupProgress(g, first)
+	c.writeValues("pel-count", g.Len(), "pending")
+	c.WriteArray(len(all))
 	for _, p := range all {
-		c.values(p.id, g.owner(&p).name, p.delivered, p.deliveries)
+		c.writeValueArray(p.id, g.consumerOf(&p).name, p.delivered, p.deliveries)
 	}
-	c.text("consumers")
-	c.array(len(g.consumers))
+	c.WriteText("consumers")
+	c.WriteArray(len(g.consumers))
 	for _, who := range g.consumers {
 		all = byConsumer[who.number]
-		c.pairs(4)
-		c.sequence("name", who.name, "seen-time", who.seen, "pel-count", who.pending, "pending")
-		c.array(len(all))
+		c.WriteMap(4)
+		c.writeValues("name", who.name, "seen-time", who.seen, "pel-count", who.pending, "pending")
+		c.WriteArray(len(all))
 		for _, p := range all {
-			c.values(p.id, p.delivered, p.deliveries)
+			c.writeValueArray(p.id, p.delivered, p.deliveries)
 		}
 	}
 	return nil
 }
 
-func xinfoGroups(c *Call) error {
-	_, groups, first, err := c.describedStream()
-	c.array(len(groups))
+func handleXInfoGroups(c *Call) error {
+	_, groups, first, err := c.openStreamForInfo()
+	c.WriteArray(len(groups))
 	for _, g := range groups {
-		c.pairs(6)
-		c.sequence("name", g.name, "consumers", len(g.consumers), "pending", g.Len())
-		c.progress(g, first)
+		c.WriteMap(6)
+		c.writeValues("name", g.name, "consumers", len(g.consumers), "pending", g.Len())
+		c.writeGroupProgress(g, first)
 	}
 	return err
 }
 
-func xinfoConsumers(c *Call) error {
-	g, err := c.subGroup(errNoKey)
+func handleXInfoConsumers(c *Call) error {
+	g, err := c.requireSubcommandGroup(ErrNoSuchKey)
 	if err != nil {
 		return err
 	}
-	c.array(len(g.consumers))
+	c.WriteArray(len(g.consumers))
 	for _, who := range g.consumers {
-		c.pairs(3)
-		c.sequence("name", who.name, "pending", who.pending, "idle", max(0, c.now()-who.seen))
+		c.WriteMap(3)
+		c.writeValues("name", who.name, "pending", who.pending, "idle", max(0, c.Now()-who.seen))
 	}
 	return nil
 }

@@ -9,282 +9,282 @@ import (
 )
 
 const (
-	setSyntax = "key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]"
-	getexKey  = "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]"
+	setSyntax   = "key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]"
+	getexSyntax = "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]"
 )
 
-var stringCommands = []command{
+var StringCommands = []Spec{
 	{
-		name: "append", syntax: "key value", arity: 3, flags: writes | fast | decides, keys: oneKey, run: appendTo,
-		summary: "Appends to the value of a key, and returns its length.",
+		Name: "append", Syntax: "key value", Arity: 3, Flags: Writes | Fast | RunsAtHome, Keys: OneKey, Run: handleAppend,
+		Summary: "Appends to the value of a key, and returns its length.",
 	},
 	{
-		name: "decr", syntax: "key", arity: 2, flags: writes | fast, keys: oneKey, run: addWhole(-1, false),
-		summary: "Subtracts 1 from the number of a key.",
+		Name: "decr", Syntax: "key", Arity: 2, Flags: Writes | Fast, Keys: OneKey, Run: incrHandler(-1, false),
+		Summary: "Subtracts 1 from the number of a key.",
 	},
 	{
-		name: "decrby", syntax: "key decrement", arity: 3, flags: writes | fast, keys: oneKey, run: addWhole(-1, true),
-		summary: "Subtracts from the number of a key.",
+		Name: "decrby", Syntax: "key decrement", Arity: 3, Flags: Writes | Fast, Keys: OneKey, Run: incrHandler(-1, true),
+		Summary: "Subtracts from the number of a key.",
 	},
 	{
-		name: "get", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey, run: get,
-		summary: "Returns the value of a key.",
+		Name: "get", Syntax: "key", Arity: 2, Flags: Reads | Fast, Keys: OneKey, Run: handleGet,
+		Summary: "Returns the value of a key.",
 	},
 	{
-		name: "getdel", syntax: "key", arity: 2, flags: writes | fast | decides, keys: oneKey, run: getAndDelete,
-		summary: "Returns the value of a key, and deletes it.",
+		Name: "getdel", Syntax: "key", Arity: 2, Flags: Writes | Fast | RunsAtHome, Keys: OneKey, Run: handleGetDel,
+		Summary: "Returns the value of a key, and deletes it.",
 	},
 	{
-		name: "getex", syntax: getexKey, arity: -2, flags: writes | fast, keys: oneKey, run: getAndExpire,
-		summary: "Returns the value of a key, and says when it ends.",
+		Name: "getex", Syntax: getexSyntax, Arity: -2, Flags: Writes | Fast, Keys: OneKey, Run: handleGetEx,
+		Summary: "Returns the value of a key, and says when it ends.",
 	},
 	{
-		name: "getrange", syntax: "key start end", arity: 4, flags: reads, keys: oneKey, run: getRange,
-		summary: "Returns a part of the value of a key.",
+		Name: "getrange", Syntax: "key start end", Arity: 4, Flags: Reads, Keys: OneKey, Run: handleGetRange,
+		Summary: "Returns a part of the value of a key.",
 	},
 	{
-		name: "getset", syntax: "key value", arity: 3, flags: writes | fast | decides, keys: oneKey, run: getAndSet,
-		summary: "Sets the value of a key, and returns the one before.",
+		Name: "getset", Syntax: "key value", Arity: 3, Flags: Writes | Fast | RunsAtHome, Keys: OneKey, Run: handleGetSet,
+		Summary: "Sets the value of a key, and returns the one before.",
 	},
 	{
-		name: "incr", syntax: "key", arity: 2, flags: writes | fast, keys: oneKey, run: addWhole(1, false),
-		summary: "Adds 1 to the number of a key.",
-		differs: wholeNumbers,
+		Name: "incr", Syntax: "key", Arity: 2, Flags: Writes | Fast, Keys: OneKey, Run: incrHandler(1, false),
+		Summary: "Adds 1 to the number of a key.",
+		Differs: noteIntegerRange,
 	},
 	{
-		name: "incrby", syntax: "key increment", arity: 3, flags: writes | fast, keys: oneKey, run: addWhole(1, true),
-		summary: "Adds to the number of a key.",
+		Name: "incrby", Syntax: "key increment", Arity: 3, Flags: Writes | Fast, Keys: OneKey, Run: incrHandler(1, true),
+		Summary: "Adds to the number of a key.",
 	},
 	{
-		name: "incrbyfloat", syntax: "key increment", arity: 3, flags: writes | fast, keys: oneKey, run: addFraction,
-		summary: "Adds to the number of a key, which may have a fraction.",
-		differs: fractions,
+		Name: "incrbyfloat", Syntax: "key increment", Arity: 3, Flags: Writes | Fast, Keys: OneKey, Run: handleIncrByFloat,
+		Summary: "Adds to the number of a key, which may have a fraction.",
+		Differs: noteFloats,
 	},
 	{
-		name: "mget", syntax: "key [key ...]", arity: -2, flags: reads | fast, keys: allKeys, run: getMany,
-		summary: "Returns the values of keys.",
+		Name: "mget", Syntax: "key [key ...]", Arity: -2, Flags: Reads | Fast, Keys: AllKeys, Run: handleMGet,
+		Summary: "Returns the values of keys.",
 	},
 	{
-		name: "mset", syntax: "key value [key value ...]", arity: -3, flags: writes, keys: keys{first: 1, last: -1, step: 2}, run: setMany,
-		summary: "Sets the values of keys.", differs: "Keys of several groups are set separately.",
+		Name: "mset", Syntax: "key value [key value ...]", Arity: -3, Flags: Writes, Keys: KeySpec{First: 1, Last: -1, Step: 2}, Run: handleMSet,
+		Summary: "Sets the values of keys.", Differs: "Keys of several groups are set separately.",
 	},
 	{
-		name: "psetex", syntax: "key milliseconds value", arity: 4, flags: writes, keys: oneKey, run: setFor("PX"),
-		summary: "Sets the value of a key for some time.",
+		Name: "psetex", Syntax: "key milliseconds value", Arity: 4, Flags: Writes, Keys: OneKey, Run: setexHandler("PX"),
+		Summary: "Sets the value of a key for some time.",
 	},
 	{
-		name: "set", syntax: setSyntax, arity: -3, flags: writes, keys: oneKey, run: set,
-		summary: "Sets the value of a key, whatever it held.",
+		Name: "set", Syntax: setSyntax, Arity: -3, Flags: Writes, Keys: OneKey, Run: handleSet,
+		Summary: "Sets the value of a key, whatever it held.",
 	},
 	{
-		name: "setex", syntax: "key seconds value", arity: 4, flags: writes, keys: oneKey, run: setFor("EX"),
-		summary: "Sets the value of a key for some time.",
+		Name: "setex", Syntax: "key seconds value", Arity: 4, Flags: Writes, Keys: OneKey, Run: setexHandler("EX"),
+		Summary: "Sets the value of a key for some time.",
 	},
 	{
-		name: "setnx", syntax: "key value", arity: 3, flags: writes | fast | decides, keys: oneKey, run: setIfNew,
-		summary: "Sets the value of a key that does not exist.",
+		Name: "setnx", Syntax: "key value", Arity: 3, Flags: Writes | Fast | RunsAtHome, Keys: OneKey, Run: handleSetNX,
+		Summary: "Sets the value of a key that does not exist.",
 	},
 	{
-		name: "setrange", syntax: "key offset value", arity: 4, flags: writes, keys: oneKey, run: setRange,
-		summary: "Overwrites a part of the value of a key, and returns its length.",
+		Name: "setrange", Syntax: "key offset value", Arity: 4, Flags: Writes, Keys: OneKey, Run: handleSetRange,
+		Summary: "Overwrites a part of the value of a key, and returns its length.",
 	},
 	{
-		name: "strlen", syntax: "key", arity: 2, flags: reads | fast, keys: oneKey, run: length,
-		summary: "Returns the length of the value of a key.",
+		Name: "strlen", Syntax: "key", Arity: 2, Flags: Reads | Fast, Keys: OneKey, Run: handleStrLen,
+		Summary: "Returns the length of the value of a key.",
 	},
 	{
-		name: "substr", syntax: "key start end", arity: 4, flags: reads, keys: oneKey, run: getRange,
-		summary: "Returns a part of the value of a key.",
+		Name: "substr", Syntax: "key start end", Arity: 4, Flags: Reads, Keys: OneKey, Run: handleGetRange,
+		Summary: "Returns a part of the value of a key.",
 	},
 }
 
-func get(c *Call) error {
-	got, err := c.look(coordinator.Look{Key: c.key(1)}, 0)
+func handleGet(c *Call) error {
+	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
 	if err != nil {
 		return err
 	}
-	c.shown(got.Own)
+	c.writeEntry(got.Own)
 	return nil
 }
 
-// shown answers a value, or that there is none.
-func (c *Call) shown(s coordinator.Shown) {
+// writeEntry answers a value, or that there is none.
+func (c *Call) writeEntry(s coordinator.Shown) {
 	if !s.There {
-		c.null()
+		c.WriteNull()
 		return
 	}
-	c.bulk(s.Data)
+	c.WriteBulk(s.Data)
 }
 
-// setting is what SET is asked.
-type setting struct {
+// setOptions is what SET is asked.
+type setOptions struct {
 	absent, present bool // write only if the key is, or has anything
 	get             bool // answer what was there
-	keep            bool // the key ends as it did
-	ends            int64
+	keepTTL         bool // the key ends as it did
+	expiry          int64
 }
 
-func set(c *Call) error {
-	s, err := parseSetting(c)
+func handleSet(c *Call) error {
+	s, err := parseSetOptions(c)
 	if err != nil {
 		return err
 	}
-	if (s.absent || s.present || s.get || s.keep) && !c.InProcedure {
-		return c.atOwner(c.key(1))
+	if (s.absent || s.present || s.get || s.keepTTL) && !c.InProcedure {
+		return c.ForwardToHome(c.Key(1))
 	}
-	old, err := c.before(&s)
+	old, err := c.readOldValue(&s)
 	if err != nil {
 		return err
 	}
 	written := !s.present || old.Own.There || len(old.Kinds) > 0
 	if written {
-		op := coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(2), Ends: s.ends, Exclusive: s.absent}
-		if written, err = c.replace(c.key(1), op); err != nil {
+		op := coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(2), Ends: s.expiry, Exclusive: s.absent}
+		if written, err = c.ReplaceValue(c.Key(1), op); err != nil {
 			return err
 		}
 	}
 	switch {
 	case s.get:
-		c.shown(old.Own)
+		c.writeEntry(old.Own)
 	case written:
-		c.ok()
+		c.WriteOK()
 	default:
-		c.null()
+		c.WriteNull()
 	}
 	return nil
 }
 
-// before reads what the key holds, if SET must know it.
-func (c *Call) before(s *setting) (old coordinator.Looked, err error) {
-	if !s.present && !s.get && !s.keep {
+// readOldValue reads what the key holds, if SET must know it.
+func (c *Call) readOldValue(s *setOptions) (old coordinator.Looked, err error) {
+	if !s.present && !s.get && !s.keepTTL {
 		return old, nil
 	}
-	old, err = c.look(coordinator.Look{Key: c.key(1)}, 0)
-	if s.keep {
-		s.ends = old.Ends
+	old, err = c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	if s.keepTTL {
+		s.expiry = old.Ends
 	}
-	if !s.get && errors.Is(err, errWrongType) {
+	if !s.get && errors.Is(err, ErrWrongType) {
 		err = nil
 	}
 	return old, err
 }
 
-func parseSetting(c *Call) (s setting, err error) {
-	for i := 3; i < len(c.args); i++ {
-		unit, timed := c.unit(i)
+func parseSetOptions(c *Call) (s setOptions, err error) {
+	for i := 3; i < len(c.Args); i++ {
+		unit, timed := c.parseTimeUnit(i)
 		switch {
-		case c.is(i, "NX") && !s.present:
+		case c.IsOption(i, "NX") && !s.present:
 			s.absent = true
-		case c.is(i, "XX") && !s.absent:
+		case c.IsOption(i, "XX") && !s.absent:
 			s.present = true
-		case c.is(i, "GET"):
+		case c.IsOption(i, "GET"):
 			s.get = true
-		case c.is(i, "KEEPTTL") && s.ends == 0:
-			s.keep = true
-		case timed && s.ends == 0 && !s.keep && i+1 < len(c.args):
+		case c.IsOption(i, "KEEPTTL") && s.expiry == 0:
+			s.keepTTL = true
+		case timed && s.expiry == 0 && !s.keepTTL && i+1 < len(c.Args):
 			i++
-			if s.ends, err = c.ends(i, unit); err != nil {
+			if s.expiry, err = c.parseExpiry(i, unit); err != nil {
 				return s, err
 			}
 		default:
-			return s, errSyntax
+			return s, ErrSyntax
 		}
 	}
 	return s, nil
 }
 
-// setFor answers SETEX and PSETEX.
-func setFor(unit string) func(*Call) error {
+// setexHandler answers SETEX and PSETEX.
+func setexHandler(unit string) func(*Call) error {
 	return func(c *Call) error {
-		ends, err := c.ends(2, units[unit])
+		ends, err := c.parseExpiry(2, timeUnits[unit])
 		if err != nil {
 			return err
 		}
-		_, err = c.replace(c.key(1), coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(3), Ends: ends})
-		c.ok()
+		_, err = c.ReplaceValue(c.Key(1), coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(3), Ends: ends})
+		c.WriteOK()
 		return err
 	}
 }
 
-func setIfNew(c *Call) error {
-	written, err := c.replace(c.key(1), coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(2), Exclusive: true})
-	c.yes(written)
+func handleSetNX(c *Call) error {
+	written, err := c.ReplaceValue(c.Key(1), coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(2), Exclusive: true})
+	c.WriteBool(written)
 	return err
 }
 
-func getAndSet(c *Call) error {
-	return c.exchange(coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(2)})
+func handleGetSet(c *Call) error {
+	return c.swapValue(coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(2)})
 }
 
-func getAndDelete(c *Call) error { return c.exchange(coordinator.Op{Verb: coordinator.VerbRemove}) }
+func handleGetDel(c *Call) error { return c.swapValue(coordinator.Op{Verb: coordinator.VerbRemove}) }
 
-// exchange answers the value of a key, and does what op says in its place.
-func (c *Call) exchange(op coordinator.Op) error {
-	old, err := c.look(coordinator.Look{Key: c.key(1)}, 0)
+// swapValue answers the value of a key, and does what op says in its place.
+func (c *Call) swapValue(op coordinator.Op) error {
+	old, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
 	if err == nil && (old.Own.There || op.Verb == coordinator.VerbSet) {
-		_, err = c.change(c.key(1), coordinator.PremiseKind, op)
+		_, err = c.ApplyStep(c.Key(1), coordinator.PremiseKind, op)
 	}
-	c.shown(old.Own)
+	c.writeEntry(old.Own)
 	return err
 }
 
-func getAndExpire(c *Call) error {
+func handleGetEx(c *Call) error {
 	var ends int64
-	if len(c.args) > 2 && !c.is(2, "PERSIST") {
-		unit, timed := c.unit(2)
-		if !timed || len(c.args) != 4 {
-			return errSyntax
+	if len(c.Args) > 2 && !c.IsOption(2, "PERSIST") {
+		unit, timed := c.parseTimeUnit(2)
+		if !timed || len(c.Args) != 4 {
+			return ErrSyntax
 		}
 		var err error
-		if ends, err = c.ends(3, unit); err != nil {
+		if ends, err = c.parseExpiry(3, unit); err != nil {
 			return err
 		}
-	} else if len(c.args) > 3 {
-		return errSyntax
+	} else if len(c.Args) > 3 {
+		return ErrSyntax
 	}
-	if len(c.args) > 2 && !c.InProcedure {
-		return c.atOwner(c.key(1))
+	if len(c.Args) > 2 && !c.InProcedure {
+		return c.ForwardToHome(c.Key(1))
 	}
-	got, err := c.look(coordinator.Look{Key: c.key(1)}, 0)
+	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
 	if err != nil {
 		return err
 	}
-	if got.Own.There && len(c.args) > 2 {
-		if _, err := c.end(c.key(1), ends); err != nil {
+	if got.Own.There && len(c.Args) > 2 {
+		if _, err := c.setExpiry(c.Key(1), ends); err != nil {
 			return err
 		}
 	}
-	c.shown(got.Own)
+	c.writeEntry(got.Own)
 	return nil
 }
 
-// largeValue is the size from which MGET reserves memory for all values before it reads one. That takes a second request
+// largeValueBytes is the size from which MGET reserves memory for all values before it reads one. That takes a second request
 // for the key, which is cheap compared with such a value.
-const largeValue = 256 << 10
+const largeValueBytes = 256 << 10
 
-// largeValueError stops the first read of a large value, and has its size.
-type largeValueError int
+// LargeValueError stops the first read of a large value, and has its size.
+type LargeValueError int
 
-func (e largeValueError) Error() string { return "the value has " + strconv.Itoa(int(e)) + " bytes" }
+func (e LargeValueError) Error() string { return "the value has " + strconv.Itoa(int(e)) + " bytes" }
 
-// getMany is MGET. It reads large values last, so that a reply that does not fit is refused before they are read.
-func getMany(c *Call) error {
-	values := make([]optionalValue, len(c.args)-1)
-	read := func(one *Call, i int, held *room) error {
-		got, err := one.lookWithin(coordinator.Look{Key: c.key(i + 1)}, 0, held)
-		values[i] = optionalValue{data: got.Own.Data, there: got.Own.There}
-		if err == nil || errors.Is(err, errWrongType) {
+// handleMGet is MGET. It reads large values last, so that a reply that does not fit is refused before they are read.
+func handleMGet(c *Call) error {
+	values := make([]optionalValue, len(c.Args)-1)
+	read := func(one *Call, i int, held *Reservation) error {
+		got, err := one.ReadReserving(coordinator.Look{Key: c.Key(i + 1)}, 0, held)
+		values[i] = optionalValue{data: got.Own.Data, exists: got.Own.There}
+		if err == nil || errors.Is(err, ErrWrongType) {
 			return nil
 		}
-		if size, large := errors.AsType[largeValueError](err); large {
+		if size, large := errors.AsType[LargeValueError](err); large {
 			values[i].reserved = int(size)
 			return c.Reserve(int(size))
 		}
 		return err
 	}
 	// At the home of a group, values are loaded whole in any case.
-	err := c.each(len(values), func(one *Call, i int) error {
-		return read(one, i, &room{Session: c.Session, smallOnly: !c.InProcedure})
+	err := c.Parallel(len(values), func(one *Call, i int) error {
+		return read(one, i, &Reservation{Session: c.Session, SmallOnly: !c.InProcedure})
 	})
 	var large []int
 	for i, v := range values {
@@ -293,88 +293,88 @@ func getMany(c *Call) error {
 		}
 	}
 	if err == nil && len(large) > 0 {
-		err = c.each(len(large), func(one *Call, i int) error {
-			return read(one, large[i], &room{Session: c.Session, held: values[large[i]].reserved})
+		err = c.Parallel(len(large), func(one *Call, i int) error {
+			return read(one, large[i], &Reservation{Session: c.Session, Bytes: values[large[i]].reserved})
 		})
 	}
 	if err != nil {
 		return err
 	}
-	c.optionalValues(values)
+	c.writeOptionalValues(values)
 	return nil
 }
 
 // optionalValue is the result of MGET for one key.
 type optionalValue struct {
 	data     []byte
-	there    bool
+	exists   bool
 	reserved int // bytes, for a large value that is not read yet
 }
 
-// optionalValues replies with an array of values. It grows the buffer once, because the reply may be large.
-func (r *reply) optionalValues(values []optionalValue) {
+// writeOptionalValues replies with an array of values. It grows the buffer once, because the reply may be large.
+func (r *Reply) writeOptionalValues(values []optionalValue) {
 	const framing = len("$16777216\r\n\r\n")
 	size := framing
 	for _, v := range values {
 		size += framing + len(v.data)
 	}
-	r.b = slices.Grow(r.b, size)
-	r.array(len(values))
+	r.Buf = slices.Grow(r.Buf, size)
+	r.WriteArray(len(values))
 	for _, v := range values {
-		if v.there {
-			r.bulk(v.data)
+		if v.exists {
+			r.WriteBulk(v.data)
 		} else {
-			r.null()
+			r.WriteNull()
 		}
 	}
 }
 
-func setMany(c *Call) error {
-	if len(c.args)%2 == 0 {
-		return wrongArity("mset")
+func handleMSet(c *Call) error {
+	if len(c.Args)%2 == 0 {
+		return WrongArity("mset")
 	}
 	last := map[string]int{} // of several values for a key the last one counts
-	for i := 1; i < len(c.args); i += 2 {
-		last[c.word(i)] = i
+	for i := 1; i < len(c.Args); i += 2 {
+		last[c.Text(i)] = i
 	}
 	places := make([]int, 0, len(last))
 	for _, i := range last {
 		places = append(places, i)
 	}
 	slices.Sort(places)
-	err := c.each(len(places), func(one *Call, i int) error {
-		_, err := one.replace(c.key(places[i]), coordinator.Op{Verb: coordinator.VerbSet, Value: c.value(places[i] + 1)})
+	err := c.Parallel(len(places), func(one *Call, i int) error {
+		_, err := one.ReplaceValue(c.Key(places[i]), coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(places[i] + 1)})
 		return err
 	})
-	c.ok()
+	c.WriteOK()
 	return err
 }
 
-func appendTo(c *Call) error {
-	more := c.args[2]
-	value, err := c.update(c.key(1), func(old []byte) ([]byte, error) {
-		return append(append([]byte{}, old...), more...), c.fits(int64(len(old)), len(more))
+func handleAppend(c *Call) error {
+	more := c.Args[2]
+	value, err := c.UpdateValue(c.Key(1), func(old []byte) ([]byte, error) {
+		return append(append([]byte{}, old...), more...), c.checkValueSize(int64(len(old)), len(more))
 	})
-	c.int(int64(len(value)))
+	c.WriteInt(int64(len(value)))
 	return err
 }
 
-func setRange(c *Call) error {
-	offset, err := c.integer(2)
+func handleSetRange(c *Call) error {
+	offset, err := c.Int(2)
 	if err != nil {
 		return err
 	}
 	if offset < 0 {
-		return failf("offset is out of range")
+		return Errorf("offset is out of range")
 	}
-	part := c.args[3]
-	if err := c.fits(offset, len(part)); err != nil {
+	part := c.Args[3]
+	if err := c.checkValueSize(offset, len(part)); err != nil {
 		return err
 	}
 	if !c.InProcedure {
-		return c.atOwner(c.key(1))
+		return c.ForwardToHome(c.Key(1))
 	}
-	value, err := c.update(c.key(1), func(old []byte) ([]byte, error) {
+	value, err := c.UpdateValue(c.Key(1), func(old []byte) ([]byte, error) {
 		if len(part) == 0 {
 			return old, nil
 		}
@@ -383,38 +383,38 @@ func setRange(c *Call) error {
 		copy(next[offset:], part)
 		return next, nil
 	})
-	c.int(int64(len(value)))
+	c.WriteInt(int64(len(value)))
 	return err
 }
 
-// fits refuses a value that would be too long, unless nothing is added to it.
-func (c *Call) fits(before int64, added int) error {
+// checkValueSize refuses a value that would be too long, unless nothing is added to it.
+func (c *Call) checkValueSize(before int64, added int) error {
 	if added == 0 || before <= int64(c.Env.MaxValue-added) {
 		return nil
 	}
-	return failf("string exceeds maximum allowed size: max-value is %d bytes", c.Env.MaxValue)
+	return Errorf("string exceeds maximum allowed size: max-value is %d bytes", c.Env.MaxValue)
 }
 
-func getRange(c *Call) error {
-	from, err := c.integer(2)
+func handleGetRange(c *Call) error {
+	from, err := c.Int(2)
 	if err != nil {
 		return err
 	}
-	to, err := c.integer(3)
+	to, err := c.Int(3)
 	if err != nil {
 		return err
 	}
-	got, err := c.look(coordinator.Look{Key: c.key(1)}, 0)
+	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
 	if err != nil {
 		return err
 	}
-	first, end := between(from, to, len(got.Own.Data))
-	c.bulk(got.Own.Data[first:end])
+	first, end := ResolveRange(from, to, len(got.Own.Data))
+	c.WriteBulk(got.Own.Data[first:end])
 	return nil
 }
 
-func length(c *Call) error {
-	got, err := c.look(coordinator.Look{Key: c.key(1)}, 0)
-	c.int(int64(len(got.Own.Data)))
+func handleStrLen(c *Call) error {
+	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	c.WriteInt(int64(len(got.Own.Data)))
 	return err
 }

@@ -7,27 +7,27 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-var transactionCommands = []command{
+var transactionCommands = []Spec{
 	{
-		name: "discard", arity: 1, flags: fast | noScript | noMulti, run: onConnection(discard),
-		summary: "Forgets the commands since MULTI.",
+		Name: "discard", Arity: 1, Flags: Fast | NoScript | NoMulti, Run: onConnection(handleDiscard),
+		Summary: "Forgets the commands since MULTI.",
 	},
 	{
-		name: "exec", arity: 1, flags: noScript | noMulti, run: onConnection(exec),
-		summary: "Does the commands since MULTI.",
-		differs: "Commands on one key, or on keys of one group, are done in one step; other commands are done as those of a pipeline.",
+		Name: "exec", Arity: 1, Flags: NoScript | NoMulti, Run: onConnection(handleExec),
+		Summary: "Does the commands since MULTI.",
+		Differs: "Commands on one key, or on keys of one group, are done in one step; other commands are done as those of a pipeline.",
 	},
 	{
-		name: "multi", arity: 1, flags: fast | noScript | noMulti, run: onConnection(multi),
-		summary: "Begins a transaction: commands wait for EXEC.",
+		Name: "multi", Arity: 1, Flags: Fast | NoScript | NoMulti, Run: onConnection(handleMulti),
+		Summary: "Begins a transaction: commands wait for EXEC.",
 	},
 	{
-		name: "unwatch", arity: 1, flags: fast | noScript, run: onConnection(unwatch),
-		summary: "Forgets which keys are watched.",
+		Name: "unwatch", Arity: 1, Flags: Fast | NoScript, Run: onConnection(handleUnwatch),
+		Summary: "Forgets which keys are watched.",
 	},
 	{
-		name: "watch", syntax: "key [key ...]", arity: -2, flags: fast | noScript | noMulti | asReader, keys: allKeys, run: onConnection(watch),
-		summary: "Has EXEC do nothing if one of the keys has changed until then.", differs: "The keys must belong to one group.",
+		Name: "watch", Syntax: "key [key ...]", Arity: -2, Flags: Fast | NoScript | NoMulti | NeedsRead, Keys: AllKeys, Run: onConnection(handleWatch),
+		Summary: "Has EXEC do nothing if one of the keys has changed until then.", Differs: "The keys must belong to one group.",
 	},
 }
 
@@ -35,38 +35,38 @@ var transactionCommands = []command{
 type transaction struct {
 	commands [][][]byte
 	size     int  // bytes that were reserved for it
-	broken   bool // a command was refused: none will be done
+	aborted  bool // a command was refused: none will be done
 
-	watched *watched // nil: nothing was, when it ended
+	watched *watchSet // nil: nothing was, when it ended
 }
 
-func multi(c *call) error {
+func handleMulti(c *call) error {
 	if c.client.transaction != nil {
-		return failf("MULTI calls can not be nested")
+		return Errorf("MULTI calls can not be nested")
 	}
 	c.client.transaction = new(transaction)
-	c.ok()
+	c.WriteOK()
 	return nil
 }
 
-// queue has a command wait for EXEC.
-func (c *call) queue() error {
+// queueCommand has a command wait for EXEC.
+func (c *call) queueCommand() error {
 	t := c.client.transaction
 	size := 64
-	for _, a := range c.args {
+	for _, a := range c.Args {
 		size += len(a) + 24
 	}
-	if err := c.server.reserve(size); err != nil {
-		t.broken = true
+	if err := c.server.reserveMemory(size); err != nil {
+		t.aborted = true
 		return err
 	}
 	t.size += size
-	words := make([][]byte, len(c.args))
-	for i, a := range c.args {
+	words := make([][]byte, len(c.Args))
+	for i, a := range c.Args {
 		words[i] = slices.Clone(a)
 	}
 	t.commands = append(t.commands, words)
-	c.status("QUEUED")
+	c.WriteStatus("QUEUED")
 	return nil
 }
 
@@ -74,95 +74,95 @@ func (c *call) queue() error {
 func (c *client) endTransaction() *transaction {
 	t := c.transaction
 	if t != nil {
-		c.server.release(t.size)
+		c.server.releaseMemory(t.size)
 		t.watched, c.transaction = c.stopWatching(), nil
 	}
 	return t
 }
 
-func discard(c *call) error {
+func handleDiscard(c *call) error {
 	if c.client.endTransaction() == nil {
-		return failf("DISCARD without MULTI")
+		return Errorf("DISCARD without MULTI")
 	}
-	c.ok()
+	c.WriteOK()
 	return nil
 }
 
-func exec(c *call) error {
+func handleExec(c *call) error {
 	t := c.client.endTransaction()
 	switch {
 	case t == nil:
-		return failf("EXEC without MULTI")
-	case t.broken:
-		return failure("EXECABORT Transaction discarded because of previous errors.")
+		return Errorf("EXEC without MULTI")
+	case t.aborted:
+		return Error("EXECABORT Transaction discarded because of previous errors.")
 	}
 	calls := make([]call, len(t.commands))
 	for i := range calls {
 		calls[i].copyFrom(c)
-		calls[i].args, calls[i].queued = t.commands[i], true
+		calls[i].Args, calls[i].queued = t.commands[i], true
 	}
-	site, err := c.siteOf(t)
+	site, err := c.transactionHomeKey(t)
 	switch w := t.watched; {
 	case err == nil:
-		return c.execAt(site, calls, w)
+		return c.execInGroup(site, calls, w)
 	case w != nil:
-		return errOthersThanWatched
+		return errOutsideWatchedGroup
 	}
-	c.answerAll(calls)
+	c.execSeparately(calls)
 	return nil
 }
 
-// siteOf returns the key at whose home the whole transaction is done, or an error if there is none.
-func (c *call) siteOf(t *transaction) (kv.Key, error) {
+// transactionHomeKey returns the key at whose home the whole transaction is done, or an error if there is none.
+func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 	var names [][]byte
 	if w := t.watched; w != nil {
 		if w.bucket != c.client.bucket {
-			return kv.Key{}, errApart
+			return kv.Key{}, errCrossGroup
 		}
 		names = slices.Clone(w.names)
 	}
 	runs := false
 	for _, args := range t.commands {
-		cmd, concerned := c.server.table.onKeys(args)
+		cmd, concerned := c.server.table.FindWithKeys(args)
 		switch {
 		case cmd != nil:
-		case c.server.table.find(args) == nil: // it fails for itself
+		case c.server.table.Find(args) == nil: // it fails for itself
 			continue
 		default:
-			return kv.Key{}, errApart
+			return kv.Key{}, errCrossGroup
 		}
-		names, runs = append(names, concerned...), runs || strings.HasPrefix(cmd.name, nameEval)
+		names, runs = append(names, concerned...), runs || strings.HasPrefix(cmd.Name, NameEval)
 	}
 	switch {
 	case len(names) == 0:
-		return kv.Key{}, errApart
+		return kv.Key{}, errCrossGroup
 	case runs:
-		return c.wide(names)
+		return c.groupHomeKey(names)
 	}
-	return c.client.common(names)
+	return c.client.commonHomeKey(names)
 }
 
-const errTransactionReply = failure("OOM command skipped: the replies of this transaction exceed redis-memory, split it")
+const errTransactionReply = Error("OOM command skipped: the replies of this transaction exceed redis-memory, split it")
 
-// answerAll does the commands of a transaction as those of a pipeline, each for itself.
-func (c *call) answerAll(calls []call) {
-	begun := len(c.b)
-	c.array(len(calls))
+// execSeparately does the commands of a transaction as those of a pipeline, each for itself.
+func (c *call) execSeparately(calls []call) {
+	begun := len(c.Buf)
+	c.WriteArray(len(calls))
 	for len(calls) > 0 {
-		if len(c.b)-begun > c.server.HeldBytes {
-			c.fail(errTransactionReply)
+		if len(c.Buf)-begun > c.server.HeldBytes {
+			c.WriteError(errTransactionReply)
 			calls = calls[1:]
 			continue
 		}
-		n := c.client.apart(len(calls), func(i int) [][]byte { return calls[i].args })
+		n := c.client.concurrentPrefix(len(calls), func(i int) [][]byte { return calls[i].Args })
 		if n < 2 {
-			calls[0].answer()
+			calls[0].runAndReply()
 			calls = calls[1:]
 			continue
 		}
-		c.client.answerTogether(calls[:n])
+		c.client.runConcurrently(calls[:n])
 		for i := range calls[:n] {
-			c.b = append(c.b, calls[i].b...)
+			c.Buf = append(c.Buf, calls[i].Buf...)
 		}
 		calls = calls[n:]
 	}

@@ -18,7 +18,7 @@ type limitedPrograms struct{ Programs }
 func (limitedPrograms) ProgramsPerKey() int { return 16 }
 
 // Whoever waits for a busy key takes no place from others, and is refused in good time.
-func TestTurns(t *testing.T) {
+func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var counted atomic.Int32
 		s := &Server{Options: Options{Enter: func() error { counted.Add(1); return nil }, Leave: func() { counted.Add(-1) }}, base: t.Context()}
@@ -26,17 +26,17 @@ func TestTurns(t *testing.T) {
 		end := make(chan struct{})
 		run := func(key string, entered bool, send func() error) error {
 			c := newTestCall(&client{server: s})
-			c.entered = entered
-			_ = s.enter()
-			err := c.inTurn(kv.Key{Bucket: "b", Name: key}, send)
-			if !c.outside {
+			c.admitted = entered
+			_ = s.awaitAdmission()
+			err := c.withKeyPermit(kv.Key{Bucket: "b", Name: key}, send)
+			if !c.leftAdmission {
 				s.Leave()
 			}
 			return err
 		}
 		hang := func() error { <-end; return t.Context().Err() }
 		var all sync.WaitGroup
-		for i := range mostWaiting {
+		for i := range maxQueuedPerKey {
 			all.Go(func() {
 				if err := run("busy", false, hang); err != nil {
 					t.Errorf("%d: %v", i, err)
@@ -55,31 +55,31 @@ func TestTurns(t *testing.T) {
 		}
 		close(end)
 		all.Wait()
-		if counted.Load() != 0 || len(s.turns.keys) != 0 {
-			t.Errorf("%d requests and %d keys are left", counted.Load(), len(s.turns.keys))
+		if counted.Load() != 0 || len(s.keyLimiter.keys) != 0 {
+			t.Errorf("%d requests and %d keys are left", counted.Load(), len(s.keyLimiter.keys))
 		}
 	})
 }
 
 // Commands that came with others count all the while: few of them may wait.
-func TestTurnsOfManyCommands(t *testing.T) {
+func TestBusyKeyLimitsAdmittedCommands(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &Server{Options: Options{Programs: limitedPrograms{}}, base: t.Context()}
 		ctx, stop := context.WithCancel(t.Context())
 		var all sync.WaitGroup
 		var refused atomic.Int32
-		for i := range 2 * mostInside {
+		for i := range 2 * maxAdmittedPerKey {
 			all.Go(func() {
 				c := newTestCall(&client{server: s}, strconv.AppendInt(nil, int64(i), 10))
-				c.ctx, c.entered = ctx, true
-				err := c.inTurn(kv.Key{Bucket: "b", Name: "busy"}, func() error { <-ctx.Done(); return nil })
+				c.Ctx, c.admitted = ctx, true
+				err := c.withKeyPermit(kv.Key{Bucket: "b", Name: "busy"}, func() error { <-ctx.Done(); return nil })
 				if _, ok := errors.AsType[*kv.Error](err); ok {
 					refused.Add(1)
 				}
 			})
 		}
 		synctest.Wait()
-		if n := refused.Load(); n != mostInside {
+		if n := refused.Load(); n != maxAdmittedPerKey {
 			t.Errorf("%d were refused", n)
 		}
 		stop()

@@ -16,17 +16,17 @@ import (
 type Waits struct {
 	Lines
 
-	homes Homes
-	looks turns
+	homes    Homes
+	attempts keyLimiter
 
-	mu      sync.Mutex
-	pausing map[*waiter]time.Time // since when
-	last    uint64                // the number that was given last
-	places  map[uint64]*place
-	visits  map[kv.NodeID]kv.HLC   // the latest, by the homes that are visited
-	gone    map[kv.NodeID][]uint64 // places that were left of which the home does not know yet
-	changed chan struct{}          // gone was
-	watched bool                   // a goroutine looks after the homes
+	mu         sync.Mutex
+	retained   map[*waiter]time.Time // since when
+	lastTicket uint64                // the number that was given last
+	entries    map[uint64]*waitEntry
+	visits     map[kv.NodeID]kv.HLC   // the latest, by the homes that are visited
+	abandoned  map[kv.NodeID][]uint64 // places that were left of which the home does not know yet
+	changed    chan struct{}          // gone was
+	monitoring bool                   // a goroutine looks after the homes
 }
 
 // Homes reaches the homes of keys, and the nodes whose clients wait there.
@@ -45,11 +45,11 @@ type Homes interface {
 // NewWaits returns what has no clients yet. [Waits.Connect] comes before anybody waits.
 func NewWaits(self kv.NodeID, clock *kv.Clock) *Waits {
 	w := &Waits{
-		Lines: Lines{self: self, clock: clock}, last: uint64(clock.Now()), places: map[uint64]*place{},
-		visits: map[kv.NodeID]kv.HLC{}, gone: map[kv.NodeID][]uint64{}, pausing: map[*waiter]time.Time{},
+		Lines: Lines{Self: self, Clock: clock}, lastTicket: uint64(clock.Now()), entries: map[uint64]*waitEntry{},
+		visits: map[kv.NodeID]kv.HLC{}, abandoned: map[kv.NodeID][]uint64{}, retained: map[*waiter]time.Time{},
 		changed: make(chan struct{}, 1),
 	}
-	w.call = func(t waitqueue.Ticket, done func(error)) {
+	w.Wake = func(t waitqueue.Ticket, done func(error)) {
 		if t.Node == self {
 			w.Called(t.Number, func() { done(nil) })
 			return
@@ -62,112 +62,112 @@ func NewWaits(self kv.NodeID, clock *kv.Clock) *Waits {
 // Connect says how other nodes are reached.
 func (w *Waits) Connect(h Homes) { w.homes = h }
 
-// place is where a client of this node waits for something under one key.
-type place struct {
-	stand
-	part
+// waitEntry is where a client of this node waits for something under one key.
+type waitEntry struct {
+	WaitStatus
+	keyCommand
 
-	number uint64
-	waiter *waiter
-	served bool      // it got something there
-	due    bool      // the client is to look there
-	asked  time.Time // when it last has
-	toward kv.NodeID // who was the home of the key when it last did
+	ticket       uint64
+	waiter       *waiter
+	served       bool      // it got something there
+	due          bool      // the client is to look there
+	lastAttempt  time.Time // when it last has
+	expectedHome kv.NodeID // who was the home of the key when it last did
 }
 
 // waiter is a command of a client that waits. All of it is guarded by the mu of [Waits].
 type waiter struct {
 	client    *client
-	places    []*place // by the order of the keys
+	entries   []*waitEntry // by the order of the keys
 	kind      kv.ItemKind
-	got       answers  // what it got
-	looked    []func() // are called when the client has looked where it is due
-	unblocked error    // why it waits no more, by CLIENT UNBLOCK
-	pauses    bool     // its time is up: see [Waits.end]
+	replies   partialReplies // what it got
+	onAttempt []func()       // are called when the client has looked where it is due
+	unblocked error          // why it waits no more, by CLIENT UNBLOCK
+	retained  bool           // its time is up: see [Waits.endWait]
 }
 
-// begin has a client wait at keys. It is due at all of them, but for those where it has kept its place.
-func (w *Waits) begin(c *client, kind kv.ItemKind, parts []part) *waiter {
+// beginWait has a client wait at keys. It is due at all of them, but for those where it has kept its place.
+func (w *Waits) beginWait(c *client, kind kv.ItemKind, parts []keyCommand) *waiter {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	one := &waiter{client: c, kind: kind}
-	kept := w.keptPlaces(c.waiter, kind)
+	kept := w.retainedEntries(c.waiter, kind)
 	for _, of := range parts {
 		p := kept[of.key]
 		if p == nil {
-			w.last++
-			p = &place{number: w.last, due: true}
+			w.lastTicket++
+			p = &waitEntry{ticket: w.lastTicket, due: true}
 		}
-		p.part, p.waiter = of, one
-		one.places, w.places[p.number] = append(one.places, p), p
+		p.keyCommand, p.waiter = of, one
+		one.entries, w.entries[p.ticket] = append(one.entries, p), p
 	}
-	w.release(c.waiter)
+	w.releaseEntries(c.waiter)
 	c.waiter = one
 	return one
 }
 
-// keptPlaces returns, by key, the places that a client still has from its previous command. See [Waits.end].
-func (w *Waits) keptPlaces(previous *waiter, kind kv.ItemKind) map[kv.Key]*place {
+// retainedEntries returns, by key, the places that a client still has from its previous command. See [Waits.endWait].
+func (w *Waits) retainedEntries(previous *waiter, kind kv.ItemKind) map[kv.Key]*waitEntry {
 	if previous == nil || previous.kind != kind {
 		return nil
 	}
-	kept := make(map[kv.Key]*place, len(previous.places))
-	for _, p := range previous.places {
-		if w.places[p.number] == p && time.Since(p.asked) < keeps {
+	kept := make(map[kv.Key]*waitEntry, len(previous.entries))
+	for _, p := range previous.entries {
+		if w.entries[p.ticket] == p && time.Since(p.lastAttempt) < maxEntryAge {
 			kept[p.key] = p
 		}
 	}
 	return kept
 }
 
-// release gives up the places that a client has kept and not taken again.
-func (w *Waits) release(one *waiter) {
+// releaseEntries gives up the places that a client has kept and not taken again.
+func (w *Waits) releaseEntries(one *waiter) {
 	if one == nil {
 		return
 	}
-	delete(w.pausing, one)
-	for _, p := range one.places {
-		if p.waiter == one && w.places[p.number] == p {
-			delete(w.places, p.number)
-			w.leave(p)
+	delete(w.retained, one)
+	for _, p := range one.entries {
+		if p.waiter == one && w.entries[p.ticket] == p {
+			delete(w.entries, p.ticket)
+			w.abandonEntry(p)
 		}
 	}
 	one.client.waiter = nil
 }
 
-// end has a client wait no more. If its time is up, it keeps its places for a moment: most such clients
+// endWait has a client wait no more. If its time is up, it keeps its places for a moment: most such clients
 // ask for the same again, and need not join the lines then. Else these are told soon, but for one that has
 // served it.
-func (w *Waits) end(one *waiter, late bool) {
-	tell(w.over(one, late))
+func (w *Waits) endWait(one *waiter, late bool) {
+	runCallbacks(w.retainOrRelease(one, late))
 }
 
-func (w *Waits) over(one *waiter, late bool) (looked []func()) {
+func (w *Waits) retainOrRelease(one *waiter, late bool) (looked []func()) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if late && one.kind != kv.ItemStream && !slices.ContainsFunc(one.places, func(p *place) bool { return p.due || p.home == 0 }) {
-		one.pauses, w.pausing[one] = true, time.Now()
+	if late && one.kind != kv.ItemStream && !slices.ContainsFunc(one.entries, func(p *waitEntry) bool { return p.due || p.Home == 0 }) {
+		one.retained, w.retained[one] = true, time.Now()
 		return nil
 	}
-	for _, p := range one.places {
-		if p.served && p.home == p.toward {
-			delete(w.places, p.number)
+	for _, p := range one.entries {
+		if p.served && p.Home == p.expectedHome {
+			delete(w.entries, p.ticket)
 		}
 	}
-	w.release(one)
-	return one.looked
+	w.releaseEntries(one)
+	return one.onAttempt
 }
 
-// leave has the home of a place told that nobody waits there any more.
-func (w *Waits) leave(p *place) {
-	if p.home != 0 {
-		w.gone[p.home] = append(w.gone[p.home], p.number)
+// abandonEntry has the home of a place told that nobody waits there any more.
+func (w *Waits) abandonEntry(p *waitEntry) {
+	if p.Home != 0 {
+		w.abandoned[p.Home] = append(w.abandoned[p.Home], p.ticket)
 		notify.Set(w.changed)
 	}
 }
 
-// tell tells who has called a client that it has looked.
-func tell(looked []func()) {
+// runCallbacks tells who has called a client that it has looked.
+func runCallbacks(looked []func()) {
 	for _, done := range looked {
 		done()
 	}
@@ -176,14 +176,14 @@ func tell(looked []func()) {
 // Called implements the part of a client's node.
 func (w *Waits) Called(ticket uint64, done func()) {
 	w.mu.Lock()
-	p := w.places[ticket]
-	waits := p != nil && !p.waiter.pauses
+	p := w.entries[ticket]
+	waits := p != nil && !p.waiter.retained
 	if waits {
-		p.waiter.looked = append(p.waiter.looked, done)
-		p.look()
+		p.waiter.onAttempt = append(p.waiter.onAttempt, done)
+		p.markDue()
 	}
 	if !waits { // the home forgets the ticket then
-		delete(w.places, ticket)
+		delete(w.entries, ticket)
 	}
 	w.mu.Unlock()
 	if !waits {
@@ -191,37 +191,37 @@ func (w *Waits) Called(ticket uint64, done func()) {
 	}
 }
 
-// look has the client look at a place.
-func (p *place) look() {
+// markDue has the client look at a place.
+func (p *waitEntry) markDue() {
 	p.due = true
-	if !p.waiter.pauses {
-		p.waiter.client.interrupt()
+	if !p.waiter.retained {
+		p.waiter.client.interruptRead()
 	}
 }
 
-// due returns where a client is to look, and who wants to know when it has.
-func (w *Waits) due(one *waiter) (places []*place, looked []func(), unblocked error) {
+// takeDueEntries returns where a client is to look, and who wants to know when it has.
+func (w *Waits) takeDueEntries(one *waiter) (places []*waitEntry, looked []func(), unblocked error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, p := range one.places {
+	for _, p := range one.entries {
 		if !p.due {
 			continue
 		}
-		p.due, p.toward, places = false, w.homes.HomeOf(p.key), append(places, p)
-		if p.home != 0 && p.home != p.toward { // the number is used up: that home may hear late that it is left
-			delete(w.places, p.number)
-			w.leave(p)
-			w.last++
-			p.number, p.home = w.last, 0
-			w.places[p.number] = p
+		p.due, p.expectedHome, places = false, w.homes.HomeOf(p.key), append(places, p)
+		if p.Home != 0 && p.Home != p.expectedHome { // the number is used up: that home may hear late that it is left
+			delete(w.entries, p.ticket)
+			w.abandonEntry(p)
+			w.lastTicket++
+			p.ticket, p.Home = w.lastTicket, 0
+			w.entries[p.ticket] = p
 		}
 	}
-	looked, one.looked = one.looked, nil
+	looked, one.onAttempt = one.onAttempt, nil
 	return places, looked, one.unblocked
 }
 
-// again has places be due once more.
-func (w *Waits) again(places []*place) {
+// markDueAgain has places be due once more.
+func (w *Waits) markDueAgain(places []*waitEntry) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, p := range places {
@@ -233,7 +233,7 @@ func (w *Waits) again(places []*place) {
 func (w *Waits) isDue(one *waiter) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return one.unblocked != nil || slices.ContainsFunc(one.places, func(p *place) bool { return p.due })
+	return one.unblocked != nil || slices.ContainsFunc(one.entries, func(p *waitEntry) bool { return p.due })
 }
 
 // isUnblocked reports whether CLIENT UNBLOCK has ended the wait.
@@ -243,61 +243,61 @@ func (w *Waits) isUnblocked(one *waiter) bool {
 	return one.unblocked != nil
 }
 
-// words are the program by which a client looks at a place.
-func (w *Waits) words(p *place) [][]byte {
-	who := claim{Ticket: waitqueue.Ticket{Node: w.self, Number: p.number}, since: p.since}
-	return append([][]byte{[]byte(programWait), who.encode()}, p.args...)
+// procedureArgs are the program by which a client looks at a place.
+func (w *Waits) procedureArgs(p *waitEntry) [][]byte {
+	who := Claim{Ticket: waitqueue.Ticket{Node: w.Self, Number: p.ticket}, Since: p.Since}
+	return append([][]byte{[]byte(ProcWait), who.Encode()}, p.args...)
 }
 
-// unblock has a client wait no more, and reports whether it did.
-func (w *Waits) unblock(c *client, why error) bool {
+// unblockClient has a client wait no more, and reports whether it did.
+func (w *Waits) unblockClient(c *client, why error) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if c.waiter == nil || c.waiter.pauses || c.waiter.unblocked != nil {
+	if c.waiter == nil || c.waiter.retained || c.waiter.unblocked != nil {
 		return false
 	}
 	c.waiter.unblocked = why
-	c.interrupt()
+	c.interruptRead()
 	return true
 }
 
-// count returns how many clients of this node wait.
-func (w *Waits) count() (n int) {
+// countBlocked returns how many clients of this node wait.
+func (w *Waits) countBlocked() (n int) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	for _, p := range w.places {
-		if p == p.waiter.places[0] && !p.waiter.pauses {
+	for _, p := range w.entries {
+		if p == p.waiter.entries[0] && !p.waiter.retained {
 			n++
 		}
 	}
 	return n
 }
 
-// has reports whether a client waits, at all the keys that it has named.
-func (w *Waits) has(c *client) bool {
+// isBlocked reports whether a client waits, at all the keys that it has named.
+func (w *Waits) isBlocked(c *client) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	return c.waiter != nil && !c.waiter.pauses && !slices.ContainsFunc(c.waiter.places, func(p *place) bool { return p.home == 0 })
+	return c.waiter != nil && !c.waiter.retained && !slices.ContainsFunc(c.waiter.entries, func(p *waitEntry) bool { return p.Home == 0 })
 }
 
-// stands notes where a client waits since it has looked.
-func (w *Waits) stands(p *place, at stand) {
+// recordStatus notes where a client waits since it has looked.
+func (w *Waits) recordStatus(p *waitEntry, at WaitStatus) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if !w.watched {
-		w.watched = true
+	if !w.monitoring {
+		w.monitoring = true
 		s := p.waiter.client.server
-		s.crew.Do(func() { w.watch(s.base) })
+		s.workers.Do(func() { w.monitorHomes(s.base) })
 	}
-	p.stand, p.asked = at, time.Now()
-	if at.last != "" {
-		p.args[len(p.args)-1] = []byte(at.last)
+	p.WaitStatus, p.lastAttempt = at, time.Now()
+	if at.LastID != "" {
+		p.args[len(p.args)-1] = []byte(at.LastID)
 	}
-	switch latest := w.visits[at.home]; {
-	case at.visit > latest:
-		w.visits[at.home] = at.visit
-		w.lost(at.home, at.visit)
-	case at.visit < latest:
-		p.look()
+	switch latest := w.visits[at.Home]; {
+	case at.Visit > latest:
+		w.visits[at.Home] = at.Visit
+		w.retryStaleEntries(at.Home, at.Visit)
+	case at.Visit < latest:
+		p.markDue()
 	}
 }

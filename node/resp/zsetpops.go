@@ -9,37 +9,37 @@ import (
 
 // This file has the commands that take members of the first of several sorted sets that has some.
 
-const zsetWaits = writes | noScript | decides
+const blockingPopFlags = Writes | NoScript | RunsAtHome
 
-var zsetPopCommands = []command{
+var SortedSetPopCommands = []Spec{
 	{
-		name: "bzmpop", syntax: "timeout numkeys key [key ...] MIN | MAX [COUNT count]", arity: -5, flags: zsetWaits,
-		keys: keys{counted: 2}, run: zmpop(2), wait: &waits{kind: kv.ItemZSet, patience: 1},
-		summary: "Removes members with the lowest or highest scores, and returns them. Waits if there are none.", differs: waitsInLine,
+		Name: "bzmpop", Syntax: "timeout numkeys key [key ...] MIN | MAX [COUNT count]", Arity: -5, Flags: blockingPopFlags,
+		Keys: KeySpec{CountAt: 2}, Run: zmpopHandler(2), Blocking: &Blocking{Kind: kv.ItemZSet, TimeoutAt: 1},
+		Summary: "Removes members with the lowest or highest scores, and returns them. Waits if there are none.", Differs: BlockingNote,
 	},
 	{
-		name: "bzpopmax", syntax: "key [key ...] timeout", arity: -3, flags: zsetWaits | fast, keys: butLast, run: bzpop(true),
-		wait:    &waits{kind: kv.ItemZSet, patience: -1},
-		summary: "Removes the member with the highest score, and returns it. Waits if there is none.", differs: waitsInLine,
+		Name: "bzpopmax", Syntax: "key [key ...] timeout", Arity: -3, Flags: blockingPopFlags | Fast, Keys: AllButLast, Run: bzpopHandler(true),
+		Blocking: &Blocking{Kind: kv.ItemZSet, TimeoutAt: -1},
+		Summary:  "Removes the member with the highest score, and returns it. Waits if there is none.", Differs: BlockingNote,
 	},
 	{
-		name: "bzpopmin", syntax: "key [key ...] timeout", arity: -3, flags: zsetWaits | fast, keys: butLast, run: bzpop(false),
-		wait:    &waits{kind: kv.ItemZSet, patience: -1},
-		summary: "Removes the member with the lowest score, and returns it. Waits if there is none.", differs: waitsInLine,
+		Name: "bzpopmin", Syntax: "key [key ...] timeout", Arity: -3, Flags: blockingPopFlags | Fast, Keys: AllButLast, Run: bzpopHandler(false),
+		Blocking: &Blocking{Kind: kv.ItemZSet, TimeoutAt: -1},
+		Summary:  "Removes the member with the lowest score, and returns it. Waits if there is none.", Differs: BlockingNote,
 	},
 	{
-		name: "zmpop", syntax: "numkeys key [key ...] MIN | MAX [COUNT count]", arity: -4, flags: writes | decides, keys: countedKeys,
-		run:     zmpop(1),
-		summary: "Removes members with the lowest or highest scores of the first sorted set that has some, and returns them.",
+		Name: "zmpop", Syntax: "numkeys key [key ...] MIN | MAX [COUNT count]", Arity: -4, Flags: Writes | RunsAtHome, Keys: CountedKeys,
+		Run:     zmpopHandler(1),
+		Summary: "Removes members with the lowest or highest scores of the first sorted set that has some, and returns them.",
 	},
 }
 
-// takeFirst removes most members of the first key that has some, from an end.
-func (c *Call) takeFirst(all []kv.Key, highest bool, most int64) (from kv.Key, taken []coordinator.Scored, err error) {
+// popFirstNonEmpty removes most members of the first key that has some, from an end.
+func (c *Call) popFirstNonEmpty(all []kv.Key, highest bool, most int64) (from kv.Key, taken []coordinator.Scored, err error) {
 	for _, from = range all {
-		taken, err = c.part(from, kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: highest}, 0, most)
+		taken, err = c.selectByScore(from, kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: highest}, 0, most)
 		if err == nil && len(taken) > 0 {
-			_, err = c.dropScored(from, taken)
+			_, err = c.removeMembers(from, taken)
 		}
 		if err != nil || len(taken) > 0 {
 			return from, taken, err
@@ -48,53 +48,53 @@ func (c *Call) takeFirst(all []kv.Key, highest bool, most int64) (from kv.Key, t
 	return from, nil, nil
 }
 
-func bzpop(highest bool) func(*Call) error {
+func bzpopHandler(highest bool) func(*Call) error {
 	return func(c *Call) error {
-		if _, err := c.until(-1); err != nil {
+		if _, err := c.ParseTimeout(-1); err != nil {
 			return err
 		}
 		var all []kv.Key
-		for _, at := range butLast.in(c.args) {
-			all = append(all, c.key(at))
+		for _, at := range AllButLast.Positions(c.Args) {
+			all = append(all, c.Key(at))
 		}
-		from, taken, err := c.takeFirst(all, highest, 1)
+		from, taken, err := c.popFirstNonEmpty(all, highest, 1)
 		if err != nil {
 			return err
 		}
 		if len(taken) == 0 {
-			c.nullArray()
+			c.WriteNullArray()
 			return nil
 		}
-		c.array(3)
-		c.text(from.Name)
-		c.text(taken[0].Name)
-		c.double(givenScore(taken[0].Score.Float()))
+		c.WriteArray(3)
+		c.WriteText(from.Name)
+		c.WriteText(taken[0].Name)
+		c.WriteDouble(clientScore(taken[0].Score.Float()))
 		return nil
 	}
 }
 
-// zmpop is ZMPOP, and BZMPOP. The i-th word says how many keys there are.
-func zmpop(i int) func(*Call) error {
+// zmpopHandler is ZMPOP, and BZMPOP. The i-th word says how many keys there are.
+func zmpopHandler(i int) func(*Call) error {
 	return func(c *Call) error {
-		m, err := c.multiple(i, "MIN", "MAX")
+		m, err := c.ParseMultiPop(i, "MIN", "MAX")
 		if err != nil {
 			return err
 		}
-		from, taken, err := c.takeFirst(m.keys, m.high, m.most)
+		from, taken, err := c.popFirstNonEmpty(m.Keys, m.FromSecondEnd, m.Count)
 		if err != nil {
 			return err
 		}
 		if len(taken) == 0 {
-			c.nullArray()
+			c.WriteNullArray()
 			return nil
 		}
-		c.array(2)
-		c.text(from.Name)
-		c.array(len(taken))
+		c.WriteArray(2)
+		c.WriteText(from.Name)
+		c.WriteArray(len(taken))
 		for _, member := range taken {
-			c.array(2)
-			c.text(member.Name)
-			c.double(givenScore(member.Score.Float()))
+			c.WriteArray(2)
+			c.WriteText(member.Name)
+			c.WriteDouble(clientScore(member.Score.Float()))
 		}
 		return nil
 	}
