@@ -71,6 +71,15 @@ var rooms = []room{
 	{path: "coordinator/txn", rank: 120},
 	{path: "internal/watch", rank: 120},
 
+	{path: "node/resp/costtest", rank: 0},
+	{path: "node/resp/proto", rank: 40, pure: true},
+	{path: "node/resp/coroutine", rank: 120},
+	{path: "node/resp/command", rank: 120},
+	{path: "node/resp/keyspace", rank: 123},
+	{path: "node/resp/datatypes", rank: 123},
+	{path: "node/resp/queues", rank: 123},
+	{path: "node/resp/executor", rank: 126},
+
 	{path: "node/console", rank: 0, pure: true},
 	{path: "node/storage", rank: 130},
 	{path: "node/transport", rank: 130},

@@ -26,7 +26,6 @@ func sizeLimit(folder string) size {
 var oversized = map[string]size{
 	"cmd/starling": {files: 66, lines: 11000},
 	"kv":           {files: 34, lines: 5000},
-	"node/resp":    {files: 77, lines: 15300},
 }
 
 func TestPackageSizes(t *testing.T) {

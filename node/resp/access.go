@@ -3,12 +3,13 @@ package resp
 import (
 	"bytes"
 	"crypto/tls"
-	"errors"
 	"net"
 	"time"
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/netio/tlsport"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
 )
 
 // This file says who may come, and what they may do: the tokens of the cluster decide, as
@@ -59,11 +60,11 @@ func (c *client) startTLS() error {
 // the connection hides them.
 func (c *client) checkRemoteAccess() error {
 	if !c.server.Gate.Closed() {
-		return Error("DENIED whoever reaches this port could do everything: an admin closes the cluster to who has no access token with " +
+		return proto.Error("DENIED whoever reaches this port could do everything: an admin closes the cluster to who has no access token with " +
 			"starling access close, or connect from the node's own machine")
 	}
 	if _, encrypted := c.conn.(interface{ ConnectionState() tls.ConnectionState }); !encrypted {
-		return Error("DENIED from other machines this needs TLS: connect with rediss:// or --tls")
+		return proto.Error("DENIED from other machines this needs TLS: connect with rediss:// or --tls")
 	}
 	return nil
 }
@@ -79,7 +80,7 @@ func (c *client) authenticateWith(token []byte) error {
 	case err != nil:
 		c.server.Audit.Refused(c.visitor.Name(), c.raw.RemoteAddr(), "redis AUTH", err)
 		c.visitor = before
-		return Error("WRONGPASS " + err.Error())
+		return proto.Error("WRONGPASS " + err.Error())
 	}
 	if c.subscriptionCount() > 0 {
 		c.server.Hub.updateVisitor(c)
@@ -93,22 +94,22 @@ func (c *client) unauthenticatedError() error {
 	if err := c.visitor.Known(); access.Passes(err) || err != nil && c.visitor.Shows() {
 		return err
 	}
-	return Error("NOAUTH Authentication required.")
+	return proto.Error("NOAUTH Authentication required.")
 }
 
 // authorizeCommand refuses a command that the client's token does not allow in the bucket.
-func (c *call) authorizeCommand(cmd *Spec, bucket string) error {
+func (c *call) authorizeCommand(cmd *command.Spec, bucket string) error {
 	needs := access.Read
 	switch {
-	case cmd.Flags&Admin != 0:
+	case cmd.Flags&command.Admin != 0:
 		needs, bucket = access.Admin, ""
-	case cmd.Flags&NeedsWriteAll != 0:
+	case cmd.Flags&command.NeedsWriteAll != 0:
 		needs, bucket = access.Write, ""
-	case cmd.Flags&(Writes|NeedsWrite) != 0:
+	case cmd.Flags&(command.Writes|command.NeedsWrite) != 0:
 		needs = access.Write
-	case cmd.Flags&NoAuth != 0:
+	case cmd.Flags&command.NoAuth != 0:
 		return nil
-	case cmd.Flags&(Reads|PubSub|NeedsRead) == 0: // of no bucket; the cluster may have been closed since the client came
+	case cmd.Flags&(command.Reads|command.PubSub|command.NeedsRead) == 0: // of no bucket; the cluster may have been closed since the client came
 		return c.client.visitor.Known()
 	}
 	return c.requireRole(needs, bucket)
@@ -118,30 +119,7 @@ func (c *call) authorizeCommand(cmd *Spec, bucket string) error {
 func (c *call) requireRole(needs access.Role, bucket string) error {
 	err := c.client.visitor.May(needs, bucket)
 	if err != nil && !access.Passes(err) {
-		c.server.Audit.Refused(c.client.visitor.Name(), c.client.raw.RemoteAddr(), "redis "+Lower(c.Args[0]), err)
+		c.server.Audit.Refused(c.client.visitor.Name(), c.client.raw.RemoteAddr(), "redis "+command.Lower(c.Args[0]), err)
 	}
 	return err
-}
-
-// accessErrorPrefix is the first word of what a client is told who is refused.
-func accessErrorPrefix(r *access.RefusedError) string {
-	switch r.Why {
-	case access.Lacks:
-		return "NOPERM"
-	case access.NotHeard:
-		return "LOADING"
-	case access.TooMany:
-		return "ERR"
-	case access.ShowsNone, access.Unknown, access.Expired:
-	}
-	return "NOAUTH"
-}
-
-// accessErrorText returns what a client is told whom the gate refuses.
-func accessErrorText(err error) (text string, ok bool) {
-	r, ok := errors.AsType[*access.RefusedError](err)
-	if !ok {
-		return "", false
-	}
-	return accessErrorPrefix(r) + " " + r.Error(), true
 }

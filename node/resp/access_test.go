@@ -23,6 +23,7 @@ import (
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/auth/audit"
 	"github.com/starling-kv/starling/internal/netio/tlsport"
+	"github.com/starling-kv/starling/node/resp/command"
 )
 
 // remoteConn is a connection from another machine.
@@ -200,24 +201,24 @@ func TestCommandPermissions(t *testing.T) {
 		{Role: access.Write, Buckets: []string{s.Buckets[0]}},
 		{Role: access.Admin, Buckets: []string{"elsewhere"}},
 	}
-	each := func(name string, cmd *Spec) {
+	each := func(name string, cmd *command.Spec) {
 		need, bucket := access.Read, s.Buckets[0]
 		switch {
-		case cmd.Flags&NoAuth != 0:
+		case cmd.Flags&command.NoAuth != 0:
 			need = access.None
-		case cmd.Flags&Admin != 0:
+		case cmd.Flags&command.Admin != 0:
 			need, bucket = access.Admin, ""
-		case cmd.Flags&NeedsWriteAll != 0:
+		case cmd.Flags&command.NeedsWriteAll != 0:
 			need, bucket = access.Write, ""
-		case cmd.Flags&(Writes|NeedsWrite) != 0:
+		case cmd.Flags&(command.Writes|command.NeedsWrite) != 0:
 			need = access.Write
-		case cmd.Flags&(Reads|PubSub|NeedsRead) != 0:
+		case cmd.Flags&(command.Reads|command.PubSub|command.NeedsRead) != 0:
 		case slices.Contains(forAnyToken, name):
 			need = access.Any
 		default:
 			t.Errorf("%s: say by its flags what it does, or here that it is for any token", name)
 		}
-		if cmd.Keys != (KeySpec{}) && need != access.Read && need != access.Write {
+		if cmd.Keys != (command.KeySpec{}) && need != access.Read && need != access.Write {
 			t.Errorf("%s has keys, and neither reads nor writes", name)
 		}
 		for i, g := range grants {

@@ -4,12 +4,17 @@ import (
 	"errors"
 	"os"
 	"slices"
+	"strconv"
 	"syscall"
 	"time"
 
 	"golang.org/x/sys/unix"
 
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/executor"
+	"github.com/starling-kv/starling/node/resp/proto"
+	"github.com/starling-kv/starling/node/resp/queues"
 )
 
 // This file has clients wait whose commands find nothing to take. Such a client is no request under
@@ -21,7 +26,7 @@ import (
 const maxBlockingKeys = 65_536
 
 // runBlocking does a command that waits if there is nothing for it.
-func (c *call) runBlocking(cmd *Spec) error {
+func (c *call) runBlocking(cmd *command.Spec) error {
 	err := c.validateArgs(cmd)
 	if err == nil {
 		err = c.client.ensureDatabase(c.Ctx) // which may choose the bucket
@@ -34,7 +39,7 @@ func (c *call) runBlocking(cmd *Spec) error {
 		return err
 	}
 	if len(all) > maxBlockingKeys {
-		return Errorf("a blocking command can wait for at most %d keys, but this one names %d: spread them over several connections",
+		return proto.Errorf("a blocking command can wait for at most %d keys, but this one names %d: spread them over several connections",
 			maxBlockingKeys, len(all))
 	}
 	at, _ := cmd.Blocking.TimeoutPosition(c.Args)
@@ -44,7 +49,7 @@ func (c *call) runBlocking(cmd *Spec) error {
 	}
 	if cmd.Blocking.Kind == kv.ItemStream && len(all) > 1 {
 		// In the lines each stream is read separately, which is not atomic and is not undone if another stream fails.
-		if replied, err := c.tryWithoutWaiting(cmd, all[0].homeKey, IsNull); replied || err != nil {
+		if replied, err := c.tryWithoutWaiting(cmd, all[0].homeKey, proto.IsNull); replied || err != nil {
 			return err
 		}
 	}
@@ -52,7 +57,7 @@ func (c *call) runBlocking(cmd *Spec) error {
 }
 
 // blockOnKeys has the client wait in the lines of its keys until it is served or its time is up.
-func (c *call) blockOnKeys(cmd *Spec, all []keyCommand, until time.Time) error {
+func (c *call) blockOnKeys(cmd *command.Spec, all []keyCommand, until time.Time) error {
 	one := c.server.Waits.beginWait(c.client, cmd.Blocking.Kind, all)
 	err := c.waitUntilServed(one, until)
 	if errors.Is(err, errWaitTimeout) && cmd.Blocking.Kind != kv.ItemStream && !c.server.Waits.isUnblocked(one) {
@@ -72,12 +77,12 @@ func (c *call) blockOnKeys(cmd *Spec, all []keyCommand, until time.Time) error {
 
 // popAtTimeout pops once more, without regard to the line, and returns errWaitTimeout if there is nothing. Silence does not
 // prove that the keys are empty: the home may be paused or deposed, or may keep an element for a client whose node is paused.
-func (c *call) popAtTimeout(cmd *Spec, site kv.Key) error {
+func (c *call) popAtTimeout(cmd *command.Spec, site kv.Key) error {
 	if !c.client.isConnected() {
 		return errDisconnected
 	}
 	replied, err := c.tryWithoutWaiting(cmd, site, func(answer []byte) bool {
-		return IsNull(answer) || IsWrongType(answer) // as in Redis, a key that changes its type wakes nobody
+		return proto.IsNull(answer) || proto.IsWrongType(answer) // as in Redis, a key that changes its type wakes nobody
 	})
 	if err == nil && !replied {
 		return errWaitTimeout
@@ -86,7 +91,7 @@ func (c *call) popAtTimeout(cmd *Spec, site kv.Key) error {
 }
 
 // tryWithoutWaiting runs a blocking command as in a transaction, and replies unless isEmpty holds for the reply.
-func (c *call) tryWithoutWaiting(cmd *Spec, site kv.Key, isEmpty func(answer []byte) bool) (replied bool, err error) {
+func (c *call) tryWithoutWaiting(cmd *command.Spec, site kv.Key, isEmpty func(answer []byte) bool) (replied bool, err error) {
 	begun := len(c.Buf)
 	err = c.requestForWaiter(site, func() error { return c.runWithoutBlocking(cmd) })
 	if replied = err == nil && !isEmpty(c.Buf[begun:]); !replied {
@@ -158,7 +163,7 @@ func (c *call) retryDueKeys(one *waiter, first bool) error {
 // isTransient reports whether an error says that nothing was done, and may be over soon.
 func isTransient(err error) bool {
 	e, ours := errors.AsType[*kv.Error](err)
-	return ours && e.Outcome == kv.NotApplied && !slices.Contains(RequestErrorCodes, e.Code)
+	return ours && e.Outcome == kv.NotApplied && !slices.Contains(executor.RequestErrorCodes, e.Code)
 }
 
 // tryKeys asks the homes of keys for something, one after the other. Where there is nothing, the client
@@ -181,7 +186,7 @@ func (c *call) tryKey(p *waitEntry) error {
 	if err != nil {
 		return err
 	}
-	if at, stands := DecodeWaitStatus(answer); stands {
+	if at, stands := executor.DecodeWaitStatus(answer); stands {
 		c.server.Waits.recordStatus(p, at)
 		return nil
 	}
@@ -240,4 +245,145 @@ func (c *client) isConnected() bool {
 		return true
 	})
 	return err == nil && !closed
+}
+
+// keyCommand is a command as it concerns the one key under which it takes something then.
+type keyCommand struct {
+	key     kv.Key
+	homeKey kv.Key // at whose home it is done
+	args    [][]byte
+}
+
+// splitByKey splits a command into one command for each key. A repeated key counts once, except in a read of streams, where
+// each occurrence has its own ID.
+func (c *call) splitByKey(cmd *command.Spec) (all []keyCommand, err error) {
+	if cmd.Blocking.Moves {
+		site, err := c.client.commonHomeKey(c.keyNames(cmd))
+		return []keyCommand{{c.Key(1), site, c.Args}}, err
+	}
+	at := cmd.Keys.Positions(c.Args)
+	before, behind := slices.Clone(c.Args[:at[0]]), c.Args[at[len(at)-1]+1:]
+	if cmd.Keys.CountAt > 0 {
+		before[cmd.Keys.CountAt] = []byte("1")
+	}
+	if cmd.Keys.Streams {
+		if before, err = queues.ReadCommandPrefix(&c.Call); err != nil {
+			return nil, err
+		}
+	}
+	seen, size := make(map[kv.Key]bool), 0
+	for i, position := range at {
+		key, after := c.Key(position), behind
+		if cmd.Keys.Streams {
+			after = behind[i : i+1]
+		} else if seen[key] {
+			continue
+		}
+		seen[key] = true
+		all = append(all, keyCommand{key, key, slices.Concat(before, c.Args[position:position+1], after)})
+		size += command.TotalLength(all[len(all)-1].args)
+	}
+	if len(all) == 1 {
+		return all, nil
+	}
+	// Every part is sent with all options, and an option may be long.
+	return all, c.client.reserveMemory(size)
+}
+
+// validateArgs returns what is wrong with the words of a command.
+func (c *call) validateArgs(cmd *command.Spec) error {
+	var one call
+	one.copyFrom(c)
+	one.Reply, one.store, one.coroutine = new(proto.Reply), new(command.KeyProbe), nil
+	if err := cmd.Run(&one.Call); !errors.Is(err, command.ErrKeyNeeded) { // it would ask for a key
+		return err
+	}
+	return nil
+}
+
+// runWithoutBlocking does a command that would wait, but may not: it answers nothing if it finds nothing.
+func (c *call) runWithoutBlocking(cmd *command.Spec) error {
+	if err := c.validateArgs(cmd); err != nil {
+		return err
+	}
+	if site, err := c.client.commonHomeKey(c.keyNames(cmd)); err == nil {
+		return c.ForwardToHome(site)
+	}
+	all, err := c.splitByKey(cmd)
+	if err != nil {
+		return err
+	}
+	if refused, err := c.checkConsumerGroups(all); refused || err != nil {
+		return err
+	}
+	var got partialReplies
+	for _, p := range all {
+		answer, err := c.RunAtHome(p.homeKey, p.args...)
+		if err != nil && len(got) == 0 {
+			return err
+		}
+		if err != nil || got.addReply(answer, cmd.Blocking.Kind) {
+			break
+		}
+	}
+	if len(got) == 0 {
+		c.WriteNullArray()
+	}
+	c.writeCombined(got)
+	return nil
+}
+
+// checkConsumerGroups tries each part of an XREADGROUP on streams of several groups with an ID that delivers nothing. If
+// a part fails, it replies with that error, before another part has delivered entries.
+func (c *call) checkConsumerGroups(all []keyCommand) (refused bool, err error) {
+	if len(all) < 2 || !c.IsOption(0, "XREADGROUP") {
+		return false, nil
+	}
+	for _, p := range all {
+		words := slices.Clone(p.args)
+		words[len(words)-1] = queues.ProbeID(words[len(words)-1])
+		answer, err := c.RunAtHome(p.homeKey, words...)
+		if err != nil {
+			return false, err
+		}
+		if proto.IsError(answer) {
+			c.Buf = append(c.Buf, answer...)
+			return true, nil
+		}
+	}
+	return false, nil
+}
+
+// partialReplies are those of the parts of a command that have found something.
+type partialReplies [][]byte
+
+// addReply reports whether no other is needed: only of several streams all news are wanted.
+func (a *partialReplies) addReply(answer []byte, kind kv.ItemKind) (enough bool) {
+	if proto.IsNull(answer) {
+		return false
+	}
+	if kind == kv.ItemStream && answer[0] != '-' {
+		*a = append(*a, answer)
+		return false
+	}
+	if len(*a) == 0 { // an error must not replace entries that XREADGROUP has delivered
+		*a = partialReplies{answer}
+	}
+	return true
+}
+
+// writeCombined answers what the parts have found. The answers of several streams each begin with a header for one
+// stream.
+func (c *call) writeCombined(all partialReplies) {
+	if len(all) == 1 {
+		c.Buf = append(c.Buf, all[0]...)
+		return
+	}
+	header := len("*1\r\n")
+	for i, one := range all {
+		if i == 0 {
+			c.Buf = append(append(c.Buf, one[0]), strconv.Itoa(len(all))+"\r\n"...)
+		}
+		c.Buf = append(c.Buf, one[header:]...)
+	}
 }

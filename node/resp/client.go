@@ -11,6 +11,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/auth/access"
 	"github.com/starling-kv/starling/internal/netio/preauth"
+	"github.com/starling-kv/starling/node/resp/proto"
 )
 
 // client is one connection, and what it was told so far.
@@ -25,10 +26,10 @@ type client struct {
 	connectedAt  time.Time
 
 	buf       []byte // what has come in and is not done; its capacity is taken up step by step
-	parser    Parser
+	parser    proto.Parser
 	argBuffer [][]byte // of the commands that are here
 	batch     []parsedCommand
-	reply     Reply
+	reply     proto.Reply
 	reserved  atomic.Int64 // bytes that answers take until they are sent
 
 	overdraft atomic.Int64 // bytes of unsent replies that are not part of held: see [client.reserveReply]
@@ -105,9 +106,9 @@ func (c *client) setProtocol(resp3 bool) {
 // setAuthenticated notes whether it is known who the client is.
 func (c *client) setAuthenticated(known bool) {
 	c.authenticated = known
-	c.parser.Limits = Limits{Args: unauthenticatedMaxArgs, ArgBytes: unauthenticatedMaxArgBytes, CommandBytes: unauthenticatedMaxArgs * unauthenticatedMaxArgBytes}
+	c.parser.Limits = proto.Limits{Args: unauthenticatedMaxArgs, ArgBytes: unauthenticatedMaxArgBytes, CommandBytes: unauthenticatedMaxArgs * unauthenticatedMaxArgBytes}
 	if known {
-		c.parser.Limits = Limits{Args: 1 << 20, ArgBytes: c.server.MaxValue + minBufferSize, CommandBytes: c.server.HeldBytes / 2}
+		c.parser.Limits = proto.Limits{Args: 1 << 20, ArgBytes: c.server.MaxValue + minBufferSize, CommandBytes: c.server.HeldBytes / 2}
 	}
 }
 
@@ -139,12 +140,6 @@ func (c *client) releaseResources() {
 	c.releaseReplyMemory()
 }
 
-// MaxProcedureMemory bounds what one command of a program holds: it has no connection.
-const MaxProcedureMemory = 64 << 20
-
-const ErrProcedureMemory = Error("OOM a command or transaction that runs at the home of its key can read or return at most 64 MiB: " +
-	"read the data in parts")
-
 // reserveMemory makes room for so many bytes until the answers are sent.
 func (c *client) reserveMemory(n int) error {
 	err := c.server.reserveMemory(n)
@@ -167,7 +162,7 @@ func (c *client) reserveReply(reply []byte) (reserved bool) {
 // checkOverdraft refuses a further command while the client has many unsent replies that redis-memory had no room for.
 func (c *client) checkOverdraft() error {
 	if c.overdraft.Load() > int64(c.server.HeldBytes/8) {
-		return ErrOutOfMemory
+		return proto.ErrOutOfMemory
 	}
 	return nil
 }
@@ -182,13 +177,13 @@ func (c *client) receiveCommands() bool {
 	for {
 		err := c.parseCommands()
 		if err != nil {
-			c.batch, c.protocolBroken = append(c.batch, parsedCommand{err: Errorf("%v", err)}), true
+			c.batch, c.protocolBroken = append(c.batch, parsedCommand{err: proto.Errorf("%v", err)}), true
 		}
 		if len(c.batch) > 0 {
 			return true
 		}
 		if err := c.fillBuffer(); err != nil {
-			if full, ok := errors.AsType[Error](err); ok {
+			if full, ok := errors.AsType[proto.Error](err); ok {
 				c.reply.WriteError(full)
 				_ = c.flush()
 			}

@@ -4,64 +4,79 @@ import (
 	"slices"
 
 	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/node/resp/command"
 	"github.com/starling-kv/starling/node/resp/lua"
+	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-var connectionCommands = []Spec{
+var connectionCommands = []command.Spec{
 	{
-		Name: "auth", Syntax: "[username] password", Arity: -2, Flags: Fast | NoAuth | NoScript, Run: onConnection(handleAuth),
-		Summary: "Says who the client is.", Differs: "The password is a token of the cluster. The user name means nothing.",
+		Name: "auth", Syntax: "[username] password", Arity: -2, Flags: command.Fast | command.NoAuth | command.NoScript,
+		Run: onConnection(handleAuth), Summary: "Says who the client is.",
+		Differs: "The password is a token of the cluster. The user name means nothing.",
 	},
 	{
 		Name: "client", Arity: -2, Summary: "Is about connections.",
-		Subcommands: []Spec{
-			{Name: "getname", Arity: 2, Flags: NoScript, Run: onConnection(handleClientGetName), Summary: "Returns the name of the connection."},
-			{Name: "id", Arity: 2, Flags: NoScript, Run: onConnection(handleClientID), Summary: "Returns the number of the connection."},
-			HelpSubcommand(),
-			{Name: "info", Arity: 2, Flags: NoScript, Run: onConnection(handleClientInfo), Summary: "Describes the connection."},
+		Subcommands: []command.Spec{
+			{
+				Name: "getname", Arity: 2, Flags: command.NoScript, Run: onConnection(handleClientGetName),
+				Summary: "Returns the name of the connection.",
+			},
+			{Name: "id", Arity: 2, Flags: command.NoScript, Run: onConnection(handleClientID), Summary: "Returns the number of the connection."},
+			command.HelpSubcommand(),
+			{Name: "info", Arity: 2, Flags: command.NoScript, Run: onConnection(handleClientInfo), Summary: "Describes the connection."},
 			{
 				Name: "kill", Syntax: "ip:port | [ID client-id] [ADDR ip:port] [LADDR ip:port] [SKIPME YES | NO]", Arity: -3,
-				Flags: NoScript | Admin, Run: onConnection(handleClientKill),
+				Flags: command.NoScript | command.Admin, Run: onConnection(handleClientKill),
 				Summary: "Closes connections of the node.",
 			},
 			{
-				Name: "list", Syntax: "[TYPE type] [ID client-id [client-id ...]]", Arity: -2, Flags: NoScript | Admin, Run: onConnection(handleClientList),
-				Summary: "Describes the connections of the node.",
+				Name: "list", Syntax: "[TYPE type] [ID client-id [client-id ...]]", Arity: -2, Flags: command.NoScript | command.Admin,
+				Run: onConnection(handleClientList), Summary: "Describes the connections of the node.",
 			},
-			{Name: "no-evict", Syntax: "ON | OFF", Arity: 3, Flags: NoScript, Run: replyOK, Summary: "Does nothing: nobody is evicted."},
-			{Name: "no-touch", Syntax: "ON | OFF", Arity: 3, Flags: NoScript, Run: replyOK, Summary: "Does nothing: nothing is evicted."},
-			{Name: "reply", Syntax: "ON | OFF | SKIP", Arity: 3, Flags: NoScript, Run: onConnection(handleClientReply), Summary: "Says whether commands are answered."},
-			{Name: "setinfo", Syntax: "LIB-NAME name | LIB-VER version", Arity: 4, Flags: NoScript, Run: onConnection(handleClientSetInfo), Summary: "Names the library."},
-			{Name: "setname", Syntax: "name", Arity: 3, Flags: NoScript, Run: onConnection(handleClientSetName), Summary: "Names the connection."},
+			{Name: "no-evict", Syntax: "ON | OFF", Arity: 3, Flags: command.NoScript, Run: replyOK, Summary: "Does nothing: nobody is evicted."},
+			{Name: "no-touch", Syntax: "ON | OFF", Arity: 3, Flags: command.NoScript, Run: replyOK, Summary: "Does nothing: nothing is evicted."},
 			{
-				Name: "unblock", Syntax: "client-id [TIMEOUT | ERROR]", Arity: -3, Flags: NoScript | Admin, Run: onConnection(handleClientUnblock),
-				Summary: "Has a client of the node wait no more.",
+				Name: "reply", Syntax: "ON | OFF | SKIP", Arity: 3, Flags: command.NoScript, Run: onConnection(handleClientReply),
+				Summary: "Says whether commands are answered.",
+			},
+			{
+				Name: "setinfo", Syntax: "LIB-NAME name | LIB-VER version", Arity: 4, Flags: command.NoScript, Run: onConnection(handleClientSetInfo),
+				Summary: "Names the library.",
+			},
+			{
+				Name: "setname", Syntax: "name", Arity: 3, Flags: command.NoScript, Run: onConnection(handleClientSetName),
+				Summary: "Names the connection.",
+			},
+			{
+				Name: "unblock", Syntax: "client-id [TIMEOUT | ERROR]", Arity: -3, Flags: command.NoScript | command.Admin,
+				Run: onConnection(handleClientUnblock), Summary: "Has a client of the node wait no more.",
 			},
 		},
 	},
 	{
-		Name: "echo", Syntax: "message", Arity: 2, Flags: Fast, Run: handleEcho,
+		Name: "echo", Syntax: "message", Arity: 2, Flags: command.Fast, Run: handleEcho,
 		Summary: "Answers the message.",
 	},
 	{
 		Name: "hello", Syntax: "[protover [AUTH username password] [SETNAME clientname]]", Arity: -1,
-		Flags: Fast | NoAuth | NoScript, Run: onConnection(handleHello),
+		Flags: command.Fast | command.NoAuth | command.NoScript, Run: onConnection(handleHello),
 		Summary: "Chooses the protocol, and tells of the server.",
 	},
 	{
-		Name: "ping", Syntax: "[message]", Arity: -1, Flags: Fast, Run: handlePing,
+		Name: "ping", Syntax: "[message]", Arity: -1, Flags: command.Fast, Run: handlePing,
 		Summary: "Answers PONG, or the message.",
 	},
 	{
-		Name: "quit", Arity: -1, Flags: Fast | NoAuth | NoScript | NoMulti, Run: onConnection(handleQuit),
+		Name: "quit", Arity: -1, Flags: command.Fast | command.NoAuth | command.NoScript | command.NoMulti, Run: onConnection(handleQuit),
 		Summary: "Closes the connection.",
 	},
 	{
-		Name: "reset", Arity: 1, Flags: Fast | NoAuth | NoScript | NoMulti, Run: onConnection(handleReset),
+		Name: "reset", Arity: 1, Flags: command.Fast | command.NoAuth | command.NoScript | command.NoMulti, Run: onConnection(handleReset),
 		Summary: "Makes the connection as it was at its beginning.",
 	},
 	{
-		Name: "select", Syntax: "index", Arity: 2, Flags: Fast | ChangesSession, Run: onConnection(handleSelect),
+		Name: "select", Syntax: "index", Arity: 2, Flags: command.Fast | command.ChangesSession, Run: onConnection(handleSelect),
 		Summary: "Chooses the database, which is a bucket.",
 	},
 }
@@ -72,7 +87,7 @@ const redisVersion = lua.Version
 // handleAuth answers AUTH. Who needs no token may show one all the same.
 func handleAuth(c *call) error {
 	if len(c.Args) > 3 {
-		return ErrSyntax
+		return proto.ErrSyntax
 	}
 	if err := c.client.authenticateWith(c.Args[len(c.Args)-1]); err != nil {
 		return err
@@ -86,10 +101,10 @@ func handleHello(c *call) error {
 	if len(c.Args) > 1 {
 		n, err := c.Int(1)
 		if err != nil {
-			return Errorf("Protocol version is not an integer or out of range")
+			return proto.Errorf("Protocol version is not an integer or out of range")
 		}
 		if n != 2 && n != 3 {
-			return Error("NOPROTO unsupported protocol version")
+			return proto.Error("NOPROTO unsupported protocol version")
 		}
 		resp3 = n == 3
 	}
@@ -115,14 +130,14 @@ func (c *call) applyHelloOptions() error {
 			i++
 			named = c.Args[i]
 		default:
-			return Errorf("Syntax error in HELLO option '%.128s'", c.Args[i])
+			return proto.Errorf("Syntax error in HELLO option '%.128s'", c.Args[i])
 		}
 	}
 	if err := c.client.visitor.Known(); access.Passes(err) { // the node has not heard yet who has access
 		return err
 	}
 	if !c.client.authenticated {
-		return Error("NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> " +
+		return proto.Error("NOAUTH HELLO must be called with the client already authenticated, otherwise the HELLO <proto> AUTH <user> <pass> " +
 			"option can be used to authenticate the client and select the RESP protocol version at the same time")
 	}
 	if named != nil {
@@ -154,7 +169,7 @@ func (c *call) writeServerInfo() {
 	c.WriteArray(0)
 }
 
-func handlePing(c *Call) error {
+func handlePing(c *command.Call) error {
 	if own, ok := c.Session.(*call); ok && !c.RESP3 && own.client.subscriptionCount() > 0 && len(c.Args) < 3 { // it awaits messages
 		c.WriteTexts([]string{"pong", string(slices.Concat(c.Args[1:]...))})
 		return nil
@@ -165,12 +180,12 @@ func handlePing(c *Call) error {
 	case 2:
 		c.WriteBulk(c.Args[1])
 	default:
-		return WrongArity("ping")
+		return proto.WrongArity("ping")
 	}
 	return nil
 }
 
-func handleEcho(c *Call) error {
+func handleEcho(c *command.Call) error {
 	c.WriteBulk(c.Args[1])
 	return nil
 }
@@ -193,7 +208,7 @@ func handleSelect(c *call) error {
 		return err
 	}
 	if n < 0 || n >= int64(len(c.server.Buckets)) {
-		return Errorf("DB index is out of range: redis-buckets names %d", len(c.server.Buckets))
+		return proto.Errorf("DB index is out of range: redis-buckets names %d", len(c.server.Buckets))
 	}
 	c.client.selectDatabase(int(n))
 	c.WriteOK()

@@ -9,80 +9,85 @@ import (
 	"strconv"
 	"strings"
 	"time"
+
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/datatypes"
+	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-// HelpSubcommand is the subcommand that lists the others.
-func HelpSubcommand() Spec {
-	return Spec{Name: "help", Arity: 2, Run: handleHelp, Summary: "Lists the subcommands."}
-}
-
-var serverCommands = []Spec{
+var serverCommands = []command.Spec{
 	{
 		Name: "acl", Arity: -2, Summary: "Is about access.",
-		Subcommands: []Spec{
-			{Name: "cat", Syntax: "[category]", Arity: -2, Run: HandleACLCat, Summary: "Lists groups of commands, or the commands of a group."},
+		Subcommands: []command.Spec{
+			{
+				Name: "cat", Syntax: "[category]", Arity: -2, Run: command.HandleACLCat,
+				Summary: "Lists groups of commands, or the commands of a group.",
+			},
 			{Name: "whoami", Arity: 2, Run: handleACLWhoAmI, Summary: "Returns who the client is."},
-			HelpSubcommand(),
+			command.HelpSubcommand(),
 		},
 	},
-	IntrospectionCommand,
+	command.IntrospectionCommand,
 	{
 		Name: "config", Arity: -2, Summary: "Is about settings.",
-		Subcommands: []Spec{
-			{Name: "get", Syntax: "parameter [parameter ...]", Arity: -3, Flags: NoScript, Run: onConnection(handleConfigGet), Summary: "Returns settings."},
-			{Name: "resetstat", Arity: 2, Flags: NoScript, Run: replyOK, Summary: "Does nothing: counters are in the metrics."},
+		Subcommands: []command.Spec{
 			{
-				Name: "set", Syntax: "parameter value [parameter value ...]", Arity: -4, Flags: NoScript, Run: onConnection(handleConfigSet),
+				Name: "get", Syntax: "parameter [parameter ...]", Arity: -3, Flags: command.NoScript, Run: onConnection(handleConfigGet),
+				Summary: "Returns settings.",
+			},
+			{Name: "resetstat", Arity: 2, Flags: command.NoScript, Run: replyOK, Summary: "Does nothing: counters are in the metrics."},
+			{
+				Name: "set", Syntax: "parameter value [parameter value ...]", Arity: -4, Flags: command.NoScript, Run: onConnection(handleConfigSet),
 				Summary: "Accepts the sizes of encodings, which mean nothing here.",
 			},
-			HelpSubcommand(),
+			command.HelpSubcommand(),
 		},
 	},
 	{
 		Name: "function", Arity: -2, Summary: "Is about functions, of which there are none.",
-		Subcommands: []Spec{
-			{Name: "flush", Syntax: "[ASYNC | SYNC]", Arity: -2, Flags: NoScript, Run: replyOK, Summary: "Does nothing: there are none."},
-			{Name: "list", Arity: -2, Flags: NoScript, Run: replyEmptyArray, Summary: "Returns none."},
-			HelpSubcommand(),
+		Subcommands: []command.Spec{
+			{Name: "flush", Syntax: "[ASYNC | SYNC]", Arity: -2, Flags: command.NoScript, Run: replyOK, Summary: "Does nothing: there are none."},
+			{Name: "list", Arity: -2, Flags: command.NoScript, Run: replyEmptyArray, Summary: "Returns none."},
+			command.HelpSubcommand(),
 		},
 	},
 	{
 		Name: "info", Syntax: "[section [section ...]]", Arity: -1, Run: onConnection(handleInfo),
 		Summary: "Describes the node.", Differs: "At most 1000 keys of each database are counted.",
 	},
-	MemoryCommand,
+	datatypes.MemoryCommand,
 	{
 		Name: "module", Arity: -2, Summary: "Is about modules, of which there are none.",
-		Subcommands: []Spec{{Name: "list", Arity: 2, Flags: NoScript, Run: replyEmptyArray, Summary: "Returns none."}, HelpSubcommand()},
+		Subcommands: []command.Spec{{Name: "list", Arity: 2, Flags: command.NoScript, Run: replyEmptyArray, Summary: "Returns none."}, command.HelpSubcommand()},
 	},
-	ObjectCommand,
+	datatypes.ObjectCommand,
 	{
-		Name: "role", Arity: 1, Flags: Fast | NoScript, Run: handleRole,
+		Name: "role", Arity: 1, Flags: command.Fast | command.NoScript, Run: handleRole,
 		Summary: "Returns that the node takes writes.",
 	},
 	{
-		Name: "time", Arity: 1, Flags: Fast, Run: handleTime,
+		Name: "time", Arity: 1, Flags: command.Fast, Run: handleTime,
 		Summary: "Returns the time of the node.",
 	},
 	{
-		Name: "wait", Syntax: "numreplicas timeout", Arity: 3, Flags: NoScript, Run: onConnection(handleWait),
+		Name: "wait", Syntax: "numreplicas timeout", Arity: 3, Flags: command.NoScript, Run: onConnection(handleWait),
 		Summary: "Returns how many nodes beyond the first have confirmed the last write.",
 		Differs: "The command does not wait: a write is answered once `redis-w` nodes have it.",
 	},
 }
 
-func replyEmptyArray(c *Call) error {
+func replyEmptyArray(c *command.Call) error {
 	c.WriteArray(0)
 	return nil
 }
 
-func handleACLWhoAmI(c *Call) error {
+func handleACLWhoAmI(c *command.Call) error {
 	c.WriteText("default")
 	return nil
 }
 
 // handleRole answers what a Redis without replicas does: clients of sentinels go by it.
-func handleRole(c *Call) error {
+func handleRole(c *command.Call) error {
 	c.WriteArray(3)
 	c.WriteText("master")
 	c.WriteInt(0)
@@ -90,7 +95,7 @@ func handleRole(c *Call) error {
 	return nil
 }
 
-func handleTime(c *Call) error {
+func handleTime(c *command.Call) error {
 	now := time.Now()
 	c.WriteTexts([]string{strconv.FormatInt(now.Unix(), 10), strconv.Itoa(now.Nanosecond() / 1000)})
 	return nil
@@ -101,7 +106,7 @@ func handleWait(c *call) error {
 		if n, err := c.Int(i); err != nil {
 			return err
 		} else if n < 0 {
-			return Errorf("timeout is negative")
+			return proto.Errorf("timeout is negative")
 		}
 	}
 	c.WriteInt(int64(max(0, c.client.lastAcks.Load()-1)))
@@ -130,7 +135,7 @@ func (c *call) configValues() [][2]string {
 
 func handleConfigGet(c *call) error {
 	found := slices.DeleteFunc(c.configValues(), func(s [2]string) bool {
-		return !slices.ContainsFunc(c.Args[2:], func(pattern []byte) bool { return Match(bytes.ToLower(pattern), []byte(s[0])) })
+		return !slices.ContainsFunc(c.Args[2:], func(pattern []byte) bool { return proto.Match(bytes.ToLower(pattern), []byte(s[0])) })
 	})
 	c.WriteMap(len(found))
 	for _, s := range found {
@@ -144,13 +149,13 @@ func handleConfigSet(c *call) error {
 	for i := 2; i < len(c.Args); i += 2 {
 		name := strings.ToLower(c.Text(i))
 		if i+1 == len(c.Args) {
-			return WrongArity("config|set")
+			return proto.WrongArity("config|set")
 		}
 		if name == "notify-keyspace-events" { // who listens is told
 			continue
 		}
 		if !strings.Contains(name, "-max-") || strings.HasPrefix(name, "proto-") {
-			return Errorf("CONFIG SET failed (possibly related to argument '%.128s') - settings are given to starling serve: see its --help", name)
+			return proto.Errorf("CONFIG SET failed (possibly related to argument '%.128s') - settings are given to starling serve: see its --help", name)
 		}
 	}
 	c.WriteOK()
@@ -180,7 +185,7 @@ func handleInfo(c *call) error {
 	var out strings.Builder
 	for _, s := range sections {
 		wanted := len(c.Args) == 1 || slices.ContainsFunc(c.Args[1:], func(a []byte) bool {
-			return slices.Contains([]string{strings.ToLower(s.name), "all", "default", "everything"}, Lower(a))
+			return slices.Contains([]string{strings.ToLower(s.name), "all", "default", "everything"}, command.Lower(a))
 		})
 		if wanted {
 			fmt.Fprintf(&out, "# %s\n%s\n", s.name, s.text())
@@ -211,27 +216,10 @@ func (c *call) infoKeys() string {
 		if _, known := c.server.Properties.Table().Get(of); !known || !c.client.visitor.Sees(of) {
 			continue
 		}
-		page, err := c.ListKeys(of, nil, "", MaxScanCount)
+		page, err := datatypes.ListKeys(&c.Call, of, nil, "", datatypes.MaxScanCount)
 		if err == nil && len(page.Keys) > 0 {
 			fmt.Fprintf(&out, "db%d:keys=%d,expires=0,avg_ttl=0\n", db, len(page.Keys))
 		}
 	}
 	return out.String()
-}
-
-// recordOverhead is about what the cluster keeps of a value beside it, in bytes.
-const recordOverhead = 64
-
-// maxEmbeddedLength is up to which length a Redis keeps a string with its key.
-const maxEmbeddedLength = 44
-
-func stringEncoding(value []byte) string {
-	n, err := strconv.ParseInt(string(value), 10, 64)
-	switch {
-	case err == nil && strconv.FormatInt(n, 10) == string(value):
-		return "int"
-	case len(value) <= maxEmbeddedLength:
-		return "embstr"
-	}
-	return "raw"
 }

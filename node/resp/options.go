@@ -17,6 +17,9 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/netio/tlsport"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/executor"
+	"github.com/starling-kv/starling/node/resp/keyspace"
 )
 
 // Settings are what the operator chooses.
@@ -104,8 +107,8 @@ type Options struct {
 	Hub      *Hub
 	Messages Messages
 	Waits    *Waits
-	Watcher  Watcher // nil: there are no keyspace notifications
-	Programs Programs
+	Watcher  keyspace.Watcher // nil: there are no keyspace notifications
+	Programs executor.Programs
 	// HasOldMember reports whether a member runs release 0.3. Nil means that none does.
 	HasOldMember func(context.Context) bool
 	Scripts      Scripts
@@ -138,4 +141,14 @@ const (
 
 func transferTimeout(n int) time.Duration {
 	return transferGrace + time.Duration(n)*time.Second/minTransferRate
+}
+
+// Work that is done at once runs in coroutines. Each stops at its first look or edit, the cluster gets all of these as one
+// batch, and each goes on with its answer. A coroutine that has more to wait for goes on in a goroutine. With a goroutine
+// for each from the beginning, a pipelined GET costs 1.7 times as much.
+
+// Cluster is the KV of connections.
+type Cluster interface {
+	command.Store
+	Batch(ctx context.Context, all []*coordinator.Request)
 }

@@ -5,7 +5,13 @@ import (
 	"errors"
 	"strings"
 
+	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/coroutine"
+	"github.com/starling-kv/starling/node/resp/executor"
+	"github.com/starling-kv/starling/node/resp/lua"
+	"github.com/starling-kv/starling/node/resp/proto"
 )
 
 // Commands that have come together are done at once: each key, or group of keys, has a lane, in which its commands
@@ -85,38 +91,9 @@ func (c *client) concurrentPrefix(n int, words func(i int) [][]byte) int {
 				return i
 			}
 		}
-		loads = loads || cmd.Name == NameEval || cmd.Name == NameEvalRO
+		loads = loads || cmd.Name == executor.NameEval || cmd.Name == executor.NameEvalRO
 	}
 	return min(n, maxConcurrent)
-}
-
-// FindWithOneKey returns a command that concerns one key and nothing else, with the key; nil for
-// all others.
-func (t *Table) FindWithOneKey(args [][]byte) (*Spec, []byte) {
-	cmd, names := t.FindWithKeys(args)
-	if len(names) != 1 {
-		return nil, nil
-	}
-	return cmd, names[0]
-}
-
-// FindWithKeys returns a command that concerns keys that it names, or none, and nothing else, with their
-// names; nil for all others.
-func (t *Table) FindWithKeys(args [][]byte) (cmd *Spec, names [][]byte) {
-	cmd = t.Find(args)
-	if cmd == nil || cmd.Flags&(ChangesSession|ScansKeys|NoMulti) != 0 || !cmd.AcceptsArgCount(len(args)) {
-		return nil, nil
-	}
-	if cmd.Flags&(Reads|Writes) == 0 {
-		return cmd, nil
-	}
-	for _, at := range cmd.Keys.Positions(args) {
-		names = append(names, args[at])
-	}
-	if len(names) == 0 { // a script finds out what it wants
-		return nil, nil
-	}
-	return cmd, names
 }
 
 // runPipelined answers commands that can be done at once.
@@ -127,7 +104,7 @@ func (c *client) runPipelined(batch []parsedCommand) {
 	}
 	c.runConcurrently(calls)
 	for i := range calls {
-		if errors.Is(calls[i].err, ErrOutOfMemory) && c.server.table.Find(calls[i].Args).Flags&Writes == 0 {
+		if errors.Is(calls[i].err, proto.ErrOutOfMemory) && c.server.table.Find(calls[i].Args).Flags&command.Writes == 0 {
 			c.retryAfterFlush(&calls[i])
 			continue
 		}
@@ -138,7 +115,7 @@ func (c *client) runPipelined(batch []parsedCommand) {
 // runConcurrently does commands at once, each with a reply of its own. They count as one request: a client that sends
 // many together should not be refused some.
 func (c *client) runConcurrently(calls []call) {
-	replies, enters := make([]Reply, len(calls)), false
+	replies, enters := make([]proto.Reply, len(calls)), false
 	for i := range calls {
 		one := &calls[i]
 		one.Reply, replies[i].RESP3 = &replies[i], c.reply.RESP3
@@ -157,7 +134,7 @@ func (c *client) runConcurrently(calls []call) {
 		calls[i].admitted, calls[i].err = true, cmp.Or(calls[i].err, err)
 	}
 	lanes := c.assignLanes(calls)
-	c.server.coroutines.Run(len(lanes), func(on *Coroutine, i int) { lanes[i].runCommands(on) })
+	c.server.coroutines.Run(len(lanes), func(on *coroutine.Coroutine, i int) { lanes[i].runCommands(on) })
 }
 
 // lane has commands that are done one after the other.
@@ -174,7 +151,7 @@ func (c *client) assignLanes(calls []call) []lane {
 	for i := range calls {
 		cmd, names := c.server.table.FindWithKeys(calls[i].Args)
 		sites[i] = kv.Key{Bucket: c.bucket, Name: string(names[0])}
-		if cmd.Flags&Writes == 0 && len(names) == 1 && !strings.HasPrefix(cmd.Name, NameEval) {
+		if cmd.Flags&command.Writes == 0 && len(names) == 1 && !strings.HasPrefix(cmd.Name, executor.NameEval) {
 			continue
 		}
 		if group, ok := sites[i].Group(); ok {
@@ -198,7 +175,7 @@ func (c *client) assignLanes(calls []call) []lane {
 	return all
 }
 
-func (l lane) runCommands(on *Coroutine) {
+func (l lane) runCommands(on *coroutine.Coroutine) {
 	for _, c := range l.calls {
 		c.coroutine = on
 	}
@@ -219,4 +196,79 @@ func (c *client) retryAfterFlush(one *call) {
 		one.Reply, one.err, one.coroutine = &c.reply, nil, nil
 		one.runAndReply()
 	}
+}
+
+const (
+	// maxSeriesCommands and maxSeriesBytes bound what is sent again when the home does only the first commands.
+	maxSeriesCommands = 32
+	maxSeriesBytes    = 1 << 20
+)
+
+// buildSeries returns the first commands of the lane as the home can do them together; none unless several are, and one
+// writes. Reads that may take long are left out: all writes of the key would wait for them.
+func (l lane) buildSeries() (all []executor.Procedure) {
+	if len(l.calls) < 2 || !l.calls[0].HasHomes() {
+		return nil
+	}
+	size, changes := 0, false
+	for _, c := range l.calls[:min(len(l.calls), maxSeriesCommands)] {
+		var args [][]byte
+		var script *lua.Script
+		cmd := c.server.table.Find(c.Args)
+		prepare := func() (err error) {
+			args, script, err = c.argsForHome(cmd)
+			return err
+		}
+		if c.err != nil || cmd.Flags&(command.Writes|command.Fast) == 0 || c.Guard(prepare) != nil {
+			break
+		}
+		if size += command.TotalLength(c.Args); size > maxSeriesBytes {
+			break
+		}
+		all, changes = append(all, executor.Procedure{RESP3: c.RESP3, Args: args}), changes || cmd.Flags&command.Writes != 0
+		l.calls[0].noteScript(script)
+	}
+	if len(all) < 2 || !changes {
+		return nil
+	}
+	return all
+}
+
+// runSeries answers the first commands of the lane by a series, and returns how many; 0: the first is to go alone.
+func (l lane) runSeries() (n int) {
+	commands := l.buildSeries()
+	if commands == nil {
+		return 0
+	}
+	first := l.calls[0]
+	var answers []byte
+	err := first.Guard(func() (err error) {
+		answers, err = first.RunAtHome(l.homeKey, executor.EncodeSeries(commands)...)
+		return err
+	})
+	if err != nil {
+		n = commandsFailedBy(err, len(commands))
+		for _, c := range l.calls[:n] {
+			c.err = err
+			c.runAndReply()
+		}
+		return n
+	}
+	for rd := wire.NewReader(answers); rd.Len() > 0 && n < len(commands); n++ {
+		l.calls[n].Buf = rd.Bytes(executor.MaxProcedureBytes)
+	}
+	first.server.commands.Add(int64(n))
+	return n
+}
+
+// commandsFailedBy returns how many commands of a series have its error. If nothing was stored, the other commands get their own
+// attempt. So does the first where a program is refused and a plain command may not be.
+func commandsFailedBy(err error, commands int) int {
+	switch e, ours := errors.AsType[*kv.Error](err); {
+	case !ours || e.Outcome != kv.NotApplied:
+		return commands
+	case command.IsTooLarge(err) || e.Code == kv.CodeOverloaded:
+		return 0
+	}
+	return 1
 }

@@ -2,8 +2,10 @@ package resp
 
 import (
 	"context"
+	"errors"
 	"net"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 
@@ -11,6 +13,12 @@ import (
 	"github.com/starling-kv/starling/internal/bucket"
 	"github.com/starling-kv/starling/internal/netio/listener"
 	"github.com/starling-kv/starling/internal/workerpool"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/coroutine"
+	"github.com/starling-kv/starling/node/resp/executor"
+	"github.com/starling-kv/starling/node/resp/keyspace"
+	"github.com/starling-kv/starling/node/resp/proto"
 )
 
 // Server answers clients of Redis at one node. It is safe for concurrent use.
@@ -18,8 +26,8 @@ type Server struct {
 	Options
 
 	options    coordinator.Options // of all requests
-	table      *Table
-	env        Env
+	table      *command.Table
+	env        command.Env
 	reserved   atomic.Int64 // bytes, see Settings.HeldBytes
 	ids        atomic.Int64 // of clients
 	commands   atomic.Int64 // that were answered
@@ -27,9 +35,9 @@ type Server struct {
 	started    time.Time
 	creating   chan struct{} // holds a token while a bucket is being made
 	keyLimiter keyLimiter
-	coroutines Pool
-	notifier   Notifier
-	sender     ScriptSender
+	coroutines coroutine.Pool
+	notifier   keyspace.Notifier
+	sender     executor.ScriptSender
 
 	base    context.Context //nolint:containedctx // the parent of all commands
 	conns   *listener.Conns[*client]
@@ -40,17 +48,17 @@ type Server struct {
 // New returns a server without listeners. Close it to end what it serves.
 func New(o Options) *Server {
 	s := &Server{
-		Options: o, table: NewTable(commandFamilies()), started: time.Now(), creating: make(chan struct{}, 1),
+		Options: o, table: command.NewTable(commandFamilies()), started: time.Now(), creating: make(chan struct{}, 1),
 		options: coordinator.Options{N: o.N, R: o.R, W: o.W, Durability: o.Durability},
 		conns:   listener.New[*client](o.Log), port: listener.Port{Most: o.Connections, Strangers: o.TLS.Lobby(o.Connections)}, workers: workerpool.New(),
 	}
 	s.base = s.conns.Base
-	s.env = Env{
+	s.env = command.Env{
 		Table: s.table, Clock: o.Clock, Log: o.Log, MaxValue: o.MaxValue,
 		ListOptions: coordinator.Options{N: o.N, R: o.R}, EnsureBucket: s.ensureBucket,
 	}
-	s.coroutines = Pool{Go: s.workers.Do, Batch: func(requests []*coordinator.Request) { s.KV.Batch(s.base, requests) }}
-	s.notifier = Notifier{
+	s.coroutines = coroutine.Pool{Go: s.workers.Do, Batch: func(requests []*coordinator.Request) { s.KV.Batch(s.base, requests) }}
+	s.notifier = keyspace.Notifier{
 		Ctx: s.base, Watcher: o.Watcher, Clock: o.Clock, Databases: len(o.Buckets), Deliver: o.Hub.deliverMatching, HasSubscribers: o.Hub.hasKeyspaceSubscribers,
 		Bucket: func(db int) string { return s.bucketOf(s.Properties.Table(), db) },
 	}
@@ -110,7 +118,7 @@ func (s *Server) reserveMemory(n int) error {
 func (s *Server) reserveWithin(n, most int) error {
 	if s.reserved.Add(int64(n)) > int64(most) {
 		s.releaseMemory(n)
-		return ErrOutOfMemory
+		return proto.ErrOutOfMemory
 	}
 	return nil
 }
@@ -121,7 +129,7 @@ func (s *Server) releaseMemory(n int) { s.reserved.Add(-int64(n)) }
 func (s *Server) checkBucket(name string) (known bool, err error) {
 	e, known := s.Properties.Table().Get(name)
 	if known = known && !e.Deleted; known && e.Policy() != bucket.LWW {
-		err = Errorf("bucket %s keeps all values that were written at once: make it one that shows the latest, by starling bucket set %s "+
+		err = proto.Errorf("bucket %s keeps all values that were written at once: make it one that shows the latest, by starling bucket set %s "+
 			"--policy lww, or name another in redis-buckets", name, name)
 	}
 	return known, err
@@ -139,3 +147,28 @@ func (s *Server) awaitAdmission() (err error) {
 		}
 	}
 }
+
+// FailureCodes are the first words of the errors that mean that the cluster could not serve a valid command.
+// They correspond to the HTTP statuses 503, 504 and 507.
+var FailureCodes = [...]string{"LOADING", "NOREPLICAS", "OOM", "TIMEOUT", "TRYAGAIN"}
+
+// countFailure counts a command's error if the cluster caused it, and ignores the client's own mistakes.
+func (s *Server) countFailure(err error) {
+	e, ok := errors.AsType[*kv.Error](err)
+	if !ok {
+		return
+	}
+	code, _, _ := strings.Cut(proto.ErrorPrefix(e), " ")
+	if i := slices.Index(FailureCodes[:], code); i >= 0 {
+		s.failures[i].Add(1)
+	}
+}
+
+// Commands returns the number of commands that the server has processed.
+func (s *Server) Commands() int64 { return s.commands.Load() }
+
+// Failures returns the number of commands that failed with FailureCodes[i].
+func (s *Server) Failures(i int) uint64 { return s.failures[i].Load() }
+
+// OpenConnections returns the number of connected clients.
+func (s *Server) OpenConnections() int { return len(s.conns.All()) }

@@ -6,19 +6,23 @@ import (
 
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/coroutine"
+	"github.com/starling-kv/starling/node/resp/executor"
 	"github.com/starling-kv/starling/node/resp/lua"
+	"github.com/starling-kv/starling/node/resp/proto"
 )
 
 // call is a command of a client's connection. It implements [Session].
 //
 // A call refers to itself through its Session field, so create it with init and copy it with copyFrom.
 type call struct {
-	Call
+	command.Call
 
 	server    *Server
 	client    *client
-	store     Store
-	coroutine *Coroutine // coroutine that runs the command; nil on an ordinary goroutine
+	store     command.Store
+	coroutine *coroutine.Coroutine // coroutine that runs the command; nil on an ordinary goroutine
 
 	// admitted means that the command is authorized and was admitted together with other commands, as one request.
 	admitted      bool
@@ -31,7 +35,7 @@ type call struct {
 // init prepares c to run a command of the given client. The caller must set the reply.
 func (c *call) init(client *client, args [][]byte) {
 	s := client.server
-	*c = call{Call: Call{Session: c, Env: &s.env, Ctx: s.base, Args: args}, server: s, client: client, store: s.KV}
+	*c = call{Call: command.Call{Session: c, Env: &s.env, Ctx: s.base, Args: args}, server: s, client: client, store: s.KV}
 }
 
 // copyFrom makes c a copy of other.
@@ -41,11 +45,11 @@ func (c *call) copyFrom(other *call) {
 }
 
 // onConnection adapts a handler that needs the client's connection, and therefore cannot run in a procedure.
-func onConnection(handler func(*call) error) func(*Call) error {
-	return func(c *Call) error {
+func onConnection(handler func(*call) error) func(*command.Call) error {
+	return func(c *command.Call) error {
 		own, ok := c.Session.(*call)
 		if !ok {
-			return Errorf("This Redis command is not allowed from script")
+			return proto.Errorf("This Redis command is not allowed from script")
 		}
 		return handler(own)
 	}
@@ -92,7 +96,7 @@ func (c *call) HasOldMember() bool {
 }
 
 // Store implements [Storage].
-func (c *call) Store() Store {
+func (c *call) Store() command.Store {
 	c.coroutine.Detach()
 	return c.store
 }
@@ -126,14 +130,14 @@ func (c *call) ClearItems(key kv.Key) (removed int, err error) {
 }
 
 // Parallel implements [Session]. The calls run concurrently, like the commands of a pipeline.
-func (c *call) Parallel(n int, do func(one *Call, i int) error) (err error) {
+func (c *call) Parallel(n int, do func(one *command.Call, i int) error) (err error) {
 	if n == 1 {
 		return do(&c.Call, 0)
 	}
 	c.coroutine.Detach()
 	for from := 0; from < n && err == nil; from += maxConcurrent {
 		errs := make([]error, min(n-from, maxConcurrent))
-		c.server.coroutines.Run(len(errs), func(on *Coroutine, i int) {
+		c.server.coroutines.Run(len(errs), func(on *coroutine.Coroutine, i int) {
 			var one call
 			one.copyFrom(c)
 			one.coroutine = on
@@ -143,4 +147,32 @@ func (c *call) Parallel(n int, do func(one *Call, i int) error) (err error) {
 		err = cmp.Or(errs...)
 	}
 	return err
+}
+
+func (c *call) RunAtHome(key kv.Key, args ...[]byte) (answer []byte, err error) {
+	if err := c.client.checkOverdraft(); err != nil {
+		return nil, err
+	}
+	c.coroutine.Detach()
+	p := executor.Procedure{RESP3: c.RESP3, Args: args}
+	err = c.withKeyPermit(key, func() (err error) {
+		answer, err = c.server.sender.Send(p.Encode(), c.scripts, func(body []byte) ([]byte, error) {
+			return c.server.Programs.Run(c.Ctx, coordinator.Program{Options: c.Options(), Key: key, Body: body})
+		})
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	text, acked, sends, err := executor.DecodeResult(answer)
+	if !c.client.reserveReply(text) {
+		if cmd := c.server.table.Find(args); cmd != nil && cmd.Flags&command.Writes == 0 {
+			return nil, proto.ErrOutOfMemory
+		}
+	}
+	if acked > 0 {
+		c.client.lastAcks.Store(int32(acked))
+	}
+	c.publishReturned(sends)
+	return text, err
 }

@@ -1,33 +1,41 @@
 package resp
 
 import (
+	"bytes"
+	"errors"
 	"slices"
 	"strings"
 
+	"github.com/starling-kv/starling/internal/wire"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/executor"
+	"github.com/starling-kv/starling/node/resp/lua"
+	"github.com/starling-kv/starling/node/resp/proto"
 )
 
-var transactionCommands = []Spec{
+var transactionCommands = []command.Spec{
 	{
-		Name: "discard", Arity: 1, Flags: Fast | NoScript | NoMulti, Run: onConnection(handleDiscard),
+		Name: "discard", Arity: 1, Flags: command.Fast | command.NoScript | command.NoMulti, Run: onConnection(handleDiscard),
 		Summary: "Forgets the commands since MULTI.",
 	},
 	{
-		Name: "exec", Arity: 1, Flags: NoScript | NoMulti, Run: onConnection(handleExec),
+		Name: "exec", Arity: 1, Flags: command.NoScript | command.NoMulti, Run: onConnection(handleExec),
 		Summary: "Does the commands since MULTI.",
 		Differs: "Commands on one key, or on keys of one group, are done in one step; other commands are done as those of a pipeline.",
 	},
 	{
-		Name: "multi", Arity: 1, Flags: Fast | NoScript | NoMulti, Run: onConnection(handleMulti),
+		Name: "multi", Arity: 1, Flags: command.Fast | command.NoScript | command.NoMulti, Run: onConnection(handleMulti),
 		Summary: "Begins a transaction: commands wait for EXEC.",
 	},
 	{
-		Name: "unwatch", Arity: 1, Flags: Fast | NoScript, Run: onConnection(handleUnwatch),
+		Name: "unwatch", Arity: 1, Flags: command.Fast | command.NoScript, Run: onConnection(handleUnwatch),
 		Summary: "Forgets which keys are watched.",
 	},
 	{
-		Name: "watch", Syntax: "key [key ...]", Arity: -2, Flags: Fast | NoScript | NoMulti | NeedsRead, Keys: AllKeys, Run: onConnection(handleWatch),
-		Summary: "Has EXEC do nothing if one of the keys has changed until then.", Differs: "The keys must belong to one group.",
+		Name: "watch", Syntax: "key [key ...]", Arity: -2, Flags: command.Fast | command.NoScript | command.NoMulti | command.NeedsRead,
+		Keys: command.AllKeys, Run: onConnection(handleWatch), Summary: "Has EXEC do nothing if one of the keys has changed until then.",
+		Differs: "The keys must belong to one group.",
 	},
 }
 
@@ -42,7 +50,7 @@ type transaction struct {
 
 func handleMulti(c *call) error {
 	if c.client.transaction != nil {
-		return Errorf("MULTI calls can not be nested")
+		return proto.Errorf("MULTI calls can not be nested")
 	}
 	c.client.transaction = new(transaction)
 	c.WriteOK()
@@ -82,7 +90,7 @@ func (c *client) endTransaction() *transaction {
 
 func handleDiscard(c *call) error {
 	if c.client.endTransaction() == nil {
-		return Errorf("DISCARD without MULTI")
+		return proto.Errorf("DISCARD without MULTI")
 	}
 	c.WriteOK()
 	return nil
@@ -92,9 +100,9 @@ func handleExec(c *call) error {
 	t := c.client.endTransaction()
 	switch {
 	case t == nil:
-		return Errorf("EXEC without MULTI")
+		return proto.Errorf("EXEC without MULTI")
 	case t.aborted:
-		return Error("EXECABORT Transaction discarded because of previous errors.")
+		return proto.Error("EXECABORT Transaction discarded because of previous errors.")
 	}
 	calls := make([]call, len(t.commands))
 	for i := range calls {
@@ -131,7 +139,7 @@ func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 		default:
 			return kv.Key{}, errCrossGroup
 		}
-		names, runs = append(names, concerned...), runs || strings.HasPrefix(cmd.Name, NameEval)
+		names, runs = append(names, concerned...), runs || strings.HasPrefix(cmd.Name, executor.NameEval)
 	}
 	switch {
 	case len(names) == 0:
@@ -142,7 +150,7 @@ func (c *call) transactionHomeKey(t *transaction) (kv.Key, error) {
 	return c.client.commonHomeKey(names)
 }
 
-const errTransactionReply = Error("OOM command skipped: the replies of this transaction exceed redis-memory, split it")
+const errTransactionReply = proto.Error("OOM command skipped: the replies of this transaction exceed redis-memory, split it")
 
 // execSeparately does the commands of a transaction as those of a pipeline, each for itself.
 func (c *call) execSeparately(calls []call) {
@@ -166,4 +174,198 @@ func (c *call) execSeparately(calls []call) {
 		}
 		calls = calls[n:]
 	}
+}
+
+// Where keys have homes, the commands of a transaction on one key, or on keys of one group, are one
+// program. It also compares the keys with what was watched, so that nobody comes in between.
+
+// watchSet are keys for whose changes EXEC looks.
+type watchSet struct {
+	bucket string
+	names  [][]byte
+	states []byte // that the keys had, 8 bytes each: see [coordinator.Turn.State]
+
+	index    map[string]bool // the same keys as names
+	reserved int             // bytes of redis-memory
+}
+
+// watchOverhead is about how many bytes a watched key takes beside the two copies of its name.
+const watchOverhead = 64
+
+// hasKey reports whether a key is watched.
+func (w *watchSet) hasKey(name []byte) bool { return w != nil && w.index[string(name)] }
+
+// addKeys watches more keys, which have the given states.
+func (w *watchSet) addKeys(names [][]byte, states []byte) {
+	w.names, w.states = append(w.names, names...), append(w.states, states...)
+	for _, name := range names {
+		w.index[string(name)] = true
+	}
+}
+
+// stopWatching forgets the watched keys, and returns them. It returns nil if there were none.
+func (c *client) stopWatching() *watchSet {
+	w := c.watched
+	if w != nil {
+		c.server.releaseMemory(w.reserved)
+		c.watched = nil
+	}
+	return w
+}
+
+const (
+	errOutsideWatchedGroup = proto.Error("ERR nothing was done: after WATCH all commands of a transaction concern the watched key, or keys of one " +
+		"group with it. Use a database from 8 on, whose keys are all one group (redis://HOST:PORT/8), or change other keys after EXEC")
+	errTransactionTooLarge = proto.Error("ERR nothing was done: after WATCH a transaction may change at most 16,384 items and 16 MiB")
+)
+
+func handleWatch(c *call) error {
+	w := c.client.watched
+	if c.client.transaction != nil {
+		return proto.Errorf("WATCH inside MULTI is not allowed")
+	}
+	if w != nil && w.bucket != c.client.bucket {
+		return proto.Errorf("keys of another database are watched: UNWATCH first")
+	}
+	var names [][]byte
+	for _, name := range c.Args[1:] {
+		if !w.hasKey(name) { // which counts since the first time
+			names = append(names, bytes.Clone(name))
+		}
+	}
+	if len(names) == 0 {
+		c.WriteOK()
+		return nil
+	}
+	return c.withAdmission(func() error { return c.watchKeys(names) })
+}
+
+// watchKeys begins to watch keys beside those that are watched.
+func (c *call) watchKeys(names [][]byte) error {
+	if !c.HasHomes() {
+		return c.noHomesError("WATCH needs")
+	}
+	site, err := c.client.commonHomeKey(names)
+	w := c.client.watched
+	if w == nil {
+		w = &watchSet{bucket: c.client.bucket, index: map[string]bool{}}
+	} else if err == nil { // the earlier keys are one group already, so one of them represents all
+		_, err = c.client.commonHomeKey([][]byte{w.names[0], names[0]})
+	}
+	if err != nil {
+		return err
+	}
+	size := 2*command.TotalLength(names) + watchOverhead*len(names)
+	if err := c.server.reserveMemory(size); err != nil {
+		return err
+	}
+	states, err := c.RunAtHome(site, append([][]byte{[]byte(executor.ProcWatch)}, names...)...)
+	if err != nil {
+		c.server.releaseMemory(size)
+		return err
+	}
+	w.addKeys(names, states)
+	w.reserved += size
+	c.client.watched = w
+	c.WriteOK()
+	return nil
+}
+
+func handleUnwatch(c *call) error {
+	c.client.stopWatching()
+	c.WriteOK()
+	return nil
+}
+
+// readsWatched reports whether the command only reads a watched key. Its home does that: other
+// owners may show what turns out never to have been written.
+func (c *call) readsWatched() bool {
+	w := c.client.watched
+	if w == nil || w.bucket != c.client.bucket {
+		return false
+	}
+	cmd, key := c.server.table.FindWithOneKey(c.Args)
+	return key != nil && cmd.Flags&(command.Reads|command.NoScript) == command.Reads && w.hasKey(key)
+}
+
+// execInGroup does a transaction on keys that have one home. Commands that concern none, such as PUBLISH,
+// are done once the others are.
+func (c *call) execInGroup(site kv.Key, calls []call, w *watchSet) error {
+	words := [][]byte{[]byte(executor.ProcExec), nil}
+	if w != nil {
+		words[1] = executor.Procedure{Args: append([][]byte{w.states}, w.names...)}.Encode()
+	}
+	size := 0
+	for i := range calls {
+		one := &calls[i]
+		cmd, names := c.server.table.FindWithKeys(one.Args)
+		if len(names) == 0 {
+			continue
+		}
+		var script *lua.Script
+		if one.err = one.authorizeCommand(cmd, site.Bucket); one.err == nil {
+			one.Args, script, one.err = one.argsForHome(cmd)
+			one.noteScript(script)
+		}
+		// Beyond the limit nothing is sent. Encoding on would copy the source of a script for every EVALSHA.
+		if one.admitted = one.err == nil; one.admitted && size <= executor.MaxValueBytes {
+			words = append(words, executor.Procedure{RESP3: c.RESP3, Args: one.Args}.Encode())
+			size += len(words[len(words)-1])
+			c.noteScript(script)
+		}
+	}
+	if w == nil && len(words) == 2 { // all are refused: not even the bucket is made
+		c.execSeparately(calls)
+		return nil
+	}
+	return c.withAdmission(func() error {
+		err := error(errTransactionTooLarge)
+		if size <= executor.MaxValueBytes && c.HasHomes() {
+			err = c.execAtHome(calls, site, words)
+		}
+		if w == nil && errors.Is(err, errTransactionTooLarge) { // each for itself, as where keys have no homes
+			c.execSeparately(calls)
+			return nil
+		}
+		return err
+	})
+}
+
+// execAtHome has the home of keys do in one step those of the commands that have entered.
+func (c *call) execAtHome(calls []call, key kv.Key, words [][]byte) error {
+	answer, err := c.RunAtHome(key, words...)
+	if command.IsTooLarge(err) {
+		return errTransactionTooLarge
+	}
+	if err != nil {
+		return err
+	}
+	rd := wire.NewReader(answer)
+	if !rd.Bool() { // the key has changed
+		c.WriteNullArray()
+		return nil
+	}
+	c.WriteArray(len(calls))
+	for i := range calls {
+		if !calls[i].admitted {
+			calls[i].runAndReply()
+			continue
+		}
+		c.server.commands.Add(1)
+		c.Buf = append(c.Buf, rd.Bytes(executor.MaxProcedureBytes)...)
+	}
+	return rd.Err()
+}
+
+// argsForHome returns the command's arguments in the form in which a home can run them. For EVALSHA they contain the
+// script's source, which the home may not know. The script is nil unless the command is EVAL or one of its variants.
+func (c *call) argsForHome(cmd *command.Spec) ([][]byte, *lua.Script, error) {
+	if !strings.HasPrefix(cmd.Name, executor.NameEval) {
+		return c.Args, nil, nil
+	}
+	e, err := c.resolveScript()
+	if err != nil {
+		return c.Args, nil, err
+	}
+	return e.ArgsWithSource(), e.Script, nil
 }

@@ -8,13 +8,14 @@ import (
 
 	"github.com/starling-kv/starling/internal/notify"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/executor"
 	"github.com/starling-kv/starling/node/resp/waitqueue"
 )
 
 // Waits has the clients that wait until something is stored: those of this node, and [Lines] of those
 // who wait at this one. It is safe for concurrent use.
 type Waits struct {
-	Lines
+	executor.Lines
 
 	homes    Homes
 	attempts keyLimiter
@@ -45,7 +46,7 @@ type Homes interface {
 // NewWaits returns what has no clients yet. [Waits.Connect] comes before anybody waits.
 func NewWaits(self kv.NodeID, clock *kv.Clock) *Waits {
 	w := &Waits{
-		Lines: Lines{Self: self, Clock: clock}, lastTicket: uint64(clock.Now()), entries: map[uint64]*waitEntry{},
+		Lines: executor.Lines{Self: self, Clock: clock}, lastTicket: uint64(clock.Now()), entries: map[uint64]*waitEntry{},
 		visits: map[kv.NodeID]kv.HLC{}, abandoned: map[kv.NodeID][]uint64{}, retained: map[*waiter]time.Time{},
 		changed: make(chan struct{}, 1),
 	}
@@ -64,7 +65,7 @@ func (w *Waits) Connect(h Homes) { w.homes = h }
 
 // waitEntry is where a client of this node waits for something under one key.
 type waitEntry struct {
-	WaitStatus
+	executor.WaitStatus
 	keyCommand
 
 	ticket       uint64
@@ -245,8 +246,8 @@ func (w *Waits) isUnblocked(one *waiter) bool {
 
 // procedureArgs are the program by which a client looks at a place.
 func (w *Waits) procedureArgs(p *waitEntry) [][]byte {
-	who := Claim{Ticket: waitqueue.Ticket{Node: w.Self, Number: p.ticket}, Since: p.Since}
-	return append([][]byte{[]byte(ProcWait), who.Encode()}, p.args...)
+	who := executor.Claim{Ticket: waitqueue.Ticket{Node: w.Self, Number: p.ticket}, Since: p.Since}
+	return append([][]byte{[]byte(executor.ProcWait), who.Encode()}, p.args...)
 }
 
 // unblockClient has a client wait no more, and reports whether it did.
@@ -281,7 +282,7 @@ func (w *Waits) isBlocked(c *client) bool {
 }
 
 // recordStatus notes where a client waits since it has looked.
-func (w *Waits) recordStatus(p *waitEntry, at WaitStatus) {
+func (w *Waits) recordStatus(p *waitEntry, at executor.WaitStatus) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if !w.monitoring {
@@ -299,5 +300,134 @@ func (w *Waits) recordStatus(p *waitEntry, at WaitStatus) {
 		w.retryStaleEntries(at.Home, at.Visit)
 	case at.Visit < latest:
 		p.markDue()
+	}
+}
+
+// This file looks after the homes where clients of this node wait.
+
+// retryStaleEntries has the clients look again that wait at a home since before a visit.
+func (w *Waits) retryStaleEntries(home kv.NodeID, visit kv.HLC) {
+	for _, p := range w.entries {
+		if p.Home == home && p.Visit < visit {
+			p.markDue()
+		}
+	}
+}
+
+const (
+	// homeCheckInterval is how often the node looks whether the homes may be others. The check sends no message.
+	homeCheckInterval = 250 * time.Millisecond
+	// heartbeatInterval is how often a home is asked whether it knows those who wait there, and heartbeatTimeout
+	// bounds the question.
+	heartbeatInterval = 3 * time.Second
+	heartbeatTimeout  = 2 * time.Second
+	// retainPeriod is how long a client keeps its places that has waited for as long as it wanted.
+	retainPeriod = 500 * time.Millisecond
+	// maxEntryAge is after how long it looks again all the same: the key may hold another kind by now.
+	maxEntryAge = 10 * time.Second
+)
+
+// monitorHomes looks after the homes where clients wait, until none does.
+func (w *Waits) monitorHomes(ctx context.Context) {
+	timer := time.NewTicker(homeCheckInterval)
+	defer timer.Stop()
+	reached, asked := uint64(0), time.Now()
+	for {
+		asks := false
+		select {
+		case <-w.changed:
+		case <-timer.C:
+			w.releaseRetained()
+			if now := w.homes.Reached(); now != reached {
+				reached = now
+				w.followMovedHomes()
+			}
+			if asks = time.Since(asked) >= heartbeatInterval; !asks {
+				continue
+			}
+			asked = time.Now()
+		case <-ctx.Done():
+		}
+		all, over := w.collectHeartbeats(asks, ctx.Err() != nil)
+		if over {
+			return
+		}
+		var open sync.WaitGroup
+		for to, r := range all {
+			open.Go(func() { w.sendHeartbeat(ctx, to, r) })
+		}
+		open.Wait()
+	}
+}
+
+// heartbeat is what a home is told and asked.
+type heartbeat struct {
+	visit kv.HLC
+	gone  []uint64
+}
+
+// collectHeartbeats returns what the homes are to be told, and asked if it is time. over says that nobody waits,
+// or that the node ends.
+func (w *Waits) collectHeartbeats(asks, ends bool) (all map[kv.NodeID]heartbeat, over bool) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if ends || asks && len(w.entries) == 0 && len(w.abandoned) == 0 {
+		w.monitoring = false
+		clear(w.abandoned)
+		clear(w.visits)
+		return nil, true
+	}
+	all = map[kv.NodeID]heartbeat{}
+	for home, gone := range w.abandoned {
+		all[home] = heartbeat{gone: gone, visit: w.visits[home]}
+	}
+	clear(w.abandoned)
+	if asks {
+		for home, visit := range w.visits {
+			all[home] = heartbeat{visit: visit, gone: all[home].gone}
+		}
+	}
+	return all, false
+}
+
+func (w *Waits) sendHeartbeat(ctx context.Context, home kv.NodeID, r heartbeat) {
+	ctx, cancel := context.WithTimeout(ctx, heartbeatTimeout)
+	defer cancel()
+	ask := w.homes.Visit
+	if home == w.Self {
+		ask = func(context.Context, kv.NodeID, kv.HLC, []uint64) (bool, error) {
+			return w.Visited(home, r.visit, r.gone), nil
+		}
+	}
+	if known, err := ask(ctx, home, r.visit, r.gone); known && err == nil {
+		return
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.visits[home] == r.visit {
+		delete(w.visits, home)
+	}
+	w.retryStaleEntries(home, r.visit+1)
+}
+
+// followMovedHomes has the clients look again whose keys have another home.
+func (w *Waits) followMovedHomes() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, p := range w.entries {
+		if !p.due && w.homes.HomeOf(p.key) != p.expectedHome {
+			p.markDue()
+		}
+	}
+}
+
+// releaseRetained gives up the places of clients that do not ask again.
+func (w *Waits) releaseRetained() {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for one, since := range w.retained {
+		if time.Since(since) > retainPeriod {
+			w.releaseEntries(one)
+		}
 	}
 }

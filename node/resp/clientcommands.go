@@ -1,0 +1,270 @@
+package resp
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// This file answers CLIENT: what connections say of themselves, and what a node tells of
+// its connections.
+
+// clientInfo is what a client has said of itself. It is replaced, never changed: other
+// connections may list it.
+type clientInfo struct {
+	name, library, version string
+
+	db    int
+	resp3 bool
+}
+
+// updateInfo changes what the client has said of itself.
+func (c *client) updateInfo(change func(*clientInfo)) {
+	next := clientInfo{}
+	if t := c.info.Load(); t != nil {
+		next = *t
+	}
+	change(&next)
+	c.info.Store(&next)
+}
+
+// setName names the connection.
+func (c *client) setName(name []byte) error {
+	if !isValidInfo(name) {
+		return proto.Errorf("Client names cannot contain spaces, newlines or special characters, and have %d bytes at most.", maxInfoLength)
+	}
+	c.updateInfo(func(t *clientInfo) { t.name = string(name) })
+	return nil
+}
+
+// maxInfoLength bounds each thing that a client says of itself.
+const maxInfoLength = 1 << 10
+
+func isValidInfo(name []byte) bool {
+	return len(name) <= maxInfoLength && !slices.ContainsFunc(name, func(b byte) bool { return b < '!' || b > '~' })
+}
+
+func handleClientGetName(c *call) error {
+	if name := c.client.info.Load().name; name != "" {
+		c.WriteText(name)
+	} else {
+		c.WriteNull()
+	}
+	return nil
+}
+
+func handleClientSetName(c *call) error {
+	if err := c.client.setName(c.Args[2]); err != nil {
+		return err
+	}
+	c.WriteOK()
+	return nil
+}
+
+func handleClientSetInfo(c *call) error {
+	change := func(t *clientInfo) { t.library = c.Text(3) }
+	if c.IsOption(2, "LIB-VER") {
+		change = func(t *clientInfo) { t.version = c.Text(3) }
+	} else if !c.IsOption(2, "LIB-NAME") {
+		return proto.Errorf("Unrecognized option '%.128s'", c.Args[2])
+	}
+	if !isValidInfo(c.Args[3]) {
+		return proto.Errorf("%s cannot contain spaces, newlines or special characters, and has %d bytes at most.", command.Lower(c.Args[2]), maxInfoLength)
+	}
+	c.client.updateInfo(change)
+	c.WriteOK()
+	return nil
+}
+
+func handleClientID(c *call) error {
+	c.WriteInt(c.client.id)
+	return nil
+}
+
+func handleClientInfo(c *call) error {
+	c.WriteVerbatim(c.client.String())
+	return nil
+}
+
+func handleClientList(c *call) error {
+	wanted := func(*client) bool { return true }
+	switch {
+	case len(c.Args) == 2:
+	case c.IsOption(2, "ID") && len(c.Args) > 3:
+		ids := map[int64]bool{}
+		for _, word := range c.Args[3:] {
+			if id, err := proto.ParseInteger(word); err == nil {
+				ids[id] = true
+			}
+		}
+		wanted = func(other *client) bool { return ids[other.id] }
+	case c.IsOption(2, "TYPE") && len(c.Args) == 4: // there are no replicas among them
+		wanted = func(*client) bool { return c.IsOption(3, "normal") }
+	default:
+		return proto.ErrSyntax
+	}
+	var list strings.Builder
+	for _, other := range c.server.sortedClients() {
+		if wanted(other) {
+			list.WriteString(other.String())
+		}
+	}
+	c.WriteVerbatim(list.String())
+	return nil
+}
+
+// String describes the connection in the line of CLIENT LIST.
+func (c *client) String() string {
+	t := c.info.Load()
+	protocol, flag := 2, 'N'
+	if t.resp3 {
+		protocol = 3
+	}
+	if c.server.Waits.isBlocked(c) {
+		flag = 'b'
+	}
+	return fmt.Sprintf("id=%d addr=%v laddr=%v fd=0 name=%s age=%d idle=%d flags=%c db=%d sub=0 psub=0 multi=-1 resp=%d "+
+		"lib-name=%s lib-ver=%s\n",
+		c.id, c.raw.RemoteAddr(), c.raw.LocalAddr(), t.name, int(time.Since(c.connectedAt).Seconds()),
+		time.Now().Unix()-c.lastActive.Load(), flag, t.db, protocol, t.library, t.version)
+}
+
+// killFilter says which connections CLIENT KILL closes.
+type killFilter struct {
+	id                    int64
+	address, localAddress string // of the client, and of this end
+	skip                  *client
+}
+
+func (c *call) parseKillFilter() (t killFilter, err error) {
+	if len(c.Args) == 3 { // the old form
+		return killFilter{address: c.Text(2)}, nil
+	}
+	t.skip = c.client
+	for i := 2; i < len(c.Args) && err == nil; i += 2 {
+		switch {
+		case i+1 == len(c.Args):
+			err = proto.ErrSyntax
+		case c.IsOption(i, "ID"):
+			t.id, err = c.Int(i + 1)
+		case c.IsOption(i, "ADDR"):
+			t.address = c.Text(i + 1)
+		case c.IsOption(i, "LADDR"):
+			t.localAddress = c.Text(i + 1)
+		case !c.IsOption(i, "SKIPME"):
+			err = proto.ErrSyntax
+		case c.IsOption(i+1, "NO"):
+			t.skip = nil
+		}
+	}
+	return t, err
+}
+
+func (t killFilter) matchesClient(c *client) bool {
+	switch {
+	case c == t.skip || t == (killFilter{skip: t.skip}):
+		return false
+	case t.id != 0 && t.id != c.id, t.address != "" && t.address != c.raw.RemoteAddr().String():
+		return false
+	}
+	return t.localAddress == "" || t.localAddress == c.raw.LocalAddr().String()
+}
+
+// handleClientUnblock has a client wait no more, as if its time were up, or with an error.
+func handleClientUnblock(c *call) error {
+	why := errWaitTimeout
+	if len(c.Args) == 4 && c.IsOption(3, "ERROR") {
+		why = proto.Error("UNBLOCKED client unblocked via CLIENT UNBLOCK")
+	} else if len(c.Args) > 4 || len(c.Args) == 4 && !c.IsOption(3, "TIMEOUT") {
+		return proto.Errorf("CLIENT UNBLOCK reason should be TIMEOUT or ERROR")
+	}
+	id, err := c.Int(2)
+	if err != nil {
+		return err
+	}
+	all := c.server.sortedClients()
+	at := slices.IndexFunc(all, func(other *client) bool { return other.id == id })
+	c.WriteBool(at >= 0 && c.server.Waits.unblockClient(all[at], why))
+	return nil
+}
+
+func handleClientKill(c *call) error {
+	t, err := c.parseKillFilter()
+	if err != nil {
+		return err
+	}
+	c.server.Audit.Done(c.client.visitor.Name(), c.client.raw.RemoteAddr(), "redis "+string(bytes.Join(c.Args, []byte(" "))), nil)
+	killed := int64(0)
+	for _, other := range c.server.sortedClients() {
+		if !t.matchesClient(other) {
+			continue
+		}
+		killed++
+		if other == c.client {
+			other.closing = true // once it is answered
+		} else {
+			_ = other.raw.Close()
+		}
+	}
+	switch {
+	case len(c.Args) > 3:
+		c.WriteInt(killed)
+	case killed == 0:
+		return proto.Errorf("No such client")
+	default:
+		c.WriteOK()
+	}
+	return nil
+}
+
+// replyMode says which answers a client does not want.
+type replyMode uint8
+
+const (
+	replyOn         replyMode = iota // it wants all
+	replyOff                         // it wants none
+	skipNext                         // it does not want the next
+	skipThisAndNext                  // nor the one of the command that asks for this
+)
+
+func handleClientReply(c *call) error {
+	switch {
+	case c.IsOption(2, "ON"):
+		c.client.replyMode = replyOn
+	case c.IsOption(2, "OFF"):
+		c.client.replyMode = replyOff
+	case c.IsOption(2, "SKIP"):
+		c.client.replyMode = skipThisAndNext
+	default:
+		return proto.ErrSyntax
+	}
+	c.WriteOK()
+	return nil
+}
+
+// shouldReply reports whether the client wants the answer to the command that was just done.
+func (c *client) shouldReply() bool {
+	switch c.replyMode {
+	case replyOff:
+		return false
+	case skipThisAndNext:
+		c.replyMode = skipNext
+		return false
+	case skipNext:
+		c.replyMode = replyOn
+		return false
+	case replyOn:
+	}
+	return true
+}
+
+// replyOK answers that all is done where there is nothing to do.
+func replyOK(c *command.Call) error {
+	c.WriteOK()
+	return nil
+}

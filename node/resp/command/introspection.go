@@ -1,0 +1,320 @@
+package command
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"strings"
+
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// IntrospectionCommand is the table entry of COMMAND, which describes the command table to clients.
+var IntrospectionCommand = Spec{
+	Name: "command", Arity: -1, Run: handleCommand, Summary: "Lists the commands.",
+	Differs: "The answer has no key specifications.",
+	Subcommands: []Spec{
+		{Name: "count", Arity: 2, Run: handleCommandCount, Summary: "Counts the commands."},
+		{Name: "docs", Syntax: "[command ...]", Arity: -2, Run: handleCommandDocs, Summary: "Returns what commands do."},
+		{Name: "getkeys", Syntax: "command [arg ...]", Arity: -3, Run: handleCommandGetKeys, Summary: "Returns the keys of a command."},
+		{Name: "info", Syntax: "[command ...]", Arity: -2, Run: handleCommandInfo, Summary: "Describes commands for programs."},
+		{
+			Name: "list", Syntax: "[FILTERBY MODULE module-name | ACLCAT category | PATTERN pattern]", Arity: -2, Run: handleCommandList,
+			Summary: "Lists the names of commands.",
+		},
+		HelpSubcommand(),
+	},
+}
+
+func handleCommand(c *Call) error {
+	names := c.Env.Table.sortedNames()
+	c.WriteArray(len(names))
+	for _, n := range names {
+		c.writeCommandInfo(c.Env.Table.byName[n], n)
+	}
+	return nil
+}
+
+func handleCommandInfo(c *Call) error {
+	if len(c.Args) == 2 {
+		return handleCommand(c)
+	}
+	c.WriteArray(len(c.Args) - 2)
+	for _, name := range c.Args[2:] {
+		begun := len(c.Buf)
+		if cmd := c.Env.Table.byName[Lower(name)]; cmd != nil {
+			c.writeCommandInfo(cmd, cmd.Name)
+		} else {
+			c.WriteNullArray()
+		}
+		if err := c.Reserve(len(c.Buf) - begun); err != nil { // one may be named often
+			return err
+		}
+	}
+	return nil
+}
+
+// writeCommandInfo answers what COMMAND INFO does of a command. Names of subcommands are joined
+// to that of their parent.
+func (c *Call) writeCommandInfo(cmd *Spec, name string) {
+	c.WriteArray(10)
+	c.WriteText(name)
+	c.WriteInt(int64(cmd.Arity))
+	var is []string
+	for _, f := range flagNames {
+		if cmd.Flags&f.flag != 0 {
+			is = append(is, f.name)
+		}
+	}
+	if cmd.Blocking != nil {
+		is = append(is, "blocking")
+	}
+	if cmd.Keys.CountAt > 0 {
+		is = append(is, "movablekeys")
+	}
+	c.writeStatusSet(is)
+	c.WriteInt(int64(cmd.Keys.First))
+	c.WriteInt(int64(cmd.Keys.Last))
+	c.WriteInt(int64(cmd.Keys.Step))
+	c.writeStatusSet(c.Env.Table.aclCategories(cmd, name))
+	c.WriteArray(0)
+	c.WriteArray(0)
+	c.WriteArray(len(cmd.Subcommands))
+	for i := range cmd.Subcommands {
+		c.writeCommandInfo(&cmd.Subcommands[i], name+"|"+cmd.Subcommands[i].Name)
+	}
+}
+
+func (c *Call) writeStatusSet(list []string) {
+	c.WriteSet(len(list))
+	for _, s := range list {
+		c.WriteStatus(s)
+	}
+}
+
+// categoryByFamily are the groups of [commandFamilies] that access lists name otherwise.
+var categoryByFamily = map[string]string{"generic": "keyspace", "sorted-set": "sortedset", "transactions": "transaction", "server": "connection"}
+
+// aclCategories are the groups by which access lists name a command.
+func (t *Table) aclCategories(cmd *Spec, name string) []string {
+	parent, _, _ := strings.Cut(name, "|")
+	group := t.familyOf[parent]
+	list := []string{"@" + cmp.Or(categoryByFamily[group], group), "@slow"}
+	if cmd.Flags&Fast != 0 {
+		list[1] = "@fast"
+	}
+	if cmd.Flags&Admin != 0 {
+		list = append(list, "@admin", "@dangerous")
+	}
+	if cmd.Flags&ScansKeys != 0 && (cmd.Flags&Writes != 0 || cmd.Name == "keys") { // it may take long, or leave nothing
+		list = append(list, "@dangerous")
+	}
+	if cmd.Flags&Reads != 0 {
+		list = append(list, "@read")
+	}
+	if cmd.Flags&Writes != 0 {
+		list = append(list, "@write")
+	}
+	if cmd.Blocking != nil {
+		list = append(list, "@blocking")
+	}
+	return list
+}
+
+// emptyCategories are those of a Redis that have no command here.
+var emptyCategories = []string{"list", "bitmap", "hyperloglog", "geo", "stream"}
+
+// HandleACLCat answers ACL CAT.
+func HandleACLCat(c *Call) error {
+	if len(c.Args) > 3 {
+		return proto.WrongArity("acl|cat")
+	}
+	members := map[string][]string{}
+	add := func(cmd *Spec, name string) {
+		for _, of := range c.Env.Table.aclCategories(cmd, name) {
+			members[of[1:]] = append(members[of[1:]], name)
+		}
+	}
+	for _, name := range c.Env.Table.sortedNames() {
+		cmd := c.Env.Table.byName[name]
+		if len(cmd.Subcommands) == 0 {
+			add(cmd, name)
+		}
+		for i := range cmd.Subcommands {
+			add(&cmd.Subcommands[i], name+"|"+cmd.Subcommands[i].Name)
+		}
+	}
+	if len(c.Args) == 2 {
+		c.WriteTexts(slices.Sorted(maps.Keys(members)))
+		return nil
+	}
+	of := members[Lower(c.Args[2])]
+	if of == nil && !slices.Contains(emptyCategories, Lower(c.Args[2])) {
+		return proto.Errorf("Unknown category '%.128s'", c.Args[2])
+	}
+	c.WriteTexts(of)
+	return nil
+}
+
+func handleCommandCount(c *Call) error {
+	c.WriteInt(int64(len(c.Env.Table.byName)))
+	return nil
+}
+
+func handleCommandList(c *Call) error {
+	wanted := func(string) bool { return true }
+	switch {
+	case len(c.Args) == 2:
+	case len(c.Args) != 5 || !c.IsOption(2, "FILTERBY"):
+		return proto.ErrSyntax
+	case c.IsOption(3, "PATTERN"):
+		wanted = func(name string) bool { return proto.Match(c.Args[4], []byte(name)) }
+	case c.IsOption(3, "ACLCAT"):
+		of := "@" + Lower(c.Args[4])
+		wanted = func(name string) bool {
+			return slices.Contains(c.Env.Table.aclCategories(c.Env.Table.byName[name], name), of)
+		}
+	case c.IsOption(3, "MODULE"):
+		wanted = func(string) bool { return false }
+	default:
+		return proto.ErrSyntax
+	}
+	c.WriteTexts(slices.DeleteFunc(c.Env.Table.sortedNames(), func(name string) bool { return !wanted(name) }))
+	return nil
+}
+
+func handleCommandDocs(c *Call) error {
+	names := c.Env.Table.sortedNames()
+	if len(c.Args) > 2 {
+		names = nil
+		for i := 2; i < len(c.Args); i++ {
+			if c.Env.Table.byName[Lower(c.Args[i])] != nil {
+				names = append(names, Lower(c.Args[i]))
+			}
+		}
+	}
+	c.WriteMap(len(names))
+	for _, n := range names {
+		begun := len(c.Buf)
+		c.WriteText(n)
+		c.writeCommandDocs(c.Env.Table.byName[n], n)
+		if err := c.Reserve(len(c.Buf) - begun); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// writeCommandDocs answers what COMMAND DOCS does of a command: redis-cli shows it while somebody
+// types.
+func (c *Call) writeCommandDocs(cmd *Spec, name string) {
+	parent, _, _ := strings.Cut(name, "|")
+	words := splitSyntax(cmd.Syntax)
+	parts := 2
+	if len(words) > 0 {
+		parts++
+	}
+	if len(cmd.Subcommands) > 0 {
+		parts++
+	}
+	c.WriteMap(parts)
+	c.WriteText("summary")
+	c.WriteText(strings.TrimSuffix(cmd.Summary, "."))
+	c.WriteText("group")
+	c.WriteText(c.Env.Table.familyOf[parent])
+	if len(words) > 0 {
+		c.WriteText("arguments")
+		c.WriteArray(len(words))
+		for _, w := range words {
+			c.writeArgumentDocs(w)
+		}
+	}
+	if len(cmd.Subcommands) > 0 {
+		c.WriteText("subcommands")
+		c.WriteMap(len(cmd.Subcommands))
+		for i := range cmd.Subcommands {
+			full := name + "|" + cmd.Subcommands[i].Name
+			c.WriteText(full)
+			c.writeCommandDocs(&cmd.Subcommands[i], full)
+		}
+	}
+}
+
+func (c *Call) writeArgumentDocs(word string) {
+	inner, optional := strings.CutPrefix(word, "[")
+	if optional {
+		inner = strings.TrimSuffix(inner, "]")
+		c.WriteMap(4)
+	} else {
+		c.WriteMap(3)
+	}
+	c.WriteText("name")
+	c.WriteText(inner)
+	c.WriteText("type")
+	c.WriteText("string")
+	c.WriteText("display_text")
+	c.WriteText(inner)
+	if optional {
+		c.WriteText("flags")
+		c.WriteArray(1)
+		c.WriteStatus("optional")
+	}
+}
+
+// splitSyntax parts a syntax into its words; what is in brackets is one.
+func splitSyntax(syntax string) (words []string) {
+	depth, from := 0, 0
+	for i, r := range syntax + " " {
+		switch {
+		case r == '[':
+			depth++
+		case r == ']':
+			depth--
+		case r == ' ' && depth == 0:
+			if i > from {
+				words = append(words, syntax[from:i])
+			}
+			from = i + 1
+		}
+	}
+	return words
+}
+
+func handleCommandGetKeys(c *Call) error {
+	args := c.Args[2:]
+	cmd := c.Env.Table.Find(args)
+	if cmd == nil {
+		return proto.Errorf("Invalid command specified")
+	}
+	if !cmd.AcceptsArgCount(len(args)) {
+		return proto.Errorf("Invalid number of arguments specified for command")
+	}
+	at := cmd.Keys.Positions(args)
+	if len(at) == 0 {
+		return proto.Errorf("The command has no key arguments")
+	}
+	c.WriteArray(len(at))
+	for _, i := range at {
+		c.WriteBulk(args[i])
+	}
+	return nil
+}
+
+// HelpSubcommand is the subcommand that lists the others.
+func HelpSubcommand() Spec {
+	return Spec{Name: "help", Arity: 2, Run: handleHelp, Summary: "Lists the subcommands."}
+}
+
+func handleHelp(c *Call) error {
+	parent := c.Env.Table.byName[Lower(c.Args[0])]
+	lines := make([]string, 1, 1+2*len(parent.Subcommands))
+	lines[0] = strings.ToUpper(parent.Name) + " <subcommand> [<arg> [value] [opt] ...]. Subcommands are:"
+	for _, s := range parent.Subcommands {
+		lines = append(lines, strings.TrimSpace(strings.ToUpper(s.Name)+" "+s.Syntax), "    "+s.Summary)
+	}
+	c.WriteArray(len(lines))
+	for _, l := range lines {
+		c.WriteStatus(l)
+	}
+	return nil
+}

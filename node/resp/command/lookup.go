@@ -1,0 +1,119 @@
+package command
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// Lookup returns the table entry of the command. It returns an error if the command is unknown or has the wrong number
+// of arguments.
+func (c *Call) Lookup() (*Spec, error) {
+	cmd := c.Env.Table.Find(c.Args)
+	switch {
+	case cmd == nil:
+		return nil, c.unknownCommandError()
+	case !cmd.AcceptsArgCount(len(c.Args)):
+		return nil, proto.WrongArity(c.fullName(cmd))
+	}
+	return cmd, nil
+}
+
+// IsUnsupported reports whether the command is one that Redis has and that Starling deliberately lacks.
+func (c *Call) IsUnsupported() bool {
+	_, known := alternativeTo(c.requestedName())
+	return known
+}
+
+// fullName is the name of a command as errors write it.
+func (c *Call) fullName(cmd *Spec) string {
+	if name := Lower(c.Args[0]); name != cmd.Name {
+		return name + "|" + cmd.Name
+	}
+	return cmd.Name
+}
+
+// requestedName is the name of the command that the client wants, be it there or not: that of a
+// subcommand has a stroke.
+func (c *Call) requestedName() string {
+	name := Lower(c.Args[0])
+	if parent := c.Env.Table.byName[name]; parent != nil && len(parent.Subcommands) > 0 && len(c.Args) > 1 {
+		name += "|" + Lower(c.Args[1])
+	}
+	return name
+}
+
+// clusterCommands are commands that clients send to clusters of Redis.
+var clusterCommands = []string{"cluster", "asking", "readonly", "readwrite"}
+
+// unknownCommandError is the error for a command that there is not.
+func (c *Call) unknownCommandError() error {
+	if way, known := alternativeTo(c.requestedName()); known {
+		return proto.Errorf("unknown command '%s': %s", c.requestedName(), way)
+	}
+	if parent := c.Env.Table.byName[Lower(c.Args[0])]; parent != nil {
+		return proto.Errorf("unknown subcommand '%.128s'. Try %s HELP.", c.Args[1], strings.ToUpper(parent.Name))
+	}
+	if slices.Contains(clusterCommands, Lower(c.Args[0])) {
+		return proto.Errorf("This instance has cluster support disabled")
+	}
+	var some strings.Builder
+	for _, a := range c.Args[1:] {
+		if some.Len() > 128 {
+			break
+		}
+		some.WriteString("'" + string(a[:min(len(a), 128)]) + "' ")
+	}
+	return proto.Errorf("unknown command '%.128s', with args beginning with: %s", c.Args[0], some.String())
+}
+
+// Unsupported are commands that a single Redis has and a cluster has not, with the way out. Those
+// of two words are written with a stroke.
+var Unsupported = []struct{ Names, Advice string }{
+	{"move", "another database is another bucket: read the key there, then write it here"},
+	{"sort sort_ro", "read the members, and sort them"},
+	{"lcs", "read both values, and compare them"},
+	{
+		"hexpire hexpireat hexpiretime hpexpire hpexpireat hpexpiretime httl hpttl hpersist hsetex hgetex hgetdel",
+		"fields do not expire: let the key expire",
+	},
+	{
+		"geoadd geodist geohash geopos geosearch geosearchstore georadius georadius_ro georadiusbymember georadiusbymember_ro",
+		"keep places in a sorted set under names of your own",
+	},
+	{"pfadd pfcount pfmerge", "keep the items in a set, and count them by SCARD"},
+	{"fcall fcall_ro function|load function|delete function|restore function|dump function|stats function|kill", "use EVAL"},
+	{"ssubscribe sunsubscribe spublish pubsub|shardchannels pubsub|shardnumsub", "use SUBSCRIBE and PUBLISH: messages reach all nodes"},
+	{"dump restore migrate", "use starling backup"},
+	{"save bgsave bgrewriteaof lastsave", "writes are on disk once they are answered; use starling backup for a copy"},
+	{"replicaof slaveof failover psync sync", "all nodes are alike: see starling cluster"},
+	{
+		"acl|list acl|users acl|getuser acl|setuser acl|deluser acl|genpass acl|dryrun acl|log acl|load acl|save",
+		"tokens say who may do what: see starling token",
+	},
+	{
+		"client|tracking client|trackinginfo client|caching client|getredir",
+		"clients are not told of changes: let them keep copies for a short time",
+	},
+	{"client|pause client|unpause", "no client waits for another: see starling access for who may write"},
+	{"command|getkeysandflags", "use COMMAND GETKEYS"},
+	{"config|rewrite", "settings are given to starling serve: see its --help"},
+	{"object|idletime object|freq", "reads are not recorded: let unneeded keys expire"},
+	{
+		"shutdown swapdb monitor debug slowlog latency memory|stats memory|doctor memory|purge memory|malloc-stats",
+		"see starling status, and the metrics of the nodes",
+	},
+}
+
+// alternativeTo returns what to do in place of a command that is refused.
+func alternativeTo(name string) (string, bool) {
+	for _, r := range Unsupported {
+		for n := range strings.FieldsSeq(r.Names) {
+			if n == name {
+				return r.Advice, true
+			}
+		}
+	}
+	return "", false
+}

@@ -1,0 +1,57 @@
+package resp
+
+import (
+	"slices"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/datatypes"
+	"github.com/starling-kv/starling/node/resp/executor"
+	"github.com/starling-kv/starling/node/resp/lua"
+	"github.com/starling-kv/starling/node/resp/queues"
+)
+
+// commandFamilies are all of them, in the order of the page.
+func commandFamilies() []command.Family {
+	return []command.Family{
+		{Name: "string", Title: "Strings", Commands: datatypes.StringCommands},
+		{Name: "bitmap", Title: "Bits", Commands: datatypes.BitCommands},
+		{Name: "generic", Title: "Keys", Commands: slices.Concat(datatypes.KeyCommands, flushCommands)},
+		{Name: "hash", Title: "Hashes", Commands: datatypes.HashCommands},
+		{Name: "set", Title: "Sets", Commands: datatypes.SetCommands},
+		{Name: "sorted-set", Title: "Sorted sets", Commands: slices.Concat(datatypes.SortedSetCommands, datatypes.SortedSetPopCommands)},
+		{Name: "list", Title: "Lists", Commands: slices.Concat(queues.ListCommands, queues.ListMoveCommands, queues.BlockingListCommands)},
+		{Name: "stream", Title: "Streams", Commands: queues.StreamCommands},
+		{Name: "stream", Title: "Consumer groups", Commands: queues.ConsumerGroupCommands},
+		{Name: "generic", Title: "Several keys in one step", Commands: datatypes.MultiKeyCommands},
+		{Name: "scripting", Title: "Scripts", Commands: scriptCommands},
+		{Name: "transactions", Title: "Transactions", Commands: transactionCommands},
+		{Name: "pubsub", Title: "Messages", Commands: pubSubCommands},
+		{Name: "connection", Title: "Connection", Commands: connectionCommands},
+		{Name: "server", Title: "Server", Commands: serverCommands},
+	}
+}
+
+// NewRunner returns the executor of a node's procedures. It keeps compiled scripts in the given cache.
+func NewRunner(scripts *lua.Cache, lines *executor.Lines, clock *kv.Clock, log *zap.Logger) *executor.Runner {
+	return executor.New(command.NewTable(commandFamilies()), scripts, lines, clock, log)
+}
+
+// Package node uses these parts of package executor.
+type (
+	// Runner runs commands as procedures at the home of their keys.
+	Runner = executor.Runner
+	// Programs forwards procedures to the home of their keys.
+	Programs = executor.Programs
+	// Batch holds the pub/sub messages of one script or transaction.
+	Batch = executor.Batch
+	// Copier copies keys between buckets.
+	Copier = executor.Copier
+	// Fill holds the items for [Copier.Fill].
+	Fill = executor.Fill
+)
+
+// UnfinishedCopy is the content type of the value that marks a key as only partly copied.
+const UnfinishedCopy = executor.UnfinishedCopy

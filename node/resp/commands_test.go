@@ -1,0 +1,109 @@
+package resp
+
+import (
+	"flag"
+	"fmt"
+	"os"
+	"regexp"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/node/resp/command"
+)
+
+var update = flag.Bool("update", false, "write the table of docs/redis.md anew")
+
+const (
+	docsPath   = "../../docs/redis.md"
+	tableBegin = "<!-- The table is made by: go test ./node/resp -run TestPage -update -->\n"
+	tableEnd   = "<!-- end of the table -->\n"
+)
+
+// TestPage holds the table of the manual against that of the program.
+func TestPage(t *testing.T) {
+	b, err := os.ReadFile(docsPath)
+	if err != nil {
+		t.Fatal(err)
+	}
+	head, rest, found := strings.Cut(string(b), tableBegin)
+	_, tail, ended := strings.Cut(rest, tableEnd)
+	if !found || !ended {
+		t.Fatal("the marks of the table are missing")
+	}
+	want := head + tableBegin + "\n" + commandsTable() + skippedTable(t) + "\n" + tableEnd + tail
+	if *update {
+		if err := os.WriteFile(docsPath, []byte(want), 0o600); err != nil {
+			t.Fatal(err)
+		}
+		return
+	}
+	if string(b) != want {
+		t.Error("the table is not that of the program: run go test ./node/resp -run TestPage -update")
+	}
+}
+
+func commandsTable() string {
+	var out strings.Builder
+	out.WriteString("| | commands | differences from a single Redis |\n|---|---|---|\n")
+	for _, f := range commandFamilies() {
+		var names, differs []string
+		of := map[string][]string{} // the commands that differ in one way
+		for _, c := range f.Commands {
+			name := strings.ToUpper(c.Name)
+			names = append(names, name)
+			if c.Differs != "" && of[c.Differs] == nil {
+				differs = append(differs, c.Differs)
+			}
+			of[c.Differs] = append(of[c.Differs], name)
+		}
+		for i, d := range differs {
+			differs[i] = strings.Join(of[d], ", ") + ": " + d
+		}
+		fmt.Fprintf(&out, "| %s | %s | %s |\n", f.Title, strings.Join(names, " "), strings.Join(differs, "<br>"))
+	}
+	out.WriteString("\nNodes refuse these commands of Redis, and the error gives the same advice:\n\n" +
+		"| commands | advice |\n|---|---|\n")
+	for _, r := range command.Unsupported {
+		fmt.Fprintf(&out, "| %s | %s |\n", strings.ReplaceAll(strings.ToUpper(r.Names), "|", `\|`), r.Advice)
+	}
+	return out.String()
+}
+
+// skippedTable lists the reasons of redis-tests.skip, so that no test of Redis is left out unless the manual says why.
+func skippedTable(t *testing.T) string {
+	t.Helper()
+	b, err := os.ReadFile("../../bench/queues/redis-tests.skip")
+	if err != nil {
+		t.Fatal(err)
+	}
+	var out strings.Builder
+	out.WriteString("\nThe tests of Redis 7.0 for lists and streams [pass](../bench/queues/README.md#redis-own-tests), " +
+		"except those for replicas and for a server that they restart, and these:\n\n| tests | why they do not apply |\n|---|---|\n")
+	for _, block := range strings.Split(strings.TrimSpace(string(b)), "\n\n")[1:] {
+		lines := strings.Split(block, "\n")
+		reason, given := strings.CutPrefix(lines[0], "# ")
+		if !given {
+			t.Errorf("%q is skipped without a reason", lines[0])
+		}
+		fmt.Fprintf(&out, "| %d | %s |\n", len(lines)-1, reason)
+	}
+	return out.String()
+}
+
+var hasKeys = regexp.MustCompile("key|destination|dst")
+
+// Every command says what it does, and where its keys are if it has any.
+func TestCommandSpecsAreComplete(t *testing.T) {
+	for _, f := range commandFamilies() {
+		for _, c := range f.Commands {
+			for _, sub := range append(c.Subcommands, c) {
+				if sub.Summary == "" || sub.Run == nil && len(sub.Subcommands) == 0 || sub.Name != strings.ToLower(sub.Name) || sub.Arity == 0 {
+					t.Errorf("%s %s is not complete", c.Name, sub.Name)
+				}
+				if hasKeys.MatchString(sub.Syntax) != (sub.Keys != command.KeySpec{}) {
+					t.Errorf("%s: keys %v, syntax %q", sub.Name, sub.Keys, sub.Syntax)
+				}
+			}
+		}
+	}
+}

@@ -1,0 +1,174 @@
+package datatypes
+
+import (
+	"math"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// This file has the ends of keys.
+
+// Ends are in Unix milliseconds of hybrid time, as records hold them: see [kv.Clock].
+
+// timeUnit is how a command counts time.
+type timeUnit struct {
+	millis   int64
+	absolute bool // since 1970, not from now on
+}
+
+var timeUnits = map[string]timeUnit{"EX": {1000, false}, "PX": {1, false}, "EXAT": {1000, true}, "PXAT": {1, true}}
+
+// parseTimeUnit reads an option that says when a key ends.
+func parseTimeUnit(c *command.Call, i int) (timeUnit, bool) {
+	for name, u := range timeUnits {
+		if c.IsOption(i, name) {
+			return u, true
+		}
+	}
+	return timeUnit{}, false
+}
+
+// parseExpiry reads when a key that is written is to end.
+func parseExpiry(c *command.Call, i int, u timeUnit) (int64, error) {
+	n, err := c.Int(i)
+	if err != nil {
+		return 0, err
+	}
+	if ms, ok := toExpiry(c, u, n); ok && n > 0 {
+		return ms, nil
+	}
+	return 0, invalidExpiryError(c)
+}
+
+func invalidExpiryError(c *command.Call) error {
+	return proto.Errorf("invalid expire time in '%s' command", command.Lower(c.Args[0]))
+}
+
+// maxExpiry is in the year 6429, in Unix milliseconds: hybrid clocks go twice as far. Later ends
+// are stored as this one.
+const maxExpiry = 1 << 47
+
+// toExpiry returns the end that a number means, unless it is out of bounds.
+func toExpiry(c *command.Call, u timeUnit, n int64) (int64, bool) {
+	if n > math.MaxInt64/u.millis || n < math.MinInt64/u.millis {
+		return 0, false
+	}
+	if n *= u.millis; u.absolute {
+		n = c.Env.Clock.EndAt(min(max(n, 1), maxExpiry))
+	} else if n > math.MaxInt64-c.Now() {
+		return 0, false
+	} else {
+		n += c.Now()
+	}
+	return min(max(n, 1), maxExpiry), true // 0 would be no end
+}
+
+// expireCommand is one of the four commands that say when a key ends.
+func expireCommand(name, argument, u, summary string) command.Spec {
+	return command.Spec{
+		Name: name, Syntax: "key " + argument + " [NX | XX | GT | LT]", Arity: -3, Flags: command.Writes | command.Fast, Keys: command.OneKey,
+		Run: func(c *command.Call) error { return handleExpire(c, timeUnits[u]) }, Summary: summary,
+	}
+}
+
+func handleExpire(c *command.Call, u timeUnit) error {
+	n, err := c.Int(2)
+	if err != nil {
+		return err
+	}
+	ends, ok := toExpiry(c, u, n)
+	if !ok {
+		return invalidExpiryError(c)
+	}
+	if len(c.Args) > 3 && !c.InProcedure {
+		return c.ForwardToHome(c.Key(1))
+	}
+	may, err := checkExpireConditions(c, ends)
+	if err == nil && may {
+		may, err = setExpiry(c, c.Key(1), ends)
+	}
+	c.WriteBool(may)
+	return err
+}
+
+// expireConditions are those of EXPIRE.
+type expireConditions struct{ absent, present, later, earlier bool }
+
+func parseExpireConditions(c *command.Call) (when expireConditions, err error) {
+	flags := map[string]*bool{"nx": &when.absent, "xx": &when.present, "gt": &when.later, "lt": &when.earlier}
+	for _, word := range c.Args[3:] {
+		f := flags[command.Lower(word)]
+		if f == nil {
+			return when, proto.Errorf("Unsupported option %.128s", word)
+		}
+		*f = true
+	}
+	switch {
+	case when.absent && (when.present || when.later || when.earlier):
+		err = proto.Errorf("NX and XX, GT or LT options at the same time are not compatible")
+	case when.later && when.earlier:
+		err = proto.Errorf("GT and LT options at the same time are not compatible")
+	}
+	return when, err
+}
+
+// areMet reports whether a key that ends at old, 0: never, may be told to end at next.
+func (when expireConditions) areMet(old, next int64) bool {
+	if old == 0 {
+		return !when.present && !when.later
+	}
+	return !when.absent && (!when.later || next > old) && (!when.earlier || next < old)
+}
+
+// checkExpireConditions asks whether the conditions of EXPIRE hold.
+func checkExpireConditions(c *command.Call, ends int64) (bool, error) {
+	when, err := parseExpireConditions(c)
+	if err != nil || when == (expireConditions{}) {
+		return err == nil, err
+	}
+	got, there, err := readKeyInfo(c, c.Key(1))
+	return there && when.areMet(got.Ends, ends), err
+}
+
+// setExpiry lets a key end; 0: never. It reports whether there is anything
+// that can.
+func setExpiry(c *command.Call, key kv.Key, ends int64) (bool, error) {
+	if ends != 0 && ends <= c.Now() {
+		return c.DeleteKey(key)
+	}
+	_, err := c.ApplyStep(key, coordinator.PremiseSome, coordinator.Op{Verb: coordinator.VerbExpire, Ends: ends})
+	if proto.HasCode(err, kv.CodeNotFound) {
+		return false, nil
+	}
+	return err == nil, err
+}
+
+func handlePersist(c *command.Call) error {
+	got, there, err := readKeyInfo(c, c.Key(1))
+	if there = there && got.Ends != 0; there && err == nil {
+		there, err = setExpiry(c, c.Key(1), 0)
+	}
+	c.WriteBool(there)
+	return err
+}
+
+// ttlHandler answers TTL and its kin.
+func ttlHandler(millis int64, at bool) func(*command.Call) error {
+	return func(c *command.Call) error {
+		got, there, err := readKeyInfo(c, c.Key(1))
+		switch {
+		case !there:
+			c.WriteInt(-2)
+		case got.Ends == 0:
+			c.WriteInt(-1)
+		case at:
+			c.WriteInt(c.Env.Clock.DayOf(got.Ends) / millis)
+		default:
+			c.WriteInt((max(0, got.Ends-c.Env.Clock.EndAfter(0)) + millis/2) / millis)
+		}
+		return err
+	}
+}

@@ -1,0 +1,420 @@
+package datatypes
+
+import (
+	"math"
+	"math/rand/v2"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// This file has what hashes, sets and sorted sets share: their items are looked up by name,
+// listed in the bytewise order of names, chosen at random and removed.
+
+// What is other than with a single Redis.
+const (
+	notePaged        = "Items are sorted by name. More than 1000 are read in steps, between which clients may write."
+	noteLinearTime   = "The time grows with the number of items."
+	noteIntegerRange = "Whole numbers go to 2^59 either way."
+	noteFloats       = "Fractions are 64-bit floats: 1.1 and 2.2 make 3.3000000000000003."
+)
+
+// storedItem names an item of a client.
+func storedItem(kind kv.ItemKind, name string) coordinator.Item {
+	return coordinator.Item{Kind: kind, Name: kv.StoredName(escapeName(name))}
+}
+
+// itemOp returns op as an operation on an item of a client.
+func itemOp(op coordinator.Op, kind kv.ItemKind, name string) coordinator.Op {
+	return op.Named(kind, escapeName(name))
+}
+
+// addMemberOp returns the operation that adds a member to a set.
+func addMemberOp(name string) coordinator.Op {
+	return itemOp(coordinator.Op{Verb: coordinator.VerbSet}, kv.ItemSet, name)
+}
+
+// escapeName is the name under which an item is kept: never an empty one, in the same order. Names
+// of nothing but NUL have one more.
+func escapeName(name string) string {
+	if strings.Trim(name, "\x00") == "" {
+		return name + "\x00"
+	}
+	return name
+}
+
+// unescapeName is the name that the client gave to an item that is kept.
+func unescapeName(name string) string {
+	if strings.Trim(name, "\x00") == "" {
+		return strings.TrimSuffix(name, "\x00")
+	}
+	return name
+}
+
+// withClientNames returns items by the names that the client gave them. A draft may give the same items again, so they are
+// copied.
+func withClientNames(items []coordinator.Shown) []coordinator.Shown {
+	if !slices.ContainsFunc(items, func(i coordinator.Shown) bool { return isLongName(i.Name) || unescapeName(i.Name) != i.Name }) {
+		return items
+	}
+	items = slices.Clone(items)
+	for i := range items {
+		items[i].Name, items[i].NameTail = unescapeName(kv.FullName(items[i].Name, items[i].NameTail)), ""
+	}
+	return items
+}
+
+// readItems returns the items that words name, in their order.
+func readItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...[]byte) ([]coordinator.Shown, error) {
+	found := make([]coordinator.Shown, len(names))
+	items, at := make([]coordinator.Item, 0, len(names)), make([]int, 0, len(names))
+	repeats := findRepeats(names)
+	for i, name := range names {
+		if _, repeated := repeats[i]; !repeated && mayExist(c, name) {
+			items, at = append(items, storedItem(kind, string(name))), append(at, i)
+		}
+	}
+	if len(items) == 0 {
+		return found, checkType(c, key, kind)
+	}
+	for some := range slices.Chunk(items, coordinator.MaxOps) {
+		got, err := c.Read(coordinator.Look{Key: key, Items: some}, kind)
+		if err != nil {
+			return nil, err
+		}
+		for i, item := range withClientNames(got.Items) {
+			if found[at[i]] = item; isLongName(some[i].Name) { // its tail was not read
+				found[at[i]].Name = string(names[at[i]])
+			}
+		}
+		at = at[len(some):]
+	}
+	if len(repeats) == 0 {
+		return found, nil
+	}
+	size := 0
+	for i, first := range repeats {
+		found[i] = found[first]
+		size += len(found[i].Data)
+	}
+	return found, c.Reserve(size)
+}
+
+// findRepeats maps the position of each repeated name to the position of its first occurrence, so that a large item is
+// read once. It does not examine a short list, whose repeats cost little.
+func findRepeats(names [][]byte) map[int]int {
+	const short = 16
+	if len(names) <= short {
+		return nil
+	}
+	repeats, firsts := map[int]int{}, make(map[string]int, len(names))
+	for i, name := range names {
+		if first, seen := firsts[string(name)]; seen {
+			repeats[i] = first
+		} else {
+			firsts[string(name)] = i
+		}
+	}
+	return repeats
+}
+
+// checkType returns an error if other kinds alone stand under a key.
+func checkType(c *command.Call, key kv.Key, kind kv.ItemKind) error {
+	kinds, err := c.Store().Stands(c.Ctx, c.Options(), key)
+	if err == nil && len(kinds) > 0 && !slices.Contains(kinds, kind) {
+		err = proto.ErrWrongType
+	}
+	return err
+}
+
+// writeItemCount answers how many items of a kind stand under the key of the call.
+func writeItemCount(c *command.Call, kind kv.ItemKind) error {
+	n, err := c.Store().Count(c.Ctx, c.Options(), c.Key(1), kind)
+	if err == nil && n == 0 {
+		err = checkType(c, c.Key(1), kind)
+	}
+	c.WriteInt(int64(n))
+	return err
+}
+
+// itemOverhead is about what an item takes, apart from its name and value.
+const itemOverhead = 128
+
+// itemsMemory is about what items take: what was read, and the answer.
+func itemsMemory(items []coordinator.Shown) (size int) {
+	for i := range items {
+		size += itemOverhead + 2*(len(items[i].Name)+len(items[i].NameTail)+len(items[i].Data))
+	}
+	return size
+}
+
+// listItems returns the first items of a range: as many as its limit says, all if that is 0. It
+// reads them page by page. Large values may be left out.
+func listItems(c *command.Call, key kv.Key, r coordinator.Range, noValues bool) (all []coordinator.Shown, err error) {
+	most := r.Limit
+	for {
+		r.Limit = coordinator.MaxRange
+		if most > 0 {
+			r.Limit = min(r.Limit, most-len(all))
+		}
+		got, err := c.Read(coordinator.Look{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
+		if err != nil {
+			return nil, err
+		}
+		page := got.Pages[0]
+		if err := c.Reserve(itemsMemory(page.Items)); err != nil {
+			return nil, err
+		}
+		all = append(all, withClientNames(page.Items)...)
+		if r.From = page.Next; r.From == "" || len(all) == most {
+			break
+		}
+	}
+	if slices.ContainsFunc(all, func(i coordinator.Shown) bool { return isLongName(i.Name) }) { // see longnames.go
+		slices.SortFunc(all, func(a, b coordinator.Shown) int { return strings.Compare(a.Name, b.Name) })
+	}
+	return all, nil
+}
+
+// maxSampleSize bounds how many items are chosen at random with repetitions.
+const maxSampleSize = 1 << 20
+
+// sampleItems chooses items at random: see draw. Few of many are not chosen from the list of all.
+func sampleItems(c *command.Call, kind kv.ItemKind, n int64, noValues bool) ([]*coordinator.Shown, error) {
+	if n > -maxRemoteSample && n <= maxRemoteSample {
+		size, err := c.Store().Count(c.Ctx, c.Options(), c.Key(1), kind)
+		if err != nil {
+			return nil, err
+		}
+		if size > 10*maxRemoteSample {
+			items, err := sampleAtReplicas(c, kind, n)
+			return pointersTo(items), err
+		}
+	}
+	all, err := listItems(c, c.Key(1), coordinator.Range{Kind: kind}, noValues)
+	if err != nil {
+		return nil, err
+	}
+	items, err := sampleSlice(pointersTo(all), n)
+	if err == nil && n < 0 { // the answer may have one many times
+		size := 0
+		for i := range items {
+			size += len(items[i].Name) + len(items[i].Data)
+		}
+		err = c.Reserve(size)
+	}
+	return items, err
+}
+
+// pointersTo returns a pointer to each item. A million random draws take 8 MB as pointers, and over 100 MB as copies.
+func pointersTo(items []coordinator.Shown) []*coordinator.Shown {
+	pointers := make([]*coordinator.Shown, len(items))
+	for i := range items {
+		pointers[i] = &items[i]
+	}
+	return pointers
+}
+
+// writeSampleNames replies with the names of items that were chosen at random.
+func writeSampleNames(c *command.Call, items []*coordinator.Shown) {
+	for _, item := range items {
+		c.WriteText(item.Name)
+	}
+}
+
+// maxRemoteSample is how many items are picked one by one at most.
+const maxRemoteSample = 100
+
+// sampleAtReplicas has the owners choose items of a large collection, and looks them up. There are
+// fewer if it is emptied meanwhile.
+func sampleAtReplicas(c *command.Call, kind kv.ItemKind, n int64) (items []coordinator.Shown, err error) {
+	want, met := int(max(n, -n)), map[string]bool{}
+	for tries := 0; len(items) < want && tries < maxRemoteSample; tries++ {
+		ranges := make([]coordinator.Range, min(want-len(items), samplesPerRequest))
+		for i := range ranges {
+			ranges[i] = coordinator.Range{Kind: kind, Any: 1 + rand.Uint32N(math.MaxUint32), Limit: 1}
+		}
+		got, err := c.Read(coordinator.Look{Key: c.Key(1), Ranges: ranges, NoValues: true}, kind)
+		if err != nil {
+			return nil, err
+		}
+		var names [][]byte
+		for _, page := range got.Pages {
+			for _, item := range withClientNames(page.Items) {
+				if n < 0 || !met[item.Name] {
+					names, met[item.Name] = append(names, []byte(item.Name)), true
+				}
+			}
+		}
+		found, err := readItems(c, c.Key(1), kind, names...)
+		if err != nil {
+			return nil, err
+		}
+		items = append(items, slices.DeleteFunc(found, func(i coordinator.Shown) bool { return !i.There })...)
+	}
+	return items, nil
+}
+
+// samplesPerRequest is how many ranges are looked at together.
+const samplesPerRequest = 8
+
+// sampleSlice chooses items at random: so many different ones, or, if count is negative, as many
+// that may repeat.
+func sampleSlice[T any](all []T, count int64) ([]T, error) {
+	switch {
+	case count < -maxSampleSize:
+		return nil, proto.Errorf("value is out of range: at most %d at once", maxSampleSize)
+	case len(all) == 0:
+		return nil, nil
+	case count < 0:
+		drawn := make([]T, -count)
+		for i := range drawn {
+			drawn[i] = all[rand.IntN(len(all))]
+		}
+		return drawn, nil
+	}
+	n := int(min(count, int64(len(all))))
+	for i := range n {
+		j := i + rand.IntN(len(all)-i)
+		all[i], all[j] = all[j], all[i]
+	}
+	return all[:n], nil
+}
+
+// removeItems removes items, and returns how many were there.
+func removeItems(c *command.Call, key kv.Key, kind kv.ItemKind, names ...string) (int, error) {
+	ops := make([]coordinator.Op, 0, len(names))
+	for _, name := range names {
+		ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: storedItem(kind, name)})
+	}
+	done, err := c.Apply(key, ops...)
+	return countExisting(done), err
+}
+
+// removeNamedItems removes the items that the words from the third on name, and answers how many
+// were there.
+func removeNamedItems(c *command.Call, kind kv.ItemKind) error {
+	if done, err := c.ForwardIfLarge(1); done {
+		return err
+	}
+	var names []string
+	for _, name := range c.Args[2:] {
+		if mayExist(c, name) {
+			names = append(names, string(name))
+		}
+	}
+	slices.Sort(names)
+	gone, err := removeItems(c, c.Key(1), kind, slices.Compact(names)...)
+	if err != nil {
+		return err
+	}
+	c.WriteInt(int64(gone))
+	return nil
+}
+
+// scanItems answers a page of items, each by one or two values.
+func scanItems(c *command.Call, kind kv.ItemKind, values int, show func(coordinator.Shown)) error {
+	s, err := parseScanOptions(c, 3)
+	if err != nil {
+		return err
+	}
+	r := prefixRange(proto.LiteralPrefix(s.pattern))
+	r.Kind, r.Limit = kind, min(s.count, coordinator.MaxRange)
+	items, next, err := scanItemPage(c, r, values == 1)
+	if err != nil {
+		return err
+	}
+	if s.pattern != nil {
+		items = slices.DeleteFunc(items, func(i coordinator.Shown) bool { return !proto.Match(s.pattern, []byte(i.Name)) })
+	}
+	c.WriteArray(2)
+	c.WriteText(strconv.FormatUint(next, 10))
+	c.WriteArray(values * len(items))
+	for _, item := range items {
+		show(item)
+	}
+	return nil
+}
+
+// scanItemPage returns what a cursor, the third word, has next of a range, and the cursor for
+// what follows. Cursors are for clients: a script is shown all at once.
+func scanItemPage(c *command.Call, r coordinator.Range, noValues bool) (items []coordinator.Shown, next uint64, err error) {
+	key := c.Key(1)
+	of := key.Bucket + "\x00" + r.Kind.String() + "\x00" + key.Name
+	from, err := loadCursor(c, 2, of)
+	if err != nil {
+		return nil, 0, err
+	}
+	if c.InProcedure {
+		r.Limit = 0
+		items, err = listItems(c, key, r, noValues)
+		return items, 0, err
+	}
+	r.From = max(r.From, from)
+	got, err := c.Read(coordinator.Look{Key: key, Ranges: []coordinator.Range{r}, NoValues: noValues}, r.Kind)
+	if err == nil {
+		err = c.Reserve(itemsMemory(got.Pages[0].Items))
+	}
+	if err != nil {
+		return nil, 0, err
+	}
+	next, err = saveCursor(c, of, got.Pages[0].Next)
+	return withClientNames(got.Pages[0].Items), next, err
+}
+
+// prefixRange is the range of names that begin with a text.
+func prefixRange(prefix string) coordinator.Range {
+	prefix = prefix[:min(len(prefix), kv.MaxItemBytes)]
+	end := []byte(prefix)
+	for len(end) > 0 && end[len(end)-1] == 0xff {
+		end = end[:len(end)-1]
+	}
+	if len(end) > 0 {
+		end[len(end)-1]++
+	}
+	return coordinator.Range{From: prefix, To: string(end)}
+}
+
+// writeNames answers those of items.
+func writeNames(c *command.Call, items []coordinator.Shown) {
+	for i := range items {
+		c.WriteText(items[i].Name)
+	}
+}
+
+// countExisting returns how many of the items that were changed had been there.
+func countExisting(done []coordinator.OpDone) (was int) {
+	for _, d := range done {
+		if d.Was {
+			was++
+		}
+	}
+	return was
+}
+
+// opSet gathers operations. The last one on an item takes the place of those before:
+// an edit names each item once.
+type opSet struct {
+	ops   []coordinator.Op
+	index map[coordinator.Item]int
+}
+
+// newOpSet returns one with room for n operations.
+func newOpSet(n int) opSet { return opSet{ops: make([]coordinator.Op, 0, n)} }
+
+func (l *opSet) putOp(op coordinator.Op) {
+	if i, again := l.index[op.Item]; again {
+		l.ops[i] = op
+		return
+	}
+	if l.index == nil {
+		l.index = map[coordinator.Item]int{}
+	}
+	l.index[op.Item] = len(l.ops)
+	l.ops = append(l.ops, op)
+}

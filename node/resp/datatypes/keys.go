@@ -1,0 +1,154 @@
+package datatypes
+
+import (
+	"bytes"
+	"errors"
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+const (
+	ScansAllKeysNote = "The command reads all keys of the database."
+	noteMaxExpiry    = "Keys expire in the year 6429 at the latest."
+)
+
+var KeyCommands = []command.Spec{
+	{
+		Name: "dbsize", Arity: 1, Flags: command.Reads | command.ScansKeys, Run: handleDBSize,
+		Summary: "Counts the keys.", Differs: ScansAllKeysNote,
+	},
+	{
+		Name: "del", Syntax: "key [key ...]", Arity: -2, Flags: command.Writes, Keys: command.AllKeys, Run: handleDel,
+		Summary: "Deletes keys, with all that stands under them.",
+	},
+	{
+		Name: "exists", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads | command.Fast, Keys: command.AllKeys, Run: handleExists,
+		Summary: "Counts those of the keys that exist.",
+	},
+	expireCommand("expire", "seconds", "EX", "Lets a key end after some time."),
+	expireCommand("expireat", "unix-time-seconds", "EXAT", "Lets a key end at a time."),
+	{
+		Name: "expiretime", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: ttlHandler(1000, true),
+		Summary: "Returns when a key ends, in Unix seconds.", Differs: noteMaxExpiry,
+	},
+	{
+		Name: "keys", Syntax: "pattern", Arity: 2, Flags: command.Reads | command.ScansKeys, Run: handleKeys,
+		Summary: "Lists the keys that match a pattern.",
+	},
+	{
+		Name: "persist", Syntax: "key", Arity: 2, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
+		Run: handlePersist, Summary: "Takes the end of a key away.",
+	},
+	expireCommand("pexpire", "milliseconds", "PX", "Lets a key end after some time."),
+	expireCommand("pexpireat", "unix-time-milliseconds", "PXAT", "Lets a key end at a time."),
+	{
+		Name: "pexpiretime", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: ttlHandler(1, true),
+		Summary: "Returns when a key ends, in Unix milliseconds.", Differs: noteMaxExpiry,
+	},
+	{
+		Name: "pttl", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: ttlHandler(1, false),
+		Summary: "Returns how many milliseconds a key has left.",
+	},
+	{
+		Name: "randomkey", Arity: 1, Flags: command.Reads | command.ScansKeys, Run: handleRandomKey,
+		Summary: "Returns a key.", Differs: "Some keys are likelier than others.",
+	},
+	{
+		Name: "scan", Syntax: "cursor [MATCH pattern] [COUNT count] [TYPE type]", Arity: -2, Flags: command.Reads | command.ScansKeys,
+		Run: handleScan, Summary: "Lists the keys step by step.", Differs: "A cursor is valid at every node, for an hour.",
+	},
+	{
+		Name: "touch", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads | command.Fast, Keys: command.AllKeys, Run: handleExists,
+		Summary: "Counts those of the keys that exist.",
+	},
+	{
+		Name: "ttl", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: ttlHandler(1000, false),
+		Summary: "Returns how many seconds a key has left.",
+	},
+	{
+		Name: "type", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleType,
+		Summary: "Returns the type of a key.",
+		Differs: "A key can hold several types: each command sees its own, and TYPE names the first of string, hash, set, zset, list and stream.",
+	},
+	{
+		Name: "unlink", Syntax: "key [key ...]", Arity: -2, Flags: command.Writes, Keys: command.AllKeys, Run: handleDel,
+		Summary: "Deletes keys, with all that stands under them.",
+	},
+}
+
+func handleDel(c *command.Call) error {
+	removed, err := countKeysWhere(c, 1, (*command.Call).DeleteKey)
+	c.WriteInt(removed)
+	return err
+}
+
+func handleExists(c *command.Call) error {
+	there := make([]bool, len(c.Args)-1)
+	err := c.Parallel(len(there), func(one *command.Call, i int) error {
+		got, err := one.Query(coordinator.Look{Options: c.Options(), Key: c.Key(i + 1), Kinds: true, NoValues: true})
+		there[i] = got.Own.There || len(got.Kinds) > 0
+		return err
+	})
+	n := int64(0)
+	for _, yes := range there {
+		if yes {
+			n++
+		}
+	}
+	c.WriteInt(n)
+	return err
+}
+
+// typeNames are the names that TYPE gives to kinds, in its order.
+var typeNames = []struct {
+	kind kv.ItemKind
+	name string
+}{{0, "string"}, {kv.ItemHash, "hash"}, {kv.ItemSet, "set"}, {kv.ItemZSet, "zset"}, {kv.ItemList, "list"}, {kv.ItemStream, "stream"}}
+
+// typeName returns the name of the first kind that has holds of.
+func typeName(has func(kv.ItemKind) bool) string {
+	for _, t := range typeNames {
+		if has(t.kind) {
+			return t.name
+		}
+	}
+	return "none"
+}
+
+func handleType(c *command.Call) error {
+	kinds, err := c.Store().Stands(c.Ctx, c.Options(), c.Key(1))
+	c.WriteStatus(typeName(func(k kv.ItemKind) bool { return slices.Contains(kinds, k) }))
+	return err
+}
+
+// readKeyInfo reads all of a key but its values. there reports whether it exists.
+func readKeyInfo(c *command.Call, key kv.Key) (got coordinator.Looked, there bool, err error) {
+	got, err = c.Read(coordinator.Look{Key: key, NoValues: true}, 0)
+	if errors.Is(err, proto.ErrWrongType) {
+		err = nil
+	}
+	return got, got.Own.There || len(got.Kinds) > 0, err
+}
+
+// countKeysWhere calls do with the keys that the words from the first on name, each once, and
+// returns how often it said yes.
+func countKeysWhere(c *command.Call, first int, do func(*command.Call, kv.Key) (bool, error)) (yes int64, err error) {
+	names := slices.Clone(c.Args[first:])
+	slices.SortFunc(names, bytes.Compare)
+	names = slices.CompactFunc(names, bytes.Equal)
+	said := make([]bool, len(names))
+	err = c.Parallel(len(names), func(one *command.Call, i int) (err error) {
+		said[i], err = do(one, kv.Key{Bucket: c.Bucket(), Name: string(names[i])})
+		return err
+	})
+	for _, s := range said {
+		if s {
+			yes++
+		}
+	}
+	return yes, err
+}

@@ -1,0 +1,135 @@
+package datatypes
+
+import (
+	"slices"
+	"strings"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+)
+
+// The cluster lists items in the order of their stored names (see [kv.StoredName]). That is Redis' order, except within a
+// tie: long names that begin with the same 2 KiB and, in a listing by score, have the same score. This file restores
+// Redis' order. It reads the rest of a tie at either end of a selection, and sorts by full names.
+
+// isLongName reports whether a stored or a full name is, or stands for, a long name.
+func isLongName(name string) bool { return len(name) > kv.MaxItemBytes }
+
+// tieRange returns the range of the stored names that tie with a long name.
+func tieRange(name string) coordinator.Range {
+	prefix := name[:kv.MaxItemBytes]
+	return coordinator.Range{From: prefix + "\x00", To: prefix + strings.Repeat("\xff", kv.LongNameBytes-kv.MaxItemBytes+1)}
+}
+
+// mayExist reports whether an item can have the name. No long name exists while a member runs release 0.3, and such a
+// member would fail the request.
+func mayExist(c *command.Call, name []byte) bool {
+	return len(name) <= kv.MaxItemBytes || !c.HasOldMember()
+}
+
+// readTie returns the members that tie with m and follow it in the given direction.
+func readTie(c *command.Call, key kv.Key, m coordinator.Scored, reverse bool) (tied []coordinator.Scored, err error) {
+	if !isLongName(m.Name) {
+		return nil, nil
+	}
+	place := positionOf(m)
+	for next, err := range membersByScore(c, key, kv.Scores{From: place.Score, To: place.Score, Reverse: reverse, After: &place}, 1) {
+		if err != nil || !isLongName(next.Name) || next.Name[:kv.MaxItemBytes] != m.Name[:kv.MaxItemBytes] {
+			return tied, err
+		}
+		if err := c.Reserve(scoredBytes(next)); err != nil {
+			return nil, err
+		}
+		tied = append(tied, next)
+	}
+	return tied, nil
+}
+
+// inRedisOrder takes consecutive members in stored order, and returns those that have the same ranks in Redis, under the
+// names that clients gave them. skipped and cut say whether members before and behind them were left out.
+func inRedisOrder(c *command.Call, key kv.Key, q kv.Scores, found []coordinator.Scored, skipped, cut bool) ([]coordinator.Scored, error) {
+	if !slices.ContainsFunc(found, func(m coordinator.Scored) bool { return isLongName(m.Name) }) {
+		return withGivenNames(found), nil
+	}
+	var before, behind []coordinator.Scored
+	var err error
+	if skipped {
+		before, err = readTie(c, key, found[0], !q.Reverse)
+	}
+	if cut && err == nil {
+		behind, err = readTie(c, key, found[len(found)-1], q.Reverse)
+	}
+	if err != nil {
+		return nil, err
+	}
+	all := withGivenNames(slices.Concat(before, found, behind))
+	slices.SortFunc(all, func(a, b coordinator.Scored) int { return q.Order(positionOf(a), positionOf(b)) })
+	return all[len(before):][:len(found)], nil
+}
+
+// withGivenNames replaces the stored names of members by those that clients gave them.
+func withGivenNames(members []coordinator.Scored) []coordinator.Scored {
+	for i, m := range members {
+		members[i] = coordinator.Scored{Name: unescapeName(kv.FullName(m.Name, m.NameTail)), Score: m.Score}
+	}
+	return members
+}
+
+// rankCorrection returns by how much a member's rank in Redis exceeds its rank in stored order.
+func rankCorrection(c *command.Call, key kv.Key, name string, score float64, reverse bool) (int, error) {
+	if !isLongName(escapeName(name)) {
+		return 0, nil
+	}
+	m := coordinator.Scored{Name: kv.StoredName(escapeName(name)), Score: kv.NumberOf(score)}
+	before, err := readTie(c, key, m, !reverse)
+	if err != nil {
+		return 0, err
+	}
+	behind, err := readTie(c, key, m, reverse)
+	correction := -len(before)
+	for _, other := range withGivenNames(slices.Concat(before, behind)) {
+		if other.Name < name != reverse {
+			correction++
+		}
+	}
+	return correction, err
+}
+
+// listByName is [call.list] for a range whose bounds are full names.
+func listByName(c *command.Call, key kv.Key, r coordinator.Range) (items []coordinator.Shown, err error) {
+	stored := r
+	if isLongName(r.To) {
+		stored.To = tieRange(r.To).To
+	}
+	if isLongName(r.From) {
+		if items, err = listTie(c, key, r.Kind, r.From); err != nil {
+			return nil, err
+		}
+		stored.From = tieRange(r.From).To
+	}
+	var rest []coordinator.Shown
+	if stored.To == "" || stored.From < stored.To {
+		rest, err = listItems(c, key, stored, false)
+	}
+	if n := len(rest); n > 0 && n == r.Limit && isLongName(escapeName(rest[n-1].Name)) { // the limit may have cut a tie
+		last := escapeName(rest[n-1].Name)
+		first := tieRange(last).From
+		items = append(items, slices.DeleteFunc(rest, func(i coordinator.Shown) bool { return escapeName(i.Name) >= first })...)
+		rest, err = listTie(c, key, r.Kind, last)
+	}
+	items = append(items, rest...)
+	if isLongName(r.From) || isLongName(r.To) {
+		items = slices.DeleteFunc(items, func(i coordinator.Shown) bool {
+			return escapeName(i.Name) < r.From || r.To != "" && escapeName(i.Name) >= r.To
+		})
+	}
+	return items, err
+}
+
+// listTie returns all items that tie with a long name.
+func listTie(c *command.Call, key kv.Key, kind kv.ItemKind, name string) ([]coordinator.Shown, error) {
+	tie := tieRange(name)
+	tie.Kind = kind
+	return listItems(c, key, tie, false)
+}

@@ -1,0 +1,102 @@
+package datatypes
+
+import (
+	"math"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// incrHandler answers INCR and its kin.
+func incrHandler(sign int64, given bool) func(*command.Call) error {
+	return func(c *command.Call) error {
+		by := int64(1)
+		if given {
+			var err error
+			if by, err = c.Int(2); err != nil {
+				return err
+			}
+		}
+		return incrementAndReply(c, coordinator.Op{Amount: kv.Number{Whole: sign * by}, Whole: true}, proto.ErrNotInteger)
+	}
+}
+
+func handleIncrByFloat(c *command.Call) error {
+	by, err := c.FiniteFloat(2)
+	if err != nil {
+		return err
+	}
+	return incrementAndReply(c, coordinator.Op{Amount: kv.NumberOf(by)}, proto.ErrNotFloat)
+}
+
+// incrementAndReply adds to a number of the key, and answers the sum. otherwise is the error if it is none.
+func incrementAndReply(c *command.Call, op coordinator.Op, otherwise error) error {
+	n, err := incrementNumber(c, op)
+	if proto.HasCode(err, kv.CodeNotNumber) {
+		if !c.InProcedure {
+			return c.ForwardToHome(c.Key(1))
+		}
+		n, err = incrementText(c, op, otherwise)
+	}
+	switch {
+	case err != nil:
+		return err
+	case op.Whole:
+		c.WriteInt(n.Whole)
+	default:
+		c.WriteText(n.String())
+	}
+	return nil
+}
+
+// incrementNumber adds to what op names under the key of the call, and returns the sum.
+func incrementNumber(c *command.Call, op coordinator.Op) (kv.Number, error) {
+	if op.Amount.Check() != nil {
+		return kv.Number{}, proto.ErrOverflow
+	}
+	op.Verb = coordinator.VerbAdd
+	done, err := c.Apply(c.Key(1), op)
+	if err != nil {
+		return kv.Number{}, err
+	}
+	return done[0].Number, nil
+}
+
+// incrementText adds to a number in a form that only clients of Redis know, such as 07 or .5. It is
+// for an owner of the key.
+func incrementText(c *command.Call, op coordinator.Op, otherwise error) (kv.Number, error) {
+	look := coordinator.Look{Key: c.Key(1)}
+	if op.Item.Kind != 0 {
+		look.Items = []coordinator.Item{op.Item}
+	}
+	old, err := c.Read(look, op.Item.Kind)
+	if err != nil {
+		return kv.Number{}, err
+	}
+	text := old.Own.Data
+	if op.Item.Kind != 0 {
+		text = old.Items[0].Data
+	}
+	if op.Whole {
+		if _, err := proto.ParseInteger(text); err == nil {
+			otherwise = proto.ErrOverflow
+		}
+		return kv.Number{}, otherwise
+	}
+	f, err := proto.ParseFloat(text)
+	switch {
+	case err != nil:
+		return kv.Number{}, otherwise
+	case math.IsInf(f, 0):
+		return kv.Number{}, proto.ErrInfinite
+	}
+	plain := coordinator.Op{
+		Verb: coordinator.VerbSet, Item: op.Item, NameTail: op.NameTail, Value: []byte(kv.NumberOf(f).String()), Ends: old.Ends,
+	}
+	if _, err := c.Apply(c.Key(1), plain); err != nil {
+		return kv.Number{}, err
+	}
+	return incrementNumber(c, op)
+}

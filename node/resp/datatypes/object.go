@@ -1,0 +1,130 @@
+package datatypes
+
+import (
+	"slices"
+	"strconv"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+)
+
+// MemoryCommand is the table entry of MEMORY.
+var MemoryCommand = command.Spec{
+	Name: "memory", Arity: -2, Summary: "Is about memory.",
+	Subcommands: []command.Spec{
+		{
+			Name: "usage", Syntax: "key [SAMPLES count]", Arity: -3, Flags: command.Reads, Keys: command.KeySpec{First: 2, Last: 2, Step: 1},
+			Run: handleMemoryUsage, Summary: "Returns about how many bytes a key takes.",
+		},
+		command.HelpSubcommand(),
+	},
+}
+
+// ObjectCommand is the table entry of OBJECT.
+var ObjectCommand = command.Spec{
+	Name: "object", Arity: -2, Summary: "Is about how keys are stored.",
+	Subcommands: []command.Spec{
+		{
+			Name: "encoding", Syntax: "key", Arity: 3, Flags: command.Reads, Keys: command.KeySpec{First: 2, Last: 2, Step: 1},
+			Run: handleObjectEncoding, Summary: "Returns how a Redis would store the key.",
+		},
+		{
+			Name: "refcount", Syntax: "key", Arity: 3, Flags: command.Reads, Keys: command.KeySpec{First: 2, Last: 2, Step: 1},
+			Run: handleObjectRefCount, Summary: "Returns 1 if the key exists.",
+		},
+		command.HelpSubcommand(),
+	},
+}
+
+// recordOverhead is about what the cluster keeps of a value beside it, in bytes.
+const recordOverhead = 64
+
+func handleMemoryUsage(c *command.Call) error {
+	key := c.Key(2)
+	l := coordinator.Look{Options: c.Options(), Key: key, NoValues: true}
+	for _, t := range typeNames[1:] {
+		l.Ranges = append(l.Ranges, coordinator.Range{Kind: t.kind, Limit: minScanCount})
+	}
+	got, err := c.Store().Look(c.Ctx, l)
+	if err != nil {
+		return err
+	}
+	size, there := int64(recordOverhead+len(key.Name)), got.Own.There
+	if there {
+		value, err := c.Store().Look(c.Ctx, coordinator.Look{Options: c.Options(), Key: key})
+		if err != nil {
+			return err
+		}
+		size += int64(len(value.Own.Data))
+	}
+	for i, p := range got.Pages {
+		if len(p.Items) == 0 {
+			continue
+		}
+		there = true
+		items, err := c.Store().Count(c.Ctx, c.Options(), key, l.Ranges[i].Kind)
+		if err != nil {
+			return err
+		}
+		some := 0
+		for _, item := range p.Items {
+			some += recordOverhead + len(item.Name) + len(item.Data)
+		}
+		size += int64(some) * int64(items) / int64(len(p.Items))
+	}
+	if there {
+		c.WriteInt(size)
+	} else {
+		c.WriteNull()
+	}
+	return nil
+}
+
+func handleObjectEncoding(c *command.Call) error {
+	kinds, err := c.Store().Stands(c.Ctx, c.Options(), c.Key(2))
+	if err != nil {
+		return err
+	}
+	kind := typeName(func(k kv.ItemKind) bool { return slices.Contains(kinds, k) })
+	switch kind {
+	case "none":
+		c.WriteNull()
+		return nil
+	case "string":
+		got, err := c.Read(coordinator.Look{Key: c.Key(2)}, 0)
+		c.WriteText(stringEncoding(got.Own.Data))
+		return err
+	case "list":
+		c.WriteText("quicklist")
+	case "stream":
+		c.WriteText("stream")
+	default:
+		c.WriteText("listpack")
+	}
+	return nil
+}
+
+func handleObjectRefCount(c *command.Call) error {
+	kinds, err := c.Store().Stands(c.Ctx, c.Options(), c.Key(2))
+	if len(kinds) == 0 {
+		c.WriteNull()
+		return err
+	}
+	c.WriteInt(1)
+	return err
+}
+
+// maxEmbeddedLength is up to which length a Redis keeps a string with its key.
+const maxEmbeddedLength = 44
+
+func stringEncoding(value []byte) string {
+	n, err := strconv.ParseInt(string(value), 10, 64)
+	switch {
+	case err == nil && strconv.FormatInt(n, 10) == string(value):
+		return "int"
+	case len(value) <= maxEmbeddedLength:
+		return "embstr"
+	}
+	return "raw"
+}

@@ -1,0 +1,276 @@
+package datatypes
+
+import (
+	"math"
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+const noteReadsAllMembers = "The command reads all members."
+
+var SetCommands = []command.Spec{
+	{
+		Name: "sadd", Syntax: "key member [member ...]", Arity: -3, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: handleSAdd,
+		Summary: "Adds members, and returns how many are new.",
+	},
+	{
+		Name: "scard", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey,
+		Run:     func(c *command.Call) error { return writeItemCount(c, kv.ItemSet) },
+		Summary: "Returns how many members there are.",
+	},
+	{
+		Name: "sdiff", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys, Run: setCombineHandler(subtractSets),
+		Summary: "Returns the members of the first set that are in none of the others.",
+		Differs: noteReadsAllMembers,
+	},
+	{
+		Name: "sinter", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys, Run: setCombineHandler(intersectSets),
+		Summary: "Returns the members that are in all sets.", Differs: noteReadsAllMembers,
+	},
+	{
+		Name: "sintercard", Syntax: "numkeys key [key ...] [LIMIT limit]", Arity: -3, Flags: command.Reads, Keys: command.CountedKeys,
+		Run: handleSInterCard, Summary: "Returns how many members are in all sets.", Differs: noteReadsAllMembers,
+	},
+	{
+		Name: "sismember", Syntax: "key member", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleSIsMember,
+		Summary: "Returns whether there is a member.",
+	},
+	{
+		Name: "smembers", Syntax: "key", Arity: 2, Flags: command.Reads, Keys: command.OneKey, Run: handleSMembers,
+		Summary: "Returns all members.", Differs: notePaged,
+	},
+	{
+		Name: "smismember", Syntax: "key member [member ...]", Arity: -3, Flags: command.Reads | command.Fast, Keys: command.OneKey,
+		Run: handleSMIsMember, Summary: "Returns for each member whether it is there.",
+	},
+	{
+		Name: "spop", Syntax: "key [count]", Arity: -2, Flags: command.Writes | command.RunsAtHome, Keys: command.OneKey, Run: handleSPop,
+		Summary: "Removes members chosen at random, and returns them.", Differs: noteLinearTime,
+	},
+	{
+		Name: "srandmember", Syntax: "key [count]", Arity: -2, Flags: command.Reads, Keys: command.OneKey, Run: handleSRandMember,
+		Summary: "Returns members chosen at random.", Differs: noteLinearTime,
+	},
+	{
+		Name: "srem", Syntax: "key member [member ...]", Arity: -3, Flags: command.Writes | command.Fast, Keys: command.OneKey,
+		Run:     func(c *command.Call) error { return removeNamedItems(c, kv.ItemSet) },
+		Summary: "Removes members, and returns how many there were.",
+	},
+	{
+		Name: "sscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads, Keys: command.OneKey,
+		Run: handleSScan, Summary: "Returns some members, and a cursor for the next.",
+	},
+	{
+		Name: "sunion", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads, Keys: command.AllKeys, Run: setCombineHandler(uniteSets),
+		Summary: "Returns the members that are in any set.", Differs: noteReadsAllMembers,
+	},
+}
+
+func handleSAdd(c *command.Call) error {
+	if done, err := c.ForwardIfLarge(1); done {
+		return err
+	}
+	add := newOpSet(len(c.Args) - 2)
+	for i := 2; i < len(c.Args); i++ {
+		add.putOp(addMemberOp(c.Text(i)))
+	}
+	done, err := c.Apply(c.Key(1), add.ops...)
+	c.WriteInt(int64(len(done) - countExisting(done)))
+	return err
+}
+
+func handleSIsMember(c *command.Call) error {
+	found, err := readItems(c, c.Key(1), kv.ItemSet, c.Args[2])
+	if err != nil {
+		return err
+	}
+	c.WriteBool(found[0].There)
+	return nil
+}
+
+func handleSMIsMember(c *command.Call) error {
+	found, err := readItems(c, c.Key(1), kv.ItemSet, c.Args[2:]...)
+	if err != nil {
+		return err
+	}
+	c.WriteArray(len(found))
+	for _, m := range found {
+		c.WriteBool(m.There)
+	}
+	return nil
+}
+
+func handleSMembers(c *command.Call) error {
+	members, err := listItems(c, c.Key(1), coordinator.Range{Kind: kv.ItemSet}, true)
+	if err != nil {
+		return err
+	}
+	c.WriteSet(len(members))
+	writeNames(c, members)
+	return nil
+}
+
+func handleSScan(c *command.Call) error {
+	return scanItems(c, kv.ItemSet, 1, func(m coordinator.Shown) { c.WriteText(m.Name) })
+}
+
+func handleSRandMember(c *command.Call) error {
+	if len(c.Args) > 3 {
+		return proto.ErrSyntax
+	}
+	n, single, err := c.ParseCount()
+	if err != nil {
+		return err
+	}
+	members, err := sampleItems(c, kv.ItemSet, n, true)
+	switch {
+	case err != nil:
+		return err
+	case !single:
+		c.WriteArray(len(members))
+		writeSampleNames(c, members)
+	case len(members) == 0:
+		c.WriteNull()
+	default:
+		c.WriteText(members[0].Name)
+	}
+	return nil
+}
+
+func handleSPop(c *command.Call) error {
+	n, single, err := c.ParsePopCount()
+	if err != nil {
+		return err
+	}
+	members, err := sampleItems(c, kv.ItemSet, n, true)
+	if err != nil {
+		return err
+	}
+	names := make([]string, len(members))
+	for i, m := range members {
+		names[i] = m.Name
+	}
+	if _, err := removeItems(c, c.Key(1), kv.ItemSet, names...); err != nil {
+		return err
+	}
+	switch {
+	case !single:
+		c.WriteSet(len(names))
+		writeSampleNames(c, members)
+	case len(names) == 0:
+		c.WriteNull()
+	default:
+		c.WriteText(names[0])
+	}
+	return nil
+}
+
+// readSets returns the names in sets, each set in bytewise order.
+func readSets(c *command.Call, names [][]byte) ([][]string, error) {
+	sets := make([][]string, len(names))
+	for i, name := range names {
+		all, err := listItems(c, kv.Key{Bucket: c.Bucket(), Name: string(name)}, coordinator.Range{Kind: kv.ItemSet}, true)
+		if err != nil {
+			return nil, err
+		}
+		for _, m := range all {
+			sets[i] = append(sets[i], m.Name)
+		}
+	}
+	return sets, nil
+}
+
+// setCombineHandler answers what is made of the sets that the words name.
+func setCombineHandler(combine func([][]string) []string) func(*command.Call) error {
+	return func(c *command.Call) error {
+		sets, err := readSets(c, c.Args[1:])
+		if err != nil {
+			return err
+		}
+		all := combine(sets)
+		c.WriteSet(len(all))
+		for _, name := range all {
+			c.WriteText(name)
+		}
+		return nil
+	}
+}
+
+func uniteSets(sets [][]string) []string {
+	all := slices.Concat(sets...)
+	slices.Sort(all)
+	return slices.Compact(all)
+}
+
+// intersectSets returns the members that are in all sets. A member costs one search more than there are sets that have it.
+func intersectSets(sets [][]string) []string {
+	return slices.DeleteFunc(sets[0], func(name string) bool {
+		return slices.ContainsFunc(sets[1:], func(other []string) bool {
+			_, there := slices.BinarySearch(other, name)
+			return !there
+		})
+	})
+}
+
+// subtractSets returns the members of the first set that are in no other. It searches one merged set, because a member
+// that stays would otherwise cost a search in every set.
+func subtractSets(sets [][]string) []string {
+	others := uniteSets(sets[1:])
+	return slices.DeleteFunc(sets[0], func(name string) bool {
+		_, there := slices.BinarySearch(others, name)
+		return there
+	})
+}
+
+// parseCountedKeys returns the words that are keys, of which the i-th one says the number, and where
+// the rest begins.
+func parseCountedKeys(c *command.Call, i int) (names [][]byte, rest int, err error) {
+	n, err := c.Int(i)
+	if err != nil || n < 1 {
+		return nil, 0, proto.Errorf("numkeys should be greater than 0")
+	}
+	if n > int64(len(c.Args)-i-1) {
+		return nil, 0, proto.Errorf("Number of keys can't be greater than number of args")
+	}
+	rest = i + 1 + int(n)
+	return c.Args[i+1 : rest], rest, nil
+}
+
+func handleSInterCard(c *command.Call) error {
+	names, rest, err := parseCountedKeys(c, 1)
+	if err != nil {
+		return err
+	}
+	limit, err := parseCardLimit(c, rest)
+	if err != nil {
+		return err
+	}
+	sets, err := readSets(c, names)
+	if err != nil {
+		return err
+	}
+	c.WriteInt(min(int64(len(intersectSets(sets))), limit))
+	return nil
+}
+
+// parseCardLimit reads LIMIT, which may be the last option, of a command that counts.
+func parseCardLimit(c *command.Call, i int) (int64, error) {
+	if i == len(c.Args) {
+		return math.MaxInt64, nil
+	}
+	if !c.IsOption(i, "LIMIT") || i+2 != len(c.Args) {
+		return 0, proto.ErrSyntax
+	}
+	n, err := c.Int(i + 1)
+	if err != nil || n < 0 {
+		return 0, proto.Errorf("LIMIT can't be negative")
+	}
+	if n == 0 {
+		n = math.MaxInt64
+	}
+	return n, nil
+}

@@ -1,0 +1,413 @@
+package datatypes
+
+import (
+	"errors"
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+const (
+	setSyntax   = "key value [NX | XX] [GET] [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | KEEPTTL]"
+	getexSyntax = "key [EX seconds | PX milliseconds | EXAT unix-time-seconds | PXAT unix-time-milliseconds | PERSIST]"
+)
+
+var StringCommands = []command.Spec{
+	{
+		Name: "append", Syntax: "key value", Arity: 3, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
+		Run: handleAppend, Summary: "Appends to the value of a key, and returns its length.",
+	},
+	{
+		Name: "decr", Syntax: "key", Arity: 2, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: incrHandler(-1, false),
+		Summary: "Subtracts 1 from the number of a key.",
+	},
+	{
+		Name: "decrby", Syntax: "key decrement", Arity: 3, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: incrHandler(-1, true),
+		Summary: "Subtracts from the number of a key.",
+	},
+	{
+		Name: "get", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleGet,
+		Summary: "Returns the value of a key.",
+	},
+	{
+		Name: "getdel", Syntax: "key", Arity: 2, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
+		Run: handleGetDel, Summary: "Returns the value of a key, and deletes it.",
+	},
+	{
+		Name: "getex", Syntax: getexSyntax, Arity: -2, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: handleGetEx,
+		Summary: "Returns the value of a key, and says when it ends.",
+	},
+	{
+		Name: "getrange", Syntax: "key start end", Arity: 4, Flags: command.Reads, Keys: command.OneKey, Run: handleGetRange,
+		Summary: "Returns a part of the value of a key.",
+	},
+	{
+		Name: "getset", Syntax: "key value", Arity: 3, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
+		Run: handleGetSet, Summary: "Sets the value of a key, and returns the one before.",
+	},
+	{
+		Name: "incr", Syntax: "key", Arity: 2, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: incrHandler(1, false),
+		Summary: "Adds 1 to the number of a key.",
+		Differs: noteIntegerRange,
+	},
+	{
+		Name: "incrby", Syntax: "key increment", Arity: 3, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: incrHandler(1, true),
+		Summary: "Adds to the number of a key.",
+	},
+	{
+		Name: "incrbyfloat", Syntax: "key increment", Arity: 3, Flags: command.Writes | command.Fast, Keys: command.OneKey,
+		Run: handleIncrByFloat, Summary: "Adds to the number of a key, which may have a fraction.", Differs: noteFloats,
+	},
+	{
+		Name: "mget", Syntax: "key [key ...]", Arity: -2, Flags: command.Reads | command.Fast, Keys: command.AllKeys, Run: handleMGet,
+		Summary: "Returns the values of keys.",
+	},
+	{
+		Name: "mset", Syntax: "key value [key value ...]", Arity: -3, Flags: command.Writes, Keys: command.KeySpec{First: 1, Last: -1, Step: 2},
+		Run: handleMSet, Summary: "Sets the values of keys.", Differs: "Keys of several groups are set separately.",
+	},
+	{
+		Name: "psetex", Syntax: "key milliseconds value", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: setexHandler("PX"),
+		Summary: "Sets the value of a key for some time.",
+	},
+	{
+		Name: "set", Syntax: setSyntax, Arity: -3, Flags: command.Writes, Keys: command.OneKey, Run: handleSet,
+		Summary: "Sets the value of a key, whatever it held.",
+	},
+	{
+		Name: "setex", Syntax: "key seconds value", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: setexHandler("EX"),
+		Summary: "Sets the value of a key for some time.",
+	},
+	{
+		Name: "setnx", Syntax: "key value", Arity: 3, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
+		Run: handleSetNX, Summary: "Sets the value of a key that does not exist.",
+	},
+	{
+		Name: "setrange", Syntax: "key offset value", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: handleSetRange,
+		Summary: "Overwrites a part of the value of a key, and returns its length.",
+	},
+	{
+		Name: "strlen", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleStrLen,
+		Summary: "Returns the length of the value of a key.",
+	},
+	{
+		Name: "substr", Syntax: "key start end", Arity: 4, Flags: command.Reads, Keys: command.OneKey, Run: handleGetRange,
+		Summary: "Returns a part of the value of a key.",
+	},
+}
+
+func handleGet(c *command.Call) error {
+	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	if err != nil {
+		return err
+	}
+	writeEntry(c, got.Own)
+	return nil
+}
+
+// writeEntry answers a value, or that there is none.
+func writeEntry(c *command.Call, s coordinator.Shown) {
+	if !s.There {
+		c.WriteNull()
+		return
+	}
+	c.WriteBulk(s.Data)
+}
+
+// setOptions is what SET is asked.
+type setOptions struct {
+	absent, present bool // write only if the key is, or has anything
+	get             bool // answer what was there
+	keepTTL         bool // the key ends as it did
+	expiry          int64
+}
+
+func handleSet(c *command.Call) error {
+	s, err := parseSetOptions(c)
+	if err != nil {
+		return err
+	}
+	if (s.absent || s.present || s.get || s.keepTTL) && !c.InProcedure {
+		return c.ForwardToHome(c.Key(1))
+	}
+	old, err := readOldValue(c, &s)
+	if err != nil {
+		return err
+	}
+	written := !s.present || old.Own.There || len(old.Kinds) > 0
+	if written {
+		op := coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(2), Ends: s.expiry, Exclusive: s.absent}
+		if written, err = c.ReplaceValue(c.Key(1), op); err != nil {
+			return err
+		}
+	}
+	switch {
+	case s.get:
+		writeEntry(c, old.Own)
+	case written:
+		c.WriteOK()
+	default:
+		c.WriteNull()
+	}
+	return nil
+}
+
+// readOldValue reads what the key holds, if SET must know it.
+func readOldValue(c *command.Call, s *setOptions) (old coordinator.Looked, err error) {
+	if !s.present && !s.get && !s.keepTTL {
+		return old, nil
+	}
+	old, err = c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	if s.keepTTL {
+		s.expiry = old.Ends
+	}
+	if !s.get && errors.Is(err, proto.ErrWrongType) {
+		err = nil
+	}
+	return old, err
+}
+
+func parseSetOptions(c *command.Call) (s setOptions, err error) {
+	for i := 3; i < len(c.Args); i++ {
+		unit, timed := parseTimeUnit(c, i)
+		switch {
+		case c.IsOption(i, "NX") && !s.present:
+			s.absent = true
+		case c.IsOption(i, "XX") && !s.absent:
+			s.present = true
+		case c.IsOption(i, "GET"):
+			s.get = true
+		case c.IsOption(i, "KEEPTTL") && s.expiry == 0:
+			s.keepTTL = true
+		case timed && s.expiry == 0 && !s.keepTTL && i+1 < len(c.Args):
+			i++
+			if s.expiry, err = parseExpiry(c, i, unit); err != nil {
+				return s, err
+			}
+		default:
+			return s, proto.ErrSyntax
+		}
+	}
+	return s, nil
+}
+
+// setexHandler answers SETEX and PSETEX.
+func setexHandler(unit string) func(*command.Call) error {
+	return func(c *command.Call) error {
+		ends, err := parseExpiry(c, 2, timeUnits[unit])
+		if err != nil {
+			return err
+		}
+		_, err = c.ReplaceValue(c.Key(1), coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(3), Ends: ends})
+		c.WriteOK()
+		return err
+	}
+}
+
+func handleSetNX(c *command.Call) error {
+	written, err := c.ReplaceValue(c.Key(1), coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(2), Exclusive: true})
+	c.WriteBool(written)
+	return err
+}
+
+func handleGetSet(c *command.Call) error {
+	return swapValue(c, coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(2)})
+}
+
+func handleGetDel(c *command.Call) error {
+	return swapValue(c, coordinator.Op{Verb: coordinator.VerbRemove})
+}
+
+// swapValue answers the value of a key, and does what op says in its place.
+func swapValue(c *command.Call, op coordinator.Op) error {
+	old, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	if err == nil && (old.Own.There || op.Verb == coordinator.VerbSet) {
+		_, err = c.ApplyStep(c.Key(1), coordinator.PremiseKind, op)
+	}
+	writeEntry(c, old.Own)
+	return err
+}
+
+func handleGetEx(c *command.Call) error {
+	var ends int64
+	if len(c.Args) > 2 && !c.IsOption(2, "PERSIST") {
+		unit, timed := parseTimeUnit(c, 2)
+		if !timed || len(c.Args) != 4 {
+			return proto.ErrSyntax
+		}
+		var err error
+		if ends, err = parseExpiry(c, 3, unit); err != nil {
+			return err
+		}
+	} else if len(c.Args) > 3 {
+		return proto.ErrSyntax
+	}
+	if len(c.Args) > 2 && !c.InProcedure {
+		return c.ForwardToHome(c.Key(1))
+	}
+	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	if err != nil {
+		return err
+	}
+	if got.Own.There && len(c.Args) > 2 {
+		if _, err := setExpiry(c, c.Key(1), ends); err != nil {
+			return err
+		}
+	}
+	writeEntry(c, got.Own)
+	return nil
+}
+
+// handleMGet is MGET. It reads large values last, so that a reply that does not fit is refused before they are read.
+func handleMGet(c *command.Call) error {
+	values := make([]optionalValue, len(c.Args)-1)
+	read := func(one *command.Call, i int, held *command.Reservation) error {
+		got, err := one.ReadReserving(coordinator.Look{Key: c.Key(i + 1)}, 0, held)
+		values[i] = optionalValue{data: got.Own.Data, exists: got.Own.There}
+		if err == nil || errors.Is(err, proto.ErrWrongType) {
+			return nil
+		}
+		if size, large := errors.AsType[command.LargeValueError](err); large {
+			values[i].reserved = int(size)
+			return c.Reserve(int(size))
+		}
+		return err
+	}
+	// At the home of a group, values are loaded whole in any case.
+	err := c.Parallel(len(values), func(one *command.Call, i int) error {
+		return read(one, i, &command.Reservation{Session: c.Session, SmallOnly: !c.InProcedure})
+	})
+	var large []int
+	for i, v := range values {
+		if v.reserved > 0 {
+			large = append(large, i)
+		}
+	}
+	if err == nil && len(large) > 0 {
+		err = c.Parallel(len(large), func(one *command.Call, i int) error {
+			return read(one, large[i], &command.Reservation{Session: c.Session, Bytes: values[large[i]].reserved})
+		})
+	}
+	if err != nil {
+		return err
+	}
+	writeOptionalValues(c.Reply, values)
+	return nil
+}
+
+// optionalValue is the result of MGET for one key.
+type optionalValue struct {
+	data     []byte
+	exists   bool
+	reserved int // bytes, for a large value that is not read yet
+}
+
+// writeOptionalValues replies with an array of values. It grows the buffer once, because the reply may be large.
+func writeOptionalValues(r *proto.Reply, values []optionalValue) {
+	const framing = len("$16777216\r\n\r\n")
+	size := framing
+	for _, v := range values {
+		size += framing + len(v.data)
+	}
+	r.Buf = slices.Grow(r.Buf, size)
+	r.WriteArray(len(values))
+	for _, v := range values {
+		if v.exists {
+			r.WriteBulk(v.data)
+		} else {
+			r.WriteNull()
+		}
+	}
+}
+
+func handleMSet(c *command.Call) error {
+	if len(c.Args)%2 == 0 {
+		return proto.WrongArity("mset")
+	}
+	last := map[string]int{} // of several values for a key the last one counts
+	for i := 1; i < len(c.Args); i += 2 {
+		last[c.Text(i)] = i
+	}
+	places := make([]int, 0, len(last))
+	for _, i := range last {
+		places = append(places, i)
+	}
+	slices.Sort(places)
+	err := c.Parallel(len(places), func(one *command.Call, i int) error {
+		_, err := one.ReplaceValue(c.Key(places[i]), coordinator.Op{Verb: coordinator.VerbSet, Value: c.CopyArg(places[i] + 1)})
+		return err
+	})
+	c.WriteOK()
+	return err
+}
+
+func handleAppend(c *command.Call) error {
+	more := c.Args[2]
+	value, err := c.UpdateValue(c.Key(1), func(old []byte) ([]byte, error) {
+		return append(append([]byte{}, old...), more...), checkValueSize(c, int64(len(old)), len(more))
+	})
+	c.WriteInt(int64(len(value)))
+	return err
+}
+
+func handleSetRange(c *command.Call) error {
+	offset, err := c.Int(2)
+	if err != nil {
+		return err
+	}
+	if offset < 0 {
+		return proto.Errorf("offset is out of range")
+	}
+	part := c.Args[3]
+	if err := checkValueSize(c, offset, len(part)); err != nil {
+		return err
+	}
+	if !c.InProcedure {
+		return c.ForwardToHome(c.Key(1))
+	}
+	value, err := c.UpdateValue(c.Key(1), func(old []byte) ([]byte, error) {
+		if len(part) == 0 {
+			return old, nil
+		}
+		next := make([]byte, max(int(offset)+len(part), len(old)))
+		copy(next, old)
+		copy(next[offset:], part)
+		return next, nil
+	})
+	c.WriteInt(int64(len(value)))
+	return err
+}
+
+// checkValueSize refuses a value that would be too long, unless nothing is added to it.
+func checkValueSize(c *command.Call, before int64, added int) error {
+	if added == 0 || before <= int64(c.Env.MaxValue-added) {
+		return nil
+	}
+	return proto.Errorf("string exceeds maximum allowed size: max-value is %d bytes", c.Env.MaxValue)
+}
+
+func handleGetRange(c *command.Call) error {
+	from, err := c.Int(2)
+	if err != nil {
+		return err
+	}
+	to, err := c.Int(3)
+	if err != nil {
+		return err
+	}
+	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	if err != nil {
+		return err
+	}
+	first, end := proto.ResolveRange(from, to, len(got.Own.Data))
+	c.WriteBulk(got.Own.Data[first:end])
+	return nil
+}
+
+func handleStrLen(c *command.Call) error {
+	got, err := c.Read(coordinator.Look{Key: c.Key(1)}, 0)
+	c.WriteInt(int64(len(got.Own.Data)))
+	return err
+}

@@ -1,0 +1,210 @@
+package datatypes
+
+import (
+	"cmp"
+	"errors"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// This file answers what is made of several sorted sets. Members of sets take part, too, with
+// a score of 1.
+
+// combineArgs is what ZUNION and its like are asked.
+type combineArgs struct {
+	keys        [][]byte
+	weights     []float64
+	combine     func(a, b float64) float64
+	withScores  bool
+	destination *kv.Key // which takes the answer; nil: the client does
+}
+
+// parseCombineArgs reads the words. Only where scores are combined may the words say how.
+func parseCombineArgs(c *command.Call, scores bool) (a combineArgs, err error) {
+	i, err := parseCombineKeys(c, &a)
+	if err != nil {
+		return a, err
+	}
+	a.combine = sumScores
+	for ; i < len(c.Args); i++ {
+		switch {
+		case a.destination == nil && c.IsOption(i, "WITHSCORES"):
+			a.withScores = true
+		case scores && c.IsOption(i, "AGGREGATE") && i+1 < len(c.Args):
+			i++
+			if a.combine = aggregates[command.Lower(c.Args[i])]; a.combine == nil {
+				return a, proto.ErrSyntax
+			}
+		case scores && c.IsOption(i, "WEIGHTS") && i+len(a.keys) < len(c.Args):
+			for range a.keys {
+				i++
+				w, err := c.Float(i)
+				if err != nil {
+					return a, proto.Errorf("weight value is not a float")
+				}
+				a.weights = append(a.weights, w)
+			}
+		default:
+			return a, proto.ErrSyntax
+		}
+	}
+	return a, nil
+}
+
+// parseCombineKeys reads which sets are combined, and where the answer goes. It returns where the options begin.
+func parseCombineKeys(c *command.Call, a *combineArgs) (rest int, err error) {
+	count := 1
+	if strings.HasSuffix(command.Lower(c.Args[0]), "store") {
+		into := c.Key(1)
+		a.destination, count = &into, 2
+	}
+	a.keys, rest, err = parseCountedKeys(c, count)
+	return rest, err
+}
+
+var aggregates = map[string]func(a, b float64) float64{"sum": sumScores, "min": math.Min, "max": math.Max}
+
+// readScores returns the members of a sorted set or a set, with their scores.
+func readScores(c *command.Call, name []byte) (map[string]float64, error) {
+	key := kv.Key{Bucket: c.Bucket(), Name: string(name)}
+	members, err := listItems(c, key, coordinator.Range{Kind: kv.ItemZSet}, false)
+	score := scoreOf
+	if errors.Is(err, proto.ErrWrongType) {
+		members, err = listItems(c, key, coordinator.Range{Kind: kv.ItemSet}, true)
+		score = func(coordinator.Shown) float64 { return 1 }
+	}
+	scores := make(map[string]float64, len(members))
+	for _, m := range members {
+		scores[m.Name] = score(m)
+	}
+	return scores, err
+}
+
+// readWeightedSets returns the scores of each set, times its weight.
+func readWeightedSets(c *command.Call, a *combineArgs) ([]map[string]float64, error) {
+	sets := make([]map[string]float64, len(a.keys))
+	for i, name := range a.keys {
+		var err error
+		if sets[i], err = readScores(c, name); err != nil {
+			return nil, err
+		}
+		for m := range sets[i] {
+			if a.weights != nil {
+				sets[i][m] = zeroIfNaN(sets[i][m] * a.weights[i])
+			}
+		}
+	}
+	return sets, nil
+}
+
+func handleZUnion(c *command.Call) error { return combineSortedSets(c, true, uniteScores) }
+
+func handleZInter(c *command.Call) error { return combineSortedSets(c, true, intersectScores) }
+
+func handleZDiff(c *command.Call) error { return combineSortedSets(c, false, subtractScores) }
+
+// scoreMerger merges a sorted set into the result so far, which it may change. Its cost depends only on the size of other.
+type scoreMerger func(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64
+
+func uniteScores(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64 {
+	for m, score := range other {
+		if was, there := result[m]; there {
+			score = combine(was, score)
+		}
+		result[m] = score
+	}
+	return result
+}
+
+func intersectScores(result, other map[string]float64, combine func(a, b float64) float64) map[string]float64 {
+	both := map[string]float64{}
+	for m, score := range other {
+		if was, there := result[m]; there {
+			both[m] = combine(was, score)
+		}
+	}
+	return both
+}
+
+func subtractScores(result, other map[string]float64, _ func(a, b float64) float64) map[string]float64 {
+	for m := range other {
+		delete(result, m)
+	}
+	return result
+}
+
+func hasMember(set map[string]float64, member string) bool {
+	_, there := set[member]
+	return there
+}
+
+// combineSortedSets answers the first set, into which all others are taken one after the other. The
+// command may store that in place of a key.
+func combineSortedSets(c *command.Call, scores bool, merge scoreMerger) error {
+	a, err := parseCombineArgs(c, scores)
+	if err != nil {
+		return err
+	}
+	sets, err := readWeightedSets(c, &a)
+	if err != nil {
+		return err
+	}
+	for _, other := range sets[1:] {
+		sets[0] = merge(sets[0], other, a.combine)
+	}
+	if a.destination != nil {
+		return storeScores(c, *a.destination, sets[0])
+	}
+	members := slices.SortedFunc(maps.Keys(sets[0]), func(m, n string) int {
+		return cmp.Or(cmp.Compare(sets[0][m], sets[0][n]), cmp.Compare(m, n))
+	})
+	if a.withScores {
+		c.WritePairs(len(members), func(i int) {
+			c.WriteText(members[i])
+			c.WriteDouble(sets[0][members[i]])
+		})
+		return nil
+	}
+	c.WriteTexts(members)
+	return nil
+}
+
+func handleZInterCard(c *command.Call) error {
+	names, rest, err := parseCountedKeys(c, 1)
+	if err != nil {
+		return err
+	}
+	limit, err := parseCardLimit(c, rest)
+	if err != nil {
+		return err
+	}
+	sets, err := readWeightedSets(c, &combineArgs{keys: names})
+	if err != nil {
+		return err
+	}
+	n := int64(0)
+	for m := range sets[0] {
+		if !slices.ContainsFunc(sets[1:], func(other map[string]float64) bool { return !hasMember(other, m) }) {
+			n++
+		}
+	}
+	c.WriteInt(min(n, limit))
+	return nil
+}
+
+// sumScores adds scores. Opposite infinite ones make 0, as with a Redis.
+func sumScores(a, b float64) float64 { return zeroIfNaN(a + b) }
+
+func zeroIfNaN(f float64) float64 {
+	if math.IsNaN(f) {
+		return 0
+	}
+	return f
+}

@@ -1,0 +1,430 @@
+package datatypes
+
+import (
+	"iter"
+	"math"
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// This file reads which members of a sorted set are meant: by rank, by score or by name.
+
+// selection says which members are meant.
+type selection struct {
+	by      rangeKind
+	reverse bool // the highest comes first
+
+	first, last int64 // ranks
+	scores      kv.Scores
+	names       coordinator.Range
+	empty       bool // no name can be in the range
+
+	withScores    bool
+	limited       bool
+	offset, limit int64 // of what is in the range; most < 0: all
+}
+
+// rangeKind is that in which members are counted.
+type rangeKind uint8
+
+const (
+	byRank rangeKind = iota
+	byScore
+	byName
+)
+
+// parseSelection completes s by what the words from the third on say.
+func parseSelection(c *command.Call, s selection) (selection, error) {
+	s.limit = -1
+	if err := parseSelectionOptions(c, &s); err != nil {
+		return s, err
+	}
+	low, high := 2, 3
+	if s.reverse && s.by != byRank {
+		low, high = 3, 2
+	}
+	var err error
+	switch s.by {
+	case byRank:
+		if s.first, err = c.Int(2); err == nil {
+			s.last, err = c.Int(3)
+		}
+	case byScore:
+		s.scores.Reverse = s.reverse
+		if s.scores.From, err = parseScoreBound(c.Args[low], math.Inf(1)); err == nil {
+			s.scores.To, err = parseScoreBound(c.Args[high], math.Inf(-1))
+		}
+	case byName:
+		s.names, s.empty, err = parseNameBounds(c.Args[low], c.Args[high])
+	}
+	return s, err
+}
+
+// parseSelectionOptions reads what stands behind the range. Only ZRANGE says there what it goes
+// by.
+func parseSelectionOptions(c *command.Call, s *selection) error {
+	var scores, names bool
+	options, limits := map[string]*bool{"withscores": &s.withScores}, s.by != byRank
+	if command.Lower(c.Args[0]) == "zrange" {
+		options["byscore"], options["bylex"], options["rev"], limits = &scores, &names, &s.reverse, true
+	} else if s.by == byName {
+		options = nil
+	}
+	for i := 4; i < len(c.Args); i++ {
+		if option := options[command.Lower(c.Args[i])]; option != nil {
+			*option = true
+			continue
+		}
+		if !limits || !c.IsOption(i, "LIMIT") || i+2 >= len(c.Args) {
+			return proto.ErrSyntax
+		}
+		if err := parseLimitOption(c, s, i+1); err != nil {
+			return err
+		}
+		i += 2
+	}
+	switch {
+	case scores && names:
+		return proto.ErrSyntax
+	case scores:
+		s.by = byScore
+	case names:
+		s.by = byName
+	}
+	return s.checkOptions()
+}
+
+func parseLimitOption(c *command.Call, s *selection, i int) (err error) {
+	s.limited = true
+	if s.offset, err = c.Int(i); err == nil {
+		s.limit, err = c.Int(i + 1)
+	}
+	return err
+}
+
+func (s *selection) checkOptions() error {
+	switch {
+	case s.limited && s.by == byRank:
+		return proto.Errorf("syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX")
+	case s.withScores && s.by == byName:
+		return proto.Errorf("syntax error, WITHSCORES not supported in combination with BYLEX")
+	}
+	return nil
+}
+
+// parseScoreBound reads an end of a range of scores. One that is excluded gives way to its
+// neighbour inward.
+func parseScoreBound(word []byte, inward float64) (float64, error) {
+	excluded := len(word) > 0 && word[0] == '('
+	if excluded {
+		word = word[1:]
+	}
+	f, err := proto.ParseFloat(word)
+	if err != nil {
+		return 0, proto.Errorf("min or max is not a float")
+	}
+	switch {
+	case excluded:
+		f = math.Nextafter(storedScore(f), inward)
+	case f == inward: // none but infinite scores
+		f = storedScore(f)
+	}
+	return f, nil
+}
+
+// parseNameBounds reads the ends of a range of names: [a, (a, - or +.
+func parseNameBounds(low, high []byte) (r coordinator.Range, none bool, err error) {
+	from, first, err := parseNameBound(low, '(')
+	if err != nil {
+		return r, false, err
+	}
+	to, last, err := parseNameBound(high, '[')
+	if err != nil {
+		return r, false, err
+	}
+	if first == '+' || last == '-' || last != '+' && from >= to {
+		return r, true, nil
+	}
+	return coordinator.Range{From: from, To: to}, false, nil
+}
+
+// parseNameBound returns the first name that is not before an end of a range, or, if it begins
+// with behind, the first after it.
+func parseNameBound(word []byte, behind byte) (name string, kind byte, err error) {
+	switch {
+	case len(word) == 1 && (word[0] == '-' || word[0] == '+'):
+		return "", word[0], nil
+	case len(word) == 0 || word[0] != '[' && word[0] != '(':
+		return "", 0, proto.Errorf("min or max not valid string range item")
+	}
+	name = escapeName(string(word[1:]))
+	if word[0] == behind {
+		name += "\x00"
+	}
+	return name, word[0], nil
+}
+
+// This file reads members of sorted sets in the order of their scores, or by name, and does
+// what commands ask to be done with them.
+
+func positionOf(m coordinator.Scored) kv.Place { return kv.Place{Score: m.Score.Float(), Name: m.Name} }
+
+// scoredBytes is about how much memory a member takes.
+func scoredBytes(m coordinator.Scored) int { return itemOverhead + len(m.Name) + len(m.NameTail) }
+
+// membersByScore reads members in the order of their scores and stored names. About so many are needed.
+func membersByScore(c *command.Call, key kv.Key, q kv.Scores, about int64) iter.Seq2[coordinator.Scored, error] {
+	return func(yield func(coordinator.Scored, error) bool) {
+		q.Limit = int(max(1, min(about, coordinator.MaxRange)))
+		for {
+			found, more, err := c.Store().ByScore(c.Ctx, coordinator.ByScore{Options: c.Options(), Key: key, Scores: q})
+			if err == nil && len(found) == 0 && q.After == nil {
+				err = checkType(c, key, kv.ItemZSet)
+			}
+			if err != nil {
+				yield(coordinator.Scored{}, err)
+				return
+			}
+			for _, m := range found {
+				if !yield(m, nil) {
+					return
+				}
+			}
+			if !more {
+				return
+			}
+			last := positionOf(found[len(found)-1])
+			q.After, q.Skip, q.Limit = &last, 0, min(4*q.Limit, coordinator.MaxRange)
+		}
+	}
+}
+
+// selectMembers returns the members that are meant, in its order.
+func selectMembers(c *command.Call, key kv.Key, s selection) ([]coordinator.Scored, error) {
+	switch s.by {
+	case byRank:
+		return selectByRank(c, key, s)
+	case byScore:
+		return selectByScore(c, key, s.scores, s.offset, s.limit)
+	default:
+		return selectByName(c, key, s)
+	}
+}
+
+// selectByScore returns most members of a range of scores behind the first ones; all, if most < 0.
+func selectByScore(c *command.Call, key kv.Key, q kv.Scores, offset, most int64) (found []coordinator.Scored, err error) {
+	if offset < 0 || most == 0 {
+		return nil, checkType(c, key, kv.ItemZSet)
+	}
+	if offset == 0 && most < 0 && math.IsInf(q.From, -1) && math.IsInf(q.To, 1) {
+		return selectAll(c, key, q)
+	}
+	q.Skip = int(min(offset, math.MaxInt32))
+	about := int64(coordinator.MaxRange)
+	if most > 0 {
+		about = most
+	}
+	for m, err := range membersByScore(c, key, q, about) {
+		if err != nil {
+			return nil, err
+		}
+		if err := c.Reserve(scoredBytes(m)); err != nil {
+			return nil, err
+		}
+		if found = append(found, m); int64(len(found)) == most {
+			break
+		}
+	}
+	return inRedisOrder(c, key, q, found, offset > 0, int64(len(found)) == most)
+}
+
+// selectAll returns all members. To list them by name and to sort them here takes one question to
+// the owners, not two.
+func selectAll(c *command.Call, key kv.Key, q kv.Scores) ([]coordinator.Scored, error) {
+	items, err := listItems(c, key, coordinator.Range{Kind: kv.ItemZSet}, false)
+	if err != nil {
+		return nil, err
+	}
+	found := make([]coordinator.Scored, 0, len(items))
+	for _, m := range items {
+		if score, err := kv.ParseNumber(string(m.Data)); err == nil {
+			found = append(found, coordinator.Scored{Name: m.Name, Score: score})
+		}
+	}
+	slices.SortFunc(found, func(a, b coordinator.Scored) int { return q.Order(positionOf(a), positionOf(b)) })
+	return found, nil
+}
+
+// selectByRank counts ranks from the last member if both do.
+func selectByRank(c *command.Call, key kv.Key, s selection) ([]coordinator.Scored, error) {
+	first, last := s.first, s.last
+	if first < 0 != (last < 0) && last != -1 {
+		n, err := c.Store().Count(c.Ctx, c.Options(), key, kv.ItemZSet)
+		if err != nil {
+			return nil, err
+		}
+		if first < 0 {
+			first = max(0, int64(n)+first)
+		} else {
+			last += int64(n)
+		}
+		if last < 0 {
+			last, first = 0, 1 // none
+		}
+	}
+	q := kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: s.reverse}
+	switch {
+	case last == -1 && first >= 0:
+		return selectByScore(c, key, q, first, -1)
+	case first > last:
+		return selectByScore(c, key, q, 0, 0)
+	case first >= 0:
+		return selectByScore(c, key, q, first, last-first+1)
+	}
+	q.Reverse = !q.Reverse // both count from the other end
+	found, err := selectByScore(c, key, q, -last-1, last-first+1)
+	slices.Reverse(found)
+	return found, err
+}
+
+func selectByName(c *command.Call, key kv.Key, s selection) ([]coordinator.Scored, error) {
+	if s.empty || s.offset < 0 || s.limit == 0 {
+		return nil, checkType(c, key, kv.ItemZSet)
+	}
+	s.names.Kind = kv.ItemZSet
+	if s.limit > 0 && !s.reverse {
+		s.names.Limit = int(min(s.offset+s.limit, math.MaxInt32))
+	}
+	items, err := listByName(c, key, s.names)
+	if err != nil {
+		return nil, err
+	}
+	if s.reverse {
+		slices.Reverse(items)
+	}
+	items = items[min(s.offset, int64(len(items))):]
+	if s.limit > 0 {
+		items = items[:min(s.limit, int64(len(items)))]
+	}
+	found := make([]coordinator.Scored, len(items))
+	for i, m := range items {
+		found[i].Name = m.Name
+	}
+	return found, nil
+}
+
+// zrangeHandler answers the members that a command of this form asks for.
+func zrangeHandler(form selection) func(*command.Call) error {
+	return func(c *command.Call) error {
+		s, err := parseSelection(c, form)
+		if err != nil {
+			return err
+		}
+		found, err := selectMembers(c, c.Key(1), s)
+		if err != nil {
+			return err
+		}
+		writeMembers(c, found, s.withScores)
+		return nil
+	}
+}
+
+// writeMembers answers members of a sorted set, with their scores or without.
+func writeMembers(c *command.Call, found []coordinator.Scored, withScores bool) {
+	if withScores {
+		c.WritePairs(len(found), func(i int) {
+			c.WriteText(found[i].Name)
+			c.WriteDouble(clientScore(found[i].Score.Float()))
+		})
+		return
+	}
+	c.WriteArray(len(found))
+	for _, m := range found {
+		c.WriteText(m.Name)
+	}
+}
+
+func zcountHandler(by rangeKind) func(*command.Call) error {
+	return func(c *command.Call) error {
+		s, err := parseSelection(c, selection{by: by})
+		if err != nil {
+			return err
+		}
+		if by == byScore {
+			return writeScoreCount(c, s.scores)
+		}
+		found, err := selectMembers(c, c.Key(1), s)
+		c.WriteInt(int64(len(found)))
+		return err
+	}
+}
+
+// writeScoreCount answers how many members are in a range of scores.
+func writeScoreCount(c *command.Call, q kv.Scores) error {
+	n, err := c.Store().CountScores(c.Ctx, coordinator.ByScore{Options: c.Options(), Key: c.Key(1), Scores: q})
+	if err == nil && n == 0 {
+		err = checkType(c, c.Key(1), kv.ItemZSet)
+	}
+	c.WriteInt(int64(n))
+	return err
+}
+
+// zremRangeHandler removes the members in a range. A home finds and removes them in one step, unless they
+// are too many for that.
+func zremRangeHandler(by rangeKind) func(*command.Call) error {
+	return func(c *command.Call) error {
+		if !c.InProcedure && c.HasHomes() {
+			if err := c.ForwardToHome(c.Key(1)); !command.IsTooLarge(err) {
+				return err
+			}
+		}
+		s, err := parseSelection(c, selection{by: by})
+		if err != nil {
+			return err
+		}
+		found, err := selectMembers(c, c.Key(1), s)
+		if err != nil {
+			return err
+		}
+		gone, err := removeMembers(c, c.Key(1), found)
+		c.WriteInt(int64(gone))
+		return err
+	}
+}
+
+// removeMembers removes members, and returns how many were there.
+func removeMembers(c *command.Call, key kv.Key, found []coordinator.Scored) (int, error) {
+	names := make([]string, len(found))
+	for i, m := range found {
+		names[i] = m.Name
+	}
+	return removeItems(c, key, kv.ItemZSet, names...)
+}
+
+// zrankHandler answers how many members come before one.
+func zrankHandler(reverse bool) func(*command.Call) error {
+	return func(c *command.Call) error {
+		found, err := readItems(c, c.Key(1), kv.ItemZSet, c.Args[2])
+		if err != nil {
+			return err
+		}
+		if !found[0].There {
+			c.WriteNull()
+			return nil
+		}
+		before := kv.Scores{From: math.Inf(-1), To: math.Inf(1), Reverse: !reverse}
+		score := storedScore(scoreOf(found[0]))
+		before.After = &kv.Place{Score: score, Name: storedItem(kv.ItemZSet, found[0].Name).Name}
+		n, err := c.Store().CountScores(c.Ctx, coordinator.ByScore{Options: c.Options(), Key: c.Key(1), Scores: before})
+		if err != nil {
+			return err
+		}
+		correction, err := rankCorrection(c, c.Key(1), found[0].Name, score, reverse)
+		c.WriteInt(int64(n) + int64(correction))
+		return err
+	}
+}

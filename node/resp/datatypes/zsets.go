@@ -1,0 +1,380 @@
+package datatypes
+
+import (
+	"math"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+const (
+	combinedSyntax    = "numkeys key [key ...] [WEIGHTS weight [weight ...]] [AGGREGATE SUM | MIN | MAX] [WITHSCORES]"
+	noteLinearInCount = "The time grows with the count."
+)
+
+var SortedSetCommands = []command.Spec{
+	{
+		Name: "zadd", Syntax: "key [NX | XX] [GT | LT] [CH] [INCR] score member [score member ...]", Arity: -4,
+		Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: handleZAdd,
+		Summary: "Sets the scores of members, and returns how many are new.",
+		Differs: "HTTP shows an infinite score as 1.7976931348623155e+308.",
+	},
+	{
+		Name: "zcard", Syntax: "key", Arity: 2, Flags: command.Reads | command.Fast, Keys: command.OneKey,
+		Run:     func(c *command.Call) error { return writeItemCount(c, kv.ItemZSet) },
+		Summary: "Returns how many members there are.",
+	},
+	{
+		Name: "zcount", Syntax: "key min max", Arity: 4, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: zcountHandler(byScore),
+		Summary: "Counts the members with scores in a range.",
+	},
+	{
+		Name: "zdiff", Syntax: "numkeys key [key ...] [WITHSCORES]", Arity: -3, Flags: command.Reads, Keys: command.CountedKeys, Run: handleZDiff,
+		Summary: "Returns the members of the first sorted set that are in none of the others.", Differs: noteReadsAllMembers,
+	},
+	{
+		Name: "zincrby", Syntax: "key increment member", Arity: 4, Flags: command.Writes | command.Fast, Keys: command.OneKey, Run: handleZIncrBy,
+		Summary: "Adds to the score of a member.",
+	},
+	{
+		Name: "zinter", Syntax: combinedSyntax, Arity: -3, Flags: command.Reads, Keys: command.CountedKeys, Run: handleZInter,
+		Summary: "Returns the members that are in all sorted sets.", Differs: noteReadsAllMembers,
+	},
+	{
+		Name: "zintercard", Syntax: "numkeys key [key ...] [LIMIT limit]", Arity: -3, Flags: command.Reads, Keys: command.CountedKeys,
+		Run: handleZInterCard, Summary: "Returns how many members are in all sorted sets.", Differs: noteReadsAllMembers,
+	},
+	{
+		Name: "zlexcount", Syntax: "key min max", Arity: 4, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: zcountHandler(byName),
+		Summary: "Counts the members with names in a range.", Differs: noteLinearInCount,
+	},
+	{
+		Name: "zmscore", Syntax: "key member [member ...]", Arity: -3, Flags: command.Reads | command.Fast, Keys: command.OneKey,
+		Run: handleZMScore, Summary: "Returns the scores of members.",
+	},
+	{
+		Name: "zpopmax", Syntax: "key [count]", Arity: -2, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
+		Run: zpopHandler(true), Summary: "Removes the members with the highest scores, and returns them.",
+	},
+	{
+		Name: "zpopmin", Syntax: "key [count]", Arity: -2, Flags: command.Writes | command.Fast | command.RunsAtHome, Keys: command.OneKey,
+		Run: zpopHandler(false), Summary: "Removes the members with the lowest scores, and returns them.",
+	},
+	{
+		Name: "zrandmember", Syntax: "key [count [WITHSCORES]]", Arity: -2, Flags: command.Reads, Keys: command.OneKey, Run: handleZRandMember,
+		Summary: "Returns members chosen at random.", Differs: noteLinearTime,
+	},
+	{
+		Name: "zrange", Syntax: "key start stop [BYSCORE | BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", Arity: -4, Flags: command.Reads,
+		Keys: command.OneKey, Run: zrangeHandler(selection{}),
+		Summary: "Returns members in a range of ranks, scores or names.",
+	},
+	{
+		Name: "zrangebylex", Syntax: "key min max [LIMIT offset count]", Arity: -4, Flags: command.Reads, Keys: command.OneKey,
+		Run:     zrangeHandler(selection{by: byName}),
+		Summary: "Returns members in a range of names.",
+	},
+	{
+		Name: "zrangebyscore", Syntax: "key min max [WITHSCORES] [LIMIT offset count]", Arity: -4, Flags: command.Reads, Keys: command.OneKey,
+		Run:     zrangeHandler(selection{by: byScore}),
+		Summary: "Returns members in a range of scores.",
+	},
+	{
+		Name: "zrank", Syntax: "key member", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: zrankHandler(false),
+		Summary: "Returns how many members have a lower score.",
+	},
+	{
+		Name: "zrem", Syntax: "key member [member ...]", Arity: -3, Flags: command.Writes | command.Fast, Keys: command.OneKey,
+		Run:     func(c *command.Call) error { return removeNamedItems(c, kv.ItemZSet) },
+		Summary: "Removes members, and returns how many there were.",
+	},
+	{
+		Name: "zremrangebylex", Syntax: "key min max", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: zremRangeHandler(byName),
+		Summary: "Removes the members in a range of names.",
+	},
+	{
+		Name: "zremrangebyrank", Syntax: "key start stop", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: zremRangeHandler(byRank),
+		Summary: "Removes the members in a range of ranks.",
+	},
+	{
+		Name: "zremrangebyscore", Syntax: "key min max", Arity: 4, Flags: command.Writes, Keys: command.OneKey, Run: zremRangeHandler(byScore),
+		Summary: "Removes the members in a range of scores.",
+	},
+	{
+		Name: "zrevrange", Syntax: "key start stop [WITHSCORES]", Arity: -4, Flags: command.Reads, Keys: command.OneKey,
+		Run:     zrangeHandler(selection{reverse: true}),
+		Summary: "Returns members in a range of ranks, the highest first.",
+	},
+	{
+		Name: "zrevrangebylex", Syntax: "key max min [LIMIT offset count]", Arity: -4, Flags: command.Reads, Keys: command.OneKey,
+		Run:     zrangeHandler(selection{by: byName, reverse: true}),
+		Summary: "Returns members in a range of names, the last first.",
+	},
+	{
+		Name: "zrevrangebyscore", Syntax: "key max min [WITHSCORES] [LIMIT offset count]", Arity: -4, Flags: command.Reads, Keys: command.OneKey,
+		Run:     zrangeHandler(selection{by: byScore, reverse: true}),
+		Summary: "Returns members in a range of scores, the highest first.",
+	},
+	{
+		Name: "zrevrank", Syntax: "key member", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: zrankHandler(true),
+		Summary: "Returns how many members have a higher score.",
+	},
+	{
+		Name: "zscan", Syntax: "key cursor [MATCH pattern] [COUNT count]", Arity: -3, Flags: command.Reads, Keys: command.OneKey,
+		Run: handleZScan, Summary: "Returns some members, and a cursor for the next.",
+	},
+	{
+		Name: "zscore", Syntax: "key member", Arity: 3, Flags: command.Reads | command.Fast, Keys: command.OneKey, Run: handleZScore,
+		Summary: "Returns the score of a member.",
+	},
+	{
+		Name: "zunion", Syntax: combinedSyntax, Arity: -3, Flags: command.Reads, Keys: command.CountedKeys, Run: handleZUnion,
+		Summary: "Returns the members that are in any sorted set.", Differs: noteReadsAllMembers,
+	},
+}
+
+// zaddOptions is what ZADD is asked.
+type zaddOptions struct {
+	absent, present, greater, less, countChanged, increment bool
+
+	firstScore int // where they begin
+}
+
+func parseZAddOptions(c *command.Call) (a zaddOptions, err error) {
+	options := map[string]*bool{
+		"nx": &a.absent, "xx": &a.present, "gt": &a.greater, "lt": &a.less, "ch": &a.countChanged, "incr": &a.increment,
+	}
+	for a.firstScore = 2; a.firstScore < len(c.Args); a.firstScore++ {
+		option := options[command.Lower(c.Args[a.firstScore])]
+		if option == nil {
+			break
+		}
+		*option = true
+	}
+	n := len(c.Args) - a.firstScore
+	switch {
+	case n == 0 || n%2 != 0:
+		return a, proto.ErrSyntax
+	case a.absent && a.present:
+		return a, proto.Errorf("XX and NX options at the same time are not compatible")
+	case a.greater && a.less || a.absent && (a.greater || a.less):
+		return a, proto.Errorf("GT, LT, and/or NX options at the same time are not compatible")
+	case a.increment && n > 2:
+		return a, proto.Errorf("INCR option supports a single increment-element pair")
+	}
+	return a, nil
+}
+
+// allowsScore reports whether a score takes the place of what is there.
+func (a *zaddOptions) allowsScore(old coordinator.Shown, score float64) bool {
+	if !old.There {
+		return !a.present
+	}
+	was := scoreOf(old)
+	return !a.absent && (!a.greater || score > was) && (!a.less || score < was)
+}
+
+// isConditional reports whether it must be known what is there.
+func (a *zaddOptions) isConditional() bool {
+	return a.absent || a.present || a.greater || a.less || a.countChanged
+}
+
+func handleZAdd(c *command.Call) error {
+	a, err := parseZAddOptions(c)
+	if err != nil {
+		return err
+	}
+	if done, err := c.ForwardIfLarge(2); done {
+		return err
+	}
+	elements := c.Args[a.firstScore:]
+	scores, members := make([]float64, len(elements)/2), make([][]byte, len(elements)/2)
+	for i := range scores {
+		if scores[i], err = c.Float(a.firstScore + 2*i); err != nil {
+			return err
+		}
+		members[i] = elements[2*i+1]
+	}
+	old := make([]coordinator.Shown, len(members))
+	if a.isConditional() {
+		if !c.InProcedure {
+			return c.ForwardToHome(c.Key(1))
+		}
+		if old, err = readItems(c, c.Key(1), kv.ItemZSet, members...); err != nil {
+			return err
+		}
+	}
+	if a.increment {
+		return addScore(c, &a, old[0], string(members[0]), scores[0])
+	}
+	return setScores(c, &a, old, members, scores)
+}
+
+// setScores answers how many members are new, and with CH how many have changed.
+func setScores(c *command.Call, a *zaddOptions, old []coordinator.Shown, members [][]byte, scores []float64) error {
+	set := newOpSet(len(members))
+	now := make(map[string]coordinator.Shown, len(members)) // one may be named again
+	changed := int64(0)
+	for i, score := range scores {
+		name := string(members[i])
+		was, again := now[name]
+		if !again {
+			was = old[i]
+		}
+		if !a.allowsScore(was, score) {
+			continue
+		}
+		if was.There && scoreOf(was) != score {
+			changed++
+		}
+		op := setScoreOp(name, score)
+		now[name] = coordinator.Shown{There: true, Data: op.Value}
+		set.putOp(op)
+	}
+	done, err := c.Apply(c.Key(1), set.ops...)
+	created := int64(len(done) - countExisting(done))
+	if a.countChanged {
+		created += changed
+	}
+	c.WriteInt(created)
+	return err
+}
+
+// setScoreOp gives a member a score.
+func setScoreOp(member string, score float64) coordinator.Op {
+	value := kv.NumberOf(storedScore(score)).String()
+	return itemOp(coordinator.Op{Verb: coordinator.VerbSet, Value: []byte(value)}, kv.ItemZSet, member)
+}
+
+// addScore answers ZADD with INCR.
+func addScore(c *command.Call, a *zaddOptions, old coordinator.Shown, member string, by float64) error {
+	if a.isConditional() && !a.allowsScore(old, scoreOf(old)+by) {
+		c.WriteNull()
+		return nil
+	}
+	return incrementScore(c, member, by)
+}
+
+func incrementScore(c *command.Call, member string, by float64) error {
+	if math.IsInf(by, 0) {
+		return addInfiniteScore(c, member, by)
+	}
+	n, err := incrementNumber(c, itemOp(coordinator.Op{Amount: kv.NumberOf(by)}, kv.ItemZSet, member))
+	c.WriteDouble(clientScore(n.Float()))
+	return err
+}
+
+// addInfiniteScore adds an infinite number to a score. Since that is no sum, it is for an owner.
+func addInfiniteScore(c *command.Call, member string, score float64) error {
+	if !c.InProcedure {
+		return c.ForwardToHome(c.Key(1))
+	}
+	old, err := readItems(c, c.Key(1), kv.ItemZSet, []byte(member))
+	if err == nil && math.IsNaN(scoreOf(old[0])+score) {
+		err = proto.Errorf("resulting score is not a number (NaN)")
+	}
+	if err == nil {
+		_, err = c.Apply(c.Key(1), setScoreOp(member, score))
+	}
+	c.WriteDouble(score)
+	return err
+}
+
+func handleZIncrBy(c *command.Call) error {
+	by, err := c.Float(2)
+	if err != nil {
+		return err
+	}
+	return incrementScore(c, c.Text(3), by)
+}
+
+// scoreOf returns the score of a member, 0 if it is not there.
+func scoreOf(m coordinator.Shown) float64 {
+	n, err := kv.ParseNumber(string(m.Data))
+	if err != nil {
+		return 0
+	}
+	return clientScore(n.Float())
+}
+
+func writeScore(c *command.Call, m coordinator.Shown) {
+	if !m.There {
+		c.WriteNull()
+		return
+	}
+	c.WriteDouble(scoreOf(m))
+}
+
+func handleZScore(c *command.Call) error {
+	found, err := readItems(c, c.Key(1), kv.ItemZSet, c.Args[2])
+	if err != nil {
+		return err
+	}
+	writeScore(c, found[0])
+	return nil
+}
+
+func handleZMScore(c *command.Call) error {
+	found, err := readItems(c, c.Key(1), kv.ItemZSet, c.Args[2:]...)
+	if err != nil {
+		return err
+	}
+	c.WriteArray(len(found))
+	for _, m := range found {
+		writeScore(c, m)
+	}
+	return nil
+}
+
+func handleZScan(c *command.Call) error {
+	return scanItems(c, kv.ItemZSet, 2, func(m coordinator.Shown) {
+		c.WriteText(m.Name)
+		c.WriteText(proto.FormatDouble(scoreOf(m)))
+	})
+}
+
+func handleZRandMember(c *command.Call) error {
+	withScores := c.IsOption(3, "WITHSCORES")
+	if len(c.Args) > 4 || len(c.Args) == 4 && !withScores {
+		return proto.ErrSyntax
+	}
+	n, single, err := c.ParseCount()
+	if err != nil {
+		return err
+	}
+	members, err := sampleItems(c, kv.ItemZSet, n, !withScores)
+	switch {
+	case err != nil:
+		return err
+	case single && len(members) == 0:
+		c.WriteNull()
+	case single:
+		c.WriteText(members[0].Name)
+	case withScores:
+		c.WritePairs(len(members), func(i int) {
+			c.WriteText(members[i].Name)
+			c.WriteDouble(scoreOf(*members[i]))
+		})
+	default:
+		c.WriteArray(len(members))
+		writeSampleNames(c, members)
+	}
+	return nil
+}
+
+// maxStoredScore is the highest score that is stored. It stands for an infinite one: JSON has none,
+// and what is added to it changes nothing.
+const maxStoredScore = 0x1.ffffffffffffep+1023
+
+// storedScore returns the score that is kept for one of a client.
+func storedScore(f float64) float64 { return max(-maxStoredScore, min(maxStoredScore, f)) }
+
+// clientScore returns the score of a client that is kept as f.
+func clientScore(f float64) float64 {
+	if math.Abs(f) < maxStoredScore {
+		return f
+	}
+	return math.Inf(int(math.Copysign(1, f)))
+}

@@ -1,0 +1,31 @@
+package executor
+
+import (
+	"errors"
+	"strings"
+	"testing"
+	"time"
+
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/lua"
+)
+
+// A handler that panics in a procedure fails its own command and does not crash the home.
+func TestHandlerPanicInProcedure(t *testing.T) {
+	for name, run := range map[string]func(*command.Call) error{
+		"in the handler": func(*command.Call) error { panic("no") },
+		"in a parallel part": func(c *command.Call) error {
+			return c.Parallel(2, func(*command.Call, int) error { panic(errors.New("no")) })
+		},
+	} {
+		commands := command.NewTable([]command.Family{{Commands: []command.Spec{{Name: "bad", Arity: 1, Run: run}}}})
+		r := New(commands, lua.NewCache(), new(Lines), kv.NewClock(time.Now), zap.NewNop())
+		answer, failed, err := (&execution{Runner: r}).runCommand(t.Context(), Procedure{Args: [][]byte{[]byte("BAD")}})
+		if !failed || err != nil || !strings.HasPrefix(string(answer), "-ERR the node failed") {
+			t.Errorf("panic %s: got %q, failed=%v, error %v; want an internal error as the reply", name, answer, failed, err)
+		}
+	}
+}

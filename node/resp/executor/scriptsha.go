@@ -1,0 +1,94 @@
+package executor
+
+import (
+	"bytes"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"github.com/starling-kv/starling/node/resp/lua"
+)
+
+// The scripts of job queues are far longer than their arguments, so a program travels to the home with each script's SHA in
+// place of its source. The home puts the sources back from its cache before it runs anything. If it lacks one, nothing
+// runs, and the sender repeats the program with the sources, which the home then caches.
+
+const (
+	// procBySHA is followed by the pieces of an encoded program. A SHA stands between every two pieces.
+	procBySHA = "\x00sha"
+	// MinShortenedSource is the length from which a script is worth the risk of a second round trip.
+	MinShortenedSource = 512
+	// MaxShortenedScripts bounds the different scripts that a program is searched for.
+	MaxShortenedScripts = 32
+	// sendSourcesPeriod is how long a node sends sources after it has met a home of release 0.3.
+	sendSourcesPeriod = time.Minute
+)
+
+// The first byte of the reply to a procBySHA. Release 0.3 replies with an error, which begins with a minus sign.
+const (
+	scriptsMissing = 0
+	scriptsFound   = 1
+)
+
+// removeSources returns the procBySHA for an encoded program.
+func removeSources(body []byte, scripts []*lua.Script) Procedure {
+	words := [][]byte{body}
+	for _, s := range scripts {
+		source, sha := []byte(s.Source), []byte(s.SHA)
+		var split [][]byte
+		for i, word := range words {
+			for isPiece := i%2 == 0; isPiece; {
+				var before, after []byte
+				if before, after, isPiece = bytes.Cut(word, source); isPiece {
+					split, word = append(split, before, sha), after
+				}
+			}
+			split = append(split, word)
+		}
+		words = split
+	}
+	return Procedure{Args: slices.Insert(words, 0, []byte(procBySHA))}
+}
+
+// restoreSources returns the program that [removeSources] was given. If this node lacks one of the scripts, or p
+// is not a procBySHA, it returns p.
+func (r *Runner) restoreSources(p Procedure) (Procedure, error) {
+	if string(p.Args[0]) != procBySHA {
+		return p, nil
+	}
+	var body []byte
+	for i, word := range p.Args[1:] {
+		if i%2 == 0 {
+			body = append(body, word...)
+			continue
+		}
+		s := r.scripts.Find(string(word))
+		if s == nil || len(body) > MaxProcedureBytes {
+			return p, nil
+		}
+		body = append(body, s.Source...)
+	}
+	whole, err := DecodeProcedure(body)
+	whole.restored = true
+	return whole, err
+}
+
+// ScriptSender sends programs that may contain scripts. The zero value is ready, and safe for concurrent use.
+type ScriptSender struct {
+	metOldHome atomic.Pointer[time.Time] // when a home last did not know procBySHA
+}
+
+// Send runs a program by run, if possible without the sources of its scripts, and returns the reply.
+func (s *ScriptSender) Send(body []byte, scripts []*lua.Script, run func(body []byte) ([]byte, error)) ([]byte, error) {
+	if met := s.metOldHome.Load(); len(scripts) == 0 || met != nil && time.Since(*met) < sendSourcesPeriod {
+		return run(body)
+	}
+	answer, err := run(removeSources(body, scripts).Encode())
+	if answer, found := bytes.CutPrefix(answer, []byte{scriptsFound}); found || err != nil {
+		return answer, err
+	}
+	if !bytes.HasPrefix(answer, []byte{scriptsMissing}) {
+		s.metOldHome.Store(new(time.Now()))
+	}
+	return run(body)
+}

@@ -1,0 +1,37 @@
+package executor
+
+import (
+	"bytes"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/node/resp/lua"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// A home of release 0.3 does not know procBySHA. It gets the sources, and is not offered a SHA again for a while.
+func TestScriptSenderFallsBackToSources(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s, err := lua.Compile("return 1" + strings.Repeat(" ", MinShortenedSource))
+		if err != nil {
+			t.Fatal(err)
+		}
+		body := Procedure{Args: (&EvalRequest{Script: s}).ArgsWithSource()}.Encode()
+		var sender ScriptSender
+		for i, want := range []int{2, 1, 2} {
+			calls := 0
+			answer, err := sender.Send(body, []*lua.Script{s}, func(sent []byte) ([]byte, error) {
+				if calls++; !bytes.Equal(sent, body) {
+					return proto.EncodeError(proto.Errorf("unknown command")), nil
+				}
+				return []byte(":1\r\n"), nil
+			})
+			if err != nil || string(answer) != ":1\r\n" || calls != want {
+				t.Errorf("request %d: %q, %v after %d calls, want %d", i, answer, err, calls, want)
+			}
+			time.Sleep(sendSourcesPeriod * 3 / 4)
+		}
+	})
+}

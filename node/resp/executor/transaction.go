@@ -1,0 +1,60 @@
+package executor
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/binary"
+
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/command"
+)
+
+// keyStates returns what stands for each of the keys.
+func (e *execution) keyStates(ctx context.Context, names [][]byte) (all []byte, err error) {
+	for _, name := range names {
+		t, err := e.txn.At(kv.Key{Bucket: e.bucket, Name: string(name)})
+		if err != nil {
+			return nil, err
+		}
+		state, err := t.State(ctx)
+		if err != nil {
+			return nil, err
+		}
+		all = binary.BigEndian.AppendUint64(all, state)
+	}
+	return all, nil
+}
+
+// runTransaction does the commands of a transaction. changed says that a key is not what was watched: nothing may
+// be stored then.
+func (e *execution) runTransaction(ctx context.Context, words [][]byte) (answer []byte, changed bool, err error) {
+	answer = wire.AppendBool(nil, true)
+	defer func() { e.replied = 0 }()
+	for _, body := range words[1:] {
+		p, err := DecodeProcedure(body)
+		if err = cmp.Or(err, ctx.Err()); err != nil {
+			return nil, false, err
+		}
+		sent := len(e.messages)
+		one, _, err := e.runCommand(ctx, p)
+		if err != nil {
+			return nil, false, err
+		}
+		answer = wire.AppendBytes(answer, one)
+		e.replied += len(one) + command.TotalLength(e.messages[sent:])
+	}
+	if len(words[0]) == 0 {
+		return answer, false, nil
+	}
+	was, err := DecodeProcedure(words[0])
+	if err != nil {
+		return nil, false, err
+	}
+	// A key may have ended since the first command, so it is compared behind the last.
+	if now, err := e.keyStates(ctx, was.Args[1:]); err != nil || !bytes.Equal(now, was.Args[0]) {
+		return wire.AppendBool(nil, false), true, err
+	}
+	return answer, false, nil
+}

@@ -1,0 +1,89 @@
+package resp
+
+import (
+	"context"
+	"errors"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/executor"
+)
+
+// limitedPrograms allows 16 concurrent procedures per key, and cannot run any.
+type limitedPrograms struct{ executor.Programs }
+
+func (limitedPrograms) ProgramsPerKey() int { return 16 }
+
+// Whoever waits for a busy key takes no place from others, and is refused in good time.
+func TestBusyKeyDoesNotHoldAdmissions(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var counted atomic.Int32
+		s := &Server{Options: Options{Enter: func() error { counted.Add(1); return nil }, Leave: func() { counted.Add(-1) }}, base: t.Context()}
+		s.Programs = limitedPrograms{}
+		end := make(chan struct{})
+		run := func(key string, entered bool, send func() error) error {
+			c := newTestCall(&client{server: s})
+			c.admitted = entered
+			_ = s.awaitAdmission()
+			err := c.withKeyPermit(kv.Key{Bucket: "b", Name: key}, send)
+			if !c.leftAdmission {
+				s.Leave()
+			}
+			return err
+		}
+		hang := func() error { <-end; return t.Context().Err() }
+		var all sync.WaitGroup
+		for i := range maxQueuedPerKey {
+			all.Go(func() {
+				if err := run("busy", false, hang); err != nil {
+					t.Errorf("%d: %v", i, err)
+				}
+			})
+		}
+		synctest.Wait()
+		if n := counted.Load(); int(n) != s.Programs.ProgramsPerKey() {
+			t.Errorf("%d programs on a key count as requests", n)
+		}
+		if e, ok := errors.AsType[*kv.Error](run("busy", false, hang)); !ok || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied {
+			t.Errorf("one too many: %v", e)
+		}
+		if err := run("idle", false, func() error { return nil }); err != nil {
+			t.Errorf("another key: %v", err)
+		}
+		close(end)
+		all.Wait()
+		if counted.Load() != 0 || len(s.keyLimiter.keys) != 0 {
+			t.Errorf("%d requests and %d keys are left", counted.Load(), len(s.keyLimiter.keys))
+		}
+	})
+}
+
+// Commands that came with others count all the while: few of them may wait.
+func TestBusyKeyLimitsAdmittedCommands(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		s := &Server{Options: Options{Programs: limitedPrograms{}}, base: t.Context()}
+		ctx, stop := context.WithCancel(t.Context())
+		var all sync.WaitGroup
+		var refused atomic.Int32
+		for i := range 2 * maxAdmittedPerKey {
+			all.Go(func() {
+				c := newTestCall(&client{server: s}, strconv.AppendInt(nil, int64(i), 10))
+				c.Ctx, c.admitted = ctx, true
+				err := c.withKeyPermit(kv.Key{Bucket: "b", Name: "busy"}, func() error { <-ctx.Done(); return nil })
+				if _, ok := errors.AsType[*kv.Error](err); ok {
+					refused.Add(1)
+				}
+			})
+		}
+		synctest.Wait()
+		if n := refused.Load(); n != maxAdmittedPerKey {
+			t.Errorf("%d were refused", n)
+		}
+		stop()
+		all.Wait()
+	})
+}

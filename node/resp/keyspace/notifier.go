@@ -1,0 +1,225 @@
+package keyspace
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+
+	"github.com/starling-kv/starling/internal/deadline"
+	watching "github.com/starling-kv/starling/internal/watch"
+	"github.com/starling-kv/starling/kv"
+)
+
+// This file has clients hear of keys that change, as messages of the channels __keyspace@N__:KEY and
+// __keyevent@N__:EVENT. Each node watches the databases to which its own clients listen, for the changes
+// of all nodes. Nobody need switch that on.
+
+// Watcher tells which keys change.
+type Watcher interface {
+	// Watch is [watching.Watches.Follow].
+	Watch(ctx context.Context, q watching.Query, from watching.Cursor, take func([]*watching.Event, watching.Cursor) error) error
+}
+
+const (
+	channelPrefix = "__key"
+	// startTimeout is how long a client waits at most for its database to be watched.
+	startTimeout = 2 * time.Second
+	retryDelay   = time.Second
+)
+
+func channelPrefixes(db int) [2]string {
+	return [2]string{fmt.Sprintf("__keyspace@%d__:", db), fmt.Sprintf("__keyevent@%d__:", db)}
+}
+
+// Notifier watch databases. The zero notices are ready.
+type Notifier struct {
+	Ctx       context.Context // canceled when the server stops
+	Watcher   Watcher         // nil disables notifications
+	Clock     *kv.Clock
+	Databases int // number of databases
+	// Bucket returns the bucket that currently holds a database.
+	Bucket func(db int) string
+	// Deliver sends a message to the local subscribers of the channel, and of the matching patterns that begin with
+	// patternPrefix.
+	Deliver func(bucket string, channel, message []byte, patternPrefix string) int
+	// HasSubscribers reports whether a local client has subscribed to notifications for a database.
+	HasSubscribers func(db int) bool
+
+	mu      sync.Mutex
+	watches map[int]*databaseWatch // by database
+	running sync.WaitGroup
+}
+
+// databaseWatch turns the events of one database into keyspace notifications.
+type databaseWatch struct {
+	parent         *Notifier
+	db             int
+	started        chan struct{} // closed once the database is watched
+	lastSubscribed time.Time     // when a client last subscribed; guarded by notices.mu
+
+	bucket  string
+	expired expiryFilter
+}
+
+// expiryFilter lets each expiry pass once. Watchers may get an event again, for example after a node has restarted, but
+// Redis clients use "expired" as a timer.
+type expiryFilter struct {
+	start    int64                  // expiries before the first subscription do not pass
+	reported [2]map[uint64]struct{} // hashes of key and time; the older generation is dropped when the newer one is full
+}
+
+const expiriesPerGeneration = 64 << 10
+
+// shouldReport reports whether the expiry of a key at the given time is news.
+func (f *expiryFilter) shouldReport(key string, at int64) bool {
+	id := xxhash.Sum64String(key) + uint64(at)
+	_, recent := f.reported[0][id]
+	if _, old := f.reported[1][id]; recent || old || at < f.start {
+		return false
+	}
+	if f.reported[0] == nil || len(f.reported[0]) >= expiriesPerGeneration {
+		f.reported[0], f.reported[1] = make(map[uint64]struct{}), f.reported[0]
+	}
+	f.reported[0][id] = struct{}{}
+	return true
+}
+
+// Matches reports whether a channel or pattern may be one of the notices of a database. A subscriber to all
+// channels is sent no notices.
+func Matches(name string, pattern bool, db int) bool {
+	if !strings.HasPrefix(name, channelPrefix) {
+		return false
+	}
+	if i := strings.IndexAny(name, `*?[\`); pattern && i >= 0 {
+		name = name[:i]
+	}
+	for _, channel := range channelPrefixes(db) {
+		if strings.HasPrefix(name, channel) || pattern && strings.HasPrefix(channel, name) {
+			return true
+		}
+	}
+	return false
+}
+
+// Subscribe has the databases watched of which a client begins to hear, and waits until they are.
+func (n *Notifier) Subscribe(ctx context.Context, names [][]byte, pattern bool) {
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
+	defer cancel()
+	for db := range n.Databases {
+		for _, name := range names {
+			if n.Watcher == nil || !Matches(string(name), pattern, db) {
+				continue
+			}
+			select {
+			case <-n.startWatch(db):
+			case <-ctx.Done():
+			}
+			break
+		}
+	}
+}
+
+// startWatch makes sure that a database is watched. The channel is closed once it is.
+func (n *Notifier) startWatch(db int) <-chan struct{} {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	r := n.watches[db]
+	if r == nil {
+		if n.Ctx.Err() != nil {
+			return nil
+		}
+		if n.watches == nil {
+			n.watches = make(map[int]*databaseWatch)
+		}
+		r = &databaseWatch{parent: n, db: db, started: make(chan struct{}), expired: expiryFilter{start: n.Clock.Time().UnixMilli()}}
+		n.watches[db] = r
+		n.running.Go(r.run)
+	}
+	r.lastSubscribed = time.Now()
+	return r.started
+}
+
+// stopIfUnused unregisters a notifier to which nobody listens, and reports whether it did. A client that has just
+// subscribed may not be in the hub yet.
+func (n *Notifier) stopIfUnused(r *databaseWatch) bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if time.Since(r.lastSubscribed) < 2*startTimeout || n.HasSubscribers(r.db) {
+		return false
+	}
+	delete(n.watches, r.db)
+	return true
+}
+
+var (
+	errNoSubscribers = errors.New("nobody listens any more")
+	errWatchAgain    = errors.New("the watch must start again")
+)
+
+// run watches the database while clients listen.
+func (r *databaseWatch) run() {
+	n, began := r.parent, sync.OnceFunc(func() { close(r.started) })
+	defer began()
+	for n.Ctx.Err() == nil {
+		r.bucket = r.parent.Bucket(r.db)
+		q := watching.Query{Bucket: r.bucket, Now: true}
+		err := n.Watcher.Watch(n.Ctx, q, watching.Cursor{}, func(events []*watching.Event, _ watching.Cursor) error {
+			began()
+			return r.publishEvents(events)
+		})
+		switch {
+		case errors.Is(err, errNoSubscribers), n.stopIfUnused(r):
+			return
+		case !errors.Is(err, errWatchAgain):
+			_ = deadline.Sleep(n.Ctx, retryDelay)
+		}
+	}
+}
+
+// publishEvents sends the two messages of each event.
+func (r *databaseWatch) publishEvents(events []*watching.Event) error {
+	channels := channelPrefixes(r.db)
+	for _, e := range events {
+		if e.Reset { // every key would follow, changed or not
+			return errWatchAgain
+		}
+		if e.ExpiredAt != 0 && !r.expired.shouldReport(e.Key, e.ExpiredAt) {
+			continue
+		}
+		what := eventName(e)
+		r.parent.Deliver(r.bucket, []byte(channels[0]+e.Key), []byte(what), channelPrefix)
+		r.parent.Deliver(r.bucket, []byte(channels[1]+what), []byte(e.Key), channelPrefix)
+	}
+	switch {
+	case r.parent.stopIfUnused(r):
+		return errNoSubscribers
+	case r.parent.Bucket(r.db) != r.bucket:
+		return errWatchAgain
+	}
+	return nil
+}
+
+var eventNameByKind = map[kv.ItemKind]string{
+	kv.ItemSet: "sadd", kv.ItemHash: "hset", kv.ItemZSet: "zadd", kv.ItemList: "rpush", kv.ItemStream: "xadd",
+}
+
+// eventName names a change by what it left, as the command that is used most for that.
+func eventName(e *watching.Event) string {
+	switch {
+	case len(e.Kinds) > 0:
+		return eventNameByKind[e.Kinds[0]]
+	case !e.Gone():
+		return "set"
+	case e.ExpiredAt != 0:
+		return "expired"
+	}
+	return "del"
+}
+
+// Wait blocks until all watches have ended. They end when Ctx is canceled.
+func (n *Notifier) Wait() { n.running.Wait() }

@@ -1,0 +1,153 @@
+package proto
+
+import "bytes"
+
+// Limits of a pattern. Matching takes time in proportion to the length of the pattern, plus the length of the name times
+// that of the longest inner part with special characters. An inner part lies between two stars.
+const (
+	maxPattern      = 16 << 10
+	maxInnerPattern = 256
+)
+
+// CheckPattern returns an error if matching the pattern could take too long.
+func CheckPattern(pattern []byte) error {
+	if len(pattern) > maxPattern {
+		return Errorf("the pattern is too long: use at most %d bytes", maxPattern)
+	}
+	for first, more := true, true; more; first = false {
+		var part globPart
+		if part, pattern, more = cutGlobPart(pattern); more && !first && !part.plain && len(part.text) > maxInnerPattern {
+			return Errorf(`the pattern is too complex: between two stars, use at most %d bytes if they contain ?, [ or \`, maxInnerPattern)
+		}
+	}
+	return nil
+}
+
+// Match reports whether a name matches a glob pattern of Redis: * stands for any bytes, ? for one byte, [a-c] for one of
+// these, [^a] for any other, and \ escapes the next character. See [CheckPattern] for the cost.
+func Match(pattern, name []byte) bool {
+	for len(pattern) > 0 && pattern[0] != '*' {
+		if len(name) == 0 {
+			return false
+		}
+		width, ok := matchElement(pattern, name[0])
+		if !ok {
+			return false
+		}
+		pattern, name = pattern[width:], name[1:]
+	}
+	if len(pattern) == 0 {
+		return len(name) == 0
+	}
+	// The earliest match of an inner part leaves the most for the later parts, so there is no need to backtrack.
+	for {
+		part, rest, more := cutGlobPart(pattern)
+		if !more {
+			return len(name) >= part.length && part.matchesStart(name[len(name)-part.length:])
+		}
+		at := part.indexIn(name)
+		if at < 0 {
+			return false
+		}
+		pattern, name = rest, name[at+part.length:]
+	}
+}
+
+// globPart is a part of a pattern that has no star, and so matches a fixed number of bytes.
+type globPart struct {
+	text   []byte
+	length int  // of a match
+	plain  bool // text has no special characters
+}
+
+// cutGlobPart splits a pattern around its first star. If there is none, part is the whole pattern and found is false.
+func cutGlobPart(pattern []byte) (part globPart, rest []byte, found bool) {
+	end := 0
+	for part.plain = true; end < len(pattern) && pattern[end] != '*'; part.length++ {
+		c := pattern[end]
+		width, _ := matchElement(pattern[end:], 0)
+		end, part.plain = end+width, part.plain && c != '?' && c != '[' && c != '\\'
+	}
+	part.text = pattern[:end]
+	return part, pattern[min(end+1, len(pattern)):], end < len(pattern)
+}
+
+// matchesStart reports whether the part matches the first bytes of a name, which must have at least p.length bytes.
+func (p globPart) matchesStart(name []byte) bool {
+	text := p.text
+	for _, b := range name[:p.length] {
+		width, ok := matchElement(text, b)
+		if !ok {
+			return false
+		}
+		text = text[width:]
+	}
+	return true
+}
+
+// indexIn returns the position of the part's first match in a name, or -1.
+func (p globPart) indexIn(name []byte) int {
+	if p.plain {
+		return bytes.Index(name, p.text)
+	}
+	for at := range len(name) - p.length + 1 {
+		if p.matchesStart(name[at:]) {
+			return at
+		}
+	}
+	return -1
+}
+
+// matchElement holds a byte against the beginning of a pattern, of which it returns the width.
+func matchElement(pattern []byte, b byte) (width int, ok bool) {
+	if len(pattern) == 0 {
+		return 0, false
+	}
+	switch pattern[0] {
+	case '?':
+		return 1, true
+	case '[':
+		return matchClass(pattern, b)
+	case '\\':
+		if len(pattern) > 1 {
+			return 2, pattern[1] == b
+		}
+	}
+	return 1, pattern[0] == b
+}
+
+func matchClass(pattern []byte, b byte) (width int, ok bool) {
+	i, not := 1, false
+	if i < len(pattern) && pattern[i] == '^' {
+		i, not = i+1, true
+	}
+	for ; i < len(pattern) && pattern[i] != ']'; i++ {
+		if pattern[i] == '\\' && i+1 < len(pattern) {
+			i++
+		}
+		first, last := pattern[i], pattern[i]
+		if i+2 < len(pattern) && pattern[i+1] == '-' {
+			i += 2
+			last = pattern[i]
+		}
+		ok = ok || min(first, last) <= b && b <= max(first, last)
+	}
+	return min(i+1, len(pattern)), ok != not
+}
+
+// LiteralPrefix is how all names begin that match a pattern.
+func LiteralPrefix(pattern []byte) string {
+	var begin []byte
+	for i := 0; i < len(pattern); i++ {
+		switch pattern[i] {
+		case '*', '?', '[':
+			return string(begin)
+		case '\\':
+			if i+1 < len(pattern) {
+				i++
+			}
+		}
+		begin = append(begin, pattern[i])
+	}
+	return string(begin)
+}

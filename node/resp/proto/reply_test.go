@@ -1,0 +1,15 @@
+package proto
+
+import (
+	"bytes"
+	"errors"
+	"testing"
+)
+
+func TestRepliesStayOneLine(t *testing.T) {
+	var r Reply
+	r.WriteError(errors.New("two\r\nlines"))
+	if !bytes.Equal(r.Buf, []byte("-ERR two  lines\r\n")) {
+		t.Errorf("%q", r.Buf)
+	}
+}

@@ -1,0 +1,200 @@
+package resp
+
+import (
+	"maps"
+	"slices"
+
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/executor"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+var pubSubCommands = []command.Spec{
+	{
+		Name: "psubscribe", Syntax: "pattern [pattern ...]", Arity: -2, Flags: command.PubSub | command.NoScript,
+		Run: onConnection(subscribeHandler(true)), Summary: "Has messages come of all channels that match.",
+	},
+	{
+		Name: "publish", Syntax: "channel message", Arity: 3, Flags: command.PubSub | command.Fast | command.NeedsWrite, Run: handlePublish,
+		Summary: "Sends a message to all who listen to a channel.",
+		Differs: "A message reaches clients of all live nodes, each once at most, if their token may read the database on which it is sent. " +
+			"Scripts send theirs once their changes are stored, and are answered 0.",
+	},
+	{
+		Name: "pubsub", Arity: -2, Summary: "Tells who listens.",
+		Subcommands: []command.Spec{
+			{
+				Name: "channels", Syntax: "[pattern]", Arity: -2, Flags: command.PubSub, Run: onConnection(handlePubSubChannels),
+				Summary: "Lists the channels to which clients of all nodes listen.",
+			},
+			{
+				Name: "numpat", Arity: 2, Flags: command.PubSub, Run: onConnection(handlePubSubNumPat),
+				Summary: "Counts the patterns of the clients of all nodes.",
+			},
+			{
+				Name: "numsub", Syntax: "[channel [channel ...]]", Arity: -2, Flags: command.PubSub, Run: onConnection(handlePubSubNumSub),
+				Summary: "Counts the clients of all nodes that listen to channels.",
+			},
+		},
+	},
+	{
+		Name: "punsubscribe", Syntax: "[pattern [pattern ...]]", Arity: -1, Flags: command.PubSub | command.NoScript,
+		Run: onConnection(unsubscribeHandler(true)), Summary: "Ends what PSUBSCRIBE began.",
+	},
+	{
+		Name: "subscribe", Syntax: "channel [channel ...]", Arity: -2, Flags: command.PubSub | command.NoScript,
+		Run: onConnection(subscribeHandler(false)), Summary: "Has the messages of channels come.",
+	},
+	{
+		Name: "unsubscribe", Syntax: "[channel [channel ...]]", Arity: -1, Flags: command.PubSub | command.NoScript,
+		Run: onConnection(unsubscribeHandler(false)), Summary: "Ends what SUBSCRIBE began.",
+	},
+}
+
+func subscriptionKind(patterns bool) int {
+	if patterns {
+		return 1
+	}
+	return 0
+}
+
+// maxChannels bounds to how much a client listens.
+const maxChannels = 10_000
+
+func subscribeHandler(patterns bool) func(*call) error {
+	kind, word := subscriptionKind(patterns), []string{"subscribe", "psubscribe"}[subscriptionKind(patterns)]
+	return func(c *call) error {
+		if len(c.client.subscriptions[0])+len(c.client.subscriptions[1])+len(c.Args) > maxChannels {
+			return proto.Errorf("a connection listens to at most %d channels: use PSUBSCRIBE", maxChannels)
+		}
+		if err := c.reserveSubscriptions(patterns); err != nil {
+			return err
+		}
+		c.server.notifier.Subscribe(c.Ctx, c.Args[1:], patterns)
+		// No message comes before the answer.
+		return c.client.flushBeforePushes(func() {
+			for i := 1; i < len(c.Args); i++ {
+				name := c.Text(i)
+				if c.client.subscriptions[kind] == nil {
+					c.client.subscriptions[kind] = map[string]struct{}{}
+				}
+				if _, again := c.client.subscriptions[kind][name]; again {
+					c.server.releaseMemory(subscriptionBytes(name))
+				}
+				c.client.subscriptions[kind][name] = struct{}{}
+				c.server.Hub.setSubscribed(c.client, kind, name, true)
+				c.writeSubscriptionReply(word, name)
+			}
+		})
+	}
+}
+
+// subscriptionBytes returns how much of redis-memory a subscription takes. Names of ordinary length are free, because
+// maxChannels limits their number.
+func subscriptionBytes[Name string | []byte](name Name) int {
+	const free = 256
+	return max(0, len(name)-free)
+}
+
+// reserveSubscriptions checks the channels or patterns that the command names, and reserves memory for each.
+func (c *call) reserveSubscriptions(patterns bool) error {
+	size := 0
+	for _, name := range c.Args[1:] {
+		if size += subscriptionBytes(name); !patterns {
+			continue
+		}
+		if err := proto.CheckPattern(name); err != nil {
+			return err
+		}
+	}
+	if size == 0 {
+		return nil
+	}
+	return c.server.reserveMemory(size)
+}
+
+// removeSubscription ends one subscription, if the client has it.
+func (c *client) removeSubscription(kind int, name string) {
+	if _, has := c.subscriptions[kind][name]; has {
+		c.server.releaseMemory(subscriptionBytes(name))
+	}
+	delete(c.subscriptions[kind], name)
+	c.server.Hub.setSubscribed(c, kind, name, false)
+}
+
+// isCutOff reports whether the client was disconnected because it fell behind with its messages.
+func (c *client) isCutOff() bool {
+	c.pushes.mu.Lock()
+	defer c.pushes.mu.Unlock()
+	return c.pushes.closed
+}
+
+func unsubscribeHandler(patterns bool) func(*call) error {
+	kind, word := subscriptionKind(patterns), []string{"unsubscribe", "punsubscribe"}[subscriptionKind(patterns)]
+	return func(c *call) error {
+		var names []string
+		for i := 1; i < len(c.Args); i++ {
+			names = append(names, c.Text(i))
+		}
+		if len(c.Args) == 1 {
+			names = slices.Sorted(maps.Keys(c.client.subscriptions[kind]))
+		}
+		for _, name := range names {
+			c.client.removeSubscription(kind, name)
+			c.writeSubscriptionReply(word, name)
+		}
+		if len(names) == 0 {
+			c.WritePush(3)
+			c.WriteText(word)
+			c.WriteNull()
+			c.WriteInt(c.client.subscriptionCount())
+		}
+		return nil
+	}
+}
+
+func (c *call) writeSubscriptionReply(word, name string) {
+	c.WritePush(3)
+	c.WriteText(word)
+	c.WriteText(name)
+	c.WriteInt(c.client.subscriptionCount())
+}
+
+// subscriptionCount is to how many channels and patterns the client listens.
+func (c *client) subscriptionCount() int64 {
+	return int64(len(c.subscriptions[0]) + len(c.subscriptions[1]))
+}
+
+// unsubscribeAll ends all that the client listens to.
+func (c *client) unsubscribeAll() {
+	for kind, names := range c.subscriptions {
+		for name := range names {
+			c.removeSubscription(kind, name)
+		}
+		c.subscriptions[kind] = nil
+	}
+}
+
+func handlePublish(c *command.Call) error {
+	c.WriteInt(c.Publish([][]byte{c.CopyArg(1), c.CopyArg(2)}))
+	return nil
+}
+
+// Publish sends messages, each behind its channel, and returns how many clients got them.
+func (c *call) Publish(messages [][]byte) (receivers int64) {
+	for m := range slices.Chunk(messages, 2) {
+		here := c.server.Hub.Deliver(c.client.bucket, m[0], m[1])
+		receivers += int64(here + c.server.Messages.Publish(c.Ctx, c.client.bucket, m[0], m[1]))
+	}
+	return receivers
+}
+
+// publishReturned sends the messages that have come with the reply of a program.
+func (c *call) publishReturned(b executor.Batch) {
+	if b.ID == 0 { // there is no home, or it runs release 0.3
+		c.Publish(b.Parts)
+		return
+	}
+	b.Bucket = c.client.bucket
+	executor.PublishBatches(c.Ctx, c.server.Hub, c.server.Messages, []executor.Batch{b})
+}

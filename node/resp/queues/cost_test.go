@@ -1,0 +1,22 @@
+package queues
+
+import (
+	"testing"
+
+	"github.com/starling-kv/starling/node/resp/costtest"
+)
+
+// The cost of finding the consumers of pending entries grows linearly with their number.
+func TestSearchesAreLinear(t *testing.T) {
+	costtest.CheckLinear(t, map[string]func(n int){
+		"consumers of pending entries": func(n int) {
+			g := new(consumerGroup)
+			for i := range n {
+				g.consumers = append(g.consumers, &consumer{number: uint64(i)})
+			}
+			for i := range n {
+				g.consumerOf(&pendingEntry{consumer: uint64(i)})
+			}
+		},
+	})
+}

@@ -1,0 +1,330 @@
+package queues
+
+import (
+	"encoding/binary"
+	"encoding/hex"
+	"math"
+	"slices"
+	"strings"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// A consumer group is a second chain under the key of its stream. Its elements are the pending entries, sorted by ID, and
+// its note lists the consumers. So a delivery or an acknowledgement rewrites the head and one chunk, however many entries
+// are pending, and leaves no delete behind for each entry.
+
+const (
+	groupsPrefix = "group"
+	maxGroupName = 1000
+	// maxDelivered bounds the entries that one command delivers, so that their pending entries fit into one step.
+	maxDelivered = 10_000
+	// maxConsumerBytes bounds the list of consumers, so that a full group still has room to store an acknowledgement.
+	maxConsumerBytes = 128 << 10
+	// unknownCount is the number of entries that a group has read if deletes in the stream hide it.
+	unknownCount = -1
+)
+
+// GroupPrefix begins the names of a group's records. No prefix begins with the prefix of another group.
+func GroupPrefix(name string) string { return groupsPrefix + hex.EncodeToString([]byte(name)) + ":" }
+
+type consumerGroup struct {
+	*storedList
+
+	stream        *stream
+	name          string
+	lastDelivered streamID    // the last ID that was delivered
+	entriesRead   int64       // entries up to that ID, or unknownCount
+	consumers     []*consumer // sorted by name
+
+	byNumber map[uint64]*consumer // index of consumers, built by the second call of owner
+	searched bool                 // owner was called before
+}
+
+type consumer struct {
+	name    string
+	number  uint64 // stands for the name in pending entries
+	seen    int64  // Unix milliseconds
+	pending int64
+	oldest  streamID // no pending entry of the consumer has a lower ID, so a scan starts here
+}
+
+// pendingEntry is an entry that was delivered and not acknowledged.
+type pendingEntry struct {
+	id         streamID
+	consumer   uint64
+	delivered  int64 // Unix milliseconds
+	deliveries int64
+}
+
+func (p *pendingEntry) encode() []byte {
+	b := binary.AppendUvarint(p.id.appendTo(make([]byte, 0, 24)), p.consumer)
+	return binary.AppendUvarint(binary.AppendUvarint(b, uint64(p.delivered)), uint64(p.deliveries))
+}
+
+func decodePending(b []byte) pendingEntry {
+	rd := wire.NewReader(b)
+	return pendingEntry{readStreamID(rd), rd.Uvarint(), int64(rd.Uvarint()), int64(rd.Uvarint())}
+}
+
+// newGroup returns a group with the chain of a head, which is nil for a new group.
+func (s *stream) newGroup(name string, head []byte) (g *consumerGroup, err error) {
+	g = &consumerGroup{storedList: &storedList{call: s.call, key: s.key, kind: s.kind, prefix: GroupPrefix(name)}, stream: s, name: name}
+	g.Chain, err = chunklist.Open(head, g.readChunks)
+	return g, err
+}
+
+// openGroup opens a group. It returns nil if the stream has no such group.
+func (s *stream) openGroup(name string) (*consumerGroup, error) {
+	if _, listed := slices.BinarySearch(s.groups, name); !listed {
+		return nil, nil //nolint:nilnil // each command has its own answer for a missing group
+	}
+	head := coordinator.Item{Kind: s.kind, Name: GroupPrefix(name) + HeadName}
+	got, err := s.call.Read(coordinator.Look{Key: s.key, Items: []coordinator.Item{head}}, s.kind)
+	if err != nil || !got.Items[0].There { // a DEL in several steps removes the groups first
+		return nil, err
+	}
+	g, err := s.newGroup(name, got.Items[0].Data)
+	if err != nil {
+		return nil, err
+	}
+	rd := wire.NewReader(g.Note)
+	g.lastDelivered, g.entriesRead = readStreamID(rd), int64(rd.Uvarint())-1
+	for range rd.Count(1, math.MaxInt32) {
+		g.consumers = append(g.consumers,
+			&consumer{rd.String(maxConsumerBytes), rd.Uvarint(), int64(rd.Uvarint()), int64(rd.Uvarint()), readStreamID(rd)})
+	}
+	return g, rd.Close()
+}
+
+func (g *consumerGroup) encodeMetadata() []byte {
+	b := binary.AppendUvarint(binary.AppendUvarint(g.lastDelivered.appendTo(nil), uint64(g.entriesRead+1)), uint64(len(g.consumers)))
+	for _, who := range g.consumers {
+		b = binary.AppendUvarint(wire.AppendString(b, who.name), who.number)
+		b = who.oldest.appendTo(binary.AppendUvarint(binary.AppendUvarint(b, uint64(who.seen)), uint64(who.pending)))
+	}
+	return b
+}
+
+func (g *consumerGroup) saveGroup() error {
+	g.Note = g.encodeMetadata()
+	return g.storedList.saveChunks()
+}
+
+// findConsumer returns the position of a consumer, and the consumer if the group has it.
+func (g *consumerGroup) findConsumer(name string) (int, *consumer) {
+	i, found := slices.BinarySearchFunc(g.consumers, name, func(c *consumer, name string) int { return strings.Compare(c.name, name) })
+	if !found {
+		return i, nil
+	}
+	return i, g.consumers[i]
+}
+
+// consumerOf returns the consumer of a pending entry.
+func (g *consumerGroup) consumerOf(p *pendingEntry) *consumer {
+	if g.searched && g.byNumber == nil { // most commands concern one entry, and are faster without the index
+		g.byNumber = make(map[uint64]*consumer, len(g.consumers))
+		for _, who := range g.consumers {
+			g.byNumber[who.number] = who
+		}
+	}
+	if who := g.byNumber[p.consumer]; who != nil {
+		return who
+	}
+	g.searched = true
+	for _, who := range g.consumers {
+		if who.number == p.consumer {
+			return who
+		}
+	}
+	return new(consumer) // a damaged record must not keep its entries from being acknowledged
+}
+
+// reserveConsumerNames reserves memory for a reply that names the consumer of each entry. One long name may occur very often.
+func (g *consumerGroup) reserveConsumerNames(entries []pendingEntry) error {
+	size := 0
+	for i := range entries {
+		size += len(g.consumerOf(&entries[i]).name)
+	}
+	return g.call.Reserve(size)
+}
+
+// pendingByConsumer returns the oldest pending entries of each consumer, up to limit each, by consumer number. It walks
+// over the entries once.
+func (g *consumerGroup) pendingByConsumer(limit int64) (map[uint64][]pendingEntry, error) {
+	var missing int64
+	for _, who := range g.consumers {
+		missing += min(who.pending, limit)
+	}
+	found := map[uint64][]pendingEntry{}
+	err := g.EachFrom(chunklist.Begin(), chunklist.Back, func(_ chunklist.Place, element []byte) bool {
+		if p := decodePending(element); int64(len(found[p.consumer])) < limit {
+			found[p.consumer] = append(found[p.consumer], p)
+			missing--
+		}
+		return missing > 0
+	})
+	return found, err
+}
+
+// touchConsumer returns a consumer, which it creates if needed, and notes that the consumer was active.
+func (g *consumerGroup) touchConsumer(name string) (*consumer, error) {
+	i, who := g.findConsumer(name)
+	if who == nil {
+		if len(g.encodeMetadata())+len(name) > maxConsumerBytes {
+			return nil, proto.Errorf("the consumers of the group take %d KiB: remove unused ones with XGROUP DELCONSUMER", maxConsumerBytes>>10)
+		}
+		who = &consumer{name: name}
+		for _, other := range g.consumers {
+			who.number = max(who.number, other.number+1)
+		}
+		g.consumers, g.byNumber = slices.Insert(g.consumers, i, who), nil
+	}
+	who.seen = g.call.Now()
+	return who, nil
+}
+
+// assignPending makes an entry pending for a consumer, and takes it from the consumer that had it.
+func (g *consumerGroup) assignPending(who *consumer, p pendingEntry) error {
+	at, old, err := g.seekID(p.id)
+	if err != nil {
+		return err
+	}
+	replaced := 0
+	if old != nil {
+		was := decodePending(old)
+		g.consumerOf(&was).pending--
+		replaced = 1
+	}
+	if who.pending == 0 || p.id.compare(who.oldest) < 0 {
+		who.oldest = p.id
+	}
+	who.pending++
+	p.consumer = who.number
+	return g.Splice(at, replaced, p.encode())
+}
+
+// removePending removes a pending entry, if the group has it.
+func (g *consumerGroup) removePending(id streamID) error {
+	at, old, err := g.seekID(id)
+	if err != nil || old == nil {
+		return err
+	}
+	was := decodePending(old)
+	g.consumerOf(&was).pending--
+	return g.Splice(at, 1)
+}
+
+// pendingFilter chooses pending entries.
+type pendingFilter struct {
+	first, last streamID
+	limit       int64
+	consumer    *consumer // nil: all consumers
+	minIdle     int64     // the least milliseconds since the last delivery
+}
+
+func (g *consumerGroup) selectPending(s pendingFilter) (all []pendingEntry, err error) {
+	left := int64(g.Len())
+	if s.consumer != nil {
+		if left = s.consumer.pending; s.first.compare(s.consumer.oldest) < 0 {
+			s.first = s.consumer.oldest
+		}
+	}
+	if left == 0 || s.limit <= 0 {
+		return nil, nil
+	}
+	at, _, err := g.seekID(s.first)
+	if err != nil {
+		return nil, err
+	}
+	err = g.EachFrom(at, chunklist.Back, func(_ chunklist.Place, element []byte) bool {
+		p := decodePending(element)
+		if p.id.compare(s.last) > 0 {
+			return false
+		}
+		if s.consumer == nil || p.consumer == s.consumer.number {
+			if left--; g.idleMillis(&p) >= s.minIdle {
+				all = append(all, p)
+			}
+		}
+		return left > 0 && int64(len(all)) < s.limit
+	})
+	return all, err
+}
+
+func (g *consumerGroup) idleMillis(p *pendingEntry) int64 { return max(0, g.call.Now()-p.delivered) }
+
+// deliverNew gives new entries to a consumer. The caller stores the group.
+func (g *consumerGroup) deliverNew(name string, entries [][]byte, noAck bool) error {
+	who, err := g.touchConsumer(name)
+	if err != nil {
+		return err
+	}
+	first, err := g.stream.firstID()
+	for i := 0; i < len(entries) && err == nil; i++ {
+		if g.lastDelivered = entryID(entries[i]); g.hasExactCount(first) {
+			g.entriesRead++
+		} else {
+			g.entriesRead = g.stream.countUpTo(g.lastDelivered, first)
+		}
+		if !noAck {
+			err = g.assignPending(who, pendingEntry{id: g.lastDelivered, delivered: who.seen, deliveries: 1})
+		}
+	}
+	return err
+}
+
+// redeliverPending returns the pending entries of a consumer. An entry that has left the stream is returned as its ID alone.
+// The caller stores the group.
+func (g *consumerGroup) redeliverPending(name string, first streamID, most int64) (entries [][]byte, err error) {
+	who, err := g.touchConsumer(name)
+	if err != nil {
+		return nil, err
+	}
+	all, err := g.selectPending(pendingFilter{first: first, last: maxStreamID, limit: most, consumer: who})
+	if err != nil {
+		return nil, err
+	}
+	for _, p := range all {
+		_, entry, err := g.stream.seekID(p.id)
+		if entry == nil {
+			entry = p.id.appendTo(nil)
+		} else {
+			err = g.assignPending(who, pendingEntry{id: p.id, delivered: who.seen, deliveries: p.deliveries + 1})
+		}
+		if err != nil {
+			return nil, err
+		}
+		entries = append(entries, entry)
+	}
+	return entries, nil
+}
+
+// hasExactCount reports whether counted is known, and no delete lies ahead of the group. first is the first ID of the stream.
+func (g *consumerGroup) hasExactCount(first streamID) bool {
+	s := g.stream
+	return g.entriesRead != unknownCount && (s.Len() == 0 || first.compare(s.maxDeletedID) > 0 || g.lastDelivered.compare(s.maxDeletedID) > 0)
+}
+
+// firstID returns the ID of the first entry, 0-0 if the stream is empty.
+func (s *stream) firstID() (streamID, error) {
+	entry, err := s.elementAtEnd(chunklist.Front)
+	return entryID(entry), err
+}
+
+// countUpTo returns how many entries were ever added up to an ID, where Redis knows that, or else unknownCount.
+func (s *stream) countUpTo(id, first streamID) int64 {
+	trimmed := int64(s.added) - int64(s.Len())
+	switch {
+	case s.added == 0, id == s.lastID, s.Len() == 0 && id.compare(s.lastID) < 0:
+		return int64(s.added)
+	case id.compare(first) > 0, s.maxDeletedID.compare(first) >= 0:
+		return unknownCount
+	case id == first:
+		return trimmed + 1
+	}
+	return trimmed
+}

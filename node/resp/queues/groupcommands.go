@@ -1,0 +1,533 @@
+package queues
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+var ConsumerGroupCommands = []command.Spec{
+	{
+		Name: "xack", Syntax: "key group id [id ...]", Arity: -4, Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: handleXAck,
+		Summary: "Acknowledges pending entries, and returns their number.",
+	},
+	{
+		Name: "xautoclaim", Syntax: "key group consumer min-idle-time start [COUNT count] [JUSTID]", Arity: -6, Flags: writeFlags | command.Fast,
+		Keys: command.OneKey, Run: handleXAutoClaim, Summary: "Gives idle pending entries to a consumer.", Differs: noteDeliveryLimit,
+	},
+	{
+		Name: "xclaim", Arity: -6, Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: handleXClaim,
+		Syntax:  "key group consumer min-idle-time id [id ...] [IDLE ms] [TIME unix-ms] [RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]",
+		Summary: "Gives the named pending entries to a consumer.",
+	},
+	{
+		Name: "xgroup", Syntax: "subcommand", Arity: -2, Summary: "Manages consumer groups.",
+		Differs: "The name of a group has 1000 bytes at most, and all consumers of a group take 128 KiB at most.",
+		Subcommands: []command.Spec{
+			{
+				Name: "create", Syntax: "key group id | $ [MKSTREAM] [ENTRIESREAD entries-read]", Arity: -5, Flags: writeFlags, Keys: command.SecondKey,
+				Run: handleXGroupCreate, Summary: "Creates a consumer group.",
+			},
+			{
+				Name: "createconsumer", Syntax: "key group consumer", Arity: 5, Flags: writeFlags, Keys: command.SecondKey,
+				Run: handleXGroupCreateConsumer, Summary: "Creates a consumer.",
+			},
+			{
+				Name: "delconsumer", Syntax: "key group consumer", Arity: 5, Flags: writeFlags, Keys: command.SecondKey, Run: handleXGroupDelConsumer,
+				Summary: "Removes a consumer with its pending entries, and returns their number.",
+			},
+			{
+				Name: "destroy", Syntax: "key group", Arity: 4, Flags: writeFlags, Keys: command.SecondKey, Run: handleXGroupDestroy,
+				Summary: "Removes a consumer group.",
+			},
+			command.HelpSubcommand(),
+			{
+				Name: "setid", Syntax: "key group id | $ [ENTRIESREAD entries-read]", Arity: -5, Flags: writeFlags, Keys: command.SecondKey,
+				Run: handleXGroupSetID, Summary: "Sets the ID after which a consumer group delivers entries.",
+			},
+		},
+	},
+	{
+		Name: "xpending", Syntax: "key group [[IDLE min-idle-time] start end count [consumer]]", Arity: -3, Flags: readFlags,
+		Keys: command.OneKey, Run: handleXPending, Summary: "Returns the entries that were delivered and not acknowledged.",
+	},
+	{
+		Name: "xreadgroup", Syntax: "GROUP group consumer [COUNT count] [BLOCK milliseconds] [NOACK] STREAMS key [key ...] id [id ...]",
+		Arity: -7, Flags: writeFlags, Keys: command.StreamKeys, Run: handleXRead, Blocking: &command.Blocking{Kind: kv.ItemStream},
+		Summary: "Delivers new entries to a consumer, or its pending ones again. With BLOCK it waits for new entries.",
+		Differs: noteDeliveryLimit,
+	},
+}
+
+const noteDeliveryLimit = "One command returns 10,000 entries of a stream at most. See [below](#consumer-groups)."
+
+const errGroupNeedsKey = proto.Error("ERR The XGROUP subcommand requires the key to exist. " +
+	"Note that for CREATE you may want to use the MKSTREAM option to create an empty stream automatically.")
+
+func noKeyOrGroup(key kv.Key, name string) proto.Error {
+	return proto.Error(fmt.Sprintf("NOGROUP No such key '%s' or consumer group '%s'", key.Name, name))
+}
+
+// openStreamAndGroup opens the stream at position i, and the group whose name follows. The group is nil if it does not exist.
+func openStreamAndGroup(c *command.Call, i int) (*stream, *consumerGroup, error) {
+	s, err := openStream(c, c.Key(i))
+	if err != nil {
+		return nil, nil, err
+	}
+	g, err := s.openGroup(c.Text(i + 1))
+	return s, g, err
+}
+
+// requireGroup opens the group of a command such as XCLAIM.
+func requireGroup(c *command.Call) (*consumerGroup, error) {
+	s, g, err := openStreamAndGroup(c, 1)
+	if err == nil && g == nil {
+		err = noKeyOrGroup(s.key, c.Text(2))
+	}
+	return g, err
+}
+
+// requireSubcommandGroup opens the group of a subcommand. noKey is the error if the stream does not exist.
+func requireSubcommandGroup(c *command.Call, noKey error) (*consumerGroup, error) {
+	s, g, err := openStreamAndGroup(c, 2)
+	switch {
+	case err != nil || g != nil:
+		return g, err
+	case !s.exists():
+		return nil, noKey
+	}
+	return nil, proto.Error(fmt.Sprintf("NOGROUP No such consumer group '%s' for key name '%s'", c.Args[3], c.Args[2]))
+}
+
+// subcommandSyntaxError is the error for options that a subcommand does not take.
+func subcommandSyntaxError(c *command.Call, parent string) error {
+	return proto.Errorf("unknown subcommand or wrong number of arguments for '%.128s'. Try %s HELP.", c.Args[1], parent)
+}
+
+// parseGroupOptions reads the options of XGROUP CREATE and SETID.
+func parseGroupOptions(c *command.Call) (counted int64, makes bool, err error) {
+	counted = unknownCount
+	for i := 5; i < len(c.Args) && err == nil; i++ {
+		switch {
+		case c.IsOption(i, "MKSTREAM") && c.IsOption(1, "CREATE"):
+			makes = true
+		case c.IsOption(i, "ENTRIESREAD") && i+1 < len(c.Args):
+			i++
+			if counted, err = c.Int(i); counted < unknownCount {
+				err = proto.Errorf("value for ENTRIESREAD must be positive or -1")
+			}
+		default:
+			err = subcommandSyntaxError(c, "XGROUP")
+		}
+	}
+	return counted, makes, err
+}
+
+// parseGroupID reads the ID of XGROUP CREATE or SETID.
+func (s *stream) parseGroupID(word []byte) (streamID, error) {
+	switch string(word) {
+	case "$":
+		return s.lastID, nil
+	case "-":
+		return streamID{}, nil
+	case "+":
+		return maxStreamID, nil
+	}
+	return parseStreamID(word, 0)
+}
+
+func handleXGroupCreate(c *command.Call) error {
+	counted, makes, err := parseGroupOptions(c)
+	if err != nil {
+		return err
+	}
+	name := c.Text(3)
+	s, g, err := openStreamAndGroup(c, 2)
+	switch {
+	case err != nil:
+		return err
+	case !s.exists() && !makes:
+		return errGroupNeedsKey
+	}
+	switch _, err = s.parseGroupID(c.Args[4]); { // before the stream is stored: a transaction goes on after an error
+	case err != nil:
+		return err
+	case g != nil:
+		return proto.Error("BUSYGROUP Consumer Group name already exists")
+	case len(name) > maxGroupName:
+		return proto.Errorf("the name of a consumer group has %d bytes at most", maxGroupName)
+	}
+	if g, err = s.newGroup(name, nil); err != nil {
+		return err
+	}
+	if i, listed := slices.BinarySearch(s.groups, name); !listed {
+		s.groups = slices.Insert(s.groups, i, name)
+	}
+	if err = s.saveStream(); err != nil {
+		return err
+	}
+	return moveGroup(c, g, counted)
+}
+
+func handleXGroupSetID(c *command.Call) error {
+	counted, _, err := parseGroupOptions(c)
+	if err != nil {
+		return err
+	}
+	g, err := requireSubcommandGroup(c, errGroupNeedsKey)
+	if err != nil {
+		return err
+	}
+	return moveGroup(c, g, counted)
+}
+
+func moveGroup(c *command.Call, g *consumerGroup, counted int64) (err error) {
+	if g.lastDelivered, err = g.stream.parseGroupID(c.Args[4]); err != nil {
+		return err
+	}
+	g.entriesRead = counted
+	c.WriteOK()
+	return g.saveGroup()
+}
+
+// handleXGroupDestroy removes as many records of the group as one step takes. No head refers to the rest, which goes with the key.
+func handleXGroupDestroy(c *command.Call) error {
+	s, g, err := openStreamAndGroup(c, 2)
+	if err == nil && !s.exists() {
+		err = errGroupNeedsKey
+	}
+	if c.WriteBool(g != nil); err != nil || g == nil {
+		return err
+	}
+	if _, err = s.removeByPrefix(g.prefix); err != nil {
+		return err
+	}
+	s.groups = slices.DeleteFunc(s.groups, func(name string) bool { return name == g.name })
+	return s.saveStream()
+}
+
+func handleXGroupCreateConsumer(c *command.Call) error {
+	g, err := requireSubcommandGroup(c, errGroupNeedsKey)
+	if err != nil {
+		return err
+	}
+	_, who := g.findConsumer(c.Text(4))
+	if c.WriteBool(who == nil); who != nil {
+		return nil
+	}
+	if _, err = g.touchConsumer(c.Text(4)); err != nil {
+		return err
+	}
+	return g.saveGroup()
+}
+
+func handleXGroupDelConsumer(c *command.Call) error {
+	g, err := requireSubcommandGroup(c, errGroupNeedsKey)
+	if err != nil {
+		return err
+	}
+	i, who := g.findConsumer(c.Text(4))
+	if who == nil {
+		c.WriteInt(0)
+		return nil
+	}
+	c.WriteInt(who.pending)
+	all, err := g.selectPending(pendingFilter{last: maxStreamID, limit: math.MaxInt64, consumer: who})
+	for n := 0; n < len(all) && err == nil; n++ {
+		err = g.removePending(all[n].id)
+	}
+	if err != nil {
+		return err
+	}
+	g.consumers = slices.Delete(g.consumers, i, i+1)
+	return g.saveGroup()
+}
+
+func handleXAck(c *command.Call) error {
+	_, g, err := openStreamAndGroup(c, 1)
+	if err != nil || g == nil {
+		c.WriteInt(0)
+		return err
+	}
+	before := g.Len()
+	ids, err := parseStreamIDs(c.Args[3:])
+	for i := 0; i < len(ids) && err == nil; i++ {
+		err = g.removePending(ids[i])
+	}
+	if c.WriteInt(int64(before - g.Len())); err != nil || g.Len() == before {
+		return err
+	}
+	return g.saveGroup()
+}
+
+func handleXPending(c *command.Call) error {
+	if len(c.Args) == 3 {
+		return writePendingSummary(c)
+	}
+	asked, name, err := parsePendingOptions(c)
+	if err != nil {
+		return err
+	}
+	g, err := requireGroup(c)
+	if err != nil {
+		return err
+	}
+	if name < len(c.Args) {
+		if _, asked.consumer = g.findConsumer(c.Text(name)); asked.consumer == nil {
+			asked.limit = 0
+		}
+	}
+	all, err := g.selectPending(asked)
+	if err == nil {
+		err = g.reserveConsumerNames(all)
+	}
+	if err != nil {
+		return err
+	}
+	c.WriteArray(len(all))
+	for _, p := range all {
+		writeValueArray(c.Reply, p.id, g.consumerOf(&p).name, g.idleMillis(&p), p.deliveries)
+	}
+	return nil
+}
+
+// parsePendingOptions reads the long form of XPENDING. name is the position of the consumer, if the command has one.
+func parsePendingOptions(c *command.Call) (s pendingFilter, name int, err error) {
+	i := 3
+	if c.IsOption(i, "IDLE") {
+		i += 2
+	}
+	if len(c.Args) < i+3 || len(c.Args) > 9 {
+		return s, 0, proto.ErrSyntax
+	}
+	if i > 3 {
+		s.minIdle, err = c.Int(4)
+	}
+	if err == nil {
+		s.limit, err = c.Int(i + 2)
+	}
+	if err == nil {
+		s.first, s.last, err = parseStreamRange(c.Args[i], c.Args[i+1])
+	}
+	return s, i + 3, err
+}
+
+func writePendingSummary(c *command.Call) error {
+	g, err := requireGroup(c)
+	if err != nil {
+		return err
+	}
+	c.WriteArray(4)
+	c.WriteInt(int64(g.Len()))
+	if g.Len() == 0 {
+		c.WriteNull()
+		c.WriteNull()
+		c.WriteNullArray()
+		return nil
+	}
+	for _, end := range []chunklist.End{chunklist.Front, chunklist.Back} {
+		element, err := g.elementAtEnd(end)
+		if err != nil {
+			return err
+		}
+		c.WriteText(entryID(element).String())
+	}
+	busy := slices.DeleteFunc(g.consumers, func(who *consumer) bool { return who.pending == 0 })
+	c.WriteArray(len(busy))
+	for _, who := range busy {
+		writeValueArray(c.Reply, who.name, strconv.FormatInt(who.pending, 10))
+	}
+	return nil
+}
+
+// claimRequest is an XCLAIM or XAUTOCLAIM under way.
+type claimRequest struct {
+	*consumerGroup
+
+	minIdle      int64 // the least milliseconds since the last delivery
+	deliveryTime int64 // the time of delivery to store
+	deliveries   int64 // the count to store; negative: the count goes on
+	force        bool  // claims entries that are not pending
+	justID       bool
+
+	claimant *consumer // nil until an entry is claimed
+	claimed  [][]byte
+	deleted  []streamID // were pending, and have left the stream
+	changed  bool
+}
+
+func newClaimRequest(c *command.Call) (t *claimRequest, err error) {
+	t = &claimRequest{deliveryTime: c.Now(), deliveries: -1}
+	if t.minIdle, err = c.Int(4); err != nil {
+		return nil, proto.Errorf("Invalid min-idle-time argument for %s", strings.ToUpper(c.Text(0)))
+	}
+	return t, nil
+}
+
+// claimEntry gives an entry to the consumer if the entry has been idle for long enough.
+func (t *claimRequest) claimEntry(id streamID) error {
+	_, old, err := t.seekID(id)
+	if err != nil || old == nil && !t.force {
+		return err
+	}
+	_, entry, err := t.stream.seekID(id)
+	if err != nil {
+		return err
+	}
+	if entry == nil {
+		t.deleted, t.changed = append(t.deleted, id), true
+		return t.removePending(id)
+	}
+	p := pendingEntry{id: id, deliveries: 1}
+	if old != nil {
+		if p = decodePending(old); t.consumerGroup.idleMillis(&p) < t.minIdle {
+			return nil
+		}
+	}
+	if p.delivered = t.deliveryTime; t.deliveries >= 0 {
+		p.deliveries = t.deliveries
+	} else if !t.justID {
+		p.deliveries++
+	}
+	if t.claimant == nil {
+		if t.claimant, err = t.touchConsumer(t.call.Text(3)); err != nil {
+			return err
+		}
+	}
+	t.claimed, t.changed = append(t.claimed, entry), true
+	return t.assignPending(t.claimant, p)
+}
+
+// replyAndSave answers the claimed entries, and stores the group if it has changed.
+func (t *claimRequest) replyAndSave() (err error) {
+	if !t.justID && command.TotalLength(t.claimed) > command.MaxProcedureMemory { // XCLAIM may name one large entry many times
+		return command.ErrProcedureMemory
+	}
+	if t.justID {
+		t.call.WriteArray(len(t.claimed))
+		for _, entry := range t.claimed {
+			t.call.WriteText(entryID(entry).String())
+		}
+	} else {
+		err = writeStreamEntries(t.call, t.claimed)
+	}
+	if err != nil || !t.changed {
+		return err
+	}
+	return t.saveGroup()
+}
+
+func handleXClaim(c *command.Call) error {
+	g, err := requireGroup(c)
+	if err != nil {
+		return err
+	}
+	t, err := newClaimRequest(c)
+	if err != nil {
+		return err
+	}
+	t.consumerGroup = g
+	ids, _ := parseStreamIDs(c.Args[5:]) // the first word that is no ID is an option
+	for i := 5 + len(ids); i < len(c.Args) && err == nil; i++ {
+		i, err = t.parseOption(i)
+	}
+	if t.deliveryTime < 0 || t.deliveryTime > c.Now() {
+		t.deliveryTime = c.Now()
+	}
+	for i := 0; i < len(ids) && err == nil; i++ {
+		err = t.claimEntry(ids[i])
+	}
+	if err != nil {
+		return err
+	}
+	return t.replyAndSave()
+}
+
+// parseOption reads the option of XCLAIM at position i, and returns the position of its last word.
+func (t *claimRequest) parseOption(i int) (last int, err error) {
+	c := t.call
+	switch name, more := strings.ToUpper(c.Text(i)), i+1 < len(c.Args); {
+	case name == "FORCE":
+		t.force = true
+		return i, nil
+	case name == "JUSTID":
+		t.justID = true
+		return i, nil
+	case more && name == "LASTID":
+		id, err := parseStreamID(c.Args[i+1], 0)
+		if id.compare(t.lastDelivered) > 0 {
+			t.lastDelivered, t.changed = id, true
+		}
+		return i + 1, err
+	case more && name == "IDLE":
+		t.deliveryTime, err = c.Int(i + 1)
+		t.deliveryTime = c.Now() - t.deliveryTime
+	case more && name == "TIME":
+		t.deliveryTime, err = c.Int(i + 1)
+	case more && name == "RETRYCOUNT":
+		t.deliveries, err = c.Int(i + 1)
+	default:
+		return i, proto.Errorf("Unrecognized XCLAIM option '%s'", c.Args[i])
+	}
+	if err != nil {
+		err = proto.Errorf("Invalid %s option argument for XCLAIM", strings.ToUpper(c.Text(i)))
+	}
+	return i + 1, err
+}
+
+// attemptsPerClaim is how many pending entries XAUTOCLAIM examines for each entry that it may claim.
+const attemptsPerClaim = 10
+
+func handleXAutoClaim(c *command.Call) error {
+	t, first, most, err := parseAutoClaimOptions(c)
+	if err != nil {
+		return err
+	}
+	if t.consumerGroup, err = requireGroup(c); err != nil {
+		return err
+	}
+	attempts := most * attemptsPerClaim
+	all, err := t.selectPending(pendingFilter{first: first, last: maxStreamID, limit: attempts + 1}) // the one more is the cursor
+	for ; len(all) > 0 && attempts > 0 && int64(len(t.claimed)+len(t.deleted)) < most && err == nil; attempts-- {
+		err, all = t.claimEntry(all[0].id), all[1:]
+	}
+	if err != nil {
+		return err
+	}
+	c.WriteArray(3)
+	c.WriteText(append(all, pendingEntry{})[0].id.String())
+	err = t.replyAndSave()
+	c.WriteArray(len(t.deleted))
+	for _, id := range t.deleted {
+		c.WriteText(id.String())
+	}
+	return err
+}
+
+func parseAutoClaimOptions(c *command.Call) (t *claimRequest, first streamID, most int64, err error) {
+	if t, err = newClaimRequest(c); err == nil {
+		first, _, err = parseStreamRange(c.Args[5], []byte("+"))
+	}
+	most = 100
+	for i := 6; i < len(c.Args) && err == nil; i++ {
+		switch {
+		case c.IsOption(i, "JUSTID"):
+			t.justID = true
+		case c.IsOption(i, "COUNT") && i+1 < len(c.Args):
+			i++
+			if most, err = c.Int(i); err != nil || most < 1 || most > math.MaxInt64/16 { // the bound of Redis
+				err = proto.Errorf("COUNT must be > 0")
+			}
+		default:
+			err = proto.ErrSyntax
+		}
+	}
+	return t, first, min(most, maxDelivered), err
+}

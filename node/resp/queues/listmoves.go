@@ -1,0 +1,189 @@
+package queues
+
+import (
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// This file has the commands on several lists.
+
+var ListMoveCommands = []command.Spec{
+	{
+		Name: "lmove", Syntax: "source destination LEFT | RIGHT LEFT | RIGHT", Arity: 5, Flags: writeFlags,
+		Keys: command.KeySpec{First: 1, Last: 2, Step: 1}, Run: handleLMove,
+		Summary: "Moves an element from an end of a list to an end of another, or of the same.",
+	},
+	{
+		Name: "lmpop", Syntax: "numkeys key [key ...] LEFT | RIGHT [COUNT count]", Arity: -4, Flags: writeFlags, Keys: command.CountedKeys,
+		Run: lmpopHandler(1), Summary: "Removes elements from an end of the first list that has some, and returns them.",
+	},
+	{
+		Name: "rpoplpush", Syntax: "source destination", Arity: 3, Flags: writeFlags, Keys: command.KeySpec{First: 1, Last: 2, Step: 1},
+		Run: handleRPopLPush, Summary: "Moves the last element of a list before the first of another, or of the same.",
+	},
+}
+
+// parseListEnd reads the i-th word, which names an end of a list.
+func parseListEnd(c *command.Call, i int) (chunklist.End, error) {
+	switch {
+	case c.IsOption(i, "LEFT"):
+		return chunklist.Front, nil
+	case c.IsOption(i, "RIGHT"):
+		return chunklist.Back, nil
+	}
+	return chunklist.Front, proto.ErrSyntax
+}
+
+func handleLMove(c *command.Call) error {
+	from, err := parseListEnd(c, 3)
+	if err != nil {
+		return err
+	}
+	to, err := parseListEnd(c, 4)
+	if err != nil {
+		return err
+	}
+	return moveElement(c, from, to)
+}
+
+func handleRPopLPush(c *command.Call) error { return moveElement(c, chunklist.Back, chunklist.Front) }
+
+// moveElement moves one element from the first key to the second, and answers it.
+func moveElement(c *command.Call, from, to chunklist.End) error {
+	source, err := openChunkList(c, c.Key(1), kv.ItemList)
+	if err != nil || source.Len() == 0 {
+		c.WriteNull()
+		return err
+	}
+	target := source
+	if c.Key(2) != source.key {
+		if target, err = openChunkList(c, c.Key(2), kv.ItemList); err != nil {
+			return err
+		}
+	}
+	gone, err := source.Pop(from, 1)
+	if err == nil {
+		err = target.Push(to, gone...)
+	}
+	if err == nil && target != source {
+		err = source.saveChunks()
+	}
+	if err == nil {
+		err = target.saveChunks()
+	}
+	if err == nil {
+		c.WriteBulk(gone[0])
+	}
+	return err
+}
+
+// lmpopHandler is LMPOP, and BLMPOP. The i-th word says how many keys there are.
+func lmpopHandler(i int) func(*command.Call) error {
+	return func(c *command.Call) error {
+		m, err := c.ParseMultiPop(i, "LEFT", "RIGHT")
+		if err != nil {
+			return err
+		}
+		for _, key := range m.Keys {
+			l, err := openChunkList(c, key, kv.ItemList)
+			if err != nil {
+				return err
+			}
+			if l.Len() == 0 {
+				continue
+			}
+			gone, err := l.popAndSave(chunklist.End(m.FromSecondEnd), m.Count)
+			c.WriteArray(2)
+			c.WriteText(key.Name)
+			c.WriteBulks(gone)
+			return err
+		}
+		c.WriteNullArray()
+		return nil
+	}
+}
+
+const blockingFlags = command.Writes | command.NoScript | command.RunsAtHome | command.NeedsHome
+
+var BlockingListCommands = []command.Spec{
+	{
+		Name: "blmove", Syntax: "source destination LEFT | RIGHT LEFT | RIGHT timeout", Arity: 6, Flags: blockingFlags,
+		Keys: command.KeySpec{First: 1, Last: 2, Step: 1}, Run: handleBLMove,
+		Blocking: &command.Blocking{Kind: kv.ItemList, TimeoutAt: 5, Moves: true},
+		Summary:  "Moves an element from an end of a list to an end of another, or of the same. Waits if there is none.",
+		Differs:  command.BlockingNote,
+	},
+	{
+		Name: "blmpop", Syntax: "timeout numkeys key [key ...] LEFT | RIGHT [COUNT count]", Arity: -5, Flags: blockingFlags,
+		Keys: command.KeySpec{CountAt: 2}, Run: lmpopHandler(2), Blocking: &command.Blocking{Kind: kv.ItemList, TimeoutAt: 1},
+		Summary: "Removes elements from an end of the first list that has some, and returns them. Waits if none has.",
+		Differs: command.BlockingNote,
+	},
+	{
+		Name: "blpop", Syntax: "key [key ...] timeout", Arity: -3, Flags: blockingFlags, Keys: command.AllButLast,
+		Run: bpopHandler(chunklist.Front), Blocking: &command.Blocking{Kind: kv.ItemList, TimeoutAt: -1},
+		Summary: "Removes the first element of the first list that has some, and returns it. Waits if none has.", Differs: command.BlockingNote,
+	},
+	{
+		Name: "brpop", Syntax: "key [key ...] timeout", Arity: -3, Flags: blockingFlags, Keys: command.AllButLast,
+		Run: bpopHandler(chunklist.Back), Blocking: &command.Blocking{Kind: kv.ItemList, TimeoutAt: -1},
+		Summary: "Removes the last element of the first list that has some, and returns it. Waits if none has.", Differs: command.BlockingNote,
+	},
+	{
+		Name: "brpoplpush", Syntax: "source destination timeout", Arity: 4, Flags: blockingFlags,
+		Keys: command.KeySpec{First: 1, Last: 2, Step: 1}, Run: handleBRPopLPush,
+		Blocking: &command.Blocking{Kind: kv.ItemList, TimeoutAt: 3, Moves: true},
+		Summary:  "Moves the last element of a list before the first of another, or of the same. Waits if there is none.",
+		Differs:  command.BlockingNote,
+	},
+}
+
+func bpopHandler(end chunklist.End) func(*command.Call) error {
+	return func(c *command.Call) error {
+		if _, err := c.ParseTimeout(-1); err != nil {
+			return err
+		}
+		for _, at := range command.AllButLast.Positions(c.Args) {
+			l, err := openChunkList(c, c.Key(at), kv.ItemList)
+			if err != nil {
+				return err
+			}
+			if l.Len() == 0 {
+				continue
+			}
+			gone, err := l.popAndSave(end, 1)
+			if err == nil {
+				c.WriteArray(2)
+				c.WriteBulk(c.Args[at])
+				c.WriteBulk(gone[0])
+			}
+			return err
+		}
+		c.WriteNullArray()
+		return nil
+	}
+}
+
+func handleBLMove(c *command.Call) error {
+	from, err := parseListEnd(c, 3)
+	if err != nil {
+		return err
+	}
+	to, err := parseListEnd(c, 4)
+	if err == nil {
+		_, err = c.ParseTimeout(5)
+	}
+	if err != nil {
+		return err
+	}
+	return moveElement(c, from, to)
+}
+
+func handleBRPopLPush(c *command.Call) error {
+	if _, err := c.ParseTimeout(3); err != nil {
+		return err
+	}
+	return moveElement(c, chunklist.Back, chunklist.Front)
+}

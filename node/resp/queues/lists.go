@@ -1,0 +1,427 @@
+package queues
+
+import (
+	"bytes"
+	"math"
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+const (
+	readFlags  = command.Reads | command.RunsAtHome | command.NeedsHome
+	writeFlags = command.Writes | command.RunsAtHome | command.NeedsHome
+	pushFlags  = command.Writes | command.Fast | command.NeedsHome // the handler sends them to the home
+
+)
+
+var ListCommands = []command.Spec{
+	{
+		Name: "lindex", Syntax: "key index", Arity: 3, Flags: readFlags, Keys: command.OneKey, Run: handleLIndex,
+		Summary: "Returns the element at a place.",
+	},
+	{
+		Name: "linsert", Syntax: "key BEFORE | AFTER pivot element", Arity: 5, Flags: writeFlags, Keys: command.OneKey, Run: handleLInsert,
+		Summary: "Puts an element beside another.",
+	},
+	{
+		Name: "llen", Syntax: "key", Arity: 2, Flags: readFlags | command.Fast, Keys: command.OneKey, Run: handleLLen,
+		Summary: "Returns how many elements there are.",
+	},
+	{
+		Name: "lpop", Syntax: "key [count]", Arity: -2, Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: popHandler(chunklist.Front),
+		Summary: "Removes the first elements, and returns them.",
+	},
+	{
+		Name: "lpos", Syntax: "key element [RANK rank] [COUNT num-matches] [MAXLEN len]", Arity: -3, Flags: readFlags, Keys: command.OneKey,
+		Run: handleLPos, Summary: "Returns where an element is.",
+	},
+	{
+		Name: "lpush", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: command.OneKey,
+		Run: pushHandler(chunklist.Front, true), Summary: "Adds elements before the first.",
+	},
+	{
+		Name: "lpushx", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: command.OneKey,
+		Run: pushHandler(chunklist.Front, false), Summary: "Adds elements before the first, if there is a list.",
+	},
+	{
+		Name: "lrange", Syntax: "key start stop", Arity: 4, Flags: readFlags, Keys: command.OneKey, Run: handleLRange,
+		Summary: "Returns the elements between two places.",
+	},
+	{
+		Name: "lrem", Syntax: "key count element", Arity: 4, Flags: writeFlags, Keys: command.OneKey, Run: handleLRem,
+		Summary: "Removes elements that equal one.",
+	},
+	{
+		Name: "lset", Syntax: "key index element", Arity: 4, Flags: writeFlags, Keys: command.OneKey, Run: handleLSet,
+		Summary: "Replaces the element at a place.",
+	},
+	{
+		Name: "ltrim", Syntax: "key start stop", Arity: 4, Flags: writeFlags, Keys: command.OneKey, Run: handleLTrim,
+		Summary: "Removes all elements but those between two places.",
+	},
+	{
+		Name: "rpop", Syntax: "key [count]", Arity: -2, Flags: writeFlags | command.Fast, Keys: command.OneKey, Run: popHandler(chunklist.Back),
+		Summary: "Removes the last elements, and returns them.",
+	},
+	{
+		Name: "rpush", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: command.OneKey,
+		Run: pushHandler(chunklist.Back, true), Summary: "Adds elements behind the last.",
+	},
+	{
+		Name: "rpushx", Syntax: "key element [element ...]", Arity: -3, Flags: pushFlags, Keys: command.OneKey,
+		Run: pushHandler(chunklist.Back, false), Summary: "Adds elements behind the last, if there is a list.",
+	},
+}
+
+func pushHandler(end chunklist.End, makes bool) func(*command.Call) error {
+	return func(c *command.Call) error {
+		if !c.InProcedure {
+			if done, err := c.ForwardIfLarge(1); done {
+				return err
+			}
+			return pushInParts(c, c.Key(1))
+		}
+		l, err := openChunkList(c, c.Key(1), kv.ItemList)
+		if err != nil {
+			return err
+		}
+		if l.Len() > 0 || makes {
+			if err = l.Push(end, c.Args[2:]...); err == nil {
+				err = l.saveChunks()
+			}
+		}
+		c.WriteInt(int64(l.Len()))
+		return err
+	}
+}
+
+func popHandler(end chunklist.End) func(*command.Call) error {
+	return func(c *command.Call) error {
+		if len(c.Args) > 3 {
+			return proto.WrongArity(command.Lower(c.Args[0]))
+		}
+		n, single, err := c.ParsePopCount()
+		if err != nil {
+			return err
+		}
+		l, err := openChunkList(c, c.Key(1), kv.ItemList)
+		if err != nil {
+			return err
+		}
+		if l.Len() == 0 {
+			if single {
+				c.WriteNull()
+			} else {
+				c.WriteNullArray()
+			}
+			return nil
+		}
+		gone, err := l.popAndSave(end, n)
+		if err != nil {
+			return err
+		}
+		if single {
+			c.WriteBulk(gone[0])
+			return nil
+		}
+		c.WriteBulks(gone)
+		return nil
+	}
+}
+
+// Bounds of the elements that a home of release 0.3 adds atomically.
+const (
+	maxPushElements = 30_000
+	maxPushBytes    = coordinator.MaxEditBytes * 3 / 4
+)
+
+// pushInParts has the home of a list add elements in several steps if they are too large for a home of release 0.3.
+func pushInParts(c *command.Call, key kv.Key) error {
+	args := c.Args
+	for from := 2; from < len(args); {
+		size, end := len(args[from]), from+1
+		for end < len(args) && end-from < maxPushElements && size+len(args[end]) <= maxPushBytes {
+			size += len(args[end])
+			end++
+		}
+		answer, err := c.RunAtHome(key, slices.Concat(args[:2], args[from:end])...)
+		if err != nil || end == len(args) || answer[0] == '-' {
+			c.Buf = append(c.Buf, answer...)
+			return err
+		}
+		from = end
+	}
+	return nil
+}
+
+// popAndSave removes elements from an end and returns them.
+func (r *storedList) popAndSave(end chunklist.End, n int64) ([][]byte, error) {
+	if n == 0 {
+		return nil, nil
+	}
+	gone, err := r.Pop(end, int(min(n, math.MaxInt32)))
+	if err == nil {
+		err = r.saveChunks()
+	}
+	return gone, err
+}
+
+func handleLLen(c *command.Call) error {
+	l, err := openChunkList(c, c.Key(1), kv.ItemList)
+	if err == nil {
+		c.WriteInt(int64(l.Len()))
+	}
+	return err
+}
+
+// parseIndex returns the place that a word means, of which negative ones count from the last.
+func (r *storedList) parseIndex(word []byte) (i int, there bool, err error) {
+	at, err := proto.ParseInteger(word)
+	if at < 0 {
+		at += int64(r.Len())
+	}
+	return int(at), at >= 0 && at < int64(r.Len()), err
+}
+
+func handleLIndex(c *command.Call) error {
+	l, err := openChunkList(c, c.Key(1), kv.ItemList)
+	if err != nil || l.Len() == 0 {
+		c.WriteNull()
+		return err
+	}
+	i, there, err := l.parseIndex(c.Args[2])
+	if err != nil || !there {
+		c.WriteNull()
+		return err
+	}
+	got, err := l.Range(i, i+1)
+	if err == nil {
+		c.WriteBulk(got[0])
+	}
+	return err
+}
+
+func handleLSet(c *command.Call) error {
+	l, err := openChunkList(c, c.Key(1), kv.ItemList)
+	if err != nil {
+		return err
+	}
+	if l.Len() == 0 {
+		return proto.ErrNoSuchKey
+	}
+	i, there, err := l.parseIndex(c.Args[2])
+	if err != nil {
+		return err
+	}
+	if !there {
+		return proto.Errorf("index out of range")
+	}
+	if err = l.Set(i, c.Args[3]); err == nil {
+		err = l.saveChunks()
+	}
+	c.WriteOK()
+	return err
+}
+
+// This file has the commands that go through a list.
+
+// openListRange reads the third and the fourth word, which say what is meant of a list, and opens that.
+func openListRange(c *command.Call) (l *storedList, first, end int, err error) {
+	from, err := c.Int(2)
+	if err != nil {
+		return nil, 0, 0, err
+	}
+	to, err := c.Int(3)
+	if err != nil {
+		return nil, 0, 0, err
+	}
+	if l, err = openChunkList(c, c.Key(1), kv.ItemList); err != nil {
+		return nil, 0, 0, err
+	}
+	first, end = proto.ResolveRange(from, to, l.Len())
+	return l, first, end, nil
+}
+
+func handleLRange(c *command.Call) error {
+	l, first, end, err := openListRange(c)
+	if err != nil {
+		return err
+	}
+	got, err := l.Range(first, end)
+	c.WriteBulks(got)
+	return err
+}
+
+func handleLTrim(c *command.Call) error {
+	l, first, end, err := openListRange(c)
+	if err != nil {
+		return err
+	}
+	c.WriteOK()
+	if end-first == l.Len() {
+		return nil
+	}
+	if _, err := l.Pop(chunklist.Back, l.Len()-end); err != nil {
+		return err
+	}
+	if _, err := l.Pop(chunklist.Front, first); err != nil {
+		return err
+	}
+	return l.saveChunks()
+}
+
+func handleLRem(c *command.Call) error {
+	n, err := c.Int(2)
+	if err != nil {
+		return err
+	}
+	l, err := openChunkList(c, c.Key(1), kv.ItemList)
+	if err != nil {
+		return err
+	}
+	from := chunklist.Front
+	if n < 0 {
+		from, n = chunklist.Back, -n
+	}
+	if n <= 0 { // none given; or the lowest number, which has no positive one
+		n = math.MaxInt64
+	}
+	removed, err := l.Remove(from, c.Args[3], int(n))
+	if err == nil && removed > 0 {
+		err = l.saveChunks()
+	}
+	c.WriteInt(int64(removed))
+	return err
+}
+
+func handleLInsert(c *command.Call) error {
+	after := c.IsOption(2, "AFTER")
+	if !after && !c.IsOption(2, "BEFORE") {
+		return proto.ErrSyntax
+	}
+	l, err := openChunkList(c, c.Key(1), kv.ItemList)
+	if err != nil || l.Len() == 0 {
+		c.WriteInt(0)
+		return err
+	}
+	at := -1
+	err = l.Each(0, chunklist.Back, func(i int, e []byte) bool {
+		if bytes.Equal(e, c.Args[3]) {
+			at = i
+		}
+		return at < 0
+	})
+	if err != nil || at < 0 {
+		c.WriteInt(-1)
+		return err
+	}
+	if after {
+		at++
+	}
+	if at == l.Len() {
+		err = l.Push(chunklist.Back, c.Args[4])
+	} else {
+		err = l.Insert(at, c.Args[4])
+	}
+	if err == nil {
+		err = l.saveChunks()
+	}
+	c.WriteInt(int64(l.Len()))
+	return err
+}
+
+// lposOptions says which elements LPOS looks for.
+type lposOptions struct {
+	rank     int64 // the first one counted; negative: from the last on
+	count    int64 // 0: all
+	hasCount bool  // COUNT is given
+	maxLen   int64 // elements that are compared; 0: all
+}
+
+func parseLPosOptions(c *command.Call) (s lposOptions, err error) {
+	s = lposOptions{rank: 1, count: 1}
+	for i := 3; i < len(c.Args); i += 2 {
+		if i+1 == len(c.Args) {
+			return s, proto.ErrSyntax
+		}
+		switch {
+		case c.IsOption(i, "RANK"):
+			if s.rank, err = c.Int(i + 1); err == nil && s.rank == 0 {
+				err = proto.Errorf("RANK can't be zero: use 1 to start from the first match, 2 from the second ... " +
+					"or use negative to start from the end of the list")
+			}
+		case c.IsOption(i, "COUNT"):
+			s.hasCount = true
+			s.count, err = parseNonNegative(c, i+1, "COUNT")
+		case c.IsOption(i, "MAXLEN"):
+			s.maxLen, err = parseNonNegative(c, i+1, "MAXLEN")
+		default:
+			err = proto.ErrSyntax
+		}
+		if err != nil {
+			return s, err
+		}
+	}
+	return s, nil
+}
+
+// parseNonNegative reads the i-th word, which belongs to an option and is no negative number.
+func parseNonNegative(c *command.Call, i int, option string) (int64, error) {
+	n, err := c.Int(i)
+	if err != nil || n < 0 {
+		err = proto.Errorf("%s can't be negative", option)
+	}
+	return n, err
+}
+
+func handleLPos(c *command.Call) error {
+	s, err := parseLPosOptions(c)
+	if err != nil {
+		return err
+	}
+	l, err := openChunkList(c, c.Key(1), kv.ItemList)
+	if err != nil {
+		return err
+	}
+	found, err := s.findPositions(l, c.Args[2])
+	switch {
+	case err != nil:
+		return err
+	case s.hasCount:
+		c.WriteArray(len(found))
+		for _, i := range found {
+			c.WriteInt(int64(i))
+		}
+	case len(found) == 0:
+		c.WriteNull()
+	default:
+		c.WriteInt(int64(found[0]))
+	}
+	return nil
+}
+
+// findPositions returns the places of an element in a list.
+func (s lposOptions) findPositions(l *storedList, element []byte) (found []int, err error) {
+	if l.Len() == 0 {
+		return nil, nil
+	}
+	from, to, skip := 0, chunklist.Back, s.rank-1
+	if s.rank < 0 {
+		from, to, skip = l.Len()-1, chunklist.Front, -(s.rank + 1)
+	}
+	err = l.Each(from, to, func(i int, e []byte) bool {
+		if bytes.Equal(e, element) {
+			if skip--; skip < 0 {
+				found = append(found, i)
+			}
+		}
+		s.maxLen--
+		return s.maxLen != 0 && (s.count == 0 || len(found) < int(s.count))
+	})
+	return found, err
+}

@@ -1,0 +1,154 @@
+package queues
+
+import (
+	"encoding/binary"
+	"errors"
+	"slices"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// Lists and streams are chains: their records are items of the key. The commands run at its home,
+// which changes the records in one step.
+
+// HeadName is the item that has the head of a chain. The names of chunks have 8 bytes.
+const HeadName = "head"
+
+// storedList is the chain under a key.
+type storedList struct {
+	*chunklist.Chain
+
+	call    *command.Call
+	key     kv.Key
+	kind    kv.ItemKind
+	hasHead bool // in the cluster
+	// prefix begins the names of the records. A stream has one more chain for each consumer group.
+	prefix string
+}
+
+// chunkItem returns the item that stores a chunk, or the head if number is 0.
+func (r *storedList) chunkItem(number uint64) coordinator.Item {
+	if number == 0 {
+		return coordinator.Item{Kind: r.kind, Name: r.prefix + HeadName}
+	}
+	return coordinator.Item{Kind: r.kind, Name: string(binary.BigEndian.AppendUint64([]byte(r.prefix), number))}
+}
+
+// openChunkList opens the chain under a key, which is empty if there is none.
+func openChunkList(c *command.Call, key kv.Key, kind kv.ItemKind) (*storedList, error) {
+	got, err := c.Read(coordinator.Look{Key: key, Items: []coordinator.Item{{Kind: kind, Name: HeadName}}}, kind)
+	if err != nil {
+		return nil, err
+	}
+	head := got.Items[0]
+	if !head.There && slices.Contains(got.Kinds, kind) { // chunks are left by who was removing them one by one
+		if _, err := c.Store().Clear(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key}, kind); err != nil {
+			return nil, err
+		}
+	}
+	r := &storedList{call: c, key: key, kind: kind, hasHead: head.There}
+	r.Chain, err = chunklist.Open(head.Data, r.readChunks)
+	return r, err
+}
+
+func (r *storedList) readChunks(numbers []uint64) ([][]byte, error) {
+	items := make([]coordinator.Item, len(numbers))
+	for i, n := range numbers {
+		items[i] = r.chunkItem(n)
+	}
+	got, err := r.call.Read(coordinator.Look{Key: r.key, Items: items}, r.kind)
+	chunks := make([][]byte, len(got.Items))
+	for i := range got.Items {
+		chunks[i] = got.Items[i].Data
+	}
+	return chunks, err
+}
+
+// saveChunks stores what has changed.
+func (r *storedList) saveChunks() error {
+	changes := r.Changes()
+	ops := make([]coordinator.Op, len(changes))
+	for i, change := range changes {
+		ops[i] = coordinator.Op{Verb: coordinator.VerbSet, Item: r.chunkItem(change.Number), Value: change.Data}
+		if change.Data == nil {
+			ops[i].Verb = coordinator.VerbRemove
+		}
+	}
+	_, err := r.call.Apply(r.key, ops...)
+	return err
+}
+
+// ClearProgress tracks one round of a DEL that may remove a long list or stream in several atomic rounds.
+type ClearProgress struct {
+	Unfinished bool // chunks remain, so another round is needed
+}
+
+// ClearItems removes all collection items of a key from within a procedure. If progress is not nil, it may leave part
+// of a long list or stream for a later round, and records that in progress.
+func ClearItems(c *command.Call, key kv.Key, progress *ClearProgress) (removed int, err error) {
+	for _, kind := range []kv.ItemKind{kv.ItemList, kv.ItemStream} {
+		r, err := openChunkList(c, key, kind)
+		if errors.Is(err, proto.ErrWrongType) || err == nil && !r.hasHead {
+			continue
+		}
+		if err == nil {
+			err = r.removeAll(progress)
+		}
+		if err != nil {
+			return removed, err
+		}
+		removed++
+	}
+	others, err := c.Store().Clear(c.Ctx, coordinator.Edit{Options: c.Options(), Key: key}, kv.ItemSet, kv.ItemHash, kv.ItemZSet)
+	return removed + others, err
+}
+
+// removeAll removes the chain. A DEL of its own removes a long one in several steps. The consumer groups of a stream go first:
+// without the head of the stream, no later step would find them.
+func (r *storedList) removeAll(progress *ClearProgress) (err error) {
+	swept := 0
+	if r.kind == kv.ItemStream {
+		if swept, err = r.removeByPrefix(groupsPrefix); err != nil {
+			return err
+		}
+	}
+	long := swept == chunklist.MostGone || swept+r.Chunks() > chunklist.MostGone
+	if long && progress == nil {
+		_, err = r.call.Store().Clear(r.call.Ctx, coordinator.Edit{Options: r.call.Options(), Key: r.key}, r.kind)
+		return err
+	}
+	if long && swept > 0 {
+		progress.Unfinished = true
+		return nil
+	}
+	r.Note = nil
+	if err = r.Trim(0, 0); err == nil {
+		err = r.saveChunks()
+	}
+	if progress != nil && r.Rests() {
+		progress.Unfinished = true
+	}
+	return err
+}
+
+// removeByPrefix removes up to [chain.MostGone] items whose names begin with prefix, and returns their number.
+func (r *storedList) removeByPrefix(prefix string) (int, error) {
+	all := coordinator.Range{Kind: r.kind, From: prefix, To: prefix + "\xff", Limit: chunklist.MostGone}
+	var ops []coordinator.Op
+	for more := true; more && all.Limit > 0; more = all.From != "" {
+		got, err := r.call.Read(coordinator.Look{Key: r.key, Ranges: []coordinator.Range{all}}, r.kind)
+		if err != nil {
+			return 0, err
+		}
+		for _, i := range got.Pages[0].Items {
+			ops = append(ops, coordinator.Op{Verb: coordinator.VerbRemove, Item: coordinator.Item{Kind: r.kind, Name: i.Name}})
+		}
+		all.From, all.Limit = got.Pages[0].Next, chunklist.MostGone-len(ops)
+	}
+	_, err := r.call.Apply(r.key, ops...)
+	return len(ops), err
+}

@@ -1,0 +1,120 @@
+package queues
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/binary"
+	"math"
+	"strconv"
+
+	"github.com/starling-kv/starling/internal/wire"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// streamID names an entry of a stream: a time in Unix milliseconds, and a number within it.
+type streamID struct{ time, sequence uint64 }
+
+var maxStreamID = streamID{math.MaxUint64, math.MaxUint64}
+
+const errStreamID = proto.Error("ERR Invalid stream ID specified as stream command argument")
+
+func (id streamID) compare(o streamID) int {
+	return cmp.Or(cmp.Compare(id.time, o.time), cmp.Compare(id.sequence, o.sequence))
+}
+
+// next returns the ID behind id. Behind the last one is none.
+func (id streamID) next() (streamID, bool) {
+	switch {
+	case id == maxStreamID:
+		return streamID{}, false
+	case id.sequence == math.MaxUint64:
+		return streamID{id.time + 1, 0}, true
+	}
+	return streamID{id.time, id.sequence + 1}, true
+}
+
+// prev returns the ID before id. Before the first one is none.
+func (id streamID) prev() (streamID, bool) {
+	switch {
+	case id == streamID{}:
+		return maxStreamID, false
+	case id.sequence == 0:
+		return streamID{id.time - 1, math.MaxUint64}, true
+	}
+	return streamID{id.time, id.sequence - 1}, true
+}
+
+func (id streamID) String() string {
+	return strconv.FormatUint(id.time, 10) + "-" + strconv.FormatUint(id.sequence, 10)
+}
+
+func (id streamID) appendTo(dst []byte) []byte {
+	return binary.AppendUvarint(binary.AppendUvarint(dst, id.time), id.sequence)
+}
+
+func readStreamID(rd *wire.Reader) streamID { return streamID{rd.Uvarint(), rd.Uvarint()} }
+
+// parseStreamID reads an ID, whose number may be left out.
+func parseStreamID(word []byte, number uint64) (id streamID, err error) {
+	first, second, both := bytes.Cut(word, []byte("-"))
+	if id.time, err = parseIDPart(first); err == nil && both {
+		number, err = parseIDPart(second)
+	}
+	id.sequence = number
+	return id, err
+}
+
+// parseStreamIDs reads IDs up to the first word that is not an ID.
+func parseStreamIDs(words [][]byte) (ids []streamID, err error) {
+	for _, word := range words {
+		id, err := parseStreamID(word, 0)
+		if err != nil {
+			return ids, err
+		}
+		ids = append(ids, id)
+	}
+	return ids, nil
+}
+
+// parseIDPart reads a part of an ID.
+func parseIDPart(word []byte) (uint64, error) {
+	n, err := strconv.ParseUint(string(word), 10, 64)
+	if err != nil {
+		return 0, errStreamID
+	}
+	return n, nil
+}
+
+// parseBound reads an end of a range, which belongs to the range unless it begins with a parenthesis.
+func parseBound(word []byte, number uint64) (id streamID, out bool, err error) {
+	switch {
+	case string(word) == "-":
+		return streamID{}, false, nil
+	case string(word) == "+":
+		return maxStreamID, false, nil
+	case len(word) > 1 && word[0] == '(':
+		word, out = word[1:], true
+	}
+	id, err = parseStreamID(word, number)
+	return id, out, err
+}
+
+// parseStreamRange reads the two ends of a range, and returns the first and the last ID in it.
+func parseStreamRange(from, to []byte) (first, last streamID, err error) {
+	first, out, err := parseBound(from, 0)
+	if err == nil && out {
+		if first, out = first.next(); !out {
+			err = proto.Errorf("invalid start ID for the interval")
+		}
+	}
+	if err != nil {
+		return first, last, err
+	}
+	last, out, err = parseBound(to, math.MaxUint64)
+	if err == nil && out {
+		if last, out = last.prev(); !out {
+			err = proto.Errorf("invalid end ID for the interval")
+		}
+	}
+	return first, last, err
+}

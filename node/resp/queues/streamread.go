@@ -1,0 +1,289 @@
+package queues
+
+import (
+	"cmp"
+	"errors"
+	"math"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/resp/chunklist"
+	"github.com/starling-kv/starling/node/resp/command"
+	"github.com/starling-kv/starling/node/resp/proto"
+)
+
+// xrangeHandler answers a range of a stream, from one end or from the other.
+func xrangeHandler(to chunklist.End) func(*command.Call) error {
+	return func(c *command.Call) error {
+		low, high := 2, 3
+		if to == chunklist.Front {
+			low, high = 3, 2
+		}
+		first, last, err := parseStreamRange(c.Args[low], c.Args[high])
+		if err != nil {
+			return err
+		}
+		most := int64(math.MaxInt64)
+		for i := 4; i < len(c.Args); i += 2 {
+			if i+1 == len(c.Args) || !c.IsOption(i, "COUNT") {
+				return proto.ErrSyntax
+			}
+			if most, err = c.Int(i + 1); err != nil {
+				return err
+			}
+		}
+		s, err := openStream(c, c.Key(1))
+		if err != nil {
+			return err
+		}
+		if most <= 0 && s.exists() {
+			c.WriteNullArray()
+			return nil
+		}
+		entries, err := s.readRange(first, last, to, most)
+		if err != nil {
+			return err
+		}
+		return writeStreamEntries(c, entries)
+	}
+}
+
+// xreadOptions holds the options of XREAD or XREADGROUP.
+type xreadOptions struct {
+	limit    int64
+	firstKey int // the position of the first key
+	keyCount int // of keys: as many IDs follow them
+	group    int // the position of the consumer group, which the consumer follows; 0 in XREAD
+	noAck    bool
+}
+
+func parseReadOptions(c *command.Call) (r xreadOptions, err error) {
+	for i := 1; i < len(c.Args) && r.firstKey == 0 && err == nil; i++ {
+		i, err = r.parseOption(c, i)
+	}
+	if r.limit <= 0 {
+		r.limit = math.MaxInt64
+	}
+	switch {
+	case err != nil:
+	case r.firstKey == 0:
+		err = proto.ErrSyntax
+	case (len(c.Args)-r.firstKey)%2 == 1:
+		err = proto.Errorf("Unbalanced XREAD list of streams: for each stream key an ID or '$' must be specified.")
+	case r.group == 0 && c.IsOption(0, "XREADGROUP"):
+		err = proto.Errorf("Missing GROUP option for XREADGROUP")
+	}
+	return r, err
+}
+
+// parseOption reads the option at position i, and returns the position of its last word.
+func (r *xreadOptions) parseOption(c *command.Call, i int) (last int, err error) {
+	switch rest := len(c.Args) - i - 1; {
+	case rest > 0 && c.IsOption(i, "BLOCK"):
+		_, err = c.ParseTimeoutMillis(i + 1)
+		return i + 1, err
+	case rest > 0 && c.IsOption(i, "COUNT"):
+		r.limit, err = c.Int(i + 1)
+		return i + 1, err
+	case rest > 0 && c.IsOption(i, "STREAMS"):
+		r.firstKey, r.keyCount = i+1, rest/2
+		return i, nil
+	case rest > 1 && c.IsOption(i, "GROUP"):
+		r.group, last = i+1, i+2
+	case c.IsOption(i, "NOACK"):
+		r.noAck, last = true, i
+	default:
+		return i, proto.ErrSyntax
+	}
+	if c.IsOption(0, "XREAD") {
+		err = proto.Errorf("The %s option is only supported by XREADGROUP. You called XREAD instead.", strings.ToUpper(c.Text(i)))
+	}
+	return last, err
+}
+
+// ReadCommandPrefix returns the arguments of XREAD or XREADGROUP that precede the first key, with each option at most
+// once, however often the client repeated it. It omits BLOCK, which concerns only the client's node.
+func ReadCommandPrefix(c *command.Call) ([][]byte, error) {
+	r, err := parseReadOptions(c)
+	if err != nil {
+		return nil, err
+	}
+	words := [][]byte{c.Args[0]}
+	if r.group > 0 {
+		words = append(words, c.Args[r.group-1:r.group+2]...)
+	}
+	if r.limit != math.MaxInt64 {
+		words = append(words, []byte("COUNT"), strconv.AppendInt(nil, r.limit, 10))
+	}
+	if r.noAck {
+		words = append(words, []byte("NOACK"))
+	}
+	return append(words, c.Args[r.firstKey-1]), nil
+}
+
+// ProbeID returns a replacement for an ID argument of XREADGROUP with which the command performs all of its checks but
+// delivers nothing. An invalid ID is returned unchanged, so that the command still fails.
+func ProbeID(id []byte) []byte {
+	if _, err := parseStreamID(id, 0); err == nil || string(id) == ">" {
+		return []byte(maxStreamID.String())
+	}
+	return id
+}
+
+// LastStreamID returns the highest ID that was ever added to a stream.
+func LastStreamID(c *command.Call, key kv.Key) (string, error) {
+	s, err := openStream(c, key)
+	if err != nil {
+		return "", err
+	}
+	return s.lastID.String(), nil
+}
+
+// Errors for a client that is blocked in XREADGROUP.
+const (
+	ErrStreamGone = proto.Error("UNBLOCKED the stream key no longer exists")
+	ErrGroupGone  = proto.Error("NOGROUP the consumer group this client was blocked on no longer exists")
+)
+
+// HasUndelivered reports whether a stream has entries after the last one that a consumer group delivered. It returns
+// [ErrStreamGone] or [ErrGroupGone] if the stream or the group does not exist.
+func HasUndelivered(c *command.Call, key kv.Key, group string) (bool, error) {
+	s, err := openStream(c, key)
+	if errors.Is(err, proto.ErrWrongType) || err == nil && !s.exists() {
+		return false, ErrStreamGone
+	}
+	if err != nil {
+		return false, err
+	}
+	g, err := s.openGroup(group)
+	if g == nil {
+		return false, cmp.Or[error](err, ErrGroupGone)
+	}
+	return g.lastDelivered.compare(s.lastID) < 0, err
+}
+
+// streamRead are the entries of a stream behind an ID.
+type streamRead struct {
+	*stream
+
+	group   *consumerGroup // nil in XREAD
+	history bool           // the consumer rereads its pending entries, and is answered even if there are none
+	after   streamID
+	entries [][]byte
+	changed bool // the group has changes that are not stored yet
+}
+
+// handleXRead is XREAD and XREADGROUP. It stores the consumer groups last, so that a command that fails changes nothing,
+// also in a transaction or a script that goes on after the error.
+func handleXRead(c *command.Call) error {
+	asked, err := parseReadOptions(c)
+	if err != nil {
+		return err
+	}
+	all, opened := make([]streamRead, asked.keyCount), map[string]streamRead{}
+	for i := range all {
+		if all[i], err = prepareStreamRead(c, &asked, asked.firstKey+i, opened); err != nil {
+			return err
+		}
+		if err = all[i].readEntries(&asked); err != nil {
+			return err
+		}
+	}
+	var changed []*consumerGroup
+	for _, n := range all {
+		if _, unstored := opened[n.key.Name]; unstored && n.changed {
+			changed = append(changed, n.group)
+			delete(opened, n.key.Name)
+		}
+	}
+	err = writeStreamReads(c, slices.DeleteFunc(all, func(n streamRead) bool { return len(n.entries) == 0 && !n.history }))
+	for i := 0; i < len(changed) && err == nil; i++ {
+		err = changed[i].saveGroup()
+	}
+	return err
+}
+
+// openStreamRead opens the stream whose key is at position i, and its consumer group.
+func openStreamRead(c *command.Call, asked *xreadOptions, i int) (n streamRead, err error) {
+	if n.stream, err = openStream(c, c.Key(i)); err != nil || asked.group == 0 {
+		return n, err
+	}
+	if n.group, err = n.openGroup(c.Text(asked.group)); err == nil && n.group == nil {
+		err = noKeyOrGroup(n.key, c.Text(asked.group)) + " in XREADGROUP with GROUP option"
+	}
+	return n, err
+}
+
+// prepareStreamRead returns the stream whose key is at position i, with the ID that belongs to it. opened has the streams by name, so
+// that a stream that is named twice sees its earlier deliveries.
+func prepareStreamRead(c *command.Call, asked *xreadOptions, i int, opened map[string]streamRead) (n streamRead, err error) {
+	n, again := opened[c.Text(i)]
+	if !again {
+		if n, err = openStreamRead(c, asked, i); err != nil {
+			return n, err
+		}
+		opened[n.key.Name] = n
+	}
+	switch word := c.Text(i + asked.keyCount); {
+	case word == "$" && n.group == nil:
+		n.after = n.lastID
+	case word == "$":
+		err = proto.Errorf("The $ ID is meaningless in the context of XREADGROUP: you want to read the history of this consumer by " +
+			"specifying a proper ID, or use the > ID to get new messages. The $ ID would just return an empty result set.")
+	case word == ">" && n.group == nil:
+		err = proto.Errorf("The > ID can be specified only when calling XREADGROUP using the GROUP <group> <consumer> option.")
+	case word == ">":
+		n.after = n.group.lastDelivered
+	default:
+		n.after, err = parseStreamID([]byte(word), 0)
+		n.history = n.group != nil
+	}
+	return n, err
+}
+
+func (n *streamRead) readEntries(asked *xreadOptions) (err error) {
+	first, more := n.after.next()
+	if !more {
+		return nil
+	}
+	if n.group == nil {
+		n.entries, err = n.readRange(first, maxStreamID, chunklist.Back, asked.limit)
+		return err
+	}
+	name, most := n.call.Text(asked.group+1), min(asked.limit, maxDelivered)
+	if n.history {
+		n.entries, err = n.group.redeliverPending(name, first, most)
+		n.changed = true
+		return err
+	}
+	if n.entries, err = n.readRange(first, maxStreamID, chunklist.Back, most); err != nil || len(n.entries) == 0 {
+		return err
+	}
+	n.changed = true
+	return n.group.deliverNew(name, n.entries, asked.noAck)
+}
+
+// writeStreamReads answers the entries of several streams.
+func writeStreamReads(c *command.Call, all []streamRead) error {
+	switch {
+	case len(all) == 0:
+		c.WriteNullArray()
+		return nil
+	case c.RESP3:
+		c.WriteMap(len(all))
+	default:
+		c.WriteArray(len(all))
+	}
+	for _, n := range all {
+		if !c.RESP3 {
+			c.WriteArray(2)
+		}
+		c.WriteText(n.key.Name)
+		if err := writeStreamEntries(c, n.entries); err != nil {
+			return err
+		}
+	}
+	return nil
+}
