@@ -2,7 +2,6 @@ package core
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"math"
@@ -81,9 +80,6 @@ func (c *clocks) ask(ctx context.Context, node kv.NodeID) error {
 	defer cancel()
 	sent := c.core.world.Clock.Own()
 	got, err := c.core.client.Clocks(ctx, node)
-	if errors.Is(err, peer.ErrOutdated) {
-		return nil
-	}
 	if err != nil {
 		return err
 	}

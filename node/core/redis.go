@@ -131,7 +131,7 @@ func (s scripts) Known(ctx context.Context, shas []string) []bool {
 func (s scripts) Flush(ctx context.Context) error {
 	s.opts.Scripts.Flush()
 	for _, a := range s.ask(ctx, peer.ScriptFlush, "") {
-		if a.Err != nil && !errors.Is(a.Err, errAway) && !errors.Is(a.Err, peer.ErrOutdated) { // those have none
+		if a.Err != nil && !errors.Is(a.Err, errAway) { // those have none
 			return a.Err
 		}
 	}
