@@ -16,7 +16,7 @@ import (
 
 // A token is known to all nodes once it is made, and one that is revoked while a node is
 // away is unknown to that one before it takes a request.
-func TestTokensSpread(t *testing.T) {
+func TestTokensReachAllNodes(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
@@ -31,15 +31,15 @@ func TestTokensSpread(t *testing.T) {
 		}
 	}
 
-	away := nodes[2].cfg
+	stopped := nodes[2].cfg
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
 	}
 	if h, err = nodes[1].AccessAdmin().Revoke(ctx, made.Name); err != nil || !slices.Equal(h.Unheard, []string{"n3"}) {
 		t.Errorf("revoked with n3 away: unheard %v, %v", h.Unheard, err)
 	}
-	away.Seeds = []string{nodes[0].gossip.Address()}
-	back := startNode(t, away)
+	stopped.Seeds = []string{nodes[0].gossip.Address()}
+	back := startNode(t, stopped)
 	waitReady(t, back)
 	if left := back.AccessAdmin().Table().Tokens(time.Now()); len(left) > 0 {
 		t.Errorf("the node that was away lets in %+v", left)
@@ -58,30 +58,30 @@ func TestTokensSpread(t *testing.T) {
 	}
 }
 
-func TestWhatANodeGoesBy(t *testing.T) {
-	const patience = 10 * time.Second
+func TestMayUseStoredTable(t *testing.T) {
+	const timeout = 10 * time.Second
 	for says, c := range map[string]struct {
-		word
+		accessWait
 
 		goes bool
 	}{
-		"it has just started":                  {word{core.TableStatus{Known: true}, time.Second}, false},
-		"one tells, and more may":              {word{core.TableStatus{Known: true, Synced: true, OthersAlive: true}, time.Second}, false},
-		"nobody is there":                      {word{core.TableStatus{Known: true}, patience}, true},
-		"too few are there, and one has told":  {word{core.TableStatus{Known: true, Synced: true, OthersAlive: true}, patience}, true},
-		"others are there and may tell":        {word{core.TableStatus{Known: true, OthersAlive: true}, patience}, false},
-		"it is new, and they are out of reach": {word{core.TableStatus{OthersAlive: true}, 3 * patience}, false},
-		"others are there, but out of reach":   {word{core.TableStatus{Known: true, OthersAlive: true}, 3 * patience}, true},
+		"it has just started":                  {accessWait{core.TableStatus{Known: true}, time.Second}, false},
+		"one tells, and more may":              {accessWait{core.TableStatus{Known: true, Synced: true, OthersAlive: true}, time.Second}, false},
+		"nobody is there":                      {accessWait{core.TableStatus{Known: true}, timeout}, true},
+		"too few are there, and one has told":  {accessWait{core.TableStatus{Known: true, Synced: true, OthersAlive: true}, timeout}, true},
+		"others are there and may tell":        {accessWait{core.TableStatus{Known: true, OthersAlive: true}, timeout}, false},
+		"it is new, and they are out of reach": {accessWait{core.TableStatus{OthersAlive: true}, 3 * timeout}, false},
+		"others are there, but out of reach":   {accessWait{core.TableStatus{Known: true, OthersAlive: true}, 3 * timeout}, true},
 	} {
-		if got := c.goesBy(patience); got != c.goes {
+		if got := c.mayUseStoredTable(timeout); got != c.goes {
 			t.Errorf("%s: %t", says, got)
 		}
 	}
 }
 
-// ask sends a request to the port for clients, with a token or without, and returns the
+// getWithToken sends a request to the port for clients, with a token or without, and returns the
 // status and the body.
-func ask(t *testing.T, n *Node, path, token string) (status int, body string) {
+func getWithToken(t *testing.T, n *Node, path, token string) (status int, body string) {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, n.ClientURL()+path, http.NoBody)
 	if err != nil {
@@ -91,28 +91,28 @@ func ask(t *testing.T, n *Node, path, token string) (status int, body string) {
 		req.Header.Set("Authorization", "Bearer "+token)
 	}
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
-	answer, err := client.Do(req)
+	reply, err := client.Do(req)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer answer.Body.Close()
-	text, err := io.ReadAll(answer.Body)
+	defer reply.Body.Close()
+	text, err := io.ReadAll(reply.Body)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return answer.StatusCode, string(text)
+	return reply.StatusCode, string(text)
 }
 
 // A node that was away while its cluster was closed lets nobody in on its return, from its
 // first answer on, and takes no token that was revoked meanwhile.
-func TestClosedWhileAway(t *testing.T) {
+func TestAuthEnabledWhileNodeIsDown(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
 	text, made, _, err := nodes[0].AccessAdmin().Create(t.Context(), access.Grant{Role: access.Read})
 	if err != nil {
 		t.Fatal(err)
 	}
-	away := nodes[2].cfg
+	stopped := nodes[2].cfg
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -122,13 +122,13 @@ func TestClosedWhileAway(t *testing.T) {
 	if _, err := nodes[0].AccessAdmin().Set(t.Context(), true); err != nil {
 		t.Fatal(err)
 	}
-	away.Seeds = []string{nodes[0].gossip.Address()}
-	back := startNode(t, away)
+	stopped.Seeds = []string{nodes[0].gossip.Address()}
+	back := startNode(t, stopped)
 	for last := false; !last; {
 		last = back.TakesPart() // before the requests, so that some come behind that
 		for _, token := range []string{"", text} {
 			for _, path := range []string{"/kv/b/k", "/buckets", "/cluster"} {
-				if status, body := ask(t, back, path, token); status != http.StatusUnauthorized && status != http.StatusServiceUnavailable {
+				if status, body := getWithToken(t, back, path, token); status != http.StatusUnauthorized && status != http.StatusServiceUnavailable {
 					t.Fatalf("%s with token %q: %d %s", path, token, status, body)
 				}
 			}
@@ -137,7 +137,7 @@ func TestClosedWhileAway(t *testing.T) {
 }
 
 // A node whose cluster is away serves by what it knew, and says so.
-func TestAloneByWhatItKnew(t *testing.T) {
+func TestLoneNodeUsesStoredAccessTable(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
 	text, _, _, err := nodes[0].AccessAdmin().Create(t.Context(), access.Grant{Role: access.Read})
@@ -155,17 +155,17 @@ func TestAloneByWhatItKnew(t *testing.T) {
 	alone := nodes[1].cfg
 	alone.Repairs.Patience = 200 * time.Millisecond
 	back := startNode(t, alone)
-	if status, body := ask(t, back, "/cluster", text); status != http.StatusServiceUnavailable {
+	if status, body := getWithToken(t, back, "/cluster", text); status != http.StatusServiceUnavailable {
 		t.Errorf("at once: %d %s", status, body)
 	}
-	await(t, "it goes by what it knew", func() bool {
-		status, _ := ask(t, back, "/cluster", text)
+	waitFor(t, "it goes by what it knew", func() bool {
+		status, _ := getWithToken(t, back, "/cluster", text)
 		return status == http.StatusOK
 	})
-	if status, _ := ask(t, back, "/cluster", ""); status != http.StatusUnauthorized {
+	if status, _ := getWithToken(t, back, "/cluster", ""); status != http.StatusUnauthorized {
 		t.Errorf("without a token: %d", status)
 	}
-	if _, body := ask(t, back, "/readyz?verbose", text); !strings.Contains(body, "[!] access: closed, as this node knew before") {
+	if _, body := getWithToken(t, back, "/readyz?verbose", text); !strings.Contains(body, "[!] access: closed, as this node knew before") {
 		t.Errorf("it does not say so: %s", body)
 	}
 }

@@ -7,7 +7,7 @@ import (
 )
 
 // Any node answers operators for all others, whose admin ports it cannot reach.
-func TestOperatorsAskThroughAnyNode(t *testing.T) {
+func TestAdminRequestsAreProxied(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 2)
 	through := nodes[0].AdminURL() + "/node/"
@@ -26,36 +26,36 @@ func TestOperatorsAskThroughAnyNode(t *testing.T) {
 		{http.MethodGet, "n9/cluster", http.StatusBadGateway, "no node of that name"},
 		{http.MethodGet, "n2", http.StatusBadRequest, "/node/n2/repairs"},
 	} {
-		if res := request(t, tt.method, through+tt.path, nil, nil); res.status != tt.status || !strings.Contains(res.body, tt.want) {
+		if res := doRequest(t, tt.method, through+tt.path, nil, nil); res.status != tt.status || !strings.Contains(res.body, tt.want) {
 			t.Errorf("%s %s: %d %s", tt.method, tt.path, res.status, res.body)
 		}
 	}
-	if res := request(t, http.MethodGet, nodes[0].ClientURL()+"/node/n2/cluster", nil, nil); res.status != http.StatusNotFound {
+	if res := doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/node/n2/cluster", nil, nil); res.status != http.StatusNotFound {
 		t.Errorf("clients ask for another node: %d %s", res.status, res.body)
 	}
 	if err := nodes[1].Close(); err != nil {
 		t.Fatal(err)
 	}
-	if res := request(t, http.MethodGet, through+"n2/cluster", nil, nil); res.status != http.StatusBadGateway {
+	if res := doRequest(t, http.MethodGet, through+"n2/cluster", nil, nil); res.status != http.StatusBadGateway {
 		t.Errorf("a node that is down: %d %s", res.status, res.body)
 	}
 }
 
 // What was tried once and never became a member is no part of the picture.
-func TestPassingNodeIsForgotten(t *testing.T) {
+func TestStoppedNonMemberIsForgotten(t *testing.T) {
 	t.Parallel()
-	first := startNode(t, configOf(t, 0, 1, nil))
+	first := startNode(t, testConfig(t, 0, 1, nil))
 	waitReady(t, first)
-	second := startNode(t, configOf(t, 1, 1, []string{first.gossip.Address()}))
-	shown := func(name string) bool {
-		return strings.Contains(request(t, http.MethodGet, first.ClientURL()+"/cluster", nil, nil).body, `"name":"`+name+`"`)
+	second := startNode(t, testConfig(t, 1, 1, []string{first.gossip.Address()}))
+	cert := func(name string) bool {
+		return strings.Contains(doRequest(t, http.MethodGet, first.ClientURL()+"/cluster", nil, nil).body, `"name":"`+name+`"`)
 	}
-	await(t, "the second node is seen", func() bool { return shown("n2") })
+	waitFor(t, "the second node is seen", func() bool { return cert("n2") })
 	if err := second.Close(); err != nil {
 		t.Fatal(err)
 	}
-	await(t, "the second node is forgotten", func() bool { return !shown("n2") })
-	if !shown("n1") {
+	waitFor(t, "the second node is forgotten", func() bool { return !cert("n2") })
+	if !cert("n1") {
 		t.Error("the member is forgotten too")
 	}
 }

@@ -17,9 +17,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-func putAt(t *testing.T, n *Node, path, value string) {
+func putValue(t *testing.T, n *Node, path, value string) {
 	t.Helper()
-	if res := request(t, http.MethodPut, n.ClientURL()+"/kv/"+path, nil, strings.NewReader(value)); res.status != http.StatusNoContent {
+	if res := doRequest(t, http.MethodPut, n.ClientURL()+"/kv/"+path, nil, strings.NewReader(value)); res.status != http.StatusNoContent {
 		t.Fatalf("put %s: %d %s", path, res.status, res.body)
 	}
 }
@@ -46,7 +46,7 @@ func TestBackupWhileValuesAreReplaced(t *testing.T) {
 	}
 	write := func(value string) {
 		for _, name := range keys[want.Partition] {
-			putAt(t, n, "b/"+name+"?n=1&overwrite=true", strings.Repeat(value, 3*kv.InlineLimit))
+			putValue(t, n, "b/"+name+"?n=1&overwrite=true", strings.Repeat(value, 3*kv.InlineLimit))
 		}
 	}
 	write("a")
@@ -63,20 +63,20 @@ func TestBackupWhileValuesAreReplaced(t *testing.T) {
 	}
 	records := backup.NewReader(bytes.NewReader(sent))
 	for i := range keys[want.Partition] {
-		told, err := records.NextSent()
+		result, err := records.NextSent()
 		if err != nil {
 			t.Fatalf("record %d: %v", i, err)
 		}
-		r, err := backup.NewReader(bytes.NewReader(told.Raw)).Next()
-		if err != nil || r.Digest != told.Digest || len(r.Blobs) != 1 || i > 0 && r.Blobs[0].Data[0] != 'b' {
+		r, err := backup.NewReader(bytes.NewReader(result.Raw)).Next()
+		if err != nil || r.Digest != result.Digest || len(r.Blobs) != 1 || i > 0 && r.Blobs[0].Data[0] != 'b' {
 			t.Errorf("record %d, %v: %v, %d values", i, r.Key, err, len(r.Blobs))
 		}
 	}
 }
 
-// TestRewriteReplacesNothing: what may have been deleted comes back beside what was written
+// TestUndeleteKeepsNewerValues: what may have been deleted comes back beside what was written
 // since; where one value alone is shown, that one stays.
-func TestRewriteReplacesNothing(t *testing.T) {
+func TestUndeleteKeepsNewerValues(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
 	if _, err := n.BucketAdmin().Put(t.Context(), "latest", bucket.Change{Policy: bucket.LWW}); err != nil {
@@ -89,20 +89,20 @@ func TestRewriteReplacesNothing(t *testing.T) {
 		r.Mine = kv.Mine{}
 		return admin.Late{Key: kv.Key{Bucket: "latest", Name: name}, Record: r, Reap: 99} // deletes were removed for good since
 	}
-	putAt(t, n, "latest/there?n=1", "new")
+	putValue(t, n, "latest/there?n=1", "new")
 	fates := n.Backups().Restore(t.Context(), []admin.Late{old("there"), old("gone")}, true)
 	if fates[0].What != admin.LateChanged || fates[1].What != admin.LateRestored {
 		t.Errorf("%+v", fates)
 	}
 	for name, want := range map[string]string{"there": "new", "gone": "old"} {
-		if res := request(t, http.MethodGet, n.ClientURL()+"/kv/latest/"+name+"?n=1", nil, nil); res.body != want {
+		if res := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/latest/"+name+"?n=1", nil, nil); res.body != want {
 			t.Errorf("%s: %d %s, want %s", name, res.status, res.body, want)
 		}
 	}
 }
 
-// TestRewriteLeavesOutWhatHadEnded: a value whose key had ended does not come back for ever.
-func TestRewriteLeavesOutWhatHadEnded(t *testing.T) {
+// TestUndeleteSkipsExpiredValues: a value whose key had ended does not come back for ever.
+func TestUndeleteSkipsExpiredValues(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
 	value := []byte("old")
@@ -115,7 +115,7 @@ func TestRewriteLeavesOutWhatHadEnded(t *testing.T) {
 	if fates := n.Backups().Restore(t.Context(), []admin.Late{late}, true); fates[0].What != admin.LateExpired {
 		t.Errorf("%+v", fates)
 	}
-	if res := request(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=1", nil, nil); res.status != http.StatusNotFound {
+	if res := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=1", nil, nil); res.status != http.StatusNotFound {
 		t.Errorf("%d %s", res.status, res.body)
 	}
 }
@@ -124,7 +124,7 @@ func TestRewriteLeavesOutWhatHadEnded(t *testing.T) {
 // was made. One whose clock was ahead does not hide the later ones.
 func TestLastBackupIsKept(t *testing.T) {
 	t.Parallel()
-	cfg := configOf(t, 0, 1, nil)
+	cfg := testConfig(t, 0, 1, nil)
 	n := startNode(t, cfg)
 	waitReady(t, n)
 	if last, err := n.LastBackup(); last != nil || err != nil {

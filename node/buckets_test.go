@@ -22,12 +22,12 @@ func bucketAt(n *Node, name string) bucket.Entry {
 }
 
 // Two changes at once end alike on all nodes, and who was away learns them at its start.
-func TestBucketsSpread(t *testing.T) {
+func TestBucketChangesConverge(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	nodes := startCluster(t, 3)
-	away := nodes[2].cfg
+	stopped := nodes[2].cfg
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -48,8 +48,8 @@ func TestBucketsSpread(t *testing.T) {
 	if err != nil || !slices.Equal(unheard, []string{"n3"}) {
 		t.Errorf("with n3 away: unheard %v, %v", unheard, err)
 	}
-	away.Seeds = []string{nodes[0].gossip.Address()}
-	back := startNode(t, away)
+	stopped.Seeds = []string{nodes[0].gossip.Address()}
+	back := startNode(t, stopped)
 	waitReady(t, back)
 	if got, want := loadBuckets(t, back), loadBuckets(t, nodes[0]); got.Digest() != want.Digest() {
 		t.Errorf("the node that was away knows %v", got.Names())
@@ -89,7 +89,7 @@ func TestMigration(t *testing.T) {
 	nodes := make([]*Node, size)
 	seeds := make([]string, 0, len(nodes))
 	for i := range nodes {
-		cfg := configOf(t, i, len(nodes), seeds)
+		cfg := testConfig(t, i, len(nodes), seeds)
 		cfg.Repairs.OldWrites = 100 * time.Millisecond
 		nodes[i] = startNode(t, cfg)
 		seeds = append(seeds, nodes[i].gossip.Address())
@@ -100,12 +100,12 @@ func TestMigration(t *testing.T) {
 	for i := range keys {
 		for _, b := range []string{"carts", "other"} {
 			url := fmt.Sprintf("%s/kv/%s/k%d", nodes[i%size].ClientURL(), b, i)
-			if res := request(t, http.MethodPut, url, nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
+			if res := doRequest(t, http.MethodPut, url, nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
 				t.Fatalf("put: %d %s", res.status, res.body)
 			}
 		}
 	}
-	set := request(t, http.MethodPost, nodes[0].ClientURL()+"/set/carts/ann", nil, strings.NewReader(`{"add": ["milk", "tea"]}`))
+	set := doRequest(t, http.MethodPost, nodes[0].ClientURL()+"/set/carts/ann", nil, strings.NewReader(`{"add": ["milk", "tea"]}`))
 	if set.status != http.StatusOK {
 		t.Fatalf("%+v", set)
 	}
@@ -115,7 +115,7 @@ func TestMigration(t *testing.T) {
 	if e := bucketAt(nodes[1], "carts"); len(e.Widths.All()) != 2 {
 		t.Errorf("reads count among %v", e.Widths.All())
 	}
-	await(t, "all values have the new n", func() bool {
+	waitFor(t, "all values have the new n", func() bool {
 		for _, n := range nodes {
 			if len(n.Buckets().Mixed()) > 0 {
 				return false

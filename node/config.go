@@ -113,8 +113,8 @@ type Config struct {
 	// is raised to it.
 	MinFree uint64
 
-	advertiseIP netip.Addr        // what AdvertiseHost stands for
-	portsMapped map[string]string // by the port on which the node listens: the one of AdvertisePorts
+	advertiseIP     netip.Addr        // what AdvertiseHost stands for
+	advertisedPorts map[string]string // by the port on which the node listens: the one of AdvertisePorts
 }
 
 // RepairOptions sets the schedule of anti-entropy, tombstone garbage collection and the other repairs.
@@ -194,37 +194,37 @@ func (c Config) withAddresses() (Config, error) {
 	case err != nil && strings.ContainsAny(c.AdvertiseHost, ":/ "):
 		return c, configError("advertised host %q: write a host alone, such as n1.example.org or 192.0.2.1", c.AdvertiseHost)
 	}
-	c.portsMapped, err = mapPorts(c.AdvertisePorts, c.Listen, c.Peer, c.Gossip, c.Redis.Listen)
+	c.advertisedPorts, err = parsePortMappings(c.AdvertisePorts, c.Listen, c.Peer, c.Gossip, c.Redis.Listen)
 	return c, err
 }
 
-// lookupTime bounds how long a host name of the configuration is looked up.
-const lookupTime = 5 * time.Second
+// lookupTimeout bounds how long a host name of the configuration is looked up.
+const lookupTimeout = 5 * time.Second
 
 // checkAddress says how to write the address of a setting that is no host and
 // port.
-func checkAddress(setting, address, usual string) error {
+func checkAddress(setting, address, example string) error {
 	host, port, err := net.SplitHostPort(address)
 	if err == nil {
 		if _, err = net.LookupPort("tcp", port); err == nil && port != "" { //nolint:noctx // it asks no network
 			return nil
 		}
 	}
-	_, usualPort, _ := net.SplitHostPort(usual) // usual is well formed
+	_, examplePort, _ := net.SplitHostPort(example) // usual is well formed
 	switch _, number := strconv.ParseUint(address, 10, 16); {
 	case err == nil || host != "":
-		usual = net.JoinHostPort(host, usualPort)
+		example = net.JoinHostPort(host, examplePort)
 	case number == nil:
-		usual = net.JoinHostPort("127.0.0.1", address)
+		example = net.JoinHostPort("127.0.0.1", address)
 	case address != "" && !strings.ContainsAny(address, ": /"):
-		usual = net.JoinHostPort(address, usualPort)
+		example = net.JoinHostPort(address, examplePort)
 	}
-	return configError("%s address %q: write a host and a port, such as %s", setting, address, usual)
+	return configError("%s address %q: write a host and a port, such as %s", setting, address, example)
 }
 
-// mapPorts reads a map of ports, each as REACHED:LISTENED, of a node that listens at
+// parsePortMappings reads a map of ports, each as REACHED:LISTENED, of a node that listens at
 // the given addresses. It returns the ports reached by those listened on.
-func mapPorts(maps []string, addresses ...string) (map[string]string, error) {
+func parsePortMappings(maps []string, addresses ...string) (map[string]string, error) {
 	var listened []string
 	for _, a := range addresses {
 		_, service, _ := net.SplitHostPort(a)                                     // it was checked, or is empty
@@ -251,28 +251,28 @@ func mapPorts(maps []string, addresses ...string) (map[string]string, error) {
 	return mapped, nil
 }
 
-// advertised returns where host, which is this node's, is reached for what listens at
+// advertisedAddress returns where host, which is this node's, is reached for what listens at
 // address.
-func (c Config) advertised(host, address string) string {
+func (c Config) advertisedAddress(host, address string) string {
 	_, port, err := net.SplitHostPort(address)
 	if err != nil {
 		return address
 	}
-	return net.JoinHostPort(host, cmp.Or(c.portsMapped[port], port))
+	return net.JoinHostPort(host, cmp.Or(c.advertisedPorts[port], port))
 }
 
-// locate looks up the host names in the configuration: gossip and peers go by IP
+// resolveHosts looks up the host names in the configuration: gossip and peers go by IP
 // addresses, so that a running cluster needs no name service. A node that moved
 // is started again, and tells the others its new address.
-func (n *Node) locate() error {
-	ctx, cancel := context.WithTimeout(n.running, lookupTime)
+func (n *Node) resolveHosts() error {
+	ctx, cancel := context.WithTimeout(n.running, lookupTimeout)
 	defer cancel()
-	gossip, err := lookUp(ctx, n.cfg.Gossip)
+	gossip, err := resolveAddress(ctx, n.cfg.Gossip)
 	if err != nil {
 		return fmt.Errorf("gossip address: %w", err)
 	}
 	n.cfg.Gossip = gossip.String()
-	advertised, err := lookUp(ctx, net.JoinHostPort(n.cfg.AdvertiseHost, "0"))
+	advertised, err := resolveAddress(ctx, net.JoinHostPort(n.cfg.AdvertiseHost, "0"))
 	if err != nil {
 		return fmt.Errorf("advertised host: %w", err)
 	}
@@ -287,9 +287,9 @@ func (n *Node) locate() error {
 	return nil
 }
 
-// lookUp returns the address that a host and a port stand for, of several an IPv4
+// resolveAddress returns the address that a host and a port stand for, of several an IPv4
 // one, as listening to a name does.
-func lookUp(ctx context.Context, address string) (netip.AddrPort, error) {
+func resolveAddress(ctx context.Context, address string) (netip.AddrPort, error) {
 	host, service, err := net.SplitHostPort(address)
 	if err != nil {
 		return netip.AddrPort{}, err

@@ -7,7 +7,7 @@ import (
 	"testing"
 )
 
-func TestAddressesAreShownHowTheyAreWritten(t *testing.T) {
+func TestBadAddressErrorShowsExample(t *testing.T) {
 	for address, want := range map[string]string{
 		"13051":                 "such as 127.0.0.1:13051",
 		"localhost":             "such as localhost:8701",
@@ -36,11 +36,11 @@ func TestAdvertisedHost(t *testing.T) {
 		{"127.0.0.1:8901", "n1:8901", ""},
 		{"127.0.0.1:8901", "http://n1", ""},
 	} {
-		cfg := configOf(t, 0, 1, nil)
+		cfg := testConfig(t, 0, 1, nil)
 		cfg.Peer, cfg.AdvertiseHost = tt.peer, tt.host
 		got, err := cfg.withDefaults()
-		_, told := errors.AsType[*ConfigError](err)
-		if told != (tt.want == "") || err == nil && got.AdvertiseHost != tt.want {
+		_, result := errors.AsType[*ConfigError](err)
+		if result != (tt.want == "") || err == nil && got.AdvertiseHost != tt.want {
 			t.Errorf("--peer %s --advertise-host %q: %q, %v, want %q", tt.peer, tt.host, got.AdvertiseHost, err, tt.want)
 		}
 	}
@@ -48,7 +48,7 @@ func TestAdvertisedHost(t *testing.T) {
 
 func TestAdvertisedPorts(t *testing.T) {
 	t.Parallel()
-	cfg := configOf(t, 0, 1, nil)
+	cfg := testConfig(t, 0, 1, nil)
 	cfg.Listen, cfg.Peer, cfg.Gossip = "127.0.0.1:8701", "127.0.0.1:8901", "localhost:9001"
 	for maps, want := range map[string]string{
 		"": "8701 8901 9001", "18701:8701 19001:9001": "18701 8901 19001", "8901:8701 8701:8901": "8901 8701 9001",
@@ -57,12 +57,12 @@ func TestAdvertisedPorts(t *testing.T) {
 	} {
 		cfg.AdvertisePorts = strings.Fields(maps)
 		got, err := cfg.withDefaults()
-		if _, told := errors.AsType[*ConfigError](err); told && strings.Contains(err.Error(), want) {
+		if _, result := errors.AsType[*ConfigError](err); result && strings.Contains(err.Error(), want) {
 			continue
 		}
 		ports := make([]string, 0, 3)
 		for _, address := range []string{got.Listen, got.Peer, got.Gossip} {
-			ports = append(ports, strings.TrimPrefix(got.advertised("n1", address), "n1:"))
+			ports = append(ports, strings.TrimPrefix(got.advertisedAddress("n1", address), "n1:"))
 		}
 		if err != nil || strings.Join(ports, " ") != want {
 			t.Errorf("%q: %v, %v, want %s", maps, ports, err, want)
@@ -71,13 +71,13 @@ func TestAdvertisedPorts(t *testing.T) {
 }
 
 // Names stand wherever addresses do, and the others are told what they stand for.
-func TestNodeGoesByNames(t *testing.T) {
+func TestHostNamesInAddresses(t *testing.T) {
 	t.Parallel()
-	cfg := configOf(t, 0, 2, nil)
+	cfg := testConfig(t, 0, 2, nil)
 	cfg.Listen, cfg.Admin, cfg.Peer, cfg.Gossip = "localhost:0", "localhost:0", "localhost:0", "localhost:0"
 	first := startNode(t, cfg)
 	_, port, _ := strings.Cut(first.gossip.Address(), ":")
-	cfg = configOf(t, 1, 2, []string{"localhost:" + port})
+	cfg = testConfig(t, 1, 2, []string{"localhost:" + port})
 	cfg.AdvertiseHost = "localhost"
 	second := startNode(t, cfg)
 	waitReady(t, first)
@@ -87,7 +87,7 @@ func TestNodeGoesByNames(t *testing.T) {
 			t.Errorf("clients find %s at %s, nodes at %s", n.cfg.Name, n.ClientURL(), n.peerAddress())
 		}
 	}
-	res := request(t, http.MethodPut, second.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("x"))
+	res := doRequest(t, http.MethodPut, second.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("x"))
 	if res.status != http.StatusNoContent {
 		t.Errorf("a write to both: %d %s", res.status, res.body)
 	}

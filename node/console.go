@@ -16,65 +16,65 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
-// overview is what the page for operators shows beside the state of the node. It implements
+// consoleService is what the page for operators shows beside the state of the node. It implements
 // [api.Overview].
-type overview struct {
+type consoleService struct {
 	*Node
 	*history
 }
 
 const (
-	// glanceTime bounds how long a node is waited for: one that is paused does not keep the reader from
+	// statusTimeout bounds how long a node is waited for: one that is paused does not keep the reader from
 	// what the others say.
-	glanceTime = time.Second
-	// lineIdle is for how long a connection stays open on which nobody asks: longer than the page
+	statusTimeout = time.Second
+	// adminIdleTimeout is for how long a connection stays open on which nobody asks: longer than the page
 	// pauses.
-	lineIdle = 30 * time.Second
+	adminIdleTimeout = 30 * time.Second
 )
 
 // Ask implements [api.Overview].
-func (o overview) Ask(ctx context.Context, target string) map[string]admin.Told {
-	told := make(map[string]admin.Told)
-	for _, a := range core.CallOthers(ctx, o.Core, glanceTime, func(ctx context.Context, id kv.NodeID) (said json.RawMessage, err error) {
-		err = o.askOperators(ctx, id, http.MethodGet, target, &said)
-		return said, err
+func (o consoleService) Ask(ctx context.Context, target string) map[string]admin.Told {
+	replies := make(map[string]admin.Told)
+	for _, a := range core.CallOthers(ctx, o.Core, statusTimeout, func(ctx context.Context, id kv.NodeID) (body json.RawMessage, err error) {
+		err = o.callAdminAPI(ctx, id, http.MethodGet, target, &body)
+		return body, err
 	}) {
 		t := admin.Told{Answer: a.Value}
 		if a.Err != nil {
 			t.Silent = a.Err.Error()
 		}
 		// A lost member and its replacement share a name. The one that responded takes precedence.
-		if _, shared := told[a.From.Name]; !shared || a.Err == nil {
-			told[a.From.Name] = t
+		if _, shared := replies[a.From.Name]; !shared || a.Err == nil {
+			replies[a.From.Name] = t
 		}
 	}
-	return told
+	return replies
 }
 
 // Examine implements [api.Overview].
-func (overview) Examine(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
+func (consoleService) Examine(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) any {
 	return doctor.Examine(doctor.State{Cluster: known, Repairs: repairs, Silent: silent}, time.Now())
 }
 
 // CheckStop implements [api.Overview].
-func (overview) CheckStop(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) schema.StopVerdict {
+func (consoleService) CheckStop(known schema.Cluster, repairs map[string]schema.RepairState, silent map[string]string) schema.StopVerdict {
 	return doctor.CheckStop(doctor.State{Cluster: known, Repairs: repairs, Silent: silent}, known.Node)
 }
 
 // WhatIf implements [api.Overview].
-func (o overview) WhatIf(p whatif.Period) whatif.Buckets { return o.Coordinator().WhatIf(p) }
+func (o consoleService) WhatIf(p whatif.Period) whatif.Buckets { return o.Coordinator().WhatIf(p) }
 
 // Several implements [api.Overview].
-func (o overview) Several() []schema.Several { return o.KeysWithSiblings() }
+func (o consoleService) Several() []schema.Several { return o.KeysWithSiblings() }
 
 const (
-	sampleEvery = 5 * time.Second
-	// samples are those of an hour. All of them take less than 256 KiB.
-	samples = int(time.Hour / sampleEvery)
+	sampleInterval = 5 * time.Second
+	// samplesPerHour are those of an hour. All of them take less than 256 KiB.
+	samplesPerHour = int(time.Hour / sampleInterval)
 )
 
-// counts is what a node has counted since its start.
-type counts struct {
+// counters is what a node has counted since its start.
+type counters struct {
 	api.Load
 
 	stale, healed uint32
@@ -82,10 +82,10 @@ type counts struct {
 
 // sample is a moment of a node: counts since the start, from which each history takes differences.
 type sample struct {
-	counts
+	counters
 
-	at   int64 // Unix seconds
-	owed uint32
+	at           int64 // Unix seconds
+	pendingHints uint32
 }
 
 // history keeps the samples of the last hour. The zero history is ready, and safe for concurrent use.
@@ -98,7 +98,7 @@ type history struct {
 func (h *history) add(s sample) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if len(h.ring) <= samples {
+	if len(h.ring) <= samplesPerHour {
 		h.ring = append(h.ring, s)
 		return
 	}
@@ -118,7 +118,7 @@ func (h *history) History(after int64) schema.History {
 		if s.at <= after {
 			continue
 		}
-		out.At, out.Owed = append(out.At, s.at), append(out.Owed, s.owed)
+		out.At, out.Owed = append(out.At, s.at), append(out.Owed, s.pendingHints)
 		out.Refused = append(out.Refused, s.Refused-before.Refused)
 		out.Stale = append(out.Stale, s.stale-before.stale)
 		out.Healed = append(out.Healed, s.healed-before.healed)
@@ -128,12 +128,12 @@ func (h *history) History(after int64) schema.History {
 	return out
 }
 
-// record takes samples until ctx ends.
-func (n *Node) record(ctx context.Context, into *history) {
-	ticker := time.NewTicker(sampleEvery)
+// recordHistory takes samples until ctx ends.
+func (n *Node) recordHistory(ctx context.Context, into *history) {
+	ticker := time.NewTicker(sampleInterval)
 	defer ticker.Stop()
 	for {
-		into.add(n.sample())
+		into.add(n.takeSample())
 		select {
 		case <-ticker.C:
 		case <-ctx.Done():
@@ -142,13 +142,13 @@ func (n *Node) record(ctx context.Context, into *history) {
 	}
 }
 
-func (n *Node) sample() sample {
+func (n *Node) takeSample() sample {
 	repairs := n.RepairStats()
-	s := sample{at: time.Now().Unix(), counts: counts{
+	s := sample{at: time.Now().Unix(), counters: counters{
 		Load: n.api.Load(), stale: uint32(n.Coordinator().Stats().Behind), healed: uint32(repairs.AntiEntropy.KeysHealed),
 	}}
 	for _, o := range repairs.Hints.Owed {
-		s.owed += uint32(o.Missed.Count + o.Kept.Count)
+		s.pendingHints += uint32(o.Missed.Count + o.Kept.Count)
 	}
 	return s
 }

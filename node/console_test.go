@@ -13,19 +13,19 @@ import (
 )
 
 // A key is listed while it has several values, whichever owner is asked, and no longer.
-func TestKeysWithSeveralValues(t *testing.T) {
+func TestKeysWithSiblings(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 2)
 	put := func(n *Node, target, body string, header map[string]string) {
 		t.Helper()
-		res := request(t, http.MethodPut, n.ClientURL()+target, header, strings.NewReader(body))
+		res := doRequest(t, http.MethodPut, n.ClientURL()+target, header, strings.NewReader(body))
 		if res.status != http.StatusNoContent {
 			t.Fatalf("%d %s", res.status, res.body)
 		}
 	}
 	listed := func(n *Node) string {
 		t.Helper()
-		return request(t, http.MethodGet, n.AdminURL()+"/siblings", nil, nil).body
+		return doRequest(t, http.MethodGet, n.AdminURL()+"/siblings", nil, nil).body
 	}
 	put(nodes[0], "/kv/carts/ann", "milk", nil)
 	put(nodes[0], "/kv/carts/bob", "tea", nil)
@@ -35,7 +35,7 @@ func TestKeysWithSeveralValues(t *testing.T) {
 			t.Errorf("%s lists %s", n.cfg.Name, got)
 		}
 	}
-	both := request(t, http.MethodGet, nodes[0].ClientURL()+"/kv/carts/ann", nil, nil)
+	both := doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/kv/carts/ann", nil, nil)
 	put(nodes[0], "/kv/carts/ann?w=all", "milk, eggs", map[string]string{"X-Starling-Context": both.header.Get("X-Starling-Context")})
 	if got := listed(nodes[0]); strings.Contains(got, "ann") {
 		t.Errorf("after the merge: %s", got)
@@ -44,20 +44,20 @@ func TestKeysWithSeveralValues(t *testing.T) {
 
 // An hour is kept, in less than 256 KiB, and each sample tells what happened since the one before.
 func TestHistoryKeepsAnHour(t *testing.T) {
-	if size := (samples + 1) * int(unsafe.Sizeof(sample{})); size > 256<<10 {
+	if size := (samplesPerHour + 1) * int(unsafe.Sizeof(sample{})); size > 256<<10 {
 		t.Errorf("%d bytes", size)
 	}
 	var h history
-	const all = int64(samples + 100)
+	const all = int64(samplesPerHour + 100)
 	for i := range all {
-		s := sample{at: 5 * i, owed: uint32(i)}
+		s := sample{at: 5 * i, pendingHints: uint32(i)}
 		s.Reads[3], s.Refused = uint32(2*i), uint32(i)
 		h.add(s)
 	}
 	got := h.History(0)
-	if len(got.At) != samples || got.At[0] != 5*(all-int64(samples)) ||
-		got.At[samples-1] != 5*(all-1) || got.Owed[samples-1] != uint32(all-1) {
-		t.Errorf("%d samples, from %v to %v", len(got.At), got.At[0], got.At[samples-1])
+	if len(got.At) != samplesPerHour || got.At[0] != 5*(all-int64(samplesPerHour)) ||
+		got.At[samplesPerHour-1] != 5*(all-1) || got.Owed[samplesPerHour-1] != uint32(all-1) {
+		t.Errorf("%d samples, from %v to %v", len(got.At), got.At[0], got.At[samplesPerHour-1])
 	}
 	if s := fmt.Sprint(got.Reads[0], got.Writes[0], got.Refused[0]); s != "[0 0 0 2] [] 1" {
 		t.Errorf("a sample tells %s", s)
@@ -72,10 +72,10 @@ func TestHistoryCountsRequests(t *testing.T) {
 	t.Parallel()
 	n := startCluster(t, 1)[0]
 	for range 3 {
-		request(t, http.MethodPut, n.ClientURL()+"/kv/b/k", nil, strings.NewReader("v"))
+		doRequest(t, http.MethodPut, n.ClientURL()+"/kv/b/k", nil, strings.NewReader("v"))
 	}
-	request(t, http.MethodGet, n.ClientURL()+"/kv/b/k", nil, nil)
-	request(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=3&r=3&timeout=50ms", nil, nil)
+	doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/k", nil, nil)
+	doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/k?n=3&r=3&timeout=50ms", nil, nil)
 	sum := func(l api.Latencies) (all uint32) {
 		for _, c := range l {
 			all += c
@@ -85,11 +85,11 @@ func TestHistoryCountsRequests(t *testing.T) {
 	if l := n.api.Load(); sum(l.Writes) != 3 || sum(l.Reads) != 2 {
 		t.Errorf("%+v", l)
 	}
-	var told struct {
+	var result struct {
 		Nodes map[string]schema.History `json:"nodes"`
 	}
-	res := request(t, http.MethodGet, n.AdminURL()+"/history", nil, nil)
-	if err := json.Unmarshal([]byte(res.body), &told); err != nil || told.Nodes["n1"].At == nil {
+	res := doRequest(t, http.MethodGet, n.AdminURL()+"/history", nil, nil)
+	if err := json.Unmarshal([]byte(res.body), &result); err != nil || result.Nodes["n1"].At == nil {
 		t.Errorf("%v: %s", err, res.body)
 	}
 }

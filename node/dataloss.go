@@ -76,8 +76,8 @@ func classifyCopy(report *schema.RepairState, partition int, established bool) c
 }
 
 const (
-	// lossCheckEvery is how often a node with copies that are not intact asks the other replicas.
-	lossCheckEvery = time.Second
+	// lossCheckInterval is how often a node with copies that are not intact asks the other replicas.
+	lossCheckInterval = time.Second
 	// reportLifetime is how long the report of a merge's source is reused for further merges.
 	reportLifetime = time.Second
 )
@@ -107,7 +107,7 @@ func (n *Node) openLossDetector() error {
 	d := &n.loss
 	d.node, d.reports = n, make(map[kv.NodeID]sourceReport)
 	n.OnMerged(d.noteMerged)
-	n.ending(func() error { d.trySave(); return nil })
+	n.onClose(func() error { d.trySave(); return nil })
 	stored, err := n.Store().GetMeta(core.MetadataCopies)
 	if d.stored = len(stored) > 0; err == nil && d.stored {
 		err = json.Unmarshal(stored, &d.record)
@@ -122,13 +122,13 @@ func (n *Node) openLossDetector() error {
 	return nil
 }
 
-// update brings the record up to date with the node's disk and layouts, and then calls edit, which
+// updateRecord brings the record up to date with the node's disk and layouts, and then calls edit, which
 // reports whether it changed the record. It does nothing before the node knows a layout.
-func (d *lossDetector) update(edit func(r *copyRecord) (changed bool)) {
+func (d *lossDetector) updateRecord(edit func(r *copyRecord) (changed bool)) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	n, r := d.node, &d.record
-	ahead := n.Prospects().Ahead()
+	ahead := n.PendingLayouts().Ahead()
 	if ahead.Newest() == nil {
 		return
 	}
@@ -173,8 +173,8 @@ func (d *lossDetector) hasMergedAll(partition int) bool {
 	return n.Standing().Standing(uint16(partition), n.Views().Current().Owners(ring.Partition(partition), n.cfg.Defaults.N))
 }
 
-// save stores the record if it has changed.
-func (d *lossDetector) save() error {
+// saveRecord stores the record if it has changed.
+func (d *lossDetector) saveRecord() error {
 	d.mu.Lock()
 	unsaved := d.unsaved
 	d.mu.Unlock()
@@ -194,10 +194,10 @@ func (d *lossDetector) save() error {
 	return err
 }
 
-// report returns the record for operators and for other nodes.
-func (d *lossDetector) report() *schema.CopyState {
+// reportCopies returns the record for operators and for other nodes.
+func (d *lossDetector) reportCopies() *schema.CopyState {
 	out := new(schema.CopyState)
-	d.update(func(r *copyRecord) bool {
+	d.updateRecord(func(r *copyRecord) bool {
 		out.Intact, out.Lost, out.LostSince = slices.Clone(r.Intact), r.Lost.List(), r.LostSince
 		return false
 	})
@@ -210,8 +210,8 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	n := d.node
 	var wanted []int
 	var first bool
-	d.update(func(r *copyRecord) bool {
-		ahead := n.Prospects().Ahead()
+	d.updateRecord(func(r *copyRecord) bool {
+		ahead := n.PendingLayouts().Ahead()
 		for _, p := range partitions {
 			if !r.Intact.Has(int(p)) && !r.Lost.Has(int(p)) && ahead.Owns(n.ID(), ring.Partition(p), n.cfg.Defaults.N) {
 				wanted = append(wanted, int(p))
@@ -222,7 +222,7 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	})
 	// Without a stored record, a node that restarts after catching up would take its copies for intact.
 	if first {
-		if err := d.save(); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
+		if err := d.saveRecord(); err != nil { //nolint:contextcheck // the store always completes a write, or fails it
 			return err
 		}
 	}
@@ -231,7 +231,7 @@ func (d *lossDetector) noteMerged(ctx context.Context, source kv.NodeID, partiti
 	}
 	falls, _ := n.Standing().LastFall()
 	report := d.fetchSourceReport(ctx, source)
-	d.update(func(r *copyRecord) (changed bool) {
+	d.updateRecord(func(r *copyRecord) (changed bool) {
 		for _, p := range wanted {
 			if r.Falls == falls && classifyCopy(report, p, d.isEstablished(source, p)) == copyIntact {
 				r.Intact = r.Intact.Add(p)
@@ -250,7 +250,7 @@ func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) 
 	if last := d.reports[source]; time.Since(last.at) < reportLifetime {
 		return last.state
 	}
-	ctx, cancel := context.WithTimeout(ctx, glanceTime)
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	state, _ := d.fetchReport(ctx, source) // Catching up must go on without it: check settles the copy later.
 	d.reports[source] = sourceReport{state, time.Now()}
@@ -259,7 +259,7 @@ func (d *lossDetector) fetchSourceReport(ctx context.Context, source kv.NodeID) 
 
 func (d *lossDetector) fetchReport(ctx context.Context, id kv.NodeID) (*schema.RepairState, error) {
 	state := new(schema.RepairState)
-	if err := d.node.askOperators(ctx, id, http.MethodGet, "/repairs", state); err != nil {
+	if err := d.node.callAdminAPI(ctx, id, http.MethodGet, "/repairs", state); err != nil {
 		return nil, err
 	}
 	return state, nil
@@ -267,25 +267,25 @@ func (d *lossDetector) fetchReport(ctx context.Context, id kv.NodeID) (*schema.R
 
 // run checks and stores the record until the node closes.
 func (d *lossDetector) run() {
-	for deadline.Sleep(d.node.running, lossCheckEvery) == nil {
-		d.check(d.node.running)
+	for deadline.Sleep(d.node.running, lossCheckInterval) == nil {
+		d.checkCopies(d.node.running)
 		d.trySave()
 	}
 }
 
 // trySave stores the record. After a failure the next round tries again.
 func (d *lossDetector) trySave() {
-	if err := d.save(); err != nil {
+	if err := d.saveRecord(); err != nil {
 		d.node.log.Debug("could not store the record of intact copies", zap.Error(err))
 	}
 }
 
-// check settles the node's copies that are neither intact nor lost, by asking the other replicas.
-func (d *lossDetector) check(ctx context.Context) {
+// checkCopies settles the node's copies that are neither intact nor lost, by asking the other replicas.
+func (d *lossDetector) checkCopies(ctx context.Context) {
 	n := d.node
-	ahead := n.Prospects().Ahead()
+	ahead := n.PendingLayouts().Ahead()
 	var unsettled []int
-	d.update(func(r *copyRecord) bool {
+	d.updateRecord(func(r *copyRecord) bool {
 		for p := range ahead.Partitions() {
 			if !r.Intact.Has(p) && !r.Lost.Has(p) && ahead.Owns(n.ID(), ring.Partition(p), n.cfg.Defaults.N) {
 				unsettled = append(unsettled, p)
@@ -297,17 +297,17 @@ func (d *lossDetector) check(ctx context.Context) {
 		return
 	}
 	reports := make(map[kv.NodeID]*schema.RepairState)
-	for _, a := range core.CallOthers(ctx, n.Core, glanceTime, d.fetchReport) {
+	for _, a := range core.CallOthers(ctx, n.Core, statusTimeout, d.fetchReport) {
 		reports[a.From.ID] = a.Value
 	}
-	d.update(func(r *copyRecord) bool {
-		return n.Prospects().Ahead().Digest() == ahead.Digest() && d.settle(r, ahead, unsettled, reports)
+	d.updateRecord(func(r *copyRecord) bool {
+		return n.PendingLayouts().Ahead().Digest() == ahead.Digest() && d.classifyPartitions(r, ahead, unsettled, reports)
 	})
 }
 
-// settle marks each partition as lost if no replica has an intact copy, and as intact if one has
+// classifyPartitions marks each partition as lost if no replica has an intact copy, and as intact if one has
 // and this node has nothing left to merge. It reports whether it changed the record.
-func (d *lossDetector) settle(r *copyRecord, ahead ring.View, partitions []int, reports map[kv.NodeID]*schema.RepairState) (changed bool) {
+func (d *lossDetector) classifyPartitions(r *copyRecord, ahead ring.View, partitions []int, reports map[kv.NodeID]*schema.RepairState) (changed bool) {
 	n, lost := d.node, 0
 	for _, p := range partitions {
 		var states []copyState
@@ -339,9 +339,9 @@ func (d *lossDetector) settle(r *copyRecord, ahead ring.View, partitions []int, 
 	return changed || lost > 0
 }
 
-// acknowledge accepts the current contents of the lost partitions as their data, durably.
-func (d *lossDetector) acknowledge() error {
-	d.update(func(r *copyRecord) bool {
+// acknowledgeLoss accepts the current contents of the lost partitions as their data, durably.
+func (d *lossDetector) acknowledgeLoss() error {
+	d.updateRecord(func(r *copyRecord) bool {
 		lost := r.Lost.List()
 		for _, p := range lost {
 			r.Intact = r.Intact.Add(p)
@@ -350,5 +350,5 @@ func (d *lossDetector) acknowledge() error {
 		d.view = 0 // The next update trims the partitions that have moved away since they were lost.
 		return len(lost) > 0
 	})
-	return d.save()
+	return d.saveRecord()
 }

@@ -16,7 +16,7 @@ import (
 func getCopies(t *testing.T, n *Node) schema.CopyState {
 	t.Helper()
 	state := schema.RepairState{Copies: new(schema.CopyState)}
-	if err := json.Unmarshal([]byte(request(t, http.MethodGet, n.AdminURL()+"/repairs", nil, nil).body), &state); err != nil {
+	if err := json.Unmarshal([]byte(doRequest(t, http.MethodGet, n.AdminURL()+"/repairs", nil, nil).body), &state); err != nil {
 		t.Fatal(err)
 	}
 	return *state.Copies
@@ -36,9 +36,9 @@ func listOwned(n *Node) (partitions []int) {
 // awaitSettled waits until each of the node's partitions is either intact or lost, and returns the lost ones.
 func awaitSettled(t *testing.T, n *Node) []int {
 	t.Helper()
-	await(t, n.cfg.Name+" knows the state of its copies", func() bool {
+	waitFor(t, n.cfg.Name+" knows the state of its copies", func() bool {
 		c := getCopies(t, n)
-		return passes(t, n, "/readyz?synced") && len(c.Intact.List())+len(c.Lost) >= len(listOwned(n))
+		return returnsOK(t, n, "/readyz?synced") && len(c.Intact.List())+len(c.Lost) >= len(listOwned(n))
 	})
 	return getCopies(t, n).Lost
 }
@@ -64,24 +64,24 @@ func TestLostPartitionsAreReported(t *testing.T) {
 			t.Errorf("%s reports %v as lost, want %v", n.cfg.Name, got, want)
 		}
 	}
-	if res := request(t, http.MethodGet, survivor.AdminURL()+"/nodes", nil, nil); !strings.Contains(res.body,
+	if res := doRequest(t, http.MethodGet, survivor.AdminURL()+"/nodes", nil, nil); !strings.Contains(res.body,
 		fmt.Sprintf("data was lost in %d of 64 partitions", len(want))) {
 		t.Errorf("the console's findings: %s", res.body)
 	}
 
 	restart := func() {
 		stopNodes(t, nodes[1])
-		nodes[1] = startNode(t, configAgain(nodes[1], survivor))
+		nodes[1] = startNode(t, restartConfig(nodes[1], survivor))
 		waitReady(t, nodes[1])
 	}
 	acknowledge := func(n *Node) {
-		if res := request(t, http.MethodPost, n.AdminURL()+"/acknowledge-loss", nil, nil); res.status != http.StatusOK {
+		if res := doRequest(t, http.MethodPost, n.AdminURL()+"/acknowledge-loss", nil, nil); res.status != http.StatusOK {
 			t.Fatalf("acknowledge: %d %s", res.status, res.body)
 		}
 	}
 	acknowledge(nodes[2]) // Now only its own record can tell n2 about the loss.
 	restart()
-	scrape(t, nodes[1], fmt.Sprintf("starling_data_lost_partitions %d\n", len(want)))
+	scrapeUntil(t, nodes[1], fmt.Sprintf("starling_data_lost_partitions %d\n", len(want)))
 	acknowledge(nodes[1])
 	restart()
 	if got := awaitSettled(t, nodes[1]); len(got) > 0 {
@@ -99,7 +99,7 @@ func TestCopiedDataIsNotReportedLost(t *testing.T) {
 	stopNodes(t, nodes[1:]...)
 	nodes[2].cfg.Repairs.Patience = 1
 	nodes[2] = takeOverEmpty(t, nodes[2], nodes[0])
-	await(t, "n3 has copied from n1", func() bool { return len(getCopies(t, nodes[2]).Intact.List()) == 64 })
+	waitFor(t, "n3 has copied from n1", func() bool { return len(getCopies(t, nodes[2]).Intact.List()) == 64 })
 	stopNodes(t, nodes[0])
 	nodes[0] = takeOverEmpty(t, nodes[0], nodes[2])
 	nodes[1] = takeOverEmpty(t, nodes[1], nodes[0], nodes[2])
@@ -113,14 +113,14 @@ func TestCopiedDataIsNotReportedLost(t *testing.T) {
 // With n=1 every move of a partition replaces all its replicas, which is not a loss.
 func TestRebalancingIsNotReportedAsLoss(t *testing.T) {
 	t.Parallel()
-	cfg := configOf(t, 0, 1, nil)
+	cfg := testConfig(t, 0, 1, nil)
 	cfg.Defaults.N = 1
 	first := startNode(t, cfg)
 	waitReady(t, first)
-	cfg = configOf(t, 1, 1, []string{first.gossip.Address()})
+	cfg = testConfig(t, 1, 1, []string{first.gossip.Address()})
 	cfg.Defaults.N = 1
 	second := startNode(t, cfg)
-	await(t, "the partitions are shared", func() bool {
+	waitFor(t, "the partitions are shared", func() bool {
 		a, b := getCopies(t, first), getCopies(t, second)
 		if len(a.Lost)+len(b.Lost) > 0 {
 			t.Fatalf("reported as lost: %v and %v", a.Lost, b.Lost)

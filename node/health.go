@@ -19,24 +19,24 @@ import (
 // Checks implements [api.Inspector].
 func (i inspector) Checks() []schema.Check {
 	joined, why := i.gossip.Ready()
-	unreached := i.callers.problem()
+	unreached := i.inbound.currentProblem()
 	stats := i.Store().Stats()
 	members := i.countMembers()
 	// A rolled-back disk is detected before the node is admitted, so read the ledger second.
 	admitted, ledger := i.TakesPart(), i.Standing().Stats()
 	unsynced := i.explainUnsynced(ledger, members)
-	certificate, good := i.shown.State()
+	certificate, good := i.certificate.State()
 	secrets := i.Secrets()
-	access, stale := i.hearing()
+	access, stale := i.describeAccess()
 	clocks := core.DescribeClockOffsets(i.ClockOffsets())
 	return []schema.Check{
 		{Name: "layout", OK: joined, Detail: why},
-		{Name: "standing", OK: admitted, Detail: describeStanding(admitted, ledger)},
+		{Name: "standing", OK: admitted, Detail: describeAdmission(admitted, ledger)},
 		{
 			Name: "storage", OK: stats.State == storage.StateOK,
 			Detail: fmt.Sprintf("%v, %d bytes free", stats.State, stats.Free),
 		},
-		members.check(i.cfg.Defaults),
+		members.toCheck(i.cfg.Defaults),
 		{Name: "reached", OK: unreached == "", Detail: unreached},
 		// Requests go on whatever becomes of it, so it is no reason to send none.
 		{Name: "secret", OK: true, Detail: secrets.Problem, Warning: secrets.Problem != ""},
@@ -70,10 +70,10 @@ func (n *Node) countMembers() (c memberCount) {
 	return c
 }
 
-// check passes if a majority of the members is alive. A majority of the node's own zone is enough
+// toCheck passes if a majority of the members is alive. A majority of the node's own zone is enough
 // if requests use local_quorum by default, or if exactly half of the members are alive. In that
 // case no other node has a majority either, so a load balancer would have no better choice.
-func (c memberCount) check(defaults coordinator.Defaults) schema.Check {
+func (c memberCount) toCheck(defaults coordinator.Defaults) schema.Check {
 	check := schema.Check{Name: "members", OK: 2*c.alive > c.all, Detail: fmt.Sprintf("%d of %d seem alive", c.alive, c.all)}
 	local := defaults.R == coordinator.LocalQuorum || defaults.W == coordinator.LocalQuorum
 	if !check.OK && 2*c.zoneAlive > c.zone && (local || 2*c.alive == c.all) {
@@ -88,10 +88,10 @@ func (c memberCount) check(defaults coordinator.Defaults) schema.Check {
 // nodes go down, so an outage never takes the survivors out of a load balancer.
 func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) string {
 	// The cases are in the order in which a replacement passes through them, so none is missed.
-	if m, shared := n.namesake(); shared && !n.comes() && (!n.Options().JoinManual || !n.gossip.Alive(m.ID)) {
+	if m, shared := n.findNamesake(); shared && !n.isMemberOrJoining() && (!n.Options().JoinManual || !n.gossip.Alive(m.ID)) {
 		return "waiting to replace the member of the same name"
 	}
-	if n.comes() && slices.ContainsFunc(n.Views().Current().Roots(), func(l *ring.Layout) bool { _, is := l.Member(n.ID()); return !is }) {
+	if n.isMemberOrJoining() && slices.ContainsFunc(n.Views().Current().Roots(), func(l *ring.Layout) bool { _, is := l.Member(n.ID()); return !is }) {
 		return "copying its share of the data: starling cluster shows the progress"
 	}
 	// After a power cut every node may lack its last unsynced writes, and none can finish catching
@@ -102,8 +102,8 @@ func (n *Node) explainUnsynced(ledger recovery.Stats, members memberCount) strin
 	return ""
 }
 
-// describeStanding says whether the node takes part in requests, and if not, why.
-func describeStanding(admitted bool, st recovery.Stats) string {
+// describeAdmission says whether the node takes part in requests, and if not, why.
+func describeAdmission(admitted bool, st recovery.Stats) string {
 	switch {
 	case st.Pending:
 		return "the disk was set back: what it holds is put into quarantine"
@@ -115,8 +115,8 @@ func describeStanding(admitted bool, st recovery.Stats) string {
 	return ""
 }
 
-// problems says why the node is not ready.
-func (i inspector) problems() (all []string) {
+// failedChecks says why the node is not ready.
+func (i inspector) failedChecks() (all []string) {
 	for _, check := range i.Checks() {
 		if !check.OK {
 			all = append(all, check.Name+": "+check.Detail)
@@ -140,32 +140,32 @@ func (n *Node) Pending() (reasons []string) {
 // first time since its start.
 func (n *Node) Ready() <-chan struct{} { return n.ready }
 
-// readyPoll is how often a node that starts looks whether it is ready.
-const readyPoll = 100 * time.Millisecond
+// readyPollInterval is how often a node that starts looks whether it is ready.
+const readyPollInterval = 100 * time.Millisecond
 
 // awaitReady says, once, that the node is ready.
 func (i inspector) awaitReady() {
 	for slices.ContainsFunc(i.Checks(), func(c schema.Check) bool { return !c.OK }) {
-		if deadline.Sleep(i.running, readyPoll) != nil {
+		if deadline.Sleep(i.running, readyPollInterval) != nil {
 			return
 		}
 	}
 	close(i.ready)
 	id, _ := i.Views().Cluster()
-	i.log.Info(i.place()+id.String(), zap.Int("members", len(i.Views().Current().Newest().Members())),
+	i.log.Info(i.readyMessage()+id.String(), zap.Int("members", len(i.Views().Current().Newest().Members())),
 		zap.String("client", i.ClientURL()), zap.String("admin", i.AdminURL()))
-	i.warnOpen()
+	i.warnIfUnauthenticated()
 }
 
-// place says what a node that is ready is to the cluster whose id follows.
-func (n *Node) place() string {
+// readyMessage says what a node that is ready is to the cluster whose id follows.
+func (n *Node) readyMessage() string {
 	_, member := n.Views().Current().Member(n.ID())
 	switch {
 	case member:
 		return "ready, member of cluster "
-	case n.shared && n.Options().JoinManual:
+	case n.sharesName && n.Options().JoinManual:
 		return "ready, takes the place of the member of its name when an operator orders it: cluster "
-	case n.shared:
+	case n.sharesName:
 		return "ready, takes the place of the member of its name once that is down: cluster "
 	case n.Options().JoinManual:
 		return "ready, joins when an operator orders it: cluster "

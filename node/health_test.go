@@ -14,16 +14,16 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// passes reports whether a GET of target on the node's client port returns 200.
-func passes(t *testing.T, n *Node, target string) bool {
+// returnsOK reports whether a GET of target on the node's client port returns 200.
+func returnsOK(t *testing.T, n *Node, target string) bool {
 	t.Helper()
-	return request(t, http.MethodGet, n.ClientURL()+target, nil, nil).status == http.StatusOK
+	return doRequest(t, http.MethodGet, n.ClientURL()+target, nil, nil).status == http.StatusOK
 }
 
 // getStopCodes returns the codes of the reasons that /ok-to-stop gives.
 func getStopCodes(t *testing.T, n *Node) (codes []schema.StopCode) {
 	t.Helper()
-	res := request(t, http.MethodGet, n.ClientURL()+"/ok-to-stop", nil, nil)
+	res := doRequest(t, http.MethodGet, n.ClientURL()+"/ok-to-stop", nil, nil)
 	var verdict schema.StopVerdict
 	if err := json.Unmarshal([]byte(res.body), &verdict); err != nil {
 		t.Fatalf("%v: %s", err, res.body)
@@ -41,7 +41,7 @@ func getStopCodes(t *testing.T, n *Node) (codes []schema.StopCode) {
 func putKeys(t *testing.T, n *Node, count int) {
 	t.Helper()
 	for i := range count {
-		res := request(t, http.MethodPut, fmt.Sprintf("%s/kv/b/k%d?w=all", n.ClientURL(), i), nil, strings.NewReader("v"))
+		res := doRequest(t, http.MethodPut, fmt.Sprintf("%s/kv/b/k%d?w=all", n.ClientURL(), i), nil, strings.NewReader("v"))
 		if res.status != http.StatusNoContent {
 			t.Fatalf("put: %d %s", res.status, res.body)
 		}
@@ -72,8 +72,8 @@ func stopNodes(t *testing.T, nodes ...*Node) {
 	}
 }
 
-// configAgain returns the configuration of a stopped node, with the running nodes as its seeds.
-func configAgain(old *Node, running ...*Node) Config {
+// restartConfig returns the configuration of a stopped node, with the running nodes as its seeds.
+func restartConfig(old *Node, running ...*Node) Config {
 	cfg := old.cfg
 	cfg.Bootstrap, cfg.Seeds = false, nil
 	for _, n := range running {
@@ -86,9 +86,9 @@ func configAgain(old *Node, running ...*Node) Config {
 // --rejoin-empty does when the members cannot replace that member.
 func takeOverEmpty(t *testing.T, lost *Node, running ...*Node) *Node {
 	t.Helper()
-	cfg := configAgain(lost, running...)
+	cfg := restartConfig(lost, running...)
 	cfg.Dir, cfg.RejoinEmpty = t.TempDir(), true
-	n, failed := endOf(t, cfg)
+	n, failed := startWithTakenName(t, cfg)
 	if err := n.Rejoin(errors.Join(failed, &takeOverError{id: lost.ID()})); err != nil {
 		t.Fatal(err)
 	}
@@ -102,17 +102,17 @@ func TestNextNodeWaitsForTheReplacement(t *testing.T) {
 	const keys = 40
 	nodes := startCluster(t, 3)
 	putKeys(t, nodes[0], keys)
-	await(t, "a node of a healthy cluster may be stopped", func() bool { return len(getStopCodes(t, nodes[0])) == 0 })
+	waitFor(t, "a node of a healthy cluster may be stopped", func() bool { return len(getStopCodes(t, nodes[0])) == 0 })
 
 	stopNodes(t, nodes[2])
 	if got := getStopCodes(t, nodes[0]); !slices.Equal(got, []schema.StopCode{schema.StopReplicaDown}) {
 		t.Errorf("right after another node stopped: %v", got)
 	}
-	cfg := configAgain(nodes[2], nodes[:2]...)
+	cfg := restartConfig(nodes[2], nodes[:2]...)
 	cfg.Dir = t.TempDir()
-	n := rejoin(t, cfg)
-	await(t, "both checks pass", func() bool {
-		synced, stoppable := passes(t, n, "/readyz?synced") || len(n.Pending()) == 0, passes(t, nodes[0], "/ok-to-stop")
+	n := rejoinEmpty(t, cfg)
+	waitFor(t, "both checks pass", func() bool {
+		synced, stoppable := returnsOK(t, n, "/readyz?synced") || len(n.Pending()) == 0, returnsOK(t, nodes[0], "/ok-to-stop")
 		if held := countHeld(t, n, keys); (synced || stoppable) && held < keys {
 			t.Fatalf("with %d of %d keys: synced %t, the next node may be stopped %t", held, keys, synced, stoppable)
 		}
@@ -131,16 +131,16 @@ func TestEmptyNodeIsNotSyncedWhileAReplicaIsDown(t *testing.T) {
 	nodes[2].cfg.Repairs.Patience = 1
 	n := takeOverEmpty(t, nodes[2], nodes[0])
 	waitReady(t, n)
-	if res := request(t, http.MethodGet, n.ClientURL()+"/readyz?synced", nil, nil); res.status != http.StatusServiceUnavailable ||
+	if res := doRequest(t, http.MethodGet, n.ClientURL()+"/readyz?synced", nil, nil); res.status != http.StatusServiceUnavailable ||
 		!strings.Contains(res.body, "[-] synced: catching up in 64 of 64 partitions") {
 		t.Errorf("the empty node: %d %s", res.status, res.body)
 	}
-	await(t, "the survivor is ready", func() bool { return passes(t, nodes[0], "/readyz?synced") })
-	await(t, "the survivor must not be stopped", func() bool {
+	waitFor(t, "the survivor is ready", func() bool { return returnsOK(t, nodes[0], "/readyz?synced") })
+	waitFor(t, "the survivor must not be stopped", func() bool {
 		return slices.Equal(getStopCodes(t, nodes[0]), []schema.StopCode{schema.StopReplicaDown, schema.StopReplicaCatchingUp})
 	})
-	waitReady(t, startNode(t, configAgain(nodes[1], nodes[0], n)))
-	await(t, "the node is in sync", func() bool { return passes(t, n, "/readyz?synced") })
+	waitReady(t, startNode(t, restartConfig(nodes[1], nodes[0], n)))
+	waitFor(t, "the node is in sync", func() bool { return returnsOK(t, n, "/readyz?synced") })
 }
 
 // startZones starts a cluster whose first half is in the zone east and whose second half is in
@@ -150,7 +150,7 @@ func startZones(t *testing.T, size int) []*Node {
 	nodes := make([]*Node, size)
 	seeds := make([]string, 0, size)
 	for i := range nodes {
-		cfg := configOf(t, i, size, seeds)
+		cfg := testConfig(t, i, size, seeds)
 		cfg.Zone = []string{"east", "west"}[2*i/size]
 		cfg.Defaults = coordinator.Defaults{N: size, R: coordinator.LocalQuorum, W: coordinator.LocalQuorum}
 		nodes[i] = startNode(t, cfg)
@@ -167,11 +167,11 @@ func TestSurvivingZoneStaysReady(t *testing.T) {
 	nodes := startZones(t, 4)
 	stopNodes(t, nodes[2:]...)
 	for _, n := range nodes[:2] {
-		await(t, "the other zone is seen down", func() bool { return n.countMembers().alive == 2 })
-		if res := request(t, http.MethodGet, n.ClientURL()+"/readyz?synced", nil, nil); res.status != http.StatusOK {
+		waitFor(t, "the other zone is seen down", func() bool { return n.countMembers().alive == 2 })
+		if res := doRequest(t, http.MethodGet, n.ClientURL()+"/readyz?synced", nil, nil); res.status != http.StatusOK {
 			t.Errorf("%s: %d %s", n.cfg.Name, res.status, res.body)
 		}
-		if passes(t, n, "/ok-to-stop") {
+		if returnsOK(t, n, "/ok-to-stop") {
 			t.Errorf("%s may be stopped", n.cfg.Name)
 		}
 	}
@@ -194,7 +194,7 @@ func TestMembersCheck(t *testing.T) {
 		{name: "one of three zones, local_quorum", count: memberCount{all: 9, alive: 2, zone: 3, zoneAlive: 2}, defaults: local, want: true},
 		{name: "a minority of the zone, local_quorum", count: memberCount{all: 6, alive: 1, zone: 3, zoneAlive: 1}, defaults: local},
 	} {
-		if got := c.count.check(c.defaults); got.OK != c.want {
+		if got := c.count.toCheck(c.defaults); got.OK != c.want {
 			t.Errorf("%s: %+v", c.name, got)
 		}
 	}

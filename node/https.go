@@ -15,33 +15,33 @@ import (
 	"github.com/starling-kv/starling/node/certificate"
 )
 
-// certificatePoll is how often the node looks after its certificate.
-const certificatePoll = 2 * time.Second
+// certificatePollInterval is how often the node looks after its certificate.
+const certificatePollInterval = 2 * time.Second
 
-// certificates are what clients are shown who come by HTTPS.
-type certificates interface {
+// certificateSource are what clients are shown who come by HTTPS.
+type certificateSource interface {
 	Get(hello *tls.ClientHelloInfo) (*tls.Certificate, error)
 	State() (what string, good bool)
 }
 
-// certify reads the operator's certificate, or has the node make its own.
-func (n *Node) certify() error {
-	own := &certificate.Own{Secrets: n.secrets, Names: n.names, Now: time.Now}
-	n.shown = own
+// initTLS reads the operator's certificate, or has the node make its own.
+func (n *Node) initTLS() error {
+	own := &certificate.Own{Secrets: n.currentSecrets, Names: n.certificateNames, Now: time.Now}
+	n.certificate = own
 	if n.cfg.TLSCert != "" {
 		files, err := certificate.ReadFiles(n.running, n.cfg.TLSCert, n.cfg.TLSKey, time.Now)
 		if err != nil {
 			return configError("%w", err)
 		}
-		n.shown = files
+		n.certificate = files
 		n.serving.Go(func() { files.Run(n.running) })
 	}
-	n.secured = tlsport.New(&tls.Config{
+	n.tlsPort = tlsport.New(&tls.Config{
 		GetCertificate: func(hello *tls.ClientHelloInfo) (*tls.Certificate, error) {
 			if slices.Contains(hello.SupportedProtos, secret.Protocol) {
 				return own.Get(hello)
 			}
-			return n.shown.Get(hello)
+			return n.certificate.Get(hello)
 		},
 		MinVersion: tls.VersionTLS12,
 		NextProtos: []string{"http/1.1"},
@@ -53,20 +53,20 @@ func (n *Node) certify() error {
 
 // watchCertificate logs when what clients are shown turns bad, and good again.
 func (n *Node) watchCertificate() {
-	for was := true; n.running.Err() == nil; _ = deadline.Sleep(n.running, certificatePoll) {
-		what, good := n.shown.State()
+	for wasGood := true; n.running.Err() == nil; _ = deadline.Sleep(n.running, certificatePollInterval) {
+		state, good := n.certificate.State()
 		switch {
-		case was && !good:
-			n.log.Warn("the certificate for HTTPS needs care", zap.String("certificate", what), doctor.Certificate.Field())
-		case good && !was:
-			n.log.Info("the certificate for HTTPS is good again", zap.String("certificate", what))
+		case wasGood && !good:
+			n.log.Warn("the certificate for HTTPS needs care", zap.String("certificate", state), doctor.Certificate.Field())
+		case good && !wasGood:
+			n.log.Info("the certificate for HTTPS is good again", zap.String("certificate", state))
 		}
-		was = good
+		wasGood = good
 	}
 }
 
-// names returns where the node is reached, as far as it knows.
-func (n *Node) names() certificate.Names {
+// certificateNames returns where the node is reached, as far as it knows.
+func (n *Node) certificateNames() certificate.Names {
 	hosts := []string{n.cfg.AdvertiseHost}
 	for _, address := range []string{n.cfg.Listen, n.cfg.Admin} {
 		host, _, _ := net.SplitHostPort(address) // it was checked

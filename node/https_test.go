@@ -33,9 +33,9 @@ func TestClientsUseHTTPS(t *testing.T) {
 	}
 }
 
-func TestCertificateOfAnOperatorMustBeThere(t *testing.T) {
+func TestMissingCertificateFiles(t *testing.T) {
 	t.Parallel()
-	cfg := configOf(t, 0, 1, nil)
+	cfg := testConfig(t, 0, 1, nil)
 	cfg.TLSCert = "/no/such/cert.pem"
 	if _, err := Start(t.Context(), cfg, nil); err == nil || !strings.Contains(err.Error(), "give both") {
 		t.Errorf("without a key: %v", err)
@@ -47,9 +47,9 @@ func TestCertificateOfAnOperatorMustBeThere(t *testing.T) {
 }
 
 // Clients of Redis begin TLS as others do, on the port where some do without.
-func TestClientsOfRedisUseTLS(t *testing.T) {
+func TestRedisClientsUseTLS(t *testing.T) {
 	t.Parallel()
-	cfg := configOf(t, 0, 1, nil)
+	cfg := testConfig(t, 0, 1, nil)
 	cfg.Redis.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	waitReady(t, n)
@@ -67,12 +67,12 @@ func TestClientsOfRedisUseTLS(t *testing.T) {
 		}
 		defer c.Close()
 		for _, step := range [][2]string{{"SET cart milk\r\n", "+OK\r\n"}, {"GET cart\r\n", "$4\r\nmilk\r\n"}} {
-			answer := make([]byte, len(step[1]))
+			reply := make([]byte, len(step[1]))
 			if _, err := io.WriteString(c, step[0]); err != nil {
 				t.Fatal(name, err)
 			}
-			if _, err := io.ReadFull(c, answer); err != nil || string(answer) != step[1] {
-				t.Errorf("%s: %q, %v", name, answer, err)
+			if _, err := io.ReadFull(c, reply); err != nil || string(reply) != step[1] {
+				t.Errorf("%s: %q, %v", name, reply, err)
 			}
 		}
 	}

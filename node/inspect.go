@@ -24,13 +24,13 @@ type inspector struct{ *Node }
 // Cluster implements [api.Inspector].
 func (i inspector) Cluster() schema.Cluster {
 	view := i.Views().Current()
-	out := schema.Cluster{Node: i.cfg.Name, View: fmt.Sprintf("%016x", view.Digest()), Access: accessOf(i.gate)}
+	out := schema.Cluster{Node: i.cfg.Name, View: fmt.Sprintf("%016x", view.Digest()), Access: accessMode(i.gate)}
 	if id, ok := i.Views().Cluster(); ok {
 		out.ID = id.String()
 	}
 	nodes := make(map[kv.NodeID]*schema.Node)
 	for _, p := range i.gossip.Peers() {
-		if p.ID != i.ID() && i.Prospects().Gone(p.ID) {
+		if p.ID != i.ID() && i.PendingLayouts().Gone(p.ID) {
 			continue // another node may have its name
 		}
 		nodes[p.ID] = &schema.Node{
@@ -40,16 +40,16 @@ func (i inspector) Cluster() schema.Cluster {
 	}
 	if own, ok := nodes[i.ID()]; ok {
 		own.AdminAddr, own.Version, own.Store = i.listeners.admin.Addr().String(), Version(), i.Store().Stats().State.String()
-		own.Problems = i.problems()
+		own.Problems = i.failedChecks()
 	}
 	if newest := view.Newest(); newest != nil {
-		out.Layout, out.Change = i.layout(newest, nodes), i.Rebalancing()
+		out.Layout, out.Change = i.describeLayout(newest, nodes), i.Rebalancing()
 	}
-	prospect, off := i.Prospects().Current(), i.ClockOffsets()
+	pending, off := i.PendingLayouts().Current(), i.ClockOffsets()
 	for _, n := range nodes {
-		n.ClockOff, n.Gone = off[n.Name].Seconds(), n.Member && prospect.IsGone(n.ID)
+		n.ClockOff, n.Gone = off[n.Name].Seconds(), n.Member && pending.IsGone(n.ID)
 		// Who was tried once, and never became a member, is forgotten, and so is who left.
-		if out.Layout == nil || n.Member || n.Alive && !prospect.IsGone(n.ID) {
+		if out.Layout == nil || n.Member || n.Alive && !pending.IsGone(n.ID) {
 			out.Nodes = append(out.Nodes, *n)
 		}
 	}
@@ -57,8 +57,8 @@ func (i inspector) Cluster() schema.Cluster {
 	return out
 }
 
-// layout describes l and enters its members, and what each owns, into nodes.
-func (i inspector) layout(l *ring.Layout, nodes map[kv.NodeID]*schema.Node) *schema.Layout {
+// describeLayout describes l and enters its members, and what each owns, into nodes.
+func (i inspector) describeLayout(l *ring.Layout, nodes map[kv.NodeID]*schema.Node) *schema.Layout {
 	names := make(map[kv.NodeID]string)
 	for _, m := range l.Members() {
 		names[m.ID] = m.Name
@@ -68,7 +68,7 @@ func (i inspector) layout(l *ring.Layout, nodes map[kv.NodeID]*schema.Node) *sch
 		nodes[m.ID].Member, nodes[m.ID].Zone, nodes[m.ID].Weight = true, m.Zone, m.Weight
 	}
 	out := &schema.Layout{
-		Version: l.Version(), Hash: l.Hash().String(), Partitions: make([][]string, l.Partitions()), Copies: i.copies(l),
+		Version: l.Version(), Hash: l.Hash().String(), Partitions: make([][]string, l.Partitions()), Copies: i.countReachableReplicas(l),
 	}
 	for p := range out.Partitions {
 		for at, id := range l.Owners(ring.Partition(p)) {
@@ -81,18 +81,18 @@ func (i inspector) layout(l *ring.Layout, nodes map[kv.NodeID]*schema.Node) *sch
 	return out
 }
 
-// copies counts the owners that are there for this node, partition by partition.
-func (n *Node) copies(l *ring.Layout) schema.Copies {
-	there := make(map[kv.NodeID]bool)
+// countReachableReplicas counts the owners that are there for this node, partition by partition.
+func (n *Node) countReachableReplicas(l *ring.Layout) schema.Copies {
+	reachable := make(map[kv.NodeID]bool)
 	for _, m := range l.Members() {
-		there[m.ID] = m.ID == n.ID() || n.gossip.Alive(m.ID) && n.links.broken(m.ID) == nil
+		reachable[m.ID] = m.ID == n.ID() || n.gossip.Alive(m.ID) && n.outbound.lastError(m.ID) == nil
 	}
 	out := schema.Copies{Wanted: min(n.cfg.Defaults.N, l.Width())}
 	out.Fewest = out.Wanted
 	for p := range l.Partitions() {
 		alive := 0
 		for _, id := range l.Owners(ring.Partition(p))[:out.Wanted] {
-			if there[id] {
+			if reachable[id] {
 				alive++
 			}
 		}
@@ -110,19 +110,19 @@ func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]admin.
 	if err != nil {
 		return nil, err
 	}
-	apart, err := i.Store().Get(kv.Slot{Target: kv.Quarantine, Partition: uint16(i.PartitionOf(key)), Key: key})
+	quarantined, err := i.Store().Get(kv.Slot{Target: kv.Quarantine, Partition: uint16(i.PartitionOf(key)), Key: key})
 	if err != nil {
 		return nil, err
 	}
-	hints[0], hints[kv.Quarantine] = own, apart
+	hints[0], hints[kv.Quarantine] = own, quarantined
 	var out []admin.Held
 	for target, r := range hints {
 		if r.Absent() {
 			continue
 		}
-		h := i.held(kv.Slot{Target: target, Partition: uint16(i.PartitionOf(key)), Key: key}, r)
+		h := i.describeRecord(kv.Slot{Target: target, Partition: uint16(i.PartitionOf(key)), Key: key}, r)
 		if values {
-			if h.Values, err = i.values(key, target, r); err != nil {
+			if h.Values, err = i.readValues(key, target, r); err != nil {
 				return nil, err
 			}
 		}
@@ -132,8 +132,8 @@ func (i inspector) Replica(_ context.Context, key kv.Key, values bool) ([]admin.
 	return out, nil
 }
 
-// values reads the values of a record that the node holds for a target.
-func (i inspector) values(key kv.Key, target kv.NodeID, r kv.Record) ([][]byte, error) {
+// readValues reads the values of a record that the node holds for a target.
+func (i inspector) readValues(key kv.Key, target kv.NodeID, r kv.Record) ([][]byte, error) {
 	values := make([][]byte, 0, len(r.Live))
 	for _, v := range r.Live {
 		b, err := i.Core.Replica().ValueOf(key, target, v)
@@ -151,10 +151,10 @@ func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, 
 		if err := ctx.Err(); err != nil {
 			return err
 		}
-		return fn(i.held(slot, r))
+		return fn(i.describeRecord(slot, r))
 	}
 	if hints {
-		return i.hints(uint16(first), uint16(last), emit)
+		return i.scanHints(uint16(first), uint16(last), emit)
 	}
 	for p := first; p <= last; p++ {
 		err := i.Store().ScanPartition(uint16(p), func(key kv.Key, r kv.Record) error {
@@ -167,8 +167,8 @@ func (i inspector) Partitions(ctx context.Context, first, last int, hints bool, 
 	return nil
 }
 
-// hints calls fn with the hints for some partitions.
-func (i inspector) hints(first, last uint16, fn func(kv.Slot, kv.Record) error) error {
+// scanHints calls fn with the hints for some partitions.
+func (i inspector) scanHints(first, last uint16, fn func(kv.Slot, kv.Record) error) error {
 	targets, err := i.Store().HintTargets()
 	if err != nil {
 		return err
@@ -187,7 +187,7 @@ func (i inspector) hints(first, last uint16, fn func(kv.Slot, kv.Record) error) 
 	return nil
 }
 
-func (i inspector) held(slot kv.Slot, r kv.Record) admin.Held {
+func (i inspector) describeRecord(slot kv.Slot, r kv.Record) admin.Held {
 	h := admin.Held{Key: slot.Key, Partition: int(slot.Partition), Record: r}
 	switch slot.Target {
 	case 0:
@@ -208,26 +208,26 @@ func (i inspector) Explain(ctx context.Context, key kv.Key, n int) (coordinator.
 // clients uses a quarter of them.
 const LeastFiles = 4096
 
-// usurpedFor is how long operators are told that another node came by the name of a member.
-const usurpedFor = time.Hour
+// nameConflictWindow is how long operators are told that another node came by the name of a member.
+const nameConflictWindow = time.Hour
 
-// machine returns how the machine is, and which members this node does not reach.
-func (n *Node) machine() *schema.Machine {
+// describeMachine returns how the machine is, and which members this node does not reach.
+func (n *Node) describeMachine() *schema.Machine {
 	store := n.Store().Stats()
 	m := &schema.Machine{
 		Uptime:      time.Since(n.started).Seconds(),
 		FilesNeeded: max(LeastFiles, 2*uint64(n.Store().Tables())), // the other half is for clients and compactions
 		DiskFree:    store.Free, DiskLeast: n.Options().Storage.LowWater, Sync: store.Sync.Seconds(),
-		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreached: n.links.unreached(),
-		Deaf: n.gossip.Deaf(), Usurped: n.gossip.Usurped(usurpedFor),
+		ClockAhead: n.ClockOffset().Seconds(), CertificateFile: n.cfg.TLSCert, Unreached: n.outbound.listUnreachable(),
+		Deaf: n.gossip.Deaf(), Usurped: n.gossip.Usurped(nameConflictWindow),
 	}
 	files, err := fdlimit.Get()
 	if err != nil {
 		files = math.MaxInt32 // the start has logged that nobody knows
 	}
 	m.OpenFiles = min(files, math.MaxInt32) // a program in JavaScript reads larger numbers wrong
-	if shown, err := n.shown.Get(nil); err == nil {
-		m.CertificateEnd = shown.Leaf.NotAfter
+	if cert, err := n.certificate.Get(nil); err == nil {
+		m.CertificateEnd = cert.Leaf.NotAfter
 	}
 	return m
 }

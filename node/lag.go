@@ -9,71 +9,71 @@ import (
 	"github.com/starling-kv/starling/internal/notify"
 )
 
-// strain tells whether the machine keeps up: by how late timers are. Where they
+// lagMeter tells whether the machine keeps up: by how late timers are. Where they
 // are, goroutines wait for a processor, those of requests too, and repairs give
 // way to them.
 //
 // It measures only while somebody asks: to wake up a hundred times a second is
 // more than all else that an idle node does.
-type strain struct {
-	late  atomic.Int64  // nanoseconds, averaged
-	asked atomic.Bool   // since the last measurement
-	once  sync.Once     // makes woken
-	woken chan struct{} // gets something when a resting meter is asked
+type lagMeter struct {
+	lag     atomic.Int64  // nanoseconds, averaged
+	queried atomic.Bool   // since the last measurement
+	once    sync.Once     // makes woken
+	wakeup  chan struct{} // gets something when a resting meter is asked
 }
 
 const (
-	strainTick = 10 * time.Millisecond
-	// strained is how late timers are, on average over some tenths of a second,
+	lagSampleInterval = 10 * time.Millisecond
+	// highLagThreshold is how late timers are, on average over some tenths of a second,
 	// on a machine that does not keep up. An idle one is late by a tenth of it.
-	strained = 2 * time.Millisecond
-	// strainMemory is the weight of what was, in parts of the next.
-	strainMemory = 16
-	// strainRest is after how many measurements for nobody it rests. By then a
+	highLagThreshold = 2 * time.Millisecond
+	// lagSmoothing is the weight of what was, in parts of the next.
+	lagSmoothing = 16
+	// lagIdleSamples is after how many measurements for nobody it rests. By then a
 	// strain that has ended is forgotten.
-	strainRest = 4 * strainMemory
+	lagIdleSamples = 4 * lagSmoothing
 )
 
-func (s *strain) wakes() chan struct{} {
-	s.once.Do(func() { s.woken = make(chan struct{}, 1) })
-	return s.woken
+func (s *lagMeter) wakeupChan() chan struct{} {
+	s.once.Do(func() { s.wakeup = make(chan struct{}, 1) })
+	return s.wakeup
 }
 
 // run measures until ctx ends.
-func (s *strain) run(ctx context.Context) {
-	timer := time.NewTimer(strainTick)
+func (s *lagMeter) run(ctx context.Context) {
+	timer := time.NewTimer(lagSampleInterval)
 	defer timer.Stop()
-	for unasked := 0; ; unasked++ {
-		if s.asked.Swap(false) {
-			unasked = 0
+	for idle := 0; ; idle++ {
+		if s.queried.Swap(false) {
+			idle = 0
 		}
-		if unasked > strainRest {
+		if idle > lagIdleSamples {
 			select {
 			case <-ctx.Done():
 				return
-			case <-s.wakes():
+			case <-s.wakeupChan():
 			}
 		}
 		begun := time.Now()
-		timer.Reset(strainTick)
+		timer.Reset(lagSampleInterval)
 		select {
 		case <-ctx.Done():
 			return
 		case <-timer.C:
 		}
-		late := int64(time.Since(begun) - strainTick)
-		before := s.late.Load()
-		s.late.Store(before + (late-before)/strainMemory)
+		lag := int64(time.Since(begun) - lagSampleInterval)
+		before := s.lag.Load()
+		s.lag.Store(before + (lag-before)/lagSmoothing)
 	}
 }
 
-// high reports whether the machine does not keep up.
-func (s *strain) high() bool { return s.average() > strained }
+// isHigh reports whether the machine does not keep up.
+func (s *lagMeter) isHigh() bool { return s.averageLag() > highLagThreshold }
 
-// average returns how late timers are.
-func (s *strain) average() time.Duration {
-	if !s.asked.Load() && !s.asked.Swap(true) {
-		notify.Set(s.wakes())
+// averageLag returns how late timers are.
+func (s *lagMeter) averageLag() time.Duration {
+	if !s.queried.Load() && !s.queried.Swap(true) {
+		notify.Set(s.wakeupChan())
 	}
-	return time.Duration(s.late.Load())
+	return time.Duration(s.lag.Load())
 }

@@ -7,45 +7,45 @@ import (
 	"time"
 )
 
-func TestStrainOfAnIdleMachine(t *testing.T) {
+func TestLagOfIdleMachine(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var s strain
+		var s lagMeter
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
 		s.run(ctx)
-		if s.high() || s.late.Load() != 0 {
-			t.Errorf("late by %v where timers are never late", time.Duration(s.late.Load()))
+		if s.isHigh() || s.lag.Load() != 0 {
+			t.Errorf("late by %v where timers are never late", time.Duration(s.lag.Load()))
 		}
-		s.late.Store(int64(10 * time.Millisecond))
-		if !s.high() {
+		s.lag.Store(int64(10 * time.Millisecond))
+		if !s.isHigh() {
 			t.Error("timers that are late by 10 ms are no strain")
 		}
 	})
 }
 
 // The meter rests while nobody asks, and measures at once when somebody does.
-func TestStrainRests(t *testing.T) {
+func TestLagMeterSleepsWhenUnused(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		var s strain
+		var s lagMeter
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
 		go s.run(ctx)
 		time.Sleep(time.Minute)
 		const before = time.Second
-		s.late.Store(int64(before))
+		s.lag.Store(int64(before))
 		time.Sleep(time.Minute)
-		if late := s.average(); late != before {
+		if late := s.averageLag(); late != before {
 			t.Errorf("%v after a minute in which nobody asked", late)
 		}
-		time.Sleep(2 * strainTick)
-		if late := s.average(); late >= before {
+		time.Sleep(2 * lagSampleInterval)
+		if late := s.averageLag(); late >= before {
 			t.Errorf("%v, nothing was measured", late)
 		}
 		for range 1000 {
-			time.Sleep(strainTick)
-			s.average()
+			time.Sleep(lagSampleInterval)
+			s.averageLag()
 		}
-		if late := s.average(); late > time.Millisecond {
+		if late := s.averageLag(); late > time.Millisecond {
 			t.Errorf("%v after ten seconds on an idle machine", late)
 		}
 	})

@@ -32,52 +32,52 @@ func (collector) Describe(chan<- *prometheus.Desc) {}
 
 // Collect implements [prometheus.Collector].
 func (c collector) Collect(out chan<- prometheus.Metric) {
-	show := sheet(func(kind prometheus.ValueType, name, help string, v float64, labels ...string) {
+	emit := emitter(func(kind prometheus.ValueType, name, help string, v float64, labels ...string) {
 		var names, values []string
 		for label := range slices.Chunk(labels, 2) {
 			names, values = append(names, label[0]), append(values, label[1])
 		}
 		out <- prometheus.MustNewConstMetric(prometheus.NewDesc("starling_"+name, help, names, nil), kind, v, values...)
 	})
-	show.gauge("build_info", "1; the labels say what runs.", 1, "version", Version(), "goversion", runtime.Version())
-	show.count("replica_reused_dots_total", "Alarms that a dot was given twice.", c.Replica().ReusedDots())
-	show.gauge("clock_off_seconds", "How far the clock of the machine is ahead of those of most members.", c.ClockOffset().Seconds())
-	c.accessMetrics(show)
-	c.coordinatorMetrics(show)
-	c.whatIfMetrics(show)
-	c.storeMetrics(show)
-	c.peerMetrics(show)
-	c.memberMetrics(show)
-	c.ageMetrics(show)
-	c.repairMetrics(show)
-	c.changeMetrics(show)
+	emit.addGauge("build_info", "1; the labels say what runs.", 1, "version", Version(), "goversion", runtime.Version())
+	emit.addCounter("replica_reused_dots_total", "Alarms that a dot was given twice.", c.Replica().ReusedDots())
+	emit.addGauge("clock_off_seconds", "How far the clock of the machine is ahead of those of most members.", c.ClockOffset().Seconds())
+	c.collectAccess(emit)
+	c.collectCoordinator(emit)
+	c.collectWhatIf(emit)
+	c.collectStore(emit)
+	c.collectTransport(emit)
+	c.collectMembers(emit)
+	c.collectTimestamps(emit)
+	c.collectRepairs(emit)
+	c.collectRebalancing(emit)
 }
 
-// sheet is called with each metric. Labels are names and values in turn.
-type sheet func(kind prometheus.ValueType, name, help string, v float64, labels ...string)
+// emitter is called with each metric. Labels are names and values in turn.
+type emitter func(kind prometheus.ValueType, name, help string, v float64, labels ...string)
 
 // unknown is the value of a metric that has none at the moment: it is left out.
 var unknown = math.NaN()
 
-func (s sheet) count(name, help string, v uint64, labels ...string) {
+func (s emitter) addCounter(name, help string, v uint64, labels ...string) {
 	s(prometheus.CounterValue, name, help, float64(v), labels...)
 }
 
-func (s sheet) gauge(name, help string, v float64, labels ...string) {
+func (s emitter) addGauge(name, help string, v float64, labels ...string) {
 	if !math.IsNaN(v) {
 		s(prometheus.GaugeValue, name, help, v, labels...)
 	}
 }
 
-func (s sheet) flag(name, help string, is bool, labels ...string) {
+func (s emitter) addFlag(name, help string, is bool, labels ...string) {
 	v := 0.0
 	if is {
 		v = 1
 	}
-	s.gauge(name, help, v, labels...)
+	s.addGauge(name, help, v, labels...)
 }
 
-func (n *Node) accessMetrics(show sheet) {
+func (n *Node) collectAccess(emit emitter) {
 	known := n.AccessTable()
 	tokens, next := known.Tokens(time.Now()), math.Inf(1)
 	for _, t := range tokens {
@@ -85,160 +85,160 @@ func (n *Node) accessMetrics(show sheet) {
 			next = min(next, float64(t.Until.Unix()))
 		}
 	}
-	show.flag("access_closed", "1: clients need access tokens.", known.Closed())
-	show.gauge("access_tokens", "Access tokens in force.", float64(len(tokens)))
-	show.gauge("access_next_end_timestamp_seconds", "When the next access token ends; infinite: none does.", next)
+	emit.addFlag("access_closed", "1: clients need access tokens.", known.Closed())
+	emit.addGauge("access_tokens", "Access tokens in force.", float64(len(tokens)))
+	emit.addGauge("access_next_end_timestamp_seconds", "When the next access token ends; infinite: none does.", next)
 }
 
-func (n *Node) coordinatorMetrics(show sheet) {
+func (n *Node) collectCoordinator(emit emitter) {
 	s := n.Coordinator().Stats()
-	show.count("coordinator_hedges_total", "Replicas asked because another was late.", s.Hedges)
-	show.count("coordinator_probes_total", "Nodes asked to see whether they are still slow.", s.Probes)
-	show.count("coordinator_rescues_total", "Nodes asked because another was long silent.", s.Rescues)
-	show.count("coordinator_forwards_total", "Writes handed to an owner to coordinate.", s.Forwards)
-	show.count("coordinator_home_terms_total", "Times that this node became the home of a partition.", s.Homes)
-	show.count("coordinator_restarts_total", "Requests begun again because layouts differed.", s.Restarts)
-	show.count("coordinator_behind_total", "Answers of replicas that lacked what others held.", s.Behind)
-	show.count("coordinator_unreached_total", "Requests that did not reach their count.", s.Unreached)
-	show.count("coordinator_many_siblings_total", "Writes that left a key with many siblings.", s.Siblings)
-	believed := n.Coordinator().PeerLatencies()
+	emit.addCounter("coordinator_hedges_total", "Replicas asked because another was late.", s.Hedges)
+	emit.addCounter("coordinator_probes_total", "Nodes asked to see whether they are still slow.", s.Probes)
+	emit.addCounter("coordinator_rescues_total", "Nodes asked because another was long silent.", s.Rescues)
+	emit.addCounter("coordinator_forwards_total", "Writes handed to an owner to coordinate.", s.Forwards)
+	emit.addCounter("coordinator_home_terms_total", "Times that this node became the home of a partition.", s.Homes)
+	emit.addCounter("coordinator_restarts_total", "Requests begun again because layouts differed.", s.Restarts)
+	emit.addCounter("coordinator_behind_total", "Answers of replicas that lacked what others held.", s.Behind)
+	emit.addCounter("coordinator_unreached_total", "Requests that did not reach their count.", s.Unreached)
+	emit.addCounter("coordinator_many_siblings_total", "Writes that left a key with many siblings.", s.Siblings)
+	latencies := n.Coordinator().PeerLatencies()
 	for _, m := range n.Views().Current().Members() {
-		if p98, ok := believed[m.ID]; ok && m.ID != n.ID() {
-			show.gauge("coordinator_peer_p98_seconds", "98th percentile of the answers of a node to reads, as this node believes it to be.",
+		if p98, ok := latencies[m.ID]; ok && m.ID != n.ID() {
+			emit.addGauge("coordinator_peer_p98_seconds", "98th percentile of the answers of a node to reads, as this node believes it to be.",
 				p98.Seconds(), "peer", m.Name)
 		}
 	}
 }
 
-// whatIfMetrics show the estimate for all buckets of this node, of the last hour.
-func (n *Node) whatIfMetrics(show sheet) {
+// collectWhatIf show the estimate for all buckets of this node, of the last hour.
+func (n *Node) collectWhatIf(emit emitter) {
 	report := whatif.Estimate(n.Coordinator().WhatIf(whatif.LastHour))
-	show.gauge("whatif_surveyed_reads", "Reads of the last hour beside which all owners were asked.", float64(report.Surveyed))
-	show.gauge("whatif_timed_writes", "Writes of the last hour whose acknowledgements were timed.", float64(report.Timed))
+	emit.addGauge("whatif_surveyed_reads", "Reads of the last hour beside which all owners were asked.", float64(report.Surveyed))
+	emit.addGauge("whatif_timed_writes", "Writes of the last hour whose acknowledgements were timed.", float64(report.Timed))
 	for _, o := range report.ByR {
-		labels := show.whatIfOption("whatif_", "r", o)
+		labels := emit.addWhatIfOption("whatif_", "r", o)
 		if o.Missed != nil {
-			show.gauge("whatif_missed_ratio", "Share of reads that would have missed an acknowledged write.", o.Missed.Ratio, labels...)
-			show.gauge("whatif_missed_high_ratio", "Upper bound of that share, with a confidence of 95%.", o.Missed.High, labels...)
+			emit.addGauge("whatif_missed_ratio", "Share of reads that would have missed an acknowledged write.", o.Missed.Ratio, labels...)
+			emit.addGauge("whatif_missed_high_ratio", "Upper bound of that share, with a confidence of 95%.", o.Missed.High, labels...)
 		}
 	}
 	for _, o := range report.ByW {
-		show.whatIfOption("whatif_write_", "w", o)
+		emit.addWhatIfOption("whatif_write_", "w", o)
 	}
 }
 
-// whatIfOption shows the metrics that reads and writes have in common, and returns their labels.
-func (s sheet) whatIfOption(prefix, count string, o whatif.Option) (labels []string) {
+// addWhatIfOption shows the metrics that reads and writes have in common, and returns their labels.
+func (s emitter) addWhatIfOption(prefix, count string, o whatif.Option) (labels []string) {
 	labels = []string{"n", strconv.Itoa(o.N), count, strconv.Itoa(o.Count)}
-	s.gauge(prefix+"failed_ratio", "Share of requests that would have failed.", o.Failed.Ratio, labels...)
+	s.addGauge(prefix+"failed_ratio", "Share of requests that would have failed.", o.Failed.Ratio, labels...)
 	if o.P99 > 0 {
 		const help = "Time until so many owners had answered."
-		s.gauge(prefix+"p50_seconds", help+" The median.", o.P50, labels...)
-		s.gauge(prefix+"p99_seconds", help+" The 99th percentile.", o.P99, labels...)
+		s.addGauge(prefix+"p50_seconds", help+" The median.", o.P50, labels...)
+		s.addGauge(prefix+"p99_seconds", help+" The 99th percentile.", o.P99, labels...)
 	}
 	return labels
 }
 
-func (n *Node) storeMetrics(show sheet) {
+func (n *Node) collectStore(emit emitter) {
 	s := n.Store().Stats()
-	show.count("store_updates_total", "Updates answered.", s.Updates)
-	show.count("store_commits_total", "Transactions of the engine.", s.Commits)
-	show.count("store_syncs_total", "Transactions that were synced.", s.Syncs)
-	show.count("store_bytes_total", "Bytes given to the engine.", s.Bytes)
-	show.count("store_corrupt_total", "Damaged values met by reads.", s.Corrupt)
-	show.count("store_mended_total", "Damaged parts of files that were made as they had been written.", s.Disk.Mended)
-	show.count("store_lost_blocks_total", "Damaged parts of files of which entries were lost.", s.Disk.Lost)
-	show.count("store_cache_hits_total", "Reads of records answered from copies in memory.", s.CacheHits)
-	show.count("store_cache_warmed_total", "Copies of records made in the background after the start.", s.CacheWarm)
-	show.count("store_cache_misses_total", "Reads of records that needed the engine.", s.CacheMiss)
-	show.gauge("store_queue_updates", "Updates waiting for the disk.", float64(s.QueueLen))
-	show.gauge("store_free_bytes", "Free space on the disk.", float64(s.Free))
-	show.gauge("store_least_free_bytes", "Free space on the disk below which writes are refused.", float64(n.Options().Storage.LowWater))
+	emit.addCounter("store_updates_total", "Updates answered.", s.Updates)
+	emit.addCounter("store_commits_total", "Transactions of the engine.", s.Commits)
+	emit.addCounter("store_syncs_total", "Transactions that were synced.", s.Syncs)
+	emit.addCounter("store_bytes_total", "Bytes given to the engine.", s.Bytes)
+	emit.addCounter("store_corrupt_total", "Damaged values met by reads.", s.Corrupt)
+	emit.addCounter("store_mended_total", "Damaged parts of files that were made as they had been written.", s.Disk.Mended)
+	emit.addCounter("store_lost_blocks_total", "Damaged parts of files of which entries were lost.", s.Disk.Lost)
+	emit.addCounter("store_cache_hits_total", "Reads of records answered from copies in memory.", s.CacheHits)
+	emit.addCounter("store_cache_warmed_total", "Copies of records made in the background after the start.", s.CacheWarm)
+	emit.addCounter("store_cache_misses_total", "Reads of records that needed the engine.", s.CacheMiss)
+	emit.addGauge("store_queue_updates", "Updates waiting for the disk.", float64(s.QueueLen))
+	emit.addGauge("store_free_bytes", "Free space on the disk.", float64(s.Free))
+	emit.addGauge("store_least_free_bytes", "Free space on the disk below which writes are refused.", float64(n.Options().Storage.LowWater))
 	if s.Sync > 0 {
-		show.gauge("store_sync_seconds", "What most of the latest synced writes took on the disk.", s.Sync.Seconds())
+		emit.addGauge("store_sync_seconds", "What most of the latest synced writes took on the disk.", s.Sync.Seconds())
 	}
-	show.gauge("store_state", "0 ok, 1 disk full, 2 failed, 3 short of open files.", float64(s.State))
+	emit.addGauge("store_state", "0 ok, 1 disk full, 2 failed, 3 short of open files.", float64(s.State))
 }
 
-func (n *Node) peerMetrics(show sheet) {
+func (n *Node) collectTransport(emit emitter) {
 	s, gossip := n.tcp.Stats(), n.gossip.Stats()
-	show.count("transport_calls_total", "Calls made of other nodes.", s.Calls)
-	show.count("transport_received_bytes_total", "Bytes received from other nodes.", s.BytesIn)
-	show.count("transport_sent_bytes_total", "Bytes sent to other nodes.", s.BytesOut)
-	show.count("transport_refused_total", "Calls and replies that found a queue full.", s.Refused)
-	show.count("transport_corrupt_frames_total", "Damaged frames, each of which ended its connection.", s.CorruptFrames)
-	show.gauge("transport_connections", "Connections to other nodes.", float64(s.Connections))
-	show.count("gossip_contacts_total", "Exchanges of states begun to find or teach nodes.", gossip.Contacts)
-	show.count("gossip_contacts_failed_total", "Exchanges of states that failed.", gossip.ContactsFailed)
+	emit.addCounter("transport_calls_total", "Calls made of other nodes.", s.Calls)
+	emit.addCounter("transport_received_bytes_total", "Bytes received from other nodes.", s.BytesIn)
+	emit.addCounter("transport_sent_bytes_total", "Bytes sent to other nodes.", s.BytesOut)
+	emit.addCounter("transport_refused_total", "Calls and replies that found a queue full.", s.Refused)
+	emit.addCounter("transport_corrupt_frames_total", "Damaged frames, each of which ended its connection.", s.CorruptFrames)
+	emit.addGauge("transport_connections", "Connections to other nodes.", float64(s.Connections))
+	emit.addCounter("gossip_contacts_total", "Exchanges of states begun to find or teach nodes.", gossip.Contacts)
+	emit.addCounter("gossip_contacts_failed_total", "Exchanges of states that failed.", gossip.ContactsFailed)
 }
 
-// memberMetrics show how far the other members are there.
-func (n *Node) memberMetrics(show sheet) {
+// collectMembers show how far the other members are there.
+func (n *Node) collectMembers(emit emitter) {
 	newest := n.Views().Current().Newest()
 	if newest == nil {
 		return
 	}
-	copies, unreached := n.copies(newest), n.links.unreached()
-	show.gauge("copies_wanted", "Owners of each partition by the default n.", float64(copies.Wanted))
-	show.gauge("copies_fewest", "Fewest of these that the node reaches, of any partition.", float64(copies.Fewest))
-	show.gauge("partitions_short", "Partitions of which the node reaches half of these or fewer: requests for a quorum are refused.",
+	copies, unreached := n.countReachableReplicas(newest), n.outbound.listUnreachable()
+	emit.addGauge("copies_wanted", "Owners of each partition by the default n.", float64(copies.Wanted))
+	emit.addGauge("copies_fewest", "Fewest of these that the node reaches, of any partition.", float64(copies.Fewest))
+	emit.addGauge("partitions_short", "Partitions of which the node reaches half of these or fewer: requests for a quorum are refused.",
 		float64(copies.Short))
 	for _, m := range n.otherMembers() {
 		is := slices.ContainsFunc(unreached, func(u schema.Unreached) bool { return u.Node == m.name })
-		show.flag("member_unreached", "1 if this node cannot connect to the member.", is, "member", m.name)
+		emit.addFlag("member_unreached", "1 if this node cannot connect to the member.", is, "member", m.name)
 	}
 }
 
-// ageMetrics show until when the certificate is good, and from when the last backup is.
-func (n *Node) ageMetrics(show sheet) {
-	if shown, err := n.shown.Get(nil); err == nil {
-		show.gauge("certificate_end_timestamp_seconds", "When the certificate ends that clients are shown.", float64(shown.Leaf.NotAfter.Unix()))
+// collectTimestamps show until when the certificate is good, and from when the last backup is.
+func (n *Node) collectTimestamps(emit emitter) {
+	if cert, err := n.certificate.Get(nil); err == nil {
+		emit.addGauge("certificate_end_timestamp_seconds", "When the certificate ends that clients are shown.", float64(cert.Leaf.NotAfter.Unix()))
 	}
 	if last, err := n.LastBackup(); err == nil && last != nil {
-		show.gauge("backup_timestamp_seconds", "When the last backup began that the node was told of.", float64(last.Time.Unix()))
-		show.flag("backup_whole", "1 if no owner was away then.", last.Whole)
+		emit.addGauge("backup_timestamp_seconds", "When the last backup began that the node was told of.", float64(last.Time.Unix()))
+		emit.addFlag("backup_whole", "1 if no owner was away then.", last.Whole)
 	}
 }
 
-// phases are those of a change, by the value of the metric.
-var phases = []string{"", schema.PhaseCopy, schema.PhasePaused, schema.PhaseCatchUp}
+// rebalancePhases are those of a change, by the value of the metric.
+var rebalancePhases = []string{"", schema.PhaseCopy, schema.PhasePaused, schema.PhaseCatchUp}
 
-func (n *Node) changeMetrics(show sheet) {
+func (n *Node) collectRebalancing(emit emitter) {
 	now := n.Rebalancing()
 	if now == nil {
 		now = new(schema.Change)
 	}
-	show.gauge("change_phase",
+	emit.addGauge("change_phase",
 		"0 if the layout does not change, 1 while newcomers copy, 2 while that is paused, 3 while two layouts are in force.",
-		float64(slices.Index(phases, now.Phase)))
-	show.gauge("change_replicas_left", "Replicas of partitions that their owners have still to merge for a change.", float64(now.Left))
-	show.gauge("change_bytes_left", "Bytes that newcomers have still to fetch, about.", float64(now.Bytes))
-	show.gauge("change_still_seconds", "For how long a change came no nearer to its end; 0 without one.", now.Still)
+		float64(slices.Index(rebalancePhases, now.Phase)))
+	emit.addGauge("change_replicas_left", "Replicas of partitions that their owners have still to merge for a change.", float64(now.Left))
+	emit.addGauge("change_bytes_left", "Bytes that newcomers have still to fetch, about.", float64(now.Bytes))
+	emit.addGauge("change_still_seconds", "For how long a change came no nearer to its end; 0 without one.", now.Still)
 	for _, w := range now.Waits {
-		show.gauge("change_waits", "1 if a change waits for the member.", 1, "member", w.Node)
+		emit.addGauge("change_waits", "1 if a change waits for the member.", 1, "member", w.Node)
 	}
 }
 
-// repairSample is the state of all repairs at one moment.
+// sampleRepairs is the state of all repairs at one moment.
 type repairSample struct {
 	core.RepairStats
 
 	at         time.Time
-	standing   recovery.Stats
+	ledger     recovery.Stats
 	registered bool
-	late       time.Duration // average scheduler lag
+	lag        time.Duration // average scheduler lag
 	yielding   bool          // whether repairs are slowed down in favor of client requests
 }
 
-func (n *Node) repairSample() repairSample {
+func (n *Node) sampleRepairs() repairSample {
 	return repairSample{
-		at: time.Now(), RepairStats: n.RepairStats(), standing: n.Standing().Stats(), registered: n.Registered(),
-		late: n.strain.average(), yielding: n.IsBusy(),
+		at: time.Now(), RepairStats: n.RepairStats(), ledger: n.Standing().Stats(), registered: n.Registered(),
+		lag: n.lag.averageLag(), yielding: n.IsBusy(),
 	}
 }
 
-// age is how long ago t was, in seconds; unknown if t is zero.
-func (s repairSample) age(t time.Time) float64 {
+// ageOf is how long ago t was, in seconds; unknown if t is zero.
+func (s repairSample) ageOf(t time.Time) float64 {
 	if t.IsZero() {
 		return unknown
 	}
@@ -250,87 +250,87 @@ func (s repairSample) ageOrZero(t time.Time) float64 {
 	if t.IsZero() {
 		return 0
 	}
-	return s.age(t)
+	return s.ageOf(t)
 }
 
-// show shows the numbers that there are once.
-func (s repairSample) show(show sheet) {
-	show.count("hints_replayed_total", "Debts that their targets hold now.", s.Hints.Replayed)
-	show.count("hints_redirected_total", "Debts that were given other targets.", s.Hints.Redirected)
-	show.count("hints_failed_total", "Attempts at a replay that failed.", s.Hints.Failed)
-	show.count("antientropy_exchanges_total", "Comparisons of a partition with another owner that came to an end.", s.AntiEntropy.Exchanges)
-	show.count("antientropy_clean_total", "Of these, the ones in which nothing differed.", s.AntiEntropy.Clean)
-	show.count("antientropy_put_off_total", "Comparisons given up, to be tried again.", s.AntiEntropy.PutOff)
-	show.count("antientropy_keys_differ_total", "Keys found to differ for longer than a write takes.", s.AntiEntropy.KeysDiffer)
-	show.count("antientropy_keys_healed_total", "Keys that both nodes were brought to agree on.", s.AntiEntropy.KeysHealed)
-	show.count("antientropy_compared_bytes_total", "Bytes of the messages that compare.", s.AntiEntropy.ComparedBytes)
-	show.count("antientropy_streamed_bytes_total", "Bytes of records fetched as whole leaves.", s.AntiEntropy.StreamedBytes)
-	show.count("antientropy_streamed_records_total", "Records fetched as whole leaves.", s.AntiEntropy.StreamedRecords)
-	show.count("antientropy_fed_keys_total", "Keys that nodes which copy from here were told to fetch, since clients had written them.",
+// collectAll shows the numbers that there are once.
+func (s repairSample) collectAll(emit emitter) {
+	emit.addCounter("hints_replayed_total", "Debts that their targets hold now.", s.Hints.Replayed)
+	emit.addCounter("hints_redirected_total", "Debts that were given other targets.", s.Hints.Redirected)
+	emit.addCounter("hints_failed_total", "Attempts at a replay that failed.", s.Hints.Failed)
+	emit.addCounter("antientropy_exchanges_total", "Comparisons of a partition with another owner that came to an end.", s.AntiEntropy.Exchanges)
+	emit.addCounter("antientropy_clean_total", "Of these, the ones in which nothing differed.", s.AntiEntropy.Clean)
+	emit.addCounter("antientropy_put_off_total", "Comparisons given up, to be tried again.", s.AntiEntropy.PutOff)
+	emit.addCounter("antientropy_keys_differ_total", "Keys found to differ for longer than a write takes.", s.AntiEntropy.KeysDiffer)
+	emit.addCounter("antientropy_keys_healed_total", "Keys that both nodes were brought to agree on.", s.AntiEntropy.KeysHealed)
+	emit.addCounter("antientropy_compared_bytes_total", "Bytes of the messages that compare.", s.AntiEntropy.ComparedBytes)
+	emit.addCounter("antientropy_streamed_bytes_total", "Bytes of records fetched as whole leaves.", s.AntiEntropy.StreamedBytes)
+	emit.addCounter("antientropy_streamed_records_total", "Records fetched as whole leaves.", s.AntiEntropy.StreamedRecords)
+	emit.addCounter("antientropy_fed_keys_total", "Keys that nodes which copy from here were told to fetch, since clients had written them.",
 		s.FedKeys)
-	show.gauge("antientropy_oldest_clean_seconds",
+	emit.addGauge("antientropy_oldest_clean_seconds",
 		"Age of the oldest clean comparison, over all partitions and other owners; since the start where there was none.",
-		s.age(s.AntiEntropy.OldestClean))
-	show.count("scrub_leaves_total", "Ranges of this node's records that were verified.", s.AntiEntropy.Scrub.Leaves)
-	show.count("scrub_damaged_total", "Of these, the ones with damaged or lost records.", s.AntiEntropy.Scrub.Damaged)
-	show.count("scrub_values_total", "Values outside of their records that were verified.", s.AntiEntropy.Scrub.Values)
-	show.count("scrub_values_lost_total", "Of these, the ones that were damaged or missing.", s.AntiEntropy.Scrub.ValuesLost)
-	show.count("scrub_values_healed_total", "Of these, the ones that were fetched from another owner.", s.AntiEntropy.Scrub.ValuesHealed)
-	show.gauge("antientropy_doubted_leaves", "Ranges with damaged or lost records that were not fetched from all other owners yet.",
-		float64(s.standing.Doubted))
-	s.showStanding(show)
-	s.showReads(show)
+		s.ageOf(s.AntiEntropy.OldestClean))
+	emit.addCounter("scrub_leaves_total", "Ranges of this node's records that were verified.", s.AntiEntropy.Scrub.Leaves)
+	emit.addCounter("scrub_damaged_total", "Of these, the ones with damaged or lost records.", s.AntiEntropy.Scrub.Damaged)
+	emit.addCounter("scrub_values_total", "Values outside of their records that were verified.", s.AntiEntropy.Scrub.Values)
+	emit.addCounter("scrub_values_lost_total", "Of these, the ones that were damaged or missing.", s.AntiEntropy.Scrub.ValuesLost)
+	emit.addCounter("scrub_values_healed_total", "Of these, the ones that were fetched from another owner.", s.AntiEntropy.Scrub.ValuesHealed)
+	emit.addGauge("antientropy_doubted_leaves", "Ranges with damaged or lost records that were not fetched from all other owners yet.",
+		float64(s.ledger.Doubted))
+	s.collectRecovery(emit)
+	s.collectReadRepair(emit)
 }
 
-func (s repairSample) showStanding(show sheet) {
-	show.flag("standing_registered", "1 if enough members know of this start, so that the node takes part.", s.registered)
-	show.count("standing_falls_total", "Times, over all starts, that the disk turned out to have lost something.", s.standing.Falls)
-	show.flag("standing_fallen", "1 while some partition is not in good standing.", s.standing.Fallen > 0 || s.standing.Pending)
-	show.gauge("standing_partitions", "Partitions that the node owns.", float64(s.standing.Partitions))
-	show.gauge("standing_fallen_partitions", "Of these, the ones that readers do not count: not merged yet from every other owner.",
-		float64(s.standing.Fallen))
-	show.gauge("quarantine_records", "Records of a disk that was set back, neither served nor discarded.", float64(s.Quarantined))
-	show.count("reap_rounds_total", "Rounds of reaping begun by this node.", s.Reap.Rounds)
-	show.count("reap_confirmed_total", "Records that all members confirmed.", s.Reap.Confirmed)
-	show.count("reap_reaped_total", "Records out of which this node then took what was dead.", s.Reap.Reaped)
-	show.count("reap_refused_total", "Batches of records that wait for a member that refused or is missing.", s.Reap.Refused)
-	show.gauge("reap_waiting_seconds", "Age of the oldest delete that is due and could not be reaped; 0 if none is.",
+func (s repairSample) collectRecovery(emit emitter) {
+	emit.addFlag("standing_registered", "1 if enough members know of this start, so that the node takes part.", s.registered)
+	emit.addCounter("standing_falls_total", "Times, over all starts, that the disk turned out to have lost something.", s.ledger.Falls)
+	emit.addFlag("standing_fallen", "1 while some partition is not in good standing.", s.ledger.Fallen > 0 || s.ledger.Pending)
+	emit.addGauge("standing_partitions", "Partitions that the node owns.", float64(s.ledger.Partitions))
+	emit.addGauge("standing_fallen_partitions", "Of these, the ones that readers do not count: not merged yet from every other owner.",
+		float64(s.ledger.Fallen))
+	emit.addGauge("quarantine_records", "Records of a disk that was set back, neither served nor discarded.", float64(s.Quarantined))
+	emit.addCounter("reap_rounds_total", "Rounds of reaping begun by this node.", s.Reap.Rounds)
+	emit.addCounter("reap_confirmed_total", "Records that all members confirmed.", s.Reap.Confirmed)
+	emit.addCounter("reap_reaped_total", "Records out of which this node then took what was dead.", s.Reap.Reaped)
+	emit.addCounter("reap_refused_total", "Batches of records that wait for a member that refused or is missing.", s.Reap.Refused)
+	emit.addGauge("reap_waiting_seconds", "Age of the oldest delete that is due and could not be reaped; 0 if none is.",
 		s.ageOrZero(s.Reap.Oldest))
-	show.gauge("reap_blocked_seconds", "How long garbage collection of deletes has been blocked; 0 if it is not.",
+	emit.addGauge("reap_blocked_seconds", "How long garbage collection of deletes has been blocked; 0 if it is not.",
 		s.ageOrZero(s.Reap.BlockedSince))
-	show.gauge("surplus_records", "Records that the node owns no more since the layout changed: it drops them once their owners hold them.",
+	emit.addGauge("surplus_records", "Records that the node owns no more since the layout changed: it drops them once their owners hold them.",
 		float64(s.Cleanup.Surplus))
-	show.count("surplus_dropped_total", "Such records that were dropped.", s.Cleanup.Dropped)
-	show.count("surplus_failed_total", "Batches of such records of which some stayed, because an owner did not answer or could not take them.",
+	emit.addCounter("surplus_dropped_total", "Such records that were dropped.", s.Cleanup.Dropped)
+	emit.addCounter("surplus_failed_total", "Batches of such records of which some stayed, because an owner did not answer or could not take them.",
 		s.Cleanup.Failed)
 }
 
-func (s repairSample) showReads(show sheet) {
-	show.gauge("readrepair_waiting", "Keys that reads found to differ and that are to be looked at.", float64(s.ReadRepair.Waiting))
-	show.count("readrepair_dropped_total", "Such keys left alone because too many were waiting.", s.ReadRepair.Dropped)
-	show.count("readrepair_surveys_total", "Keys whose owners were asked what they hold.", s.ReadRepair.Surveys)
-	show.count("readrepair_behind_total", "Owners that lacked something then.", s.ReadRepair.Behind)
-	show.count("readrepair_healed_total", "Of these, the ones that have it now.", s.ReadRepair.Healed)
-	show.count("readrepair_failed_total", "Of these, the ones that have not, and keys whose owners could not be asked.", s.ReadRepair.Failed)
-	show.gauge("strain_late_seconds", "How late timers fire on average over some tenths of a second: above 0.002, repairs give way.",
-		s.late.Seconds())
-	show.flag("repairs_yielding", "1 while repairs give way to requests.", s.yielding)
+func (s repairSample) collectReadRepair(emit emitter) {
+	emit.addGauge("readrepair_waiting", "Keys that reads found to differ and that are to be looked at.", float64(s.ReadRepair.Waiting))
+	emit.addCounter("readrepair_dropped_total", "Such keys left alone because too many were waiting.", s.ReadRepair.Dropped)
+	emit.addCounter("readrepair_surveys_total", "Keys whose owners were asked what they hold.", s.ReadRepair.Surveys)
+	emit.addCounter("readrepair_behind_total", "Owners that lacked something then.", s.ReadRepair.Behind)
+	emit.addCounter("readrepair_healed_total", "Of these, the ones that have it now.", s.ReadRepair.Healed)
+	emit.addCounter("readrepair_failed_total", "Of these, the ones that have not, and keys whose owners could not be asked.", s.ReadRepair.Failed)
+	emit.addGauge("strain_late_seconds", "How late timers fire on average over some tenths of a second: above 0.002, repairs give way.",
+		s.lag.Seconds())
+	emit.addFlag("repairs_yielding", "1 while repairs give way to requests.", s.yielding)
 }
 
-// repairMetrics show the repairs, and what there is by member.
-func (n *Node) repairMetrics(show sheet) {
-	s, members := n.repairSample(), n.otherMembers()
-	s.show(show)
-	show.gauge("data_lost_partitions", "Partitions of which every replica lost its disk, until an operator acknowledges the loss.",
-		float64(len(n.loss.report().Lost)))
-	for _, o := range debts(s, members) {
-		show.gauge("hints_owed", "What a member missed: writes, and records kept in its place.", float64(o.count), "target", o.member)
-		show.gauge("hints_owed_bytes", "Bytes of that as stored, about.", float64(o.bytes), "target", o.member)
-		show.gauge("hints_oldest_seconds", "Age of the oldest of it; 0 if nothing is owed.", o.oldest, "target", o.member)
-		show.count("hints_dropped_total", "Hints dropped at a limit and left to comparisons.", o.dropped, "target", o.member)
+// collectRepairs show the repairs, and what there is by member.
+func (n *Node) collectRepairs(emit emitter) {
+	s, members := n.sampleRepairs(), n.otherMembers()
+	s.collectAll(emit)
+	emit.addGauge("data_lost_partitions", "Partitions of which every replica lost its disk, until an operator acknowledges the loss.",
+		float64(len(n.loss.reportCopies().Lost)))
+	for _, o := range groupHintsByMember(s, members) {
+		emit.addGauge("hints_owed", "What a member missed: writes, and records kept in its place.", float64(o.count), "target", o.member)
+		emit.addGauge("hints_owed_bytes", "Bytes of that as stored, about.", float64(o.bytes), "target", o.member)
+		emit.addGauge("hints_oldest_seconds", "Age of the oldest of it; 0 if nothing is owed.", o.oldest, "target", o.member)
+		emit.addCounter("hints_dropped_total", "Hints dropped at a limit and left to comparisons.", o.dropped, "target", o.member)
 	}
 	for _, m := range members {
-		show.flag("reap_missing", "1 if deletes wait for the member.", slices.Contains(s.Reap.Missing, m.id), "member", m.name)
+		emit.addFlag("reap_missing", "1 if deletes wait for the member.", slices.Contains(s.Reap.Missing, m.id), "member", m.name)
 	}
 }
 
@@ -355,8 +355,8 @@ func (n *Node) otherMembers() []namedMember {
 	return all
 }
 
-// debt is what is owed to one member.
-type debt struct {
+// hintBacklog is what is owed to one member.
+type hintBacklog struct {
 	member       string
 	count, bytes int64
 	oldest       float64 // seconds
@@ -367,13 +367,13 @@ type debt struct {
 // longer: together, so that the number of labels is bounded by the members.
 const formerMembers = "(former members)"
 
-// debts sorts what is owed by member, those to whom nothing is owed included.
-func debts(s repairSample, members []namedMember) []debt {
-	all := make([]debt, 0, len(members)+1)
+// groupHintsByMember sorts what is owed by member, those to whom nothing is owed included.
+func groupHintsByMember(s repairSample, members []namedMember) []hintBacklog {
+	all := make([]hintBacklog, 0, len(members)+1)
 	for _, m := range members {
-		all = append(all, debt{member: m.name})
+		all = append(all, hintBacklog{member: m.name})
 	}
-	all = append(all, debt{member: formerMembers})
+	all = append(all, hintBacklog{member: formerMembers})
 	for _, o := range s.Hints.Owed {
 		i := slices.IndexFunc(members, func(m namedMember) bool { return m.id == o.Target })
 		if i < 0 {
@@ -384,13 +384,13 @@ func debts(s repairSample, members []namedMember) []debt {
 	return all
 }
 
-func (d *debt) add(s repairSample, o hints.Owed) {
+func (d *hintBacklog) add(s repairSample, o hints.Owed) {
 	d.count += int64(o.Missed.Count + o.Kept.Count)
 	d.bytes += o.Missed.Bytes + o.Kept.Bytes
 	d.dropped += o.Dropped
 	for _, oldest := range []time.Time{o.Missed.Oldest, o.Kept.Oldest} {
 		if !oldest.IsZero() {
-			d.oldest = max(d.oldest, s.age(oldest))
+			d.oldest = max(d.oldest, s.ageOf(oldest))
 		}
 	}
 }

@@ -37,13 +37,13 @@ func TestMetricNames(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range whatif.Every { // a reading of how fast another is, a survey and a timed write
-		request(t, http.MethodGet, nodes[0].ClientURL()+"/kv/b/k", nil, nil)
-		request(t, http.MethodDelete, nodes[0].ClientURL()+"/kv/b/k?overwrite=true&sync=false", nil, nil)
+		doRequest(t, http.MethodGet, nodes[0].ClientURL()+"/kv/b/k", nil, nil)
+		doRequest(t, http.MethodDelete, nodes[0].ClientURL()+"/kv/b/k?overwrite=true&sync=false", nil, nil)
 	}
-	scrape(t, nodes[0], "starling_whatif_missed_ratio{")
-	scrape(t, nodes[0], "starling_whatif_write_p99_seconds{")
-	scrape(t, nodes[0], "starling_coordinator_peer_p98_seconds{peer=\"n")
-	res := scrape(t, nodes[0], "starling_antientropy_oldest_clean_seconds ")
+	scrapeUntil(t, nodes[0], "starling_whatif_missed_ratio{")
+	scrapeUntil(t, nodes[0], "starling_whatif_write_p99_seconds{")
+	scrapeUntil(t, nodes[0], "starling_coordinator_peer_p98_seconds{peer=\"n")
+	res := scrapeUntil(t, nodes[0], "starling_antientropy_oldest_clean_seconds ")
 	names := make(map[string]bool)
 	for line := range strings.Lines(res.body) {
 		if kind, ok := strings.CutPrefix(line, "# TYPE starling_"); ok {
@@ -65,7 +65,7 @@ func TestMetricNames(t *testing.T) {
 		t.Errorf("%s differs; run with -update and look at the difference. Got:\n%s", path, got)
 	}
 	for _, file := range []string{"grafana.json", "alerts.yml"} {
-		for _, name := range regexp.MustCompile(`(starling|process|go)_\w+`).FindAllString(deployed(t, file), -1) {
+		for _, name := range regexp.MustCompile(`(starling|process|go)_\w+`).FindAllString(readDeployFile(t, file), -1) {
 			if !strings.Contains(res.body, "# TYPE "+strings.TrimSuffix(name, "_bucket")+" ") {
 				t.Errorf("deploy/%s names %s, which no node has", file, name)
 			}
@@ -84,8 +84,8 @@ func TestMetricNames(t *testing.T) {
 	}
 }
 
-// deployed returns the text of a file for who runs a cluster.
-func deployed(t *testing.T, name string) string {
+// readDeployFile returns the text of a file for who runs a cluster.
+func readDeployFile(t *testing.T, name string) string {
 	t.Helper()
 	text, err := os.ReadFile(filepath.Join("..", "deploy", name))
 	if err != nil {
@@ -96,27 +96,27 @@ func deployed(t *testing.T, name string) string {
 
 // TestAlertsLinkToTheRunbook: the tests of the alerts have every link as it is in the end.
 func TestAlertsLinkToTheRunbook(t *testing.T) {
-	runbook, linked := deployed(t, "../docs/runbook.md"), map[string]bool{}
-	for _, link := range regexp.MustCompile(`runbook\.md#([a-z-]+)`).FindAllStringSubmatch(deployed(t, "alerts_test.yml"), -1) {
+	runbook, linked := readDeployFile(t, "../docs/runbook.md"), map[string]bool{}
+	for _, link := range regexp.MustCompile(`runbook\.md#([a-z-]+)`).FindAllStringSubmatch(readDeployFile(t, "alerts_test.yml"), -1) {
 		linked[link[1]] = true
 		if !strings.Contains(runbook, `id="`+link[1]+`"`) {
 			t.Errorf("the runbook has no row %s", link[1])
 		}
 	}
-	if alerts := strings.Count(deployed(t, "alerts.yml"), "- alert:"); alerts == 0 || alerts > 12 || len(linked) < alerts {
+	if alerts := strings.Count(readDeployFile(t, "alerts.yml"), "- alert:"); alerts == 0 || alerts > 12 || len(linked) < alerts {
 		t.Errorf("%d alerts, %d rows", alerts, len(linked))
 	}
 }
 
-// scrape asks until the metrics of n contain text: some have no value at first.
-func scrape(t *testing.T, n *Node, text string) response {
+// scrapeUntil asks until the metrics of n contain text: some have no value at first.
+func scrapeUntil(t *testing.T, n *Node, text string) response {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	poll := time.NewTicker(20 * time.Millisecond)
 	defer poll.Stop()
 	for {
-		res := request(t, http.MethodGet, n.AdminURL()+"/metrics", nil, nil)
+		res := doRequest(t, http.MethodGet, n.AdminURL()+"/metrics", nil, nil)
 		if res.status == http.StatusOK && strings.Contains(res.body, "\n"+text) {
 			return res
 		}
@@ -128,8 +128,8 @@ func scrape(t *testing.T, n *Node, text string) response {
 	}
 }
 
-// TestDebts: labels are those of members, whatever nodes are owed something.
-func TestDebts(t *testing.T) {
+// TestGroupHintsByMember: labels are those of members, whatever nodes are owed something.
+func TestGroupHintsByMember(t *testing.T) {
 	now := time.Unix(1_000, 0)
 	amount := func(count int, age time.Duration) hints.Amount {
 		return hints.Amount{Count: count, Bytes: int64(100 * count), Oldest: now.Add(-age)}
@@ -139,16 +139,16 @@ func TestDebts(t *testing.T) {
 		{Target: 8, Missed: amount(1, time.Second)},
 		{Target: 9, Kept: amount(2, 2*time.Second), Dropped: 1},
 	}}}}
-	got := debts(s, []namedMember{{kv.NodeID(2), "n2"}, {kv.NodeID(3), "n3"}})
-	want := []debt{{"n2", 4, 400, 4, 7}, {"n3", 0, 0, 0, 0}, {formerMembers, 3, 300, 2, 1}}
+	got := groupHintsByMember(s, []namedMember{{kv.NodeID(2), "n2"}, {kv.NodeID(3), "n3"}})
+	want := []hintBacklog{{"n2", 4, 400, 4, 7}, {"n3", 0, 0, 0, 0}, {formerMembers, 3, 300, 2, 1}}
 	if !slices.Equal(got, want) {
 		t.Errorf("%+v, want %+v", got, want)
 	}
 }
 
-// TestAges: the age of what never was is unknown, and that of a delete that
+// TestAgeMetrics: the age of what never was is unknown, and that of a delete that
 // does not wait is none.
-func TestAges(t *testing.T) {
+func TestAgeMetrics(t *testing.T) {
 	at := time.Unix(50, 0)
 	for _, c := range []struct {
 		name  string
@@ -162,7 +162,7 @@ func TestAges(t *testing.T) {
 		{"reap_waiting_seconds", core.RepairStats{Reap: reap.Stats{Oldest: time.Unix(60, 0)}}, 0}, // by another clock
 	} {
 		got := unknown
-		repairSample{at: at, RepairStats: c.stats}.show(func(_ prometheus.ValueType, name, _ string, v float64, _ ...string) {
+		repairSample{at: at, RepairStats: c.stats}.collectAll(func(_ prometheus.ValueType, name, _ string, v float64, _ ...string) {
 			if name == c.name {
 				got = v
 			}

@@ -33,7 +33,7 @@ func startCluster(tb testing.TB, k int) []*Node {
 	nodes := make([]*Node, k)
 	seeds := make([]string, 0, len(nodes))
 	for i := range nodes {
-		nodes[i] = startNode(tb, configOf(tb, i, k, seeds))
+		nodes[i] = startNode(tb, testConfig(tb, i, k, seeds))
 		seeds = append(seeds, nodes[i].gossip.Address())
 	}
 	for _, n := range nodes {
@@ -42,7 +42,7 @@ func startCluster(tb testing.TB, k int) []*Node {
 	return nodes
 }
 
-func configOf(tb testing.TB, i, k int, seeds []string) Config {
+func testConfig(tb testing.TB, i, k int, seeds []string) Config {
 	tb.Helper()
 	return Config{
 		Name: fmt.Sprintf("n%d", i+1), Dir: tb.TempDir(),
@@ -73,7 +73,7 @@ func waitReady(tb testing.TB, n *Node) {
 	poll := time.NewTicker(20 * time.Millisecond)
 	defer poll.Stop()
 	for {
-		res := request(tb, http.MethodGet, n.ClientURL()+"/readyz?verbose", nil, nil)
+		res := doRequest(tb, http.MethodGet, n.ClientURL()+"/readyz?verbose", nil, nil)
 		if res.status == http.StatusOK {
 			return
 		}
@@ -91,7 +91,7 @@ type response struct {
 	header http.Header
 }
 
-func request(tb testing.TB, method, url string, header map[string]string, body io.Reader) response {
+func doRequest(tb testing.TB, method, url string, header map[string]string, body io.Reader) response {
 	tb.Helper()
 	req, err := http.NewRequestWithContext(tb.Context(), method, url, body)
 	if err != nil {
@@ -124,24 +124,24 @@ func TestClusterServes(t *testing.T) {
 	large := strings.Repeat("x", 1<<20)
 	for i := range nodes {
 		for key, value := range map[string]string{fmt.Sprintf("small%d", i): "milk", fmt.Sprintf("large%d", i): large} {
-			if res := request(t, http.MethodPut, url(i, key, ""), nil, strings.NewReader(value)); res.status != http.StatusNoContent {
+			if res := doRequest(t, http.MethodPut, url(i, key, ""), nil, strings.NewReader(value)); res.status != http.StatusNoContent {
 				t.Fatalf("put %s: %d %s", key, res.status, res.body)
 			}
 			for j := range nodes {
-				if res := request(t, http.MethodGet, url(j, key, ""), nil, nil); res.status != http.StatusOK || res.body != value {
+				if res := doRequest(t, http.MethodGet, url(j, key, ""), nil, nil); res.status != http.StatusOK || res.body != value {
 					t.Fatalf("get %s at %d: %d, %d bytes", key, j, res.status, len(res.body))
 				}
 			}
 		}
 	}
 
-	request(t, http.MethodPut, url(0, "ann", ""), nil, strings.NewReader("milk"))
-	request(t, http.MethodPut, url(1, "ann", ""), nil, strings.NewReader("eggs"))
-	both := request(t, http.MethodGet, url(2, "ann", ""), map[string]string{"Accept": "application/json"}, nil)
+	doRequest(t, http.MethodPut, url(0, "ann", ""), nil, strings.NewReader("milk"))
+	doRequest(t, http.MethodPut, url(1, "ann", ""), nil, strings.NewReader("eggs"))
+	both := doRequest(t, http.MethodGet, url(2, "ann", ""), map[string]string{"Accept": "application/json"}, nil)
 	if both.status != http.StatusMultipleChoices {
 		t.Fatalf("two blind writes: %d %s", both.status, both.body)
 	}
-	put := request(t, http.MethodPut, url(3, "ann", ""), map[string]string{context: both.header.Get(context)}, strings.NewReader("milk, eggs"))
+	put := doRequest(t, http.MethodPut, url(3, "ann", ""), map[string]string{context: both.header.Get(context)}, strings.NewReader("milk, eggs"))
 	if put.status != http.StatusNoContent {
 		t.Fatalf("resolve: %d %s", put.status, put.body)
 	}
@@ -150,31 +150,31 @@ func TestClusterServes(t *testing.T) {
 		t.Fatal(err)
 	}
 	for i := range nodes[:3] {
-		got := request(t, http.MethodGet, url(i, "ann", ""), nil, nil)
+		got := doRequest(t, http.MethodGet, url(i, "ann", ""), nil, nil)
 		if got.status != http.StatusOK || got.body != "milk, eggs" {
 			t.Fatalf("resolved value at %d: %d %q", i, got.status, got.body)
 		}
 	}
-	del := request(t, http.MethodDelete, url(0, "ann", ""), map[string]string{context: put.header.Get(context)}, nil)
+	del := doRequest(t, http.MethodDelete, url(0, "ann", ""), map[string]string{context: put.header.Get(context)}, nil)
 	if del.status != http.StatusNoContent {
 		t.Fatalf("delete: %d %s", del.status, del.body)
 	}
-	if gone := request(t, http.MethodGet, url(1, "ann", ""), nil, nil); gone.status != http.StatusNotFound || gone.header.Get(context) == "" {
+	if gone := doRequest(t, http.MethodGet, url(1, "ann", ""), nil, nil); gone.status != http.StatusNotFound || gone.header.Get(context) == "" {
 		t.Fatalf("deleted key: %d %s, token %q", gone.status, gone.body, gone.header.Get(context))
 	}
-	res := request(t, http.MethodPut, url(0, "all", "?n=4&w=4"), nil, strings.NewReader("x"))
+	res := doRequest(t, http.MethodPut, url(0, "all", "?n=4&w=4"), nil, strings.NewReader("x"))
 	if res.status != http.StatusServiceUnavailable || !strings.Contains(res.body, `"not_applied"`) || !strings.Contains(res.body, "n4") {
 		t.Fatalf("w=4 with three nodes: %d %s", res.status, res.body)
 	}
 }
 
-// TestRestartKeepsAll stops all nodes and starts them again on their directories.
-func TestRestartKeepsAll(t *testing.T) {
+// TestRestartKeepsData stops all nodes and starts them again on their directories.
+func TestRestartKeepsData(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
 	for i := range 20 {
 		url := fmt.Sprintf("%s/kv/b/k%d", nodes[i%3].ClientURL(), i)
-		if res := request(t, http.MethodPut, url, nil, strings.NewReader("v")); res.status != http.StatusNoContent {
+		if res := doRequest(t, http.MethodPut, url, nil, strings.NewReader("v")); res.status != http.StatusNoContent {
 			t.Fatalf("put: %d %s", res.status, res.body)
 		}
 	}
@@ -204,7 +204,7 @@ func TestRestartKeepsAll(t *testing.T) {
 	}
 	for _, n := range nodes {
 		for i := range 20 {
-			if res := request(t, http.MethodGet, fmt.Sprintf("%s/kv/b/k%d", n.ClientURL(), i), nil, nil); res.body != "v" {
+			if res := doRequest(t, http.MethodGet, fmt.Sprintf("%s/kv/b/k%d", n.ClientURL(), i), nil, nil); res.body != "v" {
 				t.Fatalf("k%d after the restart: %d %s", i, res.status, res.body)
 			}
 		}
@@ -249,7 +249,7 @@ func TestStartRefuses(t *testing.T) {
 func TestTakenName(t *testing.T) {
 	t.Parallel()
 	first := startCluster(t, 1)[0]
-	cfg := configOf(t, 1, 1, []string{first.gossip.Address()})
+	cfg := testConfig(t, 1, 1, []string{first.gossip.Address()})
 	cfg.Name = first.cfg.Name
 	second := startNode(t, cfg)
 	ended := make(chan error, 1)
@@ -271,22 +271,22 @@ func TestPartitionsAreDumped(t *testing.T) {
 	n := startCluster(t, 1)[0]
 	for i := range 40 {
 		target := fmt.Sprintf("%s/kv/b/k%d?n=1", n.ClientURL(), i)
-		if res := request(t, http.MethodPut, target, nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
+		if res := doRequest(t, http.MethodPut, target, nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
 			t.Fatalf("%d %s", res.status, res.body)
 		}
 	}
 	var each strings.Builder
 	for p := range 64 {
-		each.WriteString(request(t, http.MethodGet, fmt.Sprintf("%s/replica?partition=%d&brief=true", n.AdminURL(), p), nil, nil).body)
+		each.WriteString(doRequest(t, http.MethodGet, fmt.Sprintf("%s/replica?partition=%d&brief=true", n.AdminURL(), p), nil, nil).body)
 	}
-	all := request(t, http.MethodGet, n.AdminURL()+"/replica?partition=0-63&brief=true", nil, nil).body
+	all := doRequest(t, http.MethodGet, n.AdminURL()+"/replica?partition=0-63&brief=true", nil, nil).body
 	if all != each.String() || strings.Count(all, "\n") != 40 {
 		t.Errorf("all partitions:\n%s\none after the other:\n%s", all, each.String())
 	}
 }
 
-// await polls until what is said holds.
-func await(t *testing.T, what string, holds func() bool) {
+// waitFor polls until what is said holds.
+func waitFor(t *testing.T, what string, holds func() bool) {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -350,11 +350,11 @@ func TestItemsOverHTTPOnRealNodes(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer resp.Body.Close()
-		answer, err := io.ReadAll(resp.Body)
+		reply, err := io.ReadAll(resp.Body)
 		if err != nil {
 			t.Fatal(err)
 		}
-		return fmt.Sprintf("%d %s", resp.StatusCode, strings.TrimSpace(string(answer)))
+		return fmt.Sprintf("%d %s", resp.StatusCode, strings.TrimSpace(string(reply)))
 	}
 	defer http.DefaultClient.CloseIdleConnections()
 	for i, s := range []struct{ method, target, body, want string }{

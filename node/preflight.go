@@ -26,17 +26,17 @@ func Rehearse(ctx context.Context, cfg Config, log *zap.Logger) []doctor.Finding
 		return []doctor.Finding{cannotStart(err)}
 	}
 	n := &Node{cfg: cfg, log: log, registry: prometheus.NewRegistry()}
-	n.known.listed = cfg.Secrets
-	n.known.ordered.Store(&cfg.Secrets)
-	n.running, n.halt = context.WithCancel(ctx)
+	n.secrets.listed = cfg.Secrets
+	n.secrets.ordered.Store(&cfg.Secrets)
+	n.running, n.cancel = context.WithCancel(ctx)
 	var found []doctor.Finding
-	for _, step := range []func() error{n.certify, n.locate, n.listen, func() error { return datadir.CheckDir(cfg.Dir, cfg.Name) }} {
+	for _, step := range []func() error{n.initTLS, n.resolveHosts, n.openListeners, func() error { return datadir.CheckDir(cfg.Dir, cfg.Name) }} {
 		if err := step(); err != nil {
 			found = append(found, cannotStart(err))
 		}
 	}
 	if len(found) == 0 {
-		found = append(n.rehearseDisk(), n.rehearseSeeds()...)
+		found = append(n.checkDiskSpace(), n.checkSeeds()...)
 	}
 	if err := n.Close(); err != nil {
 		found = append(found, cannotStart(err))
@@ -48,14 +48,14 @@ func cannotStart(err error) doctor.Finding {
 	return doctor.Finding{Level: doctor.Fail, Row: doctor.NoStart, Text: "the node cannot start: " + err.Error()}
 }
 
-// rehearseDisk looks whether there is room.
-func (n *Node) rehearseDisk() []doctor.Finding {
+// checkDiskSpace looks whether there is room.
+func (n *Node) checkDiskSpace() []doctor.Finding {
 	free, total, err := datadir.DiskSpace(datadir.Nearest(n.cfg.Dir))
 	if err != nil {
 		return []doctor.Finding{cannotStart(err)}
 	}
 	var o storage.Options
-	n.watermarks(total, badgerengine.Options{MemTableSize: memTable}.Reserve(total), &o)
+	n.setWatermarks(total, badgerengine.Options{MemTableSize: maxMemTableSize}.Reserve(total), &o)
 	if free >= doctor.FewTimes*o.LowWater {
 		return []doctor.Finding{{Text: humanize.Bytes(free) + " free on the disk of " + n.cfg.Dir}}
 	}
@@ -70,25 +70,25 @@ func (n *Node) rehearseDisk() []doctor.Finding {
 	return []doctor.Finding{f}
 }
 
-// rehearseSeeds asks the seeds for an answer. Where nobody listens yet, the node there may be
+// checkSeeds asks the seeds for an answer. Where nobody listens yet, the node there may be
 // started later.
-func (n *Node) rehearseSeeds() (found []doctor.Finding) {
-	answers, err := membership.Knock(n.running, membership.Config{
+func (n *Node) checkSeeds() (found []doctor.Finding) {
+	replies, err := membership.Knock(n.running, membership.Config{
 		Name: n.cfg.Name, ID: 1, Bind: n.cfg.Gossip, Advertise: n.advertisedGossip(), PeerAddress: n.peerAddress(), ClientURL: n.ClientURL(),
-		Zone: n.cfg.Zone, Weight: n.cfg.Weight, Seeds: n.cfg.Seeds, Secrets: n.secrets(), Random: random, Peers: noPeers{},
+		Zone: n.cfg.Zone, Weight: n.cfg.Weight, Seeds: n.cfg.Seeds, Secrets: n.currentSecrets(), Random: randomUint64, Peers: noPeers{},
 		Bootstrap: n.cfg.Bootstrap, Expect: n.cfg.Expect, Partitions: n.cfg.Partitions, Log: zap.NewNop(),
 	})
 	if err != nil {
 		return []doctor.Finding{cannotStart(err)}
 	}
-	var well, later []string
-	for i, err := range answers {
+	var responding, notStarted []string
+	for i, err := range replies {
 		seed := n.cfg.Seeds[i]
 		switch {
 		case err == nil:
-			well = append(well, seed)
+			responding = append(responding, seed)
 		case errors.Is(err, syscall.ECONNREFUSED):
-			later = append(later, seed)
+			notStarted = append(notStarted, seed)
 		case errors.Is(err, membership.ErrNoPacket):
 			found = append(found, doctor.Finding{
 				Level: doctor.Fail, Row: doctor.NotReached, Text: fmt.Sprintf("the seed %s takes connections, and answers no packets", seed),
@@ -101,11 +101,11 @@ func (n *Node) rehearseSeeds() (found []doctor.Finding) {
 			})
 		}
 	}
-	if len(well) > 0 {
-		found = append(found, doctor.Finding{Text: "seeds that answer: " + strings.Join(well, ", ")})
+	if len(responding) > 0 {
+		found = append(found, doctor.Finding{Text: "seeds that answer: " + strings.Join(responding, ", ")})
 	}
-	if len(later) > 0 {
-		found = append(found, doctor.Finding{Text: "seeds where no node runs yet: " + strings.Join(later, ", ")})
+	if len(notStarted) > 0 {
+		found = append(found, doctor.Finding{Text: "seeds where no node runs yet: " + strings.Join(notStarted, ", ")})
 	}
 	return found
 }

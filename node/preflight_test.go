@@ -11,13 +11,13 @@ import (
 	"github.com/starling-kv/starling/internal/doctor"
 )
 
-// TestSeedsAnswer: before its first start, a node finds out whether the seeds know its secret. They
+// TestPreflightChecksSeeds: before its first start, a node finds out whether the seeds know its secret. They
 // take no notice of it.
-func TestSeedsAnswer(t *testing.T) {
+func TestPreflightChecksSeeds(t *testing.T) {
 	t.Parallel()
-	n := startNode(t, configOf(t, 0, 1, nil))
+	n := startNode(t, testConfig(t, 0, 1, nil))
 	waitReady(t, n)
-	cfg := configOf(t, 1, 1, []string{n.gossip.Address()})
+	cfg := testConfig(t, 1, 1, []string{n.gossip.Address()})
 	find := func(text string) (doctor.Finding, bool) {
 		t.Helper()
 		found := Rehearse(t.Context(), cfg, zap.NewNop())

@@ -32,30 +32,30 @@ const methodCallBack transport.Method = 128
 
 // The rounds in which other nodes are asked.
 const (
-	callersAsked  = 5 // at most, in one round
-	callersServed = 16
-	// callPause is between rounds while there is nobody to ask or this node is
+	maxCallersPerRound     = 5 // at most, in one round
+	maxConcurrentCallBacks = 16
+	// callRetryDelay is between rounds while there is nobody to ask or this node is
 	// not reached, callInterval while it is.
-	callPause    = 2 * time.Second
-	callInterval = 30 * time.Second
-	// callTime bounds one call back, callGrace how much longer this node may take to
+	callRetryDelay = 2 * time.Second
+	callInterval   = 30 * time.Second
+	// callTimeout bounds one call back, callGrace how much longer this node may take to
 	// read it: that it is busy is no reason to call it unreached.
-	callTime  = 3 * time.Second
-	callGrace = 5 * time.Second
-	// unreachedRounds is how many rounds in a row must fail.
-	unreachedRounds = 2
+	callTimeout = 3 * time.Second
+	callGrace   = 5 * time.Second
+	// maxFailedRounds is how many rounds in a row must fail.
+	maxFailedRounds = 2
 )
 
-// callBack is what one other node met when it called this one back: why it did
+// callBackResult is what one other node met when it called this one back: why it did
 // not get through, empty where it did.
-type callBack struct{ peer, gossip string }
+type callBackResult struct{ peer, gossip string }
 
-// majority returns how many of the answers name a problem, and one of them, if
+// majorityFailure returns how many of the answers name a problem, and one of them, if
 // those are more than half of the nodes that were asked. Who gave no answer does
 // not count against this node: that one may be slow, cut off, or of a release
 // that does not know the question.
-func majority(asked int, answers []callBack, problem func(callBack) string) (failed int, why string) {
-	for _, a := range answers {
+func majorityFailure(asked int, replies []callBackResult, problem func(callBackResult) string) (failed int, why string) {
+	for _, a := range replies {
 		if p := problem(a); p != "" {
 			failed, why = failed+1, p
 		}
@@ -66,45 +66,45 @@ func majority(asked int, answers []callBack, problem func(callBack) string) (fai
 	return failed, why
 }
 
-// callers finds out whether other nodes reach this one where it says that it is:
+// inboundProber finds out whether other nodes reach this one where it says that it is:
 // it asks some of them to call back. It also answers those who ask this node.
-type callers struct {
+type inboundProber struct {
 	*Node
 
 	started   atomic.Bool            // the transport is there
-	served    chan struct{}          // slots
-	unreached atomic.Pointer[string] // why, and what helps; nil: reached, or not known
+	semaphore chan struct{}          // slots
+	diagnosis atomic.Pointer[string] // why, and what helps; nil: reached, or not known
 }
 
-func newCallers(n *Node) *callers {
-	return &callers{Node: n, served: make(chan struct{}, callersServed)}
+func newInboundProber(n *Node) *inboundProber {
+	return &inboundProber{Node: n, semaphore: make(chan struct{}, maxConcurrentCallBacks)}
 }
 
-// problem says why this node is not reached, and what helps. It is empty where
+// currentProblem says why this node is not reached, and what helps. It is empty where
 // the node is reached or has nobody to tell.
-func (c *callers) problem() string {
-	if why := c.unreached.Load(); why != nil {
+func (c *inboundProber) currentProblem() string {
+	if why := c.diagnosis.Load(); why != nil {
 		return *why
 	}
 	return ""
 }
 
 // run asks again and again until the node closes.
-func (c *callers) run() {
+func (c *inboundProber) run() {
 	c.started.Store(true)
 	failed := 0
-	for wait := callPause / 2; deadline.Sleep(c.running, wait) == nil; {
-		asked, answered, why := c.round()
+	for wait := callRetryDelay / 2; deadline.Sleep(c.running, wait) == nil; {
+		asked, replied, why := c.runRound()
 		if why == "" {
 			failed = 0
 		} else {
 			failed++
 		}
-		c.conclude(why, failed)
+		c.recordRound(why, failed)
 		switch {
 		case asked == 0 || why != "":
-			wait = callPause
-		case answered == 0: // they may be of a release that does not know the question
+			wait = callRetryDelay
+		case replied == 0: // they may be of a release that does not know the question
 			wait = min(2*wait, callInterval)
 		default:
 			wait = callInterval
@@ -112,24 +112,24 @@ func (c *callers) run() {
 	}
 }
 
-// conclude takes over the outcome of a round.
-func (c *callers) conclude(why string, failed int) {
-	before := c.problem()
+// recordRound takes over the outcome of a round.
+func (c *inboundProber) recordRound(why string, failed int) {
+	before := c.currentProblem()
 	switch {
 	case why == "" && before != "":
-		c.unreached.Store(nil)
+		c.diagnosis.Store(nil)
 		c.log.Info("the other nodes reach this one again")
-	case failed >= unreachedRounds:
-		c.unreached.Store(&why)
+	case failed >= maxFailedRounds:
+		c.diagnosis.Store(&why)
 		if before == "" {
 			c.log.Error("the other nodes do not reach this one", zap.String("why", why), doctor.NotReached.Field())
 		}
 	}
 }
 
-// round asks some of the nodes that are alive and in this node's cluster: others
+// runRound asks some of the nodes that are alive and in this node's cluster: others
 // would not talk to it.
-func (c *callers) round() (asked, answered int, why string) {
+func (c *inboundProber) runRound() (asked, replied int, why string) {
 	cluster, bound := c.Views().Cluster()
 	var others []membership.Peer
 	for _, p := range c.gossip.Peers() {
@@ -138,47 +138,47 @@ func (c *callers) round() (asked, answered int, why string) {
 		}
 	}
 	rand.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
-	others = others[:min(len(others), callersAsked)]
+	others = others[:min(len(others), maxCallersPerRound)]
 	var mu sync.Mutex
-	var answers []callBack
-	var asking sync.WaitGroup
+	var replies []callBackResult
+	var calls sync.WaitGroup
 	for _, p := range others {
-		asking.Go(func() {
-			if a, err := c.ask(p.ID); err == nil {
+		calls.Go(func() {
+			if a, err := c.requestCallBack(p.ID); err == nil {
 				mu.Lock()
 				defer mu.Unlock()
-				answers = append(answers, a)
+				replies = append(replies, a)
 			}
 		})
 	}
-	asking.Wait()
-	return len(others), len(answers), c.judge(len(others), answers)
+	calls.Wait()
+	return len(others), len(replies), c.diagnoseResults(len(others), replies)
 }
 
-// judge says in words for the operator what the answers show.
-func (c *callers) judge(asked int, answers []callBack) string {
+// diagnoseResults says in words for the operator what the answers show.
+func (c *inboundProber) diagnoseResults(asked int, replies []callBackResult) string {
 	const text = "%d of %d other nodes do not reach this one at %s, the address that it advertises for %s (%s): " +
 		"after a crash and a start at a new address this passes within about ten seconds; otherwise " +
 		"set --advertise-host to the address of this machine that they can reach, have --%s (%s) listen there, and open its port"
-	if n, why := majority(asked, answers, func(a callBack) string { return a.peer }); n > 0 {
+	if n, why := majorityFailure(asked, replies, func(a callBackResult) string { return a.peer }); n > 0 {
 		return fmt.Sprintf(text, n, asked, c.peerAddress(), "its peers", why, "peer", c.listeners.peer.Addr())
 	}
-	if n, why := majority(asked, answers, func(a callBack) string { return a.gossip }); n > 0 {
+	if n, why := majorityFailure(asked, replies, func(a callBackResult) string { return a.gossip }); n > 0 {
 		return fmt.Sprintf(text, n, asked, c.gossip.Address(), "gossip", why, "gossip", c.cfg.Gossip)
 	}
 	return ""
 }
 
-// ask has one node call back.
-func (c *callers) ask(id kv.NodeID) (callBack, error) {
-	ctx, cancel := context.WithTimeout(c.running, callTime+callGrace)
+// requestCallBack has one node call back.
+func (c *inboundProber) requestCallBack(id kv.NodeID) (callBackResult, error) {
+	ctx, cancel := context.WithTimeout(c.running, callTimeout+callGrace)
 	defer cancel()
-	token := random()
+	token := randomUint64()
 	called, forget := c.gossip.ExpectCall(token)
 	defer forget()
-	reply, err := c.tcp.Call(ctx, id, methodCallBack, callBackRequest(token))
+	reply, err := c.tcp.Call(ctx, id, methodCallBack, encodeCallBackRequest(token))
 	if err != nil {
-		return callBack{}, err
+		return callBackResult{}, err
 	}
 	a, err := decodeCallBack(reply)
 	if err != nil || a.gossip != "" {
@@ -196,8 +196,8 @@ func (c *callers) ask(id kv.NodeID) (callBack, error) {
 	return a, nil
 }
 
-// handler answers those who ask to be called back, and leaves the rest to next.
-func (c *callers) handler(next transport.Handler) transport.Handler {
+// wrapHandler answers those who ask to be called back, and leaves the rest to next.
+func (c *inboundProber) wrapHandler(next transport.Handler) transport.Handler {
 	return transport.HandlerFunc(func(ctx context.Context, req *transport.Request) {
 		if req.Method != methodCallBack {
 			next.Handle(ctx, req)
@@ -208,39 +208,39 @@ func (c *callers) handler(next transport.Handler) transport.Handler {
 			return
 		}
 		select {
-		case c.served <- struct{}{}:
+		case c.semaphore <- struct{}{}:
 		default:
 			req.Refuse("enough others are being called back")
 			return
 		}
 		c.serving.Go(func() {
-			defer func() { <-c.served }()
-			c.answer(ctx, req)
+			defer func() { <-c.semaphore }()
+			c.serveCallBack(ctx, req)
 		})
 	})
 }
 
-// answer calls a node back at the addresses that this node knows of it: those in
+// serveCallBack calls a node back at the addresses that this node knows of it: those in
 // a request could lead anywhere.
-func (c *callers) answer(ctx context.Context, req *transport.Request) {
+func (c *inboundProber) serveCallBack(ctx context.Context, req *transport.Request) {
 	token, err := decodeCallBackRequest(req.Body)
 	if err != nil {
 		req.Refuse(err.Error())
 		return
 	}
-	ctx, cancel := context.WithTimeout(ctx, callTime)
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
-	req.Reply(callBack{
-		peer:   reasonOf(c.tcp.Reachable(ctx, req.From.ID)),
-		gossip: reasonOf(c.gossip.CallBack(req.From.ID, token)),
+	req.Reply(callBackResult{
+		peer:   failureReason(c.tcp.Reachable(ctx, req.From.ID)),
+		gossip: failureReason(c.gossip.CallBack(req.From.ID, token)),
 	}.encode())
 }
 
-// maxReason bounds a reason, in bytes.
-const maxReason = 200
+// maxReasonBytes bounds a reason, in bytes.
+const maxReasonBytes = 200
 
-// reasonOf says why an address was not reached.
-func reasonOf(err error) string {
+// failureReason says why an address was not reached.
+func failureReason(err error) string {
 	if err == nil {
 		return ""
 	}
@@ -248,10 +248,10 @@ func reasonOf(err error) string {
 		err = call.Err
 	}
 	text := err.Error()
-	return text[:min(len(text), maxReason)]
+	return text[:min(len(text), maxReasonBytes)]
 }
 
-func callBackRequest(token uint64) []byte { return binary.BigEndian.AppendUint64(nil, token) }
+func encodeCallBackRequest(token uint64) []byte { return binary.BigEndian.AppendUint64(nil, token) }
 
 func decodeCallBackRequest(b []byte) (token uint64, err error) {
 	r := wire.NewReader(b)
@@ -259,27 +259,27 @@ func decodeCallBackRequest(b []byte) (token uint64, err error) {
 	return token, r.Close()
 }
 
-func (a callBack) encode() []byte {
+func (a callBackResult) encode() []byte {
 	return wire.AppendString(wire.AppendString(nil, a.peer), a.gossip)
 }
 
-func decodeCallBack(b []byte) (callBack, error) {
+func decodeCallBack(b []byte) (callBackResult, error) {
 	r := wire.NewReader(b)
-	a := callBack{peer: r.String(maxReason), gossip: r.String(maxReason)}
+	a := callBackResult{peer: r.String(maxReasonBytes), gossip: r.String(maxReasonBytes)}
 	return a, r.Close()
 }
 
 const (
-	linksEvery  = 5 * time.Second
-	linksAgain  = time.Second // while a member is out of reach
-	linkTimeout = 3 * time.Second
+	dialInterval   = 5 * time.Second
+	dialRetryDelay = time.Second // while a member is out of reach
+	dialTimeout    = 3 * time.Second
 
 	maxConcurrentDials = 16
 )
 
-// links find out which members this node cannot reach, the ones that gossip believes down
+// outboundProber find out which members this node cannot reach, the ones that gossip believes down
 // included: a member that runs may have another secret, or a port that is closed one way.
-type links struct {
+type outboundProber struct {
 	*Node
 
 	mu     sync.Mutex
@@ -287,33 +287,33 @@ type links struct {
 }
 
 // run tries again and again until the node closes.
-func (l *links) run() {
-	for wait := linksEvery; deadline.Sleep(l.running, wait) == nil; {
-		failed := l.try()
+func (l *outboundProber) run() {
+	for wait := dialInterval; deadline.Sleep(l.running, wait) == nil; {
+		failed := l.dialAll()
 		l.mu.Lock()
 		l.failed = failed
 		l.mu.Unlock()
-		if wait = linksEvery; len(failed) > 0 {
-			wait = linksAgain
+		if wait = dialInterval; len(failed) > 0 {
+			wait = dialRetryDelay
 		}
 	}
 }
 
-// try connects to all other members, and returns the errors.
-func (l *links) try() map[kv.NodeID]error {
-	ctx, cancel := context.WithTimeout(l.running, linkTimeout)
+// dialAll connects to all other members, and returns the errors.
+func (l *outboundProber) dialAll() map[kv.NodeID]error {
+	ctx, cancel := context.WithTimeout(l.running, dialTimeout)
 	defer cancel()
-	members := l.members()
+	members := l.dialTargets()
 	errs := make([]error, len(members))
-	var trying errgroup.Group
-	trying.SetLimit(maxConcurrentDials)
+	var group errgroup.Group
+	group.SetLimit(maxConcurrentDials)
 	for i, m := range members {
-		trying.Go(func() error {
-			errs[i] = l.reach(ctx, m.ID)
+		group.Go(func() error {
+			errs[i] = l.dialMember(ctx, m.ID)
 			return nil
 		})
 	}
-	_ = trying.Wait() // none fails
+	_ = group.Wait() // none fails
 	failed := make(map[kv.NodeID]error)
 	for i, err := range errs {
 		if err != nil {
@@ -323,8 +323,8 @@ func (l *links) try() map[kv.NodeID]error {
 	return failed
 }
 
-// reach connects to a node, or finds out whether the next connection will come about.
-func (l *links) reach(ctx context.Context, id kv.NodeID) error {
+// dialMember connects to a node, or finds out whether the next connection will come about.
+func (l *outboundProber) dialMember(ctx context.Context, id kv.NodeID) error {
 	address, moved := l.tcp.Moved(id)
 	if !moved {
 		return l.tcp.Reachable(ctx, id)
@@ -336,15 +336,15 @@ func (l *links) reach(ctx context.Context, id kv.NodeID) error {
 	return conn.Close()
 }
 
-// members returns the other members of all layouts in force, except those that were removed or
+// dialTargets returns the other members of all layouts in force, except those that were removed or
 // replaced: nobody is meant to reach them, and a new node may have the same name.
-func (l *links) members() []ring.Member {
-	return slices.DeleteFunc(slices.Clone(l.Prospects().Present().Members()), func(m ring.Member) bool { return m.ID == l.ID() })
+func (l *outboundProber) dialTargets() []ring.Member {
+	return slices.DeleteFunc(slices.Clone(l.PendingLayouts().Present().Members()), func(m ring.Member) bool { return m.ID == l.ID() })
 }
 
-// broken returns why this node did not reach a member at the last attempt, nil if it did, or has
+// lastError returns why this node did not reach a member at the last attempt, nil if it did, or has
 // reached the member since.
-func (l *links) broken(id kv.NodeID) error {
+func (l *outboundProber) lastError(id kv.NodeID) error {
 	if _, moved := l.tcp.Moved(id); l.tcp.Connected(id) && !moved {
 		return nil
 	}
@@ -353,18 +353,18 @@ func (l *links) broken(id kv.NodeID) error {
 	return l.failed[id]
 }
 
-// unreached describes the members that this node does not reach.
-func (l *links) unreached() (all []schema.Unreached) {
-	for _, m := range l.members() {
-		if err := l.broken(m.ID); err != nil {
+// listUnreachable describes the members that this node does not reach.
+func (l *outboundProber) listUnreachable() (all []schema.Unreached) {
+	for _, m := range l.dialTargets() {
+		if err := l.lastError(m.ID); err != nil {
 			address, _ := l.gossip.Resolve(m.ID) // a member has one
-			all = append(all, schema.Unreached{Node: m.Name, Address: address, Why: whyUnreached(err), Calls: l.tcp.Calls(m.ID)})
+			all = append(all, schema.Unreached{Node: m.Name, Address: address, Why: unreachableReason(err), Calls: l.tcp.Calls(m.ID)})
 		}
 	}
 	return all
 }
 
-func whyUnreached(err error) string {
+func unreachableReason(err error) string {
 	if refused, ok := errors.AsType[*transport.HandshakeError](err); ok {
 		return refused.Reason.String()
 	}

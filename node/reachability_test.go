@@ -9,35 +9,35 @@ import (
 )
 
 func TestMajorityDecidesWhetherANodeIsReached(t *testing.T) {
-	reached, refused := callBack{}, callBack{peer: "refused"}
+	reached, refused := callBackResult{}, callBackResult{peer: "refused"}
 	tests := []struct {
 		name    string
 		asked   int
-		answers []callBack
+		replies []callBackResult
 		failed  int
 	}{
 		{"nobody was asked", 0, nil, 0},
 		{"nobody answered", 3, nil, 0},
-		{"the only other one fails", 1, []callBack{refused}, 1},
-		{"one of two is cut off", 2, []callBack{refused, reached}, 0},
-		{"one fails, and the other is silent", 2, []callBack{refused}, 0},
-		{"two of three", 3, []callBack{refused, reached, refused}, 2},
-		{"two of four", 4, []callBack{refused, reached, refused, reached}, 0},
+		{"the only other one fails", 1, []callBackResult{refused}, 1},
+		{"one of two is cut off", 2, []callBackResult{refused, reached}, 0},
+		{"one fails, and the other is silent", 2, []callBackResult{refused}, 0},
+		{"two of three", 3, []callBackResult{refused, reached, refused}, 2},
+		{"two of four", 4, []callBackResult{refused, reached, refused, reached}, 0},
 	}
 	for _, tt := range tests {
-		failed, why := majority(tt.asked, tt.answers, func(a callBack) string { return a.peer })
+		failed, why := majorityFailure(tt.asked, tt.replies, func(a callBackResult) string { return a.peer })
 		if failed != tt.failed || (failed > 0) != (why == "refused") {
 			t.Errorf("%s: %d fail (%q), want %d", tt.name, failed, why, tt.failed)
 		}
 	}
 }
 
-func TestCallBackTravels(t *testing.T) {
-	want := callBack{peer: "refused", gossip: "another process"}
+func TestCallBackEncoding(t *testing.T) {
+	want := callBackResult{peer: "refused", gossip: "another process"}
 	if got, err := decodeCallBack(want.encode()); err != nil || got != want {
 		t.Errorf("%+v, %v", got, err)
 	}
-	if token, err := decodeCallBackRequest(callBackRequest(7)); err != nil || token != 7 {
+	if token, err := decodeCallBackRequest(encodeCallBackRequest(7)); err != nil || token != 7 {
 		t.Errorf("token %d, %v", token, err)
 	}
 	if _, err := decodeCallBackRequest([]byte{1}); err == nil {
@@ -55,7 +55,7 @@ func TestNodeWithAWrongAddressKnowsIt(t *testing.T) {
 	nodes := make([]*Node, 0, 3)
 	seeds := make([]string, 0, 3)
 	for i := range 3 {
-		cfg := configOf(t, i, 3, seeds)
+		cfg := testConfig(t, i, 3, seeds)
 		if i == 2 {
 			cfg.AdvertiseHost = "127.0.0.9"
 		}
@@ -71,7 +71,7 @@ func TestNodeWithAWrongAddressKnowsIt(t *testing.T) {
 	const want = "[-] reached: 2 of 2 other nodes do not reach this one at 127.0.0.9:"
 	for {
 		// Not by its client URL, which is wrong too.
-		res := request(t, http.MethodGet, nodes[2].AdminURL()+"/readyz", nil, nil)
+		res := doRequest(t, http.MethodGet, nodes[2].AdminURL()+"/readyz", nil, nil)
 		if res.status == http.StatusServiceUnavailable && strings.Contains(res.body, want) &&
 			strings.Contains(res.body, "--advertise-host") {
 			break
@@ -83,7 +83,7 @@ func TestNodeWithAWrongAddressKnowsIt(t *testing.T) {
 		}
 	}
 	for _, n := range nodes[:2] {
-		if res := request(t, http.MethodGet, n.ClientURL()+"/readyz", nil, nil); res.status != http.StatusOK {
+		if res := doRequest(t, http.MethodGet, n.ClientURL()+"/readyz", nil, nil); res.status != http.StatusOK {
 			t.Errorf("%s is not ready: %s", n.cfg.Name, res.body)
 		}
 	}

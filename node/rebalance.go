@@ -18,36 +18,36 @@ import (
 )
 
 const (
-	// pathsAtOnce is how many paths are tried at the same time, pathTime how long each may
-	// take, and pathPause the time between two tries.
-	pathsAtOnce = 16
-	pathTime    = 3 * time.Second
-	pathPause   = 200 * time.Millisecond
-	// metTime is how long a newcomer may take to be met that has just started, and
-	// metPause how often it is looked for.
-	metTime  = 3 * time.Second
-	metPause = 100 * time.Millisecond
+	// maxConcurrentProbes is how many paths are tried at the same time, probeTimeout how long each may
+	// take, and probeRetryDelay the time between two tries.
+	maxConcurrentProbes = 16
+	probeTimeout        = 3 * time.Second
+	probeRetryDelay     = 200 * time.Millisecond
+	// discoveryTimeout is how long a newcomer may take to be met that has just started, and
+	// discoveryRetryDelay how often it is looked for.
+	discoveryTimeout    = 3 * time.Second
+	discoveryRetryDelay = 100 * time.Millisecond
 )
 
-// orders carries out what operators order of the cluster. It implements [api.Orders].
-type orders struct{ *Node }
+// changeService carries out what operators order of the cluster. It implements [api.Orders].
+type changeService struct{ *Node }
 
 // Plan implements [api.Orders].
-func (o orders) Plan(ctx context.Context, order rebalance.Order) (rebalance.Plan, error) {
+func (o changeService) Plan(ctx context.Context, request rebalance.Order) (rebalance.Plan, error) {
 	known := o.Survey(ctx)
-	if comes := newcomers(order); len(comes) > 0 {
-		for began := time.Now(); !answerAll(comes, known.All) && time.Since(began) < metTime; known = o.Survey(ctx) {
-			if err := deadline.Sleep(ctx, metPause); err != nil {
+	if joining := joiningNames(request); len(joining) > 0 {
+		for began := time.Now(); !allRespond(joining, known.All) && time.Since(began) < discoveryTimeout; known = o.Survey(ctx) {
+			if err := deadline.Sleep(ctx, discoveryRetryDelay); err != nil {
 				return rebalance.Plan{}, err
 			}
 		}
-		o.tryPaths(ctx, order, known)
+		o.probeConnectivity(ctx, request, known)
 	}
-	return order.Plan(known)
+	return request.Plan(known)
 }
 
-// newcomers are the names of those that an order is to make members.
-func newcomers(o rebalance.Order) []string {
+// joiningNames are the names of those that an order is to make members.
+func joiningNames(o rebalance.Order) []string {
 	switch {
 	case o.Kind == rebalance.OrderJoin:
 		return o.Nodes
@@ -57,16 +57,16 @@ func newcomers(o rebalance.Order) []string {
 	return nil
 }
 
-// answerAll reports whether there is a node of each name that answers.
-func answerAll(names []string, all []rebalance.Node) bool {
+// allRespond reports whether there is a node of each name that answers.
+func allRespond(names []string, all []rebalance.Node) bool {
 	return !slices.ContainsFunc(names, func(name string) bool {
 		return !slices.ContainsFunc(all, func(n rebalance.Node) bool { return n.Name == name && n.Status != nil })
 	})
 }
 
 // Obey implements [api.Orders].
-func (o orders) Obey(ctx context.Context, order rebalance.Order, basis string) (rebalance.Plan, error) {
-	plan, err := o.Plan(ctx, order)
+func (o changeService) Obey(ctx context.Context, request rebalance.Order, basis string) (rebalance.Plan, error) {
+	plan, err := o.Plan(ctx, request)
 	switch {
 	case err != nil:
 		return plan, err
@@ -79,15 +79,15 @@ func (o orders) Obey(ctx context.Context, order rebalance.Order, basis string) (
 	return plan, nil
 }
 
-// tryPaths finds out whether the newcomers and the members reach one another.
-func (o orders) tryPaths(ctx context.Context, order rebalance.Order, known rebalance.Known) {
+// probeConnectivity finds out whether the newcomers and the members reach one another.
+func (o changeService) probeConnectivity(ctx context.Context, request rebalance.Order, known rebalance.Known) {
 	var mu sync.Mutex
 	var group errgroup.Group
-	group.SetLimit(pathsAtOnce)
+	group.SetLimit(maxConcurrentProbes)
 	members := known.View.Ahead(known.Prospect)
 	for i := range known.All {
 		n := &known.All[i]
-		if _, member := members.Member(n.ID); member || !order.Names(n.Name) || n.Status == nil {
+		if _, member := members.Member(n.ID); member || !request.Names(n.Name) || n.Status == nil {
 			continue
 		}
 		for _, m := range known.All {
@@ -96,7 +96,7 @@ func (o orders) tryPaths(ctx context.Context, order rebalance.Order, known rebal
 			}
 			for _, path := range [][2]ring.Member{{m.Member, n.Member}, {n.Member, m.Member}} {
 				group.Go(func() error {
-					if err := o.tryPath(ctx, path[0].ID, path[1].ID); err != nil {
+					if err := o.probePath(ctx, path[0].ID, path[1].ID); err != nil {
 						mu.Lock()
 						defer mu.Unlock()
 						n.Unreached = append(n.Unreached, fmt.Sprintf("%s does not reach %s: %v", path[0].Name, path[1].Name, err))
@@ -109,15 +109,15 @@ func (o orders) tryPaths(ctx context.Context, order rebalance.Order, known rebal
 	_ = group.Wait() // none fails
 }
 
-// tryPath has one node ask another whether it lives, until it does or time is up: of a
+// probePath has one node ask another whether it lives, until it does or time is up: of a
 // newcomer not all nodes have heard at once.
-func (o orders) tryPath(ctx context.Context, from, to kv.NodeID) error {
-	ctx, cancel := context.WithTimeout(ctx, pathTime)
+func (o changeService) probePath(ctx context.Context, from, to kv.NodeID) error {
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
-	ask := func() error { return o.askOperators(ctx, from, http.MethodGet, "/node/"+to.String()+"/livez", nil) }
-	err := ask()
-	for err != nil && deadline.Sleep(ctx, pathPause) == nil {
-		if again := ask(); again == nil || ctx.Err() == nil { // else the first says more
+	probe := func() error { return o.callAdminAPI(ctx, from, http.MethodGet, "/node/"+to.String()+"/livez", nil) }
+	err := probe()
+	for err != nil && deadline.Sleep(ctx, probeRetryDelay) == nil {
+		if again := probe(); again == nil || ctx.Err() == nil { // else the first says more
 			err = again
 		}
 	}

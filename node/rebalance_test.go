@@ -25,19 +25,19 @@ func TestNewcomer(t *testing.T) {
 	defer cancel()
 	nodes := startCluster(t, 3)
 	for i, manual := range []bool{true, false} {
-		cfg := configOf(t, 3+i, 3, []string{nodes[0].gossip.Address()})
+		cfg := testConfig(t, 3+i, 3, []string{nodes[0].gossip.Address()})
 		cfg.JoinManual = manual
 		n := startNode(t, cfg)
 		waitReady(t, n)
 		if !manual {
-			await(t, "it is a member", func() bool { _, is := n.Views().Current().Member(n.ID()); return is })
+			waitFor(t, "it is a member", func() bool { _, is := n.Views().Current().Member(n.ID()); return is })
 			continue
 		}
 		if _, member := n.Views().Current().Member(n.ID()); member {
 			t.Error("it is a member")
 		}
 		var newcomers []ring.Member
-		await(t, "the members know the newcomer", func() bool {
+		waitFor(t, "the members know the newcomer", func() bool {
 			newcomers = nodes[0].Newcomers()
 			return len(newcomers) == 1
 		})
@@ -50,25 +50,25 @@ func TestNewcomer(t *testing.T) {
 
 // A node that copied its share, and then does not join, holds nothing any more: what is
 // deleted meanwhile must not come back with it.
-func TestNewcomerIsTurnedAway(t *testing.T) {
+func TestCancelledJoinQuarantinesCopies(t *testing.T) {
 	t.Parallel()
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
 	nodes := startCluster(t, 1)
-	put := request(t, http.MethodPut, nodes[0].ClientURL()+"/kv/b/ann", nil, strings.NewReader("milk"))
+	put := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/kv/b/ann", nil, strings.NewReader("milk"))
 	if put.status != http.StatusNoContent {
 		t.Fatal(put)
 	}
-	cfg := configOf(t, 1, 1, []string{nodes[0].gossip.Address()})
+	cfg := testConfig(t, 1, 1, []string{nodes[0].gossip.Address()})
 	cfg.JoinManual = true
 	n := startNode(t, cfg)
 	waitReady(t, n)
 	view := nodes[0].Views().Durable()
 	newcomers := nodes[0].Newcomers
-	await(t, "the member knows the newcomer", func() bool { return len(newcomers()) == 1 })
+	waitFor(t, "the member knows the newcomer", func() bool { return len(newcomers()) == 1 })
 
-	away := ring.Member{ID: 9, Name: "away", Address: "away.invalid:1", Weight: 1}
-	members := append(newcomers(), away, view.Members()[0])
+	stopped := ring.Member{ID: 9, Name: "away", Address: "away.invalid:1", Weight: 1}
+	members := append(newcomers(), stopped, view.Members()[0])
 	next, err := view.Succeed(members)
 	if err != nil {
 		t.Fatal(err)
@@ -84,26 +84,26 @@ func TestNewcomerIsTurnedAway(t *testing.T) {
 		}
 		return false
 	}
-	await(t, "it has copied the record", hasRecords)
+	waitFor(t, "it has copied the record", hasRecords)
 	if err := nodes[0].Views().Change(func(v ring.View) (ring.View, error) { return v.Withdraw(next) }); err != nil {
 		t.Fatal(err)
 	}
-	await(t, "it holds nothing", func() bool { return !hasRecords() && n.Quarantine().Len() == 1 })
+	waitFor(t, "it holds nothing", func() bool { return !hasRecords() && n.Quarantine().Len() == 1 })
 	waitReady(t, n)
-	if got := request(t, http.MethodGet, n.ClientURL()+"/kv/b/ann", nil, nil); got.body != "milk" {
+	if got := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/ann", nil, nil); got.body != "milk" {
 		t.Errorf("through that node: %+v", got)
 	}
 }
 
 // After a change of the layout each record is where it belongs, and nowhere else; it is
 // read through every node, and deletes are reaped.
-func TestHandover(t *testing.T) {
+func TestCleanupAfterRebalancing(t *testing.T) {
 	t.Parallel()
 	const keys, partitions = 200, 16
 	nodes := make([]*Node, 4)
 	seeds := make([]string, 0, len(nodes))
 	for i := range nodes {
-		cfg := configOf(t, i, len(nodes), seeds)
+		cfg := testConfig(t, i, len(nodes), seeds)
 		cfg.Partitions = partitions
 		cfg.Repairs = RepairOptions{ReapEvery: 100 * time.Millisecond, Reap: reap.Rules{After: time.Second, IDMemory: time.Second}}
 		nodes[i] = startNode(t, cfg)
@@ -114,7 +114,7 @@ func TestHandover(t *testing.T) {
 	}
 	url := func(n *Node, i int) string { return fmt.Sprintf("%s/kv/b/k%d", n.ClientURL(), i) }
 	for i := range keys {
-		if res := request(t, http.MethodPut, url(nodes[i%4], i), nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
+		if res := doRequest(t, http.MethodPut, url(nodes[i%4], i), nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
 			t.Fatalf("put: %d %s", res.status, res.body)
 		}
 	}
@@ -135,7 +135,7 @@ func TestHandover(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	until(t, "nobody holds what it does not own", func() bool {
+	waitUntil(t, "nobody holds what it does not own", func() bool {
 		held, surplus := uint64(0), uint64(0)
 		for _, n := range nodes {
 			if len(n.Views().Durable().Retired()) == 0 {
@@ -151,11 +151,11 @@ func TestHandover(t *testing.T) {
 	dropped := uint64(0)
 	for i := range keys {
 		for _, n := range nodes {
-			if res := request(t, http.MethodGet, url(n, i), nil, nil); res.status != http.StatusOK || res.body != "milk" {
+			if res := doRequest(t, http.MethodGet, url(n, i), nil, nil); res.status != http.StatusOK || res.body != "milk" {
 				t.Fatalf("get: %d %s", res.status, res.body)
 			}
 		}
-		if res := request(t, http.MethodDelete, url(nodes[i%4], i)+"?overwrite=true", nil, nil); res.status != http.StatusNoContent {
+		if res := doRequest(t, http.MethodDelete, url(nodes[i%4], i)+"?overwrite=true", nil, nil); res.status != http.StatusNoContent {
 			t.Fatalf("delete: %d %s", res.status, res.body)
 		}
 	}
@@ -165,7 +165,7 @@ func TestHandover(t *testing.T) {
 	if dropped == 0 {
 		t.Error("no record had to go")
 	}
-	until(t, "deletes are reaped", func() bool {
+	waitUntil(t, "deletes are reaped", func() bool {
 		for _, n := range nodes {
 			for p := range uint16(partitions) {
 				if n.Store().CountBelow(p, 255) > 0 {
@@ -185,7 +185,7 @@ func TestRemovedNodeComesBack(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	nodes := startCluster(t, 3)
-	put := request(t, http.MethodPut, nodes[0].ClientURL()+"/kv/b/ann?w=3", nil, strings.NewReader("milk"))
+	put := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/kv/b/ann?w=3", nil, strings.NewReader("milk"))
 	if put.status != http.StatusNoContent {
 		t.Fatal(put)
 	}
@@ -197,7 +197,7 @@ func TestRemovedNodeComesBack(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	why := ending(t, cfg)
+	why := startAndAwaitExit(t, cfg)
 	if !errors.Is(why, transport.ErrGone) || !strings.Contains(why.Error(), "quarantine") {
 		t.Errorf("it ended with: %v", why)
 	}
@@ -206,14 +206,14 @@ func TestRemovedNodeComesBack(t *testing.T) {
 	if n.ID() == former || n.ID() == 0 {
 		t.Errorf("it is %v still", n.ID())
 	}
-	await(t, "what it held is in quarantine", func() bool { return n.Quarantine().Len() == 1 })
-	if became, removed := decide(t, n, "restore", listOf(t, n)["ann"]); became != quarantine.There || !removed {
+	waitFor(t, "what it held is in quarantine", func() bool { return n.Quarantine().Len() == 1 })
+	if became, removed := resolveQuarantined(t, n, "restore", listQuarantine(t, n)["ann"]); became != quarantine.There || !removed {
 		t.Errorf("restoring what the others have: %s, removed %t", became, removed)
 	}
-	if got := request(t, http.MethodGet, n.ClientURL()+"/kv/b/ann", nil, nil); got.body != "milk" {
+	if got := doRequest(t, http.MethodGet, n.ClientURL()+"/kv/b/ann", nil, nil); got.body != "milk" {
 		t.Errorf("through the new node: %+v", got)
 	}
-	await(t, "the others see it", func() bool { return nodes[0].gossip.Alive(n.ID()) })
+	waitFor(t, "the others see it", func() bool { return nodes[0].gossip.Alive(n.ID()) })
 	if status, err := nodes[0].Consult(ctx, n.ID()); err != nil || status.Wants {
 		t.Errorf("it wants to join: %+v, %v", status, err)
 	}
@@ -239,7 +239,7 @@ func TestRemovedNodeComesBackAtOnce(t *testing.T) {
 	}
 	n := startNode(t, cfg)
 	waitReady(t, n)
-	await(t, "the others see it", func() bool { return nodes[0].gossip.Alive(n.ID()) && nodes[1].gossip.Alive(n.ID()) })
+	waitFor(t, "the others see it", func() bool { return nodes[0].gossip.Alive(n.ID()) && nodes[1].gossip.Alive(n.ID()) })
 }
 
 // The name of a node that was removed may go to another one. What the former one held
@@ -262,25 +262,25 @@ func TestRemovedNodeLosesItsName(t *testing.T) {
 	if err := nodes[0].Propose(ctx, ring.Prospect{Proposed: layout, Gone: []kv.NodeID{nodes[2].ID()}}, false); err != nil {
 		t.Fatal(err)
 	}
-	await(t, "no layout names it", func() bool { return len(nodes[0].Views().Durable().Members()) == 2 })
+	waitFor(t, "no layout names it", func() bool { return len(nodes[0].Views().Durable().Members()) == 2 })
 	next := former
 	next.Dir = t.TempDir()
 	waitReady(t, startNode(t, next))
-	until(t, "the former one hears that it is gone", func() bool {
-		why := ending(t, former)
+	waitUntil(t, "the former one hears that it is gone", func() bool {
+		why := startAndAwaitExit(t, former)
 		if !errors.Is(why, transport.ErrGone) && !strings.Contains(why.Error(), "choose another name") { // gossip may be faster
 			t.Fatalf("the former one ended with: %v", why)
 		}
 		// A process can hear that it is gone while it is ending for its name. Its next start then has a new id.
 		return errors.Is(why, transport.ErrGone) || !strings.Contains(why.Error(), "this node is "+nodes[2].ID().String())
 	})
-	if why := ending(t, former); !strings.Contains(why.Error(), "choose another name") {
+	if why := startAndAwaitExit(t, former); !strings.Contains(why.Error(), "choose another name") {
 		t.Errorf("the new one of the same name ended with: %v", why)
 	}
 	former.Name = "n9"
 	n := startNode(t, former)
-	until(t, "it is ready under another name", func() bool {
-		got := request(t, http.MethodGet, n.ClientURL()+"/readyz?verbose", nil, nil)
+	waitUntil(t, "it is ready under another name", func() bool {
+		got := doRequest(t, http.MethodGet, n.ClientURL()+"/readyz?verbose", nil, nil)
 		// Who ends for its name leaves without a word: the others may take it for alive
 		// under that name for a while, and then it ends again.
 		if strings.Contains(got.body, "belongs to node n3") {

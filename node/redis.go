@@ -15,20 +15,20 @@ func (n *Node) serveRedis() {
 		return
 	}
 	n.redis = resp.New(resp.Options{
-		Settings: n.cfg.Redis, Gate: n.gate, Audit: n.audit, TLS: n.secured, Hub: n.hub, Messages: n.RedisMessages(),
-		Waits: n.waits, Watcher: watches{n}, Clock: n.Clock(), KV: coordinator.ForClients{Coordinator: n.Coordinator()},
+		Settings: n.cfg.Redis, Gate: n.gate, Audit: n.audit, TLS: n.tlsPort, Hub: n.hub, Messages: n.RedisMessages(),
+		Waits: n.waits, Watcher: watchService{n}, Clock: n.Clock(), KV: coordinator.ForClients{Coordinator: n.Coordinator()},
 		Programs: n.Coordinator(), Scripts: n.RedisScripts(), HasOldMember: n.HasOldMember,
 		Properties: n.BucketAdmin(), Enter: n.api.Enter, Leave: n.api.Leave,
 		MaxValue: n.cfg.MaxValue, Version: Version(), Node: n.cfg.Name, Log: n.log.Named("redis"),
 	})
 	registerRedisMetrics(n.registry, n.redis)
-	n.ending(func() error {
-		ctx, cancel := context.WithTimeout(context.Background(), drainTime)
+	n.onClose(func() error {
+		ctx, cancel := context.WithTimeout(context.Background(), drainTimeout)
 		defer cancel()
 		return n.redis.Close(ctx)
 	})
 	n.serving.Go(func() { n.LearnReleases(n.running) })
-	n.serving.Go(func() { n.report("redis", n.redis.Serve(n.listeners.redis)) })
+	n.serving.Go(func() { n.reportListenerError("redis", n.redis.Serve(n.listeners.redis)) })
 }
 
 // registerRedisMetrics exports the server's counters. They are read only when Prometheus scrapes the node.
@@ -51,5 +51,5 @@ func (n *Node) RedisAddress() string {
 	if n.listeners.redis == nil {
 		return ""
 	}
-	return n.cfg.advertised(n.cfg.AdvertiseHost, n.listeners.redis.Addr().String())
+	return n.cfg.advertisedAddress(n.cfg.AdvertiseHost, n.listeners.redis.Addr().String())
 }

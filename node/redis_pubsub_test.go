@@ -49,11 +49,11 @@ func TestMessagesReachAllNodes(t *testing.T) {
 	check(second, "SUBSCRIBE news talk", "*3 $9 subscribe $4 news :1 *3 $9 subscribe $4 talk :2")
 	check(second, "PSUBSCRIBE n* t*", "*3 $10 psubscribe $2 n* :3 *3 $10 psubscribe $2 t* :4")
 	for _, n := range nodes {
-		asking := open(n)
-		check(asking, "PUBSUB NUMSUB news talk news", "*6 $4 news :2 $4 talk :1 $4 news :2")
-		check(asking, "PUBSUB CHANNELS n*", "*1 $4 news")
-		check(asking, "PUBSUB CHANNELS", "*2 $4 news $4 talk")
-		check(asking, "PUBSUB NUMPAT", ":2")
+		calls := open(n)
+		check(calls, "PUBSUB NUMSUB news talk news", "*6 $4 news :2 $4 talk :1 $4 news :2")
+		check(calls, "PUBSUB CHANNELS n*", "*1 $4 news")
+		check(calls, "PUBSUB CHANNELS", "*2 $4 news $4 talk")
+		check(calls, "PUBSUB NUMPAT", ":2")
 	}
 	check(speaker, "PUBLISH news milk", ":4")
 	for _, c := range []*bufio.ReadWriter{first, second} {
@@ -72,8 +72,8 @@ func TestKeyspaceNotifications(t *testing.T) {
 	sub := c.PSubscribe(ctx, "__keyspace@0__:*")
 	defer sub.Close()
 	messages := sub.Channel()
-	until(t, "the database is watched", func() bool {
-		redis(t, nodes[1], "INCR probe")
+	waitUntil(t, "the database is watched", func() bool {
+		runRedis(t, nodes[1], "INCR probe")
 		return len(messages) > 0
 	})
 	for i, step := range []struct{ command, key, event string }{
@@ -83,7 +83,7 @@ func TestKeyspaceNotifications(t *testing.T) {
 		{"DEL cart", "cart", "del"},
 		{"SREM seen ann", "seen", "del"},
 	} {
-		redis(t, nodes[1+i%2], step.command)
+		runRedis(t, nodes[1+i%2], step.command)
 		for heard := false; !heard; { // an event may come again
 			select {
 			case m := <-messages:
@@ -102,8 +102,8 @@ type keyEvents struct {
 	seen     []string
 }
 
-// subscribe listens to a pattern at a node.
-func subscribe(t *testing.T, n *Node, pattern string) *keyEvents {
+// subscribeEvents listens to a pattern at a node.
+func subscribeEvents(t *testing.T, n *Node, pattern string) *keyEvents {
 	t.Helper()
 	c := client.NewClient(&client.Options{Addr: n.RedisAddress(), ReadTimeout: time.Minute})
 	sub := c.PSubscribe(t.Context(), pattern)
@@ -114,8 +114,8 @@ func subscribe(t *testing.T, n *Node, pattern string) *keyEvents {
 	return &keyEvents{t: t, messages: sub.Channel(client.WithChannelSize(10_000))}
 }
 
-// await receives notifications until all of the given ones have come.
-func (k *keyEvents) await(events ...string) {
+// awaitEvents receives notifications until all of the given ones have come.
+func (k *keyEvents) awaitEvents(events ...string) {
 	k.t.Helper()
 	timeout := time.After(time.Minute)
 	for _, want := range events {
@@ -130,8 +130,8 @@ func (k *keyEvents) await(events ...string) {
 	}
 }
 
-// removals returns the "del" and "expired" events so far, sorted.
-func (k *keyEvents) removals() []string {
+// sortedRemovals returns the "del" and "expired" events so far, sorted.
+func (k *keyEvents) sortedRemovals() []string {
 	return slices.DeleteFunc(slices.Sorted(slices.Values(k.seen)), func(e string) bool {
 		return !strings.HasPrefix(e, "del ") && !strings.HasPrefix(e, "expired ")
 	})
@@ -159,7 +159,7 @@ func inDatabase(t *testing.T, n *Node, db int) func(commands ...string) {
 // awaitWatched writes a key until its notification comes. SUBSCRIBE waits only briefly for the watch to start.
 func (k *keyEvents) awaitWatched(run func(...string)) {
 	k.t.Helper()
-	until(k.t, "the database is watched", func() bool {
+	waitUntil(k.t, "the database is watched", func() bool {
 		run("INCR probe")
 		return len(k.messages) > 0
 	})
@@ -170,7 +170,7 @@ func TestExpiredNotifications(t *testing.T) {
 	nodes := startRedis(t, 3)
 	run := inDatabase(t, nodes[1], 0)
 	run("SET past v PX 1", "SET early v PX 6000", "HSET early-hash f v", "PEXPIRE early-hash 6000")
-	events := subscribe(t, nodes[0], "__keyevent@0__:*")
+	events := subscribeEvents(t, nodes[0], "__keyevent@0__:*")
 	events.awaitWatched(run)
 	run("SET extended v PX 4000", "PEXPIRE extended 600000", "SET persisted v PX 4000", "PERSIST persisted",
 		"SET overwritten v PX 4000", "SET overwritten v", "SADD kept m", "PEXPIRE kept 4000", "PERSIST kept",
@@ -185,13 +185,13 @@ func TestExpiredNotifications(t *testing.T) {
 	for key := range strings.FieldsSeq("counter early early-hash hash list set shortened stream string zset") {
 		want = append(want, "expired "+key)
 	}
-	events.await(want...)
+	events.awaitEvents(want...)
 	// A key that is created again after its expiry, and then deleted, has not expired a second time.
 	run("SADD set c", "HSET string a 1", "DEL set", "HDEL string a", "SET last v PX 4000")
 	want = append(want, "del set", "del string", "expired last")
-	events.await(want...)
+	events.awaitEvents(want...)
 	slices.Sort(want)
-	got := events.removals()
+	got := events.sortedRemovals()
 	got = slices.CompactFunc(got, func(a, b string) bool { return a == b && strings.HasPrefix(a, "del ") }) // only "expired" comes once
 	if !slices.Equal(got, want) {
 		t.Errorf("got  %q\nwant %q", got, want)
@@ -199,12 +199,12 @@ func TestExpiredNotifications(t *testing.T) {
 }
 
 // Homes write records of their own for collections and for groups of keys. Those are not deletes.
-func TestNoDeleteThatNobodyMade(t *testing.T) {
+func TestNoSpuriousDeleteEvents(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	run := inDatabase(t, nodes[1], 8)
 	run("SET first v")
-	events := subscribe(t, nodes[0], "__keyevent@8__:*")
+	events := subscribeEvents(t, nodes[0], "__keyevent@8__:*")
 	events.awaitWatched(run)
 	want := make([]string, 0, 150)
 	for i := range 50 {
@@ -212,8 +212,8 @@ func TestNoDeleteThatNobodyMade(t *testing.T) {
 		want = append(want, fmt.Sprintf("rpush list%d", i), fmt.Sprintf("hset hash%d", i), fmt.Sprintf("set b%d", i))
 	}
 	run("DEL list0 hash0", "SET ~ v") // a client may use the name of the group's record
-	events.await(append(want[3:], "del list0", "del hash0", "set ~")...)
-	if got := slices.Compact(events.removals()); !slices.Equal(got, []string{"del hash0", "del list0"}) {
+	events.awaitEvents(append(want[3:], "del list0", "del hash0", "set ~")...)
+	if got := slices.Compact(events.sortedRemovals()); !slices.Equal(got, []string{"del hash0", "del list0"}) {
 		t.Errorf("got %q", got)
 	}
 }
@@ -222,10 +222,10 @@ func TestOtherPatternsGetNoNotifications(t *testing.T) {
 	t.Parallel()
 	n := startRedis(t, 1)[0]
 	run := inDatabase(t, n, 0)
-	everything, events := subscribe(t, n, "*"), subscribe(t, n, "__keyevent@0__:*")
+	everything, events := subscribeEvents(t, n, "*"), subscribeEvents(t, n, "__keyevent@0__:*")
 	events.awaitWatched(run)
 	run("PUBLISH __keyevent@0__:custom message")
-	if everything.await("custom message"); len(everything.seen) != 1 {
+	if everything.awaitEvents("custom message"); len(everything.seen) != 1 {
 		t.Errorf("the pattern * received %q", everything.seen)
 	}
 }

@@ -20,36 +20,36 @@ import (
 func TestScriptsAreKnownEverywhere(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	sha := redis(t, nodes[0], `SCRIPT LOAD "return redis.call('incr', KEYS[1])"`)
-	if got := redis(t, nodes[1], "EVALSHA %s 1 a", sha); got != ":1" {
+	sha := runRedis(t, nodes[0], `SCRIPT LOAD "return redis.call('incr', KEYS[1])"`)
+	if got := runRedis(t, nodes[1], "EVALSHA %s 1 a", sha); got != ":1" {
 		t.Errorf("a script that was loaded elsewhere: %s", got)
 	}
-	other := redis(t, nodes[0], `EVAL "return redis.sha1hex('return 7')" 0`)
-	if got := redis(t, nodes[2], `EVAL "return 7" 0`); got != ":7" { // which keeps it there alone
+	other := runRedis(t, nodes[0], `EVAL "return redis.sha1hex('return 7')" 0`)
+	if got := runRedis(t, nodes[2], `EVAL "return 7" 0`); got != ":7" { // which keeps it there alone
 		t.Fatal(got)
 	}
-	if got := redis(t, nodes[1], "EVALSHA %s 0", other); got != ":7" {
+	if got := runRedis(t, nodes[1], "EVALSHA %s 0", other); got != ":7" {
 		t.Errorf("a script that one node knows: %s", got)
 	}
-	if got := redis(t, nodes[2], "SCRIPT FLUSH"); got != "+OK" {
+	if got := runRedis(t, nodes[2], "SCRIPT FLUSH"); got != "+OK" {
 		t.Error(got)
 	}
 	for _, n := range nodes {
-		if got := redis(t, n, "EVALSHA %s 1 a", sha); !strings.HasPrefix(got, "-NOSCRIPT") {
+		if got := runRedis(t, n, "EVALSHA %s 1 a", sha); !strings.HasPrefix(got, "-NOSCRIPT") {
 			t.Errorf("after a flush: %s", got)
 		}
 	}
 }
 
 // Scripts that would lose increments if two ran at once go to all nodes.
-func TestScriptsTakeTurns(t *testing.T) {
+func TestScriptsAreSerialized(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	var clients sync.WaitGroup
 	for i := range 6 {
 		clients.Go(func() {
 			for range 10 {
-				got := redis(t, nodes[i%3], `EVAL "local n = redis.call('get', KEYS[1]) or 0 redis.call('set', KEYS[1], n + 1) return n" 1 n`)
+				got := runRedis(t, nodes[i%3], `EVAL "local n = redis.call('get', KEYS[1]) or 0 redis.call('set', KEYS[1], n + 1) return n" 1 n`)
 				if strings.HasPrefix(got, "-") {
 					t.Error(got)
 				}
@@ -57,7 +57,7 @@ func TestScriptsTakeTurns(t *testing.T) {
 		})
 	}
 	clients.Wait()
-	if got := redis(t, nodes[1], "GET n"); got != "60" {
+	if got := runRedis(t, nodes[1], "GET n"); got != "60" {
 		t.Errorf("60 scripts have counted to %s", got)
 	}
 }
@@ -67,7 +67,7 @@ func TestScriptsTakeTurns(t *testing.T) {
 func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	await(t, "the others know the release of the member", func() bool {
+	waitFor(t, "the others know the release of the member", func() bool {
 		return nodes[0].IsUpgraded(nodes[2].ID()) && nodes[1].IsUpgraded(nodes[2].ID())
 	})
 	if err := nodes[2].Close(); err != nil {
@@ -76,13 +76,13 @@ func TestFirstRedisCommandWithMemberDown(t *testing.T) {
 	// A restart makes n2 forget the release of n3.
 	stopNodes(t, nodes[1])
 	nodes[1].cfg.Repairs.Patience = 1
-	nodes[1] = startNode(t, configAgain(nodes[1], nodes[0]))
+	nodes[1] = startNode(t, restartConfig(nodes[1], nodes[0]))
 	waitReady(t, nodes[1])
-	if got, names := redis(t, nodes[1], "SET a 1"), nodes[1].Buckets().Names(); !strings.HasPrefix(got, "-LOADING") || len(names) > 0 {
+	if got, names := runRedis(t, nodes[1], "SET a 1"), nodes[1].Buckets().Names(); !strings.HasPrefix(got, "-LOADING") || len(names) > 0 {
 		t.Errorf("without knowing the release: %s, and the buckets are %q", got, names)
 	}
 	for _, step := range []struct{ command, want string }{{"RPUSH {q}a job", ":1"}, {"RENAME {q}a {q}b", "+OK"}, {"LPOP {q}b", "job"}} {
-		if got := redis(t, nodes[0], "%s", step.command); got != step.want {
+		if got := runRedis(t, nodes[0], "%s", step.command); got != step.want {
 			t.Errorf("%s: %s, want %s", step.command, got, step.want)
 		}
 	}
@@ -100,7 +100,7 @@ func TestScriptMessagesKeepTheirOrder(t *testing.T) {
 	t.Parallel()
 	const writers, each = 6, 25
 	nodes := startRedis(t, 3)
-	redis(t, nodes[0], "SET version 0")
+	runRedis(t, nodes[0], "SET version 0")
 	subscribers := make([]*bufio.Reader, 0, len(nodes))
 	for _, n := range nodes {
 		subscribers = append(subscribers, subscribeAt(t, n, "versions"))
@@ -109,7 +109,7 @@ func TestScriptMessagesKeepTheirOrder(t *testing.T) {
 	for i := range writers {
 		all.Go(func() {
 			for range each {
-				redis(t, nodes[i%len(nodes)], `EVAL "redis.call('publish', 'versions', redis.call('incr', KEYS[1]))" 1 version`)
+				runRedis(t, nodes[i%len(nodes)], `EVAL "redis.call('publish', 'versions', redis.call('incr', KEYS[1]))" 1 version`)
 			}
 		})
 	}
@@ -125,11 +125,11 @@ func TestScriptMessagesKeepTheirOrder(t *testing.T) {
 	}
 }
 
-// retrying sends each program twice and returns the second reply, as a node does whose first reply was lost.
-type retrying struct{ resp.Programs }
+// duplicatingPrograms sends each program twice and returns the second reply, as a node does whose first reply was lost.
+type duplicatingPrograms struct{ resp.Programs }
 
-func (r retrying) Run(ctx context.Context, p coordinator.Program) ([]byte, error) {
-	p.ID = kv.NewWriteID(time.Now(), random)
+func (r duplicatingPrograms) Run(ctx context.Context, p coordinator.Program) ([]byte, error) {
+	p.ID = kv.NewWriteID(time.Now(), randomUint64)
 	if _, err := r.Programs.Run(ctx, p); err != nil {
 		return nil, err
 	}
@@ -146,12 +146,12 @@ func TestMessagesOfRetriedScript(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	nodes[1].runner.Connect(resp.NewHub(), lostBatches{})
-	nodes[0].redis.Programs = retrying{nodes[0].Coordinator()}
-	redis(t, nodes[2], "SET first 1")
+	nodes[0].redis.Programs = duplicatingPrograms{nodes[0].Coordinator()}
+	runRedis(t, nodes[2], "SET first 1")
 	in := subscribeAt(t, nodes[2], "news")
 	for _, home := range nodes[:2] {
-		redis(t, nodes[0], `EVAL "redis.call('publish', 'news', 'script')" 1 %s`, listAt(t, home))
-		redis(t, nodes[0], "PUBLISH news next")
+		runRedis(t, nodes[0], `EVAL "redis.call('publish', 'news', 'script')" 1 %s`, listHomedAt(t, home))
+		runRedis(t, nodes[0], "PUBLISH news next")
 		if got := lastOfLines(t, in, 7) + " " + lastOfLines(t, in, 7); got != "script next" {
 			t.Fatalf("with the home %s, the subscriber got: %s", home.cfg.Name, got)
 		}
@@ -213,11 +213,11 @@ func TestScriptsTravelBySHA(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
 	sender, home := nodes[0], nodes[1]
-	redis(t, sender, "SET first x")
-	key, padding := listAt(t, home), strings.Repeat(" ", 200_000)
+	runRedis(t, sender, "SET first x")
+	key, padding := listHomedAt(t, home), strings.Repeat(" ", 200_000)
 	load := func(amount int) string {
 		source := fmt.Sprintf("return redis.call('incrby', KEYS[1], %d)%s", amount, padding)
-		sha := redis(t, sender, "*3\r\n$6\r\nSCRIPT\r\n$4\r\nLOAD\r\n$%d\r\n%s", len(source), source)
+		sha := runRedis(t, sender, "*3\r\n$6\r\nSCRIPT\r\n$4\r\nLOAD\r\n$%d\r\n%s", len(source), source)
 		return fmt.Sprintf("EVALSHA %s 1 %s\r\n", sha, key)
 	}
 	one, ten, total := load(1), load(10), 0

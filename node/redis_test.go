@@ -25,7 +25,7 @@ func startRedis(t *testing.T, k int) []*Node {
 	nodes := make([]*Node, k)
 	seeds := make([]string, 0, k)
 	for i := range nodes {
-		cfg := configOf(t, i, k, seeds)
+		cfg := testConfig(t, i, k, seeds)
 		cfg.Redis = resp.Settings{Listen: "127.0.0.1:0"}
 		nodes[i] = startNode(t, cfg)
 		seeds = append(seeds, nodes[i].gossip.Address())
@@ -36,9 +36,9 @@ func startRedis(t *testing.T, k int) []*Node {
 	return nodes
 }
 
-// redis asks a node for one command, as people type them, and returns the first line of the
+// runRedis asks a node for one command, as people type them, and returns the first line of the
 // answer; of a text, the text.
-func redis(t *testing.T, n *Node, format string, args ...any) string {
+func runRedis(t *testing.T, n *Node, format string, args ...any) string {
 	t.Helper()
 	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
 	if err != nil {
@@ -66,18 +66,18 @@ func redis(t *testing.T, n *Node, format string, args ...any) string {
 func TestRedisMetrics(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	redis(t, nodes[0], "SET k word")
-	redis(t, nodes[0], "GET k")
-	redis(t, nodes[0], "INCR k") // the client's mistake
+	runRedis(t, nodes[0], "SET k word")
+	runRedis(t, nodes[0], "GET k")
+	runRedis(t, nodes[0], "INCR k") // the client's mistake
 	for _, n := range nodes[1:] {
 		if err := n.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
-	reply := redis(t, nodes[0], "GET k")
+	reply := runRedis(t, nodes[0], "GET k")
 	code, _, _ := strings.Cut(strings.TrimPrefix(reply, "-"), " ")
 
-	metrics := scrape(t, nodes[0], "starling_redis_connections 0\n").body
+	metrics := scrapeUntil(t, nodes[0], "starling_redis_connections 0\n").body
 	for _, line := range []string{"starling_redis_commands_total 4", `starling_redis_failures_total{code="` + code + `"} 1`} {
 		if !strings.Contains(metrics, "\n"+line+"\n") {
 			t.Errorf("after the reply %q, the metrics lack %s", reply, line)
@@ -100,7 +100,7 @@ func TestWatchCounts(t *testing.T) {
 			c := client.NewClient(&client.Options{Addr: nodes[i%3].RedisAddress()})
 			defer c.Close()
 			for done := 0; done < 20; {
-				err := c.Watch(t.Context(), func(tx *client.Tx) error { return addWatched(t.Context(), tx) }, "n")
+				err := c.Watch(t.Context(), func(tx *client.Tx) error { return incrementWatched(t.Context(), tx) }, "n")
 				if err == nil {
 					done++
 				} else if !errors.Is(err, client.TxFailedErr) {
@@ -111,12 +111,12 @@ func TestWatchCounts(t *testing.T) {
 		})
 	}
 	clients.Wait()
-	if got := redis(t, nodes[1], "GET n"); got != "120" {
+	if got := runRedis(t, nodes[1], "GET n"); got != "120" {
 		t.Errorf("120 transactions have counted to %s", got)
 	}
 }
 
-func addWatched(ctx context.Context, tx *client.Tx) error {
+func incrementWatched(ctx context.Context, tx *client.Tx) error {
 	n, err := tx.Get(ctx, "n").Int()
 	if err != nil && !errors.Is(err, client.Nil) {
 		return err
@@ -165,22 +165,22 @@ func TestLargeValuesOfHomes(t *testing.T) {
 	}
 }
 
-// waiting is a client that waits for an element of a list.
-type waiting struct {
+// blockedClient is a client that waits for an element of a list.
+type blockedClient struct {
 	net.Conn
 
 	in *bufio.Reader
 }
 
-// waitAt has a client of a node begin to wait, and returns once it does.
-func waitAt(t *testing.T, n *Node, list string) *waiting {
+// blockOnList has a client of a node begin to wait, and returns once it does.
+func blockOnList(t *testing.T, n *Node, list string) *blockedClient {
 	t.Helper()
 	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { conn.Close() })
-	c := &waiting{conn, bufio.NewReader(conn)}
+	c := &blockedClient{conn, bufio.NewReader(conn)}
 	if _, err := fmt.Fprintf(c, "CLIENT ID\r\nBLPOP %s 0\r\n", list); err != nil {
 		t.Fatal(err)
 	}
@@ -188,7 +188,7 @@ func waitAt(t *testing.T, n *Node, list string) *waiting {
 	if err != nil {
 		t.Fatal(err)
 	}
-	await(t, "the client waits", func() bool {
+	waitFor(t, "the client waits", func() bool {
 		conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
 		if err != nil {
 			return false
@@ -203,8 +203,8 @@ func waitAt(t *testing.T, n *Node, list string) *waiting {
 	return c
 }
 
-// got returns what the client was served.
-func (c *waiting) got(t *testing.T) string {
+// readElement returns what the client was served.
+func (c *blockedClient) readElement(t *testing.T) string {
 	t.Helper()
 	if err := c.SetReadDeadline(time.Now().Add(30 * time.Second)); err != nil {
 		t.Fatal(err)
@@ -219,8 +219,8 @@ func (c *waiting) got(t *testing.T) string {
 	return strings.TrimSpace(lines[4])
 }
 
-// listAt returns the name of a list that has its home at a node.
-func listAt(t *testing.T, n *Node) string {
+// listHomedAt returns the name of a list that has its home at a node.
+func listHomedAt(t *testing.T, n *Node) string {
 	t.Helper()
 	for i := range 1000 {
 		if name := fmt.Sprint("jobs", i); n.Coordinator().HomeOf(kv.Key{Bucket: "redis-0" + kv.GroupSlot, Name: name}) == n.ID() {
@@ -232,46 +232,46 @@ func listAt(t *testing.T, n *Node) string {
 }
 
 // Clients are served in the order in which they came, at whatever node they are.
-func TestWaitInLine(t *testing.T) {
+func TestBlockedClientsAreServedInOrder(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	redis(t, nodes[0], "RPUSH first x")
-	list := listAt(t, nodes[1])
-	first, second, third := waitAt(t, nodes[0], list), waitAt(t, nodes[1], list), waitAt(t, nodes[2], list)
-	for i, c := range []*waiting{first, second, third} {
-		redis(t, nodes[i], "RPUSH %s %d", list, i)
-		if got := c.got(t); got != strconv.Itoa(i) {
+	runRedis(t, nodes[0], "RPUSH first x")
+	list := listHomedAt(t, nodes[1])
+	first, second, third := blockOnList(t, nodes[0], list), blockOnList(t, nodes[1], list), blockOnList(t, nodes[2], list)
+	for i, c := range []*blockedClient{first, second, third} {
+		runRedis(t, nodes[i], "RPUSH %s %d", list, i)
+		if got := c.readElement(t); got != strconv.Itoa(i) {
 			t.Errorf("client %d got %s", i, got)
 		}
 	}
 }
 
 // A client that has gone takes no element along.
-func TestGoneClient(t *testing.T) {
+func TestDisconnectedClientConsumesNothing(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	redis(t, nodes[0], "RPUSH first x")
-	list := listAt(t, nodes[1])
-	waitAt(t, nodes[0], list).Close()
-	if got := redis(t, nodes[2], "RPUSH %s a", list); got != ":1" {
+	runRedis(t, nodes[0], "RPUSH first x")
+	list := listHomedAt(t, nodes[1])
+	blockOnList(t, nodes[0], list).Close()
+	if got := runRedis(t, nodes[2], "RPUSH %s a", list); got != ":1" {
 		t.Fatal(got)
 	}
-	if got := waitAtOnce(t, nodes[1], list); got != "a" {
+	if got := popAvailable(t, nodes[1], list); got != "a" {
 		t.Error("the next client got", got)
 	}
 }
 
 // A node that ends does not wait for those who wait there.
-func TestEndWhileClientsWait(t *testing.T) {
+func TestCloseWithBlockedClients(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	redis(t, nodes[0], "RPUSH first x")
-	c := waitAt(t, nodes[0], "jobs")
+	runRedis(t, nodes[0], "RPUSH first x")
+	c := blockOnList(t, nodes[0], "jobs")
 	begun := time.Now()
 	if err := nodes[0].Close(); err != nil {
 		t.Error(err)
 	}
-	if took := time.Since(begun); took > drainTime/2 {
+	if took := time.Since(begun); took > drainTimeout/2 {
 		t.Error("the node ended after", took)
 	}
 	if line, err := c.in.ReadString('\n'); err == nil {
@@ -279,8 +279,8 @@ func TestEndWhileClientsWait(t *testing.T) {
 	}
 }
 
-// waitAtOnce is for a client that needs not wait.
-func waitAtOnce(t *testing.T, n *Node, list string) string {
+// popAvailable is for a client that needs not wait.
+func popAvailable(t *testing.T, n *Node, list string) string {
 	t.Helper()
 	conn, err := net.DialTimeout("tcp", n.RedisAddress(), 10*time.Second)
 	if err != nil {
@@ -288,23 +288,23 @@ func waitAtOnce(t *testing.T, n *Node, list string) string {
 	}
 	defer conn.Close()
 	_, _ = fmt.Fprintf(conn, "BLPOP %s 0\r\n", list)
-	return (&waiting{conn, bufio.NewReader(conn)}).got(t)
+	return (&blockedClient{conn, bufio.NewReader(conn)}).readElement(t)
 }
 
 // When a home ends, clients keep their places at the next one, and at the first when it is back.
-func TestWaitAtTheNextHome(t *testing.T) {
+func TestBlockedClientsSurviveFailover(t *testing.T) {
 	t.Parallel()
 	nodes := startRedis(t, 3)
-	redis(t, nodes[0], "RPUSH first x")
+	runRedis(t, nodes[0], "RPUSH first x")
 	home := nodes[1]
-	list := listAt(t, home)
-	first, second, third := waitAt(t, nodes[0], list), waitAt(t, nodes[2], list), waitAt(t, nodes[0], list)
+	list := listHomedAt(t, home)
+	first, second, third := blockOnList(t, nodes[0], list), blockOnList(t, nodes[2], list), blockOnList(t, nodes[0], list)
 	if err := home.Close(); err != nil {
 		t.Fatal(err)
 	}
-	await(t, "all wait at the next home", func() bool { return nodes[0].waits.Len()+nodes[2].waits.Len() == 3 })
-	redis(t, nodes[2], "RPUSH %s a", list)
-	if got := first.got(t); got != "a" {
+	waitFor(t, "all wait at the next home", func() bool { return nodes[0].waits.Len()+nodes[2].waits.Len() == 3 })
+	runRedis(t, nodes[2], "RPUSH %s a", list)
+	if got := first.readElement(t); got != "a" {
 		t.Error("at the next home the first client got", got)
 	}
 	cfg := home.cfg
@@ -315,13 +315,13 @@ func TestWaitAtTheNextHome(t *testing.T) {
 	}
 	defer again.Close()
 	waitReady(t, again)
-	await(t, "the first home is the home again", func() bool {
+	waitFor(t, "the first home is the home again", func() bool {
 		return nodes[0].Coordinator().HomeOf(kv.Key{Bucket: "redis-0" + kv.GroupSlot, Name: list}) == again.ID()
 	})
 	for _, from := range []*Node{nodes[0], again} {
-		await(t, "the push is answered", func() bool { return redis(t, from, "RPUSH %s b", list)[0] == ':' })
+		waitFor(t, "the push is answered", func() bool { return runRedis(t, from, "RPUSH %s b", list)[0] == ':' })
 	}
-	if got := second.got(t) + third.got(t); got != "bb" {
+	if got := second.readElement(t) + third.readElement(t); got != "bb" {
 		t.Error("at the first home the clients got", got)
 	}
 }
@@ -337,8 +337,8 @@ func TestBlockingPopWithoutCalls(t *testing.T) {
 	nodes := startRedis(t, 3)
 	home := nodes[1]
 	home.waits.Connect(unansweredCalls{home.RedisHomes()})
-	redis(t, nodes[0], "RPUSH first x")
-	list := listAt(t, home)
+	runRedis(t, nodes[0], "RPUSH first x")
+	list := listHomedAt(t, home)
 
 	conn, err := net.DialTimeout("tcp", nodes[2].RedisAddress(), 10*time.Second)
 	if err != nil {
@@ -354,15 +354,15 @@ func TestBlockingPopWithoutCalls(t *testing.T) {
 	if got := pop(); got != "*-1" {
 		t.Fatal("an empty list gave", got)
 	}
-	redis(t, home, "RPUSH %s job", list)
+	runRedis(t, home, "RPUSH %s job", list)
 	if got := pop(); got != "$3" {
 		t.Error("the client that kept its place in the line got", got)
 	}
 
-	redis(t, home, "DEL %s", list)
-	waitAt(t, nodes[0], list)
-	redis(t, home, "RPUSH %s job", list)
-	if got := redis(t, nodes[2], "BLPOP %s 0.01", list); got != "*2" {
+	runRedis(t, home, "DEL %s", list)
+	blockOnList(t, nodes[0], list)
+	runRedis(t, home, "RPUSH %s job", list)
+	if got := runRedis(t, nodes[2], "BLPOP %s 0.01", list); got != "*2" {
 		t.Error("the client behind one that cannot be called got", got)
 	}
 }

@@ -25,8 +25,8 @@ import (
 // still seems to be running: it may have been stopped a moment ago.
 var ErrHolderAlive = errors.New("the node that has the name still seems to be alive: its name is free once it is down")
 
-// yield ends this process, which the other nodes do not take for the node.
-func (n *Node) yield(why error) {
+// quitWithRemedy ends this process, which the other nodes do not take for the node.
+func (n *Node) quitWithRemedy(why error) {
 	remedy := "stop that one first; or, if %s is a copy of its data directory, start this node with an empty one and another name"
 	if errors.Is(why, recovery.ErrReplaced) {
 		remedy = "%s never serves as this node again: start the node with the later directory, " +
@@ -59,38 +59,38 @@ func (e *takeOverError) Error() string {
 // While the name is that of a live node that is no member, the error matches
 // [ErrHolderAlive]. Any other error is returned as it is. n must have been closed.
 func (n *Node) Rejoin(failed error) error {
-	over, goesOn := errors.AsType[*takeOverError](failed)
-	taken, ok := errors.AsType[*membership.IdentityError](failed)
+	takeOver, mustTakeOver := errors.AsType[*takeOverError](failed)
+	conflict, ok := errors.AsType[*membership.IdentityError](failed)
 	switch {
-	case !goesOn && (!n.cfg.RejoinEmpty || !ok || taken.ID == taken.HeldBy):
+	case !mustTakeOver && (!n.cfg.RejoinEmpty || !ok || conflict.ID == conflict.HeldBy):
 		return failed
 	case !n.wasEmpty:
 		return fmt.Errorf("%w: %s is not empty, and only an empty directory can take the place of another", failed, n.cfg.Dir)
-	case !goesOn && taken.Alive:
+	case !mustTakeOver && conflict.Alive:
 		return fmt.Errorf("%w: %w", ErrHolderAlive, failed)
-	case !goesOn && n.cfg.sharesName():
-		n.log.Info("the data directory is empty: this node is to replace the member of its name", zap.Stringer("member", taken.HeldBy))
+	case !mustTakeOver && n.cfg.mayShareName():
+		n.log.Info("the data directory is empty: this node is to replace the member of its name", zap.Stringer("member", conflict.HeldBy))
 		return nil
-	case !goesOn:
-		over = &takeOverError{taken.HeldBy, "its name is too long for two nodes to share it"}
+	case !mustTakeOver:
+		takeOver = &takeOverError{conflict.HeldBy, "its name is too long for two nodes to share it"}
 	}
-	dir, err := datadir.OpenDir(n.cfg.Dir, n.cfg.Name, random)
+	dir, err := datadir.OpenDir(n.cfg.Dir, n.cfg.Name, randomUint64)
 	if err != nil {
 		return err
 	}
 	n.log.Info("the data directory was empty: this node goes on as the member of its name, and fetches what it lost",
-		zap.Stringer("id", over.id), zap.String("why", over.why))
-	return errors.Join(dir.TakeOver(over.id), dir.Close())
+		zap.Stringer("id", takeOver.id), zap.String("why", takeOver.why))
+	return errors.Join(dir.TakeOver(takeOver.id), dir.Close())
 }
 
-// sharesName reports whether the node may have a name that a member has, until it has
+// mayShareName reports whether the node may have a name that a member has, until it has
 // replaced that one.
-func (c Config) sharesName() bool { return c.RejoinEmpty && len(c.Name) <= membership.MaxShared }
+func (c Config) mayShareName() bool { return c.RejoinEmpty && len(c.Name) <= membership.MaxShared }
 
-// namesake returns the member that has the name of this node, and is another one. Who is
+// findNamesake returns the member that has the name of this node, and is another one. Who is
 // gone for good is none.
-func (n *Node) namesake() (ring.Member, bool) {
-	for _, m := range n.Prospects().Present().Members() {
+func (n *Node) findNamesake() (ring.Member, bool) {
+	for _, m := range n.PendingLayouts().Present().Members() {
 		if m.Name == n.cfg.Name && m.ID != n.ID() {
 			return m, true
 		}
@@ -98,20 +98,20 @@ func (n *Node) namesake() (ring.Member, bool) {
 	return ring.Member{}, false
 }
 
-// comes reports whether this node is a member, or is to be one.
-func (n *Node) comes() bool {
-	_, is := n.Prospects().Ahead().Member(n.ID())
+// isMemberOrJoining reports whether this node is a member, or is to be one.
+func (n *Node) isMemberOrJoining() bool {
+	_, is := n.PendingLayouts().Ahead().Member(n.ID())
 	return is
 }
 
-// sharing reports whether this node goes by a name that a member has: it is about to
+// shouldShareName reports whether this node goes by a name that a member has: it is about to
 // replace that one, or its data directory is empty and allows that.
-func (n *Node) sharing() (bool, error) {
-	_, taken := n.namesake()
+func (n *Node) shouldShareName() (bool, error) {
+	_, taken := n.findNamesake()
 	switch {
 	case !taken || len(n.cfg.Name) > membership.MaxShared:
 		return false, nil
-	case n.comes():
+	case n.isMemberOrJoining():
 		return true, nil
 	case !n.cfg.RejoinEmpty:
 		return false, nil
@@ -119,72 +119,72 @@ func (n *Node) sharing() (bool, error) {
 	return n.Store().Empty()
 }
 
-// succession is how a node whose data directory was empty comes to the place of the
+// replaceMode is how a node whose data directory was empty comes to the place of the
 // member of its name, which is down.
-type succession uint8
+type replaceMode uint8
 
 const (
-	// succeedLater: some members may only be starting, or another node comes first.
-	succeedLater succession = iota
-	// succeedAnew: the members replace the lost one by this node, under its own id.
-	succeedAnew
-	// succeedAs: the node goes on under the id of the lost one, and the layout stays as
+	// replaceLater: some members may only be starting, or another node comes first.
+	replaceLater replaceMode = iota
+	// replaceWithNewID: the members replace the lost one by this node, under its own id.
+	replaceWithNewID
+	// takeOverID: the node goes on under the id of the lost one, and the layout stays as
 	// it is.
-	succeedAs
+	takeOverID
 )
 
 const (
-	succeedEvery = time.Second
-	// succeedPatience is how long others that are down may take to start, and members to
+	replacePollInterval = time.Second
+	// replaceTimeout is how long others that are down may take to start, and members to
 	// agree.
-	succeedPatience = 10 * time.Second
+	replaceTimeout = 10 * time.Second
 )
 
-// succeeds decides how the node self comes to the place of a member that has been down
+// chooseReplaceMode decides how the node self comes to the place of a member that has been down
 // for so long, and says why the members do not replace that one. It takes more than half of
 // them, and waits for all others: while some are away, or another change waits for the lost
 // member, clients are served sooner if the node goes on as that one.
-func succeeds(k rebalance.Known, self kv.NodeID, lost ring.Member, down time.Duration) (how succession, why string) {
-	if n := nodeOf(k, lost.ID); n.Status != nil {
-		return succeedLater, "" // it is not down, whatever gossip says
+func chooseReplaceMode(k rebalance.Known, self kv.NodeID, lost ring.Member, down time.Duration) (mode replaceMode, why string) {
+	if n := surveyedNode(k, lost.ID); n.Status != nil {
+		return replaceLater, "" // it is not down, whatever gossip says
 	}
-	members, answer, away := k.View.Ahead(k.Prospect).Members(), 0, ""
+	members, responding, otherDown := k.View.Ahead(k.Prospect).Members(), 0, ""
 	for _, m := range members {
-		n, first := nodeOf(k, m.ID), heir(k, m)
+		n, first := surveyedNode(k, m.ID), replacementFor(k, m)
 		switch {
 		case n.Status != nil:
-			answer++
+			responding++
 		case m.ID == lost.ID:
 		case first == 0:
-			away = m.Name
+			otherDown = m.Name
 		case first < self:
-			return succeedLater, ""
+			return replaceLater, ""
 		}
 	}
 	switch {
 	case len(k.View.Ahead(k.Prospect).Active()) > 1:
-		return succeedAs, "another change of the layout is under way"
-	case away != "" && down < succeedPatience:
-		return succeedLater, ""
-	case away != "":
-		return succeedAs, away + " is down, too"
-	case 2*answer <= len(members):
-		return succeedAs, fmt.Sprintf("%d of %d members answer, and more than half must agree to replace one", answer, len(members))
+		return takeOverID, "another change of the layout is under way"
+	case otherDown != "" && down < replaceTimeout:
+		return replaceLater, ""
+	case otherDown != "":
+		return takeOverID, otherDown + " is down, too"
+	case 2*responding <= len(members):
+		return takeOverID, fmt.Sprintf("%d of %d members answer, and more than half must agree to replace one", responding, len(members))
 	}
-	return succeedAnew, ""
+	return replaceWithNewID, ""
 }
 
-// nodeOf returns what is known of a node, which is nothing if it was not asked.
-func nodeOf(k rebalance.Known, id kv.NodeID) (n rebalance.Node) {
+// surveyedNode returns what is known of a node, which is nothing if it was not asked.
+func surveyedNode(k rebalance.Known, id kv.NodeID) (n rebalance.Node) {
 	if at := slices.IndexFunc(k.All, func(n rebalance.Node) bool { return n.ID == id }); at >= 0 {
 		n = k.All[at]
 	}
 	return n
 }
 
-// heir returns the node that is about to take the place of a member of its name, 0 if there
+// replacementFor returns the node that is about to take the place of a member of its name, 0 if there
 // is none.
-func heir(k rebalance.Known, m ring.Member) kv.NodeID {
+func replacementFor(k rebalance.Known, m ring.Member) kv.NodeID {
 	for _, n := range k.All {
 		if n.Name == m.Name && n.ID != m.ID && n.Status != nil && n.Status.Wants {
 			return n.ID
@@ -193,80 +193,80 @@ func heir(k rebalance.Known, m ring.Member) kv.NodeID {
 	return 0
 }
 
-// successor has a node that shares its name with a member take the place of that one, once
+// replacer has a node that shares its name with a member take the place of that one, once
 // it is down. It goes on until the node is a member.
-type successor struct {
-	orders
+type replacer struct {
+	changeService
 
-	down    time.Time // since when the member is; zero: it is not, as far as is known
-	refused time.Time // since when the members refuse to replace it; zero: they do not
-	said    string    // what was logged last
+	downSince    time.Time // since when the member is; zero: it is not, as far as is known
+	refusedSince time.Time // since when the members refuse to replace it; zero: they do not
+	lastLogged   string    // what was logged last
 }
 
-func (s *successor) run() {
-	for deadline.Sleep(s.running, succeedEvery) == nil {
+func (s *replacer) run() {
+	for deadline.Sleep(s.running, replacePollInterval) == nil {
 		if _, member := s.Views().Current().Member(s.ID()); member {
 			return
 		}
-		if err := s.turn(s.running); err != nil {
+		if err := s.tryReplace(s.running); err != nil {
 			s.gossip.Yield(err)
 			return
 		}
 	}
 }
 
-// turn does what is to be done for the moment. An error ends this node, which then goes on
+// tryReplace does what is to be done for the moment. An error ends this node, which then goes on
 // as the lost member.
-func (s *successor) turn(ctx context.Context) error {
-	if _, down := s.lost(); !down {
+func (s *replacer) tryReplace(ctx context.Context) error {
+	if _, down := s.findLostMember(); !down {
 		return nil
 	}
 	known := s.Survey(ctx) // all know the same then
-	lost, down := s.lost()
+	lost, down := s.findLostMember()
 	if !down {
 		return nil
 	}
-	how, why := succeeds(known, s.ID(), lost, time.Since(s.down))
-	if how == succeedAnew {
-		err := s.order(ctx, known, lost)
+	mode, why := chooseReplaceMode(known, s.ID(), lost, time.Since(s.downSince))
+	if mode == replaceWithNewID {
+		err := s.requestReplacement(ctx, known, lost)
 		if err == nil {
-			s.refused = time.Time{}
+			s.refusedSince = time.Time{}
 			return nil
 		}
-		s.say("the members do not replace the lost one yet", zap.Error(err))
-		if s.refused.IsZero() {
-			s.refused = time.Now()
+		s.logOnce("the members do not replace the lost one yet", zap.Error(err))
+		if s.refusedSince.IsZero() {
+			s.refusedSince = time.Now()
 		}
-		if time.Since(s.refused) > succeedPatience {
-			how, why = succeedAs, "the members do not replace it: "+err.Error()
+		if time.Since(s.refusedSince) > replaceTimeout {
+			mode, why = takeOverID, "the members do not replace it: "+err.Error()
 		}
 	}
-	if how == succeedAs && ctx.Err() == nil {
+	if mode == takeOverID && ctx.Err() == nil {
 		return &takeOverError{lost.ID, why}
 	}
 	return nil
 }
 
-// lost returns the member in whose place this node is to come, if that one is down.
-func (s *successor) lost() (ring.Member, bool) {
-	m, shared := s.namesake()
-	if !shared || s.comes() {
+// findLostMember returns the member in whose place this node is to come, if that one is down.
+func (s *replacer) findLostMember() (ring.Member, bool) {
+	m, shared := s.findNamesake()
+	if !shared || s.isMemberOrJoining() {
 		return m, false
 	}
 	if s.gossip.Alive(m.ID) || s.gossip.Alone() { // no other node would know that the member is alive
-		s.down = time.Time{}
-		s.say("waiting until the other nodes see that the member of this name is down", zap.Stringer("member", m.ID))
+		s.downSince = time.Time{}
+		s.logOnce("waiting until the other nodes see that the member of this name is down", zap.Stringer("member", m.ID))
 		return m, false
 	}
-	if s.down.IsZero() {
-		s.down = time.Now()
+	if s.downSince.IsZero() {
+		s.downSince = time.Now()
 	}
 	return m, true
 }
 
-// order has a member replace the lost one by this node, if that one does not answer it
+// requestReplacement has a member replace the lost one by this node, if that one does not answer it
 // either.
-func (s *successor) order(ctx context.Context, known rebalance.Known, lost ring.Member) error {
+func (s *replacer) requestReplacement(ctx context.Context, known rebalance.Known, lost ring.Member) error {
 	at := slices.IndexFunc(known.All, func(n rebalance.Node) bool {
 		_, member := known.View.Member(n.ID)
 		return member && n.Status != nil
@@ -276,21 +276,21 @@ func (s *successor) order(ctx context.Context, known rebalance.Known, lost ring.
 	}
 	target := "/change?" + url.Values{"order": {string(rebalance.OrderReplace)}, "nodes": {lost.Name}}.Encode()
 	var plan rebalance.Plan
-	if err := s.askOperators(ctx, known.All[at].ID, http.MethodGet, target, &plan); err != nil {
+	if err := s.callAdminAPI(ctx, known.All[at].ID, http.MethodGet, target, &plan); err != nil {
 		return err
 	}
 	if !slices.Contains(plan.Lost, lost.Name) {
-		s.say("a member reaches the member of this name", zap.String("member", known.All[at].Name))
+		s.logOnce("a member reaches the member of this name", zap.String("member", known.All[at].Name))
 		return nil
 	}
 	s.log.Info("the members replace the lost member of this name by this node", zap.Stringer("lost", lost.ID), zap.String("plan", plan.Title))
-	return s.askOperators(ctx, known.All[at].ID, http.MethodPost, target+"&basis="+plan.Basis, nil)
+	return s.callAdminAPI(ctx, known.All[at].ID, http.MethodPost, target+"&basis="+plan.Basis, nil)
 }
 
-// say logs what is new.
-func (s *successor) say(what string, fields ...zap.Field) {
-	if what != s.said {
-		s.said = what
-		s.log.Info(what, fields...)
+// logOnce logs what is new.
+func (s *replacer) logOnce(message string, fields ...zap.Field) {
+	if message != s.lastLogged {
+		s.lastLogged = message
+		s.log.Info(message, fields...)
 	}
 }

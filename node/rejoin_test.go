@@ -20,9 +20,9 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// endOf starts a node whose name belongs to another, and returns it closed, with
+// startWithTakenName starts a node whose name belongs to another, and returns it closed, with
 // what ended it.
-func endOf(t *testing.T, cfg Config) (*Node, error) {
+func startWithTakenName(t *testing.T, cfg Config) (*Node, error) {
 	t.Helper()
 	n, err := Start(t.Context(), cfg, zaptest.NewLogger(t, zaptest.Level(zap.FatalLevel)))
 	if err != nil {
@@ -35,12 +35,12 @@ func endOf(t *testing.T, cfg Config) (*Node, error) {
 	return n, errors.Join(failed, n.Close())
 }
 
-// rejoin starts a node with an empty directory, whose name a member has, as often as
+// rejoinEmpty starts a node with an empty directory, whose name a member has, as often as
 // starling serve does until it is ready to take the place of that one.
-func rejoin(t *testing.T, cfg Config) *Node {
+func rejoinEmpty(t *testing.T, cfg Config) *Node {
 	t.Helper()
 	cfg.RejoinEmpty = true
-	n, failed := endOf(t, cfg)
+	n, failed := startWithTakenName(t, cfg)
 	if err := n.Rejoin(failed); err != nil {
 		t.Fatal(err)
 	}
@@ -58,16 +58,16 @@ func isMember(n, of *Node) bool {
 func TestRejoinReplacesTheLostMember(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
-	put := request(t, http.MethodPut, nodes[0].ClientURL()+"/kv/b/ann?w=3", nil, strings.NewReader("milk"))
+	put := doRequest(t, http.MethodPut, nodes[0].ClientURL()+"/kv/b/ann?w=3", nil, strings.NewReader("milk"))
 	if put.status != http.StatusNoContent {
 		t.Fatal(put)
 	}
-	n := rejoin(t, configOf(t, 2, 3, []string{nodes[0].gossip.Address(), nodes[1].gossip.Address()}))
+	n := rejoinEmpty(t, testConfig(t, 2, 3, []string{nodes[0].gossip.Address(), nodes[1].gossip.Address()}))
 	waitReady(t, n)
-	await(t, "the others see both nodes of that name", func() bool {
+	waitFor(t, "the others see both nodes of that name", func() bool {
 		return nodes[0].gossip.Alive(n.ID()) && nodes[0].gossip.Alive(nodes[2].ID()) && n.gossip.Alive(nodes[2].ID())
 	})
-	if err := (&successor{orders: orders{n}}).turn(t.Context()); err != nil || isMember(n, nodes[0]) || !nodes[2].TakesPart() {
+	if err := (&replacer{changeService: changeService{n}}).tryReplace(t.Context()); err != nil || isMember(n, nodes[0]) || !nodes[2].TakesPart() {
 		t.Errorf("the place of a live member is taken: %v", err)
 	}
 
@@ -75,11 +75,11 @@ func TestRejoinReplacesTheLostMember(t *testing.T) {
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
 	}
-	await(t, "it is a member", func() bool { return isMember(n, nodes[0]) && !isMember(nodes[2], nodes[0]) })
+	waitFor(t, "it is a member", func() bool { return isMember(n, nodes[0]) && !isMember(nodes[2], nodes[0]) })
 	if held, _, err := n.Replica().Holds(kv.Key{Bucket: "b", Name: "ann"}); err != nil || held.Absent() {
 		t.Errorf("it holds %+v, %v", held, err)
 	}
-	if why := ending(t, former); !errors.Is(why, transport.ErrGone) {
+	if why := startAndAwaitExit(t, former); !errors.Is(why, transport.ErrGone) {
 		t.Errorf("the lost directory came back: %v", why)
 	}
 
@@ -90,32 +90,32 @@ func TestRejoinReplacesTheLostMember(t *testing.T) {
 	}
 	again := startNode(t, cfg)
 	waitReady(t, again)
-	await(t, "it is known under its name", func() bool { return nodes[0].gossip.Alive(again.ID()) && isMember(again, nodes[1]) })
+	waitFor(t, "it is known under its name", func() bool { return nodes[0].gossip.Alive(again.ID()) && isMember(again, nodes[1]) })
 }
 
-// TestOwnAddressIsNoOtherNode: a node that is to replace a member often listens where that one
+// TestReplacementDoesNotCallItself: a node that is to replace a member often listens where that one
 // did. To call the member there would be to call itself, and to warn of a copied directory.
-func TestOwnAddressIsNoOtherNode(t *testing.T) {
+func TestReplacementDoesNotCallItself(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 3)
 	lost, at := nodes[2].ID(), nodes[2].peerAddress()
-	if where, known := nodes[0].resolve(lost); !known || where != at {
+	if where, known := nodes[0].resolvePeer(lost); !known || where != at {
 		t.Errorf("a member is at %q, %v", where, known)
 	}
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
 	}
-	cfg := configOf(t, 2, 3, []string{nodes[0].gossip.Address(), nodes[1].gossip.Address()})
+	cfg := testConfig(t, 2, 3, []string{nodes[0].gossip.Address(), nodes[1].gossip.Address()})
 	cfg.Peer, cfg.JoinManual = at, true
-	n := rejoin(t, cfg)
-	await(t, "the address of the member is known", func() bool { _, known := n.gossip.Resolve(lost); return known })
-	if where, known := n.resolve(lost); known {
+	n := rejoinEmpty(t, cfg)
+	waitFor(t, "the address of the member is known", func() bool { _, known := n.gossip.Resolve(lost); return known })
+	if where, known := n.resolvePeer(lost); known {
 		t.Errorf("the lost member is called at %s, the address of the node that replaces it", where)
 	}
 }
 
-// ending starts a node that must end by itself, and returns why it did.
-func ending(t *testing.T, cfg Config) error {
+// startAndAwaitExit starts a node that must end by itself, and returns why it did.
+func startAndAwaitExit(t *testing.T, cfg Config) error {
 	t.Helper()
 	n, err := Start(t.Context(), cfg, zaptest.NewLogger(t, zaptest.Level(zap.FatalLevel)))
 	if err != nil {
@@ -134,35 +134,35 @@ func ending(t *testing.T, cfg Config) error {
 	return errors.Join(err, n.Close())
 }
 
-// TestOneProcessIsTheNode: a copy of the directory of a node that runs, and a
+// TestDuplicateDirectoriesAreRejected: a copy of the directory of a node that runs, and a
 // directory whose place was taken, end by themselves and say why; the latter also
 // while the later one is down.
-func TestOneProcessIsTheNode(t *testing.T) {
+func TestDuplicateDirectoriesAreRejected(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
 		t.Skip("it takes 10 s to be sure that the other process runs")
 	}
 	nodes := startCluster(t, 3)
 	seeds := []string{nodes[0].gossip.Address(), nodes[1].gossip.Address()}
-	copied := configOf(t, 2, 3, seeds)
+	copied := testConfig(t, 2, 3, seeds)
 	if err := os.CopyFS(copied.Dir, os.DirFS(nodes[2].cfg.Dir)); err != nil {
 		t.Fatal(err)
 	}
-	if err := ending(t, copied); !errors.Is(err, recovery.ErrOtherProcess) || !strings.Contains(err.Error(), "is a copy") {
+	if err := startAndAwaitExit(t, copied); !errors.Is(err, recovery.ErrOtherProcess) || !strings.Contains(err.Error(), "is a copy") {
 		t.Errorf("a copied directory: %v", err)
 	}
 	if !nodes[2].TakesPart() || !nodes[0].gossip.Alive(nodes[2].ID()) {
 		t.Error("the node that runs did not stay")
 	}
 
-	former := configOf(t, 2, 3, seeds)
+	former := testConfig(t, 2, 3, seeds)
 	former.Dir = nodes[2].cfg.Dir
 	if err := nodes[2].Close(); err != nil {
 		t.Fatal(err)
 	}
-	later := configOf(t, 2, 3, seeds)
+	later := testConfig(t, 2, 3, seeds)
 	later.RejoinEmpty = true
-	n, failed := endOf(t, later)
+	n, failed := startWithTakenName(t, later)
 	if err := n.Rejoin(errors.Join(failed, &takeOverError{id: nodes[2].ID()})); err != nil {
 		t.Fatal(err)
 	}
@@ -171,7 +171,7 @@ func TestOneProcessIsTheNode(t *testing.T) {
 	if err := n.Close(); err != nil {
 		t.Fatal(err)
 	}
-	if err := ending(t, former); !errors.Is(err, recovery.ErrReplaced) || !strings.Contains(err.Error(), "--rejoin-empty") {
+	if err := startAndAwaitExit(t, former); !errors.Is(err, recovery.ErrReplaced) || !strings.Contains(err.Error(), "--rejoin-empty") {
 		t.Errorf("a directory that was replaced: %v", err)
 	}
 	waitReady(t, startNode(t, later))
@@ -198,9 +198,9 @@ func TestRejoinRefuses(t *testing.T) {
 	}
 }
 
-// lostCluster is a cluster of nodes n1 to n5, whose ids are 1 to 5. Nodes in lost do not
+// surveyWithLosses is a cluster of nodes n1 to n5, whose ids are 1 to 5. Nodes in lost do not
 // answer; new nodes of the names in heirs do, with ids from 11 on.
-func lostCluster(t *testing.T, members int, lost, heirs string) rebalance.Known {
+func surveyWithLosses(t *testing.T, members int, lost, replacements string) rebalance.Known {
 	t.Helper()
 	var k rebalance.Known
 	first := make([]ring.Member, 0, members)
@@ -213,7 +213,7 @@ func lostCluster(t *testing.T, members int, lost, heirs string) rebalance.Known 
 			n.Status = &rebalance.Status{}
 		}
 		k.All = append(k.All, n)
-		if strings.Contains(heirs, name) {
+		if strings.Contains(replacements, name) {
 			m.ID += 10
 			k.All = append(k.All, rebalance.Node{Member: m, Status: &rebalance.Status{Wants: true}})
 		}
@@ -229,25 +229,25 @@ func lostCluster(t *testing.T, members int, lost, heirs string) rebalance.Known 
 }
 
 // A new n3, whose id is 13, comes to the place of the lost n3.
-func TestSucceeds(t *testing.T) {
+func TestChooseReplaceMode(t *testing.T) {
 	for _, c := range []struct {
-		name        string
-		members     int
-		lost, heirs string
-		down        time.Duration
-		change      func(k *rebalance.Known)
-		want        succession
-		why         string
+		name               string
+		members            int
+		lost, replacements string
+		down               time.Duration
+		change             func(k *rebalance.Known)
+		want               replaceMode
+		why                string
 	}{
-		{name: "it alone is down", members: 3, lost: "n3", heirs: "n3", want: succeedAnew},
-		{name: "it is not down", members: 3, heirs: "n3", want: succeedLater},
-		{name: "another one is down, too", members: 5, lost: "n3 n4", heirs: "n3", want: succeedLater},
-		{name: "and stays down", members: 5, lost: "n3 n4", heirs: "n3", down: time.Minute, want: succeedAs, why: "n4 is down"},
-		{name: "another new node comes, too", members: 5, lost: "n3 n4", heirs: "n3 n4", want: succeedAnew},
-		{name: "another new node comes first", members: 5, lost: "n2 n3", heirs: "n2 n3", want: succeedLater},
-		{name: "half of them were lost", members: 4, lost: "n3 n4", heirs: "n3 n4", want: succeedAs, why: "2 of 4 members answer"},
+		{name: "it alone is down", members: 3, lost: "n3", replacements: "n3", want: replaceWithNewID},
+		{name: "it is not down", members: 3, replacements: "n3", want: replaceLater},
+		{name: "another one is down, too", members: 5, lost: "n3 n4", replacements: "n3", want: replaceLater},
+		{name: "and stays down", members: 5, lost: "n3 n4", replacements: "n3", down: time.Minute, want: takeOverID, why: "n4 is down"},
+		{name: "another new node comes, too", members: 5, lost: "n3 n4", replacements: "n3 n4", want: replaceWithNewID},
+		{name: "another new node comes first", members: 5, lost: "n2 n3", replacements: "n2 n3", want: replaceLater},
+		{name: "half of them were lost", members: 4, lost: "n3 n4", replacements: "n3 n4", want: takeOverID, why: "2 of 4 members answer"},
 		{
-			name: "during a change", members: 3, lost: "n3", heirs: "n3", want: succeedAs, why: "under way",
+			name: "during a change", members: 3, lost: "n3", replacements: "n3", want: takeOverID, why: "under way",
 			change: func(k *rebalance.Known) {
 				next, err := k.View.Succeed(k.View.Newest().Members()[:2])
 				if err != nil {
@@ -258,11 +258,11 @@ func TestSucceeds(t *testing.T) {
 		},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			k := lostCluster(t, c.members, c.lost, c.heirs)
+			k := surveyWithLosses(t, c.members, c.lost, c.replacements)
 			if c.change != nil {
 				c.change(&k)
 			}
-			got, why := succeeds(k, 13, k.View.Newest().Members()[2], c.down)
+			got, why := chooseReplaceMode(k, 13, k.View.Newest().Members()[2], c.down)
 			if got != c.want || !strings.Contains(why, c.why) || c.why == "" && why != "" {
 				t.Errorf("%d %q, want %d %q", got, why, c.want, c.why)
 			}
@@ -271,10 +271,10 @@ func TestSucceeds(t *testing.T) {
 }
 
 // A cluster of two cannot agree to replace one.
-func TestSucceedsInAClusterOfTwo(t *testing.T) {
+func TestChooseReplaceModeWithTwoMembers(t *testing.T) {
 	t.Parallel()
-	k := lostCluster(t, 2, "n2", "n2")
-	if got, why := succeeds(k, 12, k.View.Newest().Members()[1], 0); got != succeedAs || !strings.Contains(why, "1 of 2") {
+	k := surveyWithLosses(t, 2, "n2", "n2")
+	if got, why := chooseReplaceMode(k, 12, k.View.Newest().Members()[1], 0); got != takeOverID || !strings.Contains(why, "1 of 2") {
 		t.Errorf("%d %q", got, why)
 	}
 }

@@ -18,9 +18,9 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// repairAPI shows the repairs of a node and has them run on demand. It implements
+// repairService shows the repairs of a node and has them run on demand. It implements
 // [api.Repairs].
-type repairAPI struct {
+type repairService struct {
 	*Node
 
 	mu  sync.Mutex
@@ -28,7 +28,7 @@ type repairAPI struct {
 }
 
 // Repairs implements [api.Repairs].
-func (m *repairAPI) Repairs() schema.RepairState {
+func (m *repairService) Repairs() schema.RepairState {
 	st, repairs := m.Standing().Stats(), m.RepairStats()
 	ex := repairs.AntiEntropy
 	out := schema.RepairState{
@@ -37,9 +37,9 @@ func (m *repairAPI) Repairs() schema.RepairState {
 			Registered: m.Registered(), Partitions: st.Partitions, Fallen: st.Fallen, FallenIn: m.Standing().FallenIn(),
 			Doubted: st.Doubted, Pulled: ex.CatchUp.Records,
 		},
-		Hints: m.hints(), Found: ex.KeysDiffer, Healed: ex.KeysHealed, Reads: repairs.ReadRepair.Healed,
-		Quarantined: repairs.Quarantined, Reap: m.reaping(), Machine: m.machine(),
-		Homeless: m.cfg.Redis.Homeless(m.Buckets()), Copies: m.loss.report(),
+		Hints: m.hintStates(), Found: ex.KeysDiffer, Healed: ex.KeysHealed, Reads: repairs.ReadRepair.Healed,
+		Quarantined: repairs.Quarantined, Reap: m.reapState(), Machine: m.describeMachine(),
+		Homeless: m.cfg.Redis.Homeless(m.Buckets()), Copies: m.loss.reportCopies(),
 	}
 	var err error
 	if out.Backup, err = m.LastBackup(); err != nil {
@@ -62,10 +62,10 @@ func (m *repairAPI) Repairs() schema.RepairState {
 }
 
 // AcknowledgeLoss implements [api.Repairs].
-func (m *repairAPI) AcknowledgeLoss() error { return m.loss.acknowledge() }
+func (m *repairService) AcknowledgeLoss() error { return m.loss.acknowledgeLoss() }
 
 // ConfirmStart implements [api.Repairs].
-func (m *repairAPI) ConfirmStart() error {
+func (m *repairService) ConfirmStart() error {
 	if _, member := m.Views().Current().Member(m.ID()); !member {
 		return &kv.Error{Code: kv.CodeNotReady, Message: "this node is not a member, so it has no data to serve: see /readyz?verbose"}
 	}
@@ -74,21 +74,21 @@ func (m *repairAPI) ConfirmStart() error {
 }
 
 // Quarantine implements [api.Repairs].
-func (m *repairAPI) Quarantine(ctx context.Context, after kv.Slot, limit int) (page []quarantine.Entry, more bool, err error) {
+func (m *repairService) Quarantine(ctx context.Context, after kv.Slot, limit int) (page []quarantine.Entry, more bool, err error) {
 	return m.Core.Quarantine().List(ctx, after, limit)
 }
 
 // Restore implements [api.Repairs].
-func (m *repairAPI) Restore(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
+func (m *repairService) Restore(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
 	return m.Core.Quarantine().Restore(ctx, key, hash)
 }
 
 // Discard implements [api.Repairs].
-func (m *repairAPI) Discard(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
+func (m *repairService) Discard(ctx context.Context, key kv.Key, hash string) (quarantine.Outcome, error) {
 	return m.Core.Quarantine().Discard(ctx, key, hash)
 }
 
-func (m *repairAPI) hints() []schema.HintState {
+func (m *repairService) hintStates() []schema.HintState {
 	now := time.Now()
 	owed := m.RepairStats().Hints.Owed
 	out := make([]schema.HintState, 0, len(owed))
@@ -107,7 +107,7 @@ func (m *repairAPI) hints() []schema.HintState {
 	return out
 }
 
-func (m *repairAPI) reaping() schema.ReapState {
+func (m *repairService) reapState() schema.ReapState {
 	s := m.Reaping()
 	out := schema.ReapState{Reaped: s.Reaped}
 	if !s.Oldest.IsZero() {
@@ -121,8 +121,8 @@ func (m *repairAPI) reaping() schema.ReapState {
 }
 
 // Repair implements [api.Repairs]. One repair runs at a time.
-func (m *repairAPI) Repair(s admin.Selection) error {
-	sel, err := m.selection(s)
+func (m *repairService) Repair(s admin.Selection) error {
+	sel, err := m.resolveSelection(s)
 	if err != nil {
 		return err
 	}
@@ -132,11 +132,11 @@ func (m *repairAPI) Repair(s admin.Selection) error {
 		return &kv.Error{Code: kv.CodeOverloaded, Message: "a repair is under way: wait for its end", RetryAfter: time.Second}
 	}
 	m.run = &schema.RepairRun{Began: time.Now().UTC()}
-	m.serving.Go(func() { m.repair(m.running, sel) })
+	m.serving.Go(func() { m.runRepair(m.running, sel) })
 	return nil
 }
 
-func (m *repairAPI) selection(s admin.Selection) (antientropy.Selection, error) {
+func (m *repairService) resolveSelection(s admin.Selection) (antientropy.Selection, error) {
 	sel := antientropy.Selection{Bucket: s.Bucket}
 	if s.Partition != nil {
 		p := uint16(*s.Partition)
@@ -155,30 +155,30 @@ func (m *repairAPI) selection(s admin.Selection) (antientropy.Selection, error) 
 	return sel, &kv.Error{Code: kv.CodeBadRequest, Message: "no member has that name: see starling status"}
 }
 
-// repair runs one repair and notes how far it is.
-func (m *repairAPI) repair(ctx context.Context, sel antientropy.Selection) {
+// runRepair runs one repair and notes how far it is.
+func (m *repairService) runRepair(ctx context.Context, sel antientropy.Selection) {
 	before := m.RepairStats().AntiEntropy
 	err := m.Core.Repair(ctx, sel, func(p antientropy.Progress) {
-		m.note(func(r *schema.RepairRun) { r.Done, r.Total, r.Keys, r.Heal = p.Done, p.Total, p.Differ, p.Healed })
+		m.updateRun(func(r *schema.RepairRun) { r.Done, r.Total, r.Keys, r.Heal = p.Done, p.Total, p.Differ, p.Healed })
 	})
 	after := m.RepairStats().AntiEntropy
-	m.note(func(r *schema.RepairRun) {
+	m.updateRun(func(r *schema.RepairRun) {
 		r.Ended = true
 		r.Bytes = after.ComparedBytes - before.ComparedBytes + after.StreamedBytes - before.StreamedBytes
 		if err != nil && !errors.Is(err, antientropy.ErrNothingSelected) {
-			r.Error = m.explain(err)
+			r.Error = m.describeError(err)
 		}
 	})
 }
 
-func (m *repairAPI) note(change func(*schema.RepairRun)) {
+func (m *repairService) updateRun(change func(*schema.RepairRun)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	change(m.run)
 }
 
-// explain says in one line what a repair did not reach, by the names of members.
-func (m *repairAPI) explain(err error) string {
+// describeError says in one line what a repair did not reach, by the names of members.
+func (m *repairService) describeError(err error) string {
 	failed, ok := errors.AsType[*antientropy.RepairError](err)
 	if !ok {
 		return err.Error()

@@ -32,14 +32,14 @@ func TestQuarantineIsListed(t *testing.T) {
 	large := strings.Repeat("x", 2*kv.InlineLimit)
 	for i := range 3 {
 		target := fmt.Sprintf("%s/kv/b/k%d?n=1", n.ClientURL(), i)
-		if res := request(t, http.MethodPut, target, nil, strings.NewReader(large)); res.status != http.StatusNoContent {
+		if res := doRequest(t, http.MethodPut, target, nil, strings.NewReader(large)); res.status != http.StatusNoContent {
 			t.Fatalf("%d %s", res.status, res.body)
 		}
 	}
 	if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 3 {
 		t.Fatalf("%d put away, %v", moved, err)
 	}
-	scrape(t, n, "starling_quarantine_records 3\n")
+	scrapeUntil(t, n, "starling_quarantine_records 3\n")
 
 	type record struct {
 		Key       string `json:"key"`
@@ -55,7 +55,7 @@ func TestQuarantineIsListed(t *testing.T) {
 	found := make(map[string]record)
 	for next, pages := "?limit=2", 0; next != ""; pages++ {
 		page.Next, page.Records = "", nil
-		res := request(t, http.MethodGet, n.AdminURL()+"/quarantine"+next, nil, nil)
+		res := doRequest(t, http.MethodGet, n.AdminURL()+"/quarantine"+next, nil, nil)
 		if err := json.Unmarshal([]byte(res.body), &page); err != nil || page.Total != 3 || pages > 1 {
 			t.Fatalf("page %d: %v, %d %s", pages, err, res.status, res.body)
 		}
@@ -74,11 +74,11 @@ func TestQuarantineIsListed(t *testing.T) {
 	if err := n.Replica().Recover(t.Context(), p, n.Replica().Number(p)+1); err != nil {
 		t.Fatal(err)
 	}
-	res := request(t, http.MethodGet, n.AdminURL()+"/quarantine", nil, nil)
+	res := doRequest(t, http.MethodGet, n.AdminURL()+"/quarantine", nil, nil)
 	if !strings.Contains(res.body, "maybe_deleted") {
 		t.Errorf("after a round of reaping: %s", res.body)
 	}
-	res = request(t, http.MethodGet, n.AdminURL()+"/replica/b/k1?values=true", nil, nil)
+	res = doRequest(t, http.MethodGet, n.AdminURL()+"/replica/b/k1?values=true", nil, nil)
 	if !strings.Contains(res.body, `"record":null`) || !strings.Contains(res.body, `"quarantine":{`) || len(res.body) < len(large) {
 		t.Errorf("/replica shows %.500s", res.body)
 	}
@@ -91,7 +91,7 @@ func TestItemsComeOutOfQuarantine(t *testing.T) {
 	n := startCluster(t, 1)[0]
 	ask := func(method, url, body string) string {
 		t.Helper()
-		res := request(t, method, url, nil, strings.NewReader(body))
+		res := doRequest(t, method, url, nil, strings.NewReader(body))
 		if res.status >= http.StatusBadRequest {
 			t.Fatalf("%s %s: %d %s", method, url, res.status, res.body)
 		}
@@ -169,31 +169,31 @@ func TestItemsComeOutOfQuarantine(t *testing.T) {
 	}
 }
 
-// listed is a record as /quarantine shows it.
-type listed struct {
+// quarantineEntry is a record as /quarantine shows it.
+type quarantineEntry struct {
 	Key  string `json:"key"`
 	Why  string `json:"why"`
 	Hash string `json:"hash"`
 }
 
-func listOf(t *testing.T, n *Node) map[string]listed {
+func listQuarantine(t *testing.T, n *Node) map[string]quarantineEntry {
 	t.Helper()
 	var page struct {
-		Records []listed `json:"records"`
+		Records []quarantineEntry `json:"records"`
 	}
-	res := request(t, http.MethodGet, n.AdminURL()+"/quarantine", nil, nil)
+	res := doRequest(t, http.MethodGet, n.AdminURL()+"/quarantine", nil, nil)
 	if err := json.Unmarshal([]byte(res.body), &page); err != nil {
 		t.Fatalf("%v: %d %s", err, res.status, res.body)
 	}
-	out := make(map[string]listed)
+	out := make(map[string]quarantineEntry)
 	for _, r := range page.Records {
 		out[r.Key] = r
 	}
 	return out
 }
 
-// decide restores or discards a record, and returns what became of its siblings.
-func decide(t *testing.T, n *Node, what string, r listed) (became quarantine.Fate, removed bool) {
+// resolveQuarantined restores or discards a record, and returns what became of its siblings.
+func resolveQuarantined(t *testing.T, n *Node, what string, r quarantineEntry) (became quarantine.Fate, removed bool) {
 	t.Helper()
 	var out struct {
 		Removed  bool `json:"removed"`
@@ -201,7 +201,7 @@ func decide(t *testing.T, n *Node, what string, r listed) (became quarantine.Fat
 			Became string `json:"became"`
 		} `json:"siblings"`
 	}
-	res := request(t, http.MethodPost, n.AdminURL()+"/quarantine/"+what+"/b/"+r.Key+"?hash="+r.Hash, nil, nil)
+	res := doRequest(t, http.MethodPost, n.AdminURL()+"/quarantine/"+what+"/b/"+r.Key+"?hash="+r.Hash, nil, nil)
 	if err := json.Unmarshal([]byte(res.body), &out); err != nil || res.status != http.StatusOK {
 		t.Fatalf("%s %s: %v, %d %s", what, r.Key, err, res.status, res.body)
 	}
@@ -212,8 +212,8 @@ func decide(t *testing.T, n *Node, what string, r listed) (became quarantine.Fat
 	return quarantine.Fate(strings.Join(parts, " ")), out.Removed
 }
 
-// until waits for something that comes about by itself.
-func until(t *testing.T, what string, done func() bool) {
+// waitUntil waits for something that comes about by itself.
+func waitUntil(t *testing.T, what string, done func() bool) {
 	t.Helper()
 	poll := time.NewTicker(20 * time.Millisecond)
 	defer poll.Stop()
@@ -226,31 +226,31 @@ func until(t *testing.T, what string, done func() bool) {
 	}
 }
 
-// TestRestoreWhatADiskHeld sets the disk of a node back behind rounds of reaping.
+// TestRestoreFromQuarantine sets the disk of a node back behind rounds of reaping.
 // What it held then goes into quarantine, and comes back as its restore promises.
-func TestRestoreWhatADiskHeld(t *testing.T) {
+func TestRestoreFromQuarantine(t *testing.T) {
 	t.Parallel()
 	nodes, cfgs := startReaping(t, 3)
 	n1 := nodes[0]
-	const held, away = 1, 2 // the node whose disk is set back, and one that is down meanwhile
+	const held, stopped = 1, 2 // the node whose disk is set back, and one that is down meanwhile
 	url := func(key, query string) string { return n1.ClientURL() + "/kv/b/" + key + query }
 	put := func(key, query, value string, header map[string]string) {
 		t.Helper()
-		if res := request(t, http.MethodPut, url(key, query), header, strings.NewReader(value)); res.status != http.StatusNoContent {
+		if res := doRequest(t, http.MethodPut, url(key, query), header, strings.NewReader(value)); res.status != http.StatusNoContent {
 			t.Fatalf("put %s: %d %s", key, res.status, res.body)
 		}
 	}
 	remove := func(key, w string) {
 		t.Helper()
-		if res := request(t, http.MethodDelete, url(key, "?overwrite=true&w="+w), nil, nil); res.status != http.StatusNoContent {
+		if res := doRequest(t, http.MethodDelete, url(key, "?overwrite=true&w="+w), nil, nil); res.status != http.StatusNoContent {
 			t.Fatalf("delete %s: %d %s", key, res.status, res.body)
 		}
 	}
 	reaped := func(key string) {
 		t.Helper()
-		until(t, key+" is reaped", func() bool {
+		waitUntil(t, key+" is reaped", func() bool {
 			return !slices.ContainsFunc(nodes, func(n *Node) bool {
-				return !strings.Contains(request(t, http.MethodGet, n.AdminURL()+"/replica/b/"+key, nil, nil).body, `"record":null`)
+				return !strings.Contains(doRequest(t, http.MethodGet, n.AdminURL()+"/replica/b/"+key, nil, nil).body, `"record":null`)
 			})
 		})
 	}
@@ -263,18 +263,18 @@ func TestRestoreWhatADiskHeld(t *testing.T) {
 	}
 	put("tombstone", "?w=3", "old", nil)
 	put("replaced", "?w=3", "old", nil)
-	expires := request(t, http.MethodGet, url("only", ""), nil, nil).header.Get("X-Starling-Expires")
+	expires := doRequest(t, http.MethodGet, url("only", ""), nil, nil).header.Get("X-Starling-Expires")
 	// No tombstone is reaped while a member is down: the copy has this one.
-	if err := nodes[away].Close(); err != nil {
+	if err := nodes[stopped].Close(); err != nil {
 		t.Fatal(err)
 	}
 	remove("tombstone", "2")
-	backup := setAside(t, nodes[held])
-	for _, i := range []int{held, away} { // both before either waits: it asks the other about its disk
+	backup := copyDataDir(t, nodes[held])
+	for _, i := range []int{held, stopped} { // both before either waits: it asks the other about its disk
 		nodes[i] = startNode(t, cfgs[i])
 	}
 	waitReady(t, nodes[held])
-	waitReady(t, nodes[away])
+	waitReady(t, nodes[stopped])
 	for _, key := range []string{"only", "beside", "same", "unwanted"} {
 		remove(key, "3")
 		reaped(key)
@@ -284,20 +284,20 @@ func TestRestoreWhatADiskHeld(t *testing.T) {
 	put("beside", "?w=3", "new", nil)
 	put("same", "?w=3", "old", nil)
 
-	setBack(t, nodes[held], backup)
+	rollBackDataDir(t, nodes[held], backup)
 	nodes[held] = startNode(t, cfgs[held])
 	waitReady(t, nodes[held])
 	n2 := nodes[held]
-	until(t, "four records stay in quarantine, and no delete of what is gone", func() bool {
-		all := slices.Collect(maps.Values(listOf(t, n2)))
-		return len(all) == 4 && !slices.ContainsFunc(all, func(r listed) bool { return r.Why != string(quarantine.MaybeDeleted) })
+	waitUntil(t, "four records stay in quarantine, and no delete of what is gone", func() bool {
+		all := slices.Collect(maps.Values(listQuarantine(t, n2)))
+		return len(all) == 4 && !slices.ContainsFunc(all, func(r quarantineEntry) bool { return r.Why != string(quarantine.MaybeDeleted) })
 	})
-	all := listOf(t, n2)
+	all := listQuarantine(t, n2)
 
-	if became, removed := decide(t, n2, "restore", all["only"]); became != quarantine.Restored || !removed {
+	if became, removed := resolveQuarantined(t, n2, "restore", all["only"]); became != quarantine.Restored || !removed {
 		t.Errorf("what nobody else has: %s, removed=%v", became, removed)
 	}
-	got := request(t, http.MethodGet, url("only", "?r=3"), nil, nil)
+	got := doRequest(t, http.MethodGet, url("only", "?r=3"), nil, nil)
 	if got.body != large || got.header.Get("Content-Type") != "image/x-cat" || got.header.Get("X-Starling-Meta-Name") != "Tom" {
 		t.Errorf("restored: %d, %d bytes, %v", got.status, len(got.body), got.header)
 	}
@@ -307,29 +307,29 @@ func TestRestoreWhatADiskHeld(t *testing.T) {
 		t.Errorf("it expired at %s, and restored at %s", expires, got.header.Get("X-Starling-Expires"))
 	}
 
-	if became, removed := decide(t, n2, "restore", all["beside"]); became != quarantine.Restored || !removed {
+	if became, removed := resolveQuarantined(t, n2, "restore", all["beside"]); became != quarantine.Restored || !removed {
 		t.Errorf("beside another value: %s, removed=%v", became, removed)
 	}
-	two := request(t, http.MethodGet, url("beside", "?r=3"), nil, nil)
+	two := doRequest(t, http.MethodGet, url("beside", "?r=3"), nil, nil)
 	if two.status != http.StatusMultipleChoices || !strings.Contains(two.body, "old") || !strings.Contains(two.body, "new") {
 		t.Errorf("beside another value: %d %s", two.status, two.body)
 	}
-	if became, removed := decide(t, n2, "restore", all["same"]); became != quarantine.There || !removed {
+	if became, removed := resolveQuarantined(t, n2, "restore", all["same"]); became != quarantine.There || !removed {
 		t.Errorf("beside an equal value: %s, removed=%v", became, removed)
 	}
 	for key, want := range map[string]string{"same": "old", "replaced": "new"} {
-		if one := request(t, http.MethodGet, url(key, "?r=3"), nil, nil); one.status != http.StatusOK || one.body != want {
+		if one := doRequest(t, http.MethodGet, url(key, "?r=3"), nil, nil); one.status != http.StatusOK || one.body != want {
 			t.Errorf("%s: %d %q", key, one.status, one.body)
 		}
 	}
-	if became, removed := decide(t, n2, "discard", all["unwanted"]); became != quarantine.Discarded || !removed {
+	if became, removed := resolveQuarantined(t, n2, "discard", all["unwanted"]); became != quarantine.Discarded || !removed {
 		t.Errorf("what nobody wants: %s, removed=%v", became, removed)
 	}
-	if rest := listOf(t, n2); len(rest) > 0 {
+	if rest := listQuarantine(t, n2); len(rest) > 0 {
 		t.Errorf("left in quarantine: %v", rest)
 	}
-	scrape(t, n2, "starling_quarantine_records 0\n")
-	until(t, "the partition is forgotten", func() bool {
+	scrapeUntil(t, n2, "starling_quarantine_records 0\n")
+	waitUntil(t, "the partition is forgotten", func() bool {
 		note, err := n2.Store().GetMeta("standing/quarantine/0000")
 		return err == nil && note == nil
 	})
@@ -341,14 +341,14 @@ func startReaping(t *testing.T, k int) (nodes []*Node, cfgs []Config) {
 	t.Helper()
 	// A delete that another node was asked to make has a write id, and stays as long as
 	// attempts are taken.
-	return startReapingBy(t, k, reap.Rules{After: time.Second, IDMemory: time.Second})
+	return startReapingWith(t, k, reap.Rules{After: time.Second, IDMemory: time.Second})
 }
 
-func startReapingBy(t *testing.T, k int, rules reap.Rules) (nodes []*Node, cfgs []Config) {
+func startReapingWith(t *testing.T, k int, rules reap.Rules) (nodes []*Node, cfgs []Config) {
 	t.Helper()
 	seeds := make([]string, 0, k)
 	for i := range k {
-		cfg := configOf(t, i, k, seeds)
+		cfg := testConfig(t, i, k, seeds)
 		cfg.Partitions = 1
 		cfg.Repairs = RepairOptions{ReapEvery: 200 * time.Millisecond, Reap: rules}
 		n := startNode(t, cfg)
@@ -363,8 +363,8 @@ func startReapingBy(t *testing.T, k int, rules reap.Rules) (nodes []*Node, cfgs 
 	return nodes, cfgs
 }
 
-// setAside closes a node and returns a copy of its directory.
-func setAside(t *testing.T, n *Node) (backup string) {
+// copyDataDir closes a node and returns a copy of its directory.
+func copyDataDir(t *testing.T, n *Node) (backup string) {
 	t.Helper()
 	if err := n.Close(); err != nil {
 		t.Fatal(err)
@@ -376,9 +376,9 @@ func setAside(t *testing.T, n *Node) (backup string) {
 	return backup
 }
 
-// setBack closes a node and puts a copy of an earlier state in place of its
+// rollBackDataDir closes a node and puts a copy of an earlier state in place of its
 // directory.
-func setBack(t *testing.T, n *Node, backup string) {
+func rollBackDataDir(t *testing.T, n *Node, backup string) {
 	t.Helper()
 	if err := n.Close(); err != nil {
 		t.Fatal(err)
@@ -391,13 +391,13 @@ func setBack(t *testing.T, n *Node, backup string) {
 	}
 }
 
-// TestDecisionsRefused: nothing is restored or discarded that was not shown, or
+// TestQuarantineRequestsRefused: nothing is restored or discarded that was not shown, or
 // that the node will judge by itself.
-func TestDecisionsRefused(t *testing.T) {
+func TestQuarantineRequestsRefused(t *testing.T) {
 	t.Parallel()
 	nodes := startCluster(t, 2)
 	n := nodes[0]
-	if res := request(t, http.MethodPut, n.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
+	if res := doRequest(t, http.MethodPut, n.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
 		t.Fatalf("%d %s", res.status, res.body)
 	}
 	if err := nodes[1].Close(); err != nil {
@@ -406,16 +406,16 @@ func TestDecisionsRefused(t *testing.T) {
 	if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 1 {
 		t.Fatalf("%d put away, %v", moved, err)
 	}
-	k := listOf(t, n)["k"]
+	k := listQuarantine(t, n)["k"]
 	refused := func(why, key, hash string, status int, want string) {
 		t.Helper()
 		for _, what := range []string{"restore", "discard"} {
 			target := fmt.Sprintf("%s/quarantine/%s/b/%s?hash=%s", n.AdminURL(), what, key, hash)
-			if res := request(t, http.MethodPost, target, nil, nil); res.status != status || !strings.Contains(res.body, want) {
+			if res := doRequest(t, http.MethodPost, target, nil, nil); res.status != status || !strings.Contains(res.body, want) {
 				t.Errorf("%s %s: %d %s", what, why, res.status, res.body)
 			}
 		}
-		if again := listOf(t, n)["k"]; again.Hash != k.Hash {
+		if again := listQuarantine(t, n)["k"]; again.Hash != k.Hash {
 			t.Fatalf("%s: it changed", why)
 		}
 	}
@@ -423,8 +423,8 @@ func TestDecisionsRefused(t *testing.T) {
 	refused("another record", "k", "0123456789abcdef", http.StatusPreconditionFailed, "list it again")
 
 	target := n.AdminURL() + "/quarantine/restore/b/k?hash=" + k.Hash
-	res := request(t, http.MethodPost, target, nil, nil)
-	if res.status == http.StatusOK || !strings.Contains(res.body, "n2") || listOf(t, n)["k"] != k {
+	res := doRequest(t, http.MethodPost, target, nil, nil)
+	if res.status == http.StatusOK || !strings.Contains(res.body, "n2") || listQuarantine(t, n)["k"] != k {
 		t.Errorf("without a quorum: %d %s", res.status, res.body)
 	}
 	if err := n.Standing().Fall(recovery.CauseSetBack); err != nil {
@@ -433,46 +433,46 @@ func TestDecisionsRefused(t *testing.T) {
 	refused("what is judged later", "k", k.Hash, http.StatusServiceUnavailable, "n2 must be up")
 }
 
-// deafRequests get no answer while deaf is set.
-type deafRequests struct {
+// failingRequests get no answer while deaf is set.
+type failingRequests struct {
 	quarantine.Requests
 
-	deaf *atomic.Bool
+	failing *atomic.Bool
 }
 
-func (d deafRequests) Get(ctx context.Context, req coordinator.Get) (coordinator.Got, error) {
-	if d.deaf.Load() {
+func (d failingRequests) Get(ctx context.Context, req coordinator.Get) (coordinator.Got, error) {
+	if d.failing.Load() {
 		return coordinator.Got{}, errors.New("nobody answers")
 	}
 	return d.Requests.Get(ctx, req)
 }
 
-// TestRestoreIsRepeated: a restore of which it is not known whether it wrote can
+// TestQuarantineRestoreIsIdempotent: a restore of which it is not known whether it wrote can
 // be tried again, and what two nodes have in quarantine is restored once.
-func TestRestoreIsRepeated(t *testing.T) {
+func TestQuarantineRestoreIsIdempotent(t *testing.T) {
 	t.Parallel()
-	first := configOf(t, 0, 2, nil)
+	first := testConfig(t, 0, 2, nil)
 	first.Defaults = coordinator.Defaults{Timeout: time.Second}
 	n1 := startNode(t, first)
-	n2 := startNode(t, configOf(t, 1, 2, []string{n1.gossip.Address()}))
+	n2 := startNode(t, testConfig(t, 1, 2, []string{n1.gossip.Address()}))
 	waitReady(t, n1)
 	waitReady(t, n2)
-	res := request(t, http.MethodPut, n1.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("milk"))
+	res := doRequest(t, http.MethodPut, n1.ClientURL()+"/kv/b/k?n=2&w=2", nil, strings.NewReader("milk"))
 	if res.status != http.StatusNoContent {
 		t.Fatalf("%d %s", res.status, res.body)
 	}
-	var deaf atomic.Bool // what one node puts away is known to the other, until that has done so too
-	deaf.Store(true)
+	var failing atomic.Bool // what one node puts away is known to the other, until that has done so too
+	failing.Store(true)
 	for _, n := range []*Node{n1, n2} {
-		n.Quarantine().Requests = deafRequests{n.Quarantine().Requests, &deaf}
+		n.Quarantine().Requests = failingRequests{n.Quarantine().Requests, &failing}
 	}
 	for _, n := range []*Node{n1, n2} {
 		if moved, err := n.Quarantine().PutAway(t.Context()); err != nil || moved != 1 {
 			t.Fatalf("%d put away, %v", moved, err)
 		}
 	}
-	deaf.Store(false)
-	k := listOf(t, n1)["k"]
+	failing.Store(false)
+	k := listQuarantine(t, n1)["k"]
 	release := make(chan struct{})
 	var once sync.Once
 	free := func() { once.Do(func() { close(release) }) }
@@ -482,33 +482,33 @@ func TestRestoreIsRepeated(t *testing.T) {
 		t.Fatal(err)
 	}
 	target := n1.AdminURL() + "/quarantine/restore/b/k?hash=" + k.Hash
-	if res = request(t, http.MethodPost, target, nil, nil); res.status == http.StatusOK || !strings.Contains(res.body, `"outcome":"unknown"`) {
+	if res = doRequest(t, http.MethodPost, target, nil, nil); res.status == http.StatusOK || !strings.Contains(res.body, `"outcome":"unknown"`) {
 		t.Fatalf("while an owner stores nothing: %d %s", res.status, res.body)
 	}
-	if listOf(t, n1)["k"] != k {
+	if listQuarantine(t, n1)["k"] != k {
 		t.Error("it was removed without a quorum")
 	}
 	free()
 	for _, n := range []*Node{n1, n2} {
-		if became, removed := decide(t, n, "restore", k); became != quarantine.There || !removed {
+		if became, removed := resolveQuarantined(t, n, "restore", k); became != quarantine.There || !removed {
 			t.Errorf("%s: %s, removed=%v", n.cfg.Name, became, removed)
 		}
 	}
-	if got := request(t, http.MethodGet, n2.ClientURL()+"/kv/b/k?n=2&r=2", nil, nil); got.status != http.StatusOK || got.body != "milk" {
+	if got := doRequest(t, http.MethodGet, n2.ClientURL()+"/kv/b/k?n=2&r=2", nil, nil); got.status != http.StatusOK || got.body != "milk" {
 		t.Errorf("%d %s", got.status, got.body)
 	}
 }
 
 // A key that has ended leaves nothing on any disk, whatever stood under it, and so does
 // one that was cleared.
-func TestEndedKeysLeaveNothing(t *testing.T) {
+func TestExpiredKeysAreReaped(t *testing.T) {
 	t.Parallel()
 	const moment = 200 * time.Millisecond
-	nodes, _ := startReapingBy(t, 3, reap.Rules{After: moment, Skew: moment, IDMemory: 5 * moment, FoldQuiet: moment})
+	nodes, _ := startReapingWith(t, 3, reap.Rules{After: moment, Skew: moment, IDMemory: 5 * moment, FoldQuiet: moment})
 	under := func(name string) coordinator.Edit { return coordinator.Edit{Key: kv.Key{Bucket: "b", Name: name}} }
 	edit := func(name string, ops ...coordinator.Op) {
 		e := under(name)
-		e.Ops, e.WriteID = ops, kv.NewWriteID(time.Now(), random)
+		e.Ops, e.WriteID = ops, kv.NewWriteID(time.Now(), randomUint64)
 		if _, err := nodes[0].Coordinator().Edit(t.Context(), e); err != nil {
 			t.Fatal(err)
 		}
@@ -527,7 +527,7 @@ func TestEndedKeysLeaveNothing(t *testing.T) {
 		t.Fatalf("cleared %d, %v", n, err)
 	}
 	for _, n := range nodes {
-		until(t, "nothing is left", func() bool {
+		waitUntil(t, "nothing is left", func() bool {
 			left := 0
 			err := n.Store().ScanPartition(0, func(kv.Key, kv.Record) error { left++; return nil })
 			return err == nil && left == 0

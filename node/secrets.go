@@ -23,18 +23,18 @@ import (
 )
 
 const (
-	// secretsPoll is how often the file is read, and others are asked what they know.
-	secretsPoll = time.Second
-	// fileSilence is when operators are told that the file does not answer.
-	fileSilence = 10 * time.Second
-	// askTime bounds one such question.
-	askTime = 2 * time.Second
-	// aloneTime is how long a node that reaches nobody speaks to others by one secret.
-	aloneTime = 10 * time.Second
+	// secretsPollInterval is how often the file is read, and others are asked what they know.
+	secretsPollInterval = time.Second
+	// fileReadTimeout is when operators are told that the file does not answer.
+	fileReadTimeout = 10 * time.Second
+	// secretsQueryTimeout bounds one such question.
+	secretsQueryTimeout = 2 * time.Second
+	// secretTryInterval is how long a node that reaches nobody speaks to others by one secret.
+	secretTryInterval = 10 * time.Second
 )
 
-// secrets are those that a node knows while it runs.
-type secrets struct {
+// secretState are those that a node knows while it runs.
+type secretState struct {
 	ordered atomic.Pointer[secret.Set] // as they are used: see [secret.Use.Order]
 
 	mu      sync.Mutex // guards what follows; it is held for moments
@@ -43,40 +43,40 @@ type secrets struct {
 	problem string // why the file is not gone by; empty: it is
 }
 
-// secrets are those of the cluster: the first is used, and all are accepted.
-func (n *Node) secrets() secret.Set { return *n.known.ordered.Load() }
+// currentSecrets are those of the cluster: the first is used, and all are accepted.
+func (n *Node) currentSecrets() secret.Set { return *n.secrets.ordered.Load() }
 
-// recallSecrets finds out which secret the node used before.
-func (n *Node) recallSecrets() error {
+// loadSecretUse finds out which secret the node used before.
+func (n *Node) loadSecretUse() error {
 	stored, err := n.Store().GetMeta(core.MetadataSecrets)
 	if err != nil {
 		return err
 	}
-	n.known.mu.Lock()
-	defer n.known.mu.Unlock()
+	n.secrets.mu.Lock()
+	defer n.secrets.mu.Unlock()
 	if len(stored) > 0 {
-		if err := json.Unmarshal(stored, &n.known.use); err != nil {
+		if err := json.Unmarshal(stored, &n.secrets.use); err != nil {
 			return fmt.Errorf("what is stored of the secrets in use: %w", err)
 		}
 	}
-	ordered := n.known.use.Order(n.known.listed)
-	n.known.ordered.Store(&ordered)
+	ordered := n.secrets.use.Order(n.secrets.listed)
+	n.secrets.ordered.Store(&ordered)
 	return nil
 }
 
 // watchSecrets goes by what the file says, until the node closes.
 func (n *Node) watchSecrets() {
-	file := filewatch.New(secretFile{listed: n.known.file()}, func(last secretFile) secretFile { return last.read(n.cfg.SecretFile) })
-	n.serving.Go(func() { file.Run(n.running, secretsPoll) })
-	for reached := time.Now(); n.running.Err() == nil; _ = deadline.Sleep(n.running, secretsPoll) {
+	file := filewatch.New(secretFile{listed: n.secrets.inFileOrder()}, func(last secretFile) secretFile { return last.reload(n.cfg.SecretFile) })
+	n.serving.Go(func() { file.Run(n.running, secretsPollInterval) })
+	for reached := time.Now(); n.running.Err() == nil; _ = deadline.Sleep(n.running, secretsPollInterval) {
 		read := file.Last()
-		if waited := file.Silent(); waited > fileSilence {
+		if waited := file.Silent(); waited > fileReadTimeout {
 			read.problem = fmt.Sprintf("%s has not been read for %v: %s", n.cfg.SecretFile, waited.Truncate(time.Second), staysInUse)
 		}
-		if n.known.note(read.problem) {
+		if n.secrets.setProblem(read.problem) {
 			n.log.Warn("the file with the secret needs care", zap.String("problem", read.problem))
 		}
-		if err := n.settleSecrets(read.listed); err != nil {
+		if err := n.rotateSecrets(read.listed); err != nil {
 			n.log.Error("the secrets in use are not those of the file", zap.Error(err))
 		}
 		if !n.gossip.Alone() {
@@ -94,8 +94,8 @@ type secretFile struct {
 
 const staysInUse = "the secrets that it listed before stay in use"
 
-// read returns what the file says now. A pipe was read to its end when the node started.
-func (f secretFile) read(path string) secretFile {
+// reload returns what the file says now. A pipe was read to its end when the node started.
+func (f secretFile) reload(path string) secretFile {
 	if info, err := os.Stat(path); path == "" || err == nil && !info.Mode().IsRegular() {
 		return f
 	}
@@ -110,15 +110,15 @@ func (f secretFile) read(path string) secretFile {
 	return secretFile{listed: listed}
 }
 
-// file returns the secrets in the order of the file.
-func (s *secrets) file() secret.Set {
+// inFileOrder returns the secrets in the order of the file.
+func (s *secretState) inFileOrder() secret.Set {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.listed
 }
 
-// note keeps a problem of the file, and reports whether there was none before.
-func (s *secrets) note(problem string) (first bool) {
+// setProblem keeps a problem of the file, and reports whether there was none before.
+func (s *secretState) setProblem(problem string) (first bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	first = s.problem == "" && problem != ""
@@ -126,28 +126,28 @@ func (s *secrets) note(problem string) (first bool) {
 	return first
 }
 
-// settleSecrets has the node accept what is listed, and then use the first of them if all
+// rotateSecrets has the node accept what is listed, and then use the first of them if all
 // others accept that.
-func (n *Node) settleSecrets(listed secret.Set) error {
-	err := n.goBy(listed, false)
-	if err != nil || secret.Fingerprint(listed[0]) == n.known.used() || n.lacks(listed[0]) {
+func (n *Node) rotateSecrets(listed secret.Set) error {
+	err := n.applySecrets(listed, false)
+	if err != nil || secret.Fingerprint(listed[0]) == n.secrets.activeFingerprint() || n.anyNodeLacks(listed[0]) {
 		return err
 	}
-	return n.goBy(listed, true)
+	return n.applySecrets(listed, true)
 }
 
-// goBy has everything go by secrets, of which all nodes know the first or do not. The others
+// applySecrets has everything go by secrets, of which all nodes know the first or do not. The others
 // are told that this node knows one once it accepts whatever is made with it.
-func (n *Node) goBy(listed secret.Set, known bool) error {
-	n.known.mu.Lock()
-	use := n.known.use
-	next := use.Next(listed, known, time.Now())
+func (n *Node) applySecrets(listed secret.Set, allKnowFirst bool) error {
+	n.secrets.mu.Lock()
+	use := n.secrets.use
+	next := use.Next(listed, allKnowFirst, time.Now())
 	ordered := next.Order(listed)
-	same := next.Now == use.Now && ordered.Equal(n.secrets())
+	same := next.Now == use.Now && ordered.Equal(n.currentSecrets())
 	if same {
-		n.known.listed = listed // perhaps in another order
+		n.secrets.listed = listed // perhaps in another order
 	}
-	n.known.mu.Unlock()
+	n.secrets.mu.Unlock()
 	if same {
 		return nil
 	}
@@ -164,15 +164,15 @@ func (n *Node) goBy(listed secret.Set, known bool) error {
 		return err
 	}
 	n.log.Info("secrets of the cluster", zap.String("used", next.Now), zap.Int("known", len(ordered)))
-	n.known.mu.Lock()
-	defer n.known.mu.Unlock()
-	n.known.listed, n.known.use = listed, next
-	n.known.ordered.Store(&ordered)
+	n.secrets.mu.Lock()
+	defer n.secrets.mu.Unlock()
+	n.secrets.listed, n.secrets.use = listed, next
+	n.secrets.ordered.Store(&ordered)
 	return nil
 }
 
-// used returns the fingerprint of the secret in use.
-func (s *secrets) used() string {
+// activeFingerprint returns the fingerprint of the secret in use.
+func (s *secretState) activeFingerprint() string {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.use.Now
@@ -181,46 +181,46 @@ func (s *secrets) used() string {
 // tryOtherSecrets has a node that reaches nobody speak by one secret after the other: those
 // that it looks for may have changed theirs while it was away.
 func (n *Node) tryOtherSecrets(alone time.Duration) {
-	known := n.secrets()
-	if turn := int(alone/aloneTime) % len(known); len(known) > 1 && alone >= aloneTime {
-		if err := n.gossip.Use(slices.Concat(known[turn:], known[:turn])); err != nil {
+	known := n.currentSecrets()
+	if offset := int(alone/secretTryInterval) % len(known); len(known) > 1 && alone >= secretTryInterval {
+		if err := n.gossip.Use(slices.Concat(known[offset:], known[:offset])); err != nil {
 			n.log.Error("cannot try another secret", zap.Error(err))
 		}
 	}
 }
 
-// lacks reports whether another node does not say that it knows a secret.
-func (n *Node) lacks(one []byte) bool {
-	answers := core.CallOthers(n.running, n.Core, askTime, func(ctx context.Context, id kv.NodeID) (told schema.Secrets, err error) {
-		err = n.askOperators(ctx, id, http.MethodGet, "/secrets", &told)
-		return told, err
+// anyNodeLacks reports whether another node does not say that it knows a secret.
+func (n *Node) anyNodeLacks(key []byte) bool {
+	replies := core.CallOthers(n.running, n.Core, secretsQueryTimeout, func(ctx context.Context, id kv.NodeID) (reply schema.Secrets, err error) {
+		err = n.callAdminAPI(ctx, id, http.MethodGet, "/secrets", &reply)
+		return reply, err
 	})
-	return slices.ContainsFunc(answers, func(a core.Reply[schema.Secrets]) bool {
-		return a.Err != nil || !a.Value.Knows(secret.Fingerprint(one))
+	return slices.ContainsFunc(replies, func(a core.Reply[schema.Secrets]) bool {
+		return a.Err != nil || !a.Value.Knows(secret.Fingerprint(key))
 	})
 }
 
 // Secrets implements [api.Inspector].
 func (i inspector) Secrets() schema.Secrets {
-	i.known.mu.Lock()
-	defer i.known.mu.Unlock()
-	told := schema.Secrets{Node: i.cfg.Name, Problem: i.known.problem}
-	for _, one := range i.known.listed {
+	i.secrets.mu.Lock()
+	defer i.secrets.mu.Unlock()
+	out := schema.Secrets{Node: i.cfg.Name, Problem: i.secrets.problem}
+	for _, one := range i.secrets.listed {
 		s := schema.Secret{ID: secret.Fingerprint(one)}
-		s.Used = s.ID == i.known.use.Now
-		if at, ended := i.known.use.Ended[s.ID]; ended {
+		s.Used = s.ID == i.secrets.use.Now
+		if at, ended := i.secrets.use.Ended[s.ID]; ended {
 			until := vclock.TokenExpiry(at)
 			s.Until = &until
 		}
-		told.Secrets = append(told.Secrets, s)
+		out.Secrets = append(out.Secrets, s)
 	}
-	return told
+	return out
 }
 
-// tokens returns the keyring of the cluster, nil before the node is in one.
-func (n *Node) tokens() *vclock.Keyring {
-	known := n.known.ordered.Load()
-	if k := n.keyring.Load(); k != nil && k.of == known {
+// tokenKeyring returns the keyring of the cluster, nil before the node is in one.
+func (n *Node) tokenKeyring() *vclock.Keyring {
+	known := n.secrets.ordered.Load()
+	if k := n.keyring.Load(); k != nil && k.secrets == known {
 		return k.Keyring
 	}
 	id, ok := n.Views().Cluster()
@@ -236,5 +236,5 @@ func (n *Node) tokens() *vclock.Keyring {
 type keyring struct {
 	*vclock.Keyring
 
-	of *secret.Set
+	secrets *secret.Set
 }

@@ -14,7 +14,7 @@ import (
 func TestSecretsFollowTheFile(t *testing.T) {
 	t.Parallel()
 	old, next := strings.Repeat("07", 32), strings.Repeat("c3", 32)
-	cfg := configOf(t, 0, 1, nil)
+	cfg := testConfig(t, 0, 1, nil)
 	cfg.SecretFile = filepath.Join(t.TempDir(), "secret")
 	write := func(lines ...string) secret.Set {
 		t.Helper()
@@ -28,22 +28,22 @@ func TestSecretsFollowTheFile(t *testing.T) {
 	write(old)
 	n := startNode(t, cfg)
 	waitReady(t, n)
-	sealed := n.tokens().Seal(vclock.Token{Reap: 1}, "b", "k")
-	told := func() string { return (inspector{n}).Secrets().Problem }
+	sealed := n.tokenKeyring().Seal(vclock.Token{Reap: 1}, "b", "k")
+	result := func() string { return (inspector{n}).Secrets().Problem }
 
 	write("no secret")
-	until(t, "a file without a secret is told of", func() bool { return strings.Contains(told(), "stay in use") })
+	waitUntil(t, "a file without a secret is told of", func() bool { return strings.Contains(result(), "stay in use") })
 	both := write(next, old)
-	until(t, "the next secret is used", func() bool { return n.secrets().Equal(both) && told() == "" })
-	if _, err := n.tokens().Open(sealed, "b", "k"); err != nil {
+	waitUntil(t, "the next secret is used", func() bool { return n.currentSecrets().Equal(both) && result() == "" })
+	if _, err := n.tokenKeyring().Open(sealed, "b", "k"); err != nil {
 		t.Errorf("what the old secret signed: %v", err)
 	}
 	if s := (inspector{n}).Secrets().Secrets; len(s) != 2 || !s[0].Used || s[1].Until == nil {
 		t.Errorf("told: %+v", s)
 	}
 	last := write(next)
-	until(t, "the old one is gone", func() bool { return n.secrets().Equal(last) })
-	if _, err := n.tokens().Open(sealed, "b", "k"); err == nil {
+	waitUntil(t, "the old one is gone", func() bool { return n.currentSecrets().Equal(last) })
+	if _, err := n.tokenKeyring().Open(sealed, "b", "k"); err == nil {
 		t.Error("what the old secret signed is good after it")
 	}
 }

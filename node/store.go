@@ -25,30 +25,30 @@ import (
 
 // openStore opens the data directory and the records in it.
 func (n *Node) openStore() (err error) {
-	if n.dir, err = datadir.OpenDir(n.cfg.Dir, n.cfg.Name, random); err != nil {
+	if n.dir, err = datadir.OpenDir(n.cfg.Dir, n.cfg.Name, randomUint64); err != nil {
 		return err
 	}
-	n.ending(n.dir.Close)
+	n.onClose(n.dir.Close)
 	if n.dir.New() {
 		n.log.Info("the data directory is new: if this node has run before, stop it and mount its disk", zap.String("dir", n.cfg.Dir))
 	}
-	options := badgerengine.Options{MemTableSize: memTableOf(n.dir.Identity().Node), Logger: n.log.Named("badger")}
+	options := badgerengine.Options{MemTableSize: memTableSize(n.dir.Identity().Node), Logger: n.log.Named("badger")}
 	options.Compacting = n.cfg.Compacting
-	store := storage.Options{Free: n.dir.Free, Warm: n.cfg.RecordCache, Strained: n.strain.high}
+	store := storage.Options{Free: n.dir.Free, Warm: n.cfg.RecordCache, Strained: n.lag.isHigh}
 	_, disk, err := n.dir.Space()
 	if err != nil {
 		return err
 	}
-	n.watermarks(disk, options.Reserve(disk), &store)
-	n.serving.Go(func() { n.strain.run(n.running) })
+	n.setWatermarks(disk, options.Reserve(disk), &store)
+	n.serving.Go(func() { n.lag.run(n.running) })
 	err = n.openCore(options, store)
 	if errors.Is(err, transport.ErrGone) {
-		err = n.renew(options, store)
+		err = n.reopenAsNewNode(options, store)
 	}
 	if err != nil {
 		return err
 	}
-	n.ending(n.Core.Close)
+	n.onClose(n.Core.Close)
 	return n.dir.Recorded()
 }
 
@@ -62,22 +62,22 @@ func (n *Node) openCore(options badgerengine.Options, store storage.Options) err
 		return errors.Join(err, engine.Close())
 	}
 	world := core.World{
-		Engine: engine, Binder: binder{n.dir}, Now: time.Now, Clock: core.NewClock(time.Now), Random: random, OSBoot: osBoot(), Log: n.log,
+		Engine: engine, Binder: dirBinder{n.dir}, Now: time.Now, Clock: core.NewClock(time.Now), Random: randomUint64, OSBoot: readBootID(), Log: n.log,
 	}
-	world.Strained, world.Late = n.strain.high, n.strain.average
-	world.Quit = n.yield
+	world.Overloaded, world.SchedulerLag = n.lag.isHigh, n.lag.averageLag
+	world.Quit = n.quitWithRemedy
 	identity := n.dir.Identity()
-	var renewed kv.NodeID
+	var formerID kv.NodeID
 	if identity.Renewed {
-		renewed = identity.Former
+		formerID = identity.Former
 	}
-	known := lua.NewCache()
+	scripts := lua.NewCache()
 	n.hub, n.waits = resp.NewHub(), resp.NewWaits(identity.Node, world.Clock)
-	n.runner = resp.NewRunner(known, &n.waits.Lines, world.Clock, n.log.Named("redis"))
+	n.runner = resp.NewRunner(scripts, &n.waits.Lines, world.Clock, n.log.Named("redis"))
 	n.Core, err = core.Open(identity.Node, world, core.Options{
 		Storage: store, Defaults: n.cfg.Defaults, Sync: !n.cfg.Async, Repairs: n.cfg.Repairs,
-		Emptied: identity.Emptied, Renewed: renewed, Closed: n.cfg.Closed, JoinManual: n.cfg.JoinManual || identity.Former != 0,
-		Runner: n.runner, Scripts: known, Hub: n.hub, Waits: n.waits,
+		Emptied: identity.Emptied, FormerID: formerID, RequireAuth: n.cfg.Closed, JoinManual: n.cfg.JoinManual || identity.Former != 0,
+		Runner: n.runner, Scripts: scripts, Hub: n.hub, Waits: n.waits,
 	})
 	return datadir.Advise(n.cfg.Dir, err)
 }
@@ -94,8 +94,8 @@ func newCache(size int) (engine.Cache, error) {
 	return c, nil
 }
 
-// osBoot names this boot of the operating system, where it tells.
-func osBoot() string {
+// readBootID names this boot of the operating system, where it tells.
+func readBootID() string {
 	id, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
 	if err != nil {
 		return ""
@@ -103,28 +103,28 @@ func osBoot() string {
 	return strings.TrimSpace(string(id))
 }
 
-// watermarks enters what must stay free on a disk. With less than the reserve, which the engine may
+// setWatermarks enters what must stay free on a disk. With less than the reserve, which the engine may
 // need at once, a full disk would end the process, so less is raised to that. A node that was told
 // less starts with that little, as it did.
-func (n *Node) watermarks(disk, reserve uint64, o *storage.Options) {
-	asked, least := n.cfg.MinFree, watermark.LeastFree(reserve)
+func (n *Node) setWatermarks(disk, reserve uint64, o *storage.Options) {
+	requested, minimum := n.cfg.MinFree, watermark.LeastFree(reserve)
 	switch {
-	case asked == 0:
+	case requested == 0:
 		o.LowWater = watermark.Watermark(disk, reserve)
-	case asked < least:
-		o.LowWater, o.FactWater = least, asked/2
+	case requested < minimum:
+		o.LowWater, o.FactWater = minimum, requested/2
 		n.log.Warn("min-free is raised: with less the storage engine can run out of space, which ends the process",
-			zap.Uint64("asked", asked), zap.Uint64("used", least))
+			zap.Uint64("asked", requested), zap.Uint64("used", minimum))
 	default:
-		o.LowWater = asked
+		o.LowWater = requested
 	}
 	o.HighWater = watermark.HighWatermark(disk, o.LowWater)
 }
 
-// renew opens a data directory whose node is gone for good as that of a new one.
-func (n *Node) renew(options badgerengine.Options, store storage.Options) error {
+// reopenAsNewNode opens a data directory whose node is gone for good as that of a new one.
+func (n *Node) reopenAsNewNode(options badgerengine.Options, store storage.Options) error {
 	former := n.dir.Identity().Node
-	if err := n.dir.Renew(random); err != nil {
+	if err := n.dir.Renew(randomUint64); err != nil {
 		return err
 	}
 	n.log.Warn("the data directory is of a node that is gone for good: it becomes that of a new one, and what it holds goes into quarantine",
@@ -132,28 +132,28 @@ func (n *Node) renew(options badgerengine.Options, store storage.Options) error 
 	return n.openCore(options, store)
 }
 
-// memTable is the most that a table of the engine in memory takes, in bytes.
+// maxMemTableSize is the most that a table of the engine in memory takes, in bytes.
 // Buffers for flushes grow with it, and compactions use them again.
-const memTable = 8 << 20
+const maxMemTableSize = 8 << 20
 
-// memTableOf returns the size of a node's tables in memory, from three quarters
+// memTableSize returns the size of a node's tables in memory, from three quarters
 // of the most. Replicas store the same writes: with tables of one size they
 // would all be full, flushed and compacted at the same moments, and none left to
 // answer in time.
-func memTableOf(id kv.NodeID) int64 {
+func memTableSize(id kv.NodeID) int64 {
 	const steps = 8
-	return memTable - int64(id%steps)*memTable/(4*steps)
+	return maxMemTableSize - int64(id%steps)*maxMemTableSize/(4*steps)
 }
 
-// binder keeps the cluster in the marker of the data directory. It implements
+// dirBinder keeps the cluster in the marker of the data directory. It implements
 // membership.Binder.
-type binder struct{ dir *datadir.Dir }
+type dirBinder struct{ dir *datadir.Dir }
 
 // Cluster returns the cluster of the directory, if it has one.
-func (b binder) Cluster() (ring.ClusterID, bool) {
+func (b dirBinder) Cluster() (ring.ClusterID, bool) {
 	id := ring.ClusterID(b.dir.Identity().Cluster)
 	return id, id != ring.ClusterID{}
 }
 
 // Bind makes id the cluster of the directory, for ever.
-func (b binder) Bind(id ring.ClusterID) error { return b.dir.BindCluster(id) }
+func (b dirBinder) Bind(id ring.ClusterID) error { return b.dir.BindCluster(id) }

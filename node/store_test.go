@@ -19,7 +19,7 @@ import (
 
 // What must stay free is never less than the engine needs; a node that was told
 // less starts with that little, and is told.
-func TestLittleMinFreeIsRaised(t *testing.T) {
+func TestSmallMinFreeIsRaised(t *testing.T) {
 	const reserve = 100 << 20
 	least := watermark.LeastFree(reserve)
 	for _, tt := range []struct {
@@ -33,7 +33,7 @@ func TestLittleMinFreeIsRaised(t *testing.T) {
 		core, logs := observer.New(zap.WarnLevel)
 		n := &Node{cfg: Config{MinFree: tt.asked}, log: zap.New(core)}
 		var o storage.Options
-		n.watermarks(1<<40, reserve, &o)
+		n.setWatermarks(1<<40, reserve, &o)
 		if o.LowWater != tt.low || o.FactWater != tt.facts || logs.Len() != tt.warned {
 			t.Errorf("asked for %d: low %d, facts %d, %d warnings; want %d, %d, %d",
 				tt.asked, o.LowWater, o.FactWater, logs.Len(), tt.low, tt.facts, tt.warned)
@@ -50,7 +50,7 @@ func TestDamagedLog(t *testing.T) {
 	for round, damaged := range []bool{false, true} {
 		for i := range keys {
 			url := nodes[0].ClientURL() + "/kv/b/" + strconv.Itoa(round*keys+i) + "?w=3"
-			if res := request(t, http.MethodPut, url, nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
+			if res := doRequest(t, http.MethodPut, url, nil, strings.NewReader("milk")); res.status != http.StatusNoContent {
 				t.Fatalf("put: %d %s", res.status, res.body)
 			}
 		}
@@ -61,16 +61,16 @@ func TestDamagedLog(t *testing.T) {
 		if damaged {
 			damageLogs(t, killed)
 		}
-		setBack(t, nodes[2], killed)
+		rollBackDataDir(t, nodes[2], killed)
 		nodes[2] = startNode(t, cfgs[2])
 		if fallen := nodes[2].Standing().Stats().Cause == recovery.CauseUnsynced; fallen != damaged {
 			t.Errorf("damaged: %v, fallen: %v", damaged, fallen)
 		}
 		waitReady(t, nodes[2])
-		until(t, "the node counts", func() bool { return nodes[2].Standing().Stats().Fallen == 0 })
+		waitUntil(t, "the node counts", func() bool { return nodes[2].Standing().Stats().Fallen == 0 })
 		for i := range (round + 1) * keys {
 			url := nodes[2].AdminURL() + "/replica/b/" + strconv.Itoa(i)
-			if res := request(t, http.MethodGet, url, nil, nil); strings.Contains(res.body, `"record":null`) {
+			if res := doRequest(t, http.MethodGet, url, nil, nil); strings.Contains(res.body, `"record":null`) {
 				t.Fatalf("damaged: %v: key %d is gone: %s", damaged, i, res.body)
 			}
 		}

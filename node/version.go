@@ -19,8 +19,8 @@ func Version() string {
 	return versionOf(info)
 }
 
-// shownRevision is how many digits of a commit are shown.
-const shownRevision = 12
+// revisionDigits is how many digits of a commit are shown.
+const revisionDigits = 12
 
 func versionOf(info *debug.BuildInfo) string {
 	if v := info.Main.Version; v != "" && v != "(devel)" && !strings.HasPrefix(v, "v0.0.0-") { // no version was given
@@ -28,7 +28,7 @@ func versionOf(info *debug.BuildInfo) string {
 	}
 	for _, s := range info.Settings {
 		if s.Key == "vcs.revision" {
-			return Release + "+" + s.Value[:min(shownRevision, len(s.Value))]
+			return Release + "+" + s.Value[:min(revisionDigits, len(s.Value))]
 		}
 	}
 	return Release

@@ -100,7 +100,7 @@ func (b *binder) Bind(to ring.ClusterID) error {
 	return nil
 }
 
-// everybody is believed to be alive, and nobody to be new. It implements [core.Others].
+// everybody is believed to be alive, and nobody to be new. It implements [core.Discovery].
 type everybody struct{}
 
 func (everybody) Alive(kv.NodeID) bool        { return true }

@@ -154,11 +154,11 @@ func (m *machine) start() error {
 	return nil
 }
 
-// Alive implements [core.Others]. It stands for what gossip would say: right, after a
+// Alive implements [core.Discovery]. It stands for what gossip would say: right, after a
 // while.
 func (m *machine) Alive(id kv.NodeID) bool { return m.w.net.IsUp(id) && !m.w.net.IsKnownCut(m.id, id) }
 
-// Met implements [core.Others].
+// Met implements [core.Discovery].
 func (m *machine) Met(ring.View) []ring.Member { return nil }
 
 // crash ends the process at this very moment. Of what was not synced forgets

@@ -25,29 +25,29 @@ import (
 type admission struct {
 	*recovery.Ledger
 
-	core  *Core
-	open  atomic.Bool
-	woken chan struct{}
-	told  atomic.Bool // by some member since the start, what all share
+	core         *Core
+	open         atomic.Bool
+	wakeup       chan struct{}
+	tablesSynced atomic.Bool // by some member since the start, what all share
 
-	member   atomic.Bool                 // of a layout in force
-	informed atomic.Pointer[ring.Layout] // the last proposal for which all members told their numbers
+	isMember       atomic.Bool                 // of a layout in force
+	syncedProposal atomic.Pointer[ring.Layout] // the last proposal for which all members told their numbers
 
-	mu      sync.Mutex
-	numbers map[uint16]uint64 // the highest that members told
+	mu          sync.Mutex
+	reapNumbers map[uint16]uint64 // the highest that members told
 }
 
 var _ replica.Standing = (*admission)(nil)
 
 func newAdmission(c *Core) *admission {
-	return &admission{Ledger: c.ledger, core: c, woken: make(chan struct{}, 1), numbers: make(map[uint16]uint64)}
+	return &admission{Ledger: c.ledger, core: c, wakeup: make(chan struct{}, 1), reapNumbers: make(map[uint16]uint64)}
 }
 
 // Ready reports whether the node takes requests.
 func (a *admission) Ready() bool { return a.open.Load() && a.Ledger.Registered() }
 
 // Registered implements [replica.Standing].
-func (a *admission) Registered() bool { return a.Ready() && !a.uninformed() }
+func (a *admission) Registered() bool { return a.Ready() && !a.needsReapNumbers() }
 
 // Doubt implements [replica.Standing]. The leaf is checked soon.
 func (a *admission) Doubt(partition uint16, leaf uint8) {
@@ -61,102 +61,102 @@ func (a *admission) close() {
 	a.wake()
 }
 
-func (a *admission) wake() { notify.Set(a.woken) }
+func (a *admission) wake() { notify.Set(a.wakeup) }
 
-// announce tells a member of this start of the node. Before its answer counts, this
+// announceStart tells a member of this start of the node. Before its answer counts, this
 // node learns the layouts that the member knows, by which it is judged whether enough
 // members have answered, the properties of buckets, who has access, the time, and the
 // numbers: a disk that was set back lacks most of that.
-func (a *admission) announce(ctx context.Context, to kv.NodeID, what recovery.Announcement) (recovery.Known, error) {
-	known, err := a.core.client.Announce(ctx, to, what)
-	err = a.core.turnedAway(ctx, to, err)
+func (a *admission) announceStart(ctx context.Context, to kv.NodeID, announcement recovery.Announcement) (recovery.Known, error) {
+	known, err := a.core.client.Announce(ctx, to, announcement)
+	err = a.core.handleRejection(ctx, to, err)
 	if err != nil || !known.Stored || a.open.Load() {
 		return known, err
 	}
 	if _, err := a.core.Consult(ctx, to); err != nil {
 		return known, err
 	}
-	if err := a.agree(ctx, to); err != nil {
+	if err := a.syncTables(ctx, to); err != nil {
 		return known, err
 	}
-	if err := a.core.clocks.ask(ctx, to); err != nil {
+	if err := a.core.clockSync.readPeerClocks(ctx, to); err != nil {
 		return known, err
 	}
-	return known, a.ask(ctx, to)
+	return known, a.fetchReapNumbers(ctx, to)
 }
 
-// agree has a member and this node know the same of the tables that all share.
-func (a *admission) agree(ctx context.Context, with kv.NodeID) error {
-	for _, agree := range []func(context.Context, kv.NodeID) error{newBuckets(a.core).agree, newTokens(a.core).agree} {
-		if err := agree(ctx, with); err != nil {
+// syncTables has a member and this node know the same of the tables that all share.
+func (a *admission) syncTables(ctx context.Context, with kv.NodeID) error {
+	for _, syncTable := range []func(context.Context, kv.NodeID) error{newBucketAdmin(a.core).syncWith, newAccessAdmin(a.core).syncWith} {
+		if err := syncTable(ctx, with); err != nil {
 			return err
 		}
 	}
-	a.told.Store(true)
+	a.tablesSynced.Store(true)
 	return nil
 }
 
-// ask asks a member for its numbers.
-func (a *admission) ask(ctx context.Context, member kv.NodeID) error {
-	told, err := a.core.client.Numbers(ctx, member)
+// fetchReapNumbers asks a member for its numbers.
+func (a *admission) fetchReapNumbers(ctx context.Context, member kv.NodeID) error {
+	numbers, err := a.core.client.Numbers(ctx, member)
 	if err != nil {
 		return err
 	}
 	a.mu.Lock()
-	for _, n := range told {
-		a.numbers[n.Partition] = max(a.numbers[n.Partition], n.Number)
+	for _, n := range numbers {
+		a.reapNumbers[n.Partition] = max(a.reapNumbers[n.Partition], n.Number)
 	}
 	a.mu.Unlock()
 	a.wake()
 	return nil
 }
 
-// uninformed reports whether a layout is proposed that makes this node a member, and
+// needsReapNumbers reports whether a layout is proposed that makes this node a member, and
 // there are members that have not told it their numbers since: rounds of reaping left
 // it out before.
-func (a *admission) uninformed() bool {
-	if a.member.Load() {
+func (a *admission) needsReapNumbers() bool {
+	if a.isMember.Load() {
 		return false
 	}
-	ahead := a.core.prospects.Ahead()
+	ahead := a.core.pendingLayouts.Ahead()
 	if _, is := a.core.views.Current().Member(a.core.id); is {
-		a.member.Store(true)
+		a.isMember.Store(true)
 		return false
 	}
-	proposed, informed := ahead.Proposed(), a.informed.Load()
-	if proposed == nil || informed != nil && informed.Hash() == proposed.Hash() {
+	proposed, synced := ahead.Proposed(), a.syncedProposal.Load()
+	if proposed == nil || synced != nil && synced.Hash() == proposed.Hash() {
 		return false
 	}
 	_, is := proposed.Member(a.core.id)
 	return is
 }
 
-// inform asks all members for their numbers once they know of the layout that is
+// syncReapNumbers asks all members for their numbers once they know of the layout that is
 // proposed: from then on no round of reaping leaves this node out.
-func (a *admission) inform(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, informTimeout)
+func (a *admission) syncReapNumbers(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, reapSyncTimeout)
 	defer cancel()
-	proposed := a.core.prospects.Ahead().Proposed()
-	for _, m := range a.core.prospects.Present().Members() {
+	proposed := a.core.pendingLayouts.Ahead().Proposed()
+	for _, m := range a.core.pendingLayouts.Present().Members() {
 		if _, err := a.core.Consult(ctx, m.ID); err != nil {
 			return err
 		}
-		if err := a.ask(ctx, m.ID); err != nil {
+		if err := a.fetchReapNumbers(ctx, m.ID); err != nil {
 			return err
 		}
 	}
-	if err := a.learn(ctx); err != nil {
+	if err := a.storeReapNumbers(ctx); err != nil {
 		return err
 	}
-	a.informed.Store(proposed)
+	a.syncedProposal.Store(proposed)
 	return nil
 }
 
 const (
-	// openingPoll is how soon it is noticed that the node is registered.
-	openingPoll = 10 * time.Millisecond
-	// informPause is between two attempts of a newcomer to ask all members.
-	informPause, informTimeout = 250 * time.Millisecond, 10 * time.Second
+	// admissionPollInterval is how soon it is noticed that the node is registered.
+	admissionPollInterval = 10 * time.Millisecond
+	// reapSyncRetryDelay is between two attempts of a newcomer to ask all members.
+	reapSyncRetryDelay, reapSyncTimeout = 250 * time.Millisecond, 10 * time.Second
 )
 
 // Run opens the node whenever it may be, until ctx ends.
@@ -165,25 +165,25 @@ func (a *admission) Run(ctx context.Context) {
 		var poll <-chan time.Time // none while there is nothing to do
 		switch {
 		case !a.open.Load():
-			poll = time.After(openingPoll)
+			poll = time.After(admissionPollInterval)
 			if !a.Ledger.Registered() {
 				break
 			}
-			err := a.learn(ctx)
+			err := a.storeReapNumbers(ctx)
 			if err == nil {
-				a.core.clocks.agree() // before anything is stamped
+				a.core.clockSync.adjustClock() // before anything is stamped
 				a.open.Store(true)
 				continue
 			}
 			a.core.world.Log.Warn("the reap numbers of the others could not be stored; trying again", zap.Error(err))
-		case a.uninformed():
-			if err := a.inform(ctx); err != nil {
+		case a.needsReapNumbers():
+			if err := a.syncReapNumbers(ctx); err != nil {
 				a.core.world.Log.Debug("not all members have told their reap numbers; asking again", zap.Error(err))
-				poll = time.After(informPause)
+				poll = time.After(reapSyncRetryDelay)
 			}
 		}
 		select {
-		case <-a.woken:
+		case <-a.wakeup:
 		case <-poll:
 		case <-ctx.Done():
 			return
@@ -191,10 +191,10 @@ func (a *admission) Run(ctx context.Context) {
 	}
 }
 
-// learn makes the numbers of the members this node's own.
-func (a *admission) learn(ctx context.Context) error {
+// storeReapNumbers makes the numbers of the members this node's own.
+func (a *admission) storeReapNumbers(ctx context.Context) error {
 	a.mu.Lock()
-	numbers := maps.Clone(a.numbers)
+	numbers := maps.Clone(a.reapNumbers)
 	a.mu.Unlock()
 	for _, p := range slices.Sorted(maps.Keys(numbers)) {
 		if numbers[p] <= a.core.replica.Number(p) {
@@ -207,9 +207,9 @@ func (a *admission) learn(ctx context.Context) error {
 	return nil
 }
 
-// judgeEnd lets the node fall if its disk has lost writes that were there: a process
+// checkLostWrites lets the node fall if its disk has lost writes that were there: a process
 // that is killed loses none, and a power cut those that were not synced.
-func (c *Core) judgeEnd() error {
+func (c *Core) checkLostWrites() error {
 	sameBoot, err := c.ledger.SameBoot()
 	if err != nil {
 		return err

@@ -19,15 +19,15 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// backups is what a node does for backups. It implements [api.Backups].
-type backups struct{ *Core }
+// backupService is what a node does for backups. It implements [api.Backups].
+type backupService struct{ *Core }
 
 // errNotOwned says that another node is to be asked.
 var errNotOwned = &kv.Error{Code: kv.CodeNotReady, RetryAfter: time.Second, Message: "this node does not own the partition any more, " +
 	"or not yet: ask one that the layout names"}
 
-// owned reports whether this node is an owner of all partitions.
-func (b backups) owned(partitions []uint16) bool {
+// ownsAll reports whether this node is an owner of all partitions.
+func (b backupService) ownsAll(partitions []uint16) bool {
 	view := b.views.Current()
 	return !slices.ContainsFunc(partitions, func(p uint16) bool {
 		return int(p) >= view.Partitions() || !slices.Contains(view.Owners(ring.Partition(p), kv.MaxN), b.id)
@@ -35,8 +35,8 @@ func (b backups) owned(partitions []uint16) bool {
 }
 
 // Look implements [api.Backups].
-func (b backups) Look(ctx context.Context, partitions []uint16) ([]backup.Look, error) {
-	if !b.owned(partitions) {
+func (b backupService) Look(ctx context.Context, partitions []uint16) ([]backup.Look, error) {
+	if !b.ownsAll(partitions) {
 		return nil, errNotOwned
 	}
 	missed, err := b.repairs.exchanger.Gather(ctx, partitions)
@@ -50,21 +50,21 @@ func (b backups) Look(ctx context.Context, partitions []uint16) ([]backup.Look, 
 	for i, p := range partitions {
 		out[i] = backup.Look{Partition: int(p), Reap: b.replica.Sent(p)}
 		out[i].Tree = b.store.Tree(p, 0) // after the number
-		out[i].Away, out[i].Before = b.names(missed[p]), b.names(b.before(p))
+		out[i].Away, out[i].Before = b.nodeNames(missed[p]), b.nodeNames(b.precedingReplicas(p))
 	}
 	return out, nil
 }
 
-func (b backups) names(ids []kv.NodeID) (out []string) {
+func (b backupService) nodeNames(ids []kv.NodeID) (out []string) {
 	for _, id := range ids {
 		out = append(out, b.NodeName(id))
 	}
 	return out
 }
 
-// before returns the owners of a partition that stand before this one, in the layout in
+// precedingReplicas returns the owners of a partition that stand before this one, in the layout in
 // force that has it foremost.
-func (b backups) before(partition uint16) (out []kv.NodeID) {
+func (b backupService) precedingReplicas(partition uint16) (out []kv.NodeID) {
 	found := false
 	for _, l := range b.views.Current().Active() {
 		owners := l.Owners(ring.Partition(partition))
@@ -76,19 +76,19 @@ func (b backups) before(partition uint16) (out []kv.NodeID) {
 }
 
 // Deletes implements [api.Backups].
-func (b backups) Deletes() map[string]uint64 {
+func (b backupService) Deletes() map[string]uint64 {
 	out := make(map[string]uint64)
-	table := b.properties.Current()
+	table := b.bucketTable.Current()
 	for name, e := range table.All() {
-		if n := deletes(e); n > 0 {
+		if n := countDeletions(e); n > 0 {
 			out[name] = n
 		}
 	}
 	return out
 }
 
-// deletes counts how often a bucket was deleted.
-func deletes(e bucket.Entry) uint64 {
+// countDeletions counts how often a bucket was deleted.
+func countDeletions(e bucket.Entry) uint64 {
 	if e.Life == 0 || e.Deleted {
 		return e.Life
 	}
@@ -96,26 +96,26 @@ func deletes(e bucket.Entry) uint64 {
 }
 
 // Read implements [api.Backups].
-func (b backups) Read(ctx context.Context, want backup.Want, fn func(record []byte) error) error {
-	if !b.owned([]uint16{uint16(want.Partition)}) {
+func (b backupService) Read(ctx context.Context, want backup.Want, fn func(record []byte) error) error {
+	if !b.ownsAll([]uint16{uint16(want.Partition)}) {
 		return errNotOwned
 	}
-	scan := b.scanPresent
+	scan := b.scanCurrent
 	if want.Snapshot != 0 {
 		scan = b.scanSnapshot
 	}
 	var record, sent []byte
-	work := shift{core: b.Core, began: time.Now()}
+	work := pacedStream{core: b.Core, began: time.Now()}
 	for first, last := range leafRuns(want.Leaves) {
 		err := scan(ctx, want, first, last, func(key kv.Key, r kv.Record, digest uint64, values [][]byte) (err error) {
 			if record, err = backup.AppendRecord(record[:0], key, want.Partition, r, values); err != nil {
 				return err
 			}
 			sent = backup.AppendSent(sent[:0], key, digest, record)
-			if err := work.pause(ctx); err != nil {
+			if err := work.pauseIfDue(ctx); err != nil {
 				return err
 			}
-			defer work.resume()
+			defer work.resumeWork()
 			return fn(sent)
 		})
 		if err != nil {
@@ -142,12 +142,12 @@ func leafRuns(leaves []uint8) iter.Seq2[uint8, uint8] {
 // recordVisitor receives a record with its digest and the contents of its siblings.
 type recordVisitor = func(key kv.Key, r kv.Record, digest uint64, values [][]byte) error
 
-// scanPresent reads leaves without a snapshot, which is how the command of release 0.3 asks for them.
-func (b backups) scanPresent(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
+// scanCurrent reads leaves without a snapshot, which is how the command of release 0.3 asks for them.
+func (b backupService) scanCurrent(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
 	return b.store.ScanLeaves(uint16(want.Partition), first, last, kv.Key{}, func(key kv.Key, r kv.Record, digest uint64) error {
-		values, err := b.values(ctx, key, r)
+		values, err := b.readValues(ctx, key, r)
 		if errors.Is(err, errOverwritten) {
-			r, values, err = b.present(ctx, key)
+			r, values, err = b.readCurrent(ctx, key)
 			digest = kv.Digest(key, kv.AppendRecord(nil, r))
 		}
 		if err != nil || r.Absent() {
@@ -160,30 +160,30 @@ func (b backups) scanPresent(ctx context.Context, want backup.Want, first, last 
 // errOverwritten says that a large value was replaced since its record was read.
 var errOverwritten = errors.New("the value was replaced")
 
-func (b backups) slot(key kv.Key) kv.Slot {
+func (b backupService) slotOf(key kv.Key) kv.Slot {
 	return kv.Slot{Partition: uint16(b.PartitionOf(key)), Key: key}
 }
 
-// present returns the record of a key as it is by now, with its values.
-func (b backups) present(ctx context.Context, key kv.Key) (r kv.Record, values [][]byte, err error) {
+// readCurrent returns the record of a key as it is by now, with its values.
+func (b backupService) readCurrent(ctx context.Context, key kv.Key) (r kv.Record, values [][]byte, err error) {
 	for {
-		if r, err = b.store.OnDisk(b.slot(key)); err != nil {
+		if r, err = b.store.OnDisk(b.slotOf(key)); err != nil {
 			return r, nil, err
 		}
-		if values, err = b.values(ctx, key, r); !errors.Is(err, errOverwritten) || ctx.Err() != nil {
+		if values, err = b.readValues(ctx, key, r); !errors.Is(err, errOverwritten) || ctx.Err() != nil {
 			return r, values, err
 		}
 	}
 }
 
-// values returns the values of a record. What this disk has lost of them is fetched from
+// readValues returns the values of a record. What this disk has lost of them is fetched from
 // another owner.
-func (b backups) values(ctx context.Context, key kv.Key, r kv.Record) ([][]byte, error) {
+func (b backupService) readValues(ctx context.Context, key kv.Key, r kv.Record) ([][]byte, error) {
 	out := make([][]byte, len(r.Live))
 	for i, v := range r.Live {
 		data, err := b.replica.ValueOf(key, 0, v)
 		if err != nil {
-			if now, read := b.store.OnDisk(b.slot(key)); read == nil && !now.Holds(v.Dot) {
+			if now, read := b.store.OnDisk(b.slotOf(key)); read == nil && !now.Holds(v.Dot) {
 				return nil, errOverwritten
 			}
 		}
@@ -205,12 +205,12 @@ func (b backups) values(ctx context.Context, key kv.Key, r kv.Record) ([][]byte,
 
 // Made implements [api.Backups]. The clock that gave the time may be ahead: later backups would
 // seem older.
-func (b backups) Made(made schema.BackupMade) error {
+func (b backupService) Made(made schema.BackupMade) error {
 	if now := b.world.Now(); made.Time.After(now) {
 		made.Time = now.UTC()
 	}
-	return b.facts().change(factBackup, func(old []byte) ([]byte, error) {
-		last, err := readMade(old)
+	return b.metadata().updateEntry(metadataBackup, func(old []byte) ([]byte, error) {
+		last, err := decodeLastBackup(old)
 		if err != nil {
 			return nil, err
 		}
@@ -226,14 +226,14 @@ func (b backups) Made(made schema.BackupMade) error {
 
 // LastBackup returns the last backup that this node was told of, nil if it was of none.
 func (c *Core) LastBackup() (*schema.BackupMade, error) {
-	stored, err := c.store.GetMeta(factBackup)
+	stored, err := c.store.GetMeta(metadataBackup)
 	if err != nil {
 		return nil, err
 	}
-	return readMade(stored)
+	return decodeLastBackup(stored)
 }
 
-func readMade(stored []byte) (*schema.BackupMade, error) {
+func decodeLastBackup(stored []byte) (*schema.BackupMade, error) {
 	if len(stored) == 0 {
 		return nil, nil //nolint:nilnil // none was made
 	}
@@ -247,70 +247,70 @@ func readMade(stored []byte) (*schema.BackupMade, error) {
 // Clients come first: while there are any, the work for backups rests between its pieces,
 // the longer the more they feel.
 const (
-	pieceTime = time.Millisecond // of work between two rests
-	// mostRest is how long a rest is at most, and with the first clients, in times of the
+	workQuantum = time.Millisecond // of work between two rests
+	// maxPauseFactor is how long a rest is at most, and with the first clients, in times of the
 	// work before. A record costs others several times as much as the node that reads it.
-	mostRest = 32
-	// longestRest ends what one long piece would ask for: who reads takes a node that is
+	maxPauseFactor = 32
+	// maxPause ends what one long piece would ask for: who reads takes a node that is
 	// silent for minutes for a dead one.
-	longestRest = 10 * time.Second
-	restsTime   = 250 * time.Millisecond // for which one length of rests is tried
-	// Up to littleLate clients do not feel that nodes are busy, from muchLate on they do:
+	maxPause       = 10 * time.Second
+	adjustInterval = 250 * time.Millisecond // for which one length of rests is tried
+	// Up to lowLag clients do not feel that nodes are busy, from highLag on they do:
 	// how late timers are there.
-	littleLate, muchLate = 800 * time.Microsecond, 1200 * time.Microsecond
+	lowLag, highLag = 800 * time.Microsecond, 1200 * time.Microsecond
 )
 
 // pacer says how long the work for backups rests, that of all streams of a node together.
 // It is safe for concurrent use.
 type pacer struct {
-	mu    sync.Mutex
-	times int       // the rest after a piece of work, in times of it; 0: there are no clients
-	since time.Time // when that was chosen
-	next  time.Time // when the rests of all work so far are over
+	mu         sync.Mutex
+	factor     int       // the rest after a piece of work, in times of it; 0: there are no clients
+	adjustedAt time.Time // when that was chosen
+	resumeAt   time.Time // when the rests of all work so far are over
 }
 
-// rest returns how long to rest after a piece of work. late is how late timers are, 0 if
+// nextPause returns how long to rest after a piece of work. late is how late timers are, 0 if
 // there are no clients.
-func (p *pacer) rest(now time.Time, worked, late time.Duration) time.Duration {
+func (p *pacer) nextPause(now time.Time, worked, lag time.Duration) time.Duration {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	switch {
-	case late == 0:
-		p.times, p.next = 0, now
+	case lag == 0:
+		p.factor, p.resumeAt = 0, now
 		return 0
-	case p.times == 0:
-		p.times, p.since = mostRest, now
-	case now.Sub(p.since) < restsTime:
-	case late > muchLate:
-		p.times, p.since = min(2*p.times, mostRest), now
-	case late < littleLate:
-		p.times, p.since = max(p.times/2, 1), now
+	case p.factor == 0:
+		p.factor, p.adjustedAt = maxPauseFactor, now
+	case now.Sub(p.adjustedAt) < adjustInterval:
+	case lag > highLag:
+		p.factor, p.adjustedAt = min(2*p.factor, maxPauseFactor), now
+	case lag < lowLag:
+		p.factor, p.adjustedAt = max(p.factor/2, 1), now
 	}
-	if p.next.Before(now) {
-		p.next = now
+	if p.resumeAt.Before(now) {
+		p.resumeAt = now
 	}
-	rest := min(p.next.Sub(now)+time.Duration(p.times)*worked, longestRest)
-	p.next = now.Add(rest)
-	return rest
+	pause := min(p.resumeAt.Sub(now)+time.Duration(p.factor)*worked, maxPause)
+	p.resumeAt = now.Add(pause)
+	return pause
 }
 
-// shift is the work for one stream of a backup.
-type shift struct {
+// pacedStream is the work for one stream of a backup.
+type pacedStream struct {
 	core   *Core
 	began  time.Time
 	worked time.Duration
 }
 
-// pause ends a stretch of work, and rests if it is time to.
-func (s *shift) pause(ctx context.Context) error {
+// pauseIfDue ends a stretch of work, and rests if it is time to.
+func (s *pacedStream) pauseIfDue(ctx context.Context) error {
 	now := time.Now()
-	if s.worked += now.Sub(s.began); s.worked < pieceTime {
+	if s.worked += now.Sub(s.began); s.worked < workQuantum {
 		return ctx.Err()
 	}
-	rest := s.core.saving.rest(now, s.worked, s.core.late())
+	pause := s.core.backupPacer.nextPause(now, s.worked, s.core.schedulerLag())
 	s.worked = 0
-	return deadline.Sleep(ctx, rest)
+	return deadline.Sleep(ctx, pause)
 }
 
-// resume begins the next stretch.
-func (s *shift) resume() { s.began = time.Now() }
+// resumeWork begins the next stretch.
+func (s *pacedStream) resumeWork() { s.began = time.Now() }

@@ -11,25 +11,25 @@ func TestPacer(t *testing.T) {
 	step := func(after, late, want time.Duration) {
 		t.Helper()
 		now = now.Add(after)
-		if got := p.rest(now, time.Millisecond, late); got != want {
+		if got := p.nextPause(now, time.Millisecond, late); got != want {
 			t.Errorf("a rest of %v, want %v", got, want)
 		}
 	}
 	step(0, 0, 0) // nobody is there
-	step(0, 1, mostRest*time.Millisecond)
-	step(0, 1, 2*mostRest*time.Millisecond) // another stream
-	step(time.Second, 2*time.Millisecond, mostRest*time.Millisecond)
-	step(time.Second, time.Microsecond, mostRest/2*time.Millisecond) // clients feel nothing
-	step(time.Second, time.Microsecond, mostRest/4*time.Millisecond)
-	step(time.Second, time.Millisecond, mostRest/4*time.Millisecond)
-	step(time.Second, 2*time.Millisecond, mostRest/2*time.Millisecond)
+	step(0, 1, maxPauseFactor*time.Millisecond)
+	step(0, 1, 2*maxPauseFactor*time.Millisecond) // another stream
+	step(time.Second, 2*time.Millisecond, maxPauseFactor*time.Millisecond)
+	step(time.Second, time.Microsecond, maxPauseFactor/2*time.Millisecond) // clients feel nothing
+	step(time.Second, time.Microsecond, maxPauseFactor/4*time.Millisecond)
+	step(time.Second, time.Millisecond, maxPauseFactor/4*time.Millisecond)
+	step(time.Second, 2*time.Millisecond, maxPauseFactor/2*time.Millisecond)
 	for range 10 {
 		now = now.Add(time.Second)
-		p.rest(now, time.Millisecond, time.Microsecond)
+		p.nextPause(now, time.Millisecond, time.Microsecond)
 	}
 	step(time.Second, time.Microsecond, time.Millisecond)
 	step(time.Second, 0, 0)
-	if got := p.rest(now, time.Minute, 1); got != longestRest {
+	if got := p.nextPause(now, time.Minute, 1); got != maxPause {
 		t.Errorf("a rest of %v after a minute of work", got)
 	}
 }

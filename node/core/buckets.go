@@ -10,27 +10,27 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 )
 
-// buckets are the properties of buckets. It implements [api.Buckets].
-type buckets struct{ spreading[bucket.Table] }
+// bucketAdmin are the properties of buckets. It implements [api.Buckets].
+type bucketAdmin struct{ tableSyncer[bucket.Table] }
 
-func newBuckets(c *Core) buckets {
-	return buckets{spreading[bucket.Table]{Core: c, what: "properties of buckets", held: c.properties, send: c.client.TellBuckets}}
+func newBucketAdmin(c *Core) bucketAdmin {
+	return bucketAdmin{tableSyncer[bucket.Table]{Core: c, name: "properties of buckets", table: c.bucketTable, send: c.client.TellBuckets}}
 }
 
-// bucket returns what is known of a bucket. A node that has just come to the cluster takes
+// lookUpBucket returns what is known of a bucket. A node that has just come to the cluster takes
 // no requests before it has heard from the others, which may know what it does not. Nor does
 // one that has just started and would give and judge ends by a wrong clock.
-func (c *Core) bucket(name string) (bucket.Entry, error) {
-	if !c.familiar() {
+func (c *Core) lookUpBucket(name string) (bucket.Entry, error) {
+	if !c.knowsTables() {
 		return bucket.Entry{}, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 			Message: "this node is new and has not heard yet which properties buckets have: ask another, or try again in a moment",
 		}
 	}
 	if !c.world.Clock.Runs() {
-		return bucket.Entry{}, errClockUnsure
+		return bucket.Entry{}, errClockNotSynced
 	}
-	e, known := c.properties.Current().Get(name)
+	e, known := c.bucketTable.Current().Get(name)
 	if !known && kv.HasSlots(name) { // only its creation checks that all members can store it
 		return e, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
@@ -45,31 +45,31 @@ type homedBuckets struct{ *Core }
 
 // Homed implements [replica.Homed].
 func (b homedBuckets) Homed(name string) bool {
-	e, _ := b.properties.Current().Get(name)
+	e, _ := b.bucketTable.Current().Get(name)
 	return e.Homed
 }
 
 // NoteHomed implements [replica.Homed].
 func (b homedBuckets) NoteHomed(name string) error {
-	return b.properties.Change(func(t bucket.Table) (bucket.Table, error) { return t.Home(name), nil })
+	return b.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) { return t.Home(name), nil })
 }
 
 // Buckets returns what this node knows of the properties of buckets.
-func (c *Core) Buckets() bucket.Table { return c.properties.Current() }
+func (c *Core) Buckets() bucket.Table { return c.bucketTable.Current() }
 
 // PutBucket creates a bucket, or changes its properties: see [api.Buckets].
-func (c *Core) PutBucket(ctx context.Context, name string, change bucket.Change) (unheard []string, err error) {
-	return newBuckets(c).Put(ctx, name, change)
+func (c *Core) PutBucket(ctx context.Context, name string, change bucket.Change) (unreached []string, err error) {
+	return newBucketAdmin(c).Put(ctx, name, change)
 }
 
 // Put implements [api.Buckets].
-func (b buckets) Put(ctx context.Context, name string, c bucket.Change) (unheard []string, err error) {
+func (b bucketAdmin) Put(ctx context.Context, name string, c bucket.Change) (unreached []string, err error) {
 	c.Default = b.opts.Defaults.N
-	if e, _ := b.properties.Current().Get(name); c.Home || e.Homed {
+	if e, _ := b.bucketTable.Current().Get(name); c.Home || e.Homed {
 		if err := b.opts.Defaults.CheckHome(c.Properties); err != nil {
 			return nil, err
 		}
-		if err := b.allCan(ctx, b.storing(kv.SchemaHomes, "buckets with homes")); err != nil {
+		if err := b.requireCapability(ctx, b.schemaCapability(kv.SchemaHomes, "buckets with homes")); err != nil {
 			return nil, err
 		}
 	}
@@ -78,30 +78,30 @@ func (b buckets) Put(ctx context.Context, name string, c bucket.Change) (unheard
 			return nil, err
 		}
 	}
-	return b.change(ctx, func(t bucket.Table) (bucket.Table, error) { return t.Put(name, c, b.id, b.world.Now()) })
+	return b.updateTable(ctx, func(t bucket.Table) (bucket.Table, error) { return t.Put(name, c, b.id, b.world.Now()) })
 }
 
 // Delete implements [api.Buckets].
-func (b buckets) Delete(ctx context.Context, name string, keepKeys bool) (unheard []string, err error) {
+func (b bucketAdmin) Delete(ctx context.Context, name string, keepKeys bool) (unreached []string, err error) {
 	if !keepKeys {
-		if e, known := b.properties.Current().Get(name); !known || e.Deleted {
+		if e, known := b.bucketTable.Current().Get(name); !known || e.Deleted {
 			return nil, bucket.ErrUnknown
 		}
 		if err := b.coordinator.CheckEmpty(ctx, name); err != nil {
 			return nil, err
 		}
 	}
-	return b.change(ctx, func(t bucket.Table) (bucket.Table, error) {
+	return b.updateTable(ctx, func(t bucket.Table) (bucket.Table, error) {
 		return t.Delete(name, b.opts.Defaults.N, b.id, b.world.Now())
 	})
 }
 
 // Pending implements [api.Buckets].
-func (b buckets) Pending(e bucket.Entry) (names []string) {
+func (b bucketAdmin) Pending(e bucket.Entry) (names []string) {
 	if len(e.Uses) < 2 {
 		return nil
 	}
-	for _, m := range b.prospects.Ahead().Members() {
+	for _, m := range b.pendingLayouts.Ahead().Members() {
 		if !slices.Contains(e.Migrated, m.ID) {
 			names = append(names, m.Name)
 		}
@@ -110,23 +110,23 @@ func (b buckets) Pending(e bucket.Entry) (names []string) {
 	return names
 }
 
-// change makes a change that goes on behind all that others know, and tells them.
-func (b buckets) change(ctx context.Context, fn func(bucket.Table) (bucket.Table, error)) (unheard []string, err error) {
-	_, err = b.current(ctx)
+// updateTable makes a change that goes on behind all that others know, and tells them.
+func (b bucketAdmin) updateTable(ctx context.Context, fn func(bucket.Table) (bucket.Table, error)) (unreached []string, err error) {
+	_, err = b.syncBeforeUpdate(ctx)
 	if err == nil {
-		err = b.held.Change(fn)
+		err = b.table.Change(fn)
 	}
 	if err != nil {
 		return nil, err
 	}
-	return b.tell(ctx).unheard, nil
+	return b.syncAll(ctx).failed, nil
 }
 
 // BucketAdmin returns the operations that create, change and delete buckets. It must be called after Connect.
-func (c *Core) BucketAdmin() admin.Buckets { return newBuckets(c) }
+func (c *Core) BucketAdmin() admin.Buckets { return newBucketAdmin(c) }
 
-// latest reports whether a bucket shows the latest value alone.
-func (c *Core) latest(name string) bool {
-	b, ok := c.properties.Current().Get(name)
+// isLastWriteWins reports whether a bucket shows the latest value alone.
+func (c *Core) isLastWriteWins(name string) bool {
+	b, ok := c.bucketTable.Current().Get(name)
 	return ok && b.Policy() == bucket.LWW
 }

@@ -20,19 +20,19 @@ import (
 )
 
 const (
-	// clocksEvery is the time between two comparisons with the clocks of all others, and
-	// clockPoll the time after which a node notices that its own machine's clock was set.
-	clocksEvery, clockPoll = 10 * time.Second, time.Second
-	clockTimeout           = time.Second // of the question to one node
-	clockStep              = clockTimeout / 2
-	// clockPatience is how long a node that starts waits for the clocks of more than half of the
+	// clockSyncInterval is the time between two comparisons with the clocks of all others, and
+	// clockPollInterval the time after which a node notices that its own machine's clock was set.
+	clockSyncInterval, clockPollInterval = 10 * time.Second, time.Second
+	clockTimeout                         = time.Second // of the question to one node
+	clockStepThreshold                   = clockTimeout / 2
+	// clockQuorumTimeout is how long a node that starts waits for the clocks of more than half of the
 	// members. Then it goes by those that it has read.
-	clockPatience = 10 * time.Second
+	clockQuorumTimeout = 10 * time.Second
 )
 
-// errClockUnsure refuses requests while the node would give and judge ends by the clock of its
+// errClockNotSynced refuses requests while the node would give and judge ends by the clock of its
 // machine alone.
-var errClockUnsure = &kv.Error{
+var errClockNotSynced = &kv.Error{
 	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
 	Message: "this node has started and has not compared its clock with others yet: ask another, or try again in a moment",
 }
@@ -44,38 +44,38 @@ func NewClock(now func() time.Time) *kv.Clock {
 	return kv.NewClock(func() time.Time { return at.Add(time.Since(begun)) })
 }
 
-// clocks compares the clocks of this node with those of the other members, before the node
+// clockSync compares the clocks of this node with those of the other members, before the node
 // takes any request, and again and again.
-type clocks struct {
+type clockSync struct {
 	core *Core
 
-	mu     sync.Mutex
-	heard  map[kv.NodeID]kv.Reading
-	middle kv.Middle
-	warned string
+	mu       sync.Mutex
+	readings map[kv.NodeID]kv.Reading
+	median   kv.Middle
+	warned   string
 }
 
-// machine returns how far the clock of the machine is ahead of the node's own. On a busy
+// systemOffset returns how far the clock of the machine is ahead of the node's own. On a busy
 // machine milliseconds may pass between two looks: of several pairs the closest counts, or the
 // stamps of two nodes would differ by as much, and a write that overwrites would leave siblings.
-func (c *clocks) machine() (ahead time.Duration) {
+func (c *clockSync) systemOffset() (ahead time.Duration) {
 	for closest, tries := time.Duration(math.MaxInt64), 0; tries < 5 && closest > 0; tries++ {
 		before := c.core.world.Clock.Own()
-		shows := c.core.world.Now().Round(0) // a difference of two monotonic readings shows no step of the clock
-		if apart := c.core.world.Clock.Own().Sub(before); apart < closest {
-			closest, ahead = apart, shows.Sub(before)-apart/2
+		system := c.core.world.Now().Round(0) // a difference of two monotonic readings shows no step of the clock
+		if gap := c.core.world.Clock.Own().Sub(before); gap < closest {
+			closest, ahead = gap, system.Sub(before)-gap/2
 		}
 	}
 	return ahead
 }
 
-// shown answers another node that compares clocks.
-func (c *clocks) shown() peer.Clocks {
+// localClocks answers another node that compares clocks.
+func (c *clockSync) localClocks() peer.Clocks {
 	return peer.Clocks{Machine: c.core.world.Now(), Hybrid: c.core.world.Clock.Now(), Run: c.core.world.Clock.Runs()}
 }
 
-// ask reads the clocks of another node. One of the previous release shows none.
-func (c *clocks) ask(ctx context.Context, node kv.NodeID) error {
+// readPeerClocks reads the clocks of another node. One of the previous release shows none.
+func (c *clockSync) readPeerClocks(ctx context.Context, node kv.NodeID) error {
 	ctx, cancel := context.WithTimeout(ctx, clockTimeout)
 	defer cancel()
 	sent := c.core.world.Clock.Own()
@@ -83,11 +83,11 @@ func (c *clocks) ask(ctx context.Context, node kv.NodeID) error {
 	if err != nil {
 		return err
 	}
-	back := c.core.world.Clock.Own()
+	received := c.core.world.Clock.Own()
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.heard[node] = kv.Reading{
-		Machine: got.Machine.Sub(back), Hybrid: got.Hybrid.Time().Sub(back), Trip: back.Sub(sent), Runs: got.Run,
+	c.readings[node] = kv.Reading{
+		Machine: got.Machine.Sub(received), Hybrid: got.Hybrid.Time().Sub(received), Trip: received.Sub(sent), Runs: got.Run,
 	}
 	if got.Run { // else it is only what that machine shows
 		c.core.world.Clock.Hear(got.Hybrid)
@@ -95,22 +95,22 @@ func (c *clocks) ask(ctx context.Context, node kv.NodeID) error {
 	return nil
 }
 
-// agree sets the node's clock by what the others have shown, and tells the operator of
+// adjustClock sets the node's clock by what the others have shown, and tells the operator of
 // machines whose clocks are off.
-func (c *clocks) agree() {
+func (c *clockSync) adjustClock() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	members := c.core.prospects.Ahead().Members()
+	members := c.core.pendingLayouts.Ahead().Members()
 	var others []kv.Reading
-	for id, r := range c.heard {
+	for id, r := range c.readings {
 		if slices.ContainsFunc(members, func(m ring.Member) bool { return m.ID == id }) {
 			others = append(others, r)
 		} else {
-			delete(c.heard, id)
+			delete(c.readings, id)
 		}
 	}
-	c.middle = c.core.world.Clock.Agree(c.machine(), others)
-	off := c.off()
+	c.median = c.core.world.Clock.Agree(c.systemOffset(), others)
+	off := c.skewedClocks()
 	names := strings.Join(slices.Sorted(maps.Keys(off)), ", ")
 	switch names {
 	case c.warned:
@@ -122,13 +122,13 @@ func (c *clocks) agree() {
 	c.warned = names
 }
 
-func (c *clocks) off() map[string]time.Duration {
+func (c *clockSync) skewedClocks() map[string]time.Duration {
 	all := make(map[string]time.Duration)
-	if off := c.middle.Off(c.machine()); off != 0 {
+	if off := c.median.Off(c.systemOffset()); off != 0 {
 		all[c.core.NodeName(c.core.id)] = off
 	}
-	for id, r := range c.heard {
-		if off := c.middle.Off(r.Machine); off != 0 {
+	for id, r := range c.readings {
+		if off := c.median.Off(r.Machine); off != 0 {
 			all[c.core.NodeName(id)] = off
 		}
 	}
@@ -152,50 +152,50 @@ func DescribeClockOffsets(off map[string]time.Duration) string {
 }
 
 // Run compares the clocks until ctx ends, at once after the clock of the machine was set.
-func (c *clocks) Run(ctx context.Context) {
-	seen, due, begun := c.machine(), time.Now(), time.Now()
-	for deadline.Sleep(ctx, clockPoll) == nil {
-		shows := c.machine()
-		if (shows-seen).Abs() < clockStep && time.Now().Before(due) {
+func (c *clockSync) Run(ctx context.Context) {
+	previous, due, begun := c.systemOffset(), time.Now(), time.Now()
+	for deadline.Sleep(ctx, clockPollInterval) == nil {
+		offset := c.systemOffset()
+		if (offset-previous).Abs() < clockStepThreshold && time.Now().Before(due) {
 			continue
 		}
-		if seen = shows; c.core.world.Clock.Runs() {
-			due = time.Now().Add(clocksEvery)
+		if previous = offset; c.core.world.Clock.Runs() {
+			due = time.Now().Add(clockSyncInterval)
 		}
-		members := c.core.prospects.Ahead().Members()
+		members := c.core.pendingLayouts.Ahead().Members()
 		for _, m := range members {
-			if m.ID == c.core.id || !c.core.others.Alive(m.ID) {
+			if m.ID == c.core.id || !c.core.discovery.Alive(m.ID) {
 				continue
 			}
-			if err := c.ask(ctx, m.ID); err != nil {
+			if err := c.readPeerClocks(ctx, m.ID); err != nil {
 				c.core.world.Log.Debug("a clock was not read", zap.String("of", m.Name), zap.Error(err))
 			}
 		}
-		if len(members) > 0 && (c.core.admission.Ready() || c.most(members) || time.Since(begun) > clockPatience) {
-			c.agree()
+		if len(members) > 0 && (c.core.admission.Ready() || c.hasMajority(members) || time.Since(begun) > clockQuorumTimeout) {
+			c.adjustClock()
 		}
 	}
 }
 
-// most reports whether the clocks of more than half of the members are known.
-func (c *clocks) most(members []ring.Member) bool {
+// hasMajority reports whether the clocks of more than half of the members are known.
+func (c *clockSync) hasMajority(members []ring.Member) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	return 1+len(c.heard) > len(members)/2
+	return 1+len(c.readings) > len(members)/2
 }
 
 // ClockOffsets returns, by member name, the offset of each system clock that differs from the cluster's median clock by more than
 // [kv.MaxAhead].
 func (c *Core) ClockOffsets() map[string]time.Duration {
-	c.clocks.mu.Lock()
-	defer c.clocks.mu.Unlock()
-	return c.clocks.off()
+	c.clockSync.mu.Lock()
+	defer c.clockSync.mu.Unlock()
+	return c.clockSync.skewedClocks()
 }
 
 // ClockOffset returns how far this machine's system clock is ahead of the cluster's median clock.
 func (c *Core) ClockOffset() time.Duration {
-	c.clocks.mu.Lock()
-	defer c.clocks.mu.Unlock()
-	machine := c.clocks.machine()
-	return machine - c.clocks.middle.Nearest(machine)
+	c.clockSync.mu.Lock()
+	defer c.clockSync.mu.Unlock()
+	machine := c.clockSync.systemOffset()
+	return machine - c.clockSync.median.Nearest(machine)
 }

@@ -43,11 +43,11 @@ type World struct {
 	Random func() uint64
 	// Clock is what the node makes of the clocks of all members. Nil: a new one.
 	Clock *kv.Clock
-	// Strained reports, at once, whether the machine does not keep up, so that
+	// Overloaded reports, at once, whether the machine does not keep up, so that
 	// repairs should give way to requests. Nil: never.
-	Strained func() bool
-	// Late returns, at once, how late timers are: clients feel it. Nil: never.
-	Late func() time.Duration
+	Overloaded func() bool
+	// SchedulerLag returns, at once, how late timers are: clients feel it. Nil: never.
+	SchedulerLag func() time.Duration
 	// OSBoot names this boot of the operating system; empty: unknown.
 	OSBoot string
 	// Quit is called, perhaps again and again, when this process must end: another one,
@@ -66,14 +66,14 @@ type Options struct {
 	// Emptied says that this directory takes the place of the node's former one,
 	// which was lost.
 	Emptied bool
-	// Renewed is the node that this directory was before, which is gone for good: what it
+	// FormerID is the node that this directory was before, which is gone for good: what it
 	// holds goes into quarantine. Zero: none, or that is done.
-	Renewed kv.NodeID
+	FormerID kv.NodeID
 	// JoinManual keeps a node that is no member from joining by itself.
 	JoinManual bool
-	// Closed closes the cluster, unless an operator has ever opened or closed it.
-	Closed  bool
-	Repairs RepairOptions
+	// RequireAuth closes the cluster, unless an operator has ever opened or closed it.
+	RequireAuth bool
+	Repairs     RepairOptions
 	// Runner runs programs of clients on keys of this node. Nil: it runs none.
 	Runner coordinator.Runner
 	// Turn is that of [coordinator.Config].
@@ -101,33 +101,33 @@ type Core struct {
 	world World
 	opts  Options
 
-	clocks      clocks
-	store       *storage.Store
-	views       *membership.Views
-	prospects   *membership.Prospects
-	properties  *membership.Shared[bucket.Table] // of buckets
-	access      *membership.Shared[access.Table]
-	unfamiliar  atomic.Bool // the node has never heard of either
-	ledger      *recovery.Ledger
-	admission   *admission
-	replica     *replica.Replica
-	coordinator *coordinator.Coordinator
-	transport   transport.Transport
-	client      *peer.Client
-	peers       *peer.Server
-	courier     *rebalance.Courier
-	feeder      *antientropy.Feeder
-	several     several
-	upgraded    upgradedMembers
-	watches     *watch.Watches
-	pendingLogs watch.PendingLogs
-	repairs     repairs
-	saving      pacer
-	snapshots   snapshots
-	recovery    restoreState
-	others      Others
-	dropping    sync.Mutex // guards told
-	told        ring.View  // of which noteDropped drew the consequences
+	clockSync      clockSync
+	store          *storage.Store
+	views          *membership.Views
+	pendingLayouts *membership.Prospects
+	bucketTable    *membership.Shared[bucket.Table] // of buckets
+	accessTable    *membership.Shared[access.Table]
+	tablesUnknown  atomic.Bool // the node has never heard of either
+	ledger         *recovery.Ledger
+	admission      *admission
+	replica        *replica.Replica
+	coordinator    *coordinator.Coordinator
+	transport      transport.Transport
+	client         *peer.Client
+	peers          *peer.Server
+	courier        *rebalance.Courier
+	feeder         *antientropy.Feeder
+	siblings       siblingTracker
+	upgraded       upgradedMembers
+	watches        *watch.Watches
+	pendingLogs    watch.PendingLogs
+	repairs        repairs
+	backupPacer    pacer
+	snapshots      snapshotTable
+	restore        restoreState
+	discovery      Discovery
+	lastViewMu     sync.Mutex // guards told
+	lastView       ring.View  // of which recordDepartures drew the consequences
 
 	running  sync.WaitGroup  // what Connect began
 	stopping context.Context //nolint:containedctx // ends when Close begins
@@ -137,7 +137,7 @@ type Core struct {
 // Open opens what the engine keeps. If that is known to be of a node that is gone
 // for good, the error matches [transport.ErrGone]: open it under a new id, as Renewed.
 func Open(id kv.NodeID, w World, o Options) (*Core, error) {
-	o.Storage.Random, o.Storage.Now = stream(w.Random), w.Now
+	o.Storage.Random, o.Storage.Now = forkRandom(w.Random), w.Now
 	o.Storage.Failed = func(err error) {
 		w.Log.Error("the node takes no more writes", zap.Error(err), doctor.DiskFailed.Field())
 	}
@@ -148,12 +148,12 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 		w.Clock = NewClock(w.Now)
 	}
 	c := &Core{id: id, world: w, opts: o}
-	c.clocks = clocks{core: c, heard: make(map[kv.NodeID]kv.Reading)}
-	o.Storage.Suspect = c.suspect
+	c.clockSync = clockSync{core: c, readings: make(map[kv.NodeID]kv.Reading)}
+	o.Storage.Suspect = c.markSuspect
 	c.feeder = newFeeder(c)
 	o.Storage.Changed = func(partition uint16, key kv.Key, r kv.Record) {
 		c.feeder.Changed(partition, key)
-		c.several.changed(key, r, w.Now)
+		c.siblings.noteRecord(key, r, w.Now)
 		c.pendingLogs.NoteStored(key, r)
 		if o.Waits != nil {
 			o.Waits.Stored(key, r)
@@ -174,62 +174,62 @@ func Open(id kv.NodeID, w World, o Options) (*Core, error) {
 }
 
 func (c *Core) openViews() (err error) {
-	if c.opts.Renewed != 0 {
-		if err := c.repent(); err != nil {
+	if c.opts.FormerID != 0 {
+		if err := c.forgetMinorityLayouts(); err != nil {
 			return err
 		}
 	}
-	if c.views, err = membership.OpenViews(c.facts(), c.world.Binder); err != nil {
+	if c.views, err = membership.OpenViews(c.metadata(), c.world.Binder); err != nil {
 		return err
 	}
-	c.told = c.views.Durable()
-	if c.prospects, err = membership.OpenProspects(fact{c.facts(), factProspect}, c.views); err == nil && c.prospects.Gone(c.id) {
+	c.lastView = c.views.Durable()
+	if c.pendingLayouts, err = membership.OpenProspects(metadataEntry{c.metadata(), metadataPendingLayout}, c.views); err == nil && c.pendingLayouts.Gone(c.id) {
 		err = errGone
 	}
 	if err == nil {
-		c.views.Refuse(func(in ring.View) bool { return c.prospects.Foreign(in, c.id) })
+		c.views.Refuse(func(in ring.View) bool { return c.pendingLayouts.Foreign(in, c.id) })
 	}
-	c.views.OnChange(func(ring.View) { c.noteDropped() }) // before anybody else draws a conclusion
+	c.views.OnChange(func(ring.View) { c.recordDepartures() }) // before anybody else draws a conclusion
 	return err
 }
 
 // openTables opens what the node shares with all others.
 func (c *Core) openTables() (err error) {
-	c.unfamiliar.Store(c.views.Current().Newest() == nil)
+	c.tablesUnknown.Store(c.views.Current().Newest() == nil)
 	all := func(t bucket.Table) bucket.Table { return t }
-	c.properties, err = membership.OpenShared("the properties of buckets", fact{c.facts(), factBuckets}, bucket.Decode, all)
+	c.bucketTable, err = membership.OpenShared("the properties of buckets", metadataEntry{c.metadata(), metadataBuckets}, bucket.Decode, all)
 	if err != nil {
 		return err
 	}
-	unended := func(t access.Table) access.Table { return t.Tidied(c.world.Now()) }
-	c.access, err = membership.OpenShared("who has access", fact{c.facts(), factAccess}, access.Decode, unended)
-	if err != nil || !c.opts.Closed || c.access.Current().Order() != (access.Order{}) {
+	dropExpired := func(t access.Table) access.Table { return t.Tidied(c.world.Now()) }
+	c.accessTable, err = membership.OpenShared("who has access", metadataEntry{c.metadata(), metadataAccess}, access.Decode, dropExpired)
+	if err != nil || !c.opts.RequireAuth || c.accessTable.Current().Order() != (access.Order{}) {
 		return err
 	}
-	return c.access.Change(func(t access.Table) (access.Table, error) { return t.SetByDefault(), nil })
+	return c.accessTable.Change(func(t access.Table) (access.Table, error) { return t.SetByDefault(), nil })
 }
 
 // openLedger records this start of the node, and lets it fall if its disk was lost.
 func (c *Core) openLedger() (err error) {
 	c.ledger, err = recovery.Open(recovery.LedgerConfig{
-		Self: c.id, Facts: standingFacts{c.facts()}, Start: recovery.Start{Number: c.store.Starts(), Nonce: c.world.Random()},
-		OSBoot: c.world.OSBoot, View: c.prospects.Present, Ahead: c.prospects.Ahead, Now: c.world.Now,
+		Self: c.id, Facts: recoveryMetadata{c.metadata()}, Start: recovery.Start{Number: c.store.Starts(), Nonce: c.world.Random()},
+		OSBoot: c.world.OSBoot, View: c.pendingLayouts.Present, Ahead: c.pendingLayouts.Ahead, Now: c.world.Now,
 	})
 	if err == nil && c.opts.Emptied {
 		err = c.ledger.Succeed()
 	}
-	if err == nil && c.opts.Renewed != 0 {
+	if err == nil && c.opts.FormerID != 0 {
 		err = c.ledger.Renew()
 	}
 	if err != nil {
 		return err
 	}
-	return errors.Join(c.judgeEnd(), c.store.Damaged(c.ledger.Doubt))
+	return errors.Join(c.checkLostWrites(), c.store.Damaged(c.ledger.Doubt))
 }
 
-// suspect has a leaf checked soon, which is doubted until then if its disk has surely
+// markSuspect has a leaf checked soon, which is doubted until then if its disk has surely
 // lost records of it.
-func (c *Core) suspect(partition uint16, leaf uint8, lost bool) {
+func (c *Core) markSuspect(partition uint16, leaf uint8, lost bool) {
 	if lost {
 		c.ledger.Doubt(partition, leaf)
 	}
@@ -239,7 +239,7 @@ func (c *Core) suspect(partition uint16, leaf uint8, lost bool) {
 func (c *Core) openReplica() (err error) {
 	c.admission = newAdmission(c)
 	c.replica, err = replica.New(replica.Config{
-		Self: c.id, Store: c.store, View: c.views.Current, Ahead: c.prospects.Ahead, Sync: c.opts.Sync, Standing: c.admission,
+		Self: c.id, Store: c.store, View: c.views.Current, Ahead: c.pendingLayouts.Ahead, Sync: c.opts.Sync, Standing: c.admission,
 		Suspect: func(partition uint16, leaf uint8) { c.repairs.exchanger.Suspect(partition, leaf) },
 		Homed:   homedBuckets{c},
 		Clock:   c.world.Clock,
@@ -250,38 +250,38 @@ func (c *Core) openReplica() (err error) {
 
 // Connect joins the core to the other nodes, over the transport that dial makes
 // for its handler.
-func (c *Core) Connect(others Others, dial func(transport.Handler) (transport.Transport, error)) (err error) {
-	var early handler
+func (c *Core) Connect(discovery Discovery, dial func(transport.Handler) (transport.Transport, error)) (err error) {
+	var early deferredHandler
 	if c.transport, err = dial(&early); err != nil {
 		return err
 	}
-	c.others, c.courier = others, rebalance.NewCourier(holder{layouts{c}})
-	known := cluster{c.views, others.Alive}
+	c.discovery, c.courier = discovery, rebalance.NewCourier(layoutHolder{layoutService{c}})
+	known := clusterView{c.views, discovery.Alive}
 	c.client = peer.NewClient(peer.Config{
 		Self: c.id, Local: c.replica, Merger: c.replica, Views: known, Transport: c.transport, Pressed: c.IsBusy,
-		Member: func(id kv.NodeID) bool { _, is := c.prospects.Ahead().Member(id); return is },
+		Member: func(id kv.NodeID) bool { _, is := c.pendingLayouts.Ahead().Member(id); return is },
 	})
 	c.coordinator = coordinator.New(coordinator.Config{
-		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock, Typed: c.typed, Rows: c.rows,
+		Self: c.id, Cluster: known, Replicas: c.client, Local: c.replica, Repairs: &c.repairs, Clock: c.world.Clock, Typed: c.allowItems, Rows: c.allowLists,
 		Large: c.allowLarge,
-		Turn:  c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.bucket, Now: c.world.Clock.Day, Random: c.world.Random,
+		Turn:  c.opts.Turn, Defaults: c.opts.Defaults, Bucket: c.lookUpBucket, Now: c.world.Clock.Day, Random: c.world.Random,
 		Log: c.world.Log.Named("coordinator"),
 	}, c.opts.Runner)
-	c.watches = watch.New(watched{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
-	c.makeRepairs()
-	c.noteChanges()
+	c.watches = watch.New(watchAdapter{c}, c.coordinator, c.replica, &c.pendingLogs, c.opts.Turn)
+	c.initRepairs()
+	c.watchLayouts()
 	c.peers = peer.NewServer(peer.Handlers{
-		Replica: c.replica, Coordinator: c.coordinator, Learn: c.views.Follow, Source: source{c.replica, c.feeder}, Nudges: c.client,
-		Announcements: c.ledger, Exchanges: c.repairs.answers, ReapRounds: c.repairs.member,
-		Layouts: layouts{c}, Buckets: newBuckets(c).Told, Access: newTokens(c).Told,
-		Late: c.late, Takes: c.store.Takes, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits, Clocks: c.clocks.shown,
+		Replica: c.replica, Coordinator: c.coordinator, Learn: c.views.Follow, Source: recordSource{c.replica, c.feeder}, Nudges: c.client,
+		Announcements: c.ledger, Exchanges: c.repairs.responder, ReapRounds: c.repairs.reapMember,
+		Layouts: layoutService{c}, Buckets: newBucketAdmin(c).Told, Access: newAccessAdmin(c).Told,
+		Late: c.schedulerLag, Takes: c.store.Takes, Scripts: c.opts.Scripts, Hub: c.opts.Hub, Waits: c.opts.Waits, Clocks: c.clockSync.localClocks,
 		News: c.watches,
 	})
 	if err := c.store.Damaged(c.repairs.exchanger.Suspect); err != nil {
 		return err
 	}
-	early.to.Store(c.peers)
-	c.repairs.run(c.stopping, c.feeder, &c.running, stream(c.world.Random))
+	early.server.Store(c.peers)
+	c.repairs.run(c.stopping, c.feeder, &c.running, forkRandom(c.world.Random))
 	return nil
 }
 
@@ -294,8 +294,8 @@ func (c *Core) Options() Options { return c.opts }
 // Clock returns the node's hybrid logical clock.
 func (c *Core) Clock() *kv.Clock { return c.world.Clock }
 
-// Prospects returns the holder of the proposed layout and of the list of nodes that have left the cluster.
-func (c *Core) Prospects() *membership.Prospects { return c.prospects }
+// PendingLayouts returns the holder of the proposed layout and of the list of nodes that have left the cluster.
+func (c *Core) PendingLayouts() *membership.Prospects { return c.pendingLayouts }
 
 // Registered is like [Core.TakesPart], but is also false while a joining node still has to learn the reap numbers (the progress of tombstone
 // garbage collection) of all members.
@@ -320,14 +320,14 @@ func (c *Core) Repair(ctx context.Context, sel antientropy.Selection, progress f
 }
 
 // Change returns how far this node is with the present change of the layout.
-func (c *Core) Change() rebalance.Status { return layouts{c}.status() }
+func (c *Core) Change() rebalance.Status { return layoutService{c}.currentStatus() }
 
 // Quarantine keeps what the disk held when it was set back. It is there after
 // Connect.
 func (c *Core) Quarantine() *quarantine.Quarantine { return c.repairs.quarantine }
 
 // Backups reads what the node owns for backups, and restores them. It is there after Connect.
-func (c *Core) Backups() admin.Backups { return backups{c} }
+func (c *Core) Backups() admin.Backups { return backupService{c} }
 
 // TakesPart reports whether the node takes records: it does once enough members
 // know of its start.
@@ -370,29 +370,29 @@ func (c *Core) recordCleanClose() {
 	}
 }
 
-// handler refuses what comes before the node can answer.
-type handler struct{ to atomic.Pointer[peer.Server] }
+// deferredHandler refuses what comes before the node can answer.
+type deferredHandler struct{ server atomic.Pointer[peer.Server] }
 
 // Handle implements [transport.Handler].
-func (h *handler) Handle(ctx context.Context, req *transport.Request) {
-	if s := h.to.Load(); s != nil {
+func (h *deferredHandler) Handle(ctx context.Context, req *transport.Request) {
+	if s := h.server.Load(); s != nil {
 		s.Handle(ctx, req)
 		return
 	}
 	req.Refuse("the node is starting")
 }
 
-// cluster is what the coordinator knows of the others.
-type cluster struct {
+// clusterView is what the coordinator knows of the others.
+type clusterView struct {
 	views *membership.Views
 	alive func(kv.NodeID) bool
 }
 
-func (c cluster) View() ring.View { return c.views.Current() }
+func (c clusterView) View() ring.View { return c.views.Current() }
 
-func (c cluster) Learn(v ring.View) error { return c.views.Follow(v) }
+func (c clusterView) Learn(v ring.View) error { return c.views.Follow(v) }
 
-func (c cluster) Alive(id kv.NodeID) bool { return c.alive(id) }
+func (c clusterView) Alive(id kv.NodeID) bool { return c.alive(id) }
 
 // PartitionOf returns the partition of a key, 0 before a layout is known.
 func (c *Core) PartitionOf(key kv.Key) ring.Partition {

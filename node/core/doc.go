@@ -5,7 +5,7 @@
 // A core starts in two steps. [Open] loads the stored state, and [Core.Connect] attaches the transport and starts the background work.
 //
 // Invariants:
-//   - The disk, the network, the system clock and failure detection come from the caller, through [World], [Others] and the transport.
+//   - The disk, the network, the system clock and failure detection come from the caller, through [World], [Discovery] and the transport.
 //     All randomness that affects behavior comes from [World.Random], so that a simulation replays from its seed.
 //   - A node accepts no records until enough members have stored the number of its current start, and it has learned their layouts,
 //     shared tables, clocks and garbage collection progress.

@@ -13,9 +13,9 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Others is what is believed of the other nodes. Its methods are safe for concurrent
+// Discovery is what is believed of the other nodes. Its methods are safe for concurrent
 // use and return at once.
-type Others interface {
+type Discovery interface {
 	// Alive reports whether a node seems alive.
 	Alive(id kv.NodeID) bool
 	// Met returns the members of the view that were ever met, and the other nodes of its
@@ -23,26 +23,26 @@ type Others interface {
 	Met(v ring.View) []ring.Member
 }
 
-// everybody returns the nodes that take requests, by their ids: members, those to come
+// allNodes returns the nodes that take requests, by their ids: members, those to come
 // included, and other nodes that are alive. Members that were never met are as the layouts
 // describe them.
-func (c *Core) everybody() []ring.Member {
-	ahead := c.prospects.Ahead()
-	all := slices.Concat(c.others.Met(ahead), ahead.Members())
+func (c *Core) allNodes() []ring.Member {
+	ahead := c.pendingLayouts.Ahead()
+	all := slices.Concat(c.discovery.Met(ahead), ahead.Members())
 	slices.SortStableFunc(all, func(x, y ring.Member) int { return cmp.Compare(x.ID, y.ID) })
 	return slices.CompactFunc(all, func(x, y ring.Member) bool { return x.ID == y.ID })
 }
 
-// everybodyElse returns everybody but this node.
-func (c *Core) everybodyElse() []ring.Member {
-	return slices.DeleteFunc(c.everybody(), func(m ring.Member) bool { return m.ID == c.id })
+// otherNodes returns everybody but this node.
+func (c *Core) otherNodes() []ring.Member {
+	return slices.DeleteFunc(c.allNodes(), func(m ring.Member) bool { return m.ID == c.id })
 }
 
-// askedAtOnce is how many nodes are asked at the same time.
-const askedAtOnce = 16
+// maxConcurrentCalls is how many nodes are asked at the same time.
+const maxConcurrentCalls = 16
 
-// errAway is the error of a node that does not seem alive, and so was not asked.
-var errAway = errors.New("the node does not seem alive")
+// errNodeDown is the error of a node that does not seem alive, and so was not asked.
+var errNodeDown = errors.New("the node does not seem alive")
 
 // Reply is what another node answered, or why it did not.
 type Reply[T any] struct {
@@ -53,29 +53,29 @@ type Reply[T any] struct {
 
 // CallOthers asks all other nodes that seem alive, within a time, and returns an answer for
 // each other node, by their ids.
-func CallOthers[T any](ctx context.Context, c *Core, within time.Duration, ask func(context.Context, kv.NodeID) (T, error)) []Reply[T] {
-	ctx, cancel := context.WithTimeout(ctx, within)
+func CallOthers[T any](ctx context.Context, c *Core, timeout time.Duration, call func(context.Context, kv.NodeID) (T, error)) []Reply[T] {
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	others := c.everybodyElse()
-	answers := make([]Reply[T], len(others))
-	var asking errgroup.Group
-	asking.SetLimit(askedAtOnce)
+	others := c.otherNodes()
+	replies := make([]Reply[T], len(others))
+	var group errgroup.Group
+	group.SetLimit(maxConcurrentCalls)
 	for i, m := range others {
-		answers[i] = Reply[T]{From: m, Err: errAway}
-		if c.others.Alive(m.ID) {
-			asking.Go(func() error {
-				answers[i].Value, answers[i].Err = ask(ctx, m.ID)
+		replies[i] = Reply[T]{From: m, Err: errNodeDown}
+		if c.discovery.Alive(m.ID) {
+			group.Go(func() error {
+				replies[i].Value, replies[i].Err = call(ctx, m.ID)
 				return nil
 			})
 		}
 	}
-	_ = asking.Wait() // none fails
-	return answers
+	_ = group.Wait() // none fails
+	return replies
 }
 
 // NodeName returns the name of a member, or the id of who is none.
 func (c *Core) NodeName(id kv.NodeID) string {
-	for _, v := range []ring.View{c.views.Current(), c.prospects.Ahead()} {
+	for _, v := range []ring.View{c.views.Current(), c.pendingLayouts.Ahead()} {
 		if m, ok := v.Member(id); ok {
 			return m.Name
 		}
@@ -83,7 +83,7 @@ func (c *Core) NodeName(id kv.NodeID) string {
 	return id.String()
 }
 
-func idsOf(v ring.View) []kv.NodeID {
+func memberIDs(v ring.View) []kv.NodeID {
 	members := v.Members()
 	ids := make([]kv.NodeID, len(members))
 	for i, m := range members {

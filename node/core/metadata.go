@@ -11,36 +11,38 @@ import (
 
 // The facts that a node keeps beside its records.
 const (
-	factView        = "view"
-	factPeers       = "peers"
-	factProspect    = "prospect"
-	factBuckets     = "buckets"
-	factAccess      = "access"
-	MetadataSecrets = "secrets"
-	factRestore     = "restore"
-	factBackup      = "backup"
-	MetadataCopies  = "copies"
+	metadataView          = "view"
+	metadataPeers         = "peers"
+	metadataPendingLayout = "prospect"
+	metadataBuckets       = "buckets"
+	metadataAccess        = "access"
+	MetadataSecrets       = "secrets"
+	metadataRestore       = "restore"
+	metadataBackup        = "backup"
+	MetadataCopies        = "copies"
 )
 
-// facts keeps what membership needs durable in the store, in one order with the
+// metadataStore keeps what membership needs durable in the store, in one order with the
 // writes. It implements membership.Journal and membership.PeerStore.
-type facts struct{ store *storage.Store }
+type metadataStore struct{ store *storage.Store }
 
 // Load returns the stored view.
-func (f facts) Load() ([]byte, error) { return f.store.GetMeta(factView) }
+func (f metadataStore) Load() ([]byte, error) { return f.store.GetMeta(metadataView) }
 
 // Update changes the stored view in the serial order of the writes.
-func (f facts) Update(fn func(old []byte) ([]byte, error)) error { return f.change(factView, fn) }
-
-// LoadPeers returns the stored peers.
-func (f facts) LoadPeers() ([]byte, error) { return f.store.GetMeta(factPeers) }
-
-// SavePeers stores the peers.
-func (f facts) SavePeers(b []byte) error {
-	return f.change(factPeers, func([]byte) ([]byte, error) { return b, nil })
+func (f metadataStore) Update(fn func(old []byte) ([]byte, error)) error {
+	return f.updateEntry(metadataView, fn)
 }
 
-func (f facts) change(name string, fn func(old []byte) ([]byte, error)) error {
+// LoadPeers returns the stored peers.
+func (f metadataStore) LoadPeers() ([]byte, error) { return f.store.GetMeta(metadataPeers) }
+
+// SavePeers stores the peers.
+func (f metadataStore) SavePeers(b []byte) error {
+	return f.updateEntry(metadataPeers, func([]byte) ([]byte, error) { return b, nil })
+}
+
+func (f metadataStore) updateEntry(name string, fn func(old []byte) ([]byte, error)) error {
 	// The store answers in any case, and soon once it is closed.
 	err := storage.Wait(context.Background(), func(done func(error)) error { return f.store.SubmitMeta(name, fn, true, done) })
 	if err != nil {
@@ -49,49 +51,51 @@ func (f facts) change(name string, fn func(old []byte) ([]byte, error)) error {
 	return nil
 }
 
-// fact is one of them. It implements membership.Journal.
-type fact struct {
-	facts
+// metadataEntry is one of them. It implements membership.Journal.
+type metadataEntry struct {
+	metadataStore
 
 	name string
 }
 
 // Load returns what is stored.
-func (f fact) Load() ([]byte, error) { return f.store.GetMeta(f.name) }
+func (f metadataEntry) Load() ([]byte, error) { return f.store.GetMeta(f.name) }
 
 // Update changes what is stored in the serial order of the writes.
-func (f fact) Update(fn func(old []byte) ([]byte, error)) error { return f.change(f.name, fn) }
+func (f metadataEntry) Update(fn func(old []byte) ([]byte, error)) error {
+	return f.updateEntry(f.name, fn)
+}
 
-// standingFacts keeps what the ledger of standing and the quarantine need durable.
+// recoveryMetadata keeps what the ledger of standing and the quarantine need durable.
 // It implements [standing.Facts] and [quarantine.Facts].
-type standingFacts struct{ facts }
+type recoveryMetadata struct{ metadataStore }
 
-// standingPrefix keeps the names of these facts apart.
-const standingPrefix = "standing/"
+// recoveryPrefix keeps the names of these facts apart.
+const recoveryPrefix = "standing/"
 
 // Get returns a fact.
-func (f standingFacts) Get(name string) ([]byte, error) {
-	return f.store.GetMeta(standingPrefix + name)
+func (f recoveryMetadata) Get(name string) ([]byte, error) {
+	return f.store.GetMeta(recoveryPrefix + name)
 }
 
 // Update changes a fact in the serial order of the writes.
-func (f standingFacts) Update(name string, fn func(old []byte) ([]byte, error)) error {
-	return f.change(standingPrefix+name, fn)
+func (f recoveryMetadata) Update(name string, fn func(old []byte) ([]byte, error)) error {
+	return f.updateEntry(recoveryPrefix+name, fn)
 }
 
 // Scan calls fn with the facts whose names begin with prefix.
-func (f standingFacts) Scan(prefix string, fn func(name string, value []byte) error) error {
-	return f.store.ScanMeta(standingPrefix+prefix, func(name string, value []byte) error {
-		return fn(strings.TrimPrefix(name, standingPrefix), value)
+func (f recoveryMetadata) Scan(prefix string, fn func(name string, value []byte) error) error {
+	return f.store.ScanMeta(recoveryPrefix+prefix, func(name string, value []byte) error {
+		return fn(strings.TrimPrefix(name, recoveryPrefix), value)
 	})
 }
 
 // UpdateMetadata durably replaces the named metadata entry by the result of fn. The store calls fn in the same serial order as all writes.
 func (c *Core) UpdateMetadata(name string, fn func(old []byte) ([]byte, error)) error {
-	return c.facts().change(name, fn)
+	return c.metadata().updateEntry(name, fn)
 }
 
 // PeerStore returns the storage in which gossip remembers other nodes across restarts.
-func (c *Core) PeerStore() membership.PeerStore { return c.facts() }
+func (c *Core) PeerStore() membership.PeerStore { return c.metadata() }
 
-func (c *Core) facts() facts { return facts{store: c.store} }
+func (c *Core) metadata() metadataStore { return metadataStore{store: c.store} }

@@ -26,29 +26,29 @@ import (
 // more that has not. It raises the n of its own records, and compares the bucket with the
 // other owners: what one held, all hold then.
 type migration struct {
-	buckets
+	bucketAdmin
 
-	heard map[string]heard // by bucket
+	announced map[string]announcement // by bucket
 }
 
-// heard says since when all nodes know of a change.
-type heard struct {
-	change bucket.Stamp
-	since  time.Time
+// announcement says since when all nodes know of a change.
+type announcement struct {
+	version bucket.Stamp
+	since   time.Time
 }
 
 const (
-	// oldWrites is how long a write may go on that was begun before a change was heard of.
-	oldWrites = coordinator.MaxTimeout + 5*time.Second
-	// migratePage bounds what is read at once, in records.
-	migratePage = 500
+	// maxWriteDuration is how long a write may go on that was begun before a change was heard of.
+	maxWriteDuration = coordinator.MaxTimeout + 5*time.Second
+	// migrationPageSize bounds what is read at once, in records.
+	migrationPageSize = 500
 )
 
 // Run migrates buckets until ctx ends.
 func (m *migration) Run(ctx context.Context) {
-	for deadline.Sleep(ctx, min(compareEvery, m.oldWrites())) == nil {
-		for _, name := range m.properties.Durable().Mixed() {
-			if err := m.turn(ctx, name); err != nil && ctx.Err() == nil {
+	for deadline.Sleep(ctx, min(syncInterval, m.drainPeriod())) == nil {
+		for _, name := range m.bucketTable.Durable().Mixed() {
+			if err := m.advanceBucket(ctx, name); err != nil && ctx.Err() == nil {
 				m.world.Log.Info("the values of a bucket have not all been brought to its new n; trying again",
 					zap.String("bucket", name), zap.Error(err))
 			}
@@ -56,53 +56,55 @@ func (m *migration) Run(ctx context.Context) {
 	}
 }
 
-func (m *migration) oldWrites() time.Duration { return cmp.Or(m.opts.Repairs.OldWrites, oldWrites) }
+func (m *migration) drainPeriod() time.Duration {
+	return cmp.Or(m.opts.Repairs.OldWrites, maxWriteDuration)
+}
 
-// turn does for one bucket what is to be done now.
-func (m *migration) turn(ctx context.Context, name string) error {
-	ahead := m.prospects.Ahead()
+// advanceBucket does for one bucket what is to be done now.
+func (m *migration) advanceBucket(ctx context.Context, name string) error {
+	ahead := m.pendingLayouts.Ahead()
 	if _, member := ahead.Member(m.id); !member {
 		return nil
 	}
-	e, _ := m.properties.Durable().Get(name)
+	e, _ := m.bucketTable.Durable().Get(name)
 	if !slices.Contains(e.Migrated, m.id) {
-		if !m.ripe(ctx, name, e) {
+		if !m.oldWritesDrained(ctx, name, e) {
 			return nil
 		}
-		if err := m.migrate(ctx, name, e.Wide(m.opts.Defaults.N)); err != nil {
+		if err := m.migrateBucket(ctx, name, e.Wide(m.opts.Defaults.N)); err != nil {
 			return err
 		}
 	} else if len(e.Migrated) < len(ahead.Members()) {
 		return nil // others are at it
 	}
-	err := m.properties.Change(func(t bucket.Table) (bucket.Table, error) { return t.Migrate(name, e, m.id, idsOf(ahead)), nil })
+	err := m.bucketTable.Change(func(t bucket.Table) (bucket.Table, error) { return t.Migrate(name, e, m.id, memberIDs(ahead)), nil })
 	if err == nil {
-		m.tell(ctx)
+		m.syncAll(ctx)
 	}
 	return err
 }
 
-// ripe reports whether all that is written to a bucket goes by its present n.
-func (m *migration) ripe(ctx context.Context, name string, e bucket.Entry) bool {
-	if h := m.heard[name]; h.change == e.Last {
-		return time.Since(h.since) >= m.oldWrites()
+// oldWritesDrained reports whether all that is written to a bucket goes by its present n.
+func (m *migration) oldWritesDrained(ctx context.Context, name string, e bucket.Entry) bool {
+	if h := m.announced[name]; h.version == e.Last {
+		return time.Since(h.since) >= m.drainPeriod()
 	}
-	if h := m.tell(ctx); len(h.unheard) == 0 {
-		m.heard[name] = heard{e.Last, time.Now()}
+	if h := m.syncAll(ctx); len(h.failed) == 0 {
+		m.announced[name] = announcement{e.Last, time.Now()}
 	}
 	return false
 }
 
-// migrate brings what this node holds of a bucket to n owners.
-func (m *migration) migrate(ctx context.Context, name string, n int) error {
+// migrateBucket brings what this node holds of a bucket to n owners.
+func (m *migration) migrateBucket(ctx context.Context, name string, n int) error {
 	begun, raised := time.Now(), 0
 	for p := range m.views.Current().Partitions() {
 		for after, more := (kv.Key{}), true; more; {
-			page, next, err := m.narrow(uint16(p), after, name, n)
+			page, next, err := m.scanUnmigrated(uint16(p), after, name, n)
 			if err != nil {
 				return err
 			}
-			if err := m.raise(ctx, page); err != nil {
+			if err := m.mergePage(ctx, page); err != nil {
 				return err
 			}
 			raised += len(page)
@@ -123,9 +125,9 @@ func (m *migration) migrate(ctx context.Context, name string, n int) error {
 
 var errPageFull = errors.New("the page is full")
 
-// narrow returns a page of the records of a bucket that were never written with n or more.
+// scanUnmigrated returns a page of the records of a bucket that were never written with n or more.
 // next is where the following page begins; zero: this was the last.
-func (m *migration) narrow(partition uint16, after kv.Key, name string, n int) (page []kv.Parcel, next kv.Key, err error) {
+func (m *migration) scanUnmigrated(partition uint16, after kv.Key, name string, n int) (page []kv.Parcel, next kv.Key, err error) {
 	number := m.replica.Number(partition)
 	err = m.store.ScanLeaves(partition, 0, merkle.Leaves-1, after, func(key kv.Key, r kv.Record, _ uint64) error {
 		if key.Bucket != name || int(r.NMax) >= n {
@@ -133,7 +135,7 @@ func (m *migration) narrow(partition uint16, after kv.Key, name string, n int) (
 		}
 		r.NMax = uint8(n)
 		page = append(page, kv.Parcel{Key: key, Reap: number, Record: kv.AppendRecord(nil, r)})
-		if len(page) == migratePage {
+		if len(page) == migrationPageSize {
 			next = key
 			return errPageFull
 		}
@@ -145,8 +147,8 @@ func (m *migration) narrow(partition uint16, after kv.Key, name string, n int) (
 	return page, next, err
 }
 
-// raise merges records into this node's own.
-func (m *migration) raise(ctx context.Context, page []kv.Parcel) error {
+// mergePage merges records into this node's own.
+func (m *migration) mergePage(ctx context.Context, page []kv.Parcel) error {
 	if len(page) == 0 {
 		return nil
 	}

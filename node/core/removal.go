@@ -21,17 +21,17 @@ import (
 
 var errGone = fmt.Errorf("%w: it left the cluster or was removed, or its joining was cancelled", transport.ErrGone)
 
-// turnedAway says in the words of the keeper that a member refused to talk to this
+// handleRejection says in the words of the keeper that a member refused to talk to this
 // process, and not only now.
-func (c *Core) turnedAway(ctx context.Context, by kv.NodeID, err error) error {
+func (c *Core) handleRejection(ctx context.Context, by kv.NodeID, err error) error {
 	refused, ok := errors.AsType[*transport.HandshakeError](err)
 	switch {
 	case !ok || !refused.Remote:
 		return err
 	case refused.Reason == transport.ReasonRemoved && refused.Proven:
-		return errors.Join(err, c.contest(ctx, by, refused.By))
+		return errors.Join(err, c.resolveMutualRemoval(ctx, by, refused.By))
 	case refused.Reason == transport.ReasonGone && refused.Proven:
-		if unstored := c.prospects.Learn(ring.Prospect{Gone: []kv.NodeID{c.id}}); unstored != nil {
+		if unstored := c.pendingLayouts.Learn(ring.Prospect{Gone: []kv.NodeID{c.id}}); unstored != nil {
 			c.world.Quit(errGone)
 		}
 		return err
@@ -55,10 +55,10 @@ func (c *Core) Hello() transport.Hello {
 // Admit refuses a node that is gone for good, or whose data directory was replaced by
 // another one. It is asked before anything is said on a connection, at either end.
 func (c *Core) Admit(h transport.Hello) error {
-	if by := c.prospects.RemovedBy(h.Node); len(by) > 0 {
+	if by := c.pendingLayouts.RemovedBy(h.Node); len(by) > 0 {
 		return &transport.RemovedError{By: by}
 	}
-	if c.prospects.Gone(h.Node) {
+	if c.pendingLayouts.Gone(h.Node) {
 		return errGone
 	}
 	if c.ledger.Replaced(h.Node, recovery.Tenure(h.Tenure)) {
@@ -70,19 +70,19 @@ func (c *Core) Admit(h transport.Hello) error {
 var errReplaced = errors.New("its data directory was replaced: another one took its place with --rejoin-empty, and has the node's data now")
 
 func (c *Core) quitIfGone() {
-	if c.prospects.Gone(c.id) {
+	if c.pendingLayouts.Gone(c.id) {
 		c.world.Quit(errGone)
 	}
 }
 
 // A node that is no member takes requests for the members, and holds nothing.
 
-// startOver puts into quarantine what a node holds that was to be a member, and is not
+// quarantineIfNotJoining puts into quarantine what a node holds that was to be a member, and is not
 // to be one any more. Others reap deletes without it from now on: if it joined later with
 // what it had copied, deleted values would be back.
-func (c *Core) startOver() {
-	ahead := c.prospects.Ahead()
-	if _, member := ahead.Member(c.id); member || c.prospects.Gone(c.id) || !c.holds(ahead.Partitions()) || c.ledger.Stats().Pending {
+func (c *Core) quarantineIfNotJoining() {
+	ahead := c.pendingLayouts.Ahead()
+	if _, member := ahead.Member(c.id); member || c.pendingLayouts.Gone(c.id) || !c.holdsRecords(ahead.Partitions()) || c.ledger.Stats().Pending {
 		return
 	}
 	c.world.Log.Info("this node is not to be a member any more: what it has copied goes into quarantine")
@@ -91,8 +91,8 @@ func (c *Core) startOver() {
 	}
 }
 
-// holds reports whether there are records in any of the partitions.
-func (c *Core) holds(partitions int) bool {
+// holdsRecords reports whether there are records in any of the partitions.
+func (c *Core) holdsRecords(partitions int) bool {
 	for p := range partitions {
 		if c.store.CountBelow(uint16(p), kv.MaxN+1) > 0 {
 			return true
@@ -101,41 +101,41 @@ func (c *Core) holds(partitions int) bool {
 	return false
 }
 
-// rivals looks for nodes that half of the members or fewer took out of the cluster. They
+// rivalFinder looks for nodes that half of the members or fewer took out of the cluster. They
 // may run beyond a cut and have taken out this one, and then nobody of them calls. Once
 // the cut has healed, this node must hear whether it is the one to end.
-type rivals struct {
+type rivalFinder struct {
 	*Core
 
-	woken chan struct{}
+	wakeup chan struct{}
 }
 
-func newRivals(c *Core) *rivals {
-	r := &rivals{Core: c, woken: make(chan struct{}, 1)}
+func newRivalFinder(c *Core) *rivalFinder {
+	r := &rivalFinder{Core: c, wakeup: make(chan struct{}, 1)}
 	r.wake() // they may be known from before the start
 	return r
 }
 
-func (r *rivals) wake() { notify.Set(r.woken) }
+func (r *rivalFinder) wake() { notify.Set(r.wakeup) }
 
 // errRival refuses to learn what a side of a cut knows that does not go on.
 var errRival = errors.New("the two nodes have removed each other, and the other one has to end")
 
 const (
-	seekEvery   = 5 * time.Second
-	seekTimeout = 2 * time.Second
+	rivalContactInterval = 5 * time.Second
+	rivalContactTimeout  = 2 * time.Second
 )
 
 // Run looks for rivals, one after the other, until ctx ends.
-func (r *rivals) Run(ctx context.Context) {
+func (r *rivalFinder) Run(ctx context.Context) {
 	var known []kv.NodeID
 	moved := make(map[kv.NodeID]bool) // others listen where these did
 	var timer <-chan time.Time
 	for {
 		select {
-		case <-r.woken:
-			if now := r.removed(); !slices.Equal(now, known) {
-				known, timer = now, time.After(seekEvery)
+		case <-r.wakeup:
+			if now := r.removedByMinority(); !slices.Equal(now, known) {
+				known, timer = now, time.After(rivalContactInterval)
 			}
 			continue
 		case <-timer:
@@ -144,55 +144,55 @@ func (r *rivals) Run(ctx context.Context) {
 		}
 		timer = nil
 		for _, id := range known {
-			if moved[id] = moved[id] || r.seek(ctx, id); !moved[id] {
-				timer = time.After(seekEvery)
+			if moved[id] = moved[id] || r.contactRival(ctx, id); !moved[id] {
+				timer = time.After(rivalContactInterval)
 			}
 		}
 	}
 }
 
-func (r *rivals) removed() []kv.NodeID {
-	_, prospect := layouts{r.Core}.known()
-	ids := make([]kv.NodeID, len(prospect.Few))
-	for i, removal := range prospect.Few {
+func (r *rivalFinder) removedByMinority() []kv.NodeID {
+	_, pending := layoutService{r.Core}.durableLayouts()
+	ids := make([]kv.NodeID, len(pending.Few))
+	for i, removal := range pending.Few {
 		ids[i] = removal.ID
 	}
 	return ids
 }
 
-// seek calls a node, and reports whether another one answers in its place.
-func (r *rivals) seek(ctx context.Context, id kv.NodeID) (moved bool) {
-	ctx, cancel := context.WithTimeout(ctx, seekTimeout)
+// contactRival calls a node, and reports whether another one answers in its place.
+func (r *rivalFinder) contactRival(ctx context.Context, id kv.NodeID) (moved bool) {
+	ctx, cancel := context.WithTimeout(ctx, rivalContactTimeout)
 	defer cancel()
-	err := r.turnedAway(ctx, id, r.client.Reachable(ctx, id))
+	err := r.handleRejection(ctx, id, r.client.Reachable(ctx, id))
 	refused, ok := errors.AsType[*transport.HandshakeError](err)
 	return ok && refused.Reason == transport.ReasonWrongNode
 }
 
-// contest is called when a node says that it and a few others took this one out. Either
+// resolveMutualRemoval is called when a node says that it and a few others took this one out. Either
 // this one is gone, or they are: see [ring.Prospect.Yields].
-func (c *Core) contest(ctx context.Context, teller kv.NodeID, by []kv.NodeID) error {
-	known := c.prospects.Durable()
-	if known.Yields(teller, by) { // this node may be the last of its side to hear what that decided
-		c.repairs.steward.Ask(ctx, c.prospects.Present().Members())
-		known = c.prospects.Durable()
+func (c *Core) resolveMutualRemoval(ctx context.Context, rival kv.NodeID, by []kv.NodeID) error {
+	known := c.pendingLayouts.Durable()
+	if known.Yields(rival, by) { // this node may be the last of its side to hear what that decided
+		c.repairs.rebalancer.Ask(ctx, c.pendingLayouts.Present().Members())
+		known = c.pendingLayouts.Durable()
 	}
-	if known.Yields(teller, by) {
-		return c.prospects.Learn(ring.Prospect{Gone: []kv.NodeID{c.id}})
+	if known.Yields(rival, by) {
+		return c.pendingLayouts.Learn(ring.Prospect{Gone: []kv.NodeID{c.id}})
 	}
-	if known.IsGone(teller) {
+	if known.IsGone(rival) {
 		return nil
 	}
 	c.world.Log.Warn("a smaller side of the cluster had removed this node: the nodes of that side are gone, and come back as new ones",
-		zap.Stringer("node", teller), zap.Int("nodes", len(by)))
-	return c.prospects.Learn(known.Disown(teller, by))
+		zap.Stringer("node", rival), zap.Int("nodes", len(by)))
+	return c.pendingLayouts.Learn(known.Disown(rival, by))
 }
 
-// repent forgets what the former node of the data directory knew of layouts, if its side
+// forgetMinorityLayouts forgets what the former node of the data directory knew of layouts, if its side
 // of a cut had removed others: it may have been the one that ended, and this is a new node
 // of theirs.
-func (c *Core) repent() error {
-	stored, err := fact{c.facts(), factProspect}.Load()
+func (c *Core) forgetMinorityLayouts() error {
+	stored, err := metadataEntry{c.metadata(), metadataPendingLayout}.Load()
 	if err != nil || len(stored) == 0 {
 		return err
 	}
@@ -200,8 +200,8 @@ func (c *Core) repent() error {
 	if err != nil || len(known.Few) == 0 {
 		return nil //nolint:nilerr // who opens the prospects says what is wrong with them
 	}
-	if err := c.facts().Update(func([]byte) ([]byte, error) { return nil, nil }); err != nil {
+	if err := c.metadata().Update(func([]byte) ([]byte, error) { return nil, nil }); err != nil {
 		return err
 	}
-	return fact{c.facts(), factProspect}.Update(func([]byte) ([]byte, error) { return known.Repented(c.opts.Renewed).Append(nil), nil })
+	return metadataEntry{c.metadata(), metadataPendingLayout}.Update(func([]byte) ([]byte, error) { return known.Repented(c.opts.FormerID).Append(nil), nil })
 }

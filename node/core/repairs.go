@@ -50,83 +50,83 @@ const defaultChapter = 10 * time.Second
 // repairs are all that keeps a node's replicas like those of others. None of
 // them knows of another: here they are joined.
 type repairs struct {
-	keeper     *recovery.Keeper
-	quarantine *quarantine.Quarantine
-	admission  *admission
-	missed     *hints.Log
-	replayer   *hints.Replayer
-	reader     *readrepair.Repairer
-	exchanger  *antientropy.Exchanger
-	answers    *antientropy.Responder
-	member     *reap.Member
-	reaper     *reap.Reaper
-	steward    *rebalance.Steward
-	handover   *cleanup.Handover
-	rivals     *rivals
-	buckets    buckets
-	tokens     tokens
-	migration  *migration
+	keeper       *recovery.Keeper
+	quarantine   *quarantine.Quarantine
+	admission    *admission
+	hintLog      *hints.Log
+	replayer     *hints.Replayer
+	readRepairer *readrepair.Repairer
+	exchanger    *antientropy.Exchanger
+	responder    *antientropy.Responder
+	reapMember   *reap.Member
+	reaper       *reap.Reaper
+	rebalancer   *rebalance.Steward
+	cleaner      *cleanup.Handover
+	rivals       *rivalFinder
+	buckets      bucketAdmin
+	tokens       accessAdmin
+	migration    *migration
 
 	// onMerged, if it is set before Connect, is called when whole partitions have been merged from a
 	// source, before that counts toward catching up or rebalancing. If it fails, the merge is repeated.
 	onMerged func(ctx context.Context, source kv.NodeID, partitions []uint16) error
 }
 
-// makeRepairs makes the repairs of a node that can reach the others.
-func (c *Core) makeRepairs() {
+// initRepairs makes the repairs of a node that can reach the others.
+func (c *Core) initRepairs() {
 	log := c.world.Log
-	ports := repairPorts{c, c.store}
+	adapter := repairAdapter{c, c.store}
 	r := &c.repairs
 	o := c.opts.Repairs
 	r.admission = c.admission
 	r.quarantine = quarantine.New(quarantine.Config{
-		Self: c.id, Records: replica.Quarantined{Replica: c.replica}, Facts: standingFacts{c.facts()}, Standing: ports,
-		Requests: c.coordinator, Partition: func(key kv.Key) uint16 { return uint16(c.PartitionOf(key)) }, Owners: ports.Owners,
+		Self: c.id, Records: replica.Quarantined{Replica: c.replica}, Facts: recoveryMetadata{c.metadata()}, Standing: adapter,
+		Requests: c.coordinator, Partition: func(key kv.Key) uint16 { return uint16(c.PartitionOf(key)) }, Owners: adapter.Owners,
 		Member: func() bool { _, is := c.views.Current().Member(c.id); return is },
-		Latest: ports.latest, Name: c.NodeName, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
+		Latest: adapter.isLastWriteWins, Name: c.NodeName, Now: c.world.Clock.Day, Random: c.world.Random, Log: log.Named("quarantine"),
 	})
 	r.keeper = recovery.NewKeeper(recovery.KeeperConfig{
-		Ledger: c.ledger, Announce: c.admission.announce, Connected: c.client.Connected, Quit: c.world.Quit, OnSetBack: c.putAway,
+		Ledger: c.ledger, Announce: c.admission.announceStart, Connected: c.client.Connected, Quit: c.world.Quit, OnSetBack: c.quarantineAll,
 		Patience: o.Patience, Chapter: cmp.Or(o.Chapter, defaultChapter), Acknowledged: c.replica.Acknowledged,
 		Random: c.world.Random, Log: log.Named("standing"),
 	})
 	r.exchanger = antientropy.New(antientropy.Config{
-		Self: c.id, View: c.prospects.Compared, Node: ports, Doubts: doubtedLeaves{c},
+		Self: c.id, View: c.pendingLayouts.Compared, Node: adapter, Doubts: suspectLeaves{c},
 		Peers: c.client, Mover: c.client,
-		Pressure: c.IsBusy, Replaying: c.replaying, Late: c.late, Now: time.Now, Random: c.world.Random, Log: log.Named("antientropy"),
+		Pressure: c.IsBusy, Replaying: c.isReplayingHints, Late: c.schedulerLag, Now: time.Now, Random: c.world.Random, Log: log.Named("antientropy"),
 		Every: o.Exchange, SecondLook: o.SecondLook, Scrub: o.Scrub,
 	})
-	r.answers = antientropy.NewResponder(antientropy.ResponderConfig{
-		Self: c.id, View: c.prospects.Compared, Local: ports, Shelf: ports, Ledger: ports,
+	r.responder = antientropy.NewResponder(antientropy.ResponderConfig{
+		Self: c.id, View: c.pendingLayouts.Compared, Local: adapter, Shelf: adapter, Ledger: adapter,
 		Starts:  func() uint64 { return c.ledger.Start().Number },
 		Suspect: r.exchanger.Suspect, Lacks: r.exchanger.Lacks,
 	})
-	r.missed = hints.NewLog(hints.LogConfig{Store: c.store, Mark: r.exchanger.Mark, Now: c.world.Now, Log: log.Named("hints")})
+	r.hintLog = hints.NewLog(hints.LogConfig{Store: c.store, Mark: r.exchanger.Mark, Now: c.world.Now, Log: log.Named("hints")})
 	r.replayer = hints.NewReplayer(hints.ReplayConfig{
-		Self: c.id, Hints: r.missed, Store: c.store, Kept: c.store, Peers: c.client, Places: places{c.prospects},
-		Now: c.world.Now, Random: stream(c.world.Random), Log: log.Named("hints"),
+		Self: c.id, Hints: r.hintLog, Store: c.store, Kept: c.store, Peers: c.client, Places: hintPlacement{c.pendingLayouts},
+		Now: c.world.Now, Random: forkRandom(c.world.Random), Log: log.Named("hints"),
 	})
-	r.reader = readrepair.New(readrepair.Config{Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair")})
-	r.member = reap.NewMember(c.replica, ports, c.world.Clock.Passed)
+	r.readRepairer = readrepair.New(readrepair.Config{Owners: c.coordinator, Peers: c.client, Log: log.Named("readrepair")})
+	r.reapMember = reap.NewMember(c.replica, adapter, c.world.Clock.Passed)
 	r.reaper = reap.New(reap.Config{
-		Rules: o.Reap, Self: c.id, Local: ports, Peers: reapPeers{c.client, c.id, r.member, c.replica.HomeNumber},
-		View: ports.View, Starts: ports.StartsDigest, Latest: ports.latest, Now: c.world.Clock.Passed, Random: stream(c.world.Random),
+		Rules: o.Reap, Self: c.id, Local: adapter, Peers: reapPeers{c.client, c.id, r.reapMember, c.replica.HomeNumber},
+		View: adapter.View, Starts: adapter.StartsDigest, Latest: adapter.isLastWriteWins, Now: c.world.Clock.Passed, Random: forkRandom(c.world.Random),
 		Log: log.Named("reap"), Every: o.ReapEvery,
 	})
-	r.handover = cleanup.New(cleanup.Config{
-		Self: c.id, View: ports.View, Local: surplus{ports}, Peers: surplus{ports}, Pressure: c.IsBusy, Late: c.late, Log: log.Named("handover"),
+	r.cleaner = cleanup.New(cleanup.Config{
+		Self: c.id, View: adapter.View, Local: cleanupAdapter{adapter}, Peers: cleanupAdapter{adapter}, Pressure: c.IsBusy, Late: c.schedulerLag, Log: log.Named("handover"),
 	})
-	r.steward = rebalance.NewSteward(rebalance.StewardConfig{
-		Self: c.id, Layouts: stewardship{layouts{c}}, N: c.opts.Defaults.N, Log: log.Named("change"),
+	r.rebalancer = rebalance.NewSteward(rebalance.StewardConfig{
+		Self: c.id, Layouts: rebalancerAdapter{layoutService{c}}, N: c.opts.Defaults.N, Log: log.Named("change"),
 	})
-	r.rivals = newRivals(c)
-	r.buckets, r.tokens = newBuckets(c), newTokens(c)
-	r.migration = &migration{buckets: r.buckets, heard: make(map[string]heard)}
+	r.rivals = newRivalFinder(c)
+	r.buckets, r.tokens = newBucketAdmin(c), newAccessAdmin(c)
+	r.migration = &migration{bucketAdmin: r.buckets, announced: make(map[string]announcement)}
 }
 
-// stream returns a source of randomness for one goroutine, seeded from another:
+// forkRandom returns a source of randomness for one goroutine, seeded from another:
 // what several draw from one source depends on who is first.
-func stream(random func() uint64) func() uint64 {
+func forkRandom(random func() uint64) func() uint64 {
 	var seed [32]byte
 	for i := 0; i < len(seed); i += 8 {
 		binary.LittleEndian.PutUint64(seed[i:], random())
@@ -134,21 +134,21 @@ func stream(random func() uint64) func() uint64 {
 	return rand.NewChaCha8(seed).Uint64
 }
 
-// stagger bounds how long after the start each of the repairs begins.
-const stagger = time.Millisecond
+// maxStartDelay bounds how long after the start each of the repairs begins.
+const maxStartDelay = time.Millisecond
 
 // run starts the repairs; all of them end with ctx. They begin one after the
 // other, at times that random draws: the periods of some are multiples of those
 // of others, and from one moment they would wake up together for ever.
 func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *sync.WaitGroup, random func() uint64) {
 	for _, fn := range []func(context.Context){
-		r.keeper.Run, r.admission.Run, r.quarantine.Run, r.missed.Run, r.replayer.Run, r.reader.Run, r.exchanger.Run, r.reaper.Run,
-		r.steward.Run, r.handover.Run, feeder.Run, r.rivals.Run, r.buckets.Run, r.tokens.Run, r.migration.Run,
-		r.admission.core.clocks.Run,
+		r.keeper.Run, r.admission.Run, r.quarantine.Run, r.hintLog.Run, r.replayer.Run, r.readRepairer.Run, r.exchanger.Run, r.reaper.Run,
+		r.rebalancer.Run, r.cleaner.Run, feeder.Run, r.rivals.Run, r.buckets.Run, r.tokens.Run, r.migration.Run,
+		r.admission.core.clockSync.Run,
 	} {
-		later := time.Duration(random() % uint64(stagger))
+		delay := time.Duration(random() % uint64(maxStartDelay))
 		running.Go(func() {
-			_ = deadline.Sleep(ctx, later)
+			_ = deadline.Sleep(ctx, delay)
 			fn(ctx)
 		})
 	}
@@ -156,19 +156,19 @@ func (r *repairs) run(ctx context.Context, feeder *antientropy.Feeder, running *
 
 // Missed implements [message.Repairs].
 func (r *repairs) Missed(target kv.NodeID, partition uint16, key kv.Key) {
-	r.missed.Missed(target, partition, key)
+	r.hintLog.Missed(target, partition, key)
 }
 
 // Behind implements [message.Repairs].
-func (r *repairs) Behind(key kv.Key, n int) { r.reader.Behind(key, n) }
+func (r *repairs) Behind(key kv.Key, n int) { r.readRepairer.Behind(key, n) }
 
 // Reaping returns what the node has reaped since it started. It is there after
 // Connect.
 func (c *Core) Reaping() reap.Stats { return c.repairs.reaper.Stats() }
 
-// putAway is called when the disk was set back, before the node takes part in
+// quarantineAll is called when the disk was set back, before the node takes part in
 // anything.
-func (c *Core) putAway(ctx context.Context, beyond uint64) (starts uint64, err error) {
+func (c *Core) quarantineAll(ctx context.Context, beyond uint64) (starts uint64, err error) {
 	c.admission.close()
 	if _, err := c.repairs.quarantine.PutAway(ctx); err != nil {
 		return 0, err
@@ -182,30 +182,30 @@ func (c *Core) putAway(ctx context.Context, beyond uint64) (starts uint64, err e
 // IsBusy reports whether clients keep the store, or the machine, busy: repairs
 // give way.
 func (c *Core) IsBusy() bool {
-	return c.store.Stats().QueueLen > pressure || c.world.Strained != nil && c.world.Strained()
+	return c.store.Stats().QueueLen > busyQueueLength || c.world.Overloaded != nil && c.world.Overloaded()
 }
 
-// late returns how late timers are, 0 while this node has no clients.
-func (c *Core) late() time.Duration {
-	if c.world.Late == nil || time.Since(c.client.LastAsked()) > clientsLast {
+// schedulerLag returns how late timers are, 0 while this node has no clients.
+func (c *Core) schedulerLag() time.Duration {
+	if c.world.SchedulerLag == nil || time.Since(c.client.LastAsked()) > clientIdleTime {
 		return 0
 	}
-	return max(c.world.Late(), 1)
+	return max(c.world.SchedulerLag(), 1)
 }
 
-// clientsLast is how long after its last request a node has clients.
-const clientsLast = 2 * time.Second
+// clientIdleTime is how long after its last request a node has clients.
+const clientIdleTime = 2 * time.Second
 
-// replaying reports whether hints are on their way from or to this node.
-func (c *Core) replaying() bool {
-	return time.Since(c.repairs.replayer.Progress()) < lull || time.Since(c.client.LastNudged()) < lull
+// isReplayingHints reports whether hints are on their way from or to this node.
+func (c *Core) isReplayingHints() bool {
+	return time.Since(c.repairs.replayer.Progress()) < replayIdleTime || time.Since(c.client.LastNudged()) < replayIdleTime
 }
 
-// lull is how long nothing is replayed before that counts as done.
-const lull = time.Second
+// replayIdleTime is how long nothing is replayed before that counts as done.
+const replayIdleTime = time.Second
 
-// pressure is how many updates wait in the queue of a busy store.
-const pressure = 256
+// busyQueueLength is how many updates wait in the queue of a busy store.
+const busyQueueLength = 256
 
 // RepairStats holds the counters of all repair mechanisms of a node.
 type RepairStats struct {
@@ -222,8 +222,8 @@ type RepairStats struct {
 func (c *Core) RepairStats() RepairStats {
 	r := &c.repairs
 	return RepairStats{
-		Hints: r.replayer.Stats(), ReadRepair: r.reader.Stats(), AntiEntropy: r.exchanger.Stats(), Reap: r.reaper.Stats(),
-		Cleanup: r.handover.Stats(), FedKeys: c.feeder.Told(), Quarantined: r.quarantine.Len(),
+		Hints: r.replayer.Stats(), ReadRepair: r.readRepairer.Stats(), AntiEntropy: r.exchanger.Stats(), Reap: r.reaper.Stats(),
+		Cleanup: r.cleaner.Stats(), FedKeys: c.feeder.Told(), Quarantined: r.quarantine.Len(),
 	}
 }
 

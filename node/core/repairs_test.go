@@ -26,67 +26,67 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// mender is one node as far as repairs go: store, replica and the protocol.
-type mender struct {
+// testNode is one node as far as repairs go: store, replica and the protocol.
+type testNode struct {
 	*replica.Replica
 
 	store  *storage.Store
 	engine engine.Engine
 	client *peer.Client
-	doubts *doubts
+	ledger *fakeLedger
 }
 
-// doubts is the standing of a node that is well, leaves apart, or that is not
+// fakeLedger is the standing of a node that is well, leaves apart, or that is not
 // registered.
-type doubts struct {
+type fakeLedger struct {
 	mu           sync.Mutex
 	unregistered bool
-	of           map[[2]int]bool
+	suspect      map[[2]int]bool
 }
 
-func (d *doubts) Registered() bool {
+func (d *fakeLedger) Registered() bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return !d.unregistered
 }
 
-func (d *doubts) Standing(uint16, []kv.NodeID) bool { return true }
+func (d *fakeLedger) Standing(uint16, []kv.NodeID) bool { return true }
 
-func (d *doubts) BeforeUnsynced() error { return nil }
+func (d *fakeLedger) BeforeUnsynced() error { return nil }
 
-func (d *doubts) Doubted(partition uint16, leaf uint8) bool {
+func (d *fakeLedger) Doubted(partition uint16, leaf uint8) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.of[[2]int{int(partition), int(leaf)}]
+	return d.suspect[[2]int{int(partition), int(leaf)}]
 }
 
-func (d *doubts) Doubts() int {
+func (d *fakeLedger) Doubts() int {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return len(d.of)
+	return len(d.suspect)
 }
 
-func (d *doubts) Doubt(partition uint16, leaf uint8) {
+func (d *fakeLedger) Doubt(partition uint16, leaf uint8) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.of[[2]int{int(partition), int(leaf)}] = true
+	d.suspect[[2]int{int(partition), int(leaf)}] = true
 }
 
-// menders are the nodes of a cluster, which know its one layout.
-type menders struct {
+// testCluster are the nodes of a cluster, which know its one layout.
+type testCluster struct {
 	t     testing.TB
 	view  ring.View
-	nodes []*mender
+	nodes []*testNode
 	ctx   context.Context //nolint:containedctx // of all calls of a test
 }
 
 // View and Learn implement [peer.Views].
-func (m *menders) View() ring.View { return m.view }
+func (m *testCluster) View() ring.View { return m.view }
 
-func (m *menders) Learn(ring.View) error { return errors.New("there is no other view") }
+func (m *testCluster) Learn(ring.View) error { return errors.New("there is no other view") }
 
-// newMenders starts a cluster in which all nodes own the one partition.
-func newMenders(tb testing.TB, size int) *menders {
+// newTestCluster starts a cluster in which all nodes own the one partition.
+func newTestCluster(tb testing.TB, size int) *testCluster {
 	tb.Helper()
 	members := make([]ring.Member, size)
 	for i := range members {
@@ -97,7 +97,7 @@ func newMenders(tb testing.TB, size int) *menders {
 	if err != nil {
 		tb.Fatal(err)
 	}
-	m := &menders{t: tb, nodes: make([]*mender, size)}
+	m := &testCluster{t: tb, nodes: make([]*testNode, size)}
 	if m.view, err = (ring.View{}).With(l); err != nil {
 		tb.Fatal(err)
 	}
@@ -106,33 +106,33 @@ func newMenders(tb testing.TB, size int) *menders {
 	m.ctx = ctx
 	net := transporttest.NewNetwork()
 	for i := range m.nodes {
-		m.nodes[i] = m.start(net, kv.NodeID(i+1))
+		m.nodes[i] = m.startNode(net, kv.NodeID(i+1))
 	}
 	return m
 }
 
-func (m *menders) start(net *transporttest.Network, id kv.NodeID) *mender {
+func (m *testCluster) startNode(net *transporttest.Network, id kv.NodeID) *testNode {
 	m.t.Helper()
 	random := rand.New(rand.NewPCG(1, uint64(id)))
-	n := &mender{engine: memory.New().Open(), doubts: &doubts{of: make(map[[2]int]bool)}}
+	n := &testNode{engine: memory.New().Open(), ledger: &fakeLedger{suspect: make(map[[2]int]bool)}}
 	var err error
 	if n.store, err = storage.Open(n.engine, storage.Options{Random: random.Uint64, Now: time.Now}); err != nil {
 		m.t.Fatal(err)
 	}
 	n.Replica, err = replica.New(replica.Config{
-		Self: id, Store: n.store, View: m.View, Ahead: m.View, Sync: true, Standing: n.doubts, Suspect: func(uint16, uint8) {}, Log: zap.NewNop(),
+		Self: id, Store: n.store, View: m.View, Ahead: m.View, Sync: true, Standing: n.ledger, Suspect: func(uint16, uint8) {}, Log: zap.NewNop(),
 	})
 	if err != nil {
 		m.t.Fatal(err)
 	}
-	var early handler
+	var early deferredHandler
 	end := net.Join(id, &early)
 	n.client = peer.NewClient(peer.Config{
 		Self: id, Local: n.Replica, Merger: n.Replica, Views: m, Transport: end,
 		Member: func(id kv.NodeID) bool { _, is := m.View().Member(id); return is },
 	})
 	server := peer.NewServer(peer.Handlers{Replica: n.Replica, Learn: m.Learn, Source: n.Replica, Nudges: n.client})
-	early.to.Store(server)
+	early.server.Store(server)
 	m.t.Cleanup(func() {
 		err := end.Close()
 		server.Wait()
@@ -143,9 +143,9 @@ func (m *menders) start(net *transporttest.Network, id kv.NodeID) *mender {
 	return n
 }
 
-// put stores a record of key with one value of a size at one node, as a
+// putValue stores a record of key with one value of a size at one node, as a
 // coordinator would, and returns it.
-func (m *menders) put(at *mender, key kv.Key, actor, size int, reap uint64) kv.Record {
+func (m *testCluster) putValue(at *testNode, key kv.Key, actor, size int, reap uint64) kv.Record {
 	m.t.Helper()
 	value := bytes.Repeat([]byte{byte(actor)}, size)
 	s := kv.Sibling{Kind: kv.KindValue, N: 3, Length: uint64(size), Checksum: kv.Checksum(value), Inline: value}
@@ -165,8 +165,8 @@ func (m *menders) put(at *mender, key kv.Key, actor, size int, reap uint64) kv.R
 	return rec
 }
 
-// holds returns what a node holds of a key, values included, in canonical form.
-func (m *menders) holds(at *mender, key kv.Key) string {
+// dumpKey returns what a node holds of a key, values included, in canonical form.
+func (m *testCluster) dumpKey(at *testNode, key kv.Key) string {
 	m.t.Helper()
 	rec, _, err := at.Holds(key)
 	if err != nil {
@@ -184,10 +184,10 @@ func (m *menders) holds(at *mender, key kv.Key) string {
 	return string(all)
 }
 
-func (m *menders) same(a, b *mender, keys ...kv.Key) {
+func (m *testCluster) checkEqual(a, b *testNode, keys ...kv.Key) {
 	m.t.Helper()
 	for _, k := range keys {
-		if m.holds(a, k) != m.holds(b, k) {
+		if m.dumpKey(a, k) != m.dumpKey(b, k) {
 			m.t.Errorf("the nodes differ in %v", k)
 		}
 	}
@@ -201,7 +201,7 @@ func numberedKeys(n int) []kv.Key {
 	return keys
 }
 
-func everyLeaf() []uint8 {
+func allLeaves() []uint8 {
 	leaves := make([]uint8, 256)
 	for i := range leaves {
 		leaves[i] = uint8(i)
@@ -211,8 +211,8 @@ func everyLeaf() []uint8 {
 
 // An empty node gets all that another holds, over several pages and with values
 // that are stored outside, and holds it through a crash.
-func TestPullOfEverything(t *testing.T) {
-	m := newMenders(t, 3)
+func TestPullWholePartition(t *testing.T) {
+	m := newTestCluster(t, 3)
 	full, empty := m.nodes[0], m.nodes[1]
 	keys := numberedKeys(900)
 	bytesIn := 0
@@ -221,20 +221,20 @@ func TestPullOfEverything(t *testing.T) {
 		if i%50 == 0 {
 			size = 20_000
 		}
-		m.put(full, k, i+1, size, 0)
+		m.putValue(full, k, i+1, size, 0)
 		bytesIn += size
 	}
-	records, bytes, err := empty.client.PullLeaves(m.ctx, 1, 0, everyLeaf())
+	records, bytes, err := empty.client.PullLeaves(m.ctx, 1, 0, allLeaves())
 	if err != nil || records != len(keys) || bytes < bytesIn || bytes > bytesIn*3/2 {
 		t.Errorf("%d records, %d bytes of %d, %v", records, bytes, bytesIn, err)
 	}
-	m.same(full, empty, keys...)
+	m.checkEqual(full, empty, keys...)
 	third := m.nodes[2]
 	held, err := third.client.Pull(m.ctx, 1, keys, false)
 	if err != nil || slices.Contains(held, false) {
 		t.Errorf("by keys: %v", err)
 	}
-	m.same(full, third, keys...)
+	m.checkEqual(full, third, keys...)
 	if !slices.Equal(full.store.Trees(0), third.store.Trees(0)) || !slices.Equal(full.store.Trees(0), empty.store.Trees(0)) {
 		t.Error("their trees differ")
 	}
@@ -243,23 +243,23 @@ func TestPullOfEverything(t *testing.T) {
 // A puller with a higher reap number refuses what comes; the source learns the
 // number and reads again. If it may not, because it may have forgotten that it
 // confirmed the round, its records are not taken.
-func TestPullTellsTheReapNumber(t *testing.T) {
+func TestPullRaisesSourceReapNumber(t *testing.T) {
 	keys := numberedKeys(3)
 	for _, leaves := range []bool{false, true} {
 		for _, unregistered := range []bool{false, true} {
-			m := newMenders(t, 3)
+			m := newTestCluster(t, 3)
 			source, puller := m.nodes[0], m.nodes[1]
 			for i, k := range keys {
-				m.put(source, k, i+1, 10, 0)
+				m.putValue(source, k, i+1, 10, 0)
 			}
 			if err := puller.Raise(m.ctx, 0, 7); err != nil {
 				t.Fatal(err)
 			}
-			source.doubts.unregistered = unregistered
+			source.ledger.unregistered = unregistered
 			var held []bool
 			var err error
 			if leaves {
-				_, _, err = puller.client.PullLeaves(m.ctx, 1, 0, everyLeaf())
+				_, _, err = puller.client.PullLeaves(m.ctx, 1, 0, allLeaves())
 			} else if held, err = puller.client.Pull(m.ctx, 1, keys, false); slices.Contains(held, unregistered) {
 				t.Errorf("unregistered %v: held %v", unregistered, held)
 			}
@@ -275,55 +275,55 @@ func TestPullTellsTheReapNumber(t *testing.T) {
 			if source.Number(0) != 7 {
 				t.Errorf("leaves %v: the number of the source is %d", leaves, source.Number(0))
 			}
-			m.same(source, puller, keys...)
+			m.checkEqual(source, puller, keys...)
 		}
 	}
 }
 
 // The other way round nothing is refused: what was read under a higher number
 // holds nothing that was reaped before.
-func TestPullUnderAHigherNumber(t *testing.T) {
-	m := newMenders(t, 3)
+func TestPullFromHigherReapNumber(t *testing.T) {
+	m := newTestCluster(t, 3)
 	source, puller := m.nodes[0], m.nodes[1]
 	keys := numberedKeys(3)
 	if err := source.Raise(m.ctx, 0, 7); err != nil {
 		t.Fatal(err)
 	}
 	for i, k := range keys {
-		m.put(source, k, i+1, 10, 7)
+		m.putValue(source, k, i+1, 10, 7)
 	}
 	held, err := puller.client.Pull(m.ctx, 1, keys, false)
 	if err != nil || slices.Contains(held, false) || puller.Number(0) != 0 {
 		t.Errorf("held %v, number %d, %v", held, puller.Number(0), err)
 	}
-	m.same(source, puller, keys...)
+	m.checkEqual(source, puller, keys...)
 }
 
 // A record that the disk spoilt is replaced by what another node holds.
-func TestPullMends(t *testing.T) {
-	m := newMenders(t, 3)
+func TestPullRepairsCorruptRecord(t *testing.T) {
+	m := newTestCluster(t, 3)
 	source, puller := m.nodes[0], m.nodes[1]
 	key := numberedKeys(1)[0]
-	for _, at := range []*mender{source, puller} {
-		m.put(at, key, 1, 10_000, 0)
+	for _, at := range []*testNode{source, puller} {
+		m.putValue(at, key, 1, 10_000, 0)
 	}
-	m.put(source, key, 2, 10, 0)
-	m.spoil(puller, key)
+	m.putValue(source, key, 2, 10, 0)
+	m.corruptRecord(puller, key)
 	if _, _, err := puller.Holds(key); !errors.Is(err, storage.ErrCorrupt) {
 		t.Fatal(err)
 	}
 	if held, err := puller.client.Pull(m.ctx, 1, []kv.Key{key}, false); err != nil || !held[0] {
 		t.Fatal(held, err)
 	}
-	m.same(source, puller, key)
+	m.checkEqual(source, puller, key)
 	if err := puller.store.CheckLeaf(0, key.Leaf()); err != nil {
 		t.Error(err)
 	}
-	if !puller.doubts.Doubted(0, key.Leaf()) {
+	if !puller.ledger.Doubted(0, key.Leaf()) {
 		t.Error("that a record was lost is not known")
 	}
 	// The other way round, a spoilt record of the source is no word about the key.
-	m.spoil(source, key)
+	m.corruptRecord(source, key)
 	if held, err := puller.client.Pull(m.ctx, 1, []kv.Key{key}, false); err != nil || held[0] {
 		t.Errorf("held %v, %v", held, err)
 	}
@@ -334,17 +334,17 @@ func TestPullMends(t *testing.T) {
 
 // A value that the disk lost is fetched from another node that holds it.
 func TestPullValue(t *testing.T) {
-	m := newMenders(t, 3)
+	m := newTestCluster(t, 3)
 	whole, broken := m.nodes[0], m.nodes[1]
 	key := numberedKeys(1)[0]
-	for _, at := range []*mender{whole, broken} {
-		m.put(at, key, 1, 10_000, 0)
+	for _, at := range []*testNode{whole, broken} {
+		m.putValue(at, key, 1, 10_000, 0)
 	}
 	held, _, err := whole.Holds(key)
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.lose(broken)
+	m.dropExternalValues(broken)
 	lost := func() (dots []vclock.Dot) {
 		_, err := broken.store.CheckValues(0, key.Leaf(), func(_ kv.Key, v kv.Version) { dots = append(dots, v.Dot) })
 		if err != nil {
@@ -364,11 +364,11 @@ func TestPullValue(t *testing.T) {
 	if err := broken.client.PullValue(m.ctx, 1, key, v); err != nil || len(lost()) != 0 {
 		t.Errorf("%v, lost are %v", err, lost())
 	}
-	m.same(whole, broken, key)
+	m.checkEqual(whole, broken, key)
 }
 
-// lose removes all external values from a disk.
-func (m *menders) lose(at *mender) {
+// dropExternalValues removes all external values from a disk.
+func (m *testCluster) dropExternalValues(at *testNode) {
 	m.t.Helper()
 	var batch engine.Batch
 	err := at.engine.Scan([]byte{'v'}, []byte{'w'}, func(k, _ []byte) error {
@@ -380,8 +380,8 @@ func (m *menders) lose(at *mender) {
 	}
 }
 
-// spoil flips a bit of the stored record of a key.
-func (m *menders) spoil(at *mender, key kv.Key) {
+// corruptRecord flips a bit of the stored record of a key.
+func (m *testCluster) corruptRecord(at *testNode, key kv.Key) {
 	m.t.Helper()
 	var batch engine.Batch
 	err := at.engine.Scan([]byte{'r'}, []byte{'s'}, func(k, v []byte) error {
@@ -400,30 +400,30 @@ func (m *menders) spoil(at *mender, key kv.Key) {
 	}
 }
 
-// owns reports whether the node is among the first three owners.
-func (m *menders) owns(id kv.NodeID) bool {
+// isReplica reports whether the node is among the first three owners.
+func (m *testCluster) isReplica(id kv.NodeID) bool {
 	return slices.Contains(m.view.Active()[0].Owners(0)[:3], id)
 }
 
 // A nudge makes a node pull from the one who asks, or from another, also what
 // that one keeps for others.
-func TestNudges(t *testing.T) {
-	m := newMenders(t, 4)
+func TestRepairRequests(t *testing.T) {
+	m := newTestCluster(t, 4)
 	a, b, c := m.nodes[0], m.nodes[1], m.nodes[2]
 	keys := numberedKeys(3)
 	for i, k := range keys {
-		m.put(c, k, i+1, 10, 0)
+		m.putValue(c, k, i+1, 10, 0)
 	}
 	for _, from := range []kv.NodeID{3, 0} {
-		at := map[kv.NodeID]*mender{3: a, 0: c}[from]
+		at := map[kv.NodeID]*testNode{3: a, 0: c}[from]
 		held, room, _, err := at.client.Nudge(m.ctx, 2, from, keys, false)
 		if err != nil || slices.Contains(held, false) || room == 0 {
 			t.Errorf("from %v: held %v, room %d, %v", from, held, room, err)
 		}
 	}
-	m.same(b, c, keys...)
+	m.checkEqual(b, c, keys...)
 	key := kv.Key{Bucket: "b", Name: "hinted"}
-	rec := m.put(a, key, 9, 10, 0)
+	rec := m.putValue(a, key, 9, 10, 0)
 	done := make(chan error, 1)
 	hint := message.StoreRequest{
 		Fence: message.Fence{Digest: m.view.Digest()}, Key: key, Target: m.view.Active()[0].Owners(0)[0], Record: kv.AppendRecord(nil, rec),
@@ -432,15 +432,15 @@ func TestNudges(t *testing.T) {
 	if err := <-done; err != nil {
 		t.Fatal(err)
 	}
-	for _, standIn := range []bool{false, true} {
-		held, _, _, err := c.client.Nudge(m.ctx, 2, 0, []kv.Key{key}, standIn)
+	for _, fallback := range []bool{false, true} {
+		held, _, _, err := c.client.Nudge(m.ctx, 2, 0, []kv.Key{key}, fallback)
 		rec, _, holdsErr := b.Holds(key)
-		if err := errors.Join(err, holdsErr); err != nil || !held[0] || rec.Absent() == standIn {
-			t.Errorf("stand-in %v: held %v, %v, holds %v", standIn, held, err, rec)
+		if err := errors.Join(err, holdsErr); err != nil || !held[0] || rec.Absent() == fallback {
+			t.Errorf("stand-in %v: held %v, %v, holds %v", fallback, held, err, rec)
 		}
 	}
 	// Its own hint is data for it, too, if it owns the key.
-	if held, _, _, err := c.client.Nudge(m.ctx, 3, 3, []kv.Key{key}, true); err != nil || !held[0] == m.owns(3) {
+	if held, _, _, err := c.client.Nudge(m.ctx, 3, 3, []kv.Key{key}, true); err != nil || !held[0] == m.isReplica(3) {
 		t.Errorf("of itself: held %v, %v", held, err)
 	}
 }
@@ -448,12 +448,12 @@ func TestNudges(t *testing.T) {
 // A member refuses earlier homes than the reaper knows before it confirms anything. Otherwise it could, as a deposed
 // home, start a new log from stale data once the log record is gone.
 func TestReapingRaisesEpochs(t *testing.T) {
-	m := newMenders(t, 2)
+	m := newTestCluster(t, 2)
 	reaper, member := m.nodes[0], m.nodes[1]
 	if err := reaper.RaiseHome(m.ctx, 0, 7); err != nil {
 		t.Fatal(err)
 	}
-	peers := reapPeers{Client: reaper.client, self: 1, homes: reaper.HomeNumber}
+	peers := reapPeers{Client: reaper.client, self: 1, epochOf: reaper.HomeNumber}
 	_, _ = peers.Confirm(m.ctx, 2, reap.Request{}) // the test's nodes serve no garbage collection rounds, so the call itself fails
 	if epoch := member.HomeNumber(0); epoch != 7 {
 		t.Errorf("the member knows epoch %d, want 7", epoch)

@@ -21,15 +21,15 @@ import (
 )
 
 // Restore implements [api.Backups].
-func (b backups) Restore(ctx context.Context, records []admin.Late, deleted bool) []admin.Fate {
-	fates := b.restore(ctx, records)
+func (b backupService) Restore(ctx context.Context, records []admin.Late, deleted bool) []admin.Fate {
+	fates := b.mergeBackup(ctx, records)
 	if deleted {
-		b.undelete(ctx, records, fates)
+		b.undeleteRecords(ctx, records, fates)
 	}
 	return fates
 }
 
-func (b backups) restore(ctx context.Context, records []admin.Late) []admin.Fate {
+func (b backupService) mergeBackup(ctx context.Context, records []admin.Late) []admin.Fate {
 	fates := make([]admin.Fate, len(records))
 	if err := b.raiseEpochs(ctx, records); err != nil {
 		for i := range fates {
@@ -39,7 +39,7 @@ func (b backups) restore(ctx context.Context, records []admin.Late) []admin.Fate
 	}
 	var merged []int
 	for i := range records {
-		fates[i] = b.judge(records[i], records[i].Reap)
+		fates[i] = b.decideFate(records[i], records[i].Reap)
 		if fates[i].What == admin.LateRestored {
 			if err := b.dropOutdatedWrites(&records[i]); err != nil {
 				fates[i] = admin.Fate{What: admin.LateFailed, Err: err}
@@ -50,10 +50,10 @@ func (b backups) restore(ctx context.Context, records []admin.Late) []admin.Fate
 		}
 	}
 	if !slices.ContainsFunc(merged, func(i int) bool { return !records[i].Record.Plain() || records[i].Key.Kind != 0 }) {
-		b.merge(ctx, records, fates, merged)
+		b.mergeRecords(ctx, records, fates, merged)
 		return fates
 	}
-	err := b.typed(ctx)
+	err := b.allowItems(ctx)
 	if err == nil && slices.ContainsFunc(merged, func(i int) bool { return records[i].Record.Schema(records[i].Key) == kv.SchemaLarge }) {
 		err = b.allowLarge(ctx)
 	}
@@ -63,16 +63,16 @@ func (b backups) restore(ctx context.Context, records []admin.Late) []admin.Fate
 		}
 		return fates
 	}
-	b.merge(ctx, records, fates, merged)
+	b.mergeRecords(ctx, records, fates, merged)
 	return fates
 }
 
-// judge says what is to become of a record, beside what this owner has of its key.
-func (b backups) judge(l admin.Late, then uint64) admin.Fate {
+// decideFate says what is to become of a record, beside what this owner has of its key.
+func (b backupService) decideFate(l admin.Late, reapNumber uint64) admin.Fate {
 	partition := uint16(b.PartitionOf(l.Key))
-	now := b.replica.Number(partition)
-	if e, _ := b.properties.Current().Get(l.Key.Bucket); deletes(e) > l.Deletes {
-		then = now + 1 // its bucket was deleted since, and so was what it held
+	current := b.replica.Number(partition)
+	if e, _ := b.bucketTable.Current().Get(l.Key.Bucket); countDeletions(e) > l.Deletes {
+		reapNumber = current + 1 // its bucket was deleted since, and so was what it held
 	}
 	present, err := b.readLocal(l.Key)
 	if err != nil {
@@ -81,28 +81,28 @@ func (b backups) judge(l admin.Late, then uint64) admin.Fate {
 	// A merge cannot bring back a value that this replica has seen deleted, even if it would add
 	// other details of the record.
 	deleted := l.Record.Shows(0) && !present.Shows(0) && present.Clock.Dominates(l.Record.Clock)
-	if !deleted && !mustKeep(present, l.Record) && reap.Judge(l.Key, l.Record, present, then, now) == reap.Restore {
+	if !deleted && !mustKeep(present, l.Record) && reap.Judge(l.Key, l.Record, present, reapNumber, current) == reap.Restore {
 		return admin.Fate{What: admin.LateRestored}
 	}
-	fate, err := b.classify(&l)
+	fate, err := b.classifyRecord(&l)
 	if err != nil {
 		return admin.Fate{What: admin.LateFailed, Err: err}
 	}
 	return admin.Fate{What: fate}
 }
 
-// merge merges the records at some places as any that come late, and has the other owners
+// mergeRecords merges the records at some places as any that come late, and has the other owners
 // fetch them.
-func (b backups) merge(ctx context.Context, records []admin.Late, fates []admin.Fate, places []int) {
-	parcels := make([]kv.Parcel, len(places))
-	for n, i := range places {
+func (b backupService) mergeRecords(ctx context.Context, records []admin.Late, fates []admin.Fate, positions []int) {
+	encoded := make([]kv.Parcel, len(positions))
+	for n, i := range positions {
 		l := &records[i]
-		parcels[n] = kv.Parcel{Key: l.Key, Reap: l.Reap, Record: kv.AppendRecord(nil, l.Record)}
+		encoded[n] = kv.Parcel{Key: l.Key, Reap: l.Reap, Record: kv.AppendRecord(nil, l.Record)}
 	}
-	errs := b.replica.MergeParcels(ctx, b.views.Current().Digest(), parcels, valuesIn(records))
+	errs := b.replica.MergeParcels(ctx, b.views.Current().Digest(), encoded, externalValues(records))
 	synced := b.replica.Sync(ctx)
 	var done []int
-	for n, i := range places {
+	for n, i := range positions {
 		err := errs[n]
 		if err == nil {
 			err = synced
@@ -110,7 +110,7 @@ func (b backups) merge(ctx context.Context, records []admin.Late, fates []admin.
 		stale, reaped := errors.AsType[*message.StaleReapError](err)
 		switch {
 		case reaped:
-			fates[i] = b.judge(records[i], stale.Number+1) // any other number than the present one
+			fates[i] = b.decideFate(records[i], stale.Number+1) // any other number than the present one
 		case errors.Is(err, message.ErrNotOwner):
 			fates[i] = admin.Fate{What: admin.LateFailed, Err: fmt.Errorf("an owner that keeps it for n=%d is away: restore again once all are up",
 				records[i].Record.NMax)}
@@ -120,11 +120,11 @@ func (b backups) merge(ctx context.Context, records []admin.Late, fates []admin.
 			done = append(done, i)
 		}
 	}
-	b.spread(ctx, records, fates, done)
+	b.replicateRestored(ctx, records, fates, done)
 }
 
-// valuesIn returns the external values of records.
-func valuesIn(records []admin.Late) replica.Values {
+// externalValues returns the external values of records.
+func externalValues(records []admin.Late) replica.Values {
 	return func(_ context.Context, key kv.Key, v kv.Version) ([]byte, error) {
 		for i := range records {
 			if records[i].Key != key {
@@ -140,12 +140,12 @@ func valuesIn(records []admin.Late) replica.Values {
 	}
 }
 
-// spread has the other owners of records that were merged fetch them, and notes of which
+// replicateRestored has the other owners of records that were merged fetch them, and notes of which
 // too few hold them.
-func (b backups) spread(ctx context.Context, records []admin.Late, fates []admin.Fate, merged []int) {
+func (b backupService) replicateRestored(ctx context.Context, records []admin.Late, fates []admin.Fate, merged []int) {
 	held := make([]int, len(records))
 	owners := make([][]kv.NodeID, len(records))
-	lacking := make(map[kv.NodeID][]int)
+	pending := make(map[kv.NodeID][]int)
 	for _, i := range merged {
 		key, held := records[i].Key, &held[i]
 		*held = 1
@@ -158,18 +158,18 @@ func (b backups) spread(ctx context.Context, records []admin.Late, fates []admin
 		owners[i] = b.views.Current().Owners(b.PartitionOf(key), int(r.NMax))
 		for _, owner := range owners[i] {
 			if owner != b.id {
-				lacking[owner] = append(lacking[owner], i)
+				pending[owner] = append(pending[owner], i)
 			}
 		}
 	}
 	var mu sync.Mutex
 	var running sync.WaitGroup
-	for owner, places := range lacking {
+	for owner, positions := range pending {
 		running.Go(func() {
-			left := b.give(ctx, owner, records, places)
+			left := b.pushToReplica(ctx, owner, records, positions)
 			mu.Lock()
 			defer mu.Unlock()
-			for _, i := range places {
+			for _, i := range positions {
 				if !slices.Contains(left, i) {
 					held[i]++
 				}
@@ -185,43 +185,43 @@ func (b backups) spread(ctx context.Context, records []admin.Late, fates []admin
 	}
 }
 
-// give has another owner fetch records from this one, and returns the places of those that
+// pushToReplica has another owner fetch records from this one, and returns the places of those that
 // it does not hold by the end of ctx. It is reminded of them.
-func (b backups) give(ctx context.Context, owner kv.NodeID, records []admin.Late, places []int) (left []int) {
-	left = slices.Clone(places)
-	for len(left) > 0 && b.client.Connected(owner) && ctx.Err() == nil {
-		some := left[:min(len(left), givenAtOnce)]
-		keys := make([]kv.Key, len(some))
-		for n, i := range some {
+func (b backupService) pushToReplica(ctx context.Context, owner kv.NodeID, records []admin.Late, positions []int) (remaining []int) {
+	remaining = slices.Clone(positions)
+	for len(remaining) > 0 && b.client.Connected(owner) && ctx.Err() == nil {
+		batch := remaining[:min(len(remaining), pushBatchSize)]
+		keys := make([]kv.Key, len(batch))
+		for n, i := range batch {
 			keys[n] = records[i].Key
 		}
 		held, _, wait, err := b.client.Nudge(ctx, owner, 0, keys, false)
-		if told, ok := errors.AsType[*kv.Error](err); ok && told.Code == kv.CodeOverloaded {
-			wait = told.RetryAfter
+		if refusal, ok := errors.AsType[*kv.Error](err); ok && refusal.Code == kv.CodeOverloaded {
+			wait = refusal.RetryAfter
 		} else if err != nil {
 			break
 		}
-		still := slices.Clone(left[len(some):])
-		for n, i := range some {
+		next := slices.Clone(remaining[len(batch):])
+		for n, i := range batch {
 			if n >= len(held) || !held[n] {
-				still = append(still, i)
+				next = append(next, i)
 			}
 		}
-		if len(still) == len(left) {
-			wait = max(wait, giveAgain)
+		if len(next) == len(remaining) {
+			wait = max(wait, pushRetryDelay)
 		}
-		left = still
+		remaining = next
 		_ = deadline.Sleep(ctx, wait)
 	}
-	for _, i := range left {
+	for _, i := range remaining {
 		b.repairs.Missed(owner, uint16(b.PartitionOf(records[i].Key)), records[i].Key)
 	}
-	return left
+	return remaining
 }
 
 const (
-	givenAtOnce = 1 << 10
-	giveAgain   = 50 * time.Millisecond
+	pushBatchSize  = 1 << 10
+	pushRetryDelay = 50 * time.Millisecond
 )
 
 // When homes wrote both records, a merge keeps the one with the higher epoch and discards the other. The epochs in
@@ -230,11 +230,11 @@ const (
 
 // raiseEpochs raises this node's epochs to those of the records, and waits for the writes that its store has
 // accepted. A client's write is then either visible to [mustKeep], or has a higher epoch than the backup.
-func (b backups) raiseEpochs(ctx context.Context, records []admin.Late) error {
+func (b backupService) raiseEpochs(ctx context.Context, records []admin.Late) error {
 	epochs := make(map[uint16]uint64)
 	for i := range records {
 		if epoch := records[i].Record.HomeNumber(); epoch != 0 {
-			partition := b.slot(records[i].Key).Partition
+			partition := b.slotOf(records[i].Key).Partition
 			epochs[partition] = max(epochs[partition], epoch)
 		}
 	}
@@ -256,7 +256,7 @@ func mustKeep(present, saved kv.Record) bool {
 
 // dropOutdatedWrites removes the pending writes from a saved log record that would replace newer data when a home
 // applies them.
-func (b backups) dropOutdatedWrites(l *admin.Late) error {
+func (b backupService) dropOutdatedWrites(l *admin.Late) error {
 	if len(l.Record.Pending()) == 0 {
 		return nil
 	}
@@ -282,48 +282,48 @@ func (b backups) dropOutdatedWrites(l *admin.Late) error {
 
 // restoreState says when this node last heard of a backup that is being restored, in milliseconds
 // since 1970; 0 if none is. The store keeps it: a node may start again meanwhile.
-type restoreState struct{ heard atomic.Int64 }
+type restoreState struct{ lastActive atomic.Int64 }
 
 const (
-	// restoreLasts is how long a restore counts as under way after the last word of it. One that
+	// restoreTimeout is how long a restore counts as under way after the last word of it. One that
 	// was interrupted may go on within that time.
-	restoreLasts = 24 * time.Hour
-	restoreNoted = time.Minute // is how often at most that word is stored
+	restoreTimeout      = 24 * time.Hour
+	restoreSaveInterval = time.Minute // is how often at most that word is stored
 )
 
-// underWay reports whether a backup is being restored. The clock may have been set since.
-func (r *restoreState) underWay(now time.Time) bool {
-	heard := r.heard.Load()
-	return heard != 0 && now.Sub(time.UnixMilli(heard)).Abs() < restoreLasts
+// inProgress reports whether a backup is being restored. The clock may have been set since.
+func (r *restoreState) inProgress(now time.Time) bool {
+	lastActive := r.lastActive.Load()
+	return lastActive != 0 && now.Sub(time.UnixMilli(lastActive)).Abs() < restoreTimeout
 }
 
 func (c *Core) openRestore() error {
-	fact, err := c.store.GetMeta(factRestore)
+	stored, err := c.store.GetMeta(metadataRestore)
 	if err != nil {
 		return fmt.Errorf("load when a backup was restored: %w", err)
 	}
-	heard, _ := binary.Uvarint(fact) // 0 if there is none
-	c.recovery.heard.Store(int64(heard))
+	lastActive, _ := binary.Uvarint(stored) // 0 if there is none
+	c.restore.lastActive.Store(int64(lastActive))
 	return nil
 }
 
 // Restoring implements [api.Backups].
-func (b backups) Restoring(over bool) error {
-	now, was := b.world.Now(), b.recovery.underWay(b.world.Now())
-	heard := now.UnixMilli()
+func (b backupService) Restoring(over bool) error {
+	now, wasRestoring := b.world.Now(), b.restore.inProgress(b.world.Now())
+	lastActive := now.UnixMilli()
 	if over {
-		heard = 0
+		lastActive = 0
 	}
-	if over && !was || !over && was && now.Sub(time.UnixMilli(b.recovery.heard.Load())).Abs() < restoreNoted {
+	if over && !wasRestoring || !over && wasRestoring && now.Sub(time.UnixMilli(b.restore.lastActive.Load())).Abs() < restoreSaveInterval {
 		return nil
 	}
-	b.recovery.heard.Store(heard)
+	b.restore.lastActive.Store(lastActive)
 	switch {
 	case over:
 		b.world.Log.Info("the restore of a backup is over: deletes and expired values are removed for good again")
-	case !was:
+	case !wasRestoring:
 		b.world.Log.Info("a backup is being restored: until that is over no deletes and expired values are removed for good",
-			zap.Duration("at_most", restoreLasts))
+			zap.Duration("at_most", restoreTimeout))
 	}
-	return b.facts().change(factRestore, func([]byte) ([]byte, error) { return binary.AppendUvarint(nil, uint64(heard)), nil })
+	return b.metadata().updateEntry(metadataRestore, func([]byte) ([]byte, error) { return binary.AppendUvarint(nil, uint64(lastActive)), nil })
 }

@@ -12,9 +12,9 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// TestRestoreOutlastsAStart: a node that starts again while a backup is restored still removes no
+// TestRestoreStateSurvivesRestart: a node that starts again while a backup is restored still removes no
 // deletes for good.
-func TestRestoreOutlastsAStart(t *testing.T) {
+func TestRestoreStateSurvivesRestart(t *testing.T) {
 	disk := memory.New()
 	withCore := func(fn func(c *Core)) {
 		t.Helper()
@@ -34,7 +34,7 @@ func TestRestoreOutlastsAStart(t *testing.T) {
 			}
 		})
 		withCore(func(c *Core) {
-			if got := (repairPorts{Core: c}).Restoring(); got == over {
+			if got := (repairAdapter{Core: c}).Restoring(); got == over {
 				t.Errorf("after a restart, Restoring() = %t, want %t", got, !over)
 			}
 		})
@@ -46,23 +46,23 @@ type noCluster struct{ membership.Binder }
 
 func (noCluster) Cluster() (ring.ClusterID, bool) { return ring.ClusterID{}, false }
 
-// TestRestoreEnds: a restore that never came to its end holds up nothing for ever, whatever
+// TestRestoreTimesOut: a restore that never came to its end holds up nothing for ever, whatever
 // happened to the clock.
-func TestRestoreEnds(t *testing.T) {
+func TestRestoreTimesOut(t *testing.T) {
 	var r restoreState
 	now := time.Now()
 	for _, c := range []struct {
-		heard time.Time
-		want  bool
+		lastActive time.Time
+		want       bool
 	}{
 		{now, true},
 		{now.Add(-time.Hour), true},
 		{now.Add(time.Hour), true},
-		{now.Add(-restoreLasts), false},
+		{now.Add(-restoreTimeout), false},
 		{now.AddDate(1, 0, 0), false},
 	} {
-		if r.heard.Store(c.heard.UnixMilli()); r.underWay(now) != c.want {
-			t.Errorf("heard %v from now: want %v", c.heard.Sub(now), c.want)
+		if r.lastActive.Store(c.lastActive.UnixMilli()); r.inProgress(now) != c.want {
+			t.Errorf("heard %v from now: want %v", c.lastActive.Sub(now), c.want)
 		}
 	}
 }

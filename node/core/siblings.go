@@ -10,21 +10,21 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// mostSeveral is how many keys with several values a node remembers.
-const mostSeveral = 1000
+// maxSiblingKeys is how many keys with several values a node remembers.
+const maxSiblingKeys = 1000
 
-// several remembers the keys of this node that got several values, the last ones. The zero several
+// siblingTracker remembers the keys of this node that got several values, the last ones. The zero several
 // is ready, and safe for concurrent use.
-type several struct {
+type siblingTracker struct {
 	mu    sync.Mutex
-	known map[kv.Key]time.Time // when that was
+	since map[kv.Key]time.Time // when that was
 	order []kv.Key             // in which they came; a ring once it is full
 	next  int                  // in order: the oldest, whose place is taken next
 }
 
-// changed notes a record that the store is about to commit. It costs next to nothing where the key
+// noteRecord notes a record that the store is about to commit. It costs next to nothing where the key
 // has one value.
-func (s *several) changed(key kv.Key, r kv.Record, now func() time.Time) {
+func (s *siblingTracker) noteRecord(key kv.Key, r kv.Record, now func() time.Time) {
 	if len(r.Live) < 2 || key.Kind != 0 {
 		return
 	}
@@ -40,33 +40,33 @@ func (s *several) changed(key kv.Key, r kv.Record, now func() time.Time) {
 	at := now()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.known == nil {
-		s.known = make(map[kv.Key]time.Time)
+	if s.since == nil {
+		s.since = make(map[kv.Key]time.Time)
 	}
-	_, again := s.known[key]
-	s.known[key] = at
+	_, tracked := s.since[key]
+	s.since[key] = at
 	switch {
-	case again:
-	case len(s.order) < mostSeveral:
+	case tracked:
+	case len(s.order) < maxSiblingKeys:
 		s.order = append(s.order, key)
 	default:
-		delete(s.known, s.order[s.next])
+		delete(s.since, s.order[s.next])
 		s.order[s.next] = key
-		s.next = (s.next + 1) % mostSeveral
+		s.next = (s.next + 1) % maxSiblingKeys
 	}
 }
 
-func (s *several) all() map[kv.Key]time.Time {
+func (s *siblingTracker) copyKeys() map[kv.Key]time.Time {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return maps.Clone(s.known)
+	return maps.Clone(s.since)
 }
 
 // list returns the keys that still have several values, as clients see them.
 func (c *Core) KeysWithSiblings() []schema.Several {
 	out, now := []schema.Several{}, c.world.Clock.Time()
-	for key, at := range c.several.all() {
-		properties, err := c.bucket(key.Bucket)
+	for key, at := range c.siblings.copyKeys() {
+		properties, err := c.lookUpBucket(key.Bucket)
 		if err != nil || properties.Policy() == bucket.LWW {
 			continue // readers are shown one
 		}

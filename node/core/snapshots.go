@@ -47,10 +47,10 @@ var (
 )
 
 // Snapshot implements [api.Backups].
-func (b backups) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Look, error) {
+func (b backupService) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Look, error) {
 	settled := make(map[uint16]backup.Look)
-	for attempt, open := 1, partitions; len(open) > 0; attempt++ {
-		snapshot, looks, err := b.takeSnapshot(ctx, open)
+	for attempt, unsettled := 1, partitions; len(unsettled) > 0; attempt++ {
+		snapshot, looks, err := b.takeSnapshot(ctx, unsettled)
 		var id uint64
 		if err == nil {
 			id, err = b.snapshots.add(snapshot)
@@ -61,15 +61,15 @@ func (b backups) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Lo
 			}
 			return nil, err
 		}
-		open = nil
+		unsettled = nil
 		for _, l := range looks {
 			if l.Snapshot = id; l.Unsettled && !l.NoQuorum && attempt < snapshotAttempts {
-				open = append(open, uint16(l.Partition))
+				unsettled = append(unsettled, uint16(l.Partition))
 			} else {
 				settled[uint16(l.Partition)] = l
 			}
 		}
-		if len(open) == len(looks) {
+		if len(unsettled) == len(looks) {
 			b.Release(id)
 		}
 	}
@@ -81,10 +81,10 @@ func (b backups) Snapshot(ctx context.Context, partitions []uint16) ([]backup.Lo
 }
 
 // Release implements [api.Backups].
-func (b backups) Release(snapshot uint64) { b.snapshots.release(snapshot) }
+func (b backupService) Release(snapshot uint64) { b.snapshots.release(snapshot) }
 
 // takeSnapshot merges partitions from their other replicas, takes a snapshot, and checks in which partitions it is settled.
-func (b backups) takeSnapshot(ctx context.Context, partitions []uint16) (*storage.Snapshot, []backup.Look, error) {
+func (b backupService) takeSnapshot(ctx context.Context, partitions []uint16) (*storage.Snapshot, []backup.Look, error) {
 	epochs := make([]uint64, len(partitions))
 	for i, p := range partitions {
 		epochs[i] = b.coordinator.ActiveEpoch(p)
@@ -121,9 +121,9 @@ func (b backups) takeSnapshot(ctx context.Context, partitions []uint16) (*storag
 }
 
 // homedReplicaCounts returns every n with which a bucket with homes may have been written.
-func (b backups) homedReplicaCounts() []int {
+func (b backupService) homedReplicaCounts() []int {
 	var counts bucket.Widths
-	for _, e := range b.properties.Current().All() {
+	for _, e := range b.bucketTable.Current().All() {
 		if e.Homed && !e.Deleted {
 			counts |= e.Widths | bucket.Width(cmp.Or(e.N, b.opts.Defaults.N))
 		}
@@ -133,7 +133,7 @@ func (b backups) homedReplicaCounts() []int {
 
 // mergedQuorum reports whether a merge that missed some nodes has reached a member of every majority of a partition's
 // replicas, for each n and in each active layout. This node's own store does not count while it recovers from data loss.
-func (b backups) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
+func (b backupService) mergedQuorum(partition uint16, replicaCounts []int, missed []string) bool {
 	if len(missed) == 0 {
 		return true
 	}
@@ -179,8 +179,8 @@ func changedByOtherHome(
 }
 
 // scanSnapshot reads leaves from the snapshot that want names.
-func (b backups) scanSnapshot(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
-	snapshot, ok := b.snapshots.use(want.Snapshot)
+func (b backupService) scanSnapshot(ctx context.Context, want backup.Want, first, last uint8, visit recordVisitor) error {
+	snapshot, ok := b.snapshots.acquire(want.Snapshot)
 	if !ok {
 		return errNoSnapshot
 	}
@@ -190,7 +190,7 @@ func (b backups) scanSnapshot(ctx context.Context, want backup.Want, first, last
 			values[i], err = snapshot.Value(kv.Slot{Partition: uint16(want.Partition), Key: key}, r.Live[i])
 		}
 		if err != nil { // the disk has lost a value, which another replica may have
-			if values, err = b.values(ctx, key, r); err != nil {
+			if values, err = b.readValues(ctx, key, r); err != nil {
 				return err
 			}
 		}
@@ -198,8 +198,8 @@ func (b backups) scanSnapshot(ctx context.Context, want backup.Want, first, last
 	})
 }
 
-// snapshots holds the snapshots that backups are reading, by id. The zero value is empty, and safe for concurrent use.
-type snapshots struct {
+// snapshotTable holds the snapshots that backups are reading, by id. The zero value is empty, and safe for concurrent use.
+type snapshotTable struct {
 	mu   sync.Mutex
 	open map[uint64]openSnapshot
 }
@@ -210,7 +210,7 @@ type openSnapshot struct {
 }
 
 // add takes over a snapshot and returns its id. Ids are random, so that none is valid after a restart.
-func (s *snapshots) add(snapshot *storage.Snapshot) (uint64, error) {
+func (s *snapshotTable) add(snapshot *storage.Snapshot) (uint64, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if len(s.open) >= maxSnapshots {
@@ -225,8 +225,8 @@ func (s *snapshots) add(snapshot *storage.Snapshot) (uint64, error) {
 	return id, nil
 }
 
-// use returns a snapshot and postpones its expiry.
-func (s *snapshots) use(id uint64) (*storage.Snapshot, bool) {
+// acquire returns a snapshot and postpones its expiry.
+func (s *snapshotTable) acquire(id uint64) (*storage.Snapshot, bool) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	o, ok := s.open[id]
@@ -236,7 +236,7 @@ func (s *snapshots) use(id uint64) (*storage.Snapshot, bool) {
 	return o.snapshot, ok
 }
 
-func (s *snapshots) release(id uint64) {
+func (s *snapshotTable) release(id uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if o, ok := s.open[id]; ok {

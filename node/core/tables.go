@@ -15,41 +15,41 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// spreading keeps a table that merges the same on all nodes. The node that changes the table
+// tableSyncer keeps a table that merges the same on all nodes. The node that changes the table
 // tells all others. Besides, each node compares its table with that of another node, at its
 // start and every few seconds from then on.
-type spreading[T tablesync.Table[T]] struct {
+type tableSyncer[T tablesync.Table[T]] struct {
 	*Core
 
-	what string // the table is of
-	held *membership.Shared[T]
-	send func(context.Context, kv.NodeID, tablesync.Word[T]) (tablesync.Word[T], error)
+	name  string // the table is of
+	table *membership.Shared[T]
+	send  func(context.Context, kv.NodeID, tablesync.Word[T]) (tablesync.Word[T], error)
 }
 
 const (
-	// tellTimeout bounds how long a change waits for a node that seems alive.
-	tellTimeout = 2 * time.Second
-	// compareEvery is between two comparisons with other nodes. Who is back, or was out of
-	// reach, is noticed after returnPoll, and comes at once.
-	compareEvery, returnPoll = 10 * time.Second, time.Second
+	// syncTimeout bounds how long a change waits for a node that seems alive.
+	syncTimeout = 2 * time.Second
+	// syncInterval is between two comparisons with other nodes. Who is back, or was out of
+	// reach, is noticed after livenessPollInterval, and comes at once.
+	syncInterval, livenessPollInterval = 10 * time.Second, time.Second
 )
 
-// familiar reports whether this node has heard what the others know. One that has just
+// knowsTables reports whether this node has heard what the others know. One that has just
 // come to the cluster has not.
-func (c *Core) familiar() bool {
-	if !c.unfamiliar.Load() {
+func (c *Core) knowsTables() bool {
+	if !c.tablesUnknown.Load() {
 		return true
 	}
-	if !c.admission.Ready() && !c.founded() {
+	if !c.admission.Ready() && !c.isFounder() {
 		return false
 	}
-	c.unfamiliar.Store(false)
+	c.tablesUnknown.Store(false)
 	return true
 }
 
-// founded reports whether this node was there when its cluster was made: nobody can have
+// isFounder reports whether this node was there when its cluster was made: nobody can have
 // changed a table before, unless the node has lost its disk since.
-func (c *Core) founded() bool {
+func (c *Core) isFounder() bool {
 	newest := c.views.Current().Newest()
 	if newest == nil || newest.Version() > 1 || c.opts.Emptied {
 		return false
@@ -59,27 +59,27 @@ func (c *Core) founded() bool {
 }
 
 // Table returns what this node knows, at once.
-func (s spreading[T]) Table() T { return s.held.Current() }
+func (s tableSyncer[T]) Table() T { return s.table.Current() }
 
 // Told implements [peer.Told].
-func (s spreading[T]) Told(w tablesync.Word[T]) (tablesync.Word[T], error) {
-	if err := s.held.Learn(w.Table); err != nil {
+func (s tableSyncer[T]) Told(w tablesync.Word[T]) (tablesync.Word[T], error) {
+	if err := s.table.Learn(w.Table); err != nil {
 		return tablesync.Word[T]{}, err
 	}
-	return tablesync.Answer(s.held.Durable(), w), nil
+	return tablesync.Answer(s.table.Durable(), w), nil
 }
 
-// agree has another node and this one know the same, durably.
-func (s spreading[T]) agree(ctx context.Context, with kv.NodeID) error {
-	known := s.held.Durable()
+// syncWith has another node and this one know the same, durably.
+func (s tableSyncer[T]) syncWith(ctx context.Context, with kv.NodeID) error {
+	known := s.table.Durable()
 	reply, err := s.send(ctx, with, tablesync.Word[T]{Digest: known.Digest()})
 	if err != nil {
 		return err
 	}
-	if err := s.held.Learn(reply.Table); err != nil {
+	if err := s.table.Learn(reply.Table); err != nil {
 		return err
 	}
-	known = s.held.Durable()
+	known = s.table.Durable()
 	if known.Digest() == reply.Digest {
 		return nil
 	}
@@ -87,57 +87,57 @@ func (s spreading[T]) agree(ctx context.Context, with kv.NodeID) error {
 	if err != nil {
 		return err
 	}
-	return s.held.Learn(reply.Table)
+	return s.table.Learn(reply.Table)
 }
 
 // Run compares what this node knows with one other node after the other, until ctx ends.
-func (s spreading[T]) Run(ctx context.Context) {
-	next := rota{last: s.id}
-	for deadline.Sleep(ctx, returnPoll) == nil {
-		m, due := next.turn(s.everybodyElse(), s.others.Alive, time.Now())
+func (s tableSyncer[T]) Run(ctx context.Context) {
+	schedule := syncSchedule{last: s.id}
+	for deadline.Sleep(ctx, livenessPollInterval) == nil {
+		m, due := schedule.nextPeer(s.otherNodes(), s.discovery.Alive, time.Now())
 		if !due {
 			continue
 		}
-		if err := s.held.Tidy(); err != nil {
-			s.world.Log.Debug("a table was not tidied", zap.String("of", s.what), zap.Error(err))
+		if err := s.table.Tidy(); err != nil {
+			s.world.Log.Debug("a table was not tidied", zap.String("of", s.name), zap.Error(err))
 		}
-		asking, cancel := context.WithTimeout(ctx, tellTimeout)
-		if err := s.agree(asking, m.ID); err != nil {
-			s.world.Log.Debug("a table was not compared", zap.String("of", s.what), zap.String("with", m.Name), zap.Error(err))
+		callCtx, cancel := context.WithTimeout(ctx, syncTimeout)
+		if err := s.syncWith(callCtx, m.ID); err != nil {
+			s.world.Log.Debug("a table was not compared", zap.String("of", s.name), zap.String("with", m.Name), zap.Error(err))
 		}
 		cancel()
 	}
 }
 
-// rota says with whom a node compares next.
-type rota struct {
+// syncSchedule says with whom a node compares next.
+type syncSchedule struct {
 	last kv.NodeID
 	at   time.Time
-	away map[kv.NodeID]bool // who was not alive when the node looked last
+	down map[kv.NodeID]bool // who was not alive when the node looked last
 }
 
-// turn returns who is next of the others, which come by their ids: whoever is back, else the
+// nextPeer returns who is next of the others, which come by their ids: whoever is back, else the
 // one after the last, if it is time.
-func (r *rota) turn(others []ring.Member, alive func(kv.NodeID) bool, now time.Time) (next ring.Member, due bool) {
+func (r *syncSchedule) nextPeer(others []ring.Member, alive func(kv.NodeID) bool, now time.Time) (next ring.Member, due bool) {
 	if len(others) == 0 {
 		return next, false
 	}
-	away := make(map[kv.NodeID]bool)
+	down := make(map[kv.NodeID]bool)
 	for _, m := range others {
 		switch {
 		case !alive(m.ID):
-			away[m.ID] = true
-		case r.away[m.ID] && !due:
+			down[m.ID] = true
+		case r.down[m.ID] && !due:
 			next, due = m, true
-		case r.away[m.ID]:
-			away[m.ID] = true // its turn comes when the node looks again
+		case r.down[m.ID]:
+			down[m.ID] = true // its turn comes when the node looks again
 		}
 	}
-	r.away = away
+	r.down = down
 	if due {
 		return next, true
 	}
-	if now.Sub(r.at) < compareEvery {
+	if now.Sub(r.at) < syncInterval {
 		return next, false
 	}
 	next = others[0]
@@ -148,37 +148,37 @@ func (r *rota) turn(others []ring.Member, alive func(kv.NodeID) bool, now time.T
 	return next, true
 }
 
-// hearing says which of the other nodes have heard of something, by their names.
-type hearing struct {
-	heard, unheard []string
-	late           bool // some of the unheard are alive
+// syncResult says which of the other nodes have heard of something, by their names.
+type syncResult struct {
+	synced, failed []string
+	liveNodeFailed bool // some of the unheard are alive
 }
 
-// tell has all others that are alive know what this node does.
-func (s spreading[T]) tell(ctx context.Context) (h hearing) {
-	for _, a := range CallOthers(ctx, s.Core, tellTimeout, func(ctx context.Context, id kv.NodeID) (struct{}, error) {
-		return struct{}{}, s.agree(ctx, id)
+// syncAll has all others that are alive know what this node does.
+func (s tableSyncer[T]) syncAll(ctx context.Context) (h syncResult) {
+	for _, a := range CallOthers(ctx, s.Core, syncTimeout, func(ctx context.Context, id kv.NodeID) (struct{}, error) {
+		return struct{}{}, s.syncWith(ctx, id)
 	}) {
 		if a.Err == nil {
-			h.heard = append(h.heard, a.From.Name)
+			h.synced = append(h.synced, a.From.Name)
 			continue
 		}
-		h.unheard, h.late = append(h.unheard, a.From.Name), h.late || !errors.Is(a.Err, errAway)
+		h.failed, h.liveNodeFailed = append(h.failed, a.From.Name), h.liveNodeFailed || !errors.Is(a.Err, errNodeDown)
 	}
-	slices.Sort(h.heard)
-	slices.Sort(h.unheard)
+	slices.Sort(h.synced)
+	slices.Sort(h.failed)
 	return h
 }
 
-// current has this node hear what the others know, so that a change goes on behind that.
-func (s spreading[T]) current(ctx context.Context) (hearing, error) {
-	if s.prospects.Ahead().Newest() == nil {
-		return hearing{}, &kv.Error{
+// syncBeforeUpdate has this node hear what the others know, so that a change goes on behind that.
+func (s tableSyncer[T]) syncBeforeUpdate(ctx context.Context) (syncResult, error) {
+	if s.pendingLayouts.Ahead().Newest() == nil {
+		return syncResult{}, &kv.Error{
 			Code: kv.CodeNotReady, Outcome: kv.NotApplied,
 			Message: "this node does not belong to a cluster yet: ask another, or see /readyz?verbose",
 		}
 	}
-	return s.tell(ctx), nil
+	return s.syncAll(ctx), nil
 }
 
 // TableStatus describes how current the node's bucket and access tables are, shortly after its start.
@@ -191,7 +191,7 @@ type TableStatus struct {
 // TableStatus reports how current the node's bucket and access tables are.
 func (c *Core) TableStatus() TableStatus {
 	return TableStatus{
-		Known: c.familiar(), Synced: c.admission.told.Load(),
-		OthersAlive: slices.ContainsFunc(c.everybodyElse(), func(m ring.Member) bool { return c.others.Alive(m.ID) }),
+		Known: c.knowsTables(), Synced: c.admission.tablesSynced.Load(),
+		OthersAlive: slices.ContainsFunc(c.otherNodes(), func(m ring.Member) bool { return c.discovery.Alive(m.ID) }),
 	}
 }

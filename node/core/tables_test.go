@@ -9,25 +9,25 @@ import (
 )
 
 // Nodes are compared with in turn, and who is back comes first.
-func TestRota(t *testing.T) {
+func TestSyncSchedule(t *testing.T) {
 	now, down := time.Now(), map[kv.NodeID]bool{3: true}
 	alive := func(id kv.NodeID) bool { return !down[id] }
 	others := []ring.Member{{ID: 1}, {ID: 3}, {ID: 4}}
-	r := rota{last: 2}
+	r := syncSchedule{last: 2}
 	for _, c := range []struct {
 		after time.Duration
 		back  kv.NodeID
 		next  kv.NodeID // 0: nobody
 	}{
-		{0, 0, 3}, {time.Second, 0, 0}, {time.Second, 3, 3}, {time.Second, 0, 0}, {compareEvery, 0, 4}, {compareEvery, 0, 1}, {time.Second, 0, 0},
+		{0, 0, 3}, {time.Second, 0, 0}, {time.Second, 3, 3}, {time.Second, 0, 0}, {syncInterval, 0, 4}, {syncInterval, 0, 1}, {time.Second, 0, 0},
 	} {
 		now = now.Add(c.after)
 		delete(down, c.back)
-		if next, due := r.turn(others, alive, now); due != (c.next != 0) || next.ID != c.next {
+		if next, due := r.nextPeer(others, alive, now); due != (c.next != 0) || next.ID != c.next {
 			t.Errorf("after %v: %v, %t, want %v", c.after, next.ID, due, c.next)
 		}
 	}
-	if _, due := new(rota).turn(nil, alive, now); due {
+	if _, due := new(syncSchedule).nextPeer(nil, alive, now); due {
 		t.Error("compares with nobody")
 	}
 }

@@ -36,8 +36,8 @@ const (
 	undeleteAttempts = 5
 )
 
-// presentValues is what the cluster shows of one record.
-type presentValues struct {
+// currentValues is what the cluster shows of one record.
+type currentValues struct {
 	values    []kv.Version
 	seen      vclock.Clock
 	tombstone bool
@@ -49,7 +49,7 @@ type presentValues struct {
 // Under last write wins, a value is restored only if the key has none. With siblings, it is also
 // restored beside newer values, unless the cluster knows that it was overwritten. A counter is
 // never restored beside newer values, because increments would then go to only one of them.
-func compareValues(policy bucket.Policy, old kv.Record, present presentValues, now time.Time) (admin.LateFate, []kv.Version) {
+func compareValues(policy bucket.Policy, old kv.Record, present currentValues, now time.Time) (admin.LateFate, []kv.Version) {
 	saved, _ := coordinator.VisibleValues(policy, old, now)
 	if len(saved) == 0 {
 		if old.Shows(0) {
@@ -87,8 +87,8 @@ func containsValue(values []kv.Version, v kv.Version) bool {
 	})
 }
 
-// classify compares a record that is not merged with this replica's copy of its key.
-func (b backups) classify(l *admin.Late) (admin.LateFate, error) {
+// classifyRecord compares a record that is not merged with this replica's copy of its key.
+func (b backupService) classifyRecord(l *admin.Late) (admin.LateFate, error) {
 	if l.Key.Kind == kv.ItemReceipt { // it holds no data of the client
 		return admin.LateThere, nil
 	}
@@ -96,7 +96,7 @@ func (b backups) classify(l *admin.Late) (admin.LateFate, error) {
 	if err != nil {
 		return admin.LateFailed, err
 	}
-	now, policy, record := b.world.Clock.Time(), b.policy(l.Key.Bucket), own
+	now, policy, record := b.world.Clock.Time(), b.policyOf(l.Key.Bucket), own
 	since := own.Over(kv.Instant(now.UnixMilli()))
 	if l.Key.Kind != 0 {
 		if record, err = b.readLocal(l.Key); err != nil {
@@ -104,7 +104,7 @@ func (b backups) classify(l *admin.Late) (admin.LateFate, error) {
 		}
 		policy, record = bucket.LWW, record.Before(since)
 	}
-	present := presentValues{seen: record.Clock}
+	present := currentValues{seen: record.Clock}
 	present.values, present.tombstone = coordinator.VisibleValues(policy, record, now)
 	fate, _ := compareValues(policy, l.Record, present, now)
 	if !backup.IsChain(l.Key) || !l.Record.Shows(0) {
@@ -122,24 +122,24 @@ func (b backups) classify(l *admin.Late) (admin.LateFate, error) {
 }
 
 // readLocal returns this replica's record of a key. A corrupt record counts as absent.
-func (b backups) readLocal(key kv.Key) (kv.Record, error) {
-	r, err := b.store.Get(b.slot(key))
+func (b backupService) readLocal(key kv.Key) (kv.Record, error) {
+	r, err := b.store.Get(b.slotOf(key))
 	if errors.Is(err, storage.ErrCorrupt) {
 		return kv.Record{}, nil
 	}
 	return r, err
 }
 
-func (b backups) policy(name string) bucket.Policy {
-	if b.latest(name) {
+func (b backupService) policyOf(name string) bucket.Policy {
+	if b.isLastWriteWins(name) {
 		return bucket.LWW
 	}
 	return bucket.Siblings
 }
 
-// undelete restores the records whose fate is [api.LateDeleted], and updates their fates. If one
+// undeleteRecords restores the records whose fate is [api.LateDeleted], and updates their fates. If one
 // record of a batch fails, all fail, so that the sender repeats the batch as a whole.
-func (b backups) undelete(ctx context.Context, records []admin.Late, fates []admin.Fate) {
+func (b backupService) undeleteRecords(ctx context.Context, records []admin.Late, fates []admin.Fate) {
 	var workers errgroup.Group
 	workers.SetLimit(undeleteWorkers)
 	for from := 0; from < len(records); {
@@ -147,7 +147,7 @@ func (b backups) undelete(ctx context.Context, records []admin.Late, fates []adm
 		for to < len(records) && records[to].Batch != nil && records[to].Batch == records[from].Batch {
 			to++
 		}
-		u := &keyUndelete{backups: b, key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to]}
+		u := &keyUndelete{backupService: b, key: records[from].Key.Own(), records: records[from:to], fates: fates[from:to]}
 		workers.Go(func() error {
 			if err := u.run(ctx); err != nil {
 				for i := range u.fates {
@@ -163,7 +163,7 @@ func (b backups) undelete(ctx context.Context, records []admin.Late, fates []adm
 
 // keyUndelete restores one batch of records of a key.
 type keyUndelete struct {
-	backups
+	backupService
 
 	key     kv.Key
 	records []admin.Late
@@ -201,8 +201,8 @@ func (u *keyUndelete) run(ctx context.Context) (err error) {
 	return nil
 }
 
-// deleted returns the positions of the deleted records whose keys match.
-func (u *keyUndelete) deleted(match func(kv.Key) bool) (positions []int) {
+// deletedPositions returns the positions of the deleted records whose keys match.
+func (u *keyUndelete) deletedPositions(match func(kv.Key) bool) (positions []int) {
 	for i := range u.records {
 		if u.fates[i].What == admin.LateDeleted && match(u.records[i].Key) {
 			positions = append(positions, i)
@@ -219,7 +219,7 @@ func (u *keyUndelete) setFate(fate admin.LateFate, positions ...int) {
 
 // restoreChain restores the key's list or stream, if the key is empty.
 func (u *keyUndelete) restoreChain(ctx context.Context) error {
-	positions := u.deleted(backup.IsChain)
+	positions := u.deletedPositions(backup.IsChain)
 	if len(positions) == 0 {
 		return nil
 	}
@@ -238,7 +238,7 @@ func (u *keyUndelete) restoreChain(ctx context.Context) error {
 
 // restoreKind restores the key's value, or the items of one collection.
 func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err error) {
-	positions := u.deleted(func(k kv.Key) bool { return k.Kind == kind })
+	positions := u.deletedPositions(func(k kv.Key) bool { return k.Kind == kind })
 	if len(positions) == 0 {
 		return nil
 	}
@@ -269,7 +269,7 @@ func (u *keyUndelete) restoreKind(ctx context.Context, kind kv.ItemKind) (err er
 // replicas if the bucket has homes or at least as many.
 func (u *keyUndelete) writeOptions(old kv.Record) coordinator.Options {
 	o := coordinator.Options{N: int(old.NMax), R: coordinator.Quorum, W: coordinator.Quorum, Durability: coordinator.DurabilitySync}
-	if e, err := u.bucket(u.key.Bucket); err == nil && (e.Homed || e.N >= o.N) {
+	if e, err := u.lookUpBucket(u.key.Bucket); err == nil && (e.Homed || e.N >= o.N) {
 		o.N = 0
 	}
 	return o
@@ -281,11 +281,11 @@ func (u *keyUndelete) restoreValue(ctx context.Context, l *admin.Late) (admin.La
 	if err != nil {
 		return admin.LateFailed, err
 	}
-	present := presentValues{seen: got.Token.Seen, tombstone: got.Deleted}
+	present := currentValues{seen: got.Token.Seen, tombstone: got.Deleted}
 	for i := range got.Values {
 		present.values = append(present.values, got.Values[i].Version)
 	}
-	policy, now := u.policy(u.key.Bucket), u.world.Clock.Time()
+	policy, now := u.policyOf(u.key.Bucket), u.world.Clock.Time()
 	fate, missing := compareValues(policy, l.Record, present, now)
 	if fate != admin.LateDeleted {
 		return fate, nil

@@ -9,12 +9,12 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// watched reaches the nodes for the watchers at this node. It implements [watch.Nodes].
-type watched struct{ *Core }
+// watchAdapter reaches the nodes for the watchers at this node. It implements [watch.Nodes].
+type watchAdapter struct{ *Core }
 
 // Members implements [watch.Nodes].
-func (w watched) Members() []kv.NodeID {
-	members := w.prospects.Ahead().Members()
+func (w watchAdapter) Members() []kv.NodeID {
+	members := w.pendingLayouts.Ahead().Members()
 	ids := make([]kv.NodeID, len(members))
 	for i, m := range members {
 		ids[i] = m.ID
@@ -23,19 +23,19 @@ func (w watched) Members() []kv.NodeID {
 }
 
 // Partitions implements [watch.Nodes].
-func (w watched) Partitions() int { return w.views.Current().Partitions() }
+func (w watchAdapter) Partitions() int { return w.views.Current().Partitions() }
 
 // Partition implements [watch.Nodes].
-func (w watched) Partition(key kv.Key) uint16 { return uint16(w.PartitionOf(key)) }
+func (w watchAdapter) Partition(key kv.Key) uint16 { return uint16(w.PartitionOf(key)) }
 
 // Owners implements [watch.Nodes].
-func (w watched) Owners(bucket string, partition uint16) []kv.NodeID {
-	properties, _ := w.bucket(bucket) // one that is not known has the defaults
+func (w watchAdapter) Owners(bucket string, partition uint16) []kv.NodeID {
+	properties, _ := w.lookUpBucket(bucket) // one that is not known has the defaults
 	return w.views.Current().Owners(ring.Partition(partition), cmp.Or(properties.N, w.opts.Defaults.N, 3))
 }
 
 // News implements [watch.Nodes].
-func (w watched) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
+func (w watchAdapter) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) (watch.NewsReply, error) {
 	if to == w.id {
 		return w.watches.News(ctx, req)
 	}
@@ -43,7 +43,7 @@ func (w watched) News(ctx context.Context, to kv.NodeID, req watch.NewsRequest) 
 }
 
 // Scan implements [watch.Nodes].
-func (w watched) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequest) (watch.ScanReply, error) {
+func (w watchAdapter) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequest) (watch.ScanReply, error) {
 	if to == w.id {
 		return w.watches.Scan(ctx, req)
 	}
@@ -52,15 +52,15 @@ func (w watched) Scan(ctx context.Context, to kv.NodeID, req watch.ScanRequest) 
 
 // CanWatch returns nil once all members can tell what changes.
 func (c *Core) CanWatch(ctx context.Context) error {
-	able := c.storing(kv.SchemaTimes, "watchers")
-	able.take = c.store.Watched
-	return c.allCan(ctx, able)
+	supported := c.schemaCapability(kv.SchemaTimes, "watchers")
+	supported.enable = c.store.Watched
+	return c.requireCapability(ctx, supported)
 }
 
 // Watch has take called with what changes in a bucket: see [watch.Watches.Follow].
-func (c *Core) Watch(ctx context.Context, q watch.Query, from watch.Cursor, take func([]*watch.Event, watch.Cursor) error) error {
+func (c *Core) Watch(ctx context.Context, q watch.Query, from watch.Cursor, deliver func([]*watch.Event, watch.Cursor) error) error {
 	if err := c.CanWatch(ctx); err != nil {
 		return err
 	}
-	return c.watches.Follow(ctx, q, from, take)
+	return c.watches.Follow(ctx, q, from, deliver)
 }
