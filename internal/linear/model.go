@@ -18,18 +18,18 @@ import (
 	"github.com/anishathalye/porcupine"
 )
 
-// objectState is what a single Redis server would hold for one object: a key, or a few keys of one group.
-// It is comparable, so that porcupine can recognize states that it has already explored.
+// objectState is the state that a single Redis server would hold for one object: a key, or a few keys of one
+// group. It is comparable, so that porcupine can recognize states that it has already explored.
 type objectState struct {
 	// slots are the object's keys, fields or lists. An empty string means that the slot does not exist.
 	slots [3]string
-	// ttl identifies the command whose TTL the first slot has, or is 0.
+	// ttl is the ID of the command that set the first slot's current TTL, or 0 if the slot has no TTL.
 	ttl int
 	// applied has a bit for each operation that has taken effect, by its position in the history.
 	applied [maxOperations / 64]uint64
 }
 
-// maxOperations limits the history of one object, expiries included.
+// maxOperations is the maximum length of one object's history. Each expiry counts as an operation.
 const maxOperations = 512
 
 func (s *objectState) hasApplied(position int) bool {
@@ -46,7 +46,7 @@ type Command struct {
 	// normalize converts a real reply to the form that apply returns. If it is nil, the elements are joined by spaces.
 	normalize func(elements []string) string
 	Access    Access
-	// ttl is the TTL that the command may set. It then stores ttlID in [objectState.ttl].
+	// ttl is the TTL that the command may set. If it does, it stores ttlID in [objectState.ttl].
 	ttl   time.Duration
 	ttlID int
 }
@@ -57,8 +57,8 @@ type Access int
 // The kinds of access.
 const (
 	Write      Access = iota
-	ScriptRead        // a read that the home serves
-	PlainRead         // a read that a quorum may serve
+	ScriptRead        // a read by a script, which runs at the key's home replica
+	PlainRead         // a read command, which a quorum of replicas may serve without the home
 )
 
 // String returns the command as reports show it.
@@ -75,7 +75,7 @@ type Outcome uint8
 // The outcomes. A command that is still running counts as Unknown.
 const (
 	Unknown Outcome = iota // the command may take effect once, at any later time
-	OK                     // the command has a reply, which the model must explain
+	OK                     // the command has a reply, which must match the model
 	Failed                 // the command must never take effect
 )
 
@@ -88,7 +88,8 @@ type Operation struct {
 	Done       bool
 	Outcome    Outcome
 	Reply      string
-	// AnyReply is set for a write that began before its bucket had homes. It must take effect, but its reply is not checked.
+	// AnyReply is set for a write that began before its bucket had homes, and so before it was linearizable.
+	// The write must take effect, but its reply is not checked.
 	AnyReply bool
 	// Weak is set for a read that may show unacknowledged writes.
 	Weak bool
@@ -105,8 +106,8 @@ func (c Command) Interpret(elements []string) (Outcome, string) {
 	return OK, strings.Join(elements, " ")
 }
 
-// classifyError returns what an error reply promises. An error that the cluster's state does not explain counts as an
-// ordinary reply, which the model then rejects.
+// classifyError returns the outcome that an error reply implies. An error that faults cannot cause counts as
+// an ordinary reply, which the model then rejects.
 func classifyError(reply string) Outcome {
 	code, _, _ := strings.Cut(reply, " ")
 	switch {
@@ -118,10 +119,12 @@ func classifyError(reply string) Outcome {
 	return OK
 }
 
-// never is the end of an operation with an unknown outcome. Porcupine may place it after all others, where it has no visible effect.
+// never is the end time of an operation with an unknown outcome. Porcupine may order such an operation after
+// all others, where it has no visible effect.
 const never = time.Duration(math.MaxInt64)
 
-// ExpiryTolerance is how far from its exact time a key may expire. Nodes estimate the cluster's time from messages, which take time.
+// ExpiryTolerance is how much earlier or later than its exact time a key may expire. Nodes estimate the
+// cluster's time from messages, so message delays limit their precision.
 const ExpiryTolerance = 250 * time.Millisecond
 
 // modelStep is an operation, or the expiry of a key, as porcupine sees it.
@@ -156,8 +159,9 @@ func modelSteps(history []*Operation, until time.Duration) []modelStep {
 	return steps
 }
 
-// lastEqualUnknown returns the position of the last step with an unknown outcome and the same command as o, or -1. Such steps
-// are interchangeable, so one order of them is enough. That spares the search from trying every subset.
+// lastEqualUnknown returns the position of the last step with an unknown outcome and the same command as o,
+// or -1. Such steps are interchangeable, so the search tries them in only one order instead of trying every
+// subset.
 func lastEqualUnknown(steps []modelStep, o *Operation) int {
 	for i, step := range slices.Backward(steps) {
 		if step.End == never && slices.Equal(step.Args, o.Args) {
@@ -191,10 +195,10 @@ func (m *modelStep) execute(s objectState) (objectState, bool) {
 	return s, m.AnyReply || reply == m.Reply
 }
 
-// Result is the result of [Check].
+// Result says whether [Check] found a history linearizable.
 type Result int
 
-// The results.
+// The results. Legal means that the history is linearizable, and Illegal that it is not.
 const (
 	Undecided Result = iota // the search used up its budget, so the history may be legal or not
 	Legal
@@ -205,8 +209,9 @@ const (
 // model for each limit in weakReadDepths. That bounds its time and memory, and the result does not depend on the machine's load.
 func Check(history []*Operation, budget int) Result { return checkUntil(history, never, budget) }
 
-// weakReadDepths are the limits on the unacknowledged writes that one weak read shows, which are tried in turn. A backup
-// overlaps dozens of writes and rarely shows any that is lost, so a search without a limit would waste its budget.
+// weakReadDepths lists limits on the number of unacknowledged writes that one weak read may show. The check
+// tries them in turn. A backup overlaps dozens of writes but rarely shows one that is later lost, so starting
+// without a limit would waste the budget.
 var weakReadDepths = []int{0, 1, 2, 3, maxOperations}
 
 // checkUntil checks the part of a history up to the time until.
@@ -226,7 +231,7 @@ func checkUntil(history []*Operation, until time.Duration, budget int) (result R
 type search struct {
 	steps         []modelStep
 	weakReadDepth int
-	budget        int // once it is negative, every step is impossible, which ends the search
+	budget        int // remaining model steps; once it is negative, every step fails, which ends the search
 }
 
 func (s *search) run() Result {
@@ -256,8 +261,9 @@ func (s *search) run() Result {
 	return Illegal
 }
 
-// explainsWeakRead reports whether a read's reply results from a state and up to depth writes that have begun but not taken effect.
-// A write that was acknowledged before the read began is part of the state already, so a stale reply has no such explanation.
+// explainsWeakRead reports whether a read's reply can result from state plus up to depth writes that have
+// begun but not taken effect. A write that was acknowledged before the read began is already part of state,
+// so a stale reply cannot be explained this way.
 func (s *search) explainsWeakRead(read *modelStep, state objectState, depth int, tried map[objectState]bool) bool {
 	if s.budget--; s.budget < 0 || tried[state] {
 		return false
@@ -279,7 +285,8 @@ func (s *search) explainsWeakRead(read *modelStep, state objectState, depth int,
 	return false
 }
 
-// FirstViolation returns the earliest reply after which [Check] finds no order. The whole history must not be [Legal].
+// FirstViolation returns the operation whose reply first makes the history fail [Check]. The whole history
+// must not be [Legal].
 func FirstViolation(history []*Operation, budget int) *Operation {
 	replied := slices.DeleteFunc(slices.Clone(history), func(o *Operation) bool { return o.Outcome != OK })
 	if len(replied) == 0 {
@@ -290,7 +297,7 @@ func FirstViolation(history []*Operation, budget int) *Operation {
 	return replied[first]
 }
 
-// Describe returns the operation's line in a report, with times counted from zero.
+// Describe returns the operation's line in a failure report, with times relative to zero.
 func (o *Operation) Describe(zero time.Duration) string {
 	line := fmt.Sprintf("to %9.4f  n%d  %v -> %.200s", (o.End - zero).Seconds(), o.Node, o.Command, o.Reply)
 	switch {

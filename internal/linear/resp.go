@@ -62,7 +62,8 @@ func readReply(in *bufio.Reader, elements []string) ([]string, error) {
 
 const redisNil = "nil"
 
-// IsError tells an error reply from a negative number.
+// IsError reports whether the elements are an error reply. Errors start with "-" and a letter, unlike
+// negative numbers.
 func IsError(elements []string) bool {
 	return len(elements) == 1 && len(elements[0]) > 1 && elements[0][0] == '-' && elements[0][1] > '9'
 }

@@ -10,10 +10,10 @@ import (
 	"time"
 )
 
-// Workload generates the commands for one object. The argument id is unique in a run, so that
-// a reply shows which write it comes from.
+// Workload generates the commands for one object. The argument id is unique in a run, so that a value in a
+// reply identifies the write that produced it.
 type Workload interface {
-	// Random returns any of the workload's commands.
+	// Random returns a random one of the workload's commands.
 	Random(rng *rand.Rand, id int) Command
 	// Change returns a write whose effect depends on the state. It changes several records, if the object has several.
 	Change(rng *rand.Rand, id int) Command
@@ -27,7 +27,7 @@ func evalArgs(source string, keys []string, args ...string) []string {
 	return slices.Concat([]string{"EVAL", source, strconv.Itoa(len(keys))}, keys, args)
 }
 
-// showSlots returns the reply to a read of slots.
+// showSlots returns the reply to a read of the given slots, with "nil" for each missing one.
 func showSlots(slots ...string) string {
 	shown := make([]string, len(slots))
 	for i, slot := range slots {
@@ -50,7 +50,8 @@ func integerReply(yes bool) string {
 	return "0"
 }
 
-// uniqueValue leaves room for increments between the values of two commands.
+// uniqueValue returns the number that the command with the given ID writes. The numbers are far apart, so
+// that increments cannot turn one into another.
 func uniqueValue(id int) string { return strconv.Itoa(id * 100_000) }
 
 func getCommand(key string, slot int) Command {
@@ -73,7 +74,7 @@ func deleteCommand(key string, slot int) Command {
 	}}
 }
 
-// setCommand returns a SET. Only the first slot may have a TTL.
+// setCommand returns a SET command, with NX if ifAbsent is true. Only the first slot may have a TTL.
 func setCommand(key string, slot, id int, ifAbsent bool, ttl time.Duration) Command {
 	c := Command{Args: []string{"SET", key, uniqueValue(id)}, ttl: ttl}
 	if ifAbsent {
@@ -99,7 +100,8 @@ func auditKeysCommand(keys ...string) Command {
 	}
 }
 
-// Counter only increments and reads a key. Increments commute, so none may be lost even while the bucket has no homes.
+// Counter is a workload that only increments and reads a key. Increments commute, so none may be lost even
+// while the bucket is not linearizable.
 type Counter struct{ Key string }
 
 // Random implements [Workload].
@@ -116,7 +118,7 @@ func (w Counter) SmallChange(rng *rand.Rand, id int) Command { return w.Change(r
 // Audit implements [Workload].
 func (w Counter) Audit() Command { return auditKeysCommand(w.Key) }
 
-// Register uses one key as a register, a lock and a counter, with and without a TTL.
+// Register is a workload that uses one key as a register, a lock and a counter, with and without a TTL.
 type Register struct {
 	Counter
 
@@ -129,7 +131,7 @@ func (w Register) Set(id int, ifAbsent bool, ttl time.Duration) Command {
 	return setCommand(w.Key, 0, id, ifAbsent, ttl)
 }
 
-// Delete returns a DEL.
+// Delete returns a DEL command for the register's key.
 func (w Register) Delete() Command { return deleteCommand(w.Key, 0) }
 
 // Random implements [Workload].
@@ -161,7 +163,8 @@ func applyTransfer(from, to, amount int) func(*objectState) string {
 	}
 }
 
-// GroupBank has accounts in three keys of a group. Scripts transfer and audit, and plain commands use single accounts.
+// GroupBank is a workload with bank accounts in three keys of one group. Scripts transfer money and read all
+// accounts, and plain commands access single accounts.
 type GroupBank struct{ Keys [3]string }
 
 // Random implements [Workload].
@@ -191,7 +194,7 @@ func (w GroupBank) SmallChange(rng *rand.Rand, id int) Command {
 // Audit implements [Workload].
 func (w GroupBank) Audit() Command { return auditKeysCommand(w.Keys[:]...) }
 
-// HashBank has accounts in three fields of a hash.
+// HashBank is a workload with bank accounts in three fields of a hash.
 type HashBank struct{ Key string }
 
 func accountField(slot int) string { return string(rune('a' + slot)) }
@@ -251,17 +254,19 @@ func (w HashBank) Audit() Command {
 	}
 }
 
-// Queue pushes jobs to the first list, moves them to the last, and pops them from any. With a single list,
-// which needs no group, a move rotates it. A slot holds the elements of a list, separated by spaces.
+// Queue is a workload that pushes jobs to the first list, moves them to the last, and pops them from any.
+// With a single list, which needs no group of keys, a move rotates the list. In the model, each slot holds
+// the elements of one list, separated by spaces.
 type Queue struct{ Lists []string }
 
-// pushLeft returns the new length of the list.
+// pushLeft prepends an element to a list of the model, and returns the new length.
 func pushLeft(list *string, element string) string {
 	*list = strings.TrimSpace(element + " " + *list)
 	return countElements(*list)
 }
 
-// popRight returns an empty string if the list is empty.
+// popRight removes and returns the last element of a list of the model, or an empty string if the list is
+// empty.
 func popRight(list *string) string {
 	cut := strings.LastIndexByte(*list, ' ')
 	element := (*list)[cut+1:]
@@ -319,15 +324,15 @@ func (w Queue) Audit() Command {
 	}
 }
 
-// Stream adds jobs to a stream, and reads and acknowledges them in a consumer group. The server chooses the
-// entry IDs, so the model identifies an entry by its job.
+// Stream is a workload that adds jobs to a stream, and reads and acknowledges them in a consumer group. The
+// server chooses the entry IDs, so the model identifies an entry by its job.
 type Stream struct {
 	Key string
-	// delivered has the entries that clients have received, each as its ID and its job.
+	// delivered holds the ID and the job of each entry that clients have received.
 	delivered [][2]string
 }
 
-// The slots of a stream are lists of jobs, with the newest first.
+// The indexes of a stream's slots in the model. Each slot is a list of jobs, newest first.
 const (
 	allJobs = iota
 	undeliveredJobs
@@ -336,7 +341,8 @@ const (
 
 const consumerGroup = "workers"
 
-// CreateGroup returns the command that must succeed before any other.
+// CreateGroup returns the command that creates the stream and its consumer group. It must succeed before any
+// other command is sent.
 func (w *Stream) CreateGroup() Command {
 	return Command{
 		Args: []string{"XGROUP", "CREATE", w.Key, consumerGroup, "0", "MKSTREAM"}, apply: func(*objectState) string { return "OK" },
@@ -368,7 +374,7 @@ func (w *Stream) readGroup(rng *rand.Rand) Command {
 			return showSlots(job)
 		},
 		normalize: func(elements []string) string {
-			if len(elements) != 4 { // key, ID, field and value
+			if len(elements) != 4 { // a delivered entry has four elements: key, ID, field and value
 				return strings.Join(elements, " ")
 			}
 			w.delivered = append(w.delivered, [2]string{elements[1], elements[3]})

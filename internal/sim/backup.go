@@ -15,9 +15,9 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// takePartitionBackup makes a backup of the partition of a key, as the command does: its first owner
-// that is up is asked. It must have every write of the key that was acknowledged before,
-// unless it names as away who has it.
+// takePartitionBackup backs up the partition of key k. Like the backup command, it reads from the partition's
+// first replica that is up. The backup must contain every write to the key that was acknowledged earlier,
+// unless it lists the nodes that have the write as unreachable.
 func (w *world) takePartitionBackup(k int) {
 	up := slices.DeleteFunc(w.members(), func(m *machine) bool { return m.process == nil || !m.process.TakesPart() || !m.isInSync() })
 	var due []*check.Operation
@@ -39,7 +39,7 @@ func (w *world) takePartitionBackup(k int) {
 			if err != nil || slices.ContainsFunc(looks[0].Before, func(name string) bool {
 				return slices.ContainsFunc(up, func(m *machine) bool { return m.name == name })
 			}) {
-				continue // the command asks another one
+				continue // an error, or an earlier replica is up: the backup command tries another node
 			}
 			unreachable := slices.Concat(looks[0].Away, looks[0].Before)
 			r, err := p.Store().Get(kv.Slot{Partition: partition, Key: key})
@@ -55,7 +55,9 @@ func (w *world) takePartitionBackup(k int) {
 	})
 }
 
-// checkBackup checks that a backup has the writes that are due.
+// checkBackup checks that the backed-up record r contains the acknowledged writes in due. A write may be
+// missing if the backup lists as unreachable every node that acknowledged it, or the replica for which that
+// node was a fallback.
 func (w *world) checkBackup(m *machine, due []*check.Operation, r kv.Record, unreachable []string) {
 	for _, write := range due {
 		named := !slices.ContainsFunc(write.Acked, func(node string) bool {
@@ -67,13 +69,12 @@ func (w *world) checkBackup(m *machine, due []*check.Operation, r kv.Record, unr
 	}
 }
 
-// What a backup has of some keys is restored at the end, however much was deleted and
-// reaped since. All that the judge asks for must hold after that, too.
-
-// saveEvery is after how many operations a key is saved.
+// saveEvery is the number of operations between two calls of saveRecord that copy a record.
 const saveEvery = 5
 
-// saveRecord keeps what an owner has of the key of an operation, as a backup would.
+// saveRecord copies the record of an operation's key from its first replica, as a backup would. It does so
+// only in aging plans, and only for every saveEvery-th operation. restoreSaved restores the copies at the end
+// of the run.
 func (w *world) saveRecord(r *check.Operation) {
 	if !w.plan.Aging || r.ID%saveEvery != 0 || w.isTypedKey(r.Key) {
 		return
@@ -84,7 +85,7 @@ func (w *world) saveRecord(r *check.Operation) {
 		if m.process == nil || !m.process.TakesPart() || !m.isInSync() {
 			continue
 		}
-		number := m.process.Replica().Sent(partition) // before the record is read
+		number := m.process.Replica().Sent(partition) // the garbage collection round must be read before the record
 		late := admin.Late{Key: key, Reap: number}
 		var err error
 		if late.Record, err = m.process.Store().Get(kv.Slot{Partition: partition, Key: key}); err != nil || late.Record.Absent() {
@@ -97,8 +98,9 @@ func (w *world) saveRecord(r *check.Operation) {
 	}
 }
 
-// restoreSaved restores all that was saved, each record at one of its owners. A side of a
-// cut that was given up had reap numbers of its own: what was saved there is left out.
+// restoreSaved restores each record that saveRecord has copied at one of its replicas. All final checks must
+// still pass afterwards, whatever has been deleted and garbage-collected since the copy. It does nothing
+// after a split brain, because the two sides have numbered their garbage collection rounds independently.
 func (w *world) restoreSaved() {
 	if len(w.saved) == 0 || len(w.violations) > 0 || w.history.SplitBrain {
 		return
@@ -116,7 +118,7 @@ func (w *world) restoreSaved() {
 	}
 }
 
-// restoreRecord restores a record of a backup at one node.
+// restoreRecord restores one record of a backup at the machine m, and returns what the node did with it.
 func (w *world) restoreRecord(m *machine, late admin.Late) admin.Fate {
 	over := false
 	var fates []admin.Fate
@@ -132,9 +134,9 @@ func (w *world) restoreRecord(m *machine, late admin.Late) admin.Fate {
 	return fates[0]
 }
 
-// restoreForeignBackup restores a backup of another cluster, as the command does. It has deletes that are
-// due to be reaped as soon as they are there. All else must come back all the same, and no
-// delete may be undone by an older backup.
+// restoreForeignBackup restores a backup of another cluster, as the restore command does. The backup's
+// tombstones are old enough to be garbage-collected immediately. All its records must be restored
+// nevertheless, and afterwards an older backup must not undo one of the deletes.
 func (w *world) restoreForeignBackup() {
 	fresh := w.findUnreapedPartition()
 	if !w.plan.RestoresForeign || len(w.violations) > 0 || w.history.SplitBrain || fresh < 0 {
@@ -143,7 +145,7 @@ func (w *world) restoreForeignBackup() {
 	keys := w.newKeys(ring.Partition(fresh), 8)
 	first := w.ownersOf(keys[0], 1)[0]
 	w.announceRestore(false)
-	for i, key := range keys { // in turn a delete and a value
+	for i, key := range keys { // tombstones and values alternate
 		if fate := w.restoreRecord(first, foreignRecord(key, i%2 == 0)); fate.What != admin.LateRestored {
 			w.violatef("recovery", "%v, which nobody has deleted here, was not restored: %+v", key, fate)
 		}
@@ -162,7 +164,7 @@ func (w *world) restoreForeignBackup() {
 	}
 }
 
-// findUnreapedPartition returns a partition in which nothing was ever reaped; -1: there is none.
+// findUnreapedPartition returns a partition in which no round of tombstone garbage collection has run, or -1.
 func (w *world) findUnreapedPartition() int {
 	for p := range plan.Partitions {
 		if !slices.ContainsFunc(w.members(), func(m *machine) bool { return m.process.Replica().Number(uint16(p)) > 0 }) {
@@ -172,7 +174,7 @@ func (w *world) findUnreapedPartition() int {
 	return -1
 }
 
-// newKeys returns keys of a partition that no operation has used.
+// newKeys returns count keys of the partition p that no operation has used.
 func (w *world) newKeys(p ring.Partition, count int) (keys []kv.Key) {
 	for i := 0; len(keys) < count; i++ {
 		if key := (kv.Key{Bucket: "b", Name: "foreign" + strconv.Itoa(i)}); w.view.Newest().Partition(key.Hash()) == p {
@@ -182,7 +184,7 @@ func (w *world) newKeys(p ring.Partition, count int) (keys []kv.Key) {
 	return keys
 }
 
-// announceRestore tells all members that a restore is under way, or over.
+// announceRestore notifies all members that a restore has begun or, if over is true, ended.
 func (w *world) announceRestore(over bool) {
 	for _, m := range w.members() {
 		done, name := false, fmt.Sprintf("tell %s of a restore, over: %v", m.name, over)
@@ -197,7 +199,8 @@ func (w *world) announceRestore(over bool) {
 	}
 }
 
-// foreignRecord returns a record of another cluster: a value, and what deleted it long ago if it is gone.
+// foreignRecord returns a record from another cluster's backup. It holds a value that was written two days
+// ago or, if gone is true, the tombstone that replaced the value.
 func foreignRecord(key kv.Key, gone bool) admin.Late {
 	value := []byte("v")
 	actor := func() vclock.Actor { return 1 << 40 }

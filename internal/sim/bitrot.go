@@ -9,10 +9,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// injectBitRot flips a bit on the disk: in the pages or the journal of the trees, or in a
-// record or an external value that another node holds in the same form. What
-// nobody else has would be lost, and a node's own facts are not looked after by
-// others.
+// injectBitRot flips one bit on a machine's disk: in a page or the journal of the Merkle trees, or in a
+// record or externally stored value of which another node has an identical copy. It spares data that exists
+// only once, including the node's own metadata, because no other node could repair that.
 func (w *world) injectBitRot(f plan.Fault, m *machine) {
 	prefix, bit := []string{"t", "d", "r", "r", "v", "v"}[f.Seed%6], int(f.Seed>>16%(1<<16))
 	switch {
@@ -26,8 +25,8 @@ func (w *world) injectBitRot(f plan.Fault, m *machine) {
 	}
 }
 
-// corruptRecord spoils one of the records that rot may spoil, or its key: that of the
-// key which is meant, if one is.
+// corruptRecord flips a bit in a record, or in its storage key, of which another node has an identical copy.
+// If f.Key is set, it considers only that key's record.
 func (w *world) corruptRecord(f plan.Fault, m *machine, bit int) {
 	own, flip := w.recordDigests(m), m.disk.Flip
 	if f.Seed>>32%3 == 0 {
@@ -45,8 +44,8 @@ func (w *world) corruptRecord(f plan.Fault, m *machine, bit int) {
 	}
 }
 
-// corruptValue spoils one of the values that rot may spoil, the n-th first, and
-// reports whether there is one.
+// corruptValue flips a bit in an externally stored value of which another node has an intact copy. It starts
+// the search at the n-th value, and reports whether it found one.
 func (w *world) corruptValue(m *machine, n, bit int) bool {
 	own := w.externalValues(m)
 	for i := range own {
@@ -62,7 +61,7 @@ func (w *world) corruptValue(m *machine, n, bit int) bool {
 	return false
 }
 
-// externalValue is an external value of a node's own record.
+// externalValue is a large value that a node stores outside its record.
 type externalValue struct {
 	kv.Version
 
@@ -71,27 +70,29 @@ type externalValue struct {
 
 func (v externalValue) isSame(o externalValue) bool { return v.slot == o.slot && v.Dot == o.Dot }
 
-// storagePrefix is that of the storage keys of its pieces: see package storage.
+// storagePrefix returns the prefix of the storage keys of the value's chunks. It must match the key format of
+// package storage.
 func (v externalValue) storagePrefix() string {
 	b := binary.BigEndian.AppendUint16([]byte{'v'}, v.slot.Partition)
 	b = binary.BigEndian.AppendUint64(b, uint64(v.Dot.Actor))
 	return string(binary.BigEndian.AppendUint64(b, v.Dot.Counter))
 }
 
-// canRead reports whether the disk has the value as it was.
+// canRead reports whether the value is intact on the machine's disk.
 func (m *machine) canRead(v externalValue) bool {
 	_, err := m.process.Store().Value(v.slot, v.Dot, v.Value.Length, v.Value.Checksum)
 	return err == nil
 }
 
-// externalValues lists the external values of a node's own records that can be read.
+// externalValues returns the externally stored values that a node's readable records refer to. It ignores
+// hints.
 func (w *world) externalValues(m *machine) []externalValue {
 	if m.process == nil {
 		return nil
 	}
 	var out []externalValue
 	for p := range uint16(plan.Partitions) {
-		_ = m.process.Store().ScanPartition(p, func(k kv.Key, r kv.Record) error { // of damaged ones nothing is known
+		_ = m.process.Store().ScanPartition(p, func(k kv.Key, r kv.Record) error { // corrupt records are left out
 			for _, v := range r.Live {
 				if v.Value.External {
 					out = append(out, externalValue{v, kv.Slot{Partition: p, Key: k}})
@@ -109,8 +110,8 @@ type keyDigest struct {
 	digest uint64
 }
 
-// recordDigests lists what a node holds of its own, in the order of its disk, up to
-// what is damaged already.
+// recordDigests returns the digests of a node's records in storage order, without hints. It stops before the
+// first partition that contains a corrupt record.
 func (w *world) recordDigests(m *machine) []keyDigest {
 	if m.process == nil {
 		return nil

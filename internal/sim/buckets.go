@@ -11,7 +11,7 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
-// enableHomes gives the bucket its homes. It tries again until all members know.
+// enableHomes turns on homes for [plan.HomedBucket]. It retries until all members have the change.
 func (w *world) enableHomes(f plan.Fault) {
 	again := func() {
 		w.sched.Schedule(w.sched.Now()+200*time.Millisecond, "homes once more", func() { w.enableHomes(f) })
@@ -37,7 +37,7 @@ func (w *world) enableHomes(f plan.Fault) {
 	})
 }
 
-// changeN has a node change the n of the bucket.
+// changeN makes a node change the default bucket's replication factor n.
 func (w *world) changeN(f plan.Fault) {
 	m := w.machines[f.Node]
 	if m.process == nil {
@@ -52,7 +52,8 @@ func (w *world) changeN(f plan.Fault) {
 	})
 }
 
-// waitForNewN waits until all values of the bucket have its last n.
+// waitForNewN waits until all values of the bucket have been migrated to its latest n, and reports a
+// violation if that takes too long.
 func (w *world) waitForNewN() {
 	for begun := w.sched.Now(); slices.ContainsFunc(w.members(), (*machine).hasMixedN); w.wait(time.Second) {
 		if w.sched.Now()-begun > healTimeout {
@@ -62,10 +63,10 @@ func (w *world) waitForNewN() {
 	}
 }
 
-// hasMixedN reports whether the node knows of values with several n.
+// hasMixedN reports whether the node knows a bucket whose values are still being migrated to a new n.
 func (m *machine) hasMixedN() bool { return m.process != nil && len(m.process.Buckets().Mixed()) > 0 }
 
-// describeBucket says what each node knows of the bucket.
+// describeBucket returns each member's settings for the default bucket, for a failure report.
 func (w *world) describeBucket() string {
 	var all []string
 	for _, m := range w.members() {

@@ -15,41 +15,43 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// client does its operations one after the other. All of it but the calls of
-// nodes runs on the gate's goroutine.
+// client runs its operations one at a time. Apart from the requests to nodes, its code runs on the
+// scheduler's goroutine.
 type client struct {
 	w      *world
 	index  int
 	ops    []plan.Op
-	tokens map[int][]clientToken // by key, the oldest first
+	tokens map[int][]clientToken // context tokens received so far, by key, oldest first
 }
 
-// clientToken is a context as a client got it, and what it stands for.
+// clientToken is a context token that a client has received. must and may are the lower and upper bound of
+// the writes that the token covers.
 type clientToken struct {
 	text      string
 	etag      uint64
 	must, may check.IDSet
-	floor     check.IDSet // what an answer under this floor must reflect
+	floor     check.IDSet // writes that a read with this token must reflect
 }
 
-// attempt is one try of one operation at one node.
+// attempt is the state of an operation while a client sends it to a node and, if necessary, retries it at
+// others.
 type attempt struct {
 	client       *client
 	op           *check.Operation
 	process      *process
 	tries        int
-	mayBeApplied bool // an earlier try may have been applied
+	mayBeApplied bool // an earlier try of this operation may have been applied
 	sent         clientToken
 	put          coordinator.Put
 	over         bool
 }
 
-// result is what came of an attempt.
+// result is the reply to one attempt. The kind of the operation determines which field is set.
 type result struct {
 	read      coordinator.Got
 	write     coordinator.PutDone
 	query     coordinator.Looked
-	procedure string // what it answered
+	procedure string // return value of a procedure
 	err       error
 }
 
@@ -59,12 +61,13 @@ var (
 	errNoToken        = errors.New("nothing to delete: the client has no context")
 )
 
-// earlyErrors come before anything was asked of a node's coordinator.
+// earlyErrors occur before a request reaches a node's coordinator, so the request has certainly not been
+// applied.
 var earlyErrors = []error{
 	errDown, errNoToken, vclock.ErrTokenExpired, vclock.ErrTokenForeign, vclock.ErrTokenForged, vclock.ErrTokenMalformed,
 }
 
-// scheduleNext schedules the client's next operation.
+// scheduleNext schedules the client's next operation, or reports that the client is done.
 func (c *client) scheduleNext() {
 	if len(c.ops) == 0 {
 		c.w.clientDone()
@@ -75,12 +78,12 @@ func (c *client) scheduleNext() {
 	c.scheduleAttempt(&attempt{client: c, op: c.w.history.Ops[o.ID]}, c.w.zero+o.At, o.Node)
 }
 
-// startSlots is for how many operations there is a moment of their own in two
-// thousandths of a millisecond.
+// startSlots is the number of distinct start times, 2 ns apart, that operations get within a period of about
+// 2 microseconds.
 const startSlots = 1024
 
-// scheduleAttempt schedules a try at a node. Each begins at a moment of its own, so that
-// its timers do.
+// scheduleAttempt schedules an attempt at a node. It gives each operation a distinct start time, so that the
+// timers of different operations never fire at the same instant.
 func (c *client) scheduleAttempt(a *attempt, at time.Duration, node int) {
 	at = max(at, c.w.sched.Now())
 	at += 2*startSlots - at%(2*startSlots) + time.Duration(a.op.ID%startSlots)*2 + 1
@@ -97,7 +100,7 @@ func (c *client) scheduleAttempt(a *attempt, at time.Duration, node int) {
 	})
 }
 
-// send makes the request of the node.
+// send starts the attempt's request at the machine m.
 func (a *attempt) send(m *machine) {
 	w, r := a.client.w, a.op
 	if r.Begin == 0 {
@@ -122,7 +125,7 @@ func (a *attempt) send(m *machine) {
 	p, tries := a.process, a.tries
 	run := a.buildRequest(token)
 	ends := func(res result) {
-		if p.endpoint.IsDead() { // the client has been told; when a dead process ends means nothing
+		if p.endpoint.IsDead() { // the client already has an error, and the timing of a dead process is arbitrary
 			return
 		}
 		w.sched.Post(fmt.Sprintf("end of #%d try %d", r.ID, tries), func(uint64) { a.deliverResult(m, p, res) })
@@ -130,12 +133,12 @@ func (a *attempt) send(m *machine) {
 	w.requests.Go(func() { ends(run(p.Coordinator())) })
 }
 
-// deliverResult brings the answer of a node that still lives.
+// deliverResult passes a node's reply to the client, as soon as the node is not paused.
 func (a *attempt) deliverResult(m *machine, p *process, res result) {
 	w := a.client.w
 	w.sched.Schedule(w.net.DepartureTime(m.id, uint64(a.op.ID)), fmt.Sprintf("end of #%d try %d", a.op.ID, a.tries), func() {
 		switch _, paused := w.net.PausedUntil(m.id); {
-		case !p.attempts[a]: // the process ended, and the client was told
+		case !p.attempts[a]: // the process has crashed, and the client already has an error
 		case paused:
 			a.deliverResult(m, p, res)
 		default:
@@ -144,7 +147,8 @@ func (a *attempt) deliverResult(m *machine, p *process, res result) {
 	})
 }
 
-// prepareRequest decides, at the first try, what all tries send.
+// prepareRequest chooses the token, condition and write ID of an operation. It runs before the first try, so
+// that all retries send the same request.
 func (a *attempt) prepareRequest() {
 	r, c := a.op, a.client
 	if held := c.tokens[r.Key]; len(held) > 0 {
@@ -178,7 +182,7 @@ func (a *attempt) prepareRequest() {
 	}
 }
 
-// openToken opens the context that the client sends, at the node.
+// openToken decodes the client's context token with the keyring of the node that receives the request.
 func (a *attempt) openToken() (vclock.Token, error) {
 	if a.sent.text == "" {
 		return vclock.Token{}, nil
@@ -207,8 +211,8 @@ func (a *attempt) buildRequest(token vclock.Token) func(*coordinator.Coordinator
 	}
 }
 
-// finish takes the end of one try, and goes on: with another, or with the next
-// operation.
+// finish handles the result of one try. It either retries at another node, or records the outcome and
+// schedules the client's next operation.
 func (a *attempt) finish(res result) {
 	w, r := a.client.w, a.op
 	p := a.process
@@ -234,7 +238,7 @@ func (a *attempt) finish(res result) {
 	a.client.scheduleNext()
 }
 
-// classifyResult says what is known after an error.
+// classifyResult returns the outcome and the error code of an operation that ended with err.
 func classifyResult(o plan.Op, err error) (check.Outcome, kv.Code) {
 	var e *kv.Error
 	switch {
@@ -253,7 +257,7 @@ func classifyResult(o plan.Op, err error) (check.Outcome, kv.Code) {
 	return check.Unknown, "other"
 }
 
-// acceptResult notes what a good answer tells the client.
+// acceptResult records and checks the reply to a successful operation.
 func (a *attempt) acceptResult(p *process, res result) {
 	switch k := a.op.Kind; {
 	case k.IsTyped():
@@ -286,8 +290,8 @@ func (a *attempt) acceptRead(p *process, got coordinator.Got) {
 	a.keepToken(p, got.Token, clientToken{etag: got.ETag, must: must, may: may, floor: r.Result.Union(r.Floor)})
 }
 
-// checkExpiry checks that a value is shown only while it lives, and that it lives for
-// as long as it was written for.
+// checkExpiry checks that a read shows a value only before it expires, and that the value's expiry time is
+// not earlier than its TTL requires.
 func (w *world) checkExpiry(read, write *check.Operation, s kv.Sibling) {
 	leeway := w.plan.ExpiryTolerance() - plan.Tick
 	began, wrote := w.sched.Start.Add(read.BeginTime-leeway).UnixMilli(), w.sched.Start.Add(write.BeginTime+write.TTL-leeway).UnixMilli()
@@ -310,21 +314,20 @@ func (a *attempt) acceptWrite(p *process, done coordinator.PutDone) {
 	}
 	w.addDot(r, done.Dot)
 	if r.WriteID.IsZero() {
-		r.WriteID = done.WriteID // given by the node that handed it on
+		r.WriteID = done.WriteID // the node that forwarded the write has generated the ID
 	}
 	t := clientToken{etag: done.ETag, must: r.Must, may: r.May, floor: r.Floor.With(r.ID)}
-	// A value that expired once the write had its dot is one that the token does
-	// not cover.
+	// In aging plans, a sibling may expire after the write got its dot. The reply then lists no other value,
+	// but the token still does not cover the write.
 	if leftNoSiblings(r, done) && (!w.plan.Aging || done.Token.Seen.Covers(done.Dot)) {
-		// The token stands for the write and for all that it found, which only
-		// deletes can have been.
+		// The token covers the write and all siblings that it found, and those can only have been tombstones.
 		_, may := w.history.TokenBounds(r.Key, check.NewIDSet(r.ID), true)
 		t.must, t.may = r.Must.With(r.ID), may.Union(r.May)
 	}
 	a.keepToken(p, done.Token, t)
 }
 
-// leftNoSiblings reports whether the write left no values of others beside its own.
+// leftNoSiblings reports whether the key has no value other than the write's own after the write.
 func leftNoSiblings(r *check.Operation, done coordinator.PutDone) bool {
 	own := kv.ETag([]kv.Version{{Dot: done.Dot, Value: kv.Sibling{WriteID: done.WriteID}}})
 	return done.Siblings == 0 || r.Kind == plan.Write && done.Siblings == 1 && done.ETag == own
@@ -336,8 +339,8 @@ func (a *attempt) keepToken(p *process, token vclock.Token, t clientToken) {
 	a.client.tokens[a.op.Key] = append(a.client.tokens[a.op.Key], t)
 }
 
-// parseAcks are the nodes that an answer names: owners, and stand-ins, which are
-// named as "stand-in for owner", with the owners of these.
+// parseAcks returns all nodes that acknowledged a write, and a map from the fallback nodes among them to the
+// replicas that they replaced. Each entry of hinted has the form "fallback for replica".
 func parseAcks(acked, hinted []string) (all []string, standIn map[string]string) {
 	all, standIn = slices.Clone(acked), make(map[string]string)
 	for _, s := range hinted {

@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
-// callCoordinator has a node do something for a client, and waits for it.
+// callCoordinator calls do with the coordinator of the machine m, and runs the cluster until it returns.
 func (w *world) callCoordinator(m *machine, do func(context.Context, *coordinator.Coordinator) error) (err error) {
 	done := false
 	w.requests.Go(func() {
@@ -25,9 +25,9 @@ func (w *world) callCoordinator(m *machine, do func(context.Context, *coordinato
 	return err
 }
 
-// TestExpiryWithClockSkew has a key end while the clocks of its cluster are up to a second
-// apart and one node is down. Once one client has found it gone, nobody is shown anything of
-// it, through whatever node; what is written from then on stays.
+// TestExpiryWithClockSkew lets a key expire while the clocks differ by up to a second and one node is down.
+// Once a client has found the key expired, no node may show its old contents again, and later writes must
+// persist.
 func TestExpiryWithClockSkew(t *testing.T) {
 	for seed := range uint64(6) {
 		synctest.Test(t, func(t *testing.T) {
@@ -108,8 +108,8 @@ func TestExpiryWithClockSkew(t *testing.T) {
 	}
 }
 
-// TestValueKeepsItsOwnTTL writes a value with a TTL under a context that has not seen the key's
-// expiry. Whether that expiry is still to come or has passed, the value lasts for its own TTL.
+// TestValueKeepsItsOwnTTL writes a value with a TTL, using a context token from before the key was given an
+// expiry. The value must last for its own TTL, whether or not the key has already expired.
 func TestValueKeepsItsOwnTTL(t *testing.T) {
 	const keyTTL, valueTTL = 3 * time.Second, 20 * time.Second
 	for _, policy := range []bucket.Policy{bucket.Siblings, bucket.LWW} {

@@ -13,12 +13,13 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// scheduleFault schedules a fault and its end.
+// scheduleFault schedules the beginning and the end of a fault. For a rollback, it also schedules the disk
+// snapshot.
 func (w *world) scheduleFault(f plan.Fault) {
 	if f.Kind == plan.Rollback {
 		m := w.machines[f.Node]
 		w.sched.Schedule(w.zero+f.At-f.RollbackAge(), "backup of "+m.name, func() {
-			if !m.newDirectory { // otherwise there is nothing yet
+			if !m.newDirectory { // a data directory that has never been started has nothing to snapshot
 				m.snapshot, m.snapshotAt = m.disk.Clone(), w.history.NextSeq()
 			}
 		})
@@ -30,8 +31,7 @@ func (w *world) scheduleFault(f plan.Fault) {
 	})
 }
 
-// injectFault makes the fault happen and returns what ends it, nil if it ends by
-// itself.
+// injectFault starts a fault. It returns a function that ends the fault, or nil if there is nothing to end.
 func (w *world) injectFault(f plan.Fault) (heal func()) {
 	m := w.machines[f.Node]
 	switch f.Kind {
@@ -65,7 +65,7 @@ func (w *world) injectFault(f plan.Fault) (heal func()) {
 		m.clock.offset.Add(clockJumpNanos(f))
 		return nil
 	case plan.ClockDrift:
-		m.clock.drift.Store(int64((f.Size - 0.5) * 2e8)) // up to a tenth
+		m.clock.drift.Store(int64((f.Size - 0.5) * 2e8)) // up to 10% fast or slow
 		return func() { m.clock.drift.Store(0) }
 	case plan.CommitError, plan.AmbiguousCommit, plan.SyncError, plan.FullDisk, plan.SlowDisk, plan.BitRot:
 		return w.injectDiskFault(f, m)
@@ -75,12 +75,14 @@ func (w *world) injectFault(f plan.Fault) (heal func()) {
 	panic("unknown fault " + f.Kind)
 }
 
-// clockJumpNanos is how far the clock jumps, in nanoseconds: often seconds, at times years.
+// clockJumpNanos returns how far a clock jumps, in nanoseconds. The range is a second, a minute, ten minutes
+// or ten years, in either direction.
 func clockJumpNanos(f plan.Fault) int64 {
 	reach := []time.Duration{time.Second, time.Minute, 10 * time.Minute, 10 * 365 * 24 * time.Hour}[f.Seed%4]
 	return int64((f.Size*2 - 1) * float64(reach))
 }
 
+// injectCrash crashes m, or all machines in a blackout. The returned function restarts them.
 func (w *world) injectCrash(f plan.Fault, m *machine) func() {
 	struck := []*machine{m}
 	if f.Kind == plan.Blackout {
@@ -98,10 +100,10 @@ func (w *world) injectCrash(f plan.Fault, m *machine) func() {
 	}
 }
 
-// crashMachine ends the process of a node in the way of the fault.
+// crashMachine crashes a machine's process, and damages its disk as the fault requires.
 func (w *world) crashMachine(f plan.Fault, m *machine) {
 	if slices.Contains([]plan.FaultKind{plan.Wipe, plan.ReplaceDisk, plan.Rollback}, f.Kind) && w.isLastMember(m) {
-		f.Kind = plan.Kill // who removed all others and forgets it would wait for them for ever
+		f.Kind = plan.Kill // a node that forgot having removed all others would wait for them forever
 	}
 	switch f.Kind {
 	case plan.Kill:
@@ -114,7 +116,7 @@ func (w *world) crashMachine(f plan.Fault, m *machine) {
 		w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 		m.crash(memory.LoseAll, true)
 		m.disk.Disk, m.snapshot = memory.New(), nil
-		m.newDirectory = m.replaced != nil // an empty directory is no later one unless it says so
+		m.newDirectory = m.replaced != nil // a wiped directory must declare itself newer than a replaced one
 	case plan.ReplaceDisk:
 		w.replaceDisk(m)
 	default: // Rollback
@@ -129,7 +131,7 @@ func (w *world) crashMachine(f plan.Fault, m *machine) {
 	}
 }
 
-// isLastMember reports whether there were other nodes, and all are gone for good.
+// isLastMember reports whether the cluster had other nodes and all of them have been removed.
 func (w *world) isLastMember(m *machine) bool {
 	gone := 0
 	for _, o := range w.machines {
@@ -144,13 +146,13 @@ func (w *world) isLastMember(m *machine) bool {
 	return gone > 0
 }
 
-// maxProgressDelay is how long a node may take to tell the others how far it has
-// come: a chapter, a review of the keeper, and a call.
+// maxProgressDelay is how long a node may take to report its write progress to the other nodes. It covers one
+// reporting interval, one periodic review of the node's recovery state, and one call.
 const maxProgressDelay = time.Second
 
-// isRollbackDetectable reports whether a node must find out before it takes part that its
-// disk was set back: the backup is old enough for it to have told all others
-// since, and nothing has kept it from that.
+// isRollbackDetectable reports whether a node must detect the rollback f before it serves requests again.
+// That is the case if the snapshot is old enough for the node to have reported later progress to all other
+// nodes, and no other fault interfered.
 func (w *world) isRollbackDetectable(f plan.Fault) bool {
 	from := f.At - f.RollbackAge()
 	return f.RollbackAge() >= maxProgressDelay && !slices.ContainsFunc(w.plan.Faults, func(o plan.Fault) bool {
@@ -158,18 +160,18 @@ func (w *world) isRollbackDetectable(f plan.Fault) bool {
 	})
 }
 
-// restartMachine starts a node that nothing keeps down. A disk that cannot be written
-// may keep it from starting; then it is tried again.
+// restartMachine starts a machine's process, unless it is running or a fault keeps it down. If the start
+// fails, for example on a disk that cannot be written, it is retried.
 func (w *world) restartMachine(m *machine) {
 	if m.downFaults > 0 || m.process != nil || m.notAdded {
 		return
 	}
-	m.writtenOff = false // whatever kept it down, it is back
+	m.writtenOff = false // the machine is back, whatever kept it down
 	slow := m.disk.CommitTime.Swap(0)
 	defer m.disk.CommitTime.Store(slow)
 	err := m.start()
 	if errors.Is(err, transport.ErrGone) {
-		m.writtenOff = true // it would go on as a new node, if somebody wanted it back
+		m.writtenOff = true // a removed node can only return under a new identity
 		return
 	}
 	if err != nil {
@@ -177,7 +179,7 @@ func (w *world) restartMachine(m *machine) {
 	}
 }
 
-// maxLag is how late a message may come that is held up by a link.
+// maxLag is the longest delay that a Lag fault adds to a message.
 const maxLag = 3 * time.Second
 
 func (w *world) injectNetworkFault(f plan.Fault, m *machine) func() {
@@ -212,7 +214,7 @@ func (w *world) injectNetworkFault(f plan.Fault, m *machine) func() {
 	}
 }
 
-// startFlapping cuts links and heals them, again and again.
+// startFlapping cuts and heals links repeatedly, until the returned function is called.
 func (w *world) startFlapping(f plan.Fault, links ...virtual.Link) func() {
 	period := f.For/8 + time.Millisecond
 	var heal func()
@@ -258,7 +260,7 @@ func (w *world) injectDiskFault(f plan.Fault, m *machine) func() {
 	case plan.FullDisk:
 		const vast = 1 << 40
 		d.SetCapacity(vast)
-		free, _ := d.Free() // of a memory disk never fails
+		free, _ := d.Free() // Free never fails on a memory disk
 		d.SetCapacity(vast - int(free) + int(f.Size*2*lowWater))
 		return func() { d.SetCapacity(0) }
 	default:
@@ -268,8 +270,8 @@ func (w *world) injectDiskFault(f plan.Fault, m *machine) func() {
 	}
 }
 
-// replaceDisk gives a node an empty directory that takes the place of the old one,
-// and keeps that as a machine of its own.
+// replaceDisk crashes a node and gives it an empty data directory. The old directory is kept as a separate
+// machine, m.replaced.
 func (w *world) replaceDisk(m *machine) {
 	w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 	m.crash(loseNothing, true)
@@ -282,12 +284,12 @@ func (w *world) replaceDisk(m *machine) {
 	m.replaced, m.snapshot, m.newDirectory, m.hasParticipated = former, nil, true, false
 }
 
-// startReplaced starts the directory that was replaced, at another address. It must
-// never take part.
+// startReplaced starts a second process on the data directory that was replaced, at another address. It
+// reports a violation if that process ever serves as a member.
 func (w *world) startReplaced(m *machine) func() {
 	former := m.replaced
 	if former == nil || !m.hasParticipated && (m.process == nil || !m.process.TakesPart()) {
-		return nil // until the new one has taken part, nobody need have heard of it
+		return nil // until the new directory has served, no other node needs to know of it
 	}
 	former.disk.EndFaults()
 	w.checkDiskError(former.start())
@@ -310,7 +312,8 @@ func (w *world) startReplaced(m *machine) func() {
 	}
 }
 
-// handleQuit ends a process that says that it must not go on.
+// handleQuit stops a process that has asked to exit. Unless the node was removed or replaced, or a disk has
+// failed, the exit is a violation.
 func (m *machine) handleQuit(start int, why error) {
 	m.w.sched.Post(m.name+" quits", func(uint64) {
 		m.w.sched.Schedule(m.w.sched.Now(), m.name+" quits", func() {
@@ -320,7 +323,7 @@ func (m *machine) handleQuit(start int, why error) {
 			m.w.sched.Tracef("%s: %v", m.name, why)
 			gone := m.isRemoved()
 			w := m.w
-			if gone && (m.removalRequested || w.history.SplitBrain) { // it may have come back and taken writes since
+			if gone && (m.removalRequested || w.history.SplitBrain) { // the node may have returned and accepted writes since
 				w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 			}
 			if gone && w.history.SplitBrain {
@@ -330,7 +333,7 @@ func (m *machine) handleQuit(start int, why error) {
 			if gone {
 				return
 			}
-			// Whose disk has failed cannot remember which directory is the later one.
+			// A node whose disk has failed cannot record which of two data directories is the newer one.
 			if m.w.machines[m.index] == m && !slices.ContainsFunc(m.w.machines, (*machine).hasDiskFailure) {
 				m.w.violatef("identity", "%s had to end: %v", m.name, why)
 			}
@@ -338,7 +341,7 @@ func (m *machine) handleQuit(start int, why error) {
 	})
 }
 
-// splitCluster cuts the nodes of the seed's bits off from all others.
+// splitCluster partitions the machines in the bit mask f.Seed from all others.
 func (w *world) splitCluster(f plan.Fault) (heal func()) {
 	var links []virtual.Link
 	for _, a := range w.machines {

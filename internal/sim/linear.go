@@ -36,7 +36,7 @@ type LinearConfig struct {
 // LinearReport is the result of [RunLinear].
 type LinearReport struct {
 	Scene    string
-	Trace    uint64                 // a hash of all events, which depends only on the seed and the configuration
+	Trace    uint64                 // hash of all events; it depends only on the seed and the configuration
 	Outcomes map[linear.Outcome]int // the number of commands with each outcome
 	// Failure describes the first violation, with the faults and the object's history. It is empty if there is none.
 	Failure string
@@ -68,28 +68,32 @@ func RunLinear(t *testing.T, seed uint64, cfg LinearConfig) LinearReport {
 	return report
 }
 
-// linearRun is one run of [RunLinear]. Only the gate's goroutine uses it. A scene is ordinary sequential
-// code on that goroutine: the cluster, the background clients and scheduled faults advance whenever the scene waits.
+// linearRun is one run of [RunLinear]. Only the scheduler's goroutine uses it. A scene is ordinary sequential
+// code on that goroutine: the cluster, the background clients and scheduled faults advance whenever the scene
+// waits.
 type linearRun struct {
 	injector
 	*world
 
 	cfg LinearConfig
 	rng *rand.Rand
-	// partition holds all objects, so that buckets and groups share their home and its epochs.
+	// partition is the partition that holds all objects. All buckets and groups therefore share one home (the
+	// replica that orders writes) and its epochs.
 	partition uint16
-	// owners are all machines in the partition's order. The first is the home while it is reachable.
+	// owners lists all machines in the partition's preference order. The first is the home while it is
+	// reachable.
 	owners  []*machine
 	objects []*object
-	homed   map[int]bool // by database: homes are on, and all nodes know it
+	homed   map[int]bool // by Redis database: whether homes are on and all nodes know it
 	lastID  int
-	running int // commands and background clients that have not finished
+	running int // number of commands and background clients that have not finished
 	backups []*linearBackup
 
-	logKeyTaken bool // see [linearRun.chooseKey]
+	logKeyTaken bool // an object already uses the key of its group's log record: see chooseKey
 }
 
-// object is a key, or a few keys of one group, with a history that is checked on its own.
+// object is a key, or a few keys of one group (keys that can change atomically). Its history is checked on
+// its own.
 type object struct {
 	linear.Workload
 
@@ -98,13 +102,13 @@ type object struct {
 	history  []*linear.Operation
 }
 
-// The databases of a run.
+// The Redis databases of a run. Each is stored in a bucket with different settings.
 const (
-	ungroupedDB = iota // homes, but no groups
-	taggedDB           // groups by {tag}, in a bucket of either kind
-	wholeDB            // one group
-	wideDB             // groups by {tag}, and n=5
-	switchedDB         // no homes until the scene turns them on
+	ungroupedDB = iota // a bucket with homes but without groups of keys
+	taggedDB           // keys are grouped by {tag}; the seed chooses tag groups or hash-slot groups
+	wholeDB            // the whole bucket is one group
+	wideDB             // keys are grouped by {tag}, and the bucket has n=5
+	switchedDB         // the bucket has no homes until the scene turns them on
 )
 
 func newLinearRun(seed uint64, cfg LinearConfig, nodes int) *linearRun {
@@ -138,7 +142,8 @@ func (r *linearRun) findInPartition(series func(number string) kv.Key) kv.Key {
 	}
 }
 
-// findKey returns a key of the run's partition whose name contains label. In a database with tags, all such keys share one.
+// findKey returns a key of the run's partition whose name contains label. In a database that groups keys by
+// {tag}, all returned keys have the same tag.
 func (r *linearRun) findKey(database int, label string) kv.Key {
 	name, prefix := r.databases[database], ""
 	if kv.Grouped(name) && !kv.IsOneGroup(name) {
@@ -147,8 +152,9 @@ func (r *linearRun) findKey(database int, label string) kv.Key {
 	return r.findInPartition(func(n string) kv.Key { return kv.Key{Bucket: name, Name: prefix + label + "." + n} })
 }
 
-// chooseKey returns the key of a new object. In the database with tags, one object with a single key may get the key whose
-// record is the group's log record, so that its value, items and TTL share that record with the steps of other objects.
+// chooseKey returns the key for a new object. In taggedDB, one single-key object may get the key whose record
+// is also the group's log record. That tests a value, items and a TTL that share a record with the logged
+// writes of other objects.
 func (r *linearRun) chooseKey(kind objectKind, database int) kv.Key {
 	key := r.findKey(database, fmt.Sprintf("%s%d", kind, len(r.objects)))
 	if database != taggedDB || kind == bankObject || kind == queueObject || r.logKeyTaken || r.oneIn(3) {
@@ -170,7 +176,7 @@ func (r *linearRun) nextID() int {
 	return r.lastID
 }
 
-// scheduleAfter schedules a function.
+// scheduleAfter schedules do to run after the delay.
 func (r *linearRun) scheduleAfter(delay time.Duration, name string, do func()) {
 	r.sched.Schedule(r.sched.Now()+delay, name+" "+strconv.Itoa(r.nextID()), do)
 }
@@ -223,13 +229,13 @@ func (r *linearRun) putBucket(database int, homes bool) {
 	r.violatef("availability", "bucket %s could not be changed", r.databases[database])
 }
 
-// objectKind is a kind of workload.
+// objectKind selects the workload of an object.
 type objectKind string
 
 const (
 	counterObject  objectKind = "counter"
 	registerObject objectKind = "register"
-	bankObject     objectKind = "bank" // needs a group
+	bankObject     objectKind = "bank" // uses three keys, and so needs a database with groups
 	hashObject     objectKind = "hash"
 	queueObject    objectKind = "queue"
 	streamObject   objectKind = "stream"
@@ -276,7 +282,7 @@ func (r *linearRun) addRandomObject(databases ...int) *object {
 	return r.addObject(pickOne(r.rng, kinds...), database)
 }
 
-// sendCommand starts a command at a node, and calls then when it has ended.
+// sendCommand starts a command at a node, and calls the function then when the command has ended.
 func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then func()) *linear.Operation {
 	op := &linear.Operation{Command: c, Node: m.index}
 	name := "command " + strconv.Itoa(r.nextID())
@@ -307,7 +313,8 @@ func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then fu
 				}
 			})
 		}
-		// The goroutines of a killed process go on, and race with its shutdown. The client must not wait for them.
+		// The goroutines of a killed process keep running, and race with its shutdown. The client must not
+		// wait for them.
 		stop := context.AfterFunc(p.endpoint.Lifetime, func() { report(nil, net.ErrClosed) })
 		r.requests.Go(func() {
 			defer stop()
@@ -317,7 +324,8 @@ func (r *linearRun) sendCommand(o *object, m *machine, c linear.Command, then fu
 	return op
 }
 
-// isLogKey reports whether a key's value is in a log record, where a plain read may see it before it is committed.
+// isLogKey reports whether a key's value is stored in a group's log record, where a plain read may see it
+// before it is committed.
 func isLogKey(bucket, name string) bool {
 	key := kv.Key{Bucket: bucket, Name: name}
 	return key == key.Log()
@@ -335,7 +343,8 @@ func (r *linearRun) runCommand(o *object, m *machine, c linear.Command) *linear.
 	return op
 }
 
-// retryCommand sends commands until one succeeds, and reports whether one did. It gives up after a few, because they lengthen the history.
+// retryCommand sends commands until one succeeds, and reports whether one did. It gives up after a write with
+// an unknown outcome, or after 12 attempts, because each attempt lengthens the history.
 func (r *linearRun) retryCommand(o *object, m *machine, next func() linear.Command) bool {
 	for attempt := range 12 {
 		if op := r.runCommand(o, m, next()); op.Outcome == linear.OK || op.Outcome == linear.Unknown && op.Access == linear.Write {
@@ -392,8 +401,9 @@ func (o *object) countUnknownWrites() (n int) {
 // waitForClients waits until all commands have ended.
 func (r *linearRun) waitForClients() { r.sched.Run(func() bool { return r.running == 0 }) }
 
-// auditAfterRecovery ends all faults, and reads every object three times: immediately, after all records have been
-// repaired, and without the home. Each may bring to light another record that only some replicas have.
+// auditAfterRecovery ends all faults, and reads every object three times: immediately, after all records have
+// been repaired, and after killing the home. Each read may reveal another record that only some replicas
+// have.
 func (r *linearRun) auditAfterRecovery() {
 	r.waitForClients()
 	r.endFaults()
@@ -414,7 +424,8 @@ func (r *linearRun) auditAfterRecovery() {
 // checkBudget limits the search for one history to about a minute. Histories are kept short, so that a check takes milliseconds.
 const checkBudget = 100_000_000
 
-// findViolation returns a description of the first violation, or an empty string.
+// findViolation checks the history of every object. It returns a description of the first violation, or an
+// empty string.
 func (r *linearRun) findViolation() string {
 	for _, o := range r.objects {
 		switch linear.Check(o.history, checkBudget) {
@@ -431,7 +442,8 @@ func (r *linearRun) findViolation() string {
 	return ""
 }
 
-// formatTimeline lists the faults and the operations in the order in which they began, up to the end of the culprit if there is one.
+// formatTimeline lists the faults and the operations in the order in which they began. If culprit is not nil,
+// the list marks that operation and stops at its end.
 func (r *linearRun) formatTimeline(history []*linear.Operation, culprit *linear.Operation) string {
 	lines := slices.Clone(r.timeline)
 	for _, op := range history {

@@ -13,18 +13,20 @@ import (
 	"github.com/starling-kv/starling/node/api/admin"
 )
 
-// linearBackup is a backup of the run's partition. It counts as a read of every object, which lasts as long as
-// the backup took. The reply is what an audit finds after the backup has been restored into a new cluster.
+// linearBackup is a backup of the run's partition. In the history it counts as a read of every object that
+// lasts as long as the backup took. The read's reply is the object's state after the backup has been restored
+// into a new cluster.
 type linearBackup struct {
 	begin, end time.Duration
 	records    []admin.Late
 }
 
-// playBackup takes backups while clients write: one at the home without faults, and one at any replica with faults.
+// playBackup takes two backups while clients write: one from the home replica without faults, and one from
+// any replica with faults.
 func (r *linearRun) playBackup() {
 	for range 2 {
 		o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
-		if register, ok := o.Workload.(linear.Register); ok { // a TTL might run out before the restore
+		if register, ok := o.Workload.(linear.Register); ok { // drop the TTLs, which might expire before the restore
 			o.Workload = linear.Register{Counter: register.Counter}
 		}
 		r.runWrite(o, r.owners[0])
@@ -40,25 +42,26 @@ func (r *linearRun) playBackup() {
 	r.startClients(3, 10, 30*time.Millisecond, r.objects...)
 	r.wait(r.between(0, 30*time.Millisecond))
 	switch r.rng.IntN(3) {
-	case 0: // the source misses writes, and repairs bring it some of their records
+	case 0: // the backup's source misses writes, and then receives some of their records by repair
 		r.startFault(plan.Isolate, source, nil, healTimeout)
 		r.waitForClients()
 		for range r.rng.IntN(3) {
 			r.repairOne(r.pickOther(source), source)
 		}
 		r.waitForRepairs()
-	case 1: // the next home has not taken over yet
+	case 1: // the home fails, and the backup starts before the next home has taken over
 		r.startFault(pickOne(r.rng, plan.Kill, plan.Isolate), r.owners[0], nil, healTimeout)
 		source = r.owners[1]
 	}
-	if err := r.takeBackup(source); err != nil { // the command would try again
+	if err := r.takeBackup(source); err != nil { // not a violation: the backup command would retry
 		r.logEventf("no backup at %s: %v", source.name, err)
 	}
 }
 
 var errUnsettled = errors.New("the snapshot is not settled")
 
-// takeBackup makes the calls of the backup command at a replica, and stores each record slowly.
+// takeBackup makes the same calls to a replica as the backup command. It stores each record slowly, so that
+// writes overlap the backup.
 func (r *linearRun) takeBackup(m *machine) error {
 	source, delay := m.process.Backups(), r.between(time.Millisecond, 10*time.Millisecond)
 	b := &linearBackup{begin: r.sched.Now()}
@@ -95,7 +98,8 @@ func (r *linearRun) takeBackup(m *machine) error {
 	return err
 }
 
-// auditBackups restores each backup into a cluster of its own, and adds what that holds to the objects' histories.
+// auditBackups restores each backup into a new cluster, reads every object there, and adds these reads to the
+// objects' histories.
 func (r *linearRun) auditBackups() {
 	for i, b := range r.backups {
 		fresh := newLinearRun(random.Mix(r.plan.Seed, uint64(i)), LinearConfig{NoFaults: true}, 3)
@@ -109,7 +113,8 @@ func (r *linearRun) auditBackups() {
 		}
 		for _, o := range r.objects {
 			audit := fresh.runCommand(&object{database: o.database}, fresh.owners[0], o.Audit())
-			// Any reply counts, so that the model rejects an error. A backup may have a write that is not acknowledged yet.
+			// Treat every reply as successful, so that the model rejects an error reply. The read is weak
+			// because a backup may contain a write that has not been acknowledged yet.
 			audit.Begin, audit.End, audit.Outcome, audit.Weak = b.begin, b.end, linear.OK, true
 			audit.Label = "backup, restored and read by " + audit.Label
 			o.history = append(o.history, audit)

@@ -12,26 +12,28 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// injector holds the faults of a [linearRun]. It knows nothing of the protocol of homes: it aims by counting a
-// node's steps, which are its disk writes and its requests to other nodes, and by comparing the records of replicas.
+// injector holds the fault state of a [linearRun]. It knows nothing about the replication protocol. It times
+// faults by counting a node's steps, which are its disk writes and its requests to other nodes, and it
+// chooses repairs by comparing the records of replicas.
 type injector struct {
 	timeline []timelineEntry
 	triggers []*stepTrigger
-	// repairOdds makes one in so many disk writes start a repair of a single record. Zero turns that off.
+	// repairOdds makes one in repairOdds disk writes start the repair of a single record. Zero turns these
+	// repairs off.
 	repairOdds int
-	writes     int  // to all disks so far
-	repairs    int  // that are in progress
-	wiped      bool // the guarantee covers the loss of only one disk
-	round      int  // faults that were scheduled before the last endFaults are dropped
+	writes     int  // number of writes to all disks so far
+	repairs    int  // number of forced repairs in progress
+	wiped      bool // a disk has been wiped; linearizability is guaranteed for only one lost disk
+	round      int  // incremented by endFaults, which cancels the faults scheduled before it
 }
 
-// timelineEntry is a line of a report.
+// timelineEntry is a line of a failure report, with its virtual time.
 type timelineEntry struct {
 	at   time.Duration
 	text string
 }
 
-// stepTrigger calls fire after a machine has taken some more steps.
+// stepTrigger calls fire after a machine has taken left more steps (disk writes or requests).
 type stepTrigger struct {
 	machine *machine
 	left    int
@@ -44,7 +46,8 @@ func (r *linearRun) logEventf(format string, args ...any) {
 	r.sched.Tracef("%s", text)
 }
 
-// watchSteps installs the hooks that count the steps of all nodes.
+// watchSteps installs the hooks that count each node's steps: its disk writes and its requests to other
+// nodes.
 func (r *linearRun) watchSteps() {
 	r.net.OnSend = func(from kv.NodeID) { r.countStep(r.machines[from-1]) }
 	for _, m := range r.machines {
@@ -72,14 +75,15 @@ func (r *linearRun) countStep(m *machine) {
 	}
 }
 
-// afterSteps calls fire when m has taken so many more steps, before it takes the next.
+// afterSteps calls fire after m has taken the given number of steps (disk writes or requests), and before it
+// takes the next.
 func (r *linearRun) afterSteps(m *machine, steps int, fire func()) *stepTrigger {
 	t := &stepTrigger{m, steps, fire}
 	r.triggers = append(r.triggers, t)
 	return t
 }
 
-// pickOther returns another of the first three owners, or now and then any other machine.
+// pickOther returns a random machine other than m. It usually chooses among the first three replicas.
 func (r *linearRun) pickOther(m *machine) *machine {
 	candidates := r.owners[:3]
 	if r.oneIn(4) {
@@ -88,8 +92,8 @@ func (r *linearRun) pickOther(m *machine) *machine {
 	return pickOne(r.rng, without(candidates, m)...)
 }
 
-// startFault starts a fault at m, or on its link to other. The fault ends after the duration, or when the returned
-// function is called. A pause always lasts for the whole duration.
+// startFault starts a fault at m, or on the link from m to other. The fault ends after the duration, or when
+// the returned function is called. A pause always lasts for the whole duration.
 func (r *linearRun) startFault(kind plan.FaultKind, m, other *machine, duration time.Duration) (end func()) {
 	if r.cfg.NoFaults {
 		return func() {}
@@ -114,7 +118,8 @@ func (r *linearRun) startFault(kind plan.FaultKind, m, other *machine, duration 
 	return ending.do
 }
 
-// scheduleFaults schedules random faults within a period. Most strike the home, and half wait for one of the victim's next steps.
+// scheduleFaults schedules count random faults within a period. Most of them hit the home. Half of them are
+// delayed until one of the victim's next disk writes or requests.
 func (r *linearRun) scheduleFaults(count int, period time.Duration) {
 	round := r.round
 	for range count {
@@ -150,7 +155,8 @@ func (r *linearRun) endFaults() {
 	}
 }
 
-// recordDigestsOf returns the digest of each record that a machine has in the run's partition, or nil if it is down.
+// recordDigestsOf returns the digest of each record that a machine has in the run's partition, or nil if the
+// machine is down.
 func (r *linearRun) recordDigestsOf(m *machine) map[kv.Key]uint64 {
 	if m.process == nil {
 		return nil
@@ -163,7 +169,8 @@ func (r *linearRun) recordDigestsOf(m *machine) map[kv.Key]uint64 {
 	return found
 }
 
-// differingKeys returns the keys of the records that from has, and that to should have but lacks or has in another version.
+// differingKeys returns the keys of the records on the machine from that the machine to should hold, but
+// lacks or holds in another version.
 func (r *linearRun) differingKeys(from, to *machine) []kv.Key {
 	if r.cfg.NoFaults || from.process == nil || to.process == nil {
 		return nil
@@ -175,7 +182,7 @@ func (r *linearRun) differingKeys(from, to *machine) []kv.Key {
 	return slices.SortedFunc(maps.Keys(source), kv.Key.Compare)
 }
 
-// repairOne copies one random record in which two replicas differ.
+// repairOne picks a random record in which two replicas differ, and copies it from one to the other.
 func (r *linearRun) repairOne(from, to *machine) {
 	if keys := r.differingKeys(from, to); len(keys) > 0 {
 		r.repairRecord(from, to, pickOne(r.rng, keys...), pickOne(r.rng, 0, 0, r.between(0, 500*time.Millisecond)))
@@ -208,7 +215,8 @@ func (r *linearRun) repairRecord(from, to *machine, key kv.Key, delay time.Durat
 
 func (r *linearRun) waitForRepairs() { r.sched.Run(func() bool { return r.repairs == 0 }) }
 
-// repairAll does the work of anti-entropy, without the cost of waiting for it.
+// repairAll copies all differing records between the replicas. It has the effect of anti-entropy, without the
+// cost of waiting for it.
 func (r *linearRun) repairAll() {
 	for _, from := range r.owners {
 		for _, to := range without(r.owners, from) {

@@ -13,8 +13,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// playAcknowledged stops the home right after it has acknowledged a write, which a quorum then has only in the log record.
-// The first reader to come is one that the other scenes lack: a listing, a monotonic read, or a watcher.
+// playAcknowledged stops the home right after it has acknowledged a write, when a quorum has the write only
+// in the group's log record. It then checks a kind of reader that the other scenes do not use: a key listing,
+// a monotonic read, or a watcher.
 func (r *linearRun) playAcknowledged() {
 	database := pickOne(r.rng, ungroupedDB, taggedDB, wholeDB, wholeDB)
 	neighbor := r.addObject(queueObject, database)
@@ -26,7 +27,7 @@ func (r *linearRun) playAcknowledged() {
 		defer watcher.stop()
 	}
 	for _, creates := range []bool{true, false, true} {
-		r.runWrite(neighbor, home) // the home begins its term, and learns that it may reply early
+		r.runWrite(neighbor, home) // this write makes the home take an epoch and learn that it may reply early
 		r.wait(r.between(50*time.Millisecond, 300*time.Millisecond))
 		command := []string{"DEL", key.Name}
 		if creates {
@@ -40,7 +41,7 @@ func (r *linearRun) playAcknowledged() {
 		r.startFault(pickOne(r.rng, plan.Kill, plan.PowerCut, plan.Isolate), home, nil, healTimeout)
 		switch {
 		case watcher != nil:
-			// A watcher that is still in its first scan waits up to 20 s for a silent node.
+			// A watcher that is still in its first scan waits up to 20 s for an unresponsive node.
 			if !r.waitUntil(30*time.Second, func() bool { return watcher.exists() == creates }) {
 				r.violatef("watch", "the watcher at %s was not notified of %v", reader.name, command)
 			}
@@ -55,7 +56,8 @@ func (r *linearRun) playAcknowledged() {
 	}
 }
 
-// callDirectly runs a command that belongs to no object's history. ok is false if it has failed.
+// callDirectly runs a command without recording it in any object's history. ok is false if the command
+// failed.
 func (r *linearRun) callDirectly(m *machine, database int, args ...string) (elements []string, ok bool) {
 	p := m.process
 	err := r.runRequest("direct command", func(context.Context) (err error) {
@@ -65,7 +67,7 @@ func (r *linearRun) callDirectly(m *machine, database int, args ...string) (elem
 	return elements, err == nil && !linear.IsError(elements)
 }
 
-// checkMonotonicRead requires that a monotonic read finds the key's value, unless the read fails.
+// checkMonotonicRead checks that a monotonic read either finds the key's value or fails.
 func (r *linearRun) checkMonotonicRead(m *machine, key kv.Key) {
 	c := m.process.Coordinator()
 	var got coordinator.Got
@@ -78,7 +80,7 @@ func (r *linearRun) checkMonotonicRead(m *machine, key kv.Key) {
 	}
 }
 
-// keyWatcher follows whether one key exists.
+// keyWatcher tracks whether one key exists, using only watch events.
 type keyWatcher struct {
 	stop    context.CancelFunc
 	mu      sync.Mutex
@@ -91,12 +93,12 @@ func (w *keyWatcher) exists() bool {
 	return w.present
 }
 
-// watchKey starts a watcher at a node that stays up.
+// watchKey starts a watcher for a key at the machine m, which must stay up.
 func (r *linearRun) watchKey(m *machine, key kv.Key) *keyWatcher {
 	ctx, cancel := context.WithCancel(context.Background())
 	w, p := &keyWatcher{stop: cancel}, m.process
 	r.requests.Go(func() {
-		// An error shows as a missing event.
+		// The error can be ignored, because the scene then reports a missing event.
 		_ = p.Watch(ctx, watch.Query{Bucket: key.Bucket, Prefix: key.Name}, watch.Cursor{}, func(events []*watch.Event, _ watch.Cursor) error {
 			w.mu.Lock()
 			defer w.mu.Unlock()

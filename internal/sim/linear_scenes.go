@@ -9,8 +9,9 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
-// linearScene is a family of schedules. Random faults alone rarely produce the ones that break a
-// replication protocol, so most scenes fix the outline of such a schedule and let the seed choose the details.
+// linearScene is a family of schedules. Purely random faults rarely produce the schedules that break a
+// replication protocol, so most scenes fix the outline of such a schedule and let the seed choose the
+// details.
 type linearScene struct {
 	name  string
 	nodes []int // the cluster sizes to choose from
@@ -51,12 +52,12 @@ func chooseLinearScene(seed uint64, name string) (linearScene, bool) {
 	return linearScene{}, false
 }
 
-// runWrite runs one of the object's larger writes at a node, and retries it while it is refused.
+// runWrite runs one of the object's state-dependent writes at a node, and retries while the node refuses it.
 func (r *linearRun) runWrite(o *object, m *machine) {
 	r.retryCommand(o, m, func() linear.Command { return o.Change(r.rng, r.nextID()) })
 }
 
-// callRandom runs up to most random commands, each at one of the machines.
+// callRandom runs between zero and most random commands, each at a random one of the given machines.
 func (r *linearRun) callRandom(o *object, most int, machines ...*machine) {
 	for range r.rng.IntN(most + 1) {
 		r.runCommand(o, pickOne(r.rng, machines...), o.Random(r.rng, r.nextID()))
@@ -73,7 +74,7 @@ func (r *linearRun) playRandom() {
 		r.addRandomObject(databases...)
 	}
 	r.runRandomLoad(15)
-	if r.oneIn(4) { // continue when the deletes and expired values of the first part are being reaped
+	if r.oneIn(4) { // run a second load while the tombstones and expired values of the first are garbage-collected
 		r.endFaults()
 		r.wait(plan.IDMemory - r.between(0, 3*time.Second))
 		r.runRandomLoad(10)
@@ -88,8 +89,9 @@ func (r *linearRun) runRandomLoad(commandsPerClient int) {
 	r.waitForClients()
 }
 
-// playInterrupted stops the home in the middle of a write, after any of its steps. Repairs then copy single records of
-// that write to other replicas, and the next home takes over from whatever it finds. It may be stopped as well.
+// playInterrupted stops the home in the middle of a write, after any of its disk writes or requests. Repairs
+// then copy single records of that write to other replicas, and the next home takes over from that partial
+// state. The next home may be stopped as well.
 func (r *linearRun) playInterrupted() {
 	o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
 	home, others := r.owners[0], r.owners[1:]
@@ -121,7 +123,8 @@ func (r *linearRun) playInterrupted() {
 	}
 }
 
-// interruptWrite starts a write at a node, and injects a fault at the home after so many of its steps. The fault lasts until endFaults.
+// interruptWrite starts a write at a node, and injects a fault at the home after the home has taken the given
+// number of steps. The fault lasts until endFaults.
 func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind plan.FaultKind) {
 	struck := false
 	strike := func() {
@@ -130,14 +133,15 @@ func (r *linearRun) interruptWrite(o *object, at *machine, steps int, kind plan.
 	}
 	trigger := r.afterSteps(r.owners[0], steps, strike)
 	r.startCommand(o, at, o.Change(r.rng, r.nextID()))
-	if !r.waitUntil(100*time.Millisecond, func() bool { return struck }) { // the write took fewer steps
+	if !r.waitUntil(100*time.Millisecond, func() bool { return struck }) { // the write finished before the trigger
 		r.triggers = without(r.triggers, trigger)
 		strike()
 	}
-	r.wait(r.between(100*time.Microsecond, 3*time.Millisecond)) // an isolated home finishes its disk write
+	r.wait(r.between(100*time.Microsecond, 3*time.Millisecond)) // let an isolated home finish its disk write
 }
 
-// interruptTakeover stops the second home after a few steps, and lets the first one return at that moment.
+// interruptTakeover stops the second replica a few steps into its takeover as the home, and lets the first
+// home return at that time.
 func (r *linearRun) interruptTakeover() {
 	earlier := slices.Clone(r.heals)
 	r.afterSteps(r.owners[1], 1+r.rng.IntN(12), func() {
@@ -150,8 +154,9 @@ func (r *linearRun) interruptTakeover() {
 	})
 }
 
-// playOrphan leaves a write on the disk of a dead home only. The next home begins with a read, perhaps while the third
-// replica is slow, and accepts small writes. Then the old home returns, and its write must not undo them.
+// playOrphan leaves a write only on the disk of a dead home. The next home begins with a read, sometimes
+// while the third replica is paused, and accepts small writes. Then the old home returns, and its write must
+// not undo the newer ones.
 func (r *linearRun) playOrphan() {
 	o := r.addRandomObject(ungroupedDB, taggedDB, wholeDB)
 	home, second, third := r.owners[0], r.owners[1], r.owners[2]
@@ -176,8 +181,8 @@ func (r *linearRun) playOrphan() {
 	}
 }
 
-// playSwitch turns on homes for a bucket while clients increment its counters. The future home already serves another
-// bucket in the partition, and may miss some of the increments.
+// playSwitch makes a bucket linearizable, by turning on homes, while clients increment its counters. The
+// future home already serves another bucket in the partition, and may miss some of the increments.
 func (r *linearRun) playSwitch() {
 	neighbor := r.addRandomObject(ungroupedDB, taggedDB)
 	counters := []*object{r.addObject(counterObject, switchedDB), r.addObject(counterObject, switchedDB)}
@@ -201,7 +206,8 @@ func (r *linearRun) playSwitch() {
 	r.waitForClients()
 }
 
-// playOtherN lets the home miss writes to one bucket. When it returns, its first command is for a bucket with a different n.
+// playOtherN lets the home replica miss writes to one bucket. After the home returns, its first command is
+// for a bucket with a different n.
 func (r *linearRun) playOtherN() {
 	missed, first := r.addRandomObject(ungroupedDB, taggedDB), r.addRandomObject(wideDB)
 	if r.oneIn(4) {
@@ -221,8 +227,9 @@ func (r *linearRun) playOtherN() {
 	}
 }
 
-// playReaped lets a key expire or deletes it, and stops a replica in the middle of the round that reaps it. The key is
-// written again, and then the replica returns with the old record.
+// playReaped deletes a key or lets it expire, and stops a replica in the middle of the garbage collection
+// round that removes (reaps) the record. The key is written again, and then the replica returns with the old
+// record.
 func (r *linearRun) playReaped() {
 	o := r.addObject(registerObject, pickOne(r.rng, ungroupedDB, ungroupedDB, taggedDB, wholeDB))
 	register, home := o.Workload.(linear.Register), r.owners[0] //nolint:forcetypeassert,errcheck // as requested above
@@ -232,7 +239,7 @@ func (r *linearRun) playReaped() {
 	r.runCommand(o, home, pickOne(r.rng, register.Set(r.nextID(), false, plan.MinTTL), register.Delete()))
 	r.wait(plan.IDMemory - time.Second)
 	var behind *machine
-	for range 1 + r.rng.IntN(2) { // reaping a record may take two rounds
+	for range 1 + r.rng.IntN(2) { // garbage-collecting a record may take two rounds
 		if m := r.waitForReaping(); m != nil {
 			behind = m
 		}
@@ -250,10 +257,10 @@ func (r *linearRun) playReaped() {
 	r.runCommand(o, pickOne(r.rng, r.owners...), register.Set(r.nextID(), true, 0))
 }
 
-// waitForReaping waits until a record changes although no client writes. It returns a replica other than the home
-// that has not made the change yet, or nil.
+// waitForReaping waits until garbage collection changes a record; no client may be writing. It returns a
+// replica other than the home that has not applied the change yet, or nil.
 func (r *linearRun) waitForReaping() *machine {
-	r.wait(100 * time.Millisecond) // for the end of the previous round
+	r.wait(100 * time.Millisecond) // let the previous round of garbage collection finish
 	before, seen := r.recordDigestsOf(r.owners[0]), r.writes
 	unchanged := func(m *machine) bool { return maps.Equal(r.recordDigestsOf(m), before) }
 	changed := r.waitUntil(6*time.Second, func() bool {

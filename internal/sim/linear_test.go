@@ -59,9 +59,9 @@ func linearReplayCommand(seed uint64) string {
 	return strings.Join(words, " ")
 }
 
-// A seed must be able to replay its failure, so nothing but the seed may choose its commands and faults. Requests that a
-// home unblocks at the same instant race with each other, which changes a few runs. A trace must therefore recur within
-// five runs, and need not be the only one.
+// A failure can be replayed only if the seed fully determines the commands and faults. However, requests that
+// a home unblocks at the same instant race with each other, which changes a few runs. The test therefore only
+// requires that some trace recurs within five runs of a seed.
 func TestLinearSeedRepeatsItsTrace(t *testing.T) {
 	for seed := range trials.Of(10 * uint64(len(LinearScenes()))) {
 		seen := make(map[uint64]bool)

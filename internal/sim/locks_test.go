@@ -18,9 +18,9 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
-// TestLocksWithWrongClocks has clients take a lock for three seconds again and again, through
-// all nodes. The clock of one machine is minutes off from the start, and is set meanwhile; its
-// node starts anew. Nobody is given a lock that another client still has.
+// TestLocksWithWrongClocks lets clients repeatedly take a lock with a TTL of three seconds, through all
+// nodes. One machine's clock is wrong by minutes from the start and keeps jumping, and its node restarts. No
+// client may get the lock while another still holds it.
 func TestLocksWithWrongClocks(t *testing.T) {
 	const lasts, leeway = 3 * time.Second, time.Second // see Plan.ExpiryTolerance
 	for seed := range uint64(6) {
@@ -33,7 +33,7 @@ func TestLocksWithWrongClocks(t *testing.T) {
 			set := func() { wrong.clock.offset.Store(rng.Int64N(int64(20*time.Minute)) - int64(10*time.Minute)) }
 			set()
 			w.start()
-			var taken, tried time.Duration // when the last one was given, and when one may have been
+			var taken, tried time.Duration // when the lock was last granted, and when it may last have been granted
 			given := 0
 			for begun := w.sched.Now(); w.sched.Now()-begun < time.Minute; w.wait(time.Duration(rng.IntN(400)) * time.Millisecond) {
 				switch rng.IntN(40) {
@@ -47,7 +47,7 @@ func TestLocksWithWrongClocks(t *testing.T) {
 				}
 				at, asked := w.machines[rng.IntN(len(w.machines))], w.sched.Now()
 				if !at.process.TakesPart() {
-					continue // it would refuse
+					continue // a node that is still starting refuses requests
 				}
 				err := w.callCoordinator(at, func(ctx context.Context, c *coordinator.Coordinator) error {
 					lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte("ann"), Exclusive: true, Ends: c.Clock.EndAfter(lasts)}
@@ -73,9 +73,9 @@ func TestLocksWithWrongClocks(t *testing.T) {
 	}
 }
 
-// TestRetriedLocksHaveOneHolder lets two clients race for a lock. Each sends its request to
-// several nodes under one write id, as a client does that retries. A client that is granted the
-// lock by any attempt must hold it afterwards, and a client that is refused must leave no value.
+// TestRetriedLocksHaveOneHolder lets two clients race for a lock. Each sends its request to several nodes
+// with one write ID, like a client that retries. A client that is granted the lock by any attempt must hold
+// it afterwards, and a client that is refused must leave no value.
 func TestRetriedLocksHaveOneHolder(t *testing.T) {
 	const races = 100
 	for seed := range uint64(4) {

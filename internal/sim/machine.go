@@ -24,62 +24,61 @@ import (
 	"github.com/starling-kv/starling/vclock"
 )
 
-// clusterSecret seals the tokens of every simulated cluster.
+// clusterSecret is the secret with which every simulated cluster signs its context tokens.
 var clusterSecret = []byte("a secret that all nodes of a simulated cluster share")
 
-// lowWater is the free space under which the nodes refuse writes. It leaves the
-// margin in which a node can still store what it needs to go on.
+// lowWater is the free disk space, in bytes, below which nodes refuse writes. The margin lets a node still
+// store the metadata that it needs to keep running.
 const lowWater = 4 << 10
 
-// machine is one node over all its starts: its disk, its clock, and the process
-// that runs on them, if any.
+// machine is a simulated server. It has a disk and a clock, which survive restarts, and at most one running
+// process.
 type machine struct {
 	w          *world
 	index      int
 	id         kv.NodeID
 	name       string
 	disk       *virtual.Disk
-	snapshot   *memory.Disk // an earlier state of the disk
-	snapshotAt int          // the moment of it
-	syncFailed bool         // a sync may have failed: a crash takes what it was for
+	snapshot   *memory.Disk // earlier state of the disk, which a rollback restores
+	snapshotAt int          // sequence number in the history at which the snapshot was taken
+	syncFailed bool         // a sync may have failed, so a crash may lose the writes that it covered
 	bound      ring.ClusterID
-	starts     int // of the process
-	// reboots counts those of the operating system, which forgets what it had
-	// not written to the disk.
+	starts     int // number of times that the process has been started
+	// reboots counts the restarts of the operating system, each of which may lose unsynced writes.
 	reboots int
 	clock   clock
 
-	replaced        *machine // with the directory that was replaced, if one was
-	newDirectory    bool     // the disk takes the place of another, and has not started yet
-	hasParticipated bool     // the present directory has taken part
+	replaced        *machine // machine that holds this node's previous data directory, or nil
+	newDirectory    bool     // the data directory replaces another one, and has not been started yet
+	hasParticipated bool     // an earlier process has served as a member from the current data directory
 
 	process          *process // nil while the node is down
-	downFaults       int      // faults that keep it from starting
-	notAdded         bool     // no order has brought the machine yet
-	writtenOff       bool     // an operator counts on it no more
-	removalRequested bool     // an operator ordered its removal: what it alone has is given up
+	downFaults       int      // number of active faults that keep the process from starting
+	notAdded         bool     // no layout change or scene has added this machine yet, so it must not start
+	writtenOff       bool     // the operator does not expect the machine to return
+	removalRequested bool     // the operator has requested the node's removal, accepting the loss of its data
 }
 
-// process is one start of a node.
+// process is one run of a node, from a start to the next crash.
 type process struct {
 	*core.Core
 	endpoint *virtual.Endpoint
 	tokens   *vclock.Keyring
-	attempts map[*attempt]bool // of clients, under way
+	attempts map[*attempt]bool // client requests in progress at this process
 	redis    *redisPort        // nil unless the world has Redis clients
 }
 
-// clock is the wall clock of one node. It is set by the gate and read by the
-// node at any time.
+// clock is the wall clock of one machine. The scheduler's goroutine adjusts it, and the node may read it at
+// any time.
 type clock struct {
 	start        time.Time
-	offset       atomic.Int64 // nanoseconds
-	drift        atomic.Int64 // nanoseconds a second
+	offset       atomic.Int64 // difference from virtual time, in nanoseconds
+	drift        atomic.Int64 // rate error, in nanoseconds per second
 	randomYields bool
 }
 
 func (c *clock) now() time.Time {
-	if c.randomYields && rand.IntN(2) == 0 { // chance on purpose, not of the seed
+	if c.randomYields && rand.IntN(2) == 0 { // deliberately independent of the seed
 		runtime.Gosched()
 	}
 	elapsed := time.Since(c.start)
@@ -95,10 +94,10 @@ func newMachine(w *world, index int) *machine {
 	return m
 }
 
-// Cluster and Bind implement [membership.Binder].
+// Cluster implements [membership.Binder].
 func (m *machine) Cluster() (ring.ClusterID, bool) { return m.bound, m.bound != ring.ClusterID{} }
 
-// Bind is called on the goroutine that starts the node.
+// Bind implements [membership.Binder]. It is called on the goroutine that starts the node.
 func (m *machine) Bind(id ring.ClusterID) error {
 	m.bound = id
 	return nil
@@ -106,7 +105,8 @@ func (m *machine) Bind(id ring.ClusterID) error {
 
 var _ membership.Binder = (*machine)(nil)
 
-// start runs the production constructor on the machine's disk.
+// start opens a node on the machine's disk with the production constructor, and connects it to the simulated
+// network.
 func (m *machine) start() error {
 	m.starts++
 	pause := m.disk.NewStoreDelay(m.starts)
@@ -154,17 +154,16 @@ func (m *machine) start() error {
 	return nil
 }
 
-// Alive implements [core.Discovery]. It stands for what gossip would say: right, after a
-// while.
+// Alive implements [core.Discovery]. It models gossip, which detects a crash immediately and a network partition
+// after [virtual.DetectionTime].
 func (m *machine) Alive(id kv.NodeID) bool { return m.w.net.IsUp(id) && !m.w.net.IsKnownCut(m.id, id) }
 
 // Met implements [core.Discovery].
 func (m *machine) Met(ring.View) []ring.Member { return nil }
 
-// crash ends the process at this very moment. Of what was not synced forgets
-// says what the disk forgets; reset says whether others are told by the operating
-// system. The goroutines of the process end by themselves, out of reach of disk
-// and network.
+// crash ends the machine's process immediately. forgets decides which unsynced writes the disk loses. If
+// reset is true, peers see their connections reset, as they do when the operating system survives. The
+// goroutines of the process finish on their own, without access to the disk or the network.
 func (m *machine) crash(forgets memory.Loss, reset bool) {
 	if m.syncFailed {
 		m.w.history.RecordLoss(m.name, check.DiskLoss{Unsynced: true})
@@ -179,7 +178,7 @@ func (m *machine) crash(forgets memory.Loss, reset bool) {
 	p.endpoint.Kill(reset)
 	m.w.failAttempts(p)
 	m.w.closing.Go(func() {
-		_ = p.Close() // its disk is gone, as it will say
+		_ = p.Close() // Close fails because the disk has crashed
 		if p.redis != nil {
 			p.redis.close()
 		}
@@ -188,7 +187,7 @@ func (m *machine) crash(forgets memory.Loss, reset bool) {
 
 func loseNothing(int, int) bool { return false }
 
-// isInSync reports whether the node counts for all that it owns.
+// isInSync reports whether the node is up and counts toward quorums for all of its data.
 func (m *machine) isInSync() bool {
 	if m.process == nil {
 		return false
@@ -197,7 +196,7 @@ func (m *machine) isInSync() bool {
 	return m.process.TakesPart() && s.Fallen == 0 && s.Doubted == 0 && !s.Pending
 }
 
-// hasDiskFailure reports whether the process refuses writes because its disk erred.
+// hasDiskFailure reports whether the process refuses writes because of a disk error.
 func (m *machine) hasDiskFailure() bool {
 	return m.process != nil && m.process.Store().Stats().State == storage.StateFailed
 }

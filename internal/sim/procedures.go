@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/node/resp/chunklist"
 )
 
-// procedureRunner are those that clients send, at all nodes.
+// procedureRunner runs the simulation's procedures on every node. The request body selects the procedure.
 type procedureRunner struct{}
 
 // Run implements [coordinator.Runner].
@@ -34,7 +34,8 @@ func (procedureRunner) Run(ctx context.Context, t *coordinator.Turn, bodies [][]
 	return [][]byte{answer}, err
 }
 
-// takeNumber gives the next number. Two that ran at once would return the same.
+// takeNumber is the procedure of [plan.TakeNumber]. It reads a number, and stores and returns the next one.
+// Two concurrent runs would return the same number.
 func takeNumber(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
 	got, err := t.Open(ctx)
 	if err != nil {
@@ -63,7 +64,8 @@ func (a *attempt) buildProcedureRequest() func(*coordinator.Coordinator) result 
 	}
 }
 
-// copyField is the program. It answers what it has read, and when it had come to its end.
+// copyField is the procedure of [plan.CopyField]. It returns the time at which it finished, before its
+// commit, and the value that it read. If listing is true, it reads the field by listing the whole hash.
 func copyField(ctx context.Context, t *coordinator.Turn, listing bool) ([]byte, error) {
 	d := txn.New(t, t.Key, t.Clock)
 	look := coordinator.Look{Key: t.Key, Items: []coordinator.Item{hashField(0)}}
@@ -93,8 +95,7 @@ func copyField(ctx context.Context, t *coordinator.Turn, listing bool) ([]byte, 
 	return answer, d.Commit(ctx)
 }
 
-// acceptCopy judges a program that was answered: what it has read must not have been replaced
-// before it had come to its end.
+// acceptCopy parses and checks the reply of a copyField procedure.
 func (a *attempt) acceptCopy(answer string) {
 	w, r := a.client.w, a.op
 	var at int64
@@ -111,10 +112,11 @@ func (a *attempt) acceptCopy(answer string) {
 	w.violations = append(w.violations, w.history.CheckCopy(r, id, time.Unix(0, at).Sub(w.sched.Start))...)
 }
 
-// elementBytes has a chunk made of three elements.
+// elementBytes is the size of a list element. It is chosen so that a chunk of the list holds three elements.
 const elementBytes = 1000
 
-// listChange returns the change with a number: an element to push, or nil to pop.
+// listChange returns the change with the given sequence number: an end of the list, and the element to push
+// there, or nil for a pop.
 func listChange(number uint64) (end chunklist.End, element []byte) {
 	draw := random.Mix(number)
 	if draw>>1%8 < 5 {
@@ -123,7 +125,7 @@ func listChange(number uint64) (end chunklist.End, element []byte) {
 	return draw&1 == 0, element
 }
 
-// listAfter returns the list after so many changes.
+// listAfter returns the expected contents of the list after the given number of changes.
 func listAfter(changes uint64) (list [][]byte) {
 	for number := range changes {
 		switch end, element := listChange(number + 1); {
@@ -141,12 +143,12 @@ func listAfter(changes uint64) (list [][]byte) {
 	return list
 }
 
-// listItem is the head of the list, or a chunk.
+// listItem returns the item that stores the list's chunk with the given number. Number 0 is the list's head.
 func listItem(number uint64) coordinator.Item {
 	return coordinator.Item{Kind: kv.ItemList, Name: strconv.FormatUint(number, 16)}
 }
 
-// changeCount returns how many changes a list has had.
+// changeCount returns the number of changes made to a list, which changeList stores in the list's head.
 func changeCount(c *chunklist.Chain) uint64 {
 	changes, _ := binary.Uvarint(c.Note)
 	return changes
@@ -171,10 +173,11 @@ func openList(ctx context.Context, d *txn.Draft, key kv.Key) (*chunklist.Chain, 
 	return chunklist.Open(head[0], read)
 }
 
-// tornList is the answer of a program that has found another list than the changes so far make.
+// tornList is the reply of changeList if the list is not the result of the changes so far.
 const tornList = "torn"
 
-// changeList is the program.
+// changeList is the procedure of [plan.ChangeList]. It verifies the whole list, applies the next change, and
+// returns the number of that change.
 func changeList(ctx context.Context, t *coordinator.Turn) ([]byte, error) {
 	d := txn.New(t, t.Key, t.Clock)
 	c, err := openList(ctx, d, t.Key)
@@ -220,12 +223,13 @@ func storeList(ctx context.Context, d *txn.Draft, key kv.Key, c *chunklist.Chain
 	return d.Commit(ctx)
 }
 
-// isListKey reports whether a key has a list.
+// isListKey reports whether the plan stores a list under the key.
 func (w *world) isListKey(key int) bool {
 	return slices.ContainsFunc(w.plan.Ops, func(o plan.Op) bool { return o.Key == key && o.Kind == plan.ChangeList })
 }
 
-// listHeadAsNumber returns a look at the head of a list as one at the number of its changes.
+// listHeadAsNumber converts the result of a query for a list's head into a result whose value is the list's
+// number of changes.
 func listHeadAsNumber(got coordinator.Looked) (coordinator.Looked, error) {
 	c, err := chunklist.Open(got.Items[0].Data, nil)
 	return coordinator.Looked{Own: coordinator.Shown{There: true, Data: strconv.AppendUint(nil, changeCount(c), 10)}}, err

@@ -13,16 +13,16 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// quarantinedRecord is a record that a node has in quarantine.
+// quarantinedRecord is a record that a node has set aside in quarantine after a disk rollback.
 type quarantinedRecord struct {
 	m      *machine
 	key    kv.Key
 	record kv.Record
 }
 
-// restoreQuarantine does what a person might do at last who wants nothing lost: all that is
-// still in quarantine is restored, and what has nothing to restore discarded.
-// That replaces nothing, and shows nothing twice.
+// restoreQuarantine acts as an operator who wants to lose no data. It restores every record that is still in
+// quarantine, and discards those that have nothing to restore. It then checks that no value was replaced or
+// duplicated.
 func (w *world) restoreQuarantine() {
 	left := w.scanQuarantine()
 	if len(left) == 0 || len(w.violations) > 0 {
@@ -30,8 +30,8 @@ func (w *world) restoreQuarantine() {
 	}
 	before, err := w.scanAllDisks()
 	w.checkDiskError(err)
-	given := make(map[kv.Key]kv.Record) // the values that were restored
-	judged := make(map[kv.Key]bool)     // keys of which the node itself judged a record meanwhile
+	given := make(map[kv.Key]kv.Record) // the restored values, by key
+	judged := make(map[kv.Key]bool)     // keys for which the node resolved a record on its own in the meantime
 	for _, q := range left {
 		judged[q.key] = w.restoreQuarantined(q, given) || judged[q.key]
 	}
@@ -42,7 +42,7 @@ func (w *world) restoreQuarantine() {
 	after, err := w.scanAllDisks()
 	w.checkDiskError(err)
 	for k := range w.plan.Keys {
-		if key := w.key(k); !judged[key] && !w.isTypedKey(k) { // the values of others name no operation
+		if key := w.key(k); !judged[key] && !w.isTypedKey(k) { // values of typed keys do not identify an operation
 			w.checkRestored(k, mergeAll(before[key], nil), given[key], mergeAll(after[key], nil))
 		}
 	}
@@ -54,7 +54,7 @@ func (w *world) restoreQuarantine() {
 	}
 }
 
-// scanQuarantine returns what the nodes have in quarantine, node by node.
+// scanQuarantine returns the quarantined records of all members, node by node.
 func (w *world) scanQuarantine() (all []quarantinedRecord) {
 	for _, m := range w.members() {
 		w.checkDiskError(m.process.Store().ScanQuarantineAfter(0, kv.Key{}, func(slot kv.Slot, r kv.Record) error {
@@ -65,9 +65,8 @@ func (w *world) scanQuarantine() (all []quarantinedRecord) {
 	return all
 }
 
-// restoreQuarantined restores a record, and adds to given what was written, or discards it if
-// it has nothing to restore. It reports whether the node was quicker and judged
-// the record by itself.
+// restoreQuarantined restores one record and adds the restored values to given. It discards the record if the
+// restore leaves it in quarantine. It reports whether the node had already resolved the record on its own.
 func (w *world) restoreQuarantined(q quarantinedRecord, given map[kv.Key]kv.Record) (judged bool) {
 	done, err := w.resolveQuarantined(q, "restore", q.m.process.Quarantine().Restore)
 	if err != nil {
@@ -92,7 +91,8 @@ func isNotFound(err error) bool {
 	return ok && e.Code == kv.CodeNotFound
 }
 
-// resolveQuarantined has the node do what a person decided.
+// resolveQuarantined calls do, which restores or discards a quarantined record, and runs the cluster until
+// the call returns.
 func (w *world) resolveQuarantined(
 	q quarantinedRecord, what string, do func(context.Context, kv.Key, string) (quarantine.Outcome, error),
 ) (done quarantine.Outcome, err error) {
@@ -112,8 +112,8 @@ func (w *world) resolveQuarantined(
 	return done, err
 }
 
-// checkRestored checks what a key shows once values were restored: what it showed
-// before, and these, each once. What expires is left out: time has passed.
+// checkRestored checks that, after a restore from quarantine, a key shows its previous values and the
+// restored ones, each exactly once. It ignores values with a TTL, which may have expired in the meantime.
 func (w *world) checkRestored(k int, before, given, after kv.Record) {
 	values, _ := after.Visible(time.Now())
 	shown := w.visibleWrites(k, after)
@@ -128,8 +128,8 @@ func (w *world) checkRestored(k int, before, given, after kv.Record) {
 	}
 }
 
-// formatSingleValue is what a record shows that shows one value: an item, or a counter. No key ends
-// here that has any.
+// formatSingleValue returns a comparable string for the single value of a collection item or a counter. It
+// ignores expiry, because plans set no TTL on such keys.
 func formatSingleValue(r kv.Record) string {
 	if n, ok, err := r.Number(0); ok && err == nil {
 		return n.String()
@@ -138,8 +138,8 @@ func formatSingleValue(r kv.Record) string {
 	return strconv.FormatUint(v.Value.Checksum, 16)
 }
 
-// checkRestoredItem checks what an item or a counter shows once it could be restored: what it
-// showed before, or what was restored where it showed nothing.
+// checkRestoredItem checks a collection item or a counter after a restore from quarantine. It must keep its
+// previous value, and may have a restored value only if it had none.
 func (w *world) checkRestoredItem(key kv.Key, before, given, after string) {
 	want, nothing := before, formatSingleValue(kv.Record{})
 	if given != nothing {

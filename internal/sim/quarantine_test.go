@@ -9,8 +9,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// TestQuarantineRestoresEverything: a person who restores all that is in quarantine gets back what the
-// cluster showed before the disk of one node, or of all, was put away, items and counters too.
+// TestQuarantineRestoresEverything moves all records of one node, or of all nodes, into quarantine. Restoring
+// them must bring back exactly the hash fields and counters that were visible before.
 func TestQuarantineRestoresEverything(t *testing.T) {
 	items := 0
 	for seed := range uint64(12) {
@@ -24,7 +24,7 @@ func TestQuarantineRestoresEverything(t *testing.T) {
 			}
 			shown := w.visibleTypedValues(t)
 			unreachable := w.members()
-			if seed%2 > 0 { // the others still make a quorum
+			if seed%2 > 0 { // quarantine only one node, so that the others still form a quorum
 				unreachable = unreachable[:1]
 			}
 			for _, m := range unreachable {
@@ -51,7 +51,8 @@ func TestQuarantineRestoresEverything(t *testing.T) {
 	}
 }
 
-// visibleTypedValues is what the disks of all nodes together show under typed keys.
+// visibleTypedValues returns the counters and hash fields that are visible when the records of all disks are
+// merged.
 func (w *world) visibleTypedValues(t *testing.T) map[kv.Key]string {
 	t.Helper()
 	held, err := w.scanAllDisks()

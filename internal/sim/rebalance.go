@@ -17,17 +17,19 @@ import (
 )
 
 const (
-	// operatorTimeout is how long an operator waits for an answer.
+	// operatorTimeout is how long the simulated operator waits for a reply.
 	operatorTimeout = 5 * time.Second
-	// changeAttempts is how often the operator gives an order that has to wait, in all.
+	// changeAttempts is the total number of times that the operator submits a layout change that is
+	// temporarily refused.
 	changeAttempts = 5
 )
 
-// startChange has an operator give the order, and returns what ends it.
+// startChange submits the layout change f as an operator would. It returns a function to call when f ends, or
+// nil.
 func (w *world) startChange(f plan.Fault) (heal func()) {
 	m := w.machines[f.Node]
 	if (f.Kind == plan.RemoveMember || f.Kind == plan.ReplaceMember) && w.isLastRemaining(m) {
-		return nil // nobody would be left to hand anything over, or to take orders
+		return nil // no member would be left to take over the data or to accept changes
 	}
 	o := rebalance.Order{Nodes: []string{m.name}}
 	switch f.Kind {
@@ -47,7 +49,7 @@ func (w *world) startChange(f plan.Fault) (heal func()) {
 		o.Kind, o.Weight = rebalance.OrderSet, &weight
 	case plan.CancelChange:
 		o = rebalance.Order{Kind: rebalance.OrderCancel}
-	default: // Hold
+	default: // PauseChange
 		o = rebalance.Order{Kind: rebalance.OrderPause}
 		heal = func() { w.submitChange(rebalance.Order{Kind: rebalance.OrderResume}, f, changeAttempts) }
 	}
@@ -55,7 +57,8 @@ func (w *world) startChange(f plan.Fault) (heal func()) {
 	return heal
 }
 
-// isLastRemaining reports whether a machine is the last that is to stay a member and is not lost.
+// isLastRemaining reports whether no machine other than m is both expected to run and a member after the
+// pending changes.
 func (w *world) isLastRemaining(m *machine) bool {
 	view, prospect := w.newestView()
 	return !slices.ContainsFunc(w.machines, func(o *machine) bool {
@@ -63,14 +66,14 @@ func (w *world) isLastRemaining(m *machine) bool {
 	})
 }
 
-// startNewMachine starts a machine that is no member. It knows what one of them does.
+// startNewMachine starts a machine that is not a member yet. The machine is given the cluster's initial view.
 func (w *world) startNewMachine(m *machine) {
 	m.notAdded = false
 	w.restartMachine(m)
 }
 
-// decommission ends a machine, as whoever removes it must have made sure. Some come back all
-// the same. Then they must not take part, unless the order was refused.
+// decommission stops a machine, as an operator must before removing it. Half of these machines restart anyway
+// when the fault ends, and then must not serve as members unless the removal was refused.
 func (w *world) decommission(m *machine, f plan.Fault) (heal func()) {
 	w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 	m.crash(loseNothing, true)
@@ -86,12 +89,12 @@ func (w *world) decommission(m *machine, f plan.Fault) (heal func()) {
 	}
 }
 
-// submitChange has a member that the seed draws carry out an order, as it is known there.
+// submitChange submits a layout change at a running member that the fault's seed selects.
 func (w *world) submitChange(o rebalance.Order, f plan.Fault, tries int) {
 	var able []*machine
 	for _, m := range w.machines {
 		if m.process != nil {
-			if view, prospect := m.process.Known(); isMember(view, m.id) && !prospect.IsGone(m.id) { // others refuse some orders
+			if view, prospect := m.process.Known(); isMember(view, m.id) && !prospect.IsGone(m.id) { // non-members refuse some changes
 				able = append(able, m)
 			}
 		}
@@ -102,13 +105,14 @@ func (w *world) submitChange(o rebalance.Order, f plan.Fault, tries int) {
 	w.submitChangeAt(able[f.Seed%uint64(len(able))], o, f, func() { w.submitChange(o, f, tries-1) }, tries)
 }
 
-// submitChangeAt has a member carry out an order. If that has to wait, again gives it once more.
+// submitChangeAt plans and starts a layout change at the member m. If the change is temporarily refused and
+// tries is greater than 1, it calls again a second later.
 func (w *world) submitChangeAt(m *machine, o rebalance.Order, f plan.Fault, again func(), tries int) {
 	change, err := o.Plan(w.clusterStateAt(m))
 	name := fmt.Sprintf("%s %s %v by %s", f.Kind, o.Kind, o.Nodes, m.name)
 	if err != nil {
 		w.sched.Tracef("%s: %v", name, err)
-		if r, ok := errors.AsType[*rebalance.RefusedError](err); ok && !r.Mistaken && tries > 1 { // it has to wait for something
+		if r, ok := errors.AsType[*rebalance.RefusedError](err); ok && !r.Mistaken && tries > 1 { // the refusal is temporary
 			w.sched.Schedule(w.sched.Now()+time.Second, "again: "+name, again)
 		}
 		return
@@ -127,7 +131,7 @@ func isMember(v ring.View, id kv.NodeID) bool {
 	return is
 }
 
-// clusterStateAt is what a member would find out if it asked all others.
+// clusterStateAt returns the state of the cluster that the member m would collect by polling all other nodes.
 func (w *world) clusterStateAt(m *machine) rebalance.Known {
 	k := rebalance.Known{N: 3}
 	k.View, k.Prospect = m.process.Known()
@@ -146,13 +150,12 @@ func (w *world) clusterStateAt(m *machine) rebalance.Known {
 	return k
 }
 
-// newestView returns the view of the member that knows the newest layout, and what it
-// knows beside that.
+// newestView returns the view and the pending layout of the running member that has the newest layout.
 func (w *world) newestView() (view ring.View, prospect ring.Prospect) {
 	view = w.view
 	for _, m := range w.machines {
 		if m.process == nil || m.isRemoved() {
-			continue // who is gone may not have heard of it
+			continue // a removed node may not know that it was removed
 		}
 		v, p := m.process.Known()
 		if isMember(v, m.id) && (prospect.Equal(ring.Prospect{}) || v.Newest().Version() > view.Newest().Version()) {
@@ -162,8 +165,8 @@ func (w *world) newestView() (view ring.View, prospect ring.Prospect) {
 	return view, prospect
 }
 
-// isLayoutStable reports whether no change of the layout is under way and all members know
-// the same.
+// isLayoutStable reports whether no layout change is in progress, and all members are up and have the same
+// view.
 func (w *world) isLayoutStable() bool {
 	view, _ := w.newestView()
 	if len(view.Active()) != 1 || w.history.SplitBrain && w.hasRemovedNodeRunning() {
@@ -181,8 +184,9 @@ func (w *world) isLayoutStable() bool {
 	return true
 }
 
-// finishChanges has the operator see to it that the last change comes to its end. Whoever
-// is no member then ends: what it holds is of no use to anybody.
+// finishChanges acts as the operator until the last layout change has finished, and reports whether it did
+// within healTimeout. It then stops all machines that are not members, because the cluster must not depend on
+// their data.
 func (w *world) finishChanges() bool {
 	for begun := w.sched.Now(); !w.isLayoutStable(); w.changeTime = w.sched.Now() - begun {
 		if w.changeTime > healTimeout {
@@ -201,7 +205,8 @@ func (w *world) finishChanges() bool {
 	return true
 }
 
-// unblockChange repeats the orders without which a change would wait for ever.
+// unblockChange submits the requests without which a layout change would wait forever. It resumes a paused
+// change, removes a member that will not return, or cancels a leave that is blocked by quarantined records.
 func (w *world) unblockChange() {
 	view, prospect := w.newestView()
 	f := plan.Fault{Seed: w.plan.Seed}
@@ -211,7 +216,7 @@ func (w *world) unblockChange() {
 	for _, m := range w.machines {
 		if m.writtenOff && !prospect.IsGone(m.id) && isMember(view.Ahead(prospect), m.id) {
 			w.submitChange(rebalance.Order{Kind: rebalance.OrderRemove, Nodes: []string{m.name}, Minority: true}, f, 1)
-			return // one order at a time
+			return // submit only one removal at a time
 		}
 	}
 	if w.hasLeaverWithQuarantine(view.Ahead(prospect)) {
@@ -219,8 +224,8 @@ func (w *world) unblockChange() {
 	}
 }
 
-// hasLeaverWithQuarantine reports whether a member that leaves has records in quarantine, which
-// wait for a person.
+// hasLeaverWithQuarantine reports whether a leaving member has records in quarantine. Such a member cannot
+// leave until an operator restores or discards them.
 func (w *world) hasLeaverWithQuarantine(ahead ring.View) bool {
 	return slices.ContainsFunc(w.machines, func(m *machine) bool {
 		if _, stays := ahead.Newest().Member(m.id); m.process == nil || stays || !isMember(ahead, m.id) {
@@ -230,7 +235,7 @@ func (w *world) hasLeaverWithQuarantine(ahead ring.View) bool {
 	})
 }
 
-// describeChanges says for what the change waits, as each machine sees it.
+// describeChanges returns the status of the layout change on each running machine, for a failure report.
 func (w *world) describeChanges() string {
 	var parts []string
 	for _, m := range w.machines {
@@ -241,7 +246,7 @@ func (w *world) describeChanges() string {
 	return strings.Join(parts, "; ")
 }
 
-// members returns the machines that are members.
+// members returns the machines that are members in w.view.
 func (w *world) members() []*machine {
 	var list []*machine
 	for _, m := range w.machines {
@@ -252,7 +257,7 @@ func (w *world) members() []*machine {
 	return list
 }
 
-// isRemoved reports whether a machine is a member no more, for good, as any other knows.
+// isRemoved reports whether any running node knows that m has been permanently removed from the cluster.
 func (m *machine) isRemoved() bool {
 	return slices.ContainsFunc(m.w.machines, func(o *machine) bool {
 		if o.process == nil {
@@ -263,8 +268,8 @@ func (m *machine) isRemoved() bool {
 	})
 }
 
-// forceChange has a member carry out an order whoever agrees: one of its side of a cut. None
-// of them removes anybody who lives.
+// forceChange makes a member change the layout without the consent of a majority, as an operator might on one
+// side of a network partition. It never removes a node that is still running.
 func (w *world) forceChange(f plan.Fault) {
 	m, other := w.machines[f.Node], w.machines[f.Other]
 	if m.process == nil {
@@ -282,13 +287,14 @@ func (w *world) forceChange(f plan.Fault) {
 	case draw < 7:
 		o.Kind, o.Nodes = rebalance.OrderLeave, []string{other.name}
 	default:
-		w.decommission(other, f) // for good
+		w.decommission(other, f) // the machine never restarts
 		o.Kind, o.Nodes = rebalance.OrderRemove, []string{other.name}
 	}
 	w.submitChangeAt(m, o, f, nil, 1)
 }
 
-// forceRemove has a member remove others, which go on beyond a cut.
+// forceRemove makes a member remove the machines in the bit mask f.Seed, although they keep running on the
+// other side of a network partition.
 func (w *world) forceRemove(f plan.Fault) {
 	m := w.machines[f.Node]
 	o := rebalance.Order{Kind: rebalance.OrderRemove, Minority: true}
@@ -305,8 +311,8 @@ func (w *world) forceRemove(f plan.Fault) {
 	w.submitChangeAt(m, o, f, nil, 1)
 }
 
-// startReviews begins with what every node does: only once somebody may be gone without
-// knowing it, it makes a difference.
+// startReviews starts reviewConnections, unless it is already running. Real nodes always review their
+// connections, but that matters only once a node may have been removed without knowing it.
 func (w *world) startReviews() {
 	if !w.reviewing {
 		w.reviewing = true
@@ -314,8 +320,8 @@ func (w *world) startReviews() {
 	}
 }
 
-// reviewConnections ends, once a second, the connections of nodes that are gone, as
-// [transport.TCP.Review] does. Only the gate may look into several nodes at once.
+// reviewConnections closes the connections from removed nodes once a second, as the real transport does. It
+// runs as an event, because only the scheduler's goroutine may inspect several nodes together.
 func (w *world) reviewConnections() {
 	var ended []virtual.Link
 	for _, to := range w.machines {
@@ -329,8 +335,8 @@ func (w *world) reviewConnections() {
 	w.sched.Schedule(w.sched.Now()+time.Second, "review", w.reviewConnections)
 }
 
-// mayBeFromRemovedSide reports whether a read may have been answered by a side of a cut that others
-// have removed: nothing is promised of it.
+// mayBeFromRemovedSide reports whether a read may have been served by nodes that the other side of a network
+// partition has removed. Nothing is guaranteed for such a read.
 func (w *world) mayBeFromRemovedSide(r *check.Operation) bool {
 	if !w.history.SplitBrain {
 		return false
@@ -338,7 +344,7 @@ func (w *world) mayBeFromRemovedSide(r *check.Operation) bool {
 	return r.Begin < w.history.ReunitedAt || w.hasRemovedNodeRunning()
 }
 
-// hasRemovedNodeRunning reports whether a node is up that another one holds for gone.
+// hasRemovedNodeRunning reports whether a node is still running although another node has removed it.
 func (w *world) hasRemovedNodeRunning() bool {
 	return slices.ContainsFunc(w.machines, func(m *machine) bool { return m.process != nil && m.isRemoved() })
 }

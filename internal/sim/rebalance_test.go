@@ -15,8 +15,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// growthPlan is a plan for a cluster of one: clients write all the time, first with w=1,
-// since there is nobody else.
+// growthPlan returns a plan for a single node, in which clients write continuously. They use w=1, because the
+// cluster has no other node at first.
 func growthPlan(seed uint64) plan.Plan {
 	p := plan.Plan{Seed: seed, Nodes: 1, Keys: 24, Length: 20 * time.Second, Repairs: core.RepairOptions{Exchange: 30 * time.Second}}
 	const every = 25 * time.Millisecond
@@ -34,8 +34,8 @@ func growthPlan(seed uint64) plan.Plan {
 	return p
 }
 
-// TestGrowth: a cluster of one becomes one of three, then of five, while clients
-// write; nothing that was acknowledged is missed by a read with r=2.
+// TestGrowth grows a cluster from one node to three and then five while clients write. Reads with r=2 must
+// then return every acknowledged write.
 func TestGrowth(t *testing.T) {
 	for seed := range uint64(3) {
 		synctest.Test(t, func(t *testing.T) {
@@ -85,9 +85,9 @@ func TestGrowth(t *testing.T) {
 	}
 }
 
-// TestCleanupAfterLayoutChange: after a change former owners drop what they own no more, also what their
-// disks have damaged, one owner being away at first, and deletes are reaped: nothing is
-// left of them on any disk.
+// TestCleanupAfterLayoutChange checks that former replicas drop the records that they no longer own,
+// including corrupt ones, although one new replica is down at first. The tombstones must then be
+// garbage-collected from every disk.
 func TestCleanupAfterLayoutChange(t *testing.T) {
 	for seed := range uint64(3) {
 		synctest.Test(t, func(t *testing.T) {
@@ -138,8 +138,8 @@ func TestCleanupAfterLayoutChange(t *testing.T) {
 	}
 }
 
-// splitBrainPlan has two sides of a cut, the first of these nodes and the rest, remove each
-// other: who is told to remove whom, by the bits of the nodes.
+// splitBrainPlan returns a plan that partitions the machines with an index below first from the rest. Each
+// entry of orders is the index of a node and the bit mask of the nodes that it then removes.
 func splitBrainPlan(nodes, first int, orders ...[2]int) plan.Plan {
 	p := plan.Draw(1, plan.Config{Ops: 1, Faults: []plan.FaultKind{}, Scenes: []plan.Scene{}})
 	p.Nodes, p.Ops, p.Keys, p.Length = nodes, nil, 1, 45*time.Second
@@ -154,7 +154,7 @@ func TestOneSideSurvivesSplitBrain(t *testing.T) {
 	for _, c := range []struct {
 		name   string
 		plan   plan.Plan
-		remain int // by their bits
+		remain int // bit mask of the expected members at the end
 	}{
 		{"three against two", splitBrainPlan(5, 3, [2]int{0, 0b11000}, [2]int{3, 0b00111}), 0b00111},
 		{"two against three", splitBrainPlan(5, 2, [2]int{0, 0b11100}, [2]int{3, 0b00011}), 0b11100},
@@ -174,15 +174,15 @@ func TestOneSideSurvivesSplitBrain(t *testing.T) {
 	}
 }
 
-// A node that leaves keeps a record for one that was removed, and an owner does not take it
-// at the first try.
+// In this seed, a leaving node holds a record for a node that was removed, and a replica refuses that record
+// on the first try. The leave must still finish quickly.
 func TestLeaveFinishesWithinAMinute(t *testing.T) {
 	if r := Run(t, 832107, plan.Config{}); r.Failed() || r.Changed > time.Minute {
 		t.Errorf("the layout changed for %v on a healed cluster\n%s", r.Changed, Explain(t, r))
 	}
 }
 
-// addNodes starts new nodes, which know the cluster and are no members.
+// addNodes starts new nodes, which know the cluster but are not members yet.
 func (w *world) addNodes(nodes int) {
 	for range nodes {
 		m := newMachine(w, len(w.machines))
@@ -191,8 +191,8 @@ func (w *world) addNodes(nodes int) {
 	}
 }
 
-// proposeLayout has a node propose the layout in which the first so many machines are the
-// members, and returns when it stands or was refused.
+// proposeLayout makes the node by propose a layout of the first members machines. It returns when the
+// proposal has been accepted or refused.
 func (w *world) proposeLayout(by *machine, members int) error {
 	next, err := by.process.Views().Current().Succeed(plan.Members(members))
 	if err != nil {
@@ -203,7 +203,7 @@ func (w *world) proposeLayout(by *machine, members int) error {
 	})
 }
 
-// runCall makes a call of a node and waits for its end.
+// runCall runs do on another goroutine, and runs the cluster until it returns.
 func (w *world) runCall(name string, do func(context.Context) error) (err error) {
 	over := false
 	w.requests.Go(func() {
@@ -216,7 +216,8 @@ func (w *world) runCall(name string, do func(context.Context) error) (err error)
 	return err
 }
 
-// hasSingleLayout reports whether all machines know the same single layout of so many members.
+// hasSingleLayout reports whether every machine has exactly one active layout, with the given number of
+// members. It also updates w.view.
 func (w *world) hasSingleLayout(members int) bool {
 	for _, m := range w.machines {
 		v := m.process.Views().Current()
@@ -228,7 +229,8 @@ func (w *world) hasSingleLayout(members int) bool {
 	return true
 }
 
-// waitForLayout waits until a change has come to its end, and returns how long that took.
+// waitForLayout waits until a layout change has finished. It returns how long that took, and false on a
+// timeout.
 func (w *world) waitForLayout(members int) (time.Duration, bool) {
 	begun := w.sched.Now()
 	for !w.hasSingleLayout(members) {

@@ -30,7 +30,8 @@ type redisPort struct {
 	serving  sync.WaitGroup
 }
 
-// newRedisPort changes the world and options of a node that is about to open, so that it runs Redis commands as a home.
+// newRedisPort returns a port that is not serving yet. It changes the environment and options of a node that
+// is about to open, so that the node can execute Redis commands as a key's home.
 func newRedisPort(id kv.NodeID, w *core.World, o *core.Options) *redisPort {
 	w.Clock = core.NewClock(w.Now)
 	p := &redisPort{
@@ -45,7 +46,7 @@ func newRedisPort(id kv.NodeID, w *core.World, o *core.Options) *redisPort {
 func (p *redisPort) serve(core *core.Core, databases []string, defaults coordinator.Defaults) {
 	settings, err := resp.Settings{Listen: p.listener.Addr().String(), Buckets: databases}.WithDefaults(defaults)
 	if err != nil {
-		panic(err) // the settings are constants of the simulation
+		panic(err) // unreachable: the settings are constants of the simulation
 	}
 	noAuthentication := access.NewGate(access.Config{
 		Table: func() (access.Table, access.Hearing) { return access.Table{}, access.Heard },
@@ -61,7 +62,7 @@ func (p *redisPort) serve(core *core.Core, databases []string, defaults coordina
 
 // close stops the server and waits for the commands that are still running.
 func (p *redisPort) close() {
-	_ = p.server.Close(context.Background()) // fails only if the context ends
+	_ = p.server.Close(context.Background()) // Close fails only if its context ends
 	_ = p.listener.Close()
 	p.serving.Wait()
 }

@@ -6,9 +6,9 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
-// Plans that once broke a promise, by their seed and what was wrong. A change of
-// what seeds draw takes their meaning from them: then they are only seeds. They
-// are from before there were scenes, and run without.
+// TestRegressionSeeds runs seeds that have exposed a bug, each listed with that bug. The first group runs
+// without scenes. A seed guards against its bug only as long as it draws the same plan and the same message
+// delays.
 func TestRegressionSeeds(t *testing.T) {
 	for _, tt := range []struct {
 		seed uint64

@@ -15,26 +15,27 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
-// Report is what came of a run.
+// Report is the result of a run.
 type Report struct {
 	Plan       plan.Plan
-	Trace      uint64 // hash of all that happened, in its order
+	Trace      uint64 // hash of all events, in order
 	Events     int
-	Virtual    time.Duration // time that passed in the run
+	Virtual    time.Duration // virtual time that the run took
 	Outcomes   map[check.Outcome]int
 	Violations []check.Violation
-	// FalseSiblings counts values that showed for a while after one of their
-	// attempts had been replaced; they are no broken promise.
+	// FalseSiblings counts the retried writes that were visible for a while after one of their attempts had
+	// been replaced. They are not violations.
 	FalseSiblings int
-	// Reaped counts records that were reaped, or their clocks folded, before all
-	// was healed; Converged is what the replicas took to be the same after that.
-	Reaped     uint64
+	// Reaped counts the records that garbage collection removed, or whose vector clocks it compacted, before
+	// the faults ended.
+	Reaped uint64
+	// Converged is the time that the replicas took to become identical after the faults ended.
 	Converged  time.Duration
-	Changed    time.Duration // what the last change of the layout took to end, once all was healed
-	Restored   int           // values that were restored from quarantine at the end
-	Layouts    int           // that came after the first one
-	Members    int           // at the end, by their bits
-	Operations []string      // each with its outcome
+	Changed    time.Duration // time that the last layout change took to finish after the faults ended
+	Restored   int           // number of values restored from quarantine at the end of the run
+	Layouts    int           // number of layouts after the initial one
+	Members    int           // bit mask of the machines that are members at the end
+	Operations []string      // one line for each operation, with its outcome
 }
 
 func (w *world) buildReport() Report {
@@ -56,13 +57,13 @@ func (w *world) buildReport() Report {
 	return r
 }
 
-// Failed reports whether a promise was broken.
+// Failed reports whether the run has violated a guarantee.
 func (r Report) Failed() bool { return len(r.Violations) > 0 }
 
-// Checkers lists the checkers that complained, each once, the first first.
+// Checkers returns the names of the checkers that failed, each once, in order of first failure.
 func (r Report) Checkers() []string { return check.Checkers(r.Violations) }
 
-// String is what a person needs to see of a failure.
+// String returns the violations, the plan, and the outcome of each operation.
 func (r Report) String() string {
 	var b strings.Builder
 	for _, v := range r.Violations {
@@ -76,12 +77,11 @@ func (r Report) String() string {
 	return b.String()
 }
 
-// shrinkTime bounds how long a failure is shrunk, in real time.
+// shrinkTime limits the real time that is spent on shrinking a failure.
 const shrinkTime = 20 * time.Second
 
-// Explain returns what a person needs to see of a run that failed: what broke,
-// the command that replays it, and the shortest history found that breaks the
-// same promise.
+// Explain returns the report of a failed run: the violations, the command that replays the seed, and the
+// smallest plan found that fails the same checker.
 func Explain(t *testing.T, r Report) string {
 	t.Helper()
 	small := shrinkFailure(t, r)
@@ -96,7 +96,8 @@ func Explain(t *testing.T, r Report) string {
 	return b.String() + small.String()
 }
 
-// shrinkFailure shrinks the plan of a failed run.
+// shrinkFailure shrinks the plan of a failed run, and returns the report of the smallest plan that still
+// fails.
 func shrinkFailure(t *testing.T, r Report) Report {
 	t.Helper()
 	begun := time.Now()
@@ -111,12 +112,12 @@ func shrinkFailure(t *testing.T, r Report) Report {
 	return best
 }
 
-// sameFailure reports whether b breaks what a broke first.
+// sameFailure reports whether the first checker that failed in run a also fails in run b.
 func sameFailure(a, b Report) bool {
 	return b.Failed() && slices.Contains(b.Checkers(), a.Checkers()[0])
 }
 
-// buildCommit is the commit that the running code was built from, as far as known.
+// buildCommit returns the Git commit that the running code was built from, or "unknown".
 func buildCommit() string {
 	if c := os.Getenv("STARLING_COMMIT"); c != "" {
 		return c

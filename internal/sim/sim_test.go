@@ -28,8 +28,8 @@ var (
 	quietFlag = flag.Bool("sim.checker", false, "stop at the first failure and print only its seed and checkers")
 )
 
-// TestSim runs seeds until one breaks a promise or all are done. Flags say
-// which; without any it runs few enough for everybody's `go test`.
+// TestSim runs consecutive seeds until one violates a guarantee or all have passed. The -sim flags select the
+// seeds. By default it runs only a few, to keep go test fast.
 func TestSim(t *testing.T) {
 	if *seedFlag >= 0 {
 		replaySeed(t, uint64(*seedFlag))
@@ -51,14 +51,14 @@ func TestSim(t *testing.T) {
 			printProgress(&sum, begun)
 		}
 	}
-	_, _ = fmt.Fprint(os.Stdout, "figure: ") // for the scorecard
+	_, _ = fmt.Fprint(os.Stdout, "figure: ") // the chaos scorecard reads lines with this prefix
 	printProgress(&sum, begun)
 	if ops := sum.outcomes[check.OK] + sum.outcomes[check.Failed] + sum.outcomes[check.Unknown]; *forFlag > 0 && ops < targetOps {
 		t.Logf("missed: a hundred million operations would take %.0f h", time.Since(begun).Hours()*targetOps/float64(ops))
 	}
 }
 
-// targetOps is the size of row 1 of the scorecard.
+// targetOps is the number of operations that row 1 of the chaos scorecard aims for.
 const targetOps = 100_000_000
 
 func configFromFlags() plan.Config {
@@ -87,7 +87,7 @@ func printProgress(sum *totals, begun time.Time) {
 	_, _ = fmt.Fprintf(os.Stdout, "%v, %.0f seeds a second\n", sum, float64(sum.runs)/time.Since(begun).Seconds())
 }
 
-// replaySeed runs one seed and prints its trace.
+// replaySeed runs one seed and prints the hash of its trace.
 func replaySeed(t *testing.T, seed uint64) {
 	t.Helper()
 	log := io.Discard
@@ -104,7 +104,7 @@ func replaySeed(t *testing.T, seed uint64) {
 	}
 }
 
-// totals sums up many runs.
+// totals accumulates the statistics of many runs.
 type totals struct {
 	runs     int
 	virtual  time.Duration
@@ -112,7 +112,7 @@ type totals struct {
 	reaped   uint64
 	restored int
 	layouts  int
-	slowest  time.Duration // to converge
+	slowest  time.Duration // longest time that a run took to converge
 	outcomes map[check.Outcome]int
 	faults   map[plan.FaultKind]int
 }
@@ -136,7 +136,7 @@ func (s *totals) add(r Report) {
 	}
 }
 
-// String is one line: runs, simulated time, operations, faults by kind.
+// String summarizes the runs in one line: simulated time, operations by outcome, and faults by kind.
 func (s *totals) String() string {
 	ops := s.outcomes[check.OK] + s.outcomes[check.Failed] + s.outcomes[check.Unknown]
 	var kinds []string
@@ -153,8 +153,8 @@ func (s *totals) String() string {
 		count, strings.Join(kinds, ", "), s.layouts, s.reaped, s.restored, s.slowest)
 }
 
-// Without faults nothing may be reported, nor fail: the checkers raise no false
-// alarm in long runs, and a cluster that is well serves every request.
+// TestNoFalseAlarm checks that the checkers report nothing in long runs without faults, and that at least
+// half of the operations succeed.
 func TestNoFalseAlarm(t *testing.T) {
 	runs := uint64(5)
 	switch {

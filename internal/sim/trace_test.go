@@ -14,7 +14,7 @@ import (
 
 var tracesFlag = flag.Bool("sim.traces", false, "print the traces of a few seeds and nothing else")
 
-// tracedSeeds are the seeds of the trace proof.
+// tracedSeeds returns the number of seeds whose traces the determinism tests compare.
 func tracedSeeds() uint64 {
 	if testing.Short() {
 		return 20
@@ -33,7 +33,7 @@ func collectTraces(t *testing.T, randomYields bool) string {
 	return lines.String()
 }
 
-// TestTraces is run in other processes by TestOneSeedOneTrace.
+// TestTraces prints the trace hashes of the first seeds. TestOneSeedOneTrace runs it in child processes.
 func TestTraces(t *testing.T) {
 	if !*tracesFlag {
 		t.Skip("a part of TestOneSeedOneTrace")
@@ -41,8 +41,8 @@ func TestTraces(t *testing.T) {
 	_, _ = fmt.Fprint(os.Stdout, collectTraces(t, true))
 }
 
-// One seed is one history: again in this process and in others, on one processor
-// and on many, whichever goroutine runs first, with the race detector or without.
+// TestOneSeedOneTrace checks that a seed always produces the same trace: in this process and in others, on
+// one processor and on many, and with goroutines yielding at random.
 func TestOneSeedOneTrace(t *testing.T) {
 	want := collectTraces(t, false)
 	if got := collectTraces(t, true); got != want {
@@ -65,8 +65,8 @@ func TestOneSeedOneTrace(t *testing.T) {
 	t.Logf("figure: %d seeds gave the same trace %d times", strings.Count(want, "\n"), 2+len(others))
 }
 
-// The other build of the tests, with the race detector if this one is without,
-// is made only where it is asked for: it needs a C compiler.
+// TestOneSeedOneTraceUnderRace compares the traces with those of a build that has the race detector. It runs
+// only on request, because that build needs a C compiler.
 func TestOneSeedOneTraceUnderRace(t *testing.T) {
 	if os.Getenv("STARLING_SIM_RACE") == "" {
 		t.Skip("set STARLING_SIM_RACE=1, as make sim-trace does; needs a C compiler")

@@ -60,7 +60,8 @@ func (a *attempt) buildTypedRequest() func(*coordinator.Coordinator) result {
 	}
 }
 
-// isBatched reports whether an operation takes the way of several that come together.
+// isBatched reports whether an operation goes through the coordinator's batch path. Every second operation
+// does.
 func isBatched(r *check.Operation) bool { return r.ID%2 == 1 }
 
 func hashField(i int) coordinator.Item {
@@ -103,12 +104,12 @@ func (a *attempt) acceptTyped(res result) {
 	r.Acked = res.write.Acked
 }
 
-// isTypedKey reports whether the operations on a key are typed.
+// isTypedKey reports whether the plan runs typed operations (counters, hash fields or procedures) on key k.
 func (w *world) isTypedKey(k int) bool {
 	return slices.ContainsFunc(w.plan.Ops, func(o plan.Op) bool { return o.Key == k && o.Kind.IsTyped() })
 }
 
-// checkTypedKey looks at a key through every node of a healed cluster.
+// checkTypedKey queries key k through every member of a healed cluster, and checks the results.
 func (w *world) checkTypedKey(k int) {
 	for _, m := range w.members() {
 		var got coordinator.Looked
@@ -134,7 +135,7 @@ func (w *world) checkTypedKey(k int) {
 	}
 }
 
-// checkQueryResult judges what a look shows.
+// checkQueryResult stores the counter and the hash fields that a query returned in r, and checks them.
 func (w *world) checkQueryResult(r *check.Operation, got coordinator.Looked) {
 	h := w.history
 	if got.Own.There {
@@ -165,7 +166,7 @@ func (w *world) checkQueryResult(r *check.Operation, got coordinator.Looked) {
 	w.violations = append(w.violations, h.CheckQuery(r)...)
 }
 
-// typedKeys are those on which operations are typed.
+// typedKeys maps each key of the plan to whether its operations are typed.
 func (w *world) typedKeys() map[kv.Key]bool {
 	typed := make(map[kv.Key]bool)
 	for k := range w.plan.Keys {

@@ -22,16 +22,16 @@ import (
 )
 
 const (
-	// settleTime is how much virtual time a healed cluster gets to finish what is
-	// under way: more than any request of a client may take.
+	// settleTime is how long a healed cluster gets to finish the requests in progress. It exceeds the timeout
+	// of every client request.
 	settleTime = 10 * time.Second
-	// healTimeout is how long a healed cluster may take to repair itself.
+	// healTimeout is how long a cluster may take to repair itself after all faults have ended.
 	healTimeout = 5 * time.Minute
 )
 
-// healCluster ends all faults, restarts what is down or has failed, and waits until
-// nothing is under way and the replicas have repaired themselves. It reports whether
-// the layout has come to rest: otherwise there is nothing to judge replicas by.
+// healCluster ends all faults, restarts the nodes that are down or have a failed disk, and waits until
+// requests and layout changes have finished and the replicas have converged. It returns false if the layout
+// keeps changing, in which case the replicas cannot be checked.
 func (w *world) healCluster() bool {
 	for _, h := range w.heals {
 		h.do()
@@ -45,7 +45,7 @@ func (w *world) healCluster() bool {
 	}
 	w.wait(settleTime)
 	for _, m := range w.machines {
-		if m.hasDiskFailure() { // perhaps only now: a slow commit brings its error late
+		if m.hasDiskFailure() { // a slow commit may have returned its error only after the faults ended
 			m.crash(loseNothing, true)
 			w.restartMachine(m)
 		}
@@ -59,8 +59,8 @@ func (w *world) healCluster() bool {
 	return true
 }
 
-// waitForConvergence waits until the replicas are the same, as long as they may take.
-// What is wrong then is for the checkers to say.
+// waitForConvergence waits up to healTimeout for the replicas to become identical. It leaves any remaining
+// difference for the checkers to report.
 func (w *world) waitForConvergence() {
 	begun := w.sched.Now()
 	for !w.hasConverged() && w.sched.Now()-begun < healTimeout {
@@ -69,9 +69,8 @@ func (w *world) waitForConvergence() {
 	w.convergeTime = w.sched.Now() - begun
 }
 
-// hasConverged reports whether all owners of every key hold the same bytes, the values
-// that they keep outside included, nobody holds anything for another, and every
-// node is in good standing.
+// hasConverged reports whether all replicas of every key hold identical records, no other node holds a copy
+// or a hint, all externally stored values are readable, and every node is in sync.
 func (w *world) hasConverged() bool {
 	byKey, err := w.scanAllDisks()
 	if err != nil {
@@ -93,19 +92,20 @@ func (w *world) hasConverged() bool {
 	return w.allInSync() && !(w.valuesCorrupted && slices.ContainsFunc(w.members(), func(m *machine) bool { return len(w.unreadableValues(m)) > 0 }))
 }
 
-// allInSync reports whether every node is in good standing.
+// allInSync reports whether every member is up and in sync.
 func (w *world) allInSync() bool {
 	return !slices.ContainsFunc(w.members(), func(m *machine) bool { return !m.isInSync() })
 }
 
-// storedRecord is one record on one node: its own, or a hint for target.
+// storedRecord is a record on one node's disk. If target is not zero, the node holds it as a fallback for
+// that replica.
 type storedRecord struct {
 	m      *machine
 	target kv.NodeID
 	record kv.Record
 }
 
-// checkFinalState runs the checks on a healed and quiet cluster.
+// checkFinalState runs all checks on a cluster that has healed and serves no requests.
 func (w *world) checkFinalState() {
 	w.violations = append(w.violations, w.history.RecheckReads()...)
 	byKey, err := w.scanAllDisks()
@@ -124,7 +124,7 @@ func (w *world) checkFinalState() {
 			w.violatef("disk", "%s: value %v of %v cannot be read", m.name, v.Dot, v.slot.Key)
 		}
 	}
-	for k := range w.plan.Keys { // time passes in these, and with it goes what expires
+	for k := range w.plan.Keys { // these reads come last because they take time, in which values expire
 		if merged := mergeAll(byKey[w.key(k)], nil); !merged.Absent() && !w.isTypedKey(k) {
 			w.checkFinalReads(k, w.ownersOf(w.key(k), int(merged.NMax)), merged)
 		}
@@ -132,10 +132,10 @@ func (w *world) checkFinalState() {
 	w.filterFalseSiblings()
 }
 
-// filterFalseSiblings takes out of the violations what is only a false sibling. A write
-// that was attempted at two nodes has two dots; a writer that has seen one of
-// them replaces both, but who knows of the other alone cannot tell until it
-// meets a record that knows of both. The final state is judged without mercy.
+// filterFalseSiblings removes false siblings from the violations, and counts them. A write that was attempted
+// at two nodes has two dots (version IDs). A later write that has seen one dot replaces both, but a replica
+// that has only the other dot cannot know that until it merges a record that links the two. In the final
+// state, a false sibling is excused only if a disk has lost data.
 func (w *world) filterFalseSiblings() {
 	w.violations = slices.DeleteFunc(w.violations, func(v check.Violation) bool {
 		apart := v.Reappeared != nil && len(w.dotsByOp[v.Reappeared.ID]) > 1
@@ -146,7 +146,8 @@ func (w *world) filterFalseSiblings() {
 	})
 }
 
-// scanAllDisks scans all disks, past all that reads or repairs.
+// scanAllDisks returns the records and hints on all members' disks, by key. It reads the stores directly, and
+// so triggers no repair.
 func (w *world) scanAllDisks() (map[kv.Key][]storedRecord, error) {
 	found := make(map[kv.Key][]storedRecord)
 	var errs []error
@@ -173,12 +174,14 @@ func (w *world) scanAllDisks() (map[kv.Key][]storedRecord, error) {
 	return found, errors.Join(errs...)
 }
 
+// checkDiskError reports a violation of the checker "disk" if err is not nil.
 func (w *world) checkDiskError(err error) {
 	if err != nil {
 		w.violatef("disk", "%v", err)
 	}
 }
 
+// checkKey checks the final records of a key with plain values, as found on all disks.
 func (w *world) checkKey(k int, held []storedRecord) {
 	for _, h := range held {
 		for _, v := range h.record.Live {
@@ -198,7 +201,7 @@ func (w *world) checkKey(k int, held []storedRecord) {
 	w.checkAgreement(k, owners, merged)
 }
 
-// checkTrees checks that the hash trees of a node are those of its records.
+// checkTrees checks that a node's Merkle trees match its records.
 func (w *world) checkTrees(m *machine) {
 	store := m.process.Store()
 	for p := range uint16(plan.Partitions) {
@@ -217,14 +220,14 @@ func (w *world) checkTrees(m *machine) {
 	}
 }
 
-// hintedWrites are the writes that stand-ins which are up hold for a node.
+// hintedWrites returns the writes that running fallback nodes hold for the machine m.
 func (w *world) hintedWrites(m *machine) check.IDSet {
 	var out check.IDSet
 	for _, o := range w.machines {
 		if o.process == nil {
 			continue
 		}
-		_ = o.process.Store().ScanHints(m.id, func(s kv.Slot, r kv.Record) error { // what cannot be read is not held
+		_ = o.process.Store().ScanHints(m.id, func(s kv.Slot, r kv.Record) error { // an unreadable hint counts as missing
 			for _, write := range w.history.Ops {
 				if write != nil && w.key(write.Key) == s.Key && w.containsWrite(write, r) {
 					out = out.With(write.ID)
@@ -236,7 +239,8 @@ func (w *world) hintedWrites(m *machine) check.IDSet {
 	return out
 }
 
-// containsWrite reports whether a record of its key is known to contain a write.
+// containsWrite reports whether the record r, which belongs to the write's key, is known to contain or cover
+// the write.
 func (w *world) containsWrite(write *check.Operation, r kv.Record) bool {
 	for d := range w.dotsByOp[write.ID] {
 		if r.Clock.Covers(d) {
@@ -246,13 +250,13 @@ func (w *world) containsWrite(write *check.Operation, r kv.Record) bool {
 	return w.liveIDs(write.Key, r).Has(write.ID)
 }
 
-// unreadableValues are the values of a node's own records that its disk does not have
-// as they were.
+// unreadableValues returns the externally stored values that a node's records refer to, but that are missing
+// or corrupt on its disk.
 func (w *world) unreadableValues(m *machine) []externalValue {
 	return slices.DeleteFunc(w.externalValues(m), m.canRead)
 }
 
-// noteAttempts notes the dots that a record remembers of each write.
+// noteAttempts adds to the dot log the dots that the record r lists for each write ID.
 func (w *world) noteAttempts(k int, r kv.Record) {
 	for _, i := range r.IDs {
 		for _, rec := range w.history.Ops {
@@ -265,7 +269,7 @@ func (w *world) noteAttempts(k int, r kv.Record) {
 	}
 }
 
-// mergeAll merges records in the given order, or as they come.
+// mergeAll merges records in the given order of indexes, or in slice order if order is nil.
 func mergeAll(held []storedRecord, order []int) kv.Record {
 	var merged kv.Record
 	for i := range held {
@@ -278,7 +282,7 @@ func mergeAll(held []storedRecord, order []int) kv.Record {
 	return merged
 }
 
-// checkMergeOrders checks that the order in which replicas meet does not matter.
+// checkMergeOrders checks that merging the replicas of a key in random orders always gives the same record.
 func (w *world) checkMergeOrders(k int, held []storedRecord, merged kv.Record) {
 	rng := random.NewRand(w.plan.Seed, random.SaltFinalCheck)
 	want := kv.AppendRecord(nil, merged)
@@ -291,7 +295,7 @@ func (w *world) checkMergeOrders(k int, held []storedRecord, merged kv.Record) {
 	}
 }
 
-// liveIDs are the operations whose siblings are live in r.
+// liveIDs returns the operations that wrote the live siblings of r, including tombstones.
 func (w *world) liveIDs(k int, r kv.Record) check.IDSet {
 	var live check.IDSet
 	for _, v := range r.Live {
@@ -305,8 +309,8 @@ func (w *world) liveIDs(k int, r kv.Record) check.IDSet {
 	return live
 }
 
-// writerOf returns the operation that wrote a sibling: values differ from one
-// another, and every delete has a write id.
+// writerOf returns the ID of the operation that wrote a sibling. It identifies a value by its checksum,
+// because all values differ, and a tombstone by its write ID, which every delete has.
 func (w *world) writerOf(k int, s kv.Sibling) (int, bool) {
 	i := slices.IndexFunc(w.history.Ops, func(r *check.Operation) bool {
 		if r == nil || r.Key != k || r.Begin == 0 {
@@ -320,6 +324,7 @@ func (w *world) writerOf(k int, s kv.Sibling) (int, bool) {
 	return i, i >= 0
 }
 
+// ownersOf returns the first n replicas of a key in the newest layout of w.view.
 func (w *world) ownersOf(k kv.Key, n int) []*machine {
 	layout := w.view.Newest()
 	all := layout.Owners(layout.Partition(k.Hash()))
@@ -330,11 +335,11 @@ func (w *world) ownersOf(k kv.Key, n int) []*machine {
 	return owners
 }
 
-// checkAgreement checks that all owners hold the same bytes.
+// checkAgreement checks that all replicas of a key hold identical records.
 //
-// While the judge reads, a round of reaping may be applied by one member after
-// the other: if they differ, they are looked at once more, and may then agree on
-// less than merged. Whether that is too little, checkFinalReads finds.
+// The members may be applying a round of tombstone garbage collection, one after the other, while the check
+// reads them. If the replicas differ, it therefore waits and compares them again, and then accepts a common
+// record that is smaller than merged. checkFinalReads detects whether that record has lost a value.
 func (w *world) checkAgreement(k int, owners []*machine, merged kv.Record) {
 	if w.allHold(k, owners, merged) {
 		return
@@ -351,7 +356,7 @@ func (w *world) checkAgreement(k int, owners []*machine, merged kv.Record) {
 	}
 }
 
-// allHold reports whether all owners hold want, byte for byte.
+// allHold reports whether all the given replicas hold the record want, byte for byte.
 func (w *world) allHold(k int, owners []*machine, want kv.Record) bool {
 	encoded := kv.AppendRecord(nil, want)
 	return !slices.ContainsFunc(owners, func(m *machine) bool {
@@ -365,8 +370,8 @@ func (w *world) ownRecord(k int, m *machine) kv.Record {
 	return own
 }
 
-// checkFinalReads reads from all owners, through a node that the seed draws, and
-// from one owner each.
+// checkFinalReads checks that reads of key k return the values of the record live. It reads once with r=n
+// through a random member, and once with r=1 through each replica.
 func (w *world) checkFinalReads(k int, owners []*machine, live kv.Record) {
 	n := len(owners)
 	members := w.members()
@@ -377,6 +382,8 @@ func (w *world) checkFinalReads(k int, owners []*machine, live kv.Record) {
 	}
 }
 
+// checkGet checks that a read through m returns the values of the record live. A value that expires during
+// the read may be present or absent.
 func (w *world) checkGet(k int, m *machine, n, r int, live kv.Record) {
 	before := w.visibleWrites(k, live)
 	shown, err := w.readKey(k, m, n, r)
@@ -389,7 +396,7 @@ func (w *world) checkGet(k int, m *machine, n, r int, live kv.Record) {
 	}
 }
 
-// readKey reads a key, and returns the writes whose values are shown.
+// readKey reads key k through the machine m, and returns the writes whose values the read returned.
 func (w *world) readKey(k int, m *machine, n, r int) (shown check.IDSet, err error) {
 	var got coordinator.Got
 	done := false
@@ -408,7 +415,7 @@ func (w *world) readKey(k int, m *machine, n, r int) (shown check.IDSet, err err
 	return shown, err
 }
 
-// visibleWrites are the writes whose values r shows at the moment.
+// visibleWrites returns the writes whose values are visible in r at the current time.
 func (w *world) visibleWrites(k int, r kv.Record) check.IDSet {
 	var out check.IDSet
 	values, _ := r.Visible(time.Now())
@@ -420,8 +427,8 @@ func (w *world) visibleWrites(k int, r kv.Record) check.IDSet {
 	return out
 }
 
-// checkIndex checks that a node lists the keys of its records, and the items that it has
-// under each.
+// checkIndex checks that a node's key index matches its records: the index must list every key, with the
+// right digest and item counts.
 func (w *world) checkIndex(m *machine) {
 	store, want := m.process.Store(), make(map[kv.Key]string)
 	items := make(map[kv.Key]map[kv.ItemKind]kv.Items)
@@ -478,13 +485,14 @@ func formatItems(kind kv.ItemKind, i kv.Items) string {
 	return fmt.Sprintf(" %v: %d %016x, %d shown", kind, i.Records, i.Sum, i.Shown)
 }
 
-// dotLog are the dots seen anywhere in a run, with what they stood for.
+// dotLog records every dot (the unique ID of one version of a key) that was seen in a reply or on a disk,
+// with the value that it identified.
 type dotLog struct {
 	byDot    map[keyDot]seenValue
-	dotsByOp map[int]map[vclock.Dot]bool // by operation: the dots of its attempts
+	dotsByOp map[int]map[vclock.Dot]bool // the dots of each operation's attempts, by operation ID
 
 	falseSiblings   int
-	valuesCorrupted bool // some did
+	valuesCorrupted bool // bit rot has corrupted an externally stored value
 }
 
 type keyDot struct {
@@ -510,7 +518,7 @@ func (s *dotLog) addDot(r *check.Operation, d vclock.Dot) {
 	s.dotsByOp[r.ID][d] = true
 }
 
-// checkDot checks that one dot is one value, wherever and whenever it is seen.
+// checkDot checks that a dot identifies the same value wherever and whenever it is seen.
 func (w *world) checkDot(key int, d vclock.Dot, s kv.Sibling, where string) {
 	now := seenValue{checksum: s.Checksum, id: s.WriteID, kind: s.Kind, where: where}
 	if id, ok := w.writerOf(key, s); ok {

@@ -13,15 +13,15 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// watcher is a client that watches the bucket of most keys from the beginning to the end, and loses its
-// connection again and again. Each time it goes on at another node with the cursor that it got last. In
-// the end it must know of each key what there is, though it never reads one.
+// watcher is a client that watches the default bucket during the whole run. It loses its connection
+// repeatedly, and each time resumes at a random node with its latest cursor. At the end it must know the
+// values of every key, although it never reads one.
 type watcher struct {
 	w              *world
 	cursor         watch.Cursor
-	values         map[string][]coordinator.Value // by the names of keys: what it was told last
+	values         map[string][]coordinator.Value // the values in the latest event for each key, by key name
 	connections    int
-	keepConnection bool // it keeps its connection from now on
+	keepConnection bool // set at the end of the run, to stop the random disconnects
 	end            func()
 	resets         int
 	events         int
@@ -33,12 +33,12 @@ func (w *world) startWatcher() *watcher {
 	return v
 }
 
-// drawNumber returns a number for the present connection.
+// drawNumber returns a random number that depends on the current connection and on about.
 func (v *watcher) drawNumber(about uint64) uint64 {
 	return random.Mix(v.w.plan.Seed, random.SaltWatch, uint64(v.connections), about)
 }
 
-// connect watches at some node, for a while.
+// connect starts watching at a random node, and schedules a disconnect after a random time.
 func (v *watcher) connect() {
 	w := v.w
 	v.connections++
@@ -89,7 +89,7 @@ func (v *watcher) reconnectAfter(after time.Duration) {
 	})
 }
 
-// applyEvents notes what the watcher is told.
+// applyEvents updates the watcher's values and cursor from a batch of events.
 func (v *watcher) applyEvents(events []*watch.Event, c watch.Cursor) {
 	for _, e := range events {
 		v.events++
@@ -105,10 +105,10 @@ func (v *watcher) applyEvents(events []*watch.Event, c watch.Cursor) {
 	v.w.sched.Tracef("watcher is at %v", c)
 }
 
-// watchTimeout is how long the watcher may take to hear of all that a healed cluster holds.
+// watchTimeout is how long the watcher may take to catch up with a healed cluster.
 const watchTimeout = 2 * time.Minute
 
-// checkWatcher checks that the watcher knows what there is.
+// checkWatcher checks that the watcher's values match the replicas within watchTimeout.
 func (w *world) checkWatcher() {
 	if w.watcher == nil {
 		return
@@ -123,7 +123,8 @@ func (w *world) checkWatcher() {
 	w.violatef("watch", "%s", wrong)
 }
 
-// findWatcherMismatch returns what the watcher believes and is wrong.
+// findWatcherMismatch describes the first key for which the watcher's values differ from those on the disks.
+// It returns an empty string if there is none.
 func (w *world) findWatcherMismatch() string {
 	byKey, err := w.scanAllDisks()
 	w.checkDiskError(err)

@@ -17,7 +17,8 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// world is one run: nodes, network, clients, and what they saw.
+// world is the state of one run: the machines, the network, the clients and their history. Only the
+// scheduler's goroutine uses it.
 type world struct {
 	dotLog
 
@@ -30,27 +31,27 @@ type world struct {
 	watcher  *watcher
 	history  *check.History
 
-	databases []string // the buckets behind the nodes' Redis ports; nil if the nodes have no such port
+	databases []string // buckets that store the Redis databases; nil if the nodes do not serve Redis
 
 	violations []check.Violation
 
-	zero          time.Duration  // when the plan begins: once all nodes are in good standing
-	activeClients int            // clients that are not done
-	requests      sync.WaitGroup // of clients, under way
-	closing       sync.WaitGroup // processes that end
+	zero          time.Duration  // virtual time at which the plan began, once all nodes were in sync
+	activeClients int            // number of clients that still have operations to run
+	requests      sync.WaitGroup // goroutines of the client and operator requests in progress
+	closing       sync.WaitGroup // goroutines that shut down crashed processes
 	stopped       bool
-	reviewing     bool // connections of nodes that are gone end
+	reviewing     bool // reviewConnections has been started
 	heals         []*faultEnd
 
-	convergeTime     time.Duration // what the healed replicas took to be the same
-	changeTime       time.Duration // what the last change of the layout took to end
-	reaped           uint64        // records that ended processes changed in rounds of reaping
-	reapedBeforeHeal uint64        // those that were reaped before all was healed
-	restored         int           // values that a person restored from quarantine
-	saved            []admin.Late  // what backups have
+	convergeTime     time.Duration // time that the replicas took to converge after the faults ended
+	changeTime       time.Duration // time that the last layout change took to finish after the faults ended
+	reaped           uint64        // records changed by garbage collection in processes that have since crashed
+	reapedBeforeHeal uint64        // records changed by garbage collection before the faults ended
+	restored         int           // number of values that the operator restored from quarantine
+	saved            []admin.Late  // records that saveRecord has copied, to be restored at the end
 }
 
-// faultEnd is the end of one fault. It comes once.
+// faultEnd ends one fault. Only the first call of do has an effect.
 type faultEnd struct {
 	heal func()
 }
@@ -62,22 +63,20 @@ func (h *faultEnd) do() {
 	}
 }
 
-// Run draws the plan of a seed and carries it out in virtual time. One seed is
-// one history: the report's trace is the same in every process, whatever the
-// machine does meanwhile.
+// Run draws the plan of a seed and executes it in virtual time. The report's trace depends only on the seed
+// and the configuration, not on the host or its load.
 func Run(t *testing.T, seed uint64, cfg plan.Config) Report {
 	t.Helper()
 	return Execute(t, plan.Draw(seed, cfg))
 }
 
-// Execute carries out a plan. It must not be called inside a bubble.
+// Execute runs a plan. It must not be called inside a synctest bubble.
 func Execute(t *testing.T, p plan.Plan) Report {
 	t.Helper()
 	return ExecuteLogged(t, p, io.Discard)
 }
 
-// ExecuteLogged is [Execute]. It writes a line for everything that goes into
-// the trace to log.
+// ExecuteLogged is like [Execute], but also writes every line of the trace to log.
 func ExecuteLogged(t *testing.T, p plan.Plan, log io.Writer) Report {
 	t.Helper()
 	var report Report
@@ -112,11 +111,11 @@ func newWorld(p plan.Plan) *world {
 
 func (w *world) key(k int) kv.Key { return w.plan.Key(k) }
 
-// start starts the nodes and, once all are in good standing, the clients.
+// start starts the nodes, waits until all are in sync, and then starts the clients.
 func (w *world) start() {
 	for _, m := range w.members() {
 		if err := m.start(); err != nil {
-			panic(err) // nothing is wrong yet
+			panic(err) // no fault has been injected yet
 		}
 	}
 	for !w.allInSync() {
@@ -132,6 +131,7 @@ func (w *world) start() {
 	}
 }
 
+// run executes the plan, heals the cluster, runs the final checks, and stops all nodes.
 func (w *world) run() Report {
 	w.start()
 	for _, f := range w.plan.Faults {
@@ -152,7 +152,8 @@ func (w *world) run() Report {
 	return w.buildReport()
 }
 
-// reapedSoFar counts the records that nodes changed in rounds that they drove.
+// reapedSoFar returns the number of records that tombstone garbage collection has changed. Each round is
+// counted at the node that drove it.
 func (w *world) reapedSoFar() uint64 {
 	sum := w.reaped
 	for _, m := range w.machines {
@@ -163,14 +164,14 @@ func (w *world) reapedSoFar() uint64 {
 	return sum
 }
 
-// wait lets virtual time pass.
+// wait runs the cluster for the duration d of virtual time.
 func (w *world) wait(d time.Duration) {
 	end := false
 	w.sched.Schedule(w.sched.Now()+d, "waited", func() { end = true })
 	w.sched.Run(func() bool { return end })
 }
 
-// stop ends all processes, and waits for everything that they began.
+// stop crashes all processes, and waits for their goroutines and for all requests to finish.
 func (w *world) stop() {
 	w.stopped = true
 	for _, m := range w.machines {
@@ -184,7 +185,7 @@ func (w *world) stop() {
 	w.requests.Wait()
 }
 
-// failAttempts tells the clients of a process that it has ended.
+// failAttempts fails all client requests in progress at a crashed process with a lost connection.
 func (w *world) failAttempts(p *process) {
 	orphans := make([]*attempt, 0, len(p.attempts))
 	for a := range p.attempts {
@@ -197,10 +198,11 @@ func (w *world) failAttempts(p *process) {
 	}
 }
 
-// clientDone is called by each client once it is done.
+// clientDone is called by each client after its last operation.
 func (w *world) clientDone() { w.activeClients-- }
 
-// opDone is called after each operation.
+// opDone is called after each operation has ended. It checks the result of a read, and may copy the key's
+// record for a later restore.
 func (w *world) opDone(r *check.Operation) {
 	w.saveRecord(r)
 	if r.Kind == plan.Read && r.Outcome == check.OK && !w.mayBeFromRemovedSide(r) {
@@ -212,7 +214,7 @@ func (w *world) violatef(checker, format string, args ...any) {
 	w.violations = append(w.violations, check.NewViolation(checker, format, args...))
 }
 
-// without takes p out of list.
+// without returns a copy of list that does not contain p.
 func without[T any](list []*T, p *T) []*T {
 	return slices.DeleteFunc(slices.Clone(list), func(q *T) bool { return q == p })
 }

@@ -1,3 +1,9 @@
+// Package check records what the clients of a simulation saw, and checks it against the cluster's guarantees.
+//
+// The checkers do not trust the cluster's vector clocks. A [History] derives its own causal order from the
+// context tokens that clients received and sent: for each write, the writes that it must replace and those
+// that it may replace. It also records when disks lost data, because the guarantees have limits after such
+// losses. The package never accesses a node, and its checks return violations instead of failing a test.
 package check
 
 import (
@@ -10,56 +16,56 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// Outcome is what the harness knows of an operation.
+// Outcome is what a client knows about the effect of an operation.
 type Outcome string
 
-// The outcomes. Unknown is not settled by anything that comes later.
+// The outcomes. An Unknown outcome stays unknown, whatever later reads show.
 const (
-	Pending Outcome = "pending" // under way, or never begun
+	Pending Outcome = "pending" // the operation is in progress or has not begun
 	OK      Outcome = "ok"
-	Failed  Outcome = "failed" // a write: certainly not applied; a read: no answer
+	Failed  Outcome = "failed" // a write was certainly not applied, or a read returned an error
 	Unknown Outcome = "unknown"
 )
 
-// Operation is an operation and what became of it. Moments are numbers of events,
-// so that of any two it is known which came first.
+// Operation is a planned operation together with its result. Begin and End are sequence numbers of the
+// history, so any two of them are strictly ordered.
 type Operation struct {
 	plan.Op
 	Outcome    Outcome
-	Begin, End int           // 0: not yet
-	BeginTime  time.Duration // the time of begin
-	EndTime    time.Duration // and of end
+	Begin, End int           // sequence numbers; 0 until the operation begins or ends
+	BeginTime  time.Duration // virtual time at which the operation began
+	EndTime    time.Duration // virtual time at which the operation ended
 	Code       kv.Code
 
-	// Must are the writes that the server must know the write to replace, may
-	// those that it may take it to: the causal history of the write, from below
-	// and from above. For a read they are what its context stands for.
+	// Must and May are the lower and upper bound of a write's causal history. The cluster must treat the
+	// write as replacing the writes in Must, and may treat it as replacing those in May. For a read, they are
+	// the bounds of the token that it sent.
 	Must, May IDSet
-	// ReplacesAll says that may has no bound: the write replaces what its
-	// coordinator holds.
+	// ReplacesAll is true for overwrites and conditional writes. They replace whatever their coordinator
+	// holds, so May is not an upper bound for them.
 	ReplacesAll bool
 
-	Number        uint64 // of a counter that was looked at
+	Number        uint64 // counter value that a query returned, or the number that the operation was given
 	Fields        [plan.HashFields]int
-	Result        IDSet // what a read returned
-	Deleted       bool  // it said that a delete is there
-	Floor         IDSet // what it had to reflect
+	Result        IDSet // writes whose values a read returned
+	Deleted       bool  // the read reported a tombstone
+	Floor         IDSet // writes that the read had to reflect because of its token
 	WriteID       kv.WriteID
 	Acked         []string
-	Fallbacks     map[string]string // of the nodes that acknowledged it, those that did for an owner, with it
-	lostUnnoticed bool              // a node that acknowledged it lost part of its disk since, and does not know
-	lost          bool              // all of them lost part of theirs
+	Fallbacks     map[string]string // maps each fallback node that acknowledged the write to the replica that it replaced
+	lostUnnoticed bool              // a node that acknowledged the write has since lost data without noticing
+	lost          bool              // every node that acknowledged the write has since lost data
 }
 
-// MayBeApplied reports whether the write may have been applied by now.
+// MayBeApplied reports whether the operation is a write that may have been applied by now.
 func (r *Operation) MayBeApplied() bool {
 	return r.Kind != plan.Read && r.Kind != plan.Query && r.Begin > 0 && r.Outcome != Failed
 }
 
-// isStrict reports whether promise 2 holds for the operation.
+// isStrict reports whether the operation uses a strict quorum, which the freshness guarantee requires.
 func (r *Operation) isStrict() bool { return !r.Sloppy }
 
-// Describe tells what became of an operation.
+// Describe returns the operation's result as a line for a failure report.
 func (r *Operation) Describe() string {
 	parts := []string{fmt.Sprintf("#%d %s %s", r.ID, r.Kind, r.Outcome)}
 	if r.Code != "" {
@@ -80,23 +86,24 @@ func (r *Operation) Describe() string {
 	return strings.Join(parts, " ")
 }
 
-// History is what happened in a run, as its clients saw it. It is written by
-// the gate's goroutine.
+// History records the operations of a run as clients saw them, and the data that disks have lost. Only the
+// scheduler's goroutine may use it.
 type History struct {
-	Ops           []*Operation // by the ID of the operation
+	Ops           []*Operation // indexed by operation ID; nil where shrinking has removed an operation
 	lastSeq       int
 	losses        map[string][]DiskLoss
-	layoutChanges bool // the layout changes, and records move
-	membersLeave  bool // a member may go
-	aging         bool // values expire, and deletes are reaped
+	layoutChanges bool // the plan changes the layout, so records move between nodes
+	membersLeave  bool // a member may leave the cluster during the run
+	aging         bool // values expire and tombstones are garbage-collected during the run
 	plan          plan.Plan
 	now           func() time.Duration
 
-	SplitBrain     bool // sides of a cut removed each other
-	ReunitedAt     int  // when the last node ended because of that
-	HomesEnabledAt int  // when all members knew that a bucket has homes
+	SplitBrain     bool // one side of a network partition has tried to remove nodes of the other
+	ReunitedAt     int  // sequence number at which a removed node last exited after a split brain
+	HomesEnabledAt int  // sequence number at which all members knew that homes are on, or 0
 }
 
+// NewHistory returns a history in which all operations of the plan are pending. now returns the virtual time.
 func NewHistory(p plan.Plan, now func() time.Duration) *History {
 	last := -1
 	for _, o := range p.Ops {
@@ -111,11 +118,13 @@ func NewHistory(p plan.Plan, now func() time.Duration) *History {
 	return h
 }
 
+// NextSeq returns a new sequence number, which orders an event after all earlier events in the history.
 func (h *History) NextSeq() int {
 	h.lastSeq++
 	return h.lastSeq
 }
 
+// Op returns the operation with the given ID, or nil if the plan has none.
 func (h *History) Op(id int) *Operation {
 	if id >= len(h.Ops) {
 		return nil
@@ -123,7 +132,7 @@ func (h *History) Op(id int) *Operation {
 	return h.Ops[id]
 }
 
-// ForEachWrite calls fn with every write of the key that may have been applied.
+// ForEachWrite calls fn for every write to the key that may have been applied.
 func (h *History) ForEachWrite(key int, fn func(*Operation)) {
 	for _, r := range h.Ops {
 		if r != nil && r.Key == key && r.MayBeApplied() {
@@ -132,10 +141,9 @@ func (h *History) ForEachWrite(key int, fn func(*Operation)) {
 	}
 }
 
-// mayReplace is what r may have been taken to replace by now. An overwrite may
-// replace what was begun before its client heard how it ended, or so soon after
-// it that the times of the two are one; what came later was not there to be
-// overwritten, whatever attempt is still on its way.
+// mayReplace returns the writes that r may have replaced by now. An overwrite may replace every write that
+// began before the overwrite ended for its client, or within one tick after the overwrite began. It must not
+// replace later writes, even if one of its attempts is still in flight.
 func (h *History) mayReplace(r *Operation) IDSet {
 	if !r.ReplacesAll {
 		return r.May
@@ -149,9 +157,9 @@ func (h *History) mayReplace(r *Operation) IDSet {
 	return all
 }
 
-// TokenBounds returns what a token stands for that came with these values: exactly
-// the values and their histories, and perhaps any delete, if deletes may be
-// beside them, and whatever may be gone by now.
+// TokenBounds returns the lower and upper bound of the writes that a context token covers, given the values
+// that were returned with it. The token must cover these values and their causal histories. It may also cover
+// any delete if deleted is true, and any write that may have vanished.
 func (h *History) TokenBounds(key int, values IDSet, deleted bool) (must, may IDSet) {
 	must, may = slices.Clone(values), slices.Clone(values)
 	values.forEach(func(id int) {
@@ -168,9 +176,9 @@ func (h *History) TokenBounds(key int, values IDSet, deleted bool) (must, may ID
 	return must, may
 }
 
-// accountsFor reports whether the write w may rightly be missing from an answer
-// that shows the given values and perhaps a delete: something replaced it that
-// is there, or that was replaced in its turn.
+// accountsFor reports whether a result with the given values, and a tombstone if deleted is true, accounts
+// for the write w. It does if it shows w, if w may have vanished, or if it shows a write that may have
+// replaced w directly or indirectly.
 func (h *History) accountsFor(w *Operation, values IDSet, deleted bool) bool {
 	if values.Has(w.ID) || w.Kind == plan.Delete && deleted || h.MayHaveVanished(w) {
 		return true
@@ -179,8 +187,8 @@ func (h *History) accountsFor(w *Operation, values IDSet, deleted bool) bool {
 	return may.Has(w.ID)
 }
 
-// MayHaveVanished reports whether a write may have left no trace by now: a value that has
-// expired, or a delete that was reaped.
+// MayHaveVanished reports whether a write may have left no trace by now, because it is a value that has
+// expired or a delete whose tombstone has been garbage-collected.
 func (h *History) MayHaveVanished(w *Operation) bool {
 	switch {
 	case !h.aging || w.Begin == 0:

@@ -1,8 +1,9 @@
 package check
 
-// IDSet is a set of operations.
+// IDSet is an immutable set of operation IDs, stored as a bitmap. nil is the empty set.
 type IDSet []uint64
 
+// NewIDSet returns the set of the given IDs.
 func NewIDSet(list ...int) IDSet {
 	var s IDSet
 	for _, id := range list {
@@ -11,9 +12,10 @@ func NewIDSet(list ...int) IDSet {
 	return s
 }
 
+// Has reports whether id is in the set.
 func (s IDSet) Has(id int) bool { return id/64 < len(s) && s[id/64]>>(id%64)&1 == 1 }
 
-// With returns s and id.
+// With returns a copy of s that also contains id.
 func (s IDSet) With(id int) IDSet {
 	out := make(IDSet, max(len(s), id/64+1))
 	copy(out, s)
@@ -21,6 +23,7 @@ func (s IDSet) With(id int) IDSet {
 	return out
 }
 
+// Union returns a new set with the IDs of both s and t.
 func (s IDSet) Union(t IDSet) IDSet {
 	out := make(IDSet, max(len(s), len(t)))
 	copy(out, s)
@@ -30,7 +33,7 @@ func (s IDSet) Union(t IDSet) IDSet {
 	return out
 }
 
-// forEach calls fn with the members in ascending order.
+// forEach calls fn for each ID in the set, in ascending order.
 func (s IDSet) forEach(fn func(id int)) {
 	for i := range len(s) * 64 {
 		if s.Has(i) {
@@ -39,7 +42,7 @@ func (s IDSet) forEach(fn func(id int)) {
 	}
 }
 
-// findFirst returns the least member for which ok holds.
+// findFirst returns the smallest ID in the set for which ok returns true.
 func (s IDSet) findFirst(ok func(id int) bool) (int, bool) {
 	for i := range len(s) * 64 {
 		if s.Has(i) && ok(i) {
@@ -49,6 +52,7 @@ func (s IDSet) findFirst(ok func(id int) bool) (int, bool) {
 	return 0, false
 }
 
+// List returns the IDs in ascending order.
 func (s IDSet) List() []int {
 	out := []int{}
 	s.forEach(func(id int) { out = append(out, id) })

@@ -2,21 +2,22 @@ package check
 
 import "slices"
 
-// DiskLoss is a moment at which a node's disk lost something.
+// DiskLoss describes an occasion on which a node's disk lost data.
 type DiskLoss struct {
 	at         int
-	Unsynced   bool  // only what had not been synced
-	Unnoticed  bool  // the node cannot have noticed
-	SnapshotAt int   // of a disk that was set back: when its backup was made
-	Hinted     IDSet // the writes that stand-ins were still holding for the node
+	Unsynced   bool  // only unsynced writes were lost
+	Unnoticed  bool  // the node may be unable to detect the loss
+	SnapshotAt int   // for a rollback, the sequence number at which the disk's snapshot was taken
+	Hinted     IDSet // writes that fallback nodes still held for the node at the time of the loss
 }
 
+// RecordLoss records that the disk of the named node loses data now.
 func (h *History) RecordLoss(node string, l DiskLoss) {
 	l.at = h.NextSeq()
 	h.losses[node] = append(h.losses[node], l)
 }
 
-// applyLosses sets what the losses so far mean for r.
+// applyLosses updates r.lost and r.lostUnnoticed from the disk losses so far.
 func (h *History) applyLosses(r *Operation) {
 	hit := func(node string, silent bool) bool {
 		return slices.ContainsFunc(h.losses[node], func(l DiskLoss) bool {
@@ -25,24 +26,25 @@ func (h *History) applyLosses(r *Operation) {
 	}
 	r.lostUnnoticed = slices.ContainsFunc(r.Acked, func(node string) bool { return hit(node, true) })
 	r.lost = !slices.ContainsFunc(r.Acked, func(node string) bool { return !hit(node, false) && !h.lostAfterHandoff(r, node) })
-	if h.layoutChanges && !r.lost { // others may have the copies by now
+	if h.layoutChanges && !r.lost { // rebalancing may have moved the copies to other nodes
 		losers := 0
 		for node := range h.losses {
 			if hit(node, false) {
 				losers++
 			}
 		}
-		r.lost = losers >= len(r.Acked) || h.membersLeave && losers >= r.W // a member that has gone may have had a copy beyond w
+		r.lost = losers >= len(r.Acked) || h.membersLeave && losers >= r.W // a departed member may have held one of the copies beyond w
 	}
 }
 
-// MayBeLost reports whether disk losses excuse a read that misses the acknowledged write r.
+// MayBeLost reports whether disk losses excuse a read that misses the acknowledged write r. They do if every
+// node that acknowledged r has since lost data, or if one of them has lost data without noticing.
 func (h *History) MayBeLost(r *Operation) bool {
 	h.applyLosses(r)
 	return r.lost || r.lostUnnoticed
 }
 
-// MayHaveLostWrites reports whether disks may have lost what they had of a key.
+// MayHaveLostWrites reports whether disk losses may have affected any write to key k.
 func (h *History) MayHaveLostWrites(k int) (loses bool) {
 	h.ForEachWrite(k, func(r *Operation) {
 		loses = loses || h.MayBeLost(r) || len(h.losses) > 0 && r.Outcome != OK
@@ -50,9 +52,9 @@ func (h *History) MayHaveLostWrites(k int) (loses bool) {
 	return loses
 }
 
-// mayReappear reports whether what the write r replaced may show again: it was on a
-// backup to which a disk was set back since without anybody knowing, and all that
-// told of its replacement may have been folded or reaped before.
+// mayReappear reports whether a value that the write r replaced may become visible again. That is allowed in
+// aging plans after an undetectable rollback to a snapshot that contains the value, because all evidence of
+// the replacement may have been garbage-collected.
 func (h *History) mayReappear(replaced int, r *Operation) bool {
 	if !h.aging {
 		return false
@@ -67,16 +69,16 @@ func (h *History) mayReappear(replaced int, r *Operation) bool {
 	return false
 }
 
-// lostAfterHandoff reports whether a stand-in had given the write to its owner when that
-// one lost it: it keeps it no longer than until then.
+// lostAfterHandoff reports whether node acknowledged r as a fallback, and had already handed the write to its
+// replica when that replica lost data. A fallback node deletes its copy after the handoff.
 func (h *History) lostAfterHandoff(r *Operation, node string) bool {
 	return slices.ContainsFunc(h.losses[r.Fallbacks[node]], func(l DiskLoss) bool {
 		return l.at > r.Begin && !l.Unsynced && !l.Hinted.Has(r.ID)
 	})
 }
 
-// mayBeForgotten reports whether what was answered may be lost: a quorum of disks has lost something
-// since, or one did that cannot have noticed.
+// mayBeForgotten reports whether the cluster may have lost the acknowledged operation w. That is the case if,
+// since w began, two disks have lost synced data, or one disk has lost it without noticing.
 func (h *History) mayBeForgotten(w *Operation) bool {
 	losers := 0
 	for _, losses := range h.losses {

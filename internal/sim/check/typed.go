@@ -16,13 +16,13 @@ func (h *History) CheckQuery(r *Operation) []Violation {
 	return out
 }
 
-// mustReflect reports whether a look must reflect a write.
+// mustReflect reports whether the query r must reflect the write w.
 func (h *History) mustReflect(w, r *Operation) bool {
 	return w.Outcome == OK && w.End <= r.Begin && !h.MayBeLost(w)
 }
 
-// checkCounter judges a counter: each increment counts once, if it was acknowledged, and
-// never if it was reported as not applied.
+// checkCounter checks the counter that a query returned. An acknowledged increment must count exactly once,
+// an increment that was reported as not applied must not count, and no increment may count twice.
 func (h *History) checkCounter(r *Operation) []Violation {
 	var out []Violation
 	known := uint64(0)
@@ -50,8 +50,9 @@ func (h *History) checkCounter(r *Operation) []Violation {
 	return out
 }
 
-// mayIncludeBase reports whether the counter that a look shows may have begun on a number that was
-// put there: unless an increment was acknowledged before, and all others had seen that one.
+// mayIncludeBase reports whether the counter that the query r returned may have started from the value of a
+// PutNumber. That is impossible if an increment was acknowledged before the first PutNumber, and every other
+// increment either was also acknowledged by then or began after that increment had ended.
 func (h *History) mayIncludeBase(r *Operation) bool {
 	first, counts := h.firstPutNumber(r.Key)
 	before := func(w *Operation) bool { return w.Outcome == OK && w.End < first }
@@ -61,8 +62,8 @@ func (h *History) mayIncludeBase(r *Operation) bool {
 	})
 }
 
-// firstPutNumber returns the moment at which the first number was put beside a counter, 0 if none was,
-// and the increments of the counter.
+// firstPutNumber returns the sequence number at which the key's first PutNumber began, or 0 if there is none,
+// and the key's increments. It ignores operations that failed or have not begun.
 func (h *History) firstPutNumber(key int) (first int, counts []*Operation) {
 	for _, w := range h.Ops {
 		switch {
@@ -76,7 +77,7 @@ func (h *History) firstPutNumber(key int) (first int, counts []*Operation) {
 	return first, counts
 }
 
-// fieldWrites are the operations on a field that were begun.
+// fieldWrites returns the operations that have begun to set or remove a hash field.
 func (h *History) fieldWrites(key, slot int) (all []*Operation) {
 	for _, w := range h.Ops {
 		if w != nil && w.Key == key && w.Slot == slot && (w.Kind == plan.SetField || w.Kind == plan.RemoveField) && w.Begin > 0 {
@@ -86,8 +87,8 @@ func (h *History) fieldWrites(key, slot int) (all []*Operation) {
 	return all
 }
 
-// checkField judges a field: what it shows was set, and no later write had seen it; and
-// if it shows nothing, something removed what was there.
+// checkField checks hash field i in the result of a query. Its value must come from a write to that field,
+// and no later write that the query must reflect may have replaced it.
 func (h *History) checkField(r *Operation, i int) []Violation {
 	id, changes := r.Fields[i], h.fieldWrites(r.Key, i)
 	if id < 0 {
@@ -105,13 +106,14 @@ func (h *History) checkField(r *Operation, i int) []Violation {
 	return nil
 }
 
-// mayPrecedeValue reports whether a write under an id may rightly have left what was there: by a
-// clock that was ahead it was stamped after the id was issued.
+// mayPrecedeValue reports whether a write with a write ID may correctly have left an earlier value in place.
+// That happens if a fast clock gave the value a timestamp later than the time at which the ID was issued.
 func (h *History) mayPrecedeValue(w *Operation) bool {
 	return w.HasWriteID && slices.ContainsFunc(h.plan.Faults, func(f plan.Fault) bool { return f.Kind == plan.ClockJump || f.Kind == plan.ClockDrift })
 }
 
-// checkMissingField judges that a field is not there.
+// checkMissingField checks that a hash field may be absent: every acknowledged write to the field needs a
+// removal that may have come after it.
 func (h *History) checkMissingField(r *Operation, i int, changes []*Operation) []Violation {
 	for _, set := range changes {
 		removed := func(w *Operation) bool {
@@ -138,8 +140,9 @@ func (h *History) CheckCopy(r *Operation, id int, finished time.Duration) []Viol
 	return nil
 }
 
-// CheckNumber judges a number that was given, or is shown in the end. What disks have
-// forgotten may be given again.
+// CheckNumber checks a number that an operation was given, or that the final query returned. Numbers must be
+// unique and increasing, and must not exceed the count of requests. For a key without a home, it checks
+// nothing once a disk has lost data, because numbers may then repeat.
 func (h *History) CheckNumber(r *Operation) []Violation {
 	switch {
 	case h.SplitBrain:
@@ -154,7 +157,7 @@ func (h *History) CheckNumber(r *Operation) []Violation {
 		if w == nil || w.Key != r.Key || !w.mayHaveTaken() {
 			continue
 		}
-		if w.Outcome != OK || w.Number <= r.Number { // else it has got another number
+		if w.Outcome != OK || w.Number <= r.Number { // a request that got a larger number cannot have contributed to this one
 			possible++
 		}
 		if out := r.checkNumberOrder(w); out != nil {
@@ -167,8 +170,8 @@ func (h *History) CheckNumber(r *Operation) []Violation {
 	return nil
 }
 
-// checkNumberAtHome judges a number that the home of a key gave, or that is shown in the end: each is
-// given once, in order, and one for each request that was answered before.
+// checkNumberAtHome is CheckNumber for a key that has a home. Numbers must be unique and increasing, and a
+// number must be at least the count of requests that were acknowledged earlier.
 func (h *History) checkNumberAtHome(r *Operation) []Violation {
 	if h.HomesEnabledAt == 0 || r.Begin < h.HomesEnabledAt {
 		return nil
@@ -191,7 +194,8 @@ func (h *History) checkNumberAtHome(r *Operation) []Violation {
 	return nil
 }
 
-// CheckTornList judges the answer of a program that has found its list torn.
+// CheckTornList returns a violation for a procedure that found its list inconsistent, unless a split brain,
+// disk losses or the absence of homes excuse that.
 func (h *History) CheckTornList(r *Operation) []Violation {
 	if h.SplitBrain || h.HomesEnabledAt == 0 || slices.ContainsFunc(h.numberRequests(r.Key), h.mayBeForgotten) {
 		return nil
@@ -199,7 +203,8 @@ func (h *History) CheckTornList(r *Operation) []Violation {
 	return []Violation{NewViolation("turns", "#%d has found a list that no order of the changes before it makes", r.ID)}
 }
 
-// checkNumberOrder judges a number beside one that another has taken.
+// checkNumberOrder checks that r's number is consistent with w's: the two must not have been given the same
+// number, and r's must not be smaller if w ended before r began.
 func (r *Operation) checkNumberOrder(w *Operation) []Violation {
 	switch {
 	case w == r || w.Outcome != OK:
@@ -211,17 +216,17 @@ func (r *Operation) checkNumberOrder(w *Operation) []Violation {
 	return nil
 }
 
-// mayHaveTaken reports whether a number may have been given to it.
+// mayHaveTaken reports whether the operation may have been given a number.
 func (r *Operation) mayHaveTaken() bool {
 	return r.Kind.TakesNumber() && r.Begin != 0 && r.Outcome != Failed
 }
 
-// numberRequests returns the requests to which numbers of a key may have been given.
+// numberRequests returns the operations that may have been given a number from the key.
 func (h *History) numberRequests(key int) []*Operation {
 	return slices.DeleteFunc(slices.Clone(h.Ops), func(w *Operation) bool { return w == nil || w.Key != key || !w.mayHaveTaken() })
 }
 
-// HasNumberRequests reports whether numbers are taken under a key.
+// HasNumberRequests reports whether any operation takes numbers from the key.
 func (h *History) HasNumberRequests(key int) bool {
 	return slices.ContainsFunc(h.Ops, func(r *Operation) bool { return r != nil && r.Key == key && r.Kind.TakesNumber() })
 }

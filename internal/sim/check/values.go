@@ -7,18 +7,20 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
-// Violation is a broken promise.
+// Violation describes a guarantee that the cluster has broken, and names the checker that detected it.
 type Violation struct {
 	Checker string
 	Text    string
-	// Reappeared is a value that shows although it was replaced; of a write that was
-	// attempted twice that is a false sibling, which goes away by itself.
+	// Reappeared is set if the violation is a value that is visible although a later write replaced it. If
+	// the value's write was attempted twice, it is only a false sibling, which disappears without
+	// intervention.
 	Reappeared *Operation
 }
 
-// String is the checker and what it saw.
+// String returns the checker's name and its message.
 func (v Violation) String() string { return v.Checker + ": " + v.Text }
 
+// NewViolation returns a violation of the named checker with a formatted message.
 func NewViolation(checker, format string, args ...any) Violation {
 	return Violation{Checker: checker, Text: fmt.Sprintf(format, args...)}
 }
@@ -33,16 +35,16 @@ func Checkers(violations []Violation) (names []string) {
 	return names
 }
 
-// CheckRead judges the answer of a read by what is promised of every read, by
-// what its context asks, and by what quorums that overlap promise.
+// CheckRead checks the result of a successful read against three guarantees: those of every read, the session
+// guarantee of its context token, and the freshness of overlapping quorums.
 func (h *History) CheckRead(r *Operation) []Violation {
 	out := h.checkValues(r.Key, r.Result, fmt.Sprintf("read #%d", r.ID))
 	out = append(out, h.checkSession(r)...)
 	return append(out, h.checkFreshness(r)...)
 }
 
-// checkValues judges values that are shown together: each was written, and none
-// is in the history of another.
+// checkValues checks values that are visible together: each must have been written, and none may be in the
+// causal history of another.
 func (h *History) checkValues(key int, values IDSet, where string) []Violation {
 	var out []Violation
 	values.forEach(func(id int) {
@@ -62,9 +64,9 @@ func (h *History) checkValues(key int, values IDSet, where string) []Violation {
 	return out
 }
 
-// checkSession judges a read that was given a floor. What was reaped is missing
-// from all owners as is what all who held it lost: where things are reaped, no
-// promise is made for the latter.
+// checkSession checks that a read reflects the floor of its token, which is the set of writes that the
+// session has already seen. In aging plans it skips writes that disks may have lost, because nodes cannot
+// tell a lost write from one that was garbage-collected.
 func (h *History) checkSession(r *Operation) []Violation {
 	var out []Violation
 	r.Floor.forEach(func(id int) {
@@ -79,10 +81,8 @@ func (h *History) checkSession(r *Operation) []Violation {
 	return out
 }
 
-// checkFreshness judges a read by the writes that were acknowledged before it
-// began and whose quorum its own overlaps. What all nodes that acknowledged a
-// write have lost since is lost, and of one that was set back by less than it can
-// notice nothing is promised, see [History.applyLosses].
+// checkFreshness checks that a read reflects every write that was acknowledged before the read began and
+// whose quorum overlaps the read's. It skips writes that disk losses excuse: see [History.MayBeLost].
 func (h *History) checkFreshness(r *Operation) []Violation {
 	var out []Violation
 	h.ForEachWrite(r.Key, func(w *Operation) {
@@ -97,7 +97,8 @@ func (h *History) checkFreshness(r *Operation) []Violation {
 	return out
 }
 
-// checkReflects reports whether the answer of r shows that w was seen.
+// checkReflects returns a violation if the read r shows neither the write w nor a write that replaced w, or
+// if it shows a value that w replaced.
 func (h *History) checkReflects(r, w *Operation, checker string) (v Violation, bad bool) {
 	if !h.accountsFor(w, r.Result, r.Deleted) {
 		return NewViolation(checker, "read #%d shows %v and not #%d, nor anything that replaced it", r.ID, r.Result.List(), w.ID), true
@@ -110,13 +111,15 @@ func (h *History) checkReflects(r, w *Operation, checker string) (v Violation, b
 	return Violation{}, false
 }
 
-// CheckFinal judges what all replicas of a key hold together once all is
-// healed: live are the siblings, tombstones among them.
+// CheckFinal checks the merged state of all replicas of a key after the cluster has healed. live holds the
+// writes that remain as siblings, including tombstones.
 func (h *History) CheckFinal(key int, live IDSet) []Violation {
 	out := h.checkValues(key, live, "the final state")
 	for i := range out {
 		if len(h.losses) == 0 {
-			out[i].Reappeared = nil // all attempts are known by now, unless a disk forgot one
+			// No false sibling is excused here: unless a disk lost an attempt, the replicas know all attempts
+			// by now.
+			out[i].Reappeared = nil
 		}
 	}
 	h.ForEachWrite(key, func(w *Operation) {
@@ -140,7 +143,8 @@ func (h *History) CheckFinal(key int, live IDSet) []Violation {
 	return out
 }
 
-// RecheckReads judges all reads again by the outcomes that are known by now.
+// RecheckReads checks that no read has shown a write that was reported as not applied. Call it at the end of
+// a run, because a write may fail after the read has ended.
 func (h *History) RecheckReads() []Violation {
 	var out []Violation
 	for _, r := range h.Ops {

@@ -9,18 +9,18 @@ import (
 	"github.com/starling-kv/starling/internal/sim/plan"
 )
 
-// historyRow is a history written by hand: one operation a row, in the order in which
-// they ended, none beside another.
+// historyRow is one operation of a test history. The operations run in the order of their rows, and do not
+// overlap.
 type historyRow struct {
 	id       int
 	kind     plan.OpKind
 	outcome  Outcome
-	must     []int // of writes
-	shows    []int // of reads
+	must     []int // for a write, the writes that it replaces
+	shows    []int // for a read, the writes that it returns
 	deleted  bool
 	floor    []int
 	acked    []string
-	r, w, n  int // 0: 2, 2, 3
+	r, w, n  int // 0 selects the defaults r=2, w=2 and n=3
 	sloppy   bool
 	async    bool
 	replaces bool
@@ -45,15 +45,14 @@ func historyOf(rows []historyRow) *History {
 	return h
 }
 
-// Each checker sees the violation that it is for, and nothing in a history that
-// is right.
+// Each checker of reads must report its own kind of violation, and nothing for a correct history.
 func TestCheckRead(t *testing.T) {
 	wrote := func(id int, must ...int) historyRow {
 		return historyRow{id: id, kind: plan.Write, outcome: OK, must: must}
 	}
 	for _, tt := range []struct {
 		name string
-		rows []historyRow // the last is the read
+		rows []historyRow // the last row is the read to check
 		want []string
 	}{
 		{"the value that was written", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK, shows: []int{0}}}, nil},

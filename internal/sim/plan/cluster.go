@@ -10,13 +10,15 @@ import (
 	"github.com/starling-kv/starling/ring"
 )
 
-// Partitions of every simulated cluster: few, so that keys share them.
+// Partitions is the number of partitions in every simulated cluster. It is small, so that keys share
+// partitions.
 const Partitions = 8
 
-// NodeID is the same in all runs, for the sake of readable traces.
+// NodeID returns the node ID of the machine with the given index. IDs are the same in all runs, which keeps
+// traces readable.
 func NodeID(index int) kv.NodeID { return kv.NodeID(index + 1) }
 
-// Members describes the first so many machines.
+// Members returns the first nodes machines as members of a layout.
 func Members(nodes int) []ring.Member {
 	members := make([]ring.Member, nodes)
 	for i := range members {
@@ -25,20 +27,20 @@ func Members(nodes int) []ring.Member {
 	return members
 }
 
-// initialView is the one layout of a cluster.
+// initialView returns the view of a new cluster with the given number of nodes and no zones.
 func initialView(nodes int) ring.View {
 	layout, err := ring.Compute(ring.ClusterID{1}, 1, Members(nodes), Partitions, nil)
 	if err != nil {
-		panic(err) // the members are right
+		panic(err) // unreachable: the member list is valid
 	}
 	view, err := ring.View{}.With(layout)
 	if err != nil {
-		panic(err) // an empty view takes any layout
+		panic(err) // unreachable: an empty view accepts any layout
 	}
 	return view
 }
 
-// InitialView is the one layout of the cluster.
+// InitialView returns the view with which the cluster starts, including its zones.
 func (p Plan) InitialView() ring.View {
 	v := initialView(p.Nodes)
 	if p.Zones == 0 {
@@ -53,14 +55,16 @@ func (p Plan) InitialView() ring.View {
 		v, err = ring.View{}.With(layout)
 	}
 	if err != nil {
-		panic(err) // the members are right
+		panic(err) // unreachable: the member list is valid
 	}
 	return v
 }
 
-// HomedBucket has the one key of scene homed.
+// HomedBucket is the bucket for which scenes turn on homes, which makes one replica order all writes to a
+// key. It holds a single key.
 const HomedBucket = "homed"
 
+// Key returns the key with the number k, in the bucket where this plan stores it.
 func (p Plan) Key(k int) kv.Key {
 	key := DefaultKey(k)
 	if k == p.HomedKey-1 {
@@ -69,16 +73,17 @@ func (p Plan) Key(k int) kv.Key {
 	return key
 }
 
+// DefaultKey returns the key with the number k in the default bucket.
 func DefaultKey(k int) kv.Key { return kv.Key{Bucket: "b", Name: "k" + strconv.Itoa(k)} }
 
-// zoneOf is that of a node: they are dealt over the zones in turn.
+// zoneOf returns the zone of a node. Nodes are assigned to zones round-robin.
 func (p Plan) zoneOf(node int) string { return "z" + strconv.Itoa(node%p.Zones) }
 
-// QuorumsOverlap reports whether an owner must be in the answers to both. Operations by
-// zones have all nodes as owners.
+// QuorumsOverlap reports whether the quorums of the read r and the write w must have a replica in common.
+// Operations with per-zone quorums use all nodes as replicas.
 func (p Plan) QuorumsOverlap(r, w Op) bool {
 	if r.BucketDefaults || w.BucketDefaults {
-		return r.BucketDefaults && w.BucketDefaults // quorums, whatever n the bucket has
+		return r.BucketDefaults && w.BucketDefaults // the default quorums overlap for any n of the bucket
 	}
 	switch coordinator.LocalQuorum {
 	case r.ZoneQuorum:
@@ -89,8 +94,8 @@ func (p Plan) QuorumsOverlap(r, w Op) bool {
 	return r.R+w.W > max(r.N, w.N)
 }
 
-// ZoneWithoutQuorum returns a zone in which fewer nodes acknowledged the write than it asked
-// for, if there is one.
+// ZoneWithoutQuorum returns a zone in which the write o required a majority, but fewer nodes acknowledged it.
+// short is false if there is no such zone.
 func (p Plan) ZoneWithoutQuorum(o Op, acked []string) (zone string, short bool) {
 	if o.ZoneQuorum == (coordinator.Count{}) {
 		return "", false

@@ -9,45 +9,45 @@ import (
 	"github.com/starling-kv/starling/internal/sim/random"
 )
 
-// FaultKind is something that goes wrong.
+// FaultKind is a kind of fault or of operator action. Its string is part of the trace.
 type FaultKind string
 
-// The kinds of fault.
+// The kinds of fault. Unless noted, a fault affects the machine Fault.Node.
 const (
-	Kill            FaultKind = "kill"         // kill -9; the disk keeps all it was given
-	PowerCut        FaultKind = "power cut"    // of one node: some of what was not synced is gone
-	Blackout        FaultKind = "blackout"     // a power cut of all nodes
-	Wipe            FaultKind = "wipe"         // a crash, then a start with an empty disk
-	Rollback        FaultKind = "rollback"     // a crash, then a start with an older disk
-	Pause           FaultKind = "pause"        // the node neither hears nor says anything
-	Cut             FaultKind = "cut"          // a link, both ways
-	CutOneWay       FaultKind = "one-way cut"  // a link, one way
-	Isolate         FaultKind = "isolate"      // a node from all others
-	Flap            FaultKind = "flap"         // a link, on and off
-	MessageLoss     FaultKind = "loss"         // of some messages
-	Duplication     FaultKind = "duplication"  // of some requests
-	SlowNet         FaultKind = "slow network" // and with it far more reordering
+	Kill            FaultKind = "kill"         // kill -9: the disk keeps all writes, even unsynced ones
+	PowerCut        FaultKind = "power cut"    // one machine loses power, and some of its unsynced writes
+	Blackout        FaultKind = "blackout"     // all machines lose power
+	Wipe            FaultKind = "wipe"         // a crash, then a restart with an empty disk
+	Rollback        FaultKind = "rollback"     // a crash, then a restart with an older snapshot of the disk
+	Pause           FaultKind = "pause"        // the node neither sends nor receives messages
+	Cut             FaultKind = "cut"          // the link between two nodes fails in both directions
+	CutOneWay       FaultKind = "one-way cut"  // the link from Fault.Node to Fault.Other fails
+	Isolate         FaultKind = "isolate"      // the node is partitioned from all other nodes
+	Flap            FaultKind = "flap"         // a link fails and recovers repeatedly
+	MessageLoss     FaultKind = "loss"         // the network drops some messages
+	Duplication     FaultKind = "duplication"  // the network delivers some requests twice
+	SlowNet         FaultKind = "slow network" // all messages are delayed, and so reordered far more often
 	ClockJump       FaultKind = "clock jump"
 	ClockDrift      FaultKind = "clock drift"
-	CommitError     FaultKind = "commit error" // nothing of a batch is done
-	AmbiguousCommit FaultKind = "unclear disk" // a batch is done and reported as failed
+	CommitError     FaultKind = "commit error" // a commit fails and writes nothing
+	AmbiguousCommit FaultKind = "unclear disk" // a commit succeeds but returns an error
 	SyncError       FaultKind = "sync error"
 	FullDisk        FaultKind = "full disk"
 	SlowDisk        FaultKind = "slow disk"
-	BitRot          FaultKind = "rot"     // one bit of what is on the disk is flipped
-	Lag             FaultKind = "lag"     // what one node says to another comes late
-	ReplaceDisk     FaultKind = "replace" // an empty directory takes the place of a node's
-	StartReplaced   FaultKind = "former"  // the directory that was replaced is started too
-	SplitCluster    FaultKind = "part"    // some nodes are cut off from all others: the bits of the seed
-	ForceRemove     FaultKind = "expel"   // a node is told to remove members for good: likewise
-	StartGuest      FaultKind = "visit"   // a new machine starts, and does not become a member
-	ForceChange     FaultKind = "impose"  // a member changes the layout, whoever agrees: the seed says how
-	ChangeN         FaultKind = "resize"  // a node gives the bucket another n: the other node's number and one
-	Backup          FaultKind = "save"    // no fault: a backup is made of the key's partition
+	BitRot          FaultKind = "rot"     // one bit on the disk is flipped
+	Lag             FaultKind = "lag"     // messages from Fault.Node to Fault.Other are delayed
+	ReplaceDisk     FaultKind = "replace" // an empty data directory replaces the node's directory
+	StartReplaced   FaultKind = "former"  // a second process starts on the replaced data directory
+	SplitCluster    FaultKind = "part"    // the nodes in the bit mask Fault.Seed are partitioned from the rest
+	ForceRemove     FaultKind = "expel"   // the node removes the members in the bit mask Fault.Seed
+	StartGuest      FaultKind = "visit"   // a new machine starts, but does not become a member
+	ForceChange     FaultKind = "impose"  // the node changes the layout without a majority; Fault.Seed says how
+	ChangeN         FaultKind = "resize"  // the node sets the bucket's n to Fault.Other+1
+	Backup          FaultKind = "save"    // not a fault: the partition of Fault.Key is backed up
 	EnableHomes     FaultKind = "home"    // not a fault: a node turns on homes for HomedBucket
 )
 
-// FaultKinds lists those that are drawn: the last ones are only part of scenes.
+// FaultKinds returns the kinds of fault that are drawn at random. The remaining kinds occur only in scenes.
 func FaultKinds() []FaultKind {
 	return []FaultKind{
 		Kill, PowerCut, Blackout, Wipe, Rollback, Pause, Cut, CutOneWay, Isolate, Flap, MessageLoss, Duplication, SlowNet,
@@ -55,35 +55,35 @@ func FaultKinds() []FaultKind {
 	}
 }
 
-// The orders of an operator, who changes the layout while clients go on and faults
-// strike. They are drawn, shrunk and reported as faults are.
+// The layout changes that an operator requests while clients run and faults occur. They are drawn, shrunk and
+// reported like faults.
 const (
 	Join          FaultKind = "join"       // a new machine starts and becomes a member
-	Leave         FaultKind = "leave"      // a member hands over what it has
-	RemoveMember  FaultKind = "remove"     // a member ends for ever, and counts as lost
-	ReplaceMember FaultKind = "substitute" // likewise, and a new machine takes its place
-	SetWeight     FaultKind = "reweigh"    // a member gets another weight
-	CancelChange  FaultKind = "cancel"     // the change under way is taken back
-	PauseChange   FaultKind = "hold"       // it is paused, and resumed at the end
+	Leave         FaultKind = "leave"      // a member hands over its data and leaves
+	RemoveMember  FaultKind = "remove"     // a member is stopped and removed, and its data counts as lost
+	ReplaceMember FaultKind = "substitute" // a member is stopped, and a new machine takes its place
+	SetWeight     FaultKind = "reweigh"    // a member gets a different weight
+	CancelChange  FaultKind = "cancel"     // the layout change in progress is canceled
+	PauseChange   FaultKind = "hold"       // the layout change in progress is paused, and later resumed
 )
 
-// ChangeKinds lists the orders.
+// ChangeKinds returns the kinds of layout change that an operator requests at random.
 func ChangeKinds() []FaultKind {
 	return []FaultKind{Join, Leave, RemoveMember, ReplaceMember, SetWeight, CancelChange, PauseChange}
 }
 
-// Fault is one thing that goes wrong, from At for the time For.
+// Fault is a fault or an operator action. It begins at the time At and lasts for the duration For.
 type Fault struct {
 	At, For time.Duration
 	Kind    FaultKind
 	Node    int
-	Other   int     // the other end of a link
-	Key     int     // whose record rots: its number and one; 0: any
-	Size    float64 // how bad, from 0 to 1
+	Other   int     // the second machine involved, such as the other end of a link
+	Key     int     // 1 + the number of the key to corrupt or back up, or 0 for any key
+	Size    float64 // severity of the fault, from 0 to 1
 	Seed    uint64
 }
 
-// String is the line of a failure's report.
+// String returns the operation's line in a failure report.
 func (f Fault) String() string {
 	line := fmt.Sprintf("%10v FAULT %s of n%d (n%d) for %v, size %.2f", f.At, f.Kind, f.Node, f.Other, f.For, f.Size)
 	if f.Key > 0 {
@@ -92,18 +92,19 @@ func (f Fault) String() string {
 	return line
 }
 
-// ChangesLayout reports whether the fault is what an operator orders.
+// ChangesLayout reports whether f is an operator's layout change rather than a failure.
 func (f Fault) ChangesLayout() bool {
 	return f.Kind == ForceChange || slices.Contains(ChangeKinds(), f.Kind)
 }
 
-// Includes reports whether the bits of the seed stand for a node.
+// Includes reports whether the machine with the given index is in the bit mask f.Seed.
 func (f Fault) Includes(node int) bool { return f.Seed>>node&1 == 1 }
 
-// RollbackAge is how old the backup of a rollback is.
+// RollbackAge returns the age of the disk snapshot that a Rollback fault restores.
 func (f Fault) RollbackAge() time.Duration { return f.At - time.Duration(float64(f.At)*f.Size) }
 
-// drawFaults draws up to eight faults.
+// drawFaults draws random faults of the given kinds, sorted by time. Plans with more operations may get more
+// faults.
 func drawFaults(rng *rand.Rand, p Plan, kinds map[FaultKind]bool) []Fault {
 	var may []FaultKind
 	for _, k := range FaultKinds() {
@@ -134,10 +135,9 @@ func drawFaults(rng *rand.Rand, p Plan, kinds map[FaultKind]bool) []Fault {
 	return faults
 }
 
-// drawTargetedFaults draws, for some plans, faults that belong together: one node misses what
-// is written, then a second one loses its disk, or part of it, while a third
-// cannot be reached. Who is left must not take what the first two make of it for
-// the truth.
+// drawTargetedFaults returns, for some plans, three faults that target a write and a later read of the same
+// key. One replica misses the write. Then a second replica loses all or part of its disk while the third is
+// unreachable. The first two replicas must not form a read quorum that misses the write.
 func drawTargetedFaults(p Plan, kinds map[FaultKind]bool, longest time.Duration) []Fault {
 	rng := random.NewRand(p.Seed, random.SaltTargeted)
 	aims := rng.IntN(2) == 0
@@ -167,7 +167,8 @@ func drawTargetedFaults(p Plan, kinds map[FaultKind]bool, longest time.Duration)
 	}
 }
 
-// drawWriteAndRead draws a write and a read of its key, from least to most later.
+// drawWriteAndRead draws a write and a read of the same key that begins between least and most after the
+// write.
 func drawWriteAndRead(rng *rand.Rand, ops []Op, least, most time.Duration) (w, r Op, ok bool) {
 	for range 50 {
 		w, r = ops[rng.IntN(len(ops))], ops[rng.IntN(len(ops))]
@@ -178,9 +179,9 @@ func drawWriteAndRead(rng *rand.Rand, ops []Op, least, most time.Duration) (w, r
 	return w, r, false
 }
 
-// drawRoles draws three owners of the key, so that neither the write nor the read is
-// asked of one that is cut off then. In a small cluster the second is the witness
-// of the first: with it alone that one can start.
+// drawRoles assigns three replicas of the key to the roles of the targeted faults. It tries to avoid
+// isolating a node while it receives the write or the read. In a cluster of three, behind is the victim's
+// witness: the one node that the victim must reach in order to restart.
 func drawRoles(rng *rand.Rand, p Plan, w, r Op) (victim, behind, unreachable int) {
 	if p.Nodes == 3 {
 		victim = r.Node
@@ -203,13 +204,14 @@ func drawRoles(rng *rand.Rand, p Plan, w, r Op) (victim, behind, unreachable int
 // maxChanges is the maximum number of random layout changes in a plan.
 const maxChanges = 5
 
-// changesLayout reports whether the layout is changed in the plan: in half of all.
+// changesLayout reports whether the plan gets random layout changes. Half of all plans do, unless cfg fixes
+// the faults or the length.
 func (p Plan) changesLayout(cfg Config) bool {
 	return cfg.Faults == nil && cfg.Length == 0 && random.NewRand(p.Seed, random.SaltChanges).IntN(2) == 0
 }
 
-// withLayoutChanges adds up to five orders. The checker of zones goes by the first layout: with them
-// there are none.
+// withLayoutChanges returns the plan with up to maxChanges random layout changes. Plans with zones get none,
+// because the checker of zone quorums assumes the initial layout.
 func (p Plan) withLayoutChanges(cfg Config) Plan {
 	if !p.changesLayout(cfg) || p.Zones > 0 {
 		return p
@@ -246,8 +248,9 @@ func (p Plan) withLayoutChanges(cfg Config) Plan {
 	return p
 }
 
-// drawChangeKind returns what the operator of a cluster of so many members orders. Where
-// records rot no owner is removed: the other copy may be the only one.
+// drawChangeKind maps draw, from 0 to 19, to a layout change for a cluster with the given number of members.
+// It removes or replaces no member in plans with bit rot, because that member may hold the only intact copy
+// of a record.
 func drawChangeKind(draw, members int, bitRot bool) FaultKind {
 	switch {
 	case draw < 8, members <= 3 && draw < 14:

@@ -13,103 +13,107 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// OpKind is what an operation does.
+// OpKind is the kind of a client operation.
 type OpKind string
 
-// The kinds of operation.
+// The operations on plain values.
 const (
 	Read   OpKind = "read"
 	Write  OpKind = "write"
 	Delete OpKind = "delete"
 )
 
-// The kinds of operation on what merges by itself.
+// The operations on counters and hash fields, whose replicas merge without siblings.
 const (
-	AddToCounter OpKind = "count"  // adds to a counter what no other adds
-	SetField     OpKind = "note"   // sets a field to a value of its own
-	RemoveField  OpKind = "strike" // removes a field
-	Query        OpKind = "look"   // reads the counter and the fields
-	PutNumber    OpKind = "lay"    // puts a number beside the counter
+	AddToCounter OpKind = "count"  // adds an amount that identifies the operation to a counter
+	SetField     OpKind = "note"   // sets a hash field to a value that identifies the operation
+	RemoveField  OpKind = "strike" // removes a hash field
+	Query        OpKind = "look"   // reads the counter and the hash fields
+	PutNumber    OpKind = "lay"    // blindly puts BaseNumber as the value of the counter's key
 )
 
-// TakeNumber is a program: it is given the next number, which no other gets.
+// TakeNumber is a procedure that returns the next number from a key. No two calls may get the same number.
 const TakeNumber OpKind = "take"
 
-// CopyField is a program: it reads a field, and writes another by what it has read.
+// CopyField is a procedure that reads one hash field and writes its value to another.
 const CopyField OpKind = "copy"
 
-// ChangeList is a program: it pushes or pops at an end of a list, and is given the number of that change. The number says what
-// the change is, so that each program can tell whether the list is what all changes before it have made.
+// ChangeList is a procedure that pushes or pops at one end of a list, and returns the sequence number of that
+// change. The number determines the change, so each procedure can verify that the list is the result of all
+// earlier changes. The string is sent as the procedure's body, and so affects the trace.
 const ChangeList OpKind = "shift"
 
-// Increment adds one to a number, and is answered what that comes to.
+// Increment adds one to a number, and returns the new value.
 const Increment OpKind = "increment"
 
+// IsTyped reports whether operations of this kind work on counters, hash fields or lists, or run a procedure,
+// instead of reading or writing a plain value.
 func (k OpKind) IsTyped() bool {
 	return k == AddToCounter || k == SetField || k == RemoveField || k == Query || k == PutNumber || k == CopyField || k.TakesNumber()
 }
 
-// TakesNumber reports whether a number is given to who asks so.
+// TakesNumber reports whether an operation of this kind returns a unique, increasing number.
 func (k OpKind) TakesNumber() bool { return k == TakeNumber || k == Increment || k == ChangeList }
 
-// HashFields is how many fields a typed key has.
+// HashFields is the number of hash fields under a key with typed operations.
 const HashFields = 2
 
-// counterSlots is how many increments a counter can tell apart: each adds to two bits of its
-// own, so that one that counts twice shows.
+// counterSlots is the number of increments that a counter's value can tell apart. Each increment has two bits
+// of the value to itself, so an increment that counts twice is visible.
 const counterSlots = 29
 
-// BaseNumber is the number that is put beside counters.
+// BaseNumber is the value that PutNumber writes. Its bit lies above those of all increments.
 const BaseNumber = 1 << (2 * counterSlots)
 
-// Context says which token an operation sends.
+// Context selects the context token that an operation sends.
 type Context string
 
-// The contexts.
+// The choices of token. OldContext sends any of the tokens that the client has received for the key.
 const (
 	NoContext   Context = "blind"
-	LastContext Context = "context" // of the client's last answer for the key
+	LastContext Context = "context" // the token of the client's latest reply for the key
 	OldContext  Context = "old context"
 )
 
-// Condition says under which condition a write is made.
+// Condition is the precondition of a write.
 type Condition string
 
-// The conditions.
+// The conditions. Overwrite has no precondition, and replaces all existing values.
 const (
 	Always    Condition = ""
-	IfMatch   Condition = "if-match" // what the client read last
+	IfMatch   Condition = "if-match" // the ETag that came with the client's token must match
 	IfAbsent  Condition = "if-none-match-any"
 	Overwrite Condition = "overwrite"
 )
 
-// Op is one operation of one client. Its ID is its place in the whole plan and
-// names the value that it writes.
+// Op is one operation of one client. Its ID is its index in the plan before shrinking, and identifies the
+// value that it writes.
 type Op struct {
 	ID             int
-	At             time.Duration // not before this, nor before the client's last one ended
+	At             time.Duration // earliest start; the operation also waits for the client's previous one
 	Client         int
-	Node           int // that is asked
+	Node           int // index of the machine that receives the request
 	Key            int
 	Kind           OpKind
 	N, R, W        int
-	ZoneQuorum     coordinator.Count // by zones, in place of R and W, which say what it comes to at least
+	ZoneQuorum     coordinator.Count // per-zone quorum that replaces R and W, which then are lower bounds
 	Sloppy         bool
 	Async          bool
 	HedgeAll       bool
 	Context        Context
 	Condition      Condition
 	HasWriteID     bool
-	Retry          bool // on another node, under the same write id, while not acknowledged
+	Retry          bool // retry at other nodes with the same write ID until acknowledged, up to three times
 	Large          bool
-	TTL            time.Duration // of the value; 0: it stays
+	TTL            time.Duration // time to live of the written value; 0 for no expiry
 	Timeout        time.Duration
-	Slot           int  // of kinds that are typed: the bits of a counter, or the field
-	AtReplaced     bool // asked of the process on the directory of Node that was replaced
-	BucketDefaults bool // no n, r or w is chosen: they are those of the bucket
+	Slot           int  // for typed operations, the pair of counter bits or the hash field
+	AtReplaced     bool // send the request to the process on Node's replaced data directory
+	BucketDefaults bool // send no n, r or w, so that the bucket's settings apply
 }
 
-// String is the line of a failure's report.
+// String returns the fault's line in a failure report. The line is also the name of the fault's event in the
+// trace.
 func (o Op) String() string {
 	words := []string{fmt.Sprintf("%10v client %d, node n%d: #%d %s k%d n=%d", o.At, o.Client, o.Node, o.ID, o.Kind, o.Key, o.N)}
 	if o.Kind == Read {
@@ -143,6 +147,7 @@ func (o Op) String() string {
 	return strings.Join(append(words, "timeout="+o.Timeout.String()), " ")
 }
 
+// Options returns the request options that the operation sends to the coordinator.
 func (o Op) Options() coordinator.Options {
 	out := coordinator.Options{
 		N: o.N, R: quorum.Exactly(o.R), W: quorum.Exactly(o.W), Sloppy: o.Sloppy, Timeout: o.Timeout,
@@ -162,7 +167,8 @@ func (o Op) Options() coordinator.Options {
 	return out
 }
 
-// Value is what the operation writes: its ID, and bytes to fill a large one.
+// Value returns the value that the operation writes. It contains the operation's ID, and is padded if the
+// operation is Large.
 func (o Op) Value() []byte {
 	v := "value-" + strconv.Itoa(o.ID)
 	if o.Large {
@@ -171,7 +177,7 @@ func (o Op) Value() []byte {
 	return []byte(v)
 }
 
-// IDOfValue returns the operation that wrote a value.
+// IDOfValue returns the ID of the operation that wrote a value.
 func IDOfValue(b []byte) (int, error) {
 	text, _, _ := strings.Cut(string(b), ".")
 	id, err := strconv.Atoi(strings.TrimPrefix(text, "value-"))
@@ -181,8 +187,8 @@ func IDOfValue(b []byte) (int, error) {
 	return id, nil
 }
 
-// NewWriteID makes the id under which all attempts of the operation go, issued by the
-// client's clock.
+// NewWriteID returns the write ID that all attempts of the operation share. now is the time on the client's
+// clock.
 func (o Op) NewWriteID(seed uint64, now time.Time) kv.WriteID {
 	draw := uint64(0)
 	return kv.NewWriteID(now, func() uint64 {
@@ -191,7 +197,7 @@ func (o Op) NewWriteID(seed uint64, now time.Time) kv.WriteID {
 	})
 }
 
-// opGenerator draws operations one after the other.
+// opGenerator draws the random operations of a plan.
 type opGenerator struct {
 	rng       *rand.Rand
 	plan      *Plan
@@ -201,7 +207,8 @@ type opGenerator struct {
 
 func (d opGenerator) withChance(p int) bool { return d.rng.IntN(100) < p }
 
-// appliesWorkload is what a workload makes of one operation in so many percent.
+// appliesWorkload reports, with the given probability, that the workload affects an operation. It returns
+// false if the plan lacks the workload, but still makes the random draw.
 func (d opGenerator) appliesWorkload(workload Workload, percent int) bool {
 	hit := d.withChance(percent)
 	return hit && d.workloads[workload]
@@ -214,7 +221,8 @@ func (d opGenerator) drawOp(id int) Op {
 		Key: rng.IntN(d.plan.Keys), N: min(3, d.plan.Nodes), R: 2, W: 2, Kind: Write, Context: NoContext,
 		Sloppy: d.appliesWorkload(Sloppy, 50), Async: d.appliesWorkload(Async, 40), HedgeAll: d.withChance(10),
 		HasWriteID: d.withChance(50), Large: d.appliesWorkload(LargeValues, 25),
-		// Odd, so that no fraction of it meets another timer.
+		// The timeout is an odd number of nanoseconds, so that no fraction of it coincides with another
+		// timer.
 		Timeout: time.Duration(rng.Int64N(int64(2*time.Second))+int64(50*time.Millisecond)) | 1,
 	}
 	if d.workloads[SingleWriters] {
@@ -234,7 +242,7 @@ func (d opGenerator) drawOp(id int) Op {
 	if o.Kind != Read {
 		d.drawCondition(&o)
 		o.Retry = d.appliesWorkload(Retries, 70)
-		o.HasWriteID = o.HasWriteID || o.Retry || o.Kind == Delete // by its id a tombstone is known again
+		o.HasWriteID = o.HasWriteID || o.Retry || o.Kind == Delete // the checkers identify a tombstone by its write ID
 	}
 	return o
 }

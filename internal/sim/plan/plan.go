@@ -1,3 +1,11 @@
+// Package plan generates the operations and faults of a simulation run from a seed, and shrinks plans that
+// fail. It runs no node.
+//
+// [Draw] is a pure function of the seed and the configuration. The order of its random draws determines what
+// every seed does, including the regression seeds, so a new choice should use a generator with a new salt.
+//
+// A plan contains only combinations of faults that the cluster must survive. For example, a plan with bit rot
+// has no fault that makes another disk lose data.
 package plan
 
 import (
@@ -14,64 +22,62 @@ import (
 	"github.com/starling-kv/starling/node/core"
 )
 
-// Plan is everything that is to be done in a run, drawn from its seed before it
-// begins. A part of a plan is a plan too: that is how failures are shrunk.
+// Plan lists the operations and faults of one run. It is drawn from the seed before the run begins. Any
+// subset of its operations and faults is also a valid plan, which lets [Shrink] minimize a failure.
 type Plan struct {
 	Seed   uint64
 	Nodes  int
-	Zones  int // over which the nodes are dealt; 0: they have none
+	Zones  int // number of zones, assigned to the nodes round-robin; 0 for no zones
 	Keys   int
-	Length time.Duration // over which operations and faults are spread
-	// Repairs say when the nodes repair, and what they reap.
+	Length time.Duration // period over which the operations and faults are spread
+	// Repairs configures the nodes' anti-entropy, scrubbing and tombstone garbage collection.
 	Repairs core.RepairOptions
-	// Aging says that values expire and that deletes are reaped while the plan is
-	// carried out. It takes long, and no clock is wrong in it: when something is
-	// gone depends on clocks.
+	// Aging is true if values expire and tombstones are garbage-collected during the run. An aging plan is
+	// long, and has no random clock faults, because clocks determine when data disappears.
 	Aging bool
-	// RandomYields has the goroutines of the nodes let others run first, now and then.
-	// That may change nothing.
+	// RandomYields makes the nodes' goroutines yield the processor at random. That must not change the trace.
 	RandomYields bool
-	// RestoresForeign says that at the end a backup of another cluster is restored.
+	// RestoresForeign is true if a backup of another cluster is restored at the end of the run.
 	RestoresForeign bool
-	// Watched has a client watch the keys from the beginning to the end.
+	// Watched adds a client that watches the keys for changes during the whole run.
 	Watched bool
-	// HomedKey is the key whose bucket has homes: its number and one; 0: none.
+	// HomedKey is 1 + the number of the key that is stored in HomedBucket, or 0 if there is none.
 	HomedKey int
 	Ops      []Op
 	Faults   []Fault
 }
 
-// Config narrows what is drawn. In the zero Config the seed decides it all.
+// Config restricts what [Draw] generates. With the zero value, the seed decides everything.
 type Config struct {
-	Nodes     int           // 0: 3 to 5
-	Ops       int           // 0: 5 to 30, in plans that age three times as many
-	Length    time.Duration // 0: 100 ms to 6.4 s, in plans that age 50 s to 2 min; else none ages
-	Faults    []FaultKind   // the kinds that may occur; nil: some of all kinds
-	Workloads []Workload    // what clients do; nil: some of all
-	Scenes    []Scene       // nil: any of them, where nothing else is narrowed but nodes and length
-	Watched   bool          // see [Plan]
+	Nodes     int           // cluster size; 0 draws 3 to 5 nodes
+	Ops       int           // number of operations; 0 draws 5 to 30, or three times as many in aging plans
+	Length    time.Duration // 0 draws 100 ms to 6.4 s, or 50 s to 2 min in aging plans; other values disable aging
+	Faults    []FaultKind   // kinds of fault that may occur; nil draws a subset of all kinds
+	Workloads []Workload    // client behaviors to combine; nil draws a subset of all workloads
+	Scenes    []Scene       // scenes to choose from; nil allows all, unless Ops, Faults or Workloads is set
+	Watched   bool          // sets Plan.Watched
 }
 
-// Workload is a habit of clients. Those of a plan are combined.
+// Workload is a pattern of client behavior. A plan combines several workloads.
 type Workload string
 
-// The workloads.
+// The workloads. Each changes some of a plan's random operations.
 const (
-	SingleWriters Workload = "single writers"    // each key is written by one client
-	Contexts      Workload = "contexts"          // writers that read before they write
-	Blind         Workload = "blind writers"     // writers that send no context
-	Deletes       Workload = "deletes"           // and re-creation after them
-	Quorums       Workload = "mixed n, r and w"  // else n=3, r=w=2
-	Sloppy        Workload = "sloppy"            // stand-ins allowed
-	Async         Workload = "async"             // acknowledged before they are synced
-	ManyKeys      Workload = "many keys"         // else one or two hot ones
-	Conditions    Workload = "conditions"        // If-Match, If-None-Match and overwrite
-	Retries       Workload = "retries"           // failed writes repeated under the same id
-	LargeValues   Workload = "large values"      // stored beside the record
-	Floors        Workload = "reads with floors" // sessions
+	SingleWriters Workload = "single writers"    // each client uses only one key
+	Contexts      Workload = "contexts"          // most writes send the context token of an earlier reply
+	Blind         Workload = "blind writers"     // most writes send no context token
+	Deletes       Workload = "deletes"           // clients delete keys, and write them again
+	Quorums       Workload = "mixed n, r and w"  // n, r and w vary, instead of n=3 and r=w=2
+	Sloppy        Workload = "sloppy"            // some requests allow sloppy quorums
+	Async         Workload = "async"             // some writes are acknowledged before they are synced to disk
+	ManyKeys      Workload = "many keys"         // operations spread over many keys, instead of one or two
+	Conditions    Workload = "conditions"        // some writes use If-Match, If-None-Match or overwrite
+	Retries       Workload = "retries"           // failed writes are retried with the same write ID
+	LargeValues   Workload = "large values"      // some values are too large to be stored inside their record
+	Floors        Workload = "reads with floors" // reads send a token, and so get session guarantees
 )
 
-// Workloads lists all of them.
+// Workloads returns all workloads.
 func Workloads() []Workload {
 	return []Workload{SingleWriters, Contexts, Blind, Deletes, Quorums, Sloppy, Async, ManyKeys, Conditions, Retries, LargeValues, Floors}
 }
@@ -89,8 +95,8 @@ func Draw(seed uint64, cfg Config) Plan {
 		ReapEvery: time.Duration(200+rng.IntN(3000)) * time.Millisecond,
 		Reap: reap.Rules{
 			After: time.Duration(rng.IntN(1000)) * time.Millisecond, FoldEntries: 1 + rng.IntN(4), FoldTotals: 1, FoldQuiet: time.Second,
-			// Some clusters take minutes to heal. The checkers look for deletes then, which go once
-			// no attempt at them is taken any more.
+			// Keep tombstones for the whole run. Some clusters take minutes to heal, and the checkers then
+			// look for tombstones, which are garbage-collected once their write IDs have expired.
 			IDMemory: time.Hour,
 		},
 	}
@@ -98,7 +104,7 @@ func Draw(seed uint64, cfg Config) Plan {
 	workloads := chooseSubset(rng, Workloads(), cfg.Workloads)
 	faults := chooseSubset(rng, FaultKinds(), cfg.Faults)
 	if faults[BitRot] = faults[BitRot] && (cfg.Faults != nil || rng.IntN(2) == 0); faults[BitRot] {
-		// Of what rots another owner has it; no other disk forgets that one.
+		// A corrupted record is repaired from another replica, so no other disk may lose data.
 		faults[PowerCut], faults[Blackout], faults[Wipe], faults[Rollback], faults[SyncError] = false, false, false, false, false
 	}
 	ages := random.NewRand(seed, random.SaltAging)
@@ -107,10 +113,10 @@ func Draw(seed uint64, cfg Config) Plan {
 		ops *= 3
 		workloads[Deletes], faults[ClockJump], faults[ClockDrift] = true, false, false
 	}
-	if random.NewRand(seed, random.SaltTargeted).IntN(2) == 0 { // see aimed: a node takes a while to start again
+	if random.NewRand(seed, random.SaltTargeted).IntN(2) == 0 { // leave time for the restart in drawTargetedFaults
 		p.Length = max(p.Length, 3*time.Second)
 	}
-	if p.changesLayout(cfg) { // a change takes a while, and requests are to meet all of its steps
+	if p.changesLayout(cfg) { // leave time for requests to overlap every step of a layout change
 		p.Length = max(p.Length, 5*time.Second)
 	}
 	p.Nodes = cmp.Or(cfg.Nodes, p.Nodes)
@@ -139,7 +145,8 @@ func Draw(seed uint64, cfg Config) Plan {
 	return p
 }
 
-// chooseSubset draws about half of all, or takes what was given.
+// chooseSubset returns the set of the given elements, or about half of all if given is nil. It makes the same
+// random draws in both cases.
 func chooseSubset[T comparable](rng *rand.Rand, all, given []T) map[T]bool {
 	set := make(map[T]bool)
 	for _, x := range all {
@@ -154,7 +161,7 @@ func chooseSubset[T comparable](rng *rand.Rand, all, given []T) map[T]bool {
 	return set
 }
 
-// String lists the plan as a person would read it, in the order of time.
+// String lists the plan's operations and faults in the order of time.
 func (p Plan) String() string {
 	type line struct {
 		at   time.Duration
@@ -176,7 +183,7 @@ func (p Plan) String() string {
 	return b.String()
 }
 
-// LastMachine is the machine of the highest number that the plan names.
+// LastMachine returns the highest machine index that the plan uses.
 func (p Plan) LastMachine() int {
 	last := p.Nodes - 1
 	for _, f := range p.Faults {
@@ -189,17 +196,18 @@ func (p Plan) LastMachine() int {
 }
 
 const (
-	// IDMemory is after how long attempts at a write are taken to have ended in
-	// plans that age: far more than the retries of a client take, and longer than
-	// faults can hold a message up.
+	// IDMemory is how long nodes accept retries under a write ID in aging plans. Tombstones are
+	// garbage-collected (reaped) only after that time. It is far longer than a client's retries take, and
+	// longer than faults can delay a message.
 	IDMemory = 20 * time.Second
-	// maxAgingFault bounds faults in plans that age.
+	// maxAgingFault is the maximum duration of a fault in an aging plan.
 	maxAgingFault = 3 * time.Second
-	// MinTTL is the shortest time to live that is taken.
+	// MinTTL is the shortest TTL that nodes accept.
 	MinTTL = coordinator.MinTTL
 )
 
-// withAging makes a plan long enough for rounds of reaping.
+// withAging returns the plan with a length and repair options that allow several rounds of tombstone garbage
+// collection.
 func (p Plan) withAging(rng *rand.Rand) Plan {
 	p.Length = time.Duration(2+rng.IntN(4))*(IDMemory+4*time.Second) + 4*time.Second
 	p.Repairs.ReapEvery = time.Duration(100+rng.IntN(2000)) * time.Millisecond
@@ -211,8 +219,8 @@ func (p Plan) withAging(rng *rand.Rand) Plan {
 	return p
 }
 
-// drawSlowPeriods are faults that stretch the rounds of reaping, so that writes come
-// between their steps, and messages from before them come after.
+// drawSlowPeriods returns network slowdowns that coincide with the rounds of tombstone garbage collection.
+// Writes then fall between the steps of a round, and messages sent before a round arrive after it.
 func (p Plan) drawSlowPeriods(rng *rand.Rand) []Fault {
 	var faults []Fault
 	for at := time.Duration(0); at < p.Length; at += IDMemory + p.Repairs.Reap.After {
@@ -221,8 +229,8 @@ func (p Plan) drawSlowPeriods(rng *rand.Rand) []Fault {
 	return faults
 }
 
-// alignOpsWithReaping moves most operations to the moments at which what was done a while
-// before is reaped, and has values expire.
+// alignOpsWithReaping moves most operations to the times at which earlier tombstones are garbage-collected.
+// It also gives some writes a TTL, and turns others into deletes.
 func (p Plan) alignOpsWithReaping(rng *rand.Rand) {
 	for i := range p.Ops {
 		o := &p.Ops[i]
@@ -239,16 +247,18 @@ func (p Plan) alignOpsWithReaping(rng *rand.Rand) {
 	}
 }
 
-// hasClockFaults reports whether a clock is wrong in the plan, which therefore cannot age.
+// hasClockFaults reports whether the plan makes a clock jump or drift. Such a plan cannot become an aging
+// plan.
 func (p Plan) hasClockFaults() bool {
 	return slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == ClockJump || f.Kind == ClockDrift })
 }
 
-// Tick is the resolution of the times of write ids and of siblings.
+// Tick is the resolution of the timestamps in write IDs and siblings.
 const Tick = time.Millisecond
 
-// ExpiryTolerance is how much earlier than it was written for a value may end. A node with a wrong
-// clock that starts knows the time only as exactly as messages are fast.
+// ExpiryTolerance returns how early a value may expire without failing the check. It is larger in plans with
+// clock jumps, because a node that starts with a wrong clock learns the time only as precisely as message
+// delays allow.
 func (p Plan) ExpiryTolerance() time.Duration {
 	if p.Aging && slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == ClockJump }) {
 		return time.Second

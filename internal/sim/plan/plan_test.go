@@ -16,8 +16,8 @@ func TestDrawIsDeterministic(t *testing.T) {
 	}
 }
 
-// Scenes are played where nothing narrows the plan, each of them, and leave the
-// rest as it is.
+// Every scene must occur in some plans, and must leave the plan's other operations unchanged. A restricted
+// configuration gets no scene.
 func TestScenesAreAdded(t *testing.T) {
 	forgets := []FaultKind{PowerCut, Blackout, Wipe, Rollback, SyncError}
 	for _, scene := range Scenes() {
@@ -27,7 +27,7 @@ func TestScenesAreAdded(t *testing.T) {
 			if !slices.Equal(p.Ops[:len(bare.Ops)], bare.Ops) {
 				t.Fatalf("seed %d: the scene %s changes the operations beside it", seed, scene)
 			}
-			if len(p.Ops) > len(bare.Ops) || p.RestoresForeign { // the latter begins where the operations end
+			if len(p.Ops) > len(bare.Ops) || p.RestoresForeign { // the scene "recovered" adds no operations
 				played++
 			}
 			has := func(kinds ...FaultKind) bool {

@@ -5,11 +5,12 @@ import (
 	"time"
 )
 
-// buildLost has one owner miss a write and another one lose it; then the third cannot
-// be reached any more. One that lost all may have caught up from the third before,
-// but not from the one that missed the write.
+// buildLost lets one replica miss a write and a second replica lose it, and then makes the third unreachable.
+// The replica that lost its data may have caught up from the third before that. Catching up only from the
+// replica that missed the write must not count.
 //
-// In a cluster of three a node can start with its witness alone, which is the next.
+// In a cluster of three, the roles follow the node order, because a node can restart if it reaches only its
+// witness, which is the next node.
 func (s *sceneBuilder) buildLost() {
 	kind := BitRot
 	if !s.bitRot {
@@ -26,14 +27,14 @@ func (s *sceneBuilder) buildLost() {
 	}
 	write := s.addOp(10*time.Millisecond, Write, []int{victim, unreachable}[s.rng.IntN(2)], 2)
 	loss := s.between(20*time.Millisecond, 300*time.Millisecond)
-	if kind == PowerCut { // of what is not synced yet
+	if kind == PowerCut { // a power cut loses only a write that is not synced yet
 		write.Async, loss = true, s.between(12*time.Millisecond, 40*time.Millisecond)
 	}
 	back, swap := loss+s.between(time.Millisecond, 200*time.Millisecond), loss
 	missing, end := Isolate, swap+2*time.Second
 	if late {
 		swap = back + s.between(20*time.Millisecond, 600*time.Millisecond)
-		missing, end = Kill, swap+4*time.Second // refused at once, and so not waited for
+		missing, end = Kill, swap+4*time.Second // a killed node refuses connections, so the victim does not wait for it
 	}
 	s.addFault(0, swap, missing, behind, unreachable)
 	s.addFault(loss, back, kind, victim, unreachable).Key = 1 + s.key
@@ -45,8 +46,8 @@ func (s *sceneBuilder) buildLost() {
 	}
 }
 
-// buildKept has a write acknowledged by one owner and a stand-in, and that owner lose
-// its disk before the others can be reached.
+// buildKept lets one replica and a fallback node acknowledge a write. That replica then loses its disk before
+// the other replicas become reachable.
 func (s *sceneBuilder) buildKept() {
 	owners := s.shuffledOwners()
 	s.addOp(10*time.Millisecond, Write, owners[0], 2).Sloppy = true
@@ -57,7 +58,8 @@ func (s *sceneBuilder) buildKept() {
 	s.addFault(loss, back, Wipe, owners[0], owners[1])
 }
 
-// buildRotten has a record rot, be met by a write, and rot again once it is mended.
+// buildRotten corrupts a record and writes to its key, and does both again after the record has been
+// repaired.
 func (s *sceneBuilder) buildRotten() {
 	owners := s.shuffledOwners()
 	s.addOp(10*time.Millisecond, Write, owners[1], 3)
@@ -69,9 +71,9 @@ func (s *sceneBuilder) buildRotten() {
 	}
 }
 
-// buildHidden has one owner miss a write, and another one hide it: its disk has it under another
-// key. Then the third cannot be reached any more, and the key is written anew by who has not
-// seen the write. These two are asked at once, before they are compared.
+// buildHidden lets one replica miss a write, and hides the write on a second replica by corrupting the
+// record's storage key. Then the third replica becomes unreachable, and a client writes the key again without
+// a context. Reads go to the first two replicas immediately, before anti-entropy has compared them.
 func (s *sceneBuilder) buildHidden() {
 	owners := s.shuffledOwners()
 	victim, behind, unreachable := owners[0], owners[1], owners[2]
@@ -89,9 +91,9 @@ func (s *sceneBuilder) buildHidden() {
 	}
 }
 
-// buildReplaced has a node lose its directory, an empty one take its place, and the old
-// one start again elsewhere, perhaps while the new one is down. Then the old one is
-// asked for what it cannot know, together with an owner that missed it.
+// buildReplaced replaces a node's data directory with an empty one, and then starts the old directory again
+// at another address, sometimes while the new one is down. Clients then read through the old directory a
+// write that it cannot have, while the only other reachable replica has also missed that write.
 func (s *sceneBuilder) buildReplaced() {
 	owners := s.shuffledOwners()
 	victim, behind, unreachable := owners[0], owners[1], owners[2]
@@ -116,8 +118,8 @@ func (s *sceneBuilder) buildReplaced() {
 	}
 }
 
-// buildSaved has stand-ins alone acknowledge a write, while its owners are cut off. Backups are
-// made as these come back, before and after they are given what they missed.
+// buildSaved isolates all replicas of the key, so that only fallback nodes acknowledge a write. It takes
+// backups as the replicas return, both before and after hinted handoff has delivered the write.
 func (s *sceneBuilder) buildSaved() {
 	owners := s.shuffledOwners()
 	others := make([]int, 0, s.Nodes)
@@ -131,7 +133,7 @@ func (s *sceneBuilder) buildSaved() {
 	back := s.between(500*time.Millisecond, 3*time.Second)
 	for i, owner := range owners {
 		s.addFault(0, back, Isolate, owner, owners[(i+1)%3])
-		if s.flipCoin() { // one is away for longer than the next
+		if s.flipCoin() { // the replicas may return at different times
 			back += s.between(time.Millisecond, time.Second)
 		}
 	}
@@ -141,5 +143,5 @@ func (s *sceneBuilder) buildSaved() {
 	}
 }
 
-// buildRecovered has a backup of another cluster restored at the end of the plan.
+// buildRecovered makes the run end with the restore of another cluster's backup.
 func (s *sceneBuilder) buildRecovered() { s.RestoresForeign = true }

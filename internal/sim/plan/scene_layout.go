@@ -8,15 +8,16 @@ import (
 	"github.com/starling-kv/starling/internal/sim/virtual"
 )
 
-// buildMoved has a new node take over the place of an owner. It has copied its share when
-// the steward still misses a member; meanwhile a write comes to the old owner and to one
-// that stays, and neither reaches the new owner, or the other one that stays. Then the
-// layout is adopted, and these two are asked. The cut may last until each side knows that it
-// does not reach the other, and merges from whom it reaches. Or the writes are under way
-// while the layout changes.
+// buildMoved lets a joining node take over the key from a replica. The new node copies its data while the
+// rebalancer still waits for an unreachable member. Meanwhile, writes reach only the outgoing replica and one
+// remaining replica. Then the new layout takes effect, and clients read from the new replica and the other
+// remaining one, which have both missed the writes.
+//
+// In one variant, the network partition lasts until both sides have detected it and merge only from the nodes
+// that they can reach. In another, the writes are in flight while the layout changes.
 func (s *sceneBuilder) buildMoved() {
 	writers, readers := s.splitOwners()
-	for range 32 { // the steward of the first machine has to reach everybody
+	for range 32 { // find a key not stored on machine 0, whose rebalancer must reach every node
 		if !slices.Contains(slices.Concat(writers, readers), 0) {
 			break
 		}
@@ -44,7 +45,8 @@ func (s *sceneBuilder) buildMoved() {
 	s.addReads(asked, end, readers)
 }
 
-// addSlowWrites has writes under way for long while the layout changes.
+// addSlowWrites adds writes that stay in flight for a long time while the layout changes, and reads that may
+// miss them.
 func (s *sceneBuilder) addSlowWrites(writers, readers []int) {
 	begun := s.between(500*time.Millisecond, 2*time.Second)
 	end := begun + s.between(2*time.Second, 4*time.Second)
@@ -61,7 +63,7 @@ func (s *sceneBuilder) addSlowWrites(writers, readers []int) {
 	s.addReads(begun, end+time.Second, readers)
 }
 
-// addReads reads the key through these machines, again and again.
+// addReads adds frequent reads of the scene's key through the given machines, between the times from and to.
 func (s *sceneBuilder) addReads(from, to time.Duration, readers []int) {
 	for at := from; at < to; at += s.between(20*time.Millisecond, 100*time.Millisecond) {
 		read := s.addOp(at, Read, readers[s.rng.IntN(len(readers))], 2)
@@ -69,7 +71,8 @@ func (s *sceneBuilder) addReads(from, to time.Duration, readers []int) {
 	}
 }
 
-// addPartition cuts all links between two groups. Others reach both.
+// addPartition cuts all links between two groups of machines. Machines outside the groups can still reach
+// both.
 func (s *sceneBuilder) addPartition(from, to time.Duration, one, other []int) {
 	for _, a := range one {
 		for _, b := range other {
@@ -78,14 +81,14 @@ func (s *sceneBuilder) addPartition(from, to time.Duration, one, other []int) {
 	}
 }
 
-// splitOwners returns those of the machines that are among the first three owners of the
-// key before or after the next machine has joined: the owner that it displaces and one
-// that stays, and the new one and another that stays.
+// splitOwners divides the key's first three replicas, from before and after the next machine joins, into two
+// groups. old has the outgoing replica and one that remains. fresh has the new replica and the other one that
+// remains.
 func (s *sceneBuilder) splitOwners() (old, fresh []int) {
 	before := initialView(s.Nodes)
 	next, err := before.Succeed(Members(s.Nodes + 1))
 	if err != nil {
-		panic(err) // the members are right
+		panic(err) // unreachable: the member list is valid
 	}
 	p := next.Partition(DefaultKey(s.key).Hash())
 	was, is := before.Newest().Owners(p)[:3], next.Owners(p)[:3]
@@ -107,11 +110,9 @@ func (s *sceneBuilder) splitOwners() (old, fresh []int) {
 	return old, fresh
 }
 
-// Scenes in which a new machine takes over from an owner of the key, each made for one
-// rule of changes.
-
-// buildGuest has a node that is no member, and to which nobody tells the layouts, serve reads
-// after the owners have changed. It reaches the former owner alone of those that it knows.
+// buildGuest lets a non-member, which is not notified of new layouts, serve reads after the key's replicas
+// have changed. The only replica of its outdated layout that it can reach is the one that has given up the
+// key.
 func (s *sceneBuilder) buildGuest() {
 	leaving, stay := s.chooseMovingKey()
 	newcomer, guest := s.Nodes, s.Nodes+1
@@ -132,30 +133,32 @@ func (s *sceneBuilder) buildGuest() {
 	s.addSingleReplicaRead(end, leaving)
 }
 
-// buildStuck has the newcomer have no room for its copy, while the steward hears from it too
-// late. All writes wait for all owners, so that one owner is enough to read.
+// buildStuck fills the disk of a joining node so that it cannot copy its data, while its link to the
+// rebalancer flaps and delays its status reports. The scene's write waits for all replicas, so even reads
+// with r=1 must return it.
 func (s *sceneBuilder) buildStuck() {
 	_, stay := s.chooseMovingKey()
 	newcomer := s.Nodes
 	s.addOp(10*time.Millisecond, Write, stay[0], 3)
 	s.addFault(50*time.Millisecond, 51*time.Millisecond, Join, newcomer, 0)
 	full, end := s.between(50*time.Millisecond, 100*time.Millisecond), s.between(20*time.Second, 32*time.Second)
-	s.addFault(full, end, FullDisk, newcomer, 0).Size = 0.45 // facts still have room
+	s.addFault(full, end, FullDisk, newcomer, 0).Size = 0.45 // leaves room for the node's metadata
 	s.addFault(s.between(200*time.Millisecond, time.Second), end, Flap, 0, newcomer)
 	for at := end / 4; at < end; at += s.between(100*time.Millisecond, time.Second) {
 		s.addSingleReplicaRead(at, newcomer)
 	}
 }
 
-// buildSurplus has the former owner and the new one alone take writes, after the others have
-// merged what these had. The old layout waits to retire for the first machine, which is
-// down. Once that is back, the new owner loses its disk.
+// buildSurplus lets only the outgoing and the new replica receive writes, after the other replicas have
+// merged from them. The old layout cannot retire yet, because machine 0 is down. After machine 0 has
+// returned, the new replica loses its disk, so the outgoing replica has the last copy.
 func (s *sceneBuilder) buildSurplus() {
 	leaving, stay := s.chooseMovingKey()
 	newcomer := s.Nodes
 	s.addFault(0, 1, Join, newcomer, 0)
 	parted := s.between(2*time.Second, 4*time.Second)
-	back := parted + virtual.DetectionTime + s.between(0, time.Second) // who is asked is not waited for then
+	// by then nodes have detected the partition, and do not wait for unreachable peers
+	back := parted + virtual.DetectionTime + s.between(0, time.Second)
 	loss := back + s.between(500*time.Millisecond, 4*time.Second)
 	s.addFault(s.between(700*time.Millisecond, time.Second), back, Kill, 0, newcomer)
 	s.addPartition(parted, loss+time.Second, stay, []int{leaving, newcomer})
@@ -165,20 +168,20 @@ func (s *sceneBuilder) buildSurplus() {
 	s.addFault(loss, loss+s.between(time.Millisecond, 500*time.Millisecond), Wipe, newcomer, leaving)
 }
 
-// addSingleReplicaRead reads from one owner, without a context.
+// addSingleReplicaRead adds a read with r=1 and without a context token.
 func (s *sceneBuilder) addSingleReplicaRead(at time.Duration, node int) {
 	read := s.addOp(at, Read, node, 2)
 	read.Client, read.Context, read.R, read.Timeout = s.client+1, NoContext, 1, s.between(50*time.Millisecond, time.Second)|1
 }
 
-// chooseMovingKey has the scene on a key of whose first three owners one leaves, if the next
-// machine joins, and returns it and those that stay. None of them is the first machine,
-// whose steward acts, if there is such a key.
+// chooseMovingKey moves the scene to a key for which one of the first three replicas changes when the next
+// machine joins. It returns the outgoing replica and the two that stay. If possible, none of them is machine
+// 0, which runs the rebalancer.
 func (s *sceneBuilder) chooseMovingKey() (leaving int, stay []int) {
 	before := initialView(s.Nodes)
 	next, err := before.Succeed(Members(s.Nodes + 1))
 	if err != nil {
-		panic(err) // the members are right
+		panic(err) // unreachable: the member list is valid
 	}
 	for tries := range 32 {
 		p := next.Partition(DefaultKey(s.key).Hash())
@@ -200,8 +203,8 @@ func (s *sceneBuilder) chooseMovingKey() (leaving int, stay []int) {
 	return leaving, stay
 }
 
-// buildParted has a cut last until its sides have removed each other, mostly, while clients
-// write on both.
+// buildParted splits the cluster in two while clients write on both sides. The network partition lasts until
+// one side, or usually each side, has removed the other.
 func (s *sceneBuilder) buildParted() {
 	one := 1 + uint64(s.rng.IntN(1<<s.Nodes-2))
 	sides := []uint64{one, 1<<s.Nodes - 1 - one}
@@ -209,11 +212,11 @@ func (s *sceneBuilder) buildParted() {
 	s.addFault(0, end, SplitCluster, 0, 0).Seed = one
 	for i, side := range sides {
 		if i == 1 && s.rng.IntN(4) == 0 {
-			break // it bears it
+			break // the second side removes no node
 		}
 		at, victims := s.between(6*time.Second, 9*time.Second), sides[1-i]
 		if s.rng.IntN(4) == 0 {
-			victims &= victims - 1 // all but one
+			victims &= victims - 1 // spare one node of the other side
 		}
 		s.addFault(at, at+1, ForceRemove, s.pickNode(side), 0).Seed = victims
 	}
@@ -225,8 +228,8 @@ func (s *sceneBuilder) buildParted() {
 	}
 }
 
-// buildForked has both sides of a cut change the layout while clients write on both, and
-// neither remove the other. Mostly a change is under way when the cut comes.
+// buildForked lets both sides of a network partition change the layout while clients write on both. Neither
+// side removes the other. In most runs a node is already joining when the partition begins.
 func (s *sceneBuilder) buildForked() {
 	one := 1 + uint64(s.rng.IntN(1<<s.Nodes-2))
 	sides := []uint64{one, 1<<s.Nodes - 1 - one}
@@ -238,7 +241,7 @@ func (s *sceneBuilder) buildForked() {
 	}
 	side := one
 	if s.flipCoin() {
-		side |= 1 << newcomer // the newcomer is on this side
+		side |= 1 << newcomer // the joining node is on the first side
 	}
 	s.addFault(parted, end, SplitCluster, 0, 0).Seed = side
 	for i, members := range sides {
@@ -259,9 +262,9 @@ func (s *sceneBuilder) buildForked() {
 	}
 }
 
-// buildResized has the n of the bucket change a few times, at nodes that do not always reach the
-// others, while clients go by it at all nodes. Sometimes the values have come to the new n
-// before the next change.
+// buildResized changes the bucket's n a few times, while nodes are sometimes isolated. Meanwhile, clients use
+// the bucket's default quorums through all nodes. The migration to one n may or may not finish before the
+// next change.
 func (s *sceneBuilder) buildResized() {
 	s.Repairs.OldWrites = s.between(1200*time.Millisecond, 3*time.Second)
 	end := s.between(2*time.Second, 12*time.Second)
@@ -284,8 +287,8 @@ func (s *sceneBuilder) buildResized() {
 	}
 }
 
-// buildZoned cuts a zone off from the others, or some of it, while clients write and read
-// in it and outside with quorums by zones.
+// buildZoned partitions one zone from the others, fully or partly, while clients inside and outside of it
+// write and read with per-zone quorums.
 func (s *sceneBuilder) buildZoned() {
 	s.Zones = 2 + s.rng.IntN(2)
 	unreachable := s.rng.IntN(s.Zones)
@@ -306,7 +309,8 @@ func (s *sceneBuilder) buildZoned() {
 	}
 }
 
-// addZoneOp adds an operation on all nodes, through any of them.
+// addZoneOp adds an operation that uses all nodes as replicas and the given per-zone quorum, through a random
+// node.
 func (s *sceneBuilder) addZoneOp(at time.Duration, kind OpKind, count coordinator.Count) *Op {
 	o := s.addOp(at, kind, s.rng.IntN(s.Nodes), s.Nodes/2+1)
 	o.N, o.R, o.ZoneQuorum = s.Nodes, o.W, count

@@ -5,8 +5,9 @@ import (
 	"time"
 )
 
-// buildFolded has a clock folded soon after a write replaced another one, both without
-// a write id, which would be remembered, while some of what is said comes late.
+// buildFolded makes garbage collection compact (fold) a vector clock soon after one write has replaced
+// another, while some messages are delayed. The writes have no write IDs, because the record would remember
+// those.
 func (s *sceneBuilder) buildFolded() {
 	layout := initialView(s.Nodes).Newest()
 	owners := layout.Owners(layout.Partition(DefaultKey(s.key).Hash()))
@@ -14,7 +15,7 @@ func (s *sceneBuilder) buildFolded() {
 	for _, id := range owners[1:] {
 		others = append(others, int(id)-1)
 	}
-	slices.Sort(others) // the order in which they are asked to confirm
+	slices.Sort(others) // the order in which garbage collection asks the nodes to confirm a round
 	s.Repairs.ReapEvery = s.between(100*time.Millisecond, 400*time.Millisecond)
 	s.Repairs.Reap.FoldEntries, s.Repairs.Reap.FoldQuiet = 1, s.between(50*time.Millisecond, 300*time.Millisecond)
 	if s.rng.IntN(3) == 0 {
@@ -24,17 +25,19 @@ func (s *sceneBuilder) buildFolded() {
 	}
 }
 
-// addUpdate adds a write that knows what the client read or wrote last.
+// addUpdate adds a write to all nodes with w=1 that sends the token of the client's latest reply.
 func (s *sceneBuilder) addUpdate(at time.Duration, node int) {
 	o := s.addOp(at, Write, node, 1)
 	o.N, o.Timeout = s.Nodes, 5*time.Second|1
 }
 
-// addDelayedFirstWrite has the others hear late of the first write, of the member that is
-// asked last, and perhaps that one of the second and of the round. Or only the
-// first write comes late, and one of those that wait for it loses its disk, before
-// the last was asked or after it, and perhaps comes back without a word of the
-// reaper.
+// addDelayedFirstWrite adds two writes. The first goes through the node that garbage collection asks last,
+// and reaches the other nodes late. That node may in turn receive the second write and the garbage collection
+// round late.
+//
+// In one variant, a node that is waiting for the first write loses its disk, before or after the last node
+// has confirmed the round. It may then restart without a connection to the reaper, which is the node that
+// drives the round.
 func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 	last, rest := others[len(others)-1], others[:len(others)-1]
 	wipes := !s.bitRot && s.flipCoin()
@@ -48,7 +51,7 @@ func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 		s.addFault(0, hears, Lag, last, to).Size = (3 + s.rng.Float64()) / 4
 	}
 	if s.rng.IntN(4) > 0 {
-		s.addFault(0, end, Lag, reaper, last).Size = (1 + s.rng.Float64()) / 3 // up to one to two seconds
+		s.addFault(0, end, Lag, reaper, last).Size = (1 + s.rng.Float64()) / 3 // a maximum delay of one to two seconds
 	}
 	if !wipes {
 		return
@@ -61,8 +64,9 @@ func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 	}
 }
 
-// addWritesDuringRound has all others hear late of the reaper, and makes two more writes, of
-// which the second does not reach the author of the first.
+// addWritesDuringRound delays all messages from the reaper, which is the node that drives garbage collection.
+// After two initial writes it adds two more, of which the second does not reach the node that coordinated the
+// first.
 func (s *sceneBuilder) addWritesDuringRound(reaper int, others []int) {
 	s.rng.Shuffle(len(others), func(i, j int) { others[i], others[j] = others[j], others[i] })
 	s.addUpdate(10*time.Millisecond, others[0])
@@ -77,8 +81,9 @@ func (s *sceneBuilder) addWritesDuringRound(reaper int, others []int) {
 	s.addUpdate(cut+s.between(time.Millisecond, 50*time.Millisecond), others[0])
 }
 
-// buildRevived deletes a value, waits until the delete is reaped, and sets an owner back to a disk that has the value. It
-// begins after all other faults: beside one, nothing is promised of a disk that was set back.
+// buildRevived deletes a value, waits until the tombstone has been garbage-collected, and then rolls a
+// replica back to a disk that still has the value. The scene begins after all other faults have ended,
+// because the detection of a rollback is not guaranteed during another fault.
 func (s *sceneBuilder) buildRevived() {
 	if length := s.Length; !s.Aging {
 		*s.Plan = s.withAging(s.rng)
@@ -96,19 +101,19 @@ func (s *sceneBuilder) buildRevived() {
 	s.addOp(back+s.between(time.Second, 3*time.Second), Read, owners[0], 2).Context = NoContext
 }
 
-// networkFaults are the faults beside which values must last as long as they were written for.
-// Where all nodes are down at once, the first of them may start with the wrong clock alone.
+// networkFaults are the faults that buildStepped keeps, because TTLs must hold in spite of them. Crashes are
+// excluded: if all nodes are down together, the first to restart may have only its own wrong clock to go by.
 var networkFaults = []FaultKind{Pause, Cut, CutOneWay, Isolate, Flap, MessageLoss, Duplication, SlowNet, Lag}
 
-// buildStepped has the clock of one machine be wrong, and set, again and again, while values end
-// that are written and read through all nodes. Its node starts anew in between.
+// buildStepped makes one machine's clock jump repeatedly, and restarts its node once. Meanwhile, clients
+// write values with a TTL and read them through all replicas.
 func (s *sceneBuilder) buildStepped() {
 	s.Aging = true
 	s.Faults = slices.DeleteFunc(s.Faults, func(f Fault) bool { return !slices.Contains(networkFaults, f.Kind) })
 	owners := s.shuffledOwners()
 	wrong := owners[0]
 	for at := time.Duration(0); at < 12*time.Second; at += s.between(time.Second, 5*time.Second) {
-		s.addFault(at, at+1, ClockJump, wrong, wrong).Seed = uint64(s.rng.IntN(3)) // up to ten minutes either way
+		s.addFault(at, at+1, ClockJump, wrong, wrong).Seed = uint64(s.rng.IntN(3)) // jumps of up to ten minutes in either direction
 	}
 	down := s.between(2*time.Second, 6*time.Second)
 	s.addFault(down, down+s.between(time.Millisecond, 500*time.Millisecond), Kill, wrong, wrong)

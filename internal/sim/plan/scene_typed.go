@@ -6,8 +6,8 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// buildCounted has several clients change a counter and two fields through several nodes,
-// beside all other faults of the plan.
+// buildCounted lets several clients change a counter and two hash fields through different nodes. It adds no
+// faults to those of the plan.
 func (s *sceneBuilder) buildCounted() {
 	counts := 0
 	for range 8 + s.rng.IntN(24) {
@@ -30,7 +30,8 @@ func (s *sceneBuilder) buildCounted() {
 	}
 }
 
-// buildCopied has clients set a field while programs read it, that write another field.
+// buildCopied lets one client set a hash field while procedures of two other clients copy it to another
+// field.
 func (s *sceneBuilder) buildCopied() {
 	for range 4 + s.rng.IntN(12) {
 		at := s.between(0, 6*time.Second)
@@ -40,14 +41,14 @@ func (s *sceneBuilder) buildCopied() {
 			o.Client += client
 			o.Context, o.Timeout = NoContext, s.between(time.Second, 5*time.Second)|1
 			if kind == CopyField {
-				o.Large = s.flipCoin() // it goes through all fields
+				o.Large = s.flipCoin() // Large makes the procedure list all fields instead of reading one
 			}
 		}
 	}
 }
 
-// buildTaken has clients take numbers at the same moments, while the first two owners of the key
-// cannot reach each other: then both run programs, and the third decides whose turn it is.
+// buildTaken lets clients take numbers concurrently while the key's first two replicas cannot reach each
+// other. Both replicas then run procedures, and the third decides which of them gets the lease.
 func (s *sceneBuilder) buildTaken() {
 	layout := initialView(s.Nodes).Newest()
 	owners := layout.Owners(layout.Partition(DefaultKey(s.key).Hash()))
@@ -69,8 +70,8 @@ func (s *sceneBuilder) buildTaken() {
 	}
 }
 
-// addLostReply has the first owner run a program whose sender does not hear the answer, and asks
-// the next owner then.
+// addLostReply adds a procedure that the first replica runs, but whose reply a network partition may drop.
+// The forwarding node then retries at the next replica.
 func (s *sceneBuilder) addLostReply(at time.Duration, first int) {
 	node := s.rng.IntN(s.Nodes)
 	o := s.addOp(at, TakeNumber, node, 2)
@@ -81,9 +82,9 @@ func (s *sceneBuilder) addLostReply(at time.Duration, first int) {
 	}
 }
 
-// buildHomed has clients of all nodes take numbers by programs and by increments, in a bucket with
-// homes, while the owners fail, the first one most. The bucket may have got its homes before, or
-// gets them while clients increment.
+// buildHomed lets clients take numbers with procedures and increments through all nodes, in a bucket with
+// homes. Meanwhile the key's replicas fail, most often the first one, which is the home. Homes are turned on
+// either before the first operation or while clients increment.
 func (s *sceneBuilder) buildHomed() {
 	s.HomedKey = s.key + 1
 	layout := initialView(s.Nodes).Newest()
@@ -101,18 +102,19 @@ func (s *sceneBuilder) buildHomed() {
 		for client := range 3 {
 			o := s.addOp(at+s.between(0, 8*time.Millisecond), Increment, s.rng.IntN(s.Nodes), 2)
 			o.Client, o.Context, o.BucketDefaults, o.Timeout = o.Client+client, NoContext, true, s.between(time.Second, 5*time.Second)|1
-			if !switched && s.flipCoin() { // a program would replace what increments add that it cannot see yet
+			if !switched && s.flipCoin() { // before homes are on, a procedure could overwrite unseen increments
 				o.Kind = TakeNumber
 				continue
 			}
-			o.HasWriteID = !switched && s.flipCoin() // homes know no ids from before them
+			o.HasWriteID = !switched && s.flipCoin() // a home does not know write IDs from before homes were on
 			o.Retry = o.HasWriteID && s.flipCoin()
 		}
 	}
 	s.addOwnerFaults(owners[:3])
 }
 
-// buildListed has clients of all nodes push and pop, while the owners of the list fail.
+// buildListed lets clients push and pop list elements through all nodes, in a bucket with homes, while the
+// list's replicas fail.
 func (s *sceneBuilder) buildListed() {
 	s.HomedKey = s.key + 1
 	layout := initialView(s.Nodes).Newest()
@@ -128,7 +130,7 @@ func (s *sceneBuilder) buildListed() {
 	for range 6 + s.rng.IntN(10) {
 		shift(s.between(0, 8*time.Second))
 	}
-	for range 2 { // the home is cut off in the middle of a change
+	for range 2 { // isolate or kill the home in the middle of a change
 		at := s.between(0, 7*time.Second)
 		shift(at)
 		at += s.between(0, 12*time.Millisecond)
@@ -137,7 +139,7 @@ func (s *sceneBuilder) buildListed() {
 	s.addOwnerFaults(owners[:3])
 }
 
-// addOwnerFaults has owners of the key fail one after the other, or at once. One disk at most is lost.
+// addOwnerFaults adds faults of the key's replicas, which may overlap. It wipes at most one disk.
 func (s *sceneBuilder) addOwnerFaults(owners []kv.NodeID) {
 	kinds := []FaultKind{Isolate, Cut, CutOneWay, Pause, Kill, Lag, SlowDisk, CommitError}
 	if !s.bitRot && s.flipCoin() {

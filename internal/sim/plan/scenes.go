@@ -8,42 +8,41 @@ import (
 	"github.com/starling-kv/starling/internal/sim/random"
 )
 
-// Scene is a few operations and faults that belong together, played in half of
-// the plans beside all else: what breaks there takes more steps in one order than
-// come about by chance. It has a key and a client of its own, and its moments and
-// roles are drawn.
+// Scene is a scripted sequence of operations and faults that is added to some plans. Scenes target bugs that
+// need more steps in a specific order than random faults are likely to produce. A scene has its own key and
+// clients, and the seed chooses its timing and the roles of the nodes.
 type Scene string
 
-// The scenes.
+// The scenes. README.md of package sim describes them in more detail.
 const (
-	SceneLost   Scene = "lost"   // who lost a write is asked together with who missed it
-	SceneKept   Scene = "kept"   // the only owner that took a write loses it; a stand-in has it
-	SceneFolded Scene = "folded" // clocks are folded while what was said before is under way
-	SceneRotten Scene = "rotten" // a record rots twice, and writes meet it
+	SceneLost   Scene = "lost"   // a read reaches one replica that lost a write and one that missed it
+	SceneKept   Scene = "kept"   // the only replica with a write loses it, while a fallback node has it
+	SceneFolded Scene = "folded" // vector clocks are compacted while older messages are in flight
+	SceneRotten Scene = "rotten" // a record is corrupted twice, and written to each time
 
-	SceneReplaced Scene = "replaced" // a directory that was replaced is started again
-	SceneZoned    Scene = "zoned"    // a zone is cut off, while quorums are counted by zones
-	SceneMoved    Scene = "moved"    // the owners of a key change, and some of them cannot be reached
-	SceneParted   Scene = "parted"   // the sides of a cut remove each other, and it heals
-	SceneGuest    Scene = "guest"    // who is no member serves reads, and does not know that the owners changed
-	SceneStuck    Scene = "stuck"    // a newcomer cannot copy, nor say so
-	SceneSurplus  Scene = "surplus"  // a former owner is the last one that has a write
-	SceneForked   Scene = "forked"   // both sides of a cut change the layout, and it heals
-	SceneCounted  Scene = "counted"  // several clients change a counter and fields under one key
-	SceneHidden   Scene = "hidden"   // a key is written anew that a disk has and does not show
-	SceneResized  Scene = "resized"  // the n of a bucket changes, and not everybody hears of it
-	SceneTaken    Scene = "taken"    // clients take numbers by programs, while owners come and go
-	SceneCopied   Scene = "copied"   // programs write by what they have read, while clients change that
-	SceneSaved    Scene = "saved"    // a backup is made when stand-ins alone have a write
-	SceneStepped  Scene = "stepped"  // a clock is wrong, and is set while values end
+	SceneReplaced Scene = "replaced" // a data directory that was replaced is started again
+	SceneZoned    Scene = "zoned"    // a zone is partitioned while clients use per-zone quorums
+	SceneMoved    Scene = "moved"    // a key's replicas change while some of them are unreachable
+	SceneParted   Scene = "parted"   // the sides of a network partition remove each other, then reconnect
+	SceneGuest    Scene = "guest"    // a non-member with an outdated layout serves reads
+	SceneStuck    Scene = "stuck"    // a joining node can neither copy its data nor report that
+	SceneSurplus  Scene = "surplus"  // a former replica has the last copy of a write
+	SceneForked   Scene = "forked"   // both sides of a network partition change the layout, then reconnect
+	SceneCounted  Scene = "counted"  // several clients change a counter and hash fields under one key
+	SceneHidden   Scene = "hidden"   // a key is written again while disk corruption hides its record
+	SceneResized  Scene = "resized"  // a bucket's n changes, and some nodes miss the change
+	SceneTaken    Scene = "taken"    // procedures hand out numbers while replicas are partitioned
+	SceneCopied   Scene = "copied"   // procedures copy a hash field while a client changes it
+	SceneSaved    Scene = "saved"    // a backup is taken while only fallback nodes have a write
+	SceneStepped  Scene = "stepped"  // one clock is wrong and jumps while values expire
 
-	SceneRecovered Scene = "recovered" // a backup of another cluster is restored, while nodes reap
-	SceneHomed     Scene = "homed"     // clients take numbers of a key that has a home, while its owners fail
-	SceneListed    Scene = "listed"    // clients push and pop at both ends of a list, while its owners fail
-	SceneRevived   Scene = "revived"   // an old disk comes back with a value whose delete was reaped
+	SceneRecovered Scene = "recovered" // another cluster's backup is restored during garbage collection
+	SceneHomed     Scene = "homed"     // clients take numbers from a key with a home while replicas fail
+	SceneListed    Scene = "listed"    // clients push and pop at both ends of a list while replicas fail
+	SceneRevived   Scene = "revived"   // a rolled-back disk has a value whose tombstone was garbage-collected
 )
 
-// Scenes lists all of them.
+// Scenes returns all scenes.
 func Scenes() []Scene {
 	return []Scene{
 		SceneLost, SceneKept, SceneFolded, SceneRotten, SceneReplaced, SceneZoned, SceneMoved, SceneParted, SceneGuest, SceneStuck, SceneSurplus, SceneForked, SceneCounted, SceneHidden, SceneResized, SceneTaken, SceneCopied,
@@ -51,7 +50,7 @@ func Scenes() []Scene {
 	}
 }
 
-// compatibleScenes says which scenes go with a plan.
+// compatibleScenes returns the set of scenes that can be combined with the plan's faults and cluster size.
 func (p Plan) compatibleScenes(cfg Config, bitRot bool) map[Scene]bool {
 	return map[Scene]bool{
 		SceneLost: true, SceneKept: !bitRot && p.Nodes > 3, SceneFolded: true, SceneRotten: bitRot, SceneReplaced: !bitRot, SceneZoned: true, SceneMoved: true,
@@ -61,8 +60,8 @@ func (p Plan) compatibleScenes(cfg Config, bitRot bool) map[Scene]bool {
 	}
 }
 
-// withScene adds a scene to half of the plans, one that goes with what the plan may
-// contain already.
+// withScene returns the plan, in many cases with a scene added that is compatible with the plan's faults. If
+// cfg names scenes, half of all plans get one of them.
 func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 	may := cfg.Scenes
 	if may == nil && cfg.Ops == 0 && cfg.Faults == nil && cfg.Workloads == nil {
@@ -78,8 +77,8 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 	if !plays || len(may) == 0 || p.Nodes < 3 {
 		return p
 	}
-	p.Keys += 1 + rng.IntN(32) // the last has the scene: its place should differ
-	span := p.Length           // in half of the short plans most other faults have ended
+	p.Keys += 1 + rng.IntN(32) // the scene uses the last key, so this varies its partition
+	span := p.Length           // doubled below, so that half of these scenes start after most other faults
 	if !p.Aging {
 		span *= 2
 	}
@@ -100,8 +99,9 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 	return p
 }
 
-// chooseRareScene draws the last scenes for some of the plans that would have none: the others
-// stay as they are.
+// chooseRareScene gives each of the listed scenes a chance in plans that would otherwise have no scene. It
+// returns the candidate scenes and whether to play one. Each listed scene has its own random generator, so
+// that appending a scene to the list does not change plans that already have one.
 func (p Plan) chooseRareScene(may []Scene, plays bool) ([]Scene, bool) {
 	for _, s := range []struct {
 		Scene
@@ -140,25 +140,26 @@ func (p Plan) chooseRareScene(may []Scene, plays bool) ([]Scene, bool) {
 	return may, plays
 }
 
-// sceneBuilder is a plan to which a scene is added.
+// sceneBuilder adds the operations and faults of a scene to a plan. The times passed to its methods are
+// relative to start.
 type sceneBuilder struct {
 	*Plan
 
 	rng    *rand.Rand
-	bitRot bool // records may rot, and so no disk may forget
+	bitRot bool // the plan may corrupt records, so the scene must not make a disk lose data
 	start  time.Duration
 	key    int
 	client int
 }
 
-// between draws a time.
+// between returns a random duration in [least, most).
 func (s *sceneBuilder) between(least, most time.Duration) time.Duration {
 	return least + time.Duration(s.rng.Int64N(int64(most-least)))
 }
 
 func (s *sceneBuilder) flipCoin() bool { return s.rng.IntN(2) == 0 }
 
-// pickNode draws one of the nodes that the bits stand for.
+// pickNode returns a random node from the bit mask side.
 func (s *sceneBuilder) pickNode(side uint64) int {
 	for {
 		if node := s.rng.IntN(s.Nodes); side>>node&1 == 1 {
@@ -167,7 +168,7 @@ func (s *sceneBuilder) pickNode(side uint64) int {
 	}
 }
 
-// shuffledOwners draws an order of the first three owners of the key.
+// shuffledOwners returns the machine indexes of the key's first three replicas, in random order.
 func (s *sceneBuilder) shuffledOwners() [3]int {
 	layout := initialView(s.Nodes).Newest()
 	ids := layout.Owners(layout.Partition(DefaultKey(s.key).Hash()))
@@ -176,7 +177,8 @@ func (s *sceneBuilder) shuffledOwners() [3]int {
 	return out
 }
 
-// addOp adds an operation on three owners. What is moved in it is up to the caller.
+// addOp adds an operation on the scene's key with n=3 and r=2. The caller may adjust it through the returned
+// pointer.
 func (s *sceneBuilder) addOp(at time.Duration, kind OpKind, node, w int) *Op {
 	s.Ops = append(s.Ops, Op{
 		ID: len(s.Ops), At: s.start + at, Client: s.client, Node: node, Key: s.key, Kind: kind,
@@ -185,7 +187,8 @@ func (s *sceneBuilder) addOp(at time.Duration, kind OpKind, node, w int) *Op {
 	return &s.Ops[len(s.Ops)-1]
 }
 
-// addFault adds a fault that begins and ends at these moments of the scene.
+// addFault adds a fault between the times from and to of the scene. The caller may adjust it through the
+// returned pointer.
 func (s *sceneBuilder) addFault(from, to time.Duration, kind FaultKind, node, other int) *Fault {
 	s.Faults = append(s.Faults, Fault{
 		At: s.start + from, For: to - from, Kind: kind, Node: node, Other: other, Size: s.rng.Float64(), Seed: s.rng.Uint64(),

@@ -2,10 +2,9 @@ package plan
 
 import "slices"
 
-// Shrink returns a part of the plan that still fails, from which no single
-// fault and no single operation can be taken, unless try runs out before: try
-// carries a plan out and says whether it fails, and whether there is time for
-// another.
+// Shrink returns a subset of the plan that still fails, and from which no single fault or operation can be
+// removed. try executes a plan, and reports whether it fails and whether there is time for more attempts. If
+// time runs out, Shrink returns the smallest failing plan so far.
 func Shrink(p Plan, try func(Plan) (fails, more bool)) Plan {
 	for {
 		before := len(p.Faults) + len(p.Ops)
@@ -39,8 +38,8 @@ func shrinkOps(p Plan, try func(Plan) (fails, more bool)) (Plan, bool) {
 	return p, more
 }
 
-// minimizeList takes out of list what can be spared: runs of half its length first,
-// single elements last (after Zeller and Hildebrandt's delta debugging, 2002).
+// minimizeList removes the elements of list that the failure does not need. It first tries to remove halves,
+// and finally single elements (delta debugging, Zeller and Hildebrandt, 2002).
 func minimizeList[T any](list []T, try func([]T) (fails, more bool)) ([]T, bool) {
 	for size := max(1, len(list)/2); ; size /= 2 {
 		for at := 0; at < len(list); {

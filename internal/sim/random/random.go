@@ -1,3 +1,8 @@
+// Package random derives the random choices of a simulation from its seed.
+//
+// A choice during a run depends only on the seed and on its subject, such as a message or a key, and not on
+// how many choices other parts have made before it. A run therefore stays much the same when shrinking
+// removes a fault or an operation, and goroutines that draw concurrently do not affect each other.
 package random
 
 import (
@@ -7,12 +12,8 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
-// Every choice of a run is a function of the seed and of what the choice is
-// about, never of how many choices were made before it by whom. So a run stays
-// much the same when a fault or an operation is taken out of it, and goroutines
-// that draw at the same time cannot disturb one another.
-
-// What choices are about, so that no two kinds of them are alike.
+// The salts separate the random choices by purpose. Add new salts at the end, because the values determine
+// what each seed does.
 const (
 	SaltPlan uint64 = iota + 1
 	SaltNode
@@ -50,8 +51,7 @@ const (
 	SaltLinear
 )
 
-// Mix returns 64 bits that depend on all parts (splitmix64, Steele and others
-// 2014, chained).
+// Mix hashes its arguments to 64 bits by chaining SplitMix64 (Steele et al., 2014).
 func Mix(parts ...uint64) uint64 {
 	var x uint64
 	for _, p := range parts {
@@ -63,23 +63,26 @@ func Mix(parts ...uint64) uint64 {
 	return x
 }
 
-// Fraction maps a choice to [0, 1).
+// Fraction maps a random 64-bit value to [0, 1).
 func Fraction(x uint64) float64 { return float64(x>>11) / (1 << 53) }
 
+// HashString returns a hash of s that is the same in every process.
 func HashString(s string) uint64 { return xxhash.Sum64String(s) }
 
-// NewRand returns a source for what is drawn by one goroutine before a run.
+// NewRand returns a random generator for one purpose of a run. Only one goroutine may use it.
 func NewRand(seed, salt uint64) *rand.Rand { return rand.New(rand.NewPCG(seed, salt)) }
 
-// Stream is randomness of one start of a node: its i-th draw is a function of
-// what the stream was made of and of i. It is safe for concurrent use.
+// Stream is a sequence of random numbers whose i-th element depends only on the stream's seed and on i. It is
+// safe for concurrent use.
 type Stream struct {
 	seed  uint64
 	drawn atomic.Uint64
 }
 
+// NewStream returns a stream whose seed is derived from parts.
 func NewStream(parts ...uint64) *Stream {
 	return &Stream{seed: Mix(parts...)}
 }
 
+// Next returns the stream's next number.
 func (s *Stream) Next() uint64 { return Mix(s.seed, s.drawn.Add(1)) }

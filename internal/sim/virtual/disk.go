@@ -10,35 +10,38 @@ import (
 	"github.com/starling-kv/starling/node/storage/memory"
 )
 
+// ErrDisk is the error that injected disk faults return.
 var ErrDisk = errors.New("simulated disk: input/output error")
 
-// Disk is the disk of one node over all its starts.
+// Disk is the simulated disk of one machine. It outlives the machine's processes.
 type Disk struct {
 	*memory.Disk
 
 	Seed            uint64
-	CommitTime      atomic.Int64 // what a commit takes, in nanoseconds
-	FailAfterCommit atomic.Bool  // the next commit is done and reported as failed
+	CommitTime      atomic.Int64 // duration of each commit, in nanoseconds
+	FailAfterCommit atomic.Bool  // makes the next commit succeed but return an error
 
 	// OnCommit, if set, is called after each write to the disk. Set it before the node starts.
 	OnCommit func()
 }
 
+// NewDisk returns an empty disk. The seed determines its access times and cache evictions.
 func NewDisk(seed uint64) *Disk { return &Disk{Disk: memory.New(), Seed: seed} }
 
-// OpenEngine returns an engine for the next start of the node.
+// OpenEngine returns a storage engine for the node's next start.
 func (d *Disk) OpenEngine() storageengine.Engine { return &engine{Engine: d.Disk.Open(), disk: d} }
 
-// NewStoreDelay returns what the store does in one start of the node before each round
-// and after each answer: it waits for a moment, in which everything comes to rest
-// that happens at the same time. Otherwise it would be chance who of those that
-// it answers is the next to hand in an update, and with which a round begins.
+// NewStoreDelay returns a function that the store calls before each commit round and after each reply, during
+// one start of the node. The function sleeps very briefly, so that all goroutines that are runnable at that
+// instant block first. Otherwise the Go scheduler would decide which caller submits the next update, and
+// which updates share a round.
 func (d *Disk) NewStoreDelay(start int) func() {
 	moments := random.NewStream(d.Seed, uint64(start))
 	return func() { time.Sleep(100*time.Nanosecond + smallJitter(moments.Next())) }
 }
 
-// StaggerByPlace has requests whose turn at a key comes at one moment go on one after the other.
+// StaggerByPlace sleeps for a time that depends on a request's place in the queue for a key. Requests that
+// are unblocked at the same instant then continue in a fixed order.
 func StaggerByPlace(place uint64) {
 	const step = 5 * time.Microsecond
 	time.Sleep(time.Duration(place%64+1)*step + time.Duration(place>>32)%step)
@@ -52,19 +55,18 @@ func (d *Disk) EndFaults() {
 	d.Heal()
 }
 
-// engine adds to the memory engine what needs time.
+// engine wraps the memory engine, and makes reads and commits take virtual time.
 type engine struct {
 	storageengine.Engine
 	disk *Disk
 }
 
-// minReadTime is what a read from a disk takes at least. Were it nothing, a node
-// would have its own answer before it has asked the others, or after: it would
-// be chance. Nor does it take equally long for all keys, or goroutines that
-// began at one moment would meet again at another.
+// minReadTime is the minimum duration of a disk read. If reads took no time, the Go scheduler would decide
+// whether a node gets its local result before or after it sends requests to other nodes. The duration also
+// varies by key, so that goroutines that start together do not wake up together.
 const minReadTime = 20 * time.Microsecond
 
-// smallJitter is up to 4 us.
+// smallJitter maps x to a duration of up to about 4 microseconds.
 func smallJitter(x uint64) time.Duration { return time.Duration(x % 4096) }
 
 // Get implements [storageengine.Engine].
@@ -77,9 +79,9 @@ func (d *Disk) readTime(key []byte) time.Duration {
 	return minReadTime + smallJitter(random.Mix(d.Seed, random.HashString(string(key))))
 }
 
-// cache is that of one start of a node. It forgets a quarter of the keys anew in
-// each tenth of a second. A read takes as long as from the disk: whether it was
-// in time to be cached may be chance.
+// cache is the record cache for one start of a node. In every 100 ms it evicts a different quarter of the
+// keys. A cache hit takes as long as a disk read, because whether a record was cached in time may depend on
+// the Go scheduler.
 type cache struct {
 	memory.Cache
 
@@ -87,6 +89,7 @@ type cache struct {
 	start uint64
 }
 
+// NewCache returns an empty record cache for the given start of the node.
 func (d *Disk) NewCache(start int) *cache { return &cache{disk: d, start: uint64(start)} }
 
 // HasGet implements [storageengine.Cache].
@@ -103,8 +106,8 @@ func (c *cache) HasGet(dst, key []byte) ([]byte, bool) {
 	return value, ok
 }
 
-// Commit implements [storageengine.Engine]. Half of a slow commit's time passes after
-// the batch is on the disk: a crash may come between that and its answer.
+// Commit implements [storage.Engine]. Half of a slow commit's time passes after the batch has reached the
+// disk, so that a crash can fall between the write and its acknowledgement.
 func (e *engine) Commit(b *storageengine.Batch, sync bool) error {
 	half := time.Duration(e.disk.CommitTime.Load()) / 2
 	if half > 0 {

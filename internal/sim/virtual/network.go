@@ -11,33 +11,33 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// DetectionTime is how long a link may be cut before its ends notice: the time after
-// which the real transport gives up a silent connection.
+// DetectionTime is how long a link must be cut before the nodes at its ends notice. It is the time after
+// which the real transport closes a silent connection.
 const DetectionTime = 5 * time.Second
 
-// Link is one direction between two nodes.
+// Link is one direction of the connection between two nodes.
 type Link struct{ From, To kv.NodeID }
 
-// Network decides what becomes of messages. That is done by the gate's
-// goroutine; nodes only read, whenever they like, who listens and what is cut.
+// Network delivers, delays, drops and duplicates the messages between nodes. Only the scheduler's goroutine
+// may change it. Nodes may read at any time which endpoints are up and which links are cut.
 type Network struct {
 	linkFaults
 
 	sched *Scheduler
 	seed  uint64
 
-	endpoints    sync.Map               // of *endpoint, by kv.NodeID: the last of each node
-	secondary    sync.Map               // likewise: of a second process of a node, until the first ends
-	cuts         atomic.Pointer[[]*cut] // never changed, but replaced
-	disconnected atomic.Pointer[[]Link] // likewise: by nodes to which the caller is gone, see [world.reviewConnections]
+	endpoints    sync.Map               // maps each kv.NodeID to the node's latest *Endpoint
+	secondary    sync.Map               // maps a kv.NodeID to the *Endpoint of a second process, used once the first is dead
+	cuts         atomic.Pointer[[]*cut] // links that are cut; the slice is replaced, never modified
+	disconnected atomic.Pointer[[]Link] // set by SetDisconnected; the slice is replaced, never modified
 	pausedUntil  map[kv.NodeID]time.Duration
-	open         []*call // in the order of their admission
+	open         []*call // unfinished calls, in the order in which they were sent
 
-	// OnSend, if set, is called by the gate after a node has sent a request.
+	// OnSend, if set, is called on the scheduler's goroutine after a node has sent a request.
 	OnSend func(from kv.NodeID)
 }
 
-// linkFaults is what faults make of the links at the moment.
+// linkFaults holds the active faults that drop, duplicate or delay messages.
 type linkFaults struct {
 	loss        []*float64
 	duplication []*float64
@@ -45,26 +45,27 @@ type linkFaults struct {
 	lags        []*lag
 }
 
-// lag holds up all that goes over a link, for up to a time.
+// lag delays every message on a link by up to maxDelay.
 type lag struct {
 	Link
 
 	maxDelay time.Duration
 }
 
-// cut keeps everything that one node sends from arriving at another.
+// cut drops all messages from one node to another.
 type cut struct {
 	from, to kv.NodeID
 	since    time.Duration
 }
 
+// NewNetwork returns a network without endpoints or faults.
 func NewNetwork(g *Scheduler, seed uint64) *Network {
 	n := &Network{sched: g, seed: seed, pausedUntil: make(map[kv.NodeID]time.Duration)}
 	n.cuts.Store(new([]*cut))
 	return n
 }
 
-// Cut cuts links and returns what heals them.
+// Cut drops all messages on the given links until heal is called.
 func (n *Network) Cut(links ...Link) (heal func()) {
 	made := make([]*cut, len(links))
 	for i, l := range links {
@@ -104,7 +105,7 @@ func addFault[T any](list *[]*T, fault T) (heal func()) {
 // SetDisconnected replaces the set of links whose connections are closed because the receiver has removed the sender from the cluster.
 func (n *Network) SetDisconnected(links []Link) { n.disconnected.Store(&links) }
 
-// Heal makes the weather fair.
+// Heal ends all network faults and pauses.
 func (n *Network) Heal() {
 	clear(n.pausedUntil)
 	n.linkFaults = linkFaults{}
@@ -115,7 +116,8 @@ func (n *Network) isCut(from, to kv.NodeID) bool {
 	return slices.ContainsFunc(*n.cuts.Load(), func(c *cut) bool { return c.from == from && c.to == to })
 }
 
-// IsKnownCut reports whether the link has been cut for so long that it is known.
+// IsKnownCut reports whether the link between two nodes has been cut, in either direction, for longer than
+// DetectionTime.
 func (n *Network) IsKnownCut(a, b kv.NodeID) bool {
 	now := n.sched.Now()
 	return slices.ContainsFunc(*n.cuts.Load(), func(c *cut) bool {
@@ -123,7 +125,8 @@ func (n *Network) IsKnownCut(a, b kv.NodeID) bool {
 	})
 }
 
-// isDisconnected reports whether a node has lost its connection to one that knows it to be gone.
+// isDisconnected reports whether the node to has closed its connection with the node from, because from was
+// removed from the cluster.
 func (n *Network) isDisconnected(from, to kv.NodeID) bool {
 	ended := n.disconnected.Load()
 	return ended != nil && slices.Contains(*ended, Link{From: from, To: to})
@@ -135,7 +138,8 @@ func (n *Network) IsUp(id kv.NodeID) bool {
 	return e != nil && !e.dead.Load()
 }
 
-// endpointOf returns that of the last start of a node, nil before the first.
+// endpointOf returns the endpoint at a node's address, which may be dead, or nil if the node has never
+// started.
 func (n *Network) endpointOf(id kv.NodeID) *Endpoint {
 	first, ok := n.endpoints.Load(id)
 	if !ok {
@@ -150,14 +154,16 @@ func (n *Network) endpointOf(id kv.NodeID) *Endpoint {
 	return e
 }
 
-// isLost reports whether the message is lost although no link is cut.
+// isLost reports whether random message loss drops the message with the given ID.
 func (n *Network) isLost(id uint64) bool { return n.drawFault(n.loss, id, random.SaltLoss) }
 
-// isDuplicated reports whether the message arrives twice.
+// isDuplicated reports whether the message with the given ID is delivered twice.
 func (n *Network) isDuplicated(id uint64) bool {
 	return n.drawFault(n.duplication, id, random.SaltDuplicate)
 }
 
+// drawFault reports whether a fault hits the message with the given ID. The highest probability in list
+// applies.
 func (n *Network) drawFault(list []*float64, id, salt uint64) bool {
 	p := 0.0
 	for _, q := range list {
@@ -166,8 +172,8 @@ func (n *Network) drawFault(list []*float64, id, salt uint64) bool {
 	return p > 0 && random.Fraction(random.Mix(n.seed, salt, id)) < p
 }
 
-// drawDelay is how long a message takes: mostly under two milliseconds, sometimes
-// far longer, so that messages overtake one another.
+// drawDelay returns the travel time of a message. Without faults it is usually up to 2 ms, and sometimes up
+// to 40 ms, so that messages overtake each other.
 func (n *Network) drawDelay(from, to kv.NodeID, id uint64) time.Duration {
 	x := random.Mix(n.seed, random.SaltDelay, id)
 	longest := 2 * time.Millisecond
@@ -185,8 +191,8 @@ func (n *Network) drawDelay(from, to kv.NodeID, id uint64) time.Duration {
 	return 100*time.Microsecond + time.Duration(random.Fraction(x)*float64(longest))
 }
 
-// DepartureTime is when a message that the node sends now goes out: once it is not
-// paused.
+// DepartureTime returns when a message that a node sends now actually leaves: immediately, or shortly after
+// the node's pause ends.
 func (n *Network) DepartureTime(from kv.NodeID, id uint64) time.Duration {
 	if until, ok := n.PausedUntil(from); ok {
 		return until + n.drawJitter(id)
@@ -194,20 +200,20 @@ func (n *Network) DepartureTime(from kv.NodeID, id uint64) time.Duration {
 	return n.sched.Now()
 }
 
-// drawJitter keeps what waited for one moment from happening at one moment: what a
-// node begins at the same time, it may end in any order.
+// drawJitter returns a delay of up to 1 ms for a message that waited for a pause to end. Without it, a node
+// would start handling all such messages at the same instant, and could finish them in any order.
 func (n *Network) drawJitter(id uint64) time.Duration {
 	return time.Duration(random.Mix(n.seed, random.SaltDelay, id) % uint64(time.Millisecond))
 }
 
-// PausedUntil reports until when the node does nothing, if it does.
+// PausedUntil returns the time at which a node's pause ends, and whether the node is paused now.
 func (n *Network) PausedUntil(id kv.NodeID) (time.Duration, bool) {
 	until := n.pausedUntil[id]
 	return until, until > n.sched.Now()
 }
 
-// dropCalls ends all that a dead node took part in. Who called it learns of its end
-// by a reset connection, or not at all where the power went.
+// dropCalls fails the calls that a dead endpoint has made. If reset is true, the callers that it was serving
+// see their connections reset. Otherwise, as after a power cut, they receive nothing.
 func (n *Network) dropCalls(e *Endpoint, reset bool) {
 	for _, x := range slices.Clone(n.open) {
 		switch {

@@ -1,3 +1,10 @@
+// Package virtual provides the deterministic environment in which simulated nodes run: an event scheduler, a
+// network that implements the transport between nodes, and disks. All of it must be used inside a
+// [testing/synctest] bubble.
+//
+// The order in which Go runs goroutines must never affect a run. Nodes therefore interact only through the
+// [Scheduler], the delay, loss and duplication of a message depend only on the seed and the message, and disk
+// accesses take slightly different times so that goroutines do not wake up together.
 package virtual
 
 import (
@@ -15,49 +22,51 @@ import (
 	"github.com/starling-kv/starling/internal/sim/random"
 )
 
-// Scheduler is the only thing in a run that lets anything happen. Nodes hand it what
-// they send; it waits until every goroutine of the bubble is blocked, puts what
-// came in the order of its identity, not of its coming, and releases one event
-// at a time, in the order of virtual time. What a node does between two events
-// follows from the first of them and from its own timers.
+// Scheduler decides the order of all events in a run. Nodes post their outgoing messages to it. It waits
+// until every goroutine in the synctest bubble is blocked, sorts the posted effects by name instead of by
+// arrival, and then runs one event at a time in the order of virtual time. Between two events, a node's
+// behavior therefore depends only on the earlier event and on the node's own timers.
+//
+// Post and Now are safe for concurrent use. All other methods must be called on the goroutine that calls Run.
 type Scheduler struct {
 	Start time.Time
-	wake  chan struct{} // holds a token when there may be something new
+	wake  chan struct{} // signals that an effect may have been posted
 
 	mu      sync.Mutex
 	effects []effect
 
-	// The rest is touched by the gate's goroutine alone.
+	// Only the scheduler's goroutine uses the following fields.
 	queue    eventQueue
 	seen     map[string]uint64
 	trace    *xxhash.Digest
 	Released int
-	Log      io.Writer // gets what goes into the trace
+	Log      io.Writer // receives a copy of every line of the trace
 }
 
-// effect is something that a node did and that is to be noticed elsewhere.
+// effect is an action of another goroutine, such as sending a message, that the scheduler has yet to process.
 type effect struct {
-	name  string // what it is: equal names are interchangeable
+	name  string // identifies the effect; effects with equal names must be interchangeable
 	admit func(id uint64)
 }
 
-// event is something that happens at a moment.
+// event is a function that is scheduled for a point in virtual time.
 type event struct {
 	at   time.Duration
 	name string
 	run  func()
 }
 
+// NewScheduler returns a scheduler whose virtual time starts now.
 func NewScheduler() *Scheduler {
 	return &Scheduler{Start: time.Now(), wake: make(chan struct{}, 1), seen: make(map[string]uint64), trace: xxhash.New(), Log: io.Discard}
 }
 
-// Now is the virtual time since the start of the run.
+// Now returns the virtual time since the start of the run.
 func (g *Scheduler) Now() time.Duration { return time.Since(g.Start) }
 
-// Post hands over what a goroutine of a node did. admit is called by the gate,
-// once all is quiet, with a number that only depends on name and on how many of
-// that name came before; it must return at once.
+// Post passes an effect from any goroutine to the scheduler. Once all goroutines are blocked, the scheduler
+// calls admit with an ID that depends only on name and on the number of earlier effects with that name. admit
+// must not block.
 func (g *Scheduler) Post(name string, admit func(id uint64)) {
 	g.mu.Lock()
 	g.effects = append(g.effects, effect{name, admit})
@@ -68,13 +77,15 @@ func (g *Scheduler) Post(name string, admit func(id uint64)) {
 	}
 }
 
-// Schedule has run called at the moment at, or at once if that is past. It is
-// for the gate's goroutine, which means: for what admit and run call.
+// Schedule arranges for run to be called at the virtual time at, or as soon as possible if that time has
+// passed. It must be called on the scheduler's goroutine, for example from an event or from the callback of
+// Post.
 func (g *Scheduler) Schedule(at time.Duration, name string, run func()) {
 	heap.Push(&g.queue, event{max(at, g.Now()), name, run})
 }
 
-// Run releases events until done reports true while all is quiet.
+// Run processes effects and events until done returns true. It calls done only while all other goroutines are
+// blocked.
 func (g *Scheduler) Run(done func() bool) {
 	for {
 		synctest.Wait()
@@ -90,6 +101,7 @@ func (g *Scheduler) Run(done func() bool) {
 	}
 }
 
+// admitEffects processes the posted effects in the order of their names.
 func (g *Scheduler) admitEffects() {
 	g.mu.Lock()
 	fresh := g.effects
@@ -118,8 +130,8 @@ func (g *Scheduler) Tracef(format string, args ...any) {
 // TraceHash returns the hash of all lines of the trace so far.
 func (g *Scheduler) TraceHash() uint64 { return g.trace.Sum64() }
 
-// advanceTime lets virtual time pass until the next event, or until a node's timer
-// made it do something.
+// advanceTime lets virtual time pass until the next event is due, or until a node's timer leads to a new
+// effect.
 func (g *Scheduler) advanceTime() {
 	if len(g.queue) == 0 {
 		<-g.wake
@@ -127,13 +139,13 @@ func (g *Scheduler) advanceTime() {
 	}
 	timer := time.NewTimer(g.queue[0].at - g.Now())
 	defer timer.Stop()
-	select { // whichever it is, all that is ready is looked at next
+	select { // the choice does not matter, because Run next processes everything that is ready
 	case <-timer.C:
 	case <-g.wake:
 	}
 }
 
-// eventQueue is a heap, the earliest first; names order what happens at one moment.
+// eventQueue is a heap of events, earliest first. Events at the same time are ordered by name.
 type eventQueue []event
 
 func (q *eventQueue) Len() int { return len(*q) }

@@ -16,8 +16,8 @@ import (
 	"github.com/starling-kv/starling/node/transport"
 )
 
-// Endpoint is the transport of one start of a node. Nothing that is asked of it
-// is answered but by the gate.
+// Endpoint implements [transport.Transport] for one process of a node. All of its calls are completed by the
+// scheduler.
 type Endpoint struct {
 	net     *Network
 	id      kv.NodeID
@@ -25,8 +25,8 @@ type Endpoint struct {
 	handler transport.Handler
 	dead    atomic.Bool
 	served  sync.WaitGroup
-	Core    atomic.Pointer[core.Core]  // says hello, and admits others
-	peers   map[kv.NodeID]admittedPeer // of the gate's goroutine
+	Core    atomic.Pointer[core.Core]  // the node that performs handshakes; nil in tests of the transport
+	peers   map[kv.NodeID]admittedPeer // peers that passed the handshake; used only on the scheduler's goroutine
 
 	Lifetime context.Context //nolint:containedctx // ends with the process
 	cancel   context.CancelFunc
@@ -34,11 +34,11 @@ type Endpoint struct {
 
 var _ transport.Transport = (*Endpoint)(nil)
 
-// Join adds the transport of a node that starts.
+// Join returns the endpoint for a process of a node that is starting. h handles its incoming requests.
 func (n *Network) Join(id kv.NodeID, name string, start uint64, h transport.Handler) *Endpoint {
 	e := &Endpoint{net: n, id: id, handler: h, self: transport.Peer{ID: id, Name: name, Start: start, Process: start}}
 	e.Lifetime, e.cancel = context.WithCancel(context.Background())
-	if n.IsUp(id) { // nobody takes the address of a node that is there
+	if n.IsUp(id) { // a second process cannot take the address of a running one
 		n.secondary.Store(id, e)
 		return e
 	}
@@ -46,7 +46,8 @@ func (n *Network) Join(id kv.NodeID, name string, start uint64, h transport.Hand
 	return e
 }
 
-// Kill ends the endpoint as the end of its process does.
+// Kill closes the endpoint as a crash of its process would. If reset is true, peers see their connections
+// reset.
 func (e *Endpoint) Kill(reset bool) {
 	e.dead.Store(true)
 	e.cancel()
@@ -56,7 +57,7 @@ func (e *Endpoint) Kill(reset bool) {
 // IsDead reports whether the endpoint's process has ended. It is safe for concurrent use.
 func (e *Endpoint) IsDead() bool { return e.dead.Load() }
 
-// call is one call on its way there and back.
+// call is one request and its reply on their way through the network.
 type call struct {
 	net         *Network
 	name        string
@@ -66,14 +67,14 @@ type call struct {
 	body        []byte
 	ctx         context.Context //nolint:containedctx // of the caller
 	budget      time.Duration
-	connectOnly bool // asks for a connection only
+	connectOnly bool // the call only tests whether a connection can be made
 
-	done func(reply) // called once, by the gate
+	done func(reply) // receives the result; called once, on the scheduler's goroutine
 
-	// Of the gate's goroutine:
+	// Only the scheduler's goroutine uses the following fields.
 	id       uint64
 	finished bool
-	serving  *Endpoint // that was handed the request
+	serving  *Endpoint // the endpoint that received the request
 	cancel   context.CancelFunc
 }
 
@@ -114,7 +115,7 @@ func (e *Endpoint) Reachable(ctx context.Context, to kv.NodeID) error {
 	return err
 }
 
-// sendAndWait makes the exchange and waits for its end.
+// sendAndWait sends the request and blocks until the call has finished.
 func (x *call) sendAndWait(ctx context.Context, from *Endpoint) ([]byte, error) {
 	result := make(chan reply, 1)
 	x.done = func(r reply) { result <- r }
@@ -132,7 +133,8 @@ func (x *call) sendAndWait(ctx context.Context, from *Endpoint) ([]byte, error) 
 	return r.body, r.err
 }
 
-// init fills in what the exchange needs, or says why it cannot be made.
+// init completes the fields of a call from the given endpoint. It returns an error if the call cannot be
+// made.
 func (x *call) init(ctx context.Context, from *Endpoint) error {
 	deadline, err := transport.CheckCall(ctx, x.to, x.body, transport.DefaultMaxBody)
 	if err != nil {
@@ -149,11 +151,11 @@ func (x *call) init(ctx context.Context, from *Endpoint) error {
 
 func (x *call) postRequest() { x.net.sched.Post(x.name, x.sendRequest) }
 
-// postGiveUp gives the exchange up: its caller does not wait any more.
+// postGiveUp notifies the scheduler that the caller's context has ended.
 func (x *call) postGiveUp() { x.net.sched.Post("give up "+x.name, x.giveUp) }
 
-// traceName names the exchange by all that tells it from others: operations start
-// at different moments, so that the deadline stands for the operation.
+// traceName returns a name that distinguishes the call from all others. Operations start at distinct times,
+// so the deadline identifies the operation that the call belongs to.
 func (x *call) traceName(deadline time.Duration) string {
 	what := "reach"
 	if !x.connectOnly {
@@ -167,7 +169,7 @@ func (e *Endpoint) Connected(to kv.NodeID) bool {
 	return !e.dead.Load() && e.net.IsUp(to) && !e.net.IsKnownCut(e.id, to) && !e.net.isDisconnected(e.id, to)
 }
 
-// Close implements [transport.Transport]. The gate need not run any more.
+// Close implements [transport.Transport]. It also works after the scheduler has stopped running.
 func (e *Endpoint) Close() error {
 	if !e.dead.Swap(true) {
 		e.net.sched.Post("close "+e.self.Name, func(uint64) { e.Kill(true) })
@@ -177,6 +179,7 @@ func (e *Endpoint) Close() error {
 	return nil
 }
 
+// sendRequest schedules the request's arrival at its target, unless the network loses it.
 func (x *call) sendRequest(id uint64) {
 	x.id = id
 	if x.from.dead.Load() {
@@ -193,7 +196,8 @@ func (x *call) sendRequest(id uint64) {
 	x.net.sched.Schedule(x.net.DepartureTime(x.from.id, id)+x.net.drawDelay(x.from.id, x.to, id), x.name, func() { x.deliverRequest(true) })
 }
 
-// deliverRequest is the moment at which the request, or a second copy of it, is there.
+// deliverRequest handles the arrival of the request at its target or, if first is false, the arrival of a
+// duplicate.
 func (x *call) deliverRequest(first bool) {
 	n := x.net
 	if n.isCut(x.from.id, x.to) {
@@ -205,7 +209,7 @@ func (x *call) deliverRequest(first bool) {
 	}
 	target := n.endpointOf(x.to)
 	if !first {
-		if target != nil && !target.dead.Load() && target == x.serving { // a copy ends with its connection
+		if target != nil && !target.dead.Load() && target == x.serving { // a duplicate reaches only the process that got the original
 			x.serve(target, false)
 		}
 		return
@@ -220,7 +224,8 @@ func (x *call) deliverRequest(first bool) {
 	}
 }
 
-// checkAccepted returns why a node does not take the request, and a word for the trace.
+// checkAccepted returns an error if the target does not accept the request, together with a label for the
+// trace.
 func (x *call) checkAccepted(target *Endpoint) (why string, err error) {
 	switch {
 	case target == nil:
@@ -231,7 +236,7 @@ func (x *call) checkAccepted(target *Endpoint) (why string, err error) {
 	return "turned away", performHandshake(x.from, target)
 }
 
-// serve hands the request to its node. Nobody waits for the answer to a copy.
+// serve passes the request to the target's handler on a new goroutine. The reply to a duplicate is discarded.
 func (x *call) serve(target *Endpoint, first bool) {
 	ctx, cancel := context.WithCancel(target.Lifetime)
 	answer := func([]byte, error) { cancel() }
@@ -246,7 +251,7 @@ func (x *call) serve(target *Endpoint, first bool) {
 	target.served.Go(func() { req.Serve(target.handler) })
 }
 
-// postReply takes the answer from the node's goroutine.
+// postReply passes the handler's reply from the node's goroutine to the scheduler.
 func (x *call) postReply(target *Endpoint, body []byte, err error) {
 	r := reply{body: body}
 	if len(body) == 0 {
@@ -264,13 +269,15 @@ func (x *call) postReply(target *Endpoint, body []byte, err error) {
 	})
 }
 
-// sendReply sends r to the caller.
+// sendReply schedules the delivery of r to the caller.
 func (x *call) sendReply(what string, id uint64, r reply) {
 	n := x.net
 	at := n.DepartureTime(x.to, id) + n.drawDelay(x.to, x.from.id, id)
 	x.deliverReply(at, what+" "+x.name, r)
 }
 
+// deliverReply finishes the call at the time at, or after the caller's pause. It drops the reply if the link
+// is cut.
 func (x *call) deliverReply(at time.Duration, name string, r reply) {
 	n := x.net
 	n.sched.Schedule(at, name, func() {
@@ -284,9 +291,10 @@ func (x *call) deliverReply(at time.Duration, name string, r reply) {
 	})
 }
 
-// giveUp ends a call whose caller does not wait any more.
+// giveUp fails a call whose caller has stopped waiting. If the caller canceled it, the cancellation is also
+// sent to the target.
 func (x *call) giveUp(uint64) {
-	if x.finished { // a killed caller may notice either the end of the call or the end of its context first
+	if x.finished { // a killed caller may see the call fail before or after its context ends
 		return
 	}
 	n := x.net
@@ -305,7 +313,7 @@ func (x *call) errorReply(mayHaveRun bool, err error) reply {
 	return reply{err: &transport.CallError{Peer: x.to, MayHaveRun: mayHaveRun, Err: err}}
 }
 
-// finish completes the call, once.
+// finish completes the call with the result r, unless it has already finished.
 func (x *call) finish(r reply) {
 	if x.finished {
 		return
@@ -315,17 +323,17 @@ func (x *call) finish(r reply) {
 	x.done(r)
 }
 
-// admittedPeer is the process that another one takes for a node.
+// admittedPeer is the process that an endpoint has accepted as a given node.
 type admittedPeer struct {
 	endpoint *Endpoint
-	peer     transport.Peer // what it said of itself
+	peer     transport.Peer // identity that the process sent in the handshake
 }
 
-// performHandshake has two processes meet before the first word between them, as the real
-// transport does: each decides whether it admits the other.
+// performHandshake runs the handshake that precedes a request, as the real transport does. Each of the two
+// processes decides whether to admit the other.
 func performHandshake(from, target *Endpoint) error {
 	if from.Core.Load() == nil || target.Core.Load() == nil {
-		return nil // a test of the transport alone
+		return nil // tests of the transport run without nodes
 	}
 	if err := target.admitPeer(from, true); err != nil {
 		return err
@@ -333,9 +341,9 @@ func performHandshake(from, target *Endpoint) error {
 	return from.admitPeer(target, false)
 }
 
-// admitPeer takes o for its node, unless another process is connected that it took for
-// it before. byOther says that o is the one that called. Whoever is admitted no longer
-// loses its connection, as by [transport.TCP.Review].
+// admitPeer accepts o as the process of its node, unless the node refuses o or is still connected to another
+// process with the same node ID. byOther is true if o is the caller. A peer that has since been removed from
+// the cluster is refused, like a connection that [transport.TCP.Review] closes.
 func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
 	known := e.peers[o.id]
 	if known.endpoint == o && !e.HasRemoved(o) {
@@ -358,12 +366,12 @@ func (e *Endpoint) admitPeer(o *Endpoint, byOther bool) error {
 	return nil
 }
 
-// HasRemoved reports whether a process that is connected is of a node that is gone.
+// HasRemoved reports whether e's node knows that o's node has been permanently removed from the cluster.
 func (e *Endpoint) HasRemoved(o *Endpoint) bool {
 	return e.Core.Load() != nil && o.Core.Load() != nil && errors.Is(e.Core.Load().Admit(o.Core.Load().Hello()), transport.ErrGone)
 }
 
-// peerInfo returns what a process said of itself when it was greeted.
+// peerInfo returns the identity that o sent in its handshake with e.
 func (e *Endpoint) peerInfo(o *Endpoint) transport.Peer {
 	if known, ok := e.peers[o.id]; ok {
 		return known.peer

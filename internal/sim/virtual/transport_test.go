@@ -9,7 +9,7 @@ import (
 	"github.com/starling-kv/starling/node/transport/transporttest"
 )
 
-// The simulated transport meets the demands on every transport.
+// The simulated transport must pass the conformance tests that all transports share.
 func TestTransportConforms(t *testing.T) {
 	for _, c := range transporttest.Cases() {
 		t.Run(c.Name, func(t *testing.T) {
@@ -28,7 +28,7 @@ func runConformanceCase(t *testing.T, c transporttest.Case) {
 		defer close(ended)
 		g.Run(func() bool { return over })
 	}()
-	t.Cleanup(func() { // after those of the case, which closes its nodes
+	t.Cleanup(func() { // runs after the test case's own cleanups, which close its nodes
 		g.Post("the end", func(uint64) { over = true })
 		<-ended
 	})
