@@ -26,22 +26,22 @@ func (w *world) takePartitionBackup(k int) {
 			due = append(due, r)
 		}
 	})
-	key, asked := w.key(k), make([]*process, len(up))
+	key, processes := w.key(k), make([]*process, len(up))
 	for i, m := range up {
-		asked[i] = m.process
+		processes[i] = m.process
 	}
 	partition := uint16(w.view.Newest().Partition(key.Hash()))
 	w.requests.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
-		for i, p := range asked {
-			looks, err := p.Backups().Look(ctx, []uint16{partition})
-			if err != nil || slices.ContainsFunc(looks[0].Before, func(name string) bool {
+		for i, p := range processes {
+			snapshots, err := p.Backups().Look(ctx, []uint16{partition})
+			if err != nil || slices.ContainsFunc(snapshots[0].Before, func(name string) bool {
 				return slices.ContainsFunc(up, func(m *machine) bool { return m.name == name })
 			}) {
 				continue // an error, or an earlier replica is up: the backup command tries another node
 			}
-			unreachable := slices.Concat(looks[0].Away, looks[0].Before)
+			unreachable := slices.Concat(snapshots[0].Away, snapshots[0].Before)
 			r, err := p.Store().Get(kv.Slot{Partition: partition, Key: key})
 			name := fmt.Sprintf("back up k%d at %s", k, up[i].name)
 			w.sched.Post(name, func(uint64) {
@@ -60,11 +60,12 @@ func (w *world) takePartitionBackup(k int) {
 // node was a fallback.
 func (w *world) checkBackup(m *machine, due []*check.Operation, r kv.Record, unreachable []string) {
 	for _, write := range due {
-		named := !slices.ContainsFunc(write.Acked, func(node string) bool {
+		excused := !slices.ContainsFunc(write.Acked, func(node string) bool {
 			return !slices.Contains(unreachable, node) && !slices.Contains(unreachable, write.Fallbacks[node])
 		})
-		if !named && !w.history.MayBeLost(write) && !w.history.MayHaveVanished(write) && !w.containsWrite(write, r) {
-			w.violatef("backup", "a backup at %s names %v as away and lacks #%d, which %v had acknowledged", m.name, unreachable, write.ID, write.Acked)
+		if !excused && !w.history.MayBeLost(write) && !w.history.MayHaveVanished(write) && !w.containsWrite(write, r) {
+			w.violatef("backup", "the backup from %s lists only %v as unreachable, but lacks #%d, which %v acknowledged",
+				m.name, unreachable, write.ID, write.Acked)
 		}
 	}
 }
@@ -120,16 +121,16 @@ func (w *world) restoreSaved() {
 
 // restoreRecord restores one record of a backup at the machine m, and returns what the node did with it.
 func (w *world) restoreRecord(m *machine, late admin.Late) admin.Fate {
-	over := false
+	finished := false
 	var fates []admin.Fate
 	name := fmt.Sprintf("restore a backup of %v at %s", late.Key, m.name)
 	w.requests.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
 		fates = m.process.Backups().Restore(ctx, []admin.Late{late}, false)
-		w.sched.Post(name, func(uint64) { over = true })
+		w.sched.Post(name, func(uint64) { finished = true })
 	})
-	w.sched.Run(func() bool { return over })
+	w.sched.Run(func() bool { return finished })
 	w.sched.Tracef("%s: %v", name, fates[0])
 	return fates[0]
 }
@@ -147,17 +148,17 @@ func (w *world) restoreForeignBackup() {
 	w.announceRestore(false)
 	for i, key := range keys { // tombstones and values alternate
 		if fate := w.restoreRecord(first, foreignRecord(key, i%2 == 0)); fate.What != admin.LateRestored {
-			w.violatef("recovery", "%v, which nobody has deleted here, was not restored: %+v", key, fate)
+			w.violatef("recovery", "%v was not restored, although this cluster never deleted it: %+v", key, fate)
 		}
 		w.wait(2 * w.plan.Repairs.ReapEvery)
 	}
 	w.announceRestore(true)
 	reaped := func() bool { return first.process.Replica().Number(uint16(fresh)) > 0 }
-	for begun := w.sched.Now(); !reaped() && w.sched.Now()-begun < time.Minute; {
+	for started := w.sched.Now(); !reaped() && w.sched.Now()-started < time.Minute; {
 		w.wait(w.plan.Repairs.ReapEvery)
 	}
 	if !reaped() {
-		w.violatef("recovery", "the deletes of a backup stay for good")
+		w.violatef("recovery", "the tombstones of a restored backup are never garbage-collected")
 	}
 	if fate := w.restoreRecord(first, foreignRecord(keys[0], false)); fate.What == admin.LateRestored {
 		w.violatef("recovery", "an older backup has undone the delete of %v", keys[0])
@@ -184,12 +185,12 @@ func (w *world) newKeys(p ring.Partition, count int) (keys []kv.Key) {
 	return keys
 }
 
-// announceRestore notifies all members that a restore has begun or, if over is true, ended.
-func (w *world) announceRestore(over bool) {
+// announceRestore notifies all members that a restore has begun or, if ended is true, that it is over.
+func (w *world) announceRestore(ended bool) {
 	for _, m := range w.members() {
-		done, name := false, fmt.Sprintf("tell %s of a restore, over: %v", m.name, over)
+		done, name := false, fmt.Sprintf("tell %s of a restore, over: %v", m.name, ended)
 		w.requests.Go(func() {
-			err := m.process.Backups().Restoring(over)
+			err := m.process.Backups().Restoring(ended)
 			w.sched.Post(name, func(uint64) {
 				w.checkDiskError(err)
 				done = true

@@ -35,8 +35,8 @@ func (w *world) corruptRecord(f plan.Fault, m *machine, bit int) {
 	for i := range own {
 		n := (i + int(f.Seed>>8%8)) % len(own)
 		for _, o := range w.machines {
-			meant := f.Key == 0 || own[n].key == plan.DefaultKey(f.Key-1)
-			if meant && o != m && slices.Contains(w.recordDigests(o), own[n]) && flip("r", n, bit) {
+			matches := f.Key == 0 || own[n].key == plan.DefaultKey(f.Key-1)
+			if matches && o != m && slices.Contains(w.recordDigests(o), own[n]) && flip("r", n, bit) {
 				w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 				return
 			}

@@ -13,23 +13,23 @@ import (
 
 // enableHomes turns on homes for [plan.HomedBucket]. It retries until all members have the change.
 func (w *world) enableHomes(f plan.Fault) {
-	again := func() {
+	retry := func() {
 		w.sched.Schedule(w.sched.Now()+200*time.Millisecond, "homes once more", func() { w.enableHomes(f) })
 	}
 	m := w.machines[f.Node]
 	if m.process == nil {
-		again()
+		retry()
 		return
 	}
 	core := m.process.Core
 	w.requests.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), operatorTimeout)
 		defer cancel()
-		unheard, err := core.PutBucket(ctx, plan.HomedBucket, bucket.Change{Policy: bucket.LWW, Home: true})
+		unreached, err := core.PutBucket(ctx, plan.HomedBucket, bucket.Change{Policy: bucket.LWW, Home: true})
 		w.sched.Post("homes at "+m.name, func(uint64) {
-			w.sched.Tracef("%s: homes, unheard %v, %v", m.name, unheard, err)
-			if err != nil || len(unheard) > 0 {
-				again()
+			w.sched.Tracef("%s: homes, unheard %v, %v", m.name, unreached, err)
+			if err != nil || len(unreached) > 0 {
+				retry()
 				return
 			}
 			w.history.HomesEnabledAt = w.history.NextSeq()
@@ -47,17 +47,17 @@ func (w *world) changeN(f plan.Fault) {
 	w.requests.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), operatorTimeout)
 		defer cancel()
-		unheard, err := core.PutBucket(ctx, plan.DefaultKey(0).Bucket, bucket.Change{Properties: bucket.Properties{N: n}, Keep: true})
-		w.sched.Post("n changed at "+m.name, func(uint64) { w.sched.Tracef("%s: n=%d, unheard %v, %v", m.name, n, unheard, err) })
+		unreached, err := core.PutBucket(ctx, plan.DefaultKey(0).Bucket, bucket.Change{Properties: bucket.Properties{N: n}, Keep: true})
+		w.sched.Post("n changed at "+m.name, func(uint64) { w.sched.Tracef("%s: n=%d, unheard %v, %v", m.name, n, unreached, err) })
 	})
 }
 
 // waitForNewN waits until all values of the bucket have been migrated to its latest n, and reports a
 // violation if that takes too long.
 func (w *world) waitForNewN() {
-	for begun := w.sched.Now(); slices.ContainsFunc(w.members(), (*machine).hasMixedN); w.wait(time.Second) {
-		if w.sched.Now()-begun > healTimeout {
-			w.violatef("buckets", "values do not come to the last n of their bucket on a healed cluster: %s", w.describeBucket())
+	for started := w.sched.Now(); slices.ContainsFunc(w.members(), (*machine).hasMixedN); w.wait(time.Second) {
+		if w.sched.Now()-started > healTimeout {
+			w.violatef("buckets", "the migration to the bucket's new n does not finish on a healed cluster: %s", w.describeBucket())
 			return
 		}
 	}

@@ -58,7 +58,7 @@ type result struct {
 var (
 	errDown           = errors.New("connection refused")
 	errConnectionLost = errors.New("connection lost")
-	errNoToken        = errors.New("nothing to delete: the client has no context")
+	errNoToken        = errors.New("cannot delete: the client has no context token")
 )
 
 // earlyErrors occur before a request reaches a node's coordinator, so the request has certainly not been
@@ -275,7 +275,7 @@ func (a *attempt) acceptRead(p *process, got coordinator.Got) {
 	for _, v := range got.Values {
 		id, err := plan.IDOfValue(v.Data)
 		if err != nil || id >= len(w.history.Ops) || w.history.Ops[id] == nil {
-			w.violatef("set", "#%d returned a value that nobody wrote: %.40q", r.ID, v.Data)
+			w.violatef("set", "#%d returned a value that was never written: %.40q", r.ID, v.Data)
 			continue
 		}
 		if r.Result.Has(id) {
@@ -293,11 +293,11 @@ func (a *attempt) acceptRead(p *process, got coordinator.Got) {
 // checkExpiry checks that a read shows a value only before it expires, and that the value's expiry time is
 // not earlier than its TTL requires.
 func (w *world) checkExpiry(read, write *check.Operation, s kv.Sibling) {
-	leeway := w.plan.ExpiryTolerance() - plan.Tick
-	began, wrote := w.sched.Start.Add(read.BeginTime-leeway).UnixMilli(), w.sched.Start.Add(write.BeginTime+write.TTL-leeway).UnixMilli()
+	tolerance := w.plan.ExpiryTolerance() - plan.Tick
+	began, wrote := w.sched.Start.Add(read.BeginTime-tolerance).UnixMilli(), w.sched.Start.Add(write.BeginTime+write.TTL-tolerance).UnixMilli()
 	switch {
 	case (s.Expires != 0) != (write.TTL != 0), s.Expires != 0 && w.plan.Aging && s.Expires < wrote:
-		w.violatef("expiry", "#%d shows #%d, written for %v, as one that expires at %d", read.ID, write.ID, write.TTL, s.Expires)
+		w.violatef("expiry", "#%d shows #%d, which has a TTL of %v, with the wrong expiry time %d", read.ID, write.ID, write.TTL, s.Expires)
 	case s.Expires != 0 && w.plan.Aging && s.Expires <= began:
 		w.violatef("expiry", "#%d shows #%d, which had expired %d ms before", read.ID, write.ID, began-s.Expires)
 	}
@@ -307,10 +307,10 @@ func (a *attempt) acceptWrite(p *process, done coordinator.PutDone) {
 	w, r := a.client.w, a.op
 	r.Acked, r.Fallbacks = parseAcks(done.Acked, done.Hinted)
 	if nodes := slices.Compact(slices.Sorted(slices.Values(r.Acked))); len(nodes) < r.W {
-		w.violatef("quorum", "#%d was acknowledged with w=%d by no more than %v", r.ID, r.W, nodes)
+		w.violatef("quorum", "#%d has w=%d, but was acknowledged only by %v", r.ID, r.W, nodes)
 	}
 	if zone, ok := w.plan.ZoneWithoutQuorum(r.Op, r.Acked); ok {
-		w.violatef("quorum", "#%d was acknowledged with w=%v by %v, of which too few are in zone %s", r.ID, r.ZoneQuorum, r.Acked, zone)
+		w.violatef("quorum", "#%d has w=%v and was acknowledged by %v, which is not a majority of zone %s", r.ID, r.ZoneQuorum, r.Acked, zone)
 	}
 	w.addDot(r, done.Dot)
 	if r.WriteID.IsZero() {

@@ -77,18 +77,18 @@ func TestExpiryWithClockSkew(t *testing.T) {
 			edit(set(0))
 			unreachable := w.machines[rng.IntN(len(w.machines))]
 			unreachable.crash(loseNothing, true)
-			begun := w.sched.Now()
+			started := w.sched.Now()
 			edit(coordinator.Op{Verb: coordinator.VerbExpire, Ends: time.Now().Add(3 * time.Second).UnixMilli()})
-			for gone := false; w.sched.Now()-begun < 5*time.Second; w.wait(time.Duration(rng.IntN(60)) * time.Millisecond) {
+			for gone := false; w.sched.Now()-started < 5*time.Second; w.wait(time.Duration(rng.IntN(60)) * time.Millisecond) {
 				old, fresh, _ := look(anyone())
-				at := w.sched.Now() - begun
+				at := w.sched.Now() - started
 				switch {
 				case old && gone:
-					t.Fatalf("seed %d: after %v shows again what a client had found gone", seed, at)
+					t.Fatalf("seed %d: after %v, the expired field is visible again", seed, at)
 				case !old && at < 2400*time.Millisecond, old && at > 3600*time.Millisecond:
-					t.Fatalf("seed %d: after %v of 3 s there: %v", seed, at, old)
+					t.Fatalf("seed %d: after %v of a 3 s TTL, got exists=%v", seed, at, old)
 				case gone && !fresh:
-					t.Fatalf("seed %d: after %v what was written after the end is gone", seed, at)
+					t.Fatalf("seed %d: after %v, the field that was written after the expiry is missing", seed, at)
 				case !old && !gone:
 					gone = true
 					edit(set(1))
@@ -101,7 +101,7 @@ func TestExpiryWithClockSkew(t *testing.T) {
 			w.wait(time.Minute)
 			for _, m := range w.machines {
 				if old, fresh, ends := look(m); old || !fresh || ends != 0 {
-					t.Errorf("seed %d: %s shows old %v, new %v, which ends at %d", seed, m.name, old, fresh, ends)
+					t.Errorf("seed %d: at %s, got old field=%v, new field=%v, expiry=%d, want false, true, 0", seed, m.name, old, fresh, ends)
 				}
 			}
 		})

@@ -84,16 +84,16 @@ func clockJumpNanos(f plan.Fault) int64 {
 
 // injectCrash crashes m, or all machines in a blackout. The returned function restarts them.
 func (w *world) injectCrash(f plan.Fault, m *machine) func() {
-	struck := []*machine{m}
+	victims := []*machine{m}
 	if f.Kind == plan.Blackout {
-		struck = w.machines
+		victims = w.machines
 	}
-	for _, m := range struck {
+	for _, m := range victims {
 		m.downFaults++
 		w.crashMachine(f, m)
 	}
 	return func() {
-		for _, m := range struck {
+		for _, m := range victims {
 			m.downFaults--
 			w.restartMachine(m)
 		}
@@ -218,11 +218,11 @@ func (w *world) injectNetworkFault(f plan.Fault, m *machine) func() {
 func (w *world) startFlapping(f plan.Fault, links ...virtual.Link) func() {
 	period := f.For/8 + time.Millisecond
 	var heal func()
-	over := false
-	var turn func()
-	turn = func() {
+	finished := false
+	var toggle func()
+	toggle = func() {
 		switch {
-		case over:
+		case finished:
 			return
 		case heal == nil:
 			heal = w.net.Cut(links...)
@@ -230,11 +230,11 @@ func (w *world) startFlapping(f plan.Fault, links ...virtual.Link) func() {
 			heal()
 			heal = nil
 		}
-		w.sched.Schedule(w.sched.Now()+period, "flap "+f.String(), turn)
+		w.sched.Schedule(w.sched.Now()+period, "flap "+f.String(), toggle)
 	}
-	turn()
+	toggle()
 	return func() {
-		over = true
+		finished = true
 		if heal != nil {
 			heal()
 		}
@@ -275,40 +275,40 @@ func (w *world) injectDiskFault(f plan.Fault, m *machine) func() {
 func (w *world) replaceDisk(m *machine) {
 	w.history.RecordLoss(m.name, check.DiskLoss{Hinted: w.hintedWrites(m)})
 	m.crash(loseNothing, true)
-	former := &machine{
+	old := &machine{
 		w: w, index: m.index, id: m.id, name: m.name + "'", disk: virtual.NewDisk(random.Mix(m.disk.Seed, 1)), bound: m.bound,
 		starts: m.starts + 1000, reboots: m.reboots,
 	}
-	former.clock.start = m.clock.start
-	former.disk.Disk, m.disk.Disk = m.disk.Disk, memory.New()
-	m.replaced, m.snapshot, m.newDirectory, m.hasParticipated = former, nil, true, false
+	old.clock.start = m.clock.start
+	old.disk.Disk, m.disk.Disk = m.disk.Disk, memory.New()
+	m.replaced, m.snapshot, m.newDirectory, m.hasParticipated = old, nil, true, false
 }
 
 // startReplaced starts a second process on the data directory that was replaced, at another address. It
 // reports a violation if that process ever serves as a member.
 func (w *world) startReplaced(m *machine) func() {
-	former := m.replaced
-	if former == nil || !m.hasParticipated && (m.process == nil || !m.process.TakesPart()) {
+	old := m.replaced
+	if old == nil || !m.hasParticipated && (m.process == nil || !m.process.TakesPart()) {
 		return nil // until the new directory has served, no other node needs to know of it
 	}
-	former.disk.EndFaults()
-	w.checkDiskError(former.start())
-	over := false
-	var look func()
-	look = func() {
-		if over || former.process == nil {
+	old.disk.EndFaults()
+	w.checkDiskError(old.start())
+	finished := false
+	var poll func()
+	poll = func() {
+		if finished || old.process == nil {
 			return
 		}
-		if former.process.TakesPart() {
-			w.violatef("identity", "the directory of %s that was replaced takes part", m.name)
+		if old.process.TakesPart() {
+			w.violatef("identity", "the replaced data directory of %s serves as a member", m.name)
 			return
 		}
-		w.sched.Schedule(w.sched.Now()+20*time.Millisecond, "look at "+former.name, look)
+		w.sched.Schedule(w.sched.Now()+20*time.Millisecond, "look at "+old.name, poll)
 	}
-	look()
+	poll()
 	return func() {
-		over = true
-		former.crash(loseNothing, true)
+		finished = true
+		old.crash(loseNothing, true)
 	}
 }
 
@@ -335,7 +335,7 @@ func (m *machine) handleQuit(start int, why error) {
 			}
 			// A node whose disk has failed cannot record which of two data directories is the newer one.
 			if m.w.machines[m.index] == m && !slices.ContainsFunc(m.w.machines, (*machine).hasDiskFailure) {
-				m.w.violatef("identity", "%s had to end: %v", m.name, why)
+				m.w.violatef("identity", "%s exited unexpectedly: %v", m.name, why)
 			}
 		})
 	})

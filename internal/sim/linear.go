@@ -216,12 +216,12 @@ func (r *linearRun) putBucket(database int, homes bool) {
 		if p == nil {
 			continue
 		}
-		var unheard []string
+		var unreached []string
 		err := r.runRequest("bucket change", func(ctx context.Context) (err error) {
-			unheard, err = p.PutBucket(ctx, r.databases[database], change)
+			unreached, err = p.PutBucket(ctx, r.databases[database], change)
 			return err
 		})
-		if err == nil && len(unheard) == 0 {
+		if err == nil && len(unreached) == 0 {
 			r.homed[database] = homes
 			return
 		}
@@ -430,7 +430,8 @@ func (r *linearRun) findViolation() string {
 	for _, o := range r.objects {
 		switch linear.Check(o.history, checkBudget) {
 		case linear.Illegal:
-			return "the history of " + o.name + " is not linearizable\n" + r.formatTimeline(o.history, linear.FirstViolation(o.history, checkBudget))
+			culprit := linear.FirstViolation(o.history, checkBudget)
+			return "the history of " + o.name + " is not linearizable\n" + r.formatTimeline(o.history, culprit)
 		case linear.Undecided:
 			return "the check of " + o.name + " used up its budget: make the scene's history shorter\n" + r.formatTimeline(o.history, nil)
 		case linear.Legal:

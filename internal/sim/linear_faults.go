@@ -123,8 +123,8 @@ func (r *linearRun) startFault(kind plan.FaultKind, m, other *machine, duration 
 func (r *linearRun) scheduleFaults(count int, period time.Duration) {
 	round := r.round
 	for range count {
-		kind := pickOne(r.rng, plan.Kill, plan.Kill, plan.PowerCut, plan.PowerCut, plan.Blackout, plan.Wipe, plan.Pause, plan.Pause, plan.Isolate, plan.Isolate, plan.Cut, plan.CutOneWay, plan.Lag,
-			plan.MessageLoss, plan.Duplication, plan.SlowDisk)
+		kind := pickOne(r.rng, plan.Kill, plan.Kill, plan.PowerCut, plan.PowerCut, plan.Blackout, plan.Wipe, plan.Pause, plan.Pause,
+			plan.Isolate, plan.Isolate, plan.Cut, plan.CutOneWay, plan.Lag, plan.MessageLoss, plan.Duplication, plan.SlowDisk)
 		m := pickOne(r.rng, r.owners[0], r.owners[0], r.owners[1], pickOne(r.rng, r.owners...))
 		fire := func() { r.startFault(kind, m, r.pickOther(m), r.between(10*time.Millisecond, 1500*time.Millisecond)) }
 		r.scheduleAfter(r.between(0, period), "fault", func() {

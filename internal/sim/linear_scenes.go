@@ -104,7 +104,8 @@ func (r *linearRun) playInterrupted() {
 		if r.oneIn(3) {
 			r.startClients(2, 3, 10*time.Millisecond, o)
 		}
-		r.interruptWrite(o, pickOne(r.rng, r.owners...), 1+r.rng.IntN(9), pickOne(r.rng, plan.Isolate, plan.Isolate, plan.Isolate, plan.Kill, plan.PowerCut))
+		r.interruptWrite(o, pickOne(r.rng, r.owners...), 1+r.rng.IntN(9),
+			pickOne(r.rng, plan.Isolate, plan.Isolate, plan.Isolate, plan.Kill, plan.PowerCut))
 		for range r.rng.IntN(4) {
 			r.repairOne(pickOne(r.rng, home, home, r.pickOther(home)), r.owners[1+r.rng.IntN(2)])
 			r.wait(r.between(200*time.Microsecond, time.Millisecond))

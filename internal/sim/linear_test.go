@@ -30,8 +30,8 @@ func TestLinearizable(t *testing.T) {
 			cfg.Log = os.Stdout
 		}
 	}
-	begun, runs, outcomes := time.Now(), uint64(0), make(map[linear.Outcome]int)
-	for ; *forFlag == 0 && runs < count || time.Since(begun) < *forFlag; runs++ {
+	started, runs, outcomes := time.Now(), uint64(0), make(map[linear.Outcome]int)
+	for ; *forFlag == 0 && runs < count || time.Since(started) < *forFlag; runs++ {
 		seed := first + runs
 		r := RunLinear(t, seed, cfg)
 		for outcome, n := range r.Outcomes {

@@ -22,7 +22,7 @@ import (
 // nodes. One machine's clock is wrong by minutes from the start and keeps jumping, and its node restarts. No
 // client may get the lock while another still holds it.
 func TestLocksWithWrongClocks(t *testing.T) {
-	const lasts, leeway = 3 * time.Second, time.Second // see Plan.ExpiryTolerance
+	const ttl, tolerance = 3 * time.Second, time.Second // see plan.Plan.ExpiryTolerance
 	for seed := range uint64(6) {
 		synctest.Test(t, func(t *testing.T) {
 			repairs := core.RepairOptions{Exchange: 10 * time.Second}
@@ -35,7 +35,7 @@ func TestLocksWithWrongClocks(t *testing.T) {
 			w.start()
 			var taken, tried time.Duration // when the lock was last granted, and when it may last have been granted
 			given := 0
-			for begun := w.sched.Now(); w.sched.Now()-begun < time.Minute; w.wait(time.Duration(rng.IntN(400)) * time.Millisecond) {
+			for started := w.sched.Now(); w.sched.Now()-started < time.Minute; w.wait(time.Duration(rng.IntN(400)) * time.Millisecond) {
 				switch rng.IntN(40) {
 				case 0:
 					set()
@@ -50,24 +50,24 @@ func TestLocksWithWrongClocks(t *testing.T) {
 					continue // a node that is still starting refuses requests
 				}
 				err := w.callCoordinator(at, func(ctx context.Context, c *coordinator.Coordinator) error {
-					lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte("ann"), Exclusive: true, Ends: c.Clock.EndAfter(lasts)}
+					lock := coordinator.Op{Verb: coordinator.VerbSet, Value: []byte("ann"), Exclusive: true, Ends: c.Clock.EndAfter(ttl)}
 					_, err := c.Edit(ctx, coordinator.Edit{Key: w.key(0), Ops: []coordinator.Op{lock}})
 					return err
 				})
 				refusal, _ := errors.AsType[*kv.Error](err)
 				switch after := w.sched.Now() - taken; {
-				case err == nil && given > 0 && after < lasts-leeway:
-					t.Fatalf("seed %d: lock %d was given %v after the one before", seed, given, after)
+				case err == nil && given > 0 && after < ttl-tolerance:
+					t.Fatalf("seed %d: lock %d was granted only %v after the previous one", seed, given, after)
 				case err == nil:
 					taken, tried, given = asked, w.sched.Now(), given+1
-				case refusal == nil || refusal.Code == kv.CodePrecondition && asked-tried > lasts+2*leeway:
-					t.Fatalf("seed %d: %v after the last attempt that may have succeeded: %v", seed, asked-tried, err)
+				case refusal == nil || refusal.Code == kv.CodePrecondition && asked-tried > ttl+2*tolerance:
+					t.Fatalf("seed %d: unexpected error %v after the last attempt that may have succeeded: %v", seed, asked-tried, err)
 				case refusal.Outcome == kv.Unknown:
 					tried = w.sched.Now()
 				}
 			}
 			if given < 10 {
-				t.Errorf("seed %d: only %d locks were given in a minute", seed, given)
+				t.Errorf("seed %d: only %d locks were granted in a minute", seed, given)
 			}
 		})
 	}

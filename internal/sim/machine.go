@@ -88,7 +88,8 @@ func (c *clock) now() time.Time {
 
 func newMachine(w *world, index int) *machine {
 	name := fmt.Sprintf("n%d", index)
-	m := &machine{w: w, index: index, name: name, id: plan.NodeID(index), disk: virtual.NewDisk(random.Mix(w.plan.Seed, random.SaltDisk, uint64(index)))}
+	disk := virtual.NewDisk(random.Mix(w.plan.Seed, random.SaltDisk, uint64(index)))
+	m := &machine{w: w, index: index, name: name, id: plan.NodeID(index), disk: disk}
 	m.notAdded = index >= w.plan.Nodes
 	m.clock.start, m.clock.randomYields = w.sched.Start, w.plan.RandomYields
 	return m

@@ -101,7 +101,7 @@ func (a *attempt) acceptCopy(answer string) {
 	var at int64
 	var read string
 	if _, err := fmt.Sscan(answer, &at, &read); err != nil {
-		w.violatef("reads", "#%d was answered %q", r.ID, answer)
+		w.violatef("reads", "#%d returned the malformed reply %q", r.ID, answer)
 		return
 	}
 	id, err := plan.IDOfValue([]byte(read))

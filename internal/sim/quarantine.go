@@ -30,26 +30,27 @@ func (w *world) restoreQuarantine() {
 	}
 	before, err := w.scanAllDisks()
 	w.checkDiskError(err)
-	given := make(map[kv.Key]kv.Record) // the restored values, by key
-	judged := make(map[kv.Key]bool)     // keys for which the node resolved a record on its own in the meantime
+	restored := make(map[kv.Key]kv.Record) // the restored values, by key
+	resolved := make(map[kv.Key]bool)      // keys for which the node resolved a record on its own in the meantime
 	for _, q := range left {
-		judged[q.key] = w.restoreQuarantined(q, given) || judged[q.key]
+		resolved[q.key] = w.restoreQuarantined(q, restored) || resolved[q.key]
 	}
 	if rest := w.scanQuarantine(); len(rest) > 0 {
-		w.violatef("quarantine", "%d records are left of %d", len(rest), len(left))
+		w.violatef("quarantine", "%d of %d records are still in quarantine", len(rest), len(left))
 	}
 	w.waitForConvergence()
 	after, err := w.scanAllDisks()
 	w.checkDiskError(err)
 	for k := range w.plan.Keys {
-		if key := w.key(k); !judged[key] && !w.isTypedKey(k) { // values of typed keys do not identify an operation
-			w.checkRestored(k, mergeAll(before[key], nil), given[key], mergeAll(after[key], nil))
+		if key := w.key(k); !resolved[key] && !w.isTypedKey(k) { // values of typed keys do not identify an operation
+			w.checkRestored(k, mergeAll(before[key], nil), restored[key], mergeAll(after[key], nil))
 		}
 	}
 	typed := w.typedKeys()
 	for _, key := range slices.SortedFunc(maps.Keys(after), kv.Key.Compare) {
-		if typed[key.Own()] && key.Kind != kv.ItemReceipt && !judged[key] {
-			w.checkRestoredItem(key, formatSingleValue(mergeAll(before[key], nil)), formatSingleValue(given[key]), formatSingleValue(mergeAll(after[key], nil)))
+		if typed[key.Own()] && key.Kind != kv.ItemReceipt && !resolved[key] {
+			w.checkRestoredItem(key, formatSingleValue(mergeAll(before[key], nil)), formatSingleValue(restored[key]),
+				formatSingleValue(mergeAll(after[key], nil)))
 		}
 	}
 }
@@ -65,18 +66,18 @@ func (w *world) scanQuarantine() (all []quarantinedRecord) {
 	return all
 }
 
-// restoreQuarantined restores one record and adds the restored values to given. It discards the record if the
+// restoreQuarantined restores one record and adds its values to restored. It discards the record if the
 // restore leaves it in quarantine. It reports whether the node had already resolved the record on its own.
-func (w *world) restoreQuarantined(q quarantinedRecord, given map[kv.Key]kv.Record) (judged bool) {
+func (w *world) restoreQuarantined(q quarantinedRecord, restored map[kv.Key]kv.Record) (resolved bool) {
 	done, err := w.resolveQuarantined(q, "restore", q.m.process.Quarantine().Restore)
 	if err != nil {
 		return isNotFound(err)
 	}
 	for i, v := range q.record.Live {
 		if done.Became[i] == quarantine.Restored {
-			r := given[q.key]
+			r := restored[q.key]
 			r.Live = append(r.Live, v)
-			given[q.key] = r
+			restored[q.key] = r
 			w.restored++
 		}
 	}
@@ -96,35 +97,35 @@ func isNotFound(err error) bool {
 func (w *world) resolveQuarantined(
 	q quarantinedRecord, what string, do func(context.Context, kv.Key, string) (quarantine.Outcome, error),
 ) (done quarantine.Outcome, err error) {
-	over := false
+	finished := false
 	name := fmt.Sprintf("%s %v in quarantine of %s", what, q.key, q.m.name)
 	w.requests.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
 		done, err = do(ctx, q.key, q.record.Hash())
-		w.sched.Post(name, func(uint64) { over = true })
+		w.sched.Post(name, func(uint64) { finished = true })
 	})
-	w.sched.Run(func() bool { return over })
+	w.sched.Run(func() bool { return finished })
 	w.sched.Tracef("%s: %v, removed=%v, %v", name, done.Became, done.Removed, err)
 	if err != nil && !isNotFound(err) {
-		w.violatef("quarantine", "%s on a healed cluster: %v", name, err)
+		w.violatef("quarantine", "%s failed on a healed cluster: %v", name, err)
 	}
 	return done, err
 }
 
 // checkRestored checks that, after a restore from quarantine, a key shows its previous values and the
 // restored ones, each exactly once. It ignores values with a TTL, which may have expired in the meantime.
-func (w *world) checkRestored(k int, before, given, after kv.Record) {
+func (w *world) checkRestored(k int, before, restored, after kv.Record) {
 	values, _ := after.Visible(time.Now())
 	shown := w.visibleWrites(k, after)
 	if len(values) != len(shown.List()) {
-		w.violatef("quarantine", "k%d shows a value twice, after some were restored: %v", k, shown.List())
+		w.violatef("quarantine", "k%d shows a value twice after the restore: %v", k, shown.List())
 	}
-	want := w.visibleWrites(k, before).Union(w.visibleWrites(k, given))
+	want := w.visibleWrites(k, before).Union(w.visibleWrites(k, restored))
 	expires := func(id int) bool { return w.history.Ops[id].TTL != 0 }
 	if !slices.Equal(slices.DeleteFunc(want.List(), expires), slices.DeleteFunc(shown.List(), expires)) {
-		w.violatef("quarantine", "k%d showed %v; %v were restored; it shows %v", k,
-			w.visibleWrites(k, before).List(), w.visibleWrites(k, given).List(), shown.List())
+		w.violatef("quarantine", "k%d showed %v and %v were restored, but it now shows %v", k,
+			w.visibleWrites(k, before).List(), w.visibleWrites(k, restored).List(), shown.List())
 	}
 }
 
@@ -140,15 +141,15 @@ func formatSingleValue(r kv.Record) string {
 
 // checkRestoredItem checks a collection item or a counter after a restore from quarantine. It must keep its
 // previous value, and may have a restored value only if it had none.
-func (w *world) checkRestoredItem(key kv.Key, before, given, after string) {
+func (w *world) checkRestoredItem(key kv.Key, before, restored, after string) {
 	want, nothing := before, formatSingleValue(kv.Record{})
-	if given != nothing {
-		want = given
+	if restored != nothing {
+		want = restored
 		if before != nothing {
-			w.violatef("quarantine", "%v showed %s, and %s was restored beside it", key, before, given)
+			w.violatef("quarantine", "%v already had the value %s, but %s was restored as well", key, before, restored)
 		}
 	}
 	if after != want {
-		w.violatef("quarantine", "%v showed %s; %s was restored; it shows %s", key, before, given, after)
+		w.violatef("quarantine", "%v showed %s and %s was restored, but it now shows %s", key, before, restored, after)
 	}
 }

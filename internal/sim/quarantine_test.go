@@ -23,21 +23,21 @@ func TestQuarantineRestoresEverything(t *testing.T) {
 				t.Fatalf("seed %d: the cluster did not converge: %v", seed, w.violations)
 			}
 			shown := w.visibleTypedValues(t)
-			unreachable := w.members()
+			quarantined := w.members()
 			if seed%2 > 0 { // quarantine only one node, so that the others still form a quorum
-				unreachable = unreachable[:1]
+				quarantined = quarantined[:1]
 			}
-			for _, m := range unreachable {
+			for _, m := range quarantined {
 				if _, err := m.process.Quarantine().PutAway(t.Context()); err != nil {
 					t.Fatal(err)
 				}
 			}
 			if left := w.visibleTypedValues(t); seed%2 == 0 && len(left) > 0 {
-				t.Fatalf("seed %d: shown while all is in quarantine: %v", seed, left)
+				t.Fatalf("seed %d: values are visible although all records are in quarantine: %v", seed, left)
 			}
 			w.restoreQuarantine()
 			if again := w.visibleTypedValues(t); !maps.Equal(again, shown) || len(w.violations) > 0 {
-				t.Errorf("seed %d: shown at first: %v\nonce restored: %v\n%v", seed, shown, again, w.violations)
+				t.Errorf("seed %d: before the quarantine: %v\nafter the restore: %v\n%v", seed, shown, again, w.violations)
 			}
 			for key := range shown {
 				if key.Kind != 0 {

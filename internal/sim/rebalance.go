@@ -91,29 +91,29 @@ func (w *world) decommission(m *machine, f plan.Fault) (heal func()) {
 
 // submitChange submits a layout change at a running member that the fault's seed selects.
 func (w *world) submitChange(o rebalance.Order, f plan.Fault, tries int) {
-	var able []*machine
+	var candidates []*machine
 	for _, m := range w.machines {
 		if m.process != nil {
 			if view, prospect := m.process.Known(); isMember(view, m.id) && !prospect.IsGone(m.id) { // non-members refuse some changes
-				able = append(able, m)
+				candidates = append(candidates, m)
 			}
 		}
 	}
-	if len(able) == 0 {
+	if len(candidates) == 0 {
 		return
 	}
-	w.submitChangeAt(able[f.Seed%uint64(len(able))], o, f, func() { w.submitChange(o, f, tries-1) }, tries)
+	w.submitChangeAt(candidates[f.Seed%uint64(len(candidates))], o, f, func() { w.submitChange(o, f, tries-1) }, tries)
 }
 
 // submitChangeAt plans and starts a layout change at the member m. If the change is temporarily refused and
-// tries is greater than 1, it calls again a second later.
-func (w *world) submitChangeAt(m *machine, o rebalance.Order, f plan.Fault, again func(), tries int) {
+// tries is greater than 1, it calls retry a second later.
+func (w *world) submitChangeAt(m *machine, o rebalance.Order, f plan.Fault, retry func(), tries int) {
 	change, err := o.Plan(w.clusterStateAt(m))
 	name := fmt.Sprintf("%s %s %v by %s", f.Kind, o.Kind, o.Nodes, m.name)
 	if err != nil {
 		w.sched.Tracef("%s: %v", name, err)
 		if r, ok := errors.AsType[*rebalance.RefusedError](err); ok && !r.Mistaken && tries > 1 { // the refusal is temporary
-			w.sched.Schedule(w.sched.Now()+time.Second, "again: "+name, again)
+			w.sched.Schedule(w.sched.Now()+time.Second, "again: "+name, retry)
 		}
 		return
 	}
@@ -188,9 +188,9 @@ func (w *world) isLayoutStable() bool {
 // within healTimeout. It then stops all machines that are not members, because the cluster must not depend on
 // their data.
 func (w *world) finishChanges() bool {
-	for begun := w.sched.Now(); !w.isLayoutStable(); w.changeTime = w.sched.Now() - begun {
+	for started := w.sched.Now(); !w.isLayoutStable(); w.changeTime = w.sched.Now() - started {
 		if w.changeTime > healTimeout {
-			w.violatef("change", "the layout still changes on a healed cluster: %s", w.describeChanges())
+			w.violatef("change", "the layout change does not finish on a healed cluster: %s", w.describeChanges())
 			return false
 		}
 		w.unblockChange()

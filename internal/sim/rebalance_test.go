@@ -95,7 +95,10 @@ func TestCleanupAfterLayoutChange(t *testing.T) {
 				Exchange: 30 * time.Second, ReapEvery: 5 * time.Second, Reap: reap.Rules{After: 2 * time.Minute},
 			}}
 			for k := range 2 * p.Keys {
-				o := plan.Op{ID: k, Client: k % 4, Key: k % p.Keys, Kind: plan.Write, N: 3, R: 2, W: 2, Context: plan.LastContext, Timeout: 2*time.Second | 1}
+				o := plan.Op{
+					ID: k, Client: k % 4, Key: k % p.Keys, Kind: plan.Write, N: 3, R: 2, W: 2,
+					Context: plan.LastContext, Timeout: 2*time.Second | 1,
+				}
 				if o.At = time.Duration(k) * 20 * time.Millisecond; k >= p.Keys {
 					o.Kind = plan.Delete
 				}
@@ -123,16 +126,16 @@ func TestCleanupAfterLayoutChange(t *testing.T) {
 				t.Fatal(err)
 			}
 			if w.waitForConvergence(); !w.hasConverged() {
-				t.Errorf("seed %d: after %v records are not where they belong", seed, w.convergeTime)
+				t.Errorf("seed %d: after %v, some records are still not on exactly their replicas", seed, w.convergeTime)
 			}
 			held, err := w.scanAllDisks()
 			if err != nil || len(held) != p.Keys {
-				t.Errorf("seed %d: %d keys are held: %v", seed, len(held), err)
+				t.Errorf("seed %d: the disks hold %d keys, want all of them (%v)", seed, len(held), err)
 			}
 			w.wait(10 * time.Minute)
 			held, err = w.scanAllDisks()
 			if err != nil || len(held) > 0 {
-				t.Errorf("seed %d: deletes of %d keys are not reaped: %v", seed, len(held), err)
+				t.Errorf("seed %d: the tombstones of %d keys were not garbage-collected (%v)", seed, len(held), err)
 			}
 		})
 	}
@@ -145,7 +148,8 @@ func splitBrainPlan(nodes, first int, orders ...[2]int) plan.Plan {
 	p.Nodes, p.Ops, p.Keys, p.Length = nodes, nil, 1, 45*time.Second
 	p.Faults = []plan.Fault{{Kind: plan.SplitCluster, For: 15 * time.Second, Seed: 1<<first - 1}}
 	for i, o := range orders {
-		p.Faults = append(p.Faults, plan.Fault{At: 7*time.Second + time.Duration(i)*time.Second, For: 1, Kind: plan.ForceRemove, Node: o[0], Seed: uint64(o[1])})
+		at := 7*time.Second + time.Duration(i)*time.Second
+		p.Faults = append(p.Faults, plan.Fault{At: at, For: 1, Kind: plan.ForceRemove, Node: o[0], Seed: uint64(o[1])})
 	}
 	return p
 }
@@ -159,8 +163,8 @@ func TestOneSideSurvivesSplitBrain(t *testing.T) {
 		{"three against two", splitBrainPlan(5, 3, [2]int{0, 0b11000}, [2]int{3, 0b00111}), 0b00111},
 		{"two against three", splitBrainPlan(5, 2, [2]int{0, 0b11100}, [2]int{3, 0b00011}), 0b11100},
 		{"two against two", splitBrainPlan(4, 2, [2]int{2, 0b0011}, [2]int{0, 0b1100}), 0b0011},
-		{"three, which removed one of two", splitBrainPlan(5, 3, [2]int{0, 0b01000}, [2]int{4, 0b00111}), 0b00111},
-		{"three, which removed nobody", splitBrainPlan(5, 3, [2]int{3, 0b00111}), 0b11000},
+		{"the majority removes only one of two", splitBrainPlan(5, 3, [2]int{0, 0b01000}, [2]int{4, 0b00111}), 0b00111},
+		{"the majority removes no node", splitBrainPlan(5, 3, [2]int{3, 0b00111}), 0b11000},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			r := Execute(t, c.plan)
@@ -178,7 +182,7 @@ func TestOneSideSurvivesSplitBrain(t *testing.T) {
 // on the first try. The leave must still finish quickly.
 func TestLeaveFinishesWithinAMinute(t *testing.T) {
 	if r := Run(t, 832107, plan.Config{}); r.Failed() || r.Changed > time.Minute {
-		t.Errorf("the layout changed for %v on a healed cluster\n%s", r.Changed, Explain(t, r))
+		t.Errorf("the layout change took %v on a healed cluster\n%s", r.Changed, Explain(t, r))
 	}
 }
 
@@ -205,14 +209,14 @@ func (w *world) proposeLayout(by *machine, members int) error {
 
 // runCall runs do on another goroutine, and runs the cluster until it returns.
 func (w *world) runCall(name string, do func(context.Context) error) (err error) {
-	over := false
+	finished := false
 	w.requests.Go(func() {
 		ctx, cancel := context.WithTimeout(context.Background(), healTimeout)
 		defer cancel()
 		err = do(ctx)
-		w.sched.Post(name, func(uint64) { over = true })
+		w.sched.Post(name, func(uint64) { finished = true })
 	})
-	w.sched.Run(func() bool { return over })
+	w.sched.Run(func() bool { return finished })
 	return err
 }
 
@@ -232,12 +236,12 @@ func (w *world) hasSingleLayout(members int) bool {
 // waitForLayout waits until a layout change has finished. It returns how long that took, and false on a
 // timeout.
 func (w *world) waitForLayout(members int) (time.Duration, bool) {
-	begun := w.sched.Now()
+	started := w.sched.Now()
 	for !w.hasSingleLayout(members) {
-		if w.sched.Now()-begun > healTimeout {
+		if w.sched.Now()-started > healTimeout {
 			return healTimeout, false
 		}
 		w.wait(10 * time.Millisecond)
 	}
-	return w.sched.Now() - begun, true
+	return w.sched.Now() - started, true
 }

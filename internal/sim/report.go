@@ -42,7 +42,8 @@ func (w *world) buildReport() Report {
 	r := Report{
 		Plan: w.plan, Trace: w.sched.TraceHash(), Events: w.sched.Released, Virtual: w.sched.Now(),
 		Outcomes: make(map[check.Outcome]int), Violations: w.violations, FalseSiblings: w.falseSiblings,
-		Reaped: w.reapedBeforeHeal, Converged: w.convergeTime, Changed: w.changeTime, Restored: w.restored, Layouts: int(w.view.Newest().Version()) - 1,
+		Reaped: w.reapedBeforeHeal, Converged: w.convergeTime, Changed: w.changeTime, Restored: w.restored,
+		Layouts: int(w.view.Newest().Version()) - 1,
 	}
 	for _, m := range w.members() {
 		r.Members |= 1 << m.index
@@ -67,7 +68,7 @@ func (r Report) Checkers() []string { return check.Checkers(r.Violations) }
 func (r Report) String() string {
 	var b strings.Builder
 	for _, v := range r.Violations {
-		fmt.Fprintf(&b, "BROKEN %v\n", v)
+		fmt.Fprintf(&b, "VIOLATION %v\n", v)
 	}
 	fmt.Fprintf(&b, "%v", r.Plan)
 	for _, line := range r.Operations {
@@ -86,12 +87,12 @@ func Explain(t *testing.T, r Report) string {
 	t.Helper()
 	small := shrinkFailure(t, r)
 	var b strings.Builder
-	fmt.Fprintf(&b, "seed %d breaks a promise, at commit %s\n", r.Plan.Seed, buildCommit())
+	fmt.Fprintf(&b, "seed %d violates a guarantee at commit %s\n", r.Plan.Seed, buildCommit())
 	for _, v := range r.Violations {
 		fmt.Fprintf(&b, "  %v\n", v)
 	}
 	fmt.Fprintf(&b, "replay it: make sim SEED=%d\n", r.Plan.Seed)
-	fmt.Fprintf(&b, "the shortest history found that fails, %d of %d operations and %d of %d faults:\n",
+	fmt.Fprintf(&b, "the smallest failing plan found has %d of %d operations and %d of %d faults:\n",
 		len(small.Plan.Ops), len(r.Plan.Ops), len(small.Plan.Faults), len(r.Plan.Faults))
 	return b.String() + small.String()
 }
@@ -100,14 +101,14 @@ func Explain(t *testing.T, r Report) string {
 // fails.
 func shrinkFailure(t *testing.T, r Report) Report {
 	t.Helper()
-	begun := time.Now()
+	started := time.Now()
 	best := r
 	plan.Shrink(r.Plan, func(p plan.Plan) (fails, more bool) {
 		again := Execute(t, p)
 		if fails = sameFailure(r, again); fails {
 			best = again
 		}
-		return fails, time.Since(begun) < shrinkTime
+		return fails, time.Since(started) < shrinkTime
 	})
 	return best
 }

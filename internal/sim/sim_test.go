@@ -16,15 +16,15 @@ import (
 )
 
 var (
-	seedFlag  = flag.Int64("sim.seed", -1, "replay this seed alone")
+	seedFlag  = flag.Int64("sim.seed", -1, "replay only this seed")
 	fromFlag  = flag.Uint64("sim.from", 1, "the first seed")
-	seedsFlag = flag.Uint64("sim.seeds", 0, "how many seeds to run (default 60, with TRIALS=all 300)")
-	forFlag   = flag.Duration("sim.for", 0, "run seeds for so long, with a line of progress every ten seconds")
-	opsFlag   = flag.Int("sim.ops", 0, "operations a run, instead of what the seed draws")
-	sceneFlag = flag.String("sim.scene", "", "the scene that half of the plans play, instead of what the seed draws")
+	seedsFlag = flag.Uint64("sim.seeds", 0, "number of seeds to run (default: depends on the test and on TRIALS)")
+	forFlag   = flag.Duration("sim.for", 0, "run seeds for this long, and print the progress every ten seconds")
+	opsFlag   = flag.Int("sim.ops", 0, "number of operations per run (default: drawn from the seed)")
+	sceneFlag = flag.String("sim.scene", "", "add this scene to half of all plans (default: drawn from the seed)")
 	logFlag   = flag.Bool("sim.log", false, "with -sim.seed, print every event")
-	cleanFlag = flag.Bool("sim.clean", false, "a hundred clean runs, not five")
-	watchFlag = flag.Bool("sim.watch", true, "a client watches from the beginning to the end; its reads repair, and so hide some bugs")
+	cleanFlag = flag.Bool("sim.clean", false, "make 100 runs in TestNoFalseAlarm")
+	watchFlag = flag.Bool("sim.watch", true, "add a watcher to every run; its reads trigger read repair, which hides some bugs")
 	quietFlag = flag.Bool("sim.checker", false, "stop at the first failure and print only its seed and checkers")
 )
 
@@ -35,9 +35,9 @@ func TestSim(t *testing.T) {
 		replaySeed(t, uint64(*seedFlag))
 		return
 	}
-	begun, told := time.Now(), time.Now()
+	started, printed := time.Now(), time.Now()
 	var sum totals
-	for seed := *fromFlag; hasMoreSeeds(seed, begun); seed++ {
+	for seed := *fromFlag; hasMoreSeeds(seed, started); seed++ {
 		r := Run(t, seed, configFromFlags())
 		sum.add(r)
 		if r.Failed() && *quietFlag {
@@ -46,15 +46,15 @@ func TestSim(t *testing.T) {
 		if r.Failed() {
 			t.Fatalf("%s", Explain(t, r))
 		}
-		if *forFlag > 0 && time.Since(told) > 10*time.Second {
-			told = time.Now()
-			printProgress(&sum, begun)
+		if *forFlag > 0 && time.Since(printed) > 10*time.Second {
+			printed = time.Now()
+			printProgress(&sum, started)
 		}
 	}
 	_, _ = fmt.Fprint(os.Stdout, "figure: ") // the chaos scorecard reads lines with this prefix
-	printProgress(&sum, begun)
+	printProgress(&sum, started)
 	if ops := sum.outcomes[check.OK] + sum.outcomes[check.Failed] + sum.outcomes[check.Unknown]; *forFlag > 0 && ops < targetOps {
-		t.Logf("missed: a hundred million operations would take %.0f h", time.Since(begun).Hours()*targetOps/float64(ops))
+		t.Logf("missed: a hundred million operations would take %.0f h", time.Since(started).Hours()*targetOps/float64(ops))
 	}
 }
 
@@ -69,9 +69,9 @@ func configFromFlags() plan.Config {
 	return cfg
 }
 
-func hasMoreSeeds(seed uint64, begun time.Time) bool {
+func hasMoreSeeds(seed uint64, started time.Time) bool {
 	if *forFlag > 0 {
-		return time.Since(begun) < *forFlag
+		return time.Since(started) < *forFlag
 	}
 	return seed < *fromFlag+seedCount()
 }
@@ -83,8 +83,8 @@ func seedCount() uint64 {
 	return trials.Of(300)
 }
 
-func printProgress(sum *totals, begun time.Time) {
-	_, _ = fmt.Fprintf(os.Stdout, "%v, %.0f seeds a second\n", sum, float64(sum.runs)/time.Since(begun).Seconds())
+func printProgress(sum *totals, started time.Time) {
+	_, _ = fmt.Fprintf(os.Stdout, "%v, %.0f seeds per second\n", sum, float64(sum.runs)/time.Since(started).Seconds())
 }
 
 // replaySeed runs one seed and prints the hash of its trace.
@@ -148,7 +148,7 @@ func (s *totals) String() string {
 		}
 	}
 	return fmt.Sprintf("%d seeds, %v simulated, %d events, %d operations (%d ok, %d failed, %d unknown), %d faults (%s), "+
-		"%d new layouts, %d records reaped meanwhile, %d values restored, converged in %v at most",
+		"%d new layouts, %d records garbage-collected under faults, %d values restored, slowest convergence %v",
 		s.runs, s.virtual.Round(time.Second), s.events, ops, s.outcomes[check.OK], s.outcomes[check.Failed], s.outcomes[check.Unknown],
 		count, strings.Join(kinds, ", "), s.layouts, s.reaped, s.restored, s.slowest)
 }
@@ -169,7 +169,7 @@ func TestNoFalseAlarm(t *testing.T) {
 			t.Fatalf("%s", Explain(t, r))
 		}
 		if r.Outcomes[check.OK] < 500 {
-			t.Errorf("seed %d: of 1000 operations without a fault only %d went well", seed, r.Outcomes[check.OK])
+			t.Errorf("seed %d: only %d of 1000 operations succeeded, although there were no faults", seed, r.Outcomes[check.OK])
 		}
 	}
 	t.Logf("figure: no false alarm in %d clean runs", runs)

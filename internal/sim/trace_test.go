@@ -12,7 +12,7 @@ import (
 	"github.com/starling-kv/starling/internal/trials"
 )
 
-var tracesFlag = flag.Bool("sim.traces", false, "print the traces of a few seeds and nothing else")
+var tracesFlag = flag.Bool("sim.traces", false, "make TestTraces print the trace hashes of the first seeds")
 
 // tracedSeeds returns the number of seeds whose traces the determinism tests compare.
 func tracedSeeds() uint64 {
@@ -36,7 +36,7 @@ func collectTraces(t *testing.T, randomYields bool) string {
 // TestTraces prints the trace hashes of the first seeds. TestOneSeedOneTrace runs it in child processes.
 func TestTraces(t *testing.T) {
 	if !*tracesFlag {
-		t.Skip("a part of TestOneSeedOneTrace")
+		t.Skip("runs only with -sim.traces, as a child process of TestOneSeedOneTrace")
 	}
 	_, _ = fmt.Fprint(os.Stdout, collectTraces(t, true))
 }
@@ -48,7 +48,7 @@ func TestOneSeedOneTrace(t *testing.T) {
 	if got := collectTraces(t, true); got != want {
 		for line := range strings.Lines(got) {
 			if !strings.Contains(want, line) {
-				t.Errorf("broken: a second run in one process gives another trace: %s", line)
+				t.Errorf("broken: a second run in the same process gives a different trace: %s", line)
 			}
 		}
 		t.FailNow()

@@ -128,7 +128,7 @@ func (w *world) checkTypedKey(k int) {
 		})
 		w.sched.Run(func() bool { return done })
 		if err != nil {
-			w.violatef("availability", "k%d: a look through %s on a healed cluster: %v", k, m.name, err)
+			w.violatef("availability", "k%d: a query through %s failed on a healed cluster: %v", k, m.name, err)
 			continue
 		}
 		w.checkQueryResult(&check.Operation{Op: plan.Op{Key: k, Kind: plan.Query, N: 3, R: 3}, Begin: w.history.NextSeq()}, got)
@@ -141,7 +141,7 @@ func (w *world) checkQueryResult(r *check.Operation, got coordinator.Looked) {
 	if got.Own.There {
 		sum, err := strconv.ParseUint(string(got.Own.Data), 10, 64)
 		if err != nil {
-			w.violatef("set", "look #%d shows a counter of %q", r.ID, got.Own.Data)
+			w.violatef("set", "query #%d shows the malformed counter %q", r.ID, got.Own.Data)
 		}
 		r.Number = sum
 	}
@@ -157,7 +157,7 @@ func (w *world) checkQueryResult(r *check.Operation, got coordinator.Looked) {
 		}
 		id, err := plan.IDOfValue(shown.Data)
 		if err != nil || h.Op(id) == nil {
-			w.violatef("set", "look #%d shows a value that nobody wrote: %.40q", r.ID, shown.Data)
+			w.violatef("set", "query #%d shows a value that was never written: %.40q", r.ID, shown.Data)
 			continue
 		}
 		r.Fields[i], r.Result = id, r.Result.With(id)

@@ -62,11 +62,11 @@ func (w *world) healCluster() bool {
 // waitForConvergence waits up to healTimeout for the replicas to become identical. It leaves any remaining
 // difference for the checkers to report.
 func (w *world) waitForConvergence() {
-	begun := w.sched.Now()
-	for !w.hasConverged() && w.sched.Now()-begun < healTimeout {
+	started := w.sched.Now()
+	for !w.hasConverged() && w.sched.Now()-started < healTimeout {
 		w.wait(time.Second)
 	}
-	w.convergeTime = w.sched.Now() - begun
+	w.convergeTime = w.sched.Now() - started
 }
 
 // hasConverged reports whether all replicas of every key hold identical records, no other node holds a copy
@@ -89,7 +89,8 @@ func (w *world) hasConverged() bool {
 			return false
 		}
 	}
-	return w.allInSync() && !(w.valuesCorrupted && slices.ContainsFunc(w.members(), func(m *machine) bool { return len(w.unreadableValues(m)) > 0 }))
+	lacksValues := func(m *machine) bool { return len(w.unreadableValues(m)) > 0 }
+	return w.allInSync() && !(w.valuesCorrupted && slices.ContainsFunc(w.members(), lacksValues))
 }
 
 // allInSync reports whether every member is up and in sync.
@@ -138,11 +139,11 @@ func (w *world) checkFinalState() {
 // state, a false sibling is excused only if a disk has lost data.
 func (w *world) filterFalseSiblings() {
 	w.violations = slices.DeleteFunc(w.violations, func(v check.Violation) bool {
-		apart := v.Reappeared != nil && len(w.dotsByOp[v.Reappeared.ID]) > 1
-		if apart {
+		isFalseSibling := v.Reappeared != nil && len(w.dotsByOp[v.Reappeared.ID]) > 1
+		if isFalseSibling {
 			w.falseSiblings++
 		}
-		return apart
+		return isFalseSibling
 	})
 }
 
@@ -214,7 +215,7 @@ func (w *world) checkTrees(m *machine) {
 		}))
 		for n := range uint8(kv.MaxN + 1) {
 			if store.TreeOf(p, n) != want[n] {
-				w.violatef("trees", "%s: the tree of partition %d and n=%d is not that of its records", m.name, p, n)
+				w.violatef("trees", "%s: the Merkle tree of partition %d and n=%d does not match the records", m.name, p, n)
 			}
 		}
 	}
@@ -289,7 +290,7 @@ func (w *world) checkMergeOrders(k int, held []storedRecord, merged kv.Record) {
 	for range 4 {
 		order := rng.Perm(len(held))
 		if got := kv.AppendRecord(nil, mergeAll(held, order)); !bytes.Equal(got, want) {
-			w.violatef("convergence", "k%d: merging in the order %v gives another record", k, order)
+			w.violatef("convergence", "k%d: merging in the order %v gives a different record", k, order)
 			return
 		}
 	}
@@ -301,7 +302,7 @@ func (w *world) liveIDs(k int, r kv.Record) check.IDSet {
 	for _, v := range r.Live {
 		id, ok := w.writerOf(k, v.Value)
 		if !ok {
-			w.violatef("set", "k%d holds a value that nobody wrote, under %v", k, v.Dot)
+			w.violatef("set", "k%d holds a value that was never written, with dot %v", k, v.Dot)
 			continue
 		}
 		live = live.With(id)
@@ -350,7 +351,7 @@ func (w *world) checkAgreement(k int, owners []*machine, merged kv.Record) {
 	}
 	for _, m := range owners {
 		if !w.allHold(k, []*machine{m}, merged) {
-			w.violatef("convergence", "k%d: a healed cluster was left alone, and %s holds %v, all together %v",
+			w.violatef("convergence", "k%d: the replicas did not converge: %s holds %v, but the merged record is %v",
 				k, m.name, w.ownRecord(k, m), merged)
 		}
 	}
@@ -388,11 +389,11 @@ func (w *world) checkGet(k int, m *machine, n, r int, live kv.Record) {
 	before := w.visibleWrites(k, live)
 	shown, err := w.readKey(k, m, n, r)
 	if err != nil {
-		w.violatef("availability", "k%d: r=%d of %d through %s on a healed cluster: %v", k, r, n, m.name, err)
+		w.violatef("availability", "k%d: a read with r=%d, n=%d through %s failed on a healed cluster: %v", k, r, n, m.name, err)
 		return
 	}
 	if after := w.visibleWrites(k, live); !slices.Equal(shown.List(), before.List()) && !slices.Equal(shown.List(), after.List()) {
-		w.violatef("convergence", "k%d: r=%d of %d through %s shows %v, the replicas hold %v", k, r, n, m.name, shown.List(), after.List())
+		w.violatef("convergence", "k%d: a read with r=%d, n=%d through %s shows %v, want %v", k, r, n, m.name, shown.List(), after.List())
 	}
 }
 
@@ -459,13 +460,13 @@ func (w *world) checkIndex(m *machine) {
 		l := &listed[i]
 		got := formatListed(l)
 		if got != want[l.Slot.Key] {
-			w.violatef("index", "%s: %v is listed as %s, its records make %s", m.name, l.Slot.Key, got, want[l.Slot.Key])
+			w.violatef("index", "%s: the index lists %v as %s, but its records give %s", m.name, l.Slot.Key, got, want[l.Slot.Key])
 		}
 		delete(want, l.Slot.Key)
 	}
 	for _, k := range slices.SortedFunc(maps.Keys(want), kv.Key.Compare) {
 		if k.Bucket == plan.DefaultKey(0).Bucket {
-			w.violatef("index", "%s: %v is not listed", m.name, k)
+			w.violatef("index", "%s: the index does not list %v", m.name, k)
 		}
 	}
 }
@@ -530,6 +531,6 @@ func (w *world) checkDot(key int, d vclock.Dot, s kv.Sibling, where string) {
 		return
 	}
 	if before.checksum != now.checksum || before.id != now.id || before.kind != now.kind {
-		w.violatef("dot uniqueness", "k%d: dot %v stands for one value in %s and for another in %s", key, d, before.where, where)
+		w.violatef("dot uniqueness", "k%d: dot %v identifies different values in %s and in %s", key, d, before.where, where)
 	}
 }

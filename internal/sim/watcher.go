@@ -47,7 +47,7 @@ func (v *watcher) connect() {
 		v.reconnectAfter(20*time.Millisecond + time.Duration(v.drawNumber(2)%uint64(20*time.Millisecond)))
 		return
 	}
-	p, call, over := m.process, v.connections, false
+	p, call, finished := m.process, v.connections, false
 	ctx, cancel := context.WithCancel(p.endpoint.Lifetime)
 	v.end = cancel
 	name := fmt.Sprintf("watcher at %s, call %d", m.name, call)
@@ -55,7 +55,7 @@ func (v *watcher) connect() {
 	receive := func(events []*watch.Event, c watch.Cursor) error { //nolint:unparam // as it is called
 		batches++
 		w.sched.Post(fmt.Sprintf("%s, events %06d", name, batches), func(uint64) {
-			if !over && !p.endpoint.IsDead() {
+			if !finished && !p.endpoint.IsDead() {
 				v.applyEvents(events, c)
 			}
 		})
@@ -67,14 +67,14 @@ func (v *watcher) connect() {
 		w.sched.Post("end of "+name, func(uint64) {
 			cancel()
 			w.sched.Tracef("end of %s: %v", name, err)
-			over = true
+			finished = true
 			v.reconnectAfter(10*time.Millisecond + time.Duration(v.drawNumber(3)%uint64(40*time.Millisecond)))
 		})
 	})
 	if !v.keepConnection {
 		w.sched.Schedule(w.sched.Now()+time.Duration(v.drawNumber(4)%uint64(3*time.Second)), "cut "+name, func() {
 			if !v.keepConnection {
-				over = true
+				finished = true
 				cancel()
 			}
 		})
@@ -115,7 +115,7 @@ func (w *world) checkWatcher() {
 	}
 	w.watcher.keepConnection = true
 	wrong := ""
-	for begun := w.sched.Now(); w.sched.Now()-begun < watchTimeout; w.wait(time.Second) {
+	for started := w.sched.Now(); w.sched.Now()-started < watchTimeout; w.wait(time.Second) {
 		if wrong = w.findWatcherMismatch(); wrong == "" {
 			return
 		}
@@ -147,7 +147,7 @@ func (w *world) findWatcherMismatch() string {
 		slices.Sort(want)
 		slices.Sort(got)
 		if !slices.Equal(want, got) {
-			return fmt.Sprintf("k%d has %d values, %v, and the watcher was told of %d, %v",
+			return fmt.Sprintf("k%d has %d values %v, but the watcher received %d values %v",
 				k, len(want), w.visibleWrites(k, merged).List(), len(got), w.writersOf(k, got))
 		}
 	}

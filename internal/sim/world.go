@@ -187,12 +187,12 @@ func (w *world) stop() {
 
 // failAttempts fails all client requests in progress at a crashed process with a lost connection.
 func (w *world) failAttempts(p *process) {
-	orphans := make([]*attempt, 0, len(p.attempts))
+	pending := make([]*attempt, 0, len(p.attempts))
 	for a := range p.attempts {
-		orphans = append(orphans, a)
+		pending = append(pending, a)
 	}
-	slices.SortFunc(orphans, func(a, b *attempt) int { return a.op.ID - b.op.ID })
-	for _, a := range orphans {
+	slices.SortFunc(pending, func(a, b *attempt) int { return a.op.ID - b.op.ID })
+	for _, a := range pending {
 		delete(p.attempts, a)
 		w.sched.Schedule(w.sched.Now(), fmt.Sprintf("#%d loses its node", a.op.ID), func() { a.finish(result{err: errConnectionLost}) })
 	}

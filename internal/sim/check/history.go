@@ -75,13 +75,13 @@ func (r *Operation) Describe() string {
 	case r.Kind == plan.Read && r.Outcome == OK:
 		parts = append(parts, fmt.Sprintf("shows %v", r.Result.List()))
 		if r.Deleted {
-			parts = append(parts, "and a delete")
+			parts = append(parts, "and a tombstone")
 		}
 	case r.Outcome == OK:
-		parts = append(parts, fmt.Sprintf("by %v", r.Acked))
+		parts = append(parts, fmt.Sprintf("acknowledged by %v", r.Acked))
 	}
 	if r.Kind != plan.Read {
-		parts = append(parts, fmt.Sprintf("having seen %v", r.Must.List()))
+		parts = append(parts, fmt.Sprintf("with a context that covers %v", r.Must.List()))
 	}
 	return strings.Join(parts, " ")
 }

@@ -19,9 +19,9 @@ func (h *History) RecordLoss(node string, l DiskLoss) {
 
 // applyLosses updates r.lost and r.lostUnnoticed from the disk losses so far.
 func (h *History) applyLosses(r *Operation) {
-	hit := func(node string, silent bool) bool {
+	hit := func(node string, unnoticedOnly bool) bool {
 		return slices.ContainsFunc(h.losses[node], func(l DiskLoss) bool {
-			return l.at > r.Begin && (!l.Unsynced || r.Async) && (l.Unnoticed || !silent)
+			return l.at > r.Begin && (!l.Unsynced || r.Async) && (l.Unnoticed || !unnoticedOnly)
 		})
 	}
 	r.lostUnnoticed = slices.ContainsFunc(r.Acked, func(node string) bool { return hit(node, true) })

@@ -34,18 +34,18 @@ func (h *History) checkCounter(r *Operation) []Violation {
 		known |= 3 << (2 * w.Slot)
 		switch {
 		case share > 1:
-			out = append(out, NewViolation("count", "look #%d counts #%d %d times", r.ID, w.ID, share))
+			out = append(out, NewViolation("count", "query #%d counts #%d %d times", r.ID, w.ID, share))
 		case share == 1 && (w.Begin == 0 || w.Outcome == Failed):
-			out = append(out, NewViolation("not applied", "look #%d counts #%d, which was reported as not applied", r.ID, w.ID))
+			out = append(out, NewViolation("not applied", "query #%d counts #%d, which was reported as not applied", r.ID, w.ID))
 		case share == 0 && h.mustReflect(w, r):
-			out = append(out, NewViolation("count", "look #%d does not count #%d, which was acknowledged", r.ID, w.ID))
+			out = append(out, NewViolation("count", "query #%d does not count #%d, which was acknowledged", r.ID, w.ID))
 		}
 	}
 	if h.mayIncludeBase(r) {
 		known |= plan.BaseNumber
 	}
 	if r.Number&^known != 0 {
-		out = append(out, NewViolation("count", "look #%d shows %x, which nobody has added", r.ID, r.Number&^known))
+		out = append(out, NewViolation("count", "query #%d shows the amount %x, which was never added", r.ID, r.Number&^known))
 	}
 	return out
 }
@@ -96,11 +96,11 @@ func (h *History) checkField(r *Operation, i int) []Violation {
 	}
 	shown := h.Ops[id]
 	if shown.Begin == 0 || shown.Outcome == Failed || shown.Kind != plan.SetField || shown.Slot != i {
-		return []Violation{NewViolation("field", "look #%d shows #%d in field %d, which was not applied there", r.ID, id, i)}
+		return []Violation{NewViolation("field", "query #%d shows #%d in field %d, which was not applied there", r.ID, id, i)}
 	}
 	for _, w := range changes {
 		if w != shown && shown.Outcome == OK && w.Begin > shown.End && h.mustReflect(w, r) && !h.mayPrecedeValue(w) {
-			return []Violation{NewViolation("field", "look #%d shows #%d in field %d, which #%d had replaced", r.ID, id, i, w.ID)}
+			return []Violation{NewViolation("field", "query #%d shows #%d in field %d, which #%d had replaced", r.ID, id, i, w.ID)}
 		}
 	}
 	return nil
@@ -109,7 +109,7 @@ func (h *History) checkField(r *Operation, i int) []Violation {
 // mayPrecedeValue reports whether a write with a write ID may correctly have left an earlier value in place.
 // That happens if a fast clock gave the value a timestamp later than the time at which the ID was issued.
 func (h *History) mayPrecedeValue(w *Operation) bool {
-	return w.HasWriteID && slices.ContainsFunc(h.plan.Faults, func(f plan.Fault) bool { return f.Kind == plan.ClockJump || f.Kind == plan.ClockDrift })
+	return w.HasWriteID && h.plan.HasClockFaults()
 }
 
 // checkMissingField checks that a hash field may be absent: every acknowledged write to the field needs a
@@ -120,7 +120,7 @@ func (h *History) checkMissingField(r *Operation, i int, changes []*Operation) [
 			return w.Kind == plan.RemoveField && w.Outcome != Failed && (w.Outcome != OK || w.End > set.Begin || w.Retry)
 		}
 		if set.Kind == plan.SetField && h.mustReflect(set, r) && !slices.ContainsFunc(changes, removed) {
-			return []Violation{NewViolation("field", "look #%d shows no field %d, and nothing had removed #%d", r.ID, i, set.ID)}
+			return []Violation{NewViolation("field", "query #%d lacks field %d, although no operation removed #%d", r.ID, i, set.ID)}
 		}
 	}
 	return nil
@@ -134,7 +134,7 @@ func (h *History) CheckCopy(r *Operation, id int, finished time.Duration) []Viol
 			continue
 		}
 		if id < 0 || h.Op(id).End > 0 && h.Op(id).End < n.Begin {
-			return []Violation{NewViolation("reads", "#%d wrote by what #%d had set, after #%d was acknowledged", r.ID, id, n.ID)}
+			return []Violation{NewViolation("reads", "#%d copied the value of #%d after #%d had replaced it", r.ID, id, n.ID)}
 		}
 	}
 	return nil
@@ -165,7 +165,7 @@ func (h *History) CheckNumber(r *Operation) []Violation {
 		}
 	}
 	if r.Number > possible {
-		return []Violation{NewViolation("turns", "#%d was given or shown %d, and %d at most were taken", r.ID, r.Number, possible)}
+		return []Violation{NewViolation("turns", "#%d returned %d, want at most %d", r.ID, r.Number, possible)}
 	}
 	return nil
 }
@@ -189,7 +189,7 @@ func (h *History) checkNumberAtHome(r *Operation) []Violation {
 		}
 	}
 	if !forgotten && (r.Number > possible || r.Number < before) {
-		return []Violation{NewViolation("turns", "#%d was given or shown %d: %d were taken before, and %d at most", r.ID, r.Number, before, possible)}
+		return []Violation{NewViolation("turns", "#%d returned %d, want between %d and %d", r.ID, r.Number, before, possible)}
 	}
 	return nil
 }
@@ -200,7 +200,7 @@ func (h *History) CheckTornList(r *Operation) []Violation {
 	if h.SplitBrain || h.HomesEnabledAt == 0 || slices.ContainsFunc(h.numberRequests(r.Key), h.mayBeForgotten) {
 		return nil
 	}
-	return []Violation{NewViolation("turns", "#%d has found a list that no order of the changes before it makes", r.ID)}
+	return []Violation{NewViolation("turns", "#%d found a list that is not the result of the earlier changes", r.ID)}
 }
 
 // checkNumberOrder checks that r's number is consistent with w's: the two must not have been given the same
@@ -209,9 +209,9 @@ func (r *Operation) checkNumberOrder(w *Operation) []Violation {
 	switch {
 	case w == r || w.Outcome != OK:
 	case r.Kind.TakesNumber() && w.Number == r.Number:
-		return []Violation{NewViolation("turns", "#%d and #%d were both given %d", w.ID, r.ID, r.Number)}
+		return []Violation{NewViolation("turns", "#%d and #%d both returned %d", w.ID, r.ID, r.Number)}
 	case w.End < r.Begin && w.Number > r.Number:
-		return []Violation{NewViolation("turns", "#%d was given or shown %d after #%d had got %d", r.ID, r.Number, w.ID, w.Number)}
+		return []Violation{NewViolation("turns", "#%d returned %d after #%d had returned %d", r.ID, r.Number, w.ID, w.Number)}
 	}
 	return nil
 }

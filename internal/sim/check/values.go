@@ -50,12 +50,12 @@ func (h *History) checkValues(key int, values IDSet, where string) []Violation {
 	values.forEach(func(id int) {
 		switch w := h.Op(id); {
 		case w == nil || w.Key != key || w.Begin == 0:
-			out = append(out, NewViolation("set", "%s shows #%d, which nobody has written to k%d", where, id, key))
+			out = append(out, NewViolation("set", "%s shows #%d, which was never written to k%d", where, id, key))
 		case w.Outcome == Failed:
 			out = append(out, NewViolation("not applied", "%s shows #%d, which was reported as not applied", where, id))
 		default:
 			if s, ok := w.Must.findFirst(func(s int) bool { return s != id && values.Has(s) }); ok && !h.mayReappear(s, w) {
-				v := NewViolation("causal", "%s shows #%d beside #%d, whose context had seen it", where, s, id)
+				v := NewViolation("causal", "%s shows #%d together with #%d, whose context covers it", where, s, id)
 				v.Reappeared = h.Ops[s]
 				out = append(out, v)
 			}
@@ -101,7 +101,7 @@ func (h *History) checkFreshness(r *Operation) []Violation {
 // if it shows a value that w replaced.
 func (h *History) checkReflects(r, w *Operation, checker string) (v Violation, bad bool) {
 	if !h.accountsFor(w, r.Result, r.Deleted) {
-		return NewViolation(checker, "read #%d shows %v and not #%d, nor anything that replaced it", r.ID, r.Result.List(), w.ID), true
+		return NewViolation(checker, "read #%d shows %v, without #%d or a write that replaced it", r.ID, r.Result.List(), w.ID), true
 	}
 	if s, ok := w.Must.findFirst(func(s int) bool { return s != w.ID && r.Result.Has(s) }); ok {
 		v = NewViolation(checker, "read #%d shows #%d, which #%d had replaced", r.ID, s, w.ID)
@@ -130,7 +130,7 @@ func (h *History) CheckFinal(key int, live IDSet) []Violation {
 			return
 		}
 		if !h.accountsFor(w, live, false) {
-			out = append(out, NewViolation("set", "#%d was acknowledged by %v and is lost: k%d holds %v", w.ID, w.Acked, key, live.List()))
+			out = append(out, NewViolation("set", "#%d was acknowledged by %v but is lost: k%d holds %v", w.ID, w.Acked, key, live.List()))
 		}
 		if s, ok := w.Must.findFirst(func(s int) bool { return s != w.ID && live.Has(s) }); ok && !h.mayReappear(s, w) {
 			v := NewViolation("resurrection", "k%d holds #%d, which #%d (acknowledged) had replaced", key, s, w.ID)

@@ -55,32 +55,48 @@ func TestCheckRead(t *testing.T) {
 		rows []historyRow // the last row is the read to check
 		want []string
 	}{
-		{"the value that was written", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK, shows: []int{0}}}, nil},
-		{"siblings", []historyRow{wrote(0), wrote(1), {id: 2, kind: plan.Read, outcome: OK, shows: []int{0, 1}}}, nil},
-		{"a value replaced", []historyRow{wrote(0), wrote(1, 0), {id: 2, kind: plan.Read, outcome: OK, shows: []int{1}}}, nil},
+		{"read returns the written value", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK, shows: []int{0}}}, nil},
 		{
-			"a value that was not applied",
+			"read returns concurrent writes as siblings",
+			[]historyRow{wrote(0), wrote(1), {id: 2, kind: plan.Read, outcome: OK, shows: []int{0, 1}}},
+			nil,
+		},
+		{"read returns only the newer value", []historyRow{wrote(0), wrote(1, 0), {id: 2, kind: plan.Read, outcome: OK, shows: []int{1}}}, nil},
+		{
+			"read returns a failed write",
 			[]historyRow{{id: 0, kind: plan.Write, outcome: Failed}, {id: 1, kind: plan.Read, outcome: OK, shows: []int{0}}},
 			[]string{"not applied"},
 		},
-		{"a value that nobody wrote", []historyRow{wrote(0), {id: 2, kind: plan.Read, outcome: OK, shows: []int{0, 1}}}, []string{"set"}},
 		{
-			"a value beside what replaced it",
+			"read returns a value that was never written",
+			[]historyRow{wrote(0), {id: 2, kind: plan.Read, outcome: OK, shows: []int{0, 1}}},
+			[]string{"set"},
+		},
+		{
+			"read returns a value and its replacement",
 			[]historyRow{wrote(0), wrote(1, 0), {id: 2, kind: plan.Read, outcome: OK, shows: []int{0, 1}}},
 			[]string{"causal", "freshness"},
 		},
-		{"nothing after an acknowledgement", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK}}, []string{"freshness"}},
-		{"nothing after an unknown outcome", []historyRow{{id: 0, kind: plan.Write, outcome: Unknown}, {id: 1, kind: plan.Read, outcome: OK}}, nil},
-		{"nothing where quorums need not overlap", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK, r: 1}}, nil},
-		{"nothing at r=1 below the floor", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK, r: 1, floor: []int{0}}}, []string{"session"}},
-		{"a delete", []historyRow{wrote(0), {id: 1, kind: plan.Delete, outcome: OK, must: []int{0}}, {id: 2, kind: plan.Read, outcome: OK, deleted: true}}, nil},
+		{"read misses an acknowledged write", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK}}, []string{"freshness"}},
+		{"read misses an unknown write", []historyRow{{id: 0, kind: plan.Write, outcome: Unknown}, {id: 1, kind: plan.Read, outcome: OK}}, nil},
+		{"read misses a write without quorum overlap", []historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK, r: 1}}, nil},
 		{
-			"a value after its delete",
+			"read misses its token's floor",
+			[]historyRow{wrote(0), {id: 1, kind: plan.Read, outcome: OK, r: 1, floor: []int{0}}},
+			[]string{"session"},
+		},
+		{
+			"tombstone",
+			[]historyRow{wrote(0), {id: 1, kind: plan.Delete, outcome: OK, must: []int{0}}, {id: 2, kind: plan.Read, outcome: OK, deleted: true}},
+			nil,
+		},
+		{
+			"read returns a deleted value",
 			[]historyRow{wrote(0), {id: 1, kind: plan.Delete, outcome: OK, must: []int{0}}, {id: 2, kind: plan.Read, outcome: OK, shows: []int{0}}},
 			[]string{"freshness"},
 		},
 		{
-			"nothing after an overwrite that may have replaced it",
+			"read misses a value that an overwrite may have replaced",
 			[]historyRow{wrote(0), {id: 1, kind: plan.Write, outcome: OK, replaces: true}, {id: 2, kind: plan.Read, outcome: OK, shows: []int{1}}},
 			nil,
 		},
@@ -89,7 +105,7 @@ func TestCheckRead(t *testing.T) {
 			h := historyOf(tt.rows)
 			got := Checkers(h.CheckRead(h.Ops[tt.rows[len(tt.rows)-1].id]))
 			if !slices.Equal(got, tt.want) {
-				t.Errorf("complaints of %v, want %v", got, tt.want)
+				t.Errorf("got violations of %v, want %v", got, tt.want)
 			}
 		})
 	}
@@ -103,7 +119,7 @@ func TestCheckFinal(t *testing.T) {
 		lose func(*History)
 		want []string
 	}{
-		{"all there", []historyRow{{id: 0, kind: plan.Write, outcome: OK}}, []int{0}, nil, nil},
+		{"the write is present", []historyRow{{id: 0, kind: plan.Write, outcome: OK}}, []int{0}, nil, nil},
 		{"a lost write", []historyRow{{id: 0, kind: plan.Write, outcome: OK}}, nil, nil, []string{"set"}},
 		{
 			"a write whose nodes were all wiped",
@@ -128,7 +144,7 @@ func TestCheckFinal(t *testing.T) {
 			}, nil,
 		},
 		{
-			"a write that a stand-in had passed on to an owner that was wiped",
+			"a write that a fallback node handed to a replica that was then wiped",
 			[]historyRow{{id: 0, kind: plan.Write, outcome: OK, acked: []string{"n1"}}},
 			nil, func(h *History) {
 				h.Ops[0].Fallbacks = map[string]string{"n1": "n0"}
@@ -136,7 +152,7 @@ func TestCheckFinal(t *testing.T) {
 			}, nil,
 		},
 		{
-			"a write that a stand-in still held when its owner was wiped",
+			"a write that a fallback node still held when its replica was wiped",
 			[]historyRow{{id: 0, kind: plan.Write, outcome: OK, acked: []string{"n1"}}},
 			nil, func(h *History) {
 				h.Ops[0].Fallbacks = map[string]string{"n1": "n0"}
@@ -152,7 +168,7 @@ func TestCheckFinal(t *testing.T) {
 			[]string{"causal", "resurrection"},
 		},
 		{
-			"a value on a disk that was set back unnoticed",
+			"a value that reappears after an undetected rollback",
 			[]historyRow{{id: 0, kind: plan.Write, outcome: OK}, {id: 1, kind: plan.Write, outcome: OK, must: []int{0}}},
 			[]int{0, 1},
 			func(h *History) {
@@ -162,7 +178,7 @@ func TestCheckFinal(t *testing.T) {
 			nil,
 		},
 		{
-			"a value that is not on the backup to which a disk was set back unnoticed",
+			"a value that reappears although it is newer than the snapshot of the rollback",
 			[]historyRow{{id: 0, kind: plan.Write, outcome: OK}, {id: 1, kind: plan.Write, outcome: OK, must: []int{0}}},
 			[]int{0, 1},
 			func(h *History) {
@@ -172,14 +188,14 @@ func TestCheckFinal(t *testing.T) {
 			[]string{"causal", "resurrection"},
 		},
 		{
-			"a value on a disk that was set back unnoticed, where nothing is reaped",
+			"a value that reappears after an undetected rollback, without garbage collection",
 			[]historyRow{{id: 0, kind: plan.Write, outcome: OK}, {id: 1, kind: plan.Write, outcome: OK, must: []int{0}}},
 			[]int{0, 1},
 			func(h *History) { h.RecordLoss("n2", DiskLoss{Unnoticed: true, SnapshotAt: h.NextSeq()}) },
 			[]string{"causal", "resurrection"},
 		},
 		{
-			"a value on a disk that was set back",
+			"a value that reappears after a detected rollback",
 			[]historyRow{{id: 0, kind: plan.Write, outcome: OK}, {id: 1, kind: plan.Write, outcome: OK, must: []int{0}}},
 			[]int{0, 1},
 			func(h *History) { h.RecordLoss("n2", DiskLoss{}) },
@@ -197,7 +213,7 @@ func TestCheckFinal(t *testing.T) {
 				tt.lose(h)
 			}
 			if got := Checkers(h.CheckFinal(0, NewIDSet(tt.live...))); !slices.Equal(got, tt.want) {
-				t.Errorf("complaints of %v, want %v", got, tt.want)
+				t.Errorf("got violations of %v, want %v", got, tt.want)
 			}
 		})
 	}

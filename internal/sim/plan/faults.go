@@ -106,14 +106,14 @@ func (f Fault) RollbackAge() time.Duration { return f.At - time.Duration(float64
 // drawFaults draws random faults of the given kinds, sorted by time. Plans with more operations may get more
 // faults.
 func drawFaults(rng *rand.Rand, p Plan, kinds map[FaultKind]bool) []Fault {
-	var may []FaultKind
+	var candidates []FaultKind
 	for _, k := range FaultKinds() {
 		if kinds[k] {
-			may = append(may, k)
+			candidates = append(candidates, k)
 		}
 	}
 	count := rng.IntN(3 + len(p.Ops)/3)
-	if len(may) == 0 {
+	if len(candidates) == 0 {
 		return nil
 	}
 	longest := p.Length / 2
@@ -125,7 +125,7 @@ func drawFaults(rng *rand.Rand, p Plan, kinds map[FaultKind]bool) []Fault {
 		f := Fault{
 			At:   time.Duration(rng.Int64N(int64(p.Length))),
 			For:  time.Duration(rng.Int64N(int64(longest)) + 1),
-			Kind: may[rng.IntN(len(may))], Node: rng.IntN(p.Nodes), Size: rng.Float64(), Seed: rng.Uint64(),
+			Kind: candidates[rng.IntN(len(candidates))], Node: rng.IntN(p.Nodes), Size: rng.Float64(), Seed: rng.Uint64(),
 		}
 		f.Other = (f.Node + 1 + rng.IntN(max(1, p.Nodes-1))) % p.Nodes
 		faults = append(faults, f)
@@ -140,14 +140,14 @@ func drawFaults(rng *rand.Rand, p Plan, kinds map[FaultKind]bool) []Fault {
 // unreachable. The first two replicas must not form a read quorum that misses the write.
 func drawTargetedFaults(p Plan, kinds map[FaultKind]bool, longest time.Duration) []Fault {
 	rng := random.NewRand(p.Seed, random.SaltTargeted)
-	aims := rng.IntN(2) == 0
+	targeted := rng.IntN(2) == 0
 	var losses []FaultKind
 	for _, k := range []FaultKind{PowerCut, Wipe, Rollback, BitRot} {
 		if kinds[k] {
 			losses = append(losses, k)
 		}
 	}
-	if len(losses) == 0 || p.Nodes < 3 || !aims {
+	if len(losses) == 0 || p.Nodes < 3 || !targeted {
 		return nil
 	}
 	w, r, ok := drawWriteAndRead(rng, p.Ops, p.Length/8, longest)
@@ -219,13 +219,13 @@ func (p Plan) withLayoutChanges(cfg Config) Plan {
 	rng := random.NewRand(p.Seed, random.SaltChanges+1<<32)
 	newcomers, members := 0, p.Nodes
 	bitRot := slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == BitRot })
-	moments := make([]time.Duration, 1+rng.IntN(maxChanges))
-	orders := make([]Fault, 0, len(moments))
-	for i := range moments {
-		moments[i] = time.Duration(rng.Int64N(int64(p.Length)))
+	times := make([]time.Duration, 1+rng.IntN(maxChanges))
+	orders := make([]Fault, 0, len(times))
+	for i := range times {
+		times[i] = time.Duration(rng.Int64N(int64(p.Length)))
 	}
-	slices.Sort(moments)
-	for _, at := range moments {
+	slices.Sort(times)
+	for _, at := range times {
 		f := Fault{
 			At: at, For: 1 + time.Duration(rng.Int64N(int64(p.Length/4))), Node: rng.IntN(p.Nodes), Size: rng.Float64(), Seed: rng.Uint64(),
 		}

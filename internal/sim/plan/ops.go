@@ -25,18 +25,18 @@ const (
 
 // The operations on counters and hash fields, whose replicas merge without siblings.
 const (
-	AddToCounter OpKind = "count"  // adds an amount that identifies the operation to a counter
-	SetField     OpKind = "note"   // sets a hash field to a value that identifies the operation
-	RemoveField  OpKind = "strike" // removes a hash field
-	Query        OpKind = "look"   // reads the counter and the hash fields
-	PutNumber    OpKind = "lay"    // blindly puts BaseNumber as the value of the counter's key
+	AddToCounter OpKind = "add"          // adds an amount that identifies the operation to a counter
+	SetField     OpKind = "set field"    // sets a hash field to a value that identifies the operation
+	RemoveField  OpKind = "remove field" // removes a hash field
+	Query        OpKind = "query"        // reads the counter and the hash fields
+	PutNumber    OpKind = "put number"   // blindly puts BaseNumber as the value of the counter's key
 )
 
 // TakeNumber is a procedure that returns the next number from a key. No two calls may get the same number.
-const TakeNumber OpKind = "take"
+const TakeNumber OpKind = "take number"
 
 // CopyField is a procedure that reads one hash field and writes its value to another.
-const CopyField OpKind = "copy"
+const CopyField OpKind = "copy field"
 
 // ChangeList is a procedure that pushes or pops at one end of a list, and returns the sequence number of that
 // change. The number determines the change, so each procedure can verify that the list is the result of all
@@ -134,8 +134,8 @@ func (o Op) String() string {
 		{o.Large, "large"},
 		{true, string(o.Context)},
 		{o.Condition != Always, string(o.Condition)},
-		{o.AtReplaced, "former"},
-		{o.BucketDefaults, "plain"},
+		{o.AtReplaced, "at replaced directory"},
+		{o.BucketDefaults, "bucket defaults"},
 	} {
 		if flag.on {
 			words = append(words, flag.word)

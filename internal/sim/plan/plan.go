@@ -107,9 +107,9 @@ func Draw(seed uint64, cfg Config) Plan {
 		// A corrupted record is repaired from another replica, so no other disk may lose data.
 		faults[PowerCut], faults[Blackout], faults[Wipe], faults[Rollback], faults[SyncError] = false, false, false, false, false
 	}
-	ages := random.NewRand(seed, random.SaltAging)
-	if p.Aging = ages.IntN(6) == 0 && cfg.Length == 0; p.Aging {
-		p = p.withAging(ages)
+	agingRNG := random.NewRand(seed, random.SaltAging)
+	if p.Aging = agingRNG.IntN(6) == 0 && cfg.Length == 0; p.Aging {
+		p = p.withAging(agingRNG)
 		ops *= 3
 		workloads[Deletes], faults[ClockJump], faults[ClockDrift] = true, false, false
 	}
@@ -131,11 +131,11 @@ func Draw(seed uint64, cfg Config) Plan {
 		p.Ops = append(p.Ops, d.drawOp(i))
 	}
 	if p.Aging {
-		p.alignOpsWithReaping(ages)
+		p.alignOpsWithReaping(agingRNG)
 	}
 	p.Faults = drawFaults(rng, p, faults)
 	if p.Aging && faults[SlowNet] {
-		p.Faults = append(p.Faults, p.drawSlowPeriods(ages)...)
+		p.Faults = append(p.Faults, p.drawSlowPeriods(agingRNG)...)
 		slices.SortStableFunc(p.Faults, func(a, b Fault) int { return int(a.At - b.At) })
 	}
 	p = p.withScene(cfg, faults[BitRot]).withLayoutChanges(cfg)
@@ -235,8 +235,8 @@ func (p Plan) alignOpsWithReaping(rng *rand.Rand) {
 	for i := range p.Ops {
 		o := &p.Ops[i]
 		if rng.IntN(10) > 0 {
-			moments := int64(p.Length / IDMemory)
-			o.At = time.Duration(rng.Int64N(moments))*(IDMemory+p.Repairs.Reap.After) + time.Duration(rng.Int64N(int64(3*time.Second)))
+			times := int64(p.Length / IDMemory)
+			o.At = time.Duration(rng.Int64N(times))*(IDMemory+p.Repairs.Reap.After) + time.Duration(rng.Int64N(int64(3*time.Second)))
 		}
 		if o.Kind == Write && rng.IntN(3) == 0 {
 			o.TTL = MinTTL + time.Duration(rng.Int64N(int64(6*time.Second)))
@@ -247,9 +247,9 @@ func (p Plan) alignOpsWithReaping(rng *rand.Rand) {
 	}
 }
 
-// hasClockFaults reports whether the plan makes a clock jump or drift. Such a plan cannot become an aging
+// HasClockFaults reports whether the plan makes a clock jump or drift. Such a plan cannot become an aging
 // plan.
-func (p Plan) hasClockFaults() bool {
+func (p Plan) HasClockFaults() bool {
 	return slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind == ClockJump || f.Kind == ClockDrift })
 }
 

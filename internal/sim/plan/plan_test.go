@@ -8,11 +8,11 @@ import (
 func TestDrawIsDeterministic(t *testing.T) {
 	for seed := range uint64(50) {
 		if a, b := Draw(seed, Config{}).String(), Draw(seed, Config{}).String(); a != b {
-			t.Fatalf("seed %d: two plans\n%s\n%s", seed, a, b)
+			t.Fatalf("seed %d gives two different plans:\n%s\n%s", seed, a, b)
 		}
 	}
 	if Draw(1, Config{}).String() == Draw(2, Config{}).String() {
-		t.Error("two seeds, one plan")
+		t.Error("seeds 1 and 2 give the same plan")
 	}
 }
 
@@ -25,7 +25,7 @@ func TestScenesAreAdded(t *testing.T) {
 		for seed := range uint64(200) {
 			p, bare := Draw(seed, Config{Scenes: []Scene{scene}}), Draw(seed, Config{Scenes: []Scene{}})
 			if !slices.Equal(p.Ops[:len(bare.Ops)], bare.Ops) {
-				t.Fatalf("seed %d: the scene %s changes the operations beside it", seed, scene)
+				t.Fatalf("seed %d: the scene %s changes the plan's other operations", seed, scene)
 			}
 			if len(p.Ops) > len(bare.Ops) || p.RestoresForeign { // the scene "recovered" adds no operations
 				played++
@@ -34,19 +34,19 @@ func TestScenesAreAdded(t *testing.T) {
 				return slices.ContainsFunc(p.Faults, func(f Fault) bool { return slices.Contains(kinds, f.Kind) })
 			}
 			if has(BitRot) && has(forgets...) {
-				t.Fatalf("seed %d: with the scene %s a record may rot of which the other copy is forgotten", seed, scene)
+				t.Fatalf("seed %d: the scene %s combines bit rot with a fault that loses data", seed, scene)
 			}
 			if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.At >= p.Length }) {
-				t.Fatalf("seed %d: a fault of the scene %s comes after the end", seed, scene)
+				t.Fatalf("seed %d: with the scene %s, a fault begins after the end of the plan", seed, scene)
 			}
 		}
 		if played < 10 {
-			t.Errorf("the scene %s was played by %d of 200 seeds", scene, played)
+			t.Errorf("the scene %s occurs in %d of 200 seeds, want at least 10", scene, played)
 		}
 	}
 	for _, cfg := range []Config{{Ops: 5}, {Faults: []FaultKind{}}, {Workloads: []Workload{}}} {
 		if p := Draw(1, cfg); slices.ContainsFunc(p.Ops, func(o Op) bool { return o.Key >= p.Keys }) || cfg.Ops > 0 && len(p.Ops) != cfg.Ops {
-			t.Errorf("a scene in a plan narrowed to %v", cfg)
+			t.Errorf("the plan for the restricted configuration %v has a scene", cfg)
 		}
 	}
 }
@@ -55,13 +55,13 @@ func TestConfigRestrictsPlan(t *testing.T) {
 	for seed := range uint64(50) {
 		p := Draw(seed, Config{Nodes: 4, Ops: 7, Faults: []FaultKind{Kill}, Workloads: []Workload{}})
 		if p.Nodes != 4 || len(p.Ops) != 7 {
-			t.Fatalf("%d nodes and %d operations", p.Nodes, len(p.Ops))
+			t.Fatalf("got %d nodes and %d operations, want 4 and 7", p.Nodes, len(p.Ops))
 		}
 		if slices.ContainsFunc(p.Faults, func(f Fault) bool { return f.Kind != Kill }) {
-			t.Fatalf("faults %v", p.Faults)
+			t.Fatalf("got faults other than kills: %v", p.Faults)
 		}
 		if slices.ContainsFunc(p.Ops, func(o Op) bool { return o.Sloppy || o.Async || o.Condition != Always }) {
-			t.Fatalf("operations %v", p.Ops)
+			t.Fatalf("got sloppy, async or conditional operations: %v", p.Ops)
 		}
 	}
 }
@@ -79,6 +79,6 @@ func TestShrinkFindsMinimalPlan(t *testing.T) {
 		return first && second && fault, true
 	})
 	if len(got.Ops) != 2 || got.Ops[0].ID != 3 || got.Ops[1].ID != 17 || len(got.Faults) != 1 || got.Faults[0].Node != 11 {
-		t.Errorf("shrunk to %v", got)
+		t.Errorf("want only operations 3 and 17 and the fault of n11, got %v", got)
 	}
 }

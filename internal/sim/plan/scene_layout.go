@@ -26,23 +26,23 @@ func (s *sceneBuilder) buildMoved() {
 		writers, readers = s.splitOwners()
 	}
 	s.addFault(0, 1, Join, s.Nodes, 0)
-	way := s.rng.IntN(4)
-	if way == 0 {
+	variant := s.rng.IntN(4)
+	if variant == 0 {
 		s.addSlowWrites(writers, readers)
 		return
 	}
-	parted := s.between(1500*time.Millisecond, 3*time.Second)
-	adopted := parted + s.between(200*time.Millisecond, 1500*time.Millisecond)
-	asked, end := adopted, adopted+s.between(time.Second, 3*time.Second)
-	if way == 1 {
-		asked, end = end+virtual.DetectionTime, end+2*virtual.DetectionTime
+	splitAt := s.between(1500*time.Millisecond, 3*time.Second)
+	adopted := splitAt + s.between(200*time.Millisecond, 1500*time.Millisecond)
+	readsAt, end := adopted, adopted+s.between(time.Second, 3*time.Second)
+	if variant == 1 {
+		readsAt, end = end+virtual.DetectionTime, end+2*virtual.DetectionTime
 	}
 	s.addFault(0, adopted, Cut, 0, readers[len(readers)-1])
-	s.addPartition(parted, end, writers, readers)
-	for at := parted; at < adopted; at += s.between(50*time.Millisecond, 300*time.Millisecond) {
+	s.addPartition(splitAt, end, writers, readers)
+	for at := splitAt; at < adopted; at += s.between(50*time.Millisecond, 300*time.Millisecond) {
 		s.addOp(at, Write, writers[s.rng.IntN(len(writers))], 2).Timeout = s.between(100*time.Millisecond, 300*time.Millisecond) | 1
 	}
-	s.addReads(asked, end, readers)
+	s.addReads(readsAt, end, readers)
 }
 
 // addSlowWrites adds writes that stay in flight for a long time while the layout changes, and reads that may
@@ -156,13 +156,13 @@ func (s *sceneBuilder) buildSurplus() {
 	leaving, stay := s.chooseMovingKey()
 	newcomer := s.Nodes
 	s.addFault(0, 1, Join, newcomer, 0)
-	parted := s.between(2*time.Second, 4*time.Second)
+	splitAt := s.between(2*time.Second, 4*time.Second)
 	// by then nodes have detected the partition, and do not wait for unreachable peers
-	back := parted + virtual.DetectionTime + s.between(0, time.Second)
+	back := splitAt + virtual.DetectionTime + s.between(0, time.Second)
 	loss := back + s.between(500*time.Millisecond, 4*time.Second)
 	s.addFault(s.between(700*time.Millisecond, time.Second), back, Kill, 0, newcomer)
-	s.addPartition(parted, loss+time.Second, stay, []int{leaving, newcomer})
-	for at := parted; at < back; at += s.between(200*time.Millisecond, time.Second) {
+	s.addPartition(splitAt, loss+time.Second, stay, []int{leaving, newcomer})
+	for at := splitAt; at < back; at += s.between(200*time.Millisecond, time.Second) {
 		s.addOp(at, Write, leaving, 1).Timeout = s.between(100*time.Millisecond, 500*time.Millisecond) | 1
 	}
 	s.addFault(loss, loss+s.between(time.Millisecond, 500*time.Millisecond), Wipe, newcomer, leaving)
@@ -234,8 +234,8 @@ func (s *sceneBuilder) buildForked() {
 	one := 1 + uint64(s.rng.IntN(1<<s.Nodes-2))
 	sides := []uint64{one, 1<<s.Nodes - 1 - one}
 	newcomer := s.Nodes
-	parted := s.between(400*time.Millisecond, 1800*time.Millisecond)
-	end := parted + s.between(3*time.Second, 12*time.Second)
+	splitAt := s.between(400*time.Millisecond, 1800*time.Millisecond)
+	end := splitAt + s.between(3*time.Second, 12*time.Second)
 	if s.rng.IntN(4) > 0 {
 		s.addFault(0, 1, Join, newcomer, 0)
 	}
@@ -243,10 +243,10 @@ func (s *sceneBuilder) buildForked() {
 	if s.flipCoin() {
 		side |= 1 << newcomer // the joining node is on the first side
 	}
-	s.addFault(parted, end, SplitCluster, 0, 0).Seed = side
+	s.addFault(splitAt, end, SplitCluster, 0, 0).Seed = side
 	for i, members := range sides {
 		for range 1 + s.rng.IntN(3) {
-			at := s.between(parted, end)
+			at := s.between(splitAt, end)
 			other := s.pickNode(members)
 			if s.rng.IntN(3) == 0 {
 				other = newcomer + s.rng.IntN(2+i)
@@ -272,7 +272,8 @@ func (s *sceneBuilder) buildResized() {
 		at := s.between(0, end)
 		s.addFault(at, at+1, ChangeN, s.rng.IntN(s.Nodes), s.rng.IntN(s.Nodes))
 		if s.flipCoin() {
-			s.addFault(max(0, at-s.between(0, 100*time.Millisecond)), at+s.between(time.Millisecond, 3*time.Second), Isolate, s.rng.IntN(s.Nodes), 0)
+			s.addFault(max(0, at-s.between(0, 100*time.Millisecond)), at+s.between(time.Millisecond, 3*time.Second),
+				Isolate, s.rng.IntN(s.Nodes), 0)
 		}
 	}
 	for at := 10 * time.Millisecond; at < end+time.Second; at += s.between(20*time.Millisecond, 400*time.Millisecond) {
@@ -291,11 +292,11 @@ func (s *sceneBuilder) buildResized() {
 // write and read with per-zone quorums.
 func (s *sceneBuilder) buildZoned() {
 	s.Zones = 2 + s.rng.IntN(2)
-	unreachable := s.rng.IntN(s.Zones)
+	cutZone := s.rng.IntN(s.Zones)
 	end := s.between(500*time.Millisecond, 3*time.Second)
 	for far := range s.Nodes {
 		for near := range s.Nodes {
-			if far%s.Zones == unreachable && near%s.Zones != unreachable && s.rng.IntN(4) > 0 {
+			if far%s.Zones == cutZone && near%s.Zones != cutZone && s.rng.IntN(4) > 0 {
 				s.addFault(s.between(0, 20*time.Millisecond), end, Cut, far, near)
 			}
 		}

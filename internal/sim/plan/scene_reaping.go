@@ -41,14 +41,14 @@ func (s *sceneBuilder) addUpdate(at time.Duration, node int) {
 func (s *sceneBuilder) addDelayedFirstWrite(reaper int, others []int) {
 	last, rest := others[len(others)-1], others[:len(others)-1]
 	wipes := !s.bitRot && s.flipCoin()
-	end, hears := 6*time.Second, 6*time.Second
+	end, lagEnd := 6*time.Second, 6*time.Second
 	if wipes {
-		hears = 250 * time.Millisecond
+		lagEnd = 250 * time.Millisecond
 	}
 	s.addUpdate(10*time.Millisecond, last)
 	s.addUpdate(s.between(20*time.Millisecond, 100*time.Millisecond), reaper)
 	for _, to := range rest {
-		s.addFault(0, hears, Lag, last, to).Size = (3 + s.rng.Float64()) / 4
+		s.addFault(0, lagEnd, Lag, last, to).Size = (3 + s.rng.Float64()) / 4
 	}
 	if s.rng.IntN(4) > 0 {
 		s.addFault(0, end, Lag, reaper, last).Size = (1 + s.rng.Float64()) / 3 // a maximum delay of one to two seconds

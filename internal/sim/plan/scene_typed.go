@@ -106,7 +106,7 @@ func (s *sceneBuilder) buildHomed() {
 				o.Kind = TakeNumber
 				continue
 			}
-			o.HasWriteID = !switched && s.flipCoin() // a home does not know write IDs from before homes were on
+			o.HasWriteID = !switched && s.flipCoin() // a home cannot answer a retry from before homes were on
 			o.Retry = o.HasWriteID && s.flipCoin()
 		}
 	}
@@ -149,6 +149,7 @@ func (s *sceneBuilder) addOwnerFaults(owners []kv.NodeID) {
 	for range 1 + s.rng.IntN(6) {
 		at, victim := s.between(0, 7*time.Second), max(0, s.rng.IntN(5)-2)
 		other := (victim + 1 + s.rng.IntN(2)) % 3
-		s.addFault(at, at+s.between(20*time.Millisecond, 2*time.Second), kinds[s.rng.IntN(len(kinds))], int(owners[victim])-1, int(owners[other])-1)
+		s.addFault(at, at+s.between(20*time.Millisecond, 2*time.Second),
+			kinds[s.rng.IntN(len(kinds))], int(owners[victim])-1, int(owners[other])-1)
 	}
 }

@@ -45,36 +45,39 @@ const (
 // Scenes returns all scenes.
 func Scenes() []Scene {
 	return []Scene{
-		SceneLost, SceneKept, SceneFolded, SceneRotten, SceneReplaced, SceneZoned, SceneMoved, SceneParted, SceneGuest, SceneStuck, SceneSurplus, SceneForked, SceneCounted, SceneHidden, SceneResized, SceneTaken, SceneCopied,
-		SceneSaved, SceneRecovered, SceneStepped, SceneHomed, SceneListed, SceneRevived,
+		SceneLost, SceneKept, SceneFolded, SceneRotten, SceneReplaced, SceneZoned, SceneMoved, SceneParted, SceneGuest,
+		SceneStuck, SceneSurplus, SceneForked, SceneCounted, SceneHidden, SceneResized, SceneTaken, SceneCopied, SceneSaved,
+		SceneRecovered, SceneStepped, SceneHomed, SceneListed, SceneRevived,
 	}
 }
 
 // compatibleScenes returns the set of scenes that can be combined with the plan's faults and cluster size.
 func (p Plan) compatibleScenes(cfg Config, bitRot bool) map[Scene]bool {
 	return map[Scene]bool{
-		SceneLost: true, SceneKept: !bitRot && p.Nodes > 3, SceneFolded: true, SceneRotten: bitRot, SceneReplaced: !bitRot, SceneZoned: true, SceneMoved: true,
-		SceneParted: !bitRot && !p.changesLayout(cfg), SceneGuest: true, SceneStuck: true, SceneSurplus: !bitRot, SceneForked: !bitRot,
-		SceneCounted: true, SceneHidden: bitRot, SceneResized: true, SceneTaken: true, SceneCopied: true, SceneSaved: !bitRot && p.Nodes > 3,
-		SceneRecovered: true, SceneStepped: !bitRot && !p.changesLayout(cfg), SceneHomed: true, SceneListed: true, SceneRevived: !bitRot && !p.hasClockFaults(),
+		SceneLost: true, SceneKept: !bitRot && p.Nodes > 3, SceneFolded: true, SceneRotten: bitRot, SceneReplaced: !bitRot,
+		SceneZoned: true, SceneMoved: true, SceneParted: !bitRot && !p.changesLayout(cfg), SceneGuest: true,
+		SceneStuck: true, SceneSurplus: !bitRot, SceneForked: !bitRot, SceneCounted: true, SceneHidden: bitRot,
+		SceneResized: true, SceneTaken: true, SceneCopied: true, SceneSaved: !bitRot && p.Nodes > 3, SceneRecovered: true,
+		SceneStepped: !bitRot && !p.changesLayout(cfg), SceneHomed: true, SceneListed: true,
+		SceneRevived: !bitRot && !p.HasClockFaults(),
 	}
 }
 
 // withScene returns the plan, in many cases with a scene added that is compatible with the plan's faults. If
 // cfg names scenes, half of all plans get one of them.
 func (p Plan) withScene(cfg Config, bitRot bool) Plan {
-	may := cfg.Scenes
-	if may == nil && cfg.Ops == 0 && cfg.Faults == nil && cfg.Workloads == nil {
-		may = Scenes()
+	candidates := cfg.Scenes
+	if candidates == nil && cfg.Ops == 0 && cfg.Faults == nil && cfg.Workloads == nil {
+		candidates = Scenes()
 	}
 	fits := p.compatibleScenes(cfg, bitRot)
-	may = slices.DeleteFunc(slices.Clone(may), func(s Scene) bool { return !fits[s] })
+	candidates = slices.DeleteFunc(slices.Clone(candidates), func(s Scene) bool { return !fits[s] })
 	rng := random.NewRand(p.Seed, random.SaltScene)
 	plays := rng.IntN(2) == 1
 	if cfg.Scenes == nil {
-		may, plays = p.chooseRareScene(may, plays)
+		candidates, plays = p.chooseRareScene(candidates, plays)
 	}
-	if !plays || len(may) == 0 || p.Nodes < 3 {
+	if !plays || len(candidates) == 0 || p.Nodes < 3 {
 		return p
 	}
 	p.Keys += 1 + rng.IntN(32) // the scene uses the last key, so this varies its partition
@@ -87,11 +90,13 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 		s.client = max(s.client, o.Client+1)
 	}
 	map[Scene]func(){
-		SceneLost: s.buildLost, SceneKept: s.buildKept, SceneFolded: s.buildFolded, SceneRotten: s.buildRotten, SceneReplaced: s.buildReplaced, SceneZoned: s.buildZoned, SceneMoved: s.buildMoved,
-		SceneParted: s.buildParted, SceneGuest: s.buildGuest, SceneStuck: s.buildStuck, SceneSurplus: s.buildSurplus, SceneForked: s.buildForked, SceneCounted: s.buildCounted,
-		SceneHidden: s.buildHidden, SceneResized: s.buildResized, SceneTaken: s.buildTaken, SceneCopied: s.buildCopied, SceneSaved: s.buildSaved, SceneRecovered: s.buildRecovered,
-		SceneStepped: s.buildStepped, SceneHomed: s.buildHomed, SceneListed: s.buildListed, SceneRevived: s.buildRevived,
-	}[may[rng.IntN(len(may))]]()
+		SceneLost: s.buildLost, SceneKept: s.buildKept, SceneFolded: s.buildFolded, SceneRotten: s.buildRotten,
+		SceneReplaced: s.buildReplaced, SceneZoned: s.buildZoned, SceneMoved: s.buildMoved, SceneParted: s.buildParted,
+		SceneGuest: s.buildGuest, SceneStuck: s.buildStuck, SceneSurplus: s.buildSurplus, SceneForked: s.buildForked,
+		SceneCounted: s.buildCounted, SceneHidden: s.buildHidden, SceneResized: s.buildResized, SceneTaken: s.buildTaken,
+		SceneCopied: s.buildCopied, SceneSaved: s.buildSaved, SceneRecovered: s.buildRecovered, SceneStepped: s.buildStepped,
+		SceneHomed: s.buildHomed, SceneListed: s.buildListed, SceneRevived: s.buildRevived,
+	}[candidates[rng.IntN(len(candidates))]]()
 	for _, f := range p.Faults {
 		p.Length = max(p.Length, f.At+time.Millisecond)
 	}
@@ -102,7 +107,7 @@ func (p Plan) withScene(cfg Config, bitRot bool) Plan {
 // chooseRareScene gives each of the listed scenes a chance in plans that would otherwise have no scene. It
 // returns the candidate scenes and whether to play one. Each listed scene has its own random generator, so
 // that appending a scene to the list does not change plans that already have one.
-func (p Plan) chooseRareScene(may []Scene, plays bool) ([]Scene, bool) {
+func (p Plan) chooseRareScene(candidates []Scene, plays bool) ([]Scene, bool) {
 	for _, s := range []struct {
 		Scene
 
@@ -128,16 +133,16 @@ func (p Plan) chooseRareScene(may []Scene, plays bool) ([]Scene, bool) {
 		{SceneListed, random.SaltListed},
 		{SceneRevived, random.SaltRevived},
 	} {
-		i := slices.Index(may, s.Scene)
+		i := slices.Index(candidates, s.Scene)
 		if i < 0 {
 			continue
 		}
 		if !plays && random.NewRand(p.Seed, s.salt).IntN(8) == 0 {
 			return []Scene{s.Scene}, true
 		}
-		may = slices.Delete(may, i, i+1)
+		candidates = slices.Delete(candidates, i, i+1)
 	}
-	return may, plays
+	return candidates, plays
 }
 
 // sceneBuilder adds the operations and faults of a scene to a plan. The times passed to its methods are

@@ -36,8 +36,8 @@ func (d *Disk) OpenEngine() storageengine.Engine { return &engine{Engine: d.Disk
 // instant block first. Otherwise the Go scheduler would decide which caller submits the next update, and
 // which updates share a round.
 func (d *Disk) NewStoreDelay(start int) func() {
-	moments := random.NewStream(d.Seed, uint64(start))
-	return func() { time.Sleep(100*time.Nanosecond + smallJitter(moments.Next())) }
+	delays := random.NewStream(d.Seed, uint64(start))
+	return func() { time.Sleep(100*time.Nanosecond + smallJitter(delays.Next())) }
 }
 
 // StaggerByPlace sleeps for a time that depends on a request's place in the queue for a key. Requests that

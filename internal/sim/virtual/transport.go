@@ -244,7 +244,8 @@ func (x *call) serve(target *Endpoint, first bool) {
 		x.serving, x.cancel = target, cancel
 		answer = func(body []byte, err error) { x.postReply(target, body, err) }
 		if x.net.isDuplicated(x.id) {
-			x.net.sched.Schedule(x.net.sched.Now()+x.net.drawDelay(x.from.id, x.to, random.Mix(x.id, 3)), "again "+x.name, func() { x.deliverRequest(false) })
+			delay := x.net.drawDelay(x.from.id, x.to, random.Mix(x.id, 3))
+			x.net.sched.Schedule(x.net.sched.Now()+delay, "again "+x.name, func() { x.deliverRequest(false) })
 		}
 	}
 	req := transport.NewRequest(ctx, time.Now().Add(x.budget), target.peerInfo(x.from), x.method, bytes.Clone(x.body), answer)
