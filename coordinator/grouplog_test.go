@@ -4,6 +4,7 @@ import (
 	"bytes"
 	"context"
 	"errors"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -454,6 +455,84 @@ func TestRetryAcrossTurningHomesOn(t *testing.T) {
 		increment.WriteID = w.writeID()
 		if done, err := w.nodes[2].Edit(context.Background(), increment); err != nil || done.Ops[0].Number.Whole != 2 {
 			t.Errorf("the next increment: %v, %v", done.Ops, err)
+		}
+	})
+}
+
+// largeProgram returns a program that writes about 12 MiB, after it has called before.
+func largeProgram(before func()) func(context.Context, *Turn, []byte) ([]byte, error) {
+	return func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
+		before()
+		ops := make([]Op, 3000)
+		for i := range ops {
+			ops[i] = set(field(strconv.Itoa(i)+strings.Repeat("-", 1000)), "v")
+		}
+		turn.Answers = [][]byte{[]byte("done")}
+		return turn.Answers[0], turn.Edit(ctx, ops, Seen{})
+	}
+}
+
+// A large step keeps the store of its home busy for seconds at a time, which looks like a disk that hangs. Requests that
+// arrive meanwhile must not move the home, because the next home would start the step again and be replaced in turn.
+func TestLargeStepKeepsItsHomeWhileOthersWait(t *testing.T) {
+	for name, c := range map[string]struct {
+		key    kv.Key
+		via    int  // the replica that receives the other requests
+		avoids bool // that replica has given up on the home
+	}{
+		"another key at the home":         {key: kv.Key{Bucket: cart.Bucket, Name: "other"}},
+		"the same key at another replica": {key: cart, via: 1},
+		"a replica that avoids the home":  {key: cart, via: 1, avoids: true},
+	} {
+		t.Run(name, func(t *testing.T) {
+			lives(t, 3, func(w *world) {
+				w.homed = true
+				owners := w.owners(cart)
+				for w.owners(c.key)[0] != owners[0] {
+					c.key.Name += "-"
+				}
+				mustEdit(t, owners[0], set(field("first"), "v"))
+				w.sleep(time.Second)
+				w.program = largeProgram(func() { owners[0].set(trouble{disk: 7 * time.Second, hangs: true}) })
+				time.AfterFunc(30*time.Second, func() { owners[0].set(trouble{}) })
+				ctx, stop := context.WithCancel(context.Background())
+				var others sync.WaitGroup
+				others.Go(func() {
+					for wait(ctx, time.Second) == nil {
+						if c.avoids {
+							owners[c.via].Avoid(owners[0].id)
+						}
+						// These requests may time out.
+						_, _ = owners[c.via].Edit(ctx, Edit{Key: c.key, Ops: []Op{set(field("other"), "v")}})
+					}
+				})
+				answer, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart})
+				terms := owners[1].Stats().Homes + owners[2].Stats().Homes
+				stop()
+				others.Wait()
+				if string(answer) != "done" || err != nil || terms != 0 {
+					t.Errorf("got %q, %v; other replicas began %d terms, want none", answer, err, terms)
+				}
+			})
+		})
+	}
+}
+
+// Once a large step is acknowledged, a quorum no longer lists its writes, so that the next home need not apply them again.
+func TestLargeStepIsTrimmedBeforeItsReply(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		w.homed = true
+		owners := w.owners(cart)
+		w.program = largeProgram(func() {})
+		for _, n := range owners {
+			n.set(trouble{slow: 10 * time.Millisecond})
+		}
+		if _, err := owners[0].Coordinator.Run(context.Background(), Program{Key: cart}); err != nil {
+			t.Fatal(err)
+		}
+		trimmed := slices.DeleteFunc(owners, func(n *node) bool { return len(n.holds(cart).Pending()) > 0 })
+		if len(trimmed) < 2 {
+			t.Errorf("%d replicas have trimmed the log record, want a quorum", len(trimmed))
 		}
 	})
 }

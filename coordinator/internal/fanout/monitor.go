@@ -180,7 +180,7 @@ func (c *Pool) runMonitor(m *Monitor) {
 
 // advanceMonitor counts a tick, and removes the monitor if that was its last.
 func (c *Pool) advanceMonitor(m *Monitor, took time.Duration) monitorAction {
-	storeWorks := m.node == c.Self && c.Local.Stalled() < took
+	storeWorks := m.node == c.Self && c.StoreStall() < took
 	c.monitors.mu.Lock()
 	defer c.monitors.mu.Unlock()
 	if storeWorks {
@@ -214,7 +214,18 @@ func (c *Pool) probeHome(m *Monitor) {
 // DiskHangs reports whether this node has given up on its store, and the store has not recovered since.
 func (c *Pool) DiskHangs() bool {
 	_, shunned := c.avoided.Load(c.Self)
-	return shunned && c.Local.Stalled() >= WatchDelay
+	return shunned && c.StoreStall() >= WatchDelay
+}
+
+// StoreStall returns for how long the local store has completed nothing. A large step occupies the store for seconds at
+// a time, and replacing its home would only start the step again elsewhere. While one is under way, a stall therefore
+// counts only once it is longer than any request may wait.
+func (c *Pool) StoreStall() time.Duration {
+	stall := c.Local.Stalled()
+	if stall < message.MaxTimeout && c.LargeSteps.Load() > 0 {
+		return 0
+	}
+	return stall
 }
 
 // HomeDelay returns how long a request waits for its home before a [Monitor] takes over.

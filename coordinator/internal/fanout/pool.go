@@ -67,7 +67,10 @@ type Pool struct {
 	Counters    Counters
 	Sampling    Sampling
 
-	zones    atomic.Pointer[zones] // computed for the view of the latest request
+	zones atomic.Pointer[zones] // computed for the view of the latest request
+	// LargeSteps is the number of large steps that this node is working on as a home.
+	LargeSteps atomic.Int32
+
 	monitors monitors
 	avoided  sync.Map // maps the id of a node that failed as a home to the time of the failure
 	crew     *workerpool.Crew

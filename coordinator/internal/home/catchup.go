@@ -38,7 +38,13 @@ func (d *decision) catchUp(ctx context.Context) (more bool, err error) {
 }
 
 // logBytes estimates the size of the step whose writes a log record lists, as [storedBytes] does.
-func logBytes(log kv.Record) int { return 256*len(log.Pending()) + int(log.Bytes()) }
+func logBytes(log kv.Record) int {
+	size := int(log.Bytes())
+	for _, due := range log.Pending() {
+		size += 256 + 4*(len(due.Name)+len(due.Item.Name)) + len(due.Record) + len(due.Value)
+	}
+	return size
+}
 
 // A catchUp copies the records of one key on which the replicas differ. For a large collection that takes longer than a
 // request may wait, so it runs in a background goroutine, and every request for the key waits for the same one. It

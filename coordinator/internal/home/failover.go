@@ -20,16 +20,39 @@ func (c *Sequencer) homeHasLargeStep(ctx context.Context, key kv.Key) bool {
 	if home == c.Self {
 		return c.Progress()&fanout.LargeStepFlag != 0
 	}
-	ctx, cancel := c.WithTimeout(ctx, fanout.SilenceLimit)
+	return c.hasLargeStep(ctx, home)
+}
+
+// hasLargeStep reports whether another node says that it is working on a large step.
+func (c *Sequencer) hasLargeStep(ctx context.Context, id kv.NodeID) bool {
+	if c.IsUnreachable(id) {
+		return false
+	}
+	ctx, cancel := c.WithTimeout(ctx, fanout.LargeSilenceLimit)
 	defer cancel()
-	progress, err := fanout.Await(func(done func(uint64, error)) { c.Replicas.Progress(ctx, home, done) })
+	progress, err := fanout.Await(func(done func(uint64, error)) { c.Replicas.Progress(ctx, id, done) })
 	return err == nil && progress&fanout.LargeStepFlag != 0
+}
+
+// checkNoLargeStep is called before this node begins a term. It returns errBusyHome if the key's log record lists a large
+// step and another replica is working on one. A new term would depose that replica, and start the step again.
+func (d *decision) checkNoLargeStep(ctx context.Context) error {
+	log, _, err := d.Local.Read(kv.Slot{Partition: uint16(d.pl.Partition), Key: d.key.Log()})
+	if err != nil || len(log.Pending()) == 0 || logBytes(log) <= largeStepBytes {
+		return nil //nolint:nilerr // the catch-up repairs a damaged record
+	}
+	for _, id := range d.pl.Owners(d.pl.N) {
+		if id != d.Self && (d.hasLargeStep(ctx, id) || ctx.Err() != nil) {
+			return errBusyHome
+		}
+	}
+	return nil
 }
 
 // Progress returns how many reads and writes this node has completed on a quorum as a home. Other
 // nodes keep waiting for a slow home while the number grows.
 func (c *Sequencer) Progress() uint64 {
-	if c.homes.largeSteps.Load() > 0 && c.Local.Stalled() < fanout.LargeSilenceLimit {
+	if c.LargeSteps.Load() > 0 && c.StoreStall() == 0 {
 		return c.homes.progress.Add(1) | fanout.LargeStepFlag
 	}
 	return c.homes.progress.Load()
@@ -98,7 +121,7 @@ func (c *Sequencer) markBusy(err error) error {
 	if !ours || e.Code != kv.CodeOverloaded || e.Outcome != kv.NotApplied || isBusyHome(e) || c.Avoids(c.Self) {
 		return err
 	}
-	if e != fanout.ErrQueueFull && c.Local.Stalled() >= fanout.HomeDiskTimeout {
+	if e != fanout.ErrQueueFull && c.StoreStall() >= fanout.HomeDiskTimeout {
 		return err
 	}
 	busy := *e

@@ -259,9 +259,19 @@ func (l *groupLog) applyPending() {
 		l.fail(err)
 		return
 	}
-	if l.pending, l.applyNext = l.pending[n:], n < len(l.pending); len(l.pending) == 0 {
+	l.pending, l.applyNext = l.pending[n:], n < len(l.pending)
+	if len(l.pending) == 0 && l.last.size <= largeStepBytes {
 		l.finishRound(s, len(l.committed))
-	} else if err := decisionOf(s).awaitLocalCommit(s, l.last.size); err != nil {
+		return
+	}
+	err = decisionOf(s).awaitLocalCommit(s, l.last.size)
+	if len(l.pending) == 0 {
+		if err == nil {
+			l.trim()
+		}
+		l.reply(len(l.committed))
+	}
+	if err != nil {
 		l.fail(err)
 	}
 }
@@ -368,14 +378,19 @@ func (c *Sequencer) allUpgraded() bool {
 	return false
 }
 
-// trim removes the applied writes from the log record. Nothing waits for the replicas: if the
-// trim is lost, the next home applies the writes once more.
+// trim removes the applied writes from the log record. If the trim is lost, the next home applies the writes once more.
+// That is cheap unless the step is large, so only then does trim wait for the replicas.
 func (l *groupLog) trim() {
 	l.untrimmed = false
 	ctx, cancel := l.WithTimeout(l.Lifetime, scaleTimeout(l.Defaults.Timeout, l.last.size))
 	defer cancel()
 	r := newLogRound(l, nil, nil)
-	if s, err := r.begin(ctx, l.last.home.pl, l.last.opts); err == nil && len(s.Changes) > 0 {
+	s, err := r.begin(ctx, l.last.home.pl, l.last.opts)
+	switch {
+	case err != nil || len(s.Changes) == 0:
+	case l.last.size > largeStepBytes:
+		_ = r.awaitQuorum(ctx, s) // the step is complete either way
+	default:
 		s.Detach()
 	}
 }

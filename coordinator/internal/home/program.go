@@ -56,14 +56,19 @@ func (c *Sequencer) Run(ctx context.Context, p message.Program) (answer []byte, 
 		p.ID, p.R, p.W = id, pl.QuorumAtLeast(p.R), pl.QuorumAtLeast(p.W)
 		c.sendProgram(ctx, pl, to, message.RunRequest{Clock: c.Clock.Now(), Program: p, Trip: &t}, done)
 	}
-	// A large step may take longer than the timeout. While the home is at one, the program is sent again under its id.
-	for begun, again := time.Now(), true; again; {
+	// A large step may take longer than the timeout. While the home works on one, the program is sent again under its id.
+	// It is sent once more afterwards, because the step may have ended just as an attempt timed out.
+	for begun, again, large := time.Now(), true, false; again; {
 		attempt, cancel := c.WithTimeout(ctx, p.Timeout)
 		err = c.RunWithPlan(attempt, p.Key, p.N, func(pl quorum.Plan) error {
 			answer, err = e.run(attempt, pl.WithWidths(b.Widths))
 			return err
 		})
-		again = err != nil && b.Homed && attempt.Err() != nil && time.Since(begun) < message.MaxTimeout && c.homeHasLargeStep(ctx, p.Key)
+		if again = err != nil && b.Homed && attempt.Err() != nil && time.Since(begun) < message.MaxTimeout; again {
+			wasLarge := large
+			large = c.homeHasLargeStep(ctx, p.Key)
+			again = large || wasLarge
+		}
 		cancel()
 	}
 	return answer, c.CountFailure(message.FinishError(e.markInDoubt(err), message.Put{Options: p.Options, Key: p.Key}, 0))

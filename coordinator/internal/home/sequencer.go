@@ -105,17 +105,14 @@ func (d *decision) runOnce(ctx context.Context, do func(*decision) error) (err e
 	defer func() {
 		if d.homes.unlock(d.locks); d.large {
 			d.large = false
-			d.homes.largeSteps.Add(-1)
+			d.LargeSteps.Add(-1)
 		}
 	}()
 	if d.DiskHangs() {
 		return write.ErrSlowDisk
 	}
-	if d.Turn != nil && d.homes.findTerm(d.pl.Partition, d.Local.HomeNumber(uint16(d.pl.Partition))) == nil {
-		d.awaitTurn() // which request begins the term decides its number
-	}
-	if d.term, err = d.homes.currentTerm(ctx, d.Sequencer, d.pl); err != nil {
-		return message.NotStarted(err)
+	if err := d.joinTerm(ctx); err != nil {
+		return err
 	}
 	d.number, d.seenLog = d.term.number, nil
 	if err := d.compareLeaves(ctx); err != nil {
@@ -132,6 +129,21 @@ func (d *decision) runOnce(ctx context.Context, do func(*decision) error) (err e
 		}
 	}
 	return d.handleError(do(d))
+}
+
+// joinTerm sets d.term to this node's term in the key's partition, and begins a term if there is none.
+func (d *decision) joinTerm(ctx context.Context) (err error) {
+	if d.term = d.homes.findTerm(d.pl.Partition, d.Local.HomeNumber(uint16(d.pl.Partition))); d.term != nil {
+		return nil
+	}
+	if err := d.checkNoLargeStep(ctx); err != nil {
+		return err
+	}
+	d.awaitTurn() // which request begins the term decides its number
+	if d.term, err = d.homes.currentTerm(ctx, d.Sequencer, d.pl); err != nil {
+		return message.NotStarted(err)
+	}
+	return nil
 }
 
 // awaitTurn lets a simulation order the requests that are woken at the same moment.
@@ -300,7 +312,7 @@ func decisionOf(s *write.Replication) *decision {
 func (d *decision) markLarge() {
 	if root := d.root(); !root.large {
 		root.large = true
-		d.homes.largeSteps.Add(1)
+		d.LargeSteps.Add(1)
 	}
 }
 

@@ -33,12 +33,11 @@ type homeState struct {
 	programs programQueues
 	arrivals atomic.Uint64 // counts requests
 
-	senders    senders
-	progress   atomic.Uint64 // see [Sequencer.Progress]
-	largeSteps atomic.Int32  // in progress: see [decision.markLarge]
-	catchUps   catchUps
-	upgrade    upgradeCheck
-	reads      readBatches
+	senders  senders
+	progress atomic.Uint64 // see [Sequencer.Progress]
+	catchUps catchUps
+	upgrade  upgradeCheck
+	reads    readBatches
 }
 
 // term is one period in which this node is the home of a partition.

@@ -246,8 +246,8 @@ func (d *decision) awaitLocalCommit(s *write.Replication, stepBytes int) error {
 		return nil
 	}
 	limit := fanout.HomeDiskTimeout
-	if stepBytes > largeStepBytes {
-		limit = scaleTimeout(d.Defaults.Timeout, stepBytes)
+	if stepBytes > largeStepBytes || d.LargeSteps.Load() > 0 { // all groups share the store
+		limit = message.MaxTimeout
 	}
 	for waited := time.Duration(0); waited < limit; {
 		took, ok := d.AwaitTick(s.CommitDone())
