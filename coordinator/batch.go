@@ -266,9 +266,13 @@ func (b *batch) answerLook(r *Request) bool {
 		return false
 	}
 	found := read.Result{Plan: r.plan, Items: r.Look.Items}
+	differ := len(r.Look.Items) > 0
 	for i := range r.replies {
-		found.Replies = r.replies[:i+1]
-		found.Merge(r.replies[i])
+		reply := &r.replies[i]
+		if found.Replies = r.replies[:i+1]; i == 0 || !reply.Same || reply.Reap != r.replies[0].Reap {
+			found.Merge(*reply)
+			differ = differ || i > 0
+		}
 	}
 	if b.ObserveClocks(found.Replies); r.Look.Atomic && !found.IsSettled(r.Look.Key) {
 		return false
@@ -280,6 +284,8 @@ func (b *batch) answerLook(r *Request) bool {
 		r.Looked.Kinds, r.Err = b.ListKinds(b.ctx, r.Look, r.Looked.Counts)
 	}
 	r.Err = message.WithoutOutcome(r.Err)
-	b.RequestRepairs(found, r.Look.Key)
+	if differ {
+		b.RequestRepairs(found, r.Look.Key)
+	}
 	return true
 }

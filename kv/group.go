@@ -31,10 +31,13 @@ func HasSlots(bucket string) bool { return groupSuffix(bucket) == GroupSlot }
 
 // groupSuffix returns the end of the name that says how keys are grouped, or "" if there is none.
 func groupSuffix(bucket string) string {
-	if at := strings.LastIndexByte(bucket, '~'); at > 0 {
-		if end := bucket[at:]; end == GroupTag || end == GroupAll || end == GroupSlot {
-			return end
-		}
+	switch n := len(bucket); { // every hash of a key comes here, and these comparisons need no call
+	case n > len(GroupSlot) && bucket[n-len(GroupSlot):] == GroupSlot:
+		return GroupSlot
+	case n > len(GroupTag) && bucket[n-len(GroupTag):] == GroupTag:
+		return GroupTag
+	case n > len(GroupAll) && bucket[n-len(GroupAll):] == GroupAll:
+		return GroupAll
 	}
 	return ""
 }

@@ -33,6 +33,9 @@ func (r Record) Pending() []Due {
 
 // HasPendingFor reports whether r, the log record of key, lists a write of the key or of one of its items.
 func (r Record) HasPendingFor(key Key) bool {
+	if len(r.Pending()) == 0 {
+		return false
+	}
 	log := key.Log()
 	return slices.ContainsFunc(r.Pending(), func(d Due) bool { return d.Of(log).Name == key.Name })
 }

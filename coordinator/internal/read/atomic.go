@@ -43,7 +43,7 @@ func (f *Result) IsSettled(key kv.Key) bool {
 		}
 		log, ok := r.Under.LogSummary(len(f.Items))
 		if !ok { // only the value in the log record was read, or the replica runs release 0.3
-			return key != key.Log() || !f.Merged.HasPendingFor(key) || len(f.Items)+len(r.Under.Pages) == 0 && f.Merged.Shows(0)
+			return !f.Merged.HasPendingFor(key) || key != key.Log() || len(f.Items)+len(r.Under.Pages) == 0 && f.Merged.Shows(0)
 		}
 		if first == nil {
 			first = r
