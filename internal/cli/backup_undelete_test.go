@@ -1,0 +1,347 @@
+package cli
+
+import (
+	"bytes"
+	"encoding/json"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/redis/go-redis/v9"
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/resp"
+)
+
+// backupCluster is three real nodes in this process, with their clients and a backup repository.
+type backupCluster struct {
+	t       *testing.T
+	configs []node.Config
+	nodes   []*node.Node
+	client  *client.Client
+	// redis has a database with a group for each tag, and one that is a single group.
+	redis      []*redis.Client
+	repository string
+}
+
+func startBackupCluster(t *testing.T, repairs node.RepairOptions) *backupCluster {
+	t.Helper()
+	c := &backupCluster{t: t, nodes: make([]*node.Node, 3), repository: t.TempDir()}
+	plan := devcluster.Plan{Nodes: 3, PortBase: freePortBase(t)}
+	for i, n := range plan.Layout() {
+		c.configs = append(c.configs, node.Config{
+			Name: n.Name, Dir: t.TempDir(), Listen: n.Listen, Admin: n.Admin, Peer: n.Peer, Gossip: n.Gossip,
+			Seeds: []string{plan.Node(1).Gossip}, Secrets: secret.Set{bytes.Repeat([]byte{7}, 32)},
+			Bootstrap: i == 0, Expect: 3, Partitions: 2, MinFree: 1 << 20, Repairs: repairs, Redis: resp.Settings{Listen: n.Redis},
+		})
+		c.configs[i].Defaults.Timeout = 30 * time.Second
+		c.start(i)
+	}
+	for _, n := range c.nodes {
+		<-n.Ready()
+	}
+	var err error
+	c.client, err = client.New([]string{plan.Node(1).Listen}, client.Config{})
+	c.check(err)
+	t.Cleanup(c.client.Close)
+	for _, db := range []int{0, 8} {
+		r := redis.NewClient(&redis.Options{Addr: plan.Node(1).Redis, DB: db, ReadTimeout: time.Minute, MaxRetries: -1})
+		t.Cleanup(func() { _ = r.Close() })
+		c.redis = append(c.redis, r)
+	}
+	t.Setenv("STARLING_ENDPOINT", plan.Node(1).Listen)
+	return c
+}
+
+func (c *backupCluster) start(i int) {
+	n, err := node.Start(c.t.Context(), c.configs[i], zap.NewNop())
+	c.check(err)
+	c.t.Cleanup(func() { _ = n.Close() })
+	c.nodes[i] = n
+}
+
+func (c *backupCluster) check(err error) {
+	c.t.Helper()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+// run runs a command that must succeed, and returns its output.
+func (c *backupCluster) run(args ...string) string {
+	c.t.Helper()
+	r := starlingIn(c.t.Context(), &Env{Stdin: strings.NewReader(""), Now: time.Now}, args...)
+	if r.code != 0 {
+		c.t.Fatalf("starling %.200s: exit %d\n%.2000s%.2000s", strings.Join(args, " "), r.code, r.out, r.err)
+	}
+	return r.out
+}
+
+// do sends a command to both Redis databases.
+func (c *backupCluster) do(args ...any) {
+	c.t.Helper()
+	for _, r := range c.redis {
+		c.check(r.Do(c.t.Context(), args...).Err())
+	}
+}
+
+func (c *backupCluster) restore(flags ...string) (out RestoreResult) {
+	c.t.Helper()
+	c.check(json.Unmarshal([]byte(c.run(append([]string{"backup", "restore", c.repository, "-o", "json"}, flags...)...)), &out))
+	return out
+}
+
+// await polls until done returns true.
+func (c *backupCluster) await(what string, done func() bool) {
+	c.t.Helper()
+	poll := time.NewTicker(100 * time.Millisecond)
+	defer poll.Stop()
+	for end := time.After(2 * time.Minute); !done(); {
+		select {
+		case <-poll.C:
+		case <-end:
+			c.t.Fatalf("timed out waiting until %s", what)
+		}
+	}
+}
+
+// awaitCollection waits until no replica has a record of a key.
+func (c *backupCluster) awaitCollection(path string) {
+	c.t.Helper()
+	for _, n := range c.nodes {
+		c.await(path+" is garbage-collected", func() bool {
+			response, err := Send(c.t.Context(), http.MethodGet, n.AdminURL()+"/replica/"+path, nil)
+			c.check(err)
+			defer response.Close()
+			text, err := io.ReadAll(response)
+			return err == nil && bytes.Contains(text, []byte(`"record":null`))
+		})
+	}
+}
+
+// plainKeys exceeds the number of keys in one request.
+const plainKeys = 3*undeletesPerRequest + 20
+
+// fill writes some of every kind of data, and returns the keys that it wrote over HTTP.
+func (c *backupCluster) fill() (keys []string) {
+	c.run("bucket", "set", "latest", "--policy=lww")
+	c.run("bucket", "set", "homed", "--home")
+	for _, bucket := range []string{"plain", "latest", "homed"} {
+		for name, commands := range map[string][]string{
+			"value":    {"put KEY milk --ttl=1h --type=text/x-milk --meta=author=Zoë"},
+			"large":    {"put KEY " + strings.Repeat("x", 10_000)},
+			"siblings": {"put KEY a --blind", "put KEY b --blind"},
+			"counter":  {"counter add KEY 5", "counter add KEY 7"},
+			"both":     {"counter add KEY 5", "put KEY 80 --blind"},
+			"mixed":    {"put KEY v", "set add KEY a b", "hash set KEY f=1", "expire KEY 1h"},
+		} {
+			key := bucket + "/" + name
+			keys = append(keys, key)
+			for _, command := range commands {
+				c.run(strings.Fields(strings.Replace(command, "KEY", key, 1))...)
+			}
+		}
+	}
+	c.do("set", "string", "v", "ex", 3600)
+	c.do("incrby", "counter", 42)
+	c.do("hset", "hash", "a", 1, "large", strings.Repeat("y", 10_000))
+	c.do("expire", "hash", 3600)
+	c.do("zadd", "zset", 1.5, "a", -2, "b")
+	c.do("rpush", "list", "a", "b", "c")
+	c.do("expire", "list", 3600)
+	c.do("xgroup", "create", "stream", "workers", "0", "mkstream")
+	for i := range 70 { // more than one chunk
+		c.do("xadd", "stream", fmt.Sprint(i+1, "-0"), "job", i)
+	}
+	c.do("xreadgroup", "group", "workers", "w1", "count", 3, "streams", "stream", ">")
+	return keys
+}
+
+// fillPastLimits writes more keys than fit into a request, and collections that take several requests.
+func (c *backupCluster) fillPastLimits() {
+	ctx, pipe := c.t.Context(), c.redis[0].Pipeline()
+	for i := range plainKeys {
+		pipe.Set(ctx, fmt.Sprint("k", i), i, 0)
+	}
+	for i := range backup.BatchRecords/500 + 1 {
+		members := make([]any, 500)
+		for j := range members {
+			members[j] = i*500 + j
+		}
+		pipe.SAdd(ctx, "large set", members...)
+	}
+	for i := range backup.BatchBytes/100_000 + 5 {
+		pipe.RPush(ctx, "long list", fmt.Sprint(i, strings.Repeat("z", 100_000)))
+	}
+	_, err := pipe.Exec(ctx)
+	c.check(err)
+}
+
+// contents returns all that clients see of some HTTP keys and of the Redis databases.
+func (c *backupCluster) contents(keys []string) map[string]string {
+	ctx, all := c.t.Context(), make(map[string]string)
+	for _, name := range keys {
+		bucket, rest, _ := strings.Cut(name, "/")
+		o, err := c.client.Get(ctx, client.Key{Bucket: bucket, Name: rest}, client.Read{})
+		if client.IsNotFound(err) {
+			continue
+		}
+		c.check(err)
+		var values []string
+		for _, s := range o.Siblings {
+			values = append(values, fmt.Sprint(string(s.Data), s.ContentType, s.Meta))
+		}
+		slices.Sort(values)
+		expires := strings.ContainsAny(c.run("expire", name), "0123456789")
+		all[name] = fmt.Sprint(values, expires, c.run("set", "list", name), c.run("hash", "list", name))
+	}
+	for db, r := range c.redis {
+		names, err := r.Keys(ctx, "*").Result()
+		c.check(err)
+		for _, name := range names {
+			var data any
+			switch kind := r.Type(ctx, name).Val(); kind {
+			case "hash":
+				data, err = r.HGetAll(ctx, name).Result()
+			case "set":
+				data, err = r.SMembersMap(ctx, name).Result()
+			case "zset":
+				data, err = r.ZRangeWithScores(ctx, name, 0, -1).Result()
+			case "list":
+				data, err = r.LRange(ctx, name, 0, -1).Result()
+			case "stream":
+				data = fmt.Sprint(r.XRange(ctx, name, "-", "+"), r.XPending(ctx, name, "workers").Val())
+			default:
+				data, err = r.Get(ctx, name).Result()
+			}
+			c.check(err)
+			all[fmt.Sprint(db, "/", name)] = fmt.Sprint(data, r.Do(ctx, "pexpiretime", name).Val())
+		}
+	}
+	return all
+}
+
+func (c *backupCluster) expectContents(when string, keys []string, want map[string]string) {
+	c.t.Helper()
+	got := c.contents(keys)
+	for _, name := range slices.Sorted(maps.Keys(want)) {
+		if got[name] != want[name] {
+			c.t.Errorf("%s: %s is %.200q, want %.200q", when, name, got[name], want[name])
+		}
+	}
+	if len(got) != len(want) {
+		c.t.Errorf("%s: %d keys, want %d", when, len(got), len(want))
+	}
+}
+
+func TestRestoreUndoesDeletes(t *testing.T) {
+	for name, repairs := range map[string]node.RepairOptions{
+		"tombstones kept":      {},
+		"tombstones collected": {ReapEvery: 200 * time.Millisecond, Reap: reap.Rules{After: time.Second, IDMemory: time.Second}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := startBackupCluster(t, repairs)
+			keys := c.fill()
+			c.run("backup", "create", c.repository)
+			collected, least := repairs.ReapEvery != 0, len(keys)
+			if !collected { // batches are the same either way, and collecting so many tombstones is slow
+				c.fillPastLimits()
+				least = plainKeys + backup.BatchRecords
+			}
+			c.do("sadd", "set", "a", "b")
+			c.do("hset", "hash", "b", 2) // this key's records end up in two packs
+			c.run("backup", "create", c.repository)
+			want := c.contents(keys)
+
+			for _, key := range keys {
+				c.run("delete", key, "--items")
+			}
+			c.check(c.redis[0].FlushDB(t.Context()).Err())
+			c.check(c.redis[1].Del(t.Context(), c.redis[1].Keys(t.Context(), "*").Val()...).Err())
+			if collected {
+				for _, path := range []string{"plain/value", "plain/counter", "homed/value", "redis-0~slot/counter", "redis-8~one/string"} {
+					c.awaitCollection(path)
+				}
+			}
+			skipped := c.restore()
+			if skipped.Restored.Restored != 0 || len(skipped.Deleted) < least {
+				t.Errorf("without --deleted: %d restored, %d skipped", skipped.Restored.Restored, len(skipped.Deleted))
+			}
+			c.expectContents("without --deleted", keys, nil)
+
+			// This replica has the tombstones, and misses the restore.
+			c.run("repair")
+			c.check(c.nodes[2].Close())
+			if got := c.restore("--deleted"); int(got.Restored.Restored) != len(skipped.Deleted) || len(got.Changed)+len(got.Deleted) > 0 {
+				t.Errorf("restored %d of %d records; changed: %.10q", got.Restored.Restored, len(skipped.Deleted), got.Changed)
+			}
+			c.expectContents("after the restore", keys, want)
+			c.start(2)
+			<-c.nodes[2].Ready()
+			c.await("the replicas are repaired", func() bool { return starling(t, "", "repair").code == 0 })
+			if got := c.restore("--deleted"); got.Restored.Restored != 0 || len(got.Changed)+len(got.Deleted) > 0 {
+				t.Errorf("the second restore wrote %d records; changed: %.10q", got.Restored.Restored, got.Changed)
+			}
+			c.expectContents("after the replica returned", keys, want)
+			if got := c.run("counter", "add", "plain/counter", "1"); got != "13\n" {
+				t.Errorf("the counter continued with %q", got)
+			}
+		})
+	}
+}
+
+func TestRestoreKeepsNewerData(t *testing.T) {
+	c := startBackupCluster(t, node.RepairOptions{})
+	keys := c.fill()
+	c.do("set", "retyped", "v")
+	c.do("sadd", "expiring", "a")
+	c.do("pexpire", "expiring", 2000)
+	c.run("backup", "create", c.repository)
+
+	c.run("put", "plain/value", "overwritten")
+	for _, key := range []string{"plain/large", "plain/counter", "latest/value"} {
+		c.run("delete", key)
+	}
+	c.run("put", "plain/large", "new", "--blind")
+	c.run("put", "latest/value", "new")
+	c.run("counter", "add", "plain/counter", "1")
+	c.do("del", "retyped", "zset", "hash", "counter")
+	c.do("sadd", "retyped", "a")
+	c.do("set", "zset", "a string")
+	c.do("incr", "counter")
+	c.do("hset", "hash", "a", "new")
+	c.do("lpop", "list")
+	c.do("xtrim", "stream", "maxlen", 1)
+	c.await("a key expires", func() bool { return c.redis[1].Exists(t.Context(), "expiring").Val() == 0 })
+	want := c.contents(keys)
+
+	got := c.restore("--deleted")
+	for _, name := range []string{"plain/value", "plain/counter", "latest/value", "redis-0~slot/retyped", "redis-8~one/list list head"} {
+		if !slices.Contains(got.Changed, name) {
+			t.Errorf("%s is not listed as changed: %q", name, got.Changed)
+		}
+	}
+	if got.Restored.Restored != 3 {
+		t.Errorf("restored %d records, want a sibling and two hash fields", got.Restored.Restored)
+	}
+	after := c.contents(keys)
+	if both := after["plain/large"]; !strings.Contains(both, "new") || !strings.Contains(both, "xxx") {
+		t.Errorf("a deleted value did not come back as a sibling: %.200s", both)
+	}
+	want["plain/large"] = after["plain/large"]
+	for _, name := range []string{"0/hash", "1/hash"} { // the deleted field returns, and the old TTL does not
+		want[name] = strings.Replace(want[name], "a:new", "a:new large:"+strings.Repeat("y", 10_000), 1)
+	}
+	c.expectContents("after the restore", keys, want)
+}

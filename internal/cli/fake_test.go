@@ -1,0 +1,384 @@
+package cli
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"flag"
+	"fmt"
+	"io"
+	"log"
+	"maps"
+	"net/http"
+	"net/http/httptest"
+	"net/http/httputil"
+	"net/url"
+	"os"
+	"path/filepath"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"go.uber.org/goleak"
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/client/clienttest"
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// fakeCluster is a number of nodes, n1, n2 …, that share the keys of one real node, and make up
+// what operators are shown.
+type fakeCluster struct {
+	t     *testing.T
+	nodes []*httptest.Server
+	keys  *clienttest.Cluster
+
+	mu          sync.Mutex
+	written     map[string]kv.Key            // by the raw path behind /kv
+	requests    map[string]int               // requests by method
+	queries     map[string]string            // the last query by method
+	dumps       map[string]string            // by node: the lines of /replica
+	quarantined map[string][]string          // by node: the records of /quarantine, as JSON
+	outcomes    map[string][]quarantine.Fate // by the path of a key: what restoring makes of its siblings in quarantine
+	// fault, if set, may answer a request in place of the cluster, with a status;
+	// 0 lets it pass.
+	fault func(node string, r *http.Request) int
+}
+
+// fakeTime is when everything happens that operators are shown.
+var fakeTime = time.Date(2026, 11, 21, 10, 0, 0, 0, time.UTC)
+
+func newFakeCluster(t *testing.T, nodes int) *fakeCluster {
+	t.Helper()
+	f := &fakeCluster{t: t, keys: clienttest.New(t), written: map[string]kv.Key{}, requests: map[string]int{}, queries: map[string]string{}}
+	for i := range nodes {
+		name := fmt.Sprintf("n%d", i+1)
+		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { f.serve(name, w, r) }))
+		t.Cleanup(server.Close)
+		f.nodes = append(f.nodes, server)
+	}
+	t.Setenv("STARLING_ENDPOINT", f.nodes[0].URL)
+	return f
+}
+
+func (f *fakeCluster) serve(name string, w http.ResponseWriter, r *http.Request) {
+	if other, path, found := strings.Cut(strings.TrimPrefix(r.URL.Path, "/node/n"), "/"); found && strings.HasPrefix(r.URL.Path, "/node/") {
+		f.forward(w, r, other, "/"+path)
+		return
+	}
+	path, _, _ := strings.Cut(r.RequestURI, "?")
+	of, isKey := strings.CutPrefix(path, "/kv")
+	switch status := f.recordRequest(name, of, r); {
+	case status != 0:
+		w.WriteHeader(status)
+	case isKey:
+		f.keys.ServeHTTP(w, r)
+	default:
+		f.serveAdmin(name, path, w, r)
+	}
+}
+
+// recordRequest counts a request, and returns the status of the fault that it meets, 0 for none.
+func (f *fakeCluster) recordRequest(name, path string, r *http.Request) int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.requests[r.Method]++
+	f.queries[r.Method] = r.URL.RawQuery
+	if r.Method == http.MethodPut {
+		bucket, escaped, _ := strings.Cut(path[1:], "/")
+		key, err := url.PathUnescape(escaped)
+		if err != nil {
+			f.t.Error(err)
+		}
+		f.written[path] = kv.Key{Bucket: bucket, Name: key}
+	}
+	if f.fault == nil {
+		return 0
+	}
+	return f.fault(name, r)
+}
+
+// serveAdmin answers operators.
+func (f *fakeCluster) serveAdmin(name, path string, w http.ResponseWriter, r *http.Request) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	switch {
+	case path == "/cluster":
+		f.writeJSON(w, f.cluster(name))
+	case path == "/replica":
+		f.serveDump(w, r, f.dumps[name])
+	case path == "/quarantine":
+		f.serveQuarantine(w, r, name)
+	case strings.HasPrefix(path, "/quarantine/"):
+		f.serveResolve(w, name, strings.TrimPrefix(path, "/quarantine"), r.URL.RawQuery)
+	case path == "/repair", path == "/repairs":
+		f.serveRepair(w, r, name)
+	case strings.HasPrefix(path, "/explain/"):
+		f.writeJSON(w, f.explain(name, strings.TrimPrefix(path, "/explain")))
+	default:
+		http.NotFound(w, r)
+	}
+}
+
+// forward has another node answer, as a node does for operators.
+func (f *fakeCluster) forward(w http.ResponseWriter, r *http.Request, number, path string) {
+	i, err := strconv.Atoi(number)
+	if err != nil || i < 1 || i > len(f.nodes) {
+		w.WriteHeader(http.StatusBadGateway)
+		return
+	}
+	to, err := url.Parse(f.nodes[i-1].URL)
+	if err != nil {
+		f.t.Error(err)
+	}
+	proxy := &httputil.ReverseProxy{
+		Rewrite:   func(p *httputil.ProxyRequest) { p.SetURL(to); p.Out.URL.Path = path },
+		Transport: &http.Transport{DisableKeepAlives: true},
+		ErrorLog:  log.New(io.Discard, "", 0),
+	}
+	proxy.ServeHTTP(w, r)
+}
+
+func (f *fakeCluster) writeJSON(w io.Writer, v any) {
+	if err := json.NewEncoder(w).Encode(v); err != nil {
+		f.t.Error(err)
+	}
+}
+
+// cluster has four partitions; the last node of several is down.
+func (f *fakeCluster) cluster(name string) schema.Cluster {
+	c := schema.Cluster{Node: name, ID: "c0ffee", Layout: &schema.Layout{Version: 1, Hash: "abcd", Partitions: [][]string{
+		{"n1", "n2"}, {"n2", "n1"}, {"n1", "n2"}, {"n2", "n1"},
+	}}}
+	for i, s := range f.nodes {
+		n := schema.Node{
+			Name: fmt.Sprintf("n%d", i+1), Zone: "z1", Member: true, Alive: i == 0 || i < len(f.nodes)-1,
+			ClientAddr: strings.TrimPrefix(s.URL, "http://"), Partitions: 4,
+		}
+		if n.Name == name {
+			n.AdminAddr, n.Version, n.Store = n.ClientAddr, "v1.2.3", "ok"
+			if i == 1 {
+				n.Store, n.Problems = "full", []string{"storage: full, 0 bytes free"}
+			}
+		}
+		c.Nodes = append(c.Nodes, n)
+	}
+	return c
+}
+
+func (f *fakeCluster) explain(name, path string) any {
+	bucket, key, _ := strings.Cut(strings.TrimPrefix(path, "/"), "/")
+	held := ownedState{Dot: "a:1", Kind: "value", N: 3, Length: 4, Checksum: "xxh64:0011223344556677"}
+	deleted := ownedState{Dot: "b:1", Kind: "tombstone", N: 3, Checksum: "xxh64:ef46db3751d8e999"}
+	return explanation{
+		Node: name, Bucket: bucket, Key: key, KeyHash: "00000000deadbeef", Partition: 3, N: 3, Preference: []replicaInfo{
+			{Node: "n2", Owner: true, Alive: true, Standing: true, Hash: "1", Siblings: []ownedState{held, deleted}},
+			{Node: "n1", Owner: true, Alive: true, Standing: true, Behind: true},
+			{Node: "n3", Owner: true, Error: "no answer within 1s"},
+			{Node: "n4", Owner: true, Alive: true},
+			{Node: "n5", Alive: true, Standing: true, Hash: "1", Siblings: []ownedState{held}},
+			{Node: "n6"},
+		},
+	}
+}
+
+// storedValues returns the values by path of request, keys without a value left out.
+func (f *fakeCluster) storedValues() map[string]string {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	all := map[string]string{}
+	for path := range f.written {
+		for _, s := range f.siblings(path) {
+			all[path] += string(s.Data)
+		}
+	}
+	return all
+}
+
+// siblings returns what a key holds whose path was written to.
+func (f *fakeCluster) siblings(path string) []client.Sibling {
+	o, err := f.keys.Client.Get(f.t.Context(), f.written[path], client.Read{})
+	if err != nil && !client.IsNotFound(err) {
+		f.t.Error(err)
+	}
+	return o.Siblings
+}
+
+// setFault makes the fake clusters' next requests go wrong as fault says.
+func (f *fakeCluster) setFault(fault func(node string, r *http.Request) int) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	f.fault = fault
+	clear(f.requests)
+}
+
+func (f *fakeCluster) requestCount(method string) int {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	return f.requests[method]
+}
+
+func (f *fakeCluster) lastQuery(method string) url.Values {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	q, err := url.ParseQuery(f.queries[method])
+	if err != nil {
+		f.t.Error(err)
+	}
+	return q
+}
+
+// normalizeAddresses replaces the addresses of the nodes by their names.
+func (f *fakeCluster) normalizeAddresses(text string) string {
+	for i, s := range f.nodes {
+		text = strings.ReplaceAll(text, strings.TrimPrefix(s.URL, "http://"), fmt.Sprintf("127.0.0.1:8700%d", i+1))
+	}
+	return text
+}
+
+// result is what a command left behind.
+type result struct {
+	code     int
+	out, err string
+}
+
+// starling runs a command with that standard input.
+func starling(t *testing.T, stdin string, args ...string) result {
+	t.Helper()
+	return starlingIn(t.Context(), &Env{Stdin: strings.NewReader(stdin)}, args...)
+}
+
+// starlingIn runs a command in a world. Without a clock of its own, time there moves by a second
+// each time that a command reads it.
+func starlingIn(ctx context.Context, env *Env, args ...string) result {
+	var out, errOut bytes.Buffer
+	env.Stdout, env.Stderr = &out, &errOut
+	if env.Getenv == nil {
+		env.Getenv = os.Getenv
+	}
+	if env.Now == nil {
+		var seconds atomic.Int64
+		env.Now = func() time.Time { return fakeTime.Add(time.Duration(seconds.Add(1)) * time.Second) }
+	}
+	code := run(ctx, env, args)
+	return result{code, out.String(), errOut.String()}
+}
+
+var update = flag.Bool("update", false, "write the golden files")
+
+// checkGolden compares text with a file of testdata.
+func checkGolden(t *testing.T, name, text string) {
+	t.Helper()
+	path := filepath.Join("testdata", name+".golden")
+	if *update {
+		if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	want, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if text != string(want) {
+		t.Errorf("%s: got\n%s\nwant\n%s\n(go test -update accepts it)", path, text, want)
+	}
+}
+
+// writeFiles makes a directory of these files, by path.
+func writeFiles(t *testing.T, files map[string]string) string {
+	t.Helper()
+	dir := filepath.Join(t.TempDir(), "my site")
+	for _, name := range slices.Sorted(maps.Keys(files)) {
+		path := filepath.Join(dir, filepath.FromSlash(name))
+		if err := os.MkdirAll(filepath.Dir(path), 0o750); err != nil {
+			t.Fatal(err)
+		}
+		if err := os.WriteFile(path, []byte(files[name]), 0o600); err != nil {
+			t.Fatal(err)
+		}
+	}
+	return dir
+}
+
+// roleVar makes the test binary play a node for starling dev, or be starling.
+const roleVar = "CMD_TEST_ROLE"
+
+func TestMain(m *testing.M) {
+	if os.Getenv(roleVar) == "node" {
+		w := &Env{Stdin: os.Stdin, Stdout: os.Stdout, Stderr: os.Stderr, Now: time.Now, Getenv: os.Getenv, StartNode: startFakeNode}
+		os.Exit(run(context.Background(), w, os.Args[1:]))
+	}
+	if os.Getenv(roleVar) == "real" {
+		Main()
+	}
+	// A probe that memberlist has begun ends by itself, up to a second after the shutdown.
+	goleak.VerifyTestMain(m, goleak.IgnoreAnyFunction("github.com/hashicorp/memberlist.(*Memberlist).probeNode"))
+}
+
+// fakeNode is a node that is ready and does nothing.
+type fakeNode struct {
+	server *http.Server
+	ended  chan error
+}
+
+func startFakeNode(_ context.Context, cfg node.Config, _ *zap.Logger) (RunningNode, error) {
+	n := &fakeNode{&http.Server{Addr: cfg.Admin, Handler: http.NotFoundHandler()}, make(chan error, 1)}
+	n.server.Handler = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		_ = json.NewEncoder(w).Encode(cfg) //nolint:errchkjson,musttag // the test that reads it would see
+	})
+	go func() { n.ended <- n.server.ListenAndServe() }()
+	return n, nil
+}
+
+func (*fakeNode) Pending() []string { return []string{"layout: none"} }
+
+func (n *fakeNode) Rejoin(failed error) error { return failed }
+
+func (n *fakeNode) Wait() error {
+	if err := <-n.ended; err != http.ErrServerClosed { //nolint:errorlint // as documented
+		return err
+	}
+	return nil
+}
+
+func (n *fakeNode) Close() error { return n.server.Close() }
+
+// serveDump answers with the lines of a node, or with its hints.
+func (f *fakeCluster) serveDump(w io.Writer, r *http.Request, lines string) {
+	var first, last int
+	if _, err := fmt.Sscanf(r.URL.Query().Get("partition"), "%d-%d", &first, &last); err != nil {
+		f.t.Error(err)
+	}
+	for line := range strings.Lines(lines) {
+		var h dumpLine
+		if err := json.Unmarshal([]byte(line), &h); err != nil {
+			f.t.Error(err)
+		}
+		if h.Partition >= first && h.Partition <= last && (h.Target != "") == (r.URL.Query().Get("hints") == "true") {
+			_, _ = io.WriteString(w, line)
+		}
+	}
+}
+
+// serveRepair is over at the second look.
+func (f *fakeCluster) serveRepair(w http.ResponseWriter, r *http.Request, name string) {
+	run := &schema.RepairRun{Done: 1, Total: 4}
+	if r.Method == http.MethodPost {
+		w.WriteHeader(http.StatusAccepted)
+	} else {
+		run.Done, run.Keys, run.Heal, run.Bytes, run.Ended = 4, 2, 2, 900, true
+	}
+	clean := 12.5
+	f.writeJSON(w, schema.RepairState{
+		Node: name, Standing: schema.StandingState{Registered: true, Partitions: 4, Fallen: 1},
+		Hints: []schema.HintState{{Node: "n3", Count: 2, Oldest: 1.5}}, Found: 3, Healed: 2, OldestClean: &clean, Run: run,
+	})
+}

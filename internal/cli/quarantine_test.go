@@ -1,0 +1,234 @@
+package cli
+
+import (
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"path"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/kv"
+)
+
+// quarantinedJSON is a record of /quarantine with siblings of 2 KiB.
+func quarantinedJSON(key, why string, siblings int) string {
+	return fmt.Sprintf(`{"bucket":"b","key":%q,"partition":2,"since":"2026-11-22T10:00:00Z","why":%q,"hash":"%016x","siblings":[%s]}`,
+		key, why, len(key), strings.TrimSuffix(strings.Repeat(`{"length":2048},`, siblings), ","))
+}
+
+// quarantinedItemJSON is a record of an item under a key.
+func quarantinedItemJSON(key, kind, item string) string {
+	return strings.Replace(quarantinedJSON(key, "maybe_deleted", 1), "{", fmt.Sprintf(`{"item_kind":%q,"item":%q,`, kind, item), 1)
+}
+
+// serveQuarantine answers with a page. Its places are numbers of records.
+func (f *fakeCluster) serveQuarantine(w io.Writer, r *http.Request, name string) {
+	from, _ := strconv.Atoi(r.URL.Query().Get("after"))
+	limit, err := strconv.Atoi(r.URL.Query().Get("limit"))
+	if err != nil {
+		f.t.Error(err)
+	}
+	all := f.quarantined[name]
+	to := min(from+limit, len(all))
+	next := ""
+	if to < len(all) {
+		next = strconv.Itoa(to)
+	}
+	f.writeJSON(w, map[string]any{
+		"node": name, "total": len(all), "records": json.RawMessage("[" + strings.Join(all[from:to], ",") + "]"), "next": next,
+	})
+}
+
+// serveResolve removes a record from quarantine, unless nothing of it lives then.
+func (f *fakeCluster) serveResolve(w http.ResponseWriter, node, target, query string) {
+	what, key := path.Split(strings.TrimPrefix(target, "/"))
+	what = strings.TrimSuffix(what, "/b/")
+	hash, item, isItem := strings.Cut(strings.TrimPrefix(query, "hash="), "&")
+	at := slices.IndexFunc(f.quarantined[node], func(r string) bool {
+		var named quarantinedName
+		if err := json.Unmarshal([]byte(r), &named); err != nil {
+			f.t.Error(err)
+		}
+		return named.Key == key && strings.Contains(r, hash) && isItem == (named.Item != "") &&
+			(!isItem || item == "item_kind="+named.ItemKind+"&item="+named.Item)
+	})
+	if at < 0 {
+		w.WriteHeader(http.StatusPreconditionFailed)
+		f.writeJSON(w, kv.Error{Code: kv.CodePrecondition, Message: "list it again"})
+		return
+	}
+	var out Resolution
+	if err := json.Unmarshal([]byte(f.quarantined[node][at]), &out); err != nil {
+		f.t.Error(err)
+	}
+	out.Node, out.Removed = node, what == "discard"
+	for i := range out.Siblings {
+		became := quarantine.Discarded
+		if what == "restore" {
+			became = append(f.outcomes[out.String()], quarantine.Restored)[i]
+			out.Removed = out.Removed || became == quarantine.Restored || became == quarantine.There
+		}
+		out.Siblings[i].Became = became
+	}
+	if out.Removed {
+		f.quarantined[node] = slices.Delete(f.quarantined[node], at, at+1)
+	}
+	f.writeJSON(w, out)
+}
+
+func TestQuarantine(t *testing.T) {
+	f := newFakeCluster(t, 3)
+	if r := starling(t, "", "quarantine"); r.code != 0 || strings.Count(r.out, "nothing") != 3 {
+		t.Errorf("%+v", r)
+	}
+	all := make([]string, 2*maxQuarantinePage+1)
+	for i := range all {
+		all[i] = quarantinedJSON(fmt.Sprintf("k%d", i), "maybe_deleted", 1)
+	}
+	old := strings.Replace(quarantinedJSON("k1", "not_owner", 1), `"2026-11-22T10:00:00Z"`, "null", 1)
+	f.quarantined = map[string][]string{"n1": {quarantinedJSON("k0", "waits", 1), old}, "n2": all}
+	f.nodes[2].Close()
+	r := starling(t, "", "quarantine", "--limit=3")
+	checkGolden(t, "quarantine", r.out)
+	if r.code != ExitFailure || !strings.Contains(r.err, "the quarantine of n3") {
+		t.Errorf("%+v", r)
+	}
+	r = starling(t, "", "quarantine", "--limit=0", "-o", "json")
+	var states []QuarantineState
+	err := json.Unmarshal([]byte(r.out), &states)
+	if err != nil || len(states) != 3 || len(states[1].Records) != len(all) || states[2].Error == "" {
+		t.Errorf("%v: %.500s", err, r.out)
+	}
+	if r := starling(t, "", "quarantine", "list", "--key=b/k700", "--node=n2"); r.code != 0 || strings.Count(r.out, "b/k700") != 1 ||
+		strings.Count(r.out, "\n") != 2 {
+		t.Errorf("one key of one node: %+v", r)
+	}
+	if r := starling(t, "", "quarantine", "--bucket=c"); strings.Contains(r.out, "b/") || strings.Count(r.out, "nothing") != 2 {
+		t.Errorf("another bucket: %+v", r)
+	}
+}
+
+// What makes no sense is refused before anything is removed.
+func TestQuarantineRefuses(t *testing.T) {
+	f := newFakeCluster(t, 1)
+	f.quarantined = map[string][]string{"n1": {quarantinedJSON("k", "maybe_deleted", 1)}}
+	for _, c := range []struct {
+		args string
+		code int
+		want string
+	}{
+		{"--limit=-1", ExitUsage, "0 for all"},
+		{"--node=nope", ExitUsage, "no member is named nope"},
+		{"--bucket=a/b", ExitUsage, "letters, digits"},
+		{"restore", ExitUsage, "--all"},
+		{"restore --all --key=b/k", ExitUsage, "can't be used together"},
+		{"restore --key=b/x", ExitFailure, "nothing of b/x is in quarantine"},
+		{"discard --all", ExitUsage, "--yes"},
+		{"discard --yes", ExitUsage, "--key BUCKET/KEY"},
+	} {
+		r := starling(t, "", append([]string{"quarantine"}, strings.Fields(c.args)...)...)
+		if r.code != c.code || !strings.Contains(r.err, c.want) {
+			t.Errorf("%s: %+v", c.args, r)
+		}
+	}
+	if f.requestCount(http.MethodPost) > 0 {
+		t.Error("something was removed")
+	}
+}
+
+func TestQuarantineRestore(t *testing.T) {
+	f := newFakeCluster(t, 2)
+	if r := starling(t, "", "quarantine", "restore", "--all"); r.code != 0 || r.out != "nothing to restore is in quarantine\n" {
+		t.Errorf("%+v", r)
+	}
+	f.quarantined = map[string][]string{
+		"n1": {quarantinedJSON("lost", "maybe_deleted", 1), quarantinedJSON("tombstone", "maybe_deleted", 1)},
+		"n2": {quarantinedJSON("lost", "not_owner", 1), quarantinedJSON("several", "maybe_deleted", 4)},
+	}
+	f.outcomes = map[string][]quarantine.Fate{
+		"b/tombstone": {quarantine.Deletion},
+		"b/several":   {quarantine.There, quarantine.Replaced, quarantine.Replaced},
+	}
+	r := starling(t, "", "quarantine", "restore", "--all")
+	checkGolden(t, "quarantine-restore", r.out)
+	if r.code != 0 || r.err != "" || len(f.quarantined["n1"]) != 1 || len(f.quarantined["n2"]) != 0 {
+		t.Errorf("%+v; left: %v", r, f.quarantined)
+	}
+	r = starling(t, "", "quarantine", "restore", "--key=b/tombstone", "-o", "json")
+	var out []Resolution
+	err := json.Unmarshal([]byte(r.out), &out)
+	if err != nil || r.code != 0 || len(out) != 1 || out[0].Removed || out[0].Siblings[0].Became != quarantine.Deletion {
+		t.Errorf("%v: %+v", err, r)
+	}
+}
+
+// Items are restored and discarded one by one, and go with their key.
+func TestQuarantineItems(t *testing.T) {
+	f := newFakeCluster(t, 1)
+	f.quarantined = map[string][]string{"n1": {
+		quarantinedJSON("ann", "maybe_deleted", 1), quarantinedItemJSON("ann", "hash", "city"), quarantinedItemJSON("ann", "receipt", "%00%01"),
+		quarantinedItemJSON("ann", "set", "oat%20bread"), quarantinedItemJSON("bob", "set", "milk"),
+	}}
+	f.outcomes = map[string][]quarantine.Fate{
+		"b/ann": {quarantine.Nothing}, "b/ann hash city": {quarantine.Beside}, "b/ann receipt": {quarantine.Nothing},
+	}
+	checkGolden(t, "quarantine-items", starling(t, "", "quarantine").out+starling(t, "", "quarantine", "restore", "--key=b/ann").out)
+	if len(f.quarantined["n1"]) != 4 {
+		t.Errorf("left: %v", f.quarantined)
+	}
+	if r := starling(t, "", "quarantine", "discard", "--key=b/ann", "--yes"); r.code != 0 || len(f.quarantined["n1"]) != 1 {
+		t.Errorf("%+v; left: %v", r, f.quarantined)
+	}
+}
+
+// What fails is told, does not stop the rest, and stays.
+func TestQuarantineRestoreFails(t *testing.T) {
+	f := newFakeCluster(t, 1)
+	f.quarantined = map[string][]string{"n1": {quarantinedJSON("first", "waits", 1), quarantinedJSON("second", "maybe_deleted", 1)}}
+	f.setFault(func(_ string, r *http.Request) int {
+		if strings.Contains(r.URL.Path, "/first") {
+			return http.StatusServiceUnavailable
+		}
+		return 0
+	})
+	r := starling(t, "", "quarantine", "restore", "--bucket=b")
+	if r.code != ExitFailure || !strings.Contains(r.err, "restore failed for 1 of 2 records") || !strings.Contains(r.err, "b/first at n1") {
+		t.Errorf("%+v", r)
+	}
+	if !strings.Contains(r.out, "failed\n") || !strings.Contains(r.out, "1 record restored") || len(f.quarantined["n1"]) != 1 {
+		t.Errorf("%+v; left: %v", r, f.quarantined)
+	}
+}
+
+func TestQuarantineDiscard(t *testing.T) {
+	f := newFakeCluster(t, 1)
+	all := []string{quarantinedJSON("k", "maybe_deleted", 1), quarantinedJSON("other", "maybe_deleted", 2)}
+	f.quarantined = map[string][]string{"n1": slices.Clone(all)}
+	ask := func(response string, args ...string) result {
+		w := &Env{Stdin: strings.NewReader(response), IsTerminal: true}
+		return starlingIn(t.Context(), w, append([]string{"quarantine", "discard"}, args...)...)
+	}
+	for _, response := range []string{"", "\n", "no\n", "yours\n"} {
+		r := ask(response, "--all")
+		if r.code != ExitFailure || !strings.Contains(r.err, "Discard 2 records for good? [y/N] starling: nothing was discarded") {
+			t.Errorf("%q: %+v", response, r)
+		}
+	}
+	if !slices.Equal(f.quarantined["n1"], all) {
+		t.Errorf("discarded without a yes: left %v", f.quarantined["n1"])
+	}
+	checkGolden(t, "quarantine-discard", ask("Yes\n", "--key=b/other").out)
+	if !slices.Equal(f.quarantined["n1"], all[:1]) {
+		t.Errorf("left %v", f.quarantined["n1"])
+	}
+	r := starling(t, "", "quarantine", "discard", "--all", "--yes", "-o", "json")
+	var out []Resolution
+	if err := json.Unmarshal([]byte(r.out), &out); err != nil || r.code != 0 || len(out) != 1 || !out[0].Removed || len(f.quarantined["n1"]) != 0 {
+		t.Errorf("%v: %+v; left: %v", err, r, f.quarantined)
+	}
+}

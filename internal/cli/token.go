@@ -1,0 +1,172 @@
+package cli
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"net/http"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+type TokenCmd struct {
+	Create tokenCreateCmd `cmd:"" help:"Make an access token, and print it."`
+	List   tokenListCmd   `cmd:"" default:"withargs" help:"List the access tokens in force (the default)."`
+	Revoke tokenRevokeCmd `cmd:"" help:"Take access tokens out of force."`
+}
+
+// accessChangeTimeout bounds a change of who has access: nodes may take a while to hear of it.
+const accessChangeTimeout = 20 * time.Second
+
+// tokenInfo is a token as nodes tell of it.
+type tokenInfo struct {
+	Token   string     `json:"token,omitempty"`
+	Name    string     `json:"name"`
+	Role    string     `json:"role"`
+	Buckets []string   `json:"buckets,omitempty"`
+	Until   *time.Time `json:"until,omitempty"`
+	Rate    uint32     `json:"rate,omitempty"`
+	Made    time.Time  `json:"made"`
+}
+
+func (t tokenInfo) formatBuckets() string {
+	switch {
+	case len(t.Buckets) > 0:
+		return strings.Join(t.Buckets, ",")
+	case t.Role == "metrics":
+		return "-"
+	}
+	return "all buckets"
+}
+
+func (t tokenInfo) formatExpiry() string {
+	if t.Until == nil {
+		return "for ever"
+	}
+	return t.Until.UTC().Format(time.DateOnly)
+}
+
+type tokenCreateCmd struct {
+	ClusterFlags
+	OutputFlags
+
+	Role   string   `required:"true" placeholder:"ROLE" help:"read, write, admin or metrics."`
+	Bucket []string `placeholder:"NAME" help:"For this bucket, or several; a * may end a name. Default: all."`
+	TTL    string   `name:"ttl" placeholder:"TIME" help:"How long it is good, as 720h, or never. Default: 90 days."`
+	Rate   uint32   `placeholder:"COUNT" help:"Requests a second that each node takes with it. Default: any number."`
+}
+
+// Help is the detail below the flags.
+func (*tokenCreateCmd) Help() string {
+	return `The token cannot be printed again, because nodes keep only its hash. Standard output has
+only the token, so you can redirect it to a file for --token-file or for Prometheus. The
+description of the token goes to standard error.
+
+A reader may read keys, a writer change them too, an admin do all that operators do. An
+admin of some buckets may change their properties.
+
+Examples:
+  starling token create --role write --bucket carts --secret-file secret
+  starling token create --role metrics --ttl never --secret-file secret > metrics.token`
+}
+
+// Run makes a token.
+func (c *tokenCreateCmd) Run(ctx context.Context, env *Env) error {
+	body := map[string]any{"role": c.Role}
+	if len(c.Bucket) > 0 {
+		body["buckets"] = c.Bucket
+	}
+	if c.TTL != "" {
+		body["ttl"] = c.TTL
+	}
+	if c.Rate > 0 {
+		body["rate"] = c.Rate
+	}
+	var out struct {
+		tokenInfo
+		schema.Hearing
+	}
+	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodPost, "/tokens", body, &out); err != nil {
+		return err
+	}
+	if c.IsJSON() {
+		return c.Print(env.Stdout, out, nil)
+	}
+	if _, err := fmt.Fprintln(env.Stdout, out.Token); err != nil {
+		return err
+	}
+	return PrintPage(env.Stderr, func(p *Page) {
+		until := "until " + out.formatExpiry()
+		if out.Until == nil {
+			until = out.formatExpiry()
+		}
+		p.Linef("%s %s, %s, known to %s", out.Role, out.formatBuckets(), until, strings.Join(out.Known, " "))
+		printUnreached(p, out.Hearing)
+	})
+}
+
+// printUnreached says who does not know of a change yet.
+func printUnreached(p *Page, h schema.Hearing) {
+	if len(h.Unheard) > 0 {
+		p.Linef("not known yet to %s: a node that is away learns it when it starts", strings.Join(h.Unheard, " "))
+	}
+}
+
+type tokenListCmd struct {
+	ClusterFlags
+	OutputFlags
+}
+
+// Run lists tokens.
+func (c *tokenListCmd) Run(ctx context.Context, env *Env) error {
+	var out struct {
+		Tokens []tokenInfo `json:"tokens"`
+	}
+	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodGet, "/tokens", nil, &out); err != nil {
+		return err
+	}
+	return c.Print(env.Stdout, out.Tokens, func(p *Page) {
+		if len(out.Tokens) == 0 {
+			p.Linef("there is no access token: starling token create makes one")
+			return
+		}
+		p.AddRow("TOKEN", "ROLE", "BUCKETS", "RATE", "UNTIL", "MADE")
+		for _, t := range out.Tokens {
+			rate := cmp.Or(strings.TrimPrefix(strconv.FormatUint(uint64(t.Rate), 10), "0"), "-")
+			p.AddRow(t.Name+"...", t.Role, t.formatBuckets(), rate, t.formatExpiry(), t.Made.UTC().Format(time.DateOnly))
+		}
+	})
+}
+
+type tokenRevokeCmd struct {
+	ClusterFlags
+	OutputFlags
+
+	Token []string `arg:"" help:"Tokens, or how they begin: st_ and 8 characters."`
+}
+
+// revokedInfo is a token that is out of force.
+type revokedInfo struct {
+	schema.Hearing
+
+	Name string `json:"name"`
+}
+
+// Run revokes tokens.
+func (c *tokenRevokeCmd) Run(ctx context.Context, env *Env) error {
+	out := make([]revokedInfo, len(c.Token))
+	for i, token := range c.Token {
+		if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodDelete, "/tokens/"+escapedTokenName(token), nil, &out[i]); err != nil {
+			return err
+		}
+	}
+	return c.Print(env.Stdout, out, func(p *Page) {
+		for _, r := range out {
+			p.Linef("%s... is revoked, known to %s", r.Name, strings.Join(r.Known, " "))
+			printUnreached(p, r.Hearing)
+		}
+	})
+}
