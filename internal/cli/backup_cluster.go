@@ -238,9 +238,6 @@ func (s *Cluster) queryOwner(ctx context.Context, o AdminEndpoint, batch []backu
 		// Owners before this one are named as away, too: it has nothing of what was written to
 		// them alone. One that is there shows that the layout has changed.
 		before := p.Before
-		if before == nil { // it is of a release that does not tell
-			before = s.ownersBefore(o.Name, p.Partition)
-		}
 		if there := slices.IndexFunc(before, func(name string) bool { return !s.isUnreachable(name) }); there >= 0 {
 			return nil, fmt.Errorf("%w: %s owns partition %d before it", errLayoutChanged, before[there], p.Partition)
 		}

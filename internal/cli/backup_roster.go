@@ -147,13 +147,6 @@ func (s *router) reachableMembers() (out []AdminEndpoint) {
 	return out
 }
 
-// ownersBefore returns the owners of a partition that stand before one, by the layout.
-func (s *router) ownersBefore(name string, partition int) []string {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	owners := s.cluster.Layout.Partitions[partition]
-	return owners[:max(0, slices.Index(owners, name))]
-}
 
 // isUnreachable reports whether a member does not answer. Nodes that are no members do not count.
 func (s *router) isUnreachable(name string) bool {

@@ -97,10 +97,13 @@ func newTestCluster(owners []string, at string, members ...string) *Cluster {
 // TestReadUsesOwnerThatMerged: what an owner has merged, another one may lack. One that is passed
 // over is named as away: it alone holds what was written with n=1.
 func TestReadUsesOwnerThatMerged(t *testing.T) {
+	var before atomic.Value
+	before.Store([]string{})
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == "/backup/look" {
 			var empty merkle.Tree
 			look := schema.PartitionLookJSON{Tree: merkle.AppendTree(nil, &empty)}
+			look.Before, _ = before.Load().([]string)
 			_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
 		}
 	}))
@@ -116,6 +119,7 @@ func TestReadUsesOwnerThatMerged(t *testing.T) {
 		t.Error(err)
 	}
 	s.unreachable["n1"] = true
+	before.Store([]string{"n1"})
 	if err := read(); !errors.Is(err, repository.ErrAgain) || !strings.Contains(err.Error(), "n1 has merged") {
 		t.Errorf("read at n2, which has merged nothing: %v", err)
 	}

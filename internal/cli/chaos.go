@@ -24,7 +24,7 @@ type ChaosCmd struct {
 	Cluster    []NodeURL `group:"staging" placeholder:"URL" help:"Load these nodes of a running cluster, and start none."`
 	Script     string    `group:"staging" type:"existingfile" placeholder:"FILE" help:"Inject --faults there: FILE inject|heal KIND NODE."`
 	Admin      NodeURL   `group:"staging" placeholder:"URL" help:"Compare replicas through this port for operators."`
-	Homes      bool      `group:"staging" help:"Make a bucket with homes. No member can go back to release 0.2 then."`
+	Homes      bool      `group:"staging" help:"Make a bucket with homes."`
 	CA         string    `group:"staging" name:"ca" type:"path" placeholder:"FILE" help:"Speak HTTPS, and trust what starling ca prints."`
 	TokenFile  string    `group:"staging" type:"path" placeholder:"FILE" help:"Show the access token in this file."`
 	SecretFile string    `group:"staging" type:"path" placeholder:"FILE" help:"Be admin by the secret of the cluster, over HTTPS."`

@@ -19,19 +19,9 @@ type replicaDump struct {
 	err    error    // in its place: io.EOF at the end
 }
 
-// openDump begins to read what the query of /replica selects. The brief lines of the
-// previous release do not name items: whole ones do, and take longer.
+// openDump starts reading the digests of the records that a query of /replica selects.
 func openDump(ctx context.Context, m AdminEndpoint, query string) (*replicaDump, error) {
-	d, err := openLines(ctx, m, "brief=true&"+query)
-	if err != nil || d.err != nil || d.next.Kind != nil {
-		return d, err
-	}
-	d.close()
-	return openLines(ctx, m, query)
-}
-
-func openLines(ctx context.Context, m AdminEndpoint, query string) (*replicaDump, error) {
-	body, err := OpenStream(ctx, m.URL+"/replica?"+query)
+	body, err := OpenStream(ctx, m.URL+"/replica?brief=true&"+query)
 	if err != nil {
 		return nil, fmt.Errorf("what %s holds: %w", m.Name, err)
 	}

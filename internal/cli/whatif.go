@@ -3,7 +3,6 @@ package cli
 import (
 	"cmp"
 	"context"
-	"errors"
 	"fmt"
 	"maps"
 	"math"
@@ -16,7 +15,6 @@ import (
 	"github.com/dustin/go-humanize"
 
 	"github.com/starling-kv/starling/internal/whatif"
-	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
@@ -79,23 +77,8 @@ func (c *WhatIfCmd) fetchEstimate(ctx context.Context, cluster schema.Cluster) (
 	if first.Err != nil {
 		return got, first.Err
 	}
-	if err = GetJSON(ctx, first.URL+target, &got); !isNoRoute(err) {
-		return got, err
-	}
-	for _, o := range FindAdminEndpoints(ctx, cluster, func(n schema.Node) bool { return n.Alive && n.Name != first.Name }) {
-		if o.Err != nil {
-			continue
-		}
-		if err = GetJSON(ctx, o.URL+target, &got); !isNoRoute(err) {
-			return got, err
-		}
-	}
-	return got, errors.New("the nodes run a previous release, which takes no samples: upgrade them")
-}
-
-func isNoRoute(err error) bool {
-	e, ok := errors.AsType[*kv.Error](err)
-	return ok && e.Code == schema.CodeNoRoute
+	err = GetJSON(ctx, first.URL+target, &got)
+	return got, err
 }
 
 func printWhatIf(p *Page, got *schema.WhatIf) {
