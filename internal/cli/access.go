@@ -47,17 +47,13 @@ func (c *accessOpenCmd) Run(ctx context.Context, env *Env) error {
 }
 
 func (c *accessFlags) setAuthentication(ctx context.Context, env *Env, enable bool) error {
-	var out struct {
-		schema.Hearing
-
-		Closed bool `json:"closed"`
-	}
+	var out schema.AccessState
 	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodPut, "/access", map[string]bool{"closed": enable}, &out); err != nil {
 		return err
 	}
 	return c.Print(env.Stdout, out, func(p *Page) {
 		text := "open to everybody"
-		if out.Closed {
+		if out.Closed != nil && *out.Closed {
 			text = "closed: everybody needs an access token"
 		}
 		p.Linef("%s, known to %s", text, strings.Join(out.Known, " "))

@@ -147,7 +147,6 @@ func (s *router) reachableMembers() (out []AdminEndpoint) {
 	return out
 }
 
-
 // isUnreachable reports whether a member does not answer. Nodes that are no members do not count.
 func (s *router) isUnreachable(name string) bool {
 	s.mu.Lock()

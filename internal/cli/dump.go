@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"io"
+
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // replicaDump reads what a node holds, as it tells it: line by line, by ascending
@@ -15,8 +17,8 @@ type replicaDump struct {
 	member AdminEndpoint
 	body   io.ReadCloser
 	lines  *json.Decoder
-	next   dumpLine // the first line that was not taken yet
-	err    error    // in its place: io.EOF at the end
+	next   schema.RecordDigest // the first line that was not taken yet
+	err    error               // in its place: io.EOF at the end
 }
 
 // openDump starts reading the digests of the records that a query of /replica selects.
@@ -31,13 +33,13 @@ func openDump(ctx context.Context, m AdminEndpoint, query string) (*replicaDump,
 }
 
 func (d *replicaDump) readNext() {
-	d.next = dumpLine{}
+	d.next = schema.RecordDigest{}
 	d.err = d.lines.Decode(&d.next)
 }
 
 // readPartition calls fn with the lines of a partition, which must be asked for in
 // ascending order. An answer that breaks off is an error.
-func (d *replicaDump) readPartition(p int, fn func(dumpLine)) error {
+func (d *replicaDump) readPartition(p int, fn func(schema.RecordDigest)) error {
 	for ; d.err == nil && d.next.Partition == p; d.readNext() {
 		fn(d.next)
 	}
@@ -53,7 +55,7 @@ func (d *replicaDump) readPartition(p int, fn func(dumpLine)) error {
 }
 
 // readAll calls fn with all lines.
-func (d *replicaDump) readAll(fn func(dumpLine)) error {
+func (d *replicaDump) readAll(fn func(schema.RecordDigest)) error {
 	for ; d.err == nil; d.readNext() {
 		fn(d.next)
 	}

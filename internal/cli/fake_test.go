@@ -176,15 +176,15 @@ func (f *fakeCluster) cluster(name string) schema.Cluster {
 
 func (f *fakeCluster) explain(name, path string) any {
 	bucket, key, _ := strings.Cut(strings.TrimPrefix(path, "/"), "/")
-	held := ownedState{Dot: "a:1", Kind: "value", N: 3, Length: 4, Checksum: "xxh64:0011223344556677"}
-	deleted := ownedState{Dot: "b:1", Kind: "tombstone", N: 3, Checksum: "xxh64:ef46db3751d8e999"}
-	return explanation{
-		Node: name, Bucket: bucket, Key: key, KeyHash: "00000000deadbeef", Partition: 3, N: 3, Preference: []replicaInfo{
-			{Node: "n2", Owner: true, Alive: true, Standing: true, Hash: "1", Siblings: []ownedState{held, deleted}},
+	held := schema.SiblingSummary{Dot: "a:1", Kind: "value", N: 3, Length: 4, Checksum: "xxh64:0011223344556677"}
+	deleted := schema.SiblingSummary{Dot: "b:1", Kind: "tombstone", N: 3, Checksum: "xxh64:ef46db3751d8e999"}
+	return schema.Explanation{
+		Node: name, Bucket: bucket, Key: key, KeyHash: "00000000deadbeef", Partition: 3, N: 3, Preference: []schema.ReplicaState{
+			{Node: "n2", Owner: true, Alive: true, Standing: true, Hash: "1", Siblings: []schema.SiblingSummary{held, deleted}},
 			{Node: "n1", Owner: true, Alive: true, Standing: true, Behind: true},
 			{Node: "n3", Owner: true, Error: "no answer within 1s"},
 			{Node: "n4", Owner: true, Alive: true},
-			{Node: "n5", Alive: true, Standing: true, Hash: "1", Siblings: []ownedState{held}},
+			{Node: "n5", Alive: true, Standing: true, Hash: "1", Siblings: []schema.SiblingSummary{held}},
 			{Node: "n6"},
 		},
 	}
@@ -358,7 +358,7 @@ func (f *fakeCluster) serveDump(w io.Writer, r *http.Request, lines string) {
 		f.t.Error(err)
 	}
 	for line := range strings.Lines(lines) {
-		var h dumpLine
+		var h schema.RecordDigest
 		if err := json.Unmarshal([]byte(line), &h); err != nil {
 			f.t.Error(err)
 		}

@@ -192,7 +192,7 @@ func TestStalledNodeTimesOut(t *testing.T) {
 					return err
 				}
 				defer d.close()
-				return d.readAll(func(dumpLine) {})
+				return d.readAll(func(schema.RecordDigest) {})
 			},
 		} {
 			synctest.Test(t, func(t *testing.T) {

@@ -55,7 +55,7 @@ func (c *quarantineFilter) matchesNode(n schema.Node) bool {
 	return (n.Member || n.Alive) && (c.Node == "" || c.Node == n.Name)
 }
 
-func (c *quarantineFilter) matchesRecord(r quarantinedRecord) bool {
+func (c *quarantineFilter) matchesRecord(r schema.QuarantinedRecord) bool {
 	if c.Key != nil {
 		name, err := url.PathUnescape(r.Key)
 		return err == nil && r.Bucket == c.Key.Bucket && name == c.Key.Name
@@ -112,51 +112,24 @@ const maxQuarantinePage = 500
 
 // QuarantineState is what one member has in quarantine of what was asked for.
 type QuarantineState struct {
-	Node    string              `json:"node"`
-	Total   uint64              `json:"total"` // all that it has in quarantine
-	Records []quarantinedRecord `json:"records"`
-	Error   string              `json:"error,omitempty"`
+	Node    string                     `json:"node"`
+	Total   uint64                     `json:"total"` // all that it has in quarantine
+	Records []schema.QuarantinedRecord `json:"records"`
+	Error   string                     `json:"error,omitempty"`
 
 	endpoint AdminEndpoint
 	more     bool // there are records that were not asked for
 }
 
-// quarantinedName names a record in quarantine, names of any bytes percent-encoded as in the
-// path of a request.
-type quarantinedName struct {
-	Bucket   string `json:"bucket"`
-	Key      string `json:"key"`
-	ItemKind string `json:"item_kind,omitempty"` // of an item under the key: set, hash, zset or receipt
-	Item     string `json:"item,omitempty"`
-}
-
-// String shows the name to people. That of a receipt tells them nothing.
-func (n quarantinedName) String() string {
-	switch n.ItemKind {
+// formatRecordName returns the name of a quarantined record for display. It omits the name of a receipt, which is a binary ID.
+func formatRecordName(bucket, key, itemKind, item string) string {
+	switch itemKind {
 	case "":
-		return n.Bucket + "/" + n.Key
+		return bucket + "/" + key
 	case kv.ItemReceipt.String():
-		return n.Bucket + "/" + n.Key + " " + n.ItemKind
+		return bucket + "/" + key + " " + itemKind
 	}
-	return n.Bucket + "/" + n.Key + " " + n.ItemKind + " " + n.Item
-}
-
-type quarantinedRecord struct {
-	quarantinedName
-
-	Partition int                  `json:"partition"`
-	Since     *time.Time           `json:"since"`
-	Why       string               `json:"why"`
-	Hash      string               `json:"hash"`
-	Siblings  []quarantinedSibling `json:"siblings"`
-}
-
-type quarantinedSibling struct {
-	Dot      string    `json:"dot"`
-	Kind     string    `json:"kind"`
-	Modified time.Time `json:"modified"`
-	Length   uint64    `json:"length"`
-	Checksum string    `json:"checksum"`
+	return bucket + "/" + key + " " + itemKind + " " + item
 }
 
 // fetchStates asks all members for up to limit of the records that are chosen, 0 for
@@ -190,7 +163,7 @@ func (c *quarantineFilter) fetchStates(ctx context.Context, r ClusterFlags, limi
 
 // fetchState reads pages until there are enough records or no more.
 func (c *quarantineFilter) fetchState(ctx context.Context, o AdminEndpoint, limit int) (QuarantineState, error) {
-	all := QuarantineState{Node: o.Name, Records: []quarantinedRecord{}, endpoint: o}
+	all := QuarantineState{Node: o.Name, Records: []schema.QuarantinedRecord{}, endpoint: o}
 	if o.Err != nil {
 		return all, o.Err
 	}
@@ -220,15 +193,8 @@ func (c *quarantineFilter) fetchState(ctx context.Context, o AdminEndpoint, limi
 	}
 }
 
-// quarantinePage is a part of what a node has in quarantine.
-type quarantinePage struct {
-	Total   uint64              `json:"total"`
-	Records []quarantinedRecord `json:"records"`
-	Next    string              `json:"next"` // the place after it; empty: there is no more
-}
-
 // fetchQuarantinePage reads the page that comes after a place.
-func fetchQuarantinePage(ctx context.Context, o AdminEndpoint, after string, size int) (page quarantinePage, err error) {
+func fetchQuarantinePage(ctx context.Context, o AdminEndpoint, after string, size int) (page schema.QuarantinePage, err error) {
 	q := url.Values{"limit": {strconv.Itoa(size)}}
 	if after != "" {
 		q.Set("after", after)
@@ -242,7 +208,8 @@ func printQuarantine(p *Page, states []QuarantineState) {
 	p.AddRow("NODE", "KEY", "PARTITION", "SINCE", "SIBLINGS", "SIZE", "WHY")
 	for _, s := range states {
 		for _, r := range s.Records {
-			p.AddRow(s.Node, r.String(), r.Partition, r.formatSince(), len(r.Siblings), r.formatSize(), strings.ReplaceAll(r.Why, "_", " "))
+			name := formatRecordName(r.Bucket, r.Key, r.ItemKind, r.Item)
+			p.AddRow(s.Node, name, r.Partition, formatSince(r), len(r.Siblings), formatSize(r), strings.ReplaceAll(r.Why, "_", " "))
 		}
 		switch {
 		case s.Error != "":
@@ -255,14 +222,14 @@ func printQuarantine(p *Page, states []QuarantineState) {
 	}
 }
 
-func (r quarantinedRecord) formatSince() string {
+func formatSince(r schema.QuarantinedRecord) string {
 	if r.Since == nil {
 		return "unknown"
 	}
 	return r.Since.Format(time.DateTime)
 }
 
-func (r quarantinedRecord) formatSize() string {
+func formatSize(r schema.QuarantinedRecord) string {
 	var bytes uint64
 	for _, s := range r.Siblings {
 		bytes += s.Length

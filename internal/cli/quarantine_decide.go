@@ -14,6 +14,7 @@ import (
 	"github.com/dustin/go-humanize/english"
 
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // recordSelection names the records in quarantine that a command restores or discards. To mean
@@ -41,19 +42,9 @@ func (c *recordSelection) fetchSelected(ctx context.Context, r ClusterFlags) (st
 
 // Resolution is what became of one record.
 type Resolution struct {
-	quarantinedName
+	schema.QuarantineResult
 
-	Node     string            `json:"node"`
-	Hash     string            `json:"hash"`
-	Removed  bool              `json:"removed"` // it is in quarantine no more
-	Siblings []siblingDecision `json:"siblings"`
-	Error    string            `json:"error,omitempty"`
-}
-
-type siblingDecision struct {
-	quarantinedSibling
-
-	Became quarantine.Fate `json:"became,omitempty"`
+	Error string `json:"error,omitempty"`
 }
 
 // resolveTimeout is longer than a node takes for one record.
@@ -76,7 +67,7 @@ func resolveRecords(ctx context.Context, env *Env, what string, states []Quarant
 			if err != nil {
 				failures++
 				if first == nil {
-					first = fmt.Errorf("%v at %s: %w", r.quarantinedName, s.Node, err)
+					first = fmt.Errorf("%s at %s: %w", formatRecordName(r.Bucket, r.Key, r.ItemKind, r.Item), s.Node, err)
 				}
 			}
 			all = append(all, out)
@@ -90,8 +81,9 @@ func resolveRecords(ctx context.Context, env *Env, what string, states []Quarant
 	return all, failed
 }
 
-func resolveRecord(ctx context.Context, o AdminEndpoint, what string, r quarantinedRecord) (Resolution, error) {
-	out := Resolution{Node: o.Name, quarantinedName: r.quarantinedName, Hash: r.Hash}
+func resolveRecord(ctx context.Context, o AdminEndpoint, what string, r schema.QuarantinedRecord) (Resolution, error) {
+	var out Resolution
+	out.Node, out.Bucket, out.Key, out.ItemKind, out.Item, out.Hash = o.Name, r.Bucket, r.Key, r.ItemKind, r.Item, r.Hash
 	target := fmt.Sprintf("%s/quarantine/%s/%s/%s?hash=%s", o.URL, what, r.Bucket, r.Key, r.Hash)
 	if r.ItemKind != "" {
 		target += "&item_kind=" + r.ItemKind + "&item=" + r.Item
@@ -100,7 +92,7 @@ func resolveRecord(ctx context.Context, o AdminEndpoint, what string, r quaranti
 	if err != nil {
 		out.Error = err.Error()
 		for _, s := range r.Siblings {
-			out.Siblings = append(out.Siblings, siblingDecision{quarantinedSibling: s})
+			out.Siblings = append(out.Siblings, schema.SiblingResult{QuarantinedSibling: s})
 		}
 	}
 	return out, err
@@ -159,12 +151,16 @@ func printRestoredRecords(p *Page, all []Resolution) {
 	for _, s := range all {
 		switch {
 		case s.Removed || s.Error != "":
-		case slices.ContainsFunc(s.Siblings, func(v siblingDecision) bool { return v.Became == quarantine.Beside }):
+		case slices.ContainsFunc(s.Siblings, func(v schema.SiblingResult) bool { return v.Became == string(quarantine.Beside) }):
 			beside++
 		default:
 			idle++
 		}
-		p.AddRow(s.Node, s.String(), len(s.Siblings), s.formatSize(), s.formatOutcome())
+		var size uint64
+		for _, v := range s.Siblings {
+			size += v.Length
+		}
+		p.AddRow(s.Node, formatRecordName(s.Bucket, s.Key, s.ItemKind, s.Item), len(s.Siblings), humanize.IBytes(size), s.formatOutcome())
 	}
 	p.Linef("%s restored", countRemoved(all))
 	if idle > 0 {
@@ -202,7 +198,7 @@ func (s Resolution) formatOutcome() string {
 	for _, r := range outcomeLabels {
 		count := 0
 		for _, v := range s.Siblings {
-			if v.Became == r.became {
+			if v.Became == string(r.became) {
 				count++
 			}
 		}
@@ -217,14 +213,6 @@ func (s Resolution) formatOutcome() string {
 		parts = append(parts, "stays")
 	}
 	return strings.Join(parts, ", ")
-}
-
-func (s Resolution) formatSize() string {
-	var bytes uint64
-	for _, v := range s.Siblings {
-		bytes += v.Length
-	}
-	return humanize.IBytes(bytes)
 }
 
 type quarantineDiscardCmd struct {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // quarantinedJSON is a record of /quarantine with siblings of 2 KiB.
@@ -50,7 +51,7 @@ func (f *fakeCluster) serveResolve(w http.ResponseWriter, node, target, query st
 	what = strings.TrimSuffix(what, "/b/")
 	hash, item, isItem := strings.Cut(strings.TrimPrefix(query, "hash="), "&")
 	at := slices.IndexFunc(f.quarantined[node], func(r string) bool {
-		var named quarantinedName
+		var named schema.QuarantinedRecord
 		if err := json.Unmarshal([]byte(r), &named); err != nil {
 			f.t.Error(err)
 		}
@@ -70,10 +71,10 @@ func (f *fakeCluster) serveResolve(w http.ResponseWriter, node, target, query st
 	for i := range out.Siblings {
 		became := quarantine.Discarded
 		if what == "restore" {
-			became = append(f.outcomes[out.String()], quarantine.Restored)[i]
+			became = append(f.outcomes[strings.TrimSpace(out.Bucket+"/"+out.Key+" "+out.ItemKind+" "+out.Item)], quarantine.Restored)[i]
 			out.Removed = out.Removed || became == quarantine.Restored || became == quarantine.There
 		}
-		out.Siblings[i].Became = became
+		out.Siblings[i].Became = string(became)
 	}
 	if out.Removed {
 		f.quarantined[node] = slices.Delete(f.quarantined[node], at, at+1)
@@ -162,7 +163,7 @@ func TestQuarantineRestore(t *testing.T) {
 	r = starling(t, "", "quarantine", "restore", "--key=b/tombstone", "-o", "json")
 	var out []Resolution
 	err := json.Unmarshal([]byte(r.out), &out)
-	if err != nil || r.code != 0 || len(out) != 1 || out[0].Removed || out[0].Siblings[0].Became != quarantine.Deletion {
+	if err != nil || r.code != 0 || len(out) != 1 || out[0].Removed || out[0].Siblings[0].Became != string(quarantine.Deletion) {
 		t.Errorf("%v: %+v", err, r)
 	}
 }
@@ -175,7 +176,7 @@ func TestQuarantineItems(t *testing.T) {
 		quarantinedItemJSON("ann", "set", "oat%20bread"), quarantinedItemJSON("bob", "set", "milk"),
 	}}
 	f.outcomes = map[string][]quarantine.Fate{
-		"b/ann": {quarantine.Nothing}, "b/ann hash city": {quarantine.Beside}, "b/ann receipt": {quarantine.Nothing},
+		"b/ann": {quarantine.Nothing}, "b/ann hash city": {quarantine.Beside}, "b/ann receipt %00%01": {quarantine.Nothing},
 	}
 	checkGolden(t, "quarantine-items", starling(t, "", "quarantine").out+starling(t, "", "quarantine", "restore", "--key=b/ann").out)
 	if len(f.quarantined["n1"]) != 4 {

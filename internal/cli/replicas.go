@@ -44,19 +44,6 @@ type replicaDifference struct {
 	Hashes map[string]string `json:"hashes"` // by owner; empty: it holds nothing
 }
 
-// dumpLine is what is read of a line of /replica.
-type dumpLine struct {
-	Bucket    string `json:"bucket"`
-	Key       string `json:"key"`
-	Partition int    `json:"partition"`
-	Target    string `json:"target"`
-	Hash      string `json:"hash"`
-	NMax      int    `json:"n_max"`
-
-	Kind *string `json:"item_kind"` // nil: of the key itself, or the line does not say
-	Item string  `json:"item"`
-}
-
 // itemID names an item of a key; the zero value is the key's own record.
 type itemID struct{ kind, name string }
 
@@ -144,7 +131,7 @@ func compareRange(ctx context.Context, l *schema.Layout, members []AdminEndpoint
 	for p := first; p <= last; p++ {
 		held := partitionKeys{}
 		for _, d := range dumps {
-			if err := d.readPartition(p, func(h dumpLine) { held.addLine(d.member.Name, h) }); err != nil {
+			if err := d.readPartition(p, func(h schema.RecordDigest) { held.addLine(d.member.Name, h) }); err != nil {
 				return total, err
 			}
 		}
@@ -167,7 +154,7 @@ func countHints(ctx context.Context, members []AdminEndpoint, last int) (Replica
 		if err != nil {
 			return total, err
 		}
-		err = d.readAll(func(dumpLine) { total.Hints++ })
+		err = d.readAll(func(schema.RecordDigest) { total.Hints++ })
 		d.close()
 		if err != nil {
 			return total, err
@@ -179,23 +166,20 @@ func countHints(ctx context.Context, members []AdminEndpoint, last int) (Replica
 // partitionKeys is what all nodes hold of one partition, by bucket/key.
 type partitionKeys map[string]keyCopies
 
-func (p partitionKeys) addLine(node string, h dumpLine) {
+func (p partitionKeys) addLine(node string, h schema.RecordDigest) {
 	name := h.Bucket + "/" + h.Key
 	k := p[name]
 	if k == nil {
 		k = keyCopies{}
 		p[name] = k
 	}
-	item := itemID{name: h.Item}
-	if h.Kind != nil {
-		item.kind = *h.Kind
-	}
+	item := itemID{kind: h.Kind, name: h.Item}
 	r := k[item]
 	if r == nil {
 		r = &recordCopies{hashes: make(map[string]string)}
 		k[item] = r
 	}
-	r.nMax = max(r.nMax, h.NMax)
+	r.nMax = max(r.nMax, int(h.NMax))
 	r.hashes[node] = h.Hash
 }
 

@@ -232,38 +232,6 @@ func nodeState(n schema.Node) string {
 	return "down"
 }
 
-// explanation is where a key lives and what is there.
-type explanation struct {
-	Node       string        `json:"node"`
-	Bucket     string        `json:"bucket"`
-	Key        string        `json:"key"` // percent-encoded, as in the path of a request
-	KeyHash    string        `json:"key_hash"`
-	Partition  int           `json:"partition"`
-	N          int           `json:"n"`
-	Preference []replicaInfo `json:"preference"`
-}
-
-// replicaInfo is what one node of the preference list holds.
-type replicaInfo struct {
-	Node     string       `json:"node"`
-	ID       kv.NodeID    `json:"id"`
-	Owner    bool         `json:"owner"`
-	Alive    bool         `json:"alive"`
-	Standing bool         `json:"standing"`
-	Behind   bool         `json:"behind"`
-	Error    string       `json:"error,omitempty"`
-	Hash     string       `json:"hash,omitempty"`
-	Siblings []ownedState `json:"siblings,omitempty"`
-}
-
-type ownedState struct {
-	Dot      string `json:"dot"`
-	Kind     string `json:"kind"`
-	N        uint8  `json:"n"`
-	Length   uint64 `json:"length"`
-	Checksum string `json:"checksum"`
-}
-
 // printKeyPlacement asks a node, at its address for operators, about the key.
 func (c *StatusCmd) printKeyPlacement(ctx context.Context, env *Env, cluster schema.Cluster) error {
 	admin := string(c.Admin)
@@ -278,14 +246,14 @@ func (c *StatusCmd) printKeyPlacement(ctx context.Context, env *Env, cluster sch
 	if c.N != 0 {
 		target += "?" + url.Values{"n": {strconv.Itoa(c.N)}}.Encode()
 	}
-	var e explanation
+	var e schema.Explanation
 	if err := GetJSON(ctx, target, &e); err != nil {
 		return fmt.Errorf("explain %s: %w", key, err)
 	}
 	return c.Print(env.Stdout, e, func(p *Page) { printExplanation(p, e) })
 }
 
-func printExplanation(p *Page, e explanation) {
+func printExplanation(p *Page, e schema.Explanation) {
 	p.Linef("%s/%s, hash %s, partition %d, n=%d, as %s sees it", e.Bucket, e.Key, e.KeyHash, e.Partition, e.N, e.Node)
 	p.AddRow("#", "NODE", "ROLE", "STATE", "HOLDS", "SIZE", "CHECKSUM", "DOT")
 	for i, h := range e.Preference {
@@ -294,10 +262,10 @@ func printExplanation(p *Page, e explanation) {
 			role = "owner"
 		}
 		if len(h.Siblings) == 0 {
-			p.AddRow(i+1, h.Node, role, h.formatState(), h.formatEmpty(), "-", "-", "-")
+			p.AddRow(i+1, h.Node, role, formatReplicaState(h), formatEmpty(h), "-", "-", "-")
 		}
 		for _, s := range h.Siblings {
-			p.AddRow(i+1, h.Node, role, h.formatState(), s.Kind, humanize.IBytes(s.Length), s.Checksum, s.Dot)
+			p.AddRow(i+1, h.Node, role, formatReplicaState(h), s.Kind, humanize.IBytes(s.Length), s.Checksum, s.Dot)
 		}
 	}
 	for _, h := range e.Preference {
@@ -307,7 +275,7 @@ func printExplanation(p *Page, e explanation) {
 	}
 }
 
-func (h replicaInfo) formatState() string {
+func formatReplicaState(h schema.ReplicaState) string {
 	switch {
 	case h.Error != "":
 		return "no answer"
@@ -324,7 +292,7 @@ func (h replicaInfo) formatState() string {
 }
 
 // formatEmpty is what a node without siblings holds.
-func (h replicaInfo) formatEmpty() string {
+func formatEmpty(h schema.ReplicaState) string {
 	if h.Error != "" {
 		return "?"
 	}

@@ -21,18 +21,7 @@ type TokenCmd struct {
 // accessChangeTimeout bounds a change of who has access: nodes may take a while to hear of it.
 const accessChangeTimeout = 20 * time.Second
 
-// tokenInfo is a token as nodes tell of it.
-type tokenInfo struct {
-	Token   string     `json:"token,omitempty"`
-	Name    string     `json:"name"`
-	Role    string     `json:"role"`
-	Buckets []string   `json:"buckets,omitempty"`
-	Until   *time.Time `json:"until,omitempty"`
-	Rate    uint32     `json:"rate,omitempty"`
-	Made    time.Time  `json:"made"`
-}
-
-func (t tokenInfo) formatBuckets() string {
+func formatBuckets(t schema.AccessToken) string {
 	switch {
 	case len(t.Buckets) > 0:
 		return strings.Join(t.Buckets, ",")
@@ -42,7 +31,7 @@ func (t tokenInfo) formatBuckets() string {
 	return "all buckets"
 }
 
-func (t tokenInfo) formatExpiry() string {
+func formatExpiry(t schema.AccessToken) string {
 	if t.Until == nil {
 		return "for ever"
 	}
@@ -86,7 +75,7 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *Env) error {
 		body["rate"] = c.Rate
 	}
 	var out struct {
-		tokenInfo
+		schema.AccessToken
 		schema.Hearing
 	}
 	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodPost, "/tokens", body, &out); err != nil {
@@ -99,11 +88,11 @@ func (c *tokenCreateCmd) Run(ctx context.Context, env *Env) error {
 		return err
 	}
 	return PrintPage(env.Stderr, func(p *Page) {
-		until := "until " + out.formatExpiry()
+		until := "until " + formatExpiry(out.AccessToken)
 		if out.Until == nil {
-			until = out.formatExpiry()
+			until = formatExpiry(out.AccessToken)
 		}
-		p.Linef("%s %s, %s, known to %s", out.Role, out.formatBuckets(), until, strings.Join(out.Known, " "))
+		p.Linef("%s %s, %s, known to %s", out.Role, formatBuckets(out.AccessToken), until, strings.Join(out.Known, " "))
 		printUnreached(p, out.Hearing)
 	})
 }
@@ -123,7 +112,7 @@ type tokenListCmd struct {
 // Run lists tokens.
 func (c *tokenListCmd) Run(ctx context.Context, env *Env) error {
 	var out struct {
-		Tokens []tokenInfo `json:"tokens"`
+		Tokens []schema.AccessToken `json:"tokens"`
 	}
 	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodGet, "/tokens", nil, &out); err != nil {
 		return err
@@ -136,7 +125,7 @@ func (c *tokenListCmd) Run(ctx context.Context, env *Env) error {
 		p.AddRow("TOKEN", "ROLE", "BUCKETS", "RATE", "UNTIL", "MADE")
 		for _, t := range out.Tokens {
 			rate := cmp.Or(strings.TrimPrefix(strconv.FormatUint(uint64(t.Rate), 10), "0"), "-")
-			p.AddRow(t.Name+"...", t.Role, t.formatBuckets(), rate, t.formatExpiry(), t.Made.UTC().Format(time.DateOnly))
+			p.AddRow(t.Name+"...", t.Role, formatBuckets(t), rate, formatExpiry(t), t.Made.UTC().Format(time.DateOnly))
 		}
 	})
 }

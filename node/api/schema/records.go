@@ -116,5 +116,5 @@ type QuarantineResult struct {
 type SiblingResult struct {
 	QuarantinedSibling
 
-	Became string `json:"became"`
+	Became string `json:"became,omitempty"`
 }
