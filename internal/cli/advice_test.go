@@ -18,7 +18,7 @@ import (
 
 	"github.com/alecthomas/kong"
 
-	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/kv"
 )
 
@@ -135,7 +135,7 @@ func checkMention(parser *kong.Kong, words []string) error {
 
 func quietParser(t *testing.T, c *commandLine) *kong.Kong {
 	t.Helper()
-	return newParser(t.Context(), &Env{Stdout: io.Discard, Stderr: io.Discard, Getenv: func(string) string { return "" }}, c)
+	return newParser(t.Context(), &base.Env{Stdout: io.Discard, Stderr: io.Discard, Getenv: func(string) string { return "" }}, c)
 }
 
 func TestSuggestedCommandsParse(t *testing.T) {
@@ -203,18 +203,6 @@ func TestRemoveConfirmation(t *testing.T) {
 	}
 }
 
-func TestRemovalNamesTheWritesAtRisk(t *testing.T) {
-	for lost, want := range map[string]string{
-		"n2": "w=1", "n2 n3": "quorum writes with n=3 or less", "n2 n3 n4": "quorum writes with n=5 or less",
-	} {
-		var out strings.Builder
-		err := PrintPage(&out, func(p *Page) { printPlan(p, rebalance.Plan{Lost: strings.Fields(lost)}) })
-		if err != nil || !strings.Contains(out.String(), want) {
-			t.Errorf("removing %s: %s%v", lost, out.String(), err)
-		}
-	}
-}
-
 // A command that is suggested for a key must reach that key when it is pasted into a shell.
 func TestSuggestedCommandsQuoteKeys(t *testing.T) {
 	if _, err := exec.LookPath("bash"); err != nil {
@@ -244,18 +232,5 @@ func TestSuggestedCommandsQuoteKeys(t *testing.T) {
 				t.Errorf("%q: the suggestion %q names %v: %v", key, m[0], got, err)
 			}
 		}
-	}
-}
-
-func TestHelpCommand(t *testing.T) {
-	for _, command := range []string{"", "put", "cluster", "backup restore", "help"} {
-		words := strings.Fields(command)
-		got, want := starling(t, "", append([]string{"help"}, words...)...), starling(t, "", append(words, "--help")...)
-		if got != want || got.code != 0 || !strings.Contains(got.out, "Usage: starling "+command) {
-			t.Errorf("starling help %s: %+v, want %+v", command, got, want)
-		}
-	}
-	if r := starling(t, "", "help", "putt"); r.code != ExitUsage || !strings.Contains(r.err, `"put"`) {
-		t.Errorf("help for an unknown command: %+v", r)
 	}
 }

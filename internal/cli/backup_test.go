@@ -2,344 +2,577 @@ package cli
 
 import (
 	"bytes"
-	"cmp"
-	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
+	"maps"
 	"net/http"
-	"net/http/httptest"
+	"net/url"
 	"os"
-	"path/filepath"
-	"regexp"
 	"slices"
-	"strconv"
 	"strings"
-	"sync"
-	"sync/atomic"
 	"testing"
-	"testing/synctest"
 	"time"
 
+	"github.com/redis/go-redis/v9"
+	"go.uber.org/zap"
+
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/auth/secret"
 	"github.com/starling-kv/starling/internal/backup"
-	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/cli/backupcmd"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/merkle"
-	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/resp"
+	"github.com/starling-kv/starling/vclock"
 )
 
-var progressLines = regexp.MustCompile(`(?m)^.* of [\d,]+ partitions\n`)
+// backupCluster is three real nodes in this process, with their clients and a backup repository.
+type backupCluster struct {
+	t       *testing.T
+	configs []node.Config
+	nodes   []*node.Node
+	client  *client.Client
+	// redis has a database with a group for each tag, and one that is a single group.
+	redis      []*redis.Client
+	repository string
+}
 
-// testBackups goes through all that is done with backups.
-func testBackups(t *testing.T, endpoint string) {
+func startBackupCluster(t *testing.T, repairs node.RepairOptions) *backupCluster {
 	t.Helper()
-	place := filepath.Join(t.TempDir(), "shop")
-	t.Setenv("STARLING_ENDPOINT", endpoint)
-	expect := func(code int, want string, args ...string) {
-		t.Helper()
-		got := starling(t, "", args...)
-		text := got.out + progressLines.ReplaceAllString(got.err, "")
-		if ok, err := regexp.MatchString("(?s)^"+want+"$", text); got.code != code || !ok {
-			t.Errorf("%v: exit %d, want %d\n%swant %s %v", args, got.code, code, text, want, err)
-		}
+	c := &backupCluster{t: t, nodes: make([]*node.Node, 3), repository: t.TempDir()}
+	plan := devcluster.Plan{Nodes: 3, PortBase: freePortBase(t)}
+	for i, n := range plan.Layout() {
+		c.configs = append(c.configs, node.Config{
+			Name: n.Name, Dir: t.TempDir(), Listen: n.Listen, Admin: n.Admin, Peer: n.Peer, Gossip: n.Gossip,
+			Seeds: []string{plan.Node(1).Gossip}, Secrets: secret.Set{bytes.Repeat([]byte{7}, 32)},
+			Bootstrap: i == 0, Expect: 3, Partitions: 2, MinFree: 1 << 20, Repairs: repairs, Redis: resp.Settings{Listen: n.Redis},
+		})
+		c.configs[i].Defaults.Timeout = 30 * time.Second
+		c.start(i)
 	}
-	expect(1, ".*there is no backup at .*: make one with starling backup create\n", "backup", "restore", place)
-	expect(0, ".*", "put", "saved/ann", "milk")
-	expect(0, ".*", "set", "add", "saved/tags", "a", "b")
-	expect(0, `\S+  [\d,]+ keys?, .* new of .*, all owners asked\n`, "backup", "create", place)
-	expect(0, ".*", "put", "saved/ann", "eggs")
-	expect(0, `\S+  [\d,]+ keys?, .* new of .*, all owners asked\n`, "backup", "create", place)
-	expect(0, `ok    .*; backup \d+ s old\n`, "doctor")
-	expect(0, `restored 0, there already \d+\n`, "backup", "restore", place)
-	expect(0, `BACKUP .*\n\S+-2 .*\n`, "backup", "list", place)
-	expect(0, "eggs", "backup", "get", place, "saved/ann")
-	expect(3, ".*has no saved/bob\n", "backup", "get", place, "saved/bob")
-	expect(0, `.*"item":"a".*"item":"b".*`, "backup", "get", place, "saved/tags")
-	expect(0, `.*, all in order\n`, "backup", "verify", place)
-	expect(0, `removed 1 backup and .*\n`, "backup", "prune", place, "--keep", "1")
-	expect(2, ".*--keep 0: use 1 or more\n", "backup", "prune", place, "--keep", "0")
-
-	expect(0, ".*", "delete", "saved/ann")
-	expect(0, `restored 0, there already \d+, maybe deleted 1\nmaybe deleted: saved/ann\nskipped .* 1 key: .* --deleted\n`,
-		"backup", "restore", place)
-	expect(3, ".*", "get", "saved/ann")
-	expect(0, `restored 1, there already \d+\n`, "backup", "restore", place, "--deleted")
-	expect(0, "eggs", "get", "saved/ann")
-	packs, err := filepath.Glob(filepath.Join(place, "packs", "*"))
-	if err != nil || len(packs) == 0 {
-		t.Fatal(packs, err)
+	for _, n := range c.nodes {
+		<-n.Ready()
 	}
-	for _, pack := range packs {
-		if err := os.Truncate(pack, 20); err != nil {
-			t.Fatal(err)
-		}
+	var err error
+	c.client, err = client.New([]string{plan.Node(1).Listen}, client.Config{})
+	c.check(err)
+	t.Cleanup(c.client.Close)
+	for _, db := range []int{0, 8} {
+		r := redis.NewClient(&redis.Options{Addr: plan.Node(1).Redis, DB: db, ReadTimeout: time.Minute, MaxRetries: -1})
+		t.Cleanup(func() { _ = r.Close() })
+		c.redis = append(c.redis, r)
 	}
-	expect(1, `.*failed: saved/ann: the backup is damaged.*`, "backup", "verify", place)
-	if got := starling(t, "", "backup", "verify", place, "-o", "json"); got.code != 1 || !strings.Contains(got.out, `"saved/tags set a"`) {
-		t.Errorf("%+v", got)
-	}
-	expect(0, `\S+  [\d,]+ keys?, .*\n`, "backup", "create", place, "--full")
-	expect(0, `.*, all in order\n`, "backup", "verify", place)
-}
-
-// newTestCluster is a cluster of one partition with these owners, of which some are members that
-// answer at one address.
-func newTestCluster(owners []string, at string, members ...string) *Cluster {
-	found := &router{refreshing: make(chan struct{}, 1)}
-	list := make([]AdminEndpoint, len(members))
-	for i, name := range members {
-		list[i] = AdminEndpoint{Name: name, URL: at}
-	}
-	found.setCluster(schema.Cluster{Layout: &schema.Layout{Partitions: [][]string{owners}}}, list)
-	return &Cluster{router: found, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), queryCounts: make(map[int]int)}
-}
-
-// TestReadUsesOwnerThatMerged: what an owner has merged, another one may lack. One that is passed
-// over is named as away: it alone holds what was written with n=1.
-func TestReadUsesOwnerThatMerged(t *testing.T) {
-	var before atomic.Value
-	before.Store([]string{})
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.URL.Path == "/backup/look" {
-			var empty merkle.Tree
-			look := schema.PartitionLookJSON{Tree: merkle.AppendTree(nil, &empty)}
-			look.Before, _ = before.Load().([]string)
-			_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
-		}
-	}))
-	defer server.Close()
-	s := newTestCluster([]string{"n1", "n2", "n3"}, server.URL, "n1", "n2")
-	read := func() error {
-		return s.Read(t.Context(), []backup.Want{{Leaves: []uint8{1}}}, func(backup.Record) error { return nil })
-	}
-	if looks, err := s.Look(t.Context(), 0, 0); err != nil || len(looks[0].Away) > 0 {
-		t.Fatalf("%+v, %v", looks, err)
-	}
-	if err := read(); err != nil {
-		t.Error(err)
-	}
-	s.unreachable["n1"] = true
-	before.Store([]string{"n1"})
-	if err := read(); !errors.Is(err, repository.ErrAgain) || !strings.Contains(err.Error(), "n1 has merged") {
-		t.Errorf("read at n2, which has merged nothing: %v", err)
-	}
-	if looks, err := s.Look(t.Context(), 0, 0); err != nil || !slices.Equal(looks[0].Away, []string{"n1"}) {
-		t.Errorf("%+v, %v", looks, err)
-	}
-	if err := read(); err != nil {
-		t.Error(err)
-	}
-}
-
-// newRecordServer answers as an owner of one partition with records of 1 MiB, one in each leaf, and
-// breaks off the first answers.
-func newRecordServer(t *testing.T, records, broken int) *httptest.Server {
-	t.Helper()
-	space, value := backup.Space(1), bytes.Repeat([]byte("x"), 1<<20)
-	byLeaf := make(map[uint8]kv.Key)
-	for i := 0; len(byLeaf) < records; i++ {
-		if key := (kv.Key{Bucket: "b", Name: strconv.Itoa(i)}); space.Partition(key) == 0 && int(key.Leaf()) < records {
-			byLeaf[key.Leaf()] = key
-		}
-	}
-	var left atomic.Int64
-	left.Store(int64(broken))
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if path, isCluster := strings.CutSuffix(r.URL.Path, "/cluster"); isCluster {
-			_ = json.NewEncoder(w).Encode(twoNodeCluster(r.Host, cmp.Or(strings.TrimPrefix(path, "/node/"), "n1")))
-			return
-		}
-		wants, err := schema.ParseWants(r.URL.Query().Get("partition"))
-		switch {
-		case err != nil:
-			t.Error(err)
-		case r.URL.Path == "/backup/look":
-			var empty merkle.Tree
-			look := schema.PartitionLookJSON{Tree: merkle.AppendTree(nil, &empty), Before: []string{}}
-			_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
-		default:
-			for _, leaf := range wants[0].Leaves {
-				sent := backup.AppendSent(nil, byLeaf[leaf], 1, value)
-				if left.Add(-1) >= 0 {
-					sent = sent[:len(sent)/2]
-				}
-				if _, err := w.Write(sent); err != nil || len(sent) < len(value) {
-					return
-				}
-			}
-		}
-	}))
-	t.Cleanup(server.Close)
-	return server
-}
-
-// twoNodeCluster is a cluster of n1 and n2, both at one address, as one of them tells it.
-func twoNodeCluster(address, reported string) schema.Cluster {
-	c := schema.Cluster{Node: reported, ID: "c", Layout: &schema.Layout{Partitions: [][]string{{"n1", "n2"}}}}
-	for _, name := range []string{"n1", "n2"} {
-		c.Nodes = append(c.Nodes, schema.Node{Name: name, Member: true, Alive: true, ClientAddr: address, AdminAddr: address})
-	}
+	t.Setenv("STARLING_ENDPOINT", plan.Node(1).Listen)
 	return c
 }
 
-func wantLeaves(n int) []backup.Want {
-	w := backup.Want{}
-	for leaf := range n {
-		w.Leaves = append(w.Leaves, uint8(leaf))
-	}
-	return []backup.Want{w}
+func (c *backupCluster) start(i int) {
+	n, err := node.Start(c.t.Context(), c.configs[i], zap.NewNop())
+	c.check(err)
+	c.t.Cleanup(func() { _ = n.Close() })
+	c.nodes[i] = n
 }
 
-// TestReadClosesResponseBeforeCallback: a store may be slow. While it has the turn, no owner waits with an
-// answer that nobody reads; and each record comes once.
-func TestReadClosesResponseBeforeCallback(t *testing.T) {
-	const records = 40
-	server := newRecordServer(t, records, 0)
-	var open atomic.Int64
-	client := &http.Client{Transport: countingTransport{&open}}
-	ctx := WithCaller(t.Context(), Caller{Scheme: SchemeHTTP, HTTPClient: client})
-	s := newTestCluster([]string{"n1"}, server.URL, "n1")
-	s.mergedBy[0] = "n1"
-	got := make(map[kv.Key]int)
-	err := s.Read(ctx, wantLeaves(records), func(r backup.Record) error {
-		if n := open.Load(); n != 0 {
-			t.Errorf("%d answers are open", n)
+func (c *backupCluster) check(err error) {
+	c.t.Helper()
+	if err != nil {
+		c.t.Fatal(err)
+	}
+}
+
+// run runs a command that must succeed, and returns its output.
+func (c *backupCluster) run(args ...string) string {
+	c.t.Helper()
+	r := starlingIn(c.t.Context(), &base.Env{Stdin: strings.NewReader(""), Now: time.Now}, args...)
+	if r.code != 0 {
+		c.t.Fatalf("starling %.200s: exit %d\n%.2000s%.2000s", strings.Join(args, " "), r.code, r.out, r.err)
+	}
+	return r.out
+}
+
+// do sends a command to both Redis databases.
+func (c *backupCluster) do(args ...any) {
+	c.t.Helper()
+	for _, r := range c.redis {
+		c.check(r.Do(c.t.Context(), args...).Err())
+	}
+}
+
+func (c *backupCluster) restore(flags ...string) (out backupcmd.RestoreResult) {
+	c.t.Helper()
+	c.check(json.Unmarshal([]byte(c.run(append([]string{"backup", "restore", c.repository, "-o", "json"}, flags...)...)), &out))
+	return out
+}
+
+// await polls until done returns true.
+func (c *backupCluster) await(what string, done func() bool) {
+	c.t.Helper()
+	poll := time.NewTicker(100 * time.Millisecond)
+	defer poll.Stop()
+	for end := time.After(2 * time.Minute); !done(); {
+		select {
+		case <-poll.C:
+		case <-end:
+			c.t.Fatalf("timed out waiting until %s", what)
 		}
-		if got[r.Key]++; len(r.Raw) != 1<<20 {
-			t.Errorf("%v has %d bytes", r.Key, len(r.Raw))
+	}
+}
+
+// awaitCollection waits until no replica has a record of a key.
+func (c *backupCluster) awaitCollection(path string) {
+	c.t.Helper()
+	for _, n := range c.nodes {
+		c.await(path+" is garbage-collected", func() bool {
+			response, err := base.Send(c.t.Context(), http.MethodGet, n.AdminURL()+"/replica/"+path, nil)
+			c.check(err)
+			defer response.Close()
+			text, err := io.ReadAll(response)
+			return err == nil && bytes.Contains(text, []byte(`"record":null`))
+		})
+	}
+}
+
+// plainKeys exceeds the number of keys in one request.
+const plainKeys = 3*backupcmd.UndeletesPerRequest + 20
+
+// fill writes some of every kind of data, and returns the keys that it wrote over HTTP.
+func (c *backupCluster) fill() (keys []string) {
+	c.run("bucket", "set", "latest", "--policy=lww")
+	c.run("bucket", "set", "homed", "--home")
+	for _, bucket := range []string{"plain", "latest", "homed"} {
+		for name, commands := range map[string][]string{
+			"value":    {"put KEY milk --ttl=1h --type=text/x-milk --meta=author=Zoë"},
+			"large":    {"put KEY " + strings.Repeat("x", 10_000)},
+			"siblings": {"put KEY a --blind", "put KEY b --blind"},
+			"counter":  {"counter add KEY 5", "counter add KEY 7"},
+			"both":     {"counter add KEY 5", "put KEY 80 --blind"},
+			"mixed":    {"put KEY v", "set add KEY a b", "hash set KEY f=1", "expire KEY 1h"},
+		} {
+			key := bucket + "/" + name
+			keys = append(keys, key)
+			for _, command := range commands {
+				c.run(strings.Fields(strings.Replace(command, "KEY", key, 1))...)
+			}
 		}
-		return nil
+	}
+	c.do("set", "string", "v", "ex", 3600)
+	c.do("incrby", "counter", 42)
+	c.do("hset", "hash", "a", 1, "large", strings.Repeat("y", 10_000))
+	c.do("expire", "hash", 3600)
+	c.do("zadd", "zset", 1.5, "a", -2, "b")
+	c.do("rpush", "list", "a", "b", "c")
+	c.do("expire", "list", 3600)
+	c.do("xgroup", "create", "stream", "workers", "0", "mkstream")
+	for i := range 70 { // more than one chunk
+		c.do("xadd", "stream", fmt.Sprint(i+1, "-0"), "job", i)
+	}
+	c.do("xreadgroup", "group", "workers", "w1", "count", 3, "streams", "stream", ">")
+	return keys
+}
+
+// fillPastLimits writes more keys than fit into a request, and collections that take several requests.
+func (c *backupCluster) fillPastLimits() {
+	ctx, pipe := c.t.Context(), c.redis[0].Pipeline()
+	for i := range plainKeys {
+		pipe.Set(ctx, fmt.Sprint("k", i), i, 0)
+	}
+	for i := range backup.BatchRecords/500 + 1 {
+		members := make([]any, 500)
+		for j := range members {
+			members[j] = i*500 + j
+		}
+		pipe.SAdd(ctx, "large set", members...)
+	}
+	for i := range backup.BatchBytes/100_000 + 5 {
+		pipe.RPush(ctx, "long list", fmt.Sprint(i, strings.Repeat("z", 100_000)))
+	}
+	_, err := pipe.Exec(ctx)
+	c.check(err)
+}
+
+// contents returns all that clients see of some HTTP keys and of the Redis databases.
+func (c *backupCluster) contents(keys []string) map[string]string {
+	ctx, all := c.t.Context(), make(map[string]string)
+	for _, name := range keys {
+		bucket, rest, _ := strings.Cut(name, "/")
+		o, err := c.client.Get(ctx, client.Key{Bucket: bucket, Name: rest}, client.Read{})
+		if client.IsNotFound(err) {
+			continue
+		}
+		c.check(err)
+		var values []string
+		for _, s := range o.Siblings {
+			values = append(values, fmt.Sprint(string(s.Data), s.ContentType, s.Meta))
+		}
+		slices.Sort(values)
+		expires := strings.ContainsAny(c.run("expire", name), "0123456789")
+		all[name] = fmt.Sprint(values, expires, c.run("set", "list", name), c.run("hash", "list", name))
+	}
+	for db, r := range c.redis {
+		names, err := r.Keys(ctx, "*").Result()
+		c.check(err)
+		for _, name := range names {
+			var data any
+			switch kind := r.Type(ctx, name).Val(); kind {
+			case "hash":
+				data, err = r.HGetAll(ctx, name).Result()
+			case "set":
+				data, err = r.SMembersMap(ctx, name).Result()
+			case "zset":
+				data, err = r.ZRangeWithScores(ctx, name, 0, -1).Result()
+			case "list":
+				data, err = r.LRange(ctx, name, 0, -1).Result()
+			case "stream":
+				data = fmt.Sprint(r.XRange(ctx, name, "-", "+"), r.XPending(ctx, name, "workers").Val())
+			default:
+				data, err = r.Get(ctx, name).Result()
+			}
+			c.check(err)
+			all[fmt.Sprint(db, "/", name)] = fmt.Sprint(data, r.Do(ctx, "pexpiretime", name).Val())
+		}
+	}
+	return all
+}
+
+func (c *backupCluster) expectContents(when string, keys []string, want map[string]string) {
+	c.t.Helper()
+	got := c.contents(keys)
+	for _, name := range slices.Sorted(maps.Keys(want)) {
+		if got[name] != want[name] {
+			c.t.Errorf("%s: %s is %.200q, want %.200q", when, name, got[name], want[name])
+		}
+	}
+	if len(got) != len(want) {
+		c.t.Errorf("%s: %d keys, want %d", when, len(got), len(want))
+	}
+}
+
+func TestRestoreUndoesDeletes(t *testing.T) {
+	for name, repairs := range map[string]node.RepairOptions{
+		"tombstones kept":      {},
+		"tombstones collected": {ReapEvery: 200 * time.Millisecond, Reap: reap.Rules{After: time.Second, IDMemory: time.Second}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			c := startBackupCluster(t, repairs)
+			keys := c.fill()
+			c.run("backup", "create", c.repository)
+			collected, least := repairs.ReapEvery != 0, len(keys)
+			if !collected { // batches are the same either way, and collecting so many tombstones is slow
+				c.fillPastLimits()
+				least = plainKeys + backup.BatchRecords
+			}
+			c.do("sadd", "set", "a", "b")
+			c.do("hset", "hash", "b", 2) // this key's records end up in two packs
+			c.run("backup", "create", c.repository)
+			want := c.contents(keys)
+
+			for _, key := range keys {
+				c.run("delete", key, "--items")
+			}
+			c.check(c.redis[0].FlushDB(t.Context()).Err())
+			c.check(c.redis[1].Del(t.Context(), c.redis[1].Keys(t.Context(), "*").Val()...).Err())
+			if collected {
+				for _, path := range []string{"plain/value", "plain/counter", "homed/value", "redis-0~slot/counter", "redis-8~one/string"} {
+					c.awaitCollection(path)
+				}
+			}
+			skipped := c.restore()
+			if skipped.Restored.Restored != 0 || len(skipped.Deleted) < least {
+				t.Errorf("without --deleted: %d restored, %d skipped", skipped.Restored.Restored, len(skipped.Deleted))
+			}
+			c.expectContents("without --deleted", keys, nil)
+
+			// This replica has the tombstones, and misses the restore.
+			c.run("repair")
+			c.check(c.nodes[2].Close())
+			if got := c.restore("--deleted"); int(got.Restored.Restored) != len(skipped.Deleted) || len(got.Changed)+len(got.Deleted) > 0 {
+				t.Errorf("restored %d of %d records; changed: %.10q", got.Restored.Restored, len(skipped.Deleted), got.Changed)
+			}
+			c.expectContents("after the restore", keys, want)
+			c.start(2)
+			<-c.nodes[2].Ready()
+			c.await("the replicas are repaired", func() bool { return starling(t, "", "repair").code == 0 })
+			if got := c.restore("--deleted"); got.Restored.Restored != 0 || len(got.Changed)+len(got.Deleted) > 0 {
+				t.Errorf("the second restore wrote %d records; changed: %.10q", got.Restored.Restored, got.Changed)
+			}
+			c.expectContents("after the replica returned", keys, want)
+			if got := c.run("counter", "add", "plain/counter", "1"); got != "13\n" {
+				t.Errorf("the counter continued with %q", got)
+			}
+		})
+	}
+}
+
+func TestRestoreKeepsNewerData(t *testing.T) {
+	c := startBackupCluster(t, node.RepairOptions{})
+	keys := c.fill()
+	c.do("set", "retyped", "v")
+	c.do("sadd", "expiring", "a")
+	c.do("pexpire", "expiring", 2000)
+	c.run("backup", "create", c.repository)
+
+	c.run("put", "plain/value", "overwritten")
+	for _, key := range []string{"plain/large", "plain/counter", "latest/value"} {
+		c.run("delete", key)
+	}
+	c.run("put", "plain/large", "new", "--blind")
+	c.run("put", "latest/value", "new")
+	c.run("counter", "add", "plain/counter", "1")
+	c.do("del", "retyped", "zset", "hash", "counter")
+	c.do("sadd", "retyped", "a")
+	c.do("set", "zset", "a string")
+	c.do("incr", "counter")
+	c.do("hset", "hash", "a", "new")
+	c.do("lpop", "list")
+	c.do("xtrim", "stream", "maxlen", 1)
+	c.await("a key expires", func() bool { return c.redis[1].Exists(t.Context(), "expiring").Val() == 0 })
+	want := c.contents(keys)
+
+	got := c.restore("--deleted")
+	for _, name := range []string{"plain/value", "plain/counter", "latest/value", "redis-0~slot/retyped", "redis-8~one/list list head"} {
+		if !slices.Contains(got.Changed, name) {
+			t.Errorf("%s is not listed as changed: %q", name, got.Changed)
+		}
+	}
+	if got.Restored.Restored != 3 {
+		t.Errorf("restored %d records, want a sibling and two hash fields", got.Restored.Restored)
+	}
+	after := c.contents(keys)
+	if both := after["plain/large"]; !strings.Contains(both, "new") || !strings.Contains(both, "xxx") {
+		t.Errorf("a deleted value did not come back as a sibling: %.200s", both)
+	}
+	want["plain/large"] = after["plain/large"]
+	for _, name := range []string{"0/hash", "1/hash"} { // the deleted field returns, and the old TTL does not
+		want[name] = strings.Replace(want[name], "a:new", "a:new large:"+strings.Repeat("y", 10_000), 1)
+	}
+	c.expectContents("after the restore", keys, want)
+}
+
+// source returns the cluster as the backup commands see it.
+func (c *backupCluster) source() *backupcmd.Cluster {
+	s, _, err := backupcmd.Connect(c.t.Context(), base.ClusterFlags{Endpoint: []base.NodeURL{base.NodeURL("http://" + c.configs[0].Listen)}}, &base.Env{Now: time.Now})
+	c.check(err)
+	return s
+}
+
+// readRecords reads all records that the looks describe.
+func (c *backupCluster) readRecords(s *backupcmd.Cluster, looks []backup.Look) (records []backup.Record, err error) {
+	err = s.Read(c.t.Context(), backup.NewUpdate(backup.Index{}, 2, looks).Wants, func(sent backup.Record) error {
+		r, err := backup.NewReader(bytes.NewReader(sent.Raw)).Next()
+		records = append(records, r)
+		return err
 	})
-	for key, times := range got {
-		if times != 1 {
-			t.Errorf("%v came %d times", key, times)
+	return records, err
+}
+
+// The group is larger than one response, and its values are stored apart from their records.
+func TestBackupReadsSnapshot(t *testing.T) {
+	c := startBackupCluster(t, node.RepairOptions{})
+	const keys = 10
+	write := func(letter string, count int) {
+		for i := range count {
+			c.check(c.redis[1].Set(t.Context(), fmt.Sprint("k", i), strings.Repeat(letter, backupcmd.ReadChunkBytes/(keys-2)), 0).Err())
 		}
 	}
-	if err != nil || len(got) != records {
-		t.Errorf("%d records of %d, %v", len(got), records, err)
-	}
-}
-
-// countingTransport counts the answers that are open.
-type countingTransport struct{ open *atomic.Int64 }
-
-func (c countingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
-	response, err := http.DefaultTransport.RoundTrip(r)
-	if err == nil {
-		c.open.Add(1)
-		response.Body = &countedBody{ReadCloser: response.Body, open: c.open}
-	}
-	return response, err
-}
-
-type countedBody struct {
-	io.ReadCloser
-
-	open *atomic.Int64
-	once sync.Once
-}
-
-func (b *countedBody) Close() error {
-	b.once.Do(func() { b.open.Add(-1) })
-	return b.ReadCloser.Close()
-}
-
-// TestReadReturnsFirstCallbackError: several owners send into one pack. Once that could not be stored,
-// nothing is added to it, and the reason is what the command shows.
-func TestReadReturnsFirstCallbackError(t *testing.T) {
-	server := newRecordServer(t, 4, 0)
-	s := newTestCluster([]string{"n1"}, server.URL, "n1")
-	s.mergedBy[0] = "n1"
-	full, calls := errors.New("no space left on device"), 0
-	err := s.Read(t.Context(), wantLeaves(4), func(backup.Record) error {
-		if calls++; calls == 2 {
-			return full
-		}
-		return nil
-	})
-	if err != full || calls != 2 { //nolint:errorlint // no node is to blame
-		t.Errorf("%v after %d records", err, calls)
-	}
-}
-
-// TestBrokenConnection: an owner whose answer broke off, and which answers again, is asked again.
-func TestBrokenConnection(t *testing.T) {
-	server := newRecordServer(t, 4, 1)
-	s := newTestCluster([]string{"n1", "n2"}, server.URL, "n1", "n2")
-	s.cluster = twoNodeCluster(server.Listener.Addr().String(), "n1")
-	s.rediscover = func(_ context.Context, known schema.Cluster) (schema.Cluster, error) { return known, nil }
-	for try := range 2 {
-		looks, err := s.Look(t.Context(), 0, 0)
-		if err != nil || len(looks[0].Away) > 0 || s.mergedBy[0] != "n1" {
-			t.Fatalf("away: %v, %s has told, %v", looks[0].Away, s.mergedBy[0], err)
-		}
-		err = s.Read(t.Context(), wantLeaves(4), func(backup.Record) error { return nil })
-		if again := errors.Is(err, repository.ErrAgain); again != (try == 0) || !again && err != nil {
-			t.Errorf("read %d: %v", try, err)
+	write("a", keys)
+	s := c.source()
+	looks, release, err := s.Snapshot(t.Context(), 0, 1)
+	c.check(err)
+	write("b", keys+1)
+	records, err := c.readRecords(s, looks)
+	c.check(err)
+	old := 0
+	for _, r := range records {
+		switch {
+		case !strings.HasPrefix(r.Key.Name, "k"):
+		case len(r.Blobs) == 1 && r.Blobs[0].Data[0] == 'a':
+			old++
+		default:
+			t.Errorf("%v is newer than the snapshot", r.Key)
 		}
 	}
-}
-
-// TestWarnAboutUnreachable: whoever reads the output must notice that a backup may lack something.
-func TestWarnAboutUnreachable(t *testing.T) {
-	var reported strings.Builder
-	warnAboutUnreachable(&reported, &backup.Manifest{})
-	if reported.Len() > 0 {
-		t.Errorf("of a whole backup: %s", reported.String())
+	if unsettled := slices.ContainsFunc(looks, func(l backup.Look) bool { return l.Unsettled }); old != keys || unsettled {
+		t.Errorf("read %d of %d keys; unsettled partitions: %v", old, keys, unsettled)
 	}
-	warnAboutUnreachable(&reported, &backup.Manifest{Away: map[string]int{"n2": 3, "n10": 1}})
-	if !strings.Contains(reported.String(), "n2, n10") {
-		t.Errorf("%q does not name the members in order", reported.String())
+	release()
+	if _, err := c.readRecords(s, looks); err == nil {
+		t.Error("the snapshot was not released")
 	}
 }
 
-// A node of release 0.3 ignores the request to undo deletes, and reports the keys as present. The
-// command must not pass that on as a success.
-func TestUndeleteAtAnOldNode(t *testing.T) {
-	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
-		_, _ = io.WriteString(w, `{"restored":0,"there":1,"deleted":null,"failed":null}`)
-	}))
-	defer server.Close()
-	s := newTestCluster([]string{"n1"}, server.URL, "n1")
-	records := []backup.Record{{Raw: []byte("{}\n")}}
-	s.SetRestoreSource(&backup.Manifest{}, true)
-	if got, err := s.Undelete(t.Context(), []backup.KeyBatch{{Records: records, Count: 1}}); !errors.Is(err, errCannotUndelete) {
-		t.Errorf("with --deleted: %+v, %v", got, err)
+// The records get epochs far above those of the cluster, as the backup of another cluster may have them.
+func TestRestoreKeepsNewerDataOfLowerEpochs(t *testing.T) {
+	c := startBackupCluster(t, node.RepairOptions{})
+	c.do("SET", "k", "old")
+	s := c.source()
+	looks, err := s.Look(t.Context(), 0, 1)
+	c.check(err)
+	records, err := c.readRecords(s, looks)
+	c.check(err)
+	c.do("SET", "k", "new")
+
+	const epoch = 1000 << 32
+	var foreign []backup.Record
+	add := func(key kv.Key, r kv.Record) {
+		raw, err := backup.AppendRecord(nil, key, s.PartitionOf(key), r, [][]byte{[]byte("old")})
+		c.check(err)
+		foreign = append(foreign, backup.Record{Key: key, Partition: s.PartitionOf(key), Record: r, Raw: raw})
 	}
-	s.SetRestoreSource(&backup.Manifest{}, false)
-	if got, err := s.Restore(t.Context(), records); err != nil || got.There != 1 || !s.oldNodeCounted.Load() {
-		t.Errorf("without --deleted: %+v, %v, warning: %v", got, err, s.oldNodeCounted.Load())
-	}
-}
-
-// slowTransport answers after a rest, and with nothing.
-type slowTransport struct {
-	ctx   context.Context //nolint:containedctx // of the request
-	delay time.Duration
-}
-
-func (l slowTransport) RoundTrip(r *http.Request) (*http.Response, error) {
-	return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(slowTransport{r.Context(), l.delay}), Request: r}, nil
-}
-
-func (l slowTransport) Read([]byte) (int, error) {
-	select {
-	case <-time.After(l.delay):
-		return 0, io.EOF
-	case <-l.ctx.Done():
-		return 0, l.ctx.Err()
-	}
-}
-
-// TestReadToleratesThrottledNode: a node that has clients is not taken for dead.
-func TestReadToleratesThrottledNode(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		client := &http.Client{Transport: slowTransport{delay: time.Minute}}
-		ctx := WithCaller(t.Context(), Caller{Scheme: SchemeHTTP, HTTPClient: client})
-		s := newTestCluster([]string{"n1"}, "http://n1:1", "n1")
-		s.mergedBy[0] = "n1"
-		if err := s.Read(ctx, []backup.Want{{Leaves: []uint8{1}}}, func(backup.Record) error { return nil }); err != nil {
-			t.Error(err)
+	for _, r := range records {
+		if r.Key.Name != "k" {
+			continue
 		}
-	})
+		saved := r.Record.Reissued(epoch, 1)
+		if add(r.Key, saved); r.Key.Log() != r.Key {
+			log := kv.Record{NMax: saved.NMax}.Reissued(epoch, 2)
+			log.Home.Due = []kv.Due{{Name: "k", Record: kv.AppendRecord(nil, saved)}}
+			add(r.Key.Log(), log)
+		}
+	}
+	s.SetRestoreSource(&backup.Manifest{Parts: make([]backup.Part, 2)}, false)
+	got, err := s.Restore(t.Context(), foreign)
+	if c.check(err); len(got.Changed) != len(c.redis) || len(got.Failed) > 0 {
+		t.Errorf("the restore reports %+v, want %d changed keys", got, len(c.redis))
+	}
+	for i, r := range c.redis {
+		if value, err := r.Do(t.Context(), "GETSET", "k", "newest").Text(); err != nil || value != "new" {
+			t.Errorf("database %d has %q, %v after the restore", i, value, err)
+		}
+	}
+}
+
+func TestBackupWarnsWithoutQuorum(t *testing.T) {
+	c := startBackupCluster(t, node.RepairOptions{})
+	c.do("SET", "k", "v")
+	for stopped, warns := range []bool{false, true} {
+		c.check(c.nodes[2-stopped].Close())
+		r := starling(t, "", "backup", "create", c.repository)
+		if r.code != 0 || strings.Contains(r.err, "could not be read at one moment") != warns {
+			t.Errorf("with %d of 3 nodes stopped: %+v", stopped+1, r)
+		}
+	}
+}
+
+// A home that dies right after a commit leaves a write that exists only in the log record. Its value is too large for the list there.
+func TestBackupHasPendingWrites(t *testing.T) {
+	c := startBackupCluster(t, node.RepairOptions{})
+	c.do("SET", "other", "v")
+	s := c.source()
+	looks, err := s.Look(t.Context(), 0, 1)
+	c.check(err)
+	records, err := c.readRecords(s, looks)
+	c.check(err)
+	other := records[slices.IndexFunc(records, func(r backup.Record) bool { return kv.IsOneGroup(r.Key.Bucket) && r.Key.Name == "other" })]
+
+	key, value := kv.Key{Bucket: "redis-9" + kv.GroupAll, Name: "k"}, bytes.Repeat([]byte("x"), 2<<20)
+	data := other.Record
+	data.Live = slices.Clone(data.Live)
+	data.Live[0].Value.Inline, data.Live[0].Value.External = nil, true
+	data.Live[0].Value.Length, data.Live[0].Value.Checksum = uint64(len(value)), kv.Checksum(value)
+	write := kv.PendingWrite{Key: key, Record: data, Encoded: kv.AppendRecord(nil, data)}
+	write.Blobs = []kv.Blob{{Dot: data.Live[0].Dot, Data: value}}
+	by := kv.Author{N: data.NMax, Stamp: data.Live[0].Value.Stamp, Session: 1, Mint: func() vclock.Actor { return data.Live[0].Dot.Actor }}
+	log, _ := kv.Record{NMax: data.NMax}.Reissued(data.Home.Number, data.Home.Step).WithPending(key.Log(), []kv.PendingWrite{write}, by)
+	raw, err := backup.AppendRecord(nil, key.Log(), s.PartitionOf(key), log, [][]byte{value})
+	c.check(err)
+	s.SetRestoreSource(&backup.Manifest{Parts: make([]backup.Part, 2)}, false)
+	got, err := s.Restore(t.Context(), []backup.Record{{Key: key.Log(), Partition: s.PartitionOf(key), Record: log, Raw: raw}})
+	if c.check(err); len(got.Failed) > 0 {
+		t.Fatalf("%+v", got)
+	}
+
+	starling(t, "", "backup", "create", c.repository)
+	if r := starling(t, "", "backup", "get", c.repository, key.Bucket+"/k"); r.out != string(value) {
+		t.Errorf("backup get prints %d bytes: %s", len(r.out), r.err)
+	}
+	original := redis.NewClient(&redis.Options{Addr: c.configs[0].Redis.Listen, DB: 9, ReadTimeout: time.Minute})
+	defer original.Close()
+	if n, err := original.Del(t.Context(), "k").Result(); n != 1 {
+		t.Fatalf("DEL returns %d and %v", n, err)
+	}
+	r := starling(t, "", "backup", "restore", "--deleted", c.repository)
+	if got, err := original.Get(t.Context(), "k").Bytes(); !bytes.Equal(got, value) {
+		t.Errorf("GET returns %d bytes and %v after the restore of deleted keys %+v", len(got), err, r)
+	}
+
+	restored := startBackupCluster(t, node.RepairOptions{})
+	r = starling(t, "", "backup", "restore", c.repository)
+	reader := redis.NewClient(&redis.Options{Addr: restored.configs[0].Redis.Listen, DB: 9, ReadTimeout: time.Minute})
+	defer reader.Close()
+	if got, err := reader.Get(t.Context(), "k").Bytes(); !bytes.Equal(got, value) {
+		t.Errorf("GET returns %d bytes and %v after the restore %+v", len(got), err, r)
+	}
+}
+
+// Long members survive a backup, whether it is restored over their removal or into another cluster.
+func TestBackupOfLongNames(t *testing.T) {
+	prefix := strings.Repeat("p", 3000)
+	members := []string{prefix + "a", prefix + "b", prefix + strings.Repeat("c", 1<<20)}
+	check := func(c *backupCluster) {
+		t.Helper()
+		for _, r := range c.redis {
+			got, err := r.ZRangeArgs(t.Context(), redis.ZRangeArgs{Key: "jobs", Start: 0, Stop: -1}).Result()
+			if err != nil || !slices.Equal(got, members) {
+				t.Errorf("the sorted set has %d members, or other ones: %v", len(got), err)
+			}
+		}
+		if got := c.listSet("plain/long"); !slices.Equal(got, members) {
+			t.Errorf("the set has %d members, or other ones", len(got))
+		}
+	}
+	c := startBackupCluster(t, node.RepairOptions{})
+	for _, m := range members {
+		c.do("ZADD", "jobs", 1, m)
+		c.run("set", "add", "plain/long", m)
+	}
+	check(c)
+	c.run("backup", "create", c.repository)
+	c.do("DEL", "jobs")
+	c.run(append([]string{"set", "remove", "plain/long"}, members...)...)
+	if got := c.listSet("plain/long"); len(got) > 0 {
+		t.Errorf("%d members are left after their removal", len(got))
+	}
+	c.restore("--deleted")
+	check(c)
+
+	other := startBackupCluster(t, node.RepairOptions{})
+	other.repository = c.repository
+	other.restore()
+	check(other)
+}
+
+// listSet reads a set over HTTP, one member per page, and sorts it.
+func (c *backupCluster) listSet(path string) (members []string) {
+	c.t.Helper()
+	for query := ""; ; {
+		response, err := base.Send(c.t.Context(), http.MethodGet, c.nodes[1].ClientURL()+"/set/"+path+"?limit=1"+query, nil)
+		c.check(err)
+		var page struct {
+			Items []string      `json:"items"`
+			Next  jsontext.Text `json:"next"`
+		}
+		c.check(errors.Join(json.NewDecoder(response).Decode(&page), response.Close()))
+		if members = append(members, page.Items...); page.Next == "" {
+			slices.Sort(members)
+			return members
+		}
+		query = "&after=" + url.QueryEscape(string(page.Next))
+	}
+}
+
+func freePortBase(t *testing.T) int {
+	t.Helper()
+	for portBase := 10000 + os.Getpid()%10000; portBase < 32000; portBase += 17 {
+		if devcluster.CheckPorts(t.Context(), devcluster.Plan{Nodes: 3, PortBase: portBase}.Layout()) == nil {
+			return portBase
+		}
+	}
+	t.Fatal("no free ports")
+	return 0
 }

@@ -1,5 +1,7 @@
 package cli
 
+import "github.com/starling-kv/starling/internal/cli/base"
+
 type completionCmd struct {
 	Shell string `arg:"" enum:"bash,zsh,fish" help:"bash, zsh or fish."`
 }
@@ -39,7 +41,7 @@ complete -c starling -f -a '(__starling_complete)'
 }
 
 // Run prints the commands for the shell.
-func (c *completionCmd) Run(env *Env) error { //nolint:unparam // as all commands
-	Printf(env.Stdout, "%s", completions[c.Shell])
+func (c *completionCmd) Run(env *base.Env) error { //nolint:unparam // as all commands
+	base.Printf(env.Stdout, "%s", completions[c.Shell])
 	return nil
 }

@@ -14,6 +14,7 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"os"
+	"path"
 	"path/filepath"
 	"slices"
 	"strconv"
@@ -28,6 +29,8 @@ import (
 
 	"github.com/starling-kv/starling/client"
 	"github.com/starling-kv/starling/client/clienttest"
+	"github.com/starling-kv/starling/internal/cli/admincmd"
+	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
 	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
@@ -253,12 +256,12 @@ type result struct {
 // starling runs a command with that standard input.
 func starling(t *testing.T, stdin string, args ...string) result {
 	t.Helper()
-	return starlingIn(t.Context(), &Env{Stdin: strings.NewReader(stdin)}, args...)
+	return starlingIn(t.Context(), &base.Env{Stdin: strings.NewReader(stdin)}, args...)
 }
 
 // starlingIn runs a command in a world. Without a clock of its own, time there moves by a second
 // each time that a command reads it.
-func starlingIn(ctx context.Context, env *Env, args ...string) result {
+func starlingIn(ctx context.Context, env *base.Env, args ...string) result {
 	var out, errOut bytes.Buffer
 	env.Stdout, env.Stderr = &out, &errOut
 	if env.Getenv == nil {
@@ -313,7 +316,7 @@ const roleVar = "CMD_TEST_ROLE"
 
 func TestMain(m *testing.M) {
 	if os.Getenv(roleVar) == "node" {
-		w := &Env{Stdin: os.Stdin, Stdout: os.Stdout, Stderr: os.Stderr, Now: time.Now, Getenv: os.Getenv, StartNode: startFakeNode}
+		w := &base.Env{Stdin: os.Stdin, Stdout: os.Stdout, Stderr: os.Stderr, Now: time.Now, Getenv: os.Getenv, StartNode: startFakeNode}
 		os.Exit(run(context.Background(), w, os.Args[1:]))
 	}
 	if os.Getenv(roleVar) == "real" {
@@ -329,7 +332,7 @@ type fakeNode struct {
 	ended  chan error
 }
 
-func startFakeNode(_ context.Context, cfg node.Config, _ *zap.Logger) (RunningNode, error) {
+func startFakeNode(_ context.Context, cfg node.Config, _ *zap.Logger) (base.RunningNode, error) {
 	n := &fakeNode{&http.Server{Addr: cfg.Admin, Handler: http.NotFoundHandler()}, make(chan error, 1)}
 	n.server.Handler = http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		_ = json.NewEncoder(w).Encode(cfg) //nolint:errchkjson,musttag // the test that reads it would see
@@ -381,4 +384,73 @@ func (f *fakeCluster) serveRepair(w http.ResponseWriter, r *http.Request, name s
 		Node: name, Standing: schema.StandingState{Registered: true, Partitions: 4, Fallen: 1},
 		Hints: []schema.HintState{{Node: "n3", Count: 2, Oldest: 1.5}}, Found: 3, Healed: 2, OldestClean: &clean, Run: run,
 	})
+}
+
+func writeFile(t *testing.T, name, text string) string {
+	t.Helper()
+	path := filepath.Join(t.TempDir(), name)
+	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return path
+}
+
+var (
+	testSecret    = strings.Repeat("5a", 32)
+	testSecretRaw = []byte(strings.Repeat("\x5a", 32))
+)
+
+// serveQuarantine answers with a page. Its places are numbers of records.
+func (f *fakeCluster) serveQuarantine(w io.Writer, r *http.Request, name string) {
+	from, _ := strconv.Atoi(r.URL.Query().Get("after"))
+	limit, err := strconv.Atoi(r.URL.Query().Get("limit"))
+	if err != nil {
+		f.t.Error(err)
+	}
+	all := f.quarantined[name]
+	to := min(from+limit, len(all))
+	next := ""
+	if to < len(all) {
+		next = strconv.Itoa(to)
+	}
+	f.writeJSON(w, map[string]any{
+		"node": name, "total": len(all), "records": json.RawMessage("[" + strings.Join(all[from:to], ",") + "]"), "next": next,
+	})
+}
+
+// serveResolve removes a record from quarantine, unless nothing of it lives then.
+func (f *fakeCluster) serveResolve(w http.ResponseWriter, node, target, query string) {
+	what, key := path.Split(strings.TrimPrefix(target, "/"))
+	what = strings.TrimSuffix(what, "/b/")
+	hash, item, isItem := strings.Cut(strings.TrimPrefix(query, "hash="), "&")
+	at := slices.IndexFunc(f.quarantined[node], func(r string) bool {
+		var named schema.QuarantinedRecord
+		if err := json.Unmarshal([]byte(r), &named); err != nil {
+			f.t.Error(err)
+		}
+		return named.Key == key && strings.Contains(r, hash) && isItem == (named.Item != "") &&
+			(!isItem || item == "item_kind="+named.ItemKind+"&item="+named.Item)
+	})
+	if at < 0 {
+		w.WriteHeader(http.StatusPreconditionFailed)
+		f.writeJSON(w, kv.Error{Code: kv.CodePrecondition, Message: "list it again"})
+		return
+	}
+	var out admincmd.Resolution
+	if err := json.Unmarshal([]byte(f.quarantined[node][at]), &out); err != nil {
+		f.t.Error(err)
+	}
+	out.Node, out.Removed = node, what == "discard"
+	for i := range out.Siblings {
+		became := quarantine.Discarded
+		if what == "restore" {
+			became = append(f.outcomes[strings.TrimSpace(out.Bucket+"/"+out.Key+" "+out.ItemKind+" "+out.Item)], quarantine.Restored)[i]
+			out.Removed = out.Removed || became == quarantine.Restored || became == quarantine.There
+		}
+		out.Siblings[i].Became = string(became)
+	}
+	if out.Removed {
+		f.quarantined[node] = slices.Delete(f.quarantined[node], at, at+1)
+	}
+	f.writeJSON(w, out)
 }

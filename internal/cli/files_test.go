@@ -13,6 +13,8 @@ import (
 	"testing"
 
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/cli/datacmd"
 )
 
 var site = map[string]string{
@@ -82,7 +84,7 @@ func TestImportResumes(t *testing.T) {
 	}
 	f.setFault(nil)
 	r := starling(t, "", "import", dir, "-o", "json")
-	var got ImportResult
+	var got datacmd.ImportResult
 	if err := json.Unmarshal([]byte(r.out), &got); err != nil || got.Stored != 1 || got.Already != 4 || got.Files != 5 || got.Symlinks != 1 {
 		t.Errorf("%v: %+v", err, r)
 	}
@@ -102,7 +104,7 @@ func TestImportRetries(t *testing.T) {
 		return 0
 	})
 	r := starling(t, "", "import", newSite(t), "--endpoint", f.nodes[0].URL, "--endpoint", f.nodes[1].URL, "-o", "json", "--parallel=1")
-	var got ImportResult
+	var got datacmd.ImportResult
 	if err := json.Unmarshal([]byte(r.out), &got); err != nil || r.code != 0 || got.Stored != 5 || got.Retried != 3 {
 		t.Errorf("%v: %+v", err, r)
 	}
@@ -124,7 +126,7 @@ func TestImportFailures(t *testing.T) {
 		t.Fatal(err)
 	}
 	r := starling(t, "", "import", dir, "--parallel=1")
-	if r.code != ExitFailure || !strings.Contains(r.err, "the same command tries them again") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "the same command tries them again") {
 		t.Errorf("exit %d, %s", r.code, r.err)
 	}
 	checkGolden(t, "import-failures", r.out)
@@ -164,7 +166,7 @@ func TestEmptyDirectoryFails(t *testing.T) {
 	}
 	for dir, remedy := range map[string]string{t.TempDir(): "holds no file", links: "name what they lead to"} {
 		for _, command := range []string{"import", "verify"} {
-			if r := starling(t, "", command, dir); r.code != ExitFailure || !strings.Contains(r.err, remedy) {
+			if r := starling(t, "", command, dir); r.code != base.ExitFailure || !strings.Contains(r.err, remedy) {
 				t.Errorf("%s: %+v", command, r)
 			}
 		}
@@ -178,7 +180,7 @@ func TestUnreadableFolder(t *testing.T) {
 	makeUnreadableDirs(t, dir)
 	for _, command := range []string{"import", "verify"} {
 		r := starling(t, "", command, dir)
-		if r.code != ExitFailure || !strings.Contains(r.out, "left out: "+dir) || !strings.Contains(r.err, "file name too long") {
+		if r.code != base.ExitFailure || !strings.Contains(r.out, "left out: "+dir) || !strings.Contains(r.err, "file name too long") {
 			t.Errorf("%s: %+v", command, r)
 		}
 	}
@@ -212,7 +214,7 @@ func TestImportOfTwoDirectories(t *testing.T) {
 	f := newFakeCluster(t, 1)
 	ann := writeFiles(t, map[string]string{"a": "ann", "b": "ann", "same": "both"})
 	bob := writeFiles(t, map[string]string{"a": "bob", "b": "bob", "same": "both", "c": "bob"})
-	run := func(args ...string) (got ImportResult) {
+	run := func(args ...string) (got datacmd.ImportResult) {
 		t.Helper()
 		r := starling(t, "", slices.Concat([]string{"import", "--bucket=www", "-o", "json"}, args)...)
 		if err := json.Unmarshal([]byte(r.out), &got); err != nil || r.code != 0 {
@@ -262,15 +264,15 @@ func TestImportInterrupted(t *testing.T) {
 		}
 		return 0
 	})
-	r := starlingIn(ctx, &Env{}, "import", newSite(t), "--parallel=1")
-	if r.code != ExitFailure || !strings.Contains(r.err, "the same command goes on") {
+	r := starlingIn(ctx, &base.Env{}, "import", newSite(t), "--parallel=1")
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "the same command goes on") {
 		t.Errorf("%+v", r)
 	}
 }
 
 func TestImportOnATerminal(t *testing.T) {
 	newFakeCluster(t, 1)
-	r := starlingIn(t.Context(), &Env{IsTerminal: true}, "import", newSite(t))
+	r := starlingIn(t.Context(), &base.Env{IsTerminal: true}, "import", newSite(t))
 	if r.code != 0 || !strings.Contains(r.err, "stored") {
 		t.Errorf("no bar in %q", r.err)
 	}
@@ -316,7 +318,7 @@ func TestVerifyFindsEverything(t *testing.T) {
 		return 0
 	})
 	r := starling(t, "", "verify", dir)
-	if r.code != ExitFailure || !strings.Contains(r.err, "not what the directory holds") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "not what the directory holds") {
 		t.Errorf("%+v", r)
 	}
 	checkGolden(t, "verify-failures", f.normalizeAddresses(r.out))
@@ -324,21 +326,8 @@ func TestVerifyFindsEverything(t *testing.T) {
 
 func TestVerifyWithoutNodes(t *testing.T) {
 	server := serveText(t, `{"node":"n1","nodes":[],"layout":null}`)
-	if r := starling(t, "", "verify", newSite(t), "--endpoint", server); r.code != ExitNoResponse {
+	if r := starling(t, "", "verify", newSite(t), "--endpoint", server); r.code != base.ExitNoResponse {
 		t.Errorf("%+v", r)
 	}
 	t.Setenv("STARLING_ENDPOINT", "")
-}
-
-func TestBucketFor(t *testing.T) {
-	for name, want := range map[string]string{
-		"src": "src", "my site": "my-site", "żółw": "---w", "a_b-c.d": "a_b-c.d", strings.Repeat("x", 200): strings.Repeat("x", 128),
-	} {
-		if got := bucketFor(name); got != want {
-			t.Errorf("bucketFor(%q) = %q, want %q", name, got, want)
-		}
-	}
-	if _, err := scanDirectory(t.Context(), "/", ""); err == nil || !strings.Contains(err.Error(), "--bucket") {
-		t.Errorf("the root directory without --bucket: %v", err)
-	}
 }

@@ -3,17 +3,14 @@ package cli
 import (
 	"encoding/json"
 	"fmt"
-	"io"
 	"net/http"
-	"path"
 	"slices"
-	"strconv"
 	"strings"
 	"testing"
 
+	"github.com/starling-kv/starling/internal/cli/admincmd"
+	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/recovery/quarantine"
-	"github.com/starling-kv/starling/kv"
-	"github.com/starling-kv/starling/node/api/schema"
 )
 
 // quarantinedJSON is a record of /quarantine with siblings of 2 KiB.
@@ -27,67 +24,12 @@ func quarantinedItemJSON(key, kind, item string) string {
 	return strings.Replace(quarantinedJSON(key, "maybe_deleted", 1), "{", fmt.Sprintf(`{"item_kind":%q,"item":%q,`, kind, item), 1)
 }
 
-// serveQuarantine answers with a page. Its places are numbers of records.
-func (f *fakeCluster) serveQuarantine(w io.Writer, r *http.Request, name string) {
-	from, _ := strconv.Atoi(r.URL.Query().Get("after"))
-	limit, err := strconv.Atoi(r.URL.Query().Get("limit"))
-	if err != nil {
-		f.t.Error(err)
-	}
-	all := f.quarantined[name]
-	to := min(from+limit, len(all))
-	next := ""
-	if to < len(all) {
-		next = strconv.Itoa(to)
-	}
-	f.writeJSON(w, map[string]any{
-		"node": name, "total": len(all), "records": json.RawMessage("[" + strings.Join(all[from:to], ",") + "]"), "next": next,
-	})
-}
-
-// serveResolve removes a record from quarantine, unless nothing of it lives then.
-func (f *fakeCluster) serveResolve(w http.ResponseWriter, node, target, query string) {
-	what, key := path.Split(strings.TrimPrefix(target, "/"))
-	what = strings.TrimSuffix(what, "/b/")
-	hash, item, isItem := strings.Cut(strings.TrimPrefix(query, "hash="), "&")
-	at := slices.IndexFunc(f.quarantined[node], func(r string) bool {
-		var named schema.QuarantinedRecord
-		if err := json.Unmarshal([]byte(r), &named); err != nil {
-			f.t.Error(err)
-		}
-		return named.Key == key && strings.Contains(r, hash) && isItem == (named.Item != "") &&
-			(!isItem || item == "item_kind="+named.ItemKind+"&item="+named.Item)
-	})
-	if at < 0 {
-		w.WriteHeader(http.StatusPreconditionFailed)
-		f.writeJSON(w, kv.Error{Code: kv.CodePrecondition, Message: "list it again"})
-		return
-	}
-	var out Resolution
-	if err := json.Unmarshal([]byte(f.quarantined[node][at]), &out); err != nil {
-		f.t.Error(err)
-	}
-	out.Node, out.Removed = node, what == "discard"
-	for i := range out.Siblings {
-		became := quarantine.Discarded
-		if what == "restore" {
-			became = append(f.outcomes[strings.TrimSpace(out.Bucket+"/"+out.Key+" "+out.ItemKind+" "+out.Item)], quarantine.Restored)[i]
-			out.Removed = out.Removed || became == quarantine.Restored || became == quarantine.There
-		}
-		out.Siblings[i].Became = string(became)
-	}
-	if out.Removed {
-		f.quarantined[node] = slices.Delete(f.quarantined[node], at, at+1)
-	}
-	f.writeJSON(w, out)
-}
-
 func TestQuarantine(t *testing.T) {
 	f := newFakeCluster(t, 3)
 	if r := starling(t, "", "quarantine"); r.code != 0 || strings.Count(r.out, "nothing") != 3 {
 		t.Errorf("%+v", r)
 	}
-	all := make([]string, 2*maxQuarantinePage+1)
+	all := make([]string, 2*admincmd.MaxQuarantinePage+1)
 	for i := range all {
 		all[i] = quarantinedJSON(fmt.Sprintf("k%d", i), "maybe_deleted", 1)
 	}
@@ -96,11 +38,11 @@ func TestQuarantine(t *testing.T) {
 	f.nodes[2].Close()
 	r := starling(t, "", "quarantine", "--limit=3")
 	checkGolden(t, "quarantine", r.out)
-	if r.code != ExitFailure || !strings.Contains(r.err, "the quarantine of n3") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "the quarantine of n3") {
 		t.Errorf("%+v", r)
 	}
 	r = starling(t, "", "quarantine", "--limit=0", "-o", "json")
-	var states []QuarantineState
+	var states []admincmd.QuarantineState
 	err := json.Unmarshal([]byte(r.out), &states)
 	if err != nil || len(states) != 3 || len(states[1].Records) != len(all) || states[2].Error == "" {
 		t.Errorf("%v: %.500s", err, r.out)
@@ -123,14 +65,14 @@ func TestQuarantineRefuses(t *testing.T) {
 		code int
 		want string
 	}{
-		{"--limit=-1", ExitUsage, "0 for all"},
-		{"--node=nope", ExitUsage, "no member is named nope"},
-		{"--bucket=a/b", ExitUsage, "letters, digits"},
-		{"restore", ExitUsage, "--all"},
-		{"restore --all --key=b/k", ExitUsage, "can't be used together"},
-		{"restore --key=b/x", ExitFailure, "nothing of b/x is in quarantine"},
-		{"discard --all", ExitUsage, "--yes"},
-		{"discard --yes", ExitUsage, "--key BUCKET/KEY"},
+		{"--limit=-1", base.ExitUsage, "0 for all"},
+		{"--node=nope", base.ExitUsage, "no member is named nope"},
+		{"--bucket=a/b", base.ExitUsage, "letters, digits"},
+		{"restore", base.ExitUsage, "--all"},
+		{"restore --all --key=b/k", base.ExitUsage, "can't be used together"},
+		{"restore --key=b/x", base.ExitFailure, "nothing of b/x is in quarantine"},
+		{"discard --all", base.ExitUsage, "--yes"},
+		{"discard --yes", base.ExitUsage, "--key BUCKET/KEY"},
 	} {
 		r := starling(t, "", append([]string{"quarantine"}, strings.Fields(c.args)...)...)
 		if r.code != c.code || !strings.Contains(r.err, c.want) {
@@ -161,7 +103,7 @@ func TestQuarantineRestore(t *testing.T) {
 		t.Errorf("%+v; left: %v", r, f.quarantined)
 	}
 	r = starling(t, "", "quarantine", "restore", "--key=b/tombstone", "-o", "json")
-	var out []Resolution
+	var out []admincmd.Resolution
 	err := json.Unmarshal([]byte(r.out), &out)
 	if err != nil || r.code != 0 || len(out) != 1 || out[0].Removed || out[0].Siblings[0].Became != string(quarantine.Deletion) {
 		t.Errorf("%v: %+v", err, r)
@@ -198,7 +140,7 @@ func TestQuarantineRestoreFails(t *testing.T) {
 		return 0
 	})
 	r := starling(t, "", "quarantine", "restore", "--bucket=b")
-	if r.code != ExitFailure || !strings.Contains(r.err, "restore failed for 1 of 2 records") || !strings.Contains(r.err, "b/first at n1") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "restore failed for 1 of 2 records") || !strings.Contains(r.err, "b/first at n1") {
 		t.Errorf("%+v", r)
 	}
 	if !strings.Contains(r.out, "failed\n") || !strings.Contains(r.out, "1 record restored") || len(f.quarantined["n1"]) != 1 {
@@ -211,12 +153,12 @@ func TestQuarantineDiscard(t *testing.T) {
 	all := []string{quarantinedJSON("k", "maybe_deleted", 1), quarantinedJSON("other", "maybe_deleted", 2)}
 	f.quarantined = map[string][]string{"n1": slices.Clone(all)}
 	ask := func(response string, args ...string) result {
-		w := &Env{Stdin: strings.NewReader(response), IsTerminal: true}
+		w := &base.Env{Stdin: strings.NewReader(response), IsTerminal: true}
 		return starlingIn(t.Context(), w, append([]string{"quarantine", "discard"}, args...)...)
 	}
 	for _, response := range []string{"", "\n", "no\n", "yours\n"} {
 		r := ask(response, "--all")
-		if r.code != ExitFailure || !strings.Contains(r.err, "Discard 2 records for good? [y/N] starling: nothing was discarded") {
+		if r.code != base.ExitFailure || !strings.Contains(r.err, "Discard 2 records for good? [y/N] starling: nothing was discarded") {
 			t.Errorf("%q: %+v", response, r)
 		}
 	}
@@ -228,7 +170,7 @@ func TestQuarantineDiscard(t *testing.T) {
 		t.Errorf("left %v", f.quarantined["n1"])
 	}
 	r := starling(t, "", "quarantine", "discard", "--all", "--yes", "-o", "json")
-	var out []Resolution
+	var out []admincmd.Resolution
 	if err := json.Unmarshal([]byte(r.out), &out); err != nil || r.code != 0 || len(out) != 1 || !out[0].Removed || len(f.quarantined["n1"]) != 0 {
 		t.Errorf("%v: %+v; left: %v", err, r, f.quarantined)
 	}

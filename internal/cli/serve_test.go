@@ -2,7 +2,6 @@ package cli
 
 import (
 	"context"
-	"encoding/hex"
 	"errors"
 	"io"
 	"net"
@@ -20,15 +19,13 @@ import (
 	"github.com/starling-kv/starling/coordinator"
 	"github.com/starling-kv/starling/coordinator/quorum"
 	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/cli/servecmd"
 	"github.com/starling-kv/starling/internal/reap"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/resp"
-)
-
-var (
-	testSecret    = strings.Repeat("5a", 32)
-	testSecretRaw = []byte(strings.Repeat("\x5a", 32))
+	"github.com/starling-kv/starling/node/storage/datadir"
 )
 
 // parseServe parses args as those of serve and returns what a node would be
@@ -36,21 +33,12 @@ var (
 func parseServe(t *testing.T, args ...string) (*node.Config, result) {
 	t.Helper()
 	var got *node.Config
-	w := &Env{StartNode: func(_ context.Context, cfg node.Config, _ *zap.Logger) (RunningNode, error) {
+	w := &base.Env{StartNode: func(_ context.Context, cfg node.Config, _ *zap.Logger) (base.RunningNode, error) {
 		cfg.Compacting = nil // no setting, and functions cannot be compared
 		got = &cfg
 		return nil, errors.New("parsed")
 	}}
 	return got, starlingIn(t.Context(), w, append([]string{"serve"}, args...)...)
-}
-
-func writeFile(t *testing.T, name, text string) string {
-	t.Helper()
-	path := filepath.Join(t.TempDir(), name)
-	if err := os.WriteFile(path, []byte(text), 0o600); err != nil {
-		t.Fatal(err)
-	}
-	return path
 }
 
 var defaults = node.Config{
@@ -166,7 +154,7 @@ func TestServeSettings(t *testing.T) {
 // A limit that is set alone takes the record cache along.
 func TestServeRecordCache(t *testing.T) {
 	secretFile := writeFile(t, "secret", testSecret+"\n")
-	for limit, want := range map[string]int{"256MiB": 128 << 20, "0": unlimitedCache} {
+	for limit, want := range map[string]int{"256MiB": 128 << 20, "0": 224 << 20} {
 		got, r := parseServe(t, "--name=n1", "--dir=/data", "--secret-file="+secretFile, "--memory-limit="+limit)
 		if got == nil || got.RecordCache != want {
 			t.Errorf("a limit of %s: %+v, %+v", limit, got, r)
@@ -252,74 +240,15 @@ func TestServeRefuses(t *testing.T) {
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
 			got, r := parseServe(t, tt.args...)
-			if got != nil || r.code != ExitUsage || !strings.Contains(r.err, tt.want) {
+			if got != nil || r.code != base.ExitUsage || !strings.Contains(r.err, tt.want) {
 				t.Errorf("%+v, want %q", r, tt.want)
 			}
 		})
 	}
 	t.Setenv("STARLING_WEIGHT", "much")
-	if got, r := parseServe(t, "--name=n", "--dir=/d"); got != nil || r.code != ExitUsage || !strings.Contains(r.err, "STARLING_WEIGHT") {
+	if got, r := parseServe(t, "--name=n", "--dir=/d"); got != nil || r.code != base.ExitUsage || !strings.Contains(r.err, "STARLING_WEIGHT") {
 		t.Errorf("a bad variable: %+v", r)
 	}
-}
-
-func TestSecret(t *testing.T) {
-	secretFile := func(text string, mode os.FileMode) string {
-		path := writeFile(t, "secret", text)
-		if err := os.Chmod(path, mode); err != nil {
-			t.Fatal(err)
-		}
-		return path
-	}
-	tests := []struct {
-		name, path, variable, want string
-	}{
-		{"hex file", secretFile(testSecret+"\n", 0o600), "", ""},
-		{"file of a group", secretFile(testSecret, 0o640), "", ""},
-		{"variable", "", testSecret, ""},
-		{"base64", "", "WlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlo=", ""},
-		{"base64 without padding", "", "WlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlo", ""},
-		{"none", "", "", "openssl rand -hex 32"},
-		{"both", "/s", testSecret, "keep one"},
-		{"as containers mount it", secretFile(testSecret, 0o444), "", ""},
-		{"short", "", testSecret[:62], "31 bytes: use 32 or more"},
-		{"empty", secretFile("\n", 0o600), "", "there is no secret"},
-		{"neither", "", "correct horse battery staple", "neither hex nor base64"},
-		{"no file", "/no/such/secret", "", "/no/such/secret"},
-	}
-	for _, tt := range tests {
-		t.Run(tt.name, func(t *testing.T) {
-			got, err := loadSecret(tt.path, tt.variable, zap.NewNop())
-			switch {
-			case tt.want == "" && (err != nil || !got.Equal(secret.Set{testSecretRaw})):
-				t.Errorf("got %x, %v", got, err)
-			case tt.want != "" && (err == nil || !strings.Contains(err.Error(), tt.want)):
-				t.Errorf("%v, want %q", err, tt.want)
-			}
-			if err != nil && tt.variable != "" && strings.Contains(err.Error(), tt.variable) {
-				t.Errorf("the error shows the secret: %v", err)
-			}
-		})
-	}
-}
-
-func FuzzSecret(f *testing.F) {
-	f.Add(testSecret)
-	f.Add("WlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlpaWlo=")
-	f.Fuzz(func(t *testing.T, text string) {
-		set, err := secret.Parse(text)
-		for _, b := range set {
-			if len(b) < secret.Least {
-				t.Fatalf("%q is taken for %d bytes", text, len(b))
-			}
-			if again, err := secret.Parse(hex.EncodeToString(b)); err != nil || string(again[0]) != string(b) {
-				t.Fatalf("%q: not the same in hex: %v", text, err)
-			}
-		}
-		if err == nil && len(set) == 0 {
-			t.Fatalf("%q holds no secret, and is accepted", text)
-		}
-	})
 }
 
 // scriptedNode is a node whose end the test decides.
@@ -364,7 +293,7 @@ func serveScripted(t *testing.T, stdin io.Reader, end func(n *scriptedNode, canc
 	t.Setenv("STARLING_SECRET", testSecret)
 	ctx, cancel := context.WithCancel(t.Context())
 	n := &scriptedNode{make(chan struct{}), make(chan error, 1), make(chan struct{})}
-	w := &Env{Stdin: stdin, StartNode: func(context.Context, node.Config, *zap.Logger) (RunningNode, error) {
+	w := &base.Env{Stdin: stdin, StartNode: func(context.Context, node.Config, *zap.Logger) (base.RunningNode, error) {
 		end(n, cancel)
 		return n, nil
 	}}
@@ -385,7 +314,7 @@ func TestServeShutdown(t *testing.T) {
 	<-n.closed
 
 	r, n = serveScripted(t, nil, func(n *scriptedNode, _ func()) { n.failed <- errors.New("the disk is gone") })
-	if r.code != ExitFailure || !strings.Contains(r.err, "starling: the disk is gone") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "starling: the disk is gone") {
 		t.Errorf("ended by itself: %+v", r)
 	}
 	<-n.closed
@@ -433,11 +362,109 @@ func TestServeNotifiesSystemd(t *testing.T) {
 	}
 }
 
-func TestByteSize(t *testing.T) {
-	for text, want := range map[string]byteSize{"0": 0, "4096": 4096, "4MiB": 4 << 20, "1 GiB": 1 << 30, "5MB": 5e6} {
-		var got byteSize
-		if err := got.UnmarshalText([]byte(text)); err != nil || got != want {
-			t.Errorf("%q = %d, %v; want %d", text, got, err, want)
+// A node that is told nothing makes a cluster of its own, and is found again by
+// every later start, whatever that is told.
+func TestServeAlone(t *testing.T) {
+	t.Chdir(t.TempDir())
+	dir, err := filepath.Abs("starling-data")
+	if err != nil {
+		t.Fatal(err)
+	}
+	first, r := parseServe(t)
+	if first == nil || first.Dir != dir || first.Name != servecmd.HostName() || !first.Bootstrap || first.Expect != 1 || len(first.Secrets) != 1 {
+		t.Fatalf("first start: %+v, %+v", first, r)
+	}
+	secret := filepath.Join(dir, "secret")
+	if !strings.Contains(r.err, secret) {
+		t.Errorf("where the secret lies is not told: %s", r.err)
+	}
+	if info, err := os.Stat(secret); err != nil || info.Mode().Perm() != 0o600 {
+		t.Errorf("secret: %v, %v", info, err)
+	}
+	elsewhere := writeFile(t, "node.toml", "zone = \"west\"\n")
+	for _, args := range [][]string{
+		nil,
+		{"--config=" + elsewhere},
+		{"--dir=starling-data"},
+		{"--name=" + first.Name},
+		{"--seeds=127.0.0.1:1"},
+		{"--secret-file=" + secret},
+	} {
+		again, r := parseServe(t, args...)
+		if again == nil || again.Dir != dir || again.Name != first.Name || !again.Secrets.Equal(first.Secrets) {
+			t.Errorf("start with %q: %+v, %+v", args, again, r)
 		}
+	}
+}
+
+// Who was told anything of its place is to join a cluster, and makes none.
+func TestServeMakesNoClusterOfItsOwn(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for _, args := range [][]string{
+		{"--name=n1"},
+		{"--name="},
+		{"--dir=data"},
+		{"--seeds=127.0.0.1:1"},
+		{"--secret-file=" + writeFile(t, "secret", testSecret)},
+		{"--config=" + writeFile(t, "node.toml", "seeds = []\n")},
+	} {
+		if cfg, r := parseServe(t, args...); cfg != nil || r.code != base.ExitUsage {
+			t.Errorf("%q: %+v, %+v", args, cfg, r)
+		}
+	}
+	for _, name := range []string{"STARLING_NAME", "STARLING_DIR", "STARLING_SEEDS", "STARLING_SECRET_FILE", "STARLING_SECRET"} {
+		t.Run(name, func(t *testing.T) {
+			t.Setenv(name, "") // as by a file for containers whose variable is not set
+			if cfg, r := parseServe(t); cfg != nil || r.code != base.ExitUsage {
+				t.Errorf("%+v, %+v", cfg, r)
+			}
+		})
+	}
+	if entries, err := os.ReadDir("."); err != nil || len(entries) > 0 {
+		t.Errorf("left behind: %v, %v", entries, err)
+	}
+}
+
+// A secret that was lost is not replaced by another one: the cluster has it.
+func TestServeMakesNoSecondSecret(t *testing.T) {
+	t.Chdir(t.TempDir())
+	d, err := datadir.OpenDir("starling-data", "n1", func() uint64 { return 7 })
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := d.BindCluster([16]byte{1}); err != nil {
+		t.Fatal(err)
+	}
+	if err := d.Close(); err != nil {
+		t.Fatal(err)
+	}
+	if cfg, r := parseServe(t); cfg != nil || r.code != base.ExitUsage || !strings.Contains(r.err, "needs the secret of its cluster") {
+		t.Errorf("%+v, %+v", cfg, r)
+	}
+}
+
+func TestMisspeltVariablesAreNamed(t *testing.T) {
+	t.Chdir(t.TempDir())
+	for name, want := range map[string]string{
+		"STARLING_SEED":      "did you mean STARLING_SEEDS?",
+		"STARLING_DEFAULTN":  "did you mean STARLING_DEFAULT_N?",
+		"STARLING_DIRECTORY": "did you mean STARLING_DIR?",
+		"STARLING_LISTNE":    "did you mean STARLING_LISTEN?",
+		"STARLING_SHIP":      "STARLING_SHIP is no setting of this program\"",
+		// Kubernetes sets these beside a service named starling.
+		"STARLING_SERVICE_HOST": "", "STARLING_PORT_8701_TCP_ADDR": "", "STARLING_PEER_SERVICE_PORT_GOSSIP": "",
+		"STARLING_ENDPOINT": "", "STARLINGS": "",
+	} {
+		t.Run(name, func(t *testing.T) {
+			t.Setenv(name, "x")
+			_, r := parseServe(t, "--name=n", "--dir=/d", "--secret-file="+writeFile(t, "secret", testSecret))
+			if warned := strings.Contains(r.err, "is no setting"); warned != (want != "") || !strings.Contains(r.err, want) {
+				t.Errorf("%s, want %q", r.err, want)
+			}
+		})
+	}
+	t.Setenv("STARLING_SEED", "box1:9001")
+	if cfg, r := parseServe(t); cfg != nil {
+		t.Errorf("a node that was to join a cluster makes one: %+v", r)
 	}
 }

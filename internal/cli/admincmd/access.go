@@ -1,0 +1,252 @@
+package admincmd
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"io"
+	"net/http"
+	"net/url"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/internal/auth/access"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+type AccessCmd struct {
+	Close accessCloseCmd `cmd:"" help:"Have all nodes ask everybody for an access token."`
+	Open  accessOpenCmd  `cmd:"" help:"Let everybody do everything who reaches a node."`
+}
+
+type accessFlags struct {
+	base.ClusterFlags
+	base.OutputFlags
+}
+
+type accessCloseCmd struct{ accessFlags }
+
+// Help is the detail below the flags.
+func (*accessCloseCmd) Help() string {
+	return `It holds at once, without a restart, and until starling access open. Clients on other
+machines must then speak HTTPS, too. Give them tokens before: an open cluster takes them.
+
+Examples:
+  starling access close --secret-file secret`
+}
+
+// Run closes the cluster.
+func (c *accessCloseCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.setAuthentication(ctx, env, true)
+}
+
+type accessOpenCmd struct{ accessFlags }
+
+// Run opens the cluster.
+func (c *accessOpenCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.setAuthentication(ctx, env, false)
+}
+
+func (c *accessFlags) setAuthentication(ctx context.Context, env *base.Env, enable bool) error {
+	var out schema.AccessState
+	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodPut, "/access", map[string]bool{"closed": enable}, &out); err != nil {
+		return err
+	}
+	return c.Print(env.Stdout, out, func(p *base.Page) {
+		text := "open to everybody"
+		if out.Closed != nil && *out.Closed {
+			text = "closed: everybody needs an access token"
+		}
+		p.Linef("%s, known to %s", text, strings.Join(out.Known, " "))
+		printUnreached(p, out.Hearing)
+	})
+}
+
+func escapedTokenName(token string) string { return url.PathEscape(access.NameOf(token)) }
+
+// sendAccessRequest asks the first node that answers to do what an admin may order there.
+func sendAccessRequest(ctx context.Context, r base.ClusterFlags, method, path string, body, into any) (err error) {
+	var text []byte
+	if body != nil {
+		if text, err = json.Marshal(body); err != nil {
+			return err
+		}
+	}
+	var failed error
+	for _, seed := range r.SeedURLs(ctx) {
+		err := sendAccessRequestTo(ctx, method, seed+path, text, into)
+		if base.ExitCode(err) != base.ExitNoResponse {
+			return base.StripErrorCode(err)
+		}
+		if failed == nil {
+			failed = err
+		}
+	}
+	return failed
+}
+
+func sendAccessRequestTo(ctx context.Context, method, target string, text []byte, into any) error {
+	ctx, cancel := context.WithTimeoutCause(ctx, accessChangeTimeout, base.TimeoutError(accessChangeTimeout))
+	defer cancel()
+	body, err := base.Send(ctx, method, target, bytes.NewReader(text))
+	if err != nil {
+		return err
+	}
+	defer body.Close() //nolint:errcheck // read to its end, or given up
+	if err := json.NewDecoder(io.LimitReader(body, base.MaxResponseBytes)).Decode(into); err != nil {
+		return base.NoResponseError(ctx, target, err)
+	}
+	return nil
+}
+
+type TokenCmd struct {
+	Create tokenCreateCmd `cmd:"" help:"Make an access token, and print it."`
+	List   tokenListCmd   `cmd:"" default:"withargs" help:"List the access tokens in force (the default)."`
+	Revoke tokenRevokeCmd `cmd:"" help:"Take access tokens out of force."`
+}
+
+// accessChangeTimeout bounds a change of who has access: nodes may take a while to hear of it.
+const accessChangeTimeout = 20 * time.Second
+
+func formatBuckets(t schema.AccessToken) string {
+	switch {
+	case len(t.Buckets) > 0:
+		return strings.Join(t.Buckets, ",")
+	case t.Role == "metrics":
+		return "-"
+	}
+	return "all buckets"
+}
+
+func formatExpiry(t schema.AccessToken) string {
+	if t.Until == nil {
+		return "for ever"
+	}
+	return t.Until.UTC().Format(time.DateOnly)
+}
+
+type tokenCreateCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Role   string   `required:"true" placeholder:"ROLE" help:"read, write, admin or metrics."`
+	Bucket []string `placeholder:"NAME" help:"For this bucket, or several; a * may end a name. Default: all."`
+	TTL    string   `name:"ttl" placeholder:"TIME" help:"How long it is good, as 720h, or never. Default: 90 days."`
+	Rate   uint32   `placeholder:"COUNT" help:"Requests a second that each node takes with it. Default: any number."`
+}
+
+// Help is the detail below the flags.
+func (*tokenCreateCmd) Help() string {
+	return `The token cannot be printed again, because nodes keep only its hash. Standard output has
+only the token, so you can redirect it to a file for --token-file or for Prometheus. The
+description of the token goes to standard error.
+
+A reader may read keys, a writer change them too, an admin do all that operators do. An
+admin of some buckets may change their properties.
+
+Examples:
+  starling token create --role write --bucket carts --secret-file secret
+  starling token create --role metrics --ttl never --secret-file secret > metrics.token`
+}
+
+// Run makes a token.
+func (c *tokenCreateCmd) Run(ctx context.Context, env *base.Env) error {
+	body := map[string]any{"role": c.Role}
+	if len(c.Bucket) > 0 {
+		body["buckets"] = c.Bucket
+	}
+	if c.TTL != "" {
+		body["ttl"] = c.TTL
+	}
+	if c.Rate > 0 {
+		body["rate"] = c.Rate
+	}
+	var out struct {
+		schema.AccessToken
+		schema.Hearing
+	}
+	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodPost, "/tokens", body, &out); err != nil {
+		return err
+	}
+	if c.IsJSON() {
+		return c.Print(env.Stdout, out, nil)
+	}
+	if _, err := fmt.Fprintln(env.Stdout, out.Token); err != nil {
+		return err
+	}
+	return base.PrintPage(env.Stderr, func(p *base.Page) {
+		until := "until " + formatExpiry(out.AccessToken)
+		if out.Until == nil {
+			until = formatExpiry(out.AccessToken)
+		}
+		p.Linef("%s %s, %s, known to %s", out.Role, formatBuckets(out.AccessToken), until, strings.Join(out.Known, " "))
+		printUnreached(p, out.Hearing)
+	})
+}
+
+// printUnreached says who does not know of a change yet.
+func printUnreached(p *base.Page, h schema.Hearing) {
+	if len(h.Unheard) > 0 {
+		p.Linef("not known yet to %s: a node that is away learns it when it starts", strings.Join(h.Unheard, " "))
+	}
+}
+
+type tokenListCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+}
+
+// Run lists tokens.
+func (c *tokenListCmd) Run(ctx context.Context, env *base.Env) error {
+	var out struct {
+		Tokens []schema.AccessToken `json:"tokens"`
+	}
+	if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodGet, "/tokens", nil, &out); err != nil {
+		return err
+	}
+	return c.Print(env.Stdout, out.Tokens, func(p *base.Page) {
+		if len(out.Tokens) == 0 {
+			p.Linef("there is no access token: starling token create makes one")
+			return
+		}
+		p.AddRow("TOKEN", "ROLE", "BUCKETS", "RATE", "UNTIL", "MADE")
+		for _, t := range out.Tokens {
+			rate := cmp.Or(strings.TrimPrefix(strconv.FormatUint(uint64(t.Rate), 10), "0"), "-")
+			p.AddRow(t.Name+"...", t.Role, formatBuckets(t), rate, formatExpiry(t), t.Made.UTC().Format(time.DateOnly))
+		}
+	})
+}
+
+type tokenRevokeCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Token []string `arg:"" help:"Tokens, or how they begin: st_ and 8 characters."`
+}
+
+// revokedInfo is a token that is out of force.
+type revokedInfo struct {
+	schema.Hearing
+
+	Name string `json:"name"`
+}
+
+// Run revokes tokens.
+func (c *tokenRevokeCmd) Run(ctx context.Context, env *base.Env) error {
+	out := make([]revokedInfo, len(c.Token))
+	for i, token := range c.Token {
+		if err := sendAccessRequest(ctx, c.ClusterFlags, http.MethodDelete, "/tokens/"+escapedTokenName(token), nil, &out[i]); err != nil {
+			return err
+		}
+	}
+	return c.Print(env.Stdout, out, func(p *base.Page) {
+		for _, r := range out {
+			p.Linef("%s... is revoked, known to %s", r.Name, strings.Join(r.Known, " "))
+			printUnreached(p, r.Hearing)
+		}
+	})
+}

@@ -1,0 +1,301 @@
+package admincmd
+
+import (
+	"bufio"
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// changeFlags are those of every order.
+type changeFlags struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	DryRun   bool `help:"Show the plan, and do nothing."`
+	Wait     bool `help:"Return once the change is complete."`
+	Minority bool `help:"Decide for all, though half of the members or fewer can be reached."`
+}
+
+type confirmFlag struct {
+	Yes bool `help:"Do not ask."`
+}
+
+// confirmer returns how somebody agrees to a plan, nil if nobody is to be asked.
+func (c confirmFlag) confirmer() confirmFunc {
+	if c.Yes {
+		return nil
+	}
+	return func(w *base.Env, _ rebalance.Plan) bool { return base.Confirm(w, "Go on?") }
+}
+
+// confirmFunc asks a person whether to carry out a plan that was shown.
+type confirmFunc func(*base.Env, rebalance.Plan) bool
+
+// confirmByTypingNames has the names of lost nodes typed.
+func confirmByTypingNames(env *base.Env, p rebalance.Plan) bool {
+	names := strings.Join(p.Nodes, " ")
+	base.Printf(env.Stderr, "Type %s to go on: ", names)
+	response, _ := bufio.NewReader(env.Stdin).ReadString('\n') // no answer is a no
+	return strings.Join(strings.Fields(response), " ") == names
+}
+
+// ChangeTimeout is longer than a node takes for an order.
+const ChangeTimeout = 35 * time.Second
+
+// submitChange has a node of the cluster carry out an order, once somebody has agreed to what
+// it does.
+func (c *changeFlags) submitChange(ctx context.Context, env *base.Env, o rebalance.Order, confirm confirmFunc) error {
+	if confirm != nil && !c.DryRun && !env.IsTerminal {
+		return base.Usagef("there is no terminal to ask on: add --yes, or --dry-run to see what it would do")
+	}
+	o.Minority = c.Minority
+	cluster, err := c.FetchCluster(ctx)
+	if err != nil {
+		return err
+	}
+	at := base.FindAnyAdminEndpoint(ctx, cluster)
+	if at.Err != nil {
+		return at.Err
+	}
+	target := at.URL + "/change?" + changeQuery(o).Encode()
+	if c.DryRun {
+		plan, err := requestPlan(ctx, http.MethodGet, target)
+		if err != nil {
+			return err
+		}
+		return c.Print(env.Stdout, plan, func(p *base.Page) { printPlan(p, plan) })
+	}
+	if confirm != nil {
+		basis, err := confirmPlan(ctx, env, target, confirm)
+		if err != nil {
+			return err
+		}
+		target += "&basis=" + basis
+	}
+	plan, err := requestPlan(ctx, http.MethodPost, target)
+	if err != nil {
+		return err
+	}
+	if err := c.printAccepted(env, plan, confirm != nil); err != nil || plan.Done || !c.Wait {
+		return err
+	}
+	return awaitChange(ctx, env, remainingMemberURLs(ctx, cluster, plan), plan.Layout)
+}
+
+// confirmPlan shows the plan to a person, and returns its basis if that one agrees.
+func confirmPlan(ctx context.Context, env *base.Env, target string, confirm confirmFunc) (basis string, err error) {
+	plan, err := requestPlan(ctx, http.MethodGet, target)
+	if err == nil {
+		err = base.PrintPage(env.Stderr, func(p *base.Page) { printPlan(p, plan) })
+	}
+	if err == nil && !confirm(env, plan) {
+		err = errors.New("nothing was changed")
+	}
+	return plan.Basis, err
+}
+
+// printAccepted says what is carried out; a person may have seen the plan before.
+func (c *changeFlags) printAccepted(env *base.Env, plan rebalance.Plan, seen bool) error {
+	return c.Print(env.Stdout, plan, func(p *base.Page) {
+		if !seen {
+			printPlan(p, plan)
+		}
+		if !plan.Done && !c.Wait {
+			p.Linef("under way: starling cluster shows how far it is")
+		}
+	})
+}
+
+// requestPlan returns how a node plans an order, or carries it out.
+func requestPlan(ctx context.Context, method, target string) (plan rebalance.Plan, err error) {
+	err = base.StripErrorCode(base.CallJSONWithin(ctx, ChangeTimeout, method, target, &plan))
+	return plan, err
+}
+
+// changeQuery is the order as a node reads it.
+func changeQuery(o rebalance.Order) url.Values {
+	q := url.Values{"order": {string(o.Kind)}}
+	if len(o.Nodes) > 0 {
+		q.Set("nodes", strings.Join(o.Nodes, ","))
+	}
+	if o.Weight != nil {
+		q.Set("weight", strconv.FormatUint(uint64(*o.Weight), 10))
+	}
+	if o.Zone != nil {
+		q.Set("zone", *o.Zone)
+	}
+	if o.Minority {
+		q.Set("minority", "true")
+	}
+	return q
+}
+
+// printPlan shows what comes of an order.
+func printPlan(p *base.Page, plan rebalance.Plan) {
+	p.Linef("%s", plan.Title)
+	if len(plan.Shares) > 0 {
+		p.AddRow("NODE", "ZONE", "WEIGHT", "REPLICAS", "DATA", "FREE")
+	}
+	for _, s := range plan.Shares {
+		free := "?"
+		if s.Answers {
+			free = humanize.Bytes(s.Free)
+		}
+		p.AddRow(s.Name, cmp.Or(s.Zone, "-"), s.Weight,
+			formatTransition(strconv.Itoa(s.Replicas), strconv.Itoa(s.NextReplicas)), formatTransition(humanize.Bytes(s.Bytes), humanize.Bytes(s.NextBytes)), free)
+	}
+	if len(plan.Shares) > 0 {
+		p.Linef("moves %s of %s replicas, %s, %s", humanize.Comma(int64(plan.Moved)), humanize.Comma(int64(plan.Replicas)),
+			humanize.Bytes(plan.Bytes), formatEstimate(plan.Seconds))
+	}
+	for _, warning := range plan.Warnings {
+		p.Linef("note: %s", warning)
+	}
+	if len(plan.Lost) > 0 {
+		describeLoss(p, plan.Lost)
+	}
+}
+
+// describeLoss says which acknowledged writes can be lost with some nodes: those that no more
+// replicas acknowledged than there are lost nodes.
+func describeLoss(p *base.Page, lost []string) {
+	names, k := english.WordSeries(lost, "and"), len(lost)
+	if k == 1 {
+		p.Linef("%s counts as lost, and can never return under its id.", names)
+		p.Linef("Writes that only %s stored are lost. That can be any write that one replica acknowledged: w=1, or n=1.", names)
+		return
+	}
+	p.Linef("%s count as lost, and can never return under their ids.", names)
+	p.Linef("Writes that only these nodes stored are lost. That can be any write that %d or fewer replicas acknowledged, "+
+		"including quorum writes with n=%d or less.", k, 2*k-1)
+}
+
+func formatTransition(before, after string) string {
+	if before == after {
+		return before
+	}
+	return before + " -> " + after
+}
+
+// formatEstimate says how long something takes that can only be guessed.
+func formatEstimate(seconds float64) string {
+	switch minutes := int(seconds/60 + 0.5); {
+	case minutes < 1:
+		return "less than a minute"
+	case minutes < 90:
+		return "about " + english.Plural(minutes, "minute", "")
+	default:
+		return fmt.Sprintf("about %d hours", (minutes+30)/60)
+	}
+}
+
+// ApplyChange submits a topology change without asking for confirmation, and waits until it is complete.
+// If accepted is not nil, it is called as soon as the cluster has accepted the change.
+func ApplyChange(ctx context.Context, env *base.Env, cluster schema.Cluster, o rebalance.Order, accepted func() error) error {
+	at := base.FindAnyAdminEndpoint(ctx, cluster)
+	if at.Err != nil {
+		return at.Err
+	}
+	plan, err := requestPlan(ctx, http.MethodPost, at.URL+"/change?"+changeQuery(o).Encode())
+	if err == nil && accepted != nil {
+		err = accepted()
+	}
+	if err != nil || plan.Done {
+		return err
+	}
+	return awaitChange(ctx, env, remainingMemberURLs(ctx, cluster, plan), plan.Layout)
+}
+
+const (
+	// changePoll is how often a change is asked about.
+	changePoll = 250 * time.Millisecond
+	// maxChangeSilence is how long no node may answer before that counts as the end.
+	maxChangeSilence = time.Minute
+)
+
+// remainingMemberURLs returns where the nodes take clients that are there after a change, the one
+// that was asked first.
+func remainingMemberURLs(ctx context.Context, c schema.Cluster, p rebalance.Plan) []string {
+	var urls []string
+	for _, n := range c.Nodes {
+		leaves := p.Kind != rebalance.OrderSet && p.Names(n.Name)
+		switch {
+		case !n.Member || n.ClientAddr == "" || leaves:
+		case n.Name == c.Node:
+			urls = slices.Insert(urls, 0, base.URLFor(ctx, n.ClientAddr))
+		default:
+			urls = append(urls, base.URLFor(ctx, n.ClientAddr))
+		}
+	}
+	return urls
+}
+
+// awaitChange returns once a layout is the only one in force. It tells for whom the
+// change waits whenever that is somebody else.
+func awaitChange(ctx context.Context, env *base.Env, urls []string, layout uint64) error {
+	var reported string
+	received := time.Now()
+	for {
+		cluster, err := fetchClusterFromAny(ctx, urls)
+		switch {
+		case err == nil:
+			received = time.Now()
+		case time.Since(received) > maxChangeSilence:
+			return err
+		}
+		if err == nil && cluster.Layout != nil {
+			s := summarizeCluster(cluster)
+			switch {
+			case s.Change == nil && cluster.Layout.Version == layout:
+				base.Printf(env.Stderr, "layout %d in force: the change is complete\n", layout)
+				return nil
+			case s.Change == nil || s.Change.Layout != layout:
+				return fmt.Errorf("layout %d was given up for another one: see starling cluster", layout)
+			}
+			if now := formatWaits(s.Change); now != reported {
+				reported = now
+				_ = base.PrintPage(env.Stderr, func(p *base.Page) { printWaits(p, s) }) // as sayf
+			}
+		}
+		if deadline.Sleep(ctx, changePoll) != nil {
+			return fmt.Errorf("nobody waits any more, and the change to layout %d goes on: see starling cluster", layout)
+		}
+	}
+}
+
+// fetchClusterFromAny returns what the first node that answers knows of the cluster.
+func fetchClusterFromAny(ctx context.Context, urls []string) (c schema.Cluster, err error) {
+	err = errors.New("no node stays that could be asked: see starling cluster")
+	for _, url := range urls {
+		if err = base.GetJSON(ctx, url+"/cluster", &c); err == nil {
+			return c, nil
+		}
+	}
+	return schema.Cluster{}, err
+}
+
+// formatWaits names those for whom a change waits, and why.
+func formatWaits(c *schema.Change) string {
+	all := make([]string, len(c.Waits))
+	for i, w := range c.Waits {
+		all[i] = w.Node + " " + w.Why
+	}
+	slices.Sort(all)
+	return strings.Join(all, ", ")
+}

@@ -1,0 +1,420 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/alecthomas/kong"
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/internal/rebalance"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+type ClusterCmd struct {
+	Show    clusterShowCmd    `cmd:"" default:"withargs" help:"Say what is in force, and how far a change is (the default)."`
+	Join    clusterJoinCmd    `cmd:"" help:"Make nodes members."`
+	Leave   clusterLeaveCmd   `cmd:"" help:"Have members hand over what they hold, and leave."`
+	Set     clusterSetCmd     `cmd:"" help:"Give members another weight or zone."`
+	Remove  clusterRemoveCmd  `cmd:"" help:"Go on without members whose disks are lost."`
+	Replace clusterReplaceCmd `cmd:"" help:"Put a new node in the place of a member."`
+	Cancel  clusterCancelCmd  `cmd:"" help:"Take back the change under way."`
+	Pause   clusterPauseCmd   `cmd:"" help:"Have the change under way wait."`
+	Resume  clusterResumeCmd  `cmd:"" help:"Have it go on."`
+
+	OKToStop        clusterOKToStopCmd        `cmd:"" name:"ok-to-stop" help:"Check whether a node can be stopped safely."`
+	ConfirmStart    clusterConfirmStartCmd    `cmd:"" help:"Let a restarted node serve while half of the members are down."`
+	AcknowledgeLoss clusterAcknowledgeLossCmd `cmd:"" help:"Stop reporting that partitions lost all their replicas."`
+}
+
+// Help is the detail below the flags.
+func (*ClusterCmd) Help() string {
+	return `The cluster serves all the while. Each command shows what it would do, and asks.
+Then it goes on by itself, whatever becomes of this command and of the node that
+it asked. One change runs at a time; cancel and remove are possible during it.
+
+Examples:
+  starling cluster
+  starling cluster join n4 n5
+  starling cluster leave n1 --wait
+  starling cluster remove n5
+  starling cluster cancel
+  starling cluster ok-to-stop n3 --wait 10m`
+}
+
+type clusterJoinCmd struct {
+	changeFlags
+	confirmFlag
+
+	Nodes []string `arg:"" name:"node" help:"The nodes, such as n4 n5."`
+}
+
+// Help is the detail below the flags.
+func (*clusterJoinCmd) Help() string {
+	return `Start the nodes first, with seeds and the secret of the cluster. They copy their
+share before they count, so that no request waits for them.
+
+Examples:
+  starling cluster join n4 n5
+  starling cluster join n4 --yes --wait`
+}
+
+// Run has nodes join.
+func (c *clusterJoinCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderJoin, Nodes: c.Nodes}, c.confirmer())
+}
+
+type clusterLeaveCmd struct {
+	changeFlags
+	confirmFlag
+
+	Nodes []string `arg:"" name:"node" help:"The members, such as n1."`
+}
+
+// Help is the detail below the flags.
+func (*clusterLeaveCmd) Help() string {
+	return `Leave the nodes running until the change is complete: the others copy from them.
+A node that has left never returns under its id. Started with an empty directory,
+it may join again.`
+}
+
+// Run has nodes leave.
+func (c *clusterLeaveCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderLeave, Nodes: c.Nodes}, c.confirmer())
+}
+
+type clusterSetCmd struct {
+	changeFlags
+	confirmFlag
+
+	Nodes  []string `arg:"" name:"node" help:"The members, such as n1."`
+	Weight *uint32  `placeholder:"NUMBER" help:"Its load in proportion to that of others; with 0 it owns nothing."`
+	Zone   *string  `placeholder:"NAME" help:"What fails together with it; empty for none."`
+}
+
+// Run gives nodes another weight or zone.
+func (c *clusterSetCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderSet, Nodes: c.Nodes, Weight: c.Weight, Zone: c.Zone}, c.confirmer())
+}
+
+type clusterRemoveCmd struct {
+	changeFlags
+
+	Nodes []string            `arg:"" name:"node" help:"The members, such as n5."`
+	Yes   removalConfirmation `help:"Do not ask. Put it after the nodes. As --yes=n5, it also checks their names."`
+}
+
+// removalConfirmation is the flag --yes of cluster remove, whose value is optional.
+type removalConfirmation struct {
+	given bool
+	nodes []string
+}
+
+// IsBool tells the parser that the flag needs no value.
+func (*removalConfirmation) IsBool() bool { return true }
+
+// Decode takes the next word as the names unless it is a flag. If "remove n5 --yes n6" took n6 for
+// another node instead, a mistyped confirmation would remove both.
+func (c *removalConfirmation) Decode(ctx *kong.DecodeContext) error { //nolint:unparam // implements kong.MapperValue
+	c.given = true
+	if !ctx.Scan.Peek().IsValue() {
+		return nil
+	}
+	c.nodes = append(c.nodes, strings.Split(ctx.Scan.Pop().String(), ",")...)
+	return nil
+}
+
+// Help is the detail below the flags.
+func (*clusterRemoveCmd) Help() string {
+	return `For nodes that do not come back: nobody waits for them any more, and the others
+make up for what they held. Writes that only the removed nodes stored are lost. If
+you remove two or more nodes, that can include acknowledged quorum writes. A removed
+node never returns under its id, so stop its process if it runs. A node that is
+alive should leave instead.
+
+Examples:
+  starling cluster remove n5
+  starling cluster remove n5 --yes=n5 --wait`
+}
+
+// Run removes nodes.
+func (c *clusterRemoveCmd) Run(ctx context.Context, env *base.Env) error {
+	if len(c.Yes.nodes) > 0 && !slices.Equal(slices.Sorted(slices.Values(c.Yes.nodes)), slices.Sorted(slices.Values(c.Nodes))) {
+		return base.Usagef("--yes names other nodes than are to be removed: name the same")
+	}
+	confirm := confirmByTypingNames
+	if c.Yes.given {
+		confirm = nil
+	}
+	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderRemove, Nodes: c.Nodes}, confirm)
+}
+
+type clusterReplaceCmd struct {
+	changeFlags
+	confirmFlag
+
+	Old string `arg:"" help:"The member."`
+	New string `arg:"" optional:"" help:"The node that takes its place. Default: a new one of the same name."`
+}
+
+// Help is the detail below the flags.
+func (*clusterReplaceCmd) Help() string {
+	return `The new node owns what the old one did, and nothing else moves. If the old one does
+not answer, it counts as lost: see starling cluster remove --help.
+
+Examples:
+  starling cluster replace n2 n6`
+}
+
+// Run replaces a node.
+func (c *clusterReplaceCmd) Run(ctx context.Context, env *base.Env) error {
+	nodes := []string{c.Old}
+	if c.New != "" {
+		nodes = append(nodes, c.New)
+	}
+	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderReplace, Nodes: nodes}, c.confirmer())
+}
+
+type clusterCancelCmd struct {
+	changeFlags
+	confirmFlag
+}
+
+// Help is the detail below the flags.
+func (*clusterCancelCmd) Help() string {
+	return `The members become those that there were before the change, with the places that
+they had. Nodes that were to join are none of them, and never return under their
+ids.`
+}
+
+// Run takes a change back.
+func (c *clusterCancelCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderCancel}, c.confirmer())
+}
+
+type clusterPauseCmd struct {
+	changeFlags
+	confirmFlag
+}
+
+// Run pauses a change.
+func (c *clusterPauseCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderPause}, c.confirmer())
+}
+
+type clusterResumeCmd struct {
+	changeFlags
+	confirmFlag
+}
+
+// Run has a change go on.
+func (c *clusterResumeCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.submitChange(ctx, env, rebalance.Order{Kind: rebalance.OrderResume}, c.confirmer())
+}
+
+type clusterShowCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Only []string `placeholder:"NODE" help:"Fail if nodes beside these have data of the cluster: for scripts that stop all others."`
+}
+
+// Help is the detail below the flags.
+func (*clusterShowCmd) Help() string {
+	return `It says which layout is in force, what changes, since when, and for whom that waits.
+
+Examples:
+  starling cluster
+  starling cluster --only=n1,n2,n3 && stop n4`
+}
+
+// ClusterSummary is what starling cluster tells.
+type ClusterSummary struct {
+	Layout  uint64      `json:"layout"` // in force
+	Members []memberRow `json:"members"`
+	// Others are nodes that are alive, and no members.
+	Others []string       `json:"others"`
+	Change *schema.Change `json:"change"`
+}
+
+type memberRow struct {
+	Node     string `json:"node"`
+	Zone     string `json:"zone,omitempty"`
+	Weight   uint32 `json:"weight"`
+	Replicas int    `json:"replicas"`
+	Alive    bool   `json:"alive"`
+}
+
+// Run prints what is in force, and what changes.
+func (c *clusterShowCmd) Run(ctx context.Context, env *base.Env) error {
+	cluster, err := c.FetchCluster(ctx)
+	if err != nil {
+		return err
+	}
+	if cluster.Layout == nil {
+		return fmt.Errorf("%s is in no cluster yet: start one node with --bootstrap", cluster.Node)
+	}
+	s := summarizeCluster(cluster)
+	if err := c.Print(env.Stdout, s, func(p *base.Page) { printSummary(p, s) }); err != nil || len(c.Only) == 0 {
+		return err
+	}
+	return s.checkOnlyNeeded(c.Only)
+}
+
+// checkOnlyNeeded returns an error if stopping all nodes but those named would take owners away.
+func (s ClusterSummary) checkOnlyNeeded(names []string) error {
+	var members, leaving []string
+	for _, m := range s.Members {
+		if !slices.Contains(names, m.Node) {
+			members = append(members, m.Node)
+		}
+	}
+	if len(members) > 0 {
+		return fmt.Errorf("%s %s of the cluster: before you stop %s for good:  starling cluster leave %s --wait",
+			english.WordSeries(members, "and"), english.PluralWord(len(members), "is a member", "are members"),
+			english.PluralWord(len(members), "it", "them"), strings.Join(members, " "))
+	}
+	if s.Change == nil {
+		return nil
+	}
+	for _, w := range s.Change.Waits {
+		if !slices.Contains(names, w.Node) {
+			leaving = append(leaving, w.Node)
+		}
+	}
+	for _, name := range s.Others {
+		if !slices.Contains(names, name) && !slices.Contains(leaving, name) {
+			leaving = append(leaving, name)
+		}
+	}
+	if len(leaving) > 0 {
+		return fmt.Errorf("a change is under way (%s), for which %s may be needed: wait until starling cluster shows none",
+			s.Change.What, english.WordSeries(leaving, "and"))
+	}
+	return nil
+}
+
+func summarizeCluster(c schema.Cluster) ClusterSummary {
+	s := ClusterSummary{Layout: c.Layout.Version, Change: c.Change, Members: []memberRow{}, Others: []string{}}
+	if c.Change != nil {
+		s.Layout = c.Change.From
+	}
+	slices.SortFunc(c.Nodes, func(a, b schema.Node) int { return base.CompareNames(a.Name, b.Name) })
+	for _, n := range c.Nodes {
+		switch {
+		case n.Member:
+			s.Members = append(s.Members, memberRow{n.Name, n.Zone, n.Weight, n.Partitions, n.Alive})
+		case n.Alive:
+			s.Others = append(s.Others, n.Name)
+		}
+	}
+	return s
+}
+
+func printSummary(p *base.Page, s ClusterSummary) {
+	if s.Change != nil {
+		printChange(p, s)
+		return
+	}
+	p.Linef("layout %d in force", s.Layout)
+	p.AddRow("NODE", "ZONE", "WEIGHT", "REPLICAS", "STATE")
+	for _, m := range s.Members {
+		state := "alive"
+		if !m.Alive {
+			state = "down: start it; or, if its disk is lost: starling cluster remove " + m.Node
+		}
+		p.AddRow(m.Node, cmp.Or(m.Zone, "-"), m.Weight, m.Replicas, state)
+	}
+	var others []string
+	for _, name := range s.Others {
+		if !slices.ContainsFunc(s.Members, func(m memberRow) bool { return m.Node == name }) {
+			others = append(others, name)
+			continue
+		}
+		p.Linef("alive, and no member: a new %s; to have it take the place of the other one: starling cluster replace %s", name, name)
+	}
+	if len(others) > 0 {
+		p.Linef("alive, and no %s: %s; to have %s join: starling cluster join %s",
+			english.PluralWord(len(others), "member", ""), english.WordSeries(others, "and"),
+			english.PluralWord(len(others), "it", "them"), strings.Join(others, " "))
+	}
+}
+
+// printChange says how far a change is, for whom it waits, and what helps.
+func printChange(p *base.Page, s ClusterSummary) {
+	c := s.Change
+	p.Linef("layout %d in force; layout %d since %s: %s", s.Layout, c.Layout, formatDuration(c.Seconds), c.What)
+	if len(c.InForce) > 1 {
+		numbers := make([]string, len(c.InForce))
+		for i, version := range c.InForce {
+			numbers[i] = strconv.FormatUint(version, 10)
+		}
+		p.Linef("until then layouts %s are in force together: requests need their quorums in each", english.WordSeries(numbers, "and"))
+	}
+	if c.Left > 0 && c.Phase != schema.PhasePaused {
+		p.Linef("%s of %s replicas left, %s to fetch", humanize.Comma(int64(c.Left)), humanize.Comma(int64(c.Replicas)), humanize.Bytes(c.Bytes))
+	}
+	printWaits(p, s)
+	if c.Still > stallSeconds {
+		p.Linef("no progress for %s", formatDuration(c.Still))
+	}
+	if c.Phase == schema.PhasePaused {
+		p.AddRow("  paused; to go on:", "starling cluster resume")
+	}
+	if c.Back {
+		p.AddRow("  to take it back:", "starling cluster cancel")
+	}
+}
+
+// stallSeconds is for how many seconds a change may come no nearer to its end before that
+// is worth a line.
+const stallSeconds = 60
+
+// waitReasons say what members have yet to do for whom a change waits.
+var waitReasons = []struct {
+	why  rebalance.Reason
+	told string
+}{
+	{rebalance.Differs, " to hear of it"},
+	{rebalance.Unsettled, " to finish starting"},
+	{rebalance.Copying, " to catch up"},
+	{rebalance.Owing, " to hand over what it keeps for others and has in quarantine: see starling quarantine"},
+}
+
+// printWaits says for whom a change waits. Who is down is told by itself, with what
+// helps.
+func printWaits(p *base.Page, s ClusterSummary) {
+	waits := make(map[string][]string)
+	for _, w := range s.Change.Waits {
+		if w.Why != rebalance.Silent.String() {
+			waits[w.Why] = append(waits[w.Why], w.Node)
+			continue
+		}
+		what := "it may hold writes that nobody else has"
+		isNode := func(m memberRow) bool { return m.Node == w.Node }
+		if s.Change.Phase != schema.PhaseCatchUp && !slices.ContainsFunc(s.Members, isNode) {
+			what = "it was to copy its share"
+		}
+		p.Linef("waits for %s, down for %s: %s", w.Node, formatDuration(w.Seconds), what)
+		p.AddRow(fmt.Sprintf("  start %s; or, if its disk is lost:", w.Node), "starling cluster remove "+w.Node)
+	}
+	for _, r := range waitReasons {
+		if names := waits[r.why.String()]; len(names) > 0 {
+			slices.SortFunc(names, base.CompareNames)
+			p.Linef("waits for %s%s", english.WordSeries(names, "and"), r.told)
+		}
+	}
+}
+
+// formatDuration says for how long something goes on.
+func formatDuration(seconds float64) string {
+	return doctor.Lasting(time.Duration(seconds * float64(time.Second)))
+}

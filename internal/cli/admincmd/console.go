@@ -1,0 +1,213 @@
+package admincmd
+
+import (
+	"context"
+	"crypto/rand"
+	"crypto/subtle"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/http/httputil"
+	"net/url"
+	"os/exec"
+	"runtime"
+	"strconv"
+	"strings"
+	"sync/atomic"
+
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+	"github.com/starling-kv/starling/node/console"
+)
+
+type ConsoleCmd struct {
+	base.ClusterFlags
+
+	Port      uint16 `placeholder:"PORT" help:"Port of this machine for the page. Default: a free one."`
+	NoBrowser bool   `help:"Print the address, and open no browser."`
+}
+
+// Help is the detail below the flags.
+func (*ConsoleCmd) Help() string {
+	return `The page shows whether the cluster is well, its load, where a key lives, keys with
+several values, and the repairs. This command serves it to browsers of this machine
+alone, and passes what the page asks on to a node, with the token or the secret that the
+command was given. If that node ends, another one takes its place. Ctrl-C ends it.
+
+Examples:
+  starling console
+  starling console --endpoint 192.0.2.1:8701 --secret-file /etc/starling/secret`
+}
+
+// Run serves the page until ctx ends.
+func (c *ConsoleCmd) Run(ctx context.Context, env *base.Env) error {
+	passage, err := c.newTransport(ctx)
+	if err != nil {
+		return err
+	}
+	ln, err := new(net.ListenConfig).Listen(ctx, "tcp", net.JoinHostPort("127.0.0.1", strconv.Itoa(int(c.Port))))
+	if err != nil {
+		return fmt.Errorf("%w: choose another --port", err)
+	}
+	d := newConsoleHandler(passage)
+	at := "http://" + ln.Addr().String()
+	base.Printf(env.Stdout, "%s%s\n", at, d.pageURL())
+	base.Printf(env.Stderr, "The page is there until Ctrl-C. Who has the address has the rights of this command.\n")
+	if !c.NoBrowser {
+		openBrowser(ctx, env.Getenv, at+d.oneTimePath)
+	}
+	server := &http.Server{Handler: d, ReadHeaderTimeout: base.RequestTimeout, BaseContext: func(net.Listener) context.Context { return ctx }}
+	defer context.AfterFunc(ctx, func() { _ = server.Close() })()
+	if err := server.Serve(ln); !errors.Is(err, http.ErrServerClosed) {
+		return err
+	}
+	return nil
+}
+
+// consoleHandler lets the page in, which shows a key that was made for it, and nobody else: all users and all
+// web pages of this machine reach the port.
+type consoleHandler struct {
+	key         string
+	oneTimePath string // the path that leads to the page with its key, one time: other users see what a browser is started with
+	opened      atomic.Bool
+	proxy       httputil.ReverseProxy
+}
+
+func newConsoleHandler(p *adminTransport) *consoleHandler {
+	return &consoleHandler{key: rand.Text(), oneTimePath: "/open/" + rand.Text(), proxy: httputil.ReverseProxy{
+		Transport: p, Rewrite: stripBrowserHeaders,
+		ErrorHandler: func(w http.ResponseWriter, _ *http.Request, err error) {
+			writeError(w, http.StatusBadGateway, kv.Error{Code: schema.CodeUnreached, Message: err.Error()})
+		},
+	}}
+}
+
+// pageURL is the page with its key, which browsers send to nobody.
+func (d *consoleHandler) pageURL() string { return "/#token=" + d.key }
+
+// ServeHTTP implements [http.Handler].
+func (d *consoleHandler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	isPage := r.Method == http.MethodGet && (r.URL.Path == "/" || strings.HasPrefix(r.URL.Path, console.Path))
+	switch {
+	case r.URL.Path == d.oneTimePath && d.opened.CompareAndSwap(false, true):
+		http.Redirect(w, r, d.pageURL(), http.StatusSeeOther)
+	case isPage || subtle.ConstantTimeCompare([]byte(r.Header.Get("Authorization")), []byte("Bearer "+d.key)) == 1:
+		d.proxy.ServeHTTP(w, r)
+	default:
+		writeError(w, http.StatusUnauthorized, kv.Error{Code: kv.CodeNoAccess, Message: "open the address that starling console has printed"})
+	}
+}
+
+func writeError(w http.ResponseWriter, status int, e kv.Error) {
+	w.Header().Set("Content-Type", "application/json")
+	w.WriteHeader(status)
+	if b, err := json.Marshal(e); err == nil {
+		_, _ = w.Write(b) // its reader has gone, if anything
+	}
+}
+
+// stripBrowserHeaders leaves of a request what a program would send: its key has shown that the page sent it.
+func stripBrowserHeaders(r *httputil.ProxyRequest) {
+	fields := make(http.Header)
+	for name, values := range r.In.Header {
+		switch name {
+		case "Accept", "Content-Type", "Content-Encoding", "If-None-Match":
+			fields[name] = values
+		default:
+			if strings.HasPrefix(name, "X-Starling-") {
+				fields[name] = values
+			}
+		}
+	}
+	r.Out.Header, r.Out.Host = fields, ""
+}
+
+// adminTransport takes requests to the operators' port of a node, and to that of another one when the first
+// is gone. It implements [http.RoundTripper].
+type adminTransport struct {
+	caller    base.Caller
+	transport http.RoundTripper
+	members   []schema.Node
+	target    atomic.Pointer[url.URL]
+}
+
+func (c *ConsoleCmd) newTransport(ctx context.Context) (*adminTransport, error) {
+	known, err := c.FetchCluster(ctx)
+	if err != nil {
+		return nil, err
+	}
+	first := base.FindAnyAdminEndpoint(ctx, known)
+	if first.Err != nil {
+		return nil, first.Err
+	}
+	at, err := url.Parse(first.URL)
+	caller := base.CallerFrom(ctx)
+	p := &adminTransport{caller: caller, transport: caller.HTTPClient.Transport, members: known.Nodes}
+	p.target.Store(at)
+	if t, ok := p.transport.(*http.Transport); ok { // the page asks every few seconds
+		t = t.Clone()
+		t.DisableKeepAlives = false
+		p.transport = t
+	}
+	return p, err
+}
+
+// RoundTrip implements [http.RoundTripper].
+func (p *adminTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	at := p.target.Load()
+	response, err := p.sendTo(r, at)
+	if err == nil || r.Context().Err() != nil {
+		return response, err
+	}
+	next := p.failOver(r.Context(), at)
+	if next == nil || r.Method != http.MethodGet { // what may have been done is not done again
+		return nil, base.NoResponseError(r.Context(), at.String(), err)
+	}
+	return p.sendTo(r, next)
+}
+
+func (p *adminTransport) sendTo(r *http.Request, at *url.URL) (*http.Response, error) {
+	r = r.Clone(r.Context())
+	r.URL.Scheme, r.URL.Host = at.Scheme, at.Host
+	return p.caller.Bearer.Do(p.transport.RoundTrip, r)
+}
+
+// failOver returns where a node takes operators from here that is not the one at failed, nil if none does.
+func (p *adminTransport) failOver(ctx context.Context, failed *url.URL) *url.URL {
+	if now := p.target.Load(); now != failed {
+		return now // another request has found it
+	}
+	for _, n := range p.members {
+		o := base.ResolveAdminEndpoint(ctx, n)
+		if o.Err != nil {
+			continue
+		}
+		if at, err := url.Parse(o.URL); err == nil {
+			p.target.Store(at)
+			return at
+		}
+	}
+	return nil
+}
+
+// openBrowser opens a page where there is a desktop. Nothing depends on it: the address is printed.
+func openBrowser(ctx context.Context, getenv func(string) string, page string) {
+	var command []string
+	switch {
+	case runtime.GOOS == "darwin":
+		command = []string{"open", page}
+	case runtime.GOOS == "windows":
+		command = []string{"rundll32", "url.dll,FileProtocolHandler", page}
+	case getenv("DISPLAY")+getenv("WAYLAND_DISPLAY") != "":
+		command = []string{"xdg-open", page}
+	default:
+		return
+	}
+	browser := exec.CommandContext(context.WithoutCancel(ctx), command[0], command[1:]...) //nolint:gosec // a fixed program
+	if browser.Start() == nil {
+		_ = browser.Process.Release() // the browser outlives this command
+	}
+}

@@ -1,0 +1,72 @@
+package admincmd
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/cli/servecmd"
+	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+type DoctorCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	BeforeStart bool   `help:"Check this machine before the first start of its node, as the user that is to run it."`
+	Config      string `type:"path" placeholder:"FILE" help:"With --before-start: the configuration of the node."`
+}
+
+// Help is the detail below the flags.
+func (*DoctorCmd) Help() string {
+	return `It asks all nodes, and prints a line for each thing that is wrong, with what to do about
+it: the worst first. FAIL: a node or some requests fail. WARN: somebody has to see to it.
+docs/runbook.md tells more. The exit code is 0 if nothing is wrong, 1 if something is, and 6
+if no node answers.
+
+Examples:
+  starling doctor
+  starling doctor --endpoint 192.0.2.1:8701 --secret-file /etc/starling/secret
+  starling doctor --before-start --config /etc/starling/node.toml`
+}
+
+// Run examines the cluster, or this machine.
+func (c *DoctorCmd) Run(ctx context.Context, env *base.Env, parse servecmd.ParseFunc) error {
+	if c.BeforeStart {
+		return c.printFindings(env, servecmd.Rehearse(ctx, env, parse, c.Config))
+	}
+	if c.Config != "" {
+		return base.Usagef("--config is for --before-start: give both, or neither")
+	}
+	cluster, err := c.FetchCluster(ctx)
+	if err != nil {
+		return err
+	}
+	state, err := fetchClusterState(ctx, cluster, func(n schema.Node) bool { return n.Alive })
+	if err != nil {
+		return err
+	}
+	return c.printFindings(env, doctor.Examine(state, env.Now()))
+}
+
+// printFindings prints findings, and fails if something is wrong.
+func (c *DoctorCmd) printFindings(env *base.Env, found []doctor.Finding) error {
+	err := c.Print(env.Stdout, found, func(p *base.Page) {
+		for _, f := range found {
+			p.Linef("%s", f)
+		}
+	})
+	var rows []string
+	for _, f := range found {
+		if f.Level > doctor.OK && !slices.Contains(rows, string(f.Row)) {
+			rows = append(rows, string(f.Row))
+		}
+	}
+	if err != nil || len(rows) == 0 {
+		return err
+	}
+	return fmt.Errorf("see docs/runbook.md: %s", strings.Join(rows, ", "))
+}

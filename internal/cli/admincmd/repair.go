@@ -1,0 +1,163 @@
+package admincmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+type RepairCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Bucket    string `placeholder:"NAME" help:"Only keys of this bucket."`
+	Partition *int   `placeholder:"NUMBER" help:"Only this partition."`
+	Node      string `placeholder:"NAME" help:"Only what this node shares with others."`
+}
+
+// Help is the detail below the flags.
+func (*RepairCmd) Help() string {
+	return `Nodes compare their replicas by themselves, again and again; this has them
+do it now and waits for the end. Without --node every member compares what it
+owns with all other owners. Members that are down are passed over, and it fails
+then: what they share was not compared.
+
+Examples:
+  starling repair
+  starling repair --bucket carts
+  starling repair --partition 17 --node n2`
+}
+
+// repairResult is the outcome at one node.
+type repairResult struct {
+	schema.RepairRun
+
+	Node string `json:"node"`
+}
+
+// repairPoll is how often progress is asked for.
+const repairPoll = 200 * time.Millisecond
+
+// Run asks the nodes one after the other: they share what they compare with.
+// Those that do not answer are passed over, and told.
+func (c *RepairCmd) Run(ctx context.Context, env *base.Env) error {
+	cluster, err := c.FetchCluster(ctx)
+	if err != nil {
+		return err
+	}
+	if err := c.validate(cluster); err != nil {
+		return err
+	}
+	var outcomes []repairResult
+	var failed error
+	for _, o := range base.FindAdminEndpoints(ctx, cluster, func(n schema.Node) bool { return n.Member && (c.Node == "" || c.Node == n.Name) }) {
+		run, err := c.repairNode(ctx, env, o)
+		if err != nil {
+			run.Error = err.Error()
+		}
+		if err != nil && failed == nil {
+			failed = fmt.Errorf("repair at %s: %w", o.Name, err)
+		}
+		outcomes = append(outcomes, repairResult{run, o.Name})
+	}
+	if err := c.Print(env.Stdout, outcomes, func(p *base.Page) { printRepairResults(p, outcomes) }); err != nil {
+		return err
+	}
+	if slices.ContainsFunc(outcomes, func(r repairResult) bool { return r.Error == "" }) {
+		failed = base.PartialFailure(failed)
+	}
+	if failed == nil && slices.ContainsFunc(outcomes, func(r repairResult) bool { return r.Error != "" }) {
+		return errors.New("not everything could be compared: see what is down with starling status, then repair again")
+	}
+	return failed
+}
+
+// validate refuses what the cluster does not have.
+func (c *RepairCmd) validate(cluster schema.Cluster) error {
+	if cluster.Layout == nil {
+		return errors.New("there is no layout yet, and so nothing to compare")
+	}
+	if last := len(cluster.Layout.Partitions) - 1; c.Partition != nil && (*c.Partition < 0 || *c.Partition > last) {
+		return base.Usagef("there is no partition %d: they are 0 to %d, and starling status --key shows that of a key", *c.Partition, last)
+	}
+	if err := (kv.Key{Bucket: c.Bucket, Name: "any"}).Validate(); c.Bucket != "" && err != nil {
+		return base.Usagef("%w", err)
+	}
+	if n, ok := base.FindNode(cluster.Nodes, c.Node); c.Node != "" && (!ok || !n.Member) {
+		return base.Usagef("no member is named %s: see starling status", c.Node)
+	}
+	return nil
+}
+
+// encodeQuery is the selection as the node reads it.
+func (c *RepairCmd) encodeQuery() string {
+	q := url.Values{}
+	if c.Bucket != "" {
+		q.Set("bucket", c.Bucket)
+	}
+	if c.Partition != nil {
+		q.Set("partition", strconv.Itoa(*c.Partition))
+	}
+	return q.Encode()
+}
+
+// repairNode has one node compare, and shows how far it is until it is done.
+func (c *RepairCmd) repairNode(ctx context.Context, env *base.Env, o base.AdminEndpoint) (schema.RepairRun, error) {
+	if o.Err != nil {
+		return schema.RepairRun{}, o.Err
+	}
+	var state schema.RepairState
+	if err := base.CallJSON(ctx, http.MethodPost, o.URL+"/repair?"+c.encodeQuery(), &state); err != nil {
+		return schema.RepairRun{}, err
+	}
+	var progress *base.Progress
+	defer func() {
+		if progress != nil {
+			progress.Close()
+		}
+	}()
+	for done := 0; ; {
+		switch {
+		case state.Run == nil:
+			return schema.RepairRun{}, errors.New("the node was restarted meanwhile: repair again")
+		case progress == nil && state.Run.Total > 0:
+			progress = base.NewProgress(env, "repair "+o.Name, "comparisons", state.Run.Total)
+		}
+		for ; progress != nil && done < state.Run.Done; done++ {
+			progress.AddOne(0)
+		}
+		if state.Run.Ended {
+			return *state.Run, nil
+		}
+		if err := deadline.Sleep(ctx, repairPoll); err != nil {
+			return schema.RepairRun{}, err
+		}
+		state = schema.RepairState{}
+		if err := base.GetJSON(ctx, o.URL+"/repairs", &state); err != nil {
+			return schema.RepairRun{}, err
+		}
+	}
+}
+
+func printRepairResults(p *base.Page, outcomes []repairResult) {
+	p.AddRow("NODE", "COMPARISONS", "KEYS DIFFERENT", "HEALED", "EXCHANGED", "RESULT")
+	for _, r := range outcomes {
+		result := "done"
+		if r.Error != "" {
+			result = r.Error
+		}
+		p.AddRow(r.Node, fmt.Sprintf("%d of %d", r.Done, r.Total), r.Keys, r.Heal, humanize.IBytes(r.Bytes), result)
+	}
+}

@@ -1,0 +1,184 @@
+package admincmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/internal/auth/secret"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+type SecretCmd struct {
+	Status secretStatusCmd `cmd:"" help:"Show which secrets nodes know and use, and whether an old one can go."`
+}
+
+type secretStatusCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+}
+
+// Help is the detail below the flags.
+func (*secretStatusCmd) Help() string {
+	return `To replace the secret of a running cluster, write the new one into the file of every
+node, above the old one. Nodes read it at once, and use it once all of them know it.
+The old one can be taken out of the files when this command says so.
+
+Secrets are named by fingerprints, which tell nothing of them.
+
+Examples:
+  openssl rand -hex 32 | cat - secret > next && cat next > secret
+  starling secret status`
+}
+
+// secretState is what all members say of one secret.
+type secretState struct {
+	ID      string     `json:"id"`
+	UsedBy  []string   `json:"used_by"`
+	KnownTo []string   `json:"known_to"`
+	Until   *time.Time `json:"contexts_until,omitempty"` // when the last context expires that it signed
+	CanGo   bool       `json:"can_go"`
+	Next    string     `json:"next"` // what an operator does about it, or waits for
+}
+
+// Run asks all members, and prints a line for each secret.
+func (c *secretStatusCmd) Run(ctx context.Context, env *base.Env) error {
+	cluster, err := c.FetchCluster(ctx)
+	if err != nil {
+		return err
+	}
+	var reported []schema.Secrets
+	var unresponsive []string
+	var failed error
+	for _, o := range base.FindAdminEndpoints(ctx, cluster, base.IsMember) {
+		var s schema.Secrets
+		err := o.Err
+		if err == nil {
+			err = base.GetJSON(ctx, o.URL+"/secrets", &s)
+		}
+		if err != nil {
+			unresponsive = append(unresponsive, o.Name)
+			failed = errors.Join(failed, fmt.Errorf("%s: %w", o.Name, err))
+			continue
+		}
+		reported = append(reported, s)
+	}
+	if len(reported) == 0 {
+		return failed
+	}
+	states := mergeSecretStates(reported, unresponsive, env.Now())
+	return errors.Join(c.Print(env.Stdout, states, func(p *base.Page) { printSecrets(p, states, reported) }), base.PartialFailure(failed))
+}
+
+// mergeSecretStates joins what nodes say, in the order of the first one's file. Who is silent may
+// know anything.
+func mergeSecretStates(reported []schema.Secrets, unresponsive []string, now time.Time) []secretState {
+	var all []secretState
+	for _, node := range reported {
+		for _, s := range node.Secrets {
+			i := slices.IndexFunc(all, func(have secretState) bool { return have.ID == s.ID })
+			if i < 0 {
+				i, all = len(all), append(all, secretState{ID: s.ID, UsedBy: []string{}})
+			}
+			all[i].KnownTo = append(all[i].KnownTo, node.Node)
+			if s.Used {
+				all[i].UsedBy = append(all[i].UsedBy, node.Node)
+			}
+			if s.Until != nil && (all[i].Until == nil || s.Until.After(*all[i].Until)) {
+				all[i].Until = s.Until
+			}
+		}
+	}
+	for i := range all {
+		all[i].chooseNextStep(reported, unresponsive, now)
+	}
+	return all
+}
+
+// chooseNextStep says what is next for a secret.
+func (s *secretState) chooseNextStep(reported []schema.Secrets, unresponsive []string, now time.Time) {
+	var lacking []string
+	first := false // somebody is to use it
+	for _, node := range reported {
+		if !node.Knows(s.ID) {
+			lacking = append(lacking, node.Node)
+		}
+		first = first || node.Secrets[0].ID == s.ID
+	}
+	switch {
+	case len(s.UsedBy) == len(reported) && len(unresponsive) == 0:
+		s.Next = "in use"
+	case first && len(lacking) > 0:
+		s.Next = "write it into the file of " + strings.Join(lacking, ", ")
+	case len(unresponsive) > 0:
+		s.Next = "wait for " + strings.Join(unresponsive, ", ")
+	case len(s.UsedBy) > 0:
+		s.Next = "keep it: it is in use"
+	case first:
+		s.Next = "about to be used"
+	case s.Until != nil && s.Until.After(now):
+		s.Next = "keep it until " + s.Until.UTC().Format(time.DateOnly) + ": it signed contexts that clients hold"
+	case s.Until != nil:
+		s.Next, s.CanGo = "take it out of all files", true
+	default:
+		s.Next, s.CanGo = "not in use: to use it, write it above the others", true
+	}
+}
+
+func printSecrets(p *base.Page, states []secretState, reported []schema.Secrets) {
+	p.AddRow("SECRET", "KNOWN TO", "USED BY", "NEXT")
+	for _, s := range states {
+		used := strings.Join(s.UsedBy, " ")
+		if used == "" {
+			used = "-"
+		}
+		p.AddRow(s.ID, strings.Join(s.KnownTo, " "), used, s.Next)
+	}
+	for _, node := range reported {
+		if node.Problem != "" {
+			p.Linef("%s: %s", node.Node, node.Problem)
+		}
+	}
+}
+
+type CACmd struct {
+	SecretFile string `type:"path" placeholder:"FILE" env:"STARLING_SECRET_FILE" help:"Secret of the cluster, as for serve."`
+}
+
+// Help is the detail below the flags.
+func (*CACmd) Help() string {
+	return `Clients that trust what this prints trust every node of the cluster. Where the file
+holds several secrets, there is a certificate for each, so that clients trust the
+next one before nodes use it. It is no secret.
+
+Examples:
+  starling ca --secret-file /etc/starling/secret > ca.pem
+  curl --cacert ca.pem https://127.0.0.1:8701/kv/carts/ann
+  starling get --ca ca.pem --endpoint 127.0.0.1:8701 carts/ann`
+}
+
+// Run prints the certificate authorities of a cluster.
+func (c *CACmd) Run(env *base.Env) error {
+	set, err := c.loadSecrets(env.Getenv)
+	if err != nil {
+		return err
+	}
+	text, err := set.PEM()
+	if err != nil {
+		return err
+	}
+	_, err = env.Stdout.Write(text)
+	return err
+}
+
+func (c *CACmd) loadSecrets(getenv func(string) string) (secret.Set, error) {
+	variable := getenv(base.SecretVariable)
+	if c.SecretFile == "" && variable == "" {
+		return nil, base.Usagef("name the file with the secret of the cluster by --secret-file, or set %s", base.SecretVariable)
+	}
+	return base.ReadSecrets(c.SecretFile, variable)
+}

@@ -1,0 +1,309 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"maps"
+	"net/url"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/doctor"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+type StatusCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Admin base.NodeURL `placeholder:"URL" help:"Ask this node, at its address for operators, as host:port."`
+	Key   *base.KeyArg `xor:"what" placeholder:"BUCKET/KEY" help:"Show which nodes own the key, and what each of them holds."`
+	N     int          `placeholder:"N" help:"With --key: so many owners, if the key has no more."`
+
+	Replicas bool `xor:"what" help:"Compare what all members hold of every key, without repairing anything."`
+}
+
+// Help is the detail below the flags.
+func (*StatusCmd) Help() string {
+	return `What is shown is what one node sees. PRIMARY counts the partitions that a
+node owns first, REPLICA those that it owns after another. HINTS OWED are
+writes that others missed; DIVERGED and HEALED count keys since the node's
+start; CLEAN SINCE is how long ago all that it shares had last been compared
+and found equal. What follows REPLICA is told by each node itself. For what is
+in quarantine see starling quarantine.
+
+With --key, the nodes are in the order in which they own the key or stand in
+for its owners. With --replicas, all members must be up; it fails if owners
+differ.
+
+Examples:
+  starling status
+  starling status --key carts/ann --n 5
+  starling status --replicas -o json`
+}
+
+// Run prints the state of the cluster, or of a key.
+func (c *StatusCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.Admin != "" {
+		switch {
+		case base.CallerFrom(ctx).Scheme == base.SchemeHTTPS:
+			c.Admin = base.ToHTTPS(c.Admin)
+		case base.IsHTTPS(c.Admin):
+			ctx = base.CallerFrom(ctx).WithTLS(ctx, new(tls.Config), nil)
+		}
+		c.Endpoint = []base.NodeURL{c.Admin}
+	}
+	cluster, err := c.FetchCluster(ctx)
+	if err != nil {
+		return err
+	}
+	switch {
+	case c.Key != nil:
+		return c.printKeyPlacement(ctx, env, cluster)
+	case c.Replicas:
+		return c.printReplicaComparison(ctx, env, cluster)
+	}
+	state, err := fetchClusterState(ctx, cluster, func(n schema.Node) bool { return n.Alive && n.Member })
+	if failed := c.Print(env.Stdout, state, func(p *base.Page) { printNodes(p, state) }); failed != nil {
+		return failed
+	}
+	return base.PartialFailure(err)
+}
+
+// fetchClusterState asks the nodes for which want holds. It fails if none of them can be asked.
+func fetchClusterState(ctx context.Context, c schema.Cluster, want func(schema.Node) bool) (doctor.State, error) {
+	state := doctor.State{Cluster: c, Repairs: make(map[string]schema.RepairState), Silent: make(map[string]string)}
+	members := base.FindAdminEndpoints(ctx, c, want)
+	for _, o := range members {
+		var repairs schema.RepairState
+		if o.Err == nil {
+			o.Err = base.GetJSON(ctx, o.URL+"/repairs", &repairs)
+		}
+		if o.Err == nil {
+			state.Repairs[o.Name] = repairs
+		} else {
+			state.Silent[o.Name] = o.Err.Error()
+		}
+		for i := range c.Nodes {
+			if n := &c.Nodes[i]; n.Name == o.Name {
+				n.AdminAddr, n.Version, n.Store, n.Problems = o.Self.AdminAddr, o.Self.Version, o.Self.Store, o.Self.Problems
+			}
+		}
+	}
+	slices.SortFunc(c.Nodes, func(a, b schema.Node) int { return base.CompareNames(a.Name, b.Name) })
+	return state, base.CheckAnyReachable(members)
+}
+
+func printNodes(p *base.Page, c doctor.State) {
+	p.Linef("%s", clusterLine(c.Cluster))
+	p.AddRow("NODE", "STATE", "ZONE", "CLIENTS", "OPERATORS", "PRIMARY", "REPLICA",
+		"STORE", "STANDING", "HINTS OWED", "DIVERGED", "HEALED", "CLEAN SINCE")
+	first := countPrimaries(c.Layout)
+	for _, n := range c.Nodes {
+		cells := []any{
+			n.Name, nodeState(n), cmp.Or(n.Zone, "-"), cmp.Or(n.ClientAddr, "-"), cmp.Or(n.AdminAddr, "-"),
+			first[n.Name], max(0, n.Partitions-first[n.Name]),
+		}
+		r, ok := c.Repairs[n.Name]
+		cells = append(cells, formatStore(n, r))
+		if ok {
+			cells = append(cells, formatSyncState(r), formatPendingHints(r.Hints), r.Found, r.Healed, formatCleanSince(r.OldestClean))
+		} else {
+			cells = append(cells, "?", "?", "?", "?", "?")
+		}
+		p.AddRow(cells...)
+	}
+	switch c.Access {
+	case "open":
+		p.Linef("access: open to everybody who reaches a node")
+	case "closed":
+		p.Linef("access: closed to who has no access token")
+	}
+	if len(c.Repairs) > 0 { // else the command fails with the reason
+		for _, name := range slices.SortedFunc(maps.Keys(c.Silent), base.CompareNames) {
+			p.Linef("%s does not tell how it is: %s", name, c.Silent[name])
+		}
+	}
+	for _, line := range append(nodeRemarks(c.Nodes), doctor.Homeless(c)...) {
+		p.Linef("%s", line)
+	}
+}
+
+// nodeRemarks are what there is to say of nodes beside the table: why one is not
+// ready, and which versions run.
+func nodeRemarks(nodes []schema.Node) []string {
+	var lines []string
+	by := make(map[string][]string)
+	for _, n := range nodes {
+		for _, problem := range n.Problems {
+			lines = append(lines, n.Name+" is not ready: "+problem)
+		}
+		if off := time.Duration(n.ClockOff * float64(time.Second)).Round(time.Second); off != 0 {
+			lines = append(lines, fmt.Sprintf("%s: its clock is off by %v: set it, and have NTP keep it right", n.Name, off))
+		}
+		if n.Version != "" {
+			by[n.Version] = append(by[n.Version], n.Name)
+		}
+	}
+	for _, version := range slices.Sorted(maps.Keys(by)) {
+		lines = append(lines, "version "+version+": "+strings.Join(by[version], ", "))
+	}
+	return lines
+}
+
+// formatStore says how the disk of the node is.
+func formatStore(n schema.Node, r schema.RepairState) string {
+	if r.Standing.Doubted > 0 {
+		return fmt.Sprintf("%s, %d ranges damaged", cmp.Or(n.Store, "?"), r.Standing.Doubted)
+	}
+	return cmp.Or(n.Store, "?")
+}
+
+// formatSyncState says whether readers may count the node, and what it keeps back.
+func formatSyncState(r schema.RepairState) string {
+	s, text := r.Standing, "good"
+	switch {
+	case !s.Registered:
+		text = "starting"
+	case s.Fallen > 0:
+		text = fmt.Sprintf("catching up, %d of %d", s.Partitions-s.Fallen, s.Partitions)
+	}
+	if r.Quarantined > 0 {
+		text += fmt.Sprintf(", %s in quarantine", humanize.Comma(int64(r.Quarantined)))
+	}
+	return text
+}
+
+// formatPendingHints is what the node keeps for others.
+func formatPendingHints(hints []schema.HintState) string {
+	var count uint64
+	var oldest float64
+	for _, h := range hints {
+		count += h.Count
+		oldest = max(oldest, h.Oldest)
+	}
+	if count == 0 {
+		return "0"
+	}
+	return fmt.Sprintf("%d, oldest %s", count, formatSeconds(oldest))
+}
+
+// formatCleanSince is the age of the oldest comparison that found nothing.
+func formatCleanSince(age *float64) string {
+	if age == nil {
+		return "never"
+	}
+	return formatSeconds(*age)
+}
+
+func formatSeconds(s float64) string {
+	return time.Duration(s * float64(time.Second)).Round(100 * time.Millisecond).String()
+}
+
+func clusterLine(c schema.Cluster) string {
+	if c.Layout == nil {
+		return fmt.Sprintf("no cluster yet, as %s sees it: it waits to join one", c.Node)
+	}
+	return fmt.Sprintf("cluster %s, layout %d (%s), %d partitions, as %s sees it",
+		c.ID, c.Layout.Version, c.Layout.Hash, len(c.Layout.Partitions), c.Node)
+}
+
+func nodeState(n schema.Node) string {
+	switch {
+	case n.Alive && n.Member:
+		return "alive"
+	case n.Alive:
+		return "alive, no member"
+	}
+	return "down"
+}
+
+// printKeyPlacement asks a node, at its address for operators, about the key.
+func (c *StatusCmd) printKeyPlacement(ctx context.Context, env *base.Env, cluster schema.Cluster) error {
+	admin := string(c.Admin)
+	if n, ok := base.FindNode(cluster.Nodes, cluster.Node); admin == "" && ok && n.AdminAddr != "" {
+		admin = base.URLFor(ctx, n.AdminAddr)
+	}
+	if admin == "" {
+		return errors.New("the node does not tell its address for operators: give it with --admin")
+	}
+	key := kv.Key(*c.Key)
+	target := admin + "/explain/" + key.Bucket + "/" + client.Escape(key.Name)
+	if c.N != 0 {
+		target += "?" + url.Values{"n": {strconv.Itoa(c.N)}}.Encode()
+	}
+	var e schema.Explanation
+	if err := base.GetJSON(ctx, target, &e); err != nil {
+		return fmt.Errorf("explain %s: %w", key, err)
+	}
+	return c.Print(env.Stdout, e, func(p *base.Page) { printExplanation(p, e) })
+}
+
+func printExplanation(p *base.Page, e schema.Explanation) {
+	p.Linef("%s/%s, hash %s, partition %d, n=%d, as %s sees it", e.Bucket, e.Key, e.KeyHash, e.Partition, e.N, e.Node)
+	p.AddRow("#", "NODE", "ROLE", "STATE", "HOLDS", "SIZE", "CHECKSUM", "DOT")
+	for i, h := range e.Preference {
+		role := "stand-in"
+		if h.Owner {
+			role = "owner"
+		}
+		if len(h.Siblings) == 0 {
+			p.AddRow(i+1, h.Node, role, formatReplicaState(h), formatEmpty(h), "-", "-", "-")
+		}
+		for _, s := range h.Siblings {
+			p.AddRow(i+1, h.Node, role, formatReplicaState(h), s.Kind, humanize.IBytes(s.Length), s.Checksum, s.Dot)
+		}
+	}
+	for _, h := range e.Preference {
+		if h.Error != "" {
+			p.Linef("%s: %s", h.Node, h.Error)
+		}
+	}
+}
+
+func formatReplicaState(h schema.ReplicaState) string {
+	switch {
+	case h.Error != "":
+		return "no answer"
+	case !h.Alive:
+		return "believed down"
+	case !h.Owner:
+		return "-"
+	case !h.Standing:
+		return "not counted yet"
+	case h.Behind:
+		return "behind"
+	}
+	return "up to date"
+}
+
+// formatEmpty is what a node without siblings holds.
+func formatEmpty(h schema.ReplicaState) string {
+	if h.Error != "" {
+		return "?"
+	}
+	return "nothing"
+}
+
+// countPrimaries counts the partitions that list each node first.
+func countPrimaries(l *schema.Layout) map[string]int {
+	n := map[string]int{}
+	if l != nil {
+		for _, owners := range l.Partitions {
+			if len(owners) > 0 {
+				n[owners[0]]++
+			}
+		}
+	}
+	return n
+}

@@ -1,0 +1,485 @@
+package backupcmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+type BackupCmd struct {
+	Create  backupCreateCmd  `cmd:"" help:"Back up the cluster: what changed since the last time is written."`
+	Restore backupRestoreCmd `cmd:"" help:"Bring back what the cluster lacks of a backup."`
+	List    backupListCmd    `cmd:"" help:"List the backups at a place."`
+	Verify  backupVerifyCmd  `cmd:"" help:"Read a backup and say what is damaged."`
+	Get     backupGetCmd     `cmd:"" help:"Print what a backup has of one key."`
+	Prune   backupPruneCmd   `cmd:"" help:"Remove old backups."`
+}
+
+// Help is the detail below the flags.
+func (*BackupCmd) Help() string {
+	return `A place is a directory, or s3://BUCKET/PREFIX.
+
+Examples:
+  starling backup create /backup/shop
+  starling backup restore /backup/shop
+  starling backup get /backup/shop carts/ann`
+}
+
+// repositoryFlags says where backups are, and with which key.
+type repositoryFlags struct {
+	Place   string `arg:"" help:"A directory, or s3://BUCKET/PREFIX."`
+	KeyFile string `type:"path" env:"STARLING_BACKUP_KEY_FILE" placeholder:"FILE" help:"A key of age: encrypt and decrypt with it."`
+
+	AddressingStyle string `enum:"auto,path,virtual" default:"auto" env:"STARLING_BACKUP_ADDRESSING_STYLE" help:"How an object store is told the bucket: in the path, or in the name of a virtual host."` //nolint:lll // one tag
+}
+
+func (c repositoryFlags) openRepository(env *base.Env) (*repository.Vault, error) {
+	v := &repository.Vault{}
+	if c.KeyFile != "" {
+		file, err := os.ReadFile(c.KeyFile)
+		if err != nil {
+			return nil, base.Usagef("--key-file: %w", err)
+		}
+		if v.Key, err = repository.ParseKey(file); err != nil {
+			return nil, base.Usagef("--key-file %s: %w", c.KeyFile, err)
+		}
+	}
+	var err error
+	v.Place, err = repository.Open(c.Place, repository.Options{Getenv: env.Getenv, Addressing: c.AddressingStyle, Waits: base.NewWaitReporter(env)})
+	if err != nil {
+		return nil, base.Usagef("%w", err)
+	}
+	return v, nil
+}
+
+// backupIDFlag is one of the backups.
+type backupIDFlag struct {
+	At string `placeholder:"ID" help:"A backup as list shows it; the latest by default."`
+}
+
+type backupCreateCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+	repositoryFlags
+
+	Full bool `help:"Write everything anew, as after damage."`
+}
+
+// Help is the detail below the flags.
+func (*backupCreateCmd) Help() string {
+	return `Every write that was acknowledged before is in the backup: of each partition an
+owner first merges what the others hold. Clients are served meanwhile, and come
+first. Where a node fails, another one is asked. Run again after an interruption,
+it goes on from there. In the end the nodes take note of the backup, by which
+starling doctor and alerts judge its age.
+
+Examples:
+  starling backup create /backup/shop
+  starling backup create s3://backups/shop --key-file shop.key`
+}
+
+// Run makes a backup.
+func (c *backupCreateCmd) Run(ctx context.Context, env *base.Env) error {
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	source, creation, err := Connect(ctx, c.ClusterFlags, env)
+	if err != nil {
+		return err
+	}
+	// Before anything is read: what is deleted later counts as deleted since.
+	if _, err := source.Look(ctx, 0, 0); err != nil {
+		return err
+	}
+	creation.Deletes = source.Deletes()
+	if creation.Buckets, err = source.fetchBuckets(ctx); err != nil {
+		return err
+	}
+	progress := base.NewProgress(env, "backed up", "partitions", int(creation.Space))
+	creation.Done, creation.Full = progress.Add, c.Full
+	m, err := v.Create(ctx, source, creation)
+	progress.Close()
+	if ctx.Err() != nil && c.Full {
+		return errors.New("interrupted: the same command without --full goes on from there")
+	}
+	if ctx.Err() != nil {
+		return errors.New("interrupted: the same command goes on from there")
+	}
+	if err != nil {
+		return err
+	}
+	warnAboutUnreachable(env.Stderr, m)
+	source.warnAboutUnsettled(env.Stderr)
+	if source.broadcastJSON(ctx, "/backup/made", schema.BackupMade{Time: m.Time, Whole: len(m.Away) == 0}) == 0 {
+		base.Printf(env.Stderr, "warning: no node took note of the backup: starling doctor and alerts go by the one before\n")
+	}
+	return c.Print(env.Stdout, summarizeBackup(m), func(p *base.Page) {
+		keys := english.Plural(int(m.Keys), "key", "")
+		p.Linef("%s  %s, %s new of %s, %s", m.ID, keys, humanize.IBytes(m.New), humanize.IBytes(m.Bytes), describeCoverage(m))
+	})
+}
+
+// warnAboutUnreachable says what a backup may lack. The exit code stays 0: where clients write to
+// several owners, the backup has it from the others.
+func warnAboutUnreachable(to io.Writer, m *backup.Manifest) {
+	if len(m.Away) > 0 {
+		base.Printf(to, "warning: the backup lacks what %s alone may hold: see starling status, and run the same command again "+
+			"once all members are up\n", unreachableNames(m))
+	}
+}
+
+// backupSummary is a backup for programs.
+type backupSummary struct {
+	ID    string         `json:"id"`
+	Time  string         `json:"time"`
+	Keys  uint64         `json:"keys"`
+	New   uint64         `json:"new_bytes"`
+	Bytes uint64         `json:"bytes"`
+	Away  map[string]int `json:"away,omitempty"`
+	Error string         `json:"error,omitempty"`
+}
+
+func summarizeBackup(m *backup.Manifest) backupSummary {
+	return backupSummary{ID: m.ID, Time: m.Time.UTC().Format("2006-01-02T15:04:05Z"), Keys: m.Keys, New: m.New, Bytes: m.Bytes, Away: m.Away}
+}
+
+// describeCoverage says which owners were not asked.
+func describeCoverage(m *backup.Manifest) string {
+	if len(m.Away) == 0 {
+		return "all owners asked"
+	}
+	return fmt.Sprintf("not asked, as away: %s; what they alone hold is not in it", unreachableNames(m))
+}
+
+func unreachableNames(m *backup.Manifest) string {
+	return strings.Join(slices.SortedFunc(maps.Keys(m.Away), base.CompareNames), ", ")
+}
+
+type backupRestoreCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+	repositoryFlags
+	backupIDFlag
+
+	Deleted bool `help:"Also restore the data that was deleted since the backup."`
+}
+
+// Help is the detail below the flags.
+func (*backupRestoreCmd) Help() string {
+	return `A restore never replaces data that was written since the backup. Keys that were
+deleted since are listed and skipped. Add --deleted to restore them too.
+
+Examples:
+  starling backup restore /backup/shop
+  starling backup restore /backup/shop --deleted
+  starling backup restore /backup/shop --at 2026-12-20T0300`
+}
+
+// RestoreResult is the outcome of a restore.
+type RestoreResult struct {
+	repository.Restored
+
+	ID      string         `json:"id"`
+	Deleted []string       `json:"maybe_deleted,omitempty"`
+	Changed []string       `json:"changed,omitempty"`
+	Failed  []base.Failure `json:"failures,omitempty"`
+}
+
+// Run restores a backup.
+func (c *backupRestoreCmd) Run(ctx context.Context, env *base.Env) error {
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	m, err := v.Choose(ctx, c.At)
+	if err != nil {
+		return err
+	}
+	target, creation, err := Connect(ctx, c.ClusterFlags, env)
+	if err != nil {
+		return err
+	}
+	target.SetRestoreSource(m, c.Deleted)
+	if _, err := target.Look(ctx, 0, 0); err != nil { // tells which buckets were deleted
+		return err
+	}
+	if err := target.restoreBuckets(ctx, m.Buckets); err != nil {
+		return err
+	}
+	target.announceRestore(ctx, schema.RestoreHead{})
+	progress := base.NewProgress(env, "restored", "partitions", len(m.Parts))
+	got, err := v.Restore(ctx, repository.Restoration{
+		Manifest: m, Target: target, Into: creation.Space, Deleted: c.Deleted, Now: env.Now(), Done: progress.Add,
+	})
+	progress.Close()
+	if ctx.Err() != nil {
+		return errors.New("interrupted: the same command goes on from there")
+	}
+	if err != nil {
+		return err
+	}
+	if len(got.Failed) == 0 { // else another restore may follow
+		target.announceRestore(ctx, schema.RestoreHead{Over: true})
+	}
+	if target.oldNodeCounted.Load() {
+		base.Printf(env.Stderr, "warning: some nodes run release 0.3 or older, which counts deleted keys as \"there already\"\n")
+	}
+	out := RestoreResult{
+		Restored: got, ID: m.ID, Deleted: recordNames(got.Deleted), Changed: recordNames(got.Changed), Failed: convertFailures(got.Failed),
+	}
+	if err := c.Print(env.Stdout, out, func(p *base.Page) { printRestoreResult(p, out, c.Deleted) }); err != nil {
+		return err
+	}
+	if len(got.Failed) == 0 {
+		return nil
+	}
+	remedy := "once the cluster is well, the same command goes on from here"
+	if slices.ContainsFunc(got.Failed, func(f repository.Failure) bool { return repository.Lost(f.Err) }) {
+		remedy = "an older backup may have them: see starling backup list, and restore it too, with --at"
+	}
+	return fmt.Errorf("%s not restored: %s", english.Plural(len(got.Failed), "record was", "records were"), remedy)
+}
+
+// recordNames sorts keys and returns their names.
+func recordNames(keys []kv.Key) (names []string) {
+	slices.SortFunc(keys, kv.Key.Compare)
+	for _, key := range keys {
+		names = append(names, key.String())
+	}
+	return names
+}
+
+// printRestoreResult prints the outcome of a restore. It lists the changed keys only after
+// --deleted, when the operator is looking for particular keys to come back.
+func printRestoreResult(p *base.Page, r RestoreResult, deleted bool) {
+	counts := []string{"restored " + humanize.Comma(int64(r.Restored.Restored)), "there already " + humanize.Comma(int64(r.There))}
+	for _, skipped := range []struct {
+		label string
+		count int
+	}{{"changed since", len(r.Changed)}, {"expired", int(r.Expired)}, {"maybe deleted", len(r.Deleted)}} {
+		if skipped.count > 0 {
+			counts = append(counts, skipped.label+" "+humanize.Comma(int64(skipped.count)))
+		}
+	}
+	p.Linef("%s", strings.Join(counts, ", "))
+	if deleted {
+		listSkippedKeys(p, "changed since", r.Restored.Changed)
+	}
+	if n := listSkippedKeys(p, "maybe deleted", r.Restored.Deleted); n > 0 {
+		p.Linef("skipped the deleted data of %s: to restore it, run the same command with --deleted", english.Plural(n, "key", ""))
+	}
+	base.PrintFailures(p, r.Failed)
+}
+
+// listSkippedKeys prints the first keys that some sorted records belong to, and returns the number of all those keys.
+func listSkippedKeys(p *base.Page, label string, records []kv.Key) int {
+	keys := slices.CompactFunc(slices.Clone(records), func(a, b kv.Key) bool { return a.Own() == b.Own() })
+	for _, key := range keys[:min(len(keys), base.MaxListed)] {
+		p.Linef("%s: %v", label, key.Own())
+	}
+	if len(keys) > base.MaxListed {
+		p.Linef("and %d more: -o json lists all", len(keys)-base.MaxListed)
+	}
+	return len(keys)
+}
+
+func convertFailures(all []repository.Failure) []base.Failure {
+	out := make([]base.Failure, len(all))
+	for i, f := range all {
+		out[i] = base.Failure{Error: f.Err.Error()}
+		if f.Key != (kv.Key{}) {
+			out[i].Key = f.Key.String()
+		}
+	}
+	slices.SortFunc(out, func(a, b base.Failure) int { return cmp.Compare(a.Key, b.Key) })
+	return out
+}
+
+type backupListCmd struct {
+	base.OutputFlags
+	repositoryFlags
+}
+
+// Run lists the backups.
+func (c *backupListCmd) Run(ctx context.Context, env *base.Env) error {
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	all, err := v.List(ctx)
+	if err != nil {
+		return err
+	}
+	out := make([]backupSummary, len(all))
+	for i, s := range all {
+		if repository.Misused(s.Err) {
+			return s.Err
+		}
+		if s.Err != nil {
+			out[i] = backupSummary{ID: s.ID, Error: s.Err.Error()}
+		} else {
+			out[i] = summarizeBackup(s.Manifest)
+		}
+	}
+	return c.Print(env.Stdout, out, func(p *base.Page) {
+		p.AddRow("BACKUP", "KEYS", "NEW", "OF", "AWAY")
+		for i, s := range all {
+			if s.Err != nil {
+				p.AddRow(s.ID, "cannot be read: "+out[i].Error)
+				continue
+			}
+			p.AddRow(s.ID, humanize.Comma(int64(s.Keys)), humanize.IBytes(s.New), humanize.IBytes(s.Bytes), len(s.Away))
+		}
+	})
+}
+
+type backupVerifyCmd struct {
+	base.OutputFlags
+	repositoryFlags
+	backupIDFlag
+}
+
+// Help is the detail below the flags.
+func (*backupVerifyCmd) Help() string {
+	return `Everything that the backup refers to is read and compared with its hashes. The keys
+that are lost are named, and the exit code is 1.`
+}
+
+// Run checks a backup.
+func (c *backupVerifyCmd) Run(ctx context.Context, env *base.Env) error {
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	m, err := v.Choose(ctx, c.At)
+	if err != nil {
+		return err
+	}
+	progress := base.NewProgress(env, "verified", "partitions", len(m.Parts))
+	lost, err := v.Verify(ctx, m, progress.Add)
+	progress.Close()
+	if err != nil {
+		return err
+	}
+	out := struct {
+		ID     string         `json:"id"`
+		Keys   uint64         `json:"keys"`
+		Failed []base.Failure `json:"failures,omitempty"`
+	}{m.ID, m.Keys, convertFailures(lost)}
+	err = c.Print(env.Stdout, out, func(p *base.Page) {
+		if len(lost) == 0 {
+			p.Linef("%s  %s, all in order", m.ID, english.Plural(int(m.Keys), "key", ""))
+		}
+		base.PrintFailures(p, out.Failed)
+	})
+	if err == nil && len(lost) > 0 {
+		err = errors.New("the backup is damaged: restore brings back the rest, and starling backup create --full writes everything anew")
+	}
+	return err
+}
+
+type backupPruneCmd struct {
+	base.OutputFlags
+	repositoryFlags
+
+	Keep int `required:"true" placeholder:"COUNT" help:"How many backups stay, the latest ones."`
+}
+
+// Run removes old backups.
+func (c *backupPruneCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.Keep < 1 {
+		return base.Usagef("--keep %d: use 1 or more", c.Keep)
+	}
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	gone, err := v.Prune(ctx, c.Keep, env.Now())
+	if err != nil {
+		return err
+	}
+	return c.Print(env.Stdout, gone, func(p *base.Page) {
+		backups, files := english.Plural(len(gone.Backups), "backup", ""), english.Plural(gone.Files, "file", "")
+		p.Linef("removed %s and %s, %s", backups, files, humanize.IBytes(gone.Bytes))
+	})
+}
+
+type backupGetCmd struct {
+	base.OutputFlags
+	repositoryFlags
+	backupIDFlag
+
+	Key base.KeyArg `arg:"" placeholder:"BUCKET/KEY" help:"The key, as BUCKET/KEY."`
+}
+
+// Help is the detail below the flags.
+func (*backupGetCmd) Help() string {
+	return `It prints the value; or, with -o json and where there are several or a counter, set,
+hash or sorted set, everything that the backup has of the key, as it is stored.`
+}
+
+// Run prints what a backup has of a key.
+func (c *backupGetCmd) Run(ctx context.Context, env *base.Env) error {
+	v, err := c.openRepository(env)
+	if err != nil {
+		return err
+	}
+	m, err := v.Choose(ctx, c.At)
+	if err != nil {
+		return err
+	}
+	records, err := v.Find(ctx, m, kv.Key(c.Key))
+	if err != nil {
+		return err
+	}
+	if len(records) == 0 {
+		return base.WithExitCode(base.ExitNotFound, fmt.Errorf("the backup %s has no %v", m.ID, kv.Key(c.Key)))
+	}
+	if value, ok := onlyValue(records, env.Now()); ok && !c.IsJSON() {
+		_, err := env.Stdout.Write(value)
+		return err
+	}
+	for _, r := range records {
+		if _, err := env.Stdout.Write(r.Raw); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// onlyValue returns the value of a key that has one, and nothing else.
+func onlyValue(records []backup.Record, now time.Time) ([]byte, bool) {
+	if len(records) != 1 {
+		return nil, false
+	}
+	values, _ := records[0].Record.Visible(now)
+	if len(values) != 1 {
+		return nil, false
+	}
+	if !values[0].Value.External {
+		return values[0].Value.Inline, true
+	}
+	for _, b := range records[0].Blobs {
+		if b.Dot == values[0].Dot {
+			return b.Data, true
+		}
+	}
+	return nil, false
+}

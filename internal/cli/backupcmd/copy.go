@@ -1,0 +1,113 @@
+package backupcmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+type BucketCopyCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	From    string `arg:"" help:"The bucket whose keys are copied."`
+	To      string `arg:"" help:"The bucket that gets them. Make it first, by starling bucket set."`
+	Missing bool   `xor:"keys" help:"Copy only keys that TO lacks. Those that clients have deleted there come back."`
+	Delete  bool   `xor:"keys" help:"Delete the keys of TO that FROM lacks."`
+}
+
+// Help is the detail below the flags.
+func (*BucketCopyCmd) Help() string {
+	return `Keys that are the same in both buckets are skipped, and those that differ are
+replaced. So a second run takes little time, and goes on after an interruption.
+
+Examples:
+  starling bucket set jobs~one --policy lww --home
+  starling bucket copy redis-8 jobs~one
+  starling bucket copy redis-8 jobs~one --delete`
+}
+
+// copyResult is the outcome of a copy.
+type copyResult struct {
+	From     string         `json:"from"`
+	To       string         `json:"to"`
+	Copied   int            `json:"copied"`
+	Same     int            `json:"same"` // there already, with --missing
+	Deleted  int            `json:"deleted"`
+	Failed   int            `json:"failed"`
+	Failures []base.Failure `json:"failures,omitempty"`
+}
+
+// copyPageTimeout is longer than a node takes for a page of keys.
+const copyPageTimeout = schema.CopyTime + 15*time.Second
+
+// Run copies a bucket page by page. Any member can copy a page, and the next one goes on.
+func (c *BucketCopyCmd) Run(ctx context.Context, env *base.Env) error {
+	cluster, _, err := Connect(ctx, c.ClusterFlags, env)
+	if err != nil {
+		return err
+	}
+	out := copyResult{From: c.From, To: c.To}
+	progress := base.NewProgress(env, "copied", "keys", -1)
+	for after, more := "", true; more && err == nil; more = after != "" {
+		page := schema.CopiedJSON{}
+		err = cluster.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+			return base.CallJSONWithin(ctx, copyPageTimeout, http.MethodPost, o.URL+c.pagePath(after), &page)
+		})
+		out.addPage(page)
+		progress.Add(page.Copied + page.Same + page.Deleted + len(page.Failed))
+		after = string(page.Next)
+	}
+	progress.Close()
+	if ctx.Err() != nil {
+		return fmt.Errorf("interrupted after %s: the same command goes on from there", english.Plural(out.Copied+out.Same, "key", ""))
+	}
+	if reported, ok := errors.AsType[*kv.Error](err); ok {
+		return base.WithExitCode(base.ExitCode(err), errors.New(reported.Message))
+	}
+	if err != nil {
+		return err
+	}
+	if err := c.Print(env.Stdout, out, func(p *base.Page) { printCopyResult(p, out, c.Missing) }); err != nil {
+		return err
+	}
+	if out.Failed > 0 {
+		return errors.New("some keys were not copied: the same command tries them again")
+	}
+	return nil
+}
+
+// pagePath is the path of the page of keys behind one.
+func (c *BucketCopyCmd) pagePath(after string) string {
+	return fmt.Sprintf("/copy/%s?from=%s&after=%s&missing=%t&delete=%t",
+		kv.EscapeName(c.To), kv.EscapeName(c.From), kv.EscapeName(after), c.Missing, c.Delete)
+}
+
+func (r *copyResult) addPage(page schema.CopiedJSON) {
+	r.Copied, r.Same, r.Deleted, r.Failed = r.Copied+page.Copied, r.Same+page.Same, r.Deleted+page.Deleted, r.Failed+len(page.Failed)
+	for _, f := range page.Failed {
+		r.Failures = append(r.Failures, base.Failure{Key: kv.Key{Bucket: r.From, Name: string(f.Key)}.String(), Error: f.Error})
+	}
+}
+
+func printCopyResult(p *base.Page, r copyResult, missing bool) {
+	same := "the same"
+	if missing {
+		same = "there already"
+	}
+	line := fmt.Sprintf("copied %s, %s %s", humanize.Comma(int64(r.Copied)), same, humanize.Comma(int64(r.Same)))
+	if r.Deleted > 0 {
+		line += ", deleted " + humanize.Comma(int64(r.Deleted))
+	}
+	p.Linef("%s, failed %s", line, humanize.Comma(int64(r.Failed)))
+	base.PrintFailures(p, r.Failures)
+}

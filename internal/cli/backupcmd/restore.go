@@ -1,0 +1,270 @@
+package backupcmd
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net/http"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/kv/kvjson"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// UndeletesPerRequest limits the keys in one request of a restore with --deleted. Each key takes
+// several quorum operations, and a node gives a request one minute.
+const UndeletesPerRequest = 128
+
+// announceRestore tells all members that a restore begins, or is over: meanwhile they remove no deletes
+// for good. A member that does not hear of the end goes on after a day.
+func (s *Cluster) announceRestore(ctx context.Context, head schema.RestoreHead) {
+	s.broadcastJSON(ctx, "/backup/records", head)
+}
+
+// broadcastJSON sends all members that are there the same, and returns how many have heard it.
+func (s *Cluster) broadcastJSON(ctx context.Context, path string, what any) int {
+	content, err := json.Marshal(what)
+	if err != nil {
+		return 0 // it has nothing that JSON lacks
+	}
+	ctx, cancel := context.WithTimeoutCause(ctx, base.RequestTimeout, base.TimeoutError(base.RequestTimeout))
+	defer cancel()
+	var received atomic.Int32
+	var requests sync.WaitGroup
+	for _, o := range s.reachableMembers() {
+		requests.Go(func() {
+			var response struct{}
+			if putJSON(ctx, o.URL+path, content, &response) == nil {
+				received.Add(1)
+			}
+		})
+	}
+	requests.Wait()
+	return int(received.Load())
+}
+
+// Restore implements [vault.Target].
+func (s *Cluster) Restore(ctx context.Context, records []backup.Record) (repository.Restored, error) {
+	batches := make([]backup.KeyBatch, len(records))
+	for i := range records {
+		batches[i].Records = records[i : i+1]
+	}
+	return s.restoreBatches(ctx, batches, backup.BatchRecords)
+}
+
+// Undelete implements [vault.Target].
+func (s *Cluster) Undelete(ctx context.Context, batches []backup.KeyBatch) (repository.Restored, error) {
+	return s.restoreBatches(ctx, batches, UndeletesPerRequest)
+}
+
+// restoreBatches sends each batch to a replica of its key, with at most perRequest batches in a request.
+func (s *Cluster) restoreBatches(ctx context.Context, batches []backup.KeyBatch, perRequest int) (out repository.Restored, err error) {
+	var mu sync.Mutex
+	of := func(b backup.KeyBatch) int { return s.PartitionOf(b.Records[0].Key) }
+	err = callOwnersWithRetry(ctx, s.router, batches, of, perRequest, func(ctx context.Context, o base.AdminEndpoint, batch []backup.KeyBatch) error {
+		got, err := s.restoreAt(ctx, o, batch)
+		if err != nil {
+			return err
+		}
+		mu.Lock()
+		defer mu.Unlock()
+		return countRestored(&out, got)
+	})
+	return out, err
+}
+
+// countRestored adds the response of a node to the totals.
+func countRestored(out *repository.Restored, got schema.RestoredJSON) (err error) {
+	out.Restored += got.Restored
+	out.There += got.There
+	out.Expired += got.Expired
+	if out.Deleted, err = appendRestoreKeys(out.Deleted, got.Deleted); err != nil {
+		return err
+	}
+	if out.Changed, err = appendRestoreKeys(out.Changed, got.Changed); err != nil {
+		return err
+	}
+	for _, k := range got.Failed {
+		key, err := parseRestoreKey(k)
+		if err != nil {
+			return err
+		}
+		out.Failed = append(out.Failed, repository.Failure{Key: key, Err: errors.New(k.Error)})
+	}
+	return nil
+}
+
+func appendRestoreKeys(keys []kv.Key, names []schema.RestoreKeyJSON) ([]kv.Key, error) {
+	for _, k := range names {
+		key, err := parseRestoreKey(k)
+		if err != nil {
+			return nil, err
+		}
+		keys = append(keys, key)
+	}
+	return keys, nil
+}
+
+func parseRestoreKey(k schema.RestoreKeyJSON) (kv.Key, error) {
+	j := kvjson.Record{Bucket: k.Bucket, Key: k.Key, Kind: k.Kind, Item: k.Item}
+	return j.ParseKey()
+}
+
+// restoreAt has one owner restore records. Those for which it has no room at the moment are
+// sent again.
+func (s *Cluster) restoreAt(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoredJSON, err error) {
+	for last, rest := time.Now(), minBackoff; ; rest = min(2*rest, maxBackoff) {
+		got, err := s.sendBatches(ctx, o, batches)
+		if err != nil {
+			return out, err
+		}
+		out.Restored, out.There, out.Deleted = out.Restored+got.Restored, out.There+got.There, append(out.Deleted, got.Deleted...)
+		out.Expired, out.Changed = out.Expired+got.Expired, append(out.Changed, got.Changed...)
+		again := make(map[kv.Key]bool)
+		for _, k := range got.Failed {
+			key, err := parseRestoreKey(k)
+			if err != nil {
+				return out, err
+			}
+			switch {
+			case k.Code == kv.CodeDiskFull:
+				return out, fmt.Errorf("%s; the same command goes on from here", k.Error)
+			case (k.Code == kv.CodeOverloaded || k.Code == kv.CodeNotReady) && time.Since(last) < retryWindow:
+				again[key] = true
+			default:
+				out.Failed = append(out.Failed, k)
+			}
+		}
+		if len(again) == 0 {
+			return out, nil
+		}
+		sent := len(batches)
+		batches = slices.DeleteFunc(slices.Clone(batches), func(b backup.KeyBatch) bool { return !again[b.Records[0].Key] })
+		if len(batches) < sent {
+			last, rest = time.Now(), minBackoff
+		}
+		if err := deadline.Sleep(ctx, rest); err != nil {
+			return out, err
+		}
+	}
+}
+
+var errCannotUndelete = errors.New("this node runs release 0.3 or older, which cannot restore deleted keys: " +
+	"upgrade all nodes, then run the same command again")
+
+// sendBatches sends records to one owner, which may be busy for a while.
+func (s *Cluster) sendBatches(ctx context.Context, o base.AdminEndpoint, batches []backup.KeyBatch) (out schema.RestoredJSON, err error) {
+	body, err := s.encodeRestore(batches)
+	if err != nil {
+		return out, err
+	}
+	for {
+		attempt, cancel := context.WithTimeoutCause(ctx, backupRequestTimeout, base.TimeoutError(backupRequestTimeout))
+		err = putJSON(attempt, o.URL+"/backup/records", body, &out)
+		cancel()
+		wait, busy := overloadDelay(err)
+		if !busy {
+			break
+		}
+		if err := deadline.Sleep(ctx, wait); err != nil {
+			return out, err
+		}
+	}
+	if err == nil && out.Changed == nil {
+		if s.undelete {
+			return out, errCannotUndelete
+		}
+		s.oldNodeCounted.Store(true)
+	}
+	return out, err
+}
+
+// encodeRestore returns the body of a restore request.
+func (s *Cluster) encodeRestore(batches []backup.KeyBatch) ([]byte, error) {
+	head := schema.RestoreHead{Reap: make(map[int]uint64)}
+	if s.manifest.Cluster == s.clusterID() {
+		head.Deletes = s.manifest.Deletes
+	}
+	if s.undelete {
+		head.Undelete = batches
+	}
+	for _, b := range batches {
+		partition := b.Records[0].Partition
+		if then := s.manifest.Then(s.clusterID(), partition); then > 0 {
+			head.Reap[partition] = then
+		}
+	}
+	body, err := json.Marshal(head)
+	if err != nil {
+		return nil, err
+	}
+	body = append(body, '\n')
+	for _, b := range batches {
+		for i := range b.Records {
+			body = append(body, b.Records[i].Raw...)
+		}
+	}
+	return body, nil
+}
+
+// putJSON sends content to a node, and reads the JSON document that it answers with.
+func putJSON(ctx context.Context, target string, content []byte, into any) error {
+	response, err := base.Send(ctx, http.MethodPut, target, bytes.NewReader(content))
+	if err != nil {
+		return err
+	}
+	defer response.Close() //nolint:errcheck // read to its end, or given up
+	if err := json.NewDecoder(response).Decode(into); err != nil {
+		return base.NoResponseError(ctx, target, err)
+	}
+	return nil
+}
+
+// overloadDelay reports whether an error says that a node is busy, and for how long.
+func overloadDelay(err error) (time.Duration, bool) {
+	reported, ok := errors.AsType[*kv.Error](err)
+	if !ok || reported.Code != kv.CodeOverloaded {
+		return 0, false
+	}
+	return max(reported.RetryAfter, time.Second/4), true
+}
+
+// restoreBuckets gives buckets the properties that a backup has of them, where the cluster
+// never had any. With --deleted, it also creates the buckets that were deleted since.
+func (s *Cluster) restoreBuckets(ctx context.Context, saved []json.RawMessage) error {
+	present, err := s.fetchBuckets(ctx)
+	if err != nil {
+		return err
+	}
+	name := func(properties json.RawMessage) string {
+		var b struct {
+			Bucket string `json:"bucket"`
+		}
+		_ = json.Unmarshal(properties, &b) // without a name, it is none
+		return b.Bucket
+	}
+	for _, b := range saved {
+		is := func(p json.RawMessage) bool { return name(p) == name(b) }
+		if name(b) == "" || slices.ContainsFunc(present, is) || !s.undelete && s.Deletes()[name(b)] > 0 {
+			continue
+		}
+		var made struct{}
+		err := s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+			return putJSON(ctx, o.URL+"/buckets/"+name(b), b, &made)
+		})
+		if err != nil {
+			return fmt.Errorf("make bucket %s as it was: %w", name(b), err)
+		}
+	}
+	return nil
+}

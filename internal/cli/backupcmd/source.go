@@ -1,0 +1,401 @@
+package backupcmd
+
+import (
+	"bytes"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/http"
+	"net/url"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/dustin/go-humanize/english"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// Cluster is a cluster that is backed up, or restored. Of each partition its first
+// owner that answers is asked: it alone holds what was written with n=1. It implements
+// [vault.Target].
+type Cluster struct {
+	*router
+
+	manifest *backup.Manifest // that is restored
+	undelete bool             // with what may have been deleted since
+	// oldNodeCounted is set if a node of release 0.3 replied, which counts deleted records as present.
+	oldNodeCounted atomic.Bool
+
+	mu            sync.Mutex
+	bucketDeletes map[string]uint64
+	mergedBy      map[int]string // by partition, who was asked for its looks
+
+	// unsettled has the partitions whose latest snapshot may hold a part of an atomic change.
+	unsettled map[int]bool
+
+	queryCounts map[int]int // by the first partition, how often the cluster was looked at
+}
+
+const (
+	partitionsPerRequest = 64 // partitions named by one request
+	backupRequestTimeout = 3 * time.Minute
+	releaseTimeout       = 5 * time.Second
+	// maxRechecks is how often partitions are looked at again at an owner that has failed and answers again, before
+	// another owner is asked. The other owner may lack records.
+	maxRechecks = 4
+)
+
+// Connect finds the cluster.
+func Connect(ctx context.Context, r base.ClusterFlags, env *base.Env) (*Cluster, repository.Creation, error) {
+	found, err := newRouter(ctx, r)
+	if err != nil {
+		return nil, repository.Creation{}, err
+	}
+	c := found.cluster
+	s := &Cluster{router: found, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), queryCounts: make(map[int]int)}
+	s.unsettled = make(map[int]bool)
+	return s, repository.Creation{
+		Manifest: backup.Manifest{Cluster: c.ID, Time: env.Now().UTC(), Release: node.Version()}, Space: backup.Space(len(c.Layout.Partitions)),
+	}, nil
+}
+
+// SetRestoreSource says which backup is restored.
+func (s *Cluster) SetRestoreSource(m *backup.Manifest, deleted bool) {
+	s.manifest, s.undelete = m, deleted
+}
+
+func partitionOf(w backup.Want) int { return w.Partition }
+
+// Look implements [vault.Source].
+func (s *Cluster) Look(ctx context.Context, first, last int) ([]backup.Look, error) {
+	return s.queryPartitions(ctx, first, last, fetchTrees)
+}
+
+// Snapshot implements [vault.Source].
+func (s *Cluster) Snapshot(ctx context.Context, first, last int) ([]backup.Look, func(), error) {
+	var taken sync.Map // the URLs that release the snapshots
+	release := func() {
+		for target := range taken.Range {
+			releaseSnapshots(ctx, fmt.Sprint(target))
+		}
+	}
+	looks, err := s.queryPartitions(ctx, first, last, func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.LookJSON, error) {
+		got, err := fetchSnapshot(ctx, o, wants)
+		var held []backup.Want
+		for _, p := range got.Partitions {
+			if p.Snapshot != 0 && !slices.ContainsFunc(held, func(w backup.Want) bool { return w.Snapshot == p.Snapshot }) {
+				held = append(held, backup.Want{Partition: p.Partition, Snapshot: p.Snapshot})
+			}
+		}
+		if len(held) == 0 {
+			return got, err
+		}
+		target := o.URL + "/backup/release" + wantsQuery(held)
+		if err := s.checkSettled(got.Partitions); err != nil {
+			releaseSnapshots(ctx, target)
+			return got, err
+		}
+		taken.Store(target, true)
+		return got, err
+	})
+	if err != nil {
+		release()
+		return nil, nil, err
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for i := range looks {
+		if delete(s.unsettled, looks[i].Partition); looks[i].Unsettled {
+			s.unsettled[looks[i].Partition] = true
+		}
+	}
+	return looks, release, nil
+}
+
+func releaseSnapshots(ctx context.Context, target string) {
+	_ = base.CallJSONWithin(context.WithoutCancel(ctx), releaseTimeout, http.MethodPost, target, &struct{}{}) // otherwise they expire
+}
+
+// errUnsettled says that a snapshot may hold a part of an atomic change, and that a later one may not.
+var errUnsettled = errors.New("no consistent snapshot")
+
+// checkSettled refuses snapshots that may hold a part of an atomic change. It accepts one whose quorum is down, because an
+// operator must be able to save what is left of a cluster. The backup then ends with a warning.
+func (s *Cluster) checkSettled(snapshots []schema.PartitionLookJSON) error {
+	const remedy = "see starling status, and run the same command again once the members reach each other"
+	for _, p := range snapshots {
+		switch {
+		case !p.Unsettled:
+		case !p.NoQuorum:
+			return fmt.Errorf("%w of partition %d, because another node is its home: %s", errUnsettled, p.Partition, remedy)
+		case slices.ContainsFunc(p.Away, func(name string) bool { return !s.isUnreachable(name) }):
+			return fmt.Errorf("%w of partition %d, because it could not be merged from %s: %s",
+				errUnsettled, p.Partition, strings.Join(p.Away, ", "), remedy)
+		}
+	}
+	return nil
+}
+
+// treeFetcher sends a request to /backup/look.
+type treeFetcher func(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (schema.LookJSON, error)
+
+func wantsQuery(wants []backup.Want) string {
+	return "?partition=" + url.QueryEscape(schema.FormatWants(wants))
+}
+
+func fetchTrees(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (got schema.LookJSON, err error) {
+	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants), &got)
+	return got, err
+}
+
+// fetchSnapshot asks for a snapshot. A node of release 0.3 refuses the parameter, and is read without a snapshot.
+func fetchSnapshot(ctx context.Context, o base.AdminEndpoint, wants []backup.Want) (got schema.LookJSON, err error) {
+	err = base.CallJSONWithin(ctx, backupRequestTimeout, http.MethodGet, o.URL+"/backup/look"+wantsQuery(wants)+"&snapshot=true", &got)
+	if refusal, ok := errors.AsType[*kv.Error](err); !ok || refusal.Code != kv.CodeBadRequest {
+		return got, err
+	}
+	got, err = fetchTrees(ctx, o, wants)
+	for i := range got.Partitions {
+		got.Partitions[i].Unsettled = true
+	}
+	return got, err
+}
+
+// warnAboutUnsettled says whether the backup may hold a part of an atomic change.
+func (s *Cluster) warnAboutUnsettled(to io.Writer) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if n := len(s.unsettled); n > 0 {
+		base.Printf(to, "warning: %s could not be read at one moment, so buckets with homes may show a part of an atomic change: "+
+			"run the same command again once all members are reachable and run this release\n", english.Plural(n, "partition", ""))
+	}
+}
+
+// queryPartitions has the partitions from first to last merged, each by its first owner that responds.
+func (s *Cluster) queryPartitions(ctx context.Context, first, last int, fetch treeFetcher) ([]backup.Look, error) {
+	if err := s.recheckFailedMembers(ctx, first); err != nil {
+		return nil, err
+	}
+	wants := make([]backup.Want, last-first+1)
+	for i := range wants {
+		wants[i] = backup.Want{Partition: first + i, Leaves: make([]uint8, merkle.Leaves)}
+	}
+	out := make([]backup.Look, len(wants))
+	err := callOwnersWithRetry(ctx, s.router, wants, partitionOf, partitionsPerRequest, func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
+		looks, err := s.queryOwner(ctx, o, batch, fetch)
+		for _, l := range looks {
+			out[l.Partition-first] = l
+		}
+		return err
+	})
+	return out, err
+}
+
+// recheckFailedMembers finds out whether members that have failed answer again: a connection may break while
+// both its ends are well.
+func (s *Cluster) recheckFailedMembers(ctx context.Context, first int) error {
+	s.mu.Lock()
+	s.queryCounts[first]++
+	again := s.queryCounts[first] <= maxRechecks
+	s.mu.Unlock()
+	if seen, failed := s.failureState(); failed && again {
+		return s.refreshCluster(ctx, seen)
+	}
+	return nil
+}
+
+// queryOwner has one owner merge some partitions.
+func (s *Cluster) queryOwner(ctx context.Context, o base.AdminEndpoint, batch []backup.Want, fetch treeFetcher) ([]backup.Look, error) {
+	got, err := fetch(ctx, o, batch)
+	if err != nil {
+		return nil, err
+	}
+	if got.Hashes != merkle.HashVersion || len(got.Partitions) != len(batch) {
+		return nil, errors.New("it is of a release that this command does not know: use the command of its release")
+	}
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	maps.Copy(s.bucketDeletes, got.Deletes)
+	out := make([]backup.Look, len(batch))
+	for i, p := range got.Partitions {
+		tree, err := merkle.DecodeTree(p.Tree)
+		if err != nil {
+			return nil, err
+		}
+		if p.Partition != batch[i].Partition {
+			return nil, fmt.Errorf("it tells of partition %d, of which it was not asked", p.Partition)
+		}
+		// Owners before this one are named as away, too: it has nothing of what was written to
+		// them alone. One that is there shows that the layout has changed.
+		before := p.Before
+		if there := slices.IndexFunc(before, func(name string) bool { return !s.isUnreachable(name) }); there >= 0 {
+			return nil, fmt.Errorf("%w: %s owns partition %d before it", errLayoutChanged, before[there], p.Partition)
+		}
+		for _, name := range before {
+			if !slices.Contains(p.Away, name) {
+				p.Away = append(p.Away, name)
+			}
+		}
+		s.mergedBy[p.Partition] = o.Name
+		out[i] = backup.Look{Partition: p.Partition, Reap: p.Reap, Tree: tree, Away: p.Away, Snapshot: p.Snapshot, Unsettled: p.Unsettled}
+	}
+	return out, nil
+}
+
+// checkMergedBy returns an error unless a node is the one that has merged partitions for this
+// backup: another one may lack some of their records.
+func (s *Cluster) checkMergedBy(o base.AdminEndpoint, wants []backup.Want) error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	for _, w := range wants {
+		if reported := s.mergedBy[w.Partition]; reported != o.Name {
+			return fmt.Errorf("%w: %s has merged partition %d, and does not answer any more", repository.ErrAgain, reported, w.Partition)
+		}
+	}
+	return nil
+}
+
+// Deletes returns how often buckets were deleted, as owners have told.
+func (s *Cluster) Deletes() map[string]uint64 {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	return maps.Clone(s.bucketDeletes)
+}
+
+// callAnyOwner has the request of fn answered by an owner of the first partition.
+func (s *Cluster) callAnyOwner(ctx context.Context, fn func(ctx context.Context, o base.AdminEndpoint) error) error {
+	return callOwnersWithRetry(ctx, s.router, []backup.Want{{}}, partitionOf, 1, func(ctx context.Context, o base.AdminEndpoint, _ []backup.Want) error {
+		return fn(ctx, o)
+	})
+}
+
+// fetchBuckets returns the properties of buckets.
+func (s *Cluster) fetchBuckets(ctx context.Context) ([]json.RawMessage, error) {
+	var all struct {
+		Buckets []json.RawMessage `json:"buckets"`
+	}
+	err := s.callAnyOwner(ctx, func(ctx context.Context, o base.AdminEndpoint) error {
+		return base.GetJSON(ctx, o.URL+"/buckets", &all)
+	})
+	return all.Buckets, err
+}
+
+// ReadChunkBytes is how many bytes of records are read from an owner before fn gets them. fn may store
+// them, and a store may take minutes; the owner would not wait for so long to send the rest.
+const ReadChunkBytes = 8 << 20
+
+// Read implements [vault.Source]. After an owner has failed, the partitions must be looked at
+// again: another owner may lack what this one had merged.
+func (s *Cluster) Read(ctx context.Context, wants []backup.Want, fn func(backup.Record) error) error {
+	var deliverMu sync.Mutex // of the owners that are read at once
+	var failed error         // the first error of fn
+	deliver := func(records []backup.Record) error {
+		deliverMu.Lock()
+		defer deliverMu.Unlock()
+		for _, r := range records {
+			if failed == nil {
+				failed = fn(r)
+			}
+		}
+		return failed
+	}
+	left, err := callOwners(ctx, s.router, wants, partitionOf, partitionsPerRequest, func(ctx context.Context, o base.AdminEndpoint, batch []backup.Want) error {
+		for rest := newRecordCursor(s, batch); len(rest.wants) > 0; {
+			if err := s.checkMergedBy(o, rest.wants); err != nil {
+				return err
+			}
+			records, err := rest.readChunk(ctx, o)
+			if err != nil {
+				return err
+			}
+			if err := deliver(records); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	switch {
+	case failed != nil:
+		return failed
+	case len(left) > 0 && !errors.Is(err, repository.ErrAgain):
+		return fmt.Errorf("%w: %w", repository.ErrAgain, err)
+	}
+	return err
+}
+
+// recordCursor is what is still to be read of one owner.
+type recordCursor struct {
+	*Cluster
+
+	wants     []backup.Want
+	delivered map[kv.Key]bool // records of the first leaf of wants that were read
+}
+
+func newRecordCursor(s *Cluster, wants []backup.Want) *recordCursor {
+	return &recordCursor{Cluster: s, wants: slices.Clone(wants)}
+}
+
+// readChunk reads a portion, and ends the answer of the owner there.
+func (r *recordCursor) readChunk(ctx context.Context, o base.AdminEndpoint) (out []backup.Record, err error) {
+	// A node rests while it has clients, and says nothing then.
+	body, err := base.OpenStreamWithin(ctx, backupRequestTimeout, o.URL+"/backup/records"+wantsQuery(r.wants))
+	if err != nil {
+		return nil, err
+	}
+	defer body.Close() //nolint:errcheck // read to its end, or given up
+	records := backup.NewReader(body)
+	for size := 0; size < ReadChunkBytes; {
+		record, err := records.NextSent()
+		switch {
+		case errors.Is(err, io.EOF):
+			r.wants = nil
+			return out, nil
+		case errors.Is(err, io.ErrUnexpectedEOF):
+			return nil, base.WithExitCode(base.ExitNoResponse, fmt.Errorf("what it sends broke off: %w", err))
+		case err != nil:
+			return nil, err
+		}
+		if known, err := r.advanceTo(record.Key); known || err != nil {
+			if err != nil {
+				return nil, err
+			}
+			continue
+		}
+		record.Raw = bytes.Clone(record.Raw)
+		out, size = append(out, record), size+len(record.Raw)
+	}
+	return out, nil
+}
+
+// advanceTo drops the leaves before that of a key: owners send leaves in order. It reports whether
+// the record of the key was read before.
+func (r *recordCursor) advanceTo(key kv.Key) (known bool, err error) {
+	for partition := r.PartitionOf(key); len(r.wants) > 0; r.delivered = nil {
+		w := &r.wants[0]
+		if w.Partition == partition && len(w.Leaves) > 0 && w.Leaves[0] == key.Leaf() {
+			if known = r.delivered[key]; r.delivered == nil {
+				r.delivered = make(map[kv.Key]bool)
+			}
+			r.delivered[key] = true
+			return known, nil
+		}
+		if w.Partition == partition && len(w.Leaves) > 0 {
+			w.Leaves = w.Leaves[1:]
+		} else {
+			r.wants = r.wants[1:]
+		}
+	}
+	return false, fmt.Errorf("it sends %v, for which it was not asked", key)
+}

@@ -1,0 +1,300 @@
+package backupcmd
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/starling-kv/starling/internal/backup"
+	"github.com/starling-kv/starling/internal/backup/repository"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/merkle"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+// newTestCluster is a cluster of one partition with these owners, of which some are members that
+// answer at one address.
+func newTestCluster(owners []string, at string, members ...string) *Cluster {
+	found := &router{refreshing: make(chan struct{}, 1)}
+	list := make([]base.AdminEndpoint, len(members))
+	for i, name := range members {
+		list[i] = base.AdminEndpoint{Name: name, URL: at}
+	}
+	found.setCluster(schema.Cluster{Layout: &schema.Layout{Partitions: [][]string{owners}}}, list)
+	return &Cluster{router: found, bucketDeletes: make(map[string]uint64), mergedBy: make(map[int]string), queryCounts: make(map[int]int)}
+}
+
+// TestReadUsesOwnerThatMerged: what an owner has merged, another one may lack. One that is passed
+// over is named as away: it alone holds what was written with n=1.
+func TestReadUsesOwnerThatMerged(t *testing.T) {
+	var before atomic.Value
+	before.Store([]string{})
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path == "/backup/look" {
+			var empty merkle.Tree
+			look := schema.PartitionLookJSON{Tree: merkle.AppendTree(nil, &empty)}
+			look.Before, _ = before.Load().([]string)
+			_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
+		}
+	}))
+	defer server.Close()
+	s := newTestCluster([]string{"n1", "n2", "n3"}, server.URL, "n1", "n2")
+	read := func() error {
+		return s.Read(t.Context(), []backup.Want{{Leaves: []uint8{1}}}, func(backup.Record) error { return nil })
+	}
+	if looks, err := s.Look(t.Context(), 0, 0); err != nil || len(looks[0].Away) > 0 {
+		t.Fatalf("%+v, %v", looks, err)
+	}
+	if err := read(); err != nil {
+		t.Error(err)
+	}
+	s.unreachable["n1"] = true
+	before.Store([]string{"n1"})
+	if err := read(); !errors.Is(err, repository.ErrAgain) || !strings.Contains(err.Error(), "n1 has merged") {
+		t.Errorf("read at n2, which has merged nothing: %v", err)
+	}
+	if looks, err := s.Look(t.Context(), 0, 0); err != nil || !slices.Equal(looks[0].Away, []string{"n1"}) {
+		t.Errorf("%+v, %v", looks, err)
+	}
+	if err := read(); err != nil {
+		t.Error(err)
+	}
+}
+
+// newRecordServer answers as an owner of one partition with records of 1 MiB, one in each leaf, and
+// breaks off the first answers.
+func newRecordServer(t *testing.T, records, broken int) *httptest.Server {
+	t.Helper()
+	space, value := backup.Space(1), bytes.Repeat([]byte("x"), 1<<20)
+	byLeaf := make(map[uint8]kv.Key)
+	for i := 0; len(byLeaf) < records; i++ {
+		if key := (kv.Key{Bucket: "b", Name: strconv.Itoa(i)}); space.Partition(key) == 0 && int(key.Leaf()) < records {
+			byLeaf[key.Leaf()] = key
+		}
+	}
+	var left atomic.Int64
+	left.Store(int64(broken))
+	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if path, isCluster := strings.CutSuffix(r.URL.Path, "/cluster"); isCluster {
+			_ = json.NewEncoder(w).Encode(twoNodeCluster(r.Host, cmp.Or(strings.TrimPrefix(path, "/node/"), "n1")))
+			return
+		}
+		wants, err := schema.ParseWants(r.URL.Query().Get("partition"))
+		switch {
+		case err != nil:
+			t.Error(err)
+		case r.URL.Path == "/backup/look":
+			var empty merkle.Tree
+			look := schema.PartitionLookJSON{Tree: merkle.AppendTree(nil, &empty), Before: []string{}}
+			_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
+		default:
+			for _, leaf := range wants[0].Leaves {
+				sent := backup.AppendSent(nil, byLeaf[leaf], 1, value)
+				if left.Add(-1) >= 0 {
+					sent = sent[:len(sent)/2]
+				}
+				if _, err := w.Write(sent); err != nil || len(sent) < len(value) {
+					return
+				}
+			}
+		}
+	}))
+	t.Cleanup(server.Close)
+	return server
+}
+
+// twoNodeCluster is a cluster of n1 and n2, both at one address, as one of them tells it.
+func twoNodeCluster(address, reported string) schema.Cluster {
+	c := schema.Cluster{Node: reported, ID: "c", Layout: &schema.Layout{Partitions: [][]string{{"n1", "n2"}}}}
+	for _, name := range []string{"n1", "n2"} {
+		c.Nodes = append(c.Nodes, schema.Node{Name: name, Member: true, Alive: true, ClientAddr: address, AdminAddr: address})
+	}
+	return c
+}
+
+func wantLeaves(n int) []backup.Want {
+	w := backup.Want{}
+	for leaf := range n {
+		w.Leaves = append(w.Leaves, uint8(leaf))
+	}
+	return []backup.Want{w}
+}
+
+// TestReadClosesResponseBeforeCallback: a store may be slow. While it has the turn, no owner waits with an
+// answer that nobody reads; and each record comes once.
+func TestReadClosesResponseBeforeCallback(t *testing.T) {
+	const records = 40
+	server := newRecordServer(t, records, 0)
+	var open atomic.Int64
+	client := &http.Client{Transport: countingTransport{&open}}
+	ctx := base.WithCaller(t.Context(), base.Caller{Scheme: base.SchemeHTTP, HTTPClient: client})
+	s := newTestCluster([]string{"n1"}, server.URL, "n1")
+	s.mergedBy[0] = "n1"
+	got := make(map[kv.Key]int)
+	err := s.Read(ctx, wantLeaves(records), func(r backup.Record) error {
+		if n := open.Load(); n != 0 {
+			t.Errorf("%d answers are open", n)
+		}
+		if got[r.Key]++; len(r.Raw) != 1<<20 {
+			t.Errorf("%v has %d bytes", r.Key, len(r.Raw))
+		}
+		return nil
+	})
+	for key, times := range got {
+		if times != 1 {
+			t.Errorf("%v came %d times", key, times)
+		}
+	}
+	if err != nil || len(got) != records {
+		t.Errorf("%d records of %d, %v", len(got), records, err)
+	}
+}
+
+// countingTransport counts the answers that are open.
+type countingTransport struct{ open *atomic.Int64 }
+
+func (c countingTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	response, err := http.DefaultTransport.RoundTrip(r)
+	if err == nil {
+		c.open.Add(1)
+		response.Body = &countedBody{ReadCloser: response.Body, open: c.open}
+	}
+	return response, err
+}
+
+type countedBody struct {
+	io.ReadCloser
+
+	open *atomic.Int64
+	once sync.Once
+}
+
+func (b *countedBody) Close() error {
+	b.once.Do(func() { b.open.Add(-1) })
+	return b.ReadCloser.Close()
+}
+
+// TestReadReturnsFirstCallbackError: several owners send into one pack. Once that could not be stored,
+// nothing is added to it, and the reason is what the command shows.
+func TestReadReturnsFirstCallbackError(t *testing.T) {
+	server := newRecordServer(t, 4, 0)
+	s := newTestCluster([]string{"n1"}, server.URL, "n1")
+	s.mergedBy[0] = "n1"
+	full, calls := errors.New("no space left on device"), 0
+	err := s.Read(t.Context(), wantLeaves(4), func(backup.Record) error {
+		if calls++; calls == 2 {
+			return full
+		}
+		return nil
+	})
+	if err != full || calls != 2 { //nolint:errorlint // no node is to blame
+		t.Errorf("%v after %d records", err, calls)
+	}
+}
+
+// TestBrokenConnection: an owner whose answer broke off, and which answers again, is asked again.
+func TestBrokenConnection(t *testing.T) {
+	server := newRecordServer(t, 4, 1)
+	s := newTestCluster([]string{"n1", "n2"}, server.URL, "n1", "n2")
+	s.cluster = twoNodeCluster(server.Listener.Addr().String(), "n1")
+	s.rediscover = func(_ context.Context, known schema.Cluster) (schema.Cluster, error) { return known, nil }
+	for try := range 2 {
+		looks, err := s.Look(t.Context(), 0, 0)
+		if err != nil || len(looks[0].Away) > 0 || s.mergedBy[0] != "n1" {
+			t.Fatalf("away: %v, %s has told, %v", looks[0].Away, s.mergedBy[0], err)
+		}
+		err = s.Read(t.Context(), wantLeaves(4), func(backup.Record) error { return nil })
+		if again := errors.Is(err, repository.ErrAgain); again != (try == 0) || !again && err != nil {
+			t.Errorf("read %d: %v", try, err)
+		}
+	}
+}
+
+// slowTransport answers after a rest, and with nothing.
+type slowTransport struct {
+	ctx   context.Context //nolint:containedctx // of the request
+	delay time.Duration
+}
+
+func (l slowTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	return &http.Response{StatusCode: http.StatusOK, Body: io.NopCloser(slowTransport{r.Context(), l.delay}), Request: r}, nil
+}
+
+func (l slowTransport) Read([]byte) (int, error) {
+	select {
+	case <-time.After(l.delay):
+		return 0, io.EOF
+	case <-l.ctx.Done():
+		return 0, l.ctx.Err()
+	}
+}
+
+// TestReadToleratesThrottledNode: a node that has clients is not taken for dead.
+func TestReadToleratesThrottledNode(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		client := &http.Client{Transport: slowTransport{delay: time.Minute}}
+		ctx := base.WithCaller(t.Context(), base.Caller{Scheme: base.SchemeHTTP, HTTPClient: client})
+		s := newTestCluster([]string{"n1"}, "http://n1:1", "n1")
+		s.mergedBy[0] = "n1"
+		if err := s.Read(ctx, []backup.Want{{Leaves: []uint8{1}}}, func(backup.Record) error { return nil }); err != nil {
+			t.Error(err)
+		}
+	})
+}
+
+// The node's first snapshot is unsettled, and its second is not.
+func TestBackupRetriesUnsettledSnapshot(t *testing.T) {
+	for name, c := range map[string]struct {
+		first   schema.PartitionLookJSON
+		retried bool
+	}{
+		"another node is the home":    {schema.PartitionLookJSON{}, true},
+		"the node is cut off":         {schema.PartitionLookJSON{NoQuorum: true, Away: []string{"n2", "n3"}}, true},
+		"the other replicas are down": {schema.PartitionLookJSON{NoQuorum: true, Away: []string{"n3", "n4"}}, false},
+	} {
+		t.Run(name, func(t *testing.T) {
+			var taken, released atomic.Uint64
+			server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+				if r.URL.Path == "/backup/release" {
+					released.Add(1)
+					_, _ = w.Write([]byte("{}"))
+					return
+				}
+				look := c.first
+				if look.Unsettled = taken.Add(1) == 1; !look.Unsettled {
+					look = schema.PartitionLookJSON{}
+				}
+				look.Snapshot, look.Tree = taken.Load(), merkle.AppendTree(nil, new(merkle.Tree))
+				_ = json.NewEncoder(w).Encode(schema.LookJSON{Hashes: merkle.HashVersion, Partitions: []schema.PartitionLookJSON{look}})
+			}))
+			defer server.Close()
+			s := newTestCluster([]string{"n1", "n2", "n3"}, server.URL, "n1", "n2")
+			s.unsettled = make(map[int]bool)
+			looks, release, err := s.Snapshot(t.Context(), 0, 0)
+			if err != nil {
+				t.Fatal(err)
+			}
+			release()
+			var warning strings.Builder
+			s.warnAboutUnsettled(&warning)
+			if (looks[0].Snapshot == 2) != c.retried || (warning.Len() == 0) != c.retried || released.Load() != taken.Load() {
+				t.Errorf("snapshot %d is read, %d of %d are released, and the warning is %q",
+					looks[0].Snapshot, released.Load(), taken.Load(), warning.String())
+			}
+		})
+	}
+}

@@ -1,0 +1,119 @@
+package base
+
+import (
+	"errors"
+	"fmt"
+	"reflect"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"github.com/alecthomas/kong"
+
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/kv"
+)
+
+// RawText is an argument or a flag with the bytes that were typed. Kong passes
+// its strings through JSON, which replaces whatever is not UTF-8. Nil is none.
+type RawText []byte
+
+// Decode takes the next value of the command line.
+func (r *RawText) Decode(ctx *kong.DecodeContext) error {
+	token, err := ctx.Scan.PopValue("text")
+	if err != nil {
+		return err
+	}
+	*r = []byte(token.String())
+	return nil
+}
+
+// NodeURL is where a node listens, typed as host:port or as http://host:port, and
+// kept as the latter.
+type NodeURL string
+
+// Decode takes the next value of the command line.
+func (n *NodeURL) Decode(ctx *kong.DecodeContext) error {
+	token, err := ctx.Scan.PopValue("URL")
+	if err != nil {
+		return err
+	}
+	u, err := client.ParseEndpoint(token.String())
+	if err != nil {
+		return err
+	}
+	*n = NodeURL(u.String())
+	return nil
+}
+
+// DecodeDuration takes the next value as a duration of Go, or as a number of
+// seconds.
+func DecodeDuration(ctx *kong.DecodeContext, target reflect.Value) error {
+	token, err := ctx.Scan.PopValue("duration")
+	if err != nil {
+		return err
+	}
+	d, err := ParseDuration(token.String())
+	target.SetInt(int64(d))
+	return err
+}
+
+func ParseDuration(text string) (time.Duration, error) {
+	d, err := time.ParseDuration(text)
+	if err != nil {
+		d, err = time.ParseDuration(text + "s")
+	}
+	if err != nil {
+		return 0, fmt.Errorf("%q is no duration: write seconds, or a number with its unit, as 250ms, 90s or 36h", text)
+	}
+	return d, nil
+}
+
+// KeyArg is BUCKET/KEY on a command line; the key may be any bytes.
+type KeyArg kv.Key
+
+// Decode parts the bucket from the key at the first slash.
+func (k *KeyArg) Decode(ctx *kong.DecodeContext) error {
+	token, err := ctx.Scan.PopValue("BUCKET/KEY")
+	if err != nil {
+		return err
+	}
+	bucket, name, found := strings.Cut(token.String(), "/")
+	if !found {
+		return errors.New("write it as BUCKET/KEY, such as carts/ann")
+	}
+	*k = KeyArg{Bucket: bucket, Name: name}
+	return kv.Key(*k).Validate()
+}
+
+// QuoteKey returns a key as the last argument of a suggested command, quoted so that a shell
+// passes it on unchanged. Flags must come before it.
+func QuoteKey(key kv.Key) string {
+	text := key.Bucket + "/" + key.Name
+	if strings.HasPrefix(text, "-") {
+		return "-- " + shellQuote(text)
+	}
+	return shellQuote(text)
+}
+
+// shellQuote quotes a word for a shell, if necessary. Unprintable characters are escaped in the
+// $'...' form of bash, zsh and POSIX 2024, so that they do not reach the terminal.
+func shellQuote(word string) string {
+	const safe = "ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789_-./:@+,"
+	switch {
+	case word != "" && strings.Trim(word, safe) == "":
+		return word
+	case utf8.ValidString(word) && !strings.ContainsFunc(word, func(r rune) bool { return !unicode.IsPrint(r) }):
+		return "'" + strings.ReplaceAll(word, "'", `'\''`) + "'"
+	}
+	quoted := []byte("$'")
+	for _, b := range []byte(word) {
+		if strings.IndexByte(safe, b) >= 0 {
+			quoted = append(quoted, b)
+		} else {
+			quoted = fmt.Appendf(quoted, `\%03o`, b)
+		}
+	}
+	return string(quoted) + "'"
+}

@@ -1,0 +1,225 @@
+// Package cli implements the starling command.
+package cli
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"reflect"
+	"runtime"
+	"strings"
+	"time"
+
+	"github.com/alecthomas/kong"
+	kongcompletion "github.com/jotaen/kong-completion"
+	"go.uber.org/zap"
+	"golang.org/x/term"
+
+	"github.com/starling-kv/starling/internal/cli/admincmd"
+	"github.com/starling-kv/starling/internal/cli/backupcmd"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/cli/datacmd"
+	"github.com/starling-kv/starling/internal/cli/labcmd"
+	"github.com/starling-kv/starling/internal/cli/servecmd"
+	"github.com/starling-kv/starling/node"
+)
+
+// commandLine is the command line.
+type commandLine struct {
+	Dev        labcmd.DevCmd          `cmd:"" help:"Run a cluster on this machine, for development."`
+	Serve      servecmd.ServeCmd      `cmd:"" help:"Run one node."`
+	Put        datacmd.PutCmd         `cmd:"" help:"Store a value."`
+	Get        datacmd.GetCmd         `cmd:"" help:"Print a value."`
+	Delete     datacmd.DeleteCmd      `cmd:"" help:"Delete a key."`
+	Counter    datacmd.CounterCmd     `cmd:"" help:"Add to a number, or print it."`
+	Set        datacmd.SetCmd         `cmd:"" help:"Change or list a set."`
+	Hash       datacmd.HashCmd        `cmd:"" help:"Change or list a hash: fields with values."`
+	ZSet       datacmd.ZSetCmd        `cmd:"" name:"zset" help:"Change or list a sorted set: items with scores."`
+	Expire     datacmd.ExpireCmd      `cmd:"" help:"Let a key end, with all that stands under it."`
+	Bucket     datacmd.BucketCmd      `cmd:"" help:"Show and set what buckets have by default, and their limits."`
+	List       datacmd.ListCmd        `cmd:"" help:"List the keys of a bucket."`
+	Watch      datacmd.WatchCmd       `cmd:"" help:"Print keys as they change, or run a command for each."`
+	Status     admincmd.StatusCmd     `cmd:"" help:"Show the cluster, or where a key lives."`
+	Doctor     admincmd.DoctorCmd     `cmd:"" help:"Say what is wrong with the cluster, and what to do about it."`
+	Whatif     admincmd.WhatIfCmd     `cmd:"" help:"Show how stale reads are, and would be with another r or w."`
+	Console    admincmd.ConsoleCmd    `cmd:"" help:"Show the cluster in a browser."`
+	Cluster    admincmd.ClusterCmd    `cmd:"" help:"Change the cluster while it serves: join, leave, remove, replace."`
+	Repair     admincmd.RepairCmd     `cmd:"" help:"Compare replicas now, and make them equal."`
+	Quarantine admincmd.QuarantineCmd `cmd:"" help:"List, restore or discard what a disk that was set back held."`
+	Backup     backupcmd.BackupCmd    `cmd:"" help:"Back up the cluster, restore it, look after backups."`
+	Import     datacmd.ImportCmd      `cmd:"" help:"Store the files of a directory."`
+	Verify     datacmd.VerifyCmd      `cmd:"" help:"Compare the files of a directory with what every node returns."`
+	Bench      labcmd.BenchCmd        `cmd:"" help:"Measure the cluster under load, alone or beside others."`
+	Chaos      labcmd.ChaosCmd        `cmd:"" help:"Inject faults into a cluster under load, and check its promises."`
+	Secret     admincmd.SecretCmd     `cmd:"" help:"Show how far the cluster's secret is replaced."`
+	CA         admincmd.CACmd         `cmd:"" name:"ca" help:"Print what clients trust the nodes by who use HTTPS."`
+	Token      admincmd.TokenCmd      `cmd:"" help:"Make, list and revoke access tokens."`
+	Access     admincmd.AccessCmd     `cmd:"" help:"Close the cluster to who has no access token, or open it."`
+	Completion completionCmd          `cmd:"" help:"Have bash, zsh or fish complete commands and flags."`
+	Version    versionCmd             `cmd:"" help:"Say which version this is."`
+	HelpCmd    helpCmd                `cmd:"" name:"help" help:"Show the help for a command."`
+
+	Release versionFlag `name:"version" help:"Say which version this is."`
+}
+
+const description = "Starling, a key-value cluster without a leader."
+
+// Help is the detail below the commands.
+func (*commandLine) Help() string {
+	return `Begin with a cluster on this machine, and use it from another terminal:
+  starling dev
+  starling put carts/ann milk
+  starling get carts/ann
+
+Exit codes:
+` + base.ExitCodesHelp
+}
+
+// Main runs the command in os.Args and exits the process.
+func Main() {
+	os.Exit(run(base.SignalContext(), &base.Env{
+		Stdin: os.Stdin, Stdout: os.Stdout, Stderr: os.Stderr,
+		IsTerminal: term.IsTerminal(int(os.Stderr.Fd())),
+		Now:        time.Now, Getenv: os.Getenv,
+		StartNode: func(ctx context.Context, cfg node.Config, log *zap.Logger) (base.RunningNode, error) {
+			return node.Start(ctx, cfg, log)
+		},
+	}, os.Args[1:]))
+}
+
+// run carries out the command in args and returns the exit code.
+func run(ctx context.Context, env *base.Env, args []string) (code int) {
+	defer func() {
+		switch p := recover().(type) {
+		case nil:
+		case base.EarlyExit:
+			code = int(p)
+		default:
+			panic(p)
+		}
+	}()
+	k := newParser(ctx, env, new(commandLine))
+	kongcompletion.Register(k) // answers a shell that asks, and exits
+	command, err := k.Parse(escapeNegativeNumbers(args))
+	if err == nil {
+		err = command.Run()
+	}
+	if printUsageIfCommandMissing(err) {
+		return base.ExitUsage
+	}
+	if err != nil {
+		base.Printf(env.Stderr, "starling: %s\n", strings.TrimSpace(addCommandList(err).Error()))
+	}
+	return base.ExitCode(err)
+}
+
+// newParser returns what reads a command line into c.
+func newParser(ctx context.Context, env *base.Env, c *commandLine) *kong.Kong {
+	var parseServe servecmd.ParseFunc = func(args []string) (*servecmd.ServeCmd, error) {
+		var all commandLine
+		_, err := newParser(ctx, env, &all).Parse(args)
+		return &all.Serve, err
+	}
+	k, err := kong.New(c,
+		kong.Name("starling"), kong.Description(description), servecmd.FlagDefaults(),
+		kong.ConfigureHelp(kong.HelpOptions{Compact: true, NoExpandSubcommands: true, WrapUpperBound: 100}),
+		kong.TypeMapper(reflect.TypeFor[time.Duration](), kong.MapperFunc(base.DecodeDuration)),
+		kong.PostBuild(servecmd.BindVariables), kong.Writers(env.Stdout, env.Stderr), kong.Exit(func(code int) { panic(base.EarlyExit(code)) }),
+		kong.Bind(env, parseServe), kong.BindTo(ctx, (*context.Context)(nil)))
+	if err != nil {
+		panic(err)
+	}
+	return k
+}
+
+// printUsageIfCommandMissing prints the help of a command that needs another one behind it, if err says that
+// there was none.
+func printUsageIfCommandMissing(err error) bool {
+	e, ok := errors.AsType[*kong.ParseError](err)
+	return ok && strings.HasPrefix(err.Error(), "expected one of") && e.Context.PrintUsage(false) == nil
+}
+
+// addCommandList adds to an error of the parser which commands there are, where one is missing.
+func addCommandList(err error) error {
+	e, ok := errors.AsType[*kong.ParseError](err)
+	if !ok || !strings.HasPrefix(err.Error(), "unexpected argument") || len(e.Context.Path) < 2 {
+		return err
+	}
+	at := e.Context.Path[len(e.Context.Path)-1].Command
+	if at == nil || len(at.Children) == 0 {
+		return err
+	}
+	names := make([]string, len(at.Children))
+	for i, c := range at.Children {
+		names[i] = c.Name
+	}
+	return fmt.Errorf("%w: use %s with %s", err, at.FullPath(), strings.Join(names, ", "))
+}
+
+// escapeNegativeNumbers has the parser take numbers below zero for what they are, not for flags:
+// after --from and --to, and as the last argument, whatever flags follow.
+func escapeNegativeNumbers(args []string) []string {
+	out := make([]string, 0, len(args)+1)
+	for i, arg := range args {
+		last := ""
+		if i > 0 {
+			last = args[i-1]
+		}
+		negative := len(arg) > 1 && arg[0] == '-' && strings.ContainsRune(".0123456789", rune(arg[1]))
+		switch {
+		case arg == "--":
+			return append(out, args[i:]...)
+		case negative && (last == "--from" || last == "--to"):
+			out[len(out)-1] += "=" + arg
+		case negative && !strings.HasPrefix(last, "-") && areAllFlags(args[i+1:]):
+			return append(append(out, escapeNegativeNumbers(args[i+1:])...), "--", arg)
+		default:
+			out = append(out, arg)
+		}
+	}
+	return out
+}
+
+// areAllFlags reports whether args are flags, each with one value at most.
+func areAllFlags(args []string) bool {
+	free := false // the argument before may take a value
+	for _, arg := range args {
+		flag := strings.HasPrefix(arg, "-")
+		if arg == "--" || !flag && !free {
+			return false
+		}
+		free = flag && !strings.Contains(arg, "=")
+	}
+	return true
+}
+
+type helpCmd struct {
+	Command []string `arg:"" optional:"" help:"The command, such as put or backup restore."`
+}
+
+// Run prints what --help prints for the command.
+func (c *helpCmd) Run(parser *kong.Kong) error {
+	_, err := parser.Parse(append(c.Command, "--help"))
+	return err
+}
+
+type versionCmd struct{}
+
+// Run prints the version.
+func (*versionCmd) Run(env *base.Env) error {
+	base.Printf(env.Stdout, "starling %s, %s, %s/%s\n", node.Version(), runtime.Version(), runtime.GOOS, runtime.GOARCH)
+	return nil
+}
+
+// versionFlag does as the command does, wherever it stands.
+type versionFlag bool
+
+// BeforeReset prints the version before anything else is judged.
+func (versionFlag) BeforeReset(app *kong.Kong, env *base.Env) error {
+	if err := new(versionCmd).Run(env); err != nil {
+		return err
+	}
+	app.Exit(0)
+	return nil
+}

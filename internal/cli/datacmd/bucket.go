@@ -1,0 +1,244 @@
+package datacmd
+
+import (
+	"cmp"
+	"context"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/cli/backupcmd"
+	"github.com/starling-kv/starling/internal/cli/base"
+)
+
+type BucketCmd struct {
+	List   bucketListCmd           `cmd:"" default:"withargs" help:"List the buckets that have properties (the default)."`
+	Show   bucketShowCmd           `cmd:"" help:"Show the properties of a bucket."`
+	Set    bucketSetCmd            `cmd:"" help:"Create a bucket, or change properties of one."`
+	Copy   backupcmd.BucketCopyCmd `cmd:"" help:"Copy the keys of a bucket to another one, while clients go on."`
+	Delete bucketDeleteCmd         `cmd:"" help:"Take the properties of a bucket away."`
+}
+
+// BucketResult is a bucket as it is printed for programs. What is left to the cluster is
+// left out.
+type BucketResult struct {
+	Bucket      string    `json:"bucket"`
+	Policy      string    `json:"policy"`
+	N           int       `json:"n,omitempty"`
+	R           string    `json:"r,omitempty"`
+	W           string    `json:"w,omitempty"`
+	TTL         string    `json:"ttl,omitempty"`
+	MaxValue    int       `json:"max_value,omitempty"`
+	MaxSiblings int       `json:"max_siblings,omitempty"`
+	Home        bool      `json:"home,omitempty"`
+	Strict      bool      `json:"strict"`
+	NInUse      []int     `json:"n_in_use,omitempty"`
+	NPending    []string  `json:"n_pending,omitempty"`
+	Modified    time.Time `json:"modified"`
+	Unheard     []string  `json:"unheard,omitempty"`
+}
+
+func newBucketResult(b client.Bucket) BucketResult {
+	return BucketResult{
+		Bucket: b.Name, Policy: b.Policy, N: b.N, R: b.R, W: b.W, TTL: formatTTL(b), MaxValue: b.MaxValue, MaxSiblings: b.MaxSiblings,
+		Home:   b.Home,
+		Strict: b.Strict, NInUse: b.NInUse, NPending: b.NPending, Modified: b.Modified, Unheard: b.Unheard,
+	}
+}
+
+func formatTTL(b client.Bucket) string {
+	if b.TTL == 0 {
+		return ""
+	}
+	return strings.NewReplacer("h0m0s", "h", "m0s", "m").Replace(b.TTL.String())
+}
+
+// printBuckets prints buckets as a table. A dash stands for the cluster's default.
+func printBuckets(p *base.Page, all ...client.Bucket) {
+	p.AddRow("BUCKET", "POLICY", "N", "R", "W", "TTL", "LARGEST VALUE", "SIBLINGS", "HOME")
+	for _, b := range all {
+		size := ""
+		if b.MaxValue > 0 {
+			size = humanize.IBytes(uint64(b.MaxValue))
+		}
+		home := "-"
+		if b.Home {
+			home = "yes"
+		}
+		p.AddRow(b.Name, b.Policy, numberOrDash(b.N), orDash(b.R), orDash(b.W), orDash(formatTTL(b)), orDash(size), numberOrDash(b.MaxSiblings), home)
+	}
+}
+
+func orDash(s string) string { return cmp.Or(s, "-") }
+
+func numberOrDash(n int) string {
+	if n == 0 {
+		return "-"
+	}
+	return strconv.Itoa(n)
+}
+
+type bucketListCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+}
+
+// Run lists buckets.
+func (c *bucketListCmd) Run(ctx context.Context, env *base.Env) error {
+	cl, err := c.NewClient(ctx, nil)
+	if err != nil {
+		return err
+	}
+	defer cl.Close()
+	all, err := cl.Buckets(ctx)
+	if err != nil {
+		return err
+	}
+	out := make([]BucketResult, len(all))
+	for i, b := range all {
+		out[i] = newBucketResult(b)
+	}
+	return c.Print(env.Stdout, out, func(p *base.Page) {
+		if len(all) == 0 {
+			p.Linef("no bucket has properties of its own: all have the defaults of the cluster")
+			return
+		}
+		printBuckets(p, all...)
+	})
+}
+
+type bucketShowCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Name string `arg:"" help:"The bucket."`
+}
+
+// Run shows a bucket.
+func (c *bucketShowCmd) Run(ctx context.Context, env *base.Env) error {
+	cl, err := c.NewClient(ctx, nil)
+	if err != nil {
+		return err
+	}
+	defer cl.Close()
+	b, err := cl.Bucket(ctx, c.Name)
+	if err != nil {
+		return err
+	}
+	return c.Print(env.Stdout, newBucketResult(b), func(p *base.Page) { printBucket(p, b) })
+}
+
+// printBucket prints one bucket, and what is to be known of it.
+func printBucket(p *base.Page, b client.Bucket) {
+	printBuckets(p, b)
+	if !b.Strict {
+		p.Linef("a read may miss what was written just before: r + w is not more than n")
+	}
+	if len(b.NInUse) > 1 {
+		all := make([]string, len(b.NInUse))
+		for i, n := range b.NInUse {
+			all[i] = strconv.Itoa(n)
+		}
+		p.Linef("values may have n of %s, and requests count among the owners for each: waits for %s",
+			strings.Join(all, " and "), strings.Join(b.NPending, ", "))
+	}
+	if len(b.Unheard) > 0 {
+		p.Linef("not heard of by %s yet: such a node learns it within seconds once it is reached", strings.Join(b.Unheard, ", "))
+	}
+}
+
+type bucketSetCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Name        string         `arg:"" help:"The bucket."`
+	Policy      string         `placeholder:"POLICY" help:"siblings: values written at once all stay. lww: the latest is shown, for good."`
+	N           *int           `placeholder:"N" help:"Replicas."`
+	R           *string        `placeholder:"R" help:"Replicas that must answer a read, as for get."`
+	W           *string        `placeholder:"W" help:"Replicas that must acknowledge a write, as for put."`
+	TTL         *time.Duration `name:"ttl" placeholder:"TIME" help:"How long values are shown that are written without a TTL."`
+	MaxValue    *int           `placeholder:"BYTES" help:"The largest value."`
+	MaxSiblings *int           `placeholder:"COUNT" help:"Most values of one key."`
+	Home        bool           `help:"One owner decides about each key, for good: counters and conditions are exact."`
+}
+
+// Help is the detail below the flags.
+func (*bucketSetCmd) Help() string {
+	return `A bucket that is there keeps what no flag names. 0, or an empty text, stands for the
+default of the cluster.
+
+Examples:
+  starling bucket set sessions --ttl 30m --policy lww
+  starling bucket set ledger --n 5 --w 4
+  starling bucket set orders --home
+  starling bucket set ledger --w ''`
+}
+
+// Run creates or changes a bucket.
+func (c *bucketSetCmd) Run(ctx context.Context, env *base.Env) error {
+	cl, err := c.NewClient(ctx, nil)
+	if err != nil {
+		return err
+	}
+	defer cl.Close()
+	now, err := cl.Bucket(ctx, c.Name)
+	if err != nil && !client.IsNotFound(err) {
+		return err
+	}
+	p := now.Properties
+	p.Policy = c.Policy
+	setIfGiven(&p.N, c.N)
+	setIfGiven(&p.R, c.R)
+	setIfGiven(&p.W, c.W)
+	setIfGiven(&p.TTL, c.TTL)
+	setIfGiven(&p.MaxValue, c.MaxValue)
+	setIfGiven(&p.MaxSiblings, c.MaxSiblings)
+	p.Home = p.Home || c.Home
+	b, err := cl.PutBucket(ctx, c.Name, p)
+	if err != nil {
+		return err
+	}
+	return c.Print(env.Stdout, newBucketResult(b), func(p *base.Page) { printBucket(p, b) })
+}
+
+// setIfGiven changes a property if a flag was given.
+func setIfGiven[T any](property, flag *T) {
+	if flag != nil {
+		*property = *flag
+	}
+}
+
+type bucketDeleteCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Name     string `arg:"" help:"The bucket."`
+	KeepKeys bool   `help:"Leave the keys that it holds, under the defaults of the cluster."`
+}
+
+// Run deletes a bucket.
+func (c *bucketDeleteCmd) Run(ctx context.Context, env *base.Env) error {
+	cl, err := c.NewClient(ctx, nil)
+	if err != nil {
+		return err
+	}
+	defer cl.Close()
+	unheard, err := cl.DeleteBucket(ctx, c.Name, c.KeepKeys)
+	if err != nil {
+		return err
+	}
+	out := struct {
+		Bucket  string   `json:"bucket"`
+		Deleted bool     `json:"deleted"`
+		Unheard []string `json:"unheard,omitempty"`
+	}{c.Name, true, unheard}
+	return c.Print(env.Stdout, out, func(p *base.Page) {
+		p.Linef("bucket %s has the defaults of the cluster now", c.Name)
+		if len(unheard) > 0 {
+			p.Linef("not heard of by %s yet", strings.Join(unheard, ", "))
+		}
+	})
+}

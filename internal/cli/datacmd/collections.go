@@ -1,0 +1,620 @@
+package datacmd
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"fmt"
+	"iter"
+	"math"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/kv"
+)
+
+// itemFlags are what every request on what stands under a key may choose.
+type itemFlags struct {
+	N       int           `placeholder:"N" help:"Replicas."`
+	Timeout time.Duration `placeholder:"TIME" help:"Time that the cluster has for one attempt: seconds, or as 250ms."`
+}
+
+// queryCmd is a command that reads what stands under a key.
+type queryCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+	itemFlags
+
+	R   string      `placeholder:"R" help:"Replicas that must answer, as for get."`
+	Key base.KeyArg `arg:"" help:"BUCKET/KEY."`
+}
+
+func (c *queryCmd) readOptions() client.Read { return client.Read{N: c.N, R: c.R, Timeout: c.Timeout} }
+
+// printCount prints how many items there are.
+func (c *queryCmd) printCount(ctx context.Context, env *base.Env, of func(*client.Client) (int, error)) error {
+	return c.WithClient(ctx, func(cl *client.Client) error {
+		n, err := of(cl)
+		if err != nil {
+			return err
+		}
+		return c.Print(env.Stdout, map[string]int{"count": n}, func(p *base.Page) { p.Linef("%d", n) })
+	})
+}
+
+// addCollectionHint adds to the error of a key that has no value the kind of the items under the key, if it
+// has some, and a remedy in which KIND stands for it.
+func addCollectionHint(ctx context.Context, cl *client.Client, key kv.Key, failed error, remedy func(kind string) string) error {
+	if !client.IsNotFound(failed) {
+		return failed
+	}
+	for _, kind := range []struct {
+		name  string
+		count func(context.Context, client.Read) (int, error)
+	}{{"set", cl.Set(key).Count}, {"hash", cl.Hash(key).Count}, {"zset", cl.ZSet(key).Count}} {
+		if n, err := kind.count(ctx, client.Read{}); err == nil && n > 0 {
+			return fmt.Errorf("%w, but a %s: %s", failed, kind.name, remedy(kind.name))
+		}
+	}
+	return failed
+}
+
+// mutationCmd is a command that changes what stands under a key.
+type mutationCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+	itemFlags
+
+	W       string      `placeholder:"W" help:"Replicas that must acknowledge, as for put."`
+	Sync    *bool       `negatable:"" help:"Acknowledge when synced to disk, or when the operating system has it."`
+	WriteID string      `placeholder:"ID" help:"Name of this change, to repeat it: a UUID of version 7."`
+	Key     base.KeyArg `arg:"" help:"BUCKET/KEY."`
+}
+
+// runMutation calls change with a client and what the flags choose.
+func (c *mutationCmd) runMutation(ctx context.Context, change func(*client.Client, kv.Key, client.Write) error) error {
+	w, err := writeFlags{requestFlags: requestFlags{N: c.N, Timeout: c.Timeout}, W: c.W, Sync: c.Sync, WriteID: c.WriteID}.writeOptions()
+	if err != nil {
+		return err
+	}
+	return c.WithClient(ctx, func(cl *client.Client) error { return change(cl, kv.Key(c.Key), w) })
+}
+
+// printChanged prints what a change of a collection did.
+func (c *mutationCmd) printChanged(env *base.Env, done client.Changed, err error) error {
+	if err != nil {
+		return err
+	}
+	out := struct {
+		Added   int                      `json:"added"`
+		Removed int                      `json:"removed"`
+		Values  map[string]client.Number `json:"values,omitempty"`
+	}{done.Added, done.Removed, map[string]client.Number{}}
+	for name, n := range done.Values {
+		out.Values[jsontext.Name(name).JSON()] = n
+	}
+	return c.Print(env.Stdout, out, func(p *base.Page) {
+		for _, n := range done.Values { // a command adds to one
+			p.Linef("%v", n)
+			return
+		}
+		p.Linef("%d added, %d removed", done.Added, done.Removed)
+	})
+}
+
+// printRemoved prints how much a delete removed.
+func (c *mutationCmd) printRemoved(env *base.Env, removed int, err error) error {
+	if err != nil {
+		return err
+	}
+	return c.Print(env.Stdout, map[string]int{"removed": removed}, func(p *base.Page) { p.Linef("%d removed", removed) })
+}
+
+// spanFlags choose a part of a collection.
+type spanFlags struct {
+	After base.RawText `placeholder:"NAME" help:"Only what comes behind this name."`
+	Limit int          `placeholder:"N" help:"So many at most."`
+}
+
+func (c spanFlags) toSpan() (client.Span, error) {
+	if c.Limit < 0 {
+		return client.Span{}, base.Usagef("--limit=%d: use a number, or leave it out for all", c.Limit)
+	}
+	return client.Span{After: string(c.After), Limit: c.Limit}, nil
+}
+
+// printItems prints items as they come, one in a line, or all as JSON.
+func printItems[T any](env *base.Env, p base.OutputFlags, items iter.Seq2[T, error], line func(T) string, asJSON func(T) any) error {
+	if p.IsJSON() {
+		all := []any{}
+		for item, err := range items {
+			if err != nil {
+				return err
+			}
+			all = append(all, asJSON(item))
+		}
+		return p.Print(env.Stdout, map[string]any{"items": all}, nil)
+	}
+	out := bufio.NewWriter(env.Stdout)
+	for item, err := range items {
+		if err != nil {
+			_ = out.Flush() // the first error counts
+			return err
+		}
+		_, _ = fmt.Fprintln(out, line(item)) // Flush tells of errors
+	}
+	return out.Flush()
+}
+
+// strings are the texts of arguments.
+func toStrings(args []base.RawText) []string {
+	all := make([]string, len(args))
+	for i, a := range args {
+		all[i] = string(a)
+	}
+	return all
+}
+
+// parsePairs reads arguments of the form NAME=VALUE.
+func parsePairs[V any](args []base.RawText, example string, value func(string) (V, error)) (map[string]V, error) {
+	all := make(map[string]V, len(args))
+	for _, a := range args {
+		name, text, found := bytes.Cut(a, []byte("="))
+		v, err := value(string(text))
+		if _, twice := all[string(name)]; !found || err != nil || twice {
+			return nil, base.Usagef("%q: write it as NAME=VALUE, each name once, such as %s", a, example)
+		}
+		all[string(name)] = v
+	}
+	return all, nil
+}
+
+func parseScore(text string) (float64, error) {
+	score, err := strconv.ParseFloat(text, 64)
+	if math.IsNaN(score) || math.IsInf(score, 0) {
+		err = kv.ErrNotNumber
+	}
+	return score, err
+}
+
+type CounterCmd struct {
+	Get    counterGetCmd    `cmd:"" help:"Print the number."`
+	Add    counterAddCmd    `cmd:"" help:"Add to the number."`
+	Set    counterSetCmd    `cmd:"" help:"Put another number in its place."`
+	Delete counterDeleteCmd `cmd:"" help:"Remove the number."`
+}
+
+// Help is the detail below the commands.
+func (*CounterCmd) Help() string {
+	return `What clients add at the same moment all counts.
+
+Examples:
+  starling counter add site/visits 5
+  starling counter add site/visits -0.5
+  starling counter get site/visits`
+}
+
+func printNumber(p base.OutputFlags, env *base.Env, n client.Number, err error) error {
+	if err != nil {
+		return err
+	}
+	return p.Print(env.Stdout, map[string]client.Number{"value": n}, func(p *base.Page) { p.Linef("%v", n) })
+}
+
+type counterGetCmd struct{ queryCmd }
+
+// Run prints the number.
+func (c *counterGetCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.WithClient(ctx, func(cl *client.Client) error {
+		n, err := cl.Counter(kv.Key(c.Key)).Get(ctx, c.readOptions())
+		return printNumber(c.queryCmd.OutputFlags, env, n, err)
+	})
+}
+
+type counterAddCmd struct {
+	mutationCmd
+
+	Amount string `arg:"" optional:"" default:"1" help:"What to add: 1 by default."`
+}
+
+// Run adds to the number.
+func (c *counterAddCmd) Run(ctx context.Context, env *base.Env) error {
+	by, err := parseNumber(c.Amount)
+	if err != nil {
+		return err
+	}
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		n, err := cl.Counter(key).AddNumber(ctx, by, write)
+		return printNumber(c.mutationCmd.OutputFlags, env, n, err)
+	})
+}
+
+func parseNumber(text string) (client.Number, error) {
+	n, err := kv.ParseNumber(text)
+	if err != nil {
+		return n, base.Usagef("%q: write a number, such as 5 or 0.5 (%w)", text, err)
+	}
+	return n, nil
+}
+
+type counterSetCmd struct {
+	mutationCmd
+
+	Value string `arg:"" help:"The number."`
+}
+
+// Run sets the number.
+func (c *counterSetCmd) Run(ctx context.Context, env *base.Env) error {
+	to, err := parseNumber(c.Value)
+	if err != nil {
+		return err
+	}
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		return printNumber(c.mutationCmd.OutputFlags, env, to, cl.Counter(key).Set(ctx, to, write))
+	})
+}
+
+type counterDeleteCmd struct{ mutationCmd }
+
+// Run removes the number.
+func (c *counterDeleteCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		removed := 0
+		there, err := cl.Counter(key).Delete(ctx, write)
+		if there {
+			removed = 1
+		}
+		return c.printRemoved(env, removed, err)
+	})
+}
+
+type SetCmd struct {
+	Add    setAddCmd    `cmd:"" help:"Add items."`
+	Remove setRemoveCmd `cmd:"" help:"Remove items."`
+	List   setListCmd   `cmd:"" help:"List the items."`
+	Count  setCountCmd  `cmd:"" help:"Print how many items there are."`
+	Delete setDeleteCmd `cmd:"" help:"Remove all items."`
+}
+
+// Help is the detail below the commands.
+func (*SetCmd) Help() string {
+	return `What clients add at the same moment is all there, and what they remove is gone.
+
+Examples:
+  starling set add carts/ann milk tea
+  starling set remove carts/ann tea
+  starling set list carts/ann --limit 100`
+}
+
+type setAddCmd struct {
+	mutationCmd
+
+	Item []base.RawText `arg:"" help:"The items."`
+}
+
+// Run adds items.
+func (c *setAddCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		done, err := cl.Set(key).Change(ctx, toStrings(c.Item), nil, write)
+		return c.printChanged(env, done, err)
+	})
+}
+
+type setRemoveCmd struct {
+	mutationCmd
+
+	Item []base.RawText `arg:"" help:"The items."`
+}
+
+// Run removes items.
+func (c *setRemoveCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		done, err := cl.Set(key).Change(ctx, nil, toStrings(c.Item), write)
+		return c.printChanged(env, done, err)
+	})
+}
+
+type setListCmd struct {
+	queryCmd
+	spanFlags
+}
+
+// Run lists the items.
+func (c *setListCmd) Run(ctx context.Context, env *base.Env) error {
+	span, err := c.toSpan()
+	if err != nil {
+		return err
+	}
+	return c.WithClient(ctx, func(cl *client.Client) error {
+		items := cl.Set(kv.Key(c.Key)).Items(ctx, span, c.readOptions())
+		return printItems(env, c.OutputFlags, items, base.Printable, func(item string) any { return jsontext.Text(item) })
+	})
+}
+
+type setCountCmd struct{ queryCmd }
+
+// Run prints the number of items.
+func (c *setCountCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.printCount(ctx, env, func(cl *client.Client) (int, error) { return cl.Set(kv.Key(c.Key)).Count(ctx, c.readOptions()) })
+}
+
+type setDeleteCmd struct{ mutationCmd }
+
+// Run removes the set.
+func (c *setDeleteCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		removed, err := cl.Set(key).Delete(ctx, write)
+		return c.printRemoved(env, removed, err)
+	})
+}
+
+type HashCmd struct {
+	Set    hashSetCmd    `cmd:"" help:"Set fields."`
+	Add    hashAddCmd    `cmd:"" help:"Add to the number in a field."`
+	Remove hashRemoveCmd `cmd:"" help:"Remove fields."`
+	Get    hashGetCmd    `cmd:"" help:"Print the value of a field."`
+	List   hashListCmd   `cmd:"" help:"List the fields."`
+	Count  hashCountCmd  `cmd:"" help:"Print how many fields there are."`
+	Delete hashDeleteCmd `cmd:"" help:"Remove all fields."`
+}
+
+// Help is the detail below the commands.
+func (*HashCmd) Help() string {
+	return `Changes of different fields never meet; of one field the latest value is shown.
+
+Examples:
+  starling hash set users/7 name=Ann mail=ann@example.com
+  starling hash add users/7 logins 1
+  starling hash get users/7 name`
+}
+
+type hashSetCmd struct {
+	mutationCmd
+
+	Field []base.RawText `arg:"" help:"NAME=VALUE."`
+}
+
+// Run sets fields.
+func (c *hashSetCmd) Run(ctx context.Context, env *base.Env) error {
+	fields, err := parsePairs(c.Field, "name=Ann", func(v string) (string, error) { return v, nil })
+	if err != nil {
+		return err
+	}
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		done, err := cl.Hash(key).Change(ctx, client.HashChange{Set: fields}, write)
+		return c.printChanged(env, done, err)
+	})
+}
+
+type hashAddCmd struct {
+	mutationCmd
+
+	Field  base.RawText `arg:"" help:"The field."`
+	Amount string       `arg:"" optional:"" default:"1" help:"What to add: 1 by default."`
+}
+
+// Run adds to a field.
+func (c *hashAddCmd) Run(ctx context.Context, env *base.Env) error {
+	by, err := parseNumber(c.Amount)
+	if err != nil {
+		return err
+	}
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		change := client.HashChange{Add: map[string]client.Number{string(c.Field): by}}
+		done, err := cl.Hash(key).Change(ctx, change, write)
+		return c.printChanged(env, done, err)
+	})
+}
+
+type hashRemoveCmd struct {
+	mutationCmd
+
+	Field []base.RawText `arg:"" help:"The fields."`
+}
+
+// Run removes fields.
+func (c *hashRemoveCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		done, err := cl.Hash(key).Change(ctx, client.HashChange{Remove: toStrings(c.Field)}, write)
+		return c.printChanged(env, done, err)
+	})
+}
+
+type hashGetCmd struct {
+	queryCmd
+
+	Field base.RawText `arg:"" help:"The field."`
+}
+
+// Run prints a value as it is.
+func (c *hashGetCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.WithClient(ctx, func(cl *client.Client) error {
+		value, err := cl.Hash(kv.Key(c.Key)).Get(ctx, string(c.Field), c.readOptions())
+		if err != nil {
+			return err
+		}
+		if c.IsJSON() {
+			return c.Print(env.Stdout, map[string]jsontext.Text{"value": jsontext.Text(value)}, nil)
+		}
+		_, err = env.Stdout.Write([]byte(value))
+		return err
+	})
+}
+
+type hashListCmd struct {
+	queryCmd
+	spanFlags
+}
+
+type fieldJSON struct {
+	Field jsontext.Text `json:"field"`
+	Value jsontext.Text `json:"value"`
+}
+
+// Run lists the fields.
+func (c *hashListCmd) Run(ctx context.Context, env *base.Env) error {
+	span, err := c.toSpan()
+	if err != nil {
+		return err
+	}
+	return c.WithClient(ctx, func(cl *client.Client) error {
+		return printItems(env, c.OutputFlags, cl.Hash(kv.Key(c.Key)).Items(ctx, span, c.readOptions()),
+			func(f client.Field) string { return printableFieldName(f.Name) + "=" + base.Printable(f.Value) },
+			func(f client.Field) any { return fieldJSON{jsontext.Text(f.Name), jsontext.Text(f.Value)} })
+	})
+}
+
+// printableFieldName is printable for what stands before an equals sign.
+func printableFieldName(name string) string {
+	if strings.Contains(name, "=") {
+		return client.Escape(name)
+	}
+	return base.Printable(name)
+}
+
+type hashCountCmd struct{ queryCmd }
+
+// Run prints the number of fields.
+func (c *hashCountCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.printCount(ctx, env, func(cl *client.Client) (int, error) { return cl.Hash(kv.Key(c.Key)).Count(ctx, c.readOptions()) })
+}
+
+type hashDeleteCmd struct{ mutationCmd }
+
+// Run removes the hash.
+func (c *hashDeleteCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		removed, err := cl.Hash(key).Delete(ctx, write)
+		return c.printRemoved(env, removed, err)
+	})
+}
+
+type ZSetCmd struct {
+	Set    zsetSetCmd    `cmd:"" help:"Set scores."`
+	Add    zsetAddCmd    `cmd:"" help:"Add to the score of an item."`
+	Remove zsetRemoveCmd `cmd:"" help:"Remove items."`
+	List   zsetListCmd   `cmd:"" help:"List the items by their scores, or by their names."`
+	Count  zsetCountCmd  `cmd:"" help:"Print how many items there are."`
+	Delete zsetDeleteCmd `cmd:"" help:"Remove all items."`
+}
+
+// Help is the detail below the commands.
+func (*ZSetCmd) Help() string {
+	return `A sorted set: items with scores. What clients add to one score at the same
+moment all counts.
+
+Examples:
+  starling zset set games/top ann=12.5 bob=3
+  starling zset add games/top bob 1
+  starling zset list games/top --highest --limit 10`
+}
+
+type zsetSetCmd struct {
+	mutationCmd
+
+	Item []base.RawText `arg:"" help:"ITEM=SCORE."`
+}
+
+// Run sets scores.
+func (c *zsetSetCmd) Run(ctx context.Context, env *base.Env) error {
+	scores, err := parsePairs(c.Item, "ann=12.5", parseScore)
+	if err != nil {
+		return err
+	}
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		done, err := cl.ZSet(key).Change(ctx, client.ZSetChange{Set: scores}, write)
+		return c.printChanged(env, done, err)
+	})
+}
+
+type zsetAddCmd struct {
+	mutationCmd
+
+	Item   base.RawText `arg:"" help:"The item."`
+	Amount float64      `arg:"" optional:"" default:"1" help:"What to add: 1 by default."`
+}
+
+// Run adds to a score.
+func (c *zsetAddCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		done, err := cl.ZSet(key).Change(ctx, client.ZSetChange{Add: map[string]float64{string(c.Item): c.Amount}}, write)
+		return c.printChanged(env, done, err)
+	})
+}
+
+type zsetRemoveCmd struct {
+	mutationCmd
+
+	Item []base.RawText `arg:"" help:"The items."`
+}
+
+// Run removes items.
+func (c *zsetRemoveCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		done, err := cl.ZSet(key).Change(ctx, client.ZSetChange{Remove: toStrings(c.Item)}, write)
+		return c.printChanged(env, done, err)
+	})
+}
+
+type zsetListCmd struct {
+	queryCmd
+	spanFlags
+
+	By      string  `enum:"score,name" default:"score" help:"Order: score or name."`
+	Highest bool    `help:"The highest scores first."`
+	From    float64 `placeholder:"SCORE" default:"-inf" help:"The lowest score."`
+	To      float64 `placeholder:"SCORE" default:"+inf" help:"The highest score."`
+}
+
+type scoreJSON struct {
+	Item  jsontext.Text `json:"item"`
+	Score float64       `json:"score"`
+}
+
+// Run lists the items.
+func (c *zsetListCmd) Run(ctx context.Context, env *base.Env) error {
+	span, err := c.toSpan()
+	if err != nil {
+		return err
+	}
+	byName, bounded := c.By == "name", c.Highest || !math.IsInf(c.From, 0) || !math.IsInf(c.To, 0)
+	switch {
+	case byName && bounded:
+		return base.Usagef("--highest, --from and --to are for --by score")
+	case !byName && c.After != nil:
+		return base.Usagef("--after is for --by name: use --from with the last score")
+	}
+	return c.WithClient(ctx, func(cl *client.Client) error {
+		set := cl.ZSet(kv.Key(c.Key))
+		items := set.ByScore(ctx, client.Scores{From: &c.From, To: &c.To, Highest: c.Highest, Limit: span.Limit}, c.readOptions())
+		if byName {
+			items = set.Items(ctx, span, c.readOptions())
+		}
+		return printItems(env, c.OutputFlags, items,
+			func(s client.Scored) string {
+				return base.Printable(s.Item) + "=" + strconv.FormatFloat(s.Score, 'f', -1, 64)
+			},
+			func(s client.Scored) any { return scoreJSON{jsontext.Text(s.Item), s.Score} })
+	})
+}
+
+type zsetCountCmd struct{ queryCmd }
+
+// Run prints the number of items.
+func (c *zsetCountCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.printCount(ctx, env, func(cl *client.Client) (int, error) { return cl.ZSet(kv.Key(c.Key)).Count(ctx, c.readOptions()) })
+}
+
+type zsetDeleteCmd struct{ mutationCmd }
+
+// Run removes the set.
+func (c *zsetDeleteCmd) Run(ctx context.Context, env *base.Env) error {
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		removed, err := cl.ZSet(key).Delete(ctx, write)
+		return c.printRemoved(env, removed, err)
+	})
+}

@@ -1,0 +1,168 @@
+package datacmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path/filepath"
+	"strings"
+
+	"github.com/cespare/xxhash/v2"
+	"golang.org/x/sync/errgroup"
+
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/kv"
+)
+
+// fileTree is the files below a directory, as keys of a bucket.
+type fileTree struct {
+	root       string // where the symbolic links in its name lead
+	bucket     string
+	files      []regularFile
+	bytes      int64
+	symlinks   int
+	special    int              // sockets, devices and the like
+	unreadable []unreadablePath // folders, above all
+}
+
+// unreadablePath is what could not be read, so that nothing is known of what is in it.
+type unreadablePath struct {
+	Path  string `json:"path"`
+	Error string `json:"error"`
+}
+
+// regularFile is a regular file; path is relative to the root, with slashes.
+type regularFile struct {
+	path string
+	size int64
+}
+
+// scanDirectory lists the regular files below dir for a bucket; an empty one is named
+// after the directory. Dir itself may be a symbolic link; those below it are not
+// followed. What cannot be read is noted, and the rest is listed.
+func scanDirectory(ctx context.Context, dir, bucket string) (*fileTree, error) {
+	named, err := filepath.Abs(dir)
+	if err != nil {
+		return nil, err
+	}
+	if bucket == "" {
+		bucket = bucketFor(filepath.Base(named))
+	}
+	if err := (kv.Key{Bucket: bucket, Name: "x"}).Validate(); err != nil {
+		return nil, base.Usagef("--bucket: %w", err)
+	}
+	root, err := filepath.EvalSymlinks(named)
+	if err != nil {
+		return nil, base.Usagef("%s cannot be read: %w", named, err)
+	}
+	if info, err := os.Stat(root); err != nil || !info.IsDir() {
+		return nil, base.Usagef("%s is no directory", named)
+	}
+	t := &fileTree{root: root, bucket: bucket}
+	err = filepath.WalkDir(root, func(path string, d fs.DirEntry, err error) error {
+		if err == nil {
+			err = t.addEntry(path, d)
+		}
+		if err != nil {
+			t.unreadable = append(t.unreadable, unreadablePath{path, withoutPath(err).Error()})
+		}
+		return ctx.Err()
+	})
+	return t, err
+}
+
+// withoutPath is err without the path that it names, which stands beside it.
+func withoutPath(err error) error {
+	if e, ok := errors.AsType[*fs.PathError](err); ok {
+		return e.Err
+	}
+	return err
+}
+
+// checkComplete returns an error if t is not all that the directory holds, or nothing.
+func (t *fileTree) checkComplete() error {
+	switch {
+	case len(t.unreadable) > 0:
+		return fmt.Errorf("not all of the directory was looked at, because it cannot be read: %s: %s", t.unreadable[0].Path, t.unreadable[0].Error)
+	case len(t.files) == 0 && t.symlinks > 0:
+		return fmt.Errorf("%s holds no file, only symbolic links, which are not followed: name what they lead to", t.root)
+	case len(t.files) == 0:
+		return fmt.Errorf("%s holds no file: nothing was looked at", t.root)
+	}
+	return nil
+}
+
+func (t *fileTree) addEntry(path string, d fs.DirEntry) error {
+	switch mode := d.Type(); {
+	case mode.IsDir():
+		return nil
+	case mode&fs.ModeSymlink != 0:
+		t.symlinks++
+		return nil
+	case !mode.IsRegular():
+		t.special++
+		return nil
+	}
+	info, err := d.Info()
+	if err != nil {
+		return err
+	}
+	relative, err := filepath.Rel(t.root, path)
+	if err != nil {
+		return err
+	}
+	t.files = append(t.files, regularFile{filepath.ToSlash(relative), info.Size()})
+	t.bytes += info.Size()
+	return nil
+}
+
+// bucketFor makes the name of a bucket of that of a directory. The root of all
+// has none.
+func bucketFor(name string) string {
+	if name == string(filepath.Separator) {
+		return ""
+	}
+	allowed := func(r rune) rune {
+		switch {
+		case 'a' <= r && r <= 'z', 'A' <= r && r <= 'Z', '0' <= r && r <= '9', r == '.', r == '_', r == '-':
+			return r
+		}
+		return '-'
+	}
+	name = strings.Map(allowed, name)
+	return name[:min(len(name), kv.MaxBucketBytes)]
+}
+
+func (t *fileTree) keyFor(f regularFile) kv.Key { return kv.Key{Bucket: t.bucket, Name: f.path} }
+
+// maxFileBytes is the largest file that is read into memory: no cluster takes a
+// value of that size.
+const maxFileBytes = 64 << 20
+
+func (t *fileTree) readFile(f regularFile) ([]byte, error) {
+	if f.size > maxFileBytes {
+		return nil, fmt.Errorf("%d bytes are more than a value may have", f.size)
+	}
+	return os.ReadFile(filepath.Join(t.root, filepath.FromSlash(f.path)))
+}
+
+// forEachFile calls do for every file, so many at once, until ctx ends.
+func (t *fileTree) forEachFile(ctx context.Context, parallel int, do func(regularFile)) {
+	var workers errgroup.Group
+	workers.SetLimit(parallel)
+	for _, f := range t.files {
+		if ctx.Err() != nil {
+			break
+		}
+		workers.Go(func() error {
+			do(f)
+			return nil
+		})
+	}
+	_ = workers.Wait() // none fails
+}
+
+// formatChecksum is that of a value as the cluster tells it.
+func formatChecksum(data []byte) string { return fmt.Sprintf("xxh64:%016x", xxhash.Sum64(data)) }

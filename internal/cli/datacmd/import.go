@@ -1,0 +1,297 @@
+package datacmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/cespare/xxhash/v2"
+	"github.com/dustin/go-humanize"
+
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/kv"
+)
+
+type ImportCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Dir      base.RawText  `arg:"" help:"The directory."`
+	Bucket   string        `help:"Bucket to store into; by default the name of the directory."`
+	Keep     bool          `help:"Leave values alone that are there already, whatever they are."`
+	Parallel int           `default:"32" help:"Files in flight at once."`
+	N        int           `placeholder:"N" help:"Replicas."`
+	W        string        `placeholder:"W" help:"Replicas that must acknowledge: a number, one, quorum, all, each_quorum or local_quorum."`
+	Sync     *bool         `negatable:"" help:"Acknowledge when synced to disk, or when the operating system has it."`
+	Timeout  time.Duration `placeholder:"TIME" help:"Time that the cluster has for one attempt."`
+}
+
+// Help is the detail below the flags.
+func (*ImportCmd) Help() string {
+	return `Every regular file is stored under its path below DIR, with the type that
+its name stands for. Symbolic links below DIR are skipped. What is stored
+already with the same content is skipped too, so that a second run goes on
+where the first one ended. A failed attempt is repeated at another node.
+
+Files of two directories that have one path replace each other in one bucket.
+Values are marked with the directory that they came from, so that an import can
+say how many of others it has replaced; --keep replaces none.
+
+Examples:
+  starling import ./site
+  starling import "$(go env GOROOT)/src" --bucket go --n 3 --w all`
+}
+
+// importAttempts outlasts the seconds in which a cluster finds out that a node
+// has gone.
+const importAttempts = 12
+
+// ImportResult is the outcome of an import.
+type ImportResult struct {
+	Bucket         string           `json:"bucket"`
+	Files          int              `json:"files"`
+	Bytes          int64            `json:"bytes"`
+	Stored         int              `json:"stored"`
+	Already        int              `json:"already_stored"`
+	Failed         int              `json:"failed"`
+	Retried        int              `json:"retried_attempts"`
+	Replaced       int              `json:"replaced"`        // of those stored: where another value was
+	ReplacedOthers int              `json:"replaced_others"` // of those: not marked as of this directory
+	Kept           int              `json:"kept"`            // other values, left alone
+	LeftOut        []unreadablePath `json:"left_out,omitempty"`
+	Symlinks       int              `json:"skipped_symlinks"`
+	Special        int              `json:"skipped_special_files"`
+	Seconds        float64          `json:"seconds"`
+	FilesPerSecond float64          `json:"files_per_second"`
+	Failures       []base.Failure   `json:"failures,omitempty"`
+}
+
+// importer is an import under way.
+type importer struct {
+	tree     *fileTree
+	client   *client.Client
+	keep     bool
+	origin   string // the mark of the directory
+	write    client.Write
+	read     client.Read
+	progress *base.Progress
+
+	mu     sync.Mutex
+	result ImportResult
+}
+
+// Run imports the directory.
+func (c *ImportCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.Parallel < 1 {
+		return base.Usagef("--parallel %d: use 1 or more", c.Parallel)
+	}
+	t, err := scanDirectory(ctx, string(c.Dir), c.Bucket)
+	if err != nil {
+		return err
+	}
+	write, err := writeFlags{requestFlags: requestFlags{N: c.N, Timeout: c.Timeout}, W: c.W, Sync: c.Sync}.writeOptions()
+	if err != nil {
+		return err
+	}
+	progress := base.NewProgress(env, "stored", "files", len(t.files))
+	im := &importer{
+		tree: t, keep: c.Keep, origin: originMark(t.root), write: write, read: client.Read{N: c.N, Timeout: c.Timeout}, progress: progress,
+	}
+	c.Attempts = cmp.Or(c.Attempts, importAttempts)
+	im.client, err = c.NewClient(ctx, im.countRetry)
+	if err != nil {
+		return err
+	}
+	defer im.client.Close()
+	began := env.Now()
+	t.forEachFile(ctx, c.Parallel, func(f regularFile) { im.importFile(ctx, f) })
+	im.progress.Close()
+	result := im.buildResult(env.Now().Sub(began))
+	if err := c.Print(env.Stdout, result, func(p *base.Page) { printImportResult(p, result) }); err != nil {
+		return err
+	}
+	return cmp.Or(result.exitError(ctx), t.checkComplete())
+}
+
+func (im *importer) countRetry(error) {
+	im.mu.Lock()
+	defer im.mu.Unlock()
+	im.result.Retried++
+}
+
+// metaOrigin is the name of the mark in the metadata of a value.
+const metaOrigin = "imported-from"
+
+// originMark is the mark of a directory: it tells directories apart, also those of
+// other machines, and tells readers of the value nothing.
+func originMark(root string) string {
+	host, err := os.Hostname()
+	if err != nil {
+		host = "" // then the path alone has to do
+	}
+	return fmt.Sprintf("%016x", xxhash.Sum64String(host+"\x00"+root))
+}
+
+// fileOutcome is what became of a file.
+type fileOutcome int
+
+const (
+	alreadyStored fileOutcome = iota // it was stored already
+	keptExisting                     // another value was, and stays
+	storedNew                        // nothing was
+	replacedOwn                      // a value of this directory was
+	replacedOther                    // another value was
+)
+
+// importFile stores one file, unless it is stored.
+func (im *importer) importFile(ctx context.Context, f regularFile) {
+	data, err := im.tree.readFile(f)
+	var done fileOutcome
+	if err == nil {
+		done, err = im.putIfChanged(ctx, f, data)
+	}
+	if err != nil && ctx.Err() != nil {
+		return // interrupted, not failed
+	}
+	im.countOutcome(f, done, err)
+	im.progress.AddOne(len(data))
+}
+
+func (im *importer) countOutcome(f regularFile, done fileOutcome, err error) {
+	im.mu.Lock()
+	defer im.mu.Unlock()
+	r := &im.result
+	if err != nil {
+		r.Failures = append(r.Failures, base.Failure{Key: im.tree.keyFor(f).String(), Error: errorWithoutKey(err)})
+		return
+	}
+	switch done {
+	case alreadyStored:
+		r.Already++
+	case keptExisting:
+		r.Kept++
+	case storedNew:
+		r.Stored++
+	case replacedOwn:
+		r.Stored, r.Replaced = r.Stored+1, r.Replaced+1
+	case replacedOther:
+		r.Stored, r.Replaced, r.ReplacedOthers = r.Stored+1, r.Replaced+1, r.ReplacedOthers+1
+	}
+}
+
+// putIfChanged stores data, unless the key holds just that, or something to keep.
+func (im *importer) putIfChanged(ctx context.Context, f regularFile, data []byte) (fileOutcome, error) {
+	key, write, done := im.tree.keyFor(f), im.write, storedNew
+	old, err := im.client.Head(ctx, key, im.read)
+	switch {
+	case client.IsNotFound(err):
+		write.Context, write.Blind = client.ContextOf(err), true
+		if im.keep {
+			write.IfNoneMatch = "*"
+		}
+	case err != nil:
+		return done, err
+	default:
+		write.Context, done = old.Context, im.classifyExisting(old, data)
+	}
+	if done == alreadyStored || done == keptExisting {
+		return done, nil
+	}
+	v := client.Value{Data: data, ContentType: guessContentType(f.path, data), Meta: map[string]string{metaOrigin: im.origin}}
+	_, err = im.client.Put(ctx, key, v, write)
+	if client.CodeOf(err) == kv.CodePrecondition && client.OutcomeOf(err) == kv.NotApplied {
+		return keptExisting, nil // another value has come in between
+	}
+	return done, err
+}
+
+// classifyExisting is what becomes of a file whose key holds a value.
+func (im *importer) classifyExisting(old client.Summary, data []byte) fileOutcome {
+	switch {
+	case old.Siblings == 1 && old.Length == int64(len(data)) && old.Checksum == formatChecksum(data):
+		return alreadyStored
+	case im.keep:
+		return keptExisting
+	case old.Meta[metaOrigin] == im.origin:
+		return replacedOwn
+	}
+	return replacedOther
+}
+
+// errorWithoutKey is err without the key, which stands beside it.
+func errorWithoutKey(err error) string {
+	e, ok := errors.AsType[*client.Error](err)
+	switch {
+	case !ok:
+		return err.Error()
+	case e.Attempts > 1:
+		return fmt.Sprintf("%v; after %d attempts, the last at %s", e.Err, e.Attempts, e.Endpoint)
+	}
+	return e.Err.Error()
+}
+
+func (im *importer) buildResult(took time.Duration) ImportResult {
+	r := &im.result
+	r.Bucket, r.Files, r.Bytes = im.tree.bucket, len(im.tree.files), im.tree.bytes
+	r.Symlinks, r.Special, r.LeftOut, r.Failed = im.tree.symlinks, im.tree.special, im.tree.unreadable, len(r.Failures)
+	r.Seconds = took.Seconds()
+	r.FilesPerSecond = float64(r.Stored+r.Already+r.Kept) / max(r.Seconds, 1e-9)
+	slices.SortFunc(r.Failures, func(a, b base.Failure) int { return cmp.Compare(a.Key, b.Key) })
+	return *r
+}
+
+func (r ImportResult) exitError(ctx context.Context) error {
+	switch {
+	case ctx.Err() != nil:
+		return fmt.Errorf("interrupted after %d of %d files: the same command goes on from there", r.Stored+r.Already+r.Kept+r.Failed, r.Files)
+	case r.Failed > 0:
+		return errors.New("some files could not be stored: the same command tries them again")
+	}
+	return nil
+}
+
+func printImportResult(p *base.Page, r ImportResult) {
+	p.AddRow("bucket", r.Bucket)
+	p.AddRow("files", humanize.Comma(int64(r.Files)))
+	p.AddRow("bytes", humanize.Comma(r.Bytes))
+	p.AddRow("stored", humanize.Comma(int64(r.Stored)))
+	p.AddRow("stored already", humanize.Comma(int64(r.Already)))
+	for _, few := range []struct {
+		what  string
+		count int
+	}{{"replaced", r.Replaced}, {"replaced, of others", r.ReplacedOthers}, {"kept", r.Kept}, {"left out", len(r.LeftOut)}} {
+		if few.count > 0 {
+			p.AddRow(few.what, humanize.Comma(int64(few.count)))
+		}
+	}
+	p.AddRow("failed", humanize.Comma(int64(r.Failed)))
+	p.AddRow("attempts retried", humanize.Comma(int64(r.Retried)))
+	p.AddRow("symbolic links skipped", humanize.Comma(int64(r.Symlinks)))
+	if r.Special > 0 {
+		p.AddRow("special files skipped", humanize.Comma(int64(r.Special)))
+	}
+	p.AddRow("seconds", fmt.Sprintf("%.1f", r.Seconds))
+	p.AddRow("files a second", humanize.Comma(int64(r.FilesPerSecond)))
+	if r.ReplacedOthers > 0 {
+		p.Linef("%s of the values replaced were not marked as of this directory: --keep leaves such alone, --bucket stores elsewhere",
+			humanize.Comma(int64(r.ReplacedOthers)))
+	}
+	printUnreadable(p, r.LeftOut)
+	base.PrintFailures(p, r.Failures)
+}
+
+func printUnreadable(p *base.Page, all []unreadablePath) {
+	for i, l := range all {
+		if i == base.MaxListed {
+			p.Linef("and %d more were left out", len(all)-base.MaxListed)
+			return
+		}
+		p.Linef("left out: %s: %s", l.Path, l.Error)
+	}
+}

@@ -1,0 +1,464 @@
+package datacmd
+
+import (
+	"bufio"
+	"context"
+	"fmt"
+	"io"
+	"iter"
+	"mime"
+	"net/http"
+	"os"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/dustin/go-humanize"
+
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/jsontext"
+	"github.com/starling-kv/starling/kv"
+)
+
+// requestFlags are what every request on a key may choose.
+type requestFlags struct {
+	N       int           `placeholder:"N" help:"Replicas."`
+	R       string        `placeholder:"R" help:"Replicas that must answer a read: a number, one, quorum, all, each_quorum or local_quorum."`
+	Sloppy  bool          `help:"Let other nodes stand in for owners that cannot be reached."`
+	Timeout time.Duration `placeholder:"TIME" help:"Time that the cluster has for one attempt: seconds, or as 250ms."`
+	Context string        `placeholder:"TOKEN" help:"Context of an earlier answer for this key."`
+}
+
+// readFlags are those of a read.
+type readFlags struct {
+	requestFlags
+
+	Hedge     string `placeholder:"WHEN" help:"Ask more replicas than needed: auto, off or all."`
+	Exact     bool   `help:"Ask the home of the key, in a bucket with homes: no later answer contradicts it."`
+	Monotonic bool   `help:"Wait until enough replicas hold the answer that no later read of as many returns less."`
+}
+
+// writeFlags are those of a write.
+type writeFlags struct {
+	requestFlags
+
+	W       string `placeholder:"W" help:"Replicas that must acknowledge: a number, one, quorum, all, each_quorum or local_quorum."`
+	Sync    *bool  `negatable:"" help:"Acknowledge when synced to disk, or when the operating system has it."`
+	WriteID string `placeholder:"ID" help:"Name of this write, to repeat it: a UUID of version 7."`
+}
+
+func (c readFlags) readOptions() client.Read {
+	return client.Read{
+		N: c.N, R: c.R, Sloppy: c.Sloppy, Timeout: c.Timeout, Hedge: c.Hedge, Monotonic: c.Monotonic,
+		Exact: c.Exact, Context: c.Context,
+	}
+}
+
+func (c writeFlags) writeOptions() (client.Write, error) {
+	w := client.Write{N: c.N, W: c.W, R: c.R, Sloppy: c.Sloppy, Timeout: c.Timeout, Context: c.Context}
+	if c.Sync != nil {
+		w.Durability = client.Async
+		if *c.Sync {
+			w.Durability = client.Sync
+		}
+	}
+	if c.WriteID != "" {
+		id, err := kv.ParseWriteID(c.WriteID)
+		if err != nil {
+			return client.Write{}, base.Usagef("--write-id: %w", err)
+		}
+		w.WriteID = id
+	}
+	return w, nil
+}
+
+type PutCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+	writeFlags
+
+	Key       base.KeyArg       `arg:"" help:"BUCKET/KEY."`
+	Value     base.RawText      `arg:"" optional:"" help:"The value, or - to read it from standard input."`
+	File      base.RawText      `placeholder:"FILE" help:"Store the content of FILE."`
+	Type      string            `placeholder:"TYPE" help:"Content type; by default a guess from name and content."`
+	Meta      map[string]string `placeholder:"NAME=VALUE" help:"Metadata to keep with the value."`
+	Blind     bool              `help:"Do not read first: the value becomes a sibling of what is there."`
+	Overwrite bool              `help:"Replace whatever is there, read or not."`
+	Exclusive bool              `help:"Only where no value is: of several at once one succeeds."`
+	TTL       time.Duration     `name:"ttl" placeholder:"TIME" help:"Stop showing the value after this time: seconds, or as 36h."`
+}
+
+// Help is the detail below the flags.
+func (*PutCmd) Help() string {
+	return `Without --context, --blind or --overwrite it reads the key first and
+replaces what it finds, siblings too. The new value has only the metadata and
+the TTL that you give.
+
+Examples:
+  starling put carts/ann milk
+  echo milk | starling put carts/ann - --w all
+  starling put pictures/cat --file cat.png --n 5 --w 2
+  starling put sessions/ann token --ttl 30m
+  starling put locks/report n1 --exclusive --ttl 1m`
+}
+
+// WriteResult is what a write prints as JSON.
+type WriteResult struct {
+	Bucket   string `json:"bucket"`
+	Key      string `json:"key"` // percent-encoded, as in the path of a request
+	Bytes    int    `json:"bytes,omitempty"`
+	WriteID  string `json:"write_id"`
+	Siblings int    `json:"siblings"`
+	Context  string `json:"context"`
+	ETag     string `json:"etag,omitempty"`
+}
+
+// Run stores the value.
+func (c *PutCmd) Run(ctx context.Context, env *base.Env) error {
+	data, err := c.readValue(env)
+	if err != nil {
+		return err
+	}
+	write, err := c.writeOptions()
+	if err != nil {
+		return err
+	}
+	write.Blind, write.Overwrite, write.Exclusive, write.TTL = c.Blind, c.Overwrite, c.Exclusive, c.TTL
+	cl, err := c.NewClient(ctx, nil)
+	if err != nil {
+		return err
+	}
+	defer cl.Close()
+	v := client.Value{Data: data, ContentType: c.Type, Meta: c.Meta}
+	if v.ContentType == "" {
+		v.ContentType = guessContentType(string(c.File), data)
+	}
+	key := kv.Key(c.Key)
+	done, err := cl.Put(ctx, key, v, write)
+	if err != nil {
+		return err
+	}
+	warnAboutSiblings(env.Stderr, key, done)
+	return c.Print(env.Stdout, newWriteResult(key, len(data), done), func(p *base.Page) {
+		p.Linef("stored %s, %s", key, humanize.IBytes(uint64(len(data))))
+	})
+}
+
+func (c *PutCmd) readValue(env *base.Env) ([]byte, error) {
+	switch {
+	case (c.Value == nil) == (c.File == nil):
+		return nil, base.Usagef("give the value once: as an argument, as - for standard input, or with --file")
+	case c.File != nil:
+		return os.ReadFile(string(c.File))
+	case string(c.Value) == "-":
+		return io.ReadAll(env.Stdin)
+	}
+	return c.Value, nil
+}
+
+// guessContentType is the type that the name of a file stands for on this system, or
+// what its bytes look like.
+func guessContentType(name string, data []byte) string {
+	if t := mime.TypeByExtension(filepath.Ext(name)); t != "" {
+		return t
+	}
+	return http.DetectContentType(data)
+}
+
+func newWriteResult(key kv.Key, size int, d client.Written) WriteResult {
+	return WriteResult{
+		Bucket: key.Bucket, Key: client.Escape(key.Name), Bytes: size,
+		WriteID: d.WriteID.String(), Siblings: d.Siblings, Context: d.Context, ETag: d.ETag,
+	}
+}
+
+func warnAboutSiblings(w io.Writer, key kv.Key, d client.Written) {
+	if d.Siblings > 1 {
+		base.Printf(w, "%s has %d values now, because somebody else wrote too: starling get %s shows them\n", key, d.Siblings, base.QuoteKey(key))
+	}
+}
+
+type GetCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+	readFlags
+
+	Key base.KeyArg `arg:"" help:"BUCKET/KEY."`
+}
+
+// Help is the detail below the flags.
+func (*GetCmd) Help() string {
+	return `The value goes to standard output as it is. If there are several, they
+are listed on standard error, and the exit code is 4; -o json prints all of
+them whole.
+
+Examples:
+  starling get carts/ann
+  starling get pictures/cat --r 2 > cat.png`
+}
+
+// GetResult is what a get prints as JSON.
+type GetResult struct {
+	Bucket  string      `json:"bucket"`
+	Key     string      `json:"key"` // percent-encoded, as in the path of a request
+	Context string      `json:"context"`
+	ETag    string      `json:"etag,omitempty"`
+	Values  []valueJSON `json:"values"`
+}
+
+type valueJSON struct {
+	Dot         string            `json:"dot,omitempty"`
+	Modified    time.Time         `json:"modified"`
+	Expires     time.Time         `json:"expires,omitzero"`
+	ContentType string            `json:"content_type,omitempty"`
+	Meta        map[string]string `json:"meta,omitempty"`
+	Checksum    string            `json:"checksum,omitempty"`
+	Value       []byte            `json:"value"` // base64
+}
+
+// Run prints the value.
+func (c *GetCmd) Run(ctx context.Context, env *base.Env) error {
+	cl, err := c.NewClient(ctx, nil)
+	if err != nil {
+		return err
+	}
+	defer cl.Close()
+	key := kv.Key(c.Key)
+	o, err := cl.Get(ctx, key, c.readOptions())
+	if err != nil {
+		return addCollectionHint(ctx, cl, key, err, func(kind string) string { return "starling " + kind + " list " + base.QuoteKey(key) + " shows it" })
+	}
+	if err := c.printObject(env, key, o); err != nil {
+		return err
+	}
+	if len(o.Siblings) > 1 {
+		return base.WithExitCode(base.ExitSiblings, fmt.Errorf(
+			"%s has %d values, whose writers had not seen one another; starling put %s VALUE replaces all of them with one",
+			key, len(o.Siblings), base.QuoteKey(key)))
+	}
+	return nil
+}
+
+func (c *GetCmd) printObject(env *base.Env, key kv.Key, o client.Object) error {
+	switch {
+	case c.IsJSON():
+		return c.Print(env.Stdout, newGetResult(key, o), nil)
+	case len(o.Siblings) > 1:
+		return base.PrintPage(env.Stderr, func(p *base.Page) { printSiblings(p, o.Siblings) })
+	}
+	_, err := env.Stdout.Write(o.Siblings[0].Data)
+	return err
+}
+
+func newGetResult(key kv.Key, o client.Object) GetResult {
+	out := GetResult{Bucket: key.Bucket, Key: client.Escape(key.Name), Context: o.Context, ETag: o.ETag}
+	for _, s := range o.Siblings {
+		out.Values = append(out.Values, valueJSON{
+			Dot: s.Dot, Modified: s.Modified, Expires: s.Expires,
+			ContentType: s.ContentType, Meta: s.Meta, Checksum: s.Checksum, Value: s.Data,
+		})
+	}
+	return out
+}
+
+func printSiblings(p *base.Page, siblings []client.Sibling) {
+	p.AddRow("#", "MODIFIED", "TYPE", "SIZE", "BEGINS")
+	for i, s := range siblings {
+		p.AddRow(i+1, s.Modified.UTC().Format(time.RFC3339), s.ContentType, humanize.IBytes(uint64(len(s.Data))), previewValue(s.Data))
+	}
+}
+
+// previewValue is the beginning of a value, in characters that a terminal can take.
+func previewValue(data []byte) string {
+	const limit = 32
+	if len(data) <= limit {
+		return strconv.QuoteToGraphic(string(data))
+	}
+	return strconv.QuoteToGraphic(string(data[:limit])) + " …"
+}
+
+type DeleteCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+	writeFlags
+
+	Key       base.KeyArg `arg:"" help:"BUCKET/KEY."`
+	Blind     bool        `help:"Do not read first. A cluster refuses that without --overwrite."`
+	Overwrite bool        `help:"Delete whatever is there, read or not."`
+	Items     bool        `help:"Delete all that stands under the key: whatever value, and its sets and hashes."`
+}
+
+// Help is the detail below the flags.
+func (*DeleteCmd) Help() string {
+	return `Without --context or --overwrite it reads the key first and deletes what
+it finds, siblings too.
+
+Examples:
+  starling delete carts/ann
+  starling delete carts/ann --w all
+  starling delete carts/ann --items`
+}
+
+// Run deletes the key.
+func (c *DeleteCmd) Run(ctx context.Context, env *base.Env) error {
+	write, err := c.writeOptions()
+	if err != nil {
+		return err
+	}
+	write.Blind, write.Overwrite, write.Items = c.Blind, c.Overwrite, c.Items
+	cl, err := c.NewClient(ctx, nil)
+	if err != nil {
+		return err
+	}
+	defer cl.Close()
+	key := kv.Key(c.Key)
+	done, err := cl.Delete(ctx, key, write)
+	if err != nil {
+		return addCollectionHint(ctx, cl, key, err, func(string) string {
+			return "starling delete --items " + base.QuoteKey(key) + " deletes the key with its collections"
+		})
+	}
+	if done.Siblings > 0 {
+		base.Printf(env.Stderr, "%s still has a value, because somebody else wrote too: starling get %s shows it\n", key, base.QuoteKey(key))
+	}
+	return c.Print(env.Stdout, newWriteResult(key, 0, done), func(p *base.Page) { p.Linef("deleted %s", key) })
+}
+
+type ExpireCmd struct {
+	mutationCmd
+
+	After string `arg:"" optional:"" help:"Time to live: seconds, or as 30m; never takes the end away. Without it, the end is shown."`
+}
+
+// Help is the detail below the flags.
+func (*ExpireCmd) Help() string {
+	return `At its end a key goes with all that stands under it: its value and its items.
+
+Examples:
+  starling expire carts/ann 30m
+  starling expire carts/ann
+  starling expire carts/ann never`
+}
+
+// Run sets or shows the end of a key.
+func (c *ExpireCmd) Run(ctx context.Context, env *base.Env) error {
+	after, err := c.parseTTL()
+	if err != nil {
+		return err
+	}
+	return c.runMutation(ctx, func(cl *client.Client, key kv.Key, write client.Write) error {
+		var at time.Time
+		var err error
+		if c.After == "" {
+			at, err = cl.Expires(ctx, key, client.Read{N: c.N, Timeout: c.Timeout})
+		} else {
+			at, err = cl.Expire(ctx, key, after, write)
+		}
+		if err != nil {
+			return err
+		}
+		out := struct {
+			Expires *time.Time `json:"expires"` // null: never
+		}{}
+		text := key.String() + " does not end"
+		if !at.IsZero() {
+			out.Expires = &at
+			text = key.String() + " ends at " + at.UTC().Format(time.RFC3339)
+		}
+		return c.Print(env.Stdout, out, func(p *base.Page) { p.Linef("%s", text) })
+	})
+}
+
+func (c *ExpireCmd) parseTTL() (time.Duration, error) {
+	if c.After == "" || c.After == "never" {
+		return 0, nil
+	}
+	d, err := base.ParseDuration(c.After)
+	switch {
+	case err != nil:
+		return 0, base.Usagef("%w", err)
+	case d <= 0:
+		return 0, base.Usagef("%s: use a second or more, or never; starling delete --items ends a key at once", c.After)
+	}
+	return d, nil
+}
+
+type ListCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+
+	Prefix   base.RawText  `placeholder:"TEXT" help:"Only keys that begin with it."`
+	After    base.RawText  `placeholder:"KEY" help:"Only keys behind this one."`
+	Siblings bool          `help:"Only keys with several values."`
+	Limit    int           `placeholder:"N" help:"So many keys at most."`
+	N        int           `placeholder:"N" help:"Replicas."`
+	R        string        `placeholder:"R" help:"Replicas of a key that must answer, as for get."`
+	Timeout  time.Duration `placeholder:"TIME" help:"Time that the cluster has for a page of keys: seconds, or as 250ms."`
+
+	Bucket string `arg:"" help:"BUCKET."`
+}
+
+// Help is the detail below the flags.
+func (*ListCmd) Help() string {
+	return `Keys are printed in bytewise order, one in a line: percent-encoded if they
+hold what is not printable, or what looks percent-encoded.
+
+Examples:
+  starling list carts
+  starling list carts --prefix a --limit 100
+  starling list carts --siblings`
+}
+
+// ListResult is what a list prints as JSON.
+type ListResult struct {
+	Bucket string          `json:"bucket"`
+	Keys   []jsontext.Text `json:"keys"`
+}
+
+// Run prints the keys.
+func (c *ListCmd) Run(ctx context.Context, env *base.Env) error {
+	if c.Limit < 0 {
+		return base.Usagef("--limit=%d: use a number of keys, or leave it out for all", c.Limit)
+	}
+	if strings.Contains(c.Bucket, "/") {
+		return base.Usagef("%s: name a bucket alone, such as carts; --prefix chooses among its keys", c.Bucket)
+	}
+	cl, err := c.NewClient(ctx, nil)
+	if err != nil {
+		return err
+	}
+	defer cl.Close()
+	keys := cl.List(ctx, c.Bucket, client.List{
+		Prefix: string(c.Prefix), After: string(c.After), Siblings: c.Siblings, N: c.N, R: c.R, Timeout: c.Timeout, Page: min(c.Limit, 1000),
+	})
+	if c.IsJSON() {
+		all := ListResult{Bucket: c.Bucket, Keys: []jsontext.Text{}}
+		if err := c.forEachKey(keys, func(name string) { all.Keys = append(all.Keys, jsontext.Text(name)) }); err != nil {
+			return err
+		}
+		return c.Print(env.Stdout, all, nil)
+	}
+	out := bufio.NewWriter(env.Stdout)
+	err = c.forEachKey(keys, func(name string) { _, _ = fmt.Fprintln(out, base.Printable(name)) }) // Flush tells of errors
+	if flushed := out.Flush(); err == nil {
+		err = flushed
+	}
+	return err
+}
+
+// forEachKey calls fn with the names that the list has room for.
+func (c *ListCmd) forEachKey(keys iter.Seq2[kv.Key, error], fn func(name string)) error {
+	n := 0
+	for key, err := range keys {
+		if err != nil {
+			return err
+		}
+		fn(key.Name)
+		if n++; n == c.Limit {
+			return nil
+		}
+	}
+	return nil
+}

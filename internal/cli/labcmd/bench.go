@@ -1,0 +1,318 @@
+package labcmd
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net/url"
+	"os"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/dustin/go-humanize"
+	"github.com/schollz/progressbar/v3"
+
+	"github.com/starling-kv/starling/bench"
+	"github.com/starling-kv/starling/bench/lab"
+	"github.com/starling-kv/starling/bench/picture"
+	"github.com/starling-kv/starling/internal/cli/admincmd"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/node/api/schema"
+)
+
+type BenchCmd struct {
+	Run     benchRunCmd                       `cmd:"" default:"withargs" help:"Put a cluster under load (the default)."`
+	Compare labCmd[lab.Compare, *lab.Compare] `cmd:"" help:"Measure Starling beside the machine's limits and other stores."`
+
+	Gray     labCmd[lab.Gray, *lab.Gray]         `cmd:"" help:"Measure what a node that is neither well nor gone does to requests."`
+	Return   labCmd[lab.Return, *lab.Return]     `cmd:"" help:"Measure how a node that missed writes catches up, and what clients feel of it."`
+	Change   labCmd[lab.Change, *lab.Change]     `cmd:"" help:"Measure what clients feel of a node that joins, and how long that takes."`
+	Overload labCmd[lab.Overload, *lab.Overload] `cmd:"" help:"Measure what far more load than the cluster can take does to it."`
+	Memory   labCmd[lab.Memory, *lab.Memory]     `cmd:"" help:"Measure the memory of one node that holds many small keys."`
+	Growth   labCmd[lab.Growth, *lab.Growth]     `cmd:"" help:"Measure the processor time of a request as keys or nodes grow many."`
+	TLS      labCmd[lab.TLS, *lab.TLS]           `cmd:"" name:"tls" help:"Measure what TLS costs, against a cluster without."`
+	Types    labCmd[lab.Types, *lab.Types]       `cmd:"" help:"Measure requests on counters, sets and hashes beside those on plain values."`
+	Whatif   labCmd[lab.WhatIf, *lab.WhatIf]     `cmd:"" help:"Compare the estimate of starling whatif with the stale reads that clients see."`
+
+	Skeleton benchSkeletonCmd `cmd:"" hidden:"" help:"Run one node of the quorum skeleton."`
+	Echo     benchEchoCmd     `cmd:"" hidden:"" help:"Run the echo server."`
+}
+
+// Help is the detail below the flags.
+func (*BenchCmd) Help() string {
+	return `Without a command it puts a cluster under load: see starling bench run --help.
+
+Examples:
+  starling bench --own 3 --workload mix
+  starling bench compare --rounds 1 --seconds 2 --keys 100000`
+}
+
+// labCmd carries out a measurement of package lab, whose fields are its flags.
+type labCmd[M any, P interface {
+	*M
+	Help() string
+	Measure(ctx context.Context, p *lab.Program) (lab.Outcome, error)
+}] struct {
+	base.OutputFlags
+
+	Measured M `embed:""`
+}
+
+// Help is the detail below the flags.
+func (c *labCmd[M, P]) Help() string { return P(&c.Measured).Help() }
+
+// Run measures and prints.
+func (c *labCmd[M, P]) Run(ctx context.Context, env *base.Env) error {
+	found, err := P(&c.Measured).Measure(ctx, NewProgram(env))
+	if found.Report == nil {
+		return toUsageError(err)
+	}
+	return errors.Join(err, c.Print(env.Stdout, found.Report, func(p *base.Page) {
+		for _, cells := range found.Table {
+			p.AddRow(cells...)
+		}
+	}))
+}
+
+// toUsageError has an error of package lab about flags end with the exit code for that.
+func toUsageError(err error) error {
+	if wrong, ok := errors.AsType[lab.UsageError](err); ok {
+		return base.Usagef("%w", wrong)
+	}
+	return err
+}
+
+// NewProgram is this program as package lab uses it.
+func NewProgram(env *base.Env) *lab.Program {
+	return &lab.Program{
+		Serve: func(plan devcluster.Plan, settings map[string]string) lab.Args {
+			dev := &devRunCmd{Set: settings}
+			return func(h devcluster.Home, n devcluster.Node) []string { return dev.serveArgs(plan, h, n) }
+		},
+		Env: devEnvironment(os.Environ()),
+		Ask: func(ctx context.Context, method, target string, into any) error {
+			return base.StripErrorCode(base.CallJSONWithin(ctx, admincmd.ChangeTimeout, method, target, into))
+		},
+		Replicas: func(ctx context.Context, endpoint string) (json.RawMessage, error) {
+			var c schema.Cluster
+			if err := base.GetJSON(ctx, endpoint+"/cluster", &c); err != nil {
+				return nil, err
+			}
+			report, err := admincmd.CompareReplicas(ctx, env, c.Layout, base.FindAdminEndpoints(ctx, c, base.IsMember))
+			if err != nil {
+				return nil, err
+			}
+			return json.Marshal(report)
+		},
+		Sayf: func(format string, args ...any) { base.Printf(env.Stderr, format+"\n", args...) },
+		Count: func(what string, writes int64) (func(int), func()) {
+			progress := base.NewProgress(env, what, "writes", int(writes))
+			return progress.Add, progress.Close
+		},
+	}
+}
+
+type benchRunCmd struct {
+	base.ClusterFlags
+	base.OutputFlags
+	lab.Load
+
+	Own int               `placeholder:"NODES" help:"Start a cluster of so many nodes for this, and stop it after."`
+	Dir string            `type:"path" placeholder:"DIR" help:"With --own: keep the data here; else it goes at the end."`
+	Set map[string]string `placeholder:"KEY=VALUE" help:"With --own: a key of starling serve for every node, such as durability=async."`
+
+	PortBase int `default:"18700" placeholder:"PORT" help:"With --own: port before that of the first node."`
+
+	Distribution string        `enum:",uniform,zipf,latest" default:"" help:"Of keys: uniform, zipf or latest; else that of the workload."`
+	Rate         float64       `placeholder:"PER-SECOND" help:"Open loop: requests a second, their latency counted from when they were due."`
+	Duration     time.Duration `default:"10s" help:"Load that counts."`
+	Bucket       string        `default:"bench" help:"Bucket of the keys."`
+	Fill         bool          `name:"preload" default:"true" negatable:"" help:"Write all keys first."`
+	Tokens       bool          `default:"true" negatable:"" help:"Writes carry the token of their key's last answer; else they overwrite."`
+	WriteIDs     bool          `name:"write-ids" help:"Writes carry a write id each, as those of the Go client do."`
+
+	N    int    `placeholder:"N" help:"Replicas."`
+	R    string `placeholder:"R" help:"Replicas that must answer a read."`
+	W    string `placeholder:"W" help:"Replicas that must acknowledge a write."`
+	Sync *bool  `negatable:"" help:"Acknowledge when synced to disk, or when the operating system has it."`
+
+	SVG string `type:"path" placeholder:"FILE" help:"Write a picture of the latencies and the throughput."`
+}
+
+// Help is the detail below the flags.
+func (*benchRunCmd) Help() string {
+	return `The load is a closed loop, in which each connection sends its next request
+when the last one is answered, or with --rate an open one. The load generator
+takes its share of the processors: on the machine of the nodes it is part of
+what is measured. Workload E of YCSB is missing: it scans, and there are no scans.
+
+Examples:
+  starling bench run --own 3 --workload b --keys 1000000 --overwrites 2
+  starling bench run --rate 5000 --duration 60s --svg latency.svg -o json`
+}
+
+// Run measures and prints.
+func (c *benchRunCmd) Run(ctx context.Context, env *base.Env) (err error) {
+	cfg, err := c.Config(c.Duration)
+	if err != nil {
+		return toUsageError(err)
+	}
+	if c.Distribution != "" {
+		cfg.Workload.Keys = bench.Distribution(c.Distribution)
+	}
+	if cfg.Rate = c.Rate; c.Rate < 0 {
+		return base.Usagef("%w", cfg.Validate())
+	}
+	if !c.Tokens {
+		cfg.Tokens = nil
+	}
+	program := NewProgram(env)
+	var endpoints []string
+	if c.Own != 0 {
+		plan := devcluster.Plan{Nodes: c.Own, PortBase: c.PortBase}
+		if err := plan.Validate(); err != nil {
+			return base.Usagef("--own: %w", err)
+		}
+		var own *lab.Cluster
+		if own, err = program.Start(ctx, plan, c.Dir, program.Serve(plan, c.Set)); err != nil {
+			return err
+		}
+		defer func() { err = errors.Join(err, own.Stop()) }()
+		endpoints, cfg.PIDs = own.Endpoints(), own.PIDs()
+	} else if endpoints, err = c.FindEndpoints(ctx); err != nil {
+		return err
+	}
+	link := c.newHTTPTarget(ctx, endpoints, env)
+	cfg.Dial = link.Dial
+	if c.Fill {
+		if err := program.Fill(ctx, "preload", c.Preload(*link, cfg.Tokens)); err != nil {
+			return err
+		}
+	}
+	line := newLoadProgress(env, cfg.Duration)
+	cfg.Report = line.reportSecond
+	result, err := bench.Run(ctx, cfg)
+	line.close()
+	if err != nil {
+		return err
+	}
+	return errors.Join(c.Print(env.Stdout, result, func(p *base.Page) { printLoadResult(p, result) }), lab.WriteFile(c.SVG, picture.Run(result)))
+}
+
+func (c *benchRunCmd) newHTTPTarget(ctx context.Context, endpoints []string, env *base.Env) *bench.HTTP {
+	link := &bench.HTTP{
+		Endpoints: endpoints, Roots: base.CallerFrom(ctx).RootCAs, Token: base.CallerFrom(ctx).Token, Bucket: c.Bucket, Timeout: lab.Timeout,
+		Query: url.Values{}, WriteQuery: url.Values{},
+	}
+	if c.N != 0 {
+		link.Query.Set("n", strconv.Itoa(c.N))
+	}
+	for name, value := range map[string]string{"r": c.R, "w": c.W} {
+		if value != "" {
+			link.Query.Set(name, value)
+		}
+	}
+	if c.Sync != nil {
+		link.WriteQuery.Set("sync", strconv.FormatBool(*c.Sync))
+	}
+	if !c.Tokens {
+		link.WriteQuery.Set("overwrite", "true")
+	}
+	if c.WriteIDs {
+		link.WriteID = func() string { return kv.NewWriteID(env.Now(), random64).String() }
+	}
+	return link
+}
+
+func printLoadResult(p *base.Page, r bench.Result) {
+	loop := "closed loop"
+	if r.Rate > 0 {
+		loop = fmt.Sprintf("open loop, %g requests a second", r.Rate)
+	}
+	p.Linef("workload %s, %s keys of %d bytes (%s), values of %d bytes, %d connections, %s, %gs", r.Workload.Name,
+		humanize.Comma(r.Keys), r.KeySize, r.Workload.Keys, r.ValueSize, r.Connections, loop, r.Seconds)
+	p.AddRow("", "REQUESTS", "PER SECOND", "MEAN ms", "P50", "P90", "P99", "P99.9", "MAX")
+	for _, kind := range slices.Sorted(maps.Keys(r.ByKind)) {
+		printLatencyRow(p, kind, r.ByKind[kind].Done, r.Seconds, r.ByKind[kind].Latency)
+	}
+	printLatencyRow(p, "all", r.Done, r.Seconds, r.Latency)
+	if r.CPU != nil {
+		p.Linef("processor: servers %.2f s for 100,000 requests, %.2f cores; load generator %.2f cores; other processes %.2f cores",
+			r.CPU.Per100k, r.CPU.Servers/r.Seconds, r.CPU.Client/r.Seconds, r.CPU.Others/r.Seconds)
+	}
+	if r.Lag != nil {
+		p.Linef("sent after it was due: p50 %.2f ms, p99 %.2f ms, part of the latencies above", r.Lag.P50, r.Lag.P99)
+	}
+	printCounts(p, r)
+}
+
+func printLatencyRow(p *base.Page, what string, done int64, seconds float64, l bench.Latency) {
+	ms := func(v float64) string { return strconv.FormatFloat(v, 'f', 2, 64) }
+	p.AddRow(what, humanize.Comma(done), humanize.Comma(int64(float64(done)/seconds)),
+		ms(l.Mean), ms(l.P50), ms(l.P90), ms(l.P99), ms(l.P999), ms(l.Max))
+}
+
+// printCounts tells what else there was, if there was.
+func printCounts(p *base.Page, r bench.Result) {
+	for _, c := range []struct {
+		what string
+		n    int64
+	}{
+		{"reads found no value", r.Missing},
+		{"answers told of several values", r.Conflicts},
+		{"writes had to read their key first", r.Resolving},
+		{"requests were due and never sent: the cluster does not keep up with this rate", r.Unsent},
+	} {
+		if c.n > 0 {
+			p.Linef("%s %s", humanize.Comma(c.n), c.what)
+		}
+	}
+	for _, kind := range slices.Sorted(maps.Keys(r.Errors)) {
+		p.Linef("%s failed: %s", humanize.Comma(r.Errors[kind]), kind)
+	}
+}
+
+// loadProgress shows the seconds of a load under way. One goroutine uses it.
+type loadProgress struct {
+	bar           *progressbar.ProgressBar // nil where there is no terminal
+	out           io.Writer
+	sinceLastLine time.Duration // since the last line
+}
+
+func newLoadProgress(env *base.Env, length time.Duration) *loadProgress {
+	l := &loadProgress{out: env.Stderr}
+	if env.IsTerminal {
+		l.bar = progressbar.NewOptions64(int64(length.Seconds()),
+			progressbar.OptionSetWriter(env.Stderr), progressbar.OptionSetDescription("load"), progressbar.OptionShowCount(),
+			progressbar.OptionThrottle(base.BarInterval), progressbar.OptionClearOnFinish())
+	}
+	return l
+}
+
+func (l *loadProgress) reportSecond(s bench.Second) {
+	text := fmt.Sprintf("%s a second, p99 %.2f ms", humanize.Comma(int64(s.Rate())), s.Latency.P99)
+	if s.Failed > 0 {
+		text += fmt.Sprintf(", %s failed", humanize.Comma(s.Failed))
+	}
+	if l.bar != nil {
+		l.bar.Describe(text)
+		_ = l.bar.Add(1) // a terminal that went away
+		return
+	}
+	if l.sinceLastLine += time.Duration(s.Length * float64(time.Second)); l.sinceLastLine >= base.LineInterval {
+		l.sinceLastLine = 0
+		base.Printf(l.out, "load: %.0fs: %s\n", s.At, text)
+	}
+}
+
+func (l *loadProgress) close() {
+	if l.bar != nil {
+		_ = l.bar.Finish() // a terminal that went away
+	}
+}

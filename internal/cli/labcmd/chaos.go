@@ -1,0 +1,139 @@
+package labcmd
+
+import (
+	"context"
+	"errors"
+	"io"
+	"net/http"
+	"os"
+	"os/exec"
+	"os/signal"
+	"syscall"
+
+	"github.com/alecthomas/kong"
+
+	"github.com/starling-kv/starling/chaos"
+	"github.com/starling-kv/starling/chaos/rig"
+	"github.com/starling-kv/starling/internal/cli/base"
+)
+
+type ChaosCmd struct {
+	base.OutputFlags
+	chaos.Options `embed:""`
+
+	// No variable stands for --cluster: STARLING_ENDPOINT may name a cluster in production.
+	Cluster    []base.NodeURL `group:"staging" placeholder:"URL" help:"Load these nodes of a running cluster, and start none."`
+	Script     string         `group:"staging" type:"existingfile" placeholder:"FILE" help:"Inject --faults there: FILE inject|heal KIND NODE."`
+	Admin      base.NodeURL   `group:"staging" placeholder:"URL" help:"Compare replicas through this port for operators."`
+	Homes      bool           `group:"staging" help:"Make a bucket with homes."`
+	CA         string         `group:"staging" name:"ca" type:"path" placeholder:"FILE" help:"Speak HTTPS, and trust what starling ca prints."`
+	TokenFile  string         `group:"staging" type:"path" placeholder:"FILE" help:"Show the access token in this file."`
+	SecretFile string         `group:"staging" type:"path" placeholder:"FILE" help:"Be admin by the secret of the cluster, over HTTPS."`
+}
+
+// Help is the detail below the flags.
+func (*ChaosCmd) Help() string {
+	return `Starts a cluster, injects one fault after the other under load, and checks that
+no acknowledged write is lost, that Redis commands are linearizable, and that
+restored backups are consistent. The exit code is 1 if a promise was broken.
+
+Faults for any user:
+  kill, kill-all, pause, restart-empty, restart-old, layout, descriptors
+With root, in namespaces that leave the machine's network and mounts alone:
+  cut, one-way, bridge, flap, delay, loss, duplicate, corrupt,
+  slow-disk, frozen-disk, full-disk, failing-disk, power-cut, memory, processor
+With --source:
+  clock
+
+Examples:
+  starling chaos --duration 5m
+  starling chaos --faults power-cut --filesystem xfs --count 20
+  starling chaos --faults layout+kill,layout+cut --seed 7
+  starling chaos --cluster 192.0.2.1:8701,192.0.2.2:8701 --faults kill --script ./faults.sh`
+}
+
+// AfterApply checks the flags for a staging cluster, and sets up TLS and the access token for it.
+func (c *ChaosCmd) AfterApply(ctx context.Context, k *kong.Context, env *base.Env) error {
+	switch {
+	case len(c.Cluster) == 0 && (c.Homes || c.Script+string(c.Admin)+c.CA+c.TokenFile+c.SecretFile != ""):
+		return base.Usagef("--script, --admin, --homes, --ca, --token-file and --secret-file are for a running cluster: name it with --cluster")
+	case len(c.Cluster) == 0:
+		return nil
+	case (c.Script == "") != (len(c.Faults) == 0):
+		return base.Usagef("faults on a running cluster need both --script, which injects them, and --faults, which names those allowed")
+	case c.Script == "" && c.Count > 0:
+		return base.Usagef("--count counts faults, which need --script: use --duration")
+	}
+	return base.ClusterFlags{Endpoint: c.Cluster, CA: c.CA, TokenFile: c.TokenFile, SecretFile: c.SecretFile}.AfterApply(ctx, k, env)
+}
+
+// Run runs the harness; as root, in a child process with namespaces of its own.
+func (c *ChaosCmd) Run(ctx context.Context, env *base.Env, k *kong.Context) (err error) {
+	// A closed terminal or pipe must not end the run before it has healed its fault.
+	ctx, release := signal.NotifyContext(ctx, syscall.SIGHUP, syscall.SIGPIPE)
+	defer release()
+	s := chaos.Setup{Args: k.Args, Progress: env.Stderr, Ask: base.Open, Env: devEnvironment(os.Environ())}
+	if len(c.Cluster) > 0 {
+		s.Staging = c.stagingConfig(base.CallerFrom(ctx))
+		return c.run(ctx, env, s)
+	}
+	s.Ask = openWithoutProxy
+	if s.Program, err = os.Executable(); err != nil {
+		return err
+	}
+	dir, isolated := rig.Isolated()
+	if isolated {
+		signal.Notify(make(chan os.Signal, 1), syscall.SIGTERM) // the kernel repeats it if the parent is killed
+	} else if dir, err = os.MkdirTemp("", "starling-chaos-"); err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir) //nolint:errcheck // of parent and child, the last one succeeds
+	if s.Dir = dir; !isolated {
+		if s.Shared = rig.CanIsolate(ctx); s.Shared == nil {
+			return runIsolated(ctx, env, s)
+		}
+	}
+	return c.run(ctx, env, s)
+}
+
+func runIsolated(ctx context.Context, env *base.Env, s chaos.Setup) error {
+	child := exec.CommandContext(ctx, s.Program, s.Args...) //nolint:gosec // this command once more
+	child.Stdout, child.Stderr = env.Stdout, env.Stderr
+	err := rig.RunIsolated(child, s.Dir)
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok && exit.Exited() {
+		panic(base.EarlyExit(exit.ExitCode())) // the child has printed the error
+	}
+	return err
+}
+
+func (c *ChaosCmd) run(ctx context.Context, env *base.Env, s chaos.Setup) error {
+	report, err := chaos.Run(ctx, c.Options, s)
+	if report == nil {
+		return err
+	}
+	if report.Broken() {
+		err = errors.Join(err, errors.New("a promise was broken: the report and the logs are in "+report.Dir))
+	}
+	return errors.Join(err, c.Print(env.Stdout, report, func(p *base.Page) { p.Text.WriteString(report.String()) }))
+}
+
+func (c *ChaosCmd) stagingConfig(caller base.Caller) *chaos.Staging {
+	transport, _ := caller.HTTPClient.Transport.(*http.Transport) // every caller has such a one
+	s := &chaos.Staging{
+		Endpoints: base.ClusterFlags{Endpoint: c.Cluster}.EndpointURLs(), Transport: transport, Token: caller.Token,
+		Admin: string(c.Admin), Script: c.Script, Homes: c.Homes,
+	}
+	if caller.Scheme == base.SchemeHTTPS && c.Admin != "" {
+		s.Admin = string(base.ToHTTPS(c.Admin))
+	}
+	return s
+}
+
+// directClient keeps its connections, and uses no proxy, which could not reach the run's own nodes.
+var directClient = &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 16}}
+
+func openWithoutProxy(ctx context.Context, method, target string) (io.ReadCloser, error) {
+	caller := base.NewCaller("")
+	caller.HTTPClient = directClient
+	return base.Open(base.WithCaller(ctx, caller), method, target)
+}

@@ -1,0 +1,449 @@
+package labcmd
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"os/exec"
+	"slices"
+	"strconv"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/starling-kv/starling/internal/cli/admincmd"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/cli/servecmd"
+	"github.com/starling-kv/starling/internal/devcluster"
+	"github.com/starling-kv/starling/internal/rebalance"
+)
+
+type DevCmd struct {
+	PortBase int `default:"8700" placeholder:"PORT" help:"Port before that of the first node."`
+
+	Run     devRunCmd     `cmd:"" default:"withargs" help:"Run a cluster until Ctrl-C (the default)."`
+	Status  devStatusCmd  `cmd:"" help:"List the processes of the running cluster."`
+	Restart devRestartCmd `cmd:"" help:"Restart a node, or start it again after its end."`
+	Kill    devKillCmd    `cmd:"" help:"Kill a node, as kill -9 does."`
+	Pause   devPauseCmd   `cmd:"" help:"Suspend a node: it keeps its connections, and answers nothing."`
+	Resume  devResumeCmd  `cmd:"" help:"Let a paused node go on."`
+	Add     devAddCmd     `cmd:"" help:"Start new nodes, and have them join."`
+	Remove  devRemoveCmd  `cmd:"" help:"Have nodes leave, and remove their data."`
+	Stop    devStopCmd    `cmd:"" help:"Stop the running cluster."`
+}
+
+// Help is the detail below the flags.
+func (*DevCmd) Help() string {
+	return `Without a command it runs a cluster: see starling dev run --help.
+
+Examples:
+  starling dev --nodes 5
+  starling dev kill n2
+  starling dev restart n2`
+}
+
+type devRunCmd struct {
+	base.OutputFlags
+
+	Nodes int               `default:"5" help:"Number of nodes, at most 99."`
+	Zones int               `help:"Number of zones over which the nodes are dealt; 0 for none."`
+	Dir   string            `type:"path" placeholder:"DIR" help:"Keep the data here; else it goes at the end."`
+	Set   map[string]string `placeholder:"KEY=VALUE" help:"A key of starling serve for every node, such as durability=async."`
+}
+
+// Help is the detail below the flags.
+func (*devRunCmd) Help() string {
+	return `When the cluster is ready, a line for each node is printed; with -o json,
+an object for each node and for everything that happens to one later. With
+--dir, the same command starts the same cluster again.
+
+Node i listens on 127.0.0.1 for clients on port 8700+i, for operators on 8800+i,
+for its peers on 8900+i, for gossip on 9000+i and for clients of Redis on
+8750+i; --port-base moves all of them.
+
+Examples:
+  starling dev --nodes 5
+  starling dev --nodes 3 --zones 3 --dir ./cluster --set durability=async`
+}
+
+// exitWithStdinFlag makes a child end with the process that started it.
+const exitWithStdinFlag = "--exit-with-stdin"
+
+const devStopTimeout = 10 * time.Second
+
+// Run runs the cluster until ctx ends.
+func (c *devRunCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) (err error) {
+	plan := devcluster.Plan{Nodes: c.Nodes, Zones: c.Zones, PortBase: dev.PortBase}
+	if err := plan.Validate(); err != nil {
+		return base.Usagef("%w", err)
+	}
+	program, err := os.Executable()
+	if err != nil {
+		return err
+	}
+	control, err := devcluster.Listen(ctx, devcluster.SocketPath(plan.PortBase))
+	if err != nil {
+		return err
+	}
+	if err := devcluster.CheckPorts(ctx, plan.Layout()); err != nil {
+		return errors.Join(err, control.Close())
+	}
+	home, err := devcluster.OpenHome(c.Dir, plan)
+	if err != nil {
+		return errors.Join(err, control.Close())
+	}
+	defer func() { err = errors.Join(err, home.Close()) }()
+	nodes, err := home.Nodes()
+	if err != nil {
+		return errors.Join(err, control.Close())
+	}
+	ctx, release := base.IgnoreServerSignals(ctx, func() {})
+	defer release()
+	events := devPrinter{
+		out: env.Stdout, json: c.IsJSON(), nodes: len(nodes), portBase: plan.PortBase, keepsData: c.Dir != "", command: commandFor(program),
+	}
+	return devcluster.Run(ctx, devcluster.Config{
+		Nodes: nodes, Home: home,
+		Program: program, Args: func(n devcluster.Node) []string { return c.serveArgs(plan, home, n) }, Env: devEnvironment(os.Environ()),
+		Report: events.printEvent, ReadyTimeout: devcluster.OrderTimeout, StopTimeout: devStopTimeout,
+	}, control)
+}
+
+// serveArgs is the command line of a node. Every node seeks all others, so that
+// any of them can be restarted while any others are away; n1 makes the cluster,
+// unless it is there. One that was added later joins when starling dev add orders it.
+func (c *devRunCmd) serveArgs(p devcluster.Plan, h devcluster.Home, n devcluster.Node) []string {
+	grown := p
+	grown.Nodes = max(p.Nodes, n.Number)
+	nodes := grown.Layout()
+	args := []string{
+		servecmd.CommandName, exitWithStdinFlag, "--rejoin-empty", "--name=" + n.Name, "--dir=" + h.Data(n.Name), "--secret-file=" + h.Secret(),
+		"--listen=" + n.Listen, "--admin=" + n.Admin, "--peer=" + n.Peer, "--gossip=" + n.Gossip,
+		"--log-format=console", "--dev-socket=" + devcluster.SocketPath(p.PortBase),
+	}
+	if n.Redis != "" { // whatever counts others are given: it wants r + w > n
+		args = append(args, "--redis="+n.Redis, "--redis-r=quorum", "--redis-w=quorum")
+	}
+	if n.Zone != "" {
+		args = append(args, "--zone="+n.Zone)
+	}
+	if n.Name == nodes[0].Name {
+		args = append(args, "--bootstrap", "--expect="+strconv.Itoa(p.Nodes))
+	}
+	if n.Number > p.Nodes {
+		args = append(args, "--join=manual")
+	}
+	for _, other := range nodes {
+		if other.Name != n.Name {
+			args = append(args, "--seeds="+other.Gossip)
+		}
+	}
+	for _, key := range slices.Sorted(maps.Keys(c.Set)) {
+		args = append(args, "--"+key+"="+c.Set[key])
+	}
+	return args
+}
+
+// devEnvironment leaves out what is meant for a node that is started by hand.
+func devEnvironment(all []string) []string {
+	return slices.DeleteFunc(slices.Clone(all), func(v string) bool { return strings.HasPrefix(v, base.EnvPrefix) })
+}
+
+// devPrinter prints what happens to the nodes.
+type devPrinter struct {
+	out             io.Writer
+	json            bool
+	nodes, portBase int
+	keepsData       bool   // the data stay when the cluster ends
+	command         string // that runs this program in another terminal
+	ready           int    // events of readiness so far
+}
+
+// commandFor returns the command that runs a program in another terminal. One that go run has built
+// lies in a directory that nobody wants to type.
+func commandFor(program string) string {
+	if _, err := exec.LookPath("starling"); err == nil {
+		return "starling"
+	}
+	if _, err := os.Stat("cmd/starling"); err == nil && strings.Contains(program, "go-build") {
+		return "go run ./cmd/starling"
+	}
+	return program
+}
+
+func (p *devPrinter) printEvent(e devcluster.Event) {
+	if p.json {
+		if b, err := json.Marshal(e); err == nil {
+			base.Printf(p.out, "%s\n", b)
+		}
+		return
+	}
+	switch e.Kind {
+	case devcluster.EventReady:
+		redis := ""
+		if e.Redis != "" {
+			redis = "  redis " + e.Redis
+		}
+		base.Printf(p.out, "%-4s pid %-8d %s  operators %s%s  log %s\n", e.Name, e.PID, e.Client, e.Admin, redis, e.Log)
+		if p.ready++; p.ready == p.nodes {
+			end := "stops the cluster and deletes its data, which --dir would keep"
+			if p.keepsData {
+				end = "stops the cluster; the same command starts it again with its data"
+			}
+			base.Printf(p.out, "ready: Ctrl-C %s\nin another terminal: %s put carts/ann milk%s\n", end, p.command, p.endpointFlag())
+		}
+	case devcluster.EventEnded:
+		p.printExit(e)
+	}
+}
+
+func (p *devPrinter) printExit(e devcluster.Event) {
+	base.Printf(p.out, "%-4s pid %-8d ended: %s", e.Name, e.PID, e.How)
+	if e.Asked {
+		base.Printf(p.out, "\n")
+		return
+	}
+	base.Printf(p.out, "; bring it back: starling dev restart %s%s\n", e.Name, p.portFlag())
+	if strings.HasPrefix(e.How, "exit status") {
+		for _, line := range e.Output {
+			base.Printf(p.out, "     | %s\n", line)
+		}
+	}
+}
+
+// endpointFlag is what a client needs to find this cluster.
+func (p *devPrinter) endpointFlag() string {
+	if p.portBase == devcluster.DefaultPortBase {
+		return ""
+	}
+	return fmt.Sprintf(" --endpoint http://127.0.0.1:%d", p.portBase+1)
+}
+
+func (p *devPrinter) portFlag() string {
+	if p.portBase == devcluster.DefaultPortBase {
+		return ""
+	}
+	return fmt.Sprintf(" --port-base %d", p.portBase)
+}
+
+type devStatusCmd struct{ base.OutputFlags }
+
+// Run lists the processes.
+func (c *devStatusCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
+	list, err := dev.sendControl(ctx, devcluster.OpStatus, "")
+	if err != nil {
+		return err
+	}
+	return c.Print(env.Stdout, list, func(p *base.Page) {
+		p.AddRow("NODE", "STATE", "PID", "CLIENTS", "OPERATORS", "REDIS", "LOG")
+		for _, s := range list {
+			pid := "-"
+			if s.PID != 0 {
+				pid = strconv.Itoa(s.PID)
+			}
+			p.AddRow(s.Name, s.State, pid, s.Client, s.Admin, cmp.Or(s.Redis, "-"), s.Log)
+		}
+	})
+}
+
+type devRestartCmd struct {
+	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
+}
+
+// Run restarts the nodes, all at once since one may need the others to become
+// ready, and waits until they are.
+func (c *devRestartCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
+	return dev.controlConcurrently(ctx, env, devcluster.OpRestart, c.Names, "is ready")
+}
+
+type devKillCmd struct {
+	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
+}
+
+// Run kills the nodes and waits until they are gone.
+func (c *devKillCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
+	return dev.controlConcurrently(ctx, env, devcluster.OpKill, c.Names, "is killed")
+}
+
+type devPauseCmd struct {
+	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
+}
+
+// Help is the detail below the flags.
+func (*devPauseCmd) Help() string {
+	return `For the others that is a node which hangs, not one which is down: its connections
+stand, and they find out by its silence.`
+}
+
+// Run suspends the nodes.
+func (c *devPauseCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
+	return dev.controlConcurrently(ctx, env, devcluster.OpPause, c.Names, "is paused")
+}
+
+type devResumeCmd struct {
+	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
+}
+
+// Run lets the nodes go on.
+func (c *devResumeCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
+	return dev.controlConcurrently(ctx, env, devcluster.OpResume, c.Names, "goes on")
+}
+
+// controlConcurrently asks the same for several nodes at once.
+func (dev *DevCmd) controlConcurrently(ctx context.Context, env *base.Env, op devcluster.Op, names []string, done string) error {
+	errs := make([]error, len(names))
+	var asked sync.WaitGroup
+	for i, name := range names {
+		asked.Go(func() { _, errs[i] = dev.sendControl(ctx, op, name) })
+	}
+	asked.Wait()
+	for i, name := range names {
+		if errs[i] == nil {
+			base.Printf(env.Stdout, "%s %s\n", name, done)
+		}
+	}
+	return errors.Join(errs...)
+}
+
+type devStopCmd struct{}
+
+// Run stops the cluster and waits until it is down.
+func (*devStopCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
+	_, err := dev.sendControl(ctx, devcluster.OpStop, "")
+	return dev.printIfOK(env, err, "the cluster is down")
+}
+
+func (dev *DevCmd) sendControl(ctx context.Context, op devcluster.Op, name string) ([]devcluster.Status, error) {
+	ctx, cancel := context.WithTimeout(ctx, devcluster.OrderTimeout)
+	defer cancel()
+	return devcluster.Ask(ctx, devcluster.SocketPath(dev.PortBase), op, name)
+}
+
+func (*DevCmd) printIfOK(env *base.Env, err error, text string) error {
+	if err == nil {
+		base.Printf(env.Stdout, "%s\n", text)
+	}
+	return err
+}
+
+type devAddCmd struct {
+	Count int `arg:"" optional:"" default:"1" help:"How many. Default: 1."`
+}
+
+// Run starts new nodes, and returns once they are members.
+func (c *devAddCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
+	if c.Count < 1 || c.Count > devcluster.MaxNodes {
+		return base.Usagef("%d nodes: use 1 to %d", c.Count, devcluster.MaxNodes)
+	}
+	before, err := dev.sendControl(ctx, devcluster.OpStatus, "")
+	if err != nil {
+		return err
+	}
+	names, errs := make([]string, c.Count), make([]error, c.Count)
+	var starting sync.WaitGroup
+	for i := range names {
+		starting.Go(func() {
+			var added []devcluster.Status
+			if added, errs[i] = dev.sendControl(ctx, devcluster.OpAdd, ""); errs[i] == nil {
+				names[i] = added[0].Name
+			}
+		})
+	}
+	starting.Wait()
+	if err := errors.Join(errs...); err != nil {
+		return err
+	}
+	slices.SortFunc(names, base.CompareNames)
+	if err := dev.changeTopology(ctx, env, before, rebalance.Order{Kind: rebalance.OrderJoin, Nodes: names}, nil); err != nil {
+		return err
+	}
+	for _, name := range names {
+		base.Printf(env.Stdout, "%s is a member\n", name)
+	}
+	return nil
+}
+
+type devRemoveCmd struct {
+	Names []string `arg:"" name:"name" help:"The nodes, such as n2 n3."`
+}
+
+// Run has nodes leave, or counts them as lost if they are down, and ends them.
+func (c *devRemoveCmd) Run(ctx context.Context, env *base.Env, dev *DevCmd) error {
+	list, err := dev.sendControl(ctx, devcluster.OpStatus, "")
+	if err != nil {
+		return err
+	}
+	var alive, down []string
+	for _, s := range list {
+		switch {
+		case !slices.Contains(c.Names, s.Name):
+		case s.State == "down":
+			down = append(down, s.Name)
+		default:
+			alive = append(alive, s.Name)
+		}
+	}
+	if len(alive)+len(down) < len(c.Names) {
+		return base.Usagef("some of %s are no nodes of this cluster: see starling dev status", strings.Join(c.Names, ", "))
+	}
+	// While nodes are down that are members, others cannot leave.
+	for _, o := range []rebalance.Order{{Kind: rebalance.OrderRemove, Nodes: down}, {Kind: rebalance.OrderLeave, Nodes: alive}} {
+		if len(o.Nodes) == 0 {
+			continue
+		}
+		err := dev.changeTopology(ctx, env, list, o, func() error { return dev.controlInOrder(ctx, devcluster.OpLeave, o.Nodes) })
+		if err != nil {
+			return err
+		}
+	}
+	return dev.controlConcurrently(ctx, env, devcluster.OpForget, c.Names, "is removed")
+}
+
+// controlInOrder asks the same for several nodes, one after the other.
+func (dev *DevCmd) controlInOrder(ctx context.Context, op devcluster.Op, names []string) error {
+	for _, name := range names {
+		if _, err := dev.sendControl(ctx, op, name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// changeTopology gives an order to the cluster and returns once it is carried out. Accepted, if
+// there is one, is called when that begins.
+func (*DevCmd) changeTopology(ctx context.Context, env *base.Env, list []devcluster.Status, o rebalance.Order, accepted func() error) error {
+	var r base.ClusterFlags
+	for _, s := range list {
+		if s.State == "ready" && !o.Names(s.Name) {
+			r.Endpoint = append(r.Endpoint, base.NodeURL(s.Client))
+		}
+	}
+	if len(r.Endpoint) == 0 {
+		return errors.New("no other node is up: see starling dev status")
+	}
+	known, err := base.ReadSecrets(list[0].Home().Secret(), "")
+	if err != nil {
+		return err
+	}
+	// The cluster may be closed.
+	ctx = base.WithCaller(ctx, base.NewCaller(known.Admins().Token()))
+	cluster, err := r.FetchCluster(ctx)
+	if err != nil {
+		return err
+	}
+	if o.Kind != rebalance.OrderJoin && cluster.Change == nil {
+		o.Nodes = slices.DeleteFunc(slices.Clone(o.Nodes), func(name string) bool {
+			n, _ := base.FindNode(cluster.Nodes, name)
+			return !n.Member
+		})
+		if len(o.Nodes) == 0 { // they never joined
+			return nil
+		}
+	}
+	return admincmd.ApplyChange(ctx, env, cluster, o, accepted)
+}

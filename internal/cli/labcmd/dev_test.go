@@ -1,0 +1,43 @@
+package labcmd
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+
+	"github.com/starling-kv/starling/internal/devcluster"
+)
+
+func TestDevPrinter(t *testing.T) {
+	event := func(kind string, i int) devcluster.Event {
+		return devcluster.Event{
+			Kind: kind, Name: fmt.Sprintf("n%d", i), PID: 4710 + i, Client: fmt.Sprintf("http://127.0.0.1:970%d", i),
+			Admin: fmt.Sprintf("http://127.0.0.1:980%d", i), Log: fmt.Sprintf("/tmp/dev/n%d/log", i),
+			Redis: fmt.Sprintf("127.0.0.1:1010%d", i),
+		}
+	}
+	killed, failed, asked := event(devcluster.EventEnded, 1), event(devcluster.EventEnded, 2), event(devcluster.EventEnded, 1)
+	killed.How, asked.How, asked.Asked = "signal: killed", "signal: terminated", true
+	failed.How, failed.Output = "exit status 1", []string{"one", "two"}
+	var out strings.Builder
+	p := devPrinter{out: &out, nodes: 2, portBase: 9700, command: "./starling"}
+	for _, e := range []devcluster.Event{
+		event(devcluster.EventReady, 1), event(devcluster.EventReady, 2), killed, event(devcluster.EventReady, 1), failed, asked,
+	} {
+		p.printEvent(e)
+	}
+	const want = `n1   pid 4711     http://127.0.0.1:9701  operators http://127.0.0.1:9801  redis 127.0.0.1:10101  log /tmp/dev/n1/log
+n2   pid 4712     http://127.0.0.1:9702  operators http://127.0.0.1:9802  redis 127.0.0.1:10102  log /tmp/dev/n2/log
+ready: Ctrl-C stops the cluster and deletes its data, which --dir would keep
+in another terminal: ./starling put carts/ann milk --endpoint http://127.0.0.1:9701
+n1   pid 4711     ended: signal: killed; bring it back: starling dev restart n1 --port-base 9700
+n1   pid 4711     http://127.0.0.1:9701  operators http://127.0.0.1:9801  redis 127.0.0.1:10101  log /tmp/dev/n1/log
+n2   pid 4712     ended: exit status 1; bring it back: starling dev restart n2 --port-base 9700
+     | one
+     | two
+n1   pid 4711     ended: signal: terminated
+`
+	if out.String() != want {
+		t.Errorf("got\n%s\nwant\n%s", &out, want)
+	}
+}

@@ -1,0 +1,402 @@
+package cli
+
+import (
+	"errors"
+	"fmt"
+	"iter"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/client/clienttest"
+	"github.com/starling-kv/starling/kv"
+)
+
+// TestScenarios: the cluster in memory that programs test with answers as a node does.
+func TestScenarios(t *testing.T) { testScenarios(t, clienttest.New(t).Client) }
+
+// testScenarios compares what a cluster answers with a golden file.
+func testScenarios(t *testing.T, c *client.Client) {
+	t.Helper()
+	var all strings.Builder
+	for _, story := range slices.Concat(valueScenarios, collectionScenarios) {
+		fmt.Fprintf(&all, "%s\n  %s\n", story.name, strings.Join(runScenario(t, c, story), "\n  "))
+	}
+	checkGolden(t, "stories", all.String())
+}
+
+// A scenario is a number of requests on one key.
+type scenario struct {
+	name  string
+	steps []func(*scenarioRun) (any, error)
+}
+
+// scenarioRun is a story being told.
+type scenarioRun struct {
+	t           *testing.T
+	client      *client.Client
+	key         kv.Key
+	lastContext string // the last context
+	lastETag    string // the last ETag
+	id          kv.WriteID
+}
+
+func (k *scenarioRun) put(data string, w client.Write) (any, error) {
+	v := client.Value{Data: []byte(data), ContentType: "text/plain", Meta: map[string]string{"Author": "ann"}}
+	return k.recordWrite(k.client.Put(k.t.Context(), k.key, v, w))
+}
+
+func (k *scenarioRun) remove(w client.Write) (any, error) {
+	return k.recordWrite(k.client.Delete(k.t.Context(), k.key, w))
+}
+
+func (k *scenarioRun) recordWrite(w client.Written, err error) (any, error) {
+	if err == nil {
+		k.lastContext, k.lastETag = w.Context, w.ETag
+	}
+	return fmt.Sprintf("siblings %d, tag %v, context %v", w.Siblings, w.ETag != "", w.Context != ""), err
+}
+
+func get(k *scenarioRun) (any, error) {
+	o, err := k.client.Get(k.t.Context(), k.key, client.Read{})
+	if k.lastContext = client.ContextOf(err); err == nil {
+		k.lastContext, k.lastETag = o.Context, o.ETag
+	}
+	reported := make([]string, len(o.Siblings))
+	for i, s := range o.Siblings {
+		reported[i] = fmt.Sprintf("%s %s %s %v %s, modified %v, expires %v", s.Data, s.ContentType, slices.Sorted(maps.Keys(s.Meta)),
+			s.Meta["author"], s.Checksum, time.Since(s.Modified) < time.Minute, !s.Expires.IsZero())
+	}
+	slices.Sort(reported) // siblings have no order
+	return reported, err
+}
+
+func head(k *scenarioRun) (any, error) {
+	s, err := k.client.Head(k.t.Context(), k.key, client.Read{})
+	return fmt.Sprintf("siblings %d, length %d, type %s, sum %s, tag as before %v, context as before %v",
+		s.Siblings, s.Length, s.ContentType, s.Checksum, s.ETag == k.lastETag, s.Context == k.lastContext), err
+}
+
+// list tells the keys that begin with that of the story and with it: some of any bytes.
+func list(l client.List) func(*scenarioRun) (any, error) {
+	return func(k *scenarioRun) (any, error) {
+		other := k.key
+		other.Name += " +%\xff"
+		if _, err := k.client.Put(k.t.Context(), other, client.Value{}, client.Write{}); err != nil {
+			return nil, err
+		}
+		names := []string{}
+		l.Prefix = k.key.Name
+		for key, err := range k.client.List(k.t.Context(), k.key.Bucket, l) {
+			if err != nil {
+				return names, err
+			}
+			names = append(names, key.Name)
+		}
+		return fmt.Sprintf("%q", names), nil
+	}
+}
+
+func put(data string, w client.Write) func(*scenarioRun) (any, error) {
+	return func(k *scenarioRun) (any, error) { return k.put(data, w) }
+}
+
+// putWithContext writes with the context of the last answer.
+func putWithContext(data string) func(*scenarioRun) (any, error) {
+	return func(k *scenarioRun) (any, error) { return k.put(data, client.Write{Context: k.lastContext}) }
+}
+
+func putWithID(id func(*scenarioRun) kv.WriteID, data string) func(*scenarioRun) (any, error) {
+	return func(k *scenarioRun) (any, error) { return k.put(data, client.Write{Blind: true, WriteID: id(k)}) }
+}
+
+func sameID(k *scenarioRun) kv.WriteID { return k.id }
+
+func oldID(*scenarioRun) kv.WriteID {
+	return kv.NewWriteID(time.Now().Add(-time.Hour), func() uint64 { return 1 })
+}
+
+var blind = client.Write{Blind: true}
+
+var valueScenarios = []scenario{
+	{"a value", []func(*scenarioRun) (any, error){get, head, put("milk", client.Write{}), get, head, put("eggs", client.Write{}), get}},
+	{"siblings", []func(*scenarioRun) (any, error){
+		put("milk", blind), put("eggs", blind), put("eggs", blind), get, head, putWithContext("all"), get, head,
+	}},
+	{"a writer that never reads", []func(*scenarioRun) (any, error){put("milk", blind), put("eggs", blind), putWithContext("flour"), putWithContext("tea"), get}},
+	{"a writer that goes on", []func(*scenarioRun) (any, error){put("milk", blind), putWithContext("eggs"), putWithContext("tea"), get}},
+	{"deletes", []func(*scenarioRun) (any, error){
+		func(k *scenarioRun) (any, error) { return k.remove(client.Write{}) },
+		func(k *scenarioRun) (any, error) { return k.remove(blind) },
+		put("milk", client.Write{}),
+		func(k *scenarioRun) (any, error) { return k.remove(blind) },
+		func(k *scenarioRun) (any, error) { return k.remove(client.Write{}) },
+		get, head, put("eggs", client.Write{}), get,
+		func(k *scenarioRun) (any, error) { return k.remove(client.Write{Overwrite: true}) },
+		get,
+	}},
+	{"a delete beside a write", []func(*scenarioRun) (any, error){
+		put("milk", client.Write{}), get, put("eggs", blind),
+		func(k *scenarioRun) (any, error) {
+			get, err := k.client.Get(k.t.Context(), k.key, client.Read{})
+			return len(get.Siblings), err
+		},
+		put("tea", client.Write{}), get, put("late", blind), get,
+	}},
+	{"a foreign context", []func(*scenarioRun) (any, error){
+		put("milk", client.Write{Context: "nonsense"}),
+		func(k *scenarioRun) (any, error) {
+			other := k.key
+			other.Name += "'"
+			w, err := k.client.Put(k.t.Context(), other, client.Value{}, blind)
+			if err != nil {
+				return nil, err
+			}
+			return k.put("milk", client.Write{Context: w.Context})
+		},
+	}},
+	{"write ids", []func(*scenarioRun) (any, error){
+		putWithID(sameID, "milk"), putWithID(sameID, "milk"), get, putWithID(sameID, "eggs"), get, putWithID(oldID, "tea"),
+		put("all", client.Write{}), putWithID(sameID, "milk"), get,
+	}},
+	{"conditions", []func(*scenarioRun) (any, error){
+		put("x", client.Write{Blind: true, IfMatch: "*"}),
+		put("milk", client.Write{Blind: true, IfNoneMatch: "*"}),
+		put("eggs", client.Write{Blind: true, IfNoneMatch: "*"}),
+		get,
+		func(k *scenarioRun) (any, error) { return k.put("tea", client.Write{Blind: true, IfMatch: k.lastETag}) },
+		put("x", client.Write{Blind: true, IfMatch: `"0123456789abcdef"`}),
+		get,
+		func(k *scenarioRun) (any, error) {
+			return k.put("x", client.Write{Blind: true, IfNoneMatch: k.lastETag})
+		},
+		func(k *scenarioRun) (any, error) { return k.remove(client.Write{Blind: true, IfMatch: k.lastETag}) },
+		put("again", client.Write{Blind: true, IfNoneMatch: "*"}),
+		get,
+	}},
+	{"overwriting", []func(*scenarioRun) (any, error){put("milk", blind), put("eggs", blind), put("tea", client.Write{Overwrite: true}), get}},
+	{"times to live", []func(*scenarioRun) (any, error){
+		put("milk", client.Write{TTL: time.Hour}), get, put("x", client.Write{TTL: time.Millisecond}),
+	}},
+	{"too much", []func(*scenarioRun) (any, error){put(strings.Repeat("x", 4<<20+1), blind), put(strings.Repeat("x", 4<<20), blind), head}},
+	{"lists", []func(*scenarioRun) (any, error){
+		list(client.List{}), put("milk", client.Write{}), list(client.List{}), list(client.List{Siblings: true}), put("eggs", blind),
+		list(client.List{Siblings: true}), list(client.List{Page: 2000}),
+		func(k *scenarioRun) (any, error) { return k.remove(client.Write{}) },
+		list(client.List{}),
+	}},
+	{"an update", []func(*scenarioRun) (any, error){
+		put("milk", blind), put("eggs", blind),
+		func(k *scenarioRun) (any, error) {
+			return k.recordWrite(k.client.Update(k.t.Context(), k.key, func(o client.Object) (client.Value, error) {
+				return client.Value{Data: fmt.Append(nil, len(o.Siblings))}, nil
+			}, client.Write{}))
+		},
+		get,
+	}},
+}
+
+// runScenario returns what a client of a cluster is told in a story.
+func runScenario(t *testing.T, c *client.Client, s scenario) []string {
+	t.Helper()
+	k := &scenarioRun{t: t, client: c, key: kv.Key{Bucket: "stories", Name: s.name}, id: kv.NewWriteID(time.Now(), func() uint64 { return 7 })}
+	reported := make([]string, 0, len(s.steps))
+	for _, step := range s.steps {
+		what, err := step(k)
+		line := fmt.Sprint(what)
+		if e, ok := errors.AsType[*client.Error](err); ok {
+			line = fmt.Sprintf("%s: %s, outcome %q, context %v", e.Op, client.CodeOf(err), e.Outcome, client.ContextOf(err) != "")
+		}
+		reported = append(reported, line)
+	}
+	return reported
+}
+
+// The stories of what stands under a key.
+
+func increment(by int64) func(*scenarioRun) (any, error) {
+	return func(k *scenarioRun) (any, error) {
+		return k.client.Counter(k.key).Add(k.t.Context(), by, client.Write{})
+	}
+}
+
+func changeSet(add, remove string) func(*scenarioRun) (any, error) {
+	return func(k *scenarioRun) (any, error) {
+		return k.client.Set(k.key).Change(k.t.Context(), letters(add), letters(remove), client.Write{})
+	}
+}
+
+// letters are the items of a set of letters.
+func letters(s string) []string {
+	all := make([]string, 0, len(s))
+	for _, c := range []byte(s) {
+		all = append(all, string(rune(c))+"\xff"[:c&1]) // some are no UTF-8
+	}
+	return all
+}
+
+// collectAll is what an iterator returns.
+func collectAll[T any](items iter.Seq2[T, error]) (any, error) {
+	var out []T
+	for item, err := range items {
+		if err != nil {
+			return out, err
+		}
+		out = append(out, item)
+	}
+	return fmt.Sprintf("%q", fmt.Sprint(out)), nil
+}
+
+func listSet(s client.Span) func(*scenarioRun) (any, error) {
+	return func(k *scenarioRun) (any, error) {
+		return collectAll(k.client.Set(k.key).Items(k.t.Context(), s, client.Read{}))
+	}
+}
+
+func changeHash(c client.HashChange) func(*scenarioRun) (any, error) {
+	return func(k *scenarioRun) (any, error) {
+		return k.client.Hash(k.key).Change(k.t.Context(), c, client.Write{})
+	}
+}
+
+func listHash(k *scenarioRun) (any, error) {
+	return collectAll(k.client.Hash(k.key).Items(k.t.Context(), client.Span{}, client.Read{}))
+}
+
+func changeZSet(c client.ZSetChange) func(*scenarioRun) (any, error) {
+	return func(k *scenarioRun) (any, error) {
+		return k.client.ZSet(k.key).Change(k.t.Context(), c, client.Write{})
+	}
+}
+
+func byScore(s client.Scores) func(*scenarioRun) (any, error) {
+	return func(k *scenarioRun) (any, error) {
+		return collectAll(k.client.ZSet(k.key).ByScore(k.t.Context(), s, client.Read{}))
+	}
+}
+
+// expire says how long the key has, in seconds.
+func expire(after time.Duration) func(*scenarioRun) (any, error) {
+	return func(k *scenarioRun) (any, error) {
+		at, err := k.client.Expire(k.t.Context(), k.key, after, client.Write{})
+		return formatTimeLeft(at), err
+	}
+}
+
+func expires(k *scenarioRun) (any, error) {
+	at, err := k.client.Expires(k.t.Context(), k.key, client.Read{})
+	return formatTimeLeft(at), err
+}
+
+func formatTimeLeft(at time.Time) string {
+	if at.IsZero() {
+		return "never"
+	}
+	return time.Until(at).Round(10 * time.Second).String()
+}
+
+var collectionScenarios = []scenario{
+	{"a counter", []func(*scenarioRun) (any, error){
+		func(k *scenarioRun) (any, error) { return k.client.Counter(k.key).Get(k.t.Context(), client.Read{}) },
+		increment(5), increment(-7),
+		func(k *scenarioRun) (any, error) {
+			return k.client.Counter(k.key).AddNumber(k.t.Context(), client.Number{Fraction: 0.5}, client.Write{})
+		},
+		get,
+		func(k *scenarioRun) (any, error) {
+			return nil, k.client.Counter(k.key).Set(k.t.Context(), client.Number{Whole: 3}, client.Write{})
+		},
+		get, increment(1), put("text", client.Write{}), get, increment(1),
+		func(k *scenarioRun) (any, error) {
+			return k.client.Counter(k.key).Delete(k.t.Context(), client.Write{})
+		},
+		put("8", client.Write{}), increment(1),
+		func(k *scenarioRun) (any, error) {
+			return k.client.Counter(k.key).Delete(k.t.Context(), client.Write{})
+		},
+		func(k *scenarioRun) (any, error) {
+			return k.client.Counter(k.key).Delete(k.t.Context(), client.Write{})
+		},
+		get,
+	}},
+	{"a set", []func(*scenarioRun) (any, error){
+		listSet(client.Span{}), changeSet("abcde", ""), changeSet("ax", "bcy"), listSet(client.Span{}),
+		list(client.List{}), list(client.List{Siblings: true}), listSet(client.Span{Limit: 2}), listSet(client.Span{After: "a\xff", Limit: 10}),
+		func(k *scenarioRun) (any, error) { return k.client.Set(k.key).Has(k.t.Context(), "d", client.Read{}) },
+		func(k *scenarioRun) (any, error) { return k.client.Set(k.key).Has(k.t.Context(), "z", client.Read{}) },
+		func(k *scenarioRun) (any, error) { return k.client.Set(k.key).Count(k.t.Context(), client.Read{}) },
+		func(k *scenarioRun) (any, error) { return k.client.ZSet(k.key).Count(k.t.Context(), client.Read{}) },
+		changeSet("a", "a"), changeSet("", ""),
+		func(k *scenarioRun) (any, error) { return k.client.Set(k.key).Delete(k.t.Context(), client.Write{}) },
+		listSet(client.Span{}), list(client.List{}),
+	}},
+	{"a hash", []func(*scenarioRun) (any, error){
+		changeHash(client.HashChange{Set: map[string]string{"name": "Ann", "age": "41", "base64:": "\xff"}}), listHash,
+		changeHash(client.HashChange{Add: map[string]client.Number{"age": {Whole: 1}, "logins": {Whole: 1}}, Remove: []string{"name", "x"}}),
+		listHash,
+		changeHash(client.HashChange{Set: map[string]string{"new": "x"}, Add: map[string]client.Number{"base64:": {Whole: 1}}}), listHash,
+		func(k *scenarioRun) (any, error) {
+			return k.client.Hash(k.key).Get(k.t.Context(), "age", client.Read{})
+		},
+		func(k *scenarioRun) (any, error) {
+			return k.client.Hash(k.key).Get(k.t.Context(), "name", client.Read{})
+		},
+		func(k *scenarioRun) (any, error) {
+			return k.client.Hash(k.key).Fields(k.t.Context(), []string{"age"}, client.Read{})
+		},
+		func(k *scenarioRun) (any, error) {
+			return k.client.Hash(k.key).Fields(k.t.Context(), []string{"age", "name", "logins"}, client.Read{})
+		},
+		func(k *scenarioRun) (any, error) { return k.client.Hash(k.key).Delete(k.t.Context(), client.Write{}) },
+	}},
+	{"a sorted set", []func(*scenarioRun) (any, error){
+		changeZSet(client.ZSetChange{Set: map[string]float64{"ann": 12.5, "cid": 12.5, "eve": 1e6}, Add: map[string]float64{"bob": 3}}),
+		changeZSet(client.ZSetChange{Add: map[string]float64{"ann": 1}, Remove: []string{"eve"}}),
+		byScore(client.Scores{}), byScore(client.Scores{Highest: true, Limit: 2}), byScore(client.Scores{From: new(3.0), To: new(12.5)}),
+		func(k *scenarioRun) (any, error) {
+			return collectAll(k.client.ZSet(k.key).Items(k.t.Context(), client.Span{}, client.Read{}))
+		},
+		func(k *scenarioRun) (any, error) {
+			return k.client.ZSet(k.key).Score(k.t.Context(), "ann", client.Read{})
+		},
+		func(k *scenarioRun) (any, error) {
+			return k.client.ZSet(k.key).Score(k.t.Context(), "eve", client.Read{})
+		},
+		func(k *scenarioRun) (any, error) { return k.client.ZSet(k.key).Delete(k.t.Context(), client.Write{}) },
+	}},
+	{"more than a cluster takes", []func(*scenarioRun) (any, error){
+		func(k *scenarioRun) (any, error) {
+			many := make([]string, 1001)
+			for i := range many {
+				many[i] = strconv.Itoa(i)
+			}
+			return k.client.Set(k.key).Add(k.t.Context(), many, client.Write{})
+		},
+		func(k *scenarioRun) (any, error) {
+			return k.client.Set(k.key).Add(k.t.Context(), []string{""}, client.Write{})
+		},
+		func(k *scenarioRun) (any, error) {
+			return k.client.Set(k.key).Add(k.t.Context(), []string{strings.Repeat("x", 600<<10), "y"}, client.Write{})
+		},
+		changeHash(client.HashChange{Set: map[string]string{"f": strings.Repeat("x", 600<<10), "g": "x"}}),
+		put("milk", client.Write{N: 17}), put("milk", client.Write{N: 2, W: "3"}), get,
+	}},
+	{"an end", []func(*scenarioRun) (any, error){
+		expires, expire(time.Minute), changeSet("ab", ""), expires, expire(time.Minute), expires, changeSet("", "a"), expires,
+		changeSet("", "b"), expires, changeSet("a", ""), expires, expire(time.Hour), expire(0), expires, expire(time.Millisecond),
+	}},
+	{"a lock", []func(*scenarioRun) (any, error){
+		put("me", client.Write{Exclusive: true, TTL: time.Minute}), put("you", client.Write{Exclusive: true}), get,
+		func(k *scenarioRun) (any, error) { return k.remove(client.Write{Context: k.lastContext}) },
+		put("you", client.Write{Exclusive: true}), get,
+	}},
+	{"all that stands under a key", []func(*scenarioRun) (any, error){
+		changeSet("ab", ""), changeHash(client.HashChange{Set: map[string]string{"name": "Ann"}}), put("milk", client.Write{}),
+		func(k *scenarioRun) (any, error) { return k.remove(client.Write{Items: true}) },
+		get, listSet(client.Span{}), listHash, expires,
+	}},
+}

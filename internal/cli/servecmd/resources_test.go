@@ -1,0 +1,63 @@
+package servecmd
+
+import (
+	"errors"
+	"testing"
+)
+
+func TestMemory(t *testing.T) {
+	const mib = 1 << 20
+	size := func(n byteSize) *byteSize { n *= mib; return &n }
+	for _, tt := range []struct {
+		name         string
+		gomemlimit   string
+		limit, cache *byteSize
+		container    uint64
+		want         memoryBudget
+		fails        bool
+	}{
+		{name: "nothing is said", want: memoryBudget{448 * mib, 224 * mib}},
+		{name: "a large container", container: 4096 * mib, want: memoryBudget{448 * mib, 224 * mib}},
+		{name: "a small one", container: 300 * mib, want: memoryBudget{270 * mib, 135 * mib}},
+		{name: "a flag ranks before the container", limit: size(512), container: 300 * mib, want: memoryBudget{512 * mib, 256 * mib}},
+		{name: "no limit", limit: size(0), container: 300 * mib, want: memoryBudget{0, 224 * mib}},
+		{name: "Go's limit covers the cache", gomemlimit: "150MiB", want: memoryBudget{150 * mib, 38 * mib}},
+		{name: "and ranks before the flag", gomemlimit: "1GiB", limit: size(300), want: memoryBudget{1024 * mib, 512 * mib}},
+		{name: "and is off", gomemlimit: "off", container: 300 * mib, want: memoryBudget{0, 224 * mib}},
+		{name: "and bounds a cache that was asked for", gomemlimit: "150MiB", cache: size(200), want: memoryBudget{150 * mib, 75 * mib}},
+		{name: "so does the container", cache: size(200), container: 200 * mib, want: memoryBudget{180 * mib, 90 * mib}},
+		{name: "a heap comes before a cache", limit: size(100), want: memoryBudget{100 * mib, 0}},
+		{name: "no cache", cache: size(0), want: memoryBudget{448 * mib, 0}},
+		{name: "a cache of more than half", limit: size(300), cache: size(200), fails: true},
+	} {
+		c := &ServeCmd{MemoryLimit: tt.limit, RecordCache: tt.cache}
+		got, err := c.planMemory(
+			func(string) string { return tt.gomemlimit },
+			func() (uint64, error) {
+				if tt.container == 0 {
+					return 0, errors.New("none")
+				}
+				return tt.container, nil
+			})
+		if got.limit/mib != tt.want.limit/mib || got.cache/mib != tt.want.cache/mib || (err != nil) != tt.fails {
+			t.Errorf("%s: %d and %d MiB, %v; want %d and %d", tt.name, got.limit/mib, got.cache/mib, err, tt.want.limit/mib, tt.want.cache/mib)
+		}
+	}
+}
+
+func TestThreads(t *testing.T) {
+	for _, tt := range []struct{ proposed, processors, usual, limit int }{{1, 1, 2, 2}, {2, 2, 2, 4}, {16, 16, 16, 32}, {2, 16, 2, 2}} {
+		if usual, limit := threadCounts(tt.proposed, tt.processors); usual != tt.usual || limit != tt.limit {
+			t.Errorf("%+v: %d and %d", tt, usual, limit)
+		}
+	}
+}
+
+func TestByteSize(t *testing.T) {
+	for text, want := range map[string]byteSize{"0": 0, "4096": 4096, "4MiB": 4 << 20, "1 GiB": 1 << 30, "5MB": 5e6} {
+		var got byteSize
+		if err := got.UnmarshalText([]byte(text)); err != nil || got != want {
+			t.Errorf("%q = %d, %v; want %d", text, got, err, want)
+		}
+	}
+}

@@ -1,0 +1,379 @@
+package servecmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"runtime"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/alecthomas/kong"
+	"github.com/coreos/go-systemd/v22/daemon"
+	"github.com/dustin/go-humanize"
+	"go.uber.org/zap"
+	"go.uber.org/zap/zapcore"
+
+	"github.com/starling-kv/starling/coordinator"
+	"github.com/starling-kv/starling/coordinator/quorum"
+	"github.com/starling-kv/starling/internal/cli/base"
+	"github.com/starling-kv/starling/internal/deadline"
+	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/node"
+	"github.com/starling-kv/starling/node/api"
+	"github.com/starling-kv/starling/node/resp"
+)
+
+type ServeCmd struct {
+	Config string `name:"config" type:"path" placeholder:"FILE" help:"TOML file with any of these settings but this one."`
+
+	Name string `help:"Name of this node, unique in the cluster and the same at every start."`
+	Dir  string `type:"path" help:"Directory for the data of this node."`
+
+	Listen         string   `default:"${listen}" help:"Address for clients."`
+	Admin          string   `default:"127.0.0.1:8801" help:"Address for operators: whoever reaches it sees everything."`
+	Peer           string   `default:"127.0.0.1:8901" help:"Address for the other nodes."`
+	Gossip         string   `default:"127.0.0.1:9001" help:"Address for membership, TCP and UDP."`
+	AdvertiseHost  string   `placeholder:"HOST" help:"Where others reach this node; by default the host of --peer."`
+	AdvertisePorts []string `placeholder:"REACHED:LISTENED" help:"Where others use other ports: the map, as docker run -p has it."`
+	Seeds          []string `placeholder:"HOST:PORT" help:"Gossip addresses of other nodes, one or more."`
+	SecretFile     string   `type:"path" placeholder:"FILE" help:"Secret of the cluster in hex or base64; or set STARLING_SECRET."`
+
+	TLSCert string `name:"tls-cert" type:"path" placeholder:"FILE" help:"Certificate for HTTPS, as PEM. Default: one that the secret signs."`
+	TLSKey  string `name:"tls-key" type:"path" placeholder:"FILE" help:"Its key. Both files are read again when they change."`
+
+	Access string `enum:"open,closed" default:"open" help:"closed: nodes ask for access tokens, unless an operator has opened the cluster."`
+
+	AllowedHosts []string `placeholder:"NAME" help:"Names under which browsers may reach this node on loopback, beside localhost; * for all."`
+	CORSOrigins  []string `name:"cors-origins" help:"Web pages that may use this node, as https://shop.example; * for all."`
+
+	Join        string `enum:"auto,manual" default:"auto" help:"Become a member once all members are up; manual: when an operator says so."`
+	RejoinEmpty bool   `help:"If the data directory is empty and the name is a member's that is down, take its place."`
+
+	Zone   string `help:"What this node shares with others that may fail together, such as a data centre."`
+	Weight uint32 `default:"1" help:"Share of the keys, relative to other nodes."`
+
+	Bootstrap  bool `help:"Make a new cluster if this node is part of none. Give it to exactly one node."`
+	Expect     int  `default:"1" placeholder:"NODES" help:"With --bootstrap: wait for so many nodes, this one included."`
+	Partitions int  `default:"1024" help:"With --bootstrap: partitions of the key space, a power of two."`
+
+	DefaultN   int           `default:"3" help:"Replicas. This and what follows is for requests that do not choose."`
+	DefaultR   string        `default:"quorum" help:"Replicas that answer a read: a number, one, quorum, all, each_quorum or local_quorum."`
+	DefaultW   string        `default:"quorum" help:"Replicas that must acknowledge a write, in the same words."`
+	Timeout    time.Duration `default:"5s" help:"Time for a request."`
+	Durability string        `enum:"sync,async" default:"sync" help:"Acknowledge a write when it is synced to disk, or async."`
+
+	Redis            string   `placeholder:"HOST:PORT" help:"Address for clients of Redis, such as 127.0.0.1:6379. Default: none."`
+	RedisBuckets     []string `placeholder:"NAME" help:"Buckets for databases 0, 1 and so on. Default: redis-0~slot to redis-7~slot, then redis-8~one to redis-15~one."` //nolint:lll // one tag
+	RedisN           int      `placeholder:"NODES" help:"For clients of Redis: replicas."`
+	RedisR           string   `placeholder:"COUNT" help:"For clients of Redis: replicas that answer a read."`
+	RedisW           string   `placeholder:"COUNT" help:"For clients of Redis: replicas that must acknowledge a write."`
+	RedisDurability  string   `enum:",sync,async" default:"" help:"For clients of Redis: sync or async. Default of these four: as for others."`
+	RedisConnections int      `default:"10000" help:"Clients of Redis at once."`
+	RedisMemory      byteSize `default:"64MiB" help:"Memory for what clients of Redis send and are sent."`
+
+	MaxValue byteSize `default:"4MiB" help:"Largest value."`
+	MinFree  byteSize `default:"0" help:"Free disk space below which writes are refused; at least what the storage engine needs."`
+
+	ExchangeEvery time.Duration `default:"30s" help:"Compare replicas with each other node so often."`
+	ReapAfter     time.Duration `default:"48h" help:"Remove deletes for good when they are so old. Watchers away for longer begin anew."`
+	ReapEvery     time.Duration `default:"1m" help:"Look so often for what can be removed."`
+	ScrubEvery    time.Duration `default:"24h" help:"Read the whole disk once in so long, and repair what is damaged."`
+
+	MemoryLimit *byteSize `placeholder:"SIZE" help:"Memory to aim at; 0: no limit. GOMEMLIMIT ranks before it. Default: 448MiB at most."`
+
+	RecordCache *byteSize `placeholder:"SIZE" help:"Of that, memory for copies of the records in use; 0: none. Default: half of it."`
+
+	ShutdownDelay time.Duration `default:"0s" help:"Keep serving for this long after SIGTERM, until load balancers stop sending requests."`
+
+	LogLevel  string `enum:"debug,info,warn,error" default:"info" help:"debug, info, warn or error."`
+	LogFormat string `enum:"json,console" default:"json" help:"json or console."`
+
+	PlainPeers    bool `hidden:"" help:"Speak no TLS with other nodes: for measurements."`
+	ExitWithStdin bool `hidden:"" help:"End when standard input ends."`
+
+	DevSocket string `hidden:"" help:"Let operators end and start nodes here: for starling dev."`
+
+	hasIdentity      bool // it was told a name, a directory, seeds or a secret
+	unknownVariables []unknownVariable
+}
+
+// The other values of --durability, --join and --access than their defaults.
+const (
+	durabilityAsync = "async"
+	joinManual      = "manual"
+	accessClosed    = "closed"
+)
+
+// Help is the detail below the flags.
+func (*ServeCmd) Help() string {
+	return `Without a name, a directory, seeds and a secret the node is a cluster of its
+own, with its data in ./starling-data. A node that has run before finds its name,
+and a secret that was made for it, in its directory.
+
+Each setting is a flag (--default-n=3), a variable (STARLING_DEFAULT_N=3)
+and a key of the file (default-n = 3). Flags rank before variables, and both
+before the file.
+
+Examples:
+  starling serve
+  starling serve --name n1 --dir /var/lib/starling --secret-file /etc/starling/secret --bootstrap --expect 3
+  starling serve --config /etc/starling/node.toml`
+}
+
+// BeforeResolve makes the file, if one is named, a source of flags.
+func (*ServeCmd) BeforeResolve(k *kong.Context) error {
+	for _, f := range k.Flags() {
+		if f.Name != configFlag {
+			continue
+		}
+		if path, ok := k.FlagValue(f).(string); ok && path != "" {
+			r, err := openConfig(path, k.Selected().Flags)
+			if err != nil {
+				return err
+			}
+			k.AddResolver(r)
+		}
+	}
+	return nil
+}
+
+// Run runs the node until ctx ends or it fails.
+func (c *ServeCmd) Run(ctx context.Context, env *base.Env) error {
+	log, err := newLogger(env.Stderr, c.LogLevel, c.LogFormat)
+	if err != nil {
+		return err
+	}
+	log.Info("starling", zap.String("version", node.Version()), zap.String("go", runtime.Version()))
+	for _, s := range c.unknownVariables {
+		log.Warn(s.String())
+	}
+	memory, err := c.planMemory(env.Getenv, containerMemory)
+	if err != nil {
+		return err
+	}
+	cfg, err := c.nodeConfig(env.Getenv, log)
+	if err != nil {
+		return err
+	}
+	cfg.RecordCache = int(memory.cache)
+	cfg.Compacting = manageThreads(env.Getenv)
+	memory.applyToRuntime(env.Getenv)
+	logResources(log, memory)
+	if c.ExitWithStdin {
+		ctx = base.UntilEOF(ctx, env.Stdin)
+	}
+	ctx, release := base.IgnoreServerSignals(ctx, func() {
+		log.Info("SIGHUP changes nothing: the files of the secret, the certificate and its key are read again whenever they change, " +
+			"other settings when the node is restarted")
+	})
+	defer release()
+	ctx, stopDelay := delayShutdown(ctx, c.ShutdownDelay, log)
+	defer stopDelay()
+	for {
+		n, err := env.StartNode(ctx, cfg, log)
+		if err != nil {
+			return err
+		}
+		if err = serveUntil(ctx, n, log); err == nil || ctx.Err() != nil {
+			return err
+		}
+		err = n.Rejoin(err)
+		if errors.Is(err, node.ErrHolderAlive) {
+			log.Info("waiting until the name of this node is free", zap.Error(err))
+			if err = deadline.Sleep(ctx, rejoinPause); err != nil {
+				return nil // ended before it had anything to end
+			}
+		}
+		if err != nil {
+			return err
+		}
+	}
+}
+
+// rejoinPause is how long to wait for the others to notice that the node whose
+// name this one has is down.
+const rejoinPause = 2 * time.Second
+
+// startupPoll is how often a starting node is asked what it is still waiting for.
+const startupPoll = 100 * time.Millisecond
+
+// serveUntil waits until ctx ends or the node fails, and closes the node. It sends READY=1 only once
+// the node has its own data, because scripts go on to the next machine when systemctl returns.
+func serveUntil(ctx context.Context, n base.RunningNode, log *zap.Logger) error {
+	ended := make(chan error, 1)
+	go func() { ended <- n.Wait() }()
+	poll := time.NewTicker(startupPoll)
+	defer poll.Stop()
+	var status string
+	for ctx.Err() == nil {
+		select {
+		case <-poll.C:
+			pending := strings.Join(n.Pending(), "; ")
+			if pending != status {
+				status = pending
+				notifyServiceManager(log, "STATUS="+status)
+			}
+			if pending == "" {
+				poll.Stop()
+				notifyServiceManager(log, daemon.SdNotifyReady)
+			}
+		case err := <-ended:
+			return errors.Join(err, n.Close())
+		case <-ctx.Done():
+		}
+	}
+	log.Info("closing")
+	notifyServiceManager(log, daemon.SdNotifyStopping)
+	err := n.Close()
+	return errors.Join(err, <-ended)
+}
+
+// notifyServiceManager tells systemd, or another manager of services that has set NOTIFY_SOCKET, how
+// far the node is.
+func notifyServiceManager(log *zap.Logger, state string) {
+	if _, err := daemon.SdNotify(false, state); err != nil {
+		log.Warn("the manager of services cannot be told: see NOTIFY_SOCKET", zap.String("state", state), zap.Error(err))
+	}
+}
+
+// nodeConfig translates the flags.
+func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node.Config, error) {
+	r, err := quorum.ParseCount(c.DefaultR)
+	if err != nil {
+		return node.Config{}, base.Usagef("--default-r: %w", err)
+	}
+	w, err := quorum.ParseCount(c.DefaultW)
+	if err != nil {
+		return node.Config{}, base.Usagef("--default-w: %w", err)
+	}
+	if c.Zone == "" && (r == coordinator.LocalQuorum || w == coordinator.LocalQuorum) {
+		return node.Config{}, base.Usagef("a default of local_quorum needs the node's zone: give it with --zone, or use quorum")
+	}
+	redis, err := c.redisSettings()
+	if err != nil {
+		return node.Config{}, err
+	}
+	if err := c.resolveIdentity(getenv, log); err != nil {
+		return node.Config{}, err
+	}
+	if c.Name == "" {
+		return node.Config{}, base.Usagef("the node needs a name, the same one at every start: --name n1")
+	}
+	if c.Dir == "" {
+		return node.Config{}, base.Usagef("the node needs a directory for its data: --dir /var/lib/starling")
+	}
+	if c.ShutdownDelay < 0 {
+		return node.Config{}, base.Usagef("--shutdown-delay cannot be negative: give a duration such as 5s")
+	}
+	if c.ScrubEvery < time.Second {
+		return node.Config{}, base.Usagef("--scrub-every %v is too often: 1s at least", c.ScrubEvery)
+	}
+	secrets, err := loadSecret(c.SecretFile, getenv(base.SecretVariable), log)
+	if err != nil {
+		return node.Config{}, err
+	}
+	web := api.Web{AllowedHosts: c.AllowedHosts, Origins: c.CORSOrigins}
+	if err := web.Validate(); err != nil {
+		return node.Config{}, base.Usagef("%w", err)
+	}
+	return node.Config{
+		Name: c.Name, Dir: c.Dir, Web: web,
+		Listen: c.Listen, Admin: c.Admin, Peer: c.Peer, Gossip: c.Gossip,
+		AdvertiseHost: c.AdvertiseHost, AdvertisePorts: c.AdvertisePorts, Seeds: c.Seeds, Secrets: secrets, SecretFile: c.SecretFile,
+		TLSCert: c.TLSCert, TLSKey: c.TLSKey, PlainPeers: c.PlainPeers, DevSocket: c.DevSocket,
+		Closed: c.Access == accessClosed, RejoinEmpty: c.RejoinEmpty, JoinManual: c.Join == joinManual,
+		Zone: c.Zone, Weight: c.Weight,
+		Bootstrap: c.Bootstrap, Expect: c.Expect, Partitions: c.Partitions,
+		Async:    c.Durability == durabilityAsync,
+		Defaults: coordinator.Defaults{N: c.DefaultN, R: r, W: w, Timeout: c.Timeout},
+		MaxValue: int(c.MaxValue), MinFree: uint64(c.MinFree), Redis: redis,
+		Repairs: node.RepairOptions{
+			Exchange: c.ExchangeEvery, ReapEvery: c.ReapEvery, Reap: reap.Rules{After: c.ReapAfter}, Scrub: c.ScrubEvery,
+		},
+	}, nil
+}
+
+// redisSettings translates the flags of the port for clients of Redis.
+func (c *ServeCmd) redisSettings() (resp.Settings, error) {
+	if c.Redis == "" {
+		return resp.Settings{}, nil
+	}
+	s := resp.Settings{
+		Listen: c.Redis, Buckets: c.RedisBuckets, N: c.RedisN, Connections: c.RedisConnections, HeldBytes: int(c.RedisMemory),
+	}
+	switch c.RedisDurability {
+	case "":
+	case durabilityAsync:
+		s.Durability = coordinator.DurabilityAsync
+	default:
+		s.Durability = coordinator.DurabilitySync
+	}
+	for _, f := range []struct {
+		name, value string
+		into        *coordinator.Count
+	}{{"redis-r", c.RedisR, &s.R}, {"redis-w", c.RedisW, &s.W}} {
+		if f.value == "" {
+			continue
+		}
+		count, err := quorum.ParseCount(f.value)
+		if err != nil {
+			return s, base.Usagef("--%s: %w", f.name, err)
+		}
+		*f.into = count
+	}
+	return s, nil
+}
+
+// byteSize is a number of bytes, written as 4MiB or 1048576.
+type byteSize uint64
+
+// UnmarshalText reads a number with or without a unit.
+func (s *byteSize) UnmarshalText(b []byte) error {
+	n, err := humanize.ParseBytes(string(b))
+	if err != nil {
+		return fmt.Errorf("%q: write a size as 1048576, 512KiB or 4MiB", b)
+	}
+	*s = byteSize(n)
+	return nil
+}
+
+func newLogger(out io.Writer, level, format string) (*zap.Logger, error) {
+	at, err := zapcore.ParseLevel(level)
+	if err != nil {
+		return nil, base.Usagef("--log-level: %w", err)
+	}
+	cfg := zap.NewProductionEncoderConfig()
+	cfg.EncodeTime = zapcore.RFC3339NanoTimeEncoder
+	cfg.EncodeDuration = zapcore.StringDurationEncoder
+	encoder := zapcore.NewJSONEncoder(cfg)
+	if format == "console" {
+		cfg.EncodeLevel = zapcore.CapitalLevelEncoder
+		encoder = zapcore.NewConsoleEncoder(cfg)
+	}
+	return zap.New(zapcore.NewCore(encoder, zapcore.Lock(zapcore.AddSync(out)), at)), nil
+}
+
+// delayShutdown returns a context that is canceled a delay after ctx. The caller must call stop when it is done.
+func delayShutdown(ctx context.Context, delay time.Duration, log *zap.Logger) (_ context.Context, stop func()) {
+	if delay <= 0 {
+		return ctx, func() {}
+	}
+	delayed, cancel := context.WithCancel(context.WithoutCancel(ctx))
+	var waiter sync.WaitGroup
+	waiter.Go(func() {
+		select {
+		case <-delayed.Done():
+		case <-ctx.Done():
+			log.Info("still serving during the shutdown delay", zap.Duration("delay", delay))
+			_ = deadline.Sleep(delayed, delay)
+			cancel()
+		}
+	})
+	return delayed, func() {
+		cancel()
+		waiter.Wait()
+	}
+}
