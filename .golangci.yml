@@ -129,7 +129,7 @@ linters:
         text: (Close|Shutdown)`? is not checked
       - path: ^node/resp/
         linters: [goconst] # the table of commands reads best with its values in it
-      - path: ^cmd/|^internal/devcluster/.*_test
+      - path: ^internal/cli/|^internal/devcluster/.*_test
         linters: [forbidigo] # printing is what a command does
         text: fmt\.Print
       - path: ^internal/sim/mutants/ # a tool for developers,

@@ -24,7 +24,7 @@ var (
 	lock = client.Key{Bucket: "locks", Name: "job"}
 )
 
-// What a cluster does with values is told by the stories of cmd/starling, which
+// What a cluster does with values is told by the scenarios of internal/cli, which
 // ask a node as well.
 func TestCluster(t *testing.T) {
 	c := clienttest.New(t)

@@ -96,7 +96,8 @@ var rooms = []room{
 	{path: "client", rank: 140, only: []string{"kv", "internal/auth/secret", "internal/jsontext", "internal/auth/bearer", "client/clienttest"}},
 	{path: "client/clienttest", rank: 140},
 
-	{path: "cmd", rank: 150},
+	{path: "internal/cli", rank: 150},
+	{path: "cmd", rank: 160},
 	{path: "bench", rank: 150},
 	{path: "internal/sim", rank: 150},
 	{path: "node/resp/resptest", rank: 150},
@@ -109,8 +110,8 @@ var rooms = []room{
 var neighbours = []struct{ from, to, why string }{
 	{"client/clienttest", "client", "it gives tests a client of its cluster"},
 	{"client", "client/clienttest", "its examples run on that cluster; Go lets nothing but tests import it"},
-	{"cmd", "bench", "its command line: the one binary starts the cluster, the limits and the load"},
-	{"cmd", "chaos", "its command line: the one binary is both the harness and the nodes"},
+	{"internal/cli", "bench", "its command line: the one binary starts the cluster, the limits and the load"},
+	{"internal/cli", "chaos", "its command line: the one binary is both the harness and the nodes"},
 	{"chaos", "bench", "its timeline is drawn as the pictures of the benchmark are"},
 	{"node/replica", "node/storage", "the replica is what its engine does with a request: it has no meaning without one"},
 	{"node/peer", "node/transport", "it is the protocol that the transport carries: its requests and replies are the transport's"},

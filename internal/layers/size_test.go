@@ -24,8 +24,7 @@ func sizeLimit(folder string) size {
 // oversized lists the packages that are still to be split, each with the size that it must not exceed until then.
 // The list only shrinks: add no package, and raise no number.
 var oversized = map[string]size{
-	"cmd/starling": {files: 66, lines: 11000},
-	"kv":           {files: 34, lines: 5000},
+	"kv": {files: 34, lines: 5000},
 }
 
 func TestPackageSizes(t *testing.T) {
