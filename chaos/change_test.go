@@ -15,30 +15,30 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// TestChange changes the layout again and again under load, twice and then three times
+// TestLayoutChangesUnderKills changes the layout again and again under load, twice and then three times
 // more in each further round, while nodes are killed and started again. No acknowledged write may be lost, no
 // strict read may miss one, and at the end all replicas are equal and where they belong.
-func TestChange(t *testing.T) {
+func TestLayoutChangesUnderKills(t *testing.T) {
 	t.Parallel()
-	rounds, rng := settings(t)
-	f := gather(clustertest.New(t, founders, fleetPlaces), rng)
+	rounds, rng := roundsAndRand(t)
+	f := startFleet(clustertest.New(t, founders, fleetSlots), rng)
 	files := f.importFiles()
 	f.load = startRegisterLoad(t, f.Endpoints())
-	var deck []func()
+	var mixes []func()
 	for i := range 3*rounds - 1 {
-		if len(deck) == 0 {
-			deck = []func(){f.join, f.leave, f.set, f.remove, f.replace, f.cancel}
-			rng.Shuffle(len(deck), func(i, j int) { deck[i], deck[j] = deck[j], deck[i] })
+		if len(mixes) == 0 {
+			mixes = []func(){f.join, f.leave, f.changeWeight, f.remove, f.replace, f.cancelJoin}
+			rng.Shuffle(len(mixes), func(i, j int) { mixes[i], mixes[j] = mixes[j], mixes[i] })
 		}
 		f.load.awaitWrites(50)
-		begun := time.Now()
-		deck[0]()
-		deck = deck[1:]
-		t.Logf("change %d took %v", i+1, time.Since(begun).Round(time.Millisecond))
+		start := time.Now()
+		mixes[0]()
+		mixes = mixes[1:]
+		t.Logf("change %d took %v", i+1, time.Since(start).Round(time.Millisecond))
 		f.MustCLI(f.members[0].URL, "verify", files)
 	}
 	f.load.stop()
-	f.awaitEqual()
+	f.awaitConvergence()
 	f.load.check(f.urls())
 }
 
@@ -53,11 +53,11 @@ type fleet struct {
 	weights map[*clustertest.Node]int // weights that the test has set; a missing entry means 1
 }
 
-// fleetPlaces is how many nodes a fleet has room for.
-const fleetPlaces = 6
+// fleetSlots is how many nodes a fleet has room for.
+const fleetSlots = 6
 
-// gather starts the founders of a fleet.
-func gather(c *clustertest.Cluster, rng *rand.Rand) *fleet {
+// startFleet starts the founders of a fleet.
+func startFleet(c *clustertest.Cluster, rng *rand.Rand) *fleet {
 	c.T.Helper()
 	f := &fleet{Cluster: c, rng: rng, members: c.StartFounders(fleetFlags...), weights: make(map[*clustertest.Node]int)}
 	for slot := founders; slot < c.Slots; slot++ {
@@ -77,8 +77,8 @@ func (f *fleet) urls() []string {
 	return urls
 }
 
-// newcomer starts a new node at a free place.
-func (f *fleet) newcomer() *clustertest.Node {
+// startNewcomer starts a new node at a free place.
+func (f *fleet) startNewcomer() *clustertest.Node {
 	p := f.NewNode(f.free[0], fleetFlags...)
 	f.free = f.free[1:]
 	if err := os.RemoveAll(p.DataDir()); err != nil {
@@ -94,7 +94,7 @@ func (f *fleet) newcomer() *clustertest.Node {
 func (f *fleet) awaitKnown(p *clustertest.Node) {
 	f.T.Helper()
 	for _, m := range f.members {
-		f.awaitAt("all members to know "+p.Name, func() string { return m.URL }, func(url string) (bool, string) {
+		f.pollMember("all members to know "+p.Name, func() string { return m.URL }, func(url string) (bool, string) {
 			out, err := f.CLI(url, "cluster", "-o", "json")
 			var s struct {
 				Others []string `json:"others"`
@@ -104,14 +104,14 @@ func (f *fleet) awaitKnown(p *clustertest.Node) {
 	}
 }
 
-// drop takes a member off the list.
-func (f *fleet) drop(p *clustertest.Node) {
+// dropMember takes a member off the list.
+func (f *fleet) dropMember(p *clustertest.Node) {
 	f.members = slices.DeleteFunc(f.members, func(m *clustertest.Node) bool { return m == p })
 	f.free = append(f.free, p.Slot)
 }
 
-// again kills nodes and starts them again.
-func (f *fleet) again(nodes ...*clustertest.Node) {
+// killAndRestart kills nodes and starts them again.
+func (f *fleet) killAndRestart(nodes ...*clustertest.Node) {
 	for _, p := range nodes {
 		p.Kill()
 	}
@@ -119,11 +119,11 @@ func (f *fleet) again(nodes ...*clustertest.Node) {
 	clustertest.StartAll(nodes...)
 }
 
-func (f *fleet) any() *clustertest.Node { return f.members[f.rng.IntN(len(f.members))] }
+func (f *fleet) randomMember() *clustertest.Node { return f.members[f.rng.IntN(len(f.members))] }
 
-// during gives an order, and kills nodes while it is carried out: none, one member, all
+// changeWithKills gives an order, and kills nodes while it is carried out: none, one member, all
 // members, or one that joins. Requests may fail only while all are down.
-func (f *fleet) during(joins *clustertest.Node, order ...string) {
+func (f *fleet) changeWithKills(joins *clustertest.Node, order ...string) {
 	f.T.Logf("%v", order)
 	failed, _ := f.load.failures()
 	f.MustCLI(f.members[0].URL, slices.Concat([]string{"cluster"}, order, []string{"--yes"})...)
@@ -131,16 +131,16 @@ func (f *fleet) during(joins *clustertest.Node, order ...string) {
 	all := false
 	switch f.rng.IntN(4) {
 	case 0:
-		f.again(f.any())
+		f.killAndRestart(f.randomMember())
 	case 1:
 		all = true
-		f.again(f.members...)
+		f.killAndRestart(f.members...)
 	case 2:
 		if joins != nil {
-			f.again(joins)
+			f.killAndRestart(joins)
 		}
 	}
-	f.awaitRest()
+	f.awaitChangeDone()
 	if now, why := f.load.failures(); !all && now > failed {
 		f.T.Errorf("%d requests failed, the last with %v", now-failed, why)
 	}
@@ -151,8 +151,8 @@ func (f *fleet) join() {
 		f.leave()
 		return
 	}
-	p := f.newcomer()
-	f.during(p, "join", p.Name)
+	p := f.startNewcomer()
+	f.changeWithKills(p, "join", p.Name)
 	f.members = append(f.members, p)
 }
 
@@ -161,16 +161,16 @@ func (f *fleet) leave() {
 		f.join()
 		return
 	}
-	p := f.any()
-	f.during(nil, "leave", p.Name)
+	p := f.randomMember()
+	f.changeWithKills(nil, "leave", p.Name)
 	p.Wait()
-	f.drop(p)
+	f.dropMember(p)
 }
 
-func (f *fleet) set() {
-	p := f.any()
+func (f *fleet) changeWeight() {
+	p := f.randomMember()
 	f.weights[p] = max(f.weights[p], 1)%3 + 1
-	f.during(nil, "set", p.Name, fmt.Sprintf("--weight=%d", f.weights[p]))
+	f.changeWithKills(nil, "set", p.Name, fmt.Sprintf("--weight=%d", f.weights[p]))
 }
 
 // remove goes on without a member whose disk is lost.
@@ -178,36 +178,36 @@ func (f *fleet) remove() {
 	if len(f.members) == 3 {
 		f.join()
 	}
-	p := f.any()
+	p := f.randomMember()
 	p.Kill()
-	f.drop(p)
+	f.dropMember(p)
 	f.T.Logf("remove %s", p.Name)
 	f.MustCLI(f.members[0].URL, "cluster", "remove", p.Name, "--yes="+p.Name)
-	f.awaitRest()
+	f.awaitChangeDone()
 }
 
 // replace puts a new node in the place of a member, dead or alive.
 func (f *fleet) replace() {
-	old, p := f.any(), f.newcomer()
+	old, p := f.randomMember(), f.startNewcomer()
 	f.weights[p] = f.weights[old]
 	if f.rng.IntN(2) == 0 {
 		old.Kill()
-		f.drop(old)
+		f.dropMember(old)
 		f.T.Logf("replace the dead %s", old.Name)
 		f.MustCLI(f.members[0].URL, "cluster", "replace", old.Name, p.Name, "--yes")
-		f.again(p)
-		f.awaitRest()
+		f.killAndRestart(p)
+		f.awaitChangeDone()
 	} else {
-		f.during(p, "replace", old.Name, p.Name)
+		f.changeWithKills(p, "replace", old.Name, p.Name)
 		old.Wait()
-		f.drop(old)
+		f.dropMember(old)
 	}
 	f.members = append(f.members, p)
 }
 
-// cancel takes a join back half way, with the newcomer dead or alive.
-func (f *fleet) cancel() {
-	p := f.newcomer()
+// cancelJoin takes a join back half way, with the newcomer dead or alive.
+func (f *fleet) cancelJoin() {
+	p := f.startNewcomer()
 	f.T.Logf("join %s, and cancel", p.Name)
 	f.MustCLI(f.members[0].URL, "cluster", "join", p.Name, "--yes")
 	f.load.awaitWrites(f.rng.IntN(200))
@@ -217,21 +217,21 @@ func (f *fleet) cancel() {
 	if out, err := f.CLI(f.members[0].URL, "cluster", "cancel", "--yes"); err != nil {
 		f.T.Logf("the join was faster: %s", out)
 		if !p.Running() {
-			f.again(p)
+			f.killAndRestart(p)
 		}
-		f.awaitRest()
+		f.awaitChangeDone()
 		f.members = append(f.members, p)
 		return
 	}
-	f.awaitRest()
+	f.awaitChangeDone()
 	p.Stop()
 	f.free = append(f.free, p.Slot)
 }
 
-// awaitRest waits until no change is under way.
-func (f *fleet) awaitRest() {
+// awaitChangeDone waits until no change is under way.
+func (f *fleet) awaitChangeDone() {
 	f.T.Helper()
-	f.await("the change to end", func(url string) (bool, string) {
+	f.pollAnyMember("the change to end", func(url string) (bool, string) {
 		out, err := f.CLI(url, "cluster", "-o", "json")
 		var s struct {
 			Change *struct{} `json:"change"`
@@ -240,10 +240,10 @@ func (f *fleet) awaitRest() {
 	})
 }
 
-// awaitEqual waits until all replicas are equal, and nobody holds what it does not own.
-func (f *fleet) awaitEqual() {
+// awaitConvergence waits until all replicas are equal, and nobody holds what it does not own.
+func (f *fleet) awaitConvergence() {
 	f.T.Helper()
-	f.await("equal replicas", func(url string) (bool, string) {
+	f.pollAnyMember("equal replicas", func(url string) (bool, string) {
 		out, err := f.CLI(url, "status", "--replicas", "-o", "json")
 		var r struct {
 			Keys     int `json:"keys"`
@@ -254,13 +254,13 @@ func (f *fleet) awaitEqual() {
 	})
 }
 
-// await asks members again and again until what one says will do.
-func (f *fleet) await(what string, ask func(url string) (bool, string)) {
+// pollAnyMember asks members again and again until what one says will do.
+func (f *fleet) pollAnyMember(what string, ask func(url string) (bool, string)) {
 	f.T.Helper()
-	f.awaitAt(what, func() string { return f.any().URL }, ask)
+	f.pollMember(what, func() string { return f.randomMember().URL }, ask)
 }
 
-func (f *fleet) awaitAt(what string, at func() string, ask func(url string) (bool, string)) {
+func (f *fleet) pollMember(what string, at func() string, ask func(url string) (bool, string)) {
 	f.T.Helper()
 	var output string
 	if !clustertest.Poll(func() (ok bool) {
@@ -284,10 +284,10 @@ func (f *fleet) importFiles() string {
 	return dir
 }
 
-// TestReplaceAll replaces every member of a cluster, one after the other, under
+// TestReplaceAllMembers replaces every member of a cluster, one after the other, under
 // load. The program knows the addresses of the first members alone, and no request
 // may fail.
-func TestReplaceAll(t *testing.T) {
+func TestReplaceAllMembers(t *testing.T) {
 	t.Parallel()
 	const members = founders
 	s := clustertest.New(t, founders, 2*members)
@@ -304,10 +304,10 @@ func TestReplaceAll(t *testing.T) {
 	l.stopAndCheck(s.Endpoints()[2*members-1:])
 }
 
-// TestMoveAll moves every node of a cluster to other addresses, one after the
+// TestMoveAllMembers moves every node of a cluster to other addresses, one after the
 // other, under load. The program knows the first addresses alone, and no request
 // may fail.
-func TestMoveAll(t *testing.T) {
+func TestMoveAllMembers(t *testing.T) {
 	t.Parallel()
 	const members = founders
 	s := clustertest.New(t, founders, 2*members)

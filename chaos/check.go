@@ -20,44 +20,44 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// findings are the results of the checkers.
-type findings struct {
+// checkResults are the results of the checkers.
+type checkResults struct {
 	verdicts           []history.Verdict
 	acknowledged, lost int
 	// loadEnded parts the samples of the load from those of the final reads.
 	loadEnded time.Duration
 }
 
-// check runs all checkers after the load has ended. Replicas are compared first, because reads repair them.
-func (t *trial) check(ctx context.Context) findings {
-	w, f := t.work, findings{loadEnded: t.now()}
+// runCheckers runs all checkers after the load has ended. Replicas are compared first, because reads repair them.
+func (t *harness) runCheckers(ctx context.Context) checkResults {
+	w, f := t.httpLoad, checkResults{loadEnded: t.now()}
 	var onReplicas []history.Verdict
 	if t.hosts[0].admin != "" {
-		onReplicas = append(onReplicas, t.converge(ctx), w.dots.Verdict())
+		onReplicas = append(onReplicas, t.checkConvergence(ctx), w.dots.Verdict())
 	} else {
-		t.leftOut = append(t.leftOut, "convergence, dot uniqueness: needs --admin")
+		t.skipped = append(t.skipped, "convergence, dot uniqueness: needs --admin")
 	}
 	if err := w.readFinal(ctx); err != nil {
-		t.breakf("the final reads: %v", err)
+		t.addViolationf("the final reads: %v", err)
 	}
 	keys := make([]*history.Key, len(w.keys))
 	for i, k := range w.keys {
 		keys[i] = &k.Key
 	}
-	on := history.CheckKeys(keys)
+	onKeys := history.CheckKeys(keys)
 	var onRedis []history.Verdict
-	if t.redis != nil {
-		onRedis = t.redis.checkRest(ctx)
+	if t.redisLoad != nil {
+		onRedis = t.redisLoad.checkRemaining(ctx)
 	}
 	t.findRaces()
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.nodes.Checked, t.nodes.Note = len(t.episodes), fmt.Sprintf("the load paused for %d recoveries", t.pauses)
-	f.acknowledged, f.lost = on.Acknowledged, on.Lost
+	t.nodeVerdict.Checked, t.nodeVerdict.Note = len(t.faults), fmt.Sprintf("the load paused for %d recoveries", t.pauses)
+	f.acknowledged, f.lost = onKeys.Acknowledged, onKeys.Lost
 	f.verdicts = slices.Concat([]history.Verdict{
-		on.Set, on.Register, on.Session, on.Resurrection,
-		history.CheckCounters(w.counters[:]), history.CheckHomes(w.draws, w.contests),
-	}, onRedis, onReplicas, []history.Verdict{t.nodes})
+		onKeys.Set, onKeys.Register, onKeys.Session, onKeys.Resurrection,
+		history.CheckCounters(w.counters[:]), history.CheckHomes(w.allocations, w.contests),
+	}, onRedis, onReplicas, []history.Verdict{t.nodeVerdict})
 	return f
 }
 
@@ -75,7 +75,7 @@ func (w *workload) readFinal(ctx context.Context) error {
 		}
 		readers.Go(func() error {
 			return retry(ctx, func() error {
-				_, err := w.read(ctx, w.anyHost(), k, history.Read{Final: true})
+				_, err := w.readKey(ctx, w.randomHost(), k, history.Read{Final: true})
 				return err
 			})
 		})
@@ -84,39 +84,39 @@ func (w *workload) readFinal(ctx context.Context) error {
 }
 
 func (w *workload) readCounter(ctx context.Context, c *history.Counter) error {
-	number, err := w.anyHost().client.Counter(w.keyOf(c.Name)).Get(ctx, strictRead)
+	number, err := w.randomHost().client.Counter(w.keyOf(c.Name)).Get(ctx, strictRead)
 	c.Final = number.Whole
 	return err
 }
 
 // findRaces looks for reports of the race detector, which do not end a node.
-func (t *trial) findRaces() {
-	if t.stage == nil {
+func (t *harness) findRaces() {
+	if t.local == nil {
 		return
 	}
 	for _, h := range t.hosts {
-		if log, _ := os.ReadFile(t.logOf(h)); bytes.Contains(log, []byte("WARNING: DATA RACE")) {
-			t.breakf("%s has a data race: see %s", h.name, t.logOf(h))
+		if log, _ := os.ReadFile(t.logPath(h)); bytes.Contains(log, []byte("WARNING: DATA RACE")) {
+			t.addViolationf("%s has a data race: see %s", h.name, t.logPath(h))
 		}
 	}
 }
 
-// partitionsAtOnce bounds the records that the comparison holds in memory.
-const partitionsAtOnce = 128
+// partitionsPerBatch bounds the records that the comparison holds in memory.
+const partitionsPerBatch = 128
 
-// converge waits until each record has been seen equal on its owners. Reaping goes on meanwhile,
+// checkConvergence waits until each record has been seen equal on its owners. Reaping goes on meanwhile,
 // so there may be no moment at which all records are.
-func (t *trial) converge(ctx context.Context) history.Verdict {
-	begun, records, left := time.Now(), 0, make(map[string]history.Replicas)
+func (t *harness) checkConvergence(ctx context.Context) history.Verdict {
+	start, records, left := time.Now(), 0, make(map[string]history.Replicas)
 	var c schema.Cluster
 	err := retry(ctx, func() (err error) {
-		c, _, err = t.view(ctx, t.members()[0])
+		c, _, err = t.fetchView(ctx, t.currentMembers()[0])
 		return err
 	})
-	for first := 0; err == nil && first < len(c.Layout.Partitions); first += partitionsAtOnce {
+	for first := 0; err == nil && first < len(c.Layout.Partitions); first += partitionsPerBatch {
 		var unequal map[string]history.Replicas
 		err = retry(ctx, func() error {
-			held, err := t.dump(ctx, c, first, min(first+partitionsAtOnce, len(c.Layout.Partitions))-1)
+			held, err := t.dumpPartitions(ctx, c, first, min(first+partitionsPerBatch, len(c.Layout.Partitions))-1)
 			if err != nil {
 				return err
 			}
@@ -132,18 +132,18 @@ func (t *trial) converge(ctx context.Context) history.Verdict {
 		maps.Copy(left, unequal)
 	}
 	v := history.CheckConvergence(records, left)
-	if err != nil && v.Broken == 0 {
-		v.Breakf("the replicas could not be compared: %v", err)
+	if err != nil && v.Violations == 0 {
+		v.AddViolationf("the replicas could not be compared: %v", err)
 	}
-	v.Note = fmt.Sprintf("compared in %.1f s, without reads", time.Since(begun).Seconds())
+	v.Note = fmt.Sprintf("compared in %.1f s, without reads", time.Since(start).Seconds())
 	return v
 }
 
 // dumpTimeout bounds the dump of some partitions from all members.
 const dumpTimeout = 2 * time.Minute
 
-// dump returns what all members hold of the run's buckets in some partitions, and observes the dots.
-func (t *trial) dump(ctx context.Context, c schema.Cluster, first, last int) (map[string]history.Replicas, error) {
+// dumpPartitions returns what all members hold of the run's buckets in some partitions, and observes the dots.
+func (t *harness) dumpPartitions(ctx context.Context, c schema.Cluster, first, last int) (map[string]history.Replicas, error) {
 	ctx, cancel := context.WithTimeout(ctx, dumpTimeout)
 	defer cancel()
 	held := make(map[string]history.Replicas)
@@ -151,13 +151,13 @@ func (t *trial) dump(ctx context.Context, c schema.Cluster, first, last int) (ma
 		if !n.Member {
 			continue
 		}
-		err := t.eachRecord(ctx, fmt.Sprintf("%s/replica?partition=%d-%d", t.adminOf(n.Name), first, last), func(r *kvjson.Record) {
+		err := t.forEachRecord(ctx, fmt.Sprintf("%s/replica?partition=%d-%d", t.adminURL(n.Name), first, last), func(r *kvjson.Record) {
 			name, owners := recordName(r), c.Layout.Partitions[r.Partition]
 			if held[name].Hashes == nil {
 				held[name] = history.Replicas{Owners: owners[:min(replicas, len(owners))], Hashes: make(map[string]string)}
 			}
 			held[name].Hashes[n.Name] = r.Hash
-			t.work.observeDots(r)
+			t.httpLoad.observeDots(r)
 		})
 		if err != nil {
 			return nil, fmt.Errorf("%s: %w", n.Name, err)
@@ -166,7 +166,7 @@ func (t *trial) dump(ctx context.Context, c schema.Cluster, first, last int) (ma
 	return held, nil
 }
 
-func (t *trial) eachRecord(ctx context.Context, url string, each func(*kvjson.Record)) error {
+func (t *harness) forEachRecord(ctx context.Context, url string, each func(*kvjson.Record)) error {
 	body, err := t.Ask(ctx, http.MethodGet, url)
 	if err != nil {
 		return err
@@ -179,7 +179,7 @@ func (t *trial) eachRecord(ctx context.Context, url string, each func(*kvjson.Re
 			return nil
 		case err != nil:
 			return err
-		case r.Bucket == t.work.bucket || r.Bucket == t.work.homes || t.redis != nil && slices.Contains(redisBuckets, r.Bucket):
+		case r.Bucket == t.httpLoad.bucket || r.Bucket == t.httpLoad.homeBucket || t.redisLoad != nil && slices.Contains(redisBuckets, r.Bucket):
 			each(&r)
 		}
 	}

@@ -8,6 +8,6 @@
 // The tests of this package also hold scenes that no schedule produces, such as an upgrade, or two
 // sides of a cut that remove each other. They read the environment: CHAOS_ROUNDS (default 1),
 // CHAOS_SEED (default: random, printed), CHAOS_PORTS (the first port to try), and
-// CHAOS_LAST_RELEASE, the program of the previous release for [TestUpgrade]. [TestEnds] builds the
+// CHAOS_LAST_RELEASE, the program of the previous release for [TestUpgrade]. [TestExpiryWithSkewedClocks] builds the
 // standard library anew, and runs only if CHAOS_ROUNDS is set.
 package chaos

@@ -26,43 +26,43 @@ func skewClocks(s *clustertest.Cluster) {
 	if s.Program, err = rig.BuildSkewed(s.T.Context(), "..", s.T.TempDir()); err != nil {
 		s.T.Fatal(err)
 	}
-	s.Prefix = func(place int) []string {
-		clock := rig.Clock(filepath.Join(s.Dir, s.Slot(place).Name+".clock"))
-		if err := clock.Set(time.Duration(place-2) * 200 * time.Millisecond); err != nil {
+	s.Prefix = func(slot int) []string {
+		clock := rig.Clock(filepath.Join(s.Dir, s.Slot(slot).Name+".clock"))
+		if err := clock.Set(time.Duration(slot-2) * 200 * time.Millisecond); err != nil {
 			s.T.Fatal(err)
 		}
 		return []string{"env", clock.Variable()}
 	}
 }
 
-// TestEnds has keys end on five nodes whose clocks are up to a second apart, one of which is
+// TestExpiryWithSkewedClocks has keys end on five nodes whose clocks are up to a second apart, one of which is
 // down meanwhile. Once a client has found a key gone, nobody is shown anything of it; what is
 // written from then on stays.
-func TestEnds(t *testing.T) {
+func TestExpiryWithSkewedClocks(t *testing.T) {
 	if os.Getenv("CHAOS_ROUNDS") == "" {
 		t.Skip("builds the standard library anew: set CHAOS_ROUNDS")
 	}
 	s := clustertest.New(t, 5, 5)
 	skewClocks(s)
 	nodes := s.StartFounders()
-	w := &typedWorld{t: t, nodes: s.Endpoints(), http: &http.Client{Timeout: 2 * time.Second}}
-	if d := w.clocksApart(); d < 200*time.Millisecond {
+	w := &rawClient{t: t, nodes: s.Endpoints(), http: &http.Client{Timeout: 2 * time.Second}}
+	if d := w.clockSpread(); d < 200*time.Millisecond {
 		t.Fatalf("the clocks are %v apart", d)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	for range 4 {
-		w.clients.Go(func() { w.count(ctx) })
+		w.clients.Go(func() { w.incrementUntilDone(ctx) })
 	}
 	const keys = 60
 	for i := range keys {
-		w.must(http.MethodPost, fmt.Sprintf("/set/ends/%d", i), `{"add": ["old"]}`)
+		w.mustSend(http.MethodPost, fmt.Sprintf("/set/ends/%d", i), `{"add": ["old"]}`)
 	}
 	nodes[4].Kill()
-	alive := &typedWorld{t: t, nodes: w.nodes[:4], http: w.http}
+	alive := &rawClient{t: t, nodes: w.nodes[:4], http: w.http}
 	var looks atomic.Int64
 	for i := range keys {
-		alive.clients.Go(func() { alive.outlive(i, &looks) })
+		alive.clients.Go(func() { alive.checkExpiry(i, &looks) })
 	}
 	alive.clients.Wait()
 	clustertest.StartAll(nodes[4])
@@ -70,20 +70,20 @@ func TestEnds(t *testing.T) {
 	w.clients.Wait()
 	t.Logf("%d keys ended, over %d looks", keys, looks.Load())
 	for i := range keys {
-		if got := string(w.settled(fmt.Sprintf("/set/ends/%d?", i))); got != "{\"items\":[\"new\"]}\n" {
+		if got := string(w.awaitAgreement(fmt.Sprintf("/set/ends/%d?", i))); got != "{\"items\":[\"new\"]}\n" {
 			t.Errorf("key %d has %s after all", i, got)
 		}
 	}
 }
 
-// clocksApart returns how far the clocks of the nodes are apart: each tells by its own when a
+// clockSpread returns how far the clocks of the nodes are apart: each tells by its own when a
 // key is to end.
-func (w *typedWorld) clocksApart() time.Duration {
+func (w *rawClient) clockSpread() time.Duration {
 	w.t.Helper()
-	w.must(http.MethodPost, "/set/ends/clock", `{"add": ["old"]}`)
+	w.mustSend(http.MethodPost, "/set/ends/clock", `{"add": ["old"]}`)
 	var least, most time.Duration
 	for i, n := range w.nodes {
-		r := w.once(w.t.Context(), n, http.MethodPost, "/expire/ends/clock", `{"ttl": "1h"}`, "")
+		r := w.send(w.t.Context(), n, http.MethodPost, "/expire/ends/clock", `{"ttl": "1h"}`, "")
 		var told struct {
 			Expires time.Time `json:"expires"`
 		}
@@ -100,17 +100,17 @@ func (w *typedWorld) clocksApart() time.Duration {
 	return most - least
 }
 
-// outlive lets a key end, writes to it as soon as it is gone, and watches what is shown.
-func (w *typedWorld) outlive(key int, looks *atomic.Int64) {
+// checkExpiry lets a key end, writes to it as soon as it is gone, and watches what is shown.
+func (w *rawClient) checkExpiry(key int, looks *atomic.Int64) {
 	path := fmt.Sprintf("/set/ends/%d", key)
-	if r := w.change(w.t.Context(), http.MethodPost, fmt.Sprintf("/expire/ends/%d", key), `{"ttl": "3s"}`); !r.ok() {
+	if r := w.writeWithRetries(w.t.Context(), http.MethodPost, fmt.Sprintf("/expire/ends/%d", key), `{"ttl": "3s"}`); !r.ok() {
 		w.t.Errorf("key %d: %d %s", key, r.status, r.body)
 		return
 	}
 	gone := false
-	for begun := time.Now(); time.Since(begun) < 6*time.Second; pause(w.t, time.Duration(rand.IntN(100))*time.Millisecond) {
-		asked := time.Since(begun)
-		r := w.once(w.t.Context(), w.nodes[rand.IntN(len(w.nodes))], http.MethodGet, path, "", "")
+	for start := time.Now(); time.Since(start) < 6*time.Second; pause(w.t, time.Duration(rand.IntN(100))*time.Millisecond) {
+		asked := time.Since(start)
+		r := w.send(w.t.Context(), w.nodes[rand.IntN(len(w.nodes))], http.MethodGet, path, "", "")
 		if !r.ok() {
 			continue
 		}
@@ -119,12 +119,12 @@ func (w *typedWorld) outlive(key int, looks *atomic.Int64) {
 		switch {
 		case old && gone:
 			w.t.Errorf("key %d shows again after %v what a client had found gone", key, asked)
-		case old && asked > 4200*time.Millisecond, !old && time.Since(begun) < 1800*time.Millisecond:
+		case old && asked > 4200*time.Millisecond, !old && time.Since(start) < 1800*time.Millisecond:
 			w.t.Errorf("key %d after %v of 3 s: %s", key, asked, r.body)
 		case gone && !fresh:
 			w.t.Errorf("key %d lacks after %v what was written after its end", key, asked)
 		case !old && !gone:
-			if r := w.change(w.t.Context(), http.MethodPost, path, `{"add": ["new"]}`); !r.ok() {
+			if r := w.writeWithRetries(w.t.Context(), http.MethodPost, path, `{"add": ["new"]}`); !r.ok() {
 				w.t.Errorf("key %d: %d %s", key, r.status, r.body)
 			}
 			gone = true

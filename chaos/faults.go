@@ -15,109 +15,109 @@ import (
 	"github.com/starling-kv/starling/chaos/schedule"
 )
 
-// need is something that a fault requires of the machine.
-type need int
+// requirement is something that a fault requires of the machine.
+type requirement int
 
 const (
-	needNetwork need = iota
+	needNetwork requirement = iota
 	needDisk
 	needStrace
-	needSkewed
+	needSkewedClock
 	needLinux
 	needMemory
-	needProcessor
+	needCPU
 	needBlockIO
 )
 
 var faultTable = map[schedule.Kind]struct {
-	inject func(*trial, context.Context, injection) (effect, error)
-	needs  []need
+	inject func(*harness, context.Context, injection) (activeFault, error)
+	needs  []requirement
 }{
-	schedule.Layout:      {(*trial).changeLayout, nil},
-	schedule.Kill:        {(*trial).killOne, nil},
-	schedule.KillAll:     {(*trial).killAll, nil},
-	schedule.Pause:       {(*trial).suspend, nil},
-	schedule.Empty:       {(*trial).restartEmpty, nil},
-	schedule.Old:         {(*trial).restartOld, nil},
-	schedule.Cut:         {(*trial).partition, []need{needNetwork}},
-	schedule.OneWay:      {(*trial).partition, []need{needNetwork}},
-	schedule.Bridge:      {(*trial).partition, []need{needNetwork}},
-	schedule.Flap:        {(*trial).partition, []need{needNetwork}},
-	schedule.Delay:       {(*trial).disturb, []need{needNetwork}},
-	schedule.Loss:        {(*trial).disturb, []need{needNetwork}},
-	schedule.Duplicate:   {(*trial).disturb, []need{needNetwork}},
-	schedule.Corrupt:     {(*trial).disturb, []need{needNetwork}},
-	schedule.SlowDisk:    {(*trial).slowDisk, []need{needDisk, needBlockIO}},
-	schedule.FrozenDisk:  {(*trial).freezeDisk, []need{needDisk}},
-	schedule.FullDisk:    {(*trial).fillDisk, []need{needDisk}},
-	schedule.FailingDisk: {(*trial).failDisk, []need{needStrace}},
-	schedule.PowerCut:    {(*trial).cutPower, []need{needDisk}},
-	schedule.Memory:      {(*trial).limitMemory, []need{needMemory}},
-	schedule.Descriptors: {(*trial).limitFiles, []need{needLinux}},
-	schedule.Processor:   {(*trial).limitProcessor, []need{needProcessor}},
-	schedule.Clock:       {(*trial).skewClock, []need{needSkewed}},
+	schedule.Layout:       {(*harness).changeLayout, nil},
+	schedule.Kill:         {(*harness).killOne, nil},
+	schedule.KillAll:      {(*harness).killAll, nil},
+	schedule.Pause:        {(*harness).pauseNode, nil},
+	schedule.RestartEmpty: {(*harness).restartEmpty, nil},
+	schedule.RestartOld:   {(*harness).restartOld, nil},
+	schedule.Cut:          {(*harness).partitionNetwork, []requirement{needNetwork}},
+	schedule.OneWay:       {(*harness).partitionNetwork, []requirement{needNetwork}},
+	schedule.Bridge:       {(*harness).partitionNetwork, []requirement{needNetwork}},
+	schedule.Flap:         {(*harness).partitionNetwork, []requirement{needNetwork}},
+	schedule.Delay:        {(*harness).addNetworkNoise, []requirement{needNetwork}},
+	schedule.Loss:         {(*harness).addNetworkNoise, []requirement{needNetwork}},
+	schedule.Duplicate:    {(*harness).addNetworkNoise, []requirement{needNetwork}},
+	schedule.Corrupt:      {(*harness).addNetworkNoise, []requirement{needNetwork}},
+	schedule.SlowDisk:     {(*harness).slowDisk, []requirement{needDisk, needBlockIO}},
+	schedule.FrozenDisk:   {(*harness).freezeDisk, []requirement{needDisk}},
+	schedule.FullDisk:     {(*harness).fillDisk, []requirement{needDisk}},
+	schedule.FailingDisk:  {(*harness).failDisk, []requirement{needStrace}},
+	schedule.PowerCut:     {(*harness).cutPower, []requirement{needDisk}},
+	schedule.Memory:       {(*harness).limitMemory, []requirement{needMemory}},
+	schedule.Descriptors:  {(*harness).limitFiles, []requirement{needLinux}},
+	schedule.Processor:    {(*harness).limitCPU, []requirement{needCPU}},
+	schedule.Clock:        {(*harness).skewClock, []requirement{needSkewedClock}},
 }
 
 // injection is one part of a fault that is about to be injected.
 type injection struct {
-	*episode
+	*faultRecord
 	schedule.Part
 
 	hold time.Duration
 }
 
-// victim returns the member that the schedule has chosen, and notes it in the episode.
-func (in injection) victim() *host {
-	h := in.members[in.Order(len(in.members))[0]]
+// pickVictim returns the member that the schedule has chosen, and notes it in the episode.
+func (in injection) pickVictim() *host {
+	h := in.members[in.VictimOrder(len(in.members))[0]]
 	in.victims = append(in.victims, h)
 	return h
 }
 
-// lacks returns the reason why a need cannot be met, or nil.
-func (t *trial) lacks(n need) error {
+// checkRequirement returns the reason why a need cannot be met, or nil.
+func (t *harness) checkRequirement(n requirement) error {
 	switch {
-	case n == needSkewed && t.Source == "":
+	case n == needSkewedClock && t.Source == "":
 		return errors.New("needs --source")
-	case n == needSkewed:
-		return rig.Installed("go")
+	case n == needSkewedClock:
+		return rig.CheckInstalled("go")
 	case runtime.GOOS != "linux":
 		return errors.New("needs Linux")
 	case n == needLinux:
 		return nil
 	case t.Shared != nil:
 		return t.Shared
-	case n == needMemory && raceDetector():
+	case n == needMemory && hasRaceDetector():
 		return errors.New("needs a program without the race detector, which takes memory of its own")
 	case n == needNetwork:
-		return rig.CanNetwork()
+		return rig.CheckNetwork()
 	case n == needDisk:
-		return rig.CanMount(t.Filesystem)
+		return rig.CheckMount(t.Filesystem)
 	case n == needStrace:
-		return rig.Installed("strace")
+		return rig.CheckInstalled("strace")
 	}
-	return map[need]rig.Controller{needMemory: rig.Memory, needProcessor: rig.Processor, needBlockIO: rig.BlockIO}[n].Usable()
+	return map[requirement]rig.Controller{needMemory: rig.Memory, needCPU: rig.CPU, needBlockIO: rig.BlockIO}[n].Check()
 }
 
-func raceDetector() bool {
+func hasRaceDetector() bool {
 	info, ok := debug.ReadBuildInfo()
 	return ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
 }
 
-// possible returns the faults that were asked for and can be made here, and notes the others.
-func (t *trial) possible() ([]schedule.Mix, error) {
-	deck, err := t.deck()
+// availableFaults returns the faults that were asked for and can be made here, and notes the others.
+func (t *harness) availableFaults() ([]schedule.Mix, error) {
+	mixes, err := t.requestedFaults()
 	if err != nil || t.Staging != nil && t.Staging.Script != "" {
-		return deck, err
+		return mixes, err
 	}
 	if t.Staging != nil {
-		t.leftOut = append(t.leftOut, "all faults: needs --script")
+		t.skipped = append(t.skipped, "all faults: needs --script")
 		return nil, nil
 	}
 	byReason := make(map[string][]string)
-	deck = slices.DeleteFunc(deck, func(m schedule.Mix) bool {
+	mixes = slices.DeleteFunc(mixes, func(m schedule.Mix) bool {
 		for _, k := range m {
 			for _, n := range faultTable[k].needs {
-				if err := t.lacks(n); err != nil {
+				if err := t.checkRequirement(n); err != nil {
 					byReason[err.Error()] = append(byReason[err.Error()], m.String())
 					return true
 				}
@@ -126,10 +126,10 @@ func (t *trial) possible() ([]schedule.Mix, error) {
 		return false
 	})
 	for _, reason := range slices.Sorted(maps.Keys(byReason)) {
-		t.leftOut = append(t.leftOut, strings.Join(byReason[reason], ", ")+": "+reason)
+		t.skipped = append(t.skipped, strings.Join(byReason[reason], ", ")+": "+reason)
 	}
-	if len(deck) == 0 {
-		return nil, fmt.Errorf("no fault can be injected here; skipped: %s", strings.Join(t.leftOut, "; "))
+	if len(mixes) == 0 {
+		return nil, fmt.Errorf("no fault can be injected here; skipped: %s", strings.Join(t.skipped, "; "))
 	}
-	return deck, nil
+	return mixes, nil
 }

@@ -14,75 +14,75 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// orderTimeout is longer than a node takes to accept an order.
-const orderTimeout = 35 * time.Second
+// changeRequestTimeout is longer than a node takes to accept an order.
+const changeRequestTimeout = 35 * time.Second
 
 // changeLayout orders a join, a replacement and a leave in turn. The other parts of the fault hit
 // the change while it is under way, and may hit the newcomer or the node that leaves.
-func (t *trial) changeLayout(ctx context.Context, in injection) (effect, error) {
+func (t *harness) changeLayout(ctx context.Context, in injection) (activeFault, error) {
 	const join, replace, leave = "join", "replace", "leave"
-	order := []string{join, replace, leave}[in.Turn%3]
-	if order == leave && len(in.members) == fewestNodes {
-		order = replace
+	change := []string{join, replace, leave}[in.Variant%3]
+	if change == leave && len(in.members) == minNodes {
+		change = replace
 	}
-	if order == join && len(in.members) > t.Nodes {
-		order = leave
+	if change == join && len(in.members) > t.Nodes {
+		change = leave
 	}
 	var names []string
-	var leaver *host
+	var leaving *host
 	at := in.members[0]
-	if order != join {
-		leaver = in.members[in.Turn/3%len(in.members)]
-		leaver.mayEnd = true
-		leaver.life.doomed.Store(true)
-		names, at = append(names, leaver.name), in.members[(in.Turn/3+1)%len(in.members)]
+	if change != join {
+		leaving = in.members[in.Variant/3%len(in.members)]
+		leaving.mayExit = true
+		leaving.process.exitExpected.Store(true)
+		names, at = append(names, leaving.name), in.members[(in.Variant/3+1)%len(in.members)]
 	}
-	if order != leave {
+	if change != leave {
 		newcomer, err := t.startNewcomer(ctx)
 		if err != nil {
-			return effect{}, err
+			return activeFault{}, err
 		}
 		names = append(names, newcomer.name)
 	}
-	in.notef("%s %s", order, strings.Join(names, " by "))
-	err := retry(ctx, func() error { return t.order(ctx, at, order, names) })
-	return effect{heal: func(ctx context.Context) error { return t.finishChange(ctx, leaver) }}, err
+	in.notef("%s %s", change, strings.Join(names, " by "))
+	err := retry(ctx, func() error { return t.requestChange(ctx, at, change, names) })
+	return activeFault{heal: func(ctx context.Context) error { return t.finishChange(ctx, leaving) }}, err
 }
 
 // startNewcomer starts an empty node, and waits until all members know it. The members refuse the
 // name of a node that has just left until gossip finds that node dead, so the newcomer may need
 // several starts.
-func (t *trial) startNewcomer(ctx context.Context) (*host, error) {
+func (t *harness) startNewcomer(ctx context.Context) (*host, error) {
 	free := slices.DeleteFunc(slices.Clone(t.hosts), func(h *host) bool { return h.member })
-	h := slices.MinFunc(free, func(a, b *host) int { return cmp.Compare(a.freed, b.freed) })
-	h.mayEnd = true
+	h := slices.MinFunc(free, func(a, b *host) int { return cmp.Compare(a.freedAt, b.freedAt) })
+	h.mayExit = true
 	err := t.awaitAll(ctx, func(ctx context.Context, member *host) error {
-		if !h.runs() {
-			if err := errors.Join(os.RemoveAll(t.dataOf(h)), t.start(ctx, h, nil)); err != nil {
-				return finalError{err}
+		if !h.isRunning() {
+			if err := errors.Join(os.RemoveAll(t.dataDir(h)), t.startNode(ctx, h, nil)); err != nil {
+				return permanentError{err}
 			}
 		}
-		_, self, err := t.view(ctx, h)
+		_, self, err := t.fetchView(ctx, h)
 		if err != nil {
 			return fmt.Errorf("the newcomer %s: %w", h.name, err)
 		}
-		c, _, err := t.view(ctx, member)
+		c, _, err := t.fetchView(ctx, member)
 		if err == nil && !slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.ID == self.ID && n.Alive }) {
 			return fmt.Errorf("the newcomer %s is unknown", h.name)
 		}
 		return err
 	})
 	if err == nil {
-		h.member, h.mayEnd = true, false
-		h.life.doomed.Store(false)
+		h.member, h.mayExit = true, false
+		h.process.exitExpected.Store(false)
 	}
 	return h, err
 }
 
-func (t *trial) order(ctx context.Context, at *host, order string, names []string) error {
-	ctx, cancel := context.WithTimeout(ctx, orderTimeout)
+func (t *harness) requestChange(ctx context.Context, at *host, change string, names []string) error {
+	ctx, cancel := context.WithTimeout(ctx, changeRequestTimeout)
 	defer cancel()
-	body, err := t.Ask(ctx, http.MethodPost, at.admin+"/change?order="+order+"&nodes="+strings.Join(names, ","))
+	body, err := t.Ask(ctx, http.MethodPost, at.admin+"/change?order="+change+"&nodes="+strings.Join(names, ","))
 	if err != nil {
 		return err
 	}
@@ -90,19 +90,19 @@ func (t *trial) order(ctx context.Context, at *host, order string, names []strin
 }
 
 // finishChange waits for the end of a change, and frees the place of the node that has left, if one has.
-func (t *trial) finishChange(ctx context.Context, leaver *host) error {
-	if leaver == nil {
+func (t *harness) finishChange(ctx context.Context, leaving *host) error {
+	if leaving == nil {
 		return nil
 	}
-	leaver.member = false
+	leaving.member = false
 	err := t.awaitAll(ctx, func(ctx context.Context, member *host) error {
-		c, _, err := t.view(ctx, member)
-		if err == nil && (c.Change != nil || slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == leaver.name && n.Member })) {
-			return fmt.Errorf("%s has not left: %+v", leaver.name, c.Change)
+		c, _, err := t.fetchView(ctx, member)
+		if err == nil && (c.Change != nil || slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == leaving.name && n.Member })) {
+			return fmt.Errorf("%s has not left: %+v", leaving.name, c.Change)
 		}
 		return err
 	})
-	kill(leaver)
-	leaver.mayEnd, leaver.freed = false, t.now()
+	killHosts(leaving)
+	leaving.mayExit, leaving.freedAt = false, t.now()
 	return err
 }

@@ -11,52 +11,52 @@ import (
 )
 
 const (
-	flapEvery   = 700 * time.Millisecond // no multiple of a node's timers
-	linkDelay   = 50 * time.Millisecond
-	noiseShare  = 0.01
-	brokenShare = 0.001 // each corrupt packet ends a TLS connection
+	flapInterval = 700 * time.Millisecond // no multiple of a node's timers
+	linkDelay    = 50 * time.Millisecond
+	noiseShare   = 0.01
+	corruptShare = 0.001 // each corrupt packet ends a TLS connection
 )
 
-// partition cuts links between nodes. Clients still reach every node.
-func (t *trial) partition(ctx context.Context, in injection) (effect, error) {
-	members, links := in.members, in.Links(len(in.members))
+// partitionNetwork cuts links between nodes. Clients still reach every node.
+func (t *harness) partitionNetwork(ctx context.Context, in injection) (activeFault, error) {
+	members, links := in.members, in.Partition(len(in.members))
 	if len(in.mix) == 1 {
-		if err := t.noteOwners(ctx, in.episode); err != nil {
-			return effect{}, err
+		if err := t.recordOwners(ctx, in.faultRecord); err != nil {
+			return activeFault{}, err
 		}
 	}
-	in.links = &links
-	in.notef("%v %s %v", namesOf(members, links.Minority), arrow(links), namesOf(members, links.Majority))
+	in.partition = &links
+	in.notef("%v %s %v", namesOf(members, links.Minority), describeBlockage(links), namesOf(members, links.Majority))
 	memberAt := make(map[int]int)
 	for i, h := range members {
-		memberAt[h.place] = i
+		memberAt[h.index] = i
 	}
 	blocked := func(from, to int) bool {
 		a, sends := memberAt[from]
 		b, receives := memberAt[to]
 		return sends && receives && links.Blocked(a, b)
 	}
-	network := t.stage.network
+	network := t.local.network
 	network.Block(blocked)
-	fx := effect{heal: func(context.Context) error {
+	fault := activeFault{heal: func(context.Context) error {
 		network.Block(nil)
 		return nil
 	}}
 	if in.Kind == schedule.Flap {
-		fx.during = func(ctx context.Context) {
-			for turn := 0; deadline.Sleep(ctx, flapEvery) == nil; turn++ {
+		fault.during = func(ctx context.Context) {
+			for turn := 0; deadline.Sleep(ctx, flapInterval) == nil; turn++ {
 				network.Block([]func(int, int) bool{nil, blocked}[turn%2])
 			}
 		}
 	}
-	return fx, nil
+	return fault, nil
 }
 
-func arrow(l schedule.Links) string {
+func describeBlockage(l schedule.Partition) string {
 	switch {
-	case l.Deaf && l.Mute:
+	case l.BlockInbound && l.BlockOutbound:
 		return "cut off from"
-	case l.Deaf:
+	case l.BlockInbound:
 		return "cannot hear"
 	}
 	return "cannot send to"
@@ -71,10 +71,10 @@ func namesOf(members []*host, indexes []int) []string {
 	return names
 }
 
-// noteOwners notes which members own each partition of keys.
-func (t *trial) noteOwners(ctx context.Context, e *episode) error {
+// recordOwners notes which members own each partition of keys.
+func (t *harness) recordOwners(ctx context.Context, e *faultRecord) error {
 	return retry(ctx, func() error {
-		c, _, err := t.view(ctx, e.members[0])
+		c, _, err := t.fetchView(ctx, e.members[0])
 		if err != nil {
 			return err
 		}
@@ -88,9 +88,9 @@ func (t *trial) noteOwners(ctx context.Context, e *episode) error {
 	})
 }
 
-// disturb adds one kind of noise to all links between nodes.
-func (t *trial) disturb(_ context.Context, in injection) (effect, error) {
-	network := t.stage.network
+// addNetworkNoise adds one kind of noise to all links between nodes.
+func (t *harness) addNetworkNoise(_ context.Context, in injection) (activeFault, error) {
+	network := t.local.network
 	noise := network.Noise()
 	switch in.Kind {
 	case schedule.Delay:
@@ -103,12 +103,12 @@ func (t *trial) disturb(_ context.Context, in injection) (effect, error) {
 		noise.Duplicate = noiseShare
 		in.notef("%v%% twice", 100*noiseShare)
 	default:
-		noise.Corrupt = brokenShare
-		in.notef("%v%% corrupt", 100*brokenShare)
+		noise.Corrupt = corruptShare
+		in.notef("%v%% corrupt", 100*corruptShare)
 	}
-	network.Disturb(noise)
-	return effect{heal: func(context.Context) error {
-		network.Disturb(rig.Noise{})
+	network.SetNoise(noise)
+	return activeFault{heal: func(context.Context) error {
+		network.SetNoise(rig.Noise{})
 		return nil
 	}}, nil
 }

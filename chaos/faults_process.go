@@ -15,35 +15,35 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-func (t *trial) killOne(_ context.Context, in injection) (effect, error) {
-	h := in.victim()
+func (t *harness) killOne(_ context.Context, in injection) (activeFault, error) {
+	h := in.pickVictim()
 	in.notef("%s killed", h.name)
-	kill(h)
-	return effect{heal: func(ctx context.Context) error { return t.start(ctx, h, nil) }}, nil
+	killHosts(h)
+	return activeFault{heal: func(ctx context.Context) error { return t.startNode(ctx, h, nil) }}, nil
 }
 
-func (t *trial) killAll(_ context.Context, in injection) (effect, error) {
+func (t *harness) killAll(_ context.Context, in injection) (activeFault, error) {
 	in.notef("%d nodes killed", len(in.members))
-	kill(in.members...)
-	return effect{heal: func(ctx context.Context) error { return t.startAll(ctx, in.members) }}, nil
+	killHosts(in.members...)
+	return activeFault{heal: func(ctx context.Context) error { return t.startNodes(ctx, in.members) }}, nil
 }
 
-func (*trial) suspend(_ context.Context, in injection) (effect, error) {
-	h := in.victim()
+func (*harness) pauseNode(_ context.Context, in injection) (activeFault, error) {
+	h := in.pickVictim()
 	in.notef("%s paused", h.name)
-	h.life.Signal(syscall.SIGSTOP)
-	return effect{heal: func(context.Context) error {
-		h.life.Signal(syscall.SIGCONT)
+	h.process.Signal(syscall.SIGSTOP)
+	return activeFault{heal: func(context.Context) error {
+		h.process.Signal(syscall.SIGCONT)
 		return nil
 	}}, nil
 }
 
-func (t *trial) restartEmpty(_ context.Context, in injection) (effect, error) {
-	h := in.victim()
+func (t *harness) restartEmpty(_ context.Context, in injection) (activeFault, error) {
+	h := in.pickVictim()
 	in.notef("%s loses its disk", h.name)
-	kill(h)
-	heal := func(ctx context.Context) error { return t.start(ctx, h, nil, "--rejoin-empty", "--join=auto") }
-	return effect{heal: heal}, os.RemoveAll(t.dataOf(h))
+	killHosts(h)
+	heal := func(ctx context.Context) error { return t.startNode(ctx, h, nil, "--rejoin-empty", "--join=auto") }
+	return activeFault{heal: heal}, os.RemoveAll(t.dataDir(h))
 }
 
 // snapshotAge is the age from which the other nodes surely notice a snapshot of a running node. A
@@ -51,29 +51,29 @@ func (t *trial) restartEmpty(_ context.Context, in injection) (effect, error) {
 const snapshotAge = 25 * time.Second
 
 // restartOld copies a node's directory, lets the node go on, and then restarts it on the copy.
-func (t *trial) restartOld(ctx context.Context, in injection) (effect, error) {
-	h, backup := in.victim(), filepath.Join(t.Dir, "backup")
+func (t *harness) restartOld(ctx context.Context, in injection) (activeFault, error) {
+	h, backup := in.pickVictim(), filepath.Join(t.Dir, "backup")
 	var err error
 	if in.hold >= snapshotAge {
 		in.notef("%s returns to a snapshot", h.name)
-		h.life.Signal(syscall.SIGSTOP)
-		err = errors.Join(deadline.Sleep(ctx, pollEvery), rig.Copy(ctx, t.dataOf(h), backup)) // threads stop a moment later
-		h.life.Signal(syscall.SIGCONT)
+		h.process.Signal(syscall.SIGSTOP)
+		err = errors.Join(deadline.Sleep(ctx, pollInterval), rig.Copy(ctx, t.dataDir(h), backup)) // threads stop a moment later
+		h.process.Signal(syscall.SIGCONT)
 	} else {
 		in.notef("%s returns to a backup", h.name)
-		kill(h)
-		err = errors.Join(rig.Copy(ctx, t.dataOf(h), backup), t.start(ctx, h, nil), t.settle(ctx))
+		killHosts(h)
+		err = errors.Join(rig.Copy(ctx, t.dataDir(h), backup), t.startNode(ctx, h, nil), t.awaitHealthy(ctx))
 	}
-	return effect{heal: func(ctx context.Context) error {
-		kill(h)
-		return errors.Join(os.RemoveAll(t.dataOf(h)), rig.Copy(ctx, backup, t.dataOf(h)), os.RemoveAll(backup), t.start(ctx, h, nil))
+	return activeFault{heal: func(ctx context.Context) error {
+		killHosts(h)
+		return errors.Join(os.RemoveAll(t.dataDir(h)), rig.Copy(ctx, backup, t.dataDir(h)), os.RemoveAll(backup), t.startNode(ctx, h, nil))
 	}}, err
 }
 
 const decade = 3653 * 24 * time.Hour
 
 // skewClock steps the clock of a node that runs, or restarts a node with a wrong clock.
-func (t *trial) skewClock(ctx context.Context, in injection) (effect, error) {
+func (t *harness) skewClock(ctx context.Context, in injection) (activeFault, error) {
 	variants := []struct {
 		offset  time.Duration
 		words   string
@@ -85,26 +85,26 @@ func (t *trial) skewClock(ctx context.Context, in injection) (effect, error) {
 		{decade, "starts ten years ahead", true},
 		{-decade, "steps ten years back", false},
 	}
-	h, v := in.victim(), variants[in.Turn%len(variants)]
+	h, v := in.pickVictim(), variants[in.Variant%len(variants)]
 	in.notef("%s %s", h.name, v.words)
 	if v.restart {
-		kill(h)
+		killHosts(h)
 	}
 	err := t.clockOf(h).Set(v.offset)
 	if v.restart && err == nil {
-		err = t.start(ctx, h, nil)
+		err = t.startNode(ctx, h, nil)
 	}
 	if err == nil {
-		witness := in.members[in.Order(len(in.members))[len(in.members)-1]]
-		err = retry(ctx, func() error { return t.noticesClock(ctx, witness, h) })
+		witness := in.members[in.VictimOrder(len(in.members))[len(in.members)-1]]
+		err = retry(ctx, func() error { return t.checkSkewNoticed(ctx, witness, h) })
 	}
-	return effect{heal: func(context.Context) error { return t.clockOf(h).Set(0) }}, err
+	return activeFault{heal: func(context.Context) error { return t.clockOf(h).Set(0) }}, err
 }
 
-// noticesClock proves that the fault has reached the node. Another member is asked: a node
+// checkSkewNoticed proves that the fault has reached the node. Another member is asked: a node
 // measures its own clock by the monotonic one, and misses a step.
-func (t *trial) noticesClock(ctx context.Context, witness, h *host) error {
-	c, _, err := t.view(ctx, witness)
+func (t *harness) checkSkewNoticed(ctx context.Context, witness, h *host) error {
+	c, _, err := t.fetchView(ctx, witness)
 	if err == nil && !slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.ClockOff != 0 }) {
 		return fmt.Errorf("%s does not notice the wrong clock of %s", witness.name, h.name)
 	}

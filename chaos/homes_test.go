@@ -20,16 +20,16 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// TestHomes has Redis clients of all nodes number orders and claim jobs, while one node after the
+// TestRedisAtomicityUnderKills has Redis clients of all nodes number orders and claim jobs, while one node after the
 // other is killed and started again. No two are given one number, and no two one job. A client never
 // repeats a command: one without an answer may have been done.
-func TestHomes(t *testing.T) {
+func TestRedisAtomicityUnderKills(t *testing.T) {
 	if testing.Short() {
 		t.Skip("kills five nodes, one after the other")
 	}
 	logging.Disable() // of the connections that nodes refuse while they are down
 	defer logging.Enable()
-	rounds, rng := settings(t)
+	rounds, rng := roundsAndRand(t)
 	c := clustertest.New(t, 5, 5)
 	c.Redis = true
 	members := c.StartFounders()
@@ -42,7 +42,7 @@ func TestHomes(t *testing.T) {
 		t.Cleanup(func() { _ = n.Close() })
 		nodes = append(nodes, n)
 	}
-	orders, jobs := &numberedOrders{nodes: nodes, given: make(map[int64]int)}, &claimed{t: t, nodes: nodes}
+	orders, jobs := &orderNumbers{nodes: nodes, given: make(map[int64]int)}, &jobClaims{t: t, nodes: nodes}
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
 	var clients sync.WaitGroup
@@ -54,10 +54,10 @@ func TestHomes(t *testing.T) {
 	for range rounds {
 		for _, i := range rng.Perm(len(nodes)) { // one of them is the home of the orders
 			victim := members[i]
-			orders.longest.Store(0)
+			orders.longestGap.Store(0)
 			victim.Kill()
 			pause(t, 2*time.Second)
-			t.Logf("%s killed: no order was numbered for %v at most", victim.Name, time.Duration(orders.longest.Load()).Round(time.Millisecond))
+			t.Logf("%s killed: no order was numbered for %v at most", victim.Name, time.Duration(orders.longestGap.Load()).Round(time.Millisecond))
 			clustertest.StartAll(victim)
 			pause(t, time.Second)
 		}
@@ -69,9 +69,9 @@ func TestHomes(t *testing.T) {
 }
 
 // orders are those, whose numbers clients take by INCR.
-type numberedOrders struct {
-	nodes   []*redis.Client
-	longest atomic.Int64 // time without an answer, in nanoseconds
+type orderNumbers struct {
+	nodes      []*redis.Client
+	longestGap atomic.Int64 // time without an answer, in nanoseconds
 
 	mu      sync.Mutex
 	given   map[int64]int
@@ -79,16 +79,16 @@ type numberedOrders struct {
 	last    time.Time // when a number was given
 }
 
-func (o *numberedOrders) run(ctx context.Context) {
+func (o *orderNumbers) run(ctx context.Context) {
 	for ctx.Err() == nil {
-		answer, err := askAny(ctx, o.nodes, "INCR", "orders")
+		reply, err := sendToAnyNode(ctx, o.nodes, "INCR", "orders")
 		o.mu.Lock()
-		if n, given := answer.(int64); err != nil || !given {
+		if n, given := reply.(int64); err != nil || !given {
 			o.unknown++
 		} else {
 			o.given[n]++
 			if now := time.Now(); !o.last.IsZero() {
-				o.longest.Store(max(o.longest.Load(), int64(now.Sub(o.last))))
+				o.longestGap.Store(max(o.longestGap.Load(), int64(now.Sub(o.last))))
 			}
 			o.last = time.Now()
 		}
@@ -96,7 +96,7 @@ func (o *numberedOrders) run(ctx context.Context) {
 	}
 }
 
-func (o *numberedOrders) check(t *testing.T) {
+func (o *orderNumbers) check(t *testing.T) {
 	t.Helper()
 	twice, highest := 0, int64(0)
 	for n, times := range o.given {
@@ -111,16 +111,16 @@ func (o *numberedOrders) check(t *testing.T) {
 	}
 }
 
-// claimed are jobs, each of which several workers want at the same moment.
-type claimed struct {
+// jobClaims are jobs, each of which several workers want at the same moment.
+type jobClaims struct {
 	t     *testing.T
 	nodes []*redis.Client
 
-	jobs, unsure atomic.Int64
+	jobs, unknown atomic.Int64
 }
 
-// ways are those to claim a job: what puts it there, and what takes it for one worker alone.
-var ways = []struct {
+// claimMethods are those to claim a job: what puts it there, and what takes it for one worker alone.
+var claimMethods = []struct {
 	put, take func(job string) []any
 }{
 	{
@@ -141,34 +141,34 @@ var ways = []struct {
 	},
 }
 
-func (j *claimed) run(ctx context.Context, client int) {
+func (j *jobClaims) run(ctx context.Context, client int) {
 	for i := 0; ctx.Err() == nil; i++ {
-		way, job := ways[i%len(ways)], "job-"+strconv.Itoa(client)+"-"+strconv.Itoa(i)
-		if _, err := askAny(ctx, j.nodes, way.put(job)...); err != nil {
+		way, job := claimMethods[i%len(claimMethods)], "job-"+strconv.Itoa(client)+"-"+strconv.Itoa(i)
+		if _, err := sendToAnyNode(ctx, j.nodes, way.put(job)...); err != nil {
 			continue // it may be put there later, and be claimed once more then
 		}
 		var got [3]string
 		var workers sync.WaitGroup
 		for w := range got {
 			workers.Go(func() {
-				answer, err := askAny(ctx, j.nodes, way.take(job)...)
+				reply, err := sendToAnyNode(ctx, j.nodes, way.take(job)...)
 				if got[w] = "no"; err != nil {
 					got[w] = "unknown"
-				} else if answer == int64(1) || answer == "OK" {
+				} else if reply == int64(1) || reply == "OK" {
 					got[w] = "yes"
 				}
 			})
 		}
 		workers.Wait()
-		j.judge(way.take(job), got[:])
+		j.checkClaims(way.take(job), got[:])
 	}
 }
 
-// askAny sends a command to the first node, from a random one on, that takes connections.
-func askAny(ctx context.Context, nodes []*redis.Client, command ...any) (answer any, err error) {
+// sendToAnyNode sends a command to the first node, from a random one on, that takes connections.
+func sendToAnyNode(ctx context.Context, nodes []*redis.Client, command ...any) (reply any, err error) {
 	first := rand.IntN(len(nodes))
 	for i := range nodes {
-		answer, err = nodes[(first+i)%len(nodes)].Do(context.WithoutCancel(ctx), command...).Result()
+		reply, err = nodes[(first+i)%len(nodes)].Do(context.WithoutCancel(ctx), command...).Result()
 		if failed, ok := errors.AsType[*net.OpError](err); !ok || failed.Op != "dial" {
 			break
 		}
@@ -176,10 +176,10 @@ func askAny(ctx context.Context, nodes []*redis.Client, command ...any) (answer 
 	if errors.Is(err, redis.Nil) { // SET NX was refused
 		return nil, nil //nolint:nilnil // that is the answer
 	}
-	return answer, err
+	return reply, err
 }
 
-func (j *claimed) judge(command []any, got []string) {
+func (j *jobClaims) checkClaims(command []any, got []string) {
 	j.jobs.Add(1)
 	slices.Sort(got)
 	unsure, yes := slices.Contains(got, "unknown"), 0
@@ -189,17 +189,17 @@ func (j *claimed) judge(command []any, got []string) {
 		}
 	}
 	if unsure {
-		j.unsure.Add(1)
+		j.unknown.Add(1)
 	}
 	if yes > 1 || yes == 0 && !unsure {
 		j.t.Errorf("%v by three workers: %v", command, got)
 	}
 }
 
-func (j *claimed) check() {
+func (j *jobClaims) check() {
 	j.t.Helper()
-	j.t.Logf("%d jobs were claimed, %d of them with a worker that heard no answer", j.jobs.Load(), j.unsure.Load())
-	if j.jobs.Load() == j.unsure.Load() {
+	j.t.Logf("%d jobs were claimed, %d of them with a worker that heard no answer", j.jobs.Load(), j.unknown.Load())
+	if j.jobs.Load() == j.unknown.Load() {
 		j.t.Error("no job was claimed with all answers")
 	}
 }

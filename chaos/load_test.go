@@ -216,12 +216,12 @@ const maxRegisters = 500
 func startRegisterLoad(t *testing.T, endpoints []string) *registerLoad {
 	t.Helper()
 	r := &registerLoad{bucket: fmt.Sprintf("registers-%x", rand.Uint32()), all: make([][]*register, writers)}
-	r.start(t, endpoints, r.turn)
+	r.start(t, endpoints, r.step)
 	return r
 }
 
-// turn reads a register of anybody, and then changes one of its own.
-func (r *registerLoad) turn(ctx context.Context, writer int) {
+// step reads a register of anybody, and then changes one of its own.
+func (r *registerLoad) step(ctx context.Context, writer int) {
 	r.mu.Lock()
 	other := r.all[rand.IntN(writers)]
 	own := r.all[writer]
@@ -241,7 +241,7 @@ func (r *registerLoad) turn(ctx context.Context, writer int) {
 
 // read reads a register and judges what it shows.
 func (r *registerLoad) read(ctx context.Context, cl *client.Client, reg *register) (client.Object, bool) {
-	must := reg.look()
+	must := reg.requirement()
 	seen, err := cl.Get(ctx, client.Key{Bucket: r.bucket, Name: reg.name}, client.Read{N: 3, R: "2"})
 	if client.IsNotFound(err) {
 		seen, err = client.Object{Context: client.ContextOf(err)}, nil
@@ -249,7 +249,7 @@ func (r *registerLoad) read(ctx context.Context, cl *client.Client, reg *registe
 	if r.countRequest(ctx, err, &r.reads); err != nil {
 		return seen, false
 	}
-	if violation := reg.judge(must, numbers(seen)); violation != "" {
+	if violation := reg.findViolation(must, writeNumbers(seen)); violation != "" {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if r.badReads++; r.badReads <= 10 {
@@ -261,19 +261,19 @@ func (r *registerLoad) read(ctx context.Context, cl *client.Client, reg *registe
 
 // write replaces what a register showed, or deletes it.
 func (r *registerLoad) write(ctx context.Context, reg *register, seen client.Object) {
-	old := numbers(seen)
+	old := writeNumbers(seen)
 	remove := len(old) > 0 && rand.IntN(8) == 0
-	number := reg.begin(remove)
-	key, how := client.Key{Bucket: r.bucket, Name: reg.name}, client.Write{N: 3, W: "2", Context: seen.Context}
+	number := reg.beginWrite(remove)
+	key, options := client.Key{Bucket: r.bucket, Name: reg.name}, client.Write{N: 3, W: "2", Context: seen.Context}
 	var err error
 	if remove {
-		_, err = r.client.Delete(ctx, key, how)
+		_, err = r.client.Delete(ctx, key, options)
 	} else {
-		how.Blind = seen.Context == ""
-		_, err = r.client.Put(ctx, key, client.Value{Data: numbered(number)}, how)
+		options.Blind = seen.Context == ""
+		_, err = r.client.Put(ctx, key, client.Value{Data: registerValue(number)}, options)
 	}
 	if err == nil {
-		reg.end(number, remove, old)
+		reg.ackWrite(number, remove, old)
 	}
 	r.countRequest(ctx, err, &r.writes)
 }
@@ -308,19 +308,19 @@ type register struct {
 	replaced map[int]int // by the number of a value: the acknowledged write that replaced it
 }
 
-// demand is what a read must show that begins now.
-type demand struct {
+// readRequirement is what a read must show that begins now.
+type readRequirement struct {
 	acked   int
 	deleted bool
 }
 
-func (r *register) look() demand {
+func (r *register) requirement() readRequirement {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return demand{r.acked, r.deleted}
+	return readRequirement{r.acked, r.deleted}
 }
 
-func (r *register) begin(remove bool) int {
+func (r *register) beginWrite(remove bool) int {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.begun++
@@ -330,8 +330,8 @@ func (r *register) begin(remove bool) int {
 	return r.begun
 }
 
-// end notes that a write was acknowledged, which had seen some values.
-func (r *register) end(number int, remove bool, seen []int) {
+// ackWrite notes that a write was acknowledged, which had seen some values.
+func (r *register) ackWrite(number int, remove bool, seen []int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.acked, r.deleted = number, remove
@@ -340,8 +340,8 @@ func (r *register) end(number int, remove bool, seen []int) {
 	}
 }
 
-// judge says what is wrong with values that were read.
-func (r *register) judge(must demand, seen []int) string {
+// findViolation says what is wrong with values that were read.
+func (r *register) findViolation(must readRequirement, seen []int) string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, s := range seen {
@@ -359,9 +359,9 @@ func (r *register) judge(must demand, seen []int) string {
 	return ""
 }
 
-// numbered is the value of a write. Some are long, so that they are stored beside their
+// registerValue is the value of a write. Some are long, so that they are stored beside their
 // record.
-func numbered(number int) []byte {
+func registerValue(number int) []byte {
 	b := []byte(strconv.Itoa(number) + " ")
 	if number%8 == 0 {
 		b = append(b, bytes.Repeat([]byte("x"), 8<<10)...)
@@ -369,8 +369,8 @@ func numbered(number int) []byte {
 	return b
 }
 
-// numbers returns the writes of the values that a read showed.
-func numbers(o client.Object) []int {
+// writeNumbers returns the writes of the values that a read showed.
+func writeNumbers(o client.Object) []int {
 	found := make(map[int]bool)
 	for _, s := range o.Siblings {
 		text, _, _ := bytes.Cut(s.Data, []byte(" "))

@@ -44,8 +44,8 @@ func TestMain(m *testing.M) {
 	os.Exit(clustertest.Main(m, ".."))
 }
 
-// settings reads rounds and seed from the environment.
-func settings(t *testing.T) (rounds int, rng *rand.Rand) {
+// roundsAndRand reads rounds and seed from the environment.
+func roundsAndRand(t *testing.T) (rounds int, rng *rand.Rand) {
 	t.Helper()
 	number := func(name string, preset int64) int64 {
 		if v, err := strconv.ParseInt(os.Getenv(name), 10, 64); err == nil {
@@ -100,8 +100,8 @@ func pause(t *testing.T, d time.Duration) {
 	}
 }
 
-// typedWorld speaks HTTP to a cluster, as any client could.
-type typedWorld struct {
+// rawClient speaks HTTP to a cluster, as any client could.
+type rawClient struct {
 	t       *testing.T
 	nodes   []string
 	http    *http.Client
@@ -117,12 +117,12 @@ type reply struct {
 
 func (r reply) ok() bool { return r.status >= 200 && r.status < 300 }
 
-// change repeats a write at one node after the other until one answers for it.
-func (w *typedWorld) change(ctx context.Context, method, path, body string) reply {
+// writeWithRetries repeats a write at one node after the other until one answers for it.
+func (w *rawClient) writeWithRetries(ctx context.Context, method, path, body string) reply {
 	id := kv.NewWriteID(time.Now(), rand.Uint64).String()
 	last, doubt := reply{outcome: kv.Unknown}, false
 	for try := range 6 {
-		if last = w.once(ctx, w.nodes[rand.IntN(len(w.nodes))], method, path, body, id); last.ok() {
+		if last = w.send(ctx, w.nodes[rand.IntN(len(w.nodes))], method, path, body, id); last.ok() {
 			return last
 		}
 		doubt = doubt || last.outcome != kv.NotApplied
@@ -140,7 +140,7 @@ func (w *typedWorld) change(ctx context.Context, method, path, body string) repl
 	return last
 }
 
-func (w *typedWorld) once(ctx context.Context, node, method, path, body, id string) reply {
+func (w *rawClient) send(ctx context.Context, node, method, path, body, id string) reply {
 	req, err := http.NewRequestWithContext(context.WithoutCancel(ctx), method, node+path, strings.NewReader(body))
 	if err != nil {
 		w.t.Error(err)
@@ -170,23 +170,23 @@ func (w *typedWorld) once(ctx context.Context, node, method, path, body, id stri
 	return r
 }
 
-// must makes a request that is to succeed, at the first node.
-func (w *typedWorld) must(method, path, body string) {
+// mustSend makes a request that is to succeed, at the first node.
+func (w *rawClient) mustSend(method, path, body string) {
 	w.t.Helper()
-	r := w.once(w.t.Context(), w.nodes[0], method, path, body, "")
+	r := w.send(w.t.Context(), w.nodes[0], method, path, body, "")
 	if !r.ok() {
 		w.t.Fatalf("%s %s: %d %s", method, path, r.status, r.body)
 	}
 }
 
-// settled asks every node for the same until all answer alike, and returns that.
-func (w *typedWorld) settled(path string) []byte {
+// awaitAgreement asks every node for the same until all answer alike, and returns that.
+func (w *rawClient) awaitAgreement(path string) []byte {
 	w.t.Helper()
 	deadline := time.Now().Add(time.Minute)
 	for {
 		all := make([][]byte, 0, len(w.nodes))
 		for _, n := range w.nodes {
-			r := w.once(w.t.Context(), n, http.MethodGet, path+"r=all", "", "")
+			r := w.send(w.t.Context(), n, http.MethodGet, path+"r=all", "", "")
 			if !r.ok() {
 				r.body = fmt.Appendf(nil, "%d %s", r.status, r.body)
 			}
@@ -203,9 +203,9 @@ func (w *typedWorld) settled(path string) []byte {
 	}
 }
 
-// count adds to a counter until ctx ends, so that the nodes exchange their clocks all the time.
-func (w *typedWorld) count(ctx context.Context) {
+// incrementUntilDone adds to a counter until ctx ends, so that the nodes exchange their clocks all the time.
+func (w *rawClient) incrementUntilDone(ctx context.Context) {
 	for ctx.Err() == nil {
-		w.change(ctx, http.MethodPost, "/counter/chaos/visits", `{"add": 1}`)
+		w.writeWithRetries(ctx, http.MethodPost, "/counter/chaos/visits", `{"add": 1}`)
 	}
 }

@@ -17,42 +17,44 @@ import (
 )
 
 const (
-	// recoveryLimit is generous, so that a slow machine breaks no promise. Figures judge speed.
-	recoveryLimit = 3 * time.Minute
-	// loadedRecovery is how long the load goes on during a recovery. On a busy machine, repairs
+	// recoveryTimeout is generous, so that a slow machine breaks no promise. Figures judge speed.
+	recoveryTimeout = 3 * time.Minute
+	// pauseLoadAfter is how long the load goes on during a recovery. On a busy machine, repairs
 	// that give way to clients take minutes.
-	loadedRecovery = 20 * time.Second
-	askTimeout     = 5 * time.Second
-	pollEvery      = 100 * time.Millisecond
+	pauseLoadAfter = 20 * time.Second
+	statusTimeout  = 5 * time.Second
+	pollInterval   = 100 * time.Millisecond
 )
 
-// stuckError says that the cluster did not reach a state in time.
-type stuckError struct{ last error }
+// recoveryTimeoutError says that the cluster did not reach a state in time.
+type recoveryTimeoutError struct{ last error }
 
-func (e *stuckError) Error() string { return fmt.Sprintf("after %v: %v", recoveryLimit, e.last) }
+func (e *recoveryTimeoutError) Error() string {
+	return fmt.Sprintf("after %v: %v", recoveryTimeout, e.last)
+}
 
-// finalError ends a wait at once.
-type finalError struct{ error }
+// permanentError ends a wait at once.
+type permanentError struct{ error }
 
 // retry calls try until it returns nil.
 func retry(ctx context.Context, try func() error) error {
-	for end := time.Now().Add(recoveryLimit); ; {
+	for end := time.Now().Add(recoveryTimeout); ; {
 		err := try()
-		if _, final := errors.AsType[finalError](err); final || err == nil {
+		if _, final := errors.AsType[permanentError](err); final || err == nil {
 			return err
 		}
 		if time.Now().After(end) {
-			return &stuckError{err}
+			return &recoveryTimeoutError{err}
 		}
-		if err := deadline.Sleep(ctx, pollEvery); err != nil {
+		if err := deadline.Sleep(ctx, pollInterval); err != nil {
 			return err
 		}
 	}
 }
 
-// ask reads a JSON document from a node.
-func (t *trial) ask(ctx context.Context, url string, into any) error {
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+// getJSON reads a JSON document from a node.
+func (t *harness) getJSON(ctx context.Context, url string, into any) error {
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	body, err := t.Ask(ctx, http.MethodGet, url)
 	if err != nil {
@@ -61,9 +63,9 @@ func (t *trial) ask(ctx context.Context, url string, into any) error {
 	return errors.Join(json.NewDecoder(body).Decode(into), body.Close())
 }
 
-// view returns the cluster as a node sees it, and the node's own entry.
-func (t *trial) view(ctx context.Context, h *host) (c schema.Cluster, self schema.Node, err error) {
-	if err := t.ask(ctx, h.url+"/cluster", &c); err != nil {
+// fetchView returns the cluster as a node sees it, and the node's own entry.
+func (t *harness) fetchView(ctx context.Context, h *host) (c schema.Cluster, self schema.Node, err error) {
+	if err := t.getJSON(ctx, h.url+"/cluster", &c); err != nil {
 		return c, self, err
 	}
 	at := slices.IndexFunc(c.Nodes, func(n schema.Node) bool { return n.Version != "" })
@@ -73,22 +75,22 @@ func (t *trial) view(ctx context.Context, h *host) (c schema.Cluster, self schem
 	return c, c.Nodes[at], nil
 }
 
-func (t *trial) members() []*host {
+func (t *harness) currentMembers() []*host {
 	return slices.DeleteFunc(slices.Clone(t.hosts), func(h *host) bool { return !h.member })
 }
 
 // awaitAll waits until each member has met a condition.
-func (t *trial) awaitAll(ctx context.Context, holds func(context.Context, *host) error) error {
-	waiting, begun, paused := t.members(), time.Now(), false
+func (t *harness) awaitAll(ctx context.Context, holds func(context.Context, *host) error) error {
+	waiting, start, paused := t.currentMembers(), time.Now(), false
 	defer t.paused.Store(false)
 	return retry(ctx, func() error {
-		if !paused && t.work != nil && time.Since(begun) > loadedRecovery {
+		if !paused && t.httpLoad != nil && time.Since(start) > pauseLoadAfter {
 			paused, t.pauses = true, t.pauses+1
 			t.paused.Store(true)
-			t.sayf("%6.1fs    the load pauses, because repairs give way to clients", t.now().Seconds())
+			t.logf("%6.1fs    the load pauses, because repairs give way to clients", t.now().Seconds())
 		}
-		if err := t.revive(ctx); err != nil {
-			return finalError{err}
+		if err := t.restartCrashed(ctx); err != nil {
+			return permanentError{err}
 		}
 		for ; len(waiting) > 0; waiting = waiting[1:] {
 			if err := holds(ctx, waiting[0]); err != nil {
@@ -99,27 +101,27 @@ func (t *trial) awaitAll(ctx context.Context, holds func(context.Context, *host)
 	})
 }
 
-// settle waits until the cluster can bear the next fault: a second disk that is lost before the
+// awaitHealthy waits until the cluster can bear the next fault: a second disk that is lost before the
 // first has been refilled would lose writes by right.
-func (t *trial) settle(ctx context.Context) error { return t.awaitAll(ctx, t.whole) }
+func (t *harness) awaitHealthy(ctx context.Context) error { return t.awaitAll(ctx, t.checkHealthy) }
 
-func (t *trial) seesAll(ctx context.Context, h *host) error {
-	c, _, err := t.view(ctx, h)
+func (t *harness) checkSeesAll(ctx context.Context, h *host) error {
+	c, _, err := t.fetchView(ctx, h)
 	if err != nil {
 		return err
 	}
-	return allAlive(c)
+	return checkAllAlive(c)
 }
 
-func allAlive(c schema.Cluster) error {
+func checkAllAlive(c schema.Cluster) error {
 	if at := slices.IndexFunc(c.Nodes, func(n schema.Node) bool { return n.Member && !n.Alive }); at >= 0 {
 		return fmt.Errorf("%s seems down", c.Nodes[at].Name)
 	}
 	return nil
 }
 
-func (t *trial) whole(ctx context.Context, h *host) error {
-	c, self, err := t.view(ctx, h)
+func (t *harness) checkHealthy(ctx context.Context, h *host) error {
+	c, self, err := t.fetchView(ctx, h)
 	switch {
 	case err != nil:
 		return err
@@ -130,13 +132,13 @@ func (t *trial) whole(ctx context.Context, h *host) error {
 	case !self.Member:
 		return errors.New("the node is no member")
 	}
-	if err := allAlive(c); err != nil || h.admin == "" {
+	if err := checkAllAlive(c); err != nil || h.admin == "" {
 		return err
 	}
 	var repairs struct {
 		Standing schema.StandingState `json:"standing"`
 	}
-	if err := t.ask(ctx, h.admin+"/repairs", &repairs); err != nil {
+	if err := t.getJSON(ctx, h.admin+"/repairs", &repairs); err != nil {
 		return err
 	}
 	if s := repairs.Standing; s.Fallen > 0 {
@@ -145,30 +147,30 @@ func (t *trial) whole(ctx context.Context, h *host) error {
 	return nil
 }
 
-// footprint is the most that any node holds between two faults.
-type footprint struct{ goroutines, files, memory float64 }
+// resourceUsage is the most that any node holds between two faults.
+type resourceUsage struct{ goroutines, files, memory float64 }
 
-func (f footprint) max(o footprint) footprint {
-	return footprint{max(f.goroutines, o.goroutines), max(f.files, o.files), max(f.memory, o.memory)}
+func (f resourceUsage) max(o resourceUsage) resourceUsage {
+	return resourceUsage{max(f.goroutines, o.goroutines), max(f.files, o.files), max(f.memory, o.memory)}
 }
 
-// noteUsage notes the footprint. A node that does not answer is left out.
-func (t *trial) noteUsage(ctx context.Context) {
-	var most footprint
-	for _, h := range t.members() {
-		m := t.metrics(ctx, h)
-		most = most.max(footprint{m["go_goroutines"], m["process_open_fds"], m["go_memstats_sys_bytes"] - m["go_memstats_heap_released_bytes"]})
+// recordUsage notes the footprint. A node that does not answer is left out.
+func (t *harness) recordUsage(ctx context.Context) {
+	var most resourceUsage
+	for _, h := range t.currentMembers() {
+		m := t.fetchMetrics(ctx, h)
+		most = most.max(resourceUsage{m["go_goroutines"], m["process_open_fds"], m["go_memstats_sys_bytes"] - m["go_memstats_heap_released_bytes"]})
 	}
 	if most.goroutines > 0 {
 		t.usage = append(t.usage, most)
 	}
 }
 
-func (t *trial) metrics(ctx context.Context, h *host) map[string]float64 {
+func (t *harness) fetchMetrics(ctx context.Context, h *host) map[string]float64 {
 	if h.admin == "" {
 		return nil
 	}
-	ctx, cancel := context.WithTimeout(ctx, askTimeout)
+	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	body, err := t.Ask(ctx, http.MethodGet, h.admin+"/metrics")
 	if err != nil {

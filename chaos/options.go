@@ -34,55 +34,55 @@ type Options struct {
 }
 
 const (
-	fewestNodes, mostNodes = 3, 15
-	spareNodes             = 2 // places for nodes that join
-	leastDiskMB            = 600
+	minNodes, maxNodes = 3, 15
+	spareNodes         = 2 // places for nodes that join
+	minDiskMB          = 600
 )
 
 // Validate returns an error that names the wrong flag.
 func (o *Options) Validate() error {
-	_, err := o.deck()
+	_, err := o.requestedFaults()
 	switch {
 	case err != nil:
 		return err
-	case o.Nodes < fewestNodes || o.Nodes > mostNodes:
-		return fmt.Errorf("--nodes %d: use %d to %d", o.Nodes, fewestNodes, mostNodes)
+	case o.Nodes < minNodes || o.Nodes > maxNodes:
+		return fmt.Errorf("--nodes %d: use %d to %d", o.Nodes, minNodes, maxNodes)
 	case o.Rate < 1:
 		return fmt.Errorf("--rate %d: use 1 or more", o.Rate)
 	case o.RedisRate < 0:
 		return fmt.Errorf("--redis-rate %d: use 0 or more", o.RedisRate)
-	case o.DiskMB < leastDiskMB:
-		return fmt.Errorf("--disk-mb %d: use %d or more", o.DiskMB, leastDiskMB)
+	case o.DiskMB < minDiskMB:
+		return fmt.Errorf("--disk-mb %d: use %d or more", o.DiskMB, minDiskMB)
 	case o.Count < 0 || slices.Min(append([]time.Duration{o.Duration, o.Rest}, o.Hold...)) < 0:
 		return errors.New("--count, --duration, --hold and --rest take no negative values")
 	}
-	return o.ports().Validate()
+	return o.portPlan().Validate()
 }
 
-func (o *Options) ports() devcluster.Plan {
+func (o *Options) portPlan() devcluster.Plan {
 	return devcluster.Plan{Nodes: o.Nodes + spareNodes, PortBase: o.PortBase}
 }
 
 // restorePorts returns the addresses of the node into which backups are restored.
-func (o *Options) restorePorts() devcluster.Node { return o.ports().Node(o.ports().Nodes + 1) }
+func (o *Options) restorePorts() devcluster.Node { return o.portPlan().Node(o.portPlan().Nodes + 1) }
 
-// deck returns the faults that were asked for.
-func (o *Options) deck() ([]schedule.Mix, error) {
+// requestedFaults returns the faults that were asked for.
+func (o *Options) requestedFaults() ([]schedule.Mix, error) {
 	if len(o.Faults) == 0 {
-		return schedule.Everything(), nil
+		return schedule.DefaultMixes(), nil
 	}
-	deck := make([]schedule.Mix, len(o.Faults))
+	mixes := make([]schedule.Mix, len(o.Faults))
 	for i, text := range o.Faults {
 		var err error
-		if deck[i], err = schedule.ParseMix(text); err != nil {
+		if mixes[i], err = schedule.ParseMix(text); err != nil {
 			return nil, fmt.Errorf("--faults: %w", err)
 		}
 	}
-	return deck, nil
+	return mixes, nil
 }
 
-// over reports whether a run may begin no further fault.
-func (o *Options) over(faults int, elapsed time.Duration) bool {
+// isFinished reports whether a run may begin no further fault.
+func (o *Options) isFinished(faults int, elapsed time.Duration) bool {
 	limit := o.Duration
 	if limit == 0 && o.Count == 0 {
 		limit = time.Minute
@@ -90,8 +90,8 @@ func (o *Options) over(faults int, elapsed time.Duration) bool {
 	return o.Count > 0 && faults >= o.Count || limit > 0 && faults > 0 && elapsed >= limit
 }
 
-// settings returns the flags of all nodes. Repairs and reaping run often, so that a short run meets them.
-func (o *Options) settings() []string {
+// nodeFlags returns the flags of all nodes. Repairs and reaping run often, so that a short run meets them.
+func (o *Options) nodeFlags() []string {
 	all := map[string]string{"join": "manual", "exchange-every": "5s", "reap-after": "10s", "reap-every": "2s"}
 	maps.Copy(all, o.Set)
 	flags := make([]string, 0, len(all))
@@ -109,13 +109,13 @@ func redisFlags(address string) []string {
 	}
 }
 
-var plainWord = regexp.MustCompile(`^[\w=,.:/+@-]+$`)
+var shellSafeWord = regexp.MustCompile(`^[\w=,.:/+@-]+$`)
 
 // commandLine returns the command that repeats a run which was started with args.
 func commandLine(args []string, seed uint64) string {
 	words := make([]string, 0, len(args))
 	for _, a := range args {
-		if !plainWord.MatchString(a) {
+		if !shellSafeWord.MatchString(a) {
 			a = "'" + strings.ReplaceAll(a, "'", `'\''`) + "'"
 		}
 		words = append(words, a)

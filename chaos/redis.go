@@ -33,7 +33,7 @@ const (
 	// redisTimeout is longer than a default pause, so that clients hear what a home replies when it resumes.
 	redisTimeout = 10 * time.Second
 	redisTags    = 4 // few, so that objects share groups
-	largestBurst = 3
+	maxBurst     = 3
 
 	// The time to check a history grows with its length, and exponentially with the number of commands that may take effect
 	// at the same moment. A write with an unknown outcome may do so for the rest of the history.
@@ -77,7 +77,7 @@ var redisKinds = []redisKind{
 // new keys takes its place. A retired object waits through some more faults, and is then read, checked and forgotten.
 // A run therefore needs the same memory however long it is.
 type redisWorkload struct {
-	t       *trial
+	t       *harness
 	running sync.WaitGroup
 
 	mu      sync.Mutex // also guards the workloads of all objects
@@ -105,12 +105,12 @@ type redisObject struct {
 	running        []*host             // the nodes that are executing a command on the object
 	// setup is a command that must succeed before any other, or nil. It succeeded at the time ready.
 	setup                       *linear.Command
-	ready                       time.Duration
+	setupAt                     time.Duration
 	acknowledged, unknownWrites int
 	lastUsed                    time.Duration
 }
 
-func newRedisWorkload(t *trial) *redisWorkload {
+func newRedisWorkload(t *harness) *redisWorkload {
 	l := &redisWorkload{t: t, budget: checkBudget, rng: rand.New(rand.NewPCG(t.Seed, 0)), unknown: make([]int, len(redisKinds))}
 	l.backups.verdict = history.Verdict{Checker: "restored backups", Unit: "objects"}
 	for kind := range redisKinds {
@@ -121,7 +121,7 @@ func newRedisWorkload(t *trial) *redisWorkload {
 }
 
 // createRedisBuckets creates the buckets before the faults begin. A node would do so itself, but with the cluster's default n.
-func (t *trial) createRedisBuckets(ctx context.Context) error {
+func (t *harness) createRedisBuckets(ctx context.Context) error {
 	for _, name := range redisBuckets {
 		err := retry(ctx, func() error {
 			b, err := t.hosts[0].client.PutBucket(ctx, name, client.Properties{Policy: client.PolicyLWW, N: replicas, Home: true})
@@ -169,23 +169,23 @@ func (l *redisWorkload) start(ctx context.Context) (stop func()) {
 
 // sendBursts sends a few commands for one object to different nodes at the same time, so that they overlap even at a low rate.
 func (l *redisWorkload) sendBursts(ctx context.Context) {
-	pace := rate.NewLimiter(rate.Limit(l.t.RedisRate), largestBurst+l.t.RedisRate/50)
-	slots := make([]chan struct{}, len(l.t.hosts))
-	for i := range slots {
-		slots[i] = make(chan struct{}, inFlight)
+	pace := rate.NewLimiter(rate.Limit(l.t.RedisRate), maxBurst+l.t.RedisRate/50)
+	inFlight := make([]chan struct{}, len(l.t.hosts))
+	for i := range inFlight {
+		inFlight[i] = make(chan struct{}, maxInFlight)
 	}
-	for size := 1; pace.WaitN(ctx, size) == nil; size = 1 + rand.IntN(largestBurst) {
+	for size := 1; pace.WaitN(ctx, size) == nil; size = 1 + rand.IntN(maxBurst) {
 		kind := rand.IntN(len(redisKinds))
-		places := slices.DeleteFunc(rand.Perm(len(l.t.hosts)), func(i int) bool { return !l.t.hosts[i].serving.Load() })
+		serving := slices.DeleteFunc(rand.Perm(len(l.t.hosts)), func(i int) bool { return !l.t.hosts[i].serving.Load() })
 		if l.t.paused.Load() {
 			continue
 		}
-		for _, place := range places[:min(size, len(places))] {
+		for _, index := range serving[:min(size, len(serving))] {
 			select {
-			case slots[place] <- struct{}{}:
+			case inFlight[index] <- struct{}{}:
 				l.running.Go(func() {
-					l.sendRandom(ctx, l.t.hosts[place], kind)
-					<-slots[place]
+					l.sendRandom(ctx, l.t.hosts[index], kind)
+					<-inFlight[index]
 				})
 			default: // the node is stuck
 			}
@@ -193,14 +193,14 @@ func (l *redisWorkload) sendBursts(ctx context.Context) {
 	}
 }
 
-// surge starts clients that send a few commands without a pause, and returns when they are under way. A fault that follows
+// startSurge starts clients that send a few commands without a pause, and returns when they are under way. A fault that follows
 // then interrupts commands, which it would rarely do at the ordinary rate.
-func (l *redisWorkload) surge(ctx context.Context) {
+func (l *redisWorkload) startSurge(ctx context.Context) {
 	const commandsPerClient, longestWait = 6, 200 * time.Millisecond
 	waiting, underWay := context.WithTimeout(ctx, longestWait)
 	defer underWay()
-	for client := range largestBurst * len(redisKinds) {
-		h := l.t.work.anyHost()
+	for client := range maxBurst * len(redisKinds) {
+		h := l.t.httpLoad.randomHost()
 		l.running.Go(func() {
 			for range commandsPerClient {
 				if l.sendRandom(ctx, h, client%len(redisKinds)) {
@@ -225,7 +225,7 @@ func (l *redisWorkload) sendRandom(ctx context.Context, h *host, kind int) bool 
 	defer conn.close()
 	op := l.beginRandom(o, h)
 	if op != nil {
-		l.execute(conn, o, h, op)
+		l.executeCommand(conn, o, h, op)
 	}
 	return op != nil
 }
@@ -238,22 +238,22 @@ func (l *redisWorkload) beginRandom(o *redisObject, h *host) *linear.Operation {
 	case l.active[o.kind] != o, slices.Contains(o.running, h), len(o.running)+o.unknownWrites >= maxUndecided:
 		return nil
 	case o.setup == nil:
-		return l.begin(o, h, o.Random(l.rng, l.nextID()))
+		return l.beginCommand(o, h, o.Random(l.rng, l.nextID()))
 	case len(o.running) == 0:
-		return l.begin(o, h, *o.setup)
+		return l.beginCommand(o, h, *o.setup)
 	}
 	return nil
 }
 
-// begin adds a command to the history of an object. The caller holds the lock, and must pass the result to execute.
-func (l *redisWorkload) begin(o *redisObject, h *host, c linear.Command) *linear.Operation {
-	op := &linear.Operation{Command: c, Node: h.place + 1, Begin: l.t.now(), Weak: o.database == ungroupedDatabase && c.Args[0] == "GET"}
+// beginCommand adds a command to the history of an object. The caller holds the lock, and must pass the result to execute.
+func (l *redisWorkload) beginCommand(o *redisObject, h *host, c linear.Command) *linear.Operation {
+	op := &linear.Operation{Command: c, Node: h.index + 1, Begin: l.t.now(), Weak: o.database == ungroupedDatabase && c.Args[0] == "GET"}
 	o.history, o.running = append(o.history, op), append(o.running, h)
 	return op
 }
 
-// execute sends a command, records its outcome, and retires the object if its history is full.
-func (l *redisWorkload) execute(conn *redisConn, o *redisObject, h *host, op *linear.Operation) {
+// executeCommand sends a command, records its outcome, and retires the object if its history is full.
+func (l *redisWorkload) executeCommand(conn *redisConn, o *redisObject, h *host, op *linear.Operation) {
 	elements, err := conn.call(op.Args...)
 	end := l.t.now()
 	l.mu.Lock()
@@ -268,7 +268,7 @@ func (l *redisWorkload) execute(conn *redisConn, o *redisObject, h *host, op *li
 	switch {
 	case op.Outcome == linear.OK:
 		if o.acknowledged++; o.setup != nil {
-			o.setup, o.ready = nil, end
+			o.setup, o.setupAt = nil, end
 		}
 	case op.Outcome == linear.Unknown && op.Access == linear.Write:
 		o.unknownWrites++
@@ -288,15 +288,15 @@ type redisConn struct {
 
 // connectRedis opens a connection and selects a database. Each command gets a new connection, because a command on a
 // connection that broke earlier would count as one with an unknown outcome.
-func (t *trial) connectRedis(ctx context.Context, h *host, database int) (_ *redisConn, err error) {
+func (t *harness) connectRedis(ctx context.Context, h *host, database int) (_ *redisConn, err error) {
 	var socket net.Conn
 	dial := func() (err error) {
 		socket, err = (&net.Dialer{Timeout: redisTimeout}).DialContext(ctx, "tcp", h.redis)
 		return err
 	}
 	// A cluster without authentication accepts Redis clients only on the node's loopback interface.
-	if t.stage.network != nil && h.place < len(t.hosts) {
-		err = t.stage.network.RunOn(h.place, dial)
+	if t.local.network != nil && h.index < len(t.hosts) {
+		err = t.local.network.RunOn(h.index, dial)
 	} else {
 		err = dial()
 	}

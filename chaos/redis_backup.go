@@ -19,10 +19,10 @@ import (
 )
 
 const (
-	firstBackup = 3 * time.Second
-	backupEvery = 10 * time.Second
-	// restoreRest is the pause after a restore, in multiples of its duration. A restore takes longer as the data grows.
-	restoreRest = 4
+	firstBackup    = 3 * time.Second
+	backupInterval = 10 * time.Second
+	// restorePauseFactor is the pause after a restore, in multiples of its duration. A restore takes longer as the data grows.
+	restorePauseFactor = 4
 	// The limits are far above the usual times. A backup waits two minutes for a node, and yields to clients.
 	backupTimeout, restoreTimeout = 10 * time.Minute, 30 * time.Minute
 	// inconsistentWarning is the part of its warning by which starling backup create withdraws the guarantee for groups.
@@ -36,7 +36,7 @@ type backupResults struct {
 	lastFailure              error
 }
 
-func (b *backupResults) summarize() history.Verdict {
+func (b *backupResults) finalVerdict() history.Verdict {
 	b.verdict.Note = fmt.Sprintf("backups: %d restored, %d failed, %d warned of inconsistency", b.restored, b.failed, b.warned)
 	if b.restored == 0 && b.lastFailure != nil {
 		b.verdict.Note += "; " + b.lastFailure.Error()
@@ -56,30 +56,30 @@ func (l *redisWorkload) checkBackup(ctx context.Context) time.Duration {
 	if len(endpoints) == 0 {
 		return 0
 	}
-	span := history.Span{Begun: l.t.now()}
+	span := history.Span{Start: l.t.now()}
 	warnings, err := l.t.runBackupCommand(ctx, backupTimeout, "create", endpoints...)
-	span.Ended = l.t.now()
+	span.End = l.t.now()
 	switch {
 	case err != nil: // a fault may cause this, and the command reports it
 		l.backups.failed, l.backups.lastFailure = l.backups.failed+1, err
-		l.t.sayf("%6.1fs    %v", span.Ended.Seconds(), err)
+		l.t.logf("%6.1fs    %v", span.End.Seconds(), err)
 		return 0
 	case strings.Contains(warnings, inconsistentWarning):
 		l.backups.warned++
-		l.t.sayf("%6.1fs    the backup from %.1fs warns of inconsistency", span.Ended.Seconds(), span.Begun.Seconds())
+		l.t.logf("%6.1fs    the backup from %.1fs warns of inconsistency", span.End.Seconds(), span.Start.Seconds())
 		return 0
 	}
-	if err := l.auditRestored(ctx, span); err != nil {
-		l.backups.verdict.Breakf("the backup from %.1f s: %v", span.Begun.Seconds(), err)
+	if err := l.readRestored(ctx, span); err != nil {
+		l.backups.verdict.AddViolationf("the backup from %.1f s: %v", span.Start.Seconds(), err)
 	} else {
 		l.backups.restored++
-		l.t.sayf("%6.1fs    restored the backup from %.1fs to %.1fs", l.t.now().Seconds(), span.Begun.Seconds(), span.Ended.Seconds())
+		l.t.logf("%6.1fs    restored the backup from %.1fs to %.1fs", l.t.now().Seconds(), span.Start.Seconds(), span.End.Seconds())
 	}
-	return l.t.now() - span.Ended
+	return l.t.now() - span.End
 }
 
-// auditRestored restores the latest backup into a cluster of one new node, and reads the objects there.
-func (l *redisWorkload) auditRestored(ctx context.Context, backup history.Span) (err error) {
+// readRestored restores the latest backup into a cluster of one new node, and reads the objects there.
+func (l *redisWorkload) readRestored(ctx context.Context, backup history.Span) (err error) {
 	h, stop, err := l.t.startRestoreTarget(ctx)
 	if err != nil {
 		return fmt.Errorf("start a new cluster: %w", err)
@@ -94,10 +94,10 @@ func (l *redisWorkload) auditRestored(ctx context.Context, backup history.Span) 
 	}
 	for _, o := range l.findObjects(func(o *redisObject) bool { return o.existedDuring(backup) }) {
 		err := retry(ctx, func() error {
-			op, err := l.audit(ctx, h, o)
+			op, err := l.readObject(ctx, h, o)
 			if err == nil {
 				// A backup may include a write that is not acknowledged yet, and is then lost.
-				op.Begin, op.End, op.Weak, op.Label = backup.Begun, backup.Ended, true, "backup, restored and read by "+op.Label
+				op.Begin, op.End, op.Weak, op.Label = backup.Start, backup.End, true, "backup, restored and read by "+op.Label
 				o.backupReads = append(o.backupReads, op)
 			}
 			return err
@@ -111,18 +111,18 @@ func (l *redisWorkload) auditRestored(ctx context.Context, backup history.Span) 
 
 // existedDuring reports whether the object was set up before a backup began, and used before it ended.
 func (o *redisObject) existedDuring(backup history.Span) bool {
-	return o.setup == nil && o.ready < backup.Begun && len(o.history) > 0 && o.history[0].Begin < backup.Ended
+	return o.setup == nil && o.setupAt < backup.Start && len(o.history) > 0 && o.history[0].Begin < backup.End
 }
 
 // runBackupCommand runs starling backup on the run's repository, and returns the command's warnings.
-func (t *trial) runBackupCommand(ctx context.Context, timeout time.Duration, verb string, endpoints ...string) (string, error) {
+func (t *harness) runBackupCommand(ctx context.Context, timeout time.Duration, verb string, endpoints ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	args := []string{"backup", verb, filepath.Join(t.Dir, "backups"), "--endpoint=" + strings.Join(endpoints, ",")}
 	cmd := exec.CommandContext(ctx, t.Program, args...) //nolint:gosec // our own program
 	var stderr bytes.Buffer
 	cmd.Stderr, cmd.Env = &stderr, append(slices.Clone(t.Env), "NO_PROXY=*") // a proxy could not reach the run's nodes
-	rig.Leash(cmd)
+	rig.KillWithParent(cmd)
 	if err := cmd.Run(); err != nil {
 		return "", fmt.Errorf("backup %s: %w: %s", verb, cmp.Or(ctx.Err(), err), strings.Join(strings.Fields(stderr.String()), " "))
 	}
@@ -131,29 +131,29 @@ func (t *trial) runBackupCommand(ctx context.Context, timeout time.Duration, ver
 
 // startRestoreTarget starts an empty cluster of one node, which no fault reaches, and waits until it is ready.
 // Stop kills the node and removes its data.
-func (t *trial) startRestoreTarget(ctx context.Context) (h *host, stop func() error, err error) {
+func (t *harness) startRestoreTarget(ctx context.Context) (h *host, stop func() error, err error) {
 	n, dir := t.restorePorts(), filepath.Join(t.Dir, "restored")
 	n.Name = "restored"
-	h = &host{name: n.Name, url: "http://" + n.Listen, redis: n.Redis, place: n.Number - 1, life: new(life)}
-	if err := os.WriteFile(t.logOf(h), nil, 0o600); err != nil {
+	h = &host{name: n.Name, url: "http://" + n.Listen, redis: n.Redis, index: n.Number - 1, process: new(nodeProcess)}
+	if err := os.WriteFile(t.logPath(h), nil, 0o600); err != nil {
 		return nil, nil, err
 	}
-	args := append(n.ServeArgs(dir, t.stage.home.Secret()), "--bootstrap", "--expect=1", "--partitions=16")
+	args := append(n.ServeArgs(dir, t.local.workspace.Secret()), "--bootstrap", "--expect=1", "--partitions=16")
 	cmd := exec.CommandContext(ctx, t.Program, append(args, redisFlags(n.Redis)...)...) //nolint:gosec // our own program
 	cmd.Env = t.Env
-	rig.Leash(cmd)
-	if h.life.Process, err = devcluster.StartProcess(cmd, t.logOf(h), nil); err != nil {
+	rig.KillWithParent(cmd)
+	if h.process.Process, err = devcluster.StartProcess(cmd, t.logPath(h), nil); err != nil {
 		return nil, nil, err
 	}
 	stop = func() error {
-		kill(h)
+		killHosts(h)
 		return os.RemoveAll(dir)
 	}
 	err = retry(ctx, func() error {
-		if !h.runs() {
-			return finalError{errors.New("the node has exited: " + t.lastWords(h))}
+		if !h.isRunning() {
+			return permanentError{errors.New("the node has exited: " + t.exitReason(h))}
 		}
-		return t.whole(ctx, h)
+		return t.checkHealthy(ctx, h)
 	})
 	if err != nil {
 		return nil, nil, errors.Join(err, stop())

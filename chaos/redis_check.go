@@ -16,8 +16,8 @@ import (
 )
 
 const (
-	// retirement is how long an object stays unused before its last read. Several faults and repairs pass meanwhile.
-	retirement = 30 * time.Second
+	// retirementDelay is how long an object stays unused before its last read. Several faults and repairs pass meanwhile.
+	retirementDelay = 30 * time.Second
 	// checkBudget limits the search for one history to a few seconds and some hundred megabytes.
 	checkBudget       = 2_000_000
 	maxSavedHistories = 20
@@ -35,13 +35,13 @@ func (l *redisWorkload) checkContinually(ctx context.Context, done <-chan struct
 		case <-ticker.C:
 		}
 		for _, o := range l.findObjects(l.isDue) {
-			if l.finish(ctx, o) != nil {
+			if l.finishObject(ctx, o) != nil {
 				break // a fault is in the way, so try again later
 			}
 		}
-		if begun := l.t.now(); begun >= nextBackup && !l.t.paused.Load() {
+		if start := l.t.now(); start >= nextBackup && !l.t.paused.Load() {
 			restoreTime := l.checkBackup(ctx)
-			nextBackup = max(begun+backupEvery, l.t.now()+restoreRest*restoreTime)
+			nextBackup = max(start+backupInterval, l.t.now()+restorePauseFactor*restoreTime)
 		}
 	}
 }
@@ -53,47 +53,47 @@ func (l *redisWorkload) findObjects(wanted func(*redisObject) bool) []*redisObje
 }
 
 func (l *redisWorkload) isDue(o *redisObject) bool {
-	return l.active[o.kind] != o && len(o.running) == 0 && l.t.now() >= o.lastUsed+retirement
+	return l.active[o.kind] != o && len(o.running) == 0 && l.t.now() >= o.lastUsed+retirementDelay
 }
 
-// checkRest checks the remaining objects after the load has ended, and returns the verdicts of the whole run.
-func (l *redisWorkload) checkRest(ctx context.Context) []history.Verdict {
+// checkRemaining checks the remaining objects after the load has ended, and returns the verdicts of the whole run.
+func (l *redisWorkload) checkRemaining(ctx context.Context) []history.Verdict {
 	for _, o := range l.findObjects(func(*redisObject) bool { return true }) {
-		if err := retry(ctx, func() error { return l.finish(ctx, o) }); err != nil {
-			l.verdicts[o.kind].Breakf("%s cannot be read after the last fault: %v", o.key, err)
+		if err := retry(ctx, func() error { return l.finishObject(ctx, o) }); err != nil {
+			l.verdicts[o.kind].AddViolationf("%s cannot be read after the last fault: %v", o.key, err)
 			break // each further object might take minutes too
 		}
 	}
 	for _, o := range l.findObjects(func(*redisObject) bool { return true }) {
-		l.check(o)
+		l.checkObject(o)
 	}
 	for kind, n := range l.unknown {
-		l.verdicts[kind].Note = "writes with an unknown outcome: " + comma(n)
+		l.verdicts[kind].Note = "writes with an unknown outcome: " + formatCount(n)
 	}
-	return append(l.verdicts, l.backups.summarize())
+	return append(l.verdicts, l.backups.finalVerdict())
 }
 
-// finish reads all of an object that no client uses any more, and then checks it. If the read fails, it changes nothing.
-func (l *redisWorkload) finish(ctx context.Context, o *redisObject) error {
+// finishObject reads all of an object that no client uses any more, and then checks it. If the read fails, it changes nothing.
+func (l *redisWorkload) finishObject(ctx context.Context, o *redisObject) error {
 	if o.setup == nil {
-		op, err := l.audit(ctx, l.t.work.anyHost(), o)
+		op, err := l.readObject(ctx, l.t.httpLoad.randomHost(), o)
 		if err != nil {
 			return err
 		}
 		o.history = append(o.history, op)
 	}
-	l.check(o)
+	l.checkObject(o)
 	return nil
 }
 
-// audit reads all of an object with one script. An error reply that no fault explains counts as a reply.
-func (l *redisWorkload) audit(ctx context.Context, h *host, o *redisObject) (*linear.Operation, error) {
+// readObject reads all of an object with one script. An error reply that no fault explains counts as a reply.
+func (l *redisWorkload) readObject(ctx context.Context, h *host, o *redisObject) (*linear.Operation, error) {
 	conn, err := l.t.connectRedis(ctx, h, o.database)
 	if err != nil {
 		return nil, err
 	}
 	defer conn.close()
-	op := &linear.Operation{Command: o.Audit(), Node: h.place + 1, Begin: l.t.now(), Done: true}
+	op := &linear.Operation{Command: o.Audit(), Node: h.index + 1, Begin: l.t.now(), Done: true}
 	elements, err := conn.call(op.Args...)
 	if op.End = l.t.now(); err != nil {
 		return nil, err
@@ -104,8 +104,8 @@ func (l *redisWorkload) audit(ctx context.Context, h *host, o *redisObject) (*li
 	return op, nil
 }
 
-// check checks the history of an object and forgets the object. Backups are checked only against a linearizable history.
-func (l *redisWorkload) check(o *redisObject) {
+// checkObject checks the history of an object and forgets the object. Backups are checked only against a linearizable history.
+func (l *redisWorkload) checkObject(o *redisObject) {
 	l.mu.Lock()
 	l.objects = slices.DeleteFunc(l.objects, func(other *redisObject) bool { return other == o })
 	l.mu.Unlock()
@@ -139,8 +139,8 @@ func (l *redisWorkload) checkHistory(v *history.Verdict, o *redisObject, ops []*
 			problem += "; see " + path
 		}
 	}
-	l.t.sayf("%6.1fs    broken: %s: %s", l.t.now().Seconds(), v.Checker, problem)
-	v.Breakf("%s", problem)
+	l.t.logf("%6.1fs    broken: %s: %s", l.t.now().Seconds(), v.Checker, problem)
+	v.AddViolationf("%s", problem)
 	return false
 }
 

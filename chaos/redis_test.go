@@ -19,7 +19,7 @@ import (
 )
 
 // startRedisTrial starts a cluster of one node, and returns a run with a Redis load that has not started.
-func startRedisTrial(t *testing.T) *trial {
+func startRedisTrial(t *testing.T) *harness {
 	t.Helper()
 	get := func(ctx context.Context, method, url string) (io.ReadCloser, error) {
 		request, _ := http.NewRequestWithContext(ctx, method, url, nil)
@@ -30,7 +30,7 @@ func startRedisTrial(t *testing.T) *trial {
 		}
 		return response.Body, nil
 	}
-	run := &trial{
+	run := &harness{
 		Options: &Options{
 			Nodes: 1, Rate: 1, RedisRate: 1, Seed: 1, Report: t.TempDir(), PortBase: clustertest.FreePortBase(t, 1+spareNodes+1),
 			Set: map[string]string{"partitions": "16"},
@@ -119,7 +119,7 @@ func TestRedisCheckersFindFlaws(t *testing.T) {
 		{"a refused command runs", true, func(exchange func() []byte) []byte { exchange(); return []byte("-NOREPLICAS\r\n") }},
 	} {
 		t.Run(c.name, func(t *testing.T) {
-			l := run.redis
+			l := run.redisLoad
 			proxy := startFlawedProxy(t, run.hosts[0], c.flaw)
 			// In a single history, a later write could hide the flaw.
 			for range 16 {
@@ -129,24 +129,24 @@ func TestRedisCheckersFindFlaws(t *testing.T) {
 					l.active[kind] = l.addObject(kind)
 				}
 			}
-			for kind, v := range l.checkRest(t.Context())[:len(redisKinds)] {
-				if v.Broken > 0 != c.broken || v.Checked == 0 {
+			for kind, v := range l.checkRemaining(t.Context())[:len(redisKinds)] {
+				if v.Violations > 0 != c.broken || v.Checked == 0 {
 					t.Errorf("%+v", v)
 				}
-				l.verdicts[kind].Broken, l.verdicts[kind].Checked, l.active[kind] = 0, 0, l.addObject(kind)
+				l.verdicts[kind].Violations, l.verdicts[kind].Checked, l.active[kind] = 0, 0, l.addObject(kind)
 			}
 		})
 	}
 	saved, _ := os.ReadFile(filepath.Join(run.Report, "history-1.txt"))
-	if !strings.Contains(string(saved), "<== no order") || len(run.redis.objects) > len(redisKinds) {
-		t.Errorf("%d objects are left, and the first saved history is %q", len(run.redis.objects), saved)
+	if !strings.Contains(string(saved), "<== no order") || len(run.redisLoad.objects) > len(redisKinds) {
+		t.Errorf("%d objects are left, and the first saved history is %q", len(run.redisLoad.objects), saved)
 	}
 }
 
 // The planted flaw is a backup command that reports success and leaves the previous backup in place.
 func TestBackupCheckerFindsStaleBackup(t *testing.T) {
 	run := startRedisTrial(t)
-	l := run.redis
+	l := run.redisLoad
 	sendCommands(t, l, run.hosts[0], 20)
 	l.checkBackup(t.Context())
 	for _, o := range l.active {
@@ -154,7 +154,7 @@ func TestBackupCheckerFindsStaleBackup(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		l.execute(conn, o, run.hosts[0], l.begin(o, run.hosts[0], o.SmallChange(l.rng, l.nextID())))
+		l.executeCommand(conn, o, run.hosts[0], l.beginCommand(o, run.hosts[0], o.SmallChange(l.rng, l.nextID())))
 		conn.close()
 	}
 	run.Program = filepath.Join(t.TempDir(), "starling")
@@ -162,8 +162,8 @@ func TestBackupCheckerFindsStaleBackup(t *testing.T) {
 		t.Fatal(err)
 	}
 	l.checkBackup(t.Context())
-	verdicts := l.checkRest(t.Context())
-	if v := verdicts[len(redisKinds)]; v.Checked != 2*len(redisKinds) || v.Broken != len(redisKinds) {
+	verdicts := l.checkRemaining(t.Context())
+	if v := verdicts[len(redisKinds)]; v.Checked != 2*len(redisKinds) || v.Violations != len(redisKinds) {
 		t.Errorf("the first backup must pass and the second must fail for each kind: %+v", verdicts)
 	}
 }

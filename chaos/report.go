@@ -28,21 +28,21 @@ type Report struct {
 	Failed   int               `json:"failed"`
 	Verdicts []history.Verdict `json:"verdicts"`
 	Figures  []Figure          `json:"figures"`
-	LeftOut  []string          `json:"left_out"`
+	Skipped  []string          `json:"left_out"`
 
 	timeline picture.Timeline
 }
 
 // Broken reports whether a checker has found a violation.
 func (r *Report) Broken() bool {
-	return slices.ContainsFunc(r.Verdicts, func(v history.Verdict) bool { return v.Broken > 0 })
+	return slices.ContainsFunc(r.Verdicts, func(v history.Verdict) bool { return v.Violations > 0 })
 }
 
-func (t *trial) report(f findings) *Report {
-	load := slices.DeleteFunc(slices.Clone(t.work.samples), func(s sample) bool { return s.Begun > f.loadEnded })
+func (t *harness) buildReport(f checkResults) *Report {
+	load := slices.DeleteFunc(slices.Clone(t.httpLoad.samples), func(s sample) bool { return s.Start > f.loadEnded })
 	r := &Report{
-		Command: commandLine(t.Args, t.Seed), Seed: t.Seed, Dir: t.Report, Buckets: strings.Fields(t.work.bucket + " " + t.work.homes),
-		Faults: make(map[string]int), Requests: len(load), Verdicts: f.verdicts, Figures: t.figures(f), LeftOut: t.leftOut,
+		Command: commandLine(t.Args, t.Seed), Seed: t.Seed, Dir: t.Report, Buckets: strings.Fields(t.httpLoad.bucket + " " + t.httpLoad.homeBucket),
+		Faults: make(map[string]int), Requests: len(load), Verdicts: f.verdicts, Figures: t.computeFigures(f), Skipped: t.skipped,
 		timeline: timelineOf(load, f.loadEnded),
 	}
 	for _, s := range load {
@@ -50,10 +50,10 @@ func (t *trial) report(f findings) *Report {
 			r.Failed++
 		}
 	}
-	for _, e := range t.episodes {
+	for _, e := range t.faults {
 		r.Faults[e.mix.String()]++
 		r.timeline.Faults = append(r.timeline.Faults, picture.Fault{
-			Name: e.mix.String(), Begun: e.begun.Seconds(), Healed: e.healing.Seconds(), Recovered: e.recovered.Seconds(),
+			Name: e.mix.String(), Begun: e.injectStart.Seconds(), Healed: e.healStart.Seconds(), Recovered: e.recoveredAt.Seconds(),
 		})
 	}
 	return r
@@ -64,7 +64,7 @@ func timelineOf(samples []sample, length time.Duration) picture.Timeline {
 	step := max(length/400, time.Second/2)
 	good, failed := make([][]sample, length/step+1), make([]int, length/step+1)
 	for _, s := range samples {
-		if at := s.Begun / step; s.ok {
+		if at := s.Start / step; s.ok {
 			good[at] = append(good[at], s)
 		} else {
 			failed[at]++
@@ -74,13 +74,13 @@ func timelineOf(samples []sample, length time.Duration) picture.Timeline {
 	for i := range len(good) - 1 { // the last step is not whole
 		line.Steps = append(line.Steps, picture.Step{
 			At: (float64(i) + 0.5) * step.Seconds(), Good: float64(len(good[i])) / step.Seconds(), Failed: float64(failed[i]) / step.Seconds(),
-			Median: percentile(good[i], 50), P99: percentile(good[i], 99),
+			Median: latencyPercentile(good[i], 50), P99: latencyPercentile(good[i], 99),
 		})
 	}
 	return line
 }
 
-func (r *Report) write() error {
+func (r *Report) writeFiles() error {
 	document, err := json.MarshalIndent(r, "", "  ")
 	for name, content := range map[string][]byte{
 		"report.json": document, "report.txt": []byte(r.String()), "timeline.svg": r.timeline.Draw(),
@@ -97,14 +97,14 @@ func (r *Report) String() string {
 	linef := func(format string, args ...any) { _, _ = fmt.Fprintf(table, format+"\n", args...) } // a builder takes everything
 	linef("CHECKER\tVERDICT\tCHECKED\tNOTE")
 	for _, v := range r.Verdicts {
-		linef("%s\t%s\t%s %s\t%s", v.Checker, verdictWord(v), comma(v.Checked), v.Unit, cmp.Or(v.Note, "-"))
+		linef("%s\t%s\t%s %s\t%s", v.Checker, formatVerdict(v), formatCount(v.Checked), v.Unit, cmp.Or(v.Note, "-"))
 	}
 	faults := make([]string, 0, len(r.Faults))
 	for _, name := range slices.Sorted(maps.Keys(r.Faults)) {
 		faults = append(faults, fmt.Sprintf("%d %s", r.Faults[name], name))
 	}
 	linef("\nfaults: %s", cmp.Or(strings.Join(faults, ", "), "none"))
-	linef("requests: %s, of which %s failed, in %s", comma(r.Requests), comma(r.Failed), strings.Join(r.Buckets, " and "))
+	linef("requests: %s, of which %s failed, in %s", formatCount(r.Requests), formatCount(r.Failed), strings.Join(r.Buckets, " and "))
 	for _, f := range r.Figures {
 		if linef("figure: %s", f.Text); f.Missed != "" {
 			linef("missed: the goal is %s", f.Missed)
@@ -115,7 +115,7 @@ func (r *Report) String() string {
 			linef("broken: %s: %s", v.Checker, example)
 		}
 	}
-	for _, what := range r.LeftOut {
+	for _, what := range r.Skipped {
 		linef("skipped: %s", what)
 	}
 	linef("timeline: %s\nrepeat: %s", filepath.Join(r.Dir, "timeline.svg"), r.Command)
@@ -123,10 +123,10 @@ func (r *Report) String() string {
 	return text.String()
 }
 
-func verdictWord(v history.Verdict) string {
+func formatVerdict(v history.Verdict) string {
 	switch {
-	case v.Broken > 0:
-		return "BROKEN " + comma(v.Broken)
+	case v.Violations > 0:
+		return "BROKEN " + formatCount(v.Violations)
 	case v.Checked == 0:
 		return "untested"
 	}

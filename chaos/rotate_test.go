@@ -23,12 +23,12 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// TestRotation replaces the secret of a running cluster, and the certificate that an operator
+// TestSecretAndCertificateRotation replaces the secret of a running cluster, and the certificate that an operator
 // gave one of its nodes, while clients write by HTTPS. The cluster is closed, and asks everybody
 // who they are. Not one attempt may fail. Then a node
 // that has only the new secret is started again, and one that has only the old one finds no
 // way in.
-func TestRotation(t *testing.T) {
+func TestSecretAndCertificateRotation(t *testing.T) {
 	t.Parallel()
 	const members = founders
 	s := clustertest.New(t, founders, members)
@@ -66,31 +66,31 @@ func TestRotation(t *testing.T) {
 		endpoints[i] = nodes[i].Listen
 	}
 	token := both.Admins().Token()
-	chains := startChains(t, endpoints, client.Config{Roots: roots, Token: token})
-	chains.until(500)
+	chains := startRotationLoad(t, endpoints, client.Config{Roots: roots, Token: token})
+	chains.awaitWrites(500)
 
 	if err := os.WriteFile(key, []byte("half a k"), 0o600); err != nil {
 		t.Fatal(err)
 	}
 	clustertest.Await(t, "a broken pair shows in /readyz", func() bool {
-		return strings.Contains(page(t, nodes[0].URL+"/readyz", token), "stays in use") && shown(t, endpoints[0], roots).Equal(first)
+		return strings.Contains(fetchPage(t, nodes[0].URL+"/readyz", token), "stays in use") && servedCertificate(t, endpoints[0], roots).Equal(first)
 	})
 	for _, path := range []string{cert, key} {
 		if err := os.Rename(path+".next", path); err != nil {
 			t.Fatal(err)
 		}
 	}
-	clustertest.Await(t, "the new pair is shown", func() bool { return shown(t, endpoints[0], roots).Equal(second) })
+	clustertest.Await(t, "the new pair is shown", func() bool { return servedCertificate(t, endpoints[0], roots).Equal(second) })
 
 	for _, file := range files {
-		chains.until(chains.count() + 500)
+		chains.awaitWrites(chains.count() + 500)
 		if used := secretInUse(s, nodes[1].URL, files[0]); used != fingerprint(old) {
 			t.Errorf("before all nodes know the next secret they use %s", used)
 		}
 		writeSecrets(t, file, next, old)
 	}
 	clustertest.Await(t, "all nodes use the next secret", func() bool { return secretInUse(s, nodes[1].URL, files[0]) == fingerprint(next) })
-	chains.until(chains.count() + 1000)
+	chains.awaitWrites(chains.count() + 1000)
 	chains.stop()
 	t.Logf("%d writes by HTTPS", chains.count())
 
@@ -101,14 +101,14 @@ func TestRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	clustertest.Await(t, "the old authority signs no more", func() bool { return shown(t, endpoints[1], onlyNext) != nil })
+	clustertest.Await(t, "the old authority signs no more", func() bool { return servedCertificate(t, endpoints[1], onlyNext) != nil })
 	nodes[2].Flags = []string{"--secret-file=" + files[2]}
 	nodes[2].Restart()
 	nodes[2].Stop()
 	writeSecrets(t, files[2], old)
 	nodes[2].Start()
 	clustertest.Await(t, "a node with the old secret is turned away", func() bool {
-		return strings.Contains(page(t, nodes[2].URL+"/readyz", token), "[-] members: 1 of 3 seem alive")
+		return strings.Contains(fetchPage(t, nodes[2].URL+"/readyz", token), "[-] members: 1 of 3 seem alive")
 	})
 	if !nodes[2].Running() {
 		t.Errorf("the node with the old secret has exited:\n%s", nodes[2].Log())
@@ -148,8 +148,8 @@ func secretInUse(s *clustertest.Cluster, endpoint, secretFile string) string {
 	return ""
 }
 
-// page returns what a node answers, whatever the status.
-func page(t *testing.T, url, token string) string {
+// fetchPage returns what a node answers, whatever the status.
+func fetchPage(t *testing.T, url, token string) string {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url, http.NoBody)
 	if err != nil {
@@ -168,8 +168,8 @@ func page(t *testing.T, url, token string) string {
 	return string(text)
 }
 
-// shown returns the certificate that a node shows, nil if it is not trusted.
-func shown(t *testing.T, endpoint string, roots *x509.CertPool) *x509.Certificate {
+// servedCertificate returns the certificate that a node shows, nil if it is not trusted.
+func servedCertificate(t *testing.T, endpoint string, roots *x509.CertPool) *x509.Certificate {
 	t.Helper()
 	conn, err := (&tls.Dialer{Config: &tls.Config{RootCAs: roots}}).DialContext(t.Context(), "tcp", endpoint)
 	if err != nil {
@@ -180,19 +180,19 @@ func shown(t *testing.T, endpoint string, roots *x509.CertPool) *x509.Certificat
 	return secured.ConnectionState().PeerCertificates[0]
 }
 
-// chains are writers that read through one node and write through the next, so that each
+// rotationLoad are writers that read through one node and write through the next, so that each
 // has to accept what the others signed. Not one attempt may fail.
-type chains struct {
+type rotationLoad struct {
 	t       *testing.T
 	cancel  context.CancelFunc
 	running sync.WaitGroup
 	done    atomic.Int64
 }
 
-func startChains(t *testing.T, endpoints []string, cfg client.Config) *chains {
+func startRotationLoad(t *testing.T, endpoints []string, cfg client.Config) *rotationLoad {
 	t.Helper()
 	ctx, cancel := context.WithCancel(t.Context())
-	c := &chains{t: t, cancel: cancel}
+	c := &rotationLoad{t: t, cancel: cancel}
 	cfg.OnRetry = func(err error) { t.Errorf("an attempt failed: %v", err) }
 	for i := range 8 {
 		cl, err := client.New(endpoints, cfg)
@@ -230,14 +230,14 @@ func startChains(t *testing.T, endpoints []string, cfg client.Config) *chains {
 	return c
 }
 
-func (c *chains) count() int64 { return c.done.Load() }
+func (c *rotationLoad) count() int64 { return c.done.Load() }
 
-func (c *chains) until(done int64) {
+func (c *rotationLoad) awaitWrites(done int64) {
 	c.t.Helper()
 	clustertest.Await(c.t, fmt.Sprintf("%d writes are done", done), func() bool { return c.count() >= done || c.t.Failed() })
 }
 
-func (c *chains) stop() {
+func (c *rotationLoad) stop() {
 	c.cancel()
 	c.running.Wait()
 }

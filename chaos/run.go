@@ -35,46 +35,46 @@ type Setup struct {
 	Staging *Staging
 }
 
-// trial is one run.
-type trial struct {
+// harness is one run.
+type harness struct {
 	*Options
 	Setup
 
-	begun    time.Time
-	hosts    []*host // all places, taken or free
-	stage    *stage  // nil on a staging cluster
-	work     *workload
-	redis    *redisWorkload // nil on a staging cluster, and with --redis-rate 0
-	episodes []*episode
-	usage    []footprint
-	leftOut  []string
-	paused   atomic.Bool // the load waits for a recovery
-	pauses   int
+	startTime time.Time
+	hosts     []*host       // all places, taken or free
+	local     *localCluster // nil on a staging cluster
+	httpLoad  *workload
+	redisLoad *redisWorkload // nil on a staging cluster, and with --redis-rate 0
+	faults    []*faultRecord
+	usage     []resourceUsage
+	skipped   []string
+	paused    atomic.Bool // the load waits for a recovery
+	pauses    int
 
-	mu       sync.Mutex
-	nodes    history.Verdict // crashes, failed recoveries, and acknowledgements that no disk backs
-	measures map[measure][]float64
+	mu           sync.Mutex
+	nodeVerdict  history.Verdict // crashes, failed recoveries, and acknowledgements that no disk backs
+	measurements map[goalMetric][]float64
 }
 
-// episode is a fault as it happened.
-type episode struct {
+// faultRecord is a fault as it happened.
+type faultRecord struct {
 	mix     schedule.Mix
 	members []*host
 	victims []*host
 	notes   []string
-	// links and owners are those of a partition: the owners of each partition of keys, as indexes of members.
-	links  *schedule.Links
-	owners [][]int
+	// partition and owners are those of a partition: the owners of each partition of keys, as indexes of members.
+	partition *schedule.Partition
+	owners    [][]int
 
-	quiet, begun, injected, healing, recovered time.Duration
+	restStart, injectStart, injectEnd, healStart, recoveredAt time.Duration
 }
 
-func (e *episode) notef(format string, args ...any) {
+func (e *faultRecord) notef(format string, args ...any) {
 	e.notes = append(e.notes, fmt.Sprintf(format, args...))
 }
 
-// effect is a fault that has been injected.
-type effect struct {
+// activeFault is a fault that has been injected.
+type activeFault struct {
 	// during runs until the fault's time is over; it may be nil.
 	during func(ctx context.Context)
 	// heal undoes the fault. It runs also after an interruption, and must not wait then.
@@ -85,29 +85,29 @@ type effect struct {
 // the harness has failed; a broken promise stands in the report.
 func Run(ctx context.Context, o Options, s Setup) (_ *Report, err error) {
 	o.Seed = cmp.Or(o.Seed, 1+rand.Uint64N(1e9))
-	t := &trial{
-		Options: &o, Setup: s, measures: make(map[measure][]float64),
-		nodes: history.Verdict{Checker: "nodes recover", Unit: "faults"},
+	t := &harness{
+		Options: &o, Setup: s, measurements: make(map[goalMetric][]float64),
+		nodeVerdict: history.Verdict{Checker: "nodes recover", Unit: "faults"},
 	}
-	deck, err := t.possible()
+	mixes, err := t.availableFaults()
 	if err != nil {
 		return nil, err
 	}
 	if err := os.MkdirAll(o.Report, 0o750); err != nil {
 		return nil, fmt.Errorf("--report: %w", err)
 	}
-	t.sayf("%s", commandLine(s.Args, o.Seed))
+	t.logf("%s", commandLine(s.Args, o.Seed))
 	defer func() { err = errors.Join(err, t.close(ctx)) }()
-	if err := t.open(ctx, deck); err != nil {
+	if err := t.open(ctx, mixes); err != nil {
 		return nil, err
 	}
 	stop := t.startLoad(ctx)
-	err = t.injectAll(ctx, schedule.Schedule{Seed: o.Seed, Deck: deck, Holds: o.Hold})
+	err = t.injectAll(ctx, schedule.Schedule{Seed: o.Seed, Mixes: mixes, Holds: o.Hold})
 	stop()
-	var verdicts findings
+	var verdicts checkResults
 	if err == nil {
-		t.sayf("checking")
-		verdicts = t.check(ctx)
+		t.logf("checking")
+		verdicts = t.runCheckers(ctx)
 	}
 	if ctx.Err() != nil {
 		return nil, errors.New("interrupted: nothing was checked")
@@ -115,139 +115,139 @@ func Run(ctx context.Context, o Options, s Setup) (_ *Report, err error) {
 	if err != nil {
 		return nil, fmt.Errorf("%w; the logs of the nodes are in %s", err, o.Report)
 	}
-	report := t.report(verdicts)
-	return report, report.write()
+	report := t.buildReport(verdicts)
+	return report, report.writeFiles()
 }
 
 // open starts or finds the cluster, and prepares the workload.
-func (t *trial) open(ctx context.Context, deck []schedule.Mix) (err error) {
+func (t *harness) open(ctx context.Context, mixes []schedule.Mix) (err error) {
 	if t.Staging != nil {
-		err = t.findStaging(ctx)
+		err = t.discoverStaging(ctx)
 	} else {
-		err = t.buildStage(ctx, slices.Concat(deck...))
+		err = t.startLocalCluster(ctx, slices.Concat(mixes...))
 	}
 	if err == nil {
-		err = t.settle(ctx)
+		err = t.awaitHealthy(ctx)
 	}
 	if err != nil {
 		return fmt.Errorf("before any fault: %w", err)
 	}
-	t.begun = time.Now()
-	if t.work, err = t.newWorkload(ctx); err != nil || t.RedisRate == 0 {
+	t.startTime = time.Now()
+	if t.httpLoad, err = t.newWorkload(ctx); err != nil || t.RedisRate == 0 {
 		return err
 	}
 	if t.Staging != nil {
-		t.leftOut = append(t.leftOut, "Redis, restored backups: not run with --cluster")
+		t.skipped = append(t.skipped, "Redis, restored backups: not run with --cluster")
 		return nil
 	}
-	t.redis = newRedisWorkload(t)
+	t.redisLoad = newRedisWorkload(t)
 	return t.createRedisBuckets(ctx)
 }
 
 // startLoad starts the HTTP clients and the Redis clients.
-func (t *trial) startLoad(ctx context.Context) (stop func()) {
-	stopHTTP := t.work.start(ctx)
-	if t.redis == nil {
+func (t *harness) startLoad(ctx context.Context) (stop func()) {
+	stopHTTP := t.httpLoad.start(ctx)
+	if t.redisLoad == nil {
 		return stopHTTP
 	}
-	stopRedis := t.redis.start(ctx)
+	stopRedis := t.redisLoad.start(ctx)
 	return func() {
 		stopHTTP()
 		stopRedis()
 	}
 }
 
-func (t *trial) close(ctx context.Context) error {
+func (t *harness) close(ctx context.Context) error {
 	for _, h := range t.hosts {
 		if h.client != nil {
 			h.client.Close()
 		}
 	}
-	if t.stage == nil {
+	if t.local == nil {
 		return nil
 	}
-	return t.closeStage(ctx)
+	return t.stopLocalCluster(ctx)
 }
 
-func (t *trial) now() time.Duration { return time.Since(t.begun) }
+func (t *harness) now() time.Duration { return time.Since(t.startTime) }
 
-func (t *trial) sayf(format string, args ...any) {
+func (t *harness) logf(format string, args ...any) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	_, _ = fmt.Fprintf(t.Progress, format+"\n", args...) // the run goes on without a reader
 }
 
-func (t *trial) breakf(format string, args ...any) {
+func (t *harness) addViolationf(format string, args ...any) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.nodes.Breakf(format, args...)
+	t.nodeVerdict.AddViolationf(format, args...)
 }
 
 // injectAll injects one fault after the other, and stops early if the cluster does not recover.
-func (t *trial) injectAll(ctx context.Context, s schedule.Schedule) error {
-	if len(s.Deck) == 0 {
+func (t *harness) injectAll(ctx context.Context, s schedule.Schedule) error {
+	if len(s.Mixes) == 0 {
 		return deadline.Sleep(ctx, cmp.Or(t.Duration, time.Minute))
 	}
 	for f := range s.Faults() {
-		e := &episode{mix: f.Mix, quiet: t.now()}
+		e := &faultRecord{mix: f.Mix, restStart: t.now()}
 		if err := deadline.Sleep(ctx, t.Rest); err != nil {
 			return err
 		}
-		t.noteUsage(ctx)
-		if t.over(len(t.episodes), e.quiet) {
+		t.recordUsage(ctx)
+		if t.isFinished(len(t.faults), e.restStart) {
 			break
 		}
-		t.episodes = append(t.episodes, e)
-		err := t.inject(ctx, e, f)
+		t.faults = append(t.faults, e)
+		err := t.injectFault(ctx, e, f)
 		if err == nil {
-			err = t.recover(ctx, e)
+			err = t.awaitRecovery(ctx, e)
 		}
-		e.recovered = t.now()
-		if _, stuck := errors.AsType[*stuckError](err); stuck {
-			t.breakf("fault %d, %s: %v", len(t.episodes), f.Mix, err)
+		e.recoveredAt = t.now()
+		if _, stuck := errors.AsType[*recoveryTimeoutError](err); stuck {
+			t.addViolationf("fault %d, %s: %v", len(t.faults), f.Mix, err)
 			return nil
 		}
 		if err != nil {
-			return fmt.Errorf("fault %d, %s: %w", len(t.episodes), f.Mix, err)
+			return fmt.Errorf("fault %d, %s: %w", len(t.faults), f.Mix, err)
 		}
-		t.sayf("%6.1fs    recovered in %.1fs", e.recovered.Seconds(), (e.recovered - e.healing).Seconds())
+		t.logf("%6.1fs    recovered in %.1fs", e.recoveredAt.Seconds(), (e.recoveredAt - e.healStart).Seconds())
 	}
 	return nil
 }
 
-// inject injects the parts of a fault, holds them, and heals them in reverse order.
-func (t *trial) inject(ctx context.Context, e *episode, f schedule.Fault) (err error) {
-	var effects []effect
-	e.begun = t.now()
+// injectFault injects the parts of a fault, holds them, and heals them in reverse order.
+func (t *harness) injectFault(ctx context.Context, e *faultRecord, f schedule.Fault) (err error) {
+	var effects []activeFault
+	e.injectStart = t.now()
 	defer func() {
-		e.healing = t.now()
-		for _, fx := range slices.Backward(effects) {
-			err = errors.Join(err, fx.heal(ctx))
+		e.healStart = t.now()
+		for _, fault := range slices.Backward(effects) {
+			err = errors.Join(err, fault.heal(ctx))
 		}
 	}()
 	for _, p := range f.Parts {
-		e.members = t.members() // a change of the layout comes first, and adds its newcomer
-		how := faultTable[p.Kind].inject
+		e.members = t.currentMembers() // a change of the layout comes first, and adds its newcomer
+		inject := faultTable[p.Kind].inject
 		if t.Staging != nil {
-			how = (*trial).runScript
+			inject = (*harness).runScript
 		}
-		if t.redis != nil {
-			t.redis.surge(ctx)
+		if t.redisLoad != nil {
+			t.redisLoad.startSurge(ctx)
 		}
-		fx, err := how(t, ctx, injection{e, p, f.Hold})
+		fault, err := inject(t, ctx, injection{e, p, f.Hold})
 		if err != nil {
 			return err
 		}
-		effects = append(effects, fx)
+		effects = append(effects, fault)
 	}
-	e.injected = t.now()
-	t.sayf("%6.1fs  %s for %v: %s", e.injected.Seconds(), f.Mix, f.Hold, strings.Join(e.notes, ", "))
+	e.injectEnd = t.now()
+	t.logf("%6.1fs  %s for %v: %s", e.injectEnd.Seconds(), f.Mix, f.Hold, strings.Join(e.notes, ", "))
 	held, release := context.WithTimeout(ctx, f.Hold)
 	defer release()
 	var running sync.WaitGroup
-	for _, fx := range effects {
-		if fx.during != nil {
-			running.Go(func() { fx.during(held) })
+	for _, fault := range effects {
+		if fault.during != nil {
+			running.Go(func() { fault.during(held) })
 		}
 	}
 	<-held.Done()
@@ -255,13 +255,13 @@ func (t *trial) inject(ctx context.Context, e *episode, f schedule.Fault) (err e
 	return ctx.Err()
 }
 
-// recover waits until the cluster is whole again.
-func (t *trial) recover(ctx context.Context, e *episode) error {
-	if e.links != nil && len(e.mix) == 1 {
-		if err := t.awaitAll(ctx, t.seesAll); err != nil {
+// awaitRecovery waits until the cluster is whole again.
+func (t *harness) awaitRecovery(ctx context.Context, e *faultRecord) error {
+	if e.partition != nil && len(e.mix) == 1 {
+		if err := t.awaitAll(ctx, t.checkSeesAll); err != nil {
 			return err
 		}
-		t.measure(rejoinTime, (t.now() - e.healing).Seconds())
+		t.recordValue(rejoinTime, (t.now() - e.healStart).Seconds())
 	}
-	return t.settle(ctx)
+	return t.awaitHealthy(ctx)
 }

@@ -23,8 +23,8 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// harness returns the command starling chaos, with its temporary files in dir.
-func harness(t *testing.T, dir string, flags ...string) *exec.Cmd {
+// chaosCommand returns the command starling chaos, with its temporary files in dir.
+func chaosCommand(t *testing.T, dir string, flags ...string) *exec.Cmd {
 	t.Helper()
 	args := []string{"chaos", "--output=json", "--seed=1", "--rest=1s", "--rate=100", "--report=" + t.ArtifactDir()}
 	cmd := exec.CommandContext(t.Context(), clustertest.Binary, slices.Concat(args, flags)...)
@@ -32,13 +32,13 @@ func harness(t *testing.T, dir string, flags ...string) *exec.Cmd {
 	return cmd
 }
 
-// ownCluster returns the flags for a small cluster.
-func ownCluster(t *testing.T) []string {
+// smallClusterFlags returns the flags for a small cluster.
+func smallClusterFlags(t *testing.T) []string {
 	t.Helper()
 	return []string{"--nodes=3", "--set=partitions=64", "--port-base=" + strconv.Itoa(clustertest.FreePortBase(t, 3+spareNodes+1))}
 }
 
-func reportOf(t *testing.T, cmd *exec.Cmd, code int) (r Report, verdicts map[string]history.Verdict) {
+func runAndParseReport(t *testing.T, cmd *exec.Cmd, code int) (r Report, verdicts map[string]history.Verdict) {
 	t.Helper()
 	cmd.Stderr = t.Output()
 	out, _ := cmd.Output()
@@ -55,7 +55,7 @@ func reportOf(t *testing.T, cmd *exec.Cmd, code int) (r Report, verdicts map[str
 // TestRun kills and pauses nodes under the whole workload. No promise may break.
 func TestRun(t *testing.T) {
 	dir := t.TempDir()
-	r, verdicts := reportOf(t, harness(t, dir, append(ownCluster(t), "--faults=kill,kill-all,pause,clock", "--count=3", "--hold=1s")...), 0)
+	r, verdicts := runAndParseReport(t, chaosCommand(t, dir, append(smallClusterFlags(t), "--faults=kill,kill-all,pause,clock", "--count=3", "--hold=1s")...), 0)
 	t.Log(r.String())
 	for _, checker := range []string{"set", "causal register", "session", "convergence", "dot uniqueness", "nodes recover"} {
 		if verdicts[checker].Checked == 0 {
@@ -67,7 +67,7 @@ func TestRun(t *testing.T) {
 			t.Errorf("%s has checked nothing", kind.checker)
 		}
 	}
-	if len(r.Faults) != 3 || !slices.Equal(r.LeftOut, []string{"clock: needs --source"}) || !strings.HasSuffix(r.Command, "--seed 1") {
+	if len(r.Faults) != 3 || !slices.Equal(r.Skipped, []string{"clock: needs --source"}) || !strings.HasSuffix(r.Command, "--seed 1") {
 		t.Errorf("%+v", r)
 	}
 	if _, err := os.Stat(filepath.Join(r.Dir, "timeline.svg")); err != nil {
@@ -86,7 +86,7 @@ func TestStaging(t *testing.T) {
 	target, _ := url.Parse(nodes[0].URL)
 	proxy := &httputil.ReverseProxy{Rewrite: func(r *httputil.ProxyRequest) { r.SetURL(target) }}
 	liar := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if r.Method == http.MethodPut && strings.HasSuffix(r.URL.Path, bareSuffix) {
+		if r.Method == http.MethodPut && strings.HasSuffix(r.URL.Path, noIDSuffix) {
 			w.WriteHeader(http.StatusNoContent)
 			return
 		}
@@ -97,8 +97,8 @@ func TestStaging(t *testing.T) {
 	if err := os.WriteFile(script, []byte("#!/bin/sh\necho \"$@\" >> \"$0.calls\"\n"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	r, verdicts := reportOf(t, harness(t, t.TempDir(), "--cluster="+liar.URL, "--script="+script, "--faults=cut", "--count=1", "--hold=1s"), 1)
-	if verdicts["set"].Broken == 0 || len(r.LeftOut) != 3 || len(r.Buckets) != 1 {
+	r, verdicts := runAndParseReport(t, chaosCommand(t, t.TempDir(), "--cluster="+liar.URL, "--script="+script, "--faults=cut", "--count=1", "--hold=1s"), 1)
+	if verdicts["set"].Violations == 0 || len(r.Skipped) != 3 || len(r.Buckets) != 1 {
 		t.Error(r.String())
 	}
 	if calls, _ := os.ReadFile(script + ".calls"); string(calls) != "inject cut n1\nheal cut n1\n" {
@@ -108,11 +108,11 @@ func TestStaging(t *testing.T) {
 
 // TestInterruption interrupts a run while a disk is frozen and a node is in a control group. Nothing of the run may remain.
 func TestInterruption(t *testing.T) {
-	if rig.CanIsolate(t.Context()) != nil || rig.CanMount("ext4") != nil || rig.CanNetwork() != nil || rig.Processor.Usable() != nil {
+	if rig.CanIsolate(t.Context()) != nil || rig.CheckMount("ext4") != nil || rig.CheckNetwork() != nil || rig.CPU.Check() != nil {
 		t.Skip("needs root, loop and TUN devices, mkfs.ext4 and cgroup v1")
 	}
 	dir := t.TempDir()
-	cmd := harness(t, dir, append(ownCluster(t), "--faults=frozen-disk+processor+loss", "--hold=1h", "--rest=0s")...)
+	cmd := chaosCommand(t, dir, append(smallClusterFlags(t), "--faults=frozen-disk+processor+loss", "--hold=1h", "--rest=0s")...)
 	progress, err := cmd.StderrPipe()
 	if err == nil {
 		err = cmd.Start()
@@ -128,7 +128,7 @@ func TestInterruption(t *testing.T) {
 			t.Skipf("this machine does not allow the faults: %s", last)
 		}
 	}
-	held := traces(dir)
+	held := findLeftovers(dir)
 	_ = cmd.Process.Signal(os.Interrupt)
 	rest, _ := io.ReadAll(said)
 	if _ = cmd.Wait(); cmd.ProcessState.ExitCode() != 1 || string(rest) != "starling: interrupted: nothing was checked\n" {
@@ -137,11 +137,11 @@ func TestInterruption(t *testing.T) {
 	if len(held) < 3+5+1 {
 		t.Errorf("the run held only %v, and no processes, loop devices and files", held)
 	}
-	clustertest.Await(t, "nothing of the run remains", func() bool { return len(traces(dir)) == 0 })
+	clustertest.Await(t, "nothing of the run remains", func() bool { return len(findLeftovers(dir)) == 0 })
 }
 
-// traces returns the files in dir, and the processes and loop devices that use dir.
-func traces(dir string) []string {
+// findLeftovers returns the files in dir, and the processes and loop devices that use dir.
+func findLeftovers(dir string) []string {
 	found, _ := filepath.Glob(dir + "/*")
 	for _, pattern := range []string{"/proc/*/cmdline", "/sys/block/loop*/loop/backing_file"} {
 		files, _ := filepath.Glob(pattern)

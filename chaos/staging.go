@@ -26,22 +26,22 @@ type Staging struct {
 // scriptTimeout bounds one call of the operator's script.
 const scriptTimeout = 2 * time.Minute
 
-func (t *trial) findStaging(ctx context.Context) error {
+func (t *harness) discoverStaging(ctx context.Context) error {
 	for _, url := range t.Staging.Endpoints {
 		h := &host{url: url, member: true}
-		c, _, err := t.view(ctx, h)
+		c, _, err := t.fetchView(ctx, h)
 		if err != nil {
 			return fmt.Errorf("--cluster: %w", err)
 		}
-		h.name, h.admin = c.Node, t.adminOf(c.Node)
+		h.name, h.admin = c.Node, t.adminURL(c.Node)
 		h.serving.Store(true)
 		t.hosts = append(t.hosts, h)
 	}
 	return nil
 }
 
-// adminOf returns the URL for operators of any member, or nothing.
-func (t *trial) adminOf(name string) string {
+// adminURL returns the URL for operators of any member, or nothing.
+func (t *harness) adminURL(name string) string {
 	if t.Staging != nil && t.Staging.Admin != "" {
 		return t.Staging.Admin + "/node/" + name
 	}
@@ -54,8 +54,8 @@ func (t *trial) adminOf(name string) string {
 }
 
 // runScript has the operator's script inject a fault. The script also heals a fault that it failed to inject.
-func (t *trial) runScript(ctx context.Context, in injection) (effect, error) {
-	victim := in.victim()
+func (t *harness) runScript(ctx context.Context, in injection) (activeFault, error) {
+	victim := in.pickVictim()
 	in.notef("%s", victim.name)
 	call := func(ctx context.Context, verb string) error {
 		ctx, cancel := context.WithTimeout(ctx, scriptTimeout)
@@ -70,9 +70,9 @@ func (t *trial) runScript(ctx context.Context, in injection) (effect, error) {
 	heal := func(ctx context.Context) error { return call(context.WithoutCancel(ctx), "heal") }
 	if err := call(ctx, "inject"); err != nil {
 		if unhealed := heal(ctx); unhealed != nil {
-			return effect{}, fmt.Errorf("%w; then %w", err, unhealed)
+			return activeFault{}, fmt.Errorf("%w; then %w", err, unhealed)
 		}
-		return effect{}, err
+		return activeFault{}, err
 	}
-	return effect{heal: heal}, nil
+	return activeFault{heal: heal}, nil
 }

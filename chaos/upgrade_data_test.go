@@ -30,7 +30,7 @@ func TestServesDataOfPreviousRelease(t *testing.T) {
 
 	large := strings.Repeat("large ", 350_000)
 
-	web := typedWorld{t: t, http: http.DefaultClient}
+	web := rawClient{t: t, http: http.DefaultClient}
 	for _, c := range []struct {
 		path   string
 		status int
@@ -49,7 +49,7 @@ func TestServesDataOfPreviousRelease(t *testing.T) {
 		{"/buckets/redis-0~tag", http.StatusOK, []string{`"home":true`}},
 		{"/buckets/redis-8~one", http.StatusOK, []string{`"home":true`}},
 	} {
-		r := web.once(t.Context(), node.URL, http.MethodGet, c.path, "", "")
+		r := web.send(t.Context(), node.URL, http.MethodGet, c.path, "", "")
 		if r.status != c.status {
 			t.Errorf("GET %s: status %d, want %d", c.path, r.status, c.status)
 		}

@@ -35,7 +35,7 @@ const (
 // may fail, be lost or be applied twice, and no read may be stale.
 func TestUpgradeWithRedisClients(t *testing.T) {
 	previous := previousRelease(t)
-	cycles, _ := settings(t)
+	cycles, _ := roundsAndRand(t)
 	s := clustertest.New(t, founders, founders)
 	s.Program = previous
 	s.Redis = true
@@ -280,13 +280,13 @@ func (c *mixedClient) setLargeValue(ctx context.Context, readers []*mixedClient)
 // raceForLocks sends an exclusive write of one new key through all nodes concurrently, in a bucket without homes and
 // in a group. Exactly one write must succeed in each.
 func (c *mixedClient) raceForLocks(ctx context.Context, nodes []*mixedClient) error {
-	web := typedWorld{t: c.t, http: http.DefaultClient}
+	web := rawClient{t: c.t, http: http.DefaultClient}
 	for _, bucket := range []string{"locks", queueBucket} {
 		path := fmt.Sprintf("/kv/%s/lock-%s-%d?exclusive=true", bucket, c.name, c.rounds)
 		replies := make([]reply, len(nodes))
 		var writers sync.WaitGroup
 		for i, node := range nodes {
-			writers.Go(func() { replies[i] = web.once(ctx, node.url, http.MethodPut, path, node.name, "") })
+			writers.Go(func() { replies[i] = web.send(ctx, node.url, http.MethodPut, path, node.name, "") })
 		}
 		writers.Wait()
 		winners := 0
@@ -329,9 +329,9 @@ func (c *mixedClient) sendBatch(ctx context.Context, db int) error {
 	if _, err := p.Exec(ctx); err != nil {
 		return err
 	}
-	for cmd, answer := range want {
-		if fmt.Sprint(cmd.Val()) != answer {
-			return fmt.Errorf("%v, want %s", cmd, answer)
+	for cmd, reply := range want {
+		if fmt.Sprint(cmd.Val()) != reply {
+			return fmt.Errorf("%v, want %s", cmd, reply)
 		}
 	}
 	return nil

@@ -33,12 +33,12 @@ func TestUpgrade(t *testing.T) {
 	s.Program = previous
 	nodes := s.StartFounders()
 	l := startKeyLoad(t, s.Endpoints()[:members])
-	typed := &typedWorld{t: t, nodes: s.Endpoints()[:members], http: http.DefaultClient}
+	typed := &rawClient{t: t, nodes: s.Endpoints()[:members], http: http.DefaultClient}
 	added := 0
 	addEverywhere := func() {
 		t.Helper()
 		for _, p := range nodes {
-			if r := typed.once(t.Context(), p.URL, http.MethodPost, "/counter/chaos/visits", `{"add": 1}`, ""); !r.ok() {
+			if r := typed.send(t.Context(), p.URL, http.MethodPost, "/counter/chaos/visits", `{"add": 1}`, ""); !r.ok() {
 				t.Errorf("a counter at %s: %d %s", p.Name, r.status, r.body)
 			}
 			added++
@@ -58,7 +58,7 @@ func TestUpgrade(t *testing.T) {
 	}
 	l.awaitWrites(100)
 	for _, p := range nodes {
-		r := typed.once(t.Context(), p.URL, http.MethodGet, "/counter/chaos/visits", "", "")
+		r := typed.send(t.Context(), p.URL, http.MethodGet, "/counter/chaos/visits", "", "")
 		if want := fmt.Sprintf(`{"value":%d}`, added); strings.Join(strings.Fields(string(r.body)), "") != want {
 			t.Errorf("the counter at %s: %s, want %s", p.Name, r.body, want)
 		}

@@ -31,11 +31,11 @@ const (
 	hotKeys       = 20       // these keys are rewritten all the time, so that a replay would show older values
 	otherKeys     = "other:" // the prefix of keys that are written and never deleted, and whose values are not checked
 	deleted       = math.MaxInt
-	watchPatience = 4 * time.Minute
+	watchTimeout  = 4 * time.Minute
 )
 
-// isDoomed reports whether the test deletes the key with the given number.
-func isDoomed(key int) bool { return key >= hotKeys && key%10 == 0 }
+// willBeDeleted reports whether the test deletes the key with the given number.
+func willBeDeleted(key int) bool { return key >= hotKeys && key%10 == 0 }
 
 // TestEveryWayToWatch follows 10,000 keys through each public interface while nodes are killed. The watchers that have a
 // cursor also disconnect in the middle of a batch, and resume at any node.
@@ -114,7 +114,7 @@ func (w *versionWriter) write(from, to int) {
 			}
 		}
 		for _, key := range keys {
-			if w.versions[key]++; w.versions[key] > 1 && isDoomed(key) {
+			if w.versions[key]++; w.versions[key] > 1 && willBeDeleted(key) {
 				w.versions[key] = deleted
 			}
 		}
@@ -123,7 +123,7 @@ func (w *versionWriter) write(from, to int) {
 			if err == nil {
 				break
 			}
-			if time.Since(began) > watchPatience {
+			if time.Since(began) > watchTimeout {
 				w.t.Fatal(err)
 			}
 		}
@@ -170,7 +170,7 @@ func (v *watchView) record(name, value string, gone bool) {
 	case strings.HasPrefix(name, otherKeys) && !gone:
 	case err != nil || key >= watchedKeys:
 		v.t.Errorf("%s: unexpected event for the key %q (deleted: %v)", v.name, name, gone)
-	case gone && !isDoomed(key):
+	case gone && !willBeDeleted(key):
 		v.t.Errorf("%s: a delete of key %d, which nobody has deleted", v.name, key)
 	case version < v.versions[key]:
 		v.t.Errorf("%s: key %d went back from %d to %d", v.name, key, v.versions[key], version)
@@ -194,7 +194,7 @@ func awaitViews(t *testing.T, views []*watchView, condition func(*watchView) boo
 			if t.Failed() {
 				t.FailNow()
 			}
-			if time.Since(began) > watchPatience {
+			if time.Since(began) > watchTimeout {
 				t.Fatalf("%s: keys are still missing or out of date", v.name)
 			}
 		}

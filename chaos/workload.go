@@ -21,7 +21,7 @@ const (
 	replicas       = 3
 	quorum         = "2"
 	requestTimeout = 2 * time.Second // the cluster's; the client waits a second longer
-	inFlight       = 64              // operations at one node
+	maxInFlight    = 64              // operations at one node
 )
 
 var (
@@ -33,32 +33,32 @@ var (
 // goes to one node, which no client replaces if it fails: so a fault on one node does not slow the
 // load on the others, and the report can tell the sides of a cut apart.
 type workload struct {
-	t             *trial
-	bucket, homes string // homes is empty if the run may make no such bucket
-	pace          *rate.Limiter
+	t                  *harness
+	bucket, homeBucket string // homes is empty if the run may make no such bucket
+	pace               *rate.Limiter
 
-	mu        sync.Mutex
-	names     int
-	keys      []*tracked
-	old       []*tracked // written once and acknowledged, and not yet chosen for a delete
-	registers [256]*tracked
-	counters  [4]history.Counter
-	draws     []history.Draw
-	contests  []history.Contest
-	dots      history.Dots
-	samples   []sample
+	mu          sync.Mutex
+	lastName    int
+	keys        []*trackedKey
+	old         []*trackedKey // written once and acknowledged, and not yet chosen for a delete
+	registers   [256]*trackedKey
+	counters    [4]history.Counter
+	allocations []history.Allocation
+	contests    []history.Contest
+	dots        history.Dots
+	samples     []sample
 }
 
 // sample is one request.
 type sample struct {
 	history.Span
 
-	at   *host
+	host *host
 	hash uint64 // of the key of a plain get, put or delete; else 0
 	ok   bool
 }
 
-func (t *trial) newWorkload(ctx context.Context) (_ *workload, err error) {
+func (t *harness) newWorkload(ctx context.Context) (_ *workload, err error) {
 	w := &workload{t: t, bucket: fmt.Sprintf("chaos-%08x", rand.Uint32()), pace: rate.NewLimiter(rate.Limit(t.Rate), 1+t.Rate/50)}
 	for i := range w.counters {
 		w.counters[i].Name = fmt.Sprintf("counter-%d", i)
@@ -67,48 +67,48 @@ func (t *trial) newWorkload(ctx context.Context) (_ *workload, err error) {
 	if t.Staging != nil {
 		transport, token = t.Staging.Transport.Clone(), t.Staging.Token
 	}
-	transport.DisableKeepAlives, transport.MaxIdleConnsPerHost = false, inFlight
+	transport.DisableKeepAlives, transport.MaxIdleConnsPerHost = false, maxInFlight
 	for _, h := range t.hosts {
-		h.slots = make(chan struct{}, inFlight)
-		h.client, err = client.New([]string{h.url}, client.Config{Attempts: 1, Transport: bareTransport{transport}, Token: token})
+		h.inFlight = make(chan struct{}, maxInFlight)
+		h.client, err = client.New([]string{h.url}, client.Config{Attempts: 1, Transport: workloadTransport{transport}, Token: token})
 		if err != nil {
 			return nil, err
 		}
 	}
 	if t.Staging != nil && !t.Staging.Homes {
-		t.leftOut = append(t.leftOut, "homes: needs --homes")
+		t.skipped = append(t.skipped, "homes: needs --homes")
 		return w, nil
 	}
-	w.homes = w.bucket + "-homes"
+	w.homeBucket = w.bucket + "-homes"
 	return w, retry(ctx, func() error {
-		_, err := t.hosts[0].client.PutBucket(ctx, w.homes, client.Properties{N: replicas, Home: true})
+		_, err := t.hosts[0].client.PutBucket(ctx, w.homeBucket, client.Properties{N: replicas, Home: true})
 		if code := client.CodeOf(err); code == kv.CodeNoAccess || code == kv.CodeLacksRole {
-			return finalError{err}
+			return permanentError{err}
 		}
 		return err
 	})
 }
 
-// bareSuffix marks keys that are written without a write id. Nodes keep a delete that has an id for
+// noIDSuffix marks keys that are written without a write id. Nodes keep a delete that has an id for
 // four minutes, so only these keys meet reaping in a short run.
-const bareSuffix = "-bare"
+const noIDSuffix = "-bare"
 
-// bareTransport takes the write id from requests on such keys. It also hides Retry-After, by which
+// workloadTransport takes the write id from requests on such keys. It also hides Retry-After, by which
 // one key without a quorum would delay all requests to a node.
-type bareTransport struct{ *http.Transport }
+type workloadTransport struct{ *http.Transport }
 
 // RoundTrip implements [http.RoundTripper].
-func (b bareTransport) RoundTrip(r *http.Request) (*http.Response, error) {
-	if strings.Contains(r.URL.RequestURI(), bareSuffix) {
+func (b workloadTransport) RoundTrip(r *http.Request) (*http.Response, error) {
+	if strings.Contains(r.URL.RequestURI(), noIDSuffix) {
 		r = r.Clone(r.Context())
 		r.Header.Del("X-Starling-Write-Id")
 		r.Header.Del("X-Starling-Attempt")
 	}
-	answer, err := b.Transport.RoundTrip(r)
+	resp, err := b.Transport.RoundTrip(r)
 	if err == nil {
-		answer.Header.Del("Retry-After")
+		resp.Header.Del("Retry-After")
 	}
-	return answer, err
+	return resp, err
 }
 
 func (w *workload) setRate(perSecond int) { w.pace.SetLimit(rate.Limit(perSecond)) }
@@ -122,12 +122,12 @@ func (w *workload) start(ctx context.Context) (stop func()) {
 			if w.t.paused.Load() {
 				continue
 			}
-			h := w.anyHost()
+			h := w.randomHost()
 			select {
-			case h.slots <- struct{}{}:
+			case h.inFlight <- struct{}{}:
 				running.Go(func() {
-					w.operate(ctx, h)
-					<-h.slots
+					w.runOperation(ctx, h)
+					<-h.inFlight
 				})
 			default: // the node is stuck, and its requests in flight are about to fail
 			}
@@ -139,8 +139,8 @@ func (w *workload) start(ctx context.Context) (stop func()) {
 	}
 }
 
-// anyHost returns a node that runs, if there is one.
-func (w *workload) anyHost() *host {
+// randomHost returns a node that runs, if there is one.
+func (w *workload) randomHost() *host {
 	order := rand.Perm(len(w.t.hosts))
 	for _, i := range order {
 		if h := w.t.hosts[i]; h.serving.Load() {
@@ -150,13 +150,13 @@ func (w *workload) anyHost() *host {
 	return w.t.hosts[order[0]]
 }
 
-// timed sends one request, and notes it for the report. The end of ctx does not cut the request short.
-func (w *workload) timed(ctx context.Context, h *host, hash uint64, request func(context.Context) error) (history.Span, error) {
+// timeRequest sends one request, and notes it for the report. The end of ctx does not cut the request short.
+func (w *workload) timeRequest(ctx context.Context, h *host, hash uint64, request func(context.Context) error) (history.Span, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), requestTimeout+time.Second)
 	defer cancel()
-	span := history.Span{Begun: w.t.now()}
+	span := history.Span{Start: w.t.now()}
 	err := request(ctx)
-	span.Ended = w.t.now()
+	span.End = w.t.now()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.samples = append(w.samples, sample{span, h, hash, err == nil || client.CodeOf(err) == kv.CodePrecondition})
@@ -178,26 +178,26 @@ func partitionOf(hash uint64, partitions int) int {
 	return int(hash >> (64 - bits.TrailingZeros(uint(partitions))))
 }
 
-// operate does one operation, chosen by its share of a hundred.
-func (w *workload) operate(ctx context.Context, h *host) {
+// runOperation does one operation, chosen by its share of a hundred.
+func (w *workload) runOperation(ctx context.Context, h *host) {
 	switch n := rand.IntN(100); {
 	case n < 30:
-		w.add(ctx, h, w.newKey(""))
+		w.writeNewKey(ctx, h, w.newKey(""))
 	case n < 35:
-		w.add(ctx, h, w.newKey(fmt.Sprintf("set-%d", w.t.now()/time.Minute)))
+		w.writeNewKey(ctx, h, w.newKey(fmt.Sprintf("set-%d", w.t.now()/time.Minute)))
 	case n < 45:
 		_ = w.readOld(ctx, h)
 	case n < 53:
 		w.deleteOld(ctx, h)
 	case n < 80:
-		w.replace(ctx, h)
+		w.updateRegister(ctx, h)
 	case n < 90:
-		_, _ = w.read(ctx, h, w.register(), history.Read{Monotonic: n%2 == 0})
+		_, _ = w.readKey(ctx, h, w.pickRegister(), history.Read{Monotonic: n%2 == 0})
 	case n < 94:
-		w.increment(ctx, h)
-	case n < 98 && w.homes != "":
-		w.draw(ctx, h)
+		w.incrementCounter(ctx, h)
+	case n < 98 && w.homeBucket != "":
+		w.allocateNumber(ctx, h)
 	default:
-		w.compete(ctx, h)
+		w.runContest(ctx, h)
 	}
 }

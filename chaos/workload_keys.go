@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/kv/kvjson"
 )
 
-// tracked is a key, or an item of a set, with its history. The workload's lock guards the history.
-type tracked struct {
+// trackedKey is a key, or an item of a set, with its history. The workload's lock guards the history.
+type trackedKey struct {
 	history.Key
 
 	set string // the set of an item; empty for a key
@@ -24,24 +24,24 @@ func (w *workload) keyOf(name string) kv.Key { return kv.Key{Bucket: w.bucket, N
 
 // nextName returns a new name. The caller holds the lock.
 func (w *workload) nextName(prefix string) string {
-	if w.names++; w.names%2 == 0 {
-		return prefix + strconv.Itoa(w.names) + bareSuffix
+	if w.lastName++; w.lastName%2 == 0 {
+		return prefix + strconv.Itoa(w.lastName) + noIDSuffix
 	}
-	return prefix + strconv.Itoa(w.names)
+	return prefix + strconv.Itoa(w.lastName)
 }
 
 // newKey returns a key that is written once, or such an item of a set.
-func (w *workload) newKey(set string) *tracked {
+func (w *workload) newKey(set string) *trackedKey {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	k := &tracked{history.Key{Name: w.nextName("k")}, set}
+	k := &trackedKey{history.Key{Name: w.nextName("k")}, set}
 	w.keys = append(w.keys, k)
 	return k
 }
 
-// register returns a key that many clients replace. A few are hot, so that writes collide; the
+// pickRegister returns a key that many clients replace. A few are hot, so that writes collide; the
 // others live long, so that they meet many faults.
-func (w *workload) register() *tracked {
+func (w *workload) pickRegister() *trackedKey {
 	at := rand.IntN(len(w.registers))
 	if rand.IntN(2) == 0 {
 		at %= 4
@@ -49,7 +49,7 @@ func (w *workload) register() *tracked {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	if k := w.registers[at]; k == nil || len(k.Writes) == history.MaxWrites {
-		w.registers[at] = &tracked{Key: history.Key{Name: w.nextName("r"), Register: true}}
+		w.registers[at] = &trackedKey{Key: history.Key{Name: w.nextName("r"), Register: true}}
 		w.keys = append(w.keys, w.registers[at])
 	}
 	return w.registers[at]
@@ -64,8 +64,8 @@ func valueOf(key kv.Key, write int) []byte {
 	return bytes.Repeat(unit, 4)
 }
 
-// identify returns the writes whose values a read shows.
-func identify(key kv.Key, siblings []client.Sibling) (shown history.IDs, garbled bool) {
+// identifyWrites returns the writes whose values a read shows.
+func identifyWrites(key kv.Key, siblings []client.Sibling) (shown history.IDs, garbled bool) {
 	for _, s := range siblings {
 		text, _, _ := bytes.Cut(s.Data, []byte(" "))
 		write, err := strconv.ParseUint(string(text), 10, 8)
@@ -73,42 +73,42 @@ func identify(key kv.Key, siblings []client.Sibling) (shown history.IDs, garbled
 			garbled = true
 			continue
 		}
-		shown |= history.Only(int(write))
+		shown |= history.SingleID(int(write))
 	}
 	return shown, garbled
 }
 
-// seen is the result of a read, on which a write can build.
-type seen struct {
+// readResult is the result of a read, on which a write can build.
+type readResult struct {
 	ids     history.IDs
 	context string
 }
 
-func (w *workload) hashOf(k *tracked) uint64 {
+func (w *workload) hashOf(k *trackedKey) uint64 {
 	if k.set != "" {
 		return 0
 	}
 	return w.keyOf(k.Name).Hash()
 }
 
-// read reads a key as r says, and adds the answer to its history.
-func (w *workload) read(ctx context.Context, h *host, k *tracked, r history.Read) (s seen, err error) {
-	how := strictRead
-	how.Monotonic = r.Monotonic
-	r.Span, err = w.timed(ctx, h, w.hashOf(k), func(ctx context.Context) error {
+// readKey reads a key as r says, and adds the answer to its history.
+func (w *workload) readKey(ctx context.Context, h *host, k *trackedKey, r history.Read) (s readResult, err error) {
+	options := strictRead
+	options.Monotonic = r.Monotonic
+	r.Span, err = w.timeRequest(ctx, h, w.hashOf(k), func(ctx context.Context) error {
 		if k.set != "" {
-			has, err := h.client.Set(w.keyOf(k.set)).Has(ctx, k.Name, how)
+			has, err := h.client.Set(w.keyOf(k.set)).Has(ctx, k.Name, options)
 			if has {
-				r.Shown = history.Only(0)
+				r.Returned = history.SingleID(0)
 			}
 			return err
 		}
-		o, err := h.client.Get(ctx, w.keyOf(k.Name), how)
+		o, err := h.client.Get(ctx, w.keyOf(k.Name), options)
 		if client.IsNotFound(err) {
 			o.Context, err = client.ContextOf(err), nil
 		}
 		s.context = o.Context
-		r.Shown, r.Garbled = identify(w.keyOf(k.Name), o.Siblings)
+		r.Returned, r.Corrupt = identifyWrites(w.keyOf(k.Name), o.Siblings)
 		return err
 	})
 	if err != nil {
@@ -116,12 +116,12 @@ func (w *workload) read(ctx context.Context, h *host, k *tracked, r history.Read
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	k.Reads, s.ids = append(k.Reads, r), r.Shown
+	k.Reads, s.ids = append(k.Reads, r), r.Returned
 	return s, nil
 }
 
-// write replaces or deletes what a read has seen. It does nothing if the key has had all its writes.
-func (w *workload) write(ctx context.Context, h *host, k *tracked, s seen, remove bool) error {
+// writeKey replaces or deletes what a read has seen. It does nothing if the key has had all its writes.
+func (w *workload) writeKey(ctx context.Context, h *host, k *trackedKey, s readResult, remove bool) error {
 	w.mu.Lock()
 	id := len(k.Writes)
 	if id == history.MaxWrites {
@@ -130,18 +130,18 @@ func (w *workload) write(ctx context.Context, h *host, k *tracked, s seen, remov
 	}
 	k.Writes = append(k.Writes, history.Write{Seen: s.ids, Delete: remove})
 	w.mu.Unlock()
-	how := strictWrite
-	how.Context, how.Blind = s.context, s.context == "" && k.set == ""
-	span, err := w.timed(ctx, h, w.hashOf(k), func(ctx context.Context) (err error) {
+	options := strictWrite
+	options.Context, options.Blind = s.context, s.context == "" && k.set == ""
+	span, err := w.timeRequest(ctx, h, w.hashOf(k), func(ctx context.Context) (err error) {
 		switch key := w.keyOf(k.Name); {
 		case k.set != "" && remove:
-			_, err = h.client.Set(w.keyOf(k.set)).Remove(ctx, []string{k.Name}, how)
+			_, err = h.client.Set(w.keyOf(k.set)).Remove(ctx, []string{k.Name}, options)
 		case k.set != "":
-			_, err = h.client.Set(w.keyOf(k.set)).Add(ctx, []string{k.Name}, how)
+			_, err = h.client.Set(w.keyOf(k.set)).Add(ctx, []string{k.Name}, options)
 		case remove:
-			_, err = h.client.Delete(ctx, key, how)
+			_, err = h.client.Delete(ctx, key, options)
 		default:
-			_, err = h.client.Put(ctx, key, client.Value{Data: valueOf(key, id)}, how)
+			_, err = h.client.Put(ctx, key, client.Value{Data: valueOf(key, id)}, options)
 		}
 		return err
 	})
@@ -151,9 +151,9 @@ func (w *workload) write(ctx context.Context, h *host, k *tracked, s seen, remov
 	return err
 }
 
-// add writes a new key.
-func (w *workload) add(ctx context.Context, h *host, k *tracked) {
-	if w.write(ctx, h, k, seen{}, false) != nil {
+// writeNewKey writes a new key.
+func (w *workload) writeNewKey(ctx context.Context, h *host, k *trackedKey) {
+	if w.writeKey(ctx, h, k, readResult{}, false) != nil {
 		return
 	}
 	w.mu.Lock()
@@ -162,7 +162,7 @@ func (w *workload) add(ctx context.Context, h *host, k *tracked) {
 }
 
 // pickOld returns an acknowledged key, half of the time a recent one, or nil if there is none.
-func (w *workload) pickOld(take bool) *tracked {
+func (w *workload) pickOld(take bool) *trackedKey {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	n := len(w.old)
@@ -179,7 +179,7 @@ func (w *workload) pickOld(take bool) *tracked {
 
 func (w *workload) readOld(ctx context.Context, h *host) (err error) {
 	if k := w.pickOld(false); k != nil {
-		_, err = w.read(ctx, h, k, history.Read{})
+		_, err = w.readKey(ctx, h, k, history.Read{})
 	}
 	return err
 }
@@ -187,26 +187,26 @@ func (w *workload) readOld(ctx context.Context, h *host) (err error) {
 // deleteOld deletes a key for good, so that its tombstone is reaped while old copies may still exist.
 func (w *workload) deleteOld(ctx context.Context, h *host) {
 	if k := w.pickOld(true); k != nil {
-		if s, err := w.read(ctx, h, k, history.Read{}); err == nil && s.ids != 0 {
-			_ = w.write(ctx, h, k, s, true) // the history has the outcome
+		if s, err := w.readKey(ctx, h, k, history.Read{}); err == nil && s.ids != 0 {
+			_ = w.writeKey(ctx, h, k, s, true) // the history has the outcome
 		}
 	}
 }
 
-// replace reads a register, and replaces or deletes what it has read.
-func (w *workload) replace(ctx context.Context, h *host) {
-	k := w.register()
-	s, err := w.read(ctx, h, k, history.Read{})
+// updateRegister reads a register, and replaces or deletes what it has read.
+func (w *workload) updateRegister(ctx context.Context, h *host) {
+	k := w.pickRegister()
+	s, err := w.readKey(ctx, h, k, history.Read{})
 	if err != nil {
 		return
 	}
-	err = w.write(ctx, h, k, s, s.ids != 0 && rand.IntN(8) == 0)
+	err = w.writeKey(ctx, h, k, s, s.ids != 0 && rand.IntN(8) == 0)
 	// A dot that is given twice is soon replaced, and would not last until the final check.
 	if err == nil && h.admin != "" {
 		var held struct {
 			Record *kvjson.Record `json:"record"`
 		}
-		if w.t.ask(ctx, h.admin+"/replica/"+w.bucket+"/"+k.Name, &held) == nil && held.Record != nil {
+		if w.t.getJSON(ctx, h.admin+"/replica/"+w.bucket+"/"+k.Name, &held) == nil && held.Record != nil {
 			w.observeDots(held.Record)
 		}
 	}

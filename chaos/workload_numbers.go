@@ -14,18 +14,18 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// incrementPatience is how long an increment is retried, well within the life of its write id.
-const incrementPatience = 30 * time.Second
+// incrementTimeout is how long an increment is retried, well within the life of its write id.
+const incrementTimeout = 30 * time.Second
 
-// increment adds to a counter. It retries at other nodes under one write id until the outcome is
+// incrementCounter adds to a counter. It retries at other nodes under one write id until the outcome is
 // known, so that the counter must be exact.
-func (w *workload) increment(ctx context.Context, h *host) {
-	c, by, how := &w.counters[rand.IntN(len(w.counters))], 1+rand.Int64N(9), strictWrite
-	how.WriteID = kv.NewWriteID(time.Now(), rand.Uint64)
+func (w *workload) incrementCounter(ctx context.Context, h *host) {
+	c, by, options := &w.counters[rand.IntN(len(w.counters))], 1+rand.Int64N(9), strictWrite
+	options.WriteID = kv.NewWriteID(time.Now(), rand.Uint64)
 	outcome := history.Refused
-	for end := time.Now().Add(incrementPatience); ; h = w.anyHost() {
-		_, err := w.timed(ctx, h, 0, func(ctx context.Context) error {
-			_, err := h.client.Counter(w.keyOf(c.Name)).Add(ctx, by, how)
+	for end := time.Now().Add(incrementTimeout); ; h = w.randomHost() {
+		_, err := w.timeRequest(ctx, h, 0, func(ctx context.Context) error {
+			_, err := h.client.Counter(w.keyOf(c.Name)).Add(ctx, by, options)
 			return err
 		})
 		if now := outcomeOf(err); now != history.Refused {
@@ -46,39 +46,39 @@ func (w *workload) increment(ctx context.Context, h *host) {
 	}
 }
 
-// draw takes the next number from a home.
-func (w *workload) draw(ctx context.Context, h *host) {
+// allocateNumber takes the next number from a home.
+func (w *workload) allocateNumber(ctx context.Context, h *host) {
 	var number client.Number
-	key := kv.Key{Bucket: w.homes, Name: "numbers"}
-	span, err := w.timed(ctx, h, 0, func(ctx context.Context) (err error) {
+	key := kv.Key{Bucket: w.homeBucket, Name: "numbers"}
+	span, err := w.timeRequest(ctx, h, 0, func(ctx context.Context) (err error) {
 		number, err = h.client.Counter(key).Add(ctx, 1, strictWrite) //nolint:promlinter // no metric
 		return err
 	})
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.draws = append(w.draws, history.Draw{Span: span, Outcome: outcomeOf(err), Number: number.Whole})
+	w.allocations = append(w.allocations, history.Allocation{Span: span, Outcome: outcomeOf(err), Number: number.Whole})
 }
 
-// compete has three clients take one thing at the same time: a lock, with or without a home, or a job from a set at its home.
-func (w *workload) compete(ctx context.Context, h *host) {
+// runContest has three clients take one thing at the same time: a lock, with or without a home, or a job from a set at its home.
+func (w *workload) runContest(ctx context.Context, h *host) {
 	w.mu.Lock()
 	key := w.keyOf(w.nextName("c"))
 	w.mu.Unlock()
 	c, way := history.Contest{}, rand.IntN(3)
-	if c.Home = way > 0 && w.homes != ""; c.Home {
-		key.Bucket = w.homes
+	if c.Home = way > 0 && w.homeBucket != ""; c.Home {
+		key.Bucket = w.homeBucket
 	}
 	c.Name = fmt.Sprintf("the lock %v at %v", key, w.t.now().Round(time.Millisecond))
 	take := func(ctx context.Context, h *host) (bool, error) {
-		how := strictWrite
-		how.Exclusive, how.Blind = true, true
-		_, err := h.client.Put(ctx, key, client.Value{Data: []byte(h.name)}, how)
+		options := strictWrite
+		options.Exclusive, options.Blind = true, true
+		_, err := h.client.Put(ctx, key, client.Value{Data: []byte(h.name)}, options)
 		return err == nil, err
 	}
 	if c.Home && way == 2 {
 		c.Name = strings.Replace(c.Name, "lock", "job", 1)
-		jobs, job := kv.Key{Bucket: w.homes, Name: "jobs"}, []string{key.Name}
-		if _, err := w.timed(ctx, h, 0, func(ctx context.Context) error {
+		jobs, job := kv.Key{Bucket: w.homeBucket, Name: "jobs"}, []string{key.Name}
+		if _, err := w.timeRequest(ctx, h, 0, func(ctx context.Context) error {
 			_, err := h.client.Set(jobs).Add(ctx, job, strictWrite)
 			return err
 		}); err != nil {
@@ -89,19 +89,19 @@ func (w *workload) compete(ctx context.Context, h *host) {
 			return removed > 0, err
 		}
 	}
-	var rivals sync.WaitGroup
+	var clients sync.WaitGroup
 	for range 3 {
-		rivals.Go(func() { w.contend(ctx, &c, take) })
+		clients.Go(func() { w.enterContest(ctx, &c, take) })
 	}
-	rivals.Wait()
+	clients.Wait()
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.contests = append(w.contests, c)
 }
 
-func (w *workload) contend(ctx context.Context, c *history.Contest, take func(context.Context, *host) (bool, error)) {
-	h, won := w.anyHost(), false
-	_, err := w.timed(ctx, h, 0, func(ctx context.Context) (err error) {
+func (w *workload) enterContest(ctx context.Context, c *history.Contest, take func(context.Context, *host) (bool, error)) {
+	h, won := w.randomHost(), false
+	_, err := w.timeRequest(ctx, h, 0, func(ctx context.Context) (err error) {
 		won, err = take(ctx, h)
 		return err
 	})

@@ -59,12 +59,12 @@ func (c *campaign) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	all, err := suites(ctx, only)
+	all, err := findSuites(ctx, only)
 	if err != nil {
 		return err
 	}
 	for _, s := range all {
-		if err := c.fuzz(ctx, s); err != nil {
+		if err := c.fuzzPackage(ctx, s); err != nil {
 			return fmt.Errorf("%s: %w", s.path, err)
 		}
 	}
@@ -82,8 +82,8 @@ func (c *campaign) run(ctx context.Context) error {
 	return err
 }
 
-// suites reads the sources, because go test -list would link every test of the module.
-func suites(ctx context.Context, only *regexp.Regexp) (all []suite, err error) {
+// findSuites reads the sources, because go test -list would link every test of the module.
+func findSuites(ctx context.Context, only *regexp.Regexp) (all []suite, err error) {
 	listed, err := exec.CommandContext(ctx, "go", "list", "-f", "{{.ImportPath}} {{.Dir}}", "./...").Output()
 	if err != nil {
 		return nil, fmt.Errorf("go list: %w", err)
@@ -113,8 +113,8 @@ func suites(ctx context.Context, only *regexp.Regexp) (all []suite, err error) {
 
 var executions = regexp.MustCompile(`(?s).*execs: (\d+)`)
 
-// fuzz links the tests of a package once, and runs each of its targets.
-func (c *campaign) fuzz(ctx context.Context, s suite) error {
+// fuzzPackage links the tests of a package once, and runs each of its targets.
+func (c *campaign) fuzzPackage(ctx context.Context, s suite) error {
 	cache, err := exec.CommandContext(ctx, "go", "env", "GOCACHE").Output()
 	if err != nil {
 		return fmt.Errorf("go env: %w", err)

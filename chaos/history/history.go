@@ -18,24 +18,24 @@ const (
 )
 
 // Span is the time from a request to its answer, counted from the start of the run.
-type Span struct{ Begun, Ended time.Duration }
+type Span struct{ Start, End time.Duration }
 
 // Verdict is the result of one checker.
 type Verdict struct {
 	Checker string `json:"checker"`
 	// Checked counts the Unit that the checker has judged, and Broken the violations.
-	Checked  int      `json:"checked"`
-	Unit     string   `json:"unit"`
-	Broken   int      `json:"broken"`
-	Note     string   `json:"note,omitempty"`
-	Examples []string `json:"examples,omitempty"`
+	Checked    int      `json:"checked"`
+	Unit       string   `json:"unit"`
+	Violations int      `json:"broken"`
+	Note       string   `json:"note,omitempty"`
+	Examples   []string `json:"examples,omitempty"`
 }
 
 const maxExamples = 5
 
-// Breakf counts a violation.
-func (v *Verdict) Breakf(format string, args ...any) {
-	if v.Broken++; len(v.Examples) < maxExamples {
+// AddViolationf counts a violation.
+func (v *Verdict) AddViolationf(format string, args ...any) {
+	if v.Violations++; len(v.Examples) < maxExamples {
 		v.Examples = append(v.Examples, fmt.Sprintf(format, args...))
 	}
 }

@@ -6,22 +6,22 @@ import (
 	"time"
 )
 
-// at is a request that begins at a second and takes half of one.
-func at(second int) Span {
+// spanAt is a request that begins at a second and takes half of one.
+func spanAt(second int) Span {
 	begun := time.Duration(second) * time.Second
 	return Span{begun, begun + time.Second/2}
 }
 
 func put(second int, seen IDs, outcome Outcome) Write {
-	return Write{Span: at(second), Seen: seen, Outcome: outcome}
+	return Write{Span: spanAt(second), Seen: seen, Outcome: outcome}
 }
 
 func del(second int, seen IDs, outcome Outcome) Write {
-	return Write{Span: at(second), Seen: seen, Delete: true, Outcome: outcome}
+	return Write{Span: spanAt(second), Seen: seen, Delete: true, Outcome: outcome}
 }
 
-func read(second int, shown IDs) Read { return Read{Span: at(second), Shown: shown} }
-func final(shown IDs) Read            { return Read{Span: at(100), Shown: shown, Final: true} }
+func read(second int, shown IDs) Read { return Read{Span: spanAt(second), Returned: shown} }
+func final(shown IDs) Read            { return Read{Span: spanAt(100), Returned: shown, Final: true} }
 
 func TestKeys(t *testing.T) {
 	const a, b, c IDs = 1, 2, 4
@@ -40,7 +40,7 @@ func TestKeys(t *testing.T) {
 		{"an unknown write is missing", false, []Write{put(1, 0, Unknown)}, []Read{final(0)}, ""},
 		{"an unknown write shows late", false, []Write{put(1, 0, Unknown)}, []Read{read(9, 0), final(a)}, ""},
 		{"a refused write shows", false, []Write{put(1, 0, Refused)}, []Read{final(a)}, "set"},
-		{"a value is garbled", false, once, []Read{{Span: at(2), Shown: a, Garbled: true}, final(a)}, "set"},
+		{"a value is garbled", false, once, []Read{{Span: spanAt(2), Returned: a, Corrupt: true}, final(a)}, "set"},
 		{"a value was never written", false, once, []Read{final(a | b)}, "set"},
 		{"a value shows before its write", false, once, []Read{read(0, a), final(a)}, "set"},
 
@@ -60,7 +60,7 @@ func TestKeys(t *testing.T) {
 		{"a plain read goes back", true, []Write{put(1, 0, Unknown)}, []Read{read(2, a), read(3, 0), final(a)}, ""},
 		{
 			name: "a monotonic read goes back", register: true, writes: []Write{put(1, 0, Unknown)},
-			reads: []Read{{Span: at(2), Shown: a, Monotonic: true}, read(3, 0), final(a)}, broken: "session",
+			reads: []Read{{Span: spanAt(2), Returned: a, Monotonic: true}, read(3, 0), final(a)}, broken: "session",
 		},
 
 		{"a deleted value returns", true, []Write{put(1, 0, ok), del(2, a, ok)}, []Read{read(3, 0), final(a)}, "no resurrection"},
@@ -70,7 +70,7 @@ func TestKeys(t *testing.T) {
 		t.Run(tc.name, func(t *testing.T) {
 			got := CheckKeys([]*Key{{Name: "k", Register: tc.register, Writes: tc.writes, Reads: tc.reads}})
 			for _, v := range []Verdict{got.Set, got.Register, got.Session, got.Resurrection} {
-				if (v.Broken > 0) != (v.Checker == tc.broken) {
+				if (v.Violations > 0) != (v.Checker == tc.broken) {
 					t.Errorf("%+v, and only %q should be broken", v, tc.broken)
 				}
 			}
@@ -88,32 +88,32 @@ func TestKeysAreCounted(t *testing.T) {
 
 func TestCounters(t *testing.T) {
 	for shown, broken := range map[int64]int{9: 1, 10: 0, 13: 0, 14: 1} {
-		if v := CheckCounters([]Counter{{Acknowledged: 10, Unknown: 3, Final: shown}}); v.Broken != broken {
+		if v := CheckCounters([]Counter{{Acknowledged: 10, Unknown: 3, Final: shown}}); v.Violations != broken {
 			t.Errorf("10 acknowledged, 3 unknown, %d shown: %+v", shown, v)
 		}
 	}
 }
 
 func TestHomes(t *testing.T) {
-	drew := func(second int, number int64) Draw { return Draw{at(second), Acknowledged, number} }
+	allocated := func(second int, number int64) Allocation { return Allocation{spanAt(second), Acknowledged, number} }
 	for _, tc := range []struct {
-		name    string
-		draws   []Draw
-		contest Contest
-		broken  int
+		name        string
+		allocations []Allocation
+		contest     Contest
+		broken      int
 	}{
-		{name: "in order", draws: []Draw{drew(1, 2), drew(1, 1), drew(2, 3)}},
-		{name: "a number twice", draws: []Draw{drew(1, 1), drew(1, 1)}, broken: 1},
-		{name: "a lower number later", draws: []Draw{drew(1, 2), drew(2, 1)}, broken: 1},
-		{name: "a gap for an unknown draw", draws: []Draw{drew(1, 1), {Span: at(2)}, drew(3, 3)}},
-		{name: "a gap for a refused draw", draws: []Draw{drew(1, 1), {Span: at(2), Outcome: Refused}, drew(3, 3)}, broken: 1},
+		{name: "in order", allocations: []Allocation{allocated(1, 2), allocated(1, 1), allocated(2, 3)}},
+		{name: "a number twice", allocations: []Allocation{allocated(1, 1), allocated(1, 1)}, broken: 1},
+		{name: "a lower number later", allocations: []Allocation{allocated(1, 2), allocated(2, 1)}, broken: 1},
+		{name: "a gap for an unknown draw", allocations: []Allocation{allocated(1, 1), {Span: spanAt(2)}, allocated(3, 3)}},
+		{name: "a gap for a refused draw", allocations: []Allocation{allocated(1, 1), {Span: spanAt(2), Outcome: Refused}, allocated(3, 3)}, broken: 1},
 		{name: "one winner", contest: Contest{Won: 1, Lost: 2, Home: true}},
 		{name: "two winners", contest: Contest{Won: 2}, broken: 1},
 		{name: "no winner without a home", contest: Contest{Lost: 3}},
 		{name: "no winner at a home", contest: Contest{Lost: 3, Home: true}, broken: 1},
 		{name: "the winner may not know", contest: Contest{Lost: 2, Unknown: 1, Home: true}},
 	} {
-		if v := CheckHomes(tc.draws, []Contest{tc.contest}); v.Broken != tc.broken {
+		if v := CheckHomes(tc.allocations, []Contest{tc.contest}); v.Violations != tc.broken {
 			t.Errorf("%s: %+v", tc.name, v)
 		}
 	}
@@ -124,10 +124,10 @@ func TestDots(t *testing.T) {
 	d.Observe("k", "a:1", "milk")
 	d.Observe("k", "a:1", "milk")
 	d.Observe("other", "a:1", "eggs")
-	if v := d.Verdict(); v.Broken != 0 || v.Checked != 2 {
+	if v := d.Verdict(); v.Violations != 0 || v.Checked != 2 {
 		t.Errorf("%+v", v)
 	}
-	if d.Observe("k", "a:1", "eggs"); d.Verdict().Broken != 1 {
+	if d.Observe("k", "a:1", "eggs"); d.Verdict().Violations != 1 {
 		t.Errorf("one dot names two values: %+v", d.Verdict())
 	}
 }
@@ -140,7 +140,7 @@ func TestConvergence(t *testing.T) {
 	}{{"n1", "x", 0}, {"n4", "y", 0}, {"n3", "y", 1}, {"n1", "", 1}} {
 		hashes := maps.Clone(equal)
 		hashes[tc.node] = tc.hash
-		if v := CheckConvergence(1, map[string]Replicas{"k": {[]string{"n1", "n2", "n3"}, hashes}}); v.Broken != tc.broken {
+		if v := CheckConvergence(1, map[string]Replicas{"k": {[]string{"n1", "n2", "n3"}, hashes}}); v.Violations != tc.broken {
 			t.Errorf("%v: %+v", hashes, v)
 		}
 	}

@@ -12,8 +12,8 @@ const MaxWrites = 64
 // IDs is a set of writes of one key, by their indexes.
 type IDs uint64
 
-// Only returns the set of one write.
-func Only(write int) IDs { return 1 << write }
+// SingleID returns the set of one write.
+func SingleID(write int) IDs { return 1 << write }
 
 func (s IDs) String() string {
 	var all []int
@@ -45,14 +45,14 @@ type Write struct {
 type Read struct {
 	Span
 
-	Shown     IDs
-	Garbled   bool // a value is not, byte for byte, one that a client wrote
+	Returned  IDs
+	Corrupt   bool // a value is not, byte for byte, one that a client wrote
 	Monotonic bool // the client asked that no later read returns less
 	Final     bool // after the last fault was healed and the load had ended
 }
 
-// Keys holds the verdicts on keys.
-type Keys struct {
+// KeyVerdicts holds the verdicts on keys.
+type KeyVerdicts struct {
 	Set, Register, Session, Resurrection Verdict
 	// Acknowledged counts writes, and Lost the acknowledged puts that a final read lacks.
 	Acknowledged, Lost int
@@ -61,25 +61,25 @@ type Keys struct {
 }
 
 // CheckKeys judges keys that were written and read with r + w > n.
-func CheckKeys(keys []*Key) Keys {
-	v := Keys{
+func CheckKeys(keys []*Key) KeyVerdicts {
+	v := KeyVerdicts{
 		Set:          Verdict{Checker: "set", Unit: "keys"},
 		Register:     Verdict{Checker: "causal register", Unit: "keys"},
 		Session:      Verdict{Checker: "session", Unit: "reads"},
 		Resurrection: Verdict{Checker: "no resurrection", Unit: "deletes"},
 	}
 	for _, k := range keys {
-		v.check(k)
+		v.checkKey(k)
 	}
 	v.Register.Note = fmt.Sprintf("%d reads with a false sibling", v.falseSiblings)
 	v.Session.Note = fmt.Sprintf("%d plain reads showed less than an earlier one, as they may", v.regressions)
 	return v
 }
 
-func (v *Keys) check(k *Key) {
-	own := &v.Set
+func (v *KeyVerdicts) checkKey(k *Key) {
+	verdict := &v.Set
 	if k.Register {
-		own = &v.Register
+		verdict = &v.Register
 	}
 	for _, w := range k.Writes {
 		if w.Outcome == Acknowledged {
@@ -89,23 +89,23 @@ func (v *Keys) check(k *Key) {
 			}
 		}
 	}
-	past, final := k.pasts(), false
+	past, final := k.causalPasts(), false
 	for _, r := range k.Reads {
 		final = final || r.Final
-		v.checkRead(own, k, r, k.demand(r, past))
+		v.checkRead(verdict, k, r, k.expectationFor(r, past))
 	}
-	if own.Checked++; !final {
-		own.Breakf("%s could not be read after the faults were healed", k.Name)
+	if verdict.Checked++; !final {
+		verdict.AddViolationf("%s could not be read after the faults were healed", k.Name)
 	}
 }
 
-// pasts returns for each write the values that it had seen, and those that these had seen.
-func (k *Key) pasts() []IDs {
+// causalPasts returns for each write the values that it had seen, and those that these had seen.
+func (k *Key) causalPasts() []IDs {
 	past := make([]IDs, len(k.Writes))
 	for i, w := range k.Writes {
 		past[i] = w.Seen
 		for j := range i {
-			if w.Seen&Only(j) != 0 {
+			if w.Seen&SingleID(j) != 0 {
 				past[i] |= past[j]
 			}
 		}
@@ -113,8 +113,8 @@ func (k *Key) pasts() []IDs {
 	return past
 }
 
-// demand is what the writes of a key require of one read.
-type demand struct {
+// expectation is what the writes of a key require of one read.
+type expectation struct {
 	possible IDs // puts that may have taken effect when the read ended
 	required IDs // puts that were acknowledged before the read began
 	replaced IDs // by a value that the read shows
@@ -122,12 +122,12 @@ type demand struct {
 	deleted  IDs // by a delete that was acknowledged before the read began
 }
 
-func (k *Key) demand(r Read, past []IDs) (d demand) {
+func (k *Key) expectationFor(r Read, past []IDs) (d expectation) {
 	for i, w := range k.Writes {
-		if w.Outcome == Refused || w.Begun > r.Ended {
+		if w.Outcome == Refused || w.Start > r.End {
 			continue
 		}
-		before := w.Outcome == Acknowledged && w.Ended < r.Begun
+		before := w.Outcome == Acknowledged && w.End < r.Start
 		if w.Delete {
 			d.excused |= past[i]
 			if before {
@@ -135,50 +135,50 @@ func (k *Key) demand(r Read, past []IDs) (d demand) {
 			}
 			continue
 		}
-		d.possible |= Only(i)
+		d.possible |= SingleID(i)
 		if before {
-			d.required |= Only(i)
+			d.required |= SingleID(i)
 		}
-		if r.Shown&Only(i) != 0 {
+		if r.Returned&SingleID(i) != 0 {
 			d.replaced |= past[i]
 		}
 	}
 	return d
 }
 
-func (v *Keys) checkRead(own *Verdict, k *Key, r Read, d demand) {
-	at, covered := r.Begun.Round(time.Millisecond), r.Shown|d.replaced|d.excused
-	if r.Garbled || r.Shown&^d.possible != 0 {
-		own.Breakf("%s at %v shows a value that was refused or never written: writes %v, garbled: %t", k.Name, at, r.Shown&^d.possible, r.Garbled)
+func (v *KeyVerdicts) checkRead(verdict *Verdict, k *Key, r Read, d expectation) {
+	at, covered := r.Start.Round(time.Millisecond), r.Returned|d.replaced|d.excused
+	if r.Corrupt || r.Returned&^d.possible != 0 {
+		verdict.AddViolationf("%s at %v shows a value that was refused or never written: writes %v, garbled: %t", k.Name, at, r.Returned&^d.possible, r.Corrupt)
 	}
-	if back := r.Shown & d.deleted; back != 0 {
-		v.Resurrection.Breakf("%s at %v shows the deleted writes %v", k.Name, at, back)
+	if back := r.Returned & d.deleted; back != 0 {
+		v.Resurrection.AddViolationf("%s at %v shows the deleted writes %v", k.Name, at, back)
 	}
-	if r.Shown&d.replaced != 0 {
+	if r.Returned&d.replaced != 0 {
 		v.falseSiblings++
 	}
 	v.Session.Checked++
-	promised, hoped := k.shownBefore(r)
+	monotonic, earlier := k.returnedBefore(r)
 	switch missing := d.required &^ covered; {
 	case missing != 0 && r.Final:
 		v.Lost += bits.OnesCount64(uint64(missing))
-		own.Breakf("%s has lost the acknowledged writes %v: it shows %v", k.Name, missing, r.Shown)
+		verdict.AddViolationf("%s has lost the acknowledged writes %v: it shows %v", k.Name, missing, r.Returned)
 	case missing != 0:
-		v.Session.Breakf("%s at %v misses the acknowledged writes %v: it shows %v", k.Name, at, missing, r.Shown)
-	case promised&^covered != 0:
-		v.Session.Breakf("%s at %v misses the writes %v, which a monotonic read had shown", k.Name, at, promised&^covered)
-	case hoped&^covered != 0:
+		v.Session.AddViolationf("%s at %v misses the acknowledged writes %v: it shows %v", k.Name, at, missing, r.Returned)
+	case monotonic&^covered != 0:
+		v.Session.AddViolationf("%s at %v misses the writes %v, which a monotonic read had shown", k.Name, at, monotonic&^covered)
+	case earlier&^covered != 0:
 		v.regressions++
 	}
 }
 
-// shownBefore returns the values that monotonic reads, and all reads, had shown before r began.
-func (k *Key) shownBefore(r Read) (monotonic, all IDs) {
+// returnedBefore returns the values that monotonic reads, and all reads, had shown before r began.
+func (k *Key) returnedBefore(r Read) (monotonic, all IDs) {
 	for _, earlier := range k.Reads {
-		if earlier.Ended < r.Begun {
-			all |= earlier.Shown
+		if earlier.End < r.Start {
+			all |= earlier.Returned
 			if earlier.Monotonic {
-				monotonic |= earlier.Shown
+				monotonic |= earlier.Returned
 			}
 		}
 	}

@@ -20,7 +20,7 @@ func (d *Dots) Observe(key, dot, value string) {
 	case !known:
 		d.values[[2]string{key, dot}] = value
 	case first != value:
-		d.verdict.Breakf("the dot %s of %s names %s and %s", dot, key, first, value)
+		d.verdict.AddViolationf("the dot %s of %s names %s and %s", dot, key, first, value)
 	}
 }
 
@@ -47,7 +47,7 @@ func CheckConvergence(records int, left map[string]Replicas) Verdict {
 	v := Verdict{Checker: "convergence", Unit: "records", Checked: records}
 	for _, name := range slices.Sorted(maps.Keys(left)) {
 		if r := left[name]; !r.Equal() {
-			v.Breakf("%s differs among its owners %v: %v", name, r.Owners, r.Hashes)
+			v.AddViolationf("%s differs among its owners %v: %v", name, r.Owners, r.Hashes)
 		}
 	}
 	return v

@@ -22,8 +22,8 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// memory returns a line of the node's /proc/PID/status, in MB.
-func (n *node) memory(name string) float64 {
+// memoryMB returns a line of the node's /proc/PID/status, in MB.
+func (n *node) memoryMB(name string) float64 {
 	n.T.Helper()
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.PID()))
 	m := regexp.MustCompile(name + `:\s+(\d+) kB`).FindSubmatch(text)
@@ -34,16 +34,16 @@ func (n *node) memory(name string) float64 {
 	return float64(kib<<10) / 1e6
 }
 
-// growth returns by how many MB the node's resident memory rose at its peak during do.
-func (n *node) growth(do func()) float64 {
+// measureMemoryGrowth returns by how many MB the node's resident memory rose at its peak during do.
+func (n *node) measureMemoryGrowth(do func()) float64 {
 	n.T.Helper()
 	const resetPeak = "5"
 	if err := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", n.PID()), []byte(resetPeak), 0o600); err != nil {
 		n.T.Skip("skipped: the peak of memory needs Linux:", err)
 	}
-	before := n.memory("VmRSS")
+	before := n.memoryMB("VmRSS")
 	do()
-	return max(0, n.memory("VmHWM")-before)
+	return max(0, n.memoryMB("VmHWM")-before)
 }
 
 func dial(t *testing.T, network, address string) net.Conn {
@@ -57,7 +57,7 @@ func dial(t *testing.T, network, address string) net.Conn {
 	return c
 }
 
-func (n *node) mustAsk(want int, method, target, body string) string {
+func (n *node) mustSend(want int, method, target, body string) string {
 	n.T.Helper()
 	status, text := clustertest.Send(method, n.Listen, target, body)
 	if status != want {
@@ -66,15 +66,15 @@ func (n *node) mustAsk(want int, method, target, body string) string {
 	return text
 }
 
-// p99 has one client read a small value a thousand times a second.
-func (n *node) p99(during time.Duration) time.Duration {
+// measureP99 has one client read a small value a thousand times a second.
+func (n *node) measureP99(during time.Duration) time.Duration {
 	var all []time.Duration
 	pace := time.NewTicker(time.Millisecond)
 	defer pace.Stop()
-	for begun := time.Now(); time.Since(begun) < during; <-pace.C {
-		asked := time.Now()
-		n.mustAsk(http.StatusOK, http.MethodGet, "/kv/b/small", "")
-		all = append(all, time.Since(asked))
+	for start := time.Now(); time.Since(start) < during; <-pace.C {
+		sentAt := time.Now()
+		n.mustSend(http.StatusOK, http.MethodGet, "/kv/b/small", "")
+		all = append(all, time.Since(sentAt))
 	}
 	slices.Sort(all)
 	return all[len(all)*99/100]
@@ -84,32 +84,32 @@ func (n *node) p99(during time.Duration) time.Duration {
 func TestSlowClients(t *testing.T) {
 	const phase = 4 * time.Second // less than the node waits for a head
 	n := startNodes(newCluster(t, 1))[0]
-	n.mustAsk(http.StatusNoContent, http.MethodPut, "/kv/b/small", "milk")
-	n.mustAsk(http.StatusNoContent, http.MethodPut, "/kv/b/large", strings.Repeat("x", 4<<20))
-	for _, crowd := range []struct{ name, sent string }{
+	n.mustSend(http.StatusNoContent, http.MethodPut, "/kv/b/small", "milk")
+	n.mustSend(http.StatusNoContent, http.MethodPut, "/kv/b/large", strings.Repeat("x", 4<<20))
+	for _, stall := range []struct{ name, sent string }{
 		{"headers", "GET /kv/b/small HTTP/1.1\r\nHost: a\r\nX: "},
 		{"bodies", "PUT /kv/b/k HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\nx"},
 		{"readers", "GET /kv/b/large HTTP/1.1\r\nHost: a\r\n\r\n"},
 	} {
 		n.Restart() // so that this crowd does not reuse the memory of the last
-		alone, beside := n.p99(phase), time.Duration(0)
+		baseline, loaded := n.measureP99(phase), time.Duration(0)
 		conns := make([]net.Conn, *size)
-		grown := n.growth(func() {
+		grown := n.measureMemoryGrowth(func() {
 			for i := range conns {
 				conns[i] = dial(t, "tcp", n.Listen)
-				if _, err := io.WriteString(conns[i], crowd.sent); err != nil {
+				if _, err := io.WriteString(conns[i], stall.sent); err != nil {
 					t.Fatal(err)
 				}
 			}
-			beside = n.p99(phase)
+			loaded = n.measureP99(phase)
 		})
 		for _, c := range conns {
 			c.Close()
 		}
-		ratio := float64(beside) / float64(alone)
-		t.Logf("figure: %s slow %s: +%.0f MB, p99 of others %.1f times", comma(*size), crowd.name, grown, ratio)
-		goalf(t, grown <= 64, "slow %s took %.0f MB", crowd.name, grown)
-		goalf(t, ratio <= 2, "slow %s raised p99 from %v to %v", crowd.name, alone.Round(time.Microsecond), beside.Round(time.Microsecond))
+		ratio := float64(loaded) / float64(baseline)
+		t.Logf("figure: %s slow %s: +%.0f MB, p99 of others %.1f times", formatCount(*size), stall.name, grown, ratio)
+		checkGoalf(t, grown <= 64, "slow %s took %.0f MB", stall.name, grown)
+		checkGoalf(t, ratio <= 2, "slow %s raised p99 from %v to %v", stall.name, baseline.Round(time.Microsecond), loaded.Round(time.Microsecond))
 	}
 }
 
@@ -163,8 +163,8 @@ func TestHostileKeys(t *testing.T) {
 		}
 		return nil
 	})
-	if !alike([]*node{n}, *size) {
+	if !haveSameRecords([]*node{n}, *size) {
 		t.Fatalf("broken: the node does not list %d records", *size)
 	}
-	t.Logf("figure: %s hostile keys written to a node and read after its restart, no collision", comma(*size))
+	t.Logf("figure: %s hostile keys written to a node and read after its restart, no collision", formatCount(*size))
 }

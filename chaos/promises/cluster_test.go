@@ -63,8 +63,8 @@ func (n *node) metric(name string) (sum float64) {
 	return sum
 }
 
-// goalf reports a goal that was missed.
-func goalf(t *testing.T, met bool, format string, args ...any) {
+// checkGoalf reports a goal that was missed.
+func checkGoalf(t *testing.T, met bool, format string, args ...any) {
 	t.Helper()
 	if !met {
 		t.Logf("missed: "+format, args...)

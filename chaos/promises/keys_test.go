@@ -13,7 +13,7 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-type request struct {
+type batchRequest struct {
 	Get       string  `json:"get,omitempty"`
 	Put       string  `json:"put,omitempty"`
 	Delete    string  `json:"delete,omitempty"`
@@ -21,7 +21,7 @@ type request struct {
 	Overwrite bool    `json:"overwrite,omitempty"`
 }
 
-type answer struct {
+type batchResult struct {
 	Status   int             `json:"status"`
 	Value    string          `json:"value"`
 	Siblings []string        `json:"siblings"`
@@ -30,23 +30,23 @@ type answer struct {
 
 func key(i int) string { return fmt.Sprintf("b/key-%07d", i) }
 
-func get(i int) request { return request{Get: key(i)} }
+func get(i int) batchRequest { return batchRequest{Get: key(i)} }
 
-// each sends one request for each of the first keys, in batches, and returns the answers.
-func (n *node) each(keys int, query string, of func(i int) request) (all []answer) {
+// sendBatches sends one request for each of the first keys, in batches, and returns the answers.
+func (n *node) sendBatches(keys int, query string, of func(i int) batchRequest) (all []batchResult) {
 	n.T.Helper()
 	const together = 250
 	for first := 0; first < keys; first += together {
-		var list []request
+		var list []batchRequest
 		for i := first; i < min(keys, first+together); i++ {
 			list = append(list, of(i))
 		}
-		body, err := json.Marshal(map[string][]request{"requests": list})
+		body, err := json.Marshal(map[string][]batchRequest{"requests": list})
 		if err != nil {
 			n.T.Fatal(err)
 		}
 		var out struct {
-			Answers []answer `json:"answers"`
+			Answers []batchResult `json:"answers"`
 		}
 		status, text := clustertest.Send(http.MethodPost, n.Listen, "/batch?timeout=60s&"+query, string(body))
 		if json.Unmarshal([]byte(text), &out) != nil || len(out.Answers) != len(list) {
@@ -57,27 +57,27 @@ func (n *node) each(keys int, query string, of func(i int) request) (all []answe
 	return all
 }
 
-// expect is each for requests that must all get one status.
-func (n *node) expect(status, keys int, query string, of func(i int) request) {
+// expectStatus is each for requests that must all get one status.
+func (n *node) expectStatus(status, keys int, query string, of func(i int) batchRequest) {
 	n.T.Helper()
-	for i, a := range n.each(keys, query, of) {
+	for i, a := range n.sendBatches(keys, query, of) {
 		if a.Status != status {
 			n.T.Fatalf("broken: %s answered %d, not %d, for %s with %s: %.40q %s", n.Name, a.Status, status, key(i), query, a.Value, a.Error)
 		}
 	}
 }
 
-// records returns a line with key and hash for each record of the node. It repairs nothing.
-func (n *node) records() (lines []string, ok bool) {
+// recordHashes returns a line with key and hash for each record of the node. It repairs nothing.
+func (n *node) recordHashes() (lines []string, ok bool) {
 	status, text := clustertest.Send(http.MethodGet, n.Admin, "/replica?partition=0-1023&brief=true", "")
 	return slices.Sorted(strings.Lines(text)), status == http.StatusOK
 }
 
-// alike reports whether all nodes hold so many records, with the same bytes.
-func alike(all []*node, records int) bool {
-	want, ok := all[len(all)-1].records()
+// haveSameRecords reports whether all nodes hold so many records, with the same bytes.
+func haveSameRecords(all []*node, records int) bool {
+	want, ok := all[len(all)-1].recordHashes()
 	return ok && len(want) == records && !slices.ContainsFunc(all[:len(all)-1], func(n *node) bool {
-		got, ok := n.records()
+		got, ok := n.recordHashes()
 		return !ok || !slices.Equal(got, want)
 	})
 }

@@ -36,7 +36,7 @@ func TestOverload(t *testing.T) {
 		recovery = fmt.Sprintf("recovered after %.1f s", r.Recovered.Seconds)
 	}
 	t.Logf("figure: goodput %.0f%% of the peak, p99 %.1f times the normal, %s", 100*r.Goodput, r.P99, recovery)
-	goalf(t, r.Goodput >= 0.9, "goodput fell to %.0f%%", 100*r.Goodput)
-	goalf(t, r.P99 <= 5, "p99 rose %.1f times", r.P99)
-	goalf(t, r.Recovered.OK && r.Recovered.Seconds <= 2, "%s", recovery)
+	checkGoalf(t, r.Goodput >= 0.9, "goodput fell to %.0f%%", 100*r.Goodput)
+	checkGoalf(t, r.P99 <= 5, "p99 rose %.1f times", r.P99)
+	checkGoalf(t, r.Recovered.OK && r.Recovered.Seconds <= 2, "%s", recovery)
 }

@@ -22,14 +22,14 @@ const (
 	redisMemory = 64 << 20 / 1e6
 )
 
-// An oversized request is pinned by the beginning of its answer.
-type oversized struct{ name, sent, answer string }
+// An oversizedRequest request is pinned by the beginning of its answer.
+type oversizedRequest struct{ name, sent, replyPrefix string }
 
-func message(line, body string, fields ...string) string {
+func httpRequest(line, body string, fields ...string) string {
 	return fmt.Sprintf("%s HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\n%s\r\n%s", line, len(body), strings.Join(fields, ""), body)
 }
 
-func list(field, element string, n int) string {
+func jsonList(field, element string, n int) string {
 	return `{"` + field + `": [` + strings.Repeat(element+",", n-1) + element + "]}"
 }
 
@@ -42,32 +42,32 @@ func gzipBomb() string {
 	return strings.Repeat(b.String(), 256)
 }
 
-func oversizedHTTP() []oversized {
+func oversizedHTTP() []oversizedRequest {
 	const put, gzipped = "PUT /kv/b/k", "Content-Encoding: gzip\r\n"
 	context := func(n int) string { return "X-Starling-Context: AQ" + strings.Repeat("_", n) + "\r\n" }
-	return []oversized{
-		{"a batch of 1,001", message("POST /batch", list("requests", `{"get":"b/k"}`, 1001)), "HTTP/1.1 400"},
-		{"a batch of a million", message("POST /batch", list("requests", "0", 1_500_000)), "HTTP/1.1 400"},
-		{"a batch of 30 MB", message("POST /batch", list("requests", `{"get":"b/k"}`, 2_000_000)), "HTTP/1.1 413"},
-		{"a batch that reads 4 GB", message("POST /batch", list("requests", `{"get":"b/large"}`, 1000)), "HTTP/1.1 200"},
-		{"a million members", message("POST /set/b/s", list("add", `""`, 1_000_000)), "HTTP/1.1 400"},
-		{"nested JSON", message("POST /batch", `{"requests":`+strings.Repeat("[", 3<<20)), "HTTP/1.1 400"},
-		{"a number of a million digits", message("POST /counter/b/n", `{"add": `+strings.Repeat("9", 1<<20)+"}"), "HTTP/1.1 400"},
-		{"a context of 90 KB", message(put, "v", context(90_000)), "HTTP/1.1 400"},
-		{"a context of 10 MB", message(put, "v", context(10<<20)), "HTTP/1.1 431"},
-		{"4,000 entity tags", message(put, "v", "If-Match: "+strings.Repeat(`"0123456789abcdef",`, 4000)+"\r\n"), "HTTP/1.1 400"},
+	return []oversizedRequest{
+		{"a batch of 1,001", httpRequest("POST /batch", jsonList("requests", `{"get":"b/k"}`, 1001)), "HTTP/1.1 400"},
+		{"a batch of a million", httpRequest("POST /batch", jsonList("requests", "0", 1_500_000)), "HTTP/1.1 400"},
+		{"a batch of 30 MB", httpRequest("POST /batch", jsonList("requests", `{"get":"b/k"}`, 2_000_000)), "HTTP/1.1 413"},
+		{"a batch that reads 4 GB", httpRequest("POST /batch", jsonList("requests", `{"get":"b/large"}`, 1000)), "HTTP/1.1 200"},
+		{"a million members", httpRequest("POST /set/b/s", jsonList("add", `""`, 1_000_000)), "HTTP/1.1 400"},
+		{"nested JSON", httpRequest("POST /batch", `{"requests":`+strings.Repeat("[", 3<<20)), "HTTP/1.1 400"},
+		{"a number of a million digits", httpRequest("POST /counter/b/n", `{"add": `+strings.Repeat("9", 1<<20)+"}"), "HTTP/1.1 400"},
+		{"a context of 90 KB", httpRequest(put, "v", context(90_000)), "HTTP/1.1 400"},
+		{"a context of 10 MB", httpRequest(put, "v", context(10<<20)), "HTTP/1.1 431"},
+		{"4,000 entity tags", httpRequest(put, "v", "If-Match: "+strings.Repeat(`"0123456789abcdef",`, 4000)+"\r\n"), "HTTP/1.1 400"},
 		{"a terabyte announced", put + " HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000000000\r\n\r\nv", "HTTP/1.1 413"},
 		{
 			"chunks without end", put + " HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n" +
 				strings.Repeat("10000\r\n"+strings.Repeat("v", 1<<16)+"\r\n", 1000), "HTTP/1.1 413",
 		},
-		{"a compressed batch", message("POST /batch", gzipBomb(), gzipped), "HTTP/1.1 400"},
-		{"a compressed value, which is stored as it is", message(put, gzipBomb(), gzipped), "HTTP/1.1 204"},
+		{"a compressed batch", httpRequest("POST /batch", gzipBomb(), gzipped), "HTTP/1.1 400"},
+		{"a compressed value, which is stored as it is", httpRequest(put, gzipBomb(), gzipped), "HTTP/1.1 204"},
 	}
 }
 
-func oversizedRedis() []oversized {
-	return []oversized{
+func oversizedRedis() []oversizedRequest {
+	return []oversizedRequest{
 		{"two billion arguments", "*2147483647\r\n", "-ERR"},
 		{"an argument of 2 GB", "*1\r\n$2147483647\r\n", "-ERR"},
 		{"an MGET of 4 GB", "MGET" + strings.Repeat(" large", 1000) + "\r\n", "-"},
@@ -80,20 +80,20 @@ func oversizedRedis() []oversized {
 	}
 }
 
-// exchange sends while it waits for the first line of the answer: a node may refuse before
+// sendAndReadLine sends while it waits for the first line of the answer: a node may refuse before
 // all has come. The time runs from the first byte that is sent.
-func exchange(c net.Conn, sent string) (line string, took time.Duration) {
+func sendAndReadLine(c net.Conn, sent string) (line string, took time.Duration) {
 	var sending sync.WaitGroup
 	defer sending.Wait()
 	defer c.Close()
 	request := []byte(sent) // up to 65 MB, whose copying is not the node's time
-	begun := time.Now()
+	start := time.Now()
 	sending.Go(func() { _, _ = c.Write(request) })
 	line, err := bufio.NewReader(c).ReadString('\n')
 	if err != nil {
 		line = err.Error()
 	}
-	return strings.TrimSpace(line), time.Since(begun)
+	return strings.TrimSpace(line), time.Since(start)
 }
 
 func redisCommand(args ...string) string {
@@ -108,27 +108,27 @@ func redisCommand(args ...string) string {
 func TestOversized(t *testing.T) {
 	n := startNodes(newCluster(t, 1))[0]
 	large := strings.Repeat("x", 4<<20)
-	n.mustAsk(http.StatusNoContent, http.MethodPut, "/kv/b/large", large)
+	n.mustSend(http.StatusNoContent, http.MethodPut, "/kv/b/large", large)
 	for _, command := range [][]string{{"SET", "large", large}, {"SADD", "set", "a"}, {"HSET", "hash", "f", large[:400_000]}} {
-		if line, _ := exchange(dial(t, "tcp", n.Redis), redisCommand(command...)); line != "+OK" && line != ":1" {
+		if line, _ := sendAndReadLine(dial(t, "tcp", n.Redis), redisCommand(command...)); line != "+OK" && line != ":1" {
 			t.Fatalf("broken: %s: %s", command[0], line)
 		}
 	}
 	for _, port := range []struct {
 		name, address string
 		memory        float64
-		requests      []oversized
+		requests      []oversizedRequest
 	}{{"HTTP", n.Listen, httpMemory, oversizedHTTP()}, {"Redis", n.Redis, redisMemory, oversizedRedis()}} {
 		var most float64
 		var slowest time.Duration
 		for _, r := range port.requests {
-			grown, took := n.refuse(port.address, r)
+			grown, took := n.measureRejection(port.address, r)
 			t.Logf("%s: +%.0f MB, %v", r.name, grown, took)
 			most = max(most, grown)
-			goalf(t, grown <= 2*port.memory, "%s took %.0f MB", r.name, grown)
-			if !strings.HasPrefix(r.answer, "HTTP/1.1 2") {
+			checkGoalf(t, grown <= 2*port.memory, "%s took %.0f MB", r.name, grown)
+			if !strings.HasPrefix(r.replyPrefix, "HTTP/1.1 2") {
 				slowest = max(slowest, took)
-				goalf(t, took <= 50*time.Millisecond, "%s was refused after %d ms", r.name, took.Milliseconds())
+				checkGoalf(t, took <= 50*time.Millisecond, "%s was refused after %d ms", r.name, took.Milliseconds())
 			}
 		}
 		t.Logf("figure: %d requests of %s: at most +%.0f MB, of %.0f set aside, the slowest refused after %d ms",
@@ -136,16 +136,16 @@ func TestOversized(t *testing.T) {
 	}
 }
 
-// refuse returns the growth of memory in MB, and the median time until the answer.
-func (n *node) refuse(address string, r oversized) (grown float64, took time.Duration) {
+// measureRejection returns the growth of memory in MB, and the median time until the answer.
+func (n *node) measureRejection(address string, r oversizedRequest) (grown float64, took time.Duration) {
 	n.T.Helper()
 	n.Restart() // so that this request does not reuse the memory of the last
 	times := make([]time.Duration, *size)
 	for i := range times {
 		var line string
-		peak := n.growth(func() { line, times[i] = exchange(dial(n.T, "tcp", address), r.sent) })
-		if grown = max(grown, peak); !strings.HasPrefix(line, r.answer) {
-			n.T.Errorf("broken: %s is answered %.200q, want %s", r.name, line, r.answer)
+		peak := n.measureMemoryGrowth(func() { line, times[i] = sendAndReadLine(dial(n.T, "tcp", address), r.sent) })
+		if grown = max(grown, peak); !strings.HasPrefix(line, r.replyPrefix) {
+			n.T.Errorf("broken: %s is answered %.200q, want %s", r.name, line, r.replyPrefix)
 		}
 	}
 	slices.Sort(times)

@@ -13,10 +13,10 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-func comma(n int) string { return humanize.Comma(int64(n)) }
+func formatCount(n int) string { return humanize.Comma(int64(n)) }
 
-func putting(value string) func(int) request {
-	return func(i int) request { return request{Put: key(i), Value: &value} }
+func putValue(value string) func(int) batchRequest {
+	return func(i int) batchRequest { return batchRequest{Put: key(i), Value: &value} }
 }
 
 // TestConvergence has one node write -size keys while the other two are down, and then the
@@ -25,19 +25,19 @@ func TestConvergence(t *testing.T) {
 	all := startNodes(newCluster(t, 3))
 	all[0].Kill()
 	all[1].Kill()
-	all[2].expect(http.StatusNoContent, *size, "w=1", putting("few"))
+	all[2].expectStatus(http.StatusNoContent, *size, "w=1", putValue("few"))
 	all[2].Kill()
 	clustertest.StartAll(all[0].Node, all[1].Node)
-	all[0].expect(http.StatusNoContent, *size, "w=1", putting("many"))
+	all[0].expectStatus(http.StatusNoContent, *size, "w=1", putValue("many"))
 	clustertest.StartAll(all[2].Node)
-	took := clustertest.Await(t, "all replicas are equal", func() bool { return alike(all, *size) })
-	for i, a := range all[2].each(*size, "r=1", get) {
+	took := clustertest.Await(t, "all replicas are equal", func() bool { return haveSameRecords(all, *size) })
+	for i, a := range all[2].sendBatches(*size, "r=1", get) {
 		if slices.Sort(a.Siblings); !slices.Equal(a.Siblings, []string{"few", "many"}) {
 			t.Fatalf("broken: %s has converged without both of its values: %+v", key(i), a)
 		}
 	}
-	t.Logf("figure: %s keys, written on both sides, equal on 3 replicas after %.1f s without reads", comma(*size), took.Seconds())
-	goalf(t, took <= 30*time.Second, "convergence took %.0f s", took.Seconds())
+	t.Logf("figure: %s keys, written on both sides, equal on 3 replicas after %.1f s without reads", formatCount(*size), took.Seconds())
+	checkGoalf(t, took <= 30*time.Second, "convergence took %.0f s", took.Seconds())
 }
 
 // TestAbsentNode deletes -size keys while a node that holds them stays away for five lifetimes of a tombstone.
@@ -45,17 +45,17 @@ func TestAbsentNode(t *testing.T) {
 	const lifetime = 2 * time.Second
 	all := startNodes(newCluster(t, 3), "--reap-after="+lifetime.String(), "--reap-every=1s")
 	all[0].awaitPeers(t)
-	all[0].expect(http.StatusNoContent, *size, "w=all", putting("deleted"))
+	all[0].expectStatus(http.StatusNoContent, *size, "w=all", putValue("deleted"))
 	all[2].Kill()
-	all[0].expect(http.StatusNoContent, *size, "w=2", func(i int) request { return request{Delete: key(i), Overwrite: true} })
+	all[0].expectStatus(http.StatusNoContent, *size, "w=2", func(i int) batchRequest { return batchRequest{Delete: key(i), Overwrite: true} })
 	<-time.After(5 * lifetime)
 	clustertest.StartAll(all[2].Node)
 	// Reads repair, so most keys are left to the reaper and the background repairs.
-	all[2].expect(http.StatusNotFound, *size/10, "r=2", get)
-	took := clustertest.Await(t, "every tombstone is reaped", func() bool { return alike(all, 0) })
+	all[2].expectStatus(http.StatusNotFound, *size/10, "r=2", get)
+	took := clustertest.Await(t, "every tombstone is reaped", func() bool { return haveSameRecords(all, 0) })
 	for _, n := range all {
-		n.expect(http.StatusNotFound, *size, "r=1", get)
+		n.expectStatus(http.StatusNotFound, *size, "r=1", get)
 	}
 	t.Logf("figure: 0 of %s deletes returned after an absence of 5 tombstone lifetimes; all were reaped %.0f s later",
-		comma(*size), took.Seconds())
+		formatCount(*size), took.Seconds())
 }

@@ -19,8 +19,8 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// edition is the value of a key in a round. Some are long enough to be stored beside their record.
-func edition(i, round int) string {
+// versionedValue is the value of a key in a round. Some are long enough to be stored beside their record.
+func versionedValue(i, round int) string {
 	value := fmt.Sprintf("key %d, edition %d;", i, round)
 	if i%20 == 0 {
 		return strings.Repeat(value, 300)
@@ -33,7 +33,7 @@ func (n *node) dataFiles() map[string][]string {
 	n.T.Helper()
 	kinds := make(map[string][]string)
 	err := filepath.WalkDir(n.DataDir(), func(path string, e fs.DirEntry, err error) error {
-		if err != nil || e.IsDir() || e.Name() == "LOCK" || len(used(n.T, path)) == 0 {
+		if err != nil || e.IsDir() || e.Name() == "LOCK" || len(readWithoutPadding(n.T, path)) == 0 {
 			return err
 		}
 		kind := e.Name()[max(0, strings.LastIndex(e.Name(), ".")):]
@@ -46,8 +46,8 @@ func (n *node) dataFiles() map[string][]string {
 	return kinds
 }
 
-// used returns a file without the zeros of the room that it has set aside.
-func used(t *testing.T, path string) []byte {
+// readWithoutPadding returns a file without the zeros of the room that it has set aside.
+func readWithoutPadding(t *testing.T, path string) []byte {
 	t.Helper()
 	text, err := os.ReadFile(path)
 	if err != nil {
@@ -80,44 +80,44 @@ func TestFlippedBits(t *testing.T) {
 	var slowest time.Duration
 	for round := range *size + 1 {
 		all[0].awaitPeers(t)
-		all[0].expect(http.StatusNoContent, map[bool]int{true: keys, false: rewritten}[round == 0], "w=all", func(i int) request {
+		all[0].expectStatus(http.StatusNoContent, map[bool]int{true: keys, false: rewritten}[round == 0], "w=all", func(i int) batchRequest {
 			newest[i] = round
-			return request{Put: key(i), Value: new(edition(i, round)), Overwrite: true}
+			return batchRequest{Put: key(i), Value: new(versionedValue(i, round)), Overwrite: true}
 		})
 		victim.StopWith([]os.Signal{os.Interrupt, os.Kill}[round%2])
 		what := "MANIFEST deleted"
 		if round < *size {
-			what = victim.flip(flips, random)
+			what = victim.flipBit(flips, random)
 		} else if err := os.Remove(filepath.Join(victim.DataDir(), "engine", "MANIFEST")); err != nil {
 			t.Fatal(err)
 		}
 		t.Logf("round %d: %s", round, what)
-		begun := time.Now()
+		start := time.Now()
 		if victim.Start(); !victim.BecomesReady() {
 			refused++
 			victim.rejoinEmpty(what)
 		}
-		for i, a := range victim.each(keys, "r=1", get) {
-			if a.Status < http.StatusInternalServerError && (a.Status != http.StatusOK || a.Value != edition(i, newest[i])) {
+		for i, a := range victim.sendBatches(keys, "r=1", get) {
+			if a.Status < http.StatusInternalServerError && (a.Status != http.StatusOK || a.Value != versionedValue(i, newest[i])) {
 				t.Fatalf("broken: %s: %s is answered %d %.40q, after edition %d\n%s", what, key(i), a.Status, a.Value, newest[i], victim.Log())
 			}
 		}
-		clustertest.Await(t, "the node is repaired after "+what, func() bool { return alike(all, keys) })
-		slowest = max(slowest, time.Since(begun))
+		clustertest.Await(t, "the node is repaired after "+what, func() bool { return haveSameRecords(all, keys) })
+		slowest = max(slowest, time.Since(start))
 	}
 	t.Logf("figure: %s flips in %s, and MANIFEST deleted: 0 wrong or falsely absent values; %d starts were refused and the node "+
 		"rejoined empty; the slowest repair took %.0f s",
-		comma(*size), strings.Join(slices.Sorted(maps.Keys(flips)), ", "), refused, slowest.Seconds())
-	goalf(t, slowest <= time.Minute, "a repair took %.0f s", slowest.Seconds())
+		formatCount(*size), strings.Join(slices.Sorted(maps.Keys(flips)), ", "), refused, slowest.Seconds())
+	checkGoalf(t, slowest <= time.Minute, "a repair took %.0f s", slowest.Seconds())
 }
 
-// flip flips a bit in the kind of file that has had the fewest flips, and says where.
-func (n *node) flip(flips map[string]int, random *rand.Rand) string {
+// flipBit flips a bit in the kind of file that has had the fewest flips, and says where.
+func (n *node) flipBit(flips map[string]int, random *rand.Rand) string {
 	files := n.dataFiles()
 	kind := slices.MinFunc(slices.Sorted(maps.Keys(files)), func(a, b string) int { return flips[a] - flips[b] })
 	flips[kind]++
 	path := files[kind][random.IntN(len(files[kind]))]
-	text := used(n.T, path)
+	text := readWithoutPadding(n.T, path)
 	at, bit := random.IntN(len(text)), random.IntN(8)
 	overwrite(n.T, path, at, text[at]^1<<bit)
 	return fmt.Sprintf("bit %d of byte %d of %d in %s", bit, at, len(text), filepath.Base(path))
@@ -143,7 +143,7 @@ func TestScrub(t *testing.T) {
 	all := startNodes(newCluster(t, 3))
 	victim := all[2]
 	all[0].awaitPeers(t)
-	all[0].expect(http.StatusNoContent, *size, "w=all", func(i int) request { return request{Put: key(i), Value: new(edition(i, 0))} })
+	all[0].expectStatus(http.StatusNoContent, *size, "w=all", func(i int) batchRequest { return batchRequest{Put: key(i), Value: new(versionedValue(i, 0))} })
 	victim.Stop() // which moves the records from the log into tables
 	victim.Flags = append(victim.Flags, "--scrub-every="+cycle.String())
 	clustertest.StartAll(victim.Node)
@@ -157,22 +157,22 @@ func TestScrub(t *testing.T) {
 	})
 	cost := victim.metric("process_cpu_seconds_total") - before
 
-	table := slices.MaxFunc(victim.dataFiles()[".sst"], func(a, b string) int { return len(used(t, a)) - len(used(t, b)) })
-	length := len(used(t, table))
+	table := slices.MaxFunc(victim.dataFiles()[".sst"], func(a, b string) int { return len(readWithoutPadding(t, a)) - len(readWithoutPadding(t, b)) })
+	length := len(readWithoutPadding(t, table))
 	for i := range spots {
 		overwrite(t, table, length*(i+1)/(spots+2), bytes.Repeat([]byte{0xa5}, 24)...)
 	}
 	found := clustertest.Await(t, "all rot is found", func() bool { return victim.metric("starling_store_lost_blocks_total") >= spots })
-	healed := found + clustertest.Await(t, "the rot is repaired", func() bool { return alike(all, *size) })
-	for i, a := range victim.each(*size, "r=1", get) {
-		if a.Value != edition(i, 0) {
+	healed := found + clustertest.Await(t, "the rot is repaired", func() bool { return haveSameRecords(all, *size) })
+	for i, a := range victim.sendBatches(*size, "r=1", get) {
+		if a.Value != versionedValue(i, 0) {
 			t.Fatalf("broken: after the repair %s is answered %d %.40q", key(i), a.Status, a.Value)
 		}
 	}
 	share := 100 * cost / usualCycle.Seconds()
 	t.Logf("figure: %d of %d rotten blocks among %s keys found after %.0f s of a cycle of %v, repaired after %.0f s; a cycle takes %.1f s "+
-		"of processor time, %.3f%% of one core at the default of 24 h", spots, spots, comma(*size), found.Seconds(), cycle, healed.Seconds(),
+		"of processor time, %.3f%% of one core at the default of 24 h", spots, spots, formatCount(*size), found.Seconds(), cycle, healed.Seconds(),
 		cost, share)
-	goalf(t, found <= cycle+2*time.Second, "the rot was found after %.0f s", found.Seconds()) // the scrub wakes once a second
-	goalf(t, share <= 5, "the scrub takes %.0f%% of a core", share)
+	checkGoalf(t, found <= cycle+2*time.Second, "the rot was found after %.0f s", found.Seconds()) // the scrub wakes once a second
+	checkGoalf(t, share <= 5, "the scrub takes %.0f%% of a core", share)
 }

@@ -35,22 +35,22 @@ func foreignCertificate(t *testing.T) tls.Certificate {
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: private}
 }
 
-// TestStrangers sends -size garbage messages to each port on which nodes talk to each other,
+// TestUntrustedPeers sends -size garbage messages to each port on which nodes talk to each other,
 // while a node with another secret asks to join. Repeated handshakes and frames need a
 // recording of two nodes, which the tests of node/transport make.
-func TestStrangers(t *testing.T) {
+func TestUntrustedPeers(t *testing.T) {
 	cluster := newCluster(t, 3)
 	all := startNodes(cluster)
 	n := all[0]
 	n.awaitPeers(t)
-	n.expect(http.StatusNoContent, 100, "w=all", putting("before"))
+	n.expectStatus(http.StatusNoContent, 100, "w=all", putValue("before"))
 	otherSecret := filepath.Join(t.TempDir(), "secret")
 	if err := os.WriteFile(otherSecret, []byte(strings.Repeat("a5", 32)), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	stranger := cluster.NewNode(3, "--secret-file="+otherSecret)
-	stranger.Name = "stranger"
-	stranger.Start()
+	outsider := cluster.NewNode(3, "--secret-file="+otherSecret)
+	outsider.Name = "stranger"
+	outsider.Start()
 	random := mathrand.NewChaCha8([32]byte{28})
 	foreign := &tls.Config{Certificates: []tls.Certificate{foreignCertificate(t)}, InsecureSkipVerify: true}
 	packets := dial(t, "udp", n.Gossip)
@@ -70,16 +70,16 @@ func TestStrangers(t *testing.T) {
 			c.Close()
 		}
 	}
-	clustertest.Await(t, "the stranger has tried to join", func() bool { return strings.Contains(stranger.Log(), "secret") })
+	clustertest.Await(t, "the stranger has tried to join", func() bool { return strings.Contains(outsider.Log(), "secret") })
 	for _, member := range all {
-		if text := member.mustAsk(http.StatusOK, http.MethodGet, "/cluster", ""); strings.Contains(text, "stranger") {
+		if text := member.mustSend(http.StatusOK, http.MethodGet, "/cluster", ""); strings.Contains(text, "stranger") {
 			t.Fatalf("broken: %s knows the node with another secret", member.Name)
 		}
 	}
-	n.expect(http.StatusOK, 100, "r=all", get)
-	if status, _ := clustertest.Send(http.MethodGet, stranger.Listen, "/kv/"+key(0), ""); status != http.StatusServiceUnavailable || !alike(all, 100) {
+	n.expectStatus(http.StatusOK, 100, "r=all", get)
+	if status, _ := clustertest.Send(http.MethodGet, outsider.Listen, "/kv/"+key(0), ""); status != http.StatusServiceUnavailable || !haveSameRecords(all, 100) {
 		t.Fatalf("broken: the stranger answers a read with %d, or the records have changed", status)
 	}
 	t.Logf("figure: a node with another secret stayed out; %s garbage messages to the gossip and peer ports, a quarter of them under a "+
-		"foreign certificate, changed nothing", comma(4**size))
+		"foreign certificate, changed nothing", formatCount(4**size))
 }

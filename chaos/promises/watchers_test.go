@@ -40,17 +40,17 @@ func TestWatchers(t *testing.T) {
 	var running sync.WaitGroup
 	defer running.Wait()
 	defer stop()
-	w := &writes{acked: make([]atomic.Int64, *size+1), last: make([]atomic.Int64, watchedKeys)}
+	w := &writeLog{acked: make([]atomic.Int64, *size+1), last: make([]atomic.Int64, watchedKeys)}
 	watchers := make([]*watcher, watcherCount)
 	for i := range watchers {
-		watchers[i] = &watcher{writes: w, knows: make([]atomic.Int64, watchedKeys)}
+		watchers[i] = &watcher{writeLog: w, latest: make([]atomic.Int64, watchedKeys)}
 		running.Go(func() { watchers[i].run(ctx, all) })
 	}
 	clustertest.Await(t, "all watchers have a cursor", func() bool {
 		return !slices.ContainsFunc(watchers, func(v *watcher) bool { return v.cursor.Load() == nil })
 	})
-	kills := w.underFaults(t, all, cluster.NewNode(5, "--join=manual"))
-	took := clustertest.Await(t, "every watcher knows every last value", func() bool { return !slices.ContainsFunc(watchers, (*watcher).lacks) })
+	kills := w.runWithFaults(t, all, cluster.NewNode(5, "--join=manual"))
+	took := clustertest.Await(t, "every watcher knows every last value", func() bool { return !slices.ContainsFunc(watchers, (*watcher).isBehind) })
 	stop()
 	running.Wait()
 	var delays []time.Duration
@@ -63,19 +63,19 @@ func TestWatchers(t *testing.T) {
 		return delays[(len(delays)-1)*percent/100].Round(100 * time.Microsecond)
 	}
 	t.Logf("figure: %s changes, %d kills: %d watchers over %d connections miss none, %.1f s after the last write",
-		comma(*size), kills, watcherCount, connections, took.Seconds())
+		formatCount(*size), kills, watcherCount, connections, took.Seconds())
 	t.Logf("figure: from acknowledgement to event: median %v, p99 %v", at(50), at(99))
 }
 
-// writes are numbered changes. A key has one writer, so the key's numbers rise.
-type writes struct {
+// writeLog are numbered changes. A key has one writer, so the key's numbers rise.
+type writeLog struct {
 	next  atomic.Int64
 	acked []atomic.Int64 // by number: the time in nanoseconds
 	last  []atomic.Int64 // by key: the number
 }
 
-// underFaults makes all changes, and returns how many nodes it has killed meanwhile.
-func (w *writes) underFaults(t *testing.T, all []*node, spare *clustertest.Node) (kills int) {
+// runWithFaults makes all changes, and returns how many nodes it has killed meanwhile.
+func (w *writeLog) runWithFaults(t *testing.T, all []*node, spare *clustertest.Node) (kills int) {
 	t.Helper()
 	c, err := client.New([]string{all[0].Listen, all[1].Listen}, client.Config{})
 	if err != nil {
@@ -93,7 +93,7 @@ func (w *writes) underFaults(t *testing.T, all []*node, spare *clustertest.Node)
 	for round := 1; round < rounds && !*calm; round++ {
 		clustertest.Await(t, "the writers go on", func() bool { return int(w.next.Load()) > *size*round/rounds })
 		if round == rounds/2 {
-			join(t, spare, all[0])
+			joinNode(t, spare, all[0])
 		}
 		victim := all[rand.IntN(len(all))]
 		victim.Kill()
@@ -105,8 +105,8 @@ func (w *writes) underFaults(t *testing.T, all []*node, spare *clustertest.Node)
 	return kills
 }
 
-// join adds a sixth member.
-func join(t *testing.T, n *clustertest.Node, member *node) {
+// joinNode adds a sixth member.
+func joinNode(t *testing.T, n *clustertest.Node, member *node) {
 	t.Helper()
 	n.Start()
 	clustertest.Await(t, "n6 joins", func() bool {
@@ -114,7 +114,7 @@ func join(t *testing.T, n *clustertest.Node, member *node) {
 	})
 }
 
-func (w *writes) write(ctx context.Context, c *client.Client, writer int) {
+func (w *writeLog) write(ctx context.Context, c *client.Client, writer int) {
 	for n := w.next.Add(1); int(n) <= *size; n = w.next.Add(1) {
 		if *calm {
 			<-time.After(rand.N(2 * writerCount * time.Second / 200))
@@ -133,17 +133,17 @@ func (w *writes) write(ctx context.Context, c *client.Client, writer int) {
 
 // watcher reads server-sent events, as a browser does.
 type watcher struct {
-	*writes
+	*writeLog
 
-	knows       []atomic.Int64 // by key: the number
+	latest      []atomic.Int64 // by key: the number
 	cursor      atomic.Pointer[string]
 	connections int
 	delays      []time.Duration
 }
 
-func (v *watcher) lacks() bool {
+func (v *watcher) isBehind() bool {
 	for k := range v.last {
-		if v.knows[k].Load() != v.last[k].Load() {
+		if v.latest[k].Load() != v.last[k].Load() {
 			return true
 		}
 	}
@@ -168,26 +168,26 @@ func (v *watcher) watch(ctx context.Context, address string) {
 	if cursor := v.cursor.Load(); cursor != nil {
 		req.Header.Set("Last-Event-ID", *cursor)
 	}
-	answer, err := clustertest.HTTPClient.Do(req)
+	resp, err := clustertest.HTTPClient.Do(req)
 	if err != nil {
 		return
 	}
-	defer answer.Body.Close()
+	defer resp.Body.Close()
 	v.connections++
 	id := ""
-	for lines := bufio.NewScanner(answer.Body); lines.Scan(); {
+	for lines := bufio.NewScanner(resp.Body); lines.Scan(); {
 		switch field, value, _ := strings.Cut(lines.Text(), ": "); {
 		case field == "id":
 			id = value
 		case field == "data":
-			v.take(value)
+			v.applyEvent(value)
 		case field == "" && id != "":
 			v.cursor.Store(new(id))
 		}
 	}
 }
 
-func (v *watcher) take(data string) {
+func (v *watcher) applyEvent(data string) {
 	var e struct {
 		Key    int  `json:"key,string"`
 		Reset  bool `json:"reset"`
@@ -199,8 +199,8 @@ func (v *watcher) take(data string) {
 		return
 	}
 	if e.Reset {
-		for k := range v.knows {
-			v.knows[k].Store(0)
+		for k := range v.latest {
+			v.latest[k].Store(0)
 		}
 		return
 	}
@@ -208,7 +208,7 @@ func (v *watcher) take(data string) {
 	for _, value := range e.Values {
 		n = max(n, value.Number)
 	}
-	if v.knows[e.Key].Swap(n) == n {
+	if v.latest[e.Key].Swap(n) == n {
 		return
 	}
 	delay := time.Duration(0) // the event has overtaken the acknowledgement

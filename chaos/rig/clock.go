@@ -103,5 +103,5 @@ func Build(ctx context.Context, source, dir string, texts map[string][]byte) (st
 	if err := os.WriteFile(overlay, list, 0o600); err != nil {
 		return "", err
 	}
-	return program, run(ctx, "go", "build", "-C", source, "-overlay", overlay, "-o", program, "./cmd/starling")
+	return program, runCommand(ctx, "go", "build", "-C", source, "-overlay", overlay, "-o", program, "./cmd/starling")
 }

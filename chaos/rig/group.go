@@ -16,16 +16,16 @@ type Controller string
 
 // The controllers that faults use.
 const (
-	Memory    Controller = "memory"
-	Processor Controller = "cpu"
-	BlockIO   Controller = "blkio"
+	Memory  Controller = "memory"
+	CPU     Controller = "cpu"
+	BlockIO Controller = "blkio"
 )
 
 // Group is a control group beneath that of this process, so that the limits of this process hold in it too.
 type Group struct{ dir, parent string }
 
-// own returns the directory of this process's group.
-func (c Controller) own() (string, error) {
+// ownGroupDir returns the directory of this process's group.
+func (c Controller) ownGroupDir() (string, error) {
 	groups, _ := os.ReadFile("/proc/self/cgroup") // without the file there is no controller
 	for line := range strings.Lines(string(groups)) {
 		fields := strings.SplitN(strings.TrimSpace(line), ":", 3)
@@ -38,8 +38,8 @@ func (c Controller) own() (string, error) {
 
 func groupName(pid int) string { return "starling-chaos-" + strconv.Itoa(pid) }
 
-// Usable returns the reason why no group of this controller can be made, or nil.
-func (c Controller) Usable() error {
+// Check returns the reason why no group of this controller can be made, or nil.
+func (c Controller) Check() error {
 	g, err := c.NewGroup()
 	if err != nil {
 		return err
@@ -49,7 +49,7 @@ func (c Controller) Usable() error {
 
 // NewGroup makes a group. A process has one group of each controller at a time.
 func (c Controller) NewGroup() (Group, error) {
-	parent, err := c.own()
+	parent, err := c.ownGroupDir()
 	if err != nil {
 		return Group{}, err
 	}
@@ -70,8 +70,8 @@ func (g Group) Set(file, value string) error {
 // Add moves a process into the group.
 func (g Group) Add(pid int) error { return g.Set(processesFile, strconv.Itoa(pid)) }
 
-// Enter returns the words that run a command in the group from its first instruction on.
-func (g Group) Enter() []string {
+// CommandPrefix returns the words that run a command in the group from its first instruction on.
+func (g Group) CommandPrefix() []string {
 	return []string{"sh", "-c", `echo $$ > "$0" && exec "$@"`, filepath.Join(g.dir, processesFile)}
 }
 
@@ -88,8 +88,8 @@ func (g Group) Close() error {
 }
 
 func removeGroups(pid int) (err error) {
-	for _, c := range []Controller{Memory, Processor, BlockIO} {
-		if parent, missing := c.own(); missing == nil {
+	for _, c := range []Controller{Memory, CPU, BlockIO} {
+		if parent, missing := c.ownGroupDir(); missing == nil {
 			err = errors.Join(err, Group{filepath.Join(parent, groupName(pid)), parent}.Close())
 		}
 	}

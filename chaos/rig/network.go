@@ -18,7 +18,7 @@ import (
 const (
 	tunnelDevice = "/dev/net/tun"
 	queueLength  = 4096 // delayed packets for one host; the switch drops further ones
-	overtaking   = 10 * time.Millisecond
+	reorderDelay = 10 * time.Millisecond
 )
 
 // Harness is the host number of this process in a [Network].
@@ -49,22 +49,22 @@ type Network struct {
 }
 
 type port struct {
-	tunnel, namespace *os.File
-	delayed, late     chan parcel
+	tunnel, namespace  *os.File
+	delayed, reordered chan delayedPacket
 }
 
-type parcel struct {
+type delayedPacket struct {
 	due    time.Time
 	packet []byte
 }
 
-// CanNetwork returns the reason why an isolated process cannot make a network, or nil.
-func CanNetwork() error {
+// CheckNetwork returns the reason why an isolated process cannot make a network, or nil.
+func CheckNetwork() error {
 	device, err := os.OpenFile(tunnelDevice, os.O_RDWR, 0)
 	if err != nil {
 		return fmt.Errorf("needs TUN devices: %w", err)
 	}
-	return errors.Join(device.Close(), Installed("nsenter"))
+	return errors.Join(device.Close(), CheckInstalled("nsenter"))
 }
 
 // NewNetwork makes a network of hosts, numbered from 0.
@@ -75,22 +75,22 @@ func NewNetwork(ctx context.Context, hosts int, seed uint64) (*Network, error) {
 	n := new(Network)
 	ctx, n.stop = context.WithCancel(ctx)
 	n.Block(nil)
-	n.Disturb(Noise{})
+	n.SetNoise(Noise{})
 	for host := Harness; host < hosts; host++ {
-		if err := n.plug(host); err != nil {
+		if err := n.addHost(host); err != nil {
 			return nil, errors.Join(err, n.Close())
 		}
 	}
 	for i, p := range n.ports {
-		n.workers.Go(func() { n.receive(i-1, rand.New(rand.NewPCG(seed, uint64(i)))) })
-		n.workers.Go(func() { p.release(ctx, p.delayed) })
-		n.workers.Go(func() { p.release(ctx, p.late) })
+		n.workers.Go(func() { n.switchPackets(i-1, rand.New(rand.NewPCG(seed, uint64(i)))) })
+		n.workers.Go(func() { p.deliverDelayed(ctx, p.delayed) })
+		n.workers.Go(func() { p.deliverDelayed(ctx, p.reordered) })
 	}
 	return n, nil
 }
 
-func (n *Network) plug(host int) (err error) {
-	p := &port{delayed: make(chan parcel, queueLength), late: make(chan parcel, queueLength)}
+func (n *Network) addHost(host int) (err error) {
+	p := &port{delayed: make(chan delayedPacket, queueLength), reordered: make(chan delayedPacket, queueLength)}
 	n.ports = append(n.ports, p)
 	open := func() (err error) {
 		p.tunnel, err = openTunnel(addressOf(host))
@@ -108,8 +108,8 @@ func addressOf(host int) net.IP { return net.IP{198, 18, 0, byte(host + 2)} }
 // Address returns the IP address of a host.
 func (*Network) Address(host int) string { return addressOf(host).String() }
 
-// Enter returns the words that run a command on a host.
-func (n *Network) Enter(host int) []string {
+// CommandPrefix returns the words that run a command on a host.
+func (n *Network) CommandPrefix(host int) []string {
 	return []string{"nsenter", fmt.Sprintf("--net=/proc/%d/fd/%d", os.Getpid(), n.ports[host+1].namespace.Fd())}
 }
 
@@ -129,8 +129,8 @@ func (n *Network) Block(blocked func(from, to int) bool) {
 // Noise returns the present noise.
 func (n *Network) Noise() Noise { return *n.noise.Load() }
 
-// Disturb replaces the noise.
-func (n *Network) Disturb(noise Noise) { n.noise.Store(&noise) }
+// SetNoise replaces the noise.
+func (n *Network) SetNoise(noise Noise) { n.noise.Store(&noise) }
 
 // Close removes the network. A namespace lasts until its last process has ended.
 func (n *Network) Close() (err error) {
@@ -146,8 +146,8 @@ func (n *Network) Close() (err error) {
 	return err
 }
 
-// receive switches the packets of one host until its tunnel is closed.
-func (n *Network) receive(from int, rng *rand.Rand) {
+// switchPackets switches the packets of one host until its tunnel is closed.
+func (n *Network) switchPackets(from int, rng *rand.Rand) {
 	buffer := make([]byte, 1<<16)
 	for {
 		length, err := n.ports[from+1].tunnel.Read(buffer)
@@ -163,21 +163,21 @@ func (n *Network) receive(from int, rng *rand.Rand) {
 		case (*n.blocked.Load())(from, to):
 			n.Traffic.Blocked.Add(1)
 		case from == Harness || to == Harness:
-			n.ports[to+1].deliver(packet)
+			n.ports[to+1].deliverPacket(packet)
 		default:
-			n.forward(n.ports[to+1], packet, rng)
+			n.forwardWithNoise(n.ports[to+1], packet, rng)
 		}
 	}
 }
 
-func (n *Network) forward(to *port, packet []byte, rng *rand.Rand) {
+func (n *Network) forwardWithNoise(to *port, packet []byte, rng *rand.Rand) {
 	noise := n.Noise()
 	n.Traffic.Packets.Add(1)
 	if rng.Float64() < noise.Loss {
 		n.Traffic.Lost.Add(1)
 		return
 	}
-	if rng.Float64() < noise.Corrupt && corrupt(packet, rng) {
+	if rng.Float64() < noise.Corrupt && corruptPayload(packet, rng) {
 		n.Traffic.Corrupted.Add(1)
 	}
 	copies, queue := 1, to.delayed
@@ -187,31 +187,31 @@ func (n *Network) forward(to *port, packet []byte, rng *rand.Rand) {
 	}
 	if rng.Float64() < noise.Reorder {
 		n.Traffic.Reordered.Add(1)
-		queue, noise.Delay = to.late, noise.Delay+overtaking
+		queue, noise.Delay = to.reordered, noise.Delay+reorderDelay
 	}
 	for range copies {
 		if noise.Delay == 0 {
-			to.deliver(packet)
+			to.deliverPacket(packet)
 			continue
 		}
 		select {
-		case queue <- parcel{time.Now().Add(noise.Delay), slices.Clone(packet)}:
+		case queue <- delayedPacket{time.Now().Add(noise.Delay), slices.Clone(packet)}:
 		default:
 			n.Traffic.Lost.Add(1)
 		}
 	}
 }
 
-func (p *port) deliver(packet []byte) { _, _ = p.tunnel.Write(packet) } // a network may lose packets
+func (p *port) deliverPacket(packet []byte) { _, _ = p.tunnel.Write(packet) } // a network may lose packets
 
-func (p *port) release(ctx context.Context, queue <-chan parcel) {
+func (p *port) deliverDelayed(ctx context.Context, queue <-chan delayedPacket) {
 	for {
 		select {
 		case <-ctx.Done():
 			return
 		case next := <-queue:
 			if deadline.Sleep(ctx, time.Until(next.due)) == nil {
-				p.deliver(next.packet)
+				p.deliverPacket(next.packet)
 			}
 		}
 	}
@@ -222,9 +222,9 @@ const (
 	protocolTCP, protocolUDP       = 6, 17
 )
 
-// corrupt flips two bits of the payload that cancel out in the checksum of TCP and UDP. The
+// corruptPayload flips two bits of the payload that cancel out in the checksum of TCP and UDP. The
 // kernel would drop a packet with a single flipped bit, and the node would never see it.
-func corrupt(packet []byte, rng *rand.Rand) bool {
+func corruptPayload(packet []byte, rng *rand.Rand) bool {
 	start := int(packet[0]&15) * 4
 	switch {
 	case packet[9] == protocolUDP:

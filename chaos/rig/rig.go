@@ -28,8 +28,8 @@ func CanIsolate(ctx context.Context) error {
 	if os.Geteuid() != 0 {
 		return errors.New("needs root")
 	}
-	trial := exec.CommandContext(ctx, "true")
-	if err := errors.Join(isolate(trial), trial.Run()); err != nil {
+	probe := exec.CommandContext(ctx, "true")
+	if err := errors.Join(setNewNamespaces(probe), probe.Run()); err != nil {
 		return fmt.Errorf("needs namespaces: %w", err)
 	}
 	return nil
@@ -38,7 +38,7 @@ func CanIsolate(ctx context.Context) error {
 // RunIsolated runs cmd in new network and mount namespaces, and passes dir to [Isolated] there.
 // The command gets SIGTERM when its context or this process ends, so that it can clean up.
 func RunIsolated(cmd *exec.Cmd, dir string) error {
-	if err := isolate(cmd); err != nil {
+	if err := setNewNamespaces(cmd); err != nil {
 		return err
 	}
 	cmd.Env = append(cmd.Environ(), isolatedVariable+"="+dir)
@@ -63,16 +63,16 @@ func Isolated() (dir string, ok bool) {
 	return os.LookupEnv(isolatedVariable)
 }
 
-// Loopback brings up the loopback interface of an isolated process.
-func Loopback() error {
+// EnableLoopback brings up the loopback interface of an isolated process.
+func EnableLoopback() error {
 	if _, ok := Isolated(); !ok {
 		return errNotIsolated
 	}
-	return raise("lo", nil)
+	return enableInterface("lo", nil)
 }
 
-// Installed returns an error that names the first missing tool.
-func Installed(tools ...string) error {
+// CheckInstalled returns an error that names the first missing tool.
+func CheckInstalled(tools ...string) error {
 	for _, tool := range tools {
 		if _, err := exec.LookPath(tool); err != nil {
 			return fmt.Errorf("needs the program %s", tool)
@@ -81,7 +81,7 @@ func Installed(tools ...string) error {
 	return nil
 }
 
-func run(ctx context.Context, command ...string) error {
+func runCommand(ctx context.Context, command ...string) error {
 	cmd := exec.CommandContext(ctx, command[0], command[1:]...) //nolint:gosec // fixed tools, on paths of the run
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w: %s", strings.Join(command, " "), err, bytes.TrimSpace(out))
@@ -90,4 +90,4 @@ func run(ctx context.Context, command ...string) error {
 }
 
 // Copy copies a directory, and keeps sparse files sparse where cp can.
-func Copy(ctx context.Context, from, to string) error { return run(ctx, "cp", "-a", from, to) }
+func Copy(ctx context.Context, from, to string) error { return runCommand(ctx, "cp", "-a", from, to) }

@@ -29,7 +29,7 @@ func TestCorruptionPassesTheChecksum(t *testing.T) {
 				sent[ipHeader+12] = 8 << 4
 			}
 			got := slices.Clone(sent)
-			did := corrupt(got, rng)
+			did := corruptPayload(got, rng)
 			if did == bytes.Equal(got, sent) || checksum(got) != checksum(sent) || !bytes.Equal(got[:headers], sent[:headers]) {
 				t.Fatalf("%x became %x, reported as changed: %t", sent, got, did)
 			}

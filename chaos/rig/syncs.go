@@ -18,9 +18,9 @@ func FailSyncs(ctx context.Context, pid int) (stop func(), err error) {
 	ctx, cancel := context.WithCancel(ctx)
 	cmd := exec.CommandContext(ctx, "strace", "-f", "-p", strconv.Itoa(pid), "-o", os.DevNull, //nolint:gosec // the pid of a child
 		"-e", "trace="+calls, "-e", "inject="+calls+":error=EIO")
-	Leash(cmd)
+	KillWithParent(cmd)
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
-	said, err := cmd.StderrPipe()
+	stderr, err := cmd.StderrPipe()
 	if err == nil {
 		err = cmd.Start()
 	}
@@ -30,10 +30,10 @@ func FailSyncs(ctx context.Context, pid int) (stop func(), err error) {
 	}
 	stop = func() {
 		cancel()
-		_, _ = io.Copy(io.Discard, said)
+		_, _ = io.Copy(io.Discard, stderr)
 		_ = cmd.Wait() // strace ends by the signal
 	}
-	if line, _ := bufio.NewReader(said).ReadString('\n'); !strings.Contains(line, " attached") {
+	if line, _ := bufio.NewReader(stderr).ReadString('\n'); !strings.Contains(line, " attached") {
 		stop()
 		return nil, fmt.Errorf("strace does not attach to the node: %s", strings.TrimSpace(line))
 	}

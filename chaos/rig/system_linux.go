@@ -11,7 +11,7 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-func isolate(cmd *exec.Cmd) error {
+func setNewNamespaces(cmd *exec.Cmd) error {
 	// With Unshareflags, Go also makes all mounts private.
 	cmd.SysProcAttr = &syscall.SysProcAttr{
 		Unshareflags: syscall.CLONE_NEWNET | syscall.CLONE_NEWNS, Setpgid: true, Pdeathsig: syscall.SIGTERM,
@@ -19,31 +19,31 @@ func isolate(cmd *exec.Cmd) error {
 	return nil
 }
 
-// Leash has the kernel kill the command when this process ends, and keeps Ctrl-C away from it.
-func Leash(cmd *exec.Cmd) {
+// KillWithParent has the kernel kill the command when this process ends, and keeps Ctrl-C away from it.
+func KillWithParent(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }
 
 // LimitFiles sets how many files a process may have open, and returns the former limit.
-func LimitFiles(pid int, files uint64) (former uint64, err error) {
+func LimitFiles(pid int, files uint64) (previous uint64, err error) {
 	var limit unix.Rlimit
 	if err := unix.Prlimit(pid, unix.RLIMIT_NOFILE, nil, &limit); err != nil {
 		return 0, os.NewSyscallError("prlimit", err)
 	}
-	former, limit.Cur = limit.Cur, files
-	return former, os.NewSyscallError("prlimit", unix.Prlimit(pid, unix.RLIMIT_NOFILE, &limit, nil))
+	previous, limit.Cur = limit.Cur, files
+	return previous, os.NewSyscallError("prlimit", unix.Prlimit(pid, unix.RLIMIT_NOFILE, &limit, nil))
 }
 
 const threadNamespace = "/proc/thread-self/ns/net"
 
 // inNewNamespace calls furnish in a new network namespace, which lasts as long as the returned file is open.
-func inNewNamespace(furnish func() error) (namespace *os.File, err error) {
+func inNewNamespace(setup func() error) (namespace *os.File, err error) {
 	unshare := func() error { return os.NewSyscallError("unshare", unix.Unshare(unix.CLONE_NEWNET)) }
 	err = switchNamespace(unshare, func() (err error) {
 		if namespace, err = os.Open(threadNamespace); err != nil {
 			return err
 		}
-		return furnish()
+		return setup()
 	})
 	return namespace, err
 }
@@ -60,14 +60,14 @@ func enterNamespace(namespace *os.File) error {
 // switchNamespace moves this thread to another network namespace with enter, calls do, and moves the thread back.
 func switchNamespace(enter, do func() error) error {
 	runtime.LockOSThread()
-	home, err := os.Open(threadNamespace)
+	original, err := os.Open(threadNamespace)
 	if err == nil {
-		defer home.Close() //nolint:errcheck // only a handle
+		defer original.Close() //nolint:errcheck // only a handle
 		err = enter()
 	}
 	if err == nil {
 		err = do()
-		if back := enterNamespace(home); back != nil {
+		if back := enterNamespace(original); back != nil {
 			return back // the thread stays locked, so no other goroutine gets it
 		}
 	}
@@ -87,14 +87,14 @@ func openTunnel(address []byte) (*os.File, error) {
 		return nil, fmt.Errorf("open %s: %w", tunnelDevice, err)
 	}
 	request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
-	if err := errors.Join(unix.IoctlIfreq(fd, unix.TUNSETIFF, request), raise("lo", nil), raise(name, address)); err != nil {
+	if err := errors.Join(unix.IoctlIfreq(fd, unix.TUNSETIFF, request), enableInterface("lo", nil), enableInterface(name, address)); err != nil {
 		return nil, errors.Join(fmt.Errorf("make a network interface: %w", err), unix.Close(fd))
 	}
 	return os.NewFile(uintptr(fd), name), nil
 }
 
-// raise brings an interface up, with an address in a /24 if one is given.
-func raise(name string, address []byte) error {
+// enableInterface brings an interface up, with an address in a /24 if one is given.
+func enableInterface(name string, address []byte) error {
 	request, err := unix.NewIfreq(name)
 	if err != nil {
 		return err
@@ -111,8 +111,8 @@ func raise(name string, address []byte) error {
 	return errors.Join(err, unix.IoctlIfreq(fd, unix.SIOCSIFFLAGS, request), unix.Close(fd))
 }
 
-// control sends an ioctl to the file system of a directory.
-func control(dir *os.File, request uint, argument int) error {
+// sendIoctl sends an ioctl to the file system of a directory.
+func sendIoctl(dir *os.File, request uint, argument int) error {
 	return os.NewSyscallError("ioctl", unix.IoctlSetPointerInt(int(dir.Fd()), request, argument))
 }
 
@@ -123,4 +123,6 @@ func deviceOf(path string) (string, error) {
 	return fmt.Sprintf("%d:%d", unix.Major(stat.Dev), unix.Minor(stat.Dev)), os.NewSyscallError("stat", err)
 }
 
-func allocate(f *os.File, at, length int64) error { return unix.Fallocate(int(f.Fd()), 0, at, length) }
+func allocateSpace(f *os.File, at, length int64) error {
+	return unix.Fallocate(int(f.Fd()), 0, at, length)
+}

@@ -8,7 +8,7 @@ import (
 	"time"
 )
 
-func first(s Schedule, n int) (faults []Fault) {
+func firstFaults(s Schedule, n int) (faults []Fault) {
 	for f := range s.Faults() {
 		if faults = append(faults, f); len(faults) == n {
 			break
@@ -18,36 +18,36 @@ func first(s Schedule, n int) (faults []Fault) {
 }
 
 func TestOneSeedOneSchedule(t *testing.T) {
-	of := func(seed uint64) []Fault { return first(Schedule{Seed: seed, Deck: Everything()}, 100) }
+	of := func(seed uint64) []Fault { return firstFaults(Schedule{Seed: seed, Mixes: DefaultMixes()}, 100) }
 	if one, again, other := of(1), of(1), of(61); !reflect.DeepEqual(one, again) || reflect.DeepEqual(one, other) {
 		t.Error("the seed, and only the seed, must decide on the schedule")
 	}
 }
 
 func TestEachRoundHasEveryKind(t *testing.T) {
-	deck := Everything()
-	for round := range slices.Chunk(first(Schedule{Seed: 5, Deck: deck}, 3*len(deck)), len(deck)) {
+	mixes := DefaultMixes()
+	for round := range slices.Chunk(firstFaults(Schedule{Seed: 5, Mixes: mixes}, 3*len(mixes)), len(mixes)) {
 		for _, k := range Kinds() {
 			if !slices.ContainsFunc(round, func(f Fault) bool { return slices.Contains(f.Mix, k) }) {
 				t.Errorf("a round lacks %s", k)
 			}
 		}
 	}
-	for _, m := range deck {
+	for _, m := range mixes {
 		if parsed, err := ParseMix(m.String()); err != nil || !slices.Equal(parsed, m) {
 			t.Errorf("%v is read as %v, %v", m, parsed, err)
 		}
 	}
 }
 
-func TestHoldsAndVariantsTakeTurns(t *testing.T) {
+func TestHoldsAndVariantsRotate(t *testing.T) {
 	holds := []time.Duration{time.Second, time.Minute}
-	faults := first(Schedule{Seed: 9, Deck: []Mix{{Kill, Pause, Delay, Clock}}, Holds: holds}, 20)
+	faults := firstFaults(Schedule{Seed: 9, Mixes: []Mix{{Kill, Pause, Delay, Clock}}, Holds: holds}, 20)
 	for i, f := range faults {
-		if f.Hold != holds[i%2] || f.Parts[0].Turn != faults[0].Parts[0].Turn+i {
+		if f.Hold != holds[i%2] || f.Parts[0].Variant != faults[0].Parts[0].Variant+i {
 			t.Errorf("fault %d: %+v", i, f)
 		}
-		victims := []int{f.Parts[0].Order(3)[0], f.Parts[1].Order(3)[0], f.Parts[3].Order(3)[0]}
+		victims := []int{f.Parts[0].VictimOrder(3)[0], f.Parts[1].VictimOrder(3)[0], f.Parts[3].VictimOrder(3)[0]}
 		if slices.Sort(victims); !slices.Equal(victims, []int{0, 1, 2}) {
 			t.Errorf("fault %d has the victims %v", i, victims)
 		}
@@ -65,12 +65,12 @@ func TestBadMixes(t *testing.T) {
 	}
 }
 
-func TestLinks(t *testing.T) {
+func TestPartitionBlocksLinks(t *testing.T) {
 	for _, tc := range []struct {
 		kind          Kind
 		turn, blocked int
 	}{{Cut, 0, 12}, {Cut, 1, 8}, {Flap, 0, 12}, {Bridge, 0, 8}, {OneWay, 0, 4}, {OneWay, 1, 4}} {
-		links, blocked := Part{Kind: tc.kind, Turn: tc.turn}.Links(5), 0
+		links, blocked := Part{Kind: tc.kind, Variant: tc.turn}.Partition(5), 0
 		for pair := range 25 {
 			if links.Blocked(pair/5, pair%5) {
 				blocked++
@@ -82,11 +82,11 @@ func TestLinks(t *testing.T) {
 	}
 }
 
-func TestQuorate(t *testing.T) {
-	bridge := Links{[]int{0, 1}, []int{3, 4}, true, true}
-	deaf := Links{[]int{0}, []int{1, 2, 3, 4}, true, false}
+func TestHasQuorum(t *testing.T) {
+	bridge := Partition{[]int{0, 1}, []int{3, 4}, true, true}
+	deaf := Partition{[]int{0}, []int{1, 2, 3, 4}, true, false}
 	for i, tc := range []struct {
-		links  Links
+		links  Partition
 		member int
 		owners []int
 		want   bool
@@ -97,7 +97,7 @@ func TestQuorate(t *testing.T) {
 		{deaf, 0, []int{0, 1, 2}, false},
 		{deaf, 4, []int{0, 1, 2}, true},
 	} {
-		if tc.links.Quorate(tc.member, tc.owners) != tc.want {
+		if tc.links.HasQuorum(tc.member, tc.owners) != tc.want {
 			t.Errorf("case %d: %+v", i, tc)
 		}
 	}

@@ -38,14 +38,14 @@ import (
 	"syscall"
 )
 
-const page = "chaos/README.md"
+const readmePath = "chaos/README.md"
 
 func main() {
 	chosen := flag.String("rows", "", "the rows to run: 3, or 3,4,5, or all; none only adds the lines that the table lacks")
 	size := flag.String("size", "short", "short, or full: the size that the row promises")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	err := score(ctx, *chosen, *size, os.Stdout)
+	err := runRows(ctx, *chosen, *size, os.Stdout)
 	stop()
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "scorecard:", err)
@@ -53,16 +53,16 @@ func main() {
 	}
 }
 
-// score runs the chosen rows in turn, and records each as soon as it ends.
-func score(ctx context.Context, chosen, size string, out io.Writer) error {
+// runRows runs the chosen rows in turn, and records each as soon as it ends.
+func runRows(ctx context.Context, chosen, size string, out io.Writer) error {
 	if size != "short" && size != "full" {
 		return fmt.Errorf("size %q: use short or full", size)
 	}
-	list, err := choose(rows(), chosen)
+	list, err := selectRows(allRows(), chosen)
 	if err != nil {
 		return err
 	}
-	if err := record(nil); err != nil {
+	if err := updateReadme(nil); err != nil {
 		return err
 	}
 	var failed []error
@@ -71,46 +71,46 @@ func score(ctx context.Context, chosen, size string, out io.Writer) error {
 			_, _ = fmt.Fprintf(out, "row %d has no command\n", r.number)
 			continue
 		}
-		commit, err := head(ctx)
+		commit, err := describeCommit(ctx)
 		if err != nil {
 			return err
 		}
-		res := run(ctx, r, size == "full", out)
+		res := runRow(ctx, r, size == "full", out)
 		if ctx.Err() != nil {
 			return fmt.Errorf("row %d was interrupted; its line is unchanged", r.number)
 		}
 		res.commit = commit
-		_, _ = fmt.Fprintf(out, "row %d: %s\n", r.number, res.verdict())
-		if err := record(map[int]string{r.number: res.line()}); err != nil {
+		_, _ = fmt.Fprintf(out, "row %d: %s\n", r.number, res.formatVerdict())
+		if err := updateReadme(map[int]string{r.number: res.formatLine()}); err != nil {
 			return err
 		}
-		if res.failed() {
-			failed = append(failed, fmt.Errorf("row %d: %s", r.number, res.verdict()))
+		if res.hasFailed() {
+			failed = append(failed, fmt.Errorf("row %d: %s", r.number, res.formatVerdict()))
 		}
 	}
 	return errors.Join(failed...)
 }
 
-// record reads the page anew each time, because somebody may edit it during a long run.
-func record(lines map[int]string) error {
-	text, err := os.ReadFile(page)
+// updateReadme reads the page anew each time, because somebody may edit it during a long run.
+func updateReadme(lines map[int]string) error {
+	text, err := os.ReadFile(readmePath)
 	if err != nil {
 		return fmt.Errorf("%w: run the scorecard in the root of the repository", err)
 	}
-	changed, err := rewrite(string(text), rows(), lines)
+	changed, err := rewriteTable(string(text), allRows(), lines)
 	if err != nil {
-		return fmt.Errorf("%s: %w", page, err)
+		return fmt.Errorf("%s: %w", readmePath, err)
 	}
-	return os.WriteFile(page, []byte(changed), 0o600) //nolint:gosec // the path is a constant
+	return os.WriteFile(readmePath, []byte(changed), 0o600) //nolint:gosec // the path is a constant
 }
 
-// head names the commit under test, and marks it if the work tree differs in more than the table.
-func head(ctx context.Context) (string, error) {
+// describeCommit names the commit under test, and marks it if the work tree differs in more than the table.
+func describeCommit(ctx context.Context) (string, error) {
 	commit, err := exec.CommandContext(ctx, "git", "rev-parse", "--short=7", "HEAD").Output()
 	if err != nil {
 		return "", fmt.Errorf("git names no commit: %w", err)
 	}
-	changes, err := exec.CommandContext(ctx, "git", "status", "--porcelain", "--", ".", ":!"+page).Output()
+	changes, err := exec.CommandContext(ctx, "git", "status", "--porcelain", "--", ".", ":!"+readmePath).Output()
 	if err != nil {
 		return "", fmt.Errorf("git status: %w", err)
 	}

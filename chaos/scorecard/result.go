@@ -19,8 +19,8 @@ type result struct {
 	commit  string
 }
 
-// said returns the distinct texts that follow a prefix of the protocol in the output.
-func (r result) said(prefix string) string {
+// reportedLines returns the distinct texts that follow a prefix of the protocol in the output.
+func (r result) reportedLines(prefix string) string {
 	var texts []string
 	for _, m := range regexp.MustCompile(`\b`+prefix+`: (.+)`).FindAllStringSubmatch(r.output, -1) {
 		if text := strings.TrimSpace(m[1]); !slices.Contains(texts, text) {
@@ -30,19 +30,19 @@ func (r result) said(prefix string) string {
 	return strings.Join(texts, "; ")
 }
 
-// failed reports whether the run broke a promise, or proved nothing without saying why.
-func (r result) failed() bool {
-	return r.err != nil || r.said("figure") == "" && r.said("skipped") == ""
+// hasFailed reports whether the run broke a promise, or proved nothing without saying why.
+func (r result) hasFailed() bool {
+	return r.err != nil || r.reportedLines("figure") == "" && r.reportedLines("skipped") == ""
 }
 
-func (r result) verdict() string {
-	missed, skipped := r.said("missed"), r.said("skipped")
+func (r result) formatVerdict() string {
+	missed, skipped := r.reportedLines("missed"), r.reportedLines("skipped")
 	switch {
 	case r.err != nil:
-		return "**failed**: " + clip(r.cause())
-	case r.failed():
+		return "**failed**: " + truncateCause(r.failureCause())
+	case r.hasFailed():
 		return "**failed**: the command reported no figure"
-	case r.said("figure") == "":
+	case r.reportedLines("figure") == "":
 		return "not run: " + skipped
 	}
 	verdict := "reached"
@@ -56,16 +56,16 @@ func (r result) verdict() string {
 		verdict += "; left out: " + skipped
 	}
 	if r.partial {
-		whole := time.Duration(float64(r.took) * r.row.times)
-		return fmt.Sprintf("%s; a short run of %s, the whole would take about %s", verdict, span(r.took), span(whole))
+		whole := time.Duration(float64(r.took) * r.row.fullFactor)
+		return fmt.Sprintf("%s; a short run of %s, the whole would take about %s", verdict, formatDuration(r.took), formatDuration(whole))
 	}
-	return fmt.Sprintf("%s; a full run of %s", verdict, span(r.took))
+	return fmt.Sprintf("%s; a full run of %s", verdict, formatDuration(r.took))
 }
 
-// cause explains a failure in the command's own words: its "broken" lines, or
+// failureCause explains a failure in the command's own words: its "broken" lines, or
 // else its last line that is not bookkeeping of go test or make.
-func (r result) cause() string {
-	if broken := r.said("broken"); broken != "" {
+func (r result) failureCause() string {
+	if broken := r.reportedLines("broken"); broken != "" {
 		return broken
 	}
 	bookkeeping := regexp.MustCompile(`^(FAIL|PASS|ok\s|=== |--- |exit status|make|$)|\b(figure|missed|skipped): `)
@@ -77,8 +77,8 @@ func (r result) cause() string {
 	return r.err.Error()
 }
 
-// clip keeps a cause short enough for a cell.
-func clip(text string) string {
+// truncateCause keeps a cause short enough for a cell.
+func truncateCause(text string) string {
 	const most = 300
 	if runes := []rune(text); len(runes) > most {
 		return string(runes[:most]) + "…"
@@ -86,7 +86,7 @@ func clip(text string) string {
 	return text
 }
 
-func span(d time.Duration) string {
+func formatDuration(d time.Duration) string {
 	switch {
 	case d < 2*time.Minute:
 		return fmt.Sprintf("%.0f s", max(d.Seconds(), 1))
@@ -96,6 +96,6 @@ func span(d time.Duration) string {
 	return fmt.Sprintf("%.0f h", d.Hours())
 }
 
-func (r result) line() string {
-	return tableLine(r.row, r.command, r.said("figure"), r.commit, r.verdict())
+func (r result) formatLine() string {
+	return tableLine(r.row, r.command, r.reportedLines("figure"), r.commit, r.formatVerdict())
 }

@@ -9,23 +9,23 @@ import (
 
 // A row is one promise and the commands that test it.
 type row struct {
-	number  int
-	trial   string // the fault or the bad input
-	promise string
-	short   string  // a shell command of 30 to 60 s; empty if the row has no command
-	full    string  // the command at the promised size; empty if the short one has that size
-	times   float64 // how many times the work of the short command the full one does
+	number     int
+	scenario   string // the fault or the bad input
+	promise    string
+	short      string  // a shell command of 30 to 60 s; empty if the row has no command
+	full       string  // the command at the promised size; empty if the short one has that size
+	fullFactor float64 // how many times the work of the short command the full one does
 }
 
-// rows returns the scorecard in order.
-func rows() []row {
+// allRows returns the scorecard in order.
+func allRows() []row {
 	all := slices.Concat(simulationRows, faultRows, repairRows, inputRows)
 	slices.SortFunc(all, func(a, b row) int { return a.number - b.number })
 	return all
 }
 
-// choose returns the rows that a list such as "3,4,5" or "all" names.
-func choose(all []row, list string) ([]row, error) {
+// selectRows returns the rows that a list such as "3,4,5" or "all" names.
+func selectRows(all []row, list string) ([]row, error) {
 	switch list {
 	case "":
 		return nil, nil

@@ -14,37 +14,37 @@ import (
 )
 
 const (
-	longest = 2 * time.Hour    // a row may run
-	grace   = 30 * time.Second // an interrupted command has to stop its nodes
+	rowTimeout     = 2 * time.Hour    // a row may run
+	interruptGrace = 30 * time.Second // an interrupted command has to stop its nodes
 )
 
-// run runs the command of a row, and copies its output to out.
-func run(ctx context.Context, r row, full bool, out io.Writer) result {
+// runRow runs the command of a row, and copies its output to out.
+func runRow(ctx context.Context, r row, full bool, out io.Writer) result {
 	res := result{row: r, command: r.short, partial: r.full != ""}
 	if full && res.partial {
 		res.command, res.partial = r.full, false
 	}
 	_, _ = fmt.Fprintf(out, "row %d: %s\n", r.number, res.command)
-	ctx, cancel := context.WithTimeout(ctx, longest)
+	ctx, cancel := context.WithTimeout(ctx, rowTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "sh", "-c", res.command) //nolint:gosec // the commands are constants of this package
 	// The signal must reach the test behind the shell, and so goes to a process group.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGINT) }
-	cmd.WaitDelay = grace
-	var heard transcript
-	cmd.Stdout = io.MultiWriter(out, &heard)
+	cmd.WaitDelay = interruptGrace
+	var output transcript
+	cmd.Stdout = io.MultiWriter(out, &output)
 	cmd.Stderr = cmd.Stdout
 	res.err = cmd.Run()
 	if ctx.Err() != nil {
-		res.err = fmt.Errorf("not done after %v", longest)
+		res.err = fmt.Errorf("not done after %v", rowTimeout)
 	}
-	res.output = heard.text.String()
+	res.output = output.text.String()
 	if res.err == nil {
 		res.err = checkTestsRan(res.command, res.output)
 	}
-	if !heard.begun.IsZero() {
-		res.took = time.Since(heard.begun)
+	if !output.firstWrite.IsZero() {
+		res.took = time.Since(output.firstWrite)
 	}
 	return res
 }
@@ -76,13 +76,13 @@ func checkTestsRan(command, output string) error {
 // A transcript notes when the output began: the silence before is the
 // compiler's, and must not count towards the estimate of a full run.
 type transcript struct {
-	text  bytes.Buffer
-	begun time.Time
+	text       bytes.Buffer
+	firstWrite time.Time
 }
 
 func (t *transcript) Write(p []byte) (int, error) {
-	if t.begun.IsZero() {
-		t.begun = time.Now()
+	if t.firstWrite.IsZero() {
+		t.firstWrite = time.Now()
 	}
 	return t.text.Write(p)
 }

@@ -10,15 +10,15 @@ import (
 )
 
 func TestRowsAreComplete(t *testing.T) {
-	all := rows()
+	all := allRows()
 	if len(all) != 30 {
 		t.Errorf("%d rows, want 30", len(all))
 	}
 	for i, r := range all {
-		if r.number != i+1 || r.trial == "" || r.promise == "" {
+		if r.number != i+1 || r.scenario == "" || r.promise == "" {
 			t.Errorf("place %d holds %+v", i+1, r)
 		}
-		if (r.full != "") != (r.times > 1) {
+		if (r.full != "") != (r.fullFactor > 1) {
 			t.Errorf("row %d: a full command and times above 1 go together", r.number)
 		}
 	}
@@ -29,17 +29,17 @@ func TestPageHasEveryRow(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if again, err := rewrite(string(text), rows(), nil); err != nil || again != string(text) {
+	if again, err := rewriteTable(string(text), allRows(), nil); err != nil || again != string(text) {
 		t.Errorf("the table is not as the tool writes it (%v): run go run ./chaos/scorecard", err)
 	}
 }
 
 func TestChoose(t *testing.T) {
-	if list, err := choose(rows(), "5, 3"); err != nil || len(list) != 2 || list[0].number != 5 || list[1].number != 3 {
+	if list, err := selectRows(allRows(), "5, 3"); err != nil || len(list) != 2 || list[0].number != 5 || list[1].number != 3 {
 		t.Errorf("5, 3: %v, %v", list, err)
 	}
 	for _, bad := range []string{"0", "31", "3,", "3-5"} {
-		if _, err := choose(rows(), bad); err == nil {
+		if _, err := selectRows(allRows(), bad); err == nil {
 			t.Errorf("%q was accepted", bad)
 		}
 	}
@@ -61,32 +61,32 @@ func TestVerdicts(t *testing.T) {
 		{result{output: "broken: k lost\nbye\n", err: exit}, true, "**failed**: k lost"},
 		{result{output: "  k lost\nfigure: 1\n--- FAIL: X\nFAIL\n", err: exit}, true, "**failed**: k lost (exit status 1)"},
 	} {
-		c.result.took, c.result.row.times = 30*time.Second, 50
-		if got := c.result.verdict(); got != c.want || c.result.failed() != c.failed {
-			t.Errorf("%q: %q, failed %v; want %q, %v", c.result.output, got, c.result.failed(), c.want, c.failed)
+		c.result.took, c.result.row.fullFactor = 30*time.Second, 50
+		if got := c.result.formatVerdict(); got != c.want || c.result.hasFailed() != c.failed {
+			t.Errorf("%q: %q, failed %v; want %q, %v", c.result.output, got, c.result.hasFailed(), c.want, c.failed)
 		}
 	}
 }
 
 func TestRunRewritesItsOwnLine(t *testing.T) {
 	all := []row{
-		{number: 1, trial: "t", promise: "p", short: "false"},
-		{number: 2, trial: "t", promise: "p", short: "false", full: "echo figure: a; echo figure: b | cat >&2", times: 2},
-		{number: 3, trial: "t", promise: "p"},
+		{number: 1, scenario: "t", promise: "p", short: "false"},
+		{number: 2, scenario: "t", promise: "p", short: "false", full: "echo figure: a; echo figure: b | cat >&2", fullFactor: 2},
+		{number: 3, scenario: "t", promise: "p"},
 	}
-	res := run(t.Context(), all[1], true, io.Discard)
+	res := runRow(t.Context(), all[1], true, io.Discard)
 	res.commit, res.took = "abc", time.Second
-	got, err := rewrite("top\n"+opening+"| 1 | kept |\n| 2 | old |\n"+closing+"end\n", all, map[int]string{2: res.line()})
-	want := "top\n" + opening + "\n" + heading + "| 1 | kept |\n" +
+	got, err := rewriteTable("top\n"+startMarker+"| 1 | kept |\n| 2 | old |\n"+endMarker+"end\n", all, map[int]string{2: res.formatLine()})
+	want := "top\n" + startMarker + "\n" + tableHeader + "| 1 | kept |\n" +
 		"| 2 | t | p | `echo figure: a; echo figure: b \\| cat >&2` | a; b | abc | reached; a full run of 1 s |\n" +
-		"| 3 | t | p |  |  |  | never ran |\n\n" + closing + "end\n"
+		"| 3 | t | p |  |  |  | never ran |\n\n" + endMarker + "end\n"
 	if err != nil || got != want {
 		t.Errorf("%v\n%s\nwant\n%s", err, got, want)
 	}
-	if res := run(t.Context(), all[1], false, io.Discard); !res.failed() || !strings.Contains(res.verdict(), "exit status 1") {
-		t.Errorf("a command that fails: %s", res.verdict())
+	if res := runRow(t.Context(), all[1], false, io.Discard); !res.hasFailed() || !strings.Contains(res.formatVerdict(), "exit status 1") {
+		t.Errorf("a command that fails: %s", res.formatVerdict())
 	}
-	if _, err := rewrite("no table", all, nil); err == nil {
+	if _, err := rewriteTable("no table", all, nil); err == nil {
 		t.Error("a page without markers was accepted")
 	}
 }

@@ -8,18 +8,18 @@ import (
 )
 
 const (
-	opening = "<!-- scorecard: written by `make chaos ROW=n`, never by hand -->\n"
-	closing = "<!-- end of the scorecard -->\n"
-	heading = "| row | trial | promise | command | figure reached | commit | verdict |\n|---|---|---|---|---|---|---|\n"
+	startMarker = "<!-- scorecard: written by `make chaos ROW=n`, never by hand -->\n"
+	endMarker   = "<!-- end of the scorecard -->\n"
+	tableHeader = "| row | trial | promise | command | figure reached | commit | verdict |\n|---|---|---|---|---|---|---|\n"
 )
 
-// rewrite returns the page with the given lines in its table. Other rows keep
+// rewriteTable returns the page with the given lines in its table. Other rows keep
 // their lines; a row without a line gets one which says that it never ran.
-func rewrite(page string, all []row, lines map[int]string) (string, error) {
-	before, rest, opened := strings.Cut(page, opening)
-	table, after, closed := strings.Cut(rest, closing)
+func rewriteTable(page string, all []row, lines map[int]string) (string, error) {
+	before, rest, opened := strings.Cut(page, startMarker)
+	table, after, closed := strings.Cut(rest, endMarker)
 	if !opened || !closed {
-		return "", fmt.Errorf("the table has no markers: add the lines %q and %q", opening, closing)
+		return "", fmt.Errorf("the table has no markers: add the lines %q and %q", startMarker, endMarker)
 	}
 	kept := make(map[int]string)
 	for line := range strings.Lines(table) {
@@ -32,14 +32,14 @@ func rewrite(page string, all []row, lines map[int]string) (string, error) {
 	for _, r := range all {
 		b.WriteString(cmp.Or(lines[r.number], kept[r.number], tableLine(r, r.short, "", "", "never ran")))
 	}
-	return before + opening + "\n" + heading + b.String() + "\n" + closing + after, nil
+	return before + startMarker + "\n" + tableHeader + b.String() + "\n" + endMarker + after, nil
 }
 
 func tableLine(r row, command, figure, commit, verdict string) string {
 	if command != "" {
 		command = "`" + command + "`"
 	}
-	cells := []string{strconv.Itoa(r.number), r.trial, r.promise, command, figure, commit, verdict}
+	cells := []string{strconv.Itoa(r.number), r.scenario, r.promise, command, figure, commit, verdict}
 	for i, cell := range cells {
 		cells[i] = strings.ReplaceAll(cell, "|", `\|`)
 	}

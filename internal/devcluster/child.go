@@ -25,56 +25,56 @@ type child struct {
 	state  state
 	starts int // counted, to tell late news of an earlier process
 
-	process *Process
-	quiet   context.CancelFunc // ends the probe
-	kill    *time.Timer        // ends the patience of a stop
+	process   *Process
+	stopProbe context.CancelFunc // ends the probe
+	killTimer *time.Timer        // ends the patience of a stop
 
-	again   bool   // start when the process has ended
-	paused  bool   // the process is suspended
-	leaves  bool   // the end of the process is expected
-	drop    bool   // forget the node when the process has ended
-	onReady []done // told when the node is ready, or cannot be
-	onExit  []done // told when the process has ended
+	restartOnExit bool        // start when the process has ended
+	paused        bool        // the process is suspended
+	exitExpected  bool        // the end of the process is expected
+	removeOnExit  bool        // forget the node when the process has ended
+	onReady       []replyChan // told when the node is ready, or cannot be
+	onExit        []replyChan // told when the process has ended
 }
 
-// done takes the outcome of an order. Its channel has room for it.
-type done chan<- error
+// replyChan takes the outcome of an order. Its channel has room for it.
+type replyChan chan<- error
 
-// news is what other goroutines tell the one of Run about a process.
-type news struct {
-	c     *child
+// processEvent is what other goroutines tell the one of Run about a process.
+type processEvent struct {
+	child *child
 	start int
-	// ended is how the process ended; empty says that it is ready.
-	ended string
+	// exitStatus is how the process ended; empty says that it is ready.
+	exitStatus string
 }
 
-// start runs the node's command, with a pipe as standard input that nobody
+// startChild runs the node's command, with a pipe as standard input that nobody
 // writes to: it ends with this process, however that ends.
-func (s *supervisor) start(ctx context.Context, c *child) error {
+func (s *supervisor) startChild(ctx context.Context, c *child) error {
 	cmd := exec.Command(s.Program, s.Args(c.node)...) //nolint:gosec,noctx // our own binary; ended by hand, politely
 	cmd.Env = s.Env
-	detach(cmd)
+	detachFromTerminal(cmd)
 	process, err := StartProcess(cmd, s.Home.Log(c.node.Name), nil)
 	if err != nil {
 		return fmt.Errorf("start node %s: %w", c.node.Name, err)
 	}
-	c.process, c.state, c.again = process, stateStarting, false
+	c.process, c.state, c.restartOnExit = process, stateStarting, false
 	c.starts++
-	probing, quiet := context.WithCancel(ctx)
-	c.quiet = quiet
+	probing, stopProbe := context.WithCancel(ctx)
+	c.stopProbe = stopProbe
 	start := c.starts
-	s.helpers.Go(func() { s.news <- news{c, start, process.Wait().String()} })
-	s.probe(probing, c, start)
+	s.helpers.Go(func() { s.events <- processEvent{c, start, process.Wait().String()} })
+	s.startProbe(probing, c, start)
 	return nil
 }
 
-// probe asks the node whether it is ready until it is, and tells so.
-func (s *supervisor) probe(ctx context.Context, c *child, start int) {
+// startProbe asks the node whether it is ready until it is, and tells so.
+func (s *supervisor) startProbe(ctx context.Context, c *child, start int) {
 	url := "http://" + c.node.Admin + "/readyz"
 	s.helpers.Go(func() {
 		ticker := time.NewTicker(probeInterval)
 		defer ticker.Stop()
-		for !s.ready(ctx, url) {
+		for !s.isReady(ctx, url) {
 			select {
 			case <-ctx.Done():
 				return
@@ -82,39 +82,39 @@ func (s *supervisor) probe(ctx context.Context, c *child, start int) {
 			}
 		}
 		select {
-		case s.news <- news{c, start, ""}:
+		case s.events <- processEvent{c, start, ""}:
 		case <-ctx.Done():
 		}
 	})
 }
 
-// stop asks the process to end, and kills it when it takes too long.
-func (s *supervisor) stop(c *child) {
+// stopChild asks the process to end, and kills it when it takes too long.
+func (s *supervisor) stopChild(c *child) {
 	if c.state == stateDown || c.state == stateStopping {
 		return
 	}
 	c.state = stateStopping
-	c.quiet()
+	c.stopProbe()
 	process := c.process.cmd.Process
-	if err := terminate(process); err != nil {
+	if err := requestExit(process); err != nil {
 		_ = process.Kill() // gone, or as good as
 	}
 	if c.paused {
 		_ = Resume(process.Pid) // else it would not hear of its end
 		c.paused = false
 	}
-	c.kill = time.AfterFunc(s.StopTimeout, func() { _ = process.Kill() })
+	c.killTimer = time.AfterFunc(s.StopTimeout, func() { _ = process.Kill() })
 }
 
-// ended updates c after its process has ended.
-func (c *child) ended() {
+// markExited updates c after its process has ended.
+func (c *child) markExited() {
 	c.state, c.paused = stateDown, false
-	c.quiet()
-	if c.kill != nil {
-		c.kill.Stop()
-		c.kill = nil
+	c.stopProbe()
+	if c.killTimer != nil {
+		c.killTimer.Stop()
+		c.killTimer = nil
 	}
-	tell(&c.onExit, nil)
+	notifyAll(&c.onExit, nil)
 }
 
 func (c *child) pid() int {
@@ -124,7 +124,7 @@ func (c *child) pid() int {
 	return c.process.PID()
 }
 
-func tell(waiting *[]done, err error) {
+func notifyAll(waiting *[]replyChan, err error) {
 	for _, d := range *waiting {
 		d <- err
 	}

@@ -40,96 +40,96 @@ var (
 // OrderTimeout is enough for every operation about one node.
 const OrderTimeout = time.Minute
 
-// order is an operation on its way. Done has room for one; list is filled in
+// request is an operation on its way. Done has room for one; list is filled in
 // before.
-type order struct {
-	op   Op
-	name string
-	done chan error
-	list *[]Status
+type request struct {
+	op    Op
+	name  string
+	reply chan error
+	list  *[]Status
 }
 
-// obey carries out o, or begins to, and reports whether to stop the cluster.
-func (s *supervisor) obey(ctx context.Context, o order) bool {
-	switch o.op {
+// handleRequest carries out o, or begins to, and reports whether to stop the cluster.
+func (s *supervisor) handleRequest(ctx context.Context, req request) bool {
+	switch req.op {
 	case OpStatus:
-		*o.list = s.list()
-		o.done <- nil
+		*req.list = s.listStatuses()
+		req.reply <- nil
 		return false
 	case OpStop:
-		s.stopping = append(s.stopping, o.done)
+		s.onStopped = append(s.onStopped, req.reply)
 		return true
 	case OpAdd:
-		s.add(ctx, o)
+		s.addNode(ctx, req)
 		return false
 	case OpRestart, OpKill, OpPause, OpResume, OpLeave, OpForget:
 	}
-	i := slices.IndexFunc(s.children, func(c *child) bool { return c.node.Name == o.name })
+	i := slices.IndexFunc(s.children, func(c *child) bool { return c.node.Name == req.name })
 	switch {
 	case i < 0:
-		o.done <- fmt.Errorf("there is no node %q: name one of %s", o.name, s.names())
+		req.reply <- fmt.Errorf("there is no node %q: name one of %s", req.name, s.nodeNames())
 	case s.starting:
-		o.done <- errStarting
-	case o.op == OpRestart:
-		s.restart(ctx, s.children[i], o.done)
-	case o.op == OpLeave:
-		s.children[i].leaves = true
-		o.done <- nil
-	case o.op == OpPause, o.op == OpResume:
-		o.done <- s.children[i].pause(o.op == OpPause)
-	case o.op == OpForget:
-		s.forget(s.children[i], o.done)
+		req.reply <- errStarting
+	case req.op == OpRestart:
+		s.restartChild(ctx, s.children[i], req.reply)
+	case req.op == OpLeave:
+		s.children[i].exitExpected = true
+		req.reply <- nil
+	case req.op == OpPause, req.op == OpResume:
+		req.reply <- s.children[i].setPaused(req.op == OpPause)
+	case req.op == OpForget:
+		s.forgetNode(s.children[i], req.reply)
 	default:
-		s.slay(s.children[i], o.done)
+		s.killChild(s.children[i], req.reply)
 	}
 	return false
 }
 
-func (s *supervisor) add(ctx context.Context, o order) {
+func (s *supervisor) addNode(ctx context.Context, req request) {
 	if s.starting {
-		o.done <- errStarting
+		req.reply <- errStarting
 		return
 	}
-	n, err := s.Home.add(func(n Node) error { return CheckPorts(ctx, []Node{n}) })
+	n, err := s.Home.addNode(func(n Node) error { return CheckPorts(ctx, []Node{n}) })
 	if err != nil {
-		o.done <- err
+		req.reply <- err
 		return
 	}
 	c := &child{node: n, state: stateDown}
 	s.children = append(s.children, c)
-	*o.list = []Status{s.status(c)}
-	s.restart(ctx, c, o.done)
+	*req.list = []Status{s.childStatus(c)}
+	s.restartChild(ctx, c, req.reply)
 }
 
-func (s *supervisor) forget(c *child, d done) {
+func (s *supervisor) forgetNode(c *child, d replyChan) {
 	if c.state == stateDown {
-		d <- s.dropped(c)
+		d <- s.removeChild(c)
 		return
 	}
-	c.drop, c.again = true, false
+	c.removeOnExit, c.restartOnExit = true, false
 	c.onExit = append(c.onExit, d)
-	s.stop(c)
+	s.stopChild(c)
 }
 
-// dropped forgets a node whose process has ended.
-func (s *supervisor) dropped(c *child) error {
+// removeChild forgets a node whose process has ended.
+func (s *supervisor) removeChild(c *child) error {
 	s.children = slices.DeleteFunc(s.children, func(other *child) bool { return other == c })
-	return s.Home.forget(c.node)
+	return s.Home.removeNode(c.node)
 }
 
-func (s *supervisor) restart(ctx context.Context, c *child, d done) {
+func (s *supervisor) restartChild(ctx context.Context, c *child, d replyChan) {
 	c.onReady = append(c.onReady, d)
 	if c.state != stateDown {
-		c.again = true
-		s.stop(c)
+		c.restartOnExit = true
+		s.stopChild(c)
 		return
 	}
-	if err := s.start(ctx, c); err != nil {
-		tell(&c.onReady, err)
+	if err := s.startChild(ctx, c); err != nil {
+		notifyAll(&c.onReady, err)
 	}
 }
 
-func (s *supervisor) slay(c *child, d done) {
+func (s *supervisor) killChild(c *child, d replyChan) {
 	if c.state == stateDown {
 		d <- fmt.Errorf("node %s is down already: starling dev restart %s", c.node.Name, c.node.Name)
 		return
@@ -139,8 +139,8 @@ func (s *supervisor) slay(c *child, d done) {
 	c.process.Signal(os.Kill)
 }
 
-// pause suspends the process, or lets it go on.
-func (c *child) pause(on bool) error {
+// setPaused suspends the process, or lets it go on.
+func (c *child) setPaused(on bool) error {
 	switch {
 	case c.state == stateDown || c.state == stateStopping:
 		return fmt.Errorf("node %s is down: starling dev restart %s", c.node.Name, c.node.Name)
@@ -160,15 +160,15 @@ func (c *child) pause(on bool) error {
 	return nil
 }
 
-func (s *supervisor) list() []Status {
+func (s *supervisor) listStatuses() []Status {
 	list := make([]Status, len(s.children))
 	for i, c := range s.children {
-		list[i] = s.status(c)
+		list[i] = s.childStatus(c)
 	}
 	return list
 }
 
-func (s *supervisor) status(c *child) Status {
+func (s *supervisor) childStatus(c *child) Status {
 	n, now := c.node, c.state
 	if c.paused {
 		now = statePaused
@@ -179,7 +179,7 @@ func (s *supervisor) status(c *child) Status {
 	}
 }
 
-func (s *supervisor) names() string {
+func (s *supervisor) nodeNames() string {
 	names := make([]string, len(s.children))
 	for i, c := range s.children {
 		names[i] = c.node.Name
@@ -190,7 +190,7 @@ func (s *supervisor) names() string {
 // serveControl takes orders from l until the returned function is called, which
 // lets those under way have their answers.
 func (s *supervisor) serveControl(ctx context.Context, l net.Listener) func() {
-	server := &http.Server{Handler: http.HandlerFunc(s.takeOrder), ReadHeaderTimeout: time.Second}
+	server := &http.Server{Handler: http.HandlerFunc(s.serveRequest), ReadHeaderTimeout: time.Second}
 	served := make(chan struct{})
 	go func() {
 		defer close(served)
@@ -206,14 +206,14 @@ func (s *supervisor) serveControl(ctx context.Context, l net.Listener) func() {
 	}
 }
 
-func (s *supervisor) takeOrder(w http.ResponseWriter, r *http.Request) {
+func (s *supervisor) serveRequest(w http.ResponseWriter, r *http.Request) {
 	list := []Status{}
-	o := order{op: Op(strings.TrimPrefix(r.URL.Path, "/")), name: r.URL.Query().Get("name"), done: make(chan error, 1), list: &list}
+	req := request{op: Op(strings.TrimPrefix(r.URL.Path, "/")), name: r.URL.Query().Get("name"), reply: make(chan error, 1), list: &list}
 	err := errStopping
 	select {
-	case s.orders <- o:
+	case s.requests <- req:
 		select {
-		case err = <-o.done:
+		case err = <-req.reply:
 		case <-r.Context().Done():
 			return
 		}

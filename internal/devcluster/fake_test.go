@@ -25,24 +25,24 @@ const roleVar = "DEVCLUSTER_ROLE"
 func TestMain(m *testing.M) {
 	switch os.Getenv(roleVar) {
 	case "node":
-		playNode(os.Args[1:])
+		runFakeNode(os.Args[1:])
 	case "supervisor":
-		playSupervisor(os.Args[1:])
+		runFakeSupervisor(os.Args[1:])
 	default:
 		goleak.VerifyTestMain(m)
 	}
 }
 
-// patience bounds every wait of these tests; it is only used up by a failure.
-const patience = 20 * time.Second
+// testTimeout bounds every wait of these tests; it is only used up by a failure.
+const testTimeout = 20 * time.Second
 
-// playNode is a node: its manner, its admin address, and the address of a
+// runFakeNode is a node: its manner, its admin address, and the address of a
 // listener that it stays connected with, so that its end can be seen.
-func playNode(args []string) {
-	manner, admin, beacon := args[0], args[1], args[2]
+func runFakeNode(args []string) {
+	behavior, admin, beacon := args[0], args[1], args[2]
 	_ = os.Stdout.Sync()
-	fmt.Printf("node with %s begins\n", manner)
-	switch manner {
+	fmt.Printf("node with %s begins\n", behavior)
+	switch behavior {
 	case "early-death":
 		for i := range 20 {
 			fmt.Printf("last words %d\n", i)
@@ -59,28 +59,28 @@ func playNode(args []string) {
 		defer conn.Close()
 	}
 	mux := http.NewServeMux()
-	if manner != "sloth" {
+	if behavior != "sloth" {
 		mux.HandleFunc("/readyz", func(http.ResponseWriter, *http.Request) {})
 	}
 	go func() { _ = http.ListenAndServe(admin, mux) }()
 	_, _ = io.Copy(io.Discard, os.Stdin)
-	if manner == "deafness" {
+	if behavior == "deafness" {
 		select {}
 	}
 }
 
-// playSupervisor runs a cluster of two nodes until it is killed. Its arguments
+// runFakeSupervisor runs a cluster of two nodes until it is killed. Its arguments
 // are the port base, the directory and the beacon.
-func playSupervisor(args []string) {
+func runFakeSupervisor(args []string) {
 	base, _ := strconv.Atoi(args[0])
 	plan := Plan{Nodes: 2, PortBase: base}
-	home, err := OpenHome(args[1], plan)
+	workspace, err := OpenHome(args[1], plan)
 	if err != nil {
 		panic(err)
 	}
-	cfg := fakeConfig(plan, home, args[2], nil)
+	cfg := fakeConfig(plan, workspace, args[2], nil)
 	cfg.Report = func(e Event) { fmt.Println(e.Kind, e.Name) }
-	control, err := Listen(context.Background(), home.Path+"/c/sock")
+	control, err := Listen(context.Background(), workspace.Path+"/c/sock")
 	if err != nil {
 		panic(err)
 	}
@@ -88,19 +88,19 @@ func playSupervisor(args []string) {
 }
 
 // fakeConfig is a cluster of nodes played by this binary, each with its manner.
-func fakeConfig(p Plan, h Home, beacon string, manners map[string]string) Config {
+func fakeConfig(p Plan, h Home, beacon string, behaviors map[string]string) Config {
 	return Config{
 		Nodes: p.Layout(), Home: h, Program: os.Args[0],
 		Args: func(n Node) []string {
-			manner := manners[n.Name]
-			if manner == "" {
-				manner = "grace"
+			behavior := behaviors[n.Name]
+			if behavior == "" {
+				behavior = "grace"
 			}
-			return []string{manner, n.Admin, beacon}
+			return []string{behavior, n.Admin, beacon}
 		},
 		Env:          append(os.Environ(), roleVar+"=node"),
 		Report:       func(Event) {},
-		ReadyTimeout: patience, StopTimeout: patience,
+		ReadyTimeout: testTimeout, StopTimeout: testTimeout,
 	}
 }
 
@@ -117,25 +117,25 @@ func freePlan(t *testing.T, nodes int) Plan {
 	return Plan{}
 }
 
-// run is a running cluster within a test.
-type run struct {
-	t      *testing.T
-	home   Home
-	socket string
-	events chan Event
-	stop   context.CancelFunc
-	ended  chan error
+// testCluster is a running cluster within a test.
+type testCluster struct {
+	t         *testing.T
+	workspace Home
+	socket    string
+	events    chan Event
+	stop      context.CancelFunc
+	result    chan error
 }
 
-func startRun(t *testing.T, nodes int, manners map[string]string, change func(*Config)) *run {
+func startTestCluster(t *testing.T, nodes int, behaviors map[string]string, change func(*Config)) *testCluster {
 	t.Helper()
 	plan := freePlan(t, nodes)
-	home, err := OpenHome("", plan)
+	workspace, err := OpenHome("", plan)
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := &run{t: t, home: home, socket: home.Path + "/c/sock", events: make(chan Event, 100), ended: make(chan error, 1)}
-	cfg := fakeConfig(plan, home, "", manners)
+	r := &testCluster{t: t, workspace: workspace, socket: workspace.Path + "/c/sock", events: make(chan Event, 100), result: make(chan error, 1)}
+	cfg := fakeConfig(plan, workspace, "", behaviors)
 	cfg.Report = func(e Event) { r.events <- e }
 	if change != nil {
 		change(&cfg)
@@ -146,45 +146,45 @@ func startRun(t *testing.T, nodes int, manners map[string]string, change func(*C
 	}
 	ctx, stop := context.WithCancel(t.Context())
 	r.stop = stop
-	go func() { r.ended <- Run(ctx, cfg, control) }()
+	go func() { r.result <- Run(ctx, cfg, control) }()
 	t.Cleanup(func() {
 		stop()
-		_ = r.end() // judged by the test, where it matters
-		home.Close()
+		_ = r.wait() // judged by the test, where it matters
+		workspace.Close()
 	})
 	return r
 }
 
-// end waits for Run and returns its error; again, if called again.
-func (r *run) end() error {
+// wait waits for Run and returns its error; again, if called again.
+func (r *testCluster) wait() error {
 	r.t.Helper()
 	select {
-	case err := <-r.ended:
-		r.ended <- err
+	case err := <-r.result:
+		r.result <- err
 		return err
-	case <-time.After(patience):
+	case <-time.After(testTimeout):
 		r.t.Fatal("Run does not return")
 		return nil
 	}
 }
 
-func (r *run) next() Event {
+func (r *testCluster) nextEvent() Event {
 	r.t.Helper()
 	select {
 	case e := <-r.events:
 		return e
-	case <-time.After(patience):
+	case <-time.After(testTimeout):
 		r.t.Fatal("no event")
 		return Event{}
 	}
 }
 
-// ready awaits the first events of a cluster, and returns the pids of its nodes.
-func (r *run) ready(nodes int) map[string]int {
+// awaitReady awaits the first events of a cluster, and returns the pids of its nodes.
+func (r *testCluster) awaitReady(nodes int) map[string]int {
 	r.t.Helper()
 	pids := map[string]int{}
 	for i := range nodes {
-		e := r.next()
+		e := r.nextEvent()
 		if e.Kind != EventReady || e.Name != fmt.Sprintf("n%d", i+1) || e.PID == 0 {
 			r.t.Fatalf("event %d: %+v", i, e)
 		}
@@ -193,16 +193,16 @@ func (r *run) ready(nodes int) map[string]int {
 	return pids
 }
 
-func (r *run) ask(op Op, name string) ([]Status, error) {
-	ctx, cancel := context.WithTimeout(r.t.Context(), patience)
+func (r *testCluster) send(op Op, name string) ([]Status, error) {
+	ctx, cancel := context.WithTimeout(r.t.Context(), testTimeout)
 	defer cancel()
 	return Ask(ctx, r.socket, op, name)
 }
 
 // states is what an order for the status answers, as "n1 ready, n2 down".
-func (r *run) states() string {
+func (r *testCluster) states() string {
 	r.t.Helper()
-	list, err := r.ask(OpStatus, "")
+	list, err := r.send(OpStatus, "")
 	if err != nil {
 		r.t.Fatal(err)
 	}

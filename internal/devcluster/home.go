@@ -39,7 +39,7 @@ func OpenHome(path string, p Plan) (Home, error) {
 		return Home{}, err
 	}
 	h.Path = absolute
-	if err := h.prepare(p); err != nil {
+	if err := h.createFiles(p); err != nil {
 		return Home{}, errors.Join(err, h.Close())
 	}
 	return h, nil
@@ -65,12 +65,12 @@ func (h Home) Log(node string) string { return filepath.Join(h.Path, node, "log"
 
 func (h Home) planFile() string { return filepath.Join(h.Path, "cluster.json") }
 
-// prepare makes what is missing, the plan first: it marks the directory as ours.
-func (h Home) prepare(p Plan) error {
-	old, err := h.plan()
+// createFiles makes what is missing, the plan first: it marks the directory as ours.
+func (h Home) createFiles(p Plan) error {
+	old, err := h.readPlan()
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
-		err = h.claim(p)
+		err = h.claimDir(p)
 	case err == nil && old != p:
 		err = fmt.Errorf("%s holds a cluster that was started with %s: start it with the same, or choose another --dir", h.Path, old)
 	}
@@ -85,7 +85,7 @@ func (h Home) prepare(p Plan) error {
 	return h.ensureSecret()
 }
 
-func (h Home) plan() (Plan, error) {
+func (h Home) readPlan() (Plan, error) {
 	b, err := os.ReadFile(h.planFile())
 	if err != nil {
 		return Plan{}, err
@@ -97,7 +97,7 @@ func (h Home) plan() (Plan, error) {
 	return p, nil
 }
 
-func (h Home) claim(p Plan) error {
+func (h Home) claimDir(p Plan) error {
 	entries, err := os.ReadDir(h.Path)
 	switch {
 	case err == nil && len(entries) > 0:

@@ -125,17 +125,17 @@ func checkPort(ctx context.Context, address string) error {
 	var config net.ListenConfig
 	l, err := config.Listen(ctx, "tcp", address)
 	if err != nil {
-		return reason(err)
+		return unwrapOpError(err)
 	}
 	p, err := config.ListenPacket(ctx, "udp", address)
 	if err != nil {
-		return errors.Join(reason(err), l.Close())
+		return errors.Join(unwrapOpError(err), l.Close())
 	}
 	return errors.Join(p.Close(), l.Close())
 }
 
-// reason takes from a network error what repeats the address.
-func reason(err error) error {
+// unwrapOpError takes from a network error what repeats the address.
+func unwrapOpError(err error) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		return op.Err
 	}

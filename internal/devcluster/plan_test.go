@@ -8,7 +8,7 @@ import (
 	"testing"
 )
 
-func TestLayout(t *testing.T) {
+func TestPlanAddresses(t *testing.T) {
 	nodes := Plan{Nodes: 12, Zones: 3, PortBase: DefaultPortBase}.Layout()
 	first := Node{
 		Number: 1, Name: "n1", Zone: "z1",
@@ -26,13 +26,13 @@ func TestLayout(t *testing.T) {
 	}
 }
 
-func TestPortsNeverMeet(t *testing.T) {
+func TestPortsAreDistinct(t *testing.T) {
 	for _, nodes := range []int{49, MaxNodes} {
-		portsNeverMeet(t, Plan{Nodes: nodes, PortBase: DefaultPortBase})
+		checkPortsDistinct(t, Plan{Nodes: nodes, PortBase: DefaultPortBase})
 	}
 }
 
-func portsNeverMeet(t *testing.T, p Plan) {
+func checkPortsDistinct(t *testing.T, p Plan) {
 	t.Helper()
 	seen := map[string]string{}
 	for _, n := range p.Layout() {
@@ -102,7 +102,7 @@ func occupy(t *testing.T, network, address string) func() {
 	return func() { l.Close() }
 }
 
-func TestHomeStartsTheSameClusterAgain(t *testing.T) {
+func TestWorkspaceCanBeReopened(t *testing.T) {
 	dir, plan := filepath.Join(t.TempDir(), "deep", "home"), Plan{Nodes: 2, Zones: 2, PortBase: 8700}
 	first, err := OpenHome(dir, plan)
 	if err != nil {
@@ -133,7 +133,7 @@ func TestHomeStartsTheSameClusterAgain(t *testing.T) {
 	}
 }
 
-func TestHomeRefuses(t *testing.T) {
+func TestWorkspaceRejectsOtherContents(t *testing.T) {
 	plan := Plan{Nodes: 2, PortBase: 8700}
 	write := func(name, text string) func(string) error {
 		return func(dir string) error { return os.WriteFile(filepath.Join(dir, name), []byte(text), 0o600) }
@@ -168,7 +168,7 @@ func TestHomeRefuses(t *testing.T) {
 	}
 }
 
-func TestTemporaryHomeIsRemoved(t *testing.T) {
+func TestTemporaryWorkspaceIsRemoved(t *testing.T) {
 	h, err := OpenHome("", Plan{Nodes: 1, PortBase: 8700})
 	if err != nil {
 		t.Fatal(err)

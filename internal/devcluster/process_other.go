@@ -8,9 +8,9 @@ import (
 	"os/exec"
 )
 
-func detach(*exec.Cmd) {}
+func detachFromTerminal(*exec.Cmd) {}
 
-func terminate(p *os.Process) error { return p.Kill() }
+func requestExit(p *os.Process) error { return p.Kill() }
 
 var errSignals = errors.New("processes cannot be suspended on this system")
 

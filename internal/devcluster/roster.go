@@ -20,7 +20,7 @@ func (h Home) rosterFile() string { return filepath.Join(h.Path, "nodes.json") }
 
 // Nodes returns the nodes that there are by now.
 func (h Home) Nodes() ([]Node, error) {
-	p, r, err := h.roster()
+	p, r, err := h.readRoster()
 	nodes := make([]Node, len(r.Nodes))
 	for i, number := range r.Nodes {
 		nodes[i] = p.Node(number)
@@ -28,8 +28,8 @@ func (h Home) Nodes() ([]Node, error) {
 	return nodes, err
 }
 
-func (h Home) roster() (Plan, roster, error) {
-	p, err := h.plan()
+func (h Home) readRoster() (Plan, roster, error) {
+	p, err := h.readPlan()
 	if err != nil {
 		return p, roster{}, err
 	}
@@ -50,9 +50,9 @@ func (h Home) roster() (Plan, roster, error) {
 	return p, r, nil
 }
 
-// add returns a new node, which check approves of, and remembers it.
-func (h Home) add(check func(Node) error) (Node, error) {
-	p, r, err := h.roster()
+// addNode returns a new node, which check approves of, and remembers it.
+func (h Home) addNode(check func(Node) error) (Node, error) {
+	p, r, err := h.readRoster()
 	if err != nil {
 		return Node{}, err
 	}
@@ -70,20 +70,20 @@ func (h Home) add(check func(Node) error) (Node, error) {
 		return Node{}, err
 	}
 	r.Nodes = append(r.Nodes, r.Last)
-	return n, h.save(r)
+	return n, h.writeRoster(r)
 }
 
-// forget removes all that there is of a node.
-func (h Home) forget(n Node) error {
-	_, r, err := h.roster()
+// removeNode removes all that there is of a node.
+func (h Home) removeNode(n Node) error {
+	_, r, err := h.readRoster()
 	if err != nil {
 		return err
 	}
 	r.Nodes = slices.DeleteFunc(r.Nodes, func(number int) bool { return number == n.Number })
-	return errors.Join(h.save(r), os.RemoveAll(filepath.Dir(h.Log(n.Name))))
+	return errors.Join(h.writeRoster(r), os.RemoveAll(filepath.Dir(h.Log(n.Name))))
 }
 
-func (h Home) save(r roster) error {
+func (h Home) writeRoster(r roster) error {
 	b, err := json.Marshal(r)
 	if err != nil {
 		return err

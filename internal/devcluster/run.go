@@ -71,14 +71,14 @@ func (s Status) Home() Home { return Home{Path: filepath.Dir(filepath.Dir(s.Log)
 type supervisor struct {
 	Config
 
-	children []*child
-	starting bool
-	news     chan news
-	orders   chan order
-	closing  chan struct{} // closed when no order is taken any more
-	helpers  sync.WaitGroup
-	http     *http.Client
-	stopping []done // told when all is down
+	children  []*child
+	starting  bool
+	events    chan processEvent
+	requests  chan request
+	closing   chan struct{} // closed when no order is taken any more
+	helpers   sync.WaitGroup
+	http      *http.Client
+	onStopped []replyChan // told when all is down
 }
 
 // Run starts the nodes of cfg and keeps them until ctx ends or an order over
@@ -86,7 +86,7 @@ type supervisor struct {
 // all nodes down, if they do not become ready. Control is closed by Run.
 func Run(ctx context.Context, cfg Config, control net.Listener) error {
 	s := &supervisor{
-		Config: cfg, starting: true, news: make(chan news), orders: make(chan order), closing: make(chan struct{}),
+		Config: cfg, starting: true, events: make(chan processEvent), requests: make(chan request), closing: make(chan struct{}),
 		http: &http.Client{Timeout: time.Second, Transport: &http.Transport{DisableKeepAlives: true}},
 	}
 	for _, n := range cfg.Nodes {
@@ -96,7 +96,7 @@ func Run(ctx context.Context, cfg Config, control net.Listener) error {
 	err := s.run(ctx)
 	close(s.closing)
 	err = errors.Join(err, s.shutdown())
-	tell(&s.stopping, err)
+	notifyAll(&s.onStopped, err)
 	closeControl()
 	return err
 }
@@ -105,87 +105,87 @@ func (s *supervisor) run(ctx context.Context) error {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	for _, c := range s.children {
-		if err := s.start(ctx, c); err != nil {
+		if err := s.startChild(ctx, c); err != nil {
 			return err
 		}
 	}
-	tooLate := time.NewTimer(s.ReadyTimeout)
-	defer tooLate.Stop()
+	timeout := time.NewTimer(s.ReadyTimeout)
+	defer timeout.Stop()
 	for {
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-tooLate.C:
+		case <-timeout.C:
 			if s.starting {
-				return s.notReady()
+				return s.notReadyError()
 			}
-		case n := <-s.news:
-			if err := s.hear(ctx, n); err != nil {
+		case n := <-s.events:
+			if err := s.handleEvent(ctx, n); err != nil {
 				return err
 			}
-		case o := <-s.orders:
-			if s.obey(ctx, o) {
+		case req := <-s.requests:
+			if s.handleRequest(ctx, req) {
 				return nil
 			}
 		}
 	}
 }
 
-// hear takes in what happened to a process.
-func (s *supervisor) hear(ctx context.Context, n news) error {
+// handleEvent takes in what happened to a process.
+func (s *supervisor) handleEvent(ctx context.Context, n processEvent) error {
 	switch {
-	case n.start != n.c.starts:
+	case n.start != n.child.starts:
 		return nil
-	case n.ended == "":
-		s.becameReady(n.c)
+	case n.exitStatus == "":
+		s.handleReady(n.child)
 		return nil
 	}
-	return s.processEnded(ctx, n.c, n.ended)
+	return s.handleExit(ctx, n.child, n.exitStatus)
 }
 
-func (s *supervisor) becameReady(c *child) {
+func (s *supervisor) handleReady(c *child) {
 	if c.state != stateStarting {
 		return
 	}
 	c.state = stateReady
-	tell(&c.onReady, nil)
+	notifyAll(&c.onReady, nil)
 	switch {
 	case !s.starting:
-		s.Report(s.event(EventReady, c))
+		s.Report(s.newEvent(EventReady, c))
 	case !slices.ContainsFunc(s.children, func(c *child) bool { return c.state != stateReady }):
 		s.starting = false
 		for _, c := range s.children {
-			s.Report(s.event(EventReady, c))
+			s.Report(s.newEvent(EventReady, c))
 		}
 	}
 }
 
-func (s *supervisor) processEnded(ctx context.Context, c *child, how string) error {
-	e := s.event(EventEnded, c)
-	e.How, e.Asked, e.Output = how, c.state == stateStopping || c.leaves, c.process.LogTail(tailLines)
-	if c.drop {
-		if err := s.dropped(c); err != nil {
-			tell(&c.onExit, err)
+func (s *supervisor) handleExit(ctx context.Context, c *child, exitStatus string) error {
+	e := s.newEvent(EventEnded, c)
+	e.How, e.Asked, e.Output = exitStatus, c.state == stateStopping || c.exitExpected, c.process.LogTail(tailLines)
+	if c.removeOnExit {
+		if err := s.removeChild(c); err != nil {
+			notifyAll(&c.onExit, err)
 		}
 	}
-	c.ended()
+	c.markExited()
 	if s.starting && !e.Asked {
 		return fmt.Errorf("node %s ended before the cluster was ready (%s); its log %s ends with:\n%s",
-			e.Name, how, e.Log, strings.Join(e.Output, "\n"))
+			e.Name, exitStatus, e.Log, strings.Join(e.Output, "\n"))
 	}
 	s.Report(e)
-	if !c.again {
-		tell(&c.onReady, fmt.Errorf("node %s ended before it was ready (%s); see %s", e.Name, how, e.Log))
+	if !c.restartOnExit {
+		notifyAll(&c.onReady, fmt.Errorf("node %s ended before it was ready (%s); see %s", e.Name, exitStatus, e.Log))
 		return nil
 	}
-	if err := s.start(ctx, c); err != nil {
-		tell(&c.onReady, err)
+	if err := s.startChild(ctx, c); err != nil {
+		notifyAll(&c.onReady, err)
 	}
 	return nil
 }
 
-// notReady says which nodes do not become ready, with what the first logged.
-func (s *supervisor) notReady() error {
+// notReadyError says which nodes do not become ready, with what the first logged.
+func (s *supervisor) notReadyError() error {
 	var names []string
 	var first *child
 	for _, c := range s.children {
@@ -204,27 +204,27 @@ func (s *supervisor) notReady() error {
 // shutdown ends all processes and the goroutines about them.
 func (s *supervisor) shutdown() error {
 	for _, c := range s.children {
-		c.again = false
-		s.stop(c)
+		c.restartOnExit = false
+		s.stopChild(c)
 	}
-	tooLate := time.NewTimer(2 * s.StopTimeout) // killed after one
-	defer tooLate.Stop()
-	for s.up() > 0 {
+	timeout := time.NewTimer(2 * s.StopTimeout) // killed after one
+	defer timeout.Stop()
+	for s.countRunning() > 0 {
 		select {
-		case n := <-s.news:
-			if n.ended != "" && n.start == n.c.starts {
-				n.c.ended()
-				tell(&n.c.onReady, errStopping)
+		case n := <-s.events:
+			if n.exitStatus != "" && n.start == n.child.starts {
+				n.child.markExited()
+				notifyAll(&n.child.onReady, errStopping)
 			}
-		case <-tooLate.C:
-			return fmt.Errorf("%d nodes do not end, not even killed", s.up())
+		case <-timeout.C:
+			return fmt.Errorf("%d nodes do not end, not even killed", s.countRunning())
 		}
 	}
 	s.helpers.Wait()
 	return nil
 }
 
-func (s *supervisor) up() int {
+func (s *supervisor) countRunning() int {
 	n := 0
 	for _, c := range s.children {
 		if c.state != stateDown {
@@ -234,8 +234,8 @@ func (s *supervisor) up() int {
 	return n
 }
 
-// ready asks a node for its readiness once.
-func (s *supervisor) ready(ctx context.Context, url string) bool {
+// isReady asks a node for its readiness once.
+func (s *supervisor) isReady(ctx context.Context, url string) bool {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, http.NoBody)
 	if err != nil {
 		return false
@@ -248,7 +248,7 @@ func (s *supervisor) ready(ctx context.Context, url string) bool {
 	return resp.StatusCode == http.StatusOK
 }
 
-func (s *supervisor) event(kind string, c *child) Event {
+func (s *supervisor) newEvent(kind string, c *child) Event {
 	n := c.node
 	return Event{
 		Kind: kind, Name: n.Name, Zone: n.Zone, PID: c.pid(),

@@ -15,13 +15,13 @@ import (
 )
 
 func TestRunAndStop(t *testing.T) {
-	r := startRun(t, 3, nil, nil)
-	pids := r.ready(3)
+	r := startTestCluster(t, 3, nil, nil)
+	pids := r.awaitReady(3)
 	if got := r.states(); got != "n1 ready, n2 ready, n3 ready" {
 		t.Errorf("states: %s", got)
 	}
 	r.stop()
-	if err := r.end(); err != nil {
+	if err := r.wait(); err != nil {
 		t.Errorf("stopped by its context: %v", err)
 	}
 	for name, pid := range pids {
@@ -29,19 +29,19 @@ func TestRunAndStop(t *testing.T) {
 			t.Errorf("%s is still there", name)
 		}
 	}
-	if _, err := r.ask(OpStatus, ""); err == nil || !strings.Contains(err.Error(), "no dev cluster") {
+	if _, err := r.send(OpStatus, ""); err == nil || !strings.Contains(err.Error(), "no dev cluster") {
 		t.Errorf("after the end: %v", err)
 	}
 }
 
 func TestKilledFromOutside(t *testing.T) {
-	r := startRun(t, 2, nil, nil)
-	pids := r.ready(2)
+	r := startTestCluster(t, 2, nil, nil)
+	pids := r.awaitReady(2)
 	if err := syscall.Kill(pids["n2"], syscall.SIGKILL); err != nil {
 		t.Fatal(err)
 	}
-	e := r.next()
-	if e.Kind != EventEnded || e.Name != "n2" || e.PID != pids["n2"] || e.How != "signal: killed" || e.Asked || e.Log != r.home.Log("n2") {
+	e := r.nextEvent()
+	if e.Kind != EventEnded || e.Name != "n2" || e.PID != pids["n2"] || e.How != "signal: killed" || e.Asked || e.Log != r.workspace.Log("n2") {
 		t.Errorf("event %+v", e)
 	}
 	if len(e.Output) != 1 || e.Output[0] != "node with grace begins" {
@@ -50,14 +50,14 @@ func TestKilledFromOutside(t *testing.T) {
 	if got := r.states(); got != "n1 ready, n2 down" {
 		t.Errorf("states: %s", got)
 	}
-	if _, err := r.ask(OpKill, "n2"); err == nil || !strings.Contains(err.Error(), "dev restart n2") {
+	if _, err := r.send(OpKill, "n2"); err == nil || !strings.Contains(err.Error(), "dev restart n2") {
 		t.Errorf("kill of a dead node: %v", err)
 	}
 
-	if _, err := r.ask(OpRestart, "n2"); err != nil {
+	if _, err := r.send(OpRestart, "n2"); err != nil {
 		t.Fatal(err)
 	}
-	if e := r.next(); e.Kind != EventReady || e.Name != "n2" || e.PID == pids["n2"] {
+	if e := r.nextEvent(); e.Kind != EventReady || e.Name != "n2" || e.PID == pids["n2"] {
 		t.Errorf("event %+v", e)
 	}
 	if got := r.states(); got != "n1 ready, n2 ready" {
@@ -65,40 +65,40 @@ func TestKilledFromOutside(t *testing.T) {
 	}
 }
 
-func TestOrders(t *testing.T) {
-	r := startRun(t, 2, nil, nil)
-	pids := r.ready(2)
-	if _, err := r.ask(OpRestart, "n1"); err != nil {
+func TestControlRequests(t *testing.T) {
+	r := startTestCluster(t, 2, nil, nil)
+	pids := r.awaitReady(2)
+	if _, err := r.send(OpRestart, "n1"); err != nil {
 		t.Fatal(err)
 	}
-	if e := r.next(); e.Kind != EventEnded || !e.Asked || e.How != "signal: terminated" || e.PID != pids["n1"] {
+	if e := r.nextEvent(); e.Kind != EventEnded || !e.Asked || e.How != "signal: terminated" || e.PID != pids["n1"] {
 		t.Errorf("end of a restarted node: %+v", e)
 	}
-	if e := r.next(); e.Kind != EventReady || e.Name != "n1" {
+	if e := r.nextEvent(); e.Kind != EventReady || e.Name != "n1" {
 		t.Errorf("start of a restarted node: %+v", e)
 	}
-	if _, err := r.ask(OpKill, "n2"); err != nil {
+	if _, err := r.send(OpKill, "n2"); err != nil {
 		t.Fatal(err)
 	}
-	if e := r.next(); e.Name != "n2" || !e.Asked || e.How != "signal: killed" {
+	if e := r.nextEvent(); e.Name != "n2" || !e.Asked || e.How != "signal: killed" {
 		t.Errorf("end of a killed node: %+v", e)
 	}
-	if _, err := r.ask(OpKill, "n9"); err == nil || err.Error() != `there is no node "n9": name one of n1, n2` {
+	if _, err := r.send(OpKill, "n9"); err == nil || err.Error() != `there is no node "n9": name one of n1, n2` {
 		t.Errorf("kill of a stranger: %v", err)
 	}
-	if _, err := r.ask(OpStop, ""); err != nil {
+	if _, err := r.send(OpStop, ""); err != nil {
 		t.Error(err)
 	}
-	if err := r.end(); err != nil {
+	if err := r.wait(); err != nil {
 		t.Error(err)
 	}
 }
 
 // A paused node answers nothing until it is resumed, and still ends when it is told to.
 func TestPause(t *testing.T) {
-	r := startRun(t, 2, nil, nil)
-	r.ready(2)
-	for _, o := range []struct {
+	r := startTestCluster(t, 2, nil, nil)
+	r.awaitReady(2)
+	for _, req := range []struct {
 		op           Op
 		node, failed string
 		states       string
@@ -114,49 +114,49 @@ func TestPause(t *testing.T) {
 		{OpPause, "n2", "dev restart n2", "n1 ready, n2 down"},
 		{OpPause, "n1", "", "n1 paused, n2 down"},
 	} {
-		_, err := r.ask(o.op, o.node)
-		if (err == nil) != (o.failed == "") || err != nil && !strings.Contains(err.Error(), o.failed) {
-			t.Errorf("%s %s: %v", o.op, o.node, err)
+		_, err := r.send(req.op, req.node)
+		if (err == nil) != (req.failed == "") || err != nil && !strings.Contains(err.Error(), req.failed) {
+			t.Errorf("%s %s: %v", req.op, req.node, err)
 		}
-		if got := r.states(); got != o.states {
-			t.Errorf("after %s %s: %s", o.op, o.node, got)
+		if got := r.states(); got != req.states {
+			t.Errorf("after %s %s: %s", req.op, req.node, got)
 		}
 	}
 	r.stop()
-	if err := r.end(); err != nil {
+	if err := r.wait(); err != nil {
 		t.Errorf("stopped with a paused node: %v", err)
 	}
 }
 
-func TestEarlyDeath(t *testing.T) {
-	r := startRun(t, 2, map[string]string{"n1": "sloth", "n2": "early-death"}, nil)
-	err := r.end()
+func TestExitDuringStartup(t *testing.T) {
+	r := startTestCluster(t, 2, map[string]string{"n1": "sloth", "n2": "early-death"}, nil)
+	err := r.wait()
 	if err == nil || !strings.Contains(err.Error(), "node n2 ended before the cluster was ready (exit status 3)") ||
 		!strings.Contains(err.Error(), "last words 19") || strings.Contains(err.Error(), "last words 9\n") ||
-		!strings.Contains(err.Error(), r.home.Log("n2")) {
+		!strings.Contains(err.Error(), r.workspace.Log("n2")) {
 		t.Errorf("got %v", err)
 	}
 }
 
 func TestNeverReady(t *testing.T) {
-	r := startRun(t, 2, map[string]string{"n2": "sloth"}, func(c *Config) { c.ReadyTimeout = 500 * time.Millisecond })
-	if _, err := r.ask(OpRestart, "n1"); err == nil || !strings.Contains(err.Error(), "not ready yet") {
+	r := startTestCluster(t, 2, map[string]string{"n2": "sloth"}, func(c *Config) { c.ReadyTimeout = 500 * time.Millisecond })
+	if _, err := r.send(OpRestart, "n1"); err == nil || !strings.Contains(err.Error(), "not ready yet") {
 		t.Errorf("order while booting: %v", err)
 	}
-	if err := r.end(); err == nil || !strings.Contains(err.Error(), "n2") || !strings.Contains(err.Error(), "node with sloth begins") {
+	if err := r.wait(); err == nil || !strings.Contains(err.Error(), "n2") || !strings.Contains(err.Error(), "node with sloth begins") {
 		t.Errorf("got %v", err)
 	}
 }
 
-func TestDeathOfARestartedNode(t *testing.T) {
-	manners := map[string]string{}
-	r := startRun(t, 1, manners, nil)
-	r.ready(1)
-	if _, err := r.ask(OpKill, "n1"); err != nil {
+func TestExitDuringRestart(t *testing.T) {
+	behaviors := map[string]string{}
+	r := startTestCluster(t, 1, behaviors, nil)
+	r.awaitReady(1)
+	if _, err := r.send(OpKill, "n1"); err != nil {
 		t.Fatal(err)
 	}
-	manners["n1"] = "early-death" // read by Run after the order below
-	if _, err := r.ask(OpRestart, "n1"); err == nil || !strings.Contains(err.Error(), "exit status 3") {
+	behaviors["n1"] = "early-death" // read by Run after the order below
+	if _, err := r.send(OpRestart, "n1"); err == nil || !strings.Contains(err.Error(), "exit status 3") {
 		t.Errorf("restart: %v", err)
 	}
 	if got := r.states(); got != "n1 down" {
@@ -164,24 +164,24 @@ func TestDeathOfARestartedNode(t *testing.T) {
 	}
 }
 
-func TestDeafNodeIsKilled(t *testing.T) {
-	r := startRun(t, 1, map[string]string{"n1": "deafness"}, func(c *Config) { c.StopTimeout = 300 * time.Millisecond })
-	r.ready(1)
-	if _, err := r.ask(OpRestart, "n1"); err != nil {
+func TestNodeIgnoringSIGTERMIsKilled(t *testing.T) {
+	r := startTestCluster(t, 1, map[string]string{"n1": "deafness"}, func(c *Config) { c.StopTimeout = 300 * time.Millisecond })
+	r.awaitReady(1)
+	if _, err := r.send(OpRestart, "n1"); err != nil {
 		t.Fatal(err)
 	}
-	if e := r.next(); e.How != "signal: killed" || !e.Asked {
+	if e := r.nextEvent(); e.How != "signal: killed" || !e.Asked {
 		t.Errorf("event %+v", e)
 	}
 	r.stop()
-	if err := r.end(); err != nil {
+	if err := r.wait(); err != nil {
 		t.Error(err)
 	}
 }
 
 func TestMissingProgram(t *testing.T) {
-	r := startRun(t, 2, nil, func(c *Config) { c.Program = filepath.Join(t.TempDir(), "nothing") })
-	if err := r.end(); err == nil || !strings.Contains(err.Error(), "start node n1") {
+	r := startTestCluster(t, 2, nil, func(c *Config) { c.Program = filepath.Join(t.TempDir(), "nothing") })
+	if err := r.wait(); err == nil || !strings.Contains(err.Error(), "start node n1") {
 		t.Errorf("got %v", err)
 	}
 }
@@ -218,7 +218,7 @@ func TestSupervisorDies(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		_ = conn.SetDeadline(time.Now().Add(patience))
+		_ = conn.SetDeadline(time.Now().Add(testTimeout))
 		if _, err := io.Copy(io.Discard, conn); err != nil {
 			t.Errorf("a child is still there: %v", err)
 		}

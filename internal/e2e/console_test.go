@@ -38,11 +38,11 @@ func TestConsole(t *testing.T) {
 	p := openConsole(t, home)
 	p.await("the cluster is well", 20*time.Second,
 		`document.querySelector(".verdict.ok") && document.querySelectorAll("tr[data-level=ok]").length === 5`)
-	p.picture("well")
+	p.screenshot("well")
 
 	p.click(`button[aria-label="Kill n3"]`)
 	p.await("n3 is down", 10*time.Second, `document.querySelector("tr[data-node=n3][data-level=bad]")`)
-	p.picture("down")
+	p.screenshot("down")
 
 	for i := range 200 {
 		c.put(1, fmt.Sprintf("console/k%d", i), "v")
@@ -52,19 +52,19 @@ func TestConsole(t *testing.T) {
 	p.click(`a[href="#/healing"]`)
 	p.await("hints wait for n3", 20*time.Second, `document.querySelector("#owed tr[data-row=n3]")`)
 	p.await("the chart shows them", 30*time.Second, `Number(document.querySelector(".chart .key b").textContent) > 0`)
-	p.picture("hints")
+	p.screenshot("hints")
 	p.click(`a[href="#/"]`)
 	p.click(`button[aria-label="Start n3"]`)
 	p.await("n3 is up", 60*time.Second, `document.querySelector("tr[data-node=n3][data-level=ok]")`)
 	p.click(`a[href="#/healing"]`)
 	p.await("all hints are delivered", 60*time.Second,
 		`document.querySelector(".chart .key b").textContent === "0" && !document.querySelector("#owed")`)
-	p.picture("healed")
+	p.screenshot("healed")
 
 	p.click(`a[href="#/siblings"]`)
 	p.click(`a[href="#/siblings/carts/ann"]`)
 	p.await("both values are shown", 10*time.Second, `document.querySelectorAll(".values article").length === 2`)
-	p.picture("siblings")
+	p.screenshot("siblings")
 	p.do(chromedp.SetValue(chromedp.CSS("textarea"), "milk and eggs"))
 	p.click(`.merge button`)
 	p.await("the page asks", 5*time.Second, `document.querySelector("dialog[open]")?.textContent.includes("carts/ann")`)
@@ -77,11 +77,11 @@ func TestConsole(t *testing.T) {
 	p.click(`a[href="#/key"]`)
 	p.do(chromedp.SendKeys(chromedp.CSS("input[name=key]"), "carts/ann\n"))
 	p.await("its owners are shown", 10*time.Second, `document.querySelectorAll(".copies thead th").length === 3`)
-	p.picture("key")
+	p.screenshot("key")
 	p.click(`a[href="#/load"]`)
 	p.await("the load is drawn", 20*time.Second, `document.querySelectorAll(".chart .line").length === 8`)
-	p.picture("load")
-	p.check(home)
+	p.screenshot("load")
+	p.checkBrowserLog(home)
 }
 
 // Resolving siblings in the console must keep the TTL, and the exact bytes of the metadata.
@@ -186,8 +186,8 @@ func (c *devCluster) get(node int, key string) string {
 type console struct {
 	t        *testing.T
 	tab      context.Context
-	said     []string // errors and warnings in the log of the browser
-	asked    []string // URLs
+	problems []string // errors and warnings in the log of the browser
+	requests []string // URLs
 	watching chan struct{}
 }
 
@@ -203,7 +203,7 @@ func openConsole(t *testing.T, url string) *console {
 				return
 			}
 			if m.Type != chromedp.ConsoleLog {
-				p.said = append(p.said, fmt.Sprintf("%s: %s", m.Type, m.Text))
+				p.problems = append(p.problems, fmt.Sprintf("%s: %s", m.Type, m.Text))
 			}
 		}
 	}()
@@ -214,7 +214,7 @@ func openConsole(t *testing.T, url string) *console {
 			if err != nil {
 				return
 			}
-			p.asked = append(p.asked, r.Request.URL)
+			p.requests = append(p.requests, r.Request.URL)
 		}
 	}()
 	t.Cleanup(func() { end(); <-p.watching; <-asked })
@@ -255,14 +255,14 @@ func (p *console) await(what string, within time.Duration, expression string) {
 		select {
 		case <-ctx.Done():
 			text, _ := chromedp.Run(p.tab, chromedp.Evaluate[string]("document.body.innerText"))
-			p.t.Fatalf("not within %v: %s (%v); the page says:\n%s\n%s", within, what, err, text, strings.Join(p.said, "\n"))
+			p.t.Fatalf("not within %v: %s (%v); the page says:\n%s\n%s", within, what, err, text, strings.Join(p.problems, "\n"))
 		case <-poll.C:
 		}
 	}
 }
 
-// picture leaves pictures of the page in the light, in the dark, and as wide as a telephone.
-func (p *console) picture(name string) {
+// screenshot leaves pictures of the page in the light, in the dark, and as wide as a telephone.
+func (p *console) screenshot(name string) {
 	dir := os.Getenv("CONSOLE_PICTURES")
 	if dir == "" {
 		return
@@ -289,20 +289,20 @@ func (p *console) picture(name string) {
 	p.do(chromedp.EmulateViewport(1200, 900))
 }
 
-// check fails the test if the page has asked anybody but the node that serves it, or the browser complains.
-func (p *console) check(home string) {
+// checkBrowserLog fails the test if the page has asked anybody but the node that serves it, or the browser complains.
+func (p *console) checkBrowserLog(home string) {
 	p.t.Helper()
 	if err := chromedp.Cancel(p.tab); err != nil {
 		p.t.Error(err)
 	}
 	<-p.watching
-	if len(p.said) > 0 {
-		p.t.Errorf("the browser says:\n%s", strings.Join(p.said, "\n"))
+	if len(p.problems) > 0 {
+		p.t.Errorf("the browser says:\n%s", strings.Join(p.problems, "\n"))
 	}
-	if len(p.asked) < 20 {
-		p.t.Errorf("only %d requests were seen", len(p.asked))
+	if len(p.requests) < 20 {
+		p.t.Errorf("only %d requests were seen", len(p.requests))
 	}
-	for _, url := range p.asked {
+	for _, url := range p.requests {
 		if !strings.HasPrefix(url, home) {
 			p.t.Errorf("the page asks %s", url)
 		}

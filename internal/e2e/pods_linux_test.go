@@ -108,12 +108,12 @@ type member struct {
 	Alive bool   `json:"alive"`
 }
 
-func (k *kube) members(asked *pod) []member {
+func (k *kube) members(via *pod) []member {
 	k.t.Helper()
 	var cluster struct {
 		Members []member `json:"members"`
 	}
-	k.must(json.Unmarshal([]byte(k.exec(asked, "cluster", "-o", "json")), &cluster))
+	k.must(json.Unmarshal([]byte(k.exec(via, "cluster", "-o", "json")), &cluster))
 	return cluster.Members
 }
 
