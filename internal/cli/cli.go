@@ -12,7 +12,6 @@ import (
 	"time"
 
 	"github.com/alecthomas/kong"
-	kongcompletion "github.com/jotaen/kong-completion"
 	"go.uber.org/zap"
 	"golang.org/x/term"
 
@@ -100,7 +99,12 @@ func run(ctx context.Context, env *base.Env, args []string) (code int) {
 		}
 	}()
 	k := newParser(ctx, env, new(commandLine))
-	kongcompletion.Register(k) // answers a shell that asks, and exits
+	if line := typedLine(env.Getenv); line != "" {
+		for _, word := range completeLine(k.Model.Node, line) {
+			base.Printf(env.Stdout, "%s\n", word)
+		}
+		return 0
+	}
 	command, err := k.Parse(escapeNegativeNumbers(args))
 	if err == nil {
 		err = command.Run()

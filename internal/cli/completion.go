@@ -1,6 +1,14 @@
 package cli
 
-import "github.com/starling-kv/starling/internal/cli/base"
+import (
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/alecthomas/kong"
+
+	"github.com/starling-kv/starling/internal/cli/base"
+)
 
 type completionCmd struct {
 	Shell string `arg:"" enum:"bash,zsh,fish" help:"bash, zsh or fish."`
@@ -44,4 +52,60 @@ complete -c starling -f -a '(__starling_complete)'
 func (c *completionCmd) Run(env *base.Env) error { //nolint:unparam // as all commands
 	base.Printf(env.Stdout, "%s", completions[c.Shell])
 	return nil
+}
+
+// typedLine returns the command line up to the cursor if a shell runs the program to complete it, and "" otherwise.
+func typedLine(getenv func(string) string) string {
+	line := getenv("COMP_LINE")
+	if cursor, err := strconv.Atoi(getenv("COMP_POINT")); err == nil && 0 <= cursor && cursor < len(line) {
+		return line[:cursor]
+	}
+	return line
+}
+
+// completeLine returns the commands, flags or enumerated values that can complete the last word of line.
+func completeLine(command *kong.Node, line string) []string {
+	// Shells treat "=" as a word break. The "_" keeps the last word from vanishing if it is still empty.
+	words := strings.Fields(strings.ReplaceAll(line, "=", " ") + "_")
+	if len(words) < 2 {
+		return nil
+	}
+	typed := strings.TrimSuffix(words[len(words)-1], "_")
+	var pending *kong.Flag // the flag whose value is the next word
+	for _, word := range words[1 : len(words)-1] {
+		if i := slices.IndexFunc(command.Children, func(c *kong.Node) bool { return c.Name == word }); i >= 0 && pending == nil {
+			command = command.Children[i]
+		}
+		pending = nil
+		for _, f := range slices.Concat(command.AllFlags(true)...) {
+			if !f.IsBool() && slices.Contains(flagNames(f), word) {
+				pending = f
+			}
+		}
+	}
+	var all []string
+	switch {
+	case pending != nil:
+		all = pending.EnumSlice()
+	case strings.HasPrefix(typed, "-"):
+		for _, f := range slices.Concat(command.AllFlags(true)...) {
+			all = append(all, flagNames(f)...)
+		}
+	case len(command.Positional) > 0:
+		all = command.Positional[0].EnumSlice()
+	default:
+		for _, c := range command.Children {
+			if !c.Hidden {
+				all = append(all, c.Name)
+			}
+		}
+	}
+	return slices.DeleteFunc(all, func(word string) bool { return word == "" || !strings.HasPrefix(word, typed) })
+}
+
+func flagNames(f *kong.Flag) []string {
+	if f.Short != 0 {
+		return []string{"--" + f.Name, "-" + string(f.Short)}
+	}
+	return []string{"--" + f.Name}
 }

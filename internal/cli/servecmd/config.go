@@ -3,6 +3,7 @@ package servecmd
 import (
 	"bytes"
 	"cmp"
+	"errors"
 	"fmt"
 	"maps"
 	"os"
@@ -12,7 +13,7 @@ import (
 	"unicode"
 
 	"github.com/alecthomas/kong"
-	"github.com/pelletier/go-toml"
+	"github.com/pelletier/go-toml/v2"
 
 	"github.com/starling-kv/starling/internal/cli/base"
 )
@@ -107,8 +108,12 @@ func describeInvisibleCharacter(text []byte) string {
 // readKeys returns the values of a file. It refuses what is no flag: a misspelt key must
 // not pass for a default.
 func readKeys(text []byte, flags []*kong.Flag) (map[string]any, error) {
-	tree, err := toml.LoadBytes(text)
-	if err != nil {
+	var values map[string]any
+	if err := toml.Unmarshal(bytes.TrimPrefix(text, []byte("\uFEFF")), &values); err != nil { // some editors write a byte order mark
+		if syntax, ok := errors.AsType[*toml.DecodeError](err); ok {
+			line, column := syntax.Position()
+			err = fmt.Errorf("line %d, column %d: %w", line, column, err)
+		}
 		return nil, err
 	}
 	known := map[string]bool{}
@@ -117,14 +122,12 @@ func readKeys(text []byte, flags []*kong.Flag) (map[string]any, error) {
 			known[f.Name] = true
 		}
 	}
-	keys := tree.Keys()
-	slices.Sort(keys)
-	for _, key := range keys {
+	for _, key := range slices.Sorted(maps.Keys(values)) {
 		if !known[key] {
 			return nil, fmt.Errorf("unknown key %q: use %s", key, strings.Join(slices.Sorted(maps.Keys(known)), ", "))
 		}
 	}
-	return tree.ToMap(), nil
+	return values, nil
 }
 
 // fileResolver is a file that ranks after variables, which kong by itself would
@@ -156,7 +159,7 @@ func toFlagValue(path, key string, value any) (string, error) {
 	switch v := value.(type) {
 	case string:
 		return v, nil
-	case bool, int64, uint64:
+	case bool, int64:
 		return fmt.Sprint(v), nil
 	case []any:
 		items := make([]string, len(v))
