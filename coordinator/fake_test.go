@@ -25,12 +25,13 @@ import (
 // replica on every node, and between them a network that encodes all messages
 // and has the faults that a test asks for. It runs in virtual time.
 type world struct {
-	t       *testing.T
-	nodes   []*node
-	flight  sync.WaitGroup // requests on their way, also those that nobody waits for
-	witness *witness
-	program func(ctx context.Context, t *Turn, body []byte) ([]byte, error)
-	homed   bool // all buckets have homes
+	t        *testing.T
+	nodes    []*node
+	flight   sync.WaitGroup // requests on their way, also those that nobody waits for
+	witness  *witness
+	program  func(ctx context.Context, t *Turn, body []byte) ([]byte, error)
+	homed    bool   // all buckets have homes
+	switched kv.HLC // when the bucket was last changed
 
 	programs func(ctx context.Context, t *Turn, bodies [][]byte) ([][]byte, error) // nil: program does one at a time
 
@@ -153,7 +154,11 @@ func (w *world) add(id kv.NodeID, view ring.View) *node {
 	}
 	n.Coordinator = New(Config{
 		Self: id, Cluster: n, Replicas: n, Local: n, Repairs: n, Now: w.now, Random: w.draw, Log: zap.NewNop(),
-		Bucket:   func(string) (bucket.Entry, error) { return bucket.Entry{Homed: w.homed}, nil },
+		Bucket: func(string) (bucket.Entry, error) {
+			b := bucket.Entry{Homed: w.homed}
+			b.Last.At = w.switched
+			return b, nil
+		},
 		Defaults: Defaults{N: 3, Timeout: 2 * time.Second},
 	}, w)
 	w.mu.Lock()

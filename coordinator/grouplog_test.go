@@ -439,6 +439,82 @@ func TestProgramsThatCancelOutKeepTheirAnswers(t *testing.T) {
 	})
 }
 
+// Two replicas have each applied the same increment without a home, and a repair has merged the counter but not the
+// receipts. The first home must merge them, or it would keep the increment counted twice.
+func TestHomeCountsRepeatedIncrementOnce(t *testing.T) {
+	for _, counter := range []Item{{}, field("visits")} {
+		lives(t, 3, func(w *world) {
+			owners := w.owners(cart)
+			increment := Edit{Key: cart, Ops: []Op{add(counter, 1)}, WriteID: w.writeID()}
+			key, receipt := counter.Of(cart), counter.Of(cart).Receipt(increment.WriteID)
+			var merged kv.Record
+			var receipts []kv.Record
+			for _, n := range owners[:2] {
+				if _, err := n.Edit(context.Background(), increment); err != nil {
+					t.Fatal(err)
+				}
+				synctest.Wait()
+				merged, receipts = merged.Merge(n.holds(key)), append(receipts, n.holds(receipt))
+				for _, other := range owners { // the next replica knows nothing of this attempt
+					clear(other.slots)
+				}
+			}
+			for i, n := range owners[:2] {
+				n.slots[n.slot(key, 0)], n.slots[n.slot(receipt, 0)] = merged, receipts[i]
+			}
+			owners[2].set(trouble{refused: true, suspected: true})
+			w.homed = true
+			if got := mustEdit(t, owners[0], add(counter, 1)).Ops[0].Number.Whole; got != 2 {
+				t.Errorf("%v: the counter is %d after two increments", counter, got)
+			}
+		})
+	}
+}
+
+// A script that ran under a lease before the bucket had homes is not run again when it is retried at a home.
+func TestProgramRetriedAcrossTurningHomesOn(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		runs := 0
+		w.program = func(ctx context.Context, turn *Turn, _ []byte) ([]byte, error) {
+			runs++
+			turn.Answers = [][]byte{[]byte("done")}
+			if _, err := turn.Open(ctx); err != nil {
+				return nil, err
+			}
+			return turn.Answers[0], turn.Edit(ctx, []Op{set(Item{}, "v")}, Seen{Stamps: []kv.HLC{0}})
+		}
+		home, program := w.owners(cart)[0], Program{Key: cart, ID: w.writeID()}
+		if _, err := home.Coordinator.Run(context.Background(), program); err != nil {
+			t.Fatal(err)
+		}
+		synctest.Wait()
+		w.homed, w.switched = true, home.Clock.Now()
+		_, err := home.Coordinator.Run(context.Background(), program)
+		if e, ok := errors.AsType[*kv.Error](err); !ok || e.Outcome != kv.Unknown || runs != 1 {
+			t.Errorf("the retry returned %v, and the program ran %d times", err, runs)
+		}
+	})
+}
+
+// A replica that has not learned yet that the bucket has homes refuses a write that is meant for the home.
+func TestWriteForHomeIsNotCoordinatedWithoutOne(t *testing.T) {
+	lives(t, 3, func(w *world) {
+		replica := w.owners(cart)[0]
+		pl, err := quorum.NewPlan(replica.View(), cart, 3)
+		if err != nil {
+			t.Fatal(err)
+		}
+		put, _, err := replica.Admit(Edit{Key: cart, Ops: []Op{add(Item{}, 1)}, WriteID: w.writeID()}.ToPut())
+		if err != nil {
+			t.Fatal(err)
+		}
+		_, err = replica.Forwarded(context.Background(), message.ForwardRequest{Fence: message.FenceOf(pl), Put: put, Trip: &message.Trip{}})
+		if message.ConsequenceOf(err) != message.Harmless || !replica.holds(cart).Absent() {
+			t.Errorf("got %v, and the replica holds %v", err, replica.holds(cart))
+		}
+	})
+}
+
 // An increment that was applied before the bucket had homes is not applied again when it is retried afterwards.
 func TestRetryAcrossTurningHomesOn(t *testing.T) {
 	lives(t, 3, func(w *world) {

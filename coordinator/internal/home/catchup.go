@@ -30,11 +30,34 @@ func (d *decision) catchUp(ctx context.Context) (more bool, err error) {
 	if !found.HasReplyFrom(d.Self) {
 		unlike = message.ItemKinds
 	}
+	if mayHaveIncrements(&found) {
+		page, err := d.readQuorum(ctx, &message.Under{Ranges: []message.Range{{Kind: kv.ItemReceipt, Limit: 1}}})
+		if err != nil {
+			return false, err
+		}
+		if names, _, _ := page.ListNames(0); len(names) > 0 {
+			unlike = append(slices.Clip(unlike), kv.ItemReceipt)
+		}
+	}
 	if len(unlike) == 0 && len(found.StaleOwners()) == 0 {
 		d.homes.markCaughtUp(d.key, d.number)
 		return false, nil
 	}
 	return true, d.shareCatchUp(ctx, unlike, logBytes(found.Merged))
+}
+
+// mayHaveIncrements reports whether the key may hold counters that were incremented without a home.
+func mayHaveIncrements(found *read.Result) bool {
+	if found.Merged.Home != nil {
+		return false
+	}
+	for i, sum := range found.ItemSums() {
+		if kind := message.ItemKinds[i]; (kind == kv.ItemHash || kind == kv.ItemZSet) && (sum.Records > 0 || !sum.Known) {
+			return true
+		}
+	}
+	_, added := found.Merged.Added(0)
+	return added
 }
 
 // logBytes estimates the size of the step whose writes a log record lists, as [storedBytes] does.
@@ -149,17 +172,43 @@ func (d *decision) copyKey(ctx context.Context, kinds []kv.ItemKind, ownBytes in
 		return err
 	}
 	for _, kind := range kinds {
-		alike, err := d.copyRecent(ctx, kind)
-		if err == nil && !alike {
-			err = d.eachPage(ctx, kind, func(found *read.Result, names []string) error {
-				return d.copyDiffering(ctx, found, itemsOf(kind, names), func(i int) read.Result { return resultOfItem(found, names[i]) })
-			})
-		}
-		if err != nil {
+		if err := d.copyKind(ctx, kind); err != nil {
 			return err
 		}
 	}
 	d.homes.markCaughtUp(d.key, d.number)
+	return nil
+}
+
+// copyKind copies the items of one kind on which replicas differ.
+func (d *decision) copyKind(ctx context.Context, kind kv.ItemKind) error {
+	if kind == kv.ItemReceipt {
+		return d.eachPage(ctx, kind, func(found *read.Result, names []string) error { return d.voidRepeats(ctx, found, names) })
+	}
+	if alike, err := d.copyRecent(ctx, kind); err != nil || alike {
+		return err
+	}
+	return d.eachPage(ctx, kind, func(found *read.Result, names []string) error {
+		return d.copyDiffering(ctx, found, itemsOf(kind, names), func(i int) read.Result { return resultOfItem(found, names[i]) })
+	})
+}
+
+// voidRepeats copies each receipt that lists several attempts at an increment together with its counter, which then
+// counts only one of them. Once a home has written the counter, a receipt can no longer correct it.
+func (d *decision) voidRepeats(ctx context.Context, page *read.Result, names []string) error {
+	for _, name := range names {
+		counter, _, ok := d.key.Of(kv.ItemReceipt, name).Received()
+		if !ok || len(resultOfItem(page, name).Merged.Increments()) < 2 {
+			continue
+		}
+		items := []message.Item{{Kind: kv.ItemReceipt, Name: name}}
+		if counter.Kind != 0 {
+			items = append(items, message.Item{Kind: counter.Kind, Name: counter.Item})
+		}
+		if err := d.copyRecords(ctx, items); err != nil {
+			return err
+		}
+	}
 	return nil
 }
 

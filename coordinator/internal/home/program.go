@@ -313,7 +313,14 @@ func (d *decision) runPrograms(ctx context.Context, all []*queuedProgram, b buck
 	}
 	var fresh []*queuedProgram
 	for _, q := range all {
-		if q.done = d.findStoredReply(q, own); !q.done {
+		if q.done = d.findStoredReply(q, own); !q.done && q.isRetry && isNearSwitch(q.ID, &b) {
+			// The first attempt may have run under a lease. If the key still has such data, any replica may hold the receipt.
+			q.err = d.checkNoReceipts(ctx, []message.Item{receiptOf(d.key, q.ID)}, own.Home == nil && !own.Absent())
+			if q.done = errors.Is(q.err, write.ErrAttemptedWithoutHome); !q.done && q.err != nil {
+				return q.err
+			}
+		}
+		if !q.done {
 			fresh = append(fresh, q)
 		}
 	}

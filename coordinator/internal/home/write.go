@@ -54,6 +54,8 @@ func (c *Sequencer) Forwarded(ctx context.Context, req message.ForwardRequest) (
 	}
 	var done message.PutDone
 	switch {
+	case !b.Homed && req.Trip != nil:
+		return done, errNotHomedYet
 	case !b.Homed:
 		done, err = c.Coordinate(ctx, pl, req)
 	case req.Trip == nil: // the sender has not heard yet that the bucket has homes
@@ -63,6 +65,13 @@ func (c *Sequencer) Forwarded(ctx context.Context, req message.ForwardRequest) (
 		done, err = callHome(ctx, c, home, func(done func(message.PutDone, error)) { c.sendWrite(ctx, pl, home, &req, done) })
 	}
 	return done, message.FinishError(err, req.Put, pl.RepliesNeeded(req.Put.W))
+}
+
+// errNotHomedYet refuses a write that is meant for a home, on a node that has not learned yet that the bucket has homes.
+// If two such nodes coordinated it without a home, an increment would be applied twice.
+var errNotHomedYet = &kv.Error{
+	Code: kv.CodeNotReady, Outcome: kv.NotApplied, RetryAfter: time.Second,
+	Message: "a replica has not learned yet that the bucket has homes: try again",
 }
 
 // PutAtHome sends a validated write to the home of its key, and waits for the reply.
@@ -311,9 +320,21 @@ func (d *decision) checkReceipts(ctx context.Context, in *write.Request) error {
 	if err != nil {
 		return err
 	}
-	q := d.quorumRequest(&message.Under{Items: in.ReceiptItems()})
-	nearSwitch := in.ReplyID.Issued().Before(b.Last.At.Time().Add(switchTime))
-	if q.AwaitAll = true; nearSwitch {
+	err = d.checkNoReceipts(ctx, in.ReceiptItems(), isNearSwitch(in.ReplyID, &b))
+	in.ReceiptsChecked = err == nil
+	return err
+}
+
+// isNearSwitch reports whether a request may have begun before all nodes knew that the bucket has homes.
+func isNearSwitch(id kv.WriteID, b *bucket.Entry) bool {
+	return id.Issued().Before(b.Last.At.Time().Add(switchTime))
+}
+
+// checkNoReceipts returns [write.ErrAttemptedWithoutHome] if a quorum has one of the receipts. With askAll it asks every
+// replica, and returns that error also if one does not reply.
+func (d *decision) checkNoReceipts(ctx context.Context, receipts []message.Item, askAll bool) error {
+	q := d.quorumRequest(&message.Under{Items: receipts})
+	if q.AwaitAll = true; askAll {
 		q.Need = quorum.All
 	}
 	found, err := d.Collect(ctx, d.pl, q.BestEffort())
@@ -325,10 +346,9 @@ func (d *decision) checkReceipts(ctx context.Context, in *write.Request) error {
 			return write.ErrAttemptedWithoutHome
 		}
 	}
-	if found.Tally.Progress() != quorum.Reached && nearSwitch {
+	if found.Tally.Progress() != quorum.Reached && askAll {
 		return write.ErrAttemptedWithoutHome
 	}
-	in.ReceiptsChecked = true
 	return nil
 }
 

@@ -72,7 +72,23 @@ func (e *editor) applyOps(held []kv.Record) ([]editedRecord, []message.OpDone, e
 		}
 	}
 	next[0].record = e.by.Limit(next[0].record, e.Ops)
+	if e.IsCopy {
+		honorReceipts(e.RecordKeys(), next)
+	}
 	return next, done, nil
+}
+
+// honorReceipts applies the receipts among the records to their counters, as a replica does when it stores a receipt.
+func honorReceipts(keys []kv.Key, records []editedRecord) {
+	for i, key := range keys {
+		counter, _, ok := key.Received()
+		if !ok {
+			continue
+		}
+		if at := slices.Index(keys, counter); at >= 0 && records[at].record.Home == nil {
+			records[at].record = records[at].record.Honour(records[i].record)
+		}
+	}
 }
 
 func (e *editor) applyOp(op *message.Op, at *editedRecord) (done message.OpDone, err error) {
