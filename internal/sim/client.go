@@ -294,9 +294,10 @@ func (a *attempt) acceptRead(p *process, got coordinator.Got) {
 // not earlier than its TTL requires.
 func (w *world) checkExpiry(read, write *check.Operation, s kv.Sibling) {
 	tolerance := w.plan.ExpiryTolerance() - plan.Tick
-	began, wrote := w.sched.Start.Add(read.BeginTime-tolerance).UnixMilli(), w.sched.Start.Add(write.BeginTime+write.TTL-tolerance).UnixMilli()
+	began := w.sched.Start.Add(read.BeginTime - tolerance).UnixMilli()
+	earliestExpiry := w.sched.Start.Add(write.BeginTime + write.TTL - tolerance).UnixMilli()
 	switch {
-	case (s.Expires != 0) != (write.TTL != 0), s.Expires != 0 && w.plan.Aging && s.Expires < wrote:
+	case (s.Expires != 0) != (write.TTL != 0), s.Expires != 0 && w.plan.Aging && s.Expires < earliestExpiry:
 		w.violatef("expiry", "#%d shows #%d, which has a TTL of %v, with the wrong expiry time %d", read.ID, write.ID, write.TTL, s.Expires)
 	case s.Expires != 0 && w.plan.Aging && s.Expires <= began:
 		w.violatef("expiry", "#%d shows #%d, which had expired %d ms before", read.ID, write.ID, began-s.Expires)

@@ -444,7 +444,7 @@ func (r *linearRun) findViolation() string {
 }
 
 // formatTimeline lists the faults and the operations in the order in which they began. If culprit is not nil,
-// the list marks that operation and stops at its end.
+// the list marks that operation and omits everything that began after it ended.
 func (r *linearRun) formatTimeline(history []*linear.Operation, culprit *linear.Operation) string {
 	lines := slices.Clone(r.timeline)
 	for _, op := range history {

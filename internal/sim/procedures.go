@@ -115,7 +115,7 @@ func (a *attempt) acceptCopy(answer string) {
 // elementBytes is the size of a list element. It is chosen so that a chunk of the list holds three elements.
 const elementBytes = 1000
 
-// listChange returns the change with the given sequence number: an end of the list, and the element to push
+// listChange returns the change with the given sequence number: the side of the list, and the element to push
 // there, or nil for a pop.
 func listChange(number uint64) (end chunklist.End, element []byte) {
 	draw := random.Mix(number)

@@ -47,7 +47,8 @@ const (
 	EnableHomes     FaultKind = "home"    // not a fault: a node turns on homes for HomedBucket
 )
 
-// FaultKinds returns the kinds of fault that are drawn at random. The remaining kinds occur only in scenes.
+// FaultKinds returns the kinds of fault that are drawn at random. The kinds from Lag to EnableHomes occur
+// only in scenes.
 func FaultKinds() []FaultKind {
 	return []FaultKind{
 		Kill, PowerCut, Blackout, Wipe, Rollback, Pause, Cut, CutOneWay, Isolate, Flap, MessageLoss, Duplication, SlowNet,
@@ -83,7 +84,8 @@ type Fault struct {
 	Seed    uint64
 }
 
-// String returns the operation's line in a failure report.
+// String returns the fault's line in a failure report. The line is also the name of the fault's event in the
+// trace.
 func (f Fault) String() string {
 	line := fmt.Sprintf("%10v FAULT %s of n%d (n%d) for %v, size %.2f", f.At, f.Kind, f.Node, f.Other, f.For, f.Size)
 	if f.Key > 0 {

@@ -112,8 +112,7 @@ type Op struct {
 	BucketDefaults bool // send no n, r or w, so that the bucket's settings apply
 }
 
-// String returns the fault's line in a failure report. The line is also the name of the fault's event in the
-// trace.
+// String returns the operation's line in a failure report.
 func (o Op) String() string {
 	words := []string{fmt.Sprintf("%10v client %d, node n%d: #%d %s k%d n=%d", o.At, o.Client, o.Node, o.ID, o.Kind, o.Key, o.N)}
 	if o.Kind == Read {

@@ -106,7 +106,7 @@ func (c *cache) HasGet(dst, key []byte) ([]byte, bool) {
 	return value, ok
 }
 
-// Commit implements [storage.Engine]. Half of a slow commit's time passes after the batch has reached the
+// Commit implements [storageengine.Engine]. Half of a slow commit's time passes after the batch has reached the
 // disk, so that a crash can fall between the write and its acknowledgement.
 func (e *engine) Commit(b *storageengine.Batch, sync bool) error {
 	half := time.Duration(e.disk.CommitTime.Load()) / 2
