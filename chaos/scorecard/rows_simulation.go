@@ -11,10 +11,11 @@ var simulationRows = []row{
 		fullFactor: 4800,
 	},
 	{
-		number:     2,
-		scenario:   "bugs planted for the checkers",
-		promise:    "every planted bug and every mechanical mutant of merge, quorum and token is caught; no false alarm in 100 clean runs",
-		short:      goTest("./internal/sim", "TestNoFalseAlarm") + " && go run ./internal/sim/mutants -only='one answer too few'",
+		number:   2,
+		scenario: "bugs planted for the checkers",
+		promise:  "every planted bug and every mechanical mutant of merge, quorum and token is caught; no false alarm in 100 clean runs",
+		short: "TRIALS=all " + goTest("./internal/sim", "TestNoFalseAlarm") +
+			" && go run ./internal/sim/mutants -only='one answer too few'",
 		full:       goTest("./internal/sim", "TestNoFalseAlarm") + " -sim.clean && go run ./internal/sim/mutants && go run ./internal/sim/mutants -mechanical",
 		fullFactor: 300,
 	},

@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/starling-kv/starling/internal/linear"
-	"github.com/starling-kv/starling/internal/trials"
 )
 
 var (
@@ -23,7 +22,7 @@ var (
 // The flags -sim.seed, -sim.from, -sim.seedCount, -sim.for and -sim.log work as for TestSim.
 func TestLinearizable(t *testing.T) {
 	cfg := LinearConfig{Scene: *linearSceneFlag, NoFaults: *linearNoFaultsFlag}
-	first, count := *fromFlag, cmp.Or(*seedsFlag, trials.Of(600))
+	first, count := *fromFlag, cmp.Or(*seedsFlag, runCount(32, 600))
 	if *seedFlag >= 0 {
 		first, count = uint64(*seedFlag), 1
 		if *logFlag {
@@ -63,7 +62,8 @@ func linearReplayCommand(seed uint64) string {
 // a home unblocks at the same instant race with each other, which changes a few runs. The test therefore only
 // requires that some trace recurs within five runs of a seed.
 func TestLinearSeedRepeatsItsTrace(t *testing.T) {
-	for seed := range trials.Of(10 * uint64(len(LinearScenes()))) {
+	scenes := uint64(len(LinearScenes()))
+	for seed := range runCount(scenes, 10*scenes) {
 		seen := make(map[uint64]bool)
 		for {
 			result := RunLinear(t, seed, LinearConfig{})

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"os"
 	"testing"
 
 	"github.com/starling-kv/starling/internal/sim/plan"
@@ -10,7 +11,8 @@ import (
 // without scenes. A seed guards against its bug only as long as it draws the same plan and the same message
 // delays.
 func TestRegressionSeeds(t *testing.T) {
-	for _, tt := range []struct {
+	isSkipped := func(i int) bool { return os.Getenv("TRIALS") == "" && i%5 != 0 } // a quick run takes every fifth seed
+	for i, tt := range []struct {
 		seed uint64
 		why  string
 	}{
@@ -33,11 +35,14 @@ func TestRegressionSeeds(t *testing.T) {
 		{10617, "sim: a slow commit returned its error after the faults had ended"},
 		{23282, "sim: the only disk that linked two attempts of one write was wiped"},
 	} {
+		if isSkipped(i) {
+			continue
+		}
 		if r := Run(t, tt.seed, plan.Config{Scenes: []plan.Scene{}}); r.Failed() {
 			t.Errorf("%s\n%s", tt.why, Explain(t, r))
 		}
 	}
-	for _, tt := range []struct {
+	for i, tt := range []struct {
 		seed   uint64
 		scenes []plan.Scene
 		why    string
@@ -59,6 +64,9 @@ func TestRegressionSeeds(t *testing.T) {
 		{3001771, nil, "quarantine: the receipt of an increment waited for an operator, who could not resolve it"},
 		{20047, []plan.Scene{plan.SceneFolded}, "sim: three disks were rolled back, one undetectably, after a vector clock was compacted"},
 	} {
+		if isSkipped(i) {
+			continue
+		}
 		if r := Run(t, tt.seed, plan.Config{Scenes: tt.scenes}); r.Failed() {
 			t.Errorf("%s\n%s", tt.why, Explain(t, r))
 		}

@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"io"
@@ -73,14 +74,15 @@ func hasMoreSeeds(seed uint64, started time.Time) bool {
 	if *forFlag > 0 {
 		return time.Since(started) < *forFlag
 	}
-	return seed < *fromFlag+seedCount()
+	return seed < *fromFlag+cmp.Or(*seedsFlag, runCount(8, 300))
 }
 
-func seedCount() uint64 {
-	if *seedsFlag > 0 {
-		return *seedsFlag
+// runCount returns how many runs a slow test makes: quick if TRIALS is not set, and otherwise the share of full that it selects.
+func runCount(quick, full uint64) uint64 {
+	if os.Getenv("TRIALS") == "" {
+		return quick
 	}
-	return trials.Of(300)
+	return trials.Of(full)
 }
 
 func printProgress(sum *totals, started time.Time) {
@@ -156,7 +158,7 @@ func (s *totals) String() string {
 // TestNoFalseAlarm checks that the checkers report nothing in long runs without faults, and that at least
 // half of the operations succeed.
 func TestNoFalseAlarm(t *testing.T) {
-	runs := uint64(5)
+	runs := runCount(1, 5)
 	switch {
 	case *cleanFlag:
 		runs = 100

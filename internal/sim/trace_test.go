@@ -1,6 +1,7 @@
 package sim
 
 import (
+	"cmp"
 	"flag"
 	"fmt"
 	"os"
@@ -19,13 +20,13 @@ func tracedSeeds() uint64 {
 	if testing.Short() {
 		return 20
 	}
-	return trials.Of(100)
+	return runCount(3, 100)
 }
 
-func collectTraces(t *testing.T, randomYields bool) string {
+func collectTraces(t *testing.T, seeds uint64, randomYields bool) string {
 	t.Helper()
 	var lines strings.Builder
-	for seed := range tracedSeeds() {
+	for seed := range seeds {
 		p := plan.Draw(seed, plan.Config{Watched: seed%2 == 0})
 		p.RandomYields = randomYields
 		_, _ = fmt.Fprintf(&lines, "seed %d trace %016x\n", seed, Execute(t, p).Trace)
@@ -38,14 +39,14 @@ func TestTraces(t *testing.T) {
 	if !*tracesFlag {
 		t.Skip("runs only with -sim.traces, as a child process of TestOneSeedOneTrace")
 	}
-	_, _ = fmt.Fprint(os.Stdout, collectTraces(t, true))
+	_, _ = fmt.Fprint(os.Stdout, collectTraces(t, cmp.Or(*seedsFlag, trials.Of(100)), true))
 }
 
 // TestOneSeedOneTrace checks that a seed always produces the same trace: in this process and in others, on
 // one processor and on many, and with goroutines yielding at random.
 func TestOneSeedOneTrace(t *testing.T) {
-	want := collectTraces(t, false)
-	if got := collectTraces(t, true); got != want {
+	want := collectTraces(t, tracedSeeds(), false)
+	if got := collectTraces(t, tracedSeeds(), true); got != want {
 		for line := range strings.Lines(got) {
 			if !strings.Contains(want, line) {
 				t.Errorf("broken: a second run in the same process gives a different trace: %s", line)
@@ -58,7 +59,7 @@ func TestOneSeedOneTrace(t *testing.T) {
 		others = others[:1]
 	}
 	for _, processors := range others {
-		run := exec.Command(os.Args[0], "-test.run=^TestTraces$", fmt.Sprintf("-test.short=%v", testing.Short()), "-sim.traces")
+		run := exec.Command(os.Args[0], "-test.run=^TestTraces$", fmt.Sprintf("-sim.seeds=%d", tracedSeeds()), "-sim.traces")
 		run.Env = append(os.Environ(), "GOMAXPROCS="+processors)
 		expectTraces(t, run, want)
 	}
@@ -71,7 +72,7 @@ func TestOneSeedOneTraceUnderRace(t *testing.T) {
 	if os.Getenv("STARLING_SIM_RACE") == "" {
 		t.Skip("set STARLING_SIM_RACE=1, as make sim-trace does; needs a C compiler")
 	}
-	want := collectTraces(t, false)
+	want := collectTraces(t, tracedSeeds(), false)
 	expectTraces(t, exec.Command("go", "test", "-v", "-race", "-count=1", "-run=^TestTraces$", ".", "-args", "-sim.traces"), want)
 }
 
