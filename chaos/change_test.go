@@ -15,9 +15,10 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// TestLayoutChangesUnderKills changes the layout again and again under load, twice and then three times
-// more in each further round, while nodes are killed and started again. No acknowledged write may be lost, no
-// strict read may miss one, and at the end all replicas are equal and where they belong.
+// TestLayoutChangesUnderKills changes the layout repeatedly under load, while nodes are killed and restarted.
+// It makes two changes in the first round and three in each further round. No acknowledged write may be lost,
+// and no quorum read may miss one. At the end, all replicas must be equal, and no node may hold records that
+// it does not own.
 func TestLayoutChangesUnderKills(t *testing.T) {
 	t.Parallel()
 	rounds, rng := roundsAndRand(t)
@@ -42,21 +43,21 @@ func TestLayoutChangesUnderKills(t *testing.T) {
 	f.load.check(f.urls())
 }
 
-// fleet is a cluster of three to five members, and room for one node that joins.
+// fleet is a cluster of three to five members under load, with a spare slot for a joining node.
 type fleet struct {
 	*clustertest.Cluster
 
 	rng     *rand.Rand
 	load    *registerLoad
 	members []*clustertest.Node
-	free    []int                     // places
+	free    []int                     // slots without a node
 	weights map[*clustertest.Node]int // weights that the test has set; a missing entry means 1
 }
 
-// fleetSlots is how many nodes a fleet has room for.
+// fleetSlots is the maximum number of nodes in a fleet.
 const fleetSlots = 6
 
-// startFleet starts the founders of a fleet.
+// startFleet starts the initial members of c, and returns them as a fleet.
 func startFleet(c *clustertest.Cluster, rng *rand.Rand) *fleet {
 	c.T.Helper()
 	f := &fleet{Cluster: c, rng: rng, members: c.StartFounders(fleetFlags...), weights: make(map[*clustertest.Node]int)}
@@ -77,7 +78,7 @@ func (f *fleet) urls() []string {
 	return urls
 }
 
-// startNewcomer starts a new node at a free place.
+// startNewcomer starts a node with an empty directory in a free slot. The node does not join the cluster yet.
 func (f *fleet) startNewcomer() *clustertest.Node {
 	p := f.NewNode(f.free[0], fleetFlags...)
 	f.free = f.free[1:]
@@ -89,12 +90,12 @@ func (f *fleet) startNewcomer() *clustertest.Node {
 	return p
 }
 
-// awaitKnown waits until all members know a new node. Those that took the last one of its
-// name for dead hear of it a little later.
+// awaitKnown waits until all members see the new node p. This takes a little longer on members that had
+// declared an earlier node of the same name dead.
 func (f *fleet) awaitKnown(p *clustertest.Node) {
 	f.T.Helper()
 	for _, m := range f.members {
-		f.pollMember("all members to know "+p.Name, func() string { return m.URL }, func(url string) (bool, string) {
+		f.pollMember("all members to see "+p.Name, func() string { return m.URL }, func(url string) (bool, string) {
 			out, err := f.CLI(url, "cluster", "-o", "json")
 			var s struct {
 				Others []string `json:"others"`
@@ -104,13 +105,13 @@ func (f *fleet) awaitKnown(p *clustertest.Node) {
 	}
 }
 
-// dropMember takes a member off the list.
+// dropMember removes p from the test's list of members, and frees its slot.
 func (f *fleet) dropMember(p *clustertest.Node) {
 	f.members = slices.DeleteFunc(f.members, func(m *clustertest.Node) bool { return m == p })
 	f.free = append(f.free, p.Slot)
 }
 
-// killAndRestart kills nodes and starts them again.
+// killAndRestart kills the nodes, restarts them, and waits until they are ready.
 func (f *fleet) killAndRestart(nodes ...*clustertest.Node) {
 	for _, p := range nodes {
 		p.Kill()
@@ -121,8 +122,9 @@ func (f *fleet) killAndRestart(nodes ...*clustertest.Node) {
 
 func (f *fleet) randomMember() *clustertest.Node { return f.members[f.rng.IntN(len(f.members))] }
 
-// changeWithKills gives an order, and kills nodes while it is carried out: none, one member, all
-// members, or one that joins. Requests may fail only while all are down.
+// changeWithKills runs starling cluster with the given arguments, and waits until the change is complete.
+// Meanwhile it randomly kills and restarts no node, one member, all members, or the joining node. Requests
+// may fail only if it has killed all members.
 func (f *fleet) changeWithKills(joins *clustertest.Node, order ...string) {
 	f.T.Logf("%v", order)
 	failed, _ := f.load.failures()
@@ -173,7 +175,7 @@ func (f *fleet) changeWeight() {
 	f.changeWithKills(nil, "set", p.Name, fmt.Sprintf("--weight=%d", f.weights[p]))
 }
 
-// remove goes on without a member whose disk is lost.
+// remove kills a member and removes it from the cluster, as after the loss of its disk.
 func (f *fleet) remove() {
 	if len(f.members) == 3 {
 		f.join()
@@ -186,7 +188,7 @@ func (f *fleet) remove() {
 	f.awaitChangeDone()
 }
 
-// replace puts a new node in the place of a member, dead or alive.
+// replace replaces a member with a new node. Half of the time it kills the member first.
 func (f *fleet) replace() {
 	old, p := f.randomMember(), f.startNewcomer()
 	f.weights[p] = f.weights[old]
@@ -205,7 +207,8 @@ func (f *fleet) replace() {
 	f.members = append(f.members, p)
 }
 
-// cancelJoin takes a join back half way, with the newcomer dead or alive.
+// cancelJoin starts a join and cancels it while it is in progress. Half of the time it kills the joining node
+// first.
 func (f *fleet) cancelJoin() {
 	p := f.startNewcomer()
 	f.T.Logf("join %s, and cancel", p.Name)
@@ -215,7 +218,7 @@ func (f *fleet) cancelJoin() {
 		p.Kill()
 	}
 	if out, err := f.CLI(f.members[0].URL, "cluster", "cancel", "--yes"); err != nil {
-		f.T.Logf("the join was faster: %s", out)
+		f.T.Logf("the join finished before it could be canceled: %s", out)
 		if !p.Running() {
 			f.killAndRestart(p)
 		}
@@ -228,10 +231,10 @@ func (f *fleet) cancelJoin() {
 	f.free = append(f.free, p.Slot)
 }
 
-// awaitChangeDone waits until no change is under way.
+// awaitChangeDone waits until no layout change is in progress.
 func (f *fleet) awaitChangeDone() {
 	f.T.Helper()
-	f.pollAnyMember("the change to end", func(url string) (bool, string) {
+	f.pollAnyMember("the layout change to finish", func(url string) (bool, string) {
 		out, err := f.CLI(url, "cluster", "-o", "json")
 		var s struct {
 			Change *struct{} `json:"change"`
@@ -240,7 +243,8 @@ func (f *fleet) awaitChangeDone() {
 	})
 }
 
-// awaitConvergence waits until all replicas are equal, and nobody holds what it does not own.
+// awaitConvergence waits until all replicas are equal, no hints are pending, and no node holds records that
+// it does not own.
 func (f *fleet) awaitConvergence() {
 	f.T.Helper()
 	f.pollAnyMember("equal replicas", func(url string) (bool, string) {
@@ -254,7 +258,8 @@ func (f *fleet) awaitConvergence() {
 	})
 }
 
-// pollAnyMember asks members again and again until what one says will do.
+// pollAnyMember calls ask with the URL of a random member until it returns true. The string that ask returns
+// is printed on a timeout.
 func (f *fleet) pollAnyMember(what string, ask func(url string) (bool, string)) {
 	f.T.Helper()
 	f.pollMember(what, func() string { return f.randomMember().URL }, ask)
@@ -271,7 +276,7 @@ func (f *fleet) pollMember(what string, at func() string, ask func(url string) (
 	}
 }
 
-// importFiles stores some files, and returns their directory.
+// importFiles creates 100 files, stores them with starling import, and returns their directory.
 func (f *fleet) importFiles() string {
 	dir := f.T.TempDir()
 	for i := range 100 {
@@ -284,9 +289,8 @@ func (f *fleet) importFiles() string {
 	return dir
 }
 
-// TestReplaceAllMembers replaces every member of a cluster, one after the other, under
-// load. The program knows the addresses of the first members alone, and no request
-// may fail.
+// TestReplaceAllMembers replaces every member of a cluster, one at a time, under load. The client is
+// configured with only the addresses of the original members, and no request may fail.
 func TestReplaceAllMembers(t *testing.T) {
 	t.Parallel()
 	const members = founders
@@ -298,15 +302,14 @@ func TestReplaceAllMembers(t *testing.T) {
 		newcomer := s.NewNode(members+i, manualJoin)
 		clustertest.StartAll(newcomer)
 		s.MustCLI(newcomer.URL, "cluster", "replace", old.Name, newcomer.Name, "--yes", "--wait")
-		old.Wait() // by itself, since it is no member any more
+		old.Wait() // the replaced node exits by itself
 	}
 	l.awaitWrites(100)
 	l.stopAndCheck(s.Endpoints()[2*members-1:])
 }
 
-// TestMoveAllMembers moves every node of a cluster to other addresses, one after the
-// other, under load. The program knows the first addresses alone, and no request
-// may fail.
+// TestMoveAllMembers moves every node of a cluster to new addresses, one at a time, under load. The client is
+// configured with only the original addresses, and no request may fail.
 func TestMoveAllMembers(t *testing.T) {
 	t.Parallel()
 	const members = founders

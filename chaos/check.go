@@ -20,15 +20,16 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// checkResults are the results of the checkers.
+// checkResults holds the results of all checkers.
 type checkResults struct {
 	verdicts           []history.Verdict
 	acknowledged, lost int
-	// loadEnded parts the samples of the load from those of the final reads.
+	// loadEnded is when the load stopped. Later samples belong to the final reads.
 	loadEnded time.Duration
 }
 
-// runCheckers runs all checkers after the load has ended. Replicas are compared first, because reads repair them.
+// runCheckers runs all checkers after the load has stopped. It compares the replicas first, because read
+// repair would hide differences between them.
 func (t *harness) runCheckers(ctx context.Context) checkResults {
 	w, f := t.httpLoad, checkResults{loadEnded: t.now()}
 	var onReplicas []history.Verdict
@@ -38,7 +39,7 @@ func (t *harness) runCheckers(ctx context.Context) checkResults {
 		t.skipped = append(t.skipped, "convergence, dot uniqueness: needs --admin")
 	}
 	if err := w.readFinal(ctx); err != nil {
-		t.addViolationf("the final reads: %v", err)
+		t.addViolationf("the final reads failed: %v", err)
 	}
 	keys := make([]*history.Key, len(w.keys))
 	for i, k := range w.keys {
@@ -61,7 +62,7 @@ func (t *harness) runCheckers(ctx context.Context) checkResults {
 	return f
 }
 
-// readFinal reads every key and counter once more.
+// readFinal reads every key and counter one last time, so that the checkers can detect lost writes.
 func (w *workload) readFinal(ctx context.Context) error {
 	readers, ctx := errgroup.WithContext(ctx)
 	readers.SetLimit(16)
@@ -89,7 +90,8 @@ func (w *workload) readCounter(ctx context.Context, c *history.Counter) error {
 	return err
 }
 
-// findRaces looks for reports of the race detector, which do not end a node.
+// findRaces records a violation for each node whose log contains a report of the race detector. A data race
+// does not make the node exit.
 func (t *harness) findRaces() {
 	if t.local == nil {
 		return
@@ -101,11 +103,12 @@ func (t *harness) findRaces() {
 	}
 }
 
-// partitionsPerBatch bounds the records that the comparison holds in memory.
+// partitionsPerBatch limits how many partitions the convergence check holds in memory.
 const partitionsPerBatch = 128
 
-// checkConvergence waits until each record has been seen equal on its owners. Reaping goes on meanwhile,
-// so there may be no moment at which all records are.
+// checkConvergence waits until each record has been observed to be equal on all its replicas at least once.
+// It does not require all records to be equal at the same time, because tombstone garbage collection keeps
+// changing them.
 func (t *harness) checkConvergence(ctx context.Context) history.Verdict {
 	start, records, left := time.Now(), 0, make(map[string]history.Replicas)
 	var c schema.Cluster
@@ -139,10 +142,11 @@ func (t *harness) checkConvergence(ctx context.Context) history.Verdict {
 	return v
 }
 
-// dumpTimeout bounds the dump of some partitions from all members.
+// dumpTimeout limits the time to fetch one batch of partitions from all members.
 const dumpTimeout = 2 * time.Minute
 
-// dumpPartitions returns what all members hold of the run's buckets in some partitions, and observes the dots.
+// dumpPartitions returns, for each of the run's records in the partitions first to last, the hash that each
+// member holds. It also passes the records to the checker for unique dots (write identifiers).
 func (t *harness) dumpPartitions(ctx context.Context, c schema.Cluster, first, last int) (map[string]history.Replicas, error) {
 	ctx, cancel := context.WithTimeout(ctx, dumpTimeout)
 	defer cancel()
@@ -171,7 +175,7 @@ func (t *harness) forEachRecord(ctx context.Context, url string, each func(*kvjs
 	if err != nil {
 		return err
 	}
-	defer body.Close() //nolint:errcheck // only read
+	defer body.Close() //nolint:errcheck // the body is only read
 	for lines := json.NewDecoder(body); ; {
 		var r kvjson.Record
 		switch err := lines.Decode(&r); {

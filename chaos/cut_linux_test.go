@@ -17,10 +17,10 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// TestLayoutChangesUnderPartitions cuts the network between real processes, has both sides change the layout, and
-// heals it: first with orders that wait for each other, then with sides that remove each
-// other; in each further round three times more, in ways that the seed chooses. No
-// acknowledged write may be lost, and no strict read may miss one.
+// TestLayoutChangesUnderPartitions partitions the network, changes the layout on both sides, and heals the
+// partition. In the first scenario the two changes wait for each other, and in the second the two sides
+// remove each other. Each further round runs three random scenarios. No acknowledged write may be lost, and
+// no quorum read may miss one.
 func TestLayoutChangesUnderPartitions(t *testing.T) {
 	t.Parallel()
 	if testing.Short() {
@@ -48,14 +48,14 @@ func TestLayoutChangesUnderPartitions(t *testing.T) {
 		mixes[0]()
 		mixes = mixes[1:]
 		p.awaitAndVerify()
-		t.Logf("cut %d took %v", i+1, time.Since(start).Round(time.Millisecond))
+		t.Logf("partition %d took %v", i+1, time.Since(start).Round(time.Millisecond))
 	}
 	p.load.stop()
 	p.awaitConvergence()
 	p.load.check(p.urls())
 }
 
-// partitionedFleet is a fleet of five members whose network is cut.
+// partitionedFleet is a fleet of five members on a network that the test can partition.
 type partitionedFleet struct {
 	*fleet
 
@@ -63,9 +63,10 @@ type partitionedFleet struct {
 	files   string
 }
 
-// changeWeightOnBothSides has three nodes and two give a member another weight each.
+// changeWeightOnBothSides splits the cluster into three and two nodes, and changes the weight of one member
+// on each side.
 func (p *partitionedFleet) changeWeightOnBothSides() {
-	p.T.Log("three against two: each side gives a member another weight")
+	p.T.Log("three against two: each side changes the weight of a member")
 	one, other := p.members[0], p.members[4]
 	p.network.partition(p.members[3].Slot, other.Slot)
 	p.MustCLI(one.URL, "cluster", "set", one.Name, p.nextWeightFlag(one), "--yes")
@@ -74,8 +75,8 @@ func (p *partitionedFleet) changeWeightOnBothSides() {
 	p.network.heal()
 }
 
-// removeEachOther has four nodes and one remove each other: the one ends, and comes back as a new
-// node.
+// removeEachOther isolates one node, and makes each side remove the other. After the partition heals, the
+// isolated node must exit; it then rejoins as a new node.
 func (p *partitionedFleet) removeEachOther() {
 	p.T.Log("four against one: each side removes the other")
 	lone := p.isolateLastMember()
@@ -91,9 +92,10 @@ func (p *partitionedFleet) removeEachOther() {
 	p.rejoinAsNewNode(lone)
 }
 
-// removeFromMinority has one node remove one of four others, which do not know of it: that one ends.
+// removeFromMinority isolates one node, and makes it remove one of the four others without their knowledge.
+// After the partition heals, the removed node must exit; it then rejoins as a new node.
 func (p *partitionedFleet) removeFromMinority() {
-	p.T.Log("four against one, which removes one of them")
+	p.T.Log("four against one: the isolated node removes one of the others")
 	lone := p.isolateLastMember()
 	lost := p.randomMember()
 	p.runOnHostOf(lone, "remove", lost.Name, "--yes="+lost.Name, "--minority")
@@ -103,10 +105,10 @@ func (p *partitionedFleet) removeFromMinority() {
 	p.rejoinAsNewNode(lost)
 }
 
-// joinAndChangeWeight has three nodes and a newcomer, which joins, on one side, and two on the other, of
-// which one gets another weight. One of the orders stays.
+// joinAndChangeWeight splits the cluster into three and two nodes. A new node joins on the larger side, while
+// the smaller side changes a weight. Only one of the two changes takes effect.
 func (p *partitionedFleet) joinAndChangeWeight() {
-	p.T.Log("three against two: one side has a node join, the other one sets a weight")
+	p.T.Log("three against two: a node joins on one side, and the other side changes a weight")
 	joins, other := p.startNewcomer(), p.members[4]
 	p.network.partition(p.members[3].Slot, other.Slot)
 	p.MustCLI(p.members[0].URL, "cluster", "join", joins.Name, "--yes")
@@ -118,16 +120,17 @@ func (p *partitionedFleet) joinAndChangeWeight() {
 	p.T.Logf("leave %s: %v\n%s", joins.Name, err, out)
 	if err == nil {
 		joins.Wait()
-	} else { // the other order stayed, and it did not join
+	} else { // the weight change took effect, so the node never joined
 		joins.Stop()
 	}
 	p.free = append(p.free, joins.Slot)
 }
 
-// blockInbound has a node hear nobody, while the others hear it, and both give orders.
+// blockInbound drops all packets from other nodes to one member, and changes the layout meanwhile. The
+// member's own packets still arrive.
 func (p *partitionedFleet) blockInbound() {
 	deaf := p.randomMember()
-	p.T.Logf("%s hears nobody", deaf.Name)
+	p.T.Logf("%s receives no packets from other nodes", deaf.Name)
 	p.network.dropPackets(func(_, to int) bool { return to == deaf.Slot })
 	at := p.members[0]
 	if at == deaf {
@@ -138,8 +141,8 @@ func (p *partitionedFleet) blockInbound() {
 	p.network.heal()
 }
 
-// isolateLastMember cuts the last member off from the others, and from the load: who uses both sides
-// sees two clusters.
+// isolateLastMember cuts the last member off from the other nodes, and returns it. It also hides the member
+// from the load, because a client that used both sides would see two different clusters.
 func (p *partitionedFleet) isolateLastMember() *clustertest.Node {
 	lone := p.members[4]
 	p.members = p.members[:4:4]
@@ -148,14 +151,14 @@ func (p *partitionedFleet) isolateLastMember() *clustertest.Node {
 	return lone
 }
 
-// healAndAwaitExit heals the network, and waits for a node to end.
+// healAndAwaitExit heals the network, and waits until the given node has exited.
 func (p *partitionedFleet) healAndAwaitExit(ends *clustertest.Node) {
 	p.network.heal()
 	p.network.showToClients()
 	ends.Wait()
 }
 
-// rejoinAsNewNode starts a node that ended, which is a new one, and has it join.
+// rejoinAsNewNode restarts a node that was removed from the cluster, and joins it under its new identity.
 func (p *partitionedFleet) rejoinAsNewNode(ended *clustertest.Node) {
 	p.awaitAndVerify()
 	ended.Start()
@@ -168,7 +171,7 @@ func (p *partitionedFleet) admitNode(newcomer *clustertest.Node) {
 	p.members = append(p.members, newcomer)
 }
 
-// nextWeightFlag is the flag that gives a member another weight, as it is known there.
+// nextWeightFlag returns a --weight flag that differs from the weight which the member m reports for itself.
 func (p *partitionedFleet) nextWeightFlag(m *clustertest.Node) string {
 	p.T.Helper()
 	out, err := p.Run(append(p.Prefix(m.Slot), clustertest.Binary, "cluster", "-o", "json", "--endpoint="+m.URL)...)
@@ -186,11 +189,12 @@ func (p *partitionedFleet) nextWeightFlag(m *clustertest.Node) string {
 			return fmt.Sprintf("--weight=%d", known.Weight%3+1)
 		}
 	}
-	p.T.Fatalf("%s is no member: %v\n%s", m.Name, err, out)
+	p.T.Fatalf("%s is not a member: %v\n%s", m.Name, err, out)
 	return ""
 }
 
-// runOnHostOf gives an order on the side of a member.
+// runOnHostOf runs starling cluster in the network namespace of a member, so that it works even if the test
+// cannot reach that member.
 func (p *partitionedFleet) runOnHostOf(at *clustertest.Node, args ...string) {
 	p.T.Helper()
 	command := append(append(p.Prefix(at.Slot), clustertest.Binary, "cluster"), args...)
@@ -199,7 +203,8 @@ func (p *partitionedFleet) runOnHostOf(at *clustertest.Node, args ...string) {
 	}
 }
 
-// awaitAndVerify waits until no change is under way and requests succeed, and verifies the files.
+// awaitAndVerify waits until no layout change is in progress and writes succeed, and then verifies the
+// imported files.
 func (p *partitionedFleet) awaitAndVerify() {
 	p.T.Helper()
 	p.awaitChangeDone()
@@ -207,24 +212,24 @@ func (p *partitionedFleet) awaitAndVerify() {
 	p.MustCLI(p.members[0].URL, "verify", p.files)
 }
 
-// testNetwork is a network in which each place is a host of its own.
+// testNetwork is a virtual network in which each slot of a cluster is a separate host.
 type testNetwork struct {
 	t       *testing.T
 	network *rig.Network
 	hosts   int
-	dropped func(from, to int) bool // between places
-	hidden  []int                   // places that this process does not hear
+	dropped func(from, to int) bool // reports whether packets between two hosts are dropped; may be nil
+	hidden  []int                   // hosts whose packets to the test process are dropped
 }
 
-// runIsolated has the test go on in an isolated process, and returns whether this is that process.
-// The test is skipped where the system does not allow that.
+// runIsolated runs the calling test again in a child process with its own namespaces. It returns true only in
+// that child. It skips the test if the system does not allow namespaces.
 func runIsolated(t *testing.T) bool {
 	t.Helper()
 	if _, isolated := rig.Isolated(); isolated {
 		return true
 	}
 	if err := errors.Join(rig.CanIsolate(t.Context()), rig.CheckNetwork()); err != nil {
-		t.Skipf("a network for the test %v", err)
+		t.Skipf("the test's virtual network %v", err)
 	}
 	self, err := os.Executable()
 	if err != nil {
@@ -235,15 +240,15 @@ func runIsolated(t *testing.T) bool {
 	test.Env = append(os.Environ(), clustertest.BinaryVariable+"="+clustertest.Binary)
 	test.Stdout, test.Stderr = t.Output(), t.Output()
 	if err := rig.RunIsolated(test, t.TempDir()); err != nil {
-		t.Errorf("in the room: %v", err)
+		t.Errorf("the isolated test process failed: %v", err)
 	}
 	return false
 }
 
-// newTestNetwork makes the network of a room with so many places.
+// newTestNetwork creates a network with the given number of hosts.
 func newTestNetwork(t *testing.T, slots int) *testNetwork {
 	t.Helper()
-	if err := rig.EnableLoopback(); err != nil { // the site looks for free ports there
+	if err := rig.EnableLoopback(); err != nil { // the cluster looks for free ports on the loopback interface
 		t.Fatal(err)
 	}
 	network, err := rig.NewNetwork(t.Context(), slots, 0)
@@ -261,12 +266,13 @@ func (r *testNetwork) newCluster() *clustertest.Cluster {
 	return c
 }
 
-// partition drops all packets between these places and the others.
+// partition drops all packets between the given hosts and the other hosts.
 func (r *testNetwork) partition(side ...int) {
 	r.dropPackets(func(from, to int) bool { return slices.Contains(side, from) != slices.Contains(side, to) })
 }
 
-// dropPackets silently drops packets from one place to another.
+// dropPackets silently drops the packets between hosts for which lost returns true. It replaces the previous
+// rule.
 func (r *testNetwork) dropPackets(lost func(from, to int) bool) {
 	r.dropped = lost
 	hidden := r.hidden
@@ -280,7 +286,8 @@ func (r *testNetwork) dropPackets(lost func(from, to int) bool) {
 
 func (r *testNetwork) heal() { r.dropPackets(nil) }
 
-// hideFromClients keeps this process, and so the load, from hearing a place, until show.
+// hideFromClients drops all packets from a host to the test process, which runs the load, until showToClients
+// is called.
 func (r *testNetwork) hideFromClients(slot int) {
 	r.hidden = []int{slot}
 	r.dropPackets(r.dropped)

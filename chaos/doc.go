@@ -1,13 +1,20 @@
-// Package chaos runs a cluster of real processes under load, injects faults on a seeded schedule,
-// and checks the cluster's promises. It is the command starling chaos; README.md is its manual.
+// Package chaos implements the command starling chaos. It runs a cluster of real processes under load,
+// injects faults on a seeded schedule, and checks the cluster's guarantees. README.md is its manual.
 //
-// Package schedule decides on the faults, package rig makes those that need the kernel, and
-// package history judges what the HTTP clients saw. Package internal/linear has the workloads and
-// the models for the Redis port.
+// A run injects one fault at a time, and waits until the cluster has recovered before it injects the next. A
+// violated guarantee is recorded in the [Report]; an error from [Run] means that the harness itself has
+// failed. A run on its own cluster leaves no processes, mounts or control groups behind.
 //
-// The tests of this package also hold scenes that no schedule produces, such as an upgrade, or two
-// sides of a cut that remove each other. They read the environment: CHAOS_ROUNDS (default 1),
-// CHAOS_SEED (default: random, printed), CHAOS_PORTS (the first port to try), and
-// CHAOS_LAST_RELEASE, the program of the previous release for [TestUpgrade]. [TestExpiryWithSkewedClocks] builds the
-// standard library anew, and runs only if CHAOS_ROUNDS is set.
+// Package schedule chooses the faults, package rig implements the faults that need kernel support, and
+// package history checks the results of the HTTP clients. Package internal/linear provides the workloads and
+// models for the Redis port.
+//
+// The tests with the build tag e2e also cover scenarios that no schedule produces, such as an upgrade, or a
+// network partition whose two sides remove each other. They read these environment variables:
+//
+//   - CHAOS_ROUNDS: the number of rounds; the default is 1. [TestExpiryWithSkewedClocks] rebuilds the
+//     standard library, so it runs only if this is set.
+//   - CHAOS_SEED: the random seed; by default the test chooses and prints one.
+//   - CHAOS_PORTS: the first port to try.
+//   - CHAOS_LAST_RELEASE: the binary of the previous release, for [TestUpgrade].
 package chaos

@@ -19,33 +19,34 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// TestDoctor has a node of three suffer one fault after the other, and the doctor find each of
-// them, and nothing else. Between them it finds nothing.
+// TestDoctor causes one problem after another on one node of three. starling doctor must report each problem
+// and nothing else, and must report nothing once the problem is fixed.
 func TestDoctor(t *testing.T) { //nolint:tparallel // the faults share one cluster
 	t.Parallel()
 	if testing.Short() {
-		t.Skip("takes minutes, most of which it waits")
+		t.Skip("takes minutes, mostly waiting")
 	}
 	s := clustertest.New(t, founders, founders)
 	c := &doctorCluster{Cluster: s, nodes: s.StartFounders("--reap-after=1s", "--reap-every=1s")}
 	c.awaitNoFindings()
 	t.Run("down", c.testNodeDown)
-	t.Run("poor machine", c.testLowResources)
+	t.Run("low resources", c.testLowResources)
 	t.Run("slow disk, wrong clock", c.testSlowDiskAndClock)
-	t.Run("out of reach", c.testUnreachable)
-	t.Run("another secret", c.testWrongSecret)
-	t.Run("emptied", c.testLostData)
+	t.Run("unreachable", c.testUnreachable)
+	t.Run("wrong secret", c.testWrongSecret)
+	t.Run("lost data", c.testLostData)
 	t.Run("quarantine", c.testQuarantine)
 }
 
-// doctorCluster is a cluster whose last node is ill now and then.
+// doctorCluster is a cluster on whose last node the test causes problems.
 type doctorCluster struct {
 	*clustertest.Cluster
 
 	nodes []*clustertest.Node
 }
 
-// restartLast starts the patient once more.
+// restartLast stops the last node, and starts it with additional flags. It does not wait until the node is
+// ready.
 func (c *doctorCluster) restartLast(flags ...string) *clustertest.Node {
 	last := c.nodes[founders-1]
 	last.Stop()
@@ -53,7 +54,7 @@ func (c *doctorCluster) restartLast(flags ...string) *clustertest.Node {
 	return last
 }
 
-// awaitFindings waits until the doctor says all of these, and nothing more than that.
+// awaitFindings waits until starling doctor reports exactly the wanted failures and warnings.
 func (c *doctorCluster) awaitFindings(t *testing.T, want ...string) {
 	t.Helper()
 	start, out := time.Now(), ""
@@ -75,19 +76,19 @@ func (c *doctorCluster) awaitFindings(t *testing.T, want ...string) {
 		}
 		pause(t, 500*time.Millisecond)
 	}
-	t.Fatalf("the doctor does not find %q alone:\n%s", want, out)
+	t.Fatalf("starling doctor does not report exactly %q:\n%s", want, out)
 }
 
-// awaitNoFindings waits until nothing is wrong.
+// awaitNoFindings waits until starling doctor reports no problem.
 func (c *doctorCluster) awaitNoFindings() {
 	c.T.Helper()
 	c.awaitFindings(c.T)
 }
 
 func (c *doctorCluster) testNodeDown(t *testing.T) {
-	// Without a write id a delete can be removed for good at once.
+	// These requests have no write IDs, so their tombstones can be garbage-collected immediately.
 	w := &rawClient{t: t, nodes: c.Endpoints()[:1], http: &http.Client{Timeout: 5 * time.Second}}
-	keys := strings.Fields("a b c d e f g h") // of some, the first owner is another node
+	keys := strings.Fields("a b c d e f g h") // enough keys that some have a first replica other than n3
 	for _, key := range keys {
 		w.mustSend(http.MethodPut, "/kv/carts/"+key+"?overwrite=true", "milk")
 	}
@@ -100,8 +101,8 @@ func (c *doctorCluster) testNodeDown(t *testing.T) {
 	c.awaitNoFindings()
 }
 
-// testLowResources has the machine allow few open files, and have little space on its disk; and its
-// certificate ends.
+// testLowResources runs the node with a low limit on open files, little free disk space, and a certificate
+// that expires soon.
 func (c *doctorCluster) testLowResources(t *testing.T) {
 	c.Prefix = func(int) []string { return []string{"sh", "-c", `ulimit -n 1024; exec "$@"`, "sh"} }
 	dir := t.TempDir()
@@ -118,7 +119,7 @@ func (c *doctorCluster) testLowResources(t *testing.T) {
 	c.awaitNoFindings()
 }
 
-// freeSpaceTimes returns so many times the space that is free on the disk.
+// freeSpaceTimes returns the free space on the disk in bytes, multiplied by a factor.
 func (c *doctorCluster) freeSpaceTimes(t *testing.T, times float64) string {
 	t.Helper()
 	var disk unix.Statfs_t
@@ -128,7 +129,8 @@ func (c *doctorCluster) freeSpaceTimes(t *testing.T, times float64) string {
 	return strconv.FormatUint(uint64(times*float64(disk.Bavail*uint64(disk.Bsize))), 10)
 }
 
-// testSlowDiskAndClock runs a build whose syncs take 200 ms longer, on a machine whose clock is two minutes ahead.
+// testSlowDiskAndClock runs a patched binary whose fsyncs take 200 ms longer and whose clock is two minutes
+// ahead.
 func (c *doctorCluster) testSlowDiskAndClock(t *testing.T) {
 	const ahead = "func() time.Time { return time.Now().Add(2*time.Minute) }"
 	c.Program = buildPatched(t, map[string][2]string{
@@ -147,8 +149,8 @@ func (c *doctorCluster) testSlowDiskAndClock(t *testing.T) {
 	c.awaitNoFindings()
 }
 
-// buildPatched builds the program with other texts in some of its files. The product knows nothing of
-// that.
+// buildPatched builds starling with one replacement {old, new} in each of the given source files, and returns
+// the path of the binary. The production code therefore needs no test hooks.
 func buildPatched(t *testing.T, changes map[string][2]string) string {
 	t.Helper()
 	texts := make(map[string][]byte)
@@ -170,8 +172,8 @@ func buildPatched(t *testing.T, changes map[string][2]string) string {
 	return program
 }
 
-// testUnreachable has the node advertise an address where nobody reaches it, and then one where only its
-// gossip is reached, as behind a port that is closed one way.
+// testUnreachable makes the node advertise an address at which it is unreachable. It then makes only the
+// gossip port reachable there, as if a firewall blocked inbound connections to the peer port.
 func (c *doctorCluster) testUnreachable(t *testing.T) {
 	const elsewhere = "--advertise-host=127.0.0.2"
 	_, port, _ := strings.Cut(c.nodes[founders-1].Peer, ":")
@@ -184,7 +186,8 @@ func (c *doctorCluster) testUnreachable(t *testing.T) {
 	c.awaitNoFindings()
 }
 
-// testWrongSecret gives the node another secret, and then the right one, while it runs.
+// testWrongSecret starts the node with the wrong secret, and then corrects the secret file while the node is
+// running.
 func (c *doctorCluster) testWrongSecret(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "secret")
 	give := func(digits string) {
@@ -212,7 +215,8 @@ func (c *doctorCluster) testLostData(t *testing.T) {
 	c.awaitNoFindings()
 }
 
-// testQuarantine has the others remove the node while it is down: what it had goes into quarantine.
+// testQuarantine removes the node from the cluster while it is down. When the node returns, it must
+// quarantine its old records.
 func (c *doctorCluster) testQuarantine(t *testing.T) {
 	w := &rawClient{t: t, nodes: c.Endpoints()[:1], http: &http.Client{Timeout: 5 * time.Second}}
 	w.mustSend(http.MethodPut, "/kv/carts/bob?overwrite=true&w=3", "milk")

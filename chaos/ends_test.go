@@ -19,7 +19,7 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// skew gives the nodes of a site clocks that are 200 ms apart, one from the next.
+// skewClocks gives each node of the cluster a clock that is 200 ms ahead of the previous node's.
 func skewClocks(s *clustertest.Cluster) {
 	s.T.Helper()
 	var err error
@@ -35,19 +35,19 @@ func skewClocks(s *clustertest.Cluster) {
 	}
 }
 
-// TestExpiryWithSkewedClocks has keys end on five nodes whose clocks are up to a second apart, one of which is
-// down meanwhile. Once a client has found a key gone, nobody is shown anything of it; what is
-// written from then on stays.
+// TestExpiryWithSkewedClocks lets keys expire on five nodes whose clocks differ by up to a second, while one
+// node is down. Once any client has seen that a key has expired, no read may return its old contents, and
+// later writes to the key must survive.
 func TestExpiryWithSkewedClocks(t *testing.T) {
 	if os.Getenv("CHAOS_ROUNDS") == "" {
-		t.Skip("builds the standard library anew: set CHAOS_ROUNDS")
+		t.Skip("rebuilds the standard library: set CHAOS_ROUNDS to run it")
 	}
 	s := clustertest.New(t, 5, 5)
 	skewClocks(s)
 	nodes := s.StartFounders()
 	w := &rawClient{t: t, nodes: s.Endpoints(), http: &http.Client{Timeout: 2 * time.Second}}
 	if d := w.clockSpread(); d < 200*time.Millisecond {
-		t.Fatalf("the clocks are %v apart", d)
+		t.Fatalf("the clocks are only %v apart", d)
 	}
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
@@ -68,16 +68,16 @@ func TestExpiryWithSkewedClocks(t *testing.T) {
 	clustertest.StartAll(nodes[4])
 	cancel()
 	w.clients.Wait()
-	t.Logf("%d keys ended, over %d looks", keys, looks.Load())
+	t.Logf("%d keys expired, checked by %d reads", keys, looks.Load())
 	for i := range keys {
 		if got := string(w.awaitAgreement(fmt.Sprintf("/set/ends/%d?", i))); got != "{\"items\":[\"new\"]}\n" {
-			t.Errorf("key %d has %s after all", i, got)
+			t.Errorf("key %d finally holds %s, want only the new member", i, got)
 		}
 	}
 }
 
-// clockSpread returns how far the clocks of the nodes are apart: each tells by its own when a
-// key is to end.
+// clockSpread returns the largest difference between the clocks of the nodes. It sets the same TTL through
+// each node, and compares the expiry times that the nodes report.
 func (w *rawClient) clockSpread() time.Duration {
 	w.t.Helper()
 	w.mustSend(http.MethodPost, "/set/ends/clock", `{"add": ["old"]}`)
@@ -100,7 +100,8 @@ func (w *rawClient) clockSpread() time.Duration {
 	return most - least
 }
 
-// checkExpiry lets a key end, writes to it as soon as it is gone, and watches what is shown.
+// checkExpiry sets a TTL on a set and polls it. As soon as the set has expired, it adds a new member. It
+// checks that the old member never reappears and that the new one stays.
 func (w *rawClient) checkExpiry(key int, looks *atomic.Int64) {
 	path := fmt.Sprintf("/set/ends/%d", key)
 	if r := w.writeWithRetries(w.t.Context(), http.MethodPost, fmt.Sprintf("/expire/ends/%d", key), `{"ttl": "3s"}`); !r.ok() {
@@ -118,11 +119,11 @@ func (w *rawClient) checkExpiry(key int, looks *atomic.Int64) {
 		old, fresh := bytes.Contains(r.body, []byte("old")), bytes.Contains(r.body, []byte("new"))
 		switch {
 		case old && gone:
-			w.t.Errorf("key %d shows again after %v what a client had found gone", key, asked)
+			w.t.Errorf("key %d: the old member reappeared after %v, although a client had seen it expire", key, asked)
 		case old && asked > 4200*time.Millisecond, !old && time.Since(start) < 1800*time.Millisecond:
-			w.t.Errorf("key %d after %v of 3 s: %s", key, asked, r.body)
+			w.t.Errorf("key %d expired too early or too late: after %v of a 3 s TTL it holds %s", key, asked, r.body)
 		case gone && !fresh:
-			w.t.Errorf("key %d lacks after %v what was written after its end", key, asked)
+			w.t.Errorf("key %d: after %v, the member that was added after the expiry is missing", key, asked)
 		case !old && !gone:
 			if r := w.writeWithRetries(w.t.Context(), http.MethodPost, path, `{"add": ["new"]}`); !r.ok() {
 				w.t.Errorf("key %d: %d %s", key, r.status, r.body)

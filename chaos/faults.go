@@ -15,7 +15,7 @@ import (
 	"github.com/starling-kv/starling/chaos/schedule"
 )
 
-// requirement is something that a fault requires of the machine.
+// requirement is a capability that the machine must have before a fault can be injected.
 type requirement int
 
 const (
@@ -58,7 +58,7 @@ var faultTable = map[schedule.Kind]struct {
 	schedule.Clock:        {(*harness).skewClock, []requirement{needSkewedClock}},
 }
 
-// injection is one part of a fault that is about to be injected.
+// injection describes one part of a fault, such as the kill in kill+cut, that is about to be injected.
 type injection struct {
 	*faultRecord
 	schedule.Part
@@ -66,14 +66,15 @@ type injection struct {
 	hold time.Duration
 }
 
-// pickVictim returns the member that the schedule has chosen, and notes it in the episode.
+// pickVictim returns the member that the schedule has chosen, and adds it to the fault's victims.
 func (in injection) pickVictim() *host {
 	h := in.members[in.VictimOrder(len(in.members))[0]]
 	in.victims = append(in.victims, h)
 	return h
 }
 
-// checkRequirement returns the reason why a need cannot be met, or nil.
+// checkRequirement returns nil if the machine meets the requirement, and otherwise an error that says what is
+// missing.
 func (t *harness) checkRequirement(n requirement) error {
 	switch {
 	case n == needSkewedClock && t.Source == "":
@@ -87,7 +88,7 @@ func (t *harness) checkRequirement(n requirement) error {
 	case t.Shared != nil:
 		return t.Shared
 	case n == needMemory && hasRaceDetector():
-		return errors.New("needs a program without the race detector, which takes memory of its own")
+		return errors.New("needs a binary without the race detector, which uses too much memory")
 	case n == needNetwork:
 		return rig.CheckNetwork()
 	case n == needDisk:
@@ -103,7 +104,8 @@ func hasRaceDetector() bool {
 	return ok && slices.Contains(info.Settings, debug.BuildSetting{Key: "-race", Value: "true"})
 }
 
-// availableFaults returns the faults that were asked for and can be made here, and notes the others.
+// availableFaults returns the requested faults that this machine can inject. It records the others as
+// skipped.
 func (t *harness) availableFaults() ([]schedule.Mix, error) {
 	mixes, err := t.requestedFaults()
 	if err != nil || t.Staging != nil && t.Staging.Script != "" {
@@ -129,7 +131,7 @@ func (t *harness) availableFaults() ([]schedule.Mix, error) {
 		t.skipped = append(t.skipped, strings.Join(byReason[reason], ", ")+": "+reason)
 	}
 	if len(mixes) == 0 {
-		return nil, fmt.Errorf("no fault can be injected here; skipped: %s", strings.Join(t.skipped, "; "))
+		return nil, fmt.Errorf("none of the faults can be injected on this machine; skipped: %s", strings.Join(t.skipped, "; "))
 	}
 	return mixes, nil
 }

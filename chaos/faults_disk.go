@@ -16,7 +16,7 @@ import (
 
 func (*harness) slowDisk(_ context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
-	in.notef("%s writes 1 MB/s", h.name)
+	in.notef("disk of %s limited to 1 MB/s", h.name)
 	device, err := h.disk.Device()
 	if err != nil {
 		return activeFault{}, err
@@ -34,21 +34,22 @@ func (*harness) slowDisk(_ context.Context, in injection) (activeFault, error) {
 
 func (*harness) freezeDisk(_ context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
-	in.notef("%s frozen", h.name)
+	in.notef("disk of %s frozen", h.name)
 	return activeFault{heal: func(context.Context) error { return h.disk.Thaw() }}, h.disk.Freeze()
 }
 
-// fillDisk takes all free space at once, as another program on the machine might.
+// fillDisk allocates all free space on one node's disk, as another program on the machine might.
 func (t *harness) fillDisk(ctx context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
-	in.notef("%s full", h.name)
+	in.notef("disk of %s full", h.name)
 	if err := errors.Join(t.recordOwners(ctx, in.faultRecord), h.disk.Fill()); err != nil {
 		return activeFault{}, err
 	}
 	probe := func(ctx context.Context) error { return t.probeWrite(ctx, in.faultRecord, h, h, 1) }
 	return activeFault{
 		during: func(ctx context.Context) {
-			// Until the node notices, it may rightly write to space that its files already have.
+			// Until the node notices the full disk, it may legitimately write to space that its files have
+			// preallocated.
 			for t.storeState(ctx, h) != "full" && deadline.Sleep(ctx, pollInterval) == nil {
 				continue
 			}
@@ -69,7 +70,7 @@ func (t *harness) fillDisk(ctx context.Context, in injection) (activeFault, erro
 	}, nil
 }
 
-// failDisk fails all syncs of a node, and restarts the node afterwards, as the runbook says.
+// failDisk makes every fsync of one node fail. Healing restarts the node, as the runbook prescribes.
 func (t *harness) failDisk(ctx context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("syncs of %s fail", h.name)
@@ -84,7 +85,8 @@ func (t *harness) failDisk(ctx context.Context, in injection) (activeFault, erro
 	return activeFault{
 		during: func(ctx context.Context) {
 			for turn, stopped := 0, false; ctx.Err() == nil; turn++ {
-				// The node must refuse as a coordinator, and as a replica of another one.
+				// The node must reject writes both as their coordinator and as a replica for another
+				// coordinator.
 				acknowledged := t.probeWrite(ctx, in.faultRecord, h, in.members[turn%len(in.members)], []int{replicas, 1}[turn%2]) == nil
 				if t.recordOutcome(unsyncedWrites, !acknowledged); acknowledged {
 					t.addViolationf("%s acknowledged a write although its syncs fail", h.name)
@@ -104,18 +106,20 @@ func (t *harness) failDisk(ctx context.Context, in injection) (activeFault, erro
 	}, nil
 }
 
-// storeState returns the state of a node's store, or nothing if the node does not answer.
+// storeState returns the state of a node's store, such as "full", or "" if the node does not respond.
 func (t *harness) storeState(ctx context.Context, h *host) string {
 	_, self, _ := t.fetchView(ctx, h)
 	return self.Store
 }
 
-// probeWrite writes a new key whose first owner is h, through the node via, and asks all of n owners to
-// acknowledge. The workload's writes prove nothing about one disk, since two other owners suffice.
+// probeWrite writes a new key whose first replica is h. It sends the write to the node via, with n replicas
+// and w=all, so the write can succeed only if h stores it. The workload's writes prove nothing about a single
+// disk, because the two other replicas form a quorum.
 func (t *harness) probeWrite(ctx context.Context, e *faultRecord, h, via *host, n int) error {
 	self := slices.Index(e.members, h)
-	if !slices.ContainsFunc(e.owners, func(owners []int) bool { return owners[0] == self }) { // the node joins or leaves
-		return fmt.Errorf("%s owns no key", h.name)
+	// A node that is joining or leaving may be the first replica of no partition.
+	if !slices.ContainsFunc(e.owners, func(owners []int) bool { return owners[0] == self }) {
+		return fmt.Errorf("%s is not the first replica of any partition", h.name)
 	}
 	key := kv.Key{Bucket: t.httpLoad.bucket + "-probes"}
 	for key.Name == "" || e.owners[partitionOf(key.Hash(), len(e.owners))][0] != self {
@@ -130,7 +134,8 @@ func (t *harness) probeWrite(ctx context.Context, e *faultRecord, h, via *host, 
 	return err
 }
 
-// cutPower drops all that no node has synced, and boots the nodes anew.
+// cutPower simulates a power failure: every disk drops its unsynced writes, and all nodes restart under a new
+// boot ID.
 func (t *harness) cutPower(_ context.Context, in injection) (activeFault, error) {
 	in.notef("%d nodes on %s", len(in.members), t.Filesystem)
 	var err error

@@ -14,11 +14,12 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// changeRequestTimeout is longer than a node takes to accept an order.
+// changeRequestTimeout is longer than a node needs to accept a request for a layout change.
 const changeRequestTimeout = 35 * time.Second
 
-// changeLayout orders a join, a replacement and a leave in turn. The other parts of the fault hit
-// the change while it is under way, and may hit the newcomer or the node that leaves.
+// changeLayout requests a membership change: successive faults join, replace and remove a node. The other
+// parts of the fault are injected while the change is in progress, and may hit the joining or the leaving
+// node.
 func (t *harness) changeLayout(ctx context.Context, in injection) (activeFault, error) {
 	const join, replace, leave = "join", "replace", "leave"
 	change := []string{join, replace, leave}[in.Variant%3]
@@ -49,9 +50,9 @@ func (t *harness) changeLayout(ctx context.Context, in injection) (activeFault, 
 	return activeFault{heal: func(ctx context.Context) error { return t.finishChange(ctx, leaving) }}, err
 }
 
-// startNewcomer starts an empty node, and waits until all members know it. The members refuse the
-// name of a node that has just left until gossip finds that node dead, so the newcomer may need
-// several starts.
+// startNewcomer starts a node with an empty directory, and waits until all members see it. The node may need
+// several starts, because the members reject the name of a recently departed node until gossip declares that
+// node dead.
 func (t *harness) startNewcomer(ctx context.Context) (*host, error) {
 	free := slices.DeleteFunc(slices.Clone(t.hosts), func(h *host) bool { return h.member })
 	h := slices.MinFunc(free, func(a, b *host) int { return cmp.Compare(a.freedAt, b.freedAt) })
@@ -64,11 +65,11 @@ func (t *harness) startNewcomer(ctx context.Context) (*host, error) {
 		}
 		_, self, err := t.fetchView(ctx, h)
 		if err != nil {
-			return fmt.Errorf("the newcomer %s: %w", h.name, err)
+			return fmt.Errorf("new node %s: %w", h.name, err)
 		}
 		c, _, err := t.fetchView(ctx, member)
 		if err == nil && !slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.ID == self.ID && n.Alive }) {
-			return fmt.Errorf("the newcomer %s is unknown", h.name)
+			return fmt.Errorf("the new node %s is not known as alive yet", h.name)
 		}
 		return err
 	})
@@ -89,7 +90,8 @@ func (t *harness) requestChange(ctx context.Context, at *host, change string, na
 	return body.Close()
 }
 
-// finishChange waits for the end of a change, and frees the place of the node that has left, if one has.
+// finishChange waits until the leaving node is out of the cluster, and frees its host for a later node. It
+// does nothing if leaving is nil.
 func (t *harness) finishChange(ctx context.Context, leaving *host) error {
 	if leaving == nil {
 		return nil

@@ -11,10 +11,11 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-// limitMemory restarts a node in a small control group, and doubles the load. A node reads its limit when it starts.
+// limitMemory restarts a node in a control group with little memory, and doubles the load. The restart is
+// needed because a node reads its memory limit only at startup.
 func (t *harness) limitMemory(ctx context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
-	in.notef("%s has 256 MiB, twice the load", h.name)
+	in.notef("%s limited to 256 MiB, load doubled", h.name)
 	group, err := rig.Memory.NewGroup()
 	if err != nil {
 		return activeFault{}, err
@@ -29,25 +30,27 @@ func (t *harness) limitMemory(ctx context.Context, in injection) (activeFault, e
 	t.httpLoad.setRate(2 * t.Rate)
 	return activeFault{during: t.watchLiveness(in.faultRecord, h), heal: func(ctx context.Context) error {
 		t.httpLoad.setRate(t.Rate)
-		killHosts(h) // or the node would go on by the limit that it has read
+		// Restart the node, or it would keep using the limit that it read at startup.
+		killHosts(h)
 		return errors.Join(group.Close(), t.startNode(ctx, h, nil))
 	}}, nil
 }
 
-// limitFiles leaves a node the files that it has open, and no other.
+// limitFiles lowers a node's limit on open files so that it cannot open another file or socket.
 func (t *harness) limitFiles(_ context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
-	in.notef("%s can open no file", h.name)
+	in.notef("%s cannot open more files", h.name)
 	former, err := rig.LimitFiles(h.process.PID(), 3)
 	return activeFault{during: t.watchLiveness(in.faultRecord, h), heal: func(context.Context) error {
-		_, _ = rig.LimitFiles(h.process.PID(), former) // the process may have crashed, which is noted elsewhere
+		// This fails if the process has crashed, which recordExit reports.
+		_, _ = rig.LimitFiles(h.process.PID(), former)
 		return nil
 	}}, err
 }
 
 func (t *harness) limitCPU(_ context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
-	in.notef("%s has 3%% of a processor", h.name)
+	in.notef("%s limited to 3%% of a CPU", h.name)
 	group, err := rig.CPU.NewGroup()
 	if err != nil {
 		return activeFault{}, err
@@ -58,7 +61,8 @@ func (t *harness) limitCPU(_ context.Context, in injection) (activeFault, error)
 	return activeFault{during: t.watchLiveness(in.faultRecord, h), heal: func(context.Context) error { return group.Close() }}, nil
 }
 
-// watchLiveness returns a function that asks a healthy member whether it takes a starved one for down.
+// watchLiveness returns a function that polls a healthy member, and records whether that member still
+// considers the resource-starved node h a live member.
 func (t *harness) watchLiveness(e *faultRecord, h *host) func(context.Context) {
 	return func(ctx context.Context) {
 		at := slices.IndexFunc(e.members, func(m *host) bool { return !slices.Contains(e.victims, m) })

@@ -11,13 +11,13 @@ import (
 )
 
 const (
-	flapInterval = 700 * time.Millisecond // no multiple of a node's timers
+	flapInterval = 700 * time.Millisecond // chosen not to be a multiple of any timer in a node
 	linkDelay    = 50 * time.Millisecond
 	noiseShare   = 0.01
-	corruptShare = 0.001 // each corrupt packet ends a TLS connection
+	corruptShare = 0.001 // lower than noiseShare, because each corrupt packet closes a TLS connection
 )
 
-// partitionNetwork cuts links between nodes. Clients still reach every node.
+// partitionNetwork blocks traffic between two sets of nodes. Clients can still reach every node.
 func (t *harness) partitionNetwork(ctx context.Context, in injection) (activeFault, error) {
 	members, links := in.members, in.Partition(len(in.members))
 	if len(in.mix) == 1 {
@@ -57,7 +57,7 @@ func describeBlockage(l schedule.Partition) string {
 	case l.BlockInbound && l.BlockOutbound:
 		return "cut off from"
 	case l.BlockInbound:
-		return "cannot hear"
+		return "cannot receive from"
 	}
 	return "cannot send to"
 }
@@ -71,7 +71,7 @@ func namesOf(members []*host, indexes []int) []string {
 	return names
 }
 
-// recordOwners notes which members own each partition of keys.
+// recordOwners stores in e which members are the replicas of each key partition.
 func (t *harness) recordOwners(ctx context.Context, e *faultRecord) error {
 	return retry(ctx, func() error {
 		c, _, err := t.fetchView(ctx, e.members[0])
@@ -88,7 +88,7 @@ func (t *harness) recordOwners(ctx context.Context, e *faultRecord) error {
 	})
 }
 
-// addNetworkNoise adds one kind of noise to all links between nodes.
+// addNetworkNoise adds delay, loss, duplication or corruption to all links between nodes.
 func (t *harness) addNetworkNoise(_ context.Context, in injection) (activeFault, error) {
 	network := t.local.network
 	noise := network.Noise()
@@ -101,7 +101,7 @@ func (t *harness) addNetworkNoise(_ context.Context, in injection) (activeFault,
 		in.notef("%v%% lost", 100*noiseShare)
 	case schedule.Duplicate:
 		noise.Duplicate = noiseShare
-		in.notef("%v%% twice", 100*noiseShare)
+		in.notef("%v%% duplicated", 100*noiseShare)
 	default:
 		noise.Corrupt = corruptShare
 		in.notef("%v%% corrupt", 100*corruptShare)

@@ -46,21 +46,24 @@ func (t *harness) restartEmpty(_ context.Context, in injection) (activeFault, er
 	return activeFault{heal: heal}, os.RemoveAll(t.dataDir(h))
 }
 
-// snapshotAge is the age from which the other nodes surely notice a snapshot of a running node. A
-// younger one may go unnoticed (docs/recovery.md), so shorter faults copy a node that is down.
+// snapshotAge is the minimum age at which the other nodes are certain to detect a rollback to a snapshot of a
+// running node. A rollback to a younger snapshot may go undetected (see docs/recovery.md), so shorter faults
+// copy the directory of a stopped node instead.
 const snapshotAge = 25 * time.Second
 
-// restartOld copies a node's directory, lets the node go on, and then restarts it on the copy.
+// restartOld rolls a node back: it copies the node's data directory, lets the node continue, and restarts it
+// from the copy when the fault heals.
 func (t *harness) restartOld(ctx context.Context, in injection) (activeFault, error) {
 	h, backup := in.pickVictim(), filepath.Join(t.Dir, "backup")
 	var err error
 	if in.hold >= snapshotAge {
-		in.notef("%s returns to a snapshot", h.name)
+		in.notef("%s is rolled back to a snapshot", h.name)
 		h.process.Signal(syscall.SIGSTOP)
-		err = errors.Join(deadline.Sleep(ctx, pollInterval), rig.Copy(ctx, t.dataDir(h), backup)) // threads stop a moment later
+		// SIGSTOP takes a moment to stop all threads, so wait before copying.
+		err = errors.Join(deadline.Sleep(ctx, pollInterval), rig.Copy(ctx, t.dataDir(h), backup))
 		h.process.Signal(syscall.SIGCONT)
 	} else {
-		in.notef("%s returns to a backup", h.name)
+		in.notef("%s is rolled back to a backup", h.name)
 		killHosts(h)
 		err = errors.Join(rig.Copy(ctx, t.dataDir(h), backup), t.startNode(ctx, h, nil), t.awaitHealthy(ctx))
 	}
@@ -72,7 +75,7 @@ func (t *harness) restartOld(ctx context.Context, in injection) (activeFault, er
 
 const decade = 3653 * 24 * time.Hour
 
-// skewClock steps the clock of a node that runs, or restarts a node with a wrong clock.
+// skewClock either steps the clock of a running node, or restarts a node with a wrong clock.
 func (t *harness) skewClock(ctx context.Context, in injection) (activeFault, error) {
 	variants := []struct {
 		offset  time.Duration
@@ -101,12 +104,13 @@ func (t *harness) skewClock(ctx context.Context, in injection) (activeFault, err
 	return activeFault{heal: func(context.Context) error { return t.clockOf(h).Set(0) }}, err
 }
 
-// checkSkewNoticed proves that the fault has reached the node. Another member is asked: a node
-// measures its own clock by the monotonic one, and misses a step.
+// checkSkewNoticed returns nil if witness reports the clock of h as wrong, which proves that the fault has
+// taken effect. The node h cannot be used for this: it tracks its own time with the monotonic clock, which
+// does not show a step.
 func (t *harness) checkSkewNoticed(ctx context.Context, witness, h *host) error {
 	c, _, err := t.fetchView(ctx, witness)
 	if err == nil && !slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.ClockOff != 0 }) {
-		return fmt.Errorf("%s does not notice the wrong clock of %s", witness.name, h.name)
+		return fmt.Errorf("%s has not noticed the wrong clock of %s", witness.name, h.name)
 	}
 	return err
 }

@@ -14,10 +14,11 @@ import (
 	"github.com/starling-kv/starling/chaos/schedule"
 )
 
-// Figure is a measured result. One that misses its goal breaks no promise about data, and depends on the machine's speed.
+// Figure is a measurement, such as a latency. It depends on the speed of the machine, so a figure that misses
+// its goal does not count as a violation.
 type Figure struct {
 	Text string `json:"text"`
-	// Missed names the goal if the figure misses it.
+	// Missed describes the goal if the figure misses it, and is empty otherwise.
 	Missed string `json:"missed,omitempty"`
 }
 
@@ -28,21 +29,22 @@ func newFiguref(met bool, goal, format string, args ...any) Figure {
 	return Figure{fmt.Sprintf(format, args...), goal}
 }
 
-// goalMetric names values that faults collect.
+// goalMetric identifies a series of values that are recorded during faults and compared with a goal.
 type goalMetric struct {
 	text string
-	// limit is the goal for a time, in seconds. Zero says that the values are 1 or 0, and that all should be 1.
+	// limit is the maximum allowed duration in seconds. If it is zero, the values are outcomes instead: 1 for
+	// success and 0 for failure, and the goal is that all succeed.
 	limit float64
 }
 
 var (
-	rejoinTime     = goalMetric{"all nodes saw all others after the cut", 5}
-	fullWrites     = goalMetric{text: "writes that only the full disk could take got 507"}
+	rejoinTime     = goalMetric{"all nodes saw each other again after the partition", 5}
+	fullWrites     = goalMetric{text: "writes that needed the full disk got status 507"}
 	fullReads      = goalMetric{text: "reads through the node with the full disk succeeded"}
-	writableTime   = goalMetric{"the node took writes again after space was freed", 5}
-	unsyncedWrites = goalMetric{text: "writes that need the failing disk were not acknowledged"}
+	writableTime   = goalMetric{"the node accepted writes again after space was freed", 5}
+	unsyncedWrites = goalMetric{text: "writes that needed the failing disk were not acknowledged"}
 	stopTime       = goalMetric{"the node stopped writing after its syncs began to fail", 1}
-	starvedAlive   = goalMetric{text: "looks at a starved node found it a live member"}
+	starvedAlive   = goalMetric{text: "status checks showed the starved node as a live member"}
 )
 
 func (t *harness) recordValue(m goalMetric, value float64) {
@@ -76,7 +78,7 @@ func (m goalMetric) toFigure(values []float64) Figure {
 
 func formatCount(n int) string { return humanize.Comma(int64(n)) }
 
-// computeFigures returns the figures of the faults that the run has injected.
+// computeFigures returns all figures that apply to the faults which the run has injected.
 func (t *harness) computeFigures(f checkResults) []Figure {
 	all := []Figure{t.summaryFigure(f), violationsFigure(f.verdicts)}
 	all = append(all, availabilityFigures(t.httpLoad.samples, t.faults)...)
@@ -106,7 +108,7 @@ func (t *harness) summaryFigure(f checkResults) Figure {
 	return newFiguref(n >= t.Count, goal, "%s, %s of %s acknowledged writes lost", text, formatCount(f.lost), formatCount(f.acknowledged))
 }
 
-// violationsFigure sums the verdicts up in one line.
+// violationsFigure summarizes all verdicts in one line.
 func violationsFigure(verdicts []history.Verdict) Figure {
 	broken, parts := 0, []string(nil)
 	for _, v := range verdicts {
@@ -117,9 +119,10 @@ func violationsFigure(verdicts []history.Verdict) Figure {
 	return Figure{Text: fmt.Sprintf("%s in %s", english.Plural(broken, "violation", ""), strings.Join(parts, ", "))}
 }
 
-// samplesBetween returns the plain requests that began in a time.
+// samplesBetween returns the samples of plain gets, puts and deletes that started at or after from, and
+// before to.
 func samplesBetween(samples []sample, from, to time.Duration) (found []sample) {
-	// The samples are in the order of their ends, nearly.
+	// The samples are only approximately sorted by end time, so start the search a second early.
 	first, _ := slices.BinarySearchFunc(samples, from-time.Second, func(s sample, at time.Duration) int { return int(s.End - at) })
 	for _, s := range samples[first:] {
 		if s.End > to+time.Minute {
@@ -132,8 +135,9 @@ func samplesBetween(samples []sample, from, to time.Duration) (found []sample) {
 	return found
 }
 
-// availabilityFigures counts the requests during partitions whose node reached a quorum of the key's
-// owners. It leaves out requests that the end of the partition could have saved.
+// availabilityFigures returns the success rate of requests during network partitions. It counts only requests
+// sent to a node that could reach a quorum of the key's replicas. It ignores requests that started so late
+// that the healing of the partition could have rescued them.
 func availabilityFigures(samples []sample, episodes []*faultRecord) []Figure {
 	const grace, goal = 2 * time.Second, 0.999
 	good, all := 0, 0
@@ -157,7 +161,8 @@ func availabilityFigures(samples []sample, episodes []*faultRecord) []Figure {
 		formatCount(good), formatCount(all), 100*share)}
 }
 
-// latencyPercentile returns a latency in milliseconds. A failed request counts as one that took its whole timeout.
+// latencyPercentile returns the p-th percentile of the latency in milliseconds. A failed request counts as if
+// it had taken at least the full timeout.
 func latencyPercentile(samples []sample, p int) float64 {
 	if len(samples) == 0 {
 		return 0
@@ -189,13 +194,14 @@ func (t *harness) noiseFigures() (all []Figure) {
 		n.Lost.Load(), n.Duplicated.Load(), n.Reordered.Load(), n.Corrupted.Load())})
 	if len(delayed) > 0 {
 		p99, trip := latencyPercentile(delayed, 99), float64(2*linkDelay.Milliseconds())
-		all = append(all, newFiguref(p99 <= 5*trip, "a p99 of 5 round trips", "p99 under delay %.0f ms, %.1f round trips", p99, p99/trip))
+		all = append(all, newFiguref(p99 <= 5*trip, "a p99 of at most 5 round trips", "p99 under delay %.0f ms, %.1f round trips", p99, p99/trip))
 	}
 	return all
 }
 
-// diskLatencyFigures compares the requests during a disk fault with those in the rest before it. The goal
-// is for requests through the other nodes, since clients turn away from a node that is stuck.
+// diskLatencyFigures compares the latency during a disk fault with the latency in the fault-free period
+// before it. The goal applies only to requests sent to the healthy nodes, because clients fail over from a
+// node that is stuck.
 func diskLatencyFigures(samples []sample, episodes []*faultRecord, kind schedule.Kind) []Figure {
 	const grace = 3 * time.Second
 	var before, others, victim []sample
@@ -216,12 +222,13 @@ func diskLatencyFigures(samples []sample, episodes []*faultRecord, kind schedule
 		return nil
 	}
 	base, p99 := latencyPercentile(before, 99), latencyPercentile(others, 99)
-	return []Figure{newFiguref(p99 <= 2*base, "twice the baseline with a "+string(kind),
+	return []Figure{newFiguref(p99 <= 2*base, "a p99 of at most twice the baseline with a "+string(kind),
 		"%s: p99 %.1f ms through the other nodes, %.1f times the baseline; %.0f ms through the node itself",
 		kind, p99, p99/base, latencyPercentile(victim, 99))}
 }
 
-// growthFigures compares the last third of a long run with the second; caches fill during the first.
+// growthFigures looks for resource leaks by comparing the last third of a long run with the second third. The
+// first third is ignored, because caches are still filling.
 func growthFigures(usage []resourceUsage) []Figure {
 	const fewest, allowed = 30, 1.5
 	if len(usage) < fewest {
@@ -235,7 +242,7 @@ func growthFigures(usage []resourceUsage) []Figure {
 	}
 	early, late := peak(usage[len(usage)/3:2*len(usage)/3]), peak(usage[2*len(usage)/3:])
 	flat := late.goroutines <= allowed*early.goroutines && late.files <= allowed*early.files && late.memory <= allowed*early.memory
-	return []Figure{newFiguref(flat, "growth by half at most",
-		"a node's peak from the second third of the run to the last: %.0f to %.0f goroutines, %.0f to %.0f files, %.0f to %.0f MB",
+	return []Figure{newFiguref(flat, "at most 50% growth",
+		"peak usage per node, from the second third of the run to the last: %.0f to %.0f goroutines, %.0f to %.0f files, %.0f to %.0f MB",
 		early.goroutines, late.goroutines, early.files, late.files, early.memory/1e6, late.memory/1e6)}
 }

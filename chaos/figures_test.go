@@ -84,7 +84,8 @@ func TestCommandLineIsQuoted(t *testing.T) {
 	}
 }
 
-// A history for which the search gives up has not been shown to be correct.
+// If the linearizability search runs out of budget, the history has not been shown to be correct, so it must
+// count as a violation.
 func TestUndecidedHistoryIsViolation(t *testing.T) {
 	l := newRedisWorkload(&harness{Options: &Options{Report: t.TempDir()}, Setup: Setup{Progress: io.Discard}})
 	o := l.active[0]

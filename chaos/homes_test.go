@@ -20,14 +20,14 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// TestRedisAtomicityUnderKills has Redis clients of all nodes number orders and claim jobs, while one node after the
-// other is killed and started again. No two are given one number, and no two one job. A client never
-// repeats a command: one without an answer may have been done.
+// TestRedisAtomicityUnderKills lets Redis clients on all nodes allocate order numbers and claim jobs, while
+// each node in turn is killed and restarted. No number and no job may go to two clients. Clients never retry
+// a command, because a command without a reply may have taken effect.
 func TestRedisAtomicityUnderKills(t *testing.T) {
 	if testing.Short() {
 		t.Skip("kills five nodes, one after the other")
 	}
-	logging.Disable() // of the connections that nodes refuse while they are down
+	logging.Disable() // go-redis would log every refused connection to a dead node
 	defer logging.Enable()
 	rounds, rng := roundsAndRand(t)
 	c := clustertest.New(t, 5, 5)
@@ -52,12 +52,12 @@ func TestRedisAtomicityUnderKills(t *testing.T) {
 	}
 	pause(t, time.Second)
 	for range rounds {
-		for _, i := range rng.Perm(len(nodes)) { // one of them is the home of the orders
+		for _, i := range rng.Perm(len(nodes)) { // one of these nodes is the home (sequencer) of the order counter
 			victim := members[i]
 			orders.longestGap.Store(0)
 			victim.Kill()
 			pause(t, 2*time.Second)
-			t.Logf("%s killed: no order was numbered for %v at most", victim.Name, time.Duration(orders.longestGap.Load()).Round(time.Millisecond))
+			t.Logf("%s killed: the longest gap between two INCRs was %v", victim.Name, time.Duration(orders.longestGap.Load()).Round(time.Millisecond))
 			clustertest.StartAll(victim)
 			pause(t, time.Second)
 		}
@@ -68,15 +68,15 @@ func TestRedisAtomicityUnderKills(t *testing.T) {
 	jobs.check()
 }
 
-// orders are those, whose numbers clients take by INCR.
+// orderNumbers records the numbers that clients allocate with INCR.
 type orderNumbers struct {
 	nodes      []*redis.Client
-	longestGap atomic.Int64 // time without an answer, in nanoseconds
+	longestGap atomic.Int64 // longest time between two successful INCRs, in nanoseconds
 
 	mu      sync.Mutex
 	given   map[int64]int
 	unknown int
-	last    time.Time // when a number was given
+	last    time.Time // time of the latest successful INCR
 }
 
 func (o *orderNumbers) run(ctx context.Context) {
@@ -105,13 +105,13 @@ func (o *orderNumbers) check(t *testing.T) {
 			twice++
 		}
 	}
-	t.Logf("%d orders were numbered up to %d, of %d nobody knows", len(o.given), highest, o.unknown)
+	t.Logf("%d numbers were allocated, the highest is %d; %d INCRs have an unknown outcome", len(o.given), highest, o.unknown)
 	if twice > 0 || len(o.given) == 0 || highest > int64(len(o.given)+o.unknown) {
-		t.Errorf("%d numbers were given twice, and the highest is %d", twice, highest)
+		t.Errorf("%d numbers were allocated twice, and the highest is %d", twice, highest)
 	}
 }
 
-// jobClaims are jobs, each of which several workers want at the same moment.
+// jobClaims creates jobs, and lets three workers try to claim each one concurrently.
 type jobClaims struct {
 	t     *testing.T
 	nodes []*redis.Client
@@ -119,7 +119,8 @@ type jobClaims struct {
 	jobs, unknown atomic.Int64
 }
 
-// claimMethods are those to claim a job: what puts it there, and what takes it for one worker alone.
+// claimMethods lists the ways to claim a job. In each, put returns the command that creates the job, and take
+// returns the command that must succeed for only one worker.
 var claimMethods = []struct {
 	put, take func(job string) []any
 }{
@@ -145,7 +146,7 @@ func (j *jobClaims) run(ctx context.Context, client int) {
 	for i := 0; ctx.Err() == nil; i++ {
 		way, job := claimMethods[i%len(claimMethods)], "job-"+strconv.Itoa(client)+"-"+strconv.Itoa(i)
 		if _, err := sendToAnyNode(ctx, j.nodes, way.put(job)...); err != nil {
-			continue // it may be put there later, and be claimed once more then
+			continue // the put may still take effect later, which would allow a second claim
 		}
 		var got [3]string
 		var workers sync.WaitGroup
@@ -164,7 +165,7 @@ func (j *jobClaims) run(ctx context.Context, client int) {
 	}
 }
 
-// sendToAnyNode sends a command to the first node, from a random one on, that takes connections.
+// sendToAnyNode sends a command to a random node. It tries the next node only if it could not connect.
 func sendToAnyNode(ctx context.Context, nodes []*redis.Client, command ...any) (reply any, err error) {
 	first := rand.IntN(len(nodes))
 	for i := range nodes {
@@ -173,8 +174,8 @@ func sendToAnyNode(ctx context.Context, nodes []*redis.Client, command ...any) (
 			break
 		}
 	}
-	if errors.Is(err, redis.Nil) { // SET NX was refused
-		return nil, nil //nolint:nilnil // that is the answer
+	if errors.Is(err, redis.Nil) { // SET NX replies with nil if the key exists
+		return nil, nil //nolint:nilnil // nil is a valid Redis reply
 	}
 	return reply, err
 }
@@ -192,14 +193,14 @@ func (j *jobClaims) checkClaims(command []any, got []string) {
 		j.unknown.Add(1)
 	}
 	if yes > 1 || yes == 0 && !unsure {
-		j.t.Errorf("%v by three workers: %v", command, got)
+		j.t.Errorf("%v must succeed for exactly one of three workers, got %v", command, got)
 	}
 }
 
 func (j *jobClaims) check() {
 	j.t.Helper()
-	j.t.Logf("%d jobs were claimed, %d of them with a worker that heard no answer", j.jobs.Load(), j.unknown.Load())
+	j.t.Logf("%d jobs were claimed, %d of them with a worker that got no reply", j.jobs.Load(), j.unknown.Load())
 	if j.jobs.Load() == j.unknown.Load() {
-		j.t.Error("no job was claimed with all answers")
+		j.t.Error("there is no job for which all workers got a reply")
 	}
 }

@@ -40,8 +40,8 @@ type load struct {
 	lastFailure   error
 }
 
-// newPace bounds the turns of all writers of a load, unless TRIALS=all asks for full speed. At full speed the load takes both
-// processors, and stores more keys the longer a change takes.
+// newPace returns the rate limiter that all writers of a load share. It imposes no limit with TRIALS=all. An
+// unthrottled load occupies two CPUs, and stores more keys the longer a layout change takes.
 func newPace() *rate.Limiter {
 	if trials.All() {
 		return rate.NewLimiter(rate.Inf, writers)
@@ -163,7 +163,8 @@ func (l *keyLoad) write(ctx context.Context, name string) {
 
 func key(name string) kv.Key { return kv.Key{Bucket: "chaos", Name: name} }
 
-// value is long for some keys, so that it is stored beside the record.
+// value returns the value for a key. Some values are large enough that nodes store them outside their
+// records.
 func value(name string) []byte {
 	b := []byte(name)
 	for i := 0; len(name)%4 == 0 && i < 10; i++ {
@@ -220,7 +221,7 @@ func startRegisterLoad(t *testing.T, endpoints []string) *registerLoad {
 	return r
 }
 
-// step reads a register of anybody, and then changes one of its own.
+// step reads a random register of any writer, and then reads and changes one of this writer's registers.
 func (r *registerLoad) step(ctx context.Context, writer int) {
 	r.mu.Lock()
 	other := r.all[rand.IntN(writers)]
@@ -239,7 +240,7 @@ func (r *registerLoad) step(ctx context.Context, writer int) {
 	}
 }
 
-// read reads a register and judges what it shows.
+// read reads a register and checks the result. It reports whether the request succeeded.
 func (r *registerLoad) read(ctx context.Context, cl *client.Client, reg *register) (client.Object, bool) {
 	must := reg.requirement()
 	seen, err := cl.Get(ctx, client.Key{Bucket: r.bucket, Name: reg.name}, client.Read{N: 3, R: "2"})
@@ -259,7 +260,7 @@ func (r *registerLoad) read(ctx context.Context, cl *client.Client, reg *registe
 	return seen, true
 }
 
-// write replaces what a register showed, or deletes it.
+// write overwrites or deletes the values that a read of the register returned.
 func (r *registerLoad) write(ctx context.Context, reg *register, seen client.Object) {
 	old := writeNumbers(seen)
 	remove := len(old) > 0 && rand.IntN(8) == 0
@@ -296,19 +297,20 @@ func (r *registerLoad) check(endpoints []string) {
 	})
 }
 
-// register is what is known of a key.
+// register tracks the writes to one key. Writes, including deletes, are numbered from 1.
 type register struct {
 	name string
 
 	mu       sync.Mutex
-	begun    int         // writes, deletes included
-	deleting int         // the last delete that was begun
-	acked    int         // the last write that was acknowledged
-	deleted  bool        // that was a delete
-	replaced map[int]int // by the number of a value: the acknowledged write that replaced it
+	begun    int         // number of the latest write that was started
+	deleting int         // number of the latest delete that was started
+	acked    int         // number of the latest write that was acknowledged
+	deleted  bool        // whether the latest acknowledged write was a delete
+	replaced map[int]int // maps the number of a write to the acknowledged write that replaced its value
 }
 
-// readRequirement is what a read must show that begins now.
+// readRequirement is the latest acknowledged write at the time a read starts. The read must reflect that
+// write.
 type readRequirement struct {
 	acked   int
 	deleted bool
@@ -330,7 +332,7 @@ func (r *register) beginWrite(remove bool) int {
 	return r.begun
 }
 
-// ackWrite notes that a write was acknowledged, which had seen some values.
+// ackWrite records that a write was acknowledged, and that it replaced the values of the writes in seen.
 func (r *register) ackWrite(number int, remove bool, seen []int) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -340,13 +342,14 @@ func (r *register) ackWrite(number int, remove bool, seen []int) {
 	}
 }
 
-// findViolation says what is wrong with values that were read.
+// findViolation returns a description of the violation if a read returned replaced values or missed an
+// acknowledged write, and "" otherwise.
 func (r *register) findViolation(must readRequirement, seen []int) string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	for _, s := range seen {
 		if by := r.replaced[s]; by != 0 && by <= must.acked {
-			return fmt.Sprintf("%s shows %v: write %d had replaced %d before", r.name, seen, by, s)
+			return fmt.Sprintf("a read of %s returned %v, although write %d had replaced write %d", r.name, seen, by, s)
 		}
 	}
 	newest := 0
@@ -354,13 +357,13 @@ func (r *register) findViolation(must readRequirement, seen []int) string {
 		newest = slices.Max(seen)
 	}
 	if !must.deleted && newest < must.acked && r.deleting < must.acked {
-		return fmt.Sprintf("%s shows %v: write %d was acknowledged before", r.name, seen, must.acked)
+		return fmt.Sprintf("a read of %s returned %v, although write %d had been acknowledged", r.name, seen, must.acked)
 	}
 	return ""
 }
 
-// registerValue is the value of a write. Some are long, so that they are stored beside their
-// record.
+// registerValue returns the value for the write with the given number. Some values are large enough that
+// nodes store them outside their records.
 func registerValue(number int) []byte {
 	b := []byte(strconv.Itoa(number) + " ")
 	if number%8 == 0 {
@@ -369,7 +372,7 @@ func registerValue(number int) []byte {
 	return b
 }
 
-// writeNumbers returns the writes of the values that a read showed.
+// writeNumbers returns the sorted numbers of the writes whose values a read returned.
 func writeNumbers(o client.Object) []int {
 	found := make(map[int]bool)
 	for _, s := range o.Siblings {

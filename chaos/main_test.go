@@ -44,7 +44,8 @@ func TestMain(m *testing.M) {
 	os.Exit(clustertest.Main(m, ".."))
 }
 
-// roundsAndRand reads rounds and seed from the environment.
+// roundsAndRand returns the number of rounds from CHAOS_ROUNDS, and a random generator seeded from
+// CHAOS_SEED. It logs the command that repeats the test.
 func roundsAndRand(t *testing.T) (rounds int, rng *rand.Rand) {
 	t.Helper()
 	number := func(name string, preset int64) int64 {
@@ -100,7 +101,7 @@ func pause(t *testing.T, d time.Duration) {
 	}
 }
 
-// rawClient speaks HTTP to a cluster, as any client could.
+// rawClient sends plain HTTP requests to a cluster, without the Go client.
 type rawClient struct {
 	t       *testing.T
 	nodes   []string
@@ -108,16 +109,17 @@ type rawClient struct {
 	clients sync.WaitGroup
 }
 
-// reply is the answer to a request, or what is known after a failure.
+// reply is the result of an HTTP request. The status is 0 if no response arrived.
 type reply struct {
 	status  int
-	outcome kv.Outcome // of a write that did not succeed
+	outcome kv.Outcome // for a failed write: whether it may have been applied
 	body    []byte
 }
 
 func (r reply) ok() bool { return r.status >= 200 && r.status < 300 }
 
-// writeWithRetries repeats a write at one node after the other until one answers for it.
+// writeWithRetries sends a write to random nodes, always with the same write ID. It stops when the write
+// succeeds or is definitely rejected, or after six attempts.
 func (w *rawClient) writeWithRetries(ctx context.Context, method, path, body string) reply {
 	id := kv.NewWriteID(time.Now(), rand.Uint64).String()
 	last, doubt := reply{outcome: kv.Unknown}, false
@@ -170,7 +172,7 @@ func (w *rawClient) send(ctx context.Context, node, method, path, body, id strin
 	return r
 }
 
-// mustSend makes a request that is to succeed, at the first node.
+// mustSend sends a request to the first node, and fails the test unless it succeeds.
 func (w *rawClient) mustSend(method, path, body string) {
 	w.t.Helper()
 	r := w.send(w.t.Context(), w.nodes[0], method, path, body, "")
@@ -179,7 +181,8 @@ func (w *rawClient) mustSend(method, path, body string) {
 	}
 }
 
-// awaitAgreement asks every node for the same until all answer alike, and returns that.
+// awaitAgreement reads path with r=all through every node until all responses are equal, and returns that
+// response. The path must end in "?" or "&".
 func (w *rawClient) awaitAgreement(path string) []byte {
 	w.t.Helper()
 	deadline := time.Now().Add(time.Minute)
@@ -197,13 +200,14 @@ func (w *rawClient) awaitAgreement(path string) []byte {
 		case same:
 			return all[0]
 		case time.Now().After(deadline):
-			w.t.Fatalf("%s: the nodes do not agree after a minute: %s", path, bytes.Join(all, []byte(" | ")))
+			w.t.Fatalf("%s: the nodes still do not agree after a minute: %s", path, bytes.Join(all, []byte(" | ")))
 		}
 		pause(w.t, time.Second)
 	}
 }
 
-// incrementUntilDone adds to a counter until ctx ends, so that the nodes exchange their clocks all the time.
+// incrementUntilDone increments a counter until ctx is canceled, so that the nodes keep exchanging their
+// clock readings.
 func (w *rawClient) incrementUntilDone(ctx context.Context) {
 	for ctx.Err() == nil {
 		w.writeWithRetries(ctx, http.MethodPost, "/counter/chaos/visits", `{"add": 1}`)

@@ -17,26 +17,27 @@ import (
 )
 
 const (
-	// recoveryTimeout is generous, so that a slow machine breaks no promise. Figures judge speed.
+	// recoveryTimeout limits every wait for the cluster. It is generous, so that a slow machine causes no
+	// violation; speed is reported in the figures.
 	recoveryTimeout = 3 * time.Minute
-	// pauseLoadAfter is how long the load goes on during a recovery. On a busy machine, repairs
-	// that give way to clients take minutes.
+	// pauseLoadAfter is how long a recovery may take before the load is paused. Repairs have a lower priority
+	// than client requests, so under load they can take minutes on a busy machine.
 	pauseLoadAfter = 20 * time.Second
 	statusTimeout  = 5 * time.Second
 	pollInterval   = 100 * time.Millisecond
 )
 
-// recoveryTimeoutError says that the cluster did not reach a state in time.
+// recoveryTimeoutError reports that the cluster did not reach the expected state within recoveryTimeout.
 type recoveryTimeoutError struct{ last error }
 
 func (e *recoveryTimeoutError) Error() string {
-	return fmt.Sprintf("after %v: %v", recoveryTimeout, e.last)
+	return fmt.Sprintf("not recovered after %v: %v", recoveryTimeout, e.last)
 }
 
-// permanentError ends a wait at once.
+// permanentError wraps an error that retry must return immediately.
 type permanentError struct{ error }
 
-// retry calls try until it returns nil.
+// retry calls try until it returns nil or a permanentError, ctx is canceled, or recoveryTimeout has passed.
 func retry(ctx context.Context, try func() error) error {
 	for end := time.Now().Add(recoveryTimeout); ; {
 		err := try()
@@ -52,7 +53,7 @@ func retry(ctx context.Context, try func() error) error {
 	}
 }
 
-// getJSON reads a JSON document from a node.
+// getJSON fetches a JSON document from a node and decodes it.
 func (t *harness) getJSON(ctx context.Context, url string, into any) error {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
@@ -63,14 +64,14 @@ func (t *harness) getJSON(ctx context.Context, url string, into any) error {
 	return errors.Join(json.NewDecoder(body).Decode(into), body.Close())
 }
 
-// fetchView returns the cluster as a node sees it, and the node's own entry.
+// fetchView returns the cluster as the node h sees it, and that node's own entry in it.
 func (t *harness) fetchView(ctx context.Context, h *host) (c schema.Cluster, self schema.Node, err error) {
 	if err := t.getJSON(ctx, h.url+"/cluster", &c); err != nil {
 		return c, self, err
 	}
 	at := slices.IndexFunc(c.Nodes, func(n schema.Node) bool { return n.Version != "" })
 	if at < 0 || c.Layout == nil {
-		return c, self, errors.New("the node is in no cluster yet")
+		return c, self, errors.New("the node has not joined a cluster yet")
 	}
 	return c, c.Nodes[at], nil
 }
@@ -79,7 +80,8 @@ func (t *harness) currentMembers() []*host {
 	return slices.DeleteFunc(slices.Clone(t.hosts), func(h *host) bool { return !h.member })
 }
 
-// awaitAll waits until each member has met a condition.
+// awaitAll waits until holds has returned nil once for each member. Meanwhile it restarts crashed nodes, and
+// pauses the load if the wait takes long.
 func (t *harness) awaitAll(ctx context.Context, holds func(context.Context, *host) error) error {
 	waiting, start, paused := t.currentMembers(), time.Now(), false
 	defer t.paused.Store(false)
@@ -87,7 +89,7 @@ func (t *harness) awaitAll(ctx context.Context, holds func(context.Context, *hos
 		if !paused && t.httpLoad != nil && time.Since(start) > pauseLoadAfter {
 			paused, t.pauses = true, t.pauses+1
 			t.paused.Store(true)
-			t.logf("%6.1fs    the load pauses, because repairs give way to clients", t.now().Seconds())
+			t.logf("%6.1fs    pausing the load, because repairs have a lower priority than clients", t.now().Seconds())
 		}
 		if err := t.restartCrashed(ctx); err != nil {
 			return permanentError{err}
@@ -101,8 +103,8 @@ func (t *harness) awaitAll(ctx context.Context, holds func(context.Context, *hos
 	})
 }
 
-// awaitHealthy waits until the cluster can bear the next fault: a second disk that is lost before the
-// first has been refilled would lose writes by right.
+// awaitHealthy waits until the cluster can tolerate the next fault. Losing a second disk before the first has
+// been repopulated would legitimately lose writes.
 func (t *harness) awaitHealthy(ctx context.Context) error { return t.awaitAll(ctx, t.checkHealthy) }
 
 func (t *harness) checkSeesAll(ctx context.Context, h *host) error {
@@ -128,9 +130,9 @@ func (t *harness) checkHealthy(ctx context.Context, h *host) error {
 	case len(self.Problems) > 0:
 		return fmt.Errorf("not ready: %s", strings.Join(self.Problems, "; "))
 	case c.Change != nil:
-		return fmt.Errorf("a change is under way: %s, %s, waits for %v", c.Change.What, c.Change.Phase, c.Change.Waits)
+		return fmt.Errorf("a layout change is in progress: %s, %s, waiting for %v", c.Change.What, c.Change.Phase, c.Change.Waits)
 	case !self.Member:
-		return errors.New("the node is no member")
+		return errors.New("the node is not a member")
 	}
 	if err := checkAllAlive(c); err != nil || h.admin == "" {
 		return err
@@ -142,19 +144,19 @@ func (t *harness) checkHealthy(ctx context.Context, h *host) error {
 		return err
 	}
 	if s := repairs.Standing; s.Fallen > 0 {
-		return fmt.Errorf("%d partitions are not counted yet: %s", s.Fallen, s.Cause)
+		return fmt.Errorf("%d partitions are not in sync yet: %s", s.Fallen, s.Cause)
 	}
 	return nil
 }
 
-// resourceUsage is the most that any node holds between two faults.
+// resourceUsage holds the highest usage of each resource among all nodes, sampled between two faults.
 type resourceUsage struct{ goroutines, files, memory float64 }
 
 func (f resourceUsage) max(o resourceUsage) resourceUsage {
 	return resourceUsage{max(f.goroutines, o.goroutines), max(f.files, o.files), max(f.memory, o.memory)}
 }
 
-// recordUsage notes the footprint. A node that does not answer is left out.
+// recordUsage samples the resource usage of the members. It ignores nodes that do not respond.
 func (t *harness) recordUsage(ctx context.Context) {
 	var most resourceUsage
 	for _, h := range t.currentMembers() {
@@ -176,11 +178,11 @@ func (t *harness) fetchMetrics(ctx context.Context, h *host) map[string]float64 
 	if err != nil {
 		return nil
 	}
-	defer body.Close() //nolint:errcheck // only read
+	defer body.Close() //nolint:errcheck // the body is only read
 	all := make(map[string]float64)
 	for lines := bufio.NewScanner(body); lines.Scan(); {
 		name, text, _ := strings.Cut(lines.Text(), " ")
-		all[name], _ = strconv.ParseFloat(text, 64) // comments count as 0
+		all[name], _ = strconv.ParseFloat(text, 64) // comment lines parse as 0, which is harmless
 	}
 	return all
 }

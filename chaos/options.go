@@ -13,33 +13,33 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster"
 )
 
-// Options are the flags of starling chaos.
+// Options holds the flags of starling chaos.
 type Options struct {
-	Faults   []string        `placeholder:"KIND" help:"Faults to inject; kill+cut injects two at once. Default: all."`
-	Seed     uint64          `help:"Seed of the schedule. Default: a random one."`
-	Duration time.Duration   `help:"Begin no fault after this time. Default: 1m, or no limit with --count."`
-	Count    int             `help:"Stop after so many faults."`
-	Hold     []time.Duration `placeholder:"TIME" help:"Length of a fault; several take turns. Default: 2s to 8s."`
-	Rest     time.Duration   `default:"2s" help:"Time without a fault before each one."`
-	Rate     int             `default:"200" help:"Client operations a second, of one to three requests each."`
+	Faults   []string        `placeholder:"KIND" help:"Faults to inject. Join kinds with + to inject them together. Default: all."`
+	Seed     uint64          `help:"Seed for the fault schedule. Default: random."`
+	Duration time.Duration   `help:"Start no new fault after this time. Default: 1m, or no limit with --count."`
+	Count    int             `help:"Stop after this number of faults."`
+	Hold     []time.Duration `placeholder:"TIME" help:"Duration of each fault. Several values are used in turn. Default: 2s to 8s."`
+	Rest     time.Duration   `default:"2s" help:"Pause before each fault."`
+	Rate     int             `default:"200" help:"HTTP operations per second. Each makes one to three requests."`
 	Report   string          `default:"chaos-report" placeholder:"DIR" help:"Directory for the report, the timeline and the logs."`
 
-	RedisRate  int               `default:"50" help:"Redis commands a second, in addition to --rate. 0: no Redis and backup checks."`
-	Nodes      int               `default:"5" help:"Members of the cluster, 3 to 15."`
-	Set        map[string]string `placeholder:"KEY=VALUE" help:"A setting of starling serve, for all nodes."`
+	RedisRate  int               `default:"50" help:"Redis commands per second, in addition to --rate. 0 disables Redis and backup checks."`
+	Nodes      int               `default:"5" help:"Number of nodes in the cluster, from 3 to 15."`
+	Set        map[string]string `placeholder:"KEY=VALUE" help:"Pass a setting of starling serve to all nodes."`
 	Filesystem string            `enum:"ext4,xfs" default:"ext4" help:"File system for disk faults: ext4 or xfs."`
-	DiskMB     int64             `name:"disk-mb" default:"4000" help:"Size of each such file system, which is a sparse file."`
-	Source     string            `placeholder:"DIR" help:"Source tree of Starling. Clock faults need a program built from it."`
-	PortBase   int               `default:"18700" help:"Without root, nodes listen up to 320 ports above this one."`
+	DiskMB     int64             `name:"disk-mb" default:"4000" help:"Size in MB of each node's file system for disk faults. It is a sparse file."`
+	Source     string            `placeholder:"DIR" help:"Starling's source tree. Clock faults need it to build a special binary."`
+	PortBase   int               `default:"18700" help:"Without root, the nodes use ports from this one up to 320 higher."`
 }
 
 const (
 	minNodes, maxNodes = 3, 15
-	spareNodes         = 2 // places for nodes that join
+	spareNodes         = 2 // additional hosts, for nodes that join during the run
 	minDiskMB          = 600
 )
 
-// Validate returns an error that names the wrong flag.
+// Validate returns an error that names an invalid flag, if there is one.
 func (o *Options) Validate() error {
 	_, err := o.requestedFaults()
 	switch {
@@ -54,7 +54,7 @@ func (o *Options) Validate() error {
 	case o.DiskMB < minDiskMB:
 		return fmt.Errorf("--disk-mb %d: use %d or more", o.DiskMB, minDiskMB)
 	case o.Count < 0 || slices.Min(append([]time.Duration{o.Duration, o.Rest}, o.Hold...)) < 0:
-		return errors.New("--count, --duration, --hold and --rest take no negative values")
+		return errors.New("--count, --duration, --hold and --rest must not be negative")
 	}
 	return o.portPlan().Validate()
 }
@@ -66,7 +66,7 @@ func (o *Options) portPlan() devcluster.Plan {
 // restorePorts returns the addresses of the node into which backups are restored.
 func (o *Options) restorePorts() devcluster.Node { return o.portPlan().Node(o.portPlan().Nodes + 1) }
 
-// requestedFaults returns the faults that were asked for.
+// requestedFaults returns the faults that --faults names, or the default set.
 func (o *Options) requestedFaults() ([]schedule.Mix, error) {
 	if len(o.Faults) == 0 {
 		return schedule.DefaultMixes(), nil
@@ -81,7 +81,8 @@ func (o *Options) requestedFaults() ([]schedule.Mix, error) {
 	return mixes, nil
 }
 
-// isFinished reports whether a run may begin no further fault.
+// isFinished reports whether the run has reached its limit of faults or time, and must not start another
+// fault.
 func (o *Options) isFinished(faults int, elapsed time.Duration) bool {
 	limit := o.Duration
 	if limit == 0 && o.Count == 0 {
@@ -90,7 +91,8 @@ func (o *Options) isFinished(faults int, elapsed time.Duration) bool {
 	return o.Count > 0 && faults >= o.Count || limit > 0 && faults > 0 && elapsed >= limit
 }
 
-// nodeFlags returns the flags of all nodes. Repairs and reaping run often, so that a short run meets them.
+// nodeFlags returns the flags that all nodes get. By default anti-entropy and tombstone garbage collection
+// (reaping) run often, so that even a short run exercises them.
 func (o *Options) nodeFlags() []string {
 	all := map[string]string{"join": "manual", "exchange-every": "5s", "reap-after": "10s", "reap-every": "2s"}
 	maps.Copy(all, o.Set)
@@ -111,7 +113,7 @@ func redisFlags(address string) []string {
 
 var shellSafeWord = regexp.MustCompile(`^[\w=,.:/+@-]+$`)
 
-// commandLine returns the command that repeats a run which was started with args.
+// commandLine returns a shell command that repeats a run with the given arguments and seed.
 func commandLine(args []string, seed uint64) string {
 	words := make([]string, 0, len(args))
 	for _, a := range args {
@@ -120,5 +122,6 @@ func commandLine(args []string, seed uint64) string {
 		}
 		words = append(words, a)
 	}
-	return fmt.Sprintf("starling %s --seed %d", strings.Join(words, " "), seed) // the last --seed counts
+	// If args already contain --seed, the last one takes effect.
+	return fmt.Sprintf("starling %s --seed %d", strings.Join(words, " "), seed)
 }

@@ -18,7 +18,9 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// The Redis databases of a run. All have homes.
+// The Redis databases that a run uses. All of them have homes: one replica of each key orders its writes.
+// They differ in which keys form a group and can change atomically: none, those with the same hash tag, or
+// all.
 const (
 	ungroupedDatabase = iota
 	taggedDatabase
@@ -30,20 +32,22 @@ var redisBuckets = []string{
 }
 
 const (
-	// redisTimeout is longer than a default pause, so that clients hear what a home replies when it resumes.
+	// redisTimeout is longer than a default pause fault, so that clients receive the reply that a paused node
+	// sends after it resumes.
 	redisTimeout = 10 * time.Second
-	redisTags    = 4 // few, so that objects share groups
+	redisTags    = 4 // number of hash tags; few, so that objects share groups
 	maxBurst     = 3
 
-	// The time to check a history grows with its length, and exponentially with the number of commands that may take effect
-	// at the same moment. A write with an unknown outcome may do so for the rest of the history.
+	// Limits on the history of one object. The time to check a history grows with its length, and
+	// exponentially with the number of commands that may take effect at the same moment. A write with an
+	// unknown outcome may take effect at any later point in the history.
 	maxAcknowledged  = 100
-	maxHistory       = 300 // including refused commands
+	maxHistory       = 300 // number of commands, including rejected ones
 	maxUnknownWrites = 3
-	maxUndecided     = 6 // running commands and unknown writes together
+	maxUndecided     = 6 // number of running commands plus writes with an unknown outcome
 )
 
-// redisKind is a kind of object, with a verdict of its own.
+// redisKind describes a type of test object, such as a queue. Each kind gets its own verdict in the report.
 type redisKind struct {
 	name, checker string
 	databases     []int
@@ -52,7 +56,8 @@ type redisKind struct {
 
 var redisKinds = []redisKind{
 	{"register", "Redis registers", []int{ungroupedDatabase, taggedDatabase, wholeDatabase}, func(key string, _ int) linear.Workload {
-		return linear.Register{Counter: linear.Counter{Key: key}} // without TTLs, whose model needs exact clocks
+		// The register uses no TTLs, because their model needs exact clocks.
+		return linear.Register{Counter: linear.Counter{Key: key}}
 	}},
 	{"bank", "Redis bank in a group", []int{taggedDatabase, wholeDatabase}, func(key string, _ int) linear.Workload {
 		return linear.GroupBank{Keys: [3]string{key + ":a", key + ":b", key + ":c"}}
@@ -73,37 +78,39 @@ var redisKinds = []redisKind{
 
 // redisWorkload sends Redis commands to all nodes, and checks that the replies are linearizable.
 //
-// It uses one object of each kind at a time. When the history of an object reaches a limit, the object retires and one with
-// new keys takes its place. A retired object waits through some more faults, and is then read, checked and forgotten.
-// A run therefore needs the same memory however long it is.
+// It uses one object of each kind at a time. When the history of an object reaches a limit, the object is
+// retired and replaced by one with new keys. A retired object stays untouched through a few more faults, and
+// is then read, checked and discarded. Memory use therefore does not grow with the length of the run.
 type redisWorkload struct {
 	t       *harness
 	running sync.WaitGroup
 
-	mu      sync.Mutex // also guards the workloads of all objects
+	mu      sync.Mutex // guards the fields below, and the Workload of every object
 	rng     *rand.Rand
 	lastID  int
-	active  []*redisObject // by kind
-	objects []*redisObject // all that are not checked yet
+	active  []*redisObject // the object in use for each kind
+	objects []*redisObject // all objects that have not been checked yet
 
-	// These belong to the goroutine that checks.
-	budget   int               // of the search for one history
-	verdicts []history.Verdict // by kind
-	unknown  []int             // writes with an unknown outcome, by kind
+	// Only the goroutine that runs the checks uses the following fields.
+	budget   int               // maximum number of search steps for one history
+	verdicts []history.Verdict // indexed by kind
+	unknown  []int             // number of writes with an unknown outcome, indexed by kind
 	backups  backupResults
-	saved    int // histories in the report directory
+	saved    int // number of histories written to the report directory
 }
 
-// redisObject is a key, or a few keys of one group, with a history that is checked on its own.
+// redisObject is one key, or a few keys that change atomically, whose history is checked independently of all
+// others.
 type redisObject struct {
 	linear.Workload
 
 	key            string
 	kind, database int
 	history        []*linear.Operation
-	backupReads    []*linear.Operation // what restored backups hold
+	backupReads    []*linear.Operation // the object's contents in each restored backup, as reads
 	running        []*host             // the nodes that are executing a command on the object
-	// setup is a command that must succeed before any other, or nil. It succeeded at the time ready.
+	// setup is a command that must succeed before any other is sent. It is nil if there is none or once it
+	// has succeeded; setupAt is the time of that success.
 	setup                       *linear.Command
 	setupAt                     time.Duration
 	acknowledged, unknownWrites int
@@ -120,7 +127,8 @@ func newRedisWorkload(t *harness) *redisWorkload {
 	return l
 }
 
-// createRedisBuckets creates the buckets before the faults begin. A node would do so itself, but with the cluster's default n.
+// createRedisBuckets creates the buckets of the Redis databases before the first fault. A node would create
+// them on first use, but with the cluster's default replication factor.
 func (t *harness) createRedisBuckets(ctx context.Context) error {
 	for _, name := range redisBuckets {
 		err := retry(ctx, func() error {
@@ -156,7 +164,8 @@ func (l *redisWorkload) addObject(kind int) *redisObject {
 	return o
 }
 
-// start starts the load, the checks and the backups. Stop waits for the commands and the backup that are in progress.
+// start starts the load, the checks and the backups. The returned function stops them, and waits for the
+// commands and the backup that are in progress.
 func (l *redisWorkload) start(ctx context.Context) (stop func()) {
 	pacing, cancel := context.WithCancel(ctx)
 	l.running.Go(func() { l.sendBursts(pacing) })
@@ -187,14 +196,14 @@ func (l *redisWorkload) sendBursts(ctx context.Context) {
 					l.sendRandom(ctx, l.t.hosts[index], kind)
 					<-inFlight[index]
 				})
-			default: // the node is stuck
+			default: // the node has too many commands in flight, so skip it
 			}
 		}
 	}
 }
 
-// startSurge starts clients that send a few commands without a pause, and returns when they are under way. A fault that follows
-// then interrupts commands, which it would rarely do at the ordinary rate.
+// startSurge starts clients that each send a few commands back to back, and returns once they have begun. The
+// fault that follows is then likely to interrupt commands, which would rarely happen at the normal rate.
 func (l *redisWorkload) startSurge(ctx context.Context) {
 	const commandsPerClient, longestWait = 6, 200 * time.Millisecond
 	waiting, underWay := context.WithTimeout(ctx, longestWait)
@@ -212,8 +221,8 @@ func (l *redisWorkload) startSurge(ctx context.Context) {
 	<-waiting.Done()
 }
 
-// sendRandom sends a random command for the active object of a kind, unless the object has too many undecided commands.
-// It reports whether it has sent one.
+// sendRandom sends a random command for the active object of a kind, and reports whether it did. It sends
+// nothing if the node is unreachable or the object has too many commands whose outcome is still open.
 func (l *redisWorkload) sendRandom(ctx context.Context, h *host, kind int) bool {
 	l.mu.Lock()
 	o := l.active[kind]
@@ -234,7 +243,7 @@ func (l *redisWorkload) beginRandom(o *redisObject, h *host) *linear.Operation {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	switch {
-	// One command for each node keeps a node that hangs from using up the object's limit.
+	// Allow only one command per node, so that a hung node cannot use up the object's limit.
 	case l.active[o.kind] != o, slices.Contains(o.running, h), len(o.running)+o.unknownWrites >= maxUndecided:
 		return nil
 	case o.setup == nil:
@@ -245,7 +254,8 @@ func (l *redisWorkload) beginRandom(o *redisObject, h *host) *linear.Operation {
 	return nil
 }
 
-// beginCommand adds a command to the history of an object. The caller holds the lock, and must pass the result to execute.
+// beginCommand adds a command to the history of an object. The caller must hold l.mu, and must pass the
+// result to executeCommand.
 func (l *redisWorkload) beginCommand(o *redisObject, h *host, c linear.Command) *linear.Operation {
 	op := &linear.Operation{Command: c, Node: h.index + 1, Begin: l.t.now(), Weak: o.database == ungroupedDatabase && c.Args[0] == "GET"}
 	o.history, o.running = append(o.history, op), append(o.running, h)
@@ -274,7 +284,8 @@ func (l *redisWorkload) executeCommand(conn *redisConn, o *redisObject, h *host,
 		o.unknownWrites++
 	}
 	full := o.acknowledged >= maxAcknowledged || len(o.history) >= maxHistory || o.unknownWrites >= maxUnknownWrites
-	setupUnknown := o.setup != nil && o.unknownWrites > 0 // a second attempt might fail because of the first
+	// If the setup command may have taken effect, a second attempt could fail because of the first.
+	setupUnknown := o.setup != nil && o.unknownWrites > 0
 	if l.active[o.kind] == o && (full || setupUnknown) {
 		l.active[o.kind] = l.addObject(o.kind)
 	}
@@ -323,4 +334,4 @@ func (c *redisConn) call(args ...string) ([]string, error) {
 	return c.client.Call(args...)
 }
 
-func (c *redisConn) close() { _ = c.socket.Close() } // all replies have been read
+func (c *redisConn) close() { _ = c.socket.Close() } // no reply is pending, so the error does not matter

@@ -21,15 +21,18 @@ import (
 const (
 	firstBackup    = 3 * time.Second
 	backupInterval = 10 * time.Second
-	// restorePauseFactor is the pause after a restore, in multiples of its duration. A restore takes longer as the data grows.
+	// restorePauseFactor is the pause after a restore, as a multiple of the restore's duration. Restores take
+	// longer as the data grows.
 	restorePauseFactor = 4
-	// The limits are far above the usual times. A backup waits two minutes for a node, and yields to clients.
+	// These timeouts are far above the usual durations, because a backup waits up to two minutes for a node
+	// and has a lower priority than client requests.
 	backupTimeout, restoreTimeout = 10 * time.Minute, 30 * time.Minute
-	// inconsistentWarning is the part of its warning by which starling backup create withdraws the guarantee for groups.
+	// inconsistentWarning is part of the warning that starling backup create prints if it could not take a
+	// consistent snapshot of a group of keys.
 	inconsistentWarning = "could not be read at one moment"
 )
 
-// backupResults counts what became of the backups of a run.
+// backupResults counts the outcomes of the backups in a run.
 type backupResults struct {
 	verdict                  history.Verdict
 	restored, failed, warned int
@@ -44,8 +47,9 @@ func (b *backupResults) finalVerdict() history.Verdict {
 	return b.verdict
 }
 
-// checkBackup takes an incremental backup, whatever fault is in progress, and restores it into a new cluster. What that
-// cluster holds of an object counts as a read that lasted as long as the backup. It returns how long the restore took.
+// checkBackup takes an incremental backup, regardless of any fault in progress, and restores it into a new
+// cluster. The restored state of each object is treated as the result of a read that lasted as long as the
+// backup. It returns how long the restore took.
 func (l *redisWorkload) checkBackup(ctx context.Context) time.Duration {
 	endpoints := make([]string, 0, len(l.t.hosts))
 	for _, h := range l.t.hosts {
@@ -60,7 +64,7 @@ func (l *redisWorkload) checkBackup(ctx context.Context) time.Duration {
 	warnings, err := l.t.runBackupCommand(ctx, backupTimeout, "create", endpoints...)
 	span.End = l.t.now()
 	switch {
-	case err != nil: // a fault may cause this, and the command reports it
+	case err != nil: // not a violation: a fault can make a backup fail, and the command has reported the failure
 		l.backups.failed, l.backups.lastFailure = l.backups.failed+1, err
 		l.t.logf("%6.1fs    %v", span.End.Seconds(), err)
 		return 0
@@ -78,14 +82,14 @@ func (l *redisWorkload) checkBackup(ctx context.Context) time.Duration {
 	return l.t.now() - span.End
 }
 
-// readRestored restores the latest backup into a cluster of one new node, and reads the objects there.
+// readRestored restores the latest backup into a new single-node cluster, and reads the objects from it.
 func (l *redisWorkload) readRestored(ctx context.Context, backup history.Span) (err error) {
 	h, stop, err := l.t.startRestoreTarget(ctx)
 	if err != nil {
 		return fmt.Errorf("start a new cluster: %w", err)
 	}
 	defer func() { err = errors.Join(err, stop()) }()
-	err = retry(ctx, func() error { // on a busy machine the node may respond too late, and the command then continues where it failed
+	err = retry(ctx, func() error { // on a busy machine the restore may time out; the next attempt resumes it
 		_, err := l.t.runBackupCommand(ctx, restoreTimeout, "restore", h.url)
 		return err
 	})
@@ -96,7 +100,8 @@ func (l *redisWorkload) readRestored(ctx context.Context, backup history.Span) (
 		err := retry(ctx, func() error {
 			op, err := l.readObject(ctx, h, o)
 			if err == nil {
-				// A backup may include a write that is not acknowledged yet, and is then lost.
+				// The read is marked as weak, because a backup may include an unacknowledged write that is
+				// later lost.
 				op.Begin, op.End, op.Weak, op.Label = backup.Start, backup.End, true, "backup, restored and read by "+op.Label
 				o.backupReads = append(o.backupReads, op)
 			}
@@ -109,7 +114,8 @@ func (l *redisWorkload) readRestored(ctx context.Context, backup history.Span) (
 	return nil
 }
 
-// existedDuring reports whether the object was set up before a backup began, and used before it ended.
+// existedDuring reports whether the object was set up before the backup started, and first used before it
+// ended.
 func (o *redisObject) existedDuring(backup history.Span) bool {
 	return o.setup == nil && o.setupAt < backup.Start && len(o.history) > 0 && o.history[0].Begin < backup.End
 }
@@ -121,7 +127,7 @@ func (t *harness) runBackupCommand(ctx context.Context, timeout time.Duration, v
 	args := []string{"backup", verb, filepath.Join(t.Dir, "backups"), "--endpoint=" + strings.Join(endpoints, ",")}
 	cmd := exec.CommandContext(ctx, t.Program, args...) //nolint:gosec // our own program
 	var stderr bytes.Buffer
-	cmd.Stderr, cmd.Env = &stderr, append(slices.Clone(t.Env), "NO_PROXY=*") // a proxy could not reach the run's nodes
+	cmd.Stderr, cmd.Env = &stderr, append(slices.Clone(t.Env), "NO_PROXY=*") // an HTTP proxy could not reach the run's nodes
 	rig.KillWithParent(cmd)
 	if err := cmd.Run(); err != nil {
 		return "", fmt.Errorf("backup %s: %w: %s", verb, cmp.Or(ctx.Err(), err), strings.Join(strings.Fields(stderr.String()), " "))
@@ -129,8 +135,8 @@ func (t *harness) runBackupCommand(ctx context.Context, timeout time.Duration, v
 	return stderr.String(), nil
 }
 
-// startRestoreTarget starts an empty cluster of one node, which no fault reaches, and waits until it is ready.
-// Stop kills the node and removes its data.
+// startRestoreTarget starts an empty single-node cluster that no fault affects, and waits until it is ready.
+// The returned function kills the node and removes its data.
 func (t *harness) startRestoreTarget(ctx context.Context) (h *host, stop func() error, err error) {
 	n, dir := t.restorePorts(), filepath.Join(t.Dir, "restored")
 	n.Name = "restored"

@@ -16,15 +16,17 @@ import (
 )
 
 const (
-	// retirementDelay is how long an object stays unused before its last read. Several faults and repairs pass meanwhile.
+	// retirementDelay is how long a retired object stays unused before its final read, so that several faults
+	// and repairs happen in between.
 	retirementDelay = 30 * time.Second
-	// checkBudget limits the search for one history to a few seconds and some hundred megabytes.
+	// checkBudget limits the linearizability search for one history, in steps. It amounts to a few seconds
+	// and a few hundred megabytes.
 	checkBudget       = 2_000_000
 	maxSavedHistories = 20
 )
 
-// checkContinually checks retired objects and takes backups, until done is closed. One goroutine does both, so that no
-// object is forgotten while a backup of it is being restored.
+// checkContinually checks retired objects and takes backups until done is closed. A single goroutine does
+// both, so that no object is discarded while a backup that contains it is being restored.
 func (l *redisWorkload) checkContinually(ctx context.Context, done <-chan struct{}) {
 	ticker := time.NewTicker(time.Second)
 	defer ticker.Stop()
@@ -36,7 +38,7 @@ func (l *redisWorkload) checkContinually(ctx context.Context, done <-chan struct
 		}
 		for _, o := range l.findObjects(l.isDue) {
 			if l.finishObject(ctx, o) != nil {
-				break // a fault is in the way, so try again later
+				break // a fault prevents the read; try again at the next tick
 			}
 		}
 		if start := l.t.now(); start >= nextBackup && !l.t.paused.Load() {
@@ -56,12 +58,13 @@ func (l *redisWorkload) isDue(o *redisObject) bool {
 	return l.active[o.kind] != o && len(o.running) == 0 && l.t.now() >= o.lastUsed+retirementDelay
 }
 
-// checkRemaining checks the remaining objects after the load has ended, and returns the verdicts of the whole run.
+// checkRemaining checks all remaining objects after the load has stopped, and returns the verdicts for the
+// whole run.
 func (l *redisWorkload) checkRemaining(ctx context.Context) []history.Verdict {
 	for _, o := range l.findObjects(func(*redisObject) bool { return true }) {
 		if err := retry(ctx, func() error { return l.finishObject(ctx, o) }); err != nil {
 			l.verdicts[o.kind].AddViolationf("%s cannot be read after the last fault: %v", o.key, err)
-			break // each further object might take minutes too
+			break // every further object might also take minutes to time out
 		}
 	}
 	for _, o := range l.findObjects(func(*redisObject) bool { return true }) {
@@ -73,7 +76,8 @@ func (l *redisWorkload) checkRemaining(ctx context.Context) []history.Verdict {
 	return append(l.verdicts, l.backups.finalVerdict())
 }
 
-// finishObject reads all of an object that no client uses any more, and then checks it. If the read fails, it changes nothing.
+// finishObject reads the final state of an object that is not in use, and then checks its history. If the
+// read fails, it returns the error and leaves the object unchanged.
 func (l *redisWorkload) finishObject(ctx context.Context, o *redisObject) error {
 	if o.setup == nil {
 		op, err := l.readObject(ctx, l.t.httpLoad.randomHost(), o)
@@ -86,7 +90,9 @@ func (l *redisWorkload) finishObject(ctx context.Context, o *redisObject) error 
 	return nil
 }
 
-// readObject reads all of an object with one script. An error reply that no fault explains counts as a reply.
+// readObject reads the complete state of an object with one script. It returns an error if a fault prevented
+// the read. An error reply that no fault can explain is returned as the operation's result, for the checker
+// to reject.
 func (l *redisWorkload) readObject(ctx context.Context, h *host, o *redisObject) (*linear.Operation, error) {
 	conn, err := l.t.connectRedis(ctx, h, o.database)
 	if err != nil {
@@ -104,7 +110,8 @@ func (l *redisWorkload) readObject(ctx context.Context, h *host, o *redisObject)
 	return op, nil
 }
 
-// checkObject checks the history of an object and forgets the object. Backups are checked only against a linearizable history.
+// checkObject checks the history of an object and discards the object. It checks the object's backups only if
+// the history itself is linearizable.
 func (l *redisWorkload) checkObject(o *redisObject) {
 	l.mu.Lock()
 	l.objects = slices.DeleteFunc(l.objects, func(other *redisObject) bool { return other == o })
@@ -120,7 +127,8 @@ func (l *redisWorkload) checkObject(o *redisObject) {
 	}
 }
 
-// checkHistory reports whether a history is linearizable. If it is not, or the search gives up, that counts as a violation.
+// checkHistory reports whether a history is linearizable. If it is not, or if the search runs out of budget,
+// checkHistory records a violation in v.
 func (l *redisWorkload) checkHistory(v *history.Verdict, o *redisObject, ops []*linear.Operation) bool {
 	result := linear.Check(ops, l.budget)
 	if result == linear.Legal {

@@ -18,8 +18,9 @@ import (
 	"github.com/starling-kv/starling/internal/linear"
 )
 
-// startRedisTrial starts a cluster of one node, and returns a run with a Redis load that has not started.
-func startRedisTrial(t *testing.T) *harness {
+// startRedisHarness starts a single-node cluster, and returns a harness whose Redis workload has not been
+// started.
+func startRedisHarness(t *testing.T) *harness {
 	t.Helper()
 	get := func(ctx context.Context, method, url string) (io.ReadCloser, error) {
 		request, _ := http.NewRequestWithContext(ctx, method, url, nil)
@@ -44,7 +45,8 @@ func startRedisTrial(t *testing.T) *harness {
 	return run
 }
 
-// sendCommands sends commands of every kind, one at a time. The seed then decides the whole history.
+// sendCommands sends count commands for each kind of object. It sends them one at a time, so the seed
+// determines the whole history.
 func sendCommands(t *testing.T, l *redisWorkload, h *host, count int) {
 	t.Helper()
 	for i := range count * len(redisKinds) {
@@ -52,7 +54,9 @@ func sendCommands(t *testing.T, l *redisWorkload, h *host, count int) {
 	}
 }
 
-// startFlawedProxy returns a host that passes commands to the node h. The flaw replaces the exchange of each command after SELECT.
+// startFlawedProxy starts a proxy for the Redis port of h, and returns it as a host. For each command other
+// than SELECT and XGROUP, the proxy replies with the result of flaw. The function exchange forwards the
+// command to the node and returns its reply.
 func startFlawedProxy(t *testing.T, h *host, flaw func(exchange func() []byte) []byte) *host {
 	t.Helper()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
@@ -94,7 +98,8 @@ func startFlawedProxy(t *testing.T, h *host, flaw func(exchange func() []byte) [
 	return &host{redis: listener.Addr().String()}
 }
 
-// readMessage returns the bytes of one command or reply. A command has the form of a reply that is an array.
+// readMessage returns the raw bytes of one RESP command or reply. It parses both as replies, because a
+// command is encoded like an array reply.
 func readMessage(conn net.Conn) []byte {
 	var message strings.Builder
 	_, _ = linear.NewConn(struct {
@@ -105,7 +110,7 @@ func readMessage(conn net.Conn) []byte {
 }
 
 func TestRedisCheckersFindFlaws(t *testing.T) {
-	run := startRedisTrial(t)
+	run := startRedisHarness(t)
 	for _, c := range []struct {
 		name   string
 		broken bool
@@ -121,7 +126,7 @@ func TestRedisCheckersFindFlaws(t *testing.T) {
 		t.Run(c.name, func(t *testing.T) {
 			l := run.redisLoad
 			proxy := startFlawedProxy(t, run.hosts[0], c.flaw)
-			// In a single history, a later write could hide the flaw.
+			// Use many short histories, because in a single one a later write could hide the flaw.
 			for range 16 {
 				sendCommands(t, l, run.hosts[0], 1)
 				sendCommands(t, l, proxy, 3)
@@ -143,9 +148,10 @@ func TestRedisCheckersFindFlaws(t *testing.T) {
 	}
 }
 
-// The planted flaw is a backup command that reports success and leaves the previous backup in place.
+// TestBackupCheckerFindsStaleBackup replaces starling backup create with a command that reports success but
+// writes nothing. The checker must notice that the restored backup is stale.
 func TestBackupCheckerFindsStaleBackup(t *testing.T) {
-	run := startRedisTrial(t)
+	run := startRedisHarness(t)
 	l := run.redisLoad
 	sendCommands(t, l, run.hosts[0], 20)
 	l.checkBackup(t.Context())

@@ -19,7 +19,7 @@ import (
 
 // Report is the result of a run.
 type Report struct {
-	Command  string            `json:"command"` // repeats the schedule; the timing of requests differs
+	Command  string            `json:"command"` // repeats the same schedule of faults, but not the timing of requests
 	Seed     uint64            `json:"seed"`
 	Dir      string            `json:"dir"`
 	Buckets  []string          `json:"buckets"`
@@ -33,7 +33,7 @@ type Report struct {
 	timeline picture.Timeline
 }
 
-// Broken reports whether a checker has found a violation.
+// Broken reports whether any checker has found a violation.
 func (r *Report) Broken() bool {
 	return slices.ContainsFunc(r.Verdicts, func(v history.Verdict) bool { return v.Violations > 0 })
 }
@@ -59,7 +59,8 @@ func (t *harness) buildReport(f checkResults) *Report {
 	return r
 }
 
-// timelineOf sorts requests into at most 400 steps of time, by their starts: a timeout then stands under its cause.
+// timelineOf groups the requests into at most 400 intervals. It groups them by start time, so that a timeout
+// appears at the time of the fault that caused it.
 func timelineOf(samples []sample, length time.Duration) picture.Timeline {
 	step := max(length/400, time.Second/2)
 	good, failed := make([][]sample, length/step+1), make([]int, length/step+1)
@@ -71,7 +72,7 @@ func timelineOf(samples []sample, length time.Duration) picture.Timeline {
 		}
 	}
 	line := picture.Timeline{Seconds: length.Seconds()}
-	for i := range len(good) - 1 { // the last step is not whole
+	for i := range len(good) - 1 { // the last interval is incomplete
 		line.Steps = append(line.Steps, picture.Step{
 			At: (float64(i) + 0.5) * step.Seconds(), Good: float64(len(good[i])) / step.Seconds(), Failed: float64(failed[i]) / step.Seconds(),
 			Median: latencyPercentile(good[i], 50), P99: latencyPercentile(good[i], 99),
@@ -90,11 +91,13 @@ func (r *Report) writeFiles() error {
 	return err
 }
 
-// String returns the report for people. chaos/scorecard reads the lines that begin with a word and a colon.
+// String formats the report as text. The command chaos/scorecard parses the lines that begin with a word and
+// a colon.
 func (r *Report) String() string {
 	var text strings.Builder
 	table := tabwriter.NewWriter(&text, 0, 8, 2, ' ', 0)
-	linef := func(format string, args ...any) { _, _ = fmt.Fprintf(table, format+"\n", args...) } // a builder takes everything
+	// writes to a strings.Builder cannot fail
+	linef := func(format string, args ...any) { _, _ = fmt.Fprintf(table, format+"\n", args...) }
 	linef("CHECKER\tVERDICT\tCHECKED\tNOTE")
 	for _, v := range r.Verdicts {
 		linef("%s\t%s\t%s %s\t%s", v.Checker, formatVerdict(v), formatCount(v.Checked), v.Unit, cmp.Or(v.Note, "-"))

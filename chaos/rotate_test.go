@@ -23,11 +23,9 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// TestSecretAndCertificateRotation replaces the secret of a running cluster, and the certificate that an operator
-// gave one of its nodes, while clients write by HTTPS. The cluster is closed, and asks everybody
-// who they are. Not one attempt may fail. Then a node
-// that has only the new secret is started again, and one that has only the old one finds no
-// way in.
+// TestSecretAndCertificateRotation replaces the cluster secret, and one node's operator-provided certificate,
+// while clients write over HTTPS with authentication on. No attempt may fail. Afterwards a node with only the
+// new secret must be able to restart, and a node with only the old secret must be rejected.
 func TestSecretAndCertificateRotation(t *testing.T) {
 	t.Parallel()
 	const members = founders
@@ -72,7 +70,7 @@ func TestSecretAndCertificateRotation(t *testing.T) {
 	if err := os.WriteFile(key, []byte("half a k"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	clustertest.Await(t, "a broken pair shows in /readyz", func() bool {
+	clustertest.Await(t, "/readyz reports the invalid key pair", func() bool {
 		return strings.Contains(fetchPage(t, nodes[0].URL+"/readyz", token), "stays in use") && servedCertificate(t, endpoints[0], roots).Equal(first)
 	})
 	for _, path := range []string{cert, key} {
@@ -80,12 +78,12 @@ func TestSecretAndCertificateRotation(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	clustertest.Await(t, "the new pair is shown", func() bool { return servedCertificate(t, endpoints[0], roots).Equal(second) })
+	clustertest.Await(t, "the node serves the new certificate", func() bool { return servedCertificate(t, endpoints[0], roots).Equal(second) })
 
 	for _, file := range files {
 		chains.awaitWrites(chains.count() + 500)
 		if used := secretInUse(s, nodes[1].URL, files[0]); used != fingerprint(old) {
-			t.Errorf("before all nodes know the next secret they use %s", used)
+			t.Errorf("the nodes use the secret %s before all of them know the new one", used)
 		}
 		writeSecrets(t, file, next, old)
 	}
@@ -101,13 +99,13 @@ func TestSecretAndCertificateRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	clustertest.Await(t, "the old authority signs no more", func() bool { return servedCertificate(t, endpoints[1], onlyNext) != nil })
+	clustertest.Await(t, "the node serves a certificate from the new CA", func() bool { return servedCertificate(t, endpoints[1], onlyNext) != nil })
 	nodes[2].Flags = []string{"--secret-file=" + files[2]}
 	nodes[2].Restart()
 	nodes[2].Stop()
 	writeSecrets(t, files[2], old)
 	nodes[2].Start()
-	clustertest.Await(t, "a node with the old secret is turned away", func() bool {
+	clustertest.Await(t, "a node with the old secret is rejected", func() bool {
 		return strings.Contains(fetchPage(t, nodes[2].URL+"/readyz", token), "[-] members: 1 of 3 seem alive")
 	})
 	if !nodes[2].Running() {
@@ -130,7 +128,8 @@ func fingerprint(text string) string {
 	return secret.Fingerprint(s[0])
 }
 
-// secretInUse returns the secret that all nodes use, empty if there is none.
+// secretInUse returns the fingerprint of the secret that all nodes use, or "" if they do not all use the same
+// one.
 func secretInUse(s *clustertest.Cluster, endpoint, secretFile string) string {
 	out, err := s.CLI(endpoint, "secret", "status", "-o", "json", "--secret-file="+secretFile)
 	var all []struct {
@@ -148,7 +147,8 @@ func secretInUse(s *clustertest.Cluster, endpoint, secretFile string) string {
 	return ""
 }
 
-// fetchPage returns what a node answers, whatever the status.
+// fetchPage returns the response body for a URL regardless of the status, or the error text if the request
+// fails.
 func fetchPage(t *testing.T, url, token string) string {
 	t.Helper()
 	req, err := http.NewRequestWithContext(t.Context(), http.MethodGet, url, http.NoBody)
@@ -168,7 +168,7 @@ func fetchPage(t *testing.T, url, token string) string {
 	return string(text)
 }
 
-// servedCertificate returns the certificate that a node shows, nil if it is not trusted.
+// servedCertificate returns the certificate that a node presents, or nil if the roots do not trust it.
 func servedCertificate(t *testing.T, endpoint string, roots *x509.CertPool) *x509.Certificate {
 	t.Helper()
 	conn, err := (&tls.Dialer{Config: &tls.Config{RootCAs: roots}}).DialContext(t.Context(), "tcp", endpoint)
@@ -180,8 +180,8 @@ func servedCertificate(t *testing.T, endpoint string, roots *x509.CertPool) *x50
 	return secured.ConnectionState().PeerCertificates[0]
 }
 
-// rotationLoad are writers that read through one node and write through the next, so that each
-// has to accept what the others signed. Not one attempt may fail.
+// rotationLoad runs writers that read through one node and write through another, so that each node must
+// accept the context tokens that the others have signed. No attempt may fail.
 type rotationLoad struct {
 	t       *testing.T
 	cancel  context.CancelFunc
@@ -216,12 +216,12 @@ func startRotationLoad(t *testing.T, endpoints []string, cfg client.Config) *rot
 					t.Errorf("a request failed: %v", err)
 					return
 				case len(got.Siblings) != 1:
-					t.Errorf("%d values: what was seen is not replaced", len(got.Siblings))
+					t.Errorf("%d siblings: the write did not replace the value in its context", len(got.Siblings))
 				}
 				seen = got.Context
 				c.done.Add(1)
 				if n%50 == 0 {
-					cl.Close() // it connects anew
+					cl.Close() // force new connections, and so new TLS handshakes
 				}
 			}
 		})

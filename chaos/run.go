@@ -19,50 +19,54 @@ import (
 	"github.com/starling-kv/starling/internal/deadline"
 )
 
-// Setup is what a run gets from the command around it.
+// Setup holds the dependencies that the command line provides to a run.
 type Setup struct {
-	Args     []string  // of the command, for the line that repeats the run
-	Progress io.Writer // gets a line for each fault
-	// Ask sends a request without a body to a node, and returns the body of a good answer.
+	Args     []string  // command-line arguments, used to print how to repeat the run
+	Progress io.Writer // receives a line of text for each fault
+	// Request sends an HTTP request without a body to a node. It returns the response body, or an error if
+	// the request did not succeed.
 	Ask func(ctx context.Context, method, url string) (io.ReadCloser, error)
 
-	// Program runs the nodes with the environment Env, and Dir takes their data.
+	// Program is the starling binary that the nodes run, with the environment Env. Dir is the directory for
+	// their data.
 	Program, Dir string
 	Env          []string
-	// Shared says why this process has no namespaces of its own; nil if it has.
+	// IsolationErr explains why this process does not have its own network and mount namespaces. It is nil if
+	// it has them.
 	Shared error
-	// Staging is a cluster that runs already; nil has the run start one.
+	// Staging describes an existing cluster to test. If it is nil, the run starts its own cluster.
 	Staging *Staging
 }
 
-// harness is one run.
+// harness holds the state of one run: the cluster, the workloads, and the faults injected so far.
 type harness struct {
 	*Options
 	Setup
 
 	startTime time.Time
-	hosts     []*host       // all places, taken or free
-	local     *localCluster // nil on a staging cluster
+	hosts     []*host       // all hosts, including the spare ones without a node
+	local     *localCluster // nil if the run uses a staging cluster
 	httpLoad  *workload
-	redisLoad *redisWorkload // nil on a staging cluster, and with --redis-rate 0
+	redisLoad *redisWorkload // nil if the run uses a staging cluster or --redis-rate is 0
 	faults    []*faultRecord
 	usage     []resourceUsage
 	skipped   []string
-	paused    atomic.Bool // the load waits for a recovery
+	paused    atomic.Bool // set while the load is paused to speed up a recovery
 	pauses    int
 
 	mu           sync.Mutex
-	nodeVerdict  history.Verdict // crashes, failed recoveries, and acknowledgements that no disk backs
+	nodeVerdict  history.Verdict // records crashes, failed recoveries, and writes acknowledged without a sync
 	measurements map[goalMetric][]float64
 }
 
-// faultRecord is a fault as it happened.
+// faultRecord describes one injected fault: its victims and its timing.
 type faultRecord struct {
 	mix     schedule.Mix
 	members []*host
 	victims []*host
 	notes   []string
-	// partition and owners are those of a partition: the owners of each partition of keys, as indexes of members.
+	// partition is the fault's network partition, or nil. owners lists the replicas of each key partition as
+	// indexes into members; only faults that need it set it.
 	partition *schedule.Partition
 	owners    [][]int
 
@@ -73,16 +77,18 @@ func (e *faultRecord) notef(format string, args ...any) {
 	e.notes = append(e.notes, fmt.Sprintf(format, args...))
 }
 
-// activeFault is a fault that has been injected.
+// activeFault holds the callbacks of a fault that has been injected and not healed yet.
 type activeFault struct {
-	// during runs until the fault's time is over; it may be nil.
+	// during, if not nil, runs while the fault lasts. Its context is canceled when the fault is about to be
+	// healed.
 	during func(ctx context.Context)
-	// heal undoes the fault. It runs also after an interruption, and must not wait then.
+	// heal undoes the fault. It is also called after an interrupt, with a canceled context, and must not
+	// block then.
 	heal func(ctx context.Context) error
 }
 
-// Run runs the cluster under load and faults, checks it, and writes the report. An error says that
-// the harness has failed; a broken promise stands in the report.
+// Run runs a cluster under load and faults, checks the results, and writes the report. It returns an error
+// only if the harness itself has failed; violated guarantees are listed in the report.
 func Run(ctx context.Context, o Options, s Setup) (_ *Report, err error) {
 	o.Seed = cmp.Or(o.Seed, 1+rand.Uint64N(1e9))
 	t := &harness{
@@ -119,7 +125,7 @@ func Run(ctx context.Context, o Options, s Setup) (_ *Report, err error) {
 	return report, report.writeFiles()
 }
 
-// open starts or finds the cluster, and prepares the workload.
+// open starts a local cluster or connects to the staging cluster, and prepares the workloads.
 func (t *harness) open(ctx context.Context, mixes []schedule.Mix) (err error) {
 	if t.Staging != nil {
 		err = t.discoverStaging(ctx)
@@ -130,7 +136,7 @@ func (t *harness) open(ctx context.Context, mixes []schedule.Mix) (err error) {
 		err = t.awaitHealthy(ctx)
 	}
 	if err != nil {
-		return fmt.Errorf("before any fault: %w", err)
+		return fmt.Errorf("prepare the cluster: %w", err)
 	}
 	t.startTime = time.Now()
 	if t.httpLoad, err = t.newWorkload(ctx); err != nil || t.RedisRate == 0 {
@@ -144,7 +150,7 @@ func (t *harness) open(ctx context.Context, mixes []schedule.Mix) (err error) {
 	return t.createRedisBuckets(ctx)
 }
 
-// startLoad starts the HTTP clients and the Redis clients.
+// startLoad starts the HTTP and Redis workloads, and returns a function that stops them.
 func (t *harness) startLoad(ctx context.Context) (stop func()) {
 	stopHTTP := t.httpLoad.start(ctx)
 	if t.redisLoad == nil {
@@ -174,7 +180,7 @@ func (t *harness) now() time.Duration { return time.Since(t.startTime) }
 func (t *harness) logf(format string, args ...any) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	_, _ = fmt.Fprintf(t.Progress, format+"\n", args...) // the run goes on without a reader
+	_, _ = fmt.Fprintf(t.Progress, format+"\n", args...) // the run continues even if nobody reads its progress
 }
 
 func (t *harness) addViolationf(format string, args ...any) {
@@ -183,7 +189,8 @@ func (t *harness) addViolationf(format string, args ...any) {
 	t.nodeVerdict.AddViolationf(format, args...)
 }
 
-// injectAll injects one fault after the other, and stops early if the cluster does not recover.
+// injectAll injects the scheduled faults one at a time. If the cluster does not recover from a fault, it
+// records a violation and stops early.
 func (t *harness) injectAll(ctx context.Context, s schedule.Schedule) error {
 	if len(s.Mixes) == 0 {
 		return deadline.Sleep(ctx, cmp.Or(t.Duration, time.Minute))
@@ -215,7 +222,8 @@ func (t *harness) injectAll(ctx context.Context, s schedule.Schedule) error {
 	return nil
 }
 
-// injectFault injects the parts of a fault, holds them, and heals them in reverse order.
+// injectFault injects each part of a fault, waits for the fault's duration, and heals the parts in reverse
+// order.
 func (t *harness) injectFault(ctx context.Context, e *faultRecord, f schedule.Fault) (err error) {
 	var effects []activeFault
 	e.injectStart = t.now()
@@ -226,7 +234,7 @@ func (t *harness) injectFault(ctx context.Context, e *faultRecord, f schedule.Fa
 		}
 	}()
 	for _, p := range f.Parts {
-		e.members = t.currentMembers() // a change of the layout comes first, and adds its newcomer
+		e.members = t.currentMembers() // refreshed for each part, because a layout change may have added a node
 		inject := faultTable[p.Kind].inject
 		if t.Staging != nil {
 			inject = (*harness).runScript
@@ -255,7 +263,8 @@ func (t *harness) injectFault(ctx context.Context, e *faultRecord, f schedule.Fa
 	return ctx.Err()
 }
 
-// awaitRecovery waits until the cluster is whole again.
+// awaitRecovery waits until the cluster is healthy again after the fault e. After a network partition, it
+// also measures how long the nodes take to see each other.
 func (t *harness) awaitRecovery(ctx context.Context, e *faultRecord) error {
 	if e.partition != nil && len(e.mix) == 1 {
 		if err := t.awaitAll(ctx, t.checkSeesAll); err != nil {

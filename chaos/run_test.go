@@ -23,7 +23,7 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// chaosCommand returns the command starling chaos, with its temporary files in dir.
+// chaosCommand returns a starling chaos command that keeps its temporary files in dir.
 func chaosCommand(t *testing.T, dir string, flags ...string) *exec.Cmd {
 	t.Helper()
 	args := []string{"chaos", "--output=json", "--seed=1", "--rest=1s", "--rate=100", "--report=" + t.ArtifactDir()}
@@ -32,7 +32,7 @@ func chaosCommand(t *testing.T, dir string, flags ...string) *exec.Cmd {
 	return cmd
 }
 
-// smallClusterFlags returns the flags for a small cluster.
+// smallClusterFlags returns the flags that make starling chaos start a small cluster on free ports.
 func smallClusterFlags(t *testing.T) []string {
 	t.Helper()
 	return []string{"--nodes=3", "--set=partitions=64", "--port-base=" + strconv.Itoa(clustertest.FreePortBase(t, 3+spareNodes+1))}
@@ -52,7 +52,8 @@ func runAndParseReport(t *testing.T, cmd *exec.Cmd, code int) (r Report, verdict
 	return r, verdicts
 }
 
-// TestRun kills and pauses nodes under the whole workload. No promise may break.
+// TestRun runs starling chaos with kills and pauses. Every checker must have checked something, and none may
+// find a violation.
 func TestRun(t *testing.T) {
 	dir := t.TempDir()
 	r, verdicts := runAndParseReport(t, chaosCommand(t, dir, append(smallClusterFlags(t), "--faults=kill,kill-all,pause,clock", "--count=3", "--hold=1s")...), 0)
@@ -78,8 +79,8 @@ func TestRun(t *testing.T) {
 	}
 }
 
-// TestStaging points the harness at a running cluster, through a proxy that acknowledges some
-// writes and drops them. The harness must find them lost, and do only what its flags allow.
+// TestStaging runs starling chaos against an existing cluster, through a proxy that acknowledges some writes
+// without forwarding them. The harness must detect the lost writes, and must do only what its flags allow.
 func TestStaging(t *testing.T) {
 	s := clustertest.New(t, founders, founders)
 	nodes := s.StartFounders("--partitions=64")
@@ -102,11 +103,12 @@ func TestStaging(t *testing.T) {
 		t.Error(r.String())
 	}
 	if calls, _ := os.ReadFile(script + ".calls"); string(calls) != "inject cut n1\nheal cut n1\n" {
-		t.Errorf("the script was called so: %q", calls)
+		t.Errorf("unexpected calls of the script: %q", calls)
 	}
 }
 
-// TestInterruption interrupts a run while a disk is frozen and a node is in a control group. Nothing of the run may remain.
+// TestInterruption interrupts a run while a disk is frozen and a node is in a control group. The run must
+// leave no process, loop device or file behind.
 func TestInterruption(t *testing.T) {
 	if rig.CanIsolate(t.Context()) != nil || rig.CheckMount("ext4") != nil || rig.CheckNetwork() != nil || rig.CPU.Check() != nil {
 		t.Skip("needs root, loop and TUN devices, mkfs.ext4 and cgroup v1")
@@ -135,12 +137,12 @@ func TestInterruption(t *testing.T) {
 		t.Errorf("%v: %s", cmd.ProcessState, rest)
 	}
 	if len(held) < 3+5+1 {
-		t.Errorf("the run held only %v, and no processes, loop devices and files", held)
+		t.Errorf("the run held only %v, want processes, loop devices and files", held)
 	}
 	clustertest.Await(t, "nothing of the run remains", func() bool { return len(findLeftovers(dir)) == 0 })
 }
 
-// findLeftovers returns the files in dir, and the processes and loop devices that use dir.
+// findLeftovers returns the files in dir, and the processes and loop devices that refer to dir.
 func findLeftovers(dir string) []string {
 	found, _ := filepath.Glob(dir + "/*")
 	for _, pattern := range []string{"/proc/*/cmdline", "/sys/block/loop*/loop/backing_file"} {

@@ -19,42 +19,43 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster"
 )
 
-// host is the place of one node. The workload uses the fields down to slots; the others belong to
-// the goroutine that injects faults.
+// host is a set of addresses and a data directory, on which one node runs at a time. The workloads use the
+// fields from name to inFlight. Only the goroutine that injects faults uses the others.
 type host struct {
 	name, url string
-	admin     string // empty if the run may not use the port for operators
-	redis     string // the Redis port, on the loopback interface of the node
+	admin     string // URL of the admin port; empty if the run may not use it
+	redis     string // address of the Redis port, on the node's loopback interface
 	client    *client.Client
-	serving   atomic.Bool   // the node gets load
-	inFlight  chan struct{} // operations in flight
+	serving   atomic.Bool   // whether the workloads send requests to the node
+	inFlight  chan struct{} // semaphore that limits the concurrent HTTP operations
 
 	member  bool
-	mayExit bool          // the node joins or leaves, and its end is no crash
-	freedAt time.Duration // when the last node left this place
+	mayExit bool          // the node is joining or leaving, so an exit is not a crash
+	freedAt time.Duration // when the previous node on this host left the cluster
 	index   int
 	disk    *rig.Disk
-	process *nodeProcess // nil while no process runs
+	process *nodeProcess // nil before the first start and after a kill
 }
 
-// nodeProcess is one process of a node.
+// nodeProcess is one process of a node, from its start to its exit.
 type nodeProcess struct {
 	*devcluster.Process
-	exitExpected atomic.Bool // the end of the process is no crash
+	exitExpected atomic.Bool // if set, an exit of the process does not count as a crash
 }
 
-// localCluster is a cluster that the run has started.
+// localCluster holds the resources of a cluster that the run has started itself.
 type localCluster struct {
 	workspace devcluster.Home
-	network   *rig.Network // nil on loopback
+	network   *rig.Network // nil if the nodes use the loopback interface
 	starts    int
 	crashes   atomic.Int64
 }
 
-// maxCrashes ends a run whose nodes do not stay up.
+// maxCrashes is the number of crashes after which the run stops restarting nodes and fails.
 const maxCrashes = 10
 
-// startLocalCluster starts a cluster, with a network and disks of its own if these kinds of faults need them.
+// startLocalCluster starts a cluster on this machine. It sets up a virtual network, loop disks, or a binary
+// with an adjustable clock if the given kinds of faults need them.
 func (t *harness) startLocalCluster(ctx context.Context, kinds []schedule.Kind) (err error) {
 	needs := func(n requirement) bool {
 		return slices.ContainsFunc(kinds, func(k schedule.Kind) bool { return slices.Contains(faultTable[k].needs, n) })
@@ -64,7 +65,7 @@ func (t *harness) startLocalCluster(ctx context.Context, kinds []schedule.Kind) 
 		return err
 	}
 	if needs(needSkewedClock) {
-		t.logf("building the program for clock faults")
+		t.logf("building the binary for clock faults")
 		if t.Program, err = rig.BuildSkewed(ctx, t.Source, t.Dir); err != nil {
 			return fmt.Errorf("--source: %w", err)
 		}
@@ -110,8 +111,8 @@ func (t *harness) dataDir(h *host) string    { return t.local.workspace.Data(h.n
 func (t *harness) logPath(h *host) string    { return filepath.Join(t.Report, h.name+".log") }
 func (t *harness) clockOf(h *host) rig.Clock { return rig.Clock(filepath.Join(t.Dir, h.name+".clock")) }
 
-// startNode starts a node's process behind the words of prefix, and does not wait for it. The node gets
-// load at once, because a node that is not ready must refuse requests by itself.
+// startNode starts a node's process, wrapped in the command prefix, and does not wait until it is ready. The
+// workloads use the node immediately, because a node that is not ready must reject requests by itself.
 func (t *harness) startNode(ctx context.Context, h *host, prefix []string, flags ...string) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
@@ -166,16 +167,16 @@ func (t *harness) recordExit(h *host, l *nodeProcess, state *os.ProcessState) {
 
 var exitReasonPattern = regexp.MustCompile(`(?m)^(panic: |fatal error: |SIG[A-Z]+: |starling: ).*`)
 
-// exitReason returns the line of the log that best explains the end of a process.
+// exitReason returns the line in a node's log that best explains why the process exited.
 func (t *harness) exitReason(h *host) string {
-	log, _ := os.ReadFile(t.logPath(h)) // without a log there are none
+	log, _ := os.ReadFile(t.logPath(h)) // if the log is unreadable, return only its path
 	if all := exitReasonPattern.FindAll(log, -1); len(all) > 0 {
 		return string(all[len(all)-1])
 	}
 	return "see " + t.logPath(h)
 }
 
-// killHosts sends SIGKILL to all nodes, and then waits for them.
+// killHosts sends SIGKILL to the nodes on all given hosts, and then waits until they have exited.
 func killHosts(hosts ...*host) {
 	for _, h := range hosts {
 		if h.process != nil {
@@ -192,14 +193,15 @@ func killHosts(hosts ...*host) {
 	}
 }
 
-// restartCrashed restarts members that have crashed, as a service manager would, so that their data are still checked.
+// restartCrashed restarts members that have crashed, as a service manager would, so that their data is still
+// checked.
 func (t *harness) restartCrashed(ctx context.Context) error {
 	for _, h := range t.currentMembers() {
 		if h.process == nil || h.isRunning() {
 			continue
 		}
 		if t.local.crashes.Load() >= maxCrashes {
-			return fmt.Errorf("%s does not stay up: %s", h.name, t.exitReason(h))
+			return fmt.Errorf("%s keeps crashing: %s", h.name, t.exitReason(h))
 		}
 		if err := t.startNode(ctx, h, nil); err != nil {
 			return err

@@ -9,21 +9,24 @@ import (
 	"time"
 )
 
-// Staging is a cluster of an operator. A run writes to new buckets there, and does nothing else unless a field allows it.
+// Staging describes an existing cluster that a run tests. The run only writes to new buckets there, unless
+// one of the fields allows more.
 type Staging struct {
-	// Endpoints are the nodes that get load and faults.
+	// Endpoints are the URLs of the nodes that receive load and faults.
 	Endpoints []string
 	Transport *http.Transport
 	Token     string
-	// Admin is the port for operators of one node, through which replicas are read; empty: none.
+	// Admin is the URL of one node's admin port, through which the run reads all replicas. If it is empty,
+	// the replicas are not checked.
 	Admin string
-	// Script injects and heals faults; empty: there are none.
+	// Script is the path of a program that injects and heals faults. If it is empty, no faults are injected.
 	Script string
-	// Homes allows a bucket with homes, after which no member can go back to release 0.2.
+	// Homes allows the run to create a linearizable bucket (home=true). After that, no member can be
+	// downgraded to release 0.2.
 	Homes bool
 }
 
-// scriptTimeout bounds one call of the operator's script.
+// scriptTimeout limits one call of the operator's fault script.
 const scriptTimeout = 2 * time.Minute
 
 func (t *harness) discoverStaging(ctx context.Context) error {
@@ -40,7 +43,7 @@ func (t *harness) discoverStaging(ctx context.Context) error {
 	return nil
 }
 
-// adminURL returns the URL for operators of any member, or nothing.
+// adminURL returns the base URL for admin requests to the named member, or "" if the run has none.
 func (t *harness) adminURL(name string) string {
 	if t.Staging != nil && t.Staging.Admin != "" {
 		return t.Staging.Admin + "/node/" + name
@@ -53,14 +56,15 @@ func (t *harness) adminURL(name string) string {
 	return ""
 }
 
-// runScript has the operator's script inject a fault. The script also heals a fault that it failed to inject.
+// runScript injects a fault by calling the operator's script. If the call fails, runScript calls the script
+// again to heal the fault, which may have been injected in part.
 func (t *harness) runScript(ctx context.Context, in injection) (activeFault, error) {
 	victim := in.pickVictim()
 	in.notef("%s", victim.name)
 	call := func(ctx context.Context, verb string) error {
 		ctx, cancel := context.WithTimeout(ctx, scriptTimeout)
 		defer cancel()
-		cmd := exec.CommandContext(ctx, t.Staging.Script, verb, string(in.Kind), victim.name) //nolint:gosec // the operator names it
+		cmd := exec.CommandContext(ctx, t.Staging.Script, verb, string(in.Kind), victim.name) //nolint:gosec // the operator supplies the script
 		cmd.WaitDelay = time.Second
 		if out, err := cmd.CombinedOutput(); err != nil && (cmd.ProcessState == nil || !cmd.ProcessState.Success()) {
 			return fmt.Errorf("%s: %w: %s", cmd, err, bytes.TrimSpace(out))

@@ -13,8 +13,8 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// releaseData is the data directory of a one-node cluster of release 0.3 that was stopped cleanly.
-// Package badgerengine compares its records one by one.
+// releaseData is the data directory of a single-node cluster of release 0.3 that was shut down cleanly. A
+// test in package badgerengine checks its records individually.
 const releaseData = "../node/storage/badgerengine/testdata/release-3ea77b2.tar.gz"
 
 // TestServesDataOfPreviousRelease starts a node on releaseData, reads every kind of data
@@ -34,7 +34,7 @@ func TestServesDataOfPreviousRelease(t *testing.T) {
 	for _, c := range []struct {
 		path   string
 		status int
-		parts  []string // that the body must contain
+		parts  []string // substrings that the body must contain
 	}{
 		{"/kv/plain/value", http.StatusOK, []string{"milk"}},
 		{"/kv/plain/siblings", http.StatusMultipleChoices, []string{"milk", "eggs"}},

@@ -21,18 +21,20 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// The Redis databases of the load, one for each way in which writes are ordered.
+// The Redis databases that the load uses, one for each way of ordering writes. A key's home is the replica
+// that orders its writes.
 const (
-	taggedDB = 0 // every key has a home of its own
-	plainDB  = 1 // has no homes until the first upgrade is complete
-	queueDB  = 8 // all keys are one group
+	taggedDB = 0 // each key has its own home
+	plainDB  = 1 // a bucket without homes, until the test turns them on after the first upgrade
+	queueDB  = 8 // all keys form one group, with a single home
 
 	queueBucket = "redis-8~one"
 )
 
-// TestUpgradeWithRedisClients takes a cluster to this release and back, node by node, CHAOS_ROUNDS times. Meanwhile Redis
-// clients write through every running node and read through all of them, and a watcher follows their keys. No command
-// may fail, be lost or be applied twice, and no read may be stale.
+// TestUpgradeWithRedisClients upgrades a cluster to this release and downgrades it again, one node at a time,
+// CHAOS_ROUNDS times. Meanwhile Redis clients write through every running node and read through all of them,
+// and a watcher follows their keys. No command may fail, be lost or be applied twice, and no read may be
+// stale.
 func TestUpgradeWithRedisClients(t *testing.T) {
 	previous := previousRelease(t)
 	cycles, _ := roundsAndRand(t)
@@ -40,7 +42,7 @@ func TestUpgradeWithRedisClients(t *testing.T) {
 	s.Program = previous
 	s.Redis = true
 	nodes := s.StartFounders("--timeout=30s", "--partitions=64")        // the long timeout keeps a busy machine from failing the test
-	s.MustCLI(nodes[0].URL, "bucket", "set", "redis-1", "--policy=lww") // a database uses this bucket if it exists
+	s.MustCLI(nodes[0].URL, "bucket", "set", "redis-1", "--policy=lww") // Redis database 1 uses this bucket if it exists
 	l := startRedisLoad(t, s)
 	l.run("before the upgrade", l.clients, func() {})
 	for range cycles {
@@ -50,7 +52,8 @@ func TestUpgradeWithRedisClients(t *testing.T) {
 				l.run("during "+restart, slices.Delete(slices.Clone(l.clients), i, i+1), p.Restart)
 				l.run("after "+restart, l.clients, func() {})
 			}
-			// The clients are idle here, because a write that overlaps this change may have an unknown outcome.
+			// The clients are idle while the bucket gets homes, because a write that overlaps this change may
+			// have an unknown outcome.
 			s.MustCLI(nodes[0].URL, "bucket", "set", "redis-1", "--home")
 		}
 	}
@@ -66,7 +69,8 @@ type redisLoad struct {
 	events      chan struct{} // signals that the watcher has received an event
 }
 
-// mixedClient sends commands to one node. It has keys of its own, so it knows what each reply must be.
+// mixedClient sends commands of many types to one node. No other client writes its keys, so it knows what
+// each reply must be.
 type mixedClient struct {
 	t         *testing.T
 	name, url string
@@ -106,7 +110,7 @@ func startRedisLoad(t *testing.T, s *clustertest.Cluster) *redisLoad {
 	return l
 }
 
-// watch records the rounds that the clients' scripts publish, and checks that they never go back.
+// watch records the round numbers that the clients' scripts store, and checks that they never decrease.
 func (l *redisLoad) watch(ctx context.Context, cl *client.Client) {
 	for event, err := range cl.Watch(ctx, queueBucket, client.Watch{Prefix: "round:"}) {
 		if err != nil {
@@ -205,7 +209,8 @@ func (l *redisLoad) runRound(ctx context.Context, c *mixedClient, readers []*mix
 	return nil
 }
 
-// expect sends a command to queueDB, and returns an error unless the reply prints like want.
+// expect sends a command to queueDB, and returns an error unless the reply and want have the same formatted
+// text.
 func (c *mixedClient) expect(ctx context.Context, want any, command ...any) error {
 	got, err := c.dbs[queueDB].Do(ctx, command...).Result()
 	if err != nil {
@@ -277,8 +282,8 @@ func (c *mixedClient) setLargeValue(ctx context.Context, readers []*mixedClient)
 	return nil
 }
 
-// raceForLocks sends an exclusive write of one new key through all nodes concurrently, in a bucket without homes and
-// in a group. Exactly one write must succeed in each.
+// raceForLocks sends an exclusive (create-only) write of one new key through all nodes concurrently. It does
+// so in an ordinary bucket and in a linearizable one. Exactly one write must succeed in each.
 func (c *mixedClient) raceForLocks(ctx context.Context, nodes []*mixedClient) error {
 	web := rawClient{t: c.t, http: http.DefaultClient}
 	for _, bucket := range []string{"locks", queueBucket} {

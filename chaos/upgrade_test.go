@@ -23,9 +23,9 @@ func previousRelease(t *testing.T) string {
 	return path
 }
 
-// TestUpgrade brings a cluster of the previous release to this one, node by node, under load.
-// No request may fail, be it of a type that merges or a change of the layout.
-// CHAOS_LAST_RELEASE names the program of that release.
+// TestUpgrade upgrades a cluster from the previous release to this one, one node at a time, under load. No
+// put, counter increment or layout change may fail. CHAOS_LAST_RELEASE names the binary of the previous
+// release.
 func TestUpgrade(t *testing.T) {
 	previous := previousRelease(t)
 	const members = founders
@@ -50,7 +50,7 @@ func TestUpgrade(t *testing.T) {
 		l.awaitWrites(100)
 		p.Restart()
 		addEverywhere()
-		if i == 0 { // most members are of the previous release
+		if i == 0 { // add a node while most members still run the previous release
 			newcomer := s.NewNode(members, manualJoin)
 			clustertest.StartAll(newcomer)
 			s.MustCLI(nodes[members-1].URL, "cluster", "join", newcomer.Name, "--yes", "--wait")
@@ -66,13 +66,13 @@ func TestUpgrade(t *testing.T) {
 	l.stopAndCheck(s.Endpoints())
 }
 
-// TestUpgradeAndBack takes a cluster to this release and back to the previous one, node by node
-// and under load, CHAOS_ROUNDS times.
+// TestUpgradeAndBack upgrades a cluster to this release and downgrades it again, one node at a time and under
+// load, CHAOS_ROUNDS times.
 func TestUpgradeAndBack(t *testing.T) {
 	previous := os.Getenv("CHAOS_LAST_RELEASE")
 	cycles, _ := strconv.Atoi(os.Getenv("CHAOS_ROUNDS"))
 	if previous == "" || cycles == 0 {
-		t.Skip("a row of the scorecard: make chaos ROW=22")
+		t.Skip("this test is a row of the scorecard: run make chaos ROW=22")
 	}
 	s := clustertest.New(t, founders, founders)
 	s.Program = previous

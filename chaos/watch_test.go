@@ -28,13 +28,13 @@ import (
 const (
 	watchedBucket = "redis-0~slot" // the bucket of Redis database 0, so that all watchers follow the same writes
 	watchedKeys   = 10_000
-	hotKeys       = 20       // these keys are rewritten all the time, so that a replay would show older values
+	hotKeys       = 20       // the first keys are rewritten constantly, so that a replayed event would show an older value
 	otherKeys     = "other:" // the prefix of keys that are written and never deleted, and whose values are not checked
 	deleted       = math.MaxInt
 	watchTimeout  = 4 * time.Minute
 )
 
-// willBeDeleted reports whether the test deletes the key with the given number.
+// willBeDeleted reports whether the test eventually deletes the key with the given number.
 func willBeDeleted(key int) bool { return key >= hotKeys && key%10 == 0 }
 
 // TestEveryWayToWatch follows 10,000 keys through each public interface while nodes are killed. The watchers that have a
@@ -69,7 +69,7 @@ func TestEveryWayToWatch(t *testing.T) {
 		})
 	}
 	awaitViews(t, views, func(v *watchView) bool { return v.events > 0 })
-	nodes[1].Kill() // during the first listing
+	nodes[1].Kill() // while the watchers are still receiving the initial listing
 	awaitViews(t, views, func(v *watchView) bool { return slices.Equal(v.versions, w.versions) })
 	clustertest.StartAll(nodes[1])
 
@@ -95,14 +95,15 @@ func TestEveryWayToWatch(t *testing.T) {
 	})
 }
 
-// versionWriter raises the values of keys. The name of a key is its number.
+// versionWriter writes increasing version numbers to keys. Each key is named by its index in versions.
 type versionWriter struct {
 	t        *testing.T
 	redis    *redis.Client
 	versions []int
 }
 
-// write changes a range of keys, and the hot keys in between. A doomed key is deleted in place of its second write.
+// write increments the versions of the keys in [from, to) in batches, and those of the hot keys in every
+// batch. If willBeDeleted selects a key, its second write is a delete.
 func (w *versionWriter) write(from, to int) {
 	w.t.Helper()
 	const batch = 100
@@ -139,14 +140,15 @@ func (w *versionWriter) send(keys []int) error {
 			p.Set(ctx, strconv.Itoa(key), w.versions[key], 0)
 		}
 	}
-	// A home stores bookkeeping records for a new list and for a write to a group. Those must not look like deletes.
+	// The first write to a list and a multi-key write both store internal bookkeeping records. Watchers must
+	// not receive those as deletes.
 	p.RPush(ctx, otherKeys+strconv.Itoa(keys[len(keys)-1]), "x")
 	p.MSet(ctx, otherKeys+"{group}a", 1, otherKeys+"{group}b", 2)
 	_, err := p.Exec(ctx)
 	return err
 }
 
-// watchView is what one watcher has received.
+// watchView holds the version of each key according to the events that one watcher has received.
 type watchView struct {
 	t                  *testing.T
 	name               string
@@ -157,7 +159,7 @@ type watchView struct {
 	events   int
 }
 
-// record checks one event and applies it.
+// record checks that an event is valid and not stale, and applies it to the view.
 func (v *watchView) record(name, value string, gone bool) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -171,7 +173,7 @@ func (v *watchView) record(name, value string, gone bool) {
 	case err != nil || key >= watchedKeys:
 		v.t.Errorf("%s: unexpected event for the key %q (deleted: %v)", v.name, name, gone)
 	case gone && !willBeDeleted(key):
-		v.t.Errorf("%s: a delete of key %d, which nobody has deleted", v.name, key)
+		v.t.Errorf("%s: a delete of key %d, which the test never deletes", v.name, key)
 	case version < v.versions[key]:
 		v.t.Errorf("%s: key %d went back from %d to %d", v.name, key, v.versions[key], version)
 	default:
@@ -218,7 +220,7 @@ func (e httpEvent) recordIn(v *watchView) {
 	v.record(e.Key, value, e.Deleted)
 }
 
-// eventsPerConnection returns after how many events a watcher disconnects.
+// eventsPerConnection returns a random number of events after which a watcher disconnects.
 func eventsPerConnection() int { return 1 + rand.IntN(4000) }
 
 func randomAddress(c *clustertest.Cluster) string { return c.Slot(rand.IntN(c.Slots)).Listen }
@@ -250,7 +252,7 @@ func watchStream(ctx context.Context, c *clustertest.Cluster, v *watchView) {
 			id = value
 		case "data":
 			data = value
-		case "": // an event is complete
+		case "": // an empty line completes an event
 			var e httpEvent
 			if json.Unmarshal([]byte(data), &e) == nil {
 				e.recordIn(v)
@@ -328,7 +330,7 @@ func watchCommand(ctx context.Context, c *clustertest.Cluster, v *watchView) {
 			v.record(e.Key, strings.Join(e.Values, ","), e.Deleted)
 		}
 		if left == 0 {
-			kill() // the lines that it has printed until then still count
+			kill() // keep reading: the events that the command has already printed still count
 		}
 	}
 	_ = cmd.Wait()

@@ -20,8 +20,8 @@ import (
 const (
 	replicas       = 3
 	quorum         = "2"
-	requestTimeout = 2 * time.Second // the cluster's; the client waits a second longer
-	maxInFlight    = 64              // operations at one node
+	requestTimeout = 2 * time.Second // server-side timeout; the client waits one second longer
+	maxInFlight    = 64              // maximum number of concurrent operations per node
 )
 
 var (
@@ -29,18 +29,19 @@ var (
 	strictWrite = client.Write{N: replicas, W: quorum, Timeout: requestTimeout, Durability: client.Sync}
 )
 
-// workload sends operations at a fixed rate to all nodes, and keeps their history. Each operation
-// goes to one node, which no client replaces if it fails: so a fault on one node does not slow the
-// load on the others, and the report can tell the sides of a cut apart.
+// workload sends HTTP operations to all nodes at a fixed rate, and records their history. Each operation goes
+// to one node and does not fail over to another. A fault on one node therefore does not slow down the load on
+// the others, and the report can distinguish the two sides of a network partition.
 type workload struct {
-	t                  *harness
-	bucket, homeBucket string // homes is empty if the run may make no such bucket
+	t *harness
+	// bucket is an ordinary bucket. homeBucket is a linearizable bucket, or "" if the run may not create one.
+	bucket, homeBucket string
 	pace               *rate.Limiter
 
 	mu          sync.Mutex
 	lastName    int
 	keys        []*trackedKey
-	old         []*trackedKey // written once and acknowledged, and not yet chosen for a delete
+	old         []*trackedKey // write-once keys that were acknowledged and are not chosen for deletion yet
 	registers   [256]*trackedKey
 	counters    [4]history.Counter
 	allocations []history.Allocation
@@ -49,12 +50,12 @@ type workload struct {
 	samples     []sample
 }
 
-// sample is one request.
+// sample records the timing and the outcome of one request.
 type sample struct {
 	history.Span
 
 	host *host
-	hash uint64 // of the key of a plain get, put or delete; else 0
+	hash uint64 // hash of the key for a plain get, put or delete; 0 for other requests
 	ok   bool
 }
 
@@ -89,12 +90,12 @@ func (t *harness) newWorkload(ctx context.Context) (_ *workload, err error) {
 	})
 }
 
-// noIDSuffix marks keys that are written without a write id. Nodes keep a delete that has an id for
-// four minutes, so only these keys meet reaping in a short run.
+// noIDSuffix marks the keys that are written without a write ID. Nodes keep a tombstone with a write ID for
+// four minutes, so in a short run only the tombstones of these keys are garbage-collected.
 const noIDSuffix = "-bare"
 
-// workloadTransport takes the write id from requests on such keys. It also hides Retry-After, by which
-// one key without a quorum would delay all requests to a node.
+// workloadTransport removes the write ID from requests for keys with noIDSuffix. It also removes Retry-After
+// from responses, because otherwise one key without a quorum would delay all requests to a node.
 type workloadTransport struct{ *http.Transport }
 
 // RoundTrip implements [http.RoundTripper].
@@ -113,7 +114,8 @@ func (b workloadTransport) RoundTrip(r *http.Request) (*http.Response, error) {
 
 func (w *workload) setRate(perSecond int) { w.pace.SetLimit(rate.Limit(perSecond)) }
 
-// start starts the load. Stop lets the operations in flight finish, so that none ends unknown without need.
+// start starts the load. The returned function stops it, but lets running operations finish, because
+// canceling them would make their outcomes unknown.
 func (w *workload) start(ctx context.Context) (stop func()) {
 	pacing, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
@@ -129,7 +131,7 @@ func (w *workload) start(ctx context.Context) (stop func()) {
 					w.runOperation(ctx, h)
 					<-h.inFlight
 				})
-			default: // the node is stuck, and its requests in flight are about to fail
+			default: // skip the operation: the node is stuck, and its pending requests are about to fail
 			}
 		}
 	})
@@ -139,7 +141,7 @@ func (w *workload) start(ctx context.Context) (stop func()) {
 	}
 }
 
-// randomHost returns a node that runs, if there is one.
+// randomHost returns a random host whose node is running. If no node is running, it returns any host.
 func (w *workload) randomHost() *host {
 	order := rand.Perm(len(w.t.hosts))
 	for _, i := range order {
@@ -150,7 +152,8 @@ func (w *workload) randomHost() *host {
 	return w.t.hosts[order[0]]
 }
 
-// timeRequest sends one request, and notes it for the report. The end of ctx does not cut the request short.
+// timeRequest calls request with a timeout, and records a sample for the report. Canceling ctx does not
+// interrupt the request.
 func (w *workload) timeRequest(ctx context.Context, h *host, hash uint64, request func(context.Context) error) (history.Span, error) {
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), requestTimeout+time.Second)
 	defer cancel()
@@ -173,12 +176,13 @@ func outcomeOf(err error) history.Outcome {
 	return history.Unknown
 }
 
-// partitionOf returns the partition of a key, of a power of two.
+// partitionOf returns the partition of a key with the given hash. The number of partitions must be a power of
+// two.
 func partitionOf(hash uint64, partitions int) int {
 	return int(hash >> (64 - bits.TrailingZeros(uint(partitions))))
 }
 
-// runOperation does one operation, chosen by its share of a hundred.
+// runOperation runs one random operation on h. The cases give each operation's share in percent.
 func (w *workload) runOperation(ctx context.Context, h *host) {
 	switch n := rand.IntN(100); {
 	case n < 30:

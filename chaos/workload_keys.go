@@ -13,16 +13,16 @@ import (
 	"github.com/starling-kv/starling/kv/kvjson"
 )
 
-// trackedKey is a key, or an item of a set, with its history. The workload's lock guards the history.
+// trackedKey is a key, or a member of a set, together with its history. workload.mu guards the history.
 type trackedKey struct {
 	history.Key
 
-	set string // the set of an item; empty for a key
+	set string // name of the set that contains this member; empty for a plain key
 }
 
 func (w *workload) keyOf(name string) kv.Key { return kv.Key{Bucket: w.bucket, Name: name} }
 
-// nextName returns a new name. The caller holds the lock.
+// nextName returns an unused key name. Every second name has noIDSuffix. The caller must hold w.mu.
 func (w *workload) nextName(prefix string) string {
 	if w.lastName++; w.lastName%2 == 0 {
 		return prefix + strconv.Itoa(w.lastName) + noIDSuffix
@@ -30,7 +30,8 @@ func (w *workload) nextName(prefix string) string {
 	return prefix + strconv.Itoa(w.lastName)
 }
 
-// newKey returns a key that is written once, or such an item of a set.
+// newKey returns a new key that will be written only once. If set is not empty, it returns a new member of
+// that set instead.
 func (w *workload) newKey(set string) *trackedKey {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -39,8 +40,8 @@ func (w *workload) newKey(set string) *trackedKey {
 	return k
 }
 
-// pickRegister returns a key that many clients replace. A few are hot, so that writes collide; the
-// others live long, so that they meet many faults.
+// pickRegister returns a random register, which is a key that many clients overwrite. A few registers are
+// hot, so that writes conflict. The others are written rarely and last through many faults.
 func (w *workload) pickRegister() *trackedKey {
 	at := rand.IntN(len(w.registers))
 	if rand.IntN(2) == 0 {
@@ -55,7 +56,8 @@ func (w *workload) pickRegister() *trackedKey {
 	return w.registers[at]
 }
 
-// valueOf returns the value of a write. One in 16 is so long that nodes store it beside its record.
+// valueOf returns the value for the given write to a key. One value in 16 is large enough that nodes store it
+// outside its record.
 func valueOf(key kv.Key, write int) []byte {
 	unit := fmt.Appendf(nil, "%d %s;", write, key.Name)
 	if (key.Hash()+uint64(write))%16 == 0 {
@@ -64,7 +66,8 @@ func valueOf(key kv.Key, write int) []byte {
 	return bytes.Repeat(unit, 4)
 }
 
-// identifyWrites returns the writes whose values a read shows.
+// identifyWrites returns the writes that produced the given siblings. It also reports whether any sibling
+// differs from every value that the workload writes.
 func identifyWrites(key kv.Key, siblings []client.Sibling) (shown history.IDs, garbled bool) {
 	for _, s := range siblings {
 		text, _, _ := bytes.Cut(s.Data, []byte(" "))
@@ -78,7 +81,8 @@ func identifyWrites(key kv.Key, siblings []client.Sibling) (shown history.IDs, g
 	return shown, garbled
 }
 
-// readResult is the result of a read, on which a write can build.
+// readResult holds the writes that a read returned, and the causal context with which a later write replaces
+// them.
 type readResult struct {
 	ids     history.IDs
 	context string
@@ -91,7 +95,8 @@ func (w *workload) hashOf(k *trackedKey) uint64 {
 	return w.keyOf(k.Name).Hash()
 }
 
-// readKey reads a key as r says, and adds the answer to its history.
+// readKey reads a key with the options in r. If the read succeeds, it completes r and adds it to the key's
+// history.
 func (w *workload) readKey(ctx context.Context, h *host, k *trackedKey, r history.Read) (s readResult, err error) {
 	options := strictRead
 	options.Monotonic = r.Monotonic
@@ -120,7 +125,8 @@ func (w *workload) readKey(ctx context.Context, h *host, k *trackedKey, r histor
 	return s, nil
 }
 
-// writeKey replaces or deletes what a read has seen. It does nothing if the key has had all its writes.
+// writeKey overwrites or deletes the values that the read s returned, and records the outcome in the key's
+// history. It does nothing if the history already has the maximum number of writes.
 func (w *workload) writeKey(ctx context.Context, h *host, k *trackedKey, s readResult, remove bool) error {
 	w.mu.Lock()
 	id := len(k.Writes)
@@ -151,7 +157,8 @@ func (w *workload) writeKey(ctx context.Context, h *host, k *trackedKey, s readR
 	return err
 }
 
-// writeNewKey writes a new key.
+// writeNewKey writes k for the first time. If the write is acknowledged, later operations may read or delete
+// the key.
 func (w *workload) writeNewKey(ctx context.Context, h *host, k *trackedKey) {
 	if w.writeKey(ctx, h, k, readResult{}, false) != nil {
 		return
@@ -161,7 +168,8 @@ func (w *workload) writeNewKey(ctx context.Context, h *host, k *trackedKey) {
 	w.old = append(w.old, k)
 }
 
-// pickOld returns an acknowledged key, half of the time a recent one, or nil if there is none.
+// pickOld returns a random write-once key that was acknowledged, or nil if there is none. Half of the time it
+// picks a recent key. If take is set, the key is not returned again.
 func (w *workload) pickOld(take bool) *trackedKey {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -184,16 +192,17 @@ func (w *workload) readOld(ctx context.Context, h *host) (err error) {
 	return err
 }
 
-// deleteOld deletes a key for good, so that its tombstone is reaped while old copies may still exist.
+// deleteOld deletes a write-once key. The key is never written again, so its tombstone is garbage-collected
+// while stale copies of the value may still exist.
 func (w *workload) deleteOld(ctx context.Context, h *host) {
 	if k := w.pickOld(true); k != nil {
 		if s, err := w.readKey(ctx, h, k, history.Read{}); err == nil && s.ids != 0 {
-			_ = w.writeKey(ctx, h, k, s, true) // the history has the outcome
+			_ = w.writeKey(ctx, h, k, s, true) // the outcome is recorded in the history
 		}
 	}
 }
 
-// updateRegister reads a register, and replaces or deletes what it has read.
+// updateRegister reads a register, and then overwrites or deletes the values that it has read.
 func (w *workload) updateRegister(ctx context.Context, h *host) {
 	k := w.pickRegister()
 	s, err := w.readKey(ctx, h, k, history.Read{})
@@ -201,7 +210,8 @@ func (w *workload) updateRegister(ctx context.Context, h *host) {
 		return
 	}
 	err = w.writeKey(ctx, h, k, s, s.ids != 0 && rand.IntN(8) == 0)
-	// A dot that is given twice is soon replaced, and would not last until the final check.
+	// Inspect the replica's dots (write identifiers) right away. A value with a duplicate dot would be
+	// overwritten long before the final check.
 	if err == nil && h.admin != "" {
 		var held struct {
 			Record *kvjson.Record `json:"record"`

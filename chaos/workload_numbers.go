@@ -14,11 +14,12 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-// incrementTimeout is how long an increment is retried, well within the life of its write id.
+// incrementTimeout limits how long an increment is retried. It is well below the time for which nodes
+// remember a write ID.
 const incrementTimeout = 30 * time.Second
 
-// incrementCounter adds to a counter. It retries at other nodes under one write id until the outcome is
-// known, so that the counter must be exact.
+// incrementCounter adds a random amount to a counter. While the outcome is unknown, it retries on other nodes
+// with the same write ID, so that the checker can require an exact total.
 func (w *workload) incrementCounter(ctx context.Context, h *host) {
 	c, by, options := &w.counters[rand.IntN(len(w.counters))], 1+rand.Int64N(9), strictWrite
 	options.WriteID = kv.NewWriteID(time.Now(), rand.Uint64)
@@ -46,12 +47,12 @@ func (w *workload) incrementCounter(ctx context.Context, h *host) {
 	}
 }
 
-// allocateNumber takes the next number from a home.
+// allocateNumber increments a counter in the linearizable bucket, and records the number that it gets.
 func (w *workload) allocateNumber(ctx context.Context, h *host) {
 	var number client.Number
 	key := kv.Key{Bucket: w.homeBucket, Name: "numbers"}
 	span, err := w.timeRequest(ctx, h, 0, func(ctx context.Context) (err error) {
-		number, err = h.client.Counter(key).Add(ctx, 1, strictWrite) //nolint:promlinter // no metric
+		number, err = h.client.Counter(key).Add(ctx, 1, strictWrite) //nolint:promlinter // this counter is not a Prometheus metric
 		return err
 	})
 	w.mu.Lock()
@@ -59,7 +60,8 @@ func (w *workload) allocateNumber(ctx context.Context, h *host) {
 	w.allocations = append(w.allocations, history.Allocation{Span: span, Outcome: outcomeOf(err), Number: number.Whole})
 }
 
-// runContest has three clients take one thing at the same time: a lock, with or without a home, or a job from a set at its home.
+// runContest lets three clients compete for one resource concurrently. The resource is a lock in either
+// bucket, or a job in a set in the linearizable bucket.
 func (w *workload) runContest(ctx context.Context, h *host) {
 	w.mu.Lock()
 	key := w.keyOf(w.nextName("c"))

@@ -1,12 +1,11 @@
-// Command fuzz runs every fuzz target of the module in turn, which go test
-// cannot do, and reports to the scorecard. It runs in the root of the repository:
+// Command fuzz runs every fuzz target of the module in turn, which go test cannot do. It prints its results
+// in the format of chaos/scorecard. Run it in the root of the repository:
 //
 //	go run ./chaos/fuzz -each 10s
 //	go run ./chaos/fuzz -each 100000x -only node/api
 //
-// The corpus grows in Go's build cache from run to run. An input that fails is
-// written to testdata/fuzz of its package: commit it with the fix, and go test
-// repeats it from then on.
+// The corpus accumulates in Go's build cache across runs. A failing input is written to testdata/fuzz in its
+// package. Commit it with the fix, so that go test replays it from then on.
 package main
 
 import (
@@ -30,7 +29,7 @@ func main() {
 	c := campaign{out: os.Stdout}
 	flag.StringVar(&c.each, "each", "10s", "time for each target, or a number of inputs such as 100000x")
 	flag.StringVar(&c.only, "only", "", "a regular expression: run only the targets whose package.Name matches")
-	flag.Int64Var(&c.goal, "goal", 0, "inputs for each target; if some got fewer, report the time that the goal would take")
+	flag.Int64Var(&c.goal, "goal", 0, "desired number of inputs per target; if a target gets fewer, report how long the goal would take")
 	flag.Parse()
 	if err := c.run(context.Background()); err != nil {
 		fmt.Fprintln(os.Stderr, "broken:", err)
@@ -43,9 +42,9 @@ type campaign struct {
 	goal       int64
 	out        io.Writer
 
-	inputs []int64 // of each target that passed
+	inputs []int64 // number of inputs tried, for each target that passed
 	failed []string
-	hours  float64 // that the goal takes at the rates seen
+	hours  float64 // estimated time for all targets to reach the goal, at the observed rates
 }
 
 // suite is a package with its fuzz targets.
@@ -82,7 +81,8 @@ func (c *campaign) run(ctx context.Context) error {
 	return err
 }
 
-// findSuites reads the sources, because go test -list would link every test of the module.
+// findSuites returns the packages with fuzz targets that match only. It scans the source files, because go
+// test -list would link every test binary of the module.
 func findSuites(ctx context.Context, only *regexp.Regexp) (all []suite, err error) {
 	listed, err := exec.CommandContext(ctx, "go", "list", "-f", "{{.ImportPath}} {{.Dir}}", "./...").Output()
 	if err != nil {
@@ -113,7 +113,7 @@ func findSuites(ctx context.Context, only *regexp.Regexp) (all []suite, err erro
 
 var executions = regexp.MustCompile(`(?s).*execs: (\d+)`)
 
-// fuzzPackage links the tests of a package once, and runs each of its targets.
+// fuzzPackage builds the test binary of a package once, and runs each of its fuzz targets.
 func (c *campaign) fuzzPackage(ctx context.Context, s suite) error {
 	cache, err := exec.CommandContext(ctx, "go", "env", "GOCACHE").Output()
 	if err != nil {
@@ -130,7 +130,8 @@ func (c *campaign) fuzzPackage(ctx context.Context, s suite) error {
 		return fmt.Errorf("%w\n%s", err, out)
 	}
 	for _, name := range s.targets {
-		// By default the fuzzer may spend a minute on shortening one input, and tries nothing new meanwhile.
+		// Limit minimization: by default the fuzzer may spend a minute shrinking one input, and tries no new
+		// inputs meanwhile.
 		//nolint:gosec // the program was built above
 		cmd := exec.CommandContext(ctx, program, "-test.run=^$", "-test.fuzz=^"+name+"$", "-test.fuzztime="+c.each,
 			"-test.fuzzminimizetime=100x", "-test.fuzzcachedir="+filepath.Join(strings.TrimSpace(string(cache)), "fuzz", s.path))

@@ -1,5 +1,6 @@
-// Package history judges what clients did and saw. The checkers are pure functions, and rely on
-// nothing that a node says about causality: the harness notes which values each write had read.
+// Package history checks the requests and responses that the clients of a chaos run have recorded. The
+// checkers do no I/O. They do not trust the nodes' vector clocks: the harness itself records which values
+// each client had read before it wrote.
 package history
 
 import (
@@ -7,23 +8,24 @@ import (
 	"time"
 )
 
-// Outcome is the end of a write.
+// Outcome is the result of a write, as far as its client knows.
 type Outcome uint8
 
-// The outcomes.
+// The possible outcomes of a write.
 const (
 	Unknown Outcome = iota // the write may take effect at any later time
 	Acknowledged
-	Refused // the write provably has no effect
+	Refused // the cluster guarantees that the write has no effect
 )
 
-// Span is the time from a request to its answer, counted from the start of the run.
+// Span holds the times at which a request was sent and its response arrived, measured from the start of the
+// run.
 type Span struct{ Start, End time.Duration }
 
 // Verdict is the result of one checker.
 type Verdict struct {
 	Checker string `json:"checker"`
-	// Checked counts the Unit that the checker has judged, and Broken the violations.
+	// Checked is the number of things that were checked, and Unit names them, for example "reads".
 	Checked    int      `json:"checked"`
 	Unit       string   `json:"unit"`
 	Violations int      `json:"broken"`
@@ -33,7 +35,7 @@ type Verdict struct {
 
 const maxExamples = 5
 
-// AddViolationf counts a violation.
+// AddViolationf counts a violation. It keeps the formatted description for the first few.
 func (v *Verdict) AddViolationf(format string, args ...any) {
 	if v.Violations++; len(v.Examples) < maxExamples {
 		v.Examples = append(v.Examples, fmt.Sprintf(format, args...))

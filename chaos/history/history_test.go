@@ -6,7 +6,7 @@ import (
 	"time"
 )
 
-// spanAt is a request that begins at a second and takes half of one.
+// spanAt returns the span of a request that starts at the given second and takes half a second.
 func spanAt(second int) Span {
 	begun := time.Duration(second) * time.Second
 	return Span{begun, begun + time.Second/2}
@@ -32,17 +32,17 @@ func TestKeys(t *testing.T) {
 		register bool
 		writes   []Write
 		reads    []Read
-		broken   string // the only checker that may object
+		broken   string // the only checker that must report a violation; empty if none may
 	}{
 		{"an acknowledged key stays", false, once, []Read{final(a)}, ""},
 		{"an acknowledged key is lost", false, once, []Read{final(0)}, "set"},
 		{"a key cannot be read", false, once, nil, "set"},
 		{"an unknown write is missing", false, []Write{put(1, 0, Unknown)}, []Read{final(0)}, ""},
-		{"an unknown write shows late", false, []Write{put(1, 0, Unknown)}, []Read{read(9, 0), final(a)}, ""},
-		{"a refused write shows", false, []Write{put(1, 0, Refused)}, []Read{final(a)}, "set"},
-		{"a value is garbled", false, once, []Read{{Span: spanAt(2), Returned: a, Corrupt: true}, final(a)}, "set"},
+		{"an unknown write takes effect late", false, []Write{put(1, 0, Unknown)}, []Read{read(9, 0), final(a)}, ""},
+		{"a rejected write is returned", false, []Write{put(1, 0, Refused)}, []Read{final(a)}, "set"},
+		{"a value is corrupt", false, once, []Read{{Span: spanAt(2), Returned: a, Corrupt: true}, final(a)}, "set"},
 		{"a value was never written", false, once, []Read{final(a | b)}, "set"},
-		{"a value shows before its write", false, once, []Read{read(0, a), final(a)}, "set"},
+		{"a value is returned before its write", false, once, []Read{read(0, a), final(a)}, "set"},
 
 		{"each write replaces the last", true, chain, []Read{final(c)}, ""},
 		{"the last write is lost", true, chain, []Read{final(b)}, "causal register"},
@@ -52,9 +52,9 @@ func TestKeys(t *testing.T) {
 		{"a missing write excuses nothing", true, []Write{put(1, 0, ok), put(2, a, Unknown)}, []Read{final(0)}, "causal register"},
 		{"an unknown delete excuses a value", true, []Write{put(1, 0, ok), del(2, a, Unknown)}, []Read{final(0)}, ""},
 		{"a refused delete excuses nothing", true, []Write{put(1, 0, ok), del(2, a, Refused)}, []Read{final(0)}, "causal register"},
-		{"a delete takes an unseen value", true, []Write{put(1, 0, ok), put(1, 0, ok), del(2, a, ok)}, []Read{final(0)}, "causal register"},
+		{"a delete removes a value that it had not seen", true, []Write{put(1, 0, ok), put(1, 0, ok), del(2, a, ok)}, []Read{final(0)}, "causal register"},
 
-		{"a read beside the write misses it", true, once, []Read{read(1, 0), final(a)}, ""},
+		{"a read concurrent with the write misses it", true, once, []Read{read(1, 0), final(a)}, ""},
 		{"a read after the write misses it", true, once, []Read{read(2, 0), final(a)}, "session"},
 		{"a later delete excuses no read", true, []Write{put(1, 0, ok), del(5, a, ok)}, []Read{read(2, 0), final(0)}, "session"},
 		{"a plain read goes back", true, []Write{put(1, 0, Unknown)}, []Read{read(2, a), read(3, 0), final(a)}, ""},
@@ -105,8 +105,8 @@ func TestHomes(t *testing.T) {
 		{name: "in order", allocations: []Allocation{allocated(1, 2), allocated(1, 1), allocated(2, 3)}},
 		{name: "a number twice", allocations: []Allocation{allocated(1, 1), allocated(1, 1)}, broken: 1},
 		{name: "a lower number later", allocations: []Allocation{allocated(1, 2), allocated(2, 1)}, broken: 1},
-		{name: "a gap for an unknown draw", allocations: []Allocation{allocated(1, 1), {Span: spanAt(2)}, allocated(3, 3)}},
-		{name: "a gap for a refused draw", allocations: []Allocation{allocated(1, 1), {Span: spanAt(2), Outcome: Refused}, allocated(3, 3)}, broken: 1},
+		{name: "a gap for an unknown allocation", allocations: []Allocation{allocated(1, 1), {Span: spanAt(2)}, allocated(3, 3)}},
+		{name: "a gap for a rejected allocation", allocations: []Allocation{allocated(1, 1), {Span: spanAt(2), Outcome: Refused}, allocated(3, 3)}, broken: 1},
 		{name: "one winner", contest: Contest{Won: 1, Lost: 2, Home: true}},
 		{name: "two winners", contest: Contest{Won: 2}, broken: 1},
 		{name: "no winner without a home", contest: Contest{Lost: 3}},
@@ -128,7 +128,7 @@ func TestDots(t *testing.T) {
 		t.Errorf("%+v", v)
 	}
 	if d.Observe("k", "a:1", "eggs"); d.Verdict().Violations != 1 {
-		t.Errorf("one dot names two values: %+v", d.Verdict())
+		t.Errorf("a dot with two values was not detected: %+v", d.Verdict())
 	}
 }
 

@@ -6,13 +6,13 @@ import (
 	"time"
 )
 
-// MaxWrites is the most writes of one key, so that a set of them is one word.
+// MaxWrites is the maximum number of writes to one key, so that a set of writes fits in [IDs].
 const MaxWrites = 64
 
-// IDs is a set of writes of one key, by their indexes.
+// IDs is a bit set of the writes to one key. Bit i stands for Key.Writes[i].
 type IDs uint64
 
-// SingleID returns the set of one write.
+// SingleID returns the set that contains only the write with the given index.
 func SingleID(write int) IDs { return 1 << write }
 
 func (s IDs) String() string {
@@ -23,44 +23,47 @@ func (s IDs) String() string {
 	return fmt.Sprint(all)
 }
 
-// Key is the history of one key, or of one item of a set.
+// Key is the history of one key, or of one member of a set.
 type Key struct {
 	Name string
-	// Register says that clients replace the value. Other keys are written once, and perhaps deleted.
+	// Register is true if clients overwrite the key repeatedly. Other keys are written once, and possibly
+	// deleted.
 	Register bool
 	Writes   []Write
 	Reads    []Read
 }
 
-// Write is a put or a delete.
+// Write records a put or a delete.
 type Write struct {
 	Span
 
-	Seen    IDs // the values of the read whose context the write sent
+	Seen    IDs // the writes that this one replaces: those that the client's preceding read returned
 	Delete  bool
 	Outcome Outcome
 }
 
-// Read is a read that was answered.
+// Read records a successful read.
 type Read struct {
 	Span
 
 	Returned  IDs
-	Corrupt   bool // a value is not, byte for byte, one that a client wrote
-	Monotonic bool // the client asked that no later read returns less
-	Final     bool // after the last fault was healed and the load had ended
+	Corrupt   bool // a returned value is not byte-for-byte equal to any written value
+	Monotonic bool // the client requested that no later read returns an older state
+	Final     bool // the read was made after the last fault had healed and the load had stopped
 }
 
-// KeyVerdicts holds the verdicts on keys.
+// KeyVerdicts holds the results of [CheckKeys].
 type KeyVerdicts struct {
 	Set, Register, Session, Resurrection Verdict
-	// Acknowledged counts writes, and Lost the acknowledged puts that a final read lacks.
+	// Acknowledged is the number of acknowledged writes. Lost is the number of acknowledged puts that are
+	// missing from a final read.
 	Acknowledged, Lost int
 
 	falseSiblings, regressions int
 }
 
-// CheckKeys judges keys that were written and read with r + w > n.
+// CheckKeys checks the histories of keys for lost writes, stale reads and resurrected values. The keys must
+// have been written and read with r + w > n.
 func CheckKeys(keys []*Key) KeyVerdicts {
 	v := KeyVerdicts{
 		Set:          Verdict{Checker: "set", Unit: "keys"},
@@ -71,8 +74,8 @@ func CheckKeys(keys []*Key) KeyVerdicts {
 	for _, k := range keys {
 		v.checkKey(k)
 	}
-	v.Register.Note = fmt.Sprintf("%d reads with a false sibling", v.falseSiblings)
-	v.Session.Note = fmt.Sprintf("%d plain reads showed less than an earlier one, as they may", v.regressions)
+	v.Register.Note = fmt.Sprintf("%d reads returned a replaced value as a sibling", v.falseSiblings)
+	v.Session.Note = fmt.Sprintf("%d non-monotonic reads went back in time, which is allowed", v.regressions)
 	return v
 }
 
@@ -99,7 +102,7 @@ func (v *KeyVerdicts) checkKey(k *Key) {
 	}
 }
 
-// causalPasts returns for each write the values that it had seen, and those that these had seen.
+// causalPasts returns, for each write, the set of writes that it replaces directly or transitively.
 func (k *Key) causalPasts() []IDs {
 	past := make([]IDs, len(k.Writes))
 	for i, w := range k.Writes {
@@ -113,13 +116,13 @@ func (k *Key) causalPasts() []IDs {
 	return past
 }
 
-// expectation is what the writes of a key require of one read.
+// expectation classifies the writes to a key from the point of view of one read.
 type expectation struct {
-	possible IDs // puts that may have taken effect when the read ended
+	possible IDs // puts that may have taken effect before the read ended
 	required IDs // puts that were acknowledged before the read began
-	replaced IDs // by a value that the read shows
-	excused  IDs // by a delete that may have taken effect
-	deleted  IDs // by a delete that was acknowledged before the read began
+	replaced IDs // puts that were replaced by a value which the read returned
+	excused  IDs // puts that were replaced by a delete which may have taken effect
+	deleted  IDs // puts that were replaced by a delete which was acknowledged before the read began
 }
 
 func (k *Key) expectationFor(r Read, past []IDs) (d expectation) {
@@ -149,10 +152,10 @@ func (k *Key) expectationFor(r Read, past []IDs) (d expectation) {
 func (v *KeyVerdicts) checkRead(verdict *Verdict, k *Key, r Read, d expectation) {
 	at, covered := r.Start.Round(time.Millisecond), r.Returned|d.replaced|d.excused
 	if r.Corrupt || r.Returned&^d.possible != 0 {
-		verdict.AddViolationf("%s at %v shows a value that was refused or never written: writes %v, garbled: %t", k.Name, at, r.Returned&^d.possible, r.Corrupt)
+		verdict.AddViolationf("a read of %s at %v returned rejected or unwritten values %v, corrupt: %t", k.Name, at, r.Returned&^d.possible, r.Corrupt)
 	}
 	if back := r.Returned & d.deleted; back != 0 {
-		v.Resurrection.AddViolationf("%s at %v shows the deleted writes %v", k.Name, at, back)
+		v.Resurrection.AddViolationf("a read of %s at %v returned the deleted writes %v", k.Name, at, back)
 	}
 	if r.Returned&d.replaced != 0 {
 		v.falseSiblings++
@@ -162,17 +165,18 @@ func (v *KeyVerdicts) checkRead(verdict *Verdict, k *Key, r Read, d expectation)
 	switch missing := d.required &^ covered; {
 	case missing != 0 && r.Final:
 		v.Lost += bits.OnesCount64(uint64(missing))
-		verdict.AddViolationf("%s has lost the acknowledged writes %v: it shows %v", k.Name, missing, r.Returned)
+		verdict.AddViolationf("%s has lost the acknowledged writes %v: the final read returned %v", k.Name, missing, r.Returned)
 	case missing != 0:
-		v.Session.AddViolationf("%s at %v misses the acknowledged writes %v: it shows %v", k.Name, at, missing, r.Returned)
+		v.Session.AddViolationf("a read of %s at %v missed the acknowledged writes %v: it returned %v", k.Name, at, missing, r.Returned)
 	case monotonic&^covered != 0:
-		v.Session.AddViolationf("%s at %v misses the writes %v, which a monotonic read had shown", k.Name, at, monotonic&^covered)
+		v.Session.AddViolationf("a read of %s at %v missed the writes %v, which a monotonic read had returned", k.Name, at, monotonic&^covered)
 	case earlier&^covered != 0:
 		v.regressions++
 	}
 }
 
-// returnedBefore returns the values that monotonic reads, and all reads, had shown before r began.
+// returnedBefore returns the writes that earlier monotonic reads returned, and the writes that any earlier
+// read returned. A read is earlier if it ended before r started.
 func (k *Key) returnedBefore(r Read) (monotonic, all IDs) {
 	for _, earlier := range k.Reads {
 		if earlier.End < r.Start {

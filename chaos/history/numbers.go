@@ -6,23 +6,23 @@ import (
 	"slices"
 )
 
-// Counter is the history of a counter. All attempts at one increment carry one write id.
+// Counter is the history of a counter. All attempts at one increment must use the same write ID.
 type Counter struct {
 	Name                  string
 	Increments            int
-	Acknowledged, Unknown int64 // sums of positive increments
+	Acknowledged, Unknown int64 // sums of the increments with each outcome; all increments are positive
 	Final                 int64
 }
 
-// CheckCounters requires that each counter lies within what its increments allow. That is one
-// exact number where no increment ended unknown.
+// CheckCounters checks that the final value of each counter is at least the sum of its acknowledged
+// increments, and exceeds it by at most the sum of the increments with an unknown outcome.
 func CheckCounters(counters []Counter) Verdict {
 	v, uncertainty := Verdict{Checker: "counter", Unit: "increments"}, int64(0)
 	for _, c := range counters {
 		v.Checked += c.Increments
 		uncertainty += c.Unknown
 		if c.Final < c.Acknowledged || c.Final > c.Acknowledged+c.Unknown {
-			v.AddViolationf("%s shows %d, and should show %d to %d", c.Name, c.Final, c.Acknowledged, c.Acknowledged+c.Unknown)
+			v.AddViolationf("%s is %d, but should be between %d and %d", c.Name, c.Final, c.Acknowledged, c.Acknowledged+c.Unknown)
 		}
 	}
 	if v.Note = "exact"; uncertainty > 0 {
@@ -31,29 +31,30 @@ func CheckCounters(counters []Counter) Verdict {
 	return v
 }
 
-// Allocation is an increment by one of a counter in a bucket with homes.
+// Allocation records a request for the next number from a counter in a linearizable bucket.
 type Allocation struct {
 	Span
 
 	Outcome Outcome
-	Number  int64 // the answer, if acknowledged
+	Number  int64 // the allocated number; valid only if the request was acknowledged
 }
 
-// Contest is the result of several clients' attempts to take one thing at the same time.
+// Contest records the results of several clients that tried to acquire one lock or job concurrently.
 type Contest struct {
 	Name         string
 	Won, Unknown int
-	Lost         int  // clients that were told that another one has the thing
-	Home         bool // without a home, all clients may lose
+	Lost         int  // number of clients that were rejected because another client had won
+	Home         bool // whether the bucket is linearizable; in other buckets all clients may lose
 }
 
-// CheckHomes requires the answers of a single server: every number is given once, in the order of
-// time and without unexplained gaps, and every contest has one winner.
+// CheckHomes checks that linearizable buckets (those with homes) behave like a single server. Every number
+// must be allocated at most once and in real-time order, and only requests with an unknown outcome may leave
+// gaps. No contest may have two winners, and a contest in such a bucket must not have only losers.
 func CheckHomes(allocations []Allocation, contests []Contest) Verdict {
 	v := Verdict{Checker: "homes and locks", Unit: "numbers and contests", Checked: len(contests)}
 	for _, c := range contests {
 		if c.Won > 1 || c.Home && c.Won+c.Unknown == 0 && c.Lost > 0 {
-			v.AddViolationf("%s: %d clients won, %d lost, %d got no answer", c.Name, c.Won, c.Lost, c.Unknown)
+			v.AddViolationf("%s: %d clients won, %d lost, %d got no response", c.Name, c.Won, c.Lost, c.Unknown)
 		}
 	}
 	var acked []Allocation
@@ -71,20 +72,21 @@ func CheckHomes(allocations []Allocation, contests []Contest) Verdict {
 	v.Checked += len(acked)
 	checkOrder(&v, acked)
 	if n := len(acked); n > 0 && acked[n-1].Number > int64(n+unknown) {
-		v.AddViolationf("the number %d was given after only %d increments", acked[n-1].Number, n+unknown)
+		v.AddViolationf("the number %d was allocated after only %d increments", acked[n-1].Number, n+unknown)
 	}
 	return v
 }
 
-// checkOrder judges draws that are sorted by their numbers.
+// checkOrder checks that the allocated numbers are unique and follow real-time order. The allocations must be
+// sorted by number.
 func checkOrder(v *Verdict, acked []Allocation) {
-	var latest Allocation // the last to begin among those with lower numbers
+	var latest Allocation // the allocation that started last among those with lower numbers
 	for i, d := range acked {
 		switch {
 		case i > 0 && d.Number == acked[i-1].Number:
-			v.AddViolationf("the number %d was given twice, at %v and %v", d.Number, acked[i-1].Start, d.Start)
+			v.AddViolationf("the number %d was allocated twice, at %v and %v", d.Number, acked[i-1].Start, d.Start)
 		case d.End < latest.Start:
-			v.AddViolationf("the number %d was given at %v, after %d", latest.Number, latest.Start, d.Number)
+			v.AddViolationf("the number %d was allocated at %v, after %d", latest.Number, latest.Start, d.Number)
 		}
 		if d.Start > latest.Start {
 			latest = d

@@ -5,13 +5,14 @@ import (
 	"slices"
 )
 
-// Dots checks that a dot of a key names one value, on all replicas and at all times.
+// Dots checks that a dot, the identifier of one write to a key, always refers to the same value on all
+// replicas. The zero value is ready to use.
 type Dots struct {
 	values  map[[2]string]string
 	verdict Verdict
 }
 
-// Observe notes the value that a replica holds under a dot.
+// Observe records that a replica holds value under the given dot of a key.
 func (d *Dots) Observe(key, dot, value string) {
 	if d.values == nil {
 		d.values = make(map[[2]string]string)
@@ -20,34 +21,35 @@ func (d *Dots) Observe(key, dot, value string) {
 	case !known:
 		d.values[[2]string{key, dot}] = value
 	case first != value:
-		d.verdict.AddViolationf("the dot %s of %s names %s and %s", dot, key, first, value)
+		d.verdict.AddViolationf("the dot %s of %s refers to both %s and %s", dot, key, first, value)
 	}
 }
 
-// Verdict judges all observations so far.
+// Verdict returns the result for all observations so far.
 func (d *Dots) Verdict() Verdict {
 	v := d.verdict
 	v.Checker, v.Unit, v.Checked = "dot uniqueness", "dots", len(d.values)
 	return v
 }
 
-// Replicas is the state of one record on its owners.
+// Replicas holds the state of one record on each node. Owners lists the nodes that should have a replica.
 type Replicas struct {
 	Owners []string
-	Hashes map[string]string // of the canonical state, by node
+	Hashes map[string]string // maps a node's name to the hash of its copy of the record
 }
 
-// Equal reports whether all owners hold the same state, or none of them holds any.
+// Equal reports whether all owners hold the same version of the record, or none of them holds it.
 func (r Replicas) Equal() bool {
 	return !slices.ContainsFunc(r.Owners, func(o string) bool { return r.Hashes[o] != r.Hashes[r.Owners[0]] })
 }
 
-// CheckConvergence judges the records that were not yet equal when the time was over, of so many in all.
+// CheckConvergence reports a violation for each record in left whose replicas differ. The argument records is
+// the total number of records that were compared.
 func CheckConvergence(records int, left map[string]Replicas) Verdict {
 	v := Verdict{Checker: "convergence", Unit: "records", Checked: records}
 	for _, name := range slices.Sorted(maps.Keys(left)) {
 		if r := left[name]; !r.Equal() {
-			v.AddViolationf("%s differs among its owners %v: %v", name, r.Owners, r.Hashes)
+			v.AddViolationf("%s differs among its replicas %v: %v", name, r.Owners, r.Hashes)
 		}
 	}
 	return v

@@ -22,24 +22,25 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// memoryMB returns a line of the node's /proc/PID/status, in MB.
+// memoryMB returns a field of the node's /proc/PID/status, such as VmRSS, in megabytes.
 func (n *node) memoryMB(name string) float64 {
 	n.T.Helper()
 	text, err := os.ReadFile(fmt.Sprintf("/proc/%d/status", n.PID()))
 	m := regexp.MustCompile(name + `:\s+(\d+) kB`).FindSubmatch(text)
 	if m == nil {
-		n.T.Fatalf("broken: the node has ended, or this is not Linux: %v\n%s", err, n.Log())
+		n.T.Fatalf("broken: the node has exited, or this is not Linux: %v\n%s", err, n.Log())
 	}
 	kib, _ := strconv.Atoi(string(m[1]))
 	return float64(kib<<10) / 1e6
 }
 
-// measureMemoryGrowth returns by how many MB the node's resident memory rose at its peak during do.
+// measureMemoryGrowth calls do, and returns the peak increase of the node's resident memory during the call,
+// in megabytes.
 func (n *node) measureMemoryGrowth(do func()) float64 {
 	n.T.Helper()
 	const resetPeak = "5"
 	if err := os.WriteFile(fmt.Sprintf("/proc/%d/clear_refs", n.PID()), []byte(resetPeak), 0o600); err != nil {
-		n.T.Skip("skipped: the peak of memory needs Linux:", err)
+		n.T.Skip("skipped: measuring peak memory needs Linux:", err)
 	}
 	before := n.memoryMB("VmRSS")
 	do()
@@ -50,7 +51,7 @@ func dial(t *testing.T, network, address string) net.Conn {
 	t.Helper()
 	c, err := net.Dial(network, address)
 	if err != nil {
-		t.Fatal("broken: the node takes no connection:", err)
+		t.Fatal("broken: cannot connect to the node:", err)
 	}
 	t.Cleanup(func() { c.Close() })
 	_ = c.SetDeadline(time.Now().Add(clustertest.Timeout))
@@ -61,12 +62,13 @@ func (n *node) mustSend(want int, method, target, body string) string {
 	n.T.Helper()
 	status, text := clustertest.Send(method, n.Listen, target, body)
 	if status != want {
-		n.T.Fatalf("broken: %s %s is answered %d %.200s\n%s", method, target, status, text, n.Log())
+		n.T.Fatalf("broken: %s %s returned %d %.200s\n%s", method, target, status, text, n.Log())
 	}
 	return text
 }
 
-// measureP99 has one client read a small value a thousand times a second.
+// measureP99 reads a small value up to a thousand times per second for the given duration, and returns the
+// 99th percentile of the latency.
 func (n *node) measureP99(during time.Duration) time.Duration {
 	var all []time.Duration
 	pace := time.NewTicker(time.Millisecond)
@@ -80,9 +82,10 @@ func (n *node) measureP99(during time.Duration) time.Duration {
 	return all[len(all)*99/100]
 }
 
-// TestSlowClients has -size connections stall in their head, in their body, or before the answer.
+// TestSlowClients opens -size connections that stall in the request headers, in the request body, or without
+// reading the response. It measures the node's memory and the latency for other clients.
 func TestSlowClients(t *testing.T) {
-	const phase = 4 * time.Second // less than the node waits for a head
+	const phase = 4 * time.Second // shorter than the node's timeout for reading request headers
 	n := startNodes(newCluster(t, 1))[0]
 	n.mustSend(http.StatusNoContent, http.MethodPut, "/kv/b/small", "milk")
 	n.mustSend(http.StatusNoContent, http.MethodPut, "/kv/b/large", strings.Repeat("x", 4<<20))
@@ -91,7 +94,7 @@ func TestSlowClients(t *testing.T) {
 		{"bodies", "PUT /kv/b/k HTTP/1.1\r\nHost: a\r\nContent-Length: 4000000\r\n\r\nx"},
 		{"readers", "GET /kv/b/large HTTP/1.1\r\nHost: a\r\n\r\n"},
 	} {
-		n.Restart() // so that this crowd does not reuse the memory of the last
+		n.Restart() // so that this case cannot reuse memory that the previous one allocated
 		baseline, loaded := n.measureP99(phase), time.Duration(0)
 		conns := make([]net.Conn, *size)
 		grown := n.measureMemoryGrowth(func() {
@@ -113,8 +116,8 @@ func TestSlowClients(t *testing.T) {
 	}
 }
 
-// hostileTargets returns distinct keys as they stand in a path. Their pieces are those that a
-// careless server would normalise, or a careless store would take for the end of a field.
+// hostileTargets returns count distinct keys in their URL-encoded form. The keys are built from fragments
+// that a careless server would normalize, or that a careless store would mistake for a field separator.
 func hostileTargets(count int) []string {
 	pieces := strings.Fields(`.. . / // %252f %2500 %00 %00%00 %00%01 %00%ff %01 %ff %c0%af %5c %3f %23 & ; %20 + %25 %0d%0a a A ` +
 		`%c3%a4 a%cc%88 { } ~ * livez metrics kv replica`)
@@ -134,8 +137,9 @@ func hostileTargets(count int) []string {
 	return all
 }
 
-// TestHostileKeys writes -size keys blindly, so that two which collide would show as siblings.
-// It reads them after a restart, from the disk, and with slashes and dots encoded.
+// TestHostileKeys writes -size keys without a causal context, so that two colliding keys would show up as
+// siblings. It then restarts the node, so that reads come from the disk, and reads the keys with slashes and
+// dots percent-encoded.
 func TestHostileKeys(t *testing.T) {
 	n := startNodes(newCluster(t, 1), "--durability=async")[0]
 	names := hostileTargets(*size)

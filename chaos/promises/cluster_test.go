@@ -48,7 +48,7 @@ func startNodes(c *clustertest.Cluster, flags ...string) (all []*node) {
 	return all
 }
 
-// metric returns the sum of all series of a metric.
+// metric returns the sum of all series of one of the node's Prometheus metrics.
 func (n *node) metric(name string) (sum float64) {
 	n.T.Helper()
 	_, text := clustertest.Send(http.MethodGet, n.Admin, "/metrics", "")
@@ -63,7 +63,7 @@ func (n *node) metric(name string) (sum float64) {
 	return sum
 }
 
-// checkGoalf reports a goal that was missed.
+// checkGoalf prints a "missed" line for the scorecard unless met is true. It does not fail the test.
 func checkGoalf(t *testing.T, met bool, format string, args ...any) {
 	t.Helper()
 	if !met {

@@ -1,8 +1,7 @@
-// Package promises holds the rows of the scorecard that follow a fixed script on
-// real processes: repairs, damaged files, bad input and overload.
+// Package promises contains the scorecard's scripted tests on real processes: repairs, damaged files, invalid
+// input and overload.
 //
-// The tests take minutes and judge speed, so they run only when -size says how
-// much work to do. `make chaos ROW=n` passes it; package scorecard describes the
-// lines by which they report. A missed goal of time or memory does not fail a
-// test; wrong data and a crash do.
+// The tests take minutes and measure speed, so they run only with the build tag e2e and a -size flag that
+// says how much work to do. The command make chaos ROW=n passes both, and chaos/scorecard describes the
+// format of their output. Wrong data or a crash fails a test; a missed goal for time or memory does not.
 package promises

@@ -32,7 +32,7 @@ func key(i int) string { return fmt.Sprintf("b/key-%07d", i) }
 
 func get(i int) batchRequest { return batchRequest{Get: key(i)} }
 
-// sendBatches sends one request for each of the first keys, in batches, and returns the answers.
+// sendBatches sends the request of(i) for each i below keys, in batches, and returns the results in order.
 func (n *node) sendBatches(keys int, query string, of func(i int) batchRequest) (all []batchResult) {
 	n.T.Helper()
 	const together = 250
@@ -57,7 +57,7 @@ func (n *node) sendBatches(keys int, query string, of func(i int) batchRequest) 
 	return all
 }
 
-// expectStatus is each for requests that must all get one status.
+// expectStatus is like sendBatches, but fails the test unless every result has the given status.
 func (n *node) expectStatus(status, keys int, query string, of func(i int) batchRequest) {
 	n.T.Helper()
 	for i, a := range n.sendBatches(keys, query, of) {
@@ -67,13 +67,14 @@ func (n *node) expectStatus(status, keys int, query string, of func(i int) batch
 	}
 }
 
-// recordHashes returns a line with key and hash for each record of the node. It repairs nothing.
+// recordHashes returns one line with the key and the hash of each record on the node, sorted. Unlike a read,
+// it triggers no repair.
 func (n *node) recordHashes() (lines []string, ok bool) {
 	status, text := clustertest.Send(http.MethodGet, n.Admin, "/replica?partition=0-1023&brief=true", "")
 	return slices.Sorted(strings.Lines(text)), status == http.StatusOK
 }
 
-// haveSameRecords reports whether all nodes hold so many records, with the same bytes.
+// haveSameRecords reports whether all nodes hold identical records, and exactly the given number of them.
 func haveSameRecords(all []*node, records int) bool {
 	want, ok := all[len(all)-1].recordHashes()
 	return ok && len(want) == records && !slices.ContainsFunc(all[:len(all)-1], func(n *node) bool {
@@ -82,7 +83,8 @@ func haveSameRecords(all []*node, records int) bool {
 	})
 }
 
-// awaitPeers waits until the node reaches all owners: a write right after a restart may not.
+// awaitPeers waits until a read with r=all succeeds through the node. Right after a restart, the node may not
+// be connected to all replicas yet.
 func (n *node) awaitPeers(t *testing.T) {
 	t.Helper()
 	clustertest.Await(t, n.Name+" reaches all owners", func() bool {

@@ -16,13 +16,13 @@ import (
 	"time"
 )
 
-// The memory that a node sets aside for bodies of HTTP and for clients of Redis, in MB.
+// The memory that a node budgets for HTTP request bodies and for Redis clients, in megabytes.
 const (
 	httpMemory  = 48 << 20 / 1e6
 	redisMemory = 64 << 20 / 1e6
 )
 
-// An oversizedRequest request is pinned by the beginning of its answer.
+// oversizedRequest is a raw request, with the prefix that the node's reply must have.
 type oversizedRequest struct{ name, sent, replyPrefix string }
 
 func httpRequest(line, body string, fields ...string) string {
@@ -33,7 +33,7 @@ func jsonList(field, element string, n int) string {
 	return `{"` + field + `": [` + strings.Repeat(element+",", n-1) + element + "]}"
 }
 
-// gzipBomb inflates to 256 MiB.
+// gzipBomb returns gzip data that decompresses to 256 MiB.
 func gzipBomb() string {
 	var b bytes.Buffer
 	w := gzip.NewWriter(&b)
@@ -56,9 +56,9 @@ func oversizedHTTP() []oversizedRequest {
 		{"a context of 90 KB", httpRequest(put, "v", context(90_000)), "HTTP/1.1 400"},
 		{"a context of 10 MB", httpRequest(put, "v", context(10<<20)), "HTTP/1.1 431"},
 		{"4,000 entity tags", httpRequest(put, "v", "If-Match: "+strings.Repeat(`"0123456789abcdef",`, 4000)+"\r\n"), "HTTP/1.1 400"},
-		{"a terabyte announced", put + " HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000000000\r\n\r\nv", "HTTP/1.1 413"},
+		{"a Content-Length of 1 TB", put + " HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000000000\r\n\r\nv", "HTTP/1.1 413"},
 		{
-			"chunks without end", put + " HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n" +
+			"an endless chunked body", put + " HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n" +
 				strings.Repeat("10000\r\n"+strings.Repeat("v", 1<<16)+"\r\n", 1000), "HTTP/1.1 413",
 		},
 		{"a compressed batch", httpRequest("POST /batch", gzipBomb(), gzipped), "HTTP/1.1 400"},
@@ -76,17 +76,17 @@ func oversizedRedis() []oversizedRequest {
 		{"a billion random members", "SRANDMEMBER set -1000000000\r\n", "-ERR"},
 		{"a field of 400 KB, 1,000 times", "HMGET hash" + strings.Repeat(" f", 1000) + "\r\n", "-"},
 		{"random fields of 400 MB", "HRANDFIELD hash -1000 WITHVALUES\r\n", "-"},
-		{"a script that repeats", `EVAL "return string.rep('x', 2e9)" 0` + "\r\n", "-"},
+		{"a script that builds a 2 GB string", `EVAL "return string.rep('x', 2e9)" 0` + "\r\n", "-"},
 	}
 }
 
-// sendAndReadLine sends while it waits for the first line of the answer: a node may refuse before
-// all has come. The time runs from the first byte that is sent.
+// sendAndReadLine sends a request, and returns the first line of the reply and the time since it began to
+// send. It reads while it sends, because a node may reject a request before it has received all of it.
 func sendAndReadLine(c net.Conn, sent string) (line string, took time.Duration) {
 	var sending sync.WaitGroup
 	defer sending.Wait()
 	defer c.Close()
-	request := []byte(sent) // up to 65 MB, whose copying is not the node's time
+	request := []byte(sent) // copy up to 65 MB before the timing starts
 	start := time.Now()
 	sending.Go(func() { _, _ = c.Write(request) })
 	line, err := bufio.NewReader(c).ReadString('\n')
@@ -104,7 +104,8 @@ func redisCommand(args ...string) string {
 	return string(text)
 }
 
-// TestOversized sends each request -size times to a node that has just started.
+// TestOversized sends each oversized request -size times to a freshly started node, and measures the node's
+// memory and the time until it replies.
 func TestOversized(t *testing.T) {
 	n := startNodes(newCluster(t, 1))[0]
 	large := strings.Repeat("x", 4<<20)
@@ -128,24 +129,25 @@ func TestOversized(t *testing.T) {
 			checkGoalf(t, grown <= 2*port.memory, "%s took %.0f MB", r.name, grown)
 			if !strings.HasPrefix(r.replyPrefix, "HTTP/1.1 2") {
 				slowest = max(slowest, took)
-				checkGoalf(t, took <= 50*time.Millisecond, "%s was refused after %d ms", r.name, took.Milliseconds())
+				checkGoalf(t, took <= 50*time.Millisecond, "%s was rejected after %d ms", r.name, took.Milliseconds())
 			}
 		}
-		t.Logf("figure: %d requests of %s: at most +%.0f MB, of %.0f set aside, the slowest refused after %d ms",
+		t.Logf("figure: %d %s requests: at most +%.0f MB with a budget of %.0f, the slowest rejected after %d ms",
 			len(port.requests), port.name, most, port.memory, slowest.Milliseconds())
 	}
 }
 
-// measureRejection returns the growth of memory in MB, and the median time until the answer.
+// measureRejection restarts the node and sends it r -size times. It returns the largest growth of memory in
+// megabytes, and the median time until the reply.
 func (n *node) measureRejection(address string, r oversizedRequest) (grown float64, took time.Duration) {
 	n.T.Helper()
-	n.Restart() // so that this request does not reuse the memory of the last
+	n.Restart() // so that this request cannot reuse memory that the previous one allocated
 	times := make([]time.Duration, *size)
 	for i := range times {
 		var line string
 		peak := n.measureMemoryGrowth(func() { line, times[i] = sendAndReadLine(dial(n.T, "tcp", address), r.sent) })
 		if grown = max(grown, peak); !strings.HasPrefix(line, r.replyPrefix) {
-			n.T.Errorf("broken: %s is answered %.200q, want %s", r.name, line, r.replyPrefix)
+			n.T.Errorf("broken: %s got the reply %.200q, want %s", r.name, line, r.replyPrefix)
 		}
 	}
 	slices.Sort(times)

@@ -19,8 +19,8 @@ func putValue(value string) func(int) batchRequest {
 	return func(i int) batchRequest { return batchRequest{Put: key(i), Value: &value} }
 }
 
-// TestConvergence has one node write -size keys while the other two are down, and then the
-// reverse. Every replica then lacks a value of every key.
+// TestConvergence writes -size keys to one node while the other two are down, and then the other way round,
+// so that every replica lacks one value of every key. It measures how long the replicas take to converge.
 func TestConvergence(t *testing.T) {
 	all := startNodes(newCluster(t, 3))
 	all[0].Kill()
@@ -40,7 +40,8 @@ func TestConvergence(t *testing.T) {
 	checkGoalf(t, took <= 30*time.Second, "convergence took %.0f s", took.Seconds())
 }
 
-// TestAbsentNode deletes -size keys while a node that holds them stays away for five lifetimes of a tombstone.
+// TestAbsentNode deletes -size keys while one of their replicas is down for five times the tombstone
+// lifetime. No key may reappear when that node returns.
 func TestAbsentNode(t *testing.T) {
 	const lifetime = 2 * time.Second
 	all := startNodes(newCluster(t, 3), "--reap-after="+lifetime.String(), "--reap-every=1s")
@@ -50,9 +51,10 @@ func TestAbsentNode(t *testing.T) {
 	all[0].expectStatus(http.StatusNoContent, *size, "w=2", func(i int) batchRequest { return batchRequest{Delete: key(i), Overwrite: true} })
 	<-time.After(5 * lifetime)
 	clustertest.StartAll(all[2].Node)
-	// Reads repair, so most keys are left to the reaper and the background repairs.
+	// Read only a tenth of the keys, because reads trigger read repair. The rest is left to the background
+	// repairs and to tombstone garbage collection.
 	all[2].expectStatus(http.StatusNotFound, *size/10, "r=2", get)
-	took := clustertest.Await(t, "every tombstone is reaped", func() bool { return haveSameRecords(all, 0) })
+	took := clustertest.Await(t, "every tombstone is garbage-collected", func() bool { return haveSameRecords(all, 0) })
 	for _, n := range all {
 		n.expectStatus(http.StatusNotFound, *size, "r=1", get)
 	}

@@ -19,16 +19,17 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// versionedValue is the value of a key in a round. Some are long enough to be stored beside their record.
+// versionedValue returns the value of key i in the given round. Some values are large enough that nodes store
+// them outside their records.
 func versionedValue(i, round int) string {
-	value := fmt.Sprintf("key %d, edition %d;", i, round)
+	value := fmt.Sprintf("key %d, version %d;", i, round)
 	if i%20 == 0 {
 		return strings.Repeat(value, 300)
 	}
 	return value
 }
 
-// dataFiles returns the files of a node that hold anything, by their kind: a name or an extension.
+// dataFiles returns the node's nonempty files, grouped by extension, or by name if they have no extension.
 func (n *node) dataFiles() map[string][]string {
 	n.T.Helper()
 	kinds := make(map[string][]string)
@@ -46,7 +47,7 @@ func (n *node) dataFiles() map[string][]string {
 	return kinds
 }
 
-// readWithoutPadding returns a file without the zeros of the room that it has set aside.
+// readWithoutPadding returns the contents of a file without the trailing zeros of preallocated space.
 func readWithoutPadding(t *testing.T, path string) []byte {
 	t.Helper()
 	text, err := os.ReadFile(path)
@@ -56,7 +57,8 @@ func readWithoutPadding(t *testing.T, path string) []byte {
 	return bytes.TrimRight(text, "\x00")
 }
 
-// overwrite changes a file in place, as a disk does: a node that has mapped the file sees the change.
+// overwrite changes bytes of a file in place, like a failing disk, so that a node which has mapped the file
+// sees the change.
 func overwrite(t *testing.T, path string, at int, b ...byte) {
 	t.Helper()
 	f, err := os.OpenFile(path, os.O_WRONLY, 0)
@@ -69,8 +71,9 @@ func overwrite(t *testing.T, path string, at int, b ...byte) {
 	}
 }
 
-// TestFlippedBits flips -size bits, each in a file of a node that was stopped or killed, and
-// deletes MANIFEST at last. A node may refuse to start; the test then does as its message says.
+// TestFlippedBits runs -size rounds, each of which stops or kills a node and flips one bit in its files. A
+// last round deletes MANIFEST. The node may refuse to start, in which case the test follows the advice in its
+// error message. The node must never return wrong data.
 func TestFlippedBits(t *testing.T) {
 	const keys, rewritten = 2000, 200
 	all := startNodes(newCluster(t, 3))
@@ -99,7 +102,7 @@ func TestFlippedBits(t *testing.T) {
 		}
 		for i, a := range victim.sendBatches(keys, "r=1", get) {
 			if a.Status < http.StatusInternalServerError && (a.Status != http.StatusOK || a.Value != versionedValue(i, newest[i])) {
-				t.Fatalf("broken: %s: %s is answered %d %.40q, after edition %d\n%s", what, key(i), a.Status, a.Value, newest[i], victim.Log())
+				t.Fatalf("broken: %s: a read of %s returned %d %.40q, want the value of round %d\n%s", what, key(i), a.Status, a.Value, newest[i], victim.Log())
 			}
 		}
 		clustertest.Await(t, "the node is repaired after "+what, func() bool { return haveSameRecords(all, keys) })
@@ -111,7 +114,8 @@ func TestFlippedBits(t *testing.T) {
 	checkGoalf(t, slowest <= time.Minute, "a repair took %.0f s", slowest.Seconds())
 }
 
-// flipBit flips a bit in the kind of file that has had the fewest flips, and says where.
+// flipBit flips a random bit in the kind of file that has had the fewest flips so far, and returns a
+// description of the position.
 func (n *node) flipBit(flips map[string]int, random *rand.Rand) string {
 	files := n.dataFiles()
 	kind := slices.MinFunc(slices.Sorted(maps.Keys(files)), func(a, b string) int { return flips[a] - flips[b] })
@@ -123,11 +127,12 @@ func (n *node) flipBit(flips map[string]int, random *rand.Rand) string {
 	return fmt.Sprintf("bit %d of byte %d of %d in %s", bit, at, len(text), filepath.Base(path))
 }
 
-// rejoinEmpty follows the advice of a node that has refused its directory.
+// rejoinEmpty checks that a node which refused to start has recommended --rejoin-empty. It then deletes the
+// node's data, and starts it with that flag.
 func (n *node) rejoinEmpty(after string) {
 	n.T.Helper()
 	if log := n.Log(); !strings.Contains(log, "--rejoin-empty") {
-		n.T.Errorf("broken: after %s the node ends without naming the remedy: %s", after, log[max(0, len(log)-400):])
+		n.T.Errorf("broken: after %s the node exited without naming the remedy: %s", after, log[max(0, len(log)-400):])
 	}
 	if err := os.RemoveAll(n.DataDir()); err != nil {
 		n.T.Fatal(err)
@@ -137,22 +142,23 @@ func (n *node) rejoinEmpty(after string) {
 	}
 }
 
-// TestScrub overwrites parts of the tables of a running node with -size keys, which nobody reads.
+// TestScrub corrupts an SSTable of a running node that holds -size keys. No client reads the keys, so only
+// the background scrub can find the damage.
 func TestScrub(t *testing.T) {
 	const cycle, spots, usualCycle = 20 * time.Second, 8, 24 * time.Hour
 	all := startNodes(newCluster(t, 3))
 	victim := all[2]
 	all[0].awaitPeers(t)
 	all[0].expectStatus(http.StatusNoContent, *size, "w=all", func(i int) batchRequest { return batchRequest{Put: key(i), Value: new(versionedValue(i, 0))} })
-	victim.Stop() // which moves the records from the log into tables
+	victim.Stop() // a clean shutdown flushes the records from the log into SSTables
 	victim.Flags = append(victim.Flags, "--scrub-every="+cycle.String())
 	clustertest.StartAll(victim.Node)
 
-	// A whole cycle first, so that the check at the start cannot be what finds the rot.
+	// Wait for one complete scrub cycle, so that the damage cannot be found by the check at startup instead.
 	const leaves = 1024 * 256
 	before := victim.metric("process_cpu_seconds_total")
 	clustertest.Await(t, "the first cycle ends", func() bool {
-		<-time.After(time.Second) // rendering the metrics must not count as the scrub's work
+		<-time.After(time.Second) // poll rarely, so that rendering the metrics adds little to the measured CPU time
 		return victim.metric("starling_scrub_leaves_total") >= leaves
 	})
 	cost := victim.metric("process_cpu_seconds_total") - before
@@ -162,17 +168,18 @@ func TestScrub(t *testing.T) {
 	for i := range spots {
 		overwrite(t, table, length*(i+1)/(spots+2), bytes.Repeat([]byte{0xa5}, 24)...)
 	}
-	found := clustertest.Await(t, "all rot is found", func() bool { return victim.metric("starling_store_lost_blocks_total") >= spots })
-	healed := found + clustertest.Await(t, "the rot is repaired", func() bool { return haveSameRecords(all, *size) })
+	found := clustertest.Await(t, "all corrupt blocks are found", func() bool { return victim.metric("starling_store_lost_blocks_total") >= spots })
+	healed := found + clustertest.Await(t, "the corrupt blocks are repaired", func() bool { return haveSameRecords(all, *size) })
 	for i, a := range victim.sendBatches(*size, "r=1", get) {
 		if a.Value != versionedValue(i, 0) {
-			t.Fatalf("broken: after the repair %s is answered %d %.40q", key(i), a.Status, a.Value)
+			t.Fatalf("broken: after the repair, a read of %s returned %d %.40q", key(i), a.Status, a.Value)
 		}
 	}
 	share := 100 * cost / usualCycle.Seconds()
-	t.Logf("figure: %d of %d rotten blocks among %s keys found after %.0f s of a cycle of %v, repaired after %.0f s; a cycle takes %.1f s "+
+	t.Logf("figure: %d of %d corrupt blocks among %s keys found after %.0f s of a cycle of %v, repaired after %.0f s; a cycle takes %.1f s "+
 		"of processor time, %.3f%% of one core at the default of 24 h", spots, spots, formatCount(*size), found.Seconds(), cycle, healed.Seconds(),
 		cost, share)
-	checkGoalf(t, found <= cycle+2*time.Second, "the rot was found after %.0f s", found.Seconds()) // the scrub wakes once a second
+	// Allow two more seconds, because the scrub wakes up only once per second.
+	checkGoalf(t, found <= cycle+2*time.Second, "the corrupt blocks were found after %.0f s", found.Seconds())
 	checkGoalf(t, share <= 5, "the scrub takes %.0f%% of a core", share)
 }

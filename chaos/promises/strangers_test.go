@@ -35,9 +35,9 @@ func foreignCertificate(t *testing.T) tls.Certificate {
 	return tls.Certificate{Certificate: [][]byte{der}, PrivateKey: private}
 }
 
-// TestUntrustedPeers sends -size garbage messages to each port on which nodes talk to each other,
-// while a node with another secret asks to join. Repeated handshakes and frames need a
-// recording of two nodes, which the tests of node/transport make.
+// TestUntrustedPeers sends -size random messages to each of a node's gossip and peer ports, while a node with
+// another secret tries to join. Replayed handshakes and frames are tested in node/transport, because they
+// require a recording of two nodes.
 func TestUntrustedPeers(t *testing.T) {
 	cluster := newCluster(t, 3)
 	all := startNodes(cluster)
@@ -49,7 +49,7 @@ func TestUntrustedPeers(t *testing.T) {
 		t.Fatal(err)
 	}
 	outsider := cluster.NewNode(3, "--secret-file="+otherSecret)
-	outsider.Name = "stranger"
+	outsider.Name = "outsider"
 	outsider.Start()
 	random := mathrand.NewChaCha8([32]byte{28})
 	foreign := &tls.Config{Certificates: []tls.Certificate{foreignCertificate(t)}, InsecureSkipVerify: true}
@@ -57,7 +57,7 @@ func TestUntrustedPeers(t *testing.T) {
 	for i := range *size {
 		garbage := make([]byte, 1+random.Uint64()%1400)
 		_, _ = random.Read(garbage)
-		garbage[0] = byte(i) // each kind of message in turn
+		garbage[0] = byte(i) // the first byte is the message type, so cycle through all types
 		_, _ = packets.Write(garbage)
 		for _, c := range []net.Conn{dial(t, "tcp", n.Gossip), dial(t, "tcp", n.Peer), tls.Client(dial(t, "tcp", n.Peer), foreign)} {
 			_, _ = c.Write(garbage)
@@ -65,20 +65,20 @@ func TestUntrustedPeers(t *testing.T) {
 				_ = half.CloseWrite()
 			}
 			if answer, _ := io.ReadAll(c); strings.Contains(string(answer), "key-") {
-				t.Fatalf("broken: garbage %x is answered with data", garbage)
+				t.Fatalf("broken: garbage %x got a reply that contains data", garbage)
 			}
 			c.Close()
 		}
 	}
-	clustertest.Await(t, "the stranger has tried to join", func() bool { return strings.Contains(outsider.Log(), "secret") })
+	clustertest.Await(t, "the node with another secret has tried to join", func() bool { return strings.Contains(outsider.Log(), "secret") })
 	for _, member := range all {
-		if text := member.mustSend(http.StatusOK, http.MethodGet, "/cluster", ""); strings.Contains(text, "stranger") {
+		if text := member.mustSend(http.StatusOK, http.MethodGet, "/cluster", ""); strings.Contains(text, "outsider") {
 			t.Fatalf("broken: %s knows the node with another secret", member.Name)
 		}
 	}
 	n.expectStatus(http.StatusOK, 100, "r=all", get)
 	if status, _ := clustertest.Send(http.MethodGet, outsider.Listen, "/kv/"+key(0), ""); status != http.StatusServiceUnavailable || !haveSameRecords(all, 100) {
-		t.Fatalf("broken: the stranger answers a read with %d, or the records have changed", status)
+		t.Fatalf("broken: the node with another secret responded to a read with %d, or the records have changed", status)
 	}
 	t.Logf("figure: a node with another secret stayed out; %s garbage messages to the gossip and peer ports, a quarter of them under a "+
 		"foreign certificate, changed nothing", formatCount(4**size))

@@ -27,12 +27,13 @@ var calm = flag.Bool("calm", false, "TestWatchers: no faults, watchers that stay
 const (
 	watcherCount = 20
 	writerCount  = 16
-	// watchedKeys is a fifth of a full run's changes, so that most changes replace a value.
+	// watchedKeys is a fifth of the number of writes in a full run, so that most writes replace a value.
 	watchedKeys = 20_000
 )
 
-// TestWatchers makes -size changes while random nodes of five are killed and a sixth joins. Each watcher
-// moves to another node every few seconds, and must end with the last value of every key.
+// TestWatchers makes -size writes while random nodes of a five-node cluster are killed and a sixth node
+// joins. Each watcher reconnects to another node every few seconds, and must end up with the last value of
+// every key.
 func TestWatchers(t *testing.T) {
 	cluster := newCluster(t, 5)
 	all := startNodes(cluster)
@@ -67,14 +68,16 @@ func TestWatchers(t *testing.T) {
 	t.Logf("figure: from acknowledgement to event: median %v, p99 %v", at(50), at(99))
 }
 
-// writeLog are numbered changes. A key has one writer, so the key's numbers rise.
+// writeLog numbers and records the writes of the test. Each key has a single writer, so the numbers written
+// to a key increase.
 type writeLog struct {
 	next  atomic.Int64
-	acked []atomic.Int64 // by number: the time in nanoseconds
-	last  []atomic.Int64 // by key: the number
+	acked []atomic.Int64 // time of each write's acknowledgement in Unix nanoseconds, indexed by its number
+	last  []atomic.Int64 // number of the last acknowledged write, indexed by key
 }
 
-// runWithFaults makes all changes, and returns how many nodes it has killed meanwhile.
+// runWithFaults makes all writes while it kills and restarts nodes, and adds the node spare halfway through.
+// It returns the number of kills.
 func (w *writeLog) runWithFaults(t *testing.T, all []*node, spare *clustertest.Node) (kills int) {
 	t.Helper()
 	c, err := client.New([]string{all[0].Listen, all[1].Listen}, client.Config{})
@@ -91,21 +94,21 @@ func (w *writeLog) runWithFaults(t *testing.T, all []*node, spare *clustertest.N
 	defer stop()
 	const rounds = 10
 	for round := 1; round < rounds && !*calm; round++ {
-		clustertest.Await(t, "the writers go on", func() bool { return int(w.next.Load()) > *size*round/rounds })
+		clustertest.Await(t, "the writers make progress", func() bool { return int(w.next.Load()) > *size*round/rounds })
 		if round == rounds/2 {
 			joinNode(t, spare, all[0])
 		}
 		victim := all[rand.IntN(len(all))]
 		victim.Kill()
 		kills++
-		clustertest.Await(t, "the writers go on", func() bool { return int(w.next.Load()) > *size*(2*round+1)/(2*rounds) })
+		clustertest.Await(t, "the writers make progress", func() bool { return int(w.next.Load()) > *size*(2*round+1)/(2*rounds) })
 		clustertest.StartAll(victim.Node)
 	}
 	writers.Wait()
 	return kills
 }
 
-// joinNode adds a sixth member.
+// joinNode starts n and adds it to the cluster through an existing member.
 func joinNode(t *testing.T, n *clustertest.Node, member *node) {
 	t.Helper()
 	n.Start()
@@ -131,11 +134,11 @@ func (w *writeLog) write(ctx context.Context, c *client.Client, writer int) {
 	}
 }
 
-// watcher reads server-sent events, as a browser does.
+// watcher follows the bucket through server-sent events, as a browser does.
 type watcher struct {
 	*writeLog
 
-	latest      []atomic.Int64 // by key: the number
+	latest      []atomic.Int64 // number of the last write received, indexed by key
 	cursor      atomic.Pointer[string]
 	connections int
 	delays      []time.Duration
@@ -195,7 +198,7 @@ func (v *watcher) applyEvent(data string) {
 			Number int64 `json:"data,string"`
 		} `json:"values"`
 	}
-	if json.Unmarshal([]byte(data), &e) != nil { // the connection has ended within the line
+	if json.Unmarshal([]byte(data), &e) != nil { // the connection was closed in the middle of the line
 		return
 	}
 	if e.Reset {
@@ -211,7 +214,7 @@ func (v *watcher) applyEvent(data string) {
 	if v.latest[e.Key].Swap(n) == n {
 		return
 	}
-	delay := time.Duration(0) // the event has overtaken the acknowledgement
+	delay := time.Duration(0) // stays 0 if the event arrived before the acknowledgement
 	if at := v.acked[n].Load(); at != 0 {
 		delay = time.Since(time.Unix(0, at))
 	}

@@ -15,8 +15,8 @@ import (
 	"time"
 )
 
-// skewedTime is added to package time. The offset lies in a mapped file, so that the harness can
-// step the clock of a process that runs.
+// skewedTime is the source of a file that [BuildSkewed] adds to package time. It reads the clock offset from
+// a memory-mapped file, so that the harness can step the clock of a running process.
 const skewedTime = `package time
 
 import (
@@ -48,23 +48,25 @@ func skewed(sec int64, nsec int32) (int64, int32) {
 }
 `
 
-// Clock is the file that holds the offset of a process's clock. Only a program from [BuildSkewed] reads it.
+// Clock is the path of a file that holds the clock offset of a process. Only a binary built by [BuildSkewed]
+// reads it.
 type Clock string
 
-// Variable returns the entry of the environment that gives a process this clock.
+// Variable returns the environment entry that makes a process use this clock.
 func (c Clock) Variable() string { return "CHAOS_CLOCK=" + string(c) }
 
-// Set steps the clock to an offset from the machine's.
+// Set sets the clock's offset from the machine's clock. Running processes see the change immediately.
 func (c Clock) Set(offset time.Duration) error {
-	f, err := os.OpenFile(string(c), os.O_WRONLY|os.O_CREATE, 0o600) // truncation would kill a process that maps the file
+	f, err := os.OpenFile(string(c), os.O_WRONLY|os.O_CREATE, 0o600) // no O_TRUNC: it would crash a process that has mapped the file
 	if err != nil {
 		return err
 	}
 	return errors.Join(binary.Write(f, binary.NativeEndian, int64(offset)), f.Close())
 }
 
-// BuildSkewed builds the program in the tree source with a wall clock that follows a [Clock],
-// and returns its path in dir. Go reads the time without the C library, so faketime does nothing.
+// BuildSkewed builds starling from the source tree with a wall clock that a [Clock] can offset. It writes the
+// binary to dir and returns its path. libfaketime cannot be used, because Go reads the time without the C
+// library.
 func BuildSkewed(ctx context.Context, source, dir string) (string, error) {
 	root, err := exec.CommandContext(ctx, "go", "env", "GOROOT").Output()
 	if err != nil {
@@ -77,7 +79,7 @@ func BuildSkewed(ctx context.Context, source, dir string) (string, error) {
 	}
 	const now = "func Now() Time {\n\tsec, nsec, mono := runtimeNow()\n"
 	if !bytes.Contains(text, []byte(now)) {
-		return "", errors.New("time.Now of this Go release is unknown: build with the release that go.mod names")
+		return "", errors.New("cannot patch time.Now in this Go version: use the version that go.mod names")
 	}
 	return Build(ctx, source, dir, map[string][]byte{
 		file: bytes.Replace(text, []byte(now), []byte(now+"\tsec, nsec = skewed(sec, nsec)\n"), 1),
@@ -85,8 +87,8 @@ func BuildSkewed(ctx context.Context, source, dir string) (string, error) {
 	})
 }
 
-// Build builds the program in the tree source with other texts for some files, which are named by
-// their absolute paths. It returns the program's path in dir.
+// Build builds starling from the source tree, with the contents of some files replaced. The keys of texts are
+// absolute paths. It writes the binary to dir and returns its path.
 func Build(ctx context.Context, source, dir string, texts map[string][]byte) (string, error) {
 	replace := make(map[string]string)
 	for file, text := range texts {

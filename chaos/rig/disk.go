@@ -10,22 +10,24 @@ import (
 	"syscall"
 )
 
-// The ioctls of ext4 and xfs.
+// File system ioctls that both ext4 and xfs support.
 const (
 	ioctlFreeze        = 0xC0045877
 	ioctlThaw          = 0xC0045878
 	ioctlShutdown      = 0x8004587D
-	shutdownNoLogFlush = 2 // neither data nor the journal are written
+	shutdownNoLogFlush = 2 // flag of ioctlShutdown: flush neither the data nor the journal
 )
 
-// Disk is a file system in an image file. The kernel frees its loop device with the mount.
+// Disk is a file system in an image file, mounted through a loop device. The kernel releases the loop device
+// when the file system is unmounted.
 type Disk struct {
 	dir    string
-	root   *os.File // nil while the disk is not mounted
+	root   *os.File // the open mount point; nil while the disk is not mounted
 	frozen bool
 }
 
-// CheckMount returns the reason why an isolated process cannot make a disk, or nil.
+// CheckMount returns nil if an isolated process can create a [Disk] with the given file system, and otherwise
+// an error that says what is missing.
 func CheckMount(filesystem string) error {
 	if _, err := os.Stat("/dev/loop-control"); err != nil {
 		return fmt.Errorf("needs loop devices: %w", err)
@@ -33,7 +35,8 @@ func CheckMount(filesystem string) error {
 	return CheckInstalled("mount", "umount", "mkfs."+filesystem)
 }
 
-// NewDisk mounts a new file system on dir. The sparse image lies beside dir.
+// NewDisk creates a file system of size bytes and mounts it on dir. Its sparse image file is stored next to
+// dir.
 func NewDisk(ctx context.Context, dir, filesystem string, size int64) (*Disk, error) {
 	if _, ok := Isolated(); !ok {
 		return nil, errNotIsolated
@@ -43,7 +46,7 @@ func NewDisk(ctx context.Context, dir, filesystem string, size int64) (*Disk, er
 		return nil, err
 	}
 	format := []string{"mkfs." + filesystem, "-q", d.imagePath()}
-	if filesystem == "ext4" { // nodes run as root here, and would get the reserved blocks of a full disk
+	if filesystem == "ext4" { // reserve no blocks for root: the nodes run as root and would never see a full disk
 		format = append(format, "-m0", "-Elazy_journal_init=1")
 	}
 	if err := runCommand(ctx, format...); err != nil {
@@ -55,12 +58,13 @@ func NewDisk(ctx context.Context, dir, filesystem string, size int64) (*Disk, er
 func (d *Disk) imagePath() string   { return d.dir + ".img" }
 func (d *Disk) ballastPath() string { return filepath.Join(d.dir, "ballast") }
 
-// Mount mounts the disk, which replays its journal.
+// Mount mounts the disk. The file system replays its journal if necessary.
 func (d *Disk) Mount(ctx context.Context) error {
 	if err := runCommand(context.WithoutCancel(ctx), "mount", "--no-mtab", "-o", "loop", d.imagePath(), d.dir); err != nil {
 		return err
 	}
-	// Every ioctl goes through this handle. On a bare mount point it would hit the machine's own file system.
+	// All ioctls use the handle opened below. Verify the mount first: on an empty mount point, they would
+	// freeze or shut down the machine's own file system.
 	inner, err := deviceOf(d.dir)
 	if outer, _ := deviceOf(d.imagePath()); err != nil || inner == outer {
 		return errors.Join(fmt.Errorf("%s is not mounted", d.dir), err)
@@ -69,7 +73,7 @@ func (d *Disk) Mount(ctx context.Context) error {
 	return err
 }
 
-// Unmount unmounts the disk, on which no process may have a file open.
+// Unmount thaws and unmounts the disk. No process may have a file open on it.
 func (d *Disk) Unmount(ctx context.Context) error {
 	if d.root == nil {
 		return nil
@@ -79,17 +83,17 @@ func (d *Disk) Unmount(ctx context.Context) error {
 	return errors.Join(err, runCommand(context.WithoutCancel(ctx), "umount", "--no-mtab", d.dir))
 }
 
-// Device returns the loop device as major:minor.
+// Device returns the number of the loop device, formatted as major:minor.
 func (d *Disk) Device() (string, error) { return deviceOf(d.dir) }
 
-// Freeze blocks all writes until [Disk.Thaw].
+// Freeze blocks all writes to the disk until [Disk.Thaw] is called.
 func (d *Disk) Freeze() error {
 	err := sendIoctl(d.root, ioctlFreeze, 0)
 	d.frozen = err == nil
 	return err
 }
 
-// Thaw lets writes go on, if the disk is frozen.
+// Thaw unblocks writes. It does nothing if the disk is not frozen.
 func (d *Disk) Thaw() error {
 	if !d.frozen {
 		return nil
@@ -98,11 +102,11 @@ func (d *Disk) Thaw() error {
 	return sendIoctl(d.root, ioctlThaw, 0)
 }
 
-// CutPower drops all writes that have not reached the device, and fails all further ones until
-// the disk is mounted again.
+// CutPower discards all writes that have not reached the device, and makes all further writes fail until the
+// disk is mounted again.
 func (d *Disk) CutPower() error { return sendIoctl(d.root, ioctlShutdown, shutdownNoLogFlush) }
 
-// Fill takes all free space at once.
+// Fill allocates all free space on the disk to a ballast file.
 func (d *Disk) Fill() error {
 	f, err := os.Create(d.ballastPath())
 	if err != nil {
@@ -121,17 +125,17 @@ func (d *Disk) Fill() error {
 	return f.Close()
 }
 
-// Free returns the space that [Disk.Fill] took.
+// Free releases the space that [Disk.Fill] allocated.
 func (d *Disk) Free() error { return os.Remove(d.ballastPath()) }
 
-// ChangeBootID shows new processes another boot id, which it keeps in dir. A node tells a power cut
-// from a kill by that id.
+// ChangeBootID makes processes in this mount namespace read a new kernel boot ID, which it stores in dir. A
+// node uses the boot ID to distinguish a power failure from a killed process.
 func ChangeBootID(ctx context.Context, dir string) error {
 	if _, ok := Isolated(); !ok {
 		return errNotIsolated
 	}
 	var b [16]byte
-	_, _ = rand.Read(b[:]) // never fails
+	_, _ = rand.Read(b[:]) // crypto/rand.Read never fails
 	path := filepath.Join(dir, "boot_id")
 	_, err := os.Stat(path)
 	bound := err == nil

@@ -11,34 +11,36 @@ import (
 	"strings"
 )
 
-// Controller is a controller of control groups, version 1.
+// Controller is the name of a cgroup v1 controller.
 type Controller string
 
-// The controllers that faults use.
+// The cgroup controllers that the faults use.
 const (
 	Memory  Controller = "memory"
 	CPU     Controller = "cpu"
 	BlockIO Controller = "blkio"
 )
 
-// Group is a control group beneath that of this process, so that the limits of this process hold in it too.
+// Group is a control group. It is a child of this process's group, so the limits of this process also apply
+// to it.
 type Group struct{ dir, parent string }
 
-// ownGroupDir returns the directory of this process's group.
+// ownGroupDir returns the directory of the control group that this process belongs to.
 func (c Controller) ownGroupDir() (string, error) {
-	groups, _ := os.ReadFile("/proc/self/cgroup") // without the file there is no controller
+	groups, _ := os.ReadFile("/proc/self/cgroup") // an unreadable file is reported as a missing controller
 	for line := range strings.Lines(string(groups)) {
 		fields := strings.SplitN(strings.TrimSpace(line), ":", 3)
 		if len(fields) == 3 && slices.Contains(strings.Split(fields[1], ","), string(c)) {
 			return filepath.Join("/sys/fs/cgroup", string(c), fields[2]), nil
 		}
 	}
-	return "", fmt.Errorf("needs the controller %s of cgroup v1", c)
+	return "", fmt.Errorf("needs the cgroup v1 controller %s", c)
 }
 
 func groupName(pid int) string { return "starling-chaos-" + strconv.Itoa(pid) }
 
-// Check returns the reason why no group of this controller can be made, or nil.
+// Check returns nil if this process can create a group of this controller, and otherwise an error that says
+// why not.
 func (c Controller) Check() error {
 	g, err := c.NewGroup()
 	if err != nil {
@@ -47,7 +49,7 @@ func (c Controller) Check() error {
 	return g.Close()
 }
 
-// NewGroup makes a group. A process has one group of each controller at a time.
+// NewGroup creates a control group. A process can have only one such group per controller at a time.
 func (c Controller) NewGroup() (Group, error) {
 	parent, err := c.ownGroupDir()
 	if err != nil {
@@ -62,7 +64,7 @@ func (c Controller) NewGroup() (Group, error) {
 
 const processesFile = "cgroup.procs"
 
-// Set writes a setting of the group.
+// Set writes a value to one of the group's control files.
 func (g Group) Set(file, value string) error {
 	return os.WriteFile(filepath.Join(g.dir, file), []byte(value), 0o600)
 }
@@ -70,19 +72,20 @@ func (g Group) Set(file, value string) error {
 // Add moves a process into the group.
 func (g Group) Add(pid int) error { return g.Set(processesFile, strconv.Itoa(pid)) }
 
-// CommandPrefix returns the words that run a command in the group from its first instruction on.
+// CommandPrefix returns the arguments to put before a command so that it runs in the group from the start.
 func (g Group) CommandPrefix() []string {
 	return []string{"sh", "-c", `echo $$ > "$0" && exec "$@"`, filepath.Join(g.dir, processesFile)}
 }
 
-// Close moves the processes of the group back, and removes the group.
+// Close moves the group's processes back to the parent group, and removes the group.
 func (g Group) Close() error {
 	pids, err := os.ReadFile(filepath.Join(g.dir, processesFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
 	for pid := range strings.FieldsSeq(string(pids)) {
-		_ = Group{dir: g.parent}.Set(processesFile, pid) // the process may have ended; else Remove fails
+		// The process may have exited. After any other failure, Remove returns an error.
+		_ = Group{dir: g.parent}.Set(processesFile, pid)
 	}
 	return os.Remove(g.dir)
 }

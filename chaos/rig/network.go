@@ -17,31 +17,34 @@ import (
 
 const (
 	tunnelDevice = "/dev/net/tun"
-	queueLength  = 4096 // delayed packets for one host; the switch drops further ones
+	queueLength  = 4096 // maximum number of delayed packets per host; the switch drops the excess
 	reorderDelay = 10 * time.Millisecond
 )
 
-// Harness is the host number of this process in a [Network].
+// Harness is the host number of the calling process in a [Network].
 const Harness = -1
 
-// Noise is what the switch does to packets between two hosts. Packets from and to [Harness] are spared.
+// Noise describes how the switch disturbs packets between hosts. It does not apply to packets from or to
+// [Harness].
 type Noise struct {
-	Delay time.Duration // each way
-	// These are shares of all packets. Later packets overtake a reordered packet.
+	Delay time.Duration // added in each direction
+	// These are the probabilities that a packet is lost, duplicated, reordered or corrupted. A reordered
+	// packet is delayed so that later packets overtake it.
 	Loss, Duplicate, Reorder, Corrupt float64
 }
 
-// Traffic counts the packets between hosts.
+// Traffic counts the packets between hosts, and how many of them each kind of fault has affected.
 type Traffic struct {
 	Packets, Blocked, Lost, Duplicated, Reordered, Corrupted atomic.Int64
 }
 
-// Network joins one network namespace for each host, and that of this process, by a switch in
-// this process. The addresses are in 198.18.0.0/24, and no namespace has any other route.
+// Network is a virtual network with one network namespace per host. A software switch in this process
+// connects those namespaces and the process's own. All addresses are in 198.18.0.0/24, and no namespace has
+// any other route.
 type Network struct {
 	Traffic Traffic
 
-	ports   []*port // the harness first
+	ports   []*port // indexed by host number plus one, so Harness comes first
 	blocked atomic.Pointer[func(from, to int) bool]
 	noise   atomic.Pointer[Noise]
 	stop    context.CancelFunc
@@ -58,7 +61,8 @@ type delayedPacket struct {
 	packet []byte
 }
 
-// CheckNetwork returns the reason why an isolated process cannot make a network, or nil.
+// CheckNetwork returns nil if an isolated process can create a [Network], and otherwise an error that says
+// what is missing.
 func CheckNetwork() error {
 	device, err := os.OpenFile(tunnelDevice, os.O_RDWR, 0)
 	if err != nil {
@@ -67,7 +71,7 @@ func CheckNetwork() error {
 	return errors.Join(device.Close(), CheckInstalled("nsenter"))
 }
 
-// NewNetwork makes a network of hosts, numbered from 0.
+// NewNetwork creates a network with the given number of hosts, which are numbered from 0.
 func NewNetwork(ctx context.Context, hosts int, seed uint64) (*Network, error) {
 	if _, ok := Isolated(); !ok {
 		return nil, errNotIsolated
@@ -108,17 +112,20 @@ func addressOf(host int) net.IP { return net.IP{198, 18, 0, byte(host + 2)} }
 // Address returns the IP address of a host.
 func (*Network) Address(host int) string { return addressOf(host).String() }
 
-// CommandPrefix returns the words that run a command on a host.
+// CommandPrefix returns the arguments to put before a command so that it runs in the host's network
+// namespace.
 func (n *Network) CommandPrefix(host int) []string {
 	return []string{"nsenter", fmt.Sprintf("--net=/proc/%d/fd/%d", os.Getpid(), n.ports[host+1].namespace.Fd())}
 }
 
-// RunOn calls do on a thread of a host's namespace. The sockets that do opens belong to that host.
+// RunOn calls do on a thread that is in the host's network namespace. The sockets that do opens belong to
+// that host.
 func (n *Network) RunOn(host int, do func() error) error {
 	return inNamespace(n.ports[host+1].namespace, do)
 }
 
-// Block has the switch silently drop the packets for which blocked returns true. Nil heals all cuts.
+// Block makes the switch silently drop the packets for which blocked returns true. It replaces the previous
+// rule; nil unblocks all links.
 func (n *Network) Block(blocked func(from, to int) bool) {
 	if blocked == nil {
 		blocked = func(int, int) bool { return false }
@@ -126,13 +133,13 @@ func (n *Network) Block(blocked func(from, to int) bool) {
 	n.blocked.Store(&blocked)
 }
 
-// Noise returns the present noise.
+// Noise returns the current noise settings.
 func (n *Network) Noise() Noise { return *n.noise.Load() }
 
-// SetNoise replaces the noise.
+// SetNoise replaces the noise settings of all links.
 func (n *Network) SetNoise(noise Noise) { n.noise.Store(&noise) }
 
-// Close removes the network. A namespace lasts until its last process has ended.
+// Close shuts down the switch. Each namespace remains until its last process has exited.
 func (n *Network) Close() (err error) {
 	n.stop()
 	for _, p := range n.ports {
@@ -146,7 +153,7 @@ func (n *Network) Close() (err error) {
 	return err
 }
 
-// switchPackets switches the packets of one host until its tunnel is closed.
+// switchPackets forwards the packets that one host sends, until the host's TUN device is closed.
 func (n *Network) switchPackets(from int, rng *rand.Rand) {
 	buffer := make([]byte, 1<<16)
 	for {
@@ -202,7 +209,7 @@ func (n *Network) forwardWithNoise(to *port, packet []byte, rng *rand.Rand) {
 	}
 }
 
-func (p *port) deliverPacket(packet []byte) { _, _ = p.tunnel.Write(packet) } // a network may lose packets
+func (p *port) deliverPacket(packet []byte) { _, _ = p.tunnel.Write(packet) } // an error is just a lost packet
 
 func (p *port) deliverDelayed(ctx context.Context, queue <-chan delayedPacket) {
 	for {
@@ -222,8 +229,9 @@ const (
 	protocolTCP, protocolUDP       = 6, 17
 )
 
-// corruptPayload flips two bits of the payload that cancel out in the checksum of TCP and UDP. The
-// kernel would drop a packet with a single flipped bit, and the node would never see it.
+// corruptPayload flips two payload bits that cancel out in the TCP and UDP checksums, and reports whether it
+// changed the packet. With a single flipped bit, the kernel would drop the packet and the node would never
+// see it.
 func corruptPayload(packet []byte, rng *rand.Rand) bool {
 	start := int(packet[0]&15) * 4
 	switch {

@@ -1,9 +1,9 @@
-// Package rig makes the faults that need the kernel: a network of namespaces behind a switch,
-// disks on loop devices, control groups, failing syncs and wrong clocks.
+// Package rig implements the faults that need kernel support: network faults between namespaces, disks on
+// loop devices, control groups, failing fsyncs and skewed clocks.
 //
-// Networks and disks are made only by a process that [RunIsolated] has started. That process
-// has network and mount namespaces of its own, so the machine's interfaces, routes and mounts
-// stay as they are, and the kernel removes the rest when the process ends.
+// Only a process started by [RunIsolated] can create networks and disks. Such a process has its own network
+// and mount namespaces, so the machine's interfaces, routes and mounts are never changed, and the kernel
+// cleans up when the process exits.
 package rig
 
 import (
@@ -18,12 +18,13 @@ import (
 	"syscall"
 )
 
-// isolatedVariable passes the working directory to an isolated process.
+// isolatedVariable is the environment variable that passes the working directory to an isolated process.
 const isolatedVariable = "CHAOS_ISOLATED_IN"
 
-var errNotIsolated = errors.New("this process shares the machine's network and mounts")
+var errNotIsolated = errors.New("this process does not have its own network and mount namespaces")
 
-// CanIsolate returns the reason why [RunIsolated] cannot work here, or nil.
+// CheckIsolation returns nil if [RunIsolated] can work on this machine, and otherwise an error that says what
+// is missing.
 func CanIsolate(ctx context.Context) error {
 	if os.Geteuid() != 0 {
 		return errors.New("needs root")
@@ -35,8 +36,8 @@ func CanIsolate(ctx context.Context) error {
 	return nil
 }
 
-// RunIsolated runs cmd in new network and mount namespaces, and passes dir to [Isolated] there.
-// The command gets SIGTERM when its context or this process ends, so that it can clean up.
+// RunIsolated runs cmd in new network and mount namespaces. In the child, [Isolated] returns dir. The child
+// receives SIGTERM when the context of cmd is canceled or this process exits, so that it can clean up.
 func RunIsolated(cmd *exec.Cmd, dir string) error {
 	if err := setNewNamespaces(cmd); err != nil {
 		return err
@@ -44,14 +45,15 @@ func RunIsolated(cmd *exec.Cmd, dir string) error {
 	cmd.Env = append(cmd.Environ(), isolatedVariable+"="+dir)
 	cmd.Cancel = func() error { return cmd.Process.Signal(syscall.SIGTERM) }
 	err := cmd.Run()
-	if cmd.Process != nil { // a process that crashed has left its groups
+	if cmd.Process != nil { // a child that crashed has left its control groups behind
 		err = errors.Join(err, removeGroups(cmd.Process.Pid))
 	}
 	return err
 }
 
-// Isolated reports whether [RunIsolated] has started this process, and with which directory. The
-// variable alone proves nothing: anybody can set it.
+// Isolated reports whether this process was started by [RunIsolated], and returns the directory that was
+// passed to it. It also compares the namespaces with the parent's, because anyone can set the environment
+// variable.
 func Isolated() (dir string, ok bool) {
 	for _, kind := range []string{"net", "mnt"} {
 		own, _ := os.Readlink("/proc/self/ns/" + kind)
@@ -71,7 +73,7 @@ func EnableLoopback() error {
 	return enableInterface("lo", nil)
 }
 
-// CheckInstalled returns an error that names the first missing tool.
+// CheckInstalled returns an error that names the first of the tools that is not in PATH, or nil if all are.
 func CheckInstalled(tools ...string) error {
 	for _, tool := range tools {
 		if _, err := exec.LookPath(tool); err != nil {
@@ -82,12 +84,12 @@ func CheckInstalled(tools ...string) error {
 }
 
 func runCommand(ctx context.Context, command ...string) error {
-	cmd := exec.CommandContext(ctx, command[0], command[1:]...) //nolint:gosec // fixed tools, on paths of the run
+	cmd := exec.CommandContext(ctx, command[0], command[1:]...) //nolint:gosec // the tools are constants, and the paths belong to the run
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%s: %w: %s", strings.Join(command, " "), err, bytes.TrimSpace(out))
 	}
 	return nil
 }
 
-// Copy copies a directory, and keeps sparse files sparse where cp can.
+// Copy copies a directory recursively. Sparse files stay sparse if cp supports that.
 func Copy(ctx context.Context, from, to string) error { return runCommand(ctx, "cp", "-a", from, to) }

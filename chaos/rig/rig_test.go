@@ -49,6 +49,6 @@ func TestVariableAloneDoesNotIsolate(t *testing.T) {
 		t.Skip("this test runs in namespaces of its own")
 	}
 	if _, err := NewDisk(t.Context(), t.TempDir()+"/disk", "none", 0); !errors.Is(err, errNotIsolated) {
-		t.Errorf("a disk outside of namespaces: %v", err)
+		t.Errorf("NewDisk in a process that is not isolated: %v", err)
 	}
 }

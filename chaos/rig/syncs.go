@@ -12,7 +12,8 @@ import (
 	"syscall"
 )
 
-// FailSyncs has every fsync, fdatasync and msync of a process fail with EIO, from its return until stop is called.
+// FailSyncs uses strace to make every fsync, fdatasync and msync of a process fail with EIO. The calls fail
+// from the time FailSyncs returns until stop is called.
 func FailSyncs(ctx context.Context, pid int) (stop func(), err error) {
 	const calls = "fsync,fdatasync,msync"
 	ctx, cancel := context.WithCancel(ctx)
@@ -31,11 +32,11 @@ func FailSyncs(ctx context.Context, pid int) (stop func(), err error) {
 	stop = func() {
 		cancel()
 		_, _ = io.Copy(io.Discard, stderr)
-		_ = cmd.Wait() // strace ends by the signal
+		_ = cmd.Wait() // strace exits because of the signal, so an error is expected
 	}
 	if line, _ := bufio.NewReader(stderr).ReadString('\n'); !strings.Contains(line, " attached") {
 		stop()
-		return nil, fmt.Errorf("strace does not attach to the node: %s", strings.TrimSpace(line))
+		return nil, fmt.Errorf("strace could not attach to the node: %s", strings.TrimSpace(line))
 	}
 	return stop, nil
 }

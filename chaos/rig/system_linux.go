@@ -12,19 +12,21 @@ import (
 )
 
 func setNewNamespaces(cmd *exec.Cmd) error {
-	// With Unshareflags, Go also makes all mounts private.
+	// With Unshareflags, Go also marks all mounts as private, so that new mounts do not propagate to the
+	// machine.
 	cmd.SysProcAttr = &syscall.SysProcAttr{
 		Unshareflags: syscall.CLONE_NEWNET | syscall.CLONE_NEWNS, Setpgid: true, Pdeathsig: syscall.SIGTERM,
 	}
 	return nil
 }
 
-// KillWithParent has the kernel kill the command when this process ends, and keeps Ctrl-C away from it.
+// KillWithParent configures cmd so that the kernel kills it when this process exits. It also puts cmd in its
+// own process group, so that Ctrl-C does not reach it.
 func KillWithParent(cmd *exec.Cmd) {
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 }
 
-// LimitFiles sets how many files a process may have open, and returns the former limit.
+// LimitFiles sets the soft limit on open files of a process, and returns the previous limit.
 func LimitFiles(pid int, files uint64) (previous uint64, err error) {
 	var limit unix.Rlimit
 	if err := unix.Prlimit(pid, unix.RLIMIT_NOFILE, nil, &limit); err != nil {
@@ -36,7 +38,8 @@ func LimitFiles(pid int, files uint64) (previous uint64, err error) {
 
 const threadNamespace = "/proc/thread-self/ns/net"
 
-// inNewNamespace calls furnish in a new network namespace, which lasts as long as the returned file is open.
+// inNewNamespace creates a network namespace and calls setup in it. The namespace exists as long as the
+// returned file is open.
 func inNewNamespace(setup func() error) (namespace *os.File, err error) {
 	unshare := func() error { return os.NewSyscallError("unshare", unix.Unshare(unix.CLONE_NEWNET)) }
 	err = switchNamespace(unshare, func() (err error) {
@@ -62,20 +65,22 @@ func switchNamespace(enter, do func() error) error {
 	runtime.LockOSThread()
 	original, err := os.Open(threadNamespace)
 	if err == nil {
-		defer original.Close() //nolint:errcheck // only a handle
+		defer original.Close() //nolint:errcheck // the file is only a handle
 		err = enter()
 	}
 	if err == nil {
 		err = do()
 		if back := enterNamespace(original); back != nil {
-			return back // the thread stays locked, so no other goroutine gets it
+			// The thread is in the wrong namespace. Leave it locked, so that no other goroutine runs on it.
+			return back
 		}
 	}
 	runtime.UnlockOSThread()
 	return err
 }
 
-// openTunnel gives the namespace of this thread an interface, and returns the file that carries its IP packets.
+// openTunnel creates a TUN interface with the given address in this thread's network namespace. It returns
+// the file from which the interface's IP packets are read and to which they are written.
 func openTunnel(address []byte) (*os.File, error) {
 	const name = "chaos"
 	request, err := unix.NewIfreq(name)
@@ -88,12 +93,13 @@ func openTunnel(address []byte) (*os.File, error) {
 	}
 	request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
 	if err := errors.Join(unix.IoctlIfreq(fd, unix.TUNSETIFF, request), enableInterface("lo", nil), enableInterface(name, address)); err != nil {
-		return nil, errors.Join(fmt.Errorf("make a network interface: %w", err), unix.Close(fd))
+		return nil, errors.Join(fmt.Errorf("create a network interface: %w", err), unix.Close(fd))
 	}
 	return os.NewFile(uintptr(fd), name), nil
 }
 
-// enableInterface brings an interface up, with an address in a /24 if one is given.
+// enableInterface brings a network interface up. If address is not nil, it assigns the address with a /24
+// netmask.
 func enableInterface(name string, address []byte) error {
 	request, err := unix.NewIfreq(name)
 	if err != nil {
@@ -111,12 +117,12 @@ func enableInterface(name string, address []byte) error {
 	return errors.Join(err, unix.IoctlIfreq(fd, unix.SIOCSIFFLAGS, request), unix.Close(fd))
 }
 
-// sendIoctl sends an ioctl to the file system of a directory.
+// sendIoctl sends an ioctl to the file system that contains dir.
 func sendIoctl(dir *os.File, request uint, argument int) error {
 	return os.NewSyscallError("ioctl", unix.IoctlSetPointerInt(int(dir.Fd()), request, argument))
 }
 
-// deviceOf returns the device that holds a path, as major:minor.
+// deviceOf returns the number of the device that contains path, formatted as major:minor.
 func deviceOf(path string) (string, error) {
 	var stat unix.Stat_t
 	err := unix.Stat(path, &stat)

@@ -11,10 +11,11 @@ import (
 
 var errNoLinux = errors.New("needs Linux")
 
-// Leash keeps Ctrl-C away from the command.
+// KillWithParent only puts cmd in its own process group, so that Ctrl-C does not reach it. Killing a child
+// with its parent requires Linux.
 func KillWithParent(cmd *exec.Cmd) { cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} }
 
-// LimitFiles needs Linux.
+// LimitFiles always returns an error, because it requires Linux.
 func LimitFiles(int, uint64) (uint64, error) { return 0, errNoLinux }
 
 func setNewNamespaces(*exec.Cmd) error              { return errNoLinux }

@@ -1,5 +1,5 @@
-// Package schedule decides which faults a run injects, in which order, on which nodes and for how
-// long. A schedule is a pure function of its seed.
+// Package schedule decides which faults a chaos run injects, in which order, on which nodes and for how long.
+// It does no I/O, and the same [Schedule] always yields the same faults.
 package schedule
 
 import (
@@ -11,7 +11,7 @@ import (
 	"time"
 )
 
-// Kind is a kind of fault.
+// Kind is a type of fault, as named in the flag --faults.
 type Kind string
 
 // The kinds of faults. chaos/README.md describes each.
@@ -44,23 +44,24 @@ const (
 var (
 	partitionKinds = []Kind{Cut, OneWay, Bridge, Flap}
 	noiseKinds     = []Kind{Delay, Loss, Duplicate, Corrupt}
-	// The cluster promises nothing if it loses a disk while other nodes are out of reach.
+	// exclusiveKinds can be combined only with packet noise, because the cluster guarantees nothing if it
+	// loses a disk while other nodes are unreachable.
 	exclusiveKinds = []Kind{KillAll, PowerCut, RestartEmpty, RestartOld}
 )
 
-// Kinds returns all kinds, in the order in which those of a mix are injected.
+// Kinds returns all kinds of faults, in the order in which the parts of a [Mix] are injected.
 func Kinds() []Kind {
 	return slices.Concat([]Kind{Layout, Kill, Pause}, exclusiveKinds, partitionKinds, noiseKinds,
 		[]Kind{SlowDisk, FrozenDisk, FullDisk, FailingDisk, Memory, Descriptors, Processor, Clock})
 }
 
-// IsPartition reports whether the kind cuts links between nodes.
+// IsPartition reports whether the fault is a network partition.
 func (k Kind) IsPartition() bool { return slices.Contains(partitionKinds, k) }
 
-// IsNoise reports whether the kind disturbs packets on all links.
+// IsNoise reports whether the fault delays, drops, duplicates or corrupts packets on all links.
 func (k Kind) IsNoise() bool { return slices.Contains(noiseKinds, k) }
 
-// Mix is the kinds that are injected together, written as layout+kill.
+// Mix is a combination of faults that are injected together. Its text form is, for example, layout+kill.
 type Mix []Kind
 
 func (m Mix) String() string { return joinKinds(m, "+") }
@@ -73,7 +74,8 @@ func joinKinds(kinds []Kind, separator string) string {
 	return strings.Join(names, separator)
 }
 
-// ParseMix reads a mix, and refuses one under which the cluster's promises do not hold.
+// ParseMix parses the text form of a [Mix]. It rejects combinations under which the cluster's guarantees do
+// not hold or cannot be checked.
 func ParseMix(text string) (Mix, error) {
 	var m Mix
 	names := strings.Split(text, "+")
@@ -85,20 +87,21 @@ func ParseMix(text string) (Mix, error) {
 	major := slices.DeleteFunc(slices.Clone(m), Kind.IsNoise)
 	switch {
 	case len(names) > 0:
-		return nil, fmt.Errorf("%q is no fault, or is named twice: choose from %s", names[0], joinKinds(Kinds(), ", "))
+		return nil, fmt.Errorf("the fault %q is unknown or named twice: choose from %s", names[0], joinKinds(Kinds(), ", "))
 	case len(major) > 1 && slices.ContainsFunc(m, func(k Kind) bool { return slices.Contains(exclusiveKinds, k) }):
-		return nil, fmt.Errorf("%s: %s combine only with %s", text, joinKinds(exclusiveKinds, ", "), joinKinds(noiseKinds, ", "))
+		return nil, fmt.Errorf("%s: %s can be combined only with %s", text, joinKinds(exclusiveKinds, ", "), joinKinds(noiseKinds, ", "))
 	case len(slices.DeleteFunc(slices.Clone(m), func(k Kind) bool { return !k.IsPartition() })) > 1:
-		return nil, fmt.Errorf("%s: name one of %s at a time", text, joinKinds(partitionKinds, ", "))
+		return nil, fmt.Errorf("%s: use only one of %s at a time", text, joinKinds(partitionKinds, ", "))
 	case slices.Contains(m, Layout) && slices.Contains(m, FailingDisk):
-		return nil, fmt.Errorf("%s: a write proves a sync only while the owners of its key stay the same", text)
+		return nil, fmt.Errorf("%s: inject layout and failing-disk separately, because the disk check needs a stable layout", text)
 	case len(major) > 3:
-		return nil, fmt.Errorf("%s: combine three faults at most, beside %s", text, joinKinds(noiseKinds, ", "))
+		return nil, fmt.Errorf("%s: combine at most three faults, not counting %s", text, joinKinds(noiseKinds, ", "))
 	}
 	return m, nil
 }
 
-// DefaultMixes returns the default deck: every kind, and some that are worse together.
+// DefaultMixes returns the faults that a run injects by default: every kind, and some combinations that are
+// harder than their parts.
 func DefaultMixes() []Mix {
 	mixes := []Mix{noiseKinds, {Layout, Kill}, {Layout, Cut}, {Kill, Pause}, {Kill, Cut}}
 	for _, k := range Kinds() {
@@ -109,32 +112,35 @@ func DefaultMixes() []Mix {
 	return mixes
 }
 
-// Schedule deals a deck of mixes again and again, shuffled each time, so that a short run misses no kind by chance.
+// Schedule generates faults in rounds. Each round contains every mix once, in random order, so that a short
+// run does not miss a kind by chance.
 type Schedule struct {
 	Seed  uint64
 	Mixes []Mix
-	// Holds are the lengths of the faults, which each mix takes in turn. Without any, the seed chooses 2 to 8 s.
+	// Holds lists the durations of the faults; each round uses the next one. If it is empty, each fault lasts
+	// a random 2 to 8 s.
 	Holds []time.Duration
 }
 
-// Fault is one entry of a schedule.
+// Fault is one entry of a schedule: a mix and its duration.
 type Fault struct {
 	Mix   Mix
-	Parts []Part // one for each kind of the mix
+	Parts []Part // one part for each kind in Mix
 	Hold  time.Duration
 }
 
-// Part is one kind within a fault.
+// Part is the portion of a [Fault] that belongs to one kind, such as the kill in kill+cut.
 type Part struct {
 	Kind Kind
-	// Variant grows by one with each fault of this kind, so that its variants take turns.
+	// Variant increases by one with each fault of this kind, so that the injector can cycle through the
+	// kind's variants.
 	Variant int
 
 	seed  uint64
 	shift int
 }
 
-// Faults returns the endless sequence of faults; none if the deck is empty.
+// Faults returns the infinite sequence of faults. The sequence is empty if the schedule has no mixes.
 func (s Schedule) Faults() iter.Seq[Fault] {
 	return func(yield func(Fault) bool) {
 		rng, counts := rand.New(rand.NewPCG(s.Seed, 0)), make(map[Kind]int)
@@ -165,21 +171,24 @@ func partsOf(m Mix, seed uint64, counts map[Kind]int, firstVariant int) []Part {
 	return parts
 }
 
-// VictimOrder returns the members, numbered from 0, with the victim first. The parts of one fault have different victims.
+// VictimOrder returns a permutation of the member indexes whose first element is this part's victim. The
+// parts of one fault have different victims, except for packet noise, which has no victim.
 func (p Part) VictimOrder(members int) []int {
 	order := rand.New(rand.NewPCG(p.seed, 0)).Perm(members)
 	return slices.Concat(order[p.shift%members:], order[:p.shift%members])
 }
 
-// Partition says which members cannot send to which others.
+// Partition describes a network partition between members, which are identified by their indexes.
 type Partition struct {
-	// Minority is cut off from Majority. A member that is in neither reaches both.
+	// Minority and Majority are the two sides. A member that is in neither can reach both.
 	Minority, Majority []int
-	// BlockInbound and Mute say that the minority receives, or sends, nothing.
+	// BlockInbound drops packets from the majority to the minority, and BlockOutbound drops packets in the
+	// other direction.
 	BlockInbound, BlockOutbound bool
 }
 
-// Partition returns the cut of a partition.
+// Partition returns the network partition that this part causes in a cluster with the given number of
+// members.
 func (p Part) Partition(members int) Partition {
 	order, minority := p.VictimOrder(members), (members-1)/2
 	switch p.Kind {
@@ -199,7 +208,8 @@ func (l Partition) Blocked(from, to int) bool {
 		l.BlockInbound && slices.Contains(l.Majority, from) && slices.Contains(l.Minority, to)
 }
 
-// HasQuorum reports whether a member and two of a key's three owners all reach one another both ways.
+// HasQuorum reports whether the member and two of a key's three replicas (owners) can all reach each other in
+// both directions.
 func (l Partition) HasQuorum(member int, owners []int) bool {
 	connected := func(a, b int) bool { return !l.Blocked(a, b) && !l.Blocked(b, a) }
 	for i, a := range owners {

@@ -20,7 +20,7 @@ func firstFaults(s Schedule, n int) (faults []Fault) {
 func TestOneSeedOneSchedule(t *testing.T) {
 	of := func(seed uint64) []Fault { return firstFaults(Schedule{Seed: seed, Mixes: DefaultMixes()}, 100) }
 	if one, again, other := of(1), of(1), of(61); !reflect.DeepEqual(one, again) || reflect.DeepEqual(one, other) {
-		t.Error("the seed, and only the seed, must decide on the schedule")
+		t.Error("equal seeds must give equal schedules, and different seeds different ones")
 	}
 }
 
@@ -56,8 +56,8 @@ func TestHoldsAndVariantsRotate(t *testing.T) {
 
 func TestBadMixes(t *testing.T) {
 	for text, want := range map[string]string{
-		"kil": "choose from", "": "choose from", "kill+kill": "named twice", "restart-empty+kill": "combine only with",
-		"cut+flap": "one of", "kill+pause+clock+memory": "three faults at most",
+		"kil": "choose from", "": "choose from", "kill+kill": "named twice", "restart-empty+kill": "combined only with",
+		"cut+flap": "one of", "kill+pause+clock+memory": "at most three faults",
 	} {
 		if _, err := ParseMix(text); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%q: %v", text, err)

@@ -1,28 +1,27 @@
-// Command scorecard runs rows of the reliability scorecard and writes their
-// results into the table of chaos/README.md. It runs in the root of the
-// repository:
+// Command scorecard runs rows of the reliability scorecard, and writes their results into the table in
+// chaos/README.md. Run it in the root of the repository:
 //
-//	make chaos ROW=25              # one row at its short size, about a minute
-//	make chaos ROW=3,4,5 SIZE=full # these rows at the size that they promise
+//	make chaos ROW=25                # one row at its short size, about a minute
+//	make chaos ROW=3,4,5 SIZE=full   # these rows at their full size
 //	make chaos ROW=all
 //
-// A row is a shell command. Exit status 0 means that no promise was broken. The
-// command reports through lines of its output that contain one of these
-// prefixes; the text after the prefix goes into the table:
+// Each row has a shell command that tests one guarantee. Exit status 0 means that the guarantee held. The
+// command reports its results in output lines that contain one of the following prefixes, and the text after
+// the prefix goes into the table:
 //
 //	figure: 20 kills, 0 of 5,311 acknowledged writes lost
 //	missed: p99 was 3.1 times the baseline, the goal is 2
 //	broken: key k17 lost an acknowledged write (seed 4)
 //	skipped: network namespaces need root
 //
-// A "missed" line says why a goal, such as a latency, was not reached although
-// no data came to harm. A "broken" line explains an exit status other than 0;
-// without one the table quotes the output. A "skipped" line names a part that
-// could not run. A run without a figure proves nothing, and counts as failed.
-// So does a run in which go test -run matches no test.
+// A "missed" line names a goal, such as a latency, that was not reached although no data was harmed. A
+// "broken" line explains a nonzero exit status; without one, the table quotes the output. A "skipped" line
+// names a part that could not run. A run that reports neither a figure nor a skip proves nothing, and counts
+// as failed. So does a run in which go test -run matches no test.
 //
-// The table has one line for each row, and a run rewrites only the lines of its
-// own rows, so that results from two branches merge.
+// The table has one line per row. A run replaces only the results of the rows that it ran, so that results
+// from two branches can be merged. The scenario and the promise in each line are always copied from this
+// package.
 package main
 
 import (
@@ -41,8 +40,8 @@ import (
 const readmePath = "chaos/README.md"
 
 func main() {
-	chosen := flag.String("rows", "", "the rows to run: 3, or 3,4,5, or all; none only adds the lines that the table lacks")
-	size := flag.String("size", "short", "short, or full: the size that the row promises")
+	chosen := flag.String("rows", "", "rows to run, such as 3 or 3,4,5 or all; without rows, only update the table's texts")
+	size := flag.String("size", "short", "size of the run: short, or full for the size in the row's promise")
 	flag.Parse()
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	err := runRows(ctx, *chosen, *size, os.Stdout)
@@ -53,7 +52,8 @@ func main() {
 	}
 }
 
-// runRows runs the chosen rows in turn, and records each as soon as it ends.
+// runRows runs the selected rows one at a time, and writes each result to the table as soon as the row
+// finishes.
 func runRows(ctx context.Context, chosen, size string, out io.Writer) error {
 	if size != "short" && size != "full" {
 		return fmt.Errorf("size %q: use short or full", size)
@@ -91,7 +91,8 @@ func runRows(ctx context.Context, chosen, size string, out io.Writer) error {
 	return errors.Join(failed...)
 }
 
-// updateReadme reads the page anew each time, because somebody may edit it during a long run.
+// updateReadme writes the given lines into the table. It rereads the file on every call, because someone may
+// edit it during a long run.
 func updateReadme(lines map[int]string) error {
 	text, err := os.ReadFile(readmePath)
 	if err != nil {
@@ -104,11 +105,12 @@ func updateReadme(lines map[int]string) error {
 	return os.WriteFile(readmePath, []byte(changed), 0o600) //nolint:gosec // the path is a constant
 }
 
-// describeCommit names the commit under test, and marks it if the work tree differs in more than the table.
+// describeCommit returns the abbreviated hash of HEAD. It appends "with changes" if any file other than
+// chaos/README.md has uncommitted changes.
 func describeCommit(ctx context.Context) (string, error) {
 	commit, err := exec.CommandContext(ctx, "git", "rev-parse", "--short=7", "HEAD").Output()
 	if err != nil {
-		return "", fmt.Errorf("git names no commit: %w", err)
+		return "", fmt.Errorf("git rev-parse: %w", err)
 	}
 	changes, err := exec.CommandContext(ctx, "git", "status", "--porcelain", "--", ".", ":!"+readmePath).Output()
 	if err != nil {

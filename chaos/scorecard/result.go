@@ -8,18 +8,19 @@ import (
 	"time"
 )
 
-// A result is one run of a row.
+// result is the outcome of running one row.
 type result struct {
 	row     row
 	command string
-	partial bool // the run had less than the promised size
+	partial bool // whether the run was smaller than the row's full size
 	output  string
 	err     error
 	took    time.Duration
 	commit  string
 }
 
-// reportedLines returns the distinct texts that follow a prefix of the protocol in the output.
+// reportedLines returns the distinct texts that follow a prefix such as "figure:" in the output, joined by
+// semicolons.
 func (r result) reportedLines(prefix string) string {
 	var texts []string
 	for _, m := range regexp.MustCompile(`\b`+prefix+`: (.+)`).FindAllStringSubmatch(r.output, -1) {
@@ -30,7 +31,7 @@ func (r result) reportedLines(prefix string) string {
 	return strings.Join(texts, "; ")
 }
 
-// hasFailed reports whether the run broke a promise, or proved nothing without saying why.
+// hasFailed reports whether the command failed, or reported neither a figure nor a reason for skipping.
 func (r result) hasFailed() bool {
 	return r.err != nil || r.reportedLines("figure") == "" && r.reportedLines("skipped") == ""
 }
@@ -62,8 +63,8 @@ func (r result) formatVerdict() string {
 	return fmt.Sprintf("%s; a full run of %s", verdict, formatDuration(r.took))
 }
 
-// failureCause explains a failure in the command's own words: its "broken" lines, or
-// else its last line that is not bookkeeping of go test or make.
+// failureCause returns the command's "broken" lines. If there are none, it returns the last output line that
+// is not a status line of go test or make.
 func (r result) failureCause() string {
 	if broken := r.reportedLines("broken"); broken != "" {
 		return broken
@@ -77,7 +78,7 @@ func (r result) failureCause() string {
 	return r.err.Error()
 }
 
-// truncateCause keeps a cause short enough for a cell.
+// truncateCause shortens the description of a failure so that it fits in a table cell.
 func truncateCause(text string) string {
 	const most = 300
 	if runes := []rune(text); len(runes) > most {

@@ -7,17 +7,17 @@ import (
 	"strings"
 )
 
-// A row is one promise and the commands that test it.
+// row is one row of the scorecard: a guarantee, and the commands that test it.
 type row struct {
 	number     int
-	scenario   string // the fault or the bad input
+	scenario   string // the fault or the invalid input that the row applies
 	promise    string
-	short      string  // a shell command of 30 to 60 s; empty if the row has no command
-	full       string  // the command at the promised size; empty if the short one has that size
-	fullFactor float64 // how many times the work of the short command the full one does
+	short      string  // shell command that takes 30 to 60 s; empty if the row has no command
+	full       string  // shell command for the full size; empty if the short command already has that size
+	fullFactor float64 // amount of work of the full command, as a multiple of the short one
 }
 
-// allRows returns the scorecard in order.
+// allRows returns all rows, sorted by number.
 func allRows() []row {
 	all := slices.Concat(simulationRows, faultRows, repairRows, inputRows)
 	slices.SortFunc(all, func(a, b row) int { return a.number - b.number })

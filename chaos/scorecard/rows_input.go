@@ -2,7 +2,7 @@ package main
 
 import "fmt"
 
-// inputRows send bad input to servers that the tests start themselves.
+// inputRows send invalid input to servers that the tests start themselves.
 var inputRows = []row{
 	{
 		number:   24,
@@ -13,7 +13,7 @@ var inputRows = []row{
 	{
 		number:   25,
 		scenario: "malformed and ambiguous HTTP requests",
-		promise:  "60 cases, each refused or closed, no extra answer",
+		promise:  "60 cases, each rejected or disconnected, with no extra response",
 		short:    goTest("./node/api", "TestSmuggling"),
 	},
 	{
@@ -32,7 +32,7 @@ var inputRows = []row{
 	},
 	{
 		number:     28,
-		scenario:   "wrong secret, foreign certificate, repeated and garbage frames",
+		scenario:   "wrong secret, foreign certificate, replayed and random frames",
 		promise:    "none accepted; 10 million fuzzed inputs for each parser without a panic",
 		short:      untrustedInputCommands(200, 2, "-each=2000x"),
 		full:       untrustedInputCommands(2000, 100, "-each=60s -goal=10000000"),
@@ -41,14 +41,15 @@ var inputRows = []row{
 	{
 		number:   29,
 		scenario: "every route with every role",
-		promise:  "covered by a generated test; routes of operators out of reach on the data port",
+		promise:  "covered by a generated test; admin routes are unreachable on the client port",
 		short:    goTest("./node/api", "TestAccess|TestEveryRouteOnEveryPort|TestNoOtherPath"),
 	},
 }
 
 var hostileTargets = goTestMatching("./node/api", "HostileKeys") + " && "
 
-// untrustedInputCommands tries the nodes' own ports, then the arguments of Redis commands, then every parser.
+// untrustedInputCommands returns a command that sends invalid input to the peer and gossip ports, then to the
+// Redis commands, and then fuzzes every parser.
 func untrustedInputCommands(messages, rounds int, fuzz string) string {
 	return fmt.Sprintf("%s && %s && %s -hostile.rounds=%d && go run ./chaos/fuzz %s",
 		goTestMatching("./node/transport", "Handshake|Replayed|Middle|Downgrade|Frames"),

@@ -14,8 +14,8 @@ var repairRows = []row{
 	},
 	{
 		number:     14,
-		scenario:   "a node away longer than tombstones live",
-		promise:    "none of 100,000 deletes returns",
+		scenario:   "a node that is down for longer than the tombstone lifetime",
+		promise:    "none of 100,000 deleted keys reappears",
 		short:      promiseTest("AbsentNode", 10000),
 		full:       promiseTest("AbsentNode", 100000),
 		fullFactor: 10,
@@ -30,7 +30,7 @@ var repairRows = []row{
 	},
 	{
 		number:   19,
-		scenario: "rot in keys that nobody reads",
+		scenario: "disk corruption in keys that no client reads",
 		promise:  "found within one scrub cycle, at a cost of at most 5% of the throughput",
 		short:    promiseTest("Scrub", 50000),
 	},
@@ -45,7 +45,7 @@ var repairRows = []row{
 	{
 		number:     23,
 		scenario:   "tenfold overload",
-		promise:    "goodput at least 90% of the peak; p99 of accepted requests at most 5 times the normal; recovered within 2 s",
+		promise:    "goodput at least 90% of the peak; p99 of accepted requests at most 5 times the normal p99; recovered within 2 s",
 		short:      promiseTest("Overload", 5),
 		full:       promiseTest("Overload", 15),
 		fullFactor: 2,

@@ -14,11 +14,11 @@ import (
 )
 
 const (
-	rowTimeout     = 2 * time.Hour    // a row may run
-	interruptGrace = 30 * time.Second // an interrupted command has to stop its nodes
+	rowTimeout     = 2 * time.Hour    // maximum duration of one row
+	interruptGrace = 30 * time.Second // time that an interrupted command gets to stop its nodes
 )
 
-// runRow runs the command of a row, and copies its output to out.
+// runRow runs the short or the full command of a row, and copies its output to out.
 func runRow(ctx context.Context, r row, full bool, out io.Writer) result {
 	res := result{row: r, command: r.short, partial: r.full != ""}
 	if full && res.partial {
@@ -28,7 +28,7 @@ func runRow(ctx context.Context, r row, full bool, out io.Writer) result {
 	ctx, cancel := context.WithTimeout(ctx, rowTimeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, "sh", "-c", res.command) //nolint:gosec // the commands are constants of this package
-	// The signal must reach the test behind the shell, and so goes to a process group.
+	// Signal the whole process group, so that the interrupt reaches the test and not only the shell.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true}
 	cmd.Cancel = func() error { return syscall.Kill(-cmd.Process.Pid, syscall.SIGINT) }
 	cmd.WaitDelay = interruptGrace
@@ -37,7 +37,7 @@ func runRow(ctx context.Context, r row, full bool, out io.Writer) result {
 	cmd.Stderr = cmd.Stdout
 	res.err = cmd.Run()
 	if ctx.Err() != nil {
-		res.err = fmt.Errorf("not done after %v", rowTimeout)
+		res.err = fmt.Errorf("timed out after %v", rowTimeout)
 	}
 	res.output = output.text.String()
 	if res.err == nil {
@@ -73,8 +73,8 @@ func checkTestsRan(command, output string) error {
 	return nil
 }
 
-// A transcript notes when the output began: the silence before is the
-// compiler's, and must not count towards the estimate of a full run.
+// transcript collects a command's output and records when it began. The time before that is spent compiling,
+// and must not count toward the estimated duration of a full run.
 type transcript struct {
 	text       bytes.Buffer
 	firstWrite time.Time

@@ -125,7 +125,7 @@ func TestChaosRefusesBadFlags(t *testing.T) {
 	const cluster = "--cluster=127.0.0.1:1 "
 	for flags, want := range map[string]string{
 		"--faults=kil":                     "choose from layout, kill",
-		"--faults=restart-empty+cut":       "combine only with",
+		"--faults=restart-empty+cut":       "combined only with",
 		"--nodes=2":                        "use 3 to 15",
 		"--rate=0":                         "use 1 or more",
 		"--redis-rate=-1":                  "use 0 or more",

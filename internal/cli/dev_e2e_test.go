@@ -162,7 +162,7 @@ func TestDev(t *testing.T) {
 	if r := d.do("status"); r.code != 0 || !strings.Contains(r.out, "n2    ready") || !strings.Contains(r.out, "REDIS") {
 		t.Errorf("status: %+v", r)
 	}
-	if r := d.do("run", "--nodes=2"); r.code == 0 || !strings.Contains(r.err, "runs already") {
+	if r := d.do("run", "--nodes=2"); r.code == 0 || !strings.Contains(r.err, "already running") {
 		t.Errorf("a second cluster: %+v", r)
 	}
 	killed := d.begin("kill", "n2")
@@ -223,7 +223,7 @@ func TestDevEndsWithItsContext(t *testing.T) {
 func TestDevReportsABadSetting(t *testing.T) {
 	d := startDev(t, "--nodes=2", "--set", "durability=maybe")
 	r := d.end()
-	if r.code != base.ExitFailure || !strings.Contains(r.err, "--durability") || !strings.Contains(r.err, "ended before the cluster was ready") {
+	if r.code != base.ExitFailure || !strings.Contains(r.err, "--durability") || !strings.Contains(r.err, "exited before the cluster was ready") {
 		t.Errorf("%+v", r)
 	}
 }

@@ -7,7 +7,7 @@ import (
 	"time"
 )
 
-// state is what a child is doing.
+// state is the lifecycle state of a child.
 type state string
 
 const (
@@ -15,43 +15,42 @@ const (
 	stateStarting state = "starting"
 	stateReady    state = "ready"
 	stateStopping state = "stopping"
-	statePaused   state = "paused" // told of a process that is suspended
+	statePaused   state = "paused" // only reported in a Status; a child tracks suspension in its field paused
 )
 
-// child is one node and its process, if it has one. It is owned by the
-// goroutine of Run; what other goroutines need of it they are given.
+// child is one node and its current process. Only the goroutine of Run accesses it; other goroutines get
+// copies of the values they need.
 type child struct {
 	node   Node
 	state  state
-	starts int // counted, to tell late news of an earlier process
+	starts int // number of starts so far, used to ignore late events from an earlier process
 
 	process   *Process
-	stopProbe context.CancelFunc // ends the probe
-	killTimer *time.Timer        // ends the patience of a stop
+	stopProbe context.CancelFunc // cancels the readiness probe
+	killTimer *time.Timer        // kills the process if a graceful stop takes too long
 
-	restartOnExit bool        // start when the process has ended
-	paused        bool        // the process is suspended
-	exitExpected  bool        // the end of the process is expected
-	removeOnExit  bool        // forget the node when the process has ended
-	onReady       []replyChan // told when the node is ready, or cannot be
-	onExit        []replyChan // told when the process has ended
+	restartOnExit bool        // start a new process when the current one exits
+	paused        bool        // the process is suspended with SIGSTOP
+	exitExpected  bool        // the node is leaving the cluster, and will exit by itself
+	removeOnExit  bool        // remove the node and its files when the process exits
+	onReady       []replyChan // notified when the node is ready, or has failed to start
+	onExit        []replyChan // notified when the process has exited
 }
 
-// replyChan takes the outcome of an order. Its channel has room for it.
+// replyChan receives the result of a control request. It is buffered, so sending never blocks.
 type replyChan chan<- error
 
-// processEvent is what other goroutines tell the one of Run about a process.
+// processEvent notifies the goroutine of Run that a child's process has become ready or has exited.
 type processEvent struct {
 	child *child
 	start int
-	// exitStatus is how the process ended; empty says that it is ready.
+	// exitStatus describes how the process exited. It is empty if the process has become ready.
 	exitStatus string
 }
 
-// startChild runs the node's command, with a pipe as standard input that nobody
-// writes to: it ends with this process, however that ends.
+// startChild starts a process for c, and the goroutines that report its readiness and its exit.
 func (s *supervisor) startChild(ctx context.Context, c *child) error {
-	cmd := exec.Command(s.Program, s.Args(c.node)...) //nolint:gosec,noctx // our own binary; ended by hand, politely
+	cmd := exec.Command(s.Program, s.Args(c.node)...) //nolint:gosec,noctx // our own binary, which stopChild shuts down gracefully
 	cmd.Env = s.Env
 	detachFromTerminal(cmd)
 	process, err := StartProcess(cmd, s.Home.Log(c.node.Name), nil)
@@ -68,7 +67,8 @@ func (s *supervisor) startChild(ctx context.Context, c *child) error {
 	return nil
 }
 
-// startProbe asks the node whether it is ready until it is, and tells so.
+// startProbe starts a goroutine that polls the node's readiness, and sends a processEvent once the node is
+// ready.
 func (s *supervisor) startProbe(ctx context.Context, c *child, start int) {
 	url := "http://" + c.node.Admin + "/readyz"
 	s.helpers.Go(func() {
@@ -88,7 +88,8 @@ func (s *supervisor) startProbe(ctx context.Context, c *child, start int) {
 	})
 }
 
-// stopChild asks the process to end, and kills it when it takes too long.
+// stopChild sends SIGTERM to the process of c, and kills it if it has not exited after StopTimeout. It does
+// not wait.
 func (s *supervisor) stopChild(c *child) {
 	if c.state == stateDown || c.state == stateStopping {
 		return
@@ -97,16 +98,16 @@ func (s *supervisor) stopChild(c *child) {
 	c.stopProbe()
 	process := c.process.cmd.Process
 	if err := requestExit(process); err != nil {
-		_ = process.Kill() // gone, or as good as
+		_ = process.Kill() // fails only if the process has already exited
 	}
 	if c.paused {
-		_ = Resume(process.Pid) // else it would not hear of its end
+		_ = Resume(process.Pid) // a suspended process cannot handle SIGTERM
 		c.paused = false
 	}
 	c.killTimer = time.AfterFunc(s.StopTimeout, func() { _ = process.Kill() })
 }
 
-// markExited updates c after its process has ended.
+// markExited updates c after its process has exited, and replies to the requests that wait for the exit.
 func (c *child) markExited() {
 	c.state, c.paused = stateDown, false
 	c.stopProbe()

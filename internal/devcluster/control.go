@@ -16,32 +16,32 @@ import (
 	"time"
 )
 
-// Op is what may be asked of a running cluster.
+// Op is an operation that a control request asks a running cluster to perform.
 type Op string
 
-// The operations. All but [OpStatus], [OpAdd] and [OpStop] are about one node.
+// The control operations. All except [OpStatus], [OpAdd] and [OpStop] apply to one named node.
 const (
 	OpStatus  Op = "status"
-	OpRestart Op = "restart" // waits until it is ready; starts one that is down, too
-	OpKill    Op = "kill"    // as kill -9; waits until it is gone
-	OpPause   Op = "pause"   // it keeps its memory and its connections, and answers nothing
-	OpResume  Op = "resume"  // a paused node goes on
-	OpAdd     Op = "add"     // a new node; waits until it is ready, and answers with its status
-	OpLeave   Op = "leave"   // expects the node to end by itself
-	OpForget  Op = "forget"  // ends the node and removes its data; waits until it is gone
-	OpStop    Op = "stop"    // the whole cluster; waits until it is down
+	OpRestart Op = "restart" // restarts a node, or starts one that is down; waits until it is ready
+	OpKill    Op = "kill"    // sends SIGKILL to a node; waits until it has exited
+	OpPause   Op = "pause"   // suspends a node: it keeps its memory and connections, but does not respond
+	OpResume  Op = "resume"  // resumes a paused node
+	OpAdd     Op = "add"     // starts a new node; waits until it is ready, and returns its status
+	OpLeave   Op = "leave"   // announces that a node will exit by itself, so that its exit is reported as expected
+	OpForget  Op = "forget"  // stops a node and removes its files; waits until it has exited
+	OpStop    Op = "stop"    // stops the whole cluster; waits until all nodes have exited
 )
 
 var (
-	errStopping = errors.New("the cluster is being stopped")
-	errStarting = errors.New("the cluster is not ready yet: wait until it says so")
+	errStopping = errors.New("the cluster is shutting down")
+	errStarting = errors.New("the cluster is not ready yet: wait until starling dev reports all nodes as ready")
 )
 
-// OrderTimeout is enough for every operation about one node.
+// OpTimeout is long enough for any operation on a single node.
 const OrderTimeout = time.Minute
 
-// request is an operation on its way. Done has room for one; list is filled in
-// before.
+// request is a control request that is passed to the goroutine of Run. That goroutine fills in list, if the
+// operation returns statuses, and then sends the result on reply, which has a buffer of one.
 type request struct {
 	op    Op
 	name  string
@@ -49,7 +49,7 @@ type request struct {
 	list  *[]Status
 }
 
-// handleRequest carries out o, or begins to, and reports whether to stop the cluster.
+// handleRequest performs or starts the requested operation, and reports whether the cluster must stop.
 func (s *supervisor) handleRequest(ctx context.Context, req request) bool {
 	switch req.op {
 	case OpStatus:
@@ -111,7 +111,7 @@ func (s *supervisor) forgetNode(c *child, d replyChan) {
 	s.stopChild(c)
 }
 
-// removeChild forgets a node whose process has ended.
+// removeChild removes a node whose process has exited, together with its files.
 func (s *supervisor) removeChild(c *child) error {
 	s.children = slices.DeleteFunc(s.children, func(other *child) bool { return other == c })
 	return s.Home.removeNode(c.node)
@@ -131,7 +131,7 @@ func (s *supervisor) restartChild(ctx context.Context, c *child, d replyChan) {
 
 func (s *supervisor) killChild(c *child, d replyChan) {
 	if c.state == stateDown {
-		d <- fmt.Errorf("node %s is down already: starling dev restart %s", c.node.Name, c.node.Name)
+		d <- fmt.Errorf("node %s is already down: start it with starling dev restart %s", c.node.Name, c.node.Name)
 		return
 	}
 	c.onExit = append(c.onExit, d)
@@ -139,13 +139,13 @@ func (s *supervisor) killChild(c *child, d replyChan) {
 	c.process.Signal(os.Kill)
 }
 
-// setPaused suspends the process, or lets it go on.
+// setPaused suspends or resumes the process of c.
 func (c *child) setPaused(on bool) error {
 	switch {
 	case c.state == stateDown || c.state == stateStopping:
-		return fmt.Errorf("node %s is down: starling dev restart %s", c.node.Name, c.node.Name)
+		return fmt.Errorf("node %s is down: start it with starling dev restart %s", c.node.Name, c.node.Name)
 	case c.paused == on && on:
-		return fmt.Errorf("node %s is paused already: starling dev resume %s", c.node.Name, c.node.Name)
+		return fmt.Errorf("node %s is already paused: resume it with starling dev resume %s", c.node.Name, c.node.Name)
 	case c.paused == on:
 		return fmt.Errorf("node %s is not paused", c.node.Name)
 	}
@@ -187,14 +187,14 @@ func (s *supervisor) nodeNames() string {
 	return strings.Join(names, ", ")
 }
 
-// serveControl takes orders from l until the returned function is called, which
-// lets those under way have their answers.
+// serveControl accepts control requests on l until the returned function is called. That function waits up to
+// a second for the responses to pending requests.
 func (s *supervisor) serveControl(ctx context.Context, l net.Listener) func() {
 	server := &http.Server{Handler: http.HandlerFunc(s.serveRequest), ReadHeaderTimeout: time.Second}
 	served := make(chan struct{})
 	go func() {
 		defer close(served)
-		_ = server.Serve(l) // ends by the below
+		_ = server.Serve(l) // returns when the function below shuts the server down
 	}()
 	return func() {
 		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Second)
@@ -228,10 +228,10 @@ func (s *supervisor) serveRequest(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, err.Error(), http.StatusInternalServerError)
 		return
 	}
-	_, _ = w.Write(b) // its reader has gone, if anything
+	_, _ = w.Write(b) // fails only if the client has disconnected
 }
 
-// SocketPath is where a cluster of this user and port base takes orders.
+// SocketPath returns the path of the control socket for the current user's cluster with the given port base.
 func SocketPath(portBase int) string {
 	dir := os.Getenv("XDG_RUNTIME_DIR")
 	if dir == "" {
@@ -240,26 +240,27 @@ func SocketPath(portBase int) string {
 	return filepath.Join(dir, fmt.Sprintf("starling-dev-%d", os.Getuid()), fmt.Sprintf("%d.sock", portBase))
 }
 
-// Listen opens the socket at path, unless a running cluster has it.
+// Listen opens the control socket at path. It fails if a running cluster uses the socket, or if other users
+// can access its directory.
 func Listen(ctx context.Context, path string) (net.Listener, error) {
 	dir := filepath.Dir(path)
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, err
 	}
 	if info, err := os.Lstat(dir); err != nil || info.Mode().Perm()&0o077 != 0 || !info.IsDir() {
-		return nil, fmt.Errorf("%s must be a directory that only you can enter: chmod 700 it, "+
-			"or set XDG_RUNTIME_DIR to a directory of yours", dir)
+		return nil, fmt.Errorf("%s must be a directory that only you can access: run chmod 700 on it, "+
+			"or set XDG_RUNTIME_DIR to a directory that you own", dir)
 	}
 	if conn, err := (&net.Dialer{Timeout: time.Second}).DialContext(ctx, "unix", path); err == nil {
 		_ = conn.Close()
-		return nil, errors.New("a dev cluster with this port base runs already: starling dev stop ends it, or choose another --port-base")
+		return nil, errors.New("a dev cluster with this port base is already running: run starling dev stop, or choose another --port-base")
 	}
-	_ = os.Remove(path) // what a killed one has left
+	_ = os.Remove(path) // remove the stale socket of a killed cluster
 	return (&net.ListenConfig{}).Listen(ctx, "unix", path)
 }
 
-// Ask carries op to the cluster that listens at path, and waits until it is done.
-// Name is that of a node, for the operations about one.
+// Send sends a control request to the cluster that listens at path, and waits until the operation is
+// complete. For an operation on a single node, name is the name of that node.
 func Ask(ctx context.Context, path string, op Op, name string) ([]Status, error) {
 	transport := &http.Transport{
 		DisableKeepAlives: true,
@@ -274,12 +275,12 @@ func Ask(ctx context.Context, path string, op Op, name string) ([]Status, error)
 	}
 	resp, err := (&http.Client{Transport: transport}).Do(req)
 	if _, ok := errors.AsType[*net.OpError](err); ok && ctx.Err() == nil {
-		return nil, errors.New("no dev cluster with this port base answers: start one with starling dev")
+		return nil, errors.New("no dev cluster is running with this port base: start one with starling dev")
 	}
 	if err != nil {
 		return nil, err
 	}
-	defer resp.Body.Close() //nolint:errcheck // read to its end
+	defer resp.Body.Close() //nolint:errcheck // the body is read completely
 	body, err := io.ReadAll(io.LimitReader(resp.Body, 1<<20))
 	if err != nil {
 		return nil, err

@@ -1,7 +1,7 @@
-// Package devcluster runs a cluster of child processes on this machine, for
-// development: it lays out their ports, keeps their files, starts and watches
-// them, and takes orders over a Unix socket.
+// Package devcluster runs a cluster of child processes on this machine, for development and tests. It assigns
+// their ports, manages their files, starts and monitors them, and accepts control requests on a Unix socket.
 //
-// One goroutine, in [Run], owns all state of the children. What happens to it
-// arrives over channels: an exit, a node that became ready, an order.
+// The goroutine that calls [Run] owns all state of the children. Process exits, readiness and control
+// requests reach it over channels. Each child reads from a pipe that closes when its parent exits, so no node
+// outlives its parent, even after SIGKILL.
 package devcluster

@@ -19,7 +19,8 @@ import (
 	"go.uber.org/goleak"
 )
 
-// The test binary plays other parts when this variable names one.
+// roleVar is the environment variable that makes the test binary act as a fake node or a supervisor, instead
+// of running the tests.
 const roleVar = "DEVCLUSTER_ROLE"
 
 func TestMain(m *testing.M) {
@@ -33,22 +34,22 @@ func TestMain(m *testing.M) {
 	}
 }
 
-// testTimeout bounds every wait of these tests; it is only used up by a failure.
+// testTimeout limits every wait in these tests. Only a failing test waits that long.
 const testTimeout = 20 * time.Second
 
-// runFakeNode is a node: its manner, its admin address, and the address of a
-// listener that it stays connected with, so that its end can be seen.
+// runFakeNode acts as a node. Its arguments are a behavior, the admin address, and an optional beacon
+// address. The node keeps a connection to the beacon open, so that the test can detect its exit.
 func runFakeNode(args []string) {
 	behavior, admin, beacon := args[0], args[1], args[2]
 	_ = os.Stdout.Sync()
-	fmt.Printf("node with %s begins\n", behavior)
+	fmt.Printf("%s node started\n", behavior)
 	switch behavior {
-	case "early-death":
+	case "exit-at-start":
 		for i := range 20 {
-			fmt.Printf("last words %d\n", i)
+			fmt.Printf("log line %d\n", i)
 		}
 		os.Exit(3)
-	case "deafness":
+	case "ignore-sigterm":
 		signal.Ignore(syscall.SIGTERM)
 	}
 	if beacon != "" {
@@ -59,18 +60,18 @@ func runFakeNode(args []string) {
 		defer conn.Close()
 	}
 	mux := http.NewServeMux()
-	if behavior != "sloth" {
+	if behavior != "never-ready" {
 		mux.HandleFunc("/readyz", func(http.ResponseWriter, *http.Request) {})
 	}
 	go func() { _ = http.ListenAndServe(admin, mux) }()
 	_, _ = io.Copy(io.Discard, os.Stdin)
-	if behavior == "deafness" {
+	if behavior == "ignore-sigterm" {
 		select {}
 	}
 }
 
-// runFakeSupervisor runs a cluster of two nodes until it is killed. Its arguments
-// are the port base, the directory and the beacon.
+// runFakeSupervisor runs a cluster of two fake nodes until it is killed. Its arguments are the port base, the
+// workspace directory and the beacon address.
 func runFakeSupervisor(args []string) {
 	base, _ := strconv.Atoi(args[0])
 	plan := Plan{Nodes: 2, PortBase: base}
@@ -87,14 +88,15 @@ func runFakeSupervisor(args []string) {
 	panic(Run(context.Background(), cfg, control))
 }
 
-// fakeConfig is a cluster of nodes played by this binary, each with its manner.
+// fakeConfig returns a configuration that runs the test binary as each node. The map behaviors selects a
+// node's behavior by its name.
 func fakeConfig(p Plan, h Home, beacon string, behaviors map[string]string) Config {
 	return Config{
 		Nodes: p.Layout(), Home: h, Program: os.Args[0],
 		Args: func(n Node) []string {
 			behavior := behaviors[n.Name]
 			if behavior == "" {
-				behavior = "grace"
+				behavior = "normal"
 			}
 			return []string{behavior, n.Admin, beacon}
 		},
@@ -104,7 +106,7 @@ func fakeConfig(p Plan, h Home, beacon string, behaviors map[string]string) Conf
 	}
 }
 
-// freePlan is a plan whose ports are free.
+// freePlan returns a plan whose ports are free.
 func freePlan(t *testing.T, nodes int) Plan {
 	t.Helper()
 	for range 100 {
@@ -117,7 +119,7 @@ func freePlan(t *testing.T, nodes int) Plan {
 	return Plan{}
 }
 
-// testCluster is a running cluster within a test.
+// testCluster is a cluster of fake nodes that runs during one test.
 type testCluster struct {
 	t         *testing.T
 	workspace Home
@@ -149,13 +151,13 @@ func startTestCluster(t *testing.T, nodes int, behaviors map[string]string, chan
 	go func() { r.result <- Run(ctx, cfg, control) }()
 	t.Cleanup(func() {
 		stop()
-		_ = r.wait() // judged by the test, where it matters
+		_ = r.wait() // tests that care about the error check it themselves
 		workspace.Close()
 	})
 	return r
 }
 
-// wait waits for Run and returns its error; again, if called again.
+// wait waits until Run returns, and returns its error. It may be called more than once.
 func (r *testCluster) wait() error {
 	r.t.Helper()
 	select {
@@ -163,7 +165,7 @@ func (r *testCluster) wait() error {
 		r.result <- err
 		return err
 	case <-time.After(testTimeout):
-		r.t.Fatal("Run does not return")
+		r.t.Fatal("Run did not return")
 		return nil
 	}
 }
@@ -179,7 +181,7 @@ func (r *testCluster) nextEvent() Event {
 	}
 }
 
-// awaitReady awaits the first events of a cluster, and returns the pids of its nodes.
+// awaitReady consumes the initial ready events, and returns the process ID of each node by name.
 func (r *testCluster) awaitReady(nodes int) map[string]int {
 	r.t.Helper()
 	pids := map[string]int{}
@@ -199,7 +201,7 @@ func (r *testCluster) send(op Op, name string) ([]Status, error) {
 	return Ask(ctx, r.socket, op, name)
 }
 
-// states is what an order for the status answers, as "n1 ready, n2 down".
+// states returns the states of all nodes in the form "n1 ready, n2 down".
 func (r *testCluster) states() string {
 	r.t.Helper()
 	list, err := r.send(OpStatus, "")

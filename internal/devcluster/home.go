@@ -11,20 +11,20 @@ import (
 	"path/filepath"
 )
 
-// Home is where a cluster keeps its files:
+// Workspace is the directory in which a cluster keeps its files:
 //
-//	cluster.json   its plan
-//	nodes.json     which nodes there are, if some were added or removed
-//	secret         what its nodes know one another by, readable by the owner only
-//	n1/data        what node n1 stores
-//	n1/log         what node n1 said, over all its starts
+//	cluster.json   the Plan
+//	nodes.json     the current nodes, if any were added or removed
+//	secret         the cluster secret, readable only by the file's owner
+//	n1/data        the data directory of node n1
+//	n1/log         the log of node n1, across all its restarts
 type Home struct {
 	Path      string
 	temporary bool
 }
 
-// OpenHome returns the home at path, which is made if nothing is there, or a
-// temporary one if path is empty. It refuses one that was made for another plan.
+// OpenWorkspace opens the workspace at path, and creates it if necessary. If path is empty, it creates a
+// temporary workspace. It returns an error if the workspace was created for a different plan.
 func OpenHome(path string, p Plan) (Home, error) {
 	h := Home{Path: path, temporary: path == ""}
 	if h.temporary {
@@ -45,7 +45,7 @@ func OpenHome(path string, p Plan) (Home, error) {
 	return h, nil
 }
 
-// Close removes a temporary home.
+// Close removes the workspace if it is temporary.
 func (h Home) Close() error {
 	if !h.temporary {
 		return nil
@@ -53,26 +53,26 @@ func (h Home) Close() error {
 	return os.RemoveAll(h.Path)
 }
 
-// Secret is the path of the secret.
+// Secret returns the path of the file with the cluster secret.
 func (h Home) Secret() string { return filepath.Join(h.Path, "secret") }
 
-// Data is the path of the directory for the node's data, which is the node's to
-// make.
+// Data returns the path of a node's data directory. The node creates the directory itself.
 func (h Home) Data(node string) string { return filepath.Join(h.Path, node, "data") }
 
-// Log is the path of the node's log.
+// Log returns the path of a node's log file.
 func (h Home) Log(node string) string { return filepath.Join(h.Path, node, "log") }
 
 func (h Home) planFile() string { return filepath.Join(h.Path, "cluster.json") }
 
-// createFiles makes what is missing, the plan first: it marks the directory as ours.
+// createFiles creates the files that are missing from the workspace. It writes the plan first, because that
+// file marks the directory as a workspace.
 func (h Home) createFiles(p Plan) error {
 	old, err := h.readPlan()
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		err = h.claimDir(p)
 	case err == nil && old != p:
-		err = fmt.Errorf("%s holds a cluster that was started with %s: start it with the same, or choose another --dir", h.Path, old)
+		err = fmt.Errorf("%s holds a cluster that was started with %s: use the same flags, or choose another --dir", h.Path, old)
 	}
 	if err != nil {
 		return err
@@ -101,7 +101,7 @@ func (h Home) claimDir(p Plan) error {
 	entries, err := os.ReadDir(h.Path)
 	switch {
 	case err == nil && len(entries) > 0:
-		return fmt.Errorf("%s holds something else than a cluster of this command: choose another --dir", h.Path)
+		return fmt.Errorf("%s is not empty and does not contain a dev cluster: choose another --dir", h.Path)
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return err
 	}
@@ -124,7 +124,7 @@ func (h Home) ensureSecret() error {
 		return err
 	}
 	secret := make([]byte, 32)
-	_, _ = rand.Read(secret) // never fails
+	_, _ = rand.Read(secret) // crypto/rand.Read never fails
 	_, err = fmt.Fprintln(f, hex.EncodeToString(secret))
 	return errors.Join(err, f.Close())
 }

@@ -8,49 +8,49 @@ import (
 	"strconv"
 )
 
-// MaxNodes is the most nodes of a plan, so that ports of one kind never meet
-// those of the next, which begin 100 higher.
+// MaxNodes is the maximum number of nodes in a [Plan]. It keeps the port ranges, which start 100 apart, from
+// overlapping.
 const MaxNodes = 99
 
 // DefaultPortBase gives node 1 the ports 8701, 8801, 8901, 9001 and 8751.
 const DefaultPortBase = 8700
 
-// Plan is the shape of a cluster. Node i listens for clients on PortBase+i, for
-// operators on PortBase+100+i, for its peers on PortBase+200+i and for gossip
-// on PortBase+300+i, all on 127.0.0.1. Clusters of up to 49 nodes have ports for
-// clients of Redis too, PortBase+50+i: none that others beside this one use.
+// Plan describes the size and the ports of a cluster. Node i has the client port PortBase+i, the admin port
+// PortBase+100+i, the peer port PortBase+200+i and the gossip port PortBase+300+i, all on 127.0.0.1. In
+// clusters of up to 49 nodes it also has the Redis port PortBase+50+i, which lies in the unused half of the
+// range of client ports.
 type Plan struct {
 	Nodes    int `json:"nodes"`
-	Zones    int `json:"zones"` // over which the nodes are dealt in turn; 0: none
+	Zones    int `json:"zones"` // number of zones, assigned to the nodes round-robin; 0 means no zones
 	PortBase int `json:"port_base"`
 }
 
-// Node is one node of a plan.
+// Node holds the name, zone and addresses of one node in a [Plan].
 type Node struct {
-	Number int // from 1 on
+	Number int // starts at 1
 	Name   string
 	Zone   string
-	Listen string // host:port, as those below
+	Listen string // client address; all addresses have the form host:port
 	Admin  string
 	Peer   string
 	Gossip string
 	Redis  string
 }
 
-// Validate reports what is wrong with p, in words for who typed it.
+// Validate returns an error that names the invalid command-line flag, if p is not valid.
 func (p Plan) Validate() error {
 	switch {
 	case p.Nodes < 1 || p.Nodes > MaxNodes:
 		return fmt.Errorf("--nodes %d: use 1 to %d", p.Nodes, MaxNodes)
 	case p.Zones < 0 || p.Zones > p.Nodes:
-		return fmt.Errorf("--zones %d: use at most one for each of the %d nodes", p.Zones, p.Nodes)
+		return fmt.Errorf("--zones %d: use 0 to %d, the number of nodes", p.Zones, p.Nodes)
 	case p.PortBase < 1 || p.PortBase+300+p.Nodes > 65535:
-		return fmt.Errorf("--port-base %d: use 1 to %d, since %d nodes take ports up to 300 above", p.PortBase, 65535-300-p.Nodes, p.Nodes)
+		return fmt.Errorf("--port-base %d: use 1 to %d, because %d nodes need ports more than 300 above the base", p.PortBase, 65535-300-p.Nodes, p.Nodes)
 	}
 	return nil
 }
 
-// String returns the flags that ask for p.
+// String returns the command-line flags that correspond to p.
 func (p Plan) String() string {
 	s := fmt.Sprintf("--nodes %d --port-base %d", p.Nodes, p.PortBase)
 	if p.Zones > 0 {
@@ -59,7 +59,7 @@ func (p Plan) String() string {
 	return s
 }
 
-// Layout returns the nodes of p, n1 first.
+// AllNodes returns the nodes of p, starting with n1.
 func (p Plan) Layout() []Node {
 	nodes := make([]Node, p.Nodes)
 	for i := range nodes {
@@ -68,7 +68,8 @@ func (p Plan) Layout() []Node {
 	return nodes
 }
 
-// Node returns a node by its number, which may be one that was added to p.
+// Node returns the node with the given number. The number may exceed p.Nodes, for a node that was added
+// later.
 func (p Plan) Node(number int) Node {
 	at := func(offset int) string { return net.JoinHostPort("127.0.0.1", strconv.Itoa(p.PortBase+offset+number)) }
 	n := Node{
@@ -102,18 +103,18 @@ func (n Node) ServeArgs(dataDir, secretFile string) []string {
 	}
 }
 
-// CheckPorts reports the first port of nodes that is taken. What it finds free
-// may be taken a moment later; then the node that wanted it says so.
+// CheckPorts returns an error for the first port of the nodes that is in use. A port may still be taken after
+// the check; the node then reports that when it starts.
 func CheckPorts(ctx context.Context, nodes []Node) error {
 	for _, n := range nodes {
 		for _, use := range []struct{ what, address string }{
-			{"its clients", n.Listen}, {"operators", n.Admin}, {"its peers", n.Peer}, {"gossip", n.Gossip}, {"clients of Redis", n.Redis},
+			{"client", n.Listen}, {"admin", n.Admin}, {"peer", n.Peer}, {"gossip", n.Gossip}, {"Redis", n.Redis},
 		} {
 			if use.address == "" {
 				continue
 			}
 			if err := checkPort(ctx, use.address); err != nil {
-				return fmt.Errorf("node %s cannot listen for %s on %s: %w: stop what listens there, or choose another --port-base",
+				return fmt.Errorf("node %s cannot open its %s port %s: %w: stop the program that uses it, or choose another --port-base",
 					n.Name, use.what, use.address, err)
 			}
 		}
@@ -134,7 +135,8 @@ func checkPort(ctx context.Context, address string) error {
 	return errors.Join(p.Close(), l.Close())
 }
 
-// unwrapOpError takes from a network error what repeats the address.
+// unwrapOpError strips the operation and the address from a network error, because the caller's message
+// already contains them.
 func unwrapOpError(err error) error {
 	if op, ok := errors.AsType[*net.OpError](err); ok {
 		return op.Err

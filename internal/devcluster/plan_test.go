@@ -129,7 +129,7 @@ func TestWorkspaceCanBeReopened(t *testing.T) {
 		t.Error(err)
 	}
 	if _, err := os.Stat(again.Log("n2")); err != nil {
-		t.Errorf("closing took what was to be kept: %v", err)
+		t.Errorf("Close removed a workspace that is not temporary: %v", err)
 	}
 }
 
@@ -145,12 +145,12 @@ func TestWorkspaceRejectsOtherContents(t *testing.T) {
 	}{
 		{
 			"another number of nodes", write("cluster.json", `{"nodes":5,"zones":0,"port_base":8700}`),
-			"started with --nodes 5 --port-base 8700: start it with the same, or choose another --dir",
+			"started with --nodes 5 --port-base 8700: use the same flags, or choose another --dir",
 		},
 		{"other zones", write("cluster.json", `{"nodes":2,"zones":2,"port_base":8700}`), "--nodes 2 --port-base 8700 --zones 2"},
 		{"other ports", write("cluster.json", `{"nodes":2,"zones":0,"port_base":9700}`), "--port-base 9700"},
 		{"a damaged plan", write("cluster.json", `{"nodes":`), "cluster.json"},
-		{"files of somebody", write("thesis.txt", "x"), "something else"},
+		{"unrelated files", write("thesis.txt", "x"), "is not empty"},
 	}
 	for _, tt := range tests {
 		t.Run(tt.name, func(t *testing.T) {
@@ -164,7 +164,7 @@ func TestWorkspaceRejectsOtherContents(t *testing.T) {
 		})
 	}
 	if _, err := OpenHome("/dev/null/home", plan); err == nil {
-		t.Error("a home below a file")
+		t.Error("a workspace below a regular file was accepted")
 	}
 }
 
@@ -177,6 +177,6 @@ func TestTemporaryWorkspaceIsRemoved(t *testing.T) {
 		t.Error(err)
 	}
 	if _, err := os.Stat(h.Path); !os.IsNotExist(err) {
-		t.Errorf("still there: %v", err)
+		t.Errorf("the temporary workspace still exists: %v", err)
 	}
 }

@@ -14,8 +14,8 @@ func requestExit(p *os.Process) error { return p.Kill() }
 
 var errSignals = errors.New("processes cannot be suspended on this system")
 
-// Suspend stops a process until it is resumed.
+// Suspend returns an error, because this system cannot suspend processes.
 func Suspend(int) error { return errSignals }
 
-// Resume lets a suspended process go on.
+// Resume returns an error, because this system cannot suspend processes.
 func Resume(int) error { return errSignals }

@@ -8,14 +8,14 @@ import (
 	"syscall"
 )
 
-// detachFromTerminal puts the command into a process group of its own, so that Ctrl-C in a
-// terminal reaches this process alone, which then ends its children.
+// detachFromTerminal puts cmd in its own process group. Ctrl-C in a terminal then reaches only the parent,
+// which stops its children itself.
 func detachFromTerminal(cmd *exec.Cmd) { cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true} }
 
 func requestExit(p *os.Process) error { return p.Signal(syscall.SIGTERM) }
 
-// Suspend stops a process until it is resumed.
+// Suspend pauses a process with SIGSTOP.
 func Suspend(pid int) error { return syscall.Kill(pid, syscall.SIGSTOP) }
 
-// Resume lets a suspended process go on.
+// Resume continues a suspended process with SIGCONT.
 func Resume(pid int) error { return syscall.Kill(pid, syscall.SIGCONT) }

@@ -10,15 +10,15 @@ import (
 	"slices"
 )
 
-// roster says which nodes there are once some were added or removed.
+// roster is the content of nodes.json. It lists the cluster's nodes once any have been added or removed.
 type roster struct {
-	Nodes []int `json:"nodes"` // their numbers, ascending
-	Last  int   `json:"last"`  // the highest number that a node ever had: none is given twice
+	Nodes []int `json:"nodes"` // numbers of the current nodes, in ascending order
+	Last  int   `json:"last"`  // highest number ever assigned; numbers are never reused
 }
 
 func (h Home) rosterFile() string { return filepath.Join(h.Path, "nodes.json") }
 
-// Nodes returns the nodes that there are by now.
+// Nodes returns the cluster's current nodes, taking additions and removals into account.
 func (h Home) Nodes() ([]Node, error) {
 	p, r, err := h.readRoster()
 	nodes := make([]Node, len(r.Nodes))
@@ -50,7 +50,8 @@ func (h Home) readRoster() (Plan, roster, error) {
 	return p, r, nil
 }
 
-// addNode returns a new node, which check approves of, and remembers it.
+// addNode assigns the next number to a new node, and saves it in the roster. If check returns an error for
+// the node, nothing is saved.
 func (h Home) addNode(check func(Node) error) (Node, error) {
 	p, r, err := h.readRoster()
 	if err != nil {
@@ -60,7 +61,7 @@ func (h Home) addNode(check func(Node) error) (Node, error) {
 	grown := p
 	grown.Nodes = r.Last
 	if err := grown.Validate(); err != nil {
-		return Node{}, fmt.Errorf("there is no room for another node: %w", err)
+		return Node{}, fmt.Errorf("cannot add another node: %w", err)
 	}
 	n := p.Node(r.Last)
 	if err := check(n); err != nil {
@@ -73,7 +74,7 @@ func (h Home) addNode(check func(Node) error) (Node, error) {
 	return n, h.writeRoster(r)
 }
 
-// removeNode removes all that there is of a node.
+// removeNode removes a node from the roster, and deletes its data and its log.
 func (h Home) removeNode(n Node) error {
 	_, r, err := h.readRoster()
 	if err != nil {

@@ -6,8 +6,8 @@ import (
 	"testing"
 )
 
-// TestAddAndForget: a number is never given twice, and a cluster that is started again
-// consists of the nodes that it had.
+// TestAddAndForget checks that node numbers are never reused, and that the workspace remembers which nodes
+// were added and removed.
 func TestAddAndForget(t *testing.T) {
 	r := startTestCluster(t, 2, nil, nil)
 	r.awaitReady(2)
@@ -36,10 +36,10 @@ func TestAddAndForget(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := r.send(OpForget, "n1"); err == nil || !strings.Contains(err.Error(), "name one of n2, n3") {
-		t.Errorf("forgotten twice: %v", err)
+		t.Errorf("forget a node twice: %v", err)
 	}
 	if _, err := os.Stat(r.workspace.Log("n1")); !os.IsNotExist(err) {
-		t.Errorf("its files are still there: %v", err)
+		t.Errorf("the files of the forgotten node still exist: %v", err)
 	}
 	if added, err := r.send(OpAdd, ""); err != nil || added[0].Name != "n5" || r.states() != "n2 ready, n3 ready, n5 ready" {
 		t.Errorf("%v, %v: %s", added, err, r.states())

@@ -15,28 +15,28 @@ import (
 
 const probeInterval = 50 * time.Millisecond
 
-// Config is what [Run] needs to know.
+// Config configures [Run].
 type Config struct {
 	Nodes []Node
 	Home  Home
-	// Program and Args are the command of a node; Env is its environment.
+	// Program is the binary that each node runs. Args returns a node's arguments, and Env is its environment.
 	Program string
 	Args    func(Node) []string
 	Env     []string
-	// Report is told what happens, by the goroutine of Run.
+	// Report is called for each event, on the goroutine that called Run.
 	Report func(Event)
-	// ReadyTimeout bounds the first start, StopTimeout how long a node may take
-	// to end by itself.
+	// ReadyTimeout limits the initial startup of the cluster. StopTimeout is how long a node may take to shut
+	// down before it is killed.
 	ReadyTimeout, StopTimeout time.Duration
 }
 
-// Kinds of [Event].
+// The values of Event.Kind.
 const (
 	EventReady = "ready"
 	EventEnded = "ended"
 )
 
-// Event is what happened to a node.
+// Event reports that a node has become ready or has exited.
 type Event struct {
 	Kind   string   `json:"event"`
 	Name   string   `json:"name"`
@@ -49,15 +49,15 @@ type Event struct {
 	Redis  string   `json:"redis,omitempty"`
 	Data   string   `json:"data"`
 	Log    string   `json:"log"`
-	How    string   `json:"how,omitempty"`    // of an end: "signal: killed", "exit status 1"
-	Asked  bool     `json:"asked,omitempty"`  // an end that this command brought about
-	Output []string `json:"output,omitempty"` // of an end: the last lines of the log
+	How    string   `json:"how,omitempty"`    // for an exit: its cause, such as "signal: killed" or "exit status 1"
+	Asked  bool     `json:"asked,omitempty"`  // for an exit: whether a control request caused or announced it
+	Output []string `json:"output,omitempty"` // for an exit: the last lines of the log
 }
 
-// Status is the state of a node.
+// Status describes the current state of a node.
 type Status struct {
 	Name   string `json:"name"`
-	State  string `json:"state"` // "down", "starting", "ready", "paused", "stopping"
+	State  string `json:"state"` // one of "down", "starting", "ready", "paused" and "stopping"
 	PID    int    `json:"pid,omitempty"`
 	Client string `json:"client"`
 	Admin  string `json:"admin"`
@@ -65,7 +65,7 @@ type Status struct {
 	Log    string `json:"log"`
 }
 
-// Home is where the cluster of the node keeps its files.
+// Workspace returns the workspace of the cluster that the node belongs to.
 func (s Status) Home() Home { return Home{Path: filepath.Dir(filepath.Dir(s.Log))} }
 
 type supervisor struct {
@@ -75,15 +75,15 @@ type supervisor struct {
 	starting  bool
 	events    chan processEvent
 	requests  chan request
-	closing   chan struct{} // closed when no order is taken any more
+	closing   chan struct{} // closed when the supervisor stops accepting requests
 	helpers   sync.WaitGroup
 	http      *http.Client
-	onStopped []replyChan // told when all is down
+	onStopped []replyChan // notified when all nodes have exited
 }
 
-// Run starts the nodes of cfg and keeps them until ctx ends or an order over
-// control says so; then it ends them and returns nil. It returns an error, with
-// all nodes down, if they do not become ready. Control is closed by Run.
+// Run starts the nodes of cfg and supervises them until ctx is canceled or an [OpStop] request arrives on
+// control. It then stops the nodes and returns nil. If the nodes do not become ready, it stops them and
+// returns an error. Run closes control.
 func Run(ctx context.Context, cfg Config, control net.Listener) error {
 	s := &supervisor{
 		Config: cfg, starting: true, events: make(chan processEvent), requests: make(chan request), closing: make(chan struct{}),
@@ -131,7 +131,8 @@ func (s *supervisor) run(ctx context.Context) error {
 	}
 }
 
-// handleEvent takes in what happened to a process.
+// handleEvent handles the readiness or the exit of a process. It ignores events from a node's earlier
+// processes.
 func (s *supervisor) handleEvent(ctx context.Context, n processEvent) error {
 	switch {
 	case n.start != n.child.starts:
@@ -170,12 +171,12 @@ func (s *supervisor) handleExit(ctx context.Context, c *child, exitStatus string
 	}
 	c.markExited()
 	if s.starting && !e.Asked {
-		return fmt.Errorf("node %s ended before the cluster was ready (%s); its log %s ends with:\n%s",
+		return fmt.Errorf("node %s exited before the cluster was ready (%s); its log %s ends with:\n%s",
 			e.Name, exitStatus, e.Log, strings.Join(e.Output, "\n"))
 	}
 	s.Report(e)
 	if !c.restartOnExit {
-		notifyAll(&c.onReady, fmt.Errorf("node %s ended before it was ready (%s); see %s", e.Name, exitStatus, e.Log))
+		notifyAll(&c.onReady, fmt.Errorf("node %s exited before it was ready (%s); see %s", e.Name, exitStatus, e.Log))
 		return nil
 	}
 	if err := s.startChild(ctx, c); err != nil {
@@ -184,7 +185,8 @@ func (s *supervisor) handleExit(ctx context.Context, c *child, exitStatus string
 	return nil
 }
 
-// notReadyError says which nodes do not become ready, with what the first logged.
+// notReadyError returns an error that names the nodes which are not ready, and quotes the log of the first
+// one.
 func (s *supervisor) notReadyError() error {
 	var names []string
 	var first *child
@@ -201,13 +203,13 @@ func (s *supervisor) notReadyError() error {
 		s.ReadyTimeout, strings.Join(names, ", "), s.Home.Log(first.node.Name), strings.Join(first.process.LogTail(tailLines), "\n"))
 }
 
-// shutdown ends all processes and the goroutines about them.
+// shutdown stops all processes, and waits for them and for the goroutines that monitor them.
 func (s *supervisor) shutdown() error {
 	for _, c := range s.children {
 		c.restartOnExit = false
 		s.stopChild(c)
 	}
-	timeout := time.NewTimer(2 * s.StopTimeout) // killed after one
+	timeout := time.NewTimer(2 * s.StopTimeout) // stopChild kills a process after one StopTimeout
 	defer timeout.Stop()
 	for s.countRunning() > 0 {
 		select {
@@ -217,7 +219,7 @@ func (s *supervisor) shutdown() error {
 				notifyAll(&n.child.onReady, errStopping)
 			}
 		case <-timeout.C:
-			return fmt.Errorf("%d nodes do not end, not even killed", s.countRunning())
+			return fmt.Errorf("%d nodes have not exited even after SIGKILL", s.countRunning())
 		}
 	}
 	s.helpers.Wait()
@@ -234,7 +236,7 @@ func (s *supervisor) countRunning() int {
 	return n
 }
 
-// isReady asks a node for its readiness once.
+// isReady sends one request to a node's readiness URL, and reports whether it succeeded.
 func (s *supervisor) isReady(ctx context.Context, url string) bool {
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet, url, http.NoBody)
 	if err != nil {

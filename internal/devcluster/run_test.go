@@ -26,11 +26,11 @@ func TestRunAndStop(t *testing.T) {
 	}
 	for name, pid := range pids {
 		if err := syscall.Kill(pid, 0); err == nil {
-			t.Errorf("%s is still there", name)
+			t.Errorf("%s is still running", name)
 		}
 	}
 	if _, err := r.send(OpStatus, ""); err == nil || !strings.Contains(err.Error(), "no dev cluster") {
-		t.Errorf("after the end: %v", err)
+		t.Errorf("status after the cluster has stopped: %v", err)
 	}
 }
 
@@ -44,7 +44,7 @@ func TestKilledFromOutside(t *testing.T) {
 	if e.Kind != EventEnded || e.Name != "n2" || e.PID != pids["n2"] || e.How != "signal: killed" || e.Asked || e.Log != r.workspace.Log("n2") {
 		t.Errorf("event %+v", e)
 	}
-	if len(e.Output) != 1 || e.Output[0] != "node with grace begins" {
+	if len(e.Output) != 1 || e.Output[0] != "normal node started" {
 		t.Errorf("last lines %q", e.Output)
 	}
 	if got := r.states(); got != "n1 ready, n2 down" {
@@ -72,7 +72,7 @@ func TestControlRequests(t *testing.T) {
 		t.Fatal(err)
 	}
 	if e := r.nextEvent(); e.Kind != EventEnded || !e.Asked || e.How != "signal: terminated" || e.PID != pids["n1"] {
-		t.Errorf("end of a restarted node: %+v", e)
+		t.Errorf("exit of a restarted node: %+v", e)
 	}
 	if e := r.nextEvent(); e.Kind != EventReady || e.Name != "n1" {
 		t.Errorf("start of a restarted node: %+v", e)
@@ -81,10 +81,10 @@ func TestControlRequests(t *testing.T) {
 		t.Fatal(err)
 	}
 	if e := r.nextEvent(); e.Name != "n2" || !e.Asked || e.How != "signal: killed" {
-		t.Errorf("end of a killed node: %+v", e)
+		t.Errorf("exit of a killed node: %+v", e)
 	}
 	if _, err := r.send(OpKill, "n9"); err == nil || err.Error() != `there is no node "n9": name one of n1, n2` {
-		t.Errorf("kill of a stranger: %v", err)
+		t.Errorf("kill of an unknown node: %v", err)
 	}
 	if _, err := r.send(OpStop, ""); err != nil {
 		t.Error(err)
@@ -94,7 +94,8 @@ func TestControlRequests(t *testing.T) {
 	}
 }
 
-// A paused node answers nothing until it is resumed, and still ends when it is told to.
+// TestPause checks that a paused node can be resumed, restarted, killed and stopped, and that its state is
+// reported correctly.
 func TestPause(t *testing.T) {
 	r := startTestCluster(t, 2, nil, nil)
 	r.awaitReady(2)
@@ -129,21 +130,21 @@ func TestPause(t *testing.T) {
 }
 
 func TestExitDuringStartup(t *testing.T) {
-	r := startTestCluster(t, 2, map[string]string{"n1": "sloth", "n2": "early-death"}, nil)
+	r := startTestCluster(t, 2, map[string]string{"n1": "never-ready", "n2": "exit-at-start"}, nil)
 	err := r.wait()
-	if err == nil || !strings.Contains(err.Error(), "node n2 ended before the cluster was ready (exit status 3)") ||
-		!strings.Contains(err.Error(), "last words 19") || strings.Contains(err.Error(), "last words 9\n") ||
+	if err == nil || !strings.Contains(err.Error(), "node n2 exited before the cluster was ready (exit status 3)") ||
+		!strings.Contains(err.Error(), "log line 19") || strings.Contains(err.Error(), "log line 9\n") ||
 		!strings.Contains(err.Error(), r.workspace.Log("n2")) {
 		t.Errorf("got %v", err)
 	}
 }
 
 func TestNeverReady(t *testing.T) {
-	r := startTestCluster(t, 2, map[string]string{"n2": "sloth"}, func(c *Config) { c.ReadyTimeout = 500 * time.Millisecond })
+	r := startTestCluster(t, 2, map[string]string{"n2": "never-ready"}, func(c *Config) { c.ReadyTimeout = 500 * time.Millisecond })
 	if _, err := r.send(OpRestart, "n1"); err == nil || !strings.Contains(err.Error(), "not ready yet") {
-		t.Errorf("order while booting: %v", err)
+		t.Errorf("request during startup: %v", err)
 	}
-	if err := r.wait(); err == nil || !strings.Contains(err.Error(), "n2") || !strings.Contains(err.Error(), "node with sloth begins") {
+	if err := r.wait(); err == nil || !strings.Contains(err.Error(), "n2") || !strings.Contains(err.Error(), "never-ready node started") {
 		t.Errorf("got %v", err)
 	}
 }
@@ -155,7 +156,7 @@ func TestExitDuringRestart(t *testing.T) {
 	if _, err := r.send(OpKill, "n1"); err != nil {
 		t.Fatal(err)
 	}
-	behaviors["n1"] = "early-death" // read by Run after the order below
+	behaviors["n1"] = "exit-at-start" // safe without a lock: Run reads the map only after the request below
 	if _, err := r.send(OpRestart, "n1"); err == nil || !strings.Contains(err.Error(), "exit status 3") {
 		t.Errorf("restart: %v", err)
 	}
@@ -165,7 +166,7 @@ func TestExitDuringRestart(t *testing.T) {
 }
 
 func TestNodeIgnoringSIGTERMIsKilled(t *testing.T) {
-	r := startTestCluster(t, 1, map[string]string{"n1": "deafness"}, func(c *Config) { c.StopTimeout = 300 * time.Millisecond })
+	r := startTestCluster(t, 1, map[string]string{"n1": "ignore-sigterm"}, func(c *Config) { c.StopTimeout = 300 * time.Millisecond })
 	r.awaitReady(1)
 	if _, err := r.send(OpRestart, "n1"); err != nil {
 		t.Fatal(err)
@@ -186,7 +187,7 @@ func TestMissingProgram(t *testing.T) {
 	}
 }
 
-// Children end when their supervisor is killed with kill -9.
+// TestSupervisorDies checks that the children exit when their supervisor is killed with SIGKILL.
 func TestSupervisorDies(t *testing.T) {
 	beacon, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
@@ -206,7 +207,7 @@ func TestSupervisorDies(t *testing.T) {
 	lines := bufio.NewScanner(out)
 	for _, want := range []string{"ready n1", "ready n2"} {
 		if !lines.Scan() || lines.Text() != want {
-			t.Fatalf("supervisor said %q, want %q", lines.Text(), want)
+			t.Fatalf("the supervisor printed %q, want %q", lines.Text(), want)
 		}
 	}
 	if err := parent.Process.Kill(); err != nil {
@@ -220,7 +221,7 @@ func TestSupervisorDies(t *testing.T) {
 		}
 		_ = conn.SetDeadline(time.Now().Add(testTimeout))
 		if _, err := io.Copy(io.Discard, conn); err != nil {
-			t.Errorf("a child is still there: %v", err)
+			t.Errorf("a child is still running: %v", err)
 		}
 		conn.Close()
 	}
@@ -233,7 +234,7 @@ func TestListen(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := Listen(t.Context(), path); err == nil || !strings.Contains(err.Error(), "runs already") {
+	if _, err := Listen(t.Context(), path); err == nil || !strings.Contains(err.Error(), "already running") {
 		t.Errorf("second cluster: %v", err)
 	}
 	if u, ok := l.(*net.UnixListener); ok {
@@ -258,6 +259,6 @@ func TestListen(t *testing.T) {
 	}
 	_, err = Ask(t.Context(), filepath.Join(dir, "none"), OpStatus, "")
 	if err == nil || !strings.Contains(err.Error(), "starling dev") {
-		t.Errorf("nobody there: %v", err)
+		t.Errorf("request without a cluster: %v", err)
 	}
 }

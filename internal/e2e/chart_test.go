@@ -18,7 +18,7 @@ import (
 
 const chartDir = root + "/deploy/chart"
 
-// objects are what the chart makes.
+// objects holds the Kubernetes objects that the chart renders.
 type objects struct {
 	nodes    apps.StatefulSet
 	budget   policy.PodDisruptionBudget
@@ -27,7 +27,8 @@ type objects struct {
 	hooks    []batch.Job
 }
 
-// render decodes the chart's objects strictly: a misspelt field is an error.
+// render runs helm template with the given arguments, and decodes the objects. An unknown field fails the
+// test.
 func render(t *testing.T, args ...string) (o objects) {
 	t.Helper()
 	if _, err := exec.LookPath("helm"); err != nil {
@@ -57,7 +58,7 @@ func render(t *testing.T, args ...string) (o objects) {
 			o.services = append(o.services, core.Service{})
 			into = &o.services[len(o.services)-1]
 		default:
-			t.Fatalf("the chart makes a %q: have this test decode it", kind.Kind)
+			t.Fatalf("the chart renders a %q: add it to this test", kind.Kind)
 		}
 		if err := yaml.UnmarshalStrict(text, into); err != nil {
 			t.Errorf("%s: %v", kind.Kind, err)
@@ -77,7 +78,7 @@ func TestChart(t *testing.T) {
 	}
 	node := spec.Template.Spec.Containers[0]
 	if probe := node.ReadinessProbe.HTTPGet; probe.Path != "/readyz?synced" || probe.Port.StrVal != node.Ports[0].Name {
-		t.Errorf("ready by %+v", probe)
+		t.Errorf("unexpected readiness probe %+v", probe)
 	}
 	for _, s := range o.services {
 		for label, value := range s.Spec.Selector {
@@ -88,10 +89,10 @@ func TestChart(t *testing.T) {
 	}
 	const only = "--only=shop-starling-0,shop-starling-1,shop-starling-2,shop-starling-3"
 	if args := o.hooks[0].Spec.Template.Spec.Containers[0].Args; !slices.Contains(args, only) {
-		t.Errorf("before an upgrade: %q", args)
+		t.Errorf("unexpected arguments of the pre-upgrade hook: %q", args)
 	}
 	if len(o.settings.Data) != 4 {
-		t.Errorf("settings of %d nodes", len(o.settings.Data))
+		t.Errorf("the ConfigMap has settings for %d nodes, want 4", len(o.settings.Data))
 	}
 	for name, text := range o.settings.Data {
 		first := name == "shop-starling-0.toml"
@@ -106,7 +107,8 @@ func TestChart(t *testing.T) {
 	}
 }
 
-// Settings override the chart's defaults, even when they are false, and no variable overrides them in turn.
+// The chart's settings must override its defaults, even if they are false, and no environment variable may
+// override them in turn.
 func TestChartSettingsTakeEffect(t *testing.T) {
 	o := render(t, "--set=settings.rejoin-empty=false,settings.zone=east,settings.shutdown-delay=0s",
 		"--set=settings.listen=0.0.0.0:7000,settings.gossip=0.0.0.0:7001,settings.allowed-hosts={kv.example.org}")
@@ -129,7 +131,7 @@ func TestChartSettingsTakeEffect(t *testing.T) {
 	}
 }
 
-// The hooks need the same registry and the same machines as the nodes.
+// The hook jobs must be able to pull from the same registry, and run on the same machines, as the nodes.
 func TestChartSchedulingValuesReachEveryPod(t *testing.T) {
 	o := render(t, "--set=imagePullSecrets[0].name=registry,tolerations[0].key=storage,nodeSelector.pool=fast,priorityClassName=high",
 		"--set=podAnnotations.team=shop")
@@ -148,7 +150,8 @@ func TestChartSchedulingValuesReachEveryPod(t *testing.T) {
 	}
 }
 
-// The ok-to-stop hook must not block a rollback, or an upgrade of a cluster that can never spare a node.
+// The ok-to-stop hook must not block a rollback, or the upgrade of a cluster that is too small to ever stop a
+// node safely.
 func TestChartOKToStopHookRunsOnlyWhereItCanPass(t *testing.T) {
 	for set, want := range map[string]string{"replicas=3": "pre-upgrade", "replicas=2": "", "settings.default-n=2": ""} {
 		var events string
@@ -163,7 +166,8 @@ func TestChartOKToStopHookRunsOnlyWhereItCanPass(t *testing.T) {
 	}
 }
 
-// TestChartRejectsInvalidValues: values that no node could start with are refused before anything is made.
+// TestChartRejectsInvalidValues checks that Helm rejects values with which no node could start, before it
+// creates any object.
 func TestChartRejectsInvalidValues(t *testing.T) {
 	if _, err := exec.LookPath("helm"); err != nil {
 		t.Skip("helm is missing")
@@ -172,7 +176,7 @@ func TestChartRejectsInvalidValues(t *testing.T) {
 		"replicas=0", "replica=5", "secretName=", "settings.seeds.a=b", "settings.name=n1", "settings.bootstrap=true",
 	} {
 		if out, err := exec.CommandContext(t.Context(), "helm", "template", chartDir, "--set="+set).CombinedOutput(); err == nil {
-			t.Errorf("%s is taken: %s", set, out)
+			t.Errorf("the invalid value %s was accepted: %s", set, out)
 		}
 	}
 }

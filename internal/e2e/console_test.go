@@ -24,19 +24,19 @@ import (
 	"github.com/starling-kv/starling/internal/devcluster/clustertest"
 )
 
-// browsers are the names of Chromium and its kin.
+// browsers lists the names under which Chromium or Chrome may be installed.
 var browsers = []string{"chromium", "chromium-browser", "google-chrome", "google-chrome-stable"}
 
-// TestConsole uses the page for operators as a person does: it kills a node, sees the writes grow that
-// the node misses, starts the node again, and merges a key. With CONSOLE_PICTURES=DIR it leaves pictures
-// of what it saw.
+// TestConsole drives the web console like an operator: it kills a node, watches the hints for that node
+// accumulate, restarts the node, and merges the siblings of a key. With CONSOLE_PICTURES=DIR it saves
+// screenshots in DIR.
 func TestConsole(t *testing.T) {
 	t.Parallel()
 	skipWithoutBrowser(t)
 	c := startDevCluster(t)
 	home := c.consoleURL()
 	p := openConsole(t, home)
-	p.await("the cluster is well", 20*time.Second,
+	p.await("the cluster is healthy", 20*time.Second,
 		`document.querySelector(".verdict.ok") && document.querySelectorAll("tr[data-level=ok]").length === 5`)
 	p.screenshot("well")
 
@@ -67,7 +67,7 @@ func TestConsole(t *testing.T) {
 	p.screenshot("siblings")
 	p.do(chromedp.SetValue(chromedp.CSS("textarea"), "milk and eggs"))
 	p.click(`.merge button`)
-	p.await("the page asks", 5*time.Second, `document.querySelector("dialog[open]")?.textContent.includes("carts/ann")`)
+	p.await("the page asks for confirmation", 5*time.Second, `document.querySelector("dialog[open]")?.textContent.includes("carts/ann")`)
 	p.click(`dialog .danger`)
 	p.await("no key has several values", 10*time.Second, `document.querySelector(".card .quiet")?.textContent === "There are none."`)
 	if got := c.get(4, "carts/ann"); got != "milk and eggs" {
@@ -115,7 +115,7 @@ func TestConsoleKeepsTTLAndMetadata(t *testing.T) {
 		p.do(chromedp.Navigate(fmt.Sprintf("%s?%s#/siblings/%s", c.consoleURL(), key, key)))
 		p.await("both values are shown", 30*time.Second, `document.querySelectorAll(".values article").length === 2`)
 		p.click(button)
-		p.await("the page asks", 30*time.Second, `document.querySelector("dialog[open]")`)
+		p.await("the page asks for confirmation", 30*time.Second, `document.querySelector("dialog[open]")`)
 		p.click(`dialog .danger`)
 		p.await("the value is stored", 30*time.Second, `document.getElementById("said").textContent.includes("has one value")`)
 
@@ -171,7 +171,8 @@ func startDevCluster(t *testing.T) *devCluster {
 
 func (c *devCluster) consoleURL() string { return "http://" + c.plan.Node(1).Admin + "/" }
 
-// put writes at a node without a context, as clients do that have read nothing.
+// put writes a value through the node with the given number. It sends no causal context, so a second put
+// creates a sibling.
 func (c *devCluster) put(node int, key, value string) {
 	c.t.Helper()
 	mustSend(c.t, http.MethodPut, c.plan.Node(node).Listen, "/kv/"+key, value, http.StatusNoContent)
@@ -182,12 +183,12 @@ func (c *devCluster) get(node int, key string) string {
 	return mustSend(c.t, http.MethodGet, c.plan.Node(node).Listen, "/kv/"+key, "", http.StatusOK)
 }
 
-// console is a tab of a browser with the page for operators.
+// console is a browser tab that shows the web console.
 type console struct {
 	t        *testing.T
 	tab      context.Context
-	problems []string // errors and warnings in the log of the browser
-	requests []string // URLs
+	problems []string // errors and warnings in the browser's log
+	requests []string // URLs that the page has requested
 	watching chan struct{}
 }
 
@@ -240,7 +241,7 @@ func (p *console) click(what string) {
 	p.do(chromedp.Click(chromedp.CSS(what)))
 }
 
-// await returns once an expression holds in the page.
+// await waits until a JavaScript expression is truthy in the page. It fails the test after the given time.
 func (p *console) await(what string, within time.Duration, expression string) {
 	p.t.Helper()
 	ctx, cancel := context.WithTimeout(p.tab, within)
@@ -255,13 +256,14 @@ func (p *console) await(what string, within time.Duration, expression string) {
 		select {
 		case <-ctx.Done():
 			text, _ := chromedp.Run(p.tab, chromedp.Evaluate[string]("document.body.innerText"))
-			p.t.Fatalf("not within %v: %s (%v); the page says:\n%s\n%s", within, what, err, text, strings.Join(p.problems, "\n"))
+			p.t.Fatalf("timed out after %v waiting until %s (%v); the page shows:\n%s\n%s", within, what, err, text, strings.Join(p.problems, "\n"))
 		case <-poll.C:
 		}
 	}
 }
 
-// screenshot leaves pictures of the page in the light, in the dark, and as wide as a telephone.
+// screenshot saves screenshots of the page in light mode, in dark mode, and at the width of a phone. It does
+// nothing unless CONSOLE_PICTURES is set.
 func (p *console) screenshot(name string) {
 	dir := os.Getenv("CONSOLE_PICTURES")
 	if dir == "" {
@@ -289,7 +291,8 @@ func (p *console) screenshot(name string) {
 	p.do(chromedp.EmulateViewport(1200, 900))
 }
 
-// checkBrowserLog fails the test if the page has asked anybody but the node that serves it, or the browser complains.
+// checkBrowserLog closes the tab. It fails the test if the browser has logged an error or a warning, or if
+// the page has requested a URL outside of home.
 func (p *console) checkBrowserLog(home string) {
 	p.t.Helper()
 	if err := chromedp.Cancel(p.tab); err != nil {
@@ -297,14 +300,14 @@ func (p *console) checkBrowserLog(home string) {
 	}
 	<-p.watching
 	if len(p.problems) > 0 {
-		p.t.Errorf("the browser says:\n%s", strings.Join(p.problems, "\n"))
+		p.t.Errorf("the browser logged:\n%s", strings.Join(p.problems, "\n"))
 	}
 	if len(p.requests) < 20 {
 		p.t.Errorf("only %d requests were seen", len(p.requests))
 	}
 	for _, url := range p.requests {
 		if !strings.HasPrefix(url, home) {
-			p.t.Errorf("the page asks %s", url)
+			p.t.Errorf("the page requested the foreign URL %s", url)
 		}
 	}
 }

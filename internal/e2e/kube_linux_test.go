@@ -69,17 +69,17 @@ func isolate(t *testing.T) bool {
 	return false
 }
 
-// kube is a Kubernetes cluster with one release of the chart.
+// kube is a simulated Kubernetes cluster with one release of the chart.
 type kube struct {
 	objects
 
 	t       *testing.T
 	dir     string
 	zones   []string // pod i runs in zones[i % len(zones)]
-	created int      // pods so far; every new pod gets a new address
+	created int      // number of pods created so far; each new pod gets a new address
 
 	mu   sync.Mutex
-	pods []*pod // the StatefulSet's, by ordinal
+	pods []*pod // the pods of the StatefulSet, indexed by ordinal
 }
 
 // pod is a sandbox for one container.
@@ -87,7 +87,7 @@ type pod struct {
 	name, ip, zone string
 	spec           core.PodSpec
 	root           string
-	sandbox        *exec.Cmd // keeps the namespaces alive
+	sandbox        *exec.Cmd // an idle process that keeps the pod's namespaces alive
 	node           *process
 	deleted        bool // guarded by kube.mu
 }
@@ -333,10 +333,10 @@ func (k *kube) markDeleted(p *pod) {
 	p.deleted = true
 }
 
-// kill ends a pod without its preStop hook, as when its machine fails.
+// kill terminates a pod without running its preStop hook, as when its machine fails.
 func (k *kube) kill(p *pod) {
 	k.markDeleted(p)
-	_ = p.node.Process.Kill() // it may have exited already
+	_ = p.node.Process.Kill() // the node may have exited already
 	<-p.node.exited
 	k.must(p.sandbox.Process.Kill())
 }

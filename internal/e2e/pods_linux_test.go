@@ -101,7 +101,7 @@ func (a app) forKeys(ctx context.Context, n int, do func(ctx context.Context, ho
 	return group.Wait()
 }
 
-// member is a row of "starling cluster".
+// member is one entry in the JSON output of starling cluster.
 type member struct {
 	Node  string `json:"node"`
 	Zone  string `json:"zone"`
@@ -117,7 +117,8 @@ func (k *kube) members(via *pod) []member {
 	return cluster.Members
 }
 
-// awaitFailuresNoticed waits until every remaining node knows which pods are down. Only then could it turn unready.
+// awaitFailuresNoticed waits until every remaining node knows which pods are down. A node could become
+// unready only after that.
 func (k *kube) awaitFailuresNoticed() {
 	k.t.Helper()
 	for _, p := range k.livePods() {
@@ -208,8 +209,9 @@ func checkUpdateWhilePodIsDown(k *kube, a app) {
 	k.awaitReady()
 }
 
-// Machines with local disks are replaced one by one, each as soon as the disruption budget allows it: when all pods
-// are ready. The preStop hook does not run, so the readiness probe alone must protect the data.
+// This test replaces machines with local disks one at a time, each as soon as all pods are ready, which is
+// what the disruption budget allows. The preStop hook does not run, so only the readiness probe protects the
+// data.
 func TestPodsKeepDataWhenAllDisksAreReplaced(t *testing.T) {
 	if !isolate(t) {
 		return
