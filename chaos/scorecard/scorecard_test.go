@@ -16,10 +16,10 @@ func TestRowsAreComplete(t *testing.T) {
 	}
 	for i, r := range all {
 		if r.number != i+1 || r.scenario == "" || r.promise == "" {
-			t.Errorf("place %d holds %+v", i+1, r)
+			t.Errorf("position %d holds the incomplete or misnumbered row %+v", i+1, r)
 		}
 		if (r.full != "") != (r.fullFactor > 1) {
-			t.Errorf("row %d: a full command and times above 1 go together", r.number)
+			t.Errorf("row %d: fullFactor must be above 1 exactly if the row has a full command", r.number)
 		}
 	}
 }
@@ -76,8 +76,9 @@ func TestRunRewritesItsOwnLine(t *testing.T) {
 	}
 	res := runRow(t.Context(), all[1], true, io.Discard)
 	res.commit, res.took = "abc", time.Second
-	got, err := rewriteTable("top\n"+startMarker+"| 1 | kept |\n| 2 | old |\n"+endMarker+"end\n", all, map[int]string{2: res.formatLine()})
-	want := "top\n" + startMarker + "\n" + tableHeader + "| 1 | kept |\n" +
+	const old = "| 1 | old scenario | old promise | kept |\n| 2 | t | p | old |\n"
+	got, err := rewriteTable("top\n"+startMarker+old+endMarker+"end\n", all, map[int]string{2: res.formatLine()})
+	want := "top\n" + startMarker + "\n" + tableHeader + "| 1 | t | p | kept |\n" +
 		"| 2 | t | p | `echo figure: a; echo figure: b \\| cat >&2` | a; b | abc | reached; a full run of 1 s |\n" +
 		"| 3 | t | p |  |  |  | never ran |\n\n" + endMarker + "end\n"
 	if err != nil || got != want {

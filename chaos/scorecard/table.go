@@ -10,27 +10,31 @@ import (
 const (
 	startMarker = "<!-- scorecard: written by `make chaos ROW=n`, never by hand -->\n"
 	endMarker   = "<!-- end of the scorecard -->\n"
-	tableHeader = "| row | trial | promise | command | figure reached | commit | verdict |\n|---|---|---|---|---|---|---|\n"
+	tableHeader = "| row | scenario | promise | command | result | commit | verdict |\n|---|---|---|---|---|---|---|\n"
 )
 
-// rewriteTable returns the page with the given lines in its table. Other rows keep
-// their lines; a row without a line gets one which says that it never ran.
+// rewriteTable returns page with the given lines, indexed by row number, in its table. Other rows keep their
+// results, and a row without a result is marked as never run.
 func rewriteTable(page string, all []row, lines map[int]string) (string, error) {
 	before, rest, opened := strings.Cut(page, startMarker)
 	table, after, closed := strings.Cut(rest, endMarker)
 	if !opened || !closed {
 		return "", fmt.Errorf("the table has no markers: add the lines %q and %q", startMarker, endMarker)
 	}
-	kept := make(map[int]string)
+	kept := make(map[int]string) // the cells after the promise, by row number
 	for line := range strings.Lines(table) {
-		first, _, _ := strings.Cut(strings.TrimPrefix(line, "| "), " ")
-		if number, err := strconv.Atoi(first); err == nil {
-			kept[number] = line
+		cells := strings.SplitN(strings.TrimPrefix(line, "| "), " | ", 4)
+		if number, err := strconv.Atoi(cells[0]); err == nil && len(cells) == 4 {
+			kept[number] = cells[3]
 		}
 	}
 	var b strings.Builder
 	for _, r := range all {
-		b.WriteString(cmp.Or(lines[r.number], kept[r.number], tableLine(r, r.short, "", "", "never ran")))
+		line := tableLine(r, r.short, "", "", "never ran")
+		if results, ok := kept[r.number]; ok {
+			line = strings.Join(append(strings.SplitN(line, " | ", 4)[:3], results), " | ")
+		}
+		b.WriteString(cmp.Or(lines[r.number], line))
 	}
 	return before + startMarker + "\n" + tableHeader + b.String() + "\n" + endMarker + after, nil
 }
