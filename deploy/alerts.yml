@@ -1,4 +1,4 @@
-# Rules for Prometheus. Each alert links to its row of the runbook.
+# Alerting rules for Prometheus. Each alert links to its entry in the runbook.
 groups:
   - name: starling
     rules:
@@ -30,8 +30,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }}: with one more node down, keys have no quorum"
-          description: "Of some keys {{ $value }} owners are in reach. Start the nodes that are down."
+          summary: "{{ $labels.job }}: if one more node fails, some keys will have no quorum"
+          description: "Some keys have only {{ $value }} reachable replicas. Start the nodes that are down."
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#requests-refused
 
       - alert: StarlingNodeDown
@@ -39,21 +39,21 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "{{ with $labels.member }}{{ . }} is down, or not reached by others{{ else }}No node answers Prometheus{{ end }}"
+          summary: "{{ with $labels.member }}{{ . }} is down or unreachable from other nodes{{ else }}Prometheus cannot scrape any node{{ end }}"
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#node-down
 
-      # 1 to 3 are states of the store, in which it takes no writes; 4 is a disk that readers do not count.
+      # The values 1 to 3 are store states in which a node rejects writes. 4 means that it is catching up after a data loss.
       - alert: StarlingNodeImpaired
         expr: starling_store_state > 0 or starling_standing_fallen * 4 > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} {{ if eq $value 4.0 }}has been catching up for long{{ else }}takes no writes{{ end }}"
+          summary: "{{ $labels.instance }} {{ if eq $value 4.0 }}has been catching up for a long time{{ else }}is rejecting writes{{ end }}"
           runbook_url: "https://github.com/starling-kv/starling/blob/main/docs/runbook.md#\
             {{ if eq $value 1.0 }}disk-full{{ else if eq $value 2.0 }}disk-failed\
             {{ else if eq $value 3.0 }}open-files{{ else }}catching-up{{ end }}"
 
-      # While a node is down, replicas differ, and StarlingNodeDown says so.
+      # Replicas are expected to differ while a node is down, so this alert is silent then. StarlingNodeDown covers that case.
       - alert: StarlingReplicasDiffer
         expr: >
           (max by (job, target) (starling_hints_oldest_seconds) > 3600 or max by (job) (starling_antientropy_oldest_clean_seconds) > 3600)
@@ -61,7 +61,7 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: {{ with $labels.target }}{{ . }} lacks writes{{ else }}replicas were not found equal{{ end }}
+          summary: "{{ $labels.job }}: {{ with $labels.target }}{{ . }} has been missing writes{{ else }}anti-entropy has not found the replicas equal{{ end }}
             for {{ humanizeDuration $value }}"
           runbook_url: "https://github.com/starling-kv/starling/blob/main/docs/runbook.md#\
             {{ if $labels.target }}hints{{ else }}replicas-differ{{ end }}"
@@ -82,7 +82,7 @@ groups:
         for: 30m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} will refuse writes within a day: its disk fills"
+          summary: "{{ $labels.instance }} will reject writes within a day, because its disk is filling up"
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#disk-full
 
       - alert: StarlingCertificateEnds
@@ -91,7 +91,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }}: the certificate \
-            {{ if lt $value 0.0 }}has ended{{ else }}ends in {{ humanizeDuration $value }}{{ end }}"
+            {{ if lt $value 0.0 }}has expired{{ else }}expires in {{ humanizeDuration $value }}{{ end }}"
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#certificate
 
       - alert: StarlingClockOff
@@ -110,8 +110,8 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: {{ if eq $value 0.0 }}the last backup lacks what a node had that was away\
-            {{ else if gt $value 1e9 }}no backup was ever made{{ else }}the last backup is {{ humanizeDuration $value }} old{{ end }}"
+          summary: "{{ $labels.job }}: {{ if eq $value 0.0 }}the last backup may be incomplete, because a node was down\
+            {{ else if gt $value 1e9 }}no backup has been taken yet{{ else }}the last backup is {{ humanizeDuration $value }} old{{ end }}"
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#backup
 
       - alert: StarlingManySiblings
@@ -119,5 +119,5 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.job }}: clients write without the context of what they read"
+          summary: "{{ $labels.job }}: keys have many siblings, because clients write without a causal context"
           runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#siblings

@@ -1,4 +1,4 @@
-# Each alert, firing and silent: promtool test rules deploy/alerts_test.yml
+# Tests when each alert fires and when it stays silent. Run with: promtool test rules deploy/alerts_test.yml
 rule_files: [alerts.yml]
 evaluation_interval: 5m
 
@@ -76,8 +76,8 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, severity: critical}
             exp_annotations:
-              summary: 'kv: with one more node down, keys have no quorum'
-              description: 'Of some keys 2 owners are in reach. Start the nodes that are down.'
+              summary: 'kv: if one more node fails, some keys will have no quorum'
+              description: 'Some keys have only 2 reachable replicas. Start the nodes that are down.'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#requests-refused
   - name: StarlingQuorumAtRisk, silent
     interval: 1m
@@ -97,7 +97,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, member: n2, severity: warning}
             exp_annotations:
-              summary: 'n2 is down, or not reached by others'
+              summary: 'n2 is down or unreachable from other nodes'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#node-down
   - name: StarlingNodeDown, silent
     interval: 1m
@@ -116,7 +116,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning}
             exp_annotations:
-              summary: 'No node answers Prometheus'
+              summary: 'Prometheus cannot scrape any node'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#node-down
   - name: StarlingNodeImpaired, disk-full
     interval: 1m
@@ -128,7 +128,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, instance: n1, severity: warning}
             exp_annotations:
-              summary: 'n1 takes no writes'
+              summary: 'n1 is rejecting writes'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#disk-full
   - name: StarlingNodeImpaired, silent
     interval: 1m
@@ -147,7 +147,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, instance: n1, severity: warning}
             exp_annotations:
-              summary: 'n1 takes no writes'
+              summary: 'n1 is rejecting writes'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#disk-failed
   - name: StarlingNodeImpaired, open-files
     interval: 1m
@@ -159,7 +159,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, instance: n1, severity: warning}
             exp_annotations:
-              summary: 'n1 takes no writes'
+              summary: 'n1 is rejecting writes'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#open-files
   - name: StarlingNodeImpaired, catching-up
     interval: 1m
@@ -172,7 +172,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, instance: n1, severity: warning}
             exp_annotations:
-              summary: 'n1 has been catching up for long'
+              summary: 'n1 has been catching up for a long time'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#catching-up
   - name: StarlingReplicasDiffer, hints
     interval: 1m
@@ -186,7 +186,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, target: n2, severity: warning}
             exp_annotations:
-              summary: 'kv: n2 lacks writes for 2h 0m 0s'
+              summary: 'kv: n2 has been missing writes for 2h 0m 0s'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#hints
   - name: StarlingReplicasDiffer, silent
     interval: 1m
@@ -208,7 +208,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, severity: warning}
             exp_annotations:
-              summary: 'kv: replicas were not found equal for 2h 0m 0s'
+              summary: 'kv: anti-entropy has not found the replicas equal for 2h 0m 0s'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#replicas-differ
   - name: StarlingReplicasDiffer, silent
     interval: 1m
@@ -248,7 +248,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, instance: n1, severity: warning}
             exp_annotations:
-              summary: 'n1 will refuse writes within a day: its disk fills'
+              summary: 'n1 will reject writes within a day, because its disk is filling up'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#disk-full
   - name: StarlingDiskFills, silent
     interval: 1m
@@ -268,7 +268,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, instance: n1, severity: warning}
             exp_annotations:
-              summary: 'n1 will refuse writes within a day: its disk fills'
+              summary: 'n1 will reject writes within a day, because its disk is filling up'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#disk-full
   - name: StarlingDiskFills, silent
     interval: 1m
@@ -287,7 +287,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, instance: n1, severity: warning}
             exp_annotations:
-              summary: 'n1: the certificate ends in 1d 0h 0m 0s'
+              summary: 'n1: the certificate expires in 1d 0h 0m 0s'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#certificate
   - name: StarlingCertificateEnds, silent
     interval: 1m
@@ -305,7 +305,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, instance: n1, severity: warning}
             exp_annotations:
-              summary: 'n1: the certificate has ended'
+              summary: 'n1: the certificate has expired'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#certificate
   - name: StarlingClockOff, clocks
     interval: 1m
@@ -359,7 +359,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, severity: warning}
             exp_annotations:
-              summary: 'kv: the last backup lacks what a node had that was away'
+              summary: 'kv: the last backup may be incomplete, because a node was down'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#backup
   - name: StarlingManySiblings, siblings
     interval: 1m
@@ -371,7 +371,7 @@ tests:
         exp_alerts:
           - exp_labels: {job: kv, severity: warning}
             exp_annotations:
-              summary: 'kv: clients write without the context of what they read'
+              summary: 'kv: keys have many siblings, because clients write without a causal context'
               runbook_url: https://github.com/starling-kv/starling/blob/main/docs/runbook.md#siblings
   - name: StarlingManySiblings, silent
     interval: 1m

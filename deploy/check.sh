@@ -7,17 +7,17 @@ cd "$(dirname "$0")/.."
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# has TOOL WHAT: reports whether the tool is there to check that.
+# has TOOL CHECK: prints the heading of a check, and succeeds only if the tool that it needs is installed.
 has() {
 	if command -v "$1" >/dev/null; then
 		echo "== $2"
 	else
-		echo "== $2: left out, for want of $1"
+		echo "== $2: skipped, because $1 is not installed"
 		return 1
 	fi
 }
 
-# run_e2e FLAGS: runs tests of the module internal/e2e. It fails if -run matches no test, which go test alone accepts.
+# run_e2e FLAGS: runs tests of the module internal/e2e. It fails if -run matches no test, which go test itself accepts.
 run_e2e() {
 	go test -C internal/e2e -tags e2e -count=1 . "$@" | tee "$work/e2e.log"
 	! grep -qE 'no tests to run|no test files' "$work/e2e.log"
@@ -41,17 +41,17 @@ unit() {
 
 pods() {
 	if ! unshare --map-root-user --net ip link add name probe type veth; then
-		echo "left out: this machine does not allow user and network namespaces"
+		echo "skipped: this machine does not allow user and network namespaces"
 		return
 	fi
 	CGO_ENABLED=0 go build -trimpath -o "$work/starling" ./cmd/starling
 	run_e2e -parallel=3 -run '^TestPods' -args -starling="$work/starling"
 }
 
-# builder runs buildah with a store of its own.
+# builder runs buildah with a temporary image store.
 builder() { buildah --storage-driver=vfs --root="$work/store" --runroot="$work/run" "$@" 2> >(grep -v "CNI config" >&2); }
 
-# image builds the committed state. The machine's own Go takes the place of the image golang, which need not be within reach.
+# image builds and runs the image from the last commit. The local Go replaces the golang base image, so no registry is needed.
 image() {
 	export BUILDAH_ISOLATION=chroot
 	local root="$work/golang/root"
@@ -72,20 +72,20 @@ image() {
 
 	local node url=127.0.0.1:25701
 	node=$(builder from starling)
-	mkfifo "$work/leash"
+	mkfifo "$work/stdin"
 	builder run "$node" -- starling serve --exit-with-stdin --log-level=warn --listen="$url" --admin=127.0.0.1:25801 \
-		--peer=127.0.0.1:25901 --gossip=127.0.0.1:25951 <"$work/leash" &
-	exec 3>"$work/leash"
+		--peer=127.0.0.1:25901 --gossip=127.0.0.1:25951 <"$work/stdin" &
+	exec 3>"$work/stdin"
 	for _ in {1..60}; do
-		builder run "$node" -- starling put carts/ann milk --endpoint="$url" 2>"$work/why" && break
+		builder run "$node" -- starling put carts/ann milk --endpoint="$url" 2>"$work/error" && break
 		sleep 1
 	done
 	local got
-	got=$(builder run "$node" -- starling get carts/ann --endpoint="$url") || cat "$work/why"
+	got=$(builder run "$node" -- starling get carts/ann --endpoint="$url") || cat "$work/error"
 	exec 3>&-
 	wait
 	[ "$got" = milk ] || { echo "the image returned \"$got\""; return 1; }
-	echo "built, run, written and read"
+	echo "the image builds, starts, and serves a write and a read"
 }
 
 if has promtool alerts; then

@@ -1,7 +1,7 @@
-# Three nodes on this machine, each with a volume:
+# Runs three nodes on this machine, each with its own volume:
 #   echo "STARLING_SECRET=$(openssl rand -hex 32)" > deploy/.env
 #   docker compose -f deploy/compose.yml up --build
-# Nodes are reached at ports 8701 to 8703 of this machine alone.
+# The nodes listen on ports 8701 to 8703, and are reachable only from this machine.
 name: starling
 
 x-node: &node
@@ -14,7 +14,7 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
 
 x-settings: &settings
-  STARLING_SECRET: "${STARLING_SECRET:?make one, as the first lines of compose.yml say}"
+  STARLING_SECRET: "${STARLING_SECRET:?create a secret as shown at the top of compose.yml}"
   STARLING_DIR: /data/node
   STARLING_PEER: 0.0.0.0:8901
   STARLING_GOSSIP: 0.0.0.0:9001

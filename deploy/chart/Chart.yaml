@@ -1,6 +1,6 @@
 apiVersion: v2
 name: starling
-description: A key-value cluster without a leader
+description: A leaderless key-value cluster
 type: application
 version: 0.3.0
 appVersion: "0.3"

@@ -1,4 +1,4 @@
-{{/* The name of everything: short enough for the names of pods, which are those of nodes. */}}
+{{/* The base name of all objects. It is truncated, because the pod names derived from it are also the node names. */}}
 {{- define "starling.name" -}}
 {{- $name := .Release.Name }}
 {{- if not (contains "starling" $name) }}{{ $name = printf "%s-starling" (trunc 31 $name | trimSuffix "-") }}{{ end }}
@@ -16,7 +16,7 @@ app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{- end }}
 
-{{/* What a container that runs starling may do. */}}
+{{/* The security context of every container that runs starling. */}}
 {{- define "starling.security" -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true

@@ -2,7 +2,7 @@
 {{- define "starling.settings" -}}
 {{- $settings := dict "dir" "/data/node" "secret-file" "/run/starling/secret" "access" "closed" "rejoin-empty" true
   "listen" "0.0.0.0:8701" "admin" "0.0.0.0:8801" "peer" "0.0.0.0:8901" "gossip" "0.0.0.0:9001" }}
-{{- /* Not "merge", which treats false and 0 as unset. */}}
+{{- /* The function "merge" cannot be used here, because it treats false and 0 as unset. */}}
 {{- range $key, $value := .Values.settings }}
 {{- if has $key (list "name" "advertise-host" "secret-file" "bootstrap" "expect") }}
 {{- fail (printf "settings.%s cannot be set, because the chart chooses it for each pod: remove it" $key) }}

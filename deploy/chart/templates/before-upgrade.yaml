@@ -7,7 +7,7 @@
 
 {{- /*
 Refuse to start a rolling update while a member is down or catching up. A rollback is not checked, because it is the
-remedy for a pod that an upgrade has broken. With fewer than three copies, every restart costs the quorum, so the check
+remedy for a pod that an upgrade has broken. With fewer than three replicas, every restart breaks the quorum, so the check
 could never pass.
 */}}
 {{- $running := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "spec" "replicas" .Values.replicas }}
@@ -36,7 +36,7 @@ spec:
       enableServiceLinks: false
       automountServiceAccountToken: false
       {{- with include "starling.scheduling" $ | trim }}{{ nindent 6 . }}{{ end }}
-      # Lets the second endpoint below resolve.
+      # This search domain lets the second endpoint below resolve.
       dnsConfig: {searches: [{{ $name }}-nodes.{{ include "starling.domain" $ }}]}
       securityContext: {{- include "starling.podSecurity" $ | nindent 8 }}
       containers:

@@ -11,7 +11,7 @@ metadata:
 spec:
   replicas: {{ .Values.replicas }}
   serviceName: {{ $name }}-nodes
-  # A new cluster is ready once all its nodes are there.
+  # Start all pods together, because no node of a new cluster is ready until all of them are running.
   podManagementPolicy: Parallel
   # Other nodes need up to ten seconds to reach a node at a new address. Older Kubernetes releases ignore this field
   # with the Parallel policy; the preStop hook covers those.
@@ -63,7 +63,7 @@ spec:
             - {name: STARLING_SHUTDOWN_DELAY, value: 5s}
             {{- end }}
             {{- if ne $port.listen "8701" }}
-            # For commands that are run by kubectl exec.
+            # The default endpoint for commands that are run with kubectl exec.
             - {name: STARLING_ENDPOINT, value: "127.0.0.1:{{ $port.listen }}"}
             {{- end }}
           ports:

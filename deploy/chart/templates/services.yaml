@@ -1,5 +1,5 @@
 {{- $name := include "starling.name" . }}
-# For clients: any node that is ready.
+# The Service for clients. It routes to any node that is ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -13,7 +13,7 @@ spec:
     - {name: redis, port: 6379, targetPort: {{ splitList ":" . | last }}}
     {{- end }}
 ---
-# For the nodes, which find one another before they are ready.
+# The headless Service for the nodes. It includes unready pods, because nodes must find each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:
