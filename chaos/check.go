@@ -30,7 +30,7 @@ type checkResults struct {
 
 // runCheckers runs all checkers after the load has stopped. It compares the replicas first, because read
 // repair would hide differences between them.
-func (t *harness) runCheckers(ctx context.Context) checkResults {
+func (t *tester) runCheckers(ctx context.Context) checkResults {
 	w, f := t.httpLoad, checkResults{loadEnded: t.now()}
 	var onReplicas []history.Verdict
 	if t.hosts[0].admin != "" {
@@ -92,7 +92,7 @@ func (w *workload) readCounter(ctx context.Context, c *history.Counter) error {
 
 // findRaces records a violation for each node whose log contains a report of the race detector. A data race
 // does not make the node exit.
-func (t *harness) findRaces() {
+func (t *tester) findRaces() {
 	if t.local == nil {
 		return
 	}
@@ -109,7 +109,7 @@ const partitionsPerBatch = 128
 // checkConvergence waits until each record has been observed to be equal on all its replicas at least once.
 // It does not require all records to be equal at the same time, because tombstone garbage collection keeps
 // changing them.
-func (t *harness) checkConvergence(ctx context.Context) history.Verdict {
+func (t *tester) checkConvergence(ctx context.Context) history.Verdict {
 	start, records, left := time.Now(), 0, make(map[string]history.Replicas)
 	var c schema.Cluster
 	err := retry(ctx, func() (err error) {
@@ -147,7 +147,7 @@ const dumpTimeout = 2 * time.Minute
 
 // dumpPartitions returns, for each of the run's records in the partitions first to last, the hash that each
 // member holds. It also passes the records to the checker for unique dots (write identifiers).
-func (t *harness) dumpPartitions(ctx context.Context, c schema.Cluster, first, last int) (map[string]history.Replicas, error) {
+func (t *tester) dumpPartitions(ctx context.Context, c schema.Cluster, first, last int) (map[string]history.Replicas, error) {
 	ctx, cancel := context.WithTimeout(ctx, dumpTimeout)
 	defer cancel()
 	held := make(map[string]history.Replicas)
@@ -170,7 +170,7 @@ func (t *harness) dumpPartitions(ctx context.Context, c schema.Cluster, first, l
 	return held, nil
 }
 
-func (t *harness) forEachRecord(ctx context.Context, url string, each func(*kvjson.Record)) error {
+func (t *tester) forEachRecord(ctx context.Context, url string, each func(*kvjson.Record)) error {
 	body, err := t.Ask(ctx, http.MethodGet, url)
 	if err != nil {
 		return err

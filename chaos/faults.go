@@ -30,32 +30,32 @@ const (
 )
 
 var faultTable = map[schedule.Kind]struct {
-	inject func(*harness, context.Context, injection) (activeFault, error)
+	inject func(*tester, context.Context, injection) (activeFault, error)
 	needs  []requirement
 }{
-	schedule.Layout:       {(*harness).changeLayout, nil},
-	schedule.Kill:         {(*harness).killOne, nil},
-	schedule.KillAll:      {(*harness).killAll, nil},
-	schedule.Pause:        {(*harness).pauseNode, nil},
-	schedule.RestartEmpty: {(*harness).restartEmpty, nil},
-	schedule.RestartOld:   {(*harness).restartOld, nil},
-	schedule.Cut:          {(*harness).partitionNetwork, []requirement{needNetwork}},
-	schedule.OneWay:       {(*harness).partitionNetwork, []requirement{needNetwork}},
-	schedule.Bridge:       {(*harness).partitionNetwork, []requirement{needNetwork}},
-	schedule.Flap:         {(*harness).partitionNetwork, []requirement{needNetwork}},
-	schedule.Delay:        {(*harness).addNetworkNoise, []requirement{needNetwork}},
-	schedule.Loss:         {(*harness).addNetworkNoise, []requirement{needNetwork}},
-	schedule.Duplicate:    {(*harness).addNetworkNoise, []requirement{needNetwork}},
-	schedule.Corrupt:      {(*harness).addNetworkNoise, []requirement{needNetwork}},
-	schedule.SlowDisk:     {(*harness).slowDisk, []requirement{needDisk, needBlockIO}},
-	schedule.FrozenDisk:   {(*harness).freezeDisk, []requirement{needDisk}},
-	schedule.FullDisk:     {(*harness).fillDisk, []requirement{needDisk}},
-	schedule.FailingDisk:  {(*harness).failDisk, []requirement{needStrace}},
-	schedule.PowerCut:     {(*harness).cutPower, []requirement{needDisk}},
-	schedule.Memory:       {(*harness).limitMemory, []requirement{needMemory}},
-	schedule.Descriptors:  {(*harness).limitFiles, []requirement{needLinux}},
-	schedule.Processor:    {(*harness).limitCPU, []requirement{needCPU}},
-	schedule.Clock:        {(*harness).skewClock, []requirement{needSkewedClock}},
+	schedule.Layout:       {(*tester).changeLayout, nil},
+	schedule.Kill:         {(*tester).killOne, nil},
+	schedule.KillAll:      {(*tester).killAll, nil},
+	schedule.Pause:        {(*tester).pauseNode, nil},
+	schedule.RestartEmpty: {(*tester).restartEmpty, nil},
+	schedule.RestartOld:   {(*tester).restartOld, nil},
+	schedule.Cut:          {(*tester).partitionNetwork, []requirement{needNetwork}},
+	schedule.OneWay:       {(*tester).partitionNetwork, []requirement{needNetwork}},
+	schedule.Bridge:       {(*tester).partitionNetwork, []requirement{needNetwork}},
+	schedule.Flap:         {(*tester).partitionNetwork, []requirement{needNetwork}},
+	schedule.Delay:        {(*tester).addNetworkNoise, []requirement{needNetwork}},
+	schedule.Loss:         {(*tester).addNetworkNoise, []requirement{needNetwork}},
+	schedule.Duplicate:    {(*tester).addNetworkNoise, []requirement{needNetwork}},
+	schedule.Corrupt:      {(*tester).addNetworkNoise, []requirement{needNetwork}},
+	schedule.SlowDisk:     {(*tester).slowDisk, []requirement{needDisk, needBlockIO}},
+	schedule.FrozenDisk:   {(*tester).freezeDisk, []requirement{needDisk}},
+	schedule.FullDisk:     {(*tester).fillDisk, []requirement{needDisk}},
+	schedule.FailingDisk:  {(*tester).failDisk, []requirement{needStrace}},
+	schedule.PowerCut:     {(*tester).cutPower, []requirement{needDisk}},
+	schedule.Memory:       {(*tester).limitMemory, []requirement{needMemory}},
+	schedule.Descriptors:  {(*tester).limitFiles, []requirement{needLinux}},
+	schedule.Processor:    {(*tester).limitCPU, []requirement{needCPU}},
+	schedule.Clock:        {(*tester).skewClock, []requirement{needSkewedClock}},
 }
 
 // injection describes one part of a fault, such as the kill in kill+cut, that is about to be injected.
@@ -75,7 +75,7 @@ func (in injection) pickVictim() *host {
 
 // checkRequirement returns nil if the machine meets the requirement, and otherwise an error that says what is
 // missing.
-func (t *harness) checkRequirement(n requirement) error {
+func (t *tester) checkRequirement(n requirement) error {
 	switch {
 	case n == needSkewedClock && t.Source == "":
 		return errors.New("needs --source")
@@ -106,7 +106,7 @@ func hasRaceDetector() bool {
 
 // availableFaults returns the requested faults that this machine can inject. It records the others as
 // skipped.
-func (t *harness) availableFaults() ([]schedule.Mix, error) {
+func (t *tester) availableFaults() ([]schedule.Mix, error) {
 	mixes, err := t.requestedFaults()
 	if err != nil || t.Staging != nil && t.Staging.Script != "" {
 		return mixes, err

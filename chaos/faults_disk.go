@@ -14,7 +14,7 @@ import (
 	"github.com/starling-kv/starling/kv"
 )
 
-func (*harness) slowDisk(_ context.Context, in injection) (activeFault, error) {
+func (*tester) slowDisk(_ context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("disk of %s limited to 1 MB/s", h.name)
 	device, err := h.disk.Device()
@@ -32,14 +32,14 @@ func (*harness) slowDisk(_ context.Context, in injection) (activeFault, error) {
 	return activeFault{heal: func(context.Context) error { return errors.Join(group.Set(limit, device+" 0"), group.Close()) }}, nil
 }
 
-func (*harness) freezeDisk(_ context.Context, in injection) (activeFault, error) {
+func (*tester) freezeDisk(_ context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("disk of %s frozen", h.name)
 	return activeFault{heal: func(context.Context) error { return h.disk.Thaw() }}, h.disk.Freeze()
 }
 
 // fillDisk allocates all free space on one node's disk, as another program on the machine might.
-func (t *harness) fillDisk(ctx context.Context, in injection) (activeFault, error) {
+func (t *tester) fillDisk(ctx context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("disk of %s full", h.name)
 	if err := errors.Join(t.recordOwners(ctx, in.faultRecord), h.disk.Fill()); err != nil {
@@ -71,7 +71,7 @@ func (t *harness) fillDisk(ctx context.Context, in injection) (activeFault, erro
 }
 
 // failDisk makes every fsync of one node fail. Healing restarts the node, as the runbook prescribes.
-func (t *harness) failDisk(ctx context.Context, in injection) (activeFault, error) {
+func (t *tester) failDisk(ctx context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("syncs of %s fail", h.name)
 	if err := t.recordOwners(ctx, in.faultRecord); err != nil {
@@ -107,7 +107,7 @@ func (t *harness) failDisk(ctx context.Context, in injection) (activeFault, erro
 }
 
 // storeState returns the state of a node's store, such as "full", or "" if the node does not respond.
-func (t *harness) storeState(ctx context.Context, h *host) string {
+func (t *tester) storeState(ctx context.Context, h *host) string {
 	_, self, _ := t.fetchView(ctx, h)
 	return self.Store
 }
@@ -115,7 +115,7 @@ func (t *harness) storeState(ctx context.Context, h *host) string {
 // probeWrite writes a new key whose first replica is h. It sends the write to the node via, with n replicas
 // and w=all, so the write can succeed only if h stores it. The workload's writes prove nothing about a single
 // disk, because the two other replicas form a quorum.
-func (t *harness) probeWrite(ctx context.Context, e *faultRecord, h, via *host, n int) error {
+func (t *tester) probeWrite(ctx context.Context, e *faultRecord, h, via *host, n int) error {
 	self := slices.Index(e.members, h)
 	// A node that is joining or leaving may be the first replica of no partition.
 	if !slices.ContainsFunc(e.owners, func(owners []int) bool { return owners[0] == self }) {
@@ -136,7 +136,7 @@ func (t *harness) probeWrite(ctx context.Context, e *faultRecord, h, via *host, 
 
 // cutPower simulates a power failure: every disk drops its unsynced writes, and all nodes restart under a new
 // boot ID.
-func (t *harness) cutPower(_ context.Context, in injection) (activeFault, error) {
+func (t *tester) cutPower(_ context.Context, in injection) (activeFault, error) {
 	in.notef("%d nodes on %s", len(in.members), t.Filesystem)
 	var err error
 	for _, h := range in.members {

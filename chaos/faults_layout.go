@@ -20,7 +20,7 @@ const changeRequestTimeout = 35 * time.Second
 // changeLayout requests a membership change: successive faults join, replace and remove a node. The other
 // parts of the fault are injected while the change is in progress, and may hit the joining or the leaving
 // node.
-func (t *harness) changeLayout(ctx context.Context, in injection) (activeFault, error) {
+func (t *tester) changeLayout(ctx context.Context, in injection) (activeFault, error) {
 	const join, replace, leave = "join", "replace", "leave"
 	change := []string{join, replace, leave}[in.Variant%3]
 	if change == leave && len(in.members) == minNodes {
@@ -53,7 +53,7 @@ func (t *harness) changeLayout(ctx context.Context, in injection) (activeFault, 
 // startNewcomer starts a node with an empty directory, and waits until all members see it. The node may need
 // several starts, because the members reject the name of a recently departed node until gossip declares that
 // node dead.
-func (t *harness) startNewcomer(ctx context.Context) (*host, error) {
+func (t *tester) startNewcomer(ctx context.Context) (*host, error) {
 	free := slices.DeleteFunc(slices.Clone(t.hosts), func(h *host) bool { return h.member })
 	h := slices.MinFunc(free, func(a, b *host) int { return cmp.Compare(a.freedAt, b.freedAt) })
 	h.mayExit = true
@@ -80,7 +80,7 @@ func (t *harness) startNewcomer(ctx context.Context) (*host, error) {
 	return h, err
 }
 
-func (t *harness) requestChange(ctx context.Context, at *host, change string, names []string) error {
+func (t *tester) requestChange(ctx context.Context, at *host, change string, names []string) error {
 	ctx, cancel := context.WithTimeout(ctx, changeRequestTimeout)
 	defer cancel()
 	body, err := t.Ask(ctx, http.MethodPost, at.admin+"/change?order="+change+"&nodes="+strings.Join(names, ","))
@@ -92,7 +92,7 @@ func (t *harness) requestChange(ctx context.Context, at *host, change string, na
 
 // finishChange waits until the leaving node is out of the cluster, and frees its host for a later node. It
 // does nothing if leaving is nil.
-func (t *harness) finishChange(ctx context.Context, leaving *host) error {
+func (t *tester) finishChange(ctx context.Context, leaving *host) error {
 	if leaving == nil {
 		return nil
 	}

@@ -13,7 +13,7 @@ import (
 
 // limitMemory restarts a node in a control group with little memory, and doubles the load. The restart is
 // needed because a node reads its memory limit only at startup.
-func (t *harness) limitMemory(ctx context.Context, in injection) (activeFault, error) {
+func (t *tester) limitMemory(ctx context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("%s limited to 256 MiB, load doubled", h.name)
 	group, err := rig.Memory.NewGroup()
@@ -37,7 +37,7 @@ func (t *harness) limitMemory(ctx context.Context, in injection) (activeFault, e
 }
 
 // limitFiles lowers a node's limit on open files so that it cannot open another file or socket.
-func (t *harness) limitFiles(_ context.Context, in injection) (activeFault, error) {
+func (t *tester) limitFiles(_ context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("%s cannot open more files", h.name)
 	former, err := rig.LimitFiles(h.process.PID(), 3)
@@ -48,7 +48,7 @@ func (t *harness) limitFiles(_ context.Context, in injection) (activeFault, erro
 	}}, err
 }
 
-func (t *harness) limitCPU(_ context.Context, in injection) (activeFault, error) {
+func (t *tester) limitCPU(_ context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("%s limited to 3%% of a CPU", h.name)
 	group, err := rig.CPU.NewGroup()
@@ -63,7 +63,7 @@ func (t *harness) limitCPU(_ context.Context, in injection) (activeFault, error)
 
 // watchLiveness returns a function that polls a healthy member, and records whether that member still
 // considers the resource-starved node h a live member.
-func (t *harness) watchLiveness(e *faultRecord, h *host) func(context.Context) {
+func (t *tester) watchLiveness(e *faultRecord, h *host) func(context.Context) {
 	return func(ctx context.Context) {
 		at := slices.IndexFunc(e.members, func(m *host) bool { return !slices.Contains(e.victims, m) })
 		for at >= 0 && e.partition == nil && deadline.Sleep(ctx, time.Second/2) == nil {

@@ -18,7 +18,7 @@ const (
 )
 
 // partitionNetwork blocks traffic between two sets of nodes. Clients can still reach every node.
-func (t *harness) partitionNetwork(ctx context.Context, in injection) (activeFault, error) {
+func (t *tester) partitionNetwork(ctx context.Context, in injection) (activeFault, error) {
 	members, links := in.members, in.Partition(len(in.members))
 	if len(in.mix) == 1 {
 		if err := t.recordOwners(ctx, in.faultRecord); err != nil {
@@ -72,7 +72,7 @@ func namesOf(members []*host, indexes []int) []string {
 }
 
 // recordOwners stores in e which members are the replicas of each key partition.
-func (t *harness) recordOwners(ctx context.Context, e *faultRecord) error {
+func (t *tester) recordOwners(ctx context.Context, e *faultRecord) error {
 	return retry(ctx, func() error {
 		c, _, err := t.fetchView(ctx, e.members[0])
 		if err != nil {
@@ -89,7 +89,7 @@ func (t *harness) recordOwners(ctx context.Context, e *faultRecord) error {
 }
 
 // addNetworkNoise adds delay, loss, duplication or corruption to all links between nodes.
-func (t *harness) addNetworkNoise(_ context.Context, in injection) (activeFault, error) {
+func (t *tester) addNetworkNoise(_ context.Context, in injection) (activeFault, error) {
 	network := t.local.network
 	noise := network.Noise()
 	switch in.Kind {

@@ -15,20 +15,20 @@ import (
 	"github.com/starling-kv/starling/node/api/schema"
 )
 
-func (t *harness) killOne(_ context.Context, in injection) (activeFault, error) {
+func (t *tester) killOne(_ context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("%s killed", h.name)
 	killHosts(h)
 	return activeFault{heal: func(ctx context.Context) error { return t.startNode(ctx, h, nil) }}, nil
 }
 
-func (t *harness) killAll(_ context.Context, in injection) (activeFault, error) {
+func (t *tester) killAll(_ context.Context, in injection) (activeFault, error) {
 	in.notef("%d nodes killed", len(in.members))
 	killHosts(in.members...)
 	return activeFault{heal: func(ctx context.Context) error { return t.startNodes(ctx, in.members) }}, nil
 }
 
-func (*harness) pauseNode(_ context.Context, in injection) (activeFault, error) {
+func (*tester) pauseNode(_ context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("%s paused", h.name)
 	h.process.Signal(syscall.SIGSTOP)
@@ -38,7 +38,7 @@ func (*harness) pauseNode(_ context.Context, in injection) (activeFault, error) 
 	}}, nil
 }
 
-func (t *harness) restartEmpty(_ context.Context, in injection) (activeFault, error) {
+func (t *tester) restartEmpty(_ context.Context, in injection) (activeFault, error) {
 	h := in.pickVictim()
 	in.notef("%s loses its disk", h.name)
 	killHosts(h)
@@ -53,7 +53,7 @@ const snapshotAge = 25 * time.Second
 
 // restartOld rolls a node back: it copies the node's data directory, lets the node continue, and restarts it
 // from the copy when the fault heals.
-func (t *harness) restartOld(ctx context.Context, in injection) (activeFault, error) {
+func (t *tester) restartOld(ctx context.Context, in injection) (activeFault, error) {
 	h, backup := in.pickVictim(), filepath.Join(t.Dir, "backup")
 	var err error
 	if in.hold >= snapshotAge {
@@ -76,7 +76,7 @@ func (t *harness) restartOld(ctx context.Context, in injection) (activeFault, er
 const decade = 3653 * 24 * time.Hour
 
 // skewClock either steps the clock of a running node, or restarts a node with a wrong clock.
-func (t *harness) skewClock(ctx context.Context, in injection) (activeFault, error) {
+func (t *tester) skewClock(ctx context.Context, in injection) (activeFault, error) {
 	variants := []struct {
 		offset  time.Duration
 		words   string
@@ -107,7 +107,7 @@ func (t *harness) skewClock(ctx context.Context, in injection) (activeFault, err
 // checkSkewNoticed returns nil if witness reports the clock of h as wrong, which proves that the fault has
 // taken effect. The node h cannot be used for this: it tracks its own time with the monotonic clock, which
 // does not show a step.
-func (t *harness) checkSkewNoticed(ctx context.Context, witness, h *host) error {
+func (t *tester) checkSkewNoticed(ctx context.Context, witness, h *host) error {
 	c, _, err := t.fetchView(ctx, witness)
 	if err == nil && !slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == h.name && n.ClockOff != 0 }) {
 		return fmt.Errorf("%s has not noticed the wrong clock of %s", witness.name, h.name)

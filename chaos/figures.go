@@ -47,13 +47,13 @@ var (
 	starvedAlive   = goalMetric{text: "status checks showed the starved node as a live member"}
 )
 
-func (t *harness) recordValue(m goalMetric, value float64) {
+func (t *tester) recordValue(m goalMetric, value float64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.measurements[m] = append(t.measurements[m], value)
 }
 
-func (t *harness) recordOutcome(m goalMetric, good bool) {
+func (t *tester) recordOutcome(m goalMetric, good bool) {
 	value := 0.0
 	if good {
 		value = 1
@@ -79,7 +79,7 @@ func (m goalMetric) toFigure(values []float64) Figure {
 func formatCount(n int) string { return humanize.Comma(int64(n)) }
 
 // computeFigures returns all figures that apply to the faults which the run has injected.
-func (t *harness) computeFigures(f checkResults) []Figure {
+func (t *tester) computeFigures(f checkResults) []Figure {
 	all := []Figure{t.summaryFigure(f), violationsFigure(f.verdicts)}
 	all = append(all, availabilityFigures(t.httpLoad.samples, t.faults)...)
 	all = append(all, t.noiseFigures()...)
@@ -92,7 +92,7 @@ func (t *harness) computeFigures(f checkResults) []Figure {
 	return append(all, growthFigures(t.usage)...)
 }
 
-func (t *harness) summaryFigure(f checkResults) Figure {
+func (t *tester) summaryFigure(f checkResults) Figure {
 	n, longest := len(t.faults), time.Duration(0)
 	for _, e := range t.faults {
 		longest = max(longest, e.healStart-e.injectEnd)
@@ -177,7 +177,7 @@ func latencyPercentile(samples []sample, p int) float64 {
 	return all[(len(all)*p+99)/100-1].Seconds() * 1000
 }
 
-func (t *harness) noiseFigures() (all []Figure) {
+func (t *tester) noiseFigures() (all []Figure) {
 	var delayed []sample
 	noisy := false
 	for _, e := range t.faults {

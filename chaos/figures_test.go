@@ -87,7 +87,7 @@ func TestCommandLineIsQuoted(t *testing.T) {
 // If the linearizability search runs out of budget, the history has not been shown to be correct, so it must
 // count as a violation.
 func TestUndecidedHistoryIsViolation(t *testing.T) {
-	l := newRedisWorkload(&harness{Options: &Options{Report: t.TempDir()}, Setup: Setup{Progress: io.Discard}})
+	l := newRedisWorkload(&tester{Options: &Options{Report: t.TempDir()}, Setup: Setup{Progress: io.Discard}})
 	o := l.active[0]
 	for i := range 10 {
 		o.history = append(o.history, &linear.Operation{Command: o.Audit(), End: time.Duration(i), Outcome: linear.OK, Reply: "nil"})

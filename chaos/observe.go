@@ -54,7 +54,7 @@ func retry(ctx context.Context, try func() error) error {
 }
 
 // getJSON fetches a JSON document from a node and decodes it.
-func (t *harness) getJSON(ctx context.Context, url string, into any) error {
+func (t *tester) getJSON(ctx context.Context, url string, into any) error {
 	ctx, cancel := context.WithTimeout(ctx, statusTimeout)
 	defer cancel()
 	body, err := t.Ask(ctx, http.MethodGet, url)
@@ -65,7 +65,7 @@ func (t *harness) getJSON(ctx context.Context, url string, into any) error {
 }
 
 // fetchView returns the cluster as the node h sees it, and that node's own entry in it.
-func (t *harness) fetchView(ctx context.Context, h *host) (c schema.Cluster, self schema.Node, err error) {
+func (t *tester) fetchView(ctx context.Context, h *host) (c schema.Cluster, self schema.Node, err error) {
 	if err := t.getJSON(ctx, h.url+"/cluster", &c); err != nil {
 		return c, self, err
 	}
@@ -76,13 +76,13 @@ func (t *harness) fetchView(ctx context.Context, h *host) (c schema.Cluster, sel
 	return c, c.Nodes[at], nil
 }
 
-func (t *harness) currentMembers() []*host {
+func (t *tester) currentMembers() []*host {
 	return slices.DeleteFunc(slices.Clone(t.hosts), func(h *host) bool { return !h.member })
 }
 
 // awaitAll waits until holds has returned nil once for each member. Meanwhile it restarts crashed nodes, and
 // pauses the load if the wait takes long.
-func (t *harness) awaitAll(ctx context.Context, holds func(context.Context, *host) error) error {
+func (t *tester) awaitAll(ctx context.Context, holds func(context.Context, *host) error) error {
 	waiting, start, paused := t.currentMembers(), time.Now(), false
 	defer t.paused.Store(false)
 	return retry(ctx, func() error {
@@ -105,9 +105,9 @@ func (t *harness) awaitAll(ctx context.Context, holds func(context.Context, *hos
 
 // awaitHealthy waits until the cluster can tolerate the next fault. Losing a second disk before the first has
 // been repopulated would legitimately lose writes.
-func (t *harness) awaitHealthy(ctx context.Context) error { return t.awaitAll(ctx, t.checkHealthy) }
+func (t *tester) awaitHealthy(ctx context.Context) error { return t.awaitAll(ctx, t.checkHealthy) }
 
-func (t *harness) checkSeesAll(ctx context.Context, h *host) error {
+func (t *tester) checkSeesAll(ctx context.Context, h *host) error {
 	c, _, err := t.fetchView(ctx, h)
 	if err != nil {
 		return err
@@ -122,7 +122,7 @@ func checkAllAlive(c schema.Cluster) error {
 	return nil
 }
 
-func (t *harness) checkHealthy(ctx context.Context, h *host) error {
+func (t *tester) checkHealthy(ctx context.Context, h *host) error {
 	c, self, err := t.fetchView(ctx, h)
 	switch {
 	case err != nil:
@@ -157,7 +157,7 @@ func (f resourceUsage) max(o resourceUsage) resourceUsage {
 }
 
 // recordUsage samples the resource usage of the members. It ignores nodes that do not respond.
-func (t *harness) recordUsage(ctx context.Context) {
+func (t *tester) recordUsage(ctx context.Context) {
 	var most resourceUsage
 	for _, h := range t.currentMembers() {
 		m := t.fetchMetrics(ctx, h)
@@ -168,7 +168,7 @@ func (t *harness) recordUsage(ctx context.Context) {
 	}
 }
 
-func (t *harness) fetchMetrics(ctx context.Context, h *host) map[string]float64 {
+func (t *tester) fetchMetrics(ctx context.Context, h *host) map[string]float64 {
 	if h.admin == "" {
 		return nil
 	}

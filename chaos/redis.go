@@ -82,7 +82,7 @@ var redisKinds = []redisKind{
 // retired and replaced by one with new keys. A retired object stays untouched through a few more faults, and
 // is then read, checked and discarded. Memory use therefore does not grow with the length of the run.
 type redisWorkload struct {
-	t       *harness
+	t       *tester
 	running sync.WaitGroup
 
 	mu      sync.Mutex // guards the fields below, and the Workload of every object
@@ -117,7 +117,7 @@ type redisObject struct {
 	lastUsed                    time.Duration
 }
 
-func newRedisWorkload(t *harness) *redisWorkload {
+func newRedisWorkload(t *tester) *redisWorkload {
 	l := &redisWorkload{t: t, budget: checkBudget, rng: rand.New(rand.NewPCG(t.Seed, 0)), unknown: make([]int, len(redisKinds))}
 	l.backups.verdict = history.Verdict{Checker: "restored backups", Unit: "objects"}
 	for kind := range redisKinds {
@@ -129,7 +129,7 @@ func newRedisWorkload(t *harness) *redisWorkload {
 
 // createRedisBuckets creates the buckets of the Redis databases before the first fault. A node would create
 // them on first use, but with the cluster's default replication factor.
-func (t *harness) createRedisBuckets(ctx context.Context) error {
+func (t *tester) createRedisBuckets(ctx context.Context) error {
 	for _, name := range redisBuckets {
 		err := retry(ctx, func() error {
 			b, err := t.hosts[0].client.PutBucket(ctx, name, client.Properties{Policy: client.PolicyLWW, N: replicas, Home: true})
@@ -299,7 +299,7 @@ type redisConn struct {
 
 // connectRedis opens a connection and selects a database. Each command gets a new connection, because a command on a
 // connection that broke earlier would count as one with an unknown outcome.
-func (t *harness) connectRedis(ctx context.Context, h *host, database int) (_ *redisConn, err error) {
+func (t *tester) connectRedis(ctx context.Context, h *host, database int) (_ *redisConn, err error) {
 	var socket net.Conn
 	dial := func() (err error) {
 		socket, err = (&net.Dialer{Timeout: redisTimeout}).DialContext(ctx, "tcp", h.redis)

@@ -121,7 +121,7 @@ func (o *redisObject) existedDuring(backup history.Span) bool {
 }
 
 // runBackupCommand runs starling backup on the run's repository, and returns the command's warnings.
-func (t *harness) runBackupCommand(ctx context.Context, timeout time.Duration, verb string, endpoints ...string) (string, error) {
+func (t *tester) runBackupCommand(ctx context.Context, timeout time.Duration, verb string, endpoints ...string) (string, error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	args := []string{"backup", verb, filepath.Join(t.Dir, "backups"), "--endpoint=" + strings.Join(endpoints, ",")}
@@ -137,7 +137,7 @@ func (t *harness) runBackupCommand(ctx context.Context, timeout time.Duration, v
 
 // startRestoreTarget starts an empty single-node cluster that no fault affects, and waits until it is ready.
 // The returned function kills the node and removes its data.
-func (t *harness) startRestoreTarget(ctx context.Context) (h *host, stop func() error, err error) {
+func (t *tester) startRestoreTarget(ctx context.Context) (h *host, stop func() error, err error) {
 	n, dir := t.restorePorts(), filepath.Join(t.Dir, "restored")
 	n.Name = "restored"
 	h = &host{name: n.Name, url: "http://" + n.Listen, redis: n.Redis, index: n.Number - 1, process: new(nodeProcess)}

@@ -18,9 +18,9 @@ import (
 	"github.com/starling-kv/starling/internal/linear"
 )
 
-// startRedisHarness starts a single-node cluster, and returns a harness whose Redis workload has not been
+// startRedisTester starts a single-node cluster, and returns a tester whose Redis workload has not been
 // started.
-func startRedisHarness(t *testing.T) *harness {
+func startRedisTester(t *testing.T) *tester {
 	t.Helper()
 	get := func(ctx context.Context, method, url string) (io.ReadCloser, error) {
 		request, _ := http.NewRequestWithContext(ctx, method, url, nil)
@@ -31,7 +31,7 @@ func startRedisHarness(t *testing.T) *harness {
 		}
 		return response.Body, nil
 	}
-	run := &harness{
+	run := &tester{
 		Options: &Options{
 			Nodes: 1, Rate: 1, RedisRate: 1, Seed: 1, Report: t.TempDir(), PortBase: clustertest.FreePortBase(t, 1+spareNodes+1),
 			Set: map[string]string{"partitions": "16"},
@@ -110,7 +110,7 @@ func readMessage(conn net.Conn) []byte {
 }
 
 func TestRedisCheckersFindFlaws(t *testing.T) {
-	run := startRedisHarness(t)
+	run := startRedisTester(t)
 	for _, c := range []struct {
 		name   string
 		broken bool
@@ -151,7 +151,7 @@ func TestRedisCheckersFindFlaws(t *testing.T) {
 // TestBackupCheckerFindsStaleBackup replaces starling backup create with a command that reports success but
 // writes nothing. The checker must notice that the restored backup is stale.
 func TestBackupCheckerFindsStaleBackup(t *testing.T) {
-	run := startRedisHarness(t)
+	run := startRedisTester(t)
 	l := run.redisLoad
 	sendCommands(t, l, run.hosts[0], 20)
 	l.checkBackup(t.Context())

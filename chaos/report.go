@@ -38,7 +38,7 @@ func (r *Report) Broken() bool {
 	return slices.ContainsFunc(r.Verdicts, func(v history.Verdict) bool { return v.Violations > 0 })
 }
 
-func (t *harness) buildReport(f checkResults) *Report {
+func (t *tester) buildReport(f checkResults) *Report {
 	load := slices.DeleteFunc(slices.Clone(t.httpLoad.samples), func(s sample) bool { return s.Start > f.loadEnded })
 	r := &Report{
 		Command: commandLine(t.Args, t.Seed), Seed: t.Seed, Dir: t.Report, Buckets: strings.Fields(t.httpLoad.bucket + " " + t.httpLoad.homeBucket),

@@ -38,8 +38,8 @@ type Setup struct {
 	Staging *Staging
 }
 
-// harness holds the state of one run: the cluster, the workloads, and the faults injected so far.
-type harness struct {
+// tester holds the state of one run: the cluster, the workloads, and the faults injected so far.
+type tester struct {
 	*Options
 	Setup
 
@@ -91,7 +91,7 @@ type activeFault struct {
 // only if the harness itself has failed; violated guarantees are listed in the report.
 func Run(ctx context.Context, o Options, s Setup) (_ *Report, err error) {
 	o.Seed = cmp.Or(o.Seed, 1+rand.Uint64N(1e9))
-	t := &harness{
+	t := &tester{
 		Options: &o, Setup: s, measurements: make(map[goalMetric][]float64),
 		nodeVerdict: history.Verdict{Checker: "nodes recover", Unit: "faults"},
 	}
@@ -126,7 +126,7 @@ func Run(ctx context.Context, o Options, s Setup) (_ *Report, err error) {
 }
 
 // open starts a local cluster or connects to the staging cluster, and prepares the workloads.
-func (t *harness) open(ctx context.Context, mixes []schedule.Mix) (err error) {
+func (t *tester) open(ctx context.Context, mixes []schedule.Mix) (err error) {
 	if t.Staging != nil {
 		err = t.discoverStaging(ctx)
 	} else {
@@ -151,7 +151,7 @@ func (t *harness) open(ctx context.Context, mixes []schedule.Mix) (err error) {
 }
 
 // startLoad starts the HTTP and Redis workloads, and returns a function that stops them.
-func (t *harness) startLoad(ctx context.Context) (stop func()) {
+func (t *tester) startLoad(ctx context.Context) (stop func()) {
 	stopHTTP := t.httpLoad.start(ctx)
 	if t.redisLoad == nil {
 		return stopHTTP
@@ -163,7 +163,7 @@ func (t *harness) startLoad(ctx context.Context) (stop func()) {
 	}
 }
 
-func (t *harness) close(ctx context.Context) error {
+func (t *tester) close(ctx context.Context) error {
 	for _, h := range t.hosts {
 		if h.client != nil {
 			h.client.Close()
@@ -175,15 +175,15 @@ func (t *harness) close(ctx context.Context) error {
 	return t.stopLocalCluster(ctx)
 }
 
-func (t *harness) now() time.Duration { return time.Since(t.startTime) }
+func (t *tester) now() time.Duration { return time.Since(t.startTime) }
 
-func (t *harness) logf(format string, args ...any) {
+func (t *tester) logf(format string, args ...any) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	_, _ = fmt.Fprintf(t.Progress, format+"\n", args...) // the run continues even if nobody reads its progress
 }
 
-func (t *harness) addViolationf(format string, args ...any) {
+func (t *tester) addViolationf(format string, args ...any) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	t.nodeVerdict.AddViolationf(format, args...)
@@ -191,7 +191,7 @@ func (t *harness) addViolationf(format string, args ...any) {
 
 // injectAll injects the scheduled faults one at a time. If the cluster does not recover from a fault, it
 // records a violation and stops early.
-func (t *harness) injectAll(ctx context.Context, s schedule.Schedule) error {
+func (t *tester) injectAll(ctx context.Context, s schedule.Schedule) error {
 	if len(s.Mixes) == 0 {
 		return deadline.Sleep(ctx, cmp.Or(t.Duration, time.Minute))
 	}
@@ -224,7 +224,7 @@ func (t *harness) injectAll(ctx context.Context, s schedule.Schedule) error {
 
 // injectFault injects each part of a fault, waits for the fault's duration, and heals the parts in reverse
 // order.
-func (t *harness) injectFault(ctx context.Context, e *faultRecord, f schedule.Fault) (err error) {
+func (t *tester) injectFault(ctx context.Context, e *faultRecord, f schedule.Fault) (err error) {
 	var effects []activeFault
 	e.injectStart = t.now()
 	defer func() {
@@ -237,7 +237,7 @@ func (t *harness) injectFault(ctx context.Context, e *faultRecord, f schedule.Fa
 		e.members = t.currentMembers() // refreshed for each part, because a layout change may have added a node
 		inject := faultTable[p.Kind].inject
 		if t.Staging != nil {
-			inject = (*harness).runScript
+			inject = (*tester).runScript
 		}
 		if t.redisLoad != nil {
 			t.redisLoad.startSurge(ctx)
@@ -265,7 +265,7 @@ func (t *harness) injectFault(ctx context.Context, e *faultRecord, f schedule.Fa
 
 // awaitRecovery waits until the cluster is healthy again after the fault e. After a network partition, it
 // also measures how long the nodes take to see each other.
-func (t *harness) awaitRecovery(ctx context.Context, e *faultRecord) error {
+func (t *tester) awaitRecovery(ctx context.Context, e *faultRecord) error {
 	if e.partition != nil && len(e.mix) == 1 {
 		if err := t.awaitAll(ctx, t.checkSeesAll); err != nil {
 			return err

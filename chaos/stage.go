@@ -56,7 +56,7 @@ const maxCrashes = 10
 
 // startLocalCluster starts a cluster on this machine. It sets up a virtual network, loop disks, or a binary
 // with an adjustable clock if the given kinds of faults need them.
-func (t *harness) startLocalCluster(ctx context.Context, kinds []schedule.Kind) (err error) {
+func (t *tester) startLocalCluster(ctx context.Context, kinds []schedule.Kind) (err error) {
 	needs := func(n requirement) bool {
 		return slices.ContainsFunc(kinds, func(k schedule.Kind) bool { return slices.Contains(faultTable[k].needs, n) })
 	}
@@ -89,7 +89,7 @@ func (t *harness) startLocalCluster(ctx context.Context, kinds []schedule.Kind) 
 	return errors.Join(err, t.startNodes(ctx, t.hosts[1:t.Nodes]))
 }
 
-func (t *harness) addHost(ctx context.Context, index int, disk bool) (err error) {
+func (t *tester) addHost(ctx context.Context, index int, disk bool) (err error) {
 	n := t.nodeAddresses(index)
 	h := &host{name: n.Name, url: "http://" + n.Listen, admin: "http://" + n.Admin, redis: n.Redis, index: index, member: index < t.Nodes}
 	t.hosts = append(t.hosts, h)
@@ -99,7 +99,7 @@ func (t *harness) addHost(ctx context.Context, index int, disk bool) (err error)
 	return errors.Join(err, t.clockOf(h).Set(0), os.WriteFile(t.logPath(h), nil, 0o600))
 }
 
-func (t *harness) nodeAddresses(index int) devcluster.Node {
+func (t *tester) nodeAddresses(index int) devcluster.Node {
 	n := t.portPlan().Node(index + 1)
 	if t.local.network != nil {
 		return n.OnHost(t.local.network.Address(index))
@@ -107,13 +107,13 @@ func (t *harness) nodeAddresses(index int) devcluster.Node {
 	return n
 }
 
-func (t *harness) dataDir(h *host) string    { return t.local.workspace.Data(h.name) }
-func (t *harness) logPath(h *host) string    { return filepath.Join(t.Report, h.name+".log") }
-func (t *harness) clockOf(h *host) rig.Clock { return rig.Clock(filepath.Join(t.Dir, h.name+".clock")) }
+func (t *tester) dataDir(h *host) string    { return t.local.workspace.Data(h.name) }
+func (t *tester) logPath(h *host) string    { return filepath.Join(t.Report, h.name+".log") }
+func (t *tester) clockOf(h *host) rig.Clock { return rig.Clock(filepath.Join(t.Dir, h.name+".clock")) }
 
 // startNode starts a node's process, wrapped in the command prefix, and does not wait until it is ready. The
 // workloads use the node immediately, because a node that is not ready must reject requests by itself.
-func (t *harness) startNode(ctx context.Context, h *host, prefix []string, flags ...string) error {
+func (t *tester) startNode(ctx context.Context, h *host, prefix []string, flags ...string) error {
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
@@ -147,7 +147,7 @@ func (t *harness) startNode(ctx context.Context, h *host, prefix []string, flags
 	return nil
 }
 
-func (t *harness) startNodes(ctx context.Context, hosts []*host) error {
+func (t *tester) startNodes(ctx context.Context, hosts []*host) error {
 	for _, h := range hosts {
 		if err := t.startNode(ctx, h, nil); err != nil {
 			return err
@@ -157,7 +157,7 @@ func (t *harness) startNodes(ctx context.Context, hosts []*host) error {
 }
 
 // recordExit takes an exited node out of the load, and records a violation if the exit was not expected.
-func (t *harness) recordExit(h *host, l *nodeProcess, state *os.ProcessState) {
+func (t *tester) recordExit(h *host, l *nodeProcess, state *os.ProcessState) {
 	h.serving.Store(false)
 	if !l.exitExpected.Load() {
 		t.local.crashes.Add(1)
@@ -168,7 +168,7 @@ func (t *harness) recordExit(h *host, l *nodeProcess, state *os.ProcessState) {
 var exitReasonPattern = regexp.MustCompile(`(?m)^(panic: |fatal error: |SIG[A-Z]+: |starling: ).*`)
 
 // exitReason returns the line in a node's log that best explains why the process exited.
-func (t *harness) exitReason(h *host) string {
+func (t *tester) exitReason(h *host) string {
 	log, _ := os.ReadFile(t.logPath(h)) // if the log is unreadable, return only its path
 	if all := exitReasonPattern.FindAll(log, -1); len(all) > 0 {
 		return string(all[len(all)-1])
@@ -195,7 +195,7 @@ func killHosts(hosts ...*host) {
 
 // restartCrashed restarts members that have crashed, as a service manager would, so that their data is still
 // checked.
-func (t *harness) restartCrashed(ctx context.Context) error {
+func (t *tester) restartCrashed(ctx context.Context) error {
 	for _, h := range t.currentMembers() {
 		if h.process == nil || h.isRunning() {
 			continue
@@ -212,7 +212,7 @@ func (t *harness) restartCrashed(ctx context.Context) error {
 
 func (h *host) isRunning() bool { return h.process != nil && h.process.Running() }
 
-func (t *harness) stopLocalCluster(ctx context.Context) (err error) {
+func (t *tester) stopLocalCluster(ctx context.Context) (err error) {
 	killHosts(t.hosts...)
 	for _, h := range t.hosts {
 		if h.disk != nil {

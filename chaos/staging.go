@@ -29,7 +29,7 @@ type Staging struct {
 // scriptTimeout limits one call of the operator's fault script.
 const scriptTimeout = 2 * time.Minute
 
-func (t *harness) discoverStaging(ctx context.Context) error {
+func (t *tester) discoverStaging(ctx context.Context) error {
 	for _, url := range t.Staging.Endpoints {
 		h := &host{url: url, member: true}
 		c, _, err := t.fetchView(ctx, h)
@@ -44,7 +44,7 @@ func (t *harness) discoverStaging(ctx context.Context) error {
 }
 
 // adminURL returns the base URL for admin requests to the named member, or "" if the run has none.
-func (t *harness) adminURL(name string) string {
+func (t *tester) adminURL(name string) string {
 	if t.Staging != nil && t.Staging.Admin != "" {
 		return t.Staging.Admin + "/node/" + name
 	}
@@ -58,7 +58,7 @@ func (t *harness) adminURL(name string) string {
 
 // runScript injects a fault by calling the operator's script. If the call fails, runScript calls the script
 // again to heal the fault, which may have been injected in part.
-func (t *harness) runScript(ctx context.Context, in injection) (activeFault, error) {
+func (t *tester) runScript(ctx context.Context, in injection) (activeFault, error) {
 	victim := in.pickVictim()
 	in.notef("%s", victim.name)
 	call := func(ctx context.Context, verb string) error {

@@ -33,7 +33,7 @@ var (
 // to one node and does not fail over to another. A fault on one node therefore does not slow down the load on
 // the others, and the report can distinguish the two sides of a network partition.
 type workload struct {
-	t *harness
+	t *tester
 	// bucket is an ordinary bucket. homeBucket is a linearizable bucket, or "" if the run may not create one.
 	bucket, homeBucket string
 	pace               *rate.Limiter
@@ -59,7 +59,7 @@ type sample struct {
 	ok   bool
 }
 
-func (t *harness) newWorkload(ctx context.Context) (_ *workload, err error) {
+func (t *tester) newWorkload(ctx context.Context) (_ *workload, err error) {
 	w := &workload{t: t, bucket: fmt.Sprintf("chaos-%08x", rand.Uint32()), pace: rate.NewLimiter(rate.Limit(t.Rate), 1+t.Rate/50)}
 	for i := range w.counters {
 		w.counters[i].Name = fmt.Sprintf("counter-%d", i)
