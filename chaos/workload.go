@@ -1,11 +1,13 @@
 package chaos
 
 import (
+	"bytes"
 	"context"
 	"fmt"
 	"math/bits"
 	"math/rand/v2"
 	"net/http"
+	"strconv"
 	"strings"
 	"sync"
 	"time"
@@ -14,7 +16,9 @@ import (
 
 	"github.com/starling-kv/starling/chaos/history"
 	"github.com/starling-kv/starling/client"
+	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/kv"
+	"github.com/starling-kv/starling/kv/kvjson"
 )
 
 const (
@@ -203,5 +207,336 @@ func (w *workload) runOperation(ctx context.Context, h *host) {
 		w.allocateNumber(ctx, h)
 	default:
 		w.runContest(ctx, h)
+	}
+}
+
+// trackedKey is a key, or a member of a set, together with its history. workload.mu guards the history.
+type trackedKey struct {
+	history.Key
+
+	set string // name of the set that contains this member; empty for a plain key
+}
+
+func (w *workload) keyOf(name string) kv.Key { return kv.Key{Bucket: w.bucket, Name: name} }
+
+// nextName returns an unused key name. Every second name has noIDSuffix. The caller must hold w.mu.
+func (w *workload) nextName(prefix string) string {
+	if w.lastName++; w.lastName%2 == 0 {
+		return prefix + strconv.Itoa(w.lastName) + noIDSuffix
+	}
+	return prefix + strconv.Itoa(w.lastName)
+}
+
+// newKey returns a new key that will be written only once. If set is not empty, it returns a new member of
+// that set instead.
+func (w *workload) newKey(set string) *trackedKey {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	k := &trackedKey{history.Key{Name: w.nextName("k")}, set}
+	w.keys = append(w.keys, k)
+	return k
+}
+
+// pickRegister returns a random register, which is a key that many clients overwrite. A few registers are
+// hot, so that writes conflict. The others are written rarely and last through many faults.
+func (w *workload) pickRegister() *trackedKey {
+	at := rand.IntN(len(w.registers))
+	if rand.IntN(2) == 0 {
+		at %= 4
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if k := w.registers[at]; k == nil || len(k.Writes) == history.MaxWrites {
+		w.registers[at] = &trackedKey{Key: history.Key{Name: w.nextName("r"), Register: true}}
+		w.keys = append(w.keys, w.registers[at])
+	}
+	return w.registers[at]
+}
+
+// valueOf returns the value for the given write to a key. One value in 16 is large enough that nodes store it
+// outside its record.
+func valueOf(key kv.Key, write int) []byte {
+	unit := fmt.Appendf(nil, "%d %s;", write, key.Name)
+	if (key.Hash()+uint64(write))%16 == 0 {
+		return bytes.Repeat(unit, 1+kv.InlineLimit/len(unit))
+	}
+	return bytes.Repeat(unit, 4)
+}
+
+// identifyWrites returns the writes that produced the given siblings. It also reports whether any sibling
+// differs from every value that the workload writes.
+func identifyWrites(key kv.Key, siblings []client.Sibling) (shown history.IDs, garbled bool) {
+	for _, s := range siblings {
+		text, _, _ := bytes.Cut(s.Data, []byte(" "))
+		write, err := strconv.ParseUint(string(text), 10, 8)
+		if err != nil || write >= history.MaxWrites || !bytes.Equal(s.Data, valueOf(key, int(write))) {
+			garbled = true
+			continue
+		}
+		shown |= history.SingleID(int(write))
+	}
+	return shown, garbled
+}
+
+// readResult holds the writes that a read returned, and the causal context with which a later write replaces
+// them.
+type readResult struct {
+	ids     history.IDs
+	context string
+}
+
+func (w *workload) hashOf(k *trackedKey) uint64 {
+	if k.set != "" {
+		return 0
+	}
+	return w.keyOf(k.Name).Hash()
+}
+
+// readKey reads a key with the options in r. If the read succeeds, it completes r and adds it to the key's
+// history.
+func (w *workload) readKey(ctx context.Context, h *host, k *trackedKey, r history.Read) (s readResult, err error) {
+	options := strictRead
+	options.Monotonic = r.Monotonic
+	r.Span, err = w.timeRequest(ctx, h, w.hashOf(k), func(ctx context.Context) error {
+		if k.set != "" {
+			has, err := h.client.Set(w.keyOf(k.set)).Has(ctx, k.Name, options)
+			if has {
+				r.Returned = history.SingleID(0)
+			}
+			return err
+		}
+		o, err := h.client.Get(ctx, w.keyOf(k.Name), options)
+		if client.IsNotFound(err) {
+			o.Context, err = client.ContextOf(err), nil
+		}
+		s.context = o.Context
+		r.Returned, r.Corrupt = identifyWrites(w.keyOf(k.Name), o.Siblings)
+		return err
+	})
+	if err != nil {
+		return s, err
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	k.Reads, s.ids = append(k.Reads, r), r.Returned
+	return s, nil
+}
+
+// writeKey overwrites or deletes the values that the read s returned, and records the outcome in the key's
+// history. It does nothing if the history already has the maximum number of writes.
+func (w *workload) writeKey(ctx context.Context, h *host, k *trackedKey, s readResult, remove bool) error {
+	w.mu.Lock()
+	id := len(k.Writes)
+	if id == history.MaxWrites {
+		w.mu.Unlock()
+		return nil
+	}
+	k.Writes = append(k.Writes, history.Write{Seen: s.ids, Delete: remove})
+	w.mu.Unlock()
+	options := strictWrite
+	options.Context, options.Blind = s.context, s.context == "" && k.set == ""
+	span, err := w.timeRequest(ctx, h, w.hashOf(k), func(ctx context.Context) (err error) {
+		switch key := w.keyOf(k.Name); {
+		case k.set != "" && remove:
+			_, err = h.client.Set(w.keyOf(k.set)).Remove(ctx, []string{k.Name}, options)
+		case k.set != "":
+			_, err = h.client.Set(w.keyOf(k.set)).Add(ctx, []string{k.Name}, options)
+		case remove:
+			_, err = h.client.Delete(ctx, key, options)
+		default:
+			_, err = h.client.Put(ctx, key, client.Value{Data: valueOf(key, id)}, options)
+		}
+		return err
+	})
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	k.Writes[id].Span, k.Writes[id].Outcome = span, outcomeOf(err)
+	return err
+}
+
+// writeNewKey writes k for the first time. If the write is acknowledged, later operations may read or delete
+// the key.
+func (w *workload) writeNewKey(ctx context.Context, h *host, k *trackedKey) {
+	if w.writeKey(ctx, h, k, readResult{}, false) != nil {
+		return
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.old = append(w.old, k)
+}
+
+// pickOld returns a random write-once key that was acknowledged, or nil if there is none. Half of the time it
+// picks a recent key. If take is set, the key is not returned again.
+func (w *workload) pickOld(take bool) *trackedKey {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	n := len(w.old)
+	if n == 0 {
+		return nil
+	}
+	at := n - 1 - rand.IntN([]int{n, min(n, 500)}[rand.IntN(2)])
+	k := w.old[at]
+	if take {
+		w.old[at], w.old = w.old[n-1], w.old[:n-1]
+	}
+	return k
+}
+
+func (w *workload) readOld(ctx context.Context, h *host) (err error) {
+	if k := w.pickOld(false); k != nil {
+		_, err = w.readKey(ctx, h, k, history.Read{})
+	}
+	return err
+}
+
+// deleteOld deletes a write-once key. The key is never written again, so its tombstone is garbage-collected
+// while stale copies of the value may still exist.
+func (w *workload) deleteOld(ctx context.Context, h *host) {
+	if k := w.pickOld(true); k != nil {
+		if s, err := w.readKey(ctx, h, k, history.Read{}); err == nil && s.ids != 0 {
+			_ = w.writeKey(ctx, h, k, s, true) // the outcome is recorded in the history
+		}
+	}
+}
+
+// updateRegister reads a register, and then overwrites or deletes the values that it has read.
+func (w *workload) updateRegister(ctx context.Context, h *host) {
+	k := w.pickRegister()
+	s, err := w.readKey(ctx, h, k, history.Read{})
+	if err != nil {
+		return
+	}
+	err = w.writeKey(ctx, h, k, s, s.ids != 0 && rand.IntN(8) == 0)
+	// Inspect the replica's dots (write identifiers) right away. A value with a duplicate dot would be
+	// overwritten long before the final check.
+	if err == nil && h.admin != "" {
+		var held struct {
+			Record *kvjson.Record `json:"record"`
+		}
+		if w.t.getJSON(ctx, h.admin+"/replica/"+w.bucket+"/"+k.Name, &held) == nil && held.Record != nil {
+			w.observeDots(held.Record)
+		}
+	}
+}
+
+func (w *workload) observeDots(r *kvjson.Record) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	for _, s := range r.Siblings {
+		if s.Kind == kvjson.KindName(kv.KindValue) || s.Kind == kvjson.KindName(kv.KindTombstone) {
+			w.dots.Observe(recordName(r), fmt.Sprintf("%s:%d", s.Dot.Actor, s.Dot.Counter), s.Kind+" "+s.Checksum)
+		}
+	}
+}
+
+func recordName(r *kvjson.Record) string {
+	if r.Kind == "" {
+		return r.Bucket + "/" + r.Key
+	}
+	return r.Bucket + "/" + r.Key + " " + r.Kind + " " + r.Item
+}
+
+// incrementTimeout limits how long an increment is retried. It is well below the time for which nodes
+// remember a write ID.
+const incrementTimeout = 30 * time.Second
+
+// incrementCounter adds a random amount to a counter. While the outcome is unknown, it retries on other nodes
+// with the same write ID, so that the checker can require an exact total.
+func (w *workload) incrementCounter(ctx context.Context, h *host) {
+	c, by, options := &w.counters[rand.IntN(len(w.counters))], 1+rand.Int64N(9), strictWrite
+	options.WriteID = kv.NewWriteID(time.Now(), rand.Uint64)
+	outcome := history.Refused
+	for end := time.Now().Add(incrementTimeout); ; h = w.randomHost() {
+		_, err := w.timeRequest(ctx, h, 0, func(ctx context.Context) error {
+			_, err := h.client.Counter(w.keyOf(c.Name)).Add(ctx, by, options)
+			return err
+		})
+		if now := outcomeOf(err); now != history.Refused {
+			outcome = now
+		}
+		if outcome != history.Unknown || time.Now().After(end) || deadline.Sleep(ctx, time.Second/2) != nil {
+			break
+		}
+	}
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	switch c.Increments++; outcome {
+	case history.Acknowledged:
+		c.Acknowledged += by
+	case history.Unknown:
+		c.Unknown += by
+	case history.Refused:
+	}
+}
+
+// allocateNumber increments a counter in the linearizable bucket, and records the number that it gets.
+func (w *workload) allocateNumber(ctx context.Context, h *host) {
+	var number client.Number
+	key := kv.Key{Bucket: w.homeBucket, Name: "numbers"}
+	span, err := w.timeRequest(ctx, h, 0, func(ctx context.Context) (err error) {
+		number, err = h.client.Counter(key).Add(ctx, 1, strictWrite) //nolint:promlinter // this counter is not a Prometheus metric
+		return err
+	})
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.allocations = append(w.allocations, history.Allocation{Span: span, Outcome: outcomeOf(err), Number: number.Whole})
+}
+
+// runContest lets three clients compete for one resource concurrently. The resource is a lock in either
+// bucket, or a job in a set in the linearizable bucket.
+func (w *workload) runContest(ctx context.Context, h *host) {
+	w.mu.Lock()
+	key := w.keyOf(w.nextName("c"))
+	w.mu.Unlock()
+	c, way := history.Contest{}, rand.IntN(3)
+	if c.Home = way > 0 && w.homeBucket != ""; c.Home {
+		key.Bucket = w.homeBucket
+	}
+	c.Name = fmt.Sprintf("the lock %v at %v", key, w.t.now().Round(time.Millisecond))
+	take := func(ctx context.Context, h *host) (bool, error) {
+		options := strictWrite
+		options.Exclusive, options.Blind = true, true
+		_, err := h.client.Put(ctx, key, client.Value{Data: []byte(h.name)}, options)
+		return err == nil, err
+	}
+	if c.Home && way == 2 {
+		c.Name = strings.Replace(c.Name, "lock", "job", 1)
+		jobs, job := kv.Key{Bucket: w.homeBucket, Name: "jobs"}, []string{key.Name}
+		if _, err := w.timeRequest(ctx, h, 0, func(ctx context.Context) error {
+			_, err := h.client.Set(jobs).Add(ctx, job, strictWrite)
+			return err
+		}); err != nil {
+			return
+		}
+		take = func(ctx context.Context, h *host) (bool, error) {
+			removed, err := h.client.Set(jobs).Remove(ctx, job, strictWrite)
+			return removed > 0, err
+		}
+	}
+	var clients sync.WaitGroup
+	for range 3 {
+		clients.Go(func() { w.enterContest(ctx, &c, take) })
+	}
+	clients.Wait()
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.contests = append(w.contests, c)
+}
+
+func (w *workload) enterContest(ctx context.Context, c *history.Contest, take func(context.Context, *host) (bool, error)) {
+	h, won := w.randomHost(), false
+	_, err := w.timeRequest(ctx, h, 0, func(ctx context.Context) (err error) {
+		won, err = take(ctx, h)
+		return err
+	})
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	switch {
+	case won:
+		c.Won++
+	case outcomeOf(err) == history.Unknown:
+		c.Unknown++
+	case err == nil || client.CodeOf(err) == kv.CodePrecondition:
+		c.Lost++
 	}
 }
