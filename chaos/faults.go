@@ -29,6 +29,7 @@ const (
 	needBlockIO
 )
 
+// faultTable maps each kind of fault to the function that injects it, and to its requirements.
 var faultTable = map[schedule.Kind]struct {
 	inject func(*tester, context.Context, injection) (activeFault, error)
 	needs  []requirement

@@ -99,7 +99,8 @@ func (t *tester) finishChange(ctx context.Context, leaving *host) error {
 	leaving.member = false
 	err := t.awaitAll(ctx, func(ctx context.Context, member *host) error {
 		c, _, err := t.fetchView(ctx, member)
-		if err == nil && (c.Change != nil || slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == leaving.name && n.Member })) {
+		isMember := slices.ContainsFunc(c.Nodes, func(n schema.Node) bool { return n.Name == leaving.name && n.Member })
+		if err == nil && (c.Change != nil || isMember) {
 			return fmt.Errorf("%s has not left: %+v", leaving.name, c.Change)
 		}
 		return err

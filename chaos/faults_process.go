@@ -159,7 +159,8 @@ func (t *tester) limitCPU(_ context.Context, in injection) (activeFault, error) 
 	if err != nil {
 		return activeFault{}, err
 	}
-	if err := errors.Join(group.Set("cpu.cfs_period_us", "100000"), group.Set("cpu.cfs_quota_us", "3000"), group.Add(h.process.PID())); err != nil {
+	err = errors.Join(group.Set("cpu.cfs_period_us", "100000"), group.Set("cpu.cfs_quota_us", "3000"), group.Add(h.process.PID()))
+	if err != nil {
 		return activeFault{}, errors.Join(err, group.Close())
 	}
 	return activeFault{during: t.watchLiveness(in.faultRecord, h), heal: func(context.Context) error { return group.Close() }}, nil

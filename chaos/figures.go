@@ -104,7 +104,8 @@ func (t *tester) summaryFigure(f checkResults) Figure {
 	if t.local != nil {
 		text += fmt.Sprintf(", %d crashes in %s starts", t.local.crashes.Load(), formatCount(t.local.starts))
 	}
-	goal := fmt.Sprintf("%s faults, which would take %.0f min", formatCount(t.Count), f.loadEnded.Minutes()*float64(t.Count)/float64(max(n, 1)))
+	goal := fmt.Sprintf("%s faults, which would take %.0f min",
+		formatCount(t.Count), f.loadEnded.Minutes()*float64(t.Count)/float64(max(n, 1)))
 	return newFiguref(n >= t.Count, goal, "%s, %s of %s acknowledged writes lost", text, formatCount(f.lost), formatCount(f.acknowledged))
 }
 

@@ -40,7 +40,8 @@ func TestDiskLatencyCountsFailuresAsSlow(t *testing.T) {
 	const ms = time.Millisecond
 	ill, well := new(host), new(host)
 	frozen := []*faultRecord{{
-		mix: schedule.Mix{schedule.FrozenDisk}, victims: []*host{ill}, injectStart: 4 * time.Second, injectEnd: 4 * time.Second, healStart: time.Minute,
+		mix: schedule.Mix{schedule.FrozenDisk}, victims: []*host{ill},
+		injectStart: 4 * time.Second, injectEnd: 4 * time.Second, healStart: time.Minute,
 	}}
 	samples := []sample{
 		sampleAt(well, 3, 10*ms, true), sampleAt(well, 5, 900*ms, true), sampleAt(ill, 8, ms, false), sampleAt(well, 9, 15*ms, true),

@@ -107,6 +107,7 @@ func (t *tester) awaitAll(ctx context.Context, holds func(context.Context, *host
 // been repopulated would legitimately lose writes.
 func (t *tester) awaitHealthy(ctx context.Context) error { return t.awaitAll(ctx, t.checkHealthy) }
 
+// checkSeesAll returns nil if the node h considers all members alive.
 func (t *tester) checkSeesAll(ctx context.Context, h *host) error {
 	c, _, err := t.fetchView(ctx, h)
 	if err != nil {
@@ -122,6 +123,8 @@ func checkAllAlive(c schema.Cluster) error {
 	return nil
 }
 
+// checkHealthy returns nil if the node h is a ready member, sees all members alive, and knows of no layout
+// change in progress. If the admin port is available, all partitions of h must also be in sync.
 func (t *tester) checkHealthy(ctx context.Context, h *host) error {
 	c, self, err := t.fetchView(ctx, h)
 	switch {
@@ -161,7 +164,8 @@ func (t *tester) recordUsage(ctx context.Context) {
 	var most resourceUsage
 	for _, h := range t.currentMembers() {
 		m := t.fetchMetrics(ctx, h)
-		most = most.max(resourceUsage{m["go_goroutines"], m["process_open_fds"], m["go_memstats_sys_bytes"] - m["go_memstats_heap_released_bytes"]})
+		memory := m["go_memstats_sys_bytes"] - m["go_memstats_heap_released_bytes"]
+		most = most.max(resourceUsage{m["go_goroutines"], m["process_open_fds"], memory})
 	}
 	if most.goroutines > 0 {
 		t.usage = append(t.usage, most)

@@ -57,7 +57,8 @@ func TestRedisAtomicityUnderKills(t *testing.T) {
 			orders.longestGap.Store(0)
 			victim.Kill()
 			pause(t, 2*time.Second)
-			t.Logf("%s killed: the longest gap between two INCRs was %v", victim.Name, time.Duration(orders.longestGap.Load()).Round(time.Millisecond))
+			t.Logf("%s killed: the longest gap between two INCRs was %v",
+				victim.Name, time.Duration(orders.longestGap.Load()).Round(time.Millisecond))
 			clustertest.StartAll(victim)
 			pause(t, time.Second)
 		}

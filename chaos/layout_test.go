@@ -25,16 +25,16 @@ func TestLayoutChangesUnderKills(t *testing.T) {
 	f := startFleet(clustertest.New(t, founders, fleetSlots), rng)
 	files := f.importFiles()
 	f.load = startRegisterLoad(t, f.Endpoints())
-	var mixes []func()
+	var scenarios []func()
 	for i := range 3*rounds - 1 {
-		if len(mixes) == 0 {
-			mixes = []func(){f.join, f.leave, f.changeWeight, f.remove, f.replace, f.cancelJoin}
-			rng.Shuffle(len(mixes), func(i, j int) { mixes[i], mixes[j] = mixes[j], mixes[i] })
+		if len(scenarios) == 0 {
+			scenarios = []func(){f.join, f.leave, f.changeWeight, f.remove, f.replace, f.cancelJoin}
+			rng.Shuffle(len(scenarios), func(i, j int) { scenarios[i], scenarios[j] = scenarios[j], scenarios[i] })
 		}
 		f.load.awaitWrites(50)
 		start := time.Now()
-		mixes[0]()
-		mixes = mixes[1:]
+		scenarios[0]()
+		scenarios = scenarios[1:]
 		t.Logf("change %d took %v", i+1, time.Since(start).Round(time.Millisecond))
 		f.MustCLI(f.members[0].URL, "verify", files)
 	}

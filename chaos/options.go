@@ -28,7 +28,7 @@ type Options struct {
 	Nodes      int               `default:"5" help:"Number of nodes in the cluster, from 3 to 15."`
 	Set        map[string]string `placeholder:"KEY=VALUE" help:"Pass a setting of starling serve to all nodes."`
 	Filesystem string            `enum:"ext4,xfs" default:"ext4" help:"File system for disk faults: ext4 or xfs."`
-	DiskMB     int64             `name:"disk-mb" default:"4000" help:"Size in MB of each node's file system for disk faults. It is a sparse file."`
+	DiskMB     int64             `name:"disk-mb" default:"4000" help:"Size of each node's sparse disk image for disk faults, in MB."`
 	Source     string            `placeholder:"DIR" help:"Starling's source tree. Clock faults need it to build a special binary."`
 	PortBase   int               `default:"18700" help:"Without root, the nodes use ports from this one up to 320 higher."`
 }

@@ -38,15 +38,15 @@ func TestLayoutChangesUnderPartitions(t *testing.T) {
 	p.files = p.importFiles()
 	p.load = startRegisterLoad(t, p.Endpoints())
 	p.load.awaitWrites(100)
-	mixes := []func(){p.changeWeightOnBothSides, p.removeEachOther}
+	scenarios := []func(){p.changeWeightOnBothSides, p.removeEachOther}
 	for i := range 3*rounds - 1 {
-		if len(mixes) == 0 {
-			mixes = []func(){p.changeWeightOnBothSides, p.removeEachOther, p.joinAndChangeWeight, p.removeFromMinority, p.blockInbound}
-			rng.Shuffle(len(mixes), func(i, j int) { mixes[i], mixes[j] = mixes[j], mixes[i] })
+		if len(scenarios) == 0 {
+			scenarios = []func(){p.changeWeightOnBothSides, p.removeEachOther, p.joinAndChangeWeight, p.removeFromMinority, p.blockInbound}
+			rng.Shuffle(len(scenarios), func(i, j int) { scenarios[i], scenarios[j] = scenarios[j], scenarios[i] })
 		}
 		start := time.Now()
-		mixes[0]()
-		mixes = mixes[1:]
+		scenarios[0]()
+		scenarios = scenarios[1:]
 		p.awaitAndVerify()
 		t.Logf("partition %d took %v", i+1, time.Since(start).Round(time.Millisecond))
 	}

@@ -164,7 +164,8 @@ func TestBackupCheckerFindsStaleBackup(t *testing.T) {
 		conn.close()
 	}
 	run.Program = filepath.Join(t.TempDir(), "starling")
-	if err := os.WriteFile(run.Program, []byte("#!/bin/sh\n[ \"$2\" = create ] || exec '"+clustertest.Binary+"' \"$@\"\n"), 0o700); err != nil {
+	script := "#!/bin/sh\n[ \"$2\" = create ] || exec '" + clustertest.Binary + "' \"$@\"\n"
+	if err := os.WriteFile(run.Program, []byte(script), 0o700); err != nil {
 		t.Fatal(err)
 	}
 	l.checkBackup(t.Context())

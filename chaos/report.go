@@ -41,8 +41,9 @@ func (r *Report) Broken() bool {
 func (t *tester) buildReport(f checkResults) *Report {
 	load := slices.DeleteFunc(slices.Clone(t.httpLoad.samples), func(s sample) bool { return s.Start > f.loadEnded })
 	r := &Report{
-		Command: commandLine(t.Args, t.Seed), Seed: t.Seed, Dir: t.Report, Buckets: strings.Fields(t.httpLoad.bucket + " " + t.httpLoad.homeBucket),
-		Faults: make(map[string]int), Requests: len(load), Verdicts: f.verdicts, Figures: t.computeFigures(f), Skipped: t.skipped,
+		Command: commandLine(t.Args, t.Seed), Seed: t.Seed, Dir: t.Report,
+		Buckets: strings.Fields(t.httpLoad.bucket + " " + t.httpLoad.homeBucket),
+		Faults:  make(map[string]int), Requests: len(load), Verdicts: f.verdicts, Figures: t.computeFigures(f), Skipped: t.skipped,
 		timeline: timelineOf(load, f.loadEnded),
 	}
 	for _, s := range load {

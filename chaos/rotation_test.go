@@ -71,7 +71,8 @@ func TestSecretAndCertificateRotation(t *testing.T) {
 		t.Fatal(err)
 	}
 	clustertest.Await(t, "/readyz reports the invalid key pair", func() bool {
-		return strings.Contains(fetchPage(t, nodes[0].URL+"/readyz", token), "stays in use") && servedCertificate(t, endpoints[0], roots).Equal(first)
+		return strings.Contains(fetchPage(t, nodes[0].URL+"/readyz", token), "stays in use") &&
+			servedCertificate(t, endpoints[0], roots).Equal(first)
 	})
 	for _, path := range []string{cert, key} {
 		if err := os.Rename(path+".next", path); err != nil {
@@ -99,7 +100,9 @@ func TestSecretAndCertificateRotation(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	clustertest.Await(t, "the node serves a certificate from the new CA", func() bool { return servedCertificate(t, endpoints[1], onlyNext) != nil })
+	clustertest.Await(t, "the node serves a certificate from the new CA", func() bool {
+		return servedCertificate(t, endpoints[1], onlyNext) != nil
+	})
 	nodes[2].Flags = []string{"--secret-file=" + files[2]}
 	nodes[2].Restart()
 	nodes[2].Stop()

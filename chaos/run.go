@@ -70,6 +70,8 @@ type faultRecord struct {
 	partition *schedule.Partition
 	owners    [][]int
 
+	// The phases of the fault, as times since the start of the run. The fault is in full effect from
+	// injectEnd to healStart.
 	restStart, injectStart, injectEnd, healStart, recoveredAt time.Duration
 }
 
@@ -225,11 +227,11 @@ func (t *tester) injectAll(ctx context.Context, s schedule.Schedule) error {
 // injectFault injects each part of a fault, waits for the fault's duration, and heals the parts in reverse
 // order.
 func (t *tester) injectFault(ctx context.Context, e *faultRecord, f schedule.Fault) (err error) {
-	var effects []activeFault
+	var active []activeFault
 	e.injectStart = t.now()
 	defer func() {
 		e.healStart = t.now()
-		for _, fault := range slices.Backward(effects) {
+		for _, fault := range slices.Backward(active) {
 			err = errors.Join(err, fault.heal(ctx))
 		}
 	}()
@@ -246,14 +248,14 @@ func (t *tester) injectFault(ctx context.Context, e *faultRecord, f schedule.Fau
 		if err != nil {
 			return err
 		}
-		effects = append(effects, fault)
+		active = append(active, fault)
 	}
 	e.injectEnd = t.now()
 	t.logf("%6.1fs  %s for %v: %s", e.injectEnd.Seconds(), f.Mix, f.Hold, strings.Join(e.notes, ", "))
 	held, release := context.WithTimeout(ctx, f.Hold)
 	defer release()
 	var running sync.WaitGroup
-	for _, fault := range effects {
+	for _, fault := range active {
 		if fault.during != nil {
 			running.Go(func() { fault.during(held) })
 		}

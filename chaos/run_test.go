@@ -56,7 +56,8 @@ func runAndParseReport(t *testing.T, cmd *exec.Cmd, code int) (r Report, verdict
 // find a violation.
 func TestRun(t *testing.T) {
 	dir := t.TempDir()
-	r, verdicts := runAndParseReport(t, chaosCommand(t, dir, append(smallClusterFlags(t), "--faults=kill,kill-all,pause,clock", "--count=3", "--hold=1s")...), 0)
+	cmd := chaosCommand(t, dir, append(smallClusterFlags(t), "--faults=kill,kill-all,pause,clock", "--count=3", "--hold=1s")...)
+	r, verdicts := runAndParseReport(t, cmd, 0)
 	t.Log(r.String())
 	for _, checker := range []string{"set", "causal register", "session", "convergence", "dot uniqueness", "nodes recover"} {
 		if verdicts[checker].Checked == 0 {
@@ -98,7 +99,8 @@ func TestStaging(t *testing.T) {
 	if err := os.WriteFile(script, []byte("#!/bin/sh\necho \"$@\" >> \"$0.calls\"\n"), 0o700); err != nil {
 		t.Fatal(err)
 	}
-	r, verdicts := runAndParseReport(t, chaosCommand(t, t.TempDir(), "--cluster="+liar.URL, "--script="+script, "--faults=cut", "--count=1", "--hold=1s"), 1)
+	cmd := chaosCommand(t, t.TempDir(), "--cluster="+liar.URL, "--script="+script, "--faults=cut", "--count=1", "--hold=1s")
+	r, verdicts := runAndParseReport(t, cmd, 1)
 	if verdicts["set"].Violations == 0 || len(r.Skipped) != 3 || len(r.Buckets) != 1 {
 		t.Error(r.String())
 	}

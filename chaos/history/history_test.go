@@ -52,7 +52,7 @@ func TestKeys(t *testing.T) {
 		{"a missing write excuses nothing", true, []Write{put(1, 0, ok), put(2, a, Unknown)}, []Read{final(0)}, "causal register"},
 		{"an unknown delete excuses a value", true, []Write{put(1, 0, ok), del(2, a, Unknown)}, []Read{final(0)}, ""},
 		{"a refused delete excuses nothing", true, []Write{put(1, 0, ok), del(2, a, Refused)}, []Read{final(0)}, "causal register"},
-		{"a delete removes a value that it had not seen", true, []Write{put(1, 0, ok), put(1, 0, ok), del(2, a, ok)}, []Read{final(0)}, "causal register"},
+		{"a delete drops an unseen value", true, []Write{put(1, 0, ok), put(1, 0, ok), del(2, a, ok)}, []Read{final(0)}, "causal register"},
 
 		{"a read concurrent with the write misses it", true, once, []Read{read(1, 0), final(a)}, ""},
 		{"a read after the write misses it", true, once, []Read{read(2, 0), final(a)}, "session"},
@@ -106,7 +106,10 @@ func TestHomes(t *testing.T) {
 		{name: "a number twice", allocations: []Allocation{allocated(1, 1), allocated(1, 1)}, broken: 1},
 		{name: "a lower number later", allocations: []Allocation{allocated(1, 2), allocated(2, 1)}, broken: 1},
 		{name: "a gap for an unknown allocation", allocations: []Allocation{allocated(1, 1), {Span: spanAt(2)}, allocated(3, 3)}},
-		{name: "a gap for a rejected allocation", allocations: []Allocation{allocated(1, 1), {Span: spanAt(2), Outcome: Refused}, allocated(3, 3)}, broken: 1},
+		{
+			name: "a gap for a rejected allocation", broken: 1,
+			allocations: []Allocation{allocated(1, 1), {Span: spanAt(2), Outcome: Refused}, allocated(3, 3)},
+		},
 		{name: "one winner", contest: Contest{Won: 1, Lost: 2, Home: true}},
 		{name: "two winners", contest: Contest{Won: 2}, broken: 1},
 		{name: "no winner without a home", contest: Contest{Lost: 3}},

@@ -152,7 +152,8 @@ func (k *Key) expectationFor(r Read, past []IDs) (d expectation) {
 func (v *KeyVerdicts) checkRead(verdict *Verdict, k *Key, r Read, d expectation) {
 	at, covered := r.Start.Round(time.Millisecond), r.Returned|d.replaced|d.excused
 	if r.Corrupt || r.Returned&^d.possible != 0 {
-		verdict.AddViolationf("a read of %s at %v returned rejected or unwritten values %v, corrupt: %t", k.Name, at, r.Returned&^d.possible, r.Corrupt)
+		verdict.AddViolationf("a read of %s at %v returned rejected or unwritten values %v, corrupt: %t",
+			k.Name, at, r.Returned&^d.possible, r.Corrupt)
 	}
 	if back := r.Returned & d.deleted; back != 0 {
 		v.Resurrection.AddViolationf("a read of %s at %v returned the deleted writes %v", k.Name, at, back)

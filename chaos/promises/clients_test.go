@@ -112,7 +112,8 @@ func TestSlowClients(t *testing.T) {
 		ratio := float64(loaded) / float64(baseline)
 		t.Logf("figure: %s slow %s: +%.0f MB, p99 of others %.1f times", formatCount(*size), stall.name, grown, ratio)
 		checkGoalf(t, grown <= 64, "slow %s took %.0f MB", stall.name, grown)
-		checkGoalf(t, ratio <= 2, "slow %s raised p99 from %v to %v", stall.name, baseline.Round(time.Microsecond), loaded.Round(time.Microsecond))
+		checkGoalf(t, ratio <= 2, "slow %s raised p99 from %v to %v",
+			stall.name, baseline.Round(time.Microsecond), loaded.Round(time.Microsecond))
 	}
 }
 
@@ -162,7 +163,8 @@ func TestHostileKeys(t *testing.T) {
 	n.Restart()
 	encoded := strings.NewReplacer("/", "%2F", ".", "%2e")
 	each(func(name, value string) error {
-		if status, text := clustertest.Send(http.MethodGet, n.Listen, "/kv/b/"+encoded.Replace(name), ""); status != http.StatusOK || text != value {
+		status, text := clustertest.Send(http.MethodGet, n.Listen, "/kv/b/"+encoded.Replace(name), "")
+		if status != http.StatusOK || text != value {
 			return fmt.Errorf("GET of %s: %d %q, want %s", name, status, text, value)
 		}
 		return nil

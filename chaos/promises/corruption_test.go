@@ -102,7 +102,8 @@ func TestFlippedBits(t *testing.T) {
 		}
 		for i, a := range victim.sendBatches(keys, "r=1", get) {
 			if a.Status < http.StatusInternalServerError && (a.Status != http.StatusOK || a.Value != versionedValue(i, newest[i])) {
-				t.Fatalf("broken: %s: a read of %s returned %d %.40q, want the value of round %d\n%s", what, key(i), a.Status, a.Value, newest[i], victim.Log())
+				t.Fatalf("broken: %s: a read of %s returned %d %.40q, want the value of round %d\n%s",
+					what, key(i), a.Status, a.Value, newest[i], victim.Log())
 			}
 		}
 		clustertest.Await(t, "the node is repaired after "+what, func() bool { return haveSameRecords(all, keys) })
@@ -149,7 +150,9 @@ func TestScrub(t *testing.T) {
 	all := startNodes(newCluster(t, 3))
 	victim := all[2]
 	all[0].awaitPeers(t)
-	all[0].expectStatus(http.StatusNoContent, *size, "w=all", func(i int) batchRequest { return batchRequest{Put: key(i), Value: new(versionedValue(i, 0))} })
+	all[0].expectStatus(http.StatusNoContent, *size, "w=all", func(i int) batchRequest {
+		return batchRequest{Put: key(i), Value: new(versionedValue(i, 0))}
+	})
 	victim.Stop() // a clean shutdown flushes the records from the log into SSTables
 	victim.Flags = append(victim.Flags, "--scrub-every="+cycle.String())
 	clustertest.StartAll(victim.Node)
@@ -163,12 +166,16 @@ func TestScrub(t *testing.T) {
 	})
 	cost := victim.metric("process_cpu_seconds_total") - before
 
-	table := slices.MaxFunc(victim.dataFiles()[".sst"], func(a, b string) int { return len(readWithoutPadding(t, a)) - len(readWithoutPadding(t, b)) })
+	table := slices.MaxFunc(victim.dataFiles()[".sst"], func(a, b string) int {
+		return len(readWithoutPadding(t, a)) - len(readWithoutPadding(t, b))
+	})
 	length := len(readWithoutPadding(t, table))
 	for i := range spots {
 		overwrite(t, table, length*(i+1)/(spots+2), bytes.Repeat([]byte{0xa5}, 24)...)
 	}
-	found := clustertest.Await(t, "all corrupt blocks are found", func() bool { return victim.metric("starling_store_lost_blocks_total") >= spots })
+	found := clustertest.Await(t, "all corrupt blocks are found", func() bool {
+		return victim.metric("starling_store_lost_blocks_total") >= spots
+	})
 	healed := found + clustertest.Await(t, "the corrupt blocks are repaired", func() bool { return haveSameRecords(all, *size) })
 	for i, a := range victim.sendBatches(*size, "r=1", get) {
 		if a.Value != versionedValue(i, 0) {
@@ -177,8 +184,8 @@ func TestScrub(t *testing.T) {
 	}
 	share := 100 * cost / usualCycle.Seconds()
 	t.Logf("figure: %d of %d corrupt blocks among %s keys found after %.0f s of a cycle of %v, repaired after %.0f s; a cycle takes %.1f s "+
-		"of processor time, %.3f%% of one core at the default of 24 h", spots, spots, formatCount(*size), found.Seconds(), cycle, healed.Seconds(),
-		cost, share)
+		"of processor time, %.3f%% of one core at the default of 24 h",
+		spots, spots, formatCount(*size), found.Seconds(), cycle, healed.Seconds(), cost, share)
 	// Allow two more seconds, because the scrub wakes up only once per second.
 	checkGoalf(t, found <= cycle+2*time.Second, "the corrupt blocks were found after %.0f s", found.Seconds())
 	checkGoalf(t, share <= 5, "the scrub takes %.0f%% of a core", share)

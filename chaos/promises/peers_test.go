@@ -77,7 +77,8 @@ func TestUntrustedPeers(t *testing.T) {
 		}
 	}
 	n.expectStatus(http.StatusOK, 100, "r=all", get)
-	if status, _ := clustertest.Send(http.MethodGet, outsider.Listen, "/kv/"+key(0), ""); status != http.StatusServiceUnavailable || !haveSameRecords(all, 100) {
+	status, _ := clustertest.Send(http.MethodGet, outsider.Listen, "/kv/"+key(0), "")
+	if status != http.StatusServiceUnavailable || !haveSameRecords(all, 100) {
 		t.Fatalf("broken: the node with another secret responded to a read with %d, or the records have changed", status)
 	}
 	t.Logf("figure: a node with another secret stayed out; %s garbage messages to the gossip and peer ports, a quarter of them under a "+

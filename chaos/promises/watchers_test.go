@@ -51,7 +51,9 @@ func TestWatchers(t *testing.T) {
 		return !slices.ContainsFunc(watchers, func(v *watcher) bool { return v.cursor.Load() == nil })
 	})
 	kills := w.runWithFaults(t, all, cluster.NewNode(5, "--join=manual"))
-	took := clustertest.Await(t, "every watcher knows every last value", func() bool { return !slices.ContainsFunc(watchers, (*watcher).isBehind) })
+	took := clustertest.Await(t, "every watcher knows every last value", func() bool {
+		return !slices.ContainsFunc(watchers, (*watcher).isBehind)
+	})
 	stop()
 	running.Wait()
 	var delays []time.Duration

@@ -92,7 +92,8 @@ func openTunnel(address []byte) (*os.File, error) {
 		return nil, fmt.Errorf("open %s: %w", tunnelDevice, err)
 	}
 	request.SetUint16(unix.IFF_TUN | unix.IFF_NO_PI)
-	if err := errors.Join(unix.IoctlIfreq(fd, unix.TUNSETIFF, request), enableInterface("lo", nil), enableInterface(name, address)); err != nil {
+	err = errors.Join(unix.IoctlIfreq(fd, unix.TUNSETIFF, request), enableInterface("lo", nil), enableInterface(name, address))
+	if err != nil {
 		return nil, errors.Join(fmt.Errorf("create a network interface: %w", err), unix.Close(fd))
 	}
 	return os.NewFile(uintptr(fd), name), nil

@@ -136,7 +136,9 @@ func startTestCluster(t *testing.T, nodes int, behaviors map[string]string, chan
 	if err != nil {
 		t.Fatal(err)
 	}
-	r := &testCluster{t: t, workspace: workspace, socket: workspace.Path + "/c/sock", events: make(chan Event, 100), result: make(chan error, 1)}
+	r := &testCluster{
+		t: t, workspace: workspace, socket: workspace.Path + "/c/sock", events: make(chan Event, 100), result: make(chan error, 1),
+	}
 	cfg := fakeConfig(plan, workspace, "", behaviors)
 	cfg.Report = func(e Event) { r.events <- e }
 	if change != nil {

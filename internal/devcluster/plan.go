@@ -45,7 +45,8 @@ func (p Plan) Validate() error {
 	case p.Zones < 0 || p.Zones > p.Nodes:
 		return fmt.Errorf("--zones %d: use 0 to %d, the number of nodes", p.Zones, p.Nodes)
 	case p.PortBase < 1 || p.PortBase+300+p.Nodes > 65535:
-		return fmt.Errorf("--port-base %d: use 1 to %d, because %d nodes need ports more than 300 above the base", p.PortBase, 65535-300-p.Nodes, p.Nodes)
+		return fmt.Errorf("--port-base %d: use 1 to %d, because %d nodes need ports more than 300 above the base",
+			p.PortBase, 65535-300-p.Nodes, p.Nodes)
 	}
 	return nil
 }

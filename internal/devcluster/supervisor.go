@@ -69,10 +69,12 @@ type Status struct {
 // Workspace returns the workspace of the cluster that the node belongs to.
 func (s Status) Home() Home { return Home{Path: filepath.Dir(filepath.Dir(s.Log))} }
 
+// supervisor holds the state of one call of Run.
 type supervisor struct {
 	Config
 
-	children  []*child
+	children []*child
+	// starting is true until all initial nodes have become ready.
 	starting  bool
 	events    chan processEvent
 	requests  chan request
@@ -164,7 +166,8 @@ func (s *supervisor) handleReady(c *child) {
 
 func (s *supervisor) handleExit(ctx context.Context, c *child, exitStatus string) error {
 	e := s.newEvent(EventEnded, c)
-	e.How, e.Asked, e.Output = exitStatus, c.state == stateStopping || c.exitExpected, c.process.LogTail(tailLines)
+	e.How, e.Output = exitStatus, c.process.LogTail(tailLines)
+	e.Asked = c.state == stateStopping || c.exitExpected
 	if c.removeOnExit {
 		if err := s.removeChild(c); err != nil {
 			notifyAll(&c.onExit, err)

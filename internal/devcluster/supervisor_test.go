@@ -41,7 +41,8 @@ func TestKilledFromOutside(t *testing.T) {
 		t.Fatal(err)
 	}
 	e := r.nextEvent()
-	if e.Kind != EventEnded || e.Name != "n2" || e.PID != pids["n2"] || e.How != "signal: killed" || e.Asked || e.Log != r.workspace.Log("n2") {
+	if e.Kind != EventEnded || e.Name != "n2" || e.PID != pids["n2"] ||
+		e.How != "signal: killed" || e.Asked || e.Log != r.workspace.Log("n2") {
 		t.Errorf("event %+v", e)
 	}
 	if len(e.Output) != 1 || e.Output[0] != "normal node started" {
