@@ -21,6 +21,7 @@ import (
 	"github.com/starling-kv/starling/internal/cli/base"
 	"github.com/starling-kv/starling/internal/deadline"
 	"github.com/starling-kv/starling/internal/reap"
+	"github.com/starling-kv/starling/kv"
 	"github.com/starling-kv/starling/node"
 	"github.com/starling-kv/starling/node/api"
 	"github.com/starling-kv/starling/node/resp"
@@ -241,6 +242,9 @@ func notifyServiceManager(log *zap.Logger, state string) {
 
 // nodeConfig translates the flags.
 func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node.Config, error) {
+	if err := c.checkRanges(); err != nil {
+		return node.Config{}, err
+	}
 	r, err := quorum.ParseCount(c.DefaultR)
 	if err != nil {
 		return node.Config{}, base.Usagef("--default-r: %w", err)
@@ -264,12 +268,6 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 	}
 	if c.Dir == "" {
 		return node.Config{}, base.Usagef("the node needs a directory for its data: --dir /var/lib/starling")
-	}
-	if c.ShutdownDelay < 0 {
-		return node.Config{}, base.Usagef("--shutdown-delay cannot be negative: give a duration such as 5s")
-	}
-	if c.ScrubEvery < time.Second {
-		return node.Config{}, base.Usagef("--scrub-every %v is too often: 1s at least", c.ScrubEvery)
 	}
 	secrets, err := loadSecret(c.SecretFile, getenv(base.SecretVariable), log)
 	if err != nil {
@@ -296,11 +294,36 @@ func (c *ServeCmd) nodeConfig(getenv func(string) string, log *zap.Logger) (node
 	}, nil
 }
 
+// checkRanges rejects numbers and durations that can never work, even for a feature that is turned off.
+// A zero is accepted wherever it selects the default.
+func (c *ServeCmd) checkRanges() error {
+	for _, f := range []struct {
+		name, example string
+		value         time.Duration
+	}{
+		{"timeout", "5s", c.Timeout},
+		{"exchange-every", "30s", c.ExchangeEvery},
+		{"reap-after", "48h", c.ReapAfter},
+		{"reap-every", "1m", c.ReapEvery},
+		{"shutdown-delay", "5s", c.ShutdownDelay},
+	} {
+		if f.value < 0 {
+			return base.Usagef("--%s cannot be negative: give a duration such as %s", f.name, f.example)
+		}
+	}
+	switch {
+	case c.ScrubEvery < time.Second:
+		return base.Usagef("--scrub-every %v is too short: use at least 1s", c.ScrubEvery)
+	case c.RedisN < 0 || c.RedisN > kv.MaxN:
+		return base.Usagef("--redis-n %d is out of range: use 1 to %d replicas", c.RedisN, kv.MaxN)
+	case c.RedisConnections < 0:
+		return base.Usagef("--redis-connections cannot be negative: give a limit such as 10000")
+	}
+	return nil
+}
+
 // redisSettings translates the flags of the port for clients of Redis.
 func (c *ServeCmd) redisSettings() (resp.Settings, error) {
-	if c.Redis == "" {
-		return resp.Settings{}, nil
-	}
 	s := resp.Settings{
 		Listen: c.Redis, Buckets: c.RedisBuckets, N: c.RedisN, Connections: c.RedisConnections, HeldBytes: int(c.RedisMemory),
 	}
@@ -323,6 +346,9 @@ func (c *ServeCmd) redisSettings() (resp.Settings, error) {
 			return s, base.Usagef("--%s: %w", f.name, err)
 		}
 		*f.into = count
+	}
+	if c.Redis == "" {
+		return resp.Settings{}, nil
 	}
 	return s, nil
 }
